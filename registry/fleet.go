@@ -1,6 +1,7 @@
 package registry
 
 import (
+	"fmt"
 	"slices"
 	"sync/atomic"
 )
@@ -148,22 +149,150 @@ func (inst *instance) publishStoring() {
 	}
 }
 
-// slots hands out small numbers, each to one owner at a time, so that a search can keep
-// its notes in arrays. They mean nothing outside this process, and are in no digest or
-// snapshot.
-type slots struct {
-	next     uint32
-	released []uint32
-}
+// Register adds a worker, or updates a known one.
+//
+// RegisterMsg means that the worker's process is new: everything that an earlier process
+// of this name held is dropped, with its streams and syncs, in O(1) for any number of
+// keys. (If the process's own events came first, they stay.) A heartbeat means that the
+// process goes on: an unknown worker owes a full sync, and a known one loses nothing. A
+// registration older than the known one came late from another replica and changes nothing.
+// One that repeats the known one counts only as a sign of life.
+func (r *Registry) Register(g Registration) RegisterResult {
+	r.mu.Lock()
+	defer r.mu.Unlock()
 
-func (s *slots) take() uint32 {
-	if n := len(s.released); n > 0 {
-		slot := s.released[n-1]
-		s.released = s.released[:n-1]
-		return slot
+	w, known := r.workers[g.WorkerRef]
+	overtaken := known && w.overtaken(g)
+	if !known {
+		if refused := r.full(g.Instance); refused != "" {
+			return RegisterResult{Refused: refused}
+		}
+		w = r.addWorker(g.WorkerRef)
+	} else if w.after(g.At) && !overtaken {
+		return RegisterResult{Known: true}
+	} else if w.repeats(g) {
+		w.hear(g.At, 0)
+		return RegisterResult{Known: true}
 	}
-	s.next++
-	return s.next - 1
+	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
+		w.rivals.moved(from, to, g.ByHeartbeat, g.At)
+	}
+	w.IP, w.Port = g.IP, g.Port
+	// A heartbeat repeats what the worker registered with. One that names no peer
+	// address is no news that there is none.
+	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
+		w.setPeer(g.PeerInitURL)
+	}
+	switch {
+	case g.ByHeartbeat && known:
+		w.hear(g.At, g.At)
+	case overtaken:
+		w.Registered, w.Adopted = g.At, false
+	case g.ByHeartbeat:
+		w.begin(g.At)
+		w.Beats, w.Adopted = true, true
+		w.Wanted = ReasonReRegistered
+	default:
+		r.dropStreams(w)
+		w.begin(g.At)
+	}
+	return RegisterResult{Known: known}
 }
 
-func (s *slots) free(slot uint32) { s.released = append(s.released, slot) }
+// Deregister removes a worker and everything it holds, in O(1) for any number of keys. It
+// reports whether the worker was known. A deregistration from before the worker's
+// registration came late from another replica; it is about an earlier process and changes
+// nothing.
+func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if w := r.workers[ref]; w != nil && w.after(at) {
+		return true
+	}
+	return r.deregister(ref, at, DepartedDeregistered)
+}
+
+func (r *Registry) deregister(ref WorkerRef, at Micros, why string) bool {
+	w, ok := r.workers[ref]
+	if !ok {
+		return false
+	}
+	r.depart(w, at, why)
+	r.dropStreams(w)
+	delete(r.workers, ref)
+	inst := w.instance
+	inst.remove(w)
+	r.workerSlots.free(w.slot)
+	if len(inst.workers) == 0 {
+		delete(r.byID, inst.ID)
+		r.names.Delete(inst.ID)
+		i := slices.Index(r.instances, inst)
+		r.instances = slices.Delete(r.instances, i, i+1)
+		r.instanceSlots.free(inst.slot)
+	}
+	return true
+}
+
+// full says why an instance can take no further worker; it is empty if it can.
+func (r *Registry) full(instance string) (refused string) {
+	if n := len(r.workers); n >= r.opts.MaxWorkers {
+		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker timeout", n)
+	}
+	if inst := r.byID[instance]; inst != nil && len(inst.workers) >= r.opts.MaxRanks {
+		return fmt.Sprintf("instance %q has %d workers, which is the limit: give each engine an instance id of its own",
+			instance, len(inst.workers))
+	}
+	return ""
+}
+
+func (r *Registry) addWorker(ref WorkerRef) *worker {
+	inst := r.byID[ref.Instance]
+	if inst == nil {
+		inst = r.newInstance(InstanceState{ID: ref.Instance, Number: r.nextNumber()})
+	}
+	return r.newWorker(inst, WorkerState{WorkerRef: ref, Number: r.nextNumber()})
+}
+
+func (r *Registry) newInstance(s InstanceState) *instance {
+	inst := &instance{InstanceState: s, slot: r.instanceSlots.take()}
+	inst.storing.Store(new([]*worker))
+	r.byID[s.ID] = inst
+	r.names.Store(s.ID, nil)
+	r.instances = append(r.instances, inst)
+	return inst
+}
+
+func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
+	w := &worker{instance: inst, slot: r.workerSlots.take(), WorkerState: s}
+	inst.workers = append(inst.workers, w)
+	r.workers[w.WorkerRef] = w
+	return w
+}
+
+// An engine whose events arrive is alive, also if nobody knows it: because the controller
+// was replaced, or because the engine expired or was removed by mistake. LMCache's workers
+// register once, when they start, and most send no heartbeats. So from Level2 on, their
+// events make them known. What they store from then on is found. What they stored before is
+// not, and they have no address for commands and peers until they register again.
+
+// adopt registers a worker by its events. It returns nil if it cannot, or if the events are
+// old: then they come from a replica that was cut off, and their worker may have left since.
+func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
+	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.full(ref.Instance) != "" {
+		return nil
+	}
+	w := r.addWorker(ref)
+	w.begin(at)
+	w.Adopted = true
+	w.Wanted = ReasonReRegistered
+	return w
+}
+
+// unregistered reports whether a worker is known by its events alone.
+func (w *worker) unregistered() bool { return w.Adopted && !w.Beats }
+
+// overtaken reports whether a worker's own events have overtaken its registration. Its
+// process is then the one that is known, and nothing is dropped.
+func (w *worker) overtaken(g Registration) bool {
+	return w.unregistered() && !g.ByHeartbeat && g.At <= w.Registered
+}

@@ -1,12 +1,100 @@
 package registry
 
 import (
-	"cmp"
 	"iter"
 	"slices"
-
-	"github.com/kvctrl/kvctrl/registry/index"
+	"strings"
 )
+
+// This file describes the fleet, in copies that callers may keep.
+
+// Liveness is a worker's state according to the last lease.
+type Liveness string
+
+const (
+	Alive   Liveness = "alive"
+	Suspect Liveness = "suspect"
+)
+
+// WorkerInfo describes a worker to users.
+type WorkerInfo struct {
+	WorkerRef
+	IP            string
+	Port          int64
+	PeerInitURL   *string
+	Registered    Micros
+	LastHeartbeat Micros // starts as Registered
+	LastHeard     Micros
+	Beats         bool // it has sent heartbeats since it was registered
+	// Unregistered: it is known by its events alone. What it stores is found, but it gets no
+	// commands and serves no peers until its engine restarts.
+	Unregistered bool
+	// Rival is the address of another engine that uses the same name, or "". Both write to
+	// this worker's keys, so these are of little use until one of the two gets its own name.
+	Rival        string
+	Liveness     Liveness
+	Keys         int64  // (chunk, location) pairs held
+	Stores       bool   // it has held chunks since it registered: lookups find only what it holds too
+	SyncState    string // "none", "wanted", "unrepaired", "syncing", "completed"
+	SyncFailures int    // full syncs given up since the last that completed
+	SyncFailed   Micros // when the last of them was; 0 for never
+	Locations    []LocationInfo
+}
+
+// Address returns host:port of the worker's command socket.
+func (w WorkerInfo) Address() string { return addressOf(bareIP(w.IP), w.Port) }
+
+// bareIP returns an address without brackets, with which engines may register one of IPv6.
+func bareIP(ip string) string { return strings.Trim(ip, "[]") }
+
+// LocationInfo is one stream of a worker, with the names that users see.
+type LocationInfo struct {
+	Location string `json:"location"`
+	Keys     int64  `json:"key_count"`
+	Gaps     int64  `json:"gaps"`  // messages whose numbers did not follow the last one
+	Lossy    bool   `json:"lossy"` // events were lost, and not repaired since
+	Numbered bool   `json:"numbered"`
+	NextSeq  int64  `json:"-"`
+}
+
+// InstanceInfo is an instance with its workers in order of registration.
+type InstanceInfo struct {
+	Instance string
+	Keys     int64
+	Workers  []WorkerInfo
+}
+
+// Totals are the registry's counts.
+type Totals struct {
+	Time           Micros // by which finished events and sessions are forgotten
+	Instances      int
+	Workers        int
+	Keys           int64 // per (chunk, holder), exact
+	Chunks         int64 // distinct; an estimate, which includes entries that wait for the sweep
+	DeadSlots      int64 // entries that wait for the sweep
+	IndexBytes     int64
+	Gaps           int64 // over all streams ever, so it only grows
+	Late           int64 // operations that came too late and were not applied, ever
+	SuspectWorkers int
+	// UnregisteredWorkers and RivalWorkers are those with WorkerInfo.Unregistered and Rival.
+	UnregisteredWorkers, RivalWorkers int
+	LossyStreams                      int
+	WantedWorkers                     int // workers that owe a full sync
+	// UnrepairedWorkers are the WantedWorkers that have sent no heartbeat since they
+	// registered: only the answer to a heartbeat can ask for a full sync.
+	UnrepairedWorkers int
+	SyncingWorkers    int
+	SyncedWorkers     int
+	// SyncProgress is the share of workers that have completed a full sync, among those
+	// in one now and those that have completed one since the oldest of these began. As in
+	// LMCache, it is 1 when nobody syncs, and 0 without workers.
+	SyncProgress   float64
+	MissingBatches int64
+	OpenEvents     int
+	AwaitedMoves   int // finished moves whose destination has not reported yet
+	Events         int
+	Sessions       int
+}
 
 // Values of WorkerInfo.SyncState.
 const (
@@ -16,33 +104,6 @@ const (
 	SyncSyncing    = "syncing"
 	SyncCompleted  = "completed"
 )
-
-// Holders returns who holds a chunk, in order of registration, then of first use of the
-// location. It is for users and tests; Search is faster.
-func (r *Registry) Holders(k Key) []StreamRef {
-	var streams []*stream
-	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) {
-		if !slices.Contains(streams, st) {
-			streams = append(streams, st)
-		}
-	})
-	slices.SortFunc(streams, func(a, b *stream) int {
-		return cmp.Or(
-			cmp.Compare(a.worker.instance.Number, b.worker.instance.Number),
-			cmp.Compare(a.worker.Number, b.worker.Number),
-			cmp.Compare(a.Number, b.Number),
-		)
-	})
-	out := make([]StreamRef, len(streams))
-	for i, st := range streams {
-		out[i] = st.ref()
-	}
-	return out
-}
-
-func (st *stream) ref() StreamRef {
-	return StreamRef{WorkerRef: st.worker.WorkerRef, Location: st.Location}
-}
 
 // Worker returns one worker.
 func (r *Registry) Worker(ref WorkerRef) (WorkerInfo, bool) {

@@ -1,8 +1,8 @@
 package registry
 
 import (
+	"cmp"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -86,130 +86,98 @@ func (r *Registry) nextNumber() uint64 {
 	return r.state.LastNumber
 }
 
-// Register adds a worker, or updates a known one.
-//
-// RegisterMsg means that the worker's process is new: everything that an earlier process
-// of this name held is dropped, with its streams and syncs, in O(1) for any number of
-// keys. (If the process's own events came first, they stay.) A heartbeat means that the
-// process goes on: an unknown worker owes a full sync, and a known one loses nothing. A
-// registration older than the known one came late from another replica and changes nothing.
-// One that repeats the known one counts only as a sign of life.
-func (r *Registry) Register(g Registration) RegisterResult {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	w, known := r.workers[g.WorkerRef]
-	overtaken := known && w.overtaken(g)
-	if !known {
-		if refused := r.full(g.Instance); refused != "" {
-			return RegisterResult{Refused: refused}
-		}
-		w = r.addWorker(g.WorkerRef)
-	} else if w.after(g.At) && !overtaken {
-		return RegisterResult{Known: true}
-	} else if w.repeats(g) {
-		w.hear(g.At, 0)
-		return RegisterResult{Known: true}
-	}
-	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
-		w.rivals.moved(from, to, g.ByHeartbeat, g.At)
-	}
-	w.IP, w.Port = g.IP, g.Port
-	// A heartbeat repeats what the worker registered with. One that names no peer
-	// address is no news that there is none.
-	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
-		w.setPeer(g.PeerInitURL)
-	}
-	switch {
-	case g.ByHeartbeat && known:
-		w.hear(g.At, g.At)
-	case overtaken:
-		w.Registered, w.Adopted = g.At, false
-	case g.ByHeartbeat:
-		w.begin(g.At)
-		w.Beats, w.Adopted = true, true
-		w.Wanted = ReasonReRegistered
-	default:
-		r.dropStreams(w)
-		w.begin(g.At)
-	}
-	return RegisterResult{Known: known}
-}
-
-// Deregister removes a worker and everything it holds, in O(1) for any number of keys. It
-// reports whether the worker was known. A deregistration from before the worker's
-// registration came late from another replica; it is about an earlier process and changes
-// nothing.
-func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if w := r.workers[ref]; w != nil && w.after(at) {
-		return true
-	}
-	return r.deregister(ref, at, DepartedDeregistered)
-}
-
-func (r *Registry) deregister(ref WorkerRef, at Micros, why string) bool {
-	w, ok := r.workers[ref]
-	if !ok {
-		return false
-	}
-	r.depart(w, at, why)
-	r.dropStreams(w)
-	delete(r.workers, ref)
-	inst := w.instance
-	inst.remove(w)
-	r.workerSlots.free(w.slot)
-	if len(inst.workers) == 0 {
-		delete(r.byID, inst.ID)
-		r.names.Delete(inst.ID)
-		i := slices.Index(r.instances, inst)
-		r.instances = slices.Delete(r.instances, i, i+1)
-		r.instanceSlots.free(inst.slot)
-	}
-	return true
-}
-
-// full says why an instance can take no further worker; it is empty if it can.
-func (r *Registry) full(instance string) (refused string) {
-	if n := len(r.workers); n >= r.opts.MaxWorkers {
-		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker timeout", n)
-	}
-	if inst := r.byID[instance]; inst != nil && len(inst.workers) >= r.opts.MaxRanks {
-		return fmt.Sprintf("instance %q has %d workers, which is the limit: give each engine an instance id of its own",
-			instance, len(inst.workers))
-	}
-	return ""
-}
-
-func (r *Registry) addWorker(ref WorkerRef) *worker {
-	inst := r.byID[ref.Instance]
-	if inst == nil {
-		inst = r.newInstance(InstanceState{ID: ref.Instance, Number: r.nextNumber()})
-	}
-	return r.newWorker(inst, WorkerState{WorkerRef: ref, Number: r.nextNumber()})
-}
-
-func (r *Registry) newInstance(s InstanceState) *instance {
-	inst := &instance{InstanceState: s, slot: r.instanceSlots.take()}
-	inst.storing.Store(new([]*worker))
-	r.byID[s.ID] = inst
-	r.names.Store(s.ID, nil)
-	r.instances = append(r.instances, inst)
-	return inst
-}
-
-func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
-	w := &worker{instance: inst, slot: r.workerSlots.take(), WorkerState: s}
-	inst.workers = append(inst.workers, w)
-	r.workers[w.WorkerRef] = w
-	return w
-}
-
 // Sweep removes what dropped holders left behind, from up to the given number of index
 // slots. It changes no answer and no digest.
 func (r *Registry) Sweep(slots int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.idx.Sweep(slots)
+}
+
+// Limits and periods that no option changes.
+const (
+	// DefaultSuspectAfter is three to six times the usual heartbeat period.
+	DefaultSuspectAfter Micros = 60 * second
+	// DefaultSyncTimeout is LMCache's full_sync_timeout_s.
+	DefaultSyncTimeout Micros = 300 * second
+
+	// MaxSyncBatches is the largest batch count of a full sync: at LMCache's 2 000
+	// keys a batch, two thousand million keys.
+	MaxSyncBatches = 1 << 20
+	// MaxMissingListed bounds the list in a SyncStatus. A worker sends the listed
+	// batches again and asks again, so a longer list would save nothing.
+	MaxMissingListed = 1024
+
+	// MaxTick is how far one lease carries the registry's time (see tick). Leases come every
+	// 5 s at most, so a clock that is a day ahead takes two hours to make a day pass.
+	MaxTick = 60 * second
+
+	second Micros = 1_000_000
+	hour   Micros = 3600 * second
+)
+
+// Options bound what a registry keeps. The zero value of each field means its
+// default.
+//
+// Determinism: all but SyncThreshold, Shards and Memory decide what Apply does, so they must be equal
+// on every replica. kvctrld leaves them at their defaults; tests set them small.
+type Options struct {
+	MaxEvents     int    // finished events kept (10 000)
+	MaxOpenEvents int    // events open at a time (4 096); more are refused
+	EventMaxAge   Micros // age at which a finished event is dropped (24 h)
+
+	// ConfirmWithin is how long a finished move waits for its destination's events before
+	// it is called unconfirmed (30 s).
+	ConfirmWithin Micros
+
+	MaxSessions   int    // batch sessions remembered (1 024); the longest silent goes first
+	SessionMaxAge Micros // silence after which a session is forgotten (1 h)
+
+	MaxWorkers   int // workers registered at a time (65 536)
+	MaxRanks     int // workers of one instance (1 024)
+	MaxLocations int // streams of one worker (64)
+
+	// MaxSyncEvicts bounds the keys evicted during one full sync that are
+	// remembered until it ends (262 144, about 10 MB). Beyond it the sync fails.
+	MaxSyncEvicts int
+
+	// SyncThreshold is LMCache's full_sync_completion_threshold (0.8): the share of a wave
+	// of full syncs that lets the last ones out of their freeze. For queries only.
+	SyncThreshold float64
+
+	Shards int // of the chunk index: a power of two (256)
+
+	// Memory gives each registry the memory for its index's large tables; nil means Go's
+	// heap.
+	Memory func() Memory
+}
+
+// Memory is memory outside of Go's heap.
+type Memory = index.Memory
+
+func (o Options) withDefaults() Options {
+	o.MaxEvents = cmp.Or(o.MaxEvents, 10_000)
+	o.MaxOpenEvents = cmp.Or(o.MaxOpenEvents, 4096)
+	o.EventMaxAge = cmp.Or(o.EventMaxAge, 24*hour)
+	o.ConfirmWithin = cmp.Or(o.ConfirmWithin, 30*second)
+	o.MaxSessions = cmp.Or(o.MaxSessions, 1024)
+	o.SessionMaxAge = cmp.Or(o.SessionMaxAge, hour)
+	o.MaxWorkers = cmp.Or(o.MaxWorkers, 1<<16)
+	o.MaxRanks = cmp.Or(o.MaxRanks, 1024)
+	o.MaxLocations = cmp.Or(o.MaxLocations, 64)
+	o.MaxSyncEvicts = cmp.Or(o.MaxSyncEvicts, 1<<18)
+	o.SyncThreshold = cmp.Or(o.SyncThreshold, 0.8)
+	return o
+}
+
+// Validate returns an error if a value is out of bounds.
+func (o Options) Validate() error {
+	if least := min(o.MaxEvents, o.MaxOpenEvents, int(o.EventMaxAge), int(o.ConfirmWithin), o.MaxSessions,
+		int(o.SessionMaxAge), o.MaxWorkers, o.MaxRanks, o.MaxLocations, o.MaxSyncEvicts); least < 0 {
+		return fmt.Errorf("a bound is %d: it must be at least 1, or 0 for the default", least)
+	}
+	if o.SyncThreshold < 0 || o.SyncThreshold > 1 {
+		return fmt.Errorf("SyncThreshold is %g: it must be from 0 to 1", o.SyncThreshold)
+	}
+	return index.Options{Shards: o.Shards}.Validate()
 }

@@ -1,5 +1,7 @@
 package registry
 
+import "slices"
+
 // LMCache numbers the operations of each backend separately, from 0, for as long as the worker's
 // process lives. Some releases send 0 in every message of a backend that does not number its
 // operations.
@@ -78,4 +80,134 @@ func (q *SequenceState) count() bool {
 	first := !q.Counted
 	q.Counted = true
 	return first
+}
+
+// A worker talks to one replica at a time. When it moves to another, operations that the
+// first replica still has in its queue or sockets may reach the log after those that the
+// second one took: they are late. Applying them would bring back keys that have been
+// evicted since. They can be recognized, because each number is used once: late numbers
+// were skipped before, and they come from another batcher than the one that now writes to
+// the stream.
+
+const (
+	// lateGrace is how far two replicas' clocks may differ when time decides the order of
+	// two things that they took. Time decides only where numbers do not.
+	lateGrace = second
+
+	// lateWait is how long skipped numbers are waited for. What a replica took while
+	// it could not reach the others is stamped before the hole that it left. What it
+	// reads after a pause, it reads within seconds, once. A worker that goes on sending
+	// for longer is not late but alive: another process caused the hole.
+	lateWait = 10 * second
+
+	// maxHoles bounds the holes remembered per stream. Each move to another replica makes
+	// one at most.
+	maxHoles = 8
+)
+
+func (h *HoleState) has(n int64) bool { return h.From <= n && n < h.To }
+
+// jump notes that the numbers go on with first instead of next. A step back means that
+// the process has restarted, and the numbers that the old one left out are no longer
+// waited for.
+func (q *SequenceState) jump(first int64, at Micros) {
+	if first <= q.Next {
+		q.Holes = nil
+		return
+	}
+	q.Holes = append(q.Holes, HoleState{From: q.Next, To: first, Until: at + lateWait})
+	q.forgetHoles()
+}
+
+// notAhead shortens the wait for skipped numbers if the clock that started it was ahead
+// of a lease's time.
+func (q *SequenceState) notAhead(at Micros) {
+	for i := range q.Holes {
+		h := &q.Holes[i]
+		h.Until = notAhead(h.Until-lateWait, at) + lateWait
+	}
+}
+
+// late returns how many operations at the start of a run are late. The run does not
+// follow the stream's last number and is of another session. Doubtful means that they may
+// not be late after all: they were taken no earlier than the operations that overtook
+// them.
+func (q *SequenceState) late(o Ops, w *worker) (n int, doubtful bool) {
+	length := uint64(len(o.Keys))
+	if w.after(o.At) { // from the previous process
+		if o.First < q.Next { // the result must not depend on where runs are cut
+			return int(min(length, distance(o.First, q.Next))), false
+		}
+		return int(length), false
+	}
+	i := slices.IndexFunc(q.Holes, func(h HoleState) bool { return h.has(o.First) })
+	if i < 0 {
+		return 0, false
+	}
+	h := &q.Holes[i]
+	if o.At > h.Until {
+		if h.Extended {
+			return 0, false
+		}
+		q.extend(h.Until, o.At)
+	}
+	doubtful = h.Extended || o.At >= h.Until-lateWait
+	n = int(min(length, distance(o.First, h.To)))
+	q.fill(i, o.First, o.First+int64(n))
+	return n, doubtful
+}
+
+// extend prolongs the wait for the skipped numbers that were waited for until then. If some
+// of them have arrived, what is left of one jump is several holes, and they share the single
+// extension.
+func (q *SequenceState) extend(then, at Micros) {
+	for i := range q.Holes {
+		if h := &q.Holes[i]; h.Until == then && !h.Extended {
+			h.Until, h.Extended = at+lateWait, true
+		}
+	}
+}
+
+// distance is to - from, for from <= to. It may be too large for a signed number.
+func distance(from, to int64) uint64 { return uint64(to) - uint64(from) }
+
+// fill takes a range out of a hole, because each number comes only once.
+func (q *SequenceState) fill(i int, from, to int64) {
+	h := q.Holes[i]
+	var rest []HoleState
+	if h.From < from {
+		rest = append(rest, HoleState{h.From, from, h.Until, h.Extended})
+	}
+	if to < h.To {
+		rest = append(rest, HoleState{to, h.To, h.Until, h.Extended})
+	}
+	q.Holes = slices.Replace(q.Holes, i, i+1, rest...)
+	q.forgetHoles()
+}
+
+// forgetHoles forgets the lowest beyond maxHoles.
+func (q *SequenceState) forgetHoles() {
+	q.Holes = slices.Delete(q.Holes, 0, max(0, len(q.Holes)-maxHoles))
+}
+
+// before returns the first n operations of the run.
+func (o Ops) before(n int) Ops {
+	o.Keys = o.Keys[:n]
+	return o
+}
+
+// after returns the run without its first n operations.
+func (o Ops) after(n int) Ops {
+	var evict Bitmap
+	for i := n; i < len(o.Keys) && i>>3 < len(o.Evict); i++ {
+		if o.Evict.Has(i) {
+			if evict == nil {
+				evict = make(Bitmap, (len(o.Keys)-n+7)/8)
+			}
+			evict[(i-n)>>3] |= 1 << ((i - n) & 7)
+		}
+	}
+	o.First += int64(n)
+	o.Keys, o.Evict = o.Keys[n:], evict
+	return o
 }

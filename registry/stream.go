@@ -14,7 +14,7 @@ type stream struct {
 	worker *worker
 	slot   uint32
 	Lossy  atomic.Bool // published by the writer
-	left   int64       // the number that would have followed before the last gap; no state, see rivals.go
+	left   int64       // the number that would have followed before the last gap; no state, see rivals
 
 	// Guarded by Registry.mu, but for the location and the number, which never change. The
 	// index has its own rules: readers reach a holder through it, never through this field.
@@ -180,4 +180,8 @@ func (w *worker) want(reason string) {
 	if w.Wanted == "" {
 		w.Wanted = reason
 	}
+}
+
+func (st *stream) ref() StreamRef {
+	return StreamRef{WorkerRef: st.worker.WorkerRef, Location: st.Location}
 }

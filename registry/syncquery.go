@@ -105,3 +105,39 @@ func (w *worker) lastSync() (at Micros, running bool) {
 	}
 	return at, running
 }
+
+// Owed says why a worker owes a full sync, and how its last ones went.
+type Owed struct {
+	Reason   string
+	Failures int    // full syncs given up since the last that completed
+	FailedAt Micros // when the last of them was; 0 for never
+	// Started counts the full syncs that this replica has seen it start. It is no state:
+	// only a change of it means something.
+	Started uint64
+}
+
+// SyncStatus answers a worker's FullSyncStatusMsg.
+type SyncStatus struct {
+	Complete       bool
+	Progress       float64 // see Totals.SyncProgress
+	CanExitFreeze  bool
+	MissingBatches []int64 // the first MaxMissingListed of them, ascending
+}
+
+// SyncCounts count full syncs since this registry was made or loaded. They are
+// informational: they are in no snapshot or digest, and a restore resets them.
+type SyncCounts struct {
+	Started   uint64
+	Completed uint64
+	Failed    uint64 // given up by timeout, or for too many evicts meanwhile
+	Replaced  uint64 // by a new start of the same worker, which had given up
+	Dropped   uint64 // with their worker, which left or restarted
+}
+
+// SyncCounts returns the counts. Started minus the others is the number of syncs running
+// now, except for those that were already running when this registry was loaded.
+func (r *Registry) SyncCounts() SyncCounts {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.syncs
+}

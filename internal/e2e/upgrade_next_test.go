@@ -19,7 +19,7 @@ var nextFormat = []struct{ file, line, becomes string }{
 	{"registry/level.go", "	NewestLevel = Level3\n", "	Level4 = 4\n	NewestLevel = Level4\n"},
 	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from Level4 on\n"},
 	{"registry/state.go", "	codec.List(f, \"sessions\",", "	if f.Version >= Level4 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
-	{"registry/term.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n", "	r.state.Term, r.state.Leader = t.Term, t.Node\n	if r.state.Level >= Level4 {\n		r.state.Terms++\n	}\n"},
+	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n", "	r.state.Term, r.state.Leader = t.Term, t.Node\n	if r.state.Level >= Level4 {\n		r.state.Terms++\n	}\n"},
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,

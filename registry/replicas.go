@@ -1,0 +1,99 @@
+package registry
+
+import (
+	"bytes"
+	"cmp"
+	"maps"
+	"slices"
+)
+
+// This file has what the state knows of the replicas: who leads, who is a member, and which of their batches
+// have been applied.
+
+// BeginTerm records a new leader and interrupts the events that earlier leaders left
+// open: nobody else may send those commands, and their outcome is unknown. It returns the
+// ids of the interrupted events, oldest first. A term that is not newer than the current
+// one changes nothing.
+func (r *Registry) BeginTerm(t TermBegin) (interrupted []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.tick(t.At)
+	if t.Term <= r.state.Term {
+		return nil
+	}
+	r.state.Term, r.state.Leader = t.Term, t.Node
+	return r.events.interrupt(t.Term, t.At, r.opts)
+}
+
+// Term returns the current term and the node that leads it; 0 before the first.
+func (r *Registry) Term() (term uint64, node string) {
+	r.mu.RLock()
+	defer r.mu.RUnlock()
+	return r.state.Term, r.state.Leader
+}
+
+// SetMember adds a replica, or updates its addresses.
+func (r *Registry) SetMember(m Member) { r.replaceMember(m.NodeID, m) }
+
+// RemoveMember removes a replica.
+func (r *Registry) RemoveMember(nodeID string) { r.replaceMember(nodeID) }
+
+// replaceMember puts a member, or none, in the place of that with a node id.
+func (r *Registry) replaceMember(nodeID string, with ...Member) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	list := slices.DeleteFunc(slices.Clone(r.Members()), func(m Member) bool { return m.NodeID == nodeID })
+	list = append(list, with...)
+	slices.SortFunc(list, func(a, b Member) int { return cmp.Compare(a.NodeID, b.NodeID) })
+	r.members.Store(&list)
+}
+
+// Members returns the replicas by node id. It takes no lock; the caller must not change
+// what it returns.
+func (r *Registry) Members() []Member { return *r.members.Load() }
+
+// AcceptBatch reports whether the batch of this number is new, and remembers it. One that
+// is not new has already been applied and must not be applied again.
+func (r *Registry) AcceptBatch(id SessionID, number uint64) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	s, known := r.sessions[id]
+	if known && number <= s.Last {
+		return false
+	}
+	if !known && len(r.sessions) >= r.opts.MaxSessions {
+		r.forgetSessions()
+		if len(r.sessions) >= r.opts.MaxSessions {
+			delete(r.sessions, r.sessionList()[0].ID)
+		}
+	}
+	r.sessions[id] = SessionState{ID: id, Last: number, Seen: r.state.Time}
+	return true
+}
+
+// forgetSessions drops the sessions that have been silent for too long. Their
+// batchers are gone, or will not repeat a batch of that age.
+func (r *Registry) forgetSessions() {
+	for id, s := range r.sessions {
+		if r.state.Time-s.Seen > r.opts.SessionMaxAge {
+			delete(r.sessions, id)
+		}
+	}
+}
+
+// keepSessions keeps every session as recent as it is while the registry's time moves on by
+// step.
+func (r *Registry) keepSessions(step Micros) {
+	for id, s := range r.sessions {
+		s.Seen += step
+		r.sessions[id] = s
+	}
+}
+
+// sessionList returns the sessions, the longest silent first.
+func (r *Registry) sessionList() []SessionState {
+	return slices.SortedFunc(maps.Values(r.sessions), func(a, b SessionState) int {
+		return cmp.Or(cmp.Compare(a.Seen, b.Seen), bytes.Compare(a.ID[:], b.ID[:]))
+	})
+}
