@@ -43,8 +43,14 @@ type Runner struct {
 	tokens int64            // of turns
 }
 
-// Job is a command as the log knows it. The Runner sets Term and At.
-type Job = registry.EventCreate
+// Job is a command as the log knows it.
+type Job struct {
+	ID           string
+	Kind         registry.CommandKind
+	Source, Dest registry.Target
+	Fingerprint  [16]byte // differs for another command with the same id
+	Tokens       int64    // how many the command names
+}
 
 // Work carries out a command whose event is in the log, and returns how it ended: everything
 // in the entry but the id, the term and the time. After an error, nothing was sent.
@@ -146,8 +152,7 @@ func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.E
 		return nil, ev, fmt.Errorf("open commands contain %d tokens, and %d more would exceed the limit of %d: %w",
 			x.tokens, j.Tokens, x.opts.MaxTokens, ErrBusy)
 	}
-	j.Term, j.At = x.term, registry.Micros(x.opts.Now().UnixMicro())
-	t = &Turn{of: x, ctx: x.ctx, job: j, created: make(chan struct{}), done: make(chan struct{})}
+	t = &Turn{of: x, ctx: x.ctx, term: x.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
 	x.turns[j.ID] = t
 	x.tokens += j.Tokens
 	x.running.Go(func() { t.run(work) }) // ends with the last deadline of the command or with x.ctx

@@ -102,3 +102,6 @@ func TestDo(t *testing.T) {
 		}
 	})
 }
+
+// Programs may write a Job without the names of its fields, so it keeps those with which it was released.
+var _ = Job{"id", registry.CommandPin, registry.Target{}, registry.Target{}, [16]byte{}, 0}

@@ -14,9 +14,10 @@ import (
 
 // Turn is a command that is being carried out.
 type Turn struct {
-	of  *Runner
-	ctx context.Context
-	job Job
+	of   *Runner
+	ctx  context.Context
+	term uint64
+	job  Job
 
 	created chan struct{} // closed once the event is in the log; may stay open if the command fails
 	done    chan struct{}
@@ -53,7 +54,10 @@ func (t *Turn) run(work Work) {
 func (t *Turn) carryOut(work Work) (registry.Event, error) {
 	j := t.job
 	blank := registry.Event{ID: j.ID, Kind: j.Kind}
-	result, err := t.propose(fsm.EncodeCreateEvent(j))
+	result, err := t.propose(fsm.EncodeCreateEvent(registry.EventCreate{
+		ID: j.ID, Kind: j.Kind, Source: j.Source, Dest: j.Dest,
+		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: t.term, At: t.now(),
+	}))
 	switch {
 	case errors.Is(err, ErrOutcomeUnknown):
 		return t.abandon(err)
@@ -93,7 +97,7 @@ const pauseLimit = time.Second
 // paused meanwhile, it may have been deposed without knowing it yet, so it proposes the
 // entry again before anything is sent.
 func (t *Turn) Begin(workers []registry.WorkerRef) error {
-	entry := fsm.EncodeRunEvent(registry.EventRun{ID: t.job.ID, Term: t.job.Term, Workers: workers, At: t.now()})
+	entry := fsm.EncodeRunEvent(registry.EventRun{ID: t.job.ID, Term: t.term, Workers: workers, At: t.now()})
 	for {
 		began := t.of.opts.Now()
 		if _, err := t.propose(entry); err != nil {
@@ -102,7 +106,7 @@ func (t *Turn) Begin(workers []registry.WorkerRef) error {
 		// The state machine refuses the entry if the event is running already, which does no harm, or if
 		// the next leader has interrupted it.
 		ev, ok := t.of.opts.Registry().Event(t.job.ID)
-		if !ok || ev.State != registry.EventRunning || ev.Term != t.job.Term {
+		if !ok || ev.State != registry.EventRunning || ev.Term != t.term {
 			return fmt.Errorf("the event is now %q in term %d: %w", ev.State, ev.Term, ErrNotLeading)
 		}
 		if t.of.opts.Now().Sub(began) <= pauseLimit {
@@ -127,7 +131,7 @@ func (t *Turn) abandon(why error) (registry.Event, error) {
 // differently: another leader has interrupted it, and this replica leads again and has
 // not noticed.
 func (t *Turn) finish(f registry.EventFinish) (registry.Event, error) {
-	f.ID, f.Term, f.At = t.job.ID, t.job.Term, t.now()
+	f.ID, f.Term, f.At = t.job.ID, t.term, t.now()
 	ev := registry.Event{ID: t.job.ID, Kind: t.job.Kind, Source: t.job.Source, Dest: t.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
 	for {
