@@ -36,8 +36,8 @@ type Hasher struct {
 	tail   bool
 	prev   hashPrefix
 
-	tuples [aheadChunks]uint64 // builtin: hashes of the token tuples of some chunks
-	ahead  []uint64            // those of tuples that are not used yet
+	ahead     [aheadChunks]uint64 // builtin: hashes of the token tuples of some chunks
+	next, end int                 // ahead[next:end] are not used yet
 
 	buf []byte // digests: the serialized chunk
 }
@@ -59,7 +59,7 @@ func (p Profile) NewHasher(chunkSize int) (*Hasher, error) {
 // Ownership: tokens is read until the next Start, and never written or copied.
 func (h *Hasher) Start(tokens []int64, tail bool) {
 	h.tokens, h.tail = tokens, tail
-	h.pos, h.ahead = 0, nil
+	h.pos, h.next, h.end = 0, 0, 0
 	h.prev = h.none
 }
 
@@ -108,10 +108,9 @@ func (h *Hasher) Digest() []byte { return h.prev.bytes() }
 // tokensHash returns Python's hash of the next n tokens as a tuple. This hash does not
 // depend on the previous chunks, so it can be computed ahead.
 func (h *Hasher) tokensHash(n int) uint64 {
-	if len(h.ahead) > 0 {
-		v := h.ahead[0]
-		h.ahead = h.ahead[1:]
-		return v
+	if h.next < h.end {
+		h.next++
+		return h.ahead[h.next-1]
 	}
 	full := (len(h.tokens) - h.pos) / h.chunkSize
 	if h.pos == 0 || full < 2 { // most misses end at the first chunk
@@ -123,9 +122,9 @@ func (h *Hasher) tokensHash(n int) uint64 {
 		from := h.pos + min(i, full-1)*h.chunkSize
 		return h.tokens[from : from+h.chunkSize]
 	}
-	t := &h.tuples
+	t := &h.ahead
 	t[0], t[1], t[2], t[3] = pyTokensHash4(chunk(0), chunk(1), chunk(2), chunk(3))
-	h.ahead = t[1:min(full, aheadChunks)]
+	h.next, h.end = 1, min(full, aheadChunks)
 	return t[0]
 }
 

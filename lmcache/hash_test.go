@@ -232,3 +232,22 @@ func TestHasher_NoChunks(t *testing.T) {
 		})
 	}
 }
+
+// A copy of a Hasher goes on from where it was made, whatever the original does afterwards.
+func TestHasher_Copied(t *testing.T) {
+	tokens := wideTokens(40)
+	for _, p := range allProfiles(t) {
+		keys, h := p.Chain(tokens, 4, true), mustHasher(t, p, 4)
+		h.Start(tokens, true)
+		var copies []Hasher
+		for range keys {
+			copies = append(copies, *h)
+			h.Next()
+		}
+		for i, want := range keys {
+			if got, _, _ := copies[i].Next(); got != want {
+				t.Errorf("%s: the copy before chunk %d gives %v, want %v", p, i, got, want)
+			}
+		}
+	}
+}
