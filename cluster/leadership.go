@@ -9,7 +9,6 @@ import (
 	"github.com/hashicorp/raft"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -144,49 +143,4 @@ func (n *Node) runTasks(ctx context.Context, number uint64) error {
 	// this node would still count as the leader.
 	n.view.update(func(s *viewState) { s.leading, s.term = false, 0 })
 	return tasks.Wait()
-}
-
-// handOver transfers leadership to another voter, if one responds. It waits for as long
-// as raft tries, or until ctx ends.
-func (n *Node) handOver(ctx context.Context) {
-	if _, ok := members.SoleVoter(n.configuration()); ok || n.raft.State() != raft.Leader {
-		return
-	}
-	ctx, cancel := context.WithTimeout(ctx, 2*n.leaderWait())
-	defer cancel()
-	if err := n.handTo(ctx, ""); err != nil {
-		n.log.Warn("leadership was not handed over", "error", err)
-	}
-}
-
-// await runs a call into raft. If ctx ends first, the call continues alone, and its outcome is
-// unknown.
-//
-// raft's futures do not support contexts, must not be waited for by two goroutines, and
-// may never complete. So one goroutine owns each future, and the caller waits for that
-// goroutine.
-func (n *Node) await(ctx context.Context, f func() error) error {
-	if !n.futures.Enter() {
-		return ErrStopped
-	}
-	done := make(chan error, 1)
-	go func() {
-		defer n.futures.Leave()
-		done <- f()
-	}()
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-		select {
-		case err := <-done: // at the same time
-			return err
-		default:
-			return context.Cause(ctx)
-		}
-	case <-n.gone:
-		return ErrStopped
-	case <-n.broken: // waiting for a dead disk would delay the end of the process
-		return n.failed()
-	}
 }

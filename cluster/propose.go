@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/pause"
 )
 
 // Log takes entries if this replica leads; *Node implements it.
@@ -159,4 +160,93 @@ func judge(err error, index uint64) error {
 		return ErrStopped
 	}
 	return unknown(err)
+}
+
+const (
+	// attemptWithin limits one attempt. It is longer than submitTimeout.
+	attemptWithin = 20 * time.Second
+	// What users see of a failover is how long a change waits after there is a leader again, so
+	// the pauses between attempts stay short. Each attempt waits for a leader itself.
+	retryFirst = 10 * time.Millisecond
+	retryMost  = 100 * time.Millisecond
+)
+
+// Commit brings a change into the log, whatever happens to leaders meanwhile: it calls submit,
+// which submits or proposes an entry, until that is applied or refused for good, or ctx ends. The
+// change must be one that a second time alters nothing, because what an attempt did may be unknown.
+//
+// failed is told of each failure after which there is another attempt.
+//
+// Errors: ErrUnknownOutcome if the entry may be in the log, now or later. After any other, it is
+// not, and never will be: ErrTooLarge, ErrInvalid and ErrStopped at once, the others when ctx ends.
+func Commit(
+	ctx context.Context, submit func(context.Context) (Applied, error), failed ...func(error),
+) (Applied, error) {
+	unsure, last := false, error(nil)
+	for range pause.Between(ctx, retryFirst, retryMost) {
+		attempt, cancel := context.WithTimeout(ctx, attemptWithin)
+		applied, err := submit(attempt)
+		cancel()
+		if err == nil {
+			applied.Repeated = unsure
+			return applied, nil
+		}
+		unsure = unsure || errors.Is(err, ErrUnknownOutcome)
+		if last == nil || ctx.Err() == nil { // the end of ctx says nothing about the cause
+			last = err
+		}
+		if final(err) || ctx.Err() != nil {
+			break
+		}
+		for _, tell := range failed {
+			tell(err)
+		}
+	}
+	switch {
+	case last == nil:
+		return Applied{}, context.Cause(ctx)
+	case unsure && !errors.Is(last, ErrUnknownOutcome):
+		return Applied{}, unknown(last)
+	}
+	return Applied{}, last
+}
+
+// final reports whether another attempt would fail in the same way.
+func final(err error) bool {
+	if errors.Is(err, ErrUnknownOutcome) || errors.Is(err, ErrLevel) {
+		return false
+	}
+	return errors.Is(err, ErrTooLarge) || errors.Is(err, ErrInvalid) || errors.Is(err, ErrStopped)
+}
+
+// await runs a call into raft. If ctx ends first, the call continues alone, and its outcome is
+// unknown.
+//
+// raft's futures do not support contexts, must not be waited for by two goroutines, and
+// may never complete. So one goroutine owns each future, and the caller waits for that
+// goroutine.
+func (n *Node) await(ctx context.Context, f func() error) error {
+	if !n.futures.Enter() {
+		return ErrStopped
+	}
+	done := make(chan error, 1)
+	go func() {
+		defer n.futures.Leave()
+		done <- f()
+	}()
+	select {
+	case err := <-done:
+		return err
+	case <-ctx.Done():
+		select {
+		case err := <-done: // at the same time
+			return err
+		default:
+			return context.Cause(ctx)
+		}
+	case <-n.gone:
+		return ErrStopped
+	case <-n.broken: // waiting for a dead disk would delay the end of the process
+		return n.failed()
+	}
 }

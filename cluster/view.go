@@ -1,7 +1,10 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
+	"fmt"
+	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -117,5 +120,89 @@ func (n *Node) observe() {
 				n.log.Info("leader", "node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft.CurrentTerm())
 			}
 		}
+	}
+}
+
+// leaderWait is how long a call waits for a leader before it reports that there is none. A
+// normal election fits into it.
+func (n *Node) leaderWait() time.Duration { return 2 * n.timeout }
+
+// maxHolds limits how long a call waits while leaders keep changing, in units of leaderWait.
+const maxHolds = 5
+
+// atLeader calls do, which does what only a leader can, once this node leads or knows who does.
+// Afterwards, again reports that it was not done because of a change of leader, and may succeed
+// if it is tried again soon. While there is no leader, or the known one does not accept the
+// operation, atLeader waits, up to two election timeouts for each new leader, and then returns
+// ErrNoLeader. ErrNoLeader means that nothing was done.
+func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err error)) error {
+	begin := time.Now()
+	deadline := begin.Add(n.leaderWait())
+	hold := time.NewTimer(n.leaderWait())
+	defer hold.Stop()
+	var last string // the last known leader
+	for {
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		s, changed := n.view.get()
+		if s.leader.ID != "" && s.leader.ID != last {
+			if last = s.leader.ID; time.Since(begin) < (maxHolds-1)*n.leaderWait() {
+				deadline = time.Now().Add(n.leaderWait())
+				hold.Reset(n.leaderWait())
+			}
+		}
+		again, err := true, error(nil)
+		if s.leading || s.leader.ID != "" && s.leader.ID != n.id {
+			again, err = do(s)
+		}
+		if !again {
+			return err
+		}
+		if now, _ := n.view.get(); now != s && (now.leading || now.leader.ID != "") {
+			continue // with the new leader
+		}
+		if !time.Now().Before(deadline) {
+			if err != nil {
+				return fmt.Errorf("%w (%v)", n.noLeader(), err)
+			}
+			return n.noLeader()
+		}
+		var pause <-chan time.Time
+		if err != nil { // leadership is being handed over, or was lost and the view does not show it yet
+			pause = time.After(5*time.Millisecond + rand.N(20*time.Millisecond))
+		}
+		select {
+		case <-changed:
+		case <-pause:
+		case <-hold.C:
+		case <-n.life.Done():
+			return ErrStopped
+		case <-ctx.Done():
+		}
+	}
+}
+
+// notLeading returns an error that names the leader, or ErrNoLeader.
+func (n *Node) notLeading() error {
+	if l, ok := n.Leader(); ok && l.NodeID != n.id {
+		return &NotLeaderError{Leader: l}
+	}
+	return ErrNoLeader
+}
+
+// noLeader returns the error for calls that need a leader while none is known.
+func (n *Node) noLeader() error { return cmp.Or(n.starting(), ErrNoLeader) }
+
+// leaderTarget returns the replica that leads, if it is another one, or an error that
+// says why there is nobody to ask.
+func (n *Node) leaderTarget() (peer.Target, error) {
+	switch s, _ := n.view.get(); {
+	case s.leader.ID == n.id: // whether or not its term has begun
+		return peer.Target{}, ErrIsLeader
+	case s.leader.ID == "":
+		return peer.Target{}, n.noLeader()
+	default:
+		return s.leader, nil
 	}
 }

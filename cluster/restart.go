@@ -1,0 +1,223 @@
+package cluster
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+)
+
+// The keys under which raft keeps its term and its vote.
+var (
+	raftTermKey = []byte("CurrentTerm")
+	raftVoteKey = []byte("LastVoteTerm")
+)
+
+// checkState returns an error if something is gone of what an earlier run has left: a store whose
+// files are empty or missing starts anew without an error. It also makes raft begin in two cases in
+// which it would not, or not well: a log whose creation was cut short, and a backup.
+func (n *Node) checkState() error {
+	p := n.parts
+	last, lastErr := n.store.LastIndex()
+	list, listErr := p.snapshots.List()
+	term, termErr := n.stored(raftTermKey)
+	vote, voteErr := n.stored(raftVoteKey)
+	if err := errors.Join(lastErr, listErr, termErr, voteErr); err != nil {
+		return err
+	}
+	if last == 0 && len(list) == 0 {
+		decided := n.founding != nil && n.founding.Founder().NodeID == n.id && n.founding.Cluster == n.cluster.ID()
+		switch {
+		case term == 1 && vote == 0 && (decided || len(p.bootstrap.Servers) > 0):
+			// raft creates a new log with two writes: first term 1, then the first entry. A process that
+			// ends between them leaves a term without a log, and raft refuses to create a log where there
+			// is a term. This node was to create it and has not voted. So no other node knows of the log,
+			// and the term has no meaning.
+			n.log.Info("an earlier run stopped while it created the log; creating it again", "node", n.id)
+			return n.store.SetUint64(raftTermKey, 0)
+		case p.hadState:
+			return errors.New("the log had entries, but now it is empty and there is no snapshot")
+		}
+		return nil
+	}
+	var newest raft.Log
+	if last > 0 {
+		if err := n.store.GetLog(last, &newest); err != nil {
+			return err
+		}
+	} else {
+		newest.Index, newest.Term = list[0].Index, list[0].Term
+		if e, err := p.committed.Load(); err == nil && e.Index > newest.Index {
+			return fmt.Errorf("entry %d was committed, but the log is empty, and the newest snapshot ends with entry %d",
+				e.Index, newest.Index)
+		}
+	}
+	if term < newest.Term { // it does not know how it has voted, unless it has not run yet
+		backup, err := p.files.Read(disk.RestoredFile)
+		switch {
+		case err != nil:
+			return err
+		case backup == "" || last > 0:
+			return fmt.Errorf("its last entry is of term %d, but the vote is of term %d", newest.Term, term)
+		}
+		// raft itself would begin with term 1, and repeat those in the state.
+		if err := n.store.SetUint64(raftTermKey, newest.Term); err != nil {
+			return err
+		}
+	}
+	return n.store.RecordEntries() // for the next start; the store records new ones
+}
+
+// stored returns one of raft's numbers, 0 if there is none.
+func (n *Node) stored(key []byte) (uint64, error) {
+	number, err := n.store.GetUint64(key)
+	if err != nil && disk.NotFound(err) {
+		return 0, nil
+	}
+	return number, err
+}
+
+// raft keeps the commit index only in memory. After a restart, the state is therefore that
+// of the newest snapshot until a leader says what is committed. To show at least what it
+// showed before, a replica records the newest committed entry itself, and applies its log
+// up to there when it starts, without a leader.
+
+// committedStore keeps the newest committed entry. A kill of the process loses nothing; a
+// loss of power may lose the newest half a minute.
+type committedStore interface {
+	// Load returns the zero value if there is none.
+	Load() (disk.EntryID, error)
+	Save(disk.EntryID) error
+	Close() error
+}
+
+// committedMachine records which entries are committed before it applies them, so that
+// whatever has been read is recorded.
+type committedMachine struct {
+	StateMachine
+	store committedStore
+	node  *Node
+}
+
+func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
+	last := logs[len(logs)-1]
+	if err := m.store.Save(disk.EntryID{Index: last.Index, Term: last.Term}); err != nil {
+		m.node.limits.Log(m.node.log.Warn, "committed",
+			"cannot record which entries are committed; after a restart without a leader, this replica will not answer "+
+				"lookups", "file", disk.CommittedFile, "error", err)
+	}
+	return m.StateMachine.ApplyBatch(logs)
+}
+
+// committedBefore returns the entry that was recorded before the restart, or the zero value
+// if nothing is known about the log.
+func (n *Node) committedBefore() disk.EntryID {
+	e, err := n.parts.committed.Load()
+	switch applied := n.machine.Applied(); {
+	case err != nil:
+	case e.Index > applied:
+		var entry raft.Log
+		if err = n.store.GetLog(e.Index, &entry); err == nil && entry.Term != e.Term {
+			err = fmt.Errorf("entry %d has term %d, not %d", e.Index, entry.Term, e.Term)
+		}
+	case e.Index < applied && n.raft.LastIndex() > n.snapshotIndex():
+		// The snapshot contains more than was recorded, so the record is old: a build that
+		// keeps none has run since, or the power failed. More of the log may be committed.
+		err = fmt.Errorf("entry %d is the newest recorded, and the snapshot has entry %d", e.Index, applied)
+	}
+	if err != nil {
+		n.log.Warn("it is not known which entries of the log are committed; this replica answers lookups once there is a "+
+			"leader", "file", disk.CommittedFile, "error", err)
+		return disk.EntryID{}
+	}
+	return e
+}
+
+// applyCommitted makes raft apply the log up to the entry that was recorded before the
+// restart.
+//
+// No other replica can connect yet, so no leader is known that the request could replace. If
+// an election raises the term first, raft ignores it.
+func (n *Node) applyCommitted() {
+	if n.recorded.Index <= n.machine.Applied() {
+		return
+	}
+	n.parts.transport.Commit(n.raft.CurrentTerm(), n.recorded.Index)
+}
+
+// A replica that has just started answers no reads until its state is whole: an answer from
+// half a state looks as if nothing were stored, which costs a client more than an error.
+//
+// The state is whole when it includes everything that was committed when this replica started.
+// A leader can say so if a majority has followed it since then. If there is none for as long as
+// several elections take, the state is whole when it includes everything that this replica knew to
+// be committed before it restarted.
+
+// leaderlessLimit is how long a replica waits for a leader. Several elections fit into that time.
+func (n *Node) leaderlessLimit() time.Duration { return 6 * n.timeout }
+
+// startingTick is how often a starting replica checks whether its state is whole.
+const startingTick = 5 * time.Millisecond
+
+// awaitWhole lets reads begin. Owner: Node, until it stops or the state is whole.
+func (n *Node) awaitWhole() {
+	n.loops.Go(func() { n.membership.ContactOthers(n.life) })
+	tick := time.NewTicker(startingTick)
+	defer tick.Stop()
+	began, limit := time.Now(), n.leaderlessLimit()
+	for {
+		if n.caughtUp() {
+			n.becomeWhole()
+			return
+		}
+		applied := n.machine.Applied()
+		alone := time.Since(began) >= limit && time.Since(n.fresh.lastLed()) >= limit
+		if alone && n.recorded.Index > 0 && applied >= n.recorded.Index {
+			n.log.Warn("no leader found; answering lookups with what this replica knew before it was restarted",
+				"applied", applied)
+			n.becomeWhole()
+			return
+		}
+		select {
+		case <-tick.C:
+		case <-n.whole: // a read has noticed first
+			return
+		case <-n.life.Done():
+			return
+		}
+	}
+}
+
+// caughtUp reports whether the state includes everything that was committed when this node started.
+// That this replica follows a leader proves nothing: it may be one that the others have replaced.
+func (n *Node) caughtUp() bool {
+	s, _ := n.view.get()
+	return s.leading || !n.fresh.since(n.machine.Applied()).Before(n.clock)
+}
+
+// becomeWhole lets reads begin, for good.
+func (n *Node) becomeWhole() { n.wholeOnce.Do(func() { close(n.whole) }) }
+
+// starting returns an error until the state is whole.
+func (n *Node) starting() error {
+	select {
+	case <-n.whole:
+		return nil
+	default:
+	}
+	if n.caughtUp() { // awaitWhole has not looked yet
+		n.becomeWhole()
+		return nil
+	}
+	if err := n.membership.Waiting(); err != nil {
+		return fmt.Errorf("%w: %w", ErrStarting, err)
+	}
+	return ErrStarting
+}
+
+// Whole returns a channel that closes when reads may begin: from then on, Read without
+// requirements does not return ErrStarting.
+func (n *Node) Whole() <-chan struct{} { return n.whole }
