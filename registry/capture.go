@@ -24,7 +24,9 @@ func (r *Registry) capture() *captured {
 		st.Instances = append(st.Instances, inst.InstanceState)
 	}
 	st.Workers = make([]WorkerState, 0, len(r.workers))
-	workers := slices.SortedFunc(maps.Values(r.workers), func(a, b *worker) int { return cmp.Compare(a.Number, b.Number) })
+	workers := slices.SortedFunc(maps.Values(r.workers), func(a, b *worker) int {
+		return cmp.Compare(a.Number, b.Number)
+	})
 	for _, w := range workers {
 		st.Workers = append(st.Workers, c.worker(w))
 	}

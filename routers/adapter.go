@@ -2,8 +2,8 @@ package routers
 
 import "strings"
 
-// To routers, a LoRA adapter is a model of its own. LMCache's MP servers know it by the model and a tag: a hash over the
-// name and the path that the engine was given.
+// To routers, a LoRA adapter is a model of its own. LMCache's MP servers know it by the model and a tag: a hash over
+// the name and the path that the engine was given.
 
 // TagLoRA is the name of the tag.
 const TagLoRA = "lora"

@@ -68,7 +68,8 @@ type answer struct {
 func Start(t testing.TB) *Browser {
 	t.Helper()
 	var path string
-	for _, name := range []string{"chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"} { // the first is the quickest
+	// the first is the quickest
+	for _, name := range []string{"chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"} {
 		if found, err := exec.LookPath(name); err == nil {
 			path = found
 			break
@@ -85,8 +86,10 @@ func Start(t testing.TB) *Browser {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd := exec.Command(path, "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking", "--disable-component-update",
-		"--disable-renderer-backgrounding", "--disable-backgrounding-occluded-windows", "--disable-background-timer-throttling",
+	cmd := exec.Command(path, "--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
+		"--disable-background-networking", "--disable-component-update",
+		"--disable-renderer-backgrounding", "--disable-backgrounding-occluded-windows",
+		"--disable-background-timer-throttling",
 		"--no-first-run", "--hide-scrollbars", "--remote-debugging-pipe", "--user-data-dir="+t.TempDir(), "about:blank")
 	cmd.ExtraFiles = []*os.File{theirs, ours}
 	if err := cmd.Start(); err != nil {
@@ -214,7 +217,8 @@ func (b *Browser) Open(url string, width, height int) *Page {
 	for _, part := range []string{"Page", "Runtime", "Log"} {
 		b.call(p.session, part+".enable", nil, nil)
 	}
-	b.call(p.session, "Emulation.setDeviceMetricsOverride", map[string]any{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}, nil)
+	b.call(p.session, "Emulation.setDeviceMetricsOverride",
+		map[string]any{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}, nil)
 	b.call(p.session, "Page.addScriptToEvaluateOnNewDocument", map[string]any{"source": hurry}, nil)
 	b.call(p.session, "Page.navigate", map[string]any{"url": url}, nil)
 	return p
@@ -224,7 +228,8 @@ func (b *Browser) Open(url string, width, height int) *Page {
 func (p *Page) Dark(dark bool) {
 	p.b.t.Helper()
 	scheme := map[bool]string{false: "light", true: "dark"}[dark]
-	p.b.call(p.session, "Emulation.setEmulatedMedia", map[string]any{"features": []map[string]string{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
+	p.b.call(p.session, "Emulation.setEmulatedMedia",
+		map[string]any{"features": []map[string]string{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
 // Eval returns the value of an expression, or what its promise brings.
@@ -239,7 +244,8 @@ func (p *Page) Eval(expression string, value any) error {
 			} `json:"exception"`
 		} `json:"exceptionDetails"`
 	}
-	if err := p.b.try(p.session, "Runtime.evaluate", map[string]any{"expression": expression, "awaitPromise": true, "returnByValue": true}, &got); err != nil {
+	if err := p.b.try(p.session, "Runtime.evaluate",
+		map[string]any{"expression": expression, "awaitPromise": true, "returnByValue": true}, &got); err != nil {
 		return err
 	}
 	if got.Thrown != nil {

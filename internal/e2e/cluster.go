@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	formLimit   = 2 * time.Minute // until a cluster has formed or is complete again; generous, for the race detector on a busy machine
+	// until a cluster has formed or is complete again; generous, for the race detector on a busy machine
+	formLimit   = 2 * time.Minute
 	digestLimit = 2 * time.Minute // until all replicas have applied the same entries
 )
 
@@ -177,7 +178,8 @@ func (c *Cluster) agree(of []*Replica) (leader *Replica, err error) {
 		}
 	}
 	if leader == nil {
-		return nil, fmt.Errorf("%s leads, and is none of the %d replicas that were asked or does not know it", name, len(of))
+		return nil, fmt.Errorf("%s leads, and is none of the %d replicas that were asked or does not know it", name,
+			len(of))
 	}
 	return leader, nil
 }

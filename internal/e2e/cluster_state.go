@@ -137,7 +137,8 @@ func (c *Cluster) Digest(r *Replica, minIndex uint64) (d Digest, err error) {
 		return d, err
 	}
 	if d.Index < minIndex || d.Index == 0 || len(d.Digest) != 32 {
-		return d, fmt.Errorf("GET /admin/digest?min_index=%d answers index %d and digest %q", minIndex, d.Index, d.Digest)
+		return d, fmt.Errorf("GET /admin/digest?min_index=%d answers index %d and digest %q", minIndex, d.Index,
+			d.Digest)
 	}
 	if err := c.digests.note(r.URL(""), d); err != nil {
 		c.t.Error(err)

@@ -96,7 +96,8 @@ func patientConfig(t testing.TB, name string) string {
 		t.Fatal(err)
 	}
 	text := string(b)
-	for _, c := range [][2]string{{"timeout connect 1s", "timeout connect 3s"}, {"timeout check   1s", "timeout check 10s"},
+	for _, c := range [][2]string{{"timeout connect 1s", "timeout connect 3s"},
+		{"timeout check   1s", "timeout check 10s"},
 		{" inter 500ms ", " inter 3s fastinter 500ms downinter 500ms "}} { // which limits a check's connection, too
 		if !strings.Contains(text, c[0]) {
 			t.Fatalf("bug: no %q in %s", c[0], name)
@@ -118,7 +119,8 @@ func FrontNetwork(t testing.TB) FrontOptions {
 	base := FreePorts(t, 7)
 	return FrontOptions{
 		Host: prefix + "10", Replicas: [3]string{prefix + "1", prefix + "2", prefix + "3"},
-		Ports: FrontPorts{REST: base, Pull: base + 1, OldPull: base + 2, Reply: base + 3, Heartbeat: base + 4, Stats: base + 5, peer: base + 6},
+		Ports: FrontPorts{REST: base, Pull: base + 1, OldPull: base + 2, Reply: base + 3, Heartbeat: base + 4,
+			Stats: base + 5, peer: base + 6},
 	}
 }
 
@@ -167,9 +169,11 @@ func StartFront(t testing.TB, o FrontOptions) *Front {
 func (f *Front) environment() []string {
 	env := plainEnvironment()
 	for name, value := range map[string]string{
-		"FRONT_HOST": f.Host, "FRONT_REPLICA_1": f.Replicas[0], "FRONT_REPLICA_2": f.Replicas[1], "FRONT_REPLICA_3": f.Replicas[2],
-		"FRONT_REST_PORT": strconv.Itoa(f.Ports.REST), "FRONT_PULL_PORT": strconv.Itoa(f.Ports.Pull), "FRONT_OLD_PULL_PORT": strconv.Itoa(f.Ports.OldPull),
-		"FRONT_REPLY_PORT": strconv.Itoa(f.Ports.Reply), "FRONT_HEARTBEAT_PORT": strconv.Itoa(f.Ports.Heartbeat),
+		"FRONT_HOST":      f.Host,
+		"FRONT_REPLICA_1": f.Replicas[0], "FRONT_REPLICA_2": f.Replicas[1], "FRONT_REPLICA_3": f.Replicas[2],
+		"FRONT_REST_PORT": strconv.Itoa(f.Ports.REST), "FRONT_PULL_PORT": strconv.Itoa(f.Ports.Pull),
+		"FRONT_OLD_PULL_PORT": strconv.Itoa(f.Ports.OldPull),
+		"FRONT_REPLY_PORT":    strconv.Itoa(f.Ports.Reply), "FRONT_HEARTBEAT_PORT": strconv.Itoa(f.Ports.Heartbeat),
 		"FRONT_STATS": f.Addr(f.Ports.Stats),
 	} {
 		env = append(env, name+"="+value)

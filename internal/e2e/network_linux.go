@@ -45,7 +45,8 @@ func newNetwork(t testing.TB) *network {
 		}
 	}
 	sweepNetworks(t)
-	n := &network{t: t, prefix: fmt.Sprintf("%s%d-%d-", networkPrefix, os.Getpid(), networks.Add(1)), subnet: freeSubnet(t)}
+	n := &network{t: t, prefix: fmt.Sprintf("%s%d-%d-", networkPrefix, os.Getpid(), networks.Add(1)),
+		subnet: freeSubnet(t)}
 	outside := fmt.Sprintf("kve%d-%d", os.Getpid(), networks.Load())
 	t.Cleanup(n.remove)
 	for _, words := range []string{
@@ -94,7 +95,8 @@ func (n *network) add() (namespace, host string) {
 // drop drops everything that replica from sends to replica to.
 func (n *network) drop(from, to int) {
 	n.t.Helper()
-	if err := run("ip", "netns exec "+n.namespace(to)+" iptables -w -A INPUT -s "+n.address(from)+" -j DROP"); err != nil {
+	drop := "iptables -w -A INPUT -s " + n.address(from) + " -j DROP"
+	if err := run("ip", "netns exec "+n.namespace(to)+" "+drop); err != nil {
 		n.t.Fatal(err)
 	}
 }

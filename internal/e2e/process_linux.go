@@ -51,7 +51,7 @@ func standsStill(pid int) (bool, error) {
 			return false, err
 		}
 		// pid (name) state ...; a name may hold anything
-		if _, rest, ok := bytes.Cut(stat[bytes.LastIndexByte(stat, ')'):], []byte(" ")); !ok || len(rest) == 0 || rest[0] != 'T' {
+		if !bytes.HasPrefix(stat[bytes.LastIndexByte(stat, ')'):], []byte(") T")) {
 			return false, nil
 		}
 	}

@@ -139,13 +139,15 @@ func (r *Replica) CommandLine() []string {
 	if r.opts.Coordinator {
 		args = []string{"coordinator"}
 	}
-	args = append(args, "--host", r.Host, "--port", strconv.Itoa(r.Ports.REST), "--peer-addr", r.PeerAddr(), "--data-dir", r.DataDir)
+	args = append(args, "--host", r.Host, "--port", strconv.Itoa(r.Ports.REST), "--peer-addr", r.PeerAddr(),
+		"--data-dir", r.DataDir)
 	return append(args, r.opts.Args...)
 }
 
 func (r *Replica) launch() {
 	r.t.Helper()
-	p, err := launch(r.opts.Binary, r.CommandLine(), append(plainEnvironment(), r.opts.Env...), r.logPath, r.opts.namespace)
+	p, err := launch(r.opts.Binary, r.CommandLine(), append(plainEnvironment(), r.opts.Env...), r.logPath,
+		r.opts.namespace)
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -157,7 +159,8 @@ func (r *Replica) launch() {
 func plainEnvironment() []string {
 	var env []string
 	for _, kv := range os.Environ() {
-		if !strings.HasPrefix(kv, "KVCTRL_") && !strings.HasPrefix(kv, "LMCACHE_") && !strings.HasPrefix(kv, "PYTHONHASHSEED=") {
+		if !strings.HasPrefix(kv, "KVCTRL_") && !strings.HasPrefix(kv, "LMCACHE_") &&
+			!strings.HasPrefix(kv, "PYTHONHASHSEED=") {
 			env = append(env, kv)
 		}
 	}

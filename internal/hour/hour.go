@@ -59,7 +59,8 @@ func (h *Hour) Keep(ctx context.Context, count func() Figures) {
 // add adds a point. The first one has no values, and nor has one after a time in which this
 // process stood still.
 func (h *Hour) add(now time.Time, f Figures) {
-	p, took := Point{At: now.Truncate(time.Millisecond), Events: math.NaN(), Lookups: math.NaN(), LookupMs: math.NaN(), CommitMs: math.NaN()}, now.Sub(h.at)
+	none, took := math.NaN(), now.Sub(h.at)
+	p := Point{At: now.Truncate(time.Millisecond), Events: none, Lookups: none, LookupMs: none, CommitMs: none}
 	if took > 0 && took < 3*Every {
 		p.Events = float64(f.Events-h.last.Events) / took.Seconds()
 		p.Lookups = float64(f.Lookups.Count-h.last.Lookups.Count) / took.Seconds()

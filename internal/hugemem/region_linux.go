@@ -118,7 +118,8 @@ func (e *extents) room(size int) int {
 
 func (e *extents) extend(size int) bool {
 	size = max(extentSize, (size+hugePage-1)&^(hugePage-1))
-	mem, err := unix.Mmap(-1, 0, size+hugePage, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE|unix.MAP_NORESERVE)
+	mem, err := unix.Mmap(-1, 0, size+hugePage, unix.PROT_READ|unix.PROT_WRITE,
+		unix.MAP_ANON|unix.MAP_PRIVATE|unix.MAP_NORESERVE)
 	if err != nil {
 		return false
 	}

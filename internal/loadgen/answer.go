@@ -81,7 +81,8 @@ func readHead(head []byte) (status, length int, err error) {
 		var line []byte
 		line, rest, _ = bytes.Cut(rest, []byte("\r\n"))
 		name, value, _ := bytes.Cut(line, []byte(":"))
-		if bytes.EqualFold(name, []byte("Transfer-Encoding")) && bytes.Equal(bytes.TrimSpace(value), []byte("chunked")) {
+		if bytes.EqualFold(name, []byte("Transfer-Encoding")) &&
+			bytes.Equal(bytes.TrimSpace(value), []byte("chunked")) {
 			return status, -1, nil
 		}
 		if !bytes.EqualFold(name, []byte("Content-Length")) {

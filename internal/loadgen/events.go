@@ -87,7 +87,8 @@ func (e *Events) Run(ctx context.Context) (*EventFigures, error) {
 		}
 		defer s.sock.Close()
 		// Keep the queue on this side short, so that the load ends soon after its time.
-		if err := errors.Join(s.sock.SetSndhwm(8), s.sock.SetSndbuf(64<<10), s.sock.SetSndtimeo(100*time.Millisecond), s.sock.SetLinger(5*time.Second),
+		if err := errors.Join(s.sock.SetSndhwm(8), s.sock.SetSndbuf(64<<10), s.sock.SetSndtimeo(100*time.Millisecond),
+			s.sock.SetLinger(5*time.Second),
 			s.sock.Connect("tcp://"+e.Pull[i%len(e.Pull)])); err != nil {
 			return nil, err
 		}
@@ -137,7 +138,8 @@ func (e *Events) register(ctx context.Context, zctx *zmq.Context, ports []int64)
 	for w := range streams {
 		replica := w % e.Connections % len(e.Reply)
 		at[replica] = append(at[replica], &lmcache.RegisterMsg{InstanceID: e.instance(w), IP: e.IP, Port: ports[w]})
-		streams[w] = &stream{instance: e.instance(w), row: uint64(streamKey(row, uint64(w/e.Holders))), evicts: e.Evicts, capacity: uint64(e.Capacity)}
+		streams[w] = &stream{instance: e.instance(w), row: uint64(streamKey(row, uint64(w/e.Holders))),
+			evicts: e.Evicts, capacity: uint64(e.Capacity)}
 	}
 	group, ctx := errgroup.WithContext(ctx)
 	for i, workers := range at {

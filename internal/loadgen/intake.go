@@ -65,7 +65,8 @@ func awaitHeld(ctx context.Context, url, prefix string, want uint64) error {
 			seen, since = keys, time.Now()
 		}
 		if time.Since(since) > patience {
-			return fmt.Errorf("%s has stayed at %d keys for %s, want %d: events were lost, or it counts differently", url, keys, patience, want)
+			return fmt.Errorf("%s has stayed at %d keys for %s, want %d: events were lost, or it counts differently",
+				url, keys, patience, want)
 		}
 		// The request takes CPU time from the controller: use at most a tenth for it.
 		if !pause.For(ctx, max(10*time.Millisecond, 9*time.Since(asked))) {

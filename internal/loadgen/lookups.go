@@ -39,10 +39,13 @@ type LookupFigures struct {
 // repeats the lookup until limit. The match is a hit at instance, or no hit at all if
 // instance is empty.
 func (l *Lookups) Learn(ctx context.Context, prompts []*Prompt, instance string, limit time.Duration) error {
-	return l.learn(ctx, prompts, limit, func(p *Prompt, status int, answer []byte) error { return p.learn(status, answer, instance) })
+	return l.learn(ctx, prompts, limit, func(p *Prompt, status int, answer []byte) error {
+		return p.learn(status, answer, instance)
+	})
 }
 
-func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Duration, learn func(p *Prompt, status int, answer []byte) error) error {
+func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Duration,
+	learn func(p *Prompt, status int, answer []byte) error) error {
 	for _, addr := range l.Addrs {
 		c, err := dial(ctx, addr, time.Now().Add(limit))
 		if err != nil {

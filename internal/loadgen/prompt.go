@@ -17,7 +17,8 @@ const vocabulary = 152_064
 type Prompt struct {
 	Tokens  []int64
 	request []byte
-	layout  []byte // what the answer says of the prompt; its event id changes each time, and so can the reason for a miss
+	// what the answer says of the prompt; its event id changes each time, and so can the reason for a miss
+	layout []byte
 }
 
 // NewPrompts creates prompts with the given number of tokens each, for POST /lookup. The same
@@ -44,7 +45,9 @@ func newPrompts(seed uint64, prompts, tokens int, path, before, after string) []
 }
 
 func request(path, contentType string, body []byte) []byte {
-	return fmt.Appendf(nil, "POST %s HTTP/1.1\r\nHost: controller\r\n%sContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s", path, authorization(), contentType, len(body), body)
+	return fmt.Appendf(nil,
+		"POST %s HTTP/1.1\r\nHost: controller\r\n%sContent-Type: %s\r\nContent-Length: %d\r\n\r\n%s", path,
+		authorization(), contentType, len(body), body)
 }
 
 // learn compares the first answer with what was stored: instance holds all tokens, or
@@ -80,5 +83,6 @@ func (p *Prompt) check(status int, answer []byte) error {
 	if status == http.StatusOK && bytes.Contains(answer, p.layout) {
 		return nil
 	}
-	return fmt.Errorf("a lookup of %d tokens was answered with status %d: %.200s; the first answer was %.200s", len(p.Tokens), status, answer, p.layout)
+	return fmt.Errorf("a lookup of %d tokens was answered with status %d: %.200s; the first answer was %.200s",
+		len(p.Tokens), status, answer, p.layout)
 }

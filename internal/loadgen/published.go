@@ -28,7 +28,8 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 		return nil, err
 	}
 	defer sock.Close()
-	if err := errors.Join(sock.SetSndhwm(0), sock.SetLinger(time.Second), sock.SetRcvtimeo(30*time.Second), sock.Bind(addr)); err != nil {
+	if err := errors.Join(sock.SetSndhwm(0), sock.SetLinger(time.Second), sock.SetRcvtimeo(30*time.Second),
+		sock.Bind(addr)); err != nil {
 		return nil, fmt.Errorf("bind %s: %w", addr, err)
 	}
 	if _, err := sock.RecvBytes(0); err != nil {
@@ -43,7 +44,8 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 				e.Hashes = append(e.Hashes, hash)
 			}
 		}
-		if _, err := sock.SendMessage("", kvevents.Number(began.UnixMicro()+int64(i)), kvevents.AppendBatch(nil, float64(began.Unix()), []kvevents.Event{e}, kvevents.Maps)); err != nil {
+		batch := kvevents.AppendBatch(nil, float64(began.Unix()), []kvevents.Event{e}, kvevents.Maps)
+		if _, err := sock.SendMessage("", kvevents.Number(began.UnixMicro()+int64(i)), batch); err != nil {
 			return nil, err
 		}
 	}

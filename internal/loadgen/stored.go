@@ -52,7 +52,8 @@ func (all *StoredPrompts) Pack() {
 
 // StorePrompts makes an MP server store prompts with all ranks of an engine. They are for POST
 // path: /directory/lookup, /directory/match or /query.
-func StorePrompts(ctx context.Context, addr, name, path string, seed uint64, prompts, size, ranks int) (*StoredPrompts, error) {
+func StorePrompts(ctx context.Context, addr, name, path string, seed uint64,
+	prompts, size, ranks int) (*StoredPrompts, error) {
 	all := askedPrompts(seed, prompts, size, path, ranks)
 	hasher, err := tokens.New(tokens.Blake3, chunkSize)
 	if err != nil {
@@ -100,11 +101,13 @@ func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit tim
 		switch {
 		case all.path == "/directory/lookup":
 			found = bytes.Count(answer, []byte(`"tier":"l2"`)) / all.ranks
-		case bytes.Contains(answer, whole), bytes.Contains(answer, binary.BigEndian.AppendUint32([]byte("longest_matched\xce"), uint32(n*chunkSize))):
+		case bytes.Contains(answer, whole),
+			bytes.Contains(answer, binary.BigEndian.AppendUint32([]byte("longest_matched\xce"), uint32(n*chunkSize))):
 			found = n
 		}
 		if status != http.StatusOK || found != n {
-			return fmt.Errorf("a prompt of %d chunks that is stored was answered with status %d, and %d chunks: %.200s", n, status, found, answer)
+			return fmt.Errorf("a prompt of %d chunks that is stored was answered with status %d, and %d chunks: %.200s",
+				n, status, found, answer)
 		}
 		return nil
 	})

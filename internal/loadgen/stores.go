@@ -152,7 +152,9 @@ const entryStart = `{"key":{"chunk_hash_hex":"`
 // entry appends an entry for one rank's part of the nth chunk of a sequence, and a comma.
 func (s *Stores) entry(b, hash []byte, rank int, ids []byte, nth int) []byte {
 	b = append(append(b, entryStart...), hash...)
-	b = fmt.Appendf(b, `","model_name":%q,"kv_rank":%d,"object_group_id":0,"cache_salt":""},"size_bytes":4194304,"token_ids":%s`, model, chunks.KVRank(s.Ranks, rank), ids)
+	b = fmt.Appendf(b,
+		`","model_name":%q,"kv_rank":%d,"object_group_id":0,"cache_salt":""},"size_bytes":4194304,"token_ids":%s`,
+		model, chunks.KVRank(s.Ranks, rank), ids)
 	return fmt.Appendf(b, `,"token_offset":%d},`, chunkSize*nth)
 }
 
@@ -215,10 +217,13 @@ func putHex(to *[16]byte, v uint64) {
 func (r *reporter) report() error {
 	batch := func(tier, backend string) []byte {
 		r.seq++
-		return fmt.Appendf(nil, `{"instance_id":%q,"incarnation":1790000000,"seq":%d,"event_type":"store","tier":%q,"backend":%q,"entries":[`, r.instance, r.seq, tier, backend)
+		return fmt.Appendf(nil, `{"instance_id":%q,"incarnation":1790000000,"seq":%d,`+
+			`"event_type":"store","tier":%q,"backend":%q,"entries":[`, r.instance, r.seq, tier, backend)
 	}
-	end := fmt.Appendf(nil, `],"shared":false,"ts":%d.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`, time.Now().Unix())
-	status, answer, err := r.send(http.MethodPost, "/events", []byte(`{"batches":[`), batch("l1", "dram"), r.entries, end, []byte(","), batch("l2", "fs"), r.entries, end, []byte("]}"))
+	end := fmt.Appendf(nil, `],"shared":false,"ts":%d.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`,
+		time.Now().Unix())
+	status, answer, err := r.send(http.MethodPost, "/events", []byte(`{"batches":[`), batch("l1", "dram"), r.entries,
+		end, []byte(","), batch("l2", "fs"), r.entries, end, []byte("]}"))
 	switch {
 	case err != nil:
 		return err
@@ -271,7 +276,9 @@ func (c *connection) send(method, path string, body ...[]byte) (status int, answ
 	for _, part := range body {
 		size += len(part)
 	}
-	head := fmt.Appendf(nil, "%s %s HTTP/1.1\r\nHost: coordinator\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", method, path, authorization(), size)
+	head := fmt.Appendf(nil,
+		"%s %s HTTP/1.1\r\nHost: coordinator\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n", method,
+		path, authorization(), size)
 	all := net.Buffers(append([][]byte{head}, body...))
 	if _, err := all.WriteTo(c.conn); err != nil {
 		return 0, nil, err

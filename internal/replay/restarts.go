@@ -13,8 +13,8 @@ import (
 type Restarts struct {
 	Every time.Duration // from one to the next in the trace's time, unless one takes longer
 	Away  time.Duration // until a server is back
-	// Drain and Warm have Ask's replicas drain each server before, and warm it afterwards. Meanwhile, the trace passes in
-	// real time, so that they have as much of it as they would have there.
+	// Drain and Warm have Ask's replicas drain each server before, and warm it afterwards. Meanwhile, the trace passes
+	// in real time, so that they have as much of it as they would have there.
 	Drain, Warm bool
 	Ask         *Query
 	Clock       *Clock
@@ -47,7 +47,9 @@ func (r *Restarts) Go(ctx context.Context, f *Fleet, at time.Duration) error {
 
 func (r *Restarts) steps(f *Fleet, i int) []step {
 	s, back := f.servers[i], time.Duration(0)
-	all := []step{func(_ context.Context, at time.Duration) (bool, error) { return at >= r.Every*time.Duration(i+1), nil }}
+	all := []step{func(_ context.Context, at time.Duration) (bool, error) {
+		return at >= r.Every*time.Duration(i+1), nil
+	}}
 	if r.Drain {
 		all = append(all, r.order("drain", s))
 	}
@@ -104,7 +106,7 @@ func (r *Restarts) order(what string, s *server) step {
 		case now.Status == "interrupted": // the next leader goes on, and whoever asks it again gets its event
 			id, r.Copied = "", r.Copied+now.Copied
 			return false, nil
-		case now.Status != "done" && now.Status != "partial" && now.Status != "failed": // then there was no room, for example
+		case now.Status != "done" && now.Status != "partial" && now.Status != "failed": // as without room
 			return false, fmt.Errorf("%s %s: %s: %s", what, s.ID(), now.Status, now.Detail)
 		}
 		r.Clock.Real(false)

@@ -98,11 +98,12 @@ func (w *Query) Choose(ctx context.Context, f *Fleet, at time.Duration, prompt [
 	if ctx.Err() != nil {
 		return 0, false, context.Cause(ctx)
 	}
-	return f.soonest(at, len(prompt), func(i int) int { return found.Instances[f.servers[i].ID()].Matched }), err != nil, nil
+	has := func(i int) int { return found.Instances[f.servers[i].ID()].Matched }
+	return f.soonest(at, len(prompt), has), err != nil, nil
 }
 
-// call sends a request to one replica after the other until one answers, and stays with that one. What nobody knows (404)
-// leaves into as it is.
+// call sends a request to one replica after the other until one answers, and stays with that one. What nobody knows
+// (404) leaves into as it is.
 func (w *Query) call(ctx context.Context, limit time.Duration, method, path string, body []byte, into any) error {
 	var faults []error
 	for range w.Addrs {

@@ -26,8 +26,9 @@ type coordinator struct {
 
 func newCoordinator(urls []string, key string) *coordinator {
 	return &coordinator{urls: urls, key: key, http: &http.Client{
-		Transport:     http.DefaultTransport.(*http.Transport).Clone(),
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }, // a redirect is an error for LMCache
+		Transport: http.DefaultTransport.(*http.Transport).Clone(),
+		// a redirect is an error for LMCache
+		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}
 }
 

@@ -17,7 +17,9 @@ const maxDelete = 10_000
 // handler is the server's own HTTP port, as far as coordinators use it.
 func (s *Server) handler() http.Handler {
 	m := http.NewServeMux()
-	m.HandleFunc("GET /healthcheck", func(w http.ResponseWriter, _ *http.Request) { answer(w, 200, map[string]string{"status": "healthy"}) })
+	m.HandleFunc("GET /healthcheck", func(w http.ResponseWriter, _ *http.Request) {
+		answer(w, 200, map[string]string{"status": "healthy"})
+	})
 	m.HandleFunc("DELETE /cache/objects", s.deleteObjects)
 	m.HandleFunc("GET /cache/objects", s.listObjects)
 	m.HandleFunc("POST /cache/prefetches", s.prefetch)
@@ -57,7 +59,8 @@ type key struct {
 func (s *Server) objectOf(k key) (o object, ok bool) {
 	hash, err := hex.DecodeString(k.Hash)
 	rank := int(k.Rank >> 16 & 0xff)
-	return object{string(hash), rank}, err == nil && k.Model == s.opts.Model && k.Salt == s.opts.Salt && len(k.Tags) == 0 && k.Group == 0 && k.Rank == chunks.KVRank(s.opts.Ranks, rank)
+	ours := k.Model == s.opts.Model && k.Salt == s.opts.Salt && len(k.Tags) == 0 && k.Group == 0
+	return object{string(hash), rank}, err == nil && ours && k.Rank == chunks.KVRank(s.opts.Ranks, rank)
 }
 
 func (s *Server) deleteObjects(w http.ResponseWriter, r *http.Request) {

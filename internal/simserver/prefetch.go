@@ -37,7 +37,8 @@ func (s *Server) prefetch(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if ask.Model != s.opts.Model || ask.World != s.opts.Ranks {
-		refuse(w, 503, "no layout registered for model_name='%s' world_size=%d; the model has not allocated KV cache on this node yet", ask.Model, ask.World)
+		refuse(w, 503, "no layout registered for model_name='%s' world_size=%d; the model has not allocated KV cache "+
+			"on this node yet", ask.Model, ask.World)
 		return
 	}
 	all := s.chunksOf(ask.Tokens)
@@ -153,5 +154,6 @@ func (s *Server) prefetched(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	delete(s.loads, id)
-	answer(w, 200, map[string]any{"request_id": id, "status": "completed", "found_keys": len(l.parts), "total_keys": l.total})
+	answer(w, 200,
+		map[string]any{"request_id": id, "status": "completed", "found_keys": len(l.parts), "total_keys": l.total})
 }

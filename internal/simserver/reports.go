@@ -97,7 +97,8 @@ func (s *Server) take() (body []byte, batches, entries int, declared bool) {
 		var first []batch
 		for _, t := range s.tiers {
 			if t.most > 0 {
-				first = append(first, batch{kind: "config", tier: t.name, backend: t.backend, capacity: int64(t.most) * s.opts.ChunkBytes})
+				first = append(first, batch{kind: "config", tier: t.name, backend: t.backend,
+					capacity: int64(t.most) * s.opts.ChunkBytes})
 			}
 		}
 		all = append(first, all...)

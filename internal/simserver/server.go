@@ -122,7 +122,8 @@ func (s *Server) join(ctx context.Context) error {
 	for {
 		err := s.register(ctx)
 		if err == nil {
-			err = s.coord.call(ctx, http.MethodPut, "/config/chunk-size", fmt.Appendf(nil, `{"chunk_size":%d}`, s.opts.ChunkSize))
+			err = s.coord.call(ctx, http.MethodPut, "/config/chunk-size",
+				fmt.Appendf(nil, `{"chunk_size":%d}`, s.opts.ChunkSize))
 		}
 		var refused *refusal
 		switch {
@@ -150,7 +151,8 @@ func (s *Server) register(ctx context.Context) error {
 		p2p = s.Addr()
 	}
 	body, err := json.Marshal(map[string]any{
-		"instance_id": s.opts.ID, "ip": host, "http_port": n, "metadata": map[string]string{}, "chunk_size": s.opts.ChunkSize, "p2p_advertised_url": p2p, "mq_port": 0,
+		"instance_id": s.opts.ID, "ip": host, "http_port": n, "metadata": map[string]string{},
+		"chunk_size": s.opts.ChunkSize, "p2p_advertised_url": p2p, "mq_port": 0,
 	})
 	if err != nil {
 		return err
@@ -278,8 +280,8 @@ func (s *Server) Serve(prompt []int64) (stored int) {
 	return stored
 }
 
-// touch makes some parts of a prompt the youngest, and of these its beginning, so that this is evicted last: the rest is of
-// no use without it. LMCache does the same with what it reads, and then with what it stores.
+// touch makes some parts of a prompt the youngest, and of these its beginning, so that this is evicted last: the rest
+// is of no use without it. LMCache does the same with what it reads, and then with what it stores.
 func (s *Server) touch(all []chunk, which func(object) bool) {
 	for _, t := range s.tiers {
 		for _, c := range slices.Backward(all) {

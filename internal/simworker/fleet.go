@@ -61,7 +61,8 @@ func NewFleet(o FleetOptions) (*Fleet, error) {
 		return nil, errors.New("simulated fleet: no endpoint to send to")
 	}
 	if o.Instances < 1 || o.Ranks < 1 || o.Parallel < 1 || o.Worker.Port != 0 || o.Worker.Deaf {
-		return nil, fmt.Errorf("simulated fleet: %d instances of %d ranks, %d in parallel, port %d, deaf %v: want at least 1 of each, port 0, not deaf",
+		return nil, fmt.Errorf("simulated fleet: %d instances of %d ranks, %d in parallel, port %d, deaf %v: want at "+
+			"least 1 of each, port 0, not deaf",
 			o.Instances, o.Ranks, o.Parallel, o.Worker.Port, o.Worker.Deaf)
 	}
 	f := &Fleet{o: o, work: NewWorkload(o.Seed, o.Instances, o.Worker.ChunkSize, o.Workload)}

@@ -131,14 +131,16 @@ func def[T comparable](p *T, v T) {
 func (o Options) validate() error {
 	var faults []error
 	if o.Instance == "" || o.Pull == "" || o.Reply == "" {
-		faults = append(faults, fmt.Errorf("simulated worker: instance %q, pull %q, reply %q: all three are needed", o.Instance, o.Pull, o.Reply))
+		faults = append(faults, fmt.Errorf("simulated worker: instance %q, pull %q, reply %q: all three are needed",
+			o.Instance, o.Pull, o.Reply))
 	}
 	if o.Deaf && o.Port == 0 {
 		faults = append(faults, errors.New("simulated worker: deaf, so the port to register must be given"))
 	}
 	if o.BatchOps < 1 || o.Sync.BatchKeys < 1 || o.MaxQueued < 1 || o.Capacity < 0 {
-		faults = append(faults, fmt.Errorf("simulated worker: batch of %d operations, sync batch of %d keys, queue of %d, capacity %d: "+
-			"want at least 1 (capacity: 0)", o.BatchOps, o.Sync.BatchKeys, o.MaxQueued, o.Capacity))
+		faults = append(faults,
+			fmt.Errorf("simulated worker: batch of %d operations, sync batch of %d keys, queue of %d, capacity %d: "+
+				"want at least 1 (capacity: 0)", o.BatchOps, o.Sync.BatchKeys, o.MaxQueued, o.Capacity))
 	}
 	return errors.Join(faults...)
 }

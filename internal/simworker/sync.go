@@ -65,8 +65,8 @@ func (w *Worker) fullSync(ctx context.Context) bool {
 	return w.awaitThaw(ctx, id, batches, len(keys))
 }
 
-// Outdated reports whether the cache has changed between the listing for the last full sync and its start. If the events
-// of such a change are lost, nothing on the wire shows it, and the replicas have it wrong until the next sync.
+// Outdated reports whether the cache has changed between the listing for the last full sync and its start. If the
+// events of such a change are lost, nothing on the wire shows it, and the replicas have it wrong until the next sync.
 func (w *Worker) Outdated() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -97,7 +97,8 @@ func (w *Worker) awaitThaw(ctx context.Context, id string, batches [][]lmcache.K
 		if !pause.For(ctx, w.opts.Sync.Poll) {
 			return false
 		}
-		m, err := w.asks.ask(ctx, &lmcache.FullSyncStatusMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, SyncID: id})
+		m, err := w.asks.ask(ctx,
+			&lmcache.FullSyncStatusMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, SyncID: id})
 		ret, ok := m.(*lmcache.FullSyncStatusRetMsg)
 		switch {
 		case err != nil || !ok:
@@ -117,7 +118,8 @@ func (w *Worker) awaitThaw(ctx context.Context, id string, batches [][]lmcache.K
 
 // sendBatch queues one batch; if the number is out of range, an empty one.
 func (w *Worker) sendBatch(id string, i int64, batches [][]lmcache.Key) {
-	m := &lmcache.FullSyncBatchMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, Location: LocalCPU, SyncID: id, BatchID: i}
+	m := &lmcache.FullSyncBatchMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, Location: LocalCPU, SyncID: id,
+		BatchID: i}
 	if i >= 0 && i < int64(len(batches)) {
 		m.Keys = batches[i]
 	}

@@ -81,7 +81,8 @@ func New(o Options) (*Worker, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &Worker{opts: o, hasher: hasher, rng: rand.New(rand.NewPCG(o.Seed, uint64(o.Rank))), scripts: maps.Clone(o.Script)}
+	w := &Worker{opts: o, hasher: hasher, rng: rand.New(rand.NewPCG(o.Seed, uint64(o.Rank))),
+		scripts: maps.Clone(o.Script)}
 	return w, nil
 }
 
@@ -155,7 +156,8 @@ func (w *Worker) register(ctx context.Context) error {
 	}
 	ret, ok := m.(*lmcache.RegisterRetMsg)
 	if !ok { // LMCache logs a warning and continues without heartbeats
-		w.opts.Logger.Warn("registration was not answered with RegisterRetMsg", "worker", w.String(), "answer", m.Type())
+		w.opts.Logger.Warn("registration was not answered with RegisterRetMsg",
+			"worker", w.String(), "answer", m.Type())
 		return nil
 	}
 	for _, pair := range ret.ExtraConfig {
@@ -191,7 +193,8 @@ func (w *Worker) beat(ctx context.Context) error {
 		w.mu.Unlock()
 		ret, ok := m.(*lmcache.HeartbeatRetMsg)
 		if !ok {
-			w.opts.Logger.Warn("heartbeat was not answered with HeartbeatRetMsg", "worker", w.String(), "answer", m.Type())
+			w.opts.Logger.Warn("heartbeat was not answered with HeartbeatRetMsg",
+				"worker", w.String(), "answer", m.Type())
 			continue
 		}
 		for _, c := range ret.Commands {
@@ -287,7 +290,8 @@ func (w *Worker) Locations() []string { return w.store.names() }
 
 // Lookup asks the controller which peer holds the keys.
 func (w *Worker) Lookup(ctx context.Context, keys []lmcache.Key) (lmcache.P2PLayout, error) {
-	m, err := w.asks.ask(ctx, &lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: w.opts.Instance, WorkerID: w.opts.Rank})
+	m, err := w.asks.ask(ctx,
+		&lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: w.opts.Instance, WorkerID: w.opts.Rank})
 	if err != nil {
 		return lmcache.P2PLayout{}, err
 	}
@@ -300,7 +304,8 @@ func (w *Worker) Lookup(ctx context.Context, keys []lmcache.Key) (lmcache.P2PLay
 
 // Deregister queues a deregistration.
 func (w *Worker) Deregister() {
-	w.send.message(&lmcache.DeRegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, IP: w.opts.IP, Port: int64(w.port)})
+	w.send.message(&lmcache.DeRegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, IP: w.opts.IP,
+		Port: int64(w.port)})
 }
 
 // Flush waits until everything queued has been passed to the socket, for at most limit, and

@@ -45,7 +45,9 @@ func newIndex(ctx context.Context, endpoint string, blockSize int, configuration
 		return nil, err
 	}
 	pool.Start(ctx)
-	return &index{indexer, blockSize}, kvevents.NewSubscriberManager(pool).EnsureSubscriber(ctx, "local-subscriber", "", endpoint, "", "", events.TopicFilter, false)
+	subscribers := kvevents.NewSubscriberManager(pool)
+	return &index{indexer, blockSize},
+		subscribers.EnsureSubscriber(ctx, "local-subscriber", "", endpoint, "", "", events.TopicFilter, false)
 }
 
 // question is what a router knows of a request.

@@ -33,7 +33,8 @@ func main() {
 	verbosity := flag.Int("v", 0, "how much llm-d logs; 4 is debug, 5 shows every event")
 	flag.Parse()
 
-	log.SetLogger(funcr.New(func(prefix, args string) { fmt.Fprintln(os.Stderr, prefix, args) }, funcr.Options{Verbosity: *verbosity}))
+	log.SetLogger(funcr.New(func(prefix, args string) { fmt.Fprintln(os.Stderr, prefix, args) },
+		funcr.Options{Verbosity: *verbosity}))
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := serve(ctx, *events, *address, *model, *blockSize, *configuration); err != nil {

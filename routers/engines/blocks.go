@@ -81,7 +81,9 @@ func (x *index) take(c *cache, t tier, hash uint64) {
 // drop removes the copies that their cache no longer names so.
 func (x *index) drop(b *block, c *cache, t tier, hash uint64) {
 	x.copies -= len(b.copies)
-	b.copies = slices.DeleteFunc(b.copies, func(o copyOf) bool { return o.hash == hash && o.cache == c.number && o.tier == t })
+	b.copies = slices.DeleteFunc(b.copies, func(o copyOf) bool {
+		return o.hash == hash && o.cache == c.number && o.tier == t
+	})
 	x.copies += len(b.copies)
 	x.release(b)
 }

@@ -152,7 +152,8 @@ func (e *Engines) begin(ctx context.Context, address string, config Pod) *pod {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	for rank := range max(config.Ranks, 1) {
-		s := &stream{network: e.network, index: e.index, log: e.log.With("pod", address, "rank", rank), cache: e.index.join(p),
+		s := &stream{network: e.network, index: e.index, log: e.log.With("pod", address, "rank", rank),
+			cache:   e.index.join(p),
 			changed: func() { e.changed(address) }}
 		s.events, _ = endpoint(config.Events, rank) // Load has checked it
 		if config.Replay != "" {
@@ -168,7 +169,8 @@ func (e *Engines) begin(ctx context.Context, address string, config Pod) *pod {
 }
 
 // hears notes that a pod tells routers itself of a tier. Beside the GPU, only LMCache's connector does: its blocks are
-// whole chunks, and of no kind of attention. vLLM's own offloading is beside LMCache, which still has copies to be told.
+// whole chunks, and of no kind of attention. vLLM's own offloading is beside LMCache, which still has copies to be
+// told.
 func (p *pod) hears(t tier, e *kvevents.Event, chunk int) {
 	if chunk == 0 {
 		chunk = 256 // LMCache's default

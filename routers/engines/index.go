@@ -112,7 +112,8 @@ const (
 const maxSizes = 16
 
 func newIndex(most int64, texts Texts) *index {
-	x := &index{seed: maphash.MakeSeed(), texts: texts, most: most, cost: blockCost, blocks: map[uint64]*block{}, removed: map[uint64]spot{}}
+	x := &index{seed: maphash.MakeSeed(), texts: texts, most: most, cost: blockCost, blocks: map[uint64]*block{},
+		removed: map[uint64]spot{}}
 	x.oldest.older, x.oldest.newer = &x.oldest, &x.oldest
 	if texts != nil {
 		x.cost += textCost

@@ -36,7 +36,8 @@ func apiOf(k kubernetes, o Options) (api, error) {
 	if a.url == "" {
 		host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 		if host == "" || port == "" {
-			return a, errors.New("kubernetes: this is not in a pod, since KUBERNETES_SERVICE_HOST is not set; api_server can name a server")
+			return a, errors.New("kubernetes: this is not in a pod, since KUBERNETES_SERVICE_HOST is not set; " +
+				"api_server can name a server")
 		}
 		a.url = "https://" + net.JoinHostPort(host, port)
 		a.token, a.ca = cmp.Or(a.token, account+"token"), cmp.Or(a.ca, account+"ca.crt")
@@ -56,7 +57,8 @@ func apiOf(k kubernetes, o Options) (api, error) {
 	}
 	if a.dial == nil {
 		// A watch may be silent for minutes. This finds out that the other side is gone.
-		a.dial = (&net.Dialer{Timeout: 10 * time.Second, KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 5 * time.Second, Count: 4}}).DialContext
+		alive := net.KeepAliveConfig{Enable: true, Idle: 10 * time.Second, Interval: 5 * time.Second, Count: 4}
+		a.dial = (&net.Dialer{Timeout: 10 * time.Second, KeepAliveConfig: alive}).DialContext
 	}
 	return a, nil
 }
@@ -77,7 +79,8 @@ func (a api) pods(ctx context.Context, query url.Values) (io.ReadCloser, error) 
 		}
 		req.Header.Set("Authorization", "Bearer "+strings.TrimSpace(string(token)))
 	}
-	to := &http.Transport{DialContext: a.dial, DisableKeepAlives: true, TLSHandshakeTimeout: 10 * time.Second, ResponseHeaderTimeout: 30 * time.Second}
+	to := &http.Transport{DialContext: a.dial, DisableKeepAlives: true, TLSHandshakeTimeout: 10 * time.Second,
+		ResponseHeaderTimeout: 30 * time.Second}
 	if a.ca != "" {
 		pem, err := os.ReadFile(a.ca)
 		if err != nil {

@@ -66,7 +66,8 @@ func fleetsOf(entries []kubernetes, o Options) (all []*fleet, err error) {
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, &fleet{k, &podList{api: api, selector: k.Selector, log: o.Logger}, &podList{api: api, selector: k.Servers, log: o.Logger}})
+		all = append(all, &fleet{k, &podList{api: api, selector: k.Selector, log: o.Logger},
+			&podList{api: api, selector: k.Servers, log: o.Logger}})
 	}
 	return all, nil
 }

@@ -115,7 +115,8 @@ func engineHash(v yamlfile.Value) string {
 	algorithm, root, _ := strings.Cut(v.Text(), "@")
 	profile, err := lmcache.ParseProfile(algorithm + "-bytes-none@" + cmp.Or(root, "seed=vllm-none-hash"))
 	if err != nil || algorithm == "builtin" {
-		v.Fault("vllm_hash is %q, want sha256, sha256_cbor, xxhash or xxhash_cbor, and @seed=N if the engines have PYTHONHASHSEED=N", v.Text())
+		v.Fault("vllm_hash is %q, want sha256, sha256_cbor, xxhash or xxhash_cbor, and @seed=N if the engines have "+
+			"PYTHONHASHSEED=N", v.Text())
 		return ""
 	}
 	return profile.String()

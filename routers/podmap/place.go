@@ -139,9 +139,12 @@ func (p *placing) isOneSet(s sight) bool {
 	for _, e := range s.engines {
 		switch first := s.engines[0]; {
 		case e.set == "":
-			p.problems = append(p.problems, fmt.Sprintf("events_port needs the pods of a StatefulSet, and %s is of none", e.name))
+			p.problems = append(p.problems,
+				fmt.Sprintf("events_port needs the pods of a StatefulSet, and %s is of none", e.name))
 		case e.set != first.set:
-			p.problems = append(p.problems, fmt.Sprintf("events_port needs the pods of one StatefulSet, but %q finds %s and %s", s.Selector, first.name, e.name))
+			p.problems = append(p.problems,
+				fmt.Sprintf("events_port needs the pods of one StatefulSet, but %q finds %s and %s", s.Selector,
+					first.name, e.name))
 		default:
 			continue
 		}

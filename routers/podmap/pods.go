@@ -100,7 +100,8 @@ func (l *podList) note(ctx context.Context, err error) {
 	l.mu.Unlock()
 	switch {
 	case err != nil && was == nil:
-		l.log.Warn("cannot follow pods of Kubernetes; what is known of them stays, and it is tried again", "selector", l.selector, "error", err)
+		l.log.Warn("cannot follow pods of Kubernetes; what is known of them stays, and it is tried again",
+			"selector", l.selector, "error", err)
 	case err == nil && was != nil:
 		l.log.Info("pods of Kubernetes are followed again", "selector", l.selector)
 	}
@@ -156,8 +157,9 @@ func (l *podList) watch(ctx context.Context, at string) (string, error) {
 	period := watchFor + rand.N(watchFor)
 	ctx, cancel := context.WithTimeout(ctx, period+maxPause)
 	defer cancel()
-	body, err := l.api.pods(ctx, url.Values{"labelSelector": {l.selector}, "watch": {"true"}, "allowWatchBookmarks": {"true"},
-		"resourceVersion": {at}, "timeoutSeconds": {strconv.Itoa(int(period.Seconds()))}})
+	body, err := l.api.pods(ctx,
+		url.Values{"labelSelector": {l.selector}, "watch": {"true"}, "allowWatchBookmarks": {"true"},
+			"resourceVersion": {at}, "timeoutSeconds": {strconv.Itoa(int(period.Seconds()))}})
 	if refused, ok := errors.AsType[*refusal](err); ok && refused.code == http.StatusGone {
 		return "", nil
 	}

@@ -31,7 +31,8 @@ type Status struct {
 func (w *Watcher) Status() Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.lost), Examples: w.lost[:min(len(w.lost), maxNames)]}
+	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.lost),
+		Examples: w.lost[:min(len(w.lost), maxNames)]}
 	for _, f := range w.fleets {
 		if err := cmp.Or(f.engines.failing(), f.servers.failing()); err != nil {
 			s.Kubernetes = err.Error()
@@ -49,10 +50,16 @@ func (w *Watcher) Status() Status {
 // Metrics returns the metrics of the map.
 func (w *Watcher) Metrics() prometheus.Collector {
 	return scrape.New(w.Status, []scrape.Family[Status]{
-		scrape.One("kvctrl_kv_events_map_servers", "Engines and MP servers whose pods are known (--kv-events-map).", scrape.Gauge, func(s Status) float64 { return float64(s.Servers) }),
-		scrape.One("kvctrl_kv_events_map_pods", "Pods of these.", scrape.Gauge, func(s Status) float64 { return float64(s.Pods) }),
-		scrape.One("kvctrl_kv_events_map_unplaced_servers", "Registered servers whose address is that of no pod or node of Kubernetes.", scrape.Gauge, func(s Status) float64 { return float64(s.Unplaced) }),
-		{Name: "kvctrl_kv_events_map_failing", Help: "1 while what was known before is used, by source: the newest version of the file has faults, or Kubernetes does not say which pods there are.", Kind: scrape.Gauge, Labels: []string{"source"},
+		scrape.One("kvctrl_kv_events_map_servers", "Engines and MP servers whose pods are known (--kv-events-map).",
+			scrape.Gauge, func(s Status) float64 { return float64(s.Servers) }),
+		scrape.One("kvctrl_kv_events_map_pods", "Pods of these.", scrape.Gauge,
+			func(s Status) float64 { return float64(s.Pods) }),
+		scrape.One("kvctrl_kv_events_map_unplaced_servers",
+			"Registered servers whose address is that of no pod or node of Kubernetes.", scrape.Gauge,
+			func(s Status) float64 { return float64(s.Unplaced) }),
+		{Name: "kvctrl_kv_events_map_failing", Help: "1 while what was known before is used, by source: the newest " +
+			"version of the file has faults, or Kubernetes does not say which pods there are.", Kind: scrape.Gauge,
+			Labels: []string{"source"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(scrape.Flag(s.Fault != ""), "file")
 				emit(scrape.Flag(s.Kubernetes != ""), "kubernetes")

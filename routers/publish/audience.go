@@ -70,7 +70,8 @@ func (p *Publisher) arrange(m *podmap.Map) {
 				now.stated++
 			}
 			pods[entry.Address] = now
-			want := audience{server: server, tiers: p.tiersOf(s, entry.Address), models: s.Models, blockSize: m.BlockSize, engineNames: m.EngineHash != ""}
+			want := audience{server: server, tiers: p.tiersOf(s, entry.Address), models: s.Models,
+				blockSize: m.BlockSize, engineNames: m.EngineHash != ""}
 			if m.Arrays {
 				want.form = kvevents.Arrays
 			}
@@ -105,7 +106,8 @@ func (p *Publisher) arrange(m *podmap.Map) {
 	}
 	p.tree.Open(fresh...)
 	for address, was := range p.pods {
-		if is := pods[address]; is == nil || is.Pod != was.Pod || is.dialled != was.dialled || is.dialling != was.dialling {
+		if is := pods[address]; is == nil || is.Pod != was.Pod || is.dialled != was.dialled ||
+			is.dialling != was.dialling {
 			p.left = append(p.left, &formerly{was, time.Now()})
 		}
 	}

@@ -54,7 +54,8 @@ const keptBatches = 64
 // A kept one may name chunks that are gone by now. So it is of use only while the view still has all
 // changes after it, which the reader hears next.
 func (p *Publisher) next(key batchKey) *batch {
-	if i := slices.IndexFunc(p.recent, func(b *batch) bool { return b.batchKey == key && b.to >= key.audience.view.Lost() }); i >= 0 {
+	usable := func(b *batch) bool { return b.batchKey == key && b.to >= key.audience.view.Lost() }
+	if i := slices.IndexFunc(p.recent, usable); i >= 0 {
 		return p.recent[i]
 	}
 	b := &batch{batchKey: key}
@@ -94,7 +95,8 @@ func (b *batch) encode() []message {
 			_, adapter := routers.SplitAdapter(stored)
 			if events := eventsOf(group, b.audience.blockSize, b.how == goodbye); len(events) > 0 {
 				now := float64(time.Now().UnixMicro()) / 1e6
-				b.messages = append(b.messages, message{model, salted || adapter != "", len(events), kvevents.AppendBatch(nil, now, events, b.audience.form)})
+				b.messages = append(b.messages, message{model, salted || adapter != "", len(events),
+					kvevents.AppendBatch(nil, now, events, b.audience.form)})
 			}
 		}
 	})

@@ -40,7 +40,8 @@ func (p *Publisher) connect(ctx context.Context, endpoint string) {
 		if err == nil {
 			listed.Clear()
 		} else if !said {
-			p.opts.Logger.Warn("a router's name cannot be looked up; those that were found stay", "router", endpoint, "error", err)
+			p.opts.Logger.Warn("a router's name cannot be looked up; those that were found stay", "router", endpoint,
+				"error", err)
 		}
 		said = err != nil
 		for _, h := range hosts {
@@ -50,7 +51,10 @@ func (p *Publisher) connect(ctx context.Context, endpoint string) {
 			}
 			running[h] = true
 			sessions.Go(func() {
-				p.keep(ctx, endpoint, net.JoinHostPort(h, port), func() bool { _, there := listed.Load(h); return there })
+				p.keep(ctx, endpoint, net.JoinHostPort(h, port), func() bool {
+					_, there := listed.Load(h)
+					return there
+				})
 				select {
 				case ended <- h:
 				case <-ctx.Done():
@@ -67,8 +71,8 @@ func (p *Publisher) connect(ctx context.Context, endpoint string) {
 	}
 }
 
-// routersBehind returns the addresses of a name. A machine may have one for each version of IP, and is to be dialled once:
-// routers listen on IPv4, unless there is none. On this machine, dialling finds out.
+// routersBehind returns the addresses of a name. A machine may have one for each version of IP, and is to be dialled
+// once: routers listen on IPv4, unless there is none. On this machine, dialling finds out.
 func (p *Publisher) routersBehind(ctx context.Context, host string) ([]string, error) {
 	if host == "localhost" || host == "" {
 		return []string{host}, nil

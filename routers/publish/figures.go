@@ -61,7 +61,8 @@ type Status struct {
 func (p *Publisher) Status() Status {
 	f := &p.figures
 	s := Status{Connected: f.waiting.Load(), Wanted: len(p.opts.Connect), Dialled: f.dialled.Load(),
-		Events: f.events.Load(), Bytes: f.bytes.Load(), Restated: f.restated.Load(), Cut: f.cut.Load(), Missed: f.missed.Load()}
+		Events: f.events.Load(), Bytes: f.bytes.Load(), Restated: f.restated.Load(),
+		Cut: f.cut.Load(), Missed: f.missed.Load()}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	c := p.tree.Counts()
@@ -73,22 +74,35 @@ func (p *Publisher) Status() Status {
 func (p *Publisher) Metrics() prometheus.Collector {
 	one := scrape.One[Status]
 	return scrape.New(p.Status, []scrape.Family[Status]{
-		{Name: "kvctrl_kv_events_routers", Help: "Routers that this replica sends KV events to, by who has connected: us (--kv-events-connect, only at the leader) or them (ports of pods).", Kind: scrape.Gauge, Labels: []string{"connected_by"},
+		{Name: "kvctrl_kv_events_routers", Help: "Routers that this replica sends KV events to, by who has " +
+			"connected: us (--kv-events-connect, only at the leader) or them (ports of pods).", Kind: scrape.Gauge,
+			Labels: []string{"connected_by"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Connected), "us")
 				emit(float64(s.Dialled), "them")
 			}},
-		one("kvctrl_kv_events_sent_total", "KV events sent to routers.", scrape.Counter, func(s Status) float64 { return float64(s.Events) }),
-		one("kvctrl_kv_events_sent_bytes_total", "Bytes of these.", scrape.Counter, func(s Status) float64 { return float64(s.Bytes) }),
-		one("kvctrl_kv_events_restated_total", "Times that a router was told everything of a pod: when it subscribes, when the pod is new, or when its engine has restarted.", scrape.Counter, func(s Status) float64 { return float64(s.Restated) }),
-		{Name: "kvctrl_kv_events_dropped_total", Help: "What slow routers have missed, by kind: connections closed because nothing was read for a minute, and batches after removals that were forgotten before they were sent.", Kind: scrape.Counter, Labels: []string{"what"},
+		one("kvctrl_kv_events_sent_total", "KV events sent to routers.", scrape.Counter,
+			func(s Status) float64 { return float64(s.Events) }),
+		one("kvctrl_kv_events_sent_bytes_total", "Bytes of these.", scrape.Counter,
+			func(s Status) float64 { return float64(s.Bytes) }),
+		one("kvctrl_kv_events_restated_total", "Times that a router was told everything of a pod: when it "+
+			"subscribes, when the pod is new, or when its engine has restarted.", scrape.Counter,
+			func(s Status) float64 { return float64(s.Restated) }),
+		{Name: "kvctrl_kv_events_dropped_total", Help: "What slow routers have missed, by kind: connections closed " +
+			"because nothing was read for a minute, and batches after removals that were forgotten before they were " +
+			"sent.", Kind: scrape.Counter, Labels: []string{"what"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Cut), "connection")
 				emit(float64(s.Missed), "removals")
 			}},
-		one("kvctrl_kv_events_chunks", "Chunks whose tokens and place are known.", scrape.Gauge, func(s Status) float64 { return float64(s.Chunks) }),
-		one("kvctrl_kv_events_odd_chunks", "Chunks of these that cannot be told, because their size is no multiple of the routers' blocks.", scrape.Gauge, func(s Status) float64 { return float64(s.Odd) }),
-		{Name: "kvctrl_kv_events_copies", Help: "Copies of these at servers: told to routers, or why not. no_beginning: a chunk before it is missing there, or only in tiers that are not told; no_pods: the map has none for the server.", Kind: scrape.Gauge, Labels: []string{"state"},
+		one("kvctrl_kv_events_chunks", "Chunks whose tokens and place are known.", scrape.Gauge,
+			func(s Status) float64 { return float64(s.Chunks) }),
+		one("kvctrl_kv_events_odd_chunks",
+			"Chunks of these that cannot be told, because their size is no multiple of the routers' blocks.",
+			scrape.Gauge, func(s Status) float64 { return float64(s.Odd) }),
+		{Name: "kvctrl_kv_events_copies", Help: "Copies of these at servers: told to routers, or why not. " +
+			"no_beginning: a chunk before it is missing there, or only in tiers that are not told; no_pods: the map " +
+			"has none for the server.", Kind: scrape.Gauge, Labels: []string{"state"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Told), "told")
 				emit(float64(s.Broken), "no_beginning")

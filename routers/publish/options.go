@@ -77,8 +77,8 @@ const (
 	// patience is how long a router may not read at all before it is disconnected. It gets
 	// everything anew when it comes back.
 	patience = time.Minute
-	// catchUp is how long a replica may take to learn what another one has told a router. Until then, it does not rely on
-	// what it has told itself.
+	// catchUp is how long a replica may take to learn what another one has told a router. Until then, it does not rely
+	// on what it has told itself.
 	catchUp = time.Minute
 	// catchUpLimit is how long a router that has dialled waits for a replica that has not caught up, or has no leader.
 	catchUpLimit = 5 * time.Second

@@ -74,7 +74,8 @@ func (p *ports) retry(ctx context.Context) {
 			p.bound(l.pod, port.listener.Addr(), port.replayPort())
 		} else if !port.said {
 			port.said = true
-			p.log.Error("routers cannot dial the port of a pod: change its events or replay in the map, or stop what uses the port", "pod", l.pod, "error", err)
+			p.log.Error("routers cannot dial the port of a pod: change its events or replay in the map, or stop what "+
+				"uses the port", "pod", l.pod, "error", err)
 		}
 	}
 }

@@ -54,7 +54,8 @@ func New(o Options) *Publisher {
 	if o.bound == nil {
 		o.bound = func(string, net.Addr, int) {}
 	}
-	p := &Publisher{opts: o, tree: tree.New(0, nil), restated: make(chan struct{}, 1), restate: map[string]bool{}, changed: make(chan struct{})}
+	p := &Publisher{opts: o, tree: tree.New(0, nil), restated: make(chan struct{}, 1), restate: map[string]bool{},
+		changed: make(chan struct{})}
 	p.ports.serve, p.ports.bound, p.ports.log = p.serve, o.bound, o.Logger
 	return p
 }
@@ -159,8 +160,8 @@ func (p *Publisher) follow(ctx context.Context, m *podmap.Map, fail context.Canc
 	}
 }
 
-// serve runs a session with a router that has dialled a pod's port. A replica that has just started catches up first. But
-// if nobody leads, what this one has is better than nothing.
+// serve runs a session with a router that has dialled a pod's port. A replica that has just started catches up first.
+// But if nobody leads, what this one has is better than nothing.
 func (p *Publisher) serve(ctx context.Context, c net.Conn, l listening) {
 	for begun := time.Now(); p.opts.Ready() != nil && time.Since(begun) < catchUpLimit; {
 		if !pause.For(ctx, gather) {

@@ -67,7 +67,8 @@ func (p *Publisher) meet(ctx context.Context, c io.ReadWriteCloser, only *podmap
 	if err != nil {
 		return err
 	}
-	s := &session{p: p, only: only, to: to, seq: p.figures.begin(), unsure: time.Now().Add(catchUp), alone: p.opts.Ready() != nil,
+	s := &session{p: p, only: only, to: to, seq: p.figures.begin(), unsure: time.Now().Add(catchUp),
+		alone:    p.opts.Ready() != nil,
 		arranged: -1, filters: map[string]bool{}, woken: make(chan struct{}, 1)}
 	p.figures.routers(only, 1)
 	defer p.figures.routers(only, -1)

@@ -38,7 +38,8 @@ func (e *Endpoint) find(q *request) error {
 		}
 	}
 	if !known {
-		return &rest.Problem{Code: rest.CodeNotFound, Plain: true, Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
+		return &rest.Problem{Code: rest.CodeNotFound, Plain: true,
+			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
 	q.pods = merge(q.pods, len(q.Tokens))
 	e.counts.answered(len(q.Tokens), q.pods)

@@ -26,11 +26,14 @@ const (
 var (
 	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "tags"}
 	jsonSchema = rest.Schema{
-		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32, Doc: "The whole prompt, from its first token on."},
+		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32,
+			Doc: "The whole prompt, from its first token on."},
 		{Name: jsonFields[jsonModel], Kind: rest.KindString, Required: true, Doc: "As requests call it."},
 		{Name: jsonFields[jsonSalt], Kind: rest.KindString, Nullable: true, Doc: "The tenant. Default: none."},
-		{Name: jsonFields[jsonLoRA], Kind: rest.KindString, Nullable: true, Doc: "The adapter, for what engines report. Default: none."},
-		{Name: jsonFields[jsonTags], Kind: rest.KindTexts, Nullable: true, Doc: "For MP servers: the tags of the prompt's chunks. Default: none, as the base model's have."},
+		{Name: jsonFields[jsonLoRA], Kind: rest.KindString, Nullable: true,
+			Doc: "The adapter, for what engines report. Default: none."},
+		{Name: jsonFields[jsonTags], Kind: rest.KindTexts, Nullable: true,
+			Doc: "For MP servers: the tags of the prompt's chunks. Default: none, as the base model's have."},
 	}
 )
 

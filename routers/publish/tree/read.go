@@ -64,7 +64,8 @@ func (v *View) Read(from uint64, again bool, most int, into []Item) (items []Ite
 		}
 		n.read = v.tree.turn
 		touched = append(touched, n)
-		into = append(into, Item{Model: n.model, Salt: n.salt, Hash: n.hash, Blocks: n.blocks, Names: n.names, Last: was})
+		into = append(into,
+			Item{Model: n.model, Salt: n.salt, Hash: n.hash, Blocks: n.blocks, Names: n.names, Last: was})
 		size += max(n.text.Len(), n.blocks, 1) // what is taken back has no text, but names
 	}
 	for i, n := range touched {

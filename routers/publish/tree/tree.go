@@ -73,7 +73,8 @@ type Namer func(before []byte, text routers.Text) (names []uint64, after []byte)
 // New returns an empty tree for routers with blocks of so many tokens. name is nil if their names
 // need not follow from the text.
 func New(blockSize int, name Namer) *Tree {
-	return &Tree{blockSize: blockSize, name: name, spaces: map[[2]string]*space{}, servers: map[string]*server{}, most: maxChanges}
+	return &Tree{blockSize: blockSize, name: name, spaces: map[[2]string]*space{}, servers: map[string]*server{},
+		most: maxChanges}
 }
 
 // BlockSize returns the tokens in each of the routers' blocks.

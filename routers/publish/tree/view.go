@@ -162,9 +162,11 @@ func (c *chunk) unmark(v *View) {
 	c.marks = slices.Delete(c.marks, i, i+1)
 }
 
-// tell comes after that of the chunk before. vLLM names salted ones by their salt, too, and those of an adapter by that.
+// tell comes after that of the chunk before. vLLM names salted ones by their salt, too, and those of an adapter by
+// that.
 func (v *View) tell(n *chunk, tiers routers.Tiers) {
-	if _, adapter := routers.SplitAdapter(n.model); v.tree.name != nil && n.names == nil && n.salt == "" && adapter == "" {
+	_, adapter := routers.SplitAdapter(n.model)
+	if v.tree.name != nil && n.names == nil && n.salt == "" && adapter == "" {
 		var before []byte
 		if n.parent != nil {
 			before = n.parent.after
@@ -177,7 +179,9 @@ func (v *View) tell(n *chunk, tiers routers.Tiers) {
 }
 
 func (v *View) untell(n *chunk) {
-	i, _ := slices.BinarySearchFunc(v.told, n.mark(v).since, func(e told, at uint64) int { return cmp.Compare(e.at, at) })
+	i, _ := slices.BinarySearchFunc(v.told, n.mark(v).since, func(e told, at uint64) int {
+		return cmp.Compare(e.at, at)
+	})
 	v.told[i].chunk = nil
 	n.unmark(v)
 	if v.gone++; v.gone > 64 && v.gone > len(v.told)/2 {
