@@ -18,42 +18,52 @@ func TestFile(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	f := File[string]{Name: name, Parse: func(b []byte) (string, error) {
-		if string(b) == "bad" {
+	passing := false
+	parse := func(b []byte) (string, error) {
+		if string(b) == "faulty" || passing {
 			return "", errors.New("it is bad")
 		}
 		return string(b), nil
-	}}
-	if err := f.Open(); err == nil {
+	}
+	if _, err := File(name, parse, nil); err == nil {
 		t.Error("no file, and no error")
 	}
 	write("one")
-	if err := f.Open(); err != nil {
+	var told error
+	f, err := File(name, parse, func(err error) { told = err })
+	if err != nil {
 		t.Fatal(err)
 	}
-	look := func(isNew bool, value, fault string) {
+	look := func(value, fault string) {
 		t.Helper()
-		if got := f.Look(); got != isNew || f.Value != value || (f.Fault == nil) != (fault == "") || f.Fault != nil && !strings.Contains(f.Fault.Error(), fault) {
-			t.Errorf("new: %v, %q, %v", got, f.Value, f.Fault)
+		told = nil
+		if got := f.Get(); got != value || (told == nil) != (fault == "") || told != nil && !strings.Contains(told.Error(), fault) {
+			t.Errorf("%q, %v; want %q, %q", got, told, value, fault)
 		}
 	}
-	look(false, "one", "")
+	look("one", "")
 	write("tw")
-	look(false, "one", "")
-	write("two")
-	look(false, "one", "")
-	look(true, "two", "")
-	look(false, "two", "")
-	write("bad")
-	look(false, "two", "")
-	look(true, "two", "file: it is bad")
-	look(false, "two", "it is bad")
+	look("one", "")
+	write("two!")
+	look("one", "")
+	look("two!", "")
+	look("two!", "")
+	write("faulty")
+	look("two!", "")
+	look("two!", "file: it is bad")
+	look("two!", "")
 	if err := os.Remove(name); err != nil {
 		t.Fatal(err)
 	}
-	look(false, "two", "it is bad")
-	look(true, "two", "no such file")
-	write("two")
-	look(false, "two", "no such file")
-	look(true, "two", "")
+	look("two!", "")
+	look("two!", "no such file")
+	write("three")
+	look("two!", "")
+	look("three", "")
+	write("4")
+	passing = true // as when there are too many open files
+	look("three", "")
+	look("three", "it is bad")
+	passing = false
+	look("4", "")
 }

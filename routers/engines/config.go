@@ -31,13 +31,8 @@ const (
 // Load reads the file with the engines: a map with the key pods, from the address of an engine as
 // routers have it to its Pod.
 func Load(name string) (map[string]Pod, error) {
-	f := fileOf(name)
-	err := f.Open()
-	return f.Value, err
-}
-
-func fileOf(name string) reload.File[map[string]Pod] {
-	return reload.File[map[string]Pod]{Name: name, Parse: parse}
+	f, err := reload.File(name, parse, func(error) {})
+	return f.Get(), err
 }
 
 func parse(b []byte) (pods map[string]Pod, err error) {

@@ -35,7 +35,7 @@ type Options struct {
 //
 // Concurrency: any number of goroutines, but Serve runs once.
 type Engines struct {
-	file    reload.File[map[string]Pod] // only Serve uses it
+	file    *reload.Value[map[string]Pod] // nil if there is none
 	found   func() map[string]Pod
 	network network
 	log     hclog.Logger
@@ -80,8 +80,11 @@ func open(o Options, n network) (*Engines, error) {
 	if o.File == "" {
 		return e, nil
 	}
-	e.file = fileOf(o.File)
-	return e, e.file.Open()
+	var err error
+	e.file, err = reload.File(o.File, parse, func(err error) {
+		e.log.Error("the file with the engines cannot be read; those before it stay", "error", err)
+	})
+	return e, err
 }
 
 // Serve follows the events of the engines in the file until ctx ends.
@@ -100,10 +103,9 @@ func (e *Engines) Serve(ctx context.Context) error {
 		maps.DeleteFunc(found, func(address string, _ Pod) bool { return now.Sub(seen[address]) > maxAway })
 		maps.DeleteFunc(seen, func(address string, at time.Time) bool { return now.Sub(at) > maxAway })
 		wanted := maps.Clone(found)
-		if e.file.Name != "" && e.file.Look() && e.file.Fault != nil {
-			e.log.Error("the file with the engines cannot be read; those before it stay", "error", e.file.Fault)
+		if e.file != nil {
+			maps.Copy(wanted, e.file.Get())
 		}
-		maps.Copy(wanted, e.file.Value)
 		e.follow(ctx, wanted)
 		select {
 		case <-tick.C:

@@ -40,7 +40,8 @@ type Watcher struct {
 	opts Options
 
 	// Only Open and Serve use these.
-	file    reload.File[*Map]
+	file    *reload.Value[*Map]
+	says    *Map         // the newest valid version of file
 	follows []kubernetes // entries of the file, of which the fleets are
 
 	mu       sync.Mutex
@@ -58,10 +59,11 @@ func Open(o Options) (*Watcher, error) {
 		o.Logger = hclog.NewNullLogger()
 	}
 	w := &Watcher{opts: o, changed: make(chan struct{})}
-	w.file = reload.File[*Map]{Name: o.File, Parse: w.parse}
-	if err := w.file.Open(); err != nil {
+	var err error
+	if w.file, err = reload.File(o.File, w.parse, w.failed); err != nil {
 		return nil, err
 	}
+	w.says = w.file.Get()
 	w.combine()
 	return w, nil
 }
@@ -85,7 +87,7 @@ func (w *Watcher) Changed() <-chan struct{} {
 // FindsEngines reports whether the file says where engines in Kubernetes publish their own events. It is for the start,
 // before Serve.
 func (w *Watcher) FindsEngines() bool {
-	return slices.ContainsFunc(w.file.Value.kubernetes, func(k kubernetes) bool { return k.VLLM != 0 })
+	return slices.ContainsFunc(w.says.kubernetes, func(k kubernetes) bool { return k.VLLM != 0 })
 }
 
 // Serve keeps the map up to date until ctx ends.
@@ -124,18 +126,25 @@ func (w *Watcher) follow(ctx context.Context) (end func()) {
 	}
 }
 
-// look reads the file again.
+// look reads the file again if it has changed.
 func (w *Watcher) look() {
-	if !w.file.Look() {
+	says := w.file.Get()
+	if says == w.says {
 		return
 	}
+	w.says = says
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.fault = ""; w.file.Fault != nil {
-		w.fault = w.file.Fault.Error()
-		w.opts.Logger.Error("the new version of the file with the pods of servers is not used, the last one stays",
-			"error", w.fault)
-	}
+	w.fault = ""
+}
+
+// failed notes why the newest version of the file is not used.
+func (w *Watcher) failed(err error) {
+	w.opts.Logger.Error("the new version of the file with the pods of servers is not used, the last one stays",
+		"error", err)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.fault = err.Error()
 }
 
 // parse also begins new fleets if the file has others now.
@@ -169,7 +178,7 @@ func (w *Watcher) combine() {
 	if len(w.fleets) > 0 && w.opts.Servers != nil {
 		registered = w.opts.Servers()
 	}
-	m, problems, lost := place(w.file.Value, sights, registered)
+	m, problems, lost := place(w.says, sights, registered)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
