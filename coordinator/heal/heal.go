@@ -48,13 +48,14 @@ type Healer struct {
 	opts Options
 	// Passes counts the looks for something to repair. One fails if its repair does.
 	Passes passes.Loop
-	said   seldom.Limiter
+	said   *seldom.Limiter
 }
 
 // New returns a Healer. Its LeaderTask must run for it to do anything.
 func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return &Healer{opts: o, Passes: passes.Loop{Interval: checkEvery}, said: seldom.Limiter{Every: time.Minute, Max: 1}}
+	said := &seldom.Limiter{Every: time.Minute, Max: 1}
+	return &Healer{opts: o, Passes: passes.Loop{Interval: checkEvery}, said: said}
 }
 
 // LeaderTask repairs one pool after the other.

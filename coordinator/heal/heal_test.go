@@ -529,3 +529,34 @@ func processorTime(t *testing.T) time.Duration {
 	}
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
+
+// endless are servers that answer nothing.
+type endless struct{}
+
+func (endless) Adapters(ctx context.Context, of directory.Server) ([]string, error) {
+	if of.ID == "lists nothing" {
+		return nil, nil
+	}
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func (endless) List(ctx context.Context, _ directory.Server, _, _ string, _ int) (servers.Page, error) {
+	<-ctx.Done()
+	return servers.Page{}, ctx.Err()
+}
+
+// TestHealer_Deadlines: each question has one, whatever asks the servers.
+func TestHealer_Deadlines(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+		defer cancel()
+		for _, id := range []string{"tells nothing", "lists nothing"} {
+			from, began := directory.Server{Registration: directory.Registration{ID: id}}, time.Now()
+			err := New(Options{Servers: endless{}}).repair(ctx, directory.Repair{}, from)
+			if took := time.Since(began); err == nil || took != servers.DefaultDeadline {
+				t.Errorf("%s: %v after %v", id, err, took)
+			}
+		}
+	})
+}

@@ -105,7 +105,9 @@ func (r *repair) step(ctx context.Context, s directory.Step) error {
 
 // listable asks whether the server can list the pool, and all of it.
 func (r *repair) listable(ctx context.Context) (bool, error) {
-	types, err := r.opts.Servers.Adapters(ctx, r.from)
+	ask, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
+	types, err := r.opts.Servers.Adapters(ask, r.from)
 	var refused *servers.Error
 	if err != nil && !(errors.As(err, &refused) && refused.Failure == servers.Refused) { // not every server can tell
 		return false, fmt.Errorf("%s does not tell its adapters: %w", r.from.ID, err)
@@ -128,6 +130,8 @@ func (r *repair) listable(ctx context.Context) (bool, error) {
 
 // page returns a page, if it makes sense.
 func (r *repair) page(ctx context.Context, from directory.Server, token string, size int) (servers.Page, error) {
+	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
 	p, err := r.opts.Servers.List(ctx, from, r.Backend, token, size)
 	switch {
 	case err != nil:

@@ -37,6 +37,8 @@ type Client struct {
 	http  *http.Client
 	key   string
 	calls chan struct{} // a semaphore
+	// deadline is the limit for each request of a Commander. Others bring theirs in the context.
+	deadline time.Duration
 }
 
 // NewClient returns a client that shows an API key, or none if it is empty. over sends the
@@ -88,19 +90,18 @@ type answer struct {
 
 // call sends a request to a server and returns its answer. path may contain escapes.
 func (c *Client) call(ctx context.Context, to directory.Server, method, path string, query url.Values, body any) (a answer, err error) {
-	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
-	defer cancel()
+	if c.deadline != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.deadline)
+		defer cancel()
+	}
 	if loopback.Astray(to.Notes().From, to.IP) {
 		return a, &Error{Unreachable, fmt.Sprintf("not sent: it has registered %s from another machine, "+
 			"which leads to this one; it needs --coordinator-advertise-ip", to.Address())}
 	}
 	var content io.Reader = http.NoBody
 	if body != nil {
-		b, err := json.Marshal(body)
-		if err != nil {
-			return a, err
-		}
-		content = bytes.NewReader(b)
+		content = bytes.NewReader(asJSON(body))
 	}
 	select {
 	case c.calls <- struct{}{}:

@@ -36,13 +36,12 @@ type Options struct {
 	Directory *directory.Directory
 	Client    *Client
 	Eviction  Eviction
-	Texts     func() (Texts, error) // of the chunks that are known
-	Leader    alive.Leader          // who knows how far moves, drains and warm-ups are
 
-	Logger hclog.Logger
-	// Deprecated: neither has an effect: a request has DefaultDeadline.
-	Deadline time.Duration
-	Now      func() time.Time
+	Texts    func() (Texts, error) // of the chunks that are known; without it, drains and warm-ups fail
+	Leader   alive.Leader          // who knows how far those and moves are; without it, only their end is known
+	Deadline time.Duration         // for one request to a server (DefaultDeadline)
+	Logger   hclog.Logger
+	Now      func() time.Time // the clock of events and evictions
 }
 
 // Limits of commands.
@@ -72,8 +71,20 @@ type Commander struct {
 // NewCommander returns a commander. It works while its LeaderTasks run.
 func NewCommander(o Options) *Commander {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	if o.Now == nil {
+		o.Now = time.Now
+	}
+	if o.Texts == nil {
+		o.Texts = func() (Texts, error) { return nil, errors.New("the tokens of chunks are not known here") }
+	}
+	if o.Client != nil {
+		limited := *o.Client // with the same connections
+		limited.deadline = cmp.Or(o.Deadline, DefaultDeadline)
+		o.Client = &limited
+	}
 	commands := lifecycle.Options{
-		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: logWait, MaxOpen: maxOpen, MaxTokens: maxTokens, Now: time.Now,
+		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Now: o.Now,
+		LogWait: logWait, MaxOpen: maxOpen, MaxTokens: maxTokens,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: passes.Loop{Interval: o.Eviction.Every}}
 	commands.Ended = func(_ registry.CommandKind, ev registry.Event, _ error, _ time.Duration) { c.underway.Delete(ev.ID) }

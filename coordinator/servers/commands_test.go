@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/registry"
@@ -240,6 +242,72 @@ func TestDelete_PinsNotSaved(t *testing.T) {
 		var failed *lifecycle.CommandError
 		if !errors.As(err, &failed) || failed.Event.State != registry.EventPartial || !strings.Contains(err.Error(), "1 keys deleted, but some are still pinned: no room") {
 			t.Error(err)
+		}
+	})
+}
+
+// TestOptions_Deadline: a command waits for its server for as long as the options say, and a client alone for as long
+// as its caller wants.
+func TestOptions_Deadline(t *testing.T) {
+	for _, deadline := range []time.Duration{0, time.Second, 5 * time.Minute} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t, Eviction{}, "a")
+			f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
+				<-r.Context().Done()
+				return true
+			}
+			client := NewClient("", f)
+			f.Commander = NewCommander(Options{Log: f.state, Registry: f.state.Registry, Directory: f.dir,
+				Client: client, Deadline: deadline})
+			defer f.lead()()
+			want := cmp.Or(deadline, DefaultDeadline)
+			for what, send := range map[string]func(r Request) error{
+				"delete":   func(r Request) error { return second(f.Delete(t.Context(), r, keysOf(1), 1, 0)) },
+				"prefetch": func(r Request) error { return second(f.Prefetch(t.Context(), r)) },
+				"list": func(Request) error {
+					ctx, cancel := context.WithTimeout(t.Context(), want)
+					defer cancel()
+					to, _ := f.dir.Server("a")
+					return second(client.List(ctx, to, "", "", 1))
+				},
+			} {
+				began := time.Now()
+				err := send(Request{EventID: what, Kind: registry.CommandKind(what), Server: "a"})
+				if took := time.Since(began); err == nil || took != want {
+					t.Errorf("%s with deadline %v: %v after %v", what, deadline, err, took)
+				}
+			}
+		})
+	}
+}
+
+// TestOptions_Now: events have the time of the clock in the options.
+func TestOptions_Now(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, at := newFleet(t, Eviction{}, "a"), time.Now().Add(time.Hour)
+		f.Commander = NewCommander(Options{Log: f.state, Registry: f.state.Registry, Directory: f.dir,
+			Client: NewClient("", f), Now: func() time.Time { return at }})
+		defer f.lead()()
+		_, err := f.Prefetch(t.Context(), Request{EventID: "e", Kind: registry.CommandPrefetch, Server: "a"})
+		if ev, _ := f.state.Registry().Event("e"); err != nil || int64(ev.Created) != at.UnixMicro() {
+			t.Errorf("created at %d, want %d: %v", ev.Created, at.UnixMicro(), err)
+		}
+	})
+}
+
+// TestOptions_Fewest: without texts and a leader to ask, a drain fails and says why.
+func TestOptions_Fewest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, Eviction{}, "a")
+		defer f.lead()()
+		id, err := f.Copy(t.Context(), "a", directory.Copying{Drain: true})
+		synctest.Wait()
+		ev, _ := f.state.Registry().Event(id)
+		if now := f.Copied(t.Context(), &ev); err != nil || ev.State != registry.EventFailed || now.Error == "" {
+			t.Errorf("%s, %+v: %v", ev.State, now, err)
+		}
+		if m := f.Moved(t.Context(), &registry.Event{ID: "m", State: registry.EventRunning}); m.Phase != "load" {
+			t.Errorf("%+v", m)
 		}
 	})
 }

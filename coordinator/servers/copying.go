@@ -253,6 +253,9 @@ func (c *Commander) Copied(ctx context.Context, ev *registry.Event) (now Copied)
 
 // ask asks the leader how far a command is. Without an answer, it is under way, and no more is known.
 func (c *Commander) ask(ctx context.Context, event string, into any) {
+	if c.opts.Leader == nil {
+		return
+	}
 	if b, err := alive.Ask(ctx, c.opts.Leader, MovesPath, []byte(event), c.progress); err == nil {
 		_ = json.Unmarshal(b, into)
 	}

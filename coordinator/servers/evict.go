@@ -54,20 +54,20 @@ func (c *Commander) evict(ctx context.Context, _ uint64) error {
 // delete.
 func (c *Commander) reportsDue() time.Duration {
 	for _, ev := range c.opts.Registry().Events(registry.EventFilter{Kind: registry.CommandEvict}, 1) {
-		return min(time.UnixMicro(int64(ev.Created)).Add(reportedWithin).Sub(time.Now()), reportedWithin)
+		return min(time.UnixMicro(int64(ev.Created)).Add(reportedWithin).Sub(c.opts.Now()), reportedWithin)
 	}
 	return 0
 }
 
 // look evicts for all tenants that are over their quota.
 func (e *evictor) look(ctx context.Context) {
-	now := time.Now()
+	now := e.opts.Now()
 	e.rounds = slices.DeleteFunc(e.rounds, func(p *plan) bool { return e.ended(ctx, p, now) })
 	p := e.plan(ctx, now)
 	if ctx.Err() != nil {
 		return
 	}
-	if e.Looks.Done(time.Now(), nil); p.copies > 0 {
+	if e.Looks.Done(e.opts.Now(), nil); p.copies > 0 {
 		e.send(ctx, p)
 	}
 }
@@ -81,7 +81,7 @@ func (e *evictor) send(ctx context.Context, p *plan) {
 	job := lifecycle.Job{ID: NewEventID(registry.CommandEvict), Kind: registry.CommandEvict, Source: registry.Target{Location: chunks.L2.String()}, Tokens: int64(p.copies)}
 	_, err := e.commands.Do(ctx, job, true, func() (lifecycle.Work, error) {
 		return func(t *lifecycle.Turn) (f registry.EventFinish, err error) {
-			defer func() { p.late = time.Now().Add(reportedWithin); close(p.sent) }()
+			defer func() { p.late = e.opts.Now().Add(reportedWithin); close(p.sent) }()
 			if err = t.Begin(workers); err == nil {
 				f = e.carryOut(t.Context(), p, workers)
 			}

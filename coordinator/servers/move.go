@@ -242,7 +242,7 @@ func (c *Commander) empties(is func(from, to string) bool) bool {
 // mayHaveEmptied reports whether a command may have had its source delete something in memory that is not reported yet.
 func (c *Commander) mayHaveEmptied(ev *registry.Event) bool {
 	switch {
-	case ev.State.Final() && time.Now().Sub(time.UnixMicro(int64(ev.Finished))) >= reportedWithin:
+	case ev.State.Final() && c.opts.Now().Sub(time.UnixMicro(int64(ev.Finished))) >= reportedWithin:
 		return false
 	case ev.Kind == registry.CommandDelete:
 		return ev.Source.Location != "l2"

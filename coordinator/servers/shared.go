@@ -27,7 +27,7 @@ func (c *Commander) compareAfter() time.Duration {
 func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
 	after := c.compareAfter()
 	// The first and the last delete that no listing was late enough for. Older ones were the last leader's.
-	first, last := time.Time{}, time.Now().Add(-2*after)
+	first, last := time.Time{}, c.opts.Now().Add(-2*after)
 	for pause.For(ctx, after/60) {
 		for _, kind := range []registry.CommandKind{registry.CommandEvict, registry.CommandDelete} {
 			for _, ev := range c.opts.Registry().Events(registry.EventFilter{Kind: kind}, 1) {
@@ -38,7 +38,7 @@ func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
 				}
 			}
 		}
-		if first.IsZero() || time.Now().Sub(first) < after || c.doubtShared(ctx) != nil {
+		if first.IsZero() || c.opts.Now().Sub(first) < after || c.doubtShared(ctx) != nil {
 			continue
 		}
 		if first.Equal(last) {
