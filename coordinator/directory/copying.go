@@ -58,6 +58,7 @@ func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) b
 		}
 	}
 	d.servers.set(id, changed)
+	delete(d.dropped, id)
 	d.noted.Add(1)
 	return true
 }
@@ -70,11 +71,52 @@ func (r *Registration) Copying() (x Copying) {
 	return x
 }
 
-// dropNote is for a server that leaves or registers anew: what was copied for it is over.
+// droppedNote is what was copied for a process of a server when its registration ended. It is no part of the state, but
+// each replica keeps it, so that the next leader knows it, too. A restored snapshot has none.
+type droppedNote struct {
+	Copying
+	incarnation int64
+}
+
+// dropNote is for a server that leaves or registers anew: what was copied for it is over, unless it was only cut off.
 func (d *Directory) dropNote(s *Server) {
-	if s.Metadata[notedCopying] != "" {
-		d.noted.Add(1)
+	x := s.Copying()
+	if x.Event == "" {
+		return
 	}
+	d.noted.Add(1)
+	if d.dropped == nil {
+		d.dropped = map[string]droppedNote{}
+	}
+	note := droppedNote{x, -1}
+	if c, ok := d.streams.get(s.ID); ok {
+		note.incarnation = c.Incarnation
+	}
+	d.dropped[s.ID] = note
+}
+
+// pruneNotes forgets the dropped notes of processes that have ended, or are forgotten.
+func (d *Directory) pruneNotes() {
+	maps.DeleteFunc(d.dropped, func(id string, note droppedNote) bool {
+		if c, ok := d.streams.get(id); ok {
+			return c.Incarnation != note.incarnation
+		}
+		return !d.servers.has(id)
+	})
+}
+
+// CutOff returns what was copied for servers that are registered anew, and have not restarted.
+func (d *Directory) CutOff() map[string]Copying {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.pruneNotes()
+	all := map[string]Copying{}
+	for id, note := range d.dropped {
+		if c, reports := d.streams.get(id); d.servers.has(id) && !(reports && c.Renewed) {
+			all[id] = note.Copying
+		}
+	}
+	return all
 }
 
 // copyings is what is copied for all servers, after so many changes of that.

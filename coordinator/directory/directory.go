@@ -28,7 +28,8 @@ type Directory struct {
 
 	mu sync.RWMutex
 	state
-	loads uint64 // counts restored snapshots
+	loads   uint64                 // counts restored snapshots
+	dropped map[string]droppedNote // by server
 
 	joined atomic.Uint64 // counts changes of Members
 	noted  atomic.Uint64 // and of what is copied for servers
@@ -166,6 +167,7 @@ func (d *Directory) Expire(leases []uint64, silent []Speaker, at registry.Micros
 	for _, id := range d.forgotten(at) {
 		d.drop(id)
 	}
+	d.pruneNotes()
 }
 
 // find returns a copy of what a list of the directory has.

@@ -134,7 +134,7 @@ func (d *Directory) Reset() { d.replace(state{}, nil) }
 func (d *Directory) replace(s state, table *chunks.Table) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.state = s
+	d.state, d.dropped = s, nil
 	d.joined.Add(1)
 	d.noted.Add(1)
 	d.loads++

@@ -132,37 +132,16 @@ func (c *Commander) note(ctx context.Context, server string, decide func(now dir
 	return fmt.Errorf("MP server %s registers again and again, or its metadata has no room for a note: %w", Quote(server), lifecycle.ErrBusy)
 }
 
-// cutOff is what was noted for a server, which may be forgotten when it is only cut off for some time.
-type cutOff struct {
-	directory.Copying
-	lease       uint64
-	incarnation int64
-}
-
-// tendCopying is a leader's task. It does what is noted for servers, and notes it again if one was forgotten and the same
-// process registers anew.
+// tendCopying is a leader's task. It does what is noted for servers, and notes it again if one has lost it with its
+// registration, because it was cut off for some time.
 func (c *Commander) tendCopying(ctx context.Context, _ uint64) error {
-	d, known := c.opts.Directory, map[string]cutOff{}
 	for pause.For(ctx, lookEvery) {
-		for _, id := range d.AllCopying() {
-			c.tend(ctx, id)
-			if s, there := d.Server(id); there {
-				known[id] = cutOff{s.Copying(), s.Lease, d.Incarnation(id)}
-			}
+		for id, x := range c.opts.Directory.CutOff() {
+			x.Event, x.Ended, x.Failed = NewEventID(kindOf(x)), false, false
+			_ = c.replace(ctx, id, directory.Copying{}, x) // or the next time
 		}
-		for id, x := range known {
-			s, there := d.Server(id)
-			now, anew := s.Copying(), there && s.Lease != x.lease
-			if !there && d.Remembers(id) || there && now == x.Copying || anew && d.Unheard(id) {
-				continue // it is there, or may come back
-			}
-			if anew && now.Event == "" && d.Incarnation(id) == x.incarnation {
-				x.Event, x.Ended, x.Failed = NewEventID(kindOf(x.Copying)), false, false
-				if c.replace(ctx, id, now, x.Copying) != nil {
-					continue
-				}
-			}
-			delete(known, id)
+		for _, id := range c.opts.Directory.AllCopying() {
+			c.tend(ctx, id)
 		}
 	}
 	return nil

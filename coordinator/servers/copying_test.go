@@ -429,6 +429,46 @@ func TestDrain_CutOff(t *testing.T) {
 	})
 }
 
+// TestDrain_CutOffLeaders: that holds whenever the leader changes, and a drain that was stopped stays so.
+func TestDrain_CutOffLeaders(t *testing.T) {
+	for _, when := range []string{"while it is away", "before it reports", "at once"} {
+		t.Run(when, func(t *testing.T) {
+			withPeers(t, func(p *peers) {
+				elect := func(now string) {
+					if now == when {
+						p.end()
+						p.end = p.lead()
+					}
+					time.Sleep(time.Second)
+				}
+				cutOff := func(lease uint64) {
+					if s, _ := p.dir.Server("a"); when != "at once" {
+						p.commit(coordinator.EncodeExpire([]uint64{s.Lease}, nil, registry.Micros(time.Now().UnixMicro())))
+						elect("while it is away")
+					}
+					p.register("a", lease)
+					elect("at once")
+					elect("before it reports")
+					p.has("a", chunks.L1, fmt.Sprint(lease))
+					time.Sleep(time.Minute)
+				}
+				p.has("a", chunks.L1, "word")
+				p.is(p.begin("a", directory.Copying{Drain: true, Bytes: 1000}), time.Minute, "done, 400 copied, 0 left")
+				cutOff(20)
+				if s, _ := p.dir.Server("a"); !p.dir.Draining("a") || s.Copying().Bytes != 1000 || p.holders("20", "a") == "" {
+					p.t.Errorf("%+v, and what it has stored since is at %q", s.Copying(), p.holders("20", "a"))
+				}
+				if err := p.StopCopying(p.t.Context(), "a", true); err != nil {
+					p.t.Error(err)
+				}
+				if cutOff(21); p.dir.Draining("a") {
+					p.t.Error("it was stopped, and is drained again")
+				}
+			})
+		})
+	}
+}
+
 // TestDrain_Limits: who asks again with other limits changes those.
 func TestDrain_Limits(t *testing.T) {
 	withPeers(t, func(p *peers) {
@@ -555,6 +595,38 @@ func TestDrain_ManyLeaders(t *testing.T) {
 			p.t.Errorf("after %d leaders, nobody has it", leaders)
 		}
 	})
+}
+
+// TestCopying_LeastRate: at a rate that allows for no chunk within a term, each leader still has one part loaded.
+func TestCopying_LeastRate(t *testing.T) {
+	long := strings.Repeat("0123456789", 10)
+	for name, c := range map[string]struct {
+		server string
+		tier   chunks.Tier
+		words  []string
+	}{
+		"a drain":         {"a", chunks.L1, []string{long}},
+		"from its disk":   {"a", chunks.L2, []string{long}},
+		"several prompts": {"a", chunks.L1, []string{"x" + long, "y" + long, long + "z", long[:60] + "abc"}},
+		"a warm-up":       {"c", chunks.L1, []string{long}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withPeers(t, func(p *peers) {
+				p.has("a", c.tier, c.words...)
+				p.begin(c.server, directory.Copying{Drain: c.server == "a", Bytes: 1})
+				for range 2 * maxParts * len(c.words) {
+					time.Sleep(3 * time.Second)
+					p.end()
+					p.end = p.lead()
+				}
+				for _, word := range c.words {
+					if p.holders(word, "a") == "" {
+						p.t.Errorf("nobody has %s", word)
+					}
+				}
+			})
+		})
+	}
 }
 
 // TestWarm_BadPrompts: what a server refuses again and again does not keep the rest from it.

@@ -56,8 +56,11 @@ func (y *copier) lookAtTargets() {
 				has = least
 			}
 			t := &target{Server: s, memory: int64(usableMemory * float64(has)), part: int64(largestPart * float64(has))}
-			t.rest = d.Quiet(id) || (unheard || !told && !y.order.Drain) && (y.order.Drain || time.Now().Sub(y.began) < firstWait)
-			if y.targets = append(y.targets, t); !y.order.Drain {
+			y.targets = append(y.targets, t)
+			if y.order.Drain {
+				t.rest = d.Quiet(id) || unheard
+			} else {
+				t.rest = d.Quiet(id) || (unheard || !told) && age(s) < firstWait
 				y.room = t.memory - y.usedBy(t, y.order.Window)
 			}
 		}
@@ -67,10 +70,13 @@ func (y *copier) lookAtTargets() {
 // young reports whether a server's engine may still be loading its model.
 func (y *copier) young(s directory.Server) bool {
 	if y.order.Drain {
-		return time.Now().Sub(time.UnixMicro(int64(s.At))) < engineSoon
+		return age(s) < engineSoon
 	}
-	return y.now.Copied == 0 && time.Now().Sub(y.began) < engineWait
+	return y.now.Copied == 0 && time.Since(y.began) < engineWait
 }
+
+// age is the time since a server has registered, which does not begin anew with each leader.
+func age(s directory.Server) time.Duration { return time.Since(time.UnixMicro(int64(s.At))) }
 
 // usedBy returns how much of its memory a server had used within some seconds, without what has come since the look.
 func (y *copier) usedBy(t *target, seconds int64) int64 {
