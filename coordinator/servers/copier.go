@@ -46,7 +46,7 @@ type copier struct {
 	order  directory.Copying
 	texts  Texts
 	pace   pace
-	began  time.Time
+	gained time.Time // when it began, or has last copied something
 
 	working bool // it holds a place in copiers
 	now     Copied
@@ -57,6 +57,7 @@ type copier struct {
 	given   map[node]string   // up, likewise, and why
 	fleet   directory.Version // when they were
 	paths   []*path           // to be loaded
+	putOff  bool              // some of the last look can only be loaded later
 	loads   []*load           // to be reported
 	open    atomic.Int64      // those that are under way
 
@@ -68,7 +69,10 @@ type copier struct {
 }
 
 func newCopier(c *Commander, s directory.Server, x directory.Copying) *copier {
-	return &copier{Commander: c, server: s, order: x, tried: map[node]string{}, given: map[node]string{}, unfit: map[unfit]time.Time{}, vain: map[string]int{}}
+	return &copier{
+		Commander: c, server: s, order: x, room: math.MaxInt64,
+		tried: map[node]string{}, given: map[node]string{}, unfit: map[unfit]time.Time{}, vain: map[string]int{},
+	}
 }
 
 // turn waits until this server may be worked on.
@@ -96,50 +100,53 @@ func (y *copier) rest() {
 	y.working = false
 }
 
-// run looks what is wanted, has that loaded, and looks again, since engines go on. It ends when nothing is left that can be
-// copied, now or soon, or no less than at the last look: then engines store faster than others load.
+// run looks what is wanted, has that loaded, and looks again, since engines go on. It ends with a look that finds
+// nothing to copy, or no less than the one before: then engines store faster than others load. A look for which it has
+// waited does not count.
 func (y *copier) run(ctx context.Context) (err error) {
 	if err := y.turn(ctx); err != nil {
 		return err
 	}
 	defer y.rest()
-	y.began = time.Now()
+	y.gained = time.Now()
 	if y.texts, err = y.opts.Texts(); err != nil {
 		return err
 	}
-	copied, since := int64(0), y.began
-	for last := int64(math.MaxInt64); ; {
-		if err := errors.Join(ctx.Err(), y.wanted()); err != nil {
-			return err
-		}
-		if y.now.Copied > copied {
-			copied, since = y.now.Copied, time.Now()
-		}
-		patient := time.Now().Sub(since) < engineWait // a fleet may change for ever
-		given := len(y.given)
-		if now := y.opts.Directory.Version(); now != y.fleet { // somebody may take what nobody could
-			y.fleet = now
-			maps.DeleteFunc(y.given, func(_ node, why string) bool { return why != notLoaded })
-		}
-		anew := patient && len(y.given) < given
-		brought := y.order.Drain && y.emptiedFor(y.server.ID) // what it got just now may soon be nowhere else
-		if y.look(ctx); !brought && (len(y.paths) == 0 || y.now.Left >= last && !anew) {
-			return ctx.Err()
-		}
-		last = y.now.Left
-		waits, err := y.copyAll(ctx)
-		if err != nil || y.room <= 0 {
-			return err
-		}
-		if waits && patient || brought || anew {
-			last = math.MaxInt64
+	for before := int64(math.MaxInt64); y.room > 0; {
+		waits := y.expects()
+		if waits {
 			y.rest()
 			pause.For(ctx, soonAgain)
 			if err := y.turn(ctx); err != nil {
 				return err
 			}
 		}
+		if err := errors.Join(ctx.Err(), y.wanted()); err != nil {
+			return err
+		}
+		y.look(ctx)
+		if !waits && (len(y.paths) == 0 || y.now.Left >= before) {
+			return ctx.Err()
+		}
+		before = y.now.Left
+		if err := y.copyAll(ctx); err != nil {
+			return err
+		}
 	}
+	return nil
+}
+
+// expects reports whether more can be copied soon than now.
+func (y *copier) expects() bool {
+	given := len(y.given)
+	if now := y.opts.Directory.Version(); now != y.fleet { // somebody may take what nobody could
+		y.fleet = now
+		maps.DeleteFunc(y.given, func(_ node, why string) bool { return why != notLoaded })
+	}
+	if y.order.Drain && y.emptiedFor(y.server.ID) { // what it got just now may soon be nowhere else
+		return true
+	}
+	return (y.putOff || len(y.given) < given) && time.Since(y.gained) < engineWait // a fleet may change for ever
 }
 
 // wanted returns an error if the server has gone, or nobody wants this any more.
@@ -162,7 +169,7 @@ func (y *copier) look(ctx context.Context) {
 	d, now := y.opts.Directory, registry.Micros(time.Now().UnixMicro())
 	y.texts.Read(ctx)
 	y.lookAtTargets()
-	y.unsaved, y.paths, y.left = map[string]Unsaved{}, nil, 0
+	y.unsaved, y.paths, y.putOff, y.left = map[string]Unsaved{}, nil, false, 0
 	short := chunks.Shortage{More: true}
 	for short.More && len(y.paths) == 0 && ctx.Err() == nil {
 		short = d.Wanted(y.server.ID, y.order.Drain, now, time.Duration(y.order.Window)*time.Second, short.Next, maxWanted)

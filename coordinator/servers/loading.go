@@ -38,9 +38,8 @@ type load struct {
 	late   time.Time
 }
 
-// copyAll has the paths loaded, and waits for the reports. waits: something can only be loaded later. After some time, the
-// next look finds the paths that are left.
-func (y *copier) copyAll(ctx context.Context) (waits bool, err error) {
+// copyAll has the paths loaded, and waits for the reports. After some time, the next look finds those that are left.
+func (y *copier) copyAll(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
 	ctx, cancel := context.WithCancel(ctx)
@@ -67,7 +66,8 @@ func (y *copier) copyAll(ctx context.Context) (waits bool, err error) {
 				y.begin(l)
 				running.Go(func() { l.err = y.load(ctx, l); ended <- l })
 			case why == later:
-				if waits = true; !y.order.Drain && y.targets[0].rest {
+				y.putOff = true
+				if !y.order.Drain && y.targets[0].rest {
 					y.paths = nil
 				}
 			case why == noRoom && !y.order.Drain: // it need not get all
@@ -78,11 +78,11 @@ func (y *copier) copyAll(ctx context.Context) (waits bool, err error) {
 		}
 		if len(y.paths) == 0 && y.open.Load() == 0 && len(y.loads) == 0 {
 			y.tell()
-			return waits, nil
+			return nil
 		}
 		select {
 		case <-ctx.Done():
-			return false, ctx.Err()
+			return ctx.Err()
 		case l := <-ended:
 			y.open.Add(-1)
 			l.tokens, l.late = nil, time.Now().Add(reportedWithin)
@@ -95,7 +95,7 @@ func (y *copier) copyAll(ctx context.Context) (waits bool, err error) {
 			y.settle()
 			y.tell()
 			if err := y.wanted(); err != nil {
-				return false, err
+				return err
 			}
 		}
 	}
@@ -210,6 +210,7 @@ func (y *copier) settle() {
 		if there {
 			delete(y.vain, l.to.ID)
 			l.to.came += l.size
+			y.gained = now
 			y.now.Copied, y.left, y.room = y.now.Copied+l.bytes, y.left-l.bytes, y.room-l.bytes
 		} else if now.After(l.late) {
 			y.failed(l)

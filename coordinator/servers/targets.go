@@ -72,7 +72,7 @@ func (y *copier) young(s directory.Server) bool {
 	if y.order.Drain {
 		return age(s) < engineSoon
 	}
-	return y.now.Copied == 0 && time.Since(y.began) < engineWait
+	return y.now.Copied == 0 && time.Since(y.gained) < engineWait
 }
 
 // age is the time since a server has registered, which does not begin anew with each leader.
