@@ -75,6 +75,7 @@ func tagged() []sample {
 		{"lease", EncodeLease(0x1122334455667788, samplePins, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1<<30),
 			&lease{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30, sampleLost.families, sampleLost.runs}},
 		{"copying", EncodeCopying("mp-node-1", 7, "Warm1", sampleCopying), &copying{"mp-node-1", 7, "Warm1", sampleCopying}},
+		{"guarded", Guard(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)), &guarded{0x1122334455667788, TypeQuota, &quota{"tenant-a", 1 << 30}}},
 	}
 }
 
@@ -164,7 +165,7 @@ func TestEntries_Golden(t *testing.T) {
 			t.Errorf("%s: decoded as %+v, %v", s.name, got, err)
 		}
 	}
-	if len(samples)+2 != len(entryTypes) { // leases and copying came with version 2
+	if len(samples)+3 != len(entryTypes) { // leases, copying and guards came with version 2
 		t.Error("a type has no golden file")
 	}
 	for _, s := range tagged() {
@@ -373,6 +374,9 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 		}
 		for i := range 200 {
 			entry := anyEntry(rnd, a.plane.Directory.Speakers())
+			if rnd.IntN(2) == 0 {
+				entry = Guard(rnd.Uint64(), entry)
+			}
 			first := a.apply(entry)
 			if err, bad := first.(error); bad {
 				t.Fatal(err)
@@ -498,7 +502,7 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 		}
 	}
 	for text, entry := range map[string][]byte{
-		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeCopying+1, 1, func(b []byte) []byte { return b }),
+		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeGuarded+1, 1, func(b []byte) []byte { return b }),
 		"reads it up to version 1":                      fsm.EncodePlane(Number, TypeExpire, 2, func(b []byte) []byte { return b }),
 		"this build does not know plane 9":              fsm.EncodePlane(9, TypeExpire, 1, func(b []byte) []byte { return b }),
 		"chunk size 0":                                  EncodeBindChunkSize(0),

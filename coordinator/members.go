@@ -39,7 +39,7 @@ func (r *register) apply(d *directory.Directory) fsm.PlaneResult {
 }
 
 func registered(f *codec.Fields, r *directory.Registered) {
-	f.Flags(&r.Again, &r.Full)
+	f.Flags(&r.Again, &r.Full, &r.Late)
 	f.Int(&r.Bound)
 }
 

@@ -29,12 +29,13 @@ const (
 	TypeForget        = fsm.TypePlane + 11
 	TypeLease         = fsm.TypePlane + 12
 	TypeCopying       = fsm.TypePlane + 13
+	TypeGuarded       = fsm.TypePlane + 14
 )
 
 const (
 	version = 1
-	// version2 is that of an entry which names families with tags, a store without a size, another chunk size, a lease or a drain.
-	// Without any, it is written as before.
+	// version2 is that of an entry with anything of format level 3, such as tags, a store without a size, another chunk
+	// size, a lease or a drain. Without any, it is written as before.
 	version2 = 2
 )
 
@@ -63,6 +64,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeForget:        {version, func() entry { return new(forget) }},
 	TypeLease:         {version2, func() entry { return new(lease) }},
 	TypeCopying:       {version2, func() entry { return new(copying) }},
+	TypeGuarded:       {version2, func() entry { return new(guarded) }},
 }
 
 func encode(t fsm.Type, version int, e entry) []byte {

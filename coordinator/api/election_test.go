@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 const server1 = `{"instance_id":"mp-1","ip":"10.0.0.1","http_port":8080}`
@@ -174,6 +175,44 @@ func TestDeregister_ARepetitionSparesTheNextRegistration(t *testing.T) {
 			}
 		}, func(o *Options) { node.Node, o.Node = o.Node, node })
 	}
+}
+
+// TestChanges_ARepetitionSparesNewerOnes: the answer to a change is lost, and a newer one is done before the second
+// attempt.
+func TestChanges_ARepetitionSparesNewerOnes(t *testing.T) {
+	for _, x := range []struct{ method, path, old, newer, stays string }{
+		{"POST", "/instances", server1, strings.Replace(server1, "8080", "9090", 1), `"http_port":9090`},
+		{"PUT", "/quota/a", `{"limit_gb":1}`, `{"limit_gb":2}`, `limit_gb":2.0`},
+		{"PUT", "/quota/config", `{"default_limit_gb":1}`, `{"default_limit_gb":2}`, `limit_gb":2.0`},
+	} {
+		node := &faulty{}
+		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+			r := c.all[0]
+			node.submitted = func() error {
+				node.submitted = nil
+				time.Sleep(time.Millisecond) // of the test's own clock
+				want(t, r.send(t, x.method, x.path, x.newer), 200, "")
+				return cluster.ErrUnknownOutcome
+			}
+			r.send(t, x.method, x.path, x.old)
+			if now := r.send(t, "GET", x.path, "").Body.String(); !strings.Contains(now, x.stays) {
+				t.Errorf("%s is %s, want %s", x.path, now, x.stays)
+			}
+		}, func(o *Options) { node.Node, o.Node = o.Node, node })
+	}
+}
+
+// TestRegister_AfterAClockThatIsAhead: the newer registration counts, whatever its replica's time is.
+func TestRegister_AfterAClockThatIsAhead(t *testing.T) {
+	ahead := time.Minute
+	withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		want(t, r.send(t, "POST", "/instances", server1), 200, "")
+		ahead = 0
+		want(t, r.send(t, "POST", "/instances", server1), 200, `{"instance_id":"mp-1","re_registered":true}`)
+		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
+		want(t, r.send(t, "POST", "/instances", server1), 200, `{"instance_id":"mp-1","re_registered":false}`)
+	}, func(o *Options) { o.Now = func() time.Time { return time.Now().Add(ahead) } })
 }
 
 // TestDeregister_AtAReplicaThatIsBehind: it removes a server that it does not know yet, also

@@ -68,7 +68,7 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 	}
 	isNew := !s.opts.Directory.Remembers(server.ID)
 	s.identify(r, &server)
-	server.Lease, server.At = rand.Uint64(), registry.Micros(s.opts.Now().UnixMicro())
+	server.Lease, server.At = rand.Uint64(), s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
 	got, err := propose(s, w, r, replica.DefaultHold, fmt.Sprintf("registration of %q", server.ID),
 		coordinator.EncodeRegister(server, size), coordinator.DecodeRegistered)
 	switch {
@@ -78,6 +78,8 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 		return s.conflict(r, server.ID, otherSize(got.Bound, size))
 	case got.Full:
 		return rest.Problemf(rest.CodeBusy, "%d MP servers are registered, which is the most", directory.MaxServers)
+	case got.Late:
+		return rest.Problemf(rest.CodeBusy, "MP server %q has registered or left meanwhile: send this again", server.ID)
 	}
 	s.opts.Heard(server.ID, server.Lease)
 	if isNew {
@@ -142,7 +144,7 @@ func (s *Server) deregister(w http.ResponseWriter, r *http.Request) error {
 // one: the server may register again between them. With storage, what it had on its own disks is forgotten, too.
 func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Duration, id string, lease uint64,
 	storage bool) error {
-	at := registry.Micros(s.opts.Now().UnixMicro())
+	at := s.opts.Directory.After(id, registry.Micros(s.opts.Now().UnixMicro()))
 	entry := coordinator.EncodeDeregister(id, lease, at)
 	if storage {
 		entry = coordinator.EncodeForget(id, at)

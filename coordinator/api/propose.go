@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net/http"
 	"strconv"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -25,6 +27,9 @@ func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, wait time
 	decode func(result any) (T, error)) (result T, err error) {
 	ctx, cancel := context.WithTimeout(r.Context(), wait)
 	defer cancel()
+	if s.opts.State.Registry().Level() >= registry.Level3 {
+		entry = coordinator.Guard(rand.Uint64(), entry)
+	}
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
 		return s.opts.Node.Submit(ctx, entry)
 	})

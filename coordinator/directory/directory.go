@@ -88,6 +88,27 @@ type Registered struct {
 	Bound int64
 	// Full: it was not registered, because there are MaxServers.
 	Full bool
+	// Late: it was not registered, because it has registered or left at a later time (After).
+	Late bool
+}
+
+// mostLate is how long an entry can be on its way. What is further ahead of it comes from a clock that was wrong.
+const mostLate registry.Micros = 3600e6
+
+// After returns the time for a change of a server's registration: at, unless the server has registered or left later,
+// since the clocks of replicas differ. Then it is just after that. So an entry with an earlier time was proposed
+// without knowing of that change.
+func (d *Directory) After(id string, at registry.Micros) registry.Micros {
+	var last registry.Micros
+	if s, registered := d.Server(id); registered {
+		last = s.At
+	} else if c, _ := find(d, &d.streams, id); c.Left {
+		last = c.Since
+	}
+	if at < last && last-at < mostLate {
+		return last + 1
+	}
+	return at
 }
 
 // Register adds a server, or replaces what is known of it. If it has a chunk size, that must

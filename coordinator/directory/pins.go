@@ -10,7 +10,7 @@ import (
 // MaxPins is how many keys can be pinned. It is part of the state's rules.
 const MaxPins = 1_000_000
 
-// maxOnce is how many changes of pins are remembered, so that a repeat is told apart from a
+// maxOnce is how many changes of pins and settings are remembered, so that a repeat is told apart from a
 // second change.
 const maxOnce = 10_000
 
@@ -47,6 +47,20 @@ func (d *Directory) ChangePins(once uint64, keys []chunks.Key, change int) bool 
 		d.setPin(p)
 	}
 	return true
+}
+
+// Done reports whether the change with this random number was applied lately.
+func (d *Directory) Done(once uint64) bool {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return slices.Contains(d.once, once)
+}
+
+// SetDone notes that it is.
+func (d *Directory) SetDone(once uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.remember(once)
 }
 
 func (d *Directory) remember(once uint64) {

@@ -1,0 +1,95 @@
+package coordinator
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func registerAt(lease uint64, at registry.Micros) []byte {
+	return EncodeRegister(directory.Registration{ID: "mp-node-1", IP: fmt.Sprint("h", lease), Lease: lease, At: at}, 0)
+}
+
+// An attempt with an unknown outcome can come into the log after the next attempt, and after newer changes.
+func TestGuard_LateCopies(t *testing.T) {
+	onDisk := sampleBatches()[1]
+	onDisk.Tier, onDisk.Backend = chunks.L2, "fs"
+	for name, c := range map[string]struct {
+		old   []byte
+		newer [][]byte
+		never bool // no copy of the old one has to be applied before
+	}{
+		"registration":     {registerAt(1, 10), [][]byte{registerAt(2, 20)}, true},
+		"of one that left": {registerAt(1, 10), [][]byte{registerAt(2, 20), EncodeDeregister("mp-node-1", 2, 30)}, true},
+		"removal":          {EncodeDeregister("mp-node-1", 1, 10), [][]byte{registerAt(2, 20)}, true},
+		"removal of any":   {EncodeDeregister("mp-node-1", 0, 10), [][]byte{registerAt(2, 20)}, true},
+		"forgetting":       {EncodeForget("mp-node-1", 10), [][]byte{EncodeEvents(0, []directory.Batch{onDisk})}, false},
+		"quota":            {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", 2)}, false},
+		"removed quota":    {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.None)}, false},
+		"no quota":         {EncodeQuota("a", directory.None), [][]byte{EncodeQuota("a", 2)}, false},
+		"default quota":    {EncodeDefaultQuota(1), [][]byte{EncodeDefaultQuota(2)}, false},
+		"chunk size":       {EncodeChangeChunkSize(1, true), [][]byte{EncodeChangeChunkSize(2, true)}, false},
+		"pin":              {EncodePins(7, samplePins, 1), [][]byte{EncodePins(8, samplePins, 0)}, false},
+		"unpin":            {EncodePins(7, samplePins, 0), [][]byte{EncodePins(8, samplePins, 1)}, false},
+	} {
+		for _, applied := range []bool{true, !c.never} {
+			r, old := newReplica(), Guard(1, c.old)
+			if applied {
+				r.apply(old)
+			}
+			for i, entry := range c.newer {
+				r.apply(Guard(uint64(2+i), entry))
+			}
+			before := r.digest()
+			if err, bad := r.apply(old).(error); bad || r.digest() != before {
+				t.Errorf("%s, applied before: %t: it has undone a newer change (%v)", name, applied, err)
+			}
+		}
+	}
+}
+
+// The clock of the replica that takes a registration may be behind that of the one before.
+func TestGuard_Clocks(t *testing.T) {
+	const hour registry.Micros = 3600e6
+	r := newReplica()
+	d := r.plane.Directory
+	register := func(lease uint64, at registry.Micros, want directory.Registered) {
+		t.Helper()
+		got, err := DecodeRegistered(r.apply(Guard(lease, registerAt(lease, at))))
+		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.Lease == lease) == want.Late {
+			t.Errorf("lease %d: %+v, %v; registered is %d", lease, got, err, s.Lease)
+		}
+	}
+	register(1, 5*hour, directory.Registered{})
+	register(1, 5*hour, directory.Registered{})
+	register(2, 5*hour-9, directory.Registered{Late: true})
+	register(3, d.After("mp-node-1", 5*hour-9), directory.Registered{Again: true})
+	register(1, 5*hour, directory.Registered{Late: true})
+	if at := d.After("mp-node-1", hour); at != hour {
+		t.Errorf("a clock that was far ahead has moved the time to %d", at)
+	}
+	register(4, hour, directory.Registered{Again: true})
+}
+
+// A copy has a result that its proposer can use.
+func TestGuard_Results(t *testing.T) {
+	r := newReplica()
+	for i := range directory.MaxQuotas - 1 {
+		r.plane.Directory.SetQuota(fmt.Sprint(i), 1)
+	}
+	for range 2 {
+		if _, err := DecodeQuota(r.apply(Guard(1, EncodeQuota("last", 1)))); err != nil {
+			t.Error(err)
+		}
+		if _, err := DecodeQuota(r.apply(Guard(2, EncodeQuota("one more", 1)))); !errors.Is(err, ErrFull) {
+			t.Errorf("%v, want %v", err, ErrFull)
+		}
+		if size, err := DecodeBound(r.apply(Guard(3, EncodeChangeChunkSize(64, false)))); size != 64 || err != nil {
+			t.Error(size, err)
+		}
+	}
+}
