@@ -313,7 +313,7 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	defer d.Chunks().SetMinute(0)
 	for i := range e.batches {
 		b := &e.batches[i]
-		v := d.Apply(b)
+		v := d.ApplyAt(b, e.at)
 		if out[i] = byte(v); e.at != 0 && v == directory.Applied && b.Type == directory.Access && d.Renews(b.Families) {
 			d.Used(keysOf(b.Families, b.Runs), e.at)
 		}

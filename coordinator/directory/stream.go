@@ -98,14 +98,18 @@ func newCursor(instance string, incarnation int64) Cursor {
 	return Cursor{Instance: instance, Incarnation: incarnation, Next: Place{Seq: 1}, Reported: -1, Revision: -1}
 }
 
-// Apply applies a batch, unless it is too old or was applied before.
-func (d *Directory) Apply(b *Batch) Verdict {
+// Apply is ApplyAt an unknown time.
+func (d *Directory) Apply(b *Batch) Verdict { return d.ApplyAt(b, 0) }
+
+// ApplyAt applies a batch, unless it is too old or was applied before. now is when it was proposed, in Unix seconds; 0
+// if unknown.
+func (d *Directory) ApplyAt(b *Batch, now int64) Verdict {
 	if b.Seq == 0 && len(b.Runs) == 0 {
 		d.learn(b)
 		return Learned
 	}
 	d.mu.Lock()
-	v := d.judge(b)
+	v := d.judge(b, now)
 	*d.counts.of(v)++
 	if v == Applied {
 		d.touch(b)
@@ -139,7 +143,7 @@ func (d *Directory) Refuse(batches int) {
 
 // judge decides about a batch, and moves the cursor. If it comes from a new process, what the one before held in L1
 // is gone; if the server was silent, it is not any more.
-func (d *Directory) judge(b *Batch) Verdict {
+func (d *Directory) judge(b *Batch, now int64) Verdict {
 	known, tracked := d.streams.get(b.Instance)
 	if !tracked && !d.room() {
 		return Refused
@@ -153,7 +157,8 @@ func (d *Directory) judge(b *Batch) Verdict {
 		c = *known
 		c.Incarnation, tracked = b.Incarnation, false
 	case known.Incarnation != b.Incarnation:
-		if slices.Contains(known.Ended, b.Incarnation) || b.Incarnation < known.Incarnation && !known.Renewed {
+		over := slices.Contains(known.Ended, b.Incarnation) || b.Incarnation < known.Incarnation && !known.Renewed
+		if over && !d.outlives(b, known, now) {
 			return Stale
 		}
 		c = known.next(b.Incarnation)
@@ -207,6 +212,17 @@ func (d *Directory) judge(b *Batch) Verdict {
 func (d *Directory) isOlder(b *Batch) bool {
 	s, ok := d.servers.get(b.Instance)
 	return ok && b.Sent != 0 && b.Sent <= s.At
+}
+
+// lately is for how many seconds a batch shows that its process lives. Clocks must agree within that.
+const lately = 30
+
+// outlives reports whether a batch comes from the process that lives, although the cursor is that of another one: it
+// was sent just now, and after the server has registered, while the other one has sent nothing lately.
+func (d *Directory) outlives(b *Batch, other *Cursor, now int64) bool {
+	recent := func(sent registry.Micros) bool { return max(now-int64(sent/1e6), int64(sent/1e6)-now) <= lately }
+	return now != 0 && d.servers.has(b.Instance) && !d.isOlder(b) && recent(b.Sent) &&
+		other.Sent != 0 && !recent(other.Sent)
 }
 
 // next returns the cursor of a new process of the same server.

@@ -114,6 +114,60 @@ func TestApply_LateBeforeASlowClock(t *testing.T) {
 	expect(t, "an old one", d.Apply(batch(40, 1, sent(45))), Stale)
 }
 
+// Nothing was heard of a process while it lived. Its late report is taken for that of a new one, and ends the one
+// that lives, which goes on reporting.
+func TestApply_TheLivingProcessComesBack(t *testing.T) {
+	for name, c := range map[string]struct {
+		ghost, living int64 // their incarnations, which are when they started
+		again         bool  // the living one registers again
+	}{
+		"registered again":     {900, 1000, true},
+		"a clock was set back": {5000, 1000, false},
+	} {
+		d := &Directory{}
+		register := func(lease uint64, at int64) {
+			r := server("i1", lease)
+			r.At = registry.Micros(at * 1e6)
+			d.Register(r, 0)
+		}
+		report := func(incarnation, seq, sent, now int64) Verdict {
+			return d.ApplyAt(batch(incarnation, seq, func(b *Batch) { b.Sent = registry.Micros(sent * 1e6) }), now)
+		}
+		register(1, 1000)
+		expect(t, name, report(c.living, 1, 1001, 1001), Applied)
+		if c.again {
+			register(2, 1010)
+		}
+		expect(t, name+": the late report", report(c.ghost, 1, c.ghost+1, 1011), Applied)
+		expect(t, name+": without a time, as below level 3", report(c.living, 2, 1012, 0), Stale)
+		expect(t, name+": what has waited proves nothing", report(c.living, 2, 1012, 1043), Stale)
+		expect(t, name+": a new report", report(c.living, 3, 1044, 1044), Applied)
+		expect(t, name+": the next late one", report(c.ghost, 2, c.ghost+2, 1045), Stale)
+		expect(t, name+": the next", report(c.living, 4, 1046, 1046), Applied)
+		expect(t, name+": held", held(d), "3 l1 i1, 4 l1 i1")
+		expect(t, name+": what it held before is known to be missing", d.Streams()[0].Gap, true)
+	}
+}
+
+// What is recent does not bring back a process that has ended, nor do two that live take turns.
+func TestApply_RecentReportsOfAnEndedProcess(t *testing.T) {
+	for name, c := range map[string]struct{ sent, ofTheNew, registered int64 }{
+		"just before the restart":                  {995, 1001, 1000},
+		"and the new process has a slow clock":     {995, 500, 1000},
+		"and nobody knows the new process's clock": {1002, 0, 1000},
+		"both live":                              {1002, 1001, 1000},
+		"the new process has not registered yet": {995, 1001, 100},
+	} {
+		d, r := &Directory{}, server("i1", 1)
+		r.At = registry.Micros(c.registered * 1e6)
+		d.Register(r, 0)
+		sent := func(at int64) func(*Batch) { return func(b *Batch) { b.Sent = registry.Micros(at * 1e6) } }
+		d.ApplyAt(batch(100, 1, sent(990)), 990)
+		expect(t, name, d.ApplyAt(batch(200, 1, sent(c.ofTheNew)), 1001), Applied)
+		expect(t, name, d.ApplyAt(batch(100, 2, sent(c.sent)), 1002), Stale)
+	}
+}
+
 func TestApply_Departure(t *testing.T) {
 	d := &Directory{}
 	d.Register(server("i1", 1), 0)
