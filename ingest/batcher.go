@@ -22,7 +22,7 @@ var (
 	errTooLarge  = errors.New("does not fit into a log entry")
 )
 
-// outcome is the result of a record.
+// outcome is what became of a record.
 type outcome struct {
 	// Err is why the record was not applied, and never will be.
 	Err error
@@ -67,6 +67,11 @@ type batch struct {
 	// waiters are notified when the batch is acknowledged.
 	waiters []waiter
 	began   time.Time // when its first attempt started
+
+	// What became of it, for finish and tell.
+	err    error
+	index  uint64 // its position in the log; for a duplicate, the position of the repeat
+	result fsm.BatchResult
 }
 
 type waiter struct {
@@ -96,9 +101,9 @@ func newBatcher(o Options, stats *counters) *batcher {
 func (q *batcher) add(as claim, ops int, put func(*fsm.Batch) int, tell func(outcome)) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if wait := func() bool { return q.full(asEvent) && !q.closed }; as == asEvent && wait() {
+	if as == asEvent && q.full(as) && !q.closed {
 		q.stats.count(func(n *Stats) { n.Blocked++ })
-		for wait() {
+		for q.full(as) && !q.closed {
 			q.changed.Wait()
 		}
 	}
@@ -144,8 +149,8 @@ func (q *batcher) barrier(tell func(outcome)) {
 	case n > 0:
 		q.sealed[n-1].waiters = append(q.sealed[n-1].waiters, w)
 	default: // everything is acknowledged
-		v := verdict{index: q.acked}
-		q.telling.Go(func() { q.tell([]waiter{w}, v) })
+		empty := &batch{waiters: []waiter{w}, index: q.acked}
+		q.telling.Go(func() { q.tell(empty) })
 	}
 	q.bytes += waiterBytes
 }
@@ -222,9 +227,9 @@ func (q *batcher) run(ctx context.Context) {
 	stop := context.AfterFunc(ctx, q.close)
 	defer stop()
 	for b := q.take(); b != nil; b = q.take() {
-		v := q.commit(ctx, b)
-		q.finish(b, v)
-		if errors.Is(v.err, cluster.ErrStopped) {
+		q.commit(ctx, b)
+		q.finish(b)
+		if errors.Is(b.err, cluster.ErrStopped) {
 			q.awaitClose() // the queue fills, and the rest stays with the workers
 		}
 	}
@@ -257,15 +262,8 @@ func (q *batcher) take() *batch {
 	return q.sealed[0]
 }
 
-// verdict is the log's answer to a batch.
-type verdict struct {
-	err    error
-	index  uint64 // its position in the log; for a duplicate, the position of the repeat
-	result fsm.BatchResult
-}
-
 // commit has one batch applied, again and again with the same bytes until its outcome is known.
-func (q *batcher) commit(ctx context.Context, b *batch) verdict {
+func (q *batcher) commit(ctx context.Context, b *batch) {
 	term, forwarded, failures := q.opts.Leader.Term(), false, 0
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
 		forwarded = !q.opts.Leader.IsLeader()
@@ -275,44 +273,45 @@ func (q *batcher) commit(ctx context.Context, b *batch) verdict {
 	}, func(err error) {
 		q.stats.count(func(n *Stats) { n.Retries[retryCause(err)]++ })
 		if failures++; failures%64 == 1 {
-			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "number", b.number, "attempt", failures,
-				"bytes", len(b.entry), "error", err)
+			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "number", b.number,
+				"attempt", failures, "bytes", len(b.entry), "error", err)
 		}
 	})
 	if ctx.Err() != nil && err != nil {
 		err = errClosed
 	}
 	if err != nil {
-		return verdict{err: err}
+		b.err = err
+		return
 	}
 	q.stats.committed(len(b.entry), time.Since(b.began), forwarded)
 	if q.opts.Leader.Term() != term {
 		q.stats.count(func(n *Stats) { n.LeaderChanges++ })
 	}
 	if failures > 0 {
-		q.opts.Logger.Info("batch committed after retries", "number", b.number, "attempts", failures+1, "bytes", len(b.entry),
-			"index", applied.Index, "took", time.Since(b.began))
+		q.opts.Logger.Info("batch committed after retries", "number", b.number, "attempts", failures+1,
+			"bytes", len(b.entry), "index", applied.Index, "took", time.Since(b.began))
 	}
-	return judge(applied)
+	b.applied(applied)
 }
 
-// judge converts the state machine's result for an applied batch.
-func judge(applied cluster.Applied) verdict {
-	switch r := applied.Result.(type) {
+// applied notes the state machine's result for the batch.
+func (b *batch) applied(a cluster.Applied) {
+	switch r := a.Result.(type) {
 	case fsm.BatchResult:
-		return verdict{index: applied.Index, result: r}
+		b.index, b.result = a.Index, r
 	case error:
-		return verdict{err: r}
+		b.err = r
 	default:
-		return verdict{err: fmt.Errorf("bug: a batch was answered with %T", applied.Result)}
+		b.err = fmt.Errorf("bug: a batch was answered with %T", r)
 	}
 }
 
 // finish updates the statistics for a batch, removes it from the queue and hands its
 // waiters over for notification.
-func (q *batcher) finish(b *batch, v verdict) {
+func (q *batcher) finish(b *batch) {
 	switch {
-	case v.err != nil:
+	case b.err != nil:
 		lost := 0
 		for _, n := range b.ops {
 			lost += n
@@ -321,17 +320,17 @@ func (q *batcher) finish(b *batch, v verdict) {
 			n.LostRecords += uint64(len(b.ops))
 			n.LostOperations += uint64(lost)
 		})
-		if errors.Is(v.err, errClosed) || errors.Is(v.err, cluster.ErrStopped) || errors.Is(v.err, context.Canceled) {
+		if errors.Is(b.err, errClosed) || errors.Is(b.err, cluster.ErrStopped) || errors.Is(b.err, context.Canceled) {
 			q.opts.Logger.Debug("batch dropped at shutdown", "records", len(b.ops), "operations", lost)
 		} else {
 			q.opts.Logger.Error("batch lost: the streams of its workers have a gap until their next full sync",
-				"number", b.number, "records", len(b.ops), "operations", lost, "error", v.err)
+				"number", b.number, "records", len(b.ops), "operations", lost, "error", b.err)
 		}
-	case v.result.Duplicate:
+	case b.result.Duplicate:
 		q.stats.count(func(n *Stats) { n.Duplicates++ })
 	default:
 		q.stats.count(func(n *Stats) {
-			for i, r := range v.result.Records[:min(len(v.result.Records), len(b.ops))] {
+			for i, r := range b.result.Records[:min(len(b.result.Records), len(b.ops))] {
 				n.applied(b.ops[i], r)
 			}
 		})
@@ -341,10 +340,10 @@ func (q *batcher) finish(b *batch, v verdict) {
 	defer q.mu.Unlock()
 	q.sealed[0] = nil
 	q.sealed = q.sealed[1:]
-	q.acked = max(q.acked, v.index)
+	q.acked = max(q.acked, b.index)
 	q.bytes -= b.weight(len(b.entry))
 	if len(b.waiters) > 0 {
-		q.telling.Go(func() { q.tell(b.waiters, v) })
+		q.telling.Go(func() { q.tell(b) })
 	}
 	q.changed.Broadcast()
 }
@@ -356,19 +355,19 @@ const localWait = 250 * time.Millisecond
 
 // tell tells waiters the outcome of their batch, on a goroutine that run waits for. Their weight stays in
 // the queue until then.
-func (q *batcher) tell(waiters []waiter, v verdict) {
+func (q *batcher) tell(b *batch) {
 	ctx, cancel := context.WithTimeout(context.Background(), localWait)
 	defer cancel()
-	_ = q.opts.State.WaitApplied(ctx, v.index) // they are told in any case
-	for _, w := range waiters {
-		o := outcome{Err: v.err, Duplicate: v.result.Duplicate}
-		if w.record >= 0 && w.record < len(v.result.Records) {
-			o.Result = v.result.Records[w.record]
+	_ = q.opts.State.WaitApplied(ctx, b.index) // they are told in any case
+	for _, w := range b.waiters {
+		o := outcome{Err: b.err, Duplicate: b.result.Duplicate}
+		if w.record >= 0 && w.record < len(b.result.Records) {
+			o.Result = b.result.Records[w.record]
 		}
 		w.tell(o)
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.bytes -= waiterBytes * len(waiters)
+	q.bytes -= waiterBytes * len(b.waiters)
 	q.changed.Broadcast()
 }

@@ -126,8 +126,8 @@ func (r *modelReplica) propose(f modelFate) bool {
 	}
 	switch f {
 	case modelApplied:
-		applied := r.m.commit(r.flying.entry)
-		q.finish(r.flying, judge(applied))
+		r.flying.applied(r.m.commit(r.flying.entry))
+		q.finish(r.flying)
 		r.flying = nil
 		synctest.Wait() // whom it tells may add a record at once
 		return true
@@ -158,7 +158,7 @@ func (r *modelReplica) lease() {
 	if r.m.timeout > 0 {
 		o.HealthCheckInterval = time.Second
 	}
-	o.Logger = r.s.logger
+	o.Logger = r.s.opts.Logger
 	now := micros(r.clock())
 	if now-r.looked > 2*5*second {
 		r.since = now

@@ -59,7 +59,7 @@ type Options struct {
 	ReplyPort     int
 	HeartbeatPort int
 	// AdvertiseHost is the host in heartbeat_url, or host:port. Default: LMCache's rule,
-	// see advertise.go.
+	// see heartbeatURL.
 	AdvertiseHost string
 
 	// PeerAnswers returns nil if an engine's process answers. url is its peer_init_url, and

@@ -187,7 +187,7 @@ func TestLease_GoneWithoutHeartbeats(t *testing.T) {
 		r.turn(answers)
 		log := r.s.opts.Log
 		o := LeaseOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone,
-			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: r.s.logger}
+			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: r.s.opts.Logger}
 		began := micros(time.Now())
 		pass := func(d time.Duration) (left []string) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Second) {

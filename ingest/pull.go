@@ -1,11 +1,7 @@
 package ingest
 
 import (
-	"errors"
-	"fmt"
-	"time"
-
-	"github.com/hashicorp/go-hclog"
+	"math"
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/zmtp"
@@ -30,8 +26,11 @@ type puller struct {
 func (p *puller) run() {
 	count := p.s.stats.count
 	for m := range p.sock.Messages() {
-		more := len(p.sock.Messages()) > 0
-		count(func(n *Stats) { n.Pull = SocketStats{n.Pull.Messages + 1, n.Pull.Active + 1, more} })
+		count(func(n *Stats) {
+			n.Pull.Messages++
+			n.Pull.Active++
+			n.Pull.Pending = len(p.sock.Messages()) > 0
+		})
 		p.part(m.Parts[0], origin{m.From, p.name})
 		count(func(n *Stats) { n.Pull.Active-- })
 	}
@@ -67,7 +66,11 @@ func (p *puller) part(frame []byte, from origin) {
 		err = s.queue.add(asEvent, 0, func(b *fsm.Batch) int { return b.SyncEnd(end) }, nil)
 	case *lmcache.DeRegisterMsg:
 		w := worker(m.InstanceID, m.WorkerID)
-		err = s.queue.add(asEvent, 0, func(b *fsm.Batch) int { return b.Deregister(w, at) }, s.deregistered(w))
+		err = s.deregister(w, at, asEvent, func(o outcome) {
+			if o.Result.Deregistered {
+				s.about(w).Info("Deregistered instance-worker")
+			}
+		})
 	case *lmcache.RegisterMsg: // from LMCache up to 0.3.11: there is no answer
 		err = s.newProcess(registration(m, at), from, asEvent, func(outcome) {})
 	case *lmcache.HeartbeatMsg: // also from these releases
@@ -77,7 +80,7 @@ func (p *puller) part(frame []byte, from origin) {
 		return
 	}
 	if err != nil {
-		s.refused(m, from, err)
+		s.notQueued(m, from, err)
 	}
 }
 
@@ -113,62 +116,62 @@ func (p *puller) syncBatch(b registry.SyncBatch, keys []lmcache.Key) error {
 	}
 }
 
-// origin says where a message came from.
-type origin struct {
-	address string // of the sender
-	socket  string // that it was sent to
-}
-
-// bad counts a frame that cannot be decoded, and logs a warning about its sender.
-func (s *Server) bad(reason lmcache.Reason, from origin, err error) {
-	s.stats.count(func(n *Stats) { n.BadFrames[reason]++ })
-	s.complain(from.address, "bad frame", "socket", from.socket, "reason", string(reason), "error", err)
-}
-
-// refuse counts a message that this socket does not accept.
-func (s *Server) refuse(m lmcache.Message, from origin) {
-	why := RefusedWrongSocket
-	if lmcache.IsOrchestrator(m) {
-		// LMCache would execute these, so anyone who can reach the port could clear caches.
-		why = RefusedOrchestrator
-	}
-	s.refuseFor(why, m, from)
-}
-
-func (s *Server) refuseFor(why Refusal, m lmcache.Message, from origin) {
-	s.stats.count(func(n *Stats) { n.Refused[why]++ })
-	s.complain(from.address, "message refused", "socket", from.socket, "type", m.Type(), "reason", string(why))
-}
-
-// refused counts a message that could not be queued for the log.
-func (s *Server) refused(m lmcache.Message, from origin, err error) {
-	switch {
-	case errors.Is(err, errTooLarge):
-		const text = "%s: a name longer than %d bytes, or more keys than a log entry of %d bytes holds: %w"
-		s.bad(reasonTooLong, from, fmt.Errorf(text, m.Type(), fsm.MaxName, fsm.MaxEntry, err))
-	case errors.Is(err, errQueueFull):
-		s.refuseFor(RefusedQueueFull, m, from)
-	default:
-		s.stats.count(func(n *Stats) { n.Refused[RefusedShuttingDown]++ })
-	}
-}
+// maxRun limits the operations in one record, to 36 KiB: a message may have any number of
+// operations, but an entry may not.
+const maxRun = 4096
 
 const (
-	// complaintPause is the time between two warnings about the same sender; up to
-	// maxSenders are tracked.
-	complaintPause = time.Minute
-	maxSenders     = 1024
+	// maxSyncRun limits the keys in one record of a full sync, to 128 KiB. LMCache's
+	// workers send 2000 at a time.
+	maxSyncRun = 1 << 14
+	// notAnnounced is a batch number that no sync waits for.
+	notAnnounced = -1
 )
 
-func (s *Server) complain(from, msg string, args ...any) {
-	if suppressed, ok := s.complaints.Due(from, s.opts.Now()); ok {
-		s.logger.Warn(msg, append(args, "peer", from, "suppressed", suppressed)...)
-	}
+// runs splits the operations of a message into records. It reuses its memory, so it serves
+// one goroutine, and emit must not keep its argument.
+type runs struct {
+	keys  []registry.Key
+	evict registry.Bitmap
 }
 
-// about is the log of what is said about a worker.
-func (s *Server) about(w registry.WorkerRef) hclog.Logger {
-	return s.logger.With("instance", w.Instance, "worker", w.Worker)
+// cut emits the operations in order, as runs of consecutive sequence numbers, with the number of evicts
+// among them. A jump in the numbers or the size limit begins a new run, which is marked as a continuation of the same
+// message. cut stops at the first error.
+func (c *runs) cut(stream registry.StreamRef, ops []lmcache.KVOp, at registry.Micros,
+	emit func(o registry.Ops, evicts int) error) error {
+	for from := 0; from < len(ops); {
+		end := from + 1
+		for end < len(ops) && end-from < maxRun &&
+			ops[end-1].Seq != math.MaxInt64 && ops[end].Seq == ops[end-1].Seq+1 {
+			end++
+		}
+		c.keys = c.keys[:0]
+		c.evict = append(c.evict[:0], make([]byte, (end-from+7)/8)...)
+		evicts := 0
+		for i, op := range ops[from:end] {
+			c.keys = append(c.keys, registry.Key(op.Key))
+			if op.Kind == lmcache.Evict {
+				c.evict[i>>3] |= 1 << (i & 7)
+				evicts++
+			}
+		}
+		run := registry.Ops{Stream: stream, Keys: c.keys, Evict: c.evict, First: ops[from].Seq, Numbered: true,
+			Continues: from > 0, At: at}
+		if err := emit(run, evicts); err != nil {
+			return err
+		}
+		from = end
+	}
+	return nil
+}
+
+// toKeys appends keys, converted to the registry's type, to dst.
+func toKeys(dst []registry.Key, keys []lmcache.Key) []registry.Key {
+	for _, k := range keys {
+		dst = append(dst, registry.Key(k))
+	}
+	return dst
 }
 
 func worker(instance string, id lmcache.WorkerID) registry.WorkerRef {

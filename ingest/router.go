@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/zmtp"
 	"github.com/kvctrl/kvctrl/lmcache"
@@ -45,8 +46,8 @@ type handler func(m lmcache.Message, from origin) answer
 // after ctx has ended.
 type answer func(ctx context.Context) lmcache.Message
 
-// now is an answer that is known.
-func now(m lmcache.Message) answer { return func(context.Context) lmcache.Message { return m } }
+// atOnce is an answer that is known.
+func atOnce(m lmcache.Message) answer { return func(context.Context) lmcache.Message { return m } }
 
 func (s *Server) newRouter(name string, counts *SocketStats, handle handler) *router {
 	return &router{s: s, name: name, counts: counts, handle: handle, room: make(chan struct{}, s.opts.MaxPending),
@@ -81,7 +82,10 @@ func (r *router) one(ctx context.Context, m zmtp.Message) {
 	for range size {
 		r.room <- struct{}{}
 	}
-	r.s.stats.count(func(*Stats) { r.counts.Messages, r.counts.Active = r.counts.Messages+1, r.counts.Active+1 })
+	r.s.stats.count(func(*Stats) {
+		r.counts.Messages++
+		r.counts.Active++
+	})
 	said, peer := r.read(m.Parts[1], from), m.Peer // and the frame is not kept
 
 	done := make(chan struct{})
@@ -116,7 +120,58 @@ func (r *router) read(frame []byte, from origin) answer {
 	request, err := lmcache.Decode(frame)
 	if err != nil {
 		r.s.bad(lmcache.ReasonOf(err), from, err)
-		return now(&lmcache.ErrorMsg{Error: err.Error()})
+		return atOnce(&lmcache.ErrorMsg{Error: err.Error()})
 	}
 	return r.handle(request, from)
+}
+
+// reply handles a message on the reply socket.
+func (s *Server) reply(m lmcache.Message, from origin) answer {
+	switch m := m.(type) {
+	case *lmcache.RegisterMsg:
+		return s.register(m, from)
+	case *lmcache.HeartbeatMsg:
+		return s.beat(m, from)
+	case *lmcache.BatchedP2PLookupMsg:
+		return s.lookup(m)
+	case *lmcache.FullSyncStartMsg:
+		return s.syncStart(m, from)
+	case *lmcache.FullSyncStatusMsg:
+		return s.syncStatus(m)
+	}
+	s.refuse(m, from)
+	return atOnce(&lmcache.ErrorMsg{Error: "Unknown message type: " + m.Type()})
+}
+
+// heartbeatOnly handles a message on the heartbeat socket.
+func (s *Server) heartbeatOnly(m lmcache.Message, from origin) answer {
+	if m, ok := m.(*lmcache.HeartbeatMsg); ok {
+		return s.beat(m, from)
+	}
+	s.refuse(m, from)
+	return atOnce(&lmcache.ErrorMsg{Error: "Expected HeartbeatMsg, got " + m.Type()})
+}
+
+// awaited is the outcome of a record, which an answer waits for until it is late.
+type awaited struct {
+	told  chan outcome
+	late  <-chan time.Time
+	stats *counters
+}
+
+func (s *Server) await(limit time.Duration) awaited {
+	return awaited{make(chan outcome, 2), time.After(limit), s.stats} // a status request has two records
+}
+
+func (a awaited) tell(o outcome) { a.told <- o }
+
+// wait returns the next outcome, or false if that takes too long.
+func (a awaited) wait() (outcome, bool) {
+	select {
+	case o := <-a.told:
+		return o, true
+	case <-a.late:
+		a.stats.count(func(n *Stats) { n.LateAnswers++ })
+		return outcome{}, false
+	}
 }

@@ -4,12 +4,18 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
+	"net/http"
+	"strconv"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	"github.com/hashicorp/go-hclog"
-
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/alive"
+	"github.com/kvctrl/kvctrl/internal/bindfault"
+	"github.com/kvctrl/kvctrl/internal/gate"
 	"github.com/kvctrl/kvctrl/internal/seldom"
 	"github.com/kvctrl/kvctrl/internal/zmtp"
 	"github.com/kvctrl/kvctrl/registry"
@@ -20,10 +26,9 @@ import (
 // only does the leader's part for replicas that have workers. Stats,
 // TakeHeard and PutBackHeard may be called at any time.
 type Server struct {
-	opts   Options
-	logger hclog.Logger
-	stats  *counters
-	queue  *batcher
+	opts  Options
+	stats *counters
+	queue *batcher
 
 	complaints seldom.Limiter                                  // limits the warnings about each sender
 	contacts   alive.Notes[registry.WorkerRef, registry.Heard] // since the last lease
@@ -37,10 +42,10 @@ type Server struct {
 	ports   Ports // fixed after Open
 	ownIP   string
 
-	mu      sync.Mutex
-	stop    context.CancelCauseFunc
-	stopped chan struct{} // closed when Serve has returned
-	closed  bool
+	served  atomic.Bool
+	serving gate.Gate
+	life    context.Context // ends with Close
+	end     context.CancelFunc
 }
 
 // Ports are the ports that a Server is bound to. 0 means that there is no such socket.
@@ -53,9 +58,10 @@ type Ports struct {
 // New creates a Server. It does not check o; Open does.
 func New(o Options) *Server {
 	o = o.withDefaults()
-	s := &Server{opts: o, logger: o.Logger, stats: newCounters(),
+	s := &Server{opts: o, stats: newCounters(),
 		complaints: seldom.Limiter{Every: complaintPause, Max: maxSenders},
 		questions:  make(chan struct{}, maxSlotQuestions)}
+	s.life, s.end = context.WithCancel(context.Background())
 	s.contacts.Both = bothHeard
 	s.peers = peerPorts{opts: o, ports: make(map[peer]*peerPort)}
 	s.slots = syncSlots{max: o.MaxSyncs, stats: s.stats,
@@ -76,9 +82,12 @@ func (s *Server) Open() error {
 		if i > 0 {
 			flag = "--monitor-port"
 		}
-		if err := s.openPull(port, flag); err != nil {
+		sock, err := listen(zmtp.Pull, s.opts.Host, port, s.opts.MaxFrame, flag)
+		if err != nil {
 			return err
 		}
+		s.ports.Pull = append(s.ports.Pull, sock.Port())
+		s.pullers = append(s.pullers, &puller{s: s, sock: sock, name: fmt.Sprintf("pull port %d", sock.Port())})
 	}
 	var err error
 	o := s.opts
@@ -87,16 +96,6 @@ func (s *Server) Open() error {
 	}
 	s.ports.Heartbeat, err = s.openRouter(o.HeartbeatPort, "heartbeat", &s.stats.all.Heartbeat, s.heartbeatOnly)
 	return err
-}
-
-func (s *Server) openPull(port int, flag string) error {
-	sock, err := listen(zmtp.Pull, s.opts.Host, port, s.opts.MaxFrame, flag)
-	if err != nil {
-		return err
-	}
-	s.ports.Pull = append(s.ports.Pull, sock.Port())
-	s.pullers = append(s.pullers, &puller{s: s, sock: sock, name: fmt.Sprintf("pull port %d", sock.Port())})
-	return nil
 }
 
 func (s *Server) openRouter(port int, name string, counts *SocketStats, handle handler) (int, error) {
@@ -119,23 +118,20 @@ func (s *Server) Ports() Ports { return s.ports }
 // Serve handles workers until ctx ends or Close is called. Then it stops reading, proposes
 // accepted records for up to DrainTimeout, sends the remaining answers and returns nil.
 func (s *Server) Serve(ctx context.Context) error {
-	ctx, stop := context.WithCancelCause(ctx)
-	defer stop(nil)
-	s.mu.Lock()
-	if s.closed || s.stopped != nil {
-		s.mu.Unlock()
+	if s.served.Swap(true) || !s.serving.Enter() {
 		return errors.New("ingest: Serve called twice, or after Close")
 	}
-	s.stop, s.stopped = stop, make(chan struct{})
-	s.mu.Unlock()
-	defer close(s.stopped)
+	defer s.serving.Leave()
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	defer context.AfterFunc(s.life, stop)()
 
 	if len(s.pullers) > 0 {
-		s.logger.Info("listening for workers", "host", s.opts.Host, "pull", s.ports.Pull,
+		s.opts.Logger.Info("listening for workers", "host", s.opts.Host, "pull", s.ports.Pull,
 			"reply", s.ports.Reply, "heartbeat", s.ports.Heartbeat)
-		defer s.logger.Info("stopped listening for workers")
+		defer s.opts.Logger.Info("stopped listening for workers")
 		if s.ports.Heartbeat == 0 {
-			s.logger.Warn("no heartbeat port: workers will send no heartbeats, and cannot be asked for a full sync")
+			s.opts.Logger.Warn("no heartbeat port: workers will send no heartbeats, and cannot be asked for a full sync")
 		}
 	}
 
@@ -144,7 +140,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	defer s.peers.tries.Wait()
 	defer stopLog(nil)
 	s.peers.serve(logCtx)
-	var pulling, routing, ticking sync.WaitGroup
+	var pulling, proposing, others sync.WaitGroup
 	for _, p := range s.pullers {
 		pulling.Go(func() {
 			// Close the socket as soon as nobody reads it: what a worker sends from then on
@@ -154,17 +150,13 @@ func (s *Server) Serve(ctx context.Context) error {
 		})
 	}
 	for _, r := range s.routers {
-		routing.Go(func() {
+		others.Go(func() {
 			s.awaitWhole(ctx)
 			r.run(logCtx)
 		})
 	}
-	ticking.Go(func() { s.everySecond(ctx) })
-	drained := make(chan struct{})
-	go func() { // owned here; ends when the queue is closed and empty, or with logCtx
-		defer close(drained)
-		s.queue.run(logCtx)
-	}()
+	others.Go(func() { s.everySecond(ctx) })
+	proposing.Go(func() { s.queue.run(logCtx) }) // ends when the queue is closed and empty, or with logCtx
 
 	<-ctx.Done()
 	giveUp := time.AfterFunc(s.opts.DrainTimeout, func() { stopLog(errClosed) })
@@ -174,12 +166,11 @@ func (s *Server) Serve(ctx context.Context) error {
 	}
 	pulling.Wait() // a puller blocked on the queue continues when there is room, or when the log is given up
 	s.queue.close()
-	<-drained
+	proposing.Wait()
 	for _, r := range s.routers { // until now: no later process receives what their workers ask
 		r.sock.Stop()
 	}
-	routing.Wait()
-	ticking.Wait()
+	others.Wait()
 	return nil
 }
 
@@ -193,29 +184,18 @@ func (s *Server) awaitWhole(ctx context.Context) {
 	if s.opts.Whole == nil {
 		return
 	}
-	timer := time.NewTimer(wholeWait)
-	defer timer.Stop()
 	select {
 	case <-s.opts.Whole:
-	case <-timer.C:
+	case <-time.After(wholeWait):
 	case <-ctx.Done():
 	}
 }
 
 // Close ends Serve, waits for it and closes the sockets. Further calls do nothing.
 func (s *Server) Close() error {
-	s.mu.Lock()
-	if s.closed {
-		s.mu.Unlock()
-		return nil
-	}
-	s.closed = true
-	stop, stopped := s.stop, s.stopped
-	s.mu.Unlock()
-	if stopped != nil {
-		stop(errClosed)
-		<-stopped
-	}
+	s.serving.Close()
+	s.end()
+	s.serving.Wait(context.Background())
 	s.queue.close()
 	for _, p := range s.pullers {
 		p.sock.Close()
@@ -226,7 +206,49 @@ func (s *Server) Close() error {
 	return nil
 }
 
-// Gone returns those of the silent workers that are gone, as far as it is known by now.
-func (s *Server) Gone(silent []registry.WorkerInfo) map[registry.WorkerRef]bool {
-	return s.peers.gone(silent)
+// listen creates a socket that is bound to host and port. Of a name, package net prefers IPv4 addresses.
+func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) (*zmtp.Socket, error) {
+	network, host := "tcp", strings.Trim(host, "[]")
+	if anyHost(host) && host != "::" {
+		network, host = "tcp4", "0.0.0.0"
+	}
+	address := net.JoinHostPort(host, strconv.Itoa(max(port, 0))) // AnyPort is -1
+	sock, err := zmtp.Listen(kind, network, address, maxFrame)
+	if err != nil {
+		if bindfault.Foreign(err) {
+			flag = "--host"
+		}
+		return nil, fmt.Errorf("%s: %w", flag,
+			bindfault.Explain(err, "stop the process that uses the port, or choose another port"))
+	}
+	return sock, nil
+}
+
+// Leader gives access to the replica that leads; *cluster.Node implements it.
+type Leader interface {
+	// IsLeader, and AskLeader: after its error, the leader may have processed the request all the same.
+	alive.Leader
+	// Term is the newest term that this replica knows of.
+	Term() uint64
+}
+
+// onlyReplica is the Leader of a replica without others. It decides for the cluster.
+type onlyReplica struct{}
+
+func (onlyReplica) IsLeader() bool { return true }
+func (onlyReplica) Term() uint64   { return 0 }
+func (onlyReplica) AskLeader(context.Context, string, []byte) ([]byte, error) {
+	return nil, cluster.ErrIsLeader
+}
+
+// maxPeerBody limits the body of a request to the leader; callers split what is larger.
+const maxPeerBody = 64 << 10
+
+// PeerHandler answers the requests that other replicas send to the leader, under
+// "/ingest/".
+func (s *Server) PeerHandler() http.Handler {
+	mux, leads := http.NewServeMux(), s.opts.Leader.IsLeader
+	mux.Handle("POST "+pathHeard, alive.AtLeader(leads, maxPeerBody, s.takeHeardOf))
+	mux.Handle("POST "+pathSyncSlot, alive.AtLeader(leads, maxPeerBody, s.answerSlot))
+	return mux
 }

@@ -105,7 +105,7 @@ func (s *syncSlots) ask(w registry.WorkerRef, owed registry.Owed, now time.Time)
 	if now.Before(s.next) || now.Before(past.until) || now.Before(failed.Add(pauseAfter(owed.Failures))) {
 		return false
 	}
-	s.settle(now)
+	s.endSlots(now)
 	if now.Before(past.until) || past.vain > 0 && s.askedAgain() >= (s.max+1)/2 {
 		return false
 	}
@@ -142,7 +142,7 @@ func (s *syncSlots) askedAgain() (n int) {
 func (s *syncSlots) look(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.settle(now)
+	s.endSlots(now)
 	for w, past := range s.past {
 		if _, wanted := s.owes(w); !wanted && now.Sub(past.last) >= calmTime {
 			delete(s.past, w)
@@ -150,8 +150,8 @@ func (s *syncSlots) look(now time.Time) {
 	}
 }
 
-// settle ends the slots of workers that have started, or did not start in time. The caller holds mu.
-func (s *syncSlots) settle(now time.Time) {
+// endSlots ends the slots of workers that have started, or did not start in time. The caller holds mu.
+func (s *syncSlots) endSlots(now time.Time) {
 	for w, slot := range s.asked {
 		owed, wanted := s.owes(w)
 		switch {

@@ -1,15 +1,24 @@
 package ingest
 
 import (
+	"context"
+	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/loopback"
 	"github.com/kvctrl/kvctrl/registry"
 )
+
+// deregister puts into the log that a worker is gone.
+func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, as claim, tell func(outcome)) error {
+	return s.queue.add(as, 0, func(b *fsm.Batch) int { return b.Deregister(w, at) }, tell)
+}
 
 // An address belongs to one process. When a worker registers an address that another one
 // has, that one is gone, with what it held: LMCache's workers practically never deregister,
@@ -27,8 +36,7 @@ const ranksStart = registry.Micros(time.Minute / time.Microsecond)
 func (s *Server) replace(reg registry.Registration, from string) {
 	for _, old := range s.replacedBy(reg, from) {
 		w := old.WorkerRef
-		remove := func(b *fsm.Batch) int { return b.Deregister(w, reg.At) }
-		err := s.queue.add(asRegistration, 0, remove, func(o outcome) {
+		err := s.deregister(w, reg.At, asRegistration, func(o outcome) {
 			if o.Result.Deregistered {
 				s.about(w).Info("Removed instance-worker: another one has registered at its address",
 					"ip", reg.IP, "port", reg.Port, "by", reg.Instance)
@@ -103,4 +111,50 @@ func onManyMachines(host string) bool {
 	ip = ip.Unmap()
 	within := func(n netip.Prefix) bool { return n.Contains(ip) }
 	return !ip.IsGlobalUnicast() || slices.ContainsFunc(containerNetworks, within)
+}
+
+// Forget removes a worker, or every worker of an instance if worker is nil, as if they had
+// deregistered, with what they held. It returns those removed: none if nobody of that name
+// is registered. An engine that still runs comes back with its next message.
+//
+// Errors: after cluster.ErrBusy and ErrStopped nothing was done, after ErrUnknownOutcome it
+// may have been. It may always be repeated.
+func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (forgotten []int64, err error) {
+	workers := s.opts.State.Registry().Workers(instance)
+	workers = slices.DeleteFunc(workers, func(w registry.WorkerInfo) bool {
+		return w.Instance != instance || worker != nil && w.Worker != *worker // "" means all in the registry
+	})
+	outcomes := make([]chan outcome, len(workers))
+	for i, w := range workers {
+		outcomes[i] = make(chan outcome, 1)
+		// A clock that was ahead at the registration must not make this seem older.
+		at := max(micros(s.opts.Now()), w.Registered)
+		err := s.deregister(w.WorkerRef, at, asRequest, func(o outcome) { outcomes[i] <- o })
+		switch {
+		case err != nil && i > 0:
+			return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, err)
+		case errors.Is(err, errQueueFull):
+			return nil, fmt.Errorf("%w: %w", cluster.ErrBusy, err)
+		case err != nil:
+			return nil, fmt.Errorf("%w: %w", cluster.ErrStopped, err)
+		}
+	}
+	for i, w := range workers {
+		select {
+		case o := <-outcomes[i]:
+			if o.Err != nil {
+				return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, o.Err)
+			}
+			if o.Duplicate || o.Result.Deregistered {
+				forgotten = append(forgotten, w.Worker)
+			}
+		case <-ctx.Done():
+			return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, ctx.Err())
+		}
+	}
+	if len(forgotten) > 0 {
+		slices.Sort(forgotten)
+		s.opts.Logger.Info("Removed instance-workers on request", "instance", instance, "workers", forgotten)
+	}
+	return forgotten, nil
 }

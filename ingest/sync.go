@@ -4,12 +4,78 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/alive"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
+
+// statusWait is how long a sync status request waits for what the worker sent before it
+// on PUSH. If the log does not answer in time, the local state does; the worker asks again
+// in 5 s.
+const statusWait = 2 * time.Second
+
+// syncStart answers once the log says whether the sync may begin.
+func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) answer {
+	start := registry.SyncStart{Stream: stream(m.InstanceID, m.WorkerID, m.Location),
+		SyncID: m.SyncID, TotalKeys: m.TotalKeys, BatchCount: m.BatchCount, At: micros(s.opts.Now())}
+	s.heardFrom(start.Stream.WorkerRef, start.At, false)
+	refused := func(why string) lmcache.Message {
+		why = "Failed to start sync: " + why
+		return &lmcache.FullSyncStartRetMsg{SyncID: m.SyncID, ErrorMsg: &why}
+	}
+	applied := s.await(s.opts.LogPatience)
+	err := s.queue.add(asRequest, 0, func(b *fsm.Batch) int { return b.SyncStart(start) }, applied.tell)
+	if err != nil {
+		s.notQueued(m, from, err)
+		return atOnce(refused(err.Error()))
+	}
+	return func(context.Context) lmcache.Message {
+		o, known := applied.wait()
+		switch r := o.Result.SyncStart; {
+		case !known:
+			return refused("it was not committed to the replicated log within " + s.opts.LogPatience.String())
+		case o.Err != nil:
+			return refused(o.Err.Error())
+		// The first attempt was applied and its answer lost; the state shows which it was.
+		case o.Duplicate && !s.opts.State.Registry().SyncAccepted(start.Stream, start.SyncID):
+			return refused("it was refused or has been given up")
+		case !o.Duplicate && !r.Accepted:
+			return refused(r.Reason)
+		}
+		return &lmcache.FullSyncStartRetMsg{SyncID: m.SyncID, Accepted: true}
+	}
+}
+
+// syncStatus answers from the local state once that includes what is in the queue. The
+// worker asks after it has sent its batches and the end message, and its engine stays
+// frozen until it learns that they have arrived.
+//
+// The request also stands in for an end message that was lost: if only that is missing, the
+// worker never repeats it, because it does so only together with batches that are reported
+// missing.
+func (s *Server) syncStatus(m *lmcache.FullSyncStatusMsg) answer {
+	w := worker(m.InstanceID, m.WorkerID)
+	at := micros(s.opts.Now())
+	s.heardFrom(w, at, false)
+	applied := s.await(statusWait)
+	s.queue.barrier(applied.tell)
+	return func(context.Context) lmcache.Message {
+		_, known := applied.wait()
+		if end, missing := s.opts.State.Registry().SyncAwaitsEnd(w, m.SyncID); missing { // one more does no harm
+			end.At = at
+			put := func(b *fsm.Batch) int { return b.SyncEnd(end) }
+			if s.queue.add(asRequest, 0, put, applied.tell) == nil && known {
+				applied.wait()
+			}
+		}
+		st := s.opts.State.Registry().SyncStatus(w, m.SyncID, micros(s.opts.Now()))
+		return &lmcache.FullSyncStatusRetMsg{SyncID: m.SyncID, IsComplete: st.Complete, GlobalProgress: st.Progress,
+			CanExitFreeze: st.CanExitFreeze, MissingBatches: st.MissingBatches}
+	}
+}
 
 const (
 	pathSyncSlot = "/ingest/sync-slot"
