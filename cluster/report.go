@@ -172,7 +172,7 @@ type NodeStatus struct {
 	LastContactMS *int64  `json:"last_contact_ms"`
 	AppliedIndex  *uint64 `json:"applied_index"`
 	// Lag is how many entries were committed when the replica reported, and not applied there when
-	// it reported again, a second later.
+	// it reported again, a second later. It is unknown for one that does not answer.
 	Lag         *uint64 `json:"lag"`
 	Version     string  `json:"version,omitempty"`      // empty if unknown, as for the first release
 	FormatLevel int     `json:"format_level,omitempty"` // the newest that it lets the cluster write; 0 if unknown
@@ -222,7 +222,9 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 				node.Reachable, node.LastContactMS = new(true), new(now.Sub(last).Milliseconds())
 			}
 		}
-		if node.AppliedIndex != nil && node.Lag == nil {
+		if node.Reachable != nil && !*node.Reachable {
+			node.Lag = nil // its last report says nothing about now
+		} else if node.AppliedIndex != nil && node.Lag == nil {
 			node.Lag = new(s.CommitIndex - min(*node.AppliedIndex, s.CommitIndex))
 		}
 		out = append(out, node)
@@ -244,6 +246,9 @@ func (n *Node) aged(list []NodeStatus, leader string, age time.Duration) []NodeS
 		}
 		if s.NodeID == leader {
 			s.Reachable = new(age <= reportTick+n.contactLimit())
+			if !*s.Reachable {
+				s.Lag = nil
+			}
 		}
 	}
 	return out

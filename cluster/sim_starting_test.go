@@ -184,7 +184,7 @@ func TestSim_StatusIsTheLeadersView(t *testing.T) {
 					if n.Reachable == nil || *n.Reachable != alive || !alive && (n.LastContactMS == nil || *n.LastContactMS < 3000 || *n.LastContactMS > 60000) {
 						t.Errorf("%s, led by %s, shows %s as reachable %v, last contact %v ms", l.NodeID(), leader.NodeID(), n.NodeID, show(n.Reachable), show(n.LastContactMS))
 					}
-					if alive && (n.Lag == nil || *n.Lag > 0) {
+					if alive && (n.Lag == nil || *n.Lag > 0) || !alive && n.Lag != nil {
 						t.Errorf("%s, led by %s, shows a lag of %v for %s", l.NodeID(), leader.NodeID(), show(n.Lag), n.NodeID)
 					}
 				}

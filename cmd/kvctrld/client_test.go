@@ -177,6 +177,16 @@ func TestStatus_OfWhoHasLeft(t *testing.T) {
 	}
 }
 
+// TestStatus_LagOfWhoIsLost: older replicas go on telling the lag of its last report.
+func TestStatus_LagOfWhoIsLost(t *testing.T) {
+	r := startReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"commit_index":8,` +
+		`"nodes":[{"node_id":"n2","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
+	_, out, _ := kvctrld("status", "--addr", r.URL)
+	if !strings.Contains(strings.Join(strings.Fields(out), " "), " 8 - no contact") {
+		t.Errorf("it says\n%s", out)
+	}
+}
+
 func TestHealth_OfNobody(t *testing.T) {
 	r := startReplica(t, 200, map[string]string{"/health": `{"error_codes":{}}`})
 	if code, _, errs := kvctrld("health", "i", "--addr", r.URL); code != 1 || !strings.Contains(errs, `no engine "i" is registered`) {

@@ -128,20 +128,20 @@ func printStatus(w io.Writer, s replica.Status) {
 			role += " (no vote)"
 		}
 		health, applied, lag, formats := "unknown", "-", "-", "-"
-		switch {
-		case n.Reachable != nil && *n.Reachable:
-			health = "ok"
-		case n.Reachable != nil:
-			health = "no contact"
-			if n.LastContactMS != nil {
-				health += " for " + (time.Duration(*n.LastContactMS) * time.Millisecond).Round(10*time.Millisecond).String()
-			}
-		}
 		if n.AppliedIndex != nil {
 			applied, lag = fmt.Sprint(*n.AppliedIndex), fmt.Sprint(s.CommitIndex-min(*n.AppliedIndex, s.CommitIndex))
 		}
 		if n.Lag != nil {
 			lag = fmt.Sprint(*n.Lag)
+		}
+		switch {
+		case n.Reachable != nil && *n.Reachable:
+			health = "ok"
+		case n.Reachable != nil:
+			health, lag = "no contact", "-" // its last report says nothing about now
+			if n.LastContactMS != nil {
+				health += " for " + (time.Duration(*n.LastContactMS) * time.Millisecond).Round(10*time.Millisecond).String()
+			}
 		}
 		if n.FormatLevel > 0 {
 			formats = fmt.Sprintf("up to %d", n.FormatLevel)
