@@ -156,7 +156,11 @@ func (r *remote) changePins(method string, more map[string]any) error {
 		return err
 	}
 	maps.Copy(body, more)
-	answer, err := r.order(replica.Servers, method, "/cache/pins", body)
+	path := "/cache/pins"
+	if method == http.MethodDelete {
+		path += "?must_be_pinned=true"
+	}
+	answer, err := r.order(replica.Servers, method, path, body)
 	if errors.Is(err, errNoAnswer) {
 		return fmt.Errorf("%w: it may have been done, and pins are counted: GET /cache/pins lists them", err)
 	}

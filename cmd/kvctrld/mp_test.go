@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"net/http"
@@ -85,7 +86,7 @@ func TestVerbs_MPServers(t *testing.T) {
 		{"move", []string{"move", "a", "b", "--tokens", "1", "--copy", "--event-id", "e", "--deadline", "5s"},
 			map[string]string{"GET /directory/models": one, "GET /status": fleet, "POST /cache/moves": `{"move_id":"e","requested":2,"status":"submitted"}`, "GET /cache/moves/e": `{"move_id":"e","requested":2,"status":"completed"}`},
 			`"event_id":"e","keep_source":true,"model_name":"m","source_instance_id":"a","target_instance_id":"b","timeout_seconds":5,"token_ids":[1],`, []string{"copied 2 chunks: b has them in memory"}},
-		{"unpin", []string{"unpin", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "DELETE /cache/pins": `{"requested":2,"affected":4,"status":"unpinned"}`}, `DELETE /cache/pins {`, []string{"unpinned 2 chunks"}},
+		{"unpin", []string{"unpin", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "DELETE /cache/pins": `{"requested":2,"affected":4,"status":"unpinned"}`}, `DELETE /cache/pins?must_be_pinned=true {`, []string{"unpinned 2 chunks"}},
 		{"delete", []string{"delete", "a", "--tokens", "1", "--tier", "L1", "--model", "n"}, map[string]string{"GET /directory/models": two, "POST /cache/delete": `{"requested":1,"affected":1,"skipped":3}`},
 			`"force":false,"instance_id":"a","model_name":"n","tier":"l1","token_ids":[1],"world_size":1`, []string{"deleted 1 parts", "kept 3"}},
 		{"prefetch", []string{"prefetch", "a/b", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "POST /cache/prefetches": `{"request_id":"r","chunks":1}`, "GET /cache/prefetches/a/b/r": `{"status":"completed","found_keys":1,"total_keys":2}`},
@@ -141,5 +142,18 @@ func TestSimulate_Refusals(t *testing.T) {
 		if code, _, errs := kvctrld(tt.args...); code != 2 || !strings.Contains(errs, tt.says) {
 			t.Errorf("%q: exit %d, %s; want 2 with %q", tt.args, code, errs, tt.says)
 		}
+	}
+}
+
+// TestSimulate_TLS: simulated MP servers reach replicas with a private CA, which demand a certificate.
+func TestSimulate_TLS(t *testing.T) {
+	url, files := startTLS(t, `{}`)
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var errs strings.Builder
+	args := []string{"simulate", "--coordinator", url, "--instances", "1", "--rate", "-1",
+		"--cacert", files.ca, "--cert", files.cert, "--key", files.key}
+	if code := runWith(ctx, args, progress(stop), &errs); code != 0 { // its first line says that they are registered
+		t.Errorf("exit %d, %s", code, &errs)
 	}
 }

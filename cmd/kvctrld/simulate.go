@@ -21,6 +21,7 @@ type simulation struct {
 	pull, reply []string
 	mp          bool // MP servers instead, which are as many, with the same names, prompts and limits
 	servers     simserver.Options
+	tls         tlsFiles // of MP servers
 	prompts     []string
 	rate        float64
 	duration    time.Duration
@@ -79,6 +80,7 @@ func newSimulate() *cobra.Command {
 	f.StringVar(&s.servers.Model, "model", "sim", "model whose chunks the MP servers hold")
 	f.StringVar(&s.servers.Salt, "salt", "", "tenant whose chunks the MP servers hold")
 	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "tokens in a chunk of the MP servers")
+	s.tls.flags(f)
 	for _, flag := range append([]string{"mp"}, mpOnly...) {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
 		cmd.MarkFlagsMutuallyExclusive(flag, "reply")
@@ -157,6 +159,9 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 		if o.IP, err = ownAddress(net.JoinHostPort(hostOfURL(o.Coordinators[0]), "9")); err != nil {
 			return err
 		}
+	}
+	if o.TLS, err = s.tls.config(); err != nil {
+		return configError(err)
 	}
 	if o.Key, err = ownToken(""); err != nil {
 		return err

@@ -75,6 +75,33 @@ func TestPins_Leases(t *testing.T) {
 	})
 }
 
+// TestPins_MustBePinned: LMCache calls unpinned what never was pinned. Whoever asks is told the truth.
+func TestPins_MustBePinned(t *testing.T) {
+	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
+		const prompt, strictly = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]`, "?must_be_pinned=true"
+		for _, step := range []struct {
+			method, query, more string
+			status              int
+		}{
+			{"DELETE", "", "", 200},
+			{"DELETE", strictly, "", 404},
+			{"POST", "", "", 200},
+			{"DELETE", "?must_be_pinned=perhaps", "", 422},
+			{"DELETE", strictly, `,"cache_salt":"another"`, 404},
+			{"DELETE", strictly, "", 200},
+			{"DELETE", strictly, "", 404},
+			{"POST", "", `,"ttl_seconds":600`, 200},
+			{"DELETE", strictly, "", 200},
+		} {
+			if w := r.send(t, step.method, "/cache/pins"+step.query, prompt+step.more+"}"); w.Code != step.status {
+				t.Errorf("%v: %d %s", step, w.Code, w.Body)
+			}
+		}
+	})
+}
+
 // TestPins_AbsurdSizes: whatever sizes servers report, a lease can be read again.
 func TestPins_AbsurdSizes(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {

@@ -38,6 +38,8 @@ var listParams = map[string]map[string]any{
 	"backend":     {"type": "string", "description": "Only placements in this backend."},
 	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "How many to leave out first."},
 	"limit:list":  {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000, "description": "Most to list."},
+	"must_be_pinned": {"type": "boolean", "default": false,
+		"description": "Answer 404 if no chunk of the prompt is pinned."},
 	"window": {"type": "integer", "minimum": 1, "maximum": int64(directory.MaxWindow / time.Second), "default": int64(usualWindow / time.Second),
 		"description": "Only what was stored or read within so many seconds."},
 	"cache_salt": {"type": "string", "description": "Only this tenant's."},

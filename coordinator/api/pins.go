@@ -23,13 +23,13 @@ import (
 
 // pinRoutes are the endpoints for pins, and the one that looks at them.
 func (s *Server) pinRoutes() []replica.Route {
-	refused := []int{400, 413, 422, 503, 504}
 	all := []replica.Route{
 		{Method: "POST", Path: "/cache/pins", Fields: s.pin, Body: bodyLease, Answer: "Pinned",
 			Errors:  []int{400, 404, 409, 413, 422, 502, 503, 504},
 			Summary: "Protect a prompt's chunks from eviction, once more or for a time"},
 		{Method: "DELETE", Path: "/cache/pins", Fields: s.unpin, Body: bodyPins, Answer: "Pinned",
-			Errors: refused, Summary: "Undo one protection: the lease if there is one, or else one pin"},
+			Params: []string{"must_be_pinned"}, Errors: []int{400, 404, 413, 422, 503, 504},
+			Summary: "Undo one protection: the lease if there is one, or else one pin"},
 		s.read("/cache/pins", s.pins, "Pins", "The protected keys, in the order in which they were protected first",
 			"cache_salt", "model_name", "offset", "limit:list"),
 	}
@@ -71,12 +71,33 @@ type pinned struct {
 func (s *Server) unpin(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
 	keys, n, err := s.keysOf(&lookupMemory{question: promptOf(vs)})
 	if err == nil {
+		err = s.checkUnpin(r, keys)
+	}
+	if err == nil {
 		err = s.changePins(w, r, keys, -1, "unpinned")
 	}
 	if err != nil {
 		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, pinned{n, len(keys), "unpinned", 0})
+}
+
+var codeNotPinned = rest.Define("not_pinned", rest.KindOf{Status: http.StatusNotFound,
+	Advice: "GET /cache/pins lists what is, with model and tenant"})
+
+// checkUnpin refuses keys of which none is pinned, if the client asks for that. LMCache calls them unpinned.
+func (s *Server) checkUnpin(r *http.Request, keys []chunks.Key) error {
+	q := rest.QueryOf(r)
+	if !q.Boolean("must_be_pinned", false) || len(keys) == 0 {
+		return q.Err()
+	}
+	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // another replica may have pinned them just now
+		return err
+	}
+	if !slices.ContainsFunc(keys, func(k chunks.Key) bool { return s.opts.Directory.Pinned(k) > 0 }) {
+		return rest.Problemf(codeNotPinned, "no chunk of this prompt is pinned")
+	}
+	return nil
 }
 
 // changePins pins keys once more, or once less.

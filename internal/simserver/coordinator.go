@@ -3,6 +3,7 @@ package simserver
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -24,9 +25,11 @@ type coordinator struct {
 	http *http.Client
 }
 
-func newCoordinator(urls []string, key string) *coordinator {
+func newCoordinator(urls []string, key string, security *tls.Config) *coordinator {
+	transport := http.DefaultTransport.(*http.Transport).Clone()
+	transport.TLSClientConfig = security.Clone() // the transport changes it
 	return &coordinator{urls: urls, key: key, http: &http.Client{
-		Transport: http.DefaultTransport.(*http.Transport).Clone(),
+		Transport: transport,
 		// a redirect is an error for LMCache
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}}

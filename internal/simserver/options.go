@@ -2,6 +2,7 @@ package simserver
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"time"
@@ -18,6 +19,8 @@ type Options struct {
 	Coordinators []string
 	// Key is the API key, or "".
 	Key string
+	// TLS is for coordinators with https; nil trusts the system's CAs.
+	TLS *tls.Config
 
 	Model     string // default "sim"
 	Salt      string // the tenant

@@ -65,7 +65,7 @@ func New(o Options) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("simulated MP server: %w", err)
 	}
-	s := &Server{opts: o, hasher: h, coord: newCoordinator(o.Coordinators, o.Key), loads: map[string]*load{}}
+	s := &Server{opts: o, hasher: h, coord: newCoordinator(o.Coordinators, o.Key, o.TLS), loads: map[string]*load{}}
 	keep := map[string]bool{}
 	for _, prompt := range o.Keep {
 		for _, c := range s.chunksOf(prompt) {
