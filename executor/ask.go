@@ -4,32 +4,30 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"sync"
 	"time"
-
-	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// ask sends all tasks to their workers at the same time and returns the answers in the
-// order of the tasks.
-func (e *Executor) ask(leading context.Context, deadline time.Duration, tasks []task) []answer {
-	answers := make([]answer, len(tasks))
+// together calls do for all items at the same time, and returns the results in their order. do ends with a context.
+func together[T, R any](items []T, do func(T) R) []R {
+	results := make([]R, len(items))
 	var wg sync.WaitGroup
-	for i, t := range tasks {
-		wg.Go(func() { // ends with the deadline or when leadership is lost
-			ctx, cancel := context.WithTimeout(leading, deadline)
-			defer cancel()
-			answers[i] = e.askOne(ctx, deadline, t)
-		})
+	for i, item := range items {
+		wg.Go(func() { results[i] = do(item) })
 	}
 	wg.Wait()
-	return answers
+	return results
 }
 
-func (e *Executor) askOne(ctx context.Context, deadline time.Duration, t task) answer {
+// ask sends a task to its worker, and waits for the answer until the deadline or until leadership is lost.
+func (e *Executor) ask(leading context.Context, deadline time.Duration, t task) answer {
+	ctx, cancel := context.WithTimeout(leading, deadline)
+	defer cancel()
 	began := e.opts.Now()
 	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
 	e.stats.asked(e.opts.Now().Sub(began))
@@ -55,71 +53,129 @@ func (e *Executor) askOne(ctx context.Context, deadline time.Duration, t task) a
 	return a
 }
 
-// Codes of a health check that got no health answer. The first three are LMCache's.
-const (
-	CodeErrorAnswer   = -1001 // the worker sent ErrorMsg
-	CodeOtherAnswer   = -1002 // the worker sent another message
-	CodeBadAnswer     = -1003 // the answer could not be decoded
-	CodeNotAnswering  = -1004 // ours: no answer within the deadline
-	CodeNotReached    = -1005 // ours: no connection
-	CodeNotAsked      = -1006 // ours: busy with an earlier command for the whole deadline
-	maxHealthDeadline = 10 * time.Second
-)
-
-// WorkerHealth is the result of a worker's own check: 0 for healthy, -1 for unhealthy, or
-// one of the codes above.
-type WorkerHealth struct {
-	registry.WorkerRef
-	Code int64
+// answer is the outcome of one worker. Its Error says why the worker did not carry the command out.
+type answer struct {
+	registry.WorkerOutcome
+	stores bool  // it has held chunks since it registered
+	cause  Cause // "" if the worker carried it out
 }
 
-// Health asks every worker of an instance to check itself. For an unknown instance it
-// returns no workers. A worker that does not answer gets its own code, so one hung rank
-// does not hide the others. Health changes nothing and does not need the leader.
-func (e *Executor) Health(ctx context.Context, instance string, deadline time.Duration) ([]WorkerHealth, error) {
-	ws, err := ranks(e.opts.Registry(), instance)
-	if err != nil { // it is unknown
-		return nil, nil
+// finishOf derives the end of the event from the workers' answers.
+func finishOf(c *Command, answers []answer) (f registry.EventFinish) {
+	var worst Cause
+	var faults []string
+	var counts []int64
+	for _, a := range answers {
+		a.State = stateOf(a.cause)
+		f.Workers = append(f.Workers, a.WorkerOutcome)
+		switch {
+		case a.cause != "":
+			faults = append(faults, fmt.Sprintf("worker %q/%d %s", a.Instance, a.Worker, a.Error))
+			if slices.Index(severity, a.cause) > slices.Index(severity, worst) {
+				worst = a.cause
+			}
+		// One that never stores anything has nothing to do: in an engine with an MLA model, rank 0 stores for all
+		// (LMCache's save_only_first_rank), and the others answer 0.
+		case a.NumTokens != 0 || a.stores:
+			f.NumTokens = a.NumTokens
+			counts = append(counts, a.NumTokens)
+		}
 	}
-	if deadline <= 0 || deadline > maxHealthDeadline {
-		deadline = min(e.opts.Deadline, maxHealthDeadline)
+	cause, detail := worst, strings.Join(faults, "; ")
+	f.State = stateOf(worst)
+	switch did := len(answers) - len(faults); {
+	case len(faults) == 0 && len(slices.Compact(counts)) <= 1:
+		return f
+	case len(faults) == 0:
+		f.State, cause = registry.EventPartial, CauseDisagree
+		detail = fmt.Sprintf("the workers of instance %q disagree: %s", c.Source.Instance, reports(answers))
+	case did > 0:
+		f.State, cause = registry.EventPartial, CausePartial
+		detail = fmt.Sprintf("%d of %d workers succeeded; %s", did, len(answers), detail)
 	}
-	ctx, cancel := context.WithTimeout(ctx, deadline)
-	defer cancel()
-	out := make([]WorkerHealth, len(ws))
-	var wg sync.WaitGroup
-	for i, w := range ws {
-		out[i].WorkerRef = w.WorkerRef
-		wg.Go(func() { out[i].Code = e.healthOf(ctx, w) }) // ends with ctx
-	}
-	wg.Wait()
-	return out, nil
+	f.NumTokens, f.Cause, f.Detail = 0, string(cause), fmt.Sprintf("%s: %s", c.Kind, detail)
+	return f
 }
 
-func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
-	asked := []process{processOf(w)}
-	release, free := e.slots.acquire(ctx, asked, func() bool { return true })
-	defer release()
-	if !free {
-		return CodeNotAsked
+// severity orders causes, the gravest last. After a timeout the worker may still act, so that
+// outweighs causes that are certain failures.
+var severity = []Cause{CauseWorkerError, CauseBadAnswer, CauseUnreachable, CauseTimeout}
+
+func stateOf(c Cause) registry.EventState {
+	switch c {
+	case "":
+		return registry.EventDone
+	case CauseTimeout:
+		return registry.EventTimedOut
 	}
-	msg := &lmcache.HealthWorkerMsg{WorkerEventID: fmt.Sprintf("HealthWorker%d%s", w.Worker, uuid.NewString())}
-	reply, err := e.opts.Dialer.Ask(ctx, asked[0].addr, lmcache.Append(nil, msg))
-	switch {
-	case errors.Is(err, errUnreachable):
-		return CodeNotReached
-	case err != nil:
-		return CodeNotAnswering
+	return registry.EventFailed
+}
+
+func reports(answers []answer) string {
+	parts := make([]string, len(answers))
+	for i, a := range answers {
+		parts[i] = fmt.Sprintf("worker %d reports %d tokens", a.Worker, a.NumTokens)
 	}
+	return strings.Join(parts, ", ")
+}
+
+// read interprets a worker's reply to msg. Only the reply type that belongs to the
+// command counts; LMCache accepts any reply with a num_tokens.
+func (a *answer) read(msg lmcache.Message, reply []byte) {
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		return CodeBadAnswer
+		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("sent an answer that cannot be decoded: %v", err)
+		return
 	}
 	switch m := m.(type) {
-	case *lmcache.HealthWorkerRetMsg:
-		return m.ErrorCode
 	case *lmcache.ErrorMsg:
-		return CodeErrorAnswer
+		if strings.TrimSpace(m.Error) == "" { // as of a failed assertion in an engine
+			m.Error = "an error without a text"
+		}
+		a.cause, a.Error = CauseWorkerError, "answered: "+m.Error
+		return
+	case *lmcache.ClearWorkerRetMsg:
+		a.NumTokens = m.NumTokens
+	case *lmcache.PinWorkerRetMsg:
+		a.NumTokens = m.NumTokens
+	case *lmcache.CompressWorkerRetMsg:
+		a.NumTokens = m.NumTokens
+	case *lmcache.DecompressWorkerRetMsg:
+		a.NumTokens = m.NumTokens
+	case *lmcache.MoveWorkerRetMsg:
+		a.NumTokens = m.NumTokens
 	}
-	return CodeOtherAnswer
+	want := strings.TrimSuffix(msg.Type(), "Msg") + "RetMsg"
+	switch {
+	case m.Type() != want:
+		a.NumTokens, a.cause, a.Error = 0, CauseBadAnswer, fmt.Sprintf("answered with %s, want %s", m.Type(), want)
+	case a.NumTokens < 0:
+		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("answered with a token count of %d", a.NumTokens)
+		a.NumTokens = 0
+	}
+}
+
+// checkLocation turns a success without any tokens into an error if no worker of the instance
+// has the location. LMCache's workers answer 0 for a name that they do not know, so a
+// misspelled location looks like an empty one.
+//
+// The workers are asked all the same: some backends report no chunks, so only a worker knows
+// all of its locations. And nothing can be said of an instance that has reported none yet.
+func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
+	if f.State != registry.EventDone || f.NumTokens != 0 {
+		return
+	}
+	var has []string
+	for _, w := range e.opts.Registry().Workers(c.Source.Instance) {
+		for _, l := range w.Locations {
+			has = append(has, fmt.Sprintf("%q", l.Location))
+		}
+	}
+	if len(has) == 0 || slices.Contains(has, fmt.Sprintf("%q", c.Source.Location)) {
+		return
+	}
+	slices.Sort(has)
+	f.State, f.Cause = registry.EventFailed, string(CauseNoLocation)
+	f.Detail = fmt.Sprintf("%s: no worker of instance %q stores anything in location %q; it has %s",
+		c.Kind, c.Source.Instance, c.Source.Location, strings.Join(slices.Compact(has), ", "))
 }

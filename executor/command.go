@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash"
 	"time"
 	"unicode/utf8"
 
@@ -79,8 +78,11 @@ func (c *Command) job() lifecycle.Job {
 // Fingerprint distinguishes different commands with the same event id. It does not
 // include Deadline and Detach.
 func (c Command) Fingerprint() [16]byte {
-	h := sha256.New()
-	text(h, string(c.Kind), c.Source.Instance, c.Source.Location, c.Dest.Instance, c.Dest.Location, c.Method)
+	var buf []byte
+	for _, text := range []string{string(c.Kind), c.Source.Instance, c.Source.Location, c.Dest.Instance,
+		c.Dest.Location, c.Method} {
+		buf = append(binary.LittleEndian.AppendUint64(buf, uint64(len(text))), text...)
+	}
 	flags := byte(0)
 	if c.Copy != nil && *c.Copy {
 		flags |= 1
@@ -88,19 +90,10 @@ func (c Command) Fingerprint() [16]byte {
 	if c.Tokens != nil {
 		flags |= 2
 	}
-	buf := []byte{flags}
+	buf = append(buf, flags)
 	for _, t := range c.tokens() {
 		buf = t.Append(buf)
 	}
-	h.Write(buf)
-	return [16]byte(h.Sum(nil)[:16])
-}
-
-func text(h hash.Hash, parts ...string) {
-	var length [8]byte
-	for _, p := range parts {
-		binary.LittleEndian.PutUint64(length[:], uint64(len(p)))
-		h.Write(length[:])
-		h.Write([]byte(p))
-	}
+	sum := sha256.Sum256(buf)
+	return [16]byte(sum[:16])
 }

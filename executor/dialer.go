@@ -141,12 +141,8 @@ func poll(ctx context.Context, call func() error) error {
 			return context.DeadlineExceeded
 		}
 		err := call()
-		switch zmq.AsErrno(err) {
-		case zmq.Errno(0):
+		if n := zmq.AsErrno(err); n != zmq.Errno(syscall.EAGAIN) && n != zmq.Errno(syscall.EINTR) {
 			return err
-		case zmq.Errno(syscall.EAGAIN), zmq.Errno(syscall.EINTR):
-			continue
 		}
-		return err
 	}
 }

@@ -21,7 +21,7 @@
 // once. DESIGN.md describes what clients are told in this case.
 //
 // The executor never changes the index: the workers' own admits and evicts do. The entry
-// that ends a move says which of these to expect from the destination (arrival.go).
+// that ends a move says which of these to expect from the destination (move.go).
 //
 // What this has in common with commands of other planes is in executor/lifecycle: steps 2, 4
 // and 6, who may repeat a command, and whose goroutine it is.

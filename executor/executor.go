@@ -3,10 +3,15 @@ package executor
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/p2pport"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -17,7 +22,7 @@ type Log = cluster.Log
 type Executor struct {
 	opts     Options
 	commands *lifecycle.Runner
-	slots    slots
+	lines    lines
 	stats    *counters
 }
 
@@ -27,7 +32,7 @@ func New(o Options) (*Executor, error) {
 		return nil, fmt.Errorf("executor: %w", err)
 	}
 	o = o.withDefaults()
-	e := &Executor{opts: o, slots: slots{lines: map[process][]turn{}}, stats: newCounters()}
+	e := &Executor{opts: o, lines: lines{of: map[process][]place{}}, stats: newCounters()}
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
 		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.ended,
@@ -53,28 +58,30 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	}
 	ev, err := e.commands.Do(ctx, c.job(), c.Detach, func() (lifecycle.Work, error) {
 		planned, err := plan(e.opts.Registry(), &c)
-		// The event is created before this is called, and ends with what it returns.
-		return func(t *lifecycle.Turn) (f registry.EventFinish, err error) {
-			tasks, release, err := e.hold(t.Context(), &c, planned)
-			if err != nil {
-				return f, err
-			}
-			defer release()
-			if gone := e.partnersGone(t.Context(), &c, tasks); gone != "" {
-				f.State, f.Cause, f.Detail = registry.EventFailed, string(CauseUnreachable), gone
-				return f, nil
-			}
-			confirm := e.expect(&c, tasks)
-			if err := t.Begin(refsOf(tasks)); err != nil {
-				return f, err
-			}
-			f = judge(&c, e.ask(t.Context(), c.Deadline, tasks))
-			e.checkLocation(&c, &f)
-			confirm(&f)
-			return f, nil
-		}, err
+		return func(t *lifecycle.Turn) (registry.EventFinish, error) { return e.carryOut(t, &c, planned) }, err
 	})
 	return ev, ours(err)
+}
+
+// carryOut does steps 3 to 5 of the package comment, and returns the end of the event.
+func (e *Executor) carryOut(turn *lifecycle.Turn, c *Command, planned []task) (f registry.EventFinish, err error) {
+	leading := turn.Context()
+	tasks, release, err := e.hold(leading, c, planned)
+	if err != nil {
+		return f, err
+	}
+	defer release()
+	if gone := e.partnersGone(leading, c, tasks); gone != "" {
+		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
+	}
+	confirm := e.expect(c, tasks)
+	if err := turn.Begin(refsOf(tasks)); err != nil {
+		return f, err
+	}
+	f = finishOf(c, together(tasks, func(t task) answer { return e.ask(leading, c.Deadline, t) }))
+	e.checkLocation(c, &f)
+	confirm(&f)
+	return f, nil
 }
 
 // Recorded returns what Do would return for a command whose event has ended. It uses only
@@ -83,4 +90,67 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool, err error) {
 	ev, known, err = lifecycle.Recorded(reg, c.job())
 	return ev, known, ours(err)
+}
+
+// DefaultDeadline is the longest wait for a worker's answer. It is longer than LMCache's own
+// time limits between peers (30 s for an answer, 10 s for sending), which begin later. So a
+// worker that has given up on a peer can still say so.
+const DefaultDeadline = 40 * time.Second
+
+// Options are the dependencies and limits of an executor.
+type Options struct {
+	Log      Log
+	Registry func() *registry.Registry // called for each command
+	KeysOf   KeysOf                    // default: moves are not confirmed by their destination
+	Dialer   Dialer                    // default: ZMQ REQ
+	// PeerAnswers returns nil if an engine's P2P port answers; see p2pport.Check, the default.
+	PeerAnswers func(ctx context.Context, url, command string) error
+	Logger      hclog.Logger
+
+	// Deadline is the longest wait for a worker's answer (DefaultDeadline), and also for
+	// earlier commands to release the workers.
+	Deadline time.Duration
+	// LogWait is the longest wait for an entry to be committed (10 s).
+	LogWait time.Duration
+	// MaxOpen is the largest number of open commands (1 024); more are refused with
+	// ErrBusy.
+	MaxOpen int
+	// MaxTokens limits the token ids held by open commands (16 Mi: 256 MB, and half as
+	// much again for moves); more are refused with ErrBusy. A single command may exceed
+	// the limit if no other open command has tokens.
+	MaxTokens int
+	// Now is the clock for timestamps in entries (time.Now).
+	Now func() time.Time
+}
+
+func (o Options) withDefaults() Options {
+	if o.PeerAnswers == nil {
+		o.PeerAnswers = p2pport.Check
+	}
+	if o.Now == nil {
+		o.Now = time.Now
+	}
+	o.Dialer = cmp.Or[Dialer](o.Dialer, newZMQDialer())
+	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	o.Deadline = cmp.Or(o.Deadline, DefaultDeadline)
+	o.LogWait = cmp.Or(o.LogWait, 10*time.Second)
+	o.MaxOpen = cmp.Or(o.MaxOpen, 1024)
+	o.MaxTokens = cmp.Or(o.MaxTokens, 16<<20)
+	return o
+}
+
+// Validate reports all errors at once.
+func (o Options) Validate() error {
+	var faults []error
+	if o.Log == nil {
+		faults = append(faults, errors.New("no Log"))
+	}
+	if o.Registry == nil {
+		faults = append(faults, errors.New("no Registry"))
+	}
+	if o.Deadline < 0 || o.LogWait < 0 || o.MaxOpen < 0 || o.MaxTokens < 0 {
+		faults = append(faults, fmt.Errorf("negative limits: Deadline %s, LogWait %s, MaxOpen %d, MaxTokens %d",
+			o.Deadline, o.LogWait, o.MaxOpen, o.MaxTokens))
+	}
+	return errors.Join(faults...)
 }

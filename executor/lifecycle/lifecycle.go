@@ -139,7 +139,7 @@ func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.E
 		return t, ev, nil
 	}
 	if ev, known := x.opts.Registry().Event(j.ID); known {
-		return nil, ev, outcome(j, ev)
+		return nil, ev, errorOf(j, ev)
 	}
 	work, err := plan()
 	if err != nil {
@@ -159,8 +159,8 @@ func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.E
 	return t, ev, nil
 }
 
-// outcome returns the error of a command whose event is in the log and not running here.
-func outcome(j Job, ev registry.Event) error {
+// errorOf returns the error of a command whose event is in the log and not running here.
+func errorOf(j Job, ev registry.Event) error {
 	switch {
 	case ev.Kind != j.Kind || ev.Fingerprint != j.Fingerprint:
 		return &ConflictError{Event: ev}
@@ -181,5 +181,5 @@ func Recorded(reg *registry.Registry, j Job) (ev registry.Event, known bool, err
 	if !ok || !ev.State.Final() {
 		return registry.Event{}, false, nil
 	}
-	return ev, true, outcome(j, ev)
+	return ev, true, errorOf(j, ev)
 }

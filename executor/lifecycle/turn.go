@@ -70,7 +70,7 @@ func (t *Turn) carryOut(work Work) (registry.Event, error) {
 	case created.Refused != "":
 		return blank, fmt.Errorf("%s: %w", created.Refused, ErrBusy)
 	case created.Existing:
-		return created.Event, outcome(j, created.Event)
+		return created.Event, errorOf(j, created.Event)
 	}
 	close(t.created)
 
@@ -159,13 +159,11 @@ func (t *Turn) finish(f registry.EventFinish) (registry.Event, error) {
 // first the workers' error texts, then their outcomes, and reports whether there was
 // anything to remove.
 func shorten(f *registry.EventFinish) bool {
-	for i := range f.Workers {
-		if f.Workers[i].Error != "" {
-			for j := range f.Workers[i:] {
-				f.Workers[i+j].Error = ""
-			}
-			return true
+	if slices.ContainsFunc(f.Workers, func(w registry.WorkerOutcome) bool { return w.Error != "" }) {
+		for i := range f.Workers {
+			f.Workers[i].Error = ""
 		}
+		return true
 	}
 	some := len(f.Workers) > 0
 	f.Workers = nil

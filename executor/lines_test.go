@@ -64,9 +64,9 @@ func TestDo_NextProcessDoesNotWaitForTheLast(t *testing.T) {
 }
 
 // Whoever came earlier goes first, even if it has to wait for another worker. Who gives up keeps nobody waiting.
-func TestSlots_InOrder(t *testing.T) {
+func TestLines_InOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := slots{lines: map[process][]turn{}}
+		s := lines{of: map[process][]place{}}
 		a, b := process{addr: "a"}, process{addr: "b"}
 		var running sync.WaitGroup
 		order := make(chan string, 4)
@@ -94,8 +94,8 @@ func TestSlots_InOrder(t *testing.T) {
 		if want := []string{"hung true", "impatient false", "both true", "last true"}; !slices.Equal(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
-		if len(s.lines) != 0 {
-			t.Errorf("left over: %v", s.lines)
+		if len(s.of) != 0 {
+			t.Errorf("left over: %v", s.of)
 		}
 	})
 }

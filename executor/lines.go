@@ -10,46 +10,46 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// slots allows one request at a time for each worker's process. A command stands in line for all its workers at
+// lines allow one request at a time for each worker's process. A command stands in line for all its workers at
 // once, and sends nothing before it is the first for each. Two commands therefore reach every rank in the same order
 // and cannot deadlock, and nobody who came later goes first.
 //
 // Concurrency: any goroutine.
-type slots struct {
-	mu    sync.Mutex
-	lines map[process][]turn // the first one has the slot
+type lines struct {
+	mu sync.Mutex
+	of map[process][]place
 }
 
-// turn stands for a command or health check in the lines of its workers. It is closed when that leaves them.
-type turn chan struct{}
+// place stands for a command or health check in the lines of its workers. It is closed when that leaves them.
+type place chan struct{}
 
-// lookEvery is how often a command that waits for a slot asks whether its workers are still
+// lookEvery is how often a command that waits in line asks whether its workers are still
 // the ones to wait for.
 const lookEvery = 100 * time.Millisecond
 
-// acquire waits for the slots of all workers. free is false if ctx ends, or if current returns false while it
+// acquire waits until it is the first for all workers. free is false if ctx ends, or if current returns false while it
 // waits. The caller calls release in any case.
-func (s *slots) acquire(ctx context.Context, workers []process, current func() bool) (release func(), free bool) {
-	mine := make(turn)
-	s.mu.Lock()
+func (l *lines) acquire(ctx context.Context, workers []process, current func() bool) (release func(), free bool) {
+	mine := make(place)
+	l.mu.Lock()
 	for _, w := range workers {
-		s.lines[w] = append(s.lines[w], mine)
+		l.of[w] = append(l.of[w], mine)
 	}
-	s.mu.Unlock()
+	l.mu.Unlock()
 	release = func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
+		l.mu.Lock()
+		defer l.mu.Unlock()
 		for _, w := range workers {
-			s.lines[w] = slices.DeleteFunc(s.lines[w], func(t turn) bool { return t == mine })
-			if len(s.lines[w]) == 0 {
-				delete(s.lines, w)
+			l.of[w] = slices.DeleteFunc(l.of[w], func(p place) bool { return p == mine })
+			if len(l.of[w]) == 0 {
+				delete(l.of, w)
 			}
 		}
 		close(mine)
 	}
 	look := time.NewTicker(lookEvery)
 	defer look.Stop()
-	for first := s.before(mine, workers); first != nil; first = s.before(mine, workers) {
+	for first := l.before(mine, workers); first != nil; first = l.before(mine, workers) {
 		select {
 		case <-first:
 		case <-ctx.Done():
@@ -63,28 +63,28 @@ func (s *slots) acquire(ctx context.Context, workers []process, current func() b
 	return release, true
 }
 
-// before returns who has the slot of one of the workers, or nil if all are mine.
-func (s *slots) before(mine turn, workers []process) turn {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+// before returns who else is the first for one of the workers, or nil.
+func (l *lines) before(mine place, workers []process) place {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	for _, w := range workers {
-		if first := s.lines[w][0]; first != mine {
+		if first := l.of[w][0]; first != mine {
 			return first
 		}
 	}
 	return nil
 }
 
-// hold waits until the workers of a command are free, and takes their slots. It returns the
+// hold waits until the workers of a command are free, and keeps them. It returns the
 // command planned anew, because a worker may have come back while the command waited: as a
-// new process, whose slot is free even if the old one still hangs, and perhaps at another
-// address. Unless there is an error, the caller releases the slots.
+// new process, which is free even if the old one still hangs, and perhaps at another
+// address. Unless there is an error, the caller releases them.
 func (e *Executor) hold(leading context.Context, c *Command, tasks []task) (_ []task, release func(), err error) {
 	ctx, cancel := context.WithTimeout(leading, c.Deadline)
 	defer cancel()
 	for {
 		workers := workersOf(tasks)
-		release, free := e.slots.acquire(ctx, workers, func() bool { return e.current(c.Source.Instance, workers) })
+		release, free := e.lines.acquire(ctx, workers, func() bool { return e.current(c.Source.Instance, workers) })
 		again, err := plan(e.opts.Registry(), c)
 		if free && leading.Err() == nil && err == nil && slices.Equal(workersOf(again), workers) {
 			return again, release, nil

@@ -1,0 +1,76 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/google/uuid"
+
+	"github.com/kvctrl/kvctrl/lmcache"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Codes of a health check that got no health answer. The first three are LMCache's.
+const (
+	CodeErrorAnswer   = -1001 // the worker sent ErrorMsg
+	CodeOtherAnswer   = -1002 // the worker sent another message
+	CodeBadAnswer     = -1003 // the answer could not be decoded
+	CodeNotAnswering  = -1004 // ours: no answer within the deadline
+	CodeNotReached    = -1005 // ours: no connection
+	CodeNotAsked      = -1006 // ours: busy with an earlier command for the whole deadline
+	maxHealthDeadline = 10 * time.Second
+)
+
+// WorkerHealth is the result of a worker's own check: 0 for healthy, -1 for unhealthy, or
+// one of the codes above.
+type WorkerHealth struct {
+	registry.WorkerRef
+	Code int64
+}
+
+// Health asks every worker of an instance to check itself. For an unknown instance it
+// returns no workers. A worker that does not answer gets its own code, so one hung rank
+// does not hide the others. Health changes nothing and does not need the leader.
+func (e *Executor) Health(ctx context.Context, instance string, deadline time.Duration) ([]WorkerHealth, error) {
+	ws, err := ranks(e.opts.Registry(), instance)
+	if err != nil { // it is unknown
+		return nil, nil
+	}
+	if deadline <= 0 || deadline > maxHealthDeadline {
+		deadline = min(e.opts.Deadline, maxHealthDeadline)
+	}
+	ctx, cancel := context.WithTimeout(ctx, deadline)
+	defer cancel()
+	check := func(w registry.WorkerInfo) WorkerHealth { return WorkerHealth{w.WorkerRef, e.healthOf(ctx, w)} }
+	return together(ws, check), nil
+}
+
+func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
+	asked := []process{processOf(w)}
+	release, free := e.lines.acquire(ctx, asked, func() bool { return true })
+	defer release()
+	if !free {
+		return CodeNotAsked
+	}
+	msg := &lmcache.HealthWorkerMsg{WorkerEventID: fmt.Sprintf("HealthWorker%d%s", w.Worker, uuid.NewString())}
+	reply, err := e.opts.Dialer.Ask(ctx, asked[0].addr, lmcache.Append(nil, msg))
+	switch {
+	case errors.Is(err, errUnreachable):
+		return CodeNotReached
+	case err != nil:
+		return CodeNotAnswering
+	}
+	m, err := lmcache.Decode(reply)
+	if err != nil {
+		return CodeBadAnswer
+	}
+	switch m := m.(type) {
+	case *lmcache.HealthWorkerRetMsg:
+		return m.ErrorCode
+	case *lmcache.ErrorMsg:
+		return CodeErrorAnswer
+	}
+	return CodeOtherAnswer
+}
