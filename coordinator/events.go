@@ -152,7 +152,7 @@ type dictionary struct {
 	families codec.Table[chunks.Family]
 }
 
-// dictionary is that of some batches, or the one that is read.
+// dictionaryOf returns that of some batches, or the one that is read.
 func dictionaryOf(f *codec.Fields, of []directory.Batch) *dictionary {
 	d := &dictionary{}
 	for i := range of {
@@ -289,15 +289,8 @@ func contents(f *codec.Fields, all *[]directory.Content) {
 
 // keysOf returns the keys that runs name.
 func keysOf(families []chunks.Family, runs []chunks.Run) (keys []chunks.Key) {
-	for _, r := range runs {
-		f := &families[r.Family]
-		for hashes := r.Hashes; len(hashes) > 0; hashes = hashes[f.Width:] {
-			for i := range 16 {
-				if r.Ranks&(1<<i) != 0 {
-					keys = append(keys, f.Key(hashes[:f.Width:f.Width], chunks.JoinRank(f.Ranks, i)))
-				}
-			}
-		}
+	for k := range chunks.Keys(families, runs) {
+		keys = append(keys, k)
 	}
 	return keys
 }
@@ -312,11 +305,7 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	d.Chunks().SetMinute(e.at / 60)
 	defer d.Chunks().SetMinute(0)
 	for i := range e.batches {
-		b := &e.batches[i]
-		v := d.ApplyAt(b, e.at)
-		if out[i] = byte(v); e.at != 0 && v == directory.Applied && b.Type == directory.Access && d.Renews(b.Families) {
-			d.Used(keysOf(b.Families, b.Runs), e.at)
-		}
+		out[i] = byte(d.ApplyAt(&e.batches[i], e.at))
 	}
 	return out
 }

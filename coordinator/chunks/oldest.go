@@ -23,9 +23,7 @@ func (t *Table) Oldest(salts map[string]bool, wanted func() bool) iter.Seq[Entry
 		oldest smallest[aged]
 	}
 	return func(yield func(Entry) bool) {
-		t.mu.RLock()
-		now := t.clock
-		t.mu.RUnlock()
+		now := t.Clock()
 		tenants := map[string]*tenant{}
 		for salt := range salts {
 			tenants[salt] = &tenant{}

@@ -1,6 +1,8 @@
 package chunks
 
 import (
+	"iter"
+	"math/bits"
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
@@ -127,6 +129,23 @@ func (k *Key) Family() (Family, int) {
 // Key returns the key of a chunk's part.
 func (f *Family) Key(hash []byte, kvRank int64) Key {
 	return Key{Hash: hash, Model: f.Model, Salt: f.Salt, Tags: f.Tags, Rank: kvRank, Group: f.Group}
+}
+
+// Keys yields the keys that runs name, each with a run of it alone.
+func Keys(families []Family, runs []Run) iter.Seq2[Key, Run] {
+	return func(yield func(Key, Run) bool) {
+		for _, r := range runs {
+			f, one := &families[r.Family], r
+			for hashes := r.Hashes; len(hashes) >= f.Width; hashes = hashes[f.Width:] {
+				for ranks := r.Ranks; ranks != 0; ranks &= ranks - 1 {
+					one.Hashes, one.Ranks = hashes[:f.Width:f.Width], ranks&-ranks
+					if !yield(f.Key(one.Hashes, JoinRank(f.Ranks, bits.TrailingZeros16(ranks))), one) {
+						return
+					}
+				}
+			}
+		}
+	}
 }
 
 // Options configure a Table. The zero value works.

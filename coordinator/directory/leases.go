@@ -134,24 +134,24 @@ func (d *Directory) WouldLease(salt string, keys []chunks.Key) int64 {
 	return bytes
 }
 
-// Renews reports whether the leases of any of these families' tenants are renewed when their keys are used.
-func (d *Directory) Renews(families []chunks.Family) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	return len(d.leases.renewed) > 0 && slices.ContainsFunc(families, func(f chunks.Family) bool { return d.leases.renewed[f.Salt] > 0 })
-}
-
-// Used renews the leases of keys that were used at a time, if they are to be renewed.
-func (d *Directory) Used(keys []chunks.Key, at int64) {
+// renew moves the end of the leases that each use renews, if a batch has read their keys at a known time. Only whoever
+// changes the directory may call it.
+func (d *Directory) renew(b *Batch, at int64) {
+	renews := func(f chunks.Family) bool { return d.leases.renewed[f.Salt] > 0 }
+	if at == 0 || b.Type != Access || len(d.leases.renewed) == 0 || !slices.ContainsFunc(b.Families, renews) {
+		return
+	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for i, k := range keys {
-		d.letReadersIn(i)
+	n := 0
+	for k := range chunks.Keys(b.Families, b.Runs) {
 		if p, ok := d.pins.get(pinOf(k)); ok && p.Renew > 0 && at+p.Renew > p.Until {
 			renewed := *p
 			renewed.Until = at + p.Renew
 			d.setPin(renewed)
 		}
+		n++
+		d.letReadersIn(n)
 	}
 }
 

@@ -174,21 +174,13 @@ func (d *Directory) Repair(r *Repair) (out Repaired) {
 func (d *Directory) correct(r *Repair) (out Repaired) {
 	var found chunks.Entry
 	var wrong []chunks.Run // one key in each
-	for i := range r.Runs {
-		run := r.Runs[i]
-		f := &r.Families[run.Family]
-		for hashes := run.Hashes; len(hashes) >= f.Width; hashes = hashes[f.Width:] {
-			hash := hashes[:f.Width:f.Width]
-			for ranks := run.Ranks; ranks != 0; ranks &= ranks - 1 {
-				key := f.Key(hash, chunks.JoinRank(f.Ranks, bits.TrailingZeros16(ranks)))
-				switch known := r.Has(d.Chunks(), key, &found); {
-				case known == (r.Step == Add), r.Step == Add && r.Elsewhere(&found):
-				case d.healing.Listing.changed(hash):
-					out.Spared++
-				default:
-					wrong = append(wrong, chunks.Run{Family: run.Family, Ranks: ranks & -ranks, Size: run.Size, Hashes: hash})
-				}
-			}
+	for key, alone := range chunks.Keys(r.Families, r.Runs) {
+		switch known := r.Has(d.Chunks(), key, &found); {
+		case known == (r.Step == Add), r.Step == Add && r.Elsewhere(&found):
+		case d.healing.Listing.changed(key.Hash):
+			out.Spared++
+		default:
+			wrong = append(wrong, alone)
 		}
 	}
 	n, h := len(wrong), r.Holder()

@@ -118,6 +118,7 @@ func (d *Directory) ApplyAt(b *Batch, now int64) Verdict {
 	if v == Applied {
 		d.learn(b)
 		b.change(d.Chunks()) // which has locks of its own, and is not changed at once
+		d.renew(b, now)
 	}
 	return v
 }

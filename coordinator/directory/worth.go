@@ -36,10 +36,7 @@ func minutes(now registry.Micros, window time.Duration) (minute, within int64) {
 
 // there returns the servers that are registered or report events.
 func (d *Directory) there() map[string]bool {
-	servers := map[string]bool{}
-	for id := range d.Members().IDs {
-		servers[id] = true
-	}
+	servers := maps.Clone(d.Members().IDs)
 	for c := range listed(d, &d.streams).each() {
 		if !c.Silent && !c.Left { // one that has left may still report what it wrote last
 			servers[c.Instance] = true

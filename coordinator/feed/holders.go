@@ -54,7 +54,7 @@ func (h *holders) add(w *chunks.Whole, groups, on uint32) {
 	h.now = append(h.now, o)
 }
 
-// copies returns where the chunk is whose owners were added since the last call, and a hash of that, which is
+// credited returns where the chunk is whose owners were added since the last call, and a hash of that, which is
 // 0 for nowhere. The copies are not changed any more.
 func (h *holders) credited() ([]routers.Copy, uint64) {
 	if !slices.Equal(h.now, h.before) {

@@ -72,7 +72,7 @@ func (f *Feed) Texts() (*Texts, error) {
 		lost: map[int64][]*text{}}, err
 }
 
-// Read takes in what has changed since the last time. If ctx ends, it may be a part of that.
+// Read takes in what has changed since the last time. If ctx ends meanwhile, the Texts are of no more use.
 func (l *Texts) Read(ctx context.Context) { l.update(ctx, nil) }
 
 // Parent returns the chunk before one in its prompt, which is "" for the first. It is known if the text of the chunk is,

@@ -302,7 +302,7 @@ func (s *scanner) repeats(i int, l list) bool {
 	return l.end > 0 && bytes.HasPrefix(s.b[i:], s.b[l.start:l.end])
 }
 
-// This file looks at eight characters at a time, each in a byte of a number. Marks are the
+// What follows looks at eight characters at a time, each in a byte of a number. Marks are the
 // highest bits of such bytes.
 
 const (
