@@ -41,7 +41,8 @@ func encodeEvents(e *events) []byte {
 // EncodeReports is EncodeReportsAt an unknown time.
 //
 // Deprecated: without a time, nobody knows when chunks were used.
-func EncodeReports(d *directory.Directory, memory int64, batches []directory.Batch, positions ...directory.Position) []byte {
+func EncodeReports(d *directory.Directory, memory int64, batches []directory.Batch,
+	positions ...directory.Position) []byte {
 	return EncodeReportsAt(d, time.Time{}, memory, batches, positions...)
 }
 
@@ -52,7 +53,8 @@ func EncodeReports(d *directory.Directory, memory int64, batches []directory.Bat
 // the next entry begins another, and the older one is dropped; not if memory is 0.
 //
 // Ownership: the batches get other Runs; the old ones are not changed.
-func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches []directory.Batch, positions ...directory.Position) []byte {
+func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches []directory.Batch,
+	positions ...directory.Position) []byte {
 	generation, bytes := d.ContentSpace()
 	if memory > 0 && bytes > 0 && bytes >= memory/2 {
 		generation++
@@ -146,7 +148,7 @@ func versionOf(batches ...directory.Batch) int {
 	return version
 }
 
-// dictionary has the names and families of an entry, in order of their first use. The rest of the entry has their places.
+// dictionary has the names and families of an entry, in order of their first use. The rest has their places.
 type dictionary struct {
 	names    codec.Table[string]
 	families codec.Table[chunks.Family]
@@ -197,7 +199,8 @@ func Runs(keys []chunks.Key, sizes []int64) (families []chunks.Family, runs []ch
 			at = len(families)
 			places[f], families = at, append(families, f)
 		}
-		if n := len(runs) - 1; n >= 0 && runs[n].Family == at && runs[n].Ranks < 1<<place && runs[n].Size == sizes[i] && bytes.Equal(runs[n].Hashes, k.Hash) {
+		if n := len(runs) - 1; n >= 0 && runs[n].Family == at && runs[n].Ranks < 1<<place && runs[n].Size == sizes[i] &&
+			bytes.Equal(runs[n].Hashes, k.Hash) {
 			runs[n].Ranks |= 1 << place // the next rank of the same chunk
 			continue
 		}

@@ -101,7 +101,8 @@ func (t *Table) describe(r *rows.Row, into *Found) {
 	if r != nil {
 		for _, x := range t.rows.Records(r) {
 			if t.visible(x.Holder()) {
-				into.copies = append(into.copies, Copy{t.holders.all[x.Holder()].of.Holder, t.sizes.all[x.Size()].key, x.Ranks()})
+				holder, size := t.holders.all[x.Holder()].of.Holder, t.sizes.all[x.Size()].key
+				into.copies = append(into.copies, Copy{holder, size, x.Ranks()})
 				ranks |= x.Ranks()
 			}
 		}

@@ -65,9 +65,8 @@ type aside struct {
 func (t *Table) Snapshot() *Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := &Snapshot{
-		table: t, digest: t.digest(), marks: slices.Clone(t.marks), since: t.since, at: 1, end: t.rows.End(), aside: map[uint32]*aside{},
-	}
+	s := &Snapshot{table: t, digest: t.digest(), marks: slices.Clone(t.marks), since: t.since,
+		at: 1, end: t.rows.End(), aside: map[uint32]*aside{}}
 	t.snapshots = append(t.snapshots, s)
 	return s
 }

@@ -1,9 +1,5 @@
 package chunks
 
-import (
-
-)
-
 // usages calls do, under the lock, for what each holder keeps of each family that is visible. After
 // some thousand it lets changes in, for which heartbeats may have to wait.
 func (t *Table) usages(do func(*Holder, *Family, total)) {
@@ -97,8 +93,8 @@ func (t *Table) Spaces() int {
 	return len(all)
 }
 
-// MaxWeight is the most that Weight returns, 4 TiB: servers can report absurd sizes, and the weights of all pins have to
-// fit into one number.
+// MaxWeight is the most that Weight returns, 4 TiB: servers can report absurd sizes, and the weights of all pins have
+// to fit into one number.
 const MaxWeight = 1 << 42
 
 // Weight returns how many bytes a rank's part of a chunk takes in L2, in all groups. Before it is there, that is what

@@ -39,7 +39,7 @@ func (t *Table) use(r *rows.Row) {
 	}
 }
 
-// age returns for how many minutes a chunk was not used. If nobody knows, that is since when the table has known minutes.
+// age returns for how many minutes a chunk was not used. If nobody knows: since the table knows minutes.
 func (t *Table) age(r *rows.Row, now int64) int64 {
 	switch m := int64(r.Minute()); {
 	case m != 0: // by a clock that may be up to a day ahead
@@ -100,7 +100,8 @@ func (t *Table) Worth(servers map[string]bool, now, window int64) map[string]Wor
 }
 
 // appraise calls do, under the lock, for each row that was used within the window, when it is known who has it.
-func (t *Table) appraise(servers map[string]bool, now, window int64, do func(a *appraisal, n uint32, r *rows.Row)) *appraisal {
+func (t *Table) appraise(servers map[string]bool, now, window int64,
+	do func(a *appraisal, n uint32, r *rows.Row)) *appraisal {
 	hold := &Snapshot{table: t} // of no rows: until its release, no number gets another meaning
 	t.mu.Lock()
 	t.snapshots = append(t.snapshots, hold)
@@ -155,7 +156,8 @@ func (a *appraisal) divide(all []rows.Record) {
 	for _, n := range a.having {
 		o := &a.owners[n]
 		for tier, ranks := range o.ranks {
-			o.share[tier] = Share{o.size[tier] * int64(bits.OnesCount16(ranks)), o.size[tier] * int64(bits.OnesCount16(ranks&^twice))}
+			used, only := int64(bits.OnesCount16(ranks)), int64(bits.OnesCount16(ranks&^twice))
+			o.share[tier] = Share{used * o.size[tier], only * o.size[tier]}
 		}
 		o.only = int64(bits.OnesCount16(o.ranks[0] &^ twice))
 	}
@@ -190,8 +192,8 @@ func (r Rank) compare(other Rank) int {
 	return cmp.Or(cmp.Compare(r.accesses, other.accesses), cmp.Compare(r.age, other.age), cmp.Compare(r.row, other.row))
 }
 
-// Look says of which chunks something is wanted: by the rules of Worth, those that were used within the window until now,
-// both in minutes, and of them at most so many parts from a place on.
+// Look says of which chunks something is wanted: by the rules of Worth, those that were used within the window until
+// now, both in minutes, and of them at most so many parts from a place on.
 type Look struct {
 	Servers     map[string]bool
 	Now, Window int64
@@ -206,8 +208,8 @@ type ranked struct {
 	onDisk      bool
 }
 
-// Wanted returns what only one server has, for others to copy before it leaves; else what others have, and it has nothing of
-// in its memory.
+// Wanted returns what only one server has, for others to copy before it leaves; else what others have, and it has
+// nothing of in its memory.
 func (t *Table) Wanted(server string, leaves bool, l Look) (s Shortage) {
 	found, nothing := smallest[ranked]{n: l.Most, compare: func(a, b ranked) int { return a.compare(b.Rank) }}, &owner{}
 	t.appraise(l.Servers, l.Now, l.Window, func(a *appraisal, n uint32, r *rows.Row) {

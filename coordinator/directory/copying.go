@@ -20,7 +20,7 @@ type Copying struct {
 	// Ended: what could be copied from a server that is to leave is copied; Failed: nothing could.
 	Ended  bool `json:"ended,omitempty"`
 	Failed bool `json:"failed,omitempty"`
-	// Limits: bytes a second (0: none), requests at a time, and how long ago a chunk may have been used last, in seconds.
+	// Limits: bytes a second (0: none), requests at a time, and how many seconds ago a chunk may have been used last.
 	Bytes    int64 `json:"bytes"`
 	Requests int64 `json:"requests"`
 	Window   int64 `json:"window"`
@@ -29,9 +29,9 @@ type Copying struct {
 // MaxMetadata bounds the metadata of a server with the notes in it, names and values together, in bytes.
 const MaxMetadata = 64 << 10
 
-// SetCopying changes what is copied for a server, if its registration has this lease and that of an event is noted there
-// now: "" if nothing is. Without an event in x, nothing is afterwards. The same once more changes nothing. It reports
-// whether x is noted, for which there has to be room in the metadata.
+// SetCopying changes what is copied for a server, if its registration has this lease and that of an event is noted
+// there now: "" if nothing is. Without an event in x, nothing is afterwards. The same once more changes nothing. It
+// reports whether x is noted, for which there has to be room in the metadata.
 func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -162,14 +162,18 @@ func (d *Directory) Worth(now registry.Micros, window time.Duration) map[string]
 	return d.Chunks().Worth(d.there(), minute, within)
 }
 
-// Wanted returns what would be lost if a server leaves, else what others have and it has not in its memory: at most so many
-// parts of chunks that were used within a window, from a place on. What others have that are to leave, too, or have
-// restarted and said nothing yet, would be lost all the same.
-func (d *Directory) Wanted(server string, leaves bool, now registry.Micros, window time.Duration, from chunks.Rank, most int) chunks.Shortage {
+// Wanted returns what would be lost if a server leaves, else what others have and it has not in its memory: at most so
+// many parts of chunks that were used within a window, from a place on. What others have that are to leave, too, or
+// have restarted and said nothing yet, would be lost all the same.
+func (d *Directory) Wanted(server string, leaves bool, now registry.Micros, window time.Duration, from chunks.Rank,
+	most int) chunks.Shortage {
 	servers := d.there()
-	maps.DeleteFunc(servers, func(id string, _ bool) bool { return leaves && id != server && (d.Draining(id) || d.Unheard(id)) })
+	maps.DeleteFunc(servers, func(id string, _ bool) bool {
+		return leaves && id != server && (d.Draining(id) || d.Unheard(id))
+	})
 	minute, within := minutes(now, window)
-	return d.Chunks().Wanted(server, leaves, chunks.Look{Servers: servers, Now: minute, Window: within, From: from, Most: most})
+	return d.Chunks().Wanted(server, leaves,
+		chunks.Look{Servers: servers, Now: minute, Window: within, From: from, Most: most})
 }
 
 func minutes(now registry.Micros, window time.Duration) (minute, within int64) {

@@ -189,5 +189,6 @@ func (d *Directory) Away(p Pool) (n int) {
 }
 
 func (c *Cursor) mounts(p Pool) bool {
-	return (p.Instance == "" || p.Instance == c.Instance) && slices.Contains(c.pools(), Mount{p.Backend, p.Instance == ""})
+	return (p.Instance == "" || p.Instance == c.Instance) &&
+		slices.Contains(c.pools(), Mount{p.Backend, p.Instance == ""})
 }

@@ -51,7 +51,8 @@ func (d *Directory) Prepare(b *Batch) {
 			}
 		}
 	}
-	if known && b.Type != Store || !slices.ContainsFunc(b.Families, func(f chunks.Family) bool { return f.Tags != "" }) {
+	tagged := func(f chunks.Family) bool { return f.Tags != "" }
+	if known && b.Type != Store || !slices.ContainsFunc(b.Families, tagged) {
 		return // nothing new comes
 	}
 	keys, places := make([]int, len(b.Families)), make([]int, len(b.Families))

@@ -149,7 +149,8 @@ func (d *Directory) Repair(r *Repair) (out Repaired) {
 	}
 	newer := r.Term > l.Term || r.Term == l.Term && r.Number > l.Number
 	if r.Step == Begin && newer && lost {
-		*l = Listing{Term: r.Term, Number: r.Number, Pool: r.Pool, Seen: d.healing.Losses, Filter: make([]byte, 1<<r.Bits/8)}
+		*l = Listing{Term: r.Term, Number: r.Number, Pool: r.Pool, Seen: d.healing.Losses,
+			Filter: make([]byte, 1<<r.Bits/8)}
 	}
 	if l.Filter == nil || l.Term != r.Term || l.Number != r.Number || l.Pool != r.Pool {
 		return out
@@ -246,7 +247,8 @@ func (d *Directory) Changed(hash []byte) bool {
 func (h *Healing) untouched() bool { return reflect.ValueOf(*h).IsZero() }
 
 func (h *Healing) check() error {
-	if n := len(h.Listing.Filter); n != 0 && (bits.OnesCount(uint(n)) != 1 || n < 1<<minFilter/8 || n > 1<<maxFilter/8) {
+	n := len(h.Listing.Filter)
+	if n != 0 && (bits.OnesCount(uint(n)) != 1 || n < 1<<minFilter/8 || n > 1<<maxFilter/8) {
 		return fmt.Errorf("a repair with a filter of %d bytes", n)
 	}
 	return nil

@@ -76,7 +76,8 @@ func (d *Directory) Capture() *Captured {
 	c := &Captured{d.Chunks().Snapshot(), d.state}
 	c.servers, c.streams, c.quotas = d.servers.capture(), d.streams.capture(), d.quotas.capture()
 	c.positions, c.pins, c.losses = d.positions.capture(), d.pins.capture(), d.losses.capture()
-	c.contents.old.pages, c.contents.young.pages = slices.Clone(d.contents.old.pages), slices.Clone(d.contents.young.pages)
+	c.contents.old.pages = slices.Clone(d.contents.old.pages)
+	c.contents.young.pages = slices.Clone(d.contents.young.pages)
 	c.healing.Listing.Filter = slices.Clone(d.healing.Listing.Filter)
 	return c
 }

@@ -318,7 +318,8 @@ func (d *Directory) room() bool {
 	}
 	var oldest *Cursor
 	for c := range d.streams.each() {
-		if c.Silent && (oldest == nil || c.Since < oldest.Since || c.Since == oldest.Since && c.Instance < oldest.Instance) {
+		if c.Silent &&
+			(oldest == nil || c.Since < oldest.Since || c.Since == oldest.Since && c.Instance < oldest.Instance) {
 			oldest = c
 		}
 	}

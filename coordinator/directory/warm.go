@@ -61,7 +61,8 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 	d.defaultQuota = cmp.Or(d.defaultQuota, w.DefaultQuota)
 	var taken []*Batch
 	for i := range w.Batches {
-		if b := &w.Batches[i]; b.Type == Access || b.Tier == chunks.L2 || b.Shared || d.lives(b.Instance, b.Incarnation) {
+		b := &w.Batches[i]
+		if b.Type == Access || b.Tier == chunks.L2 || b.Shared || d.lives(b.Instance, b.Incarnation) {
 			if b.Type == Store && !d.Chunks().Room(b.Holder, b.Families, b.Runs) {
 				d.counts.Refused++
 				continue

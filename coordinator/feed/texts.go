@@ -56,8 +56,8 @@ type told struct {
 const outdated = 1
 
 const (
-	// tries is how many chunks are tried as the parent of one, or as its children. Most need a single one, and what these
-	// leave is for the others: a conversation may go on after thousands of others that are as long.
+	// tries is how many chunks are tried as the parent of one, or as its children. Most need a single one, and what
+	// these leave is for the others: a conversation may go on after thousands of others that are as long.
 	tries = 64
 	// maxSpare is how many may be left, which are a tenth of a second.
 	maxSpare = 1 << 16
@@ -75,8 +75,8 @@ func (f *Feed) Texts() (*Texts, error) {
 // Read takes in what has changed since the last time. If ctx ends meanwhile, the Texts are of no more use.
 func (l *Texts) Read(ctx context.Context) { l.update(ctx, nil) }
 
-// Parent returns the chunk before one in its prompt, which is "" for the first. It is known if the text of the chunk is,
-// and where that begins.
+// Parent returns the chunk before one in its prompt, which is "" for the first. It is known if the text of the chunk
+// is, and where that begins.
 func (l *Texts) Parent(hash string) (parent string, known bool) {
 	one := l.known[hash]
 	if one == nil || !one.placed {
@@ -172,7 +172,8 @@ func (l *Texts) place(t *text) {
 		t.placed = true
 		return
 	}
-	if last := l.last; last != nil && last.begin >= 0 && (t.begin < 0 || last.end() == t.begin) && l.follows(t.Text, last.Hash) {
+	last := l.last
+	if last != nil && last.begin >= 0 && (t.begin < 0 || last.end() == t.begin) && l.follows(t.Text, last.Hash) {
 		t.begin, t.parent, t.placed = last.end(), last.Hash, true
 		return
 	}

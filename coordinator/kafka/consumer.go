@@ -121,7 +121,8 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 		switch err := s.run(ctx); {
 		case ctx.Err() != nil:
 		case errors.Is(err, errChanged):
-			c.opts.Logger.Info("the topic of events has changed: reading goes on with its new partitions", "topic", c.opts.Topic)
+			c.opts.Logger.Info("the topic of events has changed: reading goes on with its new partitions",
+				"topic", c.opts.Topic)
 		default:
 			c.said.Log(c.opts.Logger.Warn, "read", "cannot read events of MP servers from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)

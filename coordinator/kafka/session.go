@@ -179,8 +179,8 @@ func (s *session) feed(p *kgo.FetchPartition) error {
 		if deleted := min(r.Offset, p.LogStartOffset) - at.next; at.next > 0 && deleted > 0 {
 			at.lost += deleted
 			read = append(read, directory.Position{Source: lostOf(at.source), Next: at.lost})
-			s.opts.Logger.Error("Kafka has deleted events of MP servers before they were read: reading goes on with the "+
-				"oldest record. Keep them for longer (retention.ms, retention.bytes)",
+			s.opts.Logger.Error("Kafka has deleted events of MP servers before they were read: reading goes on with "+
+				"the oldest record. Keep them for longer (retention.ms, retention.bytes)",
 				"topic", s.opts.Topic, "partition", p.Partition, "records", deleted)
 		}
 		at.next = r.Offset + 1

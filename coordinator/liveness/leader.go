@@ -63,8 +63,8 @@ func (t *Tracker) expire(ctx context.Context) error {
 			"instance", s.ID, "ip", s.IP, "timeout", t.opts.Timeout)
 	}
 	for _, s := range speakers {
-		t.opts.Logger.Warn("MP server is silent, and was never registered or has expired: what it holds in L1 is hidden",
-			"instance", s.Instance, "timeout", t.opts.Timeout)
+		t.opts.Logger.Warn("MP server is silent, and was never registered or has expired: "+
+			"what it holds in L1 is hidden", "instance", s.Instance, "timeout", t.opts.Timeout)
 	}
 	return nil
 }

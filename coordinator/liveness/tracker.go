@@ -107,7 +107,8 @@ func (t *Tracker) report(ctx context.Context) {
 		}
 		t.opts.Directory.SetQuiet(leases)
 	} else if len(heard) > 0 {
-		t.opts.Logger.Debug("cannot tell the leader which MP servers are alive; will retry", "servers", len(heard), "error", err)
+		t.opts.Logger.Debug("cannot tell the leader which MP servers are alive; will retry", "servers", len(heard),
+			"error", err)
 		t.heard.PutBack(heard)
 	}
 }

@@ -67,7 +67,8 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	streams := map[string]*directory.Cursor{}
 	stream := func(instance string) *directory.Cursor {
 		if streams[instance] == nil {
-			streams[instance] = &directory.Cursor{Instance: instance, Next: directory.Place{Seq: 1}, Reported: -1, Revision: -1}
+			streams[instance] = &directory.Cursor{Instance: instance, Next: directory.Place{Seq: 1}, Reported: -1,
+				Revision: -1}
 		}
 		return streams[instance]
 	}

@@ -167,7 +167,8 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 			return nil, fmt.Errorf("it is damaged: pin %q: %w", e.Key.Hash, err)
 		}
 		k := chunks.Key{Hash: hash, Model: e.Key.Model, Salt: e.Key.Salt, Tags: e.Key.Tags, Rank: e.Key.Rank}
-		if e.Count > 0 && storable(hash) && max(len(k.Model), len(k.Salt)) <= fsm.MaxName && len(k.Tags) <= chunks.MaxTags {
+		if e.Count > 0 && storable(hash) && max(len(k.Model), len(k.Salt)) <= fsm.MaxName &&
+			len(k.Tags) <= chunks.MaxTags {
 			m.Pins = append(m.Pins, directory.Pin{Key: k, Count: e.Count})
 		}
 	}

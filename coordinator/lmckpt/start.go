@@ -87,19 +87,20 @@ func Start(ctx context.Context, o Options) error {
 	}
 	s := &start{
 		Options: o, checkpoint: o.Files.checkpoint, log: log,
-		source: directory.WarmSource + hex.EncodeToString(o.Files.sum[:8]), once: binary.LittleEndian.Uint64(o.Files.sum[8:]),
+		source: directory.WarmSource + hex.EncodeToString(o.Files.sum[:8]),
+		once:   binary.LittleEndian.Uint64(o.Files.sum[8:]),
 	}
 	if begun && at.Source != s.source {
-		log.Warn("a warm start from other files, or by another release, has begun and is not continued: quotas, pins and " +
-			"chunks may be missing")
+		log.Warn("a warm start from other files, or by another release, has begun and is not continued: " +
+			"quotas, pins and chunks may be missing")
 		return nil
 	}
 	s.run(ctx)
 	switch c, m := s.checkpoint, o.Files.metadata; {
 	case s.err == nil && !s.other:
 		log.Info("the cluster starts with what LMCache's coordinator knew", "keys", c.Keys(), "skipped", c.Skipped,
-			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", len(m.Pins), "chunk_size", o.Directory.ChunkSize(),
-			"took", time.Since(began).Round(time.Millisecond))
+			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", len(m.Pins),
+			"chunk_size", o.Directory.ChunkSize(), "took", time.Since(began).Round(time.Millisecond))
 	case s.err == nil:
 		log.Warn("the cluster starts with other files of LMCache's coordinator, which another replica has")
 	case ctx.Err() == nil:
@@ -136,7 +137,8 @@ func (s *start) run(ctx context.Context) {
 	if s.position() <= s.made {
 		s.pins(ctx, m.Pins)
 	}
-	for some := range pack(slices.Values(m.Quotas), stepSize, func(q *directory.Quota) int { return 16 + len(q.Salt) }) {
+	quotaSize := func(q *directory.Quota) int { return 16 + len(q.Salt) }
+	for some := range pack(slices.Values(m.Quotas), stepSize, quotaSize) {
 		s.step(ctx, directory.Warm{Quotas: some})
 	}
 	for some := range pack(slices.Values(s.checkpoint.Streams), stepSize, coordinator.CursorSize) {
@@ -283,7 +285,8 @@ func batches(keys []key, known map[string]directory.Content) (all []directory.Ba
 	if len(accesses.keys) == 0 {
 		return all
 	}
-	b := directory.Batch{Type: directory.Access, Holder: chunks.Holder{Tier: chunks.L1}} // which leaves the age as it is
+	// Accesses in L1 leave the age as it is.
+	b := directory.Batch{Type: directory.Access, Holder: chunks.Holder{Tier: chunks.L1}}
 	b.Families, b.Runs = coordinator.Runs(accesses.keys, accesses.values)
 	for i := range b.Runs {
 		b.Runs[i].Times = uint32(min(b.Runs[i].Size, math.MaxUint32))

@@ -121,7 +121,8 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.counts.Retries++
-		o.said.Log(o.opts.Logger.Warn, "retry", "events of MP servers wait for the log; will retry", "batches", len(parts), "error", err)
+		o.said.Log(o.opts.Logger.Warn, "retry", "events of MP servers wait for the log; will retry",
+			"batches", len(parts), "error", err)
 	})
 	verdicts := make([]directory.Verdict, len(parts))
 	if err == nil {
@@ -148,16 +149,19 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		case err != nil:
 			if p.of.err = err; !p.of.again {
 				o.counts.Lost++
-				o.said.Log(o.opts.Logger.Error, "lost", "events of MP servers are lost", "instance", p.Instance, "seq", p.Seq, "error", err)
+				o.said.Log(o.opts.Logger.Error, "lost", "events of MP servers are lost",
+					"instance", p.Instance, "seq", p.Seq, "error", err)
 			}
 		case verdict == directory.Refused:
-			o.said.Log(o.opts.Logger.Error, "refused", "events of MP servers are refused and lost: a limit of the replicated state is reached, see docs/coordinator.md", "instance", p.Instance, "seq", p.Seq)
+			o.said.Log(o.opts.Logger.Error, "refused", "events of MP servers are refused and lost: a limit of the "+
+				"replicated state is reached, see docs/coordinator.md", "instance", p.Instance, "seq", p.Seq)
 		case verdict == directory.Duplicate && applied.Repeated: // an earlier attempt has applied it
 			verdict = directory.Applied
 		}
 		o.bytes -= p.size
 		r := p.of
-		if !p.More && (r.Verdicts[p.nth] == 0 || verdict == directory.Applied) { // the last part that has a place in the stream
+		// The verdict is that of the last part that has a place in the stream.
+		if !p.More && (r.Verdicts[p.nth] == 0 || verdict == directory.Applied) {
 			r.Verdicts[p.nth] = verdict
 		}
 		r.Index = max(r.Index, applied.Index)

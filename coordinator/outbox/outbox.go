@@ -107,7 +107,8 @@ type Answer struct {
 
 // New returns an Outbox. Serve must run for anything to get into the log.
 func New(o Options) *Outbox {
-	q := &Outbox{opts: o.withDefaults(), began: time.Now(), streams: map[string]*stream{}, said: seldom.Limiter{Every: time.Minute, Max: 16}}
+	q := &Outbox{opts: o.withDefaults(), began: time.Now(), streams: map[string]*stream{},
+		said: seldom.Limiter{Every: time.Minute, Max: 16}}
 	q.changed.L = &q.mu
 	return q
 }
@@ -177,7 +178,8 @@ func (r *request) split(batches []directory.Batch) (parts []part) {
 	r.Verdicts = make([]directory.Verdict, len(batches))
 	for i, b := range batches {
 		for _, b := range coordinator.SplitBatch(b, coordinator.PartSize) {
-			parts = append(parts, part{Batch: b, stream: b.Instance, size: int64(coordinator.EventsSize(&b)), of: r, nth: i})
+			size := int64(coordinator.EventsSize(&b))
+			parts = append(parts, part{Batch: b, stream: b.Instance, size: size, of: r, nth: i})
 		}
 	}
 	r.left = len(parts)
@@ -195,7 +197,9 @@ func (o *Outbox) accept(parts []part, wait bool) error {
 	for !o.closed && o.bytes > 0 && o.bytes+size > o.opts.MaxBytes {
 		if !wait {
 			o.counts.Refused += uint64(len(parts[0].of.Verdicts))
-			o.said.Log(o.opts.Logger.Error, "full", "events of MP servers are refused and lost: the queue for the log is full", "bytes", o.bytes, "limit", o.opts.MaxBytes)
+			o.said.Log(o.opts.Logger.Error, "full",
+				"events of MP servers are refused and lost: the queue for the log is full",
+				"bytes", o.bytes, "limit", o.opts.MaxBytes)
 			return ErrFull
 		}
 		o.changed.Wait()

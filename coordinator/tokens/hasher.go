@@ -62,8 +62,8 @@ func New(algorithm string, chunkSize int) (*Hasher, error) {
 			algorithm)
 	}
 	if root == "" {
-		return nil, errors.New("no seed: with vLLM, and PYTHONHASHSEED unset, every server hashes differently; without " +
-			"vLLM, servers use builtin")
+		return nil, errors.New("no seed: with vLLM, and PYTHONHASHSEED unset, every server hashes differently; " +
+			"without vLLM, servers use builtin")
 	}
 	var err error
 	if h.profile, err = lmcache.ParseProfile(name + "@" + root); err == nil {

@@ -204,7 +204,8 @@ func Unpack(text string, into []uint32) ([]uint32, error) {
 		return into, fmt.Errorf("tokens_b64 is not valid base64: %w", err)
 	}
 	if len(raw)%4 != 0 {
-		return into, fmt.Errorf("tokens_b64 byte length %d is not a multiple of 4 (malformed uint32 token buffer)", len(raw))
+		return into, fmt.Errorf("tokens_b64 byte length %d is not a multiple of 4 (malformed uint32 token buffer)",
+			len(raw))
 	}
 	for ; len(raw) > 0; raw = raw[4:] {
 		into = append(into, binary.LittleEndian.Uint32(raw))
