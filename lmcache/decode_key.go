@@ -13,9 +13,6 @@ import (
 func (r *reader) key() Key {
 	start := r.At
 	v := r.next()
-	if r.err != nil {
-		return 0
-	}
 	switch v.Kind {
 	case msgpack.Int:
 		r.signs |= signsOf(v.N, r.Data[start])
@@ -69,13 +66,6 @@ func (r *reader) keys() []Key {
 	return out
 }
 
-func appendKey(dst []byte, k Key, o Options) []byte {
-	if o.SignedKeys {
-		return msgpack.AppendInt(dst, int64(k))
-	}
-	return msgpack.AppendUint(dst, uint64(k))
-}
-
 // maxKeyText limits the length of a key given as text. A model's name is a path of at most
 // a few hundred bytes; the rest is below 200.
 const maxKeyText = 4096
@@ -111,17 +101,10 @@ func parseKey(b []byte) (Key, Signs, bool) {
 }
 
 // isCount reports whether s can be a world size, a rank or a layer.
-func isCount(s string) bool {
-	if s == "" || len(s) > 5 {
-		return false
-	}
-	for i := range len(s) {
-		if s[i] < '0' || s[i] > '9' {
-			return false
-		}
-	}
-	return true
-}
+func isCount(s string) bool { return len(s) <= 5 && consistsOf(s, "0123456789") }
+
+// consistsOf reports whether s has some of these characters, and no others.
+func consistsOf(s, characters string) bool { return s != "" && strings.Trim(s, characters) == "" }
 
 // isKeyTail reports whether the fields can follow the hash: dtype, layer, both or none.
 func isKeyTail(fields []string) bool {
@@ -134,17 +117,8 @@ func isKeyTail(fields []string) bool {
 // isDtype reports whether s can be a dtype ("bfloat16", "fp8_e4m3fn") and not a hash: every
 // dtype's name has a letter after f.
 func isDtype(s string) bool {
-	beyondHex := false
-	for i := range len(s) {
-		switch c := s[i]; {
-		case c >= 'g' && c <= 'z':
-			beyondHex = true
-		case c >= 'a' && c <= 'f', c >= '0' && c <= '9', c == '_', c == '.':
-		default:
-			return false
-		}
-	}
-	return beyondHex
+	const beyondHex = "ghijklmnopqrstuvwxyz"
+	return consistsOf(s, "0123456789_.abcdef"+beyondHex) && strings.ContainsAny(s, beyondHex)
 }
 
 // parseHash reads a chunk hash as text, in the forms of the releases:
@@ -155,21 +129,15 @@ func isDtype(s string) bool {
 func parseHash(s string) (Key, Signs, bool) {
 	digits, negative := strings.CutPrefix(s, "-")
 	switch n := len(digits); {
-	case n == 0 || digits[0] == '+' || digits[0] == '-' || strings.Contains(digits, "_"):
-		return 0, 0, false
 	case n <= 16:
 		return parseBits(digits, 16, negative)
 	case n <= 20:
 		return parseBits(digits, 10, negative)
-	case (n == 32 || n == 64) && !negative && isHex(digits):
+	case (n == 32 || n == 64) && !negative && consistsOf(digits, "0123456789abcdefABCDEF"):
 		k, _, ok := parseBits(digits[:16], 16, false)
 		return k, SignBin, ok
 	}
 	return 0, 0, false
-}
-
-func isHex(s string) bool {
-	return strings.Trim(s, "0123456789abcdefABCDEF") == ""
 }
 
 // parseBits reads a number from -2^63 to 2^64-1 as a 64-bit pattern.

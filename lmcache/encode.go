@@ -1,6 +1,11 @@
 package lmcache
 
-import "reflect"
+import (
+	"reflect"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/internal/msgpack"
+)
 
 // Gen is a generation of the wire format. A message may have different bytes in different
 // generations; Decode does not need to know the Gen.
@@ -41,4 +46,133 @@ func AppendWith(dst []byte, m Message, o Options) []byte {
 		panic("bug: append of unknown message type " + m.Type())
 	}
 	return appendFields(dst, mt.name, reflect.ValueOf(m).Elem(), mt.fields, o)
+}
+
+// appendFields appends the struct m as a map: the tag, if there is one, then the fields.
+func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Options) []byte {
+	n := len(fields)
+	for i := range fields {
+		if fields[i].nameIn(o.Gen) == "-" {
+			n--
+		}
+	}
+	if tag == "" {
+		dst = msgpack.AppendMap(dst, n)
+	} else {
+		dst = msgpack.AppendMap(dst, n+1)
+		dst = msgpack.AppendStr(msgpack.AppendStr(dst, "type"), tag)
+	}
+	for i := range fields {
+		if name := fields[i].nameIn(o.Gen); name != "-" {
+			dst = appendValue(msgpack.AppendStr(dst, name), name, m.Field(i), o)
+		}
+	}
+	return dst
+}
+
+// appendValue appends what value reads.
+func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
+	switch v.Kind() {
+	case reflect.String:
+		return msgpack.AppendStr(dst, v.String())
+	case reflect.Int64:
+		if name == "alive" {
+			return msgpack.AppendBool(dst, v.Int() == 0)
+		}
+		return msgpack.AppendInt(dst, v.Int())
+	case reflect.Uint64:
+		return appendKey(dst, Key(v.Uint()), o)
+	case reflect.Pointer:
+		if v.IsNil() {
+			return msgpack.AppendNil(dst)
+		}
+		return appendValue(dst, name, v.Elem(), o)
+	}
+	switch p := v.Addr().Interface().(type) {
+	case *bool:
+		dst = msgpack.AppendBool(dst, *p)
+	case *float64:
+		dst = msgpack.AppendFloat(dst, *p)
+	case *[]KVOp:
+		dst = appendOperations(dst, *p, o)
+	case *[]Key:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for _, k := range *p {
+			dst = appendKey(dst, k, o)
+		}
+	case *[]int64:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for _, n := range *p {
+			dst = msgpack.AppendInt(dst, n)
+		}
+	case *[]Token:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for _, t := range *p {
+			dst = t.Append(dst)
+		}
+	case *[]byte:
+		if *p == nil {
+			return msgpack.AppendNil(dst)
+		}
+		dst = append(dst, *p...)
+	case *[2]string:
+		dst = msgpack.AppendStr(msgpack.AppendStr(msgpack.AppendArray(dst, 2), p[0]), p[1])
+	case *[]StringPair:
+		dst = msgpack.AppendMap(dst, len(*p))
+		for _, e := range *p {
+			dst = msgpack.AppendStr(msgpack.AppendStr(dst, e.Key), e.Value)
+		}
+	case *[]P2PLayout:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for _, e := range *p {
+			dst = msgpack.AppendStr(msgpack.AppendStr(msgpack.AppendArray(dst, 4), e.InstanceID), e.Location)
+			dst = msgpack.AppendStr(msgpack.AppendInt(dst, e.HitChunks), e.PeerInitURL)
+		}
+	case *[]HeartbeatCommand:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for i := range *p {
+			dst = appendFields(dst, "", v.Index(i), commandFields, o)
+		}
+	case *[]WorkerInfo:
+		dst = msgpack.AppendArray(dst, len(*p))
+		for i := range *p {
+			dst = appendFields(dst, "", v.Index(i), workerInfoFields, o)
+		}
+	case *[]InstanceLayout:
+		dst = msgpack.AppendMap(dst, len(*p))
+		for _, e := range *p {
+			dst = msgpack.AppendArray(msgpack.AppendStr(dst, e.InstanceID), 2)
+			dst = msgpack.AppendInt(msgpack.AppendStr(dst, e.Location), e.Tokens)
+		}
+	case *[]WorkerCode:
+		if name == "alive" {
+			return msgpack.AppendBool(dst, !slices.ContainsFunc(*p, func(e WorkerCode) bool { return e.Code != 0 }))
+		}
+		dst = msgpack.AppendMap(dst, len(*p))
+		for _, e := range *p {
+			dst = msgpack.AppendInt(msgpack.AppendInt(dst, e.WorkerID), e.Code)
+		}
+	}
+	return dst
+}
+
+func appendOperations(dst []byte, ops []KVOp, o Options) []byte {
+	dst = msgpack.AppendArray(dst, len(ops))
+	for i := range ops {
+		head := opEvict
+		if ops[i].Kind == Admit {
+			head = opAdmit
+		}
+		dst = appendKey(append(dst, head...), ops[i].Key, o)
+		dst = append(dst, opSeq...)
+		dst = msgpack.AppendInt(dst, ops[i].Seq)
+	}
+	return dst
+}
+
+func appendKey(dst []byte, k Key, o Options) []byte {
+	if o.SignedKeys {
+		return msgpack.AppendInt(dst, int64(k))
+	}
+	return msgpack.AppendUint(dst, uint64(k))
 }

@@ -3,8 +3,6 @@ package lmcache
 import (
 	"reflect"
 	"strings"
-
-	"github.com/kvctrl/kvctrl/internal/msgpack"
 )
 
 // field is a field of a map on the wire, as the tags of the Go field say. Both have the same
@@ -57,11 +55,10 @@ func (r *reader) fields(n int, m reflect.Value, fields []field, tag string) {
 	next := 0 // where the next field is if the sender keeps the order
 	for ; n > 0 && r.err == nil; n-- {
 		name := r.strBytes()
-		if r.err != nil {
-			return
-		}
 		if tag != "" && string(name) == "type" {
-			r.sameTag(tag)
+			if again := r.strBytes(); string(again) != tag { // as in msgspec
+				r.fail(ReasonType, "type given twice, also as %s", quoted(again))
+			}
 			continue
 		}
 		i, known := findField(fields, next, name)
@@ -109,34 +106,4 @@ func findField(fields []field, next int, name []byte) (int, string) {
 		}
 	}
 	return -1, ""
-}
-
-// sameTag reads a repeated "type" field. Like msgspec, it rejects a value that differs from
-// the first.
-func (r *reader) sameTag(tag string) {
-	if b := r.strBytes(); r.err == nil && string(b) != tag {
-		r.fail(ReasonType, "type given twice, also as %s", quoted(b))
-	}
-}
-
-// appendFields appends the struct m as a map: the tag, if there is one, then the fields.
-func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Options) []byte {
-	n := len(fields)
-	for i := range fields {
-		if fields[i].nameIn(o.Gen) == "-" {
-			n--
-		}
-	}
-	if tag == "" {
-		dst = msgpack.AppendMap(dst, n)
-	} else {
-		dst = msgpack.AppendMap(dst, n+1)
-		dst = msgpack.AppendStr(msgpack.AppendStr(dst, "type"), tag)
-	}
-	for i := range fields {
-		if name := fields[i].nameIn(o.Gen); name != "-" {
-			dst = appendValue(msgpack.AppendStr(dst, name), name, m.Field(i), o)
-		}
-	}
-	return dst
 }

@@ -180,7 +180,7 @@ func (f *FirstChunk) Key(p *Profile) Key {
 		body := slices.Grow(f.body[form][:0], maxTokenBytes*len(f.tokens))
 		f.body[form], f.written[form] = appendBody(body, form, f.tokens), true
 	}
-	b := appendBefore(f.buf[:0], form, p.none, len(f.tokens), p.family.extra)
+	b := appendBefore(f.buf[:0], form, p.none, len(f.tokens))
 	b = append(b, f.body[form]...)
 	f.buf = appendAfter(b, form, len(f.tokens), p.family.extra)
 	_, key := p.family.digestOf(f.buf)

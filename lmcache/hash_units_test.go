@@ -136,7 +136,7 @@ func TestAppendChunk_Bytes(t *testing.T) {
 		{"cbor negative prefix", formCBOR, hashPrefix{n: ^uint64(0), negative: true}, []int64{1}, extraNone,
 			"83 20 81 01 f6"},
 		{"cbor bytes prefix", formCBOR, wholePrefix, []int64{1, 2}, extraNone, "83 44 00010203 82 01 02 f6"},
-		{"cbor pair", formCBOR, hashPrefix{}, []int64{}, extraAbsent, "82 00 80"},
+		{"cbor without tokens", formCBOR, hashPrefix{}, []int64{}, extraEmpty, "83 00 80 80"},
 		{"cbor limits of the forms", formCBOR, hashPrefix{},
 			[]int64{23, 24, 255, 256, 65535, 65536, math.MaxUint32, math.MaxUint32 + 1, -24, -25, -256, -257, math.MinInt64}, extraEmpty,
 			"83 00 8d 17 1818 18ff 190100 19ffff 1a00010000 1affffffff 1b0000000100000000 37 3818 38ff 390100 3b7fffffffffffffff 80"},

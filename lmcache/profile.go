@@ -3,6 +3,7 @@ package lmcache
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 )
 
@@ -39,7 +40,7 @@ const (
 const (
 	extraEmpty  hashExtra = iota // (prefix, tokens, ()): LMCache from 0.4.1 on
 	extraNone                    // (prefix, tokens, None): 0.3.4 to 0.3.15
-	extraAbsent                  // (prefix, tokens): 0.3.3 and forks
+	extraAbsent                  // (prefix, tokens): 0.3.3 and forks; builtin only
 )
 
 const (
@@ -81,15 +82,6 @@ func families() []hashFamily {
 	}
 }
 
-func familyNamed(name string) (hashFamily, bool) {
-	for _, f := range families() {
-		if f.name == name {
-			return f, true
-		}
-	}
-	return hashFamily{}, false
-}
-
 // ParseProfile reads a profile's name, family@root:
 //
 //   - family: builtin, builtin-none, builtin-pair; sha256_cbor, sha256,
@@ -102,27 +94,20 @@ func familyNamed(name string) (hashFamily, bool) {
 // Errors: what cannot be reproduced is refused with the reason, and what to write
 // or set instead.
 func ParseProfile(name string) (Profile, error) {
-	fam, root, hasRoot := strings.Cut(name, "@")
-	f, known := familyNamed(fam)
-	if !known {
-		return Profile{}, fmt.Errorf("hash profile %q: unknown family %q: one of %s", name, fam, familyNames())
-	}
-	if !hasRoot || root == "" {
-		return Profile{}, fmt.Errorf("hash profile %q: %w", name, f.noRootError())
-	}
-	p, err := f.parseRoot(root)
-	if err != nil {
-		return Profile{}, fmt.Errorf("hash profile %q: %w", name, err)
-	}
-	return p, nil
-}
-
-func familyNames() string {
+	fam, root, _ := strings.Cut(name, "@")
 	var names []string
 	for _, f := range families() {
-		names = append(names, f.name)
+		if f.name != fam {
+			names = append(names, f.name)
+			continue
+		}
+		p, err := f.parseRoot(root)
+		if err != nil {
+			return Profile{}, fmt.Errorf("hash profile %q: %w", name, err)
+		}
+		return p, nil
 	}
-	return strings.Join(names, ", ")
+	return Profile{}, fmt.Errorf("hash profile %q: unknown family %q: one of %s", name, fam, strings.Join(names, ", "))
 }
 
 // String returns the canonical name, from which ParseProfile makes an equal Profile, or
@@ -152,4 +137,87 @@ func (p Profile) Validate(chunkSize int) error {
 			"use smaller chunks or a _cbor algorithm on the workers", p, chunkSize, maxPickleChunk)
 	}
 	return nil
+}
+
+// AutoCandidates returns the profiles that "auto" tries, most likely first, without
+// duplicates that give the same keys. seeds are additional values of PYTHONHASHSEED that
+// are in use: they come before the guesses, in the given order. A seed that a family does
+// not support (for builtin: anything but a number) is left out for that family.
+//
+// The order is: builtin without vLLM; builtin with the seeds from LMCache's own
+// documentation (0 and 123), then with common ones (1 and 42), each for both Python
+// generations; the folded digests with the same seeds; builtin of older releases; and last
+// the unfolded and old 64-bit digests, only with given and documented seeds, because they
+// are rare and each costs a digest on a miss.
+//
+// Determinism: the list depends only on seeds. Cost: some 70 digests; call it once and keep
+// the list.
+func AutoCandidates(seeds []string) []Profile {
+	known := append(slices.Clone(seeds), "0", "123")
+	all := append(slices.Clone(known), "1", "42")
+
+	var c candidates
+	c.add("builtin@0")
+	c.addSeeds(all, "builtin")
+	c.addSeeds(all, "sha256_cbor", "sha256", "xxhash_cbor", "xxhash")
+	c.add("builtin-none@0")
+	c.addSeeds(all, "builtin-none")
+	c.add("builtin-pair@0")
+	c.addSeeds(all, "builtin-pair")
+	c.addSeeds(known, "sha256_cbor-bytes", "sha256-bytes", "xxhash_cbor-bytes", "xxhash-bytes")
+	c.addSeeds(known, "sha256_cbor-bytes-none", "sha256-bytes-none", "xxhash_cbor-bytes-none", "xxhash-bytes-none")
+	c.addSeeds(known, "sha256_cbor_64bit", "sha256_cbor_64bit-none")
+	return c.list
+}
+
+type candidates struct{ list []Profile }
+
+// addSeeds adds every family with every seed, seed by seed, because a fleet has a single
+// seed.
+func (c *candidates) addSeeds(seeds []string, families ...string) {
+	for _, seed := range seeds {
+		for _, f := range families {
+			c.add(f + "@seed=" + seed)
+			if f == "builtin" || f == "builtin-pair" {
+				c.add(f + "@seed=" + seed + py310Suffix)
+			}
+		}
+	}
+}
+
+// add adds a profile, unless it is invalid or gives the same keys as an earlier one.
+func (c *candidates) add(name string) {
+	p, err := ParseProfile(name)
+	same := func(q Profile) bool { return p.family == q.family && p.none == q.none }
+	if err == nil && !slices.ContainsFunc(c.list, same) {
+		c.list = append(c.list, p)
+	}
+}
+
+// Signs is a set of facts about the keys that an instance has sent. Each of them rules out
+// some profiles. They are only visible on the wire: a Key does not preserve them.
+//
+// Deprecated: kvctrl finds the profile by what lookups hit.
+type Signs uint8
+
+// Deprecated: see Signs.
+const (
+	SignNegative Signs = 1 << iota // an integer below 0
+	SignUnsigned                   // an integer from 2^63 up
+	SignBin                        // bytes
+)
+
+// Fits reports whether keys with these signs can come from p. If no profile fits, the
+// instance's workers differ from each other, and the signs say nothing.
+//
+// Deprecated: see Signs.
+func (p Profile) Fits(seen Signs) bool {
+	switch {
+	case p.family.hash == hashBuiltin:
+		return seen&^SignNegative == 0
+	case p.family.value == valueWhole:
+		return seen&^SignBin == 0
+	default:
+		return seen&^SignUnsigned == 0
+	}
 }

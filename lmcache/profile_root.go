@@ -16,21 +16,17 @@ const py310Suffix = ",py310"
 // with at most ten digits or "random"; the limit keeps pickle in its short form.
 const maxLabelBytes = 255
 
-// noRootError explains why a family without a root is not a profile.
-func (f *hashFamily) noRootError() error {
-	if f.hash == hashBuiltin {
-		return fmt.Errorf("no root: write %[1]s@0 for workers without vLLM, or %[1]s@seed=N for workers with vLLM "+
-			"and PYTHONHASHSEED=N; with vLLM and PYTHONHASHSEED unset every worker starts from random bytes "+
-			"and no key can be reproduced", f.name)
-	}
-	return fmt.Errorf("no seed: with PYTHONHASHSEED unset every worker starts from random bytes and no key can be "+
-		"reproduced: set it to one value on all workers and write %s@seed=VALUE", f.name)
-}
-
 // parseRoot creates the profile for a family and the part of the name after "@".
 func (f *hashFamily) parseRoot(root string) (Profile, error) {
 	kind, text, hasText := strings.Cut(root, "=")
 	switch {
+	case root == "" && f.hash == hashBuiltin:
+		return Profile{}, fmt.Errorf("no root: write %[1]s@0 for workers without vLLM, or %[1]s@seed=N for workers "+
+			"with vLLM and PYTHONHASHSEED=N; with vLLM and PYTHONHASHSEED unset every worker starts from random bytes "+
+			"and no key can be reproduced", f.name)
+	case root == "":
+		return Profile{}, fmt.Errorf("no seed: with PYTHONHASHSEED unset every worker starts from random bytes and no "+
+			"key can be reproduced: set it to one value on all workers and write %s@seed=VALUE", f.name)
 	case root == "0" && f.hash == hashBuiltin:
 		return Profile{family: *f, root: "0"}, nil
 	case root == "0":
@@ -65,7 +61,7 @@ func (f *hashFamily) builtinSeed(root string) (Profile, error) {
 	var seed uint64
 	if text != "" { // an empty variable is not a seed, and the hash of "" is always 0
 		var err error
-		if seed, err = strconv.ParseUint(text, 10, 32); err != nil || strings.HasPrefix(text, "+") {
+		if seed, err = strconv.ParseUint(text, 10, 32); err != nil {
 			return Profile{}, fmt.Errorf("seed %q: must be a number from 0 to 4294967295, as for PYTHONHASHSEED, "+
 				"and may be followed by %s", text, py310Suffix)
 		}
