@@ -15,7 +15,8 @@ import (
 var (
 	// Sub receives what a publisher sends, from its subscription on.
 	Sub = Type{name: "SUB", peers: []string{"PUB", "XPUB"}, buffer: 64 << 10}
-	// Pub is what a PUB socket is for one of its peers. But nothing is ever dropped: who sends sees whether the peer reads.
+	// Pub is what a PUB socket is for one of its peers. But nothing is ever dropped: who sends sees whether the
+	// peer reads.
 	Pub = Type{name: "PUB", peers: []string{"SUB", "XSUB"}, buffer: 512}
 	// Dealer asks a Router, whose answers may be many.
 	Dealer = Type{name: "DEALER", peers: []string{"ROUTER"}, buffer: 64 << 10}
@@ -39,7 +40,8 @@ type Link struct {
 const connectLimit = 5 * time.Second
 
 // An idle socket says nothing, and neither does a host that is gone.
-var dialer = net.Dialer{KeepAliveConfig: net.KeepAliveConfig{Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}}
+var dialer = net.Dialer{KeepAliveConfig: net.KeepAliveConfig{
+	Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}}
 
 // Dial connects to a socket that listens, for messages of at most that many bytes. The connection ends with ctx.
 func Dial(ctx context.Context, kind Type, address string, most int64) (*Link, error) {

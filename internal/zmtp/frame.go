@@ -62,3 +62,27 @@ func readBody(r io.Reader, size int) ([]byte, error) {
 		body = slices.Grow(body, more)[:read+more]
 	}
 }
+
+// command returns a frame with a command.
+func command(body []byte) []byte { return append([]byte{flagCommand, byte(len(body))}, body...) }
+
+// encode returns the frames of a message without its last part, which may be large.
+func encode(parts [][]byte) (head, last []byte) {
+	last = parts[len(parts)-1]
+	for _, part := range parts[:len(parts)-1] {
+		head = append(appendHead(head, true, part), part...)
+	}
+	return appendHead(head, false, last), last
+}
+
+// appendHead appends what a part begins with. more reports whether another one follows.
+func appendHead(dst []byte, more bool, part []byte) []byte {
+	flags := byte(0)
+	if more {
+		flags = flagMore
+	}
+	if len(part) > 255 {
+		return binary.BigEndian.AppendUint64(append(dst, flags|flagLong), uint64(len(part)))
+	}
+	return append(dst, flags, byte(len(part)))
+}

@@ -68,13 +68,8 @@ func readGreeting(r io.Reader) (heartbeats bool, err error) {
 
 // ready returns the command that ends the handshake.
 func ready(socketType string) []byte {
-	return command(append([]byte("\x05READY"), property("Socket-Type", socketType)...))
-}
-
-func property(name, value string) []byte {
-	p := append([]byte{byte(len(name))}, name...)
-	p = binary.BigEndian.AppendUint32(p, uint32(len(value)))
-	return append(p, value...)
+	body := binary.BigEndian.AppendUint32([]byte("\x05READY\x0bSocket-Type"), uint32(len(socketType)))
+	return command(append(body, socketType...))
 }
 
 // checkReady checks that the other side has ended the handshake, as a socket of one of the

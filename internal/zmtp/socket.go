@@ -2,6 +2,7 @@ package zmtp
 
 import (
 	"bufio"
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -9,6 +10,8 @@ import (
 	"strconv"
 	"sync"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/pause"
 )
 
 // Type is a type of socket that listens.
@@ -62,18 +65,16 @@ type Socket struct {
 	pulse    pulse
 	ping     []byte
 	messages chan Message
-	stopping chan struct{} // closed by Stop
-	closing  chan struct{} // closed by Close
-	stop     sync.Once
-	close    sync.Once
+
+	stopping, closing context.Context // they end with Stop and with Close
+	stop, close       context.CancelFunc
 
 	reading sync.WaitGroup // accept, and the connections that are read
 	all     sync.WaitGroup // all goroutines
 
-	mu      sync.Mutex
-	conns   map[string]*conn // by Message.Peer, from accept on
-	last    uint64           // number of the last connection
-	stopped bool
+	mu    sync.Mutex
+	conns map[string]*conn // by Message.Peer, from accept on
+	last  uint64           // number of the last connection
 }
 
 // Listen opens a port. A peer that sends a frame, or a message to a Router, of more than
@@ -87,10 +88,12 @@ func listen(kind Type, network, address string, maxFrame int64, pulse pulse) (*S
 	if err != nil {
 		return nil, err
 	}
-	s := &Socket{kind: kind, listener: l, maxFrame: maxFrame, pulse: pulse, ping: pulse.ping(), messages: make(chan Message, waiting),
-		stopping: make(chan struct{}), closing: make(chan struct{}), conns: map[string]*conn{}}
+	s := &Socket{kind: kind, listener: l, maxFrame: maxFrame, pulse: pulse, ping: pulse.ping(),
+		messages: make(chan Message, waiting), conns: map[string]*conn{}}
+	s.stopping, s.stop = context.WithCancel(context.Background())
+	s.closing, s.close = context.WithCancel(context.Background())
 	s.reading.Go(s.accept)
-	s.all.Go(func() { s.beat(pulse.interval) })
+	s.all.Go(s.beat)
 	s.all.Go(func() { // ends after Stop
 		s.reading.Wait()
 		close(s.messages)
@@ -131,49 +134,52 @@ func (s *Socket) Stop() { s.end(lastWords) }
 // end makes all goroutines end, those that read messages after a last moment. Whoever has not
 // finished the handshake has sent none.
 func (s *Socket) end(moment time.Duration) {
-	s.stop.Do(func() {
-		close(s.stopping)
-		s.listener.Close()
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.stopped = true
-		for _, c := range s.conns {
-			if !c.welcome {
-				c.Close()
-			}
-			_ = c.SetReadDeadline(time.Now().Add(moment)) // it fails only if the connection is closed
+	s.stop()
+	s.listener.Close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.conns {
+		if !c.welcome {
+			c.Close()
 		}
-	})
+		_ = c.SetReadDeadline(time.Now().Add(moment)) // it fails only if the connection is closed
+	}
 }
 
 // Close closes everything and waits for all goroutines. What Send was given before is still
 // sent, if the peers take it soon.
 func (s *Socket) Close() {
-	s.close.Do(func() { close(s.closing) })
+	s.close()
 	s.end(0)
 	s.all.Wait()
 }
 
 // accept is owned by Socket and ends with Stop.
 func (s *Socket) accept() {
-	for pause := minPause; ; {
-		c, err := s.listener.Accept()
-		if err == nil {
-			pause = minPause
-			if c := s.add(c); c != nil {
-				s.reading.Add(1)
-				s.all.Go(func() { s.serve(c) })
+	for wait := minPause; ; {
+		accepted, err := s.listener.Accept()
+		if err != nil {
+			if !pause.For(s.stopping, wait) {
+				return
 			}
+			wait = min(2*wait, maxPause)
 			continue
 		}
-		if errors.Is(err, net.ErrClosed) {
-			return
+		wait = minPause
+		if c := s.add(accepted); c != nil {
+			s.reading.Add(1)
+			s.all.Go(func() { s.serve(c) })
 		}
-		select {
-		case <-time.After(pause):
-			pause = min(2*pause, maxPause)
-		case <-s.stopping:
-			return
+	}
+}
+
+// beat is owned by Socket and ends with Stop.
+func (s *Socket) beat() {
+	for pause.For(s.stopping, s.pulse.interval) {
+		for _, c := range s.connections(func(c *conn) bool { return c.welcome }) {
+			if !c.beat() {
+				c.Close() // serve notices
+			}
 		}
 	}
 }
@@ -184,7 +190,7 @@ func (s *Socket) serve(c *conn) {
 	err := s.read(c)
 	s.reading.Done()
 	if s.kind.whole && errors.Is(err, os.ErrDeadlineExceeded) { // after Stop
-		<-s.closing
+		<-s.closing.Done()
 	}
 	s.forget(c)
 }
@@ -221,7 +227,7 @@ func (s *Socket) read(c *conn) error {
 		c.busy.Store(true)
 		select {
 		case s.messages <- Message{Parts: parts, Peer: c.peer, From: from}:
-		case <-s.closing:
+		case <-s.closing.Done():
 			return net.ErrClosed
 		}
 		c.busy.Store(false)
@@ -259,29 +265,29 @@ func (s *Socket) shakeHands(c *conn, r *bufio.Reader) error {
 // awaitLapsed waits until lapsed connections are read to their end, for at most overtakeLimit: the
 // peers are back on new ones, and their events would overtake those that they sent before.
 func (s *Socket) awaitLapsed() {
-	limit := time.NewTimer(overtakeLimit)
-	defer limit.Stop()
-	for _, c := range s.lapsed() {
+	limit, cancel := context.WithTimeout(s.stopping, overtakeLimit)
+	defer cancel()
+	lapsed := func(c *conn) bool {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.lapsed()
+	}
+	for _, c := range s.connections(lapsed) {
 		select {
 		case <-c.gone:
-		case <-limit.C:
-			return
-		case <-s.stopping:
-			return
+		case <-limit.Done():
 		}
 	}
 }
 
-// lapsed returns the connections that have lapsed.
-func (s *Socket) lapsed() (all []*conn) {
+// connections returns those that are wanted, which is asked under mu.
+func (s *Socket) connections(wanted func(*conn) bool) (all []*conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.conns {
-		c.mu.Lock()
-		if c.lapsed() {
+		if wanted(c) {
 			all = append(all, c)
 		}
-		c.mu.Unlock()
 	}
 	return all
 }
@@ -290,7 +296,7 @@ func (s *Socket) lapsed() (all []*conn) {
 func (s *Socket) add(accepted net.Conn) *conn {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.stopped {
+	if s.stopping.Err() != nil {
 		accepted.Close()
 		return nil
 	}
@@ -304,7 +310,7 @@ func (s *Socket) add(accepted net.Conn) *conn {
 func (s *Socket) welcome(c *conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.welcome = !s.stopped && c.SetReadDeadline(time.Time{}) == nil
+	c.welcome = s.stopping.Err() == nil && c.SetReadDeadline(time.Time{}) == nil
 	return c.welcome
 }
 

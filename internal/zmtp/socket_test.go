@@ -600,7 +600,7 @@ func FuzzServe(f *testing.F) {
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		for _, kind := range []Type{Pull, Router} {
 			s := &Socket{kind: kind, maxFrame: 1 << 20, ping: pulse{interval, timeToLive}.ping(),
-				messages: make(chan Message, len(sent)+1), closing: make(chan struct{}), conns: map[string]*conn{}}
+				messages: make(chan Message, len(sent)+1), stopping: t.Context(), closing: t.Context(), conns: map[string]*conn{}}
 			client, server := net.Pipe()
 			var both sync.WaitGroup
 			both.Go(func() { _, _ = io.Copy(io.Discard, client) })
