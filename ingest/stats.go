@@ -14,7 +14,7 @@ import (
 
 // Reasons for a bad frame in addition to those of lmcache.Reasons.
 const (
-	reasonLayout  lmcache.Reason = "layout"   // a ROUTER message of fewer than three frames
+	reasonLayout  lmcache.Reason = "layout"   // a request without a delimiter before its payload
 	reasonTooLong lmcache.Reason = "too_long" // a name or a batch that no log entry can hold
 )
 

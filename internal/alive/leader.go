@@ -23,8 +23,11 @@ type Leader interface {
 // Within is how long an answer may take, which the leader has in memory.
 const Within = 2 * time.Second
 
+// Answer is what the leader says to a request.
+type Answer func(body []byte) ([]byte, error)
+
 // Ask asks the leader, or answers here if this replica leads.
-func Ask(ctx context.Context, l Leader, path string, body []byte, answer func(body []byte) ([]byte, error)) ([]byte, error) {
+func Ask(ctx context.Context, l Leader, path string, body []byte, answer Answer) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, Within)
 	defer cancel()
 	said, err := l.AskLeader(ctx, path, body)
@@ -37,13 +40,13 @@ func Ask(ctx context.Context, l Leader, path string, body []byte, answer func(bo
 // AtLeader returns a handler for what other replicas ask the leader. answer is called only there, and may keep
 // the body, of up to most bytes. Another replica refuses it, and the sender keeps its data for the one that
 // leads.
-func AtLeader(leads func() bool, most int64, answer func(body []byte) ([]byte, error)) http.Handler {
+func AtLeader(leads func() bool, most int64, answer Answer) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, most))
-		var tooLarge *http.MaxBytesError
 		switch {
-		case errors.As(err, &tooLarge):
-			refuse(w, http.StatusRequestEntityTooLarge, "body_too_large", fmt.Sprintf("the body of %s is larger than %d bytes", r.URL.Path, most))
+		case errors.As(err, new(*http.MaxBytesError)):
+			refuse(w, http.StatusRequestEntityTooLarge, "body_too_large",
+				fmt.Sprintf("the body of %s is larger than %d bytes", r.URL.Path, most))
 			return
 		case err != nil:
 			refuse(w, http.StatusBadRequest, "body_unreadable", fmt.Sprintf("read the body of %s: %v", r.URL.Path, err))

@@ -24,10 +24,9 @@ func Explain(err error, taken string) error {
 
 // Foreign reports whether a net.Listen failed because its host is no address of this machine: no other port would do.
 func Foreign(err error) bool {
-	for _, fault := range []error{syscall.EADDRNOTAVAIL, syscall.EAFNOSUPPORT, syscall.EINVAL, syscall.ENODEV} { // fe80::1 is invalid
-		if errors.Is(err, fault) {
-			return true
-		}
+	switch errno, _ := errors.AsType[syscall.Errno](err); errno {
+	case syscall.EADDRNOTAVAIL, syscall.EAFNOSUPPORT, syscall.EINVAL, syscall.ENODEV: // fe80::1 is invalid
+		return true
 	}
 	return errors.As(err, new(*net.DNSError))
 }

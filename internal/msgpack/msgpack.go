@@ -246,7 +246,8 @@ func (r *Reader) AppendTokens(dst []uint32, n uint64) (all []uint32, ok bool) {
 			break
 		}
 		v, err := r.Next()
-		if err != nil || v.Kind != Int || v.Negative && int64(v.N) < math.MinInt32 || !v.Negative && v.N > math.MaxUint32 {
+		fits := v.N <= math.MaxUint32 || v.Negative && int64(v.N) >= math.MinInt32
+		if err != nil || v.Kind != Int || !fits {
 			return dst, false
 		}
 		dst = append(dst, uint32(v.N))

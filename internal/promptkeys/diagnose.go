@@ -67,7 +67,8 @@ func othersOf(profiles []lmcache.Profile, sizes []int, candidates []*candidate) 
 		}
 	}
 	return slices.DeleteFunc(candidatesOf(profiles, all), func(c *candidate) bool {
-		return slices.ContainsFunc(candidates, func(t *candidate) bool { return t.profile == c.profile && t.size == c.size })
+		same := func(t *candidate) bool { return t.profile == c.profile && t.size == c.size }
+		return slices.ContainsFunc(candidates, same)
 	})
 }
 
@@ -111,7 +112,8 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 	for _, h := range hits {
 		found.HitChunks = max(found.HitChunks, h.Chunks)
 		tokens := min(h.Chunks*c.size, len(p.Tokens))
-		found.Instances = append(found.Instances, Instance{h.Instance, h.Location, tokens, h.Suspect, h.Lossy, h.Chunks})
+		found.Instances = append(found.Instances,
+			Instance{h.Instance, h.Location, tokens, h.Suspect, h.Lossy, h.Chunks})
 	}
 	return found
 }

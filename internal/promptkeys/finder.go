@@ -90,9 +90,7 @@ func New(o Options) (*Finder, error) {
 	if o.Now == nil {
 		o.Now = time.Now
 	}
-	if o.Logger == nil {
-		o.Logger = hclog.NewNullLogger()
-	}
+	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	f := &Finder{auto: o.Profile == Auto, sizes: slices.Clone(o.ChunkSizes), now: o.Now, log: o.Logger}
 	if err := f.checkSizes(); err != nil {
 		return nil, err
@@ -100,10 +98,8 @@ func New(o Options) (*Finder, error) {
 	f.lookups.New = func() any { return &lookup{first: make([]lmcache.FirstChunk, len(f.sizes))} }
 	profiles := lmcache.AutoCandidates(o.Seeds)
 	if f.auto {
-		f.candidates = candidatesOf(profiles, f.sizes)
-		if len(f.candidates) == 0 {
-			return nil, fmt.Errorf("chunk size %d: no hash profile takes it: LMCache's default is %d", f.sizes[0], lmcache.DefaultChunkSize)
-		}
+		f.candidates = candidatesOf(profiles, f.sizes) // the builtin ones take any size
+		f.known.Store(&known{rest: f.candidates})
 	} else {
 		p, err := lmcache.ParseProfile(o.Profile)
 		if err != nil {
@@ -113,15 +109,12 @@ func New(o Options) (*Finder, error) {
 			return nil, err
 		}
 		f.candidates = candidatesOf([]lmcache.Profile{p}, f.sizes)
+		f.known.Store(&known{use: f.candidates})
 		if !slices.Contains(profiles, p) {
 			profiles = append([]lmcache.Profile{p}, profiles...)
 		}
 	}
 	f.others = othersOf(profiles, f.sizes, f.candidates)
-	f.known.Store(&known{rest: f.candidates})
-	if !f.auto {
-		f.known.Store(&known{use: f.candidates})
-	}
 	return f, nil
 }
 
@@ -129,16 +122,19 @@ func (f *Finder) checkSizes() error {
 	for i, n := range f.sizes {
 		switch {
 		case n < 1 || n > maxChunkSize:
-			return fmt.Errorf("chunk size %d: want 1 to %d tokens; LMCache's default is %d", n, maxChunkSize, lmcache.DefaultChunkSize)
+			return fmt.Errorf("chunk size %d: want 1 to %d tokens; LMCache's default is %d",
+				n, maxChunkSize, lmcache.DefaultChunkSize)
 		case slices.Contains(f.sizes[:i], n):
 			return fmt.Errorf("chunk size %d is listed twice", n)
 		}
 	}
 	if len(f.sizes) > maxChunkSizes {
-		return fmt.Errorf("%d chunk sizes: want at most %d, because a miss tries all of them", len(f.sizes), maxChunkSizes)
+		return fmt.Errorf("%d chunk sizes: want at most %d, because a miss tries all of them",
+			len(f.sizes), maxChunkSizes)
 	}
 	if !f.auto && len(f.sizes) > 1 {
-		return fmt.Errorf("%d chunk sizes with a fixed hash profile: want one, or the profile auto, which tries several", len(f.sizes))
+		return fmt.Errorf("%d chunk sizes with a fixed hash profile: want one, "+
+			"or the profile auto, which tries several", len(f.sizes))
 	}
 	return nil
 }

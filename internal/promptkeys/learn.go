@@ -145,7 +145,8 @@ type ProfileStats struct {
 func (f *Finder) Stats(reg *registry.Registry) Stats {
 	s := Stats{
 		Mode: Auto, ChunkSize: f.sizes[0], ChunkSizes: slices.Clone(f.sizes), Candidates: len(f.candidates),
-		Profiles: []ProfileStats{}, Found: f.found.Load(), ProbesHit: f.probesHit.Load(), ProbesMiss: f.probesMiss.Load(),
+		Profiles: []ProfileStats{}, Found: f.found.Load(),
+		ProbesHit: f.probesHit.Load(), ProbesMiss: f.probesMiss.Load(),
 	}
 	if !f.auto {
 		s.Mode = "fixed"

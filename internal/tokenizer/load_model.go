@@ -26,7 +26,8 @@ func (b *bpe) load(raw json.RawMessage) error {
 	}
 	empty := func(s *string) bool { return s == nil || *s == "" }
 	if m.Dropout != nil && *m.Dropout != 0 || !empty(m.Unk) || !empty(m.Prefix) || !empty(m.Suffix) || m.ByteFallback {
-		return unsupported("BPE with dropout, unk_token, byte_fallback, continuing_subword_prefix or end_of_word_suffix")
+		return unsupported("BPE with dropout, unk_token, byte_fallback, " +
+			"continuing_subword_prefix or end_of_word_suffix")
 	}
 	b.whole, b.texts = m.IgnoreMerges, m.Vocab
 	b.vocab = make(map[string]int64, len(m.Vocab))
