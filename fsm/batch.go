@@ -9,8 +9,12 @@ import (
 
 const sessionSize = len(registry.SessionID{})
 
-// maxUint is the longest varint; a record's fixed part is bounded by a few.
-const maxUint = binary.MaxVarintLen64
+const (
+	maxUint = binary.MaxVarintLen64
+	// maxFixed bounds what a record and its items in the dictionary take beside names and keys: four numbers, and 19
+	// bytes of tag, lengths and places.
+	maxFixed = 6 * maxUint
+)
 
 // Batch builds one worker-batch entry: what workers sent, in order. Instances, workers
 // and streams are written once and then referred to by number, so that each operation of
@@ -50,7 +54,8 @@ func (b *Batch) Len() int {
 
 // Ops appends a run of operations.
 func (b *Batch) Ops(o registry.Ops) int {
-	return b.add(&record{kind: recOps, ops: o}, len(o.Keys), o.Stream.Instance, o.Stream.Location)
+	n := len(o.Keys)
+	return b.add(func() { b.records.ops(&o) }, keyWidth*n+(n+7)/8, o.Stream.Instance, o.Stream.Location)
 }
 
 // Register appends a registration.
@@ -59,42 +64,42 @@ func (b *Batch) Register(r registry.Registration) int {
 	if r.PeerInitURL != nil {
 		url = *r.PeerInitURL
 	}
-	return b.add(&record{kind: recRegister, register: r}, 0, r.Instance, r.IP, url)
+	return b.add(func() { b.records.register(&r) }, 0, r.Instance, r.IP, url)
 }
 
 // Deregister appends a deregistration.
 func (b *Batch) Deregister(w registry.WorkerRef, at registry.Micros) int {
-	return b.add(&record{kind: recDeregister, deregister: Deregistration{w, at}}, 0, w.Instance)
+	return b.add(func() { b.records.deregister(&Deregistration{w, at}) }, 0, w.Instance)
 }
 
 // SyncStart appends the beginning of a full sync.
 func (b *Batch) SyncStart(s registry.SyncStart) int {
-	return b.add(&record{kind: recSyncStart, syncStart: s}, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
+	return b.add(func() { b.records.syncStart(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
 // SyncBatch appends one batch of a full sync.
 func (b *Batch) SyncBatch(s registry.SyncBatch) int {
-	return b.add(&record{kind: recSyncBatch, syncBatch: s}, len(s.Keys), s.Stream.Instance, s.Stream.Location, s.SyncID)
+	size := keyWidth * len(s.Keys)
+	return b.add(func() { b.records.syncBatch(&s) }, size, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
 // SyncEnd appends the end of a full sync.
 func (b *Batch) SyncEnd(s registry.SyncEnd) int {
-	return b.add(&record{kind: recSyncEnd, syncEnd: s}, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
+	return b.add(func() { b.records.syncEnd(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
-// add appends a record, if there is room for it with its keys and names.
-func (b *Batch) add(r *record, keys int, names ...string) int {
-	size := 12*maxUint + keyWidth*keys + (keys+7)/8
+// add writes a record, if there is room for it with its names and with keys of that size.
+func (b *Batch) add(write func(), size int, names ...string) int {
 	for _, n := range names {
 		if len(n) > MaxName {
 			return -1
 		}
 		size += len(n)
 	}
-	if b.Len()+size > MaxEntry {
+	if b.Len()+maxFixed+size > MaxEntry {
 		return -1
 	}
-	b.records.next(r)
+	write()
 	b.count++
 	return b.count - 1
 }

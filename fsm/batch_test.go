@@ -265,3 +265,30 @@ func TestBatch_EncodeAllocatesOnce(t *testing.T) {
 		t.Errorf("Encode allocates %v times, want 1: the entry", n)
 	}
 }
+
+// An empty batch has room for as many keys as in the releases, and a record with the longest numbers does not burst it.
+func TestBatch_RoomForKeys(t *testing.T) {
+	const long = math.MinInt64
+	keys := manyKeys(1, MaxEntry/keyWidth)
+	evict := registry.Bitmap{1}
+	stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Worker: long}}
+	for released, add := range map[int]func(*Batch, []registry.Key) int{
+		64_504: func(b *Batch, keys []registry.Key) int {
+			return b.Ops(registry.Ops{Stream: stream, Keys: keys, Evict: evict, Numbered: true, First: long, At: long})
+		},
+		65_511: func(b *Batch, keys []registry.Key) int {
+			return b.SyncBatch(registry.SyncBatch{Stream: stream, Keys: keys, BatchID: long, At: long})
+		},
+	} {
+		n := released
+		for b := NewBatch(sampleSession); add(b, keys[:n]) == 0; b.Reset() {
+			if err := Check(b.Encode(math.MaxUint64, long)); err != nil || b.Len() > MaxEntry {
+				t.Errorf("%d keys: %v, Len %d", n, err, b.Len())
+			}
+			n++
+		}
+		if n == released {
+			t.Errorf("no room for %d keys", n)
+		}
+	}
+}

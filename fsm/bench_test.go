@@ -73,7 +73,7 @@ func BenchmarkDecode10k(b *testing.B) {
 			}
 			body := value.(*codec.Reader)
 			for range d.openBatch(body).records {
-				d.next(&d.rec)
+				d.next()
 			}
 		}
 		perOperation(b, 10_000)

@@ -118,11 +118,10 @@ func (d *decoder) value(env envelope, c codec.Reader) (any, *RefusedError) {
 	return value, refusalOf(&c)
 }
 
-// decoder holds memory that is reused for decoding: a dictionary, and a record with its keys.
+// decoder holds memory that is reused for decoding.
 type decoder struct {
 	planes []Plane
 	records
-	rec record // the latest that was read
 }
 
 // openBatch reads the body of an entry up to the first record.
@@ -136,13 +135,13 @@ func (d *decoder) openBatch(c *codec.Reader) (h batchHead) {
 // checkBatch reads all records and keeps nothing: after it, reading them again
 // cannot fail. It does not touch the keys, so it costs a few nanoseconds a record.
 func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
-	d.noKeys = true
+	d.skipKeys = true
 	for range d.openBatch(c).records {
-		if d.next(&d.rec); c.Err != nil {
+		if d.next(); c.Err != nil {
 			break
 		}
 	}
-	d.noKeys = false
+	d.skipKeys = false
 	return c
 }
 
@@ -151,25 +150,13 @@ func (d *decoder) collect(c *codec.Reader) WorkerBatch {
 	h := d.openBatch(c)
 	b := WorkerBatch{Session: h.session, Number: h.number, At: h.at}
 	for range h.records {
-		r := &d.rec
-		switch d.next(r); r.kind {
-		case recOps:
-			o := r.ops
-			o.Keys, o.Evict = slices.Clone(o.Keys), slices.Clone(o.Evict)
-			b.Records = append(b.Records, o)
-		case recRegister:
-			b.Records = append(b.Records, r.register)
-		case recDeregister:
-			b.Records = append(b.Records, r.deregister)
-		case recSyncStart:
-			b.Records = append(b.Records, r.syncStart)
-		case recSyncBatch:
-			s := r.syncBatch
-			s.Keys = slices.Clone(s.Keys)
-			b.Records = append(b.Records, s)
-		case recSyncEnd:
-			b.Records = append(b.Records, r.syncEnd)
+		d.scratch = nil // each has keys of its own
+		record := d.next()
+		if o, ok := record.(*registry.Ops); ok {
+			o.Evict = slices.Clone(o.Evict)
+			record = *o
 		}
+		b.Records = append(b.Records, record)
 	}
 	return b
 }

@@ -220,23 +220,23 @@ func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
 	out := BatchResult{Records: make([]RecordResult, h.records)}
 	operations := 0
 	for i := range out.Records {
-		r, res := &f.dec.rec, &out.Records[i]
-		switch f.dec.next(r); r.kind {
-		case recOps:
-			operations += len(r.ops.Keys)
-			r.ops.Session = h.session
-			res.Ops = reg.ApplyOps(r.ops)
-		case recRegister:
-			res.Register = reg.Register(r.register)
-		case recDeregister:
-			res.Deregistered = reg.Deregister(r.deregister.WorkerRef, r.deregister.At)
-		case recSyncStart:
-			res.SyncStart = reg.SyncStart(r.syncStart)
-		case recSyncBatch:
-			operations += len(r.syncBatch.Keys)
-			res.Sync = reg.SyncBatch(r.syncBatch)
-		case recSyncEnd:
-			res.Sync = reg.SyncEnd(r.syncEnd)
+		res := &out.Records[i]
+		switch r := f.dec.next().(type) {
+		case *registry.Ops:
+			operations += len(r.Keys)
+			r.Session = h.session
+			res.Ops = reg.ApplyOps(*r)
+		case registry.Registration:
+			res.Register = reg.Register(r)
+		case Deregistration:
+			res.Deregistered = reg.Deregister(r.WorkerRef, r.At)
+		case registry.SyncStart:
+			res.SyncStart = reg.SyncStart(r)
+		case registry.SyncBatch:
+			operations += len(r.Keys)
+			res.Sync = reg.SyncBatch(r)
+		case registry.SyncEnd:
+			res.Sync = reg.SyncEnd(r)
 		}
 	}
 	f.counts.Operations += uint64(operations)

@@ -19,100 +19,105 @@ const (
 	recSyncEnd    = 6
 )
 
-// record is one record of a worker batch; kind says which field is set.
-type record struct {
-	kind       byte
-	ops        registry.Ops
-	register   registry.Registration
-	deregister Deregistration
-	syncStart  registry.SyncStart
-	syncBatch  registry.SyncBatch
-	syncEnd    registry.SyncEnd
-}
-
 // records are those of one batch, written or read one after the other.
 type records struct {
 	f      codec.Fields
 	names  dictionary
 	lastAt registry.Micros
-	noKeys bool // do not read them
+
+	// For reading.
+	skipKeys bool
+	scratch  []registry.Key // the keys of the latest record
+	run      registry.Ops   // the latest one
 }
 
-// next goes through the fields of the next record. One into which others were read keeps the memory of their keys.
-func (x *records) next(r *record) {
-	f := &x.f
-	if f.In != nil {
-		r.kind = f.In.Byte()
-	}
-	switch r.kind & 0x0f {
+// next reads a record. It is one of those of a WorkerBatch, but a *registry.Ops: these are so many that their memory
+// is used again, as that of all keys is.
+func (x *records) next() any {
+	switch first := x.f.In.Byte(); first & 0x0f {
 	case recOps:
-		o := &r.ops
-		if f.In != nil {
-			*o = registry.Ops{Keys: o.Keys}
-		}
-		evicts := evicts(o.Evict, len(o.Keys))
-		x.flags(r, &o.Numbered, &o.Continues, &evicts)
-		x.names.stream(f, &o.Stream)
-		x.at(&o.At)
-		if o.Numbered {
-			f.Int(&o.First)
-		}
-		if n := x.keys(&o.Keys); evicts {
-			x.bitmap(&o.Evict, n)
-		}
+		x.run = registry.Ops{}
+		x.ops(&x.run)
+		return &x.run
 	case recRegister:
-		g := &r.register
-		peer := g.PeerInitURL != nil
-		x.flags(r, &g.ByHeartbeat, &peer)
-		x.names.worker(f, &g.WorkerRef)
-		x.at(&g.At)
-		f.Name("ip", &g.IP)
-		f.Int(&g.Port)
-		f.NameIf(peer, "peer url", &g.PeerInitURL)
+		return read(x.register)
 	case recDeregister:
-		x.flags(r)
-		x.names.worker(f, &r.deregister.WorkerRef)
-		x.at(&r.deregister.At)
+		return read(x.deregister)
 	case recSyncStart:
-		s := &r.syncStart
-		x.sync(r, &s.Stream, &s.At, &s.SyncID)
-		f.Int(&s.TotalKeys, &s.BatchCount)
+		return read(x.syncStart)
 	case recSyncBatch:
-		s := &r.syncBatch
-		x.sync(r, &s.Stream, &s.At, &s.SyncID)
-		f.Int(&s.BatchID)
-		x.keys(&s.Keys)
+		return read(x.syncBatch)
 	case recSyncEnd:
-		s := &r.syncEnd
-		x.sync(r, &s.Stream, &s.At, &s.SyncID)
-		f.Int(&s.TotalKeys)
+		return read(x.syncEnd)
 	default:
-		x.unknown(r.kind)
+		x.unknown(first)
+		return nil
 	}
+}
+
+func read[T any](fields func(*T)) (record T) {
+	fields(&record)
+	return record
+}
+
+func (x *records) ops(o *registry.Ops) {
+	evicts := evicts(o.Evict, len(o.Keys))
+	x.tag(recOps, &o.Numbered, &o.Continues, &evicts)
+	x.names.stream(&x.f, &o.Stream)
+	x.at(&o.At)
+	if o.Numbered {
+		x.f.Int(&o.First)
+	}
+	if n := x.keys(&o.Keys); evicts {
+		x.bitmap(&o.Evict, n)
+	}
+}
+
+func (x *records) register(g *registry.Registration) {
+	peer := g.PeerInitURL != nil
+	x.tag(recRegister, &g.ByHeartbeat, &peer)
+	x.names.worker(&x.f, &g.WorkerRef)
+	x.at(&g.At)
+	x.f.Name("ip", &g.IP)
+	x.f.Int(&g.Port)
+	x.f.NameIf(peer, "peer url", &g.PeerInitURL)
+}
+
+func (x *records) deregister(d *Deregistration) {
+	x.tag(recDeregister)
+	x.names.worker(&x.f, &d.WorkerRef)
+	x.at(&d.At)
+}
+
+func (x *records) syncStart(s *registry.SyncStart) {
+	x.sync(recSyncStart, &s.Stream, &s.At, &s.SyncID)
+	x.f.Int(&s.TotalKeys, &s.BatchCount)
+}
+
+func (x *records) syncBatch(s *registry.SyncBatch) {
+	x.sync(recSyncBatch, &s.Stream, &s.At, &s.SyncID)
+	x.f.Int(&s.BatchID)
+	x.keys(&s.Keys)
+}
+
+func (x *records) syncEnd(s *registry.SyncEnd) {
+	x.sync(recSyncEnd, &s.Stream, &s.At, &s.SyncID)
+	x.f.Int(&s.TotalKeys)
 }
 
 // sync has what the three records of a full sync begin with.
-func (x *records) sync(r *record, s *registry.StreamRef, at *registry.Micros, id *string) {
-	x.flags(r)
+func (x *records) sync(kind byte, s *registry.StreamRef, at *registry.Micros, id *string) {
+	x.tag(kind)
 	x.names.stream(&x.f, s)
 	x.at(at)
 	x.f.Name("sync id", id)
 }
 
-// flags has the first byte of a record: its kind, and the flags that such a record may have, the lowest first.
-func (x *records) flags(r *record, all ...*bool) {
-	first := r.kind
-	if x.f.In == nil {
-		for i, v := range all {
-			first |= codec.Bit(*v, 0x10<<i)
-		}
-		x.f.Out = append(x.f.Out, first)
-		return
-	}
-	for i, v := range all {
-		*v = first&(0x10<<i) != 0
-	}
-	if r.kind &= 0x0f; first>>4>>len(all) != 0 {
+// tag has the first byte of a record, which a reader has just passed: its kind, and the flags that it may have.
+func (x *records) tag(kind byte, flags ...*bool) {
+	if c := x.f.In; c == nil {
+		x.f.Out = append(x.f.Out, kind|byte(codec.Pack(flags...))<<4)
+	} else if first := c.Data[c.Off-1]; !codec.Unpack(uint64(first>>4), flags...) {
 		x.unknown(first)
 	}
 }
@@ -124,33 +129,33 @@ func (x *records) unknown(first byte) {
 
 // at is a record's time, as the difference from that of the record before.
 func (x *records) at(t *registry.Micros) {
-	since := *t - x.lastAt
-	codec.Ints(&x.f, &since)
-	x.lastAt += since
-	*t = x.lastAt
+	if c := x.f.In; c != nil {
+		*t = x.lastAt + registry.Micros(c.Int())
+	} else {
+		x.f.Out = codec.AppendInt(x.f.Out, int64(*t-x.lastAt))
+	}
+	x.lastAt = *t
 }
 
 // keys returns how many there are.
 func (x *records) keys(all *[]registry.Key) int {
-	if x.f.In != nil {
-		n := x.f.In.Count("keys", keyWidth)
-		raw := x.f.In.Bytes(n * keyWidth)
-		if *all = (*all)[:0]; x.f.In.Err != nil || x.noKeys {
-			return n
-		}
-		*all = slices.Grow(*all, n)[:n]
-		for i := range *all {
-			(*all)[i] = registry.Key(binary.LittleEndian.Uint64(raw[keyWidth*i : keyWidth*i+keyWidth]))
+	if c := x.f.In; c != nil {
+		n := c.Count("keys", keyWidth)
+		if raw := c.Bytes(n * keyWidth); !x.skipKeys {
+			keys := slices.Grow(x.scratch[:0], n)[:n]
+			for i := range keys {
+				keys[i] = registry.Key(binary.LittleEndian.Uint64(raw[keyWidth*i : keyWidth*i+keyWidth]))
+			}
+			*all, x.scratch = keys, keys
 		}
 		return n
 	}
-	n, out := len(*all), codec.AppendUint(x.f.Out, uint64(len(*all)))
-	at := len(out)
-	x.f.Out = slices.Grow(out, keyWidth*n)[:at+keyWidth*n]
-	out = x.f.Out[at:]
-	for i, k := range *all {
-		binary.LittleEndian.PutUint64(out[keyWidth*i:keyWidth*i+keyWidth], uint64(k))
+	n := len(*all)
+	out := slices.Grow(codec.AppendUint(x.f.Out, uint64(n)), keyWidth*n)
+	for _, k := range *all {
+		out = binary.LittleEndian.AppendUint64(out, uint64(k))
 	}
+	x.f.Out = out
 	return n
 }
 

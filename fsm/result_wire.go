@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"reflect"
 
 	"github.com/kvctrl/kvctrl/internal/codec"
 )
@@ -114,8 +113,14 @@ func (e *RefusedError) fields(f *codec.Fields) {
 // appendBatchResult writes the records' texts before them, each once.
 func appendBatchResult(dst []byte, r BatchResult) []byte {
 	var texts codec.Table[string]
-	records := codec.Fields{Out: make([]byte, 0, len(r.Records)+8)}
-	codec.List(&records, "records", 1, &r.Records, func(one *RecordResult) { one.fields(&records, &texts) })
+	records := codec.Fields{Out: codec.AppendUint(make([]byte, 0, len(r.Records)+8), uint64(len(r.Records)))}
+	for i := range r.Records { // not codec.List, which gives way to others: a replica waits for this
+		if one := &r.Records[i]; *one == (RecordResult{}) { // nearly all are
+			records.Out = append(records.Out, 0)
+		} else {
+			one.fields(&records, &texts)
+		}
+	}
 	if len(texts.All) >= maxTexts {
 		texts.All = append(texts.All[:maxTexts-1], moreTexts)
 	}
@@ -143,46 +148,32 @@ func readBatchResult(c *codec.Reader) (r BatchResult) {
 	return r
 }
 
-// parts are what a record's result consists of. It begins with a number that has a bit for each part that is not zero,
-// the frequent ones in its first byte. The texts and numbers among them follow.
-func (r *RecordResult) parts() [11]any {
-	return [...]any{
-		&r.Ops.Gap, &r.Ops.Unknown, &r.Ops.Refused, &r.Register.Known, &r.Register.Refused, &r.SyncStart.Accepted,
-		&r.SyncStart.Reason, &r.Sync.Ignored, &r.Sync.Complete, &r.Deregistered, &r.Ops.Late,
-	}
-}
-
+// fields begin with a number that has a bit for each part that is not zero, the frequent ones in its first byte. The
+// texts and numbers among them follow.
 func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
-	var bits uint64
-	if f.In == nil && *r != (RecordResult{}) {
-		for i, part := range r.parts() {
-			bits |= uint64(codec.Bit(!reflect.ValueOf(part).Elem().IsZero(), 1)) << i
+	opsRefused, registerRefused, startRefused := r.Ops.Refused != "", r.Register.Refused != "", r.SyncStart.Reason != ""
+	late := r.Ops.Late > 0
+	parts := []*bool{
+		&r.Ops.Gap, &r.Ops.Unknown, &opsRefused, &r.Register.Known, &registerRefused, &r.SyncStart.Accepted,
+		&startRefused, &r.Sync.Ignored, &r.Sync.Complete, &r.Deregistered, &late,
+	}
+	if f.In == nil {
+		f.Out = codec.AppendUint(f.Out, codec.Pack(parts...))
+	} else if bits := f.In.Uint(); bits != 0 && !codec.Unpack(bits, parts...) {
+		f.In.Fail("result bits %x, this build knows %d", bits, len(parts))
+	}
+	text := func(has bool, s *string) {
+		if has && f.In != nil {
+			codec.Ref(f, "text", texts, s)
+		} else if has {
+			at, _ := texts.Place(codec.CutText(*s))
+			f.Out = codec.AppendUint(f.Out, min(at, maxTexts-1)) // the last is moreTexts
 		}
 	}
-	if f.Uint(&bits); bits == 0 { // nearly always
-		return
-	}
-	parts := r.parts()
-	f.Require(bits>>len(parts) == 0, "result bits %x, this build knows %d", bits, len(parts))
-	for i, part := range parts {
-		if bits&(1<<i) == 0 || f.In != nil && f.In.Err != nil {
-			continue
-		}
-		switch v := part.(type) {
-		case *bool:
-			if f.In != nil {
-				*v = true
-			}
-		case *string:
-			if f.In != nil {
-				codec.Ref(f, "text", texts, v)
-			} else {
-				at, _ := texts.Place(codec.CutText(*v))
-				at = min(at, maxTexts-1) // moreTexts
-				f.Uint(&at)
-			}
-		case *int:
-			f.Small("late operations", MaxEntry/keyWidth, v)
-		}
+	text(opsRefused, &r.Ops.Refused)
+	text(registerRefused, &r.Register.Refused)
+	text(startRefused, &r.SyncStart.Reason)
+	if late {
+		f.Small("late operations", MaxEntry/keyWidth, &r.Ops.Late)
 	}
 }

@@ -243,10 +243,9 @@ func TestResult_RoundTrip(t *testing.T) {
 		r := BatchResult{Records: rapid.SliceOf(record).Draw(t, "records")}
 		want := BatchResult{Records: append([]RecordResult{}, r.Records...)}
 		for i := range want.Records {
-			for _, part := range want.Records[i].parts() {
-				if text, ok := part.(*string); ok {
-					*text = codec.CutText(*text)
-				}
+			one := &want.Records[i]
+			for _, text := range []*string{&one.Ops.Refused, &one.Register.Refused, &one.SyncStart.Reason} {
+				*text = codec.CutText(*text)
 			}
 		}
 		b, err := AppendResult(nil, r)

@@ -196,13 +196,6 @@ func (c *Reader) End() {
 	}
 }
 
-func Bit(v bool, b byte) byte {
-	if v {
-		return b
-	}
-	return 0
-}
-
 func (c *Reader) Uint32(what string) uint32 {
 	v := c.Uint()
 	if c.Err == nil && v > math.MaxUint32 {
@@ -230,14 +223,4 @@ func (c *Reader) Fixed64() uint64 {
 func (c *Reader) Array16() (a [16]byte) {
 	copy(a[:], c.Bytes(len(a)))
 	return a
-}
-
-// Flags reads a byte of which only the known bits may be set.
-func (c *Reader) Flags(known byte) byte {
-	b := c.Byte()
-	if c.Err == nil && b&^known != 0 {
-		c.Off--
-		c.FailNewer("flags %08b, this build knows %08b", b, known)
-	}
-	return b
 }

@@ -1,6 +1,7 @@
 package codec
 
 import (
+	"cmp"
 	"encoding/binary"
 	"hash"
 	"runtime"
@@ -142,22 +143,35 @@ func (f *Fields) Bool(v *bool) { Field(f, v, (*Reader).Bool, AppendBool) }
 
 // Flags are the bits of one byte, the lowest first.
 func (f *Fields) Flags(all ...*bool) {
-	var b byte
-	if f.In != nil {
-		b = f.In.Flags(1<<len(all) - 1)
-	}
-	for i, v := range all {
-		if f.In != nil {
-			*v = b&(1<<i) != 0
-		} else {
-			b |= Bit(*v, 1<<i)
+	switch {
+	case f.Hash != nil:
+		f.number(Pack(all...))
+	case f.In == nil:
+		f.Out = append(f.Out, byte(Pack(all...)))
+	default:
+		if b := f.In.Byte(); !Unpack(uint64(b), all...) {
+			f.In.Off--
+			f.In.FailNewer("flags %08b, this build knows %08b", b, 1<<len(all)-1)
 		}
 	}
-	if f.Hash != nil {
-		f.number(uint64(b))
-	} else if f.In == nil {
-		f.Out = append(f.Out, b)
+}
+
+// Pack returns a number with a bit for each flag, the lowest first.
+func Pack(all ...*bool) (bits uint64) {
+	for i, v := range all {
+		if *v {
+			bits |= 1 << i
+		}
 	}
+	return bits
+}
+
+// Unpack is the reverse of Pack. It returns false if there are bits beyond the flags.
+func Unpack(bits uint64, all ...*bool) bool {
+	for _, v := range all {
+		*v, bits = bits&1 != 0, bits>>1
+	}
+	return bits == 0
 }
 
 // Enum is the place of a word in a closed list, from 1 on: a build that does not know one stops instead of guessing.
@@ -181,24 +195,17 @@ func Enum[T ~string](f *Fields, what string, list []T, v *T) {
 }
 
 // Name is an identifier.
-func (f *Fields) Name(what string, v *string) {
-	if f.Longest == 0 {
-		f.String(what, MaxName, v)
-	} else {
-		f.String(what, f.Longest, v)
-	}
-}
+func (f *Fields) Name(what string, v *string) { text(f, what, cmp.Or(f.Longest, MaxName), v) }
 
-// NameIf is an identifier that is there if has says so, else nil.
+// NameIf is an identifier that is only there if has says so.
 func (f *Fields) NameIf(has bool, what string, v **string) {
+	if !has {
+		return
+	}
 	if f.In != nil {
 		*v = new(string)
 	}
-	if has {
-		f.Name(what, *v)
-	} else if f.In != nil {
-		*v = nil
-	}
+	f.Name(what, *v)
 }
 
 // String is a text with a limit.
