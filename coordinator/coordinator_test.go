@@ -503,7 +503,7 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 	}
 	for text, entry := range map[string][]byte{
 		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeGuarded+1, 1, func(b []byte) []byte { return b }),
-		"reads it up to version 1":                      fsm.EncodePlane(Number, TypeExpire, 2, func(b []byte) []byte { return b }),
+		"of this type up to version 1":                  fsm.EncodePlane(Number, TypeExpire, 2, func(b []byte) []byte { return b }),
 		"this build does not know plane 9":              fsm.EncodePlane(9, TypeExpire, 1, func(b []byte) []byte { return b }),
 		"chunk size 0":                                  EncodeBindChunkSize(0),
 		"of 1025 bytes, limit 1024":                     EncodeDeregister(strings.Repeat("x", 1025), 0, 0),

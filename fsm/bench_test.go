@@ -63,11 +63,7 @@ func BenchmarkDecode10k(b *testing.B) {
 		b.ReportAllocs()
 		var d decoder
 		for b.Loop() {
-			env, c, r := open(entry)
-			if r != nil {
-				b.Fatal(r)
-			}
-			value, r := d.value(env, c)
+			_, value, r := d.read(entry, registry.NewestLevel)
 			if r != nil {
 				b.Fatal(r)
 			}

@@ -38,20 +38,15 @@ type Deregistration struct {
 // *RefusedError.
 func Decode(entry []byte) (Entry, error) {
 	var d decoder
-	env, c, r := open(entry)
-	if r == nil && !env.ignored {
-		var value any
-		if value, r = d.value(env, c); r == nil {
-			if batch, ok := value.(*codec.Reader); ok {
-				value = d.collect(batch)
-			}
-			return Entry{Type: env.typ, Version: env.version, Value: value}, nil
-		}
-	}
+	_, value, r := d.read(entry, registry.NewestLevel)
 	if r != nil {
-		return Entry{}, r.at(0, env)
+		return Entry{}, r.at(0, entry)
 	}
-	return Entry{Type: env.typ, Version: env.version}, nil
+	if batch, ok := value.(*codec.Reader); ok {
+		value = d.collect(batch)
+	}
+	env := envelopeOf(entry)
+	return Entry{Type: env.typ, Version: env.version, Value: value}, nil
 }
 
 // Check returns an error if an FSM of this build would refuse the entry. A leader calls
@@ -62,33 +57,10 @@ func Decode(entry []byte) (Entry, error) {
 func Check(entry []byte) error { return (&decoder{}).check(entry, registry.NewestLevel) }
 
 func (d *decoder) check(entry []byte, level int) error {
-	env, c, r := open(entry)
-	if since := d.since(env); r == nil && level < since {
-		r = refuse(unknown, "not before format level %d, the cluster writes level %d", since, level)
-	}
-	if r == nil && !env.ignored {
-		_, r = d.value(env, c)
-	}
-	if r != nil {
-		return r.at(0, env)
+	if _, _, r := d.read(entry, level); r != nil {
+		return r.at(0, entry)
 	}
 	return nil
-}
-
-// since returns the format level from which on an entry may be in the log.
-func (d *decoder) since(env envelope) int {
-	if !env.ofPlane() {
-		if k := kinds[env.typ]; env.version == k.newest {
-			return max(k.since, registry.Level1)
-		}
-		return registry.Level1
-	}
-	for _, p := range d.planes {
-		if l, ok := p.(Leveled); ok && p.Number() == env.plane {
-			return max(PlaneLevel, l.Since(env.typ, env.version))
-		}
-	}
-	return PlaneLevel
 }
 
 // Check is the package's Check for those who propose entries to this FSM. It also knows its
@@ -100,28 +72,63 @@ func (f *FSM) Check(entry []byte) error {
 
 // Since returns the format level from which on an entry may be in the log.
 func (f *FSM) Since(entry []byte) int {
-	if len(entry) < headerSize {
-		return registry.Level1
-	}
 	d := decoder{planes: f.opts.Planes}
-	return d.since(envelope{typ: Type(entry[0]), version: entry[1], plane: entry[2]})
-}
-
-// value decodes and checks the body of an entry. A worker batch is only checked;
-// its value is the reader of its body, to be read record by record.
-func (d *decoder) value(env envelope, c codec.Reader) (any, *RefusedError) {
-	if env.ofPlane() {
-		return d.ofPlane(env, c)
-	}
-	value := kinds[env.typ].decode(d, &c, env.version)
-	c.End()
-	return value, refusalOf(&c)
+	return max(d.kind(envelopeOf(entry)).since, registry.Level1)
 }
 
 // decoder holds memory that is reused for decoding.
 type decoder struct {
 	planes []Plane
 	records
+}
+
+// kind returns what this build knows of an entry; it has no versions if that is nothing.
+func (d *decoder) kind(env envelope) kind {
+	if env.ofPlane() {
+		return planeKind(d.planes, env)
+	}
+	k := kinds[env.typ]
+	if env.version != k.newest {
+		k.since = registry.Level1
+	}
+	return k
+}
+
+// read checks all of an entry for a cluster of a format level, and decodes its body. A worker batch is only
+// checked: its value is the reader of its body, to be read record by record. An entry that may be skipped has none.
+func (d *decoder) read(entry []byte, level int) (k kind, value any, r *RefusedError) {
+	body, r := unseal(entry)
+	if r != nil {
+		return k, nil, r
+	}
+	env := envelopeOf(entry)
+	switch k = d.kind(env); {
+	case k.newest == 0 && env.typ >= TypeIgnorable:
+	case env.typ == typeInvalid:
+		r = refuse(damaged, "type 0 is not valid")
+	case level < k.since:
+		r = refuse(unknown, "not before format level %d, the cluster writes level %d", k.since, level)
+	case env.ofPlane() && k.decode == nil:
+		r = refuse(unknown, "this build does not know plane %d", env.plane)
+	case env.ofPlane() && k.newest == 0:
+		r = refuse(unknown, "this build does not know this type of plane %d", env.plane)
+	case k.newest == 0:
+		r = refuse(unknown, "this build knows the types 1 to %d", len(kinds))
+	case env.version == 0:
+		r = refuse(damaged, "version 0 is not valid")
+	case env.version < k.oldest:
+		r = refuse(outdated, "this build reads a %s from version %d on", k.name, k.oldest)
+	case env.version > k.newest:
+		r = refuse(unknown, "this build reads a %s up to version %d", k.name, k.newest)
+	case !env.ofPlane() && (env.plane != planeInProcess || entry[3] != keyWidth):
+		r = refuse(unknown, "plane %d with keys of %d bytes, this build knows plane %d with keys of %d bytes",
+			env.plane, entry[3], planeInProcess, keyWidth)
+	default:
+		value = k.decode(d, body, env.version)
+		body.End()
+		r = refusalOf(body)
+	}
+	return k, value, r
 }
 
 // openBatch reads the body of an entry up to the first record.

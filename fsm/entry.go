@@ -84,53 +84,37 @@ type envelope struct {
 	typ     Type
 	version uint8
 	plane   uint8
-	ignored bool // of an ignorable type that this build does not know
+}
+
+func envelopeOf(entry []byte) envelope {
+	if len(entry) < headerSize {
+		return envelope{}
+	}
+	return envelope{typ: Type(entry[0]), version: entry[1], plane: entry[2]}
 }
 
 // Repeatable reports whether an entry may be proposed again when its outcome is unknown,
 // because a second time changes nothing. Worker batches have a session and a number for that.
 func Repeatable(entry []byte) bool {
-	if len(entry) == 0 {
-		return false
-	}
-	typ := Type(entry[0])
-	return typ == TypeWorkerBatch || typ == TypeReplace || envelope{typ: typ}.ofPlane()
+	env := envelopeOf(entry)
+	return env.typ == TypeWorkerBatch || env.typ == TypeReplace || env.ofPlane()
 }
 
 // ofPlane reports whether a plane has to read the entry.
 func (e envelope) ofPlane() bool { return e.typ >= TypePlane && e.typ < TypeIgnorable }
 
-// open checks an entry's envelope and returns a cursor over its body. The cursor's
+// unseal checks an entry's size and checksum, and returns a cursor over its body. The cursor's
 // offsets count from the entry's first byte.
-func open(entry []byte) (env envelope, body codec.Reader, r *RefusedError) {
+func unseal(entry []byte) (*codec.Reader, *RefusedError) {
 	if len(entry) < headerSize+trailerSize {
-		return env, body, refuse(damaged, "%d bytes, an entry has at least %d", len(entry), headerSize+trailerSize)
+		return nil, refuse(damaged, "%d bytes, an entry has at least %d", len(entry), headerSize+trailerSize)
 	}
-	env = envelope{typ: Type(entry[0]), version: entry[1], plane: entry[2]}
-	body = codec.Reader{Data: entry[:len(entry)-trailerSize], Off: headerSize}
-	sum, want := crc32.Checksum(body.Data, castagnoli), binary.LittleEndian.Uint32(entry[len(body.Data):])
-	known, ok := kinds[env.typ]
-	switch {
-	case len(entry) > MaxEntry:
-		r = refuse(damaged, "%d bytes, limit %d", len(entry), MaxEntry)
-	case sum != want:
-		r = refuse(damaged, "checksum %08x, want %08x", sum, want)
-	case !ok && env.typ >= TypeIgnorable:
-		env.ignored = true
-	case env.typ == typeInvalid:
-		r = refuse(damaged, "type 0 is not valid")
-	case env.ofPlane(): // which knows its versions
-	case !ok:
-		r = refuse(unknown, "this build knows the types 1 to %d", len(kinds))
-	case env.version == 0:
-		r = refuse(damaged, "version 0 is not valid")
-	case env.version < known.oldest:
-		r = refuse(outdated, "this build reads a %s from version %d on", known.name, known.oldest)
-	case env.version > known.newest:
-		r = refuse(unknown, "this build reads a %s up to version %d", known.name, known.newest)
-	case entry[2] != planeInProcess || entry[3] != keyWidth:
-		r = refuse(unknown, "plane %d with keys of %d bytes, this build knows plane %d with keys of %d bytes",
-			entry[2], entry[3], planeInProcess, keyWidth)
+	if len(entry) > MaxEntry {
+		return nil, refuse(damaged, "%d bytes, limit %d", len(entry), MaxEntry)
 	}
-	return env, body, r
+	data := entry[:len(entry)-trailerSize]
+	if sum, want := crc32.Checksum(data, castagnoli), binary.LittleEndian.Uint32(entry[len(data):]); sum != want {
+		return nil, refuse(damaged, "checksum %08x, want %08x", sum, want)
+	}
+	return &codec.Reader{Data: data, Off: headerSize}, nil
 }

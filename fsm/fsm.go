@@ -5,6 +5,7 @@ import (
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
@@ -108,12 +109,10 @@ func (f *FSM) WaitApplied(ctx context.Context, index uint64) error {
 // with thousands of workers. They do not wait for the hashing.
 func (f *FSM) Digest() (index uint64, d registry.Digest) {
 	f.mu.Lock()
-	index = f.index
-	state, planes := f.Registry().Snapshot(), capture(f.opts.Planes)
+	s := f.capture()
 	f.mu.Unlock()
-	defer state.Release()
-	defer planes.release()
-	return index, planes.digest(state.Digest())
+	defer s.Release()
+	return s.Index, s.digest()
 }
 
 // Apply applies one entry; doc.go lists its results.
@@ -177,35 +176,27 @@ func (f *FSM) step(log *raft.Log) (result any, failure *RefusedError) {
 // that may have left the registry between two states, so it stops the FSM, as an
 // unreadable entry does.
 func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
-	var env envelope
+	env := envelopeOf(log.Data)
 	defer func() {
 		if p := recover(); p != nil {
 			f.logger.Error("panic while applying a log entry", "index", log.Index, "type", env.typ, "panic", p,
 				"stack", string(debug.Stack()))
-			failure = refuse(panicked, "bug: panic while applying it: %v", p).at(log.Index, env)
+			failure = refuse(panicked, "bug: panic while applying it: %v", p).at(log.Index, log.Data)
 		}
 	}()
-	env, c, refused := open(log.Data)
-	var value any
-	if refused == nil && !env.ignored {
-		value, refused = f.dec.value(env, c)
-	}
+	k, value, refused := f.dec.read(log.Data, registry.NewestLevel)
 	if refused != nil {
-		return nil, refused.at(log.Index, env)
+		return nil, refused.at(log.Index, log.Data)
 	}
 	f.counts.Entries++
-	switch plane, ok := value.(planeValue); {
-	case ok:
-		result = f.applyPlane(plane)
-	case !env.ignored:
-		result = kinds[env.typ].apply(f, value)
-	}
-	f.Registry().Sweep(sweepSlots)
-	if env.ignored {
+	if k.apply != nil {
+		result = k.apply(f, value)
+	} else {
 		f.counts.Ignored++
 		f.logger.Warn("skipped an entry from a newer build: entries of its type are safe to skip",
 			"index", log.Index, "type", uint8(env.typ), "version", env.version)
 	}
+	f.Registry().Sweep(sweepSlots)
 	return result, nil
 }
 
@@ -241,4 +232,23 @@ func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
 	}
 	f.counts.Operations += uint64(operations)
 	return out
+}
+
+// Stats count what this process has applied since it started; they are not part of
+// the state.
+type Stats struct {
+	Entries    uint64        // commands applied
+	Operations uint64        // keys in applied worker batches, full syncs included
+	Duplicates uint64        // worker batches that had been applied before
+	Ignored    uint64        // entries of a newer build that were safe to skip
+	Restores   uint64        // snapshots restored
+	Stopped    bool          // an entry was refused; see RefusedError
+	PlaneTime  time.Duration // spent on entries of planes
+}
+
+// Stats returns the counts. It waits for the entry that is being applied.
+func (f *FSM) Stats() Stats {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.counts
 }

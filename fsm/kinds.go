@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"time"
-
 	"github.com/kvctrl/kvctrl/internal/codec"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -41,10 +39,10 @@ var kinds = map[Type]kind{
 	TypeCreateEvent: kindOf("create event", 1, 1, registry.Level1, (*registry.EventCreate).Fields,
 		func(f *FSM, e registry.EventCreate) any { return f.Registry().CreateEvent(e) }),
 	TypeRunEvent: kindOf("run event", 1, 1, registry.Level1, (*registry.EventRun).Fields,
-		func(f *FSM, e registry.EventRun) any { return orNil(f.Registry().RunEvent(e)) }),
+		func(f *FSM, e registry.EventRun) any { return f.Registry().RunEvent(e) }),
 	// From version 2 on with what is to be confirmed.
 	TypeFinishEvent: kindOf("finish event", 1, 2, registry.Level1, (*registry.EventFinish).Fields,
-		func(f *FSM, e registry.EventFinish) any { return orNil(f.Registry().FinishEvent(e)) }),
+		func(f *FSM, e registry.EventFinish) any { return f.Registry().FinishEvent(e) }),
 	TypeSetMember: kindOf("set member", 2, 2, registry.Level1, (*registry.Member).Fields,
 		func(f *FSM, m registry.Member) any { f.Registry().SetMember(m); return nil }),
 	TypeRemoveMember: kindOf("remove member", 1, 1, registry.Level1, (*RemoveMember).fields,
@@ -52,21 +50,6 @@ var kinds = map[Type]kind{
 	TypeRaiseLevel: kindOf("raise level", 1, 1, registry.Level1, (*RaiseLevel).fields,
 		func(f *FSM, r RaiseLevel) any { f.Registry().RaiseLevel(r.Level); return nil }),
 	TypeReplace: kindOf("replace state", 1, 1, registry.Level2, (*Replace).fields, (*FSM).replace),
-}
-
-// orNil turns a nil error into an untyped nil.
-func orNil(err error) any {
-	if err == nil {
-		return nil
-	}
-	return err
-}
-
-// applyPlane applies an entry of a plane.
-func (f *FSM) applyPlane(v planeValue) any {
-	began := time.Now()
-	defer func() { f.counts.PlaneTime += time.Since(began) }()
-	return v.plane.Apply(v.value)
 }
 
 // encode returns an entry of the newest version of its type.

@@ -2,8 +2,9 @@ package fsm
 
 import (
 	"crypto/sha256"
-	"fmt"
 	"iter"
+	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/internal/codec"
 	"github.com/kvctrl/kvctrl/registry"
@@ -69,31 +70,30 @@ type PlaneLoader interface {
 	Finish() (d registry.Digest, install func(), err error)
 }
 
-// planeValue is a decoded entry of a plane.
-type planeValue struct {
-	plane Plane
-	value any
+// planeKind asks a plane what there is to know of one of its entries. Of a plane that is not among them, only the
+// level is known.
+func planeKind(planes []Plane, env envelope) kind {
+	k := kind{name: "plane's entry of this type", oldest: 1, since: PlaneLevel}
+	i := planeIndex(planes, env.plane)
+	if i < 0 {
+		return k
+	}
+	p := planes[i]
+	if l, ok := p.(Leveled); ok {
+		k.since = max(k.since, l.Since(env.typ, env.version))
+	}
+	k.newest = p.Newest(env.typ)
+	k.decode = func(_ *decoder, body *codec.Reader, version uint8) any { return p.Decode(env.typ, version, body) }
+	k.apply = func(f *FSM, value any) any {
+		began := time.Now()
+		defer func() { f.counts.PlaneTime += time.Since(began) }()
+		return p.Apply(value)
+	}
+	return k
 }
 
-// ofPlane decodes an entry of a plane.
-func (d *decoder) ofPlane(env envelope, c codec.Reader) (any, *RefusedError) {
-	for _, p := range d.planes {
-		if p.Number() != env.plane {
-			continue
-		}
-		switch newest := p.Newest(env.typ); {
-		case newest == 0:
-			return nil, refuse(unknown, "this build does not know this type of plane %d", env.plane)
-		case env.version == 0:
-			return nil, refuse(damaged, "version 0 is not valid")
-		case env.version > newest:
-			return nil, refuse(unknown, "this build reads it up to version %d", newest)
-		}
-		v := planeValue{p, p.Decode(env.typ, env.version, &c)}
-		c.End()
-		return v, refusalOf(&c)
-	}
-	return nil, refuse(unknown, "this build does not know plane %d", env.plane)
+func planeIndex(planes []Plane, number uint8) int {
+	return slices.IndexFunc(planes, func(p Plane) bool { return p.Number() == number })
 }
 
 // EncodePlane returns an entry of a plane with a body that append writes.
@@ -101,88 +101,8 @@ func EncodePlane(number uint8, t Type, version uint8, appendBody func([]byte) []
 	return seal(appendBody([]byte{byte(t), version, number, 0}))
 }
 
-// planeStates are the captured states of all planes that have one, by number.
-type planeStates []numbered
-
-type numbered struct {
-	number uint8
-	state  PlaneState
-}
-
-func capture(planes []Plane) (states planeStates) {
-	for _, p := range planes {
-		if s := p.Capture(); s != nil {
-			states = append(states, numbered{p.Number(), s})
-		}
-	}
-	return states
-}
-
-// digest returns the digest of the whole state, given that of the registry. Without planes it
-// is the same.
-func (s planeStates) digest(d registry.Digest) registry.Digest {
-	for _, p := range s {
-		d = withPlane(d, p.number, p.state.Digest())
-	}
-	return d
-}
-
-func (s planeStates) release() {
-	for _, p := range s {
-		p.state.Release()
-	}
-}
-
-func withPlane(d registry.Digest, number uint8, plane registry.Digest) (out registry.Digest) {
-	sum := sha256.Sum256(append(append(d[:len(d):len(d)], number), plane[:]...))
-	copy(out[:], sum[:])
-	return out
-}
-
-// planeLoaders read the sections of all planes.
-type planeLoaders []planeLoader
-
-type planeLoader struct {
-	number uint8
-	PlaneLoader
-	parts int
-}
-
-func newPlaneLoaders(planes []Plane) (all planeLoaders) {
-	for _, p := range planes {
-		all = append(all, planeLoader{number: p.Number(), PlaneLoader: p.Loader()})
-	}
-	return all
-}
-
-// add reads a part of a plane's state.
-func (l planeLoaders) add(number uint8, part []byte) error {
-	for i := range l {
-		if l[i].number == number {
-			l[i].parts++
-			return l[i].Add(part)
-		}
-	}
-	return fmt.Errorf("this build does not know plane %d: use a newer build", number)
-}
-
-// finish adds the planes that had sections to the digest of the registry, and returns what
-// makes all of them current.
-func (l planeLoaders) finish(d registry.Digest) (registry.Digest, func(), error) {
-	var installs []func()
-	for _, p := range l {
-		own, install, err := p.Finish()
-		if err != nil {
-			return d, nil, fmt.Errorf("plane %d: %w", p.number, err)
-		}
-		if p.parts > 0 {
-			d = withPlane(d, p.number, own)
-		}
-		installs = append(installs, install)
-	}
-	return d, func() {
-		for _, install := range installs {
-			install()
-		}
-	}, nil
+// withPlane adds a plane's digest to that of the registry and of the planes before it.
+func withPlane(d registry.Digest, number uint8, plane registry.Digest) registry.Digest {
+	sum := sha256.Sum256(slices.Concat(d[:], []byte{number}, plane[:]))
+	return registry.Digest(sum[:])
 }

@@ -48,7 +48,8 @@ func refuse(a advice, format string, args ...any) *RefusedError {
 	return &RefusedError{Unknown: a == unknown, Reason: fmt.Sprintf(format, args...), advice: string(a)}
 }
 
-func (e *RefusedError) at(index uint64, env envelope) *RefusedError {
+func (e *RefusedError) at(index uint64, entry []byte) *RefusedError {
+	env := envelopeOf(entry)
 	e.Index, e.Type, e.Version = index, env.typ, env.version
 	return e
 }

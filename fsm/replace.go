@@ -62,11 +62,11 @@ func EncodeReplace(r Replace) []byte { return encode(TypeReplace, r, (*Replace).
 
 // incoming is a backup of which the log has the beginning.
 type incoming struct {
-	id       [16]byte
-	received uint64
-	bytes    bytes.Buffer // that reading has not read yet
-	reading  *reading
+	id [16]byte
+	*reading
 }
+
+func (in *incoming) received() uint64 { return uint64(in.Size) + uint64(in.pending.Len()) }
 
 // Replacing returns the attempt to replace the state that is under way, and how many bytes of
 // the backup there are so far.
@@ -76,7 +76,7 @@ func (f *FSM) Replacing() (id [16]byte, received uint64, ok bool) {
 	if f.incoming == nil {
 		return id, 0, false
 	}
-	return f.incoming.id, f.incoming.received, true
+	return f.incoming.id, f.incoming.received(), true
 }
 
 // Replaced returns how often a backup has replaced the state since this process started.
@@ -96,12 +96,12 @@ func (f *FSM) AbortReplace() {
 // replace applies a step. What it does depends on f.incoming and the step alone, which are the
 // same at every replica.
 func (f *FSM) replace(r Replace) any {
-	reg, in := f.Registry(), f.incoming
+	in := f.incoming
 	mine := in != nil && in.id == r.ID
 	done := PlaneResult{}
 	switch {
 	case r.Step == ReplaceDoubt:
-		f.markAllLossy(reg, r.At)
+		f.markAllLossy(r.At)
 		return done
 	case r.Step == ReplaceAbort:
 		if mine {
@@ -109,24 +109,22 @@ func (f *FSM) replace(r Replace) any {
 		}
 		return done
 	case r.Step == ReplaceBegin && in == nil:
-		in = &incoming{id: r.ID}
-		in.reading = newReading(&in.bytes, &f.opts)
-		f.incoming = in
+		f.incoming = &incoming{r.ID, newReading(&f.opts)}
 		return done
 	case r.Step == ReplaceBegin && mine:
 		return done
 	case r.Step == ReplaceBegin:
 		return fmt.Errorf("another backup is replacing the state, and has sent %d bytes: try again when it is done",
-			in.received)
+			in.received())
 	case !mine && r.Step == ReplaceFinish && f.replaced == r.ID: // the first result was lost
 		return done
 	case !mine:
 		return errors.New("the attempt to replace the state has ended: begin again")
 	}
-	err := in.add(r, reg.Level())
+	err := in.add(r, f.Registry().Level())
 	if err == nil && r.Step == ReplaceFinish {
 		if err = in.complete(); err == nil {
-			f.changeOver(reg, in.reading.built, r.At)
+			f.changeOver(in.reading, r.At)
 			f.replaced, f.incoming = r.ID, nil
 		}
 	}
@@ -139,17 +137,16 @@ func (f *FSM) replace(r Replace) any {
 
 // changeOver makes the state of a backup the current one. Who leads, which replicas there are,
 // and what has been received from them stays.
-func (f *FSM) changeOver(old *registry.Registry, state loaded, at registry.Micros) {
-	state.reg.Succeed(old, at)
-	f.registry.Store(state.reg)
-	state.planes()
-	f.markAllLossy(state.reg, at)
+func (f *FSM) changeOver(backup *reading, at registry.Micros) {
+	backup.reg.Succeed(f.Registry(), at)
+	f.install(backup)
+	f.markAllLossy(at)
 	f.replacings++
 	f.logger.Warn("the state was replaced with that of a backup", "index", f.index+1)
 }
 
-func (f *FSM) markAllLossy(reg *registry.Registry, at registry.Micros) {
-	reg.MarkAllLossy(at)
+func (f *FSM) markAllLossy(at registry.Micros) {
+	f.Registry().MarkAllLossy(at)
 	for _, p := range f.opts.Planes {
 		p.Doubt()
 	}
@@ -157,53 +154,17 @@ func (f *FSM) markAllLossy(reg *registry.Registry, at registry.Micros) {
 
 // add reads as many whole sections as there are. The level is the cluster's.
 func (in *incoming) add(r Replace, level int) error {
-	if r.Offset+uint64(len(r.Data)) <= in.received {
+	if r.Offset+uint64(len(r.Data)) <= in.received() {
 		return nil // once more
 	}
-	if r.Offset != in.received {
-		return fmt.Errorf("bytes from %d on after the first %d", r.Offset, in.received)
+	if r.Offset != in.received() {
+		return fmt.Errorf("bytes from %d on after the first %d", r.Offset, in.received())
 	}
-	in.received += uint64(len(r.Data))
-	in.bytes.Write(r.Data)
-	for in.whole() {
-		if err := in.reading.next(); err != nil {
-			return err
-		}
-		if has := in.reading.Level; has > level {
-			return fmt.Errorf("the backup has format level %d, and this cluster writes level %d: upgrade all replicas first",
-				has, level)
-		}
+	in.pending.Write(r.Data)
+	err := in.advance()
+	if in.Level > level {
+		return fmt.Errorf("the backup has format level %d, and this cluster writes level %d: "+
+			"upgrade all replicas first", in.Level, level)
 	}
-	return nil
-}
-
-// whole reports whether everything has come that reading wants next.
-func (in *incoming) whole() bool {
-	s := in.reading.sections
-	size, have := snapshotHeaderSize, s.r.Buffered()+in.bytes.Len()
-	if in.reading.ended {
-		return false
-	}
-	if in.reading.begun {
-		if have < sectionHeaderSize {
-			return false
-		}
-		head, err := s.r.Peek(sectionHeaderSize)
-		if err != nil {
-			return true // which says so again
-		}
-		if sectionLength(head) > maxSection {
-			return true // it is refused by its header
-		}
-		size = sectionHeaderSize + int(sectionLength(head))
-	}
-	return have >= size
-}
-
-// complete returns an error if the backup has not come to its end, or goes on after it.
-func (in *incoming) complete() error {
-	if !in.reading.ended {
-		return fmt.Errorf("the backup is cut off after %d bytes", in.received)
-	}
-	return in.reading.sections.end()
+	return err
 }

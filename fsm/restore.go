@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
@@ -23,8 +24,8 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	if f.failure != nil {
 		return fmt.Errorf("cannot restore a snapshot into a stopped state machine: %w", f.failure)
 	}
-	r := newReading(source, &f.opts)
-	if err := r.all(); err != nil {
+	r := newReading(&f.opts)
+	if err := r.all(source); err != nil {
 		return err
 	}
 	if r.Index < f.index {
@@ -32,8 +33,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 		return nil
 	}
 	f.mu.Lock()
-	f.registry.Store(r.built.reg)
-	r.built.planes()
+	f.install(r)
 	f.index, f.term = r.Index, r.Term
 	f.incoming = nil // no snapshot is taken while there is one
 	f.counts.Restores++
@@ -43,62 +43,136 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	return nil
 }
 
-// loaded is the state of a snapshot. planes makes the planes' part of it current.
-type loaded struct {
-	reg    *registry.Registry
-	planes func()
+// install makes the state that was read the current one. The caller holds mu.
+func (f *FSM) install(r *reading) {
+	f.registry.Store(r.reg)
+	for _, install := range r.installs {
+		install()
+	}
 }
 
-// reading is a snapshot that is being read. Its contents are complete once it has ended.
+// Contents is what a snapshot says of itself.
+type Contents struct {
+	Level       int
+	Index, Term uint64
+	Digest      registry.Digest
+	Keys        uint64
+	Size        int64
+	State       *registry.State // all but the keys
+	Planes      map[uint8]int64 // bytes of each plane's state
+}
+
+// Scan reads a snapshot to its end and checks everything but its digest: each section's checksum,
+// that none is missing, and that nothing follows. It needs no memory for the keys.
+func Scan(source io.Reader) (Contents, error) {
+	r := newReading(nil)
+	err := r.all(source)
+	return r.Contents, err
+}
+
+// reading is a snapshot that is being read, from a file or from the steps of a Replace. Its contents are complete once
+// it has ended; until then, Size is that of what has been read.
 type reading struct {
 	Contents
-	sections     *sectionReader
-	begun, ended bool
-	state        []byte // of the state sections, until another one comes
+	pending bytes.Buffer // has come, and has not been read
+	parts   int          // that have been read: the header, and sections
+	ended   bool
+	state   []byte // of the state sections, until another one comes
 
 	opts    *Options         // nil to build nothing
 	loader  *registry.Loader // made when the state is complete
-	planes  planeLoaders
+	planes  []PlaneLoader    // as in opts
 	keys    uint64
 	holders []uint32 // scratch
-	built   loaded   // once it has ended
+
+	// Once it has ended.
+	reg      *registry.Registry
+	installs []func() // of the planes
 }
 
-func newReading(source io.Reader, opts *Options) *reading {
-	r := &reading{sections: newSectionReader(source), opts: opts, Contents: Contents{Planes: map[uint8]int64{}}}
+func newReading(opts *Options) *reading {
+	r := &reading{opts: opts, Contents: Contents{Planes: map[uint8]int64{}}}
 	if opts != nil {
-		r.planes = newPlaneLoaders(opts.Planes)
+		for _, p := range opts.Planes {
+			r.planes = append(r.planes, p.Loader())
+		}
 	}
 	return r
 }
 
-// all reads to the end.
-func (r *reading) all() error {
-	for !r.ended {
-		if err := r.next(); err != nil {
+// all reads a source to its end. It holds one section at a time.
+func (r *reading) all(source io.Reader) error {
+	for {
+		_, err := io.CopyN(&r.pending, source, int64(r.wanted()-r.pending.Len()))
+		switch {
+		case err != nil && !errors.Is(err, io.EOF):
+			return r.fault(err)
+		case err != nil || r.ended:
+			return r.complete()
+		}
+		if err := r.advance(); err != nil {
 			return err
 		}
 	}
-	return r.sections.end()
 }
 
-// next reads the header, or the next section.
-func (r *reading) next() (err error) {
+// wanted returns the size of the next part, as far as what is pending shows it.
+func (r *reading) wanted() int {
+	switch b := r.pending.Bytes(); {
+	case r.parts == 0:
+		return snapshotHeaderSize
+	case len(b) < sectionHeaderSize || sectionLength(b) > maxSection: // which is refused by its header
+		return sectionHeaderSize
+	default:
+		return sectionHeaderSize + int(sectionLength(b))
+	}
+}
+
+// advance reads all parts that are pending whole.
+func (r *reading) advance() error {
+	for !r.ended && r.pending.Len() >= r.wanted() {
+		part := r.pending.Next(r.wanted())
+		if err := r.read(part); err != nil {
+			return r.fault(err)
+		}
+		r.parts++
+		r.Size += int64(len(part))
+	}
+	return nil
+}
+
+// complete returns an error if the snapshot has not come to its end, or goes on after it.
+func (r *reading) complete() error {
+	switch {
+	case !r.ended:
+		return r.fault(fmt.Errorf("cut off after %d of %d bytes: %w", r.pending.Len(), r.wanted(), io.ErrUnexpectedEOF))
+	case r.pending.Len() > 0:
+		return r.fault(errors.New("bytes after the end section"))
+	}
+	return nil
+}
+
+// fault adds the position to err.
+func (r *reading) fault(err error) error {
+	return &SnapshotError{Section: r.parts, Offset: r.Size, Err: err}
+}
+
+// read reads the header, or a section.
+func (r *reading) read(part []byte) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = r.sections.faultf("bug: panic while restoring: %v\n%s", p, debug.Stack())
+			err = fmt.Errorf("bug: panic while restoring: %v\n%s", p, debug.Stack())
 		}
 	}()
-	if !r.begun {
-		r.begun = true
-		return r.sections.header(&r.Contents)
+	if r.parts == 0 {
+		return r.readHeader(part)
 	}
-	typ, payload, err := r.sections.sectionBody()
+	typ, payload, err := openSection(part)
 	if err != nil {
 		return err
 	}
 	if err := r.section(typ, payload); err != nil {
-		return r.sections.fault(fmt.Errorf("%v section: %w", typ, err))
+		return fmt.Errorf("%v section: %w", typ, err)
 	}
 	return nil
 }
@@ -171,16 +245,19 @@ func (r *reading) addPlane(payload []byte) error {
 	if r.opts == nil {
 		return nil
 	}
-	return r.planes.add(payload[0], payload[1:])
+	if i := planeIndex(r.opts.Planes, payload[0]); i >= 0 {
+		return r.planes[i].Add(payload[1:])
+	}
+	return fmt.Errorf("this build does not know plane %d: use a newer build", payload[0])
 }
 
-// end checks that nothing is missing: the counts, and the digest of what was built.
+// end checks by the counts that nothing is missing.
 func (r *reading) end(payload []byte) error {
 	c := codec.Reader{Data: payload}
 	var want uint64
 	r.last(&codec.Fields{In: &c}, &want)
 	c.End()
-	switch sections := uint64(r.sections.section - 1); {
+	switch sections := uint64(r.parts - 1); {
 	case c.Err != nil:
 		return c.Err
 	case want != sections:
@@ -188,22 +265,34 @@ func (r *reading) end(payload []byte) error {
 	case r.opts != nil && r.Keys != r.keys:
 		return fmt.Errorf("%d keys, want %d", r.keys, r.Keys)
 	}
-	r.Size, r.ended = r.sections.next, true
+	r.ended = true
 	if r.opts == nil {
 		return nil
 	}
-	reg, err := r.loader.Finish()
-	if err != nil {
+	return r.finish()
+}
+
+// finish builds the state, and compares its digest with the snapshot's.
+func (r *reading) finish() (err error) {
+	if r.reg, err = r.loader.Finish(); err != nil {
 		return err
 	}
-	built := reg.Digest()
+	built := r.reg.Digest()
 	if state := r.State.Digest(); built != state {
 		return fmt.Errorf("digest %v of what was loaded, and %v of its state: it contradicts itself", built, state)
 	}
-	got, install, err := r.planes.finish(built)
-	if err == nil && got != r.Digest {
-		err = fmt.Errorf("digest %v, want %v", got, r.Digest)
+	for i, p := range r.opts.Planes {
+		own, install, err := r.planes[i].Finish()
+		if err != nil {
+			return fmt.Errorf("plane %d: %w", p.Number(), err)
+		}
+		if _, hadSections := r.Planes[p.Number()]; hadSections {
+			built = withPlane(built, p.Number(), own)
+		}
+		r.installs = append(r.installs, install)
 	}
-	r.built = loaded{reg, install}
-	return err
+	if built != r.Digest {
+		return fmt.Errorf("digest %v, want %v", built, r.Digest)
+	}
+	return nil
 }

@@ -1,9 +1,7 @@
 package fsm
 
 import (
-	"bufio"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"io"
@@ -146,105 +144,37 @@ func (e *SnapshotError) Error() string {
 
 func (e *SnapshotError) Unwrap() error { return e.Err }
 
-// sectionReader reads sections and checks them. It holds one section at a time.
-type sectionReader struct {
-	r       *bufio.Reader
-	buf     []byte
-	section int
-	begin   int64 // of the section
-	next    int64 // where the next one begins
-}
-
-func newSectionReader(r io.Reader) *sectionReader {
-	return &sectionReader{r: bufio.NewReaderSize(r, 64<<10)}
-}
-
-// fault adds the position to err.
-func (s *sectionReader) fault(err error) error {
-	return &SnapshotError{Section: s.section, Offset: s.begin, Err: err}
-}
-
-func (s *sectionReader) faultf(format string, args ...any) error {
-	return s.fault(fmt.Errorf(format, args...))
-}
-
-// read returns the next n bytes, valid until the next read.
-func (s *sectionReader) read(n int) ([]byte, error) {
-	if cap(s.buf) < n {
-		s.buf = make([]byte, n)
-	}
-	b := s.buf[:n]
-	got, err := io.ReadFull(s.r, b)
-	s.next += int64(got)
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-		return nil, s.faultf("cut off after %d of %d bytes: %w", got, n, io.ErrUnexpectedEOF)
-	}
-	if err != nil {
-		return nil, s.fault(err)
-	}
-	return b, nil
-}
-
-func (s *sectionReader) header(c *Contents) error {
-	b, err := s.read(snapshotHeaderSize)
-	if err != nil {
-		return err
-	}
+// readHeader is the reverse of appendHeader.
+func (c *Contents) readHeader(b []byte) error {
 	body, want := b[:snapshotHeaderSize-4], binary.LittleEndian.Uint32(b[snapshotHeaderSize-4:])
-	sum := crc32.Checksum(body, castagnoli)
-	switch {
+	switch sum := crc32.Checksum(body, castagnoli); {
 	case string(b[:8]) != snapshotMagic:
-		err = s.faultf("begins with %q, want %q: this is not a kvctrl snapshot", b[:8], snapshotMagic)
+		return fmt.Errorf("begins with %q, want %q: this is not a kvctrl snapshot", b[:8], snapshotMagic)
 	case sum != want:
-		err = s.faultf("checksum %08x, want %08x", sum, want)
+		return fmt.Errorf("checksum %08x, want %08x", sum, want)
 	case b[8] < registry.Level1:
-		err = s.faultf("format level %d is not valid", b[8])
+		return fmt.Errorf("format level %d is not valid", b[8])
 	case b[8] > registry.NewestLevel:
-		err = s.faultf("format level %d, this build knows 1 to %d: a newer build wrote it: upgrade this replica; "+
-			"its data is intact", b[8], registry.NewestLevel)
+		return fmt.Errorf("format level %d, this build knows 1 to %d: %s", b[8], registry.NewestLevel, unknown)
 	case b[9] != planeInProcess || b[10] != keyWidth || b[11] != 0:
-		err = s.faultf("plane %d, keys of %d bytes, flags %d; this build reads plane %d, keys of %d bytes, flags 0",
+		return fmt.Errorf("plane %d, keys of %d bytes, flags %d; this build reads plane %d, keys of %d bytes, flags 0",
 			b[9], b[10], b[11], planeInProcess, keyWidth)
 	}
 	c.Level, c.Index, c.Term = int(b[8]), binary.LittleEndian.Uint64(b[12:]), binary.LittleEndian.Uint64(b[20:])
-	return err
-}
-
-// sectionBody returns the next section. Its payload is valid until the next call.
-func (s *sectionReader) sectionBody() (sectionType, []byte, error) {
-	s.section++
-	s.begin = s.next
-	b, err := s.read(sectionHeaderSize)
-	if err != nil {
-		return 0, nil, err
-	}
-	head := [5]byte(b)
-	length, sum := sectionLength(b), binary.LittleEndian.Uint32(b[5:])
-	if length > maxSection {
-		return 0, nil, s.faultf("%d bytes, limit %d", length, maxSection)
-	}
-	payload, err := s.read(int(length))
-	if err != nil {
-		return 0, nil, err
-	}
-	if got := sectionSum(head[:], payload); got != sum {
-		return 0, nil, s.faultf("checksum %08x, want %08x", got, sum)
-	}
-	return sectionType(head[0]), payload, nil
+	return nil
 }
 
 // sectionLength is the length of the payload, as a section's header says.
 func sectionLength(header []byte) uint32 { return binary.LittleEndian.Uint32(header[1:]) }
 
-// end returns an error if there are bytes after the last section.
-func (s *sectionReader) end() error {
-	s.section++
-	s.begin = s.next
-	switch _, err := s.r.ReadByte(); {
-	case err == nil:
-		return s.faultf("bytes after the end section")
-	case !errors.Is(err, io.EOF):
-		return s.fault(err)
+// openSection checks a section, and returns its type and payload.
+func openSection(b []byte) (sectionType, []byte, error) {
+	if length := sectionLength(b); length > maxSection {
+		return 0, nil, fmt.Errorf("%d bytes, limit %d", length, maxSection)
 	}
-	return nil
+	payload, want := b[sectionHeaderSize:], binary.LittleEndian.Uint32(b[5:])
+	if sum := sectionSum(b[:5], payload); sum != want {
+		return 0, nil, fmt.Errorf("checksum %08x, want %08x", sum, want)
+	}
+	return sectionType(b[0]), payload, nil
 }

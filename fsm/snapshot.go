@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"runtime"
 	"runtime/debug"
 
@@ -24,22 +25,43 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	if f.incoming != nil {
 		return nil, ErrReplacing
 	}
-	f.mu.Lock() // Digest does the same
+	f.mu.Lock()
 	defer f.mu.Unlock()
-	reg := f.registry.Load()
-	return &snapshot{
-		Contents: Contents{Level: reg.Level(), Index: f.index, Term: f.term},
-		reg:      reg.Snapshot(),
-		planes:   capture(f.opts.Planes),
-	}, nil
+	return f.capture(), nil
 }
 
-// snapshot is a registry at one index. Raft calls Persist and Release on its snapshot
+// snapshot is the state at one index. Raft calls Persist and Release on its snapshot
 // goroutine, beside Apply.
 type snapshot struct {
 	Contents // Keys are those written so far
 	reg      *registry.Snapshot
-	planes   planeStates
+	planes   []capturedPlane // those that have a state
+}
+
+type capturedPlane struct {
+	number uint8
+	PlaneState
+}
+
+// capture is called with mu held.
+func (f *FSM) capture() *snapshot {
+	reg := f.Registry()
+	s := &snapshot{Contents: Contents{Level: reg.Level(), Index: f.index, Term: f.term}, reg: reg.Snapshot()}
+	for _, p := range f.opts.Planes {
+		if state := p.Capture(); state != nil {
+			s.planes = append(s.planes, capturedPlane{p.Number(), state})
+		}
+	}
+	return s
+}
+
+// digest returns that of the whole state. Without planes it is the registry's.
+func (s *snapshot) digest() registry.Digest {
+	d := s.reg.Digest()
+	for _, p := range s.planes {
+		d = withPlane(d, p.number, p.Digest())
+	}
+	return d
 }
 
 // yieldAfter is after how many keys Persist gives way, some 0.1 ms: Go would let it run for 10 ms while
@@ -63,7 +85,9 @@ func (s *snapshot) Persist(sink raft.SnapshotSink) error {
 // megabytes, which the collector would find minutes later if nothing else happens.
 func (s *snapshot) Release() {
 	s.reg.Release()
-	s.planes.release()
+	for _, p := range s.planes {
+		p.Release()
+	}
 	if s.Keys >= 1<<20 {
 		debug.FreeOSMemory()
 	}
@@ -100,14 +124,14 @@ func (s *snapshot) write(w io.Writer) (err error) {
 		}
 	}
 	for _, p := range s.planes {
-		for part := range p.state.Parts() {
+		for part := range p.Parts() {
 			if out.write(sectionPlane, part, p.number); out.err != nil {
 				return out.err
 			}
 		}
 		out.end(sectionPlane)
 	}
-	s.Digest = s.planes.digest(s.reg.Digest())
+	s.Digest = s.digest()
 	f := codec.Fields{Out: out.buf}
 	s.last(&f, &out.sections)
 	out.buf = f.Out
@@ -122,4 +146,33 @@ func appendKey(dst []byte, k registry.Key, holders []uint32) []byte {
 		dst = codec.AppendUint(dst, uint64(h))
 	}
 	return dst
+}
+
+// The state sections have registry.State, which is everything in a registry except its index, by the list of its
+// fields and not by reflection: a reader must not allocate according to a damaged length (DESIGN.md, D4).
+
+// stateVersion is in front of a state of registry.Level1. The level says which fields the others have.
+const stateVersion = 3
+
+func appendState(b []byte, s *registry.State) []byte {
+	if s.Level <= registry.Level1 {
+		b = codec.AppendUint(b, stateVersion)
+	}
+	f := codec.Fields{Out: b, Version: max(s.Level, registry.Level1)}
+	s.Fields(&f)
+	return f.Out
+}
+
+// readState reads a state of the level in the snapshot's header. Strings have no length limit of their own here:
+// everything that the registry held must come back.
+func readState(c *codec.Reader, level int) *registry.State {
+	if level == registry.Level1 {
+		if version := c.Uint(); c.Err == nil && version != stateVersion {
+			c.Fail("state version %d, this build reads version %d", version, stateVersion)
+		}
+	}
+	s := &registry.State{Level: level}
+	s.Fields(&codec.Fields{In: c, Version: level, Longest: math.MaxInt32})
+	c.End()
+	return s
 }
