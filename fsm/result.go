@@ -134,11 +134,7 @@ func appendBatchResult(dst []byte, r BatchResult) []byte {
 	var texts codec.Table[string]
 	records := codec.Fields{Out: codec.AppendUint(make([]byte, 0, len(r.Records)+8), uint64(len(r.Records)))}
 	for i := range r.Records { // not codec.List, which gives way to others: a replica waits for this
-		if one := &r.Records[i]; *one == (RecordResult{}) { // nearly all are
-			records.Out = append(records.Out, 0)
-		} else {
-			one.fields(&records, &texts)
-		}
+		r.Records[i].fields(&records, &texts)
 	}
 	if len(texts.All) >= maxTexts {
 		texts.All = append(texts.All[:maxTexts-1], moreTexts)
@@ -158,10 +154,12 @@ func readBatchResult(c *codec.Reader) (r BatchResult) {
 		f.Text("text", s)
 		f.Require(*s != "", "text is empty")
 	})
-	if !r.Duplicate {
-		r.Records = []RecordResult{}
+	if n := c.Count("records", 1); n > 0 || !r.Duplicate {
+		r.Records = make([]RecordResult, n)
 	}
-	codec.List(&f, "records", 1, &r.Records, func(one *RecordResult) { one.fields(&f, &texts) })
+	for i := range r.Records {
+		r.Records[i].fields(&f, &texts)
+	}
 	f.Require(!r.Duplicate || len(texts.All)+len(r.Records) == 0, "a duplicate has %d texts and %d records, want none",
 		len(texts.All), len(r.Records))
 	return r
@@ -176,9 +174,14 @@ func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 		&r.Ops.Gap, &r.Ops.Unknown, &opsRefused, &r.Register.Known, &registerRefused, &r.SyncStart.Accepted,
 		&startRefused, &r.Sync.Ignored, &r.Sync.Complete, &r.Deregistered, &late,
 	}
+	var bits uint64
 	if f.In == nil {
-		f.Out = codec.AppendUint(f.Out, codec.Pack(parts...))
-	} else if bits := f.In.Uint(); bits != 0 && !codec.Unpack(bits, parts...) {
+		bits = codec.Pack(parts...)
+	}
+	if f.Uint(&bits); bits == 0 { // nearly always
+		return
+	}
+	if f.In != nil && !codec.Unpack(bits, parts...) {
 		f.In.Fail("result bits %x, this build knows %d", bits, len(parts))
 	}
 	text := func(has bool, s *string) {
