@@ -87,7 +87,7 @@ func (c *captured) stream(st *stream) StreamState {
 	if y := st.Sync; y != nil {
 		own := y.SyncState
 		own.Shadow = c.holder(y.Shadow)
-		own.Received = slices.AppendSeq(make([]int64, 0, len(y.Received)), maps.Keys(y.Received))
+		own.Received = y.Received.ids()
 		own.Evicted = slices.AppendSeq(make([]Key, 0, len(y.Evicted)), maps.Keys(y.Evicted))
 		s.Sync = &own
 	}

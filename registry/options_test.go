@@ -33,8 +33,8 @@ func TestFullSync_Missing(t *testing.T) {
 	for _, id := range []int64{0, 63, 64, 64, MaxSyncBatches - 1} {
 		y.take(id)
 	}
-	if y.missing() != MaxSyncBatches-4 {
-		t.Errorf("%d missing", y.missing())
+	if y.missing() != MaxSyncBatches-4 || len(y.Received.words) != 3 {
+		t.Errorf("%d missing in %d words", y.missing(), len(y.Received.words))
 	}
 	list := y.firstMissing(MaxMissingListed)
 	if len(list) != MaxMissingListed || list[0] != 1 || list[61] != 62 || list[62] != 65 {

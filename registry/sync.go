@@ -2,6 +2,7 @@ package registry
 
 import (
 	"fmt"
+	"math/bits"
 	"slices"
 
 	"github.com/kvctrl/kvctrl/registry/index"
@@ -10,7 +11,7 @@ import (
 // fullSync is a worker's announcement of all it holds in one location. What it has
 // announced so far is in a hidden holder beside the stream's own.
 type fullSync struct {
-	Received map[int64]struct{} // batch ids below BatchCount
+	Received batchSet
 	Shadow   *index.Holder[*stream]
 
 	// Evicted are the keys whose last operation since the start was an evict: a batch
@@ -69,7 +70,7 @@ func (st *stream) startAgain(s SyncStart) (res SyncStartResult, said bool) {
 	switch y := st.Sync; {
 	case y != nil && y.ID == s.SyncID:
 		if y.BatchCount != s.BatchCount { // no worker does this, so its list is not to be trusted
-			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, nil, false, true
+			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, batchSet{}, false, true
 		}
 		return SyncStartResult{Accepted: true}, true
 	case y != nil && s.At+lateGrace < y.Started:
@@ -239,28 +240,51 @@ func (r *Registry) syncOf(ref StreamRef, id string) *stream {
 	return nil
 }
 
+// batchSet is the set of batches received, as bits: a million of them are searched for gaps under the lock. Its memory
+// follows what was received, not what was announced.
+type batchSet struct {
+	count int64
+	words map[int64]uint64 // id/64 -> bits
+}
+
 // take records a batch; it ignores one beyond the announced count.
 func (y *fullSync) take(id int64) {
-	if id < 0 || id >= y.BatchCount {
+	b, word, bit := &y.Received, id/64, uint64(1)<<(id&63)
+	if id < 0 || id >= y.BatchCount || b.words[word]&bit != 0 {
 		return
 	}
-	if y.Received == nil {
-		y.Received = make(map[int64]struct{})
+	if b.words == nil {
+		b.words = make(map[int64]uint64)
 	}
-	y.Received[id] = struct{}{}
+	b.words[word] |= bit
+	b.count++
 }
 
 // missing returns how many batches have not been received.
-func (y *fullSync) missing() int64 { return y.BatchCount - int64(len(y.Received)) }
+func (y *fullSync) missing() int64 { return y.BatchCount - y.Received.count }
 
 // firstMissing returns the ids of the first of them, ascending.
 func (y *fullSync) firstMissing(limit int) []int64 {
-	limit = int(max(0, min(int64(limit), y.missing())))
-	out := make([]int64, 0, limit)
-	for id := int64(0); len(out) < limit; id++ {
-		if _, ok := y.Received[id]; !ok {
-			out = append(out, id)
-		}
+	limit = min(limit, int(max(0, y.missing())))
+	out := make([]int64, 0, limit+63)
+	for word := int64(0); len(out) < limit; word++ {
+		out = appendIDs(out, word, ^y.Received.words[word])
+	}
+	return out[:limit]
+}
+
+// ids returns the received ids, in no order.
+func (b *batchSet) ids() []int64 {
+	out := make([]int64, 0, b.count)
+	for word, set := range b.words {
+		out = appendIDs(out, word, set)
 	}
 	return out
+}
+
+func appendIDs(ids []int64, word int64, set uint64) []int64 {
+	for ; set != 0; set &= set - 1 {
+		ids = append(ids, word*64+int64(bits.TrailingZeros64(set)))
+	}
+	return ids
 }

@@ -1,5 +1,10 @@
 package registry
 
+import (
+	"math"
+	"slices"
+)
+
 // stragglerWait is how long a worker waits for its own data before the threshold
 // may let it out of its freeze: LMCache's worker sends missing batches again at its
 // first three polls, 5 s apart, and stops repairing when it is let out.
@@ -71,39 +76,27 @@ func (r *Registry) syncProgress() float64 {
 	if len(r.workers) == 0 {
 		return 0
 	}
-	syncing, completed := 0, 0
-	var oldest Micros
+	syncing, completed, oldest := 0, 0, Micros(math.MaxInt64)
 	for _, w := range r.workers {
-		if began, running := w.lastSync(); running {
-			if syncing == 0 || began < oldest {
-				oldest = began
-			}
+		if w.syncing() {
 			syncing++
+		}
+		for _, st := range w.Streams {
+			if st.Sync != nil {
+				oldest = min(oldest, st.Sync.Started)
+			}
 		}
 	}
 	if syncing == 0 {
 		return 1
 	}
+	ofWave := func(st *stream) bool { return st.Synced && st.SyncedAt >= oldest }
 	for _, w := range r.workers {
-		if ended, running := w.lastSync(); !running && ended != 0 && ended >= oldest {
+		if !w.syncing() && slices.ContainsFunc(w.Streams, ofWave) {
 			completed++
 		}
 	}
 	return float64(completed) / float64(completed+syncing)
-}
-
-// lastSync returns when the oldest running sync of a worker began or, if none runs, when the last
-// one was completed; 0 for never.
-func (w *worker) lastSync() (at Micros, running bool) {
-	for _, st := range w.Streams {
-		switch {
-		case st.Sync != nil && (!running || st.Sync.Started < at):
-			at, running = st.Sync.Started, true
-		case !running && st.Synced:
-			at = max(at, st.SyncedAt)
-		}
-	}
-	return at, running
 }
 
 // Owed says why a worker owes a full sync, and how its last ones went.
