@@ -1,9 +1,7 @@
 package registry
 
 import (
-	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/kvctrl/kvctrl/registry/index"
 )
@@ -154,15 +152,4 @@ func (w *worker) rival(now Micros) string {
 		return "an unknown address"
 	}
 	return w.rivals.other
-}
-
-// addressOf returns host:port, or "" if neither is known.
-func addressOf(host string, port int64) string {
-	switch {
-	case host == "" && port == 0:
-		return ""
-	case strings.Contains(host, ":"):
-		return fmt.Sprintf("[%s]:%d", host, port)
-	}
-	return fmt.Sprintf("%s:%d", host, port)
 }

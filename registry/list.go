@@ -2,7 +2,9 @@ package registry
 
 import (
 	"iter"
+	"net"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -42,7 +44,15 @@ type WorkerInfo struct {
 }
 
 // Address returns host:port of the worker's command socket.
-func (w WorkerInfo) Address() string { return addressOf(bareIP(w.IP), w.Port) }
+func (w WorkerInfo) Address() string { return addressOf(w.IP, w.Port) }
+
+// addressOf returns host:port, or "" if neither is known.
+func addressOf(ip string, port int64) string {
+	if ip == "" && port == 0 {
+		return ""
+	}
+	return net.JoinHostPort(bareIP(ip), strconv.FormatInt(port, 10))
+}
 
 // bareIP returns an address without brackets, with which engines may register one of IPv6.
 func bareIP(ip string) string { return strings.Trim(ip, "[]") }

@@ -131,3 +131,15 @@ func TestRivals_None(t *testing.T) {
 		})
 	}
 }
+
+func TestRivals_AddressOfIPv6(t *testing.T) {
+	for _, ip := range []string{"::1", "[::1]"} {
+		s := newRivalStory(t)
+		for i := range 8 {
+			s.now += second
+			s.reg.Register(Registration{WorkerRef: rivalRef, IP: ip, Port: int64(1 + i%2), At: s.now, ByHeartbeat: i > 1})
+			s.reg.Lease(Lease{At: s.now})
+		}
+		s.want("registered as "+ip, "[::1]:1")
+	}
+}
