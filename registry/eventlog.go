@@ -19,7 +19,6 @@ var (
 type eventLog struct {
 	byID     map[string]*EventEntry
 	created  []*EventEntry // in order of creation
-	open     int
 	finished []*EventEntry // in order of finish
 	awaited  []*EventEntry // moves to be confirmed, in order of finish
 }
@@ -41,8 +40,9 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	case c.Term < r.state.Term:
 		return EventCreateResult{Refused: fmt.Sprintf("event %q is of term %d and now is term %d: send it again",
 			c.ID, c.Term, r.state.Term)}
-	case l.open >= r.opts.MaxOpenEvents:
-		return EventCreateResult{Refused: fmt.Sprintf("%d commands are open, which is the limit: try again later", l.open)}
+	case l.open() >= r.opts.MaxOpenEvents:
+		return EventCreateResult{Refused: fmt.Sprintf("%d commands are open, which is the limit: try again later",
+			l.open())}
 	}
 	e := &EventEntry{Number: r.nextNumber(), Event: Event{
 		ID:          c.ID,
@@ -130,15 +130,13 @@ func (r *Registry) Event(id string) (Event, bool) {
 func (l *eventLog) add(e *EventEntry) {
 	l.byID[e.ID] = e
 	l.created = append(l.created, e)
-	if !e.State.Final() {
-		l.open++
-	}
 }
+
+func (l *eventLog) open() int { return len(l.byID) - len(l.finished) }
 
 // finish closes an event and drops the oldest finished ones beyond the bounds.
 func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, opts Options) {
 	e.State, e.Finished = state, max(at, e.Created)
-	l.open--
 	l.finished = append(l.finished, e)
 	for len(l.finished) > opts.MaxEvents {
 		l.dropOldest()
@@ -277,7 +275,10 @@ func (r *Registry) confirmMoves(at Micros) {
 		if at-e.Finished <= r.opts.ConfirmWithin {
 			return false
 		}
-		e.Detail = joinWords(e.Detail, r.unconfirmed(e))
+		if e.Detail != "" {
+			e.Detail += "; "
+		}
+		e.Detail += r.unconfirmed(e)
 		e.Confirmed, e.Confirm = MoveUnconfirmed, nil
 		return true
 	})
@@ -319,11 +320,4 @@ func (r *Registry) unconfirmed(e *EventEntry) string {
 	return fmt.Sprintf("instance %q has not reported the moved chunks within %ds: %s not hold the last of them at %q; "+
 		"they may be there all the same, but lookups do not find them",
 		e.Dest.Instance, r.opts.ConfirmWithin/second, which, e.Dest.Location)
-}
-
-func joinWords(a, b string) string {
-	if a == "" {
-		return b
-	}
-	return a + "; " + b
 }

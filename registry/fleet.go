@@ -59,9 +59,9 @@ func (w *worker) begin(at Micros) {
 	w.Suspect.Store(false)
 }
 
-// after reports whether the worker registered after the given time, by more than two
+// registeredAfter reports whether the worker did so after the given time, by more than two
 // replicas' clocks may differ.
-func (w *worker) after(at Micros) bool { return at+lateGrace < w.Registered }
+func (w *worker) registeredAfter(at Micros) bool { return at+lateGrace < w.Registered }
 
 // registrationWait is how long a worker waits for the answer to its registration
 // (LMCache's own 30 s). A repeated registration arrives within that time.
@@ -102,12 +102,7 @@ func (a *atomicMicros) store(t Micros) { a.v.Store(int64(t)) }
 
 func (w *worker) setPeer(url *string) {
 	w.refuses.Store(false)
-	if url == nil {
-		w.PeerInitURL.Store(nil)
-		return
-	}
-	s := *url
-	w.PeerInitURL.Store(&s)
+	w.PeerInitURL.Store(copied(url))
 }
 
 func (w *worker) stream(location string) *stream {
@@ -128,12 +123,6 @@ func (w *worker) syncing() bool {
 // instance holds.
 func (w *worker) stores() bool {
 	return slices.ContainsFunc(w.Streams, func(st *stream) bool { return st.Stores })
-}
-
-// remove removes a worker whose streams have been dropped: it is no longer in storing.
-func (inst *instance) remove(w *worker) {
-	i := slices.Index(inst.workers, w)
-	inst.workers = slices.Delete(inst.workers, i, i+1)
 }
 
 // publishStoring publishes the current set of storing workers to readers.
@@ -164,11 +153,11 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	w, known := r.workers[g.WorkerRef]
 	overtaken := known && w.overtaken(g)
 	if !known {
-		if refused := r.full(g.Instance); refused != "" {
+		if refused := r.whyFull(g.Instance); refused != "" {
 			return RegisterResult{Refused: refused}
 		}
 		w = r.addWorker(g.WorkerRef)
-	} else if w.after(g.At) && !overtaken {
+	} else if w.registeredAfter(g.At) && !overtaken {
 		return RegisterResult{Known: true}
 	} else if w.repeats(g) {
 		w.hear(g.At, 0)
@@ -206,22 +195,20 @@ func (r *Registry) Register(g Registration) RegisterResult {
 func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if w := r.workers[ref]; w != nil && w.after(at) {
-		return true
+	w, known := r.workers[ref]
+	if known && !w.registeredAfter(at) {
+		r.deregister(w, at, DepartedDeregistered)
 	}
-	return r.deregister(ref, at, DepartedDeregistered)
+	return known
 }
 
-func (r *Registry) deregister(ref WorkerRef, at Micros, why string) bool {
-	w, ok := r.workers[ref]
-	if !ok {
-		return false
-	}
+func (r *Registry) deregister(w *worker, at Micros, why string) {
 	r.depart(w, at, why)
 	r.dropStreams(w)
-	delete(r.workers, ref)
+	delete(r.workers, w.WorkerRef)
 	inst := w.instance
-	inst.remove(w)
+	i := slices.Index(inst.workers, w)
+	inst.workers = slices.Delete(inst.workers, i, i+1)
 	r.workerSlots.free(w.slot)
 	if len(inst.workers) == 0 {
 		delete(r.byID, inst.ID)
@@ -230,11 +217,10 @@ func (r *Registry) deregister(ref WorkerRef, at Micros, why string) bool {
 		r.instances = slices.Delete(r.instances, i, i+1)
 		r.instanceSlots.free(inst.slot)
 	}
-	return true
 }
 
-// full says why an instance can take no further worker; it is empty if it can.
-func (r *Registry) full(instance string) (refused string) {
+// whyFull says why an instance can take no further worker; it is empty if it can.
+func (r *Registry) whyFull(instance string) (refused string) {
 	if n := len(r.workers); n >= r.opts.MaxWorkers {
 		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker timeout", n)
 	}
@@ -278,7 +264,7 @@ func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
 // adopt registers a worker by its events. It returns nil if it cannot, or if the events are
 // old: then they come from a replica that was cut off, and their worker may have left since.
 func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
-	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.full(ref.Instance) != "" {
+	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.whyFull(ref.Instance) != "" {
 		return nil
 	}
 	w := r.addWorker(ref)

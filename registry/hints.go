@@ -139,14 +139,14 @@ func (v *rivals) back(at Micros) {
 	v.last = at
 }
 
-func (v *rivals) at(now Micros) bool {
+func (v *rivals) active(now Micros) bool {
 	return v.returns >= rivalReturns && now-v.last <= rivalSilence
 }
 
 // rival returns the address of the other engine that uses a worker's name, or "".
 func (w *worker) rival(now Micros) string {
 	switch {
-	case !w.rivals.at(now):
+	case !w.rivals.active(now):
 		return ""
 	case w.rivals.other == "":
 		return "an unknown address"

@@ -26,7 +26,7 @@ func (r *Registry) Lease(l Lease) {
 	}
 	for _, ref := range l.Expired {
 		if w := r.workers[ref]; w != nil && l.At-w.LastHeard.load() > expiryGrace {
-			r.deregister(ref, l.At, DepartedExpired)
+			r.deregister(w, l.At, DepartedExpired)
 		}
 	}
 	r.confirmMoves(l.At)

@@ -154,7 +154,7 @@ func (r *Registry) WorkersAt(ip string, port int64) []WorkerInfo {
 func (r *Registry) Attention() []WorkerInfo {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.list("", func(w *worker) bool { return w.unregistered() || w.rivals.at(r.state.Time) })
+	return r.list("", func(w *worker) bool { return w.unregistered() || w.rivals.active(r.state.Time) })
 }
 
 // list describes the workers of an instance, or of all, that are wanted. The caller holds mu.
@@ -258,8 +258,7 @@ func copied(s *string) *string {
 	if s == nil {
 		return nil
 	}
-	c := *s
-	return &c
+	return new(*s)
 }
 
 func (w *worker) syncState() string {
@@ -291,7 +290,7 @@ func (r *Registry) Totals() Totals {
 		Gaps:         r.state.Gaps,
 		Late:         r.state.Late,
 		SyncProgress: r.syncProgress(),
-		OpenEvents:   r.events.open,
+		OpenEvents:   r.events.open(),
 		AwaitedMoves: len(r.events.awaited),
 		Events:       len(r.events.byID),
 		Sessions:     len(r.sessions),
@@ -314,7 +313,7 @@ func (r *Registry) Totals() Totals {
 		if w.unregistered() {
 			t.UnregisteredWorkers++
 		}
-		if w.rivals.at(r.state.Time) {
+		if w.rivals.active(r.state.Time) {
 			t.RivalWorkers++
 		}
 		for _, st := range w.Streams {

@@ -24,25 +24,26 @@ func damaged(format string, args ...any) error {
 // Concurrency: one goroutine. The registry it builds has no readers before Finish.
 type Loader struct {
 	reg     *Registry
-	numbers numbers
+	given   map[uint64]bool          // the numbers so far: each belongs to one thing
 	holders []*index.Holder[*stream] // by number
 	put     []*index.Holder[*stream] // scratch of Add
+	err     error                    // the first thing that is wrong with the state
 }
 
-// numbers are those that a state has given. Each belongs to one thing.
-type numbers struct {
-	last uint64
-	seen map[uint64]bool
-}
-
-// take notes a number. Things of one kind stand in the order of theirs: before is that of the last one.
-func (n *numbers) take(what string, number, before uint64) error {
-	if number <= before || number > n.last || n.seen[number] {
-		return damaged("%s has number %d after %d, of %d: it belongs to another, or is out of order",
-			what, number, before, n.last)
+func (l *Loader) fail(format string, args ...any) {
+	if l.err == nil {
+		l.err = damaged(format, args...)
 	}
-	n.seen[number] = true
-	return nil
+}
+
+// take notes a number, and returns it. Things of one kind stand in the order of theirs: before is that of the last one.
+func (l *Loader) take(what string, number, before uint64) uint64 {
+	if last := l.reg.state.LastNumber; number <= before || number > last || l.given[number] {
+		l.fail("%s has number %d after %d, of %d: it belongs to another, or is out of order",
+			what, number, before, last)
+	}
+	l.given[number] = true
+	return number
 }
 
 // NewLoader starts a rebuild. st is not kept.
@@ -50,7 +51,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, fmt.Errorf("registry options: %w", err)
 	}
-	l := &Loader{reg: New(opts), numbers: numbers{st.LastNumber, map[uint64]bool{}}}
+	l := &Loader{reg: New(opts), given: map[uint64]bool{}}
 	r := l.reg
 	r.state = st
 	r.state.Level = max(st.Level, Level1)
@@ -60,21 +61,17 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	before := uint64(0)
 	for _, inst := range st.Instances {
 		if r.byID[inst.ID] != nil {
-			return nil, damaged("instance %q appears twice", inst.ID)
+			l.fail("instance %q appears twice", inst.ID)
 		}
-		if err := l.numbers.take("an instance", inst.Number, before); err != nil {
-			return nil, err
-		}
-		before = inst.Number
+		before = l.take("an instance", inst.Number, before)
 		r.newInstance(inst)
 	}
 	for i := range st.Workers {
-		if err := l.loadWorker(&st.Workers[i]); err != nil {
-			return nil, err
-		}
+		l.loadWorker(&st.Workers[i])
 	}
-	if err := r.events.load(&st, &l.numbers); err != nil {
-		return nil, err
+	l.loadEvents(&st)
+	if l.err != nil {
+		return nil, l.err
 	}
 	for _, m := range st.Members {
 		r.SetMember(m)
@@ -85,21 +82,20 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	return l, nil
 }
 
-func (l *Loader) loadWorker(ws *WorkerState) error {
+func (l *Loader) loadWorker(ws *WorkerState) {
 	inst := l.reg.byID[ws.Instance]
 	if inst == nil {
-		return damaged("worker %q/%d does not belong to an instance", ws.Instance, ws.Worker)
+		l.fail("worker %q/%d does not belong to an instance", ws.Instance, ws.Worker)
+		return
+	}
+	if l.reg.workers[ws.WorkerRef] != nil {
+		l.fail("worker %q/%d appears twice", ws.Instance, ws.Worker)
 	}
 	before := uint64(0)
 	if n := len(inst.workers); n > 0 {
 		before = inst.workers[n-1].Number
 	}
-	if l.reg.workers[ws.WorkerRef] != nil {
-		return damaged("worker %q/%d appears twice", ws.Instance, ws.Worker)
-	}
-	if err := l.numbers.take("a worker", ws.Number, before); err != nil {
-		return err
-	}
+	l.take("a worker", ws.Number, before)
 	w := l.reg.newWorker(inst, *ws)
 	w.WorkerState.Streams = nil
 	w.Suspect.Store(ws.Suspect)
@@ -107,13 +103,9 @@ func (l *Loader) loadWorker(ws *WorkerState) error {
 	w.setPeer(ws.PeerInitURL)
 	before = 0
 	for i := range ws.Streams {
-		if err := l.numbers.take("a stream", ws.Streams[i].Number, before); err != nil {
-			return err
-		}
-		before = ws.Streams[i].Number
+		before = l.take("a stream", ws.Streams[i].Number, before)
 		l.loadStream(w, &ws.Streams[i])
 	}
-	return nil
 }
 
 func (l *Loader) loadStream(w *worker, ss *StreamState) {
@@ -139,20 +131,17 @@ func (l *Loader) loadStream(w *worker, ss *StreamState) {
 	st.Sync = y
 }
 
-// load takes the events of a state.
-func (l *eventLog) load(st *State, given *numbers) error {
-	finished, before := make(map[uint64]*EventEntry), uint64(0)
+func (l *Loader) loadEvents(st *State) {
+	events, finished, before := &l.reg.events, make(map[uint64]*EventEntry), uint64(0)
 	for _, entry := range st.Events {
 		e := &EventEntry{entry.Number, entry.clone()}
-		if err := given.take("an event", e.Number, before); err != nil {
-			return err
-		}
+		before = l.take("an event", e.Number, before)
 		awaited := e.Confirm != nil && len(e.Confirm.Ranks) > 0
-		if l.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) || e.Confirmed != "" && !e.State.Final() {
-			return damaged("event %q appears twice, or is %s and to be confirmed as %q", e.ID, e.State, e.Confirmed)
+		if events.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) ||
+			e.Confirmed != "" && !e.State.Final() {
+			l.fail("event %q appears twice, or is %s and to be confirmed as %q", e.ID, e.State, e.Confirmed)
 		}
-		before = e.Number
-		l.add(e)
+		events.add(e)
 		if e.State.Final() {
 			finished[e.Number] = e
 		}
@@ -160,18 +149,18 @@ func (l *eventLog) load(st *State, given *numbers) error {
 	for _, n := range st.Finished {
 		e := finished[n]
 		if e == nil {
-			return damaged("event number %d is listed as finished but is not, or is listed twice", n)
+			l.fail("event number %d is listed as finished but is not, or is listed twice", n)
+			return
 		}
 		delete(finished, n)
-		l.finished = append(l.finished, e)
+		events.finished = append(events.finished, e)
 		if e.Confirm != nil {
-			l.awaited = append(l.awaited, e)
+			events.awaited = append(events.awaited, e)
 		}
 	}
 	if len(finished) > 0 {
-		return damaged("%d finished events are not listed as such", len(finished))
+		l.fail("%d finished events are not listed as such", len(finished))
 	}
-	return nil
 }
 
 // Add admits a key for the holders of these numbers. holders is not kept.

@@ -31,7 +31,7 @@ func (q *SequenceState) check(o Ops, w *worker) (v findings) {
 	// before this one registered and its numbers happen to fit. Or two replicas' clocks
 	// differ, and the run is this process's. So it is applied, but makes the stream
 	// lossy.
-	early := o.Session != q.Writer && w.after(o.At)
+	early := o.Session != q.Writer && w.registeredAfter(o.At)
 	switch {
 	case q.Begun && first == q.Next, !q.Begun && (first == 0 || w.Adopted):
 		v.lossy = early
@@ -73,13 +73,6 @@ func (q *SequenceState) unnumberedRun(o Ops) (v findings) {
 	}
 	*q = SequenceState{Begun: true, Next: o.First + int64(len(o.Keys)), Writer: o.Session, Counted: q.Counted}
 	return findings{lossy: true, gap: true}
-}
-
-// count reports whether a gap found now is the first of its message.
-func (q *SequenceState) count() bool {
-	first := !q.Counted
-	q.Counted = true
-	return first
 }
 
 // A worker talks to one replica at a time. When it moves to another, operations that the
@@ -129,12 +122,12 @@ func (q *SequenceState) notAhead(at Micros) {
 }
 
 // late returns how many operations at the start of a run are late. The run does not
-// follow the stream's last number and is of another session. Doubtful means that they may
-// not be late after all: they were taken no earlier than the operations that overtook
-// them.
-func (q *SequenceState) late(o Ops, w *worker) (n int, doubtful bool) {
+// follow the stream's last number and is of another session. Dropping them makes the stream
+// lossy if they may not be late after all: they were taken no earlier than the operations
+// that overtook them.
+func (q *SequenceState) late(o Ops, w *worker) (n int, lossy bool) {
 	length := uint64(len(o.Keys))
-	if w.after(o.At) { // from the previous process
+	if w.registeredAfter(o.At) { // from the previous process
 		if o.First < q.Next { // the result must not depend on where runs are cut
 			return int(min(length, distance(o.First, q.Next))), false
 		}
@@ -151,10 +144,10 @@ func (q *SequenceState) late(o Ops, w *worker) (n int, doubtful bool) {
 		}
 		q.extend(h.Until, o.At)
 	}
-	doubtful = h.Extended || o.At >= h.Until-lateWait
+	lossy = h.Extended || o.At >= h.Until-lateWait
 	n = int(min(length, distance(o.First, h.To)))
 	q.fill(i, o.First, o.First+int64(n))
-	return n, doubtful
+	return n, lossy
 }
 
 // extend prolongs the wait for the skipped numbers that were waited for until then. If some
@@ -188,12 +181,6 @@ func (q *SequenceState) fill(i int, from, to int64) {
 // forgetHoles forgets the lowest beyond maxHoles.
 func (q *SequenceState) forgetHoles() {
 	q.Holes = slices.Delete(q.Holes, 0, max(0, len(q.Holes)-maxHoles))
-}
-
-// before returns the first n operations of the run.
-func (o Ops) before(n int) Ops {
-	o.Keys = o.Keys[:n]
-	return o
 }
 
 // after returns the run without its first n operations.

@@ -48,7 +48,9 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 		return OpsResult{Refused: refused}
 	}
 	if st.Sequence.zeroAgain(o) && len(o.Keys) > 1 {
-		r.applyOne(st, o.before(1))
+		zero := o
+		zero.Keys = o.Keys[:1]
+		r.applyOne(st, zero)
 		o = o.after(1)
 		o.Continues = true
 	}
@@ -74,7 +76,8 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 			w.rivals.back(o.At)
 		}
 		st.left = next
-		if st.Sequence.count() {
+		if !st.Sequence.Counted { // the first gap of its message
+			st.Sequence.Counted = true
 			st.Gaps++
 			r.state.Gaps++
 		}

@@ -38,7 +38,7 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 		return SyncStartResult{Reason: fmt.Sprintf("batch count is %d: it must be from 0 to %d",
 			s.BatchCount, MaxSyncBatches)}
 	}
-	if w.after(s.At) {
+	if w.registeredAfter(s.At) {
 		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d has registered since", s.Stream.Instance, s.Stream.Worker)}
 	}
 	if st := w.stream(s.Stream.Location); st != nil {
@@ -68,7 +68,7 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 // startAgain answers a start that is repeated or late. said reports whether this is one.
 func (st *stream) startAgain(s SyncStart) (res SyncStartResult, said bool) {
 	switch y := st.Sync; {
-	case y != nil && y.ID == s.SyncID:
+	case st.runs(s.SyncID):
 		if y.BatchCount != s.BatchCount { // no worker does this, so its list is not to be trusted
 			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, batchSet{}, false, true
 		}
@@ -77,7 +77,7 @@ func (st *stream) startAgain(s SyncStart) (res SyncStartResult, said bool) {
 		return SyncStartResult{Reason: fmt.Sprintf("sync %q has begun since", y.ID)}, true
 	case y != nil || st.SyncedAt == 0: // another one begins, or the first
 		return SyncStartResult{}, false
-	case st.LastSync == s.SyncID && st.Synced:
+	case st.completed(s.SyncID):
 		return SyncStartResult{Accepted: true}, true // its status says that it is complete
 	case st.LastSync == s.SyncID:
 		return SyncStartResult{Reason: fmt.Sprintf("sync %q was given up: begin another one", s.SyncID)}, true
@@ -94,8 +94,8 @@ func (r *Registry) SyncBatch(b SyncBatch) SyncResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	st := r.syncOf(b.Stream, b.SyncID)
-	if st == nil {
+	st := r.streamOf(b.Stream)
+	if !st.runs(b.SyncID) {
 		return SyncResult{Ignored: true}
 	}
 	s := st.Sync
@@ -115,13 +115,10 @@ func (r *Registry) SyncEnd(e SyncEnd) SyncResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	st := r.syncOf(e.Stream, e.SyncID)
-	if st == nil {
-		done := r.streamOf(e.Stream)
-		if done != nil && done.Synced && done.LastSync == e.SyncID {
-			return SyncResult{Complete: true} // a repeated End
-		}
-		return SyncResult{Ignored: true}
+	st := r.streamOf(e.Stream)
+	if !st.runs(e.SyncID) {
+		repeated := st.completed(e.SyncID)
+		return SyncResult{Complete: repeated, Ignored: !repeated}
 	}
 	st.Sync.Ended = true
 	return SyncResult{Complete: r.completeSync(st, e.At)}
@@ -137,7 +134,7 @@ func (r *Registry) SyncAwaitsEnd(ref WorkerRef, syncID string) (end SyncEnd, awa
 		return SyncEnd{}, false
 	}
 	for _, st := range w.Streams {
-		if s := st.Sync; s != nil && s.ID == syncID && !s.Ended && s.BatchCount > 0 && s.missing() == 0 {
+		if s := st.Sync; st.runs(syncID) && !s.Ended && s.BatchCount > 0 && s.missing() == 0 {
 			return SyncEnd{Stream: st.ref(), SyncID: s.ID, TotalKeys: s.TotalKeys}, true
 		}
 	}
@@ -232,13 +229,11 @@ func (r *Registry) streamOf(ref StreamRef) *stream {
 	return nil
 }
 
-// syncOf finds the stream whose running sync has this id.
-func (r *Registry) syncOf(ref StreamRef, id string) *stream {
-	if st := r.streamOf(ref); st != nil && st.Sync != nil && st.Sync.ID == id {
-		return st
-	}
-	return nil
-}
+// runs reports whether a stream, which may be nil, is in the sync with this id.
+func (st *stream) runs(id string) bool { return st != nil && st.Sync != nil && st.Sync.ID == id }
+
+// completed reports whether the last sync that has ended there has this id, and was not given up.
+func (st *stream) completed(id string) bool { return st != nil && st.Synced && st.LastSync == id }
 
 // batchSet is the set of batches received, as bits: a million of them are searched for gaps under the lock. Its memory
 // follows what was received, not what was announced.

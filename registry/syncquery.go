@@ -21,7 +21,7 @@ func (r *Registry) SyncWanted(ref WorkerRef) (owed Owed, wanted bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	w := r.workers[ref]
-	if w == nil || w.Wanted == "" || w.syncing() || w.rivals.at(r.state.Time) {
+	if w == nil || w.Wanted == "" || w.syncing() || w.rivals.active(r.state.Time) {
 		return Owed{}, false
 	}
 	return Owed{Reason: w.Wanted, Failures: w.SyncFailures, FailedAt: w.SyncFailed, Started: w.syncsStarted}, true
@@ -33,7 +33,7 @@ func (r *Registry) SyncAccepted(ref StreamRef, syncID string) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	st := r.streamOf(ref)
-	return st != nil && (st.Sync != nil && st.Sync.ID == syncID || st.Sync == nil && st.Synced && st.LastSync == syncID)
+	return st.runs(syncID) || st.completed(syncID) && st.Sync == nil
 }
 
 // SyncStatus returns the state of a worker's full sync at the given time. The worker may
@@ -52,13 +52,13 @@ func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStat
 	}
 	for _, st := range w.Streams {
 		switch {
-		case st.Sync != nil && st.Sync.ID == syncID:
+		case st.runs(syncID):
 			s.MissingBatches = st.Sync.firstMissing(MaxMissingListed)
 			s.Complete = false
 			age := now - st.Sync.Started
 			s.CanExitFreeze = age > repairWait || age > stragglerWait && s.Progress >= r.opts.SyncThreshold
 			return s
-		case st.Synced && st.LastSync == syncID:
+		case st.completed(syncID):
 			s.Complete, s.CanExitFreeze = true, true
 		}
 	}
