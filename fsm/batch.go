@@ -108,23 +108,6 @@ func (b *Batch) add(write func(), size int, names ...string) int {
 // same number: the registry applies each number of a session only once.
 func (b *Batch) Encode(number uint64, at registry.Micros) []byte {
 	f := codec.Fields{Out: appendHeader(make([]byte, 0, b.Len()), TypeWorkerBatch)}
-	b.records.names.batch(&f, &batchHead{b.session, number, at, b.count})
+	b.records.head(&f, &WorkerBatch{Session: b.session, Number: number, At: at}, b.count)
 	return seal(append(f.Out, b.records.f.Out...))
-}
-
-// batchHead is what precedes a worker batch's records.
-type batchHead struct {
-	session registry.SessionID
-	number  uint64
-	at      registry.Micros
-	records int
-}
-
-func (d *dictionary) batch(f *codec.Fields, h *batchHead) {
-	f.Array16((*[16]byte)(&h.session))
-	f.Uint(&h.number)
-	codec.Ints(f, &h.at)
-	d.fields(f, true)
-	codec.Field(f, &h.records, func(c *codec.Reader) int { return c.Count("records", 3) },
-		func(b []byte, n int) []byte { return codec.AppendUint(b, uint64(n)) })
 }

@@ -67,8 +67,8 @@ func BenchmarkDecode10k(b *testing.B) {
 			if r != nil {
 				b.Fatal(r)
 			}
-			body := value.(*codec.Reader)
-			for range d.openBatch(body).records {
+			_, records := d.openBatch(value.(*codec.Reader))
+			for range records {
 				d.next()
 			}
 		}

@@ -132,18 +132,19 @@ func (d *decoder) read(entry []byte, level int) (k kind, value any, r *RefusedEr
 }
 
 // openBatch reads the body of an entry up to the first record.
-func (d *decoder) openBatch(c *codec.Reader) (h batchHead) {
+func (d *decoder) openBatch(c *codec.Reader) (b WorkerBatch, records int) {
 	c.Off = headerSize // also the second time
 	d.f, d.lastAt = codec.Fields{In: c}, 0
-	d.names.batch(&d.f, &h)
-	return h
+	records = d.head(&d.f, &b, 0)
+	return b, records
 }
 
 // checkBatch reads all records and keeps nothing: after it, reading them again
 // cannot fail. It does not touch the keys, so it costs a few nanoseconds a record.
 func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
 	d.skipKeys = true
-	for range d.openBatch(c).records {
+	_, records := d.openBatch(c)
+	for range records {
 		if d.next(); c.Err != nil {
 			break
 		}
@@ -154,9 +155,8 @@ func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
 
 // collect copies all records of a batch that has been checked.
 func (d *decoder) collect(c *codec.Reader) WorkerBatch {
-	h := d.openBatch(c)
-	b := WorkerBatch{Session: h.session, Number: h.number, At: h.at}
-	for range h.records {
+	b, records := d.openBatch(c)
+	for range records {
 		d.scratch = nil // each has keys of its own
 		record := d.next()
 		if o, ok := record.(*registry.Ops); ok {

@@ -203,19 +203,20 @@ func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
 // applyBatch applies a worker batch that has been checked, unless it was applied
 // before.
 func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
-	reg, h := f.Registry(), f.dec.openBatch(c)
-	if !reg.AcceptBatch(h.session, h.number) {
+	reg := f.Registry()
+	b, records := f.dec.openBatch(c)
+	if !reg.AcceptBatch(b.Session, b.Number) {
 		f.counts.Duplicates++
 		return BatchResult{Duplicate: true}
 	}
-	out := BatchResult{Records: make([]RecordResult, h.records)}
+	out := BatchResult{Records: make([]RecordResult, records)}
 	operations := 0
 	for i := range out.Records {
 		res := &out.Records[i]
 		switch r := f.dec.next().(type) {
 		case *registry.Ops:
 			operations += len(r.Keys)
-			r.Session = h.session
+			r.Session = b.Session
 			res.Ops = reg.ApplyOps(*r)
 		case registry.Registration:
 			res.Register = reg.Register(r)

@@ -31,6 +31,19 @@ type records struct {
 	run      registry.Ops   // the latest one
 }
 
+// head has what precedes the records, and returns how many these are; a writer says so.
+func (x *records) head(f *codec.Fields, b *WorkerBatch, count int) int {
+	f.Array16((*[16]byte)(&b.Session))
+	f.Uint(&b.Number)
+	codec.Ints(f, &b.At)
+	x.names.fields(f, true)
+	if f.In != nil {
+		return f.In.Count("records", 3)
+	}
+	f.Out = codec.AppendUint(f.Out, uint64(count))
+	return count
+}
+
 // next reads a record. It is one of those of a WorkerBatch, but a *registry.Ops: these are so many that their memory
 // is used again, as that of all keys is.
 func (x *records) next() any {
