@@ -34,8 +34,8 @@ func (e *RefusedError) Error() string {
 type advice string
 
 const (
-	damaged advice = "this replica's log is damaged here: stop the replica, wipe its data directory and let it rejoin, " +
-		"or restore the cluster from a snapshot if every replica reports this"
+	damaged advice = "this replica's log is damaged here: stop the replica, wipe its data directory and let it " +
+		"rejoin, or restore the cluster from a snapshot if every replica reports this"
 	unknown  advice = "a newer build wrote it: upgrade this replica; its data is intact"
 	panicked advice = "this replica applies nothing after it: report this with the entry's index and the stack in " +
 		"the log, and restore from a snapshot with a build that has the fix"

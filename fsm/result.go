@@ -54,17 +54,11 @@ const (
 // in it, if there was one (errors.As finds it).
 type RemoteError struct {
 	Words   string
-	refused *RefusedError
+	refused error
 }
 
 func (e *RemoteError) Error() string { return e.Words }
-
-func (e *RemoteError) Unwrap() error {
-	if e.refused == nil {
-		return nil // not a nil *RefusedError
-	}
-	return e.refused
-}
+func (e *RemoteError) Unwrap() error { return e.refused }
 
 // AppendResult appends a BatchResult, a PlaneResult or an error, in the form that
 // DecodeResult reads. Other results have no encoding, because only such entries are

@@ -286,17 +286,11 @@ func (r *Registry) confirmMoves(at Micros) {
 
 // unreported returns the ranks that should hold the moved chunk but do not.
 func (r *Registry) unreported(e *EventEntry) []int64 {
-	var held []int64
+	missing := slices.Clone(e.Confirm.Ranks)
 	for _, h := range r.idx.Holders(uint64(e.Confirm.Key)) {
 		st, at := h.V, e.Dest
 		if h.Visible() && st.worker.Instance == at.Instance && (st.Location == at.Location || at.Location == "") {
-			held = append(held, st.worker.Worker)
-		}
-	}
-	var missing []int64
-	for _, rank := range e.Confirm.Ranks {
-		if !slices.Contains(held, rank) {
-			missing = append(missing, rank)
+			missing = slices.DeleteFunc(missing, func(rank int64) bool { return rank == st.worker.Worker })
 		}
 	}
 	return missing

@@ -73,7 +73,8 @@ const registrationWait = 30 * second
 func (w *worker) repeats(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
-		w.IP == g.IP && w.Port == g.Port && (url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
+		w.IP == g.IP && w.Port == g.Port &&
+		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
 // hear records signs of life; heartbeat is 0 when none of them was a heartbeat.
@@ -222,7 +223,8 @@ func (r *Registry) deregister(w *worker, at Micros, why string) {
 // whyFull says why an instance can take no further worker; it is empty if it can.
 func (r *Registry) whyFull(instance string) (refused string) {
 	if n := len(r.workers); n >= r.opts.MaxWorkers {
-		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker timeout", n)
+		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker "+
+			"timeout", n)
 	}
 	if inst := r.byID[instance]; inst != nil && len(inst.workers) >= r.opts.MaxRanks {
 		return fmt.Sprintf("instance %q has %d workers, which is the limit: give each engine an instance id of its own",

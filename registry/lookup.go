@@ -61,7 +61,8 @@ func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found boo
 			continue
 		}
 		best, found = run, true
-		hit = P2PHit{Instance: w.Instance, Location: run.stream.Location, Chunks: s.ends[run.steps-1], PeerInitURL: *url}
+		hit = P2PHit{Instance: w.Instance, Location: run.stream.Location, Chunks: s.ends[run.steps-1],
+			PeerInitURL: *url}
 	}
 	return hit, found
 }
@@ -75,9 +76,16 @@ func comparePeers(a, b *streamRun, rank int64, now Micros) int {
 		falseFirst(aw.quietSince(now) != 0, bw.quietSince(now) != 0),
 		falseFirst(a.stream.Lossy.Load(), b.stream.Lossy.Load()),
 		cmp.Compare(b.steps, a.steps),
-		cmp.Compare(aw.instance.Number, bw.instance.Number),
-		cmp.Compare(aw.Number, bw.Number),
-		cmp.Compare(a.stream.Number, b.stream.Number),
+		compareStreams(a.stream, b.stream),
+	)
+}
+
+// compareStreams orders by registration, then by first use of the location.
+func compareStreams(a, b *stream) int {
+	return cmp.Or(
+		cmp.Compare(a.worker.instance.Number, b.worker.instance.Number),
+		cmp.Compare(a.worker.Number, b.worker.Number),
+		cmp.Compare(a.Number, b.Number),
 	)
 }
 
@@ -118,18 +126,9 @@ func (r *Registry) Empty() bool { return r.idx.Len() == 0 }
 // location. It is for users and tests; Search is faster.
 func (r *Registry) Holders(k Key) []StreamRef {
 	var streams []*stream
-	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) {
-		if !slices.Contains(streams, st) {
-			streams = append(streams, st)
-		}
-	})
-	slices.SortFunc(streams, func(a, b *stream) int {
-		return cmp.Or(
-			cmp.Compare(a.worker.instance.Number, b.worker.instance.Number),
-			cmp.Compare(a.worker.Number, b.worker.Number),
-			cmp.Compare(a.Number, b.Number),
-		)
-	})
+	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) { streams = append(streams, st) })
+	slices.SortFunc(streams, compareStreams)
+	streams = slices.Compact(streams)
 	out := make([]StreamRef, len(streams))
 	for i, st := range streams {
 		out[i] = st.ref()

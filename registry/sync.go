@@ -30,16 +30,17 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	w := r.workers[s.Stream.WorkerRef]
+	ref := s.Stream.WorkerRef
+	w := r.workers[ref]
 	if w == nil {
-		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d is not registered", s.Stream.Instance, s.Stream.Worker)}
+		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d is not registered", ref.Instance, ref.Worker)}
 	}
 	if s.BatchCount < 0 || s.BatchCount > MaxSyncBatches {
 		return SyncStartResult{Reason: fmt.Sprintf("batch count is %d: it must be from 0 to %d",
 			s.BatchCount, MaxSyncBatches)}
 	}
 	if w.registeredAfter(s.At) {
-		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d has registered since", s.Stream.Instance, s.Stream.Worker)}
+		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d has registered since", ref.Instance, ref.Worker)}
 	}
 	if st := w.stream(s.Stream.Location); st != nil {
 		if res, said := st.startAgain(s); said {

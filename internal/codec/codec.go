@@ -50,13 +50,6 @@ func CutText(s string) string {
 	return s
 }
 
-func AppendBool(dst []byte, v bool) []byte {
-	if v {
-		return append(dst, 1)
-	}
-	return append(dst, 0)
-}
-
 // Reader reads what the append functions wrote. The first error stays, and later reads
 // return zeros. So a decoder is a plain list of reads, and checks err only where a value
 // controls an allocation or a loop.
@@ -161,18 +154,6 @@ func (c *Reader) Byte() byte {
 	return c.Data[c.Off-1]
 }
 
-func (c *Reader) Bool() bool {
-	switch c.Byte() {
-	case 0:
-		return false
-	case 1:
-		return true
-	}
-	c.Off--
-	c.Fail("boolean %d, want 0 or 1", c.Data[c.Off])
-	return false
-}
-
 // RawString returns the bytes of a string, inside the cursor's data.
 func (c *Reader) RawString(what string, limit int) []byte {
 	n := c.Uint()
@@ -185,8 +166,7 @@ func (c *Reader) RawString(what string, limit int) []byte {
 	return c.Bytes(int(n))
 }
 
-// Name reads an identifier, text free text; both are copies.
-func (c *Reader) Name(what string) string { return string(c.RawString(what, MaxName)) }
+// Text reads free text, as a copy.
 func (c *Reader) Text(what string) string { return string(c.RawString(what, MaxText)) }
 
 // End reports an error if bytes are left over.
@@ -218,9 +198,4 @@ func (c *Reader) Fixed64() uint64 {
 		return 0
 	}
 	return binary.LittleEndian.Uint64(b)
-}
-
-func (c *Reader) Array16() (a [16]byte) {
-	copy(a[:], c.Bytes(len(a)))
-	return a
 }

@@ -106,7 +106,11 @@ func (f *Fields) Array16(v *[16]byte) {
 	if f.Hash != nil {
 		f.number(uint64(len(v)))
 	}
-	Field(f, v, (*Reader).Array16, func(b []byte, v [16]byte) []byte { return append(b, v[:]...) })
+	if f.In != nil {
+		copy(v[:], f.In.Bytes(len(v)))
+	} else {
+		f.Out = append(f.Out, v[:]...)
+	}
 }
 
 // Count is a signed number that is not negative.
@@ -139,7 +143,14 @@ func (f *Fields) Byte(v *uint8) {
 }
 
 // Bool takes a byte for itself.
-func (f *Fields) Bool(v *bool) { Field(f, v, (*Reader).Bool, AppendBool) }
+func (f *Fields) Bool(v *bool) {
+	if f.In == nil {
+		f.Out = append(f.Out, byte(Pack(v)))
+	} else if b := f.In.Byte(); !Unpack(uint64(b), v) {
+		f.In.Off--
+		f.In.Fail("boolean %d, want 0 or 1", b)
+	}
+}
 
 // Flags are the bits of one byte, the lowest first.
 func (f *Fields) Flags(all ...*bool) {
