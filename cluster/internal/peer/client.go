@@ -45,13 +45,13 @@ func (t Target) String() string {
 // host name. Each connection thus belongs to one node at one address, and to the cluster
 // that this replica named in its hello.
 func (t Target) host(cluster string) string {
-	return hex.EncodeToString([]byte(t.ID + "\x00" + t.Addr + "\x00" + cluster))
+	return hex.EncodeToString([]byte(cluster + "\x00" + t.ID + "\x00" + t.Addr))
 }
 
 func targetOf(host string) Target {
 	b, _ := hex.DecodeString(host)
-	parts := strings.Split(string(b), "\x00")
-	return Target{parts[0], parts[1]}
+	parts := strings.SplitN(string(b), "\x00", 3) // an address may contain anything
+	return Target{parts[1], parts[2]}
 }
 
 // pool returns a client for requests over the port.

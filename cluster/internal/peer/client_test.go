@@ -157,3 +157,15 @@ func TestCall_Unreachable(t *testing.T) {
 		t.Errorf("whoever is there: %v, want that it has no such path", err)
 	}
 }
+
+// What is dialled is the address as it was given. Otherwise a replica would answer a request to join at an address
+// that raft cannot dial.
+func TestTarget_Host(t *testing.T) {
+	for _, to := range []Target{{"n1", "a:9400"}, {"", "[::1]:9400"}, {"n1", "a:9400\x00"}, {"n1", "a\x00b:9400"}} {
+		for _, cluster := range []string{"", "c"} {
+			if got := targetOf(to.host(cluster)); got != to {
+				t.Errorf("%q in cluster %q is dialled as %q", to, cluster, got)
+			}
+		}
+	}
+}
