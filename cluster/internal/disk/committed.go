@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
-	"io"
 	"io/fs"
 	"os"
 )
@@ -35,23 +34,16 @@ func (d *Dir) OpenCommitted() (*Committed, error) {
 }
 
 // Load returns the zero value if there is none.
-func (c *Committed) Load() (e EntryID, err error) {
-	text := make([]byte, 64)
-	n, err := c.file.ReadAt(text, 0)
-	if err != nil && !errors.Is(err, io.EOF) {
-		return EntryID{}, err
-	}
-	return parseEntryID(text[:n])
-}
+func (c *Committed) Load() (EntryID, error) { return readCommitted(c.file.Name()) }
 
-// parseEntryID returns the zero value for no text.
-func parseEntryID(text []byte) (e EntryID, err error) {
-	if len(text) == 0 {
-		return EntryID{}, nil
+func readCommitted(path string) (e EntryID, err error) {
+	text, err := os.ReadFile(path)
+	if err != nil || len(text) == 0 {
+		return EntryID{}, err
 	}
 	_, err = fmt.Sscanf(string(text), "%d %d", &e.Index, &e.Term)
 	if err != nil || !bytes.Equal(text, e.appendText(nil)) {
-		return EntryID{}, fmt.Errorf("%s contains %q, want an index, a term and their checksum", CommittedFile, text)
+		return EntryID{}, fmt.Errorf("%s contains %.64q, want an index, a term and their checksum", CommittedFile, text)
 	}
 	return e, nil
 }

@@ -203,18 +203,10 @@ func (d *Dir) checkVersion() error {
 		return err
 	}
 	if text == "" {
-		entries, err := os.ReadDir(d.Path)
-		if err != nil {
-			return DirError(d.Path, "%w", err)
-		}
-		for _, e := range entries {
-			switch e.Name() {
-			case dirlock.FileName, VersionFile + ".new", "lost+found": // a new file system contains lost+found
-			default:
-				return DirError(d.Path,
-					"it contains %q but no %s file, so it is not a kvctrl data directory; name an empty or new directory "+
-						"with --data-dir", e.Name(), VersionFile)
-			}
+		const hint = " but no VERSION file, so it is not a kvctrl data directory; " +
+			"name an empty or new directory with --data-dir"
+		if err := d.mustBeEmpty(hint); err != nil {
+			return err
 		}
 		return d.Write(VersionFile, strconv.Itoa(Version))
 	}
@@ -231,6 +223,22 @@ func (d *Dir) checkVersion() error {
 			"it has format %d, from a build before the first release, and this program reads format %d: name an empty "+
 				"directory with --data-dir. One of several replicas then gets the state from the others, a single one "+
 				"from its workers", version, Version)
+	}
+	return nil
+}
+
+// mustBeEmpty returns an error that names a file in the directory, followed by the hint, if there is one.
+func (d *Dir) mustBeEmpty(hint string) error {
+	entries, err := os.ReadDir(d.Path)
+	if err != nil {
+		return DirError(d.Path, "%w", err)
+	}
+	for _, e := range entries {
+		switch e.Name() {
+		case dirlock.FileName, VersionFile + ".new", "lost+found": // a new file system contains lost+found
+		default:
+			return DirError(d.Path, "it contains %q%s", e.Name(), hint)
+		}
 	}
 	return nil
 }

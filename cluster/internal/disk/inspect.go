@@ -53,10 +53,8 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 		}
 	}
 	d.LogBytes = files.LogBytes()
-	if text, err := os.ReadFile(files.File(CommittedFile)); err == nil {
-		committed, _ := parseEntryID(text) // a replica believes nothing of a damaged one, either
-		d.Committed = committed.Index
-	}
+	committed, _ := readCommitted(files.File(CommittedFile)) // a replica believes nothing of a damaged one, either
+	d.Committed = committed.Index
 	from, err := d.readSnapshot(files, state)
 	if err != nil {
 		return nil, DirError(path, "%w", err)

@@ -41,21 +41,15 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 	if err := os.MkdirAll(d.Path, 0o700); err != nil {
 		return "", DirError(d.Path, "%w", err)
 	}
-	entries, err := os.ReadDir(d.Path)
-	if err != nil {
-		return "", DirError(d.Path, "%w", err)
-	}
-	for _, e := range entries {
-		if e.Name() != dirlock.FileName && e.Name() != "lost+found" {
-			return "", DirError(d.Path, "it contains %q: a backup is only restored into an empty directory", e.Name())
-		}
+	files := &Dir{Path: d.Path}
+	if err := files.mustBeEmpty(": a backup is only restored into an empty directory"); err != nil {
+		return "", err
 	}
 	lock, err := dirlock.Acquire(d.Path)
 	if err != nil {
 		return "", DirError(d.Path, "%w", err)
 	}
 	defer func() { err = errors.Join(err, lock.Release()) }()
-	files := &Dir{Path: d.Path}
 	defer func() {
 		if err != nil { // so that it can be tried again
 			for _, name := range []string{SnapshotDir, NodeIDFile, ClusterIDFile, RestoredFile, VersionFile} {

@@ -17,7 +17,7 @@ import (
 const (
 	// MaxBody is the limit for the body of most requests.
 	MaxBody = 64 << 10
-	// bodyTimeout is how long a body may take to arrive, and writeTimeout how
+	// bodyTimeout is how long a request may take to arrive, and writeTimeout how
 	// long one write of a response may take.
 	bodyTimeout  = 10 * time.Second
 	writeTimeout = 10 * time.Second
@@ -85,6 +85,7 @@ func (p *Port) newServer() (*http.ServeMux, *http.Server) {
 	return routes, &http.Server{
 		Handler:           http.HandlerFunc(p.serve),
 		ReadHeaderTimeout: helloTimeout,
+		ReadTimeout:       bodyTimeout, // net/http lifts it at the end of the body
 		IdleTimeout:       idleLimit,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          p.Log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Warn}),
@@ -121,31 +122,7 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 			self.NodeID, self.ClusterID, from.ClusterID, r.URL.Path)})
 		return
 	}
-	if r.Body != http.NoBody {
-		control := http.NewResponseController(w)
-		if control.SetReadDeadline(time.Now().Add(bodyTimeout)) != nil {
-			return // the connection is closed
-		}
-		r.Body = timedBody{r.Body, control}
-	}
 	p.routes.ServeHTTP(w, r)
-}
-
-// timedBody removes the deadline at the end of the body: if it expired later, net/http would
-// conclude that the client had disconnected.
-type timedBody struct {
-	io.ReadCloser
-	control *http.ResponseController
-}
-
-func (b timedBody) Read(p []byte) (int, error) {
-	n, err := b.ReadCloser.Read(p)
-	if err == io.EOF {
-		if err := b.control.SetReadDeadline(time.Time{}); err != nil {
-			return n, err
-		}
-	}
-	return n, err
 }
 
 func answer(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {

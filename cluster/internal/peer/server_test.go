@@ -194,3 +194,24 @@ func TestPort_SlowRequests(t *testing.T) {
 		}
 	})
 }
+
+// The time for a request to arrive does not limit the work on it.
+func TestPort_WorkOutlastsTheBodyTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		work := func(ctx context.Context, _ Identity, _ []byte) ([]byte, error) {
+			<-time.After(2 * bodyTimeout)
+			return nil, ctx.Err()
+		}
+		p := startPort(t, Config{Network: net.Host("a"), Listen: "a:1"}, "n1", "c", at("/x", work),
+			below("/rest/", func(w http.ResponseWriter, r *http.Request) { answer(w, r, MaxBody, work) }))
+		q := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
+		for _, path := range []string{"/x", "/rest/x"} {
+			for _, size := range []int{0, 1, MaxBody} {
+				if _, err := q.Call(ctxFor(t, patience), p.target(), path, make([]byte, size)); err != nil {
+					t.Errorf("%s with %d bytes: %v", path, size, err)
+				}
+			}
+		}
+	})
+}
