@@ -77,7 +77,7 @@ func (n *Node) close(ctx context.Context) error {
 		step("proposals", drainLimit, func(ctx context.Context) error { n.futures.Wait(ctx); return nil })
 	}
 	shutdown := n.raft.Shutdown()
-	close(n.gone)
+	n.giveUp(ErrStopped)
 	// Before waiting for raft, because a stalled peer would block its goroutines.
 	step("peer port", shutdownLimit, func(ctx context.Context) error {
 		err := within(ctx, n.parts.transport.Close)

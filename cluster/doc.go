@@ -31,8 +31,8 @@
 //     removal
 //   - one that tracks the leader from raft's observations
 //   - one that makes raft check for a dead leader in time
-//   - one that watches the size of the log and the free disk space
-//   - one that keeps track of staleness
+//   - one that takes snapshots, and one that watches the free disk space
+//   - one that reports to the leader
 //   - one that lets reads begin, and some that contact the other members at the start
 //   - one for each outstanding proposal, and up to two for the shared rounds of
 //     linearizable reads

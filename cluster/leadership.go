@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/pause"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -26,72 +28,41 @@ const retryTerm = 2 * time.Second
 // "gained" after "gained" means lost and gained again: stop, then start. Owner: Node,
 // until it stops. It blocks while the work of a term ends.
 func (n *Node) lead() {
-	var t *term // the running term
-	stop := func(cause error) {
-		if t != nil {
-			t.stop(cause)
-			t = nil
-		}
-	}
-	defer func() { stop(errClosed) }()
-	var retry <-chan time.Time
+	stop := func(cause error) {} // cancels the leader's work, and waits until all of it has ended
 	for {
-		var failed <-chan error
-		if t != nil {
-			failed = t.ended
-		}
 		select {
 		case <-n.life.Done():
+			stop(errClosed)
 			return
 		case gained := <-n.raft.LeaderCh():
 			stop(errLost)
-			retry = nil
-			if gained {
-				t = n.beginTerm()
-			}
-		case err := <-failed:
-			stop(err)
-			if errors.Is(err, errReplaced) {
-				n.log.Info("the leader's work begins anew", "because", err)
-				retry = time.After(0)
+			if !gained {
 				continue
 			}
-			n.log.Warn("the leader's work failed; handing over leadership", "error", err)
-			n.handOver(context.Background())
-			retry = time.After(retryTerm)
-		case <-retry:
-			retry = nil
-			if n.raft.State() == raft.Leader {
-				t = n.beginTerm()
+			ctx, cancel := context.WithCancelCause(context.Background())
+			var work sync.WaitGroup
+			work.Go(func() { n.keepLeading(ctx) })
+			stop = func(cause error) {
+				cancel(cause)
+				work.Wait()
 			}
 		}
 	}
 }
 
-// term is the leader's work in one term.
-type term struct {
-	cancel context.CancelCauseFunc
-	ended  chan error // closed when all its goroutines have ended; gets an error before if the work cannot continue
-}
-
-// stop cancels the work and waits until all of it has ended.
-func (t *term) stop(cause error) {
-	t.cancel(cause)
-	<-t.ended
-}
-
-func (n *Node) beginTerm() *term {
-	ctx, cancel := context.WithCancelCause(context.Background())
-	t := &term{cancel, make(chan error, 1)}
-	// Owner: the leadership loop; ends with ctx, or when the work fails.
-	go func() {
-		defer close(t.ended)
-		defer cancel(nil)
-		if err := n.runTerm(ctx); err != nil && ctx.Err() == nil {
-			t.ended <- err
+// keepLeading does the leader's work, and begins it anew if it ends while this node still leads.
+func (n *Node) keepLeading(ctx context.Context) {
+	for ctx.Err() == nil && n.raft.State() == raft.Leader {
+		switch err := n.runTerm(ctx); {
+		case ctx.Err() != nil:
+		case errors.Is(err, errReplaced):
+			n.log.Info("the leader's work begins anew", "because", err)
+		default:
+			n.log.Warn("the leader's work failed; handing over leadership", "error", err)
+			n.handOver(context.Background())
+			pause.For(ctx, retryTerm)
 		}
-	}()
-	return t
+	}
 }
 
 // termBegin is the first entry of a term in which this node leads. Once it is applied, everything

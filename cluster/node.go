@@ -37,10 +37,10 @@ type Node struct {
 	store   *disk.WatchedStore
 	machine StateMachine
 
-	founding  *members.Attempt // to found a cluster, which an earlier run has left
-	recorded  disk.EntryID     // the newest entry known to be committed before the start
-	whole     chan struct{}    // closed when reads may begin
-	wholeOnce sync.Once
+	founding    *members.Attempt // to found a cluster, which an earlier run has left
+	recorded    disk.EntryID     // the newest entry known to be committed before the start
+	whole       context.Context  // ends when reads may begin
+	becomeWhole context.CancelFunc
 
 	view       view
 	leaderLost chan struct{} // a connection from the leader has ended
@@ -56,7 +56,7 @@ type Node struct {
 	limits     seldom.Limiter // for warnings, by kind
 	port       *peer.Port
 	snapshots  *snapshots
-	freeBytes  atomic.Int64 // on the disk, when watch last looked; 0 before
+	freeBytes  atomic.Int64 // on the disk, when watchDisk last looked; 0 before
 	reloading  sync.Mutex   // held by reload
 	levelKept  struct {     // the format level that keepLevel has recorded since the start
 		sync.Mutex // held while it is written
@@ -70,10 +70,10 @@ type Node struct {
 
 	life    context.Context // ends when Close begins
 	stop    context.CancelFunc
-	gone    chan struct{}         // closed when nobody waits for raft's answers any more
+	gone    context.Context // ends when nobody waits for raft's answers any more: in Close, or with a dead disk
+	giveUp  context.CancelCauseFunc
 	closing atomic.Bool           // Close has been called
 	failure atomic.Pointer[error] // the error passed to OnFatal
-	broken  chan struct{}         // closed if that was ErrStore: nothing can be written any more
 
 	transferRefused struct { // since when raft has refused everything because of a transfer
 		sync.Mutex
@@ -124,7 +124,7 @@ func (n *Node) fail(err error) {
 		return
 	}
 	if errors.Is(err, ErrStore) {
-		close(n.broken)
+		n.giveUp(n.failed()) // waiting for a dead disk would delay the end of the process
 	}
 	n.log.Error("fatal error: this replica cannot continue", "error", err)
 	if n.opts.OnFatal != nil {

@@ -110,10 +110,8 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 	case n.slots <- struct{}{}:
 	case <-ctx.Done():
 		return Applied{}, context.Cause(ctx)
-	case <-n.gone:
-		return Applied{}, ErrStopped
-	case <-n.broken:
-		return Applied{}, n.failed()
+	case <-n.gone.Done():
+		return Applied{}, context.Cause(n.gone)
 	}
 	timeout := maxEnqueue
 	if deadline, ok := ctx.Deadline(); ok {
@@ -244,9 +242,7 @@ func (n *Node) await(ctx context.Context, f func() error) error {
 		default:
 			return context.Cause(ctx)
 		}
-	case <-n.gone:
-		return ErrStopped
-	case <-n.broken: // waiting for a dead disk would delay the end of the process
-		return n.failed()
+	case <-n.gone.Done():
+		return context.Cause(n.gone)
 	}
 }

@@ -76,7 +76,7 @@ func (n *Node) Read(ctx context.Context, r Read) (Freshness, error) {
 	case Stale:
 		if r.MinIndex > 0 { // this read may wait
 			select {
-			case <-n.whole:
+			case <-n.Whole():
 			case <-ctx.Done():
 			case <-n.life.Done():
 			}

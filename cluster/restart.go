@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/internal/pause"
 )
 
 // The keys under which raft keeps its term and its vote.
@@ -165,51 +166,32 @@ const startingTick = 5 * time.Millisecond
 // awaitWhole lets reads begin. Owner: Node, until it stops or the state is whole.
 func (n *Node) awaitWhole() {
 	n.loops.Go(func() { n.membership.ContactOthers(n.life) })
-	tick := time.NewTicker(startingTick)
-	defer tick.Stop()
 	began, limit := time.Now(), n.leaderlessLimit()
-	for {
-		if n.caughtUp() {
-			n.becomeWhole()
-			return
-		}
+	for !n.isWhole() && pause.For(n.life, startingTick) {
 		applied := n.machine.Applied()
 		alone := time.Since(began) >= limit && time.Since(n.fresh.lastLed()) >= limit
 		if alone && n.recorded.Index > 0 && applied >= n.recorded.Index {
 			n.log.Warn("no leader found; answering lookups with what this replica knew before it was restarted",
 				"applied", applied)
 			n.becomeWhole()
-			return
-		}
-		select {
-		case <-tick.C:
-		case <-n.whole: // a read has noticed first
-			return
-		case <-n.life.Done():
-			return
 		}
 	}
 }
 
-// caughtUp reports whether the state includes everything that was committed when this node started.
-// That this replica follows a leader proves nothing: it may be one that the others have replaced.
-func (n *Node) caughtUp() bool {
-	s, _ := n.view.get()
-	return s.leading || !n.fresh.since(n.machine.Applied()).Before(n.clock)
+// isWhole reports whether reads may begin. They do, for good, once the state includes everything that was committed
+// when this node started. That it follows a leader proves nothing: the others may have replaced that one.
+func (n *Node) isWhole() bool {
+	if n.whole.Err() == nil {
+		if s, _ := n.view.get(); s.leading || !n.fresh.since(n.machine.Applied()).Before(n.clock) {
+			n.becomeWhole()
+		}
+	}
+	return n.whole.Err() != nil
 }
-
-// becomeWhole lets reads begin, for good.
-func (n *Node) becomeWhole() { n.wholeOnce.Do(func() { close(n.whole) }) }
 
 // starting returns an error until the state is whole.
 func (n *Node) starting() error {
-	select {
-	case <-n.whole:
-		return nil
-	default:
-	}
-	if n.caughtUp() { // awaitWhole has not looked yet
-		n.becomeWhole()
+	if n.isWhole() {
 		return nil
 	}
 	if err := n.membership.Waiting(); err != nil {
@@ -220,4 +202,4 @@ func (n *Node) starting() error {
 
 // Whole returns a channel that closes when reads may begin: from then on, Read without
 // requirements does not return ErrStarting.
-func (n *Node) Whole() <-chan struct{} { return n.whole }
+func (n *Node) Whole() <-chan struct{} { return n.whole.Done() }

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/histogram"
+	"github.com/kvctrl/kvctrl/internal/pause"
 )
 
 // worthSnapshot reports whether a log of so many entries and bytes since the last snapshot
@@ -133,10 +134,7 @@ func (n *Node) writeSnapshot() error {
 	// While a configuration change is on its way to the state machine, raft refuses to
 	// take a snapshot and says so only in the error text. This lasts a few milliseconds.
 	for try := 0; try < 10 && err != nil && strings.HasPrefix(err.Error(), "cannot take snapshot now"); try++ {
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-n.gone:
-		}
+		pause.For(n.gone, 20*time.Millisecond)
 		err = n.raft.Snapshot().Error()
 	}
 	switch {
@@ -151,61 +149,37 @@ func (n *Node) writeSnapshot() error {
 	return err
 }
 
-const (
-	// watchTick is how often the size of the log is checked. Even with 100 MB/s of log,
-	// which is more than a single disk can sustain when every byte is written twice, a
-	// snapshot begins only 100 MB late.
-	watchTick = time.Second
-	// spaceTick is how often the free disk space is checked.
-	spaceTick = 5 * time.Second
-)
+// watchTick is how often the size of the log and the free disk space are checked. Even with 100 MB/s
+// of log, which is more than a single disk can sustain when every byte is written twice, a snapshot
+// begins only 100 MB late.
+const watchTick = time.Second
 
-// watch takes a snapshot when one is due. It stops the node when the disk is nearly full,
-// while an orderly shutdown is still possible. Owner: Node, until it stops.
-func (n *Node) watch() {
-	tick := time.NewTicker(min(watchTick, n.opts.SnapshotInterval))
-	defer tick.Stop()
-	var space, again time.Time
-	taken := make(chan error, 1) // one answer for each snapshot
-	taking := false
-	defer func() {
-		if taking {
-			<-taken
-		}
-	}()
-	for {
-		select {
-		case <-n.life.Done():
-			return
-		case err := <-taken:
-			taking = false
-			if err != nil && n.life.Err() == nil {
-				n.log.Warn("cannot take a snapshot to shorten the log; will retry", "error", err)
-				again = time.Now().Add(n.opts.SnapshotInterval)
-			}
+// takeDueSnapshots takes a snapshot whenever one is due. Owner: Node, until it stops.
+func (n *Node) takeDueSnapshots() {
+	for pause.For(n.life, min(watchTick, n.opts.SnapshotInterval)) {
+		if !n.snapshotDue() {
 			continue
-		case <-tick.C:
 		}
-		now := time.Now()
-		if n.parts.freeBytes != nil && now.Sub(space) >= spaceTick {
-			space = now
-			measure := func() (int64, error) {
-				free, err := n.parts.freeBytes()
-				n.freeBytes.Store(free)
-				return free, err
-			}
-			if err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, measure); errors.Is(err, ErrDiskSpace) {
+		if err := n.takeSnapshot(n.life); err != nil && n.life.Err() == nil {
+			n.log.Warn("cannot take a snapshot to shorten the log; will retry", "error", err)
+			pause.For(n.life, n.opts.SnapshotInterval)
+		}
+	}
+}
+
+// watchDisk stops the node when the disk is nearly full, while an orderly shutdown is still possible:
+// also while a snapshot is written, which may fill it. Owner: Node, until it stops.
+func (n *Node) watchDisk() {
+	for pause.For(n.life, watchTick) {
+		if n.parts.freeBytes != nil {
+			free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.parts.freeBytes)
+			n.freeBytes.Store(free)
+			if errors.Is(err, ErrDiskSpace) {
 				n.fail(err)
 			}
 		}
 		if err := n.keepLevel(); err != nil {
 			n.log.Warn("cannot record the format level; will retry", "error", err)
 		}
-		if taking || now.Before(again) || !n.snapshotDue() {
-			continue
-		}
-		taking = true
-		// Owner: this loop, which goes on meanwhile: writing a snapshot may fill the disk.
-		go func() { taken <- n.takeSnapshot(n.life) }()
 	}
 }

@@ -19,7 +19,10 @@ import (
 // New returns a replica that has not been started. Every method may be called already:
 // those that need the log or a leader return ErrStarting, the others say that nothing is
 // known yet. Other components can thus be created, and can answer, before the log is open.
-func New() *Node { return &Node{whole: make(chan struct{})} }
+func New() *Node {
+	whole, becomeWhole := context.WithCancel(context.Background())
+	return &Node{whole: whole, becomeWhole: becomeWhole}
+}
 
 // Open is New and Start in one call.
 func Open(ctx context.Context, o Options) (*Node, error) {
@@ -73,7 +76,7 @@ func diskParts(ctx context.Context, o Options) (p parts, err error) {
 	}
 	p.freeBytes = func() (int64, error) { return diskspace.Free(dir.Path) }
 	p.hasState, p.hadState = func() error { return dir.KeepLogStore(o.LogStore) }, dir.LogStore != ""
-	if err := disk.CheckSpace(o.MinFreeBytes, dir.Path, p.freeBytes); err != nil {
+	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, p.freeBytes); err != nil {
 		return p, err
 	}
 	if p.store, p.storePath, err = dir.OpenLog(o.LogStore, log); err != nil {
@@ -109,8 +112,8 @@ func (n *Node) start(o Options, p parts) error {
 	n.opts, n.timeout, n.id, n.log, n.parts = o, o.timeout(), p.nodeID, o.Logger.Named("cluster"), p
 	n.slots = make(chan struct{}, o.MaxInFlight)
 	n.life, n.stop = context.WithCancel(context.Background())
-	n.gone, n.closed, n.broken = make(chan struct{}), make(chan struct{}), make(chan struct{})
-	n.leaderLost = make(chan struct{}, 1)
+	n.gone, n.giveUp = context.WithCancelCause(context.Background())
+	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
 	n.proposals, n.forwards = newCounters(), newCounters()
 	n.limits = seldom.Limiter{Every: time.Minute, Max: 64}
 	n.machine, n.snapshots = &committedMachine{StateMachine: o.FSM, store: p.committed, node: n}, newSnapshots()
@@ -240,11 +243,9 @@ func startError(dir string, p parts, cause error) error {
 // run starts the node's goroutines. Close ends them and waits for them.
 func (n *Node) run() {
 	join := func() { n.membership.Run(n.life) }
-	for _, loop := range []func(){n.lead, n.observe, n.watch, n.reportToLeader, n.awaitWhole, join, n.watchLeader} {
-		n.loops.Add(1)
-		go func() {
-			defer n.loops.Done()
-			loop()
-		}()
+	for _, loop := range []func(){
+		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.awaitWhole, n.takeDueSnapshots, n.watchDisk, join,
+	} {
+		n.loops.Go(loop)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -35,18 +36,11 @@ func (n *Node) Role() string {
 	if !n.started.Load() {
 		return "follower"
 	}
-	if n.closing.Load() {
+	state := n.raft.State()
+	if n.closing.Load() || state == raft.Shutdown {
 		return "stopped"
 	}
-	switch n.raft.State() {
-	case raft.Leader:
-		return "leader"
-	case raft.Candidate:
-		return "candidate"
-	case raft.Shutdown:
-		return "stopped"
-	}
-	return "follower"
+	return strings.ToLower(state.String())
 }
 
 // Status returns the current state of the node. It reads a few file sizes from disk and
@@ -145,7 +139,7 @@ type Counters struct {
 	StoreCalls, StoreFailures uint64
 	StoreTime                 time.Duration // total time of appends
 	LogBytesSinceSnapshot     int64
-	FreeBytes                 int64              // free disk space, measured every few seconds; 0 before the first time
+	FreeBytes                 int64              // free disk space, measured every second; 0 before
 	MinFreeBytes              int64              // with less, the node stops
 	SnapshotSeconds           histogram.Snapshot // duration of snapshots, those that were due and requested ones
 	SnapshotFailures          uint64             // snapshots that could not be written

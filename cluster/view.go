@@ -127,8 +127,8 @@ func (n *Node) observe() {
 // normal election fits into it.
 func (n *Node) leaderWait() time.Duration { return 2 * n.timeout }
 
-// maxHolds limits how long a call waits while leaders keep changing, in units of leaderWait.
-const maxHolds = 5
+// maxWaits limits how long a call waits while leaders keep changing, in units of leaderWait.
+const maxWaits = 5
 
 // atLeader calls do, which does what only a leader can, once this node leads or knows who does.
 // Afterwards, again reports that it was not done because of a change of leader, and may succeed
@@ -138,8 +138,6 @@ const maxHolds = 5
 func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err error)) error {
 	begin := time.Now()
 	deadline := begin.Add(n.leaderWait())
-	hold := time.NewTimer(n.leaderWait())
-	defer hold.Stop()
 	var last string // the last known leader
 	for {
 		if ctx.Err() != nil {
@@ -147,9 +145,8 @@ func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err
 		}
 		s, changed := n.view.get()
 		if s.leader.ID != "" && s.leader.ID != last {
-			if last = s.leader.ID; time.Since(begin) < (maxHolds-1)*n.leaderWait() {
+			if last = s.leader.ID; time.Since(begin) < (maxWaits-1)*n.leaderWait() {
 				deadline = time.Now().Add(n.leaderWait())
-				hold.Reset(n.leaderWait())
 			}
 		}
 		again, err := true, error(nil)
@@ -168,14 +165,13 @@ func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err
 			}
 			return n.noLeader()
 		}
-		var pause <-chan time.Time
+		wait := time.Until(deadline)
 		if err != nil { // leadership is being handed over, or was lost and the view does not show it yet
-			pause = time.After(5*time.Millisecond + rand.N(20*time.Millisecond))
+			wait = min(wait, 5*time.Millisecond+rand.N(20*time.Millisecond))
 		}
 		select {
 		case <-changed:
-		case <-pause:
-		case <-hold.C:
+		case <-time.After(wait):
 		case <-n.life.Done():
 			return ErrStopped
 		case <-ctx.Done():

@@ -174,7 +174,7 @@ func TestClose_WhileWatchTakesSnapshot(t *testing.T) {
 		}
 		<-begun
 		go func() { // ends in Close
-			<-n.gone
+			<-n.gone.Done()
 			close(told)
 		}()
 		start := time.Now()

@@ -2,19 +2,18 @@ package disk
 
 import "fmt"
 
-// CheckSpace returns ErrDiskSpace if less than floor is free.
-func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) error {
+// CheckSpace returns how much is free, and ErrDiskSpace if that is less than floor. With a floor below 0, it does
+// not look.
+func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) (free int64, err error) {
 	if floor < 0 {
-		return nil
+		return 0, nil
 	}
-	free, err := freeBytes()
-	if err != nil {
-		return DirError(path, "%w", err)
+	if free, err = freeBytes(); err != nil {
+		return 0, DirError(path, "%w", err)
 	}
 	if free < floor {
-		return fmt.Errorf(
-			"%w under %q: %d bytes are free, the minimum is %d; free some space and restart this replica",
+		err = fmt.Errorf("%w under %q: %d bytes are free, the minimum is %d; free some space and restart this replica",
 			ErrDiskSpace, path, free, floor)
 	}
-	return nil
+	return free, err
 }
