@@ -63,7 +63,7 @@ func (n *Node) lostConnection(id string) {
 // closed its connections, and says that nobody listens there any more.
 func (n *Node) succeedEnded() {
 	ended, err := n.leaderTarget()
-	if s, member := members.Find(n.configuration(), n.id); err != nil || !member || s.Suffrage != raft.Voter {
+	if err != nil || !members.IsVoter(n.configuration(), n.id) {
 		return
 	}
 	timeout := n.timeout

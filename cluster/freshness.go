@@ -168,10 +168,8 @@ func (n *Node) staleness() time.Duration {
 	if asOf.IsZero() {
 		return StalenessUnknown
 	}
-	if leads && !asOf.Before(now) {
-		if only, alone := members.SoleVoter(n.configuration()); alone && string(only.ID) == n.id {
-			return 0 // nobody else can commit anything
-		}
+	if leads && !asOf.Before(now) && members.SoleVoter(n.configuration(), n.id) {
+		return 0 // nobody else can commit anything
 	}
 	return max(time.Since(asOf), 0)
 }

@@ -3,8 +3,9 @@ package cluster
 import (
 	"context"
 
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
-	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
 // JoinRequest asks the cluster to add a replica. If its node id is already a member, the
@@ -47,16 +48,25 @@ func (n *Node) Leave(ctx context.Context, nodeID string, force bool) error {
 	return n.membership.Leave(ctx, nodeID, force)
 }
 
-// newMembership returns the membership of a replica whose raft has started. wasMember: an earlier run has certainly been
-// a member.
-func (n *Node) newMembership(wasMember bool) *members.Membership {
-	o, p := n.opts, n.parts
-	return members.New(members.Config{
+// loadMembership finds out which cluster this replica belongs to, or is about to.
+func (n *Node) loadMembership() error {
+	o, files := n.opts, n.parts.files
+	id, err := files.Read(disk.ClusterIDFile)
+	if err != nil {
+		return err
+	}
+	n.cluster = peer.NewCluster(n.id, id, func(id string) error { return files.Write(disk.ClusterIDFile, id) })
+	n.membership, err = members.Load(members.Config{
 		NodeID: n.id, URL: o.URL, DataDir: o.DataDir,
 		JoinURLs: o.Join, Expect: o.BootstrapExpect, NoVote: o.NoVote, Alone: o.formsAlone(), Discover: o.Discover,
-		Port: n.port, Cluster: n.cluster, Files: p.files, Log: n.log,
-		WasMember: wasMember, Attempt: n.founding,
-	}, members.Node{
+		Port: n.port, Cluster: n.cluster, Files: files, Log: n.log,
+	})
+	return err
+}
+
+// forMembership returns what the membership needs of a node whose raft has started.
+func (n *Node) forMembership() members.Node {
+	return members.Node{
 		Raft: n.raft, LeaderWait: n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(),
 		View: func() (leader string, leading bool, changed <-chan struct{}) {
 			s, changed := n.view.get()
@@ -75,15 +85,7 @@ func (n *Node) newMembership(wasMember bool) *members.Membership {
 		HandOver:   func(ctx context.Context) error { return n.transferred(n.handTo(ctx, ""), "") },
 		RaiseLevel: n.raiseLevel,
 		Lag:        n.lag,
-		Applied:    n.machine.Applied, Level: n.level, Members: o.Members,
+		Applied:    n.machine.Applied, Level: n.level, Members: n.opts.Members,
 		Fail: n.fail, Failed: n.failed, Stopping: n.life.Done(),
-	})
-}
-
-// memberOf returns the state's record of a replica, or the zero value.
-func (n *Node) memberOf(id string) registry.Member {
-	if n.opts.Members == nil {
-		return registry.Member{}
 	}
-	return members.Record(n.opts.Members(), id)
 }

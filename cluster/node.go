@@ -17,7 +17,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/internal/gate"
-	"github.com/kvctrl/kvctrl/internal/seldom"
 )
 
 // Node is a replica's Raft node.
@@ -37,9 +36,8 @@ type Node struct {
 	store   *disk.WatchedStore
 	machine StateMachine
 
-	founding    *members.Attempt // to found a cluster, which an earlier run has left
-	recorded    disk.EntryID     // the newest entry known to be committed before the start
-	whole       context.Context  // ends when reads may begin
+	recorded    disk.EntryID    // the newest entry known to be committed before the start
+	whole       context.Context // ends when reads may begin
 	becomeWhole context.CancelFunc
 
 	view       view
@@ -53,7 +51,6 @@ type Node struct {
 
 	cluster    *peer.Cluster
 	membership *members.Membership
-	limits     seldom.Limiter // for warnings, by kind
 	port       *peer.Port
 	snapshots  *snapshots
 	freeBytes  atomic.Int64 // on the disk, when watchDisk last looked; 0 before
@@ -191,7 +188,7 @@ func (n *Node) urlOf(id string) string {
 	if id == n.id {
 		return n.opts.URL
 	}
-	return n.memberOf(id).URL
+	return n.membership.Record(id).URL
 }
 
 // configuration returns the newest configuration in the log, committed or not.
@@ -200,12 +197,7 @@ func (n *Node) configuration() raft.Configuration {
 }
 
 // PeerAddr returns the address that other replicas dial.
-func (n *Node) PeerAddr() string {
-	if !n.started.Load() {
-		return ""
-	}
-	return string(n.parts.transport.LocalAddr())
-}
+func (n *Node) PeerAddr() string { return n.Identity().PeerAddr }
 
 // Identity identifies a replica.
 type Identity = peer.Identity
@@ -230,7 +222,7 @@ func (n *Node) Identity() Identity {
 	if !n.started.Load() {
 		return Identity{}
 	}
-	return Identity{NodeID: n.id, PeerAddr: n.PeerAddr(), URL: n.opts.URL, ClusterID: n.cluster.ID()}
+	return n.membership.Identity()
 }
 
 // fixClusterID gives the cluster of a sole voter an id, if it has none: it was formed
@@ -240,7 +232,7 @@ func (n *Node) fixClusterID() error {
 		return nil
 	}
 	conf := n.configuration()
-	if only, ok := members.SoleVoter(conf); ok && only.ID == raft.ServerID(n.id) {
+	if members.SoleVoter(conf, n.id) {
 		return n.cluster.Enter(uuid.NewString())
 	}
 	if len(conf.Servers) > 0 {

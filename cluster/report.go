@@ -188,7 +188,7 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 	var out []NodeStatus
 	for _, server := range n.configuration().Servers {
 		id := string(server.ID)
-		known := n.memberOf(id)
+		known := n.membership.Record(id)
 		node := NodeStatus{
 			NodeID: id, PeerAddr: string(server.Address), URL: n.urlOf(id), Voter: server.Suffrage == raft.Voter,
 		}

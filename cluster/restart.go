@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/seldom"
 )
 
 // The keys under which raft keeps its term and its vote.
@@ -30,9 +32,8 @@ func (n *Node) checkState() error {
 		return err
 	}
 	if last == 0 && len(list) == 0 {
-		decided := n.founding != nil && n.founding.Founder().NodeID == n.id && n.founding.Cluster == n.cluster.ID()
 		switch {
-		case term == 1 && vote == 0 && (decided || len(p.bootstrap.Servers) > 0):
+		case term == 1 && vote == 0 && (n.membership.HasCommitted() || len(p.bootstrap.Servers) > 0):
 			// raft creates a new log with two writes: first term 1, then the first entry. A process that
 			// ends between them leaves a term without a log, and raft refuses to create a log where there
 			// is a term. This node was to create it and has not voted. So no other node knows of the log,
@@ -99,14 +100,15 @@ type committedStore interface {
 // whatever has been read is recorded.
 type committedMachine struct {
 	StateMachine
-	store committedStore
-	node  *Node
+	store    committedStore
+	log      hclog.Logger
+	warnings seldom.Limiter
 }
 
 func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
 	last := logs[len(logs)-1]
 	if err := m.store.Save(disk.EntryID{Index: last.Index, Term: last.Term}); err != nil {
-		m.node.limits.Log(m.node.log.Warn, "committed",
+		m.warnings.Log(m.log.Warn, "committed",
 			"cannot record which entries are committed; after a restart without a leader, this replica will not answer "+
 				"lookups", "file", disk.CommittedFile, "error", err)
 	}

@@ -115,27 +115,15 @@ func (n *Node) start(o Options, p parts) error {
 	n.gone, n.giveUp = context.WithCancelCause(context.Background())
 	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
 	n.proposals, n.forwards = newCounters(), newCounters()
-	n.limits = seldom.Limiter{Every: time.Minute, Max: 64}
-	n.machine, n.snapshots = &committedMachine{StateMachine: o.FSM, store: p.committed, node: n}, newSnapshots()
+	n.machine = &committedMachine{
+		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: seldom.Limiter{Every: time.Minute, Max: 1},
+	}
+	n.port, n.snapshots = p.port, newSnapshots()
 	n.clock = time.Now().Add(-1) // which never shows 0
-	clusterID, err := p.files.Read(disk.ClusterIDFile)
-	if err != nil {
+	if err := n.loadMembership(); err != nil {
 		return err
 	}
-	n.port = p.port
-	n.cluster = peer.NewCluster(n.id, clusterID, func(id string) error { return p.files.Write(disk.ClusterIDFile, id) })
-	if n.founding, err = members.LoadAttempt(p.files); err != nil {
-		return disk.DirError(o.DataDir, "%w", err)
-	}
-	member, err := p.files.Read(members.MemberFile)
-	if err != nil {
-		return err
-	}
-	// A node that already belongs to a cluster waits for its entries. So does a node that
-	// is bound to an attempt to found one.
-	if n.founding != nil {
-		n.cluster.Expect(n.founding.Cluster)
-	} else if clusterID == "" && o.formsAlone() {
+	if n.membership.FormsAlone() {
 		n.parts.bootstrap = raft.Configuration{Servers: []raft.Server{{
 			Suffrage: raft.Voter, ID: raft.ServerID(n.id), Address: p.transport.LocalAddr(),
 		}}}
@@ -156,7 +144,7 @@ func (n *Node) start(o Options, p parts) error {
 		return errors.Join(err, n.raft.Shutdown().Error())
 	}
 	n.snapshots.index = n.snapshotIndex() // the store counts the log since then
-	n.membership = n.newMembership(member != "")
+	n.membership.Node = n.forMembership()
 	n.membership.WarnIgnored()
 	n.peerPaths()
 	n.store.Armed.Store(true)
@@ -207,7 +195,7 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 		n.log.Warn("the log does not list this node as a member of the cluster; it cannot vote or lead until it is added",
 			"node", n.id, "members", len(latest.Servers))
 	}
-	if only, ok := members.SoleVoter(n.configuration()); ok && only.ID == raft.ServerID(n.id) {
+	if members.SoleVoter(latest, n.id) {
 		// A cluster of one need not wait 0.5 to 1 s for a leader, since no other node can
 		// lead. At startup, raft's timeout has already passed.
 		n.checkLeader()

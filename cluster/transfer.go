@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -94,27 +95,19 @@ func (n *Node) handTo(ctx context.Context, id string) error {
 // successor contacts all other voters at the same time, or only that with an id, and returns the one
 // to hand over to. Once one has responded, it does not wait long for the others.
 func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
-	var others []raft.Server
-	for _, s := range n.configuration().Servers {
-		if s.Suffrage == raft.Voter && string(s.ID) != n.id && (id == "" || string(s.ID) == id) {
-			others = append(others, s)
-		}
-	}
+	others := slices.DeleteFunc(members.OtherVoters(n.configuration(), n.id),
+		func(s raft.Server) bool { return id != "" && string(s.ID) != id })
 	if len(others) == 0 {
 		return raft.Server{}, fmt.Errorf("%s: %w", cmp.Or(id, "there is no other voter"), ErrNotVoter)
 	}
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
 	errs := members.AskAll(others, func(s raft.Server) error {
-		there, err := n.membership.Look(asking, n.membership.Target(s))
-		switch {
-		case err != nil:
-			return fmt.Errorf("node %q at %s (%w)", s.ID, s.Address, err)
-		case there.ClusterID != n.cluster.ID():
-			return fmt.Errorf("node %q at %s (it is in cluster %q)", s.ID, s.Address, there.ClusterID)
+		err := n.membership.Ping(asking, s)
+		if err == nil {
+			time.AfterFunc(n.timeout/10, cancel)
 		}
-		time.AfterFunc(n.timeout/10, cancel)
-		return nil
+		return err
 	})
 	var best raft.Server
 	var least uint64
@@ -138,7 +131,7 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 // handOver transfers leadership to another voter, if one responds. It waits for as long
 // as raft tries, or until ctx ends.
 func (n *Node) handOver(ctx context.Context) {
-	if _, ok := members.SoleVoter(n.configuration()); ok || n.raft.State() != raft.Leader {
+	if members.SoleVoter(n.configuration(), n.id) || n.raft.State() != raft.Leader {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*n.leaderWait())

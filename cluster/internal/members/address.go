@@ -22,7 +22,7 @@ func (m *Membership) announce(ctx context.Context) {
 	}
 	conf, self := m.configuration(), m.Identity()
 	listed, _ := Find(conf, m.NodeID)
-	known := m.record(m.NodeID)
+	known := m.Record(m.NodeID)
 	want := registry.Member{
 		NodeID: m.NodeID, PeerAddr: self.PeerAddr, URL: m.URL, Voter: known.Voter || listed.Suffrage == raft.Voter,
 	}
@@ -62,7 +62,7 @@ func (m *Membership) fixAddress(ctx context.Context) error {
 		}
 	}
 	self := registry.Member{NodeID: m.NodeID, PeerAddr: string(addr), URL: m.URL, Voter: true}
-	if m.record(m.NodeID) == self {
+	if m.Record(m.NodeID) == self {
 		return nil
 	}
 	if err := m.Propose(ctx, fsm.EncodeSetMember(self)); err != nil {

@@ -75,21 +75,33 @@ func (a *Attempt) check() error {
 	return nil
 }
 
-// LoadAttempt reads the attempt that an earlier run was bound to, nil if there is none.
-func LoadAttempt(files Files) (*Attempt, error) {
-	text, err := files.Read(AttemptFile)
+// loadAttempt binds this replica to the attempt that an earlier run was bound to, if there is one.
+func (m *Membership) loadAttempt() error {
+	text, err := m.Files.Read(AttemptFile)
 	if err != nil || text == "" {
-		return nil, err
+		return err
 	}
 	a := &Attempt{}
 	if err = json.Unmarshal([]byte(text), a); err == nil {
 		err = a.check()
 	}
 	if err != nil {
-		return nil, fmt.Errorf("its file %s cannot be read: %w; this replica has no data yet: "+
+		return disk.DirError(m.DataDir, "its file %s cannot be read: %w; this replica has no data yet: "+
 			"empty the directory and restart the replica", AttemptFile, err)
 	}
-	return a, nil
+	m.search.attempt = a
+	m.Cluster.Expect(a.Cluster)
+	return nil
+}
+
+// FormsAlone reports whether this replica is to become a cluster of one at once. One that already belongs to a
+// cluster waits for its entries, and so does one that is bound to an attempt.
+func (m *Membership) FormsAlone() bool { return m.Alone && m.Cluster.ID() == "" && m.bound() == nil }
+
+// HasCommitted reports whether this replica has committed an attempt of its own, and is to create the log.
+func (m *Membership) HasCommitted() bool {
+	a := m.bound()
+	return a != nil && a.Founder().NodeID == m.NodeID && a.Cluster == m.Cluster.ID()
 }
 
 // prepare binds this replica to an attempt. A second time changes nothing.
@@ -179,7 +191,7 @@ func (m *Membership) continueAttempt(ctx context.Context) (*Attempt, bool) {
 		return nil, true
 	case a.Founder().NodeID != m.NodeID:
 		return m.askFounder(ctx, a), true
-	case m.Cluster.ID() == a.Cluster: // an earlier run committed it, and stopped before it wrote the first entry
+	case m.HasCommitted(): // in an earlier run, which stopped before it wrote the first entry
 		if err := m.commit(ctx, a); err != nil {
 			m.waitFor("all founding nodes have agreed, but it cannot create the log: %v", err)
 		}

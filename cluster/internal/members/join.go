@@ -114,13 +114,13 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	conf := m.configuration()
 	known, isMember := Find(conf, r.NodeID)
 	id, addr := raft.ServerID(r.NodeID), raft.ServerAddress(r.PeerAddr)
-	wish := m.record(r.NodeID)
+	wish := m.Record(r.NodeID)
 	if r.KeepVote {
 		r.Voter = wish.Voter
 	}
 	wish = registry.Member{
 		NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: cmp.Or(r.URL, wish.URL),
-		Voter: r.Voter || isMember && known.Suffrage == raft.Voter,
+		Voter: r.Voter || IsVoter(conf, r.NodeID),
 	}
 	changed := false
 
@@ -199,16 +199,14 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 
 // joined records the member in the state and returns how it stands now.
 func (m *Membership) joined(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
-	if m.Members != nil && m.record(r.NodeID) != r {
+	if m.Members != nil && m.Record(r.NodeID) != r {
 		if err := m.Propose(ctx, fsm.EncodeSetMember(r)); err != nil {
 			return JoinResult{}, fmt.Errorf("record its addresses: %w", err)
 		}
 		changed = true
 	}
-	s, ok := Find(m.configuration(), r.NodeID)
-	return JoinResult{
-		NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: r.URL, Voter: ok && s.Suffrage == raft.Voter, Changed: changed,
-	}, nil
+	votes := IsVoter(m.configuration(), r.NodeID)
+	return JoinResult{NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: r.URL, Voter: votes, Changed: changed}, nil
 }
 
 // joinRefused turns an error from contacting the joining replica into one that says what

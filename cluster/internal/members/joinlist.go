@@ -118,9 +118,6 @@ func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr st
 		delete(l.moved, known.ID)
 		return
 	}
-	if l.moved == nil {
-		l.moved = map[raft.ServerID]movedMember{}
-	}
 	if now := (movedMember{known.Address, to}); l.moved[known.ID] != now {
 		l.moved[known.ID] = now
 		m.Log.Info("member found at a new address", "node", string(known.ID), "from", string(known.Address), "to", addr)
@@ -130,8 +127,7 @@ func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr st
 // WarnIgnored says that --join and --bootstrap-expect have no effect, if the replica is
 // alone although they name others.
 func (m *Membership) WarnIgnored() {
-	only, alone := SoleVoter(m.configuration())
-	if !alone || string(only.ID) != m.NodeID || m.Alone || len(m.JoinURLs) == 0 {
+	if !SoleVoter(m.configuration(), m.NodeID) || m.Alone || len(m.JoinURLs) == 0 {
 		return
 	}
 	m.Log.Warn("--join and --bootstrap-expect are ignored: this replica already has data, and is a cluster of its own. "+

@@ -72,12 +72,7 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 	if s.Suffrage != raft.Voter {
 		return nil
 	}
-	var rest []raft.Server
-	for _, o := range conf.Servers {
-		if o.Suffrage == raft.Voter && o.ID != s.ID {
-			rest = append(rest, o)
-		}
-	}
+	rest := OtherVoters(conf, string(s.ID))
 	if len(rest) == 0 {
 		return fmt.Errorf("%w: node %q is the last voter", peer.ErrQuorum, s.ID)
 	}
@@ -85,14 +80,8 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 		return nil
 	}
 	var silent []string
-	for i, answers := range AskAll(rest, func(o raft.Server) bool {
-		if string(o.ID) == m.NodeID {
-			return true
-		}
-		there, err := m.Look(ctx, m.Target(o))
-		return err == nil && there.ClusterID == m.Cluster.ID()
-	}) {
-		if !answers {
+	for i, err := range AskAll(rest, func(o raft.Server) error { return m.Ping(ctx, o) }) {
+		if err != nil {
 			silent = append(silent, fmt.Sprintf("%q at %s", rest[i].ID, rest[i].Address))
 		}
 	}

@@ -52,9 +52,6 @@ type Config struct {
 	Cluster *peer.Cluster
 	Files   Files
 	Log     hclog.Logger
-	// What an earlier run has left: the membership, and an attempt to found a cluster.
-	WasMember bool
-	Attempt   *Attempt
 }
 
 // Node is what a Membership needs of the replica's Raft node.
@@ -102,15 +99,20 @@ type Files interface {
 	Remove(name string) error
 }
 
-// New returns the membership of a replica. Run, Lead and what Handlers returns do the work.
-func New(c Config, n Node) *Membership {
+// Load returns the membership of a replica, as an earlier run has left it. Once raft has started and Node is set,
+// Run, Lead and what Handlers returns do the work.
+func Load(c Config) (*Membership, error) {
 	m := &Membership{
-		Config: c, Node: n, run: uuid.NewString(), changes: make(chan change),
+		Config: c, run: uuid.NewString(), changes: make(chan change),
 		limits: seldom.Limiter{Every: time.Minute, Max: 64},
+		list:   joinList{moved: map[raft.ServerID]movedMember{}},
 	}
-	m.search.attempt = c.Attempt
-	m.wasMember.Store(c.WasMember)
-	return m
+	member, err := c.Files.Read(MemberFile)
+	if err != nil {
+		return nil, err
+	}
+	m.wasMember.Store(member != "")
+	return m, m.loadAttempt()
 }
 
 // Handlers are the requests about clusters and their members. Those below peer.PathFound are also open
@@ -163,16 +165,25 @@ func find(c raft.Configuration, is func(raft.Server) bool) (raft.Server, bool) {
 	return c.Servers[i], true
 }
 
-// SoleVoter returns the only voter, if there is only one.
-func SoleVoter(c raft.Configuration) (raft.Server, bool) {
-	var only raft.Server
-	voters := 0
+// IsVoter reports whether there is a member with that id, and it votes.
+func IsVoter(c raft.Configuration, id string) bool {
+	s, ok := Find(c, id)
+	return ok && s.Suffrage == raft.Voter
+}
+
+// OtherVoters returns the voters, except that with the id.
+func OtherVoters(c raft.Configuration, id string) (voters []raft.Server) {
 	for _, s := range c.Servers {
-		if s.Suffrage == raft.Voter {
-			only, voters = s, voters+1
+		if s.Suffrage == raft.Voter && string(s.ID) != id {
+			voters = append(voters, s)
 		}
 	}
-	return only, voters == 1
+	return voters
+}
+
+// SoleVoter reports whether the member with that id is the only voter.
+func SoleVoter(c raft.Configuration, id string) bool {
+	return IsVoter(c, id) && len(OtherVoters(c, id)) == 0
 }
 
 // IDs lists the members, for people.
@@ -185,9 +196,6 @@ func IDs(c raft.Configuration) string {
 	return strings.Join(ids, ", ")
 }
 
-// record returns the state's record of a replica, or the zero value.
-func (m *Membership) record(id string) registry.Member { return Record(m.recorded(), id) }
-
 func (m *Membership) recorded() []registry.Member {
 	if m.Members == nil {
 		return nil
@@ -195,9 +203,9 @@ func (m *Membership) recorded() []registry.Member {
 	return m.Members()
 }
 
-// Record returns the record of a replica, or the zero value.
-func Record(all []registry.Member, id string) registry.Member {
-	for _, r := range all {
+// Record returns the state's record of a replica, or the zero value.
+func (m *Membership) Record(id string) registry.Member {
+	for _, r := range m.recorded() {
 		if r.NodeID == id {
 			return r
 		}

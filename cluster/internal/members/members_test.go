@@ -103,15 +103,19 @@ func empty(t *testing.T, net *memnet.Network, id string) (*Membership, *memFiles
 	cluster := peer.NewCluster(id, "", nil)
 	var m *Membership
 	listen(t, net, id, cluster, func(p *peer.Port) map[string]peer.Handler {
-		m = New(Config{
+		m, err = Load(Config{
 			NodeID: id, JoinURLs: []string{"http://n1:9000"}, Expect: 3,
 			Port: p, Cluster: cluster, Files: files, Log: hclog.NewNullLogger(),
-		}, Node{
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		m.Node = Node{
 			Raft:    r,
 			View:    func() (string, bool, <-chan struct{}) { return "", false, nil },
 			Leads:   func() (uint64, bool) { return 0, false },
 			Applied: func() uint64 { return 0 },
-		})
+		}
 		return m.Handlers()
 	})
 	m.search.sees = []string{"n1", "n2", "n3"}

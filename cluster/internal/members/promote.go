@@ -23,7 +23,7 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 	for pause.For(ctx, tendTick) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
-			if s.Suffrage != raft.Voter && m.record(string(s.ID)).Voter {
+			if s.Suffrage != raft.Voter && m.Record(string(s.ID)).Voter {
 				learners = append(learners, s)
 			}
 		}
@@ -67,7 +67,7 @@ func (m *Membership) caughtUp(ctx context.Context, s raft.Server) bool {
 // promote makes a member a voter, if its configuration has not changed since it was
 // checked.
 func (m *Membership) promote(ctx context.Context, s raft.Server) error {
-	if now, ok := Find(m.configuration(), string(s.ID)); !ok || now != s || !m.record(string(s.ID)).Voter {
+	if now, ok := Find(m.configuration(), string(s.ID)); !ok || now != s || !m.Record(string(s.ID)).Voter {
 		return nil
 	}
 	if err := m.addVoter(ctx, s.ID, s.Address); err != nil {
@@ -94,7 +94,7 @@ func (m *Membership) forgetRemoved(ctx context.Context) error {
 
 // forget removes a member from the state.
 func (m *Membership) forget(ctx context.Context, nodeID string) error {
-	if m.Members != nil && m.record(nodeID).NodeID == "" {
+	if m.Members != nil && m.Record(nodeID).NodeID == "" {
 		return nil
 	}
 	return m.Propose(ctx, fsm.EncodeRemoveMember(nodeID))

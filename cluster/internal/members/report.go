@@ -2,7 +2,10 @@ package members
 
 import (
 	"context"
+	"fmt"
 	"time"
+
+	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/registry"
@@ -55,6 +58,21 @@ type Report struct {
 func (m *Membership) Look(ctx context.Context, at peer.Target) (r Report, err error) {
 	err = m.ask(ctx, lookTimeout, at, pathLook, nil, &r)
 	return r, err
+}
+
+// Ping returns an error that names a member, unless it responds now and is in this cluster.
+func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
+	if string(s.ID) == m.NodeID {
+		return nil
+	}
+	there, err := m.Look(ctx, m.Target(s))
+	switch {
+	case err != nil:
+		return fmt.Errorf("node %q at %s (%w)", s.ID, s.Address, err)
+	case there.ClusterID != m.Cluster.ID():
+		return fmt.Errorf("node %q at %s (it is in cluster %q)", s.ID, s.Address, there.ClusterID)
+	}
+	return nil
 }
 
 func (m *Membership) answerLook(context.Context, peer.Identity, none) (Report, error) {
