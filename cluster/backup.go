@@ -128,7 +128,7 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 		_, _ = n.replaceStep(ctx, r) // else the leader does it
 	}()
 	if _, err := n.replaceStep(ctx, r); err != nil {
-		return 0, settled(err)
+		return 0, notReplaced(err)
 	}
 	r.Step = fsm.ReplaceData
 	for buf := make([]byte, stepBytes); ; {
@@ -136,7 +136,7 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 		if size > 0 {
 			r.Data = buf[:size]
 			if _, err := n.replaceStep(ctx, r); err != nil {
-				return 0, settled(err)
+				return 0, notReplaced(err)
 			}
 			r.Offset += uint64(size)
 		}
@@ -151,8 +151,8 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 	return n.replaceStep(ctx, r)
 }
 
-// settled returns the error of a step before the last one: it has certainly not replaced the state.
-func settled(err error) error {
+// notReplaced returns the error of a step before the last one: it has certainly not replaced the state.
+func notReplaced(err error) error {
 	if errors.Is(err, ErrUnknownOutcome) {
 		return fmt.Errorf("%w: the state was not replaced (%v)", ErrNoLeader, err)
 	}
@@ -176,9 +176,9 @@ func (n *Node) replaceStep(ctx context.Context, r fsm.Replace) (index uint64, er
 	return 0, fmt.Errorf("%w: %w", ErrBackup, refused)
 }
 
-// tendReplace is the leader task that gives up a backup which stands still, and begins all leader
+// watchReplace is the leader task that gives up a backup which stands still, and begins all leader
 // tasks anew after one has replaced the state.
-func (n *Node) tendReplace(ctx context.Context, _ uint64) error {
+func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 	state, ok := n.opts.FSM.(replaceable)
 	if !ok {
 		return nil

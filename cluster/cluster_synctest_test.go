@@ -553,7 +553,7 @@ func TestTransferred(t *testing.T) {
 	n := &Node{}
 	for _, c := range []struct{ err, is error }{
 		{errors.New("leadership transfer timeout"), ErrConflict},
-		{peer.InWords(ErrUnreachable, "nobody to hand over to answers"), ErrUnreachable},
+		{peer.Errorf(ErrUnreachable, "nobody to hand over to answers"), ErrUnreachable},
 		{raft.ErrLeadershipTransferInProgress, ErrBusy},
 		{context.DeadlineExceeded, context.DeadlineExceeded},
 		{ErrStopped, ErrStopped},

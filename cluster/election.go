@@ -35,7 +35,7 @@ func (n *Node) watchLeader() {
 		case <-n.life.Done():
 			return
 		case <-n.leaderLost:
-			n.succeedEnded()
+			n.replaceEndedLeader()
 			continue
 		case <-time.After(wait):
 		}
@@ -58,10 +58,10 @@ func (n *Node) lostConnection(id string) {
 	}
 }
 
-// succeedEnded holds an election if the leader's process has ended, without waiting for the
+// replaceEndedLeader holds an election if the leader's process has ended, without waiting for the
 // heartbeat timeout. That timeout is for leaders of which nothing is known; this one's machine has
 // closed its connections, and says that nobody listens there any more.
-func (n *Node) succeedEnded() {
+func (n *Node) replaceEndedLeader() {
 	ended, err := n.leaderTarget()
 	if err != nil || !members.IsVoter(n.configuration(), n.id) {
 		return

@@ -19,7 +19,7 @@ var (
 	ErrNoLeader = peer.ErrNoLeader
 	// ErrStarting is returned while a replica that has just started does not know a leader
 	// yet, and for reads until its state is whole. It is also an ErrNoLeader.
-	ErrStarting = peer.InWords(ErrNoLeader, "this replica has just started and has not caught up with the cluster yet")
+	ErrStarting = peer.Errorf(ErrNoLeader, "this replica has just started and has not caught up with the cluster yet")
 	// ErrUnknownOutcome is returned when the entry may or may not be committed. Retry it
 	// only with the same session and number.
 	ErrUnknownOutcome = peer.ErrUnknownOutcome
@@ -29,7 +29,7 @@ var (
 	ErrInvalid = peer.ErrInvalid
 	// ErrLevel is returned for an entry of a format level that the cluster does not write yet.
 	// It is also an ErrInvalid.
-	ErrLevel = peer.InWords(ErrInvalid, "not all replicas are known to read such an entry yet")
+	ErrLevel = peer.Errorf(ErrInvalid, "not all replicas are known to read such an entry yet")
 	// ErrBusy is returned when raft did not accept the entry in time.
 	ErrBusy = peer.ErrBusy
 	// ErrStopped is returned once Close has been called or the node has failed.

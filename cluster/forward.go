@@ -35,7 +35,7 @@ const submitTimeout = 15 * time.Second
 //
 // Ownership: as for Propose.
 func (n *Node) Submit(ctx context.Context, entry []byte) (Applied, error) {
-	return n.take(ctx, entry, true)
+	return n.submit(ctx, entry, true)
 }
 
 // submitTo proposes an entry at another replica.

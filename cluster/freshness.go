@@ -32,18 +32,18 @@ type freshness struct {
 func (f *freshness) record(at time.Time, committed, applied uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.settle(applied)
+	f.advance(applied)
 	if at.After(f.led) {
 		f.led = at
 	}
 	if f.mark.IsZero() {
 		f.mark, f.index = at, committed
-		f.settle(applied)
+		f.advance(applied)
 	}
 }
 
-// settle updates asOf if the pending note is fulfilled. The caller holds mu.
-func (f *freshness) settle(applied uint64) {
+// advance updates asOf if the pending note is fulfilled. The caller holds mu.
+func (f *freshness) advance(applied uint64) {
 	if f.mark.IsZero() || applied < f.index {
 		return
 	}
@@ -110,9 +110,9 @@ func (f *freshness) stampOf(term uint64) int64 {
 	return int64(f.clock)
 }
 
-// caughtUp reports whether the state has applied target, the first commit index that the leader of
+// reachedTarget reports whether the state has applied target, the first commit index that the leader of
 // the term has told. target is 0 if it has told none yet.
-func (f *freshness) caughtUp(term, applied uint64) (target uint64, ok bool) {
+func (f *freshness) reachedTarget(term, applied uint64) (target uint64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.term != term {
@@ -126,7 +126,7 @@ func (f *freshness) caughtUp(term, applied uint64) (target uint64, ok bool) {
 func (f *freshness) since(applied uint64) time.Time {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.settle(applied)
+	f.advance(applied)
 	return f.asOf
 }
 

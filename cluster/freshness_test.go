@@ -72,7 +72,7 @@ func TestFreshness_LeadersClock(t *testing.T) {
 		term, applied, target uint64
 		ok                    bool
 	}{{4, 89, 90, false}, {4, 90, 90, true}, {3, 99, 0, false}, {5, 99, 0, false}} {
-		if target, ok := f.caughtUp(c.term, c.applied); target != c.target || ok != c.ok {
+		if target, ok := f.reachedTarget(c.term, c.applied); target != c.target || ok != c.ok {
 			t.Errorf("%+v: %d, %v", c, target, ok)
 		}
 	}

@@ -101,7 +101,7 @@ func (n *Node) runTerm(ctx context.Context) error {
 func (n *Node) runTasks(ctx context.Context, number uint64) error {
 	tasks, ctx := errgroup.WithContext(ctx) // its goroutines end with ctx
 	own := LeaderTask{Name: "membership", Run: n.membership.Lead}
-	for _, task := range append([]LeaderTask{own, {Name: "backup", Run: n.tendReplace}}, n.opts.LeaderTasks...) {
+	for _, task := range append([]LeaderTask{own, {Name: "backup", Run: n.watchReplace}}, n.opts.LeaderTasks...) {
 		tasks.Go(func() error {
 			if err := task.Run(ctx, number); err != nil && ctx.Err() == nil {
 				return fmt.Errorf("leader task %q: %w", task.Name, err)

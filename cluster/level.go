@@ -23,10 +23,10 @@ func (n *Node) level() int {
 	return n.opts.Level()
 }
 
-// early returns the error of an entry. It is ErrLevel if the entry was refused while the cluster wrote
+// levelError returns the error of an entry. It is ErrLevel if the entry was refused while the cluster wrote
 // a lower format level than the entry needs. level is that from before the attempt, since it may rise
 // meanwhile. The leader may be of an older release, which cannot say this.
-func (n *Node) early(entry []byte, level int, err error) error {
+func (n *Node) levelError(entry []byte, level int, err error) error {
 	state, ok := n.opts.FSM.(interface{ Since(entry []byte) int })
 	if ok && errors.Is(err, ErrInvalid) && level < state.Since(entry) {
 		return fmt.Errorf("%w: %w", ErrLevel, err)

@@ -14,9 +14,9 @@ import (
 // remaining members in peers.json, puts that file into the data directory of each of
 // them, and starts them.
 
-// recover applies the configuration in peers.json to this node: everything in its log
+// recoverQuorum applies the configuration in peers.json to this node: everything in its log
 // counts as committed and goes into a snapshot, and the log starts anew.
-func (n *Node) recover(conf *raft.Config) error {
+func (n *Node) recoverQuorum(conf *raft.Config) error {
 	p := n.parts
 	if p.peers == nil {
 		return nil

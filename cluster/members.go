@@ -78,7 +78,7 @@ func (n *Node) forMembership() members.Node {
 			return err
 		},
 		Barrier: func(ctx context.Context) error {
-			_, err := n.ride(ctx, &n.noop, n.proposeNoop)
+			_, err := n.shareRound(ctx, &n.noop, n.proposeNoop)
 			return err
 		},
 		Await:      n.await,

@@ -407,7 +407,7 @@ func TestJudge(t *testing.T) {
 		{"store error, no position", storeErr, 0, "unknown"},
 		{"something new", errors.New("what raft may say one day"), 0, "unknown"},
 	} {
-		if got := newCounters().count(judge(c.err, c.index), 0); got != c.want {
+		if got := newCounters().count(proposalError(c.err, c.index), 0); got != c.want {
 			t.Errorf("%s: %v, want %v", c.name, got, c.want)
 		}
 	}

@@ -35,11 +35,11 @@ type Applied struct {
 // Ownership: from now on, nobody may change the entry's bytes, even after an error. Cost:
 // blocks for a commit, which is an fsync on a majority.
 func (n *Node) Propose(ctx context.Context, entry []byte) (Applied, error) {
-	return n.take(ctx, entry, false)
+	return n.submit(ctx, entry, false)
 }
 
-// take takes an entry of a caller. With forward, another replica may lead.
-func (n *Node) take(ctx context.Context, entry []byte, forward bool) (Applied, error) {
+// submit takes an entry of a caller. With forward, another replica may lead.
+func (n *Node) submit(ctx context.Context, entry []byte, forward bool) (Applied, error) {
 	if err := n.enter(); err != nil { // first, because the limits are not known before the start
 		return Applied{}, err
 	}
@@ -49,7 +49,7 @@ func (n *Node) take(ctx context.Context, entry []byte, forward bool) (Applied, e
 	}
 	level := n.level()
 	applied, err := n.propose(ctx, entry, forward)
-	return applied, n.early(entry, level, err)
+	return applied, n.levelError(entry, level, err)
 }
 
 // enter registers a call, or returns the reason why the node accepts none.
@@ -132,7 +132,7 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 		return Applied{}, unknown(err)
 	}
 	n.watchTransfer(failed)
-	if err := judge(failed, applied.Index); err != nil {
+	if err := proposalError(failed, applied.Index); err != nil {
 		return Applied{}, err
 	}
 	if refused := fsm.Refusal(applied.Result); refused != nil {
@@ -142,10 +142,10 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 	return applied, nil
 }
 
-// judge translates raft's answer into one of our errors, by what it proves (I3). An entry that
+// proposalError translates raft's answer into one of our errors, by what it proves (I3). An entry that
 // never got a position was not proposed, and raft returns only four errors for such an entry.
 // After any other error, the entry may be committed by the next leader, or after a restart.
-func judge(err error, index uint64) error {
+func proposalError(err error, index uint64) error {
 	switch {
 	case err == nil:
 		return nil

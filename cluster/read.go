@@ -126,9 +126,9 @@ func (n *Node) barrier(ctx context.Context) error {
 	var index uint64
 	err := n.atLeader(ctx, func(s viewState) (again bool, err error) {
 		if s.leading {
-			index, err = n.ride(ctx, &n.noop, n.proposeNoop)
+			index, err = n.shareRound(ctx, &n.noop, n.proposeNoop)
 		} else {
-			index, err = n.ride(ctx, &n.asks, n.askReadIndex)
+			index, err = n.shareRound(ctx, &n.asks, n.askReadIndex)
 		}
 		// A round changes nothing, so whatever became of one that failed, there can be another.
 		return err != nil && ctx.Err() == nil && !errors.Is(err, ErrStopped), err
@@ -173,7 +173,7 @@ func (n *Node) serveReadIndex(ctx context.Context, _ Identity, _ []byte) ([]byte
 	if s, _ := n.view.get(); !s.leading {
 		return nil, n.notLeading()
 	}
-	index, err := n.ride(ctx, &n.noop, n.proposeNoop)
+	index, err := n.shareRound(ctx, &n.noop, n.proposeNoop)
 	if err != nil {
 		return nil, err
 	}
@@ -194,9 +194,9 @@ type round struct {
 	err   error
 }
 
-// ride joins the next round, and waits for its index. A round begins after its last caller has
+// shareRound joins the next round, and waits for its index. A round begins after its last caller has
 // joined, so its index is learned after every one of their reads began.
-func (n *Node) ride(
+func (n *Node) shareRound(
 	ctx context.Context, s *sharedRounds, learn func(context.Context) (uint64, error),
 ) (uint64, error) {
 	s.mu.Lock()

@@ -76,7 +76,7 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 				defer wg.Done()
 				time.Sleep(time.Duration(i) * time.Millisecond)
 				began := time.Now()
-				if _, err := n.ride(t.Context(), &s, propose); err != nil || time.Since(began) < time.Second {
+				if _, err := n.shareRound(t.Context(), &s, propose); err != nil || time.Since(began) < time.Second {
 					t.Errorf("reader %d rode an entry that was proposed before it asked (%v)", i, err)
 				}
 			}()
@@ -90,7 +90,7 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 			t.Error("still running with nobody waiting")
 		}
 		// And again from rest.
-		if _, err := n.ride(t.Context(), &s, func(context.Context) (uint64, error) { return 0, errDisk }); !errors.Is(err, errDisk) {
+		if _, err := n.shareRound(t.Context(), &s, func(context.Context) (uint64, error) { return 0, errDisk }); !errors.Is(err, errDisk) {
 			t.Errorf("error %v", err)
 		}
 		synctest.Wait()

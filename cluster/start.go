@@ -172,7 +172,7 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 		if err := n.checkState(); err != nil {
 			return err
 		}
-		if err := n.recover(conf); err != nil {
+		if err := n.recoverQuorum(conf); err != nil {
 			return err
 		}
 		if len(p.bootstrap.Servers) > 0 {

@@ -104,7 +104,7 @@ func (n *Node) Ready() error {
 	if s.leader.ID == n.id {
 		return fmt.Errorf("this replica has just become the leader and is still starting term %d", term)
 	}
-	switch target, ok := n.fresh.caughtUp(term, applied); {
+	switch target, ok := n.fresh.reachedTarget(term, applied); {
 	case target == 0:
 		return fmt.Errorf("catching up with leader %q: applied index %d, commit index of term %d not known yet",
 			s.leader.ID, applied, term)

@@ -51,14 +51,14 @@ func (n *Node) transferred(err error, to string) error {
 	case errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("transfer leadership: another transfer is in progress: %w", ErrBusy)
 	case errors.Is(err, ErrUnreachable):
-		return peer.InWords(ErrUnreachable, "leadership was not handed over: %w", err)
+		return peer.Errorf(ErrUnreachable, "leadership was not handed over: %w", err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled),
 		errors.Is(err, ErrStopped), errors.Is(err, ErrUnknownOutcome), errors.Is(err, ErrNotVoter):
 		return fmt.Errorf("transfer leadership: %w", err)
 	case to == "":
-		return peer.InWords(ErrConflict, "leadership was not handed over: no other voter took over in time (%w)", err)
+		return peer.Errorf(ErrConflict, "leadership was not handed over: no other voter took over in time (%w)", err)
 	}
-	return peer.InWords(ErrConflict, "leadership was not handed over: node %q did not take over in time (%w)", to, err)
+	return peer.Errorf(ErrConflict, "leadership was not handed over: node %q did not take over in time (%w)", to, err)
 }
 
 // watchTransfer stops the node if raft has refused every entry because of a transfer for
@@ -123,7 +123,7 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 	case ctx.Err() != nil:
 		return best, context.Cause(ctx)
 	case best.ID == "":
-		return best, peer.InWords(ErrUnreachable, "nobody to hand over to answers: %s", strings.Join(silent, ", "))
+		return best, peer.Errorf(ErrUnreachable, "nobody to hand over to answers: %s", strings.Join(silent, ", "))
 	}
 	return best, nil
 }

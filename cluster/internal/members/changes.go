@@ -15,10 +15,10 @@ import (
 const (
 	// changeTimeout limits one membership change, and the wait for earlier ones.
 	changeTimeout = 20 * time.Second
-	// tendTick is how often the leader checks on members that are to become voters, and on those
+	// checkTick is how often the leader checks on members that are to become voters, and on those
 	// whose removal was interrupted. levelTick is how often it checks whether it can raise the format
 	// level.
-	tendTick  = time.Second
+	checkTick = time.Second
 	levelTick = 100 * time.Millisecond
 )
 
@@ -71,7 +71,7 @@ func (m *Membership) Lead(ctx context.Context, _ uint64) error {
 	var learners sync.WaitGroup
 	defer learners.Wait()
 	learners.Go(func() { m.promoteLearners(ctx) })
-	tick, levels := time.NewTicker(tendTick), time.NewTicker(levelTick)
+	tick, levels := time.NewTicker(checkTick), time.NewTicker(levelTick)
 	defer tick.Stop()
 	defer levels.Stop()
 	for {

@@ -12,7 +12,7 @@ import (
 
 // discovery is the result of asking all addresses of --join. Two addresses may lead to one replica.
 type discovery struct {
-	empty   map[string]Report        // replicas in no cluster, by node id
+	empty   map[string]Description   // replicas in no cluster, by node id
 	members map[string]peer.Identity // replicas in one, by node id
 	missing []string                 // the other addresses, with the reason
 }
@@ -21,10 +21,10 @@ type discovery struct {
 // replica.
 func (m *Membership) discoverAll(ctx context.Context) discovery {
 	type answer struct {
-		Report
+		Description
 		err error
 	}
-	d := discovery{empty: map[string]Report{}, members: map[string]peer.Identity{}}
+	d := discovery{empty: map[string]Description{}, members: map[string]peer.Identity{}}
 	for i, a := range AskAll(m.JoinURLs, func(url string) answer {
 		there, err := m.discover(ctx, url)
 		return answer{there, err}
@@ -36,7 +36,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 		case a.ClusterID != "":
 			d.members[a.NodeID] = a.Identity
 		case !a.NoVote:
-			d.empty[a.NodeID] = a.Report
+			d.empty[a.NodeID] = a.Description
 		}
 	}
 	return d
@@ -44,25 +44,25 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 
 // discover asks the replica at one address who it is, first by REST, then, if it is in no cluster, over
 // the peer port.
-func (m *Membership) discover(ctx context.Context, url string) (Report, error) {
+func (m *Membership) discover(ctx context.Context, url string) (Description, error) {
 	asking, cancel := context.WithTimeout(ctx, lookTimeout)
 	defer cancel()
 	who, err := m.Discover(asking, url)
 	switch {
 	case err != nil:
-		return Report{}, err
+		return Description{}, err
 	case who.NodeID == "" || who.PeerAddr == "":
-		return Report{}, errors.New("it does not report its node id and peer address: " +
+		return Description{}, errors.New("it does not report its node id and peer address: " +
 			"check that it is a kvctrld of the same release")
 	case who.NodeID == m.NodeID && who.PeerAddr != m.Identity().PeerAddr:
-		return Report{}, fmt.Errorf("it is also node %q, at peer address %s: give one of the two a different --node-id",
+		return Description{}, fmt.Errorf("it is also node %q, at peer address %s: give one of the two a different --node-id",
 			who.NodeID, who.PeerAddr)
 	case who.NodeID == m.NodeID || who.ClusterID != "":
-		return Report{Identity: who}, nil
+		return Description{Identity: who}, nil
 	}
 	there, err := m.Look(ctx, who.Target())
 	if err != nil {
-		return Report{}, fmt.Errorf("node %q does not answer on its peer port %s: %w", who.NodeID, who.PeerAddr, err)
+		return Description{}, fmt.Errorf("node %q does not answer on its peer port %s: %w", who.NodeID, who.PeerAddr, err)
 	}
 	return there, nil
 }

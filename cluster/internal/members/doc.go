@@ -5,7 +5,7 @@
 //     that it was removed (removed.go)
 //   - changes.go: the leader's loop, which makes one change at a time: join.go, leave.go, promote.go
 //   - joinlist.go: members that have moved, or that belong to another cluster by mistake
-//   - report.go: what replicas say of themselves
+//   - look.go: what replicas say of themselves
 //
 // Package cluster starts a Membership with each replica, and offers its callers Join and Leave.
 // ../../DESIGN.md, "Joining and leaving a cluster", has the reasons.

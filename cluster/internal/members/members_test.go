@@ -244,7 +244,7 @@ func testAnswerMember(t *testing.T, net *memnet.Network) {
 	m.Leads = func() (uint64, bool) { return term, true }
 	m.Barrier = func(context.Context) error { return committed }
 	s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{})
-	if err != nil || !s.Leading || s.Member || s.Settled {
+	if err != nil || !s.Leading || s.Member || s.Certain {
 		t.Errorf("of no member: %+v, %v", s, err)
 	}
 	m.Barrier = func(context.Context) error { term++; return nil }

@@ -20,7 +20,7 @@ const (
 // promoteLearners makes members voters that are to vote and have caught up, until ctx ends.
 func (m *Membership) promoteLearners(ctx context.Context) {
 	near := map[raft.Server]time.Time{} // since when
-	for pause.For(ctx, tendTick) {
+	for pause.For(ctx, checkTick) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
 			if s.Suffrage != raft.Voter && m.Record(string(s.ID)).Voter {

@@ -75,7 +75,7 @@ func (m *Membership) mustJoin(ctx context.Context) bool {
 	switch {
 	case !ok:
 		return len(m.configuration().Servers) == 0
-	case s.Settled:
+	case s.Certain:
 		m.markMember()
 	case !s.Member && m.wasMember.Load():
 		m.stopRemoved(by, s.Term)
@@ -92,13 +92,13 @@ func (m *Membership) mustJoin(ctx context.Context) bool {
 //
 // This is needed because raft stops sending to a removed replica, which may never receive
 // the entry that removed it, or never learn that it was committed.
-func (m *Membership) askIfMember(ctx context.Context) (s standing, by string, ok bool) {
+func (m *Membership) askIfMember(ctx context.Context) (s memberAnswer, by string, ok bool) {
 	term := m.Raft.CurrentTerm()
 	asked := map[peer.Target]bool{}
 	ask := m.others()
 	for i := 0; i < len(ask) && i < MaxJoin && ctx.Err() == nil; i++ {
 		asked[ask[i]] = true
-		var s standing
+		var s memberAnswer
 		switch err := m.ask(ctx, lookTimeout, ask[i], pathMember, nil, &s); {
 		case err != nil:
 		case s.Leading && s.Term >= term:
@@ -109,7 +109,7 @@ func (m *Membership) askIfMember(ctx context.Context) (s standing, by string, ok
 			}
 		}
 	}
-	return standing{}, "", false
+	return memberAnswer{}, "", false
 }
 
 // markMember records that this replica is certainly a member.

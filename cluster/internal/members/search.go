@@ -131,7 +131,7 @@ func (m *Membership) findCluster(ctx context.Context) {
 	case bound != nil && id != "" && id != bound.Cluster:
 		m.waitFor("it sees cluster %q, but has promised node %q to found another one: %s",
 			id, bound.Founder().NodeID, bound.hint(m.DataDir))
-	case bound != nil && id != "" && m.patient():
+	case bound != nil && id != "" && m.expectsLeader():
 		m.waitFor("cluster %q has been founded; it is waiting for the leader to contact it", id)
 	case id != "":
 		m.askToJoin(ctx, id, d.members)
@@ -148,8 +148,8 @@ func (m *Membership) findCluster(ctx context.Context) {
 	}
 }
 
-// patient reports whether to wait for the leader of a cluster that this replica was to found.
-func (m *Membership) patient() bool {
+// expectsLeader reports whether to wait for the leader of a cluster that this replica was to found.
+func (m *Membership) expectsLeader() bool {
 	if m.search.founded.IsZero() {
 		m.search.founded = time.Now()
 	}

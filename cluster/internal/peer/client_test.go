@@ -93,7 +93,7 @@ func TestError_Encoding(t *testing.T) {
 	want := "500 unknown_outcome, 421 not_leader, 503 no_leader, 503 stopping, 503 busy, 503 forming, 413 too_large, " +
 		"422 invalid, 503 stale, 409 not_voter, 404 unknown_node, 409 quorum, 409 conflict, 409 unreachable, 410 removed"
 	var got []string
-	for _, e := range travellers {
+	for _, e := range wireErrors {
 		got = append(got, fmt.Sprint(e.Status, " ", e.Code))
 	}
 	if got := strings.Join(got, ", "); got != want {

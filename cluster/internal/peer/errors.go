@@ -11,38 +11,38 @@ import (
 // The errors that travel between replicas. If an error matches two of them, the first one is sent.
 // Package cluster offers them under the same names, and describes them there.
 var (
-	ErrUnknownOutcome = travels(500, "unknown_outcome", "the entry may or may not be committed")
-	ErrNotLeader      = travels(421, "not_leader", "this replica is not the leader")
-	ErrNoLeader       = travels(503, "no_leader", "the cluster has no leader at present")
-	ErrStopped        = travels(503, codeStopping, "this replica is stopped")
-	ErrBusy           = travels(503, "busy", "the log is busy; the entry was not proposed")
-	ErrForming        = travels(503, "forming", "this node is not in a cluster yet")
-	ErrTooLarge       = travels(413, "too_large", "entry too large")
-	ErrInvalid        = travels(422, "invalid", "the entry cannot be applied and was not proposed")
-	ErrStale          = travels(503, "stale", "not fresh enough")
-	ErrNotVoter       = travels(409, "not_voter", "not a voting member")
-	ErrUnknownNode    = travels(404, "unknown_node", "no such node in the cluster")
-	ErrQuorum         = travels(409, "quorum", "the cluster would lose its quorum")
-	ErrConflict       = travels(409, "conflict", "in use by another node")
-	ErrUnreachable    = travels(409, "unreachable", "replica cannot be reached")
-	ErrRemoved        = travels(410, "removed", "this node was removed from its cluster")
+	ErrUnknownOutcome = wireError(500, "unknown_outcome", "the entry may or may not be committed")
+	ErrNotLeader      = wireError(421, "not_leader", "this replica is not the leader")
+	ErrNoLeader       = wireError(503, "no_leader", "the cluster has no leader at present")
+	ErrStopped        = wireError(503, codeStopping, "this replica is stopped")
+	ErrBusy           = wireError(503, "busy", "the log is busy; the entry was not proposed")
+	ErrForming        = wireError(503, "forming", "this node is not in a cluster yet")
+	ErrTooLarge       = wireError(413, "too_large", "entry too large")
+	ErrInvalid        = wireError(422, "invalid", "the entry cannot be applied and was not proposed")
+	ErrStale          = wireError(503, "stale", "not fresh enough")
+	ErrNotVoter       = wireError(409, "not_voter", "not a voting member")
+	ErrUnknownNode    = wireError(404, "unknown_node", "no such node in the cluster")
+	ErrQuorum         = wireError(409, "quorum", "the cluster would lose its quorum")
+	ErrConflict       = wireError(409, "conflict", "in use by another node")
+	ErrUnreachable    = wireError(409, "unreachable", "replica cannot be reached")
+	ErrRemoved        = wireError(410, "removed", "this node was removed from its cluster")
 )
 
 // ErrOptions is returned for files that cannot be used.
 var ErrOptions = errors.New("cluster options")
 
-// travellers are the errors that another replica recognizes by their code, each as the cause of what is sent.
-var travellers []Error
+// wireErrors are the errors that another replica recognizes by their code, each as the cause of what is sent.
+var wireErrors []Error
 
-func travels(status int, code, text string) error {
+func wireError(status int, code, text string) error {
 	err := errors.New(text)
-	travellers = append(travellers, Error{Status: status, Code: code, cause: err})
+	wireErrors = append(wireErrors, Error{Status: status, Code: code, cause: err})
 	return err
 }
 
-// InWords returns an error that matches the sentinel is but has its own text, for cases
+// Errorf returns an error that matches the sentinel is but has its own text, for cases
 // in which the sentinel's general text would mislead.
-func InWords(is error, format string, args ...any) error {
+func Errorf(is error, format string, args ...any) error {
 	return &wordedError{is: is, words: fmt.Errorf(format, args...)}
 }
 
@@ -112,7 +112,7 @@ func encodeError(err error) *Error {
 	if already, ok := errors.AsType[*Error](err); ok && already.cause == nil {
 		return &Error{Status: already.Status, Code: already.Code, Detail: err.Error()}
 	}
-	for _, e := range travellers {
+	for _, e := range wireErrors {
 		if errors.Is(err, e.cause) {
 			e.Detail = err.Error()
 			if other, ok := errors.AsType[*NotLeaderError](err); ok && e.cause == ErrNotLeader {
@@ -136,7 +136,7 @@ func decodeError(status int, body []byte) *Error {
 		return &Error{Status: status, Code: codeError, Detail: fmt.Sprintf("answer %d: %.*q", status, most, body)}
 	}
 	e.Status = status
-	for _, known := range travellers {
+	for _, known := range wireErrors {
 		switch {
 		case known.Code != e.Code || e.Code == codeStopping:
 		case known.cause == ErrNotLeader && e.Leader != nil:

@@ -31,11 +31,11 @@ func (m *Membership) ask(
 
 // conflict returns an ErrConflict in its own words.
 func conflict(format string, args ...any) error {
-	return peer.InWords(peer.ErrConflict, format, args...)
+	return peer.Errorf(peer.ErrConflict, format, args...)
 }
 
-// Report is what a replica reports about itself, also if it is in no cluster.
-type Report struct {
+// Description is what a replica says about itself, also if it is in no cluster.
+type Description struct {
 	peer.Identity
 	// Run is a random id of this run of the process: two addresses with the same Run lead
 	// to the same replica.
@@ -54,8 +54,8 @@ type Report struct {
 	Reads int `json:"reads,omitempty"`
 }
 
-// Look asks a replica for its report.
-func (m *Membership) Look(ctx context.Context, at peer.Target) (r Report, err error) {
+// Look asks a replica for its description.
+func (m *Membership) Look(ctx context.Context, at peer.Target) (r Description, err error) {
 	err = m.ask(ctx, lookTimeout, at, pathLook, nil, &r)
 	return r, err
 }
@@ -75,8 +75,8 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 	return nil
 }
 
-func (m *Membership) answerLook(context.Context, peer.Identity, none) (Report, error) {
-	r := Report{
+func (m *Membership) answerLook(context.Context, peer.Identity, none) (Description, error) {
+	r := Description{
 		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote, Reads: registry.NewestLevel,
 	}
 	if len(m.JoinURLs) > 0 {
@@ -88,25 +88,25 @@ func (m *Membership) answerLook(context.Context, peer.Identity, none) (Report, e
 	return r, nil
 }
 
-// standing says how far a replica is, and whether the one that asks is a member.
-type standing struct {
+// memberAnswer says how far a replica is, and whether the one that asks is a member.
+type memberAnswer struct {
 	Term    uint64 `json:"term"`
 	Applied uint64 `json:"applied"`
 	Leading bool   `json:"leading"` // it leads and its term has begun
 	// Member reports that the sender is a member, or may be one once a pending change is
-	// decided. Settled reports that it certainly is one.
+	// decided. Certain reports that it certainly is one.
 	Member  bool `json:"member"`
-	Settled bool `json:"settled"`
+	Certain bool `json:"settled"`
 	// LeaderID and LeaderAddr name the leader to ask instead; empty if none is known.
 	LeaderID   string `json:"leader_id"`
 	LeaderAddr string `json:"leader_addr"`
 }
 
-func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ none) (standing, error) {
+func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ none) (memberAnswer, error) {
 	term, leads := m.Leads()
 	conf := m.configuration()
 	_, named := Find(conf, from.NodeID)
-	a := standing{Term: m.Raft.CurrentTerm(), Applied: m.Applied(), Member: named}
+	a := memberAnswer{Term: m.Raft.CurrentTerm(), Applied: m.Applied(), Member: named}
 	id, _, _ := m.View()
 	if leader, ok := Find(conf, id); ok {
 		a.LeaderID, a.LeaderAddr = string(leader.ID), string(leader.Address)
@@ -116,10 +116,10 @@ func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ non
 	}
 	// The configuration may not be committed. It is once a later entry of the same term is.
 	if err := m.Barrier(ctx); err != nil {
-		return standing{}, err
+		return memberAnswer{}, err
 	}
 	if now, still := m.Leads(); still && now == term {
-		a.Term, a.Leading, a.Settled = term, true, a.Member
+		a.Term, a.Leading, a.Certain = term, true, a.Member
 	}
 	return a, nil
 }
