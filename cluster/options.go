@@ -9,6 +9,8 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -94,8 +96,8 @@ type Options struct {
 	PeerHandlers map[string]http.Handler
 
 	// Join lists the REST URLs of replicas whose cluster this node should join. All nodes
-	// may use the same list, which may include the node itself. Only used by a node
-	// without data.
+	// may use the same list, which may include the node itself. A node with data only
+	// looks there for members that have moved.
 	Join []string
 	// BootstrapExpect is the number of replicas in Join that must see each other, with
 	// none of them in a cluster, to form a new cluster. It must be more than half of
@@ -212,15 +214,27 @@ func distinct(urls []string) []string {
 	return out
 }
 
-// Validate reports all errors in the options at once, those of the defaults included.
+// faults are what is wrong with options.
+type faults []error
+
+func (f *faults) check(ok bool, format string, args ...any) {
+	if !ok {
+		*f = append(*f, fmt.Errorf(format, args...))
+	}
+}
+
+// InCluster reports whether a data directory belongs to a cluster. Its replica then founds and joins none.
+func InCluster(dataDir string) bool {
+	_, err := os.Stat(filepath.Join(dataDir, disk.ClusterIDFile))
+	return err == nil
+}
+
+// Validate reports all errors in the options at once, those of the defaults included. Join, BootstrapExpect and
+// NoVote need not fit together if DataDir belongs to a cluster.
 func (o Options) Validate() error {
 	o = o.withDefaults()
-	var faults []error
-	bad := func(ok bool, format string, args ...any) {
-		if !ok {
-			faults = append(faults, fmt.Errorf(format, args...))
-		}
-	}
+	var all faults
+	bad := all.check
 	bad(o.FSM != nil, "no state machine given")
 	bad(o.NodeID == "" || disk.IDPattern.MatchString(o.NodeID),
 		"node id %q: want 1 to 64 letters, digits, dots, dashes or underscores, the first a letter or digit", o.NodeID)
@@ -236,7 +250,18 @@ func (o Options) Validate() error {
 			!strings.HasPrefix(prefix, "/cluster/"),
 			"peer handler for %q: want a handler, and a path like \"/rest/\" that is not the node's own", prefix)
 	}
-	o.validateJoin(bad)
+	for _, u := range o.Join {
+		parsed, err := url.Parse(u)
+		bad(err == nil && (parsed.Scheme == "http" || parsed.Scheme == "https") && parsed.Host != "",
+			"replica %q to join: want a REST URL, like http://host:9000", u)
+	}
+	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join are given without a Discover function to ask them")
+	bad(len(o.Join) <= members.MaxJoin, "%d replicas to join: want at most %d", len(o.Join), members.MaxJoin)
+	bad(o.BootstrapExpect >= 0,
+		"bootstrap expect %d: want the number of replicas that form a cluster, or 0 to form none", o.BootstrapExpect)
+	if !InCluster(o.DataDir) {
+		all = append(all, o.firstStartFaults()...)
+	}
 	bad(o.FormatLevel >= registry.Level1 && o.FormatLevel <= registry.NewestLevel,
 		"format level %d: this build knows %d to %d", o.FormatLevel, registry.Level1, registry.NewestLevel)
 	bad(o.TimingFactor >= 0.4 && o.TimingFactor <= 20,
@@ -267,30 +292,21 @@ func (o Options) Validate() error {
 	for i, task := range o.LeaderTasks {
 		bad(task.Name != "" && task.Run != nil, "leader task %d (%q): want a name and a function", i, task.Name)
 	}
-	if len(faults) == 0 {
+	if len(all) == 0 {
 		return nil
 	}
-	return fmt.Errorf("%w: %w", ErrOptions, errors.Join(faults...))
+	return fmt.Errorf("%w: %w", ErrOptions, errors.Join(all...))
 }
 
-// validateJoin checks the options about joining and founding a cluster.
-func (o Options) validateJoin(bad func(ok bool, format string, args ...any)) {
-	for _, u := range o.Join {
-		parsed, err := url.Parse(u)
-		bad(err == nil && (parsed.Scheme == "http" || parsed.Scheme == "https") && parsed.Host != "",
-			"replica %q to join: want a REST URL, like http://host:9000", u)
-	}
-	named := len(distinct(o.Join))
-	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join are given without a Discover function to ask them")
-	bad(named <= members.MaxJoin, "%d replicas to join: want at most %d", named, members.MaxJoin)
-	bad(o.BootstrapExpect >= 0,
-		"bootstrap expect %d: want the number of replicas that form a cluster, or 0 to form none", o.BootstrapExpect)
+// firstStartFaults returns what keeps a replica without data from joining or founding a cluster.
+func (o Options) firstStartFaults() (all faults) {
+	bad, named := all.check, len(o.Join)
 	bad(!o.NoVote || len(o.Join) > 0, "--no-vote without replicas to join: name the replicas of the cluster with --join")
 	bad(!o.NoVote || o.BootstrapExpect < 2,
 		"--no-vote with --bootstrap-expect=%d: replicas that form a cluster must vote; leave out one of the two",
 		o.BootstrapExpect)
 	if o.BootstrapExpect < 2 {
-		return
+		return all
 	}
 	bad(len(o.Join) > 0,
 		"bootstrap expect %d without replicas to join: name all of them with --join, with the same list on each replica",
@@ -300,6 +316,7 @@ func (o Options) validateJoin(bad func(ok bool, format string, args ...any)) {
 	bad(2*o.BootstrapExpect > named,
 		"bootstrap expect %d of %d replicas named with --join could form two clusters: want at least %d",
 		o.BootstrapExpect, named, named/2+1)
+	return all
 }
 
 // formsAlone reports whether an empty node becomes a cluster of one at once.

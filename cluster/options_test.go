@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -70,5 +71,32 @@ func TestOptions_AddressThatNobodyCanDial(t *testing.T) {
 		if err := o.Validate(); err != nil {
 			t.Errorf("%s with an address to advertise: %v", addr, err)
 		}
+	}
+}
+
+// What says how to found or join a cluster keeps an empty replica from starting, and none that is in a cluster.
+func TestOptions_FirstStartOnly(t *testing.T) {
+	urls := []string{"http://a:1", "http://b:1", "http://c:1", "http://d:1", "http://e:1", "http://f:1", "http://g:1"}
+	member := t.TempDir()
+	mustClose(t, mustOpen(t, testOptions(t, member)))
+	for _, c := range []struct {
+		join, expect int
+		noVote       bool
+		want         string
+	}{
+		{7, 3, false, "could form two clusters"},
+		{1, 3, false, "only 1 replicas are named"},
+		{0, 3, false, "without replicas to join"},
+		{3, 3, true, "--no-vote with --bootstrap-expect=3"},
+		{0, 1, true, "--no-vote without replicas to join"},
+	} {
+		o := testOptions(t, t.TempDir())
+		o.Join, o.BootstrapExpect, o.NoVote = urls[:c.join], c.expect, c.noVote
+		o.Discover = func(context.Context, string) (Identity, error) { return Identity{}, errors.New("nobody is there") }
+		wantError(t, "empty", openError(t, o), ErrOptions, c.want)
+		o.DataDir = member
+		n := mustOpen(t, o)
+		await(t, "ready", n.Ready)
+		mustClose(t, n)
 	}
 }

@@ -47,6 +47,10 @@ func (n *Node) Start(ctx context.Context, o Options) error {
 	if err := o.Validate(); err != nil {
 		return err
 	}
+	if err := errors.Join(o.firstStartFaults()...); err != nil {
+		o.Logger.Named("cluster").Warn("these settings are ignored, since this replica is in a cluster; "+
+			"with an empty --data-dir it would not start", "error", err)
+	}
 	if err := o.PeerTLS.Await(ctx, &n.waits, o.Logger.Named("cluster")); err != nil {
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/internal/app"
 	"github.com/kvctrl/kvctrl/internal/loopback"
@@ -157,7 +158,7 @@ func clusterSettings(c *config) optionGroup {
 		if hostOfURL(c.AdvertiseURL) == "" {
 			c.AdvertiseURL = "" // the default says how others reach this replica
 		}
-		if c.BootstrapExpect > 1 && len(c.Join) == 0 {
+		if c.BootstrapExpect > 1 && len(c.Join) == 0 && !cluster.InCluster(c.DataDir) {
 			s.fault("bootstrap-expect is %d without join: where are the other replicas?", c.BootstrapExpect)
 		}
 	}}
