@@ -224,7 +224,7 @@ func ReadDir(path string, state StateMachine) (*StoppedDir, error) { return disk
 // markBackupLossy marks the state of a cluster that has begun with a backup: events may have been lost
 // since that was made. The first leader does it before anybody can join.
 func (n *Node) markBackupLossy(ctx context.Context) error {
-	if at, err := n.parts.files.Read(disk.RestoredFile); err != nil || at == "" {
+	if at, err := n.parts.dir.Read(disk.RestoredFile); err != nil || at == "" {
 		return err
 	}
 	if level := n.level(); level < fsm.PlaneLevel {
@@ -235,5 +235,5 @@ func (n *Node) markBackupLossy(ctx context.Context) error {
 	if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: now()})); err != nil {
 		return fmt.Errorf("mark the state as a backup's: %w", err)
 	}
-	return n.parts.files.Remove(disk.RestoredFile)
+	return n.parts.dir.Remove(disk.RestoredFile)
 }

@@ -100,9 +100,7 @@ func (n *Node) close(ctx context.Context) error {
 		step("log", storeLimit, func(ctx context.Context) error { return within(ctx, n.store.Close) })
 		step("committed", storeLimit, func(ctx context.Context) error { return within(ctx, n.parts.committed.Close) })
 	}
-	if n.parts.release != nil {
-		step("data directory", storeLimit, func(ctx context.Context) error { return within(ctx, n.parts.release) })
-	}
+	step("data directory", storeLimit, func(ctx context.Context) error { return within(ctx, n.parts.dir.Release) })
 	err := errors.Join(errs...)
 	n.log.Info("replica stopped", "node", n.id, "took", time.Since(start).Round(time.Millisecond))
 	return err

@@ -71,7 +71,7 @@ func TestIdentity_FileGone(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		m := newMemory(t, 2)
 		p := m.parts(1)
-		p.files = &memFiles{}
+		p.dir = &memFiles{}
 		o := testOptions(t, "data")
 		o.BootstrapExpect = 0
 		if _, err := start(o.withDefaults(), p); !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), disk.ClusterIDFile) {

@@ -78,7 +78,7 @@ func (n *Node) keepLevel() error {
 	if level == registry.Level1 || n.levelKept.level >= level {
 		return nil
 	}
-	if err := n.parts.files.Write(disk.VersionFile, strconv.Itoa(disk.Version+level-registry.Level1)); err != nil {
+	if err := n.parts.dir.Write(disk.VersionFile, strconv.Itoa(disk.Version+level-registry.Level1)); err != nil {
 		return err
 	}
 	n.levelKept.level = level

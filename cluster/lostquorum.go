@@ -18,17 +18,18 @@ import (
 // counts as committed and goes into a snapshot, and the log starts anew.
 func (n *Node) recoverQuorum(conf *raft.Config) error {
 	p := n.parts
-	if p.peers == nil {
-		return nil
+	peers, err := p.dir.ReadPeers()
+	if peers == nil {
+		return err
 	}
 	machine := &recoveryMachine{StateMachine: n.opts.FSM}
-	if err := raft.RecoverCluster(conf, machine, n.store, n.store, p.snapshots, p.transport, *p.peers); err != nil {
+	if err := raft.RecoverCluster(conf, machine, n.store, n.store, p.snapshots, p.transport, *peers); err != nil {
 		return fmt.Errorf("cannot apply %s: %w", disk.PeersFile, err)
 	}
 	n.log.Warn("RECOVERED from peers.json: the cluster now has exactly the members listed there; "+
 		"entries that were not committed may now be committed; never start a replica that is not listed with its old data",
-		"node", n.id, "members", members.IDs(*p.peers), "cluster", n.cluster.ID())
-	return p.usedPeers()
+		"node", n.id, "members", members.IDs(*peers), "cluster", n.cluster.ID())
+	return p.dir.MarkPeersUsed()
 }
 
 // recoveryMachine is the state machine during the recovery. raft ignores the result of

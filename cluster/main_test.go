@@ -335,12 +335,22 @@ func (m *memory) parts(i int) parts {
 		nodeID: string(s.ID), port: port, transport: raftnet.New(port, log),
 		store: &memStore{InmemStore: raft.NewInmemStore()}, storePath: "memory",
 		snapshots: raft.NewInmemSnapshotStore(), bootstrap: m.conf, committed: &memCommitted{},
-		files: &memFiles{texts: map[string]string{disk.ClusterIDFile: "in-memory"}},
+		dir: &memFiles{texts: map[string]string{disk.ClusterIDFile: "in-memory"}},
 	}
 }
 
+// noDisk is the rest of a data directory in memory.
+type noDisk struct{}
+
+func (noDisk) FreeBytes() (int64, error)               { return 1 << 60, nil }
+func (noDisk) LogBytes() int64                         { return 0 }
+func (noDisk) ReadPeers() (*raft.Configuration, error) { return nil, nil }
+func (noDisk) MarkPeersUsed() error                    { return nil }
+func (noDisk) Release() error                          { return nil }
+
 // memFiles are the small files of a data directory in memory.
 type memFiles struct {
+	noDisk
 	mu      sync.Mutex
 	texts   map[string]string
 	written func(name string) // told after a write

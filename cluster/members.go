@@ -50,7 +50,7 @@ func (n *Node) Leave(ctx context.Context, nodeID string, force bool) error {
 
 // loadMembership finds out which cluster this replica belongs to, or is about to.
 func (n *Node) loadMembership() error {
-	o, files := n.opts, n.parts.files
+	o, files := n.opts, n.parts.dir
 	id, err := files.Read(disk.ClusterIDFile)
 	if err != nil {
 		return err

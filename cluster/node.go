@@ -95,23 +95,20 @@ type parts struct {
 	// bootstrap is the configuration of a cluster to form if there is no state yet. If it
 	// is empty, the node waits for another node to provide one.
 	bootstrap raft.Configuration
-	// hasState is called once the node has a log or a snapshot. hadState reports that it
-	// was called in an earlier run.
-	hasState func() error
-	hadState bool
-	// freeBytes and logBytes measure the disk; nil if there is none.
-	freeBytes func() (int64, error)
-	logBytes  func() int64
-	files     members.Files // the small ones
+	dir       dataDir
 	committed committedStore
-	// peers lists the remaining members according to an operator's peers.json, nil if
-	// there is none. usedPeers renames that file after the recovery.
-	peers     *raft.Configuration
-	usedPeers func() error
-	// release releases the lock on the data directory.
-	release func() error
 	// undo closes all that has been opened, the last first, if the start fails.
 	undo []func() error
+}
+
+// dataDir is a *disk.Dir, or in tests one in memory.
+type dataDir interface {
+	members.Files
+	FreeBytes() (int64, error)
+	LogBytes() int64
+	ReadPeers() (*raft.Configuration, error)
+	MarkPeersUsed() error
+	Release() error
 }
 
 // fail reports that this node cannot continue. It may be called from any goroutine,

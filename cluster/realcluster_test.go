@@ -41,7 +41,7 @@ func openCluster(t testing.TB, size int, tune func(i int, o *Options)) *realClus
 		o = o.withDefaults()
 		p, err := diskParts(context.Background(), o)
 		if err == nil {
-			err = p.files.Write(disk.ClusterIDFile, "real")
+			err = p.dir.Write(disk.ClusterIDFile, "real")
 		}
 		if err != nil {
 			t.Fatal(err)

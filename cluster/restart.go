@@ -28,8 +28,12 @@ func (n *Node) checkState() error {
 	list, listErr := p.snapshots.List()
 	term, termErr := n.stored(raftTermKey)
 	vote, voteErr := n.stored(raftVoteKey)
-	if err := errors.Join(lastErr, listErr, termErr, voteErr); err != nil {
+	hadLog, hadErr := p.dir.Read(disk.LogStoreFile)
+	if err := errors.Join(lastErr, listErr, termErr, voteErr, hadErr); err != nil {
 		return err
+	}
+	if hadLog == "" { // from its first entry on, an empty log counts as lost (I7)
+		n.store.Begin = func() error { return p.dir.Write(disk.LogStoreFile, n.opts.LogStore) }
 	}
 	if last == 0 && len(list) == 0 {
 		switch {
@@ -40,7 +44,7 @@ func (n *Node) checkState() error {
 			// and the term has no meaning.
 			n.log.Info("an earlier run stopped while it created the log; creating it again", "node", n.id)
 			return n.store.SetUint64(raftTermKey, 0)
-		case p.hadState:
+		case hadLog != "":
 			return errors.New("the log had entries, but now it is empty and there is no snapshot")
 		}
 		return nil
@@ -58,7 +62,7 @@ func (n *Node) checkState() error {
 		}
 	}
 	if term < newest.Term { // it does not know how it has voted, unless it has not run yet
-		backup, err := p.files.Read(disk.RestoredFile)
+		backup, err := p.dir.Read(disk.RestoredFile)
 		switch {
 		case err != nil:
 			return err

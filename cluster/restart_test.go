@@ -27,7 +27,10 @@ func TestBeginning_CutShort(t *testing.T) {
 			simulated(t, func(t *testing.T) {
 				m := newMemory(t, 1)
 				p := m.parts(1)
-				p.files, p.hadState = &memFiles{}, c.begins // the mark comes before the entry
+				p.dir = &memFiles{}
+				if c.begins { // the mark comes before the entry
+					p.dir = &memFiles{texts: map[string]string{disk.LogStoreFile: disk.Bolt}}
+				}
 				mustSet(t, p.store, raftTermKey, 1)
 				mustSet(t, p.store, raftVoteKey, c.vote)
 				n := mustStart(t, testOptions(t, ""), p)

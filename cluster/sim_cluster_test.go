@@ -224,18 +224,12 @@ func (r *simReplica) tryStart() error {
 // parts are what a life of the replica stands on.
 func (r *simReplica) parts(l *simLife, log hclog.Logger) (p parts, err error) {
 	store := r.disk.open()
-	files := simFiles{store}
-	const hadLog = "had a log"
-	had, err := files.Read(hadLog)
+	files := simFiles{store: store}
 	p = parts{
 		nodeID: r.id, store: store, storePath: "memory of " + r.id, snapshots: simSnapshots{r.disk, store},
-		committed: simCommitted{store}, files: files,
-		hadState: had != "", hasState: func() error { return files.Write(hadLog, "yes") },
+		committed: simCommitted{store}, dir: files,
 	}
-	if err == nil {
-		err = members.NotRemoved(files, p.storePath, r.id)
-	}
-	if err != nil {
+	if err := members.NotRemoved(files, p.storePath, r.id); err != nil {
 		return parts{}, err
 	}
 	if r.founding {

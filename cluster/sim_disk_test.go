@@ -255,7 +255,10 @@ func (s *simStore) Close() error { return nil }
 
 // simFiles are the small files beside the log. A write is safe at once: nodes write
 // them with a mutex held, and who waits for a mutex stops a bubble's clock.
-type simFiles struct{ store *simStore }
+type simFiles struct {
+	noDisk
+	store *simStore
+}
 
 var _ members.Files = simFiles{}
 

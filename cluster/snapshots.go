@@ -171,12 +171,10 @@ func (n *Node) takeDueSnapshots() {
 // also while a snapshot is written, which may fill it. Owner: Node, until it stops.
 func (n *Node) watchDisk() {
 	for pause.For(n.life, watchTick) {
-		if n.parts.freeBytes != nil {
-			free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.parts.freeBytes)
-			n.freeBytes.Store(free)
-			if errors.Is(err, ErrDiskSpace) {
-				n.fail(err)
-			}
+		free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.parts.dir.FreeBytes)
+		n.freeBytes.Store(free)
+		if errors.Is(err, ErrDiskSpace) {
+			n.fail(err)
 		}
 		if err := n.keepLevel(); err != nil {
 			n.log.Warn("cannot record the format level; will retry", "error", err)

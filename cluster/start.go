@@ -12,7 +12,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/diskspace"
 	"github.com/kvctrl/kvctrl/internal/seldom"
 )
 
@@ -73,14 +72,12 @@ func diskParts(ctx context.Context, o Options) (p parts, err error) {
 	if err != nil {
 		return p, err
 	}
-	p.nodeID, p.files, p.logBytes, p.release, p.usedPeers = dir.NodeID, dir, dir.LogBytes, dir.Release, dir.MarkPeersUsed
+	p.nodeID, p.dir = dir.NodeID, dir
 	p.undo = append(p.undo, dir.Release)
 	if err := members.NotRemoved(dir, dir.Path, dir.NodeID); err != nil {
 		return p, err
 	}
-	p.freeBytes = func() (int64, error) { return diskspace.Free(dir.Path) }
-	p.hasState, p.hadState = func() error { return dir.KeepLogStore(o.LogStore) }, dir.LogStore != ""
-	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, p.freeBytes); err != nil {
+	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, dir.FreeBytes); err != nil {
 		return p, err
 	}
 	if p.store, p.storePath, err = dir.OpenLog(o.LogStore, log); err != nil {
@@ -98,9 +95,6 @@ func diskParts(ctx context.Context, o Options) (p parts, err error) {
 	}
 	p.transport = raftnet.New(p.port, log)
 	p.undo = append(p.undo, p.transport.Close)
-	if p.peers, err = dir.ReadPeers(); err != nil {
-		return p, err
-	}
 	committed, err := dir.OpenCommitted()
 	if err != nil {
 		return p, err
@@ -133,7 +127,7 @@ func (n *Node) start(o Options, p parts) error {
 		}}}
 	}
 	n.store = &disk.WatchedStore{
-		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail, Begin: p.hasState,
+		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail,
 	}
 	p.transport.Serve(raftnet.Node{CommitPoint: n.commitPoint, Heard: n.heardCommitPoint})
 	cache, err := raft.NewLogCache(8, n.store) // 8 full batches take 3.5 MB

@@ -61,9 +61,7 @@ func (n *Node) Status() Status {
 	}
 	s.Leader, _ = n.Leader()
 	s.LeaderKnownMs = n.view.known().Milliseconds()
-	if n.parts.logBytes != nil {
-		s.LogBytes = n.parts.logBytes()
-	}
+	s.LogBytes = n.parts.dir.LogBytes()
 	s.Nodes = n.memberStatuses(s)
 	return s
 }

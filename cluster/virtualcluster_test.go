@@ -51,7 +51,6 @@ type memDisk struct {
 	store     *memStore
 	snapshots *raft.InmemSnapshotStore
 	committed memCommitted
-	had       bool
 }
 
 func newDisk() *memDisk {
@@ -135,10 +134,9 @@ func (h *virtualReplica) parts() (p parts, err error) {
 	d := h.disk
 	p = parts{
 		nodeID: h.id, store: d.store, storePath: "memory", snapshots: d.snapshots,
-		hadState: d.had, hasState: func() error { d.had = true; return nil },
-		files: &d.files, committed: &d.committed,
+		dir: &d.files, committed: &d.committed,
 	}
-	if err := members.NotRemoved(p.files, "memory", h.id); err != nil {
+	if err := members.NotRemoved(p.dir, "memory", h.id); err != nil {
 		return parts{}, err
 	}
 	if p.port, err = peer.Listen(context.Background(), peer.Config{Network: h.virtualCluster.net.Host(h.host), Listen: h.addr(), Log: log}); err != nil {

@@ -219,6 +219,14 @@ func TestDiskSpace_FloorAtStart(t *testing.T) {
 	mustClose(t, mustOpen(t, o))
 }
 
+// fillingDir is a data directory whose free space a test sets.
+type fillingDir struct {
+	dataDir
+	free *atomic.Int64
+}
+
+func (d fillingDir) FreeBytes() (int64, error) { return d.free.Load(), nil }
+
 // The node steps aside while its disk still has room to do it in order.
 func TestDiskSpace_WatchedFloor(t *testing.T) {
 	simulated(t, func(t *testing.T) {
@@ -228,7 +236,7 @@ func TestDiskSpace_WatchedFloor(t *testing.T) {
 		var free atomic.Int64
 		free.Store(2000)
 		p := newMemory(t, 1).parts(1)
-		p.freeBytes = func() (int64, error) { return free.Load(), nil }
+		p.dir = fillingDir{p.dir, &free}
 		n := mustStart(t, o, p)
 		await(t, "ready", n.Ready)
 		<-time.After(time.Minute)

@@ -41,7 +41,7 @@ const (
 	VersionFile   = "VERSION"
 	NodeIDFile    = "node-id"
 	ClusterIDFile = "cluster-id"
-	logStoreFile  = "log-store"
+	LogStoreFile  = "log-store"
 	BoltFile      = "log.db"
 	WALDir        = "wal"
 	SnapshotDir   = "snapshots"
@@ -57,8 +57,8 @@ const (
 type Dir struct {
 	Path   string
 	NodeID string
-	// LogStore is the kind of log that has had entries in this directory, "" if there
-	// were none yet. If it is set, a missing log is a loss and not a new node.
+	// LogStore is the kind of log that had entries when the directory was opened, "" if there
+	// were none. If it is set, a missing log is a loss and not a new node.
 	LogStore string
 	// Lock keeps other processes out until it is released.
 	*dirlock.Lock
@@ -246,7 +246,7 @@ func (d *Dir) mustBeEmpty(hint string) error {
 // readLogStore refuses a log store other than the one that holds the log, because the log
 // would appear to be empty.
 func (d *Dir) readLogStore(want string) error {
-	have, err := d.Read(logStoreFile)
+	have, err := d.Read(LogStoreFile)
 	if err != nil {
 		return err
 	}
@@ -254,18 +254,6 @@ func (d *Dir) readLogStore(want string) error {
 		return DirError(d.Path, "its log store is %q, not %q; start with --log-store=%s", have, want, have)
 	}
 	d.LogStore = have
-	return nil
-}
-
-// KeepLogStore records that the directory has a log now.
-func (d *Dir) KeepLogStore(name string) error {
-	if d.LogStore == name {
-		return nil
-	}
-	if err := d.Write(logStoreFile, name); err != nil {
-		return err
-	}
-	d.LogStore = name
 	return nil
 }
 

@@ -46,7 +46,7 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 	}
 	d = &StoppedDir{}
 	for name, to := range map[string]*string{
-		NodeIDFile: &d.NodeID, ClusterIDFile: &d.ClusterID, logStoreFile: &d.LogStore,
+		NodeIDFile: &d.NodeID, ClusterIDFile: &d.ClusterID, LogStoreFile: &d.LogStore,
 	} {
 		if *to, err = files.Read(name); err != nil {
 			return nil, err

@@ -1,6 +1,10 @@
 package disk
 
-import "fmt"
+import (
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/internal/diskspace"
+)
 
 // CheckSpace returns how much is free, and ErrDiskSpace if that is less than floor. With a floor below 0, it does
 // not look.
@@ -17,3 +21,6 @@ func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) (free
 	}
 	return free, err
 }
+
+// FreeBytes returns how much space there is on the directory's disk.
+func (d *Dir) FreeBytes() (int64, error) { return diskspace.Free(d.Path) }
