@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -42,7 +41,7 @@ func (n *Node) Submit(ctx context.Context, entry []byte) (Applied, error) {
 func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (applied Applied, again bool, err error) {
 	start := time.Now()
 	defer func() { n.forwards.count(err, time.Since(start)) }()
-	ctx, release := n.whileLeading(ctx, to)
+	ctx, release := n.view.whileLeading(ctx, to)
 	defer release()
 	ctx, cancel := context.WithTimeoutCause(ctx, submitTimeout,
 		fmt.Errorf("no answer within %v: %w", submitTimeout, context.DeadlineExceeded))
@@ -111,7 +110,7 @@ func (n *Node) ask(ctx context.Context, path string, body []byte) ([]byte, error
 	if err != nil {
 		return nil, err
 	}
-	ctx, release := n.whileLeading(ctx, to)
+	ctx, release := n.view.whileLeading(ctx, to)
 	defer release()
 	return n.port.Call(ctx, to, path, body)
 }
@@ -141,7 +140,7 @@ func (t leaderTransport) RoundTrip(r *http.Request) (response *http.Response, er
 	if err != nil {
 		return nil, err
 	}
-	ctx, release := n.whileLeading(r.Context(), to)
+	ctx, release := n.view.whileLeading(r.Context(), to)
 	response, err = n.port.Forward(r.WithContext(ctx), to)
 	if err != nil {
 		release()
@@ -160,19 +159,4 @@ type heldBody struct {
 func (b *heldBody) Close() error {
 	defer b.release()
 	return b.ReadCloser.Close()
-}
-
-// errLeaderChanged ends requests that were sent before the latest leader was heard.
-var errLeaderChanged = errors.New("another replica leads now, or the leader was away")
-
-// whileLeading returns a ctx that also ends with the leader's span: when another replica is
-// known to lead, or the same one again after an interruption. A leader that hangs or is cut
-// off does not respond, and its connections show no error. release must be called.
-func (n *Node) whileLeading(ctx context.Context, leader peer.Target) (_ context.Context, release func()) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	unhook := context.AfterFunc(n.view.spanOf(leader), func() { cancel(errLeaderChanged) })
-	return ctx, func() {
-		unhook()
-		cancel(context.Canceled)
-	}
 }

@@ -107,7 +107,7 @@ func (n *Node) sendReport() bool {
 	if err != nil {
 		return false
 	}
-	ctx, release := n.whileLeading(ctx, to)
+	ctx, release := n.view.whileLeading(ctx, to)
 	defer release()
 	begin := time.Now()
 	r := report{

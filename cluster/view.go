@@ -3,6 +3,7 @@ package cluster
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"sync"
@@ -78,17 +79,24 @@ func (v *view) known() time.Duration {
 	return time.Since(v.span.began)
 }
 
-// spanOf returns a context that ends with the leader's span. If another replica is known to
-// lead already, the context has ended.
-func (v *view) spanOf(leader peer.Target) context.Context {
+// errLeaderChanged ends requests that were sent before the latest leader was heard.
+var errLeaderChanged = errors.New("another replica leads now, or the leader was away")
+
+// whileLeading returns a ctx that also ends with the leader's span: when another replica is
+// known to lead, or the same one again after an interruption. A leader that hangs or is cut
+// off does not respond, and its connections show no error. release must be called.
+func (v *view) whileLeading(ctx context.Context, leader peer.Target) (_ context.Context, release func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.span.leader == leader {
-		return v.span.ctx
+	if v.span.leader != leader {
+		cancel(errLeaderChanged)
 	}
-	over, cancel := context.WithCancel(context.Background())
-	cancel()
-	return over
+	unhook := context.AfterFunc(v.span.ctx, func() { cancel(errLeaderChanged) })
+	return ctx, func() {
+		unhook()
+		cancel(context.Canceled)
+	}
 }
 
 // observe updates the view from raft's observations. raft drops observations if the

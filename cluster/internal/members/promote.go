@@ -1,6 +1,7 @@
 package members
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -34,12 +35,8 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 				continue
 			}
 			s := learners[i]
-			since, known := before[s]
-			if !known {
-				since = now
-			}
-			near[s] = since
-			if now.Sub(since) < promoteAfter {
+			near[s] = cmp.Or(before[s], now)
+			if now.Sub(near[s]) < promoteAfter {
 				continue
 			}
 			if err := m.change(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
