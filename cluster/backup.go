@@ -200,7 +200,8 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 			continue
 		}
 		since = time.Now()
-		if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: now()})); err != nil {
+		abort := fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: now()}
+		if _, err := n.apply(ctx, fsm.EncodeReplace(abort)); err != nil {
 			n.log.Warn("cannot give up a backup that stands still; will retry", "error", err)
 			continue
 		}

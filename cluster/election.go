@@ -80,7 +80,7 @@ func (n *Node) replaceEndedLeader() {
 		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != ended.ID || n.raft.State() != raft.Follower {
 			return // another replica was quicker, or this one has begun in the usual way
 		}
-		if n.raft.LastContact().Equal(last) && n.raft.CurrentTerm() == term { // otherwise, it may just be voting for another
+		if n.raft.LastContact().Equal(last) && n.raft.CurrentTerm() == term { // else it may be voting for another
 			// A raft that is busy with its disk would hold it later, when the next in line does.
 			soon, cancel := context.WithTimeout(ctx, timeout/16)
 			begun := n.parts.transport.Elect(soon)

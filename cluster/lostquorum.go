@@ -27,7 +27,8 @@ func (n *Node) recoverQuorum(conf *raft.Config) error {
 		return fmt.Errorf("cannot apply %s: %w", disk.PeersFile, err)
 	}
 	n.log.Warn("RECOVERED from peers.json: the cluster now has exactly the members listed there; "+
-		"entries that were not committed may now be committed; never start a replica that is not listed with its old data",
+		"entries that were not committed may now be committed; never start a replica that is not listed "+
+		"with its old data",
 		"node", n.id, "members", members.IDs(*peers), "cluster", n.cluster.ID())
 	return p.dir.MarkPeersUsed()
 }

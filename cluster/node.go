@@ -44,7 +44,7 @@ type Node struct {
 	leaderLost chan struct{} // a connection from the leader has ended
 	fresh      freshness
 	noop       sharedRounds               // shared by linearizable reads while this node leads
-	asks       sharedRounds               // requests to the leader, shared by linearizable reads while this node follows
+	asks       sharedRounds               // the same while it follows: requests to the leader
 	clock      time.Time                  // zero of the clock that its commit points refer to
 	reports    sync.Map                   // heardReport by node id, while this node leads
 	leaderList atomic.Pointer[leaderList] // while it follows; nil if there is none

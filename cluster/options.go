@@ -244,7 +244,8 @@ func (o Options) Validate() error {
 	bad(len(o.PeerAdvertise) <= peer.MaxAddr && len(o.PeerAddr) <= peer.MaxAddr,
 		"peer address of %d bytes: want at most %d", max(len(o.PeerAdvertise), len(o.PeerAddr)), peer.MaxAddr)
 	bad(!o.PeerTLS.Set() || o.PeerTLS.Cert != "" && o.PeerTLS.Key != "" && o.PeerTLS.CA != "",
-		"peer TLS with certificate %q, key %q, CA %q: want all three or none", o.PeerTLS.Cert, o.PeerTLS.Key, o.PeerTLS.CA)
+		"peer TLS with certificate %q, key %q, CA %q: want all three or none",
+		o.PeerTLS.Cert, o.PeerTLS.Key, o.PeerTLS.CA)
 	for prefix, h := range o.PeerHandlers {
 		bad(h != nil && strings.HasPrefix(prefix, "/") && strings.HasSuffix(prefix, "/") && len(prefix) > 1 &&
 			!strings.HasPrefix(prefix, "/cluster/"),
@@ -269,14 +270,15 @@ func (o Options) Validate() error {
 		o.TimingFactor)
 	bad(o.SnapshotThreshold >= 16, "snapshot threshold %d: want at least 16 entries", o.SnapshotThreshold)
 	bad(2*o.TrailingLogs >= 3*o.SnapshotThreshold,
-		"trailing logs %d: want at least 1.5 times the snapshot threshold %d, so that the previous snapshot can replace "+
-			"a damaged one", o.TrailingLogs, o.SnapshotThreshold)
+		"trailing logs %d: want at least 1.5 times the snapshot threshold %d, so that the previous snapshot can "+
+			"replace a damaged one", o.TrailingLogs, o.SnapshotThreshold)
 	bad(o.SnapshotBytes >= 1<<20, "snapshot bytes %d: want at least 1 MiB", o.SnapshotBytes)
 	bad(o.SnapshotInterval >= 5*time.Millisecond, "snapshot interval %v: want at least 5ms", o.SnapshotInterval)
 	bad(o.MaxEntry >= 1024 && o.MaxEntry <= boltlog.MaxEntry,
 		"largest entry %d: want 1 KiB to %d bytes", o.MaxEntry, boltlog.MaxEntry)
 	bad(o.MaxInFlight >= 1, "entries in flight %d: want at least 1", o.MaxInFlight)
-	bad(o.MinFreeBytes >= -1, "minimum free disk space %d: want a number of bytes, or -1 for no minimum", o.MinFreeBytes)
+	bad(o.MinFreeBytes >= -1, "minimum free disk space %d: want a number of bytes, or -1 for no minimum",
+		o.MinFreeBytes)
 	bad(o.StoreTimeout > 0, "log store timeout %v: want a positive duration", o.StoreTimeout)
 	host, _, err := net.SplitHostPort(o.PeerAddr)
 	bad(err == nil, "peer address %q: want host:port", o.PeerAddr)
@@ -301,7 +303,8 @@ func (o Options) Validate() error {
 // firstStartFaults returns what keeps a replica without data from joining or founding a cluster.
 func (o Options) firstStartFaults() (all faults) {
 	bad, named := all.check, len(o.Join)
-	bad(!o.NoVote || len(o.Join) > 0, "--no-vote without replicas to join: name the replicas of the cluster with --join")
+	bad(!o.NoVote || len(o.Join) > 0,
+		"--no-vote without replicas to join: name the replicas of the cluster with --join")
 	bad(!o.NoVote || o.BootstrapExpect < 2,
 		"--no-vote with --bootstrap-expect=%d: replicas that form a cluster must vote; leave out one of the two",
 		o.BootstrapExpect)
@@ -309,7 +312,8 @@ func (o Options) firstStartFaults() (all faults) {
 		return all
 	}
 	bad(len(o.Join) > 0,
-		"bootstrap expect %d without replicas to join: name all of them with --join, with the same list on each replica",
+		"bootstrap expect %d without replicas to join: name all of them with --join, with the same list on "+
+			"each replica",
 		o.BootstrapExpect)
 	bad(len(o.Join) == 0 || o.BootstrapExpect <= named+1,
 		"bootstrap expect %d, but only %d replicas are named with --join: name all of them", o.BootstrapExpect, named)

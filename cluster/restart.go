@@ -57,7 +57,8 @@ func (n *Node) checkState() error {
 	} else {
 		newest.Index, newest.Term = list[0].Index, list[0].Term
 		if e, err := p.committed.Load(); err == nil && e.Index > newest.Index {
-			return fmt.Errorf("entry %d was committed, but the log is empty, and the newest snapshot ends with entry %d",
+			return fmt.Errorf(
+				"entry %d was committed, but the log is empty, and the newest snapshot ends with entry %d",
 				e.Index, newest.Index)
 		}
 	}
@@ -113,8 +114,8 @@ func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
 	last := logs[len(logs)-1]
 	if err := m.store.Save(disk.EntryID{Index: last.Index, Term: last.Term}); err != nil {
 		m.warnings.Log(m.log.Warn, "committed",
-			"cannot record which entries are committed; after a restart without a leader, this replica will not answer "+
-				"lookups", "file", disk.CommittedFile, "error", err)
+			"cannot record which entries are committed; after a restart without a leader, this replica will not "+
+				"answer lookups", "file", disk.CommittedFile, "error", err)
 	}
 	return m.StateMachine.ApplyBatch(logs)
 }
@@ -136,8 +137,8 @@ func (n *Node) committedBefore() disk.EntryID {
 		err = fmt.Errorf("entry %d is the newest recorded, and the snapshot has entry %d", e.Index, applied)
 	}
 	if err != nil {
-		n.log.Warn("it is not known which entries of the log are committed; this replica answers lookups once there is a "+
-			"leader", "file", disk.CommittedFile, "error", err)
+		n.log.Warn("it is not known which entries of the log are committed; this replica answers lookups once there "+
+			"is a leader", "file", disk.CommittedFile, "error", err)
 		return disk.EntryID{}
 	}
 	return e

@@ -190,7 +190,8 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 	}
 	latest := n.configuration()
 	if _, listed := members.Find(latest, n.id); !listed && len(latest.Servers) > 0 {
-		n.log.Warn("the log does not list this node as a member of the cluster; it cannot vote or lead until it is added",
+		n.log.Warn(
+			"the log does not list this node as a member of the cluster; it cannot vote or lead until it is added",
 			"node", n.id, "members", len(latest.Servers))
 	}
 	if members.SoleVoter(latest, n.id) {
@@ -216,8 +217,8 @@ func startError(dir string, p parts, cause error) error {
 		first, _ := p.store.FirstIndex()
 		last, _ := p.store.LastIndex()
 		return disk.DirError(dir,
-			"%w: an entry is missing: the log %s has entries %d to %d and does not continue from a readable snapshot (%d "+
-				"found; earlier messages say whether the newest is damaged); %s",
+			"%w: an entry is missing: the log %s has entries %d to %d and does not continue from a readable snapshot "+
+				"(%d found; earlier messages say whether the newest is damaged); %s",
 			ErrDamaged, p.storePath, first, last, len(list), way)
 	case err == nil && len(list) > 0 && cause.Error() == "failed to load any existing snapshots":
 		return disk.DirError(dir, "%w: none of the %d snapshots in %s can be read (the newest is %s); %s", ErrDamaged,

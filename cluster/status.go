@@ -113,8 +113,8 @@ func (n *Node) Ready() error {
 		return err
 	}
 	if old := time.Since(n.fresh.since(applied)); old > readyLag {
-		return fmt.Errorf("catching up with leader %q: the state at applied index %d is %v old, or the leader has been "+
-			"silent since then", s.leader.ID, applied, old.Round(time.Millisecond))
+		return fmt.Errorf("catching up with leader %q: the state at applied index %d is %v old, or the leader has "+
+			"been silent since then", s.leader.ID, applied, old.Round(time.Millisecond))
 	}
 	return nil
 }

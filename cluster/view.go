@@ -122,10 +122,12 @@ func (n *Node) observe() {
 			switch d := o.Data.(raft.LeaderObservation); string(d.LeaderID) {
 			case "":
 				n.parts.transport.ForgetContacts()
-				n.log.Warn("no leader: commands and worker events wait until one is elected", "term", n.raft.CurrentTerm())
+				n.log.Warn("no leader: commands and worker events wait until one is elected",
+					"term", n.raft.CurrentTerm())
 			case n.id:
 			default:
-				n.log.Info("leader", "node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft.CurrentTerm())
+				n.log.Info("leader",
+					"node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft.CurrentTerm())
 			}
 		}
 	}

@@ -30,7 +30,10 @@ type link struct {
 
 // New creates an empty network. The seed determines the jitter.
 func New(seed uint64) *Network {
-	n := &Network{rand: rand.New(rand.NewPCG(seed, 0)), hosts: map[string]*Host{}, links: map[[2]string]*link{}, ports: map[address]*listener{}}
+	n := &Network{
+		rand:  rand.New(rand.NewPCG(seed, 0)),
+		hosts: map[string]*Host{}, links: map[[2]string]*link{}, ports: map[address]*listener{},
+	}
 	n.changed.L = &n.mu
 	return n
 }

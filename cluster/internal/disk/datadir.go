@@ -108,7 +108,8 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 		}
 	}()
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o077 != 0 {
-		log.Warn("data directory is open to other users", "path", path, "mode", info.Mode().Perm().String(), "want", "0700")
+		log.Warn("data directory is open to other users",
+			"path", path, "mode", info.Mode().Perm().String(), "want", "0700")
 	}
 	if err := d.checkVersion(); err != nil {
 		return nil, err
@@ -269,7 +270,8 @@ func (d *Dir) fixNodeID(want string) error {
 			"its %s file contains %q, which is not a valid node id; write the correct id to the file", NodeIDFile, have)
 	case have != "" && want != "" && want != have:
 		return DirError(d.Path,
-			"it belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node", have, want)
+			"it belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
+			have, want)
 	case have != "":
 		d.NodeID = have
 		return nil

@@ -36,7 +36,8 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 		d.NodeID = uuid.NewString()
 	} else if !IDPattern.MatchString(d.NodeID) {
 		return "", fmt.Errorf(
-			"node id %q: want 1 to 64 letters, digits, dots, dashes or underscores, the first a letter or digit", d.NodeID)
+			"node id %q: want 1 to 64 letters, digits, dots, dashes or underscores, the first a letter or digit",
+			d.NodeID)
 	}
 	if err := os.MkdirAll(d.Path, 0o700); err != nil {
 		return "", DirError(d.Path, "%w", err)

@@ -84,7 +84,8 @@ func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, b
 	if !ok || string(old.ID) == by {
 		return nil
 	}
-	m.Log.Info("a member's address belongs to another member now", "node", string(old.ID), "peer", string(addr), "now", by)
+	m.Log.Info("a member's address belongs to another member now",
+		"node", string(old.ID), "peer", string(addr), "now", by)
 	return m.addNonvoter(ctx, old.ID, raft.ServerAddress(net.JoinHostPort(string(old.ID), movedPort)))
 }
 
@@ -96,5 +97,6 @@ func (m *Membership) movedAway(ctx context.Context, known raft.Server, run strin
 		return nil
 	}
 	return conflict(
-		"node %q still answers at %s: stop it first, or give the new node a different --node-id", known.ID, known.Address)
+		"node %q still answers at %s: stop it first, or give the new node a different --node-id",
+		known.ID, known.Address)
 }

@@ -55,14 +55,16 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 		return Description{}, errors.New("it does not report its node id and peer address: " +
 			"check that it is a kvctrld of the same release")
 	case who.NodeID == m.NodeID && who.PeerAddr != m.Identity().PeerAddr:
-		return Description{}, fmt.Errorf("it is also node %q, at peer address %s: give one of the two a different --node-id",
+		return Description{}, fmt.Errorf(
+			"it is also node %q, at peer address %s: give one of the two a different --node-id",
 			who.NodeID, who.PeerAddr)
 	case who.NodeID == m.NodeID || who.ClusterID != "":
 		return Description{Identity: who}, nil
 	}
 	there, err := m.Look(ctx, who.Target())
 	if err != nil {
-		return Description{}, fmt.Errorf("node %q does not answer on its peer port %s: %w", who.NodeID, who.PeerAddr, err)
+		return Description{}, fmt.Errorf("node %q does not answer on its peer port %s: %w",
+			who.NodeID, who.PeerAddr, err)
 	}
 	return there, nil
 }

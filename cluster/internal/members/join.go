@@ -140,8 +140,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		return JoinResult{}, joinRefused(err)
 	}
 	if reads, level := max(there.Reads, registry.Level1), m.Level(); reads < level {
-		return JoinResult{}, conflict("it runs a release that reads data up to format level %d, and this cluster writes "+
-			"level %d: start it with the release that this cluster runs", reads, level)
+		return JoinResult{}, conflict("it runs a release that reads data up to format level %d, and this cluster "+
+			"writes level %d: start it with the release that this cluster runs", reads, level)
 	}
 	wish.URL = cmp.Or(there.URL, wish.URL)
 	empty := there.ClusterID == ""
@@ -150,7 +150,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		return JoinResult{}, conflict("it is in cluster %q, and this is cluster %q; start it with an empty --data-dir",
 			there.ClusterID, m.Cluster.ID())
 	case !isMember && there.WasMember:
-		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir", peer.ErrRemoved)
+		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir",
+			peer.ErrRemoved)
 	case isMember && known.Address != addr:
 		if err := m.movedAway(ctx, known, there.Run); err != nil {
 			return JoinResult{}, err
@@ -165,14 +166,16 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 			err = m.removeServer(ctx, conf, other, false)
 		}
 		if err != nil {
-			return JoinResult{}, fmt.Errorf("its address belongs to node %q, which must give way first: %w", other.ID, err)
+			return JoinResult{}, fmt.Errorf("its address belongs to node %q, which must give way first: %w",
+				other.ID, err)
 		}
 		conf, changed = m.configuration(), true
 	}
 	if empty && isMember && known.Suffrage == raft.Voter {
 		// It has lost its vote and its entries, and must not count before it has caught
 		// up.
-		m.Log.Warn("a voter has come back with an empty data directory; removing it and adding it again", "node", r.NodeID)
+		m.Log.Warn("a voter has come back with an empty data directory; removing it and adding it again",
+			"node", r.NodeID)
 		if err := m.removeServer(ctx, conf, known, false); err != nil {
 			return JoinResult{}, fmt.Errorf("it has lost its data and must be removed first: %w", err)
 		}
@@ -250,8 +253,8 @@ func (m *Membership) answerAdded(_ context.Context, from peer.Identity, c attemp
 	case s.attempt != nil && s.attempt.Cluster != c.Cluster:
 		return none{}, conflict("this node has promised node %q to found a cluster with it", s.attempt.Founder().NodeID)
 	case len(m.JoinURLs) > 0 && s.asked != c.Cluster:
-		return none{}, conflict("this node was started with --join and has not asked to join cluster %q; start it without "+
-			"--join, or name replicas of that cluster", c.Cluster)
+		return none{}, conflict("this node was started with --join and has not asked to join cluster %q; start it "+
+			"without --join, or name replicas of that cluster", c.Cluster)
 	case !m.Cluster.Expect(c.Cluster):
 		return none{}, conflict("this node is now in cluster %q", m.Cluster.ID())
 	}

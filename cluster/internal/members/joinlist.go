@@ -90,9 +90,10 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 	m.list.mu.Unlock()
 	for _, i := range foreign {
 		m.limits.Log(m.Log.Error, "foreign "+i.NodeID, "a replica in --join belongs to another cluster: the two share "+
-			"nothing, and each knows only a part of the workers. Keep the data of one cluster. On each replica of the other: "+
-			"stop it, move its --data-dir away, and start it again; it then joins",
-			"replica", i.NodeID, "url", i.URL, "its_cluster", i.ClusterID, "this_replica", m.NodeID, "this_cluster", own)
+			"nothing, and each knows only a part of the workers. Keep the data of one cluster. On each replica of the "+
+			"other: stop it, move its --data-dir away, and start it again; it then joins",
+			"replica", i.NodeID, "url", i.URL, "its_cluster", i.ClusterID,
+			"this_replica", m.NodeID, "this_cluster", own)
 	}
 	if leaderless && len(d.missing) > 0 {
 		m.limits.Log(m.Log.Warn, "leaderless", "there is no leader, and replicas in --join do not answer",
@@ -130,8 +131,8 @@ func (m *Membership) WarnIgnored() {
 	if !SoleVoter(m.configuration(), m.NodeID) || m.Alone || len(m.JoinURLs) == 0 {
 		return
 	}
-	m.Log.Warn("--join and --bootstrap-expect are ignored: this replica already has data, and is a cluster of its own. "+
-		"Empty replicas can join it. To make it join another cluster instead, stop it, move its --data-dir away, and "+
-		"start it again",
+	m.Log.Warn("--join and --bootstrap-expect are ignored: this replica already has data, and is a cluster of its "+
+		"own. Empty replicas can join it. To make it join another cluster instead, stop it, move its --data-dir away, "+
+		"and start it again",
 		"node", m.NodeID, "cluster", m.Cluster.ID(), "data", m.DataDir)
 }

@@ -77,7 +77,8 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 
 func (m *Membership) answerLook(context.Context, peer.Identity, none) (Description, error) {
 	r := Description{
-		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote, Reads: registry.NewestLevel,
+		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote,
+		Reads: registry.NewestLevel,
 	}
 	if len(m.JoinURLs) > 0 {
 		r.Expect = m.Expect

@@ -40,7 +40,8 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 				continue
 			}
 			if err := m.change(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
-				m.Log.Warn("cannot make a member that has caught up a voter; will retry", "node", string(s.ID), "error", err)
+				m.Log.Warn("cannot make a member that has caught up a voter; will retry",
+					"node", string(s.ID), "error", err)
 			}
 		}
 	}

@@ -124,7 +124,8 @@ func (m *Membership) findCluster(ctx context.Context) {
 	m.search.mu.Unlock()
 	switch own := m.Cluster.ID(); {
 	case id == severalClusters:
-		m.waitFor("the replicas in --join belong to different clusters (%s): name replicas of one cluster only", d.clusters())
+		m.waitFor("the replicas in --join belong to different clusters (%s): name replicas of one cluster only",
+			d.clusters())
 	case own != "" && id != "" && own != id:
 		m.waitFor("it belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
 			"start it with an empty --data-dir, or correct --join", own, id)
@@ -141,8 +142,8 @@ func (m *Membership) findCluster(ctx context.Context) {
 	case own != "":
 		m.waitFor("it was added to cluster %q and is waiting for the leader; %s", own, d.missingText())
 	case len(m.JoinURLs) == 0:
-		m.waitFor("it is waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of the "+
-			"cluster", m.NodeID, m.Identity().PeerAddr)
+		m.waitFor("it is waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of "+
+			"the cluster", m.NodeID, m.Identity().PeerAddr)
 	default:
 		m.tryToFound(ctx, d)
 	}
@@ -188,9 +189,9 @@ func (m *Membership) tryToFound(ctx context.Context, d discovery) {
 		m.waitFor("it can only join a cluster as a non-voter (--no-vote), and none of the replicas in --join is in a "+
 			"cluster yet; %s", d.text(candidates))
 	case m.Expect <= 1 && !m.Alone:
-		m.waitFor("it can only join a cluster (--bootstrap-expect=%d), and none of the replicas in --join is in one; %s; "+
-			"to form a cluster together, start all of them with --bootstrap-expect; to form one alone, start this replica "+
-			"without --join", m.Expect, d.text(candidates))
+		m.waitFor("it can only join a cluster (--bootstrap-expect=%d), and none of the replicas in --join is in one; "+
+			"%s; to form a cluster together, start all of them with --bootstrap-expect; to form one alone, start this "+
+			"replica without --join", m.Expect, d.text(candidates))
 	case 2*m.Expect <= total:
 		m.waitFor("--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
 			m.Expect, total)

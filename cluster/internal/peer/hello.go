@@ -122,8 +122,8 @@ func helloFields(frame []byte, n int) ([]string, error) {
 func parseHello(frame []byte) (hello, *Refusal) {
 	if v := frame[0]; v != helloVersion {
 		return hello{}, refuse(otherVersion,
-			"the other replica speaks version %d of the peer protocol, this one version %d: run the same release on all "+
-				"replicas", v, helloVersion)
+			"the other replica speaks version %d of the peer protocol, this one version %d: run the same release on "+
+				"all replicas", v, helloVersion)
 	}
 	f, err := helloFields(frame, 4)
 	if err != nil {

@@ -129,8 +129,8 @@ func (p *Port) warnOpen() {
 	at := p.listener.Addr().String()
 	host, _, err := net.SplitHostPort(at)
 	if ip := net.ParseIP(host); err == nil && ip != nil && !ip.IsLoopback() {
-		p.Log.Warn("the peer port accepts anyone who can reach it: keep it on a private network, or set --peer-tls-cert, "+
-			"--peer-tls-key and --peer-tls-ca", "address", at)
+		p.Log.Warn("the peer port accepts anyone who can reach it: keep it on a private network, or set "+
+			"--peer-tls-cert, --peer-tls-key and --peer-tls-ca", "address", at)
 	}
 }
 
@@ -171,8 +171,8 @@ func (p *Port) accept() {
 		}
 		if n, oldest := p.count(c, unverified); n > maxConns {
 			oldest.abort()
-			p.warn("unverified", "too many connections to the peer port are not of replicas in a cluster; closed the oldest: "+
-				"check whether something other than a replica connects to this port",
+			p.warn("unverified", "too many connections to the peer port are not of replicas in a cluster; closed the "+
+				"oldest: check whether something other than a replica connects to this port",
 				"peer", oldest.RemoteAddr().String(), "limit", maxConns)
 		}
 		p.wg.Go(func() { p.receive(c) })

@@ -80,7 +80,8 @@ func (p *Port) newServer() (*http.ServeMux, *http.Server) {
 	routes := http.NewServeMux()
 	routes.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
 		writeError(w, &Error{Status: http.StatusNotFound, Code: codeNoPath,
-			Detail: fmt.Sprintf("this replica has no handler for %.200q: run the same release on all replicas", r.URL.Path)})
+			Detail: fmt.Sprintf("this replica has no handler for %.200q: run the same release on all replicas",
+				r.URL.Path)})
 	})
 	return routes, &http.Server{
 		Handler:           http.HandlerFunc(p.serve),
@@ -118,7 +119,8 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 		// show that.
 		w.Header().Set("Connection", "close")
 		writeError(w, &Error{Status: http.StatusForbidden, Code: codeCluster, Detail: fmt.Sprintf(
-			"this is node %q of cluster %q, and the request came from cluster %q: %s is only for replicas of the same cluster",
+			"this is node %q of cluster %q, and the request came from cluster %q: %s is only for replicas "+
+				"of the same cluster",
 			self.NodeID, self.ClusterID, from.ClusterID, r.URL.Path)})
 		return
 	}
@@ -128,7 +130,8 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 func answer(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {
 	body, err := readBody(http.MaxBytesReader(w, r.Body, int64(maxBody)), r.ContentLength, maxBody)
 	if err != nil {
-		e := &Error{Status: http.StatusBadRequest, Code: codeBody, Detail: fmt.Sprintf("the body of %s: %v", r.URL.Path, err)}
+		e := &Error{Status: http.StatusBadRequest, Code: codeBody}
+		e.Detail = fmt.Sprintf("the body of %s: %v", r.URL.Path, err)
 		if _, tooLarge := errors.AsType[*http.MaxBytesError](err); tooLarge {
 			e.Status, e.Code = http.StatusRequestEntityTooLarge, codeBodyLimit
 			e.Detail = fmt.Sprintf("the body of %s is larger than %d bytes", r.URL.Path, maxBody)

@@ -48,7 +48,8 @@ func (t TLS) load(log hclog.Logger) (func() *certificates, error) {
 		return nil, nil
 	}
 	files, err := reload.New(t.read, func(err error) {
-		log.Warn("the changed files for TLS between replicas cannot be used; the previous ones stay in use", "error", err)
+		log.Warn("the changed files for TLS between replicas cannot be used; the previous ones stay in use",
+			"error", err)
 	}, t.Cert, t.Key, t.CA)
 	return files.Get, err
 }
@@ -103,8 +104,8 @@ func (t TLS) Await(ctx context.Context, waits *atomic.Bool, log hclog.Logger) er
 		waits.Store(true)
 		if now := time.Now(); now.Sub(said) >= time.Minute {
 			said = now
-			log.Warn("this replica waits: replace the files of its certificate for other replicas, or set this machine's clock",
-				"clock", now.UTC().Format(time.RFC3339), "error", err)
+			log.Warn("this replica waits: replace the files of its certificate for other replicas, or set this "+
+				"machine's clock", "clock", now.UTC().Format(time.RFC3339), "error", err)
 		}
 		if !pause.For(ctx, time.Second) {
 			return ctx.Err()
@@ -126,8 +127,8 @@ func (t *certificates) verify(chain []*x509.Certificate, at time.Time) error {
 	for _, usage := range usages {
 		o.KeyUsages = []x509.ExtKeyUsage{usage}
 		if _, err := chain[0].Verify(o); err != nil {
-			return fmt.Errorf("certificate of %q: %w; the peer CA must have issued a replica's certificate, for servers and "+
-				"clients (serverAuth and clientAuth)", chain[0].Subject.CommonName, err)
+			return fmt.Errorf("certificate of %q: %w; the peer CA must have issued a replica's certificate, for "+
+				"servers and clients (serverAuth and clientAuth)", chain[0].Subject.CommonName, err)
 		}
 	}
 	return nil
