@@ -26,6 +26,15 @@ func mustLoad(t *testing.T, args, words, environ []string) config {
 	return c
 }
 
+// A member needs no --join, whatever --bootstrap-expect still says.
+func TestConfig_ExpectWithoutJoinAtAMember(t *testing.T) {
+	dir := t.TempDir()
+	if err := os.WriteFile(filepath.Join(dir, "cluster-id"), []byte("c1\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	mustLoad(t, []string{"--data-dir", dir, "--bootstrap-expect", "3"}, nil, nil)
+}
+
 func TestConfig_DefaultsAreLMCaches(t *testing.T) {
 	c := mustLoad(t, nil, nil, nil)
 	if c.Host != "0.0.0.0" || c.Port != 9000 || c.ReplyPort != 8400 || c.HeartbeatPort != 8082 {
