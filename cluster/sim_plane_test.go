@@ -30,14 +30,11 @@ func init() {
 }
 
 // simCommander has the drains, warm-ups and moves of one replica.
-type simCommander struct {
-	*servers.Commander
-	directory *directory.Directory
-}
+type simCommander struct{ *servers.Commander }
 
 func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory, f cluster.SimMemory) cluster.SimCommander {
 	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f), Texts: func() (servers.Texts, error) { return f, nil }}
-	return simCommander{servers.NewCommander(o), d}
+	return simCommander{servers.NewCommander(o)}
 }
 
 func (c simCommander) Move(ctx context.Context, event, from, to string, prompt chunks.Prompt, tokens []rune) error {
@@ -46,22 +43,9 @@ func (c simCommander) Move(ctx context.Context, event, from, to string, prompt c
 	for _, token := range tokens {
 		m.Prompt.Tokens = append(m.Prompt.Tokens, int64(token))
 	}
-	m.Look = func() (a servers.Arrived) {
-		for _, found := range c.directory.Chunks().Usable(prompt, nil) {
-			a.Whole = a.Whole || found.Instance == to && found.L1 == len(tokens)
-		}
-		return a
-	}
-	m.Held = func() (all []chunks.Key) {
-		var e chunks.Entry
-		for hash := range slices.Chunk(prompt.Hashes, prompt.Width) {
-			k := chunks.Key{Hash: hash, Model: prompt.Model, Rank: chunks.KVRank(prompt.World, 0)}
-			at := func(p chunks.Placement) bool { return p.Instance == from && p.Tier == chunks.L1 }
-			if c.directory.Chunks().Find(k, &e) && slices.ContainsFunc(e.Placements, at) {
-				all = append(all, k)
-			}
-		}
-		return all
+	m.Chunks = prompt
+	for hash := range slices.Chunk(prompt.Hashes, prompt.Width) {
+		m.Keys = append(m.Keys, chunks.Key{Hash: hash, Model: prompt.Model, Rank: chunks.KVRank(prompt.World, 0)})
 	}
 	return c.Commander.Move(ctx, m)
 }

@@ -148,8 +148,7 @@ func (x *explainer) nobody() bool {
 // find finds who has the beginning of the prompt.
 func (x *explainer) find() {
 	for _, m := range x.models {
-		prompt := chunks.Prompt{Space: m.space(), World: m.World, Width: x.Width, Hashes: x.Hashes}
-		for _, p := range x.s.opts.Directory.Chunks().Usable(prompt, nil) {
+		for _, p := range x.s.opts.Directory.Chunks().Usable(x.Prompt(m.space(), m.World), nil) {
 			_, registered := x.s.opts.Directory.Server(p.Instance)
 			x.found = append(x.found, holding{p.Instance, p.Backend, m.engine, p.Chunks * x.Size, x.asked(m.engine),
 				registered || p.Instance == ""})

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"time"
 
 	"github.com/gorilla/mux"
@@ -104,9 +103,12 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 			answer.ID, answer.Status = "", "noop"
 			return http.StatusOK, answer, s.mayHave(to)
 		}
-		if err := s.watch(&order, q); err != nil {
+		hashed := lookupMemory{question: q}
+		keys, _, err := s.keysOf(&hashed)
+		if err != nil {
 			return 0, nil, err
 		}
+		order.Chunks, order.Keys = hashed.search.Prompt(q.Space(), q.World), keys
 		return http.StatusOK, answer, refusedMove(s.opts.Commander.Move(ctx, order))
 	}
 	return m, nil
@@ -121,56 +123,6 @@ func refusedMove(err error) error {
 		}
 	}
 	return err
-}
-
-// watch completes a move with what this replica knows of its prompt: how much of it the target has in memory, and which
-// keys the source has there.
-func (s *Server) watch(order *servers.Move, q wire.Lookup) error {
-	m := lookupMemory{question: q}
-	keys, n, err := s.keysOf(&m)
-	prompt := chunks.Prompt{Space: q.Space(), World: q.World, Width: m.search.Width, Hashes: m.search.Hashes}
-	order.Look = func() (a servers.Arrived) {
-		for _, found := range s.opts.Directory.Chunks().Usable(prompt, nil) {
-			a.Whole = a.Whole || found.Instance == order.To && found.L1 == n
-		}
-		missing := s.inMemory(order.To, keys, q.World, func(chunks.Key) { a.Loaded++ })
-		if !a.Whole {
-			a.Missing = missing
-		}
-		return a
-	}
-	order.Held = func() (all []chunks.Key) {
-		s.inMemory(order.From, keys, q.World, func(k chunks.Key) { all = append(all, k) })
-		return all
-	}
-	return err
-}
-
-// inMemory calls has for each key that a server has in memory. Of the others, it counts those that are somewhere else, and
-// one of each chunk that is nowhere. keys are those of group 0, as many for each chunk as there are ranks.
-func (s *Server) inMemory(server string, keys []chunks.Key, ranks int, has func(chunks.Key)) (missing int64) {
-	table := s.opts.Directory.Chunks()
-	var e chunks.Entry
-	for chunk := range slices.Chunk(keys, ranks) {
-		nowhere := int64(1)
-		for _, k := range chunk {
-			for _, k.Group = range append([]int64{0}, table.Groups(k)...) {
-				if !table.Find(k, &e) {
-					continue
-				}
-				nowhere = 0
-				if slices.ContainsFunc(e.Placements, func(at chunks.Placement) bool {
-					return at.Instance == server && at.Tier == chunks.L1
-				}) {
-					has(k)
-				} else {
-					missing++
-				}
-			}
-		}
-		missing += nowhere
-	}
-	return missing
 }
 
 // moveStatus is how far a move is.

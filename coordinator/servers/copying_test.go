@@ -39,6 +39,8 @@ type peers struct {
 	asked map[string][]string
 	end   func() // of the leadership
 
+	deleting func() // is called before a server deletes something
+
 	questions atomic.Int64 // whether something is loaded
 
 	incarnation int64  // of the servers
@@ -182,6 +184,9 @@ func (p *peers) RoundTrip(r *http.Request) (*http.Response, error) {
 		var d struct{ Keys []objectKey }
 		if err = errors.Join(err, json.Unmarshal(body, &d)); err != nil {
 			p.t.Error(err)
+		}
+		if p.deleting != nil {
+			p.deleting()
 		}
 		for _, k := range d.Keys {
 			p.say(id, chunks.L1, directory.Delete, chunks.Run{Ranks: 1, Hashes: []byte(unhex(k.Hash))})
@@ -382,14 +387,15 @@ func TestDrain_AfterMove(t *testing.T) {
 		p.serves("another", "c")
 		event := ""
 		m := Move{EventID: "m", From: "b", To: "a", Timeout: time.Minute, Prompt: Prompt{Model: "m", WorldSize: 1, Tokens: []int64{'w', 'o', 'r', 'd'}}}
-		m.Look = func() Arrived { return Arrived{Whole: p.holders("word", "b") == "a"} }
-		m.Held = func() (all []chunks.Key) {
+		m.Chunks = chunks.Prompt{Space: chunks.Space{Model: "m"}, World: 1, Width: 8}
+		for n := range len("word") {
+			hash := []byte(p.hash("word"[:n+1]))
+			m.Chunks.Hashes = append(m.Chunks.Hashes, hash...)
+			m.Keys = append(m.Keys, chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(1, 0)})
+		}
+		p.deleting = func() {
 			event = p.begin("a", directory.Copying{Drain: true})
 			time.Sleep(5 * time.Second)
-			for n := range len("word") {
-				all = append(all, chunks.Key{Hash: []byte(p.hash("word"[:n+1])), Model: "m", Rank: chunks.KVRank(1, 0)})
-			}
-			return all
 		}
 		if err := p.Move(p.t.Context(), m); err != nil {
 			p.t.Fatal(err)

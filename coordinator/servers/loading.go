@@ -202,11 +202,9 @@ func (y *copier) failed(l *load) {
 
 // settle counts what is reported.
 func (y *copier) settle() {
-	table, now := y.opts.Directory.Chunks(), time.Now()
+	now := time.Now()
 	y.loads = slices.DeleteFunc(y.loads, func(l *load) bool {
-		there := !y.opts.Directory.Unheard(l.to.ID) && slices.ContainsFunc(table.Usable(l.prompt(), nil), func(f chunks.Prefix) bool {
-			return f.Instance == l.to.ID && f.L1 == len(l.hashes)
-		})
+		there := y.hasAll(l.to.ID, l.prompt())
 		if there {
 			delete(y.vain, l.to.ID)
 			l.to.came += l.size

@@ -29,25 +29,17 @@ type Move struct {
 	Prompt   Prompt
 	Keep     bool // the source keeps it
 	Timeout  time.Duration
-	// Look says what the target has in memory, by its own reports.
-	Look func() Arrived
-	// Held returns the keys that the source has in memory.
-	Held func() []chunks.Key
-}
-
-// Arrived is how much of a prompt is at the target: keys that it has, keys that it lacks, and whether an engine there
-// can use all chunks.
-type Arrived struct {
-	Loaded  int64 `json:"loaded"`
-	Missing int64 `json:"missing"`
-	Whole   bool  `json:"-"`
+	// Chunks and Keys are the prompt's. Keys are those of group 0: of one chunk after the other, one for each rank.
+	Chunks chunks.Prompt
+	Keys   []chunks.Key
 }
 
 // Moved is how far a move is.
 type Moved struct {
-	Phase  string `json:"phase"`     // "load" or "delete"
-	Chunks int64  `json:"requested"` // all others are keys
-	Arrived
+	Phase   string `json:"phase"`     // "load" or "delete"
+	Chunks  int64  `json:"requested"` // all others are keys
+	Loaded  int64  `json:"loaded"`    // that the target has
+	Missing int64  `json:"missing"`   // that it lacks
 	Deleted int64  `json:"deleted"`
 	Skipped int64  `json:"skipped"`
 	Error   string `json:"error"`
@@ -137,7 +129,8 @@ func (c *Commander) move(ctx context.Context, m *Move, from, to directory.Server
 	if err := c.load(ctx, m, from, to, now, submitted); err != nil || m.Keep {
 		return err
 	}
-	for part := range slices.Chunk(m.Held(), MaxDelete) {
+	held, _ := c.inMemory(m.From, m)
+	for part := range slices.Chunk(held, MaxDelete) {
 		done, err := c.delete(ctx, from, Deletion{Keys: part, Tier: "l1", Force: new(bool)})
 		now.Deleted += done.Deleted
 		now.Skipped += done.Skipped
@@ -168,9 +161,14 @@ func (c *Commander) load(ctx context.Context, m *Move, from, to directory.Server
 		if c.opts.Directory.Draining(m.To) {
 			return &DrainingError{m.To}
 		}
-		now.Arrived = m.Look()
+		whole := c.hasAll(m.To, m.Chunks)
+		has, missing := c.inMemory(m.To, m)
+		if whole {
+			missing = 0 // the rest is of no use to its engines
+		}
+		now.Loaded, now.Missing = int64(len(has)), missing
 		c.underway.Store(m.EventID, *now)
-		if now.Whole && !c.opts.Directory.Unheard(m.To) && (m.Keep || c.mayDelete(m, now)) {
+		if whole && (m.Keep || c.mayDelete(m, now)) {
 			return nil
 		}
 		if !time.Now().Before(late) {
@@ -188,6 +186,38 @@ func (c *Commander) load(ctx context.Context, m *Move, from, to directory.Server
 			return ctx.Err()
 		}
 	}
+}
+
+// hasAll reports whether an engine can use all of a prompt from a server's memory, by what its process has reported.
+func (c *Commander) hasAll(server string, p chunks.Prompt) bool {
+	all := func(f chunks.Prefix) bool { return f.Instance == server && f.L1*p.Width == len(p.Hashes) }
+	return slices.ContainsFunc(c.opts.Directory.Chunks().Usable(p, nil), all) && !c.opts.Directory.Unheard(server)
+}
+
+// inMemory returns the keys of a move that a server has in memory. Of the others, it counts those that are somewhere
+// else, and one of each chunk that is nowhere.
+func (c *Commander) inMemory(server string, m *Move) (has []chunks.Key, missing int64) {
+	table := c.opts.Directory.Chunks()
+	here := func(at chunks.Placement) bool { return at.Instance == server && at.Tier == chunks.L1 }
+	var e chunks.Entry
+	for chunk := range slices.Chunk(m.Keys, m.Chunks.World) {
+		nowhere := int64(1)
+		for _, k := range chunk {
+			for _, k.Group = range append([]int64{0}, table.Groups(k)...) {
+				if !table.Find(k, &e) {
+					continue
+				}
+				nowhere = 0
+				if slices.ContainsFunc(e.Placements, here) {
+					has = append(has, k)
+				} else {
+					missing++
+				}
+			}
+		}
+		missing += nowhere
+	}
+	return has, missing
 }
 
 // there returns an error if an end of a move has left or restarted.
@@ -277,12 +307,10 @@ func (now *Moved) finish(m *Move, err error) registry.EventFinish {
 			f.State, f.Cause = stateOf(err, now.Deleted)
 		}
 	}
-	b, err := json.Marshal(now)
-	if err != nil || len(b) > fsm.MaxText {
+	if len(asJSON(now)) > fsm.MaxText {
 		now.Error = now.Error[:min(len(now.Error), 200)]
-		b, _ = json.Marshal(now)
 	}
-	f.Detail = string(b)
+	f.Detail = string(asJSON(now))
 	f.Workers = []registry.WorkerOutcome{
 		{WorkerRef: registry.WorkerRef{Instance: m.To}, State: f.State, NumTokens: now.Loaded, Error: now.Error},
 		{WorkerRef: registry.WorkerRef{Instance: m.From}, State: f.State, NumTokens: now.Deleted},

@@ -43,6 +43,11 @@ const keepHashes = 1 << 20
 // Small reports whether the memory is worth keeping.
 func (s *Search) Small() bool { return cap(s.Hashes) <= keepHashes }
 
+// Prompt returns the chunks that were hashed, as those of some engine.
+func (s *Search) Prompt(space chunks.Space, world int) chunks.Prompt {
+	return chunks.Prompt{Space: space, World: world, Width: s.Width, Hashes: s.Hashes}
+}
+
 // Hash hashes the whole chunks of a prompt.
 func (f *Finder) Hash(ids []uint32, s *Search) error {
 	h, err := f.For(f.ChunkSize())
@@ -60,8 +65,7 @@ func (f *Finder) Hash(ids []uint32, s *Search) error {
 func (f *Finder) Find(space chunks.Space, world int, ids []uint32, s *Search) error {
 	err := f.Hash(ids, s)
 	if s.Found = s.Found[:0]; err == nil && s.Width > 0 {
-		s.Found = f.directory.Chunks().Usable(chunks.Prompt{Space: space, World: world, Width: s.Width, Hashes: s.Hashes},
-			s.Found)
+		s.Found = f.directory.Chunks().Usable(s.Prompt(space, world), s.Found)
 	}
 	return err
 }
