@@ -34,15 +34,26 @@ var (
 	commandErrors = []int{400, 404, 409, 413, 422, 502, 503, 504}
 )
 
+// mutation begins one for a kind of command, unless older replicas could not read that in the log.
+func (s *Server) mutation(t replica.Terms, kind registry.CommandKind, what string) (*replica.Mutation, error) {
+	needs, news := registry.Level2, "commands to MP servers"
+	if kind == registry.CommandDrain || kind == registry.CommandWarm {
+		needs, news = registry.Level3, "drains and warm-ups"
+	}
+	if s.opts.State.Registry().Level() < needs {
+		return nil, rest.Problemf(rest.CodeNotReady, "some replicas are of a version that does not know %s", news)
+	}
+	return &replica.Mutation{What: what, Longest: cmp.Or(t.Timeout, commandWait)}, nil
+}
+
 // command makes a mutation from a command, which act carries out. done is the answer to an outcome.
 func command[Outcome any](s *Server, t replica.Terms, r servers.Request, vs rest.Values,
 	act func(ctx context.Context, r servers.Request) (Outcome, error), done func(eventID string, o Outcome) any,
 ) (*replica.Mutation, error) {
-	if level := s.opts.State.Registry().Level(); level < registry.Level2 {
-		return nil, rest.Problemf(rest.CodeNotReady, "some replicas are of a version that does not know commands to MP servers")
+	m, err := s.mutation(t, r.Kind, fmt.Sprintf("%s on MP server %q", r.Kind, r.Server))
+	if err != nil {
+		return nil, err
 	}
-	m := &replica.Mutation{What: fmt.Sprintf("%s on MP server %q", r.Kind, r.Server),
-		Longest: cmp.Or(t.Timeout, commandWait)}
 	r.EventID = s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(r.Kind))
 	m.Recorded = func() (int, any, bool, error) {
 		o, known, err := servers.Recorded[Outcome](s.opts.State.Registry(), r)
@@ -52,11 +63,11 @@ func command[Outcome any](s *Server, t replica.Terms, r servers.Request, vs rest
 		if status, body, known, err := m.Recorded(); known {
 			return status, body, err
 		}
-		if _, known := s.opts.Directory.Server(r.Server); !known {
+		if _, err := servers.Registered(s.opts.Directory, r.Server); err != nil {
 			if r.Kind == registry.CommandPrefetch {
 				s.prefetches.submitted.WithLabelValues("unknown_server").Inc()
 			}
-			return 0, nil, &servers.UnknownServerError{ID: r.Server}
+			return 0, nil, err
 		}
 		o, err := act(ctx, r)
 		return http.StatusOK, done(r.EventID, o), err

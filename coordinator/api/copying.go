@@ -1,13 +1,11 @@
 package api
 
 import (
-	"bytes"
-	"cmp"
 	"context"
 	"fmt"
 	"math"
 	"net/http"
-	"time"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -23,7 +21,7 @@ var bodyCopying = rest.Schema{
 		Doc: "How much may be copied in a second. Default: 0, which is no limit."},
 	{Name: "max_requests", Kind: rest.KindInt, Least: 1, Most: servers.MaxRequests,
 		Doc: "How many prompts may be copied at a time. Default: 4."},
-	{Name: "window_seconds", Kind: rest.KindInt, Least: 1, Most: int64(directory.MaxWindow / time.Second),
+	{Name: "window_seconds", Kind: rest.KindInt, Least: 1, Most: longestWindow,
 		Doc: "Copy what was stored or read within so many seconds. Default: 3600."},
 	fieldEventID,
 	rest.Closed, // a misspelt limit would be none
@@ -37,21 +35,20 @@ func (s *Server) copying() part {
 	if !s.prefetching() {
 		return part{}
 	}
-	begin := func(path, summary string, drain bool) replica.Route {
-		return replica.Route{Method: "POST", Path: path, Mutate: s.copy(drain), Body: bodyCopying, Params: commandParams,
-			Answer: "Accepted", Errors: commandErrors, Summary: summary}
-	}
-	end := func(path, summary string, drain bool) replica.Route {
-		return replica.Route{Method: "DELETE", Path: path, Mutate: s.stopCopying(drain), Params: commandParams,
-			Answer: "CopyingEnded", Errors: commandErrors, Summary: summary}
+	both := func(path string, kind registry.CommandKind, begin, end string) []replica.Route {
+		return []replica.Route{
+			{Method: "POST", Path: path, Mutate: s.copy(kind), Body: bodyCopying, Params: commandParams,
+				Answer: "Accepted", Errors: commandErrors, Summary: begin},
+			{Method: "DELETE", Path: path, Mutate: s.stopCopying(kind), Params: commandParams,
+				Answer: "CopyingEnded", Errors: commandErrors, Summary: end},
+		}
 	}
 	return part{
-		routes: []replica.Route{
-			begin(pathDrain, "Copy what only this MP server has to others, and give it nothing new from now on", true),
-			end(pathDrain, "End its drain: it gets new prompts again", true),
-			begin(pathWarm, "Have an MP server load what the fleet uses most", false),
-			end(pathWarm, "End that", false),
-		},
+		routes: slices.Concat(
+			both(pathDrain, registry.CommandDrain,
+				"Copy what only this MP server has to others, and give it nothing new from now on",
+				"End its drain: it gets new prompts again"),
+			both(pathWarm, registry.CommandWarm, "Have an MP server load what the fleet uses most", "End that")),
 		metrics: []family{{Name: "kvctrl_coordinator_draining", Kind: scrape.Gauge, Labels: []string{"instance_id"},
 			Help: "1 while an MP server is drained: it gets nothing new until it restarts.",
 			Values: func(now *sample, emit func(float64, ...string)) {
@@ -62,28 +59,17 @@ func (s *Server) copying() part {
 	}
 }
 
-// knowsCopying refuses what older replicas could not read in the log.
-func (s *Server) knowsCopying() error {
-	if s.opts.State.Registry().Level() < registry.Level3 {
-		return rest.Problemf(rest.CodeNotReady, "some replicas are of a version that does not know drains and warm-ups")
-	}
-	return nil
-}
-
-func (s *Server) copy(drain bool) replica.Mutator {
-	kind := registry.CommandWarm
-	if drain {
-		kind = registry.CommandDrain
-	}
+func (s *Server) copy(kind registry.CommandKind) replica.Mutator {
 	return func(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
-		if err := s.knowsCopying(); err != nil {
+		id := t.Var("instance_id")
+		m, err := s.mutation(t, kind, fmt.Sprintf("%s of MP server %q", kind, id))
+		if err != nil {
 			return nil, err
 		}
-		id := t.Var("instance_id")
-		m := &replica.Mutation{What: fmt.Sprintf("%s of MP server %q", kind, id), Longest: cmp.Or(t.Timeout, commandWait)}
-		x := directory.Copying{Drain: drain, Bytes: -1, Requests: vs["max_requests"].Int(), Window: vs["window_seconds"].Int()}
-		if bytes := vs["max_bytes_per_second"]; bytes.Present {
-			x.Bytes = bytes.Int()
+		x := directory.Copying{Drain: kind == registry.CommandDrain, Bytes: -1,
+			Requests: vs["max_requests"].Int(), Window: vs["window_seconds"].Int()}
+		if rate := vs["max_bytes_per_second"]; rate.Present {
+			x.Bytes = rate.Int()
 		}
 		x.Event = s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(kind))
 		answer := func(id string) any { return map[string]string{"event_id": id} }
@@ -105,18 +91,19 @@ func (s *Server) copy(drain bool) replica.Mutator {
 	}
 }
 
-func (s *Server) stopCopying(drain bool) replica.Mutator {
+func (s *Server) stopCopying(kind registry.CommandKind) replica.Mutator {
 	return func(t replica.Terms, _ rest.Values) (*replica.Mutation, error) {
-		if err := s.knowsCopying(); err != nil {
+		id := t.Var("instance_id")
+		m, err := s.mutation(t, kind, fmt.Sprintf("the end of what is copied for MP server %q", id))
+		if err != nil {
 			return nil, err
 		}
-		id := t.Var("instance_id")
-		act := func(ctx context.Context) (int, any, error) {
-			err := s.opts.Commander.StopCopying(ctx, id, drain)
+		m.Repeats = true
+		m.Act = func(ctx context.Context) (int, any, error) {
+			err := s.opts.Commander.StopCopying(ctx, id, kind == registry.CommandDrain)
 			return http.StatusOK, map[string]string{"instance_id": id, "status": "stopped"}, err
 		}
-		return &replica.Mutation{What: fmt.Sprintf("the end of what is copied for MP server %q", id),
-			Longest: cmp.Or(t.Timeout, commandWait), Repeats: true, Act: act}, nil
+		return m, nil
 	}
 }
 
@@ -137,17 +124,6 @@ func drainOf(x directory.Copying) (code, how, then string) {
 	return "draining", "is being drained", "restart it when that has ended"
 }
 
-// mayHave refuses a server that is not there, or is to get nothing new.
-func (s *Server) mayHave(id string) error {
-	switch server, known := s.opts.Directory.Server(id); {
-	case !known:
-		return &servers.UnknownServerError{ID: id}
-	case server.Copying().Drain:
-		return &servers.DrainingError{ID: id}
-	}
-	return nil
-}
-
 // copiedEvent is a drain or a warm-up in the answer of GET /events/{id}.
 type copiedEvent struct {
 	replica.Event
@@ -159,7 +135,5 @@ func (o *Options) event(ctx context.Context, e *registry.Event, row replica.Even
 	if e.Kind != registry.CommandDrain && e.Kind != registry.CommandWarm {
 		return row
 	}
-	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
-	defer cancel()
 	return copiedEvent{row, o.Commander.Copied(ctx, e)}
 }

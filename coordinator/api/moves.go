@@ -46,10 +46,10 @@ func (s *Server) moving() part {
 		return part{}
 	}
 	return part{routes: []replica.Route{
-		{Method: "POST", Path: "/cache/moves", Mutate: s.move, Body: bodyMove, Params: commandParams, Answer: "MoveBegun",
-			Errors: commandErrors, Summary: "Have one MP server load a prompt into memory, and then another one delete it there"},
-		{Method: "GET", Path: "/cache/moves/{move_id:(?s:.+)}", Handle: s.moved, Answer: "Move", Errors: []int{404, 422, 503},
-			Params: replica.ReadParams, Summary: "How far a move is, or how it has ended"},
+		{Method: "POST", Path: "/cache/moves", Mutate: s.move, Body: bodyMove, Params: commandParams,
+			Answer: "MoveBegun", Errors: commandErrors,
+			Summary: "Have one MP server load a prompt into memory, and then another one delete it there"},
+		orNotFound(s.read("/cache/moves/{move_id:(?s:.+)}", s.moved, "Move", "How far a move is, or how it has ended")),
 	}}
 }
 
@@ -63,18 +63,18 @@ type moveBegun struct {
 }
 
 func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
-	if level := s.opts.State.Registry().Level(); level < registry.Level2 {
-		return nil, rest.Problemf(rest.CodeNotReady, "some replicas are of a version that does not know commands to MP servers")
-	}
 	q, from, to := promptOf(vs), vs["source_instance_id"].Str, vs["target_instance_id"].Str
+	m, err := s.mutation(t, registry.CommandMove, fmt.Sprintf("a move from MP server %q to %q", from, to))
+	if err != nil {
+		return nil, err
+	}
 	q.World = max(q.World, 1)
 	if vs["token_ids"].Present == vs["tokens_b64"].Present {
-		return nil, rest.Faults{{Type: "value_error", Loc: []any{"body"}, Msg: "Value error, supply exactly one of 'token_ids' or 'tokens_b64'"}}
+		return nil, valueError("supply exactly one of 'token_ids' or 'tokens_b64'", nil, "body")
 	}
-	var err error
 	if packed := vs["tokens_b64"]; packed.Present {
 		if q.Tokens, err = wire.Unpack(packed.Str, nil); err != nil {
-			return nil, rest.Faults{{Type: "value_error", Loc: []any{"body", "tokens_b64"}, Msg: "Value error, " + err.Error()}}
+			return nil, valueError(err.Error(), nil, "body", "tokens_b64")
 		}
 	}
 	switch l1 := chunks.L1.String(); {
@@ -86,7 +86,6 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 	if err := checkPrompt(&q); err != nil {
 		return nil, err
 	}
-	m := &replica.Mutation{What: fmt.Sprintf("a move from MP server %q to %q", from, to), Longest: cmp.Or(t.Timeout, commandWait)}
 	answer := moveBegun{s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(registry.CommandMove)), from, to,
 		int64(len(q.Tokens) / s.prompts.ChunkSize()), "submitted"}
 	order := servers.Move{EventID: answer.ID, From: from, To: to, Prompt: promptFor(q), Keep: vs["keep_source"].Boolean,
@@ -97,11 +96,10 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 	}
 	m.Act = func(ctx context.Context) (int, any, error) {
 		if answer.Chunks == 0 {
-			if _, known := s.opts.Directory.Server(from); !known {
-				return 0, nil, &servers.UnknownServerError{ID: from}
-			}
+			_, fromErr := servers.Registered(s.opts.Directory, from)
+			_, toErr := servers.Receiving(s.opts.Directory, to)
 			answer.ID, answer.Status = "", "noop"
-			return http.StatusOK, answer, s.mayHave(to)
+			return http.StatusOK, answer, cmp.Or(fromErr, toErr)
 		}
 		hashed := lookupMemory{question: q}
 		keys, _, err := s.keysOf(&hashed)
@@ -135,9 +133,6 @@ type moveStatus struct {
 }
 
 func (s *Server) moved(w http.ResponseWriter, r *http.Request) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
-		return err
-	}
 	id := mux.Vars(r)["move_id"]
 	ev, known, err := s.EventOf(r, id)
 	if err != nil {
@@ -153,7 +148,6 @@ func (s *Server) moved(w http.ResponseWriter, r *http.Request) error {
 	case ev.State.Final():
 		status = "failed"
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), servers.DefaultDeadline)
-	defer cancel()
-	return s.WriteJSON(w, http.StatusOK, moveStatus{id, ev.Source.Instance, ev.Dest.Instance, status, s.opts.Commander.Moved(ctx, &ev)})
+	now := s.opts.Commander.Moved(r.Context(), &ev)
+	return s.WriteJSON(w, http.StatusOK, moveStatus{id, ev.Source.Instance, ev.Dest.Instance, status, now})
 }

@@ -3,9 +3,7 @@ package api
 import (
 	_ "embed"
 	"maps"
-	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
@@ -40,7 +38,7 @@ var listParams = map[string]map[string]any{
 	"limit:list":  {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000, "description": "Most to list."},
 	"must_be_pinned": {"type": "boolean", "default": false,
 		"description": "Answer 404 if no chunk of the prompt is pinned."},
-	"window": {"type": "integer", "minimum": 1, "maximum": int64(directory.MaxWindow / time.Second), "default": int64(usualWindow / time.Second),
+	"window": {"type": "integer", "minimum": 1, "maximum": longestWindow, "default": usualWindow,
 		"description": "Only what was stored or read within so many seconds."},
 	"cache_salt": {"type": "string", "description": "Only this tenant's."},
 	"model_name": {"type": "string", "description": "Only this model's."},

@@ -200,10 +200,9 @@ func (s *Server) pin(w http.ResponseWriter, r *http.Request, vs rest.Values) err
 // checkPin refuses what cannot be done before anything is.
 func (s *Server) checkPin(vs rest.Values, to string, ttl int64) error {
 	if vs["renew"].Boolean && ttl == 0 {
-		return rest.Faults{{Type: "value_error", Loc: []any{"body", "renew"}, Input: vs["renew"].Raw,
-			Msg: "Value error, only a pin with ttl_seconds can be renewed"}}
+		return valueError("only a pin with ttl_seconds can be renewed", vs["renew"].Raw, "body", "renew")
 	}
-	switch err := s.mayHave(to); {
+	switch _, err := servers.Receiving(s.opts.Directory, to); {
 	case to == "":
 		return nil
 	case err == nil && !s.prefetching():

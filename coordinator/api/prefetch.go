@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -65,9 +66,7 @@ func (s *Server) prefetch(t replica.Terms, vs rest.Values) (*replica.Mutation, e
 		return o, err
 	}
 	return command(s, t, r, vs, act, func(id string, o servers.Submitted) any {
-		if o.Status == "" {
-			o.Status = "submitted"
-		}
+		o.Status = cmp.Or(o.Status, "submitted")
 		return submitted{r.Server, o, id}
 	})
 }
@@ -75,9 +74,9 @@ func (s *Server) prefetch(t replica.Terms, vs rest.Values) (*replica.Mutation, e
 // prefetched asks the MP server itself, from any replica, and passes its answer on.
 func (s *Server) prefetched(w http.ResponseWriter, r *http.Request) error {
 	id, request := mux.Vars(r)["instance_id"], mux.Vars(r)["request_id"]
-	to, known := s.opts.Directory.Server(id)
-	if !known {
-		return &servers.UnknownServerError{ID: id}
+	to, err := servers.Registered(s.opts.Directory, id)
+	if err != nil {
+		return err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), servers.DefaultDeadline)
 	defer cancel()

@@ -85,6 +85,11 @@ func badRequest(detail string) error {
 	return &rest.Problem{Code: rest.CodeBadBody, Detail: detail, Plain: true}
 }
 
+// valueError refuses a body as LMCache's models do where its fields have the right types.
+func valueError(why string, input []byte, loc ...any) error {
+	return rest.Faults{{Type: "value_error", Loc: loc, Msg: "Value error, " + why, Input: input}}
+}
+
 // problemOf converts any error to a problem.
 func problemOf(err error) *rest.Problem {
 	p := &rest.Problem{Code: codeServer, Detail: err.Error()}

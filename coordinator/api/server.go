@@ -117,6 +117,12 @@ func (s *Server) read(path string, handle rest.Handler, answer, summary string, 
 		Params: slices.Concat(params, replica.ReadParams), Errors: []int{422, 503}}
 }
 
+// orNotFound is one about something that may not be there.
+func orNotFound(read replica.Route) replica.Route {
+	read.Errors = []int{404, 422, 503}
+	return read
+}
+
 // ask is one whose question is a body.
 func ask(path string, handle rest.Handler, body rest.Schema, answer, summary string) replica.Route {
 	return replica.Route{Method: "POST", Path: path, Role: access.Read, Handle: handle, Body: body, Answer: answer,

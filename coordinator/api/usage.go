@@ -24,10 +24,10 @@ import (
 
 // usageRoutes are the endpoints for what MP servers store.
 func (s *Server) usageRoutes() []replica.Route {
-	one := s.read(pathInstance+"/usage", s.usage, "Usage", "What one MP server stores")
-	one.Errors = []int{404, 422, 503}
-	return []replica.Route{one,
-		s.read("/instances/usage", s.usage, "FleetUsage", "What every MP server stores, and what they store together")}
+	return []replica.Route{
+		orNotFound(s.read(pathInstance+"/usage", s.usage, "Usage", "What one MP server stores")),
+		s.read("/instances/usage", s.usage, "FleetUsage", "What every MP server stores, and what they store together"),
+	}
 }
 
 // module is one place where a server, or several together, keep chunks.
@@ -125,14 +125,16 @@ func (s *Server) usage(w http.ResponseWriter, r *http.Request) error {
 
 // valuing tells how much of what was used lately would be lost with each MP server.
 func (s *Server) valuing() part {
-	one := s.read(pathInstance+"/worth", s.worth, "Worth",
-		"What an MP server has of what was used lately, and how much of that nobody else has", "window")
-	one.Errors = []int{404, 422, 503}
 	return part{
-		routes: []replica.Route{one, s.read("/instances/worth", s.worth, "FleetWorth",
-			"The same of every MP server that is registered or reports events", "window")},
-		metrics: []family{{Name: "kvctrl_coordinator_only_here_bytes", Kind: scrape.Gauge, Labels: []string{"instance", "tier"},
-			Help: "What an MP server has that was stored or read within the last hour, and nobody else has.",
+		routes: []replica.Route{
+			orNotFound(s.read(pathInstance+"/worth", s.worth, "Worth",
+				"What an MP server has of what was used lately, and how much of that nobody else has", "window")),
+			s.read("/instances/worth", s.worth, "FleetWorth",
+				"The same of every MP server that is registered or reports events", "window"),
+		},
+		metrics: []family{{Name: "kvctrl_coordinator_only_here_bytes", Kind: scrape.Gauge,
+			Labels: []string{"instance", "tier"},
+			Help:   "What an MP server has that was stored or read within the last hour, and nobody else has.",
 			Values: func(_ *sample, emit func(float64, ...string)) {
 				for id, w := range s.worths(usualWindow, time.Now(), false).of {
 					for _, tier := range []chunks.Tier{chunks.L1, chunks.L2} {
@@ -143,9 +145,13 @@ func (s *Server) valuing() part {
 	}
 }
 
-const usualWindow = time.Hour
+// For how many seconds a use counts, if nobody says it, and at most.
+const (
+	usualWindow   = 3600
+	longestWindow = int64(directory.MaxWindow / time.Second)
+)
 
-// share is a part of what a server has, and worth all of it.
+// share is a part of what a server has.
 type share struct {
 	Used int64 `json:"used_bytes"`
 	Only int64 `json:"only_here_bytes"`
@@ -161,7 +167,7 @@ type Worth struct {
 
 // worths are what all servers were worth at some time.
 type worths struct {
-	window time.Duration
+	window int64 // seconds
 	fleet  directory.Version
 	dimmed uint64 // as in chunks.Table
 	began  time.Time
@@ -171,7 +177,7 @@ type worths struct {
 
 func (v *worths) answer(id string) Worth {
 	w := v.of[id]
-	return Worth{id, int64(v.window / time.Second), share(w[0]), map[string]share{"l1": share(w[chunks.L1]), "l2": share(w[chunks.L2])}}
+	return Worth{id, v.window, share(w[0]), map[string]share{"l1": share(w[chunks.L1]), "l2": share(w[chunks.L2])}}
 }
 
 // valued keeps the last worths: those of the usual window, which /metrics has, and of another one.
@@ -186,7 +192,7 @@ const tableSecond = 32 << 20
 
 // worths returns what servers are worth. All who ask at once share one look at the table; with exact, none that began
 // before they asked.
-func (s *Server) worths(window time.Duration, asked time.Time, exact bool) *worths {
+func (s *Server) worths(window int64, asked time.Time, exact bool) *worths {
 	d, table := s.opts.Directory, s.opts.Directory.Chunks()
 	valued := &s.valued[0]
 	if window != usualWindow {
@@ -201,7 +207,7 @@ func (s *Server) worths(window time.Duration, asked time.Time, exact bool) *wort
 		return last
 	}
 	v.fresh, _ = s.opts.Node.Read(s.Life, cluster.Read{}) // does not wait
-	v.of = d.Worth(registry.Micros(s.opts.Now().UnixMicro()), window)
+	v.of = d.Worth(registry.Micros(s.opts.Now().UnixMicro()), time.Duration(window)*time.Second)
 	valued.last = v
 	return v
 }
@@ -209,7 +215,7 @@ func (s *Server) worths(window time.Duration, asked time.Time, exact bool) *wort
 // worthsFor returns the worths that a request asks for. If they are older, the answer says from which state they are.
 func (s *Server) worthsFor(w http.ResponseWriter, r *http.Request) (*worths, error) {
 	q, asked := rest.QueryOf(r), time.Now()
-	window := time.Duration(q.Within("window", int64(usualWindow/time.Second), 1, int64(directory.MaxWindow/time.Second))) * time.Second
+	window := q.Within("window", usualWindow, 1, longestWindow)
 	if err := q.Err(); err != nil {
 		return nil, err
 	}

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"hash/maphash"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
@@ -108,8 +107,7 @@ func (r *repair) listable(ctx context.Context) (bool, error) {
 	ask, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
 	defer cancel()
 	types, err := r.opts.Servers.Adapters(ask, r.from)
-	var refused *servers.Error
-	if err != nil && !(errors.As(err, &refused) && refused.Failure == servers.Refused) { // not every server can tell
+	if err != nil && !servers.Refuses(err, "") { // not every server can tell
 		return false, fmt.Errorf("%s does not tell its adapters: %w", r.from.ID, err)
 	}
 	same := 0
@@ -122,7 +120,7 @@ func (r *repair) listable(ctx context.Context) (bool, error) {
 		return false, nil
 	}
 	_, err = r.page(ctx, r.from, "", 1) // an error if there is no such adapter any more
-	if errors.As(err, &refused) && refused.Failure == servers.Refused && strings.Contains(refused.Why, "does not support listing") {
+	if servers.Refuses(err, "does not support listing") {
 		return false, nil
 	}
 	return true, err

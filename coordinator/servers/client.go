@@ -82,6 +82,12 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Why }
 
+// Refuses reports whether a server has refused a request, with these words among others.
+func Refuses(err error, words string) bool {
+	var e *Error
+	return errors.As(err, &e) && e.Failure == Refused && strings.Contains(e.Why, words)
+}
+
 // answer is what a server said, whatever it was.
 type answer struct {
 	status int

@@ -118,6 +118,24 @@ func (e *UnknownServerError) Error() string {
 	return "no MP server registered with instance_id=" + Quote(e.ID)
 }
 
+// Registered returns a server, or an *UnknownServerError.
+func Registered(d *directory.Directory, id string) (directory.Server, error) {
+	s, known := d.Server(id)
+	if !known {
+		return s, &UnknownServerError{id}
+	}
+	return s, nil
+}
+
+// Receiving returns a server that may get something new, or an *UnknownServerError or *DrainingError.
+func Receiving(d *directory.Directory, id string) (directory.Server, error) {
+	s, err := Registered(d, id)
+	if s.Copying().Drain {
+		err = &DrainingError{id}
+	}
+	return s, err
+}
+
 // Quote returns a text as Python shows it, which LMCache's messages have.
 func Quote(s string) string {
 	if strings.Contains(s, "'") && !strings.Contains(s, `"`) {
@@ -192,49 +210,60 @@ type Removed struct {
 // their pins. With force, the pins of the keys are removed, too.
 //
 // Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
-func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (out Removed, err error) {
-	return do[Removed](ctx, c, r, "delete to", func(t *lifecycle.Turn, to directory.Server) (any, int64, error) {
-		out := Removed{Chunks: chunks, Skipped: pinned}
-		known, silent := c.atStorers(t.Context(), r, keys)
-		all := []Deletion{{Keys: keys, Tier: r.Tier, Force: &r.Force}}
-		if adapters := c.opts.Directory.Adapters(r.Server); len(adapters) > 1 && r.Tier != "l1" { // it deletes in one at a time
-			all[0].Adapter = adapters[0]
-			for _, one := range adapters[1:] {
-				all = append(all, Deletion{Keys: known[one], Tier: "l2", Force: &r.Force, Adapter: one})
-			}
-		}
-		for _, d := range all {
-			for part := range slices.Chunk(d.Keys, MaxDelete) {
-				d.Keys = part
-				done, err := c.delete(t.Context(), to, d)
-				out.Deleted += done.Deleted
-				out.Skipped += done.Skipped
-				if err != nil {
-					return out, out.Deleted, err
-				}
-			}
-		}
-		for holder, keys := range silent {
-			if err := c.removeLost(t.Context(), holder, keys); err != nil {
-				return out, out.Deleted, fmt.Errorf("%d keys deleted, but some may still be found: %w", out.Deleted, err)
-			}
-		}
-		if r.Force && r.Tier != "l1" {
-			if err := c.unpin(t.Context(), keys); err != nil {
-				return out, out.Deleted, fmt.Errorf("%d keys deleted, but some are still pinned: %w", out.Deleted, err)
-			}
-		}
-		return out, out.Deleted, nil
+func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
+	return do(ctx, c, r, "delete to", func(ctx context.Context, to directory.Server) (Removed, int64, error) {
+		done, err := c.remove(ctx, r, to, keys)
+		return Removed{Chunks: chunks, Deleted: done.Deleted, Skipped: pinned + done.Skipped}, done.Deleted, err
 	})
+}
+
+// remove carries out a delete.
+func (c *Commander) remove(ctx context.Context, r Request, to directory.Server, keys []chunks.Key) (Deleted, error) {
+	known, silent := c.atStorers(ctx, r, keys)
+	all := []Deletion{{Keys: keys, Tier: r.Tier, Force: &r.Force}}
+	if adapters := c.opts.Directory.Adapters(r.Server); len(adapters) > 1 && r.Tier != "l1" {
+		all[0].Adapter = adapters[0] // it deletes in one at a time
+		for _, one := range adapters[1:] {
+			all = append(all, Deletion{Keys: known[one], Tier: "l2", Force: &r.Force, Adapter: one})
+		}
+	}
+	done, err := c.deleteAll(ctx, to, all...)
+	if err != nil {
+		return done, err
+	}
+	for holder, keys := range silent {
+		if err := c.removeLost(ctx, holder, keys); err != nil {
+			return done, fmt.Errorf("%d keys deleted, but some may still be found: %w", done.Deleted, err)
+		}
+	}
+	if r.Force && r.Tier != "l1" {
+		if err := c.unpin(ctx, keys); err != nil {
+			return done, fmt.Errorf("%d keys deleted, but some are still pinned: %w", done.Deleted, err)
+		}
+	}
+	return done, nil
+}
+
+// deleteAll sends deletions of any size, until a request fails.
+func (c *Commander) deleteAll(ctx context.Context, to directory.Server, all ...Deletion) (sum Deleted, err error) {
+	for _, d := range all {
+		for d.Keys = range slices.Chunk(d.Keys, MaxDelete) {
+			done, err := c.delete(ctx, to, d)
+			sum.Deleted += done.Deleted
+			sum.Skipped += done.Skipped
+			if err != nil {
+				return sum, err
+			}
+		}
+	}
+	return sum, nil
 }
 
 // delete sends a deletion. A server without the adapter, or without any, has nothing in L2. Asked for
 // both tiers, it says so after it has deleted what it had in L1.
 func (c *Commander) delete(ctx context.Context, to directory.Server, d Deletion) (Deleted, error) {
 	done, err := c.opts.Client.Delete(ctx, to, d)
-	var refused *Error
-	lacks := errors.As(err, &refused) && refused.Failure == Refused && strings.Contains(refused.Why, "no L2 adapter")
-	if d.Tier == "" || !lacks {
+	if d.Tier == "" || !Refuses(err, "no L2 adapter") {
 		return done, err
 	}
 	if d.Tier == "l2" {
@@ -271,43 +300,43 @@ func (c *Commander) unpin(ctx context.Context, keys []chunks.Key) error {
 //
 // Errors: as for Delete.
 func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
-	return do[Submitted](ctx, c, r, "prefetch submit to", func(t *lifecycle.Turn, to directory.Server) (any, int64, error) {
-		s, err := c.opts.Client.Prefetch(t.Context(), to, r.Prompt)
+	send := func(ctx context.Context, to directory.Server) (Submitted, int64, error) {
+		s, err := c.opts.Client.Prefetch(ctx, to, r.Prompt)
 		return s, s.Chunks, err
-	})
+	}
+	return do(ctx, c, r, "prefetch submit to", send)
 }
 
 // do carries out a command to one server. send returns the answer, and how many keys or chunks
 // were affected.
-func do[Answer any](ctx context.Context, c *Commander, r Request, what string, send func(*lifecycle.Turn, directory.Server) (any, int64, error)) (a Answer, err error) {
+func do[Answer any](ctx context.Context, c *Commander, r Request, what string,
+	send func(context.Context, directory.Server) (Answer, int64, error)) (a Answer, err error) {
+	find := Registered
+	if r.Kind == registry.CommandPrefetch {
+		find = Receiving
+	}
 	ev, err := c.commands.Do(ctx, r.job(), false, func() (lifecycle.Work, error) {
-		to, known := c.opts.Directory.Server(r.Server)
-		switch {
-		case !known:
-			return nil, &UnknownServerError{r.Server}
-		case r.Kind == registry.CommandPrefetch && to.Copying().Drain:
-			return nil, &DrainingError{r.Server}
+		to, err := find(c.opts.Directory, r.Server)
+		if err != nil {
+			return nil, err
 		}
 		return func(t *lifecycle.Turn) (f registry.EventFinish, err error) {
 			ref := registry.WorkerRef{Instance: r.Server}
 			if err := t.Begin([]registry.WorkerRef{ref}); err != nil {
 				return f, err
 			}
-			answer, n, err := send(t, to)
-			f = registry.EventFinish{State: registry.EventDone, NumTokens: n}
-			if err != nil {
+			answer, n, err := send(t.Context(), to)
+			f = registry.EventFinish{State: registry.EventDone, NumTokens: n, Detail: string(asJSON(answer))}
+			failed, words := what+" "+Quote(r.Server)+" failed", ""
+			switch {
+			case err != nil:
 				f.State, f.Cause = stateOf(err, n)
-				f.Detail = fmt.Sprintf("%s %s failed: %v", what, Quote(r.Server), err)
-			} else if b, err := json.Marshal(answer); err != nil || len(b) > fsm.MaxText {
+				f.Detail, words = fmt.Sprintf("%s: %v", failed, err), err.Error()
+			case len(f.Detail) > fsm.MaxText:
 				f.State, f.Cause = registry.EventPartial, causes[BadAnswer]
-				f.Detail = fmt.Sprintf("%s %s failed: its answer is too long to be kept: %.200s", what, Quote(r.Server), b)
-			} else {
-				f.Detail = string(b)
+				f.Detail = fmt.Sprintf("%s: its answer is too long to be kept: %.200s", failed, f.Detail)
 			}
-			f.Workers = []registry.WorkerOutcome{{WorkerRef: ref, State: f.State, NumTokens: n}}
-			if err != nil {
-				f.Workers[0].Error = err.Error()
-			}
+			f.Workers = []registry.WorkerOutcome{{WorkerRef: ref, State: f.State, NumTokens: n, Error: words}}
 			return f, nil
 		}, nil
 	})

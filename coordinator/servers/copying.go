@@ -112,9 +112,9 @@ func (c *Commander) note(ctx context.Context, server string, decide func(now dir
 	ctx, cancel := context.WithTimeout(ctx, logWait)
 	defer cancel()
 	for range 4 {
-		s, known := c.opts.Directory.Server(server)
-		if !known {
-			return &UnknownServerError{server}
+		s, err := Registered(c.opts.Directory, server)
+		if err != nil {
+			return err
 		}
 		now := s.Copying()
 		x, err := decide(now)

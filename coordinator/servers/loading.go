@@ -182,7 +182,7 @@ func (y *copier) failed(l *load) {
 	l.to.sent -= l.size
 	var e *Error
 	answered := !errors.As(l.err, &e) || e.Failure == Refused // else it may be restarting
-	if e != nil && answered && strings.Contains(e.Why, noLayout) {
+	if Refuses(l.err, noLayout) {
 		y.unfit[l.end.unfit(l.to.ID)] = time.Now().Add(engineAgain)
 	} else {
 		if !l.to.rest {

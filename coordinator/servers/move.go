@@ -94,16 +94,10 @@ func (c *Commander) beginMove(ctx context.Context, m Move) error {
 	ctx, submitted := context.WithCancelCause(ctx)
 	defer submitted(nil)
 	_, err := c.moves.Do(ctx, m.job(), false, func() (lifecycle.Work, error) {
-		from, known := c.opts.Directory.Server(m.From)
-		if !known {
-			return nil, &UnknownServerError{m.From}
-		}
-		to, known := c.opts.Directory.Server(m.To)
-		switch {
-		case !known:
-			return nil, &UnknownServerError{m.To}
-		case to.Copying().Drain:
-			return nil, &DrainingError{m.To}
+		from, fromErr := Registered(c.opts.Directory, m.From)
+		to, toErr := Receiving(c.opts.Directory, m.To)
+		if err := cmp.Or(fromErr, toErr); err != nil {
+			return nil, err
 		}
 		return func(t *lifecycle.Turn) (f registry.EventFinish, err error) {
 			if err := t.Begin([]registry.WorkerRef{{Instance: m.To}, {Instance: m.From}}); err != nil {
@@ -129,15 +123,11 @@ func (c *Commander) move(ctx context.Context, m *Move, from, to directory.Server
 	if err := c.load(ctx, m, from, to, now, submitted); err != nil || m.Keep {
 		return err
 	}
-	held, _ := c.inMemory(m.From, m)
-	for part := range slices.Chunk(held, MaxDelete) {
-		done, err := c.delete(ctx, from, Deletion{Keys: part, Tier: "l1", Force: new(bool)})
-		now.Deleted += done.Deleted
-		now.Skipped += done.Skipped
-		c.underway.Store(m.EventID, *now)
-		if err != nil {
-			return fmt.Errorf("%s has all of it; delete to %s failed: %w", Quote(m.To), Quote(m.From), err)
-		}
+	held, _ := c.inMemory(nil, m.From, m)
+	done, err := c.deleteAll(ctx, from, Deletion{Keys: held, Tier: "l1", Force: new(bool)})
+	now.Deleted, now.Skipped = done.Deleted, done.Skipped
+	if err != nil {
+		return fmt.Errorf("%s has all of it; delete to %s failed: %w", Quote(m.To), Quote(m.From), err)
 	}
 	return nil
 }
@@ -154,6 +144,7 @@ func (c *Commander) load(ctx context.Context, m *Move, from, to directory.Server
 	}
 	submitted()
 	late, why := time.Now().Add(m.Timeout), fmt.Sprintf("within %s", m.Timeout)
+	var has []chunks.Key
 	for looks := 1; ; looks++ {
 		if err := c.there(from, to); err != nil {
 			return err
@@ -162,11 +153,11 @@ func (c *Commander) load(ctx context.Context, m *Move, from, to directory.Server
 			return &DrainingError{m.To}
 		}
 		whole := c.hasAll(m.To, m.Chunks)
-		has, missing := c.inMemory(m.To, m)
+		has, now.Missing = c.inMemory(has[:0], m.To, m)
+		now.Loaded = int64(len(has))
 		if whole {
-			missing = 0 // the rest is of no use to its engines
+			now.Missing = 0 // its engines do not need the rest
 		}
-		now.Loaded, now.Missing = int64(len(has)), missing
 		c.underway.Store(m.EventID, *now)
 		if whole && (m.Keep || c.mayDelete(m, now)) {
 			return nil
@@ -194,9 +185,9 @@ func (c *Commander) hasAll(server string, p chunks.Prompt) bool {
 	return slices.ContainsFunc(c.opts.Directory.Chunks().Usable(p, nil), all) && !c.opts.Directory.Unheard(server)
 }
 
-// inMemory returns the keys of a move that a server has in memory. Of the others, it counts those that are somewhere
+// inMemory appends the keys of a move that a server has in memory. Of the others, it counts those that are somewhere
 // else, and one of each chunk that is nowhere.
-func (c *Commander) inMemory(server string, m *Move) (has []chunks.Key, missing int64) {
+func (c *Commander) inMemory(has []chunks.Key, server string, m *Move) (_ []chunks.Key, missing int64) {
 	table := c.opts.Directory.Chunks()
 	here := func(at chunks.Placement) bool { return at.Instance == server && at.Tier == chunks.L1 }
 	var e chunks.Entry

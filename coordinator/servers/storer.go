@@ -66,13 +66,10 @@ func (c *Commander) atStorers(ctx context.Context, r Request, keys []chunks.Key)
 		if !there { // by now
 			continue
 		}
-		d := Deletion{Tier: "l2", Force: &r.Force, Adapter: c.adapter(who.server, who.backend)}
-		for d.Keys = range slices.Chunk(keys, MaxDelete) {
-			if _, err := c.delete(ctx, to, d); err != nil { // the request's server deletes them, too
-				c.opts.Logger.Warn("who has stored chunks in a shared pool does not delete them, and may take them for stored",
-					"server", who.server, "backend", who.backend, "keys", len(keys), "error", err)
-				break
-			}
+		d := Deletion{Keys: keys, Tier: "l2", Force: &r.Force, Adapter: c.adapter(who.server, who.backend)}
+		if _, err := c.deleteAll(ctx, to, d); err != nil { // the request's server deletes them, too
+			c.opts.Logger.Warn("who has stored chunks in a shared pool does not delete them, and may take them for "+
+				"stored", "server", who.server, "backend", who.backend, "keys", len(keys), "error", err)
 		}
 	}
 	return known, silent
