@@ -20,7 +20,7 @@
 // httpapi. So a process that serves both planes mounts httpapi's PeerHandler alone.
 //
 // What is on this port stands in Server.parts, by concern: endpoints with their metrics. Each feature that
-// LMCache's coordinator lacks, or has only if it is asked to, is one of them, in a file of its own: quotas and
+// LMCache's coordinator lacks, or has only if it is asked to, is one of them: quotas and
 // pins, CacheBlend, questions of routers, diagnoses, Kafka, repairs. A body's fields are described once, by a
 // rest.Schema, which reads, checks and documents them.
 //

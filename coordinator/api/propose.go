@@ -46,6 +46,18 @@ func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, wait time
 	return result, late(what, wait, err)
 }
 
+// change has an entry applied. Its outcome may remain unknown, which is not 503: that would
+// mean that nothing was done.
+func change[T any](s *Server, w http.ResponseWriter, r *http.Request, what string, entry []byte,
+	decode func(result any) (T, error)) (T, error) {
+	result, err := propose(s, w, r, replica.DefaultHold, what, entry, decode)
+	var p *rest.Problem
+	if errors.As(err, &p) && p.Code == rest.CodeUnknownOutcome {
+		err = &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: p.Detail}
+	}
+	return result, err
+}
+
 // done is the decode of changes whose result says nothing.
 func done(any) (struct{}, error) { return struct{}{}, nil }
 

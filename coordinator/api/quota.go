@@ -96,18 +96,6 @@ func salted(r *http.Request) string {
 	}
 }
 
-// change has an entry applied. Its outcome may remain unknown, which is not 503: that would
-// mean that nothing was done.
-func change[T any](s *Server, w http.ResponseWriter, r *http.Request, what string, entry []byte,
-	decode func(result any) (T, error)) (T, error) {
-	result, err := propose(s, w, r, replica.DefaultHold, what, entry, decode)
-	var p *rest.Problem
-	if errors.As(err, &p) && p.Code == rest.CodeUnknownOutcome {
-		err = &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: p.Detail}
-	}
-	return result, err
-}
-
 // quotaChange is the answer to a change.
 type quotaChange struct {
 	Salt   string     `json:"cache_salt"`

@@ -10,7 +10,7 @@
 //   - commands.go: what all commands have in common, deletes and prefetches; move.go: moves
 //   - copying.go: drains and warm-ups. copier.go carries one out: it makes paths of what is wanted
 //     (paths.go), and has them loaded (loading.go) by whoever can take them (targets.go)
-//   - evict.go, plan.go, trouble.go: quotas; shared.go, storer.go: pools that several servers share
+//   - evict.go, plan.go, trouble.go: quotas; shared.go: pools that several servers share
 //   - leases.go: the end of leases
 //
 // Callers: coordinator/api, for operators; coordinator/heal, which lists; internal/app runs the
