@@ -91,7 +91,8 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 		} else if strings.HasPrefix(code, "tenant") {
 			kind = "tenant"
 		}
-		wrong.Of(kind, id, replica.Problem{Reason: replica.Reason{Code: code, Detail: detail, Advice: advice}, Urgent: urgent})
+		wrong.Of(kind, id, replica.Problem{
+			Reason: replica.Reason{Code: code, Detail: detail, Advice: advice}, Urgent: urgent})
 	}
 	for _, c := range s.attention(now) {
 		add(c.ID, c.Code != drained && c.Code != drainFailed, c.Code, c.Detail, c.Advice)
@@ -109,7 +110,8 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 			add(m.ID, true, "silent", "no heartbeat for "+replica.Ago(silent), "look at the server; "+whatOfSilent)
 		}
 		if s.opts.Directory.Incarnation(m.ID) < 0 {
-			add(m.ID, false, "no_events", "it has reported nothing yet, so nobody knows what it stores", "start it with --coordinator-event-reporting")
+			add(m.ID, false, "no_events", "it has reported nothing yet, so nobody knows what it stores",
+				"start it with --coordinator-event-reporting")
 		}
 	}
 	tenants, _ := s.tenants(chunks.L2.String())
@@ -173,7 +175,8 @@ func incompletes(d *directory.Directory) []Incomplete {
 			one.Instance = nil
 		}
 		if !l.Certain {
-			one.Why = "a server that has it was started, and does not report what was there before, or did not report deletes"
+			one.Why = "a server that has it was started, and does not report what was there before, " +
+				"or did not report deletes"
 		}
 		if l.Unlistable {
 			one.Repair = repairNone
@@ -196,8 +199,8 @@ type healing struct {
 func (s *Server) repairing() part {
 	return part{metrics: []family{
 		{Name: "kvctrl_coordinator_incomplete_holders", Kind: scrape.Gauge, Labels: []string{"tier", "repaired_by"},
-			Help: "Parts of the cache about which events are lost, by what makes them complete again: a restart of the " +
-				"server, a listing by the leader, or nothing.",
+			Help: "Parts of the cache about which events are lost, by what makes them complete again: " +
+				"a restart of the server, a listing by the leader, or nothing.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				n := map[string]int{}
 				for _, one := range s.incomplete {

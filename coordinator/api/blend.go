@@ -19,10 +19,12 @@ func (s *Server) blending() part {
 	if s.opts.Directory.Blend {
 		const name = "lmcache_coordinator_blend_index_"
 		p.metrics = []family{
-			gauge(name+"chunks_indexed", "Chunks in the blend (fragment) index; reported only when blend lookup is enabled.",
+			gauge(name+"chunks_indexed",
+				"Chunks in the blend (fragment) index; reported only when blend lookup is enabled.",
 				func(s *sample) int { return s.fragments.Chunks }),
 			gauge(name+"unique_chunk_contents",
-				"Distinct chunk contents in the blend index; fewer than chunks means the same content is stored more than once.",
+				"Distinct chunk contents in the blend index; "+
+					"fewer than chunks means the same content is stored more than once.",
 				func(s *sample) int { return s.fragments.Texts }),
 			gauge(name+"namespaces", "Namespaces (model, cache salt, world size) holding chunks.",
 				func(s *sample) int { return s.fragments.Spaces }),

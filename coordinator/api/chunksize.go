@@ -55,7 +55,8 @@ func (s *Server) bindChunkSize(w http.ResponseWriter, r *http.Request, vs rest.V
 		}
 		bound, err = propose(s, w, r, bindWait, fmt.Sprintf("binding chunk size %d", size),
 			coordinator.EncodeBindChunkSize(size), coordinator.DecodeBound)
-		if bound = cmp.Or(bound, s.opts.Directory.ChunkSize()); bound == 0 { // another server may have bound it meanwhile
+		bound = cmp.Or(bound, s.opts.Directory.ChunkSize()) // another server may have bound it meanwhile
+		if bound == 0 {
 			return err
 		}
 		if err == nil && bound == size {
@@ -100,8 +101,8 @@ func (s *Server) changeSize(w http.ResponseWriter, r *http.Request, size int64, 
 	now, err = propose(s, w, r, bindWait, fmt.Sprintf("changing the chunk size to %d", size),
 		coordinator.EncodeChangeChunkSize(size, force), coordinator.DecodeBound)
 	if err == nil && now == size && before != size {
-		s.Logger.Warn("the fleet has another chunk size: what was known of chunks is dropped", "chunk_size", size, "before",
-			before, "asked_by", s.who(r, ""))
+		s.Logger.Warn("the fleet has another chunk size: what was known of chunks is dropped",
+			"chunk_size", size, "before", before, "asked_by", s.who(r, ""))
 	}
 	return now, err
 }

@@ -27,8 +27,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the commands to MP servers. Each one becomes an event in the log, and the
-// leader carries it out.
+// This file has deletes and prefetches, and what all commands to MP servers have in common. Each one becomes an event
+// in the log, and the leader carries it out.
 
 var (
 	fieldServer = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
@@ -290,7 +290,8 @@ func (p *prefetches) forget(now time.Time) {
 	p.abandoned += before - len(p.sent)
 }
 
-// open returns how many prefetches each server has been sent whose end nobody has asked for, and how many were abandoned.
+// open returns how many prefetches each server has been sent whose end nobody has asked for, and how many were
+// abandoned.
 func (p *prefetches) open(now time.Time) (inFlight map[string]int, abandoned int) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -338,7 +339,8 @@ func (s *Server) prefetchMetrics() []family {
 			func(_ *sample, emit func(histogram.Snapshot, ...string)) { emit(h.Snapshot()) })
 	}
 	return slices.Concat([]family{
-		gauges(prefetchMetric+"requests_in_flight", "instance_id", "Prefetches submitted to each server and not yet seen completed.",
+		gauges(prefetchMetric+"requests_in_flight", "instance_id",
+			"Prefetches submitted to each server and not yet seen completed.",
 			func(*sample) map[string]int { all, _ := p.open(s.opts.Now()); return all }),
 		counter(prefetchMetric+"requests_abandoned_total",
 			"Prefetches never polled to completion within 10 minutes: the caller gave up, or the server left.",
@@ -346,5 +348,6 @@ func (s *Server) prefetchMetrics() []family {
 	}, one("chunks_requested_per_request", "Chunks each prefetch asked to warm.", p.chunks),
 		one("submit_duration_seconds", "Time for the mp server to accept a prefetch.", p.submit),
 		one("completion_duration_seconds",
-			"Submit to the first poll that saw the prefetch completed; includes the caller's poll interval.", p.completion))
+			"Submit to the first poll that saw the prefetch completed; includes the caller's poll interval.",
+			p.completion))
 }

@@ -136,8 +136,8 @@ func (x *explainer) nobody() bool {
 	_, registered := x.s.opts.Directory.Server(x.instance)
 	switch {
 	case x.instance != "" && !registered:
-		x.Add("unknown_instance", "Check the name with kvctrld instances. A server's name is its --instance-id, which is "+
-			"random unless it is set.", "no MP server %q is registered", x.instance)
+		x.Add("unknown_instance", "Check the name with kvctrld instances. A server's name is its --instance-id, which "+
+			"is random unless it is set.", "no MP server %q is registered", x.instance)
 	case len(x.models) == 0 && len(x.s.opts.Directory.State().Servers) == 0:
 		x.Add("no_servers", "Start the MP servers with --coordinator-url URL --coordinator-event-reporting, where URL "+
 			"leads to this port.", "no MP server is registered, and nothing is stored")
@@ -171,19 +171,21 @@ func (x *explainer) held() bool {
 	switch whole := len(x.q.Tokens) - len(x.q.Tokens)%x.Size; {
 	case !here:
 		x.Add("held_elsewhere", "Send such prompts there. If that is a shared pool that this server mounts, kvctrld "+
-			"prefetch loads them.", "%s has the first %d tokens, and MP server %q nothing", h.who(), h.Tokens, x.instance)
+			"prefetch loads them.",
+			"%s has the first %d tokens, and MP server %q nothing", h.who(), h.Tokens, x.instance)
 	case h.Tokens == whole:
 		x.Add("held", "Nothing to do: a lookup that names this model, tenant and number of ranks finds it.",
 			"%s has the whole prompt (%s)", h.who(), h.of())
 	default:
-		x.Add("held_partly", "Nothing to do if no engine has served the rest of the prompt yet. Otherwise the rest was "+
-			"evicted: give the servers more room (--l1-size-gb, --l2-adapter), or raise the tenant's quota.",
+		x.Add("held_partly", "Nothing to do if no engine has served the rest of the prompt yet. Otherwise the rest "+
+			"was evicted: give the servers more room (--l1-size-gb, --l2-adapter), or raise the tenant's quota.",
 			"%s has the first %d of %d tokens (%s)", h.who(), h.Tokens, len(x.q.Tokens), h.of())
 	}
 	for _, id := range []string{x.instance, h.Instance} {
 		if server, _ := x.s.opts.Directory.Server(id); server.Copying().Drain {
 			_, how, then := drainOf(server.Copying())
-			x.Add("draining", strings.ToUpper(then[:1])+then[1:]+", or let it have new prompts again: kvctrld drain "+id+" --stop.",
+			advice := then + ", or let it have new prompts again: kvctrld drain " + id + " --stop."
+			x.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
 				"MP server %q %s: it gets nothing new, and answers to routers name it last", id, how)
 			break
 		}
@@ -212,8 +214,8 @@ func (x *explainer) otherModel() bool {
 		return false
 	}
 	h := x.found[i]
-	code, advice := "other_model", fmt.Sprintf("Ask for model_name %q, cache_salt %q and world_size %d: all three have "+
-		"to be the engine's.", h.Model, h.Salt, h.World)
+	code, advice := "other_model", fmt.Sprintf("Ask for model_name %q, cache_salt %q and world_size %d: all three "+
+		"have to be the engine's.", h.Model, h.Salt, h.World)
 	if h.Tags != x.q.Tags {
 		code, advice = "other_tags", fmt.Sprintf("Ask for \"tags\": %s. LoRA adapters and pinned revisions of a model "+
 			"have chunks of their own, and without tags a lookup is for the base model.", wire.AppendTags(nil, h.Tags))
@@ -226,8 +228,8 @@ func (x *explainer) otherModel() bool {
 func (x *explainer) gone() bool {
 	i := slices.IndexFunc(x.found, func(h holding) bool { return !h.registered && x.about(h.Instance) })
 	if i >= 0 {
-		x.Add("server_gone", "If it runs, check that it reaches this port: it registers with its next heartbeat, and is "+
-			"found again. If it is gone for good, kvctrld forget removes it.",
+		x.Add("server_gone", "If it runs, check that it reaches this port: it registers with its next heartbeat, and "+
+			"is found again. If it is gone for good, kvctrld forget removes it.",
 			"%s has the first %d tokens, but is not registered any more", x.found[i].who(), x.found[i].Tokens)
 	}
 	return i >= 0
@@ -282,17 +284,20 @@ func (x *explainer) parts() bool {
 			case p.has == 0:
 				continue
 			case i > 0:
-				x.Add("hole", "The first chunk was evicted before the rest, or the event for it was lost. The prompt is found "+
-					"again once it is stored again.",
-					"MP server %q has chunk %d of the prompt, but nothing can be loaded without the first one", p.who, i+1)
+				x.Add("hole", "The first chunk was evicted before the rest, or the event for it was lost. The prompt "+
+					"is found again once it is stored again.",
+					"MP server %q has chunk %d of the prompt, but nothing can be loaded without the first one",
+					p.who, i+1)
 			case p.layers:
-				x.Add("layers_missing", "Nothing to do: sliding windows and recurrent layers (Mamba) are stored at some places "+
-					"of a prompt only, mostly its end. Prompts that share more of it are found.",
-					"MP server %q has the first chunk, but no place in this prompt from which all layers of model %q can go on",
+				x.Add("layers_missing", "Nothing to do: sliding windows and recurrent layers (Mamba) are stored at "+
+					"some places of a prompt only, mostly its end. Prompts that share more of it are found.",
+					"MP server %q has the first chunk, but no place in this prompt from which all layers of "+
+						"model %q can go on",
 					p.who, m.Model)
 			default:
-				x.Add("ranks_missing", "An engine can only load chunks of which every rank's part is there. The others were "+
-					"evicted, or their events were lost: the chunk is found again when it has been stored again.",
+				x.Add("ranks_missing", "An engine can only load chunks of which every rank's part is there. The "+
+					"others were evicted, or their events were lost: the chunk is found again when it has been "+
+					"stored again.",
 					"MP server %q has %d of the %d parts that engines store of the first chunk", p.who, p.has, p.of)
 			}
 			return true
@@ -326,13 +331,15 @@ func (x *explainer) otherHash() bool {
 				case who == "":
 					continue
 				case size != x.Size:
-					x.Add("other_chunk_size", fmt.Sprintf("Restart this MP server with --chunk-size %d. Servers before LMCache "+
-						"0.5.7 do not check that theirs is the fleet's.", x.Size),
+					x.Add("other_chunk_size", fmt.Sprintf("Restart this MP server with --chunk-size %d. Servers "+
+						"before LMCache 0.5.7 do not check that theirs is the fleet's.", x.Size),
 						"MP server %q has the prompt in chunks of %d, and the fleet's have %d", who, size, x.Size)
 				default:
 					x.Add("other_hash", fmt.Sprintf("All MP servers and replicas need the same --hash-algorithm (and "+
-						"PYTHONHASHSEED, unless it is blake3): restart those that have another than %s.", x.s.prompts.Algorithm()),
-						"MP server %q has the prompt under %s, and this replica looks for %s", who, algorithm, x.s.prompts.Algorithm())
+						"PYTHONHASHSEED, unless it is blake3): restart those that have another than %s.",
+						x.s.prompts.Algorithm()),
+						"MP server %q has the prompt under %s, and this replica looks for %s",
+						who, algorithm, x.s.prompts.Algorithm())
 				}
 				return true
 			}
@@ -340,8 +347,8 @@ func (x *explainer) otherHash() bool {
 	}
 	for _, m := range x.models {
 		if x.asked(m.engine) && !slices.Contains(m.widths, x.Width) {
-			x.Add("other_hash", "All MP servers and replicas need the same --hash-algorithm, and with vLLM's algorithms the "+
-				"same PYTHONHASHSEED.",
+			x.Add("other_hash", "All MP servers and replicas need the same --hash-algorithm, and with vLLM's "+
+				"algorithms the same PYTHONHASHSEED.",
 				"the chunks of model %q have hashes of %d bytes, and %s makes %d",
 				m.Model, m.widths[0], x.s.prompts.Algorithm(), x.Width)
 			return true
@@ -382,13 +389,13 @@ func (x *explainer) lost() {
 		names[certain] = append(names[certain], name)
 	}
 	if lost := names[true]; len(lost) > 0 {
-		x.Add("events_lost", "kvctrld status lists what is incomplete, and when it will be complete again. kvctrld relay "+
-			"beside each MP server prevents losses.",
+		x.Add("events_lost", "kvctrld status lists what is incomplete, and when it will be complete again. kvctrld "+
+			"relay beside each MP server prevents losses.",
 			"events did not arrive, so what is in %s is not completely known", replica.List(lost))
 	}
 	if before := names[false]; len(before) > 0 {
-		x.Add("from_before", "What can be listed (s3) is known soon after a server starts. Anything else is found again "+
-			"when an engine has stored it again.",
+		x.Add("from_before", "What can be listed (s3) is known soon after a server starts. Anything else is found "+
+			"again when an engine has stored it again.",
 			"MP servers do not report what was in L2 when they started: %s may have the prompt", replica.List(before))
 	}
 }

@@ -247,7 +247,8 @@ func (s *Server) kafka() part {
 		counters("lmcache_coordinator_kafka_records_read_total", "result",
 			"Cache-event records read from Kafka, by outcome: applied, or skipped as undecodable or failed.",
 			func(s *sample) map[string]uint64 {
-				return map[string]uint64{"applied": s.kafka.Applied, "undecodable": s.kafka.Undecodable, "failed": s.kafka.Failed}
+				return map[string]uint64{"applied": s.kafka.Applied, "undecodable": s.kafka.Undecodable,
+					"failed": s.kafka.Failed}
 			}),
 		gauge("lmcache_coordinator_kafka_partitions_assigned",
 			"Partitions of the cache-event topic that this replica reads: all of them at the leader, else 0.",

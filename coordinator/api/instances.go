@@ -41,13 +41,14 @@ func (s *Server) memberRoutes() []replica.Route {
 	return []replica.Route{
 		{Method: "POST", Path: "/instances", Fleet: true, Fields: s.register, Body: bodyRegister, Answer: "Registered",
 			Errors: sizeErrors, Summary: "Register an MP server, or replace its registration"},
-		s.read("/instances", s.instances, "Instances", "The registered MP servers, in order of their first registration"),
-		{Method: "PUT", Path: pathHeartbeat, Fleet: true, Handle: s.heartbeat, Answer: "Heartbeat", Errors: []int{404, 503},
-			Summary: "Say that a registered MP server lives"},
+		s.read("/instances", s.instances, "Instances",
+			"The registered MP servers, in order of their first registration"),
+		{Method: "PUT", Path: pathHeartbeat, Fleet: true, Handle: s.heartbeat, Answer: "Heartbeat",
+			Errors: []int{404, 503}, Summary: "Say that a registered MP server lives"},
 		{Method: "DELETE", Path: pathInstance, Fleet: true, Handle: s.deregister, Answer: "Object", Errors: []int{503},
 			Summary: "Remove an MP server"},
-		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Fields: s.forget, Body: bodyForget, Answer: "Forgotten",
-			Params: replica.AdminParams, Errors: replica.AdminErrors,
+		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Fields: s.forget, Body: bodyForget,
+			Answer: "Forgotten", Params: replica.AdminParams, Errors: replica.AdminErrors,
 			Summary: "Remove an MP server that is gone; one that still runs comes back with its next heartbeat"},
 	}
 }
@@ -75,7 +76,8 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 	}
 	isNew := !s.opts.Directory.Remembers(server.ID)
 	s.identify(r, &server)
-	server.Lease, server.At = rand.Uint64(), s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
+	server.Lease = rand.Uint64()
+	server.At = s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
 	got, err := propose(s, w, r, replica.DefaultHold, fmt.Sprintf("registration of %q", server.ID),
 		coordinator.EncodeRegister(server, size), coordinator.DecodeRegistered)
 	switch {
@@ -163,7 +165,8 @@ func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Durati
 var bodyForget = rest.Schema{
 	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The MP server that is gone."},
 	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "For engines only: MP servers have no workers."},
-	{Name: "storage", Kind: rest.KindBool, Nullable: true, Doc: "Its own disks are gone, too: forget what it had there."},
+	{Name: "storage", Kind: rest.KindBool, Nullable: true,
+		Doc: "Its own disks are gone, too: forget what it had there."},
 }
 
 // forget removes a server that is gone, as deregister does, but says if there is none. The
@@ -185,8 +188,8 @@ func (s *Server) forget(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 	case vs["worker_id"].Present || !known && !stores:
 		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)
 	case stores && !storage:
-		return rest.Problemf(codeUnknownServer,
-			"MP server %q has left already; what is on its disks is only forgotten with storage (kvctrld forget --storage)", id)
+		return rest.Problemf(codeUnknownServer, "MP server %q has left already; "+
+			"what is on its disks is only forgotten with storage (kvctrld forget --storage)", id)
 	}
 	if err := s.remove(w, r, wait, id, server.Lease, storage); err != nil {
 		return err

@@ -27,8 +27,8 @@ func (s *Server) directoryRoutes() []replica.Route {
 	return []replica.Route{
 		ask("/directory/lookup", s.question(wire.ReadLookup, s.lookup), bodyLookup, "Lookup",
 			"Where the chunks of a prompt are, or certain keys: every rank's part on its own"),
-		s.read("/directory/keys", s.keys, "Keys", "The keys that somebody has, by hash", "tier", "instance_id", "backend",
-			"offset", "limit:list"),
+		s.read("/directory/keys", s.keys, "Keys", "The keys that somebody has, by hash",
+			"tier", "instance_id", "backend", "offset", "limit:list"),
 		s.read("/directory/stats", s.stats, "Stats",
 			"How many keys and placements there are, and how many lookups this replica has answered"),
 	}
@@ -127,7 +127,7 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 	width, size, hits := m.search.Width, m.search.Size, 0
 	n := len(m.question.Tokens) / size
 	out := answer{s: s, w: w, b: m.answer[:0]}
-	out.b = append(strconv.AppendInt(append(out.b, `{"chunks":`...), int64(n), 10), `,"results":[`...)
+	out.begin("chunks", n, "results")
 	for first := 0; first < n; first += atOnce {
 		hashes := m.search.Hashes[first*width : min(first+atOnce, n)*width]
 		for i, p := range parts {
@@ -161,7 +161,7 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 func (s *Server) lookupKeys(w http.ResponseWriter, m *lookupMemory) error {
 	table, hits := s.opts.Directory.Chunks(), 0
 	out := answer{s: s, w: w, b: m.answer[:0]}
-	out.b = append(strconv.AppendInt(append(out.b, `{"chunks":`...), int64(len(m.question.Keys)), 10), `,"results":[`...)
+	out.begin("chunks", len(m.question.Keys), "results")
 	var e chunks.Entry
 	for _, k := range m.question.Keys {
 		m.tokens = m.tokens[:0]
@@ -192,6 +192,12 @@ type answer struct {
 }
 
 const answerBlock = 256 << 10
+
+// begin begins the object with a number, and then its list.
+func (a *answer) begin(name string, n int, list string) {
+	a.b = strconv.AppendInt(append(rest.AppendString(append(a.b, '{'), name), ':'), int64(n), 10)
+	a.b = append(rest.AppendString(append(a.b, ','), list), `:[`...)
+}
 
 // flush sends what there is if that is a block.
 func (a *answer) flush() {
@@ -288,7 +294,8 @@ func (s *Server) lookupMetrics() []family {
 			}
 		}),
 		counters(name+"s_total", label,
-			"Lookup requests served, by lookup_type: prefix (/directory/lookup) or non_prefix (/directory/blend-lookup).",
+			"Lookup requests served, by lookup_type: "+
+				"prefix (/directory/lookup) or non_prefix (/directory/blend-lookup).",
 			each(func(s lookupStat) uint64 { return s.Lookups })),
 		counters(name+"_chunks_requested_total", label, "Chunks the lookups asked for.",
 			each(func(s lookupStat) uint64 { return s.Requested })),
@@ -304,8 +311,8 @@ var (
 		wire.FieldTags}
 	bodyBlend = rest.Schema{wire.FieldTokens, wire.FieldPacked, wire.FieldModel, wire.FieldWorld, wire.FieldSalt,
 		wire.FieldTags}
-	bodyMatch = rest.Schema{wire.FieldTokens, wire.FieldPacked, wire.FieldModel, anyWorld, wire.FieldSalt, wire.FieldTags,
-		wire.FieldInstances}
+	bodyMatch = rest.Schema{wire.FieldTokens, wire.FieldPacked, wire.FieldModel, anyWorld, wire.FieldSalt,
+		wire.FieldTags, wire.FieldInstances}
 	// bodyPins is for changes, where the fields that say whose the chunks are may not be left out.
 	bodyPins = rest.Schema{required(wire.FieldModel, "The model that stores them."),
 		required(wire.FieldWorld, "Ranks of the engine."), wire.FieldTokens, wire.FieldSalt, wire.FieldTags}
@@ -367,7 +374,7 @@ func (s *Server) keys(w http.ResponseWriter, r *http.Request) error {
 	}
 	total, page := s.opts.Directory.Chunks().List(f, int(offset), int(limit))
 	out := answer{s: s, w: w}
-	out.b = append(strconv.AppendInt(append(out.b, `{"total":`...), int64(total), 10), `,"keys":[`...)
+	out.begin("total", total, "keys")
 	for _, e := range page {
 		n, known := s.opts.Directory.ContentLen(e.Hash)
 		if !known {

@@ -89,12 +89,12 @@ func ingestMetrics() []family {
 				return map[string]uint64{"applied": s.counts.Applied, "duplicate": s.counts.Duplicate + s.counts.Late,
 					"stale": s.counts.Stale}
 			}),
-		counter("kvctrl_coordinator_event_batches_late_total", "Cache-event batches that were never applied, because a "+
-			"later one of the same server came first. LMCache counts them as duplicates.",
+		counter("kvctrl_coordinator_event_batches_late_total", "Cache-event batches that were never applied, because "+
+			"a later one of the same server came first. LMCache counts them as duplicates.",
 			func(s *sample) uint64 { return s.counts.Late }),
 		counter("kvctrl_coordinator_event_batches_refused_total",
-			"Cache-event batches that are lost, because a limit of the replicated state is reached. Always 0 in a healthy "+
-				"fleet.",
+			"Cache-event batches that are lost, because a limit of the replicated state is reached. Always 0 in a "+
+				"healthy fleet.",
 			func(s *sample) uint64 { return s.counts.Refused }),
 		counter(name+"event_batches_missing_total",
 			"Cache-event batches that never arrived: skipped seq values in a stream the gate was already tracking.",
@@ -102,17 +102,18 @@ func ingestMetrics() []family {
 		counter(name+"events_dropped_by_servers_total",
 			"Cache events the mp servers reported dropping before they reached the coordinator.",
 			func(s *sample) uint64 { return s.counts.Dropped }),
-		perServer("event_batches_missing", "Cache-event batches from this server that never arrived, in its current run.",
+		perServer("event_batches_missing",
+			"Cache-event batches from this server that never arrived, in its current run.",
 			func(st stream) *float64 { return new(float64(st.Missing)) }),
-		perServer("events_dropped", "Cache events this server reported dropping before they reached the coordinator, in "+
-			"its current run.",
+		perServer("events_dropped", "Cache events this server reported dropping before they reached the coordinator, "+
+			"in its current run.",
 			func(st stream) *float64 { return new(float64(st.Dropped)) }),
 		perServer("view_incomplete", "1 while the coordinator knows it is missing part of this server's cache.",
 			func(st stream) *float64 { return new(scrape.Flag(st.Gap)) }),
 		perServer("seconds_since_last_event", "Seconds since this server's last cache-event batch was applied.",
 			func(st stream) *float64 { return st.Age }),
-		perServer("event_delivery_delay_seconds", "For this server's last applied batch, time from the server sending it "+
-			"to the coordinator receiving it, across the two hosts' clocks. Only at the replica that received it.",
+		perServer("event_delivery_delay_seconds", "For this server's last applied batch, time from the server sending "+
+			"it to the coordinator receiving it, across the two hosts' clocks. Only at the replica that received it.",
 			func(st stream) *float64 { return st.Delay }),
 		counters(name+"batches_delivered_total", "consumer", "Admitted cache-event batches handed to each consumer.",
 			func(s *sample) map[string]uint64 {
@@ -124,8 +125,8 @@ func ingestMetrics() []family {
 				return mapped(s.consumers(), func(c consumer) float64 { return c.Seconds })
 			}),
 		{Name: name + "batch_apply_failures_total", Kind: scrape.Counter, Labels: []string{"consumer", "op"},
-			Help: "Batches (op=consume) or fences (op=fence) a consumer failed to apply. Always 0: a replica that cannot " +
-				"apply an entry stops.",
+			Help: "Batches (op=consume) or fences (op=fence) a consumer failed to apply. Always 0: a replica that " +
+				"cannot apply an entry stops.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for name, c := range s.consumers() {
 					emit(float64(c.Failures), name, "consume")
@@ -153,7 +154,8 @@ func contentMetrics() []family {
 	placements := func(s *sample) map[string]int64 { return s.placements }
 	bytes := func(s *sample) map[string]int64 { return s.bytes }
 	return []family{
-		gauge("lmcache_coordinator_key_directory_keys_tracked", "Keys with at least one placement in the key directory.",
+		gauge("lmcache_coordinator_key_directory_keys_tracked",
+			"Keys with at least one placement in the key directory.",
 			func(s *sample) int64 { return s.keys }),
 		gauges("lmcache_coordinator_key_directory_server_l1_keys", "instance_id",
 			"L1 keys each server reported; a sudden drop to 0 is a fence.",
@@ -173,11 +175,12 @@ func contentMetrics() []family {
 // memberMetrics are about who is registered.
 func memberMetrics() []family {
 	return []family{
-		gauge("lmcache_coordinator_registry_servers_registered", "Number of mp servers registered with the coordinator.",
+		gauge("lmcache_coordinator_registry_servers_registered",
+			"Number of mp servers registered with the coordinator.",
 			func(s *sample) int { return len(s.Servers) }),
 		counters("lmcache_coordinator_registry_server_membership_changes_total", "change",
-			"Fleet membership changes, by change: registered, re_registered, deregistered, timed_out, unknown_heartbeat. A "+
-				"climbing re_registered or timed_out means servers are flapping.",
+			"Fleet membership changes, by change: registered, re_registered, deregistered, timed_out, "+
+				"unknown_heartbeat. A climbing re_registered or timed_out means servers are flapping.",
 			(*sample).changes),
 		gauges("lmcache_coordinator_registry_server_seconds_since_heartbeat", "instance_id",
 			"Seconds since each registered server's last heartbeat.",
@@ -238,15 +241,18 @@ func fileMetrics() []family {
 		counters("lmcache_coordinator_checkpoint_file_writes_total", "result",
 			"Snapshots of the state, by result. quiesce_timeout is always 0: they hold up nothing.",
 			func(s *sample) map[string]uint64 {
-				return map[string]uint64{"ok": s.node.SnapshotSeconds.Count, "quiesce_timeout": 0, "error": s.node.SnapshotFailures}
+				return map[string]uint64{"ok": s.node.SnapshotSeconds.Count, "quiesce_timeout": 0,
+					"error": s.node.SnapshotFailures}
 			}),
 		gauges("lmcache_coordinator_checkpoint_file_restored_on_start", "outcome",
-			"1 for what startup did with the snapshot: cold (none) or restored. One that cannot be read ends the start.",
+			"1 for what startup did with the snapshot: cold (none) or restored. "+
+				"One that cannot be read ends the start.",
 			func(s *sample) map[string]float64 {
-				return map[string]float64{"cold": scrape.Flag(s.fsm.Restores == 0), "restored": scrape.Flag(s.fsm.Restores > 0),
-					"ignored": 0}
+				return map[string]float64{"cold": scrape.Flag(s.fsm.Restores == 0),
+					"restored": scrape.Flag(s.fsm.Restores > 0), "ignored": 0}
 			}),
-		counters("lmcache_coordinator_metadata_file_writes_total", "result", "Always 0: pins and quotas are in the log.",
+		counters("lmcache_coordinator_metadata_file_writes_total", "result",
+			"Always 0: pins and quotas are in the log.",
 			func(*sample) map[string]int { return map[string]int{"ok": 0, "error": 0} }),
 	)
 }
@@ -259,7 +265,8 @@ func outboxMetrics() []family {
 			func(s *sample) int64 { return s.queue.Bytes }),
 		gauge(name+"max_bytes", "Beyond this, further events are refused, and lost.",
 			func(s *sample) int64 { return s.queue.MaxBytes }),
-		gauge(name+"servers", "MP servers with events in the outbox.", func(s *sample) int { return s.queue.Instances }),
+		gauge(name+"servers", "MP servers with events in the outbox.",
+			func(s *sample) int { return s.queue.Instances }),
 		gauge(name+"waiting_seconds", "Time since the first attempt to commit the oldest events in flight.",
 			func(s *sample) float64 { return s.queue.Waiting.Seconds() }),
 		counter(name+"refused_batches_total", "Cache-event batches refused because the outbox was full.",
@@ -270,11 +277,12 @@ func outboxMetrics() []family {
 			func(s *sample) uint64 { return s.queue.Held }),
 		counter(name+"retries_total", "Attempts to commit cache events that failed and were repeated.",
 			func(s *sample) uint64 { return s.queue.Retries }),
-		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Keys with tags that this replica left out of the "+
-			"directory: while some replicas are of an older release, and while there are too many different tags.",
+		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Keys with tags that this replica left out of "+
+			"the directory: while some replicas are of an older release, and while there are too many different tags.",
 			func(s *sample) map[string]uint64 { return s.leftOut }),
 		gauge("lmcache_mp_event_bus_queue_depth", "Always 0: see kvctrl_coordinator_outbox_bytes.", none),
-		gauge("lmcache_mp_event_bus_drain_lag_seconds", "Always 0: see kvctrl_coordinator_outbox_waiting_seconds.", none),
+		gauge("lmcache_mp_event_bus_drain_lag_seconds", "Always 0: see kvctrl_coordinator_outbox_waiting_seconds.",
+			none),
 	}
 }
 

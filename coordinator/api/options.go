@@ -131,8 +131,8 @@ func (o Options) base() rest.Options {
 		Name: "coordinator", Rival: "coordinator", Addr: o.Addr, Node: o.Node, Explain: problemOf,
 		TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA, ReadWait: o.ReadWait,
 		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes,
-		HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout, WriteTimeout: o.WriteTimeout, IdleTimeout: o.IdleTimeout,
-		DrainTimeout: o.DrainTimeout, PageNames: o.PageNames, Logger: o.Logger,
+		HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout, WriteTimeout: o.WriteTimeout,
+		IdleTimeout: o.IdleTimeout, DrainTimeout: o.DrainTimeout, PageNames: o.PageNames, Logger: o.Logger,
 	}
 	rest.SetDefault(&b.MaxBodies, 2*max(maxEvents, o.MaxBody))
 	if o.State != nil {

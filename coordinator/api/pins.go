@@ -144,7 +144,7 @@ func (s *Server) pins(w http.ResponseWriter, r *http.Request) error {
 	}
 	total, page := s.opts.Directory.Pins(model, salt, int(offset), int(limit))
 	out := answer{s: s, w: w}
-	out.b = append(strconv.AppendInt(append(out.b, `{"total":`...), int64(total), 10), `,"pins":[`...)
+	out.begin("total", total, "pins")
 	for _, p := range page {
 		out.b = wire.AppendKey(append(out.b, `{"key":`...), fmt.Sprintf("%x", p.Hash), p.Key)
 		out.b = strconv.AppendInt(append(out.b, `,"pin_count":`...), p.Count, 10)
@@ -221,7 +221,8 @@ func (s *Server) lease(w http.ResponseWriter, r *http.Request, salt string, keys
 		x.Renew = ttl
 	}
 	tooMuch := func(bytes int64) error {
-		return rest.Problemf(codeLeaseShare, "the leases of %q would take %.3g GiB, and may take %.3g GiB: %g of its quota",
+		return rest.Problemf(codeLeaseShare,
+			"the leases of %q would take %.3g GiB, and may take %.3g GiB: %g of its quota",
 			cmp.Or(salt, "_default"), float64(bytes)/gib, float64(most)/gib, s.opts.LeaseShare)
 	}
 	if quota := s.opts.Directory.Limit(salt); quota != directory.None {

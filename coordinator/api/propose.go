@@ -78,8 +78,8 @@ func late(what string, wait time.Duration, last error) error {
 		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true, Detail: fmt.Sprintf(
 			"%s may have been done within %s (%v): send it again, a second time changes nothing", what, wait, last)}
 	case errors.Is(last, cluster.ErrLevel):
-		return rest.Problemf(rest.CodeNotReady, "%s was not done: some replicas are of a version that does not know MP "+
-			"servers, their tags, or leases (%v)", what, last)
+		return rest.Problemf(rest.CodeNotReady, "%s was not done: some replicas are of a version that does not know "+
+			"MP servers, their tags, or leases (%v)", what, last)
 	case errors.Is(last, context.DeadlineExceeded):
 		last = cluster.ErrNoLeader
 	}

@@ -38,8 +38,8 @@ const pathDefaultQuota = "/quota/config"
 // written for the whole cluster, and read from this replica's own state.
 func (s *Server) quotas() part {
 	p := part{metrics: []family{counters("kvctrl_coordinator_evicted_keys_total", "result",
-		"Copies in L2 that servers were asked to delete because of quotas: confirmed by the server, or in a request that "+
-			"failed.",
+		"Copies in L2 that servers were asked to delete because of quotas: confirmed by the server, or in a request "+
+			"that failed.",
 		func(s *sample) map[string]int64 { return s.evicted })}}
 	if s.opts.NoEviction {
 		return p
@@ -47,8 +47,9 @@ func (s *Server) quotas() part {
 	const one = "/quota/{cache_salt:(?s:.+)}" // a slash is refused in words
 	refused := []int{400, 422, 503, 504}
 	p.routes = []replica.Route{
-		{Method: "PUT", Path: pathDefaultQuota, Fields: s.setDefaultQuota, Body: bodyDefaultQuota, Answer: "DefaultQuota",
-			Errors: refused, Summary: "Set the quota of tenants that have none of their own"},
+		{Method: "PUT", Path: pathDefaultQuota, Fields: s.setDefaultQuota, Body: bodyDefaultQuota,
+			Answer: "DefaultQuota", Errors: refused,
+			Summary: "Set the quota of tenants that have none of their own"},
 		s.read(pathDefaultQuota, s.defaultQuota, "DefaultQuota", "The quota of tenants that have none of their own",
 			"tier:quota"),
 		{Method: "PUT", Path: one, Fields: s.setQuota, Body: bodyQuota, Answer: "QuotaChange", Errors: refused,
@@ -206,7 +207,8 @@ func (s *Server) tenants(tier string) (all map[string]TenantQuota, total int64) 
 	}
 	if tier == chunks.L2.String() {
 		for _, q := range s.opts.Directory.Quotas() {
-			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: rest.Float(float64(q.Bytes) / gib), Exists: true, Usage: all[q.Salt].Usage}
+			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: rest.Float(float64(q.Bytes) / gib), Exists: true,
+				Usage: all[q.Salt].Usage}
 		}
 		for salt, n := range s.opts.Directory.Leases() {
 			one := all[salt]

@@ -148,14 +148,16 @@ func (s *Server) document() replica.Document {
 
 // listParams describe what lists can be asked for.
 var listParams = map[string]map[string]any{
-	"tier":       {"type": "string", "enum": []string{"l1", "l2", "all"}, "description": "Only placements in this tier."},
+	"tier": {"type": "string", "enum": []string{"l1", "l2", "all"},
+		"description": "Only placements in this tier."},
 	"tier:quota": {"type": "string", "enum": []string{"l2"}, "default": "l2", "description": "Quotas are for l2 only."},
 	"tier:usage": {"type": "string", "enum": []string{"l1", "l2"}, "default": "l2",
 		"description": "Where usage is counted."},
 	"instance_id": {"type": "string", "description": "Only placements that this MP server has reported."},
 	"backend":     {"type": "string", "description": "Only placements in this backend."},
 	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "How many to leave out first."},
-	"limit:list":  {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000, "description": "Most to list."},
+	"limit:list": {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000,
+		"description": "Most to list."},
 	"must_be_pinned": {"type": "boolean", "default": false,
 		"description": "Answer 404 if no chunk of the prompt is pinned."},
 	"window": {"type": "integer", "minimum": 1, "maximum": longestWindow, "default": usualWindow,
@@ -177,7 +179,8 @@ func amend(path string, operation map[string]any) {
 		delete(responses, "200")
 	case pathDrain, pathWarm:
 		if _, begins := operation["requestBody"]; begins {
-			responses["202"] = replica.Response("Accepted; GET /events/{id} shows how far it is.", "application/json", replica.SchemaRef("Accepted"))
+			responses["202"] = replica.Response("Accepted; GET /events/{id} shows how far it is.",
+				"application/json", replica.SchemaRef("Accepted"))
 			delete(responses, "200")
 			return // it needs no body
 		}
@@ -201,7 +204,8 @@ func amend(path string, operation map[string]any) {
 // bodyRules say which fields of a body go together. Names are looked at only with tokens.
 var bodyRules = map[string]map[string]any{
 	"/directory/lookup": {"oneOf": []any{some("keys"), some("token_ids", "model_name")}},
-	"/directory/match":  {"oneOf": []any{needed("token_ids"), needed("tokens_b64")}, "allOf": []any{some("model_name")}},
+	"/directory/match": {"oneOf": []any{needed("token_ids"), needed("tokens_b64")},
+		"allOf": []any{some("model_name")}},
 	"/directory/blend-lookup": {"not": needed("token_ids", "tokens_b64"),
 		"dependentRequired": map[string]any{"token_ids": []string{"model_name"}, "tokens_b64": []string{"model_name"}}},
 }

@@ -89,8 +89,10 @@ func (s *Server) status(w http.ResponseWriter, r *http.Request) error {
 			Changes    map[string]uint64  `json:"membership_changes"`
 		}{len(now.Servers), mapped(now.silence, time.Duration.Seconds), now.changes()},
 		Controllers: now.controllers, Loops: loops, EventLoop: map[string]float64{"blocked_seconds": 0},
-		Outbox: queued{now.queue, now.queue.Waiting.Seconds()}, Healing: healing{now.incomplete, now.healed.Listing.Changed >= 0,
-			now.healed.Repairs, now.healed.Added, now.healed.Removed}, Attention: s.attention(now), Raft: node,
+		Outbox: queued{now.queue, now.queue.Waiting.Seconds()},
+		Healing: healing{now.incomplete, now.healed.Listing.Changed >= 0, now.healed.Repairs, now.healed.Added,
+			now.healed.Removed},
+		Attention: s.attention(now), Raft: node,
 	})
 }
 
@@ -154,7 +156,8 @@ type stored struct {
 
 func (s *Server) stored() stored {
 	table := s.opts.Directory.Chunks()
-	out := stored{table.Keys(), map[string]int64{"l1": 0, "l2": 0}, map[string]int64{"l1": 0, "l2": 0}, map[string]int64{}}
+	out := stored{keys: table.Keys(), l1Keys: map[string]int64{},
+		placements: map[string]int64{"l1": 0, "l2": 0}, bytes: map[string]int64{"l1": 0, "l2": 0}}
 	for _, st := range s.opts.Directory.Streams() {
 		out.l1Keys[st.Instance] = 0
 	}

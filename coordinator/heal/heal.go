@@ -66,7 +66,8 @@ func (h *Healer) LeaderTask() cluster.LeaderTask {
 func (h *Healer) lead(ctx context.Context, term uint64) error {
 	d := h.opts.Directory
 	if l := d.Healing().Listing; l.Changed >= 0 { // of a former leader
-		_, _ = h.propose(ctx, directory.Repair{Term: l.Term, Number: l.Number, Pool: l.Pool, Step: directory.Abandon}) // the next one ends it, too
+		end := directory.Repair{Term: l.Term, Number: l.Number, Pool: l.Pool, Step: directory.Abandon}
+		_, _ = h.propose(ctx, end) // the next one ends it, too
 	}
 	for turns, number := map[directory.Pool]*turn{}, uint64(1); ; {
 		for _, l := range d.Losses() {
@@ -84,7 +85,8 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 			if l, lost := d.Loss(l.Pool); !lost || l.Unlistable || len(mounting) == 0 {
 				continue // by now
 			}
-			err := h.repair(ctx, directory.Repair{Term: term, Number: number, Pool: l.Pool}, mounting[int(number)%len(mounting)])
+			from := mounting[int(number)%len(mounting)]
+			err := h.repair(ctx, directory.Repair{Term: term, Number: number, Pool: l.Pool}, from)
 			number++
 			t.pause = min(2*t.pause, maxPause)
 			t.next = time.Now().Add(t.pause)

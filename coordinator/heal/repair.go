@@ -82,8 +82,9 @@ func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory
 			return err
 		}
 	}
-	h.opts.Logger.Info("compared what is known of a pool in L2 with what its server lists", "instance", r.Instance, "backend", r.Backend, "at", r.asked,
-		"listed", len(r.listed), "corrected", r.fixed, "known in other pools", r.elsewhere, "took", time.Since(began).Round(time.Millisecond))
+	h.opts.Logger.Info("compared what is known of a pool in L2 with what its server lists",
+		"instance", r.Instance, "backend", r.Backend, "at", r.asked, "listed", len(r.listed), "corrected", r.fixed,
+		"known in other pools", r.elsewhere, "took", time.Since(began).Round(time.Millisecond))
 	return nil
 }
 
@@ -140,8 +141,10 @@ func (r *repair) page(ctx context.Context, from directory.Server, token string, 
 		return p, fmt.Errorf("%s lists the same page again", from.ID)
 	}
 	for _, k := range p.Entries {
-		if len(k.Hash) < 1 || len(k.Hash) > chunks.MaxHash || max(len(k.Model), len(k.Salt)) > codec.MaxName || min(k.Size, k.Rank, k.Group) < 0 || !k.Tags.Valid() {
-			return p, fmt.Errorf("%s lists a key that cannot be: hash %.16x, model %.80q, rank %d, %d bytes", from.ID, k.Hash, k.Model, k.Rank, k.Size)
+		if len(k.Hash) < 1 || len(k.Hash) > chunks.MaxHash || max(len(k.Model), len(k.Salt)) > codec.MaxName ||
+			min(k.Size, k.Rank, k.Group) < 0 || !k.Tags.Valid() {
+			return p, fmt.Errorf("%s lists a key that cannot be: hash %.16x, model %.80q, rank %d, %d bytes",
+				from.ID, k.Hash, k.Model, k.Rank, k.Size)
 		}
 	}
 	return p, nil

@@ -65,7 +65,8 @@ func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 				return true
 			case ctx.Err() != nil:
 				return false
-			case status == http.StatusBadRequest, status == http.StatusRequestEntityTooLarge, status == http.StatusInternalServerError:
+			case status == http.StatusBadRequest, status == http.StatusRequestEntityTooLarge,
+				status == http.StatusInternalServerError:
 				blames++
 			}
 			if status == http.StatusUnprocessableEntity || blames == blamed {
@@ -115,7 +116,8 @@ func (r *Relay) attempt(ctx context.Context, to int32, b spooled, limit time.Dur
 	if resp.StatusCode/100 == 2 {
 		return resp.StatusCode, nil
 	}
-	return resp.StatusCode, errors.Join(fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), explanation(text)), err)
+	refusal := fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), explanation(text))
+	return resp.StatusCode, errors.Join(refusal, err)
 }
 
 // explanation returns what the log may show of a refusal. Faults repeat the input, with tenants

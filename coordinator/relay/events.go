@@ -10,6 +10,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"github.com/kvctrl/kvctrl/httpapi/scrape"
 )
 
 // bodyTimeout is for a client that stops in the middle of a body.
@@ -64,32 +66,43 @@ func answer(w http.ResponseWriter, status int, v any) {
 type counts struct{ spooled, delivered, refused, full, failed, attempts atomic.Uint64 }
 
 func (r *Relay) metrics() http.Handler {
-	all := prometheus.NewRegistry()
-	count := func(name, help string, of *atomic.Uint64, labels prometheus.Labels) {
-		all.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{Name: name, Help: help, ConstLabels: labels},
-			func() float64 { return float64(of.Load()) }))
-	}
-	gauge := func(name, help string, value func(n int, bytes int64, since time.Time) float64) {
-		all.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help},
-			func() float64 { return value(r.spool.size()) }))
-	}
-	count("kvctrl_relay_spooled_total", "POSTs of events that were answered because they are on disk.", &r.counts.spooled, nil)
-	count("kvctrl_relay_delivered_total", "POSTs of events that the coordinator has in its log.", &r.counts.delivered, nil)
-	count("kvctrl_relay_refused_total", "POSTs of events that the coordinator refused for good. They are set aside in the data directory.",
-		&r.counts.refused, nil)
-	const lost = "POSTs of events that the relay did not take, by reason: full (--max-bytes) or disk."
-	count("kvctrl_relay_lost_total", lost, &r.counts.full, prometheus.Labels{"reason": "full"})
-	count("kvctrl_relay_lost_total", lost, &r.counts.failed, prometheus.Labels{"reason": "disk"})
-	count("kvctrl_relay_failed_deliveries_total", "Attempts to deliver events that a replica did not take.", &r.counts.attempts, nil)
-	gauge("kvctrl_relay_waiting", "POSTs of events that wait for the coordinator.", func(n int, _ int64, _ time.Time) float64 { return float64(n) })
-	gauge("kvctrl_relay_waiting_bytes", "Their size on disk.", func(_ int, bytes int64, _ time.Time) float64 { return float64(bytes) })
-	gauge("kvctrl_relay_max_bytes", "The limit for that (--max-bytes).", func(int, int64, time.Time) float64 { return float64(r.MaxBytes) })
-	gauge("kvctrl_relay_oldest_seconds", "How long the oldest of them has waited; 0 if none does.", func(_ int, _ int64, since time.Time) float64 {
+	type backlog struct{ bodies, bytes, seconds float64 }
+	take := func() backlog {
+		n, bytes, since := r.spool.size()
 		if since.IsZero() {
-			return 0
+			return backlog{bytes: float64(bytes)}
 		}
-		return max(time.Since(since).Seconds(), 0)
-	})
+		return backlog{float64(n), float64(bytes), max(time.Since(since).Seconds(), 0)}
+	}
+	count := func(name, help string, of *atomic.Uint64) scrape.Family[backlog] {
+		return scrape.One(name, help, scrape.Counter, func(backlog) float64 { return float64(of.Load()) })
+	}
+	all := prometheus.NewRegistry()
+	all.MustRegister(scrape.New(take, []scrape.Family[backlog]{
+		count("kvctrl_relay_spooled_total", "POSTs of events that were answered because they are on disk.",
+			&r.counts.spooled),
+		count("kvctrl_relay_delivered_total", "POSTs of events that the coordinator has in its log.",
+			&r.counts.delivered),
+		count("kvctrl_relay_refused_total",
+			"POSTs of events that the coordinator refused for good. They are set aside in the data directory.",
+			&r.counts.refused),
+		count("kvctrl_relay_failed_deliveries_total", "Attempts to deliver events that a replica did not take.",
+			&r.counts.attempts),
+		{Name: "kvctrl_relay_lost_total", Kind: scrape.Counter, Labels: []string{"reason"},
+			Help: "POSTs of events that the relay did not take, by reason: full (--max-bytes) or disk.",
+			Values: func(_ backlog, emit func(float64, ...string)) {
+				emit(float64(r.counts.full.Load()), "full")
+				emit(float64(r.counts.failed.Load()), "disk")
+			}},
+		scrape.One("kvctrl_relay_waiting", "POSTs of events that wait for the coordinator.", scrape.Gauge,
+			func(b backlog) float64 { return b.bodies }),
+		scrape.One("kvctrl_relay_waiting_bytes", "Their size on disk.", scrape.Gauge,
+			func(b backlog) float64 { return b.bytes }),
+		scrape.One("kvctrl_relay_max_bytes", "The limit for that (--max-bytes).", scrape.Gauge,
+			func(backlog) float64 { return float64(r.MaxBytes) }),
+		scrape.One("kvctrl_relay_oldest_seconds", "How long the oldest of them has waited; 0 if none does.",
+			scrape.Gauge, func(b backlog) float64 { return b.seconds }),
+	}))
 	return promhttp.HandlerFor(all, promhttp.HandlerOpts{})
 }
 

@@ -46,20 +46,16 @@ const DefaultMaxBytes = 1 << 30
 // What follows fits to LMCache's clients. They wait 10 s for registrations, heartbeats and
 // chunk sizes, 2 s for events and 1 s for blend lookups.
 const (
-	patience     = 250 * time.Millisecond // until another replica is asked, too
-	hold         = 8 * time.Second        // how long a request waits for a replica that answers it
-	shortPause   = 100 * time.Millisecond // between rounds in which no replica does, doubled up to
-	longPause    = time.Second
-	shortAttempt = 7 * time.Second // to deliver one body, which a replica holds for 5 s, and a second for each MiB; doubled if it is not enough, up to
-	longAttempt  = time.Minute
-	lastTry      = 5 * time.Second // to deliver what waits, when the relay stops
-)
+	patience   = 250 * time.Millisecond // until another replica is asked, too
+	hold       = 8 * time.Second        // how long a request waits for a replica that answers it
+	shortPause = 100 * time.Millisecond // between rounds in which no replica does, doubled up to
+	longPause  = time.Second
+	lastTry    = 5 * time.Second // to deliver what waits, when the relay stops
 
-func (o Options) withDefaults() Options {
-	o.MaxBytes = cmp.Or(o.MaxBytes, DefaultMaxBytes)
-	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return o
-}
+	// To deliver one body, which a replica holds for 5 s, there is the short time and a second for each MiB. That is
+	// doubled if it is not enough, up to the long one.
+	shortAttempt, longAttempt = 7 * time.Second, time.Minute
+)
 
 // validate returns the parsed URLs, or all errors at once.
 func (o Options) validate() (replicas []*url.URL, err error) {
@@ -101,7 +97,8 @@ type Relay struct {
 
 // New returns a relay that does not listen yet.
 func New(o Options) (*Relay, error) {
-	o = o.withDefaults()
+	o.MaxBytes = cmp.Or(o.MaxBytes, DefaultMaxBytes)
+	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	urls, err := o.validate()
 	if err != nil {
 		return nil, err

@@ -209,17 +209,14 @@ func repeatable(req *http.Request) bool {
 	case req.Method == http.MethodPost:
 		return path == "/instances" || path == "/query" || strings.HasPrefix(path, "/directory/")
 	}
-	return slices.Contains([]string{http.MethodGet, http.MethodHead, http.MethodPut, http.MethodDelete, http.MethodOptions}, req.Method)
+	return slices.Contains([]string{"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}, req.Method)
 }
 
 // keyless reports whether LMCache's MP servers never show their key with a request: those for peers
 // and for fragments of prompts.
 func keyless(req *http.Request) bool {
-	switch req.Method + " " + req.URL.Path {
-	case "GET /instances", "POST /directory/blend-lookup":
-		return true
-	}
-	return false
+	what := req.Method + " " + req.URL.Path
+	return what == "GET /instances" || what == "POST /directory/blend-lookup"
 }
 
 // RoundTrip passes a request on: replicas are a http.RoundTripper.

@@ -50,7 +50,8 @@ const (
 
 // openSpool reads what waits in dir.
 func openSpool(dir string, most int64) (*spool, error) {
-	s := &spool{dir: filepath.Join(dir, "events"), aside: filepath.Join(dir, "refused"), most: most, more: make(chan struct{}, 1)}
+	s := &spool{dir: filepath.Join(dir, "events"), aside: filepath.Join(dir, "refused"), most: most,
+		more: make(chan struct{}, 1)}
 	var refused []spooled
 	for d, all := range map[string]*[]spooled{s.dir: &s.waiting, s.aside: &refused} {
 		err := os.MkdirAll(d, 0o700)

@@ -95,7 +95,8 @@ type answer struct {
 }
 
 // call sends a request to a server and returns its answer. path may contain escapes.
-func (c *Client) call(ctx context.Context, to directory.Server, method, path string, query url.Values, body any) (a answer, err error) {
+func (c *Client) call(ctx context.Context, to directory.Server, method, path string, query url.Values,
+	body any) (a answer, err error) {
 	if c.deadline != 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.deadline)
@@ -164,7 +165,8 @@ func failed(ctx context.Context, err error) error {
 }
 
 // ask sends a request that should succeed, and reads the answer.
-func (c *Client) ask(ctx context.Context, to directory.Server, method, path string, query url.Values, body, into any) (a answer, err error) {
+func (c *Client) ask(ctx context.Context, to directory.Server, method, path string, query url.Values,
+	body, into any) (a answer, err error) {
 	a, err = c.call(ctx, to, method, path, query, body)
 	switch {
 	case err != nil:

@@ -87,7 +87,9 @@ func NewCommander(o Options) *Commander {
 		LogWait: logWait, MaxOpen: maxOpen, MaxTokens: maxTokens,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: passes.Loop{Interval: o.Eviction.Every}}
-	commands.Ended = func(_ registry.CommandKind, ev registry.Event, _ error, _ time.Duration) { c.underway.Delete(ev.ID) }
+	commands.Ended = func(_ registry.CommandKind, ev registry.Event, _ error, _ time.Duration) {
+		c.underway.Delete(ev.ID)
+	}
 	commands.MaxOpen = maxMoves
 	c.moves = lifecycle.New(commands)
 	commands.MaxOpen = maxCopying
@@ -97,9 +99,12 @@ func NewCommander(o Options) *Commander {
 
 // LeaderTasks carry out commands, evict, end leases, and have shared pools listed.
 func (c *Commander) LeaderTasks() []cluster.LeaderTask {
-	return []cluster.LeaderTask{{Name: "commands to MP servers", Run: c.commands.Lead}, {Name: "moves", Run: c.moves.Lead}, {Name: "eviction", Run: c.evict},
+	return []cluster.LeaderTask{
+		{Name: "commands to MP servers", Run: c.commands.Lead}, {Name: "moves", Run: c.moves.Lead},
+		{Name: "eviction", Run: c.evict},
 		{Name: "drains and warm-ups", Run: c.copies.Lead}, {Name: "what is drained and warmed", Run: c.tendCopying},
-		{Name: "leases", Run: c.endLeases}, {Name: "shared pools", Run: c.compareShared}}
+		{Name: "leases", Run: c.endLeases}, {Name: "shared pools", Run: c.compareShared},
+	}
 }
 
 // Open returns how many commands are under way.
@@ -347,7 +352,9 @@ func do[Answer any](ctx context.Context, c *Commander, r Request, what string,
 }
 
 // causes are the codes of what went wrong, as commands have them.
-var causes = map[Failure]string{Unreachable: "unreachable", NoAnswer: "timeout", Refused: "worker_error", BadAnswer: "bad_answer"}
+var causes = map[Failure]string{
+	Unreachable: "unreachable", NoAnswer: "timeout", Refused: "worker_error", BadAnswer: "bad_answer",
+}
 
 // stateOf returns how a command ended that failed after n keys.
 func stateOf(err error, n int64) (registry.EventState, string) {

@@ -170,9 +170,9 @@ func (y *copier) look(ctx context.Context) {
 	y.texts.Read(ctx)
 	y.lookAtTargets()
 	y.unsaved, y.paths, y.putOff, y.left = map[string]Unsaved{}, nil, false, 0
-	short := chunks.Shortage{More: true}
+	short, window := chunks.Shortage{More: true}, time.Duration(y.order.Window)*time.Second
 	for short.More && len(y.paths) == 0 && ctx.Err() == nil {
-		short = d.Wanted(y.server.ID, y.order.Drain, now, time.Duration(y.order.Window)*time.Second, short.Next, maxWanted)
+		short = d.Wanted(y.server.ID, y.order.Drain, now, window, short.Next, maxWanted)
 		paths, lost := pathsTo(short.Wanted, y.texts)
 		for _, w := range lost {
 			if n, known := d.ContentLen([]byte(w.Hash)); known && int64(n) < d.ChunkSize() {
@@ -204,6 +204,7 @@ func (y *copier) leave(why string, keys, bytes int64) {
 
 func (y *copier) tell() {
 	y.now.Left = max(min(y.left, y.room), 0)
-	y.now.Unsaved = slices.SortedFunc(maps.Values(y.unsaved), func(a, b Unsaved) int { return cmp.Compare(b.Bytes, a.Bytes) })
+	y.now.Unsaved = slices.SortedFunc(maps.Values(y.unsaved),
+		func(a, b Unsaved) int { return cmp.Compare(b.Bytes, a.Bytes) })
 	y.underway.Store(y.order.Event, y.now)
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Drains and warm-ups are noted in the state (directory.Copying), and the leader does what is noted there. So the next one
-// goes on with them, with another event.
+// Drains and warm-ups are noted in the state (directory.Copying), and the leader does what is noted there. So the next
+// one goes on with them, with another event.
 
 const (
 	maxCopying = 64 // servers that may be drained or warmed at once
@@ -64,8 +64,9 @@ func limited(now, x directory.Copying) directory.Copying {
 	return now
 }
 
-// Copy begins to copy for a server, and returns the event: x.Event, or that of what is under way already, which gets the
-// new limits. Those that are not given (Bytes below 0, the others 0) are as before, or no limit, 4 requests and an hour.
+// Copy begins to copy for a server, and returns the event: x.Event, or that of what is under way already, which gets
+// the new limits. Those that are not given (Bytes below 0, the others 0) are as before, or no limit, 4 requests and an
+// hour.
 //
 // Errors: *UnknownServerError, *DrainingError, lifecycle.ErrBusy, and those of the log.
 func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying) (eventID string, err error) {
@@ -84,9 +85,11 @@ func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying
 			eventID = now.Event
 			return limited(now, x), nil
 		case c.copies.Open() >= maxCopying:
-			return now, fmt.Errorf("%d servers are drained or warmed, which is the limit: %w", maxCopying, lifecycle.ErrBusy)
+			return now, fmt.Errorf("%d servers are drained or warmed, which is the limit: %w",
+				maxCopying, lifecycle.ErrBusy)
 		}
-		return limited(directory.Copying{Event: x.Event, Drain: x.Drain, Requests: usualRequests, Window: usualWindow}, x), nil
+		usual := directory.Copying{Event: x.Event, Drain: x.Drain, Requests: usualRequests, Window: usualWindow}
+		return limited(usual, x), nil
 	})
 	if err != nil {
 		return "", err
@@ -108,7 +111,8 @@ func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) 
 }
 
 // note changes what is copied for a server. If somebody else has changed it meanwhile, decide is called again.
-func (c *Commander) note(ctx context.Context, server string, decide func(now directory.Copying) (directory.Copying, error)) error {
+func (c *Commander) note(ctx context.Context, server string,
+	decide func(now directory.Copying) (directory.Copying, error)) error {
 	ctx, cancel := context.WithTimeout(ctx, logWait)
 	defer cancel()
 	for range 4 {
@@ -129,7 +133,8 @@ func (c *Commander) note(ctx context.Context, server string, decide func(now dir
 			return err
 		}
 	}
-	return fmt.Errorf("MP server %s registers again and again, or its metadata has no room for a note: %w", Quote(server), lifecycle.ErrBusy)
+	return fmt.Errorf("MP server %s registers again and again, or its metadata has no room for a note: %w",
+		Quote(server), lifecycle.ErrBusy)
 }
 
 // tendCopying is a leader's task. It does what is noted for servers, and notes it again if one has lost it with its
@@ -183,7 +188,8 @@ func (c *Commander) tend(ctx context.Context, server string) {
 		err = c.replace(ctx, server, x, then)
 	}
 	if err != nil && ctx.Err() == nil {
-		c.opts.Logger.Warn("cannot go on with a drain or warm-up; will retry", "server", server, "event", x.Event, "error", err)
+		c.opts.Logger.Warn("cannot go on with a drain or warm-up; will retry",
+			"server", server, "event", x.Event, "error", err)
 	}
 }
 
@@ -214,8 +220,8 @@ func (c *Commander) copyFor(s directory.Server, x directory.Copying) lifecycle.W
 	}
 }
 
-// Copied returns how far a drain or warm-up is, or how it has ended: from this replica's own state, or while it is under
-// way from the leader.
+// Copied returns how far a drain or warm-up is, or how it has ended: from this replica's own state, or while it is
+// under way from the leader.
 func (c *Commander) Copied(ctx context.Context, ev *registry.Event) (now Copied) {
 	if ev.State.Final() {
 		if json.Unmarshal([]byte(ev.Detail), &now) != nil { // it was never begun, or its leader was lost

@@ -78,7 +78,8 @@ func (e *evictor) send(ctx context.Context, p *plan) {
 	for _, id := range slices.Sorted(maps.Keys(p.requests)) {
 		workers = append(workers, registry.WorkerRef{Instance: id})
 	}
-	job := lifecycle.Job{ID: NewEventID(registry.CommandEvict), Kind: registry.CommandEvict, Source: registry.Target{Location: chunks.L2.String()}, Tokens: int64(p.copies)}
+	job := lifecycle.Job{ID: NewEventID(registry.CommandEvict), Kind: registry.CommandEvict,
+		Source: registry.Target{Location: chunks.L2.String()}, Tokens: int64(p.copies)}
 	_, err := e.commands.Do(ctx, job, true, func() (lifecycle.Work, error) {
 		return func(t *lifecycle.Turn) (f registry.EventFinish, err error) {
 			defer func() { p.late = e.opts.Now().Add(reportedWithin); close(p.sent) }()
@@ -197,7 +198,8 @@ func (e *evictor) note(ctx context.Context, p *plan, now time.Time) {
 	for in, unreported := range missing {
 		if lost := e.judge(in, unreported, now); len(lost) > 0 {
 			err := e.removeLost(ctx, in.Holder(), lost) // or they will be found again
-			e.opts.Logger.Warn("keys that were deleted without a report are taken to be lost", "server", in.Instance, "backend", in.Backend, "keys", len(lost), "error", err)
+			e.opts.Logger.Warn("keys that were deleted without a report are taken to be lost",
+				"server", in.Instance, "backend", in.Backend, "keys", len(lost), "error", err)
 		}
 	}
 	maps.DeleteFunc(e.troubles, func(_ any, t *trouble) bool {

@@ -19,7 +19,8 @@ const (
 	maxReported = 1024             // paths that are loaded, and not reported yet
 	longestLoad = 10 * time.Minute // of one request
 
-	// How often a server is asked whether it has loaded something: the loads of a drain ask 250 times a second together.
+	// How often a server is asked whether it has loaded something: the loads of a drain ask 250 times a second
+	// together.
 	askedEvery, askedAtLeast = 50 * time.Millisecond, time.Second
 	betweenLoads             = 4 * time.Millisecond
 )
@@ -121,7 +122,8 @@ func (y *copier) giveUp(p *path, why string) {
 }
 
 func (l *load) prompt() chunks.Prompt {
-	return chunks.Prompt{Space: l.end.Space, World: l.end.world, Width: len(l.hashes[0]), Hashes: []byte(strings.Join(l.hashes, ""))}
+	return chunks.Prompt{Space: l.end.Space, World: l.end.world, Width: len(l.hashes[0]),
+		Hashes: []byte(strings.Join(l.hashes, ""))}
 }
 
 // load has a path loaded, in parts for which neither the limit nor the target's memory is too small.
@@ -137,9 +139,10 @@ func (y *copier) load(ctx context.Context, l *load) error {
 		if !y.pace.wait(ctx, int64(more)*each) {
 			return ctx.Err()
 		}
-		p := Prompt{Model: l.end.Model, WorldSize: int64(l.end.world), Tokens: l.tokens[:(n+more)*size], Salt: l.end.Salt, Tags: l.end.Tags}
-		if y.order.Drain && l.onDisk { // peers read each other's memory only; what the server does not load is missing there
-			_ = y.loadAt(ctx, y.server, p, 0)
+		p := Prompt{Model: l.end.Model, WorldSize: int64(l.end.world), Tokens: l.tokens[:(n+more)*size],
+			Salt: l.end.Salt, Tags: l.end.Tags}
+		if y.order.Drain && l.onDisk { // peers read each other's memory only
+			_ = y.loadAt(ctx, y.server, p, 0) // what it does not load is missing there
 		}
 		if err := y.loadAt(ctx, l.to.Server, p, float64(n)/float64(n+more)); err != nil {
 			return err

@@ -49,8 +49,10 @@ type Moved struct {
 
 func (m *Move) job() lifecycle.Job {
 	return lifecycle.Job{
-		ID: m.EventID, Kind: registry.CommandMove, Fingerprint: fingerprint(m.From, m.To, m.Prompt, m.Keep), Tokens: int64(len(m.Prompt.Tokens)),
-		Source: registry.Target{Instance: m.From, Location: "l1"}, Dest: registry.Target{Instance: m.To, Location: "l1"},
+		ID: m.EventID, Kind: registry.CommandMove, Fingerprint: fingerprint(m.From, m.To, m.Prompt, m.Keep),
+		Tokens: int64(len(m.Prompt.Tokens)),
+		Source: registry.Target{Instance: m.From, Location: "l1"},
+		Dest:   registry.Target{Instance: m.To, Location: "l1"},
 	}
 }
 
@@ -221,8 +223,8 @@ func (c *Commander) there(ends ...directory.Server) error {
 	return nil
 }
 
-// mayDelete begins the second step, unless the target is to leave, or may lose what it has: then of two opposite moves, one
-// goes on.
+// mayDelete begins the second step, unless the target is to leave, or may lose what it has: then of two opposite moves,
+// one goes on.
 func (c *Commander) mayDelete(m *Move, now *Moved) bool {
 	c.emptying.Lock()
 	defer c.emptying.Unlock()
@@ -234,8 +236,8 @@ func (c *Commander) mayDelete(m *Move, now *Moved) bool {
 	return true
 }
 
-// emptiedFor reports whether the source of a move to a server may have less than it has reported. After a server is drained, no
-// other source of such a move is emptied.
+// emptiedFor reports whether the source of a move to a server may have less than it has reported. After a server is
+// drained, no other source of such a move is emptied.
 func (c *Commander) emptiedFor(to string) bool {
 	c.emptying.Lock()
 	defer c.emptying.Unlock()
@@ -245,7 +247,8 @@ func (c *Commander) emptiedFor(to string) bool {
 // empties reports whether one of these moves, or a delete, may have emptied its source, or be about to, and that is not
 // reported yet. It needs emptying.
 func (c *Commander) empties(is func(from, to string) bool) bool {
-	for _, other := range c.underway.Range { // before the events are read: a move is here until its event says how it has ended
+	// Before the events are read: a move is here until its event says how it has ended.
+	for _, other := range c.underway.Range {
 		if x, move := other.(Moved); move && x.Phase == "delete" && is(x.from, x.to) {
 			return true
 		}
@@ -279,7 +282,8 @@ func (c *Commander) loaded(ctx context.Context, to directory.Server, id string) 
 		Found  float64 `json:"found_keys"`
 		Total  float64 `json:"total_keys"`
 	}
-	if err != nil || status != http.StatusNotFound && (json.Unmarshal(body, &said) != nil || said.Status != "completed") {
+	completed := json.Unmarshal(body, &said) == nil && said.Status == "completed"
+	if err != nil || !completed && status != http.StatusNotFound {
 		return false, 0
 	}
 	if said.Total == 0 {
@@ -312,8 +316,8 @@ func (now *Moved) finish(m *Move, err error) registry.EventFinish {
 // MovesPath is the path of the question how far a move, drain or warm-up is, on the peer port.
 const MovesPath = "/coordinator/moves/"
 
-// Moved returns how far a move is, or how it has ended: from this replica's own state, or while it is under way from the
-// leader.
+// Moved returns how far a move is, or how it has ended: from this replica's own state, or while it is under way from
+// the leader.
 func (c *Commander) Moved(ctx context.Context, ev *registry.Event) Moved {
 	m := MovedOf(ev)
 	if m.Chunks == 0 {
@@ -330,7 +334,8 @@ func MovedOf(ev *registry.Event) Moved {
 	m := Moved{Phase: "load"}
 	switch {
 	case ev.State == registry.EventInterrupted:
-		m.Error = "the leader was lost. What the target has not reported is still at the source: send the move again, with another event id"
+		m.Error = "the leader was lost. What the target has not reported is still at the source: " +
+			"send the move again, with another event id"
 	case ev.State.Final() && json.Unmarshal([]byte(ev.Detail), &m) != nil: // it was never begun
 		m.Error = ev.Detail
 	}

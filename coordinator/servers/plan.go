@@ -37,8 +37,8 @@ type tenant struct {
 	bytes int64  // what can be deleted now
 	most  int64  // copies that are still to go
 	last  string // the newest chunk that goes
-	// more has the shares where one more is asked for: if that is reported, the others are not there. Each has as many copies
-	// that are still to be looked at.
+	// more has the shares where one more is asked for: if that is reported, the others are not there. Each has as many
+	// copies that are still to be looked at.
 	more map[share]int64
 }
 
@@ -69,11 +69,13 @@ type address struct{ server, backend string }
 // plan finds the tenants that are over their quota, and the copies that they have needed least
 // recently.
 func (e *evictor) plan(ctx context.Context, now time.Time) *plan {
-	p := &plan{now: now, over: map[string]*tenant{}, requests: map[string][]*request{}, sharing: map[string][]directory.Server{}, sent: make(chan struct{})}
+	p := &plan{now: now, over: map[string]*tenant{}, requests: map[string][]*request{},
+		sharing: map[string][]directory.Server{}, sent: make(chan struct{})}
 	if e.opts.Directory.HasQuotas() {
 		e.compare(p)
 		e.choose(ctx, p)
-		maps.DeleteFunc(p.over, func(_ string, t *tenant) bool { return t.last == "" }) // their turn is at the next look
+		// Those of whom nothing was chosen have their turn at the next look.
+		maps.DeleteFunc(p.over, func(_ string, t *tenant) bool { return t.last == "" })
 	}
 	return p
 }
@@ -82,12 +84,14 @@ func (e *evictor) plan(ctx context.Context, now time.Time) *plan {
 // now does not count: others would have to make room for it.
 func (e *evictor) compare(p *plan) {
 	total := map[string]int64{}
-	stored := slices.DeleteFunc(e.opts.Directory.Chunks().Usage(), func(u chunks.Usage) bool { return u.Tier != chunks.L2 })
+	stored := e.opts.Directory.Chunks().Usage()
+	stored = slices.DeleteFunc(stored, func(u chunks.Usage) bool { return u.Tier != chunks.L2 })
 	for _, u := range stored {
 		total[u.Salt] += u.Bytes
 	}
 	maps.DeleteFunc(total, func(salt string, bytes int64) bool {
-		return !e.exceeded(salt, bytes) || slices.ContainsFunc(e.rounds, func(p *plan) bool { return p.over[salt] != nil })
+		isFor := func(round *plan) bool { return round.over[salt] != nil }
+		return !e.exceeded(salt, bytes) || slices.ContainsFunc(e.rounds, isFor)
 	})
 	for _, u := range stored {
 		in := share{u.Salt, directory.PoolOf(&u.Holder)}
@@ -175,8 +179,8 @@ func (e *evictor) choose(ctx context.Context, p *plan) {
 	}
 }
 
-// deleter returns who deletes what a server has stored in a pool: that one, or if it has left, say, another one that has the
-// pool.
+// deleter returns who deletes what a server has stored in a pool: that one, or if it has left, say, another one that
+// has the pool.
 func (e *evictor) deleter(p *plan, by string, in directory.Pool) (directory.Server, bool) {
 	s, has := e.opts.Directory.Mounts(by, in)
 	if has && !e.rests(p, address{by, in.Backend}) {
@@ -196,7 +200,8 @@ func (e *evictor) sharing(p *plan, in directory.Pool) []directory.Server {
 	}
 	all, known := p.sharing[in.Backend]
 	if !known {
-		all = slices.DeleteFunc(e.opts.Directory.Mounting(in), func(s directory.Server) bool { return e.rests(p, address{s.ID, in.Backend}) })
+		rests := func(s directory.Server) bool { return e.rests(p, address{s.ID, in.Backend}) }
+		all = slices.DeleteFunc(e.opts.Directory.Mounting(in), rests)
 		p.sharing[in.Backend] = all
 	}
 	return all

@@ -68,7 +68,8 @@ func (c *Client) Delete(ctx context.Context, to directory.Server, d Deletion) (D
 	}
 	done := Deleted{*said.Deleted, said.Skipped}
 	if said.OK != nil && !*said.OK {
-		return done, &Error{Refused, fmt.Sprintf("it deleted %d keys and then failed: %s", done.Deleted, cmp.Or(said.Error, "it gave no reason"))}
+		why := cmp.Or(said.Error, "it gave no reason")
+		return done, &Error{Refused, fmt.Sprintf("it deleted %d keys and then failed: %s", done.Deleted, why)}
 	}
 	return done, nil
 }
@@ -114,7 +115,9 @@ func (c *Client) List(ctx context.Context, from directory.Server, adapter, token
 		if err != nil {
 			return Page{}, &Error{BadAnswer, fmt.Sprintf("it lists a key with the hash %.80q", e.Key.Hash)}
 		}
-		p.Entries[i] = Object{chunks.Key{Hash: hash, Model: e.Key.Model, Salt: e.Key.Salt, Tags: e.Key.Tags, Rank: e.Key.Rank, Group: e.Key.Group}, e.Size}
+		k := e.Key
+		p.Entries[i] = Object{
+			chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group}, e.Size}
 	}
 	return p, nil
 }
@@ -165,7 +168,8 @@ func (c *Client) Prefetch(ctx context.Context, to directory.Server, p Prompt) (s
 // Prefetched asks a server what has become of a prefetch. It returns the server's answer with
 // its status, whatever that is. The first answer that says "completed" is the last one: the
 // server then forgets the prefetch.
-func (c *Client) Prefetched(ctx context.Context, to directory.Server, id string) (status int, body json.RawMessage, err error) {
+func (c *Client) Prefetched(ctx context.Context, to directory.Server,
+	id string) (status int, body json.RawMessage, err error) {
 	a, err := c.call(ctx, to, "GET", "/cache/prefetches/"+url.PathEscape(id), nil, nil)
 	if err != nil {
 		return 0, nil, err

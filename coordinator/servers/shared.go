@@ -13,14 +13,15 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// LMCache's L2 adapters remember what their own process has stored, and some know nothing else: in a shared pool, a chunk
-// that another server deletes is still there for the one that has stored it, which then does not report it when it
-// stores it again. So whoever has stored a copy is asked to delete it.
+// LMCache's L2 adapters remember what their own process has stored, and some know nothing else: in a shared pool, a
+// chunk that another server deletes is still there for the one that has stored it, which then does not report it when
+// it stores it again. So whoever has stored a copy is asked to delete it.
 
-// tellsOwnOnly are the adapters on LMCache's native connector. They delete any key, and report only those that their own
-// process has stored.
+// tellsOwnOnly are the adapters on LMCache's native connector. They delete any key, and report only those that their
+// own process has stored.
 var tellsOwnOnly = map[string]bool{
-	"fs_native": true, "resp": true, "mooncake_store": true, "hf3fs": true, "aerospike": true, "nixl_native": true, "native_plugin": true,
+	"fs_native": true, "resp": true, "mooncake_store": true, "hf3fs": true, "aerospike": true,
+	"nixl_native": true, "native_plugin": true,
 }
 
 // silently reports whether a server deletes a copy without a report, so that its confirmation is all there will be.
@@ -28,7 +29,8 @@ func (c *Commander) silently(to string, at *chunks.Placement) bool {
 	return tellsOwnOnly[at.Backend] && (at.Instance != to || at.Incarnation != c.opts.Directory.Incarnation(to))
 }
 
-// adapter returns how a server is asked for a backend: without a name if it has no other one, as LMCache's coordinator asks.
+// adapter returns how a server is asked for a backend: without a name if it has no other one, as LMCache's coordinator
+// asks.
 func (c *Commander) adapter(server, backend string) string {
 	if len(c.opts.Directory.Adapters(server)) > 1 {
 		return backend
@@ -36,9 +38,11 @@ func (c *Commander) adapter(server, backend string) string {
 	return ""
 }
 
-// atStorers has keys deleted by those who have stored them in a pool that the request's server shares with them. It returns
-// what is known in each of the server's adapters, and the copies of which nobody will report that they are deleted.
-func (c *Commander) atStorers(ctx context.Context, r Request, keys []chunks.Key) (known map[string][]chunks.Key, silent map[chunks.Holder][]chunks.Key) {
+// atStorers has keys deleted by those who have stored them in a pool that the request's server shares with them. It
+// returns what is known in each of the server's adapters, and the copies of which nobody will report that they are
+// deleted.
+func (c *Commander) atStorers(ctx context.Context, r Request, keys []chunks.Key) (
+	known map[string][]chunks.Key, silent map[chunks.Holder][]chunks.Key) {
 	if r.Tier == "l1" {
 		return nil, nil
 	}
@@ -100,8 +104,8 @@ func (c *Commander) compareAfter() time.Duration {
 
 // compareShared has shared pools listed some time after something was deleted.
 //
-// Several servers can have stored a chunk, and the last one is asked to delete it. The others' adapters still take it for
-// stored, and some (s3) report nothing when they store it again. Only a listing shows that.
+// Several servers can have stored a chunk, and the last one is asked to delete it. The others' adapters still take it
+// for stored, and some (s3) report nothing when they store it again. Only a listing shows that.
 func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
 	after := c.compareAfter()
 	// The first and the last delete that no listing was late enough for. Older ones were the last leader's.

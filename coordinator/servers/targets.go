@@ -50,19 +50,21 @@ func (y *copier) lookAtTargets() {
 	y.targets, y.used, y.sent, y.room = nil, map[int64]map[string]int64{}, map[node]*target{}, math.MaxInt64
 	for id := range d.Members().IDs {
 		s, known := d.Server(id)
-		if unheard := d.Unheard(id); known && (id == y.server.ID) != y.order.Drain && (!unheard || !y.order.Drain || y.young(s)) {
-			has, told := memory[id]
-			if !told {
-				has = least
-			}
-			t := &target{Server: s, memory: int64(usableMemory * float64(has)), part: int64(largestPart * float64(has))}
-			y.targets = append(y.targets, t)
-			if y.order.Drain {
-				t.rest = d.Quiet(id) || unheard
-			} else {
-				t.rest = d.Quiet(id) || (unheard || !told) && age(s) < firstWait
-				y.room = t.memory - y.usedBy(t, y.order.Window)
-			}
+		unheard := d.Unheard(id)
+		if !known || (id == y.server.ID) == y.order.Drain || y.order.Drain && unheard && !y.young(s) {
+			continue
+		}
+		has, told := memory[id]
+		if !told {
+			has = least
+		}
+		t := &target{Server: s, memory: int64(usableMemory * float64(has)), part: int64(largestPart * float64(has))}
+		y.targets = append(y.targets, t)
+		if y.order.Drain {
+			t.rest = d.Quiet(id) || unheard
+		} else {
+			t.rest = d.Quiet(id) || (unheard || !told) && age(s) < firstWait
+			y.room = t.memory - y.usedBy(t, y.order.Window)
 		}
 	}
 }
@@ -81,7 +83,8 @@ func age(s directory.Server) time.Duration { return time.Since(time.UnixMicro(in
 // usedBy returns how much of its memory a server had used within some seconds, without what has come since the look.
 func (y *copier) usedBy(t *target, seconds int64) int64 {
 	if y.used[seconds] == nil {
-		worth, used := y.opts.Directory.Worth(registry.Micros(time.Now().UnixMicro()), time.Duration(seconds)*time.Second), map[string]int64{}
+		worth := y.opts.Directory.Worth(registry.Micros(time.Now().UnixMicro()), time.Duration(seconds)*time.Second)
+		used := map[string]int64{}
 		for _, t := range y.targets {
 			used[t.ID] = worth[t.ID][chunks.L1].Used - t.came
 		}
@@ -90,8 +93,8 @@ func (y *copier) usedBy(t *target, seconds int64) int64 {
 	return y.used[seconds][t.ID]
 }
 
-// hasRoom reports whether a server can take some bytes of a path: only what it has not used since the path was may go for
-// them, or for a server that is warmed what it has not used lately.
+// hasRoom reports whether a server can take some bytes of a path: only what it has not used since the path was may go
+// for them, or for a server that is warmed what it has not used lately.
 func (y *copier) hasRoom(t *target, p *path, bytes int64) bool {
 	for window := y.order.Window; y.usedBy(t, window)+t.sent+bytes > t.memory; window /= 2 {
 		if !y.order.Drain || window/2 < 60*max(p.idle, 1) {
@@ -117,9 +120,9 @@ func (y *copier) why(t *target, p *path, bytes int64) string {
 	return ""
 }
 
-// choose returns who loads a path: who has most quarters of it already, or is getting them, else always the same for a prompt.
-// So conversations stay together, and the next leader goes on where this one was. Whoever has failed to is the last choice. If
-// nobody can, it returns why.
+// choose returns who loads a path: who has most quarters of it already, or is getting them, else always the same for a
+// prompt. So conversations stay together, and the next leader goes on where this one was. Whoever has failed to is the
+// last choice. If nobody can, it returns why.
 func (y *copier) choose(l *load) (why string) {
 	has, each, best := map[string]int{}, l.bytes/int64(l.wanted), uint64(0)
 	for _, f := range y.opts.Directory.Chunks().Usable(l.prompt(), nil) {

@@ -55,7 +55,8 @@ func (e *evictor) rests(p *plan, what any) bool {
 	return t != nil && p.now.Before(t.until)
 }
 
-// ended reports whether a round is over, and notes what went wrong: servers have reported what they have deleted, or are late.
+// ended reports whether a round is over, and notes what went wrong: servers have reported what they have deleted, or
+// are late.
 func (e *evictor) ended(ctx context.Context, p *plan, now time.Time) bool {
 	select {
 	case <-p.sent:
@@ -100,8 +101,9 @@ func (e *evictor) judge(in share, unreported []victim, now time.Time) (lost []ch
 		return lost
 	}
 	t.again(now)
-	e.said.Log(e.opts.Logger.Warn, "silent", "a server has confirmed deletes, but reported none, so the keys stay in the directory; "+
-		"it may not be allowed to delete in its storage", "server", silent.to.ID, "backend", in.Backend,
+	e.said.Log(e.opts.Logger.Warn, "silent",
+		"a server has confirmed deletes, but reported none, so the keys stay in the directory; "+
+			"it may not be allowed to delete in its storage", "server", silent.to.ID, "backend", in.Backend,
 		"keys", len(silent.copies), "retry in", t.pause)
 	return lost
 }
