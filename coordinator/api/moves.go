@@ -3,7 +3,6 @@ package api
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"net/http"
 	"time"
@@ -13,7 +12,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
-	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -94,7 +92,7 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 		Timeout: time.Duration(cmp.Or(vs["timeout_seconds"].Int(), usualMove)) * time.Second}
 	m.Recorded = func() (int, any, bool, error) {
 		known, err := order.Begun(s.opts.State.Registry())
-		return http.StatusOK, answer, known, refusedMove(err)
+		return http.StatusOK, answer, known, err
 	}
 	m.Act = func(ctx context.Context) (int, any, error) {
 		if answer.Chunks == 0 {
@@ -109,20 +107,9 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 			return 0, nil, err
 		}
 		order.Chunks, order.Keys = hashed.search.Prompt(q.Space(), q.World), keys
-		return http.StatusOK, answer, refusedMove(s.opts.Commander.Move(ctx, order))
+		return http.StatusOK, answer, s.opts.Commander.Move(ctx, order)
 	}
 	return m, nil
-}
-
-// refusedMove says in words why a move has not begun.
-func refusedMove(err error) error {
-	var failed *lifecycle.CommandError
-	if errors.As(err, &failed) {
-		if m := servers.MovedOf(&failed.Event); m.Error != "" {
-			failed.Event.Detail = m.Error
-		}
-	}
-	return err
 }
 
 // moveStatus is how far a move is.

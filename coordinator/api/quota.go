@@ -71,6 +71,8 @@ const (
 	mostGiB = math.MaxInt64 / gib
 )
 
+func inGiB(bytes int64) rest.Float { return rest.Float(float64(bytes) / gib) }
+
 // limited refuses tiers without quotas.
 func limited(tier string, err error) error {
 	if err == nil && tier != "l2" && tier != "" {
@@ -178,7 +180,7 @@ func (s *Server) defaultQuota(w http.ResponseWriter, r *http.Request) error {
 	}
 	var answer defaultLimit
 	if size, ok := s.opts.Directory.DefaultQuota(); ok {
-		answer.Limit = new(rest.Float(float64(size) / gib))
+		answer.Limit = new(inGiB(size))
 	}
 	return s.WriteJSON(w, http.StatusOK, answer)
 }
@@ -203,16 +205,15 @@ func (s *Server) tenants(tier string) (all map[string]TenantQuota, total int64) 
 	}
 	all = make(map[string]TenantQuota, len(used))
 	for salt, n := range used {
-		all[salt] = TenantQuota{Salt: salt, Usage: rest.Float(float64(n) / gib)}
+		all[salt] = TenantQuota{Salt: salt, Usage: inGiB(n)}
 	}
 	if tier == chunks.L2.String() {
 		for _, q := range s.opts.Directory.Quotas() {
-			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: rest.Float(float64(q.Bytes) / gib), Exists: true,
-				Usage: all[q.Salt].Usage}
+			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: inGiB(q.Bytes), Exists: true, Usage: all[q.Salt].Usage}
 		}
 		for salt, n := range s.opts.Directory.Leases() {
 			one := all[salt]
-			one.Salt, one.Leased = salt, rest.Float(float64(n)/gib)
+			one.Salt, one.Leased = salt, inGiB(n)
 			all[salt] = one
 		}
 	}
@@ -241,5 +242,5 @@ func (s *Server) quota(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Total rest.Float    `json:"total_gb"`
 		Rows  []TenantQuota `json:"by_cache_salt"`
-	}{rest.Float(float64(total) / gib), rows})
+	}{inGiB(total), rows})
 }

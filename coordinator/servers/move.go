@@ -65,11 +65,22 @@ func (m *Move) Begun(r *registry.Registry) (known bool, err error) {
 	switch {
 	case known && ev.Fingerprint != m.job().Fingerprint:
 		err = &lifecycle.ConflictError{Event: ev}
-	case known && ev.State.Final() && ev.State != registry.EventDone && MovedOf(&ev).Phase == "load" &&
+	case known && ev.State.Final() && ev.State != registry.EventDone && movedOf(&ev).Phase == "load" &&
 		ev.Cause != incomplete && ev.Cause != string(registry.EventInterrupted):
-		err = &lifecycle.CommandError{Event: ev}
+		err = inWords(&lifecycle.CommandError{Event: ev})
 	}
 	return known, err
+}
+
+// inWords says why a move has failed, instead of all that its event has.
+func inWords(err error) error {
+	var failed *lifecycle.CommandError
+	if errors.As(err, &failed) {
+		ev := failed.Event
+		ev.Detail = cmp.Or(movedOf(&ev).Error, ev.Detail)
+		return &lifecycle.CommandError{Event: ev}
+	}
+	return err
 }
 
 // Move begins a move, and returns when the target has agreed to load the prompt. The same move again, with the same id,
@@ -113,7 +124,7 @@ func (c *Commander) beginMove(ctx context.Context, m Move) error {
 	if context.Cause(ctx) == errSubmitted {
 		return nil
 	}
-	return err
+	return inWords(err)
 }
 
 func (c *Commander) chunksIn(tokens int64) int64 {
@@ -271,7 +282,7 @@ func (c *Commander) mayHaveEmptied(ev *registry.Event) bool {
 	case ev.Kind == registry.CommandDelete:
 		return ev.Source.Location != "l2"
 	}
-	return ev.State == registry.EventInterrupted || MovedOf(ev).Phase == "delete"
+	return ev.State == registry.EventInterrupted || movedOf(ev).Phase == "delete"
 }
 
 // loaded asks a server whether a prefetch has ended, and then how much of it there is now: 1 is all of it, or unknown.
@@ -319,7 +330,7 @@ const MovesPath = "/coordinator/moves/"
 // Moved returns how far a move is, or how it has ended: from this replica's own state, or while it is under way from
 // the leader.
 func (c *Commander) Moved(ctx context.Context, ev *registry.Event) Moved {
-	m := MovedOf(ev)
+	m := movedOf(ev)
 	if m.Chunks == 0 {
 		m.Chunks = c.chunksIn(ev.Tokens)
 	}
@@ -329,8 +340,8 @@ func (c *Commander) Moved(ctx context.Context, ev *registry.Event) Moved {
 	return m
 }
 
-// MovedOf returns how a move has ended, as far as its event says it.
-func MovedOf(ev *registry.Event) Moved {
+// movedOf returns how a move has ended, as far as its event says it.
+func movedOf(ev *registry.Event) Moved {
 	m := Moved{Phase: "load"}
 	switch {
 	case ev.State == registry.EventInterrupted:
