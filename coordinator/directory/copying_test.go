@@ -4,6 +4,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
 // TestCopying follows a server that is drained: that belongs to its registration.
@@ -68,4 +70,36 @@ func TestCopying(t *testing.T) {
 
 	d.Register(Registration{ID: "a", Lease: 5, Metadata: map[string]string{"n": strings.Repeat("v", MaxMetadata-1)}}, 0)
 	set("without room", "a", 5, "", drain, false)
+}
+
+// TestCutOff: what was copied for a server is offered again if the same process is back, and is not kept for ever.
+func TestCutOff(t *testing.T) {
+	drain := Copying{Event: "e", Drain: true}
+	report := func(d *Directory, incarnation, seq int64) {
+		d.Apply(&Batch{Holder: chunks.Holder{Instance: "a", Incarnation: incarnation, Tier: chunks.L1, Backend: "x"},
+			Seq: seq, Type: Store})
+	}
+	back := func(d *Directory) { d.Register(Registration{ID: "a", Lease: 2, At: 2}, 0) }
+	for name, c := range map[string]struct {
+		then          func(d *Directory)
+		offered, kept int
+	}{
+		"away":        {func(*Directory) {}, 0, 1},
+		"unheard":     {back, 0, 1},
+		"the same":    {func(d *Directory) { back(d); report(d, 1, 2) }, 1, 1},
+		"restarted":   {func(d *Directory) { back(d); report(d, 2, 1) }, 0, 0},
+		"noted again": {func(d *Directory) { back(d); report(d, 1, 2); d.SetCopying("a", 2, "", drain) }, 0, 0},
+		"forgotten":   {func(d *Directory) { d.Expire(nil, nil, 2*silentFor) }, 0, 0},
+		"other state": {func(d *Directory) { d.Reset(); back(d); report(d, 1, 2) }, 0, 0},
+	} {
+		d := &Directory{}
+		d.Register(Registration{ID: "a", Lease: 1}, 0)
+		report(d, 1, 1)
+		d.SetCopying("a", 1, "", drain)
+		d.Expire([]uint64{1}, nil, 1)
+		c.then(d)
+		if got := d.CutOff(); len(got) != c.offered || len(d.dropped) != c.kept {
+			t.Errorf("%s: %v, and %d are kept", name, got, len(d.dropped))
+		}
+	}
 }
