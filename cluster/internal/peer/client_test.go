@@ -83,8 +83,8 @@ func TestCall_AnswersAndSentinels(t *testing.T) {
 func TestError_Encoding(t *testing.T) {
 	// A third replica's answer goes on as it is.
 	tea := decodeError(418, []byte(`{"code":"tea","detail":"pot"}`))
-	if e := encodeError(fmt.Errorf("asked: %w", tea)); e.Status != 418 || e.Code != "tea" {
-		t.Errorf("handed on: %d %q", e.Status, e.Code)
+	if status, b := encodeError(fmt.Errorf("asked: %w", tea)); status != 418 || b.Code != "tea" {
+		t.Errorf("handed on: %d %+v", status, b)
 	}
 	if e := decodeError(502, []byte("<html>")); e.Status != 502 || !strings.Contains(e.Detail, "<html>") || e.Unwrap() != nil {
 		t.Errorf("an answer of somebody else: %+v", e)
@@ -94,7 +94,7 @@ func TestError_Encoding(t *testing.T) {
 		"422 invalid, 503 stale, 409 not_voter, 404 unknown_node, 409 quorum, 409 conflict, 409 unreachable, 410 removed"
 	var got []string
 	for _, e := range wireErrors {
-		got = append(got, fmt.Sprint(e.Status, " ", e.Code))
+		got = append(got, fmt.Sprint(e.status, " ", e.code))
 	}
 	if got := strings.Join(got, ", "); got != want {
 		t.Errorf("errors on the wire: %s\nwant %s", got, want)
@@ -103,8 +103,8 @@ func TestError_Encoding(t *testing.T) {
 
 func TestNotHandled(t *testing.T) {
 	travelled := func(err error) error {
-		e := encodeError(err)
-		return decodeError(e.Status, marshal(e))
+		status, b := encodeError(err)
+		return decodeError(status, marshal(b))
 	}
 	for _, c := range []struct {
 		err          error
@@ -167,5 +167,13 @@ func TestTarget_Host(t *testing.T) {
 				t.Errorf("%q in cluster %q is dialled as %q", to, cluster, got)
 			}
 		}
+	}
+}
+
+// Programs get an Error as cluster.PeerError, and may write it down. What is sent has another form.
+func TestError_JSONOfTheRelease(t *testing.T) {
+	got := string(marshal(decodeError(421, []byte(`{"code":"not_leader","detail":"no","leader":{"node_id":"n1"}}`))))
+	if want := `{"Status":421,"Code":"not_leader","Detail":"no"}`; got != want {
+		t.Errorf("%s, want %s", got, want)
 	}
 }

@@ -31,12 +31,18 @@ var (
 // ErrOptions is returned for files that cannot be used.
 var ErrOptions = errors.New("cluster options")
 
-// wireErrors are the errors that another replica recognizes by their code, each as the cause of what is sent.
-var wireErrors []Error
+// codedError is an error that another replica recognizes by its code.
+type codedError struct {
+	error
+	status int
+	code   string
+}
+
+var wireErrors []codedError
 
 func wireError(status int, code, text string) error {
 	err := errors.New(text)
-	wireErrors = append(wireErrors, Error{Status: status, Code: code, cause: err})
+	wireErrors = append(wireErrors, codedError{err, status, code})
 	return err
 }
 
@@ -94,10 +100,9 @@ func (e *NotLeaderError) Is(target error) bool { return target == ErrNotLeader }
 // the other replica returned, except ErrStopped, because the other replica's stopping
 // says nothing about this one.
 type Error struct {
-	Status int     `json:"-"`                // HTTP status
-	Code   string  `json:"code"`             // for programs
-	Detail string  `json:"detail"`           // for people
-	Leader *Leader `json:"leader,omitempty"` // with not_leader
+	Status int    // HTTP status
+	Code   string // for programs
+	Detail string // for people
 
 	cause error // the sentinel, or *NotLeaderError; nil if the code is unknown here
 }
@@ -106,43 +111,53 @@ func (e *Error) Error() string { return e.Detail }
 
 func (e *Error) Unwrap() error { return e.cause }
 
-// encodeError returns what is sent of an error.
-func encodeError(err error) *Error {
+// errorBody is the JSON form of an error.
+type errorBody struct {
+	Code   string  `json:"code"`
+	Detail string  `json:"detail"`
+	Leader *Leader `json:"leader,omitempty"` // with not_leader
+}
+
+// encodeError returns the status and the JSON form of an error.
+func encodeError(err error) (status int, b errorBody) {
 	// The port's own, or from a third replica, to which the request was forwarded.
 	if already, ok := errors.AsType[*Error](err); ok && already.cause == nil {
-		return &Error{Status: already.Status, Code: already.Code, Detail: err.Error()}
+		return already.Status, errorBody{Code: already.Code, Detail: err.Error()}
 	}
+	b.Detail = err.Error()
 	for _, e := range wireErrors {
-		if errors.Is(err, e.cause) {
-			e.Detail = err.Error()
-			if other, ok := errors.AsType[*NotLeaderError](err); ok && e.cause == ErrNotLeader {
-				e.Leader = &other.Leader
+		if errors.Is(err, e.error) {
+			if other, ok := errors.AsType[*NotLeaderError](err); ok && e.error == ErrNotLeader {
+				b.Leader = &other.Leader
 			}
-			return &e
+			b.Code = e.code
+			return e.status, b
 		}
 	}
 	if errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled) {
-		return &Error{Status: http.StatusGatewayTimeout, Code: codeDeadline, Detail: err.Error()}
+		b.Code = codeDeadline
+		return http.StatusGatewayTimeout, b
 	}
-	return &Error{Status: http.StatusInternalServerError, Code: codeError, Detail: err.Error()}
+	b.Code = codeError
+	return http.StatusInternalServerError, b
 }
 
 // decodeError decodes a response other than 200. If it is not one of our errors (but
 // a handler's own response), it keeps its status and text.
 func decodeError(status int, body []byte) *Error {
-	e := &Error{}
-	if json.Unmarshal(body, e) != nil || e.Detail == "" {
+	var b errorBody
+	if json.Unmarshal(body, &b) != nil || b.Detail == "" {
 		const most = 512
 		return &Error{Status: status, Code: codeError, Detail: fmt.Sprintf("answer %d: %.*q", status, most, body)}
 	}
-	e.Status = status
+	e := &Error{Status: status, Code: b.Code, Detail: b.Detail}
 	for _, known := range wireErrors {
 		switch {
-		case known.Code != e.Code || e.Code == codeStopping:
-		case known.cause == ErrNotLeader && e.Leader != nil:
-			e.cause = &NotLeaderError{*e.Leader}
+		case known.code != b.Code || b.Code == codeStopping:
+		case known.error == ErrNotLeader && b.Leader != nil:
+			e.cause = &NotLeaderError{*b.Leader}
 		default:
-			e.cause = known.cause
+			e.cause = known.error
 		}
 	}
 	return e

@@ -163,10 +163,10 @@ func readBody(r io.Reader, size int64, most int) ([]byte, error) {
 }
 
 func writeError(w http.ResponseWriter, err error) {
-	e := encodeError(err)
+	status, body := encodeError(err)
 	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(e.Status)
-	_, _ = w.Write(marshal(e))
+	w.WriteHeader(status)
+	_, _ = w.Write(marshal(body))
 }
 
 // marshal encodes our own structs, which always have a JSON form.
