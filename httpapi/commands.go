@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -63,7 +64,10 @@ func (s *Server) command(kind registry.CommandKind) replica.Mutator {
 		c.Deadline, c.Detach = t.Timeout, !t.Wait
 		m := &replica.Mutation{What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance), Longest: s.commandWait(c)}
 		c.EventID = s.Commanded(m, t, c.EventID, executor.NewEventID(c.Kind))
-		m.Act = func(ctx context.Context) (int, any, error) { return s.execute(ctx, c) }
+		m.Act = func(ctx context.Context) (int, any, error) {
+			ev, err := s.opts.Executor.Do(ctx, located(s.opts.State.Registry(), c))
+			return answerOf(c, ev, err)
+		}
 		m.Recorded = func() (status int, body any, known bool, err error) {
 			reg := s.opts.State.Registry()
 			ev, known, err := executor.Recorded(reg, located(reg, c))
@@ -75,13 +79,6 @@ func (s *Server) command(kind registry.CommandKind) replica.Mutator {
 		}
 		return m, nil
 	}
-}
-
-// execute carries out a command and returns its outcome, or only the event id if Detach is
-// set.
-func (s *Server) execute(ctx context.Context, c executor.Command) (status int, body any, err error) {
-	ev, err := s.opts.Executor.Do(ctx, located(s.opts.State.Registry(), c))
-	return answerOf(c, ev, err)
 }
 
 // answerOf converts the executor's result for a command to an answer. One that the client does not wait for is accepted
@@ -109,11 +106,7 @@ type outcome struct {
 // commandWait is the longest wait for a command's outcome: earlier commands may keep the
 // workers busy for one deadline, and the workers may need another one to answer.
 func (s *Server) commandWait(c executor.Command) time.Duration {
-	deadline := c.Deadline
-	if deadline <= 0 {
-		deadline = s.opts.WorkerDeadline
-	}
-	return 2*deadline + logWait
+	return 2*cmp.Or(c.Deadline, s.opts.WorkerDeadline) + logWait
 }
 
 // logWait is the time for writing a command's log entries, each of which may wait for an

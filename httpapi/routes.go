@@ -16,29 +16,22 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-var (
-	commandParams = []string{"wait", "timeout"}
-	commandErrors = []int{400, 404, 409, 413, 422, 502, 503, 504}
-)
-
-func with(params []string, more ...string) []string { return append(slices.Clone(params), more...) }
-
 // routeTable lists all endpoints. Any other path is 404.
 func (s *Server) routeTable() []replica.Route {
 	read := []int{400, 413, 422, 503}
 	return slices.Concat(s.CommonRoutes(), s.EventRoutes(), s.opts.Query.Routes(s.Server), []replica.Route{
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup, Summary: "Find the instances that hold the beginning of a prompt, best first", Body: bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
-		{Method: "POST", Path: "/clear", Mutate: s.command(registry.CommandClear), Summary: "Remove all chunks from an instance's location", Body: bodyClear, Params: commandParams, Answer: "Outcome", Errors: commandErrors},
-		{Method: "POST", Path: "/pin", Mutate: s.command(registry.CommandPin), Summary: "Protect a prompt's chunks from eviction", Body: bodyPin, Params: commandParams, Answer: "Outcome", Errors: commandErrors},
-		{Method: "POST", Path: "/compress", Mutate: s.command(registry.CommandCompress), Summary: "Compress a prompt's chunks in place", Body: bodyCompress, Params: commandParams, Answer: "Outcome", Errors: commandErrors},
-		{Method: "POST", Path: "/decompress", Mutate: s.command(registry.CommandDecompress), Summary: "Decompress a prompt's chunks in place", Body: bodyCompress, Params: commandParams, Answer: "Outcome", Errors: commandErrors},
-		{Method: "POST", Path: "/move", Mutate: s.command(registry.CommandMove), Summary: "Move or copy a prompt's chunks between instances", Body: bodyMove, Params: commandParams, Answer: "Outcome", Errors: commandErrors},
+		s.commandRoute(registry.CommandClear, bodyClear, "Remove all chunks from an instance's location"),
+		s.commandRoute(registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction"),
+		s.commandRoute(registry.CommandCompress, bodyCompress, "Compress a prompt's chunks in place"),
+		s.commandRoute(registry.CommandDecompress, bodyCompress, "Decompress a prompt's chunks in place"),
+		s.commandRoute(registry.CommandMove, bodyMove, "Move or copy a prompt's chunks between instances"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health, Summary: "Ask every worker of an instance to check itself", Body: bodyHealth, Params: []string{"timeout"}, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
 		{Method: "POST", Path: "/check_finish", Role: access.Read, Fields: s.checkFinish, Summary: "Status of a command", Body: bodyCheckFinish, Params: replica.ReadParams, Answer: "Finish", Errors: read},
 		{Method: "POST", Path: "/query_instance", Role: access.Read, Fields: s.queryInstance, Summary: "The instance that has a worker at an address", Body: bodyQueryInstance, Params: replica.ReadParams, Answer: "QueryInstance", Errors: []int{400, 404, 413, 422, 503}},
 		{Method: "POST", Path: "/query_worker_info", Role: access.Read, Fields: s.queryWorkerInfo, Summary: "Workers of an instance, or of all", Body: bodyQueryWorkerInfo, Params: replica.ReadParams, Answer: "QueryWorkerInfo", Errors: read},
 
-		{Method: "GET", Path: "/controller/workers", Handle: s.workers, Summary: "Workers with their key counts, in order of registration; a single object if both instance_id and worker_id are set", Params: with(replica.ReadParams, "instance_id", "worker_id"), Answer: "Workers", Errors: []int{404, 422, 503}},
+		{Method: "GET", Path: "/controller/workers", Handle: s.workers, Summary: "Workers with their key counts, in order of registration; a single object if both instance_id and worker_id are set", Params: append(slices.Clone(replica.ReadParams), "instance_id", "worker_id"), Answer: "Workers", Errors: []int{404, 422, 503}},
 		{Method: "GET", Path: "/controller/key-stats", Handle: s.keyStats, Summary: "Key counts; a chunk counts once per worker and location", Params: replica.ReadParams, Answer: "KeyStats", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/metrics/reset", Role: access.Read, Handle: s.resetMetrics, Summary: "Does nothing: LMCache resets engine counters here, which a controller does not have"},
 		{Method: "GET", Path: "/env", Role: access.Admin, Handle: s.env, Summary: "Names of environment variables, with the values of those known to hold no secrets"},
@@ -55,6 +48,13 @@ func (s *Server) routeTable() []replica.Route {
 		{Method: "POST", Path: "/diagnose", Role: access.Read, Fields: s.diagnose, Summary: "Explain the result of a lookup: the likely reasons, what to do about them, what each hash profile finds, and who holds the chunks", Body: bodyDiagnose, Params: replica.ReadParams, Answer: "Diagnosis", Errors: read},
 		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Mutate: s.forget, Summary: "Remove an engine that is gone, or one of its workers, with what it held; one that still runs comes back with its next message", Body: bodyForget, Params: replica.AdminParams, Answer: "Forgotten", Errors: replica.AdminErrors},
 	})
+}
+
+// commandRoute is the endpoint of one of LMCache's commands.
+func (s *Server) commandRoute(kind registry.CommandKind, body rest.Schema, summary string) replica.Route {
+	return replica.Route{Method: "POST", Path: "/" + string(kind), Mutate: s.command(kind), Summary: summary,
+		Body: body, Params: []string{"wait", "timeout"}, Answer: "Outcome",
+		Errors: []int{400, 404, 409, 413, 422, 502, 503, 504}}
 }
 
 // There is a table for the body of each POST route. LMCache's fields come first, in
@@ -78,25 +78,25 @@ var bodyDiagnose = rest.Schema{
 var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: executor.MaxEventID,
 	Doc: "Your own id for this command. Reusing an id returns the outcome of the first command and sends nothing. Default: generated."}
 
-var bodyClear = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance to act on."},
-	{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName, Doc: locationDoc},
-	fieldEventID,
-}
+// What most commands act on.
+var (
+	fieldInstance = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance to act on."}
+	fieldLocation = rest.Field{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName, Doc: "A backend of the instance; local_cpu, local_disk, remote and p2p stand for LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
+)
 
-const locationDoc = "A backend of the instance; local_cpu, local_disk, remote and p2p stand for LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."
+var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
 
 var bodyPin = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance to act on."},
-	{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName, Doc: locationDoc},
+	fieldInstance,
+	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc, Shape: rest.Int64s},
 	fieldEventID,
 }
 
 var bodyCompress = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance to act on."},
+	fieldInstance,
 	{Name: "method", Kind: rest.KindString, Required: true, Doc: "Compression method. LMCache supports cachegen."},
-	{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName, Doc: locationDoc},
+	fieldLocation,
 	{Name: "tokens", Kind: rest.KindInts, Nullable: true, Doc: tokensDoc + " Default: none.", Shape: rest.Int64s},
 	fieldEventID,
 }

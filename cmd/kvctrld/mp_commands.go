@@ -65,9 +65,8 @@ func (r *remote) orderChunks(path, id string, more map[string]any) ([]byte, erro
 // await asks how an order is doing until it has ended.
 func (r *remote) await(path string) (answer []byte, err error) {
 	err = r.until(100*time.Millisecond, func() (bool, error) {
-		var now struct{ Status string }
 		answer, err = r.get(replica.Servers, path)
-		now, err = into[struct{ Status string }](answer, err)
+		now, err := into[struct{ Status string }](answer, err)
 		return now.Status != "pending", err
 	})
 	return answer, err

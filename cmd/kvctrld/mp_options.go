@@ -63,6 +63,7 @@ func mpSettings(c *config) optionGroup {
 		checkpoints                      time.Duration
 		orOff                            = need("0 (off) or more", func(d time.Duration) bool { return d >= 0 })
 		positive                         = need("more than 0", func(d time.Duration) bool { return d > 0 })
+		share                            = need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 	)
 	return optionGroup{"MP servers", []*option{
 		setting(&host, "host", "0.0.0.0", "", "address to listen on", listenHost),
@@ -79,8 +80,8 @@ func mpSettings(c *config) optionGroup {
 
 		setting(&m.Eviction.Every, "eviction-check-interval", 5*time.Second, "", "time between looks for tenants that are over their quota; 0 for none, so that nothing is evicted", orOff),
 		setting(&m.Eviction.Ratio, "eviction-ratio", 0.2, "", "how much of such a tenant's keys is evicted at a time, from 0 to 1", between(0.0, 1)),
-		setting(&m.Eviction.Watermark, "trigger-watermark", 1, "", "the part of its quota from which on a tenant is over it, up to 1", need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
-		setting(&m.LeaseShare, "lease-share", 0.5, "", "the part of its quota that a tenant's leases (kvctrld pin --for) may take", need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
+		setting(&m.Eviction.Watermark, "trigger-watermark", 1, "", "the part of its quota from which on a tenant is over it, up to 1", share),
+		setting(&m.LeaseShare, "lease-share", 0.5, "", "the part of its quota that a tenant's leases (kvctrld pin --for) may take", share),
 		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "how MP servers hash chunks; builtin: those without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, PYTHONHASHSEED has to be theirs, too"),
 		setting(&m.Blend, "enable-blend-lookup", false, "", "answer MP servers with CacheBlend, which ask for stored chunks anywhere in a prompt. All replicas need it"),
 		setting(&m.BlendStride, "blend-probe-stride", 1, "", "distance of the positions of a prompt where those are looked for; 1 finds all", atLeast(1)),

@@ -175,12 +175,12 @@ func token(v yamlfile.Value) (of sum, who Caller) {
 		"name": yamlfile.Text(&who.Name),
 		"role": func(v yamlfile.Value) { who.Role = Role(1 + v.Choice(roles[1:]...)) },
 		"sha256": func(v yamlfile.Value) {
-			text := strings.ToLower(v.Text())
-			if n, err := hex.Decode(of[:], []byte(text[:min(len(text), 2*len(of))])); err != nil || n != len(of) || len(text) != 2*len(of) {
+			b, err := hex.DecodeString(v.Text())
+			if err != nil || len(b) != len(of) {
 				v.Fault("sha256 has to be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints", 2*len(of))
 				return
 			}
-			known = true
+			of, known = sum(b), true
 		},
 	})
 	if who.Name == "" {

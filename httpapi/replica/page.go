@@ -18,7 +18,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/hour"
 	"github.com/kvctrl/kvctrl/internal/tokenizer"
@@ -162,10 +161,6 @@ var bodyTokenize = rest.Schema{
 	{Name: "text", Kind: rest.KindString, Required: true, Doc: "What the model receives, with the chat template applied."},
 	{Name: "tokenizer", Kind: rest.KindAny, Required: true, Doc: "The content of the model's tokenizer.json; byte-level BPE only, as in Llama 3 and Qwen.", Shape: map[string]any{"type": "object"}},
 	{Name: "add_special_tokens", Kind: rest.KindBool, Doc: "Add those that begin and end every text. Default: true."},
-}
-
-func (s *Server) tokenizeRoute() Route {
-	return Route{Method: "POST", Path: "/tokenize", Role: access.Read, Fields: s.tokenize, Summary: "Token ids of a text, for those who look a prompt up by its words", Body: bodyTokenize, Answer: "Tokens", Errors: []int{400, 413, 422, 503}}
 }
 
 // tokenize keeps nothing. A tokenizer.json takes many times its size in memory, so there is

@@ -112,12 +112,6 @@ func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, st)
 }
 
-// statusRoute is the route of the status.
-func (s *Server) statusRoute() Route {
-	return Route{Method: "GET", Path: "/admin/status", Handle: s.adminStatus, Answer: "Status",
-		Summary: "This replica, the cluster as seen by it, and what is wrong with engines and MP servers"}
-}
-
 // Problem is something that is wrong, and what to do about it. The page, kvctrld status and every port show the
 // same ones.
 type Problem struct {

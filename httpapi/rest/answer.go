@@ -162,9 +162,12 @@ func (s *Server) writeProblem(w http.ResponseWriter, r *http.Request, err error)
 	if askedOf(r).Peer {
 		w.Header().Set(HeaderCode, string(p.Code))
 	}
-	if err := s.WriteJSON(w, status, withMore{b, p.More}); err != nil {
+	body, err := b.with(p.More)
+	if err != nil {
 		s.Logger.Error("answer not written", "route", askedOf(r).Route, "error", err)
+		return
 	}
+	s.Write(w, status, "application/json", body)
 }
 
 // Refuse sets the headers of the answer to a failed request, whatever its encoding, and returns its
@@ -211,27 +214,20 @@ func (s *Server) writeFaults(w http.ResponseWriter, fs Faults) {
 	}
 }
 
-// withMore is an answer with the fields of another object behind its own.
-type withMore struct {
-	problemBody
-	more json.Marshaler
-}
-
-func (m withMore) MarshalJSON() ([]byte, error) {
-	own, err := PlainJSON(m.problemBody)
-	if err != nil || m.more == nil {
+// with returns the answer with the fields of another object behind its own.
+func (b problemBody) with(other json.Marshaler) ([]byte, error) {
+	own, err := PlainJSON(b)
+	if err != nil || other == nil {
 		return own, err
 	}
-	more, err := m.more.MarshalJSON()
+	more, err := PlainJSON(other)
 	if err != nil || len(more) <= len("{}") {
 		return own, err
 	}
 	return append(append(own[:len(own)-1], ','), more[1:]...), nil
 }
 
-var _ json.Marshaler = withMore{}
-
-// This file has the table of what can go wrong in every REST server: error -> code -> what has happened to
+// What follows is the table of what can go wrong in every REST server: error -> code -> what has happened to
 // the request, status, when to retry, advice.
 
 // Code identifies why a request failed.

@@ -188,7 +188,7 @@ func (s *Server) Fresh(w http.ResponseWriter, r *http.Request, q *query) error {
 	return err
 }
 
-// FreshAs does the same as fresh, and returns the freshness reached.
+// FreshAs does the same as Fresh, and returns the freshness reached.
 func (s *Server) FreshAs(w http.ResponseWriter, r *http.Request, q *query) (cluster.Freshness, error) {
 	read, wait := s.freshnessOf(q)
 	if err := q.Err(); err != nil {
@@ -263,7 +263,7 @@ func (s *Server) Whereabouts() (whereabouts, error) {
 }
 
 // SetPlace sets the headers that describe this replica and the freshness of its state.
-// fresh may replace the latter.
+// Fresh may replace the latter.
 func (s *Server) SetPlace(h http.Header) {
 	at, _ := s.Whereabouts()
 	h.Set(HeaderNode, at.Node)

@@ -45,26 +45,20 @@ type scanner struct {
 	err error // the first error; scanning stops there
 }
 
-// check scans the whole buffer as one JSON value. Like Python, it skips a byte order mark.
-func check(body []byte) (scanner, error) {
+// check scans the whole buffer as one JSON value, and returns that without the white space around it. Like Python, it
+// skips a byte order mark.
+func check(body []byte) (value []byte, err error) {
 	if !utf8.Valid(body) {
-		return scanner{}, &SenselessError{"the body is not valid UTF-8"}
+		return nil, &SenselessError{"the body is not valid UTF-8"}
 	}
-	if len(body) >= 3 && body[0] == 0xef && body[1] == 0xbb && body[2] == 0xbf {
-		body = body[3:]
-	}
-	s := scanner{buf: body}
+	s := scanner{buf: bytes.TrimPrefix(body, []byte("\ufeff"))}
 	s.space()
-	start := s.pos
 	s.value(0)
 	s.space()
 	if s.err == nil && s.pos < len(s.buf) {
 		s.fail("Extra data", s.pos)
 	}
-	if s.err != nil {
-		return scanner{}, s.err
-	}
-	return scanner{buf: body, pos: start}, nil
+	return bytes.Trim(s.buf, blanks), s.err
 }
 
 func (s *scanner) fail(msg string, at int) {

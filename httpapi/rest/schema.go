@@ -68,7 +68,7 @@ type Value struct {
 	Str     string
 	Ints    []int64
 	// Large has the integers that do not fit into an int64, by their index in ints. ints
-	// contains them reduced as in Python's hash (see reduce).
+	// contains them reduced as in Python's hash (see Reduce).
 	Large map[int]*big.Int
 	Pair  [2]string
 	Texts map[string]string
@@ -122,16 +122,15 @@ const (
 	MaxInput = 2048
 )
 
-// Parse reads a body. The error is either faults or a *senselessError.
+// Parse reads a body. The error is either faults or a *SenselessError.
 func (sc Schema) Parse(body []byte) (Values, error) {
 	if len(body) == 0 && !sc.Required() {
 		return nil, nil
 	}
-	s, err := object(body)
+	whole, err := Document(body)
 	if err != nil {
 		return nil, err
 	}
-	whole := bytes.TrimRight(s.buf[s.pos:], blanks)
 	found := sc.Find(whole)
 	var faults Faults
 	sc.Read(found, whole, inBody, &faults)
@@ -152,7 +151,7 @@ func (sc Schema) Parse(body []byte) (Values, error) {
 
 // unknown adds a fault for each field that the schema does not list.
 func (sc Schema) unknown(object []byte, faults *Faults) {
-	eachField(scanner{buf: object}, func(rawName, value []byte) {
+	eachField(object, func(rawName, value []byte) {
 		if sc.index(rawName) < 0 {
 			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", text(rawName)}, Msg: "Extra inputs are not permitted", Input: value})
 		}
@@ -164,27 +163,26 @@ var inBody = []any{"body"}
 // NoBody are the faults of a request that lacks its body.
 var NoBody = Faults{{Type: "missing", Loc: []any{"body"}, Msg: "Field required"}}
 
-// object returns a scanner at the object that a body consists of. The error is either faults
-// or a *SenselessError.
-func object(body []byte) (scanner, error) {
+// Document checks that a body is valid JSON and an object, and returns that object. The error
+// is either Faults or a *SenselessError.
+func Document(body []byte) ([]byte, error) {
 	if len(body) == 0 {
-		return scanner{}, NoBody
+		return nil, NoBody
 	}
-	s, err := check(body)
+	value, err := check(body)
 	if syntax, ok := errors.AsType[*syntaxError](err); ok {
-		return scanner{}, Faults{{Type: "json_invalid", Loc: []any{"body", syntax.pos}, Msg: "JSON decode error",
+		return nil, Faults{{Type: "json_invalid", Loc: []any{"body", syntax.pos}, Msg: "JSON decode error",
 			Input: json.RawMessage("{}"), Ctx: CtxOf("error", syntax.msg)}}
 	}
-	if err != nil {
-		return scanner{}, err
+	switch {
+	case err != nil:
+		return nil, err
+	case value[0] == 'n':
+		return nil, NoBody
+	case value[0] != '{':
+		return nil, Faults{notAnObject(value)}
 	}
-	switch s.peek() {
-	case 'n':
-		return scanner{}, NoBody
-	case '{':
-		return s, nil
-	}
-	return scanner{}, Faults{notAnObject(bytes.TrimRight(s.buf[s.pos:], blanks))}
+	return value, nil
 }
 
 // Required reports whether any field is required, and therefore the body.
@@ -228,7 +226,7 @@ func (sc Schema) Names() []string {
 // absent; if a name is repeated, the last one counts.
 func (sc Schema) Find(object []byte) []Value {
 	found := make([]Value, len(sc))
-	eachField(scanner{buf: object}, func(rawName, value []byte) {
+	eachField(object, func(rawName, value []byte) {
 		if i := sc.index(rawName); i >= 0 {
 			found[i].Raw = value
 		}
@@ -251,9 +249,9 @@ func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
 	}
 }
 
-// eachField calls f for each field of the object at s.
-func eachField(s scanner, f func(rawName, value []byte)) {
-	s.pos++
+// eachField calls f for each field of an object.
+func eachField(object []byte, f func(rawName, value []byte)) {
+	s := scanner{buf: object, pos: 1}
 	for {
 		s.space()
 		switch s.peek() {
@@ -371,16 +369,6 @@ func (f *Field) bounds(schema map[string]any) {
 // Whoever reads bodies whose objects contain other objects finds the parts with Document and EachElement, and reads each
 // object with a Schema (Find, Read), as leniently as pydantic does.
 
-// Document checks that a body is valid JSON and an object, and returns that object. The error
-// is either Faults or a *SenselessError.
-func Document(body []byte) ([]byte, error) {
-	s, err := object(body)
-	if err != nil {
-		return nil, err
-	}
-	return bytes.TrimRight(s.buf[s.pos:], blanks), nil
-}
-
 // Fields finds the named fields of an object that Document has checked, and puts them into
 // values at the place of their name. Those that are absent become nil; if a name is repeated,
 // the last one counts.
@@ -418,7 +406,7 @@ func Texts(raw []byte) (all map[string]string, faults Faults) {
 		return nil, Faults{{Type: "dict_type", Msg: "Input should be a valid dictionary", Input: raw}}
 	}
 	all = map[string]string{}
-	eachField(scanner{buf: raw}, func(rawName, value []byte) {
+	eachField(raw, func(rawName, value []byte) {
 		s, ok := Text(value)
 		if !ok && len(faults) < MaxFaults {
 			faults = append(faults, Fault{Type: "string_type", Loc: []any{text(rawName)}, Msg: "Input should be a valid string",
