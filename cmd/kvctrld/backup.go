@@ -155,7 +155,7 @@ func (r *remote) replaceState(file, id string) error {
 	answer, err := r.send(request{method: http.MethodPost, path: "/admin/restore?replace=" + url.QueryEscape(id),
 		file: func() (io.ReadCloser, error) { return os.Open(file) }})
 	return show(r, answer, err, func(w io.Writer, v struct{ Index uint64 }) {
-		row(w, fmt.Sprintf("cluster %s has the state of the backup since index %d", id, v.Index))
+		rowf(w, "cluster %s has the state of the backup since index %d", id, v.Index)
 	})
 }
 

@@ -30,13 +30,13 @@ func newClusterVerbs() []*remote {
 				row(w, "leadership has been handed over; the new leader is not known yet")
 				return
 			}
-			row(w, fmt.Sprintf("node %q leads", v.Leader.NodeID))
+			rowf(w, "node %q leads", v.Leader.NodeID)
 		}),
 
 		verb("snapshot", "make the replica take a snapshot now", func(r *remote, _ []string) ([]byte, error) {
 			return r.ask("", "/admin/snapshot", map[string]any{})
 		}, func(w io.Writer, v cluster.Status) {
-			row(w, fmt.Sprintf("snapshot taken at index %d", v.LastSnapshotIndex))
+			rowf(w, "snapshot taken at index %d", v.LastSnapshotIndex)
 		}),
 
 		verb("digest", "show a digest of a replica's state, which is the same on all replicas at the same index", func(r *remote, _ []string) ([]byte, error) {
@@ -151,18 +151,18 @@ func printStatus(w io.Writer, s replica.Status) {
 	row(w)
 	switch {
 	case s.ClusterID == "":
-		row(w, fmt.Sprintf("replica %s is not in a cluster yet", s.NodeID))
+		rowf(w, "replica %s is not in a cluster yet", s.NodeID)
 	case s.Leader.NodeID == "":
-		row(w, fmt.Sprintf("cluster %s, without a leader, as replica %s sees it", s.ClusterID, s.NodeID))
+		rowf(w, "cluster %s, without a leader, as replica %s sees it", s.ClusterID, s.NodeID)
 	default:
-		row(w, fmt.Sprintf("cluster %s, as its leader %s sees it", s.ClusterID, s.Leader.NodeID))
+		rowf(w, "cluster %s, as its leader %s sees it", s.ClusterID, s.Leader.NodeID)
 	}
 	size := "no chunk size yet"
 	if s.ChunkSize > 0 {
 		size = fmt.Sprintf("chunk size %d", s.ChunkSize)
 	}
-	row(w, fmt.Sprintf("%d workers of engines, %d keys; %d MP servers, %s", s.Workers, s.Keys, s.Servers, size))
-	row(w, fmt.Sprintf("replica %s: log %d bytes, last snapshot at index %d", s.NodeID, s.LogBytes, s.LastSnapshotIndex))
+	rowf(w, "%d workers of engines, %d keys; %d MP servers, %s", s.Workers, s.Keys, s.Servers, size)
+	rowf(w, "replica %s: log %d bytes, last snapshot at index %d", s.NodeID, s.LogBytes, s.LastSnapshotIndex)
 	printLevel(w, s.Status)
 	printHash(w, s)
 }
@@ -179,9 +179,9 @@ func printLevel(w io.Writer, s cluster.Status) {
 	switch {
 	case s.FormatLevel == 0: // the replica is older
 	case newest > s.FormatLevel && len(hold) > 0:
-		row(w, fmt.Sprintf("format level %d, until these replicas accept a newer one: %s", s.FormatLevel, strings.Join(hold, ", ")))
+		rowf(w, "format level %d, until these replicas accept a newer one: %s", s.FormatLevel, strings.Join(hold, ", "))
 	default:
-		row(w, fmt.Sprintf("format level %d", s.FormatLevel))
+		rowf(w, "format level %d", s.FormatLevel)
 	}
 }
 
@@ -195,10 +195,10 @@ func printHash(w io.Writer, s replica.Status) {
 	case s.Hash == nil || s.Workers == 0 && s.Servers > 0:
 		return
 	case len(s.Hash.Profiles) == 0:
-		row(w, fmt.Sprintf("hash %s, %d tokens per chunk; no lookup on replica %s has found anything yet", s.Hash.Mode, s.Hash.ChunkSize, s.NodeID))
+		rowf(w, "hash %s, %d tokens per chunk; no lookup on replica %s has found anything yet", s.Hash.Mode, s.Hash.ChunkSize, s.NodeID)
 		return
 	}
-	row(w, fmt.Sprintf("hash %s; profiles that lookups on replica %s have found chunks with:", s.Hash.Mode, s.NodeID))
+	rowf(w, "hash %s; profiles that lookups on replica %s have found chunks with:", s.Hash.Mode, s.NodeID)
 	row(w)
 	row(w, "PROFILE", "CHUNK", "LOOKUPS", "LAST HIT", "INSTANCES")
 	for _, p := range s.Hash.Profiles {
@@ -236,11 +236,11 @@ func newJoin() *remote {
 	}, func(w io.Writer, v cluster.JoinResult) {
 		switch {
 		case !v.Changed:
-			row(w, fmt.Sprintf("node %q is already in the cluster as requested", id))
+			rowf(w, "node %q is already in the cluster as requested", id)
 		case v.Voter || noVote:
-			row(w, fmt.Sprintf("node %q is in the cluster", id))
+			rowf(w, "node %q is in the cluster", id)
 		default:
-			row(w, fmt.Sprintf("node %q is in the cluster and will vote once it has caught up", id))
+			rowf(w, "node %q is in the cluster and will vote once it has caught up", id)
 		}
 	})
 	f := r.Flags()
@@ -270,7 +270,7 @@ func newLeave() *remote {
 	}, func(w io.Writer, v struct {
 		NodeID string `json:"node_id"`
 	}) {
-		row(w, fmt.Sprintf("node %q has left the cluster", v.NodeID))
+		rowf(w, "node %q has left the cluster", v.NodeID)
 	})
 	r.SuggestFor = []string{"remove", "rm", "delete"}
 	r.Flags().BoolVar(&force, "force", false, "remove it even if the remaining replicas have no majority")

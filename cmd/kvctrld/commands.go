@@ -73,9 +73,9 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		}
 		return show(r, answer, err, func(w io.Writer, _ any) {
 			if wait {
-				row(w, fmt.Sprintf("%s %d tokens (event %s)", done, v.Tokens, v.Event))
+				rowf(w, "%s %d tokens (event %s)", done, v.Tokens, v.Event)
 			} else {
-				row(w, fmt.Sprintf("event %s is in progress; kvctrld events shows the outcome", v.Event))
+				rowf(w, "event %s is in progress; kvctrld events shows the outcome", v.Event)
 			}
 		})
 	})

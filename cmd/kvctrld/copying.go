@@ -134,7 +134,7 @@ func (c *copying) run() error {
 	answer, err := c.begin()
 	if err != nil || !c.wait {
 		return show(c.remote, answer, err, func(w io.Writer, _ any) {
-			row(w, fmt.Sprintf("%s is under way (event %s); kvctrld events %[2]s shows how far it is", c.kind, c.event))
+			rowf(w, "%s is under way (event %s); kvctrld events %[2]s shows how far it is", c.kind, c.event)
 		})
 	}
 	answer, now, err := c.follow()
@@ -266,7 +266,7 @@ func (c *copying) print(w io.Writer, now copied) {
 	}
 	switch took := took(now.Event); {
 	case now.Copied.Copied > 0 || rest > 0:
-		row(w, fmt.Sprintf("copied %s %s %s in %s; %s is left", sizeText(now.Copied.Copied), way, c.id, took, sizeText(rest)))
+		rowf(w, "copied %s %s %s in %s; %s is left", sizeText(now.Copied.Copied), way, c.id, took, sizeText(rest))
 	case c.kind == registry.CommandDrain:
 		row(w, c.id+" has nothing that others lack")
 	default:
@@ -277,13 +277,13 @@ func (c *copying) print(w io.Writer, now copied) {
 		if !known {
 			why = u.Reason
 		}
-		row(w, fmt.Sprintf("  %s: %s", sizeText(u.Bytes), why))
+		rowf(w, "  %s: %s", sizeText(u.Bytes), why)
 	}
 	if now.Left > 0 && now.Error == "" {
-		row(w, fmt.Sprintf("  %s: engines have stored it meanwhile; the same command copies that, too", sizeText(now.Left)))
+		rowf(w, "  %s: engines have stored it meanwhile; the same command copies that, too", sizeText(now.Left))
 	}
 	if c.kind == registry.CommandDrain && now.Error == "" {
-		row(w, fmt.Sprintf("%s gets nothing new until it restarts, or until kvctrld drain %[1]s --stop", c.id))
+		rowf(w, "%s gets nothing new until it restarts, or until kvctrld drain %[1]s --stop", c.id)
 	}
 }
 

@@ -115,7 +115,7 @@ func newDelete() *remote {
 		if v.Skipped > 0 {
 			kept = fmt.Sprintf(", and kept %d that are pinned or in use (--force deletes those, too)", v.Skipped)
 		}
-		row(w, fmt.Sprintf("deleted %d parts of the prompt's %d chunks%s", v.Affected, v.Requested, kept))
+		rowf(w, "deleted %d parts of the prompt's %d chunks%s", v.Affected, v.Requested, kept)
 	})
 	r.Flags().StringVar(&tier, "tier", "all", "l1, l2 or all")
 	r.Flags().BoolVar(&force, "force", false, "also delete what is pinned or in use, and remove the pins")
@@ -139,10 +139,10 @@ func newPrefetch() *remote {
 		return answer, err
 	}, func(w io.Writer, v job) {
 		if v.Total == 0 && v.Status == "" {
-			row(w, fmt.Sprintf("%d chunks are to be loaded", v.Chunks))
+			rowf(w, "%d chunks are to be loaded", v.Chunks)
 			return
 		}
-		row(w, fmt.Sprintf("%d of the prompt's %d parts are in L1", v.Found, v.Total))
+		rowf(w, "%d of the prompt's %d parts are in L1", v.Found, v.Total)
 	})
 	r.Flags().BoolVar(&wait, "wait", true, "wait until the chunks are loaded")
 	return r.aboutChunks()
@@ -191,7 +191,7 @@ func (r *remote) changePins(method string, more map[string]any) error {
 		}
 	}
 	return show(r, answer, nil, func(w io.Writer, _ any) {
-		row(w, fmt.Sprintf("%s %d chunks on all MP servers%s%s", v.Status, v.Requested, until, early))
+		rowf(w, "%s %d chunks on all MP servers%s%s", v.Status, v.Requested, until, early)
 	})
 }
 
@@ -232,11 +232,11 @@ func (r *remote) moveServers(from, to string, keep bool) error {
 	return show(r, answer, err, func(w io.Writer, v move) {
 		switch {
 		case !wait:
-			row(w, fmt.Sprintf("%d chunks are on their way (event %s)", v.Requested, v.ID))
+			rowf(w, "%d chunks are on their way (event %s)", v.Requested, v.ID)
 		case keep:
-			row(w, fmt.Sprintf("copied %d chunks: %s has them in memory", v.Requested, to))
+			rowf(w, "copied %d chunks: %s has them in memory", v.Requested, to)
 		default:
-			row(w, fmt.Sprintf("moved %d chunks: %s has them in memory, and %s has deleted %d of their parts", v.Requested, to, from, v.Deleted))
+			rowf(w, "moved %d chunks: %s has them in memory, and %s has deleted %d of their parts", v.Requested, to, from, v.Deleted)
 		}
 	})
 }

@@ -79,11 +79,8 @@ func newLookup() *remote {
 		if err != nil {
 			return err
 		}
-		servers := func() error { return r.lookupServers(tokens, instance) }
-		if len(r.modelFields()) > 0 {
-			return servers()
-		}
-		return r.both(func() error { return r.lookupEngines(tokens, instance) }, servers)
+		return r.both(func() error { return r.lookupEngines(tokens, instance) },
+			func() error { return r.lookupServers(tokens, instance) })
 	})
 	r.SuggestFor = []string{"find", "get", "query"}
 	f := r.Flags()
@@ -273,7 +270,7 @@ func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
 func printEvent(w io.Writer, v copied) {
 	e := v.Event
 	much := amount(e, max(e.NumTokens, v.Copied.Copied))
-	row(w, fmt.Sprintf("%s: %s on %s is %s, %s", e.ID, e.Kind, actsOn(e), e.Status, much))
+	rowf(w, "%s: %s on %s is %s, %s", e.ID, e.Kind, actsOn(e), e.Status, much)
 	text := detail(e)
 	if e.Finished == 0 && (e.Kind == registry.CommandDrain || e.Kind == registry.CommandWarm) {
 		text = copiedText(v.Copied)
@@ -284,11 +281,11 @@ func printEvent(w io.Writer, v copied) {
 	switch {
 	case e.Destination == nil:
 	case e.Confirmed == "awaited":
-		row(w, fmt.Sprintf("instance %s has not reported the chunks yet", e.Destination.Instance))
+		rowf(w, "instance %s has not reported the chunks yet", e.Destination.Instance)
 	case e.Confirmed == "confirmed":
-		row(w, fmt.Sprintf("instance %s has reported the chunks", e.Destination.Instance))
+		rowf(w, "instance %s has reported the chunks", e.Destination.Instance)
 	}
-	row(w, fmt.Sprintf("created %s, took %s", clock(int64(e.Created)), took(e)))
+	rowf(w, "created %s, took %s", clock(int64(e.Created)), took(e))
 	row(w)
 	row(w, "INSTANCE", "WORKER", "STATUS", "AMOUNT", "ERROR")
 	for _, x := range e.Workers {
@@ -304,14 +301,10 @@ func newDiagnose() *remote {
 		if err != nil {
 			return err
 		}
-		servers := func() error { return r.diagnoseServers(tokens, instance) }
-		if len(r.modelFields()) > 0 {
-			return servers()
-		}
 		return r.both(func() error {
 			answer, err := r.askEngines("/diagnose", tokens, instance)
 			return show(r, answer, err, printDiagnosis)
-		}, servers)
+		}, func() error { return r.diagnoseServers(tokens, instance) })
 	})
 	r.Long = `Explains the result of a lookup: the likely reasons for a miss and what to do about them,
 most likely first, what each hash profile finds, and who holds the prompt's chunks.
@@ -331,7 +324,7 @@ and add --no-special-tokens.`
 // printReasons comes first, because reasons answer the question.
 func printReasons(w io.Writer, all replica.Reasons) {
 	for i, r := range all {
-		row(w, fmt.Sprintf("%d. %s: %s", i+1, r.Code, r.Detail))
+		rowf(w, "%d. %s: %s", i+1, r.Code, r.Detail)
 		row(w, "   "+r.Advice)
 	}
 }
@@ -372,7 +365,7 @@ func printDiagnosis(w io.Writer, d httpapi.Diagnosis) {
 		}
 	}
 	if silent > 0 {
-		row(w, fmt.Sprintf("profiles that find none of the %d tokens: %d", d.Tokens, silent))
+		rowf(w, "profiles that find none of the %d tokens: %d", d.Tokens, silent)
 	}
 	if len(d.Holders) == 0 {
 		return

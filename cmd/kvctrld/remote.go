@@ -255,8 +255,11 @@ func into[T any](answer []byte, err error) (v T, _ error) {
 }
 
 // both does something for engines and for MP servers, as far as there are any. With --json, there is one answer: that
-// of the port in --addr.
+// of the port in --addr. Whoever names a model means MP servers.
 func (r *remote) both(engines, servers func() error) error {
+	if len(r.modelFields()) > 0 {
+		return servers()
+	}
 	if err := r.look(); err != nil {
 		return err
 	}
@@ -334,6 +337,9 @@ func row(w io.Writer, cells ...any) {
 	}
 	fmt.Fprintln(w)
 }
+
+// rowf prints a row with one cell.
+func rowf(w io.Writer, format string, args ...any) { row(w, fmt.Sprintf(format, args...)) }
 
 // printable escapes characters that would break a table or act as terminal commands,
 // because workers and callers choose names freely.
