@@ -55,7 +55,8 @@ func ReadHeader(r io.Reader) (Header, error) {
 	case string(b[:8]) != magic:
 		return Header{}, fmt.Errorf("%w: it begins with %q, want %q", ErrFormat, b[:8], magic)
 	case b[8] != version:
-		return Header{}, fmt.Errorf("%w that this release can read: it has version %d, want %d; use the release that wrote it, or a newer one", ErrFormat, b[8], version)
+		return Header{}, fmt.Errorf("%w that this release can read: it has version %d, want %d; "+
+			"use the release that wrote it, or a newer one", ErrFormat, b[8], version)
 	case length > maxFields:
 		return Header{}, fmt.Errorf("%w: it is damaged: a header of %d bytes", ErrFormat, length)
 	}
@@ -68,7 +69,8 @@ func ReadHeader(r io.Reader) (Header, error) {
 		return Header{}, fmt.Errorf("%w: its header is damaged: checksum %08x, want %08x", ErrFormat, got, want)
 	}
 	c := codec.Reader{Data: body, Off: fixedSize}
-	h := Header{ClusterID: c.Text("cluster"), NodeID: c.Text("node"), Version: c.Text("version"), Made: time.UnixMicro(c.Int()).UTC()}
+	h := Header{ClusterID: c.Text("cluster"), NodeID: c.Text("node"), Version: c.Text("version"),
+		Made: time.UnixMicro(c.Int()).UTC()}
 	if c.Err != nil {
 		return Header{}, fmt.Errorf("%w: its header is damaged: %w", ErrFormat, c.Err)
 	}

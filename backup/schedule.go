@@ -127,7 +127,8 @@ func (s *Schedule) files() (all, unfinished []string, err error) {
 		}
 	}
 	if strangers > s.strangers {
-		s.Logger.Warn("there are backups of another cluster, which this one never deletes; if its state is missed here, bring it back with kvctrld restore",
+		s.Logger.Warn("there are backups of another cluster, which this one never deletes; "+
+			"if its state is missed here, bring it back with kvctrld restore",
 			"dir", s.Dir, "backups", strangers, "newest", newest)
 	}
 	s.strangers = strangers
@@ -203,7 +204,8 @@ func (s *Schedule) once(ctx context.Context) error {
 		return err
 	}
 	s.look()
-	s.Logger.Info("backup written", "file", path, "index", c.Index, "bytes", c.Size, "took", time.Since(began).Round(time.Millisecond))
+	s.Logger.Info("backup written", "file", path, "index", c.Index, "bytes", c.Size,
+		"took", time.Since(began).Round(time.Millisecond))
 	return nil
 }
 

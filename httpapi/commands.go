@@ -33,7 +33,8 @@ func commandOf(kind registry.CommandKind, vs rest.Values) (c executor.Command, e
 		if !keep.Null { // null goes to the worker as null
 			c.Copy = &keep.Boolean
 		}
-		c.Source, c.Dest = registry.Target{Instance: from[0], Location: from[1]}, registry.Target{Instance: to[0], Location: to[1]}
+		c.Source = registry.Target{Instance: from[0], Location: from[1]}
+		c.Dest = registry.Target{Instance: to[0], Location: to[1]}
 	}
 	return c, err
 }
@@ -62,7 +63,8 @@ func (s *Server) command(kind registry.CommandKind) replica.Mutator {
 			return nil, err
 		}
 		c.Deadline, c.Detach = t.Timeout, !t.Wait
-		m := &replica.Mutation{What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance), Longest: s.commandWait(c)}
+		m := &replica.Mutation{What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance),
+			Longest: s.commandWait(c)}
 		c.EventID = s.Commanded(m, t, c.EventID, executor.NewEventID(c.Kind))
 		m.Act = func(ctx context.Context) (int, any, error) {
 			ev, err := s.opts.Executor.Do(ctx, located(s.opts.State.Registry(), c))
@@ -200,11 +202,13 @@ func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, err
 // What can go wrong with commands. rest/answer.go has the rest.
 
 var (
-	codeUnknown        = rest.Define("unknown_instance", rest.KindOf{Status: 404, Advice: "GET /instances lists those that are registered"})
+	codeUnknown = rest.Define("unknown_instance",
+		rest.KindOf{Status: 404, Advice: "GET /instances lists those that are registered"})
 	codeUnknownWorker  = rest.Define("unknown_worker", rest.KindOf{Status: 404})
-	codeUnknownAddress = rest.Define("unknown_address", rest.KindOf{Status: 404, Advice: "GET /controller/workers lists the addresses as workers registered them"})
-	codeWorkerError    = rest.Define("worker_error", rest.KindOf{Status: 502})
-	codeUnreachable    = rest.Define("unreachable", rest.KindOf{Status: 504})
+	codeUnknownAddress = rest.Define("unknown_address",
+		rest.KindOf{Status: 404, Advice: "GET /controller/workers lists the addresses as workers registered them"})
+	codeWorkerError = rest.Define("worker_error", rest.KindOf{Status: 502})
+	codeUnreachable = rest.Define("unreachable", rest.KindOf{Status: 504})
 
 	// The names of executor.Cause and of executor.PlanError's codes.
 	_ = rest.Define("ranks", rest.KindOf{Status: 409})

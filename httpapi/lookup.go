@@ -25,7 +25,8 @@ func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}
-		answer, miss, err := s.answer(body, make([]byte, 0, 512), func() error { return s.Fresh(w, r, rest.QueryOf(r)) })
+		answer, miss, err := s.answer(body, make([]byte, 0, 512),
+			func() error { return s.Fresh(w, r, rest.QueryOf(r)) })
 		if err != nil {
 			return err
 		}
@@ -103,7 +104,13 @@ func lookupPrompt(body []byte, slice *[]int64) (p promptkeys.Prompt, err error) 
 	if err != nil {
 		return p, err
 	}
-	return promptkeys.Prompt{Tokens: vs["tokens"].Ints, Beyond: vs["tokens"].Beyond(), Instance: vs["instance_id"].Str}, nil
+	return promptOf(vs), nil
+}
+
+// promptOf returns the prompt in the fields of a lookup or a diagnosis.
+func promptOf(vs rest.Values) promptkeys.Prompt {
+	tokens := vs["tokens"]
+	return promptkeys.Prompt{Tokens: tokens.Ints, Beyond: tokens.Beyond(), Instance: vs["instance_id"].Str}
 }
 
 // appendHits appends {"event_id":…,"layout_info":{instance:[location,tokens]}}, and why it is

@@ -53,7 +53,8 @@ func harmless(name string) bool {
 		return false
 	}
 	upper := strings.ToUpper(name)
-	for _, hint := range []string{"SECRET", "TOKEN", "PASS", "PWD", "KEY", "CRED", "AUTH", "CERT", "PRIVATE", "COOKIE", "SALT", "DSN", "URL", "EXTRA"} {
+	for _, hint := range []string{"SECRET", "TOKEN", "PASS", "PWD", "KEY", "CRED", "AUTH",
+		"CERT", "PRIVATE", "COOKIE", "SALT", "DSN", "URL", "EXTRA"} {
 		if strings.Contains(upper, hint) {
 			return false
 		}
@@ -125,7 +126,8 @@ func (s *Server) logLevel(w http.ResponseWriter, r *http.Request) error {
 	}
 	s.Logger.SetLevel(level)
 	s.Logger.Warn("log level set over REST", "level", level.String())
-	return s.WriteText(w, http.StatusOK, fmt.Sprintf("Set %s level to %s (including all handlers)", name, strings.ToUpper(word)))
+	return s.WriteText(w, http.StatusOK,
+		fmt.Sprintf("Set %s level to %s (including all handlers)", name, strings.ToUpper(word)))
 }
 
 // resetMetrics does nothing: in LMCache, it resets the counters of an engine, and the

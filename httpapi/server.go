@@ -112,11 +112,11 @@ func (o Options) withDefaults() Options {
 // base returns the options that every REST server has, with their defaults.
 func (o Options) base() rest.Options {
 	b := rest.Options{
-		Name: "REST", Rival: "controller", Addr: o.Addr, TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA,
-		Node: o.Node, Explain: problemOf,
-		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes, ReadWait: o.ReadWait,
-		HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout, WriteTimeout: o.WriteTimeout, IdleTimeout: o.IdleTimeout,
-		DrainTimeout: o.DrainTimeout, PageNames: o.PageNames, Logger: o.Logger,
+		Name: "REST", Rival: "controller", Node: o.Node, Explain: problemOf, Logger: o.Logger,
+		Addr: o.Addr, TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA, PageNames: o.PageNames,
+		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes,
+		ReadWait: o.ReadWait, HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout,
+		WriteTimeout: o.WriteTimeout, IdleTimeout: o.IdleTimeout, DrainTimeout: o.DrainTimeout,
 	}
 	if o.State != nil {
 		b.Applied = o.State.Applied
@@ -165,7 +165,8 @@ func New(o Options) (*Server, error) {
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
-	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Busy: func() int { return o.Executor.Stats().Open }, Access: o.Access, Pace: o.Pace, Planes: o.Planes, Metrics: o.Metrics}
+	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
+		Planes: o.Planes, Metrics: o.Metrics, Busy: func() int { return o.Executor.Stats().Open }}
 	s := &Server{Server: replica.New(base), opts: o}
 	s.misses.Finder, s.diagnosing = o.Finder, make(chan struct{}, maxDiagnoses)
 	s.metrics = newMetrics(s)

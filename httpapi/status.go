@@ -7,7 +7,6 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/promptkeys"
 )
 
 //go:embed page.js
@@ -51,7 +50,6 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err != nil {
 		return err
 	}
-	p := promptkeys.Prompt{Tokens: vs["tokens"].Ints, Beyond: vs["tokens"].Beyond(), Instance: vs["instance_id"].Str}
-	d := diagnose.Explain(s.opts.Finder, s.opts.State.Registry(), p, fresh.Staleness, s.opts.Now())
+	d := diagnose.Explain(s.opts.Finder, s.opts.State.Registry(), promptOf(vs), fresh.Staleness, s.opts.Now())
 	return s.WriteJSON(w, http.StatusOK, d)
 }

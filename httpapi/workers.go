@@ -138,7 +138,8 @@ func (s *Server) workers(w http.ResponseWriter, r *http.Request) error {
 	if byInstance && byWorker {
 		info, known := reg.Worker(registry.WorkerRef{Instance: instance, Worker: worker})
 		if !known {
-			return &rest.Problem{Code: codeUnknownWorker, Plain: true, Detail: fmt.Sprintf("Worker (%s, %d) not found", instance, worker)}
+			return &rest.Problem{Code: codeUnknownWorker, Plain: true,
+				Detail: fmt.Sprintf("Worker (%s, %d) not found", instance, worker)}
 		}
 		return s.WriteJSON(w, http.StatusOK, counted(info))
 	}
@@ -149,7 +150,8 @@ func (s *Server) workers(w http.ResponseWriter, r *http.Request) error {
 		}
 	}
 	if byInstance && len(list) == 0 {
-		return &rest.Problem{Code: codeUnknown, Plain: true, Detail: fmt.Sprintf("No workers found for instance %s", instance)}
+		return &rest.Problem{Code: codeUnknown, Plain: true,
+			Detail: fmt.Sprintf("No workers found for instance %s", instance)}
 	}
 	return s.WriteJSON(w, http.StatusOK, Workers{list, len(list)})
 }
@@ -216,7 +218,9 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 		row := listedInstance{inst.Instance, inst.Keys, []listedWorker{}}
 		for _, x := range inst.Workers {
 			row.Workers = append(row.Workers, listedWorker{
-				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures, x.Unregistered, x.Rival, rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat), x.Keys, append([]registry.LocationInfo{}, x.Locations...),
+				x.Worker, x.IP, x.Port, x.PeerInitURL, x.Liveness, x.SyncState, x.SyncFailures,
+				x.Unregistered, x.Rival, rest.Seconds(x.Registered), rest.Seconds(x.LastHeartbeat),
+				x.Keys, append([]registry.LocationInfo{}, x.Locations...),
 			})
 		}
 		all.Instances = append(all.Instances, row)
@@ -276,7 +280,8 @@ func silent(instance string, all []executor.WorkerHealth) *rest.Problem {
 	if len(faults) == 0 {
 		return nil
 	}
-	return &rest.Problem{Code: worst, Detail: strings.Join(faults, "; ") + "; error_codes lists all workers", Plain: true, More: failedHealth(all)}
+	return &rest.Problem{Code: worst,
+		Detail: strings.Join(faults, "; ") + "; error_codes lists all workers", Plain: true, More: failedHealth(all)}
 }
 
 // failedHealth adds the results of /health to the answer if some workers did not answer.

@@ -24,39 +24,44 @@ import (
 )
 
 func newBackup() *remote {
-	r := newRemote("backup FILE", "save the whole state of a running cluster to a file, or to standard output with -", func(r *remote, args []string) error {
-		file := args[0]
-		if was, err := os.Stat(file); err == nil && was.Mode().IsRegular() {
-			if err := r.confirm("%s of %s will be replaced", file, was.ModTime().Format(time.DateTime)); err != nil {
+	r := newRemote("backup FILE", "save the whole state of a running cluster to a file, or to standard output with -",
+		func(r *remote, args []string) error {
+			file := args[0]
+			if was, err := os.Stat(file); err == nil && was.Mode().IsRegular() {
+				when := was.ModTime().Format(time.DateTime)
+				if err := r.confirm("%s of %s will be replaced", file, when); err != nil {
+					return err
+				}
+			}
+			var c backup.Contents
+			take := func(body io.Reader) (err error) {
+				c, err = backup.Save(file, body)
 				return err
 			}
-		}
-		var c backup.Contents
-		take := func(body io.Reader) (err error) {
-			c, err = backup.Save(file, body)
-			return err
-		}
-		if file == "-" {
-			take = func(body io.Reader) (err error) {
-				c, err = backup.Check(io.TeeReader(body, r.OutOrStdout()))
+			if file == "-" {
+				take = func(body io.Reader) (err error) {
+					c, err = backup.Check(io.TeeReader(body, r.OutOrStdout()))
+					return err
+				}
+			}
+			// To standard output, another replica's would follow what has come of this one.
+			q := request{method: http.MethodGet, path: "/admin/backup", again: file != "-", take: take}
+			if _, err := r.send(q); err != nil {
 				return err
 			}
-		}
-		// To standard output, another replica's would follow what has come of this one.
-		if _, err := r.send(request{method: http.MethodGet, path: "/admin/backup", again: file != "-", take: take}); err != nil {
-			return err
-		}
-		switch {
-		case file == "-":
-			fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n", c.ClusterID, c.Index, c.Digest)
-			return nil
-		case r.json:
-			return printJSON(r.Command, summaryOf(c))
-		}
-		return table(r.Command, summaryOf(c).print)
-	})
+			switch {
+			case file == "-":
+				fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n",
+					c.ClusterID, c.Index, c.Digest)
+				return nil
+			case r.json:
+				return printJSON(r.Command, summaryOf(c))
+			}
+			return table(r.Command, summaryOf(c).print)
+		})
 	r.SuggestFor = []string{"save", "dump", "export"}
-	r.Long = "Saves the whole state of a running cluster, of engines and MP servers alike, and checks it on the way. The file appears\n" +
+	r.Long = "Saves the whole state of a running cluster, of engines and MP servers alike, and checks it on the way. " +
+		"The file appears\n" +
 		"when it is complete. With -, the backup goes to standard output: it is complete if the exit code is 0."
 	r.Flags().Lookup("timeout").Usage = "longest time without progress"
 	r.Flags().Lookup("json").Usage = "print what the backup holds as JSON"
@@ -98,18 +103,22 @@ func (s summary) print(w io.Writer) {
 func newRestore() *remote {
 	var to cluster.NewDir
 	var replace string
-	r := newRemote("restore FILE", "begin a new cluster with a backup, or replace the state of a running one", func(r *remote, args []string) error {
-		switch {
-		case (to.Path == "") == (replace == ""):
-			return misuse("say where to: --data-dir for a new cluster, or --replace with the id of a running one (kvctrld status --json shows it)")
-		case to.Path != "":
-			return restoreTo(r.OutOrStdout(), args[0], to)
-		}
-		return r.replaceState(args[0], replace)
-	})
+	r := newRemote("restore FILE", "begin a new cluster with a backup, or replace the state of a running one",
+		func(r *remote, args []string) error {
+			switch {
+			case (to.Path == "") == (replace == ""):
+				return misuse("say where to: --data-dir for a new cluster, " +
+					"or --replace with the id of a running one (kvctrld status --json shows it)")
+			case to.Path != "":
+				return restoreTo(r.OutOrStdout(), args[0], to)
+			}
+			return r.replaceState(args[0], replace)
+		})
 	r.SuggestFor = []string{"load", "import", "recover"}
-	r.Long = "With --data-dir, prepares an empty data directory with a backup. Start one replica there, and the others with empty\n" +
-		"directories: they form a new cluster. With --replace, replaces the state of the running cluster that has this id."
+	r.Long = "With --data-dir, prepares an empty data directory with a backup. " +
+		"Start one replica there, and the others with empty\n" +
+		"directories: they form a new cluster. " +
+		"With --replace, replaces the state of the running cluster that has this id."
 	f := r.Flags()
 	f.Lookup("timeout").Usage = "longest time without progress"
 	f.StringVar(&to.Path, "data-dir", "", "empty data directory to prepare")
@@ -138,7 +147,8 @@ func restoreTo(out io.Writer, file string, to cluster.NewDir) error {
 		return exitOf(err)
 	}
 	fmt.Fprintf(out, "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n"+
-		"Start a replica with --data-dir %s. Others join it with empty directories.\n", to.Path, id, seen.ClusterID, seen.Index, seen.Digest, to.Path)
+		"Start a replica with --data-dir %s. Others join it with empty directories.\n",
+		to.Path, id, seen.ClusterID, seen.Index, seen.Digest, to.Path)
 	return nil
 }
 
@@ -164,7 +174,8 @@ func newInspect() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "inspect PATH",
 		Short: "show what is in a backup, or in the data directory of a replica that is stopped",
-		Long: "Reads a backup or the data directory of a replica that is stopped, checks all of it, and shows what is in it. It\n" +
+		Long: "Reads a backup or the data directory of a replica that is stopped, " +
+			"checks all of it, and shows what is in it. It\n" +
 			"changes nothing, and needs as much memory as a replica with that state.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			info, err := os.Stat(args[0])
@@ -268,7 +279,8 @@ func (s stillState) describe(to *inspected) {
 	if c := s.directory.Capture(); c != nil {
 		defer c.Release()
 		w := c.Whole()
-		to.MPServers = serverPart{len(w.Servers), s.directory.Chunks().Keys(), w.ChunkSize, len(w.Quotas), w.DefaultQuota, len(w.Pins)}
+		to.MPServers = serverPart{len(w.Servers), s.directory.Chunks().Keys(), w.ChunkSize,
+			len(w.Quotas), w.DefaultQuota, len(w.Pins)}
 	}
 }
 
@@ -288,7 +300,8 @@ func readBackup(file string) (*inspected, error) {
 	if err := state.Restore(io.NopCloser(f)); err != nil {
 		return fail(err)
 	}
-	out := &inspected{Kind: "backup", source: source{ClusterID: h.ClusterID, NodeID: h.NodeID, Made: &h.Made, Version: h.Version}, Members: []member{}}
+	out := &inspected{Kind: "backup", Members: []member{},
+		source: source{ClusterID: h.ClusterID, NodeID: h.NodeID, Made: &h.Made, Version: h.Version}}
 	if out.Bytes, err = f.Seek(0, io.SeekEnd); err != nil {
 		return fail(err)
 	}
@@ -303,8 +316,9 @@ func readDataDir(path string) (*inspected, error) {
 	if err != nil {
 		return nil, err
 	}
-	out := &inspected{Kind: "data directory", source: source{ClusterID: d.ClusterID, NodeID: d.NodeID}, Members: []member{},
-		Log: &logOf{d.LogStore, d.FirstLog, d.LastLog, d.LogBytes, len(d.Snapshots)}}
+	out := &inspected{Kind: "data directory", source: source{ClusterID: d.ClusterID, NodeID: d.NodeID},
+		Members: []member{},
+		Log:     &logOf{d.LogStore, d.FirstLog, d.LastLog, d.LogBytes, len(d.Snapshots)}}
 	if len(d.Snapshots) > 0 {
 		out.Bytes = d.Snapshots[0].Size
 	}
@@ -334,7 +348,8 @@ func (i *inspected) print(w io.Writer) {
 	row(w, "digest", i.Digest)
 	row(w, "size", fmt.Sprintf("%d bytes", i.Bytes))
 	if l := i.Log; l != nil {
-		row(w, "log", strings.TrimSpace(fmt.Sprintf("%s entries %d to %d, %d bytes, %d snapshots", l.Store, l.First, l.Last, l.Bytes, l.Snapshots)))
+		row(w, "log", strings.TrimSpace(fmt.Sprintf("%s entries %d to %d, %d bytes, %d snapshots",
+			l.Store, l.First, l.Last, l.Bytes, l.Snapshots)))
 	}
 	for _, m := range i.Members {
 		role := "copy"
@@ -343,6 +358,8 @@ func (i *inspected) print(w io.Writer) {
 		}
 		row(w, "member", strings.TrimSpace(fmt.Sprintf("%s (%s) at %s %s", m.NodeID, role, m.PeerAddr, m.URL)))
 	}
-	row(w, "engines", fmt.Sprintf("%d with %d workers, %d chunks, %d commands", i.Engines.Instances, i.Engines.Workers, i.Engines.Chunks, i.Engines.Commands))
-	row(w, "MP servers", fmt.Sprintf("%d with %d chunks of %d tokens, %d quotas, %d pins", i.MPServers.Servers, i.MPServers.Chunks, i.MPServers.ChunkSize, i.MPServers.Quotas, i.MPServers.Pins))
+	row(w, "engines", fmt.Sprintf("%d with %d workers, %d chunks, %d commands",
+		i.Engines.Instances, i.Engines.Workers, i.Engines.Chunks, i.Engines.Commands))
+	row(w, "MP servers", fmt.Sprintf("%d with %d chunks of %d tokens, %d quotas, %d pins",
+		i.MPServers.Servers, i.MPServers.Chunks, i.MPServers.ChunkSize, i.MPServers.Quotas, i.MPServers.Pins))
 }

@@ -23,8 +23,10 @@ func newBench() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
 		Short: "measure lookups and events, of kvctrld or of LMCache's own programs",
-		Long: "Measures a controller or a coordinator (mp-...) from outside, through REST and LMCache's protocol only. docs/benchmarks.md\n" +
-			"has the results of a full run (make bench). Replicas that set auth-file are shown the token in KVCTRL_TOKEN.",
+		Long: "Measures a controller or a coordinator (mp-...) from outside, " +
+			"through REST and LMCache's protocol only. docs/benchmarks.md\n" +
+			"has the results of a full run (make bench). " +
+			"Replicas that set auth-file are shown the token in KVCTRL_TOKEN.",
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(newBenchLookup(), newBenchEvents(), newBenchStores(), newBenchStored(), newBenchTrace())
@@ -53,7 +55,8 @@ func (b *benched) flags(cmd *cobra.Command) {
 	b.common(cmd, "http://127.0.0.1:9000")
 	f := cmd.Flags()
 	f.StringSliceVar(&b.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
-	f.StringSliceVar(&b.reply, "reply", []string{"127.0.0.1:8400"}, "ROUTER addresses of replicas, comma separated, in the same order")
+	f.StringSliceVar(&b.reply, "reply", []string{"127.0.0.1:8400"},
+		"ROUTER addresses of replicas, comma separated, in the same order")
 }
 
 // common has the flags of both planes.
@@ -61,7 +64,8 @@ func (b *benched) common(cmd *cobra.Command, addr string) {
 	f := cmd.Flags()
 	f.StringSliceVar(&b.addrs, "addr", []string{addr}, "REST addresses of all replicas, comma separated")
 	f.DurationVar(&b.duration, "duration", 10*time.Second, "how long to measure")
-	f.IntSliceVar(&b.pids, "pid", nil, "process ids of the controller on this machine, comma separated; adds its CPU time per operation to the output")
+	f.IntSliceVar(&b.pids, "pid", nil,
+		"process ids of the controller on this machine, comma separated; adds its CPU time per operation to the output")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 }
 
@@ -69,16 +73,18 @@ func (b *benched) common(cmd *cobra.Command, addr string) {
 func (b *benched) lookupFlags(cmd *cobra.Command, sizes ...int) {
 	f := cmd.Flags()
 	f.IntVar(&b.connections, "connections", 4, "keep-alive connections, spread over the replicas")
-	f.IntSliceVar(&b.sizes, "tokens", sizes, "prompt lengths in tokens, comma separated; each is measured for the whole --duration")
+	f.IntSliceVar(&b.sizes, "tokens", sizes,
+		"prompt lengths in tokens, comma separated; each is measured for the whole --duration")
 	f.IntVar(&b.prompts, "prompts", 16, "number of different prompts of each length")
-	f.Float64Var(&b.rate, "rate", 0, "lookups per second, with their latency from when they were due; 0 for the next one after each answer")
+	f.Float64Var(&b.rate, "rate", 0,
+		"lookups per second, with their latency from when they were due; 0 for the next one after each answer")
 }
 
 // check validates the addresses of all ports, and converts those of REST to the form http://host:port.
 func (b *benched) check() error {
 	if len(b.pull) != len(b.reply) || len(b.pull) == 0 || len(b.addrs) == 0 || b.connections < 1 {
-		return fmt.Errorf("%d --pull, %d --reply and %d --addr addresses, %d connections: want one of each per replica, and a connection",
-			len(b.pull), len(b.reply), len(b.addrs), b.connections)
+		return fmt.Errorf("%d --pull, %d --reply and %d --addr addresses, %d connections: "+
+			"want one of each per replica, and a connection", len(b.pull), len(b.reply), len(b.addrs), b.connections)
 	}
 	return errors.Join(b.rest(), workerPorts("pull", b.pull), workerPorts("reply", b.reply))
 }
@@ -236,11 +242,15 @@ func newBenchLookup() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "lookup",
 		Short: "measure lookups per second and their latency",
-		Long: "Stores prompts as an engine does, then looks them up in turn over a few connections and checks every answer. Without\n" +
-			"--rate, each connection sends the next lookup as soon as it has an answer. With it, latency is counted from the time at\n" +
-			"which a lookup was due, so that waiting behind a slow answer counts. LMCache's own controller needs PYTHONHASHSEED=0.",
+		Long: "Stores prompts as an engine does, " +
+			"then looks them up in turn over a few connections and checks every answer. Without\n" +
+			"--rate, each connection sends the next lookup as soon as it has an answer. " +
+			"With it, latency is counted from the time at\n" +
+			"which a lookup was due, so that waiting behind a slow answer counts. " +
+			"LMCache's own controller needs PYTHONHASHSEED=0.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := configError(b.check(), positive("prompts", b.prompts), positive("tokens", slices.Min(b.sizes))); err != nil {
+			if err := configError(b.check(), positive("prompts", b.prompts),
+				positive("tokens", slices.Min(b.sizes))); err != nil {
 				return err
 			}
 			made, seed := make([][]*loadgen.Prompt, len(b.sizes)), uint64(time.Now().UnixNano())
@@ -297,15 +307,20 @@ func newBenchEvents() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "events",
 		Short: "measure how many admits and evicts per second a controller takes",
-		Long: "Registers workers, one per instance, and pushes their admits and evicts in numbered batches. The clock stops when every\n" +
-			"--addr shows all keys. The workers share a few connections, and neither take commands nor send heartbeats; those of\n" +
+		Long: "Registers workers, one per instance, and pushes their admits and evicts in numbered batches. " +
+			"The clock stops when every\n" +
+			"--addr shows all keys. " +
+			"The workers share a few connections, and neither take commands nor send heartbeats; those of\n" +
 			"kvctrld simulate do.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := configError(b.check(), positive("workers", e.Workers), positive("holders", e.Holders), positive("batch", e.Batch)); err != nil {
+			if err := configError(b.check(), positive("workers", e.Workers), positive("holders", e.Holders),
+				positive("batch", e.Batch)); err != nil {
 				return err
 			}
-			if e.Evicts < 0 || e.Evicts > 50 || e.Capacity < 0 || hold && !e.Keep || b.duration <= 0 && e.Operations == 0 {
-				return configError(fmt.Errorf("%d%% evicts, capacity %d, duration %s: want 0 to 50%%, no negative capacity, an end, and --hold with --keep only",
+			if e.Evicts < 0 || e.Evicts > 50 || e.Capacity < 0 || hold && !e.Keep ||
+				b.duration <= 0 && e.Operations == 0 {
+				return configError(fmt.Errorf("%d%% evicts, capacity %d, duration %s: "+
+					"want 0 to 50%%, no negative capacity, an end, and --hold with --keep only",
 					e.Evicts, e.Capacity, b.duration))
 			}
 			var err error
@@ -333,7 +348,8 @@ func newBenchEvents() *cobra.Command {
 	f := cmd.Flags()
 	f.IntVar(&b.connections, "connections", 8, "PUSH connections that the workers share, spread over the replicas")
 	f.IntVar(&e.Workers, "workers", 100, "number of workers, one per instance")
-	f.StringVar(&e.Name, "name", "", "prefix of the instance names; a number from 0 follows (default: a new one for each run)")
+	f.StringVar(&e.Name, "name", "",
+		"prefix of the instance names; a number from 0 follows (default: a new one for each run)")
 	f.IntVar(&e.Batch, "batch", 100, "operations per message")
 	f.IntVar(&e.Evicts, "evicts", 25, "percentage of evicts among the operations, 0 to 50")
 	f.IntVar(&e.Capacity, "capacity", 0, "chunks that a worker holds before each admit evicts another; 0 for no limit")
@@ -341,7 +357,8 @@ func newBenchEvents() *cobra.Command {
 	f.Float64Var(&e.Rate, "rate", 0, "operations per second; 0 for as many as possible")
 	f.Uint64Var(&e.Operations, "operations", 0, "stop after this many operations; with --duration 0, only then")
 	f.BoolVar(&e.Keep, "keep", false, "leave the workers and their chunks registered")
-	f.BoolVar(&hold, "hold", false, "with --keep: keep the workers' ports open until stopped, because LMCache's controller keeps reconnecting to closed ones")
+	f.BoolVar(&hold, "hold", false, "with --keep: "+
+		"keep the workers' ports open until stopped, because LMCache's controller keeps reconnecting to closed ones")
 	return cmd
 }
 

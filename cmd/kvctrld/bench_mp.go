@@ -17,14 +17,17 @@ func newBenchStores() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mp-events",
 		Short: "measure how many stores of MP servers per second a coordinator takes",
-		Long: "Registers MP servers, which report new chunks to POST /events as LMCache's do: a list for L1, then the same for L2, and in\n" +
+		Long: "Registers MP servers, which report new chunks to POST /events as LMCache's do: " +
+			"a list for L1, then the same for L2, and in\n" +
 			"each all chunks of the first rank, then those of the next. They stay registered, with their chunks.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := configError(b.rest(), positive("servers", s.Servers), positive("entries", s.Entries), positive("ranks", s.Ranks)); err != nil {
+			if err := configError(b.rest(), positive("servers", s.Servers), positive("entries", s.Entries),
+				positive("ranks", s.Ranks)); err != nil {
 				return err
 			}
 			if s.Ranks > 255 || s.TokenIDs < 0 || b.duration <= 0 && s.Placements == 0 {
-				return configError(fmt.Errorf("%d ranks, %d token ids, duration %s: want at most 255 ranks, no negative number, and an end", s.Ranks, s.TokenIDs, b.duration))
+				return configError(fmt.Errorf("%d ranks, %d token ids, duration %s: "+
+					"want at most 255 ranks, no negative number, and an end", s.Ranks, s.TokenIDs, b.duration))
 			}
 			s.Addrs, s.Name, s.Duration = b.hosts(), unusedName(), b.duration
 			if s.Beats > 0 { // they must not wait here
@@ -80,14 +83,17 @@ func newBenchStored() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mp-lookup",
 		Short: "measure lookups of prompts at a coordinator",
-		Long: "Makes an MP server store prompts in L1 and L2, then looks them up in turn over a few connections and checks every answer.\n" +
+		Long: "Makes an MP server store prompts in L1 and L2, " +
+			"then looks them up in turn over a few connections and checks every answer.\n" +
 			"Each connection sends the next lookup as soon as it has an answer.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if err := configError(b.rest(), positive("prompts", b.prompts), positive("ranks", ranks), positive("connections", b.connections)); err != nil {
+			if err := configError(b.rest(), positive("prompts", b.prompts), positive("ranks", ranks),
+				positive("connections", b.connections)); err != nil {
 				return err
 			}
 			if slices.Min(b.sizes) < 256 || ranks > 255 {
-				return configError(fmt.Errorf("%d tokens and %d ranks: want at least 256, and at most 255 ranks", slices.Min(b.sizes), ranks))
+				return configError(fmt.Errorf("%d tokens and %d ranks: want at least 256, and at most 255 ranks",
+					slices.Min(b.sizes), ranks))
 			}
 			path := "/directory/lookup"
 			switch {
@@ -102,7 +108,8 @@ func newBenchStored() *cobra.Command {
 				if seed := uint64(time.Now().UnixNano()); publish != "" {
 					stored, err = loadgen.PublishPrompts(cmd.Context(), publish, seed, b.prompts, b.sizes[i])
 				} else {
-					stored, err = loadgen.StorePrompts(cmd.Context(), l.Addrs[0], unusedName(), path, seed, b.prompts, b.sizes[i], ranks)
+					stored, err = loadgen.StorePrompts(cmd.Context(), l.Addrs[0], unusedName(),
+						path, seed, b.prompts, b.sizes[i], ranks)
 				}
 				if err != nil {
 					return nil, err
@@ -118,10 +125,12 @@ func newBenchStored() *cobra.Command {
 	b.lookupFlags(cmd, 2048, 32768)
 	f := cmd.Flags()
 	f.IntVar(&ranks, "ranks", 8, "ranks of the engine")
-	f.BoolVar(&match, "match", false, "ask how much each server has (/directory/match), which LMCache's coordinator cannot answer")
+	f.BoolVar(&match, "match", false,
+		"ask how much each server has (/directory/match), which LMCache's coordinator cannot answer")
 	f.BoolVar(&query, "query", false, "ask as routers do (/query)")
 	f.BoolVar(&packed, "msgpack", false, "ask as vllm-router does: /query in msgpack")
-	f.StringVar(&publish, "publish", "", "for NVIDIA Dynamo's indexer: store nothing, and publish the prompts as KV events at this address, such as tcp://127.0.0.1:5557")
+	f.StringVar(&publish, "publish", "", "for NVIDIA Dynamo's indexer: "+
+		"store nothing, and publish the prompts as KV events at this address, such as tcp://127.0.0.1:5557")
 	cmd.MarkFlagsMutuallyExclusive("match", "query", "msgpack")
 	cmd.MarkFlagsMutuallyExclusive("publish", "match", "msgpack")
 	return cmd

@@ -17,12 +17,17 @@ func newBenchTrace() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "trace FILE",
 		Short: "measure how well a router chooses that asks kvctrld",
-		Long: "Replays a trace of real requests, as Mooncake's makers publish them, to simulated MP servers with limited memory. A router\n" +
-			"sends each request to the server that would have computed it first, by what POST /query says, by perfect knowledge, and, for\n" +
-			"comparison, to one server after the other and by the hash of the first block. The result is how much of the prompts the\n" +
+		Long: "Replays a trace of real requests, as Mooncake's makers publish them, " +
+			"to simulated MP servers with limited memory. A router\n" +
+			"sends each request to the server that would have computed it first, " +
+			"by what POST /query says, by perfect knowledge, and, for\n" +
+			"comparison, to one server after the other and by the hash of the first block. " +
+			"The result is how much of the prompts the\n" +
 			"chosen server had already.\n\n" +
-			"With --restart-every, only the first way is measured, while one MP server after the other is restarted.\n" +
-			"With --drain and --warm, each is drained before, and warmed afterwards. Meanwhile, the trace passes in real time.",
+			"With --restart-every, only the first way is measured, " +
+			"while one MP server after the other is restarted.\n" +
+			"With --drain and --warm, each is drained before, and warmed afterwards. " +
+			"Meanwhile, the trace passes in real time.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			err := configError(b.rest(), m.Validate())
 			if err != nil {
@@ -38,20 +43,24 @@ func newBenchTrace() *cobra.Command {
 		},
 	}
 	f := cmd.Flags()
-	f.StringSliceVar(&b.addrs, "addr", []string{"http://127.0.0.1:9300"}, "REST addresses of all replicas, comma separated")
+	f.StringSliceVar(&b.addrs, "addr", []string{"http://127.0.0.1:9300"},
+		"REST addresses of all replicas, comma separated")
 	f.IntSliceVar(&b.pids, "pid", nil,
 		"process ids of the replicas on this machine, comma separated; adds their CPU time per request to the output")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 	f.IntVar(&m.Servers, "servers", 8, "number of MP servers, with one engine each")
-	f.IntVar(&m.Capacity, "capacity", 4000, "chunks of 256 tokens in the memory of each; its disk has four times as many")
+	f.IntVar(&m.Capacity, "capacity", 4000,
+		"chunks of 256 tokens in the memory of each; its disk has four times as many")
 	f.Float64Var(&m.Compute, "compute", 20_000, "tokens that an engine computes in a second")
 	f.Float64Var(&m.Speed, "speed", 20, "how many times as fast as the trace to ask kvctrld")
 	f.IntVar(&most, "requests", 0, "only so many requests; 0 for all")
-	f.IntVar(&m.Forgets, "restarts", 0, "how often the router is started again meanwhile, and forgets what it has sent where")
+	f.IntVar(&m.Forgets, "restarts", 0,
+		"how often the router is started again meanwhile, and forgets what it has sent where")
 	f.DurationVar(&m.Restarts.Every, "restart-every", 0,
 		"restart one MP server after the other meanwhile, so long after each other in the trace's time")
 	f.BoolVar(&m.Restarts.Drain, "drain", false, "with --restart-every: drain each before")
-	f.BoolVar(&m.MemoryOnly, "memory-only", false, "the MP servers have no disks, so that a restart loses all that they have")
+	f.BoolVar(&m.MemoryOnly, "memory-only", false,
+		"the MP servers have no disks, so that a restart loses all that they have")
 	f.BoolVar(&m.Restarts.Warm, "warm", false, "with --restart-every: warm each afterwards")
 	return cmd
 }

@@ -265,7 +265,8 @@ func (c client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 	}
 	first := func(is bool) int { return map[bool]int{true: 0, false: 1}[is] }
 	slices.SortStableFunc(good, func(a, b sight) int {
-		return cmp.Or(members(b)-members(a), first(a.Leader.NodeID != "")-first(b.Leader.NodeID != ""), cmp.Compare(b.Term, a.Term),
+		return cmp.Or(members(b)-members(a), first(a.Leader.NodeID != "")-first(b.Leader.NodeID != ""),
+			cmp.Compare(b.Term, a.Term),
 			first(a.Role == "leader")-first(b.Role == "leader"))
 	})
 	for i := len(good) - 1; i > 0; i-- { // what is for one cluster must not reach another
@@ -359,8 +360,10 @@ type tlsFiles struct {
 }
 
 func (f *tlsFiles) flags(fs *pflag.FlagSet) {
-	fs.StringVar(&f.ca, "cacert", os.Getenv("KVCTRL_CACERT"), "file of the CA that signs the replicas' certificates, instead of the system's CAs (KVCTRL_CACERT)")
-	fs.StringVar(&f.cert, "cert", os.Getenv("KVCTRL_CERT"), "client certificate file, for replicas that set tls-ca (KVCTRL_CERT)")
+	fs.StringVar(&f.ca, "cacert", os.Getenv("KVCTRL_CACERT"),
+		"file of the CA that signs the replicas' certificates, instead of the system's CAs (KVCTRL_CACERT)")
+	fs.StringVar(&f.cert, "cert", os.Getenv("KVCTRL_CERT"),
+		"client certificate file, for replicas that set tls-ca (KVCTRL_CERT)")
 	fs.StringVar(&f.key, "key", os.Getenv("KVCTRL_KEY"), "private key file for --cert (KVCTRL_KEY)")
 }
 

@@ -19,19 +19,20 @@ func newClusterVerbs() []*remote {
 	return []*remote{
 		newStatus(), newJoin(), newLeave(), newBackup(), newRestore(),
 
-		verb("transfer [NODE]", "hand leadership to NODE, or to the most up-to-date voter", func(r *remote, args []string) ([]byte, error) {
-			body := map[string]any{}
-			if len(args) == 1 {
-				body["node_id"] = args[0]
-			}
-			return r.order("", http.MethodPost, "/admin/transfer", body)
-		}, func(w io.Writer, v struct{ Leader cluster.Leader }) {
-			if v.Leader.NodeID == "" {
-				row(w, "leadership has been handed over; the new leader is not known yet")
-				return
-			}
-			rowf(w, "node %q leads", v.Leader.NodeID)
-		}),
+		verb("transfer [NODE]", "hand leadership to NODE, or to the most up-to-date voter",
+			func(r *remote, args []string) ([]byte, error) {
+				body := map[string]any{}
+				if len(args) == 1 {
+					body["node_id"] = args[0]
+				}
+				return r.order("", http.MethodPost, "/admin/transfer", body)
+			}, func(w io.Writer, v struct{ Leader cluster.Leader }) {
+				if v.Leader.NodeID == "" {
+					row(w, "leadership has been handed over; the new leader is not known yet")
+					return
+				}
+				rowf(w, "node %q leads", v.Leader.NodeID)
+			}),
 
 		verb("snapshot", "make the replica take a snapshot now", func(r *remote, _ []string) ([]byte, error) {
 			return r.ask("", "/admin/snapshot", map[string]any{})
@@ -39,33 +40,35 @@ func newClusterVerbs() []*remote {
 			rowf(w, "snapshot taken at index %d", v.LastSnapshotIndex)
 		}),
 
-		verb("digest", "show a digest of a replica's state, which is the same on all replicas at the same index", func(r *remote, _ []string) ([]byte, error) {
-			return r.get("", "/admin/digest")
-		}, func(w io.Writer, v struct {
-			Index  uint64
-			Digest string
-		}) {
-			row(w, "INDEX", "DIGEST")
-			row(w, v.Index, v.Digest)
-		}),
+		verb("digest", "show a digest of a replica's state, which is the same on all replicas at the same index",
+			func(r *remote, _ []string) ([]byte, error) {
+				return r.get("", "/admin/digest")
+			}, func(w io.Writer, v struct {
+				Index  uint64
+				Digest string
+			}) {
+				row(w, "INDEX", "DIGEST")
+				row(w, v.Index, v.Digest)
+			}),
 	}
 }
 
 func newStatus() *remote {
-	r := newRemote("status", "say what is wrong and what to do about it; exits with 1 if there is no leader", func(r *remote, _ []string) error {
-		if err := r.look(); err != nil {
-			return err
-		}
-		s := r.good[0]
-		s.Problems = r.problems()
-		if err := show(r, s.raw, s.err, func(w io.Writer, _ any) { printStatus(w, s.Status) }); err != nil {
-			return err
-		}
-		if s.Leader.NodeID == "" {
-			return errors.New("the cluster has no leader")
-		}
-		return nil
-	})
+	r := newRemote("status", "say what is wrong and what to do about it; exits with 1 if there is no leader",
+		func(r *remote, _ []string) error {
+			if err := r.look(); err != nil {
+				return err
+			}
+			s := r.good[0]
+			s.Problems = r.problems()
+			if err := show(r, s.raw, s.err, func(w io.Writer, _ any) { printStatus(w, s.Status) }); err != nil {
+				return err
+			}
+			if s.Leader.NodeID == "" {
+				return errors.New("the cluster has no leader")
+			}
+			return nil
+		})
 	r.Aliases, r.SuggestFor = []string{"members", "peers", "nodes"}, []string{"leader", "cluster", "info"}
 	return r
 }
@@ -84,13 +87,15 @@ func (r *remote) problems() []replica.Problem {
 	}
 	for _, b := range r.bad {
 		i, advice := s.nodeAt(b.addr), remedy(b.err)
-		if i >= 0 && s.Nodes[i].Reachable != nil && !*s.Nodes[i].Reachable && (errors.Is(b.err, errHangs) || neverSent(b.err)) {
+		if i >= 0 && s.Nodes[i].Reachable != nil && !*s.Nodes[i].Reachable &&
+			(errors.Is(b.err, errHangs) || neverSent(b.err)) {
 			continue // the replica itself is silent, which is named already
 		}
 		if i < 0 && neverSent(b.err) {
 			advice += ". If it has left the cluster, leave it out of --addr and KVCTRL_ADDR"
 		}
-		all = append(all, replica.Problem{Reason: replica.Reason{Detail: b.addr + ": " + b.err.Error(), Advice: advice}, Urgent: true})
+		all = append(all, replica.Problem{Reason: replica.Reason{Detail: b.addr + ": " + b.err.Error(), Advice: advice},
+			Urgent: true})
 	}
 	return all
 }
@@ -140,7 +145,8 @@ func printStatus(w io.Writer, s replica.Status) {
 		case n.Reachable != nil:
 			health, lag = "no contact", "-" // its last report says nothing about now
 			if n.LastContactMS != nil {
-				health += " for " + (time.Duration(*n.LastContactMS) * time.Millisecond).Round(10*time.Millisecond).String()
+				health += " for " +
+					(time.Duration(*n.LastContactMS) * time.Millisecond).Round(10*time.Millisecond).String()
 			}
 		}
 		if n.FormatLevel > 0 {
@@ -195,7 +201,8 @@ func printHash(w io.Writer, s replica.Status) {
 	case s.Hash == nil || s.Workers == 0 && s.Servers > 0:
 		return
 	case len(s.Hash.Profiles) == 0:
-		rowf(w, "hash %s, %d tokens per chunk; no lookup on replica %s has found anything yet", s.Hash.Mode, s.Hash.ChunkSize, s.NodeID)
+		rowf(w, "hash %s, %d tokens per chunk; no lookup on replica %s has found anything yet",
+			s.Hash.Mode, s.Hash.ChunkSize, s.NodeID)
 		return
 	}
 	rowf(w, "hash %s; profiles that lookups on replica %s have found chunks with:", s.Hash.Mode, s.NodeID)
@@ -220,29 +227,31 @@ func printHash(w io.Writer, s replica.Status) {
 func newJoin() *remote {
 	var id, peer, rest string
 	var noVote bool
-	r := verb("join --node-id ID --peer-addr HOST:PORT", "add a running replica to the cluster, or change a replica's address", func(r *remote, _ []string) ([]byte, error) {
-		if _, err := hostPort(peer); err != nil {
-			return nil, misuse("--peer-addr is %w", err)
-		}
-		body := map[string]any{"node_id": id, "peer_addr": peer, "voter": !noVote}
-		if rest != "" {
-			to, err := restURL(rest)
-			if err != nil {
-				return nil, misuse("--url: %w", err)
+	r := verb("join --node-id ID --peer-addr HOST:PORT",
+		"add a running replica to the cluster, or change a replica's address",
+		func(r *remote, _ []string) ([]byte, error) {
+			if _, err := hostPort(peer); err != nil {
+				return nil, misuse("--peer-addr is %w", err)
 			}
-			body["url"] = to
-		}
-		return r.order("", http.MethodPost, "/admin/join", body)
-	}, func(w io.Writer, v cluster.JoinResult) {
-		switch {
-		case !v.Changed:
-			rowf(w, "node %q is already in the cluster as requested", id)
-		case v.Voter || noVote:
-			rowf(w, "node %q is in the cluster", id)
-		default:
-			rowf(w, "node %q is in the cluster and will vote once it has caught up", id)
-		}
-	})
+			body := map[string]any{"node_id": id, "peer_addr": peer, "voter": !noVote}
+			if rest != "" {
+				to, err := restURL(rest)
+				if err != nil {
+					return nil, misuse("--url: %w", err)
+				}
+				body["url"] = to
+			}
+			return r.order("", http.MethodPost, "/admin/join", body)
+		}, func(w io.Writer, v cluster.JoinResult) {
+			switch {
+			case !v.Changed:
+				rowf(w, "node %q is already in the cluster as requested", id)
+			case v.Voter || noVote:
+				rowf(w, "node %q is in the cluster", id)
+			default:
+				rowf(w, "node %q is in the cluster and will vote once it has caught up", id)
+			}
+		})
 	f := r.Flags()
 	f.StringVar(&id, "node-id", "", "the replica's node id, as shown by kvctrld status --addr on the replica itself")
 	f.StringVar(&peer, "peer-addr", "", "host:port that other replicas dial to reach it")
@@ -255,23 +264,26 @@ func newJoin() *remote {
 
 func newLeave() *remote {
 	var force bool
-	r := verb("leave NODE", "remove a replica from the cluster; its process then exits", func(r *remote, args []string) ([]byte, error) {
-		if err := r.look(); err != nil {
-			return nil, err
-		}
-		if left, need := without(r.good[0].Status.Status, args[0]); need > 0 {
-			r.yes = r.yes || force
-			if err := r.confirm("%s is alive, and without it no failure is tolerated: %d of %d replicas are needed for every change, and it can come "+
-				"back only with an empty data directory", args[0], need, left); err != nil {
+	r := verb("leave NODE", "remove a replica from the cluster; its process then exits",
+		func(r *remote, args []string) ([]byte, error) {
+			if err := r.look(); err != nil {
 				return nil, err
 			}
-		}
-		return r.order("", http.MethodPost, "/admin/leave", map[string]any{"node_id": args[0], "force": force})
-	}, func(w io.Writer, v struct {
-		NodeID string `json:"node_id"`
-	}) {
-		rowf(w, "node %q has left the cluster", v.NodeID)
-	})
+			if left, need := without(r.good[0].Status.Status, args[0]); need > 0 {
+				r.yes = r.yes || force
+				if err := r.confirm("%s is alive, and without it no failure is tolerated: "+
+					"%d of %d replicas are needed for every change, "+
+					"and it can come back only with an empty data directory",
+					args[0], need, left); err != nil {
+					return nil, err
+				}
+			}
+			return r.order("", http.MethodPost, "/admin/leave", map[string]any{"node_id": args[0], "force": force})
+		}, func(w io.Writer, v struct {
+			NodeID string `json:"node_id"`
+		}) {
+			rowf(w, "node %q has left the cluster", v.NodeID)
+		})
 	r.SuggestFor = []string{"remove", "rm", "delete"}
 	r.Flags().BoolVar(&force, "force", false, "remove it even if the remaining replicas have no majority")
 	return r.asks()

@@ -57,7 +57,8 @@ func flagError(cmd *cobra.Command, err error) error {
 	var unknown *pflag.NotExistError
 	switch {
 	case errors.As(err, &invalid) && kinds[invalid.GetFlag().Value.Type()].want != "":
-		return fmt.Errorf("--%s is %q, want %s", invalid.GetFlag().Name, invalid.GetValue(), kinds[invalid.GetFlag().Value.Type()].want)
+		return fmt.Errorf("--%s is %q, want %s", invalid.GetFlag().Name, invalid.GetValue(),
+			kinds[invalid.GetFlag().Value.Type()].want)
 	case !errors.As(err, &unknown):
 		return err
 	}

@@ -25,7 +25,8 @@ func newCommands() []*remote {
 	return []*remote{
 		newPin(), newCompress("compress"), newCompress("decompress"), newMove(), newForget(),
 
-		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from an instance's location", "cleared", (*remote).place),
+		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from an instance's location",
+			"cleared", (*remote).place),
 	}
 }
 
@@ -80,9 +81,11 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		})
 	})
 	f := r.Flags()
-	f.StringVar(&eventID, "event-id", "", "your own id for this command; reusing an id returns the first outcome and runs nothing (default: generated)")
+	f.StringVar(&eventID, "event-id", "",
+		"your own id for this command; reusing an id returns the first outcome and runs nothing (default: generated)")
 	f.BoolVar(&wait, "wait", true, "wait for the outcome; with --wait=false, kvctrld events shows it")
-	f.DurationVar(&deadline, "deadline", 0, "longest wait for each worker to answer (default: the server's --worker-deadline)")
+	f.DurationVar(&deadline, "deadline", 0,
+		"longest wait for each worker to answer (default: the server's --worker-deadline)")
 	if strings.Contains(use, "--tokens") {
 		r.takesPrompt()
 		must(r.MarkFlagRequired("tokens"))
@@ -106,17 +109,20 @@ func (r *remote) why(tokens []int64, body map[string]any) string {
 // newPin returns the verb for both planes: engines are told to pin, one at a time, and what MP
 // servers have is pinned by the coordinator.
 func newPin() *remote {
-	r := newOrder("pin [INSTANCE[/LOCATION]] --tokens ...", "protect a prompt's chunks from eviction", "pinned", (*remote).place)
+	r := newOrder("pin [INSTANCE[/LOCATION]] --tokens ...",
+		"protect a prompt's chunks from eviction", "pinned", (*remote).place)
 	r.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
-		"Without an INSTANCE, it is for MP servers, all of them: what is pinned is not evicted for a quota until kvctrld unpin, or for as long as --for says. Pins are counted.\n\n" +
-		"With one, it is for an engine, and lasts as long as the engine's LMCache says. " +
-		"Up to LMCache 0.5.6, a pin ends after the engine's pin_timeout_sec, 5 minutes by default: repeat it as long as it is needed. " +
-		"From 0.5.7, a pin lasts until the engine restarts. No command ends it, and the engine has that much less cache for other prompts."
+		"Without an INSTANCE, it is for MP servers, all of them: what is pinned is not evicted for a quota until " +
+		"kvctrld unpin, or for as long as --for says. Pins are counted.\n\nWith one, it is for an engine, and lasts " +
+		"as long as the engine's LMCache says. Up to LMCache 0.5.6, a pin ends after the engine's pin_timeout_sec, " +
+		"5 minutes by default: repeat it as long as it is needed. From 0.5.7, a pin lasts until the engine restarts. " +
+		"No command ends it, and the engine has that much less cache for other prompts."
 	r.takesModel()
 	var lasts time.Duration
 	var renew bool
 	var loader string
-	r.Flags().DurationVar(&lasts, "for", 0, "MP servers: end the pin after this time, such as 10m; 0: with kvctrld unpin")
+	r.Flags().DurationVar(&lasts, "for", 0,
+		"MP servers: end the pin after this time, such as 10m; 0: with kvctrld unpin")
 	r.Flags().BoolVar(&renew, "renew", false, "with --for: begin that time anew with each use")
 	r.Flags().StringVar(&loader, "prefetch-to", "", "MP servers: the one that loads the chunks into its memory, once")
 	onEngine := r.RunE
@@ -139,28 +145,32 @@ func newPin() *remote {
 
 func newCompress(verb string) *remote {
 	var method string
-	r := newOrder(verb+" INSTANCE[/LOCATION] --tokens ...", verb+" a prompt's chunks in place", verb+"ed", func(r *remote, args []string) (map[string]any, error) {
-		body, err := r.place(args)
-		body["method"] = method
-		return body, err
-	})
+	r := newOrder(verb+" INSTANCE[/LOCATION] --tokens ...", verb+" a prompt's chunks in place", verb+"ed",
+		func(r *remote, args []string) (map[string]any, error) {
+			body, err := r.place(args)
+			body["method"] = method
+			return body, err
+		})
 	r.Flags().StringVar(&method, "method", "cachegen", "compression method")
 	return r
 }
 
 func newMove() *remote {
 	var keep bool
-	r := newOrder("move FROM[/LOCATION] TO[/LOCATION] --tokens ...", "move or copy a prompt's chunks between instances", "moved", func(r *remote, args []string) (map[string]any, error) {
-		from, fromLocation, err := r.target(args[0])
-		if err != nil {
-			return nil, err
-		}
-		to, toLocation, err := r.target(args[1])
-		return map[string]any{"old_position": []string{from, fromLocation}, "new_position": []string{to, toLocation}, "should_copy": keep}, err
-	})
-	r.Long = "Move moves a prompt's chunks from one engine to another, or from the memory of one MP server to that of another.\n\n" +
-		"Engines need P2P. With --copy, the chunks stay at the source, pinned as by kvctrld pin.\n\n" +
-		"MP servers need P2P or storage that both have. The source deletes the chunks when the target has reported all of them, also those with which other prompts begin; with --copy, it keeps them."
+	r := newOrder("move FROM[/LOCATION] TO[/LOCATION] --tokens ...", "move or copy a prompt's chunks between instances",
+		"moved", func(r *remote, args []string) (map[string]any, error) {
+			from, fromLocation, err := r.target(args[0])
+			if err != nil {
+				return nil, err
+			}
+			to, toLocation, err := r.target(args[1])
+			return map[string]any{"old_position": []string{from, fromLocation},
+				"new_position": []string{to, toLocation}, "should_copy": keep}, err
+		})
+	r.Long = "Move moves a prompt's chunks from one engine to another, or from the memory of one MP server to that " +
+		"of another.\n\nEngines need P2P. With --copy, the chunks stay at the source, pinned as by kvctrld pin.\n\n" +
+		"MP servers need P2P or storage that both have. The source deletes the chunks when the target has " +
+		"reported all of them, also those with which other prompts begin; with --copy, it keeps them."
 	r.Flags().BoolVar(&keep, "copy", false, "keep the chunks at the source")
 	r.Flags().Lookup("deadline").Usage += "; MP servers: for the target to report all chunks (default: 10m)"
 	r.takesModel()
@@ -181,7 +191,8 @@ func newMove() *remote {
 		if refusal(err).status == http.StatusNotFound {
 			to, unknown := r.find(args[1])
 			if unknown == nil && (m.server && to.kind == "engine" || to.server && m.kind == "engine") {
-				return fmt.Errorf("%q is an %s and %q an %s: prompts move between two of a kind", args[0], m.kind, args[1], to.kind)
+				return fmt.Errorf("%q is an %s and %q an %s: prompts move between two of a kind",
+					args[0], m.kind, args[1], to.kind)
 			}
 		}
 		return err
@@ -220,40 +231,45 @@ func (r *remote) target(arg string) (instance, location string, err error) {
 // namesLocation reports whether an argument ends with one of LMCache's locations, which only engines have.
 func namesLocation(arg string) bool {
 	location := arg[strings.LastIndexByte(arg, '/')+1:]
-	return location != arg && (strings.HasSuffix(location, "Backend") || oneOf(location, "local_cpu", "local_disk", "remote", "p2p"))
+	return location != arg &&
+		(strings.HasSuffix(location, "Backend") || oneOf(location, "local_cpu", "local_disk", "remote", "p2p"))
 }
 
 func newForget() *remote {
 	var storage bool
-	r := verb("forget INSTANCE[/WORKER]", "remove an engine or MP server that is gone, or one of an engine's workers", func(r *remote, args []string) ([]byte, error) {
-		m, err := r.find(args[0])
-		if err == nil && m.alive {
-			err = r.confirm("%s %s is alive: what it holds will not be found until it has come back by itself", m.kind, args[0])
-		}
-		if err != nil {
-			return nil, err
-		}
-		if storage {
-			m.plane, m.body = replica.Servers, map[string]any{"instance_id": args[0], "storage": true}
-		}
-		answer, err := r.order(m.plane, http.MethodPost, "/admin/forget", m.body)
-		if !storage && slices.Contains([]string{"unknown_instance", "unknown_server"}, refusal(err).code) {
-			err = fmt.Errorf("nobody is called %q: kvctrld instances lists engines and MP servers", args[0])
-		}
-		return answer, err
-	}, func(w io.Writer, v struct {
-		Instance string `json:"instance_id"`
-		Workers  []int64
-	}) {
-		text, before := fmt.Sprintf("removed instance %q", v.Instance), ": worker "
-		for _, n := range v.Workers {
-			text, before = fmt.Sprint(text, before, n), ", "
-		}
-		row(w, text)
-	})
-	r.Long = "Removes an engine or MP server that is gone, or one of an engine's workers, with what it held in memory. One that still\n" +
+	r := verb("forget INSTANCE[/WORKER]", "remove an engine or MP server that is gone, or one of an engine's workers",
+		func(r *remote, args []string) ([]byte, error) {
+			m, err := r.find(args[0])
+			if err == nil && m.alive {
+				err = r.confirm("%s %s is alive: what it holds will not be found until it has come back by itself",
+					m.kind, args[0])
+			}
+			if err != nil {
+				return nil, err
+			}
+			if storage {
+				m.plane, m.body = replica.Servers, map[string]any{"instance_id": args[0], "storage": true}
+			}
+			answer, err := r.order(m.plane, http.MethodPost, "/admin/forget", m.body)
+			if !storage && slices.Contains([]string{"unknown_instance", "unknown_server"}, refusal(err).code) {
+				err = fmt.Errorf("nobody is called %q: kvctrld instances lists engines and MP servers", args[0])
+			}
+			return answer, err
+		}, func(w io.Writer, v struct {
+			Instance string `json:"instance_id"`
+			Workers  []int64
+		}) {
+			text, before := fmt.Sprintf("removed instance %q", v.Instance), ": worker "
+			for _, n := range v.Workers {
+				text, before = fmt.Sprint(text, before, n), ", "
+			}
+			row(w, text)
+		})
+	r.Long = "Removes an engine or MP server that is gone, or one of an engine's workers, " +
+		"with what it held in memory. One that still\n" +
 		"runs comes back by itself, with its next heartbeat or the next chunk that it stores."
-	r.Flags().BoolVar(&storage, "storage", false, "for an MP server whose machine is gone: also forget what it had on disks of its own")
+	r.Flags().BoolVar(&storage, "storage", false,
+		"for an MP server whose machine is gone: also forget what it had on disks of its own")
 	return r.asks()
 }
 

@@ -44,7 +44,8 @@ func newDrain() *remote {
 
 func newWarm() *remote {
 	r := newCopying(registry.CommandWarm, "have a new MP server load what the fleet uses most")
-	r.Long = "Has an MP server load what others are asked for most, as far as it has room. It can serve meanwhile.\n\n" +
+	r.Long = "Has an MP server load what others are asked for most, as far as it has room. " +
+		"It can serve meanwhile.\n\n" +
 		copyingAgain + "what is missing then.\n\n" + copyingExits
 	return r
 }
@@ -86,7 +87,8 @@ func newCopying(kind registry.CommandKind, short string) *remote {
 	f.Int64Var(&c.rate, "max-rate", 0, "copy at most so much a second, such as 500MB; 0: as fast as the servers can")
 	f.IntVar(&c.requests, "max-requests", 4, "how many prompts are copied at a time")
 	f.DurationVar(&c.window, "window", time.Hour, "copy what was stored or read within this time")
-	f.BoolVar(&c.wait, "wait", true, "wait until it has ended, and show how far it is; with --wait=false, it goes on alone")
+	f.BoolVar(&c.wait, "wait", true,
+		"wait until it has ended, and show how far it is; with --wait=false, it goes on alone")
 	f.BoolVar(&stop, "stop", false, "end it")
 	return c.remote
 }

@@ -90,8 +90,10 @@ func newAlive() *cobra.Command {
 			if err != nil {
 				return configError(err)
 			}
-			security.InsecureSkipVerify = true // the certificate is for the name that others use, and nothing secret is sent
-			c := client{http: &http.Client{Transport: &http.Transport{TLSClientConfig: security}}, patience: cmp.Or(timeout, math.MaxInt64)}
+			// The certificate is for the name that others use, and nothing secret is sent.
+			security.InsecureSkipVerify = true
+			c := client{http: &http.Client{Transport: &http.Transport{TLSClientConfig: security}},
+				patience: cmp.Or(timeout, math.MaxInt64)}
 			if _, err = c.send(cmd.Context(), args[0], request{method: http.MethodGet}); err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}

@@ -46,7 +46,8 @@ func setHelp(root *cobra.Command) {
 		}
 		return usage(cmd)
 	})
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", fmt.Sprintf(".FlagUsagesWrapped %d", helpWidth)))
+	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages",
+		fmt.Sprintf(".FlagUsagesWrapped %d", helpWidth)))
 }
 
 func printCommands(w io.Writer, root *cobra.Command) {

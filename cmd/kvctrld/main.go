@@ -105,7 +105,8 @@ func newRoot() *cobra.Command {
 	}
 	root.SetVersionTemplate("{{.Version}}")
 	root.SetFlagErrorFunc(flagError)
-	root.AddCommand(newServe(), newCoordinator(), newRelay(), newVersion(), newSimulate(), newBench(), newMan(), newAlive(), newInspect())
+	root.AddCommand(newServe(), newCoordinator(), newRelay(), newVersion(), newSimulate(),
+		newBench(), newMan(), newAlive(), newInspect())
 	for _, r := range slices.Concat(newClusterVerbs(), newReads(), newCommands(), newMPCommands()) {
 		root.AddCommand(r.Command)
 	}

@@ -22,9 +22,10 @@ import (
 
 // newMPCommands returns the verbs that only the plane of MP servers has.
 func newMPCommands() []*remote {
-	unpin := newRemote("unpin --tokens ...", "undo one kvctrld pin of a prompt on MP servers", func(r *remote, _ []string) error {
-		return r.changePins(http.MethodDelete, nil)
-	})
+	unpin := newRemote("unpin --tokens ...", "undo one kvctrld pin of a prompt on MP servers",
+		func(r *remote, _ []string) error {
+			return r.changePins(http.MethodDelete, nil)
+		})
 	return []*remote{newDelete(), newPrefetch(), unpin.aboutChunks(), newQuota(), newChunkSize(), newDrain(), newWarm()}
 }
 
@@ -103,20 +104,23 @@ func mayChange(err error) bool {
 	}
 }
 
-var errNoChunk = errors.New("nothing was done: the prompt is shorter than a chunk (kvctrld chunk-size shows how long one is)")
+var errNoChunk = errors.New("nothing was done: " +
+	"the prompt is shorter than a chunk (kvctrld chunk-size shows how long one is)")
 
 func newDelete() *remote {
 	var tier string
 	var force bool
-	r := verb("delete INSTANCE --tokens ...", "delete a prompt's chunks on an MP server", func(r *remote, args []string) ([]byte, error) {
-		return r.orderChunks("/cache/delete", "Delete", map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
-	}, func(w io.Writer, v struct{ Requested, Affected, Skipped int }) {
-		kept := ""
-		if v.Skipped > 0 {
-			kept = fmt.Sprintf(", and kept %d that are pinned or in use (--force deletes those, too)", v.Skipped)
-		}
-		rowf(w, "deleted %d parts of the prompt's %d chunks%s", v.Affected, v.Requested, kept)
-	})
+	r := verb("delete INSTANCE --tokens ...", "delete a prompt's chunks on an MP server",
+		func(r *remote, args []string) ([]byte, error) {
+			return r.orderChunks("/cache/delete", "Delete",
+				map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
+		}, func(w io.Writer, v struct{ Requested, Affected, Skipped int }) {
+			kept := ""
+			if v.Skipped > 0 {
+				kept = fmt.Sprintf(", and kept %d that are pinned or in use (--force deletes those, too)", v.Skipped)
+			}
+			rowf(w, "deleted %d parts of the prompt's %d chunks%s", v.Affected, v.Requested, kept)
+		})
 	r.Flags().StringVar(&tier, "tier", "all", "l1, l2 or all")
 	r.Flags().BoolVar(&force, "force", false, "also delete what is pinned or in use, and remove the pins")
 	return r.aboutChunks()
@@ -131,19 +135,20 @@ func newPrefetch() *remote {
 		Found  int `json:"found_keys"`
 		Total  int `json:"total_keys"`
 	}
-	r := verb("prefetch INSTANCE --tokens ...", "have an MP server load a prompt's chunks from L2 into L1", func(r *remote, args []string) ([]byte, error) {
-		answer, err := r.orderChunks("/cache/prefetches", "Prefetch", map[string]any{"instance_id": args[0]})
-		if now, err := into[job](answer, err); err == nil && wait && now.ID != "" {
-			return r.await("/cache/prefetches/" + url.PathEscape(args[0]) + "/" + url.PathEscape(now.ID))
-		}
-		return answer, err
-	}, func(w io.Writer, v job) {
-		if v.Total == 0 && v.Status == "" {
-			rowf(w, "%d chunks are to be loaded", v.Chunks)
-			return
-		}
-		rowf(w, "%d of the prompt's %d parts are in L1", v.Found, v.Total)
-	})
+	r := verb("prefetch INSTANCE --tokens ...", "have an MP server load a prompt's chunks from L2 into L1",
+		func(r *remote, args []string) ([]byte, error) {
+			answer, err := r.orderChunks("/cache/prefetches", "Prefetch", map[string]any{"instance_id": args[0]})
+			if now, err := into[job](answer, err); err == nil && wait && now.ID != "" {
+				return r.await("/cache/prefetches/" + url.PathEscape(args[0]) + "/" + url.PathEscape(now.ID))
+			}
+			return answer, err
+		}, func(w io.Writer, v job) {
+			if v.Total == 0 && v.Status == "" {
+				rowf(w, "%d chunks are to be loaded", v.Chunks)
+				return
+			}
+			rowf(w, "%d of the prompt's %d parts are in L1", v.Found, v.Total)
+		})
 	r.Flags().BoolVar(&wait, "wait", true, "wait until the chunks are loaded")
 	return r.aboutChunks()
 }
@@ -175,7 +180,8 @@ func (r *remote) changePins(method string, more map[string]any) error {
 		return errNoChunk
 	}
 	if lasts, _ := more["ttl_seconds"].(int64); lasts > 0 && v.Expires == 0 {
-		return errors.New("the prompt is pinned until kvctrld unpin: the replica that was asked is of a release without leases")
+		return errors.New("the prompt is pinned until kvctrld unpin: " +
+			"the replica that was asked is of a release without leases")
 	}
 	until, early := "", ""
 	if v.Expires != 0 {
@@ -236,7 +242,8 @@ func (r *remote) moveServers(from, to string, keep bool) error {
 		case keep:
 			rowf(w, "copied %d chunks: %s has them in memory", v.Requested, to)
 		default:
-			rowf(w, "moved %d chunks: %s has them in memory, and %s has deleted %d of their parts", v.Requested, to, from, v.Deleted)
+			rowf(w, "moved %d chunks: %s has them in memory, and %s has deleted %d of their parts",
+				v.Requested, to, from, v.Deleted)
 		}
 	})
 }
@@ -283,14 +290,17 @@ func (q quotas) excess(tenant string, limit *float64) (gib float64) {
 }
 
 func newQuota() *remote {
-	r := newRemote("quota [TENANT [GIB | none]]", "show or set how much the MP servers keep in L2 for a tenant (cache_salt)", func(r *remote, args []string) error {
+	r := newRemote("quota [TENANT [GIB | none]]", "show or set how much the MP servers keep in "+
+		"L2 for a tenant (cache_salt)", func(r *remote, args []string) error {
 		if len(args) < 2 {
 			return r.showQuotas(args)
 		}
 		return r.setQuota(args[0], args[1])
 	})
-	r.Long = "Without arguments, lists what every tenant stores, and how much it may. With a tenant, shows or sets its quota.\n" +
-		"The tenant _default is the one without a name (cache_salt \"\"), and _others all that have no quota of their own.\n" +
+	r.Long = "Without arguments, lists what every tenant stores, and how much it may. " +
+		"With a tenant, shows or sets its quota.\n" +
+		"The tenant _default is the one without a name (cache_salt \"\"), " +
+		"and _others all that have no quota of their own.\n" +
 		"What exceeds a quota is evicted, beginning with what was needed longest ago."
 	return r.asks()
 }
@@ -309,7 +319,8 @@ func (r *remote) setQuota(tenant, text string) error {
 		return err
 	}
 	if over := now.excess(tenant, limit); over > 0 {
-		if err := r.confirm("%.1f GiB that %s stores will be deleted: they are over that quota", over, tenant); err != nil {
+		if err := r.confirm("%.1f GiB that %s stores will be deleted: they are over that quota",
+			over, tenant); err != nil {
 			return err
 		}
 	}
@@ -349,32 +360,36 @@ func (r *remote) showQuotas(tenant []string) error {
 }
 
 func newChunkSize() *remote {
-	r := verb("chunk-size [TOKENS]", "show or change how many tokens the chunks of MP servers have", func(r *remote, args []string) ([]byte, error) {
-		answer, err := r.get(replica.Servers, "/admin/chunk-size")
-		if err != nil || len(args) == 0 {
-			return answer, err
-		}
-		size, err := strconv.ParseInt(args[0], 10, 64)
-		if err != nil || size < 1 {
-			return nil, misuse("chunk size %q: want a number of tokens", args[0])
-		}
-		now, err := into[chunkSize](answer, nil)
-		if err == nil && now.Size != 0 && now.Size != size {
-			err = r.confirm("all that is known of chunks of %d tokens will be forgotten, and engines find none of them", now.Size)
-		}
-		if err != nil {
-			return nil, err
-		}
-		return r.order(replica.Servers, http.MethodPost, "/admin/chunk-size", map[string]any{"chunk_size": size})
-	}, func(w io.Writer, v chunkSize) {
-		if v.Size == 0 {
-			row(w, "no engine has decided yet")
-		} else {
-			row(w, v.Size)
-		}
-	})
-	r.Long = "The first engine decides, and others with another size do not start. A change drops what is known of chunks: with\n" +
-		"another size, none of them would be found. Quotas and pins stay. Then restart the MP servers with that --chunk-size."
+	r := verb("chunk-size [TOKENS]", "show or change how many tokens the chunks of MP servers have",
+		func(r *remote, args []string) ([]byte, error) {
+			answer, err := r.get(replica.Servers, "/admin/chunk-size")
+			if err != nil || len(args) == 0 {
+				return answer, err
+			}
+			size, err := strconv.ParseInt(args[0], 10, 64)
+			if err != nil || size < 1 {
+				return nil, misuse("chunk size %q: want a number of tokens", args[0])
+			}
+			now, err := into[chunkSize](answer, nil)
+			if err == nil && now.Size != 0 && now.Size != size {
+				err = r.confirm("all that is known of chunks of %d tokens will be forgotten, "+
+					"and engines find none of them", now.Size)
+			}
+			if err != nil {
+				return nil, err
+			}
+			return r.order(replica.Servers, http.MethodPost, "/admin/chunk-size", map[string]any{"chunk_size": size})
+		}, func(w io.Writer, v chunkSize) {
+			if v.Size == 0 {
+				row(w, "no engine has decided yet")
+			} else {
+				row(w, v.Size)
+			}
+		})
+	r.Long = "The first engine decides, and others with another size do not start. " +
+		"A change drops what is known of chunks: with\n" +
+		"another size, none of them would be found. Quotas and pins stay. " +
+		"Then restart the MP servers with that --chunk-size."
 	return r.asks()
 }
 

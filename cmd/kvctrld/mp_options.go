@@ -21,7 +21,8 @@ import (
 
 var coordinatorLine = startLine{
 	command: "coordinator", settings: coordinatorSettings,
-	common:    []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr", "port", "api-key-file", "auth-file", "tls-cert", "tls-key"},
+	common: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
+		"port", "api-key-file", "auth-file", "tls-cert", "tls-key"},
 	upstream:  namesOf(mpSettings(new(config)).options),
 	variables: []string{"KVCTRL_"},
 	files:     []string{"KVCTRL_CONFIG"},
@@ -38,7 +39,8 @@ func newCoordinator() *cobra.Command {
 }
 
 func coordinatorSettings(c *config) []optionGroup {
-	engines, prompts := engineSettings(c), promptSettings(c) // the defaults: it does not listen for engines, but may lead
+	// The defaults of these three: it does not listen for engines, but may lead.
+	engines, prompts := engineSettings(c), promptSettings(c)
 	commandSettings(c)
 	mp := mpSettings(c)
 	finish := mp.finish
@@ -48,7 +50,8 @@ func coordinatorSettings(c *config) []optionGroup {
 		finish(s)
 	}
 	return []optionGroup{
-		mp, contentSettings(c), clusterSettings(c), routerSettings(c), accessSettings(c), backupSettings(c), processSettings(c), tlsSettings(c),
+		mp, contentSettings(c), clusterSettings(c), routerSettings(c), accessSettings(c),
+		backupSettings(c), processSettings(c), tlsSettings(c),
 	}
 }
 
@@ -61,36 +64,56 @@ func mpSettings(c *config) optionGroup {
 		transport, brokers, topic, group string
 		noMetrics                        bool
 		checkpoints                      time.Duration
-		orOff                            = need("0 (off) or more", func(d time.Duration) bool { return d >= 0 })
-		positive                         = need("more than 0", func(d time.Duration) bool { return d > 0 })
-		share                            = need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 	)
+	orOff := need("0 (off) or more", func(d time.Duration) bool { return d >= 0 })
+	positive := need("more than 0", func(d time.Duration) bool { return d > 0 })
+	share := need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 	return optionGroup{"MP servers", []*option{
 		setting(&host, "host", "0.0.0.0", "", "address to listen on", listenHost),
 		setting(&port, "port", 9300, "", "port to listen on", portNumber),
-		setting(&m.Timeout, "instance-timeout", 30*time.Second, "", "silence after which an MP server expires", positive),
-		setting(&m.CheckInterval, "health-check-interval", 10*time.Second, "", "time between checks for silent MP servers; 0 for none, so that none expires", orOff),
-		setting(&size, "chunk-size", 256, "", "if given: the smallest chunk size that the fleet may agree on. The first engine decides; kvctrld chunk-size changes it", atLeast(1)),
-		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients may present; may be repeated. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY add one each"),
-		setting(&m.KeepAlive, "timeout-keep-alive", 10*time.Second, "", "shortest time that idle connections stay open", positive),
-		setting(&m.Files.Checkpoint, "checkpoint-path", "", "", "checkpoint of LMCache's own coordinator, which a new cluster starts with. It is never written: the state is in the data directory"),
-		setting(&checkpoints, "checkpoint-interval", 60*time.Second, "", "no effect: every change is on disk before it is answered"),
-		setting(&m.Files.Metadata, "metadata-path", "", "", "quotas and pins of LMCache's own coordinator, which a new cluster starts with. It is never written, either"),
-		setting(&extra, "extra-config", "{}", "", "JSON; disabled_controllers may name FleetEvictionController (no quotas, pins and deletes) and PrefetchManager. There are no Python controllers here to load or configure"),
+		setting(&m.Timeout, "instance-timeout", 30*time.Second, "", "silence after which an MP server expires",
+			positive),
+		setting(&m.CheckInterval, "health-check-interval", 10*time.Second, "",
+			"time between checks for silent MP servers; 0 for none, so that none expires", orOff),
+		setting(&size, "chunk-size", 256, "", "if given: the smallest chunk size that the fleet may agree on. "+
+			"The first engine decides; kvctrld chunk-size changes it", atLeast(1)),
+		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients may present; "+
+			"may be repeated. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY add one each"),
+		setting(&m.KeepAlive, "timeout-keep-alive", 10*time.Second, "",
+			"shortest time that idle connections stay open", positive),
+		setting(&m.Files.Checkpoint, "checkpoint-path", "", "", "checkpoint of LMCache's own coordinator, "+
+			"which a new cluster starts with. It is never written: the state is in the data directory"),
+		setting(&checkpoints, "checkpoint-interval", 60*time.Second, "",
+			"no effect: every change is on disk before it is answered"),
+		setting(&m.Files.Metadata, "metadata-path", "", "", "quotas and pins of LMCache's own coordinator, "+
+			"which a new cluster starts with. It is never written, either"),
+		setting(&extra, "extra-config", "{}", "", "JSON; disabled_controllers may name FleetEvictionController (no "+
+			"quotas, pins and deletes) and PrefetchManager. There are no Python controllers here to load or configure"),
 
-		setting(&m.Eviction.Every, "eviction-check-interval", 5*time.Second, "", "time between looks for tenants that are over their quota; 0 for none, so that nothing is evicted", orOff),
-		setting(&m.Eviction.Ratio, "eviction-ratio", 0.2, "", "how much of such a tenant's keys is evicted at a time, from 0 to 1", between(0.0, 1)),
-		setting(&m.Eviction.Watermark, "trigger-watermark", 1, "", "the part of its quota from which on a tenant is over it, up to 1", share),
-		setting(&m.LeaseShare, "lease-share", 0.5, "", "the part of its quota that a tenant's leases (kvctrld pin --for) may take", share),
-		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "how MP servers hash chunks; builtin: those without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, PYTHONHASHSEED has to be theirs, too"),
-		setting(&m.Blend, "enable-blend-lookup", false, "", "answer MP servers with CacheBlend, which ask for stored chunks anywhere in a prompt. All replicas need it"),
-		setting(&m.BlendStride, "blend-probe-stride", 1, "", "distance of the positions of a prompt where those are looked for; 1 finds all", atLeast(1)),
+		setting(&m.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
+			"time between looks for tenants that are over their quota; 0 for none, so that nothing is evicted", orOff),
+		setting(&m.Eviction.Ratio, "eviction-ratio", 0.2, "",
+			"how much of such a tenant's keys is evicted at a time, from 0 to 1", between(0.0, 1)),
+		setting(&m.Eviction.Watermark, "trigger-watermark", 1, "",
+			"the part of its quota from which on a tenant is over it, up to 1", share),
+		setting(&m.LeaseShare, "lease-share", 0.5, "",
+			"the part of its quota that a tenant's leases (kvctrld pin --for) may take", share),
+		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "how MP servers hash chunks; builtin: those "+
+			"without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, PYTHONHASHSEED has to be theirs, too"),
+		setting(&m.Blend, "enable-blend-lookup", false, "", "answer MP servers with CacheBlend, "+
+			"which ask for stored chunks anywhere in a prompt. All replicas need it"),
+		setting(&m.BlendStride, "blend-probe-stride", 1, "",
+			"distance of the positions of a prompt where those are looked for; 1 finds all", atLeast(1)),
 		setting(&noMetrics, "disable-metrics", false, "", "no effect: /metrics costs nothing unless it is read"),
-		setting(&otlp, "otlp-endpoint", "", "", notYet, func(text string) (string, error) { return "", fmt.Errorf("%q, which is %s", text, notYet) }),
-		setting(&transport, "event-transport", "http", "", "where the events of MP servers come from: http (POST /events) or kafka. The same for every replica, because the leader reads for all", choice("http", "kafka")),
-		setting(&brokers, "kafka-bootstrap-servers", "", "", "some of Kafka's brokers, host:port, with commas; required with event-transport kafka"),
+		setting(&otlp, "otlp-endpoint", "", "", notYet,
+			func(text string) (string, error) { return "", fmt.Errorf("%q, which is %s", text, notYet) }),
+		setting(&transport, "event-transport", "http", "", "where the events of MP servers come from: http (POST "+
+			"/events) or kafka. The same for every replica, because the leader reads for all", choice("http", "kafka")),
+		setting(&brokers, "kafka-bootstrap-servers", "", "",
+			"some of Kafka's brokers, host:port, with commas; required with event-transport kafka"),
 		setting(&topic, "kafka-topic", "lmcache-cache-events", "", "topic that MP servers write to"),
-		setting(&group, "kafka-group-id", "lmcache-coordinator", "", "client id that the brokers see. There is no consumer group: the position is in the replicated log"),
+		setting(&group, "kafka-group-id", "lmcache-coordinator", "",
+			"client id that the brokers see. There is no consumer group: the position is in the replicated log"),
 	}, func(s *settings) {
 		m.Addr = net.JoinHostPort(host, strconv.Itoa(port))
 		if s.given("chunk-size") {
@@ -117,7 +140,8 @@ func mpSettings(c *config) optionGroup {
 			s.fault("hash-algorithm: %w", err)
 		}
 		disable(m, extra, s)
-		for name, path := range map[string]string{"checkpoint-path": m.Files.Checkpoint, "metadata-path": m.Files.Metadata} {
+		paths := map[string]string{"checkpoint-path": m.Files.Checkpoint, "metadata-path": m.Files.Metadata}
+		for name, path := range paths {
 			if path != "" {
 				s.warn("%s is never written: the state is in the data directory (%s) of every replica", name, c.DataDir)
 			}
@@ -135,7 +159,10 @@ const notYet = "not yet available"
 func contentSettings(c *config) optionGroup {
 	m := &c.Coordinator
 	return optionGroup{"token ids", []*option{
-		setting(&m.TokenMemory, "token-memory", 64<<20, "", "bytes for the token ids that MP servers report with their chunks. kv-events-map and CacheBlend need them; those neither stored nor read for longest go first, and 0 keeps none. With kvctrld coordinator --enable-blend-lookup, the default is 2 GiB", need("0 (none) or more", func(n int64) bool { return n >= 0 })),
+		setting(&m.TokenMemory, "token-memory", 64<<20, "", "bytes for the token ids that MP servers report with "+
+			"their chunks. kv-events-map and CacheBlend need them; those neither stored nor read for longest "+
+			"go first, and 0 keeps none. With kvctrld coordinator --enable-blend-lookup, the default is 2 GiB",
+			need("0 (none) or more", func(n int64) bool { return n >= 0 })),
 	}, func(s *settings) {
 		if m.Blend && !s.given("token-memory") {
 			m.TokenMemory = 2 << 30 // a chunk of 256 tokens takes 1 kB, so that the older half alone has a million
@@ -197,7 +224,8 @@ func disable(m *app.Coordinator, text string, s *settings) {
 // LMCache looks for each under two names.
 func apiKeys(files []string, env map[string]string) (keys []string, err error) {
 	either := func(name string) string {
-		return strings.TrimSpace(cmp.Or(env["LMCACHE_"+name], env["LMCACHE_HTTP_"+name])) // a Secret may have a line break
+		// A Secret may have a line break.
+		return strings.TrimSpace(cmp.Or(env["LMCACHE_"+name], env["LMCACHE_HTTP_"+name]))
 	}
 	if file := either("API_KEY_FILE"); file != "" {
 		files = append(slices.Clone(files), file)

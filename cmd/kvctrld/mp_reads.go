@@ -68,7 +68,8 @@ func (r *remote) takesModel() {
 	f, m := r.Flags(), &r.model
 	f.StringVar(&m.Name, "model", "", "MP servers: the model whose chunks are meant (default: all that are stored)")
 	f.StringVar(&m.Salt, "salt", "", "MP servers: the tenant (cache_salt) whose chunks are meant")
-	f.Var(&m.Tags, "tag", "MP servers: a tag that the chunks have, such as lora=5b0c…; may be repeated (default: none, as chunks of the base model)")
+	f.Var(&m.Tags, "tag", "MP servers: a tag that the chunks have, such as lora=5b0c…; "+
+		"may be repeated (default: none, as chunks of the base model)")
 	f.IntVar(&m.World, "ranks", 0, "MP servers: the ranks of the engine (world_size)")
 }
 
@@ -78,7 +79,10 @@ func (r *remote) modelFields() map[string]any {
 	for _, f := range []struct {
 		flag, field string
 		value       any
-	}{{"model", "model_name", m.Name}, {"salt", "cache_salt", m.Salt}, {"tag", "tags", m.Tags}, {"ranks", "world_size", m.World}} {
+	}{
+		{"model", "model_name", m.Name}, {"salt", "cache_salt", m.Salt},
+		{"tag", "tags", m.Tags}, {"ranks", "world_size", m.World},
+	} {
 		if r.Flags().Changed(f.flag) {
 			fields[f.field] = f.value
 		}
@@ -182,7 +186,8 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 	slices.SortStableFunc(hits, func(a, b mpMatch) int { return cmp.Compare(b.Tokens, a.Tokens) })
 	return table(r.Command, func(w io.Writer) {
 		if len(hits) == 0 {
-			row(w, "no MP server holds the beginning of this prompt; kvctrld diagnose with the same --tokens explains why")
+			row(w, "no MP server holds the beginning of this prompt; "+
+				"kvctrld diagnose with the same --tokens explains why")
 			return
 		}
 		row(w, "MP SERVER", "ADDRESS", "TOKENS", "IN L1", "IN L2", "MODEL", "RANKS", "TENANT")
@@ -212,7 +217,8 @@ func (r *remote) diagnoseServers(tokens []int64, instance string) error {
 		row(w)
 		row(w, "MP SERVER", "TOKENS", "MODEL", "RANKS", "TENANT")
 		for _, h := range d.Holders {
-			row(w, cmp.Or(h.Instance, "(shared pool) "+h.Backend), h.Tokens, h.Model+tags(h.Tags.Map()).list(" "), h.World, cmp.Or(h.Salt, "-"))
+			row(w, cmp.Or(h.Instance, "(shared pool) "+h.Backend), h.Tokens,
+				h.Model+tags(h.Tags.Map()).list(" "), h.World, cmp.Or(h.Salt, "-"))
 		}
 	})
 }
@@ -273,7 +279,8 @@ func (r *remote) printServers() error {
 	if err != nil {
 		return err
 	}
-	valued, _ := into[struct{ Instances []api.Worth }](r.get(replica.Servers, "/instances/worth")) // older replicas do not know it
+	// Older replicas do not know this one.
+	valued, _ := into[struct{ Instances []api.Worth }](r.get(replica.Servers, "/instances/worth"))
 	only := map[string]string{}
 	for _, w := range valued.Instances {
 		only[w.ID] = gibibytes(float64(w.Only)/(1<<30)) + " GiB"
@@ -302,7 +309,8 @@ func (r *remote) printServers() error {
 			address := net.JoinHostPort(s.IP, strconv.FormatInt(s.HTTPPort, 10))
 			l1, l2 := used[[2]string{s.ID, "l1"}], used[[2]string{s.ID, "l2"}]
 			cells := []any{
-				s.ID, address, known.heard(s.ID), cmp.Or(l1, "-"), cmp.Or(l2, "-"), cmp.Or(only[s.ID], "-"), known.reports(s.ID),
+				s.ID, address, known.heard(s.ID), cmp.Or(l1, "-"), cmp.Or(l2, "-"),
+				cmp.Or(only[s.ID], "-"), known.reports(s.ID),
 			}
 			if moving {
 				cells = append(cells, copyingFor(s))

@@ -58,8 +58,10 @@ func (l startLine) of(c *config) startLine {
 
 var serveLine = startLine{
 	command: "serve", settings: serveSettings,
-	common:    []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr", "advertise-host", "coordinator-port", "auth-file", "tls-cert", "tls-key"},
-	upstream:  []string{"config", "host", "port", "monitor-ports", "monitor-port", "health-check-interval", "lmcache-worker-timeout"},
+	common: []string{"config", "data-dir", "join", "bootstrap-expect", "peer-addr",
+		"advertise-host", "coordinator-port", "auth-file", "tls-cert", "tls-key"},
+	upstream: []string{"config", "host", "port", "monitor-ports", "monitor-port",
+		"health-check-interval", "lmcache-worker-timeout"},
 	variables: []string{"LMCACHE_CONTROLLER_", "KVCTRL_"},
 	files:     []string{"KVCTRL_CONFIG", "LMCACHE_CONTROLLER_CONFIG_FILE"},
 }.of(new(config))
@@ -91,14 +93,25 @@ func engineSettings(c *config) optionGroup {
 	var ports string
 	var oldPort, coordinatorPort int
 	return optionGroup{"engines", []*option{
-		setting(&c.Host, "host", "0.0.0.0", "controller_host", "address that REST and the worker sockets listen on", listenHost),
+		setting(&c.Host, "host", "0.0.0.0", "controller_host", "address that REST and the worker sockets listen on",
+			listenHost),
 		setting(&c.Port, "port", 9000, "controller_port", "REST port", portNumber),
-		setting(&ports, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`, "controller_monitor_ports", "worker ports as JSON; without a heartbeat port, workers are not asked to send heartbeats"),
-		setting(&oldPort, "monitor-port", defaultOldPort, "", "port for engines before LMCache 0.3.12; 0 for none, which is also the default when monitor-ports is set", portNumber),
-		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval", "time between checks for silent workers; -1 for none, so that no worker expires. Only those expire that used to send heartbeats, or have a P2P port and answer at none of their ports", need("-1 (off) or at least 1s", func(d time.Duration) bool { return d >= time.Second })),
-		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout", "silence after which a check expires a worker", atLeast(time.Second)),
-		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host", "host that workers are told to send heartbeats to, or host:port; set it behind a proxy or a Kubernetes Service (default: host, or this machine's address on the route to the internet)", heartbeatHost),
-		setting(&coordinatorPort, "coordinator-port", 0, "", "port for LMCache's MP servers, as kvctrld coordinator has it (9300); 0 for none", portNumber),
+		setting(&ports, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`, "controller_monitor_ports",
+			"worker ports as JSON; without a heartbeat port, workers are not asked to send heartbeats"),
+		setting(&oldPort, "monitor-port", defaultOldPort, "",
+			"port for engines before LMCache 0.3.12; 0 for none, which is also the default when monitor-ports is set",
+			portNumber),
+		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval",
+			"time between checks for silent workers; -1 for none, so that no worker expires. "+
+				"Only those expire that used to send heartbeats, or have a P2P port and answer at none of their ports",
+			need("-1 (off) or at least 1s", func(d time.Duration) bool { return d >= time.Second })),
+		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
+			"silence after which a check expires a worker", atLeast(time.Second)),
+		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
+			"host that workers are told to send heartbeats to, or host:port; set it behind a proxy or a Kubernetes "+
+				"Service (default: host, or this machine's address on the route to the internet)", heartbeatHost),
+		setting(&coordinatorPort, "coordinator-port", 0, "",
+			"port for LMCache's MP servers, as kvctrld coordinator has it (9300); 0 for none", portNumber),
 	}, func(s *settings) {
 		if s.given("monitor-ports") && !s.given("monitor-port") {
 			oldPort = 0 // if the command line names the ports, no other port is opened
@@ -129,19 +142,34 @@ func engineSettings(c *config) optionGroup {
 // clusterSettings say which replicas there are, and what each keeps.
 func clusterSettings(c *config) optionGroup {
 	return optionGroup{"replicas", []*option{
-		setting(&c.NodeID, "node-id", "", "", "this replica's identity, independent of its address (default: generated on the first start and kept in the data directory)"),
+		setting(&c.NodeID, "node-id", "", "", "this replica's identity, independent of its address (default: "+
+			"generated on the first start and kept in the data directory)"),
 		setting(&c.DataDir, "data-dir", "kvctrl-data", "", "directory for the log, snapshots and node id"),
-		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "", "address that this replica listens on for other replicas", hostPort),
-		setting(&c.PeerAdvertise, "peer-advertise", "", "", "address that other replicas dial (default: peer-addr)", hostPort),
-		setting(&c.AdvertiseURL, "advertise-url", "", "", "this replica's REST URL as others reach it (default: from host and port)", restURL),
-		setting(&c.Join, "join", nil, "", "REST URLs of the replicas whose cluster to join, comma separated; every node can have the same list, which may include the node itself", each(restURL)),
-		setting(&c.JoinCA, "join-ca", "", "", "file of the CA that signs the REST certificates of the replicas in join, if it is none of the system's and not tls-ca; clients need no certificate from it"),
-		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "with join: form a new cluster once so many empty replicas see each other; 0 to never form one and wait to be added", between(0, maxReplicas)),
-		setting(&c.NoVote, "no-vote", false, "", "with join: join as a permanent copy, for use next to a router: it answers lookups but never votes or leads"),
-		setting(&c.LogStore, "log-store", "bolt", "", "storage engine of the log: bolt, or wal, which is faster and which its makers call experimental", choice("bolt", "wal")),
-		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "", "newest data format that this replica lets the cluster write; hold it at the old level during an upgrade to keep the way back to the old release open", between(registry.Level1, registry.NewestLevel)),
-		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "bytes of log after which a snapshot is taken, however few the entries; but never for less than half a snapshot", atLeast[int64](1<<20)),
-		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "", "1 to 10, the same at all replicas: how many times half a second the leader may be silent before another one takes over. Raise it where machines stall or are far apart", between(1.0, 10.0)),
+		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "",
+			"address that this replica listens on for other replicas", hostPort),
+		setting(&c.PeerAdvertise, "peer-advertise", "", "", "address that other replicas dial (default: peer-addr)",
+			hostPort),
+		setting(&c.AdvertiseURL, "advertise-url", "", "",
+			"this replica's REST URL as others reach it (default: from host and port)", restURL),
+		setting(&c.Join, "join", nil, "", "REST URLs of the replicas whose cluster to join, comma separated; "+
+			"every node can have the same list, which may include the node itself", each(restURL)),
+		setting(&c.JoinCA, "join-ca", "", "", "file of the CA that signs the REST certificates of the replicas "+
+			"in join, if it is none of the system's and not tls-ca; clients need no certificate from it"),
+		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "with join: form a new cluster once so many empty "+
+			"replicas see each other; 0 to never form one and wait to be added", between(0, maxReplicas)),
+		setting(&c.NoVote, "no-vote", false, "", "with join: join as a permanent copy, for use next to a router: "+
+			"it answers lookups but never votes or leads"),
+		setting(&c.LogStore, "log-store", "bolt", "",
+			"storage engine of the log: bolt, or wal, which is faster and which its makers call experimental",
+			choice("bolt", "wal")),
+		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "",
+			"newest data format that this replica lets the cluster write; hold it at the old level during an "+
+				"upgrade to keep the way back to the old release open", between(registry.Level1, registry.NewestLevel)),
+		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "bytes of log after which a snapshot is "+
+			"taken, however few the entries; but never for less than half a snapshot", atLeast[int64](1<<20)),
+		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "",
+			"1 to 10, the same at all replicas: how many times half a second the leader may be silent before "+
+				"another one takes over. Raise it where machines stall or are far apart", between(1.0, 10.0)),
 	}, func(s *settings) {
 		if strings.HasPrefix(c.DataDir, "~") || strings.ContainsAny(c.DataDir, "$:") { // no shell has replaced them
 			s.warn("data-dir is taken as it is written: %q", c.DataDir)
@@ -152,7 +180,8 @@ func clusterSettings(c *config) optionGroup {
 			}
 		}
 		here := func(url string) bool { return loopback.Is(hostOfURL(url)) }
-		if at := cmp.Or(c.PeerAdvertise, c.PeerAddr); here("http://"+at) && len(c.Join) > 0 && !slices.ContainsFunc(c.Join, here) {
+		at := cmp.Or(c.PeerAdvertise, c.PeerAddr)
+		if here("http://"+at) && len(c.Join) > 0 && !slices.ContainsFunc(c.Join, here) {
 			s.warn("only replicas on this machine reach %s: for others, set peer-addr to this machine's address", at)
 		}
 		if hostOfURL(c.AdvertiseURL) == "" {
@@ -168,12 +197,16 @@ func promptSettings(c *config) optionGroup {
 	var size int
 	var more []string
 	return optionGroup{"prompts", []*option{
-		setting(&c.Hash, "hash", "auto", "", "chunk-hash profile for lookups: auto, or a name such as builtin@0 or sha256_cbor@seed=0", hashProfile),
+		setting(&c.Hash, "hash", "auto", "",
+			"chunk-hash profile for lookups: auto, or a name such as builtin@0 or sha256_cbor@seed=0", hashProfile),
 		setting(&size, "chunk-size", 256, "", "tokens per chunk, as in the engines' chunk_size"),
-		setting(&more, "chunk-sizes", nil, "", "further chunk sizes for hash=auto to try, comma separated; each makes misses slower"),
-		setting(&c.HashSeeds, "hash-seeds", nil, "", "further PYTHONHASHSEED values for hash=auto to try, comma separated; the one in kvctrld's own environment is always tried"),
+		setting(&more, "chunk-sizes", nil, "",
+			"further chunk sizes for hash=auto to try, comma separated; each makes misses slower"),
+		setting(&c.HashSeeds, "hash-seeds", nil, "", "further PYTHONHASHSEED values for hash=auto to try, "+
+			"comma separated; the one in kvctrld's own environment is always tried"),
 	}, func(s *settings) {
-		if seed := unquoted(s.environ["PYTHONHASHSEED"]); seed != "" { // if it is that of the engines, no setting is needed
+		// If our own seed is that of the engines, no setting is needed.
+		if seed := unquoted(s.environ["PYTHONHASHSEED"]); seed != "" {
 			c.HashSeeds = append([]string{seed}, c.HashSeeds...)
 		}
 		c.ChunkSizes = []int{size}
@@ -194,17 +227,25 @@ func promptSettings(c *config) optionGroup {
 // commandSettings are about what engines are asked to do.
 func commandSettings(c *config) optionGroup {
 	return optionGroup{about: "syncs", options: []*option{
-		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold", "a worker may store again once its full sync is complete; failing that, after 30s if this share of the workers syncing with it are done, and after 60s regardless", need("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
-		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s", "time after which an unfinished full sync is abandoned", atLeast(time.Second)),
-		setting(&c.MaxSyncs, "max-syncs", 4, "", "most workers that are asked for a full sync at the same time", atLeast(1)),
-		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "", "longest wait for a worker to answer a command", between(10*time.Millisecond, 24*time.Hour)),
+		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
+			"a worker may store again once its full sync is complete; "+
+				"failing that, after 30s if this share of the workers syncing with it are done, "+
+				"and after 60s regardless",
+			need("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
+		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s",
+			"time after which an unfinished full sync is abandoned", atLeast(time.Second)),
+		setting(&c.MaxSyncs, "max-syncs", 4, "", "most workers that are asked for a full sync at the same time",
+			atLeast(1)),
+		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "",
+			"longest wait for a worker to answer a command", between(10*time.Millisecond, 24*time.Hour)),
 	}}
 }
 
 func processSettings(c *config) optionGroup {
 	return optionGroup{about: "process", options: []*option{
 		setting(&c.MaxBody, "max-body", 32<<20, "", "largest REST request body in bytes", atLeast[int64](1024)),
-		setting(&c.LogLevel, "log-level", "info", "", "least severe lines of the log: trace, debug, info, warn or error", logLevel),
+		setting(&c.LogLevel, "log-level", "info", "",
+			"least severe lines of the log: trace, debug, info, warn or error", logLevel),
 		setting(&c.LogFormat, "log-format", "text", "", "form of the log: text or json", choice("text", "json")),
 	}}
 }
@@ -214,7 +255,8 @@ func tlsSettings(c *config) optionGroup {
 		setting(&c.TLSCert, "tls-cert", "", "", "certificate file for REST, which then uses TLS"),
 		setting(&c.TLSKey, "tls-key", "", "", "private key file for tls-cert"),
 		setting(&c.TLSCA, "tls-ca", "", "", "CA file; clients must present a certificate signed by this CA"),
-		setting(&c.PeerTLS.Cert, "peer-tls-cert", "", "", "certificate file; enables mutual TLS between replicas, together with peer-tls-key and peer-tls-ca"),
+		setting(&c.PeerTLS.Cert, "peer-tls-cert", "", "",
+			"certificate file; enables mutual TLS between replicas, together with peer-tls-key and peer-tls-ca"),
 		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for peer-tls-cert"),
 		setting(&c.PeerTLS.CA, "peer-tls-ca", "", "", "file of the CA that signs the replicas' certificates"),
 	}, func(s *settings) {
@@ -224,8 +266,10 @@ func tlsSettings(c *config) optionGroup {
 		if c.TLSCA != "" && c.TLSCert == "" {
 			s.fault("tls-ca is %q without tls-cert", c.TLSCA)
 		}
-		if peer := []string{c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}; slices.Contains(peer, "") && strings.Join(peer, "") != "" {
-			s.fault("peer-tls-cert, peer-tls-key and peer-tls-ca go together: %q, %q, %q", c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA)
+		peer := []string{c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}
+		if slices.Contains(peer, "") && strings.Join(peer, "") != "" {
+			s.fault("peer-tls-cert, peer-tls-key and peer-tls-ca go together: %q, %q, %q",
+				c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA)
 		}
 	}}
 }
@@ -297,7 +341,8 @@ func (c *config) setPorts(ports string, old int) error {
 		port, isNumber := wholeNumber(text)
 		switch {
 		case !ok:
-			return fmt.Errorf(`monitor-ports is %q, want JSON such as {"pull":8300,"reply":8400,"heartbeat":8082}`, ports)
+			return fmt.Errorf(`monitor-ports is %q, want JSON such as {"pull":8300,"reply":8400,"heartbeat":8082}`,
+				ports)
 		case !oneOf(name, "pull", "reply", "heartbeat"):
 			return fmt.Errorf("monitor-ports names %q, want pull, reply and heartbeat", name)
 		case !isNumber && !oneOf(strings.ToLower(text), "null", "none"):
@@ -324,12 +369,16 @@ func (c *config) setPorts(ports string, old int) error {
 func routerSettings(c *config) optionGroup {
 	r := &c.Routers
 	return optionGroup{"routers", []*option{
-		setting(&r.Connect, "kv-events-connect", nil, "", "routers that wait for KV events, as llm-d does: tcp://host:port, comma separated. They learn what MP servers hold near their pods; needs kv-events-map"),
-		setting(&r.Map, "kv-events-map", "", "", "YAML file with the pods that each MP server or engine serves, as routers address them, or with where to find them in Kubernetes; it is read again when it changes"),
-		setting(&r.Engines, "vllm-events", "", "", "YAML file with the vLLM engines whose own KV events are read, so that routers also learn what is on their GPUs; it is read again when it changes"),
+		setting(&r.Connect, "kv-events-connect", nil, "", "routers that wait for KV events, as llm-d does: "+
+			"tcp://host:port, comma separated. They learn what MP servers hold near their pods; needs kv-events-map"),
+		setting(&r.Map, "kv-events-map", "", "", "YAML file with the pods that each MP server or engine serves, "+
+			"as routers address them, or with where to find them in Kubernetes; it is read again when it changes"),
+		setting(&r.Engines, "vllm-events", "", "", "YAML file with the vLLM engines whose own KV events are read, "+
+			"so that routers also learn what is on their GPUs; it is read again when it changes"),
 	}, func(s *settings) {
 		if len(r.Connect) > 0 && r.Map == "" {
-			s.fault("kv-events-connect is %s without kv-events-map: routers know pods, not servers", strings.Join(r.Connect, ","))
+			s.fault("kv-events-connect is %s without kv-events-map: routers know pods, not servers",
+				strings.Join(r.Connect, ","))
 		}
 	}}
 }
@@ -338,10 +387,17 @@ func routerSettings(c *config) optionGroup {
 func accessSettings(c *config) optionGroup {
 	a := &c.Access
 	return optionGroup{about: "access", options: []*option{
-		setting(&a.AuthFile, "auth-file", "", "", "YAML file with the tokens of clients and their roles: read, operate or admin; read again when it changes. Without it, and without API keys, everybody who reaches a REST port may do everything"),
-		setting(&c.TokenFile, "token-file", "", "", "file with this replica's own token, which it shows to the replicas in join; the role read is enough. KVCTRL_TOKEN has the token itself"),
-		setting(&a.Changes, "changes-per-second", 0, "", "how many commands, quotas, pins and deletes a second one client may send; 0 for no limit. A client is a token, or else an address", need("0 or more", func(v float64) bool { return v >= 0 })),
-		setting(&a.PageNames, "page-names", nil, "", "further names under which people open the page, such as a proxy's, comma separated. Without tokens, it changes nothing under names that have a dot and are neither here nor in join, advertise-url or advertise-host", each(hostOf)),
+		setting(&a.AuthFile, "auth-file", "", "",
+			"YAML file with the tokens of clients and their roles: read, operate or admin; read again when it "+
+				"changes. Without it, and without API keys, everybody who reaches a REST port may do everything"),
+		setting(&c.TokenFile, "token-file", "", "", "file with this replica's own token, "+
+			"which it shows to the replicas in join; the role read is enough. KVCTRL_TOKEN has the token itself"),
+		setting(&a.Changes, "changes-per-second", 0, "",
+			"how many commands, quotas, pins and deletes a second one client may send; 0 for no limit. "+
+				"A client is a token, or else an address", need("0 or more", func(v float64) bool { return v >= 0 })),
+		setting(&a.PageNames, "page-names", nil, "", "further names under which people open the page, "+
+			"such as a proxy's, comma separated. Without tokens, it changes nothing under names that have "+
+			"a dot and are neither here nor in join, advertise-url or advertise-host", each(hostOf)),
 	}}
 }
 
@@ -362,8 +418,12 @@ func (c config) pageNames() []string {
 func backupSettings(c *config) optionGroup {
 	b := &c.Backup
 	return optionGroup{about: "backups", options: []*option{
-		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups of this replica's state. Replicas may share one: each writes and deletes its own files there, and never deletes those of another cluster"),
-		setting(&b.Every, "backup-every", time.Hour, "", "with backup-dir: time between two backups", atLeast(time.Second)),
-		setting(&b.Keep, "backup-keep", 24, "", "with backup-dir: how many to keep beside the newest; the oldest are deleted when the next one is due", atLeast(1)),
+		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups of this replica's state. Replicas "+
+			"may share one: each writes and deletes its own files there, and never deletes those of another cluster"),
+		setting(&b.Every, "backup-every", time.Hour, "", "with backup-dir: time between two backups",
+			atLeast(time.Second)),
+		setting(&b.Keep, "backup-keep", 24, "",
+			"with backup-dir: how many to keep beside the newest; the oldest are deleted when the next one is due",
+			atLeast(1)),
 	}}
 }

@@ -50,10 +50,14 @@ type textArgs struct {
 
 func (a *textArgs) flags(r *remote) {
 	f := r.Flags()
-	f.StringVar(&a.text, "text", "", "the prompt as text, @FILE, or - for standard input; needs --tokenizer or --tokenize-url")
-	f.StringVar(&a.tokenizer, "tokenizer", "", "the model's tokenizer.json, or its folder, used to tokenize --text (byte-level BPE only, as in Llama 3 and Qwen)")
-	f.StringVar(&a.tokenizeURL, "tokenize-url", "", "a vLLM server, such as http://vllm-0:8000, whose POST /tokenize tokenizes --text")
-	f.BoolVar(&a.bare, "no-special-tokens", false, "do not add special tokens to --text, because the chat template has already done so")
+	f.StringVar(&a.text, "text", "",
+		"the prompt as text, @FILE, or - for standard input; needs --tokenizer or --tokenize-url")
+	f.StringVar(&a.tokenizer, "tokenizer", "", "the model's tokenizer.json, or its folder, "+
+		"used to tokenize --text (byte-level BPE only, as in Llama 3 and Qwen)")
+	f.StringVar(&a.tokenizeURL, "tokenize-url", "",
+		"a vLLM server, such as http://vllm-0:8000, whose POST /tokenize tokenizes --text")
+	f.BoolVar(&a.bare, "no-special-tokens", false,
+		"do not add special tokens to --text, because the chat template has already done so")
 	r.MarkFlagsMutuallyExclusive("tokens", "text")
 	r.MarkFlagsMutuallyExclusive("tokens", "no-special-tokens")
 	r.MarkFlagsOneRequired("tokens", "text")
@@ -63,7 +67,8 @@ func (a *textArgs) flags(r *remote) {
 // read returns the prompt's token ids, whether they are given themselves or as text.
 func (a *textArgs) read(r *remote) ([]int64, error) {
 	if asText := r.Flags().Changed("text"); asText != (a.tokenizer != "" || a.tokenizeURL != "") {
-		return nil, misuse("--text needs --tokenizer FILE or --tokenize-url URL, and these need --text: engines hash token ids")
+		return nil, misuse("--text needs --tokenizer FILE or --tokenize-url URL, and these need --text: " +
+			"engines hash token ids")
 	} else if !asText {
 		return readTokens(r.prompt, r.InOrStdin())
 	}
@@ -72,7 +77,8 @@ func (a *textArgs) read(r *remote) ([]int64, error) {
 		return nil, misuse("text: %w", err)
 	}
 	if _, noFile := os.Stat(a.text); noFile == nil {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: the prompt is the text %q; to read the file, write @%s\n", a.text, a.text)
+		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: the prompt is the text %q; to read the file, write @%s\n",
+			a.text, a.text)
 	}
 	ask, tokens, err := askFor(text)
 	if err != nil || tokens != nil {
@@ -86,7 +92,8 @@ func (a *textArgs) read(r *remote) ([]int64, error) {
 	}
 	text, isText := ask["prompt"].(string)
 	if !isText {
-		return nil, misuse("text: this is a chat, and only a server knows the model's chat template: use --tokenize-url")
+		return nil, misuse("text: this is a chat, and only a server knows the model's chat template: " +
+			"use --tokenize-url")
 	}
 	return a.encode(text, ask["add_special_tokens"] == false)
 }
@@ -104,7 +111,8 @@ func (a *textArgs) encode(text string, bare bool) ([]int64, error) {
 	defer f.Close()
 	t, err := tokenizer.Load(decoded(f))
 	if err != nil {
-		return nil, misuse("--tokenizer %s: %w; ask an engine instead: --tokenize-url http://HOST:8000, or POST its /tokenize and give --tokens", a.tokenizer, err)
+		return nil, misuse("--tokenizer %s: %w; ask an engine instead: "+
+			"--tokenize-url http://HOST:8000, or POST its /tokenize and give --tokens", a.tokenizer, err)
 	}
 	if bare {
 		return t.EncodeBare(text), nil
@@ -122,11 +130,13 @@ func (a *textArgs) tokenize(r *remote, ask map[string]any) ([]int64, error) {
 	server := client{http: http.DefaultClient, patience: cmp.Or(r.timeout, math.MaxInt64)}
 	answer, err := server.send(r.Context(), base, request{method: http.MethodPost, path: "/tokenize", body: ask})
 	if err != nil {
-		return nil, fmt.Errorf("token ids from %s/tokenize: %w; give them with --tokens, or name another server", base, err)
+		return nil, fmt.Errorf("token ids from %s/tokenize: %w; give them with --tokens, or name another server",
+			base, err)
 	}
 	got, err := into[struct{ Tokens *[]int64 }](answer, nil)
 	if err != nil || got.Tokens == nil {
-		return nil, fmt.Errorf("token ids from %s/tokenize: the answer has no list of tokens: is it a vLLM server?", base)
+		return nil, fmt.Errorf("token ids from %s/tokenize: the answer has no list of tokens: is it a vLLM server?",
+			base)
 	}
 	return *got.Tokens, nil
 }
@@ -179,4 +189,5 @@ var chatFields = []string{
 	"messages", "tools", "chat_template", "chat_template_kwargs", "add_generation_prompt", "continue_final_message",
 }
 
-var errNoOnePrompt = misuse("text: this is the body of a request, but not of one with one prompt: want a text or a list of token ids as its prompt, or a chat with its messages")
+var errNoOnePrompt = misuse("text: this is the body of a request, but not of one with one prompt: " +
+	"want a text or a list of token ids as its prompt, or a chat with its messages")

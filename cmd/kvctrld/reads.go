@@ -29,22 +29,24 @@ func newReads() []*remote {
 	return []*remote{
 		newLookup(), newDiagnose(), newEvents(),
 
-		newRemote("instances", "list engines and MP servers: what they hold, who is silent, who lost events", func(r *remote, _ []string) error {
-			return r.both(r.printEngines, r.printServers)
-		}),
+		newRemote("instances", "list engines and MP servers: what they hold, who is silent, who lost events",
+			func(r *remote, _ []string) error {
+				return r.both(r.printEngines, r.printServers)
+			}),
 
-		verb("health INSTANCE", "ask every worker of an instance to check itself", func(r *remote, args []string) ([]byte, error) {
-			answer, err := r.ask(replica.Engines, "/health", map[string]any{"instance_id": args[0]})
-			if v, err := into[codes](answer, err); err != nil || len(v.Codes) > 0 || r.json {
-				return answer, err
-			}
-			return nil, fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0])
-		}, func(w io.Writer, v codes) {
-			row(w, "WORKER", "CODE")
-			for _, k := range slices.Sorted(maps.Keys(v.Codes)) {
-				row(w, k, map[bool]any{true: "0 (ok)", false: v.Codes[k]}[v.Codes[k] == 0])
-			}
-		}),
+		verb("health INSTANCE", "ask every worker of an instance to check itself",
+			func(r *remote, args []string) ([]byte, error) {
+				answer, err := r.ask(replica.Engines, "/health", map[string]any{"instance_id": args[0]})
+				if v, err := into[codes](answer, err); err != nil || len(v.Codes) > 0 || r.json {
+					return answer, err
+				}
+				return nil, fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0])
+			}, func(w io.Writer, v codes) {
+				row(w, "WORKER", "CODE")
+				for _, k := range slices.Sorted(maps.Keys(v.Codes)) {
+					row(w, k, map[bool]any{true: "0 (ok)", false: v.Codes[k]}[v.Codes[k] == 0])
+				}
+			}),
 
 		verb("check-finish EVENT", "show the status of a command", func(r *remote, args []string) ([]byte, error) {
 			return r.ask(replica.Engines, "/check_finish", map[string]any{"event_id": args[0]})
@@ -66,7 +68,8 @@ func newReads() []*remote {
 				if x.Unregistered {
 					address = "-"
 				}
-				row(w, x.Instance, x.Worker, address+standing(x.Unregistered, x.Rival), peer, clock(int64(x.Registered)), x.Keys)
+				row(w, x.Instance, x.Worker, address+standing(x.Unregistered, x.Rival),
+					peer, clock(int64(x.Registered)), x.Keys)
 			}
 		}),
 	}
@@ -74,14 +77,15 @@ func newReads() []*remote {
 
 func newLookup() *remote {
 	var instance string
-	r := newRemote("lookup --tokens 1,2,3 | 0..1023 | @FILE | -", "show which engines and MP servers hold the beginning of a prompt", func(r *remote, _ []string) error {
-		tokens, err := readTokens(r.prompt, r.InOrStdin())
-		if err != nil {
-			return err
-		}
-		return r.both(func() error { return r.lookupEngines(tokens, instance) },
-			func() error { return r.lookupServers(tokens, instance) })
-	})
+	r := newRemote("lookup --tokens 1,2,3 | 0..1023 | @FILE | -",
+		"show which engines and MP servers hold the beginning of a prompt", func(r *remote, _ []string) error {
+			tokens, err := readTokens(r.prompt, r.InOrStdin())
+			if err != nil {
+				return err
+			}
+			return r.both(func() error { return r.lookupEngines(tokens, instance) },
+				func() error { return r.lookupServers(tokens, instance) })
+		})
 	r.SuggestFor = []string{"find", "get", "query"}
 	f := r.Flags()
 	f.StringVar(&instance, "instance", "", "look at this instance only")
@@ -192,18 +196,21 @@ func (r *remote) printEngines() error {
 
 func newEvents() *remote {
 	var status string
-	r := newRemote("events [EVENT]", "list commands and their outcomes, newest first; or show one, with each worker", func(r *remote, args []string) error {
-		if len(args) == 1 {
-			answer, err := r.get("", "/events/"+url.PathEscape(args[0]))
-			return show(r, answer, err, printEvent)
-		}
-		status = strings.ReplaceAll(status, "-", "_")
-		answer, err := r.get("", "/events"+r.query("kind", "status", "limit"))
-		return show(r, answer, err, printEvents)
-	})
+	r := newRemote("events [EVENT]", "list commands and their outcomes, newest first; or show one, with each worker",
+		func(r *remote, args []string) error {
+			if len(args) == 1 {
+				answer, err := r.get("", "/events/"+url.PathEscape(args[0]))
+				return show(r, answer, err, printEvent)
+			}
+			status = strings.ReplaceAll(status, "-", "_")
+			answer, err := r.get("", "/events"+r.query("kind", "status", "limit"))
+			return show(r, answer, err, printEvents)
+		})
 	f := r.Flags()
-	f.String("kind", "", "list only this kind: clear, pin, compress, decompress or move; of MP servers: delete, prefetch, move, evict, drain or warm")
-	f.StringVar(&status, "status", "", "list only this status: pending, running, done, partial, failed, timed_out or interrupted")
+	f.String("kind", "", "list only this kind: clear, pin, compress, decompress or move; "+
+		"of MP servers: delete, prefetch, move, evict, drain or warm")
+	f.StringVar(&status, "status", "",
+		"list only this status: pending, running, done, partial, failed, timed_out or interrupted")
 	f.Int("limit", 100, "most commands to list, up to 1000")
 	return r
 }
@@ -263,7 +270,8 @@ func took(e replica.Event) string {
 func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
 	row(w, "CREATED", "EVENT", "COMMAND", "ON", "STATUS", "CONFIRMED", "AMOUNT", "TOOK", "DETAIL")
 	for _, e := range v.Events {
-		row(w, clock(int64(e.Created)), e.ID, e.Kind, actsOn(e), e.Status, cmp.Or(e.Confirmed, "-"), amount(e, e.NumTokens), took(e), detail(e))
+		row(w, clock(int64(e.Created)), e.ID, e.Kind, actsOn(e), e.Status, cmp.Or(e.Confirmed, "-"),
+			amount(e, e.NumTokens), took(e), detail(e))
 	}
 }
 
@@ -296,16 +304,17 @@ func printEvent(w io.Writer, v copied) {
 func newDiagnose() *remote {
 	var text textArgs
 	var instance string
-	r := newRemote("diagnose --tokens 1,2,3 | 0..1023 | @FILE | -", "explain the result of a lookup, and what to do about a miss", func(r *remote, _ []string) error {
-		tokens, err := text.read(r)
-		if err != nil {
-			return err
-		}
-		return r.both(func() error {
-			answer, err := r.askEngines("/diagnose", tokens, instance)
-			return show(r, answer, err, printDiagnosis)
-		}, func() error { return r.diagnoseServers(tokens, instance) })
-	})
+	r := newRemote("diagnose --tokens 1,2,3 | 0..1023 | @FILE | -",
+		"explain the result of a lookup, and what to do about a miss", func(r *remote, _ []string) error {
+			tokens, err := text.read(r)
+			if err != nil {
+				return err
+			}
+			return r.both(func() error {
+				answer, err := r.askEngines("/diagnose", tokens, instance)
+				return show(r, answer, err, printDiagnosis)
+			}, func() error { return r.diagnoseServers(tokens, instance) })
+		})
 	r.Long = `Explains the result of a lookup: the likely reasons for a miss and what to do about them,
 most likely first, what each hash profile finds, and who holds the prompt's chunks.
 

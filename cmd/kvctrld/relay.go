@@ -25,8 +25,10 @@ func newRelay() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "relay --coordinator URL[,URL...]",
 		Short: "run next to an MP server, so that no event is lost while replicas are away",
-		Long: "Runs until SIGTERM or SIGINT next to an MP server of LMCache, whose coordinator URL is http://127.0.0.1:9300 then.\n" +
-			"Events are on disk before they are answered, and delivered in order to any replica that takes them. All other\n" +
+		Long: "Runs until SIGTERM or SIGINT next to an MP server of LMCache, " +
+			"whose coordinator URL is http://127.0.0.1:9300 then.\n" +
+			"Events are on disk before they are answered, and delivered in order to any replica that takes them. " +
+			"All other\n" +
 			"requests are passed on to a replica that answers.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
@@ -34,7 +36,8 @@ func newRelay() *cobra.Command {
 				return configError(fmt.Errorf("coordinator: %w", err))
 			}
 			if !oneOf(logLevel, "trace", "debug", "info", "warn", "error") || !oneOf(logFormat, "text", "json") {
-				return configError(fmt.Errorf("log-level is %q and log-format %q, want trace, debug, info, warn or error, and text or json", logLevel, logFormat))
+				return configError(fmt.Errorf("log-level is %q and log-format %q, want trace, debug, "+
+					"info, warn or error, and text or json", logLevel, logFormat))
 			}
 			keys, err := apiKeys(keyFiles, environment(os.Environ()))
 			if err != nil {
@@ -54,7 +57,8 @@ func newRelay() *cobra.Command {
 			if err := r.Open(); err != nil {
 				return relayExit(err)
 			}
-			o.Logger.Info("relaying", "listen", r.Addr(), "coordinator", strings.Join(o.Replicas, ","), "data", o.DataDir)
+			o.Logger.Info("relaying", "listen", r.Addr(),
+				"coordinator", strings.Join(o.Replicas, ","), "data", o.DataDir)
 			return relayExit(r.Serve(ctx))
 		},
 	}
@@ -64,8 +68,10 @@ func newRelay() *cobra.Command {
 	must(cmd.MarkFlagRequired("coordinator"))
 	f.StringVar(&o.Addr, "listen", "127.0.0.1:9300", "address to listen on; nothing there asks for a key")
 	f.StringVar(&o.DataDir, "data-dir", "kvctrl-relay", "directory for events that are not delivered yet")
-	f.Int64Var(&o.MaxBytes, "max-bytes", relay.DefaultMaxBytes, "most bytes that may wait there, compressed; further events are refused, which MP servers count")
-	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key to deliver events with, until the MP server has shown its own. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY work, too")
+	f.Int64Var(&o.MaxBytes, "max-bytes", relay.DefaultMaxBytes,
+		"most bytes that may wait there, compressed; further events are refused, which MP servers count")
+	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key to deliver events with, "+
+		"until the MP server has shown its own. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY work, too")
 	security.flags(f)
 	f.StringVar(&logLevel, "log-level", "info", "trace, debug, info, warn or error")
 	f.StringVar(&logFormat, "log-format", "text", "text or json")

@@ -44,13 +44,15 @@ type remote struct {
 // newRemote returns a command that asks a cluster, with the flags that all of them share.
 func newRemote(use, short string, run func(r *remote, args []string) error) *remote {
 	r := &remote{}
-	r.Command = &cobra.Command{Use: use, Short: short, RunE: func(_ *cobra.Command, args []string) error { return run(r, args) }}
+	r.Command = &cobra.Command{Use: use, Short: short,
+		RunE: func(_ *cobra.Command, args []string) error { return run(r, args) }}
 	f := r.Flags()
 	f.StringVar(&r.addr, "addr", cmp.Or(os.Getenv("KVCTRL_ADDR"), defaultAddrs),
 		"REST addresses of replicas, comma separated, with either port; all are asked at once who leads (KVCTRL_ADDR)")
 	f.DurationVar(&r.timeout, "timeout", 60*time.Second, "longest wait for an answer")
 	r.tls.flags(f)
-	f.StringVar(&r.tokenFile, "token-file", "", "file with the token to show, for replicas that set auth-file (KVCTRL_TOKEN has the token itself)")
+	f.StringVar(&r.tokenFile, "token-file", "",
+		"file with the token to show, for replicas that set auth-file (KVCTRL_TOKEN has the token itself)")
 	f.BoolVar(&r.json, "json", false, "print the raw response body")
 	return r
 }
@@ -59,7 +61,8 @@ func newRemote(use, short string, run func(r *remote, args []string) error) *rem
 const defaultAddrs = "http://127.0.0.1:9000,http://127.0.0.1:9300"
 
 // verb returns a command that is one request, and prints the answer.
-func verb[T any](use, short string, send func(r *remote, args []string) ([]byte, error), print func(w io.Writer, v T)) *remote {
+func verb[T any](use, short string, send func(r *remote, args []string) ([]byte, error),
+	print func(w io.Writer, v T)) *remote {
 	return newRemote(use, short, func(r *remote, args []string) error {
 		answer, err := send(r, args)
 		return show(r, answer, err, print)
@@ -87,7 +90,8 @@ func (r *remote) takesPrompt() {
 		}
 		return pflag.NormalizedName(name)
 	})
-	r.Flags().StringVar(&r.prompt, "tokens", "", "the prompt's token ids: 1,2,3 or 0..1023, @FILE, or - for standard input")
+	r.Flags().StringVar(&r.prompt, "tokens", "",
+		"the prompt's token ids: 1,2,3 or 0..1023, @FILE, or - for standard input")
 }
 
 // query returns the parameters of a request that some flags set. The server checks them.
@@ -103,7 +107,8 @@ func (r *remote) query(flags ...string) string {
 
 // asks adds --yes to a command that destroys something.
 func (r *remote) asks() *remote {
-	r.Flags().BoolVarP(&r.yes, "yes", "y", false, "do it without asking; where standard input or output is no terminal, nothing is asked")
+	r.Flags().BoolVarP(&r.yes, "yes", "y", false,
+		"do it without asking; where standard input or output is no terminal, nothing is asked")
 	return r
 }
 
@@ -165,7 +170,8 @@ func (r *remote) look() error {
 		faults = append(faults, fmt.Errorf("%s: %w%s; %s", s.addr, s.err, portHint(s.addr), remedy(s.err)))
 	}
 	if gone {
-		faults = append(faults, errors.New("kvctrld serve starts a replica here; --addr or KVCTRL_ADDR names those that run elsewhere"))
+		faults = append(faults,
+			errors.New("kvctrld serve starts a replica here; --addr or KVCTRL_ADDR names those that run elsewhere"))
 	}
 	r.nobody = errors.Join(faults...)
 	return r.nobody
@@ -199,7 +205,8 @@ func (r *remote) send(q request) ([]byte, error) {
 		}
 		if notHere(err) {
 			path, _, _ := strings.Cut(q.path, "?")
-			err = fmt.Errorf("%w: this port has no %s. Engines with LMCache inside are behind port 9000 of kvctrld serve, and MP servers behind port 9300", err, path)
+			err = fmt.Errorf("%w: this port has no %s. Engines with LMCache inside are behind port "+
+				"9000 of kvctrld serve, and MP servers behind port 9300", err, path)
 		}
 		faults = append(faults, fmt.Errorf("%s: %w", base, err))
 		open := refused.status == 0 && !neverSent(err) || refused.code == "unknown_outcome"
@@ -309,13 +316,15 @@ func (r *remote) at(s sight, plane replica.Plane) (string, error) {
 	case port == 0 && plane == replica.Servers:
 		return "", fmt.Errorf("replica %s does not serve MP servers: see --coordinator-port", s.NodeID)
 	case port == 0:
-		return "", fmt.Errorf("replica %s serves MP servers only: engines with LMCache inside need kvctrld serve", s.NodeID)
+		return "", fmt.Errorf("replica %s serves MP servers only: engines with LMCache inside need kvctrld serve",
+			s.NodeID)
 	}
 	addr := withPort(s.addr, port)
 	c := *r.client
 	c.patience = min(lookMost, r.client.patience)
 	if o := c.statusOf(r.Context(), addr); o.err != nil || o.ClusterID != s.ClusterID {
-		return "", fmt.Errorf("%s is not that of replica %s, which has port %d: name the right address in --addr, too (%w)",
+		return "", fmt.Errorf("%s is not that of replica %s, which has port %d: "+
+			"name the right address in --addr, too (%w)",
 			addr, s.NodeID, port, cmp.Or(o.err, errors.New("it belongs to another cluster")))
 	}
 	return addr, nil

@@ -30,7 +30,8 @@ func run(ctx context.Context, c config, stderr io.Writer) error {
 // or json.
 func newLogger(level, format string, to io.Writer) hclog.Logger {
 	return hclog.New(&hclog.LoggerOptions{
-		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json", Output: to, TimeFormat: "2006-01-02T15:04:05.000Z0700",
+		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json",
+		Output: to, TimeFormat: "2006-01-02T15:04:05.000Z0700",
 	})
 }
 

@@ -119,7 +119,8 @@ func atLeast[T cmp.Ordered](low T) func(T) (T, error) {
 // choice takes one of some words, in capitals too.
 func choice(words ...string) func(string) (string, error) {
 	last := len(words) - 1
-	check := need(strings.Join(words[:last], ", ")+" or "+words[last], func(v string) bool { return slices.Contains(words, v) })
+	check := need(strings.Join(words[:last], ", ")+" or "+words[last],
+		func(v string) bool { return slices.Contains(words, v) })
 	return func(text string) (string, error) { return check(strings.ToLower(text)) }
 }
 
@@ -317,7 +318,8 @@ func (l startLine) readEnvironment(s *settings) {
 // of a replica.
 func clientVariable(name string) bool {
 	switch name {
-	case "KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_TOKEN", "KVCTRL_CACERT", "KVCTRL_CERT", "KVCTRL_KEY", "LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
+	case "KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_TOKEN", "KVCTRL_CACERT", "KVCTRL_CERT", "KVCTRL_KEY",
+		"LMCACHE_CONTROLLER_CONFIG_FILE", "LMCACHE_CONTROLLER_EXTRA_CONFIG":
 		return true
 	case "LMCACHE_CONTROLLER_URL", "LMCACHE_CONTROLLER_PULL_URL", "LMCACHE_CONTROLLER_REPLY_URL":
 		return true // engines find their controller with these, and may share the environment
@@ -325,7 +327,8 @@ func clientVariable(name string) bool {
 	return strings.HasPrefix(name, "KVCTRL_INTEROP_") || strings.HasPrefix(name, "KVCTRL_TEST_")
 }
 
-var serviceLinkName = regexp.MustCompile(`_(SERVICE_(HOST|PORT(_.*)?)|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)
+var serviceLinkName = regexp.MustCompile(
+	`_(SERVICE_(HOST|PORT(_.*)?)|PORT_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)$`)
 
 // serviceLink reports whether Kubernetes has set a variable. It sets some in every pod for
 // each Service of the namespace, and the names begin with that of the Service, such as
@@ -343,7 +346,8 @@ func withoutEffect(env map[string]string) (warnings []string) {
 		}
 		secret := strings.HasPrefix(name, "LMCACHE_") && strings.HasSuffix(name, "API_KEY")
 		if (secret || name == "KVCTRL_TOKEN" || name == "PYTHONHASHSEED") && comment.MatchString(env[name]) {
-			warnings = append(warnings, name+" ends with a comment, which is taken for a part of its value: write that on a line of its own")
+			warnings = append(warnings,
+				name+" ends with a comment, which is taken for a part of its value: write that on a line of its own")
 		}
 	}
 	return warnings
@@ -401,7 +405,8 @@ func (l startLine) addFlags(fs *pflag.FlagSet) {
 
 // beginningWith returns the flags that begin with a text.
 func (l startLine) beginningWith(text string) []string {
-	return slices.DeleteFunc(append(namesOf(l.options), "config", "help"), func(name string) bool { return !strings.HasPrefix(name, text) })
+	return slices.DeleteFunc(append(namesOf(l.options), "config", "help"),
+		func(name string) bool { return !strings.HasPrefix(name, text) })
 }
 
 // Set is part of pflag.Value.

@@ -35,8 +35,10 @@ func newSimulate() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "simulate",
 		Short: "run simulated engines or MP servers, which speak LMCache's own protocols",
-		Long: "Registers instances with a controller, sends heartbeats, admits and evicts, and answers commands and full sync requests,\n" +
-			"as LMCache's workers do; or, with --mp, what LMCache's MP servers do. Runs until SIGTERM, SIGINT or --duration. Several\n" +
+		Long: "Registers instances with a controller, sends heartbeats, admits and evicts, " +
+			"and answers commands and full sync requests,\n" +
+			"as LMCache's workers do; or, with --mp, what LMCache's MP servers do. " +
+			"Runs until SIGTERM, SIGINT or --duration. Several\n" +
 			"replicas share the workers evenly.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
@@ -63,20 +65,28 @@ func newSimulate() *cobra.Command {
 	}
 	f, e, w := cmd.Flags(), &s.engines, &s.engines.Worker
 	f.StringSliceVar(&s.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
-	f.StringSliceVar(&s.reply, "reply", []string{"127.0.0.1:8400"}, "ROUTER addresses of replicas, comma separated, in the same order")
+	f.StringSliceVar(&s.reply, "reply", []string{"127.0.0.1:8400"},
+		"ROUTER addresses of replicas, comma separated, in the same order")
 	f.IntVar(&e.Instances, "instances", 4, "number of instances")
 	f.IntVar(&e.Ranks, "ranks", 1, "workers per instance")
 	f.StringVar(&e.Name, "name", "sim-", "prefix of the instance names; a number from 0 follows. With --mp: mp-")
-	f.StringVar(&w.IP, "ip", "", "address at which the workers or MP servers take commands (default: this host's address on the route to the first --pull or --coordinator)")
+	f.StringVar(&w.IP, "ip", "", "address at which the workers or MP servers take commands (default: "+
+		"this host's address on the route to the first --pull or --coordinator)")
 	f.Uint64Var(&e.Seed, "seed", 1, "random seed; the same seed stores the same prompts")
-	f.Float64Var(&s.rate, "rate", 20, "prompts stored per second by the whole fleet; 0 for as many as possible, -1 for none")
-	f.DurationVar(&w.HeartbeatEvery, "heartbeat", time.Second, "interval between heartbeats; 0 for none, as is LMCache's default")
-	f.IntVar(&w.Capacity, "capacity", 4096, "chunks that a location, or an MP server's L1, holds before it evicts; 0 for no limit")
+	f.Float64Var(&s.rate, "rate", 20,
+		"prompts stored per second by the whole fleet; 0 for as many as possible, -1 for none")
+	f.DurationVar(&w.HeartbeatEvery, "heartbeat", time.Second,
+		"interval between heartbeats; 0 for none, as is LMCache's default")
+	f.IntVar(&w.Capacity, "capacity", 4096,
+		"chunks that a location, or an MP server's L1, holds before it evicts; 0 for no limit")
 	f.DurationVar(&s.duration, "duration", 0, "how long to run; 0 to run until stopped")
-	f.StringArrayVar(&s.prompts, "prompt", nil, "token ids, such as 0..1023, that the first instance stores at the start, and none evicts by itself; may be repeated")
+	f.StringArrayVar(&s.prompts, "prompt", nil, "token ids, such as 0..1023, "+
+		"that the first instance stores at the start, and none evicts by itself; may be repeated")
 
-	f.BoolVar(&s.mp, "mp", false, "simulate MP servers, which talk to kvctrld coordinator, instead of workers. --coordinator, --model, --salt and --chunk-size imply it")
-	f.StringSliceVar(&s.servers.Coordinators, "coordinator", []string{"http://127.0.0.1:9300"}, "URLs of replicas, comma separated. A server changes to the next one when its own cannot be reached")
+	f.BoolVar(&s.mp, "mp", false, "simulate MP servers, which talk to kvctrld coordinator, instead of workers. "+
+		"--coordinator, --model, --salt and --chunk-size imply it")
+	f.StringSliceVar(&s.servers.Coordinators, "coordinator", []string{"http://127.0.0.1:9300"},
+		"URLs of replicas, comma separated. A server changes to the next one when its own cannot be reached")
 	f.StringVar(&s.servers.Model, "model", "sim", "model whose chunks the MP servers hold")
 	f.StringVar(&s.servers.Salt, "salt", "", "tenant whose chunks the MP servers hold")
 	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "tokens in a chunk of the MP servers")
@@ -100,7 +110,8 @@ func (s *simulation) play(ctx context.Context, run func(ctx context.Context, per
 func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	o := s.engines
 	if len(s.pull) != len(s.reply) || len(s.pull) == 0 {
-		return configError(fmt.Errorf("%d --pull and %d --reply addresses: want one of each per replica", len(s.pull), len(s.reply)))
+		return configError(fmt.Errorf("%d --pull and %d --reply addresses: want one of each per replica",
+			len(s.pull), len(s.reply)))
 	}
 	err := configError(workerPorts("pull", s.pull), workerPorts("reply", s.reply))
 	if err == nil && o.Worker.IP == "" {
@@ -128,11 +139,13 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 			fleet.Worker(0, rank).Store(tokens)
 		}
 	}
-	fmt.Fprintf(out, "registered %d instances with %d worker(s) each: %s0 to %s%d\n", o.Instances, o.Ranks, o.Name, o.Name, o.Instances-1)
+	fmt.Fprintf(out, "registered %d instances with %d worker(s) each: %s0 to %s%d\n",
+		o.Instances, o.Ranks, o.Name, o.Name, o.Instances-1)
 	s.play(ctx, fleet.Run)
 	fleet.Flush(5 * time.Second) // whatever is not sent in time is lost, as in LMCache
 	st := fleet.Stats()
-	fmt.Fprintf(out, "sent %d operations in %d messages, %d heartbeats, %d full syncs\n", st.Sent.Operations, st.Sent.Messages, st.Heartbeats, st.Syncs)
+	fmt.Fprintf(out, "sent %d operations in %d messages, %d heartbeats, %d full syncs\n",
+		st.Sent.Operations, st.Sent.Messages, st.Heartbeats, st.Syncs)
 	return fleet.Stop()
 }
 
@@ -141,7 +154,8 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 func ownAddress(to string) (string, error) {
 	conn, err := net.Dial("udp", to)
 	if err != nil {
-		return "", fmt.Errorf("this host's address on the way to %s, for the workers to register (or name it with --ip): %w", to, err)
+		return "", fmt.Errorf("this host's address on the way to %s, "+
+			"for the workers to register (or name it with --ip): %w", to, err)
 	}
 	defer conn.Close()
 	host, _, err := net.SplitHostPort(conn.LocalAddr().String())
@@ -154,7 +168,8 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	if o.Coordinators, err = each(restURL)(o.Coordinators); err != nil {
 		return configError(fmt.Errorf("--coordinator: %w", err))
 	}
-	o.IP, o.Ranks, o.Capacity, o.Keep, o.Heartbeat = e.Worker.IP, e.Ranks, e.Worker.Capacity, e.Worker.Keep, e.Worker.HeartbeatEvery
+	o.IP, o.Ranks, o.Capacity = e.Worker.IP, e.Ranks, e.Worker.Capacity
+	o.Keep, o.Heartbeat = e.Worker.Keep, e.Worker.HeartbeatEvery
 	if o.IP == "" && len(o.Coordinators) > 0 {
 		if o.IP, err = ownAddress(net.JoinHostPort(hostOfURL(o.Coordinators[0]), "9")); err != nil {
 			return err
@@ -166,7 +181,8 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	if o.Key, err = ownToken(""); err != nil {
 		return err
 	}
-	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: e.Instances, Name: e.Name, Seed: e.Seed, Server: o})
+	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: e.Instances,
+		Name: e.Name, Seed: e.Seed, Server: o})
 	if err != nil {
 		return configError(err)
 	}
@@ -176,11 +192,13 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	for _, prompt := range o.Keep {
 		fleet.Server(0).Serve(prompt)
 	}
-	fmt.Fprintf(out, "registered %d MP servers with %d rank(s) each: %s0 to %s%d\n", e.Instances, e.Ranks, e.Name, e.Name, e.Instances-1)
+	fmt.Fprintf(out, "registered %d MP servers with %d rank(s) each: %s0 to %s%d\n",
+		e.Instances, e.Ranks, e.Name, e.Name, e.Instances-1)
 	s.play(ctx, fleet.Run)
 	err = fleet.Stop()
 	st := fleet.Stats()
-	fmt.Fprintf(out, "sent %d events in %d batches, %d heartbeats; lost %d events; carried out %d deletes and %d prefetches\n",
+	fmt.Fprintf(out,
+		"sent %d events in %d batches, %d heartbeats; lost %d events; carried out %d deletes and %d prefetches\n",
 		st.Entries, st.Batches, st.Heartbeats, st.Lost, st.Deletes, st.Prefetches)
 	return err
 }

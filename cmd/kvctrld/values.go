@@ -64,7 +64,8 @@ var kinds = map[string]kind{
 	"duration": {"a duration such as 30s", func(text string) (any, bool) { return duration(text) }},
 
 	"stringSlice": {"", func(text string) (any, bool) { return strings.Join(listOf(text), ","), true }},
-	"intSlice":    {"whole numbers such as 1,2", func(text string) (any, bool) { return strings.Join(listOf(text), ","), true }},
+	"intSlice": {"whole numbers such as 1,2",
+		func(text string) (any, bool) { return strings.Join(listOf(text), ","), true }},
 }
 
 // wholeNumber reads 9000, 9_000 and 0x2328, and also 9000.0, which spreadsheets and scripts
@@ -174,7 +175,8 @@ func restURL(text string) (string, error) {
 		whole = "http://" + whole
 	}
 	u, err := url.Parse(whole)
-	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || u.RawQuery != "" || u.Fragment != "" || u.User != nil || !isPort(u.Port()) && u.Port() != "" {
+	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || u.RawQuery != "" ||
+		u.Fragment != "" || u.User != nil || !isPort(u.Port()) && u.Port() != "" {
 		return "", fmt.Errorf("%q, want a URL such as http://10.0.0.1:9000", text)
 	}
 	u.ForceQuery = false

@@ -177,7 +177,8 @@ func token(v yamlfile.Value) (of sum, who Caller) {
 		"sha256": func(v yamlfile.Value) {
 			b, err := hex.DecodeString(v.Text())
 			if err != nil || len(b) != len(of) {
-				v.Fault("sha256 has to be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints", 2*len(of))
+				v.Fault("sha256 has to be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints",
+					2*len(of))
 				return
 			}
 			of, known = sum(b), true

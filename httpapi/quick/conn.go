@@ -63,7 +63,8 @@ func (c *earlyConn) serve(limit time.Duration, blank int) (other bool) {
 		}
 		if !ok {
 			c.GiveBack(read)
-			_ = c.SetWriteDeadline(time.Time{}) // that of the last answer; net/http sets none for what it sends before an answer
+			// The deadline is that of the last answer; net/http sets none for what it sends before an answer.
+			_ = c.SetWriteDeadline(time.Time{})
 			return true
 		}
 		limit, blank = c.s.IdleTimeout, maxBlank

@@ -82,8 +82,9 @@ func partialHead(b []byte, lines []string) bool {
 		n := min(len(b), len(line))
 		return string(b[:n]) == line[:n]
 	}
+	// net/http accepts both ends of the headers, also after a bare \n.
 	return slices.ContainsFunc(lines, begins) && len(b) < Buffer &&
-		!bytes.Contains(b, []byte("\n\r\n")) && !bytes.Contains(b, []byte("\n\n")) // net/http accepts both, also after a bare \n
+		!bytes.Contains(b, []byte("\n\r\n")) && !bytes.Contains(b, []byte("\n\n"))
 }
 
 // readHeader splits a header into name and value. It rejects whatever net/http might

@@ -20,18 +20,35 @@ import (
 func (s *Server) CommonRoutes() []Route {
 	return []Route{
 		{Method: "GET", Path: "/metrics", Handle: s.serveMetrics, Summary: "Prometheus text"},
-		{Method: "GET", Path: "/openapi.json", Handle: s.serveDocument, Summary: "All endpoints with their fields, for tools (OpenAPI 3.1)", Answer: "Object"},
-		{Method: "GET", Path: "/readyz", Handle: s.readyz, Summary: "This replica knows a leader and has caught up", Answer: "Object", Errors: []int{503}},
-		{Method: "POST", Path: "/tokenize", Role: access.Read, Fields: s.tokenize, Summary: "Token ids of a text, for those who look a prompt up by its words", Body: bodyTokenize, Answer: "Tokens", Errors: []int{400, 413, 422, 503}},
+		{Method: "GET", Path: "/openapi.json", Handle: s.serveDocument,
+			Summary: "All endpoints with their fields, for tools (OpenAPI 3.1)", Answer: "Object"},
+		{Method: "GET", Path: "/readyz", Handle: s.readyz,
+			Summary: "This replica knows a leader and has caught up", Answer: "Object", Errors: []int{503}},
+		{Method: "POST", Path: "/tokenize", Role: access.Read, Fields: s.tokenize,
+			Summary: "Token ids of a text, for those who look a prompt up by its words",
+			Body:    bodyTokenize, Answer: "Tokens", Errors: []int{400, 413, 422, 503}},
 		{Method: "GET", Path: "/admin/status", Handle: s.adminStatus, Answer: "Status",
 			Summary: "This replica, the cluster as seen by it, and what is wrong with engines and MP servers"},
-		{Method: "GET", Path: "/admin/digest", Handle: s.digest, Summary: "Digest of the state, which is the same on all replicas at the same index", Params: ReadParams, Answer: "Digest", Errors: []int{422, 503}},
-		{Method: "POST", Path: "/admin/join", Mutate: s.join, Summary: "Add a replica to the cluster, or change a replica's address; it votes once it has caught up", Body: bodyJoin, Params: AdminParams, Answer: "Joined", Errors: AdminErrors},
-		{Method: "POST", Path: "/admin/leave", Mutate: s.leave, Summary: "Remove a replica from the cluster", Body: bodyLeave, Params: AdminParams, Answer: "Left", Errors: AdminErrors},
-		{Method: "POST", Path: "/admin/transfer", Mutate: s.transfer, Summary: "Hand leadership to the named replica, or to the most up-to-date voter", Body: bodyTransfer, Params: AdminParams, Answer: "Transferred", Errors: AdminErrors},
-		{Method: "GET", Path: "/admin/backup", Handle: s.backup, Summary: "A backup of the whole state, for kvctrld restore and /admin/restore", Role: access.Admin, File: true, Errors: []int{503}},
-		{Method: "POST", Path: "/admin/restore", Handle: s.restore, Summary: "Replace the state of the whole cluster with that of a backup", Params: []string{"replace"}, File: true, Answer: "Restored", Errors: []int{400, 409, 422, 503}},
-		{Method: "POST", Path: "/admin/snapshot", Handle: s.snapshot, Summary: "Take a snapshot of this replica's state now", Params: []string{"timeout"}, Answer: "Snapshot", Errors: []int{422, 503}},
+		{Method: "GET", Path: "/admin/digest", Handle: s.digest,
+			Summary: "Digest of the state, which is the same on all replicas at the same index",
+			Params:  ReadParams, Answer: "Digest", Errors: []int{422, 503}},
+		{Method: "POST", Path: "/admin/join", Mutate: s.join,
+			Summary: "Add a replica to the cluster, or change a replica's address; it votes once it has caught up",
+			Body:    bodyJoin, Params: AdminParams, Answer: "Joined", Errors: AdminErrors},
+		{Method: "POST", Path: "/admin/leave", Mutate: s.leave, Summary: "Remove a replica from the cluster",
+			Body: bodyLeave, Params: AdminParams, Answer: "Left", Errors: AdminErrors},
+		{Method: "POST", Path: "/admin/transfer", Mutate: s.transfer,
+			Summary: "Hand leadership to the named replica, or to the most up-to-date voter",
+			Body:    bodyTransfer, Params: AdminParams, Answer: "Transferred", Errors: AdminErrors},
+		{Method: "GET", Path: "/admin/backup", Handle: s.backup,
+			Summary: "A backup of the whole state, for kvctrld restore and /admin/restore",
+			Role:    access.Admin, File: true, Errors: []int{503}},
+		{Method: "POST", Path: "/admin/restore", Handle: s.restore,
+			Summary: "Replace the state of the whole cluster with that of a backup",
+			Params:  []string{"replace"}, File: true, Answer: "Restored", Errors: []int{400, 409, 422, 503}},
+		{Method: "POST", Path: "/admin/snapshot", Handle: s.snapshot,
+			Summary: "Take a snapshot of this replica's state now",
+			Params:  []string{"timeout"}, Answer: "Snapshot", Errors: []int{422, 503}},
 	}
 }
 
@@ -77,11 +94,13 @@ func (s *Server) takeSnapshot(w http.ResponseWriter, r *http.Request) error {
 	defer cancel()
 	if err := s.opts.Node.Snapshot(ctx); err != nil {
 		if ctx.Err() != nil && r.Context().Err() == nil {
-			return rest.Problemf(rest.CodeBusy, "the snapshot was not done within %s; it goes on: /admin/status shows last_snapshot_index", wait)
+			return rest.Problemf(rest.CodeBusy,
+				"the snapshot was not done within %s; it goes on: /admin/status shows last_snapshot_index", wait)
 		}
 		return err
 	}
-	return s.WriteJSON(w, http.StatusOK, map[string]uint64{"last_snapshot_index": s.opts.Node.Status().LastSnapshotIndex})
+	return s.WriteJSON(w, http.StatusOK,
+		map[string]uint64{"last_snapshot_index": s.opts.Node.Status().LastSnapshotIndex})
 }
 
 // adminWork is how long a change of the cluster may take once there is a leader: it
@@ -140,7 +159,8 @@ func (s *Server) transfer(t Terms, vs rest.Values) (*Mutation, error) {
 		}
 	}
 	m.Act = func(ctx context.Context) (int, any, error) {
-		if node != "" && !slices.ContainsFunc(s.opts.Node.Status().Nodes, func(n cluster.NodeStatus) bool { return n.NodeID == node }) {
+		named := func(n cluster.NodeStatus) bool { return n.NodeID == node }
+		if node != "" && !slices.ContainsFunc(s.opts.Node.Status().Nodes, named) {
 			return 0, nil, fmt.Errorf("transfer of leadership to %q: %w", node, cluster.ErrUnknownNode)
 		}
 		if err := s.opts.Node.Transfer(ctx, node); err != nil {
@@ -169,17 +189,23 @@ var nodeIDPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
 var bodyJoin = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, Pattern: nodeIDPattern, Doc: "The replica's node id."},
-	{Name: "peer_addr", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName, Pattern: regexp.MustCompile(`^[^\s/]+:[0-9]{1,5}$`), Doc: "Address that other replicas dial: host:port."},
-	{Name: "url", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName, Pattern: regexp.MustCompile(`^https?://[^\s/]+(/\S*)?$`), Doc: "REST URL at which clients reach it. Default: the replica's own --advertise-url."},
-	{Name: "voter", Kind: rest.KindBool, Nullable: true, Doc: "Whether it gets a vote once it has caught up. Default: true."},
+	{Name: "peer_addr", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
+		Pattern: regexp.MustCompile(`^[^\s/]+:[0-9]{1,5}$`), Doc: "Address that other replicas dial: host:port."},
+	{Name: "url", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
+		Pattern: regexp.MustCompile(`^https?://[^\s/]+(/\S*)?$`),
+		Doc:     "REST URL at which clients reach it. Default: the replica's own --advertise-url."},
+	{Name: "voter", Kind: rest.KindBool, Nullable: true,
+		Doc: "Whether it gets a vote once it has caught up. Default: true."},
 }
 
 var bodyLeave = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, MaxChars: 64, Doc: "The replica's node id."},
-	{Name: "force", Kind: rest.KindBool, Nullable: true, Doc: "Also when the cluster then cannot commit. Default: false."},
+	{Name: "force", Kind: rest.KindBool, Nullable: true,
+		Doc: "Also when the cluster then cannot commit. Default: false."},
 }
 
 // bodyTransfer: all fields are optional, and so is the body.
 var bodyTransfer = rest.Schema{
-	{Name: "node_id", Kind: rest.KindString, Nullable: true, MaxChars: 64, Doc: "Who is to lead. Default: the voter that is furthest."},
+	{Name: "node_id", Kind: rest.KindString, Nullable: true, MaxChars: 64,
+		Doc: "Who is to lead. Default: the voter that is furthest."},
 }

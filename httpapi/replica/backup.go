@@ -77,14 +77,16 @@ func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
 	}
 	own := s.opts.Node.Identity().ClusterID
 	if id, _ := rest.QueryOf(r).Get("replace"); id != own || own == "" {
-		return rest.Problemf(rest.CodeConflict, "this replaces everything that cluster %q knows: confirm it with replace=%s", own, own)
+		return rest.Problemf(rest.CodeConflict,
+			"this replaces everything that cluster %q knows: confirm it with replace=%s", own, own)
 	}
 	body := &steadyBody{ReadCloser: r.Body, control: http.NewResponseController(w), limit: s.BodyTimeout}
 	head, err := backup.ReadHeader(body)
 	if err != nil {
 		return badBackup(body, err)
 	}
-	s.Logger.Warn("a backup is to replace the state of this cluster", "from_cluster", head.ClusterID, "made", head.Made, "client", clientOf(callerOf(r), r))
+	s.Logger.Warn("a backup is to replace the state of this cluster",
+		"from_cluster", head.ClusterID, "made", head.Made, "client", clientOf(callerOf(r), r))
 	index, err := node.ReplaceState(r.Context(), body)
 	if err != nil {
 		return badBackup(body, err)
@@ -104,7 +106,8 @@ func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
 func badBackup(body *steadyBody, err error) error {
 	switch {
 	case body.failed != nil:
-		return rest.Problemf(rest.CodeBadBody, "the backup did not come to its end, and nothing was changed: %v", body.failed)
+		return rest.Problemf(rest.CodeBadBody, "the backup did not come to its end, and nothing was changed: %v",
+			body.failed)
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, cluster.ErrBackup):
 		return rest.Problemf(codeBackup, "nothing was changed: %v", err)
 	}

@@ -18,12 +18,17 @@ import (
 // EventRoutes are the routes that show commands.
 func (s *Server) EventRoutes() []Route {
 	return []Route{
-		{Method: "GET", Path: "/events", Handle: s.events, Summary: "Commands and their outcomes, newest first", Params: append(slices.Clone(ReadParams), "kind", "status", "limit"), Answer: "Events", Errors: []int{422, 503}},
-		{Method: "GET", Path: "/events/{id:.+}", Handle: s.event, Summary: "One command, with the outcome of each worker", Params: ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
+		{Method: "GET", Path: "/events", Handle: s.events, Summary: "Commands and their outcomes, newest first",
+			Params: append(slices.Clone(ReadParams), "kind", "status", "limit"),
+			Answer: "Events", Errors: []int{422, 503}},
+		{Method: "GET", Path: "/events/{id:.+}", Handle: s.event,
+			Summary: "One command, with the outcome of each worker",
+			Params:  ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
 	}
 }
 
-var codeUnknownEvent = rest.Define("unknown_event", rest.KindOf{Status: 404, Advice: "finished events are kept for a day, the latest 10000"})
+var codeUnknownEvent = rest.Define("unknown_event",
+	rest.KindOf{Status: 404, Advice: "finished events are kept for a day, the latest 10000"})
 
 // WorkerPart is the outcome of a command on one worker.
 type WorkerPart struct {
@@ -105,7 +110,8 @@ func rowOf(e registry.Event) Event {
 
 // eventStates lists all states of a command.
 var eventStates = []registry.EventState{
-	registry.EventPending, registry.EventRunning, registry.EventDone, registry.EventPartial, registry.EventFailed, registry.EventTimedOut, registry.EventInterrupted,
+	registry.EventPending, registry.EventRunning, registry.EventDone, registry.EventPartial,
+	registry.EventFailed, registry.EventTimedOut, registry.EventInterrupted,
 }
 
 // texts converts a slice of string constants to plain strings.

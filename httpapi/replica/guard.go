@@ -59,16 +59,17 @@ func callerOf(r *http.Request) access.Caller {
 // open path. Other sites' pages in somebody's browser change nothing here, token or not.
 func (s *Server) guarded(h http.Handler) http.Handler {
 	refuse := func(p *rest.Problem) http.Handler {
-		return s.Wrap(rest.Asked{Route: "other"}, s.Counts.OfRoute("other"), func(w http.ResponseWriter, r *http.Request) error {
-			if p.Code == codeNoToken {
-				w.Header().Set("WWW-Authenticate", "Bearer")
-				if s.page != nil && r.URL.Path == "/" && strings.Contains(r.Header.Get("Accept"), "text/html") {
-					s.writePage(w, http.StatusUnauthorized) // which asks for a token
-					return nil
+		return s.Wrap(rest.Asked{Route: "other"}, s.Counts.OfRoute("other"),
+			func(w http.ResponseWriter, r *http.Request) error {
+				if p.Code == codeNoToken {
+					w.Header().Set("WWW-Authenticate", "Bearer")
+					if s.page != nil && r.URL.Path == "/" && strings.Contains(r.Header.Get("Accept"), "text/html") {
+						s.writePage(w, http.StatusUnauthorized) // which asks for a token
+						return nil
+					}
 				}
-			}
-			return p
-		})
+				return p
+			})
 	}
 	unknown := refuse(&rest.Problem{Code: codeNoToken, Detail: "Invalid or missing API key", Plain: true})
 	abroad := refuse(&rest.Problem{Code: codeForbidden, Detail: "a page of another site may change nothing here"})
@@ -101,7 +102,8 @@ func (s *Server) permitted(rt Route) rest.Handler {
 		}
 		// With a token or a certificate, browsers and this replica know each other.
 		if role > access.Read && s.opts.Access == nil && r.TLS == nil && rest.UnderAnotherName(r, s.PageNames) {
-			return &rest.Problem{Code: codeForbidden, Detail: "without tokens, a page changes nothing here if it was opened under a name that this replica does not know; --page-names takes further names"}
+			return &rest.Problem{Code: codeForbidden, Detail: "without tokens, a page changes nothing here if " +
+				"it was opened under a name that this replica does not know; --page-names takes further names"}
 		}
 		if paced {
 			if wait := s.opts.Pace.Wait(clientOf(who, r), time.Now()); wait > 0 {

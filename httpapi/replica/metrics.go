@@ -35,18 +35,21 @@ func (s *Server) keepMetrics() {
 	s.Metrics = prometheus.NewRegistry()
 	auto := promauto.With(s.Metrics)
 	s.forwards = newForwardCounts(auto)
-	s.Metrics.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
+	s.Metrics.MustRegister(collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), s.Counts,
 		scrape.New(s.sample, httpMetrics(), raftMetrics()))
 	s.Metrics.MustRegister(s.opts.Metrics...)
 	// client_golang's process_start_time_seconds is missing where /proc/stat is hidden, as in
 	// services that see only their own processes.
-	auto.NewGauge(prometheus.GaugeOpts{Name: "kvctrl_start_time_seconds", Help: "When this process started, in Unix time."}).Set(float64(time.Now().UnixMilli()) / 1000)
+	auto.NewGauge(prometheus.GaugeOpts{Name: "kvctrl_start_time_seconds",
+		Help: "When this process started, in Unix time."}).Set(float64(time.Now().UnixMilli()) / 1000)
 	s.scrape = promhttp.HandlerFor(s.Metrics, promhttp.HandlerOpts{DisableCompression: true, MaxRequestsInFlight: 8})
 }
 
 func (s *Server) sample() *sample {
 	n := s.opts.Node
-	return &sample{rest: s.Server, node: n.Status(), counters: n.Counters(), leading: n.IsLeader(), fsm: s.opts.State.Stats(), restCert: s.CertificateEnd()}
+	return &sample{rest: s.Server, node: n.Status(), counters: n.Counters(), leading: n.IsLeader(),
+		fsm: s.opts.State.Stats(), restCert: s.CertificateEnd()}
 }
 
 // forwardCounts are about mutations that are forwarded to the leader. Routes are the
@@ -59,11 +62,16 @@ type forwardCounts struct {
 
 func newForwardCounts(auto promauto.Factory) *forwardCounts {
 	return &forwardCounts{
-		attempts: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forward_requests_total", Help: "Attempts to forward a request to the leader, by route and outcome. All except answered and cancelled are retried where that is safe."},
+		attempts: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forward_requests_total",
+			Help: "Attempts to forward a request to the leader, by route and outcome. " +
+				"All except answered and cancelled are retried where that is safe."},
 			[]string{"route", "outcome"}),
-		seconds: auto.NewHistogramVec(prometheus.HistogramOpts{Name: "kvctrl_forward_seconds", Help: "Time from forwarding a request to the leader until its answer, by route.",
-			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}}, []string{"route"}),
-		taken: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forwarded_requests_total", Help: "Requests that other replicas forwarded to this one, by route and status."},
+		seconds: auto.NewHistogramVec(prometheus.HistogramOpts{Name: "kvctrl_forward_seconds",
+			Help:    "Time from forwarding a request to the leader until its answer, by route.",
+			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
+			[]string{"route"}),
+		taken: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forwarded_requests_total",
+			Help: "Requests that other replicas forwarded to this one, by route and status."},
 			[]string{"route", "status"}),
 	}
 }
@@ -110,12 +118,19 @@ func (w plainText) Write(b []byte) (int, error) {
 // in rest.Counts.
 func httpMetrics() []family {
 	return []family{
-		scrape.One("kvctrl_http_requests_under_way", "Requests being handled.", scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Requests.Inside()) }),
-		scrape.One("kvctrl_http_body_bytes", "Total size of the bodies of requests in progress.", scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Bodies.Load()) }),
-		scrape.One("kvctrl_http_body_max_bytes", "Limit of kvctrl_http_body_bytes, beyond which requests get 503.", scrape.Gauge, func(s *sample) float64 { return float64(s.rest.MaxBodies) }),
-		scrape.One("kvctrl_http_connections", "Open client connections.", scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Open.Load()) }),
-		scrape.One("kvctrl_http_connections_max", "Limit of kvctrl_http_connections; further connections are closed immediately.", scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Max) }),
-		scrape.One("kvctrl_http_connections_refused_total", "Connections closed because of the limit.", scrape.Counter, func(s *sample) float64 { return float64(s.rest.Conns.Refused.Load()) }),
+		scrape.One("kvctrl_http_requests_under_way", "Requests being handled.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Requests.Inside()) }),
+		scrape.One("kvctrl_http_body_bytes", "Total size of the bodies of requests in progress.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Bodies.Load()) }),
+		scrape.One("kvctrl_http_body_max_bytes", "Limit of kvctrl_http_body_bytes, beyond which requests get 503.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.MaxBodies) }),
+		scrape.One("kvctrl_http_connections", "Open client connections.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Open.Load()) }),
+		scrape.One("kvctrl_http_connections_max",
+			"Limit of kvctrl_http_connections; further connections are closed immediately.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Max) }),
+		scrape.One("kvctrl_http_connections_refused_total", "Connections closed because of the limit.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.rest.Conns.Refused.Load()) }),
 	}
 }
 
@@ -124,39 +139,55 @@ var roles = []string{"leader", "follower", "candidate", "stopped"}
 
 func raftMetrics() []family {
 	return []family{
-		{Name: "kvctrl_raft_role", Help: "1 for the current role of this replica.", Kind: scrape.Gauge, Labels: []string{"role"},
+		{Name: "kvctrl_raft_role", Help: "1 for the current role of this replica.",
+			Kind: scrape.Gauge, Labels: []string{"role"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range roles {
 					emit(scrape.Flag(s.node.Role == r), r)
 				}
 			}},
-		scrape.One("kvctrl_raft_has_leader", "1 if this replica knows a leader.", scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.node.Leader.NodeID != "") }),
-		scrape.One("kvctrl_raft_leading", "1 if this replica is the leader and ready to act.", scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.leading) }),
-		scrape.One("kvctrl_raft_term", "Latest known term.", scrape.Gauge, func(s *sample) float64 { return float64(s.node.Term) }),
-		scrape.One("kvctrl_raft_commit_index", "Latest log index known to be committed.", scrape.Gauge, func(s *sample) float64 { return float64(s.node.CommitIndex) }),
-		scrape.One("kvctrl_raft_applied_index", "Latest log index applied to the state.", scrape.Gauge, func(s *sample) float64 { return float64(s.node.AppliedIndex) }),
-		scrape.One("kvctrl_raft_snapshot_index", "Index of the newest snapshot.", scrape.Gauge, func(s *sample) float64 { return float64(s.node.LastSnapshotIndex) }),
-		scrape.One("kvctrl_raft_log_bytes", "Size of the log on disk.", scrape.Gauge, func(s *sample) float64 { return float64(s.node.LogBytes) }),
-		scrape.One("kvctrl_raft_log_bytes_since_snapshot", "Bytes of log since the newest snapshot.", scrape.Gauge, func(s *sample) float64 { return float64(s.counters.LogBytesSinceSnapshot) }),
-		{Name: "kvctrl_disk_free_bytes", Help: "Free space on the disk that holds the data directory; absent until it has been measured.", Kind: scrape.Gauge,
+		scrape.One("kvctrl_raft_has_leader", "1 if this replica knows a leader.",
+			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.node.Leader.NodeID != "") }),
+		scrape.One("kvctrl_raft_leading", "1 if this replica is the leader and ready to act.",
+			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.leading) }),
+		scrape.One("kvctrl_raft_term", "Latest known term.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.node.Term) }),
+		scrape.One("kvctrl_raft_commit_index", "Latest log index known to be committed.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.node.CommitIndex) }),
+		scrape.One("kvctrl_raft_applied_index", "Latest log index applied to the state.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.node.AppliedIndex) }),
+		scrape.One("kvctrl_raft_snapshot_index", "Index of the newest snapshot.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LastSnapshotIndex) }),
+		scrape.One("kvctrl_raft_log_bytes", "Size of the log on disk.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LogBytes) }),
+		scrape.One("kvctrl_raft_log_bytes_since_snapshot", "Bytes of log since the newest snapshot.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.LogBytesSinceSnapshot) }),
+		{Name: "kvctrl_disk_free_bytes",
+			Help: "Free space on the disk that holds the data directory; absent until it has been measured.",
+			Kind: scrape.Gauge,
 			Values: func(s *sample, emit func(float64, ...string)) {
 				if s.counters.FreeBytes > 0 {
 					emit(float64(s.counters.FreeBytes))
 				}
 			}},
-		scrape.One("kvctrl_disk_min_free_bytes", "Free disk space below which this replica stops.", scrape.Gauge, func(s *sample) float64 { return float64(s.counters.MinFreeBytes) }),
-		scrape.One("kvctrl_raft_replicas", "Replicas in the cluster's configuration.", scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Nodes)) }),
-		scrape.One("kvctrl_raft_foreign_replicas", "Replicas named in --join that belong to another cluster.", scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Foreign)) }),
-		scrape.One("kvctrl_raft_replicas_unreachable", "Replicas that the leader has not heard from recently.", scrape.Gauge, func(s *sample) float64 {
-			n := 0
-			for _, r := range s.node.Nodes {
-				if r.Reachable != nil && !*r.Reachable {
-					n++
+		scrape.One("kvctrl_disk_min_free_bytes", "Free disk space below which this replica stops.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.MinFreeBytes) }),
+		scrape.One("kvctrl_raft_replicas", "Replicas in the cluster's configuration.",
+			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Nodes)) }),
+		scrape.One("kvctrl_raft_foreign_replicas", "Replicas named in --join that belong to another cluster.",
+			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Foreign)) }),
+		scrape.One("kvctrl_raft_replicas_unreachable", "Replicas that the leader has not heard from recently.",
+			scrape.Gauge, func(s *sample) float64 {
+				n := 0
+				for _, r := range s.node.Nodes {
+					if r.Reachable != nil && !*r.Reachable {
+						n++
+					}
 				}
-			}
-			return float64(n)
-		}),
-		{Name: "kvctrl_raft_replica_reachable", Help: "1 if the replica was heard from recently, else 0. Followers get the values of the others from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
+				return float64(n)
+			}),
+		{Name: "kvctrl_raft_replica_reachable", Help: "1 if the replica was heard from recently, else 0. " +
+			"Followers get the values of the others from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range s.node.Nodes {
 					if r.Reachable != nil {
@@ -164,7 +195,8 @@ func raftMetrics() []family {
 					}
 				}
 			}},
-		{Name: "kvctrl_raft_replica_lag_entries", Help: "Committed entries that a replica has not applied after 50 ms. Followers get the values from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
+		{Name: "kvctrl_raft_replica_lag_entries", Help: "Committed entries that a replica has not applied after " +
+			"50 ms. Followers get the values from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range s.node.Nodes {
 					if r.Lag != nil {
@@ -172,38 +204,63 @@ func raftMetrics() []family {
 					}
 				}
 			}},
-		{Name: "kvctrl_raft_proposals_total", Help: "Entries proposed on this replica, by outcome.", Kind: scrape.Counter, Labels: []string{"outcome"},
+		{Name: "kvctrl_raft_proposals_total", Help: "Entries proposed on this replica, by outcome.",
+			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Applied), "applied")
 				emit(float64(s.counters.Refused), "refused")
 				emit(float64(s.counters.Unknown), "unknown")
 			}},
-		scrape.Spread("kvctrl_raft_commit_seconds", "Time from proposing an entry on this replica until it is applied.", func(s *sample) histogram.Snapshot { return s.counters.CommitSeconds }),
-		scrape.One("kvctrl_raft_proposals_in_flight", "Proposals in progress.", scrape.Gauge, func(s *sample) float64 { return float64(s.counters.InFlight) }),
-		{Name: "kvctrl_raft_forwarded_total", Help: "Worker batches forwarded to another replica, by attempt and outcome.", Kind: scrape.Counter, Labels: []string{"outcome"},
+		scrape.Spread("kvctrl_raft_commit_seconds", "Time from proposing an entry on this replica until it is applied.",
+			func(s *sample) histogram.Snapshot { return s.counters.CommitSeconds }),
+		scrape.One("kvctrl_raft_proposals_in_flight", "Proposals in progress.",
+			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.InFlight) }),
+		{Name: "kvctrl_raft_forwarded_total",
+			Help: "Worker batches forwarded to another replica, by attempt and outcome.",
+			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Forwarded.Applied), "applied")
 				emit(float64(s.counters.Forwarded.Refused), "refused")
 				emit(float64(s.counters.Forwarded.Unknown), "unknown")
 			}},
-		scrape.One("kvctrl_peer_requests_total", "Requests from other replicas on the peer port.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerRequests) }),
-		scrape.One("kvctrl_peer_requests_busy_total", "Connections from other replicas refused because too many were open.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerBusy) }),
-		scrape.One("kvctrl_peer_connections_refused_total", "Connections to the peer port that were refused: another cluster, meant for another node, no hello, or too many.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerConnectionsRefused) }),
-		scrape.One("kvctrl_peer_dials_refused_total", "Connections from this replica that another replica refused; the log says why.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerDialsRefused) }),
-		{Name: "kvctrl_certificate_end_seconds", Help: "When the certificate used on a port expires, in Unix time; 0 without TLS.", Kind: scrape.Gauge, Labels: []string{"port"},
+		scrape.One("kvctrl_peer_requests_total", "Requests from other replicas on the peer port.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerRequests) }),
+		scrape.One("kvctrl_peer_requests_busy_total",
+			"Connections from other replicas refused because too many were open.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerBusy) }),
+		scrape.One("kvctrl_peer_connections_refused_total", "Connections to the peer port that were refused: "+
+			"another cluster, meant for another node, no hello, or too many.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerConnectionsRefused) }),
+		scrape.One("kvctrl_peer_dials_refused_total",
+			"Connections from this replica that another replica refused; the log says why.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerDialsRefused) }),
+		{Name: "kvctrl_certificate_end_seconds",
+			Help: "When the certificate used on a port expires, in Unix time; 0 without TLS.",
+			Kind: scrape.Gauge, Labels: []string{"port"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(scrape.UnixSeconds(s.counters.PeerCertificateEnd), "peer")
 				emit(scrape.UnixSeconds(s.restCert), "rest")
 			}},
-		scrape.One("kvctrl_raft_store_calls_total", "Calls to the log store.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreCalls) }),
-		scrape.One("kvctrl_raft_store_failures_total", "Calls to the log store that failed.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreFailures) }),
-		scrape.One("kvctrl_raft_store_append_seconds_total", "Total time spent on appends to the log store.", scrape.Counter, func(s *sample) float64 { return s.counters.StoreTime.Seconds() }),
-		scrape.Spread("kvctrl_raft_snapshot_seconds", "Time to take a snapshot.", func(s *sample) histogram.Snapshot { return s.counters.SnapshotSeconds }),
-		scrape.One("kvctrl_raft_snapshot_failures_total", "Snapshots that could not be written; the log keeps growing.", scrape.Counter, func(s *sample) float64 { return float64(s.counters.SnapshotFailures) }),
-		scrape.One("kvctrl_fsm_entries_total", "Log entries applied by this process.", scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Entries) }),
-		scrape.One("kvctrl_fsm_operations_total", "Admits, evicts and keys of full syncs applied by this process.", scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Operations) }),
-		scrape.One("kvctrl_fsm_duplicate_batches_total", "Worker batches in the log that were duplicates of batches already applied.", scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Duplicates) }),
-		scrape.One("kvctrl_fsm_restores_total", "Snapshots restored by this process.", scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Restores) }),
-		scrape.One("kvctrl_fsm_stopped", "1 if the state machine has stopped at an entry that it cannot apply.", scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.fsm.Stopped) }),
+		scrape.One("kvctrl_raft_store_calls_total", "Calls to the log store.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreCalls) }),
+		scrape.One("kvctrl_raft_store_failures_total", "Calls to the log store that failed.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreFailures) }),
+		scrape.One("kvctrl_raft_store_append_seconds_total", "Total time spent on appends to the log store.",
+			scrape.Counter, func(s *sample) float64 { return s.counters.StoreTime.Seconds() }),
+		scrape.Spread("kvctrl_raft_snapshot_seconds", "Time to take a snapshot.",
+			func(s *sample) histogram.Snapshot { return s.counters.SnapshotSeconds }),
+		scrape.One("kvctrl_raft_snapshot_failures_total", "Snapshots that could not be written; the log keeps growing.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.counters.SnapshotFailures) }),
+		scrape.One("kvctrl_fsm_entries_total", "Log entries applied by this process.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Entries) }),
+		scrape.One("kvctrl_fsm_operations_total", "Admits, evicts and keys of full syncs applied by this process.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Operations) }),
+		scrape.One("kvctrl_fsm_duplicate_batches_total",
+			"Worker batches in the log that were duplicates of batches already applied.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Duplicates) }),
+		scrape.One("kvctrl_fsm_restores_total", "Snapshots restored by this process.",
+			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Restores) }),
+		scrape.One("kvctrl_fsm_stopped", "1 if the state machine has stopped at an entry that it cannot apply.",
+			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.fsm.Stopped) }),
 	}
 }

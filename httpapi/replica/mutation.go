@@ -114,7 +114,8 @@ func (s *Server) mutating(rt Route) rest.Handler {
 }
 
 // readMutation reads and validates a request, and calls f with the mutation.
-func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route, eventID string, f func(m *Mutation, body []byte) error) error {
+func (s *Server) readMutation(w http.ResponseWriter, r *http.Request, rt Route,
+	eventID string, f func(m *Mutation, body []byte) error) error {
 	q := rest.QueryOf(r)
 	t := Terms{Wait: true, EventID: eventID, vars: varsOf(r)}
 	if slices.Contains(rt.Params, "wait") {
@@ -179,11 +180,13 @@ func (s *Server) carryOut(r *http.Request, rt Route, m *Mutation, body []byte) (
 		case t.lost != nil && !now.Before(t.deadline):
 			return t.unclear(rest.CodeTimeout, fmt.Sprintf("is not known to be done after %s (%v)", m.Longest, t.lost))
 		case t.lost != nil && (!m.Repeats || !now.Before(leaderBy)):
-			return t.unclear(rest.CodeUnknownOutcome, fmt.Sprintf("may have been done, its answer was lost (%v)", t.lost))
+			return t.unclear(rest.CodeUnknownOutcome,
+				fmt.Sprintf("may have been done, its answer was lost (%v)", t.lost))
 		case errors.Is(err, cluster.ErrStopped) && !now.Before(leaderBy):
 			return nil, err
 		case !now.Before(leaderBy):
-			return nil, rest.Problemf(rest.CodeNoLeader, "%s was not started: there was no leader for %s (%v)", m.What, m.hold, err)
+			return nil, rest.Problemf(rest.CodeNoLeader, "%s was not started: there was no leader for %s (%v)",
+				m.What, m.hold, err)
 		}
 	}
 	return t.cutShort(r.Context().Err())
@@ -254,7 +257,8 @@ func (s *Server) act(ctx context.Context, m *Mutation, deadline time.Time) (*ans
 	case errors.Is(err, context.DeadlineExceeded):
 		return nil, m.open(rest.CodeTimeout, true, fmt.Sprintf("%s is still in progress after %s", m.What, m.Longest))
 	case errors.Is(err, context.Canceled) && s.Life.Err() != nil:
-		return nil, m.open(rest.CodeUnknownOutcome, true, fmt.Sprintf("%s is still in progress and this replica is stopping", m.What))
+		return nil, m.open(rest.CodeUnknownOutcome, true,
+			fmt.Sprintf("%s is still in progress and this replica is stopping", m.What))
 	}
 	return nil, err
 }
@@ -487,13 +491,16 @@ func (s *Server) PeerHandler() http.Handler {
 	m := http.NewServeMux()
 	for _, rt := range s.Routes {
 		if rt.Mutate != nil {
-			m.Handle(rt.Method+" "+peerPath(rt), s.Wrap(rest.Asked{Route: rt.Path, Peer: true}, s.forwards.ofPeers(rt.Path), s.forwarded(rt)))
+			m.Handle(rt.Method+" "+peerPath(rt),
+				s.Wrap(rest.Asked{Route: rt.Path, Peer: true}, s.forwards.ofPeers(rt.Path), s.forwarded(rt)))
 		}
 	}
 	// Requests that only newer versions know.
-	m.Handle("/", s.Wrap(rest.Asked{Route: "other", Peer: true}, s.forwards.ofPeers("other"), func(http.ResponseWriter, *http.Request) error {
-		return &rest.Problem{Code: rest.CodeNotFound, Detail: "the leader does not know this request: it is of an older version"}
-	}))
+	m.Handle("/", s.Wrap(rest.Asked{Route: "other", Peer: true}, s.forwards.ofPeers("other"),
+		func(http.ResponseWriter, *http.Request) error {
+			return &rest.Problem{Code: rest.CodeNotFound,
+				Detail: "the leader does not know this request: it is of an older version"}
+		}))
 	return m
 }
 

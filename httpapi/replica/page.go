@@ -56,28 +56,28 @@ func NewPage(fleet, planeScript, version string) Page {
 		sum := sha256.Sum256([]byte(s))
 		return "'sha256-" + base64.StdEncoding.EncodeToString(sum[:]) + "'"
 	}
-	return Page{
-		html: []byte(strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
-			"{{style}}", style, "{{script}}", script).Replace(pageFile("page.html"))),
-		style: hash(style), script: hash(script),
-	}
+	fill := strings.NewReplacer("{{version}}", html.EscapeString(version), "{{fleet}}", html.EscapeString(fleet),
+		"{{style}}", style, "{{script}}", script)
+	return Page{html: []byte(fill.Replace(pageFile("page.html"))), style: hash(style), script: hash(script)}
 }
 
 // PageRoute is the route of a page. Who has shown no token gets the page, too, so that it can
 // ask for one: there is nothing in it but the replicas' hosts.
 func (s *Server) PageRoute(p Page) Route {
 	s.page = &p
-	return Route{Method: "GET", Path: "/", Summary: "Web page", Handle: func(w http.ResponseWriter, _ *http.Request) error {
-		s.writePage(w, http.StatusOK)
-		return nil
-	}}
+	return Route{Method: "GET", Path: "/", Summary: "Web page",
+		Handle: func(w http.ResponseWriter, _ *http.Request) error {
+			s.writePage(w, http.StatusOK)
+			return nil
+		}}
 }
 
 // writePage allows the page its own script and style and this replica, and to find out which
 // other replica answers when this one does not.
 func (s *Server) writePage(w http.ResponseWriter, status int) {
-	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+strings.Join(append([]string{"'self'"}, s.replicaHosts()...), " ")+
-		"; form-action 'none'; frame-ancestors 'none'; base-uri 'none'; style-src "+s.page.style+"; script-src "+s.page.script)
+	hosts := strings.Join(append([]string{"'self'"}, s.replicaHosts()...), " ")
+	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+hosts+"; form-action 'none'; "+
+		"frame-ancestors 'none'; base-uri 'none'; style-src "+s.page.style+"; script-src "+s.page.script)
 	w.Header().Set("Referrer-Policy", "no-referrer")
 	s.Write(w, status, "text/html; charset=utf-8", s.page.html)
 }
@@ -108,8 +108,9 @@ type history struct {
 // HistoryRoute is the route of the last hour. It is kept from the start of Serve on.
 func (s *Server) HistoryRoute(count func() Figures) Route {
 	s.history.count = count
-	return Route{Method: "GET", Path: "/admin/history", Handle: s.lastHour, Summary: "The last hour of this replica: events and lookups a second, and how long lookups and commits took",
-		Params: []string{"after"}, Answer: "History", Errors: []int{422}}
+	return Route{Method: "GET", Path: "/admin/history", Handle: s.lastHour,
+		Summary: "The last hour of this replica: events and lookups a second, and how long lookups and commits took",
+		Params:  []string{"after"}, Answer: "History", Errors: []int{422}}
 }
 
 // Serve answers requests until ctx ends, see rest.Server.
@@ -150,16 +151,21 @@ func (s *Server) lastHour(w http.ResponseWriter, r *http.Request) error {
 	}{[]int64{}, []figure{}, []figure{}, []figure{}, []figure{}}
 	for _, p := range s.history.Since(time.UnixMilli(after)) {
 		answer.Time = append(answer.Time, p.At.UnixMilli())
-		answer.Events, answer.Lookups = append(answer.Events, figure(p.Events)), append(answer.Lookups, figure(p.Lookups))
-		answer.Lookup, answer.Commit = append(answer.Lookup, figure(p.LookupMs)), append(answer.Commit, figure(p.CommitMs))
+		answer.Events = append(answer.Events, figure(p.Events))
+		answer.Lookups = append(answer.Lookups, figure(p.Lookups))
+		answer.Lookup = append(answer.Lookup, figure(p.LookupMs))
+		answer.Commit = append(answer.Commit, figure(p.CommitMs))
 	}
 	return s.WriteJSON(w, http.StatusOK, answer)
 }
 
 // bodyTokenize: the web page sends the file that its user has chosen.
 var bodyTokenize = rest.Schema{
-	{Name: "text", Kind: rest.KindString, Required: true, Doc: "What the model receives, with the chat template applied."},
-	{Name: "tokenizer", Kind: rest.KindAny, Required: true, Doc: "The content of the model's tokenizer.json; byte-level BPE only, as in Llama 3 and Qwen.", Shape: map[string]any{"type": "object"}},
+	{Name: "text", Kind: rest.KindString, Required: true,
+		Doc: "What the model receives, with the chat template applied."},
+	{Name: "tokenizer", Kind: rest.KindAny, Required: true,
+		Doc:   "The content of the model's tokenizer.json; byte-level BPE only, as in Llama 3 and Qwen.",
+		Shape: map[string]any{"type": "object"}},
 	{Name: "add_special_tokens", Kind: rest.KindBool, Doc: "Add those that begin and end every text. Default: true."},
 }
 
@@ -172,7 +178,8 @@ func (s *Server) tokenize(w http.ResponseWriter, r *http.Request, vs rest.Values
 	defer s.tokenizing.Unlock()
 	t, err := tokenizer.Load(bytes.NewReader(vs["tokenizer"].Raw))
 	if err != nil {
-		return rest.Faults{{Type: "value_error", Loc: []any{"body", "tokenizer"}, Msg: err.Error(), Input: json.RawMessage("null")}}
+		return rest.Faults{{Type: "value_error", Loc: []any{"body", "tokenizer"},
+			Msg: err.Error(), Input: json.RawMessage("null")}}
 	}
 	encode := t.Encode
 	if add := vs["add_special_tokens"]; add.Present && !add.Boolean {

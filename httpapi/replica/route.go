@@ -100,15 +100,27 @@ var schemas []byte
 // own.
 func WithParams(own map[string]map[string]any) map[string]map[string]any {
 	all := map[string]map[string]any{
-		"consistency":   {"type": "string", "enum": rest.Consistencies, "default": "stale", "description": "stale: answer at once from this replica's state; bounded: from a state no older than max_staleness; linearizable: from a state as recent as the leader's."},
-		"max_staleness": {"type": "string", "pattern": usualDuration, "examples": []string{"250ms"}, "description": "With consistency=bounded: how old the state may be."},
-		"min_index":     {"type": "integer", "minimum": 0, "description": "Wait until this replica has applied this index, such as the X-Kvctrl-Index of an earlier answer."},
-		"after":         {"type": "integer", "minimum": 0, "default": 0, "description": "Only what is newer than this, in milliseconds since 1970."},
-		"limit":         {"type": "integer", "minimum": 1, "maximum": maxEvents, "default": defaultEvents, "description": "Most commands to list."},
-		"kind":          {"type": "string", "enum": texts(registry.CommandKinds), "description": "Only commands of this kind."},
-		"status":        {"type": "string", "enum": texts(eventStates), "description": "Only commands with this status."},
-		"replace":       {"type": "string", "description": "The id of the cluster whose state is to be replaced, as /admin/status shows it. Without it, nothing is."},
-		"timeout":       {"type": "string", "pattern": usualDuration, "examples": []string{"2s"}, "description": "Longest wait, up to 10 minutes: for a read, until the state is fresh enough; for a command, until each worker answers."},
+		"consistency": {"type": "string", "enum": rest.Consistencies, "default": "stale",
+			"description": "stale: answer at once from this replica's state; " +
+				"bounded: from a state no older than max_staleness; " +
+				"linearizable: from a state as recent as the leader's."},
+		"max_staleness": {"type": "string", "pattern": usualDuration, "examples": []string{"250ms"},
+			"description": "With consistency=bounded: how old the state may be."},
+		"min_index": {"type": "integer", "minimum": 0, "description": "Wait until this replica " +
+			"has applied this index, such as the X-Kvctrl-Index of an earlier answer."},
+		"after": {"type": "integer", "minimum": 0, "default": 0,
+			"description": "Only what is newer than this, in milliseconds since 1970."},
+		"limit": {"type": "integer", "minimum": 1, "maximum": maxEvents, "default": defaultEvents,
+			"description": "Most commands to list."},
+		"kind": {"type": "string", "enum": texts(registry.CommandKinds),
+			"description": "Only commands of this kind."},
+		"status": {"type": "string", "enum": texts(eventStates),
+			"description": "Only commands with this status."},
+		"replace": {"type": "string", "description": "The id of the cluster whose state is to be replaced, " +
+			"as /admin/status shows it. Without it, nothing is."},
+		"timeout": {"type": "string", "pattern": usualDuration, "examples": []string{"2s"},
+			"description": "Longest wait, up to 10 minutes: for a read, until the state is fresh enough; " +
+				"for a command, until each worker answers."},
 	}
 	maps.Copy(all, own)
 	return all
@@ -120,11 +132,13 @@ const usualDuration = `^([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)$`
 
 // HeaderDocs describe the headers of every answer.
 var HeaderDocs = map[string]any{
-	rest.HeaderNode:      HeaderDoc("string", "The replica that answers."),
-	rest.HeaderRole:      HeaderDoc("string", "The role of that replica: leader, follower or candidate."),
-	rest.HeaderLeader:    HeaderDoc("string", "The leader's URL; empty if there is no leader or it is not known."),
-	rest.HeaderIndex:     HeaderDoc("integer", "The answer comes from a state that has applied at least this log index."),
-	rest.HeaderStaleness: HeaderDoc("string", "How old the answer may be, in milliseconds: everything committed before that is included. Empty if unknown."),
+	rest.HeaderNode:   HeaderDoc("string", "The replica that answers."),
+	rest.HeaderRole:   HeaderDoc("string", "The role of that replica: leader, follower or candidate."),
+	rest.HeaderLeader: HeaderDoc("string", "The leader's URL; empty if there is no leader or it is not known."),
+	rest.HeaderIndex: HeaderDoc("integer",
+		"The answer comes from a state that has applied at least this log index."),
+	rest.HeaderStaleness: HeaderDoc("string",
+		"How old the answer may be, in milliseconds: everything committed before that is included. Empty if unknown."),
 }
 
 func HeaderDoc(typ, text string) map[string]any {
@@ -153,7 +167,8 @@ func (d Document) JSON(routes []Route) []byte {
 		"info":    map[string]any{"title": d.Title, "version": d.Version, "description": d.Description},
 		"paths":   paths,
 		"components": map[string]any{"schemas": d.schemas(), "securitySchemes": map[string]any{"token": map[string]any{
-			"type": "http", "scheme": "bearer", "description": "Only where tokens are set (--auth-file, --api-key-file).",
+			"type": "http", "scheme": "bearer",
+			"description": "Only where tokens are set (--auth-file, --api-key-file).",
 		}}},
 	}, "", " ")
 	if err != nil {
@@ -185,9 +200,10 @@ func (d Document) schemas() map[string]map[string]any {
 }
 
 func (d Document) operation(rt Route) map[string]any {
+	id := strings.ToLower(rt.Method) + PathVariable.ReplaceAllString(rt.Path, "$1")
 	op := map[string]any{
 		"summary":     rt.Summary,
-		"operationId": strings.Trim(regexp.MustCompile(`\W+`).ReplaceAllString(strings.ToLower(rt.Method)+PathVariable.ReplaceAllString(rt.Path, "$1"), "_"), "_"),
+		"operationId": strings.Trim(regexp.MustCompile(`\W+`).ReplaceAllString(id, "_"), "_"),
 		"responses":   responses(rt),
 	}
 	if role := need(rt); role != access.Open {
@@ -196,7 +212,8 @@ func (d Document) operation(rt Route) map[string]any {
 	}
 	var params []map[string]any
 	for _, v := range PathVariable.FindAllStringSubmatch(rt.Path, -1) {
-		params = append(params, map[string]any{"name": v[1], "in": "path", "required": true, "schema": map[string]any{"type": "string"}})
+		params = append(params,
+			map[string]any{"name": v[1], "in": "path", "required": true, "schema": map[string]any{"type": "string"}})
 	}
 	for _, key := range rt.Params {
 		name, _, _ := strings.Cut(key, ":")
@@ -216,7 +233,8 @@ func (d Document) operation(rt Route) map[string]any {
 		d.Amend(rt.Path, op)
 	}
 	if rt.File && rt.Method == http.MethodPost {
-		op["requestBody"] = map[string]any{"required": true, "content": map[string]any{"application/octet-stream": map[string]any{}}}
+		op["requestBody"] = map[string]any{"required": true,
+			"content": map[string]any{"application/octet-stream": map[string]any{}}}
 	}
 	return op
 }
@@ -248,7 +266,8 @@ func responses(rt Route) map[string]any {
 
 // Response describes an answer with the usual headers.
 func Response(text, contentType string, schema map[string]any) map[string]any {
-	return map[string]any{"description": text, "headers": HeaderDocs, "content": map[string]any{contentType: map[string]any{"schema": schema}}}
+	return map[string]any{"description": text, "headers": HeaderDocs,
+		"content": map[string]any{contentType: map[string]any{"schema": schema}}}
 }
 
 // SchemaRef refers to a schema by its name.

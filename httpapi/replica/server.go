@@ -120,13 +120,14 @@ func (s *Server) Open() error {
 		for _, rt := range s.Routes {
 			if rt.Quick != nil {
 				role := need(rt)
-				routes = append(routes, quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
-					if s.opts.Access == nil {
-						return true
-					}
-					who, ok := s.opts.Access.Shown(authorization, key)
-					return ok && who.Role >= role
-				}})
+				routes = append(routes,
+					quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
+						if s.opts.Access == nil {
+							return true
+						}
+						who, ok := s.opts.Access.Shown(authorization, key)
+						return ok && who.Role >= role
+					}})
 			}
 		}
 		return quick.New(l, s.Server, routes)

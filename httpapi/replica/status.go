@@ -137,7 +137,8 @@ func (p *Problems) Add(x Problem) { p.all = append(p.all, shared{Problem: x}) }
 
 // Of adds a problem that one of a kind has, such as an engine. In its advice, NAME stands for the name.
 func (p *Problems) Of(kind, name string, x Problem) {
-	i := slices.IndexFunc(p.all, func(s shared) bool { return s.kind == kind && s.Code == x.Code && s.Advice == x.Advice })
+	i := slices.IndexFunc(p.all,
+		func(s shared) bool { return s.kind == kind && s.Code == x.Code && s.Advice == x.Advice })
 	if i < 0 {
 		p.all = append(p.all, shared{x, kind, []string{name}, false})
 		return
@@ -250,7 +251,8 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 				if n.Voter && voters-len(silent) == need {
 					more = ": if one more fails, nothing can be changed"
 				}
-				add(true, "replica_silent", "start it, or restart it if it hangs; if its disk is lost, with an empty data directory",
+				add(true, "replica_silent",
+					"start it, or restart it if it hangs; if its disk is lost, with an empty data directory",
 					"replica %s does not answer the others%s%s", called(n), since, more)
 			} else if n.Lag != nil && *n.Lag > farBehind {
 				add(true, "replica_behind", "wait as long as that shrinks; else its disk or the network is too slow",
@@ -259,17 +261,20 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 		}
 	case voters-len(silent) < need:
 		peers, _ := json.Marshal(left)
-		add(true, "no_quorum", fmt.Sprintf("start %s. Only if they are gone for good: stop the others, put %s into peers.json in "+
-			"their data directories, and start them (%s)", strings.Join(silent, " or "), peers, lostQuorum),
-			"there is no leader, because %s of %d replicas do not answer: lookups are answered, and nothing can be changed",
+		add(true, "no_quorum", fmt.Sprintf("start %s. Only if they are gone for good: "+
+			"stop the others, put %s into peers.json in their data directories, and start them (%s)",
+			strings.Join(silent, " or "), peers, lostQuorum),
+			"there is no leader, because %s of %d replicas do not answer: "+
+				"lookups are answered, and nothing can be changed",
 			List(silent), voters)
 	default:
-		add(true, "no_leader", "wait some seconds; if it stays so, look whether the replicas reach each other's peer ports",
+		add(true, "no_leader",
+			"wait some seconds; if it stays so, look whether the replicas reach each other's peer ports",
 			"no replica leads: commands and events wait until one is elected, and lookups are answered")
 	}
 	for _, f := range st.Foreign {
-		add(true, "foreign", "keep the data of one of the two: stop each replica of the other, move its data directory away and start it again. "+
-			"If they are to stay apart, correct --join",
+		add(true, "foreign", "keep the data of one of the two: stop each replica of the other, "+
+			"move its data directory away and start it again. If they are to stay apart, correct --join",
 			"%s, named in --join, belongs to another cluster, %s", cmp.Or(f.URL, f.PeerAddr), f.ClusterID)
 	}
 	if voters < leastVoters {
@@ -283,7 +288,8 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 		}
 	}
 	if len(versions) > 1 {
-		add(false, "versions", "go on with the upgrade: docs/upgrades.md", "replicas run different versions: %s", List(versions))
+		add(false, "versions", "go on with the upgrade: docs/upgrades.md",
+			"replicas run different versions: %s", List(versions))
 	}
 }
 
@@ -299,7 +305,8 @@ func (s *Server) ownProblems(id, me string, to *Problems) {
 		case left > 0:
 			add("certificate_expires", RenewAdvice, "has a certificate that expires in %s", Ago(left))
 		default:
-			add("certificate_expired", RenewAdvice, "has a certificate that expired %s ago, so others refuse it", Ago(-left))
+			add("certificate_expired", RenewAdvice, "has a certificate that expired %s ago, so others refuse it",
+				Ago(-left))
 		}
 	}
 	if c.FreeBytes > 0 && c.FreeBytes < muchLessFree*c.MinFreeBytes {

@@ -259,28 +259,35 @@ func Define(c Code, k KindOf) Code {
 }
 
 var (
-	CodeBadBody        = Define("bad_body", KindOf{Status: 400})
-	codeTooLarge       = Define("too_large", KindOf{Status: 413})
-	CodeNotFound       = Define("not_found", KindOf{Status: 404})
-	codeMethod         = Define("method_not_allowed", KindOf{Status: 405})
-	CodeConflict       = Define("conflict", KindOf{Status: 409})
-	CodeTimeout        = Define("timeout", KindOf{Status: 504, Advice: "GET /events/{event_id} shows what is known"})
-	CodeStarting       = Define("starting", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again, or ask another replica"})
+	CodeBadBody  = Define("bad_body", KindOf{Status: 400})
+	codeTooLarge = Define("too_large", KindOf{Status: 413})
+	CodeNotFound = Define("not_found", KindOf{Status: 404})
+	codeMethod   = Define("method_not_allowed", KindOf{Status: 405})
+	CodeConflict = Define("conflict", KindOf{Status: 409})
+	CodeTimeout  = Define("timeout", KindOf{Status: 504, Advice: "GET /events/{event_id} shows what is known"})
+	CodeStarting = Define("starting",
+		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again, or ask another replica"})
 	CodeNoLeader       = Define("no_leader", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again"})
 	CodeNotLeader      = Define("not_leader", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again"})
-	CodeUnknownOutcome = Define("unknown_outcome", KindOf{Verdict: MaybeDone, Status: 503, Retry: 1, Advice: "send it again with the same event_id: it is not done twice"})
-	CodeBusy           = Define("busy", KindOf{Status: 503, Retry: 1})
-	codeStale          = Define("stale", KindOf{Status: 503, Retry: 1, Advice: "ask again, ask the leader, or ask for less (consistency, max_staleness, min_index, timeout)"})
-	CodeNotReady       = Define("not_ready", KindOf{Status: 503, Retry: 1})
-	CodeStopping       = Define("stopping", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "ask another replica"})
-	CodeUnknownNode    = Define("unknown_node", KindOf{Status: 404, Advice: "GET /admin/status lists the replicas"})
-	codeQuorum         = Define("quorum", KindOf{Status: 409, Advice: "force overrides this, but may leave a cluster that cannot commit"})
-	codeNotVoter       = Define("not_voter", KindOf{Status: 409})
-	CodePeer           = Define("peer_unreachable", KindOf{Status: 409, Advice: "is it running, and is this its peer address?"})
-	codeRemoved        = Define("removed", KindOf{Status: 409, Advice: "start it on an empty data directory"})
-	CodeInterrupted    = Define("interrupted", KindOf{Status: 502, Advice: "send it again under a new event id if it is still wanted"})
-	CodeUnsent         = Define("unsent", KindOf{Status: 503, Retry: 1, Advice: "send it again under a new event id"})
-	CodeInternal       = Define("internal", KindOf{Status: 500})
+	CodeUnknownOutcome = Define("unknown_outcome", KindOf{Verdict: MaybeDone, Status: 503, Retry: 1,
+		Advice: "send it again with the same event_id: it is not done twice"})
+	CodeBusy  = Define("busy", KindOf{Status: 503, Retry: 1})
+	codeStale = Define("stale", KindOf{Status: 503, Retry: 1,
+		Advice: "ask again, ask the leader, or ask for less (consistency, max_staleness, min_index, timeout)"})
+	CodeNotReady = Define("not_ready", KindOf{Status: 503, Retry: 1})
+	CodeStopping = Define("stopping",
+		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "ask another replica"})
+	CodeUnknownNode = Define("unknown_node", KindOf{Status: 404, Advice: "GET /admin/status lists the replicas"})
+	codeQuorum      = Define("quorum",
+		KindOf{Status: 409, Advice: "force overrides this, but may leave a cluster that cannot commit"})
+	codeNotVoter = Define("not_voter", KindOf{Status: 409})
+	CodePeer     = Define("peer_unreachable",
+		KindOf{Status: 409, Advice: "is it running, and is this its peer address?"})
+	codeRemoved     = Define("removed", KindOf{Status: 409, Advice: "start it on an empty data directory"})
+	CodeInterrupted = Define("interrupted",
+		KindOf{Status: 502, Advice: "send it again under a new event id if it is still wanted"})
+	CodeUnsent   = Define("unsent", KindOf{Status: 503, Retry: 1, Advice: "send it again under a new event id"})
+	CodeInternal = Define("internal", KindOf{Status: 500})
 )
 
 // sentinels maps the errors of cluster to codes. The first match counts.
@@ -288,7 +295,8 @@ var sentinels = []struct {
 	is   error
 	code Code
 }{
-	{cluster.ErrUnknownOutcome, CodeUnknownOutcome}, // before its cause, which on its own would prove that nothing was done
+	// This comes before its cause, which on its own would prove that nothing was done.
+	{cluster.ErrUnknownOutcome, CodeUnknownOutcome},
 	{cluster.ErrStopped, CodeStopping},
 	{cluster.ErrStale, codeStale},
 	{cluster.ErrStarting, CodeStarting}, // before ErrNoLeader and ErrForming, which it may be too

@@ -68,7 +68,8 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, most int64
 	case errors.As(err, &tooLarge):
 		return bodyTooLarge(most)
 	case err != nil:
-		return &Problem{Code: CodeBadBody, Detail: fmt.Sprintf("the body did not come to its end: %v", err), closing: true}
+		return &Problem{Code: CodeBadBody,
+			Detail: fmt.Sprintf("the body did not come to its end: %v", err), closing: true}
 	}
 	// The deadline (see Wrap) is for the body only. If it stayed set, it would cancel
 	// commands that take longer, because net/http watches the connection in the meantime.
@@ -103,7 +104,8 @@ func (b *CountedBody) Read(p []byte) (int, error) {
 	n, err := b.From.Read(p)
 	b.N += int64(n)
 	if total := b.All.Add(int64(n)); n > 0 && total > b.Most {
-		return n, &Problem{Code: CodeBusy, closing: true, Detail: fmt.Sprintf("requests of %d bytes are in progress, the limit is %d: try again", total, b.Most)}
+		return n, &Problem{Code: CodeBusy, closing: true,
+			Detail: fmt.Sprintf("requests of %d bytes are in progress, the limit is %d: try again", total, b.Most)}
 	}
 	return n, err
 }

@@ -113,7 +113,8 @@ func (o Options) Validate() error {
 	_, _, err := net.SplitHostPort(o.Addr)
 	need(err == nil, "address %q: want host:port", o.Addr)
 	need((o.TLSCert == "") == (o.TLSKey == ""), "TLS certificate %q and key %q: want both or none", o.TLSCert, o.TLSKey)
-	need(o.TLSClientCA == "" || o.TLSCert != "", "TLS client authority %q without a certificate of our own", o.TLSClientCA)
+	need(o.TLSClientCA == "" || o.TLSCert != "", "TLS client authority %q without a certificate of our own",
+		o.TLSClientCA)
 	need(o.MaxBody >= 1024, "largest body %d bytes: want at least 1024", o.MaxBody)
 	need(o.MaxBodies >= o.MaxBody, "bytes of all bodies %d: want at least the largest body, %d", o.MaxBodies, o.MaxBody)
 	need(o.MaxConns > 0, "largest number of connections %d: want at least 1", o.MaxConns)

@@ -147,7 +147,8 @@ func (s *Server) caught(w *recorder, r *http.Request) {
 	}
 	s.Panicked(askedOf(r).Route, p)
 	if w.status == 0 {
-		s.writeProblem(w, r, &Problem{Code: CodeInternal, Detail: "an internal error of the controller; its log has the details"})
+		s.writeProblem(w, r,
+			&Problem{Code: CodeInternal, Detail: "an internal error of the controller; its log has the details"})
 	}
 }
 
@@ -169,7 +170,8 @@ func (w *recorder) WriteHeader(status int) {
 	if w.status == 0 {
 		w.status = status
 		if w.timeout > 0 {
-			_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.timeout)) // not every writer has one
+			// Not every writer has a deadline.
+			_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.timeout))
 		}
 	}
 	w.ResponseWriter.WriteHeader(status)
@@ -214,5 +216,6 @@ func UnderAnotherName(r *http.Request, names []string) bool {
 	host := strings.TrimSuffix(u.Hostname(), ".")
 	_, err = netip.ParseAddr(host)
 	return err != nil && strings.Contains(host, ".") &&
-		!slices.ContainsFunc(names, func(name string) bool { return strings.EqualFold(strings.TrimSuffix(name, "."), host) })
+		!slices.ContainsFunc(names,
+			func(name string) bool { return strings.EqualFold(strings.TrimSuffix(name, "."), host) })
 }

@@ -28,7 +28,8 @@ func ScanObject(b []byte, names []string, list int, values [][]byte, into []int6
 // ScanFields does that for the fields of an object, from the first name at b[i:] to the white space after the
 // object. depth is how many lists and objects are around the fields. The value of names[special] is read by read,
 // which returns where the white space after it ends. A field that has a value already is unusual.
-func ScanFields(b []byte, i, depth int, names []string, values [][]byte, special int, read func(i int) (next int, ok bool)) (next int, ok bool) {
+func ScanFields(b []byte, i, depth int, names []string, values [][]byte, special int,
+	read func(i int) (next int, ok bool)) (next int, ok bool) {
 	for more := true; more; i, more = Expect(b, i, ",") {
 		if i >= len(b) || b[i] != '"' {
 			return i, false
@@ -145,7 +146,8 @@ func scanPlain(b []byte, i int, into []int64) (ints []int64, next int) {
 			digits := binary.LittleEndian.Uint64(p[at:]) ^ '0'*ones
 			digits >>= (64 - 8*n) & 63 // removes the bytes before them
 			odd := (digits + (0x80-10)*ones | digits) & (0x80 * ones)
-			if n < 1 || n > 8 || odd != 0 || p[at+8] != ',' || byte(digits) == 0 && n > 1 { // the last condition finds leading zeros
+			// The last condition finds leading zeros.
+			if n < 1 || n > 8 || odd != 0 || p[at+8] != ',' || byte(digits) == 0 && n > 1 {
 				return into, i
 			}
 			into = append(into, eightDigits(digits<<((64-8*n)&63)))

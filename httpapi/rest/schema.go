@@ -153,7 +153,8 @@ func (sc Schema) Parse(body []byte) (Values, error) {
 func (sc Schema) unknown(object []byte, faults *Faults) {
 	eachField(object, func(rawName, value []byte) {
 		if sc.index(rawName) < 0 {
-			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", text(rawName)}, Msg: "Extra inputs are not permitted", Input: value})
+			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", text(rawName)},
+				Msg: "Extra inputs are not permitted", Input: value})
 		}
 	})
 }
@@ -239,7 +240,8 @@ func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
 	for i := range sc {
 		switch f, v := &sc[i], &found[i]; {
 		case v.Raw == nil && f.Required:
-			faults.Add(Fault{Type: "missing", Loc: append(loc[:len(loc):len(loc)], f.Name), Msg: "Field required", Input: object})
+			faults.Add(Fault{Type: "missing", Loc: append(loc[:len(loc):len(loc)], f.Name),
+				Msg: "Field required", Input: object})
 		case v.Raw == nil:
 		case v.Raw[0] == 'n' && f.Nullable:
 			*v = Value{Null: true}
@@ -366,8 +368,8 @@ func (f *Field) bounds(schema map[string]any) {
 	}
 }
 
-// Whoever reads bodies whose objects contain other objects finds the parts with Document and EachElement, and reads each
-// object with a Schema (Find, Read), as leniently as pydantic does.
+// Whoever reads bodies whose objects contain other objects finds the parts with Document and EachElement, and reads
+// each object with a Schema (Find, Read), as leniently as pydantic does.
 
 // Fields finds the named fields of an object that Document has checked, and puts them into
 // values at the place of their name. Those that are absent become nil; if a name is repeated,
@@ -409,8 +411,9 @@ func Texts(raw []byte) (all map[string]string, faults Faults) {
 	eachField(raw, func(rawName, value []byte) {
 		s, ok := Text(value)
 		if !ok && len(faults) < MaxFaults {
-			faults = append(faults, Fault{Type: "string_type", Loc: []any{text(rawName)}, Msg: "Input should be a valid string",
-				Input: value})
+			faults = append(faults,
+				Fault{Type: "string_type", Loc: []any{text(rawName)}, Msg: "Input should be a valid string",
+					Input: value})
 		}
 		all[text(rawName)] = s
 	})
@@ -452,7 +455,8 @@ func FloatOf(raw []byte) (float64, *Fault) {
 		if v, ok := floatOfText(text(raw)); ok {
 			return v, nil
 		}
-		return 0, &Fault{Type: "float_parsing", Msg: "Input should be a valid number, unable to parse string as a number"}
+		return 0, &Fault{Type: "float_parsing",
+			Msg: "Input should be a valid number, unable to parse string as a number"}
 	case 'n', '[', '{':
 		return 0, &Fault{Type: "float_type", Msg: "Input should be a valid number"}
 	}

@@ -96,7 +96,8 @@ func (s *Server) Listen(early func(net.Listener) EarlyListener) error {
 	}
 	l, err := net.Listen("tcp", s.Options.Addr)
 	if err != nil {
-		return fmt.Errorf("%s on %s: %w", s.Name, s.Options.Addr, bindfault.Explain(err, "is another "+s.Rival+" running, or is the port taken?"))
+		return fmt.Errorf("%s on %s: %w", s.Name, s.Options.Addr,
+			bindfault.Explain(err, "is another "+s.Rival+" running, or is the port taken?"))
 	}
 	s.Conns.Listener = l
 	switch {
@@ -269,7 +270,8 @@ func (s *Server) keepTLS() (*tls.Config, error) {
 		return nil, nil
 	}
 	files, err := reload.New(o.loadTLS, func(err error) {
-		s.Logger.Warn("the changed files for TLS on the "+s.Name+" port cannot be used; the previous ones stay in use", "error", err)
+		s.Logger.Warn("the changed files for TLS on the "+s.Name+" port cannot be used; the previous ones stay in use",
+			"error", err)
 	}, o.TLSCert, o.TLSKey, o.TLSClientCA)
 	s.secure = files.Get
 	return &tls.Config{
@@ -282,7 +284,8 @@ func (s *Server) keepTLS() (*tls.Config, error) {
 func (s *Server) tellDates(ctx context.Context) {
 	for again := true; again; again = pause.For(ctx, time.Minute) {
 		if c, now := s.secure().Certificates[0].Leaf, time.Now(); now.Before(c.NotBefore) || now.After(c.NotAfter) {
-			s.Logger.Warn("clients refuse the certificate of the "+s.Name+" port: replace its files, or set this machine's clock",
+			s.Logger.Warn("clients refuse the certificate of the "+s.Name+
+				" port: replace its files, or set this machine's clock",
 				"file", s.TLSCert, "from", c.NotBefore, "until", c.NotAfter, "clock", now.UTC().Format(time.RFC3339))
 		}
 	}
@@ -302,7 +305,8 @@ func (o Options) loadTLS() (*tls.Config, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s certificate %s with key %s: %w", o.Name, o.TLSCert, o.TLSKey, err)
 	}
-	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12, NextProtos: []string{"h2", "http/1.1"}}
+	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12,
+		NextProtos: []string{"h2", "http/1.1"}}
 	if o.TLSClientCA != "" {
 		pem, err := os.ReadFile(o.TLSClientCA)
 		if err != nil {

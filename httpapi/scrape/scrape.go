@@ -27,12 +27,14 @@ type Family[Sample any] struct {
 
 // One returns a family with a single series.
 func One[Sample any](name, help string, kind prometheus.ValueType, v func(s Sample) float64) Family[Sample] {
-	return Family[Sample]{Name: name, Help: help, Kind: kind, Values: func(s Sample, emit func(float64, ...string)) { emit(v(s)) }}
+	return Family[Sample]{Name: name, Help: help, Kind: kind,
+		Values: func(s Sample, emit func(float64, ...string)) { emit(v(s)) }}
 }
 
 // Spread returns a family with a single histogram.
 func Spread[Sample any](name, help string, v func(s Sample) histogram.Snapshot) Family[Sample] {
-	return Family[Sample]{Name: name, Help: help, Histograms: func(s Sample, emit func(histogram.Snapshot, ...string)) { emit(v(s)) }}
+	return Family[Sample]{Name: name, Help: help,
+		Histograms: func(s Sample, emit func(histogram.Snapshot, ...string)) { emit(v(s)) }}
 }
 
 const (

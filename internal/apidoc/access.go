@@ -55,7 +55,8 @@ func (d *Document) Access(t testing.TB, ask func(method, path, token string) int
 		}
 		for i, role := range roles {
 			status := ask(method, path, role)
-			if refused := status == http.StatusForbidden; refused != (i < slices.Index(roles, needed)) || status == http.StatusUnauthorized {
+			refused := status == http.StatusForbidden
+			if refused != (i < slices.Index(roles, needed)) || status == http.StatusUnauthorized {
 				t.Errorf("%s as %s, which needs %q: %d", each, role, needed, status)
 			}
 		}

@@ -85,7 +85,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	spareProcessors()
 
 	p := &process{
-		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator), peers: map[string]http.Handler{},
+		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
+		peers: map[string]http.Handler{},
 	}
 	p.directory.Level, p.directory.OnLeftOut = func() int { return p.state.Registry().Level() }, leftOut(log)
 	p.state = fsm.New(fsm.Options{

@@ -111,7 +111,8 @@ type Kafka struct {
 
 // Finder returns the finder that hashes prompts as the workers do.
 func (c Config) Finder(log hclog.Logger) (*promptkeys.Finder, error) {
-	return promptkeys.New(promptkeys.Options{Profile: c.Hash, Seeds: c.HashSeeds, ChunkSizes: c.ChunkSizes, Logger: log})
+	return promptkeys.New(promptkeys.Options{Profile: c.Hash, Seeds: c.HashSeeds,
+		ChunkSizes: c.ChunkSizes, Logger: log})
 }
 
 // Error is an error in the configuration.

@@ -205,7 +205,8 @@ func (p *process) addController() error {
 	workers := ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
 	rest, err := httpapi.New(httpapi.Options{
-		Addr: net.JoinHostPort(p.Host, strconv.Itoa(p.Port)), TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA,
+		Addr:    net.JoinHostPort(p.Host, strconv.Itoa(p.Port)),
+		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA,
 		PageNames: p.Access.PageNames, Node: p.node, State: p.state, Executor: exec, Ingest: workers,
 		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
 		Access: p.access, Pace: p.pace, Planes: &p.planes,
@@ -287,7 +288,8 @@ func (p *process) addCoordinator() error {
 		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
 		Texts: func() (servers.Texts, error) { return p.feed.Texts() }, Leader: p.node, Logger: p.log.Named("servers"),
 	})
-	healer := heal.New(heal.Options{Log: p.node, Directory: p.directory, Servers: client, Logger: p.log.Named("healing")})
+	healer := heal.New(heal.Options{Log: p.node, Directory: p.directory,
+		Servers: client, Logger: p.log.Named("healing")})
 	loops := map[string]*passes.Loop{"health": &alive.Checks, "healing": &healer.Passes}
 	if !c.NoEviction {
 		loops["eviction"] = &commander.Looks
@@ -366,8 +368,8 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 		if len(p.Join) == 0 {
 			return nil, configError(err)
 		}
-		o.Logger.Warn("the cluster starts without what LMCache's coordinator knew, unless another replica has its files",
-			"error", err)
+		o.Logger.Warn("the cluster starts without what LMCache's coordinator knew, "+
+			"unless another replica has its files", "error", err)
 	}
 	if o.New && o.There() {
 		if o.Files, err = lmckpt.Read(o.Paths); err != nil {

@@ -32,7 +32,9 @@ var notOnlyPrompt = regexp.MustCompile(`prompt_token_ids|CompletionOutput\(|"(?:
 // otherList is a prompt in what Python prints of anything else.
 var otherList = regexp.MustCompile(`\b(?:token_ids|tokens|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])`)
 
-var errNoPrompt = errors.New(`tokens: no token ids of a prompt in this text. vLLM's log has them as "prompt_token_ids: [...]"; newer releases write that in the line "Request ... details", with VLLM_LOGGING_LEVEL=DEBUG`)
+var errNoPrompt = errors.New(`tokens: no token ids of a prompt in this text. vLLM's log has them as ` +
+	`"prompt_token_ids: [...]"; newer releases write that in the line "Request ... details", ` +
+	`with VLLM_LOGGING_LEVEL=DEBUG`)
 
 // Parse returns the token ids in a text.
 func Parse(text string) ([]int64, error) {
@@ -91,7 +93,8 @@ func tokensOfWords(text string) ([]int64, error) {
 		number := strings.Trim(word, quotes)
 		first, last, isRange := strings.Cut(number, "..")
 		a, ok := tokenOf(first)
-		if !ok || strings.HasPrefix(word, number) != strings.HasSuffix(word, number) { // quotes around several are around a prompt
+		// Quotes around several numbers are around a prompt.
+		if !ok || strings.HasPrefix(word, number) != strings.HasSuffix(word, number) {
 			return nil, fmt.Errorf("token %q is not a whole number", word)
 		}
 		b := a
@@ -129,7 +132,8 @@ func tokenOf(text string) (int64, bool) {
 // vLLM's answers and requests, and Hugging Face's tokenizers.
 var promptFields = []string{"tokens", "prompt_token_ids", "token_ids", "input_ids", "ids", "prompt"}
 
-var errNoTokens = errors.New(`tokens: no token ids in this JSON: want a list of numbers, or an object with "tokens"; kvctrld diagnose --text takes texts and chats`)
+var errNoTokens = errors.New(`tokens: no token ids in this JSON: want a list of numbers, ` +
+	`or an object with "tokens"; kvctrld diagnose --text takes texts and chats`)
 
 // OfJSON returns the token ids in a list or an object. b is valid JSON, or begins like it.
 func OfJSON(b []byte) ([]int64, error) {
@@ -170,7 +174,8 @@ func OfJSON(b []byte) ([]int64, error) {
 // lineEnds replaces those of Windows and of old Macs.
 var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n")
 
-var errUnnamedColumns = errors.New("tokens: this looks like a table, but its columns have no names: call the one with the tokens token_id, or give only the tokens")
+var errUnnamedColumns = errors.New("tokens: this looks like a table, but its columns have no names: " +
+	"call the one with the tokens token_id, or give only the tokens")
 
 // withoutIndex removes the numbers of the lines from a table without names, and returns any
 // other text as it is. pandas saves a list as 0,128000 and 1,271, below a line ",0", and a

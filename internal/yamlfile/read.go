@@ -81,7 +81,8 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 		return nil, err
 	}
 	if i := notText(b); i >= 0 {
-		return nil, fmt.Errorf("line %d: not UTF-8: save the file with that encoding", 1+bytes.Count(b[:i], []byte("\n")))
+		return nil, fmt.Errorf("line %d: not UTF-8: save the file with that encoding",
+			1+bytes.Count(b[:i], []byte("\n")))
 	}
 	var root yaml.Node
 	rest = yaml.NewDecoder(bytes.NewReader(b))
@@ -150,7 +151,8 @@ func syntax(b []byte, err error) error {
 		return fmt.Errorf("line %d: a no-break space, want an ordinary space", line(at))
 	}
 	text := strings.TrimPrefix(err.Error(), "yaml: ")
-	if strings.HasPrefix(text, "found ") || strings.HasPrefix(text, "did not find ") { // the library leaves out the first line's number
+	// The library leaves out the first line's number.
+	if strings.HasPrefix(text, "found ") || strings.HasPrefix(text, "did not find ") {
 		text = "line 1: " + text
 	}
 	return errors.New(text)

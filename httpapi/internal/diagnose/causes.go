@@ -18,9 +18,9 @@ import (
 func (x *explainer) short() bool {
 	smallest := x.finder.SmallestChunk()
 	if x.Tokens < smallest {
-		x.Reasons.Add("short_prompt", "Nothing to do for short prompts: engines store whole chunks only, unless "+
-			"save_unfull_chunk is on (the default before LMCache 0.3.11). If the engines' chunk_size is smaller, set it with "+
-			"--chunk-size, or in --chunk-sizes with --hash auto.",
+		x.Reasons.Add("short_prompt", "Nothing to do for short prompts: "+
+			"engines store whole chunks only, unless save_unfull_chunk is on (the default before LMCache 0.3.11). "+
+			"If the engines' chunk_size is smaller, set it with --chunk-size, or in --chunk-sizes with --hash auto.",
 			"the prompt has %d tokens, which is less than a chunk of %d", x.Tokens, smallest)
 	}
 	return x.Tokens < smallest
@@ -44,13 +44,14 @@ func (x *explainer) stale() {
 // nobody: the requested instance is not registered, or no worker at all.
 func (x *explainer) nobody() {
 	if x.instance != "" {
-		x.Reasons.Add("unknown_instance", "Check the name with kvctrld instances. A lookup for an unregistered instance is "+
-			"answered for all instances.", "no worker of instance %q is registered", x.instance)
+		x.Reasons.Add("unknown_instance", "Check the name with kvctrld instances. A lookup for an unregistered "+
+			"instance is answered for all instances.", "no worker of instance %q is registered", x.instance)
 		return
 	}
-	x.Reasons.Add("no_workers", "Check that the engines run with enable_controller, and that their controller_pull_url "+
-		"and controller_reply_url point to this cluster or to the proxy in front of it. An engine logs \"Registering "+
-		"lmcache instance-worker\", and kvctrld logs \"Registered instance-worker\".", "no worker is registered")
+	x.Reasons.Add("no_workers", "Check that the engines run with enable_controller, and that their "+
+		"controller_pull_url and controller_reply_url point to this cluster or to the proxy in front of it. "+
+		"An engine logs \"Registering lmcache instance-worker\", and kvctrld logs \"Registered instance-worker\".",
+		"no worker is registered")
 }
 
 // mismatch: another profile, which lookups do not try, finds more of the prompt than they do.
@@ -66,7 +67,8 @@ func (x *explainer) mismatch(held int) bool {
 	}
 	x.Reasons.Add("profile_mismatch", fmt.Sprintf("Restart every replica with %s, or restart the engine with the same "+
 		"hash settings as the rest of the fleet.", setting),
-		"instance %q holds the first %d of %d tokens under %s, not under %s", hit.Instance, hit.Tokens, x.Tokens, profileAt(by), tried)
+		"instance %q holds the first %d of %d tokens under %s, not under %s",
+		hit.Instance, hit.Tokens, x.Tokens, profileAt(by), tried)
 	return true
 }
 
@@ -78,8 +80,9 @@ func (x *explainer) incomplete() (found bool) {
 			if !x.Profiles[i].Tried || len(with) == 0 || len(without) == 0 {
 				continue
 			}
-			x.Reasons.Add("ranks_incomplete", "An engine can only load chunks that every rank holds. Check that the other "+
-				"ranks' events arrive (kvctrld instances shows gaps) and that all ranks have the same cache size.",
+			x.Reasons.Add("ranks_incomplete",
+				"An engine can only load chunks that every rank holds. Check that the other ranks' events "+
+					"arrive (kvctrld instances shows gaps) and that all ranks have the same cache size.",
 				"chunk %d is held by rank %s of instance %q but not by rank %s",
 				held+1, replica.List(with), engine.Instance, replica.List(without))
 			found = true
@@ -123,8 +126,9 @@ func (x *explainer) elsewhere() bool {
 		}
 	}
 	if len(names) > 0 {
-		x.Reasons.Add("held_elsewhere", "Look it up without naming an instance, or bring it there with kvctrld move (--copy "+
-			"keeps the original).", "the prompt's first chunk is at %s, not at instance %q", replica.List(names), x.instance)
+		x.Reasons.Add("held_elsewhere",
+			"Look it up without naming an instance, or bring it there with kvctrld move (--copy keeps the original).",
+			"the prompt's first chunk is at %s, not at instance %q", replica.List(names), x.instance)
 	}
 	return len(names) > 0
 }
@@ -135,10 +139,10 @@ func (x *explainer) evicted() bool {
 	if i < 0 {
 		return false
 	}
-	x.Reasons.Add("all_evicted", "Nothing to do after a clear. Otherwise, enlarge the engine's cache "+
-		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay in use. "+
-		"kvctrld pin helps for five minutes up to LMCache 0.5.6 (pin_timeout_sec), and from 0.5.7 until the engine "+
-		"restarts, but nothing frees pinned chunks before that.",
+	x.Reasons.Add("all_evicted", "Nothing to do after a clear. "+
+		"Otherwise, enlarge the engine's cache (max_local_cpu_size, a disk or remote backend), or route such "+
+		"prompts to the same engine so that they stay in use. kvctrld pin helps for five minutes up to LMCache 0.5.6 "+
+		"(pin_timeout_sec), and from 0.5.7 until the engine restarts, but nothing frees pinned chunks before that.",
 		"the prompt's first chunk was stored (under %s), but its last holder has evicted it", profileAt(&x.Profiles[i]))
 	return true
 }
@@ -147,14 +151,16 @@ func (x *explainer) evicted() bool {
 func (x *explainer) hole() bool {
 	for i := range x.Profiles {
 		p := &x.Profiles[i]
-		if len(p.Holders) == 0 || slices.ContainsFunc(p.Holders, func(h promptkeys.Holder) bool { return h.Prefix > 0 }) {
+		if len(p.Holders) == 0 ||
+			slices.ContainsFunc(p.Holders, func(h promptkeys.Holder) bool { return h.Prefix > 0 }) {
 			continue
 		}
 		h := p.Holders[0]
-		x.Reasons.Add("first_chunk_missing", "The first chunk was evicted before the rest, or the event for it was lost "+
-			"(kvctrld instances shows gaps). The prompt is found again once it is stored again.",
-			"worker %q/%d holds %s of the prompt in %s (under %s), from chunk %d on, but nothing can be loaded without the "+
-				"first chunk", h.Instance, h.Worker, count(h.Chunks, "chunk"), h.Location, profileAt(p), h.First+1)
+		x.Reasons.Add("first_chunk_missing", "The first chunk was evicted before the rest, or the event for it "+
+			"was lost (kvctrld instances shows gaps). The prompt is found again once it is stored again.",
+			"worker %q/%d holds %s of the prompt in %s (under %s), "+
+				"from chunk %d on, but nothing can be loaded without the first chunk",
+			h.Instance, h.Worker, count(h.Chunks, "chunk"), h.Location, profileAt(p), h.First+1)
 		return true
 	}
 	return false
@@ -171,12 +177,12 @@ func (x *explainer) gone() {
 			continue
 		}
 		told[d.Why]++
-		code, how, advice := "worker_deregistered", "deregistered at %s", "Nothing to do if this was intended: the chunks "+
-			"that an engine holds in memory are lost when it stops."
+		code, how, advice := "worker_deregistered", "deregistered at %s",
+			"Nothing to do if this was intended: the chunks that an engine holds in memory are lost when it stops."
 		if d.Why == registry.DepartedExpired {
-			code, how, advice = "worker_expired", "expired at %s because it was silent", "Check that the engine is running and "+
-				"can reach the controller. --lmcache-worker-timeout should be several times the engine's "+
-				"lmcache_worker_heartbeat_time."
+			code, how, advice = "worker_expired", "expired at %s because it was silent",
+				"Check that the engine is running and can reach the controller. "+
+					"--lmcache-worker-timeout should be several times the engine's lmcache_worker_heartbeat_time."
 		}
 		now := "has not come back"
 		if w, back := x.reg.Worker(d.WorkerRef); back {
@@ -213,12 +219,12 @@ func (x *explainer) neverFound() {
 	if len(names) == 0 {
 		return
 	}
-	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, compare their "+
-		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status. Add the seed to --hash-seeds and "+
-		"the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines: without it, each process of "+
-		"vLLM picks a random seed, and nobody else can compute its keys.",
-		"lookups on this replica have not found any prompt at %s yet (%s): either none of them was for a prompt stored "+
-			"there, or the hash is not among the %s tried",
+	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, "+
+		"compare their PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status. "+
+		"Add the seed to --hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on "+
+		"all engines: without it, each process of vLLM picks a random seed, and nobody else can compute its keys.",
+		"lookups on this replica have not found any prompt at %s yet (%s): "+
+			"either none of them was for a prompt stored there, or the hash is not among the %s tried",
 		replica.List(names), count(keys, "chunk"), count(x.finder.Stats(x.reg).Candidates, "profile"))
 }
 
@@ -228,14 +234,15 @@ func (x *explainer) notStored() {
 	for _, engine := range x.engines {
 		keys, workers = keys+engine.Keys, workers+len(engine.Workers)
 	}
-	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, or not since the engine "+
-		"restarted, or it was evicted too long ago for this replica to remember; other prompts take up %s at %s",
+	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, or not since the "+
+		"engine restarted, or it was evicted too long ago for this replica to remember; other prompts take up %s at %s",
 		count(keys, "chunk"), count(workers, "worker"))
 	if keys == 0 {
 		what = fmt.Sprintf("nothing is stored at all (%s registered)", count(workers, "worker"))
 	}
-	x.Reasons.Add("not_stored", "Compare the tokens with those that the engine received, starting with the first one: "+
-		"chat template, system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked "+
-		"up by their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything.",
+	x.Reasons.Add("not_stored",
+		"Compare the tokens with those that the engine received, starting with the first one: chat template, "+
+			"system prompt, leading special tokens and tokenizer all matter. Prompts with images must be looked up by "+
+			"their rewritten tokens. If the tokens are the same, check in the engine's log whether it stores anything.",
 		"%s", what)
 }

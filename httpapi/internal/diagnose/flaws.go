@@ -15,7 +15,8 @@ func Flaws(engine registry.InstanceInfo, now time.Time, add func(kind, name stri
 	found, same := make([]replica.Problem, len(engine.Workers)), true
 	for i, w := range engine.Workers {
 		found[i] = flawOf(w, now)
-		same = same && found[i].Code == found[0].Code && found[i].Advice == found[0].Advice && found[i].Urgent == found[0].Urgent
+		same = same && found[i].Code == found[0].Code && found[i].Advice == found[0].Advice &&
+			found[i].Urgent == found[0].Urgent
 	}
 	for i, p := range found {
 		switch {
@@ -30,8 +31,8 @@ func Flaws(engine registry.InstanceInfo, now time.Time, add func(kind, name stri
 }
 
 // flawOf returns what is wrong with a worker, and what ends it: the first thing to mend, which is often the cause of
-// others. If that is not urgent, it ends by itself, and only explains why a lookup finds nothing. Without a code, all is
-// well.
+// others. If that is not urgent, it ends by itself, and only explains why a lookup finds nothing. Without a code, all
+// is well.
 func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	var lost []string
 	for _, l := range w.Locations {
@@ -48,11 +49,13 @@ func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	}
 	switch {
 	case w.Rival != "":
-		return flaw("same_instance_id", "another engine at "+w.Rival+" has the same name, and each replaces what is known "+
-			"of the other", "give each engine a name of its own (lmcache_instance_id), and restart them")
+		return flaw("same_instance_id",
+			"another engine at "+w.Rival+" has the same name, and each replaces what is known of the other",
+			"give each engine a name of its own (lmcache_instance_id), and restart them")
 	case w.Unregistered:
-		return flaw("worker_unregistered", "it is not registered, so it gets no commands, and what it stored before is not "+
-			"known", "restart the engine; with lmcache_worker_heartbeat_time, it would have come back by itself")
+		return flaw("worker_unregistered",
+			"it is not registered, so it gets no commands, and what it stored before is not known",
+			"restart the engine; with lmcache_worker_heartbeat_time, it would have come back by itself")
 	case w.Liveness != registry.Alive:
 		return flaw("worker_suspect", "silent for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastHeard)))),
 			"look at the engine; if it is gone for good: kvctrld forget NAME")
@@ -62,7 +65,8 @@ func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	case w.SyncFailures > 0:
 		return flaw("syncing", "full syncs fail", "the log of the engine says why; it is asked again")
 	case w.SyncState == registry.SyncWanted || w.SyncState == registry.SyncSyncing:
-		p := flaw("syncing", "a full sync is to tell what it holds", "nothing: it takes seconds, but some may wait for others")
+		p := flaw("syncing", "a full sync is to tell what it holds",
+			"nothing: it takes seconds, but some may wait for others")
 		p.Urgent = len(lost) > 0
 		return p
 	case len(lost) > 0:

@@ -62,7 +62,8 @@ func Compare(t *testing.T, quick, plain string, rounds int, paths ...string) {
 			}
 		}
 		if got != want {
-			t.Fatalf("round %d: the answer to %.2000q, sent in two parts of which the first has %d bytes, is\n%.2000q\nwant\n%.2000q", round, all, at, got, want)
+			t.Fatalf("round %d: the answer to %.2000q, sent in two parts of which the first has %d bytes, is\n"+
+				"%.2000q\nwant\n%.2000q", round, all, at, got, want)
 		}
 	}
 }
