@@ -242,6 +242,7 @@ type prefetches struct {
 	mu        sync.Mutex
 	sent      map[prefetchID]time.Time // whose end nobody has asked for
 	abandoned int
+	swept     time.Time // when forget has looked at all of them last
 }
 
 // maxSent bounds what is remembered of them.
@@ -283,8 +284,13 @@ func (p *prefetches) asked(server, id, result string, requested, found int64, no
 	delete(p.sent, prefetchID{server, id})
 }
 
-// forget removes the prefetches whose end nobody has asked for in time. The caller holds mu.
+// forget removes the prefetches whose end nobody has asked for in time, at most once a second: where nobody asks,
+// there are maxSent of them. The caller holds mu.
 func (p *prefetches) forget(now time.Time) {
+	if now.Sub(p.swept).Abs() < time.Second {
+		return
+	}
+	p.swept = now
 	before := len(p.sent)
 	maps.DeleteFunc(p.sent, func(_ prefetchID, at time.Time) bool { return now.Sub(at) > abandonedAfter })
 	p.abandoned += before - len(p.sent)
