@@ -12,6 +12,6 @@
 // special tokens that the file adds (for Llama 3, one at the beginning of a text);
 // testdata/record.py recorded examples. DESIGN.md explains why this is not a library.
 //
-// Callers: cmd/kvctrld, for its --text. No goroutines. A Tokenizer is immutable, and
+// Callers: cmd/kvctrld, for its --text; httpapi/replica, for /tokenize. No goroutines. A Tokenizer is immutable, and
 // several goroutines may use it.
 package tokenizer

@@ -218,18 +218,8 @@ func (t *Tokenizer) loadPostProcessor(raw json.RawMessage) error {
 
 func (t *Tokenizer) loadTemplate(raw json.RawMessage) error {
 	var tpl struct {
-		Type   string `json:"type"`
-		Single []struct {
-			SpecialToken *struct {
-				ID string `json:"id"`
-			}
-			Sequence *struct {
-				ID string `json:"id"`
-			}
-		} `json:"single"`
-		Special map[string]struct {
-			IDs []int64 `json:"ids"`
-		} `json:"special_tokens"`
+		Single  []struct{ SpecialToken, Sequence *struct{ ID string } }
+		Special map[string]struct{ IDs []int64 } `json:"special_tokens"`
 	}
 	if err := json.Unmarshal(raw, &tpl); err != nil {
 		return err

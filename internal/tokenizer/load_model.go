@@ -46,7 +46,7 @@ func (b *bpe) load(raw json.RawMessage) error {
 	}
 	b.merges = make(map[pair]merge, len(m.Merges))
 	for rank, raw := range m.Merges {
-		if err := b.addMerge(raw, rank, alphabet); err != nil {
+		if err := b.addMerge(raw, rank); err != nil {
 			return fmt.Errorf("merge %d: %w", rank, err)
 		}
 	}
@@ -54,7 +54,7 @@ func (b *bpe) load(raw json.RawMessage) error {
 }
 
 // addMerge reads "left right" or ["left", "right"].
-func (b *bpe) addMerge(raw json.RawMessage, rank int, alphabet map[rune]byte) error {
+func (b *bpe) addMerge(raw json.RawMessage, rank int) error {
 	var two []string
 	if json.Unmarshal(raw, &two) != nil {
 		var text string
@@ -66,12 +66,10 @@ func (b *bpe) addMerge(raw json.RawMessage, rank int, alphabet map[rune]byte) er
 	if len(two) != 2 {
 		return fmt.Errorf("%s: want two tokens", raw)
 	}
-	left, ok := bytesOf(two[0], alphabet)
-	right, also := bytesOf(two[1], alphabet)
-	l, lk := b.vocab[left]
-	r, rk := b.vocab[right]
-	id, known := b.vocab[left+right]
-	if !ok || !also || !lk || !rk || !known {
+	l, lk := b.texts[two[0]]
+	r, rk := b.texts[two[1]]
+	id, known := b.texts[two[0]+two[1]]
+	if !lk || !rk || !known {
 		return fmt.Errorf("%s: not all in the vocabulary", raw)
 	}
 	if _, twice := b.merges[pair{l, r}]; twice {

@@ -1,8 +1,10 @@
 package tokenizer
 
 import (
+	"regexp"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"golang.org/x/text/unicode/norm"
 )
@@ -49,7 +51,6 @@ func (t *Tokenizer) append(ids []int64, text string) []int64 {
 // added is a set of tokens that are matched as a whole, before a text is split.
 type added struct {
 	byFirst [256][]addedToken // by first byte, the longest first
-	any     bool
 }
 
 type addedToken struct {
@@ -59,40 +60,65 @@ type addedToken struct {
 
 func (a *added) add(content string, id int64) {
 	first := content[0]
-	a.any = true
 	a.byFirst[first] = append(a.byFirst[first], addedToken{content, id})
 	slices.SortStableFunc(a.byFirst[first], func(x, y addedToken) int { return len(y.content) - len(x.content) })
 }
 
 // cut goes through a text from left to right. It calls one for each added token, always the
-// longest match, and rest for the text between them.
+// longest match, and rest for the text between them, which may be empty.
 func (a *added) cut(text string, one func(id int64), rest func(piece string)) {
 	from := 0
-	if a.any {
-		for i := 0; i < len(text); {
-			tok, found := a.at(text[i:])
-			if !found {
-				i++
-				continue
-			}
-			if from < i {
-				rest(text[from:i])
-			}
-			one(tok.id)
-			i += len(tok.content)
-			from = i
+	for i := 0; i < len(text); {
+		tokens := a.byFirst[text[i]]
+		at := slices.IndexFunc(tokens, func(t addedToken) bool { return strings.HasPrefix(text[i:], t.content) })
+		if at < 0 {
+			i++
+			continue
 		}
+		rest(text[from:i])
+		one(tokens[at].id)
+		i += len(tokens[at].content)
+		from = i
 	}
-	if from < len(text) {
-		rest(text[from:])
-	}
+	rest(text[from:])
 }
 
-func (a *added) at(text string) (addedToken, bool) {
-	for _, t := range a.byFirst[text[0]] {
-		if strings.HasPrefix(text, t.content) {
-			return t, true
-		}
+// The known expressions, as they appear in tokenizer files.
+const (
+	// patternGPT2 is the built-in expression of ByteLevel.
+	patternGPT2 = `'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+`
+
+	// The newer ones differ in how many digits form a word.
+	patternLlama3 = beforeDigits + `\p{N}{1,3}` + afterDigits
+	patternQwen2  = beforeDigits + `\p{N}` + afterDigits
+	beforeDigits  = `(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|`
+	afterDigits   = `| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+`
+)
+
+// splitter matches the first word of a text, as one of the known expressions does. These match something at every
+// position.
+type splitter struct{ *regexp.Regexp }
+
+// splitterOf returns the splitter for an expression.
+func splitterOf(pattern string) (splitter, bool) {
+	switch pattern {
+	case patternGPT2, patternLlama3, patternQwen2:
+	default:
+		return splitter{}, false
 	}
-	return addedToken{}, false
+	// Go's expressions know no lookahead, which word replaces, and their \s is the white space of ASCII.
+	known := strings.TrimSuffix(pattern, `|\s+(?!\S)|\s+`)
+	known = strings.NewReplacer(`[^\s`, `[^\s\v\x{85}\p{Z}`, `\s`, `[\s\v\x{85}\p{Z}]`).Replace(known + `|(\s+)`)
+	return splitter{regexp.MustCompile(`^(?:` + known + `)`)}, true
+}
+
+// word returns the length of the first word of a non-empty text. White space leaves its last character to the text
+// after it: \s+(?!\S)|\s+
+func (s splitter) word(text string) int {
+	at := s.FindStringSubmatchIndex(text)
+	end, blank := at[1], at[2] >= 0
+	if _, last := utf8.DecodeLastRuneInString(text[:end]); blank && last < end && end < len(text) {
+		return end - last
+	}
+	return end
 }
