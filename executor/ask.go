@@ -30,7 +30,7 @@ func (e *Executor) ask(leading context.Context, deadline time.Duration, t task) 
 	defer cancel()
 	began := e.opts.Now()
 	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
-	e.stats.asked(e.opts.Now().Sub(began))
+	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
 	a := answer{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.stores}
 	if err == nil {
 		a.read(t.msg, reply)

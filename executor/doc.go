@@ -15,16 +15,12 @@
 //  5. Send the messages to all workers at the same time, each with a deadline.
 //  6. Commit the entry "event finished" with the outcome of every worker.
 //
-// A leader that is lost between steps 4 and 6 leaves a running event. The first entry of
-// the next term marks it as interrupted, and no leader sends it again. Together with a
-// transport that never resends, this guarantees that a worker gets a command at most
-// once. DESIGN.md describes what clients are told in this case.
+// Steps 2, 4 and 6 are those of executor/lifecycle, which commands of all planes share. No leader
+// repeats a command that may have been sent, and the transport never resends, so a worker gets it
+// at most once. DESIGN.md describes what clients are told if the leader is lost.
 //
 // The executor never changes the index: the workers' own admits and evicts do. The entry
 // that ends a move says which of these to expect from the destination (move.go).
-//
-// What this has in common with commands of other planes is in executor/lifecycle: steps 2, 4
-// and 6, who may repeat a command, and whose goroutine it is.
 //
 // A health check is not an event. It changes nothing, and monitoring repeats it so often
 // that it would fill the log.

@@ -68,8 +68,6 @@ func (c *counters) ended(kind registry.CommandKind, ev registry.Event, err error
 	c.finishes[Outcome{kind, end}]++
 }
 
-func (c *counters) asked(took time.Duration) { c.answers.Observe(took.Seconds()) }
-
 // Stats returns the current counters.
 func (e *Executor) Stats() Stats {
 	c := e.stats

@@ -49,7 +49,7 @@ func (g *Gate) Close() {
 }
 
 // Wait waits until nobody is inside and returns 0. If ctx ends first, it returns how many
-// are still inside. Call Close first.
+// are still inside. Unless the gate is closed, others may enter meanwhile.
 func (g *Gate) Wait(ctx context.Context) int {
 	g.mu.Lock()
 	if g.inside == 0 {

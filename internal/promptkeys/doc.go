@@ -21,7 +21,7 @@
 // after a restart, learns it again with its first lookup. The package never changes the
 // registry.
 //
-// Callers: httpapi (lookups, status, metrics, diagnosis), and through cmd/kvctrld the
+// Callers: httpapi (lookups, status, metrics, diagnosis), and through internal/app the
 // executor, which needs the keys of moved chunks. There are no goroutines, and all methods
 // may be called from any.
 package promptkeys
