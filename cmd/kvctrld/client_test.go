@@ -521,4 +521,14 @@ func TestCommands_OfNothing(t *testing.T) {
 			t.Errorf("%s: exit %d, %s%s", args, code, out, errs)
 		}
 	}
+	url, _ = startCoordinator(t, map[string]string{
+		"GET /directory/models":        `{"models":[{"model_name":"m","world_size":1}]}`,
+		"POST /cache/prefetches":       `{"request_id":"r","chunks":2}`,
+		"GET /cache/prefetches/mp-0/r": `{"status":"completed","found_keys":0,"total_keys":2}`})
+	for _, args := range []string{"prefetch mp-0", "prefetch mp-0 --json"} {
+		code, out, errs := kvctrld(append(strings.Fields(args), "--tokens", "1", "--addr", url)...)
+		if code != 1 || out != "" || !strings.Contains(errs, "nothing was loaded: mp-0") {
+			t.Errorf("%s: exit %d, %s%s", args, code, out, errs)
+		}
+	}
 }

@@ -138,8 +138,14 @@ func newPrefetch() *remote {
 	r := verb("prefetch INSTANCE --tokens ...", "have an MP server load a prompt's chunks from L2 into L1",
 		func(r *remote, args []string) ([]byte, error) {
 			answer, err := r.orderChunks("/cache/prefetches", "Prefetch", map[string]any{"instance_id": args[0]})
-			if now, err := into[job](answer, err); err == nil && wait && now.ID != "" {
-				return r.await("/cache/prefetches/" + url.PathEscape(args[0]) + "/" + url.PathEscape(now.ID))
+			now, err := into[job](answer, err)
+			if err != nil || !wait || now.ID == "" {
+				return answer, err
+			}
+			answer, err = r.await("/cache/prefetches/" + url.PathEscape(args[0]) + "/" + url.PathEscape(now.ID))
+			if now, err = into[job](answer, err); err == nil && now.Found == 0 && now.Total > 0 {
+				err = fmt.Errorf("nothing was loaded: %s finds none of the prompt's %d parts, or has no room for them "+
+					"(kvctrld lookup shows who has it)", args[0], now.Total)
 			}
 			return answer, err
 		}, func(w io.Writer, v job) {
