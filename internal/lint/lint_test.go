@@ -13,6 +13,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"unicode/utf8"
 )
 
 const module = "github.com/kvctrl/kvctrl/"
@@ -152,9 +153,9 @@ func TestPureRoomsStayPure(t *testing.T) {
 	})
 }
 
-// TestFilesStaySmall fails if a file has grown beyond one concept.
+// TestFilesStaySmall fails if a file has grown beyond one concept, or a line beyond the width of a page.
 func TestFilesStaySmall(t *testing.T) {
-	const most = 600
+	const most, widest = 600, 120
 	eachFile(t, func(t *testing.T, _, name string, f *ast.File) {
 		if strings.HasSuffix(name, "_test.go") {
 			return
@@ -165,6 +166,12 @@ func TestFilesStaySmall(t *testing.T) {
 		}
 		if n := strings.Count(string(b), "\n"); n > most {
 			t.Errorf("%s has %d lines, more than %d: split it by concept", name, n, most)
+		}
+		for i, line := range strings.Split(string(b), "\n") {
+			text := strings.TrimLeft(line, "\t")
+			if n := 4*(len(line)-len(text)) + utf8.RuneCountInString(text); n > widest {
+				t.Errorf("%s:%d is %d characters wide with tabs of 4, more than %d", name, i+1, n, widest)
+			}
 		}
 	})
 }
