@@ -2,7 +2,6 @@ package registry
 
 import (
 	"iter"
-	"net"
 	"slices"
 	"strconv"
 	"strings"
@@ -51,7 +50,10 @@ func addressOf(ip string, port int64) string {
 	if ip == "" && port == 0 {
 		return ""
 	}
-	return net.JoinHostPort(bareIP(ip), strconv.FormatInt(port, 10))
+	if ip = bareIP(ip); strings.Contains(ip, ":") {
+		ip = "[" + ip + "]"
+	}
+	return ip + ":" + strconv.FormatInt(port, 10)
 }
 
 // bareIP returns an address without brackets, with which engines may register one of IPv6.

@@ -77,7 +77,7 @@ var mayImport = map[string][]string{
 	"coordinator/liveness":  {"registry", "cluster", "coordinator", "coordinator/directory"},
 	"coordinator/lmckpt":    {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
 	"coordinator/heal":      {"internal/codec", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory", "coordinator/servers"},
-	"coordinator/relay":     {"httpapi/rest"},
+	"coordinator/relay":     {"httpapi/rest", "httpapi/scrape"},
 	"coordinator/feed":      {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts", "coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access", "httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory", "coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt", "coordinator/outbox", "coordinator/servers", "routers", "routers/engines", "routers/podmap", "routers/publish", "routers/query"},
