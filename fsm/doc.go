@@ -29,6 +29,7 @@
 //   - create event: a registry.EventCreateResult
 //   - run event, finish event: an error or nil
 //   - term begin: the ids of the interrupted events ([]string)
+//   - an entry of a plane, a step of a Replace: a PlaneResult; a step's may be an error
 //   - anything else: nil
 //
 // An error means that the registry refused the entry, as it does on every replica, or
@@ -42,7 +43,7 @@
 // FSM implements raft.FSM and raft.BatchingFSM. Raft's own goroutine calls Apply,
 // Snapshot and Restore, one at a time. Persist runs at the same time on another
 // goroutine. Everything else may be called from any goroutine. The package starts no
-// goroutine and reads no clock.
+// goroutine, and reads the clock only for Stats.
 //
 // An entry is applied whole or not at all: all of it is checked before the first record
 // reaches the registry. An entry that this build cannot apply stops the FSM for good.
