@@ -162,20 +162,24 @@ func readBatchResult(c *codec.Reader) (r BatchResult) {
 // fields begin with a number that has a bit for each part that is not zero, the frequent ones in its first byte. The
 // texts and numbers among them follow.
 func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
+	var bits uint64
+	if f.In != nil {
+		if bits = f.In.Uint(); bits == 0 { // nearly all are empty
+			return
+		}
+	} else if *r == (RecordResult{}) {
+		f.Out = append(f.Out, 0)
+		return
+	}
 	opsRefused, registerRefused, startRefused := r.Ops.Refused != "", r.Register.Refused != "", r.SyncStart.Reason != ""
 	late := r.Ops.Late > 0
 	parts := []*bool{
 		&r.Ops.Gap, &r.Ops.Unknown, &opsRefused, &r.Register.Known, &registerRefused, &r.SyncStart.Accepted,
 		&startRefused, &r.Sync.Ignored, &r.Sync.Complete, &r.Deregistered, &late,
 	}
-	var bits uint64
 	if f.In == nil {
-		bits = codec.Pack(parts...)
-	}
-	if f.Uint(&bits); bits == 0 { // nearly always
-		return
-	}
-	if f.In != nil && !codec.Unpack(bits, parts...) {
+		f.Out = codec.AppendUint(f.Out, codec.Pack(parts...))
+	} else if !codec.Unpack(bits, parts...) {
 		f.In.Fail("result bits %x, this build knows %d", bits, len(parts))
 	}
 	text := func(has bool, s *string) {
