@@ -20,7 +20,7 @@ func TestFile(t *testing.T) {
 	}
 	passing := false
 	parse := func(b []byte) (string, error) {
-		if string(b) == "faulty" || passing {
+		if string(b) == "bad" || passing {
 			return "", errors.New("it is bad")
 		}
 		return string(b), nil
@@ -44,21 +44,21 @@ func TestFile(t *testing.T) {
 	look("one", "")
 	write("tw")
 	look("one", "")
-	write("two!")
+	write("two")
 	look("one", "")
-	look("two!", "")
-	look("two!", "")
-	write("faulty")
-	look("two!", "")
-	look("two!", "file: it is bad")
-	look("two!", "")
+	look("two", "")
+	look("two", "")
+	write("bad")
+	look("two", "")
+	look("two", "file: it is bad")
+	look("two", "")
 	if err := os.Remove(name); err != nil {
 		t.Fatal(err)
 	}
-	look("two!", "")
-	look("two!", "no such file")
+	look("two", "")
+	look("two", "no such file")
 	write("three")
-	look("two!", "")
+	look("two", "")
 	look("three", "")
 	write("4")
 	passing = true // as when there are too many open files
@@ -66,4 +66,29 @@ func TestFile(t *testing.T) {
 	look("three", "it is bad")
 	passing = false
 	look("4", "")
+}
+
+// Somebody begins to write between a look at the file and what is made of it.
+func TestFile_WrittenWhileLoaded(t *testing.T) {
+	name := filepath.Join(t.TempDir(), "file")
+	write := func(text string) {
+		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write("one")
+	f, err := File(name, func(b []byte) (string, error) { return string(b), nil }, func(err error) { t.Error(err) })
+	if err != nil {
+		t.Fatal(err)
+	}
+	write("two")
+	f.Get()
+	look := f.look
+	f.look = func() version {
+		defer write("thr")
+		return look()
+	}
+	if got := f.Get(); got != "two" {
+		t.Errorf("%q, want what both looks have found", got)
+	}
 }

@@ -5,6 +5,7 @@
 package reload
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -21,61 +22,76 @@ import (
 type Value[T any] struct {
 	Every time.Duration // look at the files so often, at most; 0: whenever the value is asked for
 
-	files   []string
-	load    func() (T, error)
+	look    func() version
+	load    func(version) (T, error)
 	failed  func(error)
 	patient bool // see File
 
 	mu     sync.Mutex
 	looked time.Time
-	seen   string // state of the files at the last look
-	tried  string // their state when they were last loaded, or that failed
-	bad    bool   // it failed
+	seen   version // at the last look
+	tried  version // that was loaded last
+	bad    bool    // that failed
 	value  T
 }
 
+// version is what a look finds: a text that changes with the files, or why there is none.
+type version struct{ text, fault string }
+
 // New loads the value for the first time. If the files cannot be loaded later, failed is
-// called, once for each state of the files. The previous value then stays in use, because a
+// called, once for each version of the files. The previous value then stays in use, because a
 // pair of files may be half written. They are tried again at each look: some faults pass by themselves.
+// A look costs one stat per file.
 func New[T any](load func() (T, error), failed func(error), files ...string) (*Value[T], error) {
-	v := &Value[T]{files: files, load: load, failed: failed}
-	v.tried = v.stampNow() // taken before loading, so that later changes are loaded too
-	var err error
-	v.value, err = load()
-	return v, err
+	v := &Value[T]{failed: failed, load: func(version) (T, error) { return load() }}
+	v.look = func() version { return version{text: stamp(files)} }
+	return v, v.open()
 }
 
-// File is New for a file that people write, half of which may be valid. A change counts only if the next look finds the
-// same.
+// File is New for a file that people write, half of which may be valid. A look reads all of it, and a change counts
+// only if the next look finds the same. That very text is parsed, since the file may be written again by then.
 func File[T any](name string, parse func([]byte) (T, error), failed func(error)) (*Value[T], error) {
-	v, err := New(func() (value T, err error) {
+	v := &Value[T]{failed: failed, patient: true}
+	v.look = func() version {
 		text, err := os.ReadFile(name)
 		if err != nil {
-			return value, err
+			return version{fault: err.Error()}
 		}
-		if value, err = parse(text); err != nil {
+		return version{text: string(text)}
+	}
+	v.load = func(found version) (value T, err error) {
+		if found.fault != "" {
+			return value, errors.New(found.fault)
+		}
+		if value, err = parse([]byte(found.text)); err != nil {
 			err = fmt.Errorf("%s: %w", name, err)
 		}
 		return value, err
-	}, failed, name)
-	v.patient = true
-	return v, err
+	}
+	return v, v.open()
 }
 
-// Get returns the value for the current files. It costs one stat per file.
+func (v *Value[T]) open() (err error) {
+	v.tried = v.look() // before loading, so that later changes are loaded too
+	v.seen = v.tried
+	v.value, err = v.load(v.tried)
+	return err
+}
+
+// Get returns the value for the current files.
 func (v *Value[T]) Get() T {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.Every > 0 && time.Since(v.looked) < v.Every {
 		return v.value
 	}
-	now, before := v.stampNow(), v.seen
+	now, before := v.look(), v.seen
 	v.seen, v.looked = now, time.Now()
 	changed := now != v.tried
 	if !changed && !v.bad || v.patient && now != before {
 		return v.value
 	}
-	value, err := v.load()
+	value, err := v.load(now)
 	v.tried, v.bad = now, err != nil
 	if err == nil {
 		v.value = value
@@ -85,13 +101,13 @@ func (v *Value[T]) Get() T {
 	return v.value
 }
 
-// stampNow returns a string that identifies the current state of the files. Links are
+// stamp returns a string that identifies the current state of the files. Links are
 // followed, because Kubernetes changes a mounted secret through links. Time and size of the content are
 // not enough: NixOS, rsync -a and cp -p give new content the old time. What the system notes of the file
 // itself (Ctim) nobody can set.
-func (v *Value[T]) stampNow() string {
+func stamp(files []string) string {
 	var b strings.Builder
-	for _, name := range v.files {
+	for _, name := range files {
 		var f unix.Stat_t
 		if unix.Stat(name, &f) != nil {
 			f = unix.Stat_t{} // it is gone
