@@ -213,9 +213,10 @@ func BenchmarkSnapshot_1MKeys(b *testing.B) {
 		b.ReportMetric(float64(out.Len())/1e6, "bytes/key")
 	})
 	b.Run("restore", func(b *testing.B) {
+		saved := persist(b, f)
 		b.ReportAllocs()
 		for b.Loop() {
-			if err := New(Options{}).Restore(io.NopCloser(bytes.NewReader(out.Bytes()))); err != nil {
+			if err := New(Options{}).Restore(io.NopCloser(bytes.NewReader(saved))); err != nil {
 				b.Fatal(err)
 			}
 		}

@@ -84,7 +84,7 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 
 	for round := range 60 {
 		at := Micros(round)
-		for i := range 6 { // others come and go, on the same slots
+		for i := range 6 { // others come and go, on the same seats
 			ref := WorkerRef{fmt.Sprintf("other-%d", (round+i)%9), int64(i % 2)}
 			reg.Register(Registration{WorkerRef: ref, At: at})
 			admit(reg, ref, CPULocation, keyRange(1, 10*i))
@@ -176,11 +176,11 @@ func TestSnapshot_BesideTheWriter(t *testing.T) {
 	}
 }
 
-// TestSearch_SlotChangesHands stops a reader during the walk of the first chunk. The
-// stream that it has just met ends, and another one takes over its slot and the key. A
+// TestSearch_SeatChangesHands stops a reader during the walk of the first chunk. The
+// stream that it has just met ends, and another one takes over its seat and the key. A
 // holder that died makes the reader repeat the walk, which must then name the new
 // stream's instance.
-func TestSearch_SlotChangesHands(t *testing.T) {
+func TestSearch_SeatChangesHands(t *testing.T) {
 	reg := New(Options{})
 	peer := "h:1"
 	a, b, c := WorkerRef{"a", 0}, WorkerRef{"b", 0}, WorkerRef{"c", 0}
@@ -204,8 +204,8 @@ func TestSearch_SlotChangesHands(t *testing.T) {
 			reg.Deregister(c, 0)
 		}
 	})
-	if next := reg.workers[b].stream(CPULocation); next.slot != first.slot {
-		t.Fatalf("stream slots %d and %d: the test wants one slot for both", first.slot, next.slot)
+	if next := reg.workers[b].stream(CPULocation); next.seat != first.seat {
+		t.Fatalf("stream seats %d and %d: the test wants one seat for both", first.seat, next.seat)
 	}
 	s.ends = append(s.ends, 1) // the rest of Next
 	for i := range s.candidates {

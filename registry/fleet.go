@@ -21,7 +21,7 @@ const (
 // lock use is immutable or atomic.
 type instance struct {
 	InstanceState
-	slot uint32
+	seat uint32
 
 	workers []*worker // by number; guarded by Registry.mu
 
@@ -33,7 +33,7 @@ type instance struct {
 // worker is one rank.
 type worker struct {
 	instance *instance
-	slot     uint32
+	seat     uint32
 	refuses  atomic.Bool // no state: see SetPeerRefuses
 
 	// Published by the writer.
@@ -210,13 +210,13 @@ func (r *Registry) deregister(w *worker, at Micros, why string) {
 	inst := w.instance
 	i := slices.Index(inst.workers, w)
 	inst.workers = slices.Delete(inst.workers, i, i+1)
-	r.workerSlots.free(w.slot)
+	r.workerSeats.free(w.seat)
 	if len(inst.workers) == 0 {
 		delete(r.byID, inst.ID)
 		r.names.Delete(inst.ID)
 		i := slices.Index(r.instances, inst)
 		r.instances = slices.Delete(r.instances, i, i+1)
-		r.instanceSlots.free(inst.slot)
+		r.instanceSeats.free(inst.seat)
 	}
 }
 
@@ -242,7 +242,7 @@ func (r *Registry) addWorker(ref WorkerRef) *worker {
 }
 
 func (r *Registry) newInstance(s InstanceState) *instance {
-	inst := &instance{InstanceState: s, slot: r.instanceSlots.take()}
+	inst := &instance{InstanceState: s, seat: r.instanceSeats.take()}
 	inst.storing.Store(new([]*worker))
 	r.byID[s.ID] = inst
 	r.names.Store(s.ID, nil)
@@ -251,7 +251,7 @@ func (r *Registry) newInstance(s InstanceState) *instance {
 }
 
 func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
-	w := &worker{instance: inst, slot: r.workerSlots.take(), WorkerState: s}
+	w := &worker{instance: inst, seat: r.workerSeats.take(), WorkerState: s}
 	inst.workers = append(inst.workers, w)
 	r.workers[w.WorkerRef] = w
 	return w

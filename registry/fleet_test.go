@@ -5,8 +5,8 @@ import (
 	"testing"
 )
 
-// TestSlots_AreUsedAgain: workers that come and go do not make searches' tables grow.
-func TestSlots_AreUsedAgain(t *testing.T) {
+// TestSeats_AreUsedAgain: workers that come and go do not make searches' tables grow.
+func TestSeats_AreUsedAgain(t *testing.T) {
 	reg := New(Options{})
 	ref := WorkerRef{"a", 0}
 	for range 100 {
@@ -17,8 +17,8 @@ func TestSlots_AreUsedAgain(t *testing.T) {
 		admit(reg, ref, CPULocation, keyRange(1, 3))
 		reg.Deregister(ref, 0)
 	}
-	if i, w, s := reg.instanceSlots.next, reg.workerSlots.next, reg.streamSlots.next; i != 1 || w != 1 || s != 2 {
-		t.Errorf("%d instance, %d worker and %d stream slots for one worker with two streams", i, w, s)
+	if i, w, s := reg.instanceSeats.next, reg.workerSeats.next, reg.streamSeats.next; i != 1 || w != 1 || s != 2 {
+		t.Errorf("%d instance, %d worker and %d stream seats for one worker with two streams", i, w, s)
 	}
 }
 

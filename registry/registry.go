@@ -34,7 +34,7 @@ type Registry struct {
 	sessions map[SessionID]SessionState
 	departed []Departed // oldest first
 
-	instanceSlots, workerSlots, streamSlots slots
+	instanceSeats, workerSeats, streamSeats seats
 
 	syncs SyncCounts // no state
 

@@ -34,7 +34,7 @@ type Search struct {
 	ends []int
 	prev []*index.Holder[*stream]
 
-	instances, workers, streams slotTable
+	instances, workers, streams seatTable
 
 	candidates []candidate
 	ranks      []rankRun
@@ -125,14 +125,14 @@ func (s *Search) open(st *stream) {
 	if s.filtered && w.instance.ID != s.only {
 		return
 	}
-	ci := s.instances.get(w.instance.slot)
+	ci := s.instances.get(w.instance.seat)
 	if ci < 0 {
 		storing := *w.instance.storing.Load()
 		if !slices.Contains(storing, w) {
 			return // not yet published, or gone since
 		}
 		ci = int32(len(s.candidates))
-		s.instances.set(w.instance.slot, int(ci))
+		s.instances.set(w.instance.seat, int(ci))
 		s.candidates = append(s.candidates, candidate{
 			instance: w.instance,
 			storing:  storing,
@@ -141,22 +141,22 @@ func (s *Search) open(st *stream) {
 		s.live = append(s.live, ci)
 	}
 	c := &s.candidates[ci]
-	ri := s.workers.get(w.slot)
+	ri := s.workers.get(w.seat)
 	if ri < 0 {
 		if c.instance != w.instance || !slices.Contains(c.storing, w) {
-			return // the slot has a new owner, or the worker began to store, since the search began
+			return // the seat has a new owner, or the worker began to store, since the search began
 		}
 		ri = int32(len(s.ranks))
-		s.workers.set(w.slot, len(s.ranks))
+		s.workers.set(w.seat, len(s.ranks))
 		s.ranks = append(s.ranks, rankRun{worker: w, candidate: ci, steps: 1})
 		c.covered++
 	} else if s.ranks[ri].worker != w {
 		return
 	}
 	s.ranks[ri].vouch(st, 0)
-	// The note at this slot may be about a stream that ended during the search.
-	if i := s.streams.get(st.slot); i < 0 || s.runs[i].stream != st {
-		s.streams.set(st.slot, len(s.runs))
+	// The note at this seat may be about a stream that ended during the search.
+	if i := s.streams.get(st.seat); i < 0 || s.runs[i].stream != st {
+		s.streams.set(st.seat, len(s.runs))
 		s.runs = append(s.runs, streamRun{stream: st, next: c.runs, steps: 1})
 		c.runs = int32(len(s.runs) - 1)
 		s.going++
@@ -165,7 +165,7 @@ func (s *Search) open(st *stream) {
 
 // extend notes a holder of a later chunk.
 func (s *Search) extend(st *stream, step int) {
-	ri := s.workers.get(st.worker.slot)
+	ri := s.workers.get(st.worker.seat)
 	if ri < 0 {
 		return
 	}
@@ -178,7 +178,7 @@ func (s *Search) extend(st *stream, step int) {
 		s.candidates[rank.candidate].covered++
 	}
 	rank.vouch(st, step)
-	if i := s.streams.get(st.slot); i >= 0 && s.runs[i].stream == st && s.runs[i].steps == step {
+	if i := s.streams.get(st.seat); i >= 0 && s.runs[i].stream == st && s.runs[i].steps == step {
 		s.runs[i].steps++
 		s.going++
 	}

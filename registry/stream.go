@@ -12,7 +12,7 @@ import (
 // result in.
 type stream struct {
 	worker *worker
-	slot   uint32
+	seat   uint32
 	Lossy  atomic.Bool // published by the writer
 	left   int64       // the number that would have followed before the last gap; no state, see rivals
 
@@ -143,7 +143,7 @@ func (r *Registry) openStream(w *worker, location string) (st *stream, refused s
 }
 
 func (r *Registry) newStream(w *worker, s StreamState) *stream {
-	st := &stream{worker: w, slot: r.streamSlots.take(), StreamState: s}
+	st := &stream{worker: w, seat: r.streamSeats.take(), StreamState: s}
 	st.Holder = r.idx.NewHolder(st)
 	w.Streams = append(w.Streams, st)
 	return st
@@ -159,7 +159,7 @@ func (r *Registry) dropStreams(w *worker) {
 			r.syncs.Dropped++
 		}
 		r.idx.Drop(st.Holder)
-		r.streamSlots.free(st.slot)
+		r.streamSeats.free(st.seat)
 	}
 	w.Streams = nil
 	w.instance.publishStoring()

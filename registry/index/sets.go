@@ -50,8 +50,7 @@ type setTable[V any] struct {
 	free   []uint32
 	byHash map[uint64]uint32 // hash -> first set of a chain by setMeta.next
 
-	retired        []uint32 // a queue: from head on
-	retiredHead    int
+	retired        []uint32 // a queue
 	retiredHolders int
 	maxRetired     int // the constant, except in tests that want ids reused soon
 
@@ -182,9 +181,9 @@ func (t *setTable[V]) retire(id uint32, m *setMeta) {
 	m.refs = queuedBit
 	t.retired = append(t.retired, id)
 	t.retiredHolders += t.size(id, m)
-	for len(t.retired)-t.retiredHead > t.maxRetired || t.retiredHolders > maxRetiredHolders {
-		old := t.retired[t.retiredHead]
-		t.retiredHead++
+	for len(t.retired) > t.maxRetired || t.retiredHolders > maxRetiredHolders {
+		old := t.retired[0]
+		t.retired = t.retired[1:]
 		om := t.of(old)
 		n := t.size(old, om)
 		t.retiredHolders -= n
@@ -192,10 +191,6 @@ func (t *setTable[V]) retire(id uint32, m *setMeta) {
 		if om.refs == 0 {
 			t.release(old, om, n)
 		}
-	}
-	if t.retiredHead > maxRetired {
-		t.retired = append(t.retired[:0], t.retired[t.retiredHead:]...)
-		t.retiredHead = 0
 	}
 }
 

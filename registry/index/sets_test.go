@@ -69,7 +69,7 @@ func TestIndex_RetiredSetsAreFew(t *testing.T) {
 		x.Admit(x.NewHolder(i), 1)
 	}
 	held := 0
-	for _, id := range x.sets.retired[x.sets.retiredHead:] {
+	for _, id := range x.sets.retired {
 		held += x.sets.size(id, x.sets.of(id))
 	}
 	if held != x.sets.retiredHolders || held > maxRetiredHolders {

@@ -11,9 +11,6 @@ func (x *Index[V]) Sweep(slots int) {
 	if memory, ok := x.memory.(preparer); ok {
 		memory.Prepare()
 	}
-	if x.dead == 0 || slots <= 0 {
-		return
-	}
 	for slots > 0 && x.dead > 0 {
 		s := &x.shards[x.sweepAt.shard]
 		from := x.sweepAt.slot

@@ -1,6 +1,9 @@
 package index
 
-import "slices"
+import (
+	"cmp"
+	"slices"
+)
 
 // A slot changes by going from one holder set to another. Most changes of a batch repeat
 // the same step (an engine's ranks admit the same chunks one after the other), so steps
@@ -48,15 +51,7 @@ func (x *Index[V]) step(kind step, from uint64, h *Holder[V]) uint64 {
 	return to
 }
 
-func bySeq[V any](h *Holder[V], seq uint64) int {
-	switch {
-	case h.seq < seq:
-		return -1
-	case h.seq > seq:
-		return 1
-	}
-	return 0
-}
+func bySeq[V any](h *Holder[V], seq uint64) int { return cmp.Compare(h.seq, seq) }
 
 func (x *Index[V]) plus(from uint64, h *Holder[V]) uint64 {
 	set := x.sets.get(from).holders
@@ -88,11 +83,7 @@ func (x *Index[V]) cleaned(from uint64) uint64 {
 			x.scratch = append(x.scratch, h)
 		}
 	}
-	if len(x.scratch) == len(set) {
-		x.scratch = x.scratch[:0]
-		return from
-	}
-	return x.internScratch(hash)
+	return x.internScratch(hash) // which finds the same set if none was dead
 }
 
 // internScratch interns the holders in x.scratch and forgets them there, so that the

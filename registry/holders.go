@@ -94,12 +94,8 @@ func compareStreams(a, b *stream) int {
 //
 // Cost: one probe, no lock, no allocation.
 func (r *Registry) Held(k Key) bool {
-	holders := r.idx.Holders(index.Key(k))
-	if len(holders) == 0 {
-		return false
-	}
 	held := false
-	r.probe(k, holders, func(*stream) { held = true })
+	r.probe(k, r.idx.Holders(index.Key(k)), func(*stream) { held = true })
 	return held
 }
 
@@ -176,54 +172,54 @@ func same(a, b []*index.Holder[*stream]) bool {
 	return len(a) == len(b) && (len(a) == 0 || &a[0] == &b[0])
 }
 
-// slots hands out small numbers, each to one owner at a time, so that a search can keep
+// seats hands out small numbers, each to one owner at a time, so that a search can keep
 // its notes in arrays. They mean nothing outside this process, and are in no digest or
 // snapshot.
-type slots struct {
+type seats struct {
 	next     uint32
 	released []uint32
 }
 
-func (s *slots) take() uint32 {
+func (s *seats) take() uint32 {
 	if n := len(s.released); n > 0 {
-		slot := s.released[n-1]
+		seat := s.released[n-1]
 		s.released = s.released[:n-1]
-		return slot
+		return seat
 	}
 	s.next++
 	return s.next - 1
 }
 
-func (s *slots) free(slot uint32) { s.released = append(s.released, slot) }
+func (s *seats) free(seat uint32) { s.released = append(s.released, seat) }
 
-// slotTable maps the slot of an instance, worker or stream to a search's note about it.
-// The time to clear it depends on the slots used, not on its size. A slot may have a new
+// seatTable maps the seat of an instance, worker or stream to a search's note about it.
+// The time to clear it depends on the seats used, not on its size. A seat may have a new
 // owner since the note was made; the note shows that.
-type slotTable struct {
+type seatTable struct {
 	at   []int32 // position of the note plus one; 0 for none
 	used []uint32
 }
 
-// get returns the position noted for a slot, or -1.
-func (t *slotTable) get(slot uint32) int32 {
-	if int(slot) >= len(t.at) {
+// get returns the position noted for a seat, or -1.
+func (t *seatTable) get(seat uint32) int32 {
+	if int(seat) >= len(t.at) {
 		return -1
 	}
-	return t.at[slot] - 1
+	return t.at[seat] - 1
 }
 
-// set records a position for a slot, and replaces the one of the slot's previous owner.
-func (t *slotTable) set(slot uint32, pos int) {
-	if int(slot) >= len(t.at) {
-		t.at = append(t.at, make([]int32, int(slot)+1-len(t.at))...)
+// set records a position for a seat, and replaces the one of the seat's previous owner.
+func (t *seatTable) set(seat uint32, pos int) {
+	if int(seat) >= len(t.at) {
+		t.at = append(t.at, make([]int32, int(seat)+1-len(t.at))...)
 	}
-	t.at[slot] = int32(pos) + 1
-	t.used = append(t.used, slot)
+	t.at[seat] = int32(pos) + 1
+	t.used = append(t.used, seat)
 }
 
-func (t *slotTable) reset() {
-	for _, slot := range t.used {
-		t.at[slot] = 0
+func (t *seatTable) reset() {
+	for _, seat := range t.used {
+		t.at[seat] = 0
 	}
 	t.used = t.used[:0]
 }
