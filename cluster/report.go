@@ -246,9 +246,9 @@ func (n *Node) aged(list []NodeStatus, leader string, age time.Duration) []NodeS
 		}
 		if s.NodeID == leader {
 			s.Reachable = new(age <= reportTick+n.contactLimit())
-			if !*s.Reachable {
-				s.Lag = nil
-			}
+		}
+		if s.Reachable != nil && !*s.Reachable { // a leader of the second release still says 0
+			s.Lag = nil
 		}
 	}
 	return out

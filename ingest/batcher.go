@@ -342,6 +342,7 @@ func (q *batcher) finish(b *batch) {
 	q.sealed = q.sealed[1:]
 	q.acked = max(q.acked, b.index)
 	q.bytes -= b.weight(len(b.entry))
+	b.entry, b.ops = nil, nil // which no longer count, while tell may keep the batch for a while
 	if len(b.waiters) > 0 {
 		q.telling.Go(func() { q.tell(b) })
 	}

@@ -196,7 +196,7 @@ func raftMetrics() []family {
 				}
 			}},
 		{Name: "kvctrl_raft_replica_lag_entries", Help: "Committed entries that a replica has not applied after " +
-			"50 ms. Followers get the values from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
+			"a second. Followers get the values from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range s.node.Nodes {
 					if r.Lag != nil {
