@@ -219,11 +219,12 @@ func (d *Directory) isOlder(b *Batch) bool {
 const lately = 30
 
 // outlives reports whether a batch comes from the process that lives, although the cursor is that of another one: it
-// was sent just now, and after the server has registered, while the other one has sent nothing lately.
+// was sent just now, and after the server has registered, while the other one has sent nothing since then, nor lately.
 func (d *Directory) outlives(b *Batch, other *Cursor, now int64) bool {
 	recent := func(sent registry.Micros) bool { return max(now-int64(sent/1e6), int64(sent/1e6)-now) <= lately }
-	return now != 0 && d.servers.has(b.Instance) && !d.isOlder(b) && recent(b.Sent) &&
-		other.Sent != 0 && !recent(other.Sent)
+	s, registered := d.servers.get(b.Instance)
+	return now != 0 && registered && b.Sent > s.At && recent(b.Sent) &&
+		other.Sent != 0 && other.Sent <= s.At && !recent(other.Sent)
 }
 
 // next returns the cursor of a new process of the same server.

@@ -117,35 +117,48 @@ func TestApply_LateBeforeASlowClock(t *testing.T) {
 // Nothing was heard of a process while it lived. Its late report is taken for that of a new one, and ends the one
 // that lives, which goes on reporting.
 func TestApply_TheLivingProcessComesBack(t *testing.T) {
-	for name, c := range map[string]struct {
-		ghost, living int64 // their incarnations, which are when they started
-		again         bool  // the living one registers again
-	}{
-		"registered again":     {900, 1000, true},
-		"a clock was set back": {5000, 1000, false},
+	const ghost, living = 900, 1000 // their incarnations, which are when they started
+	d := &Directory{}
+	registerAt(d, 1000)
+	expect(t, "the living one", reportAt(d, living, 1, 1001, 1001), Applied)
+	registerAt(d, 1010)
+	expect(t, "the late report", reportAt(d, ghost, 1, ghost+1, 1011), Applied)
+	expect(t, "without a time, as below level 3", reportAt(d, living, 2, 1012, 0), Stale)
+	expect(t, "what has waited proves nothing", reportAt(d, living, 2, 1012, 1043), Stale)
+	expect(t, "a new report", reportAt(d, living, 3, 1044, 1044), Applied)
+	expect(t, "the next late one", reportAt(d, ghost, 2, ghost+2, 1045), Stale)
+	expect(t, "the next", reportAt(d, living, 4, 1046, 1046), Applied)
+	expect(t, "held", held(d), "3 l1 i1, 4 l1 i1")
+	expect(t, "what it held before is known to be missing", d.Streams()[0].Gap, true)
+}
+
+// registerAt registers i1 at a time in seconds.
+func registerAt(d *Directory, at int64) {
+	r := server("i1", uint64(at))
+	r.At = registry.Micros(at * 1e6)
+	d.Register(r, 0)
+}
+
+// reportAt applies a batch of i1 that was sent and proposed at these times in seconds.
+func reportAt(d *Directory, incarnation, seq, sent, proposed int64) Verdict {
+	return d.ApplyAt(batch(incarnation, seq, func(b *Batch) { b.Sent = registry.Micros(sent * 1e6) }), proposed)
+}
+
+// A process that has reported since the registration keeps its stream, however recent another one's batch looks.
+func TestApply_WhoHasReportedKeepsItsStream(t *testing.T) {
+	type times struct{ sent, proposed int64 }
+	for name, c := range map[string]struct{ first, ofTheNew, late times }{
+		"the server's clock is a minute ahead":       {times{1050, 990}, times{1070, 1010}, times{1060, 1035}},
+		"it is 8 s ahead, and the entry has waited":  {times{998, 990}, times{1048, 1040}, times{1008, 1000}},
+		"both live, and the new one has been silent": {times{990, 990}, times{1006, 1006}, times{1040, 1040}},
 	} {
 		d := &Directory{}
-		register := func(lease uint64, at int64) {
-			r := server("i1", lease)
-			r.At = registry.Micros(at * 1e6)
-			d.Register(r, 0)
-		}
-		report := func(incarnation, seq, sent, now int64) Verdict {
-			return d.ApplyAt(batch(incarnation, seq, func(b *Batch) { b.Sent = registry.Micros(sent * 1e6) }), now)
-		}
-		register(1, 1000)
-		expect(t, name, report(c.living, 1, 1001, 1001), Applied)
-		if c.again {
-			register(2, 1010)
-		}
-		expect(t, name+": the late report", report(c.ghost, 1, c.ghost+1, 1011), Applied)
-		expect(t, name+": without a time, as below level 3", report(c.living, 2, 1012, 0), Stale)
-		expect(t, name+": what has waited proves nothing", report(c.living, 2, 1012, 1043), Stale)
-		expect(t, name+": a new report", report(c.living, 3, 1044, 1044), Applied)
-		expect(t, name+": the next late one", report(c.ghost, 2, c.ghost+2, 1045), Stale)
-		expect(t, name+": the next", report(c.living, 4, 1046, 1046), Applied)
-		expect(t, name+": held", held(d), "3 l1 i1, 4 l1 i1")
-		expect(t, name+": what it held before is known to be missing", d.Streams()[0].Gap, true)
+		registerAt(d, 900)
+		reportAt(d, 100, 1, c.first.sent, c.first.proposed)
+		registerAt(d, 1005)
+		expect(t, name, reportAt(d, 200, 1, c.ofTheNew.sent, c.ofTheNew.proposed), Applied)
+		expect(t, name, reportAt(d, 100, 2, c.late.sent, c.late.proposed), Stale)
+		expect(t, name, held(d), "1 l1 i1")
 	}
 }
 
