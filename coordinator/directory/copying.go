@@ -39,7 +39,11 @@ func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) b
 	if !known || s.Lease != lease {
 		return false
 	}
-	if now := s.Copying(); now == x || now.Event != was {
+	now := s.Copying()
+	if now.Event == was {
+		delete(d.dropped, id)
+	}
+	if now == x || now.Event != was {
 		return now == x
 	}
 	changed := *s
@@ -62,7 +66,6 @@ func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) b
 		}
 	}
 	d.servers.set(id, changed)
-	delete(d.dropped, id)
 	d.noted.Add(1)
 	return true
 }
@@ -107,6 +110,13 @@ func (d *Directory) pruneNotes() {
 		}
 		return !d.servers.has(id)
 	})
+}
+
+// Dropped returns what was copied for a server when its registration ended, if that may be noted again.
+func (d *Directory) Dropped(id string) Copying {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.dropped[id].Copying
 }
 
 // CutOff returns what was copied for servers that are registered anew, and have not restarted.

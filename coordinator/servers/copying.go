@@ -102,6 +102,17 @@ func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying
 //
 // Errors: *UnknownServerError, and those of the log.
 func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) error {
+	ctx, cancel := context.WithTimeout(ctx, logWait)
+	defer cancel()
+	if was := c.opts.Directory.Dropped(server); was.Event != "" && was.Drain == drain {
+		s, err := Registered(c.opts.Directory, server)
+		if err == nil { // an empty note, so that the next report does not bring that one back
+			_, err = c.opts.Log.Propose(ctx, coordinator.EncodeCopying(server, s.Lease, "", directory.Copying{}))
+		}
+		if err != nil {
+			return err
+		}
+	}
 	return c.note(ctx, server, func(now directory.Copying) (directory.Copying, error) {
 		if now.Drain == drain {
 			now = directory.Copying{}

@@ -475,6 +475,24 @@ func TestDrain_CutOffLeaders(t *testing.T) {
 	}
 }
 
+// A drain that is stopped before its server has reported again stays stopped. Stopping a warm-up is something else.
+func TestDrain_StoppedWhileCutOff(t *testing.T) {
+	for _, drain := range []bool{true, false} {
+		withPeers(t, func(p *peers) {
+			p.has("a", chunks.L1, "word")
+			p.is(p.begin("a", directory.Copying{Drain: true, Bytes: 1000}), time.Minute, "done, 400 copied, 0 left")
+			p.register("a", 20)
+			if err := p.StopCopying(p.t.Context(), "a", drain); err != nil {
+				p.t.Error(err)
+			}
+			p.has("a", chunks.L1, "next")
+			if time.Sleep(time.Minute); p.dir.Draining("a") == drain {
+				p.t.Errorf("stopped as a drain: %v; drained: %v", drain, p.dir.Draining("a"))
+			}
+		})
+	}
+}
+
 // TestDrain_Limits: who asks again with other limits changes those.
 func TestDrain_Limits(t *testing.T) {
 	withPeers(t, func(p *peers) {
