@@ -114,12 +114,18 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 	for _, l := range c.up() {
 		f.verify(l)
 	}
-	repairs := c.mustLead().machine.directory.Healing().Repairs
+	d := c.mustLead().machine.directory
+	repairs := d.Healing().Repairs
+	for _, l := range d.Losses() { // with some seeds, no server that could list a pool is registered in the end
+		if repairs == 0 && len(d.Mounting(l.Pool)) > 0 {
+			t.Errorf("nothing was repaired, although %+v can be", l)
+		}
+	}
 	if _, got := c.h.replay(last).Digest(); got != c.h.digestAfter(last) {
 		t.Errorf("a replica that was there all the time has digest %s after index %d, the others %s", got, last, c.h.digestAfter(last))
 	}
 	t.Logf("seed %d: %+v, %d repairs, %+v", seed, f.counts, repairs, c.h.seen())
-	if n := f.counts; repairs == 0 || n.sure < 15*cycles || n.unsure < cycles/2 || n.equal < 100*cycles || n.restarts < cycles/4 {
+	if n := f.counts; n.sure < 15*cycles || n.unsure < cycles/2 || n.equal < 100*cycles || n.restarts < cycles/4 {
 		t.Error("too little has happened for this run to mean anything")
 	}
 }
