@@ -21,7 +21,7 @@ type client struct {
 
 func newClient(t *testing.T, r *Replica) *client {
 	t.Helper()
-	transport := &http.Transport{MaxIdleConnsPerHost: 16}
+	transport := &http.Transport{MaxIdleConnsPerHost: 16, IdleConnTimeout: keepIdle}
 	t.Cleanup(transport.CloseIdleConnections)
 	return &client{r: r, http: &http.Client{Timeout: readyLimit, Transport: transport}}
 }

@@ -14,7 +14,10 @@ import (
 
 const (
 	// until a cluster has formed or is complete again; generous, for the race detector on a busy machine
-	formLimit   = 2 * time.Minute
+	formLimit = 2 * time.Minute
+	// keepIdle is well below the 10 s after which a replica closes a connection that has never had a request. net/http
+	// keeps such ones, and does not repeat a POST that meets their end.
+	keepIdle    = 3 * time.Second
 	digestLimit = 2 * time.Minute // until all replicas have applied the same entries
 )
 
@@ -49,7 +52,7 @@ type Cluster struct {
 // same leader.
 func StartCluster(t testing.TB, n int, o ClusterOptions) *Cluster {
 	t.Helper()
-	transport := &http.Transport{MaxIdleConnsPerHost: 4}
+	transport := &http.Transport{MaxIdleConnsPerHost: 4, IdleConnTimeout: keepIdle}
 	c := &Cluster{t: t, o: o, asks: &http.Client{Timeout: endLimit, Transport: transport}}
 	t.Cleanup(transport.CloseIdleConnections)
 	if o.Namespaces {

@@ -54,8 +54,8 @@ func targetOf(host string) Target {
 	return Target{parts[1], parts[2]}
 }
 
-// pool returns a client for requests over the port.
-func (p *Port) pool(conns int) *http.Transport {
+// pool returns a client for requests over the port, which keeps a connection for so long without any.
+func (p *Port) pool(conns int, idle time.Duration) *http.Transport {
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, hostport string) (net.Conn, error) {
 			host, _, _ := strings.Cut(hostport, ":")
@@ -63,7 +63,7 @@ func (p *Port) pool(conns int) *http.Transport {
 		},
 		MaxConnsPerHost:        conns,
 		MaxIdleConnsPerHost:    conns,
-		IdleConnTimeout:        idleLimit / 2,
+		IdleConnTimeout:        idle,
 		MaxResponseHeaderBytes: 64 << 10,
 		DisableCompression:     true,
 		WriteBufferSize:        64 << 10, // entries

@@ -116,7 +116,10 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	}
 	p.life, p.stop = context.WithCancel(context.Background())
 	p.toRaft, p.toHTTP = queue{make(chan net.Conn), p}, queue{make(chan net.Conn), p}
-	p.calls, p.forwards = p.pool(maxCallConns), p.pool(maxForwardConns)
+	p.calls = p.pool(maxCallConns, idleLimit/2)
+	// net/http also keeps connections that it has dialled and not needed, which the server closes after helloTimeout.
+	// A call that meets this is repeated, but of a forwarded command nobody would know whether it was taken.
+	p.forwards = p.pool(maxForwardConns, helloTimeout/2)
 	p.routes, p.server = p.newServer()
 	if !c.TLS.Set() {
 		p.warnOpen()

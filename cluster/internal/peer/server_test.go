@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptrace"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -191,6 +192,34 @@ func TestPort_SlowRequests(t *testing.T) {
 				t.Errorf("%s: answer %q", tc.name, answer)
 			}
 			conn.Close()
+		}
+	})
+}
+
+// A command is not forwarded over a connection as old as those that the server closes for being unused.
+func TestPort_ForwardsAvoidConnectionsThatEnd(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net := memnet.New(1)
+		p := startPort(t, Config{Network: net.Host("a"), Listen: "a:1"}, "n1", "c",
+			below("/rest/", func(http.ResponseWriter, *http.Request) {}))
+		q := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
+		for _, tc := range []struct {
+			after  time.Duration
+			reused bool
+		}{{0, false}, {time.Second, true}, {helloTimeout - time.Second, false}} {
+			time.Sleep(tc.after)
+			var got httptrace.GotConnInfo
+			ctx := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{
+				GotConn: func(info httptrace.GotConnInfo) { got = info }})
+			r, _ := http.NewRequestWithContext(ctx, http.MethodPost, "/rest/pin", nil)
+			response, err := q.Forward(r, p.target())
+			if err != nil {
+				t.Fatal(err)
+			}
+			response.Body.Close()
+			if got.Reused != tc.reused {
+				t.Errorf("after %v: the connection was used before: %v", tc.after, got.Reused)
+			}
 		}
 	})
 }
