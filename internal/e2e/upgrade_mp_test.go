@@ -72,3 +72,61 @@ func TestUpgrade_MPServers(t *testing.T) {
 	report(c.Leader(), lora)
 	keys("after the upgrade", known+1)
 }
+
+// TestUpgrade_BothPlanes goes from the second release to this build, back, and forth again, under the load of engines.
+// Between two restarts, an MP server registers, reports and gets a quota at the replica that was restarted last.
+func TestUpgrade_BothPlanes(t *testing.T) {
+	if testing.Short() {
+		t.Skip("builds another release and upgrades to it twice: not in -short")
+	}
+	old, today := Released(t, secondRelease), Binary(t)
+	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
+	c.awaitLevel(registry.Level2)
+	l := startClusterLoad(t, c, upgradeRates())
+	servers, url := 0, ""
+	arrive := func() {
+		id := fmt.Sprint("mp-", servers)
+		servers++
+		for _, r := range [][3]string{
+			{http.MethodPost, "/instances", mpRegistration(id, FreePorts(t, 1))},
+			{http.MethodPut, "/quota/" + id, `{"limit_gb":1}`},
+			{http.MethodPost, "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,
+				"event_type":"store","tier":"l2","backend":"fs","entries":[{"size_bytes":100,
+				"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, id, servers)},
+		} {
+			Eventually(t, formLimit, r[1], func() error {
+				if status, answer := ask(t, r[0], url+r[1], r[2]); status != http.StatusOK {
+					return fmt.Errorf("%d %s", status, answer)
+				}
+				return nil
+			})
+		}
+	}
+	roll := func(binary string, level int) {
+		ports := FreePorts(t, 3)
+		c.rollEach(binary, func(i int) []string {
+			if i > 0 {
+				arrive()
+			}
+			url = "http://" + addr(ports+i)
+			return []string{"--coordinator-port", fmt.Sprint(ports + i), "--format-level", fmt.Sprint(level)}
+		})
+		c.awaitLevel(level)
+		for i := range 3 {
+			at := "http://" + addr(ports+i)
+			Eventually(t, formLimit, "all that MP servers have said", func() error {
+				_, keys := ask(t, http.MethodGet, at+"/directory/keys?limit=1", "")
+				_, quotas := ask(t, http.MethodGet, at+"/quota", "")
+				if !strings.Contains(keys, fmt.Sprintf(`"total":%d,`, servers)) || strings.Count(quotas, `"mp-`) != servers {
+					return fmt.Errorf("want %d keys and quotas: %.200s, %s", servers, keys, quotas)
+				}
+				return nil
+			})
+		}
+	}
+	roll(old, registry.Level2)
+	roll(today, registry.Level2)
+	roll(old, registry.Level2)
+	roll(today, registry.NewestLevel)
+	l.settle(false)
+}
