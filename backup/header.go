@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/internal/codec"
@@ -18,6 +20,9 @@ const (
 	fixedSize = 8 + 1 + 4 // magic, version, length of the fields
 	maxFields = 64 << 10
 )
+
+// packed are the first bytes of what gzip, zstd, xz, bzip2 and zip write.
+var packed = []string{"\x1f\x8b", "\x28\xb5\x2f\xfd", "\xfd7zXZ", "BZh", "PK\x03\x04"}
 
 // ErrFormat says that a file is no backup, or is damaged at its beginning.
 var ErrFormat = errors.New("not a backup")
@@ -52,6 +57,8 @@ func ReadHeader(r io.Reader) (Header, error) {
 	}
 	length := binary.LittleEndian.Uint32(b[9:])
 	switch {
+	case slices.ContainsFunc(packed, func(begin string) bool { return strings.HasPrefix(string(b), begin) }):
+		return Header{}, fmt.Errorf("%w: it is compressed, so unpack it first", ErrFormat)
 	case string(b[:8]) != magic:
 		return Header{}, fmt.Errorf("%w: it begins with %q, want %q", ErrFormat, b[:8], magic)
 	case b[8] != version:

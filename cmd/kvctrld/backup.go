@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -8,6 +9,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -27,45 +29,82 @@ func newBackup() *remote {
 	r := newRemote("backup FILE", "save the whole state of a running cluster to a file, or to standard output with -",
 		func(r *remote, args []string) error {
 			file := args[0]
-			if was, err := os.Stat(file); err == nil && was.Mode().IsRegular() {
+			switch was, err := os.Stat(file); {
+			case file == "-":
+				return r.streamBackup(r.OutOrStdout())
+			case err != nil:
+			case was.IsDir():
+				return misuse("%s is a directory: name a file, such as %s", file, filepath.Join(file, "kvctrl.backup"))
+			case !was.Mode().IsRegular(): // a pipe or a device, such as /dev/stdout, which must stay what it is
+				open := func() (*os.File, error) { return os.OpenFile(file, os.O_WRONLY, 0) } // waits for a reader
+				to, err := interruptible(r.Context(), open)
+				if err != nil {
+					return err
+				}
+				return errors.Join(r.streamBackup(to), to.Close())
+			default:
 				when := was.ModTime().Format(time.DateTime)
 				if err := r.confirm("%s of %s will be replaced", file, when); err != nil {
 					return err
 				}
 			}
-			var c backup.Contents
-			take := func(body io.Reader) (err error) {
-				c, err = backup.Save(file, body)
-				return err
-			}
-			if file == "-" {
-				take = func(body io.Reader) (err error) {
-					c, err = backup.Check(io.TeeReader(body, r.OutOrStdout()))
-					return err
-				}
-			}
-			// To standard output, another replica's would follow what has come of this one.
-			q := request{method: http.MethodGet, path: "/admin/backup", again: file != "-", take: take}
-			if _, err := r.send(q); err != nil {
-				return err
-			}
-			switch {
-			case file == "-":
-				fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n",
-					c.ClusterID, c.Index, c.Digest)
-				return nil
-			case r.json:
-				return printJSON(r.Command, summaryOf(c))
-			}
-			return table(r.Command, summaryOf(c).print)
+			return r.saveBackup(file)
 		})
 	r.SuggestFor = []string{"save", "dump", "export"}
 	r.Long = "Saves the whole state of a running cluster, of engines and MP servers alike, and checks it on the way. " +
 		"The file appears\n" +
-		"when it is complete. With -, the backup goes to standard output: it is complete if the exit code is 0."
+		"when it is complete. With -, the backup goes to standard output, and so it does into a pipe or a device: " +
+		"it is complete if the exit code is 0."
 	r.Flags().Lookup("timeout").Usage = "longest time without progress"
 	r.Flags().Lookup("json").Usage = "print what the backup holds as JSON"
 	return r.asks()
+}
+
+// saveBackup writes a backup to a file, or to the one that a link leads to.
+func (r *remote) saveBackup(file string) error {
+	if linked, err := filepath.EvalSymlinks(file); err == nil {
+		file = linked
+	}
+	var c backup.Contents
+	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", again: true,
+		take: func(body io.Reader) (err error) {
+			c, err = backup.Save(file, body)
+			return err
+		}})
+	switch {
+	case err != nil:
+		return err
+	case r.json:
+		return printJSON(r.Command, summaryOf(c))
+	}
+	return table(r.Command, summaryOf(c).print)
+}
+
+// streamBackup asks one replica only, because a second one's backup would follow what has come of the first.
+func (r *remote) streamBackup(to io.Writer) error {
+	var c backup.Contents
+	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", take: func(body io.Reader) (err error) {
+		c, err = interruptible(r.Context(), func() (backup.Contents, error) { // the reader may have stopped
+			return backup.Check(io.TeeReader(body, to))
+		})
+		return err
+	}})
+	if err == nil {
+		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n",
+			c.ClusterID, c.Index, c.Digest)
+	}
+	return err
+}
+
+// openBackup opens a backup, which has to be a file: it is checked to its end before it is used.
+func openBackup(file string) (*os.File, error) {
+	switch is, err := os.Stat(file); {
+	case err == nil && is.IsDir():
+		return nil, misuse("%s is a directory: name one backup", file)
+	case err == nil && !is.Mode().IsRegular(), err != nil && file == "-":
+		return nil, misuse("%s is no file, and a backup is checked to its end before it is used: save it first", file)
+	}
+	return os.Open(file)
 }
 
 // source says where a state comes from, and how old it is.
@@ -110,7 +149,7 @@ func newRestore() *remote {
 				return misuse("say where to: --data-dir for a new cluster, " +
 					"or --replace with the id of a running one (kvctrld status --json shows it)")
 			case to.Path != "":
-				return restoreTo(r.OutOrStdout(), args[0], to)
+				return restoreTo(r.Context(), r.OutOrStdout(), args[0], to)
 			}
 			return r.replaceState(args[0], replace)
 		})
@@ -128,8 +167,8 @@ func newRestore() *remote {
 }
 
 // restoreTo prepares a data directory. The whole backup is read first, as a replica reads it.
-func restoreTo(out io.Writer, file string, to cluster.NewDir) error {
-	seen, err := readBackup(file)
+func restoreTo(ctx context.Context, out io.Writer, file string, to cluster.NewDir) error {
+	seen, err := interruptible(ctx, func() (*inspected, error) { return readBackup(file) })
 	if err != nil {
 		return err
 	}
@@ -154,11 +193,11 @@ func restoreTo(out io.Writer, file string, to cluster.NewDir) error {
 
 // replaceState sends a backup to a running cluster.
 func (r *remote) replaceState(file, id string) error {
-	f, err := os.Open(file)
+	f, err := openBackup(file)
 	if err != nil {
 		return err
 	}
-	_, err = backup.Check(f)
+	_, err = interruptible(r.Context(), func() (backup.Contents, error) { return backup.Check(f) })
 	if err = errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("%s: %w", file, err)
 	}
@@ -178,16 +217,11 @@ func newInspect() *cobra.Command {
 			"checks all of it, and shows what is in it. It\n" +
 			"changes nothing, and needs as much memory as a replica with that state.",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			info, err := os.Stat(args[0])
-			if err != nil {
-				return err
+			read := readBackup
+			if info, err := os.Stat(args[0]); err == nil && info.IsDir() {
+				read = readDataDir
 			}
-			var seen *inspected
-			if info.IsDir() {
-				seen, err = readDataDir(args[0])
-			} else {
-				seen, err = readBackup(args[0])
-			}
+			seen, err := interruptible(cmd.Context(), func() (*inspected, error) { return read(args[0]) })
 			if err != nil {
 				return exitOf(err)
 			}
@@ -286,7 +320,7 @@ func (s stillState) describe(to *inspected) {
 
 // readBackup reads a backup as a replica would, and proves its digest.
 func readBackup(file string) (*inspected, error) {
-	f, err := os.Open(file)
+	f, err := openBackup(file)
 	if err != nil {
 		return nil, err
 	}

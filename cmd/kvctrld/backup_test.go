@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"encoding/json"
 	"io/fs"
 	"os"
@@ -116,12 +117,19 @@ func TestBackup_Damaged(t *testing.T) {
 	}
 	newer := append([]byte(nil), whole...)
 	newer[8] = 9
+	gzip := exec.Command("gzip")
+	gzip.Stdin = bytes.NewReader(whole)
+	packed, err := gzip.Output()
+	if err != nil {
+		t.Fatal(err)
+	}
 	for name, c := range map[string]struct {
 		content []byte
 		want    string
 	}{
 		"empty":          {nil, "not a backup"},
 		"text":           {[]byte("{\"detail\": \"this needs the role admin\"}"), "not a backup"},
+		"packed":         {packed, "it is compressed"},
 		"cut in header":  {whole[:40], "cut off"},
 		"cut":            {whole[:len(whole)/2], "cut off"},
 		"without an end": {whole[:len(whole)-1], "cut off"},

@@ -65,6 +65,7 @@ func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		}
 	}
 	root.SetArgs(args)
+	root.SetIn(input{ctx, os.Stdin})
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	cmd, err := root.ExecuteContextC(ctx)
@@ -79,7 +80,7 @@ func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		err = &exitError{code: exitConfig, err: fmt.Errorf("%s%ssee %s --help", text, join, cmd.CommandPath())}
 	}
 	fmt.Fprintln(stderr, "kvctrld:", err)
-	if exit, ok := errors.AsType[*exitError](err); ok {
+	if exit, ok := errors.AsType[*exitError](err); ok && !errors.Is(err, errInterrupted) {
 		return exit.code
 	} else if ctx.Err() != nil {
 		return exitInterrupted

@@ -246,7 +246,7 @@ func processSettings(c *config) optionGroup {
 		setting(&c.MaxBody, "max-body", 32<<20, "", "largest REST request body in bytes", atLeast[int64](1024)),
 		setting(&c.LogLevel, "log-level", "info", "",
 			"least severe lines of the log: trace, debug, info, warn or error", logLevel),
-		setting(&c.LogFormat, "log-format", "text", "", "form of the log: text or json", choice("text", "json")),
+		setting(&c.LogFormat, "log-format", "text", "", "form of the log: text or json", logFormat),
 	}}
 }
 
@@ -297,7 +297,7 @@ func (l startLine) named(key string) *option {
 // slower.
 const maxReplicas = 99
 
-var levels = choice("trace", "debug", "info", "warn", "error")
+var levels, logFormat = choice("trace", "debug", "info", "warn", "error"), choice("text", "json")
 
 // logLevel reads a level, also by its name in Python.
 func logLevel(text string) (string, error) {

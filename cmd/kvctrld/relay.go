@@ -17,10 +17,10 @@ import (
 // newRelay runs next to an MP server, which has its address as coordinator URL.
 func newRelay() *cobra.Command {
 	var (
-		o                   relay.Options
-		replicas, keyFiles  []string
-		security            tlsFiles
-		logLevel, logFormat string
+		o                  relay.Options
+		replicas, keyFiles []string
+		security           tlsFiles
+		level, format      string
 	)
 	cmd := &cobra.Command{
 		Use:   "relay --coordinator URL[,URL...]",
@@ -35,9 +35,11 @@ func newRelay() *cobra.Command {
 			if o.Replicas, err = each(restURL)(replicas); err != nil {
 				return configError(fmt.Errorf("coordinator: %w", err))
 			}
-			if !oneOf(logLevel, "trace", "debug", "info", "warn", "error") || !oneOf(logFormat, "text", "json") {
-				return configError(fmt.Errorf("log-level is %q and log-format %q, want trace, debug, "+
-					"info, warn or error, and text or json", logLevel, logFormat))
+			if level, err = logLevel(level); err != nil {
+				return configError(fmt.Errorf("log-level is %w", err))
+			}
+			if format, err = logFormat(format); err != nil {
+				return configError(fmt.Errorf("log-format is %w", err))
 			}
 			keys, err := apiKeys(keyFiles, environment(os.Environ()))
 			if err != nil {
@@ -47,7 +49,7 @@ func newRelay() *cobra.Command {
 			if o.TLS, err = security.config(); err != nil {
 				return configError(err)
 			}
-			o.Logger = newLogger(logLevel, logFormat, cmd.ErrOrStderr())
+			o.Logger = newLogger(level, format, cmd.ErrOrStderr())
 			ctx, end := stopOnHangup(cmd.Context())
 			defer end()
 			r, err := relay.New(o)
@@ -73,8 +75,8 @@ func newRelay() *cobra.Command {
 	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key to deliver events with, "+
 		"until the MP server has shown its own. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY work, too")
 	security.flags(f)
-	f.StringVar(&logLevel, "log-level", "info", "trace, debug, info, warn or error")
-	f.StringVar(&logFormat, "log-format", "text", "text or json")
+	f.StringVar(&level, "log-level", "info", "trace, debug, info, warn or error")
+	f.StringVar(&format, "log-format", "text", "text or json")
 	return cmd
 }
 

@@ -40,7 +40,9 @@ func TestRelay_EndsCleanly(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	end()
 	var stderr bytes.Buffer
-	if code := runWith(ctx, []string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir()}, &stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), "relaying") {
+	if code := runWith(ctx, []string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir(),
+		"--log-level", "INFO", "--log-format", "JSON"}, // as a replica takes them
+		&stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), `"relaying"`) {
 		t.Errorf("exit code %d\n%s", code, stderr.String())
 	}
 }

@@ -129,7 +129,7 @@ func (r *remote) confirm(format string, args ...any) error {
 
 // terminal reports whether a person may sit at a stream.
 func terminal(stream any) bool {
-	f, ok := stream.(*os.File)
+	f, ok := stream.(interface{ Fd() uintptr })
 	return ok && isatty.IsTerminal(f.Fd())
 }
 

@@ -1,0 +1,180 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"io/fs"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+const goldenBackup = "../../testdata/backups/level2.backup"
+
+// startBackups starts a replica that has a backup and nothing else, and that fails the test if it is to change anything.
+func startBackups(t *testing.T) (url string, backup []byte) {
+	t.Helper()
+	backup, err := os.ReadFile(goldenBackup)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch r.Method + " " + r.URL.Path {
+		case "GET /admin/status":
+			_, _ = io.WriteString(w, `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"}}`)
+		case "GET /admin/backup":
+			_, _ = w.Write(backup)
+		case "GET /admin/chunk-size":
+			_, _ = io.WriteString(w, `{"chunk_size":256}`)
+		default:
+			t.Errorf("the replica got %s %s", r.Method, r.URL)
+		}
+	}))
+	t.Cleanup(s.Close)
+	return s.URL, backup
+}
+
+func newFIFO(t *testing.T) string {
+	t.Helper()
+	name := filepath.Join(t.TempDir(), "fifo")
+	if err := unix.Mkfifo(name, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return name
+}
+
+// writerFunc is standard output or error that does something.
+type writerFunc func([]byte)
+
+func (f writerFunc) Write(b []byte) (int, error) {
+	f(b)
+	return len(b), nil
+}
+
+// interrupted runs a command that somebody interrupts, and wants it to end with 130.
+func interrupted(t *testing.T, ctx context.Context, args []string, stdout, stderr io.Writer) {
+	t.Helper()
+	code := make(chan int, 1)
+	go func() { code <- runWith(ctx, args, stdout, stderr) }()
+	select {
+	case code := <-code:
+		if code != exitInterrupted {
+			t.Errorf("kvctrld %s: exit %d", args, code)
+		}
+	case <-time.After(time.Minute):
+		t.Fatalf("kvctrld %s does not end", args)
+	}
+}
+
+// TestInterrupt_Question: Ctrl-C is as good as "no".
+func TestInterrupt_Question(t *testing.T) {
+	url, _ := startBackups(t)
+	defer func(was *os.File) { os.Stdin = was }(os.Stdin)
+	_, os.Stdin = openTerminal(t)
+	ctx, ctrlC := context.WithCancel(t.Context())
+	defer ctrlC()
+	interrupted(t, ctx, []string{"chunk-size", "512", "--addr", url}, os.Stdin, writerFunc(func(said []byte) {
+		if bytes.Contains(said, []byte("Go on?")) {
+			ctrlC()
+		}
+	}))
+}
+
+// TestInterrupt_Waits: whatever a command waits for, it ends, and has made nothing.
+func TestInterrupt_Waits(t *testing.T) {
+	url, _ := startBackups(t)
+	defer func(was *os.File) { os.Stdin = was }(os.Stdin)
+	_, os.Stdin = openTerminal(t)
+	dir, fifo := filepath.Join(t.TempDir(), "data"), newFIFO(t)
+	ctx, ctrlC := context.WithCancel(t.Context())
+	ctrlC()
+	for _, line := range []string{
+		"lookup --tokens - --addr URL",
+		"diagnose --text - --tokenize-url URL --addr URL",
+		"unpin --tokens - --addr URL",
+		"simulate --prompt - --coordinator URL",
+		"backup FIFO --addr URL",
+		"inspect BACKUP",
+		"restore BACKUP --data-dir DIR",
+		"restore BACKUP --replace c --addr URL",
+	} {
+		args := strings.Fields(line)
+		for i, word := range args {
+			args[i] = strings.NewReplacer("URL", url, "FIFO", fifo, "BACKUP", goldenBackup, "DIR", dir).Replace(word)
+		}
+		interrupted(t, ctx, args, io.Discard, io.Discard)
+	}
+	if _, err := os.Stat(dir); err == nil {
+		t.Error("the backup was restored")
+	}
+	if _, err := os.ReadFile(fifo); err != nil { // for which the abandoned backup still waits
+		t.Error(err)
+	}
+}
+
+func TestInterrupt_ReaderHasStopped(t *testing.T) {
+	url, _ := startBackups(t)
+	ctx, ctrlC := context.WithCancel(t.Context())
+	defer ctrlC()
+	interrupted(t, ctx, []string{"backup", "-", "--addr", url}, writerFunc(func([]byte) {
+		ctrlC()
+		<-t.Context().Done()
+	}), io.Discard)
+}
+
+// TestBackup_NoFile: what is no plain file stays what it is.
+func TestBackup_NoFile(t *testing.T) {
+	url, want := startBackups(t)
+	stays := func(name string, kind fs.FileMode) {
+		t.Helper()
+		if is, err := os.Lstat(name); err != nil || is.Mode().Type() != kind {
+			t.Fatalf("%s is %v (%v)", name, is, err)
+		}
+	}
+
+	fifo, read := newFIFO(t), make(chan []byte, 1)
+	go func() {
+		b, _ := os.ReadFile(fifo)
+		read <- b
+	}()
+	if code, out, errs := kvctrld("backup", fifo, "--addr", url); code != 0 || out != "" {
+		t.Fatalf("into a pipe: exit %d, %s%s", code, out, errs)
+	}
+	stays(fifo, fs.ModeNamedPipe)
+	if got := <-read; !bytes.Equal(got, want) {
+		t.Errorf("the pipe had %d bytes, want %d", len(got), len(want))
+	}
+
+	dir := t.TempDir()
+	file, link := filepath.Join(t.TempDir(), "elsewhere"), filepath.Join(dir, "latest")
+	if os.WriteFile(file, nil, 0o600) != nil || os.Symlink(file, link) != nil {
+		t.Fatal("no link")
+	}
+	code, _, errs := kvctrld("backup", link, "--addr", url)
+	if got, _ := os.ReadFile(file); code != 0 || !bytes.Equal(got, want) {
+		t.Errorf("through a link: exit %d, %d bytes, %s", code, len(got), errs)
+	}
+	stays(link, fs.ModeSymlink)
+
+	for _, tt := range []struct {
+		args []string
+		says string
+	}{
+		{[]string{"backup", dir, "--addr", url}, "is a directory"},
+		{[]string{"restore", dir, "--data-dir", t.TempDir()}, "is a directory"},
+		{[]string{"restore", fifo, "--data-dir", t.TempDir()}, "save it first"},
+		{[]string{"restore", "-", "--replace", "c", "--addr", url}, "save it first"},
+		{[]string{"inspect", fifo}, "save it first"},
+	} {
+		if code, _, errs := kvctrld(tt.args...); code != exitConfig || !strings.Contains(errs, tt.says) {
+			t.Errorf("kvctrld %s: exit %d, %s", tt.args, code, errs)
+		}
+	}
+}
