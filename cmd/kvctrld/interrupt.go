@@ -14,6 +14,9 @@ var errInterrupted = errors.New("interrupted")
 // interruptible returns what work does, or errInterrupted as soon as ctx ends. The work must leave nothing half done,
 // because the process then ends without it.
 func interruptible[T any](ctx context.Context, work func() (T, error)) (none T, _ error) {
+	if ctx.Err() != nil {
+		return none, errInterrupted
+	}
 	var v T
 	done := make(chan error, 1)
 	go func() { // Owner: this function, or the process that is about to end

@@ -87,35 +87,48 @@ func TestInterrupt_Question(t *testing.T) {
 	}))
 }
 
-// TestInterrupt_Waits: whatever a command waits for, it ends, and has made nothing.
-func TestInterrupt_Waits(t *testing.T) {
+// TestInterrupt_Input: a command ends although its input does not, and does nothing with the part that it has.
+func TestInterrupt_Input(t *testing.T) {
 	url, _ := startBackups(t)
 	defer func(was *os.File) { os.Stdin = was }(os.Stdin)
-	_, os.Stdin = openTerminal(t)
-	dir, fifo := filepath.Join(t.TempDir(), "data"), newFIFO(t)
-	ctx, ctrlC := context.WithCancel(t.Context())
-	ctrlC()
 	for _, line := range []string{
 		"lookup --tokens - --addr URL",
 		"diagnose --text - --tokenize-url URL --addr URL",
 		"unpin --tokens - --addr URL",
 		"simulate --prompt - --coordinator URL",
-		"backup FIFO --addr URL",
-		"inspect BACKUP",
-		"restore BACKUP --data-dir DIR",
-		"restore BACKUP --replace c --addr URL",
 	} {
-		args := strings.Fields(line)
-		for i, word := range args {
-			args[i] = strings.NewReplacer("URL", url, "FIFO", fifo, "BACKUP", goldenBackup, "DIR", dir).Replace(word)
+		from, to, err := os.Pipe()
+		if err != nil {
+			t.Fatal(err)
 		}
+		os.Stdin = from
+		ctx, ctrlC := context.WithCancel(t.Context())
+		go func() {
+			_, _ = to.WriteString(strings.Repeat("1,", 1<<20)) // more than a pipe holds: the command is reading
+			ctrlC()
+		}()
+		interrupted(t, ctx, strings.Fields(strings.ReplaceAll(line, "URL", url)), io.Discard, io.Discard)
+		from.Close()
+		to.Close()
+	}
+}
+
+// TestInterrupt_Backups: nothing is made of a backup whose check was interrupted, and none waits for a reader.
+func TestInterrupt_Backups(t *testing.T) {
+	url, _ := startBackups(t)
+	dir := filepath.Join(t.TempDir(), "data")
+	ctx, ctrlC := context.WithCancel(t.Context())
+	ctrlC()
+	for _, args := range [][]string{
+		{"backup", newFIFO(t), "--addr", url},
+		{"inspect", goldenBackup},
+		{"restore", goldenBackup, "--data-dir", dir},
+		{"restore", goldenBackup, "--replace", "c", "--addr", url},
+	} {
 		interrupted(t, ctx, args, io.Discard, io.Discard)
 	}
 	if _, err := os.Stat(dir); err == nil {
 		t.Error("the backup was restored")
-	}
-	if _, err := os.ReadFile(fifo); err != nil { // for which the abandoned backup still waits
-		t.Error(err)
 	}
 }
 
