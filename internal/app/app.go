@@ -82,7 +82,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	log hclog.Logger) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	spareProcessors()
+	c.spareProcessors()
 
 	p := &process{
 		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
@@ -169,10 +169,12 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 
 // spareProcessors gives Go two processors more than there are cores. It looks for what comes over connections
 // when one of them has nothing to do, and else only every 10 ms. On two cores, both have a lot to do while large
-// reports are read and applied, and heartbeats waited for that. Where a container may not use all cores of its
-// machine, or GOMAXPROCS is set, all stays as it is.
-func spareProcessors() {
-	if cores := runtime.NumCPU(); runtime.GOMAXPROCS(0) == cores && os.Getenv("GOMAXPROCS") == "" {
+// reports of MP servers are read and applied, and heartbeats waited for that. Idle processors look for work, which
+// costs a lookup an eighth to a quarter more processor time, so a replica for engines alone has none to spare. Nor has
+// one in a container that may not use all cores of its machine, or with GOMAXPROCS.
+func (c Config) spareProcessors() {
+	cores := runtime.NumCPU()
+	if c.Coordinator.Addr != "" && runtime.GOMAXPROCS(0) == cores && os.Getenv("GOMAXPROCS") == "" {
 		runtime.GOMAXPROCS(cores + 2)
 	}
 }

@@ -18,8 +18,13 @@ func TestSpareProcessors(t *testing.T) {
 	t.Setenv("GOMAXPROCS", "")
 	cores := runtime.NumCPU()
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(cores))
+	var c Config
+	if c.spareProcessors(); runtime.GOMAXPROCS(0) != cores {
+		t.Errorf("without MP servers: %d processors for %d cores", runtime.GOMAXPROCS(0), cores)
+	}
+	c.Coordinator.Addr = ":9300"
 	for range 2 { // a second replica in this process adds none
-		if spareProcessors(); runtime.GOMAXPROCS(0) != cores+2 {
+		if c.spareProcessors(); runtime.GOMAXPROCS(0) != cores+2 {
 			t.Errorf("%d processors for %d cores", runtime.GOMAXPROCS(0), cores)
 		}
 	}
@@ -29,7 +34,7 @@ func TestSpareProcessors(t *testing.T) {
 	} {
 		limited()
 		before := runtime.GOMAXPROCS(0)
-		if spareProcessors(); runtime.GOMAXPROCS(0) != before {
+		if c.spareProcessors(); runtime.GOMAXPROCS(0) != before {
 			t.Errorf("%d processors, and there may be %d", runtime.GOMAXPROCS(0), before)
 		}
 	}
