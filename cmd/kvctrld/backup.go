@@ -29,15 +29,18 @@ func newBackup() *remote {
 	r := newRemote("backup FILE", "save the whole state of a running cluster to a file, or to standard output with -",
 		func(r *remote, args []string) error {
 			file := args[0]
+			stdout, _ := os.Stdout.Stat()
 			switch was, err := os.Stat(file); {
-			case file == "-":
+			case file == "-" || os.SameFile(was, stdout):
 				return r.streamBackup(r.OutOrStdout())
 			case err != nil:
+				if to, err := os.Readlink(file); err == nil { // perhaps to a disk that is not mounted
+					return misuse("%s is a link to %s, which is not there", file, to)
+				}
 			case was.IsDir():
 				return misuse("%s is a directory: name a file, such as %s", file, filepath.Join(file, "kvctrl.backup"))
-			case !was.Mode().IsRegular(): // a pipe or a device, such as /dev/stdout, which must stay what it is
-				open := func() (*os.File, error) { return os.OpenFile(file, os.O_WRONLY, 0) } // waits for a reader
-				to, err := interruptible(r.Context(), open)
+			case !was.Mode().IsRegular(): // a pipe or a device, which must stay what it is
+				to, err := os.OpenFile(file, os.O_WRONLY, 0)
 				if err != nil {
 					return err
 				}
@@ -64,6 +67,8 @@ func newBackup() *remote {
 func (r *remote) saveBackup(file string) error {
 	if linked, err := filepath.EvalSymlinks(file); err == nil {
 		file = linked
+	} else if _, err := os.Stat(filepath.Dir(file)); err != nil {
+		return err
 	}
 	var c backup.Contents
 	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", again: true,
@@ -84,9 +89,7 @@ func (r *remote) saveBackup(file string) error {
 func (r *remote) streamBackup(to io.Writer) error {
 	var c backup.Contents
 	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", take: func(body io.Reader) (err error) {
-		c, err = interruptible(r.Context(), func() (backup.Contents, error) { // the reader may have stopped
-			return backup.Check(io.TeeReader(body, to))
-		})
+		c, err = backup.Check(io.TeeReader(body, to))
 		return err
 	}})
 	if err == nil {
@@ -168,7 +171,7 @@ func newRestore() *remote {
 
 // restoreTo prepares a data directory. The whole backup is read first, as a replica reads it.
 func restoreTo(ctx context.Context, out io.Writer, file string, to cluster.NewDir) error {
-	seen, err := interruptible(ctx, func() (*inspected, error) { return readBackup(file) })
+	seen, err := readBackup(ctx, file)
 	if err != nil {
 		return err
 	}
@@ -181,7 +184,7 @@ func restoreTo(ctx context.Context, out io.Writer, file string, to cluster.NewDi
 		return fmt.Errorf("%s: %w", file, err)
 	}
 	to.Index, to.Term, to.Level = seen.Index, seen.Term, seen.Level
-	id, err := to.Prepare(f)
+	id, err := to.Prepare(input{ctx, f})
 	if err != nil {
 		return exitOf(err)
 	}
@@ -197,7 +200,7 @@ func (r *remote) replaceState(file, id string) error {
 	if err != nil {
 		return err
 	}
-	_, err = interruptible(r.Context(), func() (backup.Contents, error) { return backup.Check(f) })
+	_, err = backup.Check(input{r.Context(), f})
 	if err = errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("%s: %w", file, err)
 	}
@@ -217,11 +220,13 @@ func newInspect() *cobra.Command {
 			"checks all of it, and shows what is in it. It\n" +
 			"changes nothing, and needs as much memory as a replica with that state.",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			read := readBackup
-			if info, err := os.Stat(args[0]); err == nil && info.IsDir() {
-				read = readDataDir
+			var seen *inspected
+			info, err := os.Stat(args[0])
+			if err == nil && info.IsDir() {
+				seen, err = readDataDir(args[0])
+			} else {
+				seen, err = readBackup(cmd.Context(), args[0])
 			}
-			seen, err := interruptible(cmd.Context(), func() (*inspected, error) { return read(args[0]) })
 			if err != nil {
 				return exitOf(err)
 			}
@@ -319,7 +324,7 @@ func (s stillState) describe(to *inspected) {
 }
 
 // readBackup reads a backup as a replica would, and proves its digest.
-func readBackup(file string) (*inspected, error) {
+func readBackup(ctx context.Context, file string) (*inspected, error) {
 	f, err := openBackup(file)
 	if err != nil {
 		return nil, err
@@ -331,7 +336,7 @@ func readBackup(file string) (*inspected, error) {
 		return fail(err)
 	}
 	state := newStillState()
-	if err := state.Restore(io.NopCloser(f)); err != nil {
+	if err := state.Restore(io.NopCloser(input{ctx, f})); err != nil {
 		return fail(err)
 	}
 	out := &inspected{Kind: "backup", Members: []member{},

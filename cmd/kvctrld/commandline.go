@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -109,6 +110,9 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 		return fmt.Errorf("%s is missing: %s %s", names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
 	case len(args) > len(names):
 		return fmt.Errorf("unexpected argument %q%s", args[len(names)], argumentHint(args[len(names)]))
+	case slices.Contains(args, "") && cmd.Name() != "transfer": // for which that is any node
+		name, _, _ := strings.Cut(strings.Trim(names[slices.Index(args, "")], "[]"), "[")
+		return fmt.Errorf("%s is empty: is a variable not set?", name)
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/google/uuid"
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/executor"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -68,7 +69,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		v, err := into[struct {
 			Event  string `json:"event_id"`
 			Tokens int64  `json:"num_tokens"`
-		}](answer, err)
+		}](answer, r.otherKind(err, replica.Engines, body["instance_id"]))
 		if err == nil && wait && v.Tokens == 0 && tokens != nil {
 			err = fmt.Errorf("%s 0 tokens (event %s): %s", done, v.Event, r.why(tokens, body))
 		}
@@ -322,10 +323,33 @@ func (r *remote) find(name string) (m named, err error) {
 	return m, err
 }
 
-// mpServer says in m whether there is an MP server with a name, and whether it is alive.
+// otherKind explains the refusal of a plane that does not know a name, if the other one does.
+func (r *remote) otherKind(err error, asked replica.Plane, id any) error {
+	name, _ := id.(string)
+	if name == "" || refusal(err).status != http.StatusNotFound {
+		return err
+	}
+	switch m, _ := r.find(name); {
+	case m.server && asked == replica.Engines && r.Name() == "pin":
+		return fmt.Errorf("%q is an MP server, and a pin is for all of them: leave its name out", name)
+	case m.server && asked == replica.Engines:
+		return fmt.Errorf("%q is an MP server, and %s is for engines", name, r.Name())
+	case m.kind == "engine" && asked == replica.Servers:
+		return fmt.Errorf("%q is an engine, and %s is for MP servers", name, r.Name())
+	}
+	return err
+}
+
+// mpServer says in m whether there is an MP server with a name, and whether it is alive. Only the leader knows that:
+// if it has not told in time, a registered one counts as alive.
 func (r *remote) mpServer(m *named, name string) error {
 	servers, err := into[fleetStatus](r.get(replica.Servers, "/status"))
 	silence, known := servers.Registry.Silence[name]
+	if len(servers.Registry.Silence) < servers.Registry.Registered {
+		var fleet serverList
+		fleet, err = into[serverList](r.get(replica.Servers, "/instances"))
+		known = slices.ContainsFunc(fleet.Instances, func(s api.Instance) bool { return s.ID == name })
+	}
 	m.server, m.alive = known, known && silence < 20
 	return err
 }

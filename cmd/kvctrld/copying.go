@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/registry"
@@ -125,7 +124,7 @@ func (c *copying) begin() ([]byte, error) {
 	answer, err := c.order(replica.Servers, http.MethodPost, c.path(), body)
 	begun, err := into[struct {
 		Event string `json:"event_id"`
-	}](answer, err)
+	}](answer, c.otherKind(err, replica.Servers, c.id))
 	if err == nil {
 		c.event = begun.Event
 	}
@@ -196,7 +195,7 @@ func (c *copying) follow() (answer []byte, now copied, err error) {
 // another one, it returns an error.
 func (c *copying) latest() (event string, err error) {
 	answer, err := c.get(replica.Servers, "/instances?consistency=linearizable")
-	fleet, err := into[struct{ Instances []api.Instance }](answer, err)
+	fleet, err := into[serverList](answer, err)
 	if err != nil {
 		return "", err
 	}

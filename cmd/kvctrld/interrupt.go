@@ -4,37 +4,40 @@ import (
 	"context"
 	"errors"
 	"os"
+	"os/signal"
+	"syscall"
+	"time"
 )
 
-// main catches Ctrl-C and SIGTERM, so that commands can clean up and say what goes on without them. So they end only
-// what waits for the context. This file is for the other waits: for a person, a pipe or a large file.
+// This file has what Ctrl-C and SIGTERM do. They end the context, so that a command can clean up and say what goes on
+// without it.
+
+// lastWords is how long a client command has for that. It may wait for something that no context ends, such as a pipe.
+const lastWords = 2 * time.Second
+
+// untilInterrupted returns the context of a command line.
+func untilInterrupted(args []string) context.Context {
+	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM) // for the life of the process
+	// These end in order, within limits of their own.
+	if len(args) == 0 || !oneOf(args[0], "serve", "coordinator", "relay", "simulate", "bench") {
+		context.AfterFunc(ctx, func() { time.AfterFunc(lastWords, func() { exit(exitInterrupted) }) })
+	}
+	return ctx
+}
+
+// exit ends the process.
+func exit(code int) {
+	if code == exitInterrupted { // loops of a shell end only if a command has died of the signal
+		signal.Reset(os.Interrupt)
+		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
+		time.Sleep(time.Second) // which ends here, unless whoever has started this ignores the signal
+	}
+	os.Exit(code)
+}
 
 var errInterrupted = errors.New("interrupted")
 
-// interruptible returns what work does, or errInterrupted as soon as ctx ends. The work must leave nothing half done,
-// because the process then ends without it.
-func interruptible[T any](ctx context.Context, work func() (T, error)) (none T, _ error) {
-	if ctx.Err() != nil {
-		return none, errInterrupted
-	}
-	var v T
-	done := make(chan error, 1)
-	go func() { // Owner: this function, or the process that is about to end
-		var err error
-		v, err = work()
-		done <- err
-	}()
-	select {
-	case err := <-done:
-		if ctx.Err() == nil { // else Ctrl-C may have ended whoever wrote the input, and it is not whole
-			return v, err
-		}
-	case <-ctx.Done():
-	}
-	return none, errInterrupted
-}
-
-// input is the standard input of commands.
+// input reads a file until a context ends: the standard input of commands, and backups.
 type input struct {
 	ctx  context.Context
 	file *os.File
@@ -43,10 +46,21 @@ type input struct {
 func (in input) Fd() uintptr { return in.file.Fd() }
 
 func (in input) Read(p []byte) (int, error) {
-	b, err := interruptible(in.ctx, func() ([]byte, error) {
-		b := make([]byte, len(p)) // p may be in other use before this ends
+	if in.ctx.Err() != nil {
+		return 0, errInterrupted
+	}
+	b, done := make([]byte, len(p)), make(chan error, 1) // p may be in other use before the read ends
+	go func() {                                          // Owner: this function, or the process that is about to end
 		n, err := in.file.Read(b)
-		return b[:n], err
-	})
-	return copy(p, b), err
+		b = b[:n]
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		if in.ctx.Err() == nil { // else Ctrl-C may have ended whoever wrote the input, and it is not whole
+			return copy(p, b), err
+		}
+	case <-in.ctx.Done():
+	}
+	return 0, errInterrupted
 }

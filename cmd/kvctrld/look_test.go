@@ -115,8 +115,8 @@ func TestLook_Ports(t *testing.T) {
 	}
 }
 
-// TestMove_BetweenKinds: an engine and an MP server cannot give each other prompts, and nobody is asked to.
-func TestMove_BetweenKinds(t *testing.T) {
+// TestOtherKind: an engine and an MP server cannot give each other prompts, nor take each other's commands.
+func TestOtherKind(t *testing.T) {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		port := portOf("http://" + r.Host)
 		answer := map[string]string{
@@ -132,10 +132,19 @@ func TestMove_BetweenKinds(t *testing.T) {
 		_, _ = io.WriteString(w, answer)
 	}))
 	defer s.Close()
-	for _, between := range [][]string{{"engine", "server"}, {"server", "engine"}} {
-		code, _, errs := kvctrld("move", between[0], between[1], "--tokens", "1", "--addr", s.URL)
-		if code != 1 || !strings.Contains(errs, "prompts move between two of a kind") {
-			t.Errorf("exit %d, %s", code, errs)
+	for line, says := range map[string]string{
+		"move engine server --tokens 1": "prompts move between two of a kind",
+		"move server engine --tokens 1": "prompts move between two of a kind",
+		"pin server --tokens 1":         "leave its name out",
+		"clear server":                  `"server" is an MP server, and clear is for engines`,
+		"compress server --tokens 1":    "compress is for engines",
+		"delete engine --tokens 1":      `"engine" is an engine, and delete is for MP servers`,
+		"prefetch engine --tokens 1":    "prefetch is for MP servers",
+		"drain engine":                  "drain is for MP servers",
+		"clear nobody":                  "who is that",
+	} {
+		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code == 0 || !strings.Contains(errs, says) {
+			t.Errorf("%s: exit %d, %s", line, code, errs)
 		}
 	}
 }

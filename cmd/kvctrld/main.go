@@ -8,14 +8,12 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/signal"
 	"regexp"
 	"runtime"
 	"runtime/debug"
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -26,14 +24,8 @@ import (
 )
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	code := runWith(ctx, os.Args[1:], os.Stdout, os.Stderr)
-	stop()
-	if code == exitInterrupted { // loops of a shell end only if a command has died of the signal
-		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
-		time.Sleep(time.Second) // which ends here, unless whoever has started this ignores the signal
-	}
-	os.Exit(code)
+	args := os.Args[1:]
+	exit(runWith(untilInterrupted(args), args, os.Stdout, os.Stderr))
 }
 
 // exitError carries an exit code other than 1.
@@ -79,9 +71,12 @@ func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		}
 		err = &exitError{code: exitConfig, err: fmt.Errorf("%s%ssee %s --help", text, join, cmd.CommandPath())}
 	}
+	if errors.Is(err, errInterrupted) { // nothing is wrong with what was being read
+		err = errInterrupted
+	}
 	fmt.Fprintln(stderr, "kvctrld:", err)
-	if exit, ok := errors.AsType[*exitError](err); ok && !errors.Is(err, errInterrupted) {
-		return exit.code
+	if known, ok := errors.AsType[*exitError](err); ok {
+		return known.code
 	} else if ctx.Err() != nil {
 		return exitInterrupted
 	}

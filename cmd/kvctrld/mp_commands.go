@@ -56,7 +56,7 @@ func (r *remote) orderChunks(path, id string, more map[string]any) ([]byte, erro
 	maps.Copy(body, more)
 	body["event_id"] = id + uuid.NewString()
 	answer, err := r.order(replica.Servers, http.MethodPost, path, body)
-	v, err := into[struct{ Requested, Chunks int }](answer, err)
+	v, err := into[struct{ Requested, Chunks int }](answer, r.otherKind(err, replica.Servers, body["instance_id"]))
 	if err == nil && v.Requested+v.Chunks == 0 {
 		err = errNoChunk
 	}

@@ -186,8 +186,11 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 	slices.SortStableFunc(hits, func(a, b mpMatch) int { return cmp.Compare(b.Tokens, a.Tokens) })
 	return table(r.Command, func(w io.Writer) {
 		if len(hits) == 0 {
-			row(w, "no MP server holds the beginning of this prompt; "+
-				"kvctrld diagnose with the same --tokens explains why")
+			who := "no MP server holds"
+			if instance != "" {
+				who = fmt.Sprintf("MP server %q does not hold", instance)
+			}
+			row(w, who+" the beginning of this prompt; kvctrld diagnose with the same --tokens explains why")
 			return
 		}
 		row(w, "MP SERVER", "ADDRESS", "TOKENS", "IN L1", "IN L2", "MODEL", "RANKS", "TENANT")
@@ -223,13 +226,17 @@ func (r *remote) diagnoseServers(tokens []int64, instance string) error {
 	})
 }
 
+// serverList is GET /instances.
+type serverList struct{ Instances []api.Instance }
+
 // fleetStatus is GET /status, as far as it is used here.
 type fleetStatus struct {
 	Ingest struct {
 		Streams map[string]struct{} // of the servers that report
 	}
 	Registry struct {
-		Silence map[string]float64 `json:"seconds_since_heartbeat"`
+		Registered int                `json:"servers_registered"`
+		Silence    map[string]float64 `json:"seconds_since_heartbeat"` // empty if the leader has not told
 	}
 	Healing struct{ Incomplete []api.Incomplete }
 }
@@ -267,7 +274,7 @@ func (r *remote) printServers() error {
 	if err != nil || r.json {
 		return show(r, answer, err, func(io.Writer, any) {})
 	}
-	servers, err := into[struct{ Instances []api.Instance }](answer, err)
+	servers, err := into[serverList](answer, err)
 	if err != nil {
 		return err
 	}

@@ -157,3 +157,15 @@ func TestSimulate_TLS(t *testing.T) {
 		t.Errorf("exit %d, %s", code, &errs)
 	}
 }
+
+// TestForget_LeaderHasNotTold: a server of which nobody says when it was heard may be alive.
+func TestForget_LeaderHasNotTold(t *testing.T) {
+	url := startScript(t, map[string][]string{
+		"GET /status":        {`{"registry":{"servers_registered":1,"seconds_since_heartbeat":{}}}`},
+		"GET /instances":     {`{"instances":[{"instance_id":"a"}]}`},
+		"POST /admin/forget": {`{"instance_id":"a"}`},
+	})
+	if code, _, errs := kvctrld("forget", "a", "--addr", url); code != 0 || !strings.Contains(errs, "MP server a is alive") {
+		t.Errorf("exit %d, %s", code, errs)
+	}
+}

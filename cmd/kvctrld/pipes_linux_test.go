@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -113,14 +114,13 @@ func TestInterrupt_Input(t *testing.T) {
 	}
 }
 
-// TestInterrupt_Backups: nothing is made of a backup whose check was interrupted, and none waits for a reader.
+// TestInterrupt_Backups: nothing is made of a backup whose check was interrupted.
 func TestInterrupt_Backups(t *testing.T) {
 	url, _ := startBackups(t)
 	dir := filepath.Join(t.TempDir(), "data")
 	ctx, ctrlC := context.WithCancel(t.Context())
 	ctrlC()
 	for _, args := range [][]string{
-		{"backup", newFIFO(t), "--addr", url},
 		{"inspect", goldenBackup},
 		{"restore", goldenBackup, "--data-dir", dir},
 		{"restore", goldenBackup, "--replace", "c", "--addr", url},
@@ -130,16 +130,6 @@ func TestInterrupt_Backups(t *testing.T) {
 	if _, err := os.Stat(dir); err == nil {
 		t.Error("the backup was restored")
 	}
-}
-
-func TestInterrupt_ReaderHasStopped(t *testing.T) {
-	url, _ := startBackups(t)
-	ctx, ctrlC := context.WithCancel(t.Context())
-	defer ctrlC()
-	interrupted(t, ctx, []string{"backup", "-", "--addr", url}, writerFunc(func([]byte) {
-		ctrlC()
-		<-t.Context().Done()
-	}), io.Discard)
 }
 
 // TestBackup_NoFile: what is no plain file stays what it is.
@@ -175,12 +165,21 @@ func TestBackup_NoFile(t *testing.T) {
 		t.Errorf("through a link: exit %d, %d bytes, %s", code, len(got), errs)
 	}
 	stays(link, fs.ModeSymlink)
+	nowhere := filepath.Join(dir, "nowhere")
+	if err := os.Symlink("unmounted/x", nowhere); err != nil {
+		t.Fatal(err)
+	}
+	defer stays(nowhere, fs.ModeSymlink)
 
 	for _, tt := range []struct {
 		args []string
 		says string
 	}{
 		{[]string{"backup", dir, "--addr", url}, "is a directory"},
+		{[]string{"backup", nowhere, "--addr", url}, "is a link to unmounted/x, which is not there"},
+		{[]string{"backup", "", "--addr", url}, "FILE is empty"},
+		{[]string{"events", "", "--addr", url}, "EVENT is empty"},
+		{[]string{"quota", "", "1", "--addr", url}, "TENANT is empty"},
 		{[]string{"restore", dir, "--data-dir", t.TempDir()}, "is a directory"},
 		{[]string{"restore", fifo, "--data-dir", t.TempDir()}, "save it first"},
 		{[]string{"restore", "-", "--replace", "c", "--addr", url}, "save it first"},
@@ -188,6 +187,60 @@ func TestBackup_NoFile(t *testing.T) {
 	} {
 		if code, _, errs := kvctrld(tt.args...); code != exitConfig || !strings.Contains(errs, tt.says) {
 			t.Errorf("kvctrld %s: exit %d, %s", tt.args, code, errs)
+		}
+	}
+}
+
+// TestBackup_OwnOutput: a name for standard output, such as /dev/stdout, is standard output, also if that is a file.
+func TestBackup_OwnOutput(t *testing.T) {
+	url, want := startBackups(t)
+	out, err := os.Create(filepath.Join(t.TempDir(), "out"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer out.Close()
+	defer func(was *os.File) { os.Stdout = was }(os.Stdout)
+	os.Stdout = out
+	if code, got, errs := kvctrld("backup", out.Name(), "--addr", url); code != 0 || got != string(want) {
+		t.Errorf("exit %d, %d bytes, %s", code, len(got), errs)
+	}
+}
+
+// TestBackup_FaultHere: no replica is blamed for it.
+func TestBackup_FaultHere(t *testing.T) {
+	url, _ := startBackups(t)
+	for _, file := range []string{filepath.Join(t.TempDir(), "none", "x"), goldenBackup + "/x"} {
+		if code, _, errs := kvctrld("backup", file, "--addr", url); code != exitFailed || strings.Contains(errs, url) {
+			t.Errorf("%s: exit %d, %s", file, code, errs)
+		}
+	}
+}
+
+// endsAfter is a context that ends when it has been asked so many times.
+type endsAfter struct {
+	context.Context
+	asked *atomic.Int32
+	times int32
+}
+
+func (c endsAfter) Err() error {
+	if c.asked.Add(1) > c.times {
+		return context.Canceled
+	}
+	return nil
+}
+
+// TestInterrupt_Restore: wherever Ctrl-C comes, the backup is not called damaged, and the same command works afterwards.
+func TestInterrupt_Restore(t *testing.T) {
+	args := []string{"restore", goldenBackup, "--data-dir", t.TempDir()}
+	for times := int32(0); ; times++ {
+		var said strings.Builder
+		code := runWith(endsAfter{context.Background(), new(atomic.Int32), times}, args, io.Discard, &said)
+		if code == 0 && times > 0 {
+			return
+		}
+		if code != exitInterrupted || said.String() != "kvctrld: interrupted\n" {
+			t.Fatalf("after %d: exit %d, %s", times, code, &said)
 		}
 	}
 }

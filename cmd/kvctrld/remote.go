@@ -199,7 +199,7 @@ func (r *remote) send(q request) ([]byte, error) {
 			return answer, nil
 		}
 		refused := refusal(err)
-		ours := errors.Is(err, os.ErrPermission) && !neverSent(err) // the file here cannot be written
+		ours := errors.As(err, new(*os.PathError)) || errors.As(err, new(*os.LinkError)) // about a file here
 		if ours || refused.status != 0 && refused.status != http.StatusServiceUnavailable && !notHere(err) {
 			return nil, errors.Join(append(faults, err)...)
 		}

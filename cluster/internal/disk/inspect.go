@@ -101,11 +101,11 @@ func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (e
 	if d.LogStore == "" {
 		return nil
 	}
-	store, closeStore, err := openToRead(files, d.LogStore)
+	store, err := openToRead(files, d.LogStore)
 	if err != nil {
 		return fmt.Errorf("the log cannot be read: %w", err)
 	}
-	defer func() { err = errors.Join(err, closeStore()) }()
+	defer func() { err = errors.Join(err, store.Close()) }()
 	err = Guard(func() error {
 		if d.FirstLog, err = store.FirstIndex(); err == nil {
 			d.LastLog, err = store.LastIndex()
@@ -149,23 +149,21 @@ func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (e
 	})
 }
 
-// openToRead opens a log without changing it. raft-wal can only be opened for writing, so a copy is.
-func openToRead(files *Dir, kind string) (LogStore, func() error, error) {
-	from, remove := Dir{Path: files.Path, LogStore: kind}, func() error { return nil }
+// openToRead opens a log without changing it. raft-wal can only be opened for writing, so a copy is. It keeps all its
+// files open, so they lose their names at once: nothing is left if the process is ended while it reads.
+func openToRead(files *Dir, kind string) (LogStore, error) {
+	from := Dir{Path: files.Path, LogStore: kind}
 	if kind == WAL {
 		tmp, err := os.MkdirTemp("", "kvctrl-inspect-")
 		if err != nil {
-			return nil, nil, err
+			return nil, err
 		}
-		remove = func() error { return os.RemoveAll(tmp) }
+		defer os.RemoveAll(tmp)
 		if err := os.CopyFS(filepath.Join(tmp, WALDir), os.DirFS(files.File(WALDir))); err != nil {
-			return nil, nil, errors.Join(err, remove())
+			return nil, err
 		}
 		from.Path = tmp
 	}
 	store, _, err := from.openLog(kind, true, hclog.NewNullLogger())
-	if err != nil {
-		return nil, nil, errors.Join(err, remove())
-	}
-	return store, func() error { return errors.Join(store.Close(), remove()) }, nil
+	return store, err
 }
