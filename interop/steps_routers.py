@@ -18,6 +18,7 @@ FIFTH = list(range(30000, 31024))
 SIXTH = list(range(40000, 41024))
 SEVENTH = list(range(50000, 51024))
 EIGHTH = list(range(60000, 61024))
+RELEARN = 0.2  # seconds for one batch, and far less than a replica is away
 SOON = 60  # seconds, on a busy machine
 
 
@@ -129,11 +130,22 @@ def _(stand: RoutersStand) -> Any:
         time.sleep(1)
         stand.coordinators.start()
 
+    def chooses() -> bool:
+        return [stand.choices(prompt, 1) for prompt in stored] == [["pod-1"], ["pod-0"], ["pod-0"]]
+
+    def chooses_soon() -> bool:
+        """vllm-router forgets a pod when the numbers of its batches jump, and then applies the batch that tells it all again."""
+        if chooses():
+            return True
+        stand.remarks.append("vllm-router was asked again")
+        time.sleep(RELEARN)
+        return chooses()
+
     stored, computed = (FIRST, SECOND, THIRD), (FOURTH, EIGHTH)
     known, asked = [stand.known(prompt) for prompt in stored + computed], [stand.asked(prompt) for prompt in stored]
     # A replica that has just started has to ask the engines first what they have in their GPUs.
     return stand.wrong_while(restart, {
-        "vllm-router": lambda: [stand.choices(prompt, 1) for prompt in stored] == [["pod-1"], ["pod-0"], ["pod-0"]],
+        "vllm-router": chooses_soon,
         "dynamo": lambda: [stand.known(prompt) for prompt in stored + computed] == known,
         "kvctrld": lambda: [stand.asked(prompt) for prompt in stored] == asked})
 
