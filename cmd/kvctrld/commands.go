@@ -326,9 +326,14 @@ func (r *remote) find(name string) (m named, err error) {
 // otherKind explains the refusal of a plane that does not know a name, if the other one does.
 func (r *remote) otherKind(err error, asked replica.Plane, id any) error {
 	name, _ := id.(string)
-	if name == "" || refusal(err).status != http.StatusNotFound {
+	if refused := refusal(err); name == "" || refused.status != http.StatusNotFound || refused.code == "no_location" {
 		return err
 	}
+	return cmp.Or(r.wrongKind(asked, name), err)
+}
+
+// wrongKind returns an error if a name belongs to another plane than the one that was asked.
+func (r *remote) wrongKind(asked replica.Plane, name string) error {
 	switch m, _ := r.find(name); {
 	case m.server && asked == replica.Engines && r.Name() == "pin":
 		return fmt.Errorf("%q is an MP server, and a pin is for all of them: leave its name out", name)
@@ -337,7 +342,7 @@ func (r *remote) otherKind(err error, asked replica.Plane, id any) error {
 	case m.kind == "engine" && asked == replica.Servers:
 		return fmt.Errorf("%q is an engine, and %s is for MP servers", name, r.Name())
 	}
-	return err
+	return nil
 }
 
 // mpServer says in m whether there is an MP server with a name, and whether it is alive. Only the leader knows that:

@@ -124,6 +124,8 @@ func TestOtherKind(t *testing.T) {
 			"/instances":        `{"instances":[{"instance_id":"engine"}]}`,
 			"/status":           `{"registry":{"seconds_since_heartbeat":{"server":1}}}`,
 			"/directory/models": `{"models":[{"model_name":"m","cache_salt":"","world_size":1}]}`,
+			"/directory/match":  `{"instances":[]}`,
+			"/health":           `{"error_codes":{}}`,
 		}[r.URL.Path]
 		if answer == "" {
 			w.WriteHeader(http.StatusNotFound)
@@ -141,10 +143,17 @@ func TestOtherKind(t *testing.T) {
 		"delete engine --tokens 1":      `"engine" is an engine, and delete is for MP servers`,
 		"prefetch engine --tokens 1":    "prefetch is for MP servers",
 		"drain engine":                  "drain is for MP servers",
+		"health server":                 "health is for engines",
+		"workers server":                "workers is for engines",
+		"health nobody":                 `no engine "nobody" is registered`,
 		"clear nobody":                  "who is that",
 	} {
 		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code == 0 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", line, code, errs)
 		}
+	}
+	_, out, errs := kvctrld("lookup", "--tokens", "1", "--model", "m", "--instance", "server", "--addr", s.URL)
+	if !strings.Contains(out, `MP server "server" does not hold`) { // others may
+		t.Errorf("lookup at one server: %s%s", out, errs)
 	}
 }

@@ -40,7 +40,8 @@ func newReads() []*remote {
 				if v, err := into[codes](answer, err); err != nil || len(v.Codes) > 0 || r.json {
 					return answer, err
 				}
-				return nil, fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0])
+				return nil, cmp.Or(r.wrongKind(replica.Engines, args[0]),
+					fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0]))
 			}, func(w io.Writer, v codes) {
 				row(w, "WORKER", "CODE")
 				for _, k := range slices.Sorted(maps.Keys(v.Codes)) {
@@ -53,11 +54,11 @@ func newReads() []*remote {
 		}, func(w io.Writer, v struct{ Status string }) { row(w, v.Status) }),
 
 		verb("workers [INSTANCE]", "list registered workers", func(r *remote, args []string) ([]byte, error) {
-			path := "/controller/workers"
-			if len(args) == 1 {
-				path += "?instance_id=" + url.QueryEscape(args[0])
+			if len(args) == 0 {
+				return r.get(replica.Engines, "/controller/workers")
 			}
-			return r.get(replica.Engines, path)
+			answer, err := r.get(replica.Engines, "/controller/workers?instance_id="+url.QueryEscape(args[0]))
+			return answer, r.otherKind(err, replica.Engines, args[0])
 		}, func(w io.Writer, v httpapi.Workers) {
 			row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS")
 			for _, x := range v.Workers {
