@@ -3,13 +3,16 @@ package lmckpt
 import (
 	"bufio"
 	"cmp"
+	"encoding/base64"
 	"encoding/binary"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"math"
 	"slices"
+	"strings"
 	"unique"
 
 	"github.com/vmihailenco/msgpack/v5"
@@ -146,7 +149,7 @@ func (c *Checkpoint) readContent(r *reader) {
 	var one directory.Content
 	var tokens []byte
 	r.row(&one.Hash, &one.Offset, &tokens)
-	if len(tokens) == 0 || len(tokens)%4 != 0 || !storable(one.Hash) {
+	if len(tokens) == 0 || len(tokens)%4 != 0 || !storable(&chunks.Key{Hash: one.Hash}) {
 		return
 	}
 	ids := make([]uint32, len(tokens)/4)
@@ -157,7 +160,7 @@ func (c *Checkpoint) readContent(r *reader) {
 	c.contents[string(one.Hash)] = one
 }
 
-// readKey reads [[hash, model, kv_rank, group, salt], last access, accesses, [[instance,
+// readKey reads [[hash, model, kv_rank, group, salt, tags if any], last access, accesses, [[instance,
 // incarnation, tier, backend, bytes, shared], …]].
 func (c *Checkpoint) readKey(r *reader) {
 	var k key
@@ -169,15 +172,36 @@ func (c *Checkpoint) readKey(r *reader) {
 			k.placements = append(k.placements, p)
 		})
 	})
-	named := slices.ContainsFunc(more, func(v any) bool { return v != nil && fmt.Sprint(v) != "map[]" })
-	if named || !storable(k.Hash) || len(k.Model) > fsm.MaxName || len(k.Salt) > fsm.MaxName {
-		c.Skipped++ // with more in its name, it is not the key that it seems to be
+	var known bool
+	if k.Tags, known = tagsOf(more); !known || !storable(&k.Key) {
+		c.Skipped++
 		return
 	}
 	c.keys = append(c.keys, k)
 }
 
-func storable(hash []byte) bool { return len(hash) > 0 && len(hash) <= chunks.MaxHash }
+// tagsOf reads what follows the salt in a key: its tags, as "x1-" and their JSON in base64, which is how LMCache has
+// them in the names of objects, too. With anything else in its name, a key is not the one that it seems to be.
+func tagsOf(more []any) (tags chunks.Tags, known bool) {
+	more = slices.DeleteFunc(more, func(v any) bool {
+		return v == nil || slices.Contains([]string{"", "[]", "map[]"}, fmt.Sprint(v))
+	})
+	if len(more) != 1 {
+		return "", len(more) == 0
+	}
+	token, known := strings.CutPrefix(fmt.Sprint(more[0]), "x1-")
+	text, err := base64.RawURLEncoding.DecodeString(token)
+	if !known || err != nil || json.Unmarshal(text, &tags) != nil {
+		return "", false
+	}
+	return unique.Make(tags).Value(), true
+}
+
+// storable reports whether the log takes a key.
+func storable(k *chunks.Key) bool {
+	return len(k.Hash) > 0 && len(k.Hash) <= chunks.MaxHash && max(len(k.Model), len(k.Salt)) <= fsm.MaxName &&
+		(k.Tags == "" || k.Tags.Valid())
+}
 
 // ChunkSize returns the chunk size of the fleet if the contents of chunks tell it, or else 0.
 func (c *Checkpoint) ChunkSize() int64 {

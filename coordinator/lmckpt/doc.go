@@ -8,8 +8,7 @@
 //	for batches := range lmckpt.Steps(known.Batches(memory), size) { … } // for coordinator.EncodeWarm
 //
 // Both files are of one moment, and of format version 1 in LMCache 0.5.6 to 0.5.8. Neither says
-// with which chunk size the hashes were made. Since 0.5.8, a key can have tags: those in the metadata are taken,
-// and keys of a checkpoint that have any are left out.
+// with which chunk size the hashes were made. Since 0.5.8, a key can have tags.
 //
 // Callers: internal/app.
 package lmckpt

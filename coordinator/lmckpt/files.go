@@ -71,7 +71,7 @@ type Files struct {
 
 // cut names the way in which a warm start is cut into steps, and changes with it: nobody goes on with the steps of
 // another build.
-const cut = "2"
+const cut = "3"
 
 // Read reads the files. The error is a *FileError. Whoever starts a new cluster should stop
 // then: somebody can still mend the file or leave out the setting, but once the cluster is in
@@ -167,8 +167,7 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 			return nil, fmt.Errorf("it is damaged: pin %q: %w", e.Key.Hash, err)
 		}
 		k := chunks.Key{Hash: hash, Model: e.Key.Model, Salt: e.Key.Salt, Tags: e.Key.Tags, Rank: e.Key.Rank}
-		if e.Count > 0 && storable(hash) && max(len(k.Model), len(k.Salt)) <= fsm.MaxName &&
-			len(k.Tags) <= chunks.MaxTags {
+		if e.Count > 0 && storable(&k) {
 			m.Pins = append(m.Pins, directory.Pin{Key: k, Count: e.Count})
 		}
 	}

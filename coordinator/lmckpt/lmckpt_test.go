@@ -2,14 +2,18 @@ package lmckpt
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"math"
 	"os"
 	"reflect"
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/vmihailenco/msgpack/v5"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -196,19 +200,51 @@ func TestMetadata_Tags(t *testing.T) {
 	}
 }
 
-// A key with more in its name than is known is not taken for the one without.
-func TestCheckpoint_UnknownNames(t *testing.T) {
+// withMore returns a checkpoint of 8 keys, one of which has more behind its tenant.
+func withMore(t *testing.T, more ...any) []byte {
 	file := open(t, "checkpoint-0.5.7.post1")
 	section := bytes.Index(file, []byte("key_directory"))
 	first := section + bytes.Index(file[section:], []byte("\x95\xc4\x20"))
 	end := first + bytes.Index(file[first:], []byte("\x00\xa0")) + 2 // behind its group and tenant
-	for tags, skipped := range map[string]int{"\x80": 0, "\xc0": 0, "\x81\xa4lora\xa45b0c": 1} {
-		c, err := ReadCheckpoint(bytes.NewReader(slices.Concat(file[:first], []byte{0x96}, file[first+1:end], []byte(tags), file[end:])))
+	fields, err := msgpack.Marshal(more)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return slices.Concat(file[:first], []byte{0x95 + byte(len(more))}, file[first+1:end], fields[1:], file[end:])
+}
+
+func token(tags string) string { return "x1-" + base64.RawURLEncoding.EncodeToString([]byte(tags)) }
+
+// A key has its tags. One with more in its name than is known is not taken for the one without.
+func TestCheckpoint_Tags(t *testing.T) {
+	const skipped = "skipped"
+	lora := chunks.NewTags(map[string]string{"lora": "5b0c?>", "revision": "ü"})
+	for _, c := range []struct {
+		more []any
+		want chunks.Tags
+	}{
+		{[]any{nil}, ""}, {[]any{""}, ""}, {[]any{[]any{}}, ""}, {[]any{map[string]string{}}, ""},
+		{[]any{token(`{"lora":"5b0c?>","revision":"ü"}`)}, lora},
+		{[]any{token(`{"lora":"5b0c?>","revision":"ü"}`), ""}, lora},
+		{[]any{token(`{"lora":"5b0c"}`), "bf16"}, skipped},
+		{[]any{token(`{"":"5b0c"}`)}, skipped},
+		{[]any{token(`{"lora":1}`)}, skipped},
+		{[]any{token(`{"lora":"` + strings.Repeat("a", chunks.MaxTags) + `"}`)}, skipped},
+		{[]any{"x2-kZKkbG9yYaFh"}, skipped},
+		{[]any{"x1-!"}, skipped},
+		{[]any{"bf16"}, skipped},
+		{[]any{map[string]string{"lora": "5b0c"}}, skipped},
+	} {
+		read, err := ReadCheckpoint(bytes.NewReader(withMore(t, c.more...)))
 		if err != nil {
 			t.Fatal(err)
 		}
-		if c.Skipped != skipped || c.Keys() != 8-skipped {
-			t.Errorf("tags %x: %d keys, %d skipped, want %d", tags, c.Keys(), c.Skipped, skipped)
+		got := chunks.Tags(strings.Repeat(skipped, read.Skipped))
+		for _, k := range read.keys {
+			got += k.Tags
+		}
+		if got != c.want || read.Keys()+read.Skipped != 8 {
+			t.Errorf("%.100s: %q, want %q; %d keys", fmt.Sprint(c.more), got, c.want, read.Keys())
 		}
 	}
 }

@@ -163,9 +163,13 @@ func (s *start) position() int64 {
 // step commits the next step, unless it was applied before.
 func (s *start) step(ctx context.Context, w directory.Warm) {
 	w.Source, w.Step = s.source, s.made
-	if s.made++; s.position() <= w.Step {
-		s.other = commit(ctx, s, coordinator.EncodeWarm(w), coordinator.DecodeWarm) < 0 || s.other
+	if s.made++; s.position() > w.Step {
+		return
 	}
+	for i := range w.Batches { // after they are cut into steps, which has to be the same at all replicas
+		s.Directory.Prepare(&w.Batches[i])
+	}
+	s.other = commit(ctx, s, coordinator.EncodeWarm(w), coordinator.DecodeWarm) < 0 || s.other
 }
 
 // bind makes the chunk size of the files the cluster's. If that has another one, the checkpoint

@@ -201,6 +201,30 @@ func TestStart_OtherChunkSize(t *testing.T) {
 	}
 }
 
+// An adapter's chunk is the adapter's. Beside replicas that know no tags it is left out, and the others come.
+func TestStart_Tags(t *testing.T) {
+	for level, tagged := range map[int]int{registry.Level2: 0, registry.Level3: 1} {
+		l := newLog()
+		l.dir.Level = func() int { return level }
+		o := options(l)
+		o.Checkpoint = filepath.Join(t.TempDir(), "checkpoint")
+		if err := os.WriteFile(o.Checkpoint, withMore(t, token(`{"lora":"5b0c"}`)), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := Start(t.Context(), o); err != nil {
+			t.Fatal(err)
+		}
+		of := map[string]int{}
+		_, all := l.dir.Chunks().List(chunks.Filter{}, 0, 100)
+		for _, e := range all {
+			of[e.Tags.Map()["lora"]]++
+		}
+		if at, _ := l.dir.WarmPosition(); at.Next != directory.WarmDone || of[""] != 7 || of["5b0c"] != tagged {
+			t.Errorf("level %d: at %+v, keys by adapter %v", level, at, of)
+		}
+	}
+}
+
 // The first files count.
 func TestStart_OtherFiles(t *testing.T) {
 	l := newLog()
