@@ -20,11 +20,6 @@ func (t *Table) usages(do func(*Holder, *Family, total)) {
 	}
 }
 
-func sumUp[K comparable](sums map[K]total, k K, more total) {
-	s := sums[k]
-	sums[k] = total{s.keys + more.keys, s.bytes + more.bytes}
-}
-
 // Usage returns what each holder keeps for each tenant, in no particular order.
 func (t *Table) Usage() []Usage {
 	type row struct {
@@ -32,13 +27,19 @@ func (t *Table) Usage() []Usage {
 		salt string
 	}
 	t.mu.RLock()
-	sums := make(map[row]total, len(t.holders.all))
+	holders := len(t.holders.all)
 	t.mu.RUnlock()
-	t.usages(func(h *Holder, f *Family, more total) { sumUp(sums, row{h.place(), f.Salt}, more) })
-	all := make([]Usage, 0, len(sums))
-	for r, u := range sums {
-		all = append(all, Usage{Holder{r.instance, 0, r.tier, r.backend, r.shared}, r.salt, u.keys, u.bytes})
-	}
+	all, rows := make([]Usage, 0, holders), make(map[row]int, holders)
+	t.usages(func(h *Holder, f *Family, more total) {
+		r := row{h.place(), f.Salt}
+		i, known := rows[r]
+		if !known {
+			i, rows[r] = len(all), len(all)
+			all = append(all, Usage{Holder: Holder{r.instance, 0, r.tier, r.backend, r.shared}, Salt: r.salt})
+		}
+		all[i].Keys += more.keys
+		all[i].Bytes += more.bytes
+	})
 	return all
 }
 
@@ -51,7 +52,10 @@ type FamilyUsage struct {
 // Families returns the families of which somebody has something, in no particular order.
 func (t *Table) Families() []FamilyUsage {
 	sums := map[Family]total{}
-	t.usages(func(_ *Holder, f *Family, more total) { sumUp(sums, *f, more) })
+	t.usages(func(_ *Holder, f *Family, more total) {
+		s := sums[*f]
+		sums[*f] = total{s.keys + more.keys, s.bytes + more.bytes}
+	})
 	all := make([]FamilyUsage, 0, len(sums))
 	for f, u := range sums {
 		all = append(all, FamilyUsage{f, u.keys, u.bytes})
