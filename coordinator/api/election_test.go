@@ -202,6 +202,33 @@ func TestChanges_ARepetitionSparesNewerOnes(t *testing.T) {
 	}
 }
 
+// TestChanges_UnknownOutcome: whoever is told to send a change again can do so without harm.
+func TestChanges_UnknownOutcome(t *testing.T) {
+	prompt := fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":%s`, tokensJSON(make([]uint32, 256)))
+	for _, x := range []struct {
+		method, path, body string
+		status             int
+		advice             string
+	}{
+		{"POST", "/instances", server1, 503, sendAgain},
+		{"PUT", "/quota/a", `{"limit_gb":1}`, 504, sendAgain},
+		{"DELETE", "/quota/a", "", 504, sendAgain},
+		{"PUT", "/quota/config", `{"default_limit_gb":1}`, 504, sendAgain},
+		{"POST", "/cache/pins", prompt + `,"ttl_seconds":600}`, 504, sendAgain},
+		{"POST", "/cache/pins", prompt + "}", 504, lookFirst},
+		{"DELETE", "/cache/pins", prompt + "}", 504, lookFirst},
+	} {
+		node := &faulty{submitted: func() error { return cluster.ErrUnknownOutcome }}
+		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+			w := c.all[0].send(t, x.method, x.path, x.body)
+			said := w.Body.String()
+			if w.Code != x.status || !strings.Contains(said, x.advice) || strings.Count(said, "send it again") != 1 {
+				t.Errorf("%s %s: %d %s, want %d and %q", x.method, x.path, w.Code, said, x.status, x.advice)
+			}
+		}, func(o *Options) { node.Node, o.Node = o.Node, node })
+	}
+}
+
 // TestRegister_AfterAClockThatIsAhead: the newer registration counts, whatever its replica's time is.
 func TestRegister_AfterAClockThatIsAhead(t *testing.T) {
 	ahead := time.Minute

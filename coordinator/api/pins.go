@@ -104,7 +104,7 @@ func (s *Server) checkUnpin(r *http.Request, keys []chunks.Key) error {
 func (s *Server) changePins(w http.ResponseWriter, r *http.Request, keys []chunks.Key, more int, status string) error {
 	return inParts(keys, coordinator.MaxPinned, status, func(part []chunks.Key) error {
 		decode := func(result any) (any, error) { return nil, coordinator.DecodePins(result) }
-		_, err := change(s, w, r, fmt.Sprintf("a change of %d pins", len(part)),
+		_, err := change(s, w, r, fmt.Sprintf("a change of %d pins", len(part)), lookFirst,
 			coordinator.EncodePins(rand.Uint64(), part, more), decode)
 		if errors.Is(err, coordinator.ErrFull) {
 			return tooManyPins()
@@ -232,7 +232,7 @@ func (s *Server) lease(w http.ResponseWriter, r *http.Request, salt string, keys
 		}
 	}
 	err = inParts(keys, coordinator.MaxLeased, "leased", func(part []chunks.Key) error {
-		l, err := change(s, w, r, fmt.Sprintf("a lease of %d keys", len(part)),
+		l, err := change(s, w, r, fmt.Sprintf("a lease of %d keys", len(part)), sendAgain,
 			coordinator.EncodeLease(rand.Uint64(), part, x, most), coordinator.DecodeLeased)
 		switch {
 		case err != nil:

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -47,16 +48,22 @@ func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, wait time
 }
 
 // change has an entry applied. Its outcome may remain unknown, which is not 503: that would
-// mean that nothing was done.
-func change[T any](s *Server, w http.ResponseWriter, r *http.Request, what string, entry []byte,
+// mean that nothing was done. then says what to do about it.
+func change[T any](s *Server, w http.ResponseWriter, r *http.Request, what, then string, entry []byte,
 	decode func(result any) (T, error)) (T, error) {
 	result, err := propose(s, w, r, replica.DefaultHold, what, entry, decode)
 	var p *rest.Problem
 	if errors.As(err, &p) && p.Code == rest.CodeUnknownOutcome {
-		err = &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: p.Detail}
+		err = &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: strings.TrimSuffix(p.Detail, sendAgain) + then}
 	}
 	return result, err
 }
+
+// What to do after an unknown outcome. An entry does nothing twice, but another request has an entry of its own.
+const (
+	sendAgain = "send it again, a second time changes nothing"
+	lookFirst = "pins are counted, so look at GET /cache/pins before you send it again"
+)
 
 // done is the decode of changes whose result says nothing.
 func done(any) (struct{}, error) { return struct{}{}, nil }
@@ -75,8 +82,8 @@ func (s *Server) see(ctx context.Context, w http.ResponseWriter, index uint64) {
 func late(what string, wait time.Duration, last error) error {
 	switch {
 	case errors.Is(last, cluster.ErrUnknownOutcome):
-		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true, Detail: fmt.Sprintf(
-			"%s may have been done within %s (%v): send it again, a second time changes nothing", what, wait, last)}
+		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true,
+			Detail: fmt.Sprintf("%s may have been done within %s (%v): %s", what, wait, last, sendAgain)}
 	case errors.Is(last, cluster.ErrLevel):
 		return rest.Problemf(rest.CodeNotReady, "%s was not done: some replicas are of a version that does not know "+
 			"MP servers, their tags, or leases (%v)", what, last)

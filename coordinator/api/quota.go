@@ -114,7 +114,7 @@ func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err := wire.CheckSalt(salt); err != nil {
 		return badRequest(err.Error())
 	}
-	_, err := change(s, w, r, fmt.Sprintf("the quota of %q", salt),
+	_, err := change(s, w, r, fmt.Sprintf("the quota of %q", salt), sendAgain,
 		coordinator.EncodeQuota(salt, int64(vs["limit_gb"].Float*gib)), coordinator.DecodeQuota)
 	if errors.Is(err, coordinator.ErrFull) {
 		return rest.Problemf(rest.CodeBusy, "%d tenants have quotas, which is the most", directory.MaxQuotas)
@@ -131,7 +131,7 @@ func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {
 	}
 	salt, status := salted(r), "not_found"
 	if wire.CheckSalt(salt) == nil { // no other can have one
-		was, err := change(s, w, r, fmt.Sprintf("removing the quota of %q", salt),
+		was, err := change(s, w, r, fmt.Sprintf("removing the quota of %q", salt), sendAgain,
 			coordinator.EncodeQuota(salt, directory.None), coordinator.DecodeQuota)
 		if err != nil {
 			return err
@@ -168,7 +168,8 @@ func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest
 	if limit.Present {
 		size, answer.Limit = int64(limit.Float*gib), new(rest.Float(limit.Float))
 	}
-	if _, err := change(s, w, r, "the default quota", coordinator.EncodeDefaultQuota(size), done); err != nil {
+	_, err := change(s, w, r, "the default quota", sendAgain, coordinator.EncodeDefaultQuota(size), done)
+	if err != nil {
 		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, answer)
