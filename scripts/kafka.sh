@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 
 version=4.4.0
 dir=$PWD/.interop/kafka-$version
-lmcache=$(realpath "${KVCTRL_INTEROP_VENV:-.interop/venv}")
+lmcache=$(realpath -m "${KVCTRL_INTEROP_VENV:-.interop/venv}")
 for tool in java mvn; do
 	command -v $tool >/dev/null || {
 		echo "$tool is missing (Debian: default-jre-headless, maven)" >&2
