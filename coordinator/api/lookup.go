@@ -150,8 +150,8 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 				m.tokens = wire.AppendTokens(m.tokens, m.question.Tokens[(first+i)*size:][:size])
 			}
 			out.b = m.results.Append(out.b, hash, m.chunk[:len(parts)], m.tokens)
+			out.flush()
 		}
-		out.flush()
 	}
 	s.lookups[byPrefix].count(n, hits)
 	m.answer = out.end()

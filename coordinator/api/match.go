@@ -31,6 +31,7 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 		return err
 	}
 	gpu := s.inEngines(m)
+	slices.Sort(q.Instances) // a router may name the whole fleet, and all of it has a system prompt
 	slices.SortStableFunc(m.search.Found, func(a, b chunks.Prefix) int {
 		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), s.quiet(a.Instance)-s.quiet(b.Instance))
 	})
@@ -41,7 +42,7 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 	b = strconv.AppendInt(b, int64(len(q.Tokens)), 10)
 	b = append(b, `,"instances":[`...)
 	for _, p := range m.search.Found {
-		if p.Instance == "" || len(q.Instances) > 0 && !slices.Contains(q.Instances, p.Instance) {
+		if _, named := slices.BinarySearch(q.Instances, p.Instance); p.Instance == "" || len(q.Instances) > 0 && !named {
 			continue
 		}
 		server, registered := s.opts.Directory.Server(p.Instance)
@@ -95,10 +96,12 @@ func (s *Server) inEngines(m *lookupMemory) map[string]int {
 			gpu[r.Server] = max(gpu[r.Server], r.GPU)
 		}
 	}
-	for _, server := range slices.Sorted(maps.Keys(gpu)) {
-		if !slices.ContainsFunc(m.search.Found, func(p chunks.Prefix) bool { return p.Instance == server }) {
-			m.search.Found = append(m.search.Found, chunks.Prefix{Instance: server})
-		}
+	others := maps.Clone(gpu)
+	for _, p := range m.search.Found {
+		delete(others, p.Instance)
+	}
+	for _, server := range slices.Sorted(maps.Keys(others)) {
+		m.search.Found = append(m.search.Found, chunks.Prefix{Instance: server})
 	}
 	return gpu
 }

@@ -151,15 +151,15 @@ func perServer(name, help string, v func(stream) *float64) family {
 
 // contentMetrics are about what is stored.
 func contentMetrics() []family {
-	placements := func(s *sample) map[string]int64 { return s.placements }
-	bytes := func(s *sample) map[string]int64 { return s.bytes }
+	placements := func(s *sample) map[string]int64 { return s.stored().placements }
+	bytes := func(s *sample) map[string]int64 { return s.stored().bytes }
 	return []family{
 		gauge("lmcache_coordinator_key_directory_keys_tracked",
 			"Keys with at least one placement in the key directory.",
-			func(s *sample) int64 { return s.keys }),
+			func(s *sample) int64 { return s.stored().keys }),
 		gauges("lmcache_coordinator_key_directory_server_l1_keys", "instance_id",
 			"L1 keys each server reported; a sudden drop to 0 is a fence.",
-			func(s *sample) map[string]int64 { return s.l1Keys }),
+			func(s *sample) map[string]int64 { return s.stored().l1Keys }),
 		gauges("lmcache_coordinator_key_directory_placements", "tier", "Placements recorded in the key directory, by "+
 			"tier. A placement is one place a key is stored: L1 on one server, or one L2 backend.", placements),
 		gauges("lmcache_coordinator_key_directory_placement_bytes", "tier",

@@ -3,6 +3,7 @@ package api
 import (
 	"context"
 	"net/http"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
@@ -126,7 +127,7 @@ func at[T int64 | registry.Micros](t T) *rest.Seconds {
 // sample is the state of the coordinator plane at one moment. Metrics and GET /status show the same.
 type sample struct {
 	directory.State
-	stored
+	stored    func() stored // which reads the whole table: not for what each command and each open page asks
 	counts    directory.Counts
 	streams   []stream
 	silence   map[string]time.Duration
@@ -177,7 +178,7 @@ const silenceWait = 250 * time.Millisecond
 func (s *Server) sample() *sample {
 	d := s.opts.Directory
 	out := &sample{
-		State: d.State(), stored: s.stored(), counts: d.Counts(),
+		State: d.State(), stored: sync.OnceValue(s.stored), counts: d.Counts(),
 		silence: map[string]time.Duration{}, strangers: s.strangers.Load(), queue: s.opts.Outbox.Figures(),
 		loops: s.opts.Loops, fsm: s.opts.State.Stats(), node: s.opts.Node.Counters(),
 		incomplete: incompletes(d), healed: d.Healing(),

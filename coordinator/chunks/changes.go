@@ -197,7 +197,7 @@ func (t *Table) Access(tier Tier, families []Family, runs []Run) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.each(families, runs, false, func(c *rows.Chunk, s *step) {
-		n := t.change(c)
+		n := t.rows.Find(c)
 		if n == 0 {
 			return
 		}
@@ -206,12 +206,15 @@ func (t *Table) Access(tier Tier, families []Family, runs []Run) {
 			if t.visible(x.Holder()) {
 				visible |= x.Ranks()
 			}
-		}
-		if s.ranks&visible&-visible != 0 {
-			r.Accesses = uint32(min(uint64(r.Accesses)+uint64(s.run.Times), math.MaxUint32))
+			if visible&1 != 0 && visible&s.ranks != 0 {
+				break // the rest changes nothing, and the whole fleet has a system prompt and reads it
+			}
 		}
 		if s.ranks&visible == 0 {
 			return
+		}
+		if t.save(n); s.ranks&visible&-visible != 0 {
+			r.Accesses = uint32(min(uint64(r.Accesses)+uint64(s.run.Times), math.MaxUint32))
 		}
 		if t.use(r); tier == L2 {
 			t.clock++

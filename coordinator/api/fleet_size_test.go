@@ -1,0 +1,133 @@
+package api
+
+import (
+	"encoding/json"
+	"fmt"
+	"math"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/feed"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/registry"
+	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/routers/podmap"
+	"github.com/kvctrl/kvctrl/routers/query"
+)
+
+// least returns the processor time of the quickest of some calls, which a busy machine hardly changes.
+func least(t *testing.T, do func()) time.Duration {
+	now := func() time.Duration {
+		var ts unix.Timespec
+		if err := unix.ClockGettime(unix.CLOCK_PROCESS_CPUTIME_ID, &ts); err != nil {
+			t.Fatal(err)
+		}
+		return time.Duration(ts.Nano())
+	}
+	best := time.Duration(math.MaxInt64)
+	for range 7 {
+		began := now()
+		do()
+		best = min(best, now()-began)
+	}
+	return best
+}
+
+// fleetCosts returns what things cost in a fleet in which everybody has the same system prompt: on the GPU, in memory
+// and on a disk of its own.
+func fleetCosts(t *testing.T, size int) map[string]time.Duration {
+	h, err := tokens.New(tokens.Blake3, 4)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var ids []string
+	var gpus engines
+	for i := range size {
+		ids = append(ids, fmt.Sprintf("mp-%05d", i))
+		gpus = append(gpus, routers.Reach{Holder: routers.Holder{Server: ids[i], Pod: "pod-" + ids[i]}, GPU: 4})
+	}
+	asked := func(o *Options) {
+		f, err := feed.New(feed.Options{Directory: o.Directory})
+		if err != nil {
+			t.Fatal(err)
+		}
+		o.Engines, o.Query = gpus, query.New([]routers.Finder{f, gpus}, func() *podmap.Map { return nil })
+	}
+	costs := map[string]time.Duration{}
+	withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
+		r, seq := c.all[0], map[string]int64{}
+		report := func(id string, what directory.EventType, tier chunks.Tier, hashes []byte) {
+			seq[id]++
+			verdict := r.dir.Apply(&directory.Batch{
+				Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "b"}, Seq: seq[id], Type: what,
+				Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 32}},
+				Runs:     []chunks.Run{{Ranks: 1, Size: 1, Times: 1, Hashes: hashes}},
+			})
+			if verdict != directory.Applied {
+				t.Fatalf("verdict %d", verdict)
+			}
+		}
+		system := h.Hashes(nil, sequence(8))
+		for i, id := range ids {
+			r.dir.Register(directory.Registration{ID: id, IP: id, HTTPPort: 8080, Lease: uint64(i + 1)}, 4)
+			report(id, directory.Store, chunks.L1, system)
+			report(id, directory.Store, chunks.L2, system)
+		}
+		r.dir.Deregister(ids[0], 0, 1) // what it had is not swept yet
+		ids = ids[1:]
+		costs["all read it"] = least(t, func() {
+			for _, id := range ids {
+				report(id, directory.Access, chunks.L1, system)
+			}
+		})
+		named, _ := json.Marshal(ids)
+		prompt := `{"model_name":"m","token_ids":` + tokensJSON(sequence(8))
+		for _, x := range [][3]string{
+			{"POST", "/directory/match", prompt + "}"},
+			{"POST", "/directory/match?named", prompt + `,"instance_ids":` + string(named) + "}"},
+			{"POST", "/directory/diagnose", prompt + "}"},
+			{"POST", "/query", prompt + "}"}, {"GET", "/directory/keys"}, {"GET", "/directory/stats"},
+			{"GET", "/instances/usage"}, {"GET", "/instances/worth"}, {"GET", "/quota"},
+			{"GET", "/admin/status"}, {"GET", "/status"}, {"GET", "/metrics"},
+		} {
+			costs[x[1]] = least(t, func() { want(t, r.send(t, x[0], x[1], x[2]), 200, "") })
+		}
+	}, asked)
+	return costs
+}
+
+// TestFleetSize: nothing grows with the square of the fleet.
+func TestFleetSize(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it takes long with the race detector")
+	}
+	const few, times = 250, 16
+	small, large := fleetCosts(t, few), fleetCosts(t, few*times)
+	for what := range small {
+		if large[what] > 4*times*small[what] { // sorting and the processor's caches cost something
+			t.Errorf("%s takes %v with %d servers, and %v with %d", what, small[what], few, large[what], few*times)
+		}
+	}
+}
+
+// TestStatus_ReadsNoChunks: every command of kvctrld asks all replicas for /admin/status, and so does each open page.
+func TestStatus_ReadsNoChunks(t *testing.T) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		var hashes []byte
+		for i := range 500_000 {
+			hashes = fmt.Appendf(hashes, "%08d", i)
+		}
+		r.dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1},
+			[]chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
+			[]chunks.Run{{Ranks: 1, Hashes: hashes}})
+		all := least(t, func() { r.dir.Chunks().Keys() })
+		if status := least(t, func() { want(t, r.send(t, "GET", "/admin/status", ""), 200, "") }); status > all/2 {
+			t.Errorf("it takes %v, and reading all chunks %v", status, all)
+		}
+	})
+}
