@@ -113,8 +113,9 @@ func (b *benched) hosts() (hosts []string) {
 	return hosts
 }
 
-// begin records the CPU time that the processes have used before the load.
+// begin comes before the load. It records the CPU time that the processes have used so far.
 func (b *benched) begin() (err error) {
+	stopInOrder() // what is registered for the load is removed again
 	b.used, err = loadgen.CPUTime(b.pids)
 	return err
 }

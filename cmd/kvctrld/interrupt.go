@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"os/signal"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -12,17 +13,61 @@ import (
 // This file has what Ctrl-C and SIGTERM do. They end the context, so that a command can clean up and say what goes on
 // without it.
 
-// lastWords is how long a client command has for that. It may wait for something that no context ends, such as a pipe.
-const lastWords = 2 * time.Second
+// The process ends some time later in any case: the command may wait for what no context ends, such as a pipe.
+const (
+	lastWords   = 2 * time.Second // after the signal
+	orderlyStop = time.Minute     // more, after stopInOrder: longer than the limits that such commands have themselves
+)
 
-// untilInterrupted returns the context of a command line.
-func untilInterrupted(args []string) context.Context {
-	ctx, _ := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM) // for the life of the process
-	// These end in order, within limits of their own.
-	if len(args) == 0 || !oneOf(args[0], "serve", "coordinator", "relay", "simulate", "bench") {
-		context.AfterFunc(ctx, func() { time.AfterFunc(lastWords, func() { exit(exitInterrupted) }) })
-	}
+// These belong to the process, as signals do.
+var (
+	interrupts = make(chan os.Signal, 1)
+	inOrder    atomic.Bool
+)
+
+// untilInterrupted returns the context of the command line.
+func untilInterrupted() context.Context {
+	signal.Notify(interrupts, os.Interrupt, syscall.SIGTERM)
+	ctx, interrupt := context.WithCancel(context.Background())
+	go func() { // Owner: the process, which it ends
+		<-interrupts
+		interrupt()
+		time.Sleep(lastWords)
+		if inOrder.Load() {
+			time.Sleep(orderlyStop)
+		}
+		exit(exitInterrupted)
+	}()
 	return ctx
+}
+
+// stopInOrder gives a command the time to hand over or take back what it does from now on. It has read its files.
+func stopInOrder() { inOrder.Store(true) }
+
+// stopOnHangup makes SIGHUP harmless, which would otherwise end the process in the middle of
+// its work. If serve runs in a terminal, the signal means that the terminal is closed, and
+// it does what SIGTERM does. If it runs as a service, people send the signal to make
+// it read its configuration again; there is nothing to do then, because certificates are
+// read again by themselves. After nohup, it stays ignored.
+//
+// SIGPIPE is harmless, too: the process that reads our log may end first.
+func stopOnHangup() {
+	signal.Ignore(syscall.SIGPIPE)
+	if signal.Ignored(syscall.SIGHUP) || !hasTerminal() {
+		signal.Ignore(syscall.SIGHUP)
+	} else {
+		signal.Notify(interrupts, syscall.SIGHUP)
+	}
+}
+
+// hasTerminal reports whether the process has a controlling terminal.
+func hasTerminal() bool {
+	tty, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
+	if err != nil {
+		return false
+	}
+	tty.Close()
+	return true
 }
 
 // exit ends the process.

@@ -24,8 +24,7 @@ import (
 )
 
 func main() {
-	args := os.Args[1:]
-	exit(runWith(untilInterrupted(args), args, os.Stdout, os.Stderr))
+	exit(runWith(untilInterrupted(), os.Args[1:], os.Stdout, os.Stderr))
 }
 
 // exitError carries an exit code other than 1.
@@ -124,7 +123,7 @@ const (
 	exitEntry   = 6 // the log contains an entry that this build cannot apply
 	exitRemoved = 7 // this node was removed from its cluster
 
-	exitInterrupted = 130 // Ctrl-C, as shells have it; never of serve
+	exitInterrupted = 130 // Ctrl-C, as shells have it; of serve only if it could not stop in order
 )
 
 // exitOf adds the exit code to an error of serve.

@@ -50,8 +50,7 @@ func newRelay() *cobra.Command {
 				return configError(err)
 			}
 			o.Logger = newLogger(level, format, cmd.ErrOrStderr())
-			ctx, end := stopOnHangup(cmd.Context())
-			defer end()
+			stopOnHangup()
 			r, err := relay.New(o)
 			if err != nil {
 				return configError(err)
@@ -61,7 +60,8 @@ func newRelay() *cobra.Command {
 			}
 			o.Logger.Info("relaying", "listen", r.Addr(),
 				"coordinator", strings.Join(o.Replicas, ","), "data", o.DataDir)
-			return relayExit(r.Serve(ctx))
+			stopInOrder()
+			return relayExit(r.Serve(cmd.Context()))
 		},
 	}
 	f := cmd.Flags()

@@ -3,9 +3,6 @@ package main
 import (
 	"context"
 	"io"
-	"os"
-	"os/signal"
-	"syscall"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -23,7 +20,7 @@ func run(ctx context.Context, c config, stderr io.Writer) error {
 	}
 	c.Access.PageNames = c.pageNames()
 	c.Version, _ = built()
-	return app.Run(ctx, c.Config, c.discover, log)
+	return app.Run(ctx, c.Config, c.discover, stopInOrder, log)
 }
 
 // newLogger returns the log of a long-running command: level as in --log-level, and format text
@@ -33,30 +30,4 @@ func newLogger(level, format string, to io.Writer) hclog.Logger {
 		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json",
 		Output: to, TimeFormat: "2006-01-02T15:04:05.000Z0700",
 	})
-}
-
-// stopOnHangup makes SIGHUP harmless, which would otherwise end the process in the middle of
-// its work. If serve runs in a terminal, the signal means that the terminal is closed, and
-// the context ends, as with SIGTERM. If it runs as a service, people send the signal to make
-// it read its configuration again; there is nothing to do then, because certificates are
-// read again by themselves. After nohup, it stays ignored. The caller must call end.
-//
-// SIGPIPE is harmless, too: the process that reads our log may end first.
-func stopOnHangup(ctx context.Context) (_ context.Context, end func()) {
-	signal.Ignore(syscall.SIGPIPE)
-	if signal.Ignored(syscall.SIGHUP) || !hasTerminal() {
-		signal.Ignore(syscall.SIGHUP)
-		return ctx, func() {}
-	}
-	return signal.NotifyContext(ctx, syscall.SIGHUP)
-}
-
-// hasTerminal reports whether the process has a controlling terminal.
-func hasTerminal() bool {
-	tty, err := os.OpenFile("/dev/tty", os.O_RDWR, 0)
-	if err != nil {
-		return false
-	}
-	tty.Close()
-	return true
 }

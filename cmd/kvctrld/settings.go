@@ -374,9 +374,8 @@ func (l startLine) complete(cmd *cobra.Command) *cobra.Command {
 		if err := l.load(c, cmd.Flags(), os.Environ()); err != nil {
 			return configError(err)
 		}
-		ctx, end := stopOnHangup(cmd.Context())
-		defer end()
-		return exitOf(run(ctx, *c, cmd.ErrOrStderr()))
+		stopOnHangup()
+		return exitOf(run(cmd.Context(), *c, cmd.ErrOrStderr()))
 	}
 	return cmd
 }

@@ -131,6 +131,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return configError(err)
 	}
+	stopInOrder()
 	if err := fleet.Start(ctx); err != nil {
 		return fmt.Errorf("no controller answers at %v: %w", s.reply, err)
 	}
@@ -186,6 +187,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	if err != nil {
 		return configError(err)
 	}
+	stopInOrder()
 	if err := fleet.Start(ctx); err != nil {
 		return err
 	}
