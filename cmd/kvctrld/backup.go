@@ -30,9 +30,10 @@ func newBackup() *remote {
 		func(r *remote, args []string) error {
 			file := args[0]
 			stdout, _ := os.Stdout.Stat()
+			stream := output{r.Context(), r.patience(), "standard output", r.OutOrStdout()}
 			switch was, err := os.Stat(file); {
 			case file == "-" || os.SameFile(was, stdout):
-				return r.streamBackup(r.OutOrStdout())
+				return r.streamBackup(stream, r.ErrOrStderr())
 			case err != nil:
 				if to, err := os.Readlink(file); err == nil { // perhaps to a disk that is not mounted
 					return misuse("%s is a link to %s, which is not there", file, to)
@@ -40,11 +41,13 @@ func newBackup() *remote {
 			case was.IsDir():
 				return misuse("%s is a directory: name a file, such as %s", file, filepath.Join(file, "kvctrl.backup"))
 			case !was.Mode().IsRegular(): // a pipe or a device, which must stay what it is
-				to, err := os.OpenFile(file, os.O_WRONLY, 0)
+				stream.name = file
+				to, err := stream.open()
 				if err != nil {
 					return err
 				}
-				return errors.Join(r.streamBackup(to), to.Close())
+				stream.to = to
+				return errors.Join(r.streamBackup(stream, r.OutOrStdout()), to.Close())
 			default:
 				when := was.ModTime().Format(time.DateTime)
 				if err := r.confirm("%s of %s will be replaced", file, when); err != nil {
@@ -59,7 +62,7 @@ func newBackup() *remote {
 		"when it is complete. With -, the backup goes to standard output, and so it does into a pipe or a device: " +
 		"it is complete if the exit code is 0."
 	r.Flags().Lookup("timeout").Usage = "longest time without progress"
-	r.Flags().Lookup("json").Usage = "print what the backup holds as JSON"
+	r.Flags().Lookup("json").Usage = "print what the backup holds as JSON; with -, on standard error"
 	return r.asks()
 }
 
@@ -80,23 +83,28 @@ func (r *remote) saveBackup(file string) error {
 	case err != nil:
 		return err
 	case r.json:
-		return printJSON(r.Command, summaryOf(c))
+		return printJSON(r.OutOrStdout(), summaryOf(c))
 	}
 	return table(r.Command, summaryOf(c).print)
 }
 
 // streamBackup asks one replica only, because a second one's backup would follow what has come of the first.
-func (r *remote) streamBackup(to io.Writer) error {
+// With --json, asJSON is told what it holds.
+func (r *remote) streamBackup(to output, asJSON io.Writer) error {
 	var c backup.Contents
 	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", take: func(body io.Reader) (err error) {
 		c, err = backup.Check(io.TeeReader(body, to))
 		return err
 	}})
-	if err == nil {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n",
-			c.ClusterID, c.Index, c.Digest)
+	switch {
+	case err != nil:
+		return err
+	case r.json:
+		return printJSON(asJSON, summaryOf(c))
 	}
-	return err
+	fmt.Fprintf(r.ErrOrStderr(), "kvctrld: backup of cluster %s at index %d, digest %s\n",
+		c.ClusterID, c.Index, c.Digest)
+	return nil
 }
 
 // openBackup opens a backup, which has to be a file: it is checked to its end before it is used.
@@ -231,7 +239,7 @@ func newInspect() *cobra.Command {
 				return exitOf(err)
 			}
 			if asJSON {
-				return printJSON(cmd, seen)
+				return printJSON(cmd.OutOrStdout(), seen)
 			}
 			return table(cmd, seen.print)
 		},
@@ -240,10 +248,10 @@ func newInspect() *cobra.Command {
 	return cmd
 }
 
-func printJSON(cmd *cobra.Command, v any) error {
+func printJSON(to io.Writer, v any) error {
 	b, err := json.MarshalIndent(v, "", "  ")
 	if err == nil {
-		_, err = fmt.Fprintf(cmd.OutOrStdout(), "%s\n", b)
+		_, err = fmt.Fprintf(to, "%s\n", b)
 	}
 	return err
 }

@@ -124,10 +124,10 @@ func (c *client) send(ctx context.Context, base string, q request) (answer []byt
 	}
 	defer resp.Body.Close()
 	if resp.StatusCode/100 == 2 && q.take != nil {
-		if err := q.take(moves(resp.Body)); err != nil {
-			return nil, errors.Join(err, context.Cause(ctx))
+		if err = q.take(moves(resp.Body)); err != nil && !aboutFile(err) {
+			err = errors.Join(err, context.Cause(ctx))
 		}
-		return nil, nil
+		return nil, err
 	}
 	answer, err = io.ReadAll(io.LimitReader(moves(resp.Body), maxAnswer))
 	switch {
@@ -166,6 +166,11 @@ func unanswered(ctx context.Context, err error) error {
 func neverSent(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == "dial"
+}
+
+// aboutFile reports whether an error is about a file here, and so no replica's fault.
+func aboutFile(err error) bool {
+	return errors.As(err, new(*os.PathError)) || errors.As(err, new(*os.LinkError))
 }
 
 // notHere reports whether a port has no such path, because it belongs to the other plane.

@@ -1,8 +1,11 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
+	"fmt"
+	"io"
 	"os"
 	"os/signal"
 	"sync/atomic"
@@ -91,21 +94,61 @@ type input struct {
 func (in input) Fd() uintptr { return in.file.Fd() }
 
 func (in input) Read(p []byte) (int, error) {
-	if in.ctx.Err() != nil {
-		return 0, errInterrupted
-	}
-	b, done := make([]byte, len(p)), make(chan error, 1) // p may be in other use before the read ends
-	go func() {                                          // Owner: this function, or the process that is about to end
+	b, err := unlessEnded(in.ctx, func() ([]byte, error) {
+		b := make([]byte, len(p)) // p may be in other use before the read ends
 		n, err := in.file.Read(b)
-		b = b[:n]
-		done <- err
-	}()
-	select {
-	case err := <-done:
-		if in.ctx.Err() == nil { // else Ctrl-C may have ended whoever wrote the input, and it is not whole
-			return copy(p, b), err
+		return b[:n], err
+	})
+	return copy(p, b), err
+}
+
+// output writes to a pipe or a device, until a context ends or nobody has taken anything for some time.
+type output struct {
+	ctx      context.Context
+	patience time.Duration
+	name     string
+	to       io.Writer
+}
+
+// open opens the file, which for a pipe takes until somebody reads it.
+func (out output) open() (*os.File, error) {
+	ctx, cancel := out.limit()
+	defer cancel()
+	return unlessEnded(ctx, func() (*os.File, error) { return os.OpenFile(out.name, os.O_WRONLY, 0) })
+}
+
+func (out output) Write(p []byte) (int, error) {
+	ctx, cancel := out.limit()
+	defer cancel()
+	b := bytes.Clone(p) // p may be in other use before the write ends
+	return unlessEnded(ctx, func() (int, error) { return out.to.Write(b) })
+}
+
+func (out output) limit() (context.Context, context.CancelFunc) {
+	return context.WithTimeoutCause(out.ctx, out.patience, &os.PathError{Op: "write", Path: out.name,
+		Err: fmt.Errorf("nobody has read from it for %s (--timeout)", out.patience)})
+}
+
+// unlessEnded returns what work does with a file, or why ctx has ended before. The work then goes on alone.
+func unlessEnded[T any](ctx context.Context, work func() (T, error)) (none T, _ error) {
+	if ctx.Err() == nil {
+		var v T
+		done := make(chan error, 1)
+		go func() { // Owner: this function, or the process that is about to end
+			var err error
+			v, err = work()
+			done <- err
+		}()
+		select {
+		case err := <-done:
+			if ctx.Err() == nil { // else Ctrl-C may have ended whoever wrote the input, and it is not whole
+				return v, err
+			}
+		case <-ctx.Done():
 		}
-	case <-in.ctx.Done():
 	}
-	return 0, errInterrupted
+	if errors.Is(ctx.Err(), context.Canceled) {
+		return none, errInterrupted
+	}
+	return none, context.Cause(ctx)
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -242,5 +243,55 @@ func TestInterrupt_Restore(t *testing.T) {
 		if code != exitInterrupted || said.String() != "kvctrld: interrupted\n" {
 			t.Fatalf("after %d: exit %d, %s", times, code, &said)
 		}
+	}
+}
+
+// TestBackup_NobodyReads: --timeout also limits the wait for whoever is to take a backup, and no replica is blamed.
+func TestBackup_NobodyReads(t *testing.T) {
+	url, _ := startBackups(t)
+	unopened, full := newFIFO(t), newFIFO(t)
+	defer func() { // lets go of what still opens it
+		if f, err := os.OpenFile(unopened, os.O_RDONLY|unix.O_NONBLOCK, 0); err == nil {
+			f.Close()
+		}
+	}()
+	fd, err := unix.Open(full, unix.O_RDWR|unix.O_NONBLOCK, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer unix.Close(fd)
+	for err == nil {
+		_, err = unix.Write(fd, make([]byte, 4096))
+	}
+	unread, stdout := io.Pipe()
+	defer unread.Close()
+
+	var all sync.WaitGroup
+	for file, name := range map[string]string{unopened: unopened, full: full, "-": "standard output"} {
+		all.Go(func() {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			var said strings.Builder
+			code := runWith(ctx, []string{"backup", file, "--timeout", "3s", "--addr", url}, stdout, &said)
+			if code != exitFailed || !strings.HasSuffix(said.String(), name+": nobody has read from it for 3s (--timeout)\n") ||
+				strings.Contains(said.String(), url) || strings.Contains(said.String(), "cut off") {
+				t.Errorf("%s: exit %d, %s", name, code, &said)
+			}
+		})
+	}
+	all.Wait()
+}
+
+// TestBackup_StreamJSON: --json also counts where the backup is no file, and does not get into it.
+func TestBackup_StreamJSON(t *testing.T) {
+	url, want := startBackups(t)
+	const says = `"digest": "`
+	if code, out, errs := kvctrld("backup", "-", "--json", "--addr", url); code != 0 || out != string(want) || !strings.Contains(errs, says) {
+		t.Errorf("to standard output: exit %d, %d bytes, %s", code, len(out), errs)
+	}
+	fifo := newFIFO(t)
+	go func() { _, _ = os.ReadFile(fifo) }()
+	if code, out, errs := kvctrld("backup", fifo, "--json", "--addr", url); code != 0 || !strings.Contains(out, says) || errs != "" {
+		t.Errorf("into a pipe: exit %d, %s%s", code, out, errs)
 	}
 }

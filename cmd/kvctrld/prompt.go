@@ -1,11 +1,9 @@
 package main
 
 import (
-	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
-	"math"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -127,7 +125,7 @@ func (a *textArgs) tokenize(r *remote, ask map[string]any) ([]int64, error) {
 		return nil, misuse("--tokenize-url: %w", err)
 	}
 	base = strings.TrimSuffix(strings.TrimSuffix(base, "/tokenize"), "/v1") // clients know vLLM by its /v1
-	server := client{http: http.DefaultClient, patience: cmp.Or(r.timeout, math.MaxInt64)}
+	server := client{http: http.DefaultClient, patience: r.patience()}
 	answer, err := server.send(r.Context(), base, request{method: http.MethodPost, path: "/tokenize", body: ask})
 	if err != nil {
 		return nil, fmt.Errorf("token ids from %s/tokenize: %w; give them with --tokens, or name another server",

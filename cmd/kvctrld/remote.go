@@ -57,6 +57,9 @@ func newRemote(use, short string, run func(r *remote, args []string) error) *rem
 	return r
 }
 
+// patience is --timeout, for which 0 means no limit.
+func (r *remote) patience() time.Duration { return cmp.Or(r.timeout, math.MaxInt64) }
+
 // defaultAddrs are those of a replica on this machine, whichever plane it serves.
 const defaultAddrs = "http://127.0.0.1:9000,http://127.0.0.1:9300"
 
@@ -155,7 +158,7 @@ func (r *remote) look() error {
 	}
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = security
-	r.client = &client{http: &http.Client{Transport: transport}, key: token, patience: cmp.Or(r.timeout, math.MaxInt64)}
+	r.client = &client{http: &http.Client{Transport: transport}, key: token, patience: r.patience()}
 	r.good, r.bad = r.client.look(r.Context(), addrs)
 	if r.addr == defaultAddrs && len(r.good) > 0 {
 		r.bad = nil // one port is enough
@@ -199,8 +202,7 @@ func (r *remote) send(q request) ([]byte, error) {
 			return answer, nil
 		}
 		refused := refusal(err)
-		ours := errors.As(err, new(*os.PathError)) || errors.As(err, new(*os.LinkError)) // about a file here
-		if ours || refused.status != 0 && refused.status != http.StatusServiceUnavailable && !notHere(err) {
+		if aboutFile(err) || refused.status != 0 && refused.status != http.StatusServiceUnavailable && !notHere(err) {
 			return nil, errors.Join(append(faults, err)...)
 		}
 		if notHere(err) {
