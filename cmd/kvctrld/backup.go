@@ -160,7 +160,7 @@ func newRestore() *remote {
 				return misuse("say where to: --data-dir for a new cluster, " +
 					"or --replace with the id of a running one (kvctrld status --json shows it)")
 			case to.Path != "":
-				return restoreTo(r.Context(), r.OutOrStdout(), args[0], to)
+				return r.restoreTo(args[0], to)
 			}
 			return r.replaceState(args[0], replace)
 		})
@@ -171,6 +171,7 @@ func newRestore() *remote {
 		"With --replace, replaces the state of the running cluster that has this id."
 	f := r.Flags()
 	f.Lookup("timeout").Usage = "longest time without progress"
+	f.Lookup("json").Usage = "print the result as JSON"
 	f.StringVar(&to.Path, "data-dir", "", "empty data directory to prepare")
 	f.StringVar(&to.NodeID, "node-id", "", "with data-dir: the replica's identity (default: generated)")
 	f.StringVar(&replace, "replace", "", "id of the running cluster whose state to replace, on all replicas")
@@ -178,8 +179,8 @@ func newRestore() *remote {
 }
 
 // restoreTo prepares a data directory. The whole backup is read first, as a replica reads it.
-func restoreTo(ctx context.Context, out io.Writer, file string, to cluster.NewDir) error {
-	seen, err := readBackup(ctx, file)
+func (r *remote) restoreTo(file string, to cluster.NewDir) error {
+	seen, err := readBackup(r.Context(), file)
 	if err != nil {
 		return err
 	}
@@ -192,11 +193,14 @@ func restoreTo(ctx context.Context, out io.Writer, file string, to cluster.NewDi
 		return fmt.Errorf("%s: %w", file, err)
 	}
 	to.Index, to.Term, to.Level = seen.Index, seen.Term, seen.Level
-	id, err := to.Prepare(input{ctx, f})
+	id, err := to.Prepare(input{r.Context(), f})
 	if err != nil {
 		return exitOf(err)
 	}
-	fmt.Fprintf(out, "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n"+
+	if r.json {
+		return printJSON(r.OutOrStdout(), map[string]any{"data_dir": to.Path, "cluster_id": id, "backup": seen.source})
+	}
+	fmt.Fprintf(r.OutOrStdout(), "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n"+
 		"Start a replica with --data-dir %s. Others join it with empty directories.\n",
 		to.Path, id, seen.ClusterID, seen.Index, seen.Digest, to.Path)
 	return nil

@@ -59,6 +59,14 @@ func TestInspect_Golden(t *testing.T) {
 		if code, out, errs := kvctrld("restore", file, "--data-dir", dir); code != 0 || !strings.Contains(out, seen.Digest) {
 			t.Errorf("restore: %d %s%s", code, out, errs)
 		}
+		code, out, errs = kvctrld("restore", file, "--data-dir", t.TempDir(), "--json")
+		var made struct {
+			Cluster string `json:"cluster_id"`
+			Backup  source
+		}
+		if json.Unmarshal([]byte(out), &made) != nil || made.Cluster == "" || made.Cluster == seen.ClusterID || !cmp.Equal(made.Backup, seen.source) {
+			t.Errorf("restore --json: %d %s%s", code, out, errs)
+		}
 		if code, out, errs := kvctrld("inspect", dir); code != 0 || !strings.Contains(out, seen.Digest) {
 			t.Errorf("inspect: %d %s%s", code, out, errs)
 		}
