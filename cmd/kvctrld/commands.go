@@ -138,8 +138,9 @@ func newPin() *remote {
 		case !mp:
 			return r.changePins(http.MethodPost, nil)
 		}
-		return r.changePins(http.MethodPost, map[string]any{
+		err := r.changePins(http.MethodPost, map[string]any{
 			"ttl_seconds": int64(math.Ceil(lasts.Seconds())), "renew": renew, "prefetch_to": loader})
+		return r.notForEngines(err, "--prefetch-to", loader)
 	}
 	return r
 }
@@ -252,7 +253,9 @@ func newForget() *remote {
 				m.plane, m.body = replica.Servers, map[string]any{"instance_id": args[0], "storage": true}
 			}
 			answer, err := r.order(m.plane, http.MethodPost, "/admin/forget", m.body)
-			if !storage && slices.Contains([]string{"unknown_instance", "unknown_server"}, refusal(err).code) {
+			if storage {
+				err = r.notForEngines(err, "--storage", args[0])
+			} else if slices.Contains([]string{"unknown_instance", "unknown_server"}, refusal(err).code) {
 				err = fmt.Errorf("nobody is called %q: kvctrld instances lists engines and MP servers", args[0])
 			}
 			return answer, err
@@ -343,6 +346,16 @@ func (r *remote) wrongKind(asked replica.Plane, name string) error {
 		return fmt.Errorf("%q is an engine, and %s is for MP servers", name, r.Name())
 	}
 	return nil
+}
+
+// notForEngines is otherKind for a command that both planes have, with a flag that only MP servers have.
+func (r *remote) notForEngines(err error, flag, name string) error {
+	if name != "" && refusal(err).status == http.StatusNotFound {
+		if m, _ := r.find(name); m.kind == "engine" {
+			return fmt.Errorf("%q is an engine, and %s is for MP servers", name, flag)
+		}
+	}
+	return err
 }
 
 // mpServer says in m whether there is an MP server with a name, and whether it is alive. Only the leader knows that:

@@ -96,7 +96,7 @@ func (c *copying) path() string { return "/instances/" + url.PathEscape(c.id) + 
 
 func (c *copying) stop() error {
 	answer, err := c.send(request{plane: replica.Servers, method: http.MethodDelete, path: c.path(), again: true})
-	return show(c.remote, answer, err, func(w io.Writer, _ any) {
+	return show(c.remote, answer, c.otherKind(err, replica.Servers, c.id), func(w io.Writer, _ any) {
 		if c.kind == registry.CommandDrain {
 			row(w, c.id+" is not drained any more: it gets new prompts again")
 		} else {

@@ -135,18 +135,22 @@ func TestOtherKind(t *testing.T) {
 	}))
 	defer s.Close()
 	for line, says := range map[string]string{
-		"move engine server --tokens 1": "prompts move between two of a kind",
-		"move server engine --tokens 1": "prompts move between two of a kind",
-		"pin server --tokens 1":         "leave its name out",
-		"clear server":                  `"server" is an MP server, and clear is for engines`,
-		"compress server --tokens 1":    "compress is for engines",
-		"delete engine --tokens 1":      `"engine" is an engine, and delete is for MP servers`,
-		"prefetch engine --tokens 1":    "prefetch is for MP servers",
-		"drain engine":                  "drain is for MP servers",
-		"health server":                 "health is for engines",
-		"workers server":                "workers is for engines",
-		"health nobody":                 `no engine "nobody" is registered`,
-		"clear nobody":                  "who is that",
+		"move engine server --tokens 1":       "prompts move between two of a kind",
+		"move server engine --tokens 1":       "prompts move between two of a kind",
+		"pin server --tokens 1":               "leave its name out",
+		"clear server":                        `"server" is an MP server, and clear is for engines`,
+		"compress server --tokens 1":          "compress is for engines",
+		"delete engine --tokens 1":            `"engine" is an engine, and delete is for MP servers`,
+		"prefetch engine --tokens 1":          "prefetch is for MP servers",
+		"drain engine":                        "drain is for MP servers",
+		"drain engine --stop":                 "drain is for MP servers",
+		"warm engine --stop":                  "warm is for MP servers",
+		"forget engine --storage":             `"engine" is an engine, and --storage is for MP servers`,
+		"pin --tokens 1 --prefetch-to engine": "--prefetch-to is for MP servers",
+		"health server":                       "health is for engines",
+		"workers server":                      "workers is for engines",
+		"health nobody":                       `no engine "nobody" is registered`,
+		"clear nobody":                        "who is that",
 	} {
 		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code == 0 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", line, code, errs)
