@@ -160,8 +160,11 @@ func newRestore() *remote {
 				return misuse("say where to: --data-dir for a new cluster, " +
 					"or --replace with the id of a running one (kvctrld status --json shows it)")
 			case to.Path != "":
+				inVain(r.Command, "with --data-dir, no replica is asked",
+					"addr", "timeout", "cacert", "cert", "key", "token-file")
 				return r.restoreTo(args[0], to)
 			}
+			inVain(r.Command, "with --replace, replicas keep their ids", "node-id")
 			return r.replaceState(args[0], replace)
 		})
 	r.SuggestFor = []string{"load", "import", "recover"}

@@ -92,6 +92,16 @@ func flagError(cmd *cobra.Command, err error) error {
 	return err
 }
 
+// inVain warns of flags that are given although this form of a command has no use for them. They are not refused,
+// because releases have taken them.
+func inVain(cmd *cobra.Command, why string, flags ...string) {
+	for _, name := range flags {
+		if cmd.Flags().Changed(name) {
+			fmt.Fprintf(cmd.ErrOrStderr(), "kvctrld: --%s has no effect: %s\n", name, why)
+		}
+	}
+}
+
 // checkArguments checks how many arguments there are. They are the words of the usage line before the first flag, such
 // as "move FROM[/LOCATION] TO[/LOCATION] --tokens ..."; those in brackets may be left out.
 func checkArguments(cmd *cobra.Command, args []string) error {

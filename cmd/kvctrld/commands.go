@@ -42,6 +42,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		if err != nil {
 			return err
 		}
+		inVain(r.Command, "it is for MP servers", "model", "salt", "tag", "ranks")
 		if body["should_copy"] == true {
 			done = "copied"
 		}
@@ -128,14 +129,17 @@ func newPin() *remote {
 	r.Flags().StringVar(&loader, "prefetch-to", "", "MP servers: the one that loads the chunks into its memory, once")
 	onEngine := r.RunE
 	r.RunE = func(cmd *cobra.Command, args []string) error {
-		switch mp := lasts != 0 || renew || loader != ""; {
+		mp := lasts != 0 || renew || loader != ""
+		switch {
 		case mp && len(args) == 1:
 			return misuse("--for, --renew and --prefetch-to are for MP servers, where a pin names no INSTANCE")
 		case lasts < 0 || renew && lasts == 0:
 			return misuse("--for has to be a time such as 10m")
 		case len(args) == 1:
 			return onEngine(cmd, args)
-		case !mp:
+		}
+		inVain(cmd, "it is for engines, and every pin of MP servers counts at once", "event-id", "wait", "deadline")
+		if !mp {
 			return r.changePins(http.MethodPost, nil)
 		}
 		err := r.changePins(http.MethodPost, map[string]any{

@@ -161,3 +161,22 @@ func TestOtherKind(t *testing.T) {
 		t.Errorf("lookup at one server: %s%s", out, errs)
 	}
 }
+
+// TestInVain: a flag that a form of a command has no use for is named.
+func TestInVain(t *testing.T) {
+	addr := " --addr " + startStandIn(t, status("c", "n1", "")).URL
+	const backup = "../../testdata/backups/level2.backup"
+	for line, flag := range map[string]string{
+		"simulate --pull nowhere --cacert ca.pem":                  "cacert",
+		"simulate --pull nowhere --cert a.pem --key a.pem":         "key",
+		"restore " + backup + " --data-dir " + t.TempDir() + addr:  "addr",
+		"restore " + backup + " --replace c --node-id n" + addr:    "node-id",
+		"pin --tokens 1 --model m --ranks 1 --event-id e" + addr:   "event-id",
+		"pin a --tokens 1 --salt s" + addr:                         "salt",
+		"move a/local_cpu b/local_cpu --tokens 1 --model m" + addr: "model",
+	} {
+		if _, _, errs := kvctrld(strings.Fields(line)...); !strings.Contains(errs, "--"+flag+" has no effect") {
+			t.Errorf("%s: %s", line, errs)
+		}
+	}
+}

@@ -60,6 +60,7 @@ func newSimulate() *cobra.Command {
 				}
 				return s.runServers(ctx, cmd.OutOrStdout())
 			}
+			inVain(cmd, "it is for --mp, and LMCache's workers know no TLS", "cacert", "cert", "key")
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
