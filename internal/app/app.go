@@ -63,7 +63,7 @@ type process struct {
 	addr      string                        // the first address on which REST listens
 	listeners []any                         // all of them, as the log names them
 	serve     []func(context.Context) error // until their context ends, or one of them fails
-	rest      []restServer
+	rest      []*replica.Server             // each plane has one
 	peers     map[string]http.Handler
 	tasks     []cluster.LeaderTask
 	closers   []func()
@@ -189,19 +189,11 @@ func (p *process) close() {
 	}
 }
 
-// restServer is a server that carries out changes for clients: each plane has one.
-type restServer interface {
-	Open() error
-	Addr() string
-	StopReady()
-	StopActing(ctx context.Context, wait, settle time.Duration) error
-}
-
 // listen opens a REST server, which serve then runs.
-func (p *process) listen(s restServer, name string, serve func(context.Context) error) error {
+func (p *process) listen(s *replica.Server, name string, serve func(context.Context) error) error {
 	if err := s.Open(); err != nil {
 		if !CannotListen(err) { // then the certificate is invalid
-			err = configError(err)
+			err = Error{err}
 		}
 		return err
 	}
@@ -266,7 +258,7 @@ const (
 
 // handOver transfers leadership while this replica is still fully working, so that the
 // cluster is without a leader only briefly.
-func handOver(node *cluster.Node, rest []restServer, log hclog.Logger) {
+func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 	for _, a := range rest {
 		a.StopReady()
 	}

@@ -120,5 +120,3 @@ type Error struct{ error }
 
 // Unwrap returns what is wrong.
 func (e Error) Unwrap() error { return e.error }
-
-func configError(err error) error { return Error{err} }

@@ -61,7 +61,7 @@ func (p *process) addAccess() (err error) {
 		}
 	}})
 	if err != nil {
-		return configError(fmt.Errorf("auth-file: %w", err))
+		return Error{fmt.Errorf("auth-file: %w", err)}
 	}
 	p.pace = &access.Pace{Rate: p.Access.Changes, Burst: int(min(math.Ceil(p.Access.Changes), math.MaxInt32))}
 	return nil
@@ -88,14 +88,14 @@ func (p *process) addBackups() error {
 func (p *process) addRouters() error {
 	var err error
 	if p.prompts, err = p.Finder(p.log.Named("hash")); err != nil {
-		return configError(err)
+		return Error{err}
 	}
 	servers, err := feed.New(feed.Options{
 		Directory: p.directory, HashAlgorithm: p.Coordinator.HashAlgorithm, ChunkSize: int(p.Coordinator.ChunkSize),
 		TextMemory: p.Coordinator.TokenMemory,
 	})
 	if err != nil {
-		return configError(err)
+		return Error{err}
 	}
 	p.feed = servers
 	finders := []routers.Finder{&httpapi.Engines{State: p.state, Prompts: p.prompts}, servers}
@@ -106,7 +106,7 @@ func (p *process) addRouters() error {
 	if p.Routers.Map != "" {
 		pods, err = podmap.Open(podmap.Options{File: p.Routers.Map, Servers: p.registered, Logger: p.log.Named("pods")})
 		if err != nil {
-			return configError(fmt.Errorf("kv-events-map: %w", err))
+			return Error{fmt.Errorf("kv-events-map: %w", err)}
 		}
 	}
 	restate := func(string) {}
@@ -116,7 +116,7 @@ func (p *process) addRouters() error {
 			Changed: func(pod string) { restate(pod) }, Log: p.log.Named("engines"),
 		})
 		if err != nil {
-			return configError(err)
+			return Error{err}
 		}
 		if p.Routers.Engines != "" || pods.FindsEngines() {
 			p.engines = e
@@ -131,7 +131,7 @@ func (p *process) addRouters() error {
 	p.query = query.New(finders, pods.Current)
 	events.Map = pods
 	if err := events.Validate(); err != nil {
-		return configError(fmt.Errorf("kv-events-connect: %w", err))
+		return Error{fmt.Errorf("kv-events-connect: %w", err)}
 	}
 	publisher := publish.New(events)
 	restate = publisher.Restate // before any engine is followed
@@ -200,7 +200,7 @@ func (p *process) addController() error {
 		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Logger: p.log.Named("ingest"),
 	}
 	if err := options.Validate(); err != nil {
-		return configError(err)
+		return Error{err}
 	}
 	workers := ingest.New(options)
 	p.closers = append(p.closers, func() { workers.Close() })
@@ -214,21 +214,21 @@ func (p *process) addController() error {
 		Version: p.Version, Logger: p.log.Named("http"),
 	})
 	if err != nil {
-		return configError(err)
+		return Error{err}
 	}
 	p.closers = append(p.closers, func() { rest.Close(context.Background()) })
 	if p.Controller {
 		if err := workers.Open(); err != nil {
 			return err
 		}
-		if err := p.listen(rest, "rest", rest.Serve); err != nil {
+		if err := p.listen(rest.Server, "rest", rest.Serve); err != nil {
 			return err
 		}
 		at := workers.Ports()
 		p.listeners = append(p.listeners, "pull", at.Pull, "reply", at.Reply, "heartbeat", at.Heartbeat)
 	}
 	p.serve = append(p.serve, workers.Serve)
-	p.rest = append(p.rest, rest)
+	p.rest = append(p.rest, rest.Server)
 	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
 	p.tasks = append(p.tasks, cluster.LeaderTask{Name: "executor", Run: exec.Lead},
 		ingest.LeaseTask(ingest.LeaseOptions{
@@ -302,7 +302,7 @@ func (p *process) addCoordinator() error {
 			Servers: k.Servers, Topic: k.Topic, Name: k.Name, Log: p.node, Directory: p.directory,
 			TokenMemory: c.TokenMemory, After: warmed, Logger: p.log.Named("kafka"),
 		}); err != nil {
-			return configError(err)
+			return Error{err}
 		}
 		p.tasks = append(p.tasks, source.LeaderTask())
 	}
@@ -316,7 +316,7 @@ func (p *process) addCoordinator() error {
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
 	})
 	if err != nil {
-		return configError(err)
+		return Error{err}
 	}
 	p.closers = append(p.closers, client.Close, func() { rest.Close(context.Background()) })
 	if c.Addr != "" {
@@ -341,11 +341,11 @@ func (p *process) addCoordinator() error {
 			})
 			return both.Wait()
 		}
-		if err := p.listen(rest, "coordinator", serve); err != nil {
+		if err := p.listen(rest.Server, "coordinator", serve); err != nil {
 			return err
 		}
 	}
-	p.rest = append(p.rest, rest) // also if it does not listen: it may lead for those that do
+	p.rest = append(p.rest, rest.Server) // also if it does not listen: it may lead for those that do
 	p.serve = append(p.serve, alive.Serve)
 	// Of what the REST server forwards, the controller's has all but the commands to MP servers.
 	p.peers["/coordinator/"], p.peers["/rest/cache/"] = alive.PeerHandler(), rest.PeerHandler()
@@ -366,14 +366,14 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 	}
 	if err := o.Lacking(); o.New && err != nil {
 		if len(p.Join) == 0 {
-			return nil, configError(err)
+			return nil, Error{err}
 		}
 		o.Logger.Warn("the cluster starts without what LMCache's coordinator knew, "+
 			"unless another replica has its files", "error", err)
 	}
 	if o.New && o.There() {
 		if o.Files, err = lmckpt.Read(o.Paths); err != nil {
-			return nil, configError(err)
+			return nil, Error{err}
 		}
 	}
 	return func(ctx context.Context) {
