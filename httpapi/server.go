@@ -15,6 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
+	"github.com/kvctrl/kvctrl/internal/histogram"
 	"github.com/kvctrl/kvctrl/internal/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers/query"
@@ -148,8 +149,9 @@ func (o Options) Validate() error {
 // until its context ends, and Close stops it.
 type Server struct {
 	*replica.Server
-	opts    Options
-	metrics *metrics
+	opts Options
+
+	lookupSeconds, lookupChunks *histogram.Histogram
 
 	misses diagnose.Misses
 	// diagnosing is a semaphore for diagnoses.
@@ -169,7 +171,7 @@ func New(o Options) (*Server, error) {
 		Planes: o.Planes, Metrics: o.Metrics, Busy: func() int { return o.Executor.Stats().Open }}
 	s := &Server{Server: replica.New(base), opts: o}
 	s.misses.Finder, s.diagnosing = o.Finder, make(chan struct{}, maxDiagnoses)
-	s.metrics = newMetrics(s)
+	s.keepMetrics()
 	s.Describe(replica.Engines, s.describe)
 	s.Handle(s.Routed(s.routeTable(), s.document()))
 	return s, nil
