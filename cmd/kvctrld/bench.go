@@ -36,8 +36,8 @@ func newBench() *cobra.Command {
 // benched has the options that both benchmarks share: the controller's addresses, and the
 // form of the output.
 type benched struct {
-	addrs       []string
-	pull, reply []string
+	addrs []string
+	workerPorts
 	connections int
 	duration    time.Duration
 	pids        []int
@@ -53,10 +53,7 @@ type benched struct {
 
 func (b *benched) flags(cmd *cobra.Command) {
 	b.common(cmd, "http://127.0.0.1:9000")
-	f := cmd.Flags()
-	f.StringSliceVar(&b.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
-	f.StringSliceVar(&b.reply, "reply", []string{"127.0.0.1:8400"},
-		"ROUTER addresses of replicas, comma separated, in the same order")
+	b.workerPorts.flags(cmd.Flags())
 }
 
 // common has the flags of both planes.
@@ -82,11 +79,7 @@ func (b *benched) lookupFlags(cmd *cobra.Command, sizes ...int) {
 
 // check validates the addresses of all ports, and converts those of REST to the form http://host:port.
 func (b *benched) check() error {
-	if len(b.pull) != len(b.reply) || len(b.pull) == 0 || len(b.addrs) == 0 || b.connections < 1 {
-		return fmt.Errorf("%d --pull, %d --reply and %d --addr addresses, %d connections: "+
-			"want one of each per replica, and a connection", len(b.pull), len(b.reply), len(b.addrs), b.connections)
-	}
-	return errors.Join(b.rest(), workerPorts("pull", b.pull), workerPorts("reply", b.reply))
+	return errors.Join(b.rest(), b.workerPorts.check(), positive("connections", b.connections))
 }
 
 // rest checks the REST addresses.

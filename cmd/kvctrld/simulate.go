@@ -2,13 +2,16 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/simserver"
@@ -17,14 +20,39 @@ import (
 
 // simulation has the options of simulate.
 type simulation struct {
-	engines     simworker.FleetOptions
-	pull, reply []string
-	mp          bool // MP servers instead, which are as many, with the same names, prompts and limits
-	servers     simserver.Options
-	tls         tlsFiles // of MP servers
-	prompts     []string
-	rate        float64
-	duration    time.Duration
+	engines simworker.FleetOptions
+	workerPorts
+	mp       bool // MP servers instead, which are as many, with the same names, prompts and limits
+	servers  simserver.Options
+	tls      tlsFiles // of MP servers
+	prompts  []string
+	rate     float64
+	duration time.Duration
+}
+
+// workerPorts are the addresses at which simulated workers reach the replicas.
+type workerPorts struct{ pull, reply []string }
+
+func (p *workerPorts) flags(f *pflag.FlagSet) {
+	f.StringSliceVar(&p.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
+	f.StringSliceVar(&p.reply, "reply", []string{"127.0.0.1:8400"},
+		"ROUTER addresses of replicas, comma separated, in the same order")
+}
+
+// check also removes tcp://, which LMCache's settings may have in front.
+func (p *workerPorts) check() error {
+	if len(p.pull) != len(p.reply) || len(p.pull) == 0 {
+		return fmt.Errorf("%d --pull and %d --reply addresses: want one of each per replica", len(p.pull), len(p.reply))
+	}
+	read := func(flag string, addrs []string) (err error) {
+		for i, a := range addrs {
+			if addrs[i], err = hostPort(strings.TrimPrefix(a, "tcp://")); err != nil {
+				return fmt.Errorf("--%s is %w", flag, err)
+			}
+		}
+		return nil
+	}
+	return errors.Join(read("pull", p.pull), read("reply", p.reply))
 }
 
 // mpOnly are the flags that imply --mp.
@@ -65,9 +93,7 @@ func newSimulate() *cobra.Command {
 		},
 	}
 	f, e, w := cmd.Flags(), &s.engines, &s.engines.Worker
-	f.StringSliceVar(&s.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
-	f.StringSliceVar(&s.reply, "reply", []string{"127.0.0.1:8400"},
-		"ROUTER addresses of replicas, comma separated, in the same order")
+	s.workerPorts.flags(f)
 	f.IntVar(&e.Instances, "instances", 4, "number of instances")
 	f.IntVar(&e.Ranks, "ranks", 1, "workers per instance")
 	f.StringVar(&e.Name, "name", "sim-", "prefix of the instance names; a number from 0 follows. With --mp: mp-")
@@ -110,11 +136,7 @@ func (s *simulation) play(ctx context.Context, run func(ctx context.Context, per
 
 func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	o := s.engines
-	if len(s.pull) != len(s.reply) || len(s.pull) == 0 {
-		return configError(fmt.Errorf("%d --pull and %d --reply addresses: want one of each per replica",
-			len(s.pull), len(s.reply)))
-	}
-	err := configError(workerPorts("pull", s.pull), workerPorts("reply", s.reply))
+	err := configError(s.workerPorts.check())
 	if err == nil && o.Worker.IP == "" {
 		o.Worker.IP, err = ownAddress(s.pull[0])
 	}

@@ -234,18 +234,6 @@ func heartbeatHost(text string) (string, error) {
 	return host, err
 }
 
-// workerPorts reads the addresses of worker ports, which LMCache's settings may have with
-// tcp:// in front.
-func workerPorts(flag string, addrs []string) error {
-	for i, a := range addrs {
-		var err error
-		if addrs[i], err = hostPort(strings.TrimPrefix(a, "tcp://")); err != nil {
-			return fmt.Errorf("--%s is %w", flag, err)
-		}
-	}
-	return nil
-}
-
 // hostPort checks an address of the form host:port.
 func hostPort(text string) (string, error) {
 	if _, port, err := net.SplitHostPort(text); err != nil || !isPort(port) || strings.ContainsAny(text, "/@ ") {
