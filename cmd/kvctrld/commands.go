@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/uuid"
 	"github.com/spf13/cobra"
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
@@ -46,8 +45,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		if body["should_copy"] == true {
 			done = "copied"
 		}
-		name := r.Name()
-		eventID = cmp.Or(eventID, strings.ToUpper(name[:1])+name[1:]+uuid.NewString())
+		eventID = cmp.Or(eventID, r.newEventID())
 		body["event_id"] = eventID
 		var tokens []int64
 		if r.prompt != "" {
@@ -66,7 +64,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		if !wait {
 			query.Set("wait", "false")
 		}
-		answer, err := r.order(replica.Engines, http.MethodPost, "/"+name+"?"+query.Encode(), body)
+		answer, err := r.order(replica.Engines, http.MethodPost, "/"+r.Name()+"?"+query.Encode(), body)
 		v, err := into[struct {
 			Event  string `json:"event_id"`
 			Tokens int64  `json:"num_tokens"`

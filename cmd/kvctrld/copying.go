@@ -108,19 +108,12 @@ func (c *copying) stop() error {
 // begin asks for it, and gets the event of the one that is under way if there is any. Limits that are not given stay as
 // they are there.
 func (c *copying) begin() ([]byte, error) {
-	c.event = servers.NewEventID(c.kind)
-	body := map[string]any{"event_id": c.event}
-	for flag, limit := range map[string]struct {
-		name  string
-		value int64
-	}{
-		"max-rate": {"max_bytes_per_second", c.rate}, "max-requests": {"max_requests", int64(c.requests)},
-		"window": {"window_seconds", int64(math.Ceil(c.window.Seconds()))},
-	} {
-		if c.Flags().Changed(flag) {
-			body[limit.name] = limit.value
-		}
-	}
+	c.event = c.newEventID()
+	body := c.given([]flagField{
+		{"max-rate", "max_bytes_per_second", c.rate}, {"max-requests", "max_requests", c.requests},
+		{"window", "window_seconds", int64(math.Ceil(c.window.Seconds()))},
+	})
+	body["event_id"] = c.event
 	answer, err := c.order(replica.Servers, http.MethodPost, c.path(), body)
 	begun, err := into[struct {
 		Event string `json:"event_id"`

@@ -13,8 +13,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/uuid"
-
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/pause"
@@ -37,24 +35,25 @@ func (r *remote) aboutChunks() *remote {
 	return r
 }
 
-// chunks returns the prompt as the coordinator wants it.
-func (r *remote) chunks() (map[string]any, error) {
+// chunks returns a request about the prompt, as the coordinator wants it. more has its further fields.
+func (r *remote) chunks(more map[string]any) (map[string]any, error) {
 	tokens, err := readTokens(r.prompt, r.InOrStdin())
 	if err != nil {
 		return nil, err
 	}
 	m, err := r.oneModel()
-	return m.prompt(tokens), err
+	body := m.prompt(tokens)
+	maps.Copy(body, more)
+	return body, err
 }
 
 // orderChunks sends an order for one MP server, and fails if the prompt has no chunk.
-func (r *remote) orderChunks(path, id string, more map[string]any) ([]byte, error) {
-	body, err := r.chunks()
+func (r *remote) orderChunks(path string, more map[string]any) ([]byte, error) {
+	body, err := r.chunks(more)
 	if err != nil {
 		return nil, err
 	}
-	maps.Copy(body, more)
-	body["event_id"] = id + uuid.NewString()
+	body["event_id"] = r.newEventID()
 	answer, err := r.order(replica.Servers, http.MethodPost, path, body)
 	v, err := into[struct{ Requested, Chunks int }](answer, r.otherKind(err, replica.Servers, body["instance_id"]))
 	if err == nil && v.Requested+v.Chunks == 0 {
@@ -112,7 +111,7 @@ func newDelete() *remote {
 	var force bool
 	r := verb("delete INSTANCE --tokens ...", "delete a prompt's chunks on an MP server",
 		func(r *remote, args []string) ([]byte, error) {
-			return r.orderChunks("/cache/delete", "Delete",
+			return r.orderChunks("/cache/delete",
 				map[string]any{"instance_id": args[0], "tier": strings.ToLower(tier), "force": force})
 		}, func(w io.Writer, v struct{ Requested, Affected, Skipped int }) {
 			kept := ""
@@ -137,7 +136,7 @@ func newPrefetch() *remote {
 	}
 	r := verb("prefetch INSTANCE --tokens ...", "have an MP server load a prompt's chunks from L2 into L1",
 		func(r *remote, args []string) ([]byte, error) {
-			answer, err := r.orderChunks("/cache/prefetches", "Prefetch", map[string]any{"instance_id": args[0]})
+			answer, err := r.orderChunks("/cache/prefetches", map[string]any{"instance_id": args[0]})
 			now, err := into[job](answer, err)
 			if err != nil || !wait || now.ID == "" {
 				return answer, err
@@ -161,11 +160,10 @@ func newPrefetch() *remote {
 
 // changePins protects a prompt, or undoes that. more has further fields of the request.
 func (r *remote) changePins(method string, more map[string]any) error {
-	body, err := r.chunks()
+	body, err := r.chunks(more)
 	if err != nil {
 		return err
 	}
-	maps.Copy(body, more)
 	path := "/cache/pins"
 	if method == http.MethodDelete {
 		path += "?must_be_pinned=true"
@@ -209,17 +207,16 @@ func (r *remote) changePins(method string, more map[string]any) error {
 
 // moveServers moves a prompt between MP servers.
 func (r *remote) moveServers(from, to string, keep bool) error {
-	body, err := r.chunks()
+	wait, _ := r.Flags().GetBool("wait")
+	id, _ := r.Flags().GetString("event-id")
+	body, err := r.chunks(map[string]any{"source_instance_id": from, "target_instance_id": to, "keep_source": keep,
+		"event_id": cmp.Or(id, r.newEventID())})
 	if err != nil {
 		return err
 	}
-	wait, _ := r.Flags().GetBool("wait")
-	id, _ := r.Flags().GetString("event-id")
 	if deadline, _ := r.Flags().GetDuration("deadline"); deadline > 0 {
 		body["timeout_seconds"] = int64(math.Ceil(deadline.Seconds()))
 	}
-	maps.Copy(body, map[string]any{"source_instance_id": from, "target_instance_id": to, "keep_source": keep,
-		"event_id": cmp.Or(id, "Move"+uuid.NewString())})
 	type move struct {
 		ID                       string `json:"move_id"`
 		Requested                int

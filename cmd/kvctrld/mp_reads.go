@@ -75,19 +75,11 @@ func (r *remote) takesModel() {
 
 // modelFields are what these flags say, as requests name it. Each of them means MP servers.
 func (r *remote) modelFields() map[string]any {
-	m, fields := r.model, map[string]any{}
-	for _, f := range []struct {
-		flag, field string
-		value       any
-	}{
+	m := r.model
+	return r.given([]flagField{
 		{"model", "model_name", m.Name}, {"salt", "cache_salt", m.Salt},
 		{"tag", "tags", m.Tags}, {"ranks", "world_size", m.World},
-	} {
-		if r.Flags().Changed(f.flag) {
-			fields[f.field] = f.value
-		}
-	}
-	return fields
+	})
 }
 
 // models returns those of which something is stored, and that are meant.

@@ -21,7 +21,9 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // remote is a command that asks a cluster, and its client.
@@ -106,6 +108,23 @@ func (r *remote) query(flags ...string) string {
 		}
 	}
 	return "?" + query.Encode()
+}
+
+// flagField is a flag whose value is a field of a request.
+type flagField struct {
+	flag, field string
+	value       any
+}
+
+// given returns the fields of those flags that are given. For the others, the server has the default.
+func (r *remote) given(all []flagField) map[string]any {
+	fields := map[string]any{}
+	for _, f := range all {
+		if r.Flags().Changed(f.flag) {
+			fields[f.field] = f.value
+		}
+	}
+	return fields
 }
 
 // asks adds --yes to a command that destroys something.
@@ -248,6 +267,9 @@ func (r *remote) order(plane replica.Plane, method, path string, body map[string
 	}
 	return nil, err
 }
+
+// newEventID returns an id for what this command orders, which begins with its name.
+func (r *remote) newEventID() string { return servers.NewEventID(registry.CommandKind(r.Name())) }
 
 func stillGoingOn(event any, err error) error {
 	return fmt.Errorf("event %q: %w: it may still be carried out; kvctrld events shows the outcome", event, err)
