@@ -228,9 +228,8 @@ type sight struct {
 
 // look asks all addresses at once how they are, so that one that hangs, has lost its cluster or belongs to another one
 // costs a second and not the answer. It returns who answers, the best to ask first, and who does not.
-func (c client) look(ctx context.Context, addrs []string) (good, bad []sight) {
+func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 	most := min(lookMost, c.patience)
-	c.patience = most
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	answers := make(chan sight, len(addrs))
@@ -285,7 +284,9 @@ func (c client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 	return good, bad
 }
 
-func (c *client) statusOf(ctx context.Context, addr string) sight {
+// statusOf asks one address how it is. That takes no replica long, whatever --timeout allows.
+func (c client) statusOf(ctx context.Context, addr string) sight {
+	c.patience = min(lookMost, c.patience)
 	s := sight{addr: addr}
 	s.raw, s.err = c.send(ctx, addr, request{method: http.MethodGet, path: "/admin/status"})
 	if s.err == nil && json.Unmarshal(s.raw, &s.Status) != nil {

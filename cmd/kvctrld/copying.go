@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -267,11 +268,7 @@ func (c *copying) print(w io.Writer, now copied) {
 		row(w, "others have nothing that "+c.id+" lacks")
 	}
 	for _, u := range now.Unsaved {
-		why, known := whyNot[u.Reason]
-		if !known {
-			why = u.Reason
-		}
-		rowf(w, "  %s: %s", sizeText(u.Bytes), why)
+		rowf(w, "  %s: %s", sizeText(u.Bytes), cmp.Or(whyNot[u.Reason], u.Reason))
 	}
 	if now.Left > 0 && now.Error == "" {
 		rowf(w, "  %s: engines have stored it meanwhile; the same command copies that, too", sizeText(now.Left))

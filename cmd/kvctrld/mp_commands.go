@@ -272,12 +272,7 @@ func (r *remote) quotas() (q quotas, answer []byte, err error) {
 }
 
 // tenantOf is how a tenant is called here.
-func tenantOf(q api.TenantQuota) string {
-	if q.Salt == "" {
-		return "_default"
-	}
-	return q.Salt
-}
+func tenantOf(q api.TenantQuota) string { return cmp.Or(q.Salt, "_default") }
 
 // excess is how many GiB are over a quota that a tenant is to get; nil for none of its own.
 func (q quotas) excess(tenant string, limit *float64) (gib float64) {

@@ -33,7 +33,7 @@ type tags map[string]string
 
 func (t tags) list(before string) string {
 	var b strings.Builder
-	for _, name := range slices.Sorted(maps.Keys(t)) {
+	for _, name := range sortedKeys(t) {
 		b.WriteString(before + name + "=" + t[name])
 	}
 	return b.String()

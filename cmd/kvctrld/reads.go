@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net/url"
 	"slices"
 	"strings"
@@ -44,7 +43,7 @@ func newReads() []*remote {
 					fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0]))
 			}, func(w io.Writer, v codes) {
 				row(w, "WORKER", "CODE")
-				for _, k := range slices.Sorted(maps.Keys(v.Codes)) {
+				for _, k := range sortedKeys(v.Codes) {
 					row(w, k, map[bool]any{true: "0 (ok)", false: v.Codes[k]}[v.Codes[k] == 0])
 				}
 			}),
@@ -252,7 +251,7 @@ func detail(e replica.Event) string {
 		return copiedText(now)
 	}
 	var counts []string
-	for _, name := range slices.Sorted(maps.Keys(said)) {
+	for _, name := range sortedKeys(said) {
 		if n, _ := said[name].(float64); n != 0 {
 			counts = append(counts, fmt.Sprintf("%s: %.0f", name, n))
 		}

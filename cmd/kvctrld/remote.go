@@ -344,9 +344,7 @@ func (r *remote) at(s sight, plane replica.Plane) (string, error) {
 			s.NodeID)
 	}
 	addr := withPort(s.addr, port)
-	c := *r.client
-	c.patience = min(lookMost, r.client.patience)
-	if o := c.statusOf(r.Context(), addr); o.err != nil || o.ClusterID != s.ClusterID {
+	if o := r.client.statusOf(r.Context(), addr); o.err != nil || o.ClusterID != s.ClusterID {
 		return "", fmt.Errorf("%s is not that of replica %s, which has port %d: "+
 			"name the right address in --addr, too (%w)",
 			addr, s.NodeID, port, cmp.Or(o.err, errors.New("it belongs to another cluster")))

@@ -284,7 +284,7 @@ func dashed(s string) string { return strings.ReplaceAll(strings.ToLower(s), "_"
 
 func oneOf(s string, choices ...string) bool { return slices.Contains(choices, s) }
 
-func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
+func sortedKeys[K cmp.Ordered, V any](m map[K]V) []K { return slices.Sorted(maps.Keys(m)) }
 
 func environment(environ []string) map[string]string {
 	env := map[string]string{}
