@@ -42,7 +42,8 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 	b = strconv.AppendInt(b, int64(len(q.Tokens)), 10)
 	b = append(b, `,"instances":[`...)
 	for _, p := range m.search.Found {
-		if _, named := slices.BinarySearch(q.Instances, p.Instance); p.Instance == "" || len(q.Instances) > 0 && !named {
+		_, named := slices.BinarySearch(q.Instances, p.Instance)
+		if p.Instance == "" || len(q.Instances) > 0 && !named {
 			continue
 		}
 		server, registered := s.opts.Directory.Server(p.Instance)

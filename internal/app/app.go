@@ -70,8 +70,8 @@ type process struct {
 }
 
 // Run runs a replica until ctx ends or a part of it fails. discover asks which replica answers at a REST address.
-// serving is called when it has started. Until then it has nothing to hand over, and may wait for a file in a way that
-// no context ends.
+// begun is called before the data directory is opened. Until then, it may wait for a file of its settings in a way
+// that no context ends, and has nothing to close.
 //
 // The order of the steps matters. Addresses are bound before the data directory is opened,
 // so that a port in use changes nothing. REST answers while a long log is read, and while a
@@ -81,7 +81,7 @@ type process struct {
 // workers are disconnected, whose last messages go to the new leader, and finally the log
 // is closed.
 func Run(ctx context.Context, c Config, discover func(context.Context, string) (cluster.Identity, error),
-	serving func(), log hclog.Logger) error {
+	begun func(), log hclog.Logger) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	c.spareProcessors()
@@ -126,6 +126,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		servers.Go(func() error { return serve(serversCtx) })
 	}
 
+	begun()
 	started := time.Now()
 	opening, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -139,7 +140,6 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		}
 		return errors.Join(err, servers.Wait())
 	}
-	serving()
 	log.Info("serving", slices.Concat([]any{"node", p.node.NodeID()}, p.listeners,
 		[]any{"peer", p.node.PeerAddr(), "data", c.DataDir, "took", time.Since(started).Round(time.Millisecond)})...)
 

@@ -3,7 +3,7 @@
 //
 // Usage:
 //
-//	err := app.Run(ctx, config, discover, serving, log) // until ctx ends, or a part fails
+//	err := app.Run(ctx, config, discover, begun, log) // until ctx ends, or a part fails
 //
 // Callers: cmd/kvctrld. Tests may start one without a process, too.
 //

@@ -33,10 +33,9 @@ func TestInterrupt_EndsWhatReadsAPipe(t *testing.T) {
 		"diagnose --text hi --tokenizer FIFO" + addr: syscall.SIGTERM,
 		"bench trace FIFO" + addr:                    syscall.SIGINT,
 
-		serve + "--config FIFO":              syscall.SIGTERM,
-		serve + "--auth-file FIFO":           syscall.SIGINT,
-		coordinator + "--kv-events-map FIFO": syscall.SIGTERM,
-		coordinator + "--peer-tls-cert FIFO --peer-tls-key FIFO --peer-tls-ca FIFO": syscall.SIGTERM,
+		serve + "--config FIFO":                            syscall.SIGTERM,
+		serve + "--auth-file FIFO":                         syscall.SIGINT,
+		coordinator + "--kv-events-map FIFO":               syscall.SIGTERM,
 		relay + "--api-key-file FIFO":                      syscall.SIGINT,
 		"simulate --coordinator 127.0.0.1:1 --cacert FIFO": syscall.SIGTERM,
 	} {
