@@ -17,18 +17,26 @@ import (
 // quietAfter is when a server has missed two heartbeats of LMCache, which come every 5 s.
 const quietAfter = 11 * time.Second
 
+// lookEvery is how often the leader looks who is registered if nobody is to expire: LMCache's time between checks.
+const lookEvery = 10 * time.Second
+
+// maxLeases bounds the leader's notes between two checks, however often servers register again.
+const maxLeases = 2 * directory.MaxServers
+
 // LeaderTask expires servers that are silent.
 func (t *Tracker) LeaderTask() cluster.LeaderTask {
 	return cluster.LeaderTask{Name: "liveness", Run: t.lead}
 }
 
 func (t *Tracker) lead(ctx context.Context, _ uint64) error {
-	if t.opts.CheckInterval <= 0 {
-		return nil
-	}
 	t.mu.Lock()
-	t.last, t.spoke = nil, nil // from an earlier term
+	t.last, t.spoke = map[uint64]int{}, nil // from an earlier term
 	t.mu.Unlock()
+	for t.opts.CheckInterval <= 0 { // people and routers are still told who is silent
+		if t.silent(); !pause.For(ctx, lookEvery) {
+			return nil
+		}
+	}
 	for {
 		err := t.expire(ctx)
 		if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
@@ -119,7 +127,7 @@ func (t *Tracker) hear(report []byte) (quiet []byte, err error) {
 	defer t.mu.Unlock()
 	for ; len(report) > 0; report = report[leaseBytes:] {
 		of := binary.LittleEndian.Uint64(report)
-		if _, judged := t.last[of]; judged { // the others have yet to begin
+		if _, judged := t.last[of]; judged || len(t.last) < maxLeases {
 			t.last[of] = t.seconds
 		}
 	}

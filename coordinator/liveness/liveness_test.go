@@ -358,6 +358,31 @@ func TestTracker_NoChecks(t *testing.T) {
 	})
 }
 
+// The leader knows who sends heartbeats also before its next check, and if there are no checks.
+func TestTracker_SilenceBetweenChecks(t *testing.T) {
+	for _, interval := range []time.Duration{0, time.Hour} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t)
+			f.nodes[0].opts.CheckInterval = interval
+			f.elect(f.nodes[0])
+			synctest.Wait()
+			dies, lives := f.register("dies"), f.register("lives")
+			f.beats(f.nodes[1], "dies", dies, beat)
+			f.beats(f.nodes[1], "lives", lives, time.Minute)
+			silence, err := f.nodes[2].Silence(t.Context())
+			if of, known := silence[lives]; err != nil || !known || of > beat || silence[dies] < time.Minute {
+				t.Errorf("checks every %s: silences %v (%v), want up to %s for %d, and a minute for %d",
+					interval, silence, err, beat, lives, dies)
+			}
+			f.register("dies")
+			time.Sleep(max(interval, check))
+			if silence, _ := f.nodes[2].Silence(t.Context()); silence[dies] != 0 {
+				t.Errorf("checks every %s: a registration that has ended is still silent: %v", interval, silence)
+			}
+		})
+	}
+}
+
 func TestPeerHandler_Refusals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)

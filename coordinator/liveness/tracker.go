@@ -68,7 +68,7 @@ type Tracker struct {
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return &Tracker{opts: o, Checks: passes.Loop{Interval: max(o.CheckInterval, 0)},
+	return &Tracker{opts: o, last: map[uint64]int{}, Checks: passes.Loop{Interval: max(o.CheckInterval, 0)},
 		heard: alive.Notes[string, uint64]{Both: func(_, next uint64) uint64 { return next }}}
 }
 
@@ -123,7 +123,7 @@ func (t *Tracker) PeerHandler() http.Handler {
 }
 
 // Silence returns how long registered servers have been silent, by lease and to the second, as
-// the leader knows it. Those that it has not judged yet are missing.
+// the leader knows it. Those that it has neither heard nor judged yet are missing.
 func (t *Tracker) Silence(ctx context.Context) (map[uint64]time.Duration, error) {
 	b, err := alive.Ask(ctx, t.opts.Leader, silencePath, nil, t.silences)
 	if err != nil {
