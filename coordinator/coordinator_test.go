@@ -542,7 +542,7 @@ func decodeAnything(t *testing.T, written []byte) {
 	}
 	again := encode(fsm.Type(written[0]), int(written[1]), v)
 	switch v.(type) {
-	case *events, *pins, *warm, *lost, *repair: // names may come in another order
+	case *events, *pins, *lease, *warm, *lost, *repair: // names may come in another order
 		if read, err := decoded(again); err != nil || fmt.Sprintf("%+v", read) != fmt.Sprintf("%+v", v) {
 			t.Errorf("%+v became %+v, %v", v, read, err)
 		}
