@@ -13,6 +13,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/liveness"
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/loopback"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -154,6 +156,27 @@ func TestAttention_TwoServersOneID(t *testing.T) {
 			t.Errorf("long after the last report of the first: %q", all)
 		}
 	}, func(o *Options) { o.Now = func() time.Time { return time.Now().Add(later) } })
+}
+
+// TestAttention_BackAtAnotherAddress: a pod that has crashed, and is back before it has expired, is not two.
+func TestAttention_BackAtAnotherAddress(t *testing.T) {
+	timing := liveness.Options{Timeout: time.Minute, CheckInterval: time.Second}
+	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing}, 3, func(t *testing.T, c *replicas) {
+		r := c.all[1]
+		for _, id := range []string{"crashes", "lives"} {
+			want(t, r.send(t, "POST", "/instances", registration(id, id+".old", 8080)), 200, "")
+		}
+		for range 4 {
+			want(t, r.send(t, "PUT", "/instances/lives/heartbeat", ""), 200, "")
+			time.Sleep(5 * time.Second)
+		}
+		for _, id := range []string{"crashes", "lives"} {
+			want(t, r.send(t, "POST", "/instances", registration(id, id+".new", 8080)), 200, "")
+		}
+		if all, _ := r.concerns(t); all != "lives same_id; " {
+			t.Errorf("%q", all)
+		}
+	})
 }
 
 // TestAttention_Loopback: an address that leads to the replica's own machine is never used for a server

@@ -321,10 +321,11 @@ func origin(r *http.Request) string {
 const maxHops = 4
 
 // identify notes where a registration comes from, and warns if its id or its address may be another
-// server's.
+// server's. One that had missed its heartbeats, or was drained, is expected back: as a pod, at another address.
 func (s *Server) identify(r *http.Request, server *directory.Registration) {
 	notes := directory.Notes{From: origin(r)}
-	if old, known := s.opts.Directory.Server(server.ID); known && old.Address() != server.Address() {
+	old, known := s.opts.Directory.Server(server.ID)
+	if known && old.Address() != server.Address() && !s.opts.Directory.Quiet(server.ID) {
 		notes.Before = old.Address()
 		s.Logger.Warn("an MP server has registered with the id of one that was alive a moment ago; "+
 			"if both run, each needs an --instance-id of its own",
