@@ -528,7 +528,7 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 	}{{&breaking.starting, http.StatusServiceUnavailable}, {&breaking.dropping, http.StatusBadGateway}} {
 		failing.as.Store(true)
 		for _, read := range []struct{ method, path string }{
-			{"POST", "/lookup"}, {"POST", "/query_instance"}, {"POST", "/query_worker_info"}, {"POST", "/check_finish"}, {"POST", "/diagnose"}, {"GET", "/instances"}, {"GET", "/events/Pin1"},
+			{"POST", "/lookup"}, {"POST", "/query"}, {"POST", "/query_instance"}, {"POST", "/query_worker_info"}, {"POST", "/check_finish"}, {"POST", "/diagnose"}, {"GET", "/instances"}, {"GET", "/events/Pin1"},
 		} {
 			before := breaking.count(read.path)
 			for range replicas { // one of three goes to the replica that fails
