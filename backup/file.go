@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -25,6 +26,26 @@ func Check(r io.Reader) (c Contents, err error) {
 	return c, err
 }
 
+// Copy is Check, and writes what it reads. If that fails, the error is the writer's alone: nothing is wrong with the
+// backup.
+func Copy(to io.Writer, from io.Reader) (Contents, error) {
+	w := &watched{to: to}
+	c, err := Check(io.TeeReader(from, w))
+	return c, cmp.Or(w.err, err)
+}
+
+// watched is a writer that remembers its first error.
+type watched struct {
+	to  io.Writer
+	err error
+}
+
+func (w *watched) Write(p []byte) (int, error) {
+	n, err := w.to.Write(p)
+	w.err = cmp.Or(w.err, err)
+	return n, err
+}
+
 // partialSuffix ends the names of files that are not complete.
 const partialSuffix = ".partial"
 
@@ -41,7 +62,7 @@ func Save(path string, from io.Reader) (c Contents, err error) {
 			err = errors.Join(err, f.Close(), os.Remove(f.Name()))
 		}
 	}()
-	if c, err = Check(io.TeeReader(from, f)); err != nil {
+	if c, err = Copy(f, from); err != nil {
 		return c, err
 	}
 	if err := f.Sync(); err != nil {

@@ -93,7 +93,7 @@ func (r *remote) saveBackup(file string) error {
 func (r *remote) streamBackup(to output, asJSON io.Writer) error {
 	var c backup.Contents
 	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", take: func(body io.Reader) (err error) {
-		c, err = backup.Check(io.TeeReader(body, to))
+		c, err = backup.Copy(to, body)
 		return err
 	}})
 	switch {

@@ -217,6 +217,15 @@ func TestBackup_FaultHere(t *testing.T) {
 	}
 }
 
+// TestBackup_DiskFull: the backup is not blamed for it.
+func TestBackup_DiskFull(t *testing.T) {
+	url, _ := startBackups(t)
+	const want = "kvctrld: write /dev/full: no space left on device\n"
+	if code, _, errs := kvctrld("backup", "/dev/full", "--addr", url); code != exitFailed || errs != want {
+		t.Errorf("exit %d, %s", code, errs)
+	}
+}
+
 // endsAfter is a context that ends when it has been asked so many times.
 type endsAfter struct {
 	context.Context
