@@ -1,10 +1,14 @@
 package raftnet
 
 import (
+	"errors"
 	"fmt"
+	"net"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/internal/seldom"
 )
@@ -35,7 +39,8 @@ type quietLogger struct {
 	limits seldom.Limiter // by message, peer and term
 }
 
-// QuietLogger returns a logger for raft that does not repeat itself while peers are away.
+// QuietLogger returns a logger for raft that does not repeat itself while peers are away, and takes no stop for an
+// error.
 func QuietLogger(l hclog.Logger) hclog.Logger {
 	return &quietLogger{Logger: l, limits: seldom.Limiter{Every: quietFor, Max: maxSubjects}}
 }
@@ -46,11 +51,20 @@ func (l *quietLogger) Info(msg string, args ...any)  { l.log(l.Logger.Info, msg,
 
 // log logs a message, unless the same one was logged for the same peer and term a short while ago.
 func (l *quietLogger) log(log func(string, ...any), msg string, args []any) {
-	if repetitive[msg] {
+	switch {
+	case repetitive[msg]:
 		l.limits.Log(log, msg+subject(args), msg, args...)
-	} else {
+	case msg == "failed to decode incoming command" && slices.ContainsFunc(args, closedHere):
+		l.Debug(msg, args...)
+	default:
 		log(msg, args...)
 	}
+}
+
+// closedHere reports whether an argument says that this replica has closed a connection itself, as every stop does.
+func closedHere(arg any) bool {
+	err, _ := arg.(error)
+	return errors.Is(err, net.ErrClosed) || errors.Is(err, raft.ErrTransportShutdown)
 }
 
 // subject returns the peer and the term that are named in raft's arguments.

@@ -2,6 +2,8 @@ package raftnet
 
 import (
 	"bytes"
+	"io"
+	"net"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -33,4 +35,17 @@ func TestQuietLogger(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A stop closes the connections of the others, which nobody has to act on.
+func TestQuietLogger_Stop(t *testing.T) {
+	for err, logged := range map[error]bool{
+		&net.OpError{Op: "read", Err: net.ErrClosed}: false, raft.ErrTransportShutdown: false, io.ErrUnexpectedEOF: true,
+	} {
+		var out bytes.Buffer
+		QuietLogger(hclog.New(&hclog.LoggerOptions{Output: &out})).Error("failed to decode incoming command", "error", err)
+		if (out.Len() > 0) != logged {
+			t.Errorf("%v: the log has %q", err, &out)
+		}
+	}
 }

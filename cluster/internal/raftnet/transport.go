@@ -63,7 +63,7 @@ func New(streams raft.StreamLayer, log hclog.Logger) *Transport {
 			// With 10 s, connections to a peer whose packets were dropped stay blocked for
 			// that long after it is back.
 			Timeout:                 3 * time.Second,
-			Logger:                  log.Named("raft-net"),
+			Logger:                  QuietLogger(log.Named("raft-net")),
 			MsgpackUseNewTimeFormat: true,
 		}),
 	}
