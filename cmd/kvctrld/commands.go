@@ -244,6 +244,10 @@ func newForget() *remote {
 	r := verb("forget INSTANCE[/WORKER]", "remove an engine or MP server that is gone, or one of an engine's workers",
 		func(r *remote, args []string) ([]byte, error) {
 			m, err := r.find(args[0])
+			if err == nil && storage && m.plane != replica.Servers { // no engine is meant, whatever its name
+				m = named{kind: "MP server", plane: replica.Servers}
+				err = r.mpServer(&m, args[0])
+			}
 			if err == nil && m.alive {
 				err = r.confirm("%s %s is alive: what it holds will not be found until it has come back by itself",
 					m.kind, args[0])
@@ -252,7 +256,7 @@ func newForget() *remote {
 				return nil, err
 			}
 			if storage {
-				m.plane, m.body = replica.Servers, map[string]any{"instance_id": args[0], "storage": true}
+				m.body = map[string]any{"instance_id": args[0], "storage": true}
 			}
 			answer, err := r.order(m.plane, http.MethodPost, "/admin/forget", m.body)
 			if storage {

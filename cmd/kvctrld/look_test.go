@@ -121,7 +121,7 @@ func TestOtherKind(t *testing.T) {
 		port := portOf("http://" + r.Host)
 		answer := map[string]string{
 			"/admin/status":     `{"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":` + port + `,"mp_servers":` + port + `}}`,
-			"/instances":        `{"instances":[{"instance_id":"engine"}]}`,
+			"/instances":        `{"instances":[{"instance_id":"engine","workers":[{"liveness":"alive"}]}]}`,
 			"/status":           `{"registry":{"seconds_since_heartbeat":{"server":1}}}`,
 			"/directory/models": `{"models":[{"model_name":"m","cache_salt":"","world_size":1}]}`,
 			"/directory/match":  `{"instances":[]}`,
@@ -155,6 +155,9 @@ func TestOtherKind(t *testing.T) {
 		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code == 0 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", line, code, errs)
 		}
+	}
+	if _, _, errs := kvctrld("forget", "engine", "--storage", "--addr", s.URL); strings.Contains(errs, "is alive") {
+		t.Errorf("a warning of what cannot happen: %s", errs)
 	}
 	_, out, errs := kvctrld("lookup", "--tokens", "1", "--model", "m", "--instance", "server", "--addr", s.URL)
 	if !strings.Contains(out, `MP server "server" does not hold`) { // others may
