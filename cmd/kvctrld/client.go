@@ -173,7 +173,7 @@ func aboutFile(err error) bool {
 	return errors.As(err, new(*os.PathError)) || errors.As(err, new(*os.LinkError))
 }
 
-// notHere reports whether a port has no such path, because it belongs to the other plane.
+// notHere reports whether a port has no such path, because it belongs to the other plane or to an older release.
 func notHere(err error) bool {
 	refused := refusal(err)
 	return refused.status == http.StatusNotFound && refused.detail == "Not Found"

@@ -165,6 +165,26 @@ func TestOtherKind(t *testing.T) {
 	}
 }
 
+// TestOlderRelease: a replica that lacks what both ports have is not said to be asked at the wrong one.
+func TestOlderRelease(t *testing.T) {
+	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/admin/status" {
+			http.Error(w, `{"detail":"Not Found","code":"not_found"}`, http.StatusNotFound)
+			return
+		}
+		_, _ = io.WriteString(w, `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"}}`)
+	}))
+	defer s.Close()
+	for line, says := range map[string]string{
+		"backup -": "has no /admin/backup: it may be of an older release",
+		"quota":    "MP servers behind port 9300",
+	} {
+		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code != 1 || !strings.Contains(errs, says) {
+			t.Errorf("%s: exit %d, %s", line, code, errs)
+		}
+	}
+}
+
 // TestInVain: a flag that a form of a command has no use for is named.
 func TestInVain(t *testing.T) {
 	addr := " --addr " + startStandIn(t, status("c", "n1", "")).URL

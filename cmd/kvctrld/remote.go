@@ -224,8 +224,11 @@ func (r *remote) send(q request) ([]byte, error) {
 		if aboutFile(err) || refused.status != 0 && refused.status != http.StatusServiceUnavailable && !notHere(err) {
 			return nil, errors.Join(append(faults, err)...)
 		}
-		if notHere(err) {
-			path, _, _ := strings.Cut(q.path, "?")
+		switch path, _, _ := strings.Cut(q.path, "?"); {
+		case !notHere(err):
+		case q.plane == "" || s.Plane != "": // the port is the right one
+			err = fmt.Errorf("%w: this replica has no %s: it may be of an older release", err, path)
+		default:
 			err = fmt.Errorf("%w: this port has no %s. Engines with LMCache inside are behind port "+
 				"9000 of kvctrld serve, and MP servers behind port 9300", err, path)
 		}
