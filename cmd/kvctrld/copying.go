@@ -36,7 +36,8 @@ type copying struct {
 func newDrain() *remote {
 	r := newCopying(registry.CommandDrain, "copy what only one MP server has to others, before it stops")
 	r.Long = "Has others load what only this MP server has, what was needed most first, while it goes on serving. " +
-		"From the beginning on, it gets nothing new, and routers get its name last. " +
+		"From the beginning on, nothing is copied to it, and /query and /directory/match name it after its equals; " +
+		"routers that go by KV events still send it prompts. " +
 		"That lasts until it restarts, or until --stop.\n\n" +
 		copyingAgain + "what engines have stored since.\n\n" + copyingExits
 	return r
@@ -99,7 +100,7 @@ func (c *copying) stop() error {
 	answer, err := c.send(request{plane: replica.Servers, method: http.MethodDelete, path: c.path(), again: true})
 	return show(c.remote, answer, c.otherKind(err, replica.Servers, c.id), func(w io.Writer, _ any) {
 		if c.kind == registry.CommandDrain {
-			row(w, c.id+" is not drained any more: it gets new prompts again")
+			row(w, c.id+" is not drained any more: it is a server like the others again")
 		} else {
 			row(w, "nothing more is copied to "+c.id)
 		}
@@ -274,7 +275,7 @@ func (c *copying) print(w io.Writer, now copied) {
 		rowf(w, "  %s: engines have stored it meanwhile; the same command copies that, too", sizeText(now.Left))
 	}
 	if c.kind == registry.CommandDrain && now.Error == "" {
-		rowf(w, "%s gets nothing new until it restarts, or until kvctrld drain %[1]s --stop", c.id)
+		rowf(w, "nothing is copied to %s until it restarts, or until kvctrld drain %[1]s --stop", c.id)
 	}
 }
 

@@ -29,7 +29,7 @@ func TestCopying(t *testing.T) {
 		errs  string
 	}{
 		{name: "drain", args: "drain a/b --max-rate 1.5GB/s --max-requests 2 --window 90m", event: ended(`"status":"done","copied_bytes":3221225472,"left_bytes":0,"unsaved":[]`),
-			asked: `"max_bytes_per_second":1500000000,"max_requests":2,"window_seconds":5400}`, out: "copied 3.0 GiB from a/b in 2s; 0 B is left\na/b gets nothing new until it restarts, or until kvctrld drain a/b --stop\n"},
+			asked: `"max_bytes_per_second":1500000000,"max_requests":2,"window_seconds":5400}`, out: "copied 3.0 GiB from a/b in 2s; 0 B is left\nnothing is copied to a/b until it restarts, or until kvctrld drain a/b --stop\n"},
 		{name: "with a rest", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":3221225472,"left_bytes":0,"unsaved":[{"reason":"tokens_forgotten","keys":3,"bytes":10485760},{"reason":"new","keys":1,"bytes":5242880}]`),
 			asked: `/drain {"event_id":"Drain`, out: "from a/b in 2s; 15 MiB is left\n  10 MiB: its tokens are forgotten: a larger --token-memory keeps more\n  5.0 MiB: new\n"},
 		{name: "with nothing to do", args: "drain a/b", event: ended(`"status":"done","copied_bytes":0,"left_bytes":0,"unsaved":[]`), out: "a/b has nothing that others lack\n"},
@@ -43,7 +43,7 @@ func TestCopying(t *testing.T) {
 		{name: "warm", args: "warm a/b", event: ended(`"status":"done","copied_bytes":999,"left_bytes":0,"unsaved":[]`), asked: "POST /instances/a%2Fb/warm", out: "copied 999 B to a/b in 2s; 0 B is left\n"},
 		{name: "json", args: "drain a/b --json", event: ended(`"status":"done","copied_bytes":7`), out: `"copied_bytes":7}` + "\n"},
 		{name: "without waiting", args: "drain a/b --wait=false", out: "drain is under way (event e); kvctrld events e shows how far it is\n"},
-		{name: "its end", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain", out: "a/b is not drained any more: it gets new prompts again\n"},
+		{name: "its end", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain", out: "a/b is not drained any more: it is a server like the others again\n"},
 		{name: "of a warm-up, too", args: "warm a/b --stop", asked: "DELETE /instances/a%2Fb/warm", out: "nothing more is copied to a/b\n"},
 		{name: "no size", args: "drain a/b --max-rate fast", code: 2, errs: `--max-rate is "fast", want a size such as 500MB or 2GiB`},
 		{name: "no requests", args: "drain a/b --max-requests 0", code: 2, errs: "--max-requests has to be at least 1"},

@@ -393,7 +393,7 @@ func accessSettings(c *config) optionGroup {
 		setting(&c.TokenFile, "token-file", "", "", "file with this replica's own token, "+
 			"which it shows to the replicas in join; the role read is enough. KVCTRL_TOKEN has the token itself"),
 		setting(&a.Changes, "changes-per-second", 0, "",
-			"how many commands, quotas, pins and deletes a second one client may send; 0 for no limit. "+
+			"how many requests a second one client may send that need more than the role read; 0 for no limit. "+
 				"A client is a token, or else an address", need("0 or more", func(v float64) bool { return v >= 0 })),
 		setting(&a.PageNames, "page-names", nil, "", "further names under which people open the page, "+
 			"such as a proxy's, comma separated. Without tokens, it changes nothing under names that have "+

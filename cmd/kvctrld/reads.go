@@ -217,7 +217,12 @@ func newEvents() *remote {
 
 // actsOn describes what a command acts on.
 func actsOn(e replica.Event) string {
-	place := func(p registry.Target) string { return strings.TrimSuffix(p.Instance+"/"+p.Location, "/") }
+	place := func(p registry.Target) string {
+		if p.Instance == "" || p.Location == "" { // an eviction is about l2 of many
+			return p.Instance + p.Location
+		}
+		return p.Instance + "/" + p.Location
+	}
 	if e.Destination == nil {
 		return place(e.Source)
 	}

@@ -49,8 +49,8 @@ func (s *Server) attention(now *sample) []concern {
 		server, _ := s.opts.Directory.Server(id)
 		if x := server.Copying(); x.Ended {
 			code, how, then := drainOf(x)
-			all = append(all, concern{id, code, how + ", and gets no new prompts",
-				then + ", or let it have new prompts again: kvctrld drain NAME --stop"})
+			all = append(all, concern{id, code, how + ", so nothing is copied to it",
+				then + ", or keep it: kvctrld drain NAME --stop"})
 		}
 	}
 	left := map[string]int64{}

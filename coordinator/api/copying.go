@@ -28,7 +28,7 @@ var bodyCopying = rest.Schema{
 }
 
 var codeDraining = rest.Define("draining", rest.KindOf{Status: http.StatusConflict,
-	Advice: "choose another one, or let it have new prompts again: kvctrld drain ID --stop"})
+	Advice: "choose another one, or keep this one: kvctrld drain ID --stop"})
 
 // copying takes servers out of the fleet and into it without losing what prompts need.
 func (s *Server) copying() part {
@@ -46,11 +46,11 @@ func (s *Server) copying() part {
 	return part{
 		routes: slices.Concat(
 			both(pathDrain, registry.CommandDrain,
-				"Copy what only this MP server has to others, and give it nothing new from now on",
-				"End its drain: it gets new prompts again"),
+				"Copy what only this MP server has to others, and copy nothing to it from now on",
+				"End its drain: it is a server like the others again"),
 			both(pathWarm, registry.CommandWarm, "Have an MP server load what the fleet uses most", "End that")),
 		metrics: []family{{Name: "kvctrl_coordinator_draining", Kind: scrape.Gauge, Labels: []string{"instance_id"},
-			Help: "1 while an MP server is drained: it gets nothing new until it restarts.",
+			Help: "1 while an MP server is drained: nothing is copied to it until it restarts.",
 			Values: func(now *sample, emit func(float64, ...string)) {
 				for _, m := range now.Servers {
 					emit(scrape.Flag(s.opts.Directory.Draining(m.ID)), m.ID)
@@ -107,7 +107,7 @@ func (s *Server) stopCopying(kind registry.CommandKind) replica.Mutator {
 	}
 }
 
-// Codes of servers that stay out of the way of new prompts.
+// Codes of servers whose drain has ended.
 const (
 	drained     = "drained"
 	drainFailed = "drain_failed"

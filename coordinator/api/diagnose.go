@@ -184,9 +184,9 @@ func (x *explainer) held() bool {
 	for _, id := range []string{x.instance, h.Instance} {
 		if server, _ := x.s.opts.Directory.Server(id); server.Copying().Drain {
 			_, how, then := drainOf(server.Copying())
-			advice := then + ", or let it have new prompts again: kvctrld drain " + id + " --stop."
+			advice := then + ", or keep it: kvctrld drain " + id + " --stop."
 			x.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
-				"MP server %q %s: it gets nothing new, and answers to routers name it last", id, how)
+				"MP server %q %s: nothing is copied to it, and answers to routers name it last", id, how)
 			break
 		}
 	}

@@ -22,8 +22,8 @@ function copyCommands(id, server) {
   const fields = [{name: "rate", label: "Copy", options: [["0", "as fast as the servers can"], ["1000000000", "1 GB a second at most"], ["100000000", "100 MB a second at most"]]}];
   const send = verb => v => ({path: `${path}/${verb}`, body: {max_bytes_per_second: Number(v.rate)}}), done = () => "Under way, also when this is closed.";
   return [
-    server.draining ? {name: "end its drain", yes: "End it", says: () => `${id} gets new prompts again.`, send: () => ({path: path + "/drain", method: "DELETE"}), done: () => `${id} is not drained any more.`}
-      : {name: "drain it", yes: `Drain ${id}`, fields, says: () => `What only ${id} has is copied to others, what was needed most first. It goes on serving, but gets no new prompts until it restarts or its drain is ended.`, send: send("drain"), done},
+    server.draining ? {name: "end its drain", yes: "End it", says: () => `${id} is a server like the others again.`, send: () => ({path: path + "/drain", method: "DELETE"}), done: () => `${id} is not drained any more.`}
+      : {name: "drain it", yes: `Drain ${id}`, fields, says: () => `What only ${id} has is copied to others, what was needed most first. It goes on serving. Nothing is copied to it until it restarts or its drain is ended; routers may still send it prompts.`, send: send("drain"), done},
     ...server.draining ? [] : [server.warming ? {name: "end its warm-up", yes: "End it", says: () => `Nothing more is copied to ${id}.`, send: () => ({path: path + "/warm", method: "DELETE"})}
       : {name: "warm it", yes: `Warm ${id}`, fields, says: () => `${id} loads what the fleet uses most, as far as it has room.`, send: send("warm"), done}],
   ];

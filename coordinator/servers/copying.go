@@ -45,7 +45,7 @@ type Unsaved struct {
 type DrainingError struct{ ID string }
 
 func (e *DrainingError) Error() string {
-	return "MP server " + Quote(e.ID) + " is drained, so it gets nothing new"
+	return "MP server " + Quote(e.ID) + " is drained, so nothing is copied to it"
 }
 
 func kindOf(x directory.Copying) registry.CommandKind {
@@ -98,7 +98,7 @@ func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying
 	return eventID, nil
 }
 
-// StopCopying ends a drain or a warm-up. A server that was drained gets new prompts again.
+// StopCopying ends a drain or a warm-up. A server that was drained is like the others again.
 //
 // Errors: *UnknownServerError, and those of the log.
 func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) error {

@@ -243,7 +243,7 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(`/B copied, .* left/.test($("act-outcome").innerText) && /<b>mp<\/b>-2: (done|partial|failed)/.test($("act-outcome").innerText)`)
 	p.Do(`$("act-no").click()`)
 	p.Await(rows("fleet") + `.some(r => /^<b>mp<\/b>-2 .*drained: it can stop .*B copied, .* left/.test(r))`)
-	p.Await(`/is drained, and gets no new prompts/.test($("verdict").innerText)`)
+	p.Await(`/is drained, so nothing is copied to it/.test($("verdict").innerText)`)
 	remembers(p)
 	accessible(t, p)
 }

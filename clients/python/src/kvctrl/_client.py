@@ -163,7 +163,7 @@ class AsyncClient:
         deadline: float = HOUR,
     ) -> Copied:
         """Has others load what only one MP server has of what was stored or read within the window (an hour, in seconds),
-        and returns when that has ended (port 9300). It gets nothing new from the beginning on, until it restarts. After
+        and returns when that has ended (port 9300). Nothing is copied to it from then on, until it restarts. After
         the deadline, all that goes on, and the same call waits for it again; limits that are given then are new ones.
         Without an error, the server can stop: raise_for_status() raises it."""
         return await copy(self._asker, "drain", instance_id, limits(max_bytes_per_second, max_requests, window), deadline)
