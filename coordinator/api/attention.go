@@ -129,9 +129,13 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 		if !lost {
 			detail = strings.ToUpper(p.Tier) + " may hold more than is known, from before the server started"
 		}
-		if p.Instance == nil {
+		switch {
+		case p.Instance == nil:
 			add(*p.Backend, lost, "pool_incomplete", detail, repairs[p.Repair])
-		} else {
+		case !s.opts.Directory.Known(*p.Instance): // so nobody can list it
+			add(*p.Instance, false, "incomplete", detail,
+				"it has left; if it is gone for good: kvctrld forget NAME --storage")
+		default:
 			add(*p.Instance, lost, "incomplete", detail, repairs[p.Repair])
 		}
 	}

@@ -40,3 +40,28 @@ func TestProblems_OfManyServers(t *testing.T) {
 		}
 	})
 }
+
+// TestProblems_DisksOfWhoHasLeft: nobody is told to wait for a comparison that no server can make, and what he is
+// told helps.
+func TestProblems_DisksOfWhoHasLeft(t *testing.T) {
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		const waits, forget = "the next comparison", "kvctrld forget mp-1 --storage"
+		says := func(about string) bool {
+			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), about)
+		}
+		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
+		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		if !says(waits) || says(forget) {
+			t.Error("while it is there, its disk is not about to be compared")
+		}
+		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
+		if says(waits) || !says(forget) {
+			t.Error("after it has left, the advice is not to forget it")
+		}
+		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, "")
+		if says("mp-1") {
+			t.Error("it is still named when it is forgotten")
+		}
+	})
+}
