@@ -100,7 +100,8 @@ func (s *source) Backup(context.Context) (*cluster.Backup, error) {
 	if s.fails != nil {
 		return nil, s.fails
 	}
-	return &cluster.Backup{ReadCloser: io.NopCloser(bytes.NewReader(s.snapshot)), Size: int64(len(s.snapshot)), ClusterID: s.cluster}, nil
+	return &cluster.Backup{ReadCloser: io.NopCloser(bytes.NewReader(s.snapshot)), Size: int64(len(s.snapshot)),
+		ClusterID: s.cluster}, nil
 }
 
 // A schedule goes on after a restart, keeps the newest ones, leaves those of others alone, and tells
@@ -194,7 +195,8 @@ func TestSchedule_Leftovers(t *testing.T) {
 		}
 		run(3 * time.Hour)
 		if f := s.Figures(); there(mine) || !there(others) || !there(future) || f.Failures == 0 || f.Age < 2*time.Hour {
-			t.Errorf("without success: mine %v, others %v, future %v, %+v", there(mine), there(others), there(future), f)
+			t.Errorf("without success: mine %v, others %v, future %v, %+v", there(mine), there(others),
+				there(future), f)
 		}
 		replica.fails = nil
 		run(150 * time.Minute)
@@ -219,7 +221,8 @@ func TestSchedule_AnotherCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
 		run := func(cluster string, d time.Duration) Figures {
-			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: &source{snapshot: snapshot, cluster: cluster}, Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
+			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: &source{snapshot: snapshot, cluster: cluster},
+				Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
 			ctx, cancel := context.WithTimeout(t.Context(), d)
 			defer cancel()
 			if err := s.Serve(ctx); err != nil {
@@ -254,7 +257,8 @@ func TestSchedule_AnotherCluster(t *testing.T) {
 		if f := run("after", 5*time.Hour); f.Made != 5 || count("before") != 3 || count("after") != 3 {
 			t.Errorf("%+v; of the cluster before %d, of this one %d", f, count("before"), count("after"))
 		}
-		if n := strings.Count(log.String(), "backups of another cluster"); n != 1 || !strings.Contains(log.String(), "kvctrld restore") {
+		n := strings.Count(log.String(), "backups of another cluster")
+		if n != 1 || !strings.Contains(log.String(), "kvctrld restore") {
 			t.Errorf("the log tells of them %d times, want once:\n%s", n, &log)
 		}
 	})

@@ -38,7 +38,8 @@ func stored(instance string, number uint64, first, count int) []byte {
 	for i := range keys {
 		keys[i] = registry.Key(first + i)
 	}
-	b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: ref, Location: registry.CPULocation}, Keys: keys, At: now()})
+	b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: ref, Location: registry.CPULocation},
+		Keys: keys, At: now()})
 	return b.Encode(number, now())
 }
 
@@ -133,16 +134,17 @@ func TestReplaceState(t *testing.T) {
 				third = h
 			}
 		}
-		_, err = from.node.ReplaceState(ctx, &slowly{Reader: bytes.NewReader(backup), piece: stepBytes, between: func(n int) {
-			switch n {
-			case 1:
-				third.kill()
-				third.start()
-			case 2:
-				wait(5 * time.Second)
-				leader.kill()
-			}
-		}})
+		_, err = from.node.ReplaceState(ctx,
+			&slowly{Reader: bytes.NewReader(backup), piece: stepBytes, between: func(n int) {
+				switch n {
+				case 1:
+					third.kill()
+					third.start()
+				case 2:
+					wait(5 * time.Second)
+					leader.kill()
+				}
+			}})
 		if err != nil {
 			t.Fatal(err)
 		}

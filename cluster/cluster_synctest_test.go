@@ -103,7 +103,8 @@ func TestCluster_ThreeReplicasFollow(t *testing.T) {
 				continue
 			}
 			var not *NotLeaderError
-			if _, err := n.Propose(context.Background(), []byte("x:no")); !errors.As(err, &not) || !errors.Is(err, ErrNotLeader) || not.Leader.NodeID != leader.NodeID() {
+			if _, err := n.Propose(context.Background(), []byte("x:no")); !errors.As(err, &not) ||
+				!errors.Is(err, ErrNotLeader) || not.Leader.NodeID != leader.NodeID() {
 				t.Errorf("%s proposes: %v, want the leader named", n.NodeID(), err)
 			}
 			if f, err := n.Read(context.Background(), Read{Consistency: Linearizable}); err != nil || f.Staleness != 0 {
@@ -173,7 +174,9 @@ func TestCluster_LeaderTasks(t *testing.T) {
 			} else {
 				c.memory.cut(leader)
 				await(t, "step down", isTrue("still leads", func() bool { return !leader.IsLeader() }))
-				await(t, "tasks end", isTrue("run on", func() bool { return running[slices.Index(c.nodes, leader)+1].Load() == 0 }))
+				await(t, "tasks end", isTrue("run on", func() bool {
+					return running[slices.Index(c.nodes, leader)+1].Load() == 0
+				}))
 				c.memory.join(leader)
 			}
 			<-time.After(3 * time.Second)
@@ -201,7 +204,8 @@ func TestCluster_CloseHandsOver(t *testing.T) {
 		mustClose(t, leader)
 		next := c.mustLead()
 		if took := time.Since(begin); next == leader || took > 200*time.Millisecond {
-			t.Errorf("%s leads %v after %s closed; an election by silence takes 500 ms", next.NodeID(), took, leader.NodeID())
+			t.Errorf("%s leads %v after %s closed; an election by silence takes 500 ms", next.NodeID(), took,
+				leader.NodeID())
 		}
 		mustPropose(t, next, "x:2")
 		c.stop()
@@ -337,7 +341,8 @@ func TestCluster_CutOffLeader(t *testing.T) {
 		mustPropose(t, old, "x:kept")
 		<-time.After(4 * retryTick) // until the voters have answered it knows of no age
 		c.memory.cut(old)
-		if _, err := old.Propose(context.Background(), []byte("x:lost")); !errors.Is(err, ErrUnknownOutcome) || !errors.Is(err, raft.ErrLeadershipLost) {
+		if _, err := old.Propose(context.Background(), []byte("x:lost")); !errors.Is(err, ErrUnknownOutcome) ||
+			!errors.Is(err, raft.ErrLeadershipLost) {
 			t.Errorf("propose without a quorum: %v, want unknown and leadership lost", err)
 		}
 		if _, err := old.Propose(context.Background(), []byte("x:none")); !errors.Is(err, ErrNoLeader) {
@@ -348,7 +353,8 @@ func TestCluster_CutOffLeader(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		if _, err := old.Read(ctx, Read{Consistency: Bounded, MaxStaleness: time.Millisecond}); !errors.Is(err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := old.Read(ctx, Read{Consistency: Bounded,
+			MaxStaleness: time.Millisecond}); !errors.Is(err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("bounded read without a leader: %v", err)
 		}
 		f, err := old.Read(context.Background(), Read{})
@@ -443,7 +449,10 @@ func TestCluster_StatusOfSilentPeer(t *testing.T) {
 			return s.Reachable != nil && !*s.Reachable && s.LastContactMS != nil
 		}))
 		c.memory.join(other)
-		await(t, "answer noticed", isTrue("still silent", func() bool { s := find(); return s.Reachable != nil && *s.Reachable }))
+		await(t, "answer noticed", isTrue("still silent", func() bool {
+			s := find()
+			return s.Reachable != nil && *s.Reachable
+		}))
 		c.stop()
 	})
 }
@@ -467,7 +476,8 @@ func TestCluster_TransferToVotersOnly(t *testing.T) {
 			t.Errorf("transfer to a non-voter: %v", err)
 		}
 		if err := leader.await(context.Background(), func() error {
-			return leader.raft.AddVoter(raft.ServerID(target.NodeID()), target.parts.transport.LocalAddr(), 0, time.Second).Error()
+			return leader.raft.AddVoter(raft.ServerID(target.NodeID()), target.parts.transport.LocalAddr(), 0,
+				time.Second).Error()
 		}); err != nil {
 			t.Fatal(err)
 		}
@@ -560,7 +570,8 @@ func TestTransferred(t *testing.T) {
 		{unknown(context.DeadlineExceeded), ErrUnknownOutcome},
 	} {
 		for _, to := range []string{"", "n2"} {
-			if err := n.transferred(c.err, to); !errors.Is(err, c.is) || c.is != ErrConflict && errors.Is(err, ErrConflict) {
+			err := n.transferred(c.err, to)
+			if !errors.Is(err, c.is) || c.is != ErrConflict && errors.Is(err, ErrConflict) {
 				t.Errorf("%v, to %q: %v, want %v", c.err, to, err, c.is)
 			}
 		}

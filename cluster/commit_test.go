@@ -22,15 +22,18 @@ func TestCommit(t *testing.T) {
 		repeated bool
 	}{
 		{"at once", []error{nil}, 1, nil, false},
-		{"no leader at first", []error{ErrNoLeader, &NotLeaderError{}, ErrBusy, ErrStarting, other, nil}, 6, nil, false},
+		{"no leader at first", []error{ErrNoLeader, &NotLeaderError{}, ErrBusy, ErrStarting, other, nil},
+			6, nil, false},
 		{"not before a format level", []error{fmt.Errorf("%w: %w", ErrLevel, ErrInvalid), nil}, 2, nil, false},
 		{"an answer is lost", []error{unknown(ErrStopped), ErrNoLeader, nil}, 3, nil, true},
 		{"too large", []error{ErrNoLeader, ErrTooLarge}, 2, []error{ErrTooLarge}, false},
 		{"invalid", []error{ErrInvalid}, 1, []error{ErrInvalid}, false},
 		{"this replica stops", []error{ErrStopped}, 1, []error{ErrStopped}, false},
-		{"this replica stops, and an answer was lost", []error{unknown(other), ErrStopped}, 2, []error{ErrStopped, ErrUnknownOutcome}, false},
+		{"this replica stops, and an answer was lost", []error{unknown(other), ErrStopped}, 2,
+			[]error{ErrStopped, ErrUnknownOutcome}, false},
 		{"never a leader", []error{ErrNoLeader}, 0, []error{ErrNoLeader}, false},
-		{"never a leader again", []error{unknown(other), ErrNoLeader}, 0, []error{ErrNoLeader, ErrUnknownOutcome}, false},
+		{"never a leader again", []error{unknown(other), ErrNoLeader}, 0,
+			[]error{ErrNoLeader, ErrUnknownOutcome}, false},
 		{"never the level", []error{ErrLevel}, 0, []error{ErrLevel, ErrInvalid}, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -42,7 +45,8 @@ func TestCommit(t *testing.T) {
 					attempts++
 					return Applied{Index: 7}, tt.answers[min(attempts, len(tt.answers))-1]
 				}, func(error) { told++ })
-				if len(tt.want) == 0 && (err != nil || a.Index != 7 || a.Repeated != tt.repeated) || tt.want != nil && err == nil {
+				if len(tt.want) == 0 && (err != nil || a.Index != 7 || a.Repeated != tt.repeated) ||
+					tt.want != nil && err == nil {
 					t.Errorf("%+v, %v", a, err)
 				}
 				for _, want := range tt.want {
@@ -50,10 +54,12 @@ func TestCommit(t *testing.T) {
 						t.Errorf("%v, want %v", err, want)
 					}
 				}
-				if unsure := errors.Is(err, ErrUnknownOutcome); unsure != (len(tt.want) == 2 && tt.want[1] == ErrUnknownOutcome) {
+				unsure := errors.Is(err, ErrUnknownOutcome)
+				if unsure != (len(tt.want) == 2 && tt.want[1] == ErrUnknownOutcome) {
 					t.Errorf("%v: unknown is %v", err, unsure)
 				}
-				if tt.attempts > 0 && (attempts != tt.attempts || told != attempts-1) || tt.attempts == 0 && (ctx.Err() == nil || attempts < 400) {
+				if tt.attempts > 0 && (attempts != tt.attempts || told != attempts-1) ||
+					tt.attempts == 0 && (ctx.Err() == nil || attempts < 400) {
 					t.Errorf("%d attempts, told of %d failures, want %d attempts", attempts, told, tt.attempts)
 				}
 			})

@@ -196,7 +196,9 @@ func TestOpen_DamagedLog(t *testing.T) {
 		name, store string
 		damage      func(*testing.T, Options)
 	}{
-		{"garbage", LogStoreBolt, edit(disk.BoltFile, func(b []byte) []byte { return []byte(strings.Repeat("garbage ", len(b)/8)) })},
+		{"garbage", LogStoreBolt, edit(disk.BoltFile, func(b []byte) []byte {
+			return []byte(strings.Repeat("garbage ", len(b)/8))
+		})},
 		{"cut short", LogStoreBolt, edit(disk.BoltFile, func(b []byte) []byte { return b[:3*os.Getpagesize()] })},
 		{"empty", LogStoreBolt, edit(disk.BoltFile, func([]byte) []byte { return nil })},
 		{"gone", LogStoreBolt, func(t *testing.T, o Options) {
@@ -204,15 +206,22 @@ func TestOpen_DamagedLog(t *testing.T) {
 				t.Fatal(err)
 			}
 		}},
-		{"pages overwritten", LogStoreBolt, edit(disk.BoltFile, func(b []byte) []byte { clear(b[2*os.Getpagesize() : 8*os.Getpagesize()]); return b })},
+		{"pages overwritten", LogStoreBolt, edit(disk.BoltFile, func(b []byte) []byte {
+			clear(b[2*os.Getpagesize() : 8*os.Getpagesize()])
+			return b
+		})},
 		{"entry missing", LogStoreBolt, bolt(func(logs *bbolt.Bucket) error { return logs.Delete(key(3)) })},
-		{"entry unreadable", LogStoreBolt, bolt(func(logs *bbolt.Bucket) error { return logs.Put(key(3), []byte("\xc1not msgpack")) })},
+		{"entry unreadable", LogStoreBolt, bolt(func(logs *bbolt.Bucket) error {
+			return logs.Put(key(3), []byte("\xc1not msgpack"))
+		})},
 		{"last entry unreadable", LogStoreBolt, bolt(func(logs *bbolt.Bucket) error {
 			last, _ := logs.Cursor().Last()
 			return logs.Put(slices.Clone(last), []byte{0xff})
 		})},
-		{"meta garbage", LogStoreWAL, edit(filepath.Join(disk.WALDir, "wal-meta.db"), func(b []byte) []byte { clear(b); return b })},
-		{"meta empty", LogStoreWAL, edit(filepath.Join(disk.WALDir, "wal-meta.db"), func([]byte) []byte { return nil })},
+		{"meta garbage", LogStoreWAL,
+			edit(filepath.Join(disk.WALDir, "wal-meta.db"), func(b []byte) []byte { clear(b); return b })},
+		{"meta empty", LogStoreWAL,
+			edit(filepath.Join(disk.WALDir, "wal-meta.db"), func([]byte) []byte { return nil })},
 		{"segment gone", LogStoreWAL, func(t *testing.T, o Options) {
 			files, err := filepath.Glob(filepath.Join(o.DataDir, disk.WALDir, "*.wal"))
 			if err != nil || len(files) == 0 {
@@ -227,7 +236,8 @@ func TestOpen_DamagedLog(t *testing.T) {
 			o := usedDir(t, c.store, 0)
 			c.damage(t, o)
 			err := openError(t, o)
-			if !errors.Is(err, ErrDataDir) || !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), o.DataDir) || !strings.Contains(err.Error(), "from a backup") {
+			if !errors.Is(err, ErrDataDir) || !errors.Is(err, ErrDamaged) ||
+				!strings.Contains(err.Error(), o.DataDir) || !strings.Contains(err.Error(), "from a backup") {
 				t.Errorf("got %v, want ErrDamaged with the file and advice", err)
 			}
 			// And the directory is free again.
@@ -251,7 +261,8 @@ func TestOpen_LostEnd(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return tx.DeleteBucket([]byte(bucket)) }), db.Close()); err != nil {
+			if err := errors.Join(db.Update(func(tx *bbolt.Tx) error { return tx.DeleteBucket([]byte(bucket)) }),
+				db.Close()); err != nil {
 				t.Fatal(err)
 			}
 		}

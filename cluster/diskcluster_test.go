@@ -28,7 +28,8 @@ type diskCluster struct {
 }
 
 func newDiskCluster(t *testing.T) *diskCluster {
-	return &diskCluster{t: t, net: memnet.New(1), dirs: map[string]string{}, state: map[string]*ledger{}, nodes: map[string]*Node{}}
+	return &diskCluster{t: t, net: memnet.New(1), dirs: map[string]string{}, state: map[string]*ledger{},
+		nodes: map[string]*Node{}}
 }
 
 func (v *diskCluster) options(id string, expect int, join ...string) Options {
@@ -109,7 +110,9 @@ func (v *diskCluster) ready(ids ...string) {
 			}
 			conf := n.configuration()
 			for _, o := range ids {
-				if s, ok := members.Find(conf, o); !ok || s.Suffrage != raft.Voter || len(conf.Servers) != len(ids) || len(v.state[id].members()) != len(ids) {
+				s, ok := members.Find(conf, o)
+				if !ok || s.Suffrage != raft.Voter || len(conf.Servers) != len(ids) ||
+					len(v.state[id].members()) != len(ids) {
 					return fmt.Errorf("%s has the configuration %v and the members %v", id, conf, v.state[id].members())
 				}
 			}

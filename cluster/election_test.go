@@ -33,7 +33,8 @@ func TestSim_SuccessorIsQuick(t *testing.T) {
 					leader.replica.start()
 				}
 				slices.Sort(took)
-				t.Logf("death of the leader to the next entry: p50 %v, p90 %v, worst %v", took[len(took)/2], took[len(took)*9/10], took[len(took)-1])
+				t.Logf("death of the leader to the next entry: p50 %v, p90 %v, worst %v", took[len(took)/2],
+					took[len(took)*9/10], took[len(took)-1])
 				if p90 := took[len(took)*9/10]; p90 > limit {
 					t.Errorf("p90 is %v, want at most %v", p90, limit)
 				}

@@ -18,7 +18,8 @@ import (
 // Three empty replicas become one cluster, whatever order they are started in.
 func TestForm_AnyOrder(t *testing.T) {
 	for _, order := range [][]string{
-		{"n1", "n2", "n3"}, {"n1", "n3", "n2"}, {"n2", "n1", "n3"}, {"n2", "n3", "n1"}, {"n3", "n1", "n2"}, {"n3", "n2", "n1"},
+		{"n1", "n2", "n3"}, {"n1", "n3", "n2"}, {"n2", "n1", "n3"}, {"n2", "n3", "n1"}, {"n3", "n1", "n2"},
+		{"n3", "n2", "n1"},
 	} {
 		for _, pause := range []time.Duration{0, 300 * time.Millisecond, 2500 * time.Millisecond} {
 			t.Run(strings.Join(order, " ")+" "+pause.String(), func(t *testing.T) {
@@ -53,7 +54,10 @@ func TestForm_SaysWhoIsMissing(t *testing.T) {
 			if !errors.Is(err, ErrForming) {
 				t.Fatalf("%s: %v", h.id, err)
 			}
-			for _, word := range []string{`"n1" at http://n1:9000`, `"n2" at http://n2:9000`, "missing: http://n3:9000 (connection refused)", "3 replicas"} {
+			for _, word := range []string{
+				`"n1" at http://n1:9000`, `"n2" at http://n2:9000`, "missing: http://n3:9000 (connection refused)",
+				"3 replicas",
+			} {
 				if !strings.Contains(err.Error(), word) {
 					t.Errorf("%s does not say %q: %v", h.id, word, err)
 				}
@@ -209,7 +213,8 @@ func TestForm_SameNodeID(t *testing.T) {
 		twin.start()
 		wait(8 * time.Second)
 		for _, h := range []*virtualReplica{n1, twin} {
-			if err := h.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `it is also node "n1"`) {
+			err := h.node.Ready()
+			if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `it is also node "n1"`) {
 				t.Errorf("at %s: %v", h.host, err)
 			}
 		}
@@ -223,7 +228,9 @@ func TestForm_DifferentExpectations(t *testing.T) {
 		w.virtualReplica("n2", 2, "n1", "n2", "n3").start()
 		w.virtualReplica("n3", 3, "n1", "n2", "n3").start()
 		wait(8 * time.Second)
-		if err := n1.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `"n2" at http://n2:9000 was started with --bootstrap-expect=2`) {
+		err := n1.node.Ready()
+		if !errors.Is(err, ErrForming) ||
+			!strings.Contains(err.Error(), `"n2" at http://n2:9000 was started with --bootstrap-expect=2`) {
 			t.Errorf("ready: %v", err)
 		}
 	})
@@ -246,13 +253,16 @@ func TestForm_Alone(t *testing.T) {
 		joins := w.virtualReplica("n2", 1, "n2", "n3").start()
 		waits := w.virtualReplica("n4", 0).start()
 		wait(8 * time.Second)
-		if err := joins.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), "can only join") || !strings.Contains(err.Error(), "http://n3:9000 (connection refused)") {
+		if err := joins.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), "can only join") ||
+			!strings.Contains(err.Error(), "http://n3:9000 (connection refused)") {
 			t.Errorf("one that only joins: %v", err)
 		}
-		if err := front.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), "can only join") || !strings.Contains(err.Error(), "start this replica without --join") {
+		if err := front.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), "can only join") ||
+			!strings.Contains(err.Error(), "start this replica without --join") {
 			t.Errorf("one that a front leads to itself: %v", err)
 		}
-		if err := waits.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `node_id "n4" and peer_addr "n4:9400"`) {
+		err := waits.node.Ready()
+		if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `node_id "n4" and peer_addr "n4:9400"`) {
 			t.Errorf("one that waits: %v", err)
 		}
 	})
@@ -275,7 +285,9 @@ func TestFound_FounderStops(t *testing.T) {
 				if crash[foundingFile] == "" {
 					t.Fatal("the founder asked before it had written down that it does")
 				}
-				if err := n2.node.Ready(); !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `promised node "n1"`) || !strings.Contains(err.Error(), "empty this replica's data directory") {
+				err := n2.node.Ready()
+				if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `promised node "n1"`) ||
+					!strings.Contains(err.Error(), "empty this replica's data directory") {
 					t.Errorf("n2: %v", err)
 				}
 				// Bound also after a restart.
@@ -375,7 +387,8 @@ func TestForm_HalfIsTooFew(t *testing.T) {
 		}
 		wait(8 * time.Second)
 		for _, h := range w.all {
-			wantError(t, h.id, h.node.Ready(), ErrForming, "--bootstrap-expect=2 with 4 replicas could form two clusters")
+			wantError(t, h.id, h.node.Ready(), ErrForming,
+				"--bootstrap-expect=2 with 4 replicas could form two clusters")
 		}
 	})
 }
@@ -399,21 +412,27 @@ func TestFound_Refusals(t *testing.T) {
 			want error
 			word string
 		}{
-			{"not all seen", members.Attempt{Cluster: "c1", Nodes: who("n1", "n2", "n3")}, ErrForming, `does not see node "n3" yet`},
+			{"not all seen", members.Attempt{Cluster: "c1", Nodes: who("n1", "n2", "n3")}, ErrForming,
+				`does not see node "n3" yet`},
 			{"too few", members.Attempt{Cluster: "c1", Nodes: who("n1", "n2")}, ErrConflict, "--bootstrap-expect=2"},
-			{"not among them", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n4")}, ErrConflict, "is not one of the nodes"},
-			{"another's word", members.Attempt{Cluster: "c1", Nodes: who("n0", "n1", "n2")}, ErrConflict, `asks for a promise to node "n0"`},
-			{"out of order", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n2")}, ErrConflict, `"n2" is listed after "n3"`},
+			{"not among them", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n4")}, ErrConflict,
+				"is not one of the nodes"},
+			{"another's word", members.Attempt{Cluster: "c1", Nodes: who("n0", "n1", "n2")}, ErrConflict,
+				`asks for a promise to node "n0"`},
+			{"out of order", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n2")}, ErrConflict,
+				`"n2" is listed after "n3"`},
 			{"no cluster id", members.Attempt{Cluster: "", Nodes: who("n1", "n2", "n3")}, ErrConflict, "is not valid"},
 		} {
-			_, err := n1.node.port.Call(context.Background(), peer.Target{ID: "n2", Addr: n2.addr()}, "/cluster/found/agree", mustMarshal(c.p))
+			_, err := n1.node.port.Call(context.Background(), peer.Target{ID: "n2", Addr: n2.addr()},
+				"/cluster/found/agree", mustMarshal(c.p))
 			if !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.word) {
 				t.Errorf("%s: %v, want %q", c.name, err, c.word)
 			}
 		}
 		n3.start()
 		w.together(n1, n2, n3)
-		_, err := n1.node.port.Call(context.Background(), peer.Target{ID: "n2", Addr: n2.addr()}, "/cluster/found/agree", mustMarshal(members.Attempt{Cluster: "c2", Nodes: who("n1", "n2", "n3")}))
+		_, err := n1.node.port.Call(context.Background(), peer.Target{ID: "n2", Addr: n2.addr()},
+			"/cluster/found/agree", mustMarshal(members.Attempt{Cluster: "c2", Nodes: who("n1", "n2", "n3")}))
 		if !errors.Is(err, ErrConflict) || !strings.Contains(err.Error(), "in cluster") {
 			t.Errorf("in a cluster: %v", err)
 		}

@@ -53,7 +53,8 @@ func TestSubmit_AtEveryReplica(t *testing.T) {
 		}
 		ended, cancel := context.WithCancel(context.Background())
 		cancel()
-		if _, err := n.Submit(ended, batch(9, 2, 0)); !errors.Is(err, context.Canceled) || errors.Is(err, ErrUnknownOutcome) {
+		if _, err := n.Submit(ended, batch(9, 2, 0)); !errors.Is(err, context.Canceled) ||
+			errors.Is(err, ErrUnknownOutcome) {
 			t.Errorf("%s, cancelled before: %v", n.id, err)
 		}
 	}
@@ -89,7 +90,8 @@ func TestSubmit_ThroughLeaderChanges(t *testing.T) {
 	streams := make([]registry.StreamRef, len(c.nodes))
 	sent := make([]int64, len(c.nodes))
 	for i, n := range c.nodes {
-		streams[i] = registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", i)}, Location: "LocalCPUBackend"}
+		streams[i] = registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", i)},
+			Location: "LocalCPUBackend"}
 		wg.Add(1)
 		go func() {
 			defer wg.Done()
@@ -102,9 +104,11 @@ func TestSubmit_ThroughLeaderChanges(t *testing.T) {
 				}
 				b.Reset()
 				if number == 1 {
-					b.Register(registry.Registration{WorkerRef: streams[i].WorkerRef, IP: "10.0.0.1", Port: 9000, At: now()})
+					b.Register(registry.Registration{WorkerRef: streams[i].WorkerRef, IP: "10.0.0.1",
+						Port: 9000, At: now()})
 				}
-				b.Ops(registry.Ops{Stream: streams[i], Keys: []registry.Key{registry.Key(number)}, Evict: registry.Bitmap{0}, First: sent[i], Numbered: true, At: now()})
+				b.Ops(registry.Ops{Stream: streams[i], Keys: []registry.Key{registry.Key(number)},
+					Evict: registry.Bitmap{0}, First: sent[i], Numbered: true, At: now()})
 				for {
 					_, err := n.Submit(ctxFor(t, patience), b.Encode(number, now()))
 					if err == nil {
@@ -128,7 +132,9 @@ func TestSubmit_ThroughLeaderChanges(t *testing.T) {
 		}
 		leader, _ = c.leader()
 		before := leader.Counters().Applied
-		await(t, "batches", isTrue("none", func() bool { return leader.Counters().Applied > before+10 || !leader.IsLeader() }))
+		await(t, "batches", isTrue("none", func() bool {
+			return leader.Counters().Applied > before+10 || !leader.IsLeader()
+		}))
 	}
 	close(stop)
 	wg.Wait()
@@ -181,12 +187,14 @@ func TestSubmit_LeaderCutOff(t *testing.T) {
 		await(t, "no leader", isTrue("one leads", func() bool { _, ok := follower.Leader(); return !ok }))
 		begin = time.Now()
 		_, err = follower.Submit(context.Background(), batch(1, 3, 2))
-		if took := time.Since(begin); !errors.Is(err, ErrNoLeader) || errors.Is(err, ErrUnknownOutcome) || took != follower.leaderWait() {
+		took := time.Since(begin)
+		if !errors.Is(err, ErrNoLeader) || errors.Is(err, ErrUnknownOutcome) || took != follower.leaderWait() {
 			t.Errorf("without a leader: %v after %v, want ErrNoLeader after %v", err, took, follower.leaderWait())
 		}
 		short, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		defer cancel()
-		if _, err = follower.Submit(short, batch(1, 3, 2)); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrUnknownOutcome) {
+		_, err = follower.Submit(short, batch(1, 3, 2))
+		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrUnknownOutcome) {
 			t.Errorf("without a leader, in a hurry: %v", err)
 		}
 		c.heal()
@@ -254,11 +262,13 @@ func TestAskLeader(t *testing.T) {
 	c := openCluster(t, 3, func(_ int, o *Options) { o.PeerHandlers = map[string]http.Handler{"/rest/": handler} })
 	leader, others := c.leader()
 	ctx := ctxFor(t, patience)
-	if b, err := others[0].AskLeader(ctx, "/rest/heard", []byte("notes")); err != nil || string(b) != "POST /rest/heard notes" {
+	if b, err := others[0].AskLeader(ctx, "/rest/heard", []byte("notes")); err != nil ||
+		string(b) != "POST /rest/heard notes" {
 		t.Errorf("%q, %v", b, err)
 	}
 	var e *PeerError
-	if _, err := others[0].AskLeader(ctx, "/rest/no", nil); !errors.As(err, &e) || e.Status != http.StatusTeapot || e.Code != "tea" || e.Detail != "no" {
+	if _, err := others[0].AskLeader(ctx, "/rest/no", nil); !errors.As(err, &e) || e.Status != http.StatusTeapot ||
+		e.Code != "tea" || e.Detail != "no" {
 		t.Errorf("refused: %v", err)
 	}
 	if _, err := leader.AskLeader(ctx, "/rest/heard", nil); !errors.Is(err, ErrIsLeader) {
@@ -292,7 +302,9 @@ func TestAskLeader(t *testing.T) {
 func TestLeaderTransport_LeaderCutOff(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 5, tune: func(o *Options) {
-			o.PeerHandlers = map[string]http.Handler{"/rest/": http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() })}
+			o.PeerHandlers = map[string]http.Handler{
+				"/rest/": http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }),
+			}
 		}})
 		leader, follower := c.mustLead(), c.followers()[0]
 		r, err := http.NewRequest(http.MethodPost, "http://x/rest/move", strings.NewReader("{}"))

@@ -27,15 +27,18 @@ func BenchmarkSubmit(b *testing.B) {
 				for i := range keys {
 					keys[i] = registry.Key(i)
 				}
-				stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "vllm-0"}, Location: "LocalCPUBackend"}
+				stream := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "vllm-0"},
+					Location: "LocalCPUBackend"}
 				number := uint64(0)
 				for b.Loop() {
 					number++
 					batch := fsm.NewBatch(registry.SessionID{1})
 					if number == 1 {
-						batch.Register(registry.Registration{WorkerRef: stream.WorkerRef, IP: "10.0.0.1", Port: 9000, At: now()})
+						batch.Register(registry.Registration{WorkerRef: stream.WorkerRef, IP: "10.0.0.1",
+							Port: 9000, At: now()})
 					}
-					batch.Ops(registry.Ops{Stream: stream, Keys: keys, Evict: make(registry.Bitmap, len(keys)/8), First: int64(number-1) * int64(len(keys)), Numbered: true, At: now()})
+					batch.Ops(registry.Ops{Stream: stream, Keys: keys, Evict: make(registry.Bitmap, len(keys)/8),
+						First: int64(number-1) * int64(len(keys)), Numbered: true, At: now()})
 					if _, err := n.Submit(context.Background(), batch.Encode(number, now())); err != nil {
 						b.Fatal(err)
 					}

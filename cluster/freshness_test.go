@@ -48,14 +48,16 @@ func TestFreshness_LeadersClock(t *testing.T) {
 	}
 	f.answered(3, 80, t0, t0, time.Hour)
 	for since, want := range map[time.Duration]time.Duration{
-		0: 0, time.Second: 900 * time.Millisecond, -time.Second: -1100 * time.Millisecond, // the clocks may differ a little
+		// the clocks may differ a little
+		0: 0, time.Second: 900 * time.Millisecond, -time.Second: -1100 * time.Millisecond,
 	} {
 		if at, ok := f.heard(point(3, 80, time.Hour+since), t0.Add(time.Second)); !ok || at.Sub(t0) != want {
 			t.Errorf("%v after the answer: %v (%v), want %v after the question", since, at.Sub(t0), ok, want)
 		}
 	}
 	f.answered(3, 80, t0.Add(100*time.Millisecond), t0.Add(time.Second), time.Hour+time.Second) // it took long
-	if at, ok := f.heard(point(3, 80, time.Hour+time.Second), t0.Add(time.Second)); !ok || at.Sub(t0) != 900*time.Millisecond {
+	if at, ok := f.heard(point(3, 80, time.Hour+time.Second), t0.Add(time.Second)); !ok ||
+		at.Sub(t0) != 900*time.Millisecond {
 		t.Errorf("after an answer that took long: %v (%v)", at.Sub(t0), ok)
 	}
 	if at, ok := f.heard(point(3, 80, 2*time.Hour), t0.Add(2*time.Second)); ok {

@@ -43,7 +43,8 @@ func TestIdentity_ClusterOfOne(t *testing.T) {
 	if err := os.WriteFile(file, []byte("no id\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Open(context.Background(), o); !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), disk.ClusterIDFile) {
+	_, err := Open(context.Background(), o)
+	if !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), disk.ClusterIDFile) {
 		t.Errorf("with a file that is no id: %v", err)
 	}
 }
@@ -74,7 +75,8 @@ func TestIdentity_FileGone(t *testing.T) {
 		p.dir = &memFiles{}
 		o := testOptions(t, "data")
 		o.BootstrapExpect = 0
-		if _, err := start(o.withDefaults(), p); !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), disk.ClusterIDFile) {
+		if _, err := start(o.withDefaults(), p); !errors.Is(err, ErrDataDir) ||
+			!strings.Contains(err.Error(), disk.ClusterIDFile) {
 			t.Errorf("error %v", err)
 		}
 		if err := p.transport.Close(); err != nil {

@@ -43,7 +43,8 @@ func TestLeave_Follower(t *testing.T) {
 		}
 		rest[0].gone()
 		w.together(leader, rest[1])
-		wantError(t, "again", leader.node.Leave(context.Background(), rest[0].id, false), ErrUnknownNode, rest[0].id, leader.id, rest[1].id)
+		wantError(t, "again", leader.node.Leave(context.Background(), rest[0].id, false), ErrUnknownNode, rest[0].id,
+			leader.id, rest[1].id)
 		w.wantAll(stop(), leader, rest[1])
 		// With an empty disk it is a new member.
 		rest[0].wipe()
@@ -135,7 +136,8 @@ func TestLeave_Force(t *testing.T) {
 func TestLeave_Unknown(t *testing.T) {
 	virtually(t, func(t *testing.T, w *virtualCluster) {
 		n1, n2, n3 := formThree(w)
-		wantError(t, "unknown", w.leader().node.Leave(context.Background(), "n9", false), ErrUnknownNode, `"n9"`, `"n1", "n2", "n3"`)
+		wantError(t, "unknown", w.leader().node.Leave(context.Background(), "n9", false), ErrUnknownNode, `"n9"`,
+			`"n1", "n2", "n3"`)
 		w.together(n1, n2, n3)
 	})
 }
@@ -205,7 +207,8 @@ func TestRemoved_NotByLess(t *testing.T) {
 		w.net.Partition([]string{rest[1].host}, []string{leader.host, f.host})
 		leader.node.raft.RemoveServer(raft.ServerID(f.id), 0, 0)
 		at := peer.Target{ID: leader.id, Addr: leader.addr()}
-		if b, err := f.node.port.Call(context.Background(), at, "/cluster/member", nil); err == nil && strings.Contains(string(b), `"leading":true`) {
+		if b, err := f.node.port.Call(context.Background(), at, "/cluster/member", nil); err == nil &&
+			strings.Contains(string(b), `"leading":true`) {
 			t.Errorf("the leader knows already: %s", b)
 		}
 		wait(10 * time.Second)

@@ -62,7 +62,8 @@ func TestSim_FormatLevel(t *testing.T) {
 		c.wait(2 * watchTick)
 		for _, r := range c.all() {
 			if got := r.disk.file(disk.VersionFile); got != strconv.Itoa(disk.NewestVersion) {
-				t.Errorf("the data directory of %s has format %q, so that an older build takes it for its own", r.id, got)
+				t.Errorf("the data directory of %s has format %q, so that an older build takes it for its own",
+					r.id, got)
 			}
 		}
 
@@ -73,7 +74,8 @@ func TestSim_FormatLevel(t *testing.T) {
 			})
 		})
 		_, err := c.mustLead().Join(t.Context(), JoinRequest{NodeID: "older", PeerAddr: "older:9400"})
-		if !errors.Is(err, ErrConflict) || !strings.Contains(err.Error(), "start it with the release that this cluster runs") {
+		if !errors.Is(err, ErrConflict) ||
+			!strings.Contains(err.Error(), "start it with the release that this cluster runs") {
 			t.Errorf("an older build that wants to join: %v", err)
 		}
 		older.Close()

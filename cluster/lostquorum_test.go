@@ -133,7 +133,8 @@ func TestRecovery_Refusals(t *testing.T) {
 	v.want("n1", lines...)
 
 	v.dirs["n9"] = t.TempDir()
-	if err := os.WriteFile(filepath.Join(v.dirs["n9"], disk.VersionFile), []byte(strconv.Itoa(disk.Version)+"\n"), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(v.dirs["n9"], disk.VersionFile), []byte(strconv.Itoa(disk.Version)+"\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	putPeers(t, v.dirs["n9"], `[{"id": "n9", "address": "n9:9400"}]`)

@@ -291,7 +291,8 @@ func newMemory(t testing.TB, n int) *memory {
 	m := &memory{t: t, net: memnet.New(1)}
 	for i := 1; i <= n; i++ {
 		m.conf.Servers = append(m.conf.Servers, raft.Server{
-			Suffrage: raft.Voter, ID: raft.ServerID(fmt.Sprintf("n%d", i)), Address: raft.ServerAddress(fmt.Sprintf("peer%d:9400", i)),
+			Suffrage: raft.Voter, ID: raft.ServerID(fmt.Sprintf("n%d", i)),
+			Address: raft.ServerAddress(fmt.Sprintf("peer%d:9400", i)),
 		})
 	}
 	return m
@@ -327,7 +328,8 @@ func (m *memory) parts(i int) parts {
 	m.t.Helper()
 	s := m.conf.Servers[i-1]
 	log := testLogger(m.t)
-	port, err := peer.Listen(context.Background(), peer.Config{Network: m.net.Host(host(string(s.ID))), Listen: string(s.Address), Log: log})
+	port, err := peer.Listen(context.Background(),
+		peer.Config{Network: m.net.Host(host(string(s.ID))), Listen: string(s.Address), Log: log})
 	if err != nil {
 		m.t.Fatal(err)
 	}

@@ -310,11 +310,13 @@ func TestJoin_Refusals(t *testing.T) {
 		wantError(t, "no id", join("-", free.addr()), ErrConflict, `"-"`)
 		wantError(t, "another id than it says", join("f9", free.addr()), ErrUnreachable, `"f1"`, `"f9"`)
 		wantError(t, "of another cluster", join("o1", other.addr()), ErrConflict, other.node.Identity().ClusterID)
-		wantError(t, "address of a member", join("f1", without([]*virtualReplica{n1, n2, n3}, w.leader(n1, n2, n3))[0].addr()), ErrUnreachable, "not \"f1\"")
+		wantError(t, "address of a member", join("f1",
+			without([]*virtualReplica{n1, n2, n3}, w.leader(n1, n2, n3))[0].addr()), ErrUnreachable, "not \"f1\"")
 		wantError(t, "started to form another", join("f2", busy.addr()), ErrConflict, "--join")
 		for _, h := range []*virtualReplica{n1, n2, n3} {
 			if h.node == leader {
-				wantError(t, "leader at another address", join(h.id, free.addr()), ErrConflict, h.addr(), "--peer-advertise")
+				wantError(t, "leader at another address", join(h.id, free.addr()), ErrConflict, h.addr(),
+					"--peer-advertise")
 				wantError(t, "address of the leader", join("f1", h.addr()), ErrUnreachable, h.id)
 			}
 		}
@@ -398,7 +400,8 @@ func TestJoin_VoterLostItsDisk(t *testing.T) {
 		lost.start()
 		wait(8 * time.Second)
 		if id := lost.node.Identity().ClusterID; id != "" || lost.node.raft.LastIndex() > 0 {
-			t.Errorf("the empty one is in cluster %q with index %d, and its old vote still counts", id, lost.node.raft.LastIndex())
+			t.Errorf("the empty one is in cluster %q with index %d, and its old vote still counts", id,
+				lost.node.raft.LastIndex())
 		}
 		other.start()
 		await(t, "a member without a vote", isTrue("n is none", func() bool {

@@ -57,7 +57,8 @@ func TestNode_ReadySoon(t *testing.T) {
 		n := mustOpen(t, o)
 		opened := time.Since(begin)
 		await(t, "ready", n.Ready)
-		t.Logf("%s: open after %v, ready after %v", what, opened.Round(time.Millisecond), time.Since(begin).Round(time.Millisecond))
+		t.Logf("%s: open after %v, ready after %v", what, opened.Round(time.Millisecond),
+			time.Since(begin).Round(time.Millisecond))
 		mustClose(t, n)
 		o.FSM = &ledger{}
 	}
@@ -184,7 +185,8 @@ func TestNode_RealStateMachine(t *testing.T) {
 		t.Errorf("result %+v, want one record", a.Result)
 	}
 	// A name beyond what the format allows would stop every replica for good.
-	long := registry.EventCreate{ID: "e", Kind: registry.CommandClear, Source: registry.Target{Instance: "vllm-0", Location: strings.Repeat("x", fsm.MaxName+1)}}
+	long := registry.EventCreate{ID: "e", Kind: registry.CommandClear,
+		Source: registry.Target{Instance: "vllm-0", Location: strings.Repeat("x", fsm.MaxName+1)}}
 	if _, err := n.Propose(ctxFor(t, patience), fsm.EncodeCreateEvent(long)); !errors.Is(err, ErrInvalid) {
 		t.Errorf("an event with a location of %d bytes: %v, want ErrInvalid", fsm.MaxName+1, err)
 	}
@@ -216,10 +218,12 @@ func TestPropose_Errors(t *testing.T) {
 		n := mustStart(t, o, newMemory(t, 1).parts(1))
 		await(t, "ready", n.Ready)
 
-		if _, err := n.Propose(context.Background(), []byte("x:invalid")); !errors.Is(err, ErrInvalid) || !errors.Is(err, errNoEntry) {
+		if _, err := n.Propose(context.Background(), []byte("x:invalid")); !errors.Is(err, ErrInvalid) ||
+			!errors.Is(err, errNoEntry) {
 			t.Errorf("an entry that cannot be applied: %v, want ErrInvalid with the reason", err)
 		}
-		if _, err := n.Propose(context.Background(), make([]byte, 2001)); !errors.Is(err, ErrTooLarge) || !strings.Contains(err.Error(), "2001") {
+		if _, err := n.Propose(context.Background(), make([]byte, 2001)); !errors.Is(err, ErrTooLarge) ||
+			!strings.Contains(err.Error(), "2001") {
 			t.Errorf("too large: %v", err)
 		}
 		a, err := n.Propose(context.Background(), []byte("x:refuse"))
@@ -239,7 +243,8 @@ func TestPropose_Errors(t *testing.T) {
 		state.mu.Unlock()
 		short, cancel := context.WithTimeout(context.Background(), 30*time.Millisecond)
 		defer cancel()
-		if _, err := n.Propose(short, []byte("x:slow")); !errors.Is(err, ErrUnknownOutcome) || !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := n.Propose(short, []byte("x:slow")); !errors.Is(err, ErrUnknownOutcome) ||
+			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("timed out in between: %v, want unknown and deadline", err)
 		}
 		close(gate)
@@ -359,18 +364,21 @@ func TestNode_StatusOfOne(t *testing.T) {
 	a := mustPropose(t, n, "x:1")
 	await(t, "announced", isTrue("not yet", func() bool { return n.Counters().InFlight == 0 }))
 	s := n.Status()
-	if s.NodeID != n.NodeID() || s.Role != "leader" || s.Term == 0 || s.CommitIndex < a.Index || s.AppliedIndex < a.Index || s.LogBytes <= 0 || len(s.Nodes) != 1 {
+	if s.NodeID != n.NodeID() || s.Role != "leader" || s.Term == 0 || s.CommitIndex < a.Index ||
+		s.AppliedIndex < a.Index || s.LogBytes <= 0 || len(s.Nodes) != 1 {
 		t.Fatalf("status %+v", s)
 	}
 	self := s.Nodes[0]
-	if !self.Voter || self.Role != "leader" || self.Reachable == nil || !*self.Reachable || *self.AppliedIndex < a.Index || self.PeerAddr != n.PeerAddr() {
+	if !self.Voter || self.Role != "leader" || self.Reachable == nil || !*self.Reachable ||
+		*self.AppliedIndex < a.Index || self.PeerAddr != n.PeerAddr() {
 		t.Errorf("node %+v", self)
 	}
 	if !n.IsLeader() || n.Term() != s.Term {
 		t.Errorf("leader %v, term %d, want true, %d", n.IsLeader(), n.Term(), s.Term)
 	}
 	c := n.Counters()
-	if c.Applied == 0 || c.StoreCalls == 0 || c.StoreTime == 0 || c.LogBytesSinceSnapshot == 0 || c.InFlight != 0 || c.CommitSeconds.Count != c.Applied || c.CommitSeconds.Sum <= 0 {
+	if c.Applied == 0 || c.StoreCalls == 0 || c.StoreTime == 0 || c.LogBytesSinceSnapshot == 0 || c.InFlight != 0 ||
+		c.CommitSeconds.Count != c.Applied || c.CommitSeconds.Sum <= 0 {
 		t.Errorf("counters %+v", c)
 	}
 	if err := n.Transfer(context.Background(), n.NodeID()); err != nil {

@@ -34,7 +34,8 @@ func TestOptions_Defaults(t *testing.T) {
 // All faults come at once, each with its value.
 func TestOptions_AllFaultsAtOnce(t *testing.T) {
 	o := Options{
-		NodeID: "not an id", LogStore: "paper", TimingFactor: 0.1, SnapshotThreshold: 2, TrailingLogs: 1, SnapshotBytes: 7,
+		NodeID: "not an id", LogStore: "paper", TimingFactor: 0.1, SnapshotThreshold: 2, TrailingLogs: 1,
+		SnapshotBytes:    7,
 		SnapshotInterval: time.Nanosecond, MaxEntry: 3, MaxInFlight: -1, MinFreeBytes: -5, StoreTimeout: -1,
 		PeerAddr: "nowhere", PeerAdvertise: "0.0.0.0:0", LeaderTasks: []LeaderTask{{Name: "nothing"}},
 	}
@@ -43,7 +44,8 @@ func TestOptions_AllFaultsAtOnce(t *testing.T) {
 		t.Fatal("opened")
 	}
 	for _, want := range []string{
-		"no state machine", `"not an id"`, `"paper"`, "0.1", "threshold 2", "trailing logs 1", "bytes 7", "interval 1ns",
+		"no state machine", `"not an id"`, `"paper"`, "0.1", "threshold 2", "trailing logs 1", "bytes 7",
+		"interval 1ns",
 		"entry 3", "flight -1", "space -5", "timeout -1ns", `"nowhere"`, `"0.0.0.0:0"`, `"nothing"`,
 	} {
 		if !strings.Contains(err.Error(), want) {
@@ -92,7 +94,9 @@ func TestOptions_FirstStartOnly(t *testing.T) {
 	} {
 		o := testOptions(t, t.TempDir())
 		o.Join, o.BootstrapExpect, o.NoVote = urls[:c.join], c.expect, c.noVote
-		o.Discover = func(context.Context, string) (Identity, error) { return Identity{}, errors.New("nobody is there") }
+		o.Discover = func(context.Context, string) (Identity, error) {
+			return Identity{}, errors.New("nobody is there")
+		}
 		wantError(t, "empty", openError(t, o), ErrOptions, c.want)
 		o.DataDir = member
 		n := mustOpen(t, o)

@@ -97,7 +97,8 @@ func TestPeerTLS_Cluster(t *testing.T) {
 	}
 	// Without a certificate nothing is heard of, or told to, the cluster.
 	plain := barePort(t, "n9", "real", peer.TCP{}, "127.0.0.1:0")
-	if _, err := plain.Call(ctxFor(t, patience), peer.Target{Addr: leader.PeerAddr()}, "/", nil); !errors.Is(err, ErrUnreachable) {
+	if _, err := plain.Call(ctxFor(t, patience), peer.Target{Addr: leader.PeerAddr()}, "/",
+		nil); !errors.Is(err, ErrUnreachable) {
 		t.Errorf("a connection without TLS was let in: %v", err)
 	}
 	if leader.Counters().PeerConnectionsRefused == 0 {
@@ -131,11 +132,14 @@ func TestPeerTLS_Files(t *testing.T) {
 		{"no certificate in it", PeerTLS{Cert: empty, Key: good.Key, CA: good.CA}, "certificate"},
 		{"another key", PeerTLS{Cert: good.Cert, Key: leaf(ca).Key, CA: good.CA}, "does not match"},
 		{"another CA", PeerTLS{Cert: good.Cert, Key: good.Key, CA: leaf(other).CA}, "refused by the other replicas"},
-		{"for clients only", leaf(ca, func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth} }), "serverAuth and clientAuth"},
+		{"for clients only", leaf(ca, func(c *x509.Certificate) {
+			c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+		}), "serverAuth and clientAuth"},
 	} {
 		o := testOptions(t, t.TempDir())
 		o.PeerTLS = c.files
-		if _, err := Open(context.Background(), o); !errors.Is(err, ErrOptions) || !strings.Contains(err.Error(), c.words) {
+		_, err := Open(context.Background(), o)
+		if !errors.Is(err, ErrOptions) || !strings.Contains(err.Error(), c.words) {
 			t.Errorf("%s: %v, want ErrOptions and %q", c.name, err, c.words)
 		}
 	}
@@ -165,7 +169,8 @@ func TestPeerTLS_Dates(t *testing.T) {
 			go func() { started <- n.Start(t.Context(), o) }()
 			if name != "soon" { // on a busy machine, the clock is right before anybody looks
 				await(t, "waits", func() error {
-					if err := n.Ready(); !errors.Is(err, ErrStarting) || !strings.Contains(err.Error(), "outside its dates") {
+					err := n.Ready()
+					if !errors.Is(err, ErrStarting) || !strings.Contains(err.Error(), "outside its dates") {
 						return fmt.Errorf("%w", err)
 					}
 					return nil
@@ -187,7 +192,9 @@ func TestPeerTLS_Dates(t *testing.T) {
 			}
 			await(t, "ready", n.Ready)
 			mustClose(t, n)
-			if said := log.String(); name != "soon" && (!strings.Contains(said, "this replica waits") || !strings.Contains(said, o.PeerTLS.Cert)) {
+			said := log.String()
+			if name != "soon" &&
+				(!strings.Contains(said, "this replica waits") || !strings.Contains(said, o.PeerTLS.Cert)) {
 				t.Errorf("the log does not say why it waited:\n%s", said)
 			}
 		})

@@ -17,7 +17,8 @@ import (
 // can and says what is acknowledged, until it is killed.
 func childMain(dir string) int {
 	n, err := Open(context.Background(), Options{
-		DataDir: dir, BootstrapExpect: 1, LogStore: os.Getenv("CLUSTER_CHILD_STORE"), PeerAddr: "127.0.0.1:0", FSM: &ledger{}, MinFreeBytes: -1,
+		DataDir: dir, BootstrapExpect: 1, LogStore: os.Getenv("CLUSTER_CHILD_STORE"), PeerAddr: "127.0.0.1:0",
+		FSM: &ledger{}, MinFreeBytes: -1,
 		SnapshotThreshold: 64, TrailingLogs: 128, SnapshotInterval: 20 * time.Millisecond, // snapshots happen meanwhile
 	})
 	if err != nil {
@@ -102,7 +103,8 @@ func TestProcess_KilledUnderLoad(t *testing.T) {
 			if missing > 0 {
 				t.Errorf("%d of %d acknowledged entries are gone", missing, len(acked))
 			}
-			t.Logf("%d acknowledged, %d in the state, snapshot at %d", len(acked), len(have), n.Status().LastSnapshotIndex)
+			t.Logf("%d acknowledged, %d in the state, snapshot at %d", len(acked), len(have),
+				n.Status().LastSnapshotIndex)
 			mustClose(t, n)
 		})
 	}
@@ -116,7 +118,8 @@ func TestProcess_DirectoryInUse(t *testing.T) {
 		t.Fatalf("child says nothing: %v", out.Err())
 	}
 	_, err := Open(context.Background(), testOptions(t, dir))
-	if want := fmt.Sprintf("process %d", cmd.Process.Pid); !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), want) {
+	want := fmt.Sprintf("process %d", cmd.Process.Pid)
+	if !errors.Is(err, ErrDataDir) || !strings.Contains(err.Error(), want) {
 		t.Errorf("got %v, want ErrDataDir naming %s", err, want)
 	}
 }

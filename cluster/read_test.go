@@ -90,7 +90,8 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 			t.Error("still running with nobody waiting")
 		}
 		// And again from rest.
-		if _, err := n.shareRound(t.Context(), &s, func(context.Context) (uint64, error) { return 0, errDisk }); !errors.Is(err, errDisk) {
+		if _, err := n.shareRound(t.Context(), &s,
+			func(context.Context) (uint64, error) { return 0, errDisk }); !errors.Is(err, errDisk) {
 			t.Errorf("error %v", err)
 		}
 		synctest.Wait()
@@ -102,12 +103,14 @@ func TestRead_MinIndex(t *testing.T) {
 		c := startCluster(t, 1, nil)
 		n := c.mustLead()
 		a := mustPropose(t, n, "x:1")
-		if f, err := n.Read(context.Background(), Read{MinIndex: a.Index}); err != nil || f.Index < a.Index || f.Staleness != 0 {
+		if f, err := n.Read(context.Background(), Read{MinIndex: a.Index}); err != nil || f.Index < a.Index ||
+			f.Staleness != 0 {
 			t.Errorf("own write: %+v, %v", f, err)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		if _, err := n.Read(ctx, Read{MinIndex: a.Index + 1}); !errors.Is(err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := n.Read(ctx, Read{MinIndex: a.Index + 1}); !errors.Is(err, ErrStale) ||
+			!errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("index of the future: %v", err)
 		}
 		done := make(chan error, 1)

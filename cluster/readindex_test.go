@@ -24,7 +24,8 @@ func TestRead_FollowersShareRounds(t *testing.T) {
 			wg.Add(1)
 			go func() {
 				defer wg.Done()
-				if f, err := follower.Read(context.Background(), Read{Consistency: Linearizable}); err != nil || f.Staleness != 0 {
+				f, err := follower.Read(context.Background(), Read{Consistency: Linearizable})
+				if err != nil || f.Staleness != 0 {
 					t.Errorf("%+v, %v", f, err)
 				}
 			}()
@@ -48,7 +49,8 @@ func TestRead_FollowerWhoseLeaderGoes(t *testing.T) {
 		await(t, "ready", follower.Ready)
 		c.isolate(leader.NodeID())
 		begin := time.Now()
-		if _, err := follower.Read(context.Background(), Read{Consistency: Linearizable}); err != nil || time.Since(begin) > 3*time.Second {
+		if _, err := follower.Read(context.Background(), Read{Consistency: Linearizable}); err != nil ||
+			time.Since(begin) > 3*time.Second {
 			t.Errorf("the leader is cut off: %v after %v, want the next one to answer", err, time.Since(begin))
 		}
 		// The one that is cut off knows nothing and does not say otherwise.
@@ -60,12 +62,14 @@ func TestRead_FollowerWhoseLeaderGoes(t *testing.T) {
 		}
 		short, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		if _, err := leader.Read(short, Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond}); !errors.Is(err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
+		if _, err := leader.Read(short, Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond}); !errors.Is(
+			err, ErrStale) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("bounded, at the one that is cut off: %v", err)
 		}
 		c.heal()
 		c.settle()
-		if _, err := leader.Read(context.Background(), Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond}); err != nil {
+		_, err := leader.Read(context.Background(), Read{Consistency: Bounded, MaxStaleness: 500 * time.Millisecond})
+		if err != nil {
 			t.Errorf("bounded, after it is back: %v", err)
 		}
 	})
@@ -81,7 +85,8 @@ func TestServeReport(t *testing.T) {
 			if from == l {
 				from = c.followers()[0]
 			}
-			_, err := from.port.Call(context.Background(), peer.Target{ID: l.NodeID(), Addr: l.PeerAddr()}, pathReport, []byte(`{"applied":7}`))
+			_, err := from.port.Call(context.Background(), peer.Target{ID: l.NodeID(), Addr: l.PeerAddr()}, pathReport,
+				[]byte(`{"applied":7}`))
 			return err
 		}
 		c.wait(time.Second)
@@ -89,7 +94,8 @@ func TestServeReport(t *testing.T) {
 			t.Errorf("the leader: %v", err)
 		}
 		var e *PeerError
-		if err := ask(follower); !errors.Is(err, ErrNotLeader) || !errors.As(err, &e) || e.Status != http.StatusMisdirectedRequest {
+		err := ask(follower)
+		if !errors.Is(err, ErrNotLeader) || !errors.As(err, &e) || e.Status != http.StatusMisdirectedRequest {
 			t.Errorf("a follower: %v", err)
 		}
 	})
@@ -112,8 +118,11 @@ func (s slowToTell) WaitApplied(ctx context.Context, index uint64) error {
 func TestRead_BoundHoldsAfterTheWaitForAnIndex(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		const bound, late = 600 * time.Millisecond, 5 * time.Second
-		c := startSim(t, simOptions{seed: 1, delay: time.Millisecond, tune: func(o *Options) { o.FSM = slowToTell{o.FSM, late} }})
-		await(t, "a leader that has begun", isTrue("its term has not begun", func() bool { return c.leader() != nil && c.leader().Ready() == nil }))
+		c := startSim(t,
+			simOptions{seed: 1, delay: time.Millisecond, tune: func(o *Options) { o.FSM = slowToTell{o.FSM, late} }})
+		await(t, "a leader that has begun", isTrue("its term has not begun", func() bool {
+			return c.leader() != nil && c.leader().Ready() == nil
+		}))
 		follower := c.followers()[0]
 		await(t, "a fresh follower", follower.Ready)
 		index := follower.machine.Applied() + 1

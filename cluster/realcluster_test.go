@@ -46,7 +46,8 @@ func openCluster(t testing.TB, size int, tune func(i int, o *Options)) *realClus
 		if err != nil {
 			t.Fatal(err)
 		}
-		conf.Servers = append(conf.Servers, raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(p.nodeID), Address: p.transport.LocalAddr()})
+		conf.Servers = append(conf.Servers,
+			raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(p.nodeID), Address: p.transport.LocalAddr()})
 		all, opts, c.states = append(all, p), append(opts, o), append(c.states, state)
 	}
 	for i, p := range all {
@@ -57,8 +58,11 @@ func openCluster(t testing.TB, size int, tune func(i int, o *Options)) *realClus
 	}
 	// The first election comes at once, as after a transfer of leadership.
 	from, to := c.nodes[0], all[1]
-	now := raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(from.id), Addr: []byte(from.PeerAddr())}}
-	if err := all[0].transport.TimeoutNow(raft.ServerID(to.nodeID), to.transport.LocalAddr(), &now, &raft.TimeoutNowResponse{}); err != nil {
+	now := raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax,
+		ID: []byte(from.id), Addr: []byte(from.PeerAddr())}}
+	err := all[0].transport.TimeoutNow(raft.ServerID(to.nodeID), to.transport.LocalAddr(), &now,
+		&raft.TimeoutNowResponse{})
+	if err != nil {
 		t.Log("the first election comes by itself: ", err)
 	}
 	return c
@@ -98,6 +102,7 @@ func (c *realCluster) state(n *Node) *fsm.FSM { return c.states[slices.Index(c.n
 // batch makes a worker batch that registers worker i of an instance.
 func batch(session byte, number uint64, worker int) []byte {
 	b := fsm.NewBatch(registry.SessionID{session})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "vllm-0", Worker: int64(worker)}, IP: "10.0.0.1", Port: 9000, At: now()})
+	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "vllm-0", Worker: int64(worker)},
+		IP: "10.0.0.1", Port: 9000, At: now()})
 	return b.Encode(number, now())
 }

@@ -42,12 +42,15 @@ func TestStatus_HowFarAllAre(t *testing.T) {
 				if l == gone || node.NodeID != gone.NodeID() {
 					continue
 				}
-				if node.Reachable == nil || *node.Reachable || node.AppliedIndex == nil || *node.AppliedIndex != at || *node.LastContactMS < 9000 || *node.LastContactMS > 11500 {
-					t.Errorf("%s of %s, cut off for 10 s at index %d: %s", l.NodeID(), node.NodeID, at, describeStatus(node))
+				if node.Reachable == nil || *node.Reachable || node.AppliedIndex == nil || *node.AppliedIndex != at ||
+					*node.LastContactMS < 9000 || *node.LastContactMS > 11500 {
+					t.Errorf("%s of %s, cut off for 10 s at index %d: %s", l.NodeID(), node.NodeID, at,
+						describeStatus(node))
 				}
 			}
 		}
-		for _, node := range gone.Status().Nodes { // nobody tells it anything, and nobody answers when it asks for votes
+		// nobody tells it anything, and nobody answers when it asks for votes
+		for _, node := range gone.Status().Nodes {
 			if node.NodeID != gone.NodeID() && (node.Reachable == nil || *node.Reachable || node.AppliedIndex != nil) {
 				t.Errorf("the one that is cut off says of %s: %s", node.NodeID, describeStatus(node))
 			}
@@ -63,7 +66,8 @@ func TestStatus_HowFarAllAre(t *testing.T) {
 		c.wait(3 * time.Second)
 		for _, l := range c.up() {
 			for _, node := range l.Status().Nodes {
-				if node.Reachable == nil || !*node.Reachable || node.LastContactMS == nil || *node.LastContactMS > 1200 {
+				if node.Reachable == nil || !*node.Reachable || node.LastContactMS == nil ||
+					*node.LastContactMS > 1200 {
 					t.Errorf("after a transfer, %s of %s: %s", l.NodeID(), node.NodeID, describeStatus(node))
 				}
 			}
@@ -89,5 +93,6 @@ func describeStatus(s NodeStatus) string {
 		}
 		return "unknown"
 	}
-	return fmt.Sprintf("reachable %s, last contact %s ms, applied %s", text(s.Reachable), text(s.LastContactMS), text(s.AppliedIndex))
+	return fmt.Sprintf("reachable %s, last contact %s ms, applied %s", text(s.Reachable), text(s.LastContactMS),
+		text(s.AppliedIndex))
 }

@@ -84,7 +84,8 @@ func TestBeginning_BehindASnapshot(t *testing.T) {
 			if err := os.Remove(filepath.Join(o.DataDir, disk.RestoredFile)); err != nil {
 				t.Fatal(err)
 			}
-			if err := openError(t, o); !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), "the vote is of term 0") {
+			err := openError(t, o)
+			if !errors.Is(err, ErrDamaged) || !strings.Contains(err.Error(), "the vote is of term 0") {
 				t.Errorf("without a vote: %v, want ErrDamaged", err)
 			}
 			continue

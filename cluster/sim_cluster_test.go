@@ -95,7 +95,8 @@ func startSim(t testing.TB, o simOptions) *simCluster {
 		r := c.add(fmt.Sprintf("n%d", i+1))
 		r.founding = true
 		r.disk.belongsTo(simClusterID)
-		c.conf.Servers = append(c.conf.Servers, raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(r.id), Address: raft.ServerAddress(r.addr())})
+		c.conf.Servers = append(c.conf.Servers,
+			raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(r.id), Address: raft.ServerAddress(r.addr())})
 	}
 	c.setDelay(o.delay)
 	for _, r := range c.all() {
@@ -235,7 +236,8 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p parts, err error) {
 	if r.founding {
 		p.bootstrap = r.c.conf
 	}
-	if p.port, err = peer.Listen(context.Background(), peer.Config{Network: simNetwork{l}, Listen: r.addr(), Log: log}); err != nil {
+	p.port, err = peer.Listen(context.Background(), peer.Config{Network: simNetwork{l}, Listen: r.addr(), Log: log})
+	if err != nil {
 		return parts{}, err
 	}
 	p.transport = raftnet.New(p.port, log)
@@ -408,7 +410,8 @@ func (c *simCluster) settle() uint64 {
 	defer cancel()
 	for _, l := range c.members() {
 		if err := l.machine.WaitApplied(ctx, a.Index); err != nil {
-			c.t.Fatalf("%s stands at index %d of %d after %v: %v\n%s", l.NodeID(), l.machine.Applied(), a.Index, settleLimit, err, c.state())
+			c.t.Fatalf("%s stands at index %d of %d after %v: %v\n%s", l.NodeID(), l.machine.Applied(), a.Index,
+				settleLimit, err, c.state())
 		}
 	}
 	return a.Index
@@ -418,7 +421,8 @@ func (c *simCluster) settle() uint64 {
 func (c *simCluster) state() string {
 	var s string
 	for _, l := range c.up() {
-		s += fmt.Sprintf("%s: %v term %d, applied %d, last %d, leader %v\n", l.NodeID(), l.Role(), l.Term(), l.machine.Applied(), l.raft.LastIndex(), l.Status().Leader.NodeID)
+		s += fmt.Sprintf("%s: %v term %d, applied %d, last %d, leader %v\n", l.NodeID(), l.Role(), l.Term(),
+			l.machine.Applied(), l.raft.LastIndex(), l.Status().Leader.NodeID)
 	}
 	return s
 }

@@ -51,7 +51,8 @@ func copies(t *testing.T, seed uint64) {
 	for i := range 2 {
 		r := c.add(fmt.Sprintf("r%d", i+1))
 		r.join, r.expect, r.noVote = []string{"n1", "n2", "n3"}, 1, true
-		c.load.readers = append(c.load.readers, &simReader{c: c, home: 3 + i, rand: rand.New(rand.NewPCG(seed, 300+uint64(i)))})
+		c.load.readers = append(c.load.readers,
+			&simReader{c: c, home: 3 + i, rand: rand.New(rand.NewPCG(seed, 300+uint64(i)))})
 		near = append(near, r)
 	}
 	c.away(near, away)
@@ -79,7 +80,8 @@ func copies(t *testing.T, seed uint64) {
 		}
 	}
 	slices.Sort(stale)
-	t.Logf("seed %d: staleness of copies %v away: p50 %v, p99 %v, worst %v", seed, away, stale[len(stale)/2], stale[len(stale)*99/100], stale[len(stale)-1])
+	t.Logf("seed %d: staleness of copies %v away: p50 %v, p99 %v, worst %v", seed, away, stale[len(stale)/2],
+		stale[len(stale)*99/100], stale[len(stale)-1])
 	if worst := stale[len(stale)-1]; worst > 400*time.Millisecond {
 		t.Errorf("a staleness of %v where all is well", worst)
 	}
@@ -129,7 +131,8 @@ func copies(t *testing.T, seed uint64) {
 	for _, r := range near {
 		reader.read(r.now(), Read{}, time.Second)
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		if _, err := r.now().Read(ctx, Read{Consistency: Bounded, MaxStaleness: time.Second}); !errors.Is(err, ErrStale) && !retryable(err) {
+		_, err := r.now().Read(ctx, Read{Consistency: Bounded, MaxStaleness: time.Second})
+		if !errors.Is(err, ErrStale) && !retryable(err) {
 			t.Errorf("%s, which has not heard of a leader for 5 s, confirms one: %v", r.id, err)
 		}
 		cancel()
@@ -224,7 +227,8 @@ func TestForm_CopiesFoundNothing(t *testing.T) {
 			for _, s := range w.leader().node.configuration().Servers {
 				votes[string(s.ID)] = s.Suffrage == raft.Voter
 			}
-			if want := map[string]bool{"a1": false, "a2": false, "n3": true, "n4": true, "n5": true}; fmt.Sprint(votes) != fmt.Sprint(want) {
+			want := map[string]bool{"a1": false, "a2": false, "n3": true, "n4": true, "n5": true}
+			if fmt.Sprint(votes) != fmt.Sprint(want) {
 				return fmt.Errorf("votes %v, want %v", votes, want)
 			}
 			return nil
@@ -239,7 +243,8 @@ func TestOptions_NoVote(t *testing.T) {
 		want string
 	}{
 		{Options{}, "name the replicas of the cluster"},
-		{Options{Join: []string{"http://a", "http://b", "http://c"}, BootstrapExpect: 3}, "replicas that form a cluster must vote"},
+		{Options{Join: []string{"http://a", "http://b", "http://c"}, BootstrapExpect: 3},
+			"replicas that form a cluster must vote"},
 	} {
 		tt.o.FSM, tt.o.Discover, tt.o.NoVote = &ledger{}, discover, true
 		wantError(t, "options", tt.o.withDefaults().Validate(), ErrOptions, tt.want)

@@ -24,7 +24,8 @@ func TestSim_DeposedLeaderDropsItsEntries(t *testing.T) {
 		old := c.mustLead()
 		c.isolate(old.NodeID())
 		b := fsm.NewBatch(registry.SessionID{1})
-		b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "lost"}, IP: "10.0.0.1", Port: 9000, At: now()})
+		b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "lost"}, IP: "10.0.0.1",
+			Port: 9000, At: now()})
 		ctx, cancel := context.WithTimeout(context.Background(), 10*time.Millisecond)
 		defer cancel()
 		if a, err := old.Propose(ctx, b.Encode(1, now())); err == nil {

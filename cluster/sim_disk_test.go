@@ -322,7 +322,8 @@ type simSink struct {
 	done  bool
 }
 
-func (s simSnapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
+func (s simSnapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration,
+	confIndex uint64, _ raft.Transport) (raft.SnapshotSink, error) {
 	return &simSink{store: s, simSnapshot: simSnapshot{meta: raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d-%d", term, index, time.Now().UnixNano()),
 		Index: index, Term: term, Configuration: conf, ConfigurationIndex: confIndex,

@@ -59,7 +59,8 @@ func (l lateLog) Propose(ctx context.Context, entry []byte) (Applied, error) {
 // One seed again: go test -race -run TestSim_Fleet ./cluster -sim.seed 7
 func TestSim_Fleet(t *testing.T) { withSeeds(t, 2, 12, reportAndHeal) }
 
-// withSeeds runs a test with a tenth of -sim.runs seeds. Its short form has as many seeds as given, and two thirds of the cycles.
+// withSeeds runs a test with a tenth of -sim.runs seeds. Its short form has as many seeds as given, and two thirds of
+// the cycles.
 func withSeeds(t *testing.T, short, cycles int, run func(t *testing.T, seed uint64, cycles int)) {
 	runs := max(*simRuns/10, 1)
 	if testing.Short() {
@@ -77,7 +78,9 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 	f := newMPFleet(seed)
 	c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, fleet: f})
 	f.c, c.load.pace = c, 8
-	await(t, "the format level of leases", isTrue("not yet", func() bool { return c.mustLead().Status().FormatLevel >= registry.Level3 }))
+	await(t, "the format level of leases", isTrue("not yet", func() bool {
+		return c.mustLead().Status().FormatLevel >= registry.Level3
+	}))
 	for _, s := range f.servers {
 		s.begin()
 	}
@@ -122,7 +125,8 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 		}
 	}
 	if _, got := c.h.replay(last).Digest(); got != c.h.digestAfter(last) {
-		t.Errorf("a replica that was there all the time has digest %s after index %d, the others %s", got, last, c.h.digestAfter(last))
+		t.Errorf("a replica that was there all the time has digest %s after index %d, the others %s", got, last,
+			c.h.digestAfter(last))
 	}
 	t.Logf("seed %d: %+v, %d repairs, %+v", seed, f.counts, repairs, c.h.seen())
 	if n := f.counts; n.sure < 15*cycles || n.unsure < cycles/2 || n.equal < 100*cycles || n.restarts < cycles/4 {
@@ -175,10 +179,12 @@ type fleetCounts struct{ sure, unsure, restarts, equal, lost int }
 func newMPFleet(seed uint64) *mpFleet {
 	f := &mpFleet{forgets: seed%4 == 0}
 	for i := range 5 {
-		s := &mpServer{f: f, id: fmt.Sprintf("mp-%d", i), relayed: i < 2, rand: rand.New(rand.NewPCG(seed, 300+uint64(i))), facts: map[mpKey]mpFact{}}
+		s := &mpServer{f: f, id: fmt.Sprintf("mp-%d", i), relayed: i < 2,
+			rand: rand.New(rand.NewPCG(seed, 300+uint64(i))), facts: map[mpKey]mpFact{}}
 		f.servers = append(f.servers, s)
 	}
-	f.operator = &mpOperator{f: f, rand: rand.New(rand.NewPCG(seed, 400)), quotas: map[string]int64{}, late: map[string]map[int64]bool{}, pins: map[int]int64{}, leases: map[int]int64{}}
+	f.operator = &mpOperator{f: f, rand: rand.New(rand.NewPCG(seed, 400)), quotas: map[string]int64{},
+		late: map[string]map[int64]bool{}, pins: map[int]int64{}, leases: map[int]int64{}}
 	return f
 }
 
@@ -214,7 +220,8 @@ func (f *mpFleet) count(change func(*fleetCounts)) {
 
 // submit has an entry applied, however often it takes.
 func (f *mpFleet) submit(r *rand.Rand, entry []byte) any {
-	for began := time.Now(); time.Since(began) < time.Minute; <-time.After(time.Duration(1+r.IntN(50)) * time.Millisecond) {
+	for began := time.Now(); time.Since(began) < time.Minute; <-time.After(
+		time.Duration(1+r.IntN(50)) * time.Millisecond) {
 		l := f.c.all()[r.IntN(3)].now()
 		if l == nil {
 			continue
@@ -248,7 +255,8 @@ func (f *mpFleet) verify(l *simLife) {
 	for _, s := range f.servers {
 		stream := streams[s.id]
 		if !s.left && (stream.Incarnation != s.incarnation || stream.Seq != s.seq) {
-			f.c.h.failf("%s: the stream of %s is %+v, want batch %d of %d", l.NodeID(), s.id, stream, s.seq, s.incarnation)
+			f.c.h.failf("%s: the stream of %s is %+v, want batch %d of %d", l.NodeID(), s.id, stream, s.seq,
+				s.incarnation)
 		}
 		s.verify(l.NodeID(), d, stream.Gap || s.left, lossy)
 	}

@@ -107,7 +107,8 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 		e.data, e.term = log.Data, log.Term
 		h.counts.applied++
 	} else if !bytes.Equal(e.data, log.Data) || e.term != log.Term {
-		h.failf("%s applies at index %d an entry of term %d, another replica one of term %d: the logs diverge", node, log.Index, log.Term, e.term)
+		h.failf("%s applies at index %d an entry of term %d, another replica one of term %d: the logs diverge", node,
+			log.Index, log.Term, e.term)
 	}
 	id, ok := parseBatch(log.Data)
 	if !ok {
@@ -121,7 +122,8 @@ func (h *history) applied(node string, log *raft.Log, result any) {
 	where, known := h.batches[id]
 	switch {
 	case res.Duplicate && (!known || where >= log.Index):
-		h.failf("%s takes batch %d at index %d for a duplicate of one that nobody has applied", node, id.number, log.Index)
+		h.failf("%s takes batch %d at index %d for a duplicate of one that nobody has applied", node,
+			id.number, log.Index)
 	case res.Duplicate:
 		h.counts.duplicates++
 	case known && where != log.Index:
@@ -266,7 +268,8 @@ type recorder struct {
 
 // newSimState returns a state machine with the planes that a replica has.
 func newSimState(d *directory.Directory) *fsm.FSM {
-	f := fsm.New(fsm.Options{Registry: registry.Options{Shards: 4}, Planes: []fsm.Plane{coordinator.Plane{Directory: d}}})
+	f := fsm.New(fsm.Options{Registry: registry.Options{Shards: 4},
+		Planes: []fsm.Plane{coordinator.Plane{Directory: d}}})
 	d.Level = func() int { return f.Registry().Level() }
 	return f
 }

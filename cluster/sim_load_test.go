@@ -92,8 +92,9 @@ const simKeys = 48
 func newSimWriter(c *simCluster, i int, seed uint64) *simWriter {
 	w := &simWriter{
 		c: c, home: i, rand: rand.New(rand.NewPCG(seed, 100+uint64(i))),
-		stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", i), Worker: 0}, Location: "LocalCPUBackend"},
-		keys:   map[registry.Key]bool{},
+		stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", i), Worker: 0},
+			Location: "LocalCPUBackend"},
+		keys: map[registry.Key]bool{},
 	}
 	w.session[0], w.session[15] = byte(i+1), 0xee
 	return w
@@ -141,7 +142,8 @@ func (w *simWriter) write() (a Applied) {
 		w.c.h.failf("%s answers batch %d of writer %d with %v", node, number, w.home, a.Result)
 	} else if !res.Duplicate {
 		if ops := res.Records[record].Ops; ops != (registry.OpsResult{}) {
-			w.c.h.failf("%s answers batch %d of writer %d with %+v: batches before it are missing, or there twice", node, number, w.home, ops)
+			w.c.h.failf("%s answers batch %d of writer %d with %+v: batches before it are missing, or there twice",
+				node, number, w.home, ops)
 		}
 	}
 	w.mu.Lock()
@@ -180,7 +182,9 @@ func (w *simWriter) repeat(entry func() []byte) (a Applied, node string) {
 // retryable reports whether a submission may be made again, with the same session
 // and number.
 func retryable(err error) bool {
-	for _, e := range []error{ErrNotLeader, ErrNoLeader, ErrUnknownOutcome, ErrStopped, ErrBusy, context.DeadlineExceeded} {
+	for _, e := range []error{
+		ErrNotLeader, ErrNoLeader, ErrUnknownOutcome, ErrStopped, ErrBusy, context.DeadlineExceeded,
+	} {
 		if errors.Is(err, e) {
 			return true
 		}
@@ -216,12 +220,14 @@ func (s *simLoad) verify(l *simLife) {
 		}
 		loc, ok := location(reg, w.stream)
 		if !ok || loc.NextSeq != w.next || loc.Keys != int64(len(w.keys)) || loc.Gaps != 0 || loc.Lossy {
-			s.c.h.failf("%s says of writer %d: %+v; acknowledged are %d keys and operations up to %d", l.NodeID(), w.home, loc, len(w.keys), w.next-1)
+			s.c.h.failf("%s says of writer %d: %+v; acknowledged are %d keys and operations up to %d", l.NodeID(),
+				w.home, loc, len(w.keys), w.next-1)
 		}
 		for k := range registry.Key(simKeys) {
 			k += registry.Key(w.home * 1000)
 			if held := slices.Contains(reg.Holders(k), w.stream); held != w.keys[k] {
-				s.c.h.failf("%s: key %d of writer %d is held: %v, acknowledged: %v", l.NodeID(), k, w.home, held, w.keys[k])
+				s.c.h.failf("%s: key %d of writer %d is held: %v, acknowledged: %v", l.NodeID(), k, w.home,
+					held, w.keys[k])
 			}
 		}
 	}
@@ -247,9 +253,12 @@ func (s *simLoad) events(ctx context.Context, l *simLife, term uint64) error {
 			state registry.EventState
 			entry []byte
 		}{
-			{registry.EventPending, fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear, Source: registry.Target{Instance: worker.Instance}, Term: term, At: now()})},
-			{registry.EventRunning, fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term, Workers: []registry.WorkerRef{worker}, At: now()})},
-			{registry.EventDone, fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone, At: now()})},
+			{registry.EventPending, fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear,
+				Source: registry.Target{Instance: worker.Instance}, Term: term, At: now()})},
+			{registry.EventRunning, fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term,
+				Workers: []registry.WorkerRef{worker}, At: now()})},
+			{registry.EventDone,
+				fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone, At: now()})},
 		}
 		for _, step := range steps {
 			select {
@@ -333,7 +342,8 @@ func (r *simReader) run(stopping <-chan struct{}) {
 		}
 		r.read(l, Read{}, time.Second)
 		if r.rand.IntN(3) == 0 {
-			r.read(l, Read{Consistency: Bounded, MaxStaleness: time.Duration(1+r.rand.IntN(1000)) * time.Millisecond}, 500*time.Millisecond)
+			r.read(l, Read{Consistency: Bounded, MaxStaleness: time.Duration(1+r.rand.IntN(1000)) * time.Millisecond},
+				500*time.Millisecond)
 		}
 		r.readLinearizable(l)
 	}
@@ -357,11 +367,13 @@ func (r *simReader) readLinearizable(l *simLife) {
 	}
 	reg := l.machine.Registry()
 	if f.Index < acked || l.machine.Applied() < f.Index {
-		r.c.h.failf("%s: linearizable read at index %d (applied %d), acknowledged before it began: %d", l.NodeID(), f.Index, l.machine.Applied(), acked)
+		r.c.h.failf("%s: linearizable read at index %d (applied %d), acknowledged before it began: %d", l.NodeID(),
+			f.Index, l.machine.Applied(), acked)
 	}
 	for _, p := range written {
 		if loc, _ := location(reg, p.stream); loc.NextSeq < p.next {
-			r.c.h.failf("%s: linearizable read sees %v at operation %d, acknowledged before it began: %d", l.NodeID(), p.stream, loc.NextSeq, p.next)
+			r.c.h.failf("%s: linearizable read sees %v at operation %d, acknowledged before it began: %d", l.NodeID(),
+				p.stream, loc.NextSeq, p.next)
 		}
 	}
 	r.c.h.count(func(c *historyCounts) { c.reads++ })
@@ -379,15 +391,18 @@ func (r *simReader) read(l *simLife, want Read, limit time.Duration) {
 	}
 	bounded := want.Consistency == Bounded
 	if err != nil {
-		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) && !(bounded && (errors.Is(err, ErrStale) || retryable(err))) {
+		if !errors.Is(err, ErrStopped) && !errors.Is(err, ErrStarting) &&
+			!(bounded && (errors.Is(err, ErrStale) || retryable(err))) {
 			r.c.h.failf("%s: read %+v: %v", l.NodeID(), want, err)
 		}
 		return
 	}
 	if f.Index < before {
-		r.c.h.failf("%s: read %+v answers from index %d, and this replica has answered from index %d before", l.NodeID(), want, f.Index, before)
+		r.c.h.failf("%s: read %+v answers from index %d, and this replica has answered from index %d before",
+			l.NodeID(), want, f.Index, before)
 	}
-	for old := before; old < f.Index && !l.replica.answered.CompareAndSwap(old, f.Index); old = l.replica.answered.Load() {
+	for old := before; old < f.Index &&
+		!l.replica.answered.CompareAndSwap(old, f.Index); old = l.replica.answered.Load() {
 	}
 	r.c.h.count(func(c *historyCounts) {
 		switch {
@@ -408,7 +423,8 @@ func (r *simReader) read(l *simLife, want Read, limit time.Duration) {
 		return
 	}
 	if must := r.c.h.appliedBefore(begin.Add(-f.Staleness)); f.Index < must {
-		r.c.h.failf("%s: read %+v claims a staleness of %v at index %d, but index %d was applied elsewhere before that", l.NodeID(), want, f.Staleness, f.Index, must)
+		r.c.h.failf("%s: read %+v claims a staleness of %v at index %d, but index %d was applied elsewhere before that",
+			l.NodeID(), want, f.Staleness, f.Index, must)
 	}
 	if f.Index > l.machine.Applied() {
 		r.c.h.failf("%s: read %+v names index %d, applied is %d", l.NodeID(), want, f.Index, l.machine.Applied())

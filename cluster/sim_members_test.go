@@ -308,7 +308,8 @@ func (c *simCluster) removeFor(r *simReplica) string {
 			if l == nil {
 				return errors.New("nobody leads")
 			}
-			removed = !slices.ContainsFunc(l.configuration().Servers, func(s raft.Server) bool { return string(s.ID) == r.id })
+			removed = !slices.ContainsFunc(l.configuration().Servers,
+				func(s raft.Server) bool { return string(s.ID) == r.id })
 			return nil
 		})
 	}

@@ -42,17 +42,20 @@ type SimCommander interface {
 // NewSimCommander is in sim_plane_test.go.
 var NewSimCommander func(SimLog, func() *registry.Registry, *directory.Directory, SimMemory) SimCommander
 
-// Prompts are moved, servers drained and warmed, while the cluster is taken apart. No chunk is deleted whose copy is not
-// really somewhere else, and a server that is drained has nothing that is only there.
+// Prompts are moved, servers drained and warmed, while the cluster is taken apart. No chunk is deleted whose copy is
+// not really somewhere else, and a server that is drained has nothing that is only there.
 //
 // One seed again: go test -race -run TestSim_Memory ./cluster -sim.seed 7
 func TestSim_Memory(t *testing.T) { withSeeds(t, 1, 8, moveAndDrain) }
 
 func moveAndDrain(t *testing.T, seed uint64, cycles int) {
-	f := &memoryFleet{mpFleet: newMPFleet(seed), rand: rand.New(rand.NewPCG(seed, 500)), words: map[string]string{}, loads: map[string]memoryLoad{}}
+	f := &memoryFleet{mpFleet: newMPFleet(seed), rand: rand.New(rand.NewPCG(seed, 500)), words: map[string]string{},
+		loads: map[string]memoryLoad{}}
 	c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, fleet: f})
 	f.c = c
-	await(t, "the format level of drains", isTrue("not yet", func() bool { return c.mustLead().Status().FormatLevel >= registry.Level3 }))
+	await(t, "the format level of drains", isTrue("not yet", func() bool {
+		return c.mustLead().Status().FormatLevel >= registry.Level3
+	}))
 	for _, s := range f.servers {
 		m := &memoryServer{mpServer: s, in: f}
 		s.relayed, s.punctual = true, true // nobody trusts a server with the only copy until its clock has caught up
@@ -77,7 +80,8 @@ func moveAndDrain(t *testing.T, seed uint64, cycles int) {
 		f.upgrade()
 		if t.Failed() {
 			f.finish()
-			t.Fatalf("seed %d, cycle %d (%s)\n%s%s", seed, cycle, strings.Join(faults, ", "), c.state(), strings.Join(f.diary, "\n"))
+			t.Fatalf("seed %d, cycle %d (%s)\n%s%s", seed, cycle, strings.Join(faults, ", "), c.state(),
+				strings.Join(f.diary, "\n"))
 		}
 	}
 	f.finish() // the last warm-ups
@@ -87,7 +91,8 @@ func moveAndDrain(t *testing.T, seed uint64, cycles int) {
 	}
 }
 
-// memoryFleet is MP servers that fetch what they load from each other's memory. Prompts are words, their letters chunks.
+// memoryFleet is MP servers that fetch what they load from each other's memory. Prompts are words, their letters
+// chunks.
 type memoryFleet struct {
 	*mpFleet
 	rand *rand.Rand // of the test's own goroutine
@@ -139,7 +144,8 @@ func (m *memoryServer) tell(b directory.Batch) {
 	m.in.mu.Lock()
 	defer m.in.mu.Unlock()
 	m.seq++
-	b.Holder, b.Seq, b.Sent = chunks.Holder{Instance: m.id, Incarnation: m.incarnation, Tier: chunks.L1}, m.seq, m.clock()
+	b.Holder, b.Seq, b.Sent = chunks.Holder{Instance: m.id, Incarnation: m.incarnation, Tier: chunks.L1},
+		m.seq, m.clock()
 	if m.reports = append(m.reports, mpReport{Batch: b}); len(m.reports) == 1 {
 		go m.report()
 	}
@@ -228,7 +234,8 @@ func (f *memoryFleet) act() {
 			return
 		}
 		word, id := all[f.rand.IntN(len(all))], fmt.Sprint("move ", f.rand.Uint64())
-		prompt := chunks.Prompt{Space: chunks.Space{Model: memoryFamily.Model}, World: 1, Width: memoryFamily.Width, Hashes: []byte(strings.Join(hashesOf(word), ""))}
+		prompt := chunks.Prompt{Space: chunks.Space{Model: memoryFamily.Model}, World: 1, Width: memoryFamily.Width,
+			Hashes: []byte(strings.Join(hashesOf(word), ""))}
 		err := l.copies.Move(ctx, id, m.id, to.id, prompt, []rune(word))
 		f.note("%s of %s from %s to %s: %v", id, word, m.id, to.id, err) // it may fail, as it pleases
 	case what == 9 && l != nil && leaving < 2:
@@ -363,7 +370,8 @@ func (f *memoryFleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	case "POST":
 		id := fmt.Sprint(time.Now().UnixNano(), m.id)
 		go m.load(id, string(q.Tokens))
-		status, answer = http.StatusAccepted, fmt.Sprintf(`{"request_id":%q,"chunks":%d,"status":"submitted"}`, id, len(q.Tokens))
+		status, answer = http.StatusAccepted,
+			fmt.Sprintf(`{"request_id":%q,"chunks":%d,"status":"submitted"}`, id, len(q.Tokens))
 	default:
 		f.mu.Lock()
 		l := f.loads[r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]]
@@ -375,7 +383,8 @@ func (f *memoryFleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	if luck == 1 {
 		return nil, errors.New("the answer is lost")
 	}
-	return &http.Response{StatusCode: status, Header: http.Header{}, Body: io.NopCloser(bytes.NewBufferString(answer)), Request: r}, nil
+	return &http.Response{StatusCode: status, Header: http.Header{}, Body: io.NopCloser(bytes.NewBufferString(answer)),
+		Request: r}, nil
 }
 
 // remove deletes what there is a copy of.

@@ -15,7 +15,8 @@ type mpOperator struct {
 	f      *mpFleet
 	rand   *rand.Rand
 	quotas map[string]int64
-	late   map[string]map[int64]bool // quotas that were sent more than once: a copy may be under way for longer than a newer one
+	// quotas that were sent more than once: a copy may be under way for longer than a newer one
+	late   map[string]map[int64]bool
 	pins   map[int]int64
 	leases map[int]int64 // their ends, in Unix seconds, of other keys
 	drains int
@@ -52,7 +53,9 @@ func (o *mpOperator) step() {
 		return
 	}
 	change := o.rand.IntN(3) - 1
-	if err := coordinator.DecodePins(o.f.submit(o.rand, coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change))); err != nil {
+	err := coordinator.DecodePins(o.f.submit(o.rand,
+		coordinator.EncodePins(o.rand.Uint64(), []chunks.Key{o.key(i)}, change)))
+	if err != nil {
 		o.f.c.h.failf("pins: %v", err)
 	}
 	if o.pins[i] = max(0, o.pins[i]+int64(change)); change == 0 {
@@ -63,7 +66,8 @@ func (o *mpOperator) step() {
 func (o *mpOperator) lease(i int) {
 	x := directory.Lease{Until: int64(now()/1e6) + 1 + o.rand.Int64N(20)}
 	keys := []chunks.Key{o.key(mpPins + i)}
-	result, err := coordinator.DecodeLeased(o.f.submit(o.rand, coordinator.EncodeLease(o.rand.Uint64(), keys, x, directory.None)))
+	result, err := coordinator.DecodeLeased(o.f.submit(o.rand,
+		coordinator.EncodeLease(o.rand.Uint64(), keys, x, directory.None)))
 	if err != nil || result.Full {
 		o.f.c.h.failf("lease: %+v, %v", result, err)
 	}
@@ -78,7 +82,8 @@ func (o *mpOperator) drain(s *mpServer) {
 	if o.drains++; was.Event != "" {
 		x = directory.Copying{}
 	}
-	noted, err := coordinator.DecodeCopying(o.f.submit(o.rand, coordinator.EncodeCopying(s.id, known.Lease, was.Event, x)))
+	noted, err := coordinator.DecodeCopying(o.f.submit(o.rand,
+		coordinator.EncodeCopying(s.id, known.Lease, was.Event, x)))
 	if err != nil || noted && !registered {
 		o.f.c.h.failf("drain of %s: noted %v, registered %v, %v", s.id, noted, registered, err)
 	}
@@ -105,7 +110,8 @@ func (o *mpOperator) verify(node string, d *directory.Directory) {
 	}
 	for _, s := range o.f.servers {
 		if known, _ := d.Server(s.id); d.Draining(s.id) != known.Copying().Drain || s.left && d.Draining(s.id) {
-			o.f.c.h.failf("%s: %s is drained: %v, its registration says %+v", node, s.id, d.Draining(s.id), known.Copying())
+			o.f.c.h.failf("%s: %s is drained: %v, its registration says %+v", node, s.id, d.Draining(s.id),
+				known.Copying())
 		}
 	}
 	for i, until := range o.leases {

@@ -50,7 +50,8 @@ func TestSim_Partition(t *testing.T) {
 					t.Errorf("%d acknowledgements in six seconds of a majority", n)
 				}
 				if now := c.mustLead(); !tc.leader && (now != leader || now.Term() != term) {
-					t.Errorf("%s leads term %d, %s led term %d and was not cut off", now.NodeID(), now.Term(), leader.NodeID(), term)
+					t.Errorf("%s leads term %d, %s led term %d and was not cut off", now.NodeID(), now.Term(),
+						leader.NodeID(), term)
 				}
 				c.heal()
 				c.wait(time.Second)
@@ -106,10 +107,15 @@ func TestSim_AsymmetricLinks(t *testing.T) {
 	}{
 		{"a follower is not heard", func(c *simCluster, leader, a, b string) { c.deafen(a, true) }, true, false},
 		{"a follower hears nobody", func(c *simCluster, leader, a, b string) { c.deafen(a, false) }, true, false},
-		{"the leader does not hear a follower", func(c *simCluster, leader, a, b string) { c.net.Cut(a, leader) }, true, false},
-		{"a follower does not hear the leader", func(c *simCluster, leader, a, b string) { c.net.Cut(leader, a) }, true, false},
-		{"followers do not hear each other", func(c *simCluster, leader, a, b string) { c.net.Partition([]string{a}, []string{b}) }, true, false},
-		{"leader and a follower are apart, the other is between", func(c *simCluster, leader, a, b string) { c.net.Partition([]string{leader}, []string{a}) }, true, false},
+		{"the leader does not hear a follower", func(c *simCluster, leader, a, b string) { c.net.Cut(a, leader) },
+			true, false},
+		{"a follower does not hear the leader", func(c *simCluster, leader, a, b string) { c.net.Cut(leader, a) },
+			true, false},
+		{"followers do not hear each other",
+			func(c *simCluster, leader, a, b string) { c.net.Partition([]string{a}, []string{b}) }, true, false},
+		{"leader and a follower are apart, the other is between", func(c *simCluster, leader, a, b string) {
+			c.net.Partition([]string{leader}, []string{a})
+		}, true, false},
 		{"the leader hears nobody", func(c *simCluster, leader, a, b string) { c.deafen(leader, false) }, false, false},
 		{"nobody hears the leader", func(c *simCluster, leader, a, b string) { c.deafen(leader, true) }, false, false},
 		{"each hears one other, in a ring", func(c *simCluster, leader, a, b string) {
@@ -140,7 +146,8 @@ func TestSim_AsymmetricLinks(t *testing.T) {
 				}
 				if tc.stays {
 					if now := c.mustLead(); now != leader || now.Term() != term {
-						t.Errorf("%s leads term %d, it was %s and term %d", now.NodeID(), now.Term(), leader.NodeID(), term)
+						t.Errorf("%s leads term %d, it was %s and term %d", now.NodeID(), now.Term(),
+							leader.NodeID(), term)
 					}
 				}
 				c.heal()
@@ -251,7 +258,9 @@ func TestSim_SnapshotInstall(t *testing.T) {
 			l := r.now()
 			await(t, "snapshot installed", isTrue("not yet", func() bool { return c.h.seen().restores > restores }))
 			await(t, "ready", l.Ready)
-			await(t, "caught up", isTrue("behind", func() bool { return l.machine.Applied()+20 > leader.machine.Applied() }))
+			await(t, "caught up", isTrue("behind", func() bool {
+				return l.machine.Applied()+20 > leader.machine.Applied()
+			}))
 		}
 		c.load.stop()
 		c.settle()

@@ -15,11 +15,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The simulated replicas have the real outbox, the real repairs, and leases that really end. Both import package cluster,
-// whose own tests therefore cannot.
+// The simulated replicas have the real outbox, the real repairs, and leases that really end. Both import package
+// cluster, whose own tests therefore cannot.
 func init() {
 	cluster.NewSimOutbox = func(n *cluster.Node, d *directory.Directory) cluster.SimOutbox {
-		return simOutbox{outbox.New(outbox.Options{Log: n, Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond})}
+		return simOutbox{
+			outbox.New(outbox.Options{Log: n, Directory: d, TokenMemory: 2 << 10, DrainTimeout: time.Millisecond}),
+		}
 	}
 	cluster.NewSimCommander = newSimCommander
 	cluster.NewSimTasks = func(log cluster.SimLog, d *directory.Directory, f cluster.SimFleet) []cluster.LeaderTask {
@@ -32,8 +34,10 @@ func init() {
 // simCommander has the drains, warm-ups and moves of one replica.
 type simCommander struct{ *servers.Commander }
 
-func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory, f cluster.SimMemory) cluster.SimCommander {
-	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f), Texts: func() (servers.Texts, error) { return f, nil }}
+func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory,
+	f cluster.SimMemory) cluster.SimCommander {
+	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f),
+		Texts: func() (servers.Texts, error) { return f, nil }}
 	return simCommander{servers.NewCommander(o)}
 }
 

@@ -40,7 +40,8 @@ func TestSim_RefusedLeaderStays(t *testing.T) {
 		}
 		c.wait(2 * time.Second)
 		if now := c.mustLead(); now != leader || now.raft.CurrentTerm() != term {
-			t.Errorf("%s leads in term %d, %s did in term %d", now.NodeID(), now.raft.CurrentTerm(), leader.NodeID(), term)
+			t.Errorf("%s leads in term %d, %s did in term %d", now.NodeID(), now.raft.CurrentTerm(),
+				leader.NodeID(), term)
 		}
 	})
 }

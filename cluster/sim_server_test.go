@@ -31,7 +31,8 @@ type mpServer struct {
 }
 
 // mpPlaces are where servers keep chunks. Each has chunks of its own in the shared pool.
-var mpPlaces = []chunks.Holder{{Tier: chunks.L1}, {Tier: chunks.L2, Backend: "fs"}, {Tier: chunks.L2, Backend: "s3", Shared: true}}
+var mpPlaces = []chunks.Holder{{Tier: chunks.L1}, {Tier: chunks.L2, Backend: "fs"},
+	{Tier: chunks.L2, Backend: "s3", Shared: true}}
 
 type mpKey struct{ place, chunk int }
 
@@ -52,7 +53,8 @@ func (s *mpServer) hash(chunk int) []byte {
 }
 
 func (s *mpServer) key(chunk, place int) chunks.Key {
-	return chunks.Key{Hash: s.hash(chunk), Model: mpFamily.Model, Salt: mpFamily.Salt, Rank: chunks.JoinRank(mpFamily.Ranks, place)}
+	return chunks.Key{Hash: s.hash(chunk), Model: mpFamily.Model, Salt: mpFamily.Salt,
+		Rank: chunks.JoinRank(mpFamily.Ranks, place)}
 }
 
 // set notes a fact.
@@ -186,7 +188,8 @@ func (s *mpServer) batch() mpReport {
 	if first { // a process begins with where it keeps chunks
 		place = int(s.seq) - 1
 	}
-	r := mpReport{Batch: directory.Batch{Holder: mpPlaces[place], Seq: s.seq, Type: directory.Store, Sent: s.clock(), Families: []chunks.Family{mpFamily}}}
+	r := mpReport{Batch: directory.Batch{Holder: mpPlaces[place], Seq: s.seq, Type: directory.Store, Sent: s.clock(),
+		Families: []chunks.Family{mpFamily}}}
 	r.Instance, r.Incarnation = s.id, s.incarnation
 	switch what := s.rand.IntN(10); {
 	case what == 0 || first:
@@ -212,7 +215,8 @@ func (s *mpServer) batch() mpReport {
 		r.keys = append(r.keys, k)
 		s.set(k, mpFact{r.size, s.incarnation, false})
 		if r.Type == directory.Store {
-			r.Contents = append(r.Contents, directory.Content{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
+			r.Contents = append(r.Contents,
+				directory.Content{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
 		}
 	}
 	r.Runs = []chunks.Run{run}
@@ -265,7 +269,8 @@ func (s *mpServer) send(r mpReport) bool {
 	case !s.relayed && (v == directory.Late || v == directory.Stale && r.Incarnation != s.incarnation):
 		return false
 	case v != directory.Applied && v != directory.Duplicate:
-		s.f.c.h.failf("%s: batch %d of process %d of %s has verdict %d; process %d lives, the state has %+v", l.NodeID(), r.Seq, r.Incarnation, s.id, v, s.incarnation, l.machine.directory.Streams())
+		s.f.c.h.failf("%s: batch %d of process %d of %s has verdict %d; process %d lives, the state has %+v",
+			l.NodeID(), r.Seq, r.Incarnation, s.id, v, s.incarnation, l.machine.directory.Streams())
 	}
 	return true
 }
@@ -303,7 +308,8 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy m
 			size := int64(0)
 			if d.Chunks().Find(s.key(k.chunk, place), &entry) {
 				for _, p := range entry.Placements {
-					if h := mpPlaces[k.place]; (p.Instance == s.id || h.Shared) && p.Tier == h.Tier && p.Backend == h.Backend {
+					h := mpPlaces[k.place]
+					if (p.Instance == s.id || h.Shared) && p.Tier == h.Tier && p.Backend == h.Backend {
 						size = p.Size
 					}
 				}
@@ -313,7 +319,8 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy m
 			case size == fact.size:
 				s.f.count(func(c *fleetCounts) { c.equal++ })
 			case sure, !said && (size == 0 || fact.size == 0): // a comparison does not correct sizes
-				s.f.c.h.failf("%s: chunk %d of %s at %v has %d bytes, not %d (%+v, process %d, loss known: %v)", node, k.chunk, s.id, mpPlaces[k.place], size, fact.size, fact, s.incarnation, said)
+				s.f.c.h.failf("%s: chunk %d of %s at %v has %d bytes, not %d (%+v, process %d, loss known: %v)", node,
+					k.chunk, s.id, mpPlaces[k.place], size, fact.size, fact, s.incarnation, said)
 			default:
 				s.f.count(func(c *fleetCounts) { c.lost++ })
 			}

@@ -50,7 +50,8 @@ func TestSim_RestartedReplicaAnswersFromTheWholeState(t *testing.T) {
 				f, after := c.firstAnswer(r.now())
 				t.Logf("%s answers after %v", r.id, after)
 				if f.Index < acked {
-					t.Errorf("%s answers from index %d, and index %d was acknowledged before it started", r.id, f.Index, acked)
+					t.Errorf("%s answers from index %d, and index %d was acknowledged before it started", r.id,
+						f.Index, acked)
 				}
 				if after > time.Second {
 					t.Errorf("%s answers only %v after its start, and there was a leader", r.id, after)
@@ -114,8 +115,10 @@ func TestSim_DeposedLeaderDoesNotMakeWhole(t *testing.T) {
 		restarted.start()
 		l := restarted.now()
 		c.wait(l.leaderlessLimit() - 100*time.Millisecond)
-		if f, err := l.Read(context.Background(), Read{}); !errors.Is(err, ErrStarting) || l.Status().Leader.NodeID != old.NodeID() {
-			t.Errorf("it follows %q, and answers from index %d (%v): index %d was committed before it started", l.Status().Leader.NodeID, f.Index, err, newer)
+		if f, err := l.Read(context.Background(), Read{}); !errors.Is(err, ErrStarting) ||
+			l.Status().Leader.NodeID != old.NodeID() {
+			t.Errorf("it follows %q, and answers from index %d (%v): index %d was committed before it started",
+				l.Status().Leader.NodeID, f.Index, err, newer)
 		}
 		c.net.HealAll()
 		if f, _ := c.firstAnswer(l); f.Index < newer {
@@ -138,7 +141,8 @@ func TestNode_NotStarted(t *testing.T) {
 	_, read := n.Read(ctx, Read{})
 	body := &closedBody{Reader: strings.NewReader("x")}
 	_, sent := n.LeaderTransport().RoundTrip(&http.Request{Body: body})
-	for what, err := range map[string]error{"submit": submitted, "propose": proposed, "ask": asked, "join": joined, "read": read, "send": sent, "ready": n.Ready(),
+	for what, err := range map[string]error{"submit": submitted, "propose": proposed, "ask": asked, "join": joined,
+		"read": read, "send": sent, "ready": n.Ready(),
 		"leave": n.Leave(ctx, "n", false), "transfer": n.Transfer(ctx, ""), "snapshot": n.Snapshot(ctx)} {
 		if !errors.Is(err, ErrStarting) || !errors.Is(err, ErrNoLeader) {
 			t.Errorf("%s: %v", what, err)
@@ -147,8 +151,10 @@ func TestNode_NotStarted(t *testing.T) {
 	if !body.closed {
 		t.Error("the body of a request that was not sent stays open")
 	}
-	if _, known := n.Leader(); known || n.IsLeader() || n.NodeID() != "" || n.PeerAddr() != "" || n.Term() != 0 || n.Identity() != (Identity{}) ||
-		!reflect.DeepEqual(n.Status(), Status{Role: "follower"}) || !reflect.DeepEqual(n.Counters(), Counters{}) {
+	_, known := n.Leader()
+	if known || n.IsLeader() || n.NodeID() != "" || n.PeerAddr() != "" || n.Term() != 0 ||
+		n.Identity() != (Identity{}) || !reflect.DeepEqual(n.Status(), Status{Role: "follower"}) ||
+		!reflect.DeepEqual(n.Counters(), Counters{}) {
 		t.Error("a node that was not started knows something")
 	}
 	if err := n.Close(ctx); err != nil {
@@ -181,11 +187,14 @@ func TestSim_StatusIsTheLeadersView(t *testing.T) {
 				}
 				for _, n := range s.Nodes {
 					alive := !slices.Contains(down, n.NodeID)
-					if n.Reachable == nil || *n.Reachable != alive || !alive && (n.LastContactMS == nil || *n.LastContactMS < 3000 || *n.LastContactMS > 60000) {
-						t.Errorf("%s, led by %s, shows %s as reachable %v, last contact %v ms", l.NodeID(), leader.NodeID(), n.NodeID, show(n.Reachable), show(n.LastContactMS))
+					if n.Reachable == nil || *n.Reachable != alive ||
+						!alive && (n.LastContactMS == nil || *n.LastContactMS < 3000 || *n.LastContactMS > 60000) {
+						t.Errorf("%s, led by %s, shows %s as reachable %v, last contact %v ms", l.NodeID(),
+							leader.NodeID(), n.NodeID, show(n.Reachable), show(n.LastContactMS))
 					}
 					if alive && (n.Lag == nil || *n.Lag > 0) || !alive && n.Lag != nil {
-						t.Errorf("%s, led by %s, shows a lag of %v for %s", l.NodeID(), leader.NodeID(), show(n.Lag), n.NodeID)
+						t.Errorf("%s, led by %s, shows a lag of %v for %s", l.NodeID(), leader.NodeID(),
+							show(n.Lag), n.NodeID)
 					}
 				}
 			}
@@ -214,9 +223,11 @@ func show[T any](v *T) any {
 // answered until there is a leader.
 func TestSim_LoneReplicaThatKnowsNothing(t *testing.T) {
 	for name, record := range map[string]func(disk.EntryID) disk.EntryID{
-		"no record":      func(disk.EntryID) disk.EntryID { return disk.EntryID{} },
-		"another term":   func(e disk.EntryID) disk.EntryID { return disk.EntryID{Index: e.Index, Term: e.Term + 1} },
-		"beyond the log": func(e disk.EntryID) disk.EntryID { return disk.EntryID{Index: e.Index + 1000, Term: e.Term} },
+		"no record":    func(disk.EntryID) disk.EntryID { return disk.EntryID{} },
+		"another term": func(e disk.EntryID) disk.EntryID { return disk.EntryID{Index: e.Index, Term: e.Term + 1} },
+		"beyond the log": func(e disk.EntryID) disk.EntryID {
+			return disk.EntryID{Index: e.Index + 1000, Term: e.Term}
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulated(t, func(t *testing.T) {
@@ -229,7 +240,8 @@ func TestSim_LoneReplicaThatKnowsNothing(t *testing.T) {
 				alone.disk.committed = record(alone.disk.committed)
 				alone.start()
 				c.wait(20 * time.Second)
-				if f, err := alone.now().Read(context.Background(), Read{}); !errors.Is(err, ErrStarting) || alone.now().machine.Applied() != 0 {
+				f, err := alone.now().Read(context.Background(), Read{})
+				if !errors.Is(err, ErrStarting) || alone.now().machine.Applied() != 0 {
 					t.Errorf("it answers %+v, %v, and has applied %d", f, err, alone.now().machine.Applied())
 				}
 				for _, r := range c.all()[1:] {

@@ -66,7 +66,8 @@ func partitionAndHeal(t *testing.T, seed uint64, cycles int) {
 	}
 	n := c.h.seen()
 	t.Logf("seed %d: %v of virtual time, %+v", seed, time.Since(begin), n)
-	if n.acked < 10*cycles || n.reads < 5*cycles || n.staleKnown < 5*cycles || n.bounded < cycles || n.finished < cycles/3 || n.terms < cycles/5 || n.digests < 5*cycles {
+	if n.acked < 10*cycles || n.reads < 5*cycles || n.staleKnown < 5*cycles || n.bounded < cycles ||
+		n.finished < cycles/3 || n.terms < cycles/5 || n.digests < 5*cycles {
 		t.Error("too little has happened for this run to mean anything")
 	}
 }

@@ -26,10 +26,12 @@ func TestSim_HeartbeatsTakeTheMainLoop(t *testing.T) {
 			leader, other := c.mustLead(), c.followers()[0]
 			term := leader.Term() + 7 // nobody will ever be elected for it
 			var answer raft.AppendEntriesResponse
-			err := other.parts.transport.AppendEntries(raft.ServerID(leader.NodeID()), leader.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
-				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(other.NodeID()), Addr: []byte(other.PeerAddr())},
-				Term:      term,
-			}, &answer)
+			err := other.parts.transport.AppendEntries(raft.ServerID(leader.NodeID()),
+				leader.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
+					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(other.NodeID()),
+						Addr: []byte(other.PeerAddr())},
+					Term: term,
+				}, &answer)
 			if err != nil || answer.Term != term {
 				t.Fatalf("heartbeat: %+v, %v", answer, err)
 			}
@@ -55,10 +57,12 @@ func TestSim_HeartbeatsWaitForTheMainLoop(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1})
 		leader, follower := c.mustLead(), c.followers()[0]
 		beat := func() (answer raft.AppendEntriesResponse, err error) {
-			err = leader.parts.transport.AppendEntries(raft.ServerID(follower.NodeID()), follower.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
-				RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()), Addr: []byte(leader.PeerAddr())},
-				Term:      leader.Term(),
-			}, &answer)
+			err = leader.parts.transport.AppendEntries(raft.ServerID(follower.NodeID()),
+				follower.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
+					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
+						Addr: []byte(leader.PeerAddr())},
+					Term: leader.Term(),
+				}, &answer)
 			return answer, err
 		}
 		c.mark()
@@ -130,13 +134,16 @@ func lateSnapshot(t *testing.T, wal bool) {
 	}
 
 	var answer raft.InstallSnapshotResponse
-	err := leader.parts.transport.InstallSnapshot(raft.ServerID(follower.NodeID()), follower.parts.transport.LocalAddr(), &raft.InstallSnapshotRequest{
-		RPCHeader:       raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()), Addr: []byte(leader.PeerAddr())},
-		SnapshotVersion: snap.meta.Version, Term: leader.Term(),
-		LastLogIndex: snap.meta.Index, LastLogTerm: snap.meta.Term,
-		Configuration: raft.EncodeConfiguration(snap.meta.Configuration), ConfigurationIndex: snap.meta.ConfigurationIndex,
-		Size: snap.meta.Size,
-	}, &answer, bytes.NewReader(snap.data))
+	err := leader.parts.transport.InstallSnapshot(raft.ServerID(follower.NodeID()),
+		follower.parts.transport.LocalAddr(), &raft.InstallSnapshotRequest{
+			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
+				Addr: []byte(leader.PeerAddr())},
+			SnapshotVersion: snap.meta.Version, Term: leader.Term(),
+			LastLogIndex: snap.meta.Index, LastLogTerm: snap.meta.Term,
+			Configuration:      raft.EncodeConfiguration(snap.meta.Configuration),
+			ConfigurationIndex: snap.meta.ConfigurationIndex,
+			Size:               snap.meta.Size,
+		}, &answer, bytes.NewReader(snap.data))
 	if err != nil || !answer.Success {
 		t.Errorf("the follower has what is in it, and says %+v, %v", answer, err)
 	}
@@ -168,7 +175,9 @@ func TestSim_BackAtOnce(t *testing.T) {
 			begin := time.Now()
 			follower.replica.start()
 			back := follower.replica.now()
-			await(t, "caught up", isTrue("still behind", func() bool { return back.machine.Applied() >= leader.machine.Applied() }))
+			await(t, "caught up", isTrue("still behind", func() bool {
+				return back.machine.Applied() >= leader.machine.Applied()
+			}))
 			if took := time.Since(begin); took > 1500*time.Millisecond {
 				t.Errorf("after %v away it took %v to catch up", away, took)
 			}
@@ -187,7 +196,8 @@ func TestSim_ThinLink(t *testing.T) {
 		b := fsm.NewBatch(registry.SessionID{1})
 		for number := range uint64(64) { // 28 MB
 			for b.Reset(); b.Len() < 440<<10; {
-				b.Ops(registry.Ops{Stream: registry.StreamRef{Location: "LocalCPUBackend"}, Keys: make([]registry.Key, 4096), Evict: make(registry.Bitmap, 512)})
+				b.Ops(registry.Ops{Stream: registry.StreamRef{Location: "LocalCPUBackend"},
+					Keys: make([]registry.Key, 4096), Evict: make(registry.Bitmap, 512)})
 			}
 			entry := b.Encode(number+1, now())
 			a, err := leader.Propose(context.Background(), entry)

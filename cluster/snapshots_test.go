@@ -23,7 +23,8 @@ func TestSnapshots_AskedForAndDue(t *testing.T) {
 		if err := n.Snapshot(context.Background()); err != nil {
 			t.Fatal(err)
 		}
-		if c := n.Counters(); c.SnapshotSeconds.Count != 1 || c.SnapshotSeconds.Sum != 3 || c.SnapshotSeconds.Buckets[2.5] != 0 || c.SnapshotSeconds.Buckets[5] != 1 || c.SnapshotFailures != 0 {
+		if c := n.Counters(); c.SnapshotSeconds.Count != 1 || c.SnapshotSeconds.Sum != 3 ||
+			c.SnapshotSeconds.Buckets[2.5] != 0 || c.SnapshotSeconds.Buckets[5] != 1 || c.SnapshotFailures != 0 {
 			t.Errorf("after one of 3 s: %+v", c)
 		}
 		for range 16 {
@@ -46,7 +47,8 @@ type brokenSnapshots struct {
 	create bool
 }
 
-func (s brokenSnapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (s brokenSnapshots) Create(version raft.SnapshotVersion, index, term uint64, conf raft.Configuration,
+	confIndex uint64, t raft.Transport) (raft.SnapshotSink, error) {
 	if s.create {
 		return nil, errNoRoom
 	}
@@ -70,8 +72,10 @@ func TestSnapshots_Failures(t *testing.T) {
 		wrap func(raft.SnapshotStore) raft.SnapshotStore
 	}{
 		{"the state gives none", &stoppedLedger{}, func(s raft.SnapshotStore) raft.SnapshotStore { return s }},
-		{"it cannot be begun", &ledger{}, func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, true} }},
-		{"it cannot be written", &ledger{}, func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, false} }},
+		{"it cannot be begun", &ledger{},
+			func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, true} }},
+		{"it cannot be written", &ledger{},
+			func(s raft.SnapshotStore) raft.SnapshotStore { return brokenSnapshots{s, false} }},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			simulated(t, func(t *testing.T) {
@@ -82,7 +86,8 @@ func TestSnapshots_Failures(t *testing.T) {
 				n := mustStart(t, o, p)
 				await(t, "ready", n.Ready)
 				mustPropose(t, n, "x:1")
-				if err := n.Snapshot(context.Background()); err == nil || !strings.Contains(err.Error(), errNoRoom.Error()) {
+				err := n.Snapshot(context.Background())
+				if err == nil || !strings.Contains(err.Error(), errNoRoom.Error()) {
 					t.Fatalf("error %v, want %v", err, errNoRoom)
 				}
 				if c := n.Counters(); c.SnapshotFailures != 1 || c.SnapshotSeconds.Count != 0 {
@@ -118,8 +123,10 @@ func TestSnapshots_DueAfterSeveralRestarts(t *testing.T) {
 			restarted.stop()
 			restarted.start()
 			store := restarted.node.store
-			if snapshot, entries := restarted.node.snapshotIndex(), store.Entries.Load(); snapshot == first && entries != restarted.node.raft.LastIndex()-snapshot {
-				t.Errorf("%d entries of %d bytes are counted, and the log has %d to %d", entries, store.Bytes.Load(), snapshot+1, restarted.node.raft.LastIndex())
+			snapshot, entries := restarted.node.snapshotIndex(), store.Entries.Load()
+			if snapshot == first && entries != restarted.node.raft.LastIndex()-snapshot {
+				t.Errorf("%d entries of %d bytes are counted, and the log has %d to %d", entries, store.Bytes.Load(),
+					snapshot+1, restarted.node.raft.LastIndex())
 			}
 			w.together(n1, n2, n3)
 			wait(10 * time.Second)

@@ -86,7 +86,8 @@ func TestStore_FaultIsFatal(t *testing.T) {
 				// OnFatal's receiver closes the node; a hanging disk does not hold it.
 				begin = time.Now()
 				err = n.Close(context.Background())
-				if hangs := strings.Contains(c.name, "hangs"); hangs == (err == nil) || time.Since(begin) > 10*time.Second {
+				hangs := strings.Contains(c.name, "hangs")
+				if hangs == (err == nil) || time.Since(begin) > 10*time.Second {
 					t.Errorf("close: %v after %v", err, time.Since(begin))
 				}
 				close(release)

@@ -99,7 +99,8 @@ func urlOf(id string) string { return "http://" + id + ":9000" }
 
 // virtualReplica lays out a replica that is told of the others.
 func (w *virtualCluster) virtualReplica(id string, expect int, join ...string) *virtualReplica {
-	h := &virtualReplica{virtualCluster: w, id: id, host: id, url: urlOf(id), expect: expect, disk: newDisk(), fatal: make(fatals, 10)}
+	h := &virtualReplica{virtualCluster: w, id: id, host: id, url: urlOf(id), expect: expect, disk: newDisk(),
+		fatal: make(fatals, 10)}
 	for _, j := range join {
 		h.join = append(h.join, urlOf(j))
 	}
@@ -139,7 +140,9 @@ func (h *virtualReplica) parts() (p parts, err error) {
 	if err := members.NotRemoved(p.dir, "memory", h.id); err != nil {
 		return parts{}, err
 	}
-	if p.port, err = peer.Listen(context.Background(), peer.Config{Network: h.virtualCluster.net.Host(h.host), Listen: h.addr(), Log: log}); err != nil {
+	p.port, err = peer.Listen(context.Background(),
+		peer.Config{Network: h.virtualCluster.net.Host(h.host), Listen: h.addr(), Log: log})
+	if err != nil {
 		return parts{}, err
 	}
 	p.transport = raftnet.New(p.port, log)

@@ -104,7 +104,8 @@ func TestWatch_SnapshotsInProportion(t *testing.T) {
 		snapshots := state.written.Load()
 		t.Logf("%d bytes of log, %d bytes of snapshots", written, snapshots)
 		if snapshots == 0 || snapshots > 2*int64(written) {
-			t.Errorf("%d bytes of snapshots for %d bytes of log, want at most twice as many, and some", snapshots, written)
+			t.Errorf("%d bytes of snapshots for %d bytes of log, want at most twice as many, and some",
+				snapshots, written)
 		}
 		if first, err := p.store.FirstIndex(); err != nil || first < 2 {
 			t.Errorf("the log still begins at %d (%v)", first, err)

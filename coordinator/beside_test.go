@@ -78,12 +78,14 @@ func TestSection_InManyParts(t *testing.T) {
 	for seq := range int64(20) {
 		b := stored(rnd, seq+1, 4000, 1)
 		for i := range 500 {
-			b.Contents = append(b.Contents, directory.Content{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Tokens: []uint32{uint32(i), rnd.Uint32()}})
+			b.Contents = append(b.Contents,
+				directory.Content{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Tokens: []uint32{uint32(i), rnd.Uint32()}})
 		}
 		r.apply(EncodeEvents(uint64(seq/15), []directory.Batch{b}))
 		var keys []chunks.Key
 		for i := range 500 {
-			keys = append(keys, chunks.Key{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Model: strings.Repeat("m", 100), Rank: chunks.KVRank(1, 0)})
+			keys = append(keys, chunks.Key{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Model: strings.Repeat("m", 100),
+				Rank: chunks.KVRank(1, 0)})
 		}
 		r.apply(EncodePins(rnd.Uint64(), keys, 1))
 	}

@@ -39,18 +39,23 @@ type sample struct {
 	want  any
 }
 
-var sampleSpeakers = []directory.Speaker{{Instance: "mp-node-3", Incarnation: 1_760_000_000, Next: directory.Place{Seq: 8}}}
+var sampleSpeakers = []directory.Speaker{{Instance: "mp-node-3", Incarnation: 1_760_000_000,
+	Next: directory.Place{Seq: 8}}}
 
 // samples are the plane's entries, one of each type, with what is decoded from them.
 var samples = []sample{
 	{"register", EncodeRegister(sampleServer, 256), &register{sampleServer, 256}},
-	{"deregister", EncodeDeregister("mp-node-1", sampleServer.Lease, 9), &deregister{"mp-node-1", sampleServer.Lease, 9}},
-	{"expire", EncodeExpire([]uint64{1, 0x1122334455667788}, sampleSpeakers, 9), &expire{[]uint64{1, 0x1122334455667788}, sampleSpeakers, 9}},
+	{"deregister", EncodeDeregister("mp-node-1", sampleServer.Lease, 9),
+		&deregister{"mp-node-1", sampleServer.Lease, 9}},
+	{"expire", EncodeExpire([]uint64{1, 0x1122334455667788}, sampleSpeakers, 9),
+		&expire{[]uint64{1, 0x1122334455667788}, sampleSpeakers, 9}},
 	{"bind-chunk-size", EncodeBindChunkSize(256), &bind{size: 256}},
-	{"events", EncodeEvents(1, sampleBatches(), samplePosition), &events{1, []directory.Position{samplePosition}, sampleDecoded(), 0}},
+	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
+		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0}},
 	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{"tenant-a", 1 << 30}},
 	{"default-quota", EncodeDefaultQuota(directory.None), &defaultQuota{directory.None}},
-	{"pins", EncodePins(0x1122334455667788, samplePins, 1), &pins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
+	{"pins", EncodePins(0x1122334455667788, samplePins, 1),
+		&pins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
 	{"warm", EncodeWarm(sampleWarm()), &warm{sampleWarm()}},
 	{"lost", EncodeLost(sampleBatches()[2].Holder, samplePins), &sampleLost},
 	{"repair", EncodeRepair(sampleRepair), &repair{sampleRepair}},
@@ -66,16 +71,21 @@ func tagged() []sample {
 	w.Batches, r.Families, l.families = decoded[1:], slices.Clone(r.Families), slices.Clone(l.families)
 	r.Families[0].Tags, l.families[0].Tags = tags, tags
 	return []sample{
-		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000}), &events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000}},
-		{"pins", EncodePins(0x1122334455667788, []chunks.Key{pinned}, 1), &pins{0x1122334455667788, 1, l.families, l.runs}},
+		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000}),
+			&events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000}},
+		{"pins", EncodePins(0x1122334455667788, []chunks.Key{pinned}, 1),
+			&pins{0x1122334455667788, 1, l.families, l.runs}},
 		{"warm", EncodeWarm(w), &warm{w}},
 		{"lost", EncodeLost(l.holder, []chunks.Key{pinned}), &l},
 		{"repair", EncodeRepair(r), &repair{r}},
 		{"bind-chunk-size", EncodeChangeChunkSize(544, true), &bind{544, true, true}},
 		{"lease", EncodeLease(0x1122334455667788, samplePins, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1<<30),
-			&lease{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30, sampleLost.families, sampleLost.runs}},
-		{"copying", EncodeCopying("mp-node-1", 7, "Warm1", sampleCopying), &copying{"mp-node-1", 7, "Warm1", sampleCopying}},
-		{"guarded", Guard(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)), &guarded{0x1122334455667788, TypeQuota, &quota{"tenant-a", 1 << 30}}},
+			&lease{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30, sampleLost.families,
+				sampleLost.runs}},
+		{"copying", EncodeCopying("mp-node-1", 7, "Warm1", sampleCopying),
+			&copying{"mp-node-1", 7, "Warm1", sampleCopying}},
+		{"guarded", Guard(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)),
+			&guarded{0x1122334455667788, TypeQuota, &quota{"tenant-a", 1 << 30}}},
 	}
 }
 
@@ -85,13 +95,15 @@ var sampleRepair = directory.Repair{
 }
 
 var (
-	sampleCopying  = directory.Copying{Event: "Drain1", Drain: true, Ended: true, Bytes: 1 << 30, Requests: 4, Window: 3600}
+	sampleCopying = directory.Copying{Event: "Drain1", Drain: true, Ended: true, Bytes: 1 << 30,
+		Requests: 4, Window: 3600}
 	samplePosition = directory.Position{Source: "lmcache-cache-events/3", Next: 1001}
 	sampleFamily   = chunks.Family{Model: "m", Ranks: 0x08000800, Width: 8}
 	samplePins     = []chunks.Key{{Hash: []byte("hash-001"), Model: "m", Salt: "tenant-a", Rank: 0x01000100}}
 	sampleLost     = lost{
 		chunks.Holder{Instance: "mp-node-1", Tier: chunks.L2, Backend: "fs", Shared: true},
-		[]chunks.Family{{Model: "m", Salt: "tenant-a", Ranks: 0x01000100, Width: 8}}, []chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}},
+		[]chunks.Family{{Model: "m", Salt: "tenant-a", Ranks: 0x01000100, Width: 8}},
+		[]chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}},
 	}
 )
 
@@ -100,7 +112,8 @@ func sampleWarm() directory.Warm {
 	return directory.Warm{
 		Source: directory.WarmSource + "1122334455667788",
 		Cursors: []directory.Cursor{{
-			Instance: "mp-node-1", Incarnation: 1_760_000_000, Next: directory.Place{Seq: 8}, Gap: true, Reported: 3, Revision: 1,
+			Instance: "mp-node-1", Incarnation: 1_760_000_000, Next: directory.Place{Seq: 8}, Gap: true,
+			Reported: 3, Revision: 1,
 			Capacities: []directory.Declared{{Tier: chunks.L1, Backend: "dram", Bytes: 1 << 30}},
 		}},
 		Quotas: []directory.Quota{{Salt: "tenant-a", Bytes: 1 << 30}}, DefaultQuota: 1,
@@ -115,18 +128,22 @@ func sampleBatches() []directory.Batch {
 	families := []chunks.Family{sampleFamily}
 	return []directory.Batch{
 		{Holder: l1, Seq: 1, Type: directory.Config, Capacity: 1 << 30, Revision: 1},
-		{Holder: l1, Seq: 2, More: true, Type: directory.Store, Sent: 1_760_000_000_000_000, Dropped: 3, Families: families,
+		{Holder: l1, Seq: 2, More: true, Type: directory.Store, Sent: 1_760_000_000_000_000, Dropped: 3,
+			Families: families,
 			Runs:     []chunks.Run{{Ranks: 0xff, Size: 4096, Hashes: []byte("hash-001hash-002")}},
 			Contents: []directory.Content{{Hash: []byte("hash-001"), Offset: 256, Tokens: []uint32{1, 2, 300}}}},
-		{Holder: l2, Seq: 3, Type: directory.Delete, Families: families, Runs: []chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}}},
-		{Holder: l2, Seq: 4, Type: directory.Access, Families: families, Runs: []chunks.Run{{Ranks: 1, Times: 2, Hashes: []byte("hash-002")}}},
+		{Holder: l2, Seq: 3, Type: directory.Delete, Families: families,
+			Runs: []chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}}},
+		{Holder: l2, Seq: 4, Type: directory.Access, Families: families,
+			Runs: []chunks.Run{{Ranks: 1, Times: 2, Hashes: []byte("hash-002")}}},
 	}
 }
 
 // sampleDecoded is what becomes of them.
 func sampleDecoded() []directory.Batch {
 	all := sampleBatches()
-	all[1].Contents = []directory.Content{{Hash: []byte("hash-001"), Offset: 256, Packed: []byte{1, 0, 2, 0, 0x2c, 1}, Width: 2}}
+	all[1].Contents = []directory.Content{{Hash: []byte("hash-001"), Offset: 256,
+		Packed: []byte{1, 0, 2, 0, 0x2c, 1}, Width: 2}}
 	return all
 }
 
@@ -196,7 +213,8 @@ func TestSection_Golden(t *testing.T) {
 		Holders:  []chunks.Holder{sampleBatches()[1].Holder, sampleBatches()[2].Holder},
 		Rows:     []chunks.Row{{Held: 2, Counted: 2, Used: 299, Minute: 7_000}, {Held: 1}},
 		Hashes:   []byte("hash-001hash-002"),
-		Held:     []chunks.Held{{Ranks: 0xff, Size: 4096}, {Holder: 1, Ranks: 1, Size: 4096}, {Ranks: 0xff, Size: 4096}},
+		Held: []chunks.Held{{Ranks: 0xff, Size: 4096}, {Holder: 1, Ranks: 1, Size: 4096},
+			{Ranks: 0xff, Size: 4096}},
 		Accesses: []uint64{7},
 	}
 	write := func(version int) []byte { // the first one leaves out minutes
@@ -276,7 +294,8 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 		return EncodeQuota(id, int64(rnd.IntN(3))-1)
 	case 5:
 		if rnd.IntN(2) == 0 {
-			return EncodeCopying(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)], directory.Copying{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
+			return EncodeCopying(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)],
+				directory.Copying{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
 		}
 		return EncodeDefaultQuota(int64(rnd.IntN(3)) - 1)
 	case 6:
@@ -306,7 +325,8 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 }
 
 func anyRepair(rnd *rand.Rand) []byte {
-	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Pool: directory.Pool{Backend: "b"}, Step: directory.Step(1 + rnd.IntN(6))}
+	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Pool: directory.Pool{Backend: "b"},
+		Step: directory.Step(1 + rnd.IntN(6))}
 	if r.Step == directory.Begin {
 		r.Bits = directory.FilterBits(int64(rnd.IntN(2)) * 150_000)
 	}
@@ -321,7 +341,8 @@ func anyRepair(rnd *rand.Rand) []byte {
 }
 
 func anyKey(rnd *rand.Rand) chunks.Key {
-	return chunks.Key{Hash: anyHash(rnd), Model: "m", Salt: fmt.Sprint(rnd.IntN(2)), Rank: chunks.KVRank(2, rnd.IntN(2)), Tags: anyTags(rnd)}
+	return chunks.Key{Hash: anyHash(rnd), Model: "m", Salt: fmt.Sprint(rnd.IntN(2)),
+		Rank: chunks.KVRank(2, rnd.IntN(2)), Tags: anyTags(rnd)}
 }
 
 func anyTags(rnd *rand.Rand) chunks.Tags {
@@ -332,8 +353,9 @@ func anyHash(rnd *rand.Rand) []byte { return fmt.Appendf(nil, "hash-%d", rnd.Int
 
 func anyBatch(rnd *rand.Rand) directory.Batch {
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: fmt.Sprintf("mp-%d", rnd.IntN(6)), Incarnation: int64(rnd.IntN(4)), Tier: chunks.Tier(1 + rnd.IntN(2)), Backend: "b"},
-		Seq:    1 + int64(rnd.IntN(12)), Part: int64(rnd.IntN(6) / 4), More: rnd.IntN(3) == 0,
+		Holder: chunks.Holder{Instance: fmt.Sprintf("mp-%d", rnd.IntN(6)), Incarnation: int64(rnd.IntN(4)),
+			Tier: chunks.Tier(1 + rnd.IntN(2)), Backend: "b"},
+		Seq: 1 + int64(rnd.IntN(12)), Part: int64(rnd.IntN(6) / 4), More: rnd.IntN(3) == 0,
 		Type: directory.EventType(1 + rnd.IntN(4)), Sent: registry.Micros(rnd.IntN(3)), Dropped: int64(rnd.IntN(3)),
 	}
 	b.Shared = b.Tier == chunks.L2 && rnd.IntN(2) == 0
@@ -341,9 +363,11 @@ func anyBatch(rnd *rand.Rand) directory.Batch {
 		b.Capacity, b.Revision = int64(rnd.IntN(9)), int64(rnd.IntN(3))
 		return b
 	}
-	b.Families = []chunks.Family{{Model: "m", Group: int64(rnd.IntN(2)), Ranks: chunks.KVRank(2, 0), Width: 6}, {Model: "m", Salt: "1", Group: int64(rnd.IntN(2)), Ranks: chunks.KVRank(2, 0), Width: 6, Tags: anyTags(rnd)}}
+	b.Families = []chunks.Family{{Model: "m", Group: int64(rnd.IntN(2)), Ranks: chunks.KVRank(2, 0), Width: 6},
+		{Model: "m", Salt: "1", Group: int64(rnd.IntN(2)), Ranks: chunks.KVRank(2, 0), Width: 6, Tags: anyTags(rnd)}}
 	for range 1 + rnd.IntN(3) {
-		r := chunks.Run{Family: rnd.IntN(2), Ranks: uint16(1 + rnd.IntN(3)), Hashes: append(anyHash(rnd), anyHash(rnd)...)}
+		r := chunks.Run{Family: rnd.IntN(2), Ranks: uint16(1 + rnd.IntN(3)),
+			Hashes: append(anyHash(rnd), anyHash(rnd)...)}
 		switch b.Type {
 		case directory.Store:
 			r.Size = int64(rnd.IntN(4)) + chunks.SizeKept
@@ -353,7 +377,8 @@ func anyBatch(rnd *rand.Rand) directory.Batch {
 		b.Runs = append(b.Runs, r)
 	}
 	if b.Type == directory.Store && rnd.IntN(2) == 0 {
-		b.Contents = []directory.Content{{Hash: anyHash(rnd), Offset: int64(rnd.IntN(3)) - 1, Tokens: []uint32{1, uint32(1) << rnd.IntN(32)}}}
+		b.Contents = []directory.Content{{Hash: anyHash(rnd), Offset: int64(rnd.IntN(3)) - 1,
+			Tokens: []uint32{1, uint32(1) << rnd.IntN(32)}}}
 	}
 	return b
 }
@@ -406,7 +431,8 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 				writing = snapshot
 			}
 			if d := a.digest(); d != b.digest() || d != twice.digest() {
-				t.Fatalf("seed %d, entry %d, of type %d: digests %v, %v, and if each entry comes twice %v", seed, i, entry[0], d, b.digest(), twice.digest())
+				t.Fatalf("seed %d, entry %d, of type %d: digests %v, %v, and if each entry comes twice %v", seed, i,
+					entry[0], d, b.digest(), twice.digest())
 			}
 		}
 	}
@@ -419,7 +445,8 @@ func everything(r *replica) string {
 	_, pins := d.Pins("", "", 0, 100)
 	_, keys := d.Chunks().List(chunks.Filter{}, 0, 1000)
 	worth := d.Worth(30_000_200*60e6, time.Hour)
-	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.Counts(), d.Capacities(), d.Losses(), d.Healing(), d.Quotas(), pins, generation, size, keys})
+	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.Counts(), d.Capacities(), d.Losses(),
+		d.Healing(), d.Quotas(), pins, generation, size, keys})
 }
 
 // A second time changes nothing, and has the same result, unless that says what was there.
@@ -428,7 +455,8 @@ func TestPlane_EntriesMayBeRepeated(t *testing.T) {
 	for _, s := range samples {
 		first := r.apply(s.entry)
 		before := r.digest()
-		if again := r.apply(s.entry); s.name != "events" && s.name != "quota" && !reflect.DeepEqual(again, first) || r.digest() != before {
+		again := r.apply(s.entry)
+		if s.name != "events" && s.name != "quota" && !reflect.DeepEqual(again, first) || r.digest() != before {
 			t.Errorf("%s: %v, then %v", s.name, first, again)
 		}
 		if !fsm.Repeatable(s.entry) {
@@ -450,8 +478,10 @@ func TestPlane_ManyPositions(t *testing.T) {
 		want   directory.Verdict
 	}{{"7", directory.Applied}, {"one more", directory.Refused}} {
 		r.apply(EncodeEvents(0, nil, positions...))
-		verdicts, err := DecodeVerdicts(r.apply(EncodeEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
-		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) || (r.plane.Directory.Position(c.source) == 2) != (c.want == directory.Applied) {
+		verdicts, err := DecodeVerdicts(
+			r.apply(EncodeEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
+		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) ||
+			(r.plane.Directory.Position(c.source) == 2) != (c.want == directory.Applied) {
 			t.Errorf("%s: %v, %v", c.source, verdicts, err)
 		}
 	}
@@ -474,7 +504,8 @@ func TestPlane_CostsNothingUnused(t *testing.T) {
 	if used.digest() == with.digest() {
 		t.Error("the digest does not cover the plane")
 	}
-	if err := without.Restore(io.NopCloser(bytes.NewReader(used.snapshot(t)))); err == nil || !strings.Contains(err.Error(), "does not know plane 1: use a newer build") {
+	err := without.Restore(io.NopCloser(bytes.NewReader(used.snapshot(t))))
+	if err == nil || !strings.Contains(err.Error(), "does not know plane 1: use a newer build") {
 		t.Errorf("a build without the plane: %v", err)
 	}
 }
@@ -502,11 +533,14 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 		}
 	}
 	for text, entry := range map[string][]byte{
-		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeGuarded+1, 1, func(b []byte) []byte { return b }),
-		"of this type up to version 1":                  fsm.EncodePlane(Number, TypeExpire, 2, func(b []byte) []byte { return b }),
-		"this build does not know plane 9":              fsm.EncodePlane(9, TypeExpire, 1, func(b []byte) []byte { return b }),
-		"chunk size 0":                                  EncodeBindChunkSize(0),
-		"of 1025 bytes, limit 1024":                     EncodeDeregister(strings.Repeat("x", 1025), 0, 0),
+		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeGuarded+1, 1,
+			func(b []byte) []byte { return b }),
+		"of this type up to version 1": fsm.EncodePlane(Number, TypeExpire, 2,
+			func(b []byte) []byte { return b }),
+		"this build does not know plane 9": fsm.EncodePlane(9, TypeExpire, 1,
+			func(b []byte) []byte { return b }),
+		"chunk size 0":              EncodeBindChunkSize(0),
+		"of 1025 bytes, limit 1024": EncodeDeregister(strings.Repeat("x", 1025), 0, 0),
 	} {
 		if err := r.Check(entry); err == nil || !strings.Contains(err.Error(), text) {
 			t.Errorf("%v, want %q", err, text)
@@ -530,7 +564,8 @@ func FuzzPlane(f *testing.F) {
 			restoreAnything(t, body)
 		}
 		for version := range newest {
-			decodeAnything(t, fsm.EncodePlane(Number, fsm.Type(typ), 1+version, func(b []byte) []byte { return append(b, body...) }))
+			decodeAnything(t,
+				fsm.EncodePlane(Number, fsm.Type(typ), 1+version, func(b []byte) []byte { return append(b, body...) }))
 		}
 	})
 }

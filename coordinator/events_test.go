@@ -10,7 +10,8 @@ import (
 // memory, but not because a proposer keeps none.
 func TestEncodeReports_Generation(t *testing.T) {
 	d := &directory.Directory{}
-	d.Apply(&directory.Batch{Type: directory.Store, Contents: []directory.Content{{Hash: []byte("hash"), Tokens: make([]uint32, 1000)}}})
+	d.Apply(&directory.Batch{Type: directory.Store,
+		Contents: []directory.Content{{Hash: []byte("hash"), Tokens: make([]uint32, 1000)}}})
 	before, bytes := d.ContentSpace()
 	for memory, want := range map[int64]uint64{0: before, 3 * bytes: before, 2 * bytes: before + 1} {
 		v, err := decoded(EncodeReports(d, memory, nil))

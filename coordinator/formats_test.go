@@ -31,7 +31,8 @@ func TestFormats_Examples(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := hex.DecodeString(digits.String()); err != nil || digits.String() != strings.Join(strings.Fields(string(want)), "") {
+		if _, err := hex.DecodeString(digits.String()); err != nil ||
+			digits.String() != strings.Join(strings.Fields(string(want)), "") {
 			t.Errorf("example %q (%v)\n%s\nwant\n%s", m[1], err, digits.String(), want)
 		}
 	}

@@ -23,18 +23,20 @@ func TestGuard_LateCopies(t *testing.T) {
 		newer [][]byte
 		never bool // no copy of the old one has to be applied before
 	}{
-		"registration":     {registerAt(1, 10), [][]byte{registerAt(2, 20)}, true},
-		"of one that left": {registerAt(1, 10), [][]byte{registerAt(2, 20), EncodeDeregister("mp-node-1", 2, 30)}, true},
-		"removal":          {EncodeDeregister("mp-node-1", 1, 10), [][]byte{registerAt(2, 20)}, true},
-		"removal of any":   {EncodeDeregister("mp-node-1", 0, 10), [][]byte{registerAt(2, 20)}, true},
-		"forgetting":       {EncodeForget("mp-node-1", 10), [][]byte{EncodeEvents(0, []directory.Batch{onDisk})}, false},
-		"quota":            {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", 2)}, false},
-		"removed quota":    {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.None)}, false},
-		"no quota":         {EncodeQuota("a", directory.None), [][]byte{EncodeQuota("a", 2)}, false},
-		"default quota":    {EncodeDefaultQuota(1), [][]byte{EncodeDefaultQuota(2)}, false},
-		"chunk size":       {EncodeChangeChunkSize(1, true), [][]byte{EncodeChangeChunkSize(2, true)}, false},
-		"pin":              {EncodePins(7, samplePins, 1), [][]byte{EncodePins(8, samplePins, 0)}, false},
-		"unpin":            {EncodePins(7, samplePins, 0), [][]byte{EncodePins(8, samplePins, 1)}, false},
+		"registration": {registerAt(1, 10), [][]byte{registerAt(2, 20)}, true},
+		"of one that left": {registerAt(1, 10),
+			[][]byte{registerAt(2, 20), EncodeDeregister("mp-node-1", 2, 30)}, true},
+		"removal":        {EncodeDeregister("mp-node-1", 1, 10), [][]byte{registerAt(2, 20)}, true},
+		"removal of any": {EncodeDeregister("mp-node-1", 0, 10), [][]byte{registerAt(2, 20)}, true},
+		"forgetting": {EncodeForget("mp-node-1", 10),
+			[][]byte{EncodeEvents(0, []directory.Batch{onDisk})}, false},
+		"quota":         {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", 2)}, false},
+		"removed quota": {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.None)}, false},
+		"no quota":      {EncodeQuota("a", directory.None), [][]byte{EncodeQuota("a", 2)}, false},
+		"default quota": {EncodeDefaultQuota(1), [][]byte{EncodeDefaultQuota(2)}, false},
+		"chunk size":    {EncodeChangeChunkSize(1, true), [][]byte{EncodeChangeChunkSize(2, true)}, false},
+		"pin":           {EncodePins(7, samplePins, 1), [][]byte{EncodePins(8, samplePins, 0)}, false},
+		"unpin":         {EncodePins(7, samplePins, 0), [][]byte{EncodePins(8, samplePins, 1)}, false},
 	} {
 		for _, applied := range []bool{true, !c.never} {
 			r, old := newReplica(), Guard(1, c.old)

@@ -19,12 +19,14 @@ func TestLost(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	private, pool := chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: "fs"}, chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: "s3", Shared: true}
+	private, pool := chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: "fs"},
+		chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: "s3", Shared: true}
 	family := chunks.Family{Model: "m", Salt: "t", Group: 3, Width: 2}
 	family.Ranks, _ = chunks.SplitRank(2<<24 | 2<<8)
 	for i, h := range []chunks.Holder{private, pool} {
-		apply(EncodeEvents(0, []directory.Batch{{Holder: h, Seq: int64(i + 1), Type: directory.Store, Families: []chunks.Family{family},
-			Runs: []chunks.Run{{Ranks: 3, Size: 1, Hashes: []byte("0a1b")}}}}))
+		apply(EncodeEvents(0,
+			[]directory.Batch{{Holder: h, Seq: int64(i + 1), Type: directory.Store, Families: []chunks.Family{family},
+				Runs: []chunks.Run{{Ranks: 3, Size: 1, Hashes: []byte("0a1b")}}}}))
 	}
 	held := func() (s string) {
 		_, all := r.plane.Directory.Chunks().List(chunks.Filter{}, 0, 10)
@@ -38,7 +40,8 @@ func TestLost(t *testing.T) {
 	key := chunks.Key{Hash: []byte("0a"), Model: "m", Salt: "t", Group: 3, Rank: chunks.JoinRank(family.Ranks, 1)}
 	for range 2 { // the second time changes nothing
 		apply(EncodeLost(private, []chunks.Key{key}))
-		if got, want := held(), "0a/0 on fs, 0a/0 on s3, 0a/1 on s3, 1b/0 on fs, 1b/0 on s3, 1b/1 on fs, 1b/1 on s3, "; got != want {
+		got, want := held(), "0a/0 on fs, 0a/0 on s3, 0a/1 on s3, 1b/0 on fs, 1b/0 on s3, 1b/1 on fs, 1b/1 on s3, "
+		if got != want {
 			t.Errorf("%s\nwant %s", got, want)
 		}
 	}

@@ -21,11 +21,13 @@ func TestSplitBatch_Places(t *testing.T) {
 			if i == 5_000 { // its ranks have different sizes
 				size += rank
 			}
-			entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":%d,"object_group_id":0,"cache_salt":"tenant-%d"},"size_bytes":%d,"token_ids":[],"token_offset":0}`,
+			entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":%d,`+
+				`"object_group_id":0,"cache_salt":"tenant-%d"},"size_bytes":%d,"token_ids":[],"token_offset":0}`,
 				i, chunks.KVRank(2, rank), tenant, size))
 		}
 	}
-	batches, err := wire.ReadEvents([]byte(`{"batches":[{"instance_id":"a","incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[`+strings.Join(entries, ",")+`]}]}`), nil)
+	batches, err := wire.ReadEvents([]byte(`{"batches":[{"instance_id":"a","incarnation":1,"seq":1,`+
+		`"event_type":"store","tier":"l2","backend":"fs","entries":[`+strings.Join(entries, ",")+`]}]}`), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,9 +64,11 @@ func TestSplitBatch(t *testing.T) {
 		"contents that fit nowhere": {1, 10, most},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := directory.Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: 1, Type: directory.Store}
+			b := directory.Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+				Seq: 1, Type: directory.Store}
 			for i := range c.tenants {
-				b.Families = append(b.Families, chunks.Family{Model: "meta-llama/Llama-3.1-70B-Instruct", Salt: fmt.Sprintf("tenant-%032d", i), Ranks: 1<<24 | 1<<8, Width: 16 + i%3*8})
+				b.Families = append(b.Families, chunks.Family{Model: "meta-llama/Llama-3.1-70B-Instruct",
+					Salt: fmt.Sprintf("tenant-%032d", i), Ranks: 1<<24 | 1<<8, Width: 16 + i%3*8})
 				r := chunks.Run{Family: i, Ranks: 1, Size: 10}
 				for j := range c.chunks {
 					hash := fmt.Appendf(nil, "%0*d", b.Families[i].Width, i*c.chunks+j)

@@ -17,14 +17,17 @@ const chunk = 4
 
 // keysOf gives the keys of an instance that holds the first chunk.
 func keysOf(r *registry.Registry, instance string, tokens []int64) (last func(int) (registry.Key, bool), ok bool) {
-	return func(n int) (registry.Key, bool) { return registry.Key(n / chunk * chunk), n >= chunk }, r.HeldBy(chunk, instance)
+	return func(n int) (registry.Key, bool) {
+		return registry.Key(n / chunk * chunk), n >= chunk
+	}, r.HeldBy(chunk, instance)
 }
 
 // admit has a worker report the keys of a prompt's chunks.
 func (w *world) admit(instance string, rank int64, location string, keys ...registry.Key) {
 	w.t.Helper()
 	b := fsm.NewBatch(registry.SessionID{1})
-	b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: rank}, Location: location}, Keys: keys, At: 1})
+	b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: rank},
+		Location: location}, Keys: keys, At: 1})
 	w.log.Commit(w.t, b.Encode(w.nextBatch(), 1))
 }
 
@@ -38,7 +41,8 @@ func prompt(n int) *[]lmcache.Token {
 }
 
 func moveOf(from, to string, tokens int) Command {
-	return Command{Kind: registry.CommandMove, Tokens: prompt(tokens), Source: registry.Target{Instance: from, Location: cpu}, Dest: registry.Target{Instance: to, Location: cpu}}
+	return Command{Kind: registry.CommandMove, Tokens: prompt(tokens),
+		Source: registry.Target{Instance: from, Location: cpu}, Dest: registry.Target{Instance: to, Location: cpu}}
 }
 
 // A move is confirmed by what its destination reports, and by nothing that the workers
@@ -70,13 +74,15 @@ func TestMove_ConfirmedByItsDestination(t *testing.T) {
 	}
 	arrive()
 	w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: registry.Micros(w.exec.opts.Now().UnixMicro()) + 1}))
-	if ev, _ := w.log.Registry().Event(ev.ID); ev.Confirmed != registry.MoveConfirmed || ev.State != registry.EventDone {
+	if ev, _ := w.log.Registry().Event(ev.ID); ev.Confirmed != registry.MoveConfirmed ||
+		ev.State != registry.EventDone {
 		t.Errorf("once the destination has reported: %+v", ev)
 	}
 	w.register("b", 5, 1, peerPort(t)) // anew: holds nothing
 	w.register("b", 3, 1, peerPort(t))
 	early = true
-	if ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", 8)); err != nil || ev.Confirmed != registry.MoveConfirmed {
+	if ev, err := w.exec.Do(within(t, wait), moveOf("a", "b", 8)); err != nil ||
+		ev.Confirmed != registry.MoveConfirmed {
 		t.Errorf("when the destination is sooner than the answer: %+v, %v", ev, err)
 	}
 }
@@ -105,17 +111,26 @@ func TestMove_WhatIsConfirmed(t *testing.T) {
 		tokens  int
 		want    *registry.Confirmation
 	}{
-		{name: "one rank keeps all", holds: map[int64][]registry.Key{0: {4, 8}}, answers: []answerFunc{say(8), say(8)}, tokens: 8,
+		{name: "one rank keeps all", holds: map[int64][]registry.Key{0: {4, 8}},
+			answers: []answerFunc{say(8), say(8)}, tokens: 8,
 			want: &registry.Confirmation{Key: 8, Ranks: []int64{0}}},
-		{name: "a part of a chunk does not count", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(6), say(6)}, tokens: 8,
+		{name: "a part of a chunk does not count", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(6), say(6)}, tokens: 8,
 			want: &registry.Confirmation{Key: 4, Ranks: []int64{0, 1}}},
-		{name: "nothing is moved", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(0), say(0)}, tokens: 8},
-		{name: "less than a chunk", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(3), say(3)}, tokens: 8},
-		{name: "more than there is", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(600), say(600)}, tokens: 8},
-		{name: "keys that nobody knows", holds: map[int64][]registry.Key{0: {99}, 1: {99}}, answers: []answerFunc{say(8), say(8)}, tokens: 8},
-		{name: "held elsewhere", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, where: "LocalDiskBackend", answers: []answerFunc{say(8), say(8)}, tokens: 8},
-		{name: "without tokens", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(0), say(0)}},
-		{name: "done in part", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, answers: []answerFunc{say(8), say(4)}, tokens: 8},
+		{name: "nothing is moved", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(0), say(0)}, tokens: 8},
+		{name: "less than a chunk", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(3), say(3)}, tokens: 8},
+		{name: "more than there is", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(600), say(600)}, tokens: 8},
+		{name: "keys that nobody knows", holds: map[int64][]registry.Key{0: {99}, 1: {99}},
+			answers: []answerFunc{say(8), say(8)}, tokens: 8},
+		{name: "held elsewhere", holds: map[int64][]registry.Key{0: {4}, 1: {4}}, where: "LocalDiskBackend",
+			answers: []answerFunc{say(8), say(8)}, tokens: 8},
+		{name: "without tokens", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(0), say(0)}},
+		{name: "done in part", holds: map[int64][]registry.Key{0: {4}, 1: {4}},
+			answers: []answerFunc{say(8), say(4)}, tokens: 8},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			w := newWorld(t, Options{KeysOf: keysOf})
@@ -133,7 +148,8 @@ func TestMove_WhatIsConfirmed(t *testing.T) {
 			if err != nil && !isA[*CommandError](err) {
 				t.Fatal(err)
 			}
-			if diff := cmp.Diff(c.want, ev.Confirm); diff != "" || (ev.Confirmed == registry.MoveAwaited) != (c.want != nil) {
+			diff := cmp.Diff(c.want, ev.Confirm)
+			if diff != "" || (ev.Confirmed == registry.MoveAwaited) != (c.want != nil) {
 				t.Errorf("%q waits for (-want +got):\n%s", ev.Confirmed, diff)
 			}
 		})

@@ -47,7 +47,8 @@ func TestDo_AddressThatCannotBe(t *testing.T) {
 			instance := fmt.Sprint("w", i)
 			w.registerAt(instance, tt.ip, tt.port)
 			ev, err := w.exec.Do(within(t, wait), clearOf(instance))
-			if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable || !strings.Contains(ev.Detail, tt.reason) {
+			if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable ||
+				!strings.Contains(ev.Detail, tt.reason) {
 				t.Errorf("%+v, %v, want unreachable with %q", ev, err, tt.reason)
 			}
 		})
@@ -92,7 +93,8 @@ func TestDo_AddressOfSomethingElse(t *testing.T) {
 	}()
 	w.registerAt("i", "127.0.0.1", int64(l.Addr().(*net.TCPAddr).Port))
 	ev, err := w.exec.Do(within(t, wait), clearOf("i"))
-	if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable || !strings.Contains(ev.Detail, "does not speak ZeroMQ") {
+	if !isA[*CommandError](err) || err.(*CommandError).Cause != CauseUnreachable ||
+		!strings.Contains(ev.Detail, "does not speak ZeroMQ") {
 		t.Errorf("%+v, %v", ev, err)
 	}
 	l.Close()
@@ -114,7 +116,8 @@ func TestDo_AbsentWorkersHoldUpNobody(t *testing.T) {
 	var wg sync.WaitGroup
 	for i := range absent {
 		wg.Go(func() {
-			if _, err := w.exec.Do(within(t, wait), clearOf(fmt.Sprint("absent", i))); !isA[*CommandError](err) || !strings.Contains(err.Error(), "refused") {
+			_, err := w.exec.Do(within(t, wait), clearOf(fmt.Sprint("absent", i)))
+			if !isA[*CommandError](err) || !strings.Contains(err.Error(), "refused") {
 				t.Errorf("absent %d: %v", i, err)
 			}
 		})

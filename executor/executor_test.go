@@ -21,7 +21,8 @@ import (
 const wait = time.Minute
 
 func clearOf(instance string) Command {
-	return Command{Kind: registry.CommandClear, Source: registry.Target{Instance: instance, Location: "LocalCPUBackend"}}
+	return Command{Kind: registry.CommandClear,
+		Source: registry.Target{Instance: instance, Location: "LocalCPUBackend"}}
 }
 
 func TestDo_EveryRankGetsItsMessage(t *testing.T) {
@@ -30,7 +31,8 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 	partners := w.fleet("b", say(1), say(1))
 	list := lmcache.TokensOf(1, 2, 3)
 	tokens := &list
-	source, dest := registry.Target{Instance: "a", Location: "LocalCPUBackend"}, registry.Target{Instance: "b", Location: "L2"}
+	source, dest := registry.Target{Instance: "a", Location: "LocalCPUBackend"},
+		registry.Target{Instance: "b", Location: "L2"}
 	yes := true
 	for _, tt := range []struct {
 		command Command
@@ -46,17 +48,21 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 			func(id string, _ int) lmcache.Message {
 				return &lmcache.PinWorkerMsg{WorkerEventID: id, Location: "LocalCPUBackend", Tokens: *tokens}
 			}},
-		{Command{Kind: registry.CommandCompress, Source: source, Method: "cachegen", Tokens: tokens}, "Compress", "CompressWorker%d",
+		{Command{Kind: registry.CommandCompress, Source: source, Method: "cachegen", Tokens: tokens}, "Compress",
+			"CompressWorker%d",
 			func(id string, _ int) lmcache.Message {
-				return &lmcache.CompressWorkerMsg{WorkerEventID: id, Method: "cachegen", Location: "LocalCPUBackend", Tokens: tokens}
+				return &lmcache.CompressWorkerMsg{WorkerEventID: id, Method: "cachegen", Location: "LocalCPUBackend",
+					Tokens: tokens}
 			}},
 		{Command{Kind: registry.CommandDecompress, Source: source, Method: "m"}, "Decompress", "DecompressWorker%d",
 			func(id string, _ int) lmcache.Message {
 				return &lmcache.DecompressWorkerMsg{WorkerEventID: id, Method: "m", Location: "LocalCPUBackend"}
 			}},
-		{Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes}, "Move", "MoveWorker%d",
+		{Command{Kind: registry.CommandMove, Source: source, Dest: dest, Tokens: tokens, Copy: &yes}, "Move",
+			"MoveWorker%d",
 			func(id string, rank int) lmcache.Message {
-				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: "LocalCPUBackend", NewPosition: [2]string{partners[rank].peerURL(), "L2"}, Tokens: tokens, Copy: &yes}
+				return &lmcache.MoveWorkerMsg{WorkerEventID: id, OldPosition: "LocalCPUBackend",
+					NewPosition: [2]string{partners[rank].peerURL(), "L2"}, Tokens: tokens, Copy: &yes}
 			}},
 	} {
 		t.Run(string(tt.command.Kind), func(t *testing.T) {
@@ -64,7 +70,8 @@ func TestDo_EveryRankGetsItsMessage(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if ev.State != registry.EventDone || ev.NumTokens != 512 || !strings.HasPrefix(ev.ID, tt.prefix) || len(ev.Workers) != 2 {
+			if ev.State != registry.EventDone || ev.NumTokens != 512 || !strings.HasPrefix(ev.ID, tt.prefix) ||
+				len(ev.Workers) != 2 {
 				t.Fatalf("event %+v", ev)
 			}
 			for rank, x := range ranks {
@@ -107,16 +114,23 @@ func TestDo_Outcomes(t *testing.T) {
 		cause   Cause
 		detail  string
 	}{
-		{"worker error keeps the worker's words", []answerFunc{failing}, registry.EventFailed, CauseWorkerError, "Worker error: no such location"},
-		{"error without words", []answerFunc{sayMessage(&lmcache.ErrorMsg{Error: " "})}, registry.EventFailed, CauseWorkerError, "without a text"},
-		{"one of two fails", []answerFunc{say(5), failing}, registry.EventPartial, CausePartial, `1 of 2 workers succeeded; worker "i"/1 answered`},
-		{"counts differ", []answerFunc{say(512), say(256)}, registry.EventPartial, CauseDisagree, "worker 0 reports 512 tokens, worker 1 reports 256 tokens"},
+		{"worker error keeps the worker's words", []answerFunc{failing}, registry.EventFailed, CauseWorkerError,
+			"Worker error: no such location"},
+		{"error without words", []answerFunc{sayMessage(&lmcache.ErrorMsg{Error: " "})}, registry.EventFailed,
+			CauseWorkerError, "without a text"},
+		{"one of two fails", []answerFunc{say(5), failing}, registry.EventPartial, CausePartial,
+			`1 of 2 workers succeeded; worker "i"/1 answered`},
+		{"counts differ", []answerFunc{say(512), say(256)}, registry.EventPartial, CauseDisagree,
+			"worker 0 reports 512 tokens, worker 1 reports 256 tokens"},
 		{"garbage", []answerFunc{sayBytes(0xc1)}, registry.EventFailed, CauseBadAnswer, "cannot be decoded"},
 		{"nil", []answerFunc{sayBytes(0xc0)}, registry.EventFailed, CauseBadAnswer, "cannot be decoded"},
-		{"another command's reply", []answerFunc{sayMessage(&lmcache.PinWorkerRetMsg{NumTokens: 5})}, registry.EventFailed, CauseBadAnswer, "answered with PinWorkerRetMsg, want ClearWorkerRetMsg"},
+		{"another command's reply", []answerFunc{sayMessage(&lmcache.PinWorkerRetMsg{NumTokens: 5})},
+			registry.EventFailed, CauseBadAnswer, "answered with PinWorkerRetMsg, want ClearWorkerRetMsg"},
 		{"negative count", []answerFunc{say(-7)}, registry.EventFailed, CauseBadAnswer, "token count of -7"},
-		{"silent", []answerFunc{silence}, registry.EventTimedOut, CauseTimeout, "did not answer within 300ms; it may still carry out the command"},
-		{"one of two silent", []answerFunc{silence, say(5)}, registry.EventPartial, CausePartial, `worker "i"/0 did not answer`},
+		{"silent", []answerFunc{silence}, registry.EventTimedOut, CauseTimeout,
+			"did not answer within 300ms; it may still carry out the command"},
+		{"one of two silent", []answerFunc{silence, say(5)}, registry.EventPartial, CausePartial,
+			`worker "i"/0 did not answer`},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			simulated(t, Options{Deadline: 300 * time.Millisecond}, func(t *testing.T, w *world) {
@@ -127,13 +141,16 @@ func TestDo_Outcomes(t *testing.T) {
 				if !errors.As(err, &failed) || failed.Cause != tt.cause {
 					t.Fatalf("error %v, want a CommandError of cause %q", err, tt.cause)
 				}
-				if ev.State != tt.state || !strings.Contains(ev.Detail, tt.detail) || !strings.Contains(err.Error(), tt.detail) {
+				if ev.State != tt.state || !strings.Contains(ev.Detail, tt.detail) ||
+					!strings.Contains(err.Error(), tt.detail) {
 					t.Errorf("state %q detail %q, want %q with %q", ev.State, ev.Detail, tt.state, tt.detail)
 				}
 				if logged, ok := w.log.Registry().Event(ev.ID); !ok || logged.State != tt.state {
 					t.Errorf("the log has %+v (%t)", logged, ok)
 				}
-				if again, err := w.exec.Do(within(t, wait), Command{Kind: registry.CommandClear, Source: clearOf("i").Source, EventID: ev.ID}); !errors.As(err, &failed) || failed.Cause != tt.cause || err.Error() != ev.Detail {
+				if again, err := w.exec.Do(within(t, wait),
+					Command{Kind: registry.CommandClear, Source: clearOf("i").Source, EventID: ev.ID}); !errors.As(
+					err, &failed) || failed.Cause != tt.cause || err.Error() != ev.Detail {
 					t.Errorf("the same id again: %+v, %v", again, err)
 				}
 				if got := w.log.Registry().Totals().Keys; got != digestOfKeys {
@@ -184,7 +201,8 @@ func TestDo_LocationThatNobodyHas(t *testing.T) {
 		detail         string // "" for success
 	}{
 		{"misspelled", "LocalCpuBackend", []string{cpu, "LocalDiskBackend"}, 0,
-			`no worker of instance "i" stores anything in location "LocalCpuBackend"; it has "LocalCPUBackend", "LocalDiskBackend"`},
+			`no worker of instance "i" stores anything in location "LocalCpuBackend"; it has "LocalCPUBackend", ` +
+				`"LocalDiskBackend"`},
 		{"empty name", "", []string{cpu}, 0, `it has "LocalCPUBackend"`},
 		{"empty location", cpu, []string{cpu}, 0, ""},
 		{"a worker knows more locations than it reports", "GdsBackend", []string{cpu}, 256, ""},
@@ -211,7 +229,8 @@ func TestDo_LocationThatNobodyHas(t *testing.T) {
 					}
 					return
 				}
-				if !isA[*CommandError](err) || ev.Cause != string(CauseNoLocation) || ev.State != registry.EventFailed || !strings.Contains(ev.Detail, tt.detail) {
+				if !isA[*CommandError](err) || ev.Cause != string(CauseNoLocation) ||
+					ev.State != registry.EventFailed || !strings.Contains(ev.Detail, tt.detail) {
 					t.Errorf("%+v, %v, want %q", ev, err, tt.detail)
 				}
 			})
@@ -223,13 +242,15 @@ func TestDo_LocationThatNobodyHas(t *testing.T) {
 func TestDo_PartsOfWorkers(t *testing.T) {
 	simulated(t, Options{Deadline: time.Minute}, func(t *testing.T, w *world) {
 		w.fleet("i", say(5), sayMessage(&lmcache.ErrorMsg{Error: "Worker error: 'cachegen'"}), silence)
-		c := Command{Kind: registry.CommandCompress, Source: registry.Target{Instance: "i", Location: "L"}, Method: "cachegen", Tokens: prompt(4), Deadline: 100 * time.Millisecond}
+		c := Command{Kind: registry.CommandCompress, Source: registry.Target{Instance: "i", Location: "L"},
+			Method: "cachegen", Tokens: prompt(4), Deadline: 100 * time.Millisecond}
 		ev, err := w.exec.Do(within(t, wait), c)
 		if !isA[*CommandError](err) || ev.State != registry.EventPartial {
 			t.Fatalf("%+v, %v", ev, err)
 		}
 		part := func(rank int64, state registry.EventState, tokens int64, text string) registry.WorkerOutcome {
-			return registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: "i", Worker: rank}, State: state, NumTokens: tokens, Error: text}
+			return registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: "i", Worker: rank}, State: state,
+				NumTokens: tokens, Error: text}
 		}
 		want := []registry.WorkerOutcome{
 			part(0, registry.EventDone, 5, ""),
@@ -353,7 +374,8 @@ func TestDo_WorkerMovesWhileTheCommandWaits(t *testing.T) {
 			}},
 		{"and another rank comes", func(w *world, port int64) { w.register("i", 1, port, "") },
 			func(ev registry.Event, err error, elsewhere int) bool {
-				return err != nil && ev.State == registry.EventFailed && strings.Contains(ev.Detail, "changed while") && elsewhere == 0
+				return err != nil && ev.State == registry.EventFailed && strings.Contains(ev.Detail, "changed while") &&
+					elsewhere == 0
 			}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -393,7 +415,8 @@ func TestDo_RefusedBeforeAnythingIsLogged(t *testing.T) {
 	w.register("two", 1, 2, "p")
 	w.register("nop2p", 0, 3, "")
 	move := func(from, to string) Command {
-		return Command{Kind: registry.CommandMove, Source: registry.Target{Instance: from}, Dest: registry.Target{Instance: to}}
+		return Command{Kind: registry.CommandMove, Source: registry.Target{Instance: from},
+			Dest: registry.Target{Instance: to}}
 	}
 	for _, tt := range []struct {
 		name    string
@@ -408,8 +431,10 @@ func TestDo_RefusedBeforeAnythingIsLogged(t *testing.T) {
 		{"onto itself", move("two", "two"), isA[*PlanError], `both "" of instance "two"`},
 		{"no P2P at the destination", move("one", "nop2p"), isA[*PlanError], "peer_init_url"},
 		{"unknown command", Command{Kind: "explode"}, func(error) bool { return true }, `"explode"`},
-		{"pin without tokens", Command{Kind: registry.CommandPin, Source: registry.Target{Instance: "one"}}, func(error) bool { return true }, "tokens"},
-		{"long event id", Command{Kind: registry.CommandClear, EventID: strings.Repeat("x", 129)}, func(error) bool { return true }, "129 characters"},
+		{"pin without tokens", Command{Kind: registry.CommandPin, Source: registry.Target{Instance: "one"}},
+			func(error) bool { return true }, "tokens"},
+		{"long event id", Command{Kind: registry.CommandClear, EventID: strings.Repeat("x", 129)},
+			func(error) bool { return true }, "129 characters"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			before := w.log.Registry().Digest()
@@ -433,7 +458,8 @@ func TestDo_WorkerKnownByItsEventsAlone(t *testing.T) {
 	for _, c := range []Command{clearOf("i"), moveOf("i", "known", 1), moveOf("known", "i", 1)} {
 		_, err := w.exec.Do(within(t, wait), c)
 		var refused *PlanError
-		if !errors.As(err, &refused) || refused.Code != "unregistered" || !strings.Contains(refused.Detail, `worker 0 of instance "i"`) {
+		if !errors.As(err, &refused) || refused.Code != "unregistered" ||
+			!strings.Contains(refused.Detail, `worker 0 of instance "i"`) {
 			t.Errorf("%s from %q: %v", c.Kind, c.Source.Instance, err)
 		}
 	}
@@ -616,7 +642,8 @@ func TestDo_EndTooLarge(t *testing.T) {
 		return true, nil
 	})
 	ev, err := w.exec.Do(within(t, wait), clearOf("i"))
-	if !isA[*CommandError](err) || ev.State != registry.EventFailed || len(ev.Workers) != 1 || ev.Workers[0].State != registry.EventFailed || ev.Workers[0].Error != "" {
+	if !isA[*CommandError](err) || ev.State != registry.EventFailed || len(ev.Workers) != 1 ||
+		ev.Workers[0].State != registry.EventFailed || ev.Workers[0].Error != "" {
 		t.Errorf("%+v, %v, want failed, with the worker's part and without its words", ev, err)
 	}
 	if open := w.log.Registry().Totals().OpenEvents; open != 0 {

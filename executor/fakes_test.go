@@ -223,7 +223,8 @@ func (e *Executor) leads(term uint64) bool {
 func (w *world) register(instance string, rank, port int64, peer string) {
 	w.t.Helper()
 	b := fsm.NewBatch(registry.SessionID{1})
-	r := registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance, Worker: rank}, IP: "127.0.0.1", Port: port, At: 1}
+	r := registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance, Worker: rank}, IP: "127.0.0.1",
+		Port: port, At: 1}
 	if peer != "" {
 		r.PeerInitURL = &peer
 	}

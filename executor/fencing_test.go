@@ -43,7 +43,9 @@ func newPair(t *testing.T, o Options) *pair {
 	t.Helper()
 	p := &pair{t: t, leader: -1}
 	for id := range p.nodes {
-		n := &node{of: p, id: id, FSM: fsm.New(fsm.Options{OnFatal: func(err error) { t.Errorf("state machine of node %d: %v", id, err) }})}
+		n := &node{of: p, id: id, FSM: fsm.New(fsm.Options{OnFatal: func(err error) {
+			t.Errorf("state machine of node %d: %v", id, err)
+		}})}
 		o.Log, o.Registry = n, n.Registry
 		var err error
 		if n.exec, err = New(o); err != nil {
@@ -125,7 +127,8 @@ func (p *pair) register(instance string, port int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	b := fsm.NewBatch(registry.SessionID{1})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port, At: 1})
+	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1",
+		Port: port, At: 1})
 	p.commit(b.Encode(p.index+1, 1))
 }
 
@@ -250,11 +253,15 @@ func TestFence_LostWithAnEntry(t *testing.T) {
 	}{
 		{"create refused", fsm.TypeCreateEvent, false, &cluster.NotLeaderError{}, ErrNotLeading, 0, ""},
 		{"create lost", fsm.TypeCreateEvent, false, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0, ""},
-		{"create in the log", fsm.TypeCreateEvent, true, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0, "before it sent anything"},
-		{"run refused", fsm.TypeRunEvent, false, &cluster.NotLeaderError{}, ErrOutcomeUnknown, 0, "before it sent anything"},
-		{"run lost", fsm.TypeRunEvent, false, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0, "before it sent anything"},
+		{"create in the log", fsm.TypeCreateEvent, true, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0,
+			"before it sent anything"},
+		{"run refused", fsm.TypeRunEvent, false, &cluster.NotLeaderError{}, ErrOutcomeUnknown, 0,
+			"before it sent anything"},
+		{"run lost", fsm.TypeRunEvent, false, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0,
+			"before it sent anything"},
 		{"run in the log", fsm.TypeRunEvent, true, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 0, "look before you"},
-		{"finish refused", fsm.TypeFinishEvent, false, &cluster.NotLeaderError{}, ErrOutcomeUnknown, 1, "look before you"},
+		{"finish refused", fsm.TypeFinishEvent, false, &cluster.NotLeaderError{}, ErrOutcomeUnknown, 1,
+			"look before you"},
 		{"finish lost", fsm.TypeFinishEvent, false, cluster.ErrUnknownOutcome, ErrOutcomeUnknown, 1, "look before you"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -280,7 +287,9 @@ func TestFence_LostWithAnEntry(t *testing.T) {
 			waiter := p.do(0, named("e"))
 			<-hit
 			lose()
-			if o := <-waiter; !errors.Is(o.err, tt.want) || errors.Is(o.err, ErrNotLeading) != (tt.want == ErrNotLeading) || o.ev.ID != "e" {
+			o := <-waiter
+			if !errors.Is(o.err, tt.want) || errors.Is(o.err, ErrNotLeading) != (tt.want == ErrNotLeading) ||
+				o.ev.ID != "e" {
 				t.Errorf("at the lost leader: %+v, %v, want %v", o.ev, o.err, tt.want)
 			}
 			if n := len(x.got()); n != tt.sentBefore {
@@ -425,7 +434,8 @@ func TestFence_PausedBeforeItSends(t *testing.T) {
 				lose()
 			}
 			o := <-waiter
-			if tt.deposed && !errors.Is(o.err, ErrOutcomeUnknown) || !tt.deposed && (o.err != nil || o.ev.NumTokens != 7) {
+			if tt.deposed && !errors.Is(o.err, ErrOutcomeUnknown) ||
+				!tt.deposed && (o.err != nil || o.ev.NumTokens != 7) {
 				t.Errorf("%+v, %v", o.ev, o.err)
 			}
 			if n := len(x.got()); n != tt.sent {

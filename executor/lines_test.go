@@ -18,7 +18,8 @@ import (
 func (w *world) restart(instance string, port int64) {
 	w.t.Helper()
 	b := fsm.NewBatch(registry.SessionID{1})
-	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port, At: 60_000_000})
+	b.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: port,
+		At: 60_000_000})
 	w.log.Commit(w.t, b.Encode(w.nextBatch(), 60_000_000))
 }
 

@@ -20,7 +20,9 @@ func TestMove_DestinationGone(t *testing.T) {
 	}{
 		{"it answers", peerPort, true},
 		{"with a scheme", func(t *testing.T) string { return "tcp://" + peerPort(t) }, true},
-		{"by name", func(t *testing.T) string { return strings.Replace(peerPort(t), "127.0.0.1", "localhost", 1) }, true},
+		{"by name", func(t *testing.T) string {
+			return strings.Replace(peerPort(t), "127.0.0.1", "localhost", 1)
+		}, true},
 		{"refuses", func(t *testing.T) string { return fmt.Sprintf("127.0.0.1:%d", freePort(t)) }, false},
 		{"no address", func(*testing.T) string { return "peer" }, false},
 	} {
@@ -41,7 +43,8 @@ func TestMove_DestinationGone(t *testing.T) {
 			if !errors.As(err, &failed) || failed.Cause != CauseUnreachable || ev.State != registry.EventFailed {
 				t.Fatalf("%+v, %v", ev, err)
 			}
-			if !strings.Contains(ev.Detail, `worker "b"/1 does not answer its peers at `+url) || strings.Contains(ev.Detail, `"b"/0`) {
+			if !strings.Contains(ev.Detail, `worker "b"/1 does not answer its peers at `+url) ||
+				strings.Contains(ev.Detail, `"b"/0`) {
 				t.Errorf("%q does not name the worker that is gone", ev.Detail)
 			}
 			for rank, x := range source {
@@ -59,7 +62,8 @@ func TestMove_ToASuspect(t *testing.T) {
 	w.fleet("a", say(8))
 	w.fleet("b", say(8))
 	b := registry.WorkerRef{Instance: "b"}
-	w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: 2, Heard: []registry.Heard{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
+	w.log.Commit(t,
+		fsm.EncodeLease(registry.Lease{At: 2, Heard: []registry.Heard{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
 	w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: 3_600_000_000}))
 	if info, _ := w.log.Registry().Worker(b); info.Liveness != registry.Suspect {
 		t.Fatalf("the destination is %v", info.Liveness)

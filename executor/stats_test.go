@@ -52,10 +52,12 @@ func TestStats_Latencies(t *testing.T) {
 			t.Errorf("%s: %+v, want %d timed", kind, h, want)
 		}
 	}
-	if h := s.Commands[registry.CommandClear]; h.Sum != 3.02 || h.Buckets[.01] != 0 || h.Buckets[.025] != 1 || h.Buckets[2.5] != 1 || h.Buckets[5] != 2 {
+	if h := s.Commands[registry.CommandClear]; h.Sum != 3.02 || h.Buckets[.01] != 0 || h.Buckets[.025] != 1 ||
+		h.Buckets[2.5] != 1 || h.Buckets[5] != 2 {
 		t.Errorf("commands took %+v, want one 0.02 s and one 3 s", h)
 	}
-	if h := s.Answers; h.Count != 2 || h.Sum != 3.02 || h.Buckets[.01] != 0 || h.Buckets[.025] != 1 || h.Buckets[5] != 2 {
+	h := s.Answers
+	if h.Count != 2 || h.Sum != 3.02 || h.Buckets[.01] != 0 || h.Buckets[.025] != 1 || h.Buckets[5] != 2 {
 		t.Errorf("answers took %+v, want one 0.02 s and one 3 s", h)
 	}
 }
@@ -77,7 +79,8 @@ func TestStats_LostCommandIsNotTimed(t *testing.T) {
 	if err := <-done; err == nil {
 		t.Error("no error")
 	}
-	if s := w.exec.Stats(); s.Commands[registry.CommandClear].Count != 0 || s.Finished[Outcome{registry.CommandClear, "unknown"}] != 1 {
+	s := w.exec.Stats()
+	if s.Commands[registry.CommandClear].Count != 0 || s.Finished[Outcome{registry.CommandClear, "unknown"}] != 1 {
 		t.Errorf("stats %+v, want an unknown end and no time", s)
 	}
 }

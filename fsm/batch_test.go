@@ -16,21 +16,26 @@ import (
 
 // drawRecords draws messages that workers may send, with few names so that these repeat.
 func drawRecords(t *rapid.T) []any {
-	name := rapid.SampledFrom([]string{"", "vllm-0", "vllm-1", "LocalCPUBackend", "x\xff\x00y", strings.Repeat("n", MaxName)})
-	number := rapid.OneOf(rapid.Int64Range(-2, 300), rapid.Int64(), rapid.SampledFrom([]int64{math.MinInt64, math.MaxInt64}))
+	name := rapid.SampledFrom([]string{"", "vllm-0", "vllm-1", "LocalCPUBackend", "x\xff\x00y",
+		strings.Repeat("n", MaxName)})
+	number := rapid.OneOf(rapid.Int64Range(-2, 300), rapid.Int64(),
+		rapid.SampledFrom([]int64{math.MinInt64, math.MaxInt64}))
 	worker := rapid.Custom(func(t *rapid.T) registry.WorkerRef {
 		return registry.WorkerRef{Instance: name.Draw(t, "instance"), Worker: number.Draw(t, "worker")}
 	})
 	stream := rapid.Custom(func(t *rapid.T) registry.StreamRef {
 		return registry.StreamRef{WorkerRef: worker.Draw(t, "worker"), Location: name.Draw(t, "location")}
 	})
-	keys := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) registry.Key { return registry.Key(rapid.Uint64().Draw(t, "key")) }), 0, 40)
+	keys := rapid.SliceOfN(rapid.Custom(func(t *rapid.T) registry.Key {
+		return registry.Key(rapid.Uint64().Draw(t, "key"))
+	}), 0, 40)
 	at := rapid.Custom(func(t *rapid.T) registry.Micros { return registry.Micros(number.Draw(t, "at")) })
 	record := rapid.Custom(func(t *rapid.T) any {
 		switch rapid.IntRange(0, 8).Draw(t, "kind") {
 		case 0:
-			r := registry.Registration{WorkerRef: worker.Draw(t, "w"), IP: name.Draw(t, "ip"), Port: number.Draw(t, "port"),
-				At: at.Draw(t, "at"), ByHeartbeat: rapid.Bool().Draw(t, "hb")}
+			r := registry.Registration{WorkerRef: worker.Draw(t, "w"), IP: name.Draw(t, "ip"),
+				Port: number.Draw(t, "port"),
+				At:   at.Draw(t, "at"), ByHeartbeat: rapid.Bool().Draw(t, "hb")}
 			if rapid.Bool().Draw(t, "p2p") {
 				url := name.Draw(t, "url")
 				r.PeerInitURL = &url
@@ -39,15 +44,19 @@ func drawRecords(t *rapid.T) []any {
 		case 1:
 			return Deregistration{WorkerRef: worker.Draw(t, "w"), At: at.Draw(t, "at")}
 		case 2:
-			return registry.SyncStart{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"), TotalKeys: number.Draw(t, "n"),
+			return registry.SyncStart{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
+				TotalKeys:  number.Draw(t, "n"),
 				BatchCount: number.Draw(t, "n"), At: at.Draw(t, "at")}
 		case 3:
-			return registry.SyncBatch{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"), BatchID: number.Draw(t, "n"),
-				Keys: keys.Draw(t, "keys"), At: at.Draw(t, "at")}
+			return registry.SyncBatch{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
+				BatchID: number.Draw(t, "n"),
+				Keys:    keys.Draw(t, "keys"), At: at.Draw(t, "at")}
 		case 4:
-			return registry.SyncEnd{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"), TotalKeys: number.Draw(t, "n"), At: at.Draw(t, "at")}
+			return registry.SyncEnd{Stream: stream.Draw(t, "s"), SyncID: name.Draw(t, "id"),
+				TotalKeys: number.Draw(t, "n"), At: at.Draw(t, "at")}
 		}
-		o := registry.Ops{Stream: stream.Draw(t, "s"), Keys: keys.Draw(t, "keys"), Numbered: rapid.Bool().Draw(t, "numbered"),
+		o := registry.Ops{Stream: stream.Draw(t, "s"), Keys: keys.Draw(t, "keys"),
+			Numbered:  rapid.Bool().Draw(t, "numbered"),
 			Continues: rapid.Bool().Draw(t, "continues"), At: at.Draw(t, "at")}
 		// shorter and longer than the keys, bits beyond them set
 		o.Evict = registry.Bitmap(rapid.SliceOfN(rapid.Byte(), 0, 7).Draw(t, "evict"))
@@ -233,7 +242,8 @@ func TestBatch_Limits(t *testing.T) {
 func TestBatch_FillsUpToMaxEntry(t *testing.T) {
 	b := NewBatch(sampleSession)
 	for i := int64(0); ; i++ {
-		s := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: strings.Repeat("i", int(i%7)), Worker: i}, Location: "l"}
+		s := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: strings.Repeat("i", int(i%7)), Worker: i},
+			Location: "l"}
 		if b.Ops(registry.Ops{Stream: s, Keys: someKeys(int(i % 50)), At: sampleAt + registry.Micros(i)}) < 0 {
 			break
 		}

@@ -110,7 +110,8 @@ func (s *steady) entry(filling bool) *raft.Log {
 		}
 		stream := streamA
 		stream.Worker = int64(w)
-		s.batch.Ops(registry.Ops{Stream: stream, Keys: keys[:], Evict: evict, Numbered: true, First: int64(s.sent[w]), At: sampleAt})
+		s.batch.Ops(registry.Ops{Stream: stream, Keys: keys[:], Evict: evict, Numbered: true, First: int64(s.sent[w]),
+			At: sampleAt})
 		s.sent[w] += run
 	}
 	s.number++
@@ -132,7 +133,8 @@ func BenchmarkFSM_Apply10k(b *testing.B) {
 			f := New(Options{})
 			s := steady{batch: NewBatch(sampleSession), number: 1}
 			for w := range int64(8) {
-				s.batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance, Worker: w}, At: sampleAt})
+				s.batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance,
+					Worker: w}, At: sampleAt})
 			}
 			f.Apply(command(1, s.batch.Encode(1, sampleAt)))
 			for range c.keys / 10_000 {
@@ -155,7 +157,9 @@ func BenchmarkFSM_Apply10k(b *testing.B) {
 			if t := f.Registry().Totals(); f.failure != nil || t.Keys != c.keys || t.Gaps != 0 {
 				b.Fatal(f.failure, t.Keys, t.Gaps)
 			}
-			if n := len(f.Registry().Holders(steadyKey(0, s.oldest[0]-1))) - len(f.Registry().Holders(steadyKey(0, s.newest[0]-1))); n != -1 {
+			n := len(f.Registry().Holders(steadyKey(0, s.oldest[0]-1))) - len(
+				f.Registry().Holders(steadyKey(0, s.newest[0]-1)))
+			if n != -1 {
 				b.Fatal("the last entry did not change the index")
 			}
 		})
@@ -169,7 +173,8 @@ func million(b *testing.B) *FSM {
 	batch := NewBatch(sampleSession)
 	pool := manyKeys(3, 1_000_000)
 	for w := range int64(8) {
-		batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance, Worker: w}, At: sampleAt})
+		batch.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: workerA.Instance, Worker: w},
+			At: sampleAt})
 	}
 	for i := range 50 {
 		s := streamA

@@ -68,20 +68,23 @@ func TestDecode_Refusals(t *testing.T) {
 		{"version 0", reseal(term, set(1, 0)), false, "version 0"},
 		{"newer version", reseal(term, set(1, 2)), true, "term begin up to version 1"},
 		{"version before the first release", reseal(member, set(1, 1)), false, "set member from version 2 on"},
-		{"member flag of a newer build", reseal(member, func(b []byte) []byte { b[len(b)-1] = 2; return b }), true, "flags 00000010"},
+		{"member flag of a newer build", reseal(member, func(b []byte) []byte { b[len(b)-1] = 2; return b }), true,
+			"flags 00000010"},
 		{"other plane", reseal(term, set(2, 1)), true, "plane 1"},
 		{"other key width", reseal(term, set(3, 32)), true, "keys of 32 bytes"},
 		{"body cut", reseal(term, cut(1)), false, "at byte 8: number cut off"},
 		{"body longer", reseal(term, func(b []byte) []byte { return append(b, 0) }), false, "1 bytes left over"},
 		{"name over its end", reseal(term, set(5, 100)), false, "100 bytes wanted, 3 left"},
-		{"number not shortest", reseal(term, func(b []byte) []byte { return append(b[:len(b)-1], 0x82, 0x00) }), false, "shortest form"},
+		{"number not shortest", reseal(term, func(b []byte) []byte { return append(b[:len(b)-1], 0x82, 0x00) }), false,
+			"shortest form"},
 		{"number beyond 64 bits", reseal(run, func(b []byte) []byte {
 			return append(b[:len(b)-1], 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f)
 		}), false, "beyond 64 bits"},
 		{"kind 0", reseal(create, set(6, 0)), false, "command kind 0"},
 		{"kind of a newer build", reseal(create, set(6, 11)), true, "command kind 11, this build knows 1 to 10"},
 		{"long name", EncodeRemoveMember(strings.Repeat("n", MaxName+1)), false, "node of 1025 bytes, limit 1024"},
-		{"level of a newer build", EncodeRaiseLevel(registry.NewestLevel + 1), true, "format level 4, this build knows 1 to 3"},
+		{"level of a newer build", EncodeRaiseLevel(registry.NewestLevel + 1), true,
+			"format level 4, this build knows 1 to 3"},
 		{"level of every state", EncodeRaiseLevel(registry.Level1), false, "format level 1 is never written"},
 		{"count beyond bytes", reseal(run, set(7, 5)), false, "5 workers of at least 2 bytes do not fit"},
 		{"many names claimed", batch(0xff, 0xff, 0xff, 0x7f, 0), false, "names of at least 1 bytes do not fit"},
@@ -91,15 +94,17 @@ func TestDecode_Refusals(t *testing.T) {
 		{"record tag 0", record(0, 0, 0), true, "record tag 0x00"},
 		{"record tag 7", record(7, 0, 0), true, "record tag 0x07"},
 		{"flag of a newer build", record(recDeregister|0x10, 0, 0), true, "record tag 0x13"},
-		{"keys beyond bytes", record(recOps, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7, 8, 9), false, "2 keys of at least 8 bytes do not fit in the 9"},
+		{"keys beyond bytes", record(recOps, 0, 0, 2, 1, 2, 3, 4, 5, 6, 7, 8, 9), false,
+			"2 keys of at least 8 bytes do not fit in the 9"},
 		{"bitmap missing", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8), false, "1 bytes wanted, 0 left"},
 		{"bitmap empty", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 0), false, "bitmap is empty"},
 		{"bitmap too wide", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 3), false, "beyond operation 1"},
 		{"records missing", record(recDeregister, 0, 0)[:len(record(recDeregister, 0, 0))-5], false, "checksum"},
-		{"truth value", reseal(EncodeLease(registry.Lease{Heard: []registry.Heard{{WorkerRef: workerA}}}), func(b []byte) []byte {
-			b[len(b)-2] = 2
-			return b
-		}), false, "boolean 2"},
+		{"truth value",
+			reseal(EncodeLease(registry.Lease{Heard: []registry.Heard{{WorkerRef: workerA}}}), func(b []byte) []byte {
+				b[len(b)-2] = 2
+				return b
+			}), false, "boolean 2"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := refusedAs(t, c.entry)
@@ -247,7 +252,8 @@ func TestEncodeFinishEvent_CutsText(t *testing.T) {
 	}
 	e, want := dec.Value.(registry.EventFinish), strings.Repeat("x", MaxText-1)
 	if e.Detail != want || e.Workers[0].Error != want {
-		t.Errorf("cut to %d and %d bytes, want %d: not inside a rune", len(e.Detail), len(e.Workers[0].Error), len(want))
+		t.Errorf("cut to %d and %d bytes, want %d: not inside a rune", len(e.Detail),
+			len(e.Workers[0].Error), len(want))
 	}
 }
 

@@ -26,7 +26,8 @@ func TestFormats_Examples(t *testing.T) {
 	}
 	want := map[string][]byte{
 		"snapshot-header": (&Contents{Level: registry.Level2, Index: 1001, Term: 3}).appendHeader(nil),
-		"snapshot-keys":   section(sectionKeys, appendKey(appendKey(nil, 0x1122334455667788, []uint32{0}), 2, []uint32{0, 300})),
+		"snapshot-keys": section(sectionKeys,
+			appendKey(appendKey(nil, 0x1122334455667788, []uint32{0}), 2, []uint32{0, 300})),
 	}
 	for _, s := range samples() {
 		want[s.name] = s.entry()
@@ -78,16 +79,20 @@ func TestFormats_Tables(t *testing.T) {
 		}
 	}
 	for i, s := range registry.EventStates {
-		if item := fmt.Sprintf("%d %s", i+1, strings.ReplaceAll(string(s), "_", " ")); !bytes.Contains(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte(item)) {
+		item := fmt.Sprintf("%d %s", i+1, strings.ReplaceAll(string(s), "_", " "))
+		if !bytes.Contains(bytes.ReplaceAll(text, []byte("\n"), []byte(" ")), []byte(item)) {
 			t.Errorf("event state %q is not named", item)
 		}
 	}
-	for _, number := range []string{"at most 524 288 bytes", "at most 1 024", "at most 1 048 576", "At most 1 048 576 bytes", "at most 256"} {
+	for _, number := range []string{
+		"at most 524 288 bytes", "at most 1 024", "at most 1 048 576", "At most 1 048 576 bytes", "at most 256",
+	} {
 		if !bytes.Contains(text, []byte(number)) {
 			t.Errorf("limit %q is not named", number)
 		}
 	}
-	if MaxEntry != 524_288 || MaxName != 1024 || MaxText != 1024 || maxSection != 1_048_576 || MaxResult != 1_048_576 || maxTexts != 256 {
+	if MaxEntry != 524_288 || MaxName != 1024 || MaxText != 1024 || maxSection != 1_048_576 || MaxResult != 1_048_576 ||
+		maxTexts != 256 {
 		t.Error("a limit has changed: the page must say so")
 	}
 }
@@ -125,7 +130,8 @@ func TestSnapshot_Golden(t *testing.T) {
 			t.Fatal(err)
 		}
 		reg := f.Registry()
-		if w, e, m := len(reg.Workers("")), len(reg.Events(registry.EventFilter{}, 100)), len(reg.Members()); w != 3 || e != 3 || m != 3 || f.Applied() == 0 || reg.Level() != c.level {
+		w, e, m := len(reg.Workers("")), len(reg.Events(registry.EventFilter{}, 100)), len(reg.Members())
+		if w != 3 || e != 3 || m != 3 || f.Applied() == 0 || reg.Level() != c.level {
 			t.Errorf("%s: %d workers, %d events, %d members, level %d at %d", c.name, w, e, m, reg.Level(), f.Applied())
 		}
 	}

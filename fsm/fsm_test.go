@@ -40,7 +40,8 @@ func TestFSM_WorkerBatch(t *testing.T) {
 	if !ok || got.Duplicate || len(got.Records) != len(sampleRecords()) {
 		t.Fatalf("%+v", got)
 	}
-	if !got.Records[5].SyncStart.Accepted || !got.Records[7].Sync.Complete || !got.Records[8].Deregistered || !got.Records[3].Ops.Gap {
+	if !got.Records[5].SyncStart.Accepted || !got.Records[7].Sync.Complete || !got.Records[8].Deregistered ||
+		!got.Records[3].Ops.Gap {
 		t.Errorf("%+v", got.Records)
 	}
 	reg := f.Registry()
@@ -80,13 +81,23 @@ func TestFSM_Results(t *testing.T) {
 		entry []byte
 		ok    func(any) bool
 	}{
-		{"term", EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n", At: sampleAt}), func(v any) bool { ids, ok := v.([]string); return ok && len(ids) == 0 }},
-		{"create", EncodeCreateEvent(create), func(v any) bool { return v.(registry.EventCreateResult).Event.ID == "e1" }},
-		{"create again", EncodeCreateEvent(create), func(v any) bool { return v.(registry.EventCreateResult).Existing }},
+		{"term", EncodeTermBegin(registry.TermBegin{Term: 1, Node: "n", At: sampleAt}), func(v any) bool {
+			ids, ok := v.([]string)
+			return ok && len(ids) == 0
+		}},
+		{"create", EncodeCreateEvent(create), func(v any) bool {
+			return v.(registry.EventCreateResult).Event.ID == "e1"
+		}},
+		{"create again", EncodeCreateEvent(create), func(v any) bool {
+			return v.(registry.EventCreateResult).Existing
+		}},
 		{"run", EncodeRunEvent(registry.EventRun{ID: "e1", Term: 1, At: sampleAt}), isNil},
 		{"run of none", EncodeRunEvent(registry.EventRun{ID: "e9", Term: 1}), isErr},
-		{"next term", EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n", At: sampleAt}), func(v any) bool { return reflect.DeepEqual(v, []string{"e1"}) }},
-		{"finish of an interrupted", EncodeFinishEvent(registry.EventFinish{ID: "e1", Term: 1, State: registry.EventDone}), isErr},
+		{"next term", EncodeTermBegin(registry.TermBegin{Term: 2, Node: "n", At: sampleAt}), func(v any) bool {
+			return reflect.DeepEqual(v, []string{"e1"})
+		}},
+		{"finish of an interrupted",
+			EncodeFinishEvent(registry.EventFinish{ID: "e1", Term: 1, State: registry.EventDone}), isErr},
 		{"lease", EncodeLease(registry.Lease{At: sampleAt}), isNil},
 		{"member", EncodeSetMember(registry.Member{NodeID: "n"}), isNil},
 		{"no member", EncodeRemoveMember("n"), isNil},
@@ -144,12 +155,15 @@ func TestFSM_StopsAtWhatItCannotApply(t *testing.T) {
 		entry []byte
 		want  []string
 	}{
-		{"newer type", seal([]byte{70, 1, 0, 8}), []string{"log entry 11 (type 70, version 1)", "does not know plane 0", "upgrade this replica"}},
+		{"newer type", seal([]byte{70, 1, 0, 8}),
+			[]string{"log entry 11 (type 70, version 1)", "does not know plane 0", "upgrade this replica"}},
 		{"newer version", reseal(member, func(b []byte) []byte { b[1] = 3; return b }),
 			[]string{"log entry 11 (type 7, version 3)", "set member up to version 2", "upgrade this replica"}},
 		{"before the first release", reseal(member, func(b []byte) []byte { b[1] = 1; return b }),
-			[]string{"log entry 11 (type 7, version 1)", "set member from version 2 on", "start with an empty data directory"}},
-		{"damage", damage, []string{"log entry 11 (type 7, version 2)", "checksum", "wipe its data directory", "rejoin", "restore"}},
+			[]string{"log entry 11 (type 7, version 1)", "set member from version 2 on",
+				"start with an empty data directory"}},
+		{"damage", damage,
+			[]string{"log entry 11 (type 7, version 2)", "checksum", "wipe its data directory", "rejoin", "restore"}},
 		{"damage behind the checksum's back", half, []string{"log entry 11 (type 1, version 1)", "number cut off"}},
 		{"not an entry", []byte("hello"), []string{"5 bytes"}},
 		{"nothing", nil, []string{"0 bytes"}},
@@ -230,7 +244,8 @@ func TestFSM_EntriesSweep(t *testing.T) {
 func TestFSM_StopsAtPanic(t *testing.T) {
 	var logged bytes.Buffer
 	var fatal error
-	f := New(Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &logged}), OnFatal: func(err error) { fatal = err }})
+	f := New(Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &logged}),
+		OnFatal: func(err error) { fatal = err }})
 	f.registry.Store(nil) // whatever is called now panics
 	result := f.Apply(command(3, EncodeRemoveMember("n")))
 	var refused *RefusedError

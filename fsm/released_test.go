@@ -35,6 +35,7 @@ func TestFSM_EffectsOfTheFirstRelease(t *testing.T) {
 		}
 	}
 	if wrong > 0 {
-		t.Errorf("%d of %d states are not those of the first release: an effect has changed below its format level", wrong, len(wants)-1)
+		t.Errorf("%d of %d states are not those of the first release: an effect has changed below its format level",
+			wrong, len(wants)-1)
 	}
 }

@@ -12,7 +12,8 @@ import (
 // steps returns the entries that send a backup in pieces of the given size.
 func steps(id byte, backup []byte, piece int) (all [][]byte) {
 	step := func(s ReplaceStep, offset int, data []byte) {
-		all = append(all, EncodeReplace(Replace{ID: [16]byte{id}, Step: s, At: sampleAt + 1000, Offset: uint64(offset), Data: data}))
+		all = append(all,
+			EncodeReplace(Replace{ID: [16]byte{id}, Step: s, At: sampleAt + 1000, Offset: uint64(offset), Data: data}))
 	}
 	step(ReplaceBegin, 0, nil)
 	for at := 0; at < len(backup); at += piece {
@@ -58,7 +59,9 @@ func TestReplace(t *testing.T) {
 		a, _ := newFSM(t)
 		b, _ := newFSM(t)
 		member := registry.Member{NodeID: "new-1", PeerAddr: "10.1.1.1:9400", Voter: true}
-		commit(t, [][]byte{EncodeRaiseLevel(registry.Level2), EncodeTermBegin(registry.TermBegin{Term: 9, Node: "new-1", At: sampleAt + 900}), EncodeSetMember(member)}, a, b)
+		commit(t,
+			[][]byte{EncodeRaiseLevel(registry.Level2), EncodeTermBegin(registry.TermBegin{Term: 9, Node: "new-1",
+				At: sampleAt + 900}), EncodeSetMember(member)}, a, b)
 		var twice [][]byte
 		for _, e := range steps(1, backup, piece) {
 			twice = append(twice, e, e)
@@ -70,7 +73,8 @@ func TestReplace(t *testing.T) {
 		}
 		sameDigest(t, a, b)
 		got, want := a.Registry().State(), source.Registry().State()
-		if len(got.Workers) != len(want.Workers) || len(got.Workers) == 0 || got.Term != 9 || got.Leader != "new-1" || len(got.Members) != 1 || got.Members[0] != member {
+		if len(got.Workers) != len(want.Workers) || len(got.Workers) == 0 || got.Term != 9 || got.Leader != "new-1" ||
+			len(got.Members) != 1 || got.Members[0] != member {
 			t.Errorf("state %+v", got)
 		}
 		for i, w := range got.Workers {
@@ -78,7 +82,8 @@ func TestReplace(t *testing.T) {
 				t.Errorf("%v owes no full sync", w.WorkerRef)
 			}
 			for j, s := range w.Streams {
-				if was := want.Workers[i].Streams[j]; !s.Lossy || s.Holder.Count != was.Holder.Count || s.Holder.Sum != was.Holder.Sum {
+				was := want.Workers[i].Streams[j]
+				if !s.Lossy || s.Holder.Count != was.Holder.Count || s.Holder.Sum != was.Holder.Sum {
 					t.Errorf("%v: %+v, was %+v", w.WorkerRef, s, was)
 				}
 			}
@@ -93,7 +98,9 @@ func TestReplace(t *testing.T) {
 		if err := restore(c, persist(t, a)); err != nil {
 			t.Fatal(err)
 		}
-		commit(t, [][]byte{encodeBatch(WorkerBatch{Session: sampleSession, Number: 1 << 40, At: sampleAt + 2000, Records: sampleRecords()})}, a, b, c)
+		commit(t,
+			[][]byte{encodeBatch(WorkerBatch{Session: sampleSession, Number: 1 << 40, At: sampleAt + 2000,
+				Records: sampleRecords()})}, a, b, c)
 		sameDigest(t, a, b, c)
 	}
 }
@@ -104,7 +111,8 @@ func TestReplace_Refused(t *testing.T) {
 	source.ApplyBatch(writeScript(13, 60))
 	backup := persist(t, source)
 	f, _ := newFSM(t)
-	commit(t, append([][]byte{EncodeRaiseLevel(registry.Level2)}, encodeBatch(WorkerBatch{Session: sampleSession, Number: 1, At: sampleAt, Records: sampleRecords()})), f)
+	commit(t, append([][]byte{EncodeRaiseLevel(registry.Level2)},
+		encodeBatch(WorkerBatch{Session: sampleSession, Number: 1, At: sampleAt, Records: sampleRecords()})), f)
 	_, before := f.Digest()
 	try := func(what string, entries [][]byte) {
 		t.Helper()

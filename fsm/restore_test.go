@@ -32,10 +32,12 @@ func TestRestore_BesideReaders(t *testing.T) {
 		for i, rec := range []any{
 			registry.Registration{WorkerRef: workerA, IP: fmt.Sprintf("10.0.0.%d", g), At: sampleAt},
 			registry.Ops{Stream: streamA, Keys: all, Numbered: true, At: sampleAt},
-			registry.Ops{Stream: streamA, Keys: marks, Evict: registry.Bitmap{2}, First: keys, Numbered: true, At: sampleAt},
+			registry.Ops{Stream: streamA, Keys: marks, Evict: registry.Bitmap{2}, First: keys, Numbered: true,
+				At: sampleAt},
 		} {
 			at := 3*(g-1) + uint64(i) + 1
-			leader.Apply(command(at, encodeBatch(WorkerBatch{Session: sampleSession, Number: at, At: sampleAt, Records: []any{rec}})))
+			leader.Apply(command(at,
+				encodeBatch(WorkerBatch{Session: sampleSession, Number: at, At: sampleAt, Records: []any{rec}})))
 		}
 		saved = append(saved, persist(t, leader))
 		index, digest := leader.Digest()

@@ -36,7 +36,8 @@ func resultSamples() []resultSample {
 			{Sync: registry.SyncResult{Complete: true}},
 			{Deregistered: true},
 		}}},
-		{"refused", &RefusedError{Index: 300, Type: 9, Version: 1, Unknown: true, Reason: "not known", advice: "upgrade"}},
+		{"refused",
+			&RefusedError{Index: 300, Type: 9, Version: 1, Unknown: true, Reason: "not known", advice: "upgrade"}},
 	}
 }
 
@@ -191,7 +192,8 @@ func TestDecodeResult_Refusals(t *testing.T) {
 		{"records beyond bytes", []byte{1, 1, 0, 0, 2, 0}, "2 records of at least 1 bytes do not fit in the 1"},
 		{"many records claimed", []byte{1, 1, 0, 0, 0xff, 0xff, 0xff, 0x7f}, "do not fit"},
 		{"texts beyond bytes", []byte{1, 1, 0, 3, 1, 'x', 0, 0}, "3 texts of at least 2 bytes do not fit"},
-		{"too many texts", append([]byte{1, 1, 0, 0x81, 0x02}, bytes.Repeat([]byte{1, 'x'}, 257)...), "more than 256 texts"},
+		{"too many texts", append([]byte{1, 1, 0, 0x81, 0x02}, bytes.Repeat([]byte{1, 'x'}, 257)...),
+			"more than 256 texts"},
 		{"empty text", []byte{1, 1, 0, 1, 0, 0}, "text is empty"},
 		{"text too long", append([]byte{1, 2, 0x81, 0x08}, make([]byte, 1025)...), "error of 1025 bytes, limit 1024"},
 		{"text of no place", []byte{1, 1, 0, 0, 1, 4}, "1 bytes wanted|text 0 of 0|number cut off"},
@@ -232,8 +234,9 @@ func TestResult_RoundTrip(t *testing.T) {
 	flag := rapid.Bool()
 	record := rapid.Custom(func(t *rapid.T) RecordResult {
 		return RecordResult{
-			Register:     registry.RegisterResult{Known: flag.Draw(t, "known"), Refused: text.Draw(t, "refused")},
-			Ops:          registry.OpsResult{Unknown: flag.Draw(t, "unknown"), Gap: flag.Draw(t, "gap"), Late: rapid.IntRange(0, 300).Draw(t, "late"), Refused: text.Draw(t, "refused")},
+			Register: registry.RegisterResult{Known: flag.Draw(t, "known"), Refused: text.Draw(t, "refused")},
+			Ops: registry.OpsResult{Unknown: flag.Draw(t, "unknown"), Gap: flag.Draw(t, "gap"),
+				Late: rapid.IntRange(0, 300).Draw(t, "late"), Refused: text.Draw(t, "refused")},
 			SyncStart:    registry.SyncStartResult{Accepted: flag.Draw(t, "accepted"), Reason: text.Draw(t, "reason")},
 			Sync:         registry.SyncResult{Ignored: flag.Draw(t, "ignored"), Complete: flag.Draw(t, "complete")},
 			Deregistered: flag.Draw(t, "deregistered"),

@@ -34,7 +34,8 @@ func sampleRecords() []any {
 			First: 7, Numbered: true, Continues: true, At: sampleAt + 20},
 		registry.Ops{Stream: streamB, Keys: []registry.Key{0xffffffffffffffff}, At: sampleAt + 15},
 		registry.SyncStart{Stream: streamA, SyncID: "sync-1", TotalKeys: 2, BatchCount: 1, At: sampleAt + 30},
-		registry.SyncBatch{Stream: streamA, SyncID: "sync-1", BatchID: 0, Keys: []registry.Key{3, 4}, At: sampleAt + 31},
+		registry.SyncBatch{Stream: streamA, SyncID: "sync-1", BatchID: 0, Keys: []registry.Key{3, 4},
+			At: sampleAt + 31},
 		registry.SyncEnd{Stream: streamA, SyncID: "sync-1", TotalKeys: 2, At: sampleAt + 32},
 		Deregistration{WorkerRef: workerB, At: sampleAt + 40},
 	}
@@ -73,8 +74,9 @@ func samples() []sample {
 	batch := WorkerBatch{Session: sampleSession, Number: 42, At: sampleAt + 50, Records: sampleRecords()}
 	term := registry.TermBegin{Term: 3, Node: "node-1", At: sampleAt}
 	lease := registry.Lease{
-		At:           sampleAt,
-		Heard:        []registry.Heard{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900}, {WorkerRef: workerB, Any: sampleAt - 7}},
+		At: sampleAt,
+		Heard: []registry.Heard{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900},
+			{WorkerRef: workerB, Any: sampleAt - 7}},
 		Expired:      []registry.WorkerRef{{Instance: "vllm-1", Worker: 0}},
 		SuspectAfter: 30_000_000,
 		SyncTimeout:  -1,
@@ -85,9 +87,11 @@ func samples() []sample {
 		Dest:        registry.Target{Instance: "vllm-1", Location: "LocalDiskBackend"},
 		Fingerprint: [16]byte{0xde, 0xad, 0xbe, 0xef}, Tokens: 512, Term: 3, At: sampleAt,
 	}
-	run := registry.EventRun{ID: "Move-7d5e", Term: 3, Workers: []registry.WorkerRef{workerA, workerB}, At: sampleAt + 100}
+	run := registry.EventRun{ID: "Move-7d5e", Term: 3, Workers: []registry.WorkerRef{workerA, workerB},
+		At: sampleAt + 100}
 	finish := registry.EventFinish{
-		ID: "Move-7d5e", Term: 3, State: registry.EventPartial, NumTokens: 256, Cause: "partial", Detail: "1 of 2 workers",
+		ID: "Move-7d5e", Term: 3, State: registry.EventPartial, NumTokens: 256, Cause: "partial",
+		Detail: "1 of 2 workers",
 		Workers: []registry.WorkerOutcome{
 			{WorkerRef: workerA, State: registry.EventDone, NumTokens: 256},
 			{WorkerRef: workerB, State: registry.EventTimedOut, Error: "no answer within 30s"},
@@ -107,8 +111,10 @@ func samples() []sample {
 		{"run-event", TypeRunEvent, func() []byte { return EncodeRunEvent(run) }, run, nil},
 		{"finish-event", TypeFinishEvent, func() []byte { return EncodeFinishEvent(finish) }, finish, finishBefore},
 		{"set-member", TypeSetMember, func() []byte { return EncodeSetMember(member) }, member, nil},
-		{"remove-member", TypeRemoveMember, func() []byte { return EncodeRemoveMember("node-1") }, RemoveMember{NodeID: "node-1"}, nil},
+		{"remove-member", TypeRemoveMember, func() []byte { return EncodeRemoveMember("node-1") },
+			RemoveMember{NodeID: "node-1"}, nil},
 		{"replace-state", TypeReplace, func() []byte { return EncodeReplace(replace) }, replace, nil},
-		{"raise-level", TypeRaiseLevel, func() []byte { return EncodeRaiseLevel(registry.Level2) }, RaiseLevel{Level: 2}, nil},
+		{"raise-level", TypeRaiseLevel, func() []byte { return EncodeRaiseLevel(registry.Level2) },
+			RaiseLevel{Level: 2}, nil},
 	}
 }

@@ -37,7 +37,8 @@ type fleet struct {
 }
 
 func fleetStream(w int) registry.StreamRef {
-	return registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", w), Worker: 0}, Location: "LocalCPUBackend"}
+	return registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("vllm-%d", w), Worker: 0},
+		Location: "LocalCPUBackend"}
 }
 
 func fleetKey(w int, i int64) registry.Key {

@@ -45,7 +45,8 @@ func writeScript(seed uint64, entries int) []*raft.Log {
 func (s *script) add(entry []byte) {
 	s.log = append(s.log, &raft.Log{Index: uint64(len(s.log)) + 1, Term: s.term, Type: raft.LogCommand, Data: entry})
 	if s.rng.IntN(20) == 0 { // raft's own bytes, not ours
-		s.log = append(s.log, &raft.Log{Index: uint64(len(s.log)) + 1, Term: s.term, Type: raft.LogConfiguration, Data: []byte{0x81, 0xa7}})
+		s.log = append(s.log, &raft.Log{Index: uint64(len(s.log)) + 1, Term: s.term, Type: raft.LogConfiguration,
+			Data: []byte{0x81, 0xa7}})
 	}
 }
 
@@ -59,7 +60,8 @@ func (s *script) worker() registry.WorkerRef {
 }
 
 func (s *script) stream() registry.StreamRef {
-	return registry.StreamRef{WorkerRef: s.worker(), Location: []string{"LocalCPUBackend", "LocalDiskBackend"}[s.rng.IntN(2)]}
+	return registry.StreamRef{WorkerRef: s.worker(),
+		Location: []string{"LocalCPUBackend", "LocalDiskBackend"}[s.rng.IntN(2)]}
 }
 
 func (s *script) keys(n int) []registry.Key {
@@ -78,7 +80,8 @@ func (s *script) entry() []byte {
 	case 1:
 		l := registry.Lease{At: s.now, SyncTimeout: 40_000_000}
 		for range s.rng.IntN(5) {
-			l.Heard = append(l.Heard, registry.Heard{WorkerRef: s.worker(), Any: s.now, Heartbeat: s.now * registry.Micros(s.rng.IntN(2))})
+			l.Heard = append(l.Heard,
+				registry.Heard{WorkerRef: s.worker(), Any: s.now, Heartbeat: s.now * registry.Micros(s.rng.IntN(2))})
 		}
 		if s.rng.IntN(4) == 0 {
 			l.Expired = append(l.Expired, s.worker())
@@ -86,17 +89,22 @@ func (s *script) entry() []byte {
 		return EncodeLease(l)
 	case 2:
 		s.events++
-		return EncodeCreateEvent(registry.EventCreate{ID: id(), Kind: registry.CommandPin, Source: registry.Target{Instance: "vllm-0"},
+		return EncodeCreateEvent(registry.EventCreate{ID: id(), Kind: registry.CommandPin,
+			Source: registry.Target{Instance: "vllm-0"},
 			Dest:   registry.Target{Instance: "vllm-0"},
 			Tokens: 7, Term: s.term, At: s.now})
 	case 3:
-		return EncodeRunEvent(registry.EventRun{ID: id(), Term: s.term, Workers: []registry.WorkerRef{s.worker()}, At: s.now})
+		return EncodeRunEvent(registry.EventRun{ID: id(), Term: s.term, Workers: []registry.WorkerRef{s.worker()},
+			At: s.now})
 	case 4:
-		return EncodeFinishEvent(registry.EventFinish{ID: id(), Term: s.term, State: registry.EventDone, NumTokens: 7, At: s.now,
-			Workers: []registry.WorkerOutcome{{WorkerRef: s.worker(), State: registry.EventDone, NumTokens: 7}}, Confirm: s.confirmation()})
+		return EncodeFinishEvent(registry.EventFinish{ID: id(), Term: s.term, State: registry.EventDone,
+			NumTokens: 7, At: s.now,
+			Workers: []registry.WorkerOutcome{{WorkerRef: s.worker(), State: registry.EventDone, NumTokens: 7}},
+			Confirm: s.confirmation()})
 	case 5:
 		n := fmt.Sprintf("node-%d", s.rng.IntN(3))
-		return EncodeSetMember(registry.Member{NodeID: n, PeerAddr: n + ":1", URL: fmt.Sprintf("http://%s:%d", n, s.rng.IntN(2)), Voter: s.rng.IntN(2) == 0})
+		return EncodeSetMember(registry.Member{NodeID: n, PeerAddr: n + ":1",
+			URL: fmt.Sprintf("http://%s:%d", n, s.rng.IntN(2)), Voter: s.rng.IntN(2) == 0})
 	case 6:
 		return EncodeRemoveMember(fmt.Sprintf("node-%d", s.rng.IntN(3)))
 	case 7:
@@ -139,7 +147,8 @@ func (s *script) record(b *Batch) {
 	sync := fmt.Sprintf("sync-%d", s.rng.IntN(2))
 	switch s.rng.IntN(12) {
 	case 0, 1:
-		r := registry.Registration{WorkerRef: stream.WorkerRef, IP: "10.0.0.1", Port: int64(s.rng.IntN(2)), At: s.now, ByHeartbeat: s.rng.IntN(3) > 0}
+		r := registry.Registration{WorkerRef: stream.WorkerRef, IP: "10.0.0.1", Port: int64(s.rng.IntN(2)), At: s.now,
+			ByHeartbeat: s.rng.IntN(3) > 0}
 		if s.rng.IntN(2) == 0 {
 			r.PeerInitURL = &sampleURL
 		}
@@ -151,11 +160,13 @@ func (s *script) record(b *Batch) {
 	case 3:
 		b.SyncStart(registry.SyncStart{Stream: stream, SyncID: sync, TotalKeys: 20, BatchCount: 2, At: s.now})
 	case 4, 5:
-		b.SyncBatch(registry.SyncBatch{Stream: stream, SyncID: sync, BatchID: int64(s.rng.IntN(2)), Keys: s.keys(10), At: s.now})
+		b.SyncBatch(registry.SyncBatch{Stream: stream, SyncID: sync, BatchID: int64(s.rng.IntN(2)),
+			Keys: s.keys(10), At: s.now})
 	case 6:
 		b.SyncEnd(registry.SyncEnd{Stream: stream, SyncID: sync, TotalKeys: 20, At: s.now})
 	default:
-		o := registry.Ops{Stream: stream, Keys: s.keys(1 + s.rng.IntN(30)), Numbered: true, First: s.seq[stream], At: s.now}
+		o := registry.Ops{Stream: stream, Keys: s.keys(1 + s.rng.IntN(30)), Numbered: true,
+			First: s.seq[stream], At: s.now}
 		o.Evict = make(registry.Bitmap, 4)
 		for i := range o.Keys {
 			if s.rng.IntN(3) == 0 {

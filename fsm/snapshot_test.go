@@ -78,7 +78,8 @@ func sameState(t testing.TB, got, want *FSM) {
 	if a.Digest() != b.Digest() || got.Applied() != want.Applied() {
 		t.Errorf("digest %x at %d, want %x at %d", a.Digest(), got.Applied(), b.Digest(), want.Applied())
 	}
-	if !reflect.DeepEqual(withoutHints(a.Workers("")), withoutHints(b.Workers(""))) || !reflect.DeepEqual(a.Events(registry.EventFilter{}, 100), b.Events(registry.EventFilter{}, 100)) ||
+	if !reflect.DeepEqual(withoutHints(a.Workers("")), withoutHints(b.Workers(""))) ||
+		!reflect.DeepEqual(a.Events(registry.EventFilter{}, 100), b.Events(registry.EventFilter{}, 100)) ||
 		!reflect.DeepEqual(a.Members(), b.Members()) {
 		t.Error("equal digests, other answers")
 	}
@@ -183,7 +184,8 @@ func TestSnapshot_IsOfItsMoment(t *testing.T) {
 func TestScript_HasItAll(t *testing.T) {
 	f := applied(t, 3, 2000)
 	totals, stats := f.Registry().Totals(), f.Stats()
-	if totals.Late == 0 || totals.Gaps == 0 || totals.LossyStreams == 0 || stats.Duplicates == 0 || totals.Sessions < 3 {
+	if totals.Late == 0 || totals.Gaps == 0 || totals.LossyStreams == 0 || stats.Duplicates == 0 ||
+		totals.Sessions < 3 {
 		t.Errorf("%+v, %+v", totals, stats)
 	}
 }
@@ -337,22 +339,35 @@ func TestRestore_RefusesContradictions(t *testing.T) {
 	}{
 		{"empty", "header: cut off after 0 of 32", nil},
 		{"other file", "not a kvctrl snapshot", make([]byte, 100)},
-		{"no level", "format level 0 is not valid", with(func(p [][]byte) [][]byte { p[0] = header(func(h []byte) { h[8] = 0 }); return p })},
+		{"no level", "format level 0 is not valid", with(func(p [][]byte) [][]byte {
+			p[0] = header(func(h []byte) { h[8] = 0 })
+			return p
+		})},
 		{"other level", "digest", with(func(p [][]byte) [][]byte {
 			p[0] = header(func(h []byte) { h[8] = 2 })
 			p[1] = section(sectionState, p[1][sectionHeaderSize+1:]) // without its version
 			return p
 		})},
-		{"newer level", "format level 4, this build knows 1 to 3: a newer build wrote it", with(func(p [][]byte) [][]byte {
-			p[0] = header(func(h []byte) { h[8] = 4 })
+		{"newer level", "format level 4, this build knows 1 to 3: a newer build wrote it",
+			with(func(p [][]byte) [][]byte {
+				p[0] = header(func(h []byte) { h[8] = 4 })
+				return p
+			})},
+		{"other plane", "plane 1", with(func(p [][]byte) [][]byte {
+			p[0] = header(func(h []byte) { h[9] = 1 })
 			return p
 		})},
-		{"other plane", "plane 1", with(func(p [][]byte) [][]byte { p[0] = header(func(h []byte) { h[9] = 1 }); return p })},
-		{"other key width", "keys of 32 bytes", with(func(p [][]byte) [][]byte { p[0] = header(func(h []byte) { h[10] = 32 }); return p })},
+		{"other key width", "keys of 32 bytes", with(func(p [][]byte) [][]byte {
+			p[0] = header(func(h []byte) { h[10] = 32 })
+			return p
+		})},
 		{"newer section", "type 9 section: this build does not know type 9", with(func(p [][]byte) [][]byte {
 			return slices.Insert(p, 2, section(9, []byte("x")))
 		})},
-		{"newer state", "state version 4", with(func(p [][]byte) [][]byte { p[1] = section(sectionState, []byte{4}); return p })},
+		{"newer state", "state version 4", with(func(p [][]byte) [][]byte {
+			p[1] = section(sectionState, []byte{4})
+			return p
+		})},
 		{"no state", "state before it", with(func(p [][]byte) [][]byte { return slices.Delete(p, 1, 2) })},
 		{"keys missing", "sections, want", with(func(p [][]byte) [][]byte { return slices.Delete(p, 2, 3) })},
 		{"keys twice", "twice", with(func(p [][]byte) [][]byte { return slices.Insert(p, 2, p[2]) })},
@@ -360,7 +375,10 @@ func TestRestore_RefusesContradictions(t *testing.T) {
 		{"key count", "keys, want", end(func(e *snapshotEnd) { e.Keys++ })},
 		{"section count", "sections, want", end(func(e *snapshotEnd) { e.sections++ })},
 		{"digest", "digest", end(func(e *snapshotEnd) { e.Digest[3] ^= 1 })},
-		{"key without holder", "keys, want", with(func(p [][]byte) [][]byte { p[2] = section(sectionKeys, appendKey(nil, 1, nil)); return p })},
+		{"key without holder", "keys, want", with(func(p [][]byte) [][]byte {
+			p[2] = section(sectionKeys, appendKey(nil, 1, nil))
+			return p
+		})},
 		{"key of unknown holder", "holder 999 of", with(func(p [][]byte) [][]byte {
 			p[2] = section(sectionKeys, appendKey(nil, 1, []uint32{999}))
 			return p

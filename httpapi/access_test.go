@@ -29,10 +29,13 @@ func TestAccess_EveryRoute(t *testing.T) {
 	r := newRig(t, withTokens(t))
 	open := map[string]bool{"/healthz": true, "/readyz": true, "/metrics": true}
 	needs := map[string]access.Role{ // besides GET for read and others for operate
-		"POST /admin/join": access.Admin, "POST /admin/leave": access.Admin, "POST /admin/transfer": access.Admin, "POST /admin/snapshot": access.Admin, "GET /admin/backup": access.Admin, "POST /admin/restore": access.Admin,
+		"POST /admin/join": access.Admin, "POST /admin/leave": access.Admin, "POST /admin/transfer": access.Admin,
+		"POST /admin/snapshot": access.Admin, "GET /admin/backup": access.Admin, "POST /admin/restore": access.Admin,
 		"GET /env": access.Admin, "GET /threads": access.Admin, "GET /loglevel": access.Admin,
-		"POST /lookup": access.Read, "POST /health": access.Read, "POST /check_finish": access.Read, "POST /query_instance": access.Read,
-		"POST /query_worker_info": access.Read, "POST /metrics/reset": access.Read, "POST /diagnose": access.Read, "POST /tokenize": access.Read, "POST /query": access.Read,
+		"POST /lookup": access.Read, "POST /health": access.Read, "POST /check_finish": access.Read,
+		"POST /query_instance":    access.Read,
+		"POST /query_worker_info": access.Read, "POST /metrics/reset": access.Read, "POST /diagnose": access.Read,
+		"POST /tokenize": access.Read, "POST /query": access.Read,
 	}
 	for _, rt := range append(r.s.Routes, replica.Route{Method: "GET", Path: "/nowhere"}) {
 		path := strings.ReplaceAll(replica.PathVariable.ReplaceAllString(rt.Path, "x"), "//", "/")
@@ -52,12 +55,14 @@ func TestAccess_EveryRoute(t *testing.T) {
 		}
 		for role := access.Read; role <= access.Admin; role++ {
 			w := r.send(rt.Method, path, "", "Authorization", "Bearer "+role.String())
-			if refused := w.Code == http.StatusForbidden; refused != (role < need && !open[path]) || w.Code == http.StatusUnauthorized {
+			refused := w.Code == http.StatusForbidden
+			if refused != (role < need && !open[path]) || w.Code == http.StatusUnauthorized {
 				t.Errorf("%s %s as %s: %d %s", rt.Method, path, role, w.Code, w.Body)
 			}
 		}
 	}
-	if w := r.send("GET", "/", "", "Accept", "text/html,*/*"); w.Code != http.StatusUnauthorized || !strings.Contains(w.Body.String(), "<html") {
+	w := r.send("GET", "/", "", "Accept", "text/html,*/*")
+	if w.Code != http.StatusUnauthorized || !strings.Contains(w.Body.String(), "<html") {
 		t.Errorf("a browser gets %d %.100s, and no page that asks for a token", w.Code, w.Body)
 	}
 }
@@ -133,22 +138,32 @@ func TestAccess_Names(t *testing.T) {
 	r := newRig(t, func(o *Options) { o.PageNames = []string{"kv.example", ""} })
 	safe := newRig(t, withTokens(t))
 	for origin, want := range map[string]int{
-		"http://evil.example:9000": 403, "https://evil.example": 403, "http://sub.kv.example": 403, "null": 403, "http://127.0.0.1.evil.example": 403, "://": 403,
-		"": 200, "http://kv.example:9000": 200, "https://KV.example.": 200, "http://localhost:9000": 200, "http://kvctrl:9000": 200,
+		"http://evil.example:9000": 403, "https://evil.example": 403, "http://sub.kv.example": 403, "null": 403,
+		"http://127.0.0.1.evil.example": 403, "://": 403,
+		"": 200, "http://kv.example:9000": 200, "https://KV.example.": 200, "http://localhost:9000": 200,
+		"http://kvctrl:9000":   200,
 		"http://10.0.0.1:9000": 200, "http://[fd00::1]:9000": 200,
 	} {
 		for _, c := range [][3]string{{"POST", "/clear", "{"}, {"POST", "/pin", "{"}} {
-			w := r.send(c[0], c[1], c[2], "Origin", origin, "Host", "evil.example:9000", "Content-Type", "application/json")
-			if refused := w.Code == 403; refused != (want == 403) || refused && !strings.Contains(w.Body.String(), "--page-names") {
+			w := r.send(c[0], c[1], c[2], "Origin", origin, "Host", "evil.example:9000", "Content-Type",
+				"application/json")
+			refused := w.Code == 403
+			if refused != (want == 403) || refused && !strings.Contains(w.Body.String(), "--page-names") {
 				t.Errorf("%s %s from %q: %d %s", c[0], c[1], origin, w.Code, w.Body)
 			}
 		}
-		for _, c := range [][3]string{{"GET", "/instances", ""}, {"POST", "/lookup", `{"tokens":[1]}`}, {"POST", "/diagnose", `{"tokens":[1]}`}} {
-			if w := r.send(c[0], c[1], c[2], "Origin", origin, "Host", "evil.example:9000", "Content-Type", "application/json"); w.Code != 200 {
+		for _, c := range [][3]string{
+			{"GET", "/instances", ""}, {"POST", "/lookup", `{"tokens":[1]}`}, {"POST", "/diagnose", `{"tokens":[1]}`},
+		} {
+			w := r.send(c[0], c[1], c[2], "Origin", origin, "Host", "evil.example:9000", "Content-Type",
+				"application/json")
+			if w.Code != 200 {
 				t.Errorf("%s %s, a read from %q: %d %s", c[0], c[1], origin, w.Code, w.Body)
 			}
 		}
-		if w := safe.send("POST", "/lookup", `{"tokens":[1]}`, "Origin", origin, "Authorization", "Bearer read", "Content-Type", "application/json"); w.Code != 200 {
+		w := safe.send("POST", "/lookup", `{"tokens":[1]}`, "Origin", origin, "Authorization", "Bearer read",
+			"Content-Type", "application/json")
+		if w.Code != 200 {
 			t.Errorf("with a token from %q: %d %s", origin, w.Code, w.Body)
 		}
 	}
@@ -171,7 +186,8 @@ func TestAccess_Lookups(t *testing.T) {
 	} {
 		for _, request := range []string{lookupRequest(shown, `{"tokens":[0,1]}`), queryRequest(shown, 5000)} {
 			want := quicktest.Converse(t, tw.plain.s.Addr(), 0, request)
-			if got := tw.ask(t, handled, request); got != want || (handled == 0) != strings.HasPrefix(got, "HTTP/1.1 200") {
+			got := tw.ask(t, handled, request)
+			if got != want || (handled == 0) != strings.HasPrefix(got, "HTTP/1.1 200") {
 				t.Errorf("with %q:\n%s\nwant:\n%s", shown, got, want)
 			}
 		}

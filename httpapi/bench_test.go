@@ -16,7 +16,8 @@ func BenchmarkLookup(b *testing.B) {
 	for _, n := range []int{2048, 32768} {
 		prompt := counting(100_000, n)
 		for _, c := range []struct{ name, profile, held string }{
-			{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-hit", promptkeys.Auto, "builtin@0"}, {"auto-miss", promptkeys.Auto, ""}, {"sha256_cbor-hit", "sha256_cbor@seed=0", "sha256_cbor@seed=0"},
+			{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-hit", promptkeys.Auto, "builtin@0"},
+			{"auto-miss", promptkeys.Auto, ""}, {"sha256_cbor-hit", "sha256_cbor@seed=0", "sha256_cbor@seed=0"},
 		} {
 			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
 				r := newRig(b, func(o *Options) { o.Finder = finder(b, c.profile) })
@@ -54,7 +55,9 @@ func BenchmarkLookup(b *testing.B) {
 
 // BenchmarkFind measures the search only.
 func BenchmarkFind(b *testing.B) {
-	for _, c := range []struct{ name, profile, held string }{{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-miss", promptkeys.Auto, ""}} {
+	for _, c := range []struct{ name, profile, held string }{
+		{"hit", "builtin@0", "builtin@0"}, {"miss", "builtin@0", ""}, {"auto-miss", promptkeys.Auto, ""},
+	} {
 		for _, n := range []int{2048, 32768} {
 			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
 				r := newRig(b, func(o *Options) { o.Finder = finder(b, c.profile) })
@@ -84,7 +87,8 @@ func BenchmarkBody(b *testing.B) {
 	for _, n := range []int{2048, 32768} {
 		body := lookupBody(counting(100_000, n), "")
 		for _, c := range []struct{ name, body string }{
-			{"one-pass", body}, {"one-pass-spaced", strings.ReplaceAll(body, ",", ", ")}, {"one-pass-instance", lookupBody(counting(100_000, n), `,"instance_id":"instance-0"`)},
+			{"one-pass", body}, {"one-pass-spaced", strings.ReplaceAll(body, ",", ", ")},
+			{"one-pass-instance", lookupBody(counting(100_000, n), `,"instance_id":"instance-0"`)},
 		} {
 			b.Run(fmt.Sprintf("%s/%d", c.name, n), func(b *testing.B) {
 				b.SetBytes(int64(len(c.body)))

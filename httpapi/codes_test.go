@@ -24,7 +24,8 @@ func TestCodes_WhatAnErrorProves(t *testing.T) {
 		{cluster.ErrStopped, rest.CodeStopping, rest.NotDone},
 		{executor.ErrNotLeading, rest.CodeNoLeader, rest.NotDone},
 		{fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped), rest.CodeUnknownOutcome, rest.MaybeDone},
-		{fmt.Errorf("%w: %w", executor.ErrOutcomeUnknown, cluster.ErrNotLeader), rest.CodeUnknownOutcome, rest.MaybeDone},
+		{fmt.Errorf("%w: %w", executor.ErrOutcomeUnknown, cluster.ErrNotLeader), rest.CodeUnknownOutcome,
+			rest.MaybeDone},
 		{executor.ErrBusy, rest.CodeBusy, rest.Final},
 		{cluster.ErrUnreachable, rest.CodePeer, rest.Final}, // of a replica that is to join
 		{&executor.CommandError{Cause: executor.CauseInterrupted}, rest.CodeInterrupted, rest.Final},
@@ -35,7 +36,8 @@ func TestCodes_WhatAnErrorProves(t *testing.T) {
 		}
 	}
 	for _, cause := range []executor.Cause{
-		executor.CauseWorkerError, executor.CauseBadAnswer, executor.CauseTimeout, executor.CauseUnreachable, executor.CauseNoLocation,
+		executor.CauseWorkerError, executor.CauseBadAnswer, executor.CauseTimeout, executor.CauseUnreachable,
+		executor.CauseNoLocation,
 		executor.CauseDisagree, executor.CausePartial, executor.CauseUnsent, executor.CauseInterrupted,
 	} {
 		if _, ok := rest.Kinds[rest.Code(cause)]; !ok {

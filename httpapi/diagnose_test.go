@@ -70,7 +70,8 @@ const day = 1_700_000_000_250_000 // as in register
 // ops applies numbered operations.
 func (r *rig) ops(instance string, worker, first int64, evict bool, keys ...lmcache.Key) {
 	r.t.Helper()
-	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, Location: "LocalCPUBackend"}, First: first, Numbered: true, At: day}
+	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker},
+		Location: "LocalCPUBackend"}, First: first, Numbered: true, At: day}
 	for i, k := range keys {
 		o.Keys = append(o.Keys, registry.Key(k))
 		if i%8 == 0 {
@@ -87,7 +88,8 @@ func (r *rig) ops(instance string, worker, first int64, evict bool, keys ...lmca
 
 // expire makes the leader expire a worker, ten seconds after it registered.
 func (r *rig) expire(instance string, worker int64) {
-	r.state.Registry().Lease(registry.Lease{At: day + 10_000_000, Expired: []registry.WorkerRef{{Instance: instance, Worker: worker}}})
+	r.state.Registry().Lease(registry.Lease{At: day + 10_000_000,
+		Expired: []registry.WorkerRef{{Instance: instance, Worker: worker}}})
 }
 
 // TestDiagnose_EachReason provokes every reason through events of workers, and checks its
@@ -130,27 +132,32 @@ func TestDiagnose_EachReason(t *testing.T) {
 		{name: "worker_suspect", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
-			r.state.Registry().Lease(registry.Lease{At: day, Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
+			r.state.Registry().Lease(registry.Lease{At: day,
+				Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
 			r.state.Registry().Lease(registry.Lease{At: day + 2*60_000_000})
 		}, want: []string{"hit", "worker_suspect"}, words: "silent"},
 		{name: "stream_lossy: a hit", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
-			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"}, Location: "LocalDiskBackend"}, Numbered: true, At: day}
+			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
+				Location: "LocalDiskBackend"}, Numbered: true, At: day}
 			for i, k := range keys {
 				disk.First, disk.Keys = int64(2*i), []registry.Key{registry.Key(k)}
 				r.state.Registry().ApplyOps(disk)
 			}
-		}, want: []string{"hit", "stream_lossy"}, words: "engine a: no full sync repairs this: events are lost in LocalDiskBackend, so some of its chunks are not found"},
+		}, want: []string{"hit", "stream_lossy"}, words: "engine a: no full sync repairs this: events are lost in " +
+			"LocalDiskBackend, so some of its chunks are not found"},
 		{name: "mixed_profiles", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
 			r.register("b", 0)
 			r.admit("b", 0, cpu, chain(r.t, "sha256_cbor@seed=0", prompt)...)
-		}, want: []string{"hit", "mixed_profiles"}, words: "builtin@0 with chunks of 256, sha256_cbor@seed=0 with chunks of 256"},
+		}, want: []string{"hit", "mixed_profiles"},
+			words: "builtin@0 with chunks of 256, sha256_cbor@seed=0 with chunks of 256"},
 		{name: "short_prompt", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
-		}, tokens: prompt[:255], want: []string{"short_prompt"}, miss: "short_prompt", words: "255 tokens, which is less than a chunk of 256"},
+		}, tokens: prompt[:255], want: []string{"short_prompt"}, miss: "short_prompt",
+			words: "255 tokens, which is less than a chunk of 256"},
 		{name: "short_prompt: stored in smaller chunks", fleet: func(r *rig, keys []lmcache.Key) {
 			p, err := lmcache.ParseProfile("builtin@0")
 			if err != nil {
@@ -158,11 +165,13 @@ func TestDiagnose_EachReason(t *testing.T) {
 			}
 			r.register("a", 0)
 			r.admit("a", 0, cpu, p.Chain(prompt[:128], 64, false)...)
-		}, tokens: prompt[:255], want: []string{"short_prompt", "profile_mismatch"}, miss: "short_prompt", words: "the first 128 of 255"},
+		}, tokens: prompt[:255], want: []string{"short_prompt", "profile_mismatch"}, miss: "short_prompt",
+			words: "the first 128 of 255"},
 		{name: "worker_suspect: a longer hit is listed last", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
-			r.state.Registry().Lease(registry.Lease{At: day, Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
+			r.state.Registry().Lease(registry.Lease{At: day,
+				Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
 			r.state.Registry().Lease(registry.Lease{At: day + 2*60_000_000})
 			r.register("b", 0)
 			r.admit("b", 0, cpu, keys[0])
@@ -171,14 +180,17 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("a", 0)
 		}, instance: "x", want: []string{"unknown_instance"}, miss: "not_stored", words: `"x"`},
 		{name: "no_workers", fleet: func(*rig, []lmcache.Key) {}, want: []string{"no_workers"}, miss: "no_workers"},
-		{name: "hit: less than a chunk of another size that is tried", options: auto(256, 512), tokens: prompt[:256], fleet: func(r *rig, keys []lmcache.Key) {
-			r.register("a", 0)
-			r.admit("a", 0, cpu, keys[0])
-		}, want: []string{"hit"}, words: "the first 256 of 256 tokens in LocalCPUBackend, found by builtin@0 with chunks of 256"},
-		{name: "hit: less than a chunk, under a profile that is not in use", options: auto(256), tokens: prompt[:50], fleet: func(r *rig, keys []lmcache.Key) {
-			r.register("a", 0)
-			r.admit("a", 0, cpu, chain(r.t, "sha256_cbor@seed=0", prompt[:50])...)
-		}, want: []string{"hit"}, words: "the first 50 of 50 tokens"},
+		{name: "hit: less than a chunk of another size that is tried", options: auto(256, 512), tokens: prompt[:256],
+			fleet: func(r *rig, keys []lmcache.Key) {
+				r.register("a", 0)
+				r.admit("a", 0, cpu, keys[0])
+			}, want: []string{"hit"},
+			words: "the first 256 of 256 tokens in LocalCPUBackend, found by builtin@0 with chunks of 256"},
+		{name: "hit: less than a chunk, under a profile that is not in use", options: auto(256), tokens: prompt[:50],
+			fleet: func(r *rig, keys []lmcache.Key) {
+				r.register("a", 0)
+				r.admit("a", 0, cpu, chain(r.t, "sha256_cbor@seed=0", prompt[:50])...)
+			}, want: []string{"hit"}, words: "the first 50 of 50 tokens"},
 		{name: "stale_replica", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
@@ -193,7 +205,8 @@ func TestDiagnose_EachReason(t *testing.T) {
 		{name: "profile_mismatch: the fixed one is another", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, chain(r.t, "builtin@seed=0", prompt)...)
-		}, want: []string{"profile_mismatch"}, miss: "unknown_profile", words: "--hash builtin@seed=0 --chunk-size 256"},
+		}, want: []string{"profile_mismatch"}, miss: "unknown_profile",
+			words: "--hash builtin@seed=0 --chunk-size 256"},
 		{name: "profile_mismatch: another chunk size", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			p, err := lmcache.ParseProfile("builtin@0")
 			if err != nil {
@@ -201,36 +214,42 @@ func TestDiagnose_EachReason(t *testing.T) {
 			}
 			r.register("a", 0)
 			r.admit("a", 0, cpu, p.Chain(prompt, 64, false)...)
-		}, want: []string{"profile_mismatch"}, miss: "unknown_profile", words: "the first 576 of 600 tokens under builtin@0 with chunks of 64"},
+		}, want: []string{"profile_mismatch"}, miss: "unknown_profile",
+			words: "the first 576 of 600 tokens under builtin@0 with chunks of 64"},
 		{name: "ranks_incomplete: behind a prefix that all hold", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.register("a", 1)
 			r.admit("a", 0, cpu, keys[:2]...)
 			r.admit("a", 1, cpu, keys[0])
-		}, want: []string{"hit", "prefix_only", "ranks_incomplete"}, words: `chunk 2 is held by rank 0 of instance "a" but not by rank 1`},
+		}, want: []string{"hit", "prefix_only", "ranks_incomplete"},
+			words: `chunk 2 is held by rank 0 of instance "a" but not by rank 1`},
 		{name: "ranks_incomplete", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.register("a", 1)
 			r.admit("a", 0, cpu, keys...)
 			r.admit("a", 1, cpu, 7)
-		}, want: []string{"ranks_incomplete"}, miss: "unknown_profile", words: `chunk 1 is held by rank 0 of instance "a" but not by rank 1`},
+		}, want: []string{"ranks_incomplete"}, miss: "unknown_profile",
+			words: `chunk 1 is held by rank 0 of instance "a" but not by rank 1`},
 		{name: "ranks_incomplete: one that has evicted all it stored", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.register("a", 1)
 			r.admit("a", 0, cpu, keys...)
 			r.ops("a", 1, 0, false, keys...)
 			r.ops("a", 1, 3, true, keys...)
-		}, want: []string{"ranks_incomplete"}, miss: "unknown_profile", words: `chunk 1 is held by rank 0 of instance "a" but not by rank 1`},
+		}, want: []string{"ranks_incomplete"}, miss: "unknown_profile",
+			words: `chunk 1 is held by rank 0 of instance "a" but not by rank 1`},
 		{name: "held_elsewhere", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, 7)
 			r.register("b", 0)
 			r.admit("b", 0, cpu, keys...)
-		}, instance: "a", want: []string{"held_elsewhere"}, miss: "not_stored", words: `the prompt's first chunk is at "b", not at instance "a"`},
+		}, instance: "a", want: []string{"held_elsewhere"}, miss: "not_stored",
+			words: `the prompt's first chunk is at "b", not at instance "a"`},
 		{name: "first_chunk_missing", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys[1:]...)
-		}, want: []string{"first_chunk_missing"}, miss: "unknown_profile", words: `worker "a"/0 holds 2 chunks of the prompt in LocalCPUBackend (under builtin@0 with chunks of 256), from chunk 2 on`},
+		}, want: []string{"first_chunk_missing"}, miss: "unknown_profile", words: `worker "a"/0 holds 2 chunks of ` +
+			`the prompt in LocalCPUBackend (under builtin@0 with chunks of 256), from chunk 2 on`},
 		{name: "all_evicted", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.ops("a", 0, 0, false, keys...)
@@ -249,7 +268,8 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.admit("a", 0, cpu, keys...)
 			r.register("b", 0)
 			r.expire("a", 0)
-		}, want: []string{"worker_expired", "not_stored"}, miss: "worker_expired", words: `worker "a"/0 expired at 2023-11-14T22:13:30Z because it was silent; it held 3 chunks and has not come back`},
+		}, want: []string{"worker_expired", "not_stored"}, miss: "worker_expired", words: `worker "a"/0 expired at ` +
+			`2023-11-14T22:13:30Z because it was silent; it held 3 chunks and has not come back`},
 		{name: "worker_expired: more than are listed", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			for rank := range int64(9) {
@@ -280,45 +300,60 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.admit("a", 0, cpu, keys...)
 			r.register("b", 0)
 			r.state.Registry().Deregister(registry.WorkerRef{Instance: "a"}, day)
-		}, want: []string{"worker_deregistered", "not_stored"}, miss: "not_stored", words: `worker "a"/0 deregistered at 2023-11-14T22:13:20Z`},
-		{name: "unknown_profile: other keys, of a process that was given up and went on", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
-			ref := registry.WorkerRef{Instance: "a"}
-			r.register("a", 0)
-			r.admit("a", 0, cpu, chain(r.t, "builtin@int=1234567", prompt)...)
-			r.expire("a", 0)
-			r.state.Registry().Register(registry.Registration{WorkerRef: ref, IP: "1.2.3.4", Port: 1, At: day + 20_000_000, ByHeartbeat: true})
-			r.admit("a", 0, cpu, chain(r.t, "builtin@int=1234567", counting(10_000, 600))...)
-		}, want: []string{"worker_expired", "syncing", "unknown_profile", "not_stored"}, miss: "syncing"},
+		}, want: []string{"worker_deregistered", "not_stored"}, miss: "not_stored",
+			words: `worker "a"/0 deregistered at 2023-11-14T22:13:20Z`},
+		{name: "unknown_profile: other keys, of a process that was given up and went on", options: auto(256),
+			fleet: func(r *rig, keys []lmcache.Key) {
+				ref := registry.WorkerRef{Instance: "a"}
+				r.register("a", 0)
+				r.admit("a", 0, cpu, chain(r.t, "builtin@int=1234567", prompt)...)
+				r.expire("a", 0)
+				r.state.Registry().Register(registry.Registration{WorkerRef: ref, IP: "1.2.3.4", Port: 1,
+					At: day + 20_000_000, ByHeartbeat: true})
+				r.admit("a", 0, cpu, chain(r.t, "builtin@int=1234567", counting(10_000, 600))...)
+			}, want: []string{"worker_expired", "syncing", "unknown_profile", "not_stored"}, miss: "syncing"},
 		{name: "syncing: asked", fleet: func(r *rig, keys []lmcache.Key) {
-			r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"}, IP: "1.2.3.4", Port: 1, At: day, ByHeartbeat: true})
-		}, want: []string{"syncing", "not_stored"}, miss: "syncing", words: "engine a: a full sync is to tell what it holds"},
+			r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
+				IP: "1.2.3.4", Port: 1, At: day, ByHeartbeat: true})
+		}, want: []string{"syncing", "not_stored"}, miss: "syncing",
+			words: "engine a: a full sync is to tell what it holds"},
 		{name: "syncing: under way", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
-			r.state.Registry().SyncStart(registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"}, Location: cpu}, SyncID: "s", TotalKeys: 9, BatchCount: 1, At: day})
-		}, want: []string{"syncing", "not_stored"}, miss: "syncing", words: "engine a: a full sync is to tell what it holds"},
+			r.state.Registry().SyncStart(
+				registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
+					Location: cpu}, SyncID: "s", TotalKeys: 9, BatchCount: 1, At: day})
+		}, want: []string{"syncing", "not_stored"}, miss: "syncing",
+			words: "engine a: a full sync is to tell what it holds"},
 		{name: "unrepaired", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.ops("a", 0, 0, false, 7)
 			r.ops("a", 0, 5, false, 8)
-		}, want: []string{"unrepaired", "unknown_profile", "not_stored"}, miss: "unrepaired", words: "engine a: it cannot be asked what it holds, because it has sent no heartbeat: events are lost in LocalCPUBackend"},
+		}, want: []string{"unrepaired", "unknown_profile", "not_stored"}, miss: "unrepaired",
+			words: "engine a: it cannot be asked what it holds, because it has sent no heartbeat: events are lost in " +
+				"LocalCPUBackend"},
 		{name: "worker_unregistered", fleet: func(r *rig, keys []lmcache.Key) {
 			r.state.Registry().RaiseLevel(registry.Level2)
 			r.ops("a", 0, 41, false, 7)
-		}, want: []string{"worker_unregistered", "unknown_profile", "not_stored"}, miss: "worker_unregistered", words: "engine a: it is not registered"},
+		}, want: []string{"worker_unregistered", "unknown_profile", "not_stored"}, miss: "worker_unregistered",
+			words: "engine a: it is not registered"},
 		{name: "same_instance_id", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			for i := range int64(6) {
-				r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"}, IP: "1.2.3.4", Port: i % 2, At: day + registry.Micros(i)*1_000_000, ByHeartbeat: true})
+				r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
+					IP: "1.2.3.4", Port: i % 2, At: day + registry.Micros(i)*1_000_000, ByHeartbeat: true})
 			}
-		}, want: []string{"same_instance_id", "not_stored"}, miss: "same_instance_id", words: "another engine at 1.2.3.4:0 has the same name"},
+		}, want: []string{"same_instance_id", "not_stored"}, miss: "same_instance_id",
+			words: "another engine at 1.2.3.4:0 has the same name"},
 		{name: "stream_lossy", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
-			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"}, Location: "LocalDiskBackend"}, Numbered: true, At: day}
+			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
+				Location: "LocalDiskBackend"}, Numbered: true, At: day}
 			for _, n := range []int64{0, 5} {
 				disk.First, disk.Keys = n, []registry.Key{registry.Key(n)}
 				r.state.Registry().ApplyOps(disk)
 			}
-		}, want: []string{"stream_lossy", "unknown_profile", "not_stored"}, miss: "stream_lossy", words: "events are lost in LocalDiskBackend"},
+		}, want: []string{"stream_lossy", "unknown_profile", "not_stored"}, miss: "stream_lossy",
+			words: "events are lost in LocalDiskBackend"},
 		{name: "unknown_profile", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, 7, 8, 9)
@@ -328,10 +363,13 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.admit("a", 0, cpu, chain(r.t, "builtin@0", counting(90_000, 256))...)
 			r.post("/lookup", lookupBody(counting(90_000, 256), ""))
 		}, want: []string{"not_stored"}, miss: "not_stored", words: "other prompts take up 1 chunk at 1 worker"},
-		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) }, want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
+		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
+			want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			change := []func(*Options){func(o *Options) { o.Now = func() time.Time { return time.UnixMicro(day).Add(time.Minute) } }}
+			change := []func(*Options){func(o *Options) {
+				o.Now = func() time.Time { return time.UnixMicro(day).Add(time.Minute) }
+			}}
 			if c.options != nil {
 				change = append(change, c.options)
 			}
@@ -396,12 +434,18 @@ func TestDiagnose_Answer(t *testing.T) {
 	r.register("b", 0)
 	r.admit("b", 0, "LocalCPUBackend", keys[0])
 	want(t, r.post("/diagnose", lookupBody(prompt, "")), 200, `{"tokens":600,"profiles":[`+
-		`{"profile":"builtin@0","chunk_size":256,"full_chunks":2,"hit_chunks":3,"tried":true,"in_use":true,"instances":[`+
-		`{"instance_id":"a","location":"LocalDiskBackend","tokens":600,"suspect":false,"lossy":false},{"instance_id":"b","location":"LocalCPUBackend","tokens":256,"suspect":false,"lossy":false}]}],`+
-		`"holders":[{"instance_id":"a","worker_id":0,"location":"LocalDiskBackend","profile":"builtin@0","chunk_size":256,"chunks":3,"prefix_chunks":3,"first_chunk":0},`+
-		`{"instance_id":"a","worker_id":0,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,"chunks":1,"prefix_chunks":1,"first_chunk":0},`+
-		`{"instance_id":"b","worker_id":0,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,"chunks":1,"prefix_chunks":1,"first_chunk":0}],`+
-		`"reasons":[{"code":"hit","detail":"instance \"a\" holds the first 600 of 600 tokens in LocalDiskBackend, found by builtin@0 with chunks of 256","advice":"Nothing to do: a lookup finds it."}]}`)
+		`{"profile":"builtin@0","chunk_size":256,"full_chunks":2,"hit_chunks":3,"tried":true,"in_use":true,`+
+		`"instances":[`+
+		`{"instance_id":"a","location":"LocalDiskBackend","tokens":600,"suspect":false,"lossy":false},`+
+		`{"instance_id":"b","location":"LocalCPUBackend","tokens":256,"suspect":false,"lossy":false}]}],`+
+		`"holders":[{"instance_id":"a","worker_id":0,"location":"LocalDiskBackend","profile":"builtin@0",`+
+		`"chunk_size":256,"chunks":3,"prefix_chunks":3,"first_chunk":0},`+
+		`{"instance_id":"a","worker_id":0,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,`+
+		`"chunks":1,"prefix_chunks":1,"first_chunk":0},`+
+		`{"instance_id":"b","worker_id":0,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,`+
+		`"chunks":1,"prefix_chunks":1,"first_chunk":0}],`+
+		`"reasons":[{"code":"hit","detail":"instance \"a\" holds the first 600 of 600 tokens in LocalDiskBackend, `+
+		`found by builtin@0 with chunks of 256","advice":"Nothing to do: a lookup finds it."}]}`)
 
 	d := r.diagnose(prompt, "b")
 	if len(d.Profiles) != 1 || len(d.Profiles[0].Instances) != 1 || d.Profiles[0].HitChunks != 1 {
@@ -424,7 +468,8 @@ func TestDiagnose_LearnsNothing(t *testing.T) {
 		}
 	}
 	r.post("/lookup", lookupBody(prompt, ""))
-	if d := r.diagnose(prompt, ""); !d.Profiles[0].InUse || d.Profiles[0].Profile != "builtin@seed=123" || !d.Profiles[0].Tried {
+	d := r.diagnose(prompt, "")
+	if !d.Profiles[0].InUse || d.Profiles[0].Profile != "builtin@seed=123" || !d.Profiles[0].Tried {
 		t.Errorf("after a lookup: %+v", d.Profiles[0])
 	}
 }
@@ -436,7 +481,8 @@ func TestDiagnose_TokensBeyond64Bits(t *testing.T) {
 	r.admit("a", 0, "L", 7)
 	w := r.post("/diagnose", `{"tokens":[`+strings.Repeat("1180591620717411303424,", 255)+`1]}`)
 	var d Diagnosis
-	if err := json.Unmarshal(w.Body.Bytes(), &d); err != nil || w.Code != 200 || len(d.Holders) != 0 || d.Reasons[0].Code != "unknown_profile" {
+	err := json.Unmarshal(w.Body.Bytes(), &d)
+	if err != nil || w.Code != 200 || len(d.Holders) != 0 || d.Reasons[0].Code != "unknown_profile" {
 		t.Errorf("%d %s", w.Code, w.Body)
 	}
 }

@@ -28,7 +28,8 @@ func TestQuery(t *testing.T) {
 		return `{"model_name":"m","token_ids":` + string(list) + more + `}`
 	}
 	w := r.post("/query", body(prompt, ""))
-	want(t, w, 404, `{"detail":"nothing is stored for the model \"m\"","code":"not_found","error":"nothing is stored for the model \"m\""}`)
+	want(t, w, 404, `{"detail":"nothing is stored for the model \"m\"","code":"not_found","error":"nothing is stored `+
+		`for the model \"m\""}`)
 
 	keys := chain(t, "builtin@0", prompt)
 	r.register("both", 0)
@@ -42,10 +43,13 @@ func TestQuery(t *testing.T) {
 	r.register("remote", 0)
 	r.admit("remote", 0, "RemoteBackend", keys[:1]...)
 
-	const answer = `{"scores":{},"frequencies":[],"instances":{"both":{"longest_matched":600,"gpu":0,"dp":{"0":0},"cpu":256,"disk":600},` +
-		`"half":{"longest_matched":512,"gpu":0,"dp":{"0":0},"cpu":256,"disk":512},"remote":{"longest_matched":256,"gpu":0,"dp":{"0":0},"cpu":0,"disk":256}}}`
+	const answer = `{"scores":{},"frequencies":[],"instances":{"both":{"longest_matched":600,"gpu":0,"dp":{"0":0},` +
+		`"cpu":256,"disk":600},` +
+		`"half":{"longest_matched":512,"gpu":0,"dp":{"0":0},"cpu":256,"disk":512},"remote":{"longest_matched":256,` +
+		`"gpu":0,"dp":{"0":0},"cpu":0,"disk":256}}}`
 	w = r.post("/query", body(prompt, `,"cache_salt":"s"`))
-	if want(t, w, 200, answer); w.Header().Get("X-Kvctrl-Index") != "7" || w.Header().Get("Content-Type") != "application/json" {
+	if want(t, w, 200, answer); w.Header().Get("X-Kvctrl-Index") != "7" ||
+		w.Header().Get("Content-Type") != "application/json" {
 		t.Errorf("%v", w.Header())
 	}
 	want(t, r.post("/query", body(prompt[1:], "")), 200, `{"scores":{},"frequencies":[],"instances":{}}`)
@@ -72,14 +76,17 @@ func TestQuery(t *testing.T) {
 		return answer
 	}
 	got := ask("/query", map[string]any{"model": "m", "block_size": 16, "token_ids": packed}, 200)
-	if half := got["instances"].(map[string]any)["half"].(map[string]any); half["cpu_local"] != uint32(256) || half["disk"] != uint32(512) {
+	half := got["instances"].(map[string]any)["half"].(map[string]any)
+	if half["cpu_local"] != uint32(256) || half["disk"] != uint32(512) {
 		t.Errorf("%v", got)
 	}
-	if got := ask("/query", map[string]any{"model": "m"}, 400); got["error"] != "token_ids is required" || got["reason"] != "invalid_msgpack" {
+	if got := ask("/query", map[string]any{"model": "m"}, 400); got["error"] != "token_ids is required" ||
+		got["reason"] != "invalid_msgpack" {
 		t.Errorf("%v", got)
 	}
 
-	w = r.send("POST", "/query?consistency=odd", "\x82\xa5model\xa1m\xa9token_ids\x90", "Content-Type", "application/msgpack")
+	w = r.send("POST", "/query?consistency=odd", "\x82\xa5model\xa1m\xa9token_ids\x90", "Content-Type",
+		"application/msgpack")
 	want(t, w, 422, "")
 
 	found := (&Engines{r.state, r.s.opts.Finder}).Find(&routers.Question{Tokens: []uint32{0}}, nil)
@@ -114,7 +121,8 @@ func TestQuery_RefusedBeforeItsEnd(t *testing.T) {
 		}
 		defer conn.Close()
 		conn.SetDeadline(time.Now().Add(time.Minute))
-		fmt.Fprintf(conn, "POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: 60000\r\n\r\n%s", typ, strings.Repeat("a", 10_000))
+		fmt.Fprintf(conn, "POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: %s\r\nContent-Length: 60000\r\n\r\n%s", typ,
+			strings.Repeat("a", 10_000))
 		resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil || resp.StatusCode != 503 || !resp.Close || resp.Header.Get("Content-Type") != typ {
 			t.Errorf("%s: %+v %v", typ, resp, err)

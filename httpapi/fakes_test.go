@@ -139,7 +139,8 @@ func (e *fakeExecutor) Do(ctx context.Context, c executor.Command) (registry.Eve
 	return registry.Event{}, &executor.UnknownInstanceError{Instance: c.Source.Instance}
 }
 
-func (e *fakeExecutor) Health(ctx context.Context, instance string, deadline time.Duration) ([]executor.WorkerHealth, error) {
+func (e *fakeExecutor) Health(ctx context.Context, instance string,
+	deadline time.Duration) ([]executor.WorkerHealth, error) {
 	if e.health != nil {
 		return e.health(ctx, instance, deadline)
 	}
@@ -164,7 +165,8 @@ type rig struct {
 func newRig(t testing.TB, change ...func(*Options)) *rig {
 	t.Helper()
 	r := &rig{t: t, node: &fakeNode{}, state: newState(), exec: &fakeExecutor{}, in: &fakeIngest{}}
-	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Addr: "127.0.0.1:0", Version: "test", Finder: finder(t, "builtin@0")}
+	o := Options{Node: r.node, State: r.state, Executor: r.exec, Ingest: r.in, Addr: "127.0.0.1:0", Version: "test",
+		Finder: finder(t, "builtin@0")}
 	if testing.Verbose() {
 		o.Logger = hclog.New(&hclog.LoggerOptions{Output: testWriter{t}, Level: hclog.Debug})
 	}
@@ -236,13 +238,15 @@ func want(t testing.TB, w *httptest.ResponseRecorder, status int, body string) {
 func (r *rig) register(instance string, worker int64) {
 	url := "127.0.0.1:7000"
 	r.state.Registry().Register(registry.Registration{
-		WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, IP: "127.0.0.1", Port: 8000 + worker, PeerInitURL: &url, At: 1_700_000_000_250_000,
+		WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, IP: "127.0.0.1", Port: 8000 + worker,
+		PeerInitURL: &url, At: 1_700_000_000_250_000,
 	})
 }
 
 // admit makes a worker hold keys.
 func (r *rig) admit(instance string, worker int64, location string, keys ...lmcache.Key) {
-	ops := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker}, Location: location}, At: 1_700_000_000_250_000}
+	ops := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance, Worker: worker},
+		Location: location}, At: 1_700_000_000_250_000}
 	for _, k := range keys {
 		ops.Keys = append(ops.Keys, registry.Key(k))
 	}

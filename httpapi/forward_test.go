@@ -122,9 +122,13 @@ func same(t *testing.T, what string, a, b *httptest.ResponseRecorder) {
 	if a.Code != b.Code || a.Body.String() != b.Body.String() {
 		t.Errorf("%s: by way of a follower %d %s\nat the leader %d %s", what, a.Code, a.Body, b.Code, b.Body)
 	}
-	for _, h := range []string{"Content-Type", "Content-Length", "Retry-After", "Allow", "X-Content-Type-Options", rest.HeaderIndex, rest.HeaderStaleness, rest.HeaderLeader} {
+	for _, h := range []string{
+		"Content-Type", "Content-Length", "Retry-After", "Allow", "X-Content-Type-Options", rest.HeaderIndex,
+		rest.HeaderStaleness, rest.HeaderLeader,
+	} {
 		if a.Header().Get(h) != b.Header().Get(h) {
-			t.Errorf("%s: %s is %q by way of a follower, %q at the leader", what, h, a.Header().Get(h), b.Header().Get(h))
+			t.Errorf("%s: %s is %q by way of a follower, %q at the leader", what, h, a.Header().Get(h),
+				b.Header().Get(h))
 		}
 	}
 	for h := range a.Header() {
@@ -137,8 +141,10 @@ func same(t *testing.T, what string, a, b *httptest.ResponseRecorder) {
 // TestForward_AnswersAreTheLeaders: a follower returns the leader's answer, for every kind
 // of request and outcome.
 func TestForward_AnswersAreTheLeaders(t *testing.T) {
-	partial := registry.Event{ID: "e1", Kind: registry.CommandClear, State: registry.EventPartial, Detail: "1 of 2 did it",
-		Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a", Worker: 1}, State: registry.EventFailed, Error: "answered: \"nö\""}}}
+	partial := registry.Event{ID: "e1", Kind: registry.CommandClear, State: registry.EventPartial,
+		Detail: "1 of 2 did it",
+		Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a", Worker: 1},
+			State: registry.EventFailed, Error: "answered: \"nö\""}}}
 	for _, c := range []struct {
 		target, body string
 		err          error
@@ -154,9 +160,12 @@ func TestForward_AnswersAreTheLeaders(t *testing.T) {
 		{"/clear", ``, nil, 422},
 		{"/clear?timeout=x", `{"instance_id":"a","location":"l"}`, nil, 422},
 		{"/pin", `{"instance_id":"a","location":"l","tokens":[18446744073709551616]}`, nil, 400},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, &executor.CommandError{Event: partial, Cause: executor.CausePartial}, 502},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, &executor.CommandError{Event: partial, Cause: executor.CauseInterrupted}, 502},
-		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, &executor.UnknownInstanceError{Instance: "a"}, 404},
+		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
+			&executor.CommandError{Event: partial, Cause: executor.CausePartial}, 502},
+		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
+			&executor.CommandError{Event: partial, Cause: executor.CauseInterrupted}, 502},
+		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`,
+			&executor.UnknownInstanceError{Instance: "a"}, 404},
 		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, fmt.Errorf("x: %w", executor.ErrBusy), 503},
 		{"/clear", `{"instance_id":"a","location":"l","event_id":"e1"}`, errors.New("odd"), 500},
 		{"/clear", strings.Repeat(" ", 3000) + `{}`, nil, 413},
@@ -165,7 +174,10 @@ func TestForward_AnswersAreTheLeaders(t *testing.T) {
 			two := newSeveral(t, 2, func(o *Options) { o.MaxBody = 2048 })
 			if c.err != nil {
 				for _, r := range two.rigs {
-					r.exec.do = func(context.Context, executor.Command) (registry.Event, error) { return registry.Event{}, c.err }
+					r.exec.do = func(context.Context,
+						executor.Command) (registry.Event, error) {
+						return registry.Event{}, c.err
+					}
 				}
 			}
 			follower, leader := two.rigs[1].post(c.target, c.body), two.rigs[0].post(c.target, c.body)
@@ -175,7 +187,9 @@ func TestForward_AnswersAreTheLeaders(t *testing.T) {
 			if c.status < 400 || c.status > 422 || c.err != nil { // checked where it is asked
 				same(t, c.target+" "+c.body, follower, leader)
 			}
-			if h := follower.Header(); h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "follower" || h.Get(rest.HeaderLeader) != "http://n0:9000" {
+			h := follower.Header()
+			if h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "follower" ||
+				h.Get(rest.HeaderLeader) != "http://n0:9000" {
 				t.Errorf("headers %v are not of the replica asked", h)
 			}
 		})
@@ -229,7 +243,8 @@ func TestForward_LeaderChangesMeanwhile(t *testing.T) {
 					three.lead.Store(2)
 				})
 				w := three.rigs[1].post("/clear", body)
-				if w.Code != 200 || time.Since(began) < 1500*time.Millisecond || time.Since(began) > 1700*time.Millisecond {
+				if w.Code != 200 || time.Since(began) < 1500*time.Millisecond ||
+					time.Since(began) > 1700*time.Millisecond {
 					t.Errorf("%s: %d %s after %v", c.name, w.Code, w.Body, time.Since(began))
 				}
 				if w.Header().Get(rest.HeaderLeader) != "http://n2:9000" || w.Header().Get(rest.HeaderIndex) != "300" {
@@ -248,7 +263,9 @@ func TestForward_LeaderChangesMeanwhile(t *testing.T) {
 // TestForward_DeposedLeader: the replica that the client asked is itself the leader that
 // loses leadership.
 func TestForward_DeposedLeader(t *testing.T) {
-	for _, lost := range []error{executor.ErrNotLeading, fmt.Errorf("event: %w: %w", executor.ErrOutcomeUnknown, cluster.ErrUnknownOutcome)} {
+	for _, lost := range []error{
+		executor.ErrNotLeading, fmt.Errorf("event: %w: %w", executor.ErrOutcomeUnknown, cluster.ErrUnknownOutcome),
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			two := newSeveral(t, 2)
 			two.rigs[0].exec.do = func(context.Context, executor.Command) (registry.Event, error) {
@@ -256,7 +273,8 @@ func TestForward_DeposedLeader(t *testing.T) {
 				two.lead.Store(-1)
 				return registry.Event{ID: "e1"}, lost
 			}
-			interrupted := &executor.CommandError{Event: registry.Event{ID: "e1", State: registry.EventInterrupted, Detail: "the leader was lost"}, Cause: executor.CauseInterrupted}
+			interrupted := &executor.CommandError{Event: registry.Event{ID: "e1", State: registry.EventInterrupted,
+				Detail: "the leader was lost"}, Cause: executor.CauseInterrupted}
 			two.rigs[1].exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
 				if c.EventID != "e1" {
 					t.Errorf("event %q", c.EventID)
@@ -284,7 +302,8 @@ func TestForward_NoLeader(t *testing.T) {
 			began := time.Now()
 			w := two.rigs[1].post("/clear"+c.query, clearE1)
 			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"no_leader"`) || w.Header().Get("Retry-After") != "1" || took < c.held || took > c.held+100*time.Millisecond {
+			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"no_leader"`) ||
+				w.Header().Get("Retry-After") != "1" || took < c.held || took > c.held+100*time.Millisecond {
 				t.Errorf("%d %s after %v, Retry-After %q", w.Code, w.Body, took, w.Header().Get("Retry-After"))
 			}
 		})
@@ -295,7 +314,9 @@ func TestForward_NoLeader(t *testing.T) {
 			began := time.Now()
 			w := two.rigs[1].post("/clear"+c.query, clearE1)
 			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) || !strings.Contains(w.Body.String(), "same event_id") || took < c.held || took > c.held+200*time.Millisecond {
+			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) ||
+				!strings.Contains(w.Body.String(), "same event_id") || took < c.held ||
+				took > c.held+200*time.Millisecond {
 				t.Errorf("%d %s after %v", w.Code, w.Body, took)
 			}
 		})
@@ -306,7 +327,8 @@ func TestForward_NoLeader(t *testing.T) {
 			began := time.Now()
 			w := two.rigs[1].post("/clear"+c.query, clearE1)
 			took := time.Since(began)
-			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) || took < c.held || took > c.held+300*time.Millisecond {
+			if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"unknown_outcome","event_id":"e1"`) ||
+				took < c.held || took > c.held+300*time.Millisecond {
 				t.Errorf("%d %s after %v", w.Code, w.Body, took)
 			}
 		})
@@ -336,8 +358,11 @@ func TestForward_OneHop(t *testing.T) {
 		}
 		body := three.rigs[1].get("/metrics").Body.String() + three.rigs[2].get("/metrics").Body.String()
 		for _, line := range []string{
-			`kvctrl_forward_requests_total{outcome="not_leader",route="/clear"} 3`, `kvctrl_forward_requests_total{outcome="answered",route="/clear"} 1`,
-			`kvctrl_forward_seconds_count{route="/clear"} 1`, `kvctrl_forwarded_requests_total{route="/clear",status="503"} 3`, `kvctrl_forward_requests_total{outcome="lost",route="/move"} 0`,
+			`kvctrl_forward_requests_total{outcome="not_leader",route="/clear"} 3`,
+			`kvctrl_forward_requests_total{outcome="answered",route="/clear"} 1`,
+			`kvctrl_forward_seconds_count{route="/clear"} 1`,
+			`kvctrl_forwarded_requests_total{route="/clear",status="503"} 3`,
+			`kvctrl_forward_requests_total{outcome="lost",route="/move"} 0`,
 		} {
 			if !strings.Contains(body, line+"\n") {
 				t.Errorf("no line %s", line)
@@ -360,7 +385,8 @@ func TestForward_EventID(t *testing.T) {
 			return two.ask(0, req)
 		})
 		w := two.rigs[1].post("/clear", `{"instance_id":"a","location":"l"}`)
-		if len(named) != 2 || named[0] == "" || named[0] != named[1] || two.ids[0] != named[0] || !strings.Contains(w.Body.String(), named[0]) {
+		if len(named) != 2 || named[0] == "" || named[0] != named[1] || two.ids[0] != named[0] ||
+			!strings.Contains(w.Body.String(), named[0]) {
 			t.Errorf("named %q, done as %q, answered %s", named, two.ids, w.Body)
 		}
 		two.rigs[1].post("/clear", `{"instance_id":"a","location":"l","event_id":"mine"}`)
@@ -381,11 +407,13 @@ func TestForward_ClientGoes(t *testing.T) {
 		time.AfterFunc(200*time.Millisecond, gone)
 		began := time.Now()
 		w := httptest.NewRecorder()
-		two.rigs[1].s.Handler().ServeHTTP(w, httptest.NewRequestWithContext(ctx, "POST", "/clear", strings.NewReader(clearE1)))
+		two.rigs[1].s.Handler().ServeHTTP(w,
+			httptest.NewRequestWithContext(ctx, "POST", "/clear", strings.NewReader(clearE1)))
 		if w.Code != rest.StatusClientGone || time.Since(began) != 200*time.Millisecond {
 			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
 		}
-		if body := two.rigs[1].get("/metrics").Body.String(); !strings.Contains(body, `kvctrl_forward_requests_total{outcome="cancelled",route="/clear"} 1`+"\n") {
+		body := two.rigs[1].get("/metrics").Body.String()
+		if !strings.Contains(body, `kvctrl_forward_requests_total{outcome="cancelled",route="/clear"} 1`+"\n") {
 			t.Error("not counted as cancelled")
 		}
 	})
@@ -402,7 +430,8 @@ func TestForward_TimeIsOver(t *testing.T) {
 		}
 		began := time.Now()
 		w := two.rigs[1].post("/clear?timeout=1s", clearE1)
-		if w.Code != 504 || !strings.Contains(w.Body.String(), `is still in progress after 22s`) || time.Since(began).Round(10*time.Millisecond) != 22*time.Second {
+		if w.Code != 504 || !strings.Contains(w.Body.String(), `is still in progress after 22s`) ||
+			time.Since(began).Round(10*time.Millisecond) != 22*time.Second {
 			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
 		}
 	})
@@ -433,7 +462,8 @@ func TestStopActing_NobodyWaits(t *testing.T) {
 		r := newRig(t)
 		r.exec.stats.Open = 1
 		began := time.Now()
-		if err := r.s.StopActing(t.Context(), time.Second, time.Second); !errors.Is(err, replica.ErrActing) || time.Since(began) != 2*time.Second {
+		err := r.s.StopActing(t.Context(), time.Second, time.Second)
+		if !errors.Is(err, replica.ErrActing) || time.Since(began) != 2*time.Second {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 	})
@@ -455,8 +485,11 @@ func TestStopActing_HangingCommand(t *testing.T) {
 		go func() { defer close(done); r.post("/clear", clearE1) }()
 		synctest.Wait()
 		began := time.Now()
-		time.AfterFunc(time.Second, func() { want(t, r.post("/clear", `{"instance_id":"a","location":"l","event_id":"e2"}`), 200, "") })
-		if err := r.s.StopActing(t.Context(), 2*time.Second, 100*time.Millisecond); !errors.Is(err, replica.ErrActing) || time.Since(began) != 2100*time.Millisecond {
+		time.AfterFunc(time.Second, func() {
+			want(t, r.post("/clear", `{"instance_id":"a","location":"l","event_id":"e2"}`), 200, "")
+		})
+		err := r.s.StopActing(t.Context(), 2*time.Second, 100*time.Millisecond)
+		if !errors.Is(err, replica.ErrActing) || time.Since(began) != 2100*time.Millisecond {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 		close(hung)
@@ -482,7 +515,9 @@ func TestForward_LeaderIsClosed(t *testing.T) {
 // that the command was not carried out, because it would send it again with another id.
 func TestForward_BusyAfterALostAnswer(t *testing.T) {
 	full := `{"code":"busy","detail":"128 requests from other replicas are in progress"}`
-	for name, busy := range map[string]http.Header{"the leader is busy": {rest.HeaderNode: {"n0"}, rest.HeaderCode: {"busy"}}, "its peer port is": nil} {
+	for name, busy := range map[string]http.Header{
+		"the leader is busy": {rest.HeaderNode: {"n0"}, rest.HeaderCode: {"busy"}}, "its peer port is": nil,
+	} {
 		for _, ends := range []bool{true, false} {
 			synctest.Test(t, func(t *testing.T) {
 				two := newSeveral(t, 2)
@@ -497,7 +532,8 @@ func TestForward_BusyAfterALostAnswer(t *testing.T) {
 						}
 						return nil, io.ErrUnexpectedEOF
 					case asked < 4 || !ends:
-						return &http.Response{StatusCode: 503, Header: busy.Clone(), Body: io.NopCloser(strings.NewReader(full))}, nil
+						return &http.Response{StatusCode: 503, Header: busy.Clone(),
+							Body: io.NopCloser(strings.NewReader(full))}, nil
 					}
 					return two.ask(0, req)
 				})
@@ -506,7 +542,8 @@ func TestForward_BusyAfterALostAnswer(t *testing.T) {
 				if !ends {
 					status, code = 503, `"code":"unknown_outcome"`
 				}
-				if w.Code != status || !strings.Contains(w.Body.String(), code) || !strings.Contains(w.Body.String(), `"event_id":"`+named+`"`) || len(two.ran) != 1 {
+				if w.Code != status || !strings.Contains(w.Body.String(), code) ||
+					!strings.Contains(w.Body.String(), `"event_id":"`+named+`"`) || len(two.ran) != 1 {
 					t.Errorf("%s: %d %s, done as %v", name, w.Code, w.Body, two.ran)
 				}
 			})
@@ -535,10 +572,13 @@ func TestForward_LostAnswerOnRecord(t *testing.T) {
 			two.rigs[1].node.toLeader = roundTripper(func(req *http.Request) (*http.Response, error) {
 				two.lead.Store(-1)
 				source := registry.Target{Instance: "a", Location: "l"}
-				create := registry.EventCreate{ID: "e1", Kind: c.kind, Source: source, At: 10, Fingerprint: executor.Command{Kind: registry.CommandClear, Source: source}.Fingerprint()}
+				create := registry.EventCreate{ID: "e1", Kind: c.kind, Source: source, At: 10,
+					Fingerprint: executor.Command{Kind: registry.CommandClear, Source: source}.Fingerprint()}
 				reg.CreateEvent(create)
 				if c.ends != "" {
-					if err := reg.FinishEvent(registry.EventFinish{ID: "e1", State: c.ends, NumTokens: 7, At: 12, Cause: string(executor.CauseInterrupted)}); err != nil {
+					err := reg.FinishEvent(registry.EventFinish{ID: "e1", State: c.ends, NumTokens: 7, At: 12,
+						Cause: string(executor.CauseInterrupted)})
+					if err != nil {
 						t.Error(err)
 					}
 				}
@@ -560,7 +600,8 @@ func TestForward_WhyNobodyTookIt(t *testing.T) {
 		two.rigs[1].node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) {
 			return nil, fmt.Errorf(`%w: node "n0" at 10.0.0.1:9400: certificate has expired`, cluster.ErrUnreachable)
 		})
-		if w := two.rigs[1].post("/clear", clearE1); w.Code != 503 || !strings.Contains(w.Body.String(), "certificate has expired") {
+		w := two.rigs[1].post("/clear", clearE1)
+		if w.Code != 503 || !strings.Contains(w.Body.String(), "certificate has expired") {
 			t.Errorf("%d %s", w.Code, w.Body)
 		}
 	})

@@ -80,7 +80,8 @@ func BenchmarkAutoMiss(b *testing.B) {
 			b.ReportMetric(a/f, "auto/fixed")
 			b.ReportMetric(0, "ns/op") // of both together: says nothing
 			if c.name == "default" && len(fixed) >= 1000 && a > 2*f {
-				b.Errorf("a miss takes %.0f ns under auto and %.0f under a fixed profile, want at most twice as long", a, f)
+				b.Errorf("a miss takes %.0f ns under auto and %.0f under a fixed profile, want at most twice as long",
+					a, f)
 			}
 			if n := len(auto.Stats(newState().Registry()).Profiles); n != len(c.inUse) {
 				b.Fatal(fmt.Sprint(n, " profiles have hit, want ", len(c.inUse)))

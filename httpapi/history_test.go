@@ -46,7 +46,8 @@ func TestHistory(t *testing.T) {
 	if w := r.get("/admin/history?after=-1"); w.Code != http.StatusUnprocessableEntity {
 		t.Errorf("a negative time: %d %s", w.Code, w.Body)
 	}
-	if w := r.get("/admin/history?after=" + fmt.Sprint(time.Now().Add(time.Hour).UnixMilli())); w.Body.String() != none {
+	w := r.get("/admin/history?after=" + fmt.Sprint(time.Now().Add(time.Hour).UnixMilli()))
+	if w.Body.String() != none {
 		t.Errorf("later than all: %s", w.Body)
 	}
 }

@@ -28,8 +28,10 @@ func TestCommand_NetworkIsInterrupted(t *testing.T) {
 		name string
 		cut  func(net *memnet.Network, follower, leader string)
 	}{
-		{"the leader does not hear the follower", func(n *memnet.Network, follower, leader string) { n.Cut(follower, leader) }},
-		{"the follower does not hear the leader", func(n *memnet.Network, follower, leader string) { n.Cut(leader, follower) }},
+		{"the leader does not hear the follower",
+			func(n *memnet.Network, follower, leader string) { n.Cut(follower, leader) }},
+		{"the follower does not hear the leader",
+			func(n *memnet.Network, follower, leader string) { n.Cut(leader, follower) }},
 		{"neither hears the other", func(n *memnet.Network, follower, leader string) {
 			n.Partition([]string{follower}, []string{leader})
 		}},
@@ -40,7 +42,8 @@ func TestCommand_NetworkIsInterrupted(t *testing.T) {
 				leader, follower := c.places(t)
 				clear := func(event string) {
 					w := httptest.NewRecorder()
-					r := httptest.NewRequest(http.MethodPost, "/clear", strings.NewReader(`{"instance_id":"i","location":"L","event_id":"`+event+`"}`))
+					r := httptest.NewRequest(http.MethodPost, "/clear",
+						strings.NewReader(`{"instance_id":"i","location":"L","event_id":"`+event+`"}`))
 					r.Header.Set("Content-Type", "application/json")
 					follower.rest.Handler().ServeHTTP(w, r)
 					want(t, w, 200, `{"event_id":"`+event+`","num_tokens":5}`)
@@ -111,11 +114,14 @@ func openReplicas(t *testing.T) *replicas {
 		node, state := cluster.New(), fsm.New(fsm.Options{})
 		exec, err := executor.New(executor.Options{Log: node, Registry: state.Registry, Dialer: c})
 		must(err)
-		r := &standing{node: node, rest: newRig(t, func(o *Options) { o.Node, o.State, o.Executor = node, state, exec }).s}
+		r := &standing{node: node, rest: newRig(t, func(o *Options) {
+			o.Node, o.State, o.Executor = node, state, exec
+		}).s}
 		c.all = append(c.all, r)
 		must(node.Start(t.Context(), cluster.Options{
-			DataDir: t.TempDir(), NodeID: id, PeerAddr: id + ":9400", URL: url, Network: c.net.Host(id), MinFreeBytes: -1,
-			Join: urls, BootstrapExpect: 3, Discover: c.discover,
+			DataDir: t.TempDir(), NodeID: id, PeerAddr: id + ":9400", URL: url, Network: c.net.Host(id),
+			MinFreeBytes: -1,
+			Join:         urls, BootstrapExpect: 3, Discover: c.discover,
 			PeerHandlers: map[string]http.Handler{"/rest/": r.rest.PeerHandler()},
 			FSM:          state, Members: func() []registry.Member { return state.Registry().Members() },
 			LeaderTasks: []cluster.LeaderTask{{Name: "executor", Run: exec.Lead}},

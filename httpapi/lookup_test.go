@@ -56,9 +56,12 @@ func TestLookup_LongestFirstAndTailCredited(t *testing.T) {
 		{prompt, `,"instance_id":"i2"`, `{"i2":["LocalCPUBackend",512]}`},
 		{prompt[1:], `,"instance_id":"i2"`, `{}`},
 		// Not registered, or no name: as if it were not there.
-		{prompt[:256], `,"instance_id":"nobody"`, `{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
-		{prompt[:256], `,"instance_id":5`, `{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
-		{prompt[:256], `,"instance_id":null`, `{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
+		{prompt[:256], `,"instance_id":"nobody"`,
+			`{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
+		{prompt[:256], `,"instance_id":5`,
+			`{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
+		{prompt[:256], `,"instance_id":null`,
+			`{"i0":["LocalCPUBackend",256],"i1":["LocalCPUBackend",256],"i2":["LocalCPUBackend",256]}`},
 	} {
 		if c.tokens == nil {
 			c.tokens = []int64{}
@@ -73,7 +76,8 @@ func TestLookup_NamesAreUTF8(t *testing.T) {
 	r := newRig(t)
 	r.register("инстанс \"é\"<&>\u2028", 0)
 	r.admit("инстанс \"é\"<&>\u2028", 0, "a\nb", chain(t, "builtin@0", []int64{7})...)
-	if got, want := layout(t, r.post("/lookup", `{"tokens":[7]}`)), "{\"инстанс \\\"é\\\"<&>\u2028\":[\"a\\u000ab\",1]}"; got != want {
+	got, want := layout(t, r.post("/lookup", `{"tokens":[7]}`)), "{\"инстанс \\\"é\\\"<&>\u2028\":[\"a\\u000ab\",1]}"
+	if got != want {
 		t.Errorf("%s\nwant %s", got, want)
 	}
 }
@@ -81,7 +85,9 @@ func TestLookup_NamesAreUTF8(t *testing.T) {
 // TestLookup_TokensBeyond64Bits: Python hashes integers of any size by their remainder,
 // so builtin finds them; a digest has no such rule and finds nothing.
 func TestLookup_TokensBeyond64Bits(t *testing.T) {
-	for _, c := range []struct{ profile, want string }{{"builtin@0", `{"i":["L",2]}`}, {"sha256_cbor@seed=0", `{}`}, {promptkeys.Auto, `{"i":["L",2]}`}} {
+	for _, c := range []struct{ profile, want string }{
+		{"builtin@0", `{"i":["L",2]}`}, {"sha256_cbor@seed=0", `{}`}, {promptkeys.Auto, `{"i":["L",2]}`},
+	} {
 		r := newRig(t, func(o *Options) { o.Finder = finder(t, c.profile) })
 		n, _ := new(big.Int).SetString("1180591620717411303424", 10) // 2^70
 		reduced := []int64{rest.Reduce(n), -5}
@@ -90,7 +96,8 @@ func TestLookup_TokensBeyond64Bits(t *testing.T) {
 		if c.profile == "sha256_cbor@seed=0" {
 			r.admit("i", 0, "L", chain(t, c.profile, reduced)...)
 		}
-		if got := layout(t, r.post("/lookup", `{"tokens":[1180591620717411303424,-9223372036854775809]}`)); got != c.want {
+		got := layout(t, r.post("/lookup", `{"tokens":[1180591620717411303424,-9223372036854775809]}`))
+		if got != c.want {
 			t.Errorf("%s: %s, want %s", c.profile, got, c.want)
 		}
 	}
@@ -133,8 +140,10 @@ func TestLookup_AutoFindsTheProfiles(t *testing.T) {
 	look(`{"i":["L",600],"j":["L",512]}`, prompt, second, fleet) // both, at once
 	body := r.get("/metrics").Body.String()
 	for _, line := range []string{
-		`kvctrl_hash_profile_in_use{chunk_size="256",profile="builtin@seed=123"} 1`, `kvctrl_hash_profile_hits_total{chunk_size="256",profile="builtin@seed=123"} 3`,
-		`kvctrl_hash_profile_instances{chunk_size="256",profile="sha256_cbor@seed=4711"} 1`, `kvctrl_hash_profiles_found_total 2`,
+		`kvctrl_hash_profile_in_use{chunk_size="256",profile="builtin@seed=123"} 1`,
+		`kvctrl_hash_profile_hits_total{chunk_size="256",profile="builtin@seed=123"} 3`,
+		`kvctrl_hash_profile_instances{chunk_size="256",profile="sha256_cbor@seed=4711"} 1`,
+		`kvctrl_hash_profiles_found_total 2`,
 		`kvctrl_hash_probes_total{outcome="hit"} 2`, `kvctrl_hash_probes_total{outcome="miss"} 2`,
 	} {
 		if !strings.Contains(body, "\n"+line+"\n") {
@@ -147,7 +156,9 @@ func TestLookup_AutoFindsTheProfiles(t *testing.T) {
 // something.
 func TestStatus_ShowsWhatAutoHasFound(t *testing.T) {
 	r := newRig(t, func(o *Options) {
-		f, err := promptkeys.New(promptkeys.Options{ChunkSizes: []int{256, 64}, Now: func() time.Time { return time.UnixMicro(1_700_000_000_000_000) }})
+		f, err := promptkeys.New(promptkeys.Options{ChunkSizes: []int{256, 64}, Now: func() time.Time {
+			return time.UnixMicro(1_700_000_000_000_000)
+		}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -170,7 +181,9 @@ func TestStatus_ShowsWhatAutoHasFound(t *testing.T) {
 		r.admit(instance, 0, "L", chain(t, "sha256@seed=0", counting(0, 512))...)
 	}
 	r.post("/lookup", lookupBody(counting(0, 512), ""))
-	if got, want := status(), head+`{"name":"sha256@seed=0","chunk_size":256,"in_use":true,"hits":1,"last_hit_us":1700000000000000,"instances":["a","b"],"instance_count":2}]}`; got != want {
+	got, want := status(), head+`{"name":"sha256@seed=0","chunk_size":256,"in_use":true,"hits":1,`+
+		`"last_hit_us":1700000000000000,"instances":["a","b"],"instance_count":2}]}`
+	if got != want {
 		t.Errorf("%s\nwant %s", got, want)
 	}
 }
@@ -208,7 +221,8 @@ func TestLookup_CountsHits(t *testing.T) {
 	r.post("/lookup", lookupBody(counting(9, 512), ""))
 	body := r.get("/metrics").Body.String()
 	for _, line := range []string{
-		`kvctrl_lookup_hit_chunks_bucket{le="0"} 1`, `kvctrl_lookup_hit_chunks_bucket{le="1"} 1`, `kvctrl_lookup_hit_chunks_bucket{le="2"} 2`,
+		`kvctrl_lookup_hit_chunks_bucket{le="0"} 1`, `kvctrl_lookup_hit_chunks_bucket{le="1"} 1`,
+		`kvctrl_lookup_hit_chunks_bucket{le="2"} 2`,
 		`kvctrl_lookup_seconds_count 2`, `kvctrl_http_requests_total{method="POST",route="/lookup",status="200"} 2`,
 	} {
 		if !strings.Contains(body, line+"\n") {

@@ -46,11 +46,15 @@ func TestJoin(t *testing.T) {
 		{``, `{"type":"missing","loc":["body"]`},
 		{`{"node_id":"n3"}`, `{"type":"missing","loc":["body","peer_addr"]`},
 		{`{}`, `{"type":"missing","loc":["body","node_id"],"msg":"Field required"`},
-		{`{"node_id":"n 3","peer_addr":"10.0.0.3:9400","url":"http://n3:9000"}`, `{"type":"string_pattern_mismatch","loc":["body","node_id"],"msg":"String should match pattern '^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$'","input":"n 3","ctx":{"pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}}`},
+		{`{"node_id":"n 3","peer_addr":"10.0.0.3:9400","url":"http://n3:9000"}`, `{"type":"string_pattern_mismatch",` +
+			`"loc":["body","node_id"],"msg":"String should match pattern '^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$'",` +
+			`"input":"n 3","ctx":{"pattern":"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$"}}`},
 		{`{"node_id":"n3","peer_addr":"10.0.0.3","url":"http://n3:9000"}`, `"loc":["body","peer_addr"]`},
 		{`{"node_id":"n3","peer_addr":"10.0.0.3:1","url":"n3:9000"}`, `"loc":["body","url"]`},
-		{`{"node_id":"n3","peer_addr":"10.0.0.3:1","url":"http://n3:9000","voter":5}`, `"bool_parsing","loc":["body","voter"]`},
-		{`{"node_id":"n3","peer_addr":"` + strings.Repeat("x", 5000) + `:1","url":"http://n3:9000"}`, `"string_too_long","loc":["body","peer_addr"]`},
+		{`{"node_id":"n3","peer_addr":"10.0.0.3:1","url":"http://n3:9000","voter":5}`,
+			`"bool_parsing","loc":["body","voter"]`},
+		{`{"node_id":"n3","peer_addr":"` + strings.Repeat("x", 5000) + `:1","url":"http://n3:9000"}`,
+			`"string_too_long","loc":["body","peer_addr"]`},
 	} {
 		if w := r.post("/admin/join", c.body); w.Code != 422 || !strings.Contains(w.Body.String(), c.has) {
 			t.Errorf("%s: %d %s\nwant 422 with %s", c.body, w.Code, w.Body, c.has)
@@ -101,7 +105,8 @@ func TestTransfer(t *testing.T) {
 	want(t, r.post("/admin/transfer", `[]`), 422, "")
 	leader.NodeID = "n1"
 	r.node.transfer = func(context.Context, string) error { return fmt.Errorf("n2: %w", cluster.ErrNotVoter) }
-	want(t, r.post("/admin/transfer", `{"node_id":"n2"}`), 409, `{"detail":"n2: not a voting member","code":"not_voter"}`)
+	want(t, r.post("/admin/transfer", `{"node_id":"n2"}`), 409,
+		`{"detail":"n2: not a voting member","code":"not_voter"}`)
 }
 
 // TestMembership_Refusals: every error of the cluster gets the same answer from the leader
@@ -125,7 +130,8 @@ func TestMembership_Refusals(t *testing.T) {
 			for _, r := range two.rigs {
 				r.node.leave = func(context.Context, string, bool) error { return fmt.Errorf("leave of n3: %w", c.err) }
 			}
-			leader, follower := two.rigs[0].post("/admin/leave", `{"node_id":"n3"}`), two.rigs[1].post("/admin/leave", `{"node_id":"n3"}`)
+			leader, follower := two.rigs[0].post("/admin/leave", `{"node_id":"n3"}`),
+				two.rigs[1].post("/admin/leave", `{"node_id":"n3"}`)
 			if leader.Code != c.status || !strings.Contains(leader.Body.String(), `"code":"`+c.code+`"`) {
 				t.Errorf("%v: %d %s", c.err, leader.Code, leader.Body)
 			}
@@ -143,7 +149,8 @@ func TestMembership_LostAnswers(t *testing.T) {
 		attempts     int
 	}{
 		{"/admin/join", joinN3, 200, `"node_id":"n3"`, 2},
-		{"/admin/leave", `{"node_id":"n3"}`, 200, `{"node_id":"n3"}`, 2}, // the second finds nobody: the first has done it
+		// the second finds nobody: the first has done it
+		{"/admin/leave", `{"node_id":"n3"}`, 200, `{"node_id":"n3"}`, 2},
 		{"/admin/transfer", `{"node_id":"n1"}`, 200, `{"leader":{"node_id":"n1"`, 2},
 		{"/admin/transfer", ``, 200, `{"leader":{"node_id":"n1"`, 1}, // who leads now says that it was done
 		{"/admin/transfer", `{"node_id":null}`, 503, `"code":"unknown_outcome"`, 1},
@@ -199,7 +206,8 @@ func TestLeave_UnknownFromTheStart(t *testing.T) {
 func TestForward_WhatErrorsProve(t *testing.T) {
 	answer := func(status int, body string) func() *http.Response { // whole, each time it is asked
 		return func() *http.Response {
-			return &http.Response{StatusCode: status, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body))}
+			return &http.Response{StatusCode: status, Header: http.Header{},
+				Body: io.NopCloser(strings.NewReader(body))}
 		}
 	}
 	none := func() *http.Response { return nil }
@@ -211,10 +219,14 @@ func TestForward_WhatErrorsProve(t *testing.T) {
 		held bool
 	}{
 		{"no leader", none, cluster.ErrNoLeader, `"code":"no_leader"`, true},
-		{"not reached", none, fmt.Errorf("%w: n2: connection refused", cluster.ErrUnreachable), `"code":"no_leader"`, true},
+		{"not reached", none, fmt.Errorf("%w: n2: connection refused", cluster.ErrUnreachable),
+			`"code":"no_leader"`, true},
 		{"hung up", none, io.ErrUnexpectedEOF, `"code":"unknown_outcome"`, false},
-		{"the peer port is busy", answer(503, `{"code":"busy","detail":"128 requests from other replicas are in progress"}`), nil, `{"detail":"128 requests from other replicas are in progress","code":"busy"}`, false},
-		{"the peer port stops", answer(503, `{"code":"stopping","detail":"this replica is stopping"}`), nil, `"code":"no_leader"`, true},
+		{"the peer port is busy",
+			answer(503, `{"code":"busy","detail":"128 requests from other replicas are in progress"}`), nil,
+			`{"detail":"128 requests from other replicas are in progress","code":"busy"}`, false},
+		{"the peer port stops", answer(503, `{"code":"stopping","detail":"this replica is stopping"}`), nil,
+			`"code":"no_leader"`, true},
 		{"not a replica", answer(200, `<html>`), nil, `"code":"no_leader"`, true},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -223,7 +235,8 @@ func TestForward_WhatErrorsProve(t *testing.T) {
 			r.node.toLeader = roundTripper(func(*http.Request) (*http.Response, error) { return c.resp(), c.err })
 			began := time.Now()
 			w := r.post("/admin/transfer?timeout=2s", "")
-			if held := time.Since(began) >= 2*time.Second; w.Code != 503 || !strings.Contains(w.Body.String(), c.has) || held != c.held {
+			held := time.Since(began) >= 2*time.Second
+			if w.Code != 503 || !strings.Contains(w.Body.String(), c.has) || held != c.held {
 				t.Errorf("%s: %d %s after %v, want %s", c.name, w.Code, w.Body, time.Since(began), c.has)
 			}
 		})
@@ -238,7 +251,8 @@ func TestReady_WordsOfTheCluster(t *testing.T) {
 	} {
 		r.node.ready = err
 		w := r.get("/readyz")
-		if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"not_ready"`) || w.Header().Get("Retry-After") != "1" {
+		if w.Code != 503 || !strings.Contains(w.Body.String(), `"code":"not_ready"`) ||
+			w.Header().Get("Retry-After") != "1" {
 			t.Errorf("%v: %d %s", err, w.Code, w.Body)
 		}
 	}
@@ -262,7 +276,8 @@ func TestAdmin_TimeIsOver(t *testing.T) {
 		}
 		began := time.Now()
 		w := r.post("/admin/join?timeout=30s", joinN3)
-		if w.Code != 504 || !strings.Contains(w.Body.String(), "GET /admin/status tells") || time.Since(began) != 45*time.Second {
+		if w.Code != 504 || !strings.Contains(w.Body.String(), "GET /admin/status tells") ||
+			time.Since(began) != 45*time.Second {
 			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
 		}
 	})

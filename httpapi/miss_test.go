@@ -28,13 +28,16 @@ func TestMiss_LooksOnceASecond(t *testing.T) {
 	r.register("a", 0)
 	prompt := counting(0, 256)
 	sync := func(instance string) {
-		r.state.Registry().SyncStart(registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance}, Location: "LocalCPUBackend"}, SyncID: "s", BatchCount: 1, At: day})
+		r.state.Registry().SyncStart(
+			registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance},
+				Location: "LocalCPUBackend"}, SyncID: "s", BatchCount: 1, At: day})
 	}
 	for _, c := range []struct {
 		after      time.Duration
 		sync       bool
 		fleet, one string
-	}{{0, false, "not_stored", "not_stored"}, {0, true, "not_stored", "syncing"}, {time.Second - 1, false, "not_stored", "syncing"}, {1, false, "syncing", "syncing"}} {
+	}{{0, false, "not_stored", "not_stored"}, {0, true, "not_stored", "syncing"},
+		{time.Second - 1, false, "not_stored", "syncing"}, {1, false, "syncing", "syncing"}} {
 		now = now.Add(c.after)
 		if c.sync {
 			sync("a")

@@ -31,7 +31,9 @@ func TestOpenAPI_Answers(t *testing.T) {
 	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
 	for _, rt := range r.s.Routes {
 		path := replica.PathVariable.ReplaceAllString(rt.Path, "{$1}")
-		for _, body := range []string{"", "{}", `{"instance_id":"a","event_id":"e","ip":"h","tokens":[1],"location":"l"}`} {
+		for _, body := range []string{
+			"", "{}", `{"instance_id":"a","event_id":"e","ip":"h","tokens":[1],"location":"l"}`,
+		} {
 			w := r.send(rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
 			if err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
 				t.Errorf("%s %s %s: %d %.200s: %v", rt.Method, path, body, w.Code, w.Body, err)
@@ -57,7 +59,8 @@ func TestOpenAPI_Bodies(t *testing.T) {
 	if err := json.Unmarshal(b, &s); err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(s.Required, []string{"old_position", "new_position"}) || s.Properties["event_id"].MaxLength != 128 || s.Properties["old_position"].MinItems != 2 {
+	if !slices.Equal(s.Required, []string{"old_position", "new_position"}) ||
+		s.Properties["event_id"].MaxLength != 128 || s.Properties["old_position"].MinItems != 2 {
 		t.Errorf("%s", b)
 	}
 }
@@ -87,7 +90,8 @@ func TestRoutes_Elsewhere(t *testing.T) {
 	} {
 		w := r.send(c.method, c.target, "")
 		if w.Code != c.status || c.header != "" && w.Header().Get(c.header) != c.value {
-			t.Errorf("%s %s: %d %s %q, want %d %q", c.method, c.target, w.Code, w.Body, w.Header().Get(c.header), c.status, c.value)
+			t.Errorf("%s %s: %d %s %q, want %d %q", c.method, c.target, w.Code, w.Body, w.Header().Get(c.header),
+				c.status, c.value)
 		}
 	}
 }

@@ -32,7 +32,8 @@ func TestProblems_OfTheCluster(t *testing.T) {
 	three := func(reachable ...*bool) []cluster.NodeStatus {
 		var all []cluster.NodeStatus
 		for i, up := range reachable {
-			n := cluster.NodeStatus{NodeID: fmt.Sprint("n", i+1), PeerAddr: fmt.Sprint("h", i+1, ":9400"), Voter: true, Reachable: up}
+			n := cluster.NodeStatus{NodeID: fmt.Sprint("n", i+1), PeerAddr: fmt.Sprint("h", i+1, ":9400"), Voter: true,
+				Reachable: up}
 			if up == &no {
 				n.LastContactMS = &long
 			}
@@ -45,22 +46,35 @@ func TestProblems_OfTheCluster(t *testing.T) {
 		change func(*rig)
 		want   []string // nil: nothing
 	}{
-		"well": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"}, Nodes: three(&yes, &yes, &yes)}},
-		"one is silent": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"}, Nodes: three(&yes, &yes, &no)},
-			want: []string{"replica n3 does not answer the others for 25 s: if one more fails, nothing can be changed", "start it"}},
+		"well": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &yes)}},
+		"one is silent": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &no)},
+			want: []string{"replica n3 does not answer the others for 25 s: if one more fails, nothing can be changed",
+				"start it"}},
 		"no quorum": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, &no, &no)},
-			want: []string{"because n2, n3 of 3 replicas do not answer", "start n2 or n3. Only if they are gone for good", `put [{"address":"h1:9400","id":"n1"}] into peers.json`}},
-		"an election": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, nil, nil)}, want: []string{"no replica leads"}},
-		"not formed": {status: cluster.Status{NodeID: "n1"}, change: func(r *rig) { r.node.ready = fmt.Errorf("%w: it sees no other", cluster.ErrForming) },
+			want: []string{"because n2, n3 of 3 replicas do not answer",
+				"start n2 or n3. Only if they are gone for good",
+				`put [{"address":"h1:9400","id":"n1"}] into peers.json`}},
+		"an election": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, nil, nil)},
+			want: []string{"no replica leads"}},
+		"not formed": {status: cluster.Status{NodeID: "n1"}, change: func(r *rig) {
+			r.node.ready = fmt.Errorf("%w: it sees no other", cluster.ErrForming)
+		},
 			want: []string{"not in a cluster yet: it sees no other", "--join"}},
 		// Either of them may be the one to keep.
-		"another cluster": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"}, Nodes: three(&yes, &yes, &yes),
+		"another cluster": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes:   three(&yes, &yes, &yes),
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
-			want: []string{"http://h4:9000, named in --join, belongs to another cluster, c2", "keep the data of one of the two"}},
-		"an old certificate": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"}, Nodes: three(&yes, &yes, &yes)},
+			want: []string{"http://h4:9000, named in --join, belongs to another cluster, c2",
+				"keep the data of one of the two"}},
+		"an old certificate": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.PeerCertificateEnd = time.Now().Add(-time.Hour) },
-			want:   []string{"replica n1 has a certificate that expired 60 min ago", "put the new certificate files in place of the old ones; no restart is needed"}},
-		"a full disk": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"}, Nodes: three(&yes, &yes, &yes)},
+			want: []string{"replica n1 has a certificate that expired 60 min ago",
+				"put the new certificate files in place of the old ones; no restart is needed"}},
+		"a full disk": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
+			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.FreeBytes, r.node.counters.MinFreeBytes = 200<<20, 128<<20 },
 			want:   []string{"replica n1 has 200 MiB of disk left, and stops at 128"}},
 	} {
@@ -89,11 +103,14 @@ func TestProblems_OfManyEngines(t *testing.T) {
 	var beats []registry.Heard
 	for i := range 40 {
 		r.register(fmt.Sprintf("e%02d", i), 0)
-		beats = append(beats, registry.Heard{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("e%02d", i)}, Any: day, Heartbeat: day})
+		beats = append(beats,
+			registry.Heard{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("e%02d", i)}, Any: day, Heartbeat: day})
 	}
 	r.state.Registry().Lease(registry.Lease{At: day, Heard: beats})
 	r.state.Registry().Lease(registry.Lease{At: day + 61_000_000})
-	if got := r.problems(); strings.Count(got, "silent for") != 1 || !strings.Contains(got, "40 engines (e00, e01, e02 and 37 more): silent for ") || !strings.Contains(got, "kvctrld forget NAME") {
+	got := r.problems()
+	if strings.Count(got, "silent for") != 1 || !strings.Contains(got,
+		"40 engines (e00, e01, e02 and 37 more): silent for ") || !strings.Contains(got, "kvctrld forget NAME") {
 		t.Errorf("%s", got)
 	}
 }

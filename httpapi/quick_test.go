@@ -69,7 +69,8 @@ func (tw *twins) ask(t *testing.T, handled int64, parts ...string) (answers stri
 const health = "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
 
 func lookupRequest(headers, body string) string {
-	return fmt.Sprintf("POST /lookup HTTP/1.1\r\nHost: x:9000\r\n%sContent-Length: %d\r\n\r\n%s", headers, len(body), body)
+	return fmt.Sprintf("POST /lookup HTTP/1.1\r\nHost: x:9000\r\n%sContent-Length: %d\r\n\r\n%s", headers,
+		len(body), body)
 }
 
 func queryRequest(headers string, tokens int) string {
@@ -81,34 +82,55 @@ func queryRequest(headers string, tokens int) string {
 // and however it is split.
 func TestQuick_AnswersAsNetHTTP(t *testing.T) {
 	tw := newTwins(t, func(o *Options) { o.MaxBody = 100_000 })
-	hit, long := lookupRequest("", lookupBody(counting(0, 600), "")), lookupRequest("", lookupBody(counting(0, 5000), ""))
+	hit, long := lookupRequest("", lookupBody(counting(0, 600), "")),
+		lookupRequest("", lookupBody(counting(0, 5000), ""))
 	for _, c := range []struct {
 		name     string
 		requests []string
 		handled  int64 // by net/http: what is no ordinary lookup, and the first lookup after that
 	}{
-		{"hit, miss and nothing", []string{hit, lookupRequest("", `{"tokens":[7]}`), lookupRequest("", `{"tokens":[]}`)}, 0},
+		{"hit, miss and nothing",
+			[]string{hit, lookupRequest("", `{"tokens":[7]}`), lookupRequest("", `{"tokens":[]}`)}, 0},
 		{"longer than a buffer", []string{long, hit, long}, 0},
-		{"usual headers", []string{lookupRequest("content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; c)\r\nX-Empty:\r\n", `{"tokens":[7]}`)}, 0},
+		{"usual headers",
+			[]string{
+				lookupRequest("content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; "+
+					"c)\r\nX-Empty:\r\n", `{"tokens":[7]}`),
+			}, 0},
 		{"others between", []string{hit, health, hit, "GET /nowhere HTTP/1.1\r\nHost: x\r\n\r\n", long, hit}, 4},
 		{"HEAD", []string{hit, "HEAD /healthz HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
-		{"another field", []string{hit, lookupRequest("", `{"tokens":[0,1],"instance_id":"i"}`), lookupRequest("", `{"tokens":[0],"x":{}}`), hit}, 0},
-		{"another field, long", []string{lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`)), hit}, 0},
-		{"from another site", []string{hit, lookupRequest("Origin: http://y\r\n", `{"tokens":[0]}`), lookupRequest("Sec-Fetch-Site: cross-site\r\n", `{"tokens":[0]}`), hit}, 3},
-		{"routers' questions", []string{queryRequest("", 600), hit, queryRequest("Content-Type: application/json\r\n", 5000), queryRequest("", 0)}, 0},
-		{"in msgpack", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: application/msgpack\r\nContent-Length: 21\r\n\r\n\x82\xa5model\xa1m\xa9token_ids\x91\x00", hit}, 0},
+		{"another field", []string{hit, lookupRequest("", `{"tokens":[0,1],"instance_id":"i"}`),
+			lookupRequest("", `{"tokens":[0],"x":{}}`), hit}, 0},
+		{"another field, long",
+			[]string{lookupRequest("", lookupBody(counting(0, 5000), `,"instance_id":"i"`)), hit}, 0},
+		{"from another site", []string{hit, lookupRequest("Origin: http://y\r\n", `{"tokens":[0]}`),
+			lookupRequest("Sec-Fetch-Site: cross-site\r\n", `{"tokens":[0]}`), hit}, 3},
+		{"routers' questions", []string{queryRequest("", 600), hit,
+			queryRequest("Content-Type: application/json\r\n", 5000), queryRequest("", 0)}, 0},
+		{"in msgpack", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Type: " +
+			"application/msgpack\r\nContent-Length: 21\r\n\r\n\x82\xa5model\xa1m\xa9token_ids\x91\x00", hit}, 0},
 		{"a lookup in msgpack", []string{lookupRequest("Content-Type: application/msgpack\r\n", "\x80"), hit}, 2},
-		{"a question that is none", []string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit, queryRequest("", 600)}, 2},
+		{"a question that is none",
+			[]string{"POST /query HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit, queryRequest("", 600)}, 2},
 		{"no JSON", []string{lookupRequest("", `{"tokens":[0,1}`), hit}, 2},
 		{"no JSON, long", []string{lookupRequest("", lookupBody(counting(0, 5000), `,`)), hit}, 2},
 		{"another type", []string{hit, lookupRequest("Content-Type: text/plain\r\n", `{"tokens":[0]}`), hit}, 2},
 		{"no length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\n\r\n", hit}, 2},
-		{"chunked", []string{hit, "POST /lookup HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
-		{"length and chunked", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
-		{"two lengths", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\nContent-Length: 15\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"two lengths, one 0", []string{hit, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"a length that is none, and one", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14, 14\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
-		{"a sign in the length", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: +14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
+		{"chunked", []string{hit, "POST /lookup HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: " +
+			"chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
+		{"length and chunked", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nTransfer-Encoding: " +
+			"chunked\r\n\r\nE\r\n{\"tokens\":[0]}\r\n0\r\n\r\n", hit}, 1},
+		{"two lengths",
+			[]string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14\r\nContent-Length: " +
+				"15\r\n\r\n{\"tokens\":[0]}", hit}, 0},
+		{"two lengths, one 0",
+			[]string{hit,
+				"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}",
+				hit}, 0},
+		{"a length that is none, and one", []string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 14, " +
+			"14\r\nContent-Length: 14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
+		{"a sign in the length",
+			[]string{"POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: +14\r\n\r\n{\"tokens\":[0]}", hit}, 0},
 		{"expect", []string{lookupRequest("Expect: 100-continue\r\n", `{"tokens":[0]}`), hit}, 1},
 		{"close", []string{hit, lookupRequest("Connection: close\r\n", `{"tokens":[0]}`), hit}, 1},
 		{"HTTP/1.0", []string{strings.Replace(hit, "/1.1", "/1.0", 1), hit}, 1},
@@ -119,12 +141,16 @@ func TestQuick_AnswersAsNetHTTP(t *testing.T) {
 		{"mixed line ends: \\r\\n\\n", []string{strings.Replace(hit, "\r\n\r\n", "\r\n\n", 1), hit}, 1},
 		{"mixed line ends: \\n\\r\\n", []string{strings.Replace(hit, "\r\n\r\n", "\n\r\n", 1), hit}, 1},
 		{"mixed line ends: \\n\\n", []string{strings.Replace(hit, "\r\n\r\n", "\n\n", 1), hit}, 1},
-		{"close without a comma", []string{hit, lookupRequest("Connection: keep-alive close\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"kept alive by another list", []string{lookupRequest("Connection: keep-alive, te\r\n", `{"tokens":[0]}`), hit, hit}, 2},
+		{"close without a comma",
+			[]string{hit, lookupRequest("Connection: keep-alive close\r\n", `{"tokens":[0]}`), hit}, 1},
+		{"kept alive by another list",
+			[]string{lookupRequest("Connection: keep-alive, te\r\n", `{"tokens":[0]}`), hit, hit}, 2},
 		{"OPTIONS *", []string{hit, "OPTIONS * HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}", hit}, 2},
 		{"bad header", []string{lookupRequest("A b: c\r\n", `{"tokens":[0]}`), hit}, 0},
-		{"headers longer than a buffer", []string{lookupRequest("A: "+strings.Repeat("b", quick.Buffer)+"\r\n", `{"tokens":[0]}`), hit}, 1},
-		{"headers beyond the limit", []string{lookupRequest("A: "+strings.Repeat("b", 100_000)+"\r\n", `{"tokens":[0]}`)}, 0},
+		{"headers longer than a buffer",
+			[]string{lookupRequest("A: "+strings.Repeat("b", quick.Buffer)+"\r\n", `{"tokens":[0]}`), hit}, 1},
+		{"headers beyond the limit",
+			[]string{lookupRequest("A: "+strings.Repeat("b", 100_000)+"\r\n", `{"tokens":[0]}`)}, 0},
 		{"too large", []string{lookupRequest("", lookupBody(counting(0, 20_000), "")), hit}, 2},
 		{"query", []string{strings.Replace(hit, "/lookup", "/lookup?consistency=odd", 1), hit}, 2},
 		{"a body cut short", []string{hit, long[:len(long)-5]}, 1},
@@ -141,7 +167,9 @@ func TestQuick_AnswersAsNetHTTP(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			all := strings.Join(c.requests, "")
 			want := quicktest.Converse(t, tw.plain.s.Addr(), 0, all)
-			for _, parts := range [][]string{{all}, c.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]}} {
+			for _, parts := range [][]string{
+				{all}, c.requests, {all[:len(all)/2], all[len(all)/2:]}, {all[:len(all)/30], all[len(all)/30:]},
+			} {
 				if got := tw.ask(t, c.handled, parts...); got != want {
 					t.Errorf("in %d parts:\n%s\nwant:\n%s", len(parts), got, want)
 				}
@@ -176,7 +204,9 @@ func TestQuick_AnswersAtOnce(t *testing.T) {
 func TestQuick_SaysWhoAnswers(t *testing.T) {
 	for name, change := range map[string]func(*fakeNode){
 		"no leader": func(n *fakeNode) { n.follows = true },
-		"follower":  func(n *fakeNode) { n.follows, n.leader = true, cluster.Leader{NodeID: "n2", URL: "http://n2:9000"} },
+		"follower": func(n *fakeNode) {
+			n.follows, n.leader = true, cluster.Leader{NodeID: "n2", URL: "http://n2:9000"}
+		},
 		"not fresh": func(n *fakeNode) {
 			n.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 				return cluster.Freshness{Index: 9, Staleness: cluster.StalenessUnknown}, nil
@@ -208,7 +238,8 @@ func TestQuick_AsksNodeFirst(t *testing.T) {
 	})
 	request := lookupRequest("", `{"tokens":[0]}`)
 	answers := tw.ask(t, 2, request, request, request, request)
-	if !strings.HasPrefix(answers, "HTTP/1.1 503 ") || !strings.Contains(answers, `"code":"starting"`) || strings.Count(answers, "HTTP/1.1 200 ") != 3 {
+	if !strings.HasPrefix(answers, "HTTP/1.1 503 ") || !strings.Contains(answers, `"code":"starting"`) ||
+		strings.Count(answers, "HTTP/1.1 200 ") != 3 {
 		t.Error(answers)
 	}
 }
@@ -222,7 +253,8 @@ func (broken) Knows(string) bool                                       { return 
 // TestQuick_Panic: a bug costs a client one answer, not its connection, and counts once.
 func TestQuick_Panic(t *testing.T) {
 	tw := newTwins(t, func(o *Options) { o.Query = query.New([]routers.Finder{broken{}}, nil) })
-	answers := tw.ask(t, 2, queryRequest("", 600), lookupRequest("", `{"tokens":[0]}`), lookupRequest("", `{"tokens":[0]}`))
+	answers := tw.ask(t, 2, queryRequest("", 600), lookupRequest("", `{"tokens":[0]}`),
+		lookupRequest("", `{"tokens":[0]}`))
 	if !strings.HasPrefix(answers, "HTTP/1.1 500 ") || strings.Count(answers, "HTTP/1.1 200 ") != 2 {
 		t.Error(answers)
 	}
@@ -244,7 +276,8 @@ func TestQuick_BodiesAreBounded(t *testing.T) {
 			t.Error(answers)
 		}
 		r.s.Bodies.Add(-full)
-		if answers := quicktest.Converse(t, r.s.Addr(), 0, request); !strings.Contains(answers, `["LocalCPUBackend",5000]`) {
+		answers := quicktest.Converse(t, r.s.Addr(), 0, request)
+		if !strings.Contains(answers, `["LocalCPUBackend",5000]`) {
 			t.Error(answers)
 		}
 		if n := r.s.Bodies.Load(); n != 0 {
@@ -260,7 +293,8 @@ func TestQuick_OddRequests(t *testing.T) {
 	quicktest.Compare(t, tw.quick.s.Addr(), tw.plain.s.Addr(), 300, "/lookup", "/query")
 	counts := regexp.MustCompile(`(?m)^kvctrl_(http_requests|query|lookup).*_total.*`)
 	var got, want []string
-	for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(10 * time.Millisecond) { // a request counts after its answer
+	// a request counts after its answer
+	for began := time.Now(); time.Since(began) < time.Minute; time.Sleep(10 * time.Millisecond) {
 		got = counts.FindAllString(tw.quick.get("/metrics").Body.String(), -1)
 		want = counts.FindAllString(tw.plain.get("/metrics").Body.String(), -1)
 		if len(got) > 0 && slices.Equal(got, want) {
@@ -275,8 +309,11 @@ func FuzzQuick(f *testing.F) {
 	tw := newTwins(f, func(o *Options) { o.MaxBody = 10_000 })
 	hit := lookupRequest("", lookupBody(counting(0, 300), ""))
 	for _, s := range []string{
-		hit + hit, lookupRequest("Connection: close\r\n", `{"tokens":[0]}`) + hit, lookupRequest("Transfer-Encoding: chunked\r\n", `{"tokens":[0]}`),
-		lookupRequest("Expect: 100-continue\r\nContent-Type: application/json\r\n", `{"tokens": [0, 1]}`), lookupRequest("", `{"tokens":[0]`) + hit, hit[:40] + "\r\n" + hit, hit + health + hit, hit + "x", health + hit + "\r\nx",
+		hit + hit, lookupRequest("Connection: close\r\n", `{"tokens":[0]}`) + hit,
+		lookupRequest("Transfer-Encoding: chunked\r\n", `{"tokens":[0]}`),
+		lookupRequest("Expect: 100-continue\r\nContent-Type: application/json\r\n", `{"tokens": [0, 1]}`),
+		lookupRequest("", `{"tokens":[0]`) + hit, hit[:40] + "\r\n" + hit, hit + health + hit, hit + "x",
+		health + hit + "\r\nx",
 	} {
 		f.Add(s, uint16(20))
 		f.Add(s, uint16(0))
@@ -343,7 +380,8 @@ func TestQuick_StopLetsLookupsFinish(t *testing.T) {
 		}
 		io.WriteString(conn, request[20_000:])
 		answer, err := io.ReadAll(in)
-		if err != nil || !strings.Contains(string(answer), `{"i":["LocalCPUBackend",5000]}`) || !strings.Contains(string(answer), "\r\nConnection: close\r\n") {
+		if err != nil || !strings.Contains(string(answer), `{"i":["LocalCPUBackend",5000]}`) ||
+			!strings.Contains(string(answer), "\r\nConnection: close\r\n") {
 			t.Errorf("%s %v", answer, err)
 		}
 		if err := <-stopped; err != nil {

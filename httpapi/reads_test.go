@@ -24,22 +24,29 @@ func TestRead_AsksForFreshness(t *testing.T) {
 		{"", cluster.Read{}, 0},
 		{"?consistency=stale&timeout=1s", cluster.Read{}, 0},
 		{"?consistency=linearizable", cluster.Read{Consistency: cluster.Linearizable}, 10 * time.Second},
-		{"?consistency=bounded&max_staleness=250ms", cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 250 * time.Millisecond}, 10 * time.Second},
-		{"?max_staleness=0.5", cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 500 * time.Millisecond}, 10 * time.Second},
+		{"?consistency=bounded&max_staleness=250ms",
+			cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 250 * time.Millisecond}, 10 * time.Second},
+		{"?max_staleness=0.5", cluster.Read{Consistency: cluster.Bounded, MaxStaleness: 500 * time.Millisecond},
+			10 * time.Second},
 		{"?min_index=42&timeout=2s", cluster.Read{MinIndex: 42}, 2 * time.Second},
 		{"?min_index=1&min_index=43", cluster.Read{MinIndex: 43}, 10 * time.Second},
 	} {
-		for _, path := range []string{"/lookup", "/check_finish", "/query_worker_info", "/controller/workers", "/controller/key-stats", "/instances", "/events", "/admin/digest"} {
+		for _, path := range []string{
+			"/lookup", "/check_finish", "/query_worker_info", "/controller/workers", "/controller/key-stats",
+			"/instances", "/events", "/admin/digest",
+		} {
 			r := newRig(t)
 			asked, began := 0, time.Now()
 			r.node.read = func(ctx context.Context, read cluster.Read) (cluster.Freshness, error) {
 				d, bounded := ctx.Deadline()
-				if read == c.want && (c.wait == 0) != bounded && (!bounded || d.Sub(began) >= c.wait && time.Until(d) <= c.wait) {
+				if read == c.want && (c.wait == 0) != bounded &&
+					(!bounded || d.Sub(began) >= c.wait && time.Until(d) <= c.wait) {
 					asked++
 				}
 				return cluster.Freshness{Index: 99, Staleness: 0}, nil
 			}
-			body := map[string]string{"/lookup": `{"tokens":[1]}`, "/check_finish": `{"event_id":"e"}`, "/query_worker_info": `{"instance_id":"a"}`}[path]
+			body := map[string]string{"/lookup": `{"tokens":[1]}`, "/check_finish": `{"event_id":"e"}`,
+				"/query_worker_info": `{"instance_id":"a"}`}[path]
 			method := "GET"
 			if body != "" {
 				method = "POST"
@@ -48,7 +55,8 @@ func TestRead_AsksForFreshness(t *testing.T) {
 			if w.Code != 200 || asked == 0 {
 				t.Errorf("%s%s: %d %s; asked as wanted %d times", path, c.query, w.Code, w.Body, asked)
 			}
-			if path != "/admin/digest" && w.Header().Get(rest.HeaderIndex) != "99" || w.Header().Get(rest.HeaderStaleness) != "0" {
+			if path != "/admin/digest" && w.Header().Get(rest.HeaderIndex) != "99" ||
+				w.Header().Get(rest.HeaderStaleness) != "0" {
 				t.Errorf("%s%s: headers %v", path, c.query, w.Header())
 			}
 		}
@@ -58,12 +66,16 @@ func TestRead_AsksForFreshness(t *testing.T) {
 func TestRead_BadQuery(t *testing.T) {
 	r := newRig(t)
 	for _, c := range []struct{ query, has string }{
-		{"consistency=strong", `{"type":"literal_error","loc":["query","consistency"],"msg":"Input should be 'stale', 'bounded' or 'linearizable'","input":"strong","ctx":{"expected":"'stale', 'bounded' or 'linearizable'"}}`},
-		{"consistency=bounded", `{"type":"missing","loc":["query","max_staleness"],"msg":"Field required","input":null}`},
+		{"consistency=strong", `{"type":"literal_error","loc":["query","consistency"],"msg":"Input should be ` +
+			`'stale', 'bounded' or 'linearizable'","input":"strong","ctx":{"expected":"'stale', 'bounded' or ` +
+			`'linearizable'"}}`},
+		{"consistency=bounded",
+			`{"type":"missing","loc":["query","max_staleness"],"msg":"Field required","input":null}`},
 		{"consistency=linearizable&max_staleness=1s", `"value_error","loc":["query","max_staleness"]`},
 		{"max_staleness=soon", `"time_delta_parsing","loc":["query","max_staleness"]`},
 		{"max_staleness=-1s", `"time_delta_parsing","loc":["query","max_staleness"]`},
-		{"min_index=x", `{"type":"int_parsing","loc":["query","min_index"],"msg":"Input should be a valid integer, unable to parse string as an integer","input":"x"}`},
+		{"min_index=x", `{"type":"int_parsing","loc":["query","min_index"],"msg":"Input should be a valid integer, ` +
+			`unable to parse string as an integer","input":"x"}`},
 		{"min_index=-1", `"greater_than_equal","loc":["query","min_index"]`},
 		{"min_index=99999999999999999999", `"int_parsing","loc":["query","min_index"]`},
 		{"timeout=1h", `"time_delta_parsing","loc":["query","timeout"]`},
@@ -90,7 +102,8 @@ func TestRead_NotFreshEnough(t *testing.T) {
 		code, has    string
 		clientIsGone bool
 	}{
-		{fmt.Errorf("%w: applied index 3, requested 9: %w", cluster.ErrStale, context.DeadlineExceeded), 503, "stale", "requested 9", false},
+		{fmt.Errorf("%w: applied index 3, requested 9: %w", cluster.ErrStale, context.DeadlineExceeded), 503, "stale",
+			"requested 9", false},
 		{context.DeadlineExceeded, 503, "stale", "", false},
 		{cluster.ErrNoLeader, 503, "no_leader", "", false},
 		{&cluster.NotLeaderError{Leader: cluster.Leader{NodeID: "n2", URL: "http://n2"}}, 503, "not_leader", "", false},
@@ -104,7 +117,8 @@ func TestRead_NotFreshEnough(t *testing.T) {
 			return cluster.Freshness{}, c.err
 		}
 		w := r.get("/instances?consistency=linearizable")
-		if w.Code != c.status || !strings.Contains(w.Body.String(), `"code":"`+c.code+`"`) || !strings.Contains(w.Body.String(), c.has) || w.Header().Get("Retry-After") == "" {
+		if w.Code != c.status || !strings.Contains(w.Body.String(), `"code":"`+c.code+`"`) ||
+			!strings.Contains(w.Body.String(), c.has) || w.Header().Get("Retry-After") == "" {
 			t.Errorf("%v: %d %s", c.err, w.Code, w.Body)
 		}
 		// The headers still contain what is known.
@@ -117,12 +131,15 @@ func TestRead_NotFreshEnough(t *testing.T) {
 func TestHeaders_OnEveryAnswer(t *testing.T) {
 	r := newRig(t)
 	for _, c := range []struct{ method, target, body string }{
-		{"GET", "/healthz", ""}, {"GET", "/nothing", ""}, {"GET", "/lookup", ""}, {"POST", "/lookup", "{"}, {"POST", "/lookup/", ""},
-		{"POST", "/clear", `{"instance_id":"a","location":"l"}`}, {"GET", "/metrics", ""}, {"GET", "/", ""}, {"HEAD", "/readyz", ""},
+		{"GET", "/healthz", ""}, {"GET", "/nothing", ""}, {"GET", "/lookup", ""}, {"POST", "/lookup", "{"},
+		{"POST", "/lookup/", ""},
+		{"POST", "/clear", `{"instance_id":"a","location":"l"}`}, {"GET", "/metrics", ""}, {"GET", "/", ""},
+		{"HEAD", "/readyz", ""},
 	} {
 		w := r.send(c.method, c.target, c.body)
 		h := w.Header()
-		if h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "leader" || h.Get(rest.HeaderLeader) != "http://n1:9000" || h.Get(rest.HeaderIndex) != "7" || h.Get(rest.HeaderStaleness) != "2" {
+		if h.Get(rest.HeaderNode) != "n1" || h.Get(rest.HeaderRole) != "leader" || h.Get(rest.HeaderLeader) !=
+			"http://n1:9000" || h.Get(rest.HeaderIndex) != "7" || h.Get(rest.HeaderStaleness) != "2" {
 			t.Errorf("%s %s: %d %v", c.method, c.target, w.Code, h)
 		}
 	}
@@ -131,7 +148,8 @@ func TestHeaders_OnEveryAnswer(t *testing.T) {
 		t.Errorf("without a leader: %v", h)
 	}
 	r.node.leader = cluster.Leader{NodeID: "n2", URL: "http://n2:9000"}
-	if h := r.get("/healthz").Header(); h.Get(rest.HeaderRole) != "follower" || h.Get(rest.HeaderLeader) != "http://n2:9000" {
+	h := r.get("/healthz").Header()
+	if h.Get(rest.HeaderRole) != "follower" || h.Get(rest.HeaderLeader) != "http://n2:9000" {
 		t.Errorf("behind a leader: %v", h)
 	}
 }
@@ -139,8 +157,12 @@ func TestHeaders_OnEveryAnswer(t *testing.T) {
 // TestEvent_AnyID: callers choose the ids of their commands freely.
 func TestEvent_AnyID(t *testing.T) {
 	r := newRig(t)
-	for _, id := range []string{"org/model", "/a", "a/", "a//b", "..", "../a", "a b", "a+b", "100%", "a%2Fb", "é", "a?b#c", "a;b=1", "\"a\"", "{id}"} {
-		r.state.Registry().CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear, Source: registry.Target{Instance: id, Location: "L"}, At: 10})
+	for _, id := range []string{
+		"org/model", "/a", "a/", "a//b", "..", "../a", "a b", "a+b", "100%", "a%2Fb", "é", "a?b#c", "a;b=1",
+		"\"a\"", "{id}",
+	} {
+		r.state.Registry().CreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandClear,
+			Source: registry.Target{Instance: id, Location: "L"}, At: 10})
 		w := r.get("/events/" + url.PathEscape(id))
 		var got struct {
 			ID string `json:"event_id"`
@@ -184,15 +206,20 @@ func TestEvents(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	reg.CreateEvent(registry.EventCreate{ID: "Clear/1", Kind: registry.CommandClear, Source: registry.Target{Instance: "a", Location: "L"}, At: 10})
+	reg.CreateEvent(registry.EventCreate{ID: "Clear/1", Kind: registry.CommandClear,
+		Source: registry.Target{Instance: "a", Location: "L"}, At: 10})
 	must(reg.RunEvent(registry.EventRun{ID: "Clear/1", Workers: []registry.WorkerRef{ref}, At: 11}))
 	must(reg.FinishEvent(registry.EventFinish{ID: "Clear/1", State: registry.EventDone, NumTokens: 5, At: 12,
 		Workers: []registry.WorkerOutcome{{WorkerRef: ref, State: registry.EventDone, NumTokens: 5}}}))
-	reg.CreateEvent(registry.EventCreate{ID: "Move2", Kind: registry.CommandMove, Source: registry.Target{Instance: "a", Location: "L"}, Dest: registry.Target{Instance: "b", Location: "M"}, At: 20})
+	reg.CreateEvent(registry.EventCreate{ID: "Move2", Kind: registry.CommandMove,
+		Source: registry.Target{Instance: "a", Location: "L"}, Dest: registry.Target{Instance: "b", Location: "M"},
+		At: 20})
 
-	const first = `{"event_id":"Clear/1","kind":"clear","status":"done","source":{"instance_id":"a","location":"L"},"num_tokens":5,"detail":"","created_us":10,"finished_us":12,` +
+	const first = `{"event_id":"Clear/1","kind":"clear","status":"done","source":{"instance_id":"a","location":"L"},` +
+		`"num_tokens":5,"detail":"","created_us":10,"finished_us":12,` +
 		`"workers":[{"instance_id":"a","worker_id":1,"status":"done","num_tokens":5,"error":""}]}`
-	const second = `{"event_id":"Move2","kind":"move","status":"pending","source":{"instance_id":"a","location":"L"},"destination":{"instance_id":"b","location":"M"},` +
+	const second = `{"event_id":"Move2","kind":"move","status":"pending","source":{"instance_id":"a","location":"L"},` +
+		`"destination":{"instance_id":"b","location":"M"},` +
 		`"num_tokens":0,"detail":"","created_us":20,"finished_us":0,"workers":[]}`
 	want(t, r.get("/events"), 200, `{"events":[`+second+`,`+first+`]}`)
 	want(t, r.get("/events?limit=1"), 200, `{"events":[`+second+`]}`)
@@ -203,12 +230,15 @@ func TestEvents(t *testing.T) {
 	want(t, r.get("/events?kind=explode&status="), 422, "")
 	want(t, r.get("/events/Clear%2F1"), 200, first)
 	want(t, r.get("/events/Clear/1"), 200, first)
-	must(reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30, Confirm: &registry.Confirmation{Key: 4, Ranks: []int64{0}}}))
-	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(), `"num_tokens":8,"confirmed":"awaited","detail":""`) {
+	must(reg.FinishEvent(registry.EventFinish{ID: "Move2", State: registry.EventDone, NumTokens: 8, At: 30,
+		Confirm: &registry.Confirmation{Key: 4, Ranks: []int64{0}}}))
+	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(),
+		`"num_tokens":8,"confirmed":"awaited","detail":""`) {
 		t.Error(w.Body)
 	}
 	reg.Lease(registry.Lease{At: 30 + 31_000_000})
-	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(), `"confirmed":"unconfirmed","detail":"instance \"b\" has not reported the moved chunks`) {
+	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(),
+		`"confirmed":"unconfirmed","detail":"instance \"b\" has not reported the moved chunks`) {
 		t.Error(w.Body)
 	}
 	w := r.get("/events/nope")
@@ -228,9 +258,12 @@ func TestInstances(t *testing.T) {
 	r.register("a", 0)
 	r.admit("a", 1, "LocalCPUBackend", 1, 2)
 	want(t, r.get("/instances"), 200, `{"instances":[{"instance_id":"a","key_count":2,"workers":[`+
-		`{"worker_id":1,"ip":"127.0.0.1","port":8001,"peer_init_url":"127.0.0.1:7000","liveness":"alive","sync_state":"none","sync_failures":0,"registration_time":1700000000.25,"last_heartbeat_time":1700000000.25,`+
-		`"key_count":2,"locations":[{"location":"LocalCPUBackend","key_count":2,"gaps":0,"lossy":false,"numbered":false}]},`+
-		`{"worker_id":0,"ip":"127.0.0.1","port":8000,"peer_init_url":"127.0.0.1:7000","liveness":"alive","sync_state":"none","sync_failures":0,"registration_time":1700000000.25,"last_heartbeat_time":1700000000.25,`+
+		`{"worker_id":1,"ip":"127.0.0.1","port":8001,"peer_init_url":"127.0.0.1:7000","liveness":"alive",`+
+		`"sync_state":"none","sync_failures":0,"registration_time":1700000000.25,"last_heartbeat_time":1700000000.25,`+
+		`"key_count":2,"locations":[{"location":"LocalCPUBackend","key_count":2,"gaps":0,"lossy":false,`+
+		`"numbered":false}]},`+
+		`{"worker_id":0,"ip":"127.0.0.1","port":8000,"peer_init_url":"127.0.0.1:7000","liveness":"alive",`+
+		`"sync_state":"none","sync_failures":0,"registration_time":1700000000.25,"last_heartbeat_time":1700000000.25,`+
 		`"key_count":0,"locations":[]}]}]}`)
 }
 
@@ -273,7 +306,9 @@ func TestQueryWorkerInfo_Order(t *testing.T) {
 }
 
 func TestSeconds_AlwaysAFraction(t *testing.T) {
-	for us, want := range map[rest.Seconds]string{0: "0.0", 1_700_000_000_000_000: "1700000000.0", 1_700_000_000_123_456: "1700000000.123456"} {
+	for us, want := range map[rest.Seconds]string{
+		0: "0.0", 1_700_000_000_000_000: "1700000000.0", 1_700_000_000_123_456: "1700000000.123456",
+	} {
 		b, err := json.Marshal(us)
 		if err != nil || string(b) != want {
 			t.Errorf("%d: %s, want %s", us, b, want)
@@ -286,12 +321,24 @@ func TestAdmin(t *testing.T) {
 	r.register("a", 0)
 	r.admit("a", 0, "L", 1, 2, 3)
 	yes, zero, one, seven := true, int64(0), uint64(1), uint64(7)
-	r.node.status = cluster.Status{NodeID: "n1", Role: "leader", Term: 2, Leader: cluster.Leader{NodeID: "n1", URL: "http://n1:9000"}, CommitIndex: 8, AppliedIndex: 7, LastSnapshotIndex: 5, LogBytes: 4096, FormatLevel: 2,
-		Nodes: []cluster.NodeStatus{{NodeID: "n1", PeerAddr: "127.0.0.1:9400", URL: "http://n1:9000", Voter: true, Role: "leader", Reachable: &yes, LastContactMS: &zero, AppliedIndex: &seven, Lag: &one, Version: "1.2", FormatLevel: 2}}}
+	r.node.status = cluster.Status{NodeID: "n1", Role: "leader", Term: 2, Leader: cluster.Leader{NodeID: "n1",
+		URL: "http://n1:9000"}, CommitIndex: 8, AppliedIndex: 7, LastSnapshotIndex: 5, LogBytes: 4096, FormatLevel: 2,
+		Nodes: []cluster.NodeStatus{{NodeID: "n1", PeerAddr: "127.0.0.1:9400", URL: "http://n1:9000", Voter: true,
+			Role: "leader", Reachable: &yes, LastContactMS: &zero, AppliedIndex: &seven, Lag: &one, Version: "1.2",
+			FormatLevel: 2}}}
 	r.node.identity = cluster.Identity{NodeID: "n1", ClusterID: "c1", PeerAddr: "10.0.0.1:9400", URL: "http://n1:9000"}
-	want(t, r.get("/admin/status"), 200, `{"node_id":"n1","role":"leader","term":2,"leader":{"node_id":"n1","url":"http://n1:9000"},"commit_index":8,"applied_index":7,"last_snapshot_index":5,"log_bytes":4096,"format_level":2,`+
-		`"nodes":[{"node_id":"n1","peer_addr":"127.0.0.1:9400","url":"http://n1:9000","voter":true,"role":"leader","reachable":true,"last_contact_ms":0,"applied_index":7,"lag":1,"version":"1.2","format_level":2}],"workers":1,"keys":3,"servers":0,"chunk_size":0,"cluster_id":"c1","peer_addr":"10.0.0.1:9400","url":"http://n1:9000",`+
-		`"plane":"engines","ports":{"engines":0,"mp_servers":0},"hash":{"mode":"fixed","chunk_size":256,"chunk_sizes":[256],"candidates":1,"profiles":[{"name":"builtin@0","chunk_size":256,"in_use":true,"hits":0,"last_hit_us":0,"instances":[],"instance_count":0}]},"problems":[{"code":"few_replicas","detail":"1 of 1 replicas are needed for every change","advice":"three replicas tolerate the loss of one: docs/operating.md","urgent":false}]}`)
+	want(t, r.get("/admin/status"), 200, `{"node_id":"n1","role":"leader","term":2,"leader":{"node_id":"n1",`+
+		`"url":"http://n1:9000"},"commit_index":8,"applied_index":7,"last_snapshot_index":5,"log_bytes":4096,`+
+		`"format_level":2,`+
+		`"nodes":[{"node_id":"n1","peer_addr":"127.0.0.1:9400","url":"http://n1:9000","voter":true,"role":"leader",`+
+		`"reachable":true,"last_contact_ms":0,"applied_index":7,"lag":1,"version":"1.2","format_level":2}],`+
+		`"workers":1,"keys":3,"servers":0,"chunk_size":0,"cluster_id":"c1","peer_addr":"10.0.0.1:9400",`+
+		`"url":"http://n1:9000",`+
+		`"plane":"engines","ports":{"engines":0,"mp_servers":0},"hash":{"mode":"fixed","chunk_size":256,`+
+		`"chunk_sizes":[256],"candidates":1,"profiles":[{"name":"builtin@0","chunk_size":256,"in_use":true,"hits":0,`+
+		`"last_hit_us":0,"instances":[],"instance_count":0}]},"problems":[{"code":"few_replicas","detail":"1 of 1 `+
+		`replicas are needed for every change","advice":"three replicas tolerate the loss of one: docs/operating.md",`+
+		`"urgent":false}]}`)
 	want(t, r.post("/admin/snapshot", ""), 200, `{"last_snapshot_index":5}`)
 	want(t, r.post("/admin/snapshot", "{}"), 200, `{"last_snapshot_index":5}`)
 	r.node.snapshot = func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }

@@ -126,7 +126,8 @@ func TestServer_StopLetsRequestsFinish(t *testing.T) {
 	client := newClient(t)
 	answer := make(chan string, 1)
 	go func() {
-		resp, err := client.Post(base+"/clear", "application/json", strings.NewReader(`{"instance_id":"a","location":"l"}`))
+		resp, err := client.Post(base+"/clear", "application/json",
+			strings.NewReader(`{"instance_id":"a","location":"l"}`))
 		if err != nil {
 			answer <- err.Error()
 			return
@@ -166,7 +167,8 @@ func TestServer_StopCutsOffWhatDoesNotFinish(t *testing.T) {
 	answers := make(chan string, commands)
 	for i := range commands {
 		go func() { // ends with the answer; its channel has room
-			resp, err := client.Post(base+"/clear", "application/json", strings.NewReader(fmt.Sprintf(`{"instance_id":"a","location":"l","event_id":"e%d"}`, i)))
+			resp, err := client.Post(base+"/clear", "application/json",
+				strings.NewReader(fmt.Sprintf(`{"instance_id":"a","location":"l","event_id":"e%d"}`, i)))
 			if err != nil {
 				answers <- err.Error()
 				return
@@ -182,7 +184,8 @@ func TestServer_StopCutsOffWhatDoesNotFinish(t *testing.T) {
 	}
 	for range commands {
 		a := <-answers
-		if !strings.HasPrefix(a, "503 ") || !strings.Contains(a, `"code":"unknown_outcome","event_id":"e`) || !strings.Contains(a, "with the same event_id") {
+		if !strings.HasPrefix(a, "503 ") || !strings.Contains(a, `"code":"unknown_outcome","event_id":"e`) ||
+			!strings.Contains(a, "with the same event_id") {
 			t.Error(a)
 		}
 	}
@@ -204,7 +207,8 @@ func TestServer_ClientGoesAway(t *testing.T) {
 	}
 	base, stop := r.serve()
 	ctx, cancel := context.WithCancel(context.Background())
-	req, err := http.NewRequestWithContext(ctx, "POST", base+"/clear", strings.NewReader(`{"instance_id":"a","location":"l"}`))
+	req, err := http.NewRequestWithContext(ctx, "POST", base+"/clear",
+		strings.NewReader(`{"instance_id":"a","location":"l"}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -318,7 +322,8 @@ func TestServer_BodyLimits(t *testing.T) {
 	}
 	base, _ := r.serve()
 	client := newClient(t)
-	resp, err := client.Post(base+"/lookup", "application/json", io.MultiReader(strings.NewReader(big))) // of unknown length
+	// of unknown length
+	resp, err := client.Post(base+"/lookup", "application/json", io.MultiReader(strings.NewReader(big)))
 	if code, body := read(t, resp, err); code != 413 {
 		t.Errorf("%d %s", code, body)
 	}
@@ -418,11 +423,14 @@ func TestServer_PanicIsA500(t *testing.T) {
 	r := newRig(t)
 	r.exec.do = func(context.Context, executor.Command) (registry.Event, error) { panic("a bug") }
 	w := r.post("/clear", `{"instance_id":"a","location":"l"}`)
-	if w.Code != 500 || !strings.Contains(w.Body.String(), `"code":"internal"`) || strings.Contains(w.Body.String(), "a bug") {
+	if w.Code != 500 || !strings.Contains(w.Body.String(), `"code":"internal"`) ||
+		strings.Contains(w.Body.String(), "a bug") {
 		t.Errorf("%d %s", w.Code, w.Body)
 	}
 	body := r.get("/metrics").Body.String()
-	for _, line := range []string{"kvctrl_http_panics_total 1", `kvctrl_http_requests_total{method="POST",route="/clear",status="500"} 1`} {
+	for _, line := range []string{
+		"kvctrl_http_panics_total 1", `kvctrl_http_requests_total{method="POST",route="/clear",status="500"} 1`,
+	} {
 		if !strings.Contains(body, line+"\n") {
 			t.Errorf("no line %s", line)
 		}
@@ -437,7 +445,10 @@ func TestOptions_Validate(t *testing.T) {
 	if err == nil {
 		t.Fatal("no fault found")
 	}
-	for _, has := range []string{"no Node", "no State", "no Executor", "no Ingest", "no Finder", `"nowhere"`, `key "k"`, "largest body 10", "read wait -1ns"} {
+	for _, has := range []string{
+		"no Node", "no State", "no Executor", "no Ingest", "no Finder", `"nowhere"`, `key "k"`, "largest body 10",
+		"read wait -1ns",
+	} {
 		if !strings.Contains(err.Error(), has) {
 			t.Errorf("no word of %s in: %v", has, err)
 		}

@@ -37,9 +37,12 @@ func TestServer_TLS(t *testing.T) {
 		with []tls.Certificate
 		ok   bool
 	}{{"with a client certificate", []tls.Certificate{own}, true}, {"without", nil, false}} {
-		transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: c.with}, ForceAttemptHTTP2: true}
+		transport := &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: c.with},
+			ForceAttemptHTTP2: true}
 		client := &http.Client{Transport: transport, Timeout: time.Minute}
-		resp, err := client.Post("https://"+r.s.Addr()+"/lookup/", "application/json", strings.NewReader(`{"tokens":[1]}`)) // by way of a 307
+		// by way of a 307
+		resp, err := client.Post("https://"+r.s.Addr()+"/lookup/", "application/json",
+			strings.NewReader(`{"tokens":[1]}`))
 		if err == nil {
 			code, body := read(t, resp, nil)
 			if !c.ok || code != 200 || resp.ProtoMajor != 2 {
@@ -69,7 +72,8 @@ func TestServer_TLSRenewed(t *testing.T) {
 		return conn.ConnectionState().PeerCertificates[0]
 	}
 	before := shown()
-	if line := fmt.Sprintf("kvctrl_certificate_end_seconds{port=\"rest\"} %v\n", float64(before.NotAfter.Unix())); !strings.Contains(r.get("/metrics").Body.String(), line) {
+	line := fmt.Sprintf("kvctrl_certificate_end_seconds{port=\"rest\"} %v\n", float64(before.NotAfter.Unix()))
+	if !strings.Contains(r.get("/metrics").Body.String(), line) {
 		t.Errorf("no %q in the metrics", line)
 	}
 	newCert, newKey := ca.Leaf(func(c *x509.Certificate) { c.Subject.CommonName = "renewed" })
@@ -107,7 +111,8 @@ func TestTLS_Dates(t *testing.T) {
 		})
 		_, stop := r.serve()
 		stop()
-		if said := strings.Contains(log.String(), "clients refuse the certificate of the REST port"); said != (name != "valid") {
+		said := strings.Contains(log.String(), "clients refuse the certificate of the REST port")
+		if said != (name != "valid") {
 			t.Errorf("%s: %s", name, &log)
 		}
 	}

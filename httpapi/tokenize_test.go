@@ -12,7 +12,8 @@ func TestTokenize(t *testing.T) {
 		t.Fatal(err)
 	}
 	want(t, r.post("/tokenize", `{"text":"a","tokenizer":`+string(file)+`}`), 200, `{"tokens":[0,67]}`)
-	want(t, r.post("/tokenize", `{"text":"a","add_special_tokens":false,"tokenizer":`+string(file)+`}`), 200, `{"tokens":[67]}`)
+	want(t, r.post("/tokenize", `{"text":"a","add_special_tokens":false,"tokenizer":`+string(file)+`}`), 200,
+		`{"tokens":[67]}`)
 	want(t, r.post("/tokenize", `{"text":"a","tokenizer":{"model":{"type":"Unigram"}}}`), 422, "")
 	want(t, r.post("/tokenize", `{"text":"a"}`), 422, "")
 }

@@ -79,7 +79,8 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, `{"n":[""]}`, `int_parsing ["body","n",0] "" `},
 		{ints, `{"n":["1.5"]}`, `int_parsing ["body","n",0] "1.5" `},
 		{ints, `{"n":[1e300]}`, `int_parsing_size ["body","n",0] 1e300 `},
-		{ints, `{"n":[1.5,null,{"a":[]},"x"]}`, `int_from_float ["body","n",0] 1.5 ; int_type ["body","n",1] null ; int_type ["body","n",2] {"a":[]} ; int_parsing ["body","n",3] "x" `},
+		{ints, `{"n":[1.5,null,{"a":[]},"x"]}`, `int_from_float ["body","n",0] 1.5 ; int_type ["body","n",1] null ; ` +
+			`int_type ["body","n",2] {"a":[]} ; int_parsing ["body","n",3] "x" `},
 		{ints, `{"n":[1],"n":[2]}`, whole("2")},
 		{ints, `{"\u006e":[3]}`, whole("3")},
 		{ints, "\ufeff{\"n\":[4]}", whole("4")},
@@ -103,7 +104,8 @@ func TestSchema_Parse(t *testing.T) {
 		{letters, `{"s":"界界界x"}`, `string_too_long ["body","s"] "界界界x" {"max_length":3}`},
 		{words, `{"s":5}`, `string_type ["body","s"] 5 `},
 		{digits, `{"n":[1,9]}`, whole("1 9")},
-		{digits, `{"n":[0,5,10]}`, `greater_than_equal ["body","n",0] 0 {"ge":1}; less_than_equal ["body","n",2] 10 {"le":9}`},
+		{digits, `{"n":[0,5,10]}`,
+			`greater_than_equal ["body","n",0] 0 {"ge":1}; less_than_equal ["body","n",2] 10 {"le":9}`},
 		{digits, `{"n":[-99999999999999999999]}`, `greater_than_equal ["body","n",0] -99999999999999999999 {"ge":1}`},
 		{share, `{"n":1.5}`, `less_than_equal ["body","n"] 1.5 {"le":1}`},
 		{share, `{"n":"nan"}`, `finite_number ["body","n"] "nan" `},
@@ -115,9 +117,12 @@ func TestSchema_Parse(t *testing.T) {
 		{pairs, `{"p":["a","b"]}`, `"" false [] false ["a" "b"]`},
 		{pairs, `{"p":[]}`, `missing ["body","p",0] [] ; missing ["body","p",1] [] `},
 		{pairs, `{"p":[1]}`, `string_type ["body","p",0] 1 ; missing ["body","p",1] [1] `},
-		{pairs, `{"p":[1,2,3]}`, `too_long ["body","p"] [1,2,3] {"field_type":"Tuple","max_length":2,"actual_length":3}`},
-		{bodyMove[:1], `{"old_position":["a",` + long + `]}`, `string_too_long ["body","old_position",1] ` + long + ` {"max_length":1024}`},
-		{bodyClear[1:2], `{"location":` + long + `}`, `string_too_long ["body","location"] ` + long + ` {"max_length":1024}`},
+		{pairs, `{"p":[1,2,3]}`,
+			`too_long ["body","p"] [1,2,3] {"field_type":"Tuple","max_length":2,"actual_length":3}`},
+		{bodyMove[:1], `{"old_position":["a",` + long + `]}`,
+			`string_too_long ["body","old_position",1] ` + long + ` {"max_length":1024}`},
+		{bodyClear[1:2], `{"location":` + long + `}`,
+			`string_too_long ["body","location"] ` + long + ` {"max_length":1024}`},
 		{pairs, `{"p":"ab"}`, `tuple_type ["body","p"] "ab" `},
 
 		{ints, ``, `missing ["body"]  `},
@@ -126,7 +131,8 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, ` `, `json_invalid ["body",1] {} {"error":"Expecting value"}`},
 		{ints, `{`, `json_invalid ["body",1] {} {"error":"Expecting property name enclosed in double quotes"}`},
 		{ints, `{"é":[1,]}`, `json_invalid ["body",8] {} {"error":"Expecting value"}`},
-		{ints, `{"n":[1],}`, `json_invalid ["body",9] {} {"error":"Expecting property name enclosed in double quotes"}`},
+		{ints, `{"n":[1],}`,
+			`json_invalid ["body",9] {} {"error":"Expecting property name enclosed in double quotes"}`},
 		{ints, `{"n" 1}`, `json_invalid ["body",5] {} {"error":"Expecting ':' delimiter"}`},
 		{ints, `{"n":}`, `json_invalid ["body",5] {} {"error":"Expecting value"}`},
 		{ints, `{"n":[01]}`, `json_invalid ["body",7] {} {"error":"Expecting ',' delimiter"}`},
@@ -144,7 +150,8 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, `{"x":1e400}`, `400 a number beyond 64-bit floating point`},
 		{ints, `{"x":-` + strings.Repeat("9", 400) + `.5}`, `400 a number beyond 64-bit floating point`},
 		{ints, `{"x":` + strings.Repeat("9", 5000) + `}`, `400 a number of more than 4300 digits`},
-		{ints, `{"x":` + strings.Repeat("[", rest.MaxDepth) + `}`, `400 more than 64 lists and objects inside each other`},
+		{ints, `{"x":` + strings.Repeat("[", rest.MaxDepth) + `}`,
+			`400 more than 64 lists and objects inside each other`},
 		{ints, "{\"n\":[1],\"x\":\"\xff\"}", `400 the body is not valid UTF-8`},
 	} {
 		got := show(c.sc.Parse([]byte(c.body)))
@@ -158,11 +165,13 @@ func TestSchema_FaultsAreBounded(t *testing.T) {
 	r := newRig(t)
 	w := r.post("/lookup", `{"tokens":[`+strings.Repeat(`"x",`, 100_000)+`1]}`)
 	var answer struct{ Detail []rest.Fault }
-	if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil || w.Code != 422 || len(answer.Detail) != rest.MaxFaults {
+	err := json.Unmarshal(w.Body.Bytes(), &answer)
+	if err != nil || w.Code != 422 || len(answer.Detail) != rest.MaxFaults {
 		t.Fatalf("%d, %d faults, %v", w.Code, len(answer.Detail), err)
 	}
 	w = r.post("/lookup", `{"x":"`+strings.Repeat("y", 100_000)+`"}`)
-	if w.Code != 422 || w.Body.Len() > 1000 || !strings.Contains(w.Body.String(), `"(100009 bytes, left out)"`) && !strings.Contains(w.Body.String(), "bytes, left out") {
+	if w.Code != 422 || w.Body.Len() > 1000 || !strings.Contains(w.Body.String(), `"(100009 bytes, left out)"`) &&
+		!strings.Contains(w.Body.String(), "bytes, left out") {
 		t.Fatalf("%d %d bytes %.300s", w.Code, w.Body.Len(), w.Body)
 	}
 	w = r.send("POST", "/lookup", strings.Repeat("é", 100_000), "Content-Type", "text/plain")
@@ -215,15 +224,22 @@ func recordedBodies(f *testing.F) map[string][]string {
 // accepts, both must read in the same way.
 func FuzzLookupBody(f *testing.F) {
 	for _, s := range []string{
-		`{"tokens":[1,2,3]}`, ` { "tokens" : [ 1 , -2 ,3 ] } `, `{"tokens":[]}`, `{"tokens":[0,-0,00]}`, `{"tokens":[1,]}`, `{"tokens":[,1]}`,
-		`{"tokens":[1.0]}`, `{"tokens":[1e3]}`, `{"tokens":[999999999999999999,9223372036854775807]}`, `{"tokens":[1],"tokens":[2]}`,
-		`{"tokens":[1]}{`, "{\"tokens\":[1]}\x00", `{"tokens":[-]}`, `{"tokens":[1`, `{"tokens":["1"]}`, `{"tokens":[1],"instance_id":"a"}`, `{"instance_id":"é\"","tokens":[1]}`, `{"instance_id":null,"tokens":[1]}`,
-		`{"tokens":[1],"instance_id":"a","instance_id":"b"}`, `{"instance_id":"a"}`, `{"tokens":[1],}`, `{,"tokens":[1]}`, `{"tokens":[1] "instance_id":"a"}`, "{\"tokens\":[1],\"instance_id\":\"\x80\"}", "{\"tokens\":[1\u00a0]}",
+		`{"tokens":[1,2,3]}`, ` { "tokens" : [ 1 , -2 ,3 ] } `, `{"tokens":[]}`, `{"tokens":[0,-0,00]}`,
+		`{"tokens":[1,]}`, `{"tokens":[,1]}`,
+		`{"tokens":[1.0]}`, `{"tokens":[1e3]}`, `{"tokens":[999999999999999999,9223372036854775807]}`,
+		`{"tokens":[1],"tokens":[2]}`,
+		`{"tokens":[1]}{`, "{\"tokens\":[1]}\x00", `{"tokens":[-]}`, `{"tokens":[1`, `{"tokens":["1"]}`,
+		`{"tokens":[1],"instance_id":"a"}`, `{"instance_id":"é\"","tokens":[1]}`, `{"instance_id":null,"tokens":[1]}`,
+		`{"tokens":[1],"instance_id":"a","instance_id":"b"}`, `{"instance_id":"a"}`, `{"tokens":[1],}`,
+		`{,"tokens":[1]}`, `{"tokens":[1] "instance_id":"a"}`, "{\"tokens\":[1],\"instance_id\":\"\x80\"}",
+		"{\"tokens\":[1\u00a0]}",
 	} {
 		f.Add([]byte(s))
 	}
 	many := `{"tokens":[` + strings.Repeat("1,12,123456,12345678, 0,", 6)
-	for _, odd := range []string{"1", "01", "123456789", "-1", " 1", "1 ", "1.5", "a", ",", "\n1", `"`, "", "\x80", "1:"} {
+	for _, odd := range []string{
+		"1", "01", "123456789", "-1", " 1", "1 ", "1.5", "a", ",", "\n1", `"`, "", "\x80", "1:",
+	} {
 		f.Add([]byte(many + odd + "," + strings.Repeat("100000,", 12) + "1]}"))
 	}
 	for _, body := range recordedBodies(f)["/lookup"] {
@@ -245,7 +261,11 @@ func FuzzLookupBody(f *testing.F) {
 }
 
 func TestScanLookup_TakesTheUsual(t *testing.T) {
-	for _, s := range []string{`{"tokens":[1],"instance_id":"vllm-0"}`, `{"instance_id": "инстанс", "tokens": [1]}`, `{"tokens":[1,2,3]}`, `{"tokens": [1, 2, 3]}`, "\n{ \"tokens\":\t[\n-1 ,\r\n 20 ] }\n", `{"tokens":[]}`, `{"tokens":[0]}`, lookupBody(counting(-50, 200), "")} {
+	for _, s := range []string{
+		`{"tokens":[1],"instance_id":"vllm-0"}`, `{"instance_id": "инстанс", "tokens": [1]}`, `{"tokens":[1,2,3]}`,
+		`{"tokens": [1, 2, 3]}`, "\n{ \"tokens\":\t[\n-1 ,\r\n 20 ] }\n", `{"tokens":[]}`, `{"tokens":[0]}`,
+		lookupBody(counting(-50, 200), ""),
+	} {
 		if _, _, ok := scanLookup([]byte(s), nil); !ok {
 			t.Errorf("%s goes the long way", s)
 		}

@@ -24,12 +24,20 @@ const wireConns = 4
 func BenchmarkWire(b *testing.B) {
 	for _, n := range []int{2048, 8192, 32768} {
 		b.Run(fmt.Sprintf("hit/%d", n), func(b *testing.B) { benchmarkWire(b, n, true, 10, (*rig).serveQuickly) })
-		b.Run(fmt.Sprintf("token-hit/%d", n), func(b *testing.B) { benchmarkWire(b, n, true, 10, (*rig).serveQuickly, withTokens(b)) })
-		b.Run(fmt.Sprintf("net-http-hit/%d", n), func(b *testing.B) { benchmarkWire(b, n, true, 10, (*rig).serveSlowly) })
+		b.Run(fmt.Sprintf("token-hit/%d", n), func(b *testing.B) {
+			benchmarkWire(b, n, true, 10, (*rig).serveQuickly, withTokens(b))
+		})
+		b.Run(fmt.Sprintf("net-http-hit/%d", n), func(b *testing.B) {
+			benchmarkWire(b, n, true, 10, (*rig).serveSlowly)
+		})
 	}
 	for _, instances := range []int{10, 100, 1000, 10_000} {
-		b.Run(fmt.Sprintf("instances/%d/hit", instances), func(b *testing.B) { benchmarkWire(b, 2048, true, instances, (*rig).serveQuickly) })
-		b.Run(fmt.Sprintf("instances/%d/miss", instances), func(b *testing.B) { benchmarkWire(b, 2048, false, instances, (*rig).serveQuickly) })
+		b.Run(fmt.Sprintf("instances/%d/hit", instances), func(b *testing.B) {
+			benchmarkWire(b, 2048, true, instances, (*rig).serveQuickly)
+		})
+		b.Run(fmt.Sprintf("instances/%d/miss", instances), func(b *testing.B) {
+			benchmarkWire(b, 2048, false, instances, (*rig).serveQuickly)
+		})
 	}
 }
 
@@ -55,7 +63,8 @@ func benchmarkWire(b *testing.B, tokens int, hit bool, instances int, serve func
 	if got := layout(b, r.send("POST", "/lookup", body, "Authorization", token)); (got != "{}") != hit {
 		b.Fatal(got)
 	}
-	asker := exec.Command(os.Args[0], "-test.run", "^TestAsker$", "-asker.addr", r.s.Addr(), "-asker.requests", strconv.Itoa(b.N), "-asker.token", token)
+	asker := exec.Command(os.Args[0], "-test.run", "^TestAsker$", "-asker.addr", r.s.Addr(), "-asker.requests",
+		strconv.Itoa(b.N), "-asker.token", token)
 	asker.Stdin, asker.Stderr = bytes.NewReader([]byte(body)), os.Stderr
 	b.ResetTimer()
 	before := processorTime(b)
@@ -64,7 +73,8 @@ func benchmarkWire(b *testing.B, tokens int, hit bool, instances int, serve func
 	}
 	used := processorTime(b) - before
 	b.ReportMetric(float64(used.Nanoseconds())/1000/float64(b.N), "server-us/op")
-	b.ReportMetric(float64((asker.ProcessState.UserTime()+asker.ProcessState.SystemTime()).Nanoseconds())/1000/float64(b.N), "client-us/op")
+	b.ReportMetric(float64((asker.ProcessState.UserTime()+asker.ProcessState.SystemTime()).Nanoseconds())/1000/float64(
+		b.N), "client-us/op")
 }
 
 func (r *rig) serveQuickly() { r.serve() }
@@ -97,7 +107,9 @@ func TestAsker(t *testing.T) {
 	if *askerToken != "" {
 		shown = "Authorization: " + *askerToken + "\r\n"
 	}
-	request := fmt.Appendf(nil, "POST /lookup HTTP/1.1\r\nHost: %s\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s", *askerAddr, shown, len(body), body)
+	request := fmt.Appendf(nil,
+		"POST /lookup HTTP/1.1\r\nHost: %s\r\n%sContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s",
+		*askerAddr, shown, len(body), body)
 	var askers sync.WaitGroup
 	for i := range wireConns {
 		askers.Go(func() {
@@ -114,7 +126,8 @@ func TestAsker(t *testing.T) {
 					return
 				}
 				n, err := conn.Read(answer)
-				if err != nil || !bytes.HasPrefix(answer[:n], []byte("HTTP/1.1 200 OK\r\n")) || !bytes.HasSuffix(answer[:n], []byte("}")) {
+				if err != nil || !bytes.HasPrefix(answer[:n], []byte("HTTP/1.1 200 OK\r\n")) ||
+					!bytes.HasSuffix(answer[:n], []byte("}")) {
 					t.Errorf("%v: %s", err, answer[:n])
 					return
 				}

@@ -117,17 +117,20 @@ func (e *engine) drops(part string, number, round int) bool {
 }
 
 func (e *engine) startMsg(keys, batches int) *lmcache.FullSyncStartMsg {
-	return &lmcache.FullSyncStartMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(),
+	return &lmcache.FullSyncStartMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation,
+		SyncID:    e.syncID(),
 		TotalKeys: int64(keys), BatchCount: int64(batches)}
 }
 
 func (e *engine) batchMsg(number int, keys []lmcache.Key) *lmcache.FullSyncBatchMsg {
-	return &lmcache.FullSyncBatchMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(),
+	return &lmcache.FullSyncBatchMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation,
+		SyncID:  e.syncID(),
 		BatchID: int64(number), Keys: keys}
 }
 
 func (e *engine) endMsg(keys int) *lmcache.FullSyncEndMsg {
-	return &lmcache.FullSyncEndMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(), ActualTotalKeys: int64(keys)}
+	return &lmcache.FullSyncEndMsg{InstanceID: e.name, WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(),
+		ActualTotalKeys: int64(keys)}
 }
 
 func (e *engine) statusMsg() *lmcache.FullSyncStatusMsg {

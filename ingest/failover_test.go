@@ -30,7 +30,8 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 				if !bad || roll >= 60 {
 					return fine
 				}
-				return []fate{unsent, answerLost, stuck, delayed, notLeader, busy, notLeader, stuck, answerLost, delayed}[roll/6]
+				return []fate{unsent, answerLost, stuck, delayed, notLeader, busy, notLeader, stuck, answerLost,
+					delayed}[roll/6]
 			})
 			var told atomic.Int64
 			var adding, running sync.WaitGroup
@@ -140,7 +141,8 @@ func TestBatcher_PromptWithTheNextLeader(t *testing.T) {
 	t.Run("held by the log", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			c := newReplicas(t, 1, func(int) fate { return fine })
-			q := newBatcher(Options{Log: c.nodes[2], State: c.nodes[2], Session: session()}.withDefaults(), newCounters())
+			q := newBatcher(Options{Log: c.nodes[2], State: c.nodes[2], Session: session()}.withDefaults(),
+				newCounters())
 			ctx, cancel := context.WithCancel(context.Background())
 			var running sync.WaitGroup
 			running.Go(func() { q.run(ctx) })
@@ -165,7 +167,8 @@ func TestBatcher_StoppedLogIsFinal(t *testing.T) {
 		log := memlog.New()
 		log.SetFault(memlog.Refuse(cluster.ErrStopped))
 		began := time.Now()
-		if o := await(t, runBatcher(t, log, nil), register); !errors.Is(o.Err, cluster.ErrStopped) || time.Since(began) > time.Second {
+		o := await(t, runBatcher(t, log, nil), register)
+		if !errors.Is(o.Err, cluster.ErrStopped) || time.Since(began) > time.Second {
 			t.Errorf("%+v after %v, want given up", o, time.Since(began))
 		}
 	})

@@ -14,7 +14,9 @@ import (
 func TestForget(t *testing.T) {
 	r := start(t, nil)
 	d := r.dealer()
-	for i, w := range []registry.WorkerRef{{Instance: "a", Worker: 0}, {Instance: "a", Worker: 1}, {Instance: "a", Worker: 2}, {Instance: "b", Worker: 0}} {
+	for i, w := range []registry.WorkerRef{
+		{Instance: "a", Worker: 0}, {Instance: "a", Worker: 1}, {Instance: "a", Worker: 2}, {Instance: "b", Worker: 0},
+	} {
 		d.ask(&lmcache.RegisterMsg{InstanceID: w.Instance, WorkerID: w.Worker, IP: "10.0.0.1", Port: int64(i + 1)})
 	}
 	forget := func(instance string, worker *int64, want ...int64) {

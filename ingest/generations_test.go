@@ -51,7 +51,8 @@ func TestGenerations(t *testing.T) {
 	}
 	// B looks up peers with a REQ socket.
 	c := r.dial(zmq.REQ, r.s.Ports().Reply)
-	ret, ok := c.ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{3}, InstanceID: "B", WorkerID: 1}).(*lmcache.BatchedP2PLookupRetMsg)
+	ret, ok := c.ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{3}, InstanceID: "B",
+		WorkerID: 1}).(*lmcache.BatchedP2PLookupRetMsg)
 	if !ok || ret.LayoutInfo[0].InstanceID != "D" {
 		t.Errorf("peer lookup over REQ: %+v, want D", ret)
 	}

@@ -37,7 +37,8 @@ func TestHeard_ReachesTheLeader(t *testing.T) {
 	leader.heardFrom(ref("b"), micros(now)-50*sec, true)
 	follower.sendHeard(context.Background())
 
-	want := []registry.Heard{heard("a", micros(now)-2*sec, micros(now)-3*sec), heard("b", micros(now), micros(now)-50*sec)}
+	want := []registry.Heard{heard("a", micros(now)-2*sec, micros(now)-3*sec),
+		heard("b", micros(now), micros(now)-50*sec)}
 	if got := leader.TakeHeard(context.Background()); !reflect.DeepEqual(got, want) {
 		t.Errorf("the leader has %v, want %v: as long ago as they were", got, want)
 	}
@@ -92,13 +93,15 @@ func TestHeard_KeptUntilAcknowledged(t *testing.T) {
 				t.Errorf("%d contacts at the leader, want %d", n, tt.atTheLeader)
 			}
 			if n := count(follower); n != tt.atFollower || follower.Stats().HeardLate != 1 {
-				t.Errorf("%d contacts at the follower, %d counted as late, want %d and 1", n, follower.Stats().HeardLate, tt.atFollower)
+				t.Errorf("%d contacts at the follower, %d counted as late, want %d and 1", n,
+					follower.Stats().HeardLate, tt.atFollower)
 			}
 			c.cut = nil
 			c.elect(0)
 			follower.sendHeard(context.Background())
 			if n, left := count(c.nodes[0].server), count(follower); n != tt.thenAccepted || left != 0 {
-				t.Errorf("later: %d contacts at the leader, %d left at the follower, want %d and 0", n, left, tt.thenAccepted)
+				t.Errorf("later: %d contacts at the leader, %d left at the follower, want %d and 0", n, left,
+					tt.thenAccepted)
 			}
 		})
 	}
@@ -161,9 +164,12 @@ func TestPeerHandler_Refusals(t *testing.T) {
 		{"no leader", 1, pathHeard, lease, http.StatusMisdirectedRequest, `"code":"not_leader"`},
 		{"nothing", 0, pathHeard, nil, http.StatusBadRequest, "0 bytes"},
 		{"noise", 0, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
-		{"another entry", 0, pathHeard, fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"}), http.StatusBadRequest, "want a lease"},
-		{"expired workers", 0, pathHeard, fsm.EncodeLease(registry.Lease{Expired: []registry.WorkerRef{ref("a")}}), http.StatusBadRequest, "1 expired"},
-		{"too large", 0, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge, `"code":"body_too_large"`},
+		{"another entry", 0, pathHeard, fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"}),
+			http.StatusBadRequest, "want a lease"},
+		{"expired workers", 0, pathHeard, fsm.EncodeLease(registry.Lease{Expired: []registry.WorkerRef{ref("a")}}),
+			http.StatusBadRequest, "1 expired"},
+		{"too large", 0, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
+			`"code":"body_too_large"`},
 		{"another path", 0, "/ingest/other", lease, http.StatusNotFound, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -195,7 +201,8 @@ func TestHeard_KeepsWorkersAliveOverALeaderChange(t *testing.T) {
 		lead := func(id int) (stop func()) {
 			c.elect(id)
 			n := c.nodes[id]
-			task := LeaseTask(LeaseOptions{Log: n, State: n, Heard: n.server.TakeHeard, PutBack: n.server.PutBackHeard, Gone: n.server.Gone,
+			task := LeaseTask(LeaseOptions{Log: n, State: n, Heard: n.server.TakeHeard, PutBack: n.server.PutBackHeard,
+				Gone:                n.server.Gone,
 				HealthCheckInterval: 5 * time.Second, WorkerTimeout: 30 * time.Second})
 			term, end := context.WithCancel(ctx)
 			ended := make(chan error, 1)
@@ -257,7 +264,8 @@ func TestHeard_LastWordsAtAStop(t *testing.T) {
 	})
 	r.heartbeat().ask(heartbeatMsg("i"))
 	must(t, r.s.Close())
-	if got := c.nodes[0].server.TakeHeard(context.Background()); len(got) != 1 || got[0].WorkerRef != ref("i") || got[0].Heartbeat == 0 {
+	got := c.nodes[0].server.TakeHeard(context.Background())
+	if len(got) != 1 || got[0].WorkerRef != ref("i") || got[0].Heartbeat == 0 {
 		t.Errorf("the leader has heard of %v", got)
 	}
 }

@@ -190,7 +190,8 @@ func ptr[T any](v T) *T { return &v }
 
 // Messages from worker i/1, unless stated otherwise.
 func registerMsg(instance string) *lmcache.RegisterMsg {
-	return &lmcache.RegisterMsg{InstanceID: instance, WorkerID: 1, IP: "10.0.0.1", Port: portOf(instance), PeerInitURL: ptr("10.0.0.1:8201")}
+	return &lmcache.RegisterMsg{InstanceID: instance, WorkerID: 1, IP: "10.0.0.1", Port: portOf(instance),
+		PeerInitURL: ptr("10.0.0.1:8201")}
 }
 
 // ports are the instances' ports. An address belongs to one process, so each has its own.

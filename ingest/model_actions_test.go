@@ -85,7 +85,10 @@ func (m *model) actions() (all []func()) {
 	may(1, m.with(func(e *modelEngine) { // a person removes it by mistake
 		if r := replica(); rarely(m.t, "forget", 4) {
 			m.t.Logf("# %v is removed", e.ref)
-			_ = r.s.queue.add(asRequest, 0, func(b *fsm.Batch) int { return b.Deregister(e.ref, micros(r.clock())) }, nil) // unless the queue is full
+			// unless the queue is full
+			_ = r.s.queue.add(asRequest, 0, func(b *fsm.Batch) int {
+				return b.Deregister(e.ref, micros(r.clock()))
+			}, nil)
 		}
 	}))
 	may(1, func() { // nobody says anything for long

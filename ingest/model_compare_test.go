@@ -57,8 +57,10 @@ func (m *model) compare() {
 	}
 	diff("workers", workers, infos, cmpopts.EquateEmpty())
 	got := reg.Totals()
-	diff("totals", totals, registry.Totals{Time: got.Time, Instances: got.Instances, Workers: got.Workers, Keys: got.Keys, Gaps: got.Gaps, Late: got.Late,
-		SuspectWorkers: got.SuspectWorkers, UnrepairedWorkers: got.UnrepairedWorkers, LossyStreams: got.LossyStreams, OpenEvents: got.OpenEvents,
+	diff("totals", totals, registry.Totals{Time: got.Time, Instances: got.Instances, Workers: got.Workers,
+		Keys: got.Keys, Gaps: got.Gaps, Late: got.Late,
+		SuspectWorkers: got.SuspectWorkers, UnrepairedWorkers: got.UnrepairedWorkers, LossyStreams: got.LossyStreams,
+		OpenEvents:   got.OpenEvents,
 		AwaitedMoves: got.AwaitedMoves, Events: got.Events})
 	for _, e := range m.naive.events {
 		got, _ := reg.Event(e.ID)

@@ -92,8 +92,10 @@ type modelSync struct {
 
 func (m *model) start(ref registry.WorkerRef, beating bool, peer *string) *modelEngine {
 	m.processes++
-	e := &modelEngine{m: m, ref: ref, process: m.processes, beating: beating, peer: peer, port: int64(8000 + m.processes),
-		holds: make(map[string]map[lmcache.Key]bool), queue: make(map[string][]modelOp), next: make(map[string]int64), lost: make(map[string]bool)}
+	e := &modelEngine{m: m, ref: ref, process: m.processes, beating: beating, peer: peer,
+		port:  int64(8000 + m.processes),
+		holds: make(map[string]map[lmcache.Key]bool), queue: make(map[string][]modelOp), next: make(map[string]int64),
+		lost: make(map[string]bool)}
 	m.engines = append(m.engines, e)
 	if i := slices.IndexFunc(m.newest, func(old *modelEngine) bool { return old.ref == ref }); i >= 0 {
 		m.newest[i] = e
@@ -104,7 +106,8 @@ func (m *model) start(ref registry.WorkerRef, beating bool, peer *string) *model
 	e.connect(m.replicas[m.processes%len(m.replicas)])
 	e.dial(&e.asks)
 	e.dial(&e.beats)
-	e.ask(&e.asks, &lmcache.RegisterMsg{InstanceID: ref.Instance, WorkerID: ref.Worker, IP: "10.0.0.1", Port: e.port, PeerInitURL: peer})
+	e.ask(&e.asks, &lmcache.RegisterMsg{InstanceID: ref.Instance, WorkerID: ref.Worker, IP: "10.0.0.1", Port: e.port,
+		PeerInitURL: peer})
 	return e
 }
 
@@ -180,7 +183,8 @@ func (e *modelEngine) held(location string) []lmcache.Key {
 // beat sends a heartbeat, unless one is open.
 func (e *modelEngine) beat() {
 	if e.beating && e.speaks && e.beats.question == nil {
-		e.ask(&e.beats, &lmcache.HeartbeatMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, IP: "10.0.0.1", Port: e.port, PeerInitURL: e.peer})
+		e.ask(&e.beats, &lmcache.HeartbeatMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, IP: "10.0.0.1",
+			Port: e.port, PeerInitURL: e.peer})
 	}
 }
 
@@ -266,7 +270,8 @@ func (e *modelEngine) status(a *lmcache.FullSyncStatusRetMsg) {
 }
 
 func (e *modelEngine) sendBatch(i int64) {
-	b := &lmcache.FullSyncBatchMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU, SyncID: e.sync.id, BatchID: i}
+	b := &lmcache.FullSyncBatchMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU,
+		SyncID: e.sync.id, BatchID: i}
 	if i >= 0 && i < int64(len(e.sync.keys)) {
 		b.Keys = e.sync.keys[i]
 	}
@@ -274,7 +279,8 @@ func (e *modelEngine) sendBatch(i int64) {
 }
 
 func (e *modelEngine) sendEnd() {
-	e.send(&lmcache.FullSyncEndMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU, SyncID: e.sync.id, ActualTotalKeys: int64(len(e.held(modelCPU)))})
+	e.send(&lmcache.FullSyncEndMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU,
+		SyncID: e.sync.id, ActualTotalKeys: int64(len(e.held(modelCPU)))})
 }
 
 // stepSync continues the sync, if one is running and does not wait for an answer.
@@ -298,7 +304,8 @@ func (e *modelEngine) stepSync() {
 		for _, b := range s.keys {
 			total += len(b)
 		}
-		e.ask(&e.asks, &lmcache.FullSyncStartMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker, Location: modelCPU, SyncID: s.id,
+		e.ask(&e.asks, &lmcache.FullSyncStartMsg{InstanceID: e.ref.Instance, WorkerID: e.ref.Worker,
+			Location: modelCPU, SyncID: s.id,
 			TotalKeys: int64(total), BatchCount: int64(len(s.keys))})
 	case syncSending:
 		if s.sent < len(s.keys) {

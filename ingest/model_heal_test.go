@@ -102,7 +102,9 @@ func (m *model) calm() {
 					e.put(d, to, to.beat)
 				}
 			}
-			if s := e.sync; s != nil && e.asks.question == nil && (s.stage != syncPolling || m.now().Sub(s.polled) >= 5*time.Second) {
+			s := e.sync
+			if s != nil && e.asks.question == nil &&
+				(s.stage != syncPolling || m.now().Sub(s.polled) >= 5*time.Second) {
 				busy = true
 				e.stepSync()
 			}
@@ -132,7 +134,8 @@ func (m *model) owed() bool {
 			continue
 		}
 		info, known := m.leader.Registry().Worker(e.ref)
-		if !known || e.sync != nil || slices.Contains([]string{registry.SyncWanted, registry.SyncUnrepaired, registry.SyncSyncing}, info.SyncState) {
+		if !known || e.sync != nil || slices.Contains([]string{registry.SyncWanted, registry.SyncUnrepaired,
+			registry.SyncSyncing}, info.SyncState) {
 			return true
 		}
 	}

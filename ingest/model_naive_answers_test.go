@@ -56,7 +56,8 @@ func (n *naive) lookup(keys []registry.Key) []registry.Hit {
 				return len(storing) > 0
 			}
 		}
-		hit := registry.Hit{Instance: i.id, Chunks: prefix(keys, in("")), InMemory: prefix(keys, in(registry.CPULocation)), QuietSince: n.quietSince(storing...)}
+		hit := registry.Hit{Instance: i.id, Chunks: prefix(keys, in("")),
+			InMemory: prefix(keys, in(registry.CPULocation)), QuietSince: n.quietSince(storing...)}
 		if hit.Chunks == 0 {
 			continue
 		}
@@ -90,7 +91,8 @@ func (n *naive) lookup(keys []registry.Key) []registry.Hit {
 		hits = append(hits, hit)
 	}
 	slices.SortStableFunc(hits, func(a, b registry.Hit) int {
-		return cmp.Or(compareBools(a.Suspect, b.Suspect), compareBools(a.Lossy, b.Lossy), cmp.Compare(b.Chunks, a.Chunks),
+		return cmp.Or(compareBools(a.Suspect, b.Suspect), compareBools(a.Lossy, b.Lossy),
+			cmp.Compare(b.Chunks, a.Chunks),
 			registry.CompareQuiet(a.QuietSince, b.QuietSince))
 	})
 	return hits
@@ -140,7 +142,8 @@ func (n *naive) p2p(asker registry.WorkerRef, keys []registry.Key) (best registr
 					mine[3] = 1
 				}
 				if slices.Compare(mine, score) > 0 {
-					best, score, found = registry.P2PHit{Instance: i.id, Location: s.location, Chunks: chunks, PeerInitURL: *w.peer}, mine, true
+					best, score, found = registry.P2PHit{Instance: i.id, Location: s.location, Chunks: chunks,
+						PeerInitURL: *w.peer}, mine, true
 				}
 			}
 		}
@@ -161,8 +164,9 @@ func (n *naive) event(id string) *registry.Event {
 
 func (n *naive) createEvent(c registry.EventCreate) {
 	if n.event(c.ID) == nil && c.Term >= n.term {
-		n.events = append(n.events, &registry.Event{ID: c.ID, Kind: c.Kind, State: registry.EventPending, Source: c.Source, Dest: c.Dest,
-			Fingerprint: c.Fingerprint, Tokens: c.Tokens, Term: c.Term, Created: c.At})
+		n.events = append(n.events,
+			&registry.Event{ID: c.ID, Kind: c.Kind, State: registry.EventPending, Source: c.Source, Dest: c.Dest,
+				Fingerprint: c.Fingerprint, Tokens: c.Tokens, Term: c.Term, Created: c.At})
 	}
 }
 
@@ -177,7 +181,8 @@ func (n *naive) runEvent(r registry.EventRun) {
 
 func (n *naive) finishEvent(f registry.EventFinish) {
 	if e := n.event(f.ID); e != nil && !e.State.Final() && e.Term == f.Term {
-		e.State, e.NumTokens, e.Cause, e.Detail, e.Finished = f.State, f.NumTokens, f.Cause, f.Detail, max(f.At, e.Created)
+		e.State, e.NumTokens, e.Cause, e.Detail, e.Finished = f.State, f.NumTokens, f.Cause, f.Detail,
+			max(f.At, e.Created)
 		if f.Workers != nil {
 			e.Workers = f.Workers
 		}
@@ -217,7 +222,8 @@ func (n *naive) beginTerm(t registry.TermBegin) {
 		if e.State.Final() {
 			continue
 		}
-		e.State, e.Cause, e.Finished = registry.EventInterrupted, string(registry.EventInterrupted), max(t.At, e.Created)
+		e.State, e.Cause, e.Finished = registry.EventInterrupted, string(registry.EventInterrupted),
+			max(t.At, e.Created)
 		for i := range e.Workers {
 			if e.Workers[i].State == registry.EventRunning {
 				e.Workers[i].State = registry.EventInterrupted
@@ -231,9 +237,12 @@ func (n *naive) infos() (out []registry.WorkerInfo, t registry.Totals) {
 	t = registry.Totals{Time: n.now, Instances: len(n.instances), Gaps: n.gaps, Late: n.late, Events: len(n.events)}
 	for _, i := range n.instances {
 		for _, w := range i.workers {
-			info := registry.WorkerInfo{WorkerRef: w.ref, IP: w.ip, Port: w.port, PeerInitURL: w.peer, Registered: w.registered,
-				LastHeartbeat: w.beat, LastHeard: w.heard, Beats: w.beats, Unregistered: w.unregistered(), Liveness: registry.Alive, SyncState: registry.SyncNone,
-				SyncFailures: w.failures, SyncFailed: w.failed, Stores: slices.ContainsFunc(w.streams, func(s *naiveStream) bool { return s.stored })}
+			info := registry.WorkerInfo{WorkerRef: w.ref, IP: w.ip, Port: w.port, PeerInitURL: w.peer,
+				Registered:    w.registered,
+				LastHeartbeat: w.beat, LastHeard: w.heard, Beats: w.beats, Unregistered: w.unregistered(),
+				Liveness: registry.Alive, SyncState: registry.SyncNone,
+				SyncFailures: w.failures, SyncFailed: w.failed,
+				Stores: slices.ContainsFunc(w.streams, func(s *naiveStream) bool { return s.stored })}
 			if w.suspect {
 				info.Liveness = registry.Suspect
 				t.SuspectWorkers++
@@ -250,7 +259,8 @@ func (n *naive) infos() (out []registry.WorkerInfo, t registry.Totals) {
 				info.SyncState = registry.SyncCompleted
 			}
 			for _, s := range w.streams {
-				l := registry.LocationInfo{Location: s.location, Keys: int64(len(s.keys)), Gaps: s.gaps, Lossy: s.lossy, Numbered: len(s.numbers) > 0 && !s.unnumbered()}
+				l := registry.LocationInfo{Location: s.location, Keys: int64(len(s.keys)), Gaps: s.gaps, Lossy: s.lossy,
+					Numbered: len(s.numbers) > 0 && !s.unnumbered()}
 				if l.Numbered {
 					l.NextSeq = s.numbers[len(s.numbers)-1] + 1
 				}

@@ -52,7 +52,9 @@ func (n *naive) running(ref registry.StreamRef, id string) *naiveStream {
 	if w == nil {
 		return nil
 	}
-	i := slices.IndexFunc(w.streams, func(s *naiveStream) bool { return s.location == ref.Location && s.sync != nil && s.sync.id == id })
+	i := slices.IndexFunc(w.streams, func(s *naiveStream) bool {
+		return s.location == ref.Location && s.sync != nil && s.sync.id == id
+	})
 	if i < 0 {
 		return nil
 	}

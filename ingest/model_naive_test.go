@@ -248,7 +248,8 @@ func (n *naive) lease(l registry.Lease) {
 			w.heard = max(w.heard, h.Any, h.Heartbeat)
 		}
 	}
-	silence, timeout := cmp.Or(l.SuspectAfter, registry.DefaultSuspectAfter), cmp.Or(l.SyncTimeout, registry.DefaultSyncTimeout)
+	silence, timeout := cmp.Or(l.SuspectAfter, registry.DefaultSuspectAfter),
+		cmp.Or(l.SyncTimeout, registry.DefaultSyncTimeout)
 	for _, i := range n.instances {
 		for _, w := range i.workers {
 			w.suspect = silence > 0 && w.beats && l.At-w.heard > silence
@@ -305,7 +306,8 @@ func (n *naive) stream(w *naiveWorker, location string) *naiveStream {
 		}
 	}
 	n.order++
-	s := &naiveStream{location: location, order: n.order, keys: make(map[registry.Key]bool), missing: make(map[int64]*naiveHole), lossy: w.adopted}
+	s := &naiveStream{location: location, order: n.order, keys: make(map[registry.Key]bool),
+		missing: make(map[int64]*naiveHole), lossy: w.adopted}
 	w.streams = append(w.streams, s)
 	return s
 }

@@ -40,11 +40,13 @@ type modelReplica struct {
 // boot starts the replica's process again with its existing log.
 func (r *modelReplica) boot() {
 	r.m.sessions++
-	s := New(Options{Log: r, State: r, Leader: r, Session: registry.SessionID{byte(r.m.sessions), byte(r.m.sessions >> 8), 1}, MaxSyncs: r.m.maxSyncs, Now: r.clock})
+	s := New(Options{Log: r, State: r, Leader: r, Session: registry.SessionID{byte(r.m.sessions),
+		byte(r.m.sessions >> 8), 1}, MaxSyncs: r.m.maxSyncs, Now: r.clock})
 	s.ports.Heartbeat = 1
 	r.s, r.flying, r.said = s, nil, new(modelAnswers)
 	r.pull = &puller{s: s, name: "pull"}
-	r.reply, r.beat = s.newRouter("reply", &s.stats.all.Reply, s.reply), s.newRouter("heartbeat", &s.stats.all.Heartbeat, s.heartbeatOnly)
+	r.reply, r.beat = s.newRouter("reply", &s.stats.all.Reply, s.reply),
+		s.newRouter("heartbeat", &s.stats.all.Heartbeat, s.heartbeatOnly)
 	r.reply.send, r.beat.send = r.said.add, r.said.add
 }
 
@@ -153,7 +155,8 @@ func (r *modelReplica) answers() {
 
 // lease runs the leader's lease task once.
 func (r *modelReplica) lease() {
-	o := LeaseOptions{Log: r, State: r, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone, Interval: 5 * time.Second,
+	o := LeaseOptions{Log: r, State: r, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone,
+		Interval:      5 * time.Second,
 		WorkerTimeout: r.m.timeout, SyncTimeout: r.m.tooLong, Now: r.clock}
 	if r.m.timeout > 0 {
 		o.HealthCheckInterval = time.Second
@@ -236,7 +239,8 @@ func (m *model) elect(r *modelReplica) {
 	r.since, r.looked = micros(r.clock()), micros(r.clock())
 	r.s.noteTerm()
 	r.catchUp(uint64(len(m.log)))
-	m.commit(fsm.EncodeTermBegin(registry.TermBegin{Term: m.term, Node: "n" + string(rune('0'+r.id)), At: micros(r.clock())}))
+	m.commit(fsm.EncodeTermBegin(registry.TermBegin{Term: m.term, Node: "n" + string(rune('0'+r.id)),
+		At: micros(r.clock())}))
 }
 
 var drawBits = rapid.Uint32()

@@ -32,11 +32,14 @@ func (m *model) tell(index uint64, value any) {
 			for i, k := range r.Keys {
 				fmt.Fprintf(&ops, " %c%d", "+-"[map[bool]int{true: 1}[r.Evict.Has(i)]], k)
 			}
-			line = fmt.Sprintf("ops %s %s seq=%d ago=%s%s", storyName(r.Stream.WorkerRef), r.Stream.Location, r.First, m.ago(r.At), ops.String())
+			line = fmt.Sprintf("ops %s %s seq=%d ago=%s%s", storyName(r.Stream.WorkerRef), r.Stream.Location, r.First,
+				m.ago(r.At), ops.String())
 		case registry.SyncStart:
-			line = fmt.Sprintf("sync-start %s %s id=%s batches=%d ago=%s", storyName(r.Stream.WorkerRef), r.Stream.Location, r.SyncID, r.BatchCount, m.ago(r.At))
+			line = fmt.Sprintf("sync-start %s %s id=%s batches=%d ago=%s", storyName(r.Stream.WorkerRef),
+				r.Stream.Location, r.SyncID, r.BatchCount, m.ago(r.At))
 		case registry.SyncBatch:
-			line = fmt.Sprintf("sync-batch %s %s id=%s batch=%d %v", storyName(r.Stream.WorkerRef), r.Stream.Location, r.SyncID, r.BatchID, r.Keys)
+			line = fmt.Sprintf("sync-batch %s %s id=%s batch=%d %v", storyName(r.Stream.WorkerRef), r.Stream.Location,
+				r.SyncID, r.BatchID, r.Keys)
 		case registry.SyncEnd:
 			line = fmt.Sprintf("sync-end %s %s id=%s", storyName(r.Stream.WorkerRef), r.Stream.Location, r.SyncID)
 		}

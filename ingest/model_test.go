@@ -123,8 +123,10 @@ func (m *model) pass(d time.Duration) {
 }
 
 func newModel(t *rapid.T, count map[string]int) *model {
-	m := &model{t: t, dealers: make(map[string]*modelEngine), lists: make(map[string]*modelSync), digests: make(map[uint64]registry.Digest),
-		naive: naive{count: count, sessions: make(map[registry.SessionID]uint64), seen: make(map[registry.SessionID]registry.Micros)}}
+	m := &model{t: t, dealers: make(map[string]*modelEngine), lists: make(map[string]*modelSync),
+		digests: make(map[uint64]registry.Digest),
+		naive: naive{count: count, sessions: make(map[registry.SessionID]uint64),
+			seen: make(map[registry.SessionID]registry.Micros)}}
 	m.maxSyncs = 1 + draw(t, "max syncs", 3)
 	m.timeout = pick(t, "worker timeout", []time.Duration{0, 0, 100 * time.Second})
 	m.tooLong = pick(t, "sync timeout", []time.Duration{0, 40 * time.Second})
@@ -143,7 +145,9 @@ func newModel(t *rapid.T, count map[string]int) *model {
 		m.commit(fsm.EncodeRaiseLevel(registry.Level2))
 	}
 	peer := "10.0.0.1:9001"
-	for i, ref := range []registry.WorkerRef{{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"}}[:1+draw(t, "workers", 3)] {
+	for i, ref := range []registry.WorkerRef{
+		{Instance: "a"}, {Instance: "a", Worker: 1}, {Instance: "b"},
+	}[:1+draw(t, "workers", 3)] {
 		var url *string
 		if i != 1 {
 			url = &peer

@@ -53,7 +53,8 @@ func (e *modelEngine) truth(reg *registry.Registry, location string) {
 		}
 		says := slices.Contains(reg.Holders(registry.Key(k)), registry.StreamRef{WorkerRef: e.ref, Location: location})
 		if holds := e.holds[location][k]; says != holds && (says || !s.cleared) {
-			e.m.fatalf("%v %s, process %d: key %d is held: %v, the index says %v, and that nothing was lost", e.ref, location, e.process, k, holds, says)
+			e.m.fatalf("%v %s, process %d: key %d is held: %v, the index says %v, and that nothing was lost", e.ref,
+				location, e.process, k, holds, says)
 		}
 	}
 }

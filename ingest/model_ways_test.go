@@ -68,7 +68,8 @@ func (m *model) question() {
 func (e *modelEngine) put(d *modelDealer, to *modelReplica, at *router) {
 	if d.question != nil && !d.sent {
 		d.sent = true
-		at.one(context.Background(), zmtp.Message{Peer: d.identity, Parts: [][]byte{nil, lmcache.Append(nil, d.question)}, From: "model"})
+		at.one(context.Background(),
+			zmtp.Message{Peer: d.identity, Parts: [][]byte{nil, lmcache.Append(nil, d.question)}, From: "model"})
 		synctest.Wait() // what it can do by itself is done before the next step
 	}
 }
@@ -126,16 +127,22 @@ func (m *model) command() {
 	switch draw(m.t, "what", 3) {
 	case 0:
 		m.commands++
-		m.commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandMove, Source: registry.Target{Instance: "a", Location: modelCPU},
-			Dest: registry.Target{Instance: pick(m.t, "to", []string{"a", "b"}), Location: pick(m.t, "location", []string{modelCPU, modelDisk, ""})}, Tokens: 7, Term: term, At: at}))
+		m.commit(fsm.EncodeCreateEvent(registry.EventCreate{ID: id, Kind: registry.CommandMove,
+			Source: registry.Target{Instance: "a", Location: modelCPU},
+			Dest: registry.Target{Instance: pick(m.t, "to", []string{"a", "b"}),
+				Location: pick(m.t, "location", []string{modelCPU, modelDisk, ""})}, Tokens: 7, Term: term, At: at}))
 	case 1:
-		m.commit(fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term, Workers: []registry.WorkerRef{{Instance: "a"}}, At: at}))
+		m.commit(fsm.EncodeRunEvent(registry.EventRun{ID: id, Term: term,
+			Workers: []registry.WorkerRef{{Instance: "a"}}, At: at}))
 	case 2:
 		var confirm *registry.Confirmation
 		if draw(m.t, "confirm", 4) > 0 {
-			confirm = &registry.Confirmation{Key: registry.Key(pick(m.t, "key", modelKeys)), Ranks: pick(m.t, "ranks", [][]int64{{0}, {0, 1}})}
+			confirm = &registry.Confirmation{Key: registry.Key(pick(m.t, "key", modelKeys)),
+				Ranks: pick(m.t, "ranks", [][]int64{{0}, {0, 1}})}
 		}
-		m.commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone, NumTokens: 7, Confirm: confirm, At: at,
-			Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a"}, State: registry.EventDone, NumTokens: 7}}}))
+		m.commit(fsm.EncodeFinishEvent(registry.EventFinish{ID: id, Term: term, State: registry.EventDone, NumTokens: 7,
+			Confirm: confirm, At: at,
+			Workers: []registry.WorkerOutcome{{WorkerRef: registry.WorkerRef{Instance: "a"}, State: registry.EventDone,
+				NumTokens: 7}}}))
 	}
 }

@@ -21,13 +21,15 @@ func TestRouter_AnswersInOrderPerIdentity(t *testing.T) {
 		slow.request(registerMsg(fmt.Sprint(i)))                             // waits
 		slow.request(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}}) // does not
 		slow.raw(nil, []byte{0xc1})                                          // nor this
-		slow.request(&lmcache.FullSyncStartMsg{InstanceID: fmt.Sprint(i), WorkerID: 1, SyncID: fmt.Sprint("sync-", i), BatchCount: 1})
+		slow.request(&lmcache.FullSyncStartMsg{InstanceID: fmt.Sprint(i), WorkerID: 1, SyncID: fmt.Sprint("sync-", i),
+			BatchCount: 1})
 	}
 	eventually(t, "all requests wait", func() bool { return r.s.Stats().Reply.Active == 20 })
 
 	quick := r.dealer()
 	for range 3 {
-		if m := quick.ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}}); m.Type() != "BatchedP2PLookupRetMsg" {
+		m := quick.ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}})
+		if m.Type() != "BatchedP2PLookupRetMsg" {
 			t.Fatalf("another connection was answered with %s", m.Type())
 		}
 	}
@@ -43,7 +45,8 @@ func TestRouter_AnswersInOrderPerIdentity(t *testing.T) {
 			if m.Type() != want {
 				t.Fatalf("round %d: %s, want %s", i, m.Type(), want)
 			}
-			if ret, ok := m.(*lmcache.FullSyncStartRetMsg); ok && (ret.SyncID != fmt.Sprint("sync-", i) || !ret.Accepted) {
+			ret, ok := m.(*lmcache.FullSyncStartRetMsg)
+			if ok && (ret.SyncID != fmt.Sprint("sync-", i) || !ret.Accepted) {
 				t.Fatalf("round %d: %+v", i, ret)
 			}
 		}
@@ -77,7 +80,8 @@ func TestRouter_AnswersWithoutTheLog(t *testing.T) {
 	if ret, ok := d.ask(registerMsg("i")).(*lmcache.RegisterRetMsg); !ok || len(ret.ExtraConfig) != 1 {
 		t.Fatalf("registration: %+v, want the usual answer", ret)
 	}
-	if ret, ok := d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, SyncID: "s"}).(*lmcache.FullSyncStartRetMsg); !ok || ret.Accepted || ret.ErrorMsg == nil {
+	if ret, ok := d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1,
+		SyncID: "s"}).(*lmcache.FullSyncStartRetMsg); !ok || ret.Accepted || ret.ErrorMsg == nil {
 		t.Fatalf("sync start: %+v, want a refusal", ret)
 	}
 	if ret, ok := r.heartbeat().ask(heartbeatMsg("j")).(*lmcache.HeartbeatRetMsg); !ok || len(ret.Commands) != 0 {
@@ -169,7 +173,8 @@ func TestPull_BackPressure(t *testing.T) {
 	eventually(t, "PULL waits", func() bool { return r.s.Stats().Blocked > 0 })
 	st := r.s.Stats()
 	if st.QueueBytes < st.QueueMaxBytes || st.QueueBytes > st.QueueMaxBytes+(4<<10) || st.Pull.Messages == messages {
-		t.Errorf("%d bytes queued of %d, %d messages taken of %d", st.QueueBytes, st.QueueMaxBytes, st.Pull.Messages, messages)
+		t.Errorf("%d bytes queued of %d, %d messages taken of %d", st.QueueBytes, st.QueueMaxBytes,
+			st.Pull.Messages, messages)
 	}
 	// The other sockets continue to work.
 	if ret, ok := r.heartbeat().ask(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(ret.Commands) != 0 {

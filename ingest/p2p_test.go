@@ -72,7 +72,8 @@ func TestP2PLookup_PortSaysNothing(t *testing.T) {
 	r.push().parts(opsMsg("i", "L", 0, 1))
 	eventually(t, "keys", func() bool { return r.keys("i") == 1 })
 	// The attempt lasts as long as the server, or portTime. The answer does not.
-	ret := r.dealer().ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}, InstanceID: "j"}).(*lmcache.BatchedP2PLookupRetMsg)
+	ret := r.dealer().ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1},
+		InstanceID: "j"}).(*lmcache.BatchedP2PLookupRetMsg)
 	if ret.LayoutInfo[0] != (lmcache.P2PLayout{}) || r.s.Stats().LateAnswers != 1 {
 		t.Errorf("%+v, %d late answers", ret, r.s.Stats().LateAnswers)
 	}
@@ -94,13 +95,14 @@ type portRig struct {
 func newPortRig(t *testing.T, holders ...string) *portRig {
 	r := &portRig{T: t}
 	log := memlog.New()
-	r.s = New(Options{Log: log, State: log, Session: session(), PeerAnswers: func(ctx context.Context, url, command string) error {
-		r.tries.Add(1)
-		r.turns.Lock()
-		says := r.says
-		r.turns.Unlock()
-		return says(ctx, cmp.Or(url, command))
-	}})
+	r.s = New(Options{Log: log, State: log, Session: session(),
+		PeerAnswers: func(ctx context.Context, url, command string) error {
+			r.tries.Add(1)
+			r.turns.Lock()
+			says := r.says
+			r.turns.Unlock()
+			return says(ctx, cmp.Or(url, command))
+		}})
 	for _, h := range holders {
 		r.register(h)
 	}
@@ -123,7 +125,8 @@ func (r *portRig) turn(says port) {
 func (r *portRig) register(instance string) {
 	reg, w := r.s.opts.State.Registry(), registry.WorkerRef{Instance: instance}
 	reg.Register(registry.Registration{WorkerRef: w, PeerInitURL: ptr(instance + ":1"), At: micros(time.Now())})
-	reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}, Keys: []registry.Key{1}, At: micros(time.Now())})
+	reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation},
+		Keys: []registry.Key{1}, At: micros(time.Now())})
 }
 
 // want checks whom a lookup names in the end, and how many ports were tried meanwhile.
@@ -186,7 +189,8 @@ func TestLease_GoneWithoutHeartbeats(t *testing.T) {
 		r := newPortRig(t, "gone", "idle")
 		r.turn(answers)
 		log := r.s.opts.Log
-		o := LeaseOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone,
+		o := LeaseOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
+			Gone:                r.s.Gone,
 			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: r.s.opts.Logger}
 		began := micros(time.Now())
 		pass := func(d time.Duration) (left []string) {
@@ -228,7 +232,8 @@ func TestLookup_GoneIsLast(t *testing.T) {
 		for instance, ip := range map[string]string{"plain": "10.0.0.1", "there": "10.0.0.2", "anywhere": "127.0.0.1"} {
 			w := registry.WorkerRef{Instance: instance}
 			reg.Register(registry.Registration{WorkerRef: w, IP: ip, Port: 1, At: micros(time.Now())})
-			reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}, Keys: []registry.Key{1}, At: micros(time.Now())})
+			reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation},
+				Keys: []registry.Key{1}, At: micros(time.Now())})
 		}
 		r.turn(func(ctx context.Context, addr string) error {
 			if addr == "10.0.0.2:1" {
@@ -256,7 +261,8 @@ func TestLookup_GoneIsLast(t *testing.T) {
 		if gone := suspects(); !slices.Equal(gone, []string{"peer", "plain"}) {
 			t.Errorf("%q are last, want those that are gone", gone)
 		}
-		reg.Lease(registry.Lease{At: micros(time.Now()), Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "plain"}, Any: micros(time.Now())}}})
+		reg.Lease(registry.Lease{At: micros(time.Now()),
+			Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "plain"}, Any: micros(time.Now())}}})
 		time.Sleep(portAgain + time.Second)
 		if gone := suspects(); !slices.Equal(gone, []string{"peer"}) {
 			t.Errorf("%q are last, and one of them speaks", gone)
@@ -280,7 +286,8 @@ func TestLookup_HeardLastIsFirst(t *testing.T) {
 		for _, instance := range []string{"old", "new"} {
 			w := registry.WorkerRef{Instance: instance}
 			reg.Register(registry.Registration{WorkerRef: w, At: micros(time.Now())})
-			reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation}, Keys: []registry.Key{1}, At: micros(time.Now())})
+			reg.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: registry.CPULocation},
+				Keys: []registry.Key{1}, At: micros(time.Now())})
 			time.Sleep(20 * time.Second)
 		}
 		for range 12 {

@@ -15,7 +15,8 @@ import (
 // one operation.
 func BenchmarkPull_Operations(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort}, ReplyPort: AnyPort, PeerAnswers: everyPeer})
+	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+		ReplyPort: AnyPort, PeerAnswers: everyPeer})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}
@@ -84,7 +85,8 @@ func BenchmarkPull_Operations(b *testing.B) {
 // connection; all of them are held.
 func BenchmarkRouter_P2PLookup(b *testing.B) {
 	log := memlog.New()
-	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort}, ReplyPort: AnyPort, PeerAnswers: everyPeer})
+	s := New(Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+		ReplyPort: AnyPort, PeerAnswers: everyPeer})
 	if err := s.Open(); err != nil {
 		b.Fatal(err)
 	}

@@ -32,7 +32,8 @@ func noQuorum(ctx context.Context, _ []byte) (apply bool, err error) {
 // simulate is a simulated LMCache worker of a rig; the test ends it.
 func simulate(t *testing.T, p Ports, change func(*simworker.Options)) *simworker.Worker {
 	t.Helper()
-	o := simworker.Options{Instance: "sim", Port: 9999, Deaf: true, Pull: net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Pull[0])),
+	o := simworker.Options{Instance: "sim", Port: 9999, Deaf: true,
+		Pull:  net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Pull[0])),
 		Reply: net.JoinHostPort("127.0.0.1", strconv.Itoa(p.Reply)),
 		Sync:  simworker.SyncOptions{Delay: -1, Poll: 20 * time.Millisecond, Pause: -1, Polls: 10_000}}
 	if change != nil {
@@ -124,7 +125,8 @@ func TestRegistration_MadeGoodByAHeartbeat(t *testing.T) {
 	log.SetFault(noQuorum)
 	var ports Ports
 	serve := func() (stop func()) {
-		o := Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort}, ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerAnswers: everyPeer,
+		o := Options{Log: log, State: log, Session: session(), Host: "127.0.0.1", PullPorts: []int{AnyPort},
+			ReplyPort: AnyPort, HeartbeatPort: AnyPort, PeerAnswers: everyPeer,
 			LogPatience: 100 * time.Millisecond, DrainTimeout: 10 * time.Millisecond}
 		if ports.Reply != 0 {
 			o.PullPorts, o.ReplyPort, o.HeartbeatPort = ports.Pull, ports.Reply, ports.Heartbeat
@@ -182,9 +184,13 @@ func TestRegistration_QueueIsFull(t *testing.T) {
 	eventually(t, "PULL waits", func() bool { return r.s.Stats().Blocked > 0 })
 	other := r.dealer() // fills what requests have on top
 	for range 10 {
-		other.request(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", BatchCount: 1})
+		other.request(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
+			BatchCount: 1})
 	}
-	eventually(t, "requests are refused", func() bool { st := r.s.Stats(); return st.Reply.Messages == 11 && st.Refused[RefusedQueueFull] > 0 })
+	eventually(t, "requests are refused", func() bool {
+		st := r.s.Stats()
+		return st.Reply.Messages == 11 && st.Refused[RefusedQueueFull] > 0
+	})
 	waiting := make([]*client, 10)
 	for i := range waiting {
 		waiting[i] = r.dealer()

@@ -45,7 +45,8 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 			return nil
 		}
 		for i := range rapid.IntRange(1, 40).Draw(t, "requests") {
-			peer, takes := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "from"), rapid.Int64Range(0, 9).Draw(t, "seconds")
+			peer, takes := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "from"),
+				rapid.Int64Range(0, 9).Draw(t, "seconds")
 			ready := time.Duration(takes) * time.Second
 			if before := want[peer]; len(before) > 0 {
 				ready = max(ready, before[len(before)-1].at)
@@ -78,7 +79,8 @@ func TestRouter_Full(t *testing.T) {
 		r.send = func(string, ...[]byte) error { return nil }
 		began := time.Now()
 		for i := range 5 {
-			r.one(t.Context(), zmtp.Message{Peer: fmt.Sprint(i), Parts: [][]byte{nil, lmcache.Append(nil, heartbeatMsg("i"))}})
+			r.one(t.Context(),
+				zmtp.Message{Peer: fmt.Sprint(i), Parts: [][]byte{nil, lmcache.Append(nil, heartbeatMsg("i"))}})
 		}
 		if took := time.Since(began); took != 2*time.Second {
 			t.Errorf("the fifth request was read after %v, want 2s", took)

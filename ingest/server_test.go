@@ -207,12 +207,14 @@ func TestServer_P2PLookup(t *testing.T) {
 		keys  []lmcache.Key
 		want  lmcache.P2PLayout
 	}{
-		{"j", []lmcache.Key{1, 2, 9}, lmcache.P2PLayout{InstanceID: "i", Location: "L", HitChunks: 2, PeerInitURL: "10.0.0.1:8201"}},
+		{"j", []lmcache.Key{1, 2, 9},
+			lmcache.P2PLayout{InstanceID: "i", Location: "L", HitChunks: 2, PeerInitURL: "10.0.0.1:8201"}},
 		{"j", []lmcache.Key{9, 1}, lmcache.P2PLayout{}},
 		{"j", nil, lmcache.P2PLayout{}},
 		{"i", []lmcache.Key{1}, lmcache.P2PLayout{}},
 	} {
-		ret, ok := d.ask(&lmcache.BatchedP2PLookupMsg{Hashes: tt.keys, InstanceID: tt.asker}).(*lmcache.BatchedP2PLookupRetMsg)
+		ret, ok := d.ask(&lmcache.BatchedP2PLookupMsg{Hashes: tt.keys,
+			InstanceID: tt.asker}).(*lmcache.BatchedP2PLookupRetMsg)
 		if !ok || len(ret.LayoutInfo) != 1 || ret.LayoutInfo[0] != tt.want {
 			t.Errorf("%s asks for %v: %+v, want %+v", tt.asker, tt.keys, ret, tt.want)
 		}
@@ -226,7 +228,8 @@ func TestServer_FullSync(t *testing.T) {
 	p.parts(opsMsg("i", "L", 0, 1, 2, 3))
 	eventually(t, "keys", func() bool { return r.keys("i") == 3 })
 
-	startMsg := &lmcache.FullSyncStartMsg{InstanceID: "nobody", WorkerID: 1, Location: "L", SyncID: "s", TotalKeys: 3, BatchCount: 2}
+	startMsg := &lmcache.FullSyncStartMsg{InstanceID: "nobody", WorkerID: 1, Location: "L", SyncID: "s", TotalKeys: 3,
+		BatchCount: 2}
 	if ret := d.ask(startMsg).(*lmcache.FullSyncStartRetMsg); ret.Accepted || ret.SyncID != "s" || ret.ErrorMsg == nil {
 		t.Fatalf("unknown worker: %+v, want a refusal", ret)
 	}
@@ -235,10 +238,12 @@ func TestServer_FullSync(t *testing.T) {
 		t.Fatalf("start: %+v, want accepted", ret)
 	}
 	status := func() *lmcache.FullSyncStatusRetMsg {
-		return d.ask(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1, SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg)
+		return d.ask(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
+			SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg)
 	}
 	batch := func(id int64, keys ...lmcache.Key) *lmcache.FullSyncBatchMsg {
-		return &lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", BatchID: id, Keys: keys}
+		return &lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
+			BatchID: id, Keys: keys}
 	}
 	end := &lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", ActualTotalKeys: 3}
 	p.parts(batch(0, 2, 3), end)
@@ -248,7 +253,10 @@ func TestServer_FullSync(t *testing.T) {
 	}
 	// What was sent before the request counts for the answer, so the request waits for it.
 	p.parts(batch(1, 4))
-	eventually(t, "complete", func() bool { st := status(); return st.IsComplete && st.CanExitFreeze && st.GlobalProgress == 1 })
+	eventually(t, "complete", func() bool {
+		st := status()
+		return st.IsComplete && st.CanExitFreeze && st.GlobalProgress == 1
+	})
 	for key, want := range map[registry.Key]int{1: 0, 2: 1, 3: 1, 4: 1} {
 		if got := len(r.log.Registry().Holders(key)); got != want {
 			t.Errorf("key %d has %d holders, want %d", key, got, want)
@@ -264,7 +272,8 @@ func TestServer_FullSyncBatchLargerThanARecord(t *testing.T) {
 	for i := range keys {
 		keys[i] = lmcache.Key(i + 1)
 	}
-	d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", TotalKeys: int64(len(keys)), BatchCount: 1})
+	d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s",
+		TotalKeys: int64(len(keys)), BatchCount: 1})
 	p.parts(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s", Keys: keys},
 		&lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: "L", SyncID: "s"})
 	eventually(t, "all keys", func() bool { return r.keys("i") == int64(len(keys)) })
@@ -300,7 +309,8 @@ func TestServer_Refusals(t *testing.T) {
 		m    lmcache.Message
 		want string
 	}{
-		{r.s.Ports().Reply, &lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1}, "Unknown message type: DeRegisterMsg"},
+		{r.s.Ports().Reply, &lmcache.DeRegisterMsg{InstanceID: "i", WorkerID: 1},
+			"Unknown message type: DeRegisterMsg"},
 		{r.s.Ports().Reply, &lmcache.ClearMsg{InstanceID: "i"}, "Unknown message type: ClearMsg"},
 		{r.s.Ports().Heartbeat, registerMsg("j"), "Expected HeartbeatMsg, got RegisterMsg"},
 		{r.s.Ports().Heartbeat, &lmcache.LookupMsg{}, "Expected HeartbeatMsg, got LookupMsg"},
@@ -313,11 +323,13 @@ func TestServer_Refusals(t *testing.T) {
 	if ret, ok := r.dealer().ask(long).(*lmcache.ErrorMsg); !ok || !strings.Contains(ret.Error, "too long") {
 		t.Errorf("an instance id of 2000 bytes: %+v, want a refusal", ret)
 	}
-	r.push().parts(&lmcache.ClearMsg{EventID: "e", InstanceID: "i", Location: "L"}, &lmcache.ErrorMsg{}, &lmcache.FullSyncStartMsg{InstanceID: "i"},
+	r.push().parts(&lmcache.ClearMsg{EventID: "e", InstanceID: "i", Location: "L"}, &lmcache.ErrorMsg{},
+		&lmcache.FullSyncStartMsg{InstanceID: "i"},
 		opsMsg(strings.Repeat("x", 2000), "L", 0, 1))
 	eventually(t, "all is counted", func() bool {
 		st := r.s.Stats()
-		return st.Refused[RefusedOrchestrator] == 3 && st.Refused[RefusedWrongSocket] == 4 && st.BadFrames[reasonTooLong] == 2
+		return st.Refused[RefusedOrchestrator] == 3 && st.Refused[RefusedWrongSocket] == 4 &&
+			st.BadFrames[reasonTooLong] == 2
 	})
 	if r.log.Registry().Digest() != before {
 		t.Error("a refused message has changed the state")

@@ -37,7 +37,8 @@ func answered(a slotAnswer) ([]byte, error) { return json.Marshal(a) }
 func (c *replicas) owing(names ...string) {
 	b := fsm.NewBatch(session())
 	for _, name := range names {
-		b.Register(registry.Registration{WorkerRef: ref(name), IP: "10.0.0.1", Port: 1, At: micros(time.Now()), ByHeartbeat: true})
+		b.Register(registry.Registration{WorkerRef: ref(name), IP: "10.0.0.1", Port: 1, At: micros(time.Now()),
+			ByHeartbeat: true})
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -92,10 +93,13 @@ func TestSlots_HoldOverTheWholeCluster(t *testing.T) {
 						time.Sleep(time.Duration(rng.IntN(5000)) * time.Millisecond)
 						stream := registry.StreamRef{WorkerRef: ref(name), Location: registry.CPULocation}
 						say(func(b *fsm.Batch) {
-							b.SyncStart(registry.SyncStart{Stream: stream, SyncID: name, BatchCount: 0, At: micros(time.Now())})
+							b.SyncStart(registry.SyncStart{Stream: stream, SyncID: name, BatchCount: 0,
+								At: micros(time.Now())})
 						})
 						time.Sleep(time.Duration(5000+rng.IntN(10000)) * time.Millisecond)
-						say(func(b *fsm.Batch) { b.SyncEnd(registry.SyncEnd{Stream: stream, SyncID: name, At: micros(time.Now())}) })
+						say(func(b *fsm.Batch) {
+							b.SyncEnd(registry.SyncEnd{Stream: stream, SyncID: name, At: micros(time.Now())})
+						})
 						return
 					}
 				})
@@ -241,7 +245,8 @@ func TestSlots_AFollowerAsks(t *testing.T) {
 			})
 			c.owing("a")
 			s := c.nodes[2].server
-			if commands := s.command(t.Context(), ref("a")); len(commands) == 1 != tt.granted || tt.granted && *commands[0].Reason != "r" {
+			commands := s.command(t.Context(), ref("a"))
+			if len(commands) == 1 != tt.granted || tt.granted && *commands[0].Reason != "r" {
 				t.Errorf("told %+v, want granted: %v", commands, tt.granted)
 			}
 			if n := s.Stats().SlotsUnanswered; n != tt.unanswered {
@@ -257,7 +262,9 @@ func TestSlots_ManyQuestionsAreBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newReplicas(t, 1, always)
 		c.serve(func(_ int, o *Options) {
-			o.Leader = elsewhere{func(ctx context.Context, _ string, _ []byte) ([]byte, error) { <-ctx.Done(); return nil, ctx.Err() }}
+			o.Leader = elsewhere{
+				func(ctx context.Context, _ string, _ []byte) ([]byte, error) { <-ctx.Done(); return nil, ctx.Err() },
+			}
 		})
 		c.owing("a")
 		s := c.nodes[2].server
@@ -295,16 +302,19 @@ func TestPeerHandler_SyncSlot(t *testing.T) {
 		status int
 		words  string
 	}{
-		{"granted", 0, `{"instance":"a","worker":1}`, http.StatusOK, `{"granted":true,"reason":"worker_re_registered"}`},
+		{"granted", 0, `{"instance":"a","worker":1}`, http.StatusOK,
+			`{"granted":true,"reason":"worker_re_registered"}`},
 		{"again", 0, `{"instance":"a","worker":1}`, http.StatusOK, `"granted":true`},
 		{"all taken", 0, `{"instance":"b","worker":1}`, http.StatusOK, `{"granted":false}`},
 		{"owes none", 0, `{"instance":"c","worker":1}`, http.StatusOK, `{"granted":false}`},
 		{"no leader", 1, `{"instance":"a","worker":1}`, http.StatusMisdirectedRequest, "not_leader"},
 		{"noise", 0, `{`, http.StatusBadRequest, "invalid"},
 		{"nobody", 0, `{}`, http.StatusBadRequest, "0 bytes"},
-		{"a long name", 0, `{"instance":"` + strings.Repeat("x", fsm.MaxName+1) + `"}`, http.StatusBadRequest, "1025 bytes"},
+		{"a long name", 0, `{"instance":"` + strings.Repeat("x", fsm.MaxName+1) + `"}`, http.StatusBadRequest,
+			"1025 bytes"},
 	} {
-		if status, answer := c.nodes[tt.node].answer(pathSyncSlot, []byte(tt.body)); status != tt.status || !strings.Contains(string(answer), tt.words) {
+		status, answer := c.nodes[tt.node].answer(pathSyncSlot, []byte(tt.body))
+		if status != tt.status || !strings.Contains(string(answer), tt.words) {
 			t.Errorf("%s: answer %d %s, want %d with %s", tt.name, status, answer, tt.status, tt.words)
 		}
 	}

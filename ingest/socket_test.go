@@ -17,7 +17,8 @@ import (
 func TestListen_Hosts(t *testing.T) {
 	resolveTo(t, net.IPv6loopback)
 	for host, reached := range map[string]string{
-		"127.0.0.1": "127.0.0.1", "::1": "::1", "[::1]": "::1", "only-ipv6.test.": "::1", "": "127.0.0.1", "*": "127.0.0.1",
+		"127.0.0.1": "127.0.0.1", "::1": "::1", "[::1]": "::1", "only-ipv6.test.": "::1", "": "127.0.0.1",
+		"*":       "127.0.0.1",
 		"0.0.0.0": "127.0.0.1", "::": "::1", "[::]": "::1",
 	} {
 		t.Run(host, func(t *testing.T) {
@@ -101,7 +102,8 @@ func answerQuery(conn net.Conn, ip net.IP) {
 	var record []byte
 	if question[len(question)-3] == aaaa {
 		answers = 1
-		record = append([]byte{0xc0, 12, 0, aaaa, 0, 1, 0, 0, 0, 1, 0, 16}, ip.To16()...) // the name of the question, valid for 1 s
+		// the name of the question, valid for 1 s
+		record = append([]byte{0xc0, 12, 0, aaaa, 0, 1, 0, 0, 0, 1, 0, 16}, ip.To16()...)
 	}
 	answer := append([]byte{query[0], query[1], 0x81, 0x80, 0, 1, 0, answers, 0, 0, 0, 0}, question...)
 	answer = append(answer, record...)

@@ -60,7 +60,8 @@ func TestCounters_Forwarding(t *testing.T) {
 		running.Go(func() { q.run(ctx) })
 		await(t, q, register)
 
-		errs := []error{cluster.ErrNoLeader, &cluster.NotLeaderError{}, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped),
+		errs := []error{cluster.ErrNoLeader, &cluster.NotLeaderError{},
+			fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, cluster.ErrStopped),
 			cluster.ErrBusy, errors.New("something else"), context.DeadlineExceeded}
 		c.odds = func(int) fate {
 			if len(errs) == 0 {
@@ -88,7 +89,8 @@ func TestCounters_Forwarding(t *testing.T) {
 		if n := counted.LeaderChanges; n != 1 {
 			t.Errorf("%d batches outlived their leader, want 1", n)
 		}
-		if all, forwarded := q.stats.commitSeconds.Snapshot(), q.stats.forwardSeconds.Snapshot(); all.Count != 4 || forwarded.Count != 3 {
+		all, forwarded := q.stats.commitSeconds.Snapshot(), q.stats.forwardSeconds.Snapshot()
+		if all.Count != 4 || forwarded.Count != 3 {
 			t.Errorf("%d batches, %d of them forwarded, want 4 and 3", all.Count, forwarded.Count)
 		}
 	})

@@ -79,8 +79,9 @@ func BenchmarkStorm(b *testing.B) {
 
 // alone is the leading node of a cluster of one.
 func alone(t testing.TB, state *fsm.FSM) *cluster.Node {
-	node, err := cluster.Open(t.Context(), cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state,
-		Members: func() []registry.Member { return state.Registry().Members() }})
+	node, err := cluster.Open(t.Context(),
+		cluster.Options{DataDir: t.TempDir(), PeerAddr: "127.0.0.1:0", BootstrapExpect: 1, FSM: state,
+			Members: func() []registry.Member { return state.Registry().Members() }})
 	must(t, err)
 	t.Cleanup(func() { must(t, node.Close(context.Background())) })
 	eventually(t, "the node leads", func() bool { return node.Ready() == nil && node.IsLeader() })
@@ -287,7 +288,8 @@ func (s *storm) right(when string) {
 	reg := s.log.Registry()
 	totals := reg.Totals()
 	if totals.LossyStreams != 0 || totals.WantedWorkers != 0 || totals.SyncingWorkers != 0 {
-		s.t.Errorf("%s: %d lossy streams, %d workers owe a sync, %d sync", when, totals.LossyStreams, totals.WantedWorkers, totals.SyncingWorkers)
+		s.t.Errorf("%s: %d lossy streams, %d workers owe a sync, %d sync", when, totals.LossyStreams,
+			totals.WantedWorkers, totals.SyncingWorkers)
 	}
 	holders := make(map[registry.Key]map[registry.StreamRef]bool)
 	for _, e := range s.engines {
@@ -318,10 +320,12 @@ func (s *storm) end() {
 	st := s.s.Stats()
 	for _, p := range s.phases[:len(s.phases)-1] {
 		s.t.Logf("%-9s %5.1f s: %5d events of others, visible after: p50 %v, p99 %v, worst %v",
-			p.name, p.took.Seconds(), len(p.seen), p.at(.5).Round(10*time.Microsecond), p.at(.99).Round(10*time.Microsecond), p.at(1).Round(10*time.Microsecond))
+			p.name, p.took.Seconds(), len(p.seen), p.at(.5).Round(10*time.Microsecond),
+			p.at(.99).Round(10*time.Microsecond), p.at(1).Round(10*time.Microsecond))
 	}
 	keys := s.log.Registry().Totals().Keys
-	s.t.Logf("%d engines, %d keys, heap %d KiB more than before (with the log's %d entries in memory), queue at most %d KiB seen, %d syncs asked, %d late answers, %d blocked",
+	s.t.Logf("%d engines, %d keys, heap %d KiB more than before (with the log's %d entries in memory), queue at most "+
+		"%d KiB seen, %d syncs asked, %d late answers, %d blocked",
 		stormEngines(), keys, used>>10, s.log.Len(), s.peak.Load()>>10, st.SyncsAsked, st.LateAnswers, st.Blocked)
 	if used > 64<<20 {
 		s.t.Errorf("the heap has grown by %d MiB, want at most 64", used>>20)
@@ -355,7 +359,9 @@ func (w *witness) run(ctx context.Context) {
 		p, began := w.s.now.Load(), time.Now()
 		w.key++
 		w.s.engines[0].sent.Add(1) // of all who send
-		if _, err := w.sock.SendMessage(lmcache.Append(nil, opsMsg(w.name, registry.CPULocation, w.seq, lmcache.Key(w.key)))); err != nil {
+		_, err := w.sock.SendMessage(lmcache.Append(nil,
+			opsMsg(w.name, registry.CPULocation, w.seq, lmcache.Key(w.key))))
+		if err != nil {
 			w.s.t.Errorf("%s: %v", w.name, err)
 			return
 		}

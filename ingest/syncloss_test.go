@@ -27,11 +27,15 @@ func TestSync_WhatIsLostIsRepaired(t *testing.T) {
 		drop  func(part string, number, round int) bool
 		polls int // at most
 	}{
-		"nothing":                 {nil, 1},
-		"the start":               {first("start"), 1},
-		"the start's answer":      {first("accepted"), 1},
-		"one batch":               {func(part string, n, round int) bool { return part == "batch" && n == 1 && round == 0 }, 2},
-		"every other batch twice": {func(part string, n, round int) bool { return part == "batch" && n%2 == 0 && round < 2 }, 3},
+		"nothing":            {nil, 1},
+		"the start":          {first("start"), 1},
+		"the start's answer": {first("accepted"), 1},
+		"one batch": {func(part string, n, round int) bool {
+			return part == "batch" && n == 1 && round == 0
+		}, 2},
+		"every other batch twice": {func(part string, n, round int) bool {
+			return part == "batch" && n%2 == 0 && round < 2
+		}, 3},
 		"all batches":             {first("batch"), 2},
 		"the end":                 {first("end"), 1},
 		"all batches and the end": {first("batch", "end"), 2},

@@ -22,7 +22,8 @@ type desk struct {
 
 func newDesk(t *testing.T, slots int, names ...string) *desk {
 	d := &desk{T: t, owed: make(map[string]registry.Owed), t0: time.Unix(100_000, 0)}
-	d.slots = syncSlots{max: slots, stats: newCounters(), owes: d.wants, syncing: func() int { d.looks++; return d.syncing }}
+	d.slots = syncSlots{max: slots, stats: newCounters(), owes: d.wants,
+		syncing: func() int { d.looks++; return d.syncing }}
 	for _, name := range names {
 		d.owed[name] = registry.Owed{Reason: "r"}
 	}
@@ -72,7 +73,9 @@ func TestSyncSlots_AtMostSoManyAtOnce(t *testing.T) {
 
 // TestSyncSlots_Spaced checks that slots are granted one at a time, however many are free.
 func TestSyncSlots_Spaced(t *testing.T) {
-	for slots, want := range map[int]time.Duration{1: 5 * time.Second, 4: 1250 * time.Millisecond, 50: 100 * time.Millisecond} {
+	for slots, want := range map[int]time.Duration{
+		1: 5 * time.Second, 4: 1250 * time.Millisecond, 50: 100 * time.Millisecond,
+	} {
 		d := newDesk(t, slots, names("w", slots+1)...)
 		given := 0
 		for after := time.Duration(0); after < syncTime; after += time.Millisecond {
@@ -96,7 +99,10 @@ func TestSyncSlots_Spaced(t *testing.T) {
 func TestSyncSlots_InVain(t *testing.T) {
 	d := newDesk(t, 1, "a")
 	at := time.Duration(0)
-	for i, pause := range []time.Duration{30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute, 10 * time.Minute} {
+	for i, pause := range []time.Duration{
+		30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute,
+		10 * time.Minute,
+	} {
 		d.ask("a", at, true)
 		d.ask("a", at+slotTime-1, true)
 		at += slotTime
@@ -177,7 +183,10 @@ func TestSyncSlots_AgainAndAgain(t *testing.T) {
 	for range freeSyncs {
 		round(0)
 	}
-	for _, pause := range []time.Duration{30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute, 10 * time.Minute} {
+	for _, pause := range []time.Duration{
+		30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute,
+		10 * time.Minute,
+	} {
 		round(pause - 8*time.Second) // from when it was seen to have started
 	}
 	at += calmTime
@@ -195,7 +204,8 @@ func TestSyncSlots_WhoCannotSync(t *testing.T) {
 	for ; after < time.Hour; after += 100 * time.Millisecond { // all the deaf have been asked once, and again
 		d.slots.ask(ref(fmt.Sprint("deaf", int(after/(100*time.Millisecond))%200)), registry.Owed{}, d.t0.Add(after))
 		if asked, again := len(d.slots.asked), d.slots.askedAgain(); asked > 4 || again > 2 {
-			t.Fatalf("after %v %d slots are given, %d of them to workers that did not start before", after, asked, again)
+			t.Fatalf("after %v %d slots are given, %d of them to workers that did not start before",
+				after, asked, again)
 		}
 	}
 	begun := after
@@ -209,7 +219,9 @@ func TestSyncSlots_WhoCannotSync(t *testing.T) {
 // TestSyncSlots_Failed checks that a worker whose syncs were given up is asked again after
 // growing pauses, whichever replica leads.
 func TestSyncSlots_Failed(t *testing.T) {
-	for failures, pause := range map[int]time.Duration{0: 0, 1: 30 * time.Second, 2: time.Minute, 5: 8 * time.Minute, 6: 10 * time.Minute, 1000: 10 * time.Minute} {
+	for failures, pause := range map[int]time.Duration{
+		0: 0, 1: 30 * time.Second, 2: time.Minute, 5: 8 * time.Minute, 6: 10 * time.Minute, 1000: 10 * time.Minute,
+	} {
 		d := newDesk(t, 1)
 		d.owed["a"] = registry.Owed{Failures: failures, FailedAt: micros(d.t0)}
 		if pause > 0 {
@@ -251,7 +263,10 @@ func TestSync_GrowingPauses(t *testing.T) {
 	if waited := wait(); waited != 0 {
 		t.Fatalf("asked %v after the loss, want at once", waited)
 	}
-	for i, pause := range []time.Duration{30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute, 10 * time.Minute} {
+	for i, pause := range []time.Duration{
+		30 * time.Second, time.Minute, 2 * time.Minute, 4 * time.Minute, 8 * time.Minute, 10 * time.Minute,
+		10 * time.Minute,
+	} {
 		if _, accepted := e.begin(); !accepted {
 			t.Fatal("not accepted")
 		}
@@ -292,7 +307,8 @@ func TestSync_Unrepaired(t *testing.T) {
 	e.operations(lmcache.Evict, true, 1)
 	e.admit(4)
 	e.taken()
-	if info, _ := r.log.Registry().Worker(ref("i")); info.SyncState != registry.SyncUnrepaired || r.log.Registry().Totals().UnrepairedWorkers != 1 {
+	info, _ := r.log.Registry().Worker(ref("i"))
+	if info.SyncState != registry.SyncUnrepaired || r.log.Registry().Totals().UnrepairedWorkers != 1 {
 		t.Errorf("state %s, %+v, want unrepaired", info.SyncState, r.log.Registry().Totals())
 	}
 	if !other.beat() {

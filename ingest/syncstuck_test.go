@@ -42,7 +42,8 @@ func TestSync_Stuck(t *testing.T) {
 			e.evict(1)
 			e.taken()
 			if info, _ := r.log.Registry().Worker(ref("i")); info.SyncState != registry.SyncSyncing || info.Keys != 8 {
-				t.Fatalf("state %s with %d keys, want syncing with the 8 known by events: 2 to 9", info.SyncState, info.Keys)
+				t.Fatalf("state %s with %d keys, want syncing with the 8 known by events: 2 to 9",
+					info.SyncState, info.Keys)
 			}
 			clock.turn(syncTime)
 			if !other.beat() || other.sync() != 1 {
@@ -59,7 +60,8 @@ func TestSync_Stuck(t *testing.T) {
 			r.lease(t, clock)
 			info, _ := r.log.Registry().Worker(ref("i"))
 			if info.SyncState != registry.SyncWanted || info.Keys != 8 || !info.Locations[0].Lossy {
-				t.Fatalf("given up: state %s, %d keys, %+v, want wanted, with what was known", info.SyncState, info.Keys, info.Locations)
+				t.Fatalf("given up: state %s, %d keys, %+v, want wanted, with what was known", info.SyncState,
+					info.Keys, info.Locations)
 			}
 			if st := e.status(); st.IsComplete || !st.CanExitFreeze {
 				t.Errorf("the status of a sync that was given up is %+v, want to be let go", st)
@@ -93,18 +95,29 @@ func TestSync_Liars(t *testing.T) {
 		keys         int64 // known after it; 3 were before
 		done         bool
 	}{
-		"fewer keys announced":    {total: 0, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2, keys: 2, done: true},
-		"a host of keys":          {total: huge, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2, keys: 2, done: true},
-		"less than none":          {total: -1, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: -huge, keys: 2, done: true},
-		"another sum in the end":  {total: 2, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: huge, keys: 2, done: true},
-		"no batches, some come":   {total: 2, count: 0, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2, keys: 2, done: true},
-		"no batches":              {total: 2, count: 0, ended: 2, keys: 0, done: true},
-		"more batches than said":  {total: 2, count: 1, batches: map[int64][]lmcache.Key{0: {4}, 1: {5}, -1: {6}, huge: {7}}, ended: 2, keys: 4, done: true},
-		"fewer batches than said": {total: 2, count: 3, batches: map[int64][]lmcache.Key{0: {4}, 2: {5}}, ended: 2, keys: 3},
-		"a million batches":       {total: 2, count: registry.MaxSyncBatches, batches: map[int64][]lmcache.Key{0: {4}, registry.MaxSyncBatches - 1: {5}}, ended: 2, keys: 3},
-		"too many batches":        {total: 2, count: registry.MaxSyncBatches + 1, refused: true, batches: map[int64][]lmcache.Key{0: {4}}, ended: 1, keys: 3},
-		"a host of batches":       {total: 2, count: huge, refused: true, batches: map[int64][]lmcache.Key{0: {4}}, ended: 1, keys: 3},
-		"less than no batches":    {total: 2, count: -1, refused: true, batches: map[int64][]lmcache.Key{0: {4}}, ended: 1, keys: 3},
+		"fewer keys announced": {total: 0, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2,
+			keys: 2, done: true},
+		"a host of keys": {total: huge, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2,
+			keys: 2, done: true},
+		"less than none": {total: -1, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: -huge,
+			keys: 2, done: true},
+		"another sum in the end": {total: 2, count: 1, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: huge,
+			keys: 2, done: true},
+		"no batches, some come": {total: 2, count: 0, batches: map[int64][]lmcache.Key{0: {4, 5}}, ended: 2,
+			keys: 2, done: true},
+		"no batches": {total: 2, count: 0, ended: 2, keys: 0, done: true},
+		"more batches than said": {total: 2, count: 1,
+			batches: map[int64][]lmcache.Key{0: {4}, 1: {5}, -1: {6}, huge: {7}}, ended: 2, keys: 4, done: true},
+		"fewer batches than said": {total: 2, count: 3, batches: map[int64][]lmcache.Key{0: {4}, 2: {5}},
+			ended: 2, keys: 3},
+		"a million batches": {total: 2, count: registry.MaxSyncBatches,
+			batches: map[int64][]lmcache.Key{0: {4}, registry.MaxSyncBatches - 1: {5}}, ended: 2, keys: 3},
+		"too many batches": {total: 2, count: registry.MaxSyncBatches + 1, refused: true,
+			batches: map[int64][]lmcache.Key{0: {4}}, ended: 1, keys: 3},
+		"a host of batches": {total: 2, count: huge, refused: true, batches: map[int64][]lmcache.Key{0: {4}},
+			ended: 1, keys: 3},
+		"less than no batches": {total: 2, count: -1, refused: true, batches: map[int64][]lmcache.Key{0: {4}},
+			ended: 1, keys: 3},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := start(t, nil)
@@ -116,7 +129,8 @@ func TestSync_Liars(t *testing.T) {
 			}
 			e.taken()
 			e.id++
-			ret, ok := e.ask.ask(&lmcache.FullSyncStartMsg{InstanceID: "liar", WorkerID: 1, Location: registry.CPULocation, SyncID: e.syncID(),
+			ret, ok := e.ask.ask(&lmcache.FullSyncStartMsg{InstanceID: "liar", WorkerID: 1,
+				Location: registry.CPULocation, SyncID: e.syncID(),
 				TotalKeys: tt.total, BatchCount: tt.count}).(*lmcache.FullSyncStartRetMsg)
 			if !ok || ret.Accepted == tt.refused {
 				t.Fatalf("start: %+v, want refused: %v", ret, tt.refused)
@@ -135,7 +149,8 @@ func TestSync_Liars(t *testing.T) {
 			}
 			st := e.status()
 			if st.IsComplete != tt.done || len(st.MissingBatches) > registry.MaxMissingListed {
-				t.Errorf("complete: %v with %d missing batches listed, want %v", st.IsComplete, len(st.MissingBatches), tt.done)
+				t.Errorf("complete: %v with %d missing batches listed, want %v", st.IsComplete,
+					len(st.MissingBatches), tt.done)
 			}
 			e.admit(10)
 			other.evict(1)

@@ -40,7 +40,8 @@ func TestReplicas_OneWorkerThroughAllOfThem(t *testing.T) {
 	r[0].register("i")
 	push, beat := r[1].push(), r[2].heartbeat()
 	for i := range int64(20) {
-		push.parts(opsMsg("i", "LocalCPUBackend", 5*i, lmcache.Key(5*i), lmcache.Key(5*i+1), lmcache.Key(5*i+2), lmcache.Key(5*i+3), lmcache.Key(5*i+4)))
+		push.parts(opsMsg("i", "LocalCPUBackend", 5*i, lmcache.Key(5*i), lmcache.Key(5*i+1), lmcache.Key(5*i+2),
+			lmcache.Key(5*i+3), lmcache.Key(5*i+4)))
 		if ret, ok := beat.ask(heartbeatMsg("i")).(*lmcache.HeartbeatRetMsg); !ok || len(ret.Commands) != 0 {
 			t.Fatalf("heartbeat: %+v", ret)
 		}
@@ -48,7 +49,8 @@ func TestReplicas_OneWorkerThroughAllOfThem(t *testing.T) {
 	for _, n := range c.nodes {
 		eventually(t, "its keys are on every replica", func() bool { return n.worker("i").Keys == 100 })
 		w := n.worker("i")
-		if totals := n.Registry().Totals(); totals.Workers != 1 || w.Locations[0].Gaps != 0 || w.Locations[0].Lossy || w.SyncState != "none" {
+		totals := n.Registry().Totals()
+		if totals.Workers != 1 || w.Locations[0].Gaps != 0 || w.Locations[0].Lossy || w.SyncState != "none" {
 			t.Errorf("replica %d: %d workers, %+v", n.id, totals.Workers, w)
 		}
 	}
@@ -73,7 +75,9 @@ func TestReplicas_AWorkerMovesOn(t *testing.T) {
 	evict := opsMsg("i", cpu, 5, 7)
 	evict.Operations[0].Kind = lmcache.Evict
 	r[0].push().parts(evict, opsMsg("i", cpu, 6, 104))
-	eventually(t, "what it says at the next replica is there", func() bool { return len(c.nodes[2].Registry().Holders(104)) == 1 })
+	eventually(t, "what it says at the next replica is there", func() bool {
+		return len(c.nodes[2].Registry().Holders(104)) == 1
+	})
 	resume()
 	eventually(t, "the late batch is in the log", func() bool { return r[1].s.Stats().QueueBytes == 0 })
 	w := c.nodes[2].worker("i")
@@ -86,16 +90,22 @@ func TestReplicas_AWorkerMovesOn(t *testing.T) {
 		t.Fatalf("the heartbeat is answered with %+v, want a full sync", ret.Commands)
 	}
 	d, p := r[2].dealer(), r[0].push()
-	if ret := d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", TotalKeys: 5, BatchCount: 1}).(*lmcache.FullSyncStartRetMsg); !ret.Accepted {
+	if ret := d.ask(&lmcache.FullSyncStartMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", TotalKeys: 5,
+		BatchCount: 1}).(*lmcache.FullSyncStartRetMsg); !ret.Accepted {
 		t.Fatalf("start: %+v", ret)
 	}
-	p.parts(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", Keys: []lmcache.Key{100, 101, 102, 103, 104}},
+	p.parts(&lmcache.FullSyncBatchMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s",
+		Keys: []lmcache.Key{100, 101, 102, 103, 104}},
 		&lmcache.FullSyncEndMsg{InstanceID: "i", WorkerID: 1, Location: cpu, SyncID: "s", ActualTotalKeys: 5},
 		opsMsg("i", cpu, 7, 105))
 	eventually(t, "complete", func() bool {
-		return d.ask(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1, SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg).IsComplete
+		return d.ask(&lmcache.FullSyncStatusMsg{InstanceID: "i", WorkerID: 1,
+			SyncID: "s"}).(*lmcache.FullSyncStatusRetMsg).IsComplete
 	})
-	eventually(t, "it is whole", func() bool { w := c.nodes[1].worker("i"); return w.Keys == 6 && !w.Locations[0].Lossy })
+	eventually(t, "it is whole", func() bool {
+		w := c.nodes[1].worker("i")
+		return w.Keys == 6 && !w.Locations[0].Lossy
+	})
 }
 
 // TestReplicas_SyncStatusElsewhere lets the batches of a full sync wait in one replica
@@ -126,7 +136,9 @@ func TestReplicas_SyncStatusElsewhere(t *testing.T) {
 		t.Errorf("%d batches are missing while all wait elsewhere, want 4", n)
 	}
 	resume()
-	eventually(t, "the sync is complete", func() bool { return w.Stats().SyncsGood == 1 && state().SyncState == "completed" })
+	eventually(t, "the sync is complete", func() bool {
+		return w.Stats().SyncsGood == 1 && state().SyncState == "completed"
+	})
 	if info := state(); info.Keys != 302 || info.Locations[0].Lossy || w.Stats().Syncs != 1 {
 		t.Errorf("%+v after %d syncs, want 302 keys, whole, after one", info, w.Stats().Syncs)
 	}

@@ -59,7 +59,8 @@ func TestRuns_Cut(t *testing.T) {
 		{"a gap", ops(0, 1, 5, 6), []string{"0+2", "5+2c"}},
 		{"a step back", ops(7, 3, 4), []string{"7+1", "3+2c"}},
 		{"unnumbered", ops(0, 0, 0), []string{"0+1", "0+1c", "0+1c"}},
-		{"the last number has no follower", ops(math.MaxInt64, math.MinInt64), []string{"9223372036854775807+1", "-9223372036854775808+1c"}},
+		{"the last number has no follower", ops(math.MaxInt64, math.MinInt64),
+			[]string{"9223372036854775807+1", "-9223372036854775808+1c"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			var got []string
@@ -123,13 +124,16 @@ func TestRuns_LoseNothing(t *testing.T) {
 
 func TestOptions_Validate(t *testing.T) {
 	log := memlog.New()
-	good := Options{Log: log, State: log, Session: session(), PullPorts: []int{8300, 9001}, ReplyPort: 8400, HeartbeatPort: 8082}
+	good := Options{Log: log, State: log, Session: session(), PullPorts: []int{8300, 9001}, ReplyPort: 8400,
+		HeartbeatPort: 8082}
 	if err := good.Validate(); err != nil {
 		t.Fatalf("the usual ports: %v", err)
 	}
-	bad := Options{PullPorts: []int{8300, 8300}, ReplyPort: 70000, MaxBatch: 1 << 20, MaxQueue: 1, MaxPending: -1, LogPatience: -1}
+	bad := Options{PullPorts: []int{8300, 8300}, ReplyPort: 70000, MaxBatch: 1 << 20, MaxQueue: 1, MaxPending: -1,
+		LogPatience: -1}
 	err := bad.Validate()
-	for _, want := range []string{"log is nil", "state is nil", "session is all zeros", "pull port 8300 is also the pull port",
+	for _, want := range []string{"log is nil", "state is nil", "session is all zeros",
+		"pull port 8300 is also the pull port",
 		"reply port 70000", "max batch 1048576", "max queue 1 ", "max pending -1", "log patience -1ns"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error %v does not say %q", err, want)

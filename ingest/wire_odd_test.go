@@ -105,8 +105,10 @@ func TestWireOdd_Routers(t *testing.T) {
 					}
 					answers = 2
 				}
-				if want.Reply != nil && (answers != 2 || answered.Type() != want.Reply.Type) && !slices.Contains(understood, row.Name) {
-					t.Errorf("%s: answered with %s, LMCache answers with %s", row.Name, answered.Type(), want.Reply.Type)
+				if want.Reply != nil && (answers != 2 || answered.Type() != want.Reply.Type) &&
+					!slices.Contains(understood, row.Name) {
+					t.Errorf("%s: answered with %s, LMCache answers with %s", row.Name, answered.Type(),
+						want.Reply.Type)
 				}
 				if answered.Type() == "ErrorMsg" && answered.(*lmcache.ErrorMsg).Error == "" {
 					t.Errorf("%s: an ErrorMsg without a word", row.Name)
@@ -139,7 +141,9 @@ func TestWireOdd_Pull(t *testing.T) {
 		p.raw(frames...)
 		probe := opsMsg("inst-b", "probe", 0, 77)
 		probe.WorkerID = 0
-		eventually(t, row.Name+" is taken", func() bool { return r.s.Stats().Pull.Messages == messages+uint64(len(frames)) })
+		eventually(t, row.Name+" is taken", func() bool {
+			return r.s.Stats().Pull.Messages == messages+uint64(len(frames))
+		})
 		r.settled()
 		keys := r.log.Registry().Totals().Keys
 		switch {
@@ -151,7 +155,9 @@ func TestWireOdd_Pull(t *testing.T) {
 			t.Errorf("%s: %d keys, LMCache has %d", row.Name, keys, *want.KeysNow)
 		}
 		p.parts(probe)
-		eventually(t, "the socket goes on after "+row.Name, func() bool { return len(r.log.Registry().Holders(77)) == 1 })
+		eventually(t, "the socket goes on after "+row.Name, func() bool {
+			return len(r.log.Registry().Holders(77)) == 1
+		})
 	}
 }
 
@@ -172,6 +178,7 @@ var (
 	}
 	// pythonOnly are frames that only Python's JSON parser accepts, and nobody sends.
 	pythonOnly = []string{
-		"json_key_2_64", "json_key_below_int64", "json_nan_extra", "json_lone_surrogate", "json_utf16", "json_nested_900",
+		"json_key_2_64", "json_key_below_int64", "json_nan_extra", "json_lone_surrogate", "json_utf16",
+		"json_nested_900",
 	}
 )

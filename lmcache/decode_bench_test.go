@@ -24,9 +24,11 @@ func BenchmarkDecode(b *testing.B) {
 		m    Message
 	}{
 		{"batch of 1", batchOf(1)},
-		{"sync batch of 2000", &FullSyncBatchMsg{InstanceID: "vllm-0", Location: "LocalCPUBackend", SyncID: "vllm-0_0_1a2b3c4d", Keys: keys}},
+		{"sync batch of 2000", &FullSyncBatchMsg{InstanceID: "vllm-0", Location: "LocalCPUBackend",
+			SyncID: "vllm-0_0_1a2b3c4d", Keys: keys}},
 		{"p2p lookup of 100", &BatchedP2PLookupMsg{InstanceID: "vllm-0", Hashes: keys[:100]}},
-		{"heartbeat", &HeartbeatMsg{InstanceID: "vllm-0", IP: "10.0.0.1", Port: 8001, PeerInitURL: ptr("10.0.0.1:8201")}},
+		{"heartbeat",
+			&HeartbeatMsg{InstanceID: "vllm-0", IP: "10.0.0.1", Port: 8001, PeerInitURL: ptr("10.0.0.1:8201")}},
 		{"clear answer", &ClearWorkerRetMsg{NumTokens: 768}},
 	} {
 		b.Run(bm.name, func(b *testing.B) {
@@ -53,7 +55,8 @@ func BenchmarkDecode(b *testing.B) {
 }
 
 func jsonBatch(n int) []byte {
-	frame := []byte(`{"type":"BatchedKVOperationMsg","instance_id":"vllm-0","worker_id":1,"location":"LocalCPUBackend","operations":[`)
+	frame := []byte(`{"type":"BatchedKVOperationMsg","instance_id":"vllm-0","worker_id":1,` +
+		`"location":"LocalCPUBackend","operations":[`)
 	for i := range n {
 		if i > 0 {
 			frame = append(frame, ',')
@@ -70,11 +73,16 @@ func BenchmarkAppend(b *testing.B) {
 	}{
 		{"register answer", &RegisterRetMsg{ExtraConfig: []StringPair{{"heartbeat_url", "10.0.0.9:8082"}}}},
 		{"heartbeat answer", &HeartbeatRetMsg{}},
-		{"heartbeat answer, full sync", &HeartbeatRetMsg{Commands: []HeartbeatCommand{{CommandType: "full_sync", Reason: ptr("controller_restart")}}}},
-		{"p2p answer", &BatchedP2PLookupRetMsg{LayoutInfo: []P2PLayout{{"vllm-1", "LocalCPUBackend", 2, "10.0.0.2:8200"}}}},
+		{"heartbeat answer, full sync",
+			&HeartbeatRetMsg{
+				Commands: []HeartbeatCommand{{CommandType: "full_sync", Reason: ptr("controller_restart")}},
+			}},
+		{"p2p answer",
+			&BatchedP2PLookupRetMsg{LayoutInfo: []P2PLayout{{"vllm-1", "LocalCPUBackend", 2, "10.0.0.2:8200"}}}},
 		{"sync status answer", &FullSyncStatusRetMsg{SyncID: "vllm-0_0_1a2b3c4d", GlobalProgress: 0.5}},
 		{"error", &ErrorMsg{Error: "unknown message"}},
-		{"clear command", &ClearWorkerMsg{WorkerEventID: "Worker0Clear6b0e2c9e-6a0f-4f0e-9d53-0d7a1f4a2b11", Location: "LocalCPUBackend"}},
+		{"clear command", &ClearWorkerMsg{WorkerEventID: "Worker0Clear6b0e2c9e-6a0f-4f0e-9d53-0d7a1f4a2b11",
+			Location: "LocalCPUBackend"}},
 		{"batch of 100", batchOf(100)},
 	} {
 		b.Run(bm.name, func(b *testing.B) {

@@ -20,7 +20,8 @@ func TestParseKey(t *testing.T) {
 		{name: "least", text: "-8000000000000000", want: 1 << 63, signs: SignNegative},
 		{name: "below least", text: "-8000000000000001", bad: true},
 		{name: "decimal", text: "6847123751949154252", want: 6847123751949154252},
-		{name: "decimal negative", text: "-782556766413655621", want: Key(1<<64 - 782556766413655621), signs: SignNegative},
+		{name: "decimal negative", text: "-782556766413655621", want: Key(1<<64 - 782556766413655621),
+			signs: SignNegative},
 		{name: "decimal above 64 bits", text: "18446744073709551616", bad: true},
 		{name: "17 hex digits", text: "5f05d8e4a1b2c3d4a", bad: true},
 		{name: "whole digest", text: digest, want: 0x5f05d8e4a1b2c3d4, signs: SignBin},
@@ -28,7 +29,8 @@ func TestParseKey(t *testing.T) {
 		{name: "digest of 15 bytes", text: digest[:30], bad: true},
 		{name: "up to 0.3.9", text: "vllm@model@1@0@5f05d8e4a1b2c3d4", want: 0x5f05d8e4a1b2c3d4},
 		{name: "with format and layer", text: "vllm@model@1@0@123@5", want: 0x123},
-		{name: "without format, with dtype", text: "org/model@8@3@-5f@bfloat16", want: Key(1<<64 - 0x5f), signs: SignNegative},
+		{name: "without format, with dtype", text: "org/model@8@3@-5f@bfloat16", want: Key(1<<64 - 0x5f),
+			signs: SignNegative},
 		{name: "dtype and layer", text: "model@8@3@5f@fp8_e4m3fn@31", want: 0x5f},
 		{name: "dtype and tags", text: "model@8@3@5f@half@a%b@c%d", want: 0x5f},
 		{name: "tags alone", text: "vllm@model@1@0@5f@a%b", want: 0x5f},
@@ -54,7 +56,8 @@ func TestParseKey(t *testing.T) {
 				t.Fatalf("parseKey(%q) = %d, ok %t", tt.text, got, ok)
 			}
 			if got != tt.want || signs != tt.signs {
-				t.Errorf("parseKey(%q) = %#x with signs %b, want %#x with signs %b", tt.text, got, signs, tt.want, tt.signs)
+				t.Errorf("parseKey(%q) = %#x with signs %b, want %#x with signs %b", tt.text, got, signs,
+					tt.want, tt.signs)
 			}
 		})
 	}

@@ -38,15 +38,18 @@ var refusedOdd = map[string]struct {
 // reasons.
 var takenOdd = map[string]struct{ value, why string }{
 	"bin_for_int": {
-		`{"type":"BatchedKVOperationMsg","instance_id":"inst-a","worker_id":0,"location":"LocalCPUBackend","operations":[{"op_type":"admit","key":283686952306183,"seq_num":0}]}`,
+		`{"type":"BatchedKVOperationMsg","instance_id":"inst-a","worker_id":0,"location":"LocalCPUBackend",` +
+			`"operations":[{"op_type":"admit","key":283686952306183,"seq_num":0}]}`,
 		"digests as bin, as workers 0.3.9.post2 to 0.4.5 send them",
 	},
 	"str_for_key": {
-		`{"type":"BatchedKVOperationMsg","instance_id":"inst-a","worker_id":0,"location":"LocalCPUBackend","operations":[{"op_type":"admit","key":6847123751949154252,"seq_num":0}]}`,
+		`{"type":"BatchedKVOperationMsg","instance_id":"inst-a","worker_id":0,"location":"LocalCPUBackend",` +
+			`"operations":[{"op_type":"admit","key":6847123751949154252,"seq_num":0}]}`,
 		"keys as text, decimal",
 	},
 	"json_kv_admit_string_key": {
-		`{"type":"KVAdmitMsg","instance_id":"mooncake-inst","worker_id":0,"key":6847117284963697620,"location":"mooncake_cpu_ram","seq_num":0}`,
+		`{"type":"KVAdmitMsg","instance_id":"mooncake-inst","worker_id":0,"key":6847117284963697620,` +
+			`"location":"mooncake_cpu_ram","seq_num":0}`,
 		"keys as text, as external stores send them",
 	},
 	"field_missing_nullable": {
@@ -54,11 +57,13 @@ var takenOdd = map[string]struct{ value, why string }{
 		"no address for P2P under either name means none",
 	},
 	"old_register_distributed_url": {
-		`{"type":"RegisterMsg","instance_id":"inst-a","worker_id":0,"ip":"10.0.0.1","port":8001,"peer_init_url":"10.0.0.1:8201"}`,
+		`{"type":"RegisterMsg","instance_id":"inst-a","worker_id":0,"ip":"10.0.0.1","port":8001,` +
+			`"peer_init_url":"10.0.0.1:8201"}`,
 		"workers up to 0.3.9.post2",
 	},
 	"old_heartbeat_distributed_url": {
-		`{"type":"HeartbeatMsg","instance_id":"inst-a","worker_id":0,"ip":"10.0.0.1","port":8001,"peer_init_url":"10.0.0.1:8201"}`,
+		`{"type":"HeartbeatMsg","instance_id":"inst-a","worker_id":0,"ip":"10.0.0.1","port":8001,` +
+			`"peer_init_url":"10.0.0.1:8201"}`,
 		"workers up to 0.3.9.post2",
 	},
 	"json_old_register": {

@@ -71,12 +71,14 @@ func TestDecode_Defaults(t *testing.T) {
 		{`{"type":"MoveWorkerMsg","worker_event_id":"e","old_position":"L","new_position":["u","L"]}`,
 			&MoveWorkerMsg{WorkerEventID: "e", OldPosition: "L", NewPosition: [2]string{"u", "L"}, Copy: ptr(true)}},
 		{`{"type":"MoveMsg","event_id":"e","old_position":["i","L"],"new_position":["j","L"]}`,
-			&MoveMsg{EventID: "e", OldPosition: [2]string{"i", "L"}, NewPosition: [2]string{"j", "L"}, Copy: ptr(false)}},
+			&MoveMsg{EventID: "e", OldPosition: [2]string{"i", "L"}, NewPosition: [2]string{"j", "L"},
+				Copy: ptr(false)}},
 		{`{"type":"CompressMsg","event_id":"e","instance_id":"i","method":"m","location":"L"}`,
 			&CompressMsg{EventID: "e", InstanceID: "i", Method: "m", Location: "L"}},
 		{`{"type":"HeartbeatRetMsg"}`, &HeartbeatRetMsg{}},
 		{`{"type":"HeartbeatRetMsg","commands":[{"command_type":"full_sync","args":{"a":[1]}}]}`,
-			&HeartbeatRetMsg{Commands: []HeartbeatCommand{{CommandType: "full_sync", Args: []byte("\xdf\x00\x00\x00\x01\xa1a\xdd\x00\x00\x00\x01\x01")}}}},
+			&HeartbeatRetMsg{Commands: []HeartbeatCommand{{CommandType: "full_sync",
+				Args: []byte("\xdf\x00\x00\x00\x01\xa1a\xdd\x00\x00\x00\x01\x01")}}}},
 		{`{"type":"FullSyncStatusRetMsg","sync_id":"s","is_complete":true,"global_progress":1,"can_exit_freeze":true}`,
 			&FullSyncStatusRetMsg{SyncID: "s", IsComplete: true, GlobalProgress: 1, CanExitFreeze: true}},
 	}
@@ -91,7 +93,8 @@ func TestDecode_Defaults(t *testing.T) {
 }
 
 func TestDecode_MapsKeepOrderAndLastValue(t *testing.T) {
-	m, err := Decode([]byte(`{"type":"LookupRetMsg","event_id":"e","layout_info":{"b":["L",1],"a":["L",2],"b":["M",3]}}`))
+	m, err := Decode(
+		[]byte(`{"type":"LookupRetMsg","event_id":"e","layout_info":{"b":["L",1],"a":["L",2],"b":["M",3]}}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -110,9 +113,11 @@ func TestDecode_ErrorText(t *testing.T) {
 		{`{"type":"BatchedKVOperationMsg","operations":[{"op_type":"admit","key":1,"seq_num":0},{"op_type":"touch"}]}`,
 			`BatchedKVOperationMsg: operations[1].op_type: want admit or evict, got "touch"`},
 		{`{"type":"BatchedKVOperationMsg","operations":[{"op_type":"admit","key":"` + strings.Repeat("k", 60) + `"}]}`,
-			`BatchedKVOperationMsg: operations[0].key: no chunk hash in key "` + strings.Repeat("k", 48) + `"... (60 bytes)`},
+			`BatchedKVOperationMsg: operations[0].key: no chunk hash in key "` + strings.Repeat("k", 48) +
+				`"... (60 bytes)`},
 		{`{"type":"FullSyncBatchMsg","keys":[1,true]}`, `FullSyncBatchMsg: keys[1]: want int, bin or str, got bool`},
-		{`{"type":"RegisterMsg","port":18446744073709551615}`, `RegisterMsg: port: 18446744073709551615 is above 2^63-1`},
+		{`{"type":"RegisterMsg","port":18446744073709551615}`,
+			`RegisterMsg: port: 18446744073709551615 is above 2^63-1`},
 		{`{"type":"ErrorMsg","error":5x}`, `json is invalid at byte 27: "5x}"`},
 	}
 	for _, tt := range tests {
@@ -141,7 +146,8 @@ func TestDecode_Depth(t *testing.T) {
 			t.Errorf("msgpack %d deep: error %v, want reason %q", tt.depth, err, tt.want)
 		}
 		// In JSON the message itself is the first level.
-		text := `{"type":"ErrorMsg","error":"a","x":` + strings.Repeat("[", tt.depth-1) + strings.Repeat("]", tt.depth-1) + "}"
+		text := `{"type":"ErrorMsg","error":"a","x":` + strings.Repeat("[", tt.depth-1) +
+			strings.Repeat("]", tt.depth-1) + "}"
 		if tt.depth == 1 {
 			text = `{"type":"ErrorMsg","error":"a"}`
 		}
@@ -192,7 +198,8 @@ func TestDecode_JSON(t *testing.T) {
 			}
 		})
 	}
-	m, err := Decode([]byte(`{"type":"ErrorMsg","error":"\"\\\/\b\f\n\r\té\ud83d\ude00\uFFFD\\ufffd` + "\u00e9\ufffd" + `"}`))
+	m, err := Decode([]byte(`{"type":"ErrorMsg","error":"\"\\\/\b\f\n\r\té\ud83d\ude00\uFFFD\\ufffd` +
+		"\u00e9\ufffd" + `"}`))
 	if err != nil || m.(*ErrorMsg).Error != "\"\\/\b\f\n\r\té😀\ufffd\\ufffdé\ufffd" {
 		t.Errorf("escapes: %+v, %v", m, err)
 	}
@@ -202,18 +209,21 @@ func TestDecode_JSON(t *testing.T) {
 func TestDecode_Allocation(t *testing.T) {
 	batch := "\x85\xa4type\xb5BatchedKVOperationMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperations"
 	frames := map[string]string{
-		"operations":        batch + "\xdd\xff\xff\xff\xff\x80",
-		"operations, long":  batch + "\xdd\x00\x01\x00\x00" + strings.Repeat("\x80", 1<<16),
-		"keys":              "\x82\xa4type\xb0FullSyncBatchMsg\xa4keys\xdd\xff\xff\xff\xff\x01",
-		"tokens":            "\x82\xa4type\xa9LookupMsg\xa6tokens\xdd\xff\xff\xff\xff\x01",
-		"extra_config":      "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\xff\xff\xff\xff\xa0",
-		"extra_config, bad": "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\x00\x01\x00\x00" + strings.Repeat("\xa0", 1<<17-1) + "\x01",
-		"layout_info, long": "\x82\xa4type\xb6BatchedP2PLookupRetMsg\xablayout_info\xdd\x00\x01\x00\x00" + strings.Repeat("\x94\xa0\xa0\x00\xa0", 1<<16),
-		"worker_infos":      "\x82\xa4type\xb5QueryWorkerInfoRetMsg\xacworker_infos\xdd\x00\x01\x00\x00" + strings.Repeat("\x01", 1<<16),
-		"message":           "\xdf\xff\xff\xff\xff\xa4type\xa8ErrorMsg",
-		"string":            "\x82\xa4type\xa8ErrorMsg\xa5error\xdb\xff\xff\xff\xff",
-		"json":              `{"type":"LookupMsg","event_id":"","tokens":[` + strings.Repeat("1,", 1<<16) + `1]}`,
-		"json, nested":      `{"type":"ErrorMsg","error":"","x":[` + strings.Repeat("[],", 1<<16) + `[]]}`,
+		"operations":       batch + "\xdd\xff\xff\xff\xff\x80",
+		"operations, long": batch + "\xdd\x00\x01\x00\x00" + strings.Repeat("\x80", 1<<16),
+		"keys":             "\x82\xa4type\xb0FullSyncBatchMsg\xa4keys\xdd\xff\xff\xff\xff\x01",
+		"tokens":           "\x82\xa4type\xa9LookupMsg\xa6tokens\xdd\xff\xff\xff\xff\x01",
+		"extra_config":     "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\xff\xff\xff\xff\xa0",
+		"extra_config, bad": "\x82\xa4type\xaeRegisterRetMsg\xacextra_config\xdf\x00\x01\x00\x00" +
+			strings.Repeat("\xa0", 1<<17-1) + "\x01",
+		"layout_info, long": "\x82\xa4type\xb6BatchedP2PLookupRetMsg\xablayout_info\xdd\x00\x01\x00\x00" +
+			strings.Repeat("\x94\xa0\xa0\x00\xa0", 1<<16),
+		"worker_infos": "\x82\xa4type\xb5QueryWorkerInfoRetMsg\xacworker_infos\xdd\x00\x01\x00\x00" +
+			strings.Repeat("\x01", 1<<16),
+		"message":      "\xdf\xff\xff\xff\xff\xa4type\xa8ErrorMsg",
+		"string":       "\x82\xa4type\xa8ErrorMsg\xa5error\xdb\xff\xff\xff\xff",
+		"json":         `{"type":"LookupMsg","event_id":"","tokens":[` + strings.Repeat("1,", 1<<16) + `1]}`,
+		"json, nested": `{"type":"ErrorMsg","error":"","x":[` + strings.Repeat("[],", 1<<16) + `[]]}`,
 	}
 	for name, frame := range frames {
 		got := allocated(func() { _, _ = Decode([]byte(frame)) })
@@ -265,8 +275,10 @@ func batchOf(n int) *BatchedKVOperationMsg {
 // TestDecode_OperationForms checks that the fast path and the general one agree on every
 // form.
 func TestDecode_OperationForms(t *testing.T) {
-	ints := []string{"\x07", "\xff", "\xcc\x07", "\xcd\x00\x07", "\xce\x00\x00\x00\x07", "\xcf\x00\x00\x00\x00\x00\x00\x00\x07",
-		"\xd0\xf7", "\xd1\xff\xf7", "\xd2\xff\xff\xff\xf7", "\xd3\xff\xff\xff\xff\xff\xff\xff\xf7", "\xd3\x00\x00\x00\x00\x00\x00\x00\x07"}
+	ints := []string{"\x07", "\xff", "\xcc\x07", "\xcd\x00\x07", "\xce\x00\x00\x00\x07",
+		"\xcf\x00\x00\x00\x00\x00\x00\x00\x07",
+		"\xd0\xf7", "\xd1\xff\xf7", "\xd2\xff\xff\xff\xf7", "\xd3\xff\xff\xff\xff\xff\xff\xff\xf7",
+		"\xd3\x00\x00\x00\x00\x00\x00\x00\x07"}
 	pad := strings.Repeat("\x00", opWindow)
 	for _, kind := range []string{"admit", "evict"} {
 		for _, k := range ints {
@@ -293,7 +305,8 @@ func TestDecode_OperationForms(t *testing.T) {
 // TestDecode_SeqBeyondInt64 checks on both paths that the keys are accepted.
 func TestDecode_SeqBeyondInt64(t *testing.T) {
 	const op = "\x83\xa7op_type\xa5admit\xa3key\x07\xa7seq_num\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
-	frame := "\x85\xa4type\xb5BatchedKVOperationMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperations\x93" + op + op + op
+	frame := "\x85\xa4type\xb5BatchedKVOperationMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa8location\xa1L\xaaoperatio" +
+		"ns\x93" + op + op + op
 	m, err := Decode([]byte(frame))
 	if err != nil {
 		t.Fatal(err)
@@ -303,7 +316,8 @@ func TestDecode_SeqBeyondInt64(t *testing.T) {
 			t.Errorf("operation %d: %+v, want %+v", i, got, want)
 		}
 	}
-	frame = "\x86\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa3key\x07\xa8location\xa1L\xa7seq_num\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
+	frame = "\x86\xa4type\xaaKVAdmitMsg\xabinstance_id\xa1i\xa9worker_id\x00\xa3key\x07\xa8location\xa1L\xa7seq_num" +
+		"\xcf\xff\xff\xff\xff\xff\xff\xff\xff"
 	if m, err = Decode([]byte(frame)); err != nil || m.(*KVAdmitMsg).SeqNum != math.MaxInt64 {
 		t.Errorf("single admit: %+v, %v", m, err)
 	}
@@ -318,10 +332,15 @@ func TestAppend_Generations(t *testing.T) {
 		o    Options
 		want string
 	}{
-		{"register", register, Options{}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f6964a169a9776f726b65725f696401a26970a831302e302e302e31a4706f7274cd1f41ad706565725f696e69745f75726ca3683a31"},
-		{"register 0.3.9", register, Options{Gen: Gen0309}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f6964a169a9776f726b65725f696401a26970a831302e302e302e31a4706f7274cd1f41af64697374726962757465645f75726ca3683a31"},
-		{"admit 0.3.9", admit, Options{Gen: Gen0309, SignedKeys: true}, "85a474797065aa4b5641646d69744d7367ab696e7374616e63655f6964a169a9776f726b65725f696401a36b6579fba86c6f636174696f6eaf4c6f63616c4350554261636b656e64"},
-		{"health answer 0.3.3", &HealthWorkerRetMsg{ErrorCode: -1}, Options{Gen: Gen0303}, "82a474797065b24865616c7468576f726b65725265744d7367a5616c697665c2"},
+		{"register", register, Options{}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f6964a169a9776f726b" +
+			"65725f696401a26970a831302e302e302e31a4706f7274cd1f41ad706565725f696e69745f75726ca3683a31"},
+		{"register 0.3.9", register, Options{Gen: Gen0309}, "86a474797065ab52656769737465724d7367ab696e7374616e63655f" +
+			"6964a169a9776f726b65725f696401a26970a831302e302e302e31a4706f7274cd1f41af64697374726962757465645f75726ca3" +
+			"683a31"},
+		{"admit 0.3.9", admit, Options{Gen: Gen0309, SignedKeys: true}, "85a474797065aa4b5641646d69744d7367ab696e7374" +
+			"616e63655f6964a169a9776f726b65725f696401a36b6579fba86c6f636174696f6eaf4c6f63616c4350554261636b656e64"},
+		{"health answer 0.3.3", &HealthWorkerRetMsg{ErrorCode: -1}, Options{Gen: Gen0303},
+			"82a474797065b24865616c7468576f726b65725265744d7367a5616c697665c2"},
 	}
 	for _, tt := range tests {
 		if got := AppendWith([]byte{}, tt.m, tt.o); !bytes.Equal(got, unhex(t, tt.want)) {
@@ -337,7 +356,8 @@ func TestPlaneOf(t *testing.T) {
 	}{
 		{&RegisterMsg{}, PlaneWorker}, {&FullSyncStatusMsg{}, PlaneWorker}, {&RegisterRetMsg{}, PlaneAnswer},
 		{&ClearWorkerMsg{}, PlaneCommand}, {&ClearWorkerRetMsg{}, PlaneCommandAnswer}, {&ClearMsg{}, PlaneOrchestrator},
-		{&LookupMsg{}, PlaneOrchestrator}, {&LookupRetMsg{}, PlaneOrchestrator}, {&ErrorMsg{}, PlaneError}, {nil, PlaneUnknown},
+		{&LookupMsg{}, PlaneOrchestrator}, {&LookupRetMsg{}, PlaneOrchestrator}, {&ErrorMsg{}, PlaneError},
+		{nil, PlaneUnknown},
 	}
 	for _, tt := range tests {
 		if got := PlaneOf(tt.m); got != tt.want {

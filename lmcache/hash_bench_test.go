@@ -9,7 +9,8 @@ import (
 // lookup that hits to the end.
 func BenchmarkChunkHash(b *testing.B) {
 	for _, name := range []string{
-		"builtin@0", "sha256_cbor@seed=0", "sha256@seed=0", "xxhash_cbor@seed=0", "xxhash@seed=0", "sha256_cbor-bytes@seed=0",
+		"builtin@0", "sha256_cbor@seed=0", "sha256@seed=0", "xxhash_cbor@seed=0", "xxhash@seed=0",
+		"sha256_cbor-bytes@seed=0",
 	} {
 		for _, n := range []int{2048, 32768} {
 			b.Run(fmt.Sprintf("%s/%d", name, n), func(b *testing.B) {

@@ -169,7 +169,8 @@ func TestChain_EqualsPython(t *testing.T) {
 		}
 		for range count {
 			none := randomToken(rng)
-			p := prompt{Profile{family: f, none: hashPrefix{n: uint64(none), negative: none < 0}}, 1 + rng.IntN(12), nil}
+			p := prompt{Profile{family: f, none: hashPrefix{n: uint64(none), negative: none < 0}},
+				1 + rng.IntN(12), nil}
 			if f.hash == hashBuiltin {
 				p.profile.none = hashPrefix{n: pyIntHash(none)}
 			}
@@ -240,7 +241,9 @@ print(hash(seed), hashlib.sha256(pickle.dumps(seed, protocol=5)).hexdigest())`
 	if py.minor <= 10 {
 		suffix = py310Suffix
 	}
-	for _, seed := range []string{"", "0", "1", "00", "42", "123", "1234567", "00000000000017", "2147483648", "4294967295"} {
+	for _, seed := range []string{
+		"", "0", "1", "00", "42", "123", "1234567", "00000000000017", "2147483648", "4294967295",
+	} {
 		var hash int64
 		var digest string
 		out := string(py.run(t, script, seed, nil))

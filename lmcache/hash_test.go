@@ -114,7 +114,8 @@ func TestHasher_NextFollowsDefinition(t *testing.T) {
 						t.Fatalf("after the last chunk: got %v, %d, %v, want 0, %d, false", key, end, ok, want)
 					}
 				case !ok || key != keys[i] || end != ends[i]:
-					t.Fatalf("chunk %d of %d: got %v, %d, %v, want %v, %d, true", i, len(keys), key, end, ok, keys[i], ends[i])
+					t.Fatalf("chunk %d of %d: got %v, %d, %v, want %v, %d, true", i, len(keys), key, end, ok,
+						keys[i], ends[i])
 				}
 			}
 			got := p.Chain(tokens, size, tail)

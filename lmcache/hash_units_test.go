@@ -138,13 +138,16 @@ func TestAppendChunk_Bytes(t *testing.T) {
 		{"cbor bytes prefix", formCBOR, wholePrefix, []int64{1, 2}, extraNone, "83 44 00010203 82 01 02 f6"},
 		{"cbor without tokens", formCBOR, hashPrefix{}, []int64{}, extraEmpty, "83 00 80 80"},
 		{"cbor limits of the forms", formCBOR, hashPrefix{},
-			[]int64{23, 24, 255, 256, 65535, 65536, math.MaxUint32, math.MaxUint32 + 1, -24, -25, -256, -257, math.MinInt64}, extraEmpty,
-			"83 00 8d 17 1818 18ff 190100 19ffff 1a00010000 1affffffff 1b0000000100000000 37 3818 38ff 390100 3b7fffffffffffffff 80"},
+			[]int64{23, 24, 255, 256, 65535, 65536, math.MaxUint32, math.MaxUint32 + 1, -24, -25, -256, -257,
+				math.MinInt64}, extraEmpty,
+			"83 00 8d 17 1818 18ff 190100 19ffff 1a00010000 1affffffff 1b0000000100000000 37 3818 38ff 390100 " +
+				"3b7fffffffffffffff 80"},
 		{"pickle widths", formPickle, hashPrefix{}, []int64{300, 70000, 1}, extraEmpty,
 			"8005 95 1200000000000000 4b00 4d2c01 4a70110100 4b01 8794 29 8794 2e"},
 		{"pickle negative prefix", formPickle, hashPrefix{n: ^uint64(0), negative: true}, []int64{1}, extraNone,
 			"8005 95 0d00000000000000 4affffffff 4b01 8594 4e 8794 2e"},
-		{"pickle prefix from 2^63 up", formPickle, hashPrefix{n: 9223372036854775813}, []int64{7, 8, 9, 2147483648}, extraEmpty,
+		{"pickle prefix from 2^63 up", formPickle, hashPrefix{n: 9223372036854775813},
+			[]int64{7, 8, 9, 2147483648}, extraEmpty,
 			"8005 95 1f00000000000000 8a09050000000000008000 28 4b07 4b08 4b09 8a050000008000 7494 29 8794 2e"},
 	}
 	for _, tt := range tests {
@@ -198,7 +201,8 @@ func TestAppendChunk_Sizes(t *testing.T) {
 		tokens[i] = math.MinInt64
 	}
 	for _, form := range []hashForm{formCBOR, formPickle} {
-		if n, most := len(appendChunk(nil, form, prefix, tokens, extraEmpty)), maxHeadBytes+maxTokenBytes*len(tokens); n > most {
+		n, most := len(appendChunk(nil, form, prefix, tokens, extraEmpty)), maxHeadBytes+maxTokenBytes*len(tokens)
+		if n > most {
 			t.Errorf("form %d: %d bytes, more than %d", form, n, most)
 		}
 	}

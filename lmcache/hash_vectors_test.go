@@ -46,9 +46,15 @@ var vectorProfiles = map[string]struct{ profile, excluded string }{
 	"builtin seed0 two-tuple, NONE_HASH=sha256 int (0.3.3 with vLLM before #20511)": {
 		profile: "builtin-pair@int=0x1973e23848344dc43a988a9b478663803cfffe1243480253f9a3cf004b14aa7c"},
 
-	"MP mode blake3, full chunks only":             {excluded: "the MP coordinator's protocol, with keys of 32 bytes, not the cache controller's"},
-	"MP mode blake3, full chunks only tokens=wide": {excluded: "the MP coordinator's protocol, with keys of 32 bytes, not the cache controller's"},
-	"sha256 hex strings (0.3.2 and older)":         {excluded: "releases that no worker of a supported controller has; no profile"},
+	"MP mode blake3, full chunks only": {
+		excluded: "the MP coordinator's protocol, with keys of 32 bytes, not the cache controller's",
+	},
+	"MP mode blake3, full chunks only tokens=wide": {
+		excluded: "the MP coordinator's protocol, with keys of 32 bytes, not the cache controller's",
+	},
+	"sha256 hex strings (0.3.2 and older)": {
+		excluded: "releases that no worker of a supported controller has; no profile",
+	},
 }
 
 func TestChain_ReleasedCode(t *testing.T) {

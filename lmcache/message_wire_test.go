@@ -115,7 +115,8 @@ func TestWire_DecodeAndAppend(t *testing.T) {
 				seen[m.Type()] = true
 				want := row.Value
 				if other, ok := otherValues[row.Name]; ok {
-					if want = bytes.ReplaceAll(want, []byte(other.recorded), []byte(other.here)); bytes.Equal(want, row.Value) {
+					want = bytes.ReplaceAll(want, []byte(other.recorded), []byte(other.here))
+					if bytes.Equal(want, row.Value) {
 						t.Errorf("%s is not in the row", other.recorded)
 					}
 				}
@@ -229,7 +230,8 @@ func render(v reflect.Value) any {
 	case Token:
 		return x.String()
 	case KVOp:
-		return map[string]any{"op_type": x.Kind.String(), "key": render(reflect.ValueOf(x.Key)), "seq_num": fmt.Sprint(x.Seq)}
+		return map[string]any{"op_type": x.Kind.String(), "key": render(reflect.ValueOf(x.Key)),
+			"seq_num": fmt.Sprint(x.Seq)}
 	case P2PLayout:
 		return []any{x.InstanceID, x.Location, fmt.Sprint(x.HitChunks), x.PeerInitURL}
 	case []StringPair:

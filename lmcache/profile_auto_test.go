@@ -55,7 +55,8 @@ func TestAutoCandidates_FurtherSeeds(t *testing.T) {
 	wantStart := []string{
 		"builtin@0",
 		"builtin@seed=777", "builtin@seed=777,py310",
-		"builtin@seed=0", "builtin@seed=0,py310", // "label" is no seed of Python's, and the empty one is builtin@0 again
+		// "label" is no seed of Python's, and the empty one is builtin@0 again
+		"builtin@seed=0", "builtin@seed=0,py310",
 		"builtin@seed=123",
 	}
 	if !slices.Equal(got[:len(wantStart)], wantStart) {

@@ -147,7 +147,9 @@ func TestParseProfile_EmptySeed(t *testing.T) {
 // FuzzParseProfile looks for panics, and for names that do not parse to the same profile
 // again.
 func FuzzParseProfile(f *testing.F) {
-	for _, seed := range []string{"builtin@0", "builtin@seed=1,py310", "sha256@seed=x", "builtin-pair@int=-0xff", "@", "builtin"} {
+	for _, seed := range []string{
+		"builtin@0", "builtin@seed=1,py310", "sha256@seed=x", "builtin-pair@int=-0xff", "@", "builtin",
+	} {
 		f.Add(seed)
 	}
 	f.Fuzz(func(t *testing.T, name string) {

@@ -10,7 +10,8 @@ import (
 // Tokens in the whole range of MessagePack's integers must be unchanged after a command is
 // encoded and decoded.
 func TestToken_WholeRange(t *testing.T) {
-	in := append(TokensOf(0, -1, 151935, math.MaxInt64, math.MinInt64), LargeTokenOf(1<<63), LargeTokenOf(math.MaxUint64), LargeTokenOf(7))
+	in := append(TokensOf(0, -1, 151935, math.MaxInt64, math.MinInt64), LargeTokenOf(1<<63),
+		LargeTokenOf(math.MaxUint64), LargeTokenOf(7))
 	m, err := Decode(Append(nil, &PinWorkerMsg{WorkerEventID: "e", Location: "L", Tokens: in}))
 	if err != nil {
 		t.Fatal(err)
@@ -18,7 +19,10 @@ func TestToken_WholeRange(t *testing.T) {
 	if diff := cmp.Diff(in, m.(*PinWorkerMsg).Tokens); diff != "" {
 		t.Errorf("tokens (-in +out):\n%s", diff)
 	}
-	for i, want := range []string{"0", "-1", "151935", "9223372036854775807", "-9223372036854775808", "9223372036854775808", "18446744073709551615", "7"} {
+	for i, want := range []string{
+		"0", "-1", "151935", "9223372036854775807", "-9223372036854775808", "9223372036854775808",
+		"18446744073709551615", "7",
+	} {
 		if got := in[i].String(); got != want {
 			t.Errorf("token %d is %s, want %s", i, got, want)
 		}

@@ -52,7 +52,8 @@ func BenchmarkLookup(b *testing.B) {
 func BenchmarkLookup_Ragged(b *testing.B) {
 	reg := fleet(1000, 1, 128)
 	for k := range 128 {
-		reg.ApplyOps(Ops{Stream: StreamRef{WorkerRef{fmt.Sprintf("instance-%04d", k), 0}, CPULocation}, Keys: keyRange(k+1, k+1), Evict: Bitmap{1}})
+		reg.ApplyOps(Ops{Stream: StreamRef{WorkerRef{fmt.Sprintf("instance-%04d", k), 0}, CPULocation},
+			Keys: keyRange(k+1, k+1), Evict: Bitmap{1}})
 	}
 	keys := keyRange(1, 128)
 	b.ReportAllocs()
@@ -114,7 +115,8 @@ func benchmarkState() *Registry {
 	for i := range 10_000 {
 		id := fmt.Sprint("Move", i)
 		reg.CreateEvent(EventCreate{ID: id, Kind: CommandMove})
-		if err := reg.FinishEvent(EventFinish{ID: id, State: EventDone, Workers: make([]WorkerOutcome, 2)}); err != nil {
+		err := reg.FinishEvent(EventFinish{ID: id, State: EventDone, Workers: make([]WorkerOutcome, 2)})
+		if err != nil {
 			panic(err)
 		}
 	}

@@ -77,7 +77,9 @@ func TestMove_StampedAhead(t *testing.T) {
 	reg := New(Options{})
 	const ahead = hour
 	reg.CreateEvent(EventCreate{ID: "m", Kind: CommandMove, At: ahead})
-	if err := reg.FinishEvent(EventFinish{ID: "m", State: EventDone, At: ahead + second, Confirm: &Confirmation{Ranks: []int64{0}}}); err != nil {
+	err := reg.FinishEvent(EventFinish{ID: "m", State: EventDone, At: ahead + second,
+		Confirm: &Confirmation{Ranks: []int64{0}}})
+	if err != nil {
 		t.Fatal(err)
 	}
 	reg.Lease(Lease{At: second})

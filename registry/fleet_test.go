@@ -24,7 +24,9 @@ func TestSeats_AreUsedAgain(t *testing.T) {
 
 // TestWorkers_Brackets: engines may register an IPv6 address with brackets, and are asked for without.
 func TestWorkers_Brackets(t *testing.T) {
-	for ip, address := range map[string]string{"[::1]": "[::1]:81", "::1": "[::1]:81", "10.0.0.1": "10.0.0.1:81", "engine-1": "engine-1:81"} {
+	for ip, address := range map[string]string{
+		"[::1]": "[::1]:81", "::1": "[::1]:81", "10.0.0.1": "10.0.0.1:81", "engine-1": "engine-1:81",
+	} {
 		r := New(Options{})
 		r.Register(Registration{WorkerRef: WorkerRef{Instance: "i"}, IP: ip, Port: 81})
 		if got := r.Workers("i")[0].Address(); got != address {

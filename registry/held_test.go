@@ -39,7 +39,8 @@ func TestHeld(t *testing.T) {
 		key            Key
 		held, byA, byB bool
 	}{{1, true, true, false}, {2, true, true, true}, {3, false, false, false}, {4, false, false, false}} {
-		if held, byA, byB := r.Held(c.key), r.HeldBy(c.key, "a"), r.HeldBy(c.key, "b"); held != c.held || byA != c.byA || byB != c.byB {
+		held, byA, byB := r.Held(c.key), r.HeldBy(c.key, "a"), r.HeldBy(c.key, "b")
+		if held != c.held || byA != c.byA || byB != c.byB {
 			t.Errorf("key %d: held %t, by a %t, by b %t; want %t, %t, %t", c.key, held, byA, byB, c.held, c.byA, c.byB)
 		}
 	}

@@ -100,7 +100,8 @@ func TestLMCache_Recording(t *testing.T) {
 	// What we say instead, where LMCache is wrong (verdict defect), or names
 	// one holder of a chunk where we name all.
 	better := map[string]any{
-		"registry: lookup: inst-b was there first": map[string][2]any{"inst-b": {CPULocation, 1.0}, "inst-a": {CPULocation, 1.0}},
+		"registry: lookup: inst-b was there first": map[string][2]any{"inst-b": {CPULocation, 1.0},
+			"inst-a": {CPULocation, 1.0}},
 		"p2p: p2p hit":                                  P2PHit{"later", CPULocation, 3, "127.0.0.1:21905"},
 		"p2p: p2p hit as rank 1":                        P2PHit{"holder2", CPULocation, 3, "127.0.0.1:21903"},
 		"p2p: p2p holder without address first":         P2PHit{"later", CPULocation, 2, "127.0.0.1:21905"},
@@ -188,7 +189,8 @@ func say(t *testing.T, reg *Registry, m recordedMessage) (P2PHit, bool) {
 	stream := StreamRef{ref, m.Location}
 	switch m.Type {
 	case "RegisterMsg", "HeartbeatMsg":
-		reg.Register(Registration{WorkerRef: ref, IP: m.IP, Port: m.Port, PeerInitURL: m.Peer, ByHeartbeat: m.Type == "HeartbeatMsg"})
+		reg.Register(Registration{WorkerRef: ref, IP: m.IP, Port: m.Port, PeerInitURL: m.Peer,
+			ByHeartbeat: m.Type == "HeartbeatMsg"})
 	case "DeRegisterMsg":
 		reg.Deregister(ref, 0)
 	case "BatchedKVOperationMsg":

@@ -24,10 +24,12 @@ type twins struct {
 
 var (
 	drawWorker = rapid.Custom(func(t *rapid.T) WorkerRef {
-		return WorkerRef{rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "instance"), rapid.Int64Range(0, 1).Draw(t, "rank")}
+		return WorkerRef{rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "instance"),
+			rapid.Int64Range(0, 1).Draw(t, "rank")}
 	})
 	drawStream = rapid.Custom(func(t *rapid.T) StreamRef {
-		return StreamRef{drawWorker.Draw(t, "worker"), rapid.SampledFrom([]string{CPULocation, CPULocation, "disk"}).Draw(t, "location")}
+		return StreamRef{drawWorker.Draw(t, "worker"),
+			rapid.SampledFrom([]string{CPULocation, CPULocation, "disk"}).Draw(t, "location")}
 	})
 	drawKey    = rapid.Custom(func(t *rapid.T) Key { return Key(rapid.Uint64Range(1, 6).Draw(t, "key")) })
 	drawKeys   = rapid.SliceOfN(drawKey, 0, 8)
@@ -38,7 +40,8 @@ var (
 // answers.
 func TestRegistry_AgreesWithNaive(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		w := &twins{reg: New(Options{}), opts: Options{Shards: 1 << rapid.IntRange(0, 3).Draw(t, "shards")}, now: 1000 * second, next: make(map[StreamRef]int64)}
+		w := &twins{reg: New(Options{}), opts: Options{Shards: 1 << rapid.IntRange(0, 3).Draw(t, "shards")},
+			now: 1000 * second, next: make(map[StreamRef]int64)}
 		w.other = New(w.opts)
 		w.naive.level = Level1
 		for range 5 { // few stories begin before there are workers
@@ -79,7 +82,8 @@ func both[R any](t *rapid.T, w *twins, change func(*Registry) R) R {
 }
 
 func (w *twins) register(t *rapid.T) {
-	g := Registration{WorkerRef: drawWorker.Draw(t, "worker"), IP: "h", ByHeartbeat: rapid.Bool().Draw(t, "by heartbeat")}
+	g := Registration{WorkerRef: drawWorker.Draw(t, "worker"), IP: "h",
+		ByHeartbeat: rapid.Bool().Draw(t, "by heartbeat")}
 	peer := rapid.SampledFrom([]string{"", "p", "q"}).Draw(t, "peer")
 	if peer != "" {
 		g.PeerInitURL = &peer
@@ -137,7 +141,8 @@ func (w *twins) messageOf(t *rapid.T, ref StreamRef) {
 
 // apply cuts a message into runs where cut says so, and returns how many operations
 // came too late.
-func apply(r *Registry, ref StreamRef, numbered bool, ops []naiveOp, session SessionID, at Micros, cut func(int) bool) (late int) {
+func apply(r *Registry, ref StreamRef, numbered bool, ops []naiveOp, session SessionID, at Micros,
+	cut func(int) bool) (late int) {
 	run := Ops{Stream: ref, Session: session, Numbered: numbered, First: ops[0].number, At: at}
 	for i, op := range ops {
 		if i > 0 && cut(i) {
@@ -155,13 +160,16 @@ func apply(r *Registry, ref StreamRef, numbered bool, ops []naiveOp, session Ses
 }
 
 func (w *twins) syncStart(t *rapid.T) {
-	s := SyncStart{Stream: drawStream.Draw(t, "stream"), SyncID: drawSyncID.Draw(t, "id"), BatchCount: rapid.Int64Range(0, 3).Draw(t, "batches"), TotalKeys: rapid.Int64Range(0, 1).Draw(t, "total"), At: w.now}
+	s := SyncStart{Stream: drawStream.Draw(t, "stream"), SyncID: drawSyncID.Draw(t, "id"),
+		BatchCount: rapid.Int64Range(0, 3).Draw(t, "batches"), TotalKeys: rapid.Int64Range(0, 1).Draw(t, "total"),
+		At: w.now}
 	both(t, w, func(r *Registry) SyncStartResult { return r.SyncStart(s) })
 	w.naive.syncStart(s.Stream, s.SyncID, s.BatchCount, s.TotalKeys)
 }
 
 func (w *twins) syncBatch(t *rapid.T) {
-	b := SyncBatch{Stream: drawStream.Draw(t, "stream"), SyncID: drawSyncID.Draw(t, "id"), BatchID: rapid.Int64Range(0, 3).Draw(t, "batch"), Keys: drawKeys.Draw(t, "keys"), At: w.now}
+	b := SyncBatch{Stream: drawStream.Draw(t, "stream"), SyncID: drawSyncID.Draw(t, "id"),
+		BatchID: rapid.Int64Range(0, 3).Draw(t, "batch"), Keys: drawKeys.Draw(t, "keys"), At: w.now}
 	both(t, w, func(r *Registry) SyncResult { return r.SyncBatch(b) })
 	w.naive.sync(b.Stream, b.SyncID, b.BatchID, b.Keys)
 }
@@ -214,7 +222,8 @@ func (w *twins) event(t *rapid.T) {
 	switch rapid.IntRange(0, 3).Draw(t, "what") {
 	case 0:
 		both(t, w, func(r *Registry) EventCreateResult {
-			return r.CreateEvent(EventCreate{ID: id, Kind: CommandMove, Dest: Target{"a", CPULocation}, Term: term, At: w.now})
+			return r.CreateEvent(EventCreate{ID: id, Kind: CommandMove, Dest: Target{"a", CPULocation},
+				Term: term, At: w.now})
 		})
 	case 1:
 		workers := []WorkerRef{drawWorker.Draw(t, "worker")}
@@ -239,7 +248,8 @@ func (w *twins) event(t *rapid.T) {
 // cover that.
 func (w *twins) lease(t *rapid.T) {
 	w.now += rapid.SampledFrom([]Micros{1, second, 6 * second, 50 * second}).Draw(t, "time")
-	l := Lease{At: w.now, SuspectAfter: -1, SyncTimeout: -1, Heard: []Heard{{WorkerRef: drawWorker.Draw(t, "worker"), Any: w.now}}}
+	l := Lease{At: w.now, SuspectAfter: -1, SyncTimeout: -1,
+		Heard: []Heard{{WorkerRef: drawWorker.Draw(t, "worker"), Any: w.now}}}
 	if heard := w.naive.worker(l.Heard[0].WorkerRef); heard != nil {
 		heard.heard = w.now
 	}
@@ -290,11 +300,13 @@ func (w *twins) compare(t *rapid.T) {
 				t.Fatalf("worker %v: %v, %d locations, naive %d", n.ref, ok, len(info.Locations), len(n.streams))
 			}
 			if info.Unregistered != (n.adopted && !n.beats) {
-				t.Fatalf("worker %v unregistered: %v, naive adopted %v, beats %v", n.ref, info.Unregistered, n.adopted, n.beats)
+				t.Fatalf("worker %v unregistered: %v, naive adopted %v, beats %v", n.ref, info.Unregistered,
+					n.adopted, n.beats)
 			}
 			var syncing bool
 			for j, s := range n.streams {
-				want := LocationInfo{Location: s.location, Keys: int64(len(s.keys)), Gaps: s.gaps, Lossy: s.lossy, Numbered: len(s.numbers) > 0 && !s.unnumbered()}
+				want := LocationInfo{Location: s.location, Keys: int64(len(s.keys)), Gaps: s.gaps, Lossy: s.lossy,
+					Numbered: len(s.numbers) > 0 && !s.unnumbered()}
 				got := info.Locations[j]
 				if want.Numbered {
 					want.NextSeq = s.numbers[len(s.numbers)-1] + 1
@@ -310,7 +322,8 @@ func (w *twins) compare(t *rapid.T) {
 			if info.Rival != "" {
 				continue // a hint, see hints.go: such a worker is asked for nothing
 			}
-			if owed, wanted := w.reg.SyncWanted(n.ref); !syncing && (owed.Reason != n.wanted || wanted != (owed.Reason != "")) || syncing && wanted {
+			owed, wanted := w.reg.SyncWanted(n.ref)
+			if !syncing && (owed.Reason != n.wanted || wanted != (owed.Reason != "")) || syncing && wanted {
 				t.Fatalf("worker %v wants %+v, naive %q, syncing %v", n.ref, owed, n.wanted, syncing)
 			}
 		}
@@ -327,7 +340,9 @@ func (w *twins) compare(t *rapid.T) {
 		}
 	}
 	gaps = w.naive.gaps
-	if got := w.reg.Totals(); got.Keys != keys || got.Gaps != gaps || got.Late != w.naive.late || got.Instances != len(w.naive.instances) {
-		t.Fatalf("totals %+v, naive %d keys, %d gaps, %d late, %d instances", got, keys, gaps, w.naive.late, len(w.naive.instances))
+	got := w.reg.Totals()
+	if got.Keys != keys || got.Gaps != gaps || got.Late != w.naive.late || got.Instances != len(w.naive.instances) {
+		t.Fatalf("totals %+v, naive %d keys, %d gaps, %d late, %d instances", got, keys, gaps, w.naive.late,
+			len(w.naive.instances))
 	}
 }

@@ -136,7 +136,8 @@ func (w *naiveWorker) stream(location string) *naiveStream {
 		}
 	}
 	naiveOrder++
-	s := &naiveStream{location: location, order: naiveOrder, keys: make(map[Key]bool), missing: make(map[int64]*naiveHole), lossy: w.adopted}
+	s := &naiveStream{location: location, order: naiveOrder, keys: make(map[Key]bool),
+		missing: make(map[int64]*naiveHole), lossy: w.adopted}
 	w.streams = append(w.streams, s)
 	return s
 }
@@ -276,7 +277,8 @@ func (n *naive) syncStart(ref StreamRef, id string, batches, total int64) {
 		case s.sync == nil && s.synced == id:
 			return
 		}
-		s.sync = &naiveSync{id: id, batches: batches, got: make(map[int64]bool), keys: make(map[Key]bool), evicted: make(map[Key]bool)}
+		s.sync = &naiveSync{id: id, batches: batches, got: make(map[int64]bool), keys: make(map[Key]bool),
+			evicted: make(map[Key]bool)}
 		s.stored = s.stored || total > 0
 		w.wanted = ""
 	}
@@ -347,7 +349,8 @@ func (n *naive) lookup(keys []Key) []Hit {
 				return len(storing) > 0
 			}
 		}
-		hit := Hit{Instance: i.id, Chunks: prefix(keys, in("")), InMemory: prefix(keys, in(CPULocation)), QuietSince: n.quietSince(storing...)}
+		hit := Hit{Instance: i.id, Chunks: prefix(keys, in("")), InMemory: prefix(keys, in(CPULocation)),
+			QuietSince: n.quietSince(storing...)}
 		if hit.Chunks == 0 {
 			continue
 		}

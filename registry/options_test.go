@@ -13,7 +13,8 @@ func TestOptions_Validate(t *testing.T) {
 		t.Errorf("the defaults: %v", err)
 	}
 	for want, o := range map[string]Options{
-		"a bound is -8": {MaxEvents: 5, MaxSyncEvicts: -8}, "SyncThreshold is 1.5": {SyncThreshold: 1.5}, "shards 3": {Shards: 3},
+		"a bound is -8": {MaxEvents: 5, MaxSyncEvicts: -8}, "SyncThreshold is 1.5": {SyncThreshold: 1.5},
+		"shards 3": {Shards: 3},
 	} {
 		if err := o.Validate(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %q", err, want)

@@ -17,7 +17,8 @@ func TestSetPeerRefuses(t *testing.T) {
 		if hit, _ := reg.P2PLookup(WorkerRef{"asker", 0}, keys); hit.Instance != peer {
 			t.Errorf("%s: the peer is %q, want %q", when, hit.Instance, peer)
 		}
-		if hits := lookup(reg, "", keys); hits[0].Instance != first || hits[1].Suspect != (peer != "a" || first != "a") {
+		hits := lookup(reg, "", keys)
+		if hits[0].Instance != first || hits[1].Suspect != (peer != "a" || first != "a") {
 			t.Errorf("%s: %+v, want %s first", when, hits, first)
 		}
 	}

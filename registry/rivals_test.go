@@ -24,7 +24,8 @@ func (s *rivalStory) register(port int64, byHeartbeat bool) {
 
 func (s *rivalStory) stores(port int64, session byte) {
 	s.now += second
-	s.reg.ApplyOps(Ops{Stream: StreamRef{rivalRef, CPULocation}, Session: SessionID{session}, Keys: []Key{Key(s.now)}, Numbered: true, First: s.next[port], At: s.now})
+	s.reg.ApplyOps(Ops{Stream: StreamRef{rivalRef, CPULocation}, Session: SessionID{session}, Keys: []Key{Key(s.now)},
+		Numbered: true, First: s.next[port], At: s.now})
 	s.next[port]++
 	s.reg.Lease(Lease{At: s.now})
 }
@@ -104,7 +105,8 @@ func TestRivals_None(t *testing.T) {
 			s.register(1, false)
 			for i := range int64(10) {
 				for _, n := range []int64{i, 100 + i} {
-					s.reg.ApplyOps(Ops{Stream: StreamRef{rivalRef, CPULocation}, Keys: []Key{1}, Numbered: true, First: n, At: s.now + Micros(n)})
+					s.reg.ApplyOps(Ops{Stream: StreamRef{rivalRef, CPULocation}, Keys: []Key{1}, Numbered: true,
+						First: n, At: s.now + Micros(n)})
 				}
 			}
 		},
@@ -137,7 +139,8 @@ func TestRivals_AddressOfIPv6(t *testing.T) {
 		s := newRivalStory(t)
 		for i := range 8 {
 			s.now += second
-			s.reg.Register(Registration{WorkerRef: rivalRef, IP: ip, Port: int64(1 + i%2), At: s.now, ByHeartbeat: i > 1})
+			s.reg.Register(Registration{WorkerRef: rivalRef, IP: ip, Port: int64(1 + i%2), At: s.now,
+				ByHeartbeat: i > 1})
 			s.reg.Lease(Lease{At: s.now})
 		}
 		s.want("registered as "+ip, "[::1]:1")

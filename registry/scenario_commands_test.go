@@ -106,7 +106,8 @@ var commands = map[string]func(*player, *words) string{
 
 	// Full syncs.
 	"sync-start": func(p *player, w *words) string {
-		s := SyncStart{Stream: w.stream(), SyncID: w.named["id"], BatchCount: w.number("batches", 1), TotalKeys: w.number("keys", 0), At: p.said(w)}
+		s := SyncStart{Stream: w.stream(), SyncID: w.named["id"], BatchCount: w.number("batches", 1),
+			TotalKeys: w.number("keys", 0), At: p.said(w)}
 		if res := p.reg.SyncStart(s); !res.Accepted {
 			return "refused: " + res.Reason
 		}
@@ -122,7 +123,8 @@ var commands = map[string]func(*player, *words) string{
 	},
 	"sync-status": func(p *player, w *words) string {
 		s := p.reg.SyncStatus(w.worker(w.next()), w.named["id"], p.now)
-		return fmt.Sprintf("complete=%v exit=%v progress=%.2f missing=%v", s.Complete, s.CanExitFreeze, s.Progress, s.MissingBatches)
+		return fmt.Sprintf("complete=%v exit=%v progress=%.2f missing=%v", s.Complete, s.CanExitFreeze, s.Progress,
+			s.MissingBatches)
 	},
 	"wanted": func(p *player, w *words) string {
 		owed, ok := p.reg.SyncWanted(w.worker(w.next()))
@@ -137,7 +139,8 @@ var commands = map[string]func(*player, *words) string{
 
 	// Commands of operators.
 	"event-create": func(p *player, w *words) string {
-		c := EventCreate{ID: w.next(), Kind: CommandKind(w.next()), Dest: w.target("dest"), Term: uint64(w.number("term", 0)), At: p.now}
+		c := EventCreate{ID: w.next(), Kind: CommandKind(w.next()), Dest: w.target("dest"),
+			Term: uint64(w.number("term", 0)), At: p.now}
 		binary.BigEndian.PutUint64(c.Fingerprint[:], uint64(w.number("fingerprint", 0)))
 		switch res := p.reg.CreateEvent(c); {
 		case res.Refused != "":
@@ -150,10 +153,12 @@ var commands = map[string]func(*player, *words) string{
 		return ""
 	},
 	"event-run": func(p *player, w *words) string {
-		return errWord(p.reg.RunEvent(EventRun{ID: w.next(), Term: uint64(w.number("term", 0)), Workers: w.workers("workers"), At: p.now}))
+		return errWord(p.reg.RunEvent(EventRun{ID: w.next(), Term: uint64(w.number("term", 0)),
+			Workers: w.workers("workers"), At: p.now}))
 	},
 	"event-finish": func(p *player, w *words) string {
-		f := EventFinish{ID: w.next(), State: EventState(w.next()), Term: uint64(w.number("term", 0)), NumTokens: w.number("tokens", 0), At: p.now}
+		f := EventFinish{ID: w.next(), State: EventState(w.next()), Term: uint64(w.number("term", 0)),
+			NumTokens: w.number("tokens", 0), At: p.now}
 		for _, ref := range w.workers("workers") {
 			f.Workers = append(f.Workers, WorkerOutcome{WorkerRef: ref, State: f.State, NumTokens: f.NumTokens})
 		}
@@ -310,8 +315,10 @@ var commands = map[string]func(*player, *words) string{
 		if t.AwaitedMoves > 0 {
 			awaited = fmt.Sprintf(", %d awaited", t.AwaitedMoves)
 		}
-		return fmt.Sprintf("%d instances, %d workers (%d suspect, %d wanted%s, %d syncing, %d synced), %d keys, %d gaps, %s%d lossy, %d batches missing, progress %.2f, %d events (%d open%s), %d sessions",
-			t.Instances, t.Workers, t.SuspectWorkers, t.WantedWorkers, unrepaired, t.SyncingWorkers, t.SyncedWorkers, t.Keys, t.Gaps,
+		return fmt.Sprintf("%d instances, %d workers (%d suspect, %d wanted%s, %d syncing, %d synced), %d keys, %d "+
+			"gaps, %s%d lossy, %d batches missing, progress %.2f, %d events (%d open%s), %d sessions",
+			t.Instances, t.Workers, t.SuspectWorkers, t.WantedWorkers, unrepaired, t.SyncingWorkers, t.SyncedWorkers,
+			t.Keys, t.Gaps,
 			late, t.LossyStreams, t.MissingBatches, t.SyncProgress, t.Events, t.OpenEvents, awaited, t.Sessions)
 	},
 
@@ -329,7 +336,8 @@ var commands = map[string]func(*player, *words) string{
 }
 
 func (p *player) register(w *words, byHeartbeat bool) string {
-	g := Registration{WorkerRef: w.worker(w.next()), IP: "10.0.0.1", Port: w.number("port", 1), At: p.said(w), ByHeartbeat: byHeartbeat}
+	g := Registration{WorkerRef: w.worker(w.next()), IP: "10.0.0.1", Port: w.number("port", 1), At: p.said(w),
+		ByHeartbeat: byHeartbeat}
 	if ip, ok := w.named["ip"]; ok {
 		g.IP = ip
 	}

@@ -191,12 +191,14 @@ func TestDigest_CoversEveryField(t *testing.T) {
 // another digest than its state.
 func TestLoader_Damage(t *testing.T) {
 	for name, damage := range map[string]func(*State, map[Key][]uint32){
-		"key lost":                func(_ *State, k map[Key][]uint32) { delete(k, 5) },
-		"key changed":             func(_ *State, k map[Key][]uint32) { k[77] = k[5]; delete(k, 5) },
-		"holder unknown":          func(_ *State, k map[Key][]uint32) { k[5] = []uint32{99} },
-		"holder twice":            func(_ *State, k map[Key][]uint32) { k[5] = []uint32{0, 0} },
-		"holder none":             func(_ *State, k map[Key][]uint32) { k[5] = nil },
-		"worker twice":            func(s *State, _ map[Key][]uint32) { s.Workers[1].WorkerRef = s.Workers[2].WorkerRef },
+		"key lost":       func(_ *State, k map[Key][]uint32) { delete(k, 5) },
+		"key changed":    func(_ *State, k map[Key][]uint32) { k[77] = k[5]; delete(k, 5) },
+		"holder unknown": func(_ *State, k map[Key][]uint32) { k[5] = []uint32{99} },
+		"holder twice":   func(_ *State, k map[Key][]uint32) { k[5] = []uint32{0, 0} },
+		"holder none":    func(_ *State, k map[Key][]uint32) { k[5] = nil },
+		"worker twice": func(s *State, _ map[Key][]uint32) {
+			s.Workers[1].WorkerRef = s.Workers[2].WorkerRef
+		},
 		"worker without instance": func(s *State, _ map[Key][]uint32) { s.Workers[1].Instance = "z" },
 		"workers swapped":         func(s *State, _ map[Key][]uint32) { slices.Reverse(s.Workers) },
 		"too many holders":        func(s *State, _ map[Key][]uint32) { s.Holders = 1 << 30 },

@@ -56,7 +56,8 @@ func TestInspect_Golden(t *testing.T) {
 			t.Fatal(err)
 		}
 		dir := filepath.Join(t.TempDir(), "data")
-		if code, out, errs := kvctrld("restore", file, "--data-dir", dir); code != 0 || !strings.Contains(out, seen.Digest) {
+		if code, out, errs := kvctrld("restore", file, "--data-dir", dir); code != 0 ||
+			!strings.Contains(out, seen.Digest) {
 			t.Errorf("restore: %d %s%s", code, out, errs)
 		}
 		code, out, errs = kvctrld("restore", file, "--data-dir", t.TempDir(), "--json")
@@ -64,13 +65,15 @@ func TestInspect_Golden(t *testing.T) {
 			Cluster string `json:"cluster_id"`
 			Backup  source
 		}
-		if json.Unmarshal([]byte(out), &made) != nil || made.Cluster == "" || made.Cluster == seen.ClusterID || !cmp.Equal(made.Backup, seen.source) {
+		if json.Unmarshal([]byte(out), &made) != nil || made.Cluster == "" || made.Cluster == seen.ClusterID ||
+			!cmp.Equal(made.Backup, seen.source) {
 			t.Errorf("restore --json: %d %s%s", code, out, errs)
 		}
 		if code, out, errs := kvctrld("inspect", dir); code != 0 || !strings.Contains(out, seen.Digest) {
 			t.Errorf("inspect: %d %s%s", code, out, errs)
 		}
-		if code, _, errs := kvctrld("restore", file, "--data-dir", dir); code != exitDataDir || !strings.Contains(errs, "empty directory") {
+		if code, _, errs := kvctrld("restore", file, "--data-dir", dir); code != exitDataDir ||
+			!strings.Contains(errs, "empty directory") {
 			t.Errorf("restore over something: %d %s", code, errs)
 		}
 	}
@@ -98,7 +101,8 @@ func TestInspect_ReleasedDirectories(t *testing.T) {
 			t.Fatal(err)
 		}
 		dir := t.TempDir()
-		if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C", dir).CombinedOutput(); err != nil {
+		if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C",
+			dir).CombinedOutput(); err != nil {
 			t.Fatalf("unpack: %v %s", err, out)
 		}
 		before := everything(t, dir)
@@ -107,7 +111,8 @@ func TestInspect_ReleasedDirectories(t *testing.T) {
 		if err := json.Unmarshal([]byte(out), &got); code != 0 || err != nil {
 			t.Fatalf("%s: %d %v %s", file, code, err, errs)
 		}
-		if got.Digest != want.Digest || got.Index != want.Index || got.NodeID != want.NodeID || got.Log.Store != want.LogStore || got.Level < 1 || got.Engines.Workers == 0 {
+		if got.Digest != want.Digest || got.Index != want.Index || got.NodeID != want.NodeID ||
+			got.Log.Store != want.LogStore || got.Level < 1 || got.Engines.Workers == 0 {
 			t.Errorf("%s: %s\nwant %+v", file, out, want)
 		}
 		if diff := cmp.Diff(before, everything(t, dir)); diff != "" {
@@ -149,8 +154,12 @@ func TestBackup_Damaged(t *testing.T) {
 			t.Fatal(err)
 		}
 		dir := filepath.Join(t.TempDir(), "data")
-		for _, args := range [][]string{{"inspect", file}, {"restore", file, "--data-dir", dir}, {"restore", file, "--replace", "x", "--addr", "127.0.0.1:1"}} {
-			if code, _, errs := kvctrld(args...); code == 0 || !strings.Contains(errs, c.want) || !strings.Contains(errs, file) {
+		for _, args := range [][]string{
+			{"inspect", file}, {"restore", file, "--data-dir", dir},
+			{"restore", file, "--replace", "x", "--addr", "127.0.0.1:1"},
+		} {
+			code, _, errs := kvctrld(args...)
+			if code == 0 || !strings.Contains(errs, c.want) || !strings.Contains(errs, file) {
 				t.Errorf("%s: kvctrld %v: %d %q, want %q", name, args, code, errs, c.want)
 			}
 		}
@@ -166,9 +175,11 @@ func TestBackup_Damaged(t *testing.T) {
 // TestRestore_UnknownOutcome: a state that may have been replaced is not replaced once more by the
 // next replica, because there may be newer changes.
 func TestRestore_UnknownOutcome(t *testing.T) {
-	lost := startReplica(t, 503, map[string]string{"/admin/restore": `{"detail":"the answer was lost","code":"unknown_outcome"}`})
+	lost := startReplica(t, 503,
+		map[string]string{"/admin/restore": `{"detail":"the answer was lost","code":"unknown_outcome"}`})
 	next := startReplica(t, 200, map[string]string{"/admin/restore": `{"index":9}`})
-	code, _, errs := kvctrld("restore", "../../testdata/backups/level2.backup", "--replace", "c", "--addr", lost.URL+","+next.URL)
+	code, _, errs := kvctrld("restore", "../../testdata/backups/level2.backup", "--replace", "c", "--addr",
+		lost.URL+","+next.URL)
 	if code == 0 || len(next.got) > 0 || !strings.Contains(errs, "the answer was lost") {
 		t.Errorf("exit %d, %s; the next replica got %d requests", code, errs, len(next.got))
 	}

@@ -27,7 +27,9 @@ func TestForget_OneWorker(t *testing.T) {
 			var removed map[string]any
 			s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.Method == http.MethodGet {
-					fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"workers":1,"plane":"engines","ports":{"engines":%s},"instances":[{"instance_id":%q,"workers":[{"worker_id":1}]}]}`, portOf("http://"+r.Host), c.registered)
+					fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"workers":1,"plane":"engines","ports":{"engines":%s},`+
+						`"instances":[{"instance_id":%q,"workers":[{"worker_id":1}]}]}`,
+						portOf("http://"+r.Host), c.registered)
 					return
 				}
 				var body map[string]any
@@ -44,7 +46,8 @@ func TestForget_OneWorker(t *testing.T) {
 			}))
 			defer s.Close()
 			code, _, stderr := kvctrld("forget", c.typed, "--addr", s.URL)
-			if code != c.code || code == 0 && removed["worker_id"] != c.worker || code != 0 && !strings.Contains(stderr, "nobody is called") {
+			if code != c.code || code == 0 && removed["worker_id"] != c.worker ||
+				code != 0 && !strings.Contains(stderr, "nobody is called") {
 				t.Errorf("exit code %d, removed %v; want %d, worker %v\n%s", code, removed, c.code, c.worker, stderr)
 			}
 		})

@@ -16,7 +16,8 @@ import (
 func TestCopying(t *testing.T) {
 	const begun = `{"event_id":"e"}`
 	ended := func(more string) string {
-		return `{"event_id":"e","kind":"drain","source":{"instance_id":"a/b"},"created_us":1000000,"finished_us":3000000,` + more + `}`
+		return `{"event_id":"e","kind":"drain","source":{"instance_id":"a/b"},"created_us":1000000,` +
+			`"finished_us":3000000,` + more + `}`
 	}
 	for _, tt := range []struct {
 		name  string
@@ -28,42 +29,70 @@ func TestCopying(t *testing.T) {
 		out   string
 		errs  string
 	}{
-		{name: "drain", args: "drain a/b --max-rate 1.5GB/s --max-requests 2 --window 90m", event: ended(`"status":"done","copied_bytes":3221225472,"left_bytes":0,"unsaved":[]`),
-			asked: `"max_bytes_per_second":1500000000,"max_requests":2,"window_seconds":5400}`, out: "copied 3.0 GiB from a/b in 2s; 0 B is left\nnothing is copied to a/b until it restarts, or until kvctrld drain a/b --stop\n"},
-		{name: "with a rest", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":3221225472,"left_bytes":0,"unsaved":[{"reason":"tokens_forgotten","keys":3,"bytes":10485760},{"reason":"new","keys":1,"bytes":5242880}]`),
-			asked: `/drain {"event_id":"Drain`, out: "from a/b in 2s; 15 MiB is left\n  10 MiB: its tokens are forgotten: a larger --token-memory keeps more\n  5.0 MiB: new\n"},
-		{name: "with nothing to do", args: "drain a/b", event: ended(`"status":"done","copied_bytes":0,"left_bytes":0,"unsaved":[]`), out: "a/b has nothing that others lack\n"},
-		{name: "stored meanwhile", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":1,"left_bytes":2048,"unsaved":[]`), out: "2.0 KiB is left\n  2.0 KiB: engines have stored it meanwhile"},
-		{name: "in vain", args: "drain a/b", event: ended(`"status":"failed","copied_bytes":0,"left_bytes":0,"unsaved":[{"reason":"no_other_server","keys":3,"bytes":1024}]`),
-			fleet: `{"instance_id":"a/b","draining":true,"drain_failed":true,"event_id":"e"}`, code: 1, out: "copied 0 B from a/b in 2s; 1.0 KiB is left\n  1.0 KiB: no other MP server takes it: those with such an engine are drained, too", errs: "nothing could be copied"},
-		{name: "stopped", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":1,"left_bytes":9,"unsaved":[],"error":"stopped"`), code: 1, out: "copied 1 B from a/b in 2s; 9 B is left\n", errs: "somebody has ended it"},
-		{name: "failed", args: "warm a/b", event: ended(`"status":"failed","copied_bytes":0,"left_bytes":9,"unsaved":[],"error":"'a/b' has left or restarted"`), code: 1, errs: "warm of a/b: 'a/b' has left or restarted"},
-		{name: "restarted without a leader", args: "drain a/b", event: ended(`"status":"interrupted"`), fleet: `{"instance_id":"a/b"}`, code: 1, errs: "it has left or restarted, or somebody has ended this"},
+		{name: "drain", args: "drain a/b --max-rate 1.5GB/s --max-requests 2 --window 90m",
+			event: ended(`"status":"done","copied_bytes":3221225472,"left_bytes":0,"unsaved":[]`),
+			asked: `"max_bytes_per_second":1500000000,"max_requests":2,"window_seconds":5400}`,
+			out: "copied 3.0 GiB from a/b in 2s; 0 B is left\nnothing is copied to a/b until it restarts, or until " +
+				"kvctrld drain a/b --stop\n"},
+		{name: "with a rest", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":3221225472,` +
+			`"left_bytes":0,"unsaved":[{"reason":"tokens_forgotten","keys":3,"bytes":10485760},{"reason":"new",` +
+			`"keys":1,"bytes":5242880}]`),
+			asked: `/drain {"event_id":"Drain`, out: "from a/b in 2s; 15 MiB is left\n  10 MiB: its tokens are " +
+				"forgotten: a larger --token-memory keeps more\n  5.0 MiB: new\n"},
+		{name: "with nothing to do", args: "drain a/b",
+			event: ended(`"status":"done","copied_bytes":0,"left_bytes":0,"unsaved":[]`),
+			out:   "a/b has nothing that others lack\n"},
+		{name: "stored meanwhile", args: "drain a/b",
+			event: ended(`"status":"partial","copied_bytes":1,"left_bytes":2048,"unsaved":[]`),
+			out:   "2.0 KiB is left\n  2.0 KiB: engines have stored it meanwhile"},
+		{name: "in vain", args: "drain a/b", event: ended(`"status":"failed","copied_bytes":0,"left_bytes":0,` +
+			`"unsaved":[{"reason":"no_other_server","keys":3,"bytes":1024}]`),
+			fleet: `{"instance_id":"a/b","draining":true,"drain_failed":true,"event_id":"e"}`, code: 1,
+			out: "copied 0 B from a/b in 2s; 1.0 KiB is left\n  1.0 KiB: no other MP server takes it: those with " +
+				"such an engine are drained, too", errs: "nothing could be copied"},
+		{name: "stopped", args: "drain a/b",
+			event: ended(`"status":"partial","copied_bytes":1,"left_bytes":9,"unsaved":[],"error":"stopped"`), code: 1,
+			out: "copied 1 B from a/b in 2s; 9 B is left\n", errs: "somebody has ended it"},
+		{name: "failed", args: "warm a/b",
+			event: ended(`"status":"failed","copied_bytes":0,"left_bytes":9,"unsaved":[],"error":"'a/b' has left or ` +
+				`restarted"`), code: 1, errs: "warm of a/b: 'a/b' has left or restarted"},
+		{name: "restarted without a leader", args: "drain a/b", event: ended(`"status":"interrupted"`),
+			fleet: `{"instance_id":"a/b"}`, code: 1, errs: "it has left or restarted, or somebody has ended this"},
 		{name: "mistyped", args: "drain b", code: 2, errs: "404"},
-		{name: "warm", args: "warm a/b", event: ended(`"status":"done","copied_bytes":999,"left_bytes":0,"unsaved":[]`), asked: "POST /instances/a%2Fb/warm", out: "copied 999 B to a/b in 2s; 0 B is left\n"},
-		{name: "json", args: "drain a/b --json", event: ended(`"status":"done","copied_bytes":7`), out: `"copied_bytes":7}` + "\n"},
-		{name: "without waiting", args: "drain a/b --wait=false", out: "drain is under way (event e); kvctrld events e shows how far it is\n"},
-		{name: "its end", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain", out: "a/b is not drained any more: it is a server like the others again\n"},
-		{name: "of a warm-up, too", args: "warm a/b --stop", asked: "DELETE /instances/a%2Fb/warm", out: "nothing more is copied to a/b\n"},
-		{name: "no size", args: "drain a/b --max-rate fast", code: 2, errs: `--max-rate is "fast", want a size such as 500MB or 2GiB`},
+		{name: "warm", args: "warm a/b", event: ended(`"status":"done","copied_bytes":999,"left_bytes":0,"unsaved":[]`),
+			asked: "POST /instances/a%2Fb/warm", out: "copied 999 B to a/b in 2s; 0 B is left\n"},
+		{name: "json", args: "drain a/b --json", event: ended(`"status":"done","copied_bytes":7`),
+			out: `"copied_bytes":7}` + "\n"},
+		{name: "without waiting", args: "drain a/b --wait=false",
+			out: "drain is under way (event e); kvctrld events e shows how far it is\n"},
+		{name: "its end", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain",
+			out: "a/b is not drained any more: it is a server like the others again\n"},
+		{name: "of a warm-up, too", args: "warm a/b --stop", asked: "DELETE /instances/a%2Fb/warm",
+			out: "nothing more is copied to a/b\n"},
+		{name: "no size", args: "drain a/b --max-rate fast", code: 2,
+			errs: `--max-rate is "fast", want a size such as 500MB or 2GiB`},
 		{name: "no requests", args: "drain a/b --max-requests 0", code: 2, errs: "--max-requests has to be at least 1"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			answers := map[string]string{"GET /events/e": tt.event, "GET /events": `{"events":[]}`, "GET /instances": `{"instances":[` + tt.fleet + `]}`}
+			answers := map[string]string{"GET /events/e": tt.event, "GET /events": `{"events":[]}`,
+				"GET /instances": `{"instances":[` + tt.fleet + `]}`}
 			for _, verb := range []string{"drain", "warm"} {
-				answers["POST /instances/a/b/"+verb], answers["DELETE /instances/a/b/"+verb] = begun, `{"status":"stopped"}`
+				answers["POST /instances/a/b/"+verb], answers["DELETE /instances/a/b/"+
+					verb] = begun, `{"status":"stopped"}`
 			}
 			url, asked := startCoordinator(t, answers)
 			code, out, errs := kvctrld(append(strings.Fields(tt.args), "--addr", url)...)
-			if code != tt.code || !strings.Contains(out, tt.out) || !strings.Contains(errs, tt.errs) || !strings.Contains(asked(), tt.asked) {
-				t.Errorf("exit %d\n%s%sasked %s\nwant %d\n%s%s, asked %s", code, out, errs, asked(), tt.code, tt.out, tt.errs, tt.asked)
+			if code != tt.code || !strings.Contains(out, tt.out) || !strings.Contains(errs, tt.errs) ||
+				!strings.Contains(asked(), tt.asked) {
+				t.Errorf("exit %d\n%s%sasked %s\nwant %d\n%s%s, asked %s", code, out, errs, asked(), tt.code, tt.out,
+					tt.errs, tt.asked)
 			}
 		})
 	}
 }
 
-// startScript answers requests from a table by method and path: with one after the other, of which the last one stays, and
-// with 503 for "".
+// startScript answers requests from a table by method and path: with one after the other, of which the last one stays,
+// and with 503 for "".
 func startScript(t *testing.T, answers map[string][]string) (url string) {
 	var mu sync.Mutex
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -87,12 +116,14 @@ func startScript(t *testing.T, answers map[string][]string) (url string) {
 	return s.URL
 }
 
-// TestCopying_GoesOn: a script can tell from the exit code that the server must not stop yet, and a log says how far it is.
+// TestCopying_GoesOn: a script can tell from the exit code that the server must not stop yet, and a log says how far it
+// is.
 func TestCopying_GoesOn(t *testing.T) {
 	defer func(each time.Duration) { logEach = each }(logEach)
 	logEach = 0
 	const running = `{"event_id":"1","kind":"drain","status":"running","copied_bytes":1048576,"left_bytes":3145728}`
-	url := startScript(t, map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {running}})
+	url := startScript(t,
+		map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {running}})
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	log, stderr := io.Pipe()
@@ -111,14 +142,19 @@ func TestCopying_GoesOn(t *testing.T) {
 		t.Errorf("interrupted: exit %d\n%s", got, said)
 	}
 
-	url = startScript(t, map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {running, ""}})
-	if got, _, said := kvctrld("drain", "a", "--addr", url, "--timeout", "2s"); got != 2 || !strings.Contains(said, "kvctrld") {
+	url = startScript(t,
+		map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {running, ""}})
+	if got, _, said := kvctrld("drain", "a", "--addr", url, "--timeout", "2s"); got != 2 ||
+		!strings.Contains(said, "kvctrld") {
 		t.Errorf("without answers: exit %d\n%s", got, said)
 	}
 }
 
 func TestBytesOf(t *testing.T) {
-	for text, want := range map[string]int64{"0": 0, "1_000": 1000, "500MB": 500e6, "500 m": 500e6, "2GiB": 2 << 30, "2gi": 2 << 30, "1.5k/s": 1500, "1TB": 1e12, "7B": 7, "1000/s": 1000} {
+	for text, want := range map[string]int64{
+		"0": 0, "1_000": 1000, "500MB": 500e6, "500 m": 500e6, "2GiB": 2 << 30, "2gi": 2 << 30, "1.5k/s": 1500,
+		"1TB": 1e12, "7B": 7, "1000/s": 1000,
+	} {
 		if got, ok := bytesOf(text); !ok || got != want {
 			t.Errorf("%q is %d, %v; want %d", text, got, ok, want)
 		}
@@ -128,7 +164,9 @@ func TestBytesOf(t *testing.T) {
 			t.Errorf("%q is %d", text, got)
 		}
 	}
-	for n, want := range map[int64]string{0: "0 B", 999: "999 B", 1000: "1.0 KiB", 1 << 20: "1.0 MiB", 15 << 20: "15 MiB", 1 << 40: "1.0 TiB"} {
+	for n, want := range map[int64]string{
+		0: "0 B", 999: "999 B", 1000: "1.0 KiB", 1 << 20: "1.0 MiB", 15 << 20: "15 MiB", 1 << 40: "1.0 TiB",
+	} {
 		if got := sizeText(n); got != want {
 			t.Errorf("%d is %q, want %q", n, got, want)
 		}

@@ -20,8 +20,10 @@ import (
 // TestDeploy_SetsWhatThereIs: every KVCTRL_ variable in the deployment files is a setting
 // of serve, and the flags of the simulated fleet are flags of simulate.
 func TestDeploy_SetsWhatThereIs(t *testing.T) {
-	for _, file := range []string{"../../docker-compose.yml", "../../Dockerfile", "../../deploy/kvctrld.service", "../../deploy/kubernetes/kvctrl.yaml",
-		"../../deploy/kubernetes/tokens/kustomization.yaml", "../../deploy/debian/kvctrld.default", "../../docs/install.md"} {
+	for _, file := range []string{"../../docker-compose.yml", "../../Dockerfile", "../../deploy/kvctrld.service",
+		"../../deploy/kubernetes/kvctrl.yaml",
+		"../../deploy/kubernetes/tokens/kustomization.yaml", "../../deploy/debian/kvctrld.default",
+		"../../docs/install.md"} {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -87,14 +89,16 @@ func TestDeploy_Kubernetes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, c := range map[string]struct{ overlay, service, peers string }{
-		"as it is":  {"resources: [../base]", "kvctrl", "kvctrl-peers"},
-		"prefix":    {"resources: [../base]\nnamePrefix: prod-", "prod-kvctrl", "prod-kvctrl-peers"},
-		"suffix":    {"resources: [../base]\nnameSuffix: -blue\nnamespace: llm", "kvctrl-blue", "kvctrl-peers-blue"},
-		"openshift": {"resources: [../base]\nnamePrefix: a-\ncomponents: [../base/tokens, ../base/openshift]", "a-kvctrl", "a-kvctrl-peers"},
+		"as it is": {"resources: [../base]", "kvctrl", "kvctrl-peers"},
+		"prefix":   {"resources: [../base]\nnamePrefix: prod-", "prod-kvctrl", "prod-kvctrl-peers"},
+		"suffix":   {"resources: [../base]\nnameSuffix: -blue\nnamespace: llm", "kvctrl-blue", "kvctrl-peers-blue"},
+		"openshift": {"resources: [../base]\nnamePrefix: a-\ncomponents: [../base/tokens, ../base/openshift]",
+			"a-kvctrl", "a-kvctrl-peers"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			overlay := dir + "/" + strings.ReplaceAll(name, " ", "-")
-			if err := errors.Join(os.Mkdir(overlay, 0o755), os.WriteFile(overlay+"/kustomization.yaml", []byte(c.overlay), 0o600)); err != nil {
+			if err := errors.Join(os.Mkdir(overlay, 0o755),
+				os.WriteFile(overlay+"/kustomization.yaml", []byte(c.overlay), 0o600)); err != nil {
 				t.Fatal(err)
 			}
 			out, err := exec.Command(build[0], append(build[1:], overlay)...).Output()
@@ -103,15 +107,18 @@ func TestDeploy_Kubernetes(t *testing.T) {
 			}
 			text := string(out)
 			for _, want := range []string{
-				"\nkind: Service\nmetadata:\n  labels:\n    app: kvctrl\n  name: " + c.service + "\n", "\n  name: " + c.peers + "\n",
-				"\n  serviceName: " + c.peers + "\n", "- name: PEERS\n          value: " + c.peers + "\n", "- name: SET\n          value: " + c.service + "\n",
+				"\nkind: Service\nmetadata:\n  labels:\n    app: kvctrl\n  name: " + c.service + "\n",
+				"\n  name: " + c.peers + "\n",
+				"\n  serviceName: " + c.peers + "\n", "- name: PEERS\n          value: " + c.peers + "\n",
+				"- name: SET\n          value: " + c.service + "\n",
 				"- name: KVCTRL_ADVERTISE_HOST\n          value: " + c.service + "\n",
 			} {
 				if !strings.Contains(strings.ReplaceAll(text, "\n  namespace: llm", ""), want) {
 					t.Errorf("no %q", want)
 				}
 			}
-			if users := regexp.MustCompile(`(runAsUser|runAsGroup|fsGroup): `).MatchString(text); users == (name == "openshift") {
+			users := regexp.MustCompile(`(runAsUser|runAsGroup|fsGroup): `).MatchString(text)
+			if users == (name == "openshift") {
 				t.Errorf("the pods name a user: %t", users)
 			}
 		})
@@ -122,8 +129,9 @@ func TestDeploy_Kubernetes(t *testing.T) {
 // order gets one cluster of three, not three clusters.
 func TestDeploy_SettingsBeforeTheFirstStart(t *testing.T) {
 	for file, steps := range map[string]struct{ from, setting, start string }{
-		"../../docs/install.md":               {"**Three machines.**", `(?m)^(KVCTRL_.*)$`, "\napt install"},
-		"../../deploy/debian/kvctrld.default": {"THREE MACHINES: write this file", `(?m)^#   (KVCTRL_.*)$`, "\n# A machine"},
+		"../../docs/install.md": {"**Three machines.**", `(?m)^(KVCTRL_.*)$`, "\napt install"},
+		"../../deploy/debian/kvctrld.default": {"THREE MACHINES: write this file", `(?m)^#   (KVCTRL_.*)$`,
+			"\n# A machine"},
 	} {
 		text, err := os.ReadFile(file)
 		if err != nil {
@@ -218,7 +226,8 @@ func TestDeploy_StopTakesLess(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if limit := time.Duration(seconds) * time.Second; limit < most || what == "grants" && limit < most+time.Second {
+			limit := time.Duration(seconds) * time.Second
+			if limit < most || what == "grants" && limit < most+time.Second {
 				t.Errorf("%s %s %s for a stop, whose steps may take %s", file, what, limit, most)
 			}
 		}
@@ -256,7 +265,8 @@ func TestDeploy_PackageHasItsParts(t *testing.T) {
 			continue
 		}
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
-			if !f.Hidden && !strings.Contains(string(page), `\-\-`+strings.ReplaceAll(f.Name, "-", `\-`)) && !strings.Contains(string(page), "--"+f.Name) {
+			if !f.Hidden && !strings.Contains(string(page), `\-\-`+strings.ReplaceAll(f.Name, "-", `\-`)) &&
+				!strings.Contains(string(page), "--"+f.Name) {
 				t.Errorf("the page of %s lacks --%s", cmd.Name(), f.Name)
 			}
 		})

@@ -24,20 +24,28 @@ func TestDiscovery(t *testing.T) {
 	if c, err := (config{}).client(); err != nil || c.http.Transport.(*http.Transport).Proxy != nil {
 		t.Error("requests to other replicas may go through a proxy")
 	}
-	got, err := config{}.discover(context.Background(), startReplica(t, 200, map[string]string{"/admin/status": me}).URL)
-	if want := (cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"}); err != nil || got != want {
+	got, err := config{}.discover(context.Background(),
+		startReplica(t, 200, map[string]string{"/admin/status": me}).URL)
+	want := (cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"})
+	if err != nil || got != want {
 		t.Errorf("%+v, %v", got, err)
 	}
 	for _, tt := range []struct {
 		url, has string
 	}{
-		{startReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL, "does not know its node id yet"},
+		{startReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL,
+			"does not know its node id yet"},
 		{startReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "no replica of kvctrl answers there"},
-		{startReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL, "404"},
-		{startReplica(t, 401, map[string]string{"/admin/status": `{"detail":"Invalid or missing API key","code":"unauthorized"}`}).URL, "--token-file"},
+		{startReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL,
+			"404"},
+		{startReplica(t, 401,
+			map[string]string{"/admin/status": `{"detail":"Invalid or missing API key","code":"unauthorized"}`}).URL,
+			"--token-file"},
 		{deadAddr(t), "connection refused"},
 	} {
-		if got, err := (config{}).discover(context.Background(), tt.url); err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) || got != (cluster.Identity{}) {
+		got, err := (config{}).discover(context.Background(), tt.url)
+		if err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) ||
+			got != (cluster.Identity{}) {
 			t.Errorf("%s: %+v, %v; want %q", tt.url, got, err, tt.has)
 		}
 	}
@@ -86,7 +94,8 @@ func TestDiscovery_TLS(t *testing.T) {
 			t.Errorf("%+v: %+v, %v", tt.c, got, err)
 		}
 	}
-	if _, err := (config{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.key}}).client(); err == nil || !strings.Contains(err.Error(), "/nonexistent") {
+	_, err := (config{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.key}}).client()
+	if err == nil || !strings.Contains(err.Error(), "/nonexistent") {
 		t.Errorf("without its certificate: %v", err)
 	}
 }
@@ -100,7 +109,9 @@ func TestDiscovery_PrivateCA(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	there := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, `{"node_id":"n2"}`) }))
+	there := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"node_id":"n2"}`)
+	}))
 	there.TLS = own
 	there.Config.ErrorLog = log.New(io.Discard, "", 0)
 	there.StartTLS()
@@ -119,7 +130,8 @@ func TestDiscovery_PrivateCA(t *testing.T) {
 		{"http for https", strings.Replace(there.URL, "https", "http", 1), config{}, "https://"},
 		{"https for http", strings.Replace(plain, "http", "https", 1), config{}, "http://"},
 	} {
-		if _, err := tt.c.discover(context.Background(), tt.url); tt.has == "" && err != nil || tt.has != "" && (err == nil || !strings.Contains(err.Error(), tt.has)) {
+		_, err := tt.c.discover(context.Background(), tt.url)
+		if tt.has == "" && err != nil || tt.has != "" && (err == nil || !strings.Contains(err.Error(), tt.has)) {
 			t.Errorf("%s: %v, want %q", tt.what, err, tt.has)
 		}
 	}
@@ -153,7 +165,8 @@ func TestAlive(t *testing.T) {
 			}))
 			r.Config.ErrorLog = log.New(io.Discard, "", 0)
 			if secure {
-				r.TLS = &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{pair}, ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: pool}
+				r.TLS = &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{pair},
+					ClientAuth: tls.RequireAndVerifyClientCert, ClientCAs: pool}
 				r.StartTLS()
 				t.Setenv("KVCTRL_TLS_CERT", cert)
 				t.Setenv("KVCTRL_TLS_KEY", key)
@@ -170,7 +183,8 @@ func TestAlive(t *testing.T) {
 			if code, out, errs := kvctrld("alive"); code != 0 {
 				t.Errorf("a replica that answers: exit code %d, %s%s", code, out, errs)
 			}
-			if code, _, errs := kvctrld("alive", r.URL+"/readyz"); code != exitFailed || !secure && !strings.Contains(errs, "503") {
+			if code, _, errs := kvctrld("alive", r.URL+"/readyz"); code != exitFailed ||
+				!secure && !strings.Contains(errs, "503") {
 				t.Errorf("not ready: exit code %d, %s", code, errs)
 			}
 			r.Close()

@@ -72,7 +72,8 @@ func commandsIn(shell string) (all [][]string) {
 		for _, part := range separator.Split(line+" ", -1) {
 			words := word.FindAllString(variables.ReplaceAllString(part, "1"), -1)
 			for i, w := range words {
-				if w != "kvctrld" && w != "bin/kvctrld" || i > 0 && !oneOf(words[0], "docker", "kubectl", "until") && !strings.Contains(words[0], "=") {
+				if w != "kvctrld" && w != "bin/kvctrld" || i > 0 && !oneOf(words[0], "docker", "kubectl", "until") &&
+					!strings.Contains(words[0], "=") {
 					continue
 				}
 				var args []string

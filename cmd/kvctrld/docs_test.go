@@ -17,8 +17,11 @@ import (
 // TestDocs_NameWhatThereIs: every flag, command and metric that the documents name exists.
 func TestDocs_NameWhatThereIs(t *testing.T) {
 	flags, commands := map[string]bool{"version": true}, map[string]bool{"completion": true} // cobra's
-	for _, others := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
-		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now profile latency") {
+	for _, others := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host " +
+		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
+		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
+		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
+		"profile latency") {
 		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, cmd := range below(newRoot()) {
@@ -49,7 +52,8 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 			}
 		}
 		// Some names are made of parts: tests of what /metrics answers have them whole.
-		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(text, -1) {
+		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(
+			text, -1) {
 			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") {
 				t.Errorf("%s names %s, which is no metric", file, name)
 			}

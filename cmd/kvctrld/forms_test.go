@@ -18,12 +18,17 @@ func TestConfig_Forms(t *testing.T) {
 		forms       []string
 		yaml        []string // forms that only YAML has
 	}{
-		{"hash-seeds", "7,4711", []string{"7, 4711", " 7 ,4711, ", "7,,4711", "'7', '4711'", `"7","4711"`, `"7, 4711"`, "[7, 4711]", `["7", "4711"]`, "7 4711", "7\n4711\n"}, []string{"[7, 4711]", "\n- 7\n- '4711'", "[7, '', 4711]"}},
+		{"hash-seeds", "7,4711", []string{"7, 4711", " 7 ,4711, ", "7,,4711", "'7', '4711'", `"7","4711"`, `"7, 4711"`,
+			"[7, 4711]", `["7", "4711"]`, "7 4711", "7\n4711\n"},
+			[]string{"[7, 4711]", "\n- 7\n- '4711'", "[7, '', 4711]"}},
 		{"chunk-sizes", "64,512", []string{"64, 512", "[64, 512]", "'64', '512'"}, []string{"[64, '512']"}},
-		{"join", "http://a:9000,http://b:9000", []string{"http://a:9000, http://b:9000", "a:9000, b:9000", "http://a:9000/,HTTP://b:9000/", `["a:9000","b:9000"]`}, []string{"['a:9000', 'http://b:9000']"}},
-		{"join", "http://[::1]:9000,http://[::1]:9001", []string{"[::1]:9000,[::1]:9001", "[[::1]:9000, [::1]:9001]"}, []string{"['[::1]:9000', '[::1]:9001']"}},
+		{"join", "http://a:9000,http://b:9000", []string{"http://a:9000, http://b:9000", "a:9000, b:9000",
+			"http://a:9000/,HTTP://b:9000/", `["a:9000","b:9000"]`}, []string{"['a:9000', 'http://b:9000']"}},
+		{"join", "http://[::1]:9000,http://[::1]:9001", []string{"[::1]:9000,[::1]:9001", "[[::1]:9000, [::1]:9001]"},
+			[]string{"['[::1]:9000', '[::1]:9001']"}},
 		{"join", "http://[::1]:9000", []string{"[::1]:9000", "http://[::1]:9000/"}, nil},
-		{"port", "9100", []string{" 9100 ", "“9100”", "'9100'", `"9100"`, "9_100", "9100.0"}, []string{"9100", "9_100", "9.1e3"}},
+		{"port", "9100", []string{" 9100 ", "“9100”", "'9100'", `"9100"`, "9_100", "9100.0"},
+			[]string{"9100", "9_100", "9.1e3"}},
 		{"max-body", "33554433", []string{"33_554_433", "33.554433MB"}, []string{"33554433.0"}},
 		{"health-check-interval", "30", []string{"30s", "'30'", "0.5m", "30.0"}, nil},
 		{"worker-deadline", "90s", []string{"90", "1m30s", "1m 30s", "90S", "'90'", "1.5m"}, []string{"90", "90.0"}},
@@ -44,9 +49,14 @@ func TestConfig_Forms(t *testing.T) {
 		{"advertise-host", "", []string{"0.0.0.0", "*", "::"}, nil},
 		{"advertise-url", "http://a:9000", []string{"a:9000", "http://a:9000/", "HTTP://a:9000"}, nil},
 		{"advertise-url", "", []string{"http://0.0.0.0:9000", ":9000", "http://[::]:9000"}, nil},
-		{"monitor-ports", `{"pull":1,"reply":2,"heartbeat":3}`, []string{`{"pull": 1, "reply": 2, "heartbeat": 3}`, `{"pull":"1","reply":"2","heartbeat":"3"}`, "{'pull': 1, 'reply': 2, 'heartbeat': 3}",
-			"{pull:1,reply:2,heartbeat:3}", `'{"pull":1,"reply":2,"heartbeat":3}'`, `"{\"pull\":1,\"reply\":2,\"heartbeat\":3}"`, "pull=1,reply=2,heartbeat=3", "{“pull”: 1, “reply”: 2, “heartbeat”: 3}"}, []string{"{pull: 1, reply: 2, heartbeat: 3}", "{pull: '1', reply: 2, heartbeat: 3}"}},
-		{"monitor-ports", `{"pull":1,"reply":2}`, []string{`{"pull":1,"reply":2,"heartbeat":null}`, `{"pull":1,"reply":2,"heartbeat":None}`}, []string{"{pull: 1, reply: 2, heartbeat: null}"}},
+		{"monitor-ports", `{"pull":1,"reply":2,"heartbeat":3}`, []string{`{"pull": 1, "reply": 2, "heartbeat": 3}`,
+			`{"pull":"1","reply":"2","heartbeat":"3"}`, "{'pull': 1, 'reply': 2, 'heartbeat': 3}",
+			"{pull:1,reply:2,heartbeat:3}", `'{"pull":1,"reply":2,"heartbeat":3}'`,
+			`"{\"pull\":1,\"reply\":2,\"heartbeat\":3}"`, "pull=1,reply=2,heartbeat=3",
+			"{“pull”: 1, “reply”: 2, “heartbeat”: 3}"},
+			[]string{"{pull: 1, reply: 2, heartbeat: 3}", "{pull: '1', reply: 2, heartbeat: 3}"}},
+		{"monitor-ports", `{"pull":1,"reply":2}`, []string{`{"pull":1,"reply":2,"heartbeat":null}`,
+			`{"pull":1,"reply":2,"heartbeat":None}`}, []string{"{pull: 1, reply: 2, heartbeat: null}"}},
 	} {
 		variable := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(tt.name, "-", "_"))
 		want := mustLoad(t, []string{"--" + tt.name + "=" + tt.plain}, nil, nil)
@@ -81,7 +91,8 @@ func TestConfig_Forms(t *testing.T) {
 func TestConfig_Repeated(t *testing.T) {
 	for _, c := range []config{
 		mustLoad(t, []string{"--hash-seeds", "7", "--hash-seeds", "8, 9", "--port", "1", "--port", "2"}, nil, nil),
-		mustLoad(t, nil, []string{"hash_seeds=7", "port=1", "hash-seeds=8,9", "controller_port=2"}, []string{"KVCTRL_HASH_SEEDS=1"}),
+		mustLoad(t, nil, []string{"hash_seeds=7", "port=1", "hash-seeds=8,9", "controller_port=2"},
+			[]string{"KVCTRL_HASH_SEEDS=1"}),
 	} {
 		if !cmp.Equal(c.HashSeeds, []string{"7", "8", "9"}) || c.Port != 2 {
 			t.Errorf("seeds %q, port %d", c.HashSeeds, c.Port)
@@ -105,7 +116,8 @@ func TestConfig_DataDirWithQuotes(t *testing.T) {
 
 // TestConfig_EmptyVariables: a compose file makes them from variables that are not set.
 func TestConfig_EmptyVariables(t *testing.T) {
-	got := mustLoad(t, nil, nil, []string{"KVCTRL_PORT=", "KVCTRL_NO_VOTE=", `KVCTRL_WORKER_DEADLINE=""`, "KVCTRL_JOIN=", "KVCTRL_HEALTH_CHECK_INTERVAL= "})
+	got := mustLoad(t, nil, nil, []string{"KVCTRL_PORT=", "KVCTRL_NO_VOTE=", `KVCTRL_WORKER_DEADLINE=""`,
+		"KVCTRL_JOIN=", "KVCTRL_HEALTH_CHECK_INTERVAL= "})
 	if diff := cmp.Diff(mustLoad(t, nil, nil, nil), got); diff != "" {
 		t.Errorf("they changed something:\n%s", diff)
 	}
@@ -123,8 +135,10 @@ func TestConfig_EmptyVariables(t *testing.T) {
 
 // TestConfig_LMCachesBeginnings: LMCache takes the beginnings of its flags.
 func TestConfig_LMCachesBeginnings(t *testing.T) {
-	want := mustLoad(t, []string{"--host", "127.0.0.1", "--port", "1", "--health-check-interval", "30", "--lmcache-worker-timeout", "20", "--monitor-ports", `{"pull":1,"reply":2}`}, nil, nil)
-	got := mustLoad(t, []string{"--ho", "127.0.0.1", "--po", "1", "--health", "30", "--lmcache=20", "--monitor-ports", `{"pull":1,"reply":2}`}, nil, nil)
+	want := mustLoad(t, []string{"--host", "127.0.0.1", "--port", "1", "--health-check-interval", "30",
+		"--lmcache-worker-timeout", "20", "--monitor-ports", `{"pull":1,"reply":2}`}, nil, nil)
+	got := mustLoad(t, []string{"--ho", "127.0.0.1", "--po", "1", "--health", "30", "--lmcache=20", "--monitor-ports",
+		`{"pull":1,"reply":2}`}, nil, nil)
 	if diff := cmp.Diff(want, got); diff != "" {
 		t.Errorf("%s", diff)
 	}
@@ -143,7 +157,8 @@ func TestConfig_LMCachesBeginnings(t *testing.T) {
 
 // TestFlagWithoutCommand: whoever forgets serve is told so.
 func TestFlagWithoutCommand(t *testing.T) {
-	if code, _, errs := kvctrld("--port", "9000"); code != exitConfig || !strings.Contains(errs, "write kvctrld serve --port") {
+	code, _, errs := kvctrld("--port", "9000")
+	if code != exitConfig || !strings.Contains(errs, "write kvctrld serve --port") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 }
@@ -157,7 +172,8 @@ func TestConfig_WhatIsWrong(t *testing.T) {
 		{"lmcache-worker-timeout", "soon", `--lmcache-worker-timeout is "soon", want a duration such as 30s`},
 		{"host", "http://0.0.0.0", `host is "http://0.0.0.0", want a host alone, such as 0.0.0.0`},
 		{"host", "10.0.0.1:9000", `want a host alone, such as 10.0.0.1`},
-		{"advertise-host", "http://kv-proxy", `advertise-host is "http://kv-proxy", want a host alone, such as kv-proxy`},
+		{"advertise-host", "http://kv-proxy",
+			`advertise-host is "http://kv-proxy", want a host alone, such as kv-proxy`},
 		{"advertise-host", "https://kv-proxy:9000/", `want a host alone, such as kv-proxy`},
 		{"advertise-host", "kv-proxy/", `want a host alone, such as kv-proxy`},
 		{"advertise-host", "a,b", `want a host alone`},
@@ -184,7 +200,8 @@ func TestConfig_WhatIsWrong(t *testing.T) {
 
 // TestConfig_WithoutEffect: nobody believes that a misspelt variable is used.
 func TestConfig_WithoutEffect(t *testing.T) {
-	c := mustLoad(t, nil, nil, []string{"KVCTRLD_PORT=9100", "KVCTRLD_SERVICE_HOST=10.0.0.1", "KVCTRLD_PORT_9000_TCP=tcp://10.0.0.1:9000"})
+	c := mustLoad(t, nil, nil,
+		[]string{"KVCTRLD_PORT=9100", "KVCTRLD_SERVICE_HOST=10.0.0.1", "KVCTRLD_PORT_9000_TCP=tcp://10.0.0.1:9000"})
 	if !cmp.Equal(c.Warnings, []string{"KVCTRLD_PORT has no effect: write KVCTRL_PORT"}) {
 		t.Errorf("warnings %q", c.Warnings)
 	}
@@ -208,8 +225,10 @@ func TestConfig_PeersElsewhere(t *testing.T) {
 // TestConfig_Warnings: LMCache's workers never set ZMQ_IPV6, so they cannot reach an IPv6
 // address, and an address without a port is rarely that of a replica.
 func TestConfig_Warnings(t *testing.T) {
-	for flag, warns := range map[string]bool{"--host=fd00::1": true, "--advertise-host=[fd00::1]:18082": true, "--host=::": false, "--advertise-host=kv:18082": false,
-		"--data-dir=~/kv": true, "--data-dir=$HOME/kv": true, "--data-dir=file:///kv": true, "--data-dir=/kv~1": false, "--join=10.0.0.1": true, "--join=10.0.0.1:9000": false} {
+	for flag, warns := range map[string]bool{"--host=fd00::1": true, "--advertise-host=[fd00::1]:18082": true,
+		"--host=::": false, "--advertise-host=kv:18082": false,
+		"--data-dir=~/kv": true, "--data-dir=$HOME/kv": true, "--data-dir=file:///kv": true, "--data-dir=/kv~1": false,
+		"--join=10.0.0.1": true, "--join=10.0.0.1:9000": false} {
 		if c := mustLoad(t, []string{"--peer-addr=10.0.0.2:9400", flag}, nil, nil); (len(c.Warnings) == 1) != warns {
 			t.Errorf("%s: warnings %q", flag, c.Warnings)
 		}

@@ -48,7 +48,8 @@ func frozen(t *testing.T) string {
 }
 
 func status(cluster, leader, more string) string {
-	return fmt.Sprintf(`{"node_id":"n1","cluster_id":%q,"leader":{"node_id":%q},"plane":"mp_servers","ports":{"engines":PORT,"mp_servers":PORT}%s}`, cluster, leader, more)
+	return fmt.Sprintf(`{"node_id":"n1","cluster_id":%q,"leader":{"node_id":%q},"plane":"mp_servers",`+
+		`"ports":{"engines":PORT,"mp_servers":PORT}%s}`, cluster, leader, more)
 }
 
 func init() { lookFor = 5 * time.Second } // a busy machine may stop whoever is to answer
@@ -70,8 +71,10 @@ func TestLook_WhoWins(t *testing.T) {
 		{"after one in no cluster yet", []string{status("", "", ""), led}, 1, "it is starting, or in no cluster yet"},
 		{"the newest term", []string{status("c", "n1", `,"term":1`), status("c", "n1", `,"term":2`)}, 1, ""},
 		{"most addresses", []string{status("other", "n9", ""), led, led}, 1, "belongs to another cluster, other"},
-		{"most addresses, though nobody leads there", []string{status("other", "n9", ""), leaderless, leaderless}, 1, "another cluster"},
-		{"most addresses, one of them frozen", []string{status("other", "n9", ""), status("c", "n1", `,"nodes":[{"node_id":"n1"},{"node_id":"n2","url":"FROZEN"}]`), ""}, 1, "another cluster"},
+		{"most addresses, though nobody leads there", []string{status("other", "n9", ""), leaderless, leaderless}, 1,
+			"another cluster"},
+		{"most addresses, one of them frozen", []string{status("other", "n9", ""), status("c", "n1",
+			`,"nodes":[{"node_id":"n1"},{"node_id":"n2","url":"FROZEN"}]`), ""}, 1, "another cluster"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -100,17 +103,23 @@ func TestLook_WhoWins(t *testing.T) {
 // TestLook_Ports: what only the other port has is asked there, at the host that was given.
 func TestLook_Ports(t *testing.T) {
 	servers := startStandIn(t, "{}")
-	engines := startStandIn(t, `{"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":PORT,"mp_servers":`+portOf(servers.URL)+`}}`)
-	if code, _, errs := kvctrld("quota", "t", "1", "--addr", engines.URL); code != 0 || servers.changes.Load() != 1 || engines.changes.Load() != 0 {
-		t.Errorf("exit %d, %s; %d changes at the port that was given, %d at the other", code, errs, engines.changes.Load(), servers.changes.Load())
+	engines := startStandIn(t,
+		`{"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":PORT,"mp_servers":`+portOf(servers.URL)+`}}`)
+	if code, _, errs := kvctrld("quota", "t", "1", "--addr", engines.URL); code != 0 || servers.changes.Load() != 1 ||
+		engines.changes.Load() != 0 {
+		t.Errorf("exit %d, %s; %d changes at the port that was given, %d at the other", code, errs,
+			engines.changes.Load(), servers.changes.Load())
 	}
 	stranger := startStandIn(t, `{"cluster_id":"other"}`)
-	tunnel := startStandIn(t, `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":PORT,"mp_servers":`+portOf(stranger.URL)+`}}`)
-	if code, _, errs := kvctrld("quota", "t", "1", "--addr", tunnel.URL); code != 1 || stranger.changes.Load() != 0 || !strings.Contains(errs, "name the right address in --addr") {
+	tunnel := startStandIn(t, `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines",`+
+		`"ports":{"engines":PORT,"mp_servers":`+portOf(stranger.URL)+`}}`)
+	if code, _, errs := kvctrld("quota", "t", "1", "--addr", tunnel.URL); code != 1 || stranger.changes.Load() != 0 ||
+		!strings.Contains(errs, "name the right address in --addr") {
 		t.Errorf("exit %d, %s; %d changes at another cluster", code, errs, stranger.changes.Load())
 	}
 	alone := startStandIn(t, `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":PORT}}`)
-	if code, _, errs := kvctrld("quota", "--addr", alone.URL); code != 1 || !strings.Contains(errs, "replica n1 does not serve MP servers") {
+	code, _, errs := kvctrld("quota", "--addr", alone.URL)
+	if code != 1 || !strings.Contains(errs, "replica n1 does not serve MP servers") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 }
@@ -120,7 +129,8 @@ func TestOtherKind(t *testing.T) {
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		port := portOf("http://" + r.Host)
 		answer := map[string]string{
-			"/admin/status":     `{"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":` + port + `,"mp_servers":` + port + `}}`,
+			"/admin/status": `{"leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":` + port +
+				`,"mp_servers":` + port + `}}`,
 			"/instances":        `{"instances":[{"instance_id":"engine","workers":[{"liveness":"alive"}]}]}`,
 			"/status":           `{"registry":{"seconds_since_heartbeat":{"server":1}}}`,
 			"/directory/models": `{"models":[{"model_name":"m","cache_salt":"","world_size":1}]}`,
@@ -152,7 +162,8 @@ func TestOtherKind(t *testing.T) {
 		"health nobody":                       `no engine "nobody" is registered`,
 		"clear nobody":                        "who is that",
 	} {
-		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code == 0 || !strings.Contains(errs, says) {
+		code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...)
+		if code == 0 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", line, code, errs)
 		}
 	}
@@ -179,7 +190,8 @@ func TestOlderRelease(t *testing.T) {
 		"backup -": "has no /admin/backup: it may be of an older release",
 		"quota":    "MP servers behind port 9300",
 	} {
-		if code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...); code != 1 || !strings.Contains(errs, says) {
+		code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...)
+		if code != 1 || !strings.Contains(errs, says) {
 			t.Errorf("%s: exit %d, %s", line, code, errs)
 		}
 	}

@@ -26,12 +26,17 @@ func TestCoordinator_LMCachesStartLine(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c := plain.Coordinator; plain.Controller || c.Addr != "0.0.0.0:9300" || c.Timeout != 30*time.Second || c.CheckInterval != 10*time.Second || c.ChunkSize != 0 {
+	c := plain.Coordinator
+	if plain.Controller || c.Addr != "0.0.0.0:9300" || c.Timeout != 30*time.Second ||
+		c.CheckInterval != 10*time.Second || c.ChunkSize != 0 {
 		t.Errorf("defaults: %+v", plain)
 	}
-	line := "--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0 --eviction-check-interval 5 --eviction-ratio 0.2 " +
-		"--trigger-watermark 1.0 --chunk-size 256 --hash-algorithm blake3 --blend-probe-stride 1 --checkpoint-interval 60 --timeout-keep-alive 10 " +
-		"--event-transport http --kafka-bootstrap-servers k:9092 --kafka-topic lmcache-cache-events --kafka-group-id lmcache-coordinator --extra-config {}"
+	line := "--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0 --eviction-check-interval " +
+		"5 --eviction-ratio 0.2 " +
+		"--trigger-watermark 1.0 --chunk-size 256 --hash-algorithm blake3 --blend-probe-stride 1 " +
+		"--checkpoint-interval 60 --timeout-keep-alive 10 " +
+		"--event-transport http --kafka-bootstrap-servers k:9092 --kafka-topic lmcache-cache-events --kafka-group-id " +
+		"lmcache-coordinator --extra-config {}"
 	whole, err := loadCoordinator(t, nil, strings.Fields(line)...)
 	if whole.Coordinator.ChunkSize != 256 { // a given one is a limit
 		t.Errorf("chunk size %d", whole.Coordinator.ChunkSize)
@@ -91,8 +96,10 @@ func TestCoordinator_NotYetAvailable(t *testing.T) {
 }
 
 func TestCoordinator_Eviction(t *testing.T) {
-	c, err := loadCoordinator(t, nil, "--eviction-ratio", "0.5", "--trigger-watermark", "0.9", "--eviction-check-interval", "7")
-	if want := (servers.Eviction{Every: 7 * time.Second, Ratio: 0.5, Watermark: 0.9}); err != nil || c.Coordinator.Eviction != want {
+	c, err := loadCoordinator(t, nil, "--eviction-ratio", "0.5", "--trigger-watermark", "0.9",
+		"--eviction-check-interval", "7")
+	want := (servers.Eviction{Every: 7 * time.Second, Ratio: 0.5, Watermark: 0.9})
+	if err != nil || c.Coordinator.Eviction != want {
 		t.Errorf("%+v, %v", c.Coordinator.Eviction, err)
 	}
 	c, err = loadCoordinator(t, nil, "--extra-config", `{"disabled_controllers":["FleetEvictionController"]}`)
@@ -109,15 +116,18 @@ func TestCoordinator_Environment(t *testing.T) {
 		}
 		return path
 	}
-	c, err := loadCoordinator(t, []string{"LMCACHE_HTTP_API_KEY=old", "LMCACHE_API_KEY=third", "LMCACHE_HTTP_API_KEY_FILE=" + file("b", "second"),
-		"LMCACHE_LOG_LEVEL=WARNING", "LMCACHE_CONTROLLER_PORT=1", "KVCTRL_INSTANCE_TIMEOUT=9", "KVCTRL_JOIN=h:9300", "PYTHONHASHSEED=77"}, "--http-api-key-file", file("a", "first\n"))
+	c, err := loadCoordinator(t, []string{"LMCACHE_HTTP_API_KEY=old", "LMCACHE_API_KEY=third",
+		"LMCACHE_HTTP_API_KEY_FILE=" + file("b", "second"),
+		"LMCACHE_LOG_LEVEL=WARNING", "LMCACHE_CONTROLLER_PORT=1", "KVCTRL_INSTANCE_TIMEOUT=9", "KVCTRL_JOIN=h:9300",
+		"PYTHONHASHSEED=77"}, "--http-api-key-file", file("a", "first\n"))
 	if want := []string{"first", "second", "third"}; err != nil || !slices.Equal(c.Coordinator.Keys, want) {
 		t.Errorf("keys %q, %v, want %q", c.Coordinator.Keys, err, want)
 	}
 	if !slices.Equal(c.HashSeeds, []string{"77"}) { // for the engines' plane, if this replica leads
 		t.Errorf("hash seeds %q", c.HashSeeds)
 	}
-	if c.LogLevel != "warn" || c.Coordinator.Timeout != 9*time.Second || !slices.Equal(c.Join, []string{"http://h:9300"}) {
+	if c.LogLevel != "warn" || c.Coordinator.Timeout != 9*time.Second ||
+		!slices.Equal(c.Join, []string{"http://h:9300"}) {
 		t.Errorf("level %s, timeout %s, join %q", c.LogLevel, c.Coordinator.Timeout, c.Join)
 	}
 }
@@ -132,8 +142,11 @@ func TestCoordinator_DamagedCheckpoint(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	var stderr bytes.Buffer
-	code := runWith(ctx, []string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0", "--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
-	if _, err := os.Stat(dir); code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: it ends in the middle") || err == nil {
+	code := runWith(ctx, []string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0",
+		"--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
+	_, err := os.Stat(dir)
+	if code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: it ends in the middle") ||
+		err == nil {
 		t.Errorf("exit code %d, data directory %v\n%s", code, err, stderr.String())
 	}
 }

@@ -24,7 +24,8 @@ func startCoordinator(t *testing.T, answers map[string]string) (url string, aske
 		}
 		w.Header().Set("Content-Type", "application/json")
 		if _, own := answers["GET /admin/status"]; !own && r.URL.Path == "/admin/status" {
-			fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"servers":1,"plane":"mp_servers","ports":{"mp_servers":%s}}`, portOf("http://"+r.Host))
+			fmt.Fprintf(w, `{"leader":{"node_id":"n1"},"servers":1,"plane":"mp_servers","ports":{"mp_servers":%s}}`,
+				portOf("http://"+r.Host))
 			return
 		}
 		mu.Lock()
@@ -48,10 +49,16 @@ func startCoordinator(t *testing.T, answers map[string]string) (url string, aske
 // TestVerbs_MPServers: the same words work with the port of the other plane.
 func TestVerbs_MPServers(t *testing.T) {
 	const (
-		one   = `{"models":[{"model_name":"m","cache_salt":"","world_size":2,"keys":8}]}`
-		two   = `{"models":[{"model_name":"m","cache_salt":"","world_size":2},{"model_name":"n","cache_salt":"s","world_size":1}]}`
-		match = `{"chunk_size":256,"num_tokens":3,"instances":[{"instance_id":"a","ip":"h","http_port":1,"tokens":2,"tiers":{"l1":1,"l2":2}}],"shared":[{"backend":"s3","tokens":3}]}`
-		fleet = `{"ingest":{"streams":{"a":{},"b":{}}},"registry":{"seconds_since_heartbeat":{"a":1.04,"b":2,"c":3}},"healing":{"incomplete":[{"instance_id":"b","tier":"l1","backend":null,"why":"w","repaired_by":"restart"},{"instance_id":null,"tier":"l2","backend":"s3","missing_batches":1,"repaired_by":"listing"},{"instance_id":"a","tier":"l2","backend":"fs","repaired_by":"nothing"}]},"attention":[{"instance_id":"d","code":"gone","detail":"is gone","advice":"forget it"}]}`
+		one = `{"models":[{"model_name":"m","cache_salt":"","world_size":2,"keys":8}]}`
+		two = `{"models":[{"model_name":"m","cache_salt":"","world_size":2},{"model_name":"n","cache_salt":"s",` +
+			`"world_size":1}]}`
+		match = `{"chunk_size":256,"num_tokens":3,"instances":[{"instance_id":"a","ip":"h","http_port":1,"tokens":2,` +
+			`"tiers":{"l1":1,"l2":2}}],"shared":[{"backend":"s3","tokens":3}]}`
+		fleet = `{"ingest":{"streams":{"a":{},"b":{}}},"registry":{"seconds_since_heartbeat":{"a":1.04,"b":2,"c":3}},` +
+			`"healing":{"incomplete":[{"instance_id":"b","tier":"l1","backend":null,"why":"w",` +
+			`"repaired_by":"restart"},{"instance_id":null,"tier":"l2","backend":"s3","missing_batches":1,` +
+			`"repaired_by":"listing"},{"instance_id":"a","tier":"l2","backend":"fs","repaired_by":"nothing"}]},` +
+			`"attention":[{"instance_id":"d","code":"gone","detail":"is gone","advice":"forget it"}]}`
 	)
 	for _, tt := range []struct {
 		name    string
@@ -60,42 +67,97 @@ func TestVerbs_MPServers(t *testing.T) {
 		asked   string
 		shown   []string
 	}{
-		{"lookup", []string{"lookup", "--prompt", "0..2"}, map[string]string{"GET /directory/models": one, "POST /directory/match": match},
-			`{"cache_salt":"","model_name":"m","token_ids":[0,1,2],"world_size":2}`, []string{"(shared pool)  s3       3       0      3      m      2      -\na              h:1      2       1      2      m      2      -\n"}},
-		{"lookup for one model", []string{"lookup", "--tokens", "1", "--model", "x", "--ranks", "4", "--instance", "a", "--max-staleness", "1s"}, map[string]string{"POST /directory/match": match},
-			`POST /directory/match?max_staleness=1s {"cache_salt":"","instance_ids":["a"],"model_name":"x","token_ids":[1],"world_size":4}`, nil},
-		{"lookup without a hit", []string{"lookup", "--tokens", "1"}, map[string]string{"GET /directory/models": `{"models":[]}`}, "GET /directory/models", []string{"no MP server holds", "kvctrld diagnose"}},
-		{"diagnose", []string{"diagnose", "--tokens", "1", "--salt", "", "--instance", "a"}, map[string]string{"POST /directory/diagnose": `{"reasons":[{"code":"held","detail":"d","advice":"why"}],"holders":[{"instance_id":"a","model_name":"m","world_size":2,"tokens":9}]}`},
-			`{"cache_salt":"","instance_id":"a","token_ids":[1]}`, []string{"1. held: d\n   why", "a          9       m      2      -"}},
-		{"instances", []string{"instances"}, map[string]string{"GET /instances": `{"instances":[{"instance_id":"a","ip":"h","http_port":1},{"instance_id":"b","ip":"h","http_port":2},{"instance_id":"c","ip":"h","http_port":3}]}`, "GET /status": fleet,
-			"GET /instances/usage": `{"instances":[{"instance_id":"a","modules":[{"tier":"l1","used_bytes":1073741824,"capacity_bytes":4294967296}]}]}`,
+		{"lookup", []string{"lookup", "--prompt", "0..2"},
+			map[string]string{"GET /directory/models": one, "POST /directory/match": match},
+			`{"cache_salt":"","model_name":"m","token_ids":[0,1,2],"world_size":2}`, []string{"(shared pool)  " +
+				"s3       3       0      3      m      2      -\na              h:1      2       1      2      " +
+				"m      2      -\n"}},
+		{"lookup for one model", []string{"lookup", "--tokens", "1", "--model", "x", "--ranks", "4", "--instance", "a",
+			"--max-staleness", "1s"}, map[string]string{"POST /directory/match": match},
+			`POST /directory/match?max_staleness=1s {"cache_salt":"","instance_ids":["a"],"model_name":"x",` +
+				`"token_ids":[1],"world_size":4}`, nil},
+		{"lookup without a hit", []string{"lookup", "--tokens", "1"},
+			map[string]string{"GET /directory/models": `{"models":[]}`}, "GET /directory/models",
+			[]string{"no MP server holds", "kvctrld diagnose"}},
+		{"diagnose", []string{"diagnose", "--tokens", "1", "--salt", "", "--instance", "a"},
+			map[string]string{"POST /directory/diagnose": `{"reasons":[{"code":"held","detail":"d","advice":"why"}],` +
+				`"holders":[{"instance_id":"a","model_name":"m","world_size":2,"tokens":9}]}`},
+			`{"cache_salt":"","instance_id":"a","token_ids":[1]}`,
+			[]string{"1. held: d\n   why", "a          9       m      2      -"}},
+		{"instances", []string{"instances"}, map[string]string{"GET /instances": `{"instances":[{"instance_id":"a",` +
+			`"ip":"h","http_port":1},{"instance_id":"b","ip":"h","http_port":2},{"instance_id":"c","ip":"h",` +
+			`"http_port":3}]}`, "GET /status": fleet,
+			"GET /instances/usage": `{"instances":[{"instance_id":"a","modules":[{"tier":"l1",` +
+				`"used_bytes":1073741824,"capacity_bytes":4294967296}]}]}`,
 			"GET /instances/worth": `{"instances":[{"instance_id":"a","only_here_bytes":536870912}]}`},
-			"GET /instances/worth", []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB    complete", "some lost (l1)", "c          h:3      3s ago     -           -         -          none"}},
-		{"events", []string{"events", "--kind", "drain"}, map[string]string{"GET /events": `{"events":[{"event_id":"1","kind":"drain","source":{"instance_id":"a"},"status":"partial","num_tokens":2048,"detail":"{\"copied_bytes\":2048,\"left_bytes\":0,\"unsaved\":[{\"reason\":\"no_room\",\"bytes\":1024}]}"}]}`},
+			"GET /instances/worth", []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB    complete",
+				"some lost (l1)", "c          h:3      3s ago     -           -         -          none"}},
+		{"events", []string{"events", "--kind", "drain"}, map[string]string{"GET /events": `{"events":[{"event_id":"1` +
+			`","kind":"drain","source":{"instance_id":"a"},"status":"partial","num_tokens":2048,` +
+			`"detail":"{\"copied_bytes\":2048,\"left_bytes\":0,\"unsaved\":[{\"reason\":\"no_room\",` +
+			`\"bytes\":1024}]}"}]}`},
 			"kind=drain", []string{"copied 2.0 KiB, 1.0 KiB is left (no room: 1.0 KiB)"}},
-		{"instances that come and go", []string{"instances"}, map[string]string{"GET /instances": `{"instances":[{"instance_id":"a","ip":"h","http_port":1,"draining":true,"drained":true},{"instance_id":"b","ip":"h","http_port":2,"warming":true},{"instance_id":"c","ip":"h","http_port":3,"draining":true,"drain_failed":true}]}`,
-			"GET /status": fleet, "GET /instances/usage": `{}`}, "", []string{"EVENTS          STATE", "complete        drained\n", "some lost (l1)  being warmed\n", "none            could not be drained\n"}},
-		{"status", []string{"status"}, map[string]string{"GET /admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"servers":3,"chunk_size":256,"problems":[]}`},
+		{"instances that come and go", []string{"instances"},
+			map[string]string{"GET /instances": `{"instances":[{"instance_id":"a","ip":"h","http_port":1,` +
+				`"draining":true,"drained":true},{"instance_id":"b","ip":"h","http_port":2,"warming":true},` +
+				`{"instance_id":"c","ip":"h","http_port":3,"draining":true,"drain_failed":true}]}`,
+				"GET /status": fleet, "GET /instances/usage": `{}`}, "",
+			[]string{"EVENTS          STATE", "complete        drained\n", "some lost (l1)  being warmed\n",
+				"none            could not be drained\n"}},
+		{"status", []string{"status"},
+			map[string]string{
+				"GET /admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"servers":3,"chunk_size":256,` +
+					`"problems":[]}`,
+			},
 			"GET /admin/status", []string{"All is well", "3 MP servers, chunk size 256"}},
-		{"pin", []string{"pin", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned"}`, "POST /directory/match": match}, `"model_name":"m"`, []string{"pinned 2 chunks on all MP servers\n"}},
-		{"pin of what will be stored", []string{"pin", "--tokens", "1", "--model", "m", "--ranks", "1"}, map[string]string{"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned"}`, "POST /directory/match": `{"instances":[],"shared":[]}`},
+		{"pin", []string{"pin", "--tokens", "1"},
+			map[string]string{"GET /directory/models": one,
+				"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned"}`, "POST /directory/match": match},
+			`"model_name":"m"`, []string{"pinned 2 chunks on all MP servers\n"}},
+		{"pin of what will be stored", []string{"pin", "--tokens", "1", "--model", "m", "--ranks", "1"},
+			map[string]string{"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned"}`,
+				"POST /directory/match": `{"instances":[],"shared":[]}`},
 			`"model_name":"m"`, []string{"pinned 2 chunks", "nobody has stored them yet"}},
-		{"pin for a time", []string{"pin", "--tokens", "1", "--for", "90s", "--renew", "--prefetch-to", "a", "--model", "m", "--ranks", "1"},
-			map[string]string{"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned","expires_at":1798000000.0}`, "POST /directory/match": match},
-			`"prefetch_to":"a","renew":true,"token_ids":[1],"ttl_seconds":90,`, []string{"pinned 2 chunks on all MP servers until 2026-12-2"}},
+		{"pin for a time", []string{"pin", "--tokens", "1", "--for", "90s", "--renew", "--prefetch-to", "a", "--model",
+			"m", "--ranks", "1"},
+			map[string]string{
+				"POST /cache/pins":      `{"requested":2,"affected":4,"status":"pinned","expires_at":1798000000.0}`,
+				"POST /directory/match": match,
+			},
+			`"prefetch_to":"a","renew":true,"token_ids":[1],"ttl_seconds":90,`,
+			[]string{"pinned 2 chunks on all MP servers until 2026-12-2"}},
 		{"move", []string{"move", "a", "b", "--tokens", "1", "--copy", "--event-id", "e", "--deadline", "5s"},
-			map[string]string{"GET /directory/models": one, "GET /status": fleet, "POST /cache/moves": `{"move_id":"e","requested":2,"status":"submitted"}`, "GET /cache/moves/e": `{"move_id":"e","requested":2,"status":"completed"}`},
-			`"event_id":"e","keep_source":true,"model_name":"m","source_instance_id":"a","target_instance_id":"b","timeout_seconds":5,"token_ids":[1],`, []string{"copied 2 chunks: b has them in memory"}},
-		{"unpin", []string{"unpin", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "DELETE /cache/pins": `{"requested":2,"affected":4,"status":"unpinned"}`}, `DELETE /cache/pins?must_be_pinned=true {`, []string{"unpinned 2 chunks"}},
-		{"delete", []string{"delete", "a", "--tokens", "1", "--tier", "L1", "--model", "n"}, map[string]string{"GET /directory/models": two, "POST /cache/delete": `{"requested":1,"affected":1,"skipped":3}`},
-			`"force":false,"instance_id":"a","model_name":"n","tier":"l1","token_ids":[1],"world_size":1`, []string{"deleted 1 parts", "kept 3"}},
-		{"prefetch", []string{"prefetch", "a/b", "--tokens", "1"}, map[string]string{"GET /directory/models": one, "POST /cache/prefetches": `{"request_id":"r","chunks":1}`, "GET /cache/prefetches/a/b/r": `{"status":"completed","found_keys":1,"total_keys":2}`},
+			map[string]string{"GET /directory/models": one, "GET /status": fleet,
+				"POST /cache/moves":  `{"move_id":"e","requested":2,"status":"submitted"}`,
+				"GET /cache/moves/e": `{"move_id":"e","requested":2,"status":"completed"}`},
+			`"event_id":"e","keep_source":true,"model_name":"m","source_instance_id":"a","target_instance_id":"b",` +
+				`"timeout_seconds":5,"token_ids":[1],`, []string{"copied 2 chunks: b has them in memory"}},
+		{"unpin", []string{"unpin", "--tokens", "1"},
+			map[string]string{"GET /directory/models": one,
+				"DELETE /cache/pins": `{"requested":2,"affected":4,"status":"unpinned"}`},
+			`DELETE /cache/pins?must_be_pinned=true {`, []string{"unpinned 2 chunks"}},
+		{"delete", []string{"delete", "a", "--tokens", "1", "--tier", "L1", "--model", "n"},
+			map[string]string{"GET /directory/models": two,
+				"POST /cache/delete": `{"requested":1,"affected":1,"skipped":3}`},
+			`"force":false,"instance_id":"a","model_name":"n","tier":"l1","token_ids":[1],"world_size":1`,
+			[]string{"deleted 1 parts", "kept 3"}},
+		{"prefetch", []string{"prefetch", "a/b", "--tokens", "1"},
+			map[string]string{"GET /directory/models": one, "POST /cache/prefetches": `{"request_id":"r","chunks":1}`,
+				"GET /cache/prefetches/a/b/r": `{"status":"completed","found_keys":1,"total_keys":2}`},
 			"GET /cache/prefetches/a%2Fb/r", []string{"1 of the prompt's 2 parts are in L1"}},
-		{"quotas", []string{"quota"}, map[string]string{"GET /quota": `{"by_cache_salt":[{"cache_salt":"","usage_gb":1.5},{"cache_salt":"t","quota_exists":true,"quota_limit_gb":2}]}`, "GET /quota/config": `{"default_limit_gb":null}`},
-			"GET /quota", []string{"_default  1.5          -\nt         0.0          2.0\n_others                none"}},
-		{"quota", []string{"quota", "t", "2.5"}, map[string]string{"PUT /quota/t": `{}`, "GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`}, `{"limit_gb":2.5}`, []string{"the quota of t is 2.5 GiB"}},
-		{"no quota", []string{"quota", "t", "none"}, map[string]string{"DELETE /quota/t": `{}`, "GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`}, "DELETE /quota/t", []string{"t has no quota"}},
-		{"quota of the others", []string{"quota", "_others", "none"}, map[string]string{"PUT /quota/config": `{}`, "GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`}, `{"default_limit_gb":null}`, nil},
+		{"quotas", []string{"quota"}, map[string]string{"GET /quota": `{"by_cache_salt":[{"cache_salt":"",` +
+			`"usage_gb":1.5},{"cache_salt":"t","quota_exists":true,"quota_limit_gb":2}]}`,
+			"GET /quota/config": `{"default_limit_gb":null}`},
+			"GET /quota",
+			[]string{"_default  1.5          -\nt         0.0          2.0\n_others                none"}},
+		{"quota", []string{"quota", "t", "2.5"},
+			map[string]string{"PUT /quota/t": `{}`, "GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`},
+			`{"limit_gb":2.5}`, []string{"the quota of t is 2.5 GiB"}},
+		{"no quota", []string{"quota", "t", "none"},
+			map[string]string{"DELETE /quota/t": `{}`, "GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`},
+			"DELETE /quota/t", []string{"t has no quota"}},
+		{"quota of the others", []string{"quota", "_others", "none"}, map[string]string{"PUT /quota/config": `{}`,
+			"GET /quota": `{"by_cache_salt":[]}`, "GET /quota/config": `{}`}, `{"default_limit_gb":null}`, nil},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			url, asked := startCoordinator(t, tt.answers)
@@ -122,9 +184,11 @@ func TestVerbs_MPServers(t *testing.T) {
 		{[]string{"clear", "a"}, 1, "serves MP servers only"},
 		{[]string{"pin", "a", "--tokens", "1", "--for", "1m"}, 2, "for MP servers"},
 		{[]string{"pin", "--tokens", "1", "--renew"}, 2, "--for has to be a time"},
-		{[]string{"pin", "--tokens", "1", "--for", "1m", "--model", "n", "--ranks", "1", "--salt", "s"}, 1, "Not Found"},
+		{[]string{"pin", "--tokens", "1", "--for", "1m", "--model", "n", "--ranks", "1", "--salt", "s"},
+			1, "Not Found"},
 	} {
-		if code, _, errs := kvctrld(append(tt.args, "--addr", url)...); code != tt.code || !strings.Contains(errs, tt.says) {
+		code, _, errs := kvctrld(append(tt.args, "--addr", url)...)
+		if code != tt.code || !strings.Contains(errs, tt.says) {
 			t.Errorf("%q: exit %d, %s; want %d with %q", tt.args, code, errs, tt.code, tt.says)
 		}
 	}
@@ -165,7 +229,8 @@ func TestForget_LeaderHasNotTold(t *testing.T) {
 		"GET /instances":     {`{"instances":[{"instance_id":"a"}]}`},
 		"POST /admin/forget": {`{"instance_id":"a"}`},
 	})
-	if code, _, errs := kvctrld("forget", "a", "--addr", url); code != 0 || !strings.Contains(errs, "MP server a is alive") {
+	code, _, errs := kvctrld("forget", "a", "--addr", url)
+	if code != 0 || !strings.Contains(errs, "MP server a is alive") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 }

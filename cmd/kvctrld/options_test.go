@@ -38,7 +38,8 @@ func TestConfig_ExpectWithoutJoinAtAMember(t *testing.T) {
 func TestConfig_DefaultsAreLMCaches(t *testing.T) {
 	c := mustLoad(t, nil, nil, nil)
 	if c.Host != "0.0.0.0" || c.Port != 9000 || c.ReplyPort != 8400 || c.HeartbeatPort != 8082 {
-		t.Errorf("host %q port %d reply %d heartbeat %d, want 0.0.0.0 9000 8400 8082", c.Host, c.Port, c.ReplyPort, c.HeartbeatPort)
+		t.Errorf("host %q port %d reply %d heartbeat %d, want 0.0.0.0 9000 8400 8082", c.Host, c.Port, c.ReplyPort,
+			c.HeartbeatPort)
 	}
 	if diff := cmp.Diff([]int{8300, 9001}, c.PullPorts); diff != "" {
 		t.Errorf("pull ports (-want +got):\n%s", diff)
@@ -54,7 +55,8 @@ func TestConfig_LMCachesStartLine(t *testing.T) {
 	if diff := cmp.Diff([]int{1}, c.PullPorts); diff != "" {
 		t.Errorf("pull ports (-want +got):\n%s", diff)
 	}
-	if c.ReplyPort != 2 || c.HeartbeatPort != 0 || c.Port != 9100 || c.HealthCheckInterval != 7*time.Second || c.WorkerTimeout != 20*time.Second {
+	if c.ReplyPort != 2 || c.HeartbeatPort != 0 || c.Port != 9100 || c.HealthCheckInterval != 7*time.Second ||
+		c.WorkerTimeout != 20*time.Second {
 		t.Errorf("got %+v", c)
 	}
 }
@@ -87,7 +89,10 @@ func TestConfig_ExtrasAsFlags(t *testing.T) {
 // key=value arguments over everything, as in LMCache.
 func TestConfig_Precedence(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
-	if err := os.WriteFile(file, []byte("controller_port: 1\nmax-syncs: 11\nlog_level: warn\ncontroller_monitor_ports: {pull: 5, reply: 6}\n"), 0o600); err != nil {
+	err := os.WriteFile(file,
+		[]byte("controller_port: 1\nmax-syncs: 11\nlog_level: warn\ncontroller_monitor_ports: {pull: 5, reply: 6}\n"),
+		0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 	env := []string{"LMCACHE_CONTROLLER_CONTROLLER_PORT=2", "KVCTRL_MAX_SYNCS=12", "KVCTRL_ADDR=http://x"}
@@ -102,7 +107,8 @@ func TestConfig_Precedence(t *testing.T) {
 		{"file", []string{"--config", file}, nil, nil, 1, 11},
 		{"environment over file", []string{"--config", file}, nil, env, 2, 12},
 		{"flag over environment", []string{"--config", file, "--port", "3"}, nil, env, 3, 12},
-		{"word over flag", []string{"--config", file, "--port", "3"}, []string{"controller_port=4", "max_syncs=14"}, env, 4, 14},
+		{"word over flag", []string{"--config", file, "--port", "3"}, []string{"controller_port=4", "max_syncs=14"},
+			env, 4, 14},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			c := mustLoad(t, tt.args, tt.words, tt.env)
@@ -133,11 +139,14 @@ func TestConfig_Refusals(t *testing.T) {
 		env   []string
 		want  string
 	}{
-		{"unknown key in the file", []string{"--config", bad}, nil, nil, `unknown setting "max-sincs"; the nearest is "max-syncs"`},
+		{"unknown key in the file", []string{"--config", bad}, nil, nil,
+			`unknown setting "max-sincs"; the nearest is "max-syncs"`},
 		{"broken file", []string{"--config", broken}, nil, nil, "broken.yaml"},
 		{"absent file", []string{"--config", filepath.Join(dir, "none")}, nil, nil, "none"},
-		{"unknown word, nothing like it", nil, []string{"nonsense=1"}, nil, `unknown setting "nonsense"; kvctrld serve --help-all lists them all`},
-		{"unknown variable", nil, nil, []string{"KVCTRL_DATADIR=x"}, `unknown setting "datadir"; the nearest is "data-dir"`},
+		{"unknown word, nothing like it", nil, []string{"nonsense=1"}, nil,
+			`unknown setting "nonsense"; kvctrld serve --help-all lists them all`},
+		{"unknown variable", nil, nil, []string{"KVCTRL_DATADIR=x"},
+			`unknown setting "datadir"; the nearest is "data-dir"`},
 		{"unknown word", nil, []string{"prot=1"}, nil, `unknown setting "prot"; the nearest is "port"`},
 		{"word without =", nil, []string{"port"}, nil, "want key=value"},
 		{"no number", nil, []string{"port=x"}, nil, `port is "x", want a whole number`},
@@ -152,26 +161,34 @@ func TestConfig_Refusals(t *testing.T) {
 		{"log store", []string{"--log-store", "rocks"}, nil, nil, `log-store is "rocks", want bolt or wal`},
 		{"chunk size", []string{"--chunk-size", "0"}, nil, nil, "chunk size 0: want 1 to"},
 		{"chunk sizes", []string{"--chunk-sizes", "512,x"}, nil, nil, `chunk-sizes names "x", want numbers`},
-		{"chunk sizes of a fixed profile", []string{"--chunk-sizes", "512", "--hash", "builtin@0"}, nil, nil, "2 chunk sizes with a fixed hash profile"},
+		{"chunk sizes of a fixed profile", []string{"--chunk-sizes", "512", "--hash", "builtin@0"}, nil, nil,
+			"2 chunk sizes with a fixed hash profile"},
 		{"hash profile", []string{"--hash", "builtin"}, nil, nil, `hash profile "builtin": no root`},
-		{"threshold", []string{"--full-sync-completion-threshold", "1.5"}, nil, nil, "full-sync-completion-threshold is 1.5"},
+		{"threshold", []string{"--full-sync-completion-threshold", "1.5"}, nil, nil,
+			"full-sync-completion-threshold is 1.5"},
 		{"syncs", []string{"--max-syncs", "0"}, nil, nil, "max-syncs is 0"},
 		{"deadline", []string{"--worker-deadline", "1ms"}, nil, nil, "worker-deadline is 1ms"},
-		{"deadline beyond sense", []string{"--worker-deadline", "2500000h"}, nil, nil, "worker-deadline is 2500000h0m0s, want 10ms to 24h"},
-		{"deadline without end", nil, []string{"worker-deadline=inf"}, nil, `worker-deadline is "inf", want a duration`},
-		{"seconds that overflow", []string{"--lmcache-worker-timeout", "18446744074"}, nil, nil, `lmcache-worker-timeout is "18446744074", want a duration`},
-		{"interval that overflows", []string{"--health-check-interval", "18446744074"}, nil, nil, `health-check-interval is "18446744074"`},
+		{"deadline beyond sense", []string{"--worker-deadline", "2500000h"}, nil, nil,
+			"worker-deadline is 2500000h0m0s, want 10ms to 24h"},
+		{"deadline without end", nil, []string{"worker-deadline=inf"}, nil,
+			`worker-deadline is "inf", want a duration`},
+		{"seconds that overflow", []string{"--lmcache-worker-timeout", "18446744074"}, nil, nil,
+			`lmcache-worker-timeout is "18446744074", want a duration`},
+		{"interval that overflows", []string{"--health-check-interval", "18446744074"}, nil, nil,
+			`health-check-interval is "18446744074"`},
 		{"body", []string{"--max-body", "1"}, nil, nil, "max-body is 1"},
 		{"level", []string{"--log-level", "loud"}, nil, nil, `log-level is "loud"`},
 		{"format", []string{"--log-format", "xml"}, nil, nil, `log-format is "xml"`},
 		{"join without an address", []string{"--join", "http://"}, nil, nil, `join is "http://", want a URL such as`},
-		{"join with a query", []string{"--join", "http://a:1,http://b:2/?x"}, nil, nil, `join is "http://b:2/?x", want a URL such as`},
+		{"join with a query", []string{"--join", "http://a:1,http://b:2/?x"}, nil, nil,
+			`join is "http://b:2/?x", want a URL such as`},
 		{"expect without join", []string{"--bootstrap-expect", "3"}, nil, nil, "bootstrap-expect is 3 without join"},
 		{"expect below 0", []string{"--join", "a:1", "--bootstrap-expect", "-1"}, nil, nil, "bootstrap-expect is -1"},
 		{"a vote that is neither", nil, []string{"no-vote=maybe"}, nil, `no-vote is "maybe", want true or false`},
 		{"a misspelt flag of forming", nil, []string{"boostrap-expect=3"}, nil, `the nearest is "bootstrap-expect"`},
 		{"advertised URL", []string{"--advertise-url", "ftp://a"}, nil, nil, `advertise-url is "ftp://a"`},
-		{"peer key alone", []string{"--peer-tls-key", "k"}, nil, nil, `peer-tls-cert, peer-tls-key and peer-tls-ca go together: "", "k", ""`},
+		{"peer key alone", []string{"--peer-tls-key", "k"}, nil, nil,
+			`peer-tls-cert, peer-tls-key and peer-tls-ca go together: "", "k", ""`},
 		{"key without certificate", []string{"--tls-key", "k"}, nil, nil, "tls-cert and tls-key go together"},
 		{"CA alone", []string{"--tls-ca", "k"}, nil, nil, "without tls-cert"},
 		{"unknown flag", []string{"--nope"}, nil, nil, "nope"},
@@ -188,18 +205,24 @@ func TestConfig_Refusals(t *testing.T) {
 // TestConfig_EnginesEnvironment: variables of an engine on the same machine are not taken
 // for settings, although they have the same prefix.
 func TestConfig_EnginesEnvironment(t *testing.T) {
-	mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_PULL_URL=h:8300", "LMCACHE_CONTROLLER_REPLY_URL=h:8400", "LMCACHE_CONTROLLER_URL=h:9001", "LMCACHE_ENABLE_CONTROLLER=true"})
+	mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_PULL_URL=h:8300", "LMCACHE_CONTROLLER_REPLY_URL=h:8400",
+		"LMCACHE_CONTROLLER_URL=h:9001", "LMCACHE_ENABLE_CONTROLLER=true"})
 }
 
 // Kubernetes sets these variables in every pod, for each Service of its namespace.
 func TestConfig_KubernetesServiceLinks(t *testing.T) {
-	for _, service := range []string{"KVCTRL", "KVCTRL_PEERS", "KVCTRL_0", "KVCTRL_FRONT", "KVCTRL_MONITOR", "LMCACHE_CONTROLLER", "LMCACHE_CONTROLLER_CONTROLLER", "LMCACHE_CONTROLLER_REST"} {
+	for _, service := range []string{
+		"KVCTRL", "KVCTRL_PEERS", "KVCTRL_0", "KVCTRL_FRONT", "KVCTRL_MONITOR", "LMCACHE_CONTROLLER",
+		"LMCACHE_CONTROLLER_CONTROLLER", "LMCACHE_CONTROLLER_REST",
+	} {
 		for _, proto := range []string{"TCP", "UDP", "SCTP"} {
 			url := strings.ToLower(proto) + "://10.0.0.1:9000"
 			link := service + "_PORT_9000_" + proto
 			c := mustLoad(t, nil, nil, []string{
-				service + "_SERVICE_HOST=10.0.0.1", service + "_SERVICE_PORT=9000", service + "_SERVICE_PORT_REST=9000", service + "_PORT=" + url,
-				link + "=" + url, link + "_PROTO=" + strings.ToLower(proto), link + "_PORT=9000", link + "_ADDR=10.0.0.1",
+				service + "_SERVICE_HOST=10.0.0.1", service + "_SERVICE_PORT=9000", service + "_SERVICE_PORT_REST=9000",
+				service + "_PORT=" + url,
+				link + "=" + url, link + "_PROTO=" + strings.ToLower(proto), link + "_PORT=9000",
+				link + "_ADDR=10.0.0.1",
 			})
 			if diff := cmp.Diff(mustLoad(t, nil, nil, nil), c); diff != "" {
 				t.Errorf("%s, %s: they changed something:\n%s", service, proto, diff)
@@ -215,7 +238,8 @@ func TestConfig_KubernetesServiceLinks(t *testing.T) {
 }
 
 func TestConfig_AllFaultsAtOnce(t *testing.T) {
-	_, err := load(t, []string{"--port", "-1", "--max-syncs", "0", "--max-body", "32XB"}, []string{"prot=1"}, []string{"KVCTRL_NO_VOTE=maybe"})
+	_, err := load(t, []string{"--port", "-1", "--max-syncs", "0", "--max-body", "32XB"}, []string{"prot=1"},
+		[]string{"KVCTRL_NO_VOTE=maybe"})
 	for _, want := range []string{"port is -1", "max-syncs is 0", "max-body is", "prot", "no-vote is"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error %v, want %q in it", err, want)
@@ -224,8 +248,11 @@ func TestConfig_AllFaultsAtOnce(t *testing.T) {
 }
 
 func TestConfig_EveryOptionFromEverySource(t *testing.T) {
-	sample := map[string]string{"monitor-ports": `{"pull":1,"reply":2}`, "peer-addr": "h:1", "peer-advertise": "h:1", "log-store": "wal", "format-level": "1",
-		"log-level": "debug", "log-format": "json", "full-sync-completion-threshold": "0.5", "health-check-interval": "3", "bootstrap-expect": "0", "hash": "builtin@0", "chunk-sizes": "512", "changes-per-second": "0.5", "raft-multiplier": "2"}
+	sample := map[string]string{"monitor-ports": `{"pull":1,"reply":2}`, "peer-addr": "h:1", "peer-advertise": "h:1",
+		"log-store": "wal", "format-level": "1",
+		"log-level": "debug", "log-format": "json", "full-sync-completion-threshold": "0.5",
+		"health-check-interval": "3", "bootstrap-expect": "0", "hash": "builtin@0", "chunk-sizes": "512",
+		"changes-per-second": "0.5", "raft-multiplier": "2"}
 	for _, o := range serveLine.options {
 		v, ok := sample[o.name]
 		if !ok {
@@ -243,12 +270,14 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 				v = "x"
 			}
 		}
-		if strings.Contains(o.name, "tls-") || o.name == "kv-events-connect" { // these only go together, or with another one
+		// these only go together, or with another one
+		if strings.Contains(o.name, "tls-") || o.name == "kv-events-connect" {
 			continue
 		}
 		t.Run(o.name, func(t *testing.T) {
 			byFlag := mustLoad(t, []string{"--" + o.name + "=" + v}, nil, nil)
-			byEnv := mustLoad(t, nil, nil, []string{"KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_")) + "=" + v})
+			byEnv := mustLoad(t, nil, nil,
+				[]string{"KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_")) + "=" + v})
 			byWord := mustLoad(t, nil, []string{o.name + "=" + v}, nil)
 			if diff := cmp.Diff(byFlag, byEnv); diff != "" {
 				t.Errorf("environment differs from flag:\n%s", diff)
@@ -266,21 +295,25 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 // TestConfig_Hashing: the seed in this process's environment is tried before the configured
 // ones, and --chunk-size before other sizes.
 func TestConfig_Hashing(t *testing.T) {
-	c := mustLoad(t, []string{"--hash-seeds", "a,9", "--chunk-sizes", "512,256,16"}, []string{"chunk_size=128"}, []string{"PYTHONHASHSEED=77"})
+	c := mustLoad(t, []string{"--hash-seeds", "a,9", "--chunk-sizes", "512,256,16"}, []string{"chunk_size=128"},
+		[]string{"PYTHONHASHSEED=77"})
 	if diff := cmp.Diff([]string{"77", "a", "9"}, c.HashSeeds); diff != "" {
 		t.Errorf("seeds (-want +got):\n%s", diff)
 	}
 	if diff := cmp.Diff([]int{128, 512, 256, 16}, c.ChunkSizes); diff != "" {
 		t.Errorf("chunk sizes (-want +got):\n%s", diff)
 	}
-	if c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED="}); len(c.HashSeeds) != 0 || len(c.ChunkSizes) != 1 || c.ChunkSizes[0] != 256 {
+	if c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED="}); len(c.HashSeeds) != 0 || len(c.ChunkSizes) != 1 ||
+		c.ChunkSizes[0] != 256 {
 		t.Errorf("without any: %q, %v", c.HashSeeds, c.ChunkSizes)
 	}
 }
 
 func TestConfig_TLS(t *testing.T) {
-	c := mustLoad(t, []string{"--tls-cert", "a", "--tls-key", "b", "--tls-ca", "c", "--peer-tls-cert", "d"}, []string{"peer_tls_key=e"}, []string{"KVCTRL_PEER_TLS_CA=f"})
-	if got := []string{c.TLSCert, c.TLSKey, c.TLSCA, c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}; !cmp.Equal(got, []string{"a", "b", "c", "d", "e", "f"}) {
+	c := mustLoad(t, []string{"--tls-cert", "a", "--tls-key", "b", "--tls-ca", "c", "--peer-tls-cert", "d"},
+		[]string{"peer_tls_key=e"}, []string{"KVCTRL_PEER_TLS_CA=f"})
+	got := []string{c.TLSCert, c.TLSKey, c.TLSCA, c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}
+	if !cmp.Equal(got, []string{"a", "b", "c", "d", "e", "f"}) {
 		t.Errorf("got %q", got)
 	}
 }
@@ -288,7 +321,8 @@ func TestConfig_TLS(t *testing.T) {
 // TestConfig_Join: the same list in every source and form.
 func TestConfig_Join(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
-	if err := os.WriteFile(file, []byte("join: [a:9000, 'https://b:9001/']\nbootstrap_expect: 3\n"), 0o600); err != nil {
+	err := os.WriteFile(file, []byte("join: [a:9000, 'https://b:9001/']\nbootstrap_expect: 3\n"), 0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 	want := []string{"http://a:9000", "https://b:9001"}

@@ -20,7 +20,8 @@ import (
 
 const goldenBackup = "../../testdata/backups/level2.backup"
 
-// startBackups starts a replica that has a backup and nothing else, and that fails the test if it is to change anything.
+// startBackups starts a replica that has a backup and nothing else, and that fails the test if it is to change
+// anything.
 func startBackups(t *testing.T) (url string, backup []byte) {
 	t.Helper()
 	backup, err := os.ReadFile(goldenBackup)
@@ -240,7 +241,8 @@ func (c endsAfter) Err() error {
 	return nil
 }
 
-// TestInterrupt_Restore: wherever Ctrl-C comes, the backup is not called damaged, and the same command works afterwards.
+// TestInterrupt_Restore: wherever Ctrl-C comes, the backup is not called damaged, and the same command works
+// afterwards.
 func TestInterrupt_Restore(t *testing.T) {
 	args := []string{"restore", goldenBackup, "--data-dir", t.TempDir()}
 	for times := int32(0); ; times++ {
@@ -282,7 +284,8 @@ func TestBackup_NobodyReads(t *testing.T) {
 			defer cancel()
 			var said strings.Builder
 			code := runWith(ctx, []string{"backup", file, "--timeout", "3s", "--addr", url}, stdout, &said)
-			if code != exitFailed || !strings.HasSuffix(said.String(), name+": nobody has read from it for 3s (--timeout)\n") ||
+			if code != exitFailed ||
+				!strings.HasSuffix(said.String(), name+": nobody has read from it for 3s (--timeout)\n") ||
 				strings.Contains(said.String(), url) || strings.Contains(said.String(), "cut off") {
 				t.Errorf("%s: exit %d, %s", name, code, &said)
 			}
@@ -295,12 +298,14 @@ func TestBackup_NobodyReads(t *testing.T) {
 func TestBackup_StreamJSON(t *testing.T) {
 	url, want := startBackups(t)
 	const says = `"digest": "`
-	if code, out, errs := kvctrld("backup", "-", "--json", "--addr", url); code != 0 || out != string(want) || !strings.Contains(errs, says) {
+	if code, out, errs := kvctrld("backup", "-", "--json", "--addr", url); code != 0 || out != string(want) ||
+		!strings.Contains(errs, says) {
 		t.Errorf("to standard output: exit %d, %d bytes, %s", code, len(out), errs)
 	}
 	fifo := newFIFO(t)
 	go func() { _, _ = os.ReadFile(fifo) }()
-	if code, out, errs := kvctrld("backup", fifo, "--json", "--addr", url); code != 0 || !strings.Contains(out, says) || errs != "" {
+	code, out, errs := kvctrld("backup", fifo, "--json", "--addr", url)
+	if code != 0 || !strings.Contains(out, says) || errs != "" {
 		t.Errorf("into a pipe: exit %d, %s%s", code, out, errs)
 	}
 }

@@ -17,7 +17,8 @@ func TestRun_ToldToStopWhileItWaits(t *testing.T) {
 	ca := testcert.New(t, "peers")
 	cert, key := ca.Leaf(func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })
 	for _, command := range []string{"serve", "coordinator"} {
-		args := []string{command, "--host=127.0.0.1", "--port=0", "--peer-addr=127.0.0.1:0", "--data-dir=" + t.TempDir(),
+		args := []string{command, "--host=127.0.0.1", "--port=0", "--peer-addr=127.0.0.1:0",
+			"--data-dir=" + t.TempDir(),
 			"--peer-tls-cert=" + cert, "--peer-tls-key=" + key, "--peer-tls-ca=" + ca.File}
 		if command == "serve" {
 			args = append(args, `--monitor-ports={"pull":0,"reply":0}`)

@@ -11,15 +11,22 @@ import (
 )
 
 const aDiagnosis = `{"tokens":600,"profiles":[
- {"profile":"builtin@0","chunk_size":256,"full_chunks":2,"hit_chunks":1,"tried":true,"in_use":true,"instances":[{"instance_id":"a","location":"LocalCPUBackend","tokens":256,"suspect":true,"lossy":false},{"instance_id":"b","location":"L","tokens":256,"suspect":false,"lossy":true}]},
- {"profile":"builtin@seed=0","chunk_size":256,"full_chunks":2,"hit_chunks":0,"tried":true,"in_use":false,"instances":[]},
- {"profile":"sha256@seed=0","chunk_size":64,"full_chunks":9,"hit_chunks":9,"tried":false,"in_use":false,"instances":[{"instance_id":"c","location":"L","tokens":576,"suspect":false,"lossy":false}]}],
- "holders":[{"instance_id":"a","worker_id":1,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,"chunks":2,"prefix_chunks":1,"first_chunk":0}],
- "reasons":[{"code":"hit","detail":"instance \"a\" holds it","advice":"Nothing to do."},{"code":"prefix_only","detail":"the rest is not held","advice":"Look there."}]}`
+ {"profile":"builtin@0","chunk_size":256,"full_chunks":2,"hit_chunks":1,"tried":true,"in_use":true,
+ "instances":[{"instance_id":"a","location":"LocalCPUBackend","tokens":256,"suspect":true,"lossy":false},
+ {"instance_id":"b","location":"L","tokens":256,"suspect":false,"lossy":true}]},
+ {"profile":"builtin@seed=0","chunk_size":256,"full_chunks":2,"hit_chunks":0,"tried":true,"in_use":false,
+ "instances":[]},
+ {"profile":"sha256@seed=0","chunk_size":64,"full_chunks":9,"hit_chunks":9,"tried":false,"in_use":false,
+ "instances":[{"instance_id":"c","location":"L","tokens":576,"suspect":false,"lossy":false}]}],
+ "holders":[{"instance_id":"a","worker_id":1,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,
+ "chunks":2,"prefix_chunks":1,"first_chunk":0}],
+ "reasons":[{"code":"hit","detail":"instance \"a\" holds it","advice":"Nothing to do."},{"code":"prefix_only",
+ "detail":"the rest is not held","advice":"Look there."}]}`
 
 func TestDiagnose(t *testing.T) {
 	r := startReplica(t, 200, map[string]string{"/diagnose": aDiagnosis})
-	code, out, errs := kvctrld("diagnose", "--tokens", "0..2", "--instance", "a", "--consistency", "linearizable", "--addr", r.URL)
+	code, out, errs := kvctrld("diagnose", "--tokens", "0..2", "--instance", "a", "--consistency", "linearizable",
+		"--addr", r.URL)
 	if code != 0 {
 		t.Fatalf("exit %d: %s", code, errs)
 	}
@@ -43,16 +50,20 @@ a         1       LocalCPUBackend  builtin@0  256    1              2           
 	if out != want {
 		t.Errorf("%s\nwant\n%s", out, want)
 	}
-	if code, out, _ := kvctrld("diagnose", "--tokens", "1", "--json", "--addr", r.URL); code != 0 || out != aDiagnosis+"\n" {
+	if code, out, _ := kvctrld("diagnose", "--tokens", "1", "--json", "--addr", r.URL); code != 0 ||
+		out != aDiagnosis+"\n" {
 		t.Errorf("exit %d, %s", code, out)
 	}
 }
 
 // TestDiagnose_OfNothing: tables without rows are omitted.
 func TestDiagnose_OfNothing(t *testing.T) {
-	r := startReplica(t, 200, map[string]string{"/diagnose": `{"tokens":1,"profiles":[{"profile":"builtin@0","chunk_size":256,"in_use":true,"instances":[]}],"holders":[],"reasons":[{"code":"short_prompt","detail":"d","advice":"a"}]}`})
+	r := startReplica(t, 200, map[string]string{"/diagnose": `{"tokens":1,"profiles":[{"profile":"builtin@0",` +
+		`"chunk_size":256,"in_use":true,"instances":[]}],"holders":[],"reasons":[{"code":"short_prompt","detail":"d",` +
+		`"advice":"a"}]}`})
 	code, out, errs := kvctrld("diagnose", "--tokens", "1", "--addr", r.URL)
-	if code != 0 || strings.Contains(out, "WORKER") || !strings.Contains(out, "builtin@0  256    0 of 0 chunks  in use") {
+	if code != 0 || strings.Contains(out, "WORKER") ||
+		!strings.Contains(out, "builtin@0  256    0 of 0 chunks  in use") {
 		t.Errorf("exit %d: %s%s", code, out, errs)
 	}
 }
@@ -69,7 +80,8 @@ func TestDiagnose_Text(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(filepath.Join(folder, "tokenizer.json"), append([]byte("\ufeff"), model...), 0o600); err != nil {
+	if err := os.WriteFile(filepath.Join(folder, "tokenizer.json"), append([]byte("\ufeff"), model...),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	for _, c := range []struct {
@@ -82,13 +94,17 @@ func TestDiagnose_Text(t *testing.T) {
 		{"a client's URL", []string{"--text", "@" + file, "--tokenize-url", "URL/v1/"}, `{"tokens":[5,6,7]}`},
 		{"a model's folder", []string{"--text", "a b", "--tokenizer", folder}, `{"tokens":[67,284]}`},
 		{"a file", []string{"--text", "a b", "--tokenizer", tokenizers + "gpt2.json"}, `{"tokens":[67,284]}`},
-		{"a file with a token for the beginning", []string{"--text", "a", "--tokenizer", tokenizers + "llama3.json"}, `{"tokens":[0,67]}`},
-		{"a chat, by a file", []string{"--text", "<|begin_of_text|>a", "--no-special-tokens", "--tokenizer", tokenizers + "llama3.json"}, `{"tokens":[0,67]}`},
-		{"a chat, by a server", []string{"--text", "x", "--no-special-tokens", "--tokenize-url", "URL"}, `{"tokens":[5,6,7]}`},
+		{"a file with a token for the beginning", []string{"--text", "a", "--tokenizer", tokenizers + "llama3.json"},
+			`{"tokens":[0,67]}`},
+		{"a chat, by a file", []string{"--text", "<|begin_of_text|>a", "--no-special-tokens", "--tokenizer",
+			tokenizers + "llama3.json"}, `{"tokens":[0,67]}`},
+		{"a chat, by a server", []string{"--text", "x", "--no-special-tokens", "--tokenize-url", "URL"},
+			`{"tokens":[5,6,7]}`},
 		{"standard input", []string{"--text", "-", "--tokenizer", tokenizers + "gpt2.json"}, `{"tokens":[67]}`},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			r := startReplica(t, 200, map[string]string{"/diagnose": aDiagnosis, "/tokenize": `{"count":3,"max_model_len":99,"tokens":[5,6,7],"token_strs":null}`})
+			r := startReplica(t, 200, map[string]string{"/diagnose": aDiagnosis,
+				"/tokenize": `{"count":3,"max_model_len":99,"tokens":[5,6,7],"token_strs":null}`})
 			args := append([]string{"diagnose", "--addr", r.URL}, c.args...)
 			for i := range args {
 				args[i] = strings.Replace(args[i], "URL", r.URL, 1)
@@ -152,16 +168,19 @@ func TestDiagnose_Chat(t *testing.T) {
 	const messages = `[{"role":"user","content":"hi"}]`
 	for text, want := range map[string]string{
 		messages: `POST /tokenize {"messages":` + messages + `}`,
-		`{"model":"m","temperature":0,"tools":[],"messages":` + messages + `}`: `POST /tokenize {"messages":` + messages + `,"tools":[]}`,
+		`{"model":"m","temperature":0,"tools":[],"messages":` + messages + `}`: `POST /tokenize {"messages":` +
+			messages + `,"tools":[]}`,
 		`{"messages":[]}`: `POST /tokenize {"prompt":"{\"messages\":[]}"}`,
 		`[1]`:             `POST /tokenize {"prompt":"[1]"}`,
 	} {
 		r := startReplica(t, 200, map[string]string{"/diagnose": aDiagnosis, "/tokenize": `{"tokens":[5]}`})
-		if code, _, errs := kvctrld("diagnose", "--text", text, "--tokenize-url", r.URL, "--addr", r.URL); code != 0 || r.got[0] != want {
+		code, _, errs := kvctrld("diagnose", "--text", text, "--tokenize-url", r.URL, "--addr", r.URL)
+		if code != 0 || r.got[0] != want {
 			t.Errorf("%s: exit %d, %s; asked %q, want %s", text, code, errs, r.got, want)
 		}
 	}
-	if code, _, errs := kvctrld("diagnose", "--text", messages, "--tokenizer", "x"); code != exitConfig || !strings.Contains(errs, "use --tokenize-url") {
+	code, _, errs := kvctrld("diagnose", "--text", messages, "--tokenizer", "x")
+	if code != exitConfig || !strings.Contains(errs, "use --tokenize-url") {
 		t.Errorf("with a tokenizer.json: exit %d, %s", code, errs)
 	}
 }
@@ -170,7 +189,8 @@ func TestDiagnose_Chat(t *testing.T) {
 func TestDiagnose_Request(t *testing.T) {
 	const asked = `{"tokens":[5]}`
 	for _, tt := range []struct{ text, tokenize, diagnose string }{
-		{`{"model":"meta-llama/Llama-3.2-3B-Instruct","prompt":"Hello","max_tokens":16,"temperature":0}`, `{"prompt":"Hello"}`, asked},
+		{`{"model":"meta-llama/Llama-3.2-3B-Instruct","prompt":"Hello","max_tokens":16,"temperature":0}`,
+			`{"prompt":"Hello"}`, asked},
 		{`{"model":"m","prompt":["Hello"]}`, `{"prompt":"Hello"}`, asked},
 		{`{"prompt":"Hello","add_special_tokens":false}`, `{"add_special_tokens":false,"prompt":"Hello"}`, asked},
 		{`{"model":"m","prompt":[128000,9906]}`, "", `{"tokens":[128000,9906]}`},
@@ -188,8 +208,12 @@ func TestDiagnose_Request(t *testing.T) {
 			t.Errorf("%s: exit %d, %s; asked %q, want %q", tt.text, code, errs, r.got, want)
 		}
 	}
-	for _, text := range []string{`{"model":"m","prompt":["a","b"]}`, `{"model":"m","prompt":["1","2"]}`, `{"model":"m","prompt":[]}`, `{"model":"m","prompt":[[1],[2]]}`, `{"model":"m","prompt":null}`, `{"model":"m","input":"Hello"}`} {
-		if code, _, errs := kvctrld("diagnose", "--text", text, "--tokenizer", "x"); code != exitConfig || !strings.Contains(errs, "not of one with one prompt") {
+	for _, text := range []string{
+		`{"model":"m","prompt":["a","b"]}`, `{"model":"m","prompt":["1","2"]}`, `{"model":"m","prompt":[]}`,
+		`{"model":"m","prompt":[[1],[2]]}`, `{"model":"m","prompt":null}`, `{"model":"m","input":"Hello"}`,
+	} {
+		code, _, errs := kvctrld("diagnose", "--text", text, "--tokenizer", "x")
+		if code != exitConfig || !strings.Contains(errs, "not of one with one prompt") {
 			t.Errorf("%s: exit %d, %s", text, code, errs)
 		}
 	}

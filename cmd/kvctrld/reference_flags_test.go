@@ -13,12 +13,15 @@ import (
 func settingsPage(l startLine) string {
 	var p page
 	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", l.command)
-	fmt.Fprintf(&p, "Each can be a flag, a variable, or a key of the YAML file that `--config` or `KVCTRL_CONFIG` names: the flag's name without dashes in front. "+
+	fmt.Fprintf(&p, "Each can be a flag, a variable, or a key of the YAML file that `--config` or `KVCTRL_CONFIG` "+
+		"names: the flag's name without dashes in front. "+
 		"Flags win over variables, and these over the file.")
 	if l.command == "serve" {
-		p.WriteString(" Names of LMCache's controller work in all three places, and in `key=value` words: `controller_port`, `LMCACHE_CONTROLLER_PORT`.")
+		p.WriteString(" Names of LMCache's controller work in all three places, and in `key=value` words: " +
+			"`controller_port`, `LMCACHE_CONTROLLER_PORT`.")
 	}
-	fmt.Fprintf(&p, " [Running a cluster](../operating.md) says how they work together.\n\nMost people need only these: ")
+	fmt.Fprintf(&p,
+		" [Running a cluster](../operating.md) says how they work together.\n\nMost people need only these: ")
 	for i, name := range l.common {
 		if i > 0 {
 			p.WriteString(", ")
@@ -41,7 +44,8 @@ func settingsPage(l startLine) string {
 			if upstream != "" {
 				text += "." + upstream
 			}
-			p.row(code("--"+o.name), code(def), code("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))), text)
+			p.row(code("--"+o.name), code(def),
+				code("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))), text)
 		}
 	}
 	return p.String()
@@ -52,7 +56,9 @@ var variable = regexp.MustCompile(`KVCTRL_[A-Z_]+`)
 // commandsPage lists all other commands with their flags.
 func commandsPage() string {
 	var p page
-	p.WriteString("# Commands\n\n`kvctrld serve` and `kvctrld coordinator` have pages of their own: [serve](serve.md), [coordinator](coordinator.md). [What all commands have in common](../operating.md#client-commands).\n\n")
+	p.WriteString("# Commands\n\n`kvctrld serve` and `kvctrld coordinator` have pages of their own: " +
+		"[serve](serve.md), [coordinator](coordinator.md). [What all commands have in " +
+		"common](../operating.md#client-commands).\n\n")
 	all := newRemote("all", "", nil)
 	prepare(all.Command)
 	root := newRoot()

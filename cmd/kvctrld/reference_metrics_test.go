@@ -11,8 +11,10 @@ import (
 func metricsPage(engines, servers []byte) string {
 	one, two := metricsOf(engines), metricsOf(servers)
 	var p page
-	p.WriteString("# Metrics\n\n`GET /metrics` on ports 9000 and 9300, for Prometheus. [Metrics and alerts](../monitoring.md) says which to watch. Go's own (`go_…`, `process_…`) are there, too. " +
-		"Some come later: those of Kafka with `--event-transport kafka`, and those of a hash profile when it has found something. `kvctrld relay` has its own at `/relay/metrics`.\n")
+	p.WriteString("# Metrics\n\n`GET /metrics` on ports 9000 and 9300, for Prometheus. [Metrics and " +
+		"alerts](../monitoring.md) says which to watch. Go's own (`go_…`, `process_…`) are there, too. " +
+		"Some come later: those of Kafka with `--event-transport kafka`, and those of a hash profile when it has " +
+		"found something. `kvctrld relay` has its own at `/relay/metrics`.\n")
 	for _, part := range []struct {
 		title string
 		in    func(name string) bool
@@ -40,7 +42,8 @@ func metricsOf(text []byte) map[string]*metric {
 	all := map[string]*metric{}
 	for line := range strings.Lines(string(text)) {
 		words := strings.SplitN(strings.TrimSpace(line), " ", 4)
-		if len(words) < 4 || words[0] != "#" || strings.HasPrefix(words[2], "go_") || strings.HasPrefix(words[2], "process_") {
+		if len(words) < 4 || words[0] != "#" || strings.HasPrefix(words[2], "go_") ||
+			strings.HasPrefix(words[2], "process_") {
 			continue
 		}
 		m := all[words[2]]

@@ -66,7 +66,8 @@ var role = regexp.MustCompile(`role (\w+)`)
 func restPage(title, other string, document []byte) string {
 	api := decode[openAPI](document)
 	var p page
-	fmt.Fprintf(&p, "# %s\n\n%s `GET /openapi.json` has all details for tools. [The other port](%s).\n\n", title, api.Info.Description, other)
+	fmt.Fprintf(&p, "# %s\n\n%s `GET /openapi.json` has all details for tools. [The other port](%s).\n\n", title,
+		api.Info.Description, other)
 	type route struct {
 		method, path string
 		operation
@@ -77,7 +78,9 @@ func restPage(title, other string, document []byte) string {
 			routes = append(routes, route{strings.ToUpper(method), path, op})
 		}
 	}
-	slices.SortFunc(routes, func(a, b route) int { return cmp.Or(cmp.Compare(a.path, b.path), cmp.Compare(a.method, b.method)) })
+	slices.SortFunc(routes, func(a, b route) int {
+		return cmp.Or(cmp.Compare(a.path, b.path), cmp.Compare(a.method, b.method))
+	})
 	p.head("endpoint", "does", "role")
 	reads := map[string]parameter{}
 	for _, r := range routes {
@@ -92,17 +95,22 @@ func restPage(title, other string, document []byte) string {
 			}
 		}
 	}
-	p.WriteString("\nThe role counts where there are [tokens](../security.md#tokens-and-roles).\n\n## Reads\nMarked as *read* below, they take these parameters in the query:\n\n")
+	p.WriteString("\nThe role counts where there are [tokens](../security.md#tokens-and-roles).\n\n## Reads\nMarked " +
+		"as *read* below, they take these parameters in the query:\n\n")
 	p.head("parameter", "", "")
 	for _, name := range everyRead {
 		p.row(code(name), api.typeOf(reads[name].Schema), reads[name].Description)
 	}
-	p.WriteString("\n## Errors\n`{\"detail\": \"what is wrong\", \"code\": \"a_word_for_programs\"}`. 422 has a list in `detail`, as FastAPI has.\n\n")
+	p.WriteString("\n## Errors\n`{\"detail\": \"what is wrong\", \"code\": \"a_word_for_programs\"}`. 422 has a list " +
+		"in `detail`, as FastAPI has.\n\n")
 	p.head("status", "")
 	for _, e := range [][2]string{
-		{"400, 413, 422", "the request is wrong, too large, or has a field that is"}, {"401, 403", "no token, or one with too little of a role"}, {"404", "what it names is not there"},
-		{"409", "it contradicts what is there"}, {"429", "too many changes from this client"}, {"502", "an engine or MP server answered with an error"},
-		{"503", "no leader, or this replica is just starting: try again after `Retry-After`"}, {"504", "no answer in time; a command may still be carried out: `GET /events/{id}`"},
+		{"400, 413, 422", "the request is wrong, too large, or has a field that is"},
+		{"401, 403", "no token, or one with too little of a role"}, {"404", "what it names is not there"},
+		{"409", "it contradicts what is there"}, {"429", "too many changes from this client"},
+		{"502", "an engine or MP server answered with an error"},
+		{"503", "no leader, or this replica is just starting: try again after `Retry-After`"},
+		{"504", "no answer in time; a command may still be carried out: `GET /events/{id}`"},
 	} {
 		p.row(e[0], e[1])
 	}
@@ -232,7 +240,8 @@ func (api openAPI) shape(s schema, indent string, depth int) string {
 		if slices.Contains(s.Required, key) {
 			optional = ""
 		}
-		fields = append(fields, fmt.Sprintf("%q%s: %s", key, optional, api.shape(s.Properties[key], indent+" ", depth+1)))
+		fields = append(fields,
+			fmt.Sprintf("%q%s: %s", key, optional, api.shape(s.Properties[key], indent+" ", depth+1)))
 	}
 	if line := "{" + strings.Join(fields, ", ") + "}"; len(indent)+len(line) <= 110 && !strings.Contains(line, "\n") {
 		return line

@@ -28,12 +28,15 @@ func TestReference(t *testing.T) {
 	}
 	engines, servers := twoPlanes(t)
 	pages := map[string]string{
-		"serve.md":           settingsPage(serveLine),
-		"coordinator.md":     settingsPage(coordinatorLine),
-		"commands.md":        commandsPage(),
-		"rest-engines.md":    restPage("REST for engines, port 9000", "rest-mp-servers.md", read(t, engines+"/openapi.json")),
-		"rest-mp-servers.md": restPage("REST for MP servers, port 9300", "rest-engines.md", read(t, servers+"/openapi.json")),
-		"metrics.md":         metricsPage(read(t, engines+"/metrics"), await(t, servers+"/metrics", "server_seconds_since_heartbeat")),
+		"serve.md":       settingsPage(serveLine),
+		"coordinator.md": settingsPage(coordinatorLine),
+		"commands.md":    commandsPage(),
+		"rest-engines.md": restPage("REST for engines, port 9000", "rest-mp-servers.md",
+			read(t, engines+"/openapi.json")),
+		"rest-mp-servers.md": restPage("REST for MP servers, port 9300", "rest-engines.md",
+			read(t, servers+"/openapi.json")),
+		"metrics.md": metricsPage(read(t, engines+"/metrics"),
+			await(t, servers+"/metrics", "server_seconds_since_heartbeat")),
 	}
 	for name, text := range pages {
 		file := filepath.Join("..", "..", "docs", "reference", name)
@@ -64,8 +67,10 @@ func twoPlanes(t *testing.T) (engines, servers string) {
 	var log strings.Builder
 	go func() {
 		ended <- runWith(ctx, []string{
-			"serve", "--host", "127.0.0.1", "--port", strconv.Itoa(port), "--coordinator-port", strconv.Itoa(port + 1), "--peer-addr", fmt.Sprint("127.0.0.1:", port+2),
-			"--monitor-ports", fmt.Sprintf(`{"pull":%d,"reply":%d,"heartbeat":%d}`, port+3, port+4, port+5), "--data-dir", t.TempDir(), "--kv-events-map", pods,
+			"serve", "--host", "127.0.0.1", "--port", strconv.Itoa(port), "--coordinator-port", strconv.Itoa(port + 1),
+			"--peer-addr", fmt.Sprint("127.0.0.1:", port+2),
+			"--monitor-ports", fmt.Sprintf(`{"pull":%d,"reply":%d,"heartbeat":%d}`, port+3, port+4, port+5),
+			"--data-dir", t.TempDir(), "--kv-events-map", pods,
 		}, io.Discard, &log)
 	}()
 	t.Cleanup(func() {
@@ -102,7 +107,8 @@ func report(t *testing.T, servers string) {
 	t.Helper()
 	for _, request := range [][2]string{
 		{"/instances", `{"instance_id":"mp-1","ip":"127.0.0.1","http_port":1}`},
-		{"/events", `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config","tier":"l1","backend":"dram","ts":1,"capacity_bytes":1}]}`},
+		{"/events", `{"batches":[{"instance_id":"mp-1","incarnation":1,"seq":1,"event_type":"config","tier":"l1",` +
+			`"backend":"dram","ts":1,"capacity_bytes":1}]}`},
 	} {
 		answer, err := http.Post(servers+request[0], "application/json", strings.NewReader(request[1]))
 		if err != nil {

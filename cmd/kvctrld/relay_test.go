@@ -25,12 +25,16 @@ func TestRelay_SaysWhatIsWrong(t *testing.T) {
 	}{
 		`required flag(s) "coordinator" not set`: {nil, exitConfig},
 		`"ftp://a", want a URL`:                  {[]string{"--coordinator", "ftp://a"}, exitConfig},
-		`address "9300": want host:port`:         {[]string{"--coordinator", "127.0.0.1:1", "--listen", "9300"}, exitConfig},
-		"in use by process":                      {[]string{"--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", held}, exitDataDir},
-		"log-level is \"loud\"":                  {[]string{"--coordinator", "127.0.0.1:1", "--log-level", "loud"}, exitConfig},
+		`address "9300": want host:port`: {[]string{"--coordinator", "127.0.0.1:1", "--listen", "9300"},
+			exitConfig},
+		"in use by process": {[]string{"--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0",
+			"--data-dir", held}, exitDataDir},
+		"log-level is \"loud\"": {[]string{"--coordinator", "127.0.0.1:1", "--log-level", "loud"},
+			exitConfig},
 	} {
 		var stderr bytes.Buffer
-		if code := runWith(ctx, append([]string{"relay"}, c.args...), &stderr, &stderr); code != c.code || !strings.Contains(stderr.String(), text) {
+		code := runWith(ctx, append([]string{"relay"}, c.args...), &stderr, &stderr)
+		if code != c.code || !strings.Contains(stderr.String(), text) {
 			t.Errorf("%q: exit code %d, want %d with %q\n%s", c.args, code, c.code, text, stderr.String())
 		}
 	}
@@ -40,8 +44,9 @@ func TestRelay_EndsCleanly(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	end()
 	var stderr bytes.Buffer
-	if code := runWith(ctx, []string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir(),
-		"--log-level", "INFO", "--log-format", "JSON"}, // as a replica takes them
+	if code := runWith(ctx,
+		[]string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir(),
+			"--log-level", "INFO", "--log-format", "JSON"}, // as a replica takes them
 		&stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), `"relaying"`) {
 		t.Errorf("exit code %d\n%s", code, stderr.String())
 	}

@@ -43,11 +43,14 @@ func openTerminal(t *testing.T) (person, program *os.File) {
 func TestConfirm(t *testing.T) {
 	const up = `,"voter":true,"reachable":true}`
 	answers := map[string]string{
-		"/admin/status": `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines","workers":1,"servers":1,"ports":{"engines":PORT,"mp_servers":PORT},
+		"/admin/status": `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines","workers":1,
+			"servers":1,"ports":{"engines":PORT,"mp_servers":PORT},
 			"nodes":[{"node_id":"n1"` + up + `,{"node_id":"n2"` + up + `,{"node_id":"n3"` + up + `]}`,
-		"/quota":            `{"by_cache_salt":[{"cache_salt":"","usage_gb":14.8},{"cache_salt":"own","usage_gb":9.0,"quota_exists":true,"quota_limit_gb":10.0}]}`,
-		"/quota/config":     `{"default_limit_gb":5.0}`,
-		"/instances":        `{"instances":[{"instance_id":"vllm-0","workers":[{"worker_id":0,"liveness":"alive"}]},{"instance_id":"dead","workers":[{"worker_id":0,"liveness":"suspect"}]}]}`,
+		"/quota": `{"by_cache_salt":[{"cache_salt":"","usage_gb":14.8},{"cache_salt":"own","usage_gb":9.0,` +
+			`"quota_exists":true,"quota_limit_gb":10.0}]}`,
+		"/quota/config": `{"default_limit_gb":5.0}`,
+		"/instances": `{"instances":[{"instance_id":"vllm-0","workers":[{"worker_id":0,"liveness":"alive"}]},` +
+			`{"instance_id":"dead","workers":[{"worker_id":0,"liveness":"suspect"}]}]}`,
 		"/status":           `{"registry":{"seconds_since_heartbeat":{"mp-0":1.5,"late":25}}}`,
 		"/admin/chunk-size": `{"chunk_size":256}`,
 	}
@@ -57,7 +60,8 @@ func TestConfirm(t *testing.T) {
 		if r.Method != http.MethodGet {
 			changes.Add(1)
 		}
-		_, _ = io.WriteString(w, strings.ReplaceAll(answers[r.URL.Path], "PORT", portOf(s.URL))+map[bool]string{true: "{}"}[r.Method != http.MethodGet && answers[r.URL.Path] == ""])
+		_, _ = io.WriteString(w, strings.ReplaceAll(answers[r.URL.Path], "PORT", portOf(s.URL))+
+			map[bool]string{true: "{}"}[r.Method != http.MethodGet && answers[r.URL.Path] == ""])
 	}))
 	defer s.Close()
 	old := filepath.Join(t.TempDir(), "old.backup")
@@ -77,7 +81,8 @@ func TestConfirm(t *testing.T) {
 		{args: "quota own none", says: "4.0 GiB that own stores"}, // then that of the others counts
 		{args: "quota _others 10", says: "4.8 GiB that _others stores"},
 		{args: "quota _others none"},
-		{args: "leave n3", says: "n3 is alive, and without it no failure is tolerated: 2 of 2 replicas are needed", force: true},
+		{args: "leave n3", says: "n3 is alive, and without it no failure is tolerated: 2 of 2 replicas are needed",
+			force: true},
 		{args: "forget vllm-0", says: "engine vllm-0 is alive"},
 		{args: "forget vllm-0/0", says: "worker vllm-0/0 is alive"},
 		{args: "forget mp-0 --storage", says: "MP server mp-0 is alive"},
@@ -95,12 +100,15 @@ func TestConfirm(t *testing.T) {
 				os.Stdin = program
 				before := changes.Load()
 				var said bytes.Buffer
-				code = runWith(context.Background(), append(append(strings.Fields(tt.args), "--addr", s.URL), more...), program, &said)
+				code = runWith(context.Background(), append(append(strings.Fields(tt.args), "--addr", s.URL), more...),
+					program, &said)
 				return code, int(changes.Load() - before), said.String()
 			}
 			asked := tt.says != ""
 			code, changed, errs := run("n\n")
-			if want := map[bool]int{true: 1}[asked]; code != want || (changed == 0) != asked || !strings.Contains(errs, tt.says) || strings.Contains(errs, "Go on?") != asked {
+			want := map[bool]int{true: 1}[asked]
+			if code != want || (changed == 0) != asked || !strings.Contains(errs, tt.says) ||
+				strings.Contains(errs, "Go on?") != asked {
 				t.Errorf("no: exit %d, %d changes, %s", code, changed, errs)
 			}
 			if code, changed, errs := run("y\n"); code != 0 || changed != 1 {
@@ -111,12 +119,14 @@ func TestConfirm(t *testing.T) {
 				through = append(through, "--force")
 			}
 			for _, flag := range through {
-				if code, changed, errs := run("", flag); code != 0 || changed != 1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
+				code, changed, errs := run("", flag)
+				if code != 0 || changed != 1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
 					t.Errorf("%s: exit %d, %d changes, %s", flag, code, changed, errs)
 				}
 			}
 			before := changes.Load() // a script, whose input is a terminal and whose output is not
-			if code, _, errs := kvctrld(append(strings.Fields(tt.args), "--addr", s.URL)...); code != 0 || changes.Load() != before+1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
+			if code, _, errs := kvctrld(append(strings.Fields(tt.args), "--addr", s.URL)...); code != 0 ||
+				changes.Load() != before+1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
 				t.Errorf("in a script: exit %d, %s", code, errs)
 			}
 		})
@@ -128,7 +138,8 @@ func TestConfirm(t *testing.T) {
 	os.Stdin = program
 	var said bytes.Buffer
 	code := runWith(context.Background(), []string{"backup", old, "--addr", s.URL}, program, &said)
-	if b, err := os.ReadFile(old); code != 1 || err != nil || string(b) != "precious" || !strings.Contains(said.String(), "will be replaced") {
+	b, err := os.ReadFile(old)
+	if code != 1 || err != nil || string(b) != "precious" || !strings.Contains(said.String(), "will be replaced") {
 		t.Errorf("backup: exit %d, %s; the file has %q (%v)", code, &said, b, err)
 	}
 }

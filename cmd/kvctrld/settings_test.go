@@ -29,7 +29,8 @@ func TestSettings_Comments(t *testing.T) {
 		}
 		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {
 			err := loads(name + "=" + value)
-			if err == nil || !strings.Contains(err.Error(), name) || !strings.Contains(err.Error(), "a line of its own") {
+			if err == nil || !strings.Contains(err.Error(), name) ||
+				!strings.Contains(err.Error(), "a line of its own") {
 				t.Errorf("%s=%s: %v", name, value, err)
 			}
 		}
@@ -44,10 +45,12 @@ func TestSettings_Comments(t *testing.T) {
 		t.Errorf("no comment: %q", c.DataDir)
 	}
 	// An item of a list cannot have a comment in it, so that is left out.
-	if c := mustLoad(t, nil, nil, []string{"KVCTRL_HASH_SEEDS=0,1 # engines", "KVCTRL_CHUNK_SIZES=# 512"}); !slices.Equal(c.HashSeeds, []string{"0", "1"}) || len(c.ChunkSizes) != 1 {
+	if c := mustLoad(t, nil, nil, []string{"KVCTRL_HASH_SEEDS=0,1 # engines",
+		"KVCTRL_CHUNK_SIZES=# 512"}); !slices.Equal(c.HashSeeds, []string{"0", "1"}) || len(c.ChunkSizes) != 1 {
 		t.Errorf("seeds %q, chunk sizes %d", c.HashSeeds, c.ChunkSizes)
 	}
-	c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED=0 # theirs", "KVCTRL_TOKEN=secret # mine", "LMCACHE_API_KEY=secret # mine", "PATH=/bin # mine"})
+	c := mustLoad(t, nil, nil, []string{"PYTHONHASHSEED=0 # theirs", "KVCTRL_TOKEN=secret # mine",
+		"LMCACHE_API_KEY=secret # mine", "PATH=/bin # mine"})
 	if all := strings.Join(c.Warnings, "\n"); len(c.Warnings) != 3 || strings.Contains(all, "secret") {
 		t.Errorf("warnings: %s", all)
 	}
@@ -56,20 +59,27 @@ func TestSettings_Comments(t *testing.T) {
 // TestSettings_Line: a wrong setting in the file is named with its line.
 func TestSettings_Line(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
-	if err := os.WriteFile(file, []byte("# ours\nport: 70000\nmax-syncs: many\n\nlog_levle: info\nhost: 'http://a'\n"), 0o600); err != nil {
+	if err := os.WriteFile(file, []byte("# ours\nport: 70000\nmax-syncs: many\n\nlog_levle: info\nhost: 'http://a'\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	_, err := load(t, []string{"--config", file}, nil, nil)
-	for _, want := range []string{":2: port is 70000, want 0 to 65535", `:3: max-syncs is "many"`, `:5: unknown setting "log_levle"`, `:6: host is "http://a"`} {
+	for _, want := range []string{
+		":2: port is 70000, want 0 to 65535", `:3: max-syncs is "many"`, `:5: unknown setting "log_levle"`,
+		`:6: host is "http://a"`,
+	} {
 		if err == nil || !strings.Contains(err.Error(), file+want) {
 			t.Errorf("%v\nwant %q in it", err, want)
 		}
 	}
-	for text, want := range map[string]string{"port: 1\nport: 2\n": "already defined", "- port\n": "cannot unmarshal", "": ""} {
+	for text, want := range map[string]string{
+		"port: 1\nport: 2\n": "already defined", "- port\n": "cannot unmarshal", "": "",
+	} {
 		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := load(t, []string{"--config", file}, nil, nil); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		_, err := load(t, []string{"--config", file}, nil, nil)
+		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", text, err, want)
 		}
 	}
@@ -78,12 +88,15 @@ func TestSettings_Line(t *testing.T) {
 // TestSettings_Brokers: Kafka's brokers as its own clients take them.
 func TestSettings_Brokers(t *testing.T) {
 	for typed, want := range map[string]string{
-		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093", "k1, k2:9093": "k1:9092 k2:9093",
+		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
+		"k1, k2:9093":      "k1:9092 k2:9093",
 		`["k1:9092","k2"]`: "k1:9092 k2:9092", "PLAINTEXT://[fd00::1]:9092": "[fd00::1]:9092",
-		"SSL://k1:9093": "", "SASL_PLAINTEXT://k1:9092": "", "k1:9092;k2:9092": "", "http://k1:9092": "", "k1:kafka9": "", "k1:9092/": "",
+		"SSL://k1:9093": "", "SASL_PLAINTEXT://k1:9092": "", "k1:9092;k2:9092": "", "http://k1:9092": "",
+		"k1:kafka9": "", "k1:9092/": "",
 	} {
 		c, err := loadCoordinator(t, nil, "--event-transport", "kafka", "--kafka-bootstrap-servers", typed)
-		if got := strings.Join(c.Coordinator.Kafka.Servers, " "); (err == nil) != (want != "") || err == nil && got != want {
+		got := strings.Join(c.Coordinator.Kafka.Servers, " ")
+		if (err == nil) != (want != "") || err == nil && got != want {
 			t.Errorf("%s: %s, %v, want %q", typed, got, err, want)
 		}
 	}
@@ -115,13 +128,17 @@ func TestSettings_Secrets(t *testing.T) {
 
 // TestSettings_PageNames: the page is known under all names that the configuration has.
 func TestSettings_PageNames(t *testing.T) {
-	c := mustLoad(t, []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a", "--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"}, nil, nil)
-	for _, name := range []string{"kv-0.kv", "10.0.0.1", "kv.example", "engines.example", "front.example", "other.example"} {
+	c := mustLoad(t, []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a",
+		"--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"}, nil, nil)
+	for _, name := range []string{
+		"kv-0.kv", "10.0.0.1", "kv.example", "engines.example", "front.example", "other.example",
+	} {
 		if !slices.Contains(c.pageNames(), name) {
 			t.Errorf("%s is not in %q", name, c.pageNames())
 		}
 	}
-	if _, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil); err == nil || !strings.Contains(err.Error(), "want a host alone, such as front.example") {
+	_, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil)
+	if err == nil || !strings.Contains(err.Error(), "want a host alone, such as front.example") {
 		t.Errorf("a URL: %v", err)
 	}
 }

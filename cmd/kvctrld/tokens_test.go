@@ -77,13 +77,15 @@ func TestReadInput_Text(t *testing.T) {
 	const want = "Erkläre\r\n"
 	for name, content := range map[string]string{
 		"UTF-8": want, "with a byte-order mark": "\ufeff" + want,
-		"UTF-16": string(inUTF16(binary.LittleEndian, want)), "UTF-16, big endian": string(inUTF16(binary.BigEndian, want)),
+		"UTF-16":             string(inUTF16(binary.LittleEndian, want)),
+		"UTF-16, big endian": string(inUTF16(binary.BigEndian, want)),
 	} {
 		if got, err := readInput("-", strings.NewReader(content), 1000); err != nil || got != want {
 			t.Errorf("%s: %q, %v", name, got, err)
 		}
 	}
-	if _, err := readInput("-", strings.NewReader(want), 5); err == nil || !strings.Contains(err.Error(), "more than 5 bytes") {
+	_, err := readInput("-", strings.NewReader(want), 5)
+	if err == nil || !strings.Contains(err.Error(), "more than 5 bytes") {
 		t.Errorf("a long text: %v", err)
 	}
 }

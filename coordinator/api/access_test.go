@@ -21,13 +21,16 @@ func TestAccess_EveryRoute(t *testing.T) {
 		})
 		// Those that are for others than GET for read and the rest for operate.
 		unusual := map[string][]string{
-			"":      {"GET /healthz", "GET /metrics", "GET /readyz"},
-			"read":  {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup", "POST /directory/match", "POST /tokenize"},
-			"admin": {"GET /admin/backup", "POST /admin/chunk-size", "POST /admin/join", "POST /admin/leave", "POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},
+			"": {"GET /healthz", "GET /metrics", "GET /readyz"},
+			"read": {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup",
+				"POST /directory/match", "POST /tokenize"},
+			"admin": {"GET /admin/backup", "POST /admin/chunk-size", "POST /admin/join", "POST /admin/leave",
+				"POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},
 		}
 		found := map[string][]string{}
 		for _, each := range doc.Operations() {
-			if role := doc.Operation(each).Role(); role != map[bool]string{true: "read", false: "operate"}[each[:4] == "GET "] {
+			role := doc.Operation(each).Role()
+			if role != map[bool]string{true: "read", false: "operate"}[each[:4] == "GET "] {
 				found[role] = append(found[role], each)
 			}
 		}

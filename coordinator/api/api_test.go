@@ -30,11 +30,15 @@ func TestRegister_Refused(t *testing.T) {
 		for _, tt := range []struct{ name, body, typ, field string }{
 			{"port beyond 64 bits", `{"ip":"h","http_port":99999999999999999999999}`, "less_than_equal", "http_port"},
 			{"port far below 0", `{"ip":"h","http_port":-99999999999999999999999}`, "greater_than_equal", "http_port"},
-			{"chunk size beyond 64 bits", `{"ip":"h","http_port":1,"chunk_size":9223372036854775808}`, "less_than_equal", "chunk_size"},
-			{"long id", `{"ip":"h","http_port":1,"instance_id":"` + strings.Repeat("i", 1025) + `"}`, "string_too_long", "instance_id"},
+			{"chunk size beyond 64 bits", `{"ip":"h","http_port":1,"chunk_size":9223372036854775808}`,
+				"less_than_equal", "chunk_size"},
+			{"long id", `{"ip":"h","http_port":1,"instance_id":"` + strings.Repeat("i", 1025) + `"}`, "string_too_long",
+				"instance_id"},
 			{"long host", `{"ip":"` + strings.Repeat("h", 1025) + `","http_port":1}`, "string_too_long", "ip"},
-			{"long URL", `{"ip":"h","http_port":1,"p2p_advertised_url":"` + strings.Repeat("u", 1025) + `"}`, "string_too_long", "p2p_advertised_url"},
-			{"much metadata", `{"ip":"h","http_port":1,"metadata":{"n":"` + strings.Repeat("v", coordinator.MaxMetadata) + `"}}`, "too_long", "metadata"},
+			{"long URL", `{"ip":"h","http_port":1,"p2p_advertised_url":"` + strings.Repeat("u", 1025) + `"}`,
+				"string_too_long", "p2p_advertised_url"},
+			{"much metadata", `{"ip":"h","http_port":1,"metadata":{"n":"` +
+				strings.Repeat("v", coordinator.MaxMetadata) + `"}}`, "too_long", "metadata"},
 			{"metadata is a list", `{"ip":"h","http_port":1,"metadata":[]}`, "dict_type", "metadata"},
 			{"metadata is null", `{"ip":"h","http_port":1,"metadata":null}`, "dict_type", "metadata"},
 			{"metadata with null", `{"ip":"h","http_port":1,"metadata":{"a":null}}`, "string_type", "metadata"},
@@ -47,7 +51,9 @@ func TestRegister_Refused(t *testing.T) {
 					Msg  string
 				}
 			}
-			if err := json.Unmarshal(w.Body.Bytes(), &e); err != nil || w.Code != 422 || len(e.Detail) != 1 || e.Detail[0].Type != tt.typ || e.Detail[0].Loc[1] != tt.field || e.Detail[0].Msg == "" {
+			err := json.Unmarshal(w.Body.Bytes(), &e)
+			if err != nil || w.Code != 422 || len(e.Detail) != 1 || e.Detail[0].Type != tt.typ ||
+				e.Detail[0].Loc[1] != tt.field || e.Detail[0].Msg == "" {
 				t.Errorf("%s: %d %.300s", tt.name, w.Code, w.Body)
 			}
 		}
@@ -55,8 +61,10 @@ func TestRegister_Refused(t *testing.T) {
 
 		// The largest that fits is taken.
 		large, err := json.Marshal(map[string]any{
-			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535, "mq_port": 65535, "chunk_size": int64(math.MaxInt64),
-			"p2p_advertised_url": strings.Repeat("u", 1024), "metadata": map[string]string{"n": strings.Repeat("v", coordinator.MaxMetadata-1)},
+			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535,
+			"mq_port": 65535, "chunk_size": int64(math.MaxInt64),
+			"p2p_advertised_url": strings.Repeat("u", 1024),
+			"metadata":           map[string]string{"n": strings.Repeat("v", coordinator.MaxMetadata-1)},
 		})
 		if err != nil {
 			t.Fatal(err)
@@ -70,7 +78,8 @@ func TestInstances_OddIDs(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for id, path := range map[string]string{
-			"a/b": "a%2Fb", "rack/7/heartbeat": "rack%2F7%2Fheartbeat", "two\nlines": "two%0Alines", "100%": "100%25", "ü?#": "%C3%BC%3F%23", "end/": "end%2F", "//": "%2F%2F", "usage": "usage",
+			"a/b": "a%2Fb", "rack/7/heartbeat": "rack%2F7%2Fheartbeat", "two\nlines": "two%0Alines", "100%": "100%25",
+			"ü?#": "%C3%BC%3F%23", "end/": "end%2F", "//": "%2F%2F", "usage": "usage",
 		} {
 			name, err := json.Marshal(id)
 			if err != nil {
@@ -105,9 +114,11 @@ func TestQuota_NoSuchTenant(t *testing.T) {
 func TestInstances_LargeFleet(t *testing.T) {
 	dir := &directory.Directory{}
 	for i := range 3000 {
-		dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1), Lease: uint64(i + 1)}, 4)
+		dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
+			Lease: uint64(i + 1)}, 4)
 	}
-	s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+	s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +146,9 @@ func TestInstances_LargeFleet(t *testing.T) {
 // TestMethods: where several patterns match a path, the first one says which methods there are.
 func TestMethods(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
-		for path, allow := range map[string]string{"/instances/mp-1/heartbeat": "PUT", "/instances/mp-1": "DELETE", "/instances": "POST, GET"} {
+		for path, allow := range map[string]string{
+			"/instances/mp-1/heartbeat": "PUT", "/instances/mp-1": "DELETE", "/instances": "POST, GET",
+		} {
 			w := c.all[0].send(t, "PATCH", path, "")
 			if want(t, w, 405, ""); w.Header().Get("Allow") != allow {
 				t.Errorf("%s: Allow is %q, want %q", path, w.Header().Get("Allow"), allow)
@@ -149,11 +162,13 @@ func TestForget(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", server1), 200, "")
 		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","worker_id":0}`), 404, "")
-		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 200, `{"instance_id":"mp-1","workers":[]}`)
+		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 200,
+			`{"instance_id":"mp-1","workers":[]}`)
 		want(t, c.all[2].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 404, "")
 
 		// One that reports events is found by lookups, registered or not.
-		c.store(chunks.Holder{Instance: "mp-2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "mp-2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
+			sequence(8), 4, 1, 1)
 		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-2"}`), 200, "")
 		if got := c.all[1].dir.Chunks().Usage(); len(got) != 0 {
 			t.Errorf("still known: %+v", got)
@@ -182,7 +197,8 @@ func TestForget_Storage(t *testing.T) {
 		}
 		holders(2)
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 404, "")
-		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, `{"instance_id":"mp-1","workers":[]}`)
+		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200,
+			`{"instance_id":"mp-1","workers":[]}`)
 		holders(1)
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 404, "")
 	})
@@ -193,14 +209,17 @@ func TestChunkSize_LogSaysWho(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		r.from = "192.0.2.1:7"
-		want(t, r.send(t, "POST", "/instances", `{"instance_id":"mp-7","ip":"192.0.2.1","http_port":1,"chunk_size":256}`), 200, "")
+		want(t, r.send(t, "POST", "/instances",
+			`{"instance_id":"mp-7","ip":"192.0.2.1","http_port":1,"chunk_size":256}`), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":64}`), 409,
-			`{"detail":"Coordinator is already bound to chunk size 256; use a separate coordinator for a fleet requiring chunk size 64","code":"conflict"}`)
+			`{"detail":"Coordinator is already bound to chunk size 256; use a separate coordinator for a fleet `+
+				`requiring chunk size 64","code":"conflict"}`)
 		said := 0
 		for _, line := range strings.Split(r.log.String(), "\n") {
 			if strings.Contains(line, "refused") {
 				said++
-				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") || !strings.Contains(line, "64") {
+				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") ||
+					!strings.Contains(line, "64") {
 					t.Error(line)
 				}
 			}
@@ -211,15 +230,16 @@ func TestChunkSize_LogSaysWho(t *testing.T) {
 	})
 }
 
-// TestChunkSize_Changes: by itself while no server is registered, and else if an administrator says so. Where chunks are is
-// forgotten with it, and what people have set is not.
+// TestChunkSize_Changes: by itself while no server is registered, and else if an administrator says so. Where chunks
+// are is forgotten with it, and what people have set is not.
 func TestChunkSize_Changes(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		known := func(when string, size, keys int) {
 			t.Helper()
 			want(t, r.send(t, "GET", "/admin/chunk-size", ""), 200, fmt.Sprintf(`{"chunk_size":%d}`, size))
-			if w := r.send(t, "GET", "/directory/keys", ""); !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, keys)) {
+			w := r.send(t, "GET", "/directory/keys", "")
+			if !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, keys)) {
 				t.Errorf("%s: %s, want %d keys", when, w.Body, keys)
 			}
 		}
@@ -273,10 +293,13 @@ func TestOpenAPI(t *testing.T) {
 		}
 		for _, rt := range r.api.Routes {
 			path := replica.PathVariable.ReplaceAllString(rt.Path, "{$1}")
-			for _, body := range []string{"", "{}", `{"token_ids":[1],"model_name":"m","world_size":1,"limit_gb":1,"default_limit_gb":1}`} {
+			for _, body := range []string{
+				"", "{}", `{"token_ids":[1],"model_name":"m","world_size":1,"limit_gb":1,"default_limit_gb":1}`,
+			} {
 				time.Sleep(time.Millisecond) // snapshots are named after it
 				w := r.send(t, rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
-				if err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
+				err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
+				if err != nil {
 					t.Errorf("%s %s %s: %d %.200s: %v", rt.Method, path, body, w.Code, w.Body, err)
 				}
 			}
@@ -288,7 +311,8 @@ func TestOpenAPI(t *testing.T) {
 // state.
 func TestServe_BeforeTheNode(t *testing.T) {
 	state := fsm.New(fsm.Options{})
-	s, err := New(Options{Node: cluster.New(), State: state, Directory: &directory.Directory{}, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+	s, err := New(Options{Node: cluster.New(), State: state, Directory: &directory.Directory{},
+		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -299,7 +323,9 @@ func TestServe_BeforeTheNode(t *testing.T) {
 	ended := make(chan error)
 	go func() { ended <- s.Serve(ctx) }()
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	for path, status := range map[string]int{"/healthz": 200, "/metrics": 200, "/admin/status": 200, "/readyz": 503, "/instances": 503} {
+	for path, status := range map[string]int{
+		"/healthz": 200, "/metrics": 200, "/admin/status": 200, "/readyz": 503, "/instances": 503,
+	} {
 		resp, err := client.Get("http://" + s.Addr() + path)
 		if err != nil {
 			t.Fatal(err)

@@ -10,15 +10,17 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// TestProblems_OfManyServers: what is wrong with forty servers is one line with their number, and a tenant that stores far
-// more than it may is named with what saves the rest.
+// TestProblems_OfManyServers: what is wrong with forty servers is one line with their number, and a tenant that stores
+// far more than it may is named with what saves the rest.
 func TestProblems_OfManyServers(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for i := range 40 {
-			want(t, r.send(t, "POST", "/instances", registration(fmt.Sprintf("mp-%02d", i), fmt.Sprintf("10.0.1.%d", i), 8080)), 200, "")
+			want(t, r.send(t, "POST", "/instances",
+				registration(fmt.Sprintf("mp-%02d", i), fmt.Sprintf("10.0.1.%d", i), 8080)), 200, "")
 		}
-		c.store(chunks.Holder{Instance: "mp-00", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "mp-00", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(8), 4, 1, 1)
 		want(t, r.send(t, "PUT", "/quota/config", `{"default_limit_gb":0}`), 200, "")
 		var st replica.Status
 		if err := json.Unmarshal(r.send(t, "GET", "/admin/status", "").Body.Bytes(), &st); err != nil {
@@ -51,7 +53,8 @@ func TestProblems_DisksOfWhoHasLeft(t *testing.T) {
 			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), about)
 		}
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
-		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(8), 4, 1, 1)
 		if !says(waits) || says(forget) {
 			t.Error("while it is there, its disk is not about to be compared")
 		}

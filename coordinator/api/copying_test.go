@@ -18,7 +18,8 @@ func (m *mover) says(when, path string, want ...string) {
 	for _, r := range m.all {
 		w := r.send(m.t, "GET", path, "")
 		for _, text := range want {
-			if no, found := strings.CutPrefix(text, "!"); w.Code != 200 || strings.Contains(w.Body.String(), no) != !found {
+			no, found := strings.CutPrefix(text, "!")
+			if w.Code != 200 || strings.Contains(w.Body.String(), no) != !found {
 				m.t.Errorf("%s, %s at %s: %d %s\nwant %s", when, path, r.id, w.Code, w.Body, text)
 			}
 		}
@@ -35,11 +36,13 @@ func (m *mover) told(id string, seq int64) {
 	var entries []string
 	for i, hashes := 0, hasher.Hashes(nil, sequence(8)); i < 2; i++ {
 		for _, rank := range []int{0x02000200, 0x02010201} {
-			entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":10,"token_offset":%d,"token_ids":[%d,%d,%d,%d]}`,
+			entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},`+
+				`"size_bytes":10,"token_offset":%d,"token_ids":[%d,%d,%d,%d]}`,
 				hashes[32*i:32*i+32], rank, 4*i, 4*i, 4*i+1, 4*i+2, 4*i+3))
 		}
 	}
-	want(m.t, m.all[0].send(m.t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[%s]}]}`,
+	want(m.t, m.all[0].send(m.t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,`+
+		`"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[%s]}]}`,
 		id, seq, strings.Join(entries, ","))), 200, applied)
 }
 
@@ -49,7 +52,8 @@ func TestDrain(t *testing.T) {
 		m.told("a", 2)
 		ask := func(r int, method, path, body string, status int, says string) {
 			m.t.Helper()
-			if w := m.all[r].send(m.t, method, path, body); w.Code != status || !strings.Contains(w.Body.String(), says) {
+			w := m.all[r].send(m.t, method, path, body)
+			if w.Code != status || !strings.Contains(w.Body.String(), says) {
 				m.t.Errorf("%s %s %s: %d %s, want %d %s", method, path, body, w.Code, w.Body, status, says)
 			}
 		}
@@ -57,8 +61,10 @@ func TestDrain(t *testing.T) {
 			ask(r, "POST", "/instances/a/drain", `{"event_id":"1","max_requests":2}`, 202, `{"event_id":"1"}`)
 		}
 		ask(1, "POST", "/instances/a/drain", "", 202, `{"event_id":"1"}`) // it is under way
-		m.says("under way", "/instances", `"instance_id":"a"`, `"mq_port":0,"draining":true,"event_id":"1"}`, `"mq_port":0},`)
-		m.says("under way", "/events/1", `"kind":"drain","status":"running"`, `"copied_bytes":0,"left_bytes":40,"unsaved":[]}`)
+		m.says("under way", "/instances", `"instance_id":"a"`, `"mq_port":0,"draining":true,"event_id":"1"}`,
+			`"mq_port":0},`)
+		m.says("under way", "/events/1", `"kind":"drain","status":"running"`,
+			`"copied_bytes":0,"left_bytes":40,"unsaved":[]}`)
 		m.says("under way", "/admin/status", "!drain")
 
 		const prompt = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
@@ -71,7 +77,9 @@ func TestDrain(t *testing.T) {
 			ask(2, "POST", path, body, 409, `"code":"draining"`)
 			ask(0, "POST", path, body, 409, `kvctrld drain ID --stop`)
 		}
-		ask(0, "POST", "/cache/moves", `{"source_instance_id":"b","target_instance_id":"a","model_name":"m","token_ids":[0]}`, 409, `"code":"draining"`)
+		ask(0, "POST", "/cache/moves",
+			`{"source_instance_id":"b","target_instance_id":"a","model_name":"m","token_ids":[0]}`, 409,
+			`"code":"draining"`)
 		ask(0, "GET", "/cache/pins", "", 200, `"total":0`) // it was refused before anything was done
 		ask(0, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`, 200, `"code":"draining"`)
 		ask(0, "GET", "/metrics", "", 200, "\nkvctrl_coordinator_draining{instance_id=\"a\"} 1\n")
@@ -88,7 +96,8 @@ func TestDrain(t *testing.T) {
 		m.says("after its end", "/instances", `"instance_id":"a"`, "!draining")
 		m.says("after its end", "/admin/status", "!drain")
 		ask(0, "POST", "/cache/pins", `{"prefetch_to":"a",`+prompt+`}`, 200, "pinned")
-	}, &mpRule{"GET", regexp.MustCompile("^/cache/prefetches/"), []mpReply{{Status: 200, JSON: map[string]any{"status": "completed"}}}})
+	}, &mpRule{"GET", regexp.MustCompile("^/cache/prefetches/"),
+		[]mpReply{{Status: 200, JSON: map[string]any{"status": "completed"}}}})
 }
 
 // TestDrain_InVain: nobody is left who could take what a server has, and it does not look as if it could stop.
@@ -100,10 +109,13 @@ func TestDrain_InVain(t *testing.T) {
 			time.Sleep(3 * time.Second)
 		}
 		m.says("in the end", "/events/a", `"status":"failed"`, `"reason":"no_other_server"`)
-		m.says("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`, `"draining":true,"drained":true,"event_id":"b"`)
-		m.says("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`, `{"instance_id":"b","code":"drained"`)
+		m.says("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`,
+			`"draining":true,"drained":true,"event_id":"b"`)
+		m.says("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`,
+			`{"instance_id":"b","code":"drained"`)
 		m.says("in the end", "/admin/status", "MP server a: could not be drained", "(b, full): is drained")
-		if w := m.all[1].send(t, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`); !strings.Contains(w.Body.String(), "could not be drained") {
+		w := m.all[1].send(t, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`)
+		if !strings.Contains(w.Body.String(), "could not be drained") {
 			t.Error(w.Body)
 		}
 	})
@@ -128,8 +140,10 @@ func TestWarm(t *testing.T) {
 			"/instances/b/drain?timeout=5s": {`{"max_bytes_per_second":-1}`, 422, `["body","max_bytes_per_second"]`},
 		} {
 			for _, r := range m.all {
-				if w := r.send(t, "POST", path, refused.body); w.Code != refused.status || !strings.Contains(w.Body.String(), refused.text) {
-					t.Errorf("%s %s: %d %s, want %d with %s", path, refused.body, w.Code, w.Body, refused.status, refused.text)
+				w := r.send(t, "POST", path, refused.body)
+				if w.Code != refused.status || !strings.Contains(w.Body.String(), refused.text) {
+					t.Errorf("%s %s: %d %s, want %d with %s", path, refused.body, w.Code, w.Body,
+						refused.status, refused.text)
 				}
 			}
 		}
@@ -144,7 +158,8 @@ func TestDrain_OlderReplicas(t *testing.T) {
 	withReplicasAt(t, 1, fsm.PlaneLevel, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", registration("a", "10.0.0.1", 1)), 200, "")
 		for _, method := range []string{"POST", "DELETE"} {
-			if w := c.all[0].send(t, method, "/instances/a/drain", ""); w.Code != 503 || !strings.Contains(w.Body.String(), "does not know drains") {
+			w := c.all[0].send(t, method, "/instances/a/drain", "")
+			if w.Code != 503 || !strings.Contains(w.Body.String(), "does not know drains") {
 				t.Errorf("%s: %d %s", method, w.Code, w.Body)
 			}
 		}

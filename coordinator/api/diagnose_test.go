@@ -34,7 +34,8 @@ func TestDiagnose(t *testing.T) {
 		}
 		expect := func(question string, prompt []uint32, codes ...string) {
 			t.Helper()
-			if got := reasons(`{"token_ids":` + tokensJSON(prompt) + question + `}`); fmt.Sprint(got) != fmt.Sprint(codes) {
+			got := reasons(`{"token_ids":` + tokensJSON(prompt) + question + `}`)
+			if fmt.Sprint(got) != fmt.Sprint(codes) {
 				t.Errorf("%s of %d tokens: %v, want %v", question, len(prompt), got, codes)
 			}
 		}
@@ -51,7 +52,8 @@ func TestDiagnose(t *testing.T) {
 		expect("", prompt[:size-1], "short_prompt")
 		expect("", prompt, "no_servers")
 		for _, id := range []string{"a", "b", "mute"} {
-			want(t, r.send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"h","http_port":1}`, id)), 200, "")
+			want(t, r.send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"h","http_port":1}`, id)),
+				200, "")
 		}
 		l1 := func(id string) chunks.Holder {
 			return chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
@@ -84,7 +86,8 @@ func TestDiagnose(t *testing.T) {
 		put := func(seq int64, width int, hashes []byte) {
 			t.Helper()
 			part := chunks.World(chunks.Family{Model: "m", Group: group, Width: width}, 2)[0]
-			b := directory.Batch{Holder: l1("b"), Seq: seq, Type: directory.Store, Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: 3, Size: 1, Hashes: hashes}}}
+			b := directory.Batch{Holder: l1("b"), Seq: seq, Type: directory.Store,
+				Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: 3, Size: 1, Hashes: hashes}}}
 			if _, err := r.node.Submit(t.Context(), coordinator.EncodeEvents(0, []directory.Batch{b})); err != nil {
 				t.Fatal(err)
 			}
@@ -116,7 +119,8 @@ func TestPage(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		w := c.all[0].send(t, "GET", "/", "")
 		body := w.Body.String()
-		if policy := w.Header().Get("Content-Security-Policy"); w.Code != 200 || strings.Contains(body, "{{") || strings.Count(policy, "'sha256-") != 2 {
+		policy := w.Header().Get("Content-Security-Policy")
+		if w.Code != 200 || strings.Contains(body, "{{") || strings.Count(policy, "'sha256-") != 2 {
 			t.Errorf("%d %q %.300s", w.Code, policy, body)
 		}
 	})

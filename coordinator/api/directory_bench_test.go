@@ -46,13 +46,16 @@ func BenchmarkDirectory(b *testing.B) {
 	for _, world := range []int{1, 8} {
 		dir := &directory.Directory{}
 		for i := range 8 {
-			dir.Register(directory.Registration{ID: fmt.Sprintf("mp-%d", i), IP: "10.0.0.1", HTTPPort: 8080, Lease: uint64(i + 1)}, 256)
+			dir.Register(directory.Registration{ID: fmt.Sprintf("mp-%d", i), IP: "10.0.0.1", HTTPPort: 8080,
+				Lease: uint64(i + 1)}, 256)
 		}
 		part := chunks.World(chunks.Family{Model: "meta-llama/Llama-3.1-8B-Instruct", Width: 32}, world)[0]
 		store := func(i int, hashes []byte) {
 			for tier, backend := range map[chunks.Tier]string{chunks.L1: "dram", chunks.L2: "fs"} {
-				h := chunks.Holder{Instance: fmt.Sprintf("mp-%d", i%8), Incarnation: 1790000000, Tier: tier, Backend: backend}
-				dir.Chunks().Store(h, []chunks.Family{part.Family}, []chunks.Run{{Ranks: part.All, Size: 4 << 20, Hashes: hashes}})
+				h := chunks.Holder{Instance: fmt.Sprintf("mp-%d", i%8), Incarnation: 1790000000, Tier: tier,
+					Backend: backend}
+				dir.Chunks().Store(h, []chunks.Family{part.Family},
+					[]chunks.Run{{Ranks: part.All, Size: 4 << 20, Hashes: hashes}})
 			}
 		}
 		hashes := make([]byte, 32*1024)
@@ -62,7 +65,8 @@ func BenchmarkDirectory(b *testing.B) {
 			}
 			store(i, hashes)
 		}
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			b.Fatal(err)
 		}
@@ -84,7 +88,8 @@ func BenchmarkDirectory(b *testing.B) {
 					prompt[j] = rand.Uint32N(128_256)
 				}
 				store(i, hasher.Hashes(nil, prompt))
-				bodies = append(bodies, fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"world_size":%d}`, tokensJSON(prompt), part.Model, world))
+				bodies = append(bodies, fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"world_size":%d}`,
+					tokensJSON(prompt), part.Model, world))
 			}
 			for _, path := range []string{"lookup", "match"} {
 				b.Run(fmt.Sprintf("%s/%d/ranks=%d", path, n, world), func(b *testing.B) {
@@ -95,7 +100,8 @@ func BenchmarkDirectory(b *testing.B) {
 					began := processorTime(b)
 					b.RunParallel(func(pb *testing.PB) {
 						for i := rand.IntN(prompts); pb.Next(); i++ {
-							resp, err := client.Post("http://"+s.Addr()+"/directory/"+path, "application/json", strings.NewReader(bodies[i%prompts]))
+							resp, err := client.Post("http://"+s.Addr()+"/directory/"+path, "application/json",
+								strings.NewReader(bodies[i%prompts]))
 							if err != nil {
 								b.Error(err)
 								return
@@ -108,7 +114,8 @@ func BenchmarkDirectory(b *testing.B) {
 						}
 					})
 					b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "/s")
-					b.ReportMetric(float64((processorTime(b)-began).Microseconds())/float64(b.N), "cpu-us/op") // for machines that are busy
+					// for machines that are busy
+					b.ReportMetric(float64((processorTime(b)-began).Microseconds())/float64(b.N), "cpu-us/op")
 				})
 			}
 		}

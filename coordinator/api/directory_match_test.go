@@ -34,19 +34,24 @@ func TestMatch_Engines(t *testing.T) {
 		t.Fatal(err)
 	}
 	part := chunks.World(chunks.Family{Model: "m", Width: 32}, 1)[0]
-	dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1}, []chunks.Family{part.Family}, []chunks.Run{{Ranks: 1, Size: 1, Hashes: h.Hashes(nil, sequence(8))}})
+	dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1}, []chunks.Family{part.Family},
+		[]chunks.Run{{Ranks: 1, Size: 1, Hashes: h.Hashes(nil, sequence(8))}})
 	s, err := New(Options{
-		Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0",
+		Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}),
+		Addr: "127.0.0.1:0",
 		Engines: engines{
-			{Holder: routers.Holder{Server: "a", Pod: "1"}, GPU: 2, CPU: 8}, {Holder: routers.Holder{Server: "a", Pod: "2"}, GPU: 6},
-			{Holder: routers.Holder{Server: "b", Pod: "3"}, GPU: 4}, {Holder: routers.Holder{Server: "gone", Pod: "4"}, GPU: 9}, {Holder: routers.Holder{Pod: "5"}, GPU: 9},
+			{Holder: routers.Holder{Server: "a", Pod: "1"}, GPU: 2, CPU: 8},
+			{Holder: routers.Holder{Server: "a", Pod: "2"}, GPU: 6},
+			{Holder: routers.Holder{Server: "b", Pod: "3"}, GPU: 4},
+			{Holder: routers.Holder{Server: "gone", Pod: "4"}, GPU: 9}, {Holder: routers.Holder{Pod: "5"}, GPU: 9},
 		},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
 	w := httptest.NewRecorder()
-	r := httptest.NewRequest("POST", "/directory/match", strings.NewReader(`{"token_ids":`+tokensJSON(sequence(12))+`,"model_name":"m"}`))
+	r := httptest.NewRequest("POST", "/directory/match",
+		strings.NewReader(`{"token_ids":`+tokensJSON(sequence(12))+`,"model_name":"m"}`))
 	if err := s.question(wire.ReadMatch, s.match)(w, r); err != nil {
 		t.Fatal(err)
 	}

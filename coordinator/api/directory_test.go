@@ -53,33 +53,45 @@ func tokensJSON(ids []uint32) string {
 func TestMatch(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		for i := range 3 {
-			want(t, c.all[0].send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":"i%d","ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, i, i)), 200, "")
+			want(t, c.all[0].send(t, "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":"i%d","ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, i, i)), 200, "")
 		}
 		prompt := sequence(14)
 		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:4], 4, 2, 3)
 		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:8], 4, 2, 3)
 		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, prompt[:12], 4, 2, 3)
-		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 1)                 // one rank of two
-		c.store(chunks.Holder{Instance: "x", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 3)                  // not registered
-		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}, 2, prompt[:8], 4, 2, 3) // a pool
+		// one rank of two
+		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 1)
+		// not registered
+		c.store(chunks.Holder{Instance: "x", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 3)
+		// a pool
+		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}, 2,
+			prompt[:8], 4, 2, 3)
 		const answer = `{"chunk_size":4,"num_tokens":14,"instances":[` +
 			`{"instance_id":"i1","ip":"10.0.0.1","http_port":8080,"tokens":12,"tiers":{"l1":8,"l2":12}},` +
-			`{"instance_id":"i0","ip":"10.0.0.0","http_port":8080,"tokens":4,"tiers":{"l1":4,"l2":0}}],"shared":[{"backend":"s3","tokens":8}]}`
+			`{"instance_id":"i0","ip":"10.0.0.0","http_port":8080,"tokens":4,"tiers":{"l1":4,"l2":0}}],` +
+			`"shared":[{"backend":"s3","tokens":8}]}`
 		var packed []byte
 		for _, id := range prompt {
 			packed = binary.LittleEndian.AppendUint32(packed, id)
 		}
 		for _, r := range c.all {
-			want(t, r.send(t, "POST", "/directory/match", `{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2}`), 200, answer)
-			want(t, r.send(t, "POST", "/directory/match", `{"tokens_b64":"`+base64.StdEncoding.EncodeToString(packed)+`","model_name":"m","world_size":2}`), 200, answer)
-			w := r.send(t, "POST", "/directory/match", `{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2,"instance_ids":["i0"]}`)
-			if want(t, w, 200, ""); strings.Contains(w.Body.String(), `"i1"`) || !strings.Contains(w.Body.String(), `"i0"`) {
+			want(t, r.send(t, "POST", "/directory/match",
+				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2}`), 200, answer)
+			want(t, r.send(t, "POST", "/directory/match", `{"tokens_b64":"`+base64.StdEncoding.EncodeToString(packed)+
+				`","model_name":"m","world_size":2}`), 200, answer)
+			w := r.send(t, "POST", "/directory/match",
+				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2,"instance_ids":["i0"]}`)
+			if want(t, w, 200, ""); strings.Contains(w.Body.String(), `"i1"`) ||
+				!strings.Contains(w.Body.String(), `"i0"`) {
 				t.Error(w.Body)
 			}
 		}
 		for body, status := range map[string]int{
-			`{"token_ids":[1],"tokens_b64":"","model_name":"m"}`: 422, `{"model_name":"m"}`: 422, `{"token_ids":[1]}`: 422, `{"tokens_b64":"AAA=","model_name":"m"}`: 422,
-			`{"token_ids":[1],"model_name":"a@b"}`: 400, `{"token_ids":[1],"model_name":"m","world_size":0}`: 422, `{"token_ids":[],"model_name":"m"}`: 200, `{"tokens_b64":"","model_name":"m"}`: 200,
+			`{"token_ids":[1],"tokens_b64":"","model_name":"m"}`: 422, `{"model_name":"m"}`: 422,
+			`{"token_ids":[1]}`: 422, `{"tokens_b64":"AAA=","model_name":"m"}`: 422,
+			`{"token_ids":[1],"model_name":"a@b"}`: 400, `{"token_ids":[1],"model_name":"m","world_size":0}`: 422,
+			`{"token_ids":[],"model_name":"m"}`: 200, `{"tokens_b64":"","model_name":"m"}`: 200,
 		} {
 			want(t, c.all[0].send(t, "POST", "/directory/match", body), status, "")
 		}
@@ -92,7 +104,8 @@ func TestLookup_Long(t *testing.T) {
 		want(t, c.all[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":2}`), 200, "")
 		prompt := sequence(4000)
 		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 2, 8, 255)
-		w := c.all[0].send(t, "POST", "/directory/lookup", `{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":8}`)
+		w := c.all[0].send(t, "POST", "/directory/lookup",
+			`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":8}`)
 		var got struct {
 			Chunks  int
 			Results []struct {
@@ -114,13 +127,16 @@ func TestLookup_Long(t *testing.T) {
 		h, _ := tokens.New(tokens.Blake3, 2)
 		hashes := h.Hashes(nil, prompt)
 		for i, r := range got.Results {
-			if r.Key.Hash != hex.EncodeToString(hashes[i/8*32:][:32]) || r.Key.Rank != chunks.KVRank(8, i%8) || len(r.Placements) != 1 || r.Placements[0].ID != "i0" {
+			if r.Key.Hash != hex.EncodeToString(hashes[i/8*32:][:32]) || r.Key.Rank != chunks.KVRank(8, i%8) ||
+				len(r.Placements) != 1 || r.Placements[0].ID != "i0" {
 				t.Fatal(i, r)
 			}
 		}
-		want(t, c.all[0].send(t, "POST", "/directory/lookup", `{"token_ids":`+tokensJSON(sequence(4000))+`,"model_name":"m","world_size":1000}`), 400, "")
+		want(t, c.all[0].send(t, "POST", "/directory/lookup",
+			`{"token_ids":`+tokensJSON(sequence(4000))+`,"model_name":"m","world_size":1000}`), 400, "")
 		w = c.all[0].send(t, "GET", "/directory/keys?limit=10000", "")
-		if err := json.Unmarshal(w.Body.Bytes(), &struct{}{}); err != nil || strings.Count(w.Body.String(), `"key"`) != 10000 {
+		err := json.Unmarshal(w.Body.Bytes(), &struct{}{})
+		if err != nil || strings.Count(w.Body.String(), `"key"`) != 10000 {
 			t.Error(err, strings.Count(w.Body.String(), `"key"`))
 		}
 	})
@@ -136,13 +152,18 @@ func TestLookup_Tokens(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		key := fmt.Sprintf(`{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d,"object_group_id":0,"cache_salt":"t"}`, h.Hashes(nil, []uint32{7, 8}), chunks.KVRank(1, 0))
+		key := fmt.Sprintf(
+			`{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d,"object_group_id":0,"cache_salt":"t"}`,
+			h.Hashes(nil, []uint32{7, 8}), chunks.KVRank(1, 0))
 		for i, event := range []struct{ typ, entry, tokens string }{
 			{"store", key + `,"size_bytes":1,"token_ids":[7,8],"token_offset":0}`, `"token_ids":[7,8]`},
 			{"delete", key + `}`, `"token_ids":[]`},
 		} {
-			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"i","incarnation":1,"seq":%d,"event_type":%q,"tier":"l1","backend":"dram","entries":[%s]}]}`, i+1, event.typ, event.entry)), 200, "")
-			if w := r.send(t, "POST", "/directory/lookup", `{"token_ids":[7,8],"model_name":"other"}`); !strings.Contains(w.Body.String(), event.tokens) {
+			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"i","incarnation":1,`+
+				`"seq":%d,"event_type":%q,"tier":"l1","backend":"dram","entries":[%s]}]}`, i+1, event.typ,
+				event.entry)), 200, "")
+			w := r.send(t, "POST", "/directory/lookup", `{"token_ids":[7,8],"model_name":"other"}`)
+			if !strings.Contains(w.Body.String(), event.tokens) {
 				t.Errorf("after a %s: %s", event.typ, w.Body)
 			}
 		}

@@ -28,7 +28,8 @@ func TestElection_EnginesStart(t *testing.T) {
 			began := time.Now()
 			w := r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)
 			want(t, w, 503, "")
-			if took := time.Since(began); took < bindWait || took > bindWait+500*time.Millisecond || w.Header().Get("Retry-After") != "1" {
+			took := time.Since(began)
+			if took < bindWait || took > bindWait+500*time.Millisecond || w.Header().Get("Retry-After") != "1" {
 				t.Errorf("answered after %v with %v", took, w.Header())
 			}
 		}
@@ -36,7 +37,8 @@ func TestElection_EnginesStart(t *testing.T) {
 		c.ready()
 		w := c.all[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)
 		want(t, w, 200, `{"chunk_size":256}`)
-		w = c.all[0].send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":256}`) // else the size could change
+		// else the size could change
+		w = c.all[0].send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":256}`)
 		want(t, w, 200, "")
 		for _, r := range c.all {
 			r.see(t, w)
@@ -98,7 +100,8 @@ func TestElection_Heartbeats(t *testing.T) {
 		}
 		c.net.HealAll()
 		c.ready()
-		want(t, c.all[1].send(t, "PUT", "/instances/mp-3/heartbeat", ""), 404, `{"error":"unknown instance mp-3; re-register"}`)
+		want(t, c.all[1].send(t, "PUT", "/instances/mp-3/heartbeat", ""), 404,
+			`{"error":"unknown instance mp-3; re-register"}`)
 	})
 }
 
@@ -149,7 +152,9 @@ func (f *faulty) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, e
 // TestDeregister_ARepetitionSparesTheNextRegistration: the answer to a removal is lost, and
 // the server registers again before the second attempt.
 func TestDeregister_ARepetitionSparesTheNextRegistration(t *testing.T) {
-	for _, request := range [][]string{{"DELETE", "/instances/mp-1", ""}, {"POST", "/admin/forget", `{"instance_id":"mp-1"}`}} {
+	for _, request := range [][]string{
+		{"DELETE", "/instances/mp-1", ""}, {"POST", "/admin/forget", `{"instance_id":"mp-1"}`},
+	} {
 		node := &faulty{}
 		withReplicas(t, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
@@ -162,7 +167,9 @@ func TestDeregister_ARepetitionSparesTheNextRegistration(t *testing.T) {
 				if _, there := r.dir.Server("mp-1"); there {
 					t.Error("not removed")
 				}
-				if _, err := r.node.Submit(t.Context(), coordinator.EncodeRegister(directory.Registration{ID: "mp-1", IP: "h", HTTPPort: 1, Lease: 7}, 0)); err != nil {
+				_, err := r.node.Submit(t.Context(),
+					coordinator.EncodeRegister(directory.Registration{ID: "mp-1", IP: "h", HTTPPort: 1, Lease: 7}, 0))
+				if err != nil {
 					t.Error(err)
 				}
 				return cluster.ErrUnknownOutcome
@@ -304,7 +311,9 @@ func TestAdmin_AtAnyReplica(t *testing.T) {
 			Nodes     []any
 		}
 		w := others[0].send(t, "GET", "/admin/status", "")
-		if err := json.Unmarshal(w.Body.Bytes(), &status); err != nil || status.Leader.NodeID != leader.node.NodeID() || len(status.Nodes) != 3 || status.ClusterID == "" {
+		err := json.Unmarshal(w.Body.Bytes(), &status)
+		if err != nil || status.Leader.NodeID != leader.node.NodeID() || len(status.Nodes) != 3 ||
+			status.ClusterID == "" {
 			t.Errorf("%d %s", w.Code, w.Body)
 		}
 		want(t, others[0].send(t, "GET", "/readyz", ""), 200, `{"status":"ready"}`)
@@ -321,7 +330,9 @@ func TestAdmin_AtAnyReplica(t *testing.T) {
 func TestRegister_DuringAnUpgrade(t *testing.T) {
 	withReplicasAt(t, 3, fsm.PlaneLevel-1, func(t *testing.T, c *replicas) {
 		for _, r := range c.all {
-			for _, w := range []*httptest.ResponseRecorder{r.send(t, "POST", "/instances", server1), r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)} {
+			for _, w := range []*httptest.ResponseRecorder{
+				r.send(t, "POST", "/instances", server1), r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`),
+			} {
 				if w.Code != 503 || !strings.Contains(w.Body.String(), "version") {
 					t.Errorf("%d %s", w.Code, w.Body)
 				}

@@ -15,7 +15,8 @@ import (
 
 // report is the body of a server's next batch: it stores one chunk.
 func report(id string, seq int) string {
-	return fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
+	return fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1",
+		"backend":"dram","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, id, seq, seq)
 }
 
@@ -38,14 +39,16 @@ func TestEvents_WithoutALeader(t *testing.T) {
 		r := c.all[0]
 		for seq := 2; seq <= 5; seq++ {
 			began := time.Now()
-			want(t, r.send(t, "POST", "/events", report("a", seq)), 200, `{"applied":0,"duplicates":0,"stale":0,"queued":1}`)
+			want(t, r.send(t, "POST", "/events", report("a", seq)), 200,
+				`{"applied":0,"duplicates":0,"stale":0,"queued":1}`)
 			if took := time.Since(began); seq == 2 && took != eventsHold || seq > 2 && took > 0 {
 				t.Errorf("number %d is answered after %v", seq, took)
 			}
 		}
 		// Who asks for certainty gets a refusal, and repeats: the first attempt leaves nothing.
 		want(t, r.send(t, "POST", "/events", report("a", 6), rest.HeaderCommit, "1"), 503, "")
-		if w := r.send(t, "GET", "/status", ""); !strings.Contains(w.Body.String(), `"requests_held":5`) || !strings.Contains(w.Body.String(), `"servers":1,"waiting_seconds":6`) {
+		if w := r.send(t, "GET", "/status", ""); !strings.Contains(w.Body.String(), `"requests_held":5`) ||
+			!strings.Contains(w.Body.String(), `"servers":1,"waiting_seconds":6`) {
 			t.Error(w.Body)
 		}
 		c.net.HealAll()
@@ -92,7 +95,8 @@ func TestEvents_LongOutage(t *testing.T) {
 		}
 		c.net.HealAll()
 		c.ready()
-		want(t, r.send(t, "POST", "/events", report("a", seq+1), rest.HeaderCommit, "1"), 200, `{"applied":1,"duplicates":0,"stale":0}`)
+		want(t, r.send(t, "POST", "/events", report("a", seq+1), rest.HeaderCommit, "1"), 200,
+			`{"applied":1,"duplicates":0,"stale":0}`)
 		if last, gap := r.stream("a"); last != int64(seq+1) || gap {
 			t.Errorf("last %d of %d, gap %v", last, seq+1, gap)
 		}
@@ -110,7 +114,8 @@ func TestEvents_Takeovers(t *testing.T) {
 				for began := time.Now(); time.Since(began) < 12*time.Second; time.Sleep(150 * time.Millisecond) {
 					seq++
 					asked := time.Now()
-					if w := r.send(t, "POST", "/events", report(id, seq)); w.Code != 200 || time.Since(asked) > 1900*time.Millisecond {
+					w := r.send(t, "POST", "/events", report(id, seq))
+					if w.Code != 200 || time.Since(asked) > 1900*time.Millisecond {
 						t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(asked))
 					}
 				}
@@ -154,7 +159,8 @@ func TestEvents_Limits(t *testing.T) {
 		r := c.all[0]
 		c.all[0].stop() // as at the end of a stop
 		w := r.send(t, "POST", "/events", report("a", 1))
-		if want(t, w, 503, ""); !strings.Contains(w.Body.String(), outbox.ErrClosed.Error()) || w.Header().Get("Retry-After") == "" {
+		if want(t, w, 503, ""); !strings.Contains(w.Body.String(), outbox.ErrClosed.Error()) ||
+			w.Header().Get("Retry-After") == "" {
 			t.Error(w.Body, w.Header())
 		}
 		c.all[0].stop = func() {}
@@ -212,7 +218,9 @@ func TestEvents_LateTurn(t *testing.T) {
 				<-r.api.large
 			}
 		})
-		large := strings.Replace(report("a", 1), `"entries"`, `"new":"`+strings.Repeat("x", largeEvents)+`","entries"`, 1)
-		want(t, r.send(t, "POST", "/events", large, rest.HeaderCommit, "1"), 200, `{"applied":1,"duplicates":0,"stale":0}`)
+		large := strings.Replace(report("a", 1), `"entries"`,
+			`"new":"`+strings.Repeat("x", largeEvents)+`","entries"`, 1)
+		want(t, r.send(t, "POST", "/events", large, rest.HeaderCommit, "1"), 200,
+			`{"applied":1,"duplicates":0,"stale":0}`)
 	})
 }

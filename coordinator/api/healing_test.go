@@ -14,8 +14,10 @@ import (
 
 // storing is the body of a batch that stores one chunk.
 func storing(incarnation, seq int, tier, backend string, dropped int) string {
-	return fmt.Sprintf(`{"batches":[{"instance_id":"mp-1","incarnation":%d,"seq":%d,"event_type":"store","tier":%q,"backend":%q,"ts":%d,"dropped_events":%d,"entries":[
-		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, incarnation, seq, tier, backend, 1000+seq, dropped, incarnation*100+seq)
+	return fmt.Sprintf(`{"batches":[{"instance_id":"mp-1","incarnation":%d,"seq":%d,"event_type":"store","tier":%q,
+		"backend":%q,"ts":%d,"dropped_events":%d,"entries":[
+		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
+		incarnation, seq, tier, backend, 1000+seq, dropped, incarnation*100+seq)
 }
 
 const applied = `{"applied":1,"duplicates":0,"stale":0}`
@@ -29,7 +31,8 @@ func TestHealing_ServersThatComeBack(t *testing.T) {
 			t.Helper()
 			time.Sleep(time.Second)
 			for _, r := range c.all {
-				if w := r.send(t, "GET", "/directory/keys", ""); !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, n)) {
+				w := r.send(t, "GET", "/directory/keys", "")
+				if !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, n)) {
 					t.Errorf("%s: %s lists %s, want %d", when, r.id, w.Body, n)
 				}
 			}
@@ -48,7 +51,8 @@ func TestHealing_ServersThatComeBack(t *testing.T) {
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		want(t, c.all[2].send(t, "POST", "/events", storing(40, 1, "l1", "dram", 0)), 200, applied)
 		total("a new process whose clock was set back", 2)
-		want(t, c.all[1].send(t, "POST", "/events", storing(50, 4, "l1", "dram", 0)), 200, `{"applied":0,"duplicates":0,"stale":1}`)
+		want(t, c.all[1].send(t, "POST", "/events", storing(50, 4, "l1", "dram", 0)), 200,
+			`{"applied":0,"duplicates":0,"stale":1}`)
 	})
 }
 
@@ -58,7 +62,9 @@ func TestHealing_Shown(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		for i, body := range []string{storing(1, 1, "l2", "s3", 0), storing(1, 4, "l1", "dram", 0), storing(1, 5, "l1", "dram", 7)} {
+		for i, body := range []string{
+			storing(1, 1, "l2", "s3", 0), storing(1, 4, "l1", "dram", 0), storing(1, 5, "l1", "dram", 7),
+		} {
 			want(t, c.all[i].send(t, "POST", "/events", body), 200, applied)
 		}
 		time.Sleep(time.Second)
@@ -72,16 +78,20 @@ func TestHealing_Shown(t *testing.T) {
 				t.Fatal(err)
 			}
 			part := func(tier string, backend any, since float64, by string) map[string]any {
-				return map[string]any{"instance_id": "mp-1", "tier": tier, "backend": backend, "since": since, "missing_batches": 2.0, "events_dropped": 7.0, "why": "events are lost", "repaired_by": by}
+				return map[string]any{"instance_id": "mp-1", "tier": tier, "backend": backend, "since": since,
+					"missing_batches": 2.0, "events_dropped": 7.0, "why": "events are lost", "repaired_by": by}
 			}
-			if want := []map[string]any{part("l1", nil, 1004, "restart"), part("l2", "s3", 1001, "listing")}; !reflect.DeepEqual(got.Healing.Incomplete, want) {
+			want := []map[string]any{part("l1", nil, 1004, "restart"), part("l2", "s3", 1001, "listing")}
+			if !reflect.DeepEqual(got.Healing.Incomplete, want) {
 				t.Errorf("%s: incomplete is %v, want %v", r.id, got.Healing.Incomplete, want)
 			}
 			metrics := r.send(t, "GET", "/metrics", "").Body.String()
 			for _, line := range []string{
 				`lmcache_coordinator_ingest_server_view_incomplete{instance_id="mp-1"} 1`,
-				`kvctrl_coordinator_incomplete_holders{repaired_by="restart",tier="l1"} 1`, `kvctrl_coordinator_incomplete_holders{repaired_by="listing",tier="l2"} 1`,
-				`kvctrl_coordinator_incomplete_holders{repaired_by="nothing",tier="l2"} 0`, `kvctrl_coordinator_repairs_total 0`,
+				`kvctrl_coordinator_incomplete_holders{repaired_by="restart",tier="l1"} 1`,
+				`kvctrl_coordinator_incomplete_holders{repaired_by="listing",tier="l2"} 1`,
+				`kvctrl_coordinator_incomplete_holders{repaired_by="nothing",tier="l2"} 0`,
+				`kvctrl_coordinator_repairs_total 0`,
 			} {
 				if !strings.Contains(metrics, line+"\n") {
 					t.Errorf("%s: no metric %s", r.id, line)

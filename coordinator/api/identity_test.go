@@ -27,12 +27,14 @@ func TestRegister_Hosts(t *testing.T) {
 	label := strings.Repeat("a", 63)
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		for host, status := range map[string]int{
-			"127.0.0.1": 200, "::1": 200, "fe80::1%eth0": 200, "[::1]": 200, "mp-0.mp.svc": 200, "mp-0.example.": 200, "MP0": 200,
+			"127.0.0.1": 200, "::1": 200, "fe80::1%eth0": 200, "[::1]": 200, "mp-0.mp.svc": 200,
+			"mp-0.example.": 200, "MP0": 200,
 			"127.1": 200, "1.2.3.999": 200, label + ".example": 200,
 			"mp_server": 200, "_mp_": 200, " mp ": 200,
 			"http://127.0.0.1": 422, "127.0.0.1:8080": 422, "[::1]:8080": 422, "[127.0.0.1]": 422,
 			"[mp]": 422, "-mp": 422, "mp-": 422, "a..b": 422, ".": 422, ".a": 422, "a b": 422, "user@h": 422,
-			"h/path": 422, "h?x": 422, "h#x": 422, "mü": 422, "a\nb": 422, label + "a": 422, strings.Repeat(label+".", 4): 422,
+			"h/path": 422, "h?x": 422, "h#x": 422, "mü": 422, "a\nb": 422, label + "a": 422,
+			strings.Repeat(label+".", 4): 422,
 		} {
 			body, err := json.Marshal(map[string]any{"instance_id": "i", "http_port": 8080, "ip": host})
 			if err != nil {
@@ -69,7 +71,8 @@ func TestRegister_NewIDAtItsAddress(t *testing.T) {
 		}
 		want(t, c.all[0].send(t, "POST", "/instances", registration("old", "10.0.0.5", 8080)), 200, "")
 		want(t, c.all[0].send(t, "POST", "/instances", registration("beside", "10.0.0.5", 8081)), 200, "")
-		c.store(chunks.Holder{Instance: "old", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "old", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
+			sequence(8), 4, 1, 1)
 		w := c.all[1].send(t, "POST", "/instances", registration("new", "10.0.0.5", 8080))
 		want(t, w, 200, `{"instance_id":"new","re_registered":false}`)
 		for _, r := range c.all {
@@ -190,10 +193,12 @@ func TestAttention_Loopback(t *testing.T) {
 			r.from = from
 			want(t, r.send(t, "POST", "/instances", `{"instance_id":"far","ip":"127.0.0.1","http_port":8080,
 				"metadata":{"rack":"7","kvctrl.registered_from":"me"}}`), 200, "")
-			if list := r.send(t, "GET", "/instances", "").Body.String(); !strings.Contains(list, `"metadata":{"rack":"7"}`) {
+			list := r.send(t, "GET", "/instances", "").Body.String()
+			if !strings.Contains(list, `"metadata":{"rack":"7"}`) {
 				t.Error(list)
 			}
-			w := r.send(t, "POST", "/cache/prefetches", `{"instance_id":"far","model_name":"m","world_size":1,"token_ids":[1]}`)
+			w := r.send(t, "POST", "/cache/prefetches",
+				`{"instance_id":"far","model_name":"m","world_size":1,"token_ids":[1]}`)
 			if asked := m.take(); len(asked) == 0 != astray || w.Code == 502 != astray {
 				t.Errorf("from %q: asked %v; %d %s", from, asked, w.Code, w.Body)
 			}
@@ -209,7 +214,8 @@ func TestAttention_Gone(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
+		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
+			sequence(8), 4, 1, 1)
 		pool := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}
 		c.store(pool, 2, sequence(8), 4, 1, 1)
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
@@ -239,7 +245,8 @@ func TestAttention_Gone(t *testing.T) {
 func TestOrigin(t *testing.T) {
 	of := func(peer, own string, hops ...string) string {
 		r := httptest.NewRequest(http.MethodPost, "/instances", nil)
-		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey, net.Addr(&net.TCPAddr{IP: net.ParseIP(own)})))
+		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey,
+			net.Addr(&net.TCPAddr{IP: net.ParseIP(own)})))
 		r.RemoteAddr = net.JoinHostPort(peer, "5000")
 		for _, hop := range hops {
 			r.Header.Add("X-Forwarded-For", hop)
@@ -254,7 +261,8 @@ func TestOrigin(t *testing.T) {
 		{of("10.0.0.1", "10.0.0.1", "127.0.0.1"), here},
 		{of("10.0.0.8", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.8"}, // a container, through its machine's proxy
 		{of("10.0.0.9", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.9"},
-		{of("10.0.0.9", "10.0.0.1", "10.0.0.1"), "10.0.0.1,10.0.0.9"}, // on a replica's machine, through a proxy elsewhere
+		// on a replica's machine, through a proxy elsewhere
+		{of("10.0.0.9", "10.0.0.1", "10.0.0.1"), "10.0.0.1,10.0.0.9"},
 		{of("10.0.0.9", "10.0.0.1", "odd, ::ffff:10.0.0.5"), "10.0.0.5,10.0.0.9"},
 		{of("10.0.0.9", "10.0.0.1", "1.1.1.1,1.1.1.2", "1.1.1.3,1.1.1.4"), "1.1.1.2,1.1.1.3,1.1.1.4,10.0.0.9"},
 	} {

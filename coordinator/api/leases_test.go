@@ -22,7 +22,8 @@ func TestPins_Leases(t *testing.T) {
 		size := r.dir.Chunks().Usage()[0].Bytes / 2 // of a chunk
 		pin := func(method, tokens, more string, status int) (ends float64, text string) {
 			t.Helper()
-			w := r.send(t, method, "/cache/pins", fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":[%s]%s}`, tokens, more))
+			w := r.send(t, method, "/cache/pins",
+				fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":[%s]%s}`, tokens, more))
 			var answer struct {
 				Expires float64 `json:"expires_at"`
 			}
@@ -47,7 +48,8 @@ func TestPins_Leases(t *testing.T) {
 			t.Errorf("a prompt is protected until its first key is not: %f", ends)
 		}
 		pin("POST", first, "", 200)
-		if all := listed(); strings.Count(all, `"expires_at":`) != 2 || !strings.Contains(all, `"pin_count":1,"expires_at":`) {
+		if all := listed(); strings.Count(all, `"expires_at":`) != 2 ||
+			!strings.Contains(all, `"pin_count":1,"expires_at":`) {
 			t.Error(all)
 		}
 		pin("DELETE", first, "", 200) // the lease goes first
@@ -110,10 +112,13 @@ func TestPins_AbsurdSizes(t *testing.T) {
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(4), 4, 1, 1)
 		_, all := r.dir.Chunks().List(chunks.Filter{}, 0, 1)
 		for _, id := range []string{"b", "c", "d"} {
-			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[
-				{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":9000000000000000000}]}]}`, id, all[0].Hash, all[0].Rank)), 200, applied)
+			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,
+				"event_type":"store","tier":"l2","backend":"fs","entries":[
+				{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":9000000000000000000}]}]}`,
+				id, all[0].Hash, all[0].Rank)), 200, applied)
 		}
-		want(t, r.send(t, "POST", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[0,1,2,3],"ttl_seconds":600}`), 200, "")
+		want(t, r.send(t, "POST", "/cache/pins",
+			`{"model_name":"m","world_size":1,"token_ids":[0,1,2,3],"ttl_seconds":600}`), 200, "")
 		want(t, r.send(t, "POST", "/admin/snapshot", ""), 200, "")
 		c.restart()
 		if n, _ := r.dir.Pins("", "", 0, 0); n != 1 {
@@ -126,11 +131,13 @@ func TestPins_AbsurdSizes(t *testing.T) {
 // which half was done.
 func TestPins_PrefetchTo(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
-		broken := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 500, Text: "no L2"}}}}
+		broken := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"),
+			[]mpReply{{Status: 500, Text: "no L2"}}}}
 		m := startServers(t, c.net, map[string]mpNode{"works": {Port: 8080}, "broken": {Port: 8081, Rules: broken}})
 		defer m.close()
 		for i, id := range []string{"works", "broken"} {
-			want(t, c.all[0].send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"chunk_size":4}`, id, 8080+i)), 200, "")
+			want(t, c.all[0].send(t, "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"chunk_size":4}`, id, 8080+i)), 200, "")
 		}
 		const prompt = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":60,"prefetch_to":`
 		for i, r := range c.all {
@@ -139,7 +146,9 @@ func TestPins_PrefetchTo(t *testing.T) {
 				t.Errorf("replica %d: %+v", i+1, asked)
 			}
 			w := r.send(t, "POST", "/cache/pins", prompt+`"broken"}`)
-			if text := w.Body.String(); w.Code != 502 || !strings.Contains(text, "is pinned, but not loaded: ") || !strings.Contains(text, "no L2") {
+			text := w.Body.String()
+			if w.Code != 502 || !strings.Contains(text, "is pinned, but not loaded: ") ||
+				!strings.Contains(text, "no L2") {
 				t.Errorf("replica %d: %d %s", i+1, w.Code, text)
 			}
 			m.take()
@@ -151,13 +160,16 @@ func TestPins_PrefetchTo(t *testing.T) {
 // second, also if the leader is lost just then.
 func TestPins_LeasesEnd(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
-		want(t, c.all[0].send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
+		want(t, c.all[0].send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`),
+			200, "")
 		ends, seen := map[string]time.Time{}, map[string]bool{} // by model; seen also by replica
 		alone, until := "", time.Time{}
 		for step := range 600 { // a minute
 			if step%7 == 0 && step < 500 {
 				model, r := fmt.Sprintf("m%d", step), c.all[step%3]
-				w := r.send(t, "POST", "/cache/pins", fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":%d}`, model, 1+step%9))
+				w := r.send(t, "POST", "/cache/pins",
+					fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":%d}`,
+						model, 1+step%9))
 				var answer struct {
 					Expires float64 `json:"expires_at"`
 				}
@@ -189,8 +201,10 @@ func TestPins_LeasesEnd(t *testing.T) {
 					kept[p.Model], seen[r.id+p.Model] = true, true
 				}
 				for model, end := range ends {
-					if left := time.Until(end); left > 0 && !kept[model] && seen[r.id+model] || left < -time.Second && kept[model] {
-						t.Fatalf("step %d: the lease of %s ends in %v; replica %s has it: %v", step, model, left, r.id, kept[model])
+					left := time.Until(end)
+					if left > 0 && !kept[model] && seen[r.id+model] || left < -time.Second && kept[model] {
+						t.Fatalf("step %d: the lease of %s ends in %v; replica %s has it: %v", step, model, left,
+							r.id, kept[model])
 					}
 				}
 			}

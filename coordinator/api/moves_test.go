@@ -20,11 +20,14 @@ type mover struct {
 
 func withMover(t *testing.T, f func(m *mover), ofB ...*mpRule) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
-		full := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 503, Text: "no room"}}}}
-		m := &mover{c, t, startServers(t, c.net, map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: ofB}, "full": {Port: 8082, Rules: full}})}
+		full := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"),
+			[]mpReply{{Status: 503, Text: "no room"}}}}
+		m := &mover{c, t, startServers(t, c.net,
+			map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: ofB}, "full": {Port: 8082, Rules: full}})}
 		defer m.m.close()
 		for i, id := range []string{"a", "b", "full"} {
-			want(t, c.all[0].send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"chunk_size":4}`, id, 8080+i)), 200, "")
+			want(t, c.all[0].send(t, "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"chunk_size":4}`, id, 8080+i)), 200, "")
 		}
 		m.stored("a", 1, 8)
 		f(m)
@@ -39,7 +42,8 @@ func (m *mover) stored(id string, seq int64, n int) {
 // order asks a replica for a move, and returns its answer.
 func (m *mover) order(r int, more string, status int) string {
 	m.t.Helper()
-	w := m.all[r].send(m.t, "POST", "/cache/moves", `{"source_instance_id":"a","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],`+more+`}`)
+	w := m.all[r].send(m.t, "POST", "/cache/moves",
+		`{"source_instance_id":"a","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],`+more+`}`)
 	if w.Code != status {
 		m.t.Errorf("%s: %d %s, want %d", more, w.Code, w.Body, status)
 	}
@@ -70,25 +74,29 @@ func (m *mover) deleted() (all string) {
 // TestMoves: the source is emptied when the target has reported the whole prompt, and not before.
 func TestMoves(t *testing.T) {
 	withMover(t, func(m *mover) {
-		const begun = `{"move_id":"1","source_instance_id":"a","target_instance_id":"b","requested":2,"status":"submitted"}`
+		const begun = `{"move_id":"1","source_instance_id":"a","target_instance_id":"b","requested":2,` +
+			`"status":"submitted"}`
 		for r := range 3 { // again, at each replica
 			if got := m.order(r, `"target_instance_id":"b","event_id":"1"`, 200); got != begun {
 				m.t.Errorf("%s, want %s", got, begun)
 			}
 		}
-		m.is("at first", "1", `"status":"pending","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,"skipped":0,"error":""}`)
+		m.is("at first", "1", `"status":"pending","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
+			`"skipped":0,"error":""}`)
 		m.stored("b", 1, 4)
 		m.is("with a half", "1", `"status":"pending","phase":"load","requested":2,"loaded":2,"missing":2,`)
 		if all := m.deleted(); all != "" {
 			m.t.Errorf("too early: %s", all)
 		}
 		m.stored("b", 2, 8)
-		m.is("in the end", "1", `"status":"completed","phase":"delete","requested":2,"loaded":4,"missing":0,"deleted":2,"skipped":0,"error":""}`)
+		m.is("in the end", "1", `"status":"completed","phase":"delete","requested":2,"loaded":4,"missing":0,`+
+			`"deleted":2,"skipped":0,"error":""}`)
 		if all := m.deleted(); all != "a " {
 			m.t.Errorf("emptied: %s", all)
 		}
 		m.order(1, `"target_instance_id":"b","event_id":"2","keep_source":true`, 200)
-		m.is("a copy of what is there", "2", `"status":"completed","phase":"load","requested":2,"loaded":4,"missing":0,"deleted":0,`)
+		m.is("a copy of what is there", "2",
+			`"status":"completed","phase":"load","requested":2,"loaded":4,"missing":0,"deleted":0,`)
 		if all := m.deleted(); all != "" {
 			m.t.Errorf("a copy has deleted: %s", all)
 		}
@@ -100,12 +108,14 @@ func TestMoves_Fail(t *testing.T) {
 	withMover(t, func(m *mover) {
 		m.order(0, `"target_instance_id":"b","event_id":"late","timeout_seconds":5`, 200)
 		time.Sleep(5 * time.Second)
-		m.is("late", "late", `"status":"failed","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,"skipped":0,"error":"'b' did not report all of it within 5s, so 'a' keeps it"}`)
+		m.is("late", "late", `"status":"failed","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
+			`"skipped":0,"error":"'b' did not report all of it within 5s, so 'a' keeps it"}`)
 
 		m.order(0, `"target_instance_id":"b","event_id":"left"`, 200)
 		want(m.t, m.all[0].send(t, "DELETE", "/instances/b", ""), 204, "")
 		m.is("left", "left", `"status":"failed","phase":"load"`)
-		want(m.t, m.all[0].send(t, "POST", "/instances", `{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
+		want(m.t, m.all[0].send(t, "POST", "/instances",
+			`{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
 
 		m.order(1, `"target_instance_id":"b","event_id":"deposed"`, 200)
 		leader, _ := m.places()
@@ -134,18 +144,20 @@ func TestMoves_Fail(t *testing.T) {
 			}
 		}
 		want(m.t, m.all[0].send(t, "GET", "/cache/moves/nothing", ""), 404, "")
-		want(m.t, m.all[2].send(t, "POST", "/cache/moves", `{"source_instance_id":"a","target_instance_id":"b","model_name":"m","token_ids":[1]}`), 200,
+		want(m.t, m.all[2].send(t, "POST", "/cache/moves",
+			`{"source_instance_id":"a","target_instance_id":"b","model_name":"m","token_ids":[1]}`), 200,
 			`{"move_id":"","source_instance_id":"a","target_instance_id":"b","requested":0,"status":"noop"}`)
 	})
 }
 
-// TestMoves_Opposite: two moves of one prompt in opposite directions leave one copy at least, and so does one to a server
-// that has died and is still listed with what it had.
+// TestMoves_Opposite: two moves of one prompt in opposite directions leave one copy at least, and so does one to a
+// server that has died and is still listed with what it had.
 func TestMoves_Opposite(t *testing.T) {
 	withMover(t, func(m *mover) {
 		m.stored("b", 1, 8)
 		m.order(0, `"target_instance_id":"b","event_id":"1"`, 200)
-		w := m.all[1].send(m.t, "POST", "/cache/moves", `{"source_instance_id":"b","target_instance_id":"a","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],"event_id":"2","timeout_seconds":9}`)
+		w := m.all[1].send(m.t, "POST", "/cache/moves", `{"source_instance_id":"b","target_instance_id":"a",`+
+			`"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],"event_id":"2","timeout_seconds":9}`)
 		want(m.t, w, 200, "")
 		m.is("the first", "1", `"status":"completed","phase":"delete"`)
 		time.Sleep(10 * time.Second)
@@ -159,7 +171,8 @@ func TestMoves_Opposite(t *testing.T) {
 				m.t.Error(got)
 			}
 		}
-		want(m.t, m.all[0].send(m.t, "POST", "/instances", `{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
+		want(m.t, m.all[0].send(m.t, "POST", "/instances",
+			`{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
 		m.order(0, `"target_instance_id":"b","event_id":"4","timeout_seconds":5`, 200)
 		time.Sleep(20 * time.Second)
 		m.is("to one that has restarted and reported nothing", "4", `"status":"failed","phase":"load"`)
@@ -173,7 +186,8 @@ func TestMoves_Opposite(t *testing.T) {
 func TestMoves_AfterDelete(t *testing.T) {
 	withMover(t, func(m *mover) {
 		m.stored("b", 1, 8)
-		w := m.all[0].send(m.t, "POST", "/cache/delete", `{"instance_id":"b","tier":"l1","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]}`)
+		w := m.all[0].send(m.t, "POST", "/cache/delete",
+			`{"instance_id":"b","tier":"l1","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]}`)
 		want(m.t, w, 200, "")
 		m.order(1, `"target_instance_id":"b","event_id":"1","timeout_seconds":9`, 200)
 		m.is("while nobody knows whether b has it", "1", `"status":"pending","phase":"load"`)

@@ -26,7 +26,8 @@ func TestPrefetches_Abandoned(t *testing.T) {
 		open, abandoned int
 	}{{abandonedAfter, many, 0}, {abandonedAfter + time.Second, 0, many}} {
 		if open, abandoned := p.open(began.Add(tc.after)); open["mp-0"] != tc.open || abandoned != tc.abandoned {
-			t.Errorf("after %v: %v open and %d abandoned, want %d and %d", tc.after, open, abandoned, tc.open, tc.abandoned)
+			t.Errorf("after %v: %v open and %d abandoned, want %d and %d", tc.after, open, abandoned,
+				tc.open, tc.abandoned)
 		}
 	}
 }

@@ -26,13 +26,15 @@ func TestQuick_OddRequests(t *testing.T) {
 	}
 	part := chunks.World(chunks.Family{Model: "m", Width: 32}, 1)[0]
 	holder := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
-	dir.Chunks().Store(holder, []chunks.Family{part.Family}, []chunks.Run{{Ranks: part.All, Size: 10, Hashes: hasher.Hashes(nil, quicktest.Prompt(2000))}})
+	dir.Chunks().Store(holder, []chunks.Family{part.Family},
+		[]chunks.Run{{Ranks: part.All, Size: 10, Hashes: hasher.Hashes(nil, quicktest.Prompt(2000))}})
 	finder, err := feed.New(feed.Options{Directory: dir})
 	if err != nil {
 		t.Fatal(err)
 	}
 	start := func(listen func(s *Server) error) (addr string) {
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0",
+		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0",
 			MaxBody: 10_000, Query: query.New([]routers.Finder{finder}, nil)})
 		if err == nil {
 			err = listen(s)

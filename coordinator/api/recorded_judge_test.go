@@ -60,7 +60,8 @@ func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
 		fail("want WWW-Authenticate %q", a)
 	}
 	switch {
-	case r.Request.Path == "/openapi.json" && status == 200, w.Body.Len() == 0 && (wanted == nil || wanted == ""), listed && b.body == "null":
+	case r.Request.Path == "/openapi.json" && status == 200, w.Body.Len() == 0 && (wanted == nil || wanted == ""),
+		listed && b.body == "null":
 		return
 	case strings.HasPrefix(r.Request.Path, "/metrics") && status == 200:
 		r.judgeMetrics(fail, w.Body.String(), alone)
@@ -76,7 +77,8 @@ func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
 	case status >= 400:
 		wanted = wordless(wanted)
 	case r.Request.Path == "/status":
-		health := wanted.(map[string]any)["background_loops"].(map[string]any)["health"].(map[string]any) // LMCache's first pass comes after an interval
+		// LMCache's first pass comes after an interval
+		health := wanted.(map[string]any)["background_loops"].(map[string]any)["health"].(map[string]any)
 		health["last_success_timestamp"], health["seconds_since_last_success"] = "<seconds>", "<seconds>"
 	}
 	if stats, ok := wanted.(map[string]any); ok && !alone {
@@ -165,7 +167,9 @@ func (r *row) judgeMetrics(fail func(string, ...any), got string, alone bool) {
 			continue
 		}
 		end := "\n"
-		if series, value, _ := strings.Cut(line, " "); strings.HasPrefix(value, "<") || !alone && (strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")) {
+		series, value, _ := strings.Cut(line, " ")
+		if strings.HasPrefix(value, "<") ||
+			!alone && (strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")) {
 			line, end = series, " "
 		} else {
 			line = strings.TrimSuffix(line, ".0")

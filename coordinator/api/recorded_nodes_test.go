@@ -55,7 +55,8 @@ type mpRule struct {
 func (r *mpRule) UnmarshalJSON(b []byte) error {
 	var parts [3]json.RawMessage
 	var path string
-	if err := errors.Join(json.Unmarshal(b, &parts), json.Unmarshal(parts[0], &r.method), json.Unmarshal(parts[1], &path)); err != nil {
+	err := errors.Join(json.Unmarshal(b, &parts), json.Unmarshal(parts[0], &r.method), json.Unmarshal(parts[1], &path))
+	if err != nil {
 		return err
 	}
 	r.path = regexp.MustCompile(path)
@@ -73,9 +74,12 @@ type mpReply struct {
 
 // defaultRules are behind a node's own.
 var defaultRules = []*mpRule{
-	{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 202, JSON: map[string]any{"request_id": "job-1", "chunks": 2, "status": "submitted"}}}},
-	{"GET", regexp.MustCompile("^/cache/prefetches/"), []mpReply{{Status: 200, JSON: map[string]any{"request_id": "job-1", "status": "pending"}}}},
-	{"DELETE", regexp.MustCompile("^/cache/objects$"), []mpReply{{Status: 200, JSON: map[string]any{"deleted": 2, "skipped": 0, "ok": true}}}},
+	{"POST", regexp.MustCompile("^/cache/prefetches$"),
+		[]mpReply{{Status: 202, JSON: map[string]any{"request_id": "job-1", "chunks": 2, "status": "submitted"}}}},
+	{"GET", regexp.MustCompile("^/cache/prefetches/"),
+		[]mpReply{{Status: 200, JSON: map[string]any{"request_id": "job-1", "status": "pending"}}}},
+	{"DELETE", regexp.MustCompile("^/cache/objects$"),
+		[]mpReply{{Status: 200, JSON: map[string]any{"deleted": 2, "skipped": 0, "ok": true}}}},
 }
 
 func startServers(t *testing.T, net *memnet.Network, nodes map[string]mpNode) *mpServers {
@@ -157,7 +161,8 @@ func TestServers(t *testing.T) {
 		defer m.close()
 		dial := &http.Transport{DialContext: c.all[0].dial(c), DisableKeepAlives: true}
 		for _, want := range []int{202, 202, 503} {
-			r, err := http.NewRequestWithContext(t.Context(), "POST", "http://127.0.0.1:29800/cache/prefetches", bytes.NewReader([]byte(`{}`)))
+			r, err := http.NewRequestWithContext(t.Context(), "POST", "http://127.0.0.1:29800/cache/prefetches",
+				bytes.NewReader([]byte(`{}`)))
 			if err != nil {
 				t.Fatal(err)
 			}

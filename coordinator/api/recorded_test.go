@@ -65,7 +65,8 @@ func scenarios(t testing.TB) (all map[string]scenario) {
 	return all
 }
 
-// releases are the recordings of LMCache 0.5.7 and 0.5.8. A row of the later one takes the place of the one with its name.
+// releases are the recordings of LMCache 0.5.7 and 0.5.8. A row of the later one takes the place of the one with its
+// name.
 var releases = []string{"mp", "mp-0.5.8"}
 
 func recordedRows(t testing.TB) (names []string, rows map[string][]row) {
@@ -117,15 +118,18 @@ func (s scenario) replicas(t testing.TB) replicas {
 		t.Fatal(err)
 	}
 	return replicas{
-		level:  registry.NewestLevel,
-		timing: liveness.Options{Timeout: seconds("--instance-timeout", 30), CheckInterval: seconds("--health-check-interval", 10)},
+		level: registry.NewestLevel,
+		timing: liveness.Options{Timeout: seconds("--instance-timeout", 30),
+			CheckInterval: seconds("--health-check-interval", 10)},
 		eviction: servers.Eviction{
-			Every: seconds("--eviction-check-interval", 5), Ratio: s.number(t, "--eviction-ratio", 0.2), Watermark: s.number(t, "--trigger-watermark", 1),
+			Every: seconds("--eviction-check-interval", 5), Ratio: s.number(t, "--eviction-ratio", 0.2),
+			Watermark: s.number(t, "--trigger-watermark", 1),
 		},
 		keys: strings.Fields(s.Files["key"] + " " + s.Env["LMCACHE_API_KEY"]),
 		change: []func(*Options){func(o *Options) {
 			o.ChunkSize = int64(s.number(t, "--chunk-size", 0))
-			o.Directory.Blend, o.Directory.BlendSize = slices.Contains(s.Args, "--enable-blend-lookup"), int(o.ChunkSize)
+			o.Directory.Blend, o.Directory.BlendSize = slices.Contains(s.Args, "--enable-blend-lookup"),
+				int(o.ChunkSize)
 			o.NoEviction = slices.Contains(extra.Disabled, "FleetEvictionController")
 			if s.flag("--event-transport", "http") == "kafka" {
 				o.Kafka = silentKafka(t)
@@ -190,7 +194,8 @@ func (c *replicas) replay(t *testing.T, rows []row, m *mpServers) {
 	for i, r := range rows {
 		if r.Request == nil {
 			if time.Sleep(time.Duration(r.Action.Wait * float64(time.Second))); c.timing.Timeout < 30*time.Second {
-				time.Sleep(2 * time.Second) // signs of life are up to a second old at the leader, and checked each second
+				// signs of life are up to a second old at the leader, and checked each second
+				time.Sleep(2 * time.Second)
 			}
 			if r.Action.Restart != "" {
 				c.restart()
@@ -210,7 +215,8 @@ func (c *replicas) replay(t *testing.T, rows []row, m *mpServers) {
 		}
 		var body string
 		if r.Request.Body != nil {
-			body = strings.ReplaceAll(*r.Request.Body, "{repeat}", strings.Repeat(r.Request.Repeat.Unit, r.Request.Repeat.Count))
+			body = strings.ReplaceAll(*r.Request.Body, "{repeat}",
+				strings.Repeat(r.Request.Repeat.Unit, r.Request.Repeat.Count))
 		}
 		var headers []string
 		for k, v := range r.Request.Headers {
@@ -243,7 +249,8 @@ func TestClients_AreAnswered(t *testing.T) {
 				if body == "null" {
 					body = ""
 				}
-				if w := c.all[0].send(t, q.Method, q.Path, body, "Authorization", q.Headers["authorization"]); w.Code != q.Reply {
+				w := c.all[0].send(t, q.Method, q.Path, body, "Authorization", q.Headers["authorization"])
+				if w.Code != q.Reply {
 					t.Errorf("%s: %d %s", q.Name, w.Code, w.Body)
 				}
 			}

@@ -140,9 +140,11 @@ func (c *replicas) build(r *standing) {
 	r.state = fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: r.dir}}})
 	r.dir.Level = func() int { return r.state.Registry().Level() }
 	log := hclog.New(&hclog.LoggerOptions{Output: r.log})
-	r.alive = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout, CheckInterval: c.timing.CheckInterval, Logger: log})
-	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log, TokenMemory: 1 << 20,
-		Loops: map[string]*passes.Loop{"health": &r.alive.Checks}, Silence: r.alive.Silence,
+	r.alive = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
+		CheckInterval: c.timing.CheckInterval, Logger: log})
+	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
+		TokenMemory: 1 << 20,
+		Loops:       map[string]*passes.Loop{"health": &r.alive.Checks}, Silence: r.alive.Silence,
 		Heard: func(id string, lease uint64) {
 			if s, _ := r.dir.Server(id); s.Lease != lease {
 				c.t.Errorf("heard %q with lease %d, registered is %d", id, lease, s.Lease)
@@ -161,8 +163,10 @@ func (c *replicas) build(r *standing) {
 	if o.Access, err = access.New(access.Options{Keys: c.keys, File: c.tokens}); err != nil {
 		c.t.Fatal(err)
 	}
-	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""), &http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
-	o.Commander = servers.NewCommander(servers.Options{Log: r.node, Registry: r.state.Registry, Directory: r.dir, Client: o.Servers, Eviction: c.eviction, Leader: r.node,
+	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""),
+		&http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
+	o.Commander = servers.NewCommander(servers.Options{Log: r.node, Registry: r.state.Registry, Directory: r.dir,
+		Client: o.Servers, Eviction: c.eviction, Leader: r.node,
 		Texts: func() (servers.Texts, error) {
 			f, err := feed.New(feed.Options{Directory: r.dir, HashAlgorithm: "blake3", TextMemory: o.TokenMemory})
 			if err != nil {
@@ -195,9 +199,10 @@ func (c *replicas) start(r *standing, url string) {
 	if err := r.node.Start(c.t.Context(), cluster.Options{
 		DataDir: r.disk, NodeID: r.id, PeerAddr: r.id + ":9400", URL: url, Network: c.net.Host(r.id), MinFreeBytes: -1,
 		Join: c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
-		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.alive.PeerHandler(), servers.MovesPath: r.moves},
-		LeaderTasks:  append(r.tasks, r.alive.LeaderTask()),
-		FSM:          r.state, Members: func() []registry.Member { return r.state.Registry().Members() },
+		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.alive.PeerHandler(),
+			servers.MovesPath: r.moves},
+		LeaderTasks: append(r.tasks, r.alive.LeaderTask()),
+		FSM:         r.state, Members: func() []registry.Member { return r.state.Registry().Members() },
 		Level: func() int { return r.state.Registry().Level() }, FormatLevel: c.level,
 		OnFatal: func(err error) {
 			if !errors.Is(err, cluster.ErrRemoved) {

@@ -42,14 +42,17 @@ func TestUsable(t *testing.T) {
 		layers              []layers
 	}{
 		{"a", "l1", "llama", "", 8, []layers{{0, ranks(8), first(5)}}},
-		{"b", "l1", "llama", "", 8, []layers{{0, ranks(8), first(3)}, {0, ranks(7), first(5)}}}, // rank 7 of the rest is gone
+		// rank 7 of the rest is gone
+		{"b", "l1", "llama", "", 8, []layers{{0, ranks(8), first(3)}, {0, ranks(7), first(5)}}},
 		{"a", "l1", "llama", sql, 8, []layers{{0, ranks(8), first(2)}}},
 		{"b", "l1", "llama", chat, 8, []layers{{0, ranks(8), first(4)}}},
 		{"a", "l1", "deepseek", "", 8, []layers{{0, ranks(1), first(4)}}},             // MLA: equal on all ranks
 		{"b", "l1", "deepseek-2-stages", "", 8, []layers{{0, []int{0, 4}, first(3)}}}, // and with pipeline parallelism
 		{"a", "l1", "gemma", "", 2, []layers{{0, ranks(2), first(5)}, {1, ranks(2), only(4)}}},
-		{"b", "l1", "gemma", "", 2, []layers{{0, ranks(2), first(2)}, {1, ranks(2), only(4)}}}, // the state has no beginning
-		{"a", "l2", "mamba", "", 1, []layers{{0, ranks(1), only(3)}, {1, ranks(1), first(5)}}}, // here group 0 has the holes
+		// the state has no beginning
+		{"b", "l1", "gemma", "", 2, []layers{{0, ranks(2), first(2)}, {1, ranks(2), only(4)}}},
+		// here group 0 has the holes
+		{"a", "l2", "mamba", "", 1, []layers{{0, ranks(1), only(3)}, {1, ranks(1), first(5)}}},
 		{"b", "l1", "mla-and-mamba", "", 8, []layers{{0, ranks(1), first(5)}, {1, ranks(8), only(2)}}},
 	}
 	want := []struct {
@@ -80,7 +83,8 @@ func TestUsable(t *testing.T) {
 		defer ear.listen(t, feeds[2])()
 
 		for _, id := range []string{"a", "b"} {
-			mustBe(t, c.all[0], "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.1","http_port":8080,"chunk_size":%d}`, id, size))
+			mustBe(t, c.all[0], "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.1","http_port":8080,"chunk_size":%d}`, id, size))
 		}
 		seq := map[string]int{}
 		for _, s := range stored {
@@ -90,10 +94,12 @@ func TestUsable(t *testing.T) {
 					for _, rank := range l.ranks {
 						key := map[string]any{
 							"chunk_hash_hex": fmt.Sprintf("%x", hashes[chunk*32:chunk*32+32]), "model_name": s.model,
-							"kv_rank": chunks.KVRank(s.world, rank), "object_group_id": l.group, "cache_salt": "", "tags": s.tags.Map(),
+							"kv_rank": chunks.KVRank(s.world, rank), "object_group_id": l.group, "cache_salt": "",
+							"tags": s.tags.Map(),
 						}
 						text := prompt[chunk*size : chunk*size+size]
-						entries = append(entries, map[string]any{"key": key, "size_bytes": 100, "token_ids": text, "token_offset": chunk * size})
+						entries = append(entries, map[string]any{"key": key, "size_bytes": 100, "token_ids": text,
+							"token_offset": chunk * size})
 					}
 				}
 			}
@@ -114,7 +120,8 @@ func TestUsable(t *testing.T) {
 			for server, n := range w.chunks {
 				tokensOf[server] = n * size
 			}
-			question := fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"tags":%s`, tokensJSON(prompt), w.model, mapJSON(w.tags))
+			question := fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"tags":%s`, tokensJSON(prompt), w.model,
+				mapJSON(w.tags))
 			for i, r := range c.all {
 				ranks := ""
 				if i > 0 { // they need not be named
@@ -193,7 +200,8 @@ func (r *router) match(model string, tags chunks.Tags, hashes []byte) map[string
 	defer r.mu.Unlock()
 	got := map[string]int{}
 	for i := 0; i*32 < len(hashes); i++ {
-		id := routers.ChunkID{Model: routers.Adapter(model, tags.Map()[routers.TagLoRA]), Hash: string(hashes[i*32:i*32+32]) + string(tags)}
+		id := routers.ChunkID{Model: routers.Adapter(model, tags.Map()[routers.TagLoRA]),
+			Hash: string(hashes[i*32:i*32+32]) + string(tags)}
 		for _, c := range r.chunks[id].Copies {
 			if got[c.Server] == i {
 				got[c.Server]++

@@ -20,7 +20,8 @@ import (
 // worthAnswer is what an MP server is worth: all that was used and what nobody else has, together, in L1 and in L2.
 func worthAnswer(id string, window int, n ...int) string {
 	return fmt.Sprintf(`{"instance_id":%q,"window_seconds":%d,"used_bytes":%d,"only_here_bytes":%d,"by_tier":{`+
-		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}}}`, id, window, n[0], n[1], n[2], n[3], n[4], n[5])
+		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}}}`, id, window, n[0],
+		n[1], n[2], n[3], n[4], n[5])
 }
 
 func TestWorth(t *testing.T) {
@@ -31,11 +32,14 @@ func TestWorth(t *testing.T) {
 			var entries []string
 			for _, hash := range strings.Fields(hashes) {
 				for _, rank := range []int{0x02000200, 0x02010201} {
-					entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064s","model_name":"m","kv_rank":%d},"size_bytes":50}`, hash, rank))
+					entries = append(entries,
+						fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064s","model_name":"m","kv_rank":%d},"size_bytes":50}`,
+							hash, rank))
 				}
 			}
 			seq[id]++
-			want(t, c.all[seq[id]%3].send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":%q,"tier":%q,"backend":%q,"shared":%t,"entries":[%s]}]}`,
+			want(t, c.all[seq[id]%3].send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,`+
+				`"incarnation":1,"seq":%d,"event_type":%q,"tier":%q,"backend":%q,"shared":%t,"entries":[%s]}]}`,
 				id, seq[id], what, tier, backend, backend == "s3", strings.Join(entries, ","))), 200, applied)
 		}
 		check := func(when, path, answer string) {
@@ -48,7 +52,8 @@ func TestWorth(t *testing.T) {
 			}
 		}
 		for i, id := range []string{"a", "b", "gone"} {
-			want(t, c.all[0].send(t, "POST", "/instances", fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":1}`, id, i+1)), 200, "")
+			want(t, c.all[0].send(t, "POST", "/instances",
+				fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":1}`, id, i+1)), 200, "")
 		}
 		report("a", "store", "l1", "dram", "01 02 03 04")
 		report("a", "store", "l2", "fs", "01 05")
@@ -62,9 +67,11 @@ func TestWorth(t *testing.T) {
 		report("gone", "store", "l2", "fs", "03") // it was still writing when it left
 		a, b := worthAnswer("a", 3600, 500, 300, 400, 200, 200, 200), worthAnswer("b", 3600, 200, 100, 200, 100, 0, 0)
 		check("when one has left", "/instances/a/worth", a)
-		check("the same", "/instances/worth", `{"instances":[`+a+`,`+b+`,`+worthAnswer("stranger", 3600, 100, 100, 100, 100, 0, 0)+`]}`)
+		check("the same", "/instances/worth",
+			`{"instances":[`+a+`,`+b+`,`+worthAnswer("stranger", 3600, 100, 100, 100, 100, 0, 0)+`]}`)
 		for path, status := range map[string]int{
-			"gone/worth": 404, "nobody/worth": 404, "a%2Fb/worth": 404, "a/worth?window=0": 422, "a/worth?window=604801": 422, "a/worth?window=1h": 422,
+			"gone/worth": 404, "nobody/worth": 404, "a%2Fb/worth": 404, "a/worth?window=0": 422,
+			"a/worth?window=604801": 422, "a/worth?window=1h": 422,
 			"a/worth?window=604800": 200, "a/worth?consistency=linearizable": 200,
 		} {
 			w := c.all[2].send(t, "GET", "/instances/"+path, "")
@@ -72,7 +79,8 @@ func TestWorth(t *testing.T) {
 				t.Errorf("%s: %s", path, w.Body)
 			}
 		}
-		if text := c.all[0].send(t, "GET", "/metrics", "").Body.String(); !strings.Contains(text, "\nkvctrl_coordinator_only_here_bytes{instance=\"a\",tier=\"l2\"} 200\n") {
+		text := c.all[0].send(t, "GET", "/metrics", "").Body.String()
+		if !strings.Contains(text, "\nkvctrl_coordinator_only_here_bytes{instance=\"a\",tier=\"l2\"} 200\n") {
 			t.Error("not in the metrics")
 		}
 
@@ -81,9 +89,11 @@ func TestWorth(t *testing.T) {
 		check("three minutes later", "/instances/a/worth?window=60", worthAnswer("a", 60, 200, 100, 200, 100, 0, 0))
 		check("within an hour", "/instances/a/worth", worthAnswer("a", 3600, 500, 300, 400, 200, 200, 200))
 		c.restart()
-		check("after a restart of all replicas", "/instances/a/worth?window=60", worthAnswer("a", 60, 200, 100, 200, 100, 0, 0))
+		check("after a restart of all replicas", "/instances/a/worth?window=60",
+			worthAnswer("a", 60, 200, 100, 200, 100, 0, 0))
 		want(t, c.all[1].send(t, "DELETE", "/instances/b", ""), 204, "")
-		check("when the other one has left", "/instances/a/worth?window=60", worthAnswer("a", 60, 200, 200, 200, 200, 0, 0))
+		check("when the other one has left", "/instances/a/worth?window=60",
+			worthAnswer("a", 60, 200, 200, 200, 200, 0, 0))
 	})
 }
 
@@ -92,12 +102,14 @@ func TestWorth(t *testing.T) {
 func TestWorth_LargeFleet(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := &directory.Directory{}
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
+		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			t.Fatal(err)
 		}
 		for i := range 2 {
-			dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1), Lease: uint64(i + 1)}, 4)
+			dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
+				Lease: uint64(i + 1)}, 4)
 		}
 		families, hashes := []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}}, []byte(nil)
 		for i := range uint64(tableSecond / 64) {
@@ -106,7 +118,8 @@ func TestWorth_LargeFleet(t *testing.T) {
 		seq := int64(0)
 		store := func(id string, hashes []byte) {
 			seq++
-			dir.Apply(&directory.Batch{Holder: chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"}, Seq: seq, Type: directory.Store,
+			dir.Apply(&directory.Batch{Holder: chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"}, Seq: seq,
+				Type:     directory.Store,
 				Families: families, Runs: []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}}})
 		}
 		check := func(what, path string, want int) {

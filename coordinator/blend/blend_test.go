@@ -126,7 +126,8 @@ func TestFind_EqualFingerprints(t *testing.T) {
 	if x.Has(chunkOf("one", 0, one...)) || !x.Add(chunkOf("one", 0, one...)) {
 		t.Error("another text counts as the same")
 	}
-	if got := f.Find([]*Index{x}, prompt, 256, 1, all, nil); len(got) != 2 || got[0].Hash != "one" || got[0].At != 1 || got[1].Hash != "other" {
+	got := f.Find([]*Index{x}, prompt, 256, 1, all, nil)
+	if len(got) != 2 || got[0].Hash != "one" || got[0].At != 1 || got[1].Hash != "other" {
 		t.Errorf("both: %v", got)
 	}
 }

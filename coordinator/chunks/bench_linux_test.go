@@ -48,7 +48,8 @@ func (f *fleet) run(hashes []byte) []Run {
 func (f *fleet) families() []Family { return []Family{f.world[0].Family} }
 
 func newFleet(ranks int) *fleet {
-	f := &fleet{memory: hugemem.New(), ranks: ranks, world: World(Family{Model: "model", Width: 32}, ranks), chunks: placements / 2 / ranks}
+	f := &fleet{memory: hugemem.New(), ranks: ranks, world: World(Family{Model: "model", Width: 32}, ranks),
+		chunks: placements / 2 / ranks}
 	f.Table = New(Options{Memory: f.memory})
 	return f
 }

@@ -84,7 +84,8 @@ func TestTable_ReadersBesideTheWriter(t *testing.T) {
 	})
 	const began = 29_000_000
 	read(func() error {
-		if w := table.Worth(map[string]bool{"keeper": true}, began, MaxWindow)["keeper"]; w[0] != (Share{20_000, 20_000}) || w[L2] != w[0] {
+		w := table.Worth(map[string]bool{"keeper": true}, began, MaxWindow)["keeper"]
+		if w[0] != (Share{20_000, 20_000}) || w[L2] != w[0] {
 			return fmt.Errorf("worth: %+v", w)
 		}
 		return nil

@@ -20,7 +20,9 @@ func TestTable_Room(t *testing.T) {
 			holder, family int
 			limits         counts
 		}{
-			{9, 1, counts{4, 9, 9, 9}}, {1, 1, counts{4, 4, 9, 9}}, {1, 9, counts{9, 4, 9, 9}}, {9, 9, counts{5, 5, 5, 5}}, // holders and families
+			// holders and families
+			{9, 1, counts{4, 9, 9, 9}}, {1, 1, counts{4, 4, 9, 9}}, {1, 9, counts{9, 4, 9, 9}},
+			{9, 9, counts{5, 5, 5, 5}},
 			{1, 1, counts{9, 9, 4, 9}}, {1, 1, counts{9, 9, 9, 4}}, // sizes, keys
 		} {
 			if table.limits = c.limits; table.Room(holder(c.holder), family(c.family), runs(1)) != want[i] {

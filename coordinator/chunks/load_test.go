@@ -13,7 +13,8 @@ func TestLoader_DamagedPages(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	table := New(Options{})
 	families := []Family{World(Family{Model: "m", Width: 8}, 8)[0].Family, {Width: 40}}
-	runs := []Run{{Ranks: 3, Hashes: []byte("aaaaaaaabbbbbbbb")}, {Family: 1, Ranks: 1, Hashes: bytes.Repeat([]byte("c"), 80)}}
+	runs := []Run{{Ranks: 3, Hashes: []byte("aaaaaaaabbbbbbbb")},
+		{Family: 1, Ranks: 1, Hashes: bytes.Repeat([]byte("c"), 80)}}
 	for _, h := range []Holder{{Instance: "a", Tier: L1}, {Instance: "a", Tier: L2}, {Instance: "b", Tier: L2}} {
 		table.Store(h, families, runs)
 	}

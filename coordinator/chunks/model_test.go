@@ -52,7 +52,8 @@ func (p *player) newFamily() Family {
 	case 2:
 		ranks = pick(p, []int64{-1, 7, 1 << 40})
 	}
-	return Family{pick(p, []string{"m", "n"}), pick(p, []string{"", "t"}), int64(max(0, p.IntN(8)-5)), ranks, pick(p, widths), pick(p, []Tags{"", "", "", NewTags(map[string]string{"lora": "a"})})}
+	return Family{pick(p, []string{"m", "n"}), pick(p, []string{"", "t"}), int64(max(0, p.IntN(8)-5)), ranks,
+		pick(p, widths), pick(p, []Tags{"", "", "", NewTags(map[string]string{"lora": "a"})})}
 }
 
 // hash returns one of few hashes.
@@ -67,7 +68,10 @@ func (p *player) runs() (families []Family, runs []Run) {
 		families = append(families, p.family())
 	}
 	for range 1 + p.IntN(4) {
-		r := Run{Family: p.IntN(len(families)), Ranks: pick(p, []uint16{1, 2, 3, 0xff, 0xffff, uint16(p.IntN(1 << 16))}), Size: pick(p, []int64{0, 100, 7, 1 << 50, 0, 100, 7, 8, 9, 1 << 50, SizeKept}), Times: pick(p, []uint32{1, 1, 2, 3e9})}
+		r := Run{Family: p.IntN(len(families)),
+			Ranks: pick(p, []uint16{1, 2, 3, 0xff, 0xffff, uint16(p.IntN(1 << 16))}),
+			Size:  pick(p, []int64{0, 100, 7, 1 << 50, 0, 100, 7, 8, 9, 1 << 50, SizeKept}),
+			Times: pick(p, []uint32{1, 1, 2, 3e9})}
 		for range p.IntN(50) {
 			r.Hashes = append(r.Hashes, p.hash(families[r.Family].Width)...)
 		}
@@ -234,7 +238,8 @@ func TestTable_IsLikeItsModel(t *testing.T) {
 		rounds = 5
 	}
 	for seed := range rounds {
-		p := &player{Rand: rand.New(rand.NewPCG(uint64(seed), 1)), T: t, now: 29_000_000, tables: []*Table{New(Options{}), New(Options{})}, model: newNaive()}
+		p := &player{Rand: rand.New(rand.NewPCG(uint64(seed), 1)), T: t, now: 29_000_000,
+			tables: []*Table{New(Options{}), New(Options{})}, model: newNaive()}
 		var snapshots []old
 		for n := range steps {
 			p.step()

@@ -164,8 +164,8 @@ func (t *naive) Access(tier Tier, families []Family, runs []Run) {
 // SetMinute tells when what follows happens.
 func (t *naive) SetMinute(now int64) { t.minute, t.since = now, cmp.Or(t.since, now) }
 
-// Worth counts, for each key, what a server has of it, and whether anybody else has a copy. All keys of a chunk count as much
-// as the largest that it has there.
+// Worth counts, for each key, what a server has of it, and whether anybody else has a copy. All keys of a chunk count
+// as much as the largest that it has there.
 func (t *naive) Worth(servers map[string]bool, now, window int64) map[string]Worth {
 	all := map[string]Worth{}
 	for id := range servers {
@@ -249,7 +249,8 @@ func (t *naive) Sweep(n int) {}
 func (t *naive) visible(s *rankState, f Filter) (all []Placement) {
 	for _, p := range s.placements {
 		if p.Tier == L1 && !p.Shared && t.hidden[p.Instance] ||
-			f.Tier != 0 && p.Tier != f.Tier || f.Instance != "" && p.Instance != f.Instance || f.Backend != "" && p.Backend != f.Backend {
+			f.Tier != 0 && p.Tier != f.Tier || f.Instance != "" && p.Instance != f.Instance ||
+			f.Backend != "" && p.Backend != f.Backend {
 			continue
 		}
 		all = append(all, p)
@@ -259,7 +260,8 @@ func (t *naive) visible(s *rankState, f Filter) (all []Placement) {
 }
 
 func (t *naive) entry(c naiveChunk, s *state, i int, f Filter) Entry {
-	return Entry{Key{[]byte(c.hash), c.Model, c.Salt, JoinRank(c.Ranks, i), c.Group, c.Tags}, t.visible(&s.ranks[i], f), s.accesses}
+	return Entry{Key{[]byte(c.hash), c.Model, c.Salt, JoinRank(c.Ranks, i), c.Group, c.Tags},
+		t.visible(&s.ranks[i], f), s.accesses}
 }
 
 func (k Key) chunk() (naiveChunk, int) {
@@ -318,7 +320,9 @@ func (t *naive) Lookup(f Family, hashes []byte, into *Found) {
 					found.Accesses[i] = s.accesses
 				}
 				for _, p := range visible {
-					at := slices.IndexFunc(found.Copies, func(c Copy) bool { return *c.Holder == p.Holder && c.Size == p.Size })
+					at := slices.IndexFunc(found.Copies, func(c Copy) bool {
+						return *c.Holder == p.Holder && c.Size == p.Size
+					})
 					if at < 0 {
 						at = len(found.Copies)
 						found.Copies = append(found.Copies, Copy{Holder: &p.Holder, Size: p.Size})
@@ -326,7 +330,9 @@ func (t *naive) Lookup(f Family, hashes []byte, into *Found) {
 					found.Copies[at].Ranks |= 1 << i
 				}
 			}
-			slices.SortFunc(found.Copies, func(a, b Copy) int { return cmp.Or(a.Holder.compare(b.Holder), cmp.Compare(a.Ranks, b.Ranks)) })
+			slices.SortFunc(found.Copies, func(a, b Copy) int {
+				return cmp.Or(a.Holder.compare(b.Holder), cmp.Compare(a.Ranks, b.Ranks))
+			})
 		}
 		into.Chunks = append(into.Chunks, found)
 	}
@@ -385,7 +391,8 @@ func (t *naive) Match(world []Part, hashes []byte, into []Prefix) []Prefix {
 		}
 	}
 	slices.SortFunc(into, func(a, b Prefix) int {
-		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), strings.Compare(a.Instance, b.Instance), strings.Compare(a.Backend, b.Backend))
+		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), strings.Compare(a.Instance, b.Instance),
+			strings.Compare(a.Backend, b.Backend))
 	})
 	return into
 }
@@ -401,7 +408,8 @@ func (t *naive) sorted(f Filter) (all []Entry) {
 		}
 	}
 	slices.SortFunc(all, func(a, b Entry) int {
-		return cmp.Or(strings.Compare(string(a.Hash), string(b.Hash)), strings.Compare(a.Model, b.Model), strings.Compare(a.Salt, b.Salt),
+		return cmp.Or(strings.Compare(string(a.Hash), string(b.Hash)), strings.Compare(a.Model, b.Model),
+			strings.Compare(a.Salt, b.Salt),
 			cmp.Compare(a.Rank, b.Rank), cmp.Compare(a.Group, b.Group), cmp.Compare(a.Tags, b.Tags))
 	})
 	return all
@@ -428,7 +436,8 @@ func (t *naive) Usage() []Usage {
 			for _, p := range t.visible(&s.ranks[i], Filter{}) {
 				r := row{p.place(), c.Salt}
 				if sums[r] == nil {
-					sums[r] = &Usage{Holder: Holder{Instance: r.instance, Tier: p.Tier, Backend: p.Backend, Shared: p.Shared}, Salt: c.Salt}
+					sums[r] = &Usage{Holder: Holder{Instance: r.instance, Tier: p.Tier, Backend: p.Backend,
+						Shared: p.Shared}, Salt: c.Salt}
 				}
 				sums[r].Keys++
 				sums[r].Bytes += p.Size
@@ -462,7 +471,9 @@ func (t *naive) Oldest(salt string) iter.Seq[Entry] {
 			}
 		}
 	}
-	slices.SortFunc(all, func(a, b aged) int { return cmp.Or(cmp.Compare(a.used, b.used), cmp.Compare(a.Rank, b.Rank)) })
+	slices.SortFunc(all, func(a, b aged) int {
+		return cmp.Or(cmp.Compare(a.used, b.used), cmp.Compare(a.Rank, b.Rank))
+	})
 	return func(yield func(Entry) bool) {
 		for _, a := range all {
 			if !yield(a.Entry) {

@@ -12,7 +12,8 @@ func TestOldest_Tenants(t *testing.T) {
 	for salt, n := range sizes {
 		f := []Family{{Model: "m", Salt: salt, Ranks: KVRank(1, 0), Width: 8}}
 		for i := range n {
-			table.Store(Holder{Instance: "a", Tier: L2, Backend: "fs"}, f, []Run{{Ranks: 1, Size: 1, Hashes: fmt.Appendf(nil, "%08d", i)}})
+			table.Store(Holder{Instance: "a", Tier: L2, Backend: "fs"}, f,
+				[]Run{{Ranks: 1, Size: 1, Hashes: fmt.Appendf(nil, "%08d", i)}})
 		}
 	}
 	sizes["enough"] = 5

@@ -11,7 +11,8 @@ func TestTable_Spaces(t *testing.T) {
 	long := make([]byte, 40)
 	store := func(model string, world, rank int, group int64, hash []byte) {
 		first, place := SplitRank(KVRank(world, rank))
-		table.Store(l1, []Family{{Model: model, Salt: "t", Group: group, Ranks: first, Width: len(hash)}}, []Run{{Ranks: 1 << place, Size: 1, Hashes: hash}})
+		table.Store(l1, []Family{{Model: model, Salt: "t", Group: group, Ranks: first, Width: len(hash)}},
+			[]Run{{Ranks: 1 << place, Size: 1, Hashes: hash}})
 	}
 	store("m", 2, 1, 0, []byte("x"))
 	store("m", 2, 0, 3, []byte("y"))
@@ -24,10 +25,12 @@ func TestTable_Spaces(t *testing.T) {
 		hash  string
 		want  bool
 	}{
-		{"m", 2, "x", true}, {"m", 2, "y", true}, {"m", 2, "z", false}, {"m", 20, "x", true}, {"m", 20, "z", true}, {"m", 20, "y", false},
+		{"m", 2, "x", true}, {"m", 2, "y", true}, {"m", 2, "z", false}, {"m", 20, "x", true}, {"m", 20, "z", true},
+		{"m", 20, "y", false},
 		{"m", 1, "x", false}, {"n", 1, string(long), true}, {"n", 1, "x", false}, {"m", 276, "x", false},
 	} {
-		if got := table.Has(table.FamiliesIn(Space{Model: tt.model, Salt: "t"}, tt.world), []byte(tt.hash)); got != tt.want {
+		got := table.Has(table.FamiliesIn(Space{Model: tt.model, Salt: "t"}, tt.world), []byte(tt.hash))
+		if got != tt.want {
 			t.Errorf("%+v: %v", tt, got)
 		}
 	}

@@ -34,18 +34,22 @@ func TestTable(t *testing.T) {
 	a := Holder{Instance: "a", Incarnation: 1, Tier: L1, Backend: "local"}
 	pool := Holder{Instance: "b", Incarnation: 1, Tier: L2, Backend: "fs", Shared: true}
 	table.Store(a, families, []Run{{Ranks: 3, Size: 8, Hashes: []byte("aabbcc")}})
-	table.Store(pool, families, []Run{{Ranks: 3, Size: 8, Hashes: []byte("aabb")}, {Ranks: 1, Size: 8, Hashes: []byte("cc")}})
+	table.Store(pool, families,
+		[]Run{{Ranks: 3, Size: 8, Hashes: []byte("aabb")}, {Ranks: 1, Size: 8, Hashes: []byte("cc")}})
 	table.Access(L1, families, []Run{{Ranks: 3, Times: 5, Hashes: []byte("bb")}})
 
 	check := func(what string, table *Table) {
 		t.Helper()
 		var found Found
 		table.Lookup(world[0].Family, []byte("bbxx"), &found)
-		if c := found.Chunks; len(c) != 2 || len(c[0].Copies) != 2 || *c[0].Copies[0].Holder != a || c[0].Copies[1].Ranks != 3 || c[0].Accesses != [16]uint64{5, 5} || len(c[1].Copies) != 0 {
+		c := found.Chunks
+		if len(c) != 2 || len(c[0].Copies) != 2 || *c[0].Copies[0].Holder != a || c[0].Copies[1].Ranks != 3 ||
+			c[0].Accesses != [16]uint64{5, 5} || len(c[1].Copies) != 0 {
 			t.Errorf("%s: lookup: %+v", what, c)
 		}
 		got := table.Match(world, []byte("aabbccdd"), nil)
-		if want := []Prefix{{Instance: "a", Chunks: 3, L1: 3}, {Backend: "fs", Chunks: 2, L2: 2}}; !reflect.DeepEqual(got, want) {
+		want := []Prefix{{Instance: "a", Chunks: 3, L1: 3}, {Backend: "fs", Chunks: 2, L2: 2}}
+		if !reflect.DeepEqual(got, want) {
 			t.Errorf("%s: match: %+v, want %+v", what, got, want)
 		}
 		if n := table.Keys(); n != 6 {
@@ -69,7 +73,8 @@ func TestTable_HotChunks(t *testing.T) {
 	families := []Family{world[0].Family}
 	const servers = 3000
 	for i := range servers {
-		table.Store(Holder{Instance: fmt.Sprintf("%05d", i), Tier: L1}, families, []Run{{Ranks: 3, Hashes: []byte("aabbccdd")[:2+2*(i%4)]}})
+		table.Store(Holder{Instance: fmt.Sprintf("%05d", i), Tier: L1}, families,
+			[]Run{{Ranks: 3, Hashes: []byte("aabbccdd")[:2+2*(i%4)]}})
 	}
 	var found Found
 	table.Lookup(families[0], []byte("aabbccddee"), &found)
@@ -80,7 +85,8 @@ func TestTable_HotChunks(t *testing.T) {
 		}
 	}
 	p := table.Match(world, []byte("aabbccddee"), nil)
-	if len(p) != servers || p[0] != (Prefix{Instance: "00003", Chunks: 4, L1: 4}) || p[servers-1] != (Prefix{Instance: "02996", Chunks: 1, L1: 1}) {
+	if len(p) != servers || p[0] != (Prefix{Instance: "00003", Chunks: 4, L1: 4}) ||
+		p[servers-1] != (Prefix{Instance: "02996", Chunks: 1, L1: 1}) {
 		t.Errorf("%d prefixes, %+v to %+v", len(p), p[0], p[len(p)-1])
 	}
 }

@@ -8,7 +8,10 @@ import (
 
 // Equal maps are the same tags, and what NewTags never returns is not valid.
 func TestTags(t *testing.T) {
-	for _, all := range []map[string]string{{}, {"lora": "5b0c"}, {"lora": "5b0c", "revision": "8a72"}, {"a\x00b": "", "a": "\x00b", "ü": strings.Repeat("x", 300)}} {
+	for _, all := range []map[string]string{
+		{}, {"lora": "5b0c"}, {"lora": "5b0c", "revision": "8a72"},
+		{"a\x00b": "", "a": "\x00b", "ü": strings.Repeat("x", 300)},
+	} {
 		tags := NewTags(all)
 		if !maps.Equal(tags.Map(), all) || !tags.Valid() || (tags == "") != (len(all) == 0) {
 			t.Errorf("%v became %q, %v, valid: %v", all, string(tags), tags.Map(), tags.Valid())

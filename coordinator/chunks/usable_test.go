@@ -120,7 +120,8 @@ func TestUsable_Property(t *testing.T) {
 						}
 						of := func(tiers ...Tier) int {
 							return naiveUsable(all, salt, w, length, func(h Holder) bool {
-								theirs := h.Shared && h.Backend == owner.Backend || !h.Shared && h.Instance == owner.Instance
+								theirs := h.Shared && h.Backend == owner.Backend ||
+									!h.Shared && h.Instance == owner.Instance
 								return theirs && slices.Contains(tiers, h.Tier)
 							})
 						}
@@ -132,10 +133,12 @@ func TestUsable_Property(t *testing.T) {
 					}
 				}
 				slices.SortFunc(want, func(a, b Prefix) int {
-					return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
+					return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), cmp.Compare(a.Instance, b.Instance),
+						cmp.Compare(a.Backend, b.Backend))
 				})
 				for i, of := range []*Table{table, restored} {
-					got := of.Usable(Prompt{Space: Space{Model: "m", Salt: salt}, World: world, Width: 2, Hashes: hashes}, nil)
+					got := of.Usable(Prompt{Space: Space{Model: "m", Salt: salt}, World: world, Width: 2,
+						Hashes: hashes}, nil)
 					if fmt.Sprint(got) != fmt.Sprint(want) {
 						t.Fatalf("table %d, tenant %q, %d ranks: %+v, want %+v", i, salt, world, got, want)
 					}

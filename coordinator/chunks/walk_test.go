@@ -10,7 +10,8 @@ import (
 // TestWalk: a pool is seen whole, and without those that are like it.
 func TestWalk(t *testing.T) {
 	table := New(Options{})
-	short, long := Family{Model: "m", Ranks: KVRank(2, 0), Width: 4}, Family{Model: "m", Salt: "s", Group: 3, Ranks: KVRank(1, 0), Width: 40}
+	short, long := Family{Model: "m", Ranks: KVRank(2, 0), Width: 4},
+		Family{Model: "m", Salt: "s", Group: 3, Ranks: KVRank(1, 0), Width: 40}
 	holder := func(instance, backend string, shared bool) Holder {
 		return Holder{Instance: instance, Incarnation: 1, Tier: L2, Backend: backend, Shared: shared}
 	}

@@ -10,7 +10,8 @@ func TestWeight_WhatIsGone(t *testing.T) {
 		table := New(Options{})
 		store := func(server, tenant string, group, size int64) {
 			f := Family{Model: "m", Salt: tenant, Group: group, Ranks: KVRank(1, 0), Width: 2}
-			table.Store(Holder{Instance: server, Tier: L1}, []Family{f}, []Run{{Ranks: 1, Size: size, Hashes: []byte("aabb")}})
+			table.Store(Holder{Instance: server, Tier: L1}, []Family{f},
+				[]Run{{Ranks: 1, Size: size, Hashes: []byte("aabb")}})
 		}
 		store("1", "a", 0, 100)
 		store("1", "b", 1, 1000)

@@ -38,7 +38,8 @@ func TestWanted(t *testing.T) {
 	const now = 29_000_000
 	table, servers := New(Options{}), map[string]bool{"a": true, "b": true}
 	families := []Family{{Model: "m", Ranks: KVRank(2, 0), Width: 2}, {Model: "m", Ranks: KVRank(2, 0), Width: 40}}
-	memory, disk, pool := Holder{Instance: "a", Tier: L1}, Holder{Instance: "a", Tier: L2, Backend: "fs"}, Holder{Tier: L2, Backend: "s3", Shared: true}
+	memory, disk, pool := Holder{Instance: "a", Tier: L1}, Holder{Instance: "a", Tier: L2, Backend: "fs"},
+		Holder{Tier: L2, Backend: "s3", Shared: true}
 	store := func(h Holder, ranks uint16, hashes string) {
 		table.SetMinute(now)
 		table.Store(h, families, []Run{{Ranks: ranks, Size: 10, Hashes: []byte(hashes)}})
@@ -66,14 +67,21 @@ func TestWanted(t *testing.T) {
 	}
 	first := table.Wanted("a", true, Look{servers, now, 60, Rank{}, 2})
 	for what, c := range map[string]struct{ got, want string }{
-		"the next ones":  {show(table.Wanted("a", true, Look{servers, now, 60, first.Next, 2})), "9 keys, 90 bytes: bb 10, dd 20"},
-		"only at a":      {show(table.Wanted("a", true, Look{servers, now, 60, Rank{}, 100})), "9 keys, 90 bytes: ff 20 disk, ee 20, bb 10, dd 20, long 20"},
-		"the most used":  {show(table.Wanted("a", true, Look{servers, now, 60, Rank{}, 2})), "9 keys, 90 bytes: ff 20 disk, ee 20"},
-		"only at b":      {show(table.Wanted("b", true, Look{servers, now, 60, Rank{}, 100})), "2 keys, 20 bytes: zz 20"},
+		"the next ones": {show(table.Wanted("a", true, Look{servers, now, 60, first.Next, 2})),
+			"9 keys, 90 bytes: bb 10, dd 20"},
+		"only at a": {show(table.Wanted("a", true, Look{servers, now, 60, Rank{}, 100})),
+			"9 keys, 90 bytes: ff 20 disk, ee 20, bb 10, dd 20, long 20"},
+		"the most used": {show(table.Wanted("a", true, Look{servers, now, 60, Rank{}, 2})),
+			"9 keys, 90 bytes: ff 20 disk, ee 20"},
+		"only at b": {show(table.Wanted("b", true, Look{servers, now, 60, Rank{}, 100})),
+			"2 keys, 20 bytes: zz 20"},
 		"only at nobody": {show(table.Wanted("c", true, Look{servers, now, 60, Rank{}, 100})), "0 keys, 0 bytes: "},
-		"long ago":       {show(table.Wanted("a", true, Look{servers, now + 61, 60, Rank{}, 100})), "0 keys, 0 bytes: "},
-		"not in b":       {show(table.Wanted("b", false, Look{servers, now, 60, Rank{}, 100})), "5 keys, 100 bytes: ff 20, ee 20, cc 20, dd 20, long 20"},
-		"not in a new c": {show(table.Wanted("c", false, Look{servers, now, 60, Rank{}, 1})), "8 keys, 160 bytes: ff 20"},
+		"long ago": {show(table.Wanted("a", true, Look{servers, now + 61, 60, Rank{}, 100})),
+			"0 keys, 0 bytes: "},
+		"not in b": {show(table.Wanted("b", false, Look{servers, now, 60, Rank{}, 100})),
+			"5 keys, 100 bytes: ff 20, ee 20, cc 20, dd 20, long 20"},
+		"not in a new c": {show(table.Wanted("c", false, Look{servers, now, 60, Rank{}, 1})),
+			"8 keys, 160 bytes: ff 20"},
 	} {
 		if c.got != c.want {
 			t.Errorf("%s:\n%s, want\n%s", what, c.got, c.want)

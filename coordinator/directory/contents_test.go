@@ -20,7 +20,8 @@ func text(hash byte, offset int64, tokens ...uint32) func(*Batch) {
 // fragments returns the chunks of two tokens that are in a prompt, as "hash@position".
 func fragments(d *Directory, prompt ...uint32) string {
 	var out []string
-	for _, m := range (&blend.Finder{}).Find(d.Fragments(), prompt, 2, 1, func(*blend.Chunk) bool { return true }, nil) {
+	for _, m := range (&blend.Finder{}).Find(d.Fragments(), prompt, 2, 1,
+		func(*blend.Chunk) bool { return true }, nil) {
 		out = append(out, fmt.Sprintf("%d@%d", m.Hash[0], m.At))
 	}
 	return strings.Join(out, " ")
@@ -68,7 +69,8 @@ func TestContents_WhatIsReadStays(t *testing.T) {
 	}
 }
 
-// TestContents_BeforeTheChunkSize: texts that come before the first server has bound the chunk size are found afterwards.
+// TestContents_BeforeTheChunkSize: texts that come before the first server has bound the chunk size are found
+// afterwards.
 func TestContents_BeforeTheChunkSize(t *testing.T) {
 	for what, bind := range map[string]func(d *Directory){
 		"register": func(d *Directory) { d.Register(Registration{ID: "a", Lease: 1}, 2) },

@@ -12,7 +12,8 @@ import (
 func TestCopying(t *testing.T) {
 	var d Directory
 	register := func(id string, lease uint64) {
-		d.Register(Registration{ID: id, IP: "h", HTTPPort: 1, Lease: lease, Metadata: map[string]string{"rack": "7"}}, 0)
+		d.Register(Registration{ID: id, IP: "h", HTTPPort: 1, Lease: lease, Metadata: map[string]string{"rack": "7"}},
+			0)
 	}
 	register("a", 1)
 	register("b", 2)
@@ -23,8 +24,10 @@ func TestCopying(t *testing.T) {
 		}
 		for _, id := range []string{"a", "b"} {
 			s, _ := d.Server(id)
-			if is := slices.Contains(draining, id); d.Draining(id) != is || d.Quiet(id) != is || s.Copying().Drain != is {
-				t.Errorf("%s: %s is drained: %v, comes last: %v, says %+v", what, id, d.Draining(id), d.Quiet(id), s.Copying())
+			is := slices.Contains(draining, id)
+			if d.Draining(id) != is || d.Quiet(id) != is || s.Copying().Drain != is {
+				t.Errorf("%s: %s is drained: %v, comes last: %v, says %+v", what, id, d.Draining(id),
+					d.Quiet(id), s.Copying())
 			}
 			if told := s.Told(); s.ID != "" && (len(told) != 1 || told["rack"] != "7") {
 				t.Errorf("%s: %s tells %v", what, id, told)

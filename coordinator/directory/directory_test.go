@@ -47,8 +47,10 @@ func TestDirectory_Members(t *testing.T) {
 
 func TestDirectory_ChunkSizeIsBoundOnce(t *testing.T) {
 	for name, first := range map[string]func(d *Directory){
-		"by itself":         func(d *Directory) { expect(t, "bind", d.Bind(300), int64(300)) },
-		"by a registration": func(d *Directory) { expect(t, "register", d.Register(server("a", 1), 300), Registered{}) },
+		"by itself": func(d *Directory) { expect(t, "bind", d.Bind(300), int64(300)) },
+		"by a registration": func(d *Directory) {
+			expect(t, "register", d.Register(server("a", 1), 300), Registered{})
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d := &Directory{}

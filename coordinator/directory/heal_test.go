@@ -50,15 +50,18 @@ func TestRepair_EventsWin(t *testing.T) {
 	d.Apply(batch(1, 1, inL2))
 	d.Apply(batch(1, 2, inL2))
 	keys := func(step Step, hashes string) *Repair {
-		return &Repair{Term: 5, Number: 1, Pool: pool, Step: step, Bits: FilterBits(0), Families: batch(1, 1).Families, Runs: []chunks.Run{{Ranks: 1, Size: 10, Hashes: []byte(hashes)}}}
+		return &Repair{Term: 5, Number: 1, Pool: pool, Step: step, Bits: FilterBits(0), Families: batch(1, 1).Families,
+			Runs: []chunks.Run{{Ranks: 1, Size: 10, Hashes: []byte(hashes)}}}
 	}
 	expect(t, "before it has begun", d.Repair(keys(Add, "\x07")), Repaired{})
 	expect(t, "begin", d.Repair(keys(Begin, "")), Repaired{Active: true})
 	d.Apply(batch(1, 3, inL2))
 	d.Apply(batch(1, 4, inL2, func(b *Batch) { deleted(b); b.Runs[0].Hashes = []byte{2} }))
 	d.Apply(batch(1, 5, inL2, from("i2"))) // another pool, or the same bucket
-	expect(t, "add", d.Repair(keys(Add, "\x01\x02\x05\x06")), Repaired{Active: true, Corrected: 1, Spared: 1, Changed: 2})
-	expect(t, "remove", d.Repair(keys(Remove, "\x01\x03\x09")), Repaired{Active: true, Corrected: 1, Spared: 1, Changed: 2})
+	expect(t, "add", d.Repair(keys(Add, "\x01\x02\x05\x06")),
+		Repaired{Active: true, Corrected: 1, Spared: 1, Changed: 2})
+	expect(t, "remove", d.Repair(keys(Remove, "\x01\x03\x09")),
+		Repaired{Active: true, Corrected: 1, Spared: 1, Changed: 2})
 	expect(t, "then", held(d), "3 l2 i1, 5 l2 i2, 6 l2 i1")
 
 	older := keys(Begin, "")
@@ -74,7 +77,8 @@ func TestRepair_EventsWin(t *testing.T) {
 	again.Step = Complete
 	d.Repair(again)
 	expect(t, "the next one completes it", shown(d), []string{"i2/fs true 0"})
-	expect(t, "counts", d.Healing(), Healing{Losses: d.healing.Losses, Repairs: 2, Added: 1, Removed: 1, Listing: Listing{Term: 5, Number: 2, Pool: pool, Seen: d.healing.Losses, Changed: -1}})
+	expect(t, "counts", d.Healing(), Healing{Losses: d.healing.Losses, Repairs: 2, Added: 1, Removed: 1,
+		Listing: Listing{Term: 5, Number: 2, Pool: pool, Seen: d.healing.Losses, Changed: -1}})
 }
 
 // A repair can tell what was changed as long as that is not more than all chunks that are known,
@@ -100,7 +104,8 @@ func TestRepair_ManyChanges(t *testing.T) {
 			change(0, known)
 		}
 		r.Step, r.Families, r.Runs = Remove, batch(1, 1).Families, []chunks.Run{{Ranks: 1, Hashes: []byte{1}}}
-		if out := d.Repair(&r); !out.Active || out.Corrected != 1 || out.Changed > int64(known) || out.Changed < int64(known)*99/100 {
+		if out := d.Repair(&r); !out.Active || out.Corrected != 1 || out.Changed > int64(known) ||
+			out.Changed < int64(known)*99/100 {
 			t.Errorf("%d chunks changed: %+v", known, out)
 		}
 		change(known, 4*known)

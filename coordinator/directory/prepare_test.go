@@ -10,7 +10,8 @@ import (
 )
 
 func taggedStore(tags ...string) Batch {
-	b := Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: 1, Type: Store, Dropped: 2}
+	b := Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: 1,
+		Type: Store, Dropped: 2}
 	for i, value := range tags {
 		f := chunks.Family{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 2}
 		if value != "" {
@@ -30,7 +31,8 @@ func TestPrepare_OlderReplicas(t *testing.T) {
 	b := taggedStore("", "x", "", "y")
 	before := b.Runs
 	d.Prepare(&b)
-	if len(b.Runs) != 2 || b.Runs[0].Family != 0 || b.Runs[1].Family != 1 || len(b.Families) != 2 || b.Dropped != 2+4 || len(before) != 4 || before[1].Family != 1 {
+	if len(b.Runs) != 2 || b.Runs[0].Family != 0 || b.Runs[1].Family != 1 || len(b.Families) != 2 || b.Dropped != 2+4 ||
+		len(before) != 4 || before[1].Family != 1 {
 		t.Errorf("%+v", b)
 	}
 	d.Apply(&b)
@@ -78,8 +80,8 @@ func TestPrepare_TooManyTags(t *testing.T) {
 	}
 }
 
-// Some adapters say 0 bytes for a key that they have stored before, even if it was deleted since. Its size stays what it
-// was, or is that of the same chunk in L1, or of others like it.
+// Some adapters say 0 bytes for a key that they have stored before, even if it was deleted since. Its size stays what
+// it was, or is that of the same chunk in L1, or of others like it.
 func TestPrepare_SizeOnce(t *testing.T) {
 	level := registry.Level3
 	d := &Directory{Level: func() int { return level }}

@@ -17,7 +17,8 @@ const hour registry.Micros = 3600e6
 // batch is one from "i1": a store in L1 of one chunk, whose hash is the number of the batch.
 func batch(incarnation, seq int64, change ...func(*Batch)) *Batch {
 	b := &Batch{
-		Holder: chunks.Holder{Instance: "i1", Incarnation: incarnation, Tier: chunks.L1, Backend: "dram"}, Seq: seq, Type: Store,
+		Holder: chunks.Holder{Instance: "i1", Incarnation: incarnation, Tier: chunks.L1, Backend: "dram"},
+		Seq:    seq, Type: Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: 10, Hashes: []byte{byte(seq)}}},
 	}
@@ -73,13 +74,15 @@ func TestApply_Gate(t *testing.T) {
 	} {
 		expect(t, step.about, d.Apply(step.batch), step.want)
 	}
-	expect(t, "streams", d.Streams(), []Stream{{Instance: "i1", Incarnation: 100, Seq: 12, Gap: true, Missing: 2, Dropped: 4}, {Instance: "i2", Incarnation: 1, Seq: 1}})
+	expect(t, "streams", d.Streams(), []Stream{{Instance: "i1", Incarnation: 100, Seq: 12, Gap: true, Missing: 2,
+		Dropped: 4}, {Instance: "i2", Incarnation: 1, Seq: 1}})
 
 	expect(t, "restart", d.Apply(batch(200, 1)), Applied)
 	expect(t, "l1 of the old run is gone", held(d), "1 l1 i1, 1 l1 i2, 12 l2 i1")
 	expect(t, "the old run speaks again", d.Apply(batch(100, 14)), Stale)
 	expect(t, "restart, the first has number 3", d.Apply(batch(300, 3, lost(2))), Applied)
-	expect(t, "its stream", d.Streams()[0], Stream{Instance: "i1", Incarnation: 300, Seq: 3, Gap: true, Missing: 2, Dropped: 2})
+	expect(t, "its stream", d.Streams()[0],
+		Stream{Instance: "i1", Incarnation: 300, Seq: 3, Gap: true, Missing: 2, Dropped: 2})
 	expect(t, "counts", d.Counts(), Counts{Applied: 9, Duplicate: 1, Late: 3, Stale: 2, Missing: 4, Dropped: 6})
 
 	expect(t, "a clock that was set back", d.Apply(batch(250, 1)), Stale)
@@ -110,7 +113,8 @@ func TestApply_LateBeforeASlowClock(t *testing.T) {
 	expect(t, "what ended before", d.Apply(batch(200, 2, sent(230))), Stale)
 
 	register(4, 400)
-	expect(t, "a process that registered, because it was forgotten, and goes on", d.Apply(batch(50, 2, sent(410))), Applied)
+	expect(t, "a process that registered, because it was forgotten, and goes on",
+		d.Apply(batch(50, 2, sent(410))), Applied)
 	expect(t, "an old one", d.Apply(batch(40, 1, sent(45))), Stale)
 }
 
@@ -250,7 +254,8 @@ func TestApply_Expiry(t *testing.T) {
 	at := d.Speakers()
 	d.Apply(batch(100, 5))
 	d.Expire(nil, at, hour)
-	expect(t, "one has spoken since it was judged, the other is registered", held(d), "1 l1 i2, 2 l1 i1, 3 l2 i1, 4 l1 i1, 5 l1 i1")
+	expect(t, "one has spoken since it was judged, the other is registered", held(d),
+		"1 l1 i2, 2 l1 i1, 3 l2 i1, 4 l1 i1, 5 l1 i1")
 	d.Expire([]uint64{2}, d.Speakers(), 2*hour)
 	d.Expire(nil, nil, 3*hour-1)
 	d.Register(server("i2", 3), 0)
@@ -349,7 +354,8 @@ func (r *retold) apply(b *Batch) Verdict {
 			r.ended = map[int64]bool{}
 		}
 		r.ended[r.incarnation] = true
-		*r = retold{registered: r.registered, incarnation: b.Incarnation, ended: r.ended, seen: map[Place]bool{}, whole: map[int64]bool{}, l1: map[byte]bool{}}
+		*r = retold{registered: r.registered, incarnation: b.Incarnation, ended: r.ended, seen: map[Place]bool{},
+			whole: map[int64]bool{}, l1: map[byte]bool{}}
 	}
 	at, barred := Place{b.Seq, b.Part}, r.left && b.Tier == chunks.L1
 	old := !r.newest.before(at) || !r.more && b.Seq == r.newest.Seq
@@ -406,7 +412,8 @@ func TestApply_AsRetold(t *testing.T) {
 				r.registered = false
 			case what < 4:
 				s, _ := d.Server(id)
-				d.Expire([]uint64{s.Lease}, slices.DeleteFunc(d.Speakers(), func(s Speaker) bool { return s.Instance != id }), now)
+				d.Expire([]uint64{s.Lease},
+					slices.DeleteFunc(d.Speakers(), func(s Speaker) bool { return s.Instance != id }), now)
 				if !r.silent {
 					r.silent, r.since = true, now
 				}
@@ -417,7 +424,8 @@ func TestApply_AsRetold(t *testing.T) {
 					}
 				}
 			default:
-				b := batch(int64(1+rnd.IntN(3)), int64(1+rnd.IntN(30)), from(id), part(int64(rnd.IntN(2)), rnd.IntN(2) == 0))
+				b := batch(int64(1+rnd.IntN(3)), int64(1+rnd.IntN(30)), from(id),
+					part(int64(rnd.IntN(2)), rnd.IntN(2) == 0))
 				if rnd.IntN(3) == 0 {
 					inL2(b)
 				}

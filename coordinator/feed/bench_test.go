@@ -178,7 +178,8 @@ func BenchmarkApply(b *testing.B) {
 				b.StartTimer()
 				began := cpu()
 				f.Apply(&directory.Batch{Holder: place{server: "a"}.holder(), Seq: seq, Type: directory.Store,
-					Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes}}})
+					Families: []chunks.Family{part.Family},
+					Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes}}})
 				f.Applied()
 				spent += cpu() - began
 			}

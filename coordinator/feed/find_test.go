@@ -17,11 +17,12 @@ import (
 )
 
 func reach(server string, cpu, disk, shared int) routers.Reach {
-	return routers.Reach{Holder: routers.Holder{Server: server}, CPU: cpu * size, Disk: disk * size, Shared: shared * size}
+	return routers.Reach{Holder: routers.Holder{Server: server}, CPU: cpu * size, Disk: disk * size,
+		Shared: shared * size}
 }
 
-// An adapter's chunks are found by their tags alone. Routers are told of them under another model, and of a revision's as
-// the model's.
+// An adapter's chunks are found by their tags alone. Routers are told of them under another model, and of a revision's
+// as the model's.
 func TestFeed_Tags(t *testing.T) {
 	f := newFleet(t, size)
 	feed := f.feed()
@@ -35,7 +36,8 @@ func TestFeed_Tags(t *testing.T) {
 		tags map[string]string
 		want []routers.Reach
 	}{
-		{nil, []routers.Reach{reach("a", 1, 1, 0)}}, {lora, []routers.Reach{reach("b", 2, 2, 0)}}, {revision, []routers.Reach{reach("c", 3, 3, 0)}},
+		{nil, []routers.Reach{reach("a", 1, 1, 0)}}, {lora, []routers.Reach{reach("b", 2, 2, 0)}},
+		{revision, []routers.Reach{reach("c", 3, 3, 0)}},
 		{map[string]string{"lora": "5b0c", "revision": "8a72"}, nil},
 	} {
 		if got := feed.Find(&routers.Question{Tokens: ids, Model: "m", Tags: c.tags}, nil); !slices.Equal(got, c.want) {
@@ -128,7 +130,8 @@ func TestFind_Unbound(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil); !slices.Equal(got, []routers.Reach{reach("a", 3, 3, 0)}) {
+	got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil)
+	if !slices.Equal(got, []routers.Reach{reach("a", 3, 3, 0)}) {
 		t.Errorf("%+v", got)
 	}
 }

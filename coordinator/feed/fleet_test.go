@@ -87,17 +87,20 @@ func (p place) holder() chunks.Holder {
 func (f *fleet) report(p place, what directory.EventType, prompt []uint32, from int) {
 	chunkSize := f.hasher.ChunkSize()
 	hashes := f.hasher.Hashes(nil, prompt)
-	part := chunks.World(chunks.Family{Model: p.model, Salt: p.salt, Tags: chunks.NewTags(p.tags), Group: p.group, Width: 32}, max(p.world, 1))[0]
+	part := chunks.World(chunks.Family{Model: p.model, Salt: p.salt, Tags: chunks.NewTags(p.tags), Group: p.group,
+		Width: 32}, max(p.world, 1))[0]
 	if p.ranks != 0 {
 		part.All = p.ranks
 	}
 	f.seqs[p.server]++
 	b := directory.Batch{
 		Holder: p.holder(), Seq: f.seqs[p.server], Type: what,
-		Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: part.All, Size: 1, Times: 1, Hashes: hashes[from*32:]}},
+		Families: []chunks.Family{part.Family},
+		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Times: 1, Hashes: hashes[from*32:]}},
 	}
 	for i := from; i < len(prompt)/chunkSize && what == directory.Store; i++ {
-		b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * chunkSize), Tokens: prompt[i*chunkSize : (i+1)*chunkSize]})
+		b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * chunkSize),
+			Tokens: prompt[i*chunkSize : (i+1)*chunkSize]})
 	}
 	if v := f.Apply(&b); v != directory.Applied {
 		f.Fatalf("%+v: verdict %d", p, v)

@@ -137,7 +137,9 @@ func TestFollow(t *testing.T) {
 	}{
 		{"a store", func() { f.store(place{server: "b", model: "m", l2: "fs"}, prompt(1, 3)) }},
 		{"a shared pool", func() { f.store(place{server: "b", model: "m", l2: "s3", shared: true}, prompt(2, 3)) }},
-		{"another one that mounts it", func() { f.store(place{server: "c", model: "m", l2: "s3", shared: true}, prompt(3, 1)) }},
+		{"another one that mounts it", func() {
+			f.store(place{server: "c", model: "m", l2: "s3", shared: true}, prompt(3, 1))
+		}},
 		{"all of them", func() { f.store(place{server: "a", model: "m", l2: "s3", shared: true}, prompt(3, 1)) }},
 		{"a newcomer that does not", func() {
 			f.register("d")
@@ -166,7 +168,8 @@ func TestFollow_Model(t *testing.T) {
 	for seed := range uint64(40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			p := &play{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)), incarnations: map[string]int64{}, learns: seed%2 == 0, groups: int(seed % 3)}
+			p := &play{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)), incarnations: map[string]int64{},
+				learns: seed%2 == 0, groups: int(seed % 3)}
 			p.feed = p.fleet.feed()
 			e := p.follow(p.feed)
 			for range 12 {
@@ -247,15 +250,18 @@ func (p *play) batch(server string) directory.Batch {
 	hashes := p.hasher.Hashes(nil, ids)
 	from := p.IntN(len(hashes) / 32)
 	world := 1 + p.IntN(2)*p.IntN(2)
-	part := chunks.World(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"), Group: int64(p.IntN(2) * p.IntN(p.groups+1)), Width: 32}, world)[0]
+	part := chunks.World(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"),
+		Group: int64(p.IntN(2) * p.IntN(p.groups+1)), Width: 32}, world)[0]
 	if p.IntN(4) == 0 {
 		part.All = 1
 	}
 	p.seqs[server]++
 	b := directory.Batch{
-		Holder: chunks.Holder{Instance: server, Incarnation: p.incarnations[server], Tier: chunks.L1, Backend: "dram"}, Seq: p.seqs[server],
-		Type: pick(p, directory.Store, directory.Store, directory.Delete), Sent: 2,
-		Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes[from*32:]}},
+		Holder: chunks.Holder{Instance: server, Incarnation: p.incarnations[server], Tier: chunks.L1, Backend: "dram"},
+		Seq:    p.seqs[server],
+		Type:   pick(p, directory.Store, directory.Store, directory.Delete), Sent: 2,
+		Families: []chunks.Family{part.Family},
+		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes[from*32:]}},
 	}
 	if p.IntN(2) == 0 {
 		b.Tier, b.Backend = chunks.L2, pick(p, "fs", "s3")
@@ -263,7 +269,8 @@ func (p *play) batch(server string) directory.Batch {
 	}
 	if b.Type == directory.Store {
 		for i := from; i < len(hashes)/32 && p.IntN(8) > 0; i++ {
-			b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size), Tokens: ids[i*size : (i+1)*size]})
+			b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size),
+				Tokens: ids[i*size : (i+1)*size]})
 		}
 		if p.IntN(4) == 0 { // they may also come in any order, and alone
 			p.Shuffle(len(b.Contents), func(i, j int) { b.Contents[i], b.Contents[j] = b.Contents[j], b.Contents[i] })
@@ -281,7 +288,8 @@ func (p *play) batch(server string) directory.Batch {
 func (p *play) repair() string {
 	p.repairs++
 	b := p.batch("a")
-	r := directory.Repair{Number: p.repairs, Pool: directory.Pool{Backend: "s3"}, Step: directory.Begin, Bits: directory.FilterBits(1), Server: "a"}
+	r := directory.Repair{Number: p.repairs, Pool: directory.Pool{Backend: "s3"}, Step: directory.Begin,
+		Bits: directory.FilterBits(1), Server: "a"}
 	p.Repair(&r)
 	r.Step, r.Families, r.Runs = pick(p, directory.Add, directory.Remove), b.Families, b.Runs
 	p.Repair(&r)
@@ -325,12 +333,14 @@ func TestFollow_Partial(t *testing.T) {
 	end := f.hasher.Next(nil, hashes[32:], ids[2*size:])
 	f.seqs["a"]++
 	f.Apply(&directory.Batch{
-		Holder: place{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store, Families: part("m"), Runs: runs(end),
+		Holder: place{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store, Families: part("m"),
+		Runs:     runs(end),
 		Contents: []directory.Content{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
 	})
 	f.store(place{server: "a", model: "m"}, prompt(2, 1))
 	e := f.follow(f.feed())
-	for deadline := time.Now().Add(patience); len(e.without(func(string) bool { return false })) < 3; time.Sleep(time.Millisecond) {
+	for deadline := time.Now().Add(patience); len(e.without(func(string) bool { return false })) < 3; time.Sleep(
+		time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatal("not told")
 		}

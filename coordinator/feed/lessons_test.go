@@ -32,7 +32,8 @@ func TestLearn(t *testing.T) {
 	if hash := feed.Learn("", ids[:size-1]); hash != "" {
 		t.Errorf("a part of a chunk: %x", hash)
 	}
-	if unbound, err := New(Options{Directory: &directory.Directory{}}); err != nil || unbound.ChunkSize() != 0 || unbound.Learn("", ids[:size]) != "" {
+	unbound, err := New(Options{Directory: &directory.Directory{}})
+	if err != nil || unbound.ChunkSize() != 0 || unbound.Learn("", ids[:size]) != "" {
 		t.Errorf("without a chunk size: %v", err)
 	}
 }
@@ -45,7 +46,8 @@ func TestLearn_Memory(t *testing.T) {
 	const room = 64
 	feed.lessons.memory = room * (lessonCost + 3*size)
 	kept := prompt(0, 12)
-	b := directory.Batch{Holder: place{server: "a"}.holder(), Seq: 1, Type: directory.Store, Families: part("m"), Runs: runs(f.hasher.Hashes(nil, kept))}
+	b := directory.Batch{Holder: place{server: "a"}.holder(), Seq: 1, Type: directory.Store, Families: part("m"),
+		Runs: runs(f.hasher.Hashes(nil, kept))}
 	f.Apply(&b)
 	e := f.follow(feed)
 	f.teach(feed, kept)

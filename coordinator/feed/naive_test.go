@@ -62,7 +62,8 @@ func (f *fleet) naive() (out map[routers.ChunkID]routers.Chunk, cut func(hash st
 	var holders []chunks.Holder
 	var hidden []string
 	for p := range c.Pages() {
-		families, holders, hidden = append(families, p.Families...), append(holders, p.Holders...), append(hidden, p.Hidden...)
+		families, holders, hidden = append(families, p.Families...), append(holders, p.Holders...),
+			append(hidden, p.Hidden...)
 		hashes, held := p.Hashes, p.Held
 		for _, r := range p.Rows {
 			fam := families[r.Family]
@@ -111,7 +112,9 @@ func (f *fleet) naive() (out map[routers.ChunkID]routers.Chunk, cut func(hash st
 			}
 			groups[part.group] = true
 			for rank := range all {
-				if !slices.ContainsFunc(in, func(tier chunks.Tier) bool { return ranks[key{id, part, owner, shared, tier}][rank] }) {
+				if !slices.ContainsFunc(in, func(tier chunks.Tier) bool {
+					return ranks[key{id, part, owner, shared, tier}][rank]
+				}) {
 					groups[part.group] = false
 				}
 			}
@@ -199,7 +202,8 @@ func (f *fleet) naive() (out map[routers.ChunkID]routers.Chunk, cut func(hash st
 				}
 			}
 		}
-		one := routers.Chunk{ChunkID: k.ChunkID, Parent: parent, Text: routers.Text{Packed: text.Packed, Width: text.Width}}
+		one := routers.Chunk{ChunkID: k.ChunkID, Parent: parent,
+			Text: routers.Text{Packed: text.Packed, Width: text.Width}}
 		for server, t := range tiers {
 			if t != 0 {
 				one.Copies = append(one.Copies, routers.Copy{Server: server, Tiers: t})
@@ -226,7 +230,8 @@ func (f *fleet) parentOf(texts map[string]directory.Content, one directory.Conte
 	}
 	ids := routers.Text{Packed: one.Packed, Width: one.Width}.Append(nil)
 	for hash, p := range texts {
-		if p.Offset+int64(len(p.Packed)/p.Width) == one.Offset && string(f.hasher.Next(nil, p.Hash, ids)) == string(one.Hash) {
+		if p.Offset+int64(len(p.Packed)/p.Width) == one.Offset &&
+			string(f.hasher.Next(nil, p.Hash, ids)) == string(one.Hash) {
 			_, ok := f.parentOf(texts, p)
 			return hash, ok
 		}

@@ -65,7 +65,8 @@ func (f *fleet) of(s *server) map[string]int64 {
 }
 
 func newFleet(t *testing.T, seed uint64) *fleet {
-	f := &fleet{t: t, dir: &directory.Directory{}, rnd: rand.New(rand.NewPCG(seed, 1)), servers: map[string]*server{}, pools: map[directory.Pool]map[string]int64{}, asked: map[string]int{}}
+	f := &fleet{t: t, dir: &directory.Directory{}, rnd: rand.New(rand.NewPCG(seed, 1)), servers: map[string]*server{},
+		pools: map[directory.Pool]map[string]int64{}, asked: map[string]int{}}
 	f.log = memlog.New(coordinator.Plane{Directory: f.dir})
 	f.log.SetFault(f.fault)
 	f.healer = New(Options{Log: f.log, Directory: f.dir, Servers: servers.NewClient("", f)})
@@ -78,7 +79,8 @@ func (f *fleet) add(id string, pool directory.Pool) *server {
 	if f.pools[pool] == nil {
 		f.pools[pool] = map[string]int64{}
 	}
-	f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: uint64(len(f.servers))}, 0))
+	f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80,
+		Lease: uint64(len(f.servers))}, 0))
 	return s
 }
 
@@ -125,8 +127,9 @@ func (f *fleet) change(s *server, number int) {
 	}
 	s.seq++
 	s.pending = append(s.pending, directory.Batch{
-		Holder: chunks.Holder{Instance: s.id, Incarnation: s.incarnation, Tier: chunks.L2, Backend: s.pool.Backend, Shared: s.pool.Instance == ""},
-		Seq:    s.seq, Type: what, Sent: registry.Micros(time.Now().UnixMicro()),
+		Holder: chunks.Holder{Instance: s.id, Incarnation: s.incarnation, Tier: chunks.L2, Backend: s.pool.Backend,
+			Shared: s.pool.Instance == ""},
+		Seq: s.seq, Type: what, Sent: registry.Micros(time.Now().UnixMicro()),
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: len(hash)}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: size, Hashes: []byte(hash)}},
 	})
@@ -162,7 +165,8 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 	case 1:
 		http.Error(w, `{"detail":"busy"}`, http.StatusServiceUnavailable)
 	case 2:
-		_, _ = io.WriteString(w, []string{`{}`, `[1]`, `{"adapter":"s3","entries":[{"key":{"chunk_hash_hex":"zz"}}]}`, `<html>`, `{"adapter":"s3","entries":[{"key":{}}]}`}[f.term%5])
+		_, _ = io.WriteString(w, []string{`{}`, `[1]`, `{"adapter":"s3","entries":[{"key":{"chunk_hash_hex":"zz"}}]}`,
+			`<html>`, `{"adapter":"s3","entries":[{"key":{}}]}`}[f.term%5])
 	}
 	select {
 	case <-time.After(wait):
@@ -186,7 +190,8 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 func (f *fleet) list(w http.ResponseWriter, s *server, r *http.Request) {
 	if s.pool.Backend != "s3" {
 		w.WriteHeader(http.StatusServiceUnavailable)
-		fmt.Fprintf(w, `{"detail":"L2 adapter 'fs' does not support listing: FSL2Adapter does not implement list_l2_keys"}`)
+		fmt.Fprintf(w,
+			`{"detail":"L2 adapter 'fs' does not support listing: FSL2Adapter does not implement list_l2_keys"}`)
 		return
 	}
 	size, _ := strconv.Atoi(r.URL.Query().Get("page_size"))
@@ -201,10 +206,12 @@ func (f *fleet) list(w http.ResponseWriter, s *server, r *http.Request) {
 			break
 		}
 		entries = append(entries, object{"size_bytes": f.of(s)[hash], "hash": hash, "key": object{
-			"chunk_hash_hex": fmt.Sprintf("%x", hash), "model_name": "m", "kv_rank": chunks.KVRank(1, 0), "object_group_id": 0, "cache_salt": "",
+			"chunk_hash_hex": fmt.Sprintf("%x", hash), "model_name": "m", "kv_rank": chunks.KVRank(1, 0),
+			"object_group_id": 0, "cache_salt": "",
 		}})
 	}
-	_ = json.NewEncoder(w).Encode(object{"adapter": "s3", "shared": s.pool.Instance == "", "entries": entries, "next_page_token": next})
+	_ = json.NewEncoder(w).Encode(object{"adapter": "s3", "shared": s.pool.Instance == "", "entries": entries,
+		"next_page_token": next})
 }
 
 func lastHash(entries []map[string]any) any { return entries[len(entries)-1]["hash"] }
@@ -239,7 +246,8 @@ func (f *fleet) wrong(p directory.Pool) string {
 func (f *fleet) equal(when string, pools ...directory.Pool) {
 	f.t.Helper()
 	incomplete := func() bool {
-		return slices.ContainsFunc(f.dir.Losses(), func(l directory.Loss) bool { return slices.Contains(pools, l.Pool) })
+		return slices.ContainsFunc(f.dir.Losses(),
+			func(l directory.Loss) bool { return slices.Contains(pools, l.Pool) })
 	}
 	for second := 0; second < 10 || incomplete(); second++ {
 		f.mu.Lock()
@@ -282,7 +290,8 @@ func anythingLost(t *testing.T, seed uint64) {
 	f.faults = true
 	f.lead()
 	lost := func(what directory.EventType) bool {
-		return f.rnd.IntN(4) == 0 && (seed%3 == 0 || seed%3 == 1 && what == directory.Store || seed%3 == 2 && what == directory.Delete)
+		return f.rnd.IntN(4) == 0 &&
+			(seed%3 == 0 || seed%3 == 1 && what == directory.Store || seed%3 == 2 && what == directory.Delete)
 	}
 	for range 600 { // seconds
 		time.Sleep(time.Second)
@@ -317,7 +326,8 @@ func anythingLost(t *testing.T, seed uint64) {
 	f.mu.Unlock()
 	f.equal("after kills", shared, private)
 	f.endTerm()
-	if losses := f.dir.Losses(); len(losses) != 1 || losses[0].Pool != disk || !losses[0].Unlistable || losses[0].Batches == 0 {
+	losses := f.dir.Losses()
+	if len(losses) != 1 || losses[0].Pool != disk || !losses[0].Unlistable || losses[0].Batches == 0 {
 		t.Errorf("incomplete: %+v, want only the disk", losses)
 	}
 	if h := f.dir.Healing(); h.Repairs == 0 || h.Added+h.Removed == 0 || h.Listing.Changed >= 0 {
@@ -383,8 +393,10 @@ func TestHealer_BusyPool(t *testing.T) {
 			}
 			s.seq++
 			f.commit(coordinator.EncodeEvents(0, []directory.Batch{{
-				Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}, Seq: s.seq, Type: what,
-				Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 6}}, Runs: []chunks.Run{{Ranks: 1, Size: 100, Hashes: hashes}},
+				Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true},
+				Seq:    s.seq, Type: what,
+				Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 6}},
+				Runs:     []chunks.Run{{Ranks: 1, Size: 100, Hashes: hashes}},
 			}}))
 		}
 		for k := range 2000 { // from before
@@ -460,7 +472,8 @@ func TestHealer_OtherBucket(t *testing.T) {
 			f.lead()
 			time.Sleep(3 * time.Hour)
 			if n := f.copies(); n != int64(c.want) || (len(f.dir.Losses()) == 0) != c.complete {
-				t.Errorf("%s: %d copies, want %d; incomplete: %+v; %+v", c.about, n, c.want, f.dir.Losses(), f.healer.Passes.Stats())
+				t.Errorf("%s: %d copies, want %d; incomplete: %+v; %+v", c.about, n, c.want, f.dir.Losses(),
+					f.healer.Passes.Stats())
 			}
 			f.endTerm()
 		})

@@ -46,7 +46,8 @@ type world struct {
 
 // produces returns the options of a producer that soon sees new topics and partitions.
 func produces(broker *kfake.Cluster) []kgo.Opt {
-	return []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...), kgo.MetadataMinAge(10 * time.Millisecond), kgo.MetadataMaxAge(50 * time.Millisecond)}
+	return []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...), kgo.MetadataMinAge(10 * time.Millisecond),
+		kgo.MetadataMaxAge(50 * time.Millisecond)}
 }
 
 func newWorld(t testing.TB, partitions int32) *world {
@@ -61,7 +62,8 @@ func newWorld(t testing.TB, partitions int32) *world {
 	}
 	t.Cleanup(producer.Close)
 	w := &world{leader: newLeader(), t: t, broker: broker, producer: producer, admin: kadm.NewClient(producer)}
-	w.options = Options{Servers: broker.ListenAddrs(), Topic: topicName, Log: w.leader, Directory: w.dir, TokenMemory: 1 << 20, Refresh: 50 * time.Millisecond}
+	w.options = Options{Servers: broker.ListenAddrs(), Topic: topicName, Log: w.leader, Directory: w.dir,
+		TokenMemory: 1 << 20, Refresh: 50 * time.Millisecond}
 	if partitions > 0 {
 		w.create(topicName, partitions)
 	}
@@ -106,13 +108,15 @@ func (w *world) produce(records ...*kgo.Record) {
 // report is a record as LMCache writes it: one batch, with one key for each chunk.
 func report(instance string, seq, chunks, tokens int) *kgo.Record {
 	var b strings.Builder
-	fmt.Fprintf(&b, `{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[`, instance, seq)
+	fmt.Fprintf(&b, `{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1",`+
+		`"backend":"dram","entries":[`, instance, seq)
 	for i := range chunks {
 		hash := sha256.Sum256(fmt.Append(nil, instance, "/", seq, "/", i))
 		if i > 0 {
 			b.WriteByte(',')
 		}
-		fmt.Fprintf(&b, `{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":16777472,"object_group_id":0,"cache_salt":""},"size_bytes":10,"token_ids":[`, hash)
+		fmt.Fprintf(&b, `{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":16777472,"object_group_id":0,`+
+			`"cache_salt":""},"size_bytes":10,"token_ids":[`, hash)
 		for n := range tokens {
 			if n > 0 {
 				b.WriteByte(',')
@@ -184,7 +188,8 @@ func TestConsumer_Faults(t *testing.T) {
 	var attempts atomic.Int64
 	w.SetFault(func(context.Context, []byte) (bool, error) {
 		n := attempts.Add(1)
-		return n%5 == 0, []error{nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil, cluster.ErrBusy, cluster.ErrUnknownOutcome}[n%6]
+		return n%5 == 0, []error{nil, cluster.ErrNoLeader, cluster.ErrUnknownOutcome, nil, cluster.ErrBusy,
+			cluster.ErrUnknownOutcome}[n%6]
 	})
 	w.lead()
 	for seq := 1; seq <= 50; seq++ {

@@ -172,7 +172,8 @@ func (n *node) pause() (resume func()) {
 // register registers a server anew and returns its lease.
 func (f *fleet) register(id string) uint64 {
 	lease := uint64(f.written()) + 1
-	f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080, Lease: lease, At: 1}, 0))
+	f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: "10.0.0.7", HTTPPort: 8080,
+		Lease: lease, At: 1}, 0))
 	return lease
 }
 
@@ -423,7 +424,8 @@ func TestTracker_Quiet(t *testing.T) {
 			t.Helper()
 			for i, n := range f.nodes {
 				if n.directory.Quiet("dies") != want || n.directory.Quiet("lives") {
-					t.Errorf("%s: replica %d takes the one for quiet: %t, the other: %t", when, i, !want, n.directory.Quiet("lives"))
+					t.Errorf("%s: replica %d takes the one for quiet: %t, the other: %t", when, i, !want,
+						n.directory.Quiet("lives"))
 				}
 			}
 		}

@@ -17,7 +17,8 @@ const quiet = longest + check
 // report commits a batch of a server: one chunk in L1.
 func (f *fleet) report(id string, seq int64) {
 	f.commit(coordinator.EncodeEvents(0, []directory.Batch{{
-		Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: seq, Type: directory.Store,
+		Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: seq,
+		Type:     directory.Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: []byte("hash-001")}},
 	}}))

@@ -128,7 +128,8 @@ func TestCheckpoint_AsLMCacheAnswered(t *testing.T) {
 				if p.Tier == "l2" {
 					tier = chunks.L2
 				}
-				placements = append(placements, chunks.Placement{Holder: chunks.Holder{Instance: p.Instance, Incarnation: p.Incarnation, Tier: tier, Backend: p.Backend, Shared: p.Shared}, Size: p.Size})
+				placements = append(placements, chunks.Placement{Holder: chunks.Holder{Instance: p.Instance,
+					Incarnation: p.Incarnation, Tier: tier, Backend: p.Backend, Shared: p.Shared}, Size: p.Size})
 			}
 			slices.SortFunc(placements, func(a, b chunks.Placement) int {
 				return strings.Compare(a.Instance+a.Tier.String(), b.Instance+b.Tier.String())
@@ -144,9 +145,12 @@ func TestCheckpoint_AsLMCacheAnswered(t *testing.T) {
 		if release == "0.5.6" {
 			dropped = -1
 		}
-		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100, Next: directory.Place{Seq: 11}, Gap: true, Reported: dropped, Revision: 2,
-			Capacities: []directory.Declared{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true, Bytes: 5 << 40}}}
-		if len(c.Streams) != 2 || c.Streams[0].Gap || c.Streams[0].Next.Seq != 8 || len(c.Streams[0].Capacities) != 2 || !reflect.DeepEqual(c.Streams[1], s2) {
+		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100, Next: directory.Place{Seq: 11}, Gap: true,
+			Reported: dropped, Revision: 2,
+			Capacities: []directory.Declared{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true,
+				Bytes: 5 << 40}}}
+		if len(c.Streams) != 2 || c.Streams[0].Gap || c.Streams[0].Next.Seq != 8 || len(c.Streams[0].Capacities) != 2 ||
+			!reflect.DeepEqual(c.Streams[1], s2) {
 			t.Errorf("%s: streams %+v", release, c.Streams)
 		}
 		if size := c.ChunkSize(); size != 256 {
@@ -186,14 +190,16 @@ func TestMetadata_AsLMCacheAnswered(t *testing.T) {
 			t.Errorf("%s: pins %+v\nwant %+v", release, m.Pins, pins)
 		}
 		if len(quotas) == 0 || !reflect.DeepEqual(m.Quotas, quotas) || m.DefaultQuota != int64(want.Default.Limit*gib) {
-			t.Errorf("%s: quotas %+v, %d\nwant %+v, %v GiB", release, m.Quotas, m.DefaultQuota, quotas, want.Default.Limit)
+			t.Errorf("%s: quotas %+v, %d\nwant %+v, %v GiB", release, m.Quotas, m.DefaultQuota, quotas,
+				want.Default.Limit)
 		}
 	}
 }
 
 // Since 0.5.8, a pin of an adapter's chunk has tags. It is not one of the base model's.
 func TestMetadata_Tags(t *testing.T) {
-	text := strings.Replace(string(open(t, "metadata-0.5.7.post1.json")), `"cache_salt": ""`, `"cache_salt": "", "tags": {"lora": "5b0c"}`, 1)
+	text := strings.Replace(string(open(t, "metadata-0.5.7.post1.json")), `"cache_salt": ""`,
+		`"cache_salt": "", "tags": {"lora": "5b0c"}`, 1)
 	m, err := ReadMetadata(strings.NewReader(text))
 	if err != nil || m.Pins[0].Tags != chunks.NewTags(map[string]string{"lora": "5b0c"}) || m.Pins[1].Tags != "" {
 		t.Errorf("%+v, %v", m, err)
@@ -284,7 +290,8 @@ func TestRead_Damaged(t *testing.T) {
 		"it has format version 2, and this build reads 1": `{"version": 2, "components": {}}`,
 		"it is damaged: invalid character":                string(whole),
 		"it is damaged: json: cannot unmarshal":           `{"version": 1, "components": {"quotas": []}}`,
-		`it is damaged: pin "xy"`:                         `{"version": 1, "components": {"pins": {"entries": [{"key": {"chunk_hash_hex": "xy"}, "count": 1}]}}}`,
+		`it is damaged: pin "xy"`: `{"version": 1, "components": {"pins": {"entries": ` +
+			`[{"key": {"chunk_hash_hex": "xy"}, "count": 1}]}}}`,
 	} {
 		if _, err := ReadMetadata(strings.NewReader(text)); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)

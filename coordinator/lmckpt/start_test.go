@@ -54,8 +54,9 @@ func (l *log) digest() registry.Digest { _, d := l.Digest(); return d }
 
 func options(l *log) Options {
 	return Options{
-		Log: l, Directory: l.dir, Level: func() int { return fsm.PlaneLevel }, TokenMemory: 1 << 20, Logger: hclog.NewNullLogger(),
-		Paths: Paths{"testdata/checkpoint-0.5.7.post1", "testdata/metadata-0.5.7.post1.json"},
+		Log: l, Directory: l.dir, Level: func() int { return fsm.PlaneLevel }, TokenMemory: 1 << 20,
+		Logger: hclog.NewNullLogger(),
+		Paths:  Paths{"testdata/checkpoint-0.5.7.post1", "testdata/metadata-0.5.7.post1.json"},
 	}
 }
 
@@ -70,7 +71,8 @@ func TestStart(t *testing.T) {
 	l := newLog()
 	mustStart(t, l)
 	d := l.dir
-	if at, _ := d.WarmPosition(); at.Next != directory.WarmDone || d.ChunkSize() != 256 || len(d.Streams()) != 2 || len(d.Quotas()) != 2 {
+	at, _ := d.WarmPosition()
+	if at.Next != directory.WarmDone || d.ChunkSize() != 256 || len(d.Streams()) != 2 || len(d.Quotas()) != 2 {
 		t.Errorf("position %+v, chunk size %d, streams %+v, quotas %+v", at, d.ChunkSize(), d.Streams(), d.Quotas())
 	}
 	if total, page := d.Pins("", "", 0, 10); total != 6 || page[0].Count != 2 || page[5].Count != 1 {
@@ -82,7 +84,8 @@ func TestStart(t *testing.T) {
 		t.Error("the files were read again")
 	}
 	// The server goes on where it was.
-	next := directory.Batch{Holder: chunks.Holder{Instance: "s1", Incarnation: 1750000000, Tier: chunks.L1, Backend: "dram"}, Seq: 8, Type: directory.Config}
+	next := directory.Batch{Holder: chunks.Holder{Instance: "s1", Incarnation: 1750000000, Tier: chunks.L1,
+		Backend: "dram"}, Seq: 8, Type: directory.Config}
 	if v := d.Apply(&next); v != directory.Applied || d.Streams()[0].Gap || d.Counts().Missing != 0 {
 		t.Errorf("the next batch is %d: %+v, %+v", v, d.Streams(), d.Counts())
 	}
@@ -125,7 +128,9 @@ func TestStart_Killed(t *testing.T) {
 
 // A cluster in use is left alone. What servers sent since a new replica began does not matter.
 func TestStart_EmptyClustersOnly(t *testing.T) {
-	live := coordinator.EncodeEvents(0, []directory.Batch{{Holder: chunks.Holder{Instance: "s1", Incarnation: 1750000000, Tier: chunks.L1, Backend: "dram"}, Seq: 9, Type: directory.Config}})
+	live := coordinator.EncodeEvents(0,
+		[]directory.Batch{{Holder: chunks.Holder{Instance: "s1", Incarnation: 1750000000, Tier: chunks.L1,
+			Backend: "dram"}, Seq: 9, Type: directory.Config}})
 	for _, fresh := range []bool{false, true} {
 		l := newLog()
 		l.Commit(t, live)
@@ -149,7 +154,8 @@ func TestStart_SettingsInUse(t *testing.T) {
 	for name, set := range map[string][]byte{
 		"quota":         coordinator.EncodeQuota("somebody", 12345),
 		"default quota": coordinator.EncodeDefaultQuota(12345),
-		"pin":           coordinator.EncodePins(1, []chunks.Key{{Hash: []byte("hash"), Model: "m", Rank: 1<<24 | 1<<8}}, 1),
+		"pin": coordinator.EncodePins(1,
+			[]chunks.Key{{Hash: []byte("hash"), Model: "m", Rank: 1<<24 | 1<<8}}, 1),
 	} {
 		l := newLog()
 		l.Commit(t, set)
@@ -184,7 +190,8 @@ func TestStart_NewerQuotasWin(t *testing.T) {
 			l.Commit(t, coordinator.EncodeDefaultQuota(777))
 			mustStart(t, l)
 			got, ok := l.dir.Quota(salt)
-			if base, _ := l.dir.DefaultQuota(); base != 777 || bytes != directory.None && got != bytes || bytes == directory.None && there && ok {
+			base, _ := l.dir.DefaultQuota()
+			if base != 777 || bytes != directory.None && got != bytes || bytes == directory.None && there && ok {
 				t.Errorf("after %d entries, %d bytes were set: now %d, %t; default %d", n, bytes, got, ok, base)
 			}
 		}
@@ -197,7 +204,8 @@ func TestStart_OtherChunkSize(t *testing.T) {
 	l.Commit(t, coordinator.EncodeBindChunkSize(128))
 	mustStart(t, l)
 	if d := l.dir; d.ChunkSize() != 128 || d.Chunks().Keys() != 0 || len(d.Streams()) != 0 || len(d.Quotas()) != 2 {
-		t.Errorf("chunk size %d, %d keys, streams %+v, quotas %+v", d.ChunkSize(), d.Chunks().Keys(), d.Streams(), d.Quotas())
+		t.Errorf("chunk size %d, %d keys, streams %+v, quotas %+v", d.ChunkSize(), d.Chunks().Keys(),
+			d.Streams(), d.Quotas())
 	}
 }
 
@@ -246,7 +254,8 @@ func TestStart_Files(t *testing.T) {
 		t.Fatal(err)
 	}
 	var file *FileError
-	if err := Start(t.Context(), o); !errors.As(err, &file) || !strings.Contains(err.Error(), "ends in the middle") || l.Len() != 1 {
+	err := Start(t.Context(), o)
+	if !errors.As(err, &file) || !strings.Contains(err.Error(), "ends in the middle") || l.Len() != 1 {
 		t.Errorf("half a file: %v, %d entries", err, l.Len())
 	}
 }

@@ -77,8 +77,10 @@ func store(instance string, seq int64, hashes int) directory.Batch {
 		copy(all[32*i:], fmt.Sprintf("%s/%d/%d", instance, seq, i))
 	}
 	return directory.Batch{
-		Holder: chunks.Holder{Instance: instance, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: seq, Type: directory.Store, Sent: registry.Micros(seq),
-		Families: []chunks.Family{{Model: "m", Ranks: 1<<24 | 1<<8, Width: 32}}, Runs: []chunks.Run{{Ranks: 1, Size: 10, Hashes: all}},
+		Holder: chunks.Holder{Instance: instance, Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: seq,
+		Type: directory.Store, Sent: registry.Micros(seq),
+		Families: []chunks.Family{{Model: "m", Ranks: 1<<24 | 1<<8, Width: 32}},
+		Runs:     []chunks.Run{{Ranks: 1, Size: 10, Hashes: all}},
 	}
 }
 
@@ -114,8 +116,10 @@ func TestOutbox_Order(t *testing.T) {
 			clients.Go(func() {
 				for seq := int64(1); seq <= batches; seq += 2 {
 					// As LMCache: the next request once the last one is answered.
-					a, err := o.Put(within(t, 1500*time.Millisecond), []directory.Batch{store(fmt.Sprint(i), seq, 5), store(fmt.Sprint(i), seq+1, 5)})
-					if err != nil && !errors.Is(err, ErrQueued) || err == nil && !slices.Equal(a.Verdicts, []directory.Verdict{directory.Applied, directory.Applied}) {
+					a, err := o.Put(within(t, 1500*time.Millisecond),
+						[]directory.Batch{store(fmt.Sprint(i), seq, 5), store(fmt.Sprint(i), seq+1, 5)})
+					if err != nil && !errors.Is(err, ErrQueued) || err == nil &&
+						!slices.Equal(a.Verdicts, []directory.Verdict{directory.Applied, directory.Applied}) {
 						t.Errorf("instance %d, seq %d: %v, %v", i, seq, a, err)
 					}
 				}
@@ -126,7 +130,8 @@ func TestOutbox_Order(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		streams := l.dir.Streams()
-		if c := l.dir.Counts(); c.Applied != instances*batches || c.Late+c.Stale+c.Missing != 0 || len(streams) != instances {
+		c := l.dir.Counts()
+		if c.Applied != instances*batches || c.Late+c.Stale+c.Missing != 0 || len(streams) != instances {
 			t.Errorf("%d streams, %+v", len(streams), c)
 		}
 		for _, s := range streams {
@@ -149,7 +154,9 @@ func TestOutbox_Packs(t *testing.T) {
 		var clients sync.WaitGroup
 		for i := range 100 {
 			clients.Go(func() {
-				if _, err := o.Put(within(t, time.Second), []directory.Batch{store(fmt.Sprint(i), 1, 10), store(fmt.Sprint(i), 2, 10)}); err != nil {
+				_, err := o.Put(within(t, time.Second),
+					[]directory.Batch{store(fmt.Sprint(i), 1, 10), store(fmt.Sprint(i), 2, 10)})
+				if err != nil {
 					t.Error(err)
 				}
 			})
@@ -212,7 +219,8 @@ func TestOutbox_Repeats(t *testing.T) {
 		time.Sleep(4 * time.Second)
 		first := o.Figures().Bytes
 		time.Sleep(20 * time.Second)
-		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("mp-0", 3, 1), store("mp-1", 3, 1)}); !errors.Is(err, ErrQueued) {
+		_, err := o.Put(within(t, time.Second), []directory.Batch{store("mp-0", 3, 1), store("mp-1", 3, 1)})
+		if !errors.Is(err, ErrQueued) {
 			t.Error(err)
 		}
 		time.Sleep(30 * time.Second)
@@ -270,7 +278,8 @@ func TestOutbox_Full(t *testing.T) {
 			t.Error(err)
 		}
 		asked := time.Now()
-		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 1, 1), store("b", 2, 1)}); !errors.Is(err, ErrFull) || time.Since(asked) > 0 {
+		if _, err := o.Put(within(t, time.Second),
+			[]directory.Batch{store("b", 1, 1), store("b", 2, 1)}); !errors.Is(err, ErrFull) || time.Since(asked) > 0 {
 			t.Errorf("%v after %v", err, time.Since(asked))
 		}
 		if f := o.Figures(); f.Refused != 2 {
@@ -314,7 +323,8 @@ func TestOutbox_Stop(t *testing.T) {
 			if away < time.Minute && (err != nil || lost != 0 || took > away+time.Second) {
 				t.Errorf("%v, %d lost after %v", err, lost, took)
 			}
-			if away > time.Minute && (!errors.Is(err, ErrClosed) || lost != 1 || took < 6*time.Second || took > 6*time.Second+commitTime) {
+			if away > time.Minute &&
+				(!errors.Is(err, ErrClosed) || lost != 1 || took < 6*time.Second || took > 6*time.Second+commitTime) {
 				t.Errorf("%v, %d lost after %v", err, lost, took)
 			}
 			if _, err := o.Put(t.Context(), []directory.Batch{store("a", 2, 1)}); !errors.Is(err, ErrClosed) {
@@ -349,14 +359,18 @@ func TestOutbox_Refused(t *testing.T) {
 	with(t, Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}, func(t *testing.T, o *Outbox, _ *leader) {
 		batches := make([]directory.Batch, directory.MaxCapacities+2)
 		for i := range batches {
-			batches[i] = directory.Batch{Holder: chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: fmt.Sprint(i)}, Seq: int64(i + 1), Type: directory.Config}
+			batches[i] = directory.Batch{Holder: chunks.Holder{Instance: "a", Tier: chunks.L2, Backend: fmt.Sprint(i)},
+				Seq: int64(i + 1), Type: directory.Config}
 		}
 		a, err := o.Put(within(t, time.Second), batches)
-		if err != nil || a.Verdicts[directory.MaxCapacities-1] != directory.Applied || a.Verdicts[directory.MaxCapacities] != directory.Refused {
+		if err != nil || a.Verdicts[directory.MaxCapacities-1] != directory.Applied ||
+			a.Verdicts[directory.MaxCapacities] != directory.Refused {
 			t.Errorf("%v, %v", a, err)
 		}
 	})
-	if said := log.String(); strings.Count(said, "a limit of the replicated state is reached") != 1 || !strings.Contains(said, "instance=a seq=65") {
+	said := log.String()
+	if strings.Count(said, "a limit of the replicated state is reached") != 1 ||
+		!strings.Contains(said, "instance=a seq=65") {
 		t.Error(said)
 	}
 }
@@ -376,7 +390,8 @@ func TestOutbox_Large(t *testing.T) {
 		}()
 		time.Sleep(commitTime)
 		began := time.Now()
-		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 1, 1)}); err != nil || time.Since(began) > 2*commitTime {
+		if _, err := o.Put(within(t, time.Second), []directory.Batch{store("b", 1, 1)}); err != nil ||
+			time.Since(began) > 2*commitTime {
 			t.Errorf("%v after %v", err, time.Since(began))
 		}
 		if l.dir.Chunks().Keys() > hashes {
@@ -442,7 +457,8 @@ func TestOutbox_Wanted(t *testing.T) {
 		o := New(Options{Directory: d, TokenMemory: 8000})
 		report := func(generation uint64, hash string) {
 			d.Turn(generation)
-			d.Apply(&directory.Batch{Type: directory.Store, Contents: []directory.Content{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
+			d.Apply(&directory.Batch{Type: directory.Store,
+				Contents: []directory.Content{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
 		}
 		wants := func(hash string) bool {
 			wanted := o.Wanted()
@@ -481,7 +497,8 @@ func TestOutbox_LevelRises(t *testing.T) {
 			}
 			return false, fmt.Errorf("%w: not yet", cluster.ErrLevel)
 		})
-		if a, err := o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 1, 1000)}); err != nil || a.Verdicts[0] != directory.Applied {
+		a, err := o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 1, 1000)})
+		if err != nil || a.Verdicts[0] != directory.Applied {
 			t.Error(a, err)
 		}
 	})
@@ -505,7 +522,8 @@ func TestOutbox_Feed(t *testing.T) {
 					if n%10 == 0 {
 						batches = nil // a record without any
 					}
-					if err := o.Feed(source, []directory.Position{{Source: source, Next: n}}, batches, func(err error) { ended <- err }); err != nil {
+					if err := o.Feed(source, []directory.Position{{Source: source, Next: n}}, batches,
+						func(err error) { ended <- err }); err != nil {
 						t.Error(err)
 					}
 					if f := o.Figures(); f.Bytes > f.MaxBytes {

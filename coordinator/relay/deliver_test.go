@@ -54,7 +54,8 @@ func TestDeliver_AnyReplicaWillDo(t *testing.T) {
 				}
 				g.check(t, 3)
 				if g.repeated != 0 || r.counts.delivered.Load() != 3 || r.counts.refused.Load() != 0 {
-					t.Errorf("%d repeated, %d delivered, %d refused", g.repeated, r.counts.delivered.Load(), r.counts.refused.Load())
+					t.Errorf("%d repeated, %d delivered, %d refused", g.repeated, r.counts.delivered.Load(),
+						r.counts.refused.Load())
 				}
 			})
 		})
@@ -109,7 +110,9 @@ func TestDeliver_RefusedForGood(t *testing.T) {
 					}
 					return says(g.take(req), "{}")(req)
 				}
-				r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){"a": each, "b": each}}, Options{Key: "k"})
+				r := onFleet(t,
+					&fleet{hosts: map[string]func(*http.Request) (*http.Response, error){"a": each, "b": each}},
+					Options{Key: "k"})
 				mustPut(t, r.spool, "bad", bodyOf(1), bodyOf(2))
 				delivering(t, r)
 				g.check(t, 2)
@@ -183,11 +186,12 @@ func TestDeliver_TooManyFiles(t *testing.T) {
 
 // The log says what is wrong with a body, but not what users have sent.
 func TestExplanation(t *testing.T) {
+	const fault = `"loc":["body",0],"msg":"Input should be valid"`
 	long := strings.Repeat("secret ", 100_000)
 	for answer, want := range map[string]string{
-		`{"detail":"no leader","code":"no_leader"}`:                                                            `"no leader"`,
-		`{"detail":[{"type":"int","loc":["body",0],"msg":"Input should be valid","input":{"salt":"secret"}}]}`: `[{"loc":["body",0],"msg":"Input should be valid"}]`,
-		`{"detail":[{"loc":["body"],"msg":"cut off","input":"` + long:                                          "an answer that cannot be read",
+		`{"detail":"no leader","code":"no_leader"}`:                           `"no leader"`,
+		`{"detail":[{` + fault + `,"type":"int","input":{"salt":"secret"}}]}`: `[{` + fault + `}]`,
+		`{"detail":[{"loc":["body"],"msg":"cut off","input":"` + long:         "an answer that cannot be read",
 		"<html>": "an answer that cannot be read",
 		`{}`:     "",
 	} {

@@ -38,7 +38,8 @@ func (f *fleet) order() string {
 
 func says(status int, body string) func(*http.Request) (*http.Response, error) {
 	return func(*http.Request) (*http.Response, error) {
-		return &http.Response{StatusCode: status, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body))}, nil
+		return &http.Response{StatusCode: status, Header: http.Header{}, Body: io.NopCloser(strings.NewReader(body))},
+			nil
 	}
 }
 
@@ -121,6 +122,7 @@ func (g *gate) check(t *testing.T, last int) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.last != last || g.missing != 0 || len(g.faults) != 0 {
-		t.Errorf("the coordinator has batches up to %d, without %d of them, and %q; want all up to %d", g.last, g.missing, g.faults, last)
+		t.Errorf("the coordinator has batches up to %d, without %d of them, and %q; want all up to %d", g.last,
+			g.missing, g.faults, last)
 	}
 }

@@ -20,13 +20,16 @@ func TestPass(t *testing.T) {
 		asked    string
 		took     time.Duration
 	}{
-		"one replica hangs":              {"PUT /instances/x/heartbeat", answers{hangs, ok, ok}, 200, "a b", patience},
-		"two hang":                       {"PUT /config/chunk-size", answers{hangs, hangs, ok}, 200, "a b c", 2 * patience},
-		"one is gone":                    {"GET /instances", answers{refuses, ok}, 200, "a b", 0},
-		"one has no leader":              {"PUT /config/chunk-size", answers{starting, busy, ok}, 200, "a b c", 0},
-		"one does not know the server":   {"PUT /instances/x/heartbeat", answers{unknown, ok}, 200, "a b", 0},
-		"none knows the server":          {"PUT /instances/x/heartbeat", answers{unknown, unknown, unknown}, 404, "a b c", 0},
-		"one hangs, none knows":          {"PUT /instances/x/heartbeat", answers{hangs, unknown, unknown}, 404, "a b c", 2 * patience},
+		"one replica hangs": {"PUT /instances/x/heartbeat", answers{hangs, ok, ok}, 200, "a b", patience},
+		"two hang": {"PUT /config/chunk-size", answers{hangs, hangs, ok}, 200, "a b c",
+			2 * patience},
+		"one is gone":                  {"GET /instances", answers{refuses, ok}, 200, "a b", 0},
+		"one has no leader":            {"PUT /config/chunk-size", answers{starting, busy, ok}, 200, "a b c", 0},
+		"one does not know the server": {"PUT /instances/x/heartbeat", answers{unknown, ok}, 200, "a b", 0},
+		"none knows the server": {"PUT /instances/x/heartbeat", answers{unknown, unknown, unknown},
+			404, "a b c", 0},
+		"one hangs, none knows": {"PUT /instances/x/heartbeat", answers{hangs, unknown, unknown}, 404, "a b c",
+			2 * patience},
 		"a conflict is an answer":        {"PUT /config/chunk-size", answers{says(409, ""), ok}, 409, "a", 0},
 		"a wrong key is an answer":       {"GET /instances", answers{says(401, ""), ok}, 401, "a", 0},
 		"none is ready, for a reader":    {"GET /readyz", answers{busy, busy}, 503, "a b", 0},
@@ -52,7 +55,8 @@ func TestPass(t *testing.T) {
 				}
 				r := onFleet(t, f, Options{})
 				method, path, _ := strings.Cut(c.request, " ")
-				req, err := http.NewRequestWithContext(t.Context(), method, "http://relay"+path, strings.NewReader("{}"))
+				req, err := http.NewRequestWithContext(t.Context(), method, "http://relay"+path,
+					strings.NewReader("{}"))
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -63,7 +67,8 @@ func TestPass(t *testing.T) {
 					resp.Body.Close()
 				}
 				if took := time.Since(began); status != c.status || f.order() != c.asked || took != c.took {
-					t.Errorf("%d, %v after %s from %q; want %d after %s from %q", status, err, took, f.order(), c.status, c.took, c.asked)
+					t.Errorf("%d, %v after %s from %q; want %d after %s from %q", status, err, took, f.order(),
+						c.status, c.took, c.asked)
 				}
 				r.replicas.close()
 			})
@@ -81,8 +86,10 @@ func TestPass_WaitsForAReplica(t *testing.T) {
 			}
 			return says(200, "ok")(req)
 		}
-		r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){"a": each, "b": each}}, Options{})
-		req, err := http.NewRequestWithContext(t.Context(), http.MethodPut, "http://relay/instances/x/heartbeat", http.NoBody)
+		r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){"a": each, "b": each}},
+			Options{})
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodPut,
+			"http://relay/instances/x/heartbeat", http.NoBody)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -21,7 +21,8 @@ import (
 const childDir, childReplicas = "RELAY_TEST_DIR", "RELAY_TEST_REPLICAS"
 
 func child() int {
-	r, err := New(Options{Addr: "127.0.0.1:0", DataDir: os.Getenv(childDir), Replicas: strings.Split(os.Getenv(childReplicas), ",")})
+	r, err := New(Options{Addr: "127.0.0.1:0", DataDir: os.Getenv(childDir),
+		Replicas: strings.Split(os.Getenv(childReplicas), ",")})
 	if err == nil {
 		err = r.Open()
 	}
@@ -182,13 +183,16 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 	}
 	long := strings.Repeat("x", maxReplay+1)
 	for request, body := range map[string]string{
-		"GET /healthz": "", "GET /metrics": "", "GET /events": "", "PATCH /a%2Fb/c?x=%zz;y": "b", "DELETE /cache/pins": "{}", "POST /directory/lookup": long,
+		"GET /healthz": "", "GET /metrics": "", "GET /events": "", "PATCH /a%2Fb/c?x=%zz;y": "b",
+		"DELETE /cache/pins": "{}", "POST /directory/lookup": long,
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		resp := ask(method, path, body)
 		text, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
-		if want := fmt.Sprintf("%s /base%s k %s|", method, path, body); err != nil || string(text) != want || resp.StatusCode != http.StatusAccepted || resp.Header.Get("X-Kvctrl-Index") != "7" {
+		want := fmt.Sprintf("%s /base%s k %s|", method, path, body)
+		if err != nil || string(text) != want || resp.StatusCode != http.StatusAccepted ||
+			resp.Header.Get("X-Kvctrl-Index") != "7" {
 			t.Errorf("%s: %v, %v, %.100q, want %.100q", request, resp, err, text, want)
 		}
 	}
@@ -202,7 +206,9 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 		t.Errorf("%q, %v", text, err)
 	}
 	resp.Body.Close()
-	for path, want := range map[string]string{"/relay/healthz": `"status":"healthy"`, "/relay/metrics": "kvctrl_relay_spooled_total 0"} {
+	for path, want := range map[string]string{
+		"/relay/healthz": `"status":"healthy"`, "/relay/metrics": "kvctrl_relay_spooled_total 0",
+	} {
 		resp := ask("GET", path, "")
 		text, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
@@ -225,7 +231,8 @@ func TestRelay_KeyForPeersAndFragments(t *testing.T) {
 	}
 	for request, want := range map[string]string{
 		"GET /instances": "Bearer k", "POST /directory/blend-lookup": "Bearer k",
-		"POST /instances": "", "GET /instances/": "", "GET /instances/usage": "", "POST /directory/lookup": "", "GET /directory/blend-lookup": "", "DELETE /instances/a": "",
+		"POST /instances": "", "GET /instances/": "", "GET /instances/usage": "", "POST /directory/lookup": "",
+		"GET /directory/blend-lookup": "", "DELETE /instances/a": "",
 	} {
 		method, path, _ := strings.Cut(request, " ")
 		for key, want := range map[string]string{"": want, "Bearer other": "Bearer other"} {
@@ -272,7 +279,8 @@ func TestRelay_OwnDirectory(t *testing.T) {
 		t.Error(err)
 	}
 	o.Addr = "nowhere"
-	if _, err := New(Options{Addr: "nowhere"}); err == nil || !strings.Contains(err.Error(), "no replica") || !strings.Contains(err.Error(), "host:port") {
+	if _, err := New(Options{Addr: "nowhere"}); err == nil || !strings.Contains(err.Error(), "no replica") ||
+		!strings.Contains(err.Error(), "host:port") {
 		t.Errorf("got %v", err)
 	}
 	if err := second.Open(); err != nil {

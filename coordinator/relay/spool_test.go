@@ -147,7 +147,8 @@ func (n *countingReader) Read(b []byte) (int, error) {
 
 func TestSpool_BrokenBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	if theirs, err := s.put(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF))); !theirs || err == nil {
+	theirs, err := s.put(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)))
+	if !theirs || err == nil {
 		t.Errorf("%v, %v", theirs, err)
 	}
 	if _, ok := s.oldest(); ok {

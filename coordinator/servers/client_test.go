@@ -36,7 +36,8 @@ func newMock(t testing.TB, id string, answer http.HandlerFunc) *mock {
 			t.Error(err)
 		}
 		m.mu.Lock()
-		m.asked = append(m.asked, strings.TrimSpace(fmt.Sprintf("%s %s %s %s", r.Method, r.RequestURI, r.Header.Get("Authorization"), body)))
+		m.asked = append(m.asked,
+			strings.TrimSpace(fmt.Sprintf("%s %s %s %s", r.Method, r.RequestURI, r.Header.Get("Authorization"), body)))
 		m.mu.Unlock()
 		answer(w, r)
 	}))
@@ -79,13 +80,15 @@ func newClient(t testing.TB, key string) *Client {
 
 var aKey = chunks.Key{Hash: []byte{1, 0xab}, Model: "m", Salt: "t", Rank: 16777472, Group: 3}
 
-const aKeyJSON = `{"chunk_hash_hex":"01ab","model_name":"m","kv_rank":16777472,"object_group_id":3,"cache_salt":"t","tags":{}}`
+const aKeyJSON = `{"chunk_hash_hex":"01ab","model_name":"m","kv_rank":16777472,"object_group_id":3,"cache_salt":"t",` +
+	`"tags":{}}`
 
 func TestClient_Requests(t *testing.T) {
 	m := newMock(t, "a", func(w http.ResponseWriter, r *http.Request) {
 		switch r.Method {
 		case "GET":
-			says(200, `{"adapter":"fs","shared":true,"entries":[{"key":`+aKeyJSON+`,"size_bytes":7}],"next_page_token":null}`)(w, r)
+			says(200, `{"adapter":"fs","shared":true,"entries":[{"key":`+aKeyJSON+
+				`,"size_bytes":7}],"next_page_token":null}`)(w, r)
 		case "POST":
 			says(202, `{"request_id":"job-1","chunks":2,"status":"submitted"}`)(w, r)
 		default:
@@ -96,13 +99,16 @@ func TestClient_Requests(t *testing.T) {
 	if d, err := c.Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}}); err != nil || d != (Deleted{4, 1}) {
 		t.Error(d, err)
 	}
-	if _, err := c.Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
+	if _, err := c.Delete(ctx, m.Server,
+		Deletion{Keys: []chunks.Key{aKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
 		t.Error(err)
 	}
-	if s, err := c.Prefetch(ctx, m.Server, Prompt{"m", 2, []int64{1, 2}, "t", ""}); err != nil || s != (Submitted{"job-1", 2, "submitted"}) {
+	if s, err := c.Prefetch(ctx, m.Server, Prompt{"m", 2, []int64{1, 2}, "t", ""}); err != nil ||
+		s != (Submitted{"job-1", 2, "submitted"}) {
 		t.Error(s, err)
 	}
-	if p, err := c.List(ctx, m.Server, "fs", "p&2", 500); err != nil || !p.Shared || p.Adapter != "fs" || p.Next != "" || len(p.Entries) != 1 || fmt.Sprint(p.Entries[0]) != fmt.Sprint(Object{aKey, 7}) {
+	if p, err := c.List(ctx, m.Server, "fs", "p&2", 500); err != nil || !p.Shared || p.Adapter != "fs" ||
+		p.Next != "" || len(p.Entries) != 1 || fmt.Sprint(p.Entries[0]) != fmt.Sprint(Object{aKey, 7}) {
 		t.Error(p, err)
 	}
 	if status, _, err := c.Prefetched(ctx, m.Server, "../a?b/c d"); err != nil || status != 200 {
@@ -131,7 +137,8 @@ func TestClient_Failures(t *testing.T) {
 		is     Failure
 		says   string
 	}{
-		{"fails with 200", says(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`), Refused, "adapter timed out"},
+		{"fails with 200", says(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`), Refused,
+			"adapter timed out"},
 		{"refuses", says(400, `{"detail":"batch too large"}`), Refused, "400 Bad Request: batch too large"},
 		{"refuses at length", says(500, strings.Repeat("ü", 1000)), Refused, "üü..."},
 		{"no JSON", says(200, "no json"), BadAnswer, "no json"},
@@ -145,7 +152,8 @@ func TestClient_Failures(t *testing.T) {
 			}
 		}, BadAnswer, "more than"},
 		{"redirects", func(w http.ResponseWriter, r *http.Request) {
-			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/cache/objects", elsewhere.IP, elsewhere.HTTPPort), http.StatusTemporaryRedirect)
+			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/cache/objects", elsewhere.IP, elsewhere.HTTPPort),
+				http.StatusTemporaryRedirect)
 		}, Refused, "307"},
 		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, NoAnswer, "EOF"},
 		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, NoAnswer, "in time"},
@@ -159,7 +167,8 @@ func TestClient_Failures(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), wait)
 			defer cancel()
 			var e *Error
-			if _, err := newClient(t, "k").Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}}); !errors.As(err, &e) || e.Failure != tt.is || !strings.Contains(e.Why, tt.says) {
+			_, err := newClient(t, "k").Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}})
+			if !errors.As(err, &e) || e.Failure != tt.is || !strings.Contains(e.Why, tt.says) {
 				t.Errorf("%#v, want failure %v with %q", err, tt.is, tt.says)
 			}
 			if n := len(m.requests()); n != 1 {
@@ -184,7 +193,8 @@ func TestClient_IdleConnections(t *testing.T) {
 				if _, err := http.ReadRequest(in); err != nil {
 					t.Error(err)
 				}
-				if _, err := io.WriteString(there, "HTTP/1.1 200 OK\r\nContent-Length: 15\r\n\r\n{\"adapters\":[]}"); err != nil {
+				_, err := io.WriteString(there, "HTTP/1.1 200 OK\r\nContent-Length: 15\r\n\r\n{\"adapters\":[]}")
+				if err != nil {
 					t.Error(err)
 				}
 				answered := time.Now()
@@ -194,7 +204,8 @@ func TestClient_IdleConnections(t *testing.T) {
 			}()
 			return here, nil
 		}
-		if _, err := c.Adapters(t.Context(), directory.Server{Registration: directory.Registration{IP: "mp", HTTPPort: 1}}); err != nil {
+		_, err := c.Adapters(t.Context(), directory.Server{Registration: directory.Registration{IP: "mp", HTTPPort: 1}})
+		if err != nil {
 			t.Fatal(err)
 		}
 		if d := <-idle; d >= 5*time.Second {
@@ -211,7 +222,8 @@ func TestClient_Unreachable(t *testing.T) {
 	gone := server(t, "gone", l.Addr().String())
 	l.Close()
 	var e *Error
-	if _, err := newClient(t, "").Delete(t.Context(), gone, Deletion{}); !errors.As(err, &e) || e.Failure != Unreachable {
+	if _, err := newClient(t, "").Delete(t.Context(), gone, Deletion{}); !errors.As(err, &e) ||
+		e.Failure != Unreachable {
 		t.Error(err)
 	}
 }
@@ -224,8 +236,11 @@ func TestClient_Address(t *testing.T) {
 		dialed = addr
 		return nil, &net.OpError{Op: "dial", Err: errors.New("not in this test")}
 	}
-	for ip, want := range map[string]string{"10.0.0.1": "10.0.0.1:80", "::1": "[::1]:80", "[::1]": "[::1]:80", "h/a?b#": "h/a?b#:80"} {
-		_, err := c.Delete(t.Context(), directory.Server{Registration: directory.Registration{IP: ip, HTTPPort: 80}}, Deletion{})
+	for ip, want := range map[string]string{
+		"10.0.0.1": "10.0.0.1:80", "::1": "[::1]:80", "[::1]": "[::1]:80", "h/a?b#": "h/a?b#:80",
+	} {
+		_, err := c.Delete(t.Context(), directory.Server{Registration: directory.Registration{IP: ip, HTTPPort: 80}},
+			Deletion{})
 		if dialed != want || err == nil {
 			t.Errorf("%s: dialed %s, want %s; %v", ip, dialed, want, err)
 		}

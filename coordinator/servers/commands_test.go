@@ -32,7 +32,8 @@ func keysOf(n int) []chunks.Key {
 func TestDelete(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
-		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all", Force: true}
+		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
+			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all", Force: true}
 		if _, err := f.Delete(t.Context(), r, keysOf(1), 1, 0); !errors.Is(err, lifecycle.ErrNotLeading) {
 			t.Errorf("where nobody leads: %v", err)
 		}
@@ -59,7 +60,8 @@ func TestDelete(t *testing.T) {
 			t.Errorf("another delete with the same id: %v", err)
 		}
 		ev, _ := f.state.Registry().Event("e")
-		if ev.Kind != registry.CommandDelete || ev.State != registry.EventDone || ev.NumTokens != want.Deleted || ev.Source != (registry.Target{Instance: "a", Location: "all"}) || len(ev.Workers) != 1 {
+		if ev.Kind != registry.CommandDelete || ev.State != registry.EventDone || ev.NumTokens != want.Deleted ||
+			ev.Source != (registry.Target{Instance: "a", Location: "all"}) || len(ev.Workers) != 1 {
 			t.Errorf("%+v", ev)
 		}
 	})
@@ -79,7 +81,8 @@ func TestDelete_SharedPool(t *testing.T) {
 		for _, hash := range []string{"01", "03", "05"} {
 			keys = append(keys, chunks.Key{Hash: []byte(hash), Model: "m", Rank: 1<<24 | 1<<8})
 		}
-		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
+		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
+			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
 		if got, err := f.Delete(t.Context(), r, keys, 3, 0); err != nil || got.Deleted != 3 {
 			t.Errorf("%+v, %v", got, err)
 		}
@@ -98,8 +101,10 @@ func TestDelete_Adapters(t *testing.T) {
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "", 0, "02")
 		defer f.lead()()
 		key := func(hash string) chunks.Key { return chunks.Key{Hash: []byte(hash), Model: "m", Rank: 1<<24 | 1<<8} }
-		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
-		if got, err := f.Delete(t.Context(), r, []chunks.Key{key("01"), key("02")}, 2, 0); err != nil || got.Deleted != 3 {
+		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
+			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
+		got, err := f.Delete(t.Context(), r, []chunks.Key{key("01"), key("02")}, 2, 0)
+		if err != nil || got.Deleted != 3 {
 			t.Errorf("%+v, %v", got, err)
 		}
 		f.after(2*time.Second, "all keys, and what the other has", "a fs l2: 02/0; a s3 all: 01/0 02/0")
@@ -130,7 +135,8 @@ func TestDelete_WithoutL2(t *testing.T) {
 				return true
 			}
 			for tier, want := range map[string]Removed{"l2": {Chunks: 4}, "all": {Chunks: 4, Deleted: 3, Skipped: 1}} {
-				r := Request{EventID: tier, Kind: registry.CommandDelete, Server: "a", Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: tier}
+				r := Request{EventID: tier, Kind: registry.CommandDelete, Server: "a",
+					Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: tier}
 				if got, err := f.Delete(t.Context(), r, keysOf(4), 4, 0); err != nil || got != want {
 					t.Errorf("%s, %s: %+v, %v", words, tier, got, err)
 				}
@@ -171,7 +177,8 @@ func TestCommands_Fail(t *testing.T) {
 			{1, registry.EventFailed, "delete to 'a' failed: it deleted 0 keys and then failed: adapter timed out"},
 			{MaxDelete + 1, registry.EventPartial, "400"},
 			{1, registry.EventTimedOut, "it may still do it"},
-			{0, registry.EventFailed, "prefetch submit to 'a' failed: it answered 200, but not in JSON as expected: no json"},
+			{0, registry.EventFailed,
+				"prefetch submit to 'a' failed: it answered 200, but not in JSON as expected: no json"},
 			{0, registry.EventPartial, "too long"},
 		} {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "a"}
@@ -190,7 +197,8 @@ func TestCommands_Fail(t *testing.T) {
 			}
 		}
 		var unknown *UnknownServerError
-		if _, err := f.Prefetch(t.Context(), Request{EventID: "x", Kind: registry.CommandPrefetch, Server: "it's"}); !errors.As(err, &unknown) || err.Error() != `no MP server registered with instance_id="it's"` {
+		_, err := f.Prefetch(t.Context(), Request{EventID: "x", Kind: registry.CommandPrefetch, Server: "it's"})
+		if !errors.As(err, &unknown) || err.Error() != `no MP server registered with instance_id="it's"` {
 			t.Error(err)
 		}
 	})
@@ -220,7 +228,8 @@ func TestPrefetch_LeaderLost(t *testing.T) {
 		}
 		defer f.lead()()
 		var failed *lifecycle.CommandError
-		if _, err := f.Prefetch(t.Context(), r); !errors.As(err, &failed) || failed.Event.State != registry.EventInterrupted || asked != 1 {
+		_, err := f.Prefetch(t.Context(), r)
+		if !errors.As(err, &failed) || failed.Event.State != registry.EventInterrupted || asked != 1 {
 			t.Errorf("at the next one: %v, asked %d times", err, asked)
 		}
 	})
@@ -238,9 +247,11 @@ func TestDelete_PinsNotSaved(t *testing.T) {
 			}
 			return true, nil
 		})
-		_, err := f.Delete(t.Context(), Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Force: true, Tier: "l2"}, keysOf(1), 1, 0)
+		_, err := f.Delete(t.Context(),
+			Request{EventID: "e", Kind: registry.CommandDelete, Server: "a", Force: true, Tier: "l2"}, keysOf(1), 1, 0)
 		var failed *lifecycle.CommandError
-		if !errors.As(err, &failed) || failed.Event.State != registry.EventPartial || !strings.Contains(err.Error(), "1 keys deleted, but some are still pinned: no room") {
+		if !errors.As(err, &failed) || failed.Event.State != registry.EventPartial ||
+			!strings.Contains(err.Error(), "1 keys deleted, but some are still pinned: no room") {
 			t.Error(err)
 		}
 	})

@@ -49,11 +49,13 @@ type peers struct {
 
 func withPeers(t *testing.T, f func(p *peers)) {
 	synctest.Test(t, func(t *testing.T) {
-		p := &peers{incarnation: 1, family: "m", texts: map[string]string{}, model: map[string]string{}, asked: map[string][]string{}}
+		p := &peers{incarnation: 1, family: "m", texts: map[string]string{}, model: map[string]string{},
+			asked: map[string][]string{}}
 		p.fleet = &fleet{t: t, dir: &directory.Directory{}, servers: map[string]*mpServer{}}
 		p.state = memlog.New(coordinator.Plane{Directory: p.dir})
-		p.Commander = NewCommander(Options{Log: p.state, Registry: p.state.Registry, Directory: p.dir, Client: NewClient("", p),
-			Texts: func() (Texts, error) { return p, nil }, Leader: here{}})
+		p.Commander = NewCommander(Options{Log: p.state, Registry: p.state.Registry, Directory: p.dir,
+			Client: NewClient("", p),
+			Texts:  func() (Texts, error) { return p, nil }, Leader: here{}})
 		for i, id := range []string{"a", "b", "c"} {
 			p.register(id, uint64(i+1))
 		}
@@ -78,7 +80,8 @@ func (p *peers) register(id string, lease uint64) {
 		p.servers[id] = &mpServer{id: id}
 	}
 	p.mu.Unlock()
-	p.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: lease, At: registry.Micros(time.Now().UnixMicro())}, 1))
+	p.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: lease,
+		At: registry.Micros(time.Now().UnixMicro())}, 1))
 }
 
 // serves says which engines servers have.
@@ -136,7 +139,8 @@ func (p *peers) say(server string, tier chunks.Tier, what directory.EventType, r
 	p.mu.Unlock()
 	s.seq++
 	h := chunks.Holder{Instance: server, Incarnation: p.incarnation, Tier: tier, Backend: "x"}
-	b := directory.Batch{Holder: h, Seq: s.seq, Type: what, Families: []chunks.Family{{Model: p.family, Ranks: chunks.KVRank(1, 0), Width: 8}}, Runs: []chunks.Run{run}}
+	b := directory.Batch{Holder: h, Seq: s.seq, Type: what,
+		Families: []chunks.Family{{Model: p.family, Ranks: chunks.KVRank(1, 0), Width: 8}}, Runs: []chunks.Run{run}}
 	p.commit(coordinator.EncodeReportsAt(p.dir, time.Now(), 0, []directory.Batch{b}))
 }
 
@@ -145,7 +149,8 @@ func (p *peers) memory(server string, bytes int64) {
 	s := p.servers[server]
 	s.seq++
 	h := chunks.Holder{Instance: server, Incarnation: p.incarnation, Tier: chunks.L1, Backend: "x"}
-	p.commit(coordinator.EncodeReportsAt(p.dir, time.Now(), 0, []directory.Batch{{Holder: h, Seq: s.seq, Type: directory.Config, Capacity: bytes, Revision: 1}}))
+	p.commit(coordinator.EncodeReportsAt(p.dir, time.Now(), 0,
+		[]directory.Batch{{Holder: h, Seq: s.seq, Type: directory.Config, Capacity: bytes, Revision: 1}}))
 }
 
 // holders returns who has a whole word in memory, but for one server.
@@ -154,7 +159,8 @@ func (p *peers) holders(word, but string) (all string) {
 	for n := range len(word) {
 		hashes = append(hashes, p.hash(word[:n+1])...)
 	}
-	found := p.dir.Chunks().Usable(chunks.Prompt{Space: chunks.Space{Model: "m"}, World: 1, Width: 8, Hashes: hashes}, nil)
+	found := p.dir.Chunks().Usable(chunks.Prompt{Space: chunks.Space{Model: "m"}, World: 1, Width: 8, Hashes: hashes},
+		nil)
 	for _, f := range found {
 		if f.Instance != but && f.L1 == len(word) {
 			all += f.Instance
@@ -173,7 +179,8 @@ func (p *peers) RoundTrip(r *http.Request) (*http.Response, error) {
 			return w.Result(), nil
 		}
 		status := "completed"
-		if began, err := strconv.ParseInt(strings.TrimPrefix(r.URL.Path, "/cache/prefetches/"), 10, 64); err != nil || time.Since(time.Unix(0, began)) < loading {
+		began, err := strconv.ParseInt(strings.TrimPrefix(r.URL.Path, "/cache/prefetches/"), 10, 64)
+		if err != nil || time.Since(time.Unix(0, began)) < loading {
 			status = "pending"
 		}
 		fmt.Fprintf(w, `{"status":%q}`, status)
@@ -218,8 +225,11 @@ func (p *peers) RoundTrip(r *http.Request) (*http.Response, error) {
 	p.mu.Unlock()
 	time.AfterFunc(loading, func() {
 		found, n := chunks.Entry{}, 0
-		for !p.alone[id] && n < len(word) && p.dir.Chunks().Find(chunks.Key{Hash: []byte(p.hash(word[:n+1])), Model: "m", Rank: chunks.KVRank(1, 0)}, &found) &&
-			slices.ContainsFunc(found.Placements, func(at chunks.Placement) bool { return at.Tier == chunks.L1 || at.Instance == id }) {
+		for !p.alone[id] && n < len(word) && p.dir.Chunks().Find(chunks.Key{Hash: []byte(p.hash(word[:n+1])),
+			Model: "m", Rank: chunks.KVRank(1, 0)}, &found) &&
+			slices.ContainsFunc(found.Placements, func(at chunks.Placement) bool {
+				return at.Tier == chunks.L1 || at.Instance == id
+			}) {
 			n++
 		}
 		if n > 0 {
@@ -281,7 +291,8 @@ func TestDrain(t *testing.T) {
 				p.t.Errorf("%s is at %q", word, all)
 			}
 		}
-		if asked := slices.Compact(p.asked["a"]); !slices.Equal(asked, []string{"disk"}) { // again for whoever does not refuse
+		// again for whoever does not refuse
+		if asked := slices.Compact(p.asked["a"]); !slices.Equal(asked, []string{"disk"}) {
 			p.t.Errorf("the drained server has loaded %q", asked)
 		}
 		s, _ := p.dir.Server("a")
@@ -289,9 +300,10 @@ func TestDrain(t *testing.T) {
 			p.t.Errorf("then it is %+v", x)
 		}
 		for what, err := range map[string]error{
-			"a prefetch": second(p.Prefetch(p.t.Context(), Request{EventID: "1", Kind: registry.CommandPrefetch, Server: "a"})),
-			"a move":     p.Move(p.t.Context(), Move{EventID: "2", From: "b", To: "a"}),
-			"a warm-up":  second(p.Copy(p.t.Context(), "a", directory.Copying{})),
+			"a prefetch": second(p.Prefetch(p.t.Context(),
+				Request{EventID: "1", Kind: registry.CommandPrefetch, Server: "a"})),
+			"a move":    p.Move(p.t.Context(), Move{EventID: "2", From: "b", To: "a"}),
+			"a warm-up": second(p.Copy(p.t.Context(), "a", directory.Copying{})),
 		} {
 			if !errors.As(err, new(*DrainingError)) {
 				p.t.Errorf("%s to it: %v", what, err)
@@ -312,10 +324,14 @@ func TestDrain_Ends(t *testing.T) {
 		then func(p *peers)
 		want string
 	}{
-		"by hand":    {func(p *peers) { _ = p.StopCopying(p.t.Context(), "a", true) }, "partial, 500 copied, 3500 left, stopped"},
-		"a restart":  {func(p *peers) { p.register("a", 9) }, "partial, 500 copied, 3500 left, 'a' has left or restarted"},
-		"a warm-up":  {func(p *peers) { _ = p.StopCopying(p.t.Context(), "a", false) }, "done, 4000 copied, 0 left"},
-		"no targets": {func(p *peers) { p.serves("another", "b", "c") }, "partial, 500 copied, 0 left, no_other_server: 32 keys, 3200 bytes"},
+		"by hand": {func(p *peers) {
+			_ = p.StopCopying(p.t.Context(), "a", true)
+		}, "partial, 500 copied, 3500 left, stopped"},
+		"a restart": {func(p *peers) { p.register("a", 9) },
+			"partial, 500 copied, 3500 left, 'a' has left or restarted"},
+		"a warm-up": {func(p *peers) { _ = p.StopCopying(p.t.Context(), "a", false) }, "done, 4000 copied, 0 left"},
+		"no targets": {func(p *peers) { p.serves("another", "b", "c") },
+			"partial, 500 copied, 0 left, no_other_server: 32 keys, 3200 bytes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withPeers(t, func(p *peers) {
@@ -341,7 +357,8 @@ func TestDrain_Room(t *testing.T) {
 		for word, times := range map[string]uint32{"warm": 1, "hot!": 9} {
 			p.say("a", chunks.L1, directory.Access, chunks.Run{Ranks: 1, Times: times, Hashes: []byte(p.hash(word))})
 		}
-		p.is(p.begin("a", directory.Copying{Drain: true}), time.Minute, "partial, 400 copied, 0 left, no_room: 8 keys, 800 bytes")
+		p.is(p.begin("a", directory.Copying{Drain: true}), time.Minute,
+			"partial, 400 copied, 0 left, no_room: 8 keys, 800 bytes")
 		if p.holders("hot!", "a") != "b" {
 			p.t.Error("what is used most was not copied")
 		}
@@ -361,7 +378,8 @@ func TestDrain_Alone(t *testing.T) {
 		}
 		p.alone["c"] = true
 		p.has("b", chunks.L1, "x", "y")
-		p.is(p.begin("b", directory.Copying{Drain: true}), time.Minute, "failed, 0 copied, 0 left, not_loaded: 2 keys, 200 bytes")
+		p.is(p.begin("b", directory.Copying{Drain: true}), time.Minute,
+			"failed, 0 copied, 0 left, not_loaded: 2 keys, 200 bytes")
 	})
 }
 
@@ -371,7 +389,8 @@ func TestDrain_Restarted(t *testing.T) {
 		p.has("a", chunks.L1, "word")
 		p.serves("another", "b", "c")
 		time.Sleep(time.Hour)
-		p.say("a", chunks.L1, directory.Access, chunks.Run{Ranks: 1, Times: 1, Hashes: []byte(p.hash("w") + p.hash("wo") + p.hash("wor") + p.hash("word"))})
+		p.say("a", chunks.L1, directory.Access,
+			chunks.Run{Ranks: 1, Times: 1, Hashes: []byte(p.hash("w") + p.hash("wo") + p.hash("wor") + p.hash("word"))})
 		p.register("b", 9)
 		event := p.begin("a", directory.Copying{Drain: true})
 		p.is(event, 2*time.Minute, "running, 0 copied, 400 left")
@@ -386,7 +405,8 @@ func TestDrain_AfterMove(t *testing.T) {
 		p.has("b", chunks.L1, "word")
 		p.serves("another", "c")
 		event := ""
-		m := Move{EventID: "m", From: "b", To: "a", Timeout: time.Minute, Prompt: Prompt{Model: "m", WorldSize: 1, Tokens: []int64{'w', 'o', 'r', 'd'}}}
+		m := Move{EventID: "m", From: "b", To: "a", Timeout: time.Minute,
+			Prompt: Prompt{Model: "m", WorldSize: 1, Tokens: []int64{'w', 'o', 'r', 'd'}}}
 		m.Chunks = chunks.Prompt{Space: chunks.Space{Model: "m"}, World: 1, Width: 8}
 		for n := range len("word") {
 			hash := []byte(p.hash("word"[:n+1]))
@@ -449,7 +469,8 @@ func TestDrain_CutOffLeaders(t *testing.T) {
 				}
 				cutOff := func(lease uint64) {
 					if s, _ := p.dir.Server("a"); when != "at once" {
-						p.commit(coordinator.EncodeExpire([]uint64{s.Lease}, nil, registry.Micros(time.Now().UnixMicro())))
+						p.commit(coordinator.EncodeExpire([]uint64{s.Lease}, nil,
+							registry.Micros(time.Now().UnixMicro())))
 						elect("while it is away")
 					}
 					p.register("a", lease)
@@ -461,7 +482,8 @@ func TestDrain_CutOffLeaders(t *testing.T) {
 				p.has("a", chunks.L1, "word")
 				p.is(p.begin("a", directory.Copying{Drain: true, Bytes: 1000}), time.Minute, "done, 400 copied, 0 left")
 				cutOff(20)
-				if s, _ := p.dir.Server("a"); !p.dir.Draining("a") || s.Copying().Bytes != 1000 || p.holders("20", "a") == "" {
+				s, _ := p.dir.Server("a")
+				if !p.dir.Draining("a") || s.Copying().Bytes != 1000 || p.holders("20", "a") == "" {
 					p.t.Errorf("%+v, and what it has stored since is at %q", s.Copying(), p.holders("20", "a"))
 				}
 				if err := p.StopCopying(p.t.Context(), "a", true); err != nil {
@@ -504,7 +526,8 @@ func TestDrain_Limits(t *testing.T) {
 		if again := p.begin("a", directory.Copying{Drain: true, Bytes: -1}); again != event {
 			p.t.Errorf("event %q instead of %q", again, event)
 		}
-		if s, _ := p.dir.Server("a"); s.Copying() != (directory.Copying{Event: event, Drain: true, Bytes: 100, Requests: 1, Window: 3600}) {
+		s, _ := p.dir.Server("a")
+		if s.Copying() != (directory.Copying{Event: event, Drain: true, Bytes: 100, Requests: 1, Window: 3600}) {
 			p.t.Errorf("without new limits: %+v", s.Copying())
 		}
 		p.begin("a", directory.Copying{Drain: true, Requests: 64})
@@ -535,7 +558,8 @@ func TestWarm_Engine(t *testing.T) {
 		p.serves("", "c")
 		p.is(event, time.Minute, "done, 400 copied, 0 left")
 		p.serves("another", "b")
-		p.is(p.begin("b", directory.Copying{}), 20*time.Minute, "failed, 0 copied, 0 left, no_other_server: 4 keys, 400 bytes")
+		p.is(p.begin("b", directory.Copying{}), 20*time.Minute,
+			"failed, 0 copied, 0 left, no_other_server: 4 keys, 400 bytes")
 	})
 }
 
@@ -550,7 +574,8 @@ func TestDrain_Busy(t *testing.T) {
 		time.Sleep(20 * time.Minute)
 		p.has("a", chunks.L1, "newer")
 		p.has("b", chunks.L1, "9")
-		p.is(p.begin("a", directory.Copying{Drain: true}), 10*time.Minute, "partial, 500 copied, 0 left, no_room: 5 keys, 500 bytes")
+		p.is(p.begin("a", directory.Copying{Drain: true}), 10*time.Minute,
+			"partial, 500 copied, 0 left, no_room: 5 keys, 500 bytes")
 		if p.holders("newer", "a") != "b" {
 			p.t.Error("what was used last is not the copy")
 		}
@@ -584,10 +609,12 @@ func TestDrain_Leaders(t *testing.T) {
 		time.Sleep(12 * time.Second)
 		p.end()
 		p.end = p.lead()
-		p.is(event, time.Second, "interrupted, 0 copied, 0 left, the leader was lost; the next one goes on, with another event")
+		p.is(event, time.Second,
+			"interrupted, 0 copied, 0 left, the leader was lost; the next one goes on, with another event")
 		s, _ := p.dir.Server("a")
 		next := s.Copying().Event
-		if again, err := p.Copy(p.t.Context(), "a", directory.Copying{Drain: true}); next == event || again != next || err != nil {
+		again, err := p.Copy(p.t.Context(), "a", directory.Copying{Drain: true})
+		if next == event || again != next || err != nil {
 			p.t.Errorf("now it is event %q, and whoever asks again gets %q, %v", next, again, err)
 		}
 		p.is(next, time.Minute, "done, 400 copied, 0 left") // of 1600
@@ -597,8 +624,8 @@ func TestDrain_Leaders(t *testing.T) {
 	})
 }
 
-// TestDrain_ManyLeaders: a long prompt is copied at a low rate, though leaders end long before that: each goes on where the
-// last one was.
+// TestDrain_ManyLeaders: a long prompt is copied at a low rate, though leaders end long before that: each goes on where
+// the last one was.
 func TestDrain_ManyLeaders(t *testing.T) {
 	withPeers(t, func(p *peers) {
 		for n, id := range []string{"d", "e", "f", "g", "h", "i", "j", "k"} {
@@ -664,7 +691,8 @@ func TestWarm_BadPrompts(t *testing.T) {
 			p.has("a", chunks.L1, word)
 			p.say("a", chunks.L1, directory.Access, chunks.Run{Ranks: 1, Times: 9, Hashes: []byte(p.hash(word))})
 		}
-		p.is(p.begin("c", directory.Copying{Requests: 1}), 2*time.Minute, "partial, 3000 copied, 0 left, not_loaded: 4 keys, 400 bytes")
+		p.is(p.begin("c", directory.Copying{Requests: 1}), 2*time.Minute,
+			"partial, 3000 copied, 0 left, not_loaded: 4 keys, 400 bytes")
 	})
 }
 
@@ -676,7 +704,8 @@ func TestWarm_OneModel(t *testing.T) {
 		p.family = "other"
 		p.has("a", chunks.L1, "text", "more")
 		for range 3 {
-			p.say("a", chunks.L1, directory.Access, chunks.Run{Ranks: 1, Times: 9, Hashes: []byte(p.hash("text") + p.hash("more"))})
+			p.say("a", chunks.L1, directory.Access,
+				chunks.Run{Ranks: 1, Times: 9, Hashes: []byte(p.hash("text") + p.hash("more"))})
 		}
 		p.family = "m"
 		p.serves("m", "c")

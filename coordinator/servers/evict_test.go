@@ -23,14 +23,17 @@ func TestEvict(t *testing.T) {
 		f := newFleet(t, eachSecond, "a", "b")
 		fs := chunks.Holder{Instance: "a", Backend: "fs"}
 		f.store(fs, "t", 0, "010203040506")
-		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("01")}}, chunks.Family{Salt: "t"})
+		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("01")}},
+			chunks.Family{Salt: "t"})
 		f.servers["a"].quiet = true
 		defer f.lead()()
 		f.after(3*time.Second, "no quota", "")
 		f.commit(coordinator.EncodeQuota("t", 500))
 		f.after(2*time.Second, "over the quota", "a: 02/0 03/0 04/0")
 		f.after(10*time.Second, "until it is reported", "")
-		if ev := f.events(registry.CommandEvict); len(ev) != 1 || ev[0].State != registry.EventDone || ev[0].NumTokens != 3 || ev[0].Detail != "over quota: 't'" {
+		ev := f.events(registry.CommandEvict)
+		if len(ev) != 1 || ev[0].State != registry.EventDone || ev[0].NumTokens != 3 ||
+			ev[0].Detail != "over quota: 't'" {
 			t.Errorf("%+v", ev)
 		}
 		f.report(fs, directory.Delete, []chunks.Run{{Ranks: 1, Hashes: []byte("020304")}}, chunks.Family{Salt: "t"})
@@ -67,7 +70,9 @@ func TestEvict_Turns(t *testing.T) {
 		for n := range maxVictims/8 + 1 {
 			hashes = append(hashes, byte(n>>8), byte(n))
 		}
-		f.report(chunks.Holder{Instance: "a", Backend: "fs"}, directory.Store, []chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}}, chunks.Family{Salt: "gone", Ranks: chunks.KVRank(8, 0)})
+		f.report(chunks.Holder{Instance: "a", Backend: "fs"}, directory.Store,
+			[]chunks.Run{{Ranks: 0xff, Size: 100, Hashes: hashes}},
+			chunks.Family{Salt: "gone", Ranks: chunks.KVRank(8, 0)})
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
 		f.commit(coordinator.EncodeDefaultQuota(0))
 		if p := newEvictor(f.Commander).plan(t.Context(), time.Now()); len(p.over) != 2 || p.copies < maxVictims {
@@ -90,8 +95,11 @@ func TestEvict_Aim(t *testing.T) {
 		f.store(chunks.Holder{Instance: "b", Backend: "nfs", Shared: true}, "t", 0, "06")
 		f.commit(coordinator.EncodeDeregister("gone", 0, 1))
 		f.servers["c"].seq++
-		f.commit(coordinator.EncodeEvents(0, []directory.Batch{{Holder: chunks.Holder{Instance: "c", Tier: chunks.L2, Backend: "s3", Shared: true}, Seq: 1, Type: directory.Config, Capacity: 1}}))
-		f.commit(coordinator.EncodePins(1, []chunks.Key{{Hash: []byte("01"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}, {Hash: []byte("03"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
+		f.commit(coordinator.EncodeEvents(0,
+			[]directory.Batch{{Holder: chunks.Holder{Instance: "c", Tier: chunks.L2, Backend: "s3", Shared: true},
+				Seq: 1, Type: directory.Config, Capacity: 1}}))
+		f.commit(coordinator.EncodePins(1, []chunks.Key{{Hash: []byte("01"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8},
+			{Hash: []byte("03"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
 		f.commit(coordinator.EncodeDefaultQuota(0))
 		defer f.lead()()
 		f.after(time.Minute, "everything that can be deleted", "a: 02/0; b fs: 02/0; b nfs: 06/0; c: 05/0")
@@ -103,7 +111,9 @@ func TestEvict_WholeChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.3, Watermark: 1}, "a")
 		for _, backend := range []string{"fs", "s3"} {
-			f.report(chunks.Holder{Instance: "a", Backend: backend}, directory.Store, []chunks.Run{{Ranks: 3, Size: 100, Hashes: []byte("0102")}}, chunks.Family{Salt: "t", Ranks: chunks.KVRank(2, 0)})
+			f.report(chunks.Holder{Instance: "a", Backend: backend}, directory.Store,
+				[]chunks.Run{{Ranks: 3, Size: 100, Hashes: []byte("0102")}},
+				chunks.Family{Salt: "t", Ranks: chunks.KVRank(2, 0)})
 		}
 		f.commit(coordinator.EncodeQuota("t", 500))
 		defer f.lead()()
@@ -120,7 +130,8 @@ func TestEvict_Ghosts(t *testing.T) {
 		f.commit(coordinator.EncodeQuota("t", 300))
 		f.servers["a"].ghost = "01"
 		defer f.lead()()
-		f.after(5*time.Minute, "with others at first, then alone, then with one more", "a: 01/0; a: 01/0 02/0; a: 01/0 03/0; a: 01/0 04/0; a: 05/0; a: 06/0")
+		f.after(5*time.Minute, "with others at first, then alone, then with one more",
+			"a: 01/0; a: 01/0 02/0; a: 01/0 03/0; a: 01/0 04/0; a: 05/0; a: 06/0")
 		if f.held() != 2 {
 			t.Errorf("%d keys are left", f.held())
 		}
@@ -138,7 +149,9 @@ func TestEvict_Swallowed(t *testing.T) {
 		f.servers["a"].quiet = true
 		defer f.lead()()
 		time.Sleep(time.Hour)
-		if asked := f.asked(); f.held() != 6 || strings.Contains(asked, "b") || strings.Contains(asked, "05") || strings.Count(asked, "a") > 8 {
+		asked := f.asked()
+		if f.held() != 6 || strings.Contains(asked, "b") || strings.Contains(asked, "05") ||
+			strings.Count(asked, "a") > 8 {
 			t.Errorf("%d keys are left; asked %s", f.held(), asked)
 		}
 	})
@@ -170,7 +183,9 @@ func TestEvict_SharedPool(t *testing.T) {
 		}
 		f.commit(coordinator.EncodeDeregister("gone", 0, 1))
 		f.servers["b"].seq++ // which has another adapter now
-		f.commit(coordinator.EncodeEvents(0, []directory.Batch{{Holder: chunks.Holder{Instance: "b", Tier: chunks.L2, Backend: "fs"}, Seq: 2, Type: directory.Config}}))
+		f.commit(coordinator.EncodeEvents(0,
+			[]directory.Batch{{Holder: chunks.Holder{Instance: "b", Tier: chunks.L2, Backend: "fs"}, Seq: 2,
+				Type: directory.Config}}))
 		f.commit(coordinator.EncodeQuota("t", 0))
 		defer f.lead()()
 		time.Sleep(time.Minute)
@@ -194,7 +209,8 @@ func TestEvict_SharedPool(t *testing.T) {
 // TestEvict_StoredAgain: a chunk in use comes back after each delete, and is no ghost.
 func TestEvict_StoredAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, pool := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a"), chunks.Holder{Instance: "a", Backend: "s3", Shared: true}
+		f, pool := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a"),
+			chunks.Holder{Instance: "a", Backend: "s3", Shared: true}
 		f.store(pool, "t", 0, "0102")
 		f.commit(coordinator.EncodeQuota("t", 0))
 		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
@@ -226,10 +242,14 @@ func TestEvict_ChangedMeanwhile(t *testing.T) {
 		}
 		f.commit(coordinator.EncodeDefaultQuota(0))
 		f.servers["a"].quiet = true
-		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool { time.Sleep(10 * time.Second); return false }
+		f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
+			time.Sleep(10 * time.Second)
+			return false
+		}
 		defer f.lead()()
 		time.Sleep(5 * time.Second)
-		f.commit(coordinator.EncodePins(1, []chunks.Key{{Hash: []byte("Y0"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
+		f.commit(coordinator.EncodePins(1,
+			[]chunks.Key{{Hash: []byte("Y0"), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}, 1))
 		f.commit(coordinator.EncodeQuota("u", 1<<40))
 		time.Sleep(time.Minute)
 		if asked := f.asked(); strings.Count(asked, "/0") != 2499 || strings.Contains(asked, "Y0/0") {
@@ -302,7 +322,9 @@ func TestEvict_Failures(t *testing.T) {
 		f.after(10*time.Second, "another tenant, meanwhile", "b: 02/0")
 		f.after(30*time.Second, "while they rest", "")
 		ev := f.events(registry.CommandEvict)
-		if last := ev[len(ev)-1]; len(ev) != 2 || last.State != registry.EventPartial || last.NumTokens != 1 || !strings.Contains(last.Detail, "2 of 3 servers failed") {
+		last := ev[len(ev)-1]
+		if len(ev) != 2 || last.State != registry.EventPartial || last.NumTokens != 1 ||
+			!strings.Contains(last.Detail, "2 of 3 servers failed") {
 			t.Errorf("%+v", ev)
 		}
 		well.Store(true)

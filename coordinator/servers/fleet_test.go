@@ -50,10 +50,12 @@ type mpServer struct {
 func newFleet(t *testing.T, e Eviction, ids ...string) *fleet {
 	f := &fleet{t: t, dir: &directory.Directory{}, servers: map[string]*mpServer{}}
 	f.state = memlog.New(coordinator.Plane{Directory: f.dir})
-	f.Commander = NewCommander(Options{Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", f), Eviction: e})
+	f.Commander = NewCommander(Options{Log: f.state, Registry: f.state.Registry, Directory: f.dir,
+		Client: NewClient("", f), Eviction: e})
 	for i, id := range ids {
 		f.servers[id] = &mpServer{id: id}
-		f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: uint64(i + 1)}, 0))
+		f.commit(coordinator.EncodeRegister(directory.Registration{ID: id, IP: id, HTTPPort: 80, Lease: uint64(i + 1)},
+			0))
 	}
 	return f
 }
@@ -66,7 +68,8 @@ func (f *fleet) commit(entry []byte) {
 // lead begins the next term, until the returned function is called.
 func (f *fleet) lead() (end func()) {
 	f.term++
-	f.commit(fsm.EncodeTermBegin(registry.TermBegin{Term: f.term, Node: "n1", At: registry.Micros(time.Now().UnixMicro())}))
+	f.commit(
+		fsm.EncodeTermBegin(registry.TermBegin{Term: f.term, Node: "n1", At: registry.Micros(time.Now().UnixMicro())}))
 	ctx, cancel := context.WithCancel(f.t.Context())
 	var tasks sync.WaitGroup
 	for _, task := range f.LeaderTasks() {
@@ -85,7 +88,8 @@ func (f *fleet) lead() (end func()) {
 
 // store reports keys, named by two digits each, of 100 bytes.
 func (f *fleet) store(h chunks.Holder, salt string, group int64, hashes string) {
-	f.report(h, directory.Store, []chunks.Run{{Ranks: 1, Size: 100, Hashes: []byte(hashes)}}, chunks.Family{Salt: salt, Group: group})
+	f.report(h, directory.Store, []chunks.Run{{Ranks: 1, Size: 100, Hashes: []byte(hashes)}},
+		chunks.Family{Salt: salt, Group: group})
 }
 
 func (f *fleet) report(h chunks.Holder, what directory.EventType, runs []chunks.Run, fam chunks.Family) {
@@ -97,7 +101,8 @@ func (f *fleet) report(h chunks.Holder, what directory.EventType, runs []chunks.
 	seq := s.seq
 	f.mu.Unlock()
 	fam.Model, fam.Ranks, fam.Width, h.Tier = "m", cmp.Or(fam.Ranks, 1<<24|1<<8), 2, chunks.L2
-	f.commit(coordinator.EncodeReportsAt(f.dir, time.Now(), 0, []directory.Batch{{Holder: h, Seq: seq, Type: what, Families: []chunks.Family{fam}, Runs: runs}}))
+	f.commit(coordinator.EncodeReportsAt(f.dir, time.Now(), 0,
+		[]directory.Batch{{Holder: h, Seq: seq, Type: what, Families: []chunks.Family{fam}, Runs: runs}}))
 }
 
 // RoundTrip is the network.
@@ -138,14 +143,17 @@ func (f *fleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		time.AfterFunc(time.Second, func() {
 			for _, k := range d.Keys {
 				hash := unhex(k.Hash)
-				i := slices.IndexFunc(all, func(e chunks.Entry) bool { return string(e.Hash) == hash && e.Group == k.Group && e.Salt == k.Salt })
+				i := slices.IndexFunc(all, func(e chunks.Entry) bool {
+					return string(e.Hash) == hash && e.Group == k.Group && e.Salt == k.Salt
+				})
 				if i < 0 || hash == s.ghost {
 					continue
 				}
 				at := all[i].Placements[0]
 				first, rank := chunks.SplitRank(k.Rank)
 				f.report(chunks.Holder{Instance: s.id, Backend: at.Backend, Shared: at.Shared}, directory.Delete,
-					[]chunks.Run{{Ranks: 1 << rank, Hashes: []byte(hash)}}, chunks.Family{Salt: k.Salt, Group: k.Group, Ranks: first})
+					[]chunks.Run{{Ranks: 1 << rank, Hashes: []byte(hash)}},
+					chunks.Family{Salt: k.Salt, Group: k.Group, Ranks: first})
 			}
 		})
 	}

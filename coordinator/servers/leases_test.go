@@ -20,7 +20,8 @@ func TestLeases(t *testing.T) {
 		began := time.Now()
 		for hash, renew := range map[string]int64{"01": 0, "02": 60} {
 			keys := []chunks.Key{{Hash: []byte(hash), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}
-			f.commit(coordinator.EncodeLease(uint64(60+renew), keys, directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.None))
+			f.commit(coordinator.EncodeLease(uint64(60+renew), keys,
+				directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.None))
 		}
 		f.commit(coordinator.EncodeQuota("t", 100))
 		leased := func(when time.Duration, want int) {
@@ -33,7 +34,8 @@ func TestLeases(t *testing.T) {
 		}
 		end := f.lead()
 		f.after(10*time.Second, "what is not leased", "a: 03/0")
-		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("0102")}}, chunks.Family{Salt: "t"})
+		f.report(fs, directory.Access, []chunks.Run{{Ranks: 1, Times: 1, Hashes: []byte("0102")}},
+			chunks.Family{Salt: "t"})
 		leased(59900*time.Millisecond, 2)
 		end()
 		defer f.lead()()

@@ -25,7 +25,8 @@ func (s story) Append(dst []uint32, hash string) []uint32 {
 func TestPathsTo(t *testing.T) {
 	for _, c := range []struct{ about, known, wanted, want string }{
 		{"one path for all that is on it", " a ab abc ", "abc ab", "abc: 2 wanted"},
-		{"what goes on is on the path of what is used more", " a ab ac acd ", "a acd ab", "acd: 2 wanted, ab: 1 wanted"},
+		{"what goes on is on the path of what is used more", " a ab ac acd ", "a acd ab",
+			"acd: 2 wanted, ab: 1 wanted"},
 		{"whoever has the beginning keeps it", " a ab abc abcd ", "abcd", "abcd: 1 wanted"},
 		{"a beginning that is forgotten", " ab abc x ", "abc x ab", "x: 1 wanted; lost abc ab"},
 		{"a text that is forgotten", " a abc ", "abc a ab", "a: 1 wanted; lost abc ab"},
@@ -33,7 +34,8 @@ func TestPathsTo(t *testing.T) {
 	} {
 		var wanted []chunks.Wanted
 		for _, hash := range strings.Fields(c.wanted) {
-			wanted = append(wanted, chunks.Wanted{Family: chunks.Family{Ranks: chunks.KVRank(2, 0)}, Hash: hash, Keys: 1, Bytes: 8})
+			wanted = append(wanted,
+				chunks.Wanted{Family: chunks.Family{Ranks: chunks.KVRank(2, 0)}, Hash: hash, Keys: 1, Bytes: 8})
 		}
 		all, lost := pathsTo(wanted, story(c.known))
 		var got []string

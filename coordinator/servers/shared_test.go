@@ -11,8 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestCompareShared: a shared pool is listed an hour after something was deleted there, because another server than the one that was asked may
-// have stored it again without a report. One whose adapters report every store is not.
+// TestCompareShared: a shared pool is listed an hour after something was deleted there, because another server than the
+// one that was asked may have stored it again without a report. One whose adapters report every store is not.
 func TestCompareShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b")
@@ -42,7 +42,9 @@ func TestCompareShared(t *testing.T) {
 		doubted(2*time.Hour, "nothing was deleted", false)
 		f.commit(coordinator.EncodeQuota("t", 0))
 		doubted(50*time.Minute, "soon after an eviction", false)
-		if _, err := f.Delete(t.Context(), Request{EventID: "by hand", Kind: registry.CommandDelete, Server: "a"}, nil, 0, 0); err != nil {
+		_, err := f.Delete(t.Context(), Request{EventID: "by hand", Kind: registry.CommandDelete, Server: "a"},
+			nil, 0, 0)
+		if err != nil {
 			t.Error(err)
 		}
 		doubted(12*time.Minute, "an hour after the first delete", true)

@@ -62,7 +62,8 @@ func TestHashes_AsLMCache(t *testing.T) {
 			hashes = append(hashes[:2:2], hashes[len(hashes)-2:]...)
 		}
 		if !slices.Equal(hashes, r.Hashes) {
-			t.Errorf("%s, chunks of %d, %d tokens %s: %v, want %v", r.Algorithm, r.ChunkSize, r.NumTokens, r.Tokens, hashes, r.Hashes)
+			t.Errorf("%s, chunks of %d, %d tokens %s: %v, want %v", r.Algorithm, r.ChunkSize, r.NumTokens, r.Tokens,
+				hashes, r.Hashes)
 		}
 	}
 }
@@ -89,7 +90,9 @@ func sequence(t testing.TB, pattern string, n int) []uint32 {
 }
 
 func TestNew_Refuses(t *testing.T) {
-	for algorithm, why := range map[string]string{"sha256_cbor": "no seed", "md5": "unknown", "": "unknown", "builtin@seed=x": "seed"} {
+	for algorithm, why := range map[string]string{
+		"sha256_cbor": "no seed", "md5": "unknown", "": "unknown", "builtin@seed=x": "seed",
+	} {
 		if _, err := New(algorithm, 256); err == nil || !strings.Contains(err.Error(), why) {
 			t.Errorf("%q: %v", algorithm, err)
 		}

@@ -48,7 +48,8 @@ func eventsIn(t testing.TB, recording string) (all []recorded) {
 		if err := json.Unmarshal(lines.Bytes(), &r); err != nil {
 			t.Fatal(err)
 		}
-		if r.Request != nil && r.Request.Path == "/events" && r.Request.Method == "POST" && r.Request.Body != nil && (r.Response.Status == 200 || r.Response.Status == 422) {
+		if r.Request != nil && r.Request.Path == "/events" && r.Request.Method == "POST" && r.Request.Body != nil &&
+			(r.Response.Status == 200 || r.Response.Status == 422) {
 			all = append(all, r)
 		}
 	}
@@ -89,7 +90,8 @@ func TestReadEvents_AsRecorded(t *testing.T) {
 	for _, r := range recordedEvents(t) {
 		_, err := ReadEvents([]byte(*r.Request.Body), nil)
 		switch {
-		case strings.Contains(r.Name, "beyond 64 bits") || strings.Contains(r.Name, "hash of 100 bytes"): // LMCache takes what it cannot keep
+		// LMCache takes what it cannot keep
+		case strings.Contains(r.Name, "beyond 64 bits") || strings.Contains(r.Name, "hash of 100 bytes"):
 			if err == nil {
 				t.Errorf("%s: accepted", r.Name)
 			}
@@ -103,10 +105,12 @@ func TestReadEvents_AsRecorded(t *testing.T) {
 	}
 }
 
-const head = `{"batches":[{"instance_id":"i1","incarnation":100,"seq":1,"event_type":"EVENT","tier":"l2","backend":"fs","entries":[`
+const head = `{"batches":[{"instance_id":"i1","incarnation":100,"seq":1,"event_type":"EVENT","tier":"l2",` +
+	`"backend":"fs","entries":[`
 
 func entry(hash, rank, rest string) string {
-	return `{"key":{"chunk_hash_hex":"` + strings.Repeat(hash, 32) + `","model_name":"m","kv_rank":` + rank + `,"object_group_id":0,"cache_salt":""}` + rest + `}`
+	return `{"key":{"chunk_hash_hex":"` + strings.Repeat(hash, 32) + `","model_name":"m","kv_rank":` + rank +
+		`,"object_group_id":0,"cache_salt":""}` + rest + `}`
 }
 
 // TestReadEvents_Groups: ranks of a chunk come together, wherever they were in the list.
@@ -124,16 +128,20 @@ func TestReadEvents_Groups(t *testing.T) {
 		entries []string
 		want    []chunks.Run
 	}{
-		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("02", r0, `,"size_bytes":5`), entry("01", r1, `,"size_bytes":5`), entry("02", r1, `,"size_bytes":5`)},
+		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("02", r0, `,"size_bytes":5`),
+			entry("01", r1, `,"size_bytes":5`), entry("02", r1, `,"size_bytes":5`)},
 			[]chunks.Run{{Ranks: 3, Size: 5, Hashes: hashes("12")}}},
-		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("01", r1, `,"size_bytes":6`), entry("01", r0, `,"size_bytes":7`)},
+		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("01", r1, `,"size_bytes":6`),
+			entry("01", r0, `,"size_bytes":7`)},
 			[]chunks.Run{{Ranks: 1, Size: 7, Hashes: hashes("1")}, {Ranks: 2, Size: 6, Hashes: hashes("1")}}},
 		{"access", []string{entry("01", r0, ``), entry("01", r0, ``), entry("01", r1, ``), entry("02", r0, ``)},
-			[]chunks.Run{{Ranks: 1, Times: 2, Hashes: hashes("1")}, {Ranks: 2, Times: 1, Hashes: hashes("1")}, {Ranks: 1, Times: 1, Hashes: hashes("2")}}},
+			[]chunks.Run{{Ranks: 1, Times: 2, Hashes: hashes("1")}, {Ranks: 2, Times: 1, Hashes: hashes("1")},
+				{Ranks: 1, Times: 1, Hashes: hashes("2")}}},
 		{"delete", []string{entry("01", r0, `,"size_bytes":5`), entry("01", r0, ``), entry("03", r0, ``)},
 			[]chunks.Run{{Ranks: 1, Hashes: hashes("13")}}},
 	} {
-		got, err := ReadEvents([]byte(strings.Replace(head, "EVENT", tt.event, 1)+strings.Join(tt.entries, ",")+`]}]}`), nil)
+		got, err := ReadEvents([]byte(strings.Replace(head, "EVENT", tt.event, 1)+strings.Join(tt.entries, ",")+`]}]}`),
+			nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -148,14 +156,16 @@ func TestReadEvents_Groups(t *testing.T) {
 
 func TestReadEvents_Contents(t *testing.T) {
 	body := strings.Replace(head, "EVENT", "store", 1) + strings.Join([]string{
-		entry("01", "33554944", `,"token_ids":[1,2],"token_offset":4`), entry("02", "33554944", `,"token_ids":[3]`), entry("01", "33620481", `,"token_ids":[1,2],"token_offset":4`),
+		entry("01", "33554944", `,"token_ids":[1,2],"token_offset":4`), entry("02", "33554944", `,"token_ids":[3]`),
+		entry("01", "33620481", `,"token_ids":[1,2],"token_offset":4`),
 		entry("03", "33554944", `,"token_ids":[-1]`), entry("04", "33554944", `,"token_ids":[7]`),
 	}, ",") + `]}]}`
 	got, err := ReadEvents([]byte(body), func(hash []byte) bool { return hash[0] != 4 })
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := []directory.Content{{Hash: []byte(strings.Repeat("\x01", 32)), Offset: 4, Packed: []byte{1, 2}, Width: 1}, {Hash: []byte(strings.Repeat("\x02", 32)), Offset: -1, Packed: []byte{3}, Width: 1}}
+	want := []directory.Content{{Hash: []byte(strings.Repeat("\x01", 32)), Offset: 4, Packed: []byte{1, 2}, Width: 1},
+		{Hash: []byte(strings.Repeat("\x02", 32)), Offset: -1, Packed: []byte{3}, Width: 1}}
 	if diff := cmp.Diff(want, got[0].Contents); diff != "" {
 		t.Error(diff)
 	}
@@ -166,7 +176,9 @@ func TestReadEvents_Tenants(t *testing.T) {
 	const tenants = 40_000
 	var entries []string
 	for i := range 2 * tenants {
-		entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472,"object_group_id":0,"cache_salt":"tenant-%d"},"size_bytes":1,"token_ids":[],"token_offset":0}`, i, i%tenants))
+		entries = append(entries, fmt.Sprintf(`{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472,`+
+			`"object_group_id":0,"cache_salt":"tenant-%d"},"size_bytes":1,"token_ids":[],"token_offset":0}`,
+			i, i%tenants))
 	}
 	got, err := ReadEvents([]byte(strings.Replace(head, "EVENT", "store", 1)+strings.Join(entries, ",")+`]}]}`), nil)
 	if err != nil || len(got) != 1 {
@@ -177,7 +189,8 @@ func TestReadEvents_Tenants(t *testing.T) {
 		t.Fatalf("%d families and %d runs of %d tenants", len(b.Families), len(b.Runs), tenants)
 	}
 	for i, r := range b.Runs {
-		if want := fmt.Sprintf("%064x%064x", i, i+tenants); b.Families[r.Family].Salt != fmt.Sprint("tenant-", i) || hex.EncodeToString(r.Hashes) != want {
+		want := fmt.Sprintf("%064x%064x", i, i+tenants)
+		if b.Families[r.Family].Salt != fmt.Sprint("tenant-", i) || hex.EncodeToString(r.Hashes) != want {
 			t.Fatalf("run %d: %+v, %x", i, b.Families[r.Family], r.Hashes)
 		}
 	}

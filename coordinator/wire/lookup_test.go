@@ -21,10 +21,14 @@ var lookupBodies = []string{
 	`{"keys":[{"chunk_hash_hex":"AB cd","model_name":"m","kv_rank":"7"}]}`,
 	`{"keys":[{"chunk_hash_hex":1,"model_name":"m","kv_rank":7},5]}`,
 	`{"keys":[{"chunk_hash_hex":"","model_name":"m","kv_rank":7}]}`,
-	`{"token_ids":[],"model_name":"m"}`, `{"token_ids":["1",2.0,true],"model_name":"m"}`, `{"token_ids":[-1],"model_name":"m"}`, `{"token_ids":[4294967296],"model_name":"m"}`,
-	`{"token_ids":[99999999999999999999],"model_name":"m"}`, `{"token_ids":[1],"token_ids":[2],"model_name":"m"}`, `{"token_ids":[1],"token\u005fids":[2],"model_name":"m"}`,
-	`{"token_ids":[1],"model_name":"m","world_size":0}`, `{"token_ids":[1],"model_name":"m","world_size":99999999999999999999}`, `{"token_ids":{},"model_name":null}`,
-	`{"token_ids":[1],"model_name":"m","x":` + strings.Repeat("[", 63) + strings.Repeat("]", 63) + `}`, `{"token_ids":[1],"model_name":"m","x":` + strings.Repeat("[", 64) + strings.Repeat("]", 64) + `}`,
+	`{"token_ids":[],"model_name":"m"}`, `{"token_ids":["1",2.0,true],"model_name":"m"}`,
+	`{"token_ids":[-1],"model_name":"m"}`, `{"token_ids":[4294967296],"model_name":"m"}`,
+	`{"token_ids":[99999999999999999999],"model_name":"m"}`, `{"token_ids":[1],"token_ids":[2],"model_name":"m"}`,
+	`{"token_ids":[1],"token\u005fids":[2],"model_name":"m"}`,
+	`{"token_ids":[1],"model_name":"m","world_size":0}`,
+	`{"token_ids":[1],"model_name":"m","world_size":99999999999999999999}`, `{"token_ids":{},"model_name":null}`,
+	`{"token_ids":[1],"model_name":"m","x":` + strings.Repeat("[", 63) + strings.Repeat("]", 63) + `}`,
+	`{"token_ids":[1],"model_name":"m","x":` + strings.Repeat("[", 64) + strings.Repeat("]", 64) + `}`,
 	``, `null`, `[]`, `{}`, `{"token_ids":[1],"model_name":"m"}x`,
 }
 

@@ -16,7 +16,9 @@ import (
 // same checks that the scanner reads what it accepts as the complete decoder does.
 func same(t *testing.T, body []byte) (usual bool) {
 	t.Helper()
-	for name, wanted := range map[string]func([]byte) bool{"all": func([]byte) bool { return true }, "some": func(hash []byte) bool { return hash[0]&1 == 0 }, "none": nil} {
+	for name, wanted := range map[string]func([]byte) bool{
+		"all": func([]byte) bool { return true }, "some": func(hash []byte) bool { return hash[0]&1 == 0 }, "none": nil,
+	} {
 		got, ok := scanEvents(bytes.Clone(body), wanted)
 		if !ok {
 			return false
@@ -40,14 +42,17 @@ func events(batches, size, ranks, ids int, spaced bool) []byte {
 		if n > 0 {
 			b.WriteByte(',')
 		}
-		fmt.Fprintf(&b, `{"instance_id":"mp-1","incarnation":1790000000,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[`, n+1)
+		fmt.Fprintf(&b, `{"instance_id":"mp-1","incarnation":1790000000,"seq":%d,"event_type":"store","tier":"l1",`+
+			`"backend":"dram","entries":[`, n+1)
 		for i := range size {
 			chunk, rank := i%(size/ranks), i/(size/ranks)
 			if i > 0 {
 				b.WriteByte(',')
 			}
 			random := rand.New(rand.NewPCG(uint64(n), uint64(chunk)))
-			fmt.Fprintf(&b, `{"key":{"chunk_hash_hex":"%016x%016x%016x%016x","model_name":"meta-llama/Llama-3.1-8B-Instruct","kv_rank":%d,"object_group_id":0,"cache_salt":""},"size_bytes":4194304,"token_ids":[`,
+			fmt.Fprintf(&b, `{"key":{"chunk_hash_hex":"%016x%016x%016x%016x",`+
+				`"model_name":"meta-llama/Llama-3.1-8B-Instruct","kv_rank":%d,"object_group_id":0,"cache_salt":""},`+
+				`"size_bytes":4194304,"token_ids":[`,
 				random.Uint64(), random.Uint64(), random.Uint64(), random.Uint64(), ranks<<24|rank<<16|ranks<<8|rank)
 			for j := range ids {
 				if j > 0 {
@@ -57,7 +62,8 @@ func events(batches, size, ranks, ids int, spaced bool) []byte {
 			}
 			fmt.Fprintf(&b, `],"token_offset":%d}`, 256*chunk)
 		}
-		b.WriteString(`],"shared":false,"ts":1790000123.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`)
+		b.WriteString(
+			`],"shared":false,"ts":1790000123.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`)
 	}
 	b.WriteString(`]}`)
 	if spaced {
@@ -109,7 +115,8 @@ var oddities = [][2]string{
 	{`"chunk_hash_hex":"`, `"chunk_hash_hex":"","x":"`},
 	{`"kv_rank":33620481`, `"kv_rank":-1`},
 	{`"kv_rank":33620481`, `"kv_rank":1180591620717411303424`},
-	{`]}`, `]]}`}, {`]}`, `]}x`}, {`]}`, `],"x":1}`}, {`{"batches":[`, `{"batches":[],"batches":[`}, {`},{`, `},,{`}, {`}]`, `},]`},
+	{`]}`, `]]}`}, {`]}`, `]}x`}, {`]}`, `],"x":1}`}, {`{"batches":[`, `{"batches":[],"batches":[`}, {`},{`, `},,{`},
+	{`}]`, `},]`},
 }
 
 func TestScan_AsDecoded(t *testing.T) {
@@ -178,11 +185,15 @@ func BenchmarkReadEvents(b *testing.B) {
 	for _, ranks := range []int{1, 8} {
 		for _, ids := range []int{0, 256} {
 			body := events(1, 4096, ranks, ids, false)
-			for name, wanted := range map[string]func([]byte) bool{"": nil, ",wanted": func([]byte) bool { return true }} {
+			for name, wanted := range map[string]func([]byte) bool{
+				"": nil, ",wanted": func([]byte) bool { return true },
+			} {
 				if ids == 0 && name != "" {
 					continue
 				}
-				for how, read := range map[string]func([]byte, func([]byte) bool) ([]directory.Batch, error){"scan": ReadEvents, "decode": decodeEvents} {
+				for how, read := range map[string]func([]byte, func([]byte) bool) ([]directory.Batch, error){
+					"scan": ReadEvents, "decode": decodeEvents,
+				} {
 					b.Run(fmt.Sprintf("%s/ranks=%d/ids=%d%s", how, ranks, ids, name), func(b *testing.B) {
 						b.ReportAllocs()
 						for b.Loop() {

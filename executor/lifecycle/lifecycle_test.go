@@ -35,7 +35,8 @@ func begin(t *testing.T, l *memlog.Log, x *Runner, term uint64) (end func()) {
 func TestDo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
-		x := New(Options{Log: log, Registry: log.Registry, Logger: hclog.NewNullLogger(), LogWait: time.Second, MaxOpen: 8, MaxTokens: 8, Now: time.Now})
+		x := New(Options{Log: log, Registry: log.Registry, Logger: hclog.NewNullLogger(), LogWait: time.Second,
+			MaxOpen: 8, MaxTokens: 8, Now: time.Now})
 		type outcome struct {
 			ev  registry.Event
 			err error
@@ -62,7 +63,8 @@ func TestDo(t *testing.T) {
 			synctest.Wait()
 			return got
 		}
-		job, other := Job{ID: "e", Kind: registry.CommandClear}, Job{ID: "e", Kind: registry.CommandClear, Fingerprint: [16]byte{1}}
+		job, other := Job{ID: "e", Kind: registry.CommandClear},
+			Job{ID: "e", Kind: registry.CommandClear, Fingerprint: [16]byte{1}}
 		if o := <-do(job, nil); !errors.Is(o.err, ErrNotLeading) {
 			t.Errorf("without a term: %v", o.err)
 		}

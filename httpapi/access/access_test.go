@@ -49,7 +49,8 @@ func TestKeeper(t *testing.T) {
 	}
 	write("tokens:\n" + entry("router-a", "read", "a") + entry("boss", "ADMIN", "b b"))
 	var failed []error
-	k, err := New(Options{File: file, Keys: []string{"old key"}, Failed: func(err error) { failed = append(failed, err) }})
+	k, err := New(Options{File: file, Keys: []string{"old key"},
+		Failed: func(err error) { failed = append(failed, err) }})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,7 +92,8 @@ func TestKeeper(t *testing.T) {
 func TestKeeper_Hashes(t *testing.T) {
 	token := strings.Repeat("0123456789abcdef", 4)
 	file := filepath.Join(t.TempDir(), "tokens")
-	text := "tokens:\n" + entry("unix", "read", "a\n") + entry("windows", "read", "b\r\n") + entry("good", "admin", "c") +
+	text := "tokens:\n" + entry("unix", "read", "a\n") + entry("windows", "read", "b\r\n") +
+		entry("good", "admin", "c") +
 		"  - {name: plain, role: admin, sha256: " + token + "}\n"
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
@@ -101,7 +103,9 @@ func TestKeeper_Hashes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for shown, want := range map[string]string{"a": "unix", "b": "windows", "c": "good", "a\n\n": "", "": "", "\n": ""} {
+	for shown, want := range map[string]string{
+		"a": "unix", "b": "windows", "c": "good", "a\n\n": "", "": "", "\n": "",
+	} {
 		for _, h := range []http.Header{{"Authorization": {"Bearer " + shown}}, {"X-Lmcache-Api-Key": {shown}}} {
 			if who, ok := k.Caller(h); who.Name != want || ok != (want != "") {
 				t.Errorf("%q is %+v, want %q", shown, who, want)

@@ -15,8 +15,10 @@ import (
 func FuzzHead(f *testing.F) {
 	lines := []string{"POST /lookup HTTP/1.1\r\n", "POST /query HTTP/1.1\r\n"}
 	for i, headers := range []string{
-		"content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; c)\r\nX-Empty:\r\nContent-Length: 14\r\n",
-		"Content-Type: application/msgpack\r\nContent-Length: 14\r\nAuthorization: Bearer a\r\nX-LMCache-API-Key: b\r\n",
+		"content-type: application/json\r\nConnection: Keep-Alive\r\nUser-Agent: a (b; " +
+			"c)\r\nX-Empty:\r\nContent-Length: 14\r\n",
+		"Content-Type: application/msgpack\r\nContent-Length: 14\r\nAuthorization: Bearer a\r\nX-LMCache-API-Key: " +
+			"b\r\n",
 		"Transfer-Encoding: chunked\r\nExpect: 100-continue\r\nTrailer: a\r\nUpgrade: h2c\r\nContent-Length: 0\r\n",
 		"Content-Length: 0\r\nContent-Length: 14\r\nOrigin: http://y\r\n",
 	} {
@@ -34,9 +36,12 @@ func FuzzHead(f *testing.F) {
 			t.Fatal(err)
 		}
 		typ := r.Header.Get("Content-Type")
-		if r.Method != "POST" || "POST "+r.URL.String()+" HTTP/1.1\r\n" != lines[h.route] || r.ContentLength != int64(h.length) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
+		if r.Method != "POST" || "POST "+r.URL.String()+" HTTP/1.1\r\n" != lines[h.route] ||
+			r.ContentLength != int64(h.length) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
 			r.Header.Get("Expect") != "" || r.Header.Get("Origin") != "" ||
-			r.Header.Get("Authorization") != string(h.authorization) || r.Header.Get(access.HeaderKey) != string(h.key) || typ != "" && typ != h.contentType || !slices.Contains(types, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.size {
+			r.Header.Get("Authorization") != string(h.authorization) ||
+			r.Header.Get(access.HeaderKey) != string(h.key) || typ != "" && typ != h.contentType ||
+			!slices.Contains(types, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.size {
 			t.Fatalf("%q is %+v, its body of %d bytes at %d", b, r, h.length, h.size)
 		}
 	})

@@ -48,7 +48,8 @@ func TestAdvertisedURL(t *testing.T) {
 	}{
 		{Config{PeerAddr: "127.0.0.1:9400"}, "[::]:9000", "http://127.0.0.1:9000"},
 		{Config{PeerAddr: "10.0.0.1:9400"}, "0.0.0.0:9000", "http://10.0.0.1:9000"},
-		{Config{PeerAddr: "0.0.0.0:9400", PeerAdvertise: "n1.kv:9400", TLSCert: "c"}, "0.0.0.0:9000", "https://n1.kv:9000"},
+		{Config{PeerAddr: "0.0.0.0:9400", PeerAdvertise: "n1.kv:9400", TLSCert: "c"}, "0.0.0.0:9000",
+			"https://n1.kv:9000"},
 		{Config{PeerAddr: "0.0.0.0:9400"}, "0.0.0.0:9000", "http://127.0.0.1:9000"},
 		{Config{PeerAddr: "10.0.0.1:9400"}, "10.1.0.1:9000", "http://10.1.0.1:9000"},
 		{Config{AdvertiseURL: "http://kv/1", PeerAddr: "10.0.0.1:9400"}, "0.0.0.0:9000", "http://kv/1"},
@@ -66,14 +67,20 @@ func TestCoordinator_FilesNotFound(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(used, "metadata.json"), []byte("{}"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for path, alone := range map[string]bool{filepath.Join(used, "metdata.json"): true, filepath.Join(used, "volume", "metadata.json"): true, filepath.Join(empty, "metadata.json"): false} {
+	for path, alone := range map[string]bool{
+		filepath.Join(used, "metdata.json"): true, filepath.Join(used, "volume", "metadata.json"): true,
+		filepath.Join(empty, "metadata.json"): false,
+	} {
 		for _, files := range []lmckpt.Paths{{Checkpoint: path}, {Metadata: path}} {
 			for _, join := range [][]string{nil, {"http://127.0.0.1:1"}} {
 				var log bytes.Buffer
-				p := process{Config: Config{DataDir: filepath.Join(empty, "data"), Join: join}, log: hclog.New(&hclog.LoggerOptions{Output: &log})}
+				p := process{Config: Config{DataDir: filepath.Join(empty, "data"), Join: join},
+					log: hclog.New(&hclog.LoggerOptions{Output: &log})}
 				p.Coordinator.Files = files
 				_, err := p.warmStart()
-				if refused := alone && join == nil; (err != nil) != refused || refused && !strings.Contains(err.Error(), path) || strings.Contains(log.String(), path) != (alone && join != nil) {
+				refused := alone && join == nil
+				if (err != nil) != refused || refused && !strings.Contains(err.Error(), path) ||
+					strings.Contains(log.String(), path) != (alone && join != nil) {
 					t.Errorf("%+v with join %q: %v, log %q", files, join, err, log.String())
 				}
 			}
@@ -85,7 +92,8 @@ func TestCoordinator_FilesNotFound(t *testing.T) {
 // own ports ask for that key only if MP servers use one of them.
 func TestServe_APIKeys(t *testing.T) {
 	for _, addr := range []string{"", "127.0.0.1:9300"} {
-		p := process{Config: Config{Coordinator: Coordinator{Addr: addr, Keys: []string{"k"}}}, log: hclog.NewNullLogger()}
+		p := process{Config: Config{Coordinator: Coordinator{Addr: addr, Keys: []string{"k"}}},
+			log: hclog.NewNullLogger()}
 		if err := p.addAccess(); err != nil || (p.access != nil) != (addr != "") {
 			t.Errorf("%q: asks for keys: %t, %v", addr, p.access != nil, err)
 		}

@@ -26,7 +26,8 @@ func TestExplain(t *testing.T) {
 			continue
 		}
 		text := Explain(err, "take another").Error()
-		if !strings.Contains(text, tt.want) || strings.Count(text, "take another")+strings.Count(text, "not an address") > 1 {
+		if !strings.Contains(text, tt.want) ||
+			strings.Count(text, "take another")+strings.Count(text, "not an address") > 1 {
 			t.Errorf("%s: %q, want %q", tt.address, text, tt.want)
 		}
 	}

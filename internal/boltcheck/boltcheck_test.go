@@ -50,7 +50,8 @@ func mustFile(t *testing.T, rnd *rand.Rand, path string, noFreelistSync bool) {
 				return err
 			}
 			for j := range 8 {
-				if err := logs.Put(binary.BigEndian.AppendUint64(nil, uint64(i*8+j)), value[:rnd.IntN(len(value))]); err != nil {
+				err := logs.Put(binary.BigEndian.AppendUint64(nil, uint64(i*8+j)), value[:rnd.IntN(len(value))])
+				if err != nil {
 					return err
 				}
 			}
@@ -84,7 +85,8 @@ func TestCheck_Sound(t *testing.T) {
 			if err := Check(path); err != nil {
 				t.Fatalf("noFreelistSync=%v, before entry %d: %v", noFreelistSync, last, err)
 			}
-			if err := useFile(t, path, noFreelistSync, last, rnd.Uint64N(last), make([]byte, rnd.IntN(20000))); err != nil {
+			err := useFile(t, path, noFreelistSync, last, rnd.Uint64N(last), make([]byte, rnd.IntN(20000)))
+			if err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -102,7 +104,8 @@ func TestCheck_Damaged(t *testing.T) {
 		"pages zeroed": func(b []byte) []byte { clear(b[2*os.Getpagesize():]); return b },
 	} {
 		t.Run(name, func(t *testing.T) {
-			if err := checkBytes(t, filepath.Join(t.TempDir(), "db"), change(slices.Clone(sound))); !errors.Is(err, ErrDamaged) {
+			err := checkBytes(t, filepath.Join(t.TempDir(), "db"), change(slices.Clone(sound)))
+			if !errors.Is(err, ErrDamaged) {
 				t.Errorf("got %v, want ErrDamaged", err)
 			}
 		})
@@ -204,7 +207,8 @@ func useFile(t *testing.T, path string, noFreelistSync bool, last, first uint64,
 			return err
 		}
 		at := logs.Cursor()
-		for k, _ := at.First(); k != nil && bytes.Compare(k, binary.BigEndian.AppendUint64(nil, first)) < 0; k, _ = at.Next() {
+		for k, _ := at.First(); k != nil &&
+			bytes.Compare(k, binary.BigEndian.AppendUint64(nil, first)) < 0; k, _ = at.Next() {
 			if err := at.Delete(); err != nil {
 				return err
 			}

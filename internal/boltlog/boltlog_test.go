@@ -14,7 +14,8 @@ import (
 func entries(from uint64) (logs []*raft.Log) {
 	for i, size := range []int{0, 1, 100, PieceBytes - 1, PieceBytes, PieceBytes + 1, 2 * PieceBytes, 100, 512 << 10} {
 		data := bytes.Repeat([]byte{byte(i + 1)}, size)
-		logs = append(logs, &raft.Log{Index: from + uint64(i), Term: 3, Type: raft.LogCommand, Data: data, AppendedAt: time.Unix(1_800_000_000, 5).UTC()})
+		logs = append(logs, &raft.Log{Index: from + uint64(i), Term: 3, Type: raft.LogCommand, Data: data,
+			AppendedAt: time.Unix(1_800_000_000, 5).UTC()})
 	}
 	return logs
 }
@@ -37,8 +38,10 @@ func mustHave(t *testing.T, s raft.LogStore, want []*raft.Log) {
 		if err := s.GetLog(w.Index, &got); err != nil {
 			t.Fatalf("entry %d: %v", w.Index, err)
 		}
-		if got.Index != w.Index || got.Term != w.Term || got.Type != w.Type || !got.AppendedAt.Equal(w.AppendedAt) || !bytes.Equal(got.Data, w.Data) {
-			t.Fatalf("entry %d of %d bytes is %d of term %d, type %v, at %v, of %d bytes", w.Index, len(w.Data), got.Index, got.Term, got.Type, got.AppendedAt, len(got.Data))
+		if got.Index != w.Index || got.Term != w.Term || got.Type != w.Type || !got.AppendedAt.Equal(w.AppendedAt) ||
+			!bytes.Equal(got.Data, w.Data) {
+			t.Fatalf("entry %d of %d bytes is %d of term %d, type %v, at %v, of %d bytes", w.Index, len(w.Data),
+				got.Index, got.Term, got.Type, got.AppendedAt, len(got.Data))
 		}
 	}
 	if err := s.GetLog(last+1, new(raft.Log)); err != raft.ErrLogNotFound {
@@ -134,7 +137,8 @@ func TestStore_LargestEntry(t *testing.T) {
 	if err := s.StoreLogs(largest); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.StoreLogs([]*raft.Log{{Index: 2, Term: 1}, {Index: 3, Term: 1, Data: make([]byte, MaxEntry+1)}}); err == nil {
+	if err := s.StoreLogs([]*raft.Log{{Index: 2, Term: 1}, {Index: 3, Term: 1, Data: make([]byte, MaxEntry+1)}}); err ==
+		nil {
 		t.Error("a larger one is taken")
 	}
 	mustHave(t, s, largest)

@@ -23,7 +23,8 @@ func BenchmarkStore(b *testing.B) {
 				index := uint64(0)
 				for b.Loop() {
 					index++
-					if err := s.StoreLogs([]*raft.Log{{Index: index, Term: 1, Data: data, AppendedAt: time.Now()}}); err != nil {
+					err := s.StoreLogs([]*raft.Log{{Index: index, Term: 1, Data: data, AppendedAt: time.Now()}})
+					if err != nil {
 						b.Fatal(err)
 					}
 				}

@@ -54,7 +54,8 @@ func remembers(p *Page) {
 	p.Await(`hour?.time_ms[0] < performance.timeOrigin && hour.events_per_second.some(v => v > 0)`)
 	p.Await(`charts.every(c => {
 		const x = c.plot.scales.x, times = named(null, moments(c.plot, 0, x.min, x.max));
-		return times.length > 1 && new Set(times).size === times.length && c.plot.data[0].length === hour.time_ms.length;
+		return times.length > 1 && new Set(times).size === times.length &&
+			c.plot.data[0].length === hour.time_ms.length;
 	})`)
 }
 
@@ -78,7 +79,10 @@ func accessible(t *testing.T, p *Page) {
 	for options, dark := range map[string]bool{`{}`: false, `{runOnly: ["color-contrast"]}`: true} {
 		p.Dark(dark)
 		var faults []string
-		if err := p.Eval(`axe.run(`+options+`).then(r => r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html + " " + n.failureSummary)))`, &faults); err != nil {
+		err := p.Eval(`axe.run(`+options+
+			`).then(r => r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html + " " + n.failureSummary)))`,
+			&faults)
+		if err != nil {
 			t.Fatal(err)
 		}
 		if len(faults) > 0 {
@@ -110,7 +114,8 @@ func TestPage_Engines(t *testing.T) {
 		name = "vllm-"
 	}
 	simulate(t, "--instances", "4", "--ranks", "2", "--name", name, "--prompt", "0..1023", "--heartbeat", "200ms",
-		"--pull", all[0].PullAddr()+","+all[1].PullAddr()+","+all[2].PullAddr(), "--reply", all[0].ReplyAddr()+","+all[1].ReplyAddr()+","+all[2].ReplyAddr())
+		"--pull", all[0].PullAddr()+","+all[1].PullAddr()+","+all[2].PullAddr(), "--reply",
+		all[0].ReplyAddr()+","+all[1].ReplyAddr()+","+all[2].ReplyAddr())
 
 	var behind atomic.Pointer[url.URL] // the proxy's replica
 	to := func(r *e2e.Replica) {
@@ -130,19 +135,23 @@ func TestPage_Engines(t *testing.T) {
 	p, proxied := b.Open(all[0].URL("/"), 1440, 900), b.Open(proxy.URL, 390, 844)
 	p.Await(`document.querySelector("#verdict strong")?.textContent === "All is well"`)
 	p.Await(rows("nodes") + `.filter(r => /ok/.test(r)).length === 3`)
-	p.Await(rows("fleet") + `.filter(r => r.startsWith("` + name + `") && /CPU \d+ chunks alive, complete/.test(r)).length === 4`)
+	p.Await(rows("fleet") + `.filter(r => r.startsWith("` + name +
+		`") && /CPU \d+ chunks alive, complete/.test(r)).length === 4`)
 	p.Await(`document.querySelector("#leader").textContent.includes("leads since")`)
 
 	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
-	p.Await(`$("found").innerText.includes("` + name + `0 CPU") && $("found").innerText.includes("1,024 of 1,100") && $("found").querySelector("li")`)
+	p.Await(`$("found").innerText.includes("` + name +
+		`0 CPU") && $("found").innerText.includes("1,024 of 1,100") && $("found").querySelector("li")`)
 	p.Do(`$("found").querySelector("button").click()`)
-	p.Await(`$("act").open && $("act-says").textContent.startsWith("` + name + `0 keeps the chunks of these 1,100 tokens")`)
+	p.Await(`$("act").open && $("act-says").textContent.startsWith("` + name +
+		`0 keeps the chunks of these 1,100 tokens")`)
 	accessible(t, p)
 	shoot(t, p, "page-command.png")
 	p.Do(`$("act-yes").click()`)
 	p.Await(`$("act-outcome").innerText.includes("` + name + `0, workers 0 and 1: done, 1,024 tokens")`)
 	p.Do(`$("act-no").click()`)
-	p.Await(rows("commands") + `.some(r => r.includes("pin ` + name + `0 LocalCPUBackend") && r.includes("0, workers 0 and 1: done, 1,024 tokens"))`)
+	p.Await(rows("commands") + `.some(r => r.includes("pin ` + name +
+		`0 LocalCPUBackend") && r.includes("0, workers 0 and 1: done, 1,024 tokens"))`)
 	accessible(t, p)
 
 	p.Do(`$("as-text").click(); $("tokens").value = "a b"; $("prompt").requestSubmit()`)
@@ -160,7 +169,9 @@ func TestPage_Engines(t *testing.T) {
 			t.Fatal(err)
 		}
 		for began := time.Now(); time.Since(began) < 5*time.Minute; { // something for the plots
-			if resp, err := http.Post(all[0].URL("/lookup"), "application/json", strings.NewReader(`{"tokens":`+string(ids)+`}`)); err == nil {
+			resp, err := http.Post(all[0].URL("/lookup"), "application/json",
+				strings.NewReader(`{"tokens":`+string(ids)+`}`))
+			if err == nil {
 				resp.Body.Close()
 			}
 			busy := 1.2 + math.Sin(time.Since(began).Minutes()*2.5)
@@ -207,7 +218,8 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(`$("found").innerText.includes("<b>mp</b>-0, model sim")`)
 	choose := func(button string, choice int) {
 		t.Helper()
-		p.Do(fmt.Sprintf(`%s.click(); $("act-choice").value = %d; $("act-choice").dispatchEvent(new Event("change"))`, button, choice))
+		p.Do(fmt.Sprintf(`%s.click(); $("act-choice").value = %d; $("act-choice").dispatchEvent(new Event("change"))`,
+			button, choice))
 	}
 	choose(`$("found").querySelector("button")`, 0)
 	p.Do(`$("act-to").value = "<b>mp</b>-1"; $("act-to").dispatchEvent(new Event("change"))`)
@@ -222,16 +234,19 @@ func TestPage_Servers(t *testing.T) {
 	p.Do(`$("act-no").click()`)
 
 	choose(`$("found").querySelector("button")`, 2)
-	p.Await(`$("act-says").textContent.startsWith("<b>mp</b>-1 loads the chunks of these 1,100 tokens (model sim, 1 rank) into memory. When it has all of them, <b>mp</b>-0 deletes them")`)
+	p.Await(`$("act-says").textContent.startsWith("<b>mp</b>-1 loads the chunks of these 1,100 tokens (model sim, 1 ` +
+		`rank) into memory. When it has all of them, <b>mp</b>-0 deletes them")`)
 	p.Do(`$("act-keep").click()`)
 	p.Await(`$("act-says").textContent.endsWith("into memory.")`)
 	p.Do(`$("act-yes").click()`)
-	p.Await(`/4 chunks on the way/.test($("act-outcome").innerText) && /<b>mp<\/b>-1: done, 4 keys/.test($("act-outcome").innerText)`)
+	p.Await(`/4 chunks on the way/.test($("act-outcome").innerText) && /<b>mp<\/b>-1: done, 4 ` +
+		`keys/.test($("act-outcome").innerText)`)
 	p.Do(`$("act-no").click()`)
 	p.Await(rows("commands") + `.some(r => /move <b>mp<\/b>-0 l1 → <b>mp<\/b>-1 l1 .*done.* 4 keys/.test(r))`)
 
 	choose(`$("found").querySelector("button")`, 4)
-	p.Await(`$("act-says").textContent.startsWith("<b>mp</b>-0 deletes the chunks of these 1,100 tokens (model sim, 1 rank) from L1 and L2")`)
+	p.Await(`$("act-says").textContent.startsWith("<b>mp</b>-0 deletes the chunks of these 1,100 tokens (model sim, ` +
+		`1 rank) from L1 and L2")`)
 	p.Do(`$("act-yes").click()`)
 	p.Await(`/Deleted 4 keys|Deleted 8 keys/.test($("act-outcome").innerText)`)
 	p.Do(`$("act-no").click()`)
@@ -240,7 +255,8 @@ func TestPage_Servers(t *testing.T) {
 	choose(`[...$("fleet").rows].find(r => r.innerText.startsWith("<b>mp</b>-2")).querySelector("button")`, 0)
 	p.Await(`$("act-says").textContent.startsWith("What only <b>mp</b>-2 has is copied to others")`)
 	p.Do(`$("act-yes").click()`)
-	p.Await(`/B copied, .* left/.test($("act-outcome").innerText) && /<b>mp<\/b>-2: (done|partial|failed)/.test($("act-outcome").innerText)`)
+	p.Await(`/B copied, .* left/.test($("act-outcome").innerText) && /<b>mp<\/b>-2: ` +
+		`(done|partial|failed)/.test($("act-outcome").innerText)`)
 	p.Do(`$("act-no").click()`)
 	p.Await(rows("fleet") + `.some(r => /^<b>mp<\/b>-2 .*drained: it can stop .*B copied, .* left/.test(r))`)
 	p.Await(`/is drained, so nothing is copied to it/.test($("verdict").innerText)`)
@@ -271,7 +287,9 @@ func TestPage_BelowAPath(t *testing.T) {
 			p := b.Open(proxy.URL+path, 1440, 900)
 			p.Await(`$("leader").textContent.includes("leads") && $("verdict").className !== "verdict" && hour`)
 			var linked bool
-			if err := p.Eval(`Promise.all([...document.querySelectorAll("footer a")].map(a => fetch(a.href))).then(all => all.every(r => r.ok))`, &linked); err != nil || !linked {
+			err := p.Eval(`Promise.all([...document.querySelectorAll("footer a")].map(a => `+
+				`fetch(a.href))).then(all => all.every(r => r.ok))`, &linked)
+			if err != nil || !linked {
 				t.Errorf("%s: the links at the end lead nowhere (%v)", path, err)
 			}
 			p.Do(`$("tokens").value = "0..1023"; $("prompt").requestSubmit()`)
@@ -285,7 +303,9 @@ func TestPage_Tokens(t *testing.T) {
 	t.Parallel()
 	b := Start(t)
 	file := filepath.Join(t.TempDir(), "tokens.yaml")
-	if err := os.WriteFile(file, fmt.Appendf(nil, "tokens:\n- {name: looker, role: read, sha256: %x}\n", sha256.Sum256([]byte("look"))), 0o600); err != nil {
+	err := os.WriteFile(file,
+		fmt.Appendf(nil, "tokens:\n- {name: looker, role: read, sha256: %x}\n", sha256.Sum256([]byte("look"))), 0o600)
+	if err != nil {
 		t.Fatal(err)
 	}
 	r := e2e.Start(t, e2e.Options{Args: []string{"--auth-file", file}})

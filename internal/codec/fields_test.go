@@ -30,7 +30,8 @@ func (s *sample) fields(f *Fields) {
 
 // TestFields: what a list of fields writes, it reads, up to any byte that is missing.
 func TestFields(t *testing.T) {
-	want := sample{-7, 9, [16]byte{1, 2}, 1 << 63, [3]bool{true, false, true}, "n", strings.Repeat("é", MaxText), []uint64{1, 300}}
+	want := sample{-7, 9, [16]byte{1, 2}, 1 << 63, [3]bool{true, false, true}, "n", strings.Repeat("é", MaxText),
+		[]uint64{1, 300}}
 	out := Fields{}
 	want.fields(&out)
 	want.text = CutText(want.text)
@@ -42,7 +43,9 @@ func TestFields(t *testing.T) {
 			t.Fatalf("%d of %d bytes: %+v, %v", n, len(out.Out), got, c.Err)
 		}
 	}
-	for what, one := range map[string]sample{"small 0": {}, "name of 1025 bytes": {small: 1, name: strings.Repeat("n", MaxName+1)}} {
+	for what, one := range map[string]sample{
+		"small 0": {}, "name of 1025 bytes": {small: 1, name: strings.Repeat("n", MaxName+1)},
+	} {
 		out := Fields{}
 		one.fields(&out)
 		c := &Reader{Data: out.Out}

@@ -22,7 +22,8 @@ func TestAccess_Follower(t *testing.T) {
 	flags := []string{"--auth-file", apidoc.AuthFile(t), "--token-file", own}
 	leader := Start(t, Options{Args: flags})
 	port := FreePorts(t, 1)
-	follower := Start(t, Options{Args: append(flags, "--join", leader.URL(""), "--no-vote", "--coordinator-port", strconv.Itoa(port))})
+	follower := Start(t,
+		Options{Args: append(flags, "--join", leader.URL(""), "--no-vote", "--coordinator-port", strconv.Itoa(port))})
 	client := &http.Client{Timeout: readyLimit, Transport: &http.Transport{}}
 	defer client.CloseIdleConnections()
 	for _, base := range []string{follower.URL(""), "http://" + addr(port)} {

@@ -23,7 +23,8 @@ type admitting struct {
 func backgroundAdmits(b *testing.B, c *Cluster, perSecond float64) *admitting {
 	b.Helper()
 	const workers, capacity = 12, 1000
-	o := simworker.FleetOptions{Instances: workers, Seed: 1, Parallel: 4, Worker: simworker.Options{ChunkSize: crashChunk, Capacity: capacity}}
+	o := simworker.FleetOptions{Instances: workers, Seed: 1, Parallel: 4,
+		Worker: simworker.Options{ChunkSize: crashChunk, Capacity: capacity}}
 	for _, r := range c.replicas {
 		o.Endpoints = append(o.Endpoints, simworker.Endpoint{Pull: r.PullAddr(), Reply: r.ReplyAddr()})
 	}

@@ -57,7 +57,8 @@ func TestAlerts_NameWhatThereIs(t *testing.T) {
 
 	for name, expr := range rules {
 		if strings.Contains(expr, "process_") {
-			t.Errorf("%s: a service that sees only its own processes lacks some of client_golang's metrics: %q", name, expr)
+			t.Errorf("%s: a service that sees only its own processes lacks some of client_golang's metrics: %q",
+				name, expr)
 		}
 		hasAll(t, name, expr, lines)
 	}
@@ -173,7 +174,8 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 		}
 	}
 
-	if out, err := promtool(t, "test", "rules", filepath.Join(root, "deploy", "alerts_test.yml")).CombinedOutput(); err != nil {
+	if out, err := promtool(t, "test", "rules",
+		filepath.Join(root, "deploy", "alerts_test.yml")).CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}
 }
@@ -193,7 +195,8 @@ func promtool(t *testing.T, args ...string) *exec.Cmd {
 		t.Fatalf("promtool is not installed, see scripts/need-promtool.sh: %v", err)
 	}
 	if err != nil {
-		t.Skipf("SKIPPED, THE ALERTS AND METRICS ARE NOT TESTED: promtool is not installed (scripts/need-promtool.sh): %v", err)
+		t.Skipf("SKIPPED, THE ALERTS AND METRICS ARE NOT TESTED: promtool is not installed "+
+			"(scripts/need-promtool.sh): %v", err)
 	}
 	return exec.CommandContext(t.Context(), program, args...)
 }

@@ -52,11 +52,14 @@ func TestBackup_RoundTrips(t *testing.T) {
 	for _, r := range c.Replicas() {
 		pull, reply = append(pull, r.PullAddr()), append(reply, r.ReplyAddr())
 	}
-	engines := simulateBeside(t, "--name", "vllm-", "--prompt", "0..1023", "--pull", strings.Join(pull, ","), "--reply", strings.Join(reply, ","), "--rate", "50", "--capacity", "0")
-	servers := simulateBeside(t, "--mp", "--coordinator", "http://"+addr(port), "--prompt", "0..1023", "--rate", "200", "--capacity", "0")
+	engines := simulateBeside(t, "--name", "vllm-", "--prompt", "0..1023", "--pull", strings.Join(pull, ","), "--reply",
+		strings.Join(reply, ","), "--rate", "50", "--capacity", "0")
+	servers := simulateBeside(t, "--mp", "--coordinator", "http://"+addr(port), "--prompt", "0..1023", "--rate", "200",
+		"--capacity", "0")
 	found := func(r *Replica) func() error {
 		return func() error {
-			if code, out, errs := runVerb(t, r.URL(""), "lookup", "--tokens", "0..1023"); code != 0 || !strings.Contains(out, "vllm-0") {
+			code, out, errs := runVerb(t, r.URL(""), "lookup", "--tokens", "0..1023")
+			if code != 0 || !strings.Contains(out, "vllm-0") {
 				return fmt.Errorf("the prompt is not found: %s%s", out, errs)
 			}
 			return nil
@@ -113,7 +116,8 @@ func TestBackup_RoundTrips(t *testing.T) {
 			return err
 		}
 		defer resp.Body.Close()
-		if body, err := io.ReadAll(resp.Body); err != nil || !bytes.Contains(body, []byte("\nkvctrl_registry_lossy_streams 0\n")) {
+		if body, err := io.ReadAll(resp.Body); err != nil ||
+			!bytes.Contains(body, []byte("\nkvctrl_registry_lossy_streams 0\n")) {
 			return fmt.Errorf("some are still lossy (%v)", err)
 		}
 		return nil

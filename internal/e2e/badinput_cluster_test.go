@@ -38,7 +38,8 @@ type badCluster struct {
 // replica and no operator should send. It must be refused with an explanation, and the
 // cluster must keep its leader, term, members and state.
 func TestCluster_BadInput(t *testing.T) {
-	b := &badCluster{t: t, c: StartCluster(t, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})}
+	b := &badCluster{t: t,
+		c: StartCluster(t, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})}
 	first := b.c.replicas[0]
 	startWorker(t, first, simworker.Options{Instance: "good"})
 	var s struct {
@@ -109,7 +110,8 @@ func (b *badCluster) try(t *testing.T, name string, f func(t *testing.T)) {
 			if raceEnabled { // beside other packages a leader may starve for a moment
 				tell = t.Logf
 			}
-			tell("replica %d led in term %d, now replica %d leads in term %d", b.c.number(b.leader), b.term, b.c.number(leader), term)
+			tell("replica %d led in term %d, now replica %d leads in term %d", b.c.number(b.leader), b.term,
+				b.c.number(leader), term)
 			b.leader, b.term = leader, term
 		}
 		if state := b.view(t); state != b.state {
@@ -190,16 +192,28 @@ func (b *badCluster) peerPort(t *testing.T) {
 			send func(r *Replica) []byte
 			code string // of the refusal; "" for none, the connection just ends
 		}{
-			{"another cluster", func(*Replica) []byte { return hello(kind, 1, "another-cluster", stranger, at, "") }, "wrong-cluster"},
-			{"another node wanted", func(*Replica) []byte { return hello(kind, 1, b.id, stranger, at, "somebody-else") }, "wrong-node"},
-			{"its own node id", func(r *Replica) []byte { return hello(kind, 1, b.id, b.nodeID(t, r), at, "") }, "same-node"},
+			{"another cluster", func(*Replica) []byte {
+				return hello(kind, 1, "another-cluster", stranger, at, "")
+			}, "wrong-cluster"},
+			{"another node wanted", func(*Replica) []byte {
+				return hello(kind, 1, b.id, stranger, at, "somebody-else")
+			}, "wrong-node"},
+			{"its own node id", func(r *Replica) []byte {
+				return hello(kind, 1, b.id, b.nodeID(t, r), at, "")
+			}, "same-node"},
 			{"another version", func(*Replica) []byte { return hello(kind, 99, b.id, stranger, at, "") }, "version"},
 			{"no fields", func(*Replica) []byte { return hello(kind, 1) }, "malformed"},
-			{"a field beyond the frame", func(*Replica) []byte { return []byte{kind, 0, 5, 1, 255, 255, 'a', 'b'} }, "malformed"},
+			{"a field beyond the frame", func(*Replica) []byte {
+				return []byte{kind, 0, 5, 1, 255, 255, 'a', 'b'}
+			}, "malformed"},
 			{"no node id", func(*Replica) []byte { return hello(kind, 1, b.id, "", at, "") }, "malformed"},
-			{"a node id of odd letters", func(*Replica) []byte { return hello(kind, 1, b.id, "a\x00\n b", at, "") }, "malformed"},
+			{"a node id of odd letters", func(*Replica) []byte {
+				return hello(kind, 1, b.id, "a\x00\n b", at, "")
+			}, "malformed"},
 			{"no address", func(*Replica) []byte { return hello(kind, 1, b.id, stranger, "", "") }, "malformed"},
-			{"a frame of 60 KB", func(*Replica) []byte { return hello(kind, 1, strings.Repeat("x", 60_000)) }, "malformed"},
+			{"a frame of 60 KB", func(*Replica) []byte {
+				return hello(kind, 1, strings.Repeat("x", 60_000))
+			}, "malformed"},
 			{"a frame of nothing", func(*Replica) []byte { return []byte{kind, 0, 0} }, "malformed"},
 		} {
 			b.try(t, fmt.Sprintf("%c: %s", kind, c.name), func(t *testing.T) {
@@ -272,7 +286,9 @@ func (b *badCluster) peerPort(t *testing.T) {
 func (b *badCluster) works(t *testing.T) {
 	t.Helper()
 	for _, r := range b.c.Live() {
-		if status, answer, err := b.c.Post(r, "/clear", map[string]any{"instance_id": "good", "location": simworker.LocalCPU}); err != nil || status != http.StatusOK {
+		status, answer, err := b.c.Post(r, "/clear",
+			map[string]any{"instance_id": "good", "location": simworker.LocalCPU})
+		if err != nil || status != http.StatusOK {
 			t.Errorf("a command through %s is answered %d %s: %v", r.URL(""), status, answer, err)
 		}
 	}
@@ -320,12 +336,15 @@ func (b *badCluster) peerRequests(t *testing.T) {
 		{"an entry of garbage", post("/cluster/propose", bytes.Repeat([]byte{0xa5}, 1000)), false, ""},
 		{"an entry that only a leader makes", post("/cluster/propose", fsm.EncodeRemoveMember("n1")), false, ""},
 		{"an entry cut short", post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)[:20]), false, ""},
-		{"an entry of a node in no cluster", post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)), true, ""},
-		{"a command of a node in no cluster", post("/rest/clear", []byte(`{"instance_id":"good","location":"LocalCPUBackend"}`)), true, ""},
+		{"an entry of a node in no cluster", post("/cluster/propose", fsm.NewBatch([16]byte{1}).Encode(1, 1)),
+			true, ""},
+		{"a command of a node in no cluster",
+			post("/rest/clear", []byte(`{"instance_id":"good","location":"LocalCPUBackend"}`)), true, ""},
 		{"an unknown path", post("/cluster/nothing", nil), false, ""},
 		{"a read by the wrong method", "GET /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\n\r\n", false, ""},
 		{"no HTTP", "hello\r\n\r\n", false, ""},
-		{"a header of 100 KB", "POST /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\nX: " + strings.Repeat("x", 100_000) + "\r\n\r\n", false, ""},
+		{"a header of 100 KB", "POST /cluster/propose HTTP/1.1\r\nHost: kvctrl\r\nX: " + strings.Repeat("x", 100_000) +
+			"\r\n\r\n", false, ""},
 		{"joining with garbage", post("/cluster/join", []byte("{")), true, ""},
 		{"founding another cluster", post("/cluster/found/agree", []byte(`{"cluster_id":"another"}`)), true, ""},
 		{"heard of garbage", post("/ingest/heard", bytes.Repeat([]byte{0xff}, 500)), false, ""},
@@ -389,16 +408,26 @@ func (b *badCluster) join(t *testing.T) {
 	}{
 		{"nothing said", map[string]any{}, 422},
 		{"an id of odd letters", map[string]any{"node_id": "a b\n", "peer_addr": nobody, "url": url, "voter": true}, 0},
-		{"an address without a port", map[string]any{"node_id": "new", "peer_addr": "127.0.0.1", "url": url, "voter": true}, 0},
-		{"a used id at an address where nobody is", map[string]any{"node_id": used, "peer_addr": nobody, "url": url, "voter": true}, 409},
-		{"a used id at another member's address", map[string]any{"node_id": used, "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
-		{"a used id at an address of another cluster", map[string]any{"node_id": used, "peer_addr": alone.PeerAddr(), "url": url, "voter": true}, 409},
-		{"a new id at an address where nobody is", map[string]any{"node_id": "new", "peer_addr": nobody, "url": url, "voter": true}, 409},
-		{"a new id at a member's address", map[string]any{"node_id": "new", "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
-		{"a new id at an address that says nothing", map[string]any{"node_id": "new", "peer_addr": silent.Addr().String(), "url": url, "voter": true}, 409},
-		{"a new id at a REST port", map[string]any{"node_id": "new", "peer_addr": addr(alone.Ports.REST), "url": url, "voter": true}, 409},
-		{"a new id at a name that is none", map[string]any{"node_id": "new", "peer_addr": "no-such-host.invalid:9400", "url": url, "voter": true}, 409},
-		{"a node of another cluster", map[string]any{"node_id": s.NodeID, "peer_addr": alone.PeerAddr(), "url": alone.URL(""), "voter": true}, 409},
+		{"an address without a port",
+			map[string]any{"node_id": "new", "peer_addr": "127.0.0.1", "url": url, "voter": true}, 0},
+		{"a used id at an address where nobody is",
+			map[string]any{"node_id": used, "peer_addr": nobody, "url": url, "voter": true}, 409},
+		{"a used id at another member's address",
+			map[string]any{"node_id": used, "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
+		{"a used id at an address of another cluster",
+			map[string]any{"node_id": used, "peer_addr": alone.PeerAddr(), "url": url, "voter": true}, 409},
+		{"a new id at an address where nobody is",
+			map[string]any{"node_id": "new", "peer_addr": nobody, "url": url, "voter": true}, 409},
+		{"a new id at a member's address",
+			map[string]any{"node_id": "new", "peer_addr": b.c.replicas[2].PeerAddr(), "url": url, "voter": true}, 409},
+		{"a new id at an address that says nothing",
+			map[string]any{"node_id": "new", "peer_addr": silent.Addr().String(), "url": url, "voter": true}, 409},
+		{"a new id at a REST port",
+			map[string]any{"node_id": "new", "peer_addr": addr(alone.Ports.REST), "url": url, "voter": true}, 409},
+		{"a new id at a name that is none",
+			map[string]any{"node_id": "new", "peer_addr": "no-such-host.invalid:9400", "url": url, "voter": true}, 409},
+		{"a node of another cluster", map[string]any{"node_id": s.NodeID, "peer_addr": alone.PeerAddr(),
+			"url": alone.URL(""), "voter": true}, 409},
 	} {
 		b.try(t, c.name, func(t *testing.T) {
 			want := c.want
@@ -424,7 +453,8 @@ func (b *badCluster) leave(t *testing.T) {
 	}{
 		{"a node that nobody knows", "/admin/leave", map[string]any{"node_id": "nobody"}, 404, "nobody"},
 		{"nobody", "/admin/leave", map[string]any{}, 422, ""},
-		{"leadership to a node that nobody knows", "/admin/transfer", map[string]any{"node_id": "nobody"}, 404, "nobody"},
+		{"leadership to a node that nobody knows", "/admin/transfer", map[string]any{"node_id": "nobody"},
+			404, "nobody"},
 	} {
 		b.try(t, c.name, func(t *testing.T) { b.refused(t, c.path, c.body, c.want, c.words) })
 	}

@@ -28,7 +28,8 @@ var mpBodies = []struct{ method, path, body, firstField string }{
 	{"POST", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[1]}`, "model_name"},
 	{"DELETE", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[1]}`, "model_name"},
 	{"POST", "/cache/delete", `{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1]}`, "instance_id"},
-	{"POST", "/cache/prefetches", `{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1]}`, "instance_id"},
+	{"POST", "/cache/prefetches", `{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1]}`,
+		"instance_id"},
 	{"POST", "/admin/forget", `{"instance_id":"nobody"}`, "instance_id"},
 }
 
@@ -63,7 +64,8 @@ func badForMP() (list []badRequest) {
 	long := strings.Repeat("x", 1025)
 	good := fmt.Sprintf(badKey, strings.Repeat("ab", 32), "16777472")
 	batch := func(key, more string) string {
-		return `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[{"key":` + key + `,"size_bytes":1}]` + more + `}]}`
+		return `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2",` +
+			`"backend":"fs","entries":[{"key":` + key + `,"size_bytes":1}]` + more + `}]}`
 	}
 	// What is beyond any edge. How each field is refused is tested by TestRecorded.
 	for _, q := range []struct{ method, path, body string }{
@@ -72,7 +74,8 @@ func badForMP() (list []badRequest) {
 		{"POST", "/instances", `{"ip":"127.0.0.1","http_port":1,"chunk_size":9223372036854775808}`},
 		{"POST", "/instances", `{"ip":"127.0.0.1","http_port":1,"instance_id":"` + long + `"}`},
 		{"POST", "/instances", `{"ip":"` + long + `","http_port":1}`},
-		{"POST", "/instances", `{"ip":"127.0.0.1","http_port":1,"metadata":{"a":"` + strings.Repeat("x", 64<<10) + `"}}`},
+		{"POST", "/instances",
+			`{"ip":"127.0.0.1","http_port":1,"metadata":{"a":"` + strings.Repeat("x", 64<<10) + `"}}`},
 		{"POST", "/events", batch(good, `,"seq":9223372036854775808`)},
 		{"POST", "/events", batch(good, `,"seq":4611686018427387904`)},
 		{"POST", "/events", batch(good, `,"incarnation":9223372036854775808`)},
@@ -95,7 +98,8 @@ func badForMP() (list []badRequest) {
 		{"PUT", "/instances/%00%ff/heartbeat", ""},
 		{"PATCH", "/instances", "{}"},
 	} {
-		list = append(list, badRequest{fmt.Sprintf("%s %.40s %.60s", q.method, q.path, q.body), q.method, q.path, "", q.body, 0, ""})
+		list = append(list,
+			badRequest{fmt.Sprintf("%s %.40s %.60s", q.method, q.path, q.body), q.method, q.path, "", q.body, 0, ""})
 	}
 	return list
 }
@@ -108,7 +112,8 @@ func TestBadInput_Coordinator(t *testing.T) {
 	c := newClient(t, r)
 	mp := newBadServer(t)
 	mp.register(t, c, "good")
-	if status, answer, err := c.do(http.MethodPut, "/config/chunk-size", []byte(`{"chunk_size":16}`)); err != nil || status != http.StatusOK {
+	if status, answer, err := c.do(http.MethodPut, "/config/chunk-size", []byte(`{"chunk_size":16}`)); err != nil ||
+		status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s %v", status, answer, err)
 	}
 	before, shown := c.mustDigest(t), shownByMP(t, c)
@@ -116,7 +121,8 @@ func TestBadInput_Coordinator(t *testing.T) {
 		t.Helper()
 		now, is := c.mustDigest(t), shownByMP(t, c)
 		if now.Index == before.Index && now.Digest != before.Digest || is != shown {
-			t.Errorf("the state has changed: digest %s at index %d, %s at index %d\nwas %s\nis  %s", before.Digest, before.Index, now.Digest, now.Index, shown, is)
+			t.Errorf("the state has changed: digest %s at index %d, %s at index %d\nwas %s\nis  %s", before.Digest,
+				before.Index, now.Digest, now.Index, shown, is)
 		}
 		before, shown = now, is // linearizable reads write entries, too
 	}
@@ -137,7 +143,8 @@ func TestBadInput_Coordinator(t *testing.T) {
 	unchanged(t)
 	slow(t)
 	t.Run("servers", func(t *testing.T) { mp.answers(t, c) })
-	if status, answer, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil); err != nil || status != http.StatusOK {
+	status, answer, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil)
+	if err != nil || status != http.StatusOK {
 		t.Errorf("heartbeat after bad input: %d %s %v", status, answer, err)
 	}
 	if code := r.Terminate(); code != 0 {
@@ -150,7 +157,9 @@ func TestBadInput_Coordinator(t *testing.T) {
 func shownByMP(t *testing.T, c *client) string {
 	t.Helper()
 	var all strings.Builder
-	for _, path := range []string{"/instances", "/quota", "/quota/config", "/cache/pins", "/directory/keys", "/events"} {
+	for _, path := range []string{
+		"/instances", "/quota", "/quota/config", "/cache/pins", "/directory/keys", "/events",
+	} {
 		status, answer, err := c.do(http.MethodGet, path, nil)
 		if err != nil || status != http.StatusOK {
 			t.Fatalf("GET %s: %d %s %v", path, status, answer, err)
@@ -198,7 +207,9 @@ func slowBodies(t *testing.T, r *Replica) (end func(t *testing.T)) {
 		}
 		conns = append(conns, conn)
 		path := []string{"/events", "/instances", "/directory/lookup"}[i%3]
-		if _, err := fmt.Fprintf(conn, "POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 1000\r\n\r\n{", path); err != nil {
+		if _, err := fmt.Fprintf(conn,
+			"POST %s HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 1000\r\n\r\n{",
+			path); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -219,7 +230,8 @@ func largeBeside(t *testing.T, c *client) {
 		defer close(done)
 		for ctx.Err() == nil {
 			began := time.Now()
-			if status, answer, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil); err != nil || status != http.StatusOK {
+			status, answer, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil)
+			if err != nil || status != http.StatusOK {
 				t.Errorf("heartbeat: %d %s %v", status, answer, err)
 			}
 			answered, worst = answered+1, max(worst, time.Since(began))
@@ -231,7 +243,8 @@ func largeBeside(t *testing.T, c *client) {
 		size = 8 << 20
 	}
 	entry := `{"key":` + fmt.Sprintf(badKey, strings.Repeat("ab", 32), "16777472") + `,"size_bytes":1},`
-	body := `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[` + strings.Repeat(entry, size/len(entry)) + `7]}]}`
+	body := `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2",` +
+		`"backend":"fs","entries":[` + strings.Repeat(entry, size/len(entry)) + `7]}]}`
 	patient := *c
 	patient.http = &http.Client{Timeout: 10 * time.Minute} // for the race detector on a busy machine
 	status, answer, err := patient.do(http.MethodPost, "/events", []byte(body))
@@ -277,7 +290,8 @@ func (s *badServer) register(t *testing.T, c *client, id string) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	status, answer, err := c.do(http.MethodPost, "/instances", []byte(fmt.Sprintf(`{"instance_id":%q,"ip":%q,"http_port":%s}`, id, host, port)))
+	status, answer, err := c.do(http.MethodPost, "/instances",
+		[]byte(fmt.Sprintf(`{"instance_id":%q,"ip":%q,"http_port":%s}`, id, host, port)))
 	if err != nil || status != http.StatusOK {
 		t.Fatalf("registration: %d %s %v", status, answer, err)
 	}
@@ -287,9 +301,13 @@ func (s *badServer) register(t *testing.T, c *client, id string) {
 func (s *badServer) answers(t *testing.T, c *client) {
 	long := strings.Repeat("x", 64<<10)
 	for name, say := range map[string]http.HandlerFunc{
-		"HTML":         func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, "<html><body>It works!</body></html>") },
-		"nothing":      func(w http.ResponseWriter, r *http.Request) {},
-		"another type": func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, `{"request_id":7,"chunks":"many"}`) },
+		"HTML": func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, "<html><body>It works!</body></html>")
+		},
+		"nothing": func(w http.ResponseWriter, r *http.Request) {},
+		"another type": func(w http.ResponseWriter, r *http.Request) {
+			fmt.Fprint(w, `{"request_id":7,"chunks":"many"}`)
+		},
 		"a long error": func(w http.ResponseWriter, r *http.Request) { w.WriteHeader(500); fmt.Fprint(w, long) },
 		"a redirect": func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, "/elsewhere", http.StatusTemporaryRedirect)
@@ -311,8 +329,10 @@ func (s *badServer) answers(t *testing.T, c *client) {
 		t.Run(name, func(t *testing.T) {
 			s.say.Store(&say)
 			asked, began := s.asks.Load(), time.Now()
-			status, answer, err := c.do(http.MethodPost, "/cache/prefetches?timeout=1s", []byte(`{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1,2,3]}`))
-			if err != nil || status != http.StatusBadGateway && status != http.StatusGatewayTimeout || len(answer) > 8<<10 || !strings.Contains(string(answer), "good") {
+			status, answer, err := c.do(http.MethodPost, "/cache/prefetches?timeout=1s",
+				[]byte(`{"instance_id":"good","model_name":"m","world_size":1,"token_ids":[1,2,3]}`))
+			if err != nil || status != http.StatusBadGateway && status != http.StatusGatewayTimeout ||
+				len(answer) > 8<<10 || !strings.Contains(string(answer), "good") {
 				t.Errorf("answered %d %.500s %v, want 502 or 504 that names the server", status, answer, err)
 			}
 			if n := s.asks.Load() - asked; n != 1 || s.led.Load() != 0 {
@@ -321,7 +341,8 @@ func (s *badServer) answers(t *testing.T, c *client) {
 			if took := time.Since(began); took > answerLimit {
 				t.Errorf("answered after %v", took)
 			}
-			if status, _, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil); err != nil || status != http.StatusOK {
+			if status, _, err := c.do(http.MethodPut, "/instances/good/heartbeat", nil); err != nil ||
+				status != http.StatusOK {
 				t.Errorf("heartbeat: %d %v", status, err)
 			}
 		})

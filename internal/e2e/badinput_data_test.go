@@ -30,7 +30,8 @@ func newUsedData(t *testing.T, b *badBench) *usedData {
 	r := Start(t, Options{Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
 	u := &usedData{dir: r.DataDir}
 	c := newClient(t, r)
-	w, err := simworker.New(simworker.Options{Instance: "kept", Pull: r.PullAddr(), Reply: r.ReplyAddr(), ChunkSize: crashChunk, Context: b.zctx})
+	w, err := simworker.New(simworker.Options{Instance: "kept", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
+		ChunkSize: crashChunk, Context: b.zctx})
 	if err == nil {
 		err = w.Start(t.Context())
 	}
@@ -123,8 +124,11 @@ func badDataDir(t *testing.T, b *badBench) {
 		args  []string
 		words []string
 	}{
-		{"held by another process", func(*testing.T) string { return b.r.DataDir }, nil, []string{fmt.Sprint(b.r.Pid()), "in use"}},
-		{"a file", func(t *testing.T) string { return mustFile(t, filepath.Join(t.TempDir(), "data"), "") }, nil, []string{"it is a file"}},
+		{"held by another process", func(*testing.T) string { return b.r.DataDir }, nil,
+			[]string{fmt.Sprint(b.r.Pid()), "in use"}},
+		{"a file", func(t *testing.T) string {
+			return mustFile(t, filepath.Join(t.TempDir(), "data"), "")
+		}, nil, []string{"it is a file"}},
 		{"in a file", func(t *testing.T) string {
 			return filepath.Join(mustFile(t, filepath.Join(t.TempDir(), "file"), ""), "data")
 		}, nil, []string{"cannot be created"}},
@@ -145,8 +149,11 @@ func badDataDir(t *testing.T, b *badBench) {
 			remountReadOnly(t, mount)
 			return dir
 		}, nil, []string{"cannot be used by user id", "read-only"}},
-		{"where none can be made", func(t *testing.T) string { return filepath.Join(noRights(t), "data") }, nil, []string{"cannot be created"}},
-		{"a name of 300 letters", func(t *testing.T) string { return filepath.Join(t.TempDir(), strings.Repeat("d", 300)) }, nil, []string{"file name too long"}},
+		{"where none can be made", func(t *testing.T) string { return filepath.Join(noRights(t), "data") }, nil,
+			[]string{"cannot be created"}},
+		{"a name of 300 letters", func(t *testing.T) string {
+			return filepath.Join(t.TempDir(), strings.Repeat("d", 300))
+		}, nil, []string{"file name too long"}},
 		{"a directory of somebody else", func(t *testing.T) string {
 			dir := t.TempDir()
 			mustFile(t, filepath.Join(dir, "thesis.tex"), "")
@@ -209,7 +216,8 @@ func flipMiddle(b []byte) []byte { b[len(b)/2] ^= 0x20; return b }
 // editBolt changes the log's buckets.
 func editBolt(t *testing.T, dir string, f func(logs *bbolt.Bucket) error) {
 	t.Helper()
-	db, err := bbolt.Open(filepath.Join(dir, "log.db"), 0o600, &bbolt.Options{NoFreelistSync: true, Timeout: 5 * time.Second})
+	db, err := bbolt.Open(filepath.Join(dir, "log.db"), 0o600,
+		&bbolt.Options{NoFreelistSync: true, Timeout: 5 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -244,9 +252,12 @@ func badDamage(t *testing.T, b *badBench) {
 		code   int // 0: it starts and has everything
 		words  []string
 	}{
-		{"log: garbage", edit(func(b []byte) []byte { return []byte(strings.Repeat("garbage ", len(b)/8)) }), codeDataDir, []string{logFile, copyBack}},
+		{"log: garbage", edit(func(b []byte) []byte {
+			return []byte(strings.Repeat("garbage ", len(b)/8))
+		}), codeDataDir, []string{logFile, copyBack}},
 		{"log: one page", edit(func(b []byte) []byte { return b[:page] }), codeDataDir, []string{logFile, copyBack}},
-		{"log: half", edit(func(b []byte) []byte { return b[:max(3*page, len(b)/8)] }), codeDataDir, []string{logFile, copyBack}},
+		{"log: half", edit(func(b []byte) []byte { return b[:max(3*page, len(b)/8)] }), codeDataDir,
+			[]string{logFile, copyBack}},
 		{"log: one byte", edit(func(b []byte) []byte { return b[:1] }), codeDataDir, []string{logFile, copyBack}},
 		{"log: empty", edit(func([]byte) []byte { return nil }), codeDataDir, []string{logFile, copyBack}},
 		{"log: gone", func(t *testing.T, dir string) {
@@ -260,31 +271,41 @@ func badDamage(t *testing.T, b *badBench) {
 				t.Fatal(err)
 			}
 		}, codeDataDir, []string{logFile}},
-		{"log: both heads flipped", edit(func(b []byte) []byte { b[20] ^= 1; b[page+20] ^= 1; return b }), codeDataDir, []string{logFile, copyBack}},
-		{"log: pages of zeros", edit(func(b []byte) []byte { clear(b[2*page : min(len(b), 32*page)]); return b }), codeDataDir, []string{logFile, copyBack}},
+		{"log: both heads flipped", edit(func(b []byte) []byte { b[20] ^= 1; b[page+20] ^= 1; return b }), codeDataDir,
+			[]string{logFile, copyBack}},
+		{"log: pages of zeros", edit(func(b []byte) []byte {
+			clear(b[2*page : min(len(b), 32*page)])
+			return b
+		}), codeDataDir, []string{logFile, copyBack}},
 		{"log: an entry missing", func(t *testing.T, dir string) {
 			editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Delete(lastKeys(logs, 2)[1]) })
 		}, codeDataDir, []string{copyBack}},
 		{"log: the last entry unreadable", func(t *testing.T, dir string) {
 			editBolt(t, dir, func(logs *bbolt.Bucket) error { return logs.Put(lastKeys(logs, 1)[0], []byte{0xff}) })
 		}, codeDataDir, []string{logFile, copyBack}},
-		{"log: a bit of an entry", func(t *testing.T, dir string) { flipEntry(t, dir) }, codeEntry, []string{"log entry", "checksum"}},
+		{"log: a bit of an entry", func(t *testing.T, dir string) { flipEntry(t, dir) }, codeEntry,
+			[]string{"log entry", "checksum"}},
 		{"snapshot: newest flipped", snapshots(newest, "state.bin", flipMiddle), 0, nil},
-		{"snapshot: newest cut short", snapshots(newest, "state.bin", func(b []byte) []byte { return b[:len(b)/2] }), 0, nil},
+		{"snapshot: newest cut short", snapshots(newest, "state.bin", func(b []byte) []byte { return b[:len(b)/2] }),
+			0, nil},
 		{"snapshot: newest empty", snapshots(newest, "state.bin", func([]byte) []byte { return nil }), 0, nil},
 		{"snapshot: newest without its file", func(t *testing.T, dir string) {
 			if err := os.Remove(filepath.Join(newest(snapshotDirs(t, dir))[0], "state.bin")); err != nil {
 				t.Fatal(err)
 			}
 		}, 0, nil},
-		{"snapshot: newest without a description", snapshots(newest, "meta.json", func([]byte) []byte { return []byte("{") }), 0, nil},
+		{"snapshot: newest without a description",
+			snapshots(newest, "meta.json", func([]byte) []byte { return []byte("{") }), 0, nil},
 		{"snapshot: newest damaged, the log begins above the other", func(t *testing.T, dir string) {
 			cutLog(t, dir)
 			snapshots(newest, "state.bin", flipMiddle)(t, dir)
 		}, codeDataDir, []string{"does not continue from a readable snapshot", copyBack}},
-		{"snapshot: both flipped", snapshots(all, "state.bin", flipMiddle), codeDataDir, []string{"none of the 2 snapshots", copyBack}},
-		{"snapshot: both empty", snapshots(all, "state.bin", func([]byte) []byte { return nil }), codeDataDir, []string{"none of the 2 snapshots", copyBack}},
-		{"snapshot: both cut short", snapshots(all, "state.bin", func(b []byte) []byte { return b[:len(b)-1] }), codeDataDir, []string{"none of the 2 snapshots", copyBack}},
+		{"snapshot: both flipped", snapshots(all, "state.bin", flipMiddle), codeDataDir,
+			[]string{"none of the 2 snapshots", copyBack}},
+		{"snapshot: both empty", snapshots(all, "state.bin", func([]byte) []byte { return nil }), codeDataDir,
+			[]string{"none of the 2 snapshots", copyBack}},
+		{"snapshot: both cut short", snapshots(all, "state.bin", func(b []byte) []byte { return b[:len(b)-1] }),
+			codeDataDir, []string{"none of the 2 snapshots", copyBack}},
 		{"snapshot: an unfinished one", func(t *testing.T, dir string) {
 			tmp := filepath.Join(dir, "snapshots", "9-999-1700000000000.tmp")
 			if err := os.MkdirAll(tmp, 0o700); err != nil {
@@ -297,7 +318,8 @@ func badDamage(t *testing.T, b *badBench) {
 			dir := used.copy(t)
 			c.damage(t, dir)
 			if c.code == 0 {
-				r := Start(t, Options{DataDir: dir, Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
+				r := Start(t, Options{DataDir: dir,
+					Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
 				if err := used.found(newClient(t, r)); err != nil {
 					t.Error(err)
 				}
@@ -380,9 +402,11 @@ func badDisk(t *testing.T, b *badBench) {
 
 func (b *badBench) fillsUp(t *testing.T, left int64) {
 	mount := mountTmpfs(t, "176m")
-	r := Start(t, Options{DataDir: filepath.Join(mount, "data"), Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
+	r := Start(t, Options{DataDir: filepath.Join(mount, "data"),
+		Args: []string{"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})
 	c := newClient(t, r)
-	w, err := simworker.New(simworker.Options{Instance: "full", Pull: r.PullAddr(), Reply: r.ReplyAddr(), ChunkSize: crashChunk, Context: b.zctx})
+	w, err := simworker.New(simworker.Options{Instance: "full", Pull: r.PullAddr(), Reply: r.ReplyAddr(),
+		ChunkSize: crashChunk, Context: b.zctx})
 	if err == nil {
 		err = w.Start(t.Context())
 	}

@@ -54,7 +54,8 @@ func (b *badBench) socket(t *testing.T, kind zmq.Type, to string) *zmq.Socket {
 			t.Error(err)
 		}
 	})
-	if err := errors.Join(sock.SetLinger(5*time.Second), sock.SetSndtimeo(10*time.Second), sock.Connect("tcp://"+to)); err != nil {
+	if err := errors.Join(sock.SetLinger(5*time.Second), sock.SetSndtimeo(10*time.Second),
+		sock.Connect("tcp://"+to)); err != nil {
 		t.Fatal(err)
 	}
 	return sock
@@ -157,10 +158,13 @@ func badFrames(t *testing.T) []badFrame {
 	add("pickle", []byte("\x80\x04\x95\x0f\x00\x00\x00\x00\x00\x00\x00\x8c\x02os\x94"))
 	for _, m := range []lmcache.Message{
 		&lmcache.LookupMsg{Tokens: []int64{1}}, &lmcache.ClearMsg{InstanceID: "good", Location: simworker.LocalCPU},
-		&lmcache.PinMsg{InstanceID: "good", Location: simworker.LocalCPU, Tokens: []int64{1}}, &lmcache.CompressMsg{InstanceID: "good"},
-		&lmcache.DecompressMsg{InstanceID: "good"}, &lmcache.MoveMsg{}, &lmcache.HealthMsg{InstanceID: "good"}, &lmcache.CheckFinishMsg{},
+		&lmcache.PinMsg{InstanceID: "good", Location: simworker.LocalCPU, Tokens: []int64{1}},
+		&lmcache.CompressMsg{InstanceID: "good"},
+		&lmcache.DecompressMsg{InstanceID: "good"}, &lmcache.MoveMsg{}, &lmcache.HealthMsg{InstanceID: "good"},
+		&lmcache.CheckFinishMsg{},
 		&lmcache.QueryInstMsg{IP: "127.0.0.1"},
-		&lmcache.ClearWorkerMsg{Location: simworker.LocalCPU}, &lmcache.ClearWorkerRetMsg{NumTokens: 1}, &lmcache.RegisterRetMsg{},
+		&lmcache.ClearWorkerMsg{Location: simworker.LocalCPU}, &lmcache.ClearWorkerRetMsg{NumTokens: 1},
+		&lmcache.RegisterRetMsg{},
 		&lmcache.HeartbeatRetMsg{}, &lmcache.ErrorMsg{Error: "no"},
 	} {
 		add("a message of no worker: "+m.Type(), lmcache.Append(nil, m))
@@ -195,11 +199,19 @@ func badPull(t *testing.T, b *badBench) {
 		parts  [][]byte
 	}{
 		{"1000 empty parts", badFrameMetric(lmcache.ReasonEmpty), 1000, make([][]byte, 1000)},
-		{"an instance of 2000 bytes", badFrameMetric("too_long"), 1, [][]byte{lmcache.Append(nil, &lmcache.BatchedKVOperationMsg{InstanceID: long, Operations: []lmcache.KVOp{{Key: 1}}})}},
-		{"a location of 2000 bytes", badFrameMetric("too_long"), 1, [][]byte{lmcache.Append(nil, &lmcache.BatchedKVOperationMsg{InstanceID: "good", Location: long, Operations: []lmcache.KVOp{{Key: 1}}})}},
-		{"a leave of 2000 bytes", badFrameMetric("too_long"), 1, [][]byte{lmcache.Append(nil, &lmcache.DeRegisterMsg{InstanceID: long})}},
-		{"a sync id of 2000 bytes", badFrameMetric("too_long"), 1, [][]byte{lmcache.Append(nil, &lmcache.FullSyncEndMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: long})}},
-		{"a question", refusedMetric("wrong_socket"), 1, [][]byte{lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{InstanceID: "good", Hashes: []lmcache.Key{1}})}},
+		{"an instance of 2000 bytes", badFrameMetric("too_long"), 1,
+			[][]byte{lmcache.Append(nil,
+				&lmcache.BatchedKVOperationMsg{InstanceID: long, Operations: []lmcache.KVOp{{Key: 1}}})}},
+		{"a location of 2000 bytes", badFrameMetric("too_long"), 1,
+			[][]byte{lmcache.Append(nil, &lmcache.BatchedKVOperationMsg{InstanceID: "good", Location: long,
+				Operations: []lmcache.KVOp{{Key: 1}}})}},
+		{"a leave of 2000 bytes", badFrameMetric("too_long"), 1,
+			[][]byte{lmcache.Append(nil, &lmcache.DeRegisterMsg{InstanceID: long})}},
+		{"a sync id of 2000 bytes", badFrameMetric("too_long"), 1,
+			[][]byte{lmcache.Append(nil,
+				&lmcache.FullSyncEndMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: long})}},
+		{"a question", refusedMetric("wrong_socket"), 1,
+			[][]byte{lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{InstanceID: "good", Hashes: []lmcache.Key{1}})}},
 	} {
 		b.try(t, c.name, false, func(t *testing.T) { b.counted(t, c.metric, c.n, send(c.parts...)) })
 	}
@@ -218,20 +230,25 @@ func badPull(t *testing.T, b *badBench) {
 			}
 			return err
 		})
-		if status, answer, err := b.c.post("/admin/forget", map[string]any{"instance_id": "nobody"}); err != nil || status != http.StatusOK {
+		status, answer, err := b.c.post("/admin/forget", map[string]any{"instance_id": "nobody"})
+		if err != nil || status != http.StatusOK {
 			t.Errorf("forget is answered %d %s: %v", status, answer, err)
 		}
 	}
 	b.try(t, "events of nobody", true, func(t *testing.T) { comesAndGoes(t, nobody) })
-	b.try(t, "events of nobody between garbage", true, func(t *testing.T) { comesAndGoes(t, []byte("\xc1"), nobody, nil, nobody, []byte("{")) })
+	b.try(t, "events of nobody between garbage", true, func(t *testing.T) {
+		comesAndGoes(t, []byte("\xc1"), nobody, nil, nobody, []byte("{"))
+	})
 	// These messages are valid but change nothing, because they match nothing, or nobody.
 	for _, m := range []lmcache.Message{
 		&lmcache.DeRegisterMsg{InstanceID: "nobody"}, &lmcache.DeRegisterMsg{InstanceID: "good", WorkerID: 7},
-		&lmcache.FullSyncBatchMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "none", Keys: []lmcache.Key{9}},
+		&lmcache.FullSyncBatchMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "none",
+			Keys: []lmcache.Key{9}},
 		&lmcache.FullSyncEndMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "none"},
 		&lmcache.FullSyncBatchMsg{InstanceID: "nobody", SyncID: "none", BatchID: -1, Keys: []lmcache.Key{9}},
 		&lmcache.KVEvictMsg{InstanceID: "nobody", Key: 1}, &lmcache.KVAdmitMsg{InstanceID: "nobody", Key: 1},
-		&lmcache.BatchedKVOperationMsg{InstanceID: "nobody", WorkerID: -1 << 63, Location: "", Operations: []lmcache.KVOp{{Key: 1, Seq: -1 << 63}, {Key: 1, Seq: 1<<63 - 1}}},
+		&lmcache.BatchedKVOperationMsg{InstanceID: "nobody", WorkerID: -1 << 63, Location: "",
+			Operations: []lmcache.KVOp{{Key: 1, Seq: -1 << 63}, {Key: 1, Seq: 1<<63 - 1}}},
 		&lmcache.BatchedKVOperationMsg{InstanceID: "good", Location: simworker.LocalCPU},
 	} {
 		b.try(t, "nothing to do: "+m.Type(), true, func(t *testing.T) {
@@ -256,7 +273,8 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if e, ok := m.(*lmcache.ErrorMsg); !ok || e.Error == "" || !strings.Contains(e.Error, words) || len(e.Error) > 1000 {
+		e, ok := m.(*lmcache.ErrorMsg)
+		if !ok || e.Error == "" || !strings.Contains(e.Error, words) || len(e.Error) > 1000 {
 			t.Errorf("answered %s %+v, want an ErrorMsg with %q", m.Type(), m, words)
 		}
 	}
@@ -316,8 +334,10 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 	long := strings.Repeat("x", 2000)
 	if name == "heartbeat" {
 		for _, m := range []lmcache.Message{
-			&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1}, &lmcache.BatchedP2PLookupMsg{InstanceID: "good"},
-			&lmcache.FullSyncStartMsg{InstanceID: "good"}, &lmcache.FullSyncStatusMsg{InstanceID: "good"}, &lmcache.DeRegisterMsg{InstanceID: "good"},
+			&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1},
+			&lmcache.BatchedP2PLookupMsg{InstanceID: "good"},
+			&lmcache.FullSyncStartMsg{InstanceID: "good"}, &lmcache.FullSyncStatusMsg{InstanceID: "good"},
+			&lmcache.DeRegisterMsg{InstanceID: "good"},
 		} {
 			b.try(t, "another socket's message: "+m.Type(), false, func(t *testing.T) {
 				got, err := a.ask(delimiter, lmcache.Append(nil, m))
@@ -326,7 +346,8 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		}
 		b.try(t, "an instance of 2000 bytes", false, func(t *testing.T) {
 			b.counted(t, badFrameMetric("too_long"), 1, func() error {
-				m, err := a.ask(delimiter, lmcache.Append(nil, &lmcache.HeartbeatMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}))
+				m, err := a.ask(delimiter,
+					lmcache.Append(nil, &lmcache.HeartbeatMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}))
 				if err == nil && m.Type() != "HeartbeatRetMsg" {
 					err = fmt.Errorf("answered %s", m.Type())
 				}
@@ -336,7 +357,8 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		return
 	}
 	for _, m := range []lmcache.Message{
-		&lmcache.RegisterMsg{InstanceID: long, IP: "127.0.0.1", Port: 1}, &lmcache.RegisterMsg{InstanceID: "bad", IP: long, Port: 1},
+		&lmcache.RegisterMsg{InstanceID: long, IP: "127.0.0.1", Port: 1},
+		&lmcache.RegisterMsg{InstanceID: "bad", IP: long, Port: 1},
 		&lmcache.RegisterMsg{InstanceID: "bad", IP: "127.0.0.1", Port: 1, PeerInitURL: &long},
 	} {
 		b.try(t, "a registration with 2000 bytes", false, func(t *testing.T) {
@@ -349,10 +371,14 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		start lmcache.FullSyncStartMsg
 		words string
 	}{
-		{"a sync of nobody", lmcache.FullSyncStartMsg{InstanceID: "nobody", Location: simworker.LocalCPU, SyncID: "s"}, "not registered"},
-		{"a sync of -1 batches", lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "s", BatchCount: -1}, "batch count"},
-		{"a sync of 2^62 batches", lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "s", BatchCount: 1 << 62}, "batch count"},
-		{"a sync id of 2000 bytes", lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: long}, "does not fit"},
+		{"a sync of nobody", lmcache.FullSyncStartMsg{InstanceID: "nobody", Location: simworker.LocalCPU, SyncID: "s"},
+			"not registered"},
+		{"a sync of -1 batches", lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: "s",
+			BatchCount: -1}, "batch count"},
+		{"a sync of 2^62 batches", lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU,
+			SyncID: "s", BatchCount: 1 << 62}, "batch count"},
+		{"a sync id of 2000 bytes",
+			lmcache.FullSyncStartMsg{InstanceID: "good", Location: simworker.LocalCPU, SyncID: long}, "does not fit"},
 	} {
 		b.try(t, c.name, true, func(t *testing.T) {
 			got, err := a.ask(delimiter, lmcache.Append(nil, &c.start))
@@ -366,7 +392,8 @@ func badRouter(t *testing.T, b *badBench, name, to string) {
 		})
 	}
 	b.try(t, "the status of no sync", false, func(t *testing.T) {
-		got, err := a.ask(delimiter, lmcache.Append(nil, &lmcache.FullSyncStatusMsg{InstanceID: "nobody", SyncID: "none"}))
+		got, err := a.ask(delimiter,
+			lmcache.Append(nil, &lmcache.FullSyncStatusMsg{InstanceID: "nobody", SyncID: "none"}))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -41,21 +41,35 @@ func badRequests() []badRequest {
 		{"invalid UTF-8", "POST", "/lookup", "", "\xff\xfe{\x00\"\x00", 400, "not valid UTF-8"},
 		{"MessagePack", "POST", "/lookup", "", "\x81\xa6tokens\x93\x01\x02\x03", 400, "not valid UTF-8"},
 		{"zeros", "POST", "/lookup", "", strings.Repeat("\x00", 1000), 422, "json_invalid"},
-		{"a number of 5000 digits", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat("9", 5000) + `]}`, 400, "digits"},
-		{"5000 objects inside each other", "POST", "/lookup", "", strings.Repeat(`{"tokens":`, 5_000), 400, "inside each other"},
-		{"5000 bad tokens", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat(`"x",`, 5000) + `1]}`, 422, "int_parsing"},
+		{"a number of 5000 digits", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat("9", 5000) + `]}`,
+			400, "digits"},
+		{"5000 objects inside each other", "POST", "/lookup", "", strings.Repeat(`{"tokens":`, 5_000), 400,
+			"inside each other"},
+		{"5000 bad tokens", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat(`"x",`, 5000) + `1]}`, 422,
+			"int_parsing"},
 		{"an index to come", "POST", "/lookup?min_index=999999999&timeout=50ms", "", `{"tokens":[1]}`, 503, "stale"},
 		{"a timeout below nothing", "POST", "/clear?timeout=-1s", "", clear, 422, "timeout"},
 		{"wait perhaps", "POST", "/clear?wait=perhaps", "", clear, 422, "bool_parsing"},
-		{"an instance without a name", "POST", "/clear", "", `{"instance_id":"",` + location + `}`, 404, "unknown_instance"},
-		{"an instance of 2000 bytes", "POST", "/clear", "", `{"instance_id":"` + large[:2000] + `",` + location + `}`, 404, "unknown_instance"},
-		{"an event id of 129 bytes", "POST", "/clear", "", `{"event_id":"` + large[:129] + `",` + clear[1:], 422, "at most 128"},
-		{"an event id of another command", "POST", "/clear", "", `{"event_id":"used",` + clear[1:], 409, "choose a new id"},
-		{"an event id with other tokens", "POST", "/pin", "", `{"event_id":"used","tokens":[1],` + clear[1:], 409, "choose a new id"},
-		{"a move of unequal ranks", "POST", "/move", "", `{"old_position":["good","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409, "the same number on both sides"},
-		{"a move onto itself", "POST", "/move", "", `{"old_position":["pair","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409, "are both"},
-		{"a move to a worker without P2P", "POST", "/move", "", `{"old_position":["good","LocalDiskBackend"],"new_position":["good","LocalCPUBackend"]}`, 409, "peer_init_url"},
-		{"a worker id beyond 64 bits", "POST", "/query_worker_info", "", `{"instance_id":"good","worker_ids":[99999999999999999999]}`, 400, "beyond 64 bits"},
+		{"an instance without a name", "POST", "/clear", "", `{"instance_id":"",` + location + `}`, 404,
+			"unknown_instance"},
+		{"an instance of 2000 bytes", "POST", "/clear", "", `{"instance_id":"` + large[:2000] + `",` + location + `}`,
+			404, "unknown_instance"},
+		{"an event id of 129 bytes", "POST", "/clear", "", `{"event_id":"` + large[:129] + `",` + clear[1:], 422,
+			"at most 128"},
+		{"an event id of another command", "POST", "/clear", "", `{"event_id":"used",` + clear[1:], 409,
+			"choose a new id"},
+		{"an event id with other tokens", "POST", "/pin", "", `{"event_id":"used","tokens":[1],` + clear[1:], 409,
+			"choose a new id"},
+		{"a move of unequal ranks", "POST", "/move", "",
+			`{"old_position":["good","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409,
+			"the same number on both sides"},
+		{"a move onto itself", "POST", "/move", "",
+			`{"old_position":["pair","LocalCPUBackend"],"new_position":["pair","LocalCPUBackend"]}`, 409, "are both"},
+		{"a move to a worker without P2P", "POST", "/move", "",
+			`{"old_position":["good","LocalDiskBackend"],"new_position":["good","LocalCPUBackend"]}`, 409,
+			"peer_init_url"},
+		{"a worker id beyond 64 bits", "POST", "/query_worker_info", "",
+			`{"instance_id":"good","worker_ids":[99999999999999999999]}`, 400, "beyond 64 bits"},
 		{"events: limit 1001", "GET", "/events?limit=1001", "-", "", 422, "less than or equal to 1000"},
 		{"events: a path upwards", "GET", "/events/..%2f..%2fetc%2fpasswd", "-", "", 404, "unknown_event"},
 		{"threads: an id of letters", "GET", "/threads?thread_id=main", "-", "", 422, "int_parsing"},
@@ -131,7 +145,8 @@ func (r badRequest) check(t *testing.T, b *badBench) {
 // continue, and end like any other whose worker does not answer.
 func (b *badBench) leaveEarly(t *testing.T) {
 	t.Helper()
-	req, err := http.NewRequest(http.MethodPost, b.r.URL("/lookup?min_index=999999999&timeout=20s"), strings.NewReader(`{"tokens":[1]}`))
+	req, err := http.NewRequest(http.MethodPost, b.r.URL("/lookup?min_index=999999999&timeout=20s"),
+		strings.NewReader(`{"tokens":[1]}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -167,14 +182,22 @@ func badWorkers(t *testing.T, b *badBench) {
 	}{
 		{name: "silent", script: simworker.Scripted{Silent: true}, status: 504, words: "did not answer"},
 		{name: "not there", worker: simworker.Options{Port: unused, Deaf: true}, status: 504, words: "unreachable"},
-		{name: "answers with an error", script: simworker.Scripted{Message: &lmcache.ErrorMsg{Error: "out of order"}}, status: 502, words: "out of order"},
-		{name: "answers with a long error", script: simworker.Scripted{Message: &lmcache.ErrorMsg{Error: strings.Repeat("ä", 100_000)}}, status: 502, words: "ää"},
-		{name: "answers another command", script: simworker.Scripted{Message: &lmcache.PinWorkerRetMsg{NumTokens: 5}}, status: 502, words: "PinWorkerRetMsg"},
-		{name: "answers a count below zero", script: simworker.Scripted{Message: &lmcache.ClearWorkerRetMsg{NumTokens: -5}}, status: 502, words: "-5"},
+		{name: "answers with an error", script: simworker.Scripted{Message: &lmcache.ErrorMsg{Error: "out of order"}},
+			status: 502, words: "out of order"},
+		{name: "answers with a long error",
+			script: simworker.Scripted{Message: &lmcache.ErrorMsg{Error: strings.Repeat("ä", 100_000)}},
+			status: 502, words: "ää"},
+		{name: "answers another command", script: simworker.Scripted{Message: &lmcache.PinWorkerRetMsg{NumTokens: 5}},
+			status: 502, words: "PinWorkerRetMsg"},
+		{name: "answers a count below zero",
+			script: simworker.Scripted{Message: &lmcache.ClearWorkerRetMsg{NumTokens: -5}}, status: 502, words: "-5"},
 		{name: "answers no bytes", script: simworker.Scripted{Raw: []byte{}}, status: 502, words: "bad_answer"},
-		{name: "answers garbage", script: simworker.Scripted{Raw: []byte("\xc1\xc1\xc1")}, status: 502, words: "bad_answer"},
-		{name: "answers half a message", script: simworker.Scripted{Raw: []byte("\x82\xa4type")}, status: 502, words: "bad_answer"},
-		{name: "answers a megabyte of zeros", script: simworker.Scripted{Raw: make([]byte, 1<<20)}, status: 502, words: "bad_answer"},
+		{name: "answers garbage", script: simworker.Scripted{Raw: []byte("\xc1\xc1\xc1")}, status: 502,
+			words: "bad_answer"},
+		{name: "answers half a message", script: simworker.Scripted{Raw: []byte("\x82\xa4type")}, status: 502,
+			words: "bad_answer"},
+		{name: "answers a megabyte of zeros", script: simworker.Scripted{Raw: make([]byte, 1<<20)}, status: 502,
+			words: "bad_answer"},
 	} {
 		b.try(t, c.name, true, func(t *testing.T) {
 			c.worker.Instance = "bad"
@@ -184,7 +207,8 @@ func badWorkers(t *testing.T, b *badBench) {
 			if c.status == http.StatusGatewayTimeout {
 				patience = 300 * time.Millisecond
 			}
-			status, answer, err := b.c.post("/clear?timeout="+patience.String(), map[string]any{"instance_id": "bad", "location": location})
+			status, answer, err := b.c.post("/clear?timeout="+patience.String(),
+				map[string]any{"instance_id": "bad", "location": location})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -201,7 +225,8 @@ func badWorkers(t *testing.T, b *badBench) {
 			if err := json.Unmarshal(answer, &said); err != nil {
 				t.Fatal(err)
 			}
-			if e, known, err := b.c.event(said.EventID); err != nil || !known || e.Status != said.Status || e.Status == "done" {
+			if e, known, err := b.c.event(said.EventID); err != nil || !known || e.Status != said.Status ||
+				e.Status == "done" {
 				t.Errorf("answered event %q as %s; /events says %v %+v: %v", said.EventID, said.Status, known, e, err)
 			}
 			began := time.Now()
@@ -222,13 +247,17 @@ func badWorkers(t *testing.T, b *badBench) {
 		ip   string
 		port int64
 	}{
-		{"an address of words", "not an address", 9}, {"an address without a host", "", 9}, {"an address with a port", "127.0.0.1:80", 9}, {"port 0", "127.0.0.1", 0},
-		{"port 70000", "127.0.0.1", 70000}, {"a port below zero", "127.0.0.1", -1}, {"a port of 63 bits", "127.0.0.1", 1<<63 - 1},
-		{"an address of brackets", "[[]]", 9}, {"an address with a zero byte", "127.0.0.1\x00", 9}, {"a path", "/etc/passwd", 9},
+		{"an address of words", "not an address", 9}, {"an address without a host", "", 9},
+		{"an address with a port", "127.0.0.1:80", 9}, {"port 0", "127.0.0.1", 0},
+		{"port 70000", "127.0.0.1", 70000}, {"a port below zero", "127.0.0.1", -1},
+		{"a port of 63 bits", "127.0.0.1", 1<<63 - 1},
+		{"an address of brackets", "[[]]", 9}, {"an address with a zero byte", "127.0.0.1\x00", 9},
+		{"a path", "/etc/passwd", 9},
 	} {
 		b.try(t, c.name, true, func(t *testing.T) {
 			a := b.asker(t, b.r.ReplyAddr())
-			m, err := a.ask([]byte{}, lmcache.Append(nil, &lmcache.RegisterMsg{InstanceID: "bad", IP: c.ip, Port: c.port}))
+			m, err := a.ask([]byte{},
+				lmcache.Append(nil, &lmcache.RegisterMsg{InstanceID: "bad", IP: c.ip, Port: c.port}))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -238,11 +267,13 @@ func badWorkers(t *testing.T, b *badBench) {
 				}
 				return
 			}
-			status, answer, err := b.c.post("/clear?timeout=300ms", map[string]any{"instance_id": "bad", "location": location})
+			status, answer, err := b.c.post("/clear?timeout=300ms",
+				map[string]any{"instance_id": "bad", "location": location})
 			if err != nil || status != 502 && status != 504 || !strings.Contains(string(answer), `worker \"bad\"/0`) {
 				t.Errorf("answered %d %s: %v, want 502 or 504 that names the worker", status, answer, err)
 			}
-			if status, answer, err = b.c.post("/health?timeout=300ms", map[string]any{"instance_id": "bad"}); err != nil || status != 504 {
+			status, answer, err = b.c.post("/health?timeout=300ms", map[string]any{"instance_id": "bad"})
+			if err != nil || status != 504 {
 				t.Errorf("health is answered %d %s: %v, want 504", status, answer, err)
 			}
 			b.push(t, lmcache.Append(nil, &lmcache.DeRegisterMsg{InstanceID: "bad", IP: c.ip, Port: c.port}))

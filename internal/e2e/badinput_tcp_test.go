@@ -36,7 +36,8 @@ func rawConn(t *testing.T, to string, send []byte) *net.TCPConn {
 // hungUp reports whether an error means that the other side has closed the connection; it
 // does not have to read all of an invalid input.
 func hungUp(err error) bool {
-	return errors.Is(err, io.EOF) || err != nil && (strings.Contains(err.Error(), "reset by peer") || strings.Contains(err.Error(), "broken pipe"))
+	return errors.Is(err, io.EOF) ||
+		err != nil && (strings.Contains(err.Error(), "reset by peer") || strings.Contains(err.Error(), "broken pipe"))
 }
 
 // closes waits until the other side has closed the connection.
@@ -73,7 +74,8 @@ func badHTTP(t *testing.T, b *badBench) {
 		{"a blank in a header's name", "GET /healthz HTTP/1.1\r\n" + host + "Bad Name: x\r\n\r\n", 400},
 		{"a header without a colon", "GET /healthz HTTP/1.1\r\n" + host + "Nothing\r\n\r\n", 400},
 		{"a zero byte in a header", "GET /healthz HTTP/1.1\r\n" + host + "X: a\x00b\r\n\r\n", 400},
-		{"a header of 200 KB", "GET /healthz HTTP/1.1\r\n" + host + "X: " + strings.Repeat("x", 200_000) + "\r\n\r\n", 431},
+		{"a header of 200 KB",
+			"GET /healthz HTTP/1.1\r\n" + host + "X: " + strings.Repeat("x", 200_000) + "\r\n\r\n", 431},
 		{"20000 headers", "GET /healthz HTTP/1.1\r\n" + host + strings.Repeat("X: y\r\n", 20_000) + "\r\n", 431},
 		{"a path of 200 KB", "GET /" + strings.Repeat("x", 200_000) + " HTTP/1.1\r\n" + host + "\r\n", 431},
 		{"a length of letters", post + "Content-Length: ten\r\n\r\n", 400},
@@ -87,7 +89,8 @@ func badHTTP(t *testing.T, b *badBench) {
 		{"a chunk of 2^64 bytes", post + "Transfer-Encoding: chunked\r\n\r\nffffffffffffffffff\r\n", 400},
 		{"a chunk without an end", post + "Transfer-Encoding: chunked\r\n\r\n5\r\n{\"tokens\"", 400},
 		{"chunks cut short", post + "Transfer-Encoding: chunked\r\n\r\n5\r\n{\"tok\r\n", 400},
-		{"chunks beyond the limit", post + "Transfer-Encoding: chunked\r\n\r\n" + strings.Repeat("1000\r\n"+strings.Repeat("x", 0x1000)+"\r\n", 20) + "0\r\n\r\n", 413},
+		{"chunks beyond the limit", post + "Transfer-Encoding: chunked\r\n\r\n" +
+			strings.Repeat("1000\r\n"+strings.Repeat("x", 0x1000)+"\r\n", 20) + "0\r\n\r\n", 413},
 		{"an unknown expectation", post + "Expect: a miracle\r\nContent-Length: 2\r\n\r\n{}", 417},
 		{"a tunnel", "CONNECT example.com:443 HTTP/1.1\r\nHost: example.com:443\r\n\r\n", 404},
 	} {
@@ -159,7 +162,8 @@ func badTCP(t *testing.T, b *badBench) {
 	for _, port := range []struct {
 		name, addr, peer string
 	}{
-		{"pull", b.r.PullAddr(), "PUSH"}, {"reply", b.r.ReplyAddr(), "DEALER"}, {"heartbeat", b.r.HeartbeatAddr(), "DEALER"},
+		{"pull", b.r.PullAddr(), "PUSH"}, {"reply", b.r.ReplyAddr(), "DEALER"},
+		{"heartbeat", b.r.HeartbeatAddr(), "DEALER"},
 	} {
 		for _, c := range []struct {
 			name   string
@@ -170,7 +174,8 @@ func badTCP(t *testing.T, b *badBench) {
 			{"one byte", []byte{0xff}, false},
 			{"random bytes", noise, false},
 			{"HTTP", []byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), false},
-			{"a TLS hello", []byte("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + strings.Repeat("\x00", 100)), false},
+			{"a TLS hello",
+				[]byte("\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + strings.Repeat("\x00", 100)), false},
 			{"half a greeting", greeting[:20], false},
 			{"a greeting of 0xff", bytes.Repeat([]byte{0xff}, 64), false},
 			{"an unknown mechanism", zmtpGreeting("SECRET"), true},
@@ -178,12 +183,14 @@ func badTCP(t *testing.T, b *badBench) {
 			{"no handshake", join(greeting, []byte{0, 5}, []byte("hello")), true},
 			{"a handshake of another socket type", join(greeting, zmtpReady("SUB")), true},
 			{"a handshake cut short", join(greeting, zmtpReady(port.peer)[:9]), false},
-			{"a handshake with a bad length", join(greeting, []byte("\x04\x17\x05READY\x0bSocket-Type\xff\xff\xff\xffP")), true},
+			{"a handshake with a bad length",
+				join(greeting, []byte("\x04\x17\x05READY\x0bSocket-Type\xff\xff\xff\xffP")), true},
 			{"an unknown command", join(greeting, zmtpReady(port.peer), []byte("\x04\x06\x05WRECK")), false},
 			{"a frame of a terabyte", join(greeting, zmtpReady(port.peer), huge), true},
 			{"reserved flags", join(greeting, zmtpReady(port.peer), []byte{0xf8, 1, 0}), false},
 			{"a frame without an end", join(greeting, zmtpReady(port.peer), []byte{0, 200}, []byte("short")), false},
-			{"a message without an end", join(greeting, zmtpReady(port.peer), bytes.Repeat([]byte{1, 1, 'x'}, 1000)), false},
+			{"a message without an end",
+				join(greeting, zmtpReady(port.peer), bytes.Repeat([]byte{1, 1, 'x'}, 1000)), false},
 		} {
 			b.try(t, port.name+": "+c.name, false, func(t *testing.T) {
 				conn := rawConn(t, port.addr, c.send)
@@ -252,10 +259,12 @@ func newSlowClients(t *testing.T, r *Replica) *slowClients {
 	t.Helper()
 	s := &slowClients{began: time.Now()}
 	for range 100 {
-		s.headers = append(s.headers, rawConn(t, addr(r.Ports.REST), []byte("POST /lookup HTTP/1.1\r\nHost: x\r\nX-Slow: ")))
+		s.headers = append(s.headers,
+			rawConn(t, addr(r.Ports.REST), []byte("POST /lookup HTTP/1.1\r\nHost: x\r\nX-Slow: ")))
 	}
 	for range 50 {
-		s.bodies = append(s.bodies, rawConn(t, addr(r.Ports.REST), []byte("POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{\"tokens\":[")))
+		s.bodies = append(s.bodies, rawConn(t, addr(r.Ports.REST),
+			[]byte("POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n{\"tokens\":[")))
 	}
 	return s
 }
@@ -291,7 +300,8 @@ func badSlow(t *testing.T, b *badBench) {
 	})
 	b.try(t, "200 clients that leave in the middle of a body", false, func(t *testing.T) {
 		for i := range 200 {
-			rawConn(t, addr(b.r.Ports.REST), fmt.Appendf(nil, "POST /pin HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n{\"tokens\":[", 100+i)).Close()
+			rawConn(t, addr(b.r.Ports.REST), fmt.Appendf(nil,
+				"POST /pin HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n{\"tokens\":[", 100+i)).Close()
 		}
 		if err := b.goodLookup(); err != nil {
 			t.Error(err)

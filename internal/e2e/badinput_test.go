@@ -92,7 +92,8 @@ type entrySpan struct {
 
 func newBadBench(t *testing.T) *badBench {
 	t.Helper()
-	b := &badBench{r: Start(t, Options{Args: []string{"--worker-deadline", "1s", "--max-body", fmt.Sprint(maxBadBody), "--health-check-interval", "1",
+	b := &badBench{r: Start(t, Options{Args: []string{"--worker-deadline", "1s", "--max-body", fmt.Sprint(maxBadBody),
+		"--health-check-interval", "1",
 		"--hash", "builtin@0", "--chunk-size", fmt.Sprint(crashChunk)}})}
 	b.c = newClient(t, b.r)
 	zctx, err := zmq.NewContext()
@@ -114,7 +115,8 @@ func newBadBench(t *testing.T) *badBench {
 	b.worker(t, simworker.Options{Instance: "pair", Rank: 1})
 	b.good.Store(b.prompt)
 	Eventually(t, readyLimit, "the good prompt", b.goodLookup)
-	if status, answer, err := b.c.post("/pin", map[string]any{"instance_id": "good", "location": simworker.LocalCPU, "tokens": b.prompt, "event_id": "used"}); err != nil || status != http.StatusOK {
+	if status, answer, err := b.c.post("/pin", map[string]any{"instance_id": "good", "location": simworker.LocalCPU,
+		"tokens": b.prompt, "event_id": "used"}); err != nil || status != http.StatusOK {
 		t.Fatalf("pin is answered %d %s: %v", status, answer, err)
 	}
 	b.settle(t)
@@ -226,7 +228,8 @@ func (b *badBench) works(t *testing.T) {
 	}
 	b.probe++
 	name := fmt.Sprintf("probe-%d", b.probe)
-	w := b.worker(t, simworker.Options{Instance: name, HeartbeatEvery: 20 * time.Millisecond, AnswerTimeout: 10 * time.Second})
+	w := b.worker(t,
+		simworker.Options{Instance: name, HeartbeatEvery: 20 * time.Millisecond, AnswerTimeout: 10 * time.Second})
 	prompt := slices.Clone(b.prompt)
 	prompt[0] = 1_000_000 + int64(b.probe)
 	w.Store(prompt)
@@ -238,7 +241,8 @@ func (b *badBench) works(t *testing.T) {
 		return err
 	})
 	status, answer, err := b.c.post("/clear", map[string]any{"instance_id": name, "location": simworker.LocalCPU})
-	if err != nil || status != http.StatusOK || !bytes.Contains(answer, []byte(fmt.Sprintf(`"num_tokens":%d`, len(prompt)))) {
+	if err != nil || status != http.StatusOK ||
+		!bytes.Contains(answer, []byte(fmt.Sprintf(`"num_tokens":%d`, len(prompt)))) {
 		t.Errorf("clear of %s is answered %d %s: %v", name, status, answer, err)
 	}
 	Eventually(t, readyLimit, "a heartbeat after bad input", func() error {
@@ -294,7 +298,8 @@ func (b *badBench) end(t *testing.T) {
 		offline.entries(t, span.from, span.to, func(entry *raft.Log) {
 			e, err := fsm.Decode(entry.Data)
 			if err != nil || e.Type != fsm.TypeLease && e.Type != fsm.TypeTermBegin {
-				t.Errorf("case %q: entry %d is a %v (%v), want nothing but leases and no-ops", span.name, entry.Index, e.Type, err)
+				t.Errorf("case %q: entry %d is a %v (%v), want nothing but leases and no-ops", span.name,
+					entry.Index, e.Type, err)
 			}
 		})
 	}

@@ -66,20 +66,24 @@ func TestBench_Coordinator(t *testing.T) {
 		return out
 	}
 	for _, more := range [][]string{{}, {"--match"}} {
-		if out := bench(append([]string{"mp-lookup", "--tokens", "512,32768", "--duration", "300ms", "--prompts", "2"}, more...)...); !strings.Contains(out, `"tokens":32768`) {
+		out := bench(append([]string{"mp-lookup", "--tokens", "512,32768", "--duration", "300ms", "--prompts", "2"},
+			more...)...)
+		if !strings.Contains(out, `"tokens":32768`) {
 			t.Errorf("lookups %q: %s", more, out)
 		}
 	}
 	stored := func() (s struct {
 		Keys int `json:"num_keys"`
 	}) {
-		if _, answer := ask(t, http.MethodGet, r.URL("/directory/stats"), ""); json.Unmarshal([]byte(answer), &s) != nil {
+		_, answer := ask(t, http.MethodGet, r.URL("/directory/stats"), "")
+		if json.Unmarshal([]byte(answer), &s) != nil {
 			t.Fatal(answer)
 		}
 		return s
 	}
 	before := stored().Keys
-	out := bench("mp-events", "--placements", "20000", "--duration", "0s", "--ranks", "2", "--entries", "1000", "--token-ids", "3", "--heartbeats", "100")
+	out := bench("mp-events", "--placements", "20000", "--duration", "0s", "--ranks", "2", "--entries", "1000",
+		"--token-ids", "3", "--heartbeats", "100")
 	if got := stored().Keys - before; got != 10_000 || !strings.Contains(out, `"placements":20000`) {
 		t.Errorf("%d keys are stored, want 10000: %s", got, out)
 	}

@@ -56,7 +56,8 @@ func (l *clusterLoad) promptsFound() {
 				l.t.Fatal(err)
 			}
 			if hits[k.instance] != len(k.tokens) {
-				l.t.Errorf("a prompt was found on %s by some replica, and replica %d answers %v in the end", k.instance, i, hits)
+				l.t.Errorf("a prompt was found on %s by some replica, and replica %d answers %v in the end",
+					k.instance, i, hits)
 			}
 		}
 	}
@@ -73,7 +74,8 @@ func (l *clusterLoad) registrationsKept() {
 		}
 		for _, w := range l.registered {
 			if v, known := views[w.instance+"/0"]; !known || v.IP != l.c.Host() || v.Port != w.port {
-				l.t.Errorf("worker %s/0 was registered at port %d; replica %d: known %v, %s:%d", w.instance, w.port, i, known, v.IP, v.Port)
+				l.t.Errorf("worker %s/0 was registered at port %d; replica %d: known %v, %s:%d", w.instance, w.port, i,
+					known, v.IP, v.Port)
 			}
 		}
 		for _, w := range l.workers() {
@@ -113,7 +115,8 @@ func (l *clusterLoad) losses(views map[string]workerView, drained bool) (gaps ma
 			if l.admitted() < 0.9*l.want.admits {
 				say = l.t.Logf
 			}
-			say("worker %s at replica %d shows losses (gaps %d and %d, lossy %v and %v), and nothing was on its way to a process that ended",
+			say("worker %s at replica %d shows losses (gaps %d and %d, lossy %v and %v), and nothing was on its way "+
+				"to a process that ended",
 				w, home, gap, diskGap, lossy, diskLossy)
 		}
 	}
@@ -134,7 +137,8 @@ func (l *clusterLoad) syncsAskedRightly(drained bool) (gaps map[string]bool) {
 		v := views[w.String()]
 		_, gap, _ := v.at(simworker.LocalCPU)
 		if asked := w.Stats().Syncs; asked > uint64(gap) || gap == 0 && v.SyncState != registry.SyncNone {
-			t.Errorf("worker %s lost something %d times and was asked for %d full syncs (state %s)", w, gap, asked, v.SyncState)
+			t.Errorf("worker %s lost something %d times and was asked for %d full syncs (state %s)", w, gap,
+				asked, v.SyncState)
 		}
 	}
 	for _, w := range l.idle.Workers() {
@@ -175,7 +179,8 @@ func (l *clusterLoad) statesHold(told Digest, gaps map[string]bool) {
 			if gaps[w.String()] && (location != simworker.LocalCPU || w.Outdated()) {
 				continue // no full sync makes that good
 			}
-			ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()}, Location: location}
+			ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
+				Location: location}
 			for _, key := range w.Holds(location) {
 				if !holds(state, registry.Key(key), ref) {
 					t.Errorf("worker %s holds chunk %x in %s, replica %d does not know", w, key, location, i)
@@ -194,7 +199,8 @@ func (l *clusterLoad) lossesProven(logged map[string]uint64, gaps map[string]boo
 	for _, w := range l.workers() {
 		name, sent := w.String(), w.Stats().Sent.Operations
 		if logged[name] > sent || gaps[name] == (logged[name] == sent) {
-			l.t.Errorf("worker %s has sent %d operations, the log has %d, and its losses are %v", name, sent, logged[name], gaps[name])
+			l.t.Errorf("worker %s has sent %d operations, the log has %d, and its losses are %v", name, sent,
+				logged[name], gaps[name])
 		}
 	}
 }
@@ -209,12 +215,15 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 	t.Helper()
 	took := l.ended.Sub(l.began).Seconds()
 	admits := l.admitted()
-	t.Logf("%.1f s: %.0f admits/s of %.0f asked for, %d commands (%.1f/s): %v, %d registrations, %d workers with losses, %d full syncs",
-		took, admits, l.want.admits, len(l.commands), float64(len(l.commands))/took, commands, len(l.registered), len(gaps), syncsOf(l.workers()))
+	t.Logf("%.1f s: %.0f admits/s of %.0f asked for, %d commands (%.1f/s): %v, %d registrations, %d workers with "+
+		"losses, %d full syncs",
+		took, admits, l.want.admits, len(l.commands), float64(len(l.commands))/took, commands, len(l.registered),
+		len(gaps), syncsOf(l.workers()))
 	for i := range l.lookups {
 		f := &l.lookups[i]
 		slices.Sort(f.took)
-		t.Logf("replica %d: %.0f lookups/s while live, p50 %s, p99 %s, worst %s", i, float64(len(f.took))/took, part(f.took, 0.5), part(f.took, 0.99), part(f.took, 1))
+		t.Logf("replica %d: %.0f lookups/s while live, p50 %s, p99 %s, worst %s", i, float64(len(f.took))/took,
+			part(f.took, 0.5), part(f.took, 0.99), part(f.took, 1))
 	}
 	var answered []time.Duration
 	for _, s := range l.commands {
@@ -223,12 +232,16 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 		}
 	}
 	slices.Sort(answered)
-	t.Logf("commands: p50 %s, p99 %s, worst %s; %d linearizability-checked operations in %s (%d reads, %d failed); %d digests compared under load",
-		part(answered, 0.5), part(answered, 0.99), part(answered, 1), checked, checking.Round(time.Millisecond), l.reads.Load(), l.readFailures.Load(), l.c.Compared())
+	t.Logf("commands: p50 %s, p99 %s, worst %s; %d linearizability-checked operations in %s (%d reads, %d failed); "+
+		"%d digests compared under load",
+		part(answered, 0.5), part(answered, 0.99), part(answered, 1), checked, checking.Round(time.Millisecond),
+		l.reads.Load(), l.readFailures.Load(), l.c.Compared())
 	// Without operations there can be no errors, and a register that is always empty is
 	// linearizable.
-	if admits == 0 || commands["done"] == 0 || len(l.registered) == 0 || l.hits.Load() == 0 || len(l.prompts.everSeen()) == 0 {
-		t.Errorf("%.0f admits/s, %d commands done, %d registrations, %d reads that found something, %d prompts found: too little for this run to mean anything",
+	if admits == 0 || commands["done"] == 0 || len(l.registered) == 0 || l.hits.Load() == 0 ||
+		len(l.prompts.everSeen()) == 0 {
+		t.Errorf("%.0f admits/s, %d commands done, %d registrations, %d reads that found something, %d prompts "+
+			"found: too little for this run to mean anything",
 			admits, commands["done"], len(l.registered), l.hits.Load(), len(l.prompts.everSeen()))
 	}
 	for i := range l.lookups {
@@ -237,7 +250,8 @@ func (l *clusterLoad) report(commands map[string]int, gaps map[string]bool, chec
 		}
 	}
 	if *long && !l.shared && !raceEnabled && admits < 0.9*l.want.admits {
-		t.Errorf("%.0f admits/s were stored, want %.0f: the workers or the cluster cannot carry it", admits, l.want.admits)
+		t.Errorf("%.0f admits/s were stored, want %.0f: the workers or the cluster cannot carry it", admits,
+			l.want.admits)
 	}
 }
 

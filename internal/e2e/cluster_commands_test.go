@@ -120,7 +120,8 @@ func (l *clusterLoad) commandsFlow(from time.Time) {
 	if *long && !l.shared {
 		answered, slowest := l.answeredSince(from)
 		if float64(answered) < spell*l.want.commands/4 || slowest.took > 4*time.Second {
-			l.t.Errorf("%d commands were answered in %.1f s, of %.0f a second that were sent; the slowest, %s through live replica %d, took %s",
+			l.t.Errorf("%d commands were answered in %.1f s, of %.0f a second that were sent; the slowest, %s "+
+				"through live replica %d, took %s",
 				answered, spell, l.want.commands, slowest.id, slowest.replica, slowest.took)
 		}
 		return
@@ -154,7 +155,8 @@ func (l *clusterLoad) answeredSince(from time.Time) (n int, slowest commandTook)
 }
 
 // sendCommand makes one attempt.
-func (l *clusterLoad) sendCommand(i int, s *sentCommand) (status int, header http.Header, answer commandAnswer, err error) {
+func (l *clusterLoad) sendCommand(i int,
+	s *sentCommand) (status int, header http.Header, answer commandAnswer, err error) {
 	body, err := json.Marshal(s.body)
 	if err != nil {
 		return 0, nil, answer, err
@@ -176,14 +178,16 @@ func (l *clusterLoad) readYourWrite(rng *rand.Rand, s *sentCommand, index string
 	if !ok || index == "" {
 		return
 	}
-	req, err := http.NewRequest(http.MethodGet, l.at[i].r.URL("/events/"+url.PathEscape(s.id)+"?timeout=5s&min_index="+index), nil)
+	req, err := http.NewRequest(http.MethodGet,
+		l.at[i].r.URL("/events/"+url.PathEscape(s.id)+"?timeout=5s&min_index="+index), nil)
 	if err != nil {
 		l.fault(err)
 		return
 	}
 	state, err := l.stateOf(l.at[i], req)
 	if err == nil && state != s.state {
-		l.fault(fmt.Errorf("%s %s was answered as %s at index %s, and replica %d, asked for no less than that, says %s", s.path, s.id, s.state, index, i, state))
+		l.fault(fmt.Errorf("%s %s was answered as %s at index %s, and replica %d, asked for no less than that, says %s",
+			s.path, s.id, s.state, index, i, state))
 	}
 	if err != nil && l.c.net == nil && !l.excused(i, life) { // a cut-off replica may not get there
 		l.fault(fmt.Errorf("replica %d, asked for %s at index %s: %w", i, s.id, index, err))
@@ -224,7 +228,8 @@ func (l *clusterLoad) commandsKept() (states map[string]int) {
 			state, first = e.Status, false
 			switch {
 			case s.status != 0 && (e.Status != s.state || e.NumTokens != s.tokens):
-				t.Errorf("%s %s was answered %d, %s with %d tokens; replica %d says %s with %d", s.path, s.id, s.status, s.state, s.tokens, i, e.Status, e.NumTokens)
+				t.Errorf("%s %s was answered %d, %s with %d tokens; replica %d says %s with %d", s.path, s.id, s.status,
+					s.state, s.tokens, i, e.Status, e.NumTokens)
 			case s.status == 0 && !slices.Contains([]string{"done", "interrupted", "failed", commandAbsent}, e.Status):
 				t.Errorf("%s %s had no answer and is %q on replica %d", s.path, s.id, e.Status, i)
 			case e.Status == commandAbsent && n != 0:
@@ -253,7 +258,8 @@ func (l *clusterLoad) answeredFromLog(delivered map[string]int) {
 		}
 		status, _, answer, err := l.sendCommand(0, s)
 		if err != nil || (status == http.StatusOK) != (s.state == "done") {
-			l.t.Errorf("%s %s was answered as %s; sent again it is answered %d %+v: %v", s.path, s.id, s.state, status, answer, err)
+			l.t.Errorf("%s %s was answered as %s; sent again it is answered %d %+v: %v", s.path, s.id, s.state,
+				status, answer, err)
 		}
 	}
 	for id, n := range countDeliveries(l.cmd.Workers()) {

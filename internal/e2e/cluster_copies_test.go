@@ -23,7 +23,8 @@ func TestCluster_Copies(t *testing.T) {
 	leg{copies: 2, rounds: 2, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
 		copies := c.Replicas()[3:]
 		voter := func() *Replica {
-			return c.Followers()[slices.IndexFunc(c.Followers(), func(r *Replica) bool { return !slices.Contains(copies, r) })]
+			return c.Followers()[slices.IndexFunc(c.Followers(),
+				func(r *Replica) bool { return !slices.Contains(copies, r) })]
 		}
 		for _, kill := range [][]*Replica{copies[:1], {copies[0], copies[1], voter()}, {c.Leader()}} {
 			for _, r := range kill {
@@ -125,8 +126,10 @@ func BenchmarkCopies_Age(b *testing.B) {
 	slices.Sort(took)
 	slices.Sort(stale)
 	fmt.Printf("%s: three voters, two copies, %.0f admits/s and as many evicts:\n", b.Name(), rate)
-	fmt.Printf("  X-Kvctrl-Staleness-Ms of the copies: p50 %s, p99 %s, worst %s\n", part(stale, 0.5), part(stale, 0.99), part(stale, 1))
-	fmt.Printf("  an admit pushed to a voter, until a lookup at a copy finds it: p50 %s, p99 %s, worst %s\n", part(took, 0.5), part(took, 0.99), part(took, 1))
+	fmt.Printf("  X-Kvctrl-Staleness-Ms of the copies: p50 %s, p99 %s, worst %s\n", part(stale, 0.5), part(stale, 0.99),
+		part(stale, 1))
+	fmt.Printf("  an admit pushed to a voter, until a lookup at a copy finds it: p50 %s, p99 %s, worst %s\n",
+		part(took, 0.5), part(took, 0.99), part(took, 1))
 	b.ReportMetric(float64(part(stale, 0.99).Milliseconds()), "stale-p99-ms")
 	b.ReportMetric(float64(part(took, 0.5).Microseconds())/1000, "visible-p50-ms")
 	b.ReportMetric(float64(part(took, 0.99).Microseconds())/1000, "visible-p99-ms")
@@ -164,10 +167,12 @@ func BenchmarkCopies_Cost(b *testing.B) {
 	}
 	c.Converge()
 	last, took, ops := used(), time.Since(began), float64(background.fleet.Stats().Sent.Operations-sent)
-	fmt.Printf("%s: %.0f operations at three voters, two copies beside them, %.0f a second; processor time of each:\n", b.Name(), ops, ops/took.Seconds())
+	fmt.Printf("%s: %.0f operations at three voters, two copies beside them, %.0f a second; processor time of each:\n",
+		b.Name(), ops, ops/took.Seconds())
 	for i, k := range kinds {
 		each := float64(last[i]-first[i]) / ops
-		fmt.Printf("  %s %.0f ns, and %.1f %% of a core without any\n", k.name, each, 100*(first[i]-idle[i]).Seconds()/still.Seconds())
+		fmt.Printf("  %s %.0f ns, and %.1f %% of a core without any\n", k.name, each,
+			100*(first[i]-idle[i]).Seconds()/still.Seconds())
 		b.ReportMetric(each, k.name+"-ns/operation")
 	}
 	b.ReportMetric(0, "ns/op")
@@ -185,7 +190,8 @@ func (c *client) agedLookup(tokens []int64) (old time.Duration, hits map[string]
 	}
 	ms, err := strconv.ParseInt(header.Get("X-Kvctrl-Staleness-Ms"), 10, 64)
 	if status != http.StatusOK || err != nil {
-		return 0, nil, fmt.Errorf("POST /lookup answers %d, staleness %q: %s", status, header.Get("X-Kvctrl-Staleness-Ms"), answer)
+		return 0, nil,
+			fmt.Errorf("POST /lookup answers %d, staleness %q: %s", status, header.Get("X-Kvctrl-Staleness-Ms"), answer)
 	}
 	hits, err = hitsOf(answer)
 	return time.Duration(ms) * time.Millisecond, hits, err

@@ -40,7 +40,8 @@ type leg struct {
 func (g leg) run(t *testing.T) {
 	t.Helper()
 	if raceEnabled && !*long && !g.alone {
-		t.Skip("three replicas with the race detector want a machine for themselves: make test-long runs this without it, make e2e GOTESTFLAGS=-race with it")
+		t.Skip("three replicas with the race detector want a machine for themselves: make test-long runs this " +
+			"without it, make e2e GOTESTFLAGS=-race with it")
 	}
 	g.o.Args = append(slices.Clone(clusterArgs), g.o.Args...) // the last of two counts
 	began := time.Now()
@@ -198,24 +199,25 @@ func TestCluster_DiskFull(t *testing.T) {
 // detector, making the log long enough takes too much, and the replica may get the log
 // instead.
 func TestCluster_ReplaceNode(t *testing.T) {
-	leg{o: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}}, hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
-		replace := func(r *Replica) {
-			t.Helper()
-			if !raceEnabled {
-				l.growLog()
+	leg{o: ClusterOptions{Args: []string{"--log-bytes-snapshot", "1048576"}},
+		hurt: func(t *testing.T, c *Cluster, l *clusterLoad) {
+			replace := func(r *Replica) {
+				t.Helper()
+				if !raceEnabled {
+					l.growLog()
+				}
+				before := len(r.Log())
+				c.Replace(r)
+				c.AwaitMembers(3)
+				if !raceEnabled && !strings.Contains(r.Log()[before:], "Installed remote snapshot") {
+					t.Errorf("the empty replica on %s was not given a snapshot", r.PeerAddr())
+				}
 			}
-			before := len(r.Log())
-			c.Replace(r)
-			c.AwaitMembers(3)
-			if !raceEnabled && !strings.Contains(r.Log()[before:], "Installed remote snapshot") {
-				t.Errorf("the empty replica on %s was not given a snapshot", r.PeerAddr())
-			}
-		}
-		replace(c.Followers()[0])
-		<-time.After(spell() / 2)
-		l.losesNothing()
-		replace(c.Leader())
-	}}.run(t)
+			replace(c.Followers()[0])
+			<-time.After(spell() / 2)
+			l.losesNothing()
+			replace(c.Leader())
+		}}.run(t)
 }
 
 // TestCluster_JoinAndLeave lets a fourth replica join, lead, and leave, and another one
@@ -281,7 +283,8 @@ func TestCluster_Partition(t *testing.T) {
 				c.Cut(leader, followers[1])
 				c.Cut(followers[1], leader)
 			}},
-			{"one follower is not heard by the leader", false, func(leader *Replica, followers []*Replica) { c.Cut(followers[0], leader) }},
+			{"one follower is not heard by the leader", false,
+				func(leader *Replica, followers []*Replica) { c.Cut(followers[0], leader) }},
 		} {
 			leader := c.Leader()
 			term := c.term(leader)

@@ -23,7 +23,8 @@ import (
 
 // long selects the form of the cluster tests that runs before a release: more load, for
 // longer.
-var long = flag.Bool("e2e.long", false, "the long form of the cluster tests: each hurts its cluster several times, with more load around it")
+var long = flag.Bool("e2e.long", false,
+	"the long form of the cluster tests: each hurts its cluster several times, with more load around it")
 
 var longRounds = flag.Int("e2e.rounds", 5, "how often the long form hurts each cluster")
 
@@ -184,8 +185,10 @@ func (l *clusterLoad) fleet(kind string, instances, ranks int, seed uint64) *sim
 		Instances: instances, Ranks: ranks, Seed: l.seed + seed, Name: l.name + "-" + kind + "-", Parallel: 8,
 		Worker: simworker.Options{
 			IP: l.c.Host(), ChunkSize: crashChunk, Capacity: workerCapacity, MaxQueued: 100_000,
-			HeartbeatEvery: 200 * time.Millisecond, HeartbeatDelay: 20 * time.Millisecond, AnswerTimeout: 2 * time.Second,
-			Sync: simworker.SyncOptions{Delay: -1, Poll: 20 * time.Millisecond, Pause: -1, Retry: 50 * time.Millisecond, Starts: 100, Polls: 10_000},
+			HeartbeatEvery: 200 * time.Millisecond, HeartbeatDelay: 20 * time.Millisecond,
+			AnswerTimeout: 2 * time.Second,
+			Sync: simworker.SyncOptions{Delay: -1, Poll: 20 * time.Millisecond, Pause: -1, Retry: 50 * time.Millisecond,
+				Starts: 100, Polls: 10_000},
 		},
 	}
 	for _, at := range l.at {
@@ -359,8 +362,9 @@ func (l *clusterLoad) registerOn(ctx context.Context) {
 		}
 		r := l.at[i].r
 		// Real workers wait for 30 s and go silent for good if there is no answer. A busy machine may need more.
-		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("%s-reg-%d", l.name, n), Pull: r.PullAddr(), Reply: r.ReplyAddr(),
-			IP: l.c.Host(), AnswerTimeout: endLimit, Context: l.zctx})
+		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("%s-reg-%d", l.name, n), Pull: r.PullAddr(),
+			Reply: r.ReplyAddr(),
+			IP:    l.c.Host(), AnswerTimeout: endLimit, Context: l.zctx})
 		if err != nil {
 			l.fault(err)
 			return

@@ -73,7 +73,8 @@ func TestCluster_LostQuorum(t *testing.T) {
 	var newcomer *simworker.Worker
 	if *long { // LMCache's workers wait for 30 s and are mute for good when nothing comes
 		began := time.Now()
-		newcomer = startWorker(t, last, simworker.Options{Instance: "newcomer", HeartbeatEvery: 500 * time.Millisecond, AnswerTimeout: 30 * time.Second})
+		newcomer = startWorker(t, last, simworker.Options{Instance: "newcomer", HeartbeatEvery: 500 * time.Millisecond,
+			AnswerTimeout: 30 * time.Second})
 		t.Logf("a registration without a quorum is answered after %s", time.Since(began).Round(time.Millisecond))
 		if newcomer.HeartbeatURL() == "" {
 			t.Error("a registration without a quorum is not answered with a heartbeat address")
@@ -116,7 +117,8 @@ func TestCluster_LostQuorum(t *testing.T) {
 		})
 	}
 	if st := w.Stats(); st.Syncs > 0 || st.Heartbeats == 0 {
-		t.Errorf("the worker was asked for %d full syncs with %d heartbeats, want none: it lost nothing", st.Syncs, st.Heartbeats)
+		t.Errorf("the worker was asked for %d full syncs with %d heartbeats, want none: it lost nothing", st.Syncs,
+			st.Heartbeats)
 	}
 	reached := map[string]int{}
 	for id, n := range countDeliveries([]*simworker.Worker{w}) {

@@ -165,13 +165,15 @@ func (l *clusterLoad) readRegister(ctx context.Context, i int, reg register, how
 		staleness = time.Duration(ms) * time.Millisecond
 	}
 	if staleness > how.bound {
-		return fmt.Errorf("%s read on replica %d: X-Kvctrl-Staleness-Ms is %q, want at most %s", how.consistency, i, told, how.bound)
+		return fmt.Errorf("%s read on replica %d: X-Kvctrl-Staleness-Ms is %q, want at most %s", how.consistency, i,
+			told, how.bound)
 	}
 	since := int64(0)
 	if staleness < time.Duration(call) {
 		since = call - int64(staleness)
 	}
-	by := fmt.Sprintf("%s read on replica %d asked at %.3fs, staleness %q", how.consistency, i, time.Duration(call).Seconds(), told)
+	by := fmt.Sprintf("%s read on replica %d asked at %.3fs, staleness %q", how.consistency, i,
+		time.Duration(call).Seconds(), told)
 	l.registers.add(reg.name, registerRead{by}, hits[reg.instance]/crashChunk, since, end)
 	l.reads.Add(1)
 	if hits[reg.instance] > 0 {
@@ -193,7 +195,8 @@ func (l *clusterLoad) askEvents(ctx context.Context, k int) {
 		}
 		id, i := recent[rng.IntN(len(recent))], rng.IntN(len(l.at))
 		call := l.commanded.now()
-		req, err := http.NewRequestWithContext(ctx, http.MethodGet, l.at[i].r.URL("/events/"+url.PathEscape(id)+"?consistency=linearizable&timeout=5s"), nil)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet,
+			l.at[i].r.URL("/events/"+url.PathEscape(id)+"?consistency=linearizable&timeout=5s"), nil)
 		if err != nil {
 			l.fault(err)
 			return

@@ -16,7 +16,8 @@ import (
 func TestCluster_LossesAreRepaired(t *testing.T) {
 	t.Parallel()
 	const most = 4 // --max-syncs
-	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--full-sync-timeout", "5s"}})
+	c := StartCluster(t, 3,
+		ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--full-sync-timeout", "5s"}})
 	leader := c.Leader()
 	rng := rand.New(rand.NewPCG(5, 5))
 	worker := func(n int, name string, o simworker.Options) *simworker.Worker {
@@ -31,12 +32,14 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 	}
 	const beat = 250 * time.Millisecond
 	var good []*simworker.Worker
-	for i, lost := range []simworker.SyncOptions{{}, {Lose: func(batch int) bool { return batch == 1 }}, {LoseEnd: true},
+	for i, lost := range []simworker.SyncOptions{{}, {Lose: func(batch int) bool { return batch == 1 }},
+		{LoseEnd: true},
 		{Lose: func(int) bool { return true }, LoseEnd: true}, {}, {}, {}, {}, {}} {
 		good = append(good, worker(i, fmt.Sprint("good-", i), simworker.Options{HeartbeatEvery: beat, Sync: lost}))
 	}
 	mute := worker(1, "mute", simworker.Options{})
-	dead := worker(2, "dead", simworker.Options{HeartbeatEvery: beat, Sync: simworker.SyncOptions{Lose: func(int) bool { return true }, Poll: time.Hour}})
+	dead := worker(2, "dead", simworker.Options{HeartbeatEvery: beat,
+		Sync: simworker.SyncOptions{Lose: func(int) bool { return true }, Poll: time.Hour}})
 	all := append([]*simworker.Worker{mute, dead}, good...)
 	at := newClient(t, c.Followers()[0])
 	known := func(of []*simworker.Worker) error {
@@ -101,5 +104,6 @@ func TestCluster_LossesAreRepaired(t *testing.T) {
 		t.Errorf("at most %d synced at a time, leader killed meanwhile: %v, want 1 to %d, and yes", peak, killed, most)
 	}
 	c.Converge()
-	t.Logf("%d workers repaired in %s, with the death of the leader, %d at a time at most", len(good), took.Round(100*time.Millisecond), peak)
+	t.Logf("%d workers repaired in %s, with the death of the leader, %d at a time at most", len(good),
+		took.Round(100*time.Millisecond), peak)
 }

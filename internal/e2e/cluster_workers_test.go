@@ -106,10 +106,12 @@ func drawCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentCom
 	case 0:
 		s.path, s.body = "/clear", map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU}
 	case 1:
-		s.path, s.body = "/pin", map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU, "tokens": tokens}
+		s.path, s.body = "/pin",
+			map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU, "tokens": tokens}
 	default:
 		s.path, s.body = "/move", map[string]any{"old_position": []string{from.Instance(), simworker.LocalCPU},
-			"new_position": []string{to.Worker((at+1+rng.IntN(2))%3, 0).Instance(), simworker.LocalCPU}, "tokens": tokens, "copy": n%2 == 0}
+			"new_position": []string{to.Worker((at+1+rng.IntN(2))%3, 0).Instance(), simworker.LocalCPU},
+			"tokens":       tokens, "copy": n%2 == 0}
 	}
 	s.body["event_id"] = id
 	return s

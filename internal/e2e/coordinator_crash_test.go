@@ -26,7 +26,8 @@ func TestCoordinator_AllKilled(t *testing.T) {
 		rounds = 1
 	}
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
-	if status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":16}`); status != http.StatusOK {
+	status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":16}`)
+	if status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s", status, answer)
 	}
 	rng := rand.New(rand.NewPCG(1, 9))
@@ -57,8 +58,10 @@ func TestCoordinator_AllKilled(t *testing.T) {
 	for _, r := range c.Replicas() {
 		r.Kill()
 		disk := openOffline(t, r.DataDir)
-		if _, got := disk.replayWhole(t, last.Index, true, func() int { return 1 + rng.IntN(64) }).Digest(); got.String() != last.Digest {
-			t.Errorf("%s: a replay up to index %d gives digest %s, the replica said %s", r.DataDir, last.Index, got, last.Digest)
+		if _, got := disk.replayWhole(t, last.Index, true,
+			func() int { return 1 + rng.IntN(64) }).Digest(); got.String() != last.Digest {
+			t.Errorf("%s: a replay up to index %d gives digest %s, the replica said %s", r.DataDir, last.Index,
+				got, last.Digest)
 		}
 		disk.close(t)
 	}
@@ -77,7 +80,8 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	registerMP(t, left.URL(""), "mp")
 	const size = `{"chunk_size":16}`
 	event := func(seq int) string {
-		return fmt.Sprintf(`{"batches":[{"instance_id":"mp","incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
+		return fmt.Sprintf(`{"batches":[{"instance_id":"mp","incarnation":1,"seq":%d,"event_type":"store","tier":"l1",
+			"backend":"dram","entries":[
 			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, seq, seq)
 	}
 	answers := func(method, path, body string, want int, words string) {
@@ -89,7 +93,8 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 	answers("PUT", "/config/chunk-size", size, 200, "16")
 	answers("POST", "/events", event(1), 200, "") // applied, or queued until there is a leader
 	Eventually(t, formLimit, "the event is applied", func() error {
-		if _, answer := ask(t, http.MethodGet, left.URL("/directory/keys"), ""); !strings.Contains(answer, `"total":1`) {
+		_, answer := ask(t, http.MethodGet, left.URL("/directory/keys"), "")
+		if !strings.Contains(answer, `"total":1`) {
 			return errors.New(answer)
 		}
 		return nil
@@ -139,8 +144,10 @@ func TestCoordinator_OneIsLeft(t *testing.T) {
 func TestCoordinator_DiskFull(t *testing.T) {
 	t.Parallel()
 	mount := mountTmpfs(t, "176m")
-	r := Start(t, Options{Coordinator: true, DataDir: filepath.Join(mount, "data"), Args: []string{"--instance-timeout", "600"}})
-	if status, answer := ask(t, http.MethodPut, r.URL("/config/chunk-size"), `{"chunk_size":16}`); status != http.StatusOK {
+	r := Start(t,
+		Options{Coordinator: true, DataDir: filepath.Join(mount, "data"), Args: []string{"--instance-timeout", "600"}})
+	status, answer := ask(t, http.MethodPut, r.URL("/config/chunk-size"), `{"chunk_size":16}`)
+	if status != http.StatusOK {
 		t.Fatalf("chunk size: %d %s", status, answer)
 	}
 	told := mpPromises{port: FreePorts(t, 1)}
@@ -182,12 +189,18 @@ func (p *mpPromises) load(ctx context.Context, t *testing.T, r *Replica, home in
 		id := fmt.Sprintf("%d-%d", home, n)
 		for _, change := range []struct{ method, path, body, where, shown string }{
 			{"POST", "/instances", mpRegistration(id, p.port), "/instances", fmt.Sprintf(`"instance_id":%q`, id)},
-			{"PUT", "/quota/" + id, fmt.Sprintf(`{"limit_gb":%d}`, n), "/quota", fmt.Sprintf(`"cache_salt":%q,"quota_limit_gb":%d.0`, id, n)},
-			{"POST", "/cache/pins", fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16],"ttl_seconds":%d}`, id, n%2*86400), "/cache/pins?limit=10000", fmt.Sprintf(`"model_name":%q`, id)},
-			{"POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":%d,"event_type":"store","tier":"l2","backend":"fs","entries":[
-				{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, home, n, n), "/directory/keys?limit=10000", fmt.Sprintf("%064x", n)},
+			{"PUT", "/quota/" + id, fmt.Sprintf(`{"limit_gb":%d}`, n), "/quota",
+				fmt.Sprintf(`"cache_salt":%q,"quota_limit_gb":%d.0`, id, n)},
+			{"POST", "/cache/pins", fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4,5,6,7,8,9,10,`+
+				`11,12,13,14,15,16],"ttl_seconds":%d}`, id, n%2*86400), "/cache/pins?limit=10000",
+				fmt.Sprintf(`"model_name":%q`, id)},
+			{"POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":%d,
+				"event_type":"store","tier":"l2","backend":"fs","entries":[
+				{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
+				home, n, n), "/directory/keys?limit=10000", fmt.Sprintf("%064x", n)},
 		} {
-			req, err := http.NewRequestWithContext(ctx, change.method, r.URL(change.path), strings.NewReader(change.body))
+			req, err := http.NewRequestWithContext(ctx, change.method, r.URL(change.path),
+				strings.NewReader(change.body))
 			if err != nil {
 				t.Error(err)
 				return

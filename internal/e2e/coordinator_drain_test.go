@@ -12,13 +12,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/simserver"
 )
 
-// A server is drained and a prompt moves, while the leader is killed. Then the server is killed, too, and engines at the
-// others hit all that it had.
+// A server is drained and a prompt moves, while the leader is killed. Then the server is killed, too, and engines at
+// the others hit all that it had.
 func TestCoordinator_Drain(t *testing.T) {
 	t.Parallel()
 	const prompts, tokens, chunk, bytes = 40, 64, 16, 1 << 20
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
-	o := simserver.Options{MemoryOnly: true, ChunkSize: chunk, ChunkBytes: bytes, Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit}
+	o := simserver.Options{MemoryOnly: true, ChunkSize: chunk, ChunkBytes: bytes, Heartbeat: time.Second,
+		Flush: 100 * time.Millisecond, Patience: readyLimit}
 	for _, r := range c.Replicas() {
 		o.Coordinators = append(o.Coordinators, r.URL(""))
 	}
@@ -69,7 +70,8 @@ func TestCoordinator_Drain(t *testing.T) {
 	drain := func() error { return call(http.MethodPost, "/instances/mp-0/drain", limits, &begun) }
 	Eventually(t, readyLimit, "a drain begins", drain)
 	if err := call(http.MethodPost, "/cache/moves", fmt.Sprintf(
-		`{"source_instance_id":"mp-1","target_instance_id":"mp-2","model_name":"sim","token_ids":%s}`, asJSON(t, prompt(prompts))), &struct{}{}); err != nil {
+		`{"source_instance_id":"mp-1","target_instance_id":"mp-2","model_name":"sim","token_ids":%s}`,
+		asJSON(t, prompt(prompts))), &struct{}{}); err != nil {
 		t.Error(err)
 	}
 	<-time.After(rand.N(4 * time.Second))

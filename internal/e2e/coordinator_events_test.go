@@ -24,8 +24,11 @@ func TestCoordinator_EventsSurviveKills(t *testing.T) {
 				for began := time.Now(); time.Since(began) < 4*time.Second; time.Sleep(20 * time.Millisecond) {
 					sent[i]++
 					asked := time.Now()
-					status, answer := ask(t, http.MethodPost, r.URL("/events"), fmt.Sprintf(`{"batches":[{"instance_id":"server-%d-%d","incarnation":1,"seq":%d,"event_type":"store","tier":"l2","backend":"fs","entries":[
-						{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, round, i, sent[i], 1_000_000*(10*round+i)+sent[i]))
+					status, answer := ask(t, http.MethodPost, r.URL("/events"), fmt.Sprintf(`{"batches":[{
+						"instance_id":"server-%d-%d","incarnation":1,"seq":%d,"event_type":"store","tier":"l2",
+						"backend":"fs","entries":[
+						{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
+						round, i, sent[i], 1_000_000*(10*round+i)+sent[i]))
 					if took := time.Since(asked); status != http.StatusOK || took > answerLimit {
 						t.Errorf("%d %s after %v", status, answer, took)
 					}

@@ -90,7 +90,8 @@ func awaitListed(t *testing.T, url string, want ...string) {
 // by every replica that is left, and a server that is silent expires.
 func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	t.Parallel()
-	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "15", "--health-check-interval", "1"}})
+	c := StartCluster(t, 3,
+		ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "15", "--health-check-interval", "1"}})
 	leader, others := c.Roles()
 	registerMP(t, leader.URL(""), "lives")
 	registerMP(t, others[0].URL(""), "dies")
@@ -115,7 +116,8 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	defer end()
 	beats.Go(func() {
 		for beat := 0; tick(living, 100*time.Millisecond); beat++ {
-			if status, answer := ask(t, http.MethodPut, others[beat%2].URL("/instances/lives/heartbeat"), ""); status == http.StatusNotFound && !forgotten.Load() {
+			status, answer := ask(t, http.MethodPut, others[beat%2].URL("/instances/lives/heartbeat"), "")
+			if status == http.StatusNotFound && !forgotten.Load() {
 				t.Errorf("heartbeat: %s", answer)
 			}
 		}
@@ -135,12 +137,16 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	for _, r := range others {
 		awaitListed(t, r.URL(""), "lives")
 	}
-	if status, answer := ask(t, http.MethodPut, others[0].URL("/instances/dies/heartbeat"), ""); status != http.StatusNotFound {
+	status, answer := ask(t, http.MethodPut, others[0].URL("/instances/dies/heartbeat"), "")
+	if status != http.StatusNotFound {
 		t.Errorf("heartbeat of the server that expired: %d %s", status, answer)
 	}
 	leader.Restart()
 	c.Converge()
-	for _, c := range [][2]string{{"status", "1 MP servers, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"}, {"forget lives", `"lives"`}} {
+	for _, c := range [][2]string{
+		{"status", "1 MP servers, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"},
+		{"forget lives", `"lives"`},
+	} {
 		forgotten.Store(strings.HasPrefix(c[0], "forget"))
 		verb := append(strings.Fields(c[0]), "--addr", others[0].URL(""))
 		Eventually(t, formLimit, c[0], func() error { // a busy machine may have no leader for a moment
@@ -156,7 +162,8 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 // A coordinator that stood still does not take its own absence for that of the servers.
 func TestCoordinator_Paused(t *testing.T) {
 	t.Parallel()
-	r := Start(t, Options{Coordinator: true, Args: []string{"--instance-timeout", "10", "--health-check-interval", "1"}})
+	r := Start(t,
+		Options{Coordinator: true, Args: []string{"--instance-timeout", "10", "--health-check-interval", "1"}})
 	registerMP(t, r.URL(""), "a")
 	r.Pause()
 	time.Sleep(12 * time.Second)
@@ -174,7 +181,8 @@ func TestCoordinator_BesideServe(t *testing.T) {
 	t.Parallel()
 	port := FreePorts(t, 1)
 	both := "http://" + addr(port)
-	first := Start(t, Options{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--coordinator-port", fmt.Sprint(port)}})
+	first := Start(t,
+		Options{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--coordinator-port", fmt.Sprint(port)}})
 	second := Start(t, Options{Coordinator: true, Args: []string{"--join", first.URL("")}})
 	third := Start(t, Options{Coordinator: true, Args: []string{"--join", second.URL("")}})
 	registerMP(t, both, "mp")
@@ -192,7 +200,8 @@ func TestCoordinator_BesideServe(t *testing.T) {
 		return nil
 	})
 	Eventually(t, formLimit, "leadership of a coordinator", func() error {
-		if status, answer := ask(t, http.MethodPost, first.URL("/admin/transfer"), fmt.Sprintf(`{"node_id":%q}`, s.NodeID)); status != http.StatusOK {
+		status, answer := ask(t, http.MethodPost, first.URL("/admin/transfer"), fmt.Sprintf(`{"node_id":%q}`, s.NodeID))
+		if status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)
 		}
 		return nil
@@ -200,7 +209,8 @@ func TestCoordinator_BesideServe(t *testing.T) {
 	w := startWorker(t, first, simworker.Options{Instance: "engine"})
 	w.StoreKeys(simworker.LocalCPU, randomKeys(rand.New(rand.NewPCG(1, 1)), 100))
 	Eventually(t, formLimit, "a command through the coordinator that leads", func() error {
-		status, answer := ask(t, http.MethodPost, first.URL("/clear"), `{"instance_id":"engine","location":"LocalCPUBackend"}`)
+		status, answer := ask(t, http.MethodPost, first.URL("/clear"),
+			`{"instance_id":"engine","location":"LocalCPUBackend"}`)
 		if status != http.StatusOK {
 			return fmt.Errorf("%d %s", status, answer)
 		}

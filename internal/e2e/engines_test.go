@@ -71,7 +71,8 @@ func TestEngines_AddressTakenOver(t *testing.T) {
 	if hits, err := c.lookup(prompt(0)); err != nil || len(hits) > 0 {
 		t.Errorf("the lookup still names %v, %v", hits, err)
 	}
-	if status, answer, err := c.post("/clear", map[string]string{"instance_id": "old", "location": simworker.LocalCPU}); err != nil || status != http.StatusNotFound {
+	status, answer, err := c.post("/clear", map[string]string{"instance_id": "old", "location": simworker.LocalCPU})
+	if err != nil || status != http.StatusNotFound {
 		t.Errorf("clear of the old one: %d %s %v", status, answer, err)
 	}
 	if got := successor.Received(); len(got) > 0 {
@@ -113,18 +114,22 @@ func TestEngines_Unregistered(t *testing.T) {
 				Workers []struct{ Unregistered bool }
 			}
 		}
-		if err := c.into("/instances", &list); err != nil || len(list.Instances) != 1 || !list.Instances[0].Workers[0].Unregistered {
+		if err := c.into("/instances", &list); err != nil || len(list.Instances) != 1 ||
+			!list.Instances[0].Workers[0].Unregistered {
 			t.Errorf("%s: %+v, %v; want one worker that is not registered", how, list, err)
 		}
 		body, _ := json.Marshal(map[string]any{"tokens": prompt(5000)})
-		if _, answer, err := c.do(http.MethodPost, "/diagnose", body); err != nil || !strings.Contains(string(answer), "worker_unregistered") || !strings.Contains(string(answer), "engine-7") {
+		if _, answer, err := c.do(http.MethodPost, "/diagnose", body); err != nil ||
+			!strings.Contains(string(answer), "worker_unregistered") || !strings.Contains(string(answer), "engine-7") {
 			t.Errorf("%s: the diagnosis does not name it: %s %v", how, answer, err)
 		}
-		if status, answer, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"}); err != nil || status != http.StatusOK {
+		status, answer, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"})
+		if err != nil || status != http.StatusOK {
 			t.Errorf("forget: %d %s %v", status, answer, err)
 		}
 	}
-	if status, _, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"}); err != nil || status != http.StatusNotFound {
+	status, _, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"})
+	if err != nil || status != http.StatusNotFound {
 		t.Errorf("forget again: %d %v, want 404", status, err)
 	}
 }
@@ -149,8 +154,10 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 	Eventually(t, readyLimit, "a warning with both addresses", func() error {
 		store()
 		for line := range strings.Lines(r.Log()) {
-			if strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[0]) && strings.Contains(line, "port="+addresses[1][len("127.0.0.1:"):]) ||
-				strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[1]) && strings.Contains(line, "port="+addresses[0][len("127.0.0.1:"):]) {
+			if strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[0]) &&
+				strings.Contains(line, "port="+addresses[1][len("127.0.0.1:"):]) ||
+				strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[1]) &&
+					strings.Contains(line, "port="+addresses[0][len("127.0.0.1:"):]) {
 				return nil
 			}
 		}
@@ -175,7 +182,8 @@ func TestEngines_OneNameForTwo(t *testing.T) {
 		t.Errorf("kvctrl_registry_rival_workers is %v, %v", n, err)
 	}
 	_, answer, err := c.do(http.MethodGet, "/controller/workers", nil)
-	if err != nil || !strings.Contains(string(answer), addresses[0]) && !strings.Contains(string(answer), addresses[1]) {
+	if err != nil || !strings.Contains(string(answer), addresses[0]) &&
+		!strings.Contains(string(answer), addresses[1]) {
 		t.Errorf("the list of workers does not name the other one: %s %v", answer, err)
 	}
 }

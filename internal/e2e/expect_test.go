@@ -177,7 +177,8 @@ func (r *replay) saysWhy(w expectation, a answer) []string {
 		}
 		for _, item := range list {
 			o, _ := item.(object)
-			if len(differences(mustJSON(`{"instance_id":"<text>","worker_id":"<any>","status":"<text>"}`), o, true)) > 0 {
+			if len(differences(mustJSON(`{"instance_id":"<text>","worker_id":"<any>","status":"<text>"}`), o,
+				true)) > 0 {
 				faults = append(faults, "want instance_id, worker_id and status of every worker, got "+show(item))
 			}
 		}

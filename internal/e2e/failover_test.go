@@ -48,7 +48,8 @@ func BenchmarkFailover_Terminate(b *testing.B) {
 // other two replicas have a leader. p50 and worst are the targets.
 func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 	c := StartCluster(b, 3, ClusterOptions{Args: []string{"--chunk-size", "16", "--hash", "builtin@0"}})
-	target := startWorker(b, c.replicas[0], simworker.Options{Instance: "target", HeartbeatEvery: 200 * time.Millisecond})
+	target := startWorker(b, c.replicas[0],
+		simworker.Options{Instance: "target", HeartbeatEvery: 200 * time.Millisecond})
 	var pauses []time.Duration
 	for n := range failovers {
 		leader := c.Await()
@@ -72,15 +73,18 @@ func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 		}
 		pause := longestPause(answers, ended)
 		pauses = append(pauses, pause)
-		fmt.Printf("%s %2d: leader %d of 3, mutations through %d: %s\n", b.Name(), n+1, c.number(leader)+1, c.number(survivor)+1, pause.Round(100*time.Microsecond))
+		fmt.Printf("%s %2d: leader %d of 3, mutations through %d: %s\n", b.Name(), n+1, c.number(leader)+1,
+			c.number(survivor)+1, pause.Round(100*time.Microsecond))
 		leader.Restart()
 	}
 	if st := target.Stats(); st.Syncs > 0 || st.Heartbeats == 0 {
-		b.Errorf("the worker was asked for %d full syncs with %d heartbeats, want none: it lost nothing", st.Syncs, st.Heartbeats)
+		b.Errorf("the worker was asked for %d full syncs with %d heartbeats, want none: it lost nothing", st.Syncs,
+			st.Heartbeats)
 	}
 	slices.Sort(pauses)
 	got50, gotWorst := part(pauses, 0.5), part(pauses, 1)
-	fmt.Printf("%s: %d times, p50 %s (want at most %s), worst %s (want at most %s)\n", b.Name(), len(pauses), got50, p50, gotWorst, worst)
+	fmt.Printf("%s: %d times, p50 %s (want at most %s), worst %s (want at most %s)\n", b.Name(), len(pauses), got50,
+		p50, gotWorst, worst)
 	b.ReportMetric(float64(got50.Milliseconds()), "p50-ms")
 	b.ReportMetric(float64(gotWorst.Milliseconds()), "worst-ms")
 	b.ReportMetric(0, "ns/op")
@@ -130,7 +134,8 @@ func (m *mutations) run() {
 				return
 			default:
 			}
-			status, answer, err := m.c.Post(m.r, "/clear", map[string]any{"instance_id": "target", "location": simworker.LocalCPU, "event_id": fmt.Sprintf("%s-%d", m.name, n)})
+			status, answer, err := m.c.Post(m.r, "/clear", map[string]any{"instance_id": "target",
+				"location": simworker.LocalCPU, "event_id": fmt.Sprintf("%s-%d", m.name, n)})
 			if err != nil {
 				m.faults = append(m.faults, err)
 				return

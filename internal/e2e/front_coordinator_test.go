@@ -23,7 +23,8 @@ func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
 	for i, r := range o.Replicas {
 		env = append(env, fmt.Sprintf("FRONT_REPLICA_%d=%s", i+1, r))
 	}
-	p, err := launch(HAProxy(t), []string{"-db", "-f", patientConfig(t, "haproxy-coordinator.cfg")}, env, filepath.Join(t.TempDir(), "haproxy.log"), "")
+	p, err := launch(HAProxy(t), []string{"-db", "-f", patientConfig(t, "haproxy-coordinator.cfg")}, env,
+		filepath.Join(t.TempDir(), "haproxy.log"), "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +57,9 @@ func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
 func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
 	t.Parallel()
 	for name, start := range map[string]func(t *testing.T, o FrontOptions) (url string){
-		"for MP servers": func(t *testing.T, o FrontOptions) string { return startCoordinatorFront(t, o, o.Ports.peer) },
+		"for MP servers": func(t *testing.T, o FrontOptions) string {
+			return startCoordinatorFront(t, o, o.Ports.peer)
+		},
 		"for both kinds": func(t *testing.T, o FrontOptions) string {
 			o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)}
 			f, _ := startFrontWith(t, o)
@@ -87,7 +90,9 @@ func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
 			})
 			client := http.Client{Timeout: time.Minute}
 			var all sync.WaitGroup
-			for _, path := range []string{"/query", "/directory/match", "/directory/lookup", "/directory/blend-lookup"} {
+			for _, path := range []string{
+				"/query", "/directory/match", "/directory/lookup", "/directory/blend-lookup",
+			} {
 				all.Go(func() {
 					resp, err := client.Post(front+path, "application/json", strings.NewReader("{}"))
 					if err != nil {
@@ -129,7 +134,9 @@ func TestFront_MPServers(t *testing.T) {
 	HAProxy(t)
 	c := StartCluster(t, 3, ClusterOptions{front: &o, Coordinator: true})
 	front := startCoordinatorFront(t, o, o.Ports.REST)
-	f, err := simserver.NewFleet(simserver.FleetOptions{Servers: 6, Seed: 1, Server: simserver.Options{Coordinators: []string{front}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit}})
+	f, err := simserver.NewFleet(simserver.FleetOptions{Servers: 6, Seed: 1,
+		Server: simserver.Options{Coordinators: []string{front}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second,
+			Flush: 100 * time.Millisecond, Patience: readyLimit}})
 	if err == nil {
 		err = f.Start(t.Context())
 	}
@@ -165,7 +172,9 @@ func TestFront_MPServers(t *testing.T) {
 					Tokens int
 				}
 			}
-			if err := json.Unmarshal([]byte(answer), &v); err != nil || len(v.Instances) != 1 || v.Instances[0].ID != fmt.Sprint("mp-", n%6) || v.Instances[0].Tokens != 512 {
+			err := json.Unmarshal([]byte(answer), &v)
+			if err != nil || len(v.Instances) != 1 || v.Instances[0].ID != fmt.Sprint("mp-", n%6) ||
+				v.Instances[0].Tokens != 512 {
 				return fmt.Errorf("prompt %d of %d: %d %s, %w", n, stored, status, answer, err)
 			}
 			return nil

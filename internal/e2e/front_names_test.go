@@ -81,7 +81,8 @@ func (s *nameServer) answer(query []byte) []byte {
 	out := append([]byte{}, query[:end]...)
 	binary.BigEndian.PutUint16(out[2:], 0x8580) // an answer, with authority
 	binary.BigEndian.PutUint16(out[4:], 1)
-	binary.BigEndian.PutUint64(out[6:], 0) // with what follows: answers, authority, additional, and two bytes of the name
+	// with what follows: answers, authority, additional, and two bytes of the name
+	binary.BigEndian.PutUint64(out[6:], 0)
 	copy(out[header:], query[header:end])
 	switch {
 	case ip == nil:

@@ -22,7 +22,8 @@ import (
 func simulateBehind(t *testing.T, f *Front) (stop func() (heartbeats, syncs int)) {
 	t.Helper()
 	var out bytes.Buffer
-	cmd := exec.Command(Binary(t), "simulate", "--pull", f.Addr(f.Ports.Pull), "--reply", f.Addr(f.Ports.Reply), "--prompt", "0..1023",
+	cmd := exec.Command(Binary(t), "simulate", "--pull", f.Addr(f.Ports.Pull), "--reply", f.Addr(f.Ports.Reply),
+		"--prompt", "0..1023",
 		"--heartbeat", "100ms", "--instances", "3")
 	cmd.Env, cmd.SysProcAttr, cmd.Stdout, cmd.Stderr = plainEnvironment(), attributes(), &out, &out
 	if err := cmd.Start(); err != nil {
@@ -39,7 +40,8 @@ func simulateBehind(t *testing.T, f *Front) (stop func() (heartbeats, syncs int)
 		err := end()
 		said := out.String()
 		_, last, _ := strings.Cut(said, " messages, ")
-		if _, scanned := fmt.Sscanf(last, "%d heartbeats, %d full syncs", &heartbeats, &syncs); err != nil || scanned != nil {
+		_, scanned := fmt.Sscanf(last, "%d heartbeats, %d full syncs", &heartbeats, &syncs)
+		if err != nil || scanned != nil {
 			t.Fatalf("the fleet ended with %v and %q", err, said)
 		}
 		return heartbeats, syncs
@@ -102,7 +104,8 @@ func TestFront_ThreeReplicas(t *testing.T) {
 	t.Parallel()
 	HAProxy(t)
 	o := FrontNetwork(t)
-	c := StartCluster(t, 3, ClusterOptions{front: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
+	c := StartCluster(t, 3,
+		ClusterOptions{front: &o, Args: []string{"--monitor-port", "0", "--advertise-host", o.Host}})
 	f := StartFront(t, o)
 	for i := range o.Replicas {
 		f.AwaitState("workers", fmt.Sprintf("kv-%d", i+1), "UP")
@@ -133,7 +136,8 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		looked := f.keepLooking(t)
 		r.Kill()
 		killed := time.Now()
-		pin := tokens0to1023(t, map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend", "event_id": "after-" + name})
+		pin := tokens0to1023(t,
+			map[string]any{"instance_id": "sim-0", "location": "LocalCPUBackend", "event_id": "after-" + name})
 		Eventually(t, readyLimit, "a command after the death of "+name, func() error {
 			pinned, err := f.post(t.Context(), "/pin", pin)
 			if err == nil && !strings.Contains(pinned, "1024") {
@@ -143,7 +147,8 @@ func TestFront_ThreeReplicas(t *testing.T) {
 		})
 		took := time.Since(killed)
 		f.AwaitState("workers", name, "DOWN")
-		t.Logf("%s, %s: command done %s after its death, meanwhile %d lookups", name, status.Role, took.Round(time.Millisecond), looked())
+		t.Logf("%s, %s: command done %s after its death, meanwhile %d lookups", name, status.Role,
+			took.Round(time.Millisecond), looked())
 		r.Restart()
 		f.AwaitState("workers", name, "UP")
 		c.Converge()

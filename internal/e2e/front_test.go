@@ -48,7 +48,8 @@ type standIn struct {
 // startStandIn listens on all ports of one replica.
 func startStandIn(t testing.TB, o FrontOptions, number int) *standIn {
 	t.Helper()
-	s := &standIn{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls, asked: map[string]int{}}
+	s := &standIn{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls,
+		asked: map[string]int{}}
 	s.start()
 	t.Cleanup(s.stop)
 	return s
@@ -276,13 +277,15 @@ func (f *Front) ask(t *testing.T, method, path string) frontAnswer {
 	return frontAnswer{resp.StatusCode, resp.Header, string(b)}
 }
 
-// TestFront_Config checks that haproxy accepts the file with every setting, without even a warning. Only FRONT_RESOLVE=yes and a name server make it look names up while it runs:
+// TestFront_Config checks that haproxy accepts the file with every setting, without even a warning. Only
+// FRONT_RESOLVE=yes and a name server make it look names up while it runs:
 // otherwise, a name that is unknown at the start is an error.
 func TestFront_Config(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "replicas")
 	own := pemOf(t, ca)
-	const unknown, atStart, wrong = "kv-1.invalid", "could not resolve address 'kv-1.invalid'", "FRONT_RESOLVE has to be yes or no"
+	const unknown, wrong = "kv-1.invalid", "FRONT_RESOLVE has to be yes or no"
+	const atStart = "could not resolve address 'kv-1.invalid'"
 	for _, tt := range []struct {
 		env   []string
 		first string // replica, if not the usual
@@ -292,7 +295,8 @@ func TestFront_Config(t *testing.T) {
 		{[]string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/front.sock"}, "", ""},
 		{[]string{"FRONT_RESOLVE=yes"}, "", ""},
 		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_RESOLVE=yes"}, "", ""},
-		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own, "FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
+		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own,
+			"FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
 		{[]string{"FRONT_TLS_CA=" + ca.File}, "", ""},
 		{[]string{"FRONT_TLS_CERT=" + own}, "", ""},
 		{[]string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own, "FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
@@ -313,7 +317,8 @@ func TestFront_Config(t *testing.T) {
 		cmd.Env = f.environment()
 		out, err := cmd.CombinedOutput()
 		said := string(out)
-		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) || tt.first == "" && strings.Contains(said, "WARNING") {
+		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) ||
+			tt.first == "" && strings.Contains(said, "WARNING") {
 			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, f.Replicas[0], err, tt.want, out)
 		}
 	}
@@ -528,7 +533,8 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 	}{{&breaking.starting, http.StatusServiceUnavailable}, {&breaking.dropping, http.StatusBadGateway}} {
 		failing.as.Store(true)
 		for _, read := range []struct{ method, path string }{
-			{"POST", "/lookup"}, {"POST", "/query"}, {"POST", "/query_instance"}, {"POST", "/query_worker_info"}, {"POST", "/check_finish"}, {"POST", "/diagnose"}, {"GET", "/instances"}, {"GET", "/events/Pin1"},
+			{"POST", "/lookup"}, {"POST", "/query"}, {"POST", "/query_instance"}, {"POST", "/query_worker_info"},
+			{"POST", "/check_finish"}, {"POST", "/diagnose"}, {"GET", "/instances"}, {"GET", "/events/Pin1"},
 		} {
 			before := breaking.count(read.path)
 			for range replicas { // one of three goes to the replica that fails
@@ -556,7 +562,8 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 			}
 		}
 		if n := sent() - before; lost != 1 || n != len(replicas) {
-			t.Errorf("%d commands, of which %d were lost, were sent %d times: want 1 lost, and each sent once", len(replicas), lost, n)
+			t.Errorf("%d commands, of which %d were lost, were sent %d times: want 1 lost, and each sent once",
+				len(replicas), lost, n)
 		}
 		failing.as.Store(false)
 	}
@@ -568,7 +575,8 @@ func TestFront_RepeatsReadsOnly(t *testing.T) {
 		before := breaking.count("/lookup")
 		for i := range 30 {
 			breaking.dropping.Store(i%10 >= 4) // sessions have connections of their own to it
-			resp, err := f.client.Post(f.URL("/lookup"), "application/json", strings.NewReader(strings.Repeat("x", size)))
+			resp, err := f.client.Post(f.URL("/lookup"), "application/json",
+				strings.NewReader(strings.Repeat("x", size)))
 			if err != nil {
 				t.Fatalf("lookup %d of %d bytes: %v", i, size, err)
 			}
@@ -626,8 +634,10 @@ func (f *Front) awaitAlive(t *testing.T, want int) {
 func wantDetail(t *testing.T, a frontAnswer, code string) {
 	t.Helper()
 	var words struct{ Detail, Code string }
-	if err := json.Unmarshal([]byte(a.body), &words); err != nil || words.Code != code || words.Detail == "" || a.header.Get("Content-Type") != "application/json" {
-		t.Errorf("answer %d %q of type %q: want JSON with detail and code %q (%v)", a.status, a.body, a.header.Get("Content-Type"), code, err)
+	err := json.Unmarshal([]byte(a.body), &words)
+	if err != nil || words.Code != code || words.Detail == "" || a.header.Get("Content-Type") != "application/json" {
+		t.Errorf("answer %d %q of type %q: want JSON with detail and code %q (%v)", a.status, a.body,
+			a.header.Get("Content-Type"), code, err)
 	}
 }
 
@@ -665,7 +675,8 @@ func TestFront_Maintenance(t *testing.T) {
 			t.Fatalf("%s: %q", words, out)
 		}
 	}
-	if out := say("show servers state replicas; show resolvers"); !strings.Contains(out, " localhost ") || strings.Contains(out, "section names") {
+	out := say("show servers state replicas; show resolvers")
+	if !strings.Contains(out, " localhost ") || strings.Contains(out, "section names") {
 		t.Errorf("want localhost among the servers, and no names that are looked up at run time: %s", out)
 	}
 	command("set server replicas/" + at + " state drain")

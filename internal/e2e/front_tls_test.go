@@ -52,7 +52,8 @@ func trusting(t *testing.T, ca *testcert.CA) *tls.Config {
 	}
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM(pem)
-	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{own}, RootCAs: pool, ClientCAs: pool}
+	return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{own}, RootCAs: pool,
+		ClientCAs: pool}
 }
 
 // TestFront_ReplicasWithTLS checks that replicas with --tls-cert are used, for REST and for
@@ -97,13 +98,15 @@ func TestFront_TLSEverywhere(t *testing.T) {
 	o := FrontNetwork(t)
 	o.tls = trusting(t, ca)
 	o.tls.ClientAuth = tls.RequireAndVerifyClientCert
-	o.Env = []string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + pemOf(t, ca, o.Host), "FRONT_TLS_CLIENT_CA=" + ca.File}
+	o.Env = []string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + pemOf(t, ca, o.Host),
+		"FRONT_TLS_CLIENT_CA=" + ca.File}
 	f, _ := startFrontWith(t, o)
 
 	ask := func(c *tls.Config) (int, error) {
 		transport := &http.Transport{TLSClientConfig: c}
 		defer transport.CloseIdleConnections()
-		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+f.Addr(f.Ports.REST)+"/instances", nil)
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet,
+			"https://"+f.Addr(f.Ports.REST)+"/instances", nil)
 		if err != nil {
 			return 0, err
 		}
@@ -163,7 +166,9 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, use := range []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth} {
-			if _, err := pair.Leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: host, KeyUsages: []x509.ExtKeyUsage{use}}); err != nil {
+			_, err := pair.Leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: host,
+				KeyUsages: []x509.ExtKeyUsage{use}})
+			if err != nil {
 				t.Errorf("%s: %v", file, err)
 			}
 		}

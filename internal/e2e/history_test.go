@@ -62,7 +62,8 @@ func (h *history) check(t *testing.T, model porcupine.Model) (operations int) {
 		case porcupine.Illegal:
 			t.Errorf("%s is not linearizable:\n%s", name, tellHistory(part, model))
 		case porcupine.Unknown:
-			t.Errorf("%s: whether it is linearizable was not found out within a minute:\n%s", name, tellHistory(part, model))
+			t.Errorf("%s: whether it is linearizable was not found out within a minute:\n%s", name,
+				tellHistory(part, model))
 		}
 	}
 	return operations
@@ -108,7 +109,8 @@ func tellHistory(part []porcupine.Operation, model porcupine.Model) (text string
 		if op.Return != never {
 			end = fmt.Sprintf("%9.3fs", time.Duration(op.Return).Seconds())
 		}
-		text += fmt.Sprintf("  %9.3fs to %s  %s\n", time.Duration(op.Call).Seconds(), end, model.DescribeOperation(op.Input, op.Output))
+		text += fmt.Sprintf("  %9.3fs to %s  %s\n", time.Duration(op.Call).Seconds(), end,
+			model.DescribeOperation(op.Input, op.Output))
 	}
 	return text
 }
@@ -226,18 +228,26 @@ func TestHistory_Checker(t *testing.T) {
 		{"nothing written is seen", registerModel, []op{write(1, 1, never), read(0, 5, 6)}, true},
 		{"seen at once", registerModel, []op{write(1, 1, never), read(1, 1, 2)}, true},
 		{"seen before it was written", registerModel, []op{write(1, 5, never), read(1, 1, 2)}, false},
-		{"a later look sees less", registerModel, []op{write(1, 1, never), write(2, 2, never), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"looks beside each other", registerModel, []op{write(1, 1, never), write(2, 2, never), read(2, 3, 8), read(1, 5, 6)}, true},
+		{"a later look sees less", registerModel,
+			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 4), read(1, 5, 6)}, false},
+		{"looks beside each other", registerModel,
+			[]op{write(1, 1, never), write(2, 2, never), read(2, 3, 8), read(1, 5, 6)}, true},
 		{"more than was written", registerModel, []op{write(1, 1, never), read(2, 3, 4)}, false},
-		{"all stored, all evicted", registerModel, append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(0, 104, 105)), true},
-		{"an evicted chunk is back", registerModel, append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(4, 104, 105)), false},
-		{"told the same twice, rightly once", registerModel, []op{write(1, 1, never), write(2, 2, never), read(1, 1, 20), read(2, 3, 4), read(1, 5, 6)}, false},
-		{"a command's life", commandModel, command(20, asked("unknown", 1, 2), asked("pending", 10, 12), asked("running", 13, 14), asked("done", 13, 15), asked("done", 25, 26)), true},
+		{"all stored, all evicted", registerModel,
+			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(0, 104, 105)), true},
+		{"an evicted chunk is back", registerModel,
+			append(full(), read(registerChunks, 100, 101), read(3, 102, 103), read(4, 104, 105)), false},
+		{"told the same twice, rightly once", registerModel,
+			[]op{write(1, 1, never), write(2, 2, never), read(1, 1, 20), read(2, 3, 4), read(1, 5, 6)}, false},
+		{"a command's life", commandModel, command(20, asked("unknown", 1, 2), asked("pending", 10, 12),
+			asked("running", 13, 14), asked("done", 13, 15), asked("done", 25, 26)), true},
 		{"answered, and still running", commandModel, command(20, asked("running", 21, 22)), false},
 		{"answered, and not there", commandModel, command(20, asked("unknown", 21, 22)), false},
 		{"known before it was sent", commandModel, command(20, asked("pending", 1, 2)), false},
-		{"no answer, running for long", commandModel, command(never, asked("running", 100, 200), asked("done", 300, 400)), true},
-		{"no answer, another end than was seen", commandModel, command(never, asked("interrupted", 100, 200), asked("done", 300, 400)), false},
+		{"no answer, running for long", commandModel,
+			command(never, asked("running", 100, 200), asked("done", 300, 400)), true},
+		{"no answer, another end than was seen", commandModel,
+			command(never, asked("interrupted", 100, 200), asked("done", 300, 400)), false},
 		{"ended twice", commandModel, command(never, asked("done", 100, 200), asked("running", 300, 400)), false},
 	} {
 		t.Run(c.name, func(t *testing.T) {

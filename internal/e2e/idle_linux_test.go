@@ -69,7 +69,8 @@ func BenchmarkIdleLeader(b *testing.B) {
 	}
 	each(heartbeat, func(n int) {
 		send("POST", "/instances", fmt.Sprintf(`{"instance_id":"mp-%d","ip":"127.0.0.1","http_port":%d}`, n, ports[n]))
-		send("POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[
+		send("POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":1,
+			"event_type":"store","tier":"l2","backend":"fs","entries":[
 			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, n, n))
 	})
 	beat := func() { each(heartbeat, func(n int) { send("PUT", fmt.Sprintf("/instances/mp-%d/heartbeat", n), "") }) }

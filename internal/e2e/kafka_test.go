@@ -34,10 +34,12 @@ transaction.state.log.min.isr=1
 		t.Fatal(err)
 	}
 	classes := filepath.Join(jars, "*")
-	if out, err := exec.Command("java", "-cp", classes, "kafka.tools.StorageTool", "format", "-t", "a3ZjdHJsLWthZmthLXRlcw", "-c", settings).CombinedOutput(); err != nil {
+	if out, err := exec.Command("java", "-cp", classes, "kafka.tools.StorageTool", "format", "-t",
+		"a3ZjdHJsLWthZmthLXRlcw", "-c", settings).CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	p, err := launch("java", []string{"-Xmx512m", "-cp", classes, "kafka.Kafka", settings}, os.Environ(), filepath.Join(dir, "log"), "")
+	p, err := launch("java", []string{"-Xmx512m", "-cp", classes, "kafka.Kafka", settings}, os.Environ(),
+		filepath.Join(dir, "log"), "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,14 +61,16 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 	}
 	const servers, batches = 6, 400
 	broker := startKafka(t, jars)
-	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--event-transport", "kafka", "--kafka-bootstrap-servers", broker}})
+	c := StartCluster(t, 3, ClusterOptions{Coordinator: true,
+		Args: []string{"--event-transport", "kafka", "--kafka-bootstrap-servers", broker}})
 	type result struct {
 		out []byte
 		err error
 	}
 	produced := make(chan result, 1)
 	go func() {
-		cmd := exec.Command(python, "../../interop/inside/kafka_events.py", broker, fmt.Sprint(servers), fmt.Sprint(batches))
+		cmd := exec.Command(python, "../../interop/inside/kafka_events.py", broker, fmt.Sprint(servers),
+			fmt.Sprint(batches))
 		cmd.Stderr = os.Stderr
 		out, err := cmd.Output()
 		produced <- result{out, err}
@@ -109,7 +113,8 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 	for _, r := range append(c.Followers(), c.Leader()) {
 		Eventually(t, formLimit, "all records", func() error {
 			if n, duplicate, missing := applied(r); n != servers*batches || duplicate+missing != 0 {
-				return fmt.Errorf("%d batches applied, %d twice, %d missing, want %d", n, duplicate, missing, servers*batches)
+				return fmt.Errorf("%d batches applied, %d twice, %d missing, want %d", n, duplicate, missing,
+					servers*batches)
 			}
 			return nil
 		})
@@ -117,7 +122,8 @@ func TestKafka_LeadersAreKilled(t *testing.T) {
 			t.Errorf("%d placements, want %d", len(got)/2, len(want)/2)
 		}
 	}
-	t.Logf("%d records of %d servers, %d chunks stored at the end, 3 leaders killed", servers*batches, servers, len(want)/2)
+	t.Logf("%d records of %d servers, %d chunks stored at the end, 3 leaders killed", servers*batches,
+		servers, len(want)/2)
 }
 
 // placements returns all servers and hashes, by server and hash.

@@ -31,8 +31,10 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 	end := make(chan struct{})
 	var servers sync.WaitGroup
 	for i := range urls {
-		direct = append(direct, &reporting{instance: fmt.Sprintf("direct-%d", i), urls: append(urls[i:len(urls):len(urls)], urls[:i]...)})
-		relayed = append(relayed, &reporting{instance: fmt.Sprintf("relayed-%d", i), urls: []string{startRelay(b, urls)}})
+		direct = append(direct,
+			&reporting{instance: fmt.Sprintf("direct-%d", i), urls: append(urls[i:len(urls):len(urls)], urls[:i]...)})
+		relayed = append(relayed,
+			&reporting{instance: fmt.Sprintf("relayed-%d", i), urls: []string{startRelay(b, urls)}})
 	}
 	for _, s := range append(direct[:len(direct):len(direct)], relayed...) {
 		servers.Go(func() { s.run(end) })
@@ -73,7 +75,8 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 		return sent, inFlight, lost
 	}
 	sent, inFlight, lost := count(direct)
-	fmt.Printf("%s: %d stores, %d of them in flight at a killed replica; %d others lost\n", b.Name(), sent, inFlight, lost)
+	fmt.Printf("%s: %d stores, %d of them in flight at a killed replica; %d others lost\n", b.Name(), sent,
+		inFlight, lost)
 	b.ReportMetric(float64(lost), "lost")
 	b.ReportMetric(float64(inFlight), "in-flight")
 	sent, inFlight, lost = count(relayed)
@@ -86,7 +89,8 @@ func BenchmarkCoordinator_Kills(b *testing.B) {
 func startRelay(b *testing.B, urls []string) string {
 	b.Helper()
 	dir, at := b.TempDir(), addr(FreePorts(b, 1))
-	p, err := launch(Binary(b), []string{"relay", "--coordinator", strings.Join(urls, ","), "--listen", at, "--data-dir", filepath.Join(dir, "data")},
+	p, err := launch(Binary(b), []string{"relay", "--coordinator", strings.Join(urls, ","), "--listen", at,
+		"--data-dir", filepath.Join(dir, "data")},
 		plainEnvironment(), filepath.Join(dir, "log"), "")
 	if err != nil {
 		b.Fatal(err)
@@ -131,8 +135,10 @@ func (s *reporting) run(end chan struct{}) {
 		case <-tick:
 		}
 		s.sent++
-		body := fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l2","backend":"fs","entries":[
-			{"key":{"chunk_hash_hex":%q,"model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, s.instance, s.sent, s.hash(s.sent))
+		body := fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l2",
+			"backend":"fs","entries":[
+			{"key":{"chunk_hash_hex":%q,"model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
+			s.instance, s.sent, s.hash(s.sent))
 		for _, url := range s.urls {
 			resp, err := client.Post(url+"/events", "application/json", strings.NewReader(body))
 			if errors.Is(err, syscall.ECONNREFUSED) {

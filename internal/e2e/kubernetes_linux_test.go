@@ -29,7 +29,8 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 	known := make([]string, pods) // lines of hosts
 	tell := func() {
 		// In place, because the file is mounted.
-		if err := os.WriteFile(hosts, []byte("127.0.0.1 localhost\n"+strings.Join(known, "\n")+"\n"), 0o644); err != nil {
+		err := os.WriteFile(hosts, []byte("127.0.0.1 localhost\n"+strings.Join(known, "\n")+"\n"), 0o644)
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -45,9 +46,11 @@ func TestKubernetes_FormsByNames(t *testing.T) {
 		env, args := container.of(name)
 		env = append(append(plainEnvironment(), "HOSTS="+hosts), env...)
 		// The last one counts.
-		env = append(env, "KVCTRL_DATA_DIR="+filepath.Join(dir, name), "PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
+		env = append(env, "KVCTRL_DATA_DIR="+filepath.Join(dir, name),
+			"PATH="+filepath.Dir(binary)+":"+os.Getenv("PATH"))
 		log := filepath.Join(dir, name+".log")
-		p, err := launch("unshare", append([]string{"--mount", "sh", "-c", `mount --bind "$HOSTS" /etc/hosts && exec "$@"`, "sh"}, args...), env, log, namespace)
+		p, err := launch("unshare", append([]string{"--mount", "sh", "-c",
+			`mount --bind "$HOSTS" /etc/hosts && exec "$@"`, "sh"}, args...), env, log, namespace)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -21,7 +21,8 @@ func TestNetwork_Directions(t *testing.T) {
 		left = n.prefix
 		_, first := n.add()
 		_, second := n.add()
-		a, b, outside := listenIn(t, n.namespace(0), first), listenIn(t, n.namespace(1), second), listenIn(t, "", n.host())
+		a, b, outside := listenIn(t, n.namespace(0), first), listenIn(t, n.namespace(1), second),
+			listenIn(t, "", n.host())
 		reaches := func(what string, from, to *net.UDPConn, want bool) {
 			t.Helper()
 			if got := sends(t, from, to, want); got != want {
@@ -72,8 +73,8 @@ func listenIn(t *testing.T, namespace, host string) *net.UDPConn {
 	return o.conn
 }
 
-// sends reports whether what one socket sends reaches another. Packets may be dropped while an address is being resolved,
-// and late on a busy machine: one that should arrive gets time, and one of an earlier call does not count.
+// sends reports whether what one socket sends reaches another. Packets may be dropped while an address is being
+// resolved, and late on a busy machine: one that should arrive gets time, and one of an earlier call does not count.
 func sends(t *testing.T, from, to *net.UDPConn, should bool) bool {
 	t.Helper()
 	tries := 3

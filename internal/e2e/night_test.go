@@ -23,7 +23,8 @@ func TestNight(t *testing.T) {
 	t.Parallel()
 	ca := testcert.New(t, "peers")
 	cert, key := ca.Leaf(func(c *x509.Certificate) { c.NotAfter = time.Now().Add(month) })
-	c := StartCluster(t, 3, ClusterOptions{Args: []string{"--peer-tls-cert", cert, "--peer-tls-key", key, "--peer-tls-ca", ca.File}})
+	c := StartCluster(t, 3,
+		ClusterOptions{Args: []string{"--peer-tls-cert", cert, "--peer-tls-key", key, "--peer-tls-ca", ca.File}})
 	ports := FreePorts(t, 3)
 	for i, r := range c.Replicas() {
 		r.Terminate()
@@ -84,7 +85,8 @@ func TestNight(t *testing.T) {
 	// The first replica hangs. Whoever asks does not notice, and a change reaches the others only.
 	first := all[0]
 	first.Pause()
-	says("the first replica is frozen", 0, []string{"replica " + first.address(first.Ports.REST) + " does not answer the others", "restart it if it hangs"})
+	says("the first replica is frozen", 0, []string{"replica " + first.address(first.Ports.REST) +
+		" does not answer the others", "restart it if it hangs"})
 	does([]string{"the quota of team is 5 GiB", "it hangs"}, "quota", "team", "5")
 	does([]string{"no engine and no MP server is registered yet"}, "instances")
 	first.Resume()
@@ -115,7 +117,8 @@ func TestNight(t *testing.T) {
 		}
 		return nil
 	})
-	says("expired certificates", -1, []string{"has a certificate that expired", "put the new certificate files in place of the old ones; no restart is needed"})
+	says("expired certificates", -1, []string{"has a certificate that expired",
+		"put the new certificate files in place of the old ones; no restart is needed"})
 	put(month)
 	well("new certificates")
 
@@ -127,10 +130,12 @@ func TestNight(t *testing.T) {
 		r.Kill()
 	}
 	slices.Sort(names)
-	says("a lost quorum", 1, []string{"there is no leader", "of 3 replicas do not answer", "start " + strings.Join(names, " or "),
-		`"address":"` + left.PeerAddr() + `"`, "peers.json"})
+	says("a lost quorum", 1,
+		[]string{"there is no leader", "of 3 replicas do not answer", "start " + strings.Join(names, " or "),
+			`"address":"` + left.PeerAddr() + `"`, "peers.json"})
 	gone[0].Restart()
-	says("one is back", 0, []string{"replica " + gone[1].address(gone[1].Ports.REST) + " does not answer the others", "if one more fails, nothing can be changed"}, "no leader")
+	says("one is back", 0, []string{"replica " + gone[1].address(gone[1].Ports.REST) + " does not answer the others",
+		"if one more fails, nothing can be changed"}, "no leader")
 	gone[1].Restart()
 	well("both are back")
 
@@ -142,13 +147,17 @@ func TestNight(t *testing.T) {
 		}
 	}
 	beat()
-	if status, answer := ask(t, http.MethodPost, mp+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-0","incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[
-		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":%d}]}]}`, 1, 3<<30)); status != http.StatusOK {
+	if status, answer := ask(t, http.MethodPost, mp+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-0",
+		"incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[
+		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":%d}]}]}`,
+		1, 3<<30)); status != http.StatusOK {
 		t.Fatalf("%d %s", status, answer)
 	}
 	does([]string{"_default  3.0"}, "quota")
-	does([]string{"2.5 GiB that _default stores will be deleted", "the quota of _default is 0.5 GiB"}, "quota", "_default", "0.5")
-	says("a wrong quota", 0, []string{"tenant _default: it stores 3.0 GiB and may store 0.5", "kvctrld quota _default GIB"})
+	does([]string{"2.5 GiB that _default stores will be deleted", "the quota of _default is 0.5 GiB"}, "quota",
+		"_default", "0.5")
+	says("a wrong quota", 0,
+		[]string{"tenant _default: it stores 3.0 GiB and may store 0.5", "kvctrld quota _default GIB"})
 	does([]string{"the quota of _default is 50 GiB"}, "quota", "_default", "50")
 	says("the right quota", 0, nil, "tenant _default")
 }

@@ -148,7 +148,8 @@ func (r *replay) sideBySide() []string {
 		return []string{fmt.Sprintf("want one command at each rank, got %q and %q", brief(slow), brief(other))}
 	}
 	if !other[0].at.Before(slow[0].answered) {
-		return []string{fmt.Sprintf("rank 1 was reached %s after rank 0 had answered", other[0].at.Sub(slow[0].answered))}
+		return []string{fmt.Sprintf("rank 1 was reached %s after rank 0 had answered",
+			other[0].at.Sub(slow[0].answered))}
 	}
 	return nil
 }
@@ -157,12 +158,15 @@ func (r *replay) sideBySide() []string {
 // has stopped sending heartbeats has expired.
 func (r *replay) outlive() {
 	r.t.Helper()
-	const mute = `{"type":"RegisterMsg","instance_id":"mute","worker_id":0,"ip":"127.0.0.1","port":21409,"peer_init_url":null}`
-	const beat = `{"type":"HeartbeatMsg","instance_id":"beating","worker_id":0,"ip":"127.0.0.1","port":21401,"peer_init_url":null}`
+	const mute = `{"type":"RegisterMsg","instance_id":"mute","worker_id":0,"ip":"127.0.0.1","port":21409,` +
+		`"peer_init_url":null}`
+	const beat = `{"type":"HeartbeatMsg","instance_id":"beating","worker_id":0,"ip":"127.0.0.1","port":21401,` +
+		`"peer_init_url":null}`
 	if _, err := r.askExtra("DEALER/ROUTER", mute); err != nil {
 		r.t.Fatal(err)
 	}
-	if _, err := r.askExtra("heartbeat DEALER/ROUTER", strings.Replace(mute, "RegisterMsg", "HeartbeatMsg", 1)); err != nil {
+	if _, err := r.askExtra("heartbeat DEALER/ROUTER",
+		strings.Replace(mute, "RegisterMsg", "HeartbeatMsg", 1)); err != nil {
 		r.t.Fatal(err)
 	}
 	every := time.NewTicker(200 * time.Millisecond)
@@ -182,7 +186,8 @@ func (r *replay) outlive() {
 			return
 		}
 		if time.Now().After(deadline) {
-			r.t.Fatalf("a worker that says nothing more is still there after %s, with a timeout of 10 s: %s", readyLimit, a.raw)
+			r.t.Fatalf("a worker that says nothing more is still there after %s, with a timeout of 10 s: %s",
+				readyLimit, a.raw)
 		}
 	}
 }

@@ -17,7 +17,8 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 )
 
-// TestPods_NewAddress: a pod that Kubernetes makes anew has another address, and its engine's KV events are read from there.
+// TestPods_NewAddress: a pod that Kubernetes makes anew has another address, and its engine's KV events are read from
+// there.
 func TestPods_NewAddress(t *testing.T) {
 	t.Parallel()
 	var address atomic.Value // of the pod
@@ -27,13 +28,16 @@ func TestPods_NewAddress(t *testing.T) {
 		if r.URL.Query().Get("watch") == "true" { // which ends early, and is asked for again after a second
 			answer = `{"type":"MODIFIED","object":%s}`
 		}
-		fmt.Fprintf(w, answer, fmt.Sprintf(`{"metadata":{"name":"vllm-0","namespace":"llm","resourceVersion":"1"},"spec":{"nodeName":"n"},
-			"status":{"phase":"Running","podIP":%q,"hostIP":%q,"conditions":[{"type":"Ready","status":"True"}]}}`, address.Load(), loopback))
+		fmt.Fprintf(w, answer, fmt.Sprintf(`{"metadata":{"name":"vllm-0","namespace":"llm","resourceVersion":"1"},
+			"spec":{"nodeName":"n"},
+			"status":{"phase":"Running","podIP":%q,"hostIP":%q,"conditions":[{"type":"Ready","status":"True"}]}}`,
+			address.Load(), loopback))
 	}))
 	t.Cleanup(kubernetes.Close)
 	port := FreePorts(t, 2)
 	file := filepath.Join(t.TempDir(), "map.yaml")
-	text := fmt.Sprintf("kubernetes: {selector: app=vllm, namespace: llm, api_server: %q, vllm_events_port: %d}\n", kubernetes.URL, port)
+	text := fmt.Sprintf("kubernetes: {selector: app=vllm, namespace: llm, api_server: %q, vllm_events_port: %d}\n",
+		kubernetes.URL, port)
 	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -58,7 +62,8 @@ func TestPods_NewAddress(t *testing.T) {
 			}
 			status, answer := ask(t, http.MethodPost, r.URL("/query"), `{"model_name":"m","token_ids":[1,2,3,4]}`)
 			var found struct{ Instances map[string]struct{ GPU int } }
-			if err := json.Unmarshal([]byte(answer), &found); err != nil || len(found.Instances) != 1 || found.Instances[host+":8000"].GPU != 4 {
+			err := json.Unmarshal([]byte(answer), &found)
+			if err != nil || len(found.Instances) != 1 || found.Instances[host+":8000"].GPU != 4 {
 				return fmt.Errorf("%d %s", status, strings.TrimSpace(answer))
 			}
 			return nil
@@ -94,8 +99,9 @@ func publishing(endpoint string) (*publisher, error) {
 
 // store tells that a block of four tokens is on the GPU.
 func (p *publisher) store() error {
-	batch, err := msgpack.Marshal([]any{1.5, []any{map[string]any{"type": "BlockStored", "block_hashes": []int{7}, "parent_block_hash": nil,
-		"token_ids": []int{1, 2, 3, 4}, "block_size": 4, "lora_id": nil, "medium": "GPU", "lora_name": nil}}, 0})
+	batch, err := msgpack.Marshal([]any{1.5,
+		[]any{map[string]any{"type": "BlockStored", "block_hashes": []int{7}, "parent_block_hash": nil,
+			"token_ids": []int{1, 2, 3, 4}, "block_size": 4, "lora_id": nil, "medium": "GPU", "lora_name": nil}}, 0})
 	if err == nil {
 		_, err = p.socket.SendMessage("", binary.BigEndian.AppendUint64(nil, p.number), batch)
 		p.number++

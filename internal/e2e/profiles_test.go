@@ -22,7 +22,8 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 		profile string
 		size    int
 	}{
-		{"builtin@0", 256}, {"builtin@seed=4711", 256}, {"sha256_cbor@seed=4711", 256}, {"xxhash@seed=0", 64}, {"builtin-pair@0", 64},
+		{"builtin@0", 256}, {"builtin@seed=4711", 256}, {"sha256_cbor@seed=4711", 256}, {"xxhash@seed=0", 64},
+		{"builtin-pair@0", 64},
 	}
 	prompt := func(first int) []int64 {
 		tokens := make([]int64, 512)
@@ -34,7 +35,8 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 	shared := prompt(99)
 	var workers []*simworker.Worker
 	for i, e := range engines {
-		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("e%d", i), Pull: r.PullAddr(), Reply: r.ReplyAddr(), Profile: e.profile, ChunkSize: e.size})
+		w, err := simworker.New(simworker.Options{Instance: fmt.Sprintf("e%d", i), Pull: r.PullAddr(),
+			Reply: r.ReplyAddr(), Profile: e.profile, ChunkSize: e.size})
 		if err == nil {
 			err = w.Start(t.Context())
 		}
@@ -79,7 +81,8 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 	}
 	keys(2 * each)
 	hits, err := c.lookup(shared)
-	if names := slices.Sorted(maps.Keys(hits)); err != nil || !slices.Equal(names, []string{"e0", "e1", "e2", "e3", "e4"}) {
+	names := slices.Sorted(maps.Keys(hits))
+	if err != nil || !slices.Equal(names, []string{"e0", "e1", "e2", "e3", "e4"}) {
 		t.Errorf("what all hold: %v, %v", hits, err)
 	}
 	for name, tokens := range hits {
@@ -107,7 +110,8 @@ func TestProfiles_OneFleetOfMany(t *testing.T) {
 	for i, e := range engines {
 		found := false
 		for _, p := range s.Hash.Profiles {
-			found = found || p.Name == e.profile && p.ChunkSize == e.size && slices.Equal(p.Instances, []string{fmt.Sprintf("e%d", i)})
+			found = found || p.Name == e.profile && p.ChunkSize == e.size &&
+				slices.Equal(p.Instances, []string{fmt.Sprintf("e%d", i)})
 		}
 		if !found {
 			t.Errorf("e%d is not known by %s at %d: %+v", i, e.profile, e.size, s.Hash.Profiles)

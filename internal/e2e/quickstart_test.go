@@ -52,7 +52,8 @@ func TestQuickStart(t *testing.T) {
 	}
 
 	// Other tests and other people use 127.0.0.1.
-	run := command(filepath.Join(root, "scripts", "run.sh"), fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250))
+	run := command(filepath.Join(root, "scripts", "run.sh"),
+		fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250))
 	out, err := run.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -70,14 +71,17 @@ func TestQuickStart(t *testing.T) {
 		}
 	}
 	// A busy machine may have no leader for a moment: then people type a command again.
-	typed := `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; return; fi; sleep 1; done; return 1; }` + "\n"
+	typed := `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; return; ` +
+		`fi; sleep 1; done; return 1; }` + "\n"
 	typed += "export KVCTRL_ADDR=" + page + "\n" + blocks[1][1] + printed
 	typed += regexp.MustCompile(`(?m)^.* lookup .*\n`).FindString(printed) // one has failed: ask again
 	b, err := command("bash", "-ec", typed).Output()
 	if err != nil || page == "" {
 		t.Errorf("%v after\n%s\nof\n%s", err, b, typed)
 	}
-	for what, times := range map[string]int{`(?m)^n3 `: 2, `(?m)^mp-0 .* 1024 `: 3, `(?m)^sim-0 .* 1024$`: 3, `copied 1024 tokens`: 1, `not_stored`: 2} {
+	for what, times := range map[string]int{
+		`(?m)^n3 `: 2, `(?m)^mp-0 .* 1024 `: 3, `(?m)^sim-0 .* 1024$`: 3, `copied 1024 tokens`: 1, `not_stored`: 2,
+	} {
 		if n := len(regexp.MustCompile(what).FindAll(b, -1)); n != times {
 			t.Errorf("%d times %s, want %d, in\n%s", n, what, times, b)
 		}

@@ -23,7 +23,8 @@ type relayed struct {
 func (r *relayed) start() {
 	r.t.Helper()
 	var err error
-	r.proc, err = launch(Binary(r.t), []string{"relay", "--coordinator", r.replicas, "--listen", r.addr, "--data-dir", r.dir}, nil, filepath.Join(r.dir, "..", "relay.log"), "")
+	r.proc, err = launch(Binary(r.t), []string{"relay", "--coordinator", r.replicas, "--listen", r.addr, "--data-dir",
+		r.dir}, nil, filepath.Join(r.dir, "..", "relay.log"), "")
 	if err != nil {
 		r.t.Fatal(err)
 	}
@@ -74,7 +75,9 @@ func TestRelay_LosesNothing(t *testing.T) {
 	url, seq := "http://"+r.addr, 0
 	post := func() bool {
 		status, _ := ask(t, http.MethodPost, url+"/events", fmt.Sprintf(
-			`{"batches":[{"instance_id":"s1","incarnation":1750000000,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472}}]}]}`, seq+1, seq+1))
+			`{"batches":[{"instance_id":"s1","incarnation":1750000000,"seq":%d,"event_type":"store","tier":"l1",`+
+				`"backend":"dram","entries":[{"key":{"chunk_hash_hex":"%064x","model_name":"m",`+
+				`"kv_rank":16777472}}]}]}`, seq+1, seq+1))
 		if status == http.StatusOK {
 			seq++
 		}
@@ -133,7 +136,8 @@ func TestCoordinator_WarmStart(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{
-		"--checkpoint-path", filepath.Join(files, "checkpoint-0.5.7.post1"), "--metadata-path", filepath.Join(files, "metadata-0.5.7.post1.json"),
+		"--checkpoint-path", filepath.Join(files, "checkpoint-0.5.7.post1"), "--metadata-path",
+		filepath.Join(files, "metadata-0.5.7.post1.json"),
 	}})
 	leader := c.Leader()
 	leader.Kill()
@@ -149,7 +153,8 @@ func TestCoordinator_WarmStart(t *testing.T) {
 		})
 	}
 	registerMP(t, c.Leader().URL(""), "mp-0") // without any server, another size would be taken
-	if status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`); status != http.StatusConflict || !strings.Contains(answer, "256") {
+	status, answer := ask(t, http.MethodPut, c.Leader().URL("/config/chunk-size"), `{"chunk_size":128}`)
+	if status != http.StatusConflict || !strings.Contains(answer, "256") {
 		t.Errorf("another chunk size: %d %s", status, answer)
 	}
 }

@@ -56,7 +56,8 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				t.Fatal(err)
 			}
 			dir := t.TempDir()
-			if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C", dir).CombinedOutput(); err != nil {
+			if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C",
+				dir).CombinedOutput(); err != nil {
 				t.Fatalf("unpack: %v %s", err, out)
 			}
 			log := openOffline(t, dir)
@@ -71,7 +72,8 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			}
 			// One of three replicas goes on alone, as after the loss of the others.
 			port := FreePorts(t, 1)
-			r := newReplica(t, Options{DataDir: dir, Args: []string{"--log-store", want.LogStore, "--coordinator-port", fmt.Sprint(port)}})
+			r := newReplica(t, Options{DataDir: dir,
+				Args: []string{"--log-store", want.LogStore, "--coordinator-port", fmt.Sprint(port)}})
 			peers := fmt.Sprintf(`[{"id": %q, "address": %q}]`, want.NodeID, r.PeerAddr())
 			if err := os.WriteFile(filepath.Join(dir, "peers.json"), []byte(peers), 0o600); err != nil {
 				t.Fatal(err)
@@ -145,7 +147,8 @@ func lasting(v any) any {
 	switch v := v.(type) {
 	case map[string]any:
 		for k := range v {
-			if strings.HasSuffix(k, "_time") || strings.HasSuffix(k, "_us") || slices.Contains([]string{"liveness", "sync_state", "status", "detail", "cause"}, k) {
+			if strings.HasSuffix(k, "_time") || strings.HasSuffix(k, "_us") ||
+				slices.Contains([]string{"liveness", "sync_state", "status", "detail", "cause"}, k) {
 				delete(v, k)
 				continue
 			}

@@ -16,8 +16,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/simworker"
 )
 
-// released returns a file about what each release offered, by the release's commit. The second one has the same file for
-// replicas that only serve MP servers.
+// released returns a file about what each release offered, by the release's commit. The second one has the same file
+// for replicas that only serve MP servers.
 func released(t *testing.T, name string) map[string]string {
 	t.Helper()
 	files, err := filepath.Glob(filepath.Join("..", "..", "testdata", "released", "*", name))
@@ -138,7 +138,8 @@ func missing(at string, old, new any) []string {
 	return nil
 }
 
-// TestReleased_Metrics: every metric of a release is there, of the same kind. Labels are compared where there is a sample.
+// TestReleased_Metrics: every metric of a release is there, of the same kind. Labels are compared where there is a
+// sample.
 func TestReleased_Metrics(t *testing.T) {
 	t.Parallel()
 	eachPort(t, func(t *testing.T, r *Replica, kind string) {

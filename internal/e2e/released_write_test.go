@@ -20,7 +20,8 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-var writeReleased = flag.String("e2e.write-released", "", "write the data directories of the release with this commit to "+releasedData)
+var writeReleased = flag.String("e2e.write-released", "",
+	"write the data directories of the release with this commit to "+releasedData)
 
 // TestReleased_WriteData writes the data directories of a release, with its own binary.
 func TestReleased_WriteData(t *testing.T) {
@@ -30,7 +31,8 @@ func TestReleased_WriteData(t *testing.T) {
 	binary := Released(t, *writeReleased)
 	for _, store := range []string{"bolt", "wal"} {
 		t.Run(store, func(t *testing.T) {
-			c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs", "32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
+			c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs",
+				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
 			c.AwaitMembers(3)
 			rare := newRareWorker(t, c)
 			rare.begin()
@@ -80,15 +82,18 @@ func TestReleased_WriteData(t *testing.T) {
 			for _, r := range c.replicas {
 				r.Kill()
 			}
-			text, err := json.MarshalIndent(releasedDir{store, s.NodeID, digest.Index, digest.Digest, prompt, shown, servers}, "", " ")
+			text, err := json.MarshalIndent(releasedDir{store, s.NodeID, digest.Index, digest.Digest, prompt, shown,
+				servers}, "", " ")
 			if err != nil {
 				t.Fatal(err)
 			}
 			name := filepath.Join(releasedData, *writeReleased+"-"+store)
-			if err := errors.Join(os.MkdirAll(releasedData, 0o755), os.WriteFile(name+".json", append(text, '\n'), 0o644)); err != nil {
+			if err := errors.Join(os.MkdirAll(releasedData, 0o755),
+				os.WriteFile(name+".json", append(text, '\n'), 0o644)); err != nil {
 				t.Fatal(err)
 			}
-			if out, err := exec.Command("tar", "-cSzf", name+".tar.gz", "--owner=0", "--group=0", "-C", c.replicas[0].DataDir, ".").CombinedOutput(); err != nil {
+			if out, err := exec.Command("tar", "-cSzf", name+".tar.gz", "--owner=0", "--group=0", "-C",
+				c.replicas[0].DataDir, ".").CombinedOutput(); err != nil {
 				t.Fatalf("pack: %v %s", err, out)
 			}
 		})
@@ -103,9 +108,12 @@ func simulateMP(t *testing.T, binary string, c *Cluster) *exec.Cmd {
 	r.Relaunch(append(slices.Clone(r.opts.Args), "--coordinator-port", fmt.Sprint(port))...)
 	r.AwaitReady()
 	url := "http://" + addr(port)
-	cmd := start(t, binary, "simulate", "--mp", "--coordinator", url, "--ip", loopback, "--instances", "3", "--ranks", "2",
+	cmd := start(t, binary, "simulate", "--mp", "--coordinator", url, "--ip", loopback, "--instances", "3",
+		"--ranks", "2",
 		"--rate", "3", "--salt", "tenant", "--heartbeat", "200ms", "--prompt", "0..1023")
-	for _, args := range [][]string{{"quota", "tenant", "1"}, {"quota", "_default", "2"}, {"pin", "--tokens", "0..1023"}} {
+	for _, args := range [][]string{
+		{"quota", "tenant", "1"}, {"quota", "_default", "2"}, {"pin", "--tokens", "0..1023"},
+	} {
 		Eventually(t, readyLimit, args[0], func() error {
 			out, err := exec.Command(binary, append(args, "--addr", url)...).CombinedOutput()
 			if err != nil {
@@ -124,8 +132,10 @@ func simulate(t *testing.T, binary string, c *Cluster) *exec.Cmd {
 	for _, r := range c.replicas {
 		pull, reply = append(pull, r.PullAddr()), append(reply, r.ReplyAddr())
 	}
-	return start(t, binary, "simulate", "--pull", strings.Join(pull, ","), "--reply", strings.Join(reply, ","), "--ip", loopback,
-		"--instances", "3", "--ranks", "2", "--rate", "3", "--capacity", "0", "--heartbeat", "200ms", "--prompt", "0..1023")
+	return start(t, binary, "simulate", "--pull", strings.Join(pull, ","), "--reply", strings.Join(reply, ","),
+		"--ip", loopback,
+		"--instances", "3", "--ranks", "2", "--rate", "3", "--capacity", "0", "--heartbeat", "200ms",
+		"--prompt", "0..1023")
 }
 
 func start(t *testing.T, binary string, args ...string) *exec.Cmd {
@@ -144,9 +154,13 @@ func (c *Cluster) everyCommand() {
 	c.t.Helper()
 	at := c.replicas[1]
 	first := releasedPrompt[:256]
-	c.must(at, http.StatusOK, "/pin", map[string]any{"event_id": "pin-1", "instance_id": "sim-0", "location": "LocalCPUBackend", "tokens": first})
-	c.must(at, http.StatusOK, "/move", map[string]any{"event_id": "move-1", "old_position": []string{"sim-0", "LocalCPUBackend"}, "new_position": []string{"sim-1", "LocalCPUBackend"}, "tokens": first})
-	c.must(at, http.StatusOK, "/clear", map[string]any{"event_id": "clear-1", "instance_id": "sim-2", "location": "LocalCPUBackend"})
+	c.must(at, http.StatusOK, "/pin",
+		map[string]any{"event_id": "pin-1", "instance_id": "sim-0", "location": "LocalCPUBackend", "tokens": first})
+	c.must(at, http.StatusOK, "/move",
+		map[string]any{"event_id": "move-1", "old_position": []string{"sim-0", "LocalCPUBackend"},
+			"new_position": []string{"sim-1", "LocalCPUBackend"}, "tokens": first})
+	c.must(at, http.StatusOK, "/clear",
+		map[string]any{"event_id": "clear-1", "instance_id": "sim-2", "location": "LocalCPUBackend"})
 }
 
 // rareWorker sends what real fleets send only now and then.
@@ -253,7 +267,8 @@ func (w *rareWorker) begin() {
 	w.startSync("one", "sync-1", 2, 1)
 	w.push(1,
 		rareOps(rareLocation, 20, lmcache.Admit, 21),
-		&lmcache.FullSyncBatchMsg{InstanceID: "rare", WorkerID: 7, Location: "one", SyncID: "sync-1", Keys: []lmcache.Key{1, 2}},
+		&lmcache.FullSyncBatchMsg{InstanceID: "rare", WorkerID: 7, Location: "one", SyncID: "sync-1",
+			Keys: []lmcache.Key{1, 2}},
 		&lmcache.FullSyncEndMsg{InstanceID: "rare", WorkerID: 7, Location: "one", SyncID: "sync-1", ActualTotalKeys: 2})
 	w.startSync(rareLocation, "sync-2", 2, 1) // which is given up
 }
@@ -262,7 +277,8 @@ func (w *rareWorker) begin() {
 func (w *rareWorker) continues() {
 	w.t.Helper()
 	w.push(0, rareOps(rareLocation, 7, lmcache.Admit, 8))
-	status, answer, err := w.c.Post(w.c.replicas[1], "/clear", map[string]any{"event_id": "clear-2", "instance_id": "quiet", "location": rareLocation})
+	status, answer, err := w.c.Post(w.c.replicas[1], "/clear",
+		map[string]any{"event_id": "clear-2", "instance_id": "quiet", "location": rareLocation})
 	if err != nil || status == http.StatusOK {
 		w.t.Fatalf("a command for a worker that is gone: %d %s %v", status, answer, err)
 	}
@@ -274,8 +290,10 @@ func (w *rareWorker) leavesOpen() {
 	w.t.Helper()
 	w.startSync(rareLocation, "sync-3", 9, 3)
 	w.push(1,
-		&lmcache.FullSyncBatchMsg{InstanceID: "rare", WorkerID: 7, Location: rareLocation, SyncID: "sync-3", BatchID: 1, Keys: []lmcache.Key{30, 31}},
-		&lmcache.FullSyncEndMsg{InstanceID: "rare", WorkerID: 7, Location: rareLocation, SyncID: "sync-3", ActualTotalKeys: 9},
+		&lmcache.FullSyncBatchMsg{InstanceID: "rare", WorkerID: 7, Location: rareLocation, SyncID: "sync-3", BatchID: 1,
+			Keys: []lmcache.Key{30, 31}},
+		&lmcache.FullSyncEndMsg{InstanceID: "rare", WorkerID: 7, Location: rareLocation, SyncID: "sync-3",
+			ActualTotalKeys: 9},
 		rareOps(rareLocation, 21, lmcache.Evict, 30),
 		rareOps(rareLocation, 40, lmcache.Admit, 41))
 	at := w.c.replicas[0]
@@ -300,11 +318,13 @@ func (w *rareWorker) leavesOpen() {
 		}
 		return err
 	})
-	w.c.must(w.c.replicas[1], http.StatusOK, "/move", map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
-		"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
+	w.c.must(w.c.replicas[1], http.StatusOK, "/move",
+		map[string]any{"event_id": "move-2", "old_position": []string{"mover", rareLocation},
+			"new_position": []string{"rare", rareLocation}, "tokens": releasedPrompt[:256]})
 }
 
 func (w *rareWorker) startSync(location, id string, keys, batches int64) {
 	w.t.Helper()
-	w.request(w.ask, &lmcache.FullSyncStartMsg{InstanceID: "rare", WorkerID: 7, Location: location, SyncID: id, TotalKeys: keys, BatchCount: batches})
+	w.request(w.ask, &lmcache.FullSyncStartMsg{InstanceID: "rare", WorkerID: 7, Location: location, SyncID: id,
+		TotalKeys: keys, BatchCount: batches})
 }

@@ -98,10 +98,12 @@ type rules struct{ better, exceptions *ruleBook }
 
 func newReplay(t *testing.T, zctx *zmq.Context, scenario string, rows []*row, rl rules, tl *tally) *replay {
 	o := optionsOf[scenario]
-	r := &replay{t: t, rules: rl, tally: tl, zctx: zctx, base: FreePorts(t, portsOfAFleet), ranks: map[int]*rank{}, peers: map[string]string{},
+	r := &replay{t: t, rules: rl, tally: tl, zctx: zctx, base: FreePorts(t, portsOfAFleet), ranks: map[int]*rank{},
+		peers: map[string]string{},
 		client: &http.Client{Transport: &http.Transport{DisableKeepAlives: true, DisableCompression: true},
 			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }},
-		nextSeq: map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2}, background: map[string]chan backgroundAnswer{}, once: map[string]bool{}}
+		nextSeq: map[string]int64{"inst-a": 1, "fine-e": 3, "quiet": 2}, background: map[string]chan backgroundAnswer{},
+		once: map[string]bool{}}
 	r.replica = Start(t, Options{Args: o.args, NoHeartbeat: o.noHeartbeat})
 	r.replySide = &dealer{zctx: zctx, addr: r.replica.ReplyAddr()}
 	r.beatSide = &dealer{zctx: zctx, addr: r.replica.HeartbeatAddr()}
@@ -274,7 +276,8 @@ func (r *replay) rest(ctx context.Context, row *row) (answer, error) {
 	return r.send(ctx, row.rest.Request.Method, row.rest.Request.Path, row.rest.Request.Headers, body)
 }
 
-func (r *replay) send(ctx context.Context, method, path string, headers map[string]string, body io.Reader) (answer, error) {
+func (r *replay) send(ctx context.Context, method, path string, headers map[string]string,
+	body io.Reader) (answer, error) {
 	ctx, cancel := context.WithTimeout(ctx, answerLimit)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, r.replica.URL(path), body)
@@ -300,7 +303,8 @@ func (r *replay) send(ctx context.Context, method, path string, headers map[stri
 }
 
 func (r *replay) post(path, body string) (answer, error) {
-	return r.send(context.Background(), http.MethodPost, path, map[string]string{"Content-Type": "application/json"}, strings.NewReader(body))
+	return r.send(context.Background(), http.MethodPost, path, map[string]string{"Content-Type": "application/json"},
+		strings.NewReader(body))
 }
 
 func (r *replay) get(path string) (answer, error) {
@@ -368,7 +372,8 @@ func (r *replay) allRead() []string {
 				return err
 			}
 			if !done(m) {
-				return fmt.Errorf("PULL has counted %v of %d messages and works on %v", m["pull_socket_message_count"].value,
+				return fmt.Errorf("PULL has counted %v of %d messages and works on %v",
+					m["pull_socket_message_count"].value,
 					r.pushed, m["pull_socket_active_requests"].value)
 			}
 			return nil
@@ -377,7 +382,8 @@ func (r *replay) allRead() []string {
 			return []string{err.Error()}
 		}
 	}
-	if _, err := r.askExtra("DEALER/ROUTER", `{"type":"FullSyncStatusMsg","instance_id":"-","worker_id":0,"sync_id":"-"}`); err != nil {
+	_, err := r.askExtra("DEALER/ROUTER", `{"type":"FullSyncStatusMsg","instance_id":"-","worker_id":0,"sync_id":"-"}`)
+	if err != nil {
 		return []string{err.Error()}
 	}
 	return nil
@@ -442,7 +448,8 @@ func (r *replay) askExtra(socket, message string) (any, error) {
 
 func (r *replay) relocate(v any) any {
 	return relocate(v, r.base, func(text string) string {
-		return recordedPeer.ReplaceAllStringFunc(strings.ReplaceAll(text, recordedHeartbeat, r.replica.HeartbeatAddr()), r.peerPort)
+		return recordedPeer.ReplaceAllStringFunc(strings.ReplaceAll(text, recordedHeartbeat, r.replica.HeartbeatAddr()),
+			r.peerPort)
 	})
 }
 

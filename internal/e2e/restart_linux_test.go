@@ -45,7 +45,8 @@ func BenchmarkRestart(b *testing.B) {
 				}
 				memory("filled")
 				restart("from-log")
-				if resp, err := (&http.Client{Timeout: time.Minute}).Post(r.URL("/admin/snapshot"), "", nil); err != nil || resp.StatusCode != http.StatusOK {
+				resp, err := (&http.Client{Timeout: time.Minute}).Post(r.URL("/admin/snapshot"), "", nil)
+				if err != nil || resp.StatusCode != http.StatusOK {
 					b.Fatal(resp, err)
 				}
 				restart("from-snapshot")
@@ -77,7 +78,8 @@ func fillReplica(b *testing.B, r *Replica, keys, ranks int) {
 	for i, left := 0, keys; left > 0; i, left = i+1, left-most {
 		stored := randomKeys(rand.New(rand.NewPCG(3, uint64(i))), min(left, most))
 		for rank := range ranks {
-			w, err := simworker.New(simworker.Options{Instance: "full-" + strconv.Itoa(i), Rank: int64(rank), BatchOps: 1000, MaxQueued: 2 * most,
+			w, err := simworker.New(simworker.Options{Instance: "full-" + strconv.Itoa(i), Rank: int64(rank),
+				BatchOps: 1000, MaxQueued: 2 * most,
 				Pull: r.PullAddr(), Reply: r.ReplyAddr()})
 			if err == nil {
 				err = w.Start(b.Context())

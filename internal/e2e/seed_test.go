@@ -68,7 +68,8 @@ func TestSeedCurlLines(t *testing.T) {
 
 	tokens := strconv.Itoa(lmcache.DefaultChunkSize) // the simulated worker counts whole chunks
 	for range 2 {                                    // the same id again is the same event
-		if d := differences(mustJSON(`{"event_id":"clear_001","num_tokens":`+tokens+`}`), curl(t, r, seedClear), false); len(d) > 0 {
+		d := differences(mustJSON(`{"event_id":"clear_001","num_tokens":`+tokens+`}`), curl(t, r, seedClear), false)
+		if len(d) > 0 {
 			t.Fatalf("clear as the seed writes it: %q", d)
 		}
 	}

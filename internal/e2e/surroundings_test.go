@@ -86,7 +86,8 @@ func TestSurroundings_IPv6(t *testing.T) {
 		}
 		return nil
 	})
-	w, err := simworker.New(simworker.Options{Instance: "six", Pull: at(r.Ports.Pull), Reply: at(r.Ports.Reply), IP: "::1",
+	w, err := simworker.New(simworker.Options{Instance: "six", Pull: at(r.Ports.Pull),
+		Reply: at(r.Ports.Reply), IP: "::1",
 		ChunkSize: crashChunk, HeartbeatEvery: 50 * time.Millisecond})
 	if err == nil {
 		err = w.Start(context.Background())
@@ -104,7 +105,8 @@ func TestSurroundings_IPv6(t *testing.T) {
 		}
 		return nil
 	})
-	resp, err := http.Post("http://"+at(r.Ports.REST)+"/clear", "application/json", strings.NewReader(`{"instance_id":"six","location":"LocalCPUBackend"}`))
+	resp, err := http.Post("http://"+at(r.Ports.REST)+"/clear", "application/json",
+		strings.NewReader(`{"instance_id":"six","location":"LocalCPUBackend"}`))
 	if err != nil {
 		t.Fatal(err)
 	}

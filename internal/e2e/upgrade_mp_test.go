@@ -12,9 +12,9 @@ import (
 // secondRelease is the commit of the second release, which knows no tags of MP servers.
 const secondRelease = "63fd4a1d58d3"
 
-// TestUpgrade_MPServers upgrades the second release to this build while an MP server of LMCache 0.5.8 reports, goes back,
-// and upgrades again. Replicas of both builds agree on every digest. Chunks with tags are never taken for the base
-// model's, and the server is shown as incomplete as long as they are left out.
+// TestUpgrade_MPServers upgrades the second release to this build while an MP server of LMCache 0.5.8 reports, goes
+// back, and upgrades again. Replicas of both builds agree on every digest. Chunks with tags are never taken for the
+// base model's, and the server is shown as incomplete as long as they are left out.
 func TestUpgrade_MPServers(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds another release and upgrades to it twice: not in -short")
@@ -28,8 +28,10 @@ func TestUpgrade_MPServers(t *testing.T) {
 		t.Helper()
 		seq++
 		chunks++
-		body := fmt.Sprintf(`{"batches":[{"instance_id":"mp","incarnation":1,"seq":%d,"event_type":"store","tier":"l2","backend":"fs","entries":[
-			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472%s},"size_bytes":0,"token_ids":[1],"token_offset":0}]}]}`, seq, chunks, tags)
+		body := fmt.Sprintf(`{"batches":[{"instance_id":"mp","incarnation":1,"seq":%d,"event_type":"store","tier":"l2",
+			"backend":"fs","entries":[
+			{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472%s},"size_bytes":0,"token_ids":[1],
+			"token_offset":0}]}]}`, seq, chunks, tags)
 		if status, answer := ask(t, http.MethodPost, r.URL("/events"), body); status != http.StatusOK {
 			t.Errorf("events: %d %s", status, answer)
 		}
@@ -38,7 +40,8 @@ func TestUpgrade_MPServers(t *testing.T) {
 		t.Helper()
 		c.Converge()
 		for _, r := range c.Live() {
-			if _, answer := ask(t, http.MethodGet, r.URL("/directory/keys?limit=1"), ""); !strings.Contains(answer, fmt.Sprintf(`"total":%d,`, want)) {
+			_, answer := ask(t, http.MethodGet, r.URL("/directory/keys?limit=1"), "")
+			if !strings.Contains(answer, fmt.Sprintf(`"total":%d,`, want)) {
 				t.Errorf("%s: %.300s, want %d keys", when, answer, want)
 			}
 		}
@@ -63,7 +66,8 @@ func TestUpgrade_MPServers(t *testing.T) {
 		}
 	}
 	roll(today, registry.Level2)
-	if _, answer := ask(t, http.MethodGet, c.Leader().URL("/status"), ""); !strings.Contains(answer, `"gap_detected":true`) {
+	_, answer := ask(t, http.MethodGet, c.Leader().URL("/status"), "")
+	if !strings.Contains(answer, `"gap_detected":true`) {
 		t.Errorf("nothing says that chunks are left out: %s", answer)
 	}
 	roll(old, registry.Level2)
@@ -117,7 +121,8 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 			Eventually(t, formLimit, "all that MP servers have said", func() error {
 				_, keys := ask(t, http.MethodGet, at+"/directory/keys?limit=1", "")
 				_, quotas := ask(t, http.MethodGet, at+"/quota", "")
-				if !strings.Contains(keys, fmt.Sprintf(`"total":%d,`, servers)) || strings.Count(quotas, `"mp-`) != servers {
+				if !strings.Contains(keys, fmt.Sprintf(`"total":%d,`, servers)) ||
+					strings.Count(quotas, `"mp-`) != servers {
 					return fmt.Errorf("want %d keys and quotas: %.200s, %s", servers, keys, quotas)
 				}
 				return nil

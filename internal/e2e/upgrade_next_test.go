@@ -18,8 +18,10 @@ import (
 var nextFormat = []struct{ file, line, becomes string }{
 	{"registry/level.go", "	NewestLevel = Level3\n", "	Level4 = 4\n	NewestLevel = Level4\n"},
 	{"registry/state.go", "	Late       int64\n", "	Late       int64\n	Terms      int64 // from Level4 on\n"},
-	{"registry/state.go", "	codec.List(f, \"sessions\",", "	if f.Version >= Level4 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
-	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n", "	r.state.Term, r.state.Leader = t.Term, t.Node\n	if r.state.Level >= Level4 {\n		r.state.Terms++\n	}\n"},
+	{"registry/state.go", "	codec.List(f, \"sessions\",",
+		"	if f.Version >= Level4 {\n		f.Int(&s.Terms)\n	}\n	codec.List(f, \"sessions\","},
+	{"registry/replicas.go", "	r.state.Term, r.state.Leader = t.Term, t.Node\n",
+		"	r.state.Term, r.state.Leader = t.Term, t.Node\n	if r.state.Level >= Level4 {\n		r.state.Terms++\n	}\n"},
 }
 
 // TestUpgrade_NextFormat upgrades this build to one that has one more field in its state,
@@ -71,7 +73,8 @@ func nextRelease(t *testing.T) string {
 	}
 	overlay := map[string]string{}
 	for path, text := range changed {
-		overlay[path] = filepath.Join(dir, strings.ReplaceAll(strings.TrimPrefix(path, root), string(filepath.Separator), "_"))
+		overlay[path] = filepath.Join(dir,
+			strings.ReplaceAll(strings.TrimPrefix(path, root), string(filepath.Separator), "_"))
 		if err := os.WriteFile(overlay[path], []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}

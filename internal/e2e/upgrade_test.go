@@ -51,7 +51,8 @@ func (c *Cluster) tooOld(old string) {
 	today, told := member.opts.Binary, len(member.Log())
 	member.Use(old)
 	member.Relaunch(c.o.Args...) // none that it does not know
-	if code := member.AwaitEnd(); code == 0 || !strings.Contains(member.Log()[told:], "it was written by a newer kvctrld; use that version") {
+	code := member.AwaitEnd()
+	if code == 0 || !strings.Contains(member.Log()[told:], "it was written by a newer kvctrld; use that version") {
 		c.t.Errorf("a replica of an older release ended with exit code %d, and does not say that it is too old", code)
 	}
 	member.Use(today)
@@ -112,7 +113,8 @@ func (c *Cluster) awaitLevel(level int) {
 			}
 			for _, m := range s.Nodes {
 				if m.Version == "" || m.FormatLevel < level {
-					return fmt.Errorf("%s knows version %q and level %d of %s", s.NodeID, m.Version, m.FormatLevel, m.NodeID)
+					return fmt.Errorf("%s knows version %q and level %d of %s", s.NodeID, m.Version,
+						m.FormatLevel, m.NodeID)
 				}
 			}
 		}
@@ -135,7 +137,8 @@ func (u *upgradeMP) arrive(i int) []string {
 	u.t.Helper()
 	if i > 0 {
 		status, answer := 0, "unknown_outcome"
-		for tries := 0; tries < 5 && strings.Contains(answer, "unknown_outcome"); tries++ { // the leader ended meanwhile: send it again
+		// the leader ended meanwhile: send it again
+		for tries := 0; tries < 5 && strings.Contains(answer, "unknown_outcome"); tries++ {
 			status, answer = ask(u.t, http.MethodPost, u.url(0)+"/instances", mpRegistration("mp-0", u.ports+3))
 		}
 		if status != http.StatusServiceUnavailable || !strings.Contains(answer, "does not know MP servers") {
@@ -149,7 +152,8 @@ func (u *upgradeMP) arrive(i int) []string {
 }
 
 func (u *upgradeMP) report(i, seq int) (status int, answer string) {
-	return ask(u.t, http.MethodPost, u.url(i)+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d","incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
+	return ask(u.t, http.MethodPost, u.url(i)+"/events", fmt.Sprintf(`{"batches":[{"instance_id":"mp-%d",
+		"incarnation":1,"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, i, seq, 100*i+seq))
 }
 
@@ -158,7 +162,8 @@ func (u *upgradeMP) report(i, seq int) (status int, answer string) {
 func (u *upgradeMP) served() {
 	u.t.Helper()
 	for i := range 3 {
-		if status, answer := ask(u.t, http.MethodPost, u.url(i)+"/instances", mpRegistration(fmt.Sprint("mp-", i), u.ports+3)); status != http.StatusOK {
+		if status, answer := ask(u.t, http.MethodPost, u.url(i)+"/instances",
+			mpRegistration(fmt.Sprint("mp-", i), u.ports+3)); status != http.StatusOK {
 			u.t.Errorf("registration after the upgrade: %d %s", status, answer)
 		}
 		if status, answer := u.report(i, 3); status != http.StatusOK {

@@ -47,7 +47,8 @@ func replayScenario(t *testing.T, zctx *zmq.Context, scenario string, rows []*ro
 		faults := r.run(row)
 		counts.count(row, len(faults) == 0)
 		if len(faults) > 0 {
-			t.Errorf("step %d, %s (%s; %s):\n    %s", row.Step, row.Name, row.Verdict, row.Note, strings.Join(faults, "\n    "))
+			t.Errorf("step %d, %s (%s; %s):\n    %s", row.Step, row.Name, row.Verdict, row.Note,
+				strings.Join(faults, "\n    "))
 		}
 		if !r.replica.Running() {
 			t.Fatalf("the replica has ended after step %d, %s", row.Step, row.Name)

@@ -76,15 +76,19 @@ func TestVerbs_OfACluster(t *testing.T) {
 	ended := func(name string, args ...string) (id string) {
 		for n := 1; ; n++ {
 			id = fmt.Sprint(name, "-", n)
-			if _, out, errs := runVerb(t, addrs, append(args, "--event-id", id)...); !strings.Contains(out+errs, "leader was lost") {
+			_, out, errs := runVerb(t, addrs, append(args, "--event-id", id)...)
+			if !strings.Contains(out+errs, "leader was lost") {
 				return id
 			}
 		}
 	}
 	mv := ended("mv", verb("move", "from", dest)...)
-	wantVerb(t, addrs, 0, []string{"moved 32 tokens (event " + mv + ")"}, verb("move", "from", dest, "--event-id", mv)...) // not done twice
+	// not done twice
+	wantVerb(t, addrs, 0, []string{"moved 32 tokens (event " + mv + ")"},
+		verb("move", "from", dest, "--event-id", mv)...)
 	Eventually(t, readyLimit, "the move is seen to have arrived", func() error {
-		if _, out, errs := runVerb(t, addrs, "events", mv); !strings.Contains(out, "instance "+dest+" has reported the chunks") {
+		_, out, errs := runVerb(t, addrs, "events", mv)
+		if !strings.Contains(out, "instance "+dest+" has reported the chunks") {
 			return errors.New(out + errs)
 		}
 		return nil
@@ -92,8 +96,10 @@ func TestVerbs_OfACluster(t *testing.T) {
 	wantVerb(t, addrs, 1, []string{"are both"}, verb("move", "from", "from")...)
 	for _, kind := range []string{"compress", "decompress"} { // in the worker's own words
 		id := ended(kind, verb(kind, "broken")...)
-		wantVerb(t, addrs, 1, []string{"the disk is on fire", "worker_error", id}, verb(kind, "broken", "--event-id", id)...)
-		wantVerb(t, leader.URL(""), 0, []string{id + ": " + kind + " on broken/LocalCPUBackend is failed", "the disk is on fire"}, "events", id)
+		wantVerb(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
+			verb(kind, "broken", "--event-id", id)...)
+		wantVerb(t, leader.URL(""), 0,
+			[]string{id + ": " + kind + " on broken/LocalCPUBackend is failed", "the disk is on fire"}, "events", id)
 	}
 	cl := "cl"
 	wantVerb(t, addrs, 0, []string{"event cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
@@ -108,7 +114,8 @@ func TestVerbs_OfACluster(t *testing.T) {
 		return nil
 	})
 	code, out, errs := runVerb(t, addrs, "events", "--status", "done")
-	if code != 0 || !strings.Contains(out, "from/LocalCPUBackend -> "+dest+"/LocalCPUBackend") || !strings.Contains(out, " "+cl+" ") || strings.Contains(out, "compress-") {
+	if code != 0 || !strings.Contains(out, "from/LocalCPUBackend -> "+dest+"/LocalCPUBackend") ||
+		!strings.Contains(out, " "+cl+" ") || strings.Contains(out, "compress-") {
 		t.Errorf("events that are done: %d\n%s%s", code, out, errs)
 	}
 	wantVerb(t, addrs, 0, []string{"from", dest, "broken", "alive"}, "instances")
@@ -123,9 +130,12 @@ func TestVerbs_OfACluster(t *testing.T) {
 		})
 		to.LoseNext(1)
 		wantVerb(t, addrs, 0, []string{"moved 32 tokens"}, verb("move", "from", dest, "--event-id", "lost")...)
-		wantVerb(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"}, "events", "lost")
+		wantVerb(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"},
+			"events", "lost")
 		Eventually(t, readyLimit, "the move is unconfirmed", func() error {
-			if _, out, _ := runVerb(t, addrs, "events", "lost"); !strings.Contains(out, `instance "`+dest+`" has not reported the moved chunks within 30s: rank 0 does not hold`) {
+			_, out, _ := runVerb(t, addrs, "events", "lost")
+			if !strings.Contains(out,
+				`instance "`+dest+`" has not reported the moved chunks within 30s: rank 0 does not hold`) {
 				return errors.New(out)
 			}
 			return nil

@@ -33,7 +33,9 @@ func kindOf(contentType string) string {
 // headersOfEveryAnswer are the headers that the interface promises for every status.
 func headersOfEveryAnswer(a answer) []string {
 	var faults []string
-	for _, name := range []string{"X-Kvctrl-Node", "X-Kvctrl-Role", "X-Kvctrl-Leader", "X-Kvctrl-Index", "X-Kvctrl-Staleness-Ms"} {
+	for _, name := range []string{
+		"X-Kvctrl-Node", "X-Kvctrl-Role", "X-Kvctrl-Leader", "X-Kvctrl-Index", "X-Kvctrl-Staleness-Ms",
+	} {
 		if a.header.Values(name) == nil {
 			faults = append(faults, "no header "+name)
 		}
@@ -48,7 +50,8 @@ func sameAnswer(r *restRow, recorded any, a answer, superset bool) []string {
 		return []string{"bug: a row without an answer cannot be a contract"}
 	}
 	if a.status != *r.Response.Status {
-		faults = append(faults, fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status, shorten(string(a.raw), 400)))
+		faults = append(faults,
+			fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status, shorten(string(a.raw), 400)))
 		return faults
 	}
 	faults = append(faults, sameKind(r, a)...)
@@ -78,7 +81,8 @@ func sameKind(r *restRow, a answer) []string {
 // sameShape compares an answer with the recorded one where the wording may differ.
 func sameShape(r *restRow, recorded any, a answer) []string {
 	if a.status != *r.Response.Status {
-		return []string{fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status, shorten(string(a.raw), 400))}
+		return []string{fmt.Sprintf("want status %d, got %d: %s", *r.Response.Status, a.status,
+			shorten(string(a.raw), 400))}
 	}
 	faults := sameKind(r, a)
 	if want, ok := r.Response.Headers["allow"]; ok {

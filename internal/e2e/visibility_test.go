@@ -29,7 +29,8 @@ func BenchmarkVisibility(b *testing.B) {
 	followers := c.Followers()
 	stop := heavyAdmits(b, c, float64(*admitsBeside))
 	w := startWorker(b, followers[0], simworker.Options{Instance: "probe", BatchOps: 1})
-	asked := []*client{{r: followers[1], http: c.asks}, {r: c.Leader(), http: c.asks}, {r: followers[0], http: c.asks}} // the last to know first
+	// the last to know first
+	asked := []*client{{r: followers[1], http: c.asks}, {r: c.Leader(), http: c.asks}, {r: followers[0], http: c.asks}}
 	rng := rand.New(rand.NewPCG(uint64(time.Now().UnixNano()), 0))
 	var took, third, lookups []time.Duration
 	for range probes {
@@ -49,7 +50,9 @@ func BenchmarkVisibility(b *testing.B) {
 					break
 				}
 				if time.Since(pushed) > 10*time.Second {
-					b.Fatalf("an admit is not visible on %s after 10 s.%s\nIf the queues are full and their first batches are recent, the replicas take fewer than the requested %d admits per second, and this one waits behind the others. Anything else is a bug.",
+					b.Fatalf("an admit is not visible on %s after 10 s.%s\nIf the queues are full and their first "+
+						"batches are recent, the replicas take fewer than the requested %d admits per second, and "+
+						"this one waits behind the others. Anything else is a bug.",
 						replica.r.URL(""), standing(asked), *admitsBeside)
 				}
 				<-time.After(time.Millisecond) // so that the question does not take the time that it measures
@@ -65,9 +68,12 @@ func BenchmarkVisibility(b *testing.B) {
 	slices.Sort(took)
 	slices.Sort(third)
 	slices.Sort(lookups)
-	fmt.Printf("%s: %d admits pushed to a follower, until visible in lookups on all three replicas, at %.0f (asked for %d) admits/s and as many evicts:\n", b.Name(), probes, rate, *admitsBeside)
-	fmt.Printf("  p50 %s (want at most %s), p90 %s, p99 %s (want at most %s), worst %s; on the third alone p50 %s, p99 %s; of that a lookup itself: p50 %s\n",
-		part(took, 0.5), p50, part(took, 0.9), part(took, 0.99), p99, part(took, 1), part(third, 0.5), part(third, 0.99), part(lookups, 0.5))
+	fmt.Printf("%s: %d admits pushed to a follower, until visible in lookups on all three replicas, at %.0f (asked "+
+		"for %d) admits/s and as many evicts:\n", b.Name(), probes, rate, *admitsBeside)
+	fmt.Printf("  p50 %s (want at most %s), p90 %s, p99 %s (want at most %s), worst %s; on the third alone p50 %s, "+
+		"p99 %s; of that a lookup itself: p50 %s\n",
+		part(took, 0.5), p50, part(took, 0.9), part(took, 0.99), p99, part(took, 1), part(third, 0.5),
+		part(third, 0.99), part(lookups, 0.5))
 	b.ReportMetric(float64(part(took, 0.5).Microseconds())/1000, "p50-ms")
 	b.ReportMetric(float64(part(took, 0.99).Microseconds())/1000, "p99-ms")
 	b.ReportMetric(rate, "admits/s")
@@ -83,9 +89,12 @@ func standing(replicas []*client) (text string) {
 			text += fmt.Sprintf("\n  %s: %v", c.r.URL(""), err)
 			continue
 		}
-		text += fmt.Sprintf("\n  %s: term %.0f, leading %.0f, applied %.0f of %.0f, %.0f of %.0f KiB in the queue, whose first batch has waited for %.1f s", c.r.URL(""),
-			m["kvctrl_raft_term"], m["kvctrl_raft_leading"], m["kvctrl_raft_applied_index"], m["kvctrl_raft_commit_index"],
-			m["kvctrl_ingest_queue_bytes"]/1024, m["kvctrl_ingest_queue_max_bytes"]/1024, m["kvctrl_ingest_waiting_seconds"])
+		text += fmt.Sprintf("\n  %s: term %.0f, leading %.0f, applied %.0f of %.0f, %.0f of %.0f KiB in the queue, "+
+			"whose first batch has waited for %.1f s", c.r.URL(""),
+			m["kvctrl_raft_term"], m["kvctrl_raft_leading"], m["kvctrl_raft_applied_index"],
+			m["kvctrl_raft_commit_index"],
+			m["kvctrl_ingest_queue_bytes"]/1024, m["kvctrl_ingest_queue_max_bytes"]/1024,
+			m["kvctrl_ingest_waiting_seconds"])
 	}
 	return text
 }
@@ -96,10 +105,12 @@ func standing(replicas []*client) (text string) {
 func heavyAdmits(b *testing.B, c *Cluster, perSecond float64) (stop func() float64) {
 	b.Helper()
 	end := make(chan struct{})
-	load := loadgen.Events{IP: c.Host(), Name: "background-", Workers: 12, Connections: 6, Batch: 100, Capacity: 1000, Holders: 1,
+	load := loadgen.Events{IP: c.Host(), Name: "background-", Workers: 12, Connections: 6, Batch: 100,
+		Capacity: 1000, Holders: 1,
 		Rate: 2 * perSecond, Stop: end}
 	for _, r := range c.replicas {
-		load.Pull, load.Reply, load.URLs = append(load.Pull, r.PullAddr()), append(load.Reply, r.ReplyAddr()), append(load.URLs, r.URL(""))
+		load.Pull, load.Reply, load.URLs = append(load.Pull, r.PullAddr()), append(load.Reply, r.ReplyAddr()),
+			append(load.URLs, r.URL(""))
 	}
 	var figures *loadgen.EventFigures
 	group, ctx := errgroup.WithContext(b.Context())

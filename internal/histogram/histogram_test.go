@@ -16,8 +16,10 @@ func TestHistogram_Snapshot(t *testing.T) {
 	}{
 		{"nothing observed", []float64{1, 2}, nil, Snapshot{Buckets: map[float64]uint64{1: 0, 2: 0}}},
 		{"a bound is in its bucket", []float64{1, 2}, []float64{1, 2}, Snapshot{map[float64]uint64{1: 1, 2: 2}, 2, 3}},
-		{"buckets are cumulative", []float64{1, 2, 4}, []float64{.5, 1.5, 1.75, 3}, Snapshot{map[float64]uint64{1: 1, 2: 3, 4: 4}, 4, 6.75}},
-		{"below and above all bounds", []float64{1, 2}, []float64{-1, 0, 2.5, 1e9}, Snapshot{map[float64]uint64{1: 2, 2: 2}, 4, 1e9 + 1.5}},
+		{"buckets are cumulative", []float64{1, 2, 4}, []float64{.5, 1.5, 1.75, 3},
+			Snapshot{map[float64]uint64{1: 1, 2: 3, 4: 4}, 4, 6.75}},
+		{"below and above all bounds", []float64{1, 2}, []float64{-1, 0, 2.5, 1e9},
+			Snapshot{map[float64]uint64{1: 2, 2: 2}, 4, 1e9 + 1.5}},
 		{"no bounds", nil, []float64{7}, Snapshot{map[float64]uint64{}, 1, 7}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -50,7 +52,8 @@ func TestHistogram_Concurrent(t *testing.T) {
 		}
 	}
 	wg.Wait()
-	want := Snapshot{map[float64]uint64{1: writers / 2 * each, 2: writers * 3 / 4 * each, 3: writers * each}, writers * each, writers / 4 * each * (0 + 1 + 2 + 3)}
+	want := Snapshot{map[float64]uint64{1: writers / 2 * each, 2: writers * 3 / 4 * each, 3: writers * each},
+		writers * each, writers / 4 * each * (0 + 1 + 2 + 3)}
 	if got := h.Snapshot(); !reflect.DeepEqual(got, want) {
 		t.Errorf("%+v, want %+v", got, want)
 	}

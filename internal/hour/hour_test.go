@@ -79,7 +79,8 @@ func TestHour_Keep(t *testing.T) {
 				t.Fatalf("%+v", p)
 			}
 		}
-		if rest := h.Since(all[Points-3].At); len(rest) != 2 || rest[0] != all[Points-2] && told(rest[0]) != told(all[Points-2]) {
+		rest := h.Since(all[Points-3].At)
+		if len(rest) != 2 || rest[0] != all[Points-2] && told(rest[0]) != told(all[Points-2]) {
 			t.Errorf("%+v", rest)
 		}
 	})

@@ -50,7 +50,8 @@ func TestLinks(t *testing.T) {
 		switch {
 		case err != nil:
 			return err
-		case d.IsDir() && (strings.HasPrefix(d.Name(), ".") && len(d.Name()) > 2 || slices.Contains([]string{"bin", "dist", "testdata", "node_modules"}, d.Name())):
+		case d.IsDir() && (strings.HasPrefix(d.Name(), ".") && len(d.Name()) > 2 ||
+			slices.Contains([]string{"bin", "dist", "testdata", "node_modules"}, d.Name())):
 			return filepath.SkipDir
 		case d.IsDir() || !slices.Contains(texts, filepath.Ext(path)):
 			return nil

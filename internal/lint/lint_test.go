@@ -28,7 +28,8 @@ var mayImport = map[string][]string{
 	"registry/index":   {},
 	"registry":         {"internal/codec", "registry/index"},
 	"fsm":              {"internal/codec", "lmcache", "registry"},
-	"cluster":          {"lmcache", "registry", "fsm", "cluster/internal/disk", "cluster/internal/members", "cluster/internal/peer", "cluster/internal/raftnet"},
+	"cluster": {"lmcache", "registry", "fsm", "cluster/internal/disk", "cluster/internal/members",
+		"cluster/internal/peer", "cluster/internal/raftnet"},
 	// cluster/internal/members decides who the members are.
 	"cluster/internal/members": {"registry", "fsm", "cluster/internal/disk", "cluster/internal/peer"},
 	// cluster/internal/peer is the port between replicas.
@@ -47,16 +48,20 @@ var mayImport = map[string][]string{
 	"httpapi/quick":      {"httpapi/access", "httpapi/rest"},
 	"httpapi/access":     {},
 	// httpapi/replica is what the REST servers of all planes have in common.
-	"httpapi/replica": {"registry", "fsm", "cluster", "backup", "httpapi/access", "httpapi/quick", "httpapi/rest", "httpapi/scrape"},
+	"httpapi/replica": {"registry", "fsm", "cluster", "backup", "httpapi/access", "httpapi/quick", "httpapi/rest",
+		"httpapi/scrape"},
 	// httpapi is one layer above the packages whose errors and counts it presents.
-	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
+	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest",
+		"httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
 	// routers has the words of both planes for what routers ask and hear.
 	"routers":          {},
 	"routers/kvevents": {"internal/msgpack", "routers"},
 	"routers/podmap":   {"lmcache", "httpapi/scrape", "routers"},
-	"routers/publish":  {"lmcache", "cluster", "httpapi/scrape", "routers", "routers/kvevents", "routers/podmap", "routers/publish/tree"},
-	"routers/engines":  {"httpapi/scrape", "routers", "routers/kvevents"},
-	"routers/query":    {"httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape", "internal/msgpack", "routers", "routers/podmap"},
+	"routers/publish": {"lmcache", "cluster", "httpapi/scrape", "routers", "routers/kvevents", "routers/podmap",
+		"routers/publish/tree"},
+	"routers/engines": {"httpapi/scrape", "routers", "routers/kvevents"},
+	"routers/query": {"httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape", "internal/msgpack",
+		"routers", "routers/podmap"},
 	// routers/publish/tree decides what is told.
 	"routers/publish/tree": {"routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
@@ -70,26 +75,41 @@ var mayImport = map[string][]string{
 	"coordinator/tokens":    {"lmcache"}, // for Python's hash, which servers of both planes use
 	"coordinator/wire":      {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
 	"coordinator":           {"internal/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/api":       {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox", "coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
-	"coordinator/outbox":    {"fsm", "cluster", "coordinator", "coordinator/directory"},
-	"coordinator/kafka":     {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},
-	"coordinator/servers":   {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/liveness":  {"registry", "cluster", "coordinator", "coordinator/directory"},
-	"coordinator/lmckpt":    {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/heal":      {"internal/codec", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory", "coordinator/servers"},
-	"coordinator/relay":     {"httpapi/rest", "httpapi/scrape"},
-	"coordinator/feed":      {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts", "coordinator/tokens", "routers"},
+	"coordinator/api": {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks",
+		"coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox",
+		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
+		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
+	"coordinator/outbox": {"fsm", "cluster", "coordinator", "coordinator/directory"},
+	"coordinator/kafka":  {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},
+	"coordinator/servers": {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks",
+		"coordinator/directory"},
+	"coordinator/liveness": {"registry", "cluster", "coordinator", "coordinator/directory"},
+	"coordinator/lmckpt":   {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
+	"coordinator/heal": {"internal/codec", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory",
+		"coordinator/servers"},
+	"coordinator/relay": {"httpapi/rest", "httpapi/scrape"},
+	"coordinator/feed": {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts",
+		"coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
-	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access", "httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory", "coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt", "coordinator/outbox", "coordinator/servers", "routers", "routers/engines", "routers/podmap", "routers/publish", "routers/query"},
-	"cmd":          {"registry", "fsm", "cluster", "backup", "executor", "httpapi", "httpapi/replica", "coordinator", "coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens", "internal/app"},
+	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
+		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
+		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
+		"coordinator/outbox", "coordinator/servers", "routers", "routers/engines", "routers/podmap", "routers/publish",
+		"routers/query"},
+	"cmd": {"registry", "fsm", "cluster", "backup", "executor", "httpapi", "httpapi/replica", "coordinator",
+		"coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens",
+		"internal/app"},
 }
 
 // pure are the packages that only compute.
-var pure = []string{"internal/codec", "internal/msgpack", "routers/kvevents", "routers/publish/tree", "lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks", "coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens"}
+var pure = []string{"internal/codec", "internal/msgpack", "routers/kvevents", "routers/publish/tree", "lmcache",
+	"registry", "registry/index", "coordinator/blend", "coordinator/chunks", "coordinator/chunks/internal/rows",
+	"coordinator/directory", "coordinator/tokens"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.
-var impure = []string{"os", "net", "net/http", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log", "log/slog", "context", "os/exec", "io/ioutil"}
+var impure = []string{"os", "net", "net/http", "syscall", "math/rand", "math/rand/v2", "crypto/rand", "log", "log/slog",
+	"context", "os/exec", "io/ioutil"}
 
 // TestImportsPointOneWay fails if a package imports one that is not in its list.
 func TestImportsPointOneWay(t *testing.T) {
@@ -114,7 +134,8 @@ func TestImportsPointOneWay(t *testing.T) {
 				if contains(pure, room) {
 					t.Errorf("%s: a pure room imports %s", name, target)
 				}
-			case room == "internal" && !contains([]string{"cmd", "httpapi", "httpapi/rest", "ingest", "executor"}, targetRoom):
+			case room == "internal" &&
+				!contains([]string{"cmd", "httpapi", "httpapi/rest", "ingest", "executor"}, targetRoom):
 			case ours && contains(allowed, targetRoom):
 			default:
 				t.Errorf("%s: %s may not import %s; allowed are %q", name, room, target, allowed)
@@ -144,7 +165,8 @@ func TestPureRoomsStayPure(t *testing.T) {
 			case *ast.GoStmt:
 				t.Errorf("%s: a pure room starts a goroutine", name)
 			case *ast.SelectorExpr:
-				if x, ok := n.X.(*ast.Ident); ok && x.Name == "time" && contains([]string{"Now", "Since", "Until", "Sleep", "After", "NewTimer", "NewTicker", "Tick", "AfterFunc"}, n.Sel.Name) {
+				if x, ok := n.X.(*ast.Ident); ok && x.Name == "time" && contains([]string{"Now", "Since", "Until",
+					"Sleep", "After", "NewTimer", "NewTicker", "Tick", "AfterFunc"}, n.Sel.Name) {
 					t.Errorf("%s: a pure room calls time.%s", name, n.Sel.Name)
 				}
 			}
@@ -157,14 +179,11 @@ func TestPureRoomsStayPure(t *testing.T) {
 func TestFilesStaySmall(t *testing.T) {
 	const most, widest = 600, 120
 	eachFile(t, func(t *testing.T, _, name string, f *ast.File) {
-		if strings.HasSuffix(name, "_test.go") {
-			return
-		}
 		b, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if n := strings.Count(string(b), "\n"); n > most {
+		if n := strings.Count(string(b), "\n"); n > most && !strings.HasSuffix(name, "_test.go") {
 			t.Errorf("%s has %d lines, more than %d: split it by concept", name, n, most)
 		}
 		for i, line := range strings.Split(string(b), "\n") {
@@ -203,7 +222,8 @@ func eachFile(t *testing.T, f func(t *testing.T, room, name string, file *ast.Fi
 		if err != nil {
 			return err
 		}
-		if d.IsDir() && name != root && (strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" || d.Name() == "bin") {
+		if d.IsDir() && name != root &&
+			(strings.HasPrefix(d.Name(), ".") || d.Name() == "testdata" || d.Name() == "bin") {
 			return filepath.SkipDir
 		}
 		if _, err := os.Stat(filepath.Join(name, "go.mod")); err == nil && name != root {

@@ -51,7 +51,9 @@ func TestLookups_OpenLoop(t *testing.T) {
 
 // TestLookups_ClosedLoop checks that a wrong answer ends the load with an explanation.
 func TestLookups_ClosedLoop(t *testing.T) {
-	for _, fault := range []string{`{"event_id":"x","layout_info":{}}`, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",256]}}`} {
+	for _, fault := range []string{
+		`{"event_id":"x","layout_info":{}}`, `{"event_id":"x","layout_info":{"i":["LocalCPUBackend",256]}}`,
+	} {
 		addr := serve(t, 512, 50, func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, fault) })
 		l := Lookups{Addrs: []string{addr}, Connections: 2, Duration: 10 * time.Second}
 		prompts := NewPrompts(1, 2, 512)
@@ -67,7 +69,9 @@ func TestLookups_ClosedLoop(t *testing.T) {
 // TestLookups_Learn checks that prompts that are not found completely are not measured.
 func TestLookups_Learn(t *testing.T) {
 	l := Lookups{Addrs: []string{serve(t, 256, 0, nil)}}
-	for instance, want := range map[string]string{"i": "did not find all", "other": "did not find all", "": "nobody has stored"} {
+	for instance, want := range map[string]string{
+		"i": "did not find all", "other": "did not find all", "": "nobody has stored",
+	} {
 		err := l.Learn(t.Context(), NewPrompts(1, 1, 512), instance, 1100*time.Millisecond)
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("a prompt stored at %q, of which 256 tokens are found at i: %v, want %q", instance, err, want)

@@ -102,7 +102,8 @@ func TestConn_BothWays(t *testing.T) {
 		wantRead(t, p.b, "hel")
 		wantRead(t, p.b, "lo")
 		wantRead(t, p.a, "and back")
-		if got := p.b.LocalAddr().String() + p.b.RemoteAddr().String() + p.a.RemoteAddr().String(); got != "b:9400"+p.a.LocalAddr().String()+"b:9400" {
+		if got := p.b.LocalAddr().String() + p.b.RemoteAddr().String() + p.a.RemoteAddr().String(); got != "b:9400"+
+			p.a.LocalAddr().String()+"b:9400" {
 			t.Errorf("addresses %s", got)
 		}
 		mustWrite(t, p.a, "last")
@@ -424,7 +425,8 @@ func TestConn_RandomFaults(t *testing.T) {
 						case 1, 2:
 							p.Heal(from, to)
 						case 3:
-							p.Delay(from, to, time.Duration(chance.IntN(20))*time.Millisecond, time.Duration(chance.IntN(20))*time.Millisecond)
+							p.Delay(from, to, time.Duration(chance.IntN(20))*time.Millisecond,
+								time.Duration(chance.IntN(20))*time.Millisecond)
 						}
 						select {
 						case <-stop:

@@ -13,8 +13,10 @@ import (
 )
 
 var samples = []any{
-	nil, true, false, 0, 127, 128, 255, 256, 65535, 65536, math.MaxUint32, uint64(math.MaxUint64), -1, -32, -33, -128, -129, -32768, -32769,
-	math.MinInt32, math.MinInt32 - 1, math.MinInt64, 1.5, math.Inf(-1), "", "é", strings.Repeat("a", 31), strings.Repeat("a", 32),
+	nil, true, false, 0, 127, 128, 255, 256, 65535, 65536, math.MaxUint32, uint64(math.MaxUint64), -1, -32, -33, -128,
+	-129, -32768, -32769,
+	math.MinInt32, math.MinInt32 - 1, math.MinInt64, 1.5, math.Inf(-1), "", "é", strings.Repeat("a", 31),
+	strings.Repeat("a", 32),
 	strings.Repeat("a", 256), strings.Repeat("a", 65536), []any{}, make([]any, 15), make([]any, 16), make([]any, 65536),
 	map[string]any{}, map[string]any{"a": []any{1, "b", map[string]any{"c": nil}}},
 }
@@ -138,7 +140,8 @@ func TestFormsThatWeNeverWrite(t *testing.T) {
 		}
 	}
 	for text, want := range map[string]error{
-		"\xc1": ErrSyntax, "\xdd\xff\xff\xff\xff\x01": ErrShort, "\xdf\x00\x00\x00\x01\x01": ErrShort, "\xdb\xff\xff\xff\xff": ErrShort,
+		"\xc1": ErrSyntax, "\xdd\xff\xff\xff\xff\x01": ErrShort, "\xdf\x00\x00\x00\x01\x01": ErrShort,
+		"\xdb\xff\xff\xff\xff":                    ErrShort,
 		strings.Repeat("\x91", MaxDepth) + "\xc0": nil, strings.Repeat("\x91", MaxDepth) + "\x90": ErrDepth,
 	} {
 		r := Reader{Data: []byte(text)}
@@ -155,7 +158,9 @@ func TestAppendTokens(t *testing.T) {
 	if got, ok := r.AppendTokens(nil, 7); !ok || !reflect.DeepEqual(got, want) || r.Left() != 0 {
 		t.Errorf("%v, %v", got, ok)
 	}
-	for _, odd := range []string{"\xa1a", "\xcf\x00\x00\x00\x01\x00\x00\x00\x00", "\xd3\xff\xff\xff\x00\x00\x00\x00\x00", ""} {
+	for _, odd := range []string{
+		"\xa1a", "\xcf\x00\x00\x00\x01\x00\x00\x00\x00", "\xd3\xff\xff\xff\x00\x00\x00\x00\x00", "",
+	} {
 		r := Reader{Data: []byte(odd)}
 		if got, ok := r.AppendTokens(nil, 1); ok {
 			t.Errorf("%x is %v", odd, got)

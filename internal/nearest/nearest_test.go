@@ -4,7 +4,9 @@ import "testing"
 
 func TestName(t *testing.T) {
 	names := []string{"servers", "block_size", "pods"}
-	for word, want := range map[string]string{"pod": "pods", "sever": "servers", "blocksize": "block_size", "namespace": "", "": ""} {
+	for word, want := range map[string]string{
+		"pod": "pods", "sever": "servers", "blocksize": "block_size", "namespace": "", "": "",
+	} {
 		if got, ok := Name(word, names); ok != (want != "") || ok && got != want {
 			t.Errorf("%q: %q, %t, want %q", word, got, ok, want)
 		}

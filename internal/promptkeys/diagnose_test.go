@@ -14,7 +14,8 @@ func TestDiagnose(t *testing.T) {
 	reg.store("b", "builtin-pair@0", 256, tokens, 2)
 	reg.store("b", "sha256_cbor@seed=0", 256, tokens, 2)
 	reg.store("c", "builtin@seed=42", 64, tokens, 9)
-	if list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens}); list[0].InUse || list[0].Profile != "builtin@0" || len(inUse(f, reg.Registry)) > 0 {
+	if list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens}); list[0].InUse || list[0].Profile != "builtin@0" ||
+		len(inUse(f, reg.Registry)) > 0 {
 		t.Errorf("before any lookup: %+v", list[0])
 	}
 	reg.store("d", "builtin@seed=0", 256, prompt(2, 256), 0)
@@ -25,23 +26,30 @@ func TestDiagnose(t *testing.T) {
 	if len(list) != len(tried)+1 {
 		t.Fatalf("%d findings, want %d candidates and one more", len(list), len(tried))
 	}
-	if first := list[0]; first.Profile != "builtin@seed=0" || !first.InUse || first.HitChunks != 0 || first.FullChunks != 2 {
+	first := list[0]
+	if first.Profile != "builtin@seed=0" || !first.InUse || first.HitChunks != 0 || first.FullChunks != 2 {
 		t.Errorf("first %+v", first)
 	}
 	chunks := map[string]int{"sha256_cbor@seed=0": 2, "builtin-pair@0": 2}
 	for _, found := range list[:len(tried)] {
-		if !found.Tried || found.ChunkSize != 256 || found.HitChunks != chunks[found.Profile] || found.InUse != (found.Profile == "builtin@seed=0") {
+		if !found.Tried || found.ChunkSize != 256 || found.HitChunks != chunks[found.Profile] ||
+			found.InUse != (found.Profile == "builtin@seed=0") {
 			t.Errorf("%+v, want %d chunks", found, chunks[found.Profile])
 		}
-		if found.Profile == "sha256_cbor@seed=0" && (len(found.Instances) != 2 || found.Instances[0].Instance != "b" || found.Instances[1].Chunks != 1) {
+		if found.Profile == "sha256_cbor@seed=0" &&
+			(len(found.Instances) != 2 || found.Instances[0].Instance != "b" || found.Instances[1].Chunks != 1) {
 			t.Errorf("hits %+v", found.Instances)
 		}
 	}
-	if last := list[len(tried)]; last.Tried || last.InUse || last.Profile != "builtin@seed=42" || last.ChunkSize != 64 || last.HitChunks != 9 || last.FullChunks != 9 {
+	last := list[len(tried)]
+	if last.Tried || last.InUse || last.Profile != "builtin@seed=42" || last.ChunkSize != 64 || last.HitChunks != 9 ||
+		last.FullChunks != 9 {
 		t.Errorf("last %+v, want the chunk size that is not tried", last)
 	}
 	for _, found := range f.Diagnose(reg.Registry, Prompt{Tokens: tokens, Instance: "a"}) {
-		if want := min(chunks[found.Profile], 1); found.Profile == "sha256_cbor@seed=0" && found.HitChunks != want || found.Profile != "sha256_cbor@seed=0" && found.HitChunks > 0 {
+		want := min(chunks[found.Profile], 1)
+		if found.Profile == "sha256_cbor@seed=0" && found.HitChunks != want || found.Profile != "sha256_cbor@seed=0" &&
+			found.HitChunks > 0 {
 			t.Errorf("asked for a: %+v", found)
 		}
 	}
@@ -57,7 +65,8 @@ func TestDiagnose_FixedSeesWhatItDoesNotTry(t *testing.T) {
 	tokens := prompt(1, 300)
 	reg.store("a", "builtin@seed=4711", 256, tokens, 0)
 	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
-	if len(list) != 2 || !list[0].Tried || !list[0].InUse || list[0].Profile != "builtin@0" || list[1].Tried || list[1].Profile != "builtin@seed=4711" || list[1].HitChunks != 1 {
+	if len(list) != 2 || !list[0].Tried || !list[0].InUse || list[0].Profile != "builtin@0" || list[1].Tried ||
+		list[1].Profile != "builtin@seed=4711" || list[1].HitChunks != 1 {
 		t.Errorf("%+v", list)
 	}
 	if len(f.Find(reg.Registry, Prompt{Tokens: tokens}).Hits) > 0 {
@@ -70,7 +79,8 @@ func TestDiagnose_FixedListsEachOnce(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Profile: "builtin@0"})
 	tokens := prompt(1, 300)
 	reg.store("a", "builtin@0", 64, tokens, 0)
-	if list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens}); len(list) != 2 || list[1].ChunkSize != 64 || list[1].HitChunks != 4 {
+	list := f.Diagnose(reg.Registry, Prompt{Tokens: tokens})
+	if len(list) != 2 || list[1].ChunkSize != 64 || list[1].HitChunks != 4 {
 		t.Errorf("%+v, want the fixed one and one of chunks of 64", list)
 	}
 }

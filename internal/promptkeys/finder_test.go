@@ -21,7 +21,8 @@ func everyFamily() []string {
 		"builtin-none@seed=0", "builtin-none@0", "builtin-pair@0", "builtin-pair@seed=0",
 		"sha256_cbor@seed=0", "sha256_cbor@seed=123", "sha256@seed=0", "xxhash_cbor@seed=0", "xxhash@seed=0",
 		"sha256_cbor-bytes@seed=0", "sha256-bytes@seed=0", "xxhash_cbor-bytes@seed=0", "xxhash-bytes@seed=0",
-		"sha256_cbor-bytes-none@seed=0", "sha256-bytes-none@seed=0", "xxhash_cbor-bytes-none@seed=0", "xxhash-bytes-none@seed=0",
+		"sha256_cbor-bytes-none@seed=0", "sha256-bytes-none@seed=0", "xxhash_cbor-bytes-none@seed=0",
+		"xxhash-bytes-none@seed=0",
 		"sha256_cbor_64bit@seed=0", "sha256_cbor_64bit-none@seed=0",
 	}
 }
@@ -33,7 +34,8 @@ func TestFind_EveryProfileAtTheFirstLookup(t *testing.T) {
 	for _, size := range []int{256, 16} {
 		for _, name := range profiles {
 			t.Run(fmt.Sprintf("%s/%d", name, size), func(t *testing.T) {
-				reg, f := newFleet(t), newFinder(t, Options{Seeds: []string{"4711", "fleet"}, ChunkSizes: []int{256, 16}})
+				reg, f := newFleet(t),
+					newFinder(t, Options{Seeds: []string{"4711", "fleet"}, ChunkSizes: []int{256, 16}})
 				tokens := prompt(1, 2*256+10)
 				reg.store("a", name, size, tokens, 512/size)
 				r := f.Find(reg.Registry, Prompt{Tokens: tokens})
@@ -66,7 +68,8 @@ func TestFind_AllCandidates(t *testing.T) {
 	}
 	s := f.Stats(reg.Registry)
 	if s.Candidates != len(list) || len(s.Profiles) != len(list) || int(s.Found) != len(list) {
-		t.Errorf("%d candidates, %d have hit, %d put in use, want %d each", s.Candidates, len(s.Profiles), s.Found, len(list))
+		t.Errorf("%d candidates, %d have hit, %d put in use, want %d each", s.Candidates, len(s.Profiles),
+			s.Found, len(list))
 	}
 	if n := len(inUse(f, reg.Registry)); n != maxInUse {
 		t.Errorf("%d in use, want %d at most", n, maxInUse)
@@ -171,7 +174,8 @@ func TestFind_ProbesAreScattered(t *testing.T) {
 		}
 		for prompt, n := range due {
 			if want := lookups >> probeShift / turns; n < want/2 || n > 2*want {
-				t.Errorf("%d prompts by turns: of prompt %d every other profile is tried %d times, want about %d", turns, prompt, n, want)
+				t.Errorf("%d prompts by turns: of prompt %d every other profile is tried %d times, want about %d",
+					turns, prompt, n, want)
 			}
 		}
 	}
@@ -191,7 +195,8 @@ func TestFind_OneInstanceUnderTwoProfiles(t *testing.T) {
 		r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 		// All three are found at once, because nothing was in use. b and c are equal, and
 		// are listed in the order of registration.
-		if len(r.Hits) != 3 || r.Hits[0].Instance != "a" || r.Hits[0].Tokens != 768 || r.Hits[1].Instance != "b" || r.Hits[2].Instance != "c" {
+		if len(r.Hits) != 3 || r.Hits[0].Instance != "a" || r.Hits[0].Tokens != 768 || r.Hits[1].Instance != "b" ||
+			r.Hits[2].Instance != "c" {
 			t.Errorf("first %d: found %+v", first, r.Hits)
 		}
 	}
@@ -240,7 +245,8 @@ func TestMerged_OneInstance(t *testing.T) {
 		{one(1, false), one(2, true), 256, false},
 		{one(2, true), one(3, false), 512, true},
 	} {
-		if hits := merged([]match{{a, c.under}, {b, c.alsoUnder}}, 1000); len(hits) != 1 || hits[0].Tokens != c.tokens || hits[0].Lossy != c.lossy {
+		hits := merged([]match{{a, c.under}, {b, c.alsoUnder}}, 1000)
+		if len(hits) != 1 || hits[0].Tokens != c.tokens || hits[0].Lossy != c.lossy {
 			t.Errorf("%+v and %+v give %+v, want %d tokens, lossy %t", c.under, c.alsoUnder, hits, c.tokens, c.lossy)
 		}
 	}
@@ -262,7 +268,8 @@ func TestFind_FixedNeverTriesAnother(t *testing.T) {
 		}
 	}
 	s := f.Stats(reg.Registry)
-	if s.Mode == Auto || s.Candidates != 1 || s.ProbesHit+s.ProbesMiss != 0 || len(s.Profiles) != 1 || s.Profiles[0].Hits != 100 || !s.Profiles[0].InUse {
+	if s.Mode == Auto || s.Candidates != 1 || s.ProbesHit+s.ProbesMiss != 0 || len(s.Profiles) != 1 ||
+		s.Profiles[0].Hits != 100 || !s.Profiles[0].InUse {
 		t.Errorf("%+v", s)
 	}
 }
@@ -273,7 +280,8 @@ func TestFind_ShortPrompts(t *testing.T) {
 	reg, f := newFleet(t), newFinder(t, Options{Seeds: []string{"4711"}, ChunkSizes: []int{256, 512, 64}})
 	find := func(tokens []int64, instance string, held int) {
 		t.Helper()
-		if r := f.Find(reg.Registry, Prompt{Tokens: tokens}); len(r.Hits) != 1 || r.Hits[0].Instance != instance || r.Hits[0].Tokens != held {
+		r := f.Find(reg.Registry, Prompt{Tokens: tokens})
+		if len(r.Hits) != 1 || r.Hits[0].Instance != instance || r.Hits[0].Tokens != held {
 			t.Errorf("found %+v, want %d tokens at %s", r.Hits, held, instance)
 		}
 		if _, ok := f.KeysOf(reg.Registry, instance, tokens); !ok {
@@ -319,7 +327,8 @@ func TestFind_TokensBeyond64Bits(t *testing.T) {
 // for each change.
 func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 	var log strings.Builder
-	reg, f := newFleet(t), newFinder(t, Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Info})})
+	reg, f := newFleet(t),
+		newFinder(t, Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &log, Level: hclog.Info})})
 	list := lmcache.AutoCandidates(nil)[:maxInUse+2]
 	for round := range 2 {
 		for i, p := range list {
@@ -332,7 +341,8 @@ func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 	if n := strings.Count(log.String(), "hash profile found"); n != len(list) {
 		t.Errorf("%d lines, want %d:\n%s", n, len(list), log.String())
 	}
-	if !strings.Contains(log.String(), "profile=builtin@seed=0 chunk_size=256 instance=i1 in_use=2") && !strings.Contains(log.String(), `profile="builtin@seed=0" chunk_size=256 instance=i1 in_use=2`) {
+	if !strings.Contains(log.String(), "profile=builtin@seed=0 chunk_size=256 instance=i1 in_use=2") &&
+		!strings.Contains(log.String(), `profile="builtin@seed=0" chunk_size=256 instance=i1 in_use=2`) {
 		t.Errorf("no such line:\n%s", log.String())
 	}
 	if s := f.Stats(reg.Registry); int(s.Found) <= len(list) {

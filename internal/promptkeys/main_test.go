@@ -41,9 +41,11 @@ func (f fleet) apply(instance, profile string, size int, tokens []int64, chunks 
 		f.t.Fatal(err)
 	}
 	if !f.Registered(instance) {
-		f.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1", Port: 1, At: at})
+		f.Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: instance}, IP: "127.0.0.1",
+			Port: 1, At: at})
 	}
-	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance}, Location: "L"}, At: at}
+	o := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: instance}, Location: "L"},
+		At: at}
 	for _, k := range p.Chain(tokens, size, len(tokens) < size) {
 		if chunks == 0 || len(o.Keys) < chunks {
 			o.Keys = append(o.Keys, registry.Key(k))
@@ -62,7 +64,8 @@ func (f fleet) lose(instance string) {
 	f.t.Helper()
 	ref := registry.WorkerRef{Instance: instance}
 	for _, seq := range []int64{1, 7} {
-		f.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: ref, Location: "L"}, At: at, First: seq, Numbered: true, Keys: []registry.Key{registry.Key(seq)}})
+		f.ApplyOps(registry.Ops{Stream: registry.StreamRef{WorkerRef: ref, Location: "L"}, At: at, First: seq,
+			Numbered: true, Keys: []registry.Key{registry.Key(seq)}})
 	}
 	if w, ok := f.Worker(ref); !ok || !w.Locations[0].Lossy {
 		f.t.Fatalf("%s has not lost anything: %+v", instance, w)

@@ -12,7 +12,8 @@ import (
 func TestStats(t *testing.T) {
 	now := time.UnixMicro(at)
 	reg, f := newFleet(t), newFinder(t, Options{ChunkSizes: []int{256, 64}, Now: func() time.Time { return now }})
-	if s := f.Stats(reg.Registry); s.Mode != Auto || len(s.Profiles) != 0 || s.Found != 0 || !slices.Equal(s.ChunkSizes, []int{256, 64}) {
+	if s := f.Stats(reg.Registry); s.Mode != Auto || len(s.Profiles) != 0 || s.Found != 0 ||
+		!slices.Equal(s.ChunkSizes, []int{256, 64}) {
 		t.Errorf("before any lookup: %+v", s)
 	}
 	tokens := prompt(1, 512)
@@ -32,10 +33,12 @@ func TestStats(t *testing.T) {
 		t.Fatalf("%+v", s)
 	}
 	x, y := s.Profiles[0], s.Profiles[1]
-	if x.Name != "builtin@0" || x.ChunkSize != 64 || x.LastHit != at+1_000_000 || x.Hits != 1 || !slices.Equal(x.Instances, []string{"c"}) {
+	if x.Name != "builtin@0" || x.ChunkSize != 64 || x.LastHit != at+1_000_000 || x.Hits != 1 ||
+		!slices.Equal(x.Instances, []string{"c"}) {
 		t.Errorf("first %+v", x)
 	}
-	if y.Name != "builtin@seed=0" || y.ChunkSize != 256 || y.LastHit != at || !slices.Equal(y.Instances, []string{"a", "b"}) || y.Count != 2 || !y.InUse {
+	if y.Name != "builtin@seed=0" || y.ChunkSize != 256 || y.LastHit != at ||
+		!slices.Equal(y.Instances, []string{"a", "b"}) || y.Count != 2 || !y.InUse {
 		t.Errorf("second %+v", y)
 	}
 
@@ -62,7 +65,8 @@ func TestInstances_Bounded(t *testing.T) {
 		f.instances.note(reg.Registry, fmt.Sprintf("i%d", i), c, now)
 	}
 	// The first search, at the limit, found that all of them are gone.
-	if f.instances.n != 10 || f.instances.candidate("i0") != nil || f.instances.candidate(fmt.Sprintf("i%d", maxInstances)) != c {
+	if f.instances.n != 10 || f.instances.candidate("i0") != nil ||
+		f.instances.candidate(fmt.Sprintf("i%d", maxInstances)) != c {
 		t.Errorf("%d are remembered, want 10", f.instances.n)
 	}
 	for i := range maxInstances {

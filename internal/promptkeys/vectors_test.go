@@ -14,9 +14,12 @@ import (
 // unknowable are the rows of testdata/chunk-hash.json that auto does not find, with the
 // reasons.
 var unknowable = map[string]string{
-	"MP mode blake3, full chunks only":                                              "another protocol, with keys of 32 bytes",
-	"MP mode blake3, full chunks only tokens=wide":                                  "another protocol, with keys of 32 bytes",
-	"sha256 hex strings (0.3.2 and older)":                                          "releases that no worker of a supported controller has",
+	"MP mode blake3, full chunks only": "another protocol, with keys of " +
+		"32 bytes",
+	"MP mode blake3, full chunks only tokens=wide": "another protocol, with keys of " +
+		"32 bytes",
+	"sha256 hex strings (0.3.2 and older)": "releases that no worker of a " +
+		"supported controller has",
 	"builtin seed0 two-tuple, NONE_HASH=sha256 int (0.3.3 with vLLM before #20511)": "a root of 256 bits, to be named",
 }
 

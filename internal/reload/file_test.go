@@ -14,7 +14,8 @@ func TestFile(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "file")
 	write := func(text string) {
 		t.Helper()
-		if err := errors.Join(os.WriteFile(name, []byte(text), 0o600), os.Chtimes(name, time.Time{}, time.Unix(1, 0))); err != nil {
+		err := errors.Join(os.WriteFile(name, []byte(text), 0o600), os.Chtimes(name, time.Time{}, time.Unix(1, 0)))
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -37,7 +38,8 @@ func TestFile(t *testing.T) {
 	look := func(value, fault string) {
 		t.Helper()
 		told = nil
-		if got := f.Get(); got != value || (told == nil) != (fault == "") || told != nil && !strings.Contains(told.Error(), fault) {
+		got := f.Get()
+		if got != value || (told == nil) != (fault == "") || told != nil && !strings.Contains(told.Error(), fault) {
 			t.Errorf("%q, %v; want %q, %q", got, told, value, fault)
 		}
 	}

@@ -89,7 +89,10 @@ func TestValue_SameTime(t *testing.T) {
 			t.Fatal(err)
 		}
 		write(file, "a")
-		v, err := New(func() (string, error) { b, err := os.ReadFile(file); return string(b), err }, func(err error) { t.Error(err) }, file)
+		v, err := New(func() (string, error) {
+			b, err := os.ReadFile(file)
+			return string(b), err
+		}, func(err error) { t.Error(err) }, file)
 		if err != nil {
 			t.Fatal(err)
 		}

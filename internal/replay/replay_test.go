@@ -39,8 +39,8 @@ func fleet(t *testing.T, o simserver.Options) *Fleet {
 	return f
 }
 
-// TestWays: the first prompt takes 1.024 s, so that the second one goes to the other server, and those after it where their
-// beginnings are.
+// TestWays: the first prompt takes 1.024 s, so that the second one goes to the other server, and those after it where
+// their beginnings are.
 func TestWays(t *testing.T) {
 	for _, c := range []struct {
 		way  Way
@@ -110,7 +110,8 @@ func TestRead_Faults(t *testing.T) {
 		`{"timestamp": 0, "input_length": 5, "hash_ids": [99999999]}`: "at most",
 		`{"timestamp": 0, "input_length": 0, "hash_ids": [1]}`:        "line 1",
 		`nonsense`: "line 1",
-		`{"timestamp": 9, "input_length": 5, "hash_ids": [1]}` + "\n" + `{"timestamp": 0, "input_length": 5, "hash_ids": [1]}`: "line 2",
+		`{"timestamp": 9, "input_length": 5, "hash_ids": [1]}` + "\n" +
+			`{"timestamp": 0, "input_length": 5, "hash_ids": [1]}`: "line 2",
 	} {
 		if _, err := Read(strings.NewReader(line)); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", line, err, want)

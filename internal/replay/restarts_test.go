@@ -94,7 +94,8 @@ func (r *replica) load(t *testing.T, ctx context.Context, s *simserver.Server) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+s.Addr()+"/cache/prefetches", bytes.NewReader(body))
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+s.Addr()+"/cache/prefetches",
+			bytes.NewReader(body))
 		if err != nil {
 			t.Error(err)
 			return
@@ -108,8 +109,8 @@ func (r *replica) load(t *testing.T, ctx context.Context, s *simserver.Server) {
 	}
 }
 
-// TestRestarts: what a server had is computed again after its restart, unless it was drained. The first one has two of the
-// four prompts, and the second one all of them, since the first one comes back with none.
+// TestRestarts: what a server had is computed again after its restart, unless it was drained. The first one has two of
+// the four prompts, and the second one all of them, since the first one comes back with none.
 func TestRestarts(t *testing.T) {
 	const n = 60
 	for _, c := range []struct {
@@ -134,8 +135,10 @@ func TestRestarts(t *testing.T) {
 			t.Fatal(err)
 		}
 		ask := &Query{Addrs: []string{coordinator.URL}, Model: "sim"}
-		restarts := &Restarts{Every: 10 * time.Second, Away: 5 * time.Second, Drain: c.drain, Warm: c.warm, Ask: ask, Clock: clock}
-		r, err := f.Play(t.Context(), talks(n), ask, func(at time.Duration) error { return restarts.Go(t.Context(), f, at) })
+		restarts := &Restarts{Every: 10 * time.Second, Away: 5 * time.Second, Drain: c.drain, Warm: c.warm,
+			Ask: ask, Clock: clock}
+		r, err := f.Play(t.Context(), talks(n), ask,
+			func(at time.Duration) error { return restarts.Go(t.Context(), f, at) })
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -157,7 +160,8 @@ func TestRestarts_Refused(t *testing.T) {
 	defer gone.Close()
 	f := fleet(t, simserver.Options{})
 	restarts := &Restarts{Every: time.Second, Drain: true, Ask: &Query{Addrs: []string{gone.URL}}, Clock: NewClock(1)}
-	_, err := f.Play(t.Context(), talks(9), Perfect{}, func(at time.Duration) error { return restarts.Go(t.Context(), f, at) })
+	_, err := f.Play(t.Context(), talks(9), Perfect{},
+		func(at time.Duration) error { return restarts.Go(t.Context(), f, at) })
 	if err == nil || err.Error() != "no replica can drain s0" {
 		t.Errorf("%v", err)
 	}

@@ -12,7 +12,8 @@ func TestLimiter(t *testing.T) {
 	say := func(subject string, after time.Duration, wantOK bool, wantSuppressed int) {
 		t.Helper()
 		if n, ok := l.Due(subject, t0.Add(after)); ok != wantOK || n != wantSuppressed {
-			t.Errorf("%s after %v: %v with %d suppressed, want %v with %d", subject, after, ok, n, wantOK, wantSuppressed)
+			t.Errorf("%s after %v: %v with %d suppressed, want %v with %d", subject, after, ok, n, wantOK,
+				wantSuppressed)
 		}
 	}
 	say("a", 0, true, 0)

@@ -85,7 +85,8 @@ func (s *standIn) has(t *testing.T, id string, ranks int, prompt []int64) [3]int
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, p := range s.known.Chunks().Match(chunks.World(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks), h.Hashes(nil, ids), nil) {
+	for _, p := range s.known.Chunks().Match(chunks.World(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks),
+		h.Hashes(nil, ids), nil) {
 		if p.Instance == id {
 			return [3]int{p.Chunks, p.L1, p.L2}
 		}
@@ -105,7 +106,8 @@ func sequence(from, n int) []int64 {
 
 func start(t *testing.T, c *standIn, change func(*Options)) *Server {
 	t.Helper()
-	o := Options{ID: "a", Coordinators: []string{c.URL}, Salt: "a", Ranks: 2, ChunkSize: 4, Heartbeat: 2 * time.Millisecond, Flush: 2 * time.Millisecond, Patience: time.Minute}
+	o := Options{ID: "a", Coordinators: []string{c.URL}, Salt: "a", Ranks: 2, ChunkSize: 4,
+		Heartbeat: 2 * time.Millisecond, Flush: 2 * time.Millisecond, Patience: time.Minute}
 	if change != nil {
 		change(&o)
 	}
@@ -176,7 +178,9 @@ func TestServer_Reports(t *testing.T) {
 	if err := s.Stop(); err != nil {
 		t.Error(err)
 	}
-	if all := strings.Join(c.asked, ","); !strings.HasPrefix(all, "POST /instances,PUT /config/chunk-size,") || !strings.HasSuffix(all, ",DELETE /instances/a") {
+	all := strings.Join(c.asked, ",")
+	if !strings.HasPrefix(all, "POST /instances,PUT /config/chunk-size,") ||
+		!strings.HasSuffix(all, ",DELETE /instances/a") {
 		t.Errorf("asked %s", all)
 	}
 }
@@ -194,8 +198,10 @@ func TestFleet_Peers(t *testing.T) {
 	defer f.Stop()
 	prompt := sequence(0, 8)
 	f.Server(0).Serve(prompt)
-	_, got := do(t, f.Server(1), "POST", "/cache/prefetches", map[string]any{"model_name": "sim", "world_size": 1, "token_ids": prompt})
-	if _, got = do(t, f.Server(1), "GET", fmt.Sprint("/cache/prefetches/", got["request_id"]), nil); got["found_keys"] != 2.0 || f.Server(1).Holds(prompt) != 8 {
+	_, got := do(t, f.Server(1), "POST", "/cache/prefetches",
+		map[string]any{"model_name": "sim", "world_size": 1, "token_ids": prompt})
+	_, got = do(t, f.Server(1), "GET", fmt.Sprint("/cache/prefetches/", got["request_id"]), nil)
+	if got["found_keys"] != 2.0 || f.Server(1).Holds(prompt) != 8 {
 		t.Errorf("loaded %v", got)
 	}
 }
@@ -212,7 +218,8 @@ func (c *stopped) Now() time.Time { return time.Unix(c.at.Load(), 0) }
 func TestFleet_Link(t *testing.T) {
 	c, clock := newStandIn(t), &stopped{}
 	f, err := NewFleet(FleetOptions{Servers: 3, Server: Options{
-		Coordinators: []string{c.URL}, ChunkSize: 4, Capacity: 3, MemoryOnly: true, ChunkBytes: 100, Link: 100, Clock: clock,
+		Coordinators: []string{c.URL}, ChunkSize: 4, Capacity: 3, MemoryOnly: true, ChunkBytes: 100,
+		Link: 100, Clock: clock,
 	}})
 	if err != nil {
 		t.Fatal(err)
@@ -300,7 +307,8 @@ func TestServer_ListsAndDeletes(t *testing.T) {
 	if len(keys) != 6 {
 		t.Fatalf("%d keys listed", len(keys))
 	}
-	if status, got := do(t, s, "DELETE", "/cache/objects", map[string]any{"keys": keys, "tier": "all"}); status != 200 || got["deleted"] != 12.0 {
+	status, got := do(t, s, "DELETE", "/cache/objects", map[string]any{"keys": keys, "tier": "all"})
+	if status != 200 || got["deleted"] != 12.0 {
 		t.Errorf("delete: %d %v", status, got)
 	}
 	eventually(t, "the delete is known", func() bool { return c.has(t, "a", 2, prompt)[0] == 0 })
@@ -349,7 +357,8 @@ func TestServer_RefusedForGood(t *testing.T) {
 
 func TestFleet_Run(t *testing.T) {
 	c := newStandIn(t)
-	f, err := NewFleet(FleetOptions{Servers: 3, Seed: 1, Server: Options{Coordinators: []string{c.URL}, ChunkSize: 4, Capacity: 40, Flush: 2 * time.Millisecond, Patience: time.Minute}})
+	f, err := NewFleet(FleetOptions{Servers: 3, Seed: 1, Server: Options{Coordinators: []string{c.URL}, ChunkSize: 4,
+		Capacity: 40, Flush: 2 * time.Millisecond, Patience: time.Minute}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -66,7 +66,8 @@ func (c *controller) worker(name string, change func(*simworker.Options)) *simwo
 	return w
 }
 
-var quickSync = simworker.SyncOptions{Delay: -1, Poll: 10 * time.Millisecond, Pause: -1, Retry: 10 * time.Millisecond, BatchKeys: 3}
+var quickSync = simworker.SyncOptions{Delay: -1, Poll: 10 * time.Millisecond, Pause: -1,
+	Retry: 10 * time.Millisecond, BatchKeys: 3}
 
 func (c *controller) info(w *simworker.Worker) registry.WorkerInfo {
 	i, _ := c.log.Registry().Worker(registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()})
@@ -78,7 +79,8 @@ func (c *controller) info(w *simworker.Worker) registry.WorkerInfo {
 func (c *controller) agrees(ws ...*simworker.Worker) {
 	c.t.Helper()
 	for _, w := range ws {
-		ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()}, Location: simworker.LocalCPU}
+		ref := registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: w.Instance(), Worker: w.Rank()},
+			Location: simworker.LocalCPU}
 		eventually(c.t, fmt.Sprintf("the controller knows what %s holds", w), func() bool {
 			keys := w.Holds(simworker.LocalCPU)
 			var known int64
@@ -114,7 +116,8 @@ func tokens(from, n int) []int64 {
 func ptr[T any](v T) *T { return &v }
 
 // command sends one to a worker's port, as a controller does.
-func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte, wait time.Duration) (lmcache.Message, []byte, error) {
+func command(t *testing.T, w *simworker.Worker, kind zmq.Type, frame []byte,
+	wait time.Duration) (lmcache.Message, []byte, error) {
 	t.Helper()
 	sock, err := zmq.NewSocket(kind)
 	must(t, err)
@@ -233,20 +236,33 @@ func TestWorker_Commands(t *testing.T) {
 	}{
 		{"health", a, &lmcache.HealthWorkerMsg{}, &lmcache.HealthWorkerRetMsg{}, 4, 0},
 		{"copy", a, move(b, simworker.LocalCPU, &asked, ptr(true)), &lmcache.MoveWorkerRetMsg{NumTokens: 1024}, 4, 4},
-		{"clear", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU}, &lmcache.ClearWorkerRetMsg{NumTokens: 1024}, 4, 0},
-		{"clear of disk", a, &lmcache.ClearWorkerMsg{Location: simworker.LocalDisk}, &lmcache.ClearWorkerRetMsg{}, 4, 0},
-		{"move", a, move(b, simworker.LocalCPU, ptr(asked[:600]), nil), &lmcache.MoveWorkerRetMsg{NumTokens: 512}, 2, 2},
+		{"clear", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
+			&lmcache.ClearWorkerRetMsg{NumTokens: 1024}, 4, 0},
+		{"clear of disk", a, &lmcache.ClearWorkerMsg{Location: simworker.LocalDisk},
+			&lmcache.ClearWorkerRetMsg{}, 4, 0},
+		{"move", a, move(b, simworker.LocalCPU, ptr(asked[:600]), nil),
+			&lmcache.MoveWorkerRetMsg{NumTokens: 512}, 2, 2},
 		{"move of nothing", a, move(b, simworker.LocalCPU, &asked, nil), &lmcache.MoveWorkerRetMsg{}, 2, 2},
-		{"move to disk", a, move(b, simworker.LocalDisk, &asked, nil), &lmcache.ErrorMsg{Error: "Worker error: Only support moving to cpu for now."}, 2, 2},
-		{"move without tokens", a, move(b, simworker.LocalCPU, nil, nil), &lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
-		{"move without P2P", alone, move(b, simworker.LocalCPU, &asked, nil), &lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}, 2, 2},
-		{"move to nobody", b, move(alone, simworker.LocalCPU, &asked, nil), &lmcache.ErrorMsg{Error: "Worker error: no peer at nowhere:1"}, 2, 2},
-		{"pin", b, &lmcache.PinWorkerMsg{Location: simworker.LocalCPU, Tokens: asked}, &lmcache.PinWorkerRetMsg{NumTokens: 512}, 2, 2},
-		{"clear of pinned", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU}, &lmcache.ClearWorkerRetMsg{}, 2, 2},
-		{"compress", b, &lmcache.CompressWorkerMsg{Method: "cachegen", Location: simworker.LocalCPU, Tokens: &asked}, &lmcache.CompressWorkerRetMsg{NumTokens: 512}, 2, 2},
-		{"decompress by an unknown method", b, &lmcache.DecompressWorkerMsg{Method: "zip", Location: simworker.LocalCPU, Tokens: &asked}, &lmcache.DecompressWorkerRetMsg{}, 2, 2},
-		{"compress without tokens", b, &lmcache.CompressWorkerMsg{Method: "cachegen"}, &lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
-		{"no command", a, &lmcache.CheckFinishWorkerMsg{}, &lmcache.ErrorMsg{Error: "Unknown message: CheckFinishWorkerMsg"}, 2, 2},
+		{"move to disk", a, move(b, simworker.LocalDisk, &asked, nil),
+			&lmcache.ErrorMsg{Error: "Worker error: Only support moving to cpu for now."}, 2, 2},
+		{"move without tokens", a, move(b, simworker.LocalCPU, nil, nil),
+			&lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
+		{"move without P2P", alone, move(b, simworker.LocalCPU, &asked, nil),
+			&lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}, 2, 2},
+		{"move to nobody", b, move(alone, simworker.LocalCPU, &asked, nil),
+			&lmcache.ErrorMsg{Error: "Worker error: no peer at nowhere:1"}, 2, 2},
+		{"pin", b, &lmcache.PinWorkerMsg{Location: simworker.LocalCPU, Tokens: asked},
+			&lmcache.PinWorkerRetMsg{NumTokens: 512}, 2, 2},
+		{"clear of pinned", b, &lmcache.ClearWorkerMsg{Location: simworker.LocalCPU},
+			&lmcache.ClearWorkerRetMsg{}, 2, 2},
+		{"compress", b, &lmcache.CompressWorkerMsg{Method: "cachegen", Location: simworker.LocalCPU, Tokens: &asked},
+			&lmcache.CompressWorkerRetMsg{NumTokens: 512}, 2, 2},
+		{"decompress by an unknown method", b, &lmcache.DecompressWorkerMsg{Method: "zip", Location: simworker.LocalCPU,
+			Tokens: &asked}, &lmcache.DecompressWorkerRetMsg{}, 2, 2},
+		{"compress without tokens", b, &lmcache.CompressWorkerMsg{Method: "cachegen"},
+			&lmcache.ErrorMsg{Error: "Worker error: "}, 2, 2},
+		{"no command", a, &lmcache.CheckFinishWorkerMsg{},
+			&lmcache.ErrorMsg{Error: "Unknown message: CheckFinishWorkerMsg"}, 2, 2},
 	} {
 		if got := do(t, tt.w, tt.m); fmt.Sprintf("%#v", got) != fmt.Sprintf("%#v", tt.want) {
 			t.Errorf("%s: %#v, want %#v", tt.name, got, tt.want)
@@ -281,10 +297,12 @@ func TestWorker_Script(t *testing.T) {
 	if got, ok := do(t, w, &lmcache.MoveWorkerMsg{}).(*lmcache.ErrorMsg); !ok || got.Error != "no such location" {
 		t.Errorf("move: %+v, want the script for any", got)
 	}
-	if _, raw, err := command(t, w, zmq.DEALER, lmcache.Append(nil, &lmcache.PinWorkerMsg{}), time.Minute); err == nil || string(raw) != "\xc1" {
+	if _, raw, err := command(t, w, zmq.DEALER, lmcache.Append(nil, &lmcache.PinWorkerMsg{}),
+		time.Minute); err == nil || string(raw) != "\xc1" {
 		t.Errorf("pin: % x, %v, want the scripted byte", raw, err)
 	}
-	if _, _, err := command(t, w, zmq.REQ, lmcache.Append(nil, &lmcache.HealthWorkerMsg{}), 50*time.Millisecond); err == nil {
+	if _, _, err := command(t, w, zmq.REQ, lmcache.Append(nil, &lmcache.HealthWorkerMsg{}),
+		50*time.Millisecond); err == nil {
 		t.Error("health was answered")
 	}
 	w.Script("HealthWorkerMsg", simworker.Scripted{Delay: time.Millisecond})
@@ -323,7 +341,10 @@ func TestWorker_FullSyncAfterALoss(t *testing.T) {
 	c.agrees(w)
 	w.LoseNext(2)
 	w.Store(tokens(90000, 3*256))
-	eventually(t, "the loss was noticed and made good", func() bool { st := w.Stats(); return st.SyncsGood == 1 && st.Sent.Lost == 2 })
+	eventually(t, "the loss was noticed and made good", func() bool {
+		st := w.Stats()
+		return st.SyncsGood == 1 && st.Sent.Lost == 2
+	})
 	c.agrees(w)
 	eventually(t, "the worker stores again", func() bool { return !w.Frozen() })
 	if l := c.info(w).Locations[0]; l.Lossy {
@@ -335,7 +356,9 @@ func TestWorker_FullSyncAfterALoss(t *testing.T) {
 
 func TestWorker_KnownAgainByItsHeartbeat(t *testing.T) {
 	c := startController(t)
-	w := c.worker("a", func(o *simworker.Options) { o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond })
+	w := c.worker("a", func(o *simworker.Options) {
+		o.HeartbeatEvery, o.HeartbeatDelay = 5*time.Millisecond, time.Millisecond
+	})
 	w.Store(tokens(0, 10*256))
 	c.agrees(w)
 	w.Deregister() // as good as a controller that has lost its state
@@ -347,7 +370,8 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 	holds := func(seed uint64) (out []string) {
 		c := startController(t)
 		f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 3, Ranks: 2, Seed: seed,
-			Endpoints: []simworker.Endpoint{c.endpoint()}, Worker: simworker.Options{Capacity: 40, ChunkSize: 16, Sync: quickSync}})
+			Endpoints: []simworker.Endpoint{c.endpoint()},
+			Worker:    simworker.Options{Capacity: 40, ChunkSize: 16, Sync: quickSync}})
 		must(t, err)
 		must(t, f.Start(context.Background()))
 		for range 60 {
@@ -386,14 +410,18 @@ func TestFleet_SameSeedSameChunks(t *testing.T) {
 
 func TestFleet_Run(t *testing.T) {
 	c := startController(t)
-	f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2, Seed: 1, Parallel: 2, Endpoints: []simworker.Endpoint{c.endpoint()},
-		Worker: simworker.Options{ChunkSize: 16, HeartbeatEvery: 5 * time.Millisecond, Sync: quickSync}})
+	f, err := simworker.NewFleet(simworker.FleetOptions{Instances: 2, Seed: 1, Parallel: 2,
+		Endpoints: []simworker.Endpoint{c.endpoint()},
+		Worker:    simworker.Options{ChunkSize: 16, HeartbeatEvery: 5 * time.Millisecond, Sync: quickSync}})
 	must(t, err)
 	must(t, f.Start(context.Background()))
 	ctx, cancel := context.WithCancel(context.Background())
 	ran := make(chan struct{})
 	go func() { defer close(ran); f.Run(ctx, 2000) }()
-	eventually(t, "events and heartbeats", func() bool { st := f.Stats(); return st.Sent.Operations > 200 && st.Heartbeats > 4 })
+	eventually(t, "events and heartbeats", func() bool {
+		st := f.Stats()
+		return st.Sent.Operations > 200 && st.Heartbeats > 4
+	})
 	cancel()
 	<-ran
 	must(t, f.Stop())
@@ -418,7 +446,8 @@ func TestWorker_NobodyAnswers(t *testing.T) {
 	l, err := net.Listen("tcp4", "127.0.0.1:0") // accepts and says nothing
 	must(t, err)
 	defer l.Close()
-	w, err := simworker.New(simworker.Options{Instance: "a", Pull: l.Addr().String(), Reply: l.Addr().String(), AnswerTimeout: 50 * time.Millisecond})
+	w, err := simworker.New(simworker.Options{Instance: "a", Pull: l.Addr().String(), Reply: l.Addr().String(),
+		AnswerTimeout: 50 * time.Millisecond})
 	must(t, err)
 	if err := w.Start(context.Background()); err == nil {
 		t.Error("a worker that is not answered has started")

@@ -9,9 +9,23 @@ import (
 
 // Lines of vLLM's log: of 0.8, and the two that newer releases write instead.
 const (
-	receivedWithPrompt = "INFO 05-16 04:49:00 [logger.py:39] Received request cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0: prompt: 'brand new test prompt 15', params: SamplingParams(n=1, presence_penalty=0.0, frequency_penalty=0.0, repetition_penalty=1.0, temperature=0.6, top_p=0.9, top_k=0, min_p=0.0, seed=None, stop=[], stop_token_ids=[], bad_words=[], include_stop_str_in_output=False, ignore_eos=False, max_tokens=300, min_tokens=0, logprobs=None, prompt_logprobs=None, skip_special_tokens=True, spaces_between_special_tokens=True, truncate_prompt_tokens=None, guided_decoding=None, extra_args=None), prompt_token_ids: [128000, 13781, 502, 1296, 10137, 220, 868], lora_request: None, prompt_adapter_request: None."
-	detailsWithPrompt  = "(APIServer pid=1) DEBUG 12-18 09:15:02 [logger.py:37] Request cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0 details: prompt: 'brand new test prompt 15', prompt_token_ids: [128000, 13781, 502, 1296, 10137, 220, 868], prompt_embeds shape: None."
-	receivedWithParams = "(APIServer pid=1) INFO 12-18 09:15:02 [logger.py:47] Received request cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0: params: SamplingParams(n=1, presence_penalty=0.0, frequency_penalty=0.0, repetition_penalty=1.0, temperature=0.6, top_p=0.9, top_k=0, min_p=0.0, seed=None, stop=[], stop_token_ids=[], bad_words=[], include_stop_str_in_output=False, ignore_eos=False, max_tokens=300, min_tokens=0, logprobs=None, prompt_logprobs=None, skip_special_tokens=True, spaces_between_special_tokens=True, structured_outputs=None, extra_args=None), lora_request: None."
+	receivedWithPrompt = "INFO 05-16 04:49:00 [logger.py:39] Received request " +
+		"cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0: prompt: 'brand new test prompt 15', params: " +
+		"SamplingParams(n=1, presence_penalty=0.0, frequency_penalty=0.0, repetition_penalty=1.0, temperature=0.6, " +
+		"top_p=0.9, top_k=0, min_p=0.0, seed=None, stop=[], stop_token_ids=[], bad_words=[], " +
+		"include_stop_str_in_output=False, ignore_eos=False, max_tokens=300, min_tokens=0, logprobs=None, " +
+		"prompt_logprobs=None, skip_special_tokens=True, spaces_between_special_tokens=True, " +
+		"truncate_prompt_tokens=None, guided_decoding=None, extra_args=None), prompt_token_ids: [128000, 13781, 502, " +
+		"1296, 10137, 220, 868], lora_request: None, prompt_adapter_request: None."
+	detailsWithPrompt = "(APIServer pid=1) DEBUG 12-18 09:15:02 [logger.py:37] Request " +
+		"cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0 details: prompt: 'brand new test prompt 15', prompt_token_ids: " +
+		"[128000, 13781, 502, 1296, 10137, 220, 868], prompt_embeds shape: None."
+	receivedWithParams = "(APIServer pid=1) INFO 12-18 09:15:02 [logger.py:47] Received request " +
+		"cmpl-bddb7a85-316a-491d-9c6a-cf4c8f2115cf-0: params: SamplingParams(n=1, presence_penalty=0.0, " +
+		"frequency_penalty=0.0, repetition_penalty=1.0, temperature=0.6, top_p=0.9, top_k=0, min_p=0.0, seed=None, " +
+		"stop=[], stop_token_ids=[], bad_words=[], include_stop_str_in_output=False, ignore_eos=False, " +
+		"max_tokens=300, min_tokens=0, logprobs=None, prompt_logprobs=None, skip_special_tokens=True, " +
+		"spaces_between_special_tokens=True, structured_outputs=None, extra_args=None), lora_request: None."
 )
 
 // TestParse: every file that tools save means the same tokens.
@@ -46,20 +60,30 @@ func TestParse(t *testing.T) {
 	}
 	prompt := []int64{128000, 13781, 502, 1296, 10137, 220, 868}
 	for name, text := range map[string]string{
-		"a line of vLLM's log":            receivedWithPrompt,
-		"a newer one":                     detailsWithPrompt,
-		"two newer ones":                  detailsWithPrompt + "\n" + receivedWithParams,
-		"a line in Docker's log":          `{"log":"` + detailsWithPrompt + `\n","stream":"stderr","time":"2026-12-18T09:15:02.114086613Z"}`,
-		"what vLLM's Python returns":      "RequestOutput(request_id=0, prompt='brand new test prompt 15', prompt_token_ids=[128000, 13781, 502, 1296, 10137, 220, 868], encoder_prompt=None, encoder_prompt_token_ids=None, prompt_logprobs=None, outputs=[CompletionOutput(index=0, text=' of', token_ids=[315], cumulative_logprob=None, logprobs=None, finish_reason=length, stop_reason=None)], finished=True, metrics=None, lora_request=None, num_cached_tokens=0, multi_modal_placeholders={})",
-		"an answer with return_token_ids": `{"id":"cmpl-bddb7a85","object":"text_completion","created":1766049302,"model":"meta-llama/Llama-3.2-3B-Instruct","choices":[{"index":0,"text":" of","logprobs":null,"finish_reason":"length","stop_reason":null,"token_ids":[315],"prompt_logprobs":null,"prompt_token_ids":[128000,13781,502,1296,10137,220,868]}],"usage":{"prompt_tokens":7,"total_tokens":8,"completion_tokens":1}}`,
-		"a Series of pandas":              ",0\n0,128000\n1,13781\n2,502\n3,1296\n4,10137\n5,220\n6,868\n",
-		"a part of a Series":              ",0\n10,128000\n11,13781\n12,502\n13,1296\n14,10137\n15,220\n16,868\n",
-		"a Series with tabs":              "\t0\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
-		"a DataFrame of one line":         ",0,1,2,3,4,5,6\n0,128000,13781,502,1296,10137,220,868\n",
-		"a numbered spreadsheet":          "1;128000\r\n2;13781\r\n3;502\r\n4;1296\r\n5;10137\r\n6;220\r\n7;868\r\n",
-		"numbers in the second column":    "128000 0\n13781 1\n502 2\n1296 3\n10137 4\n220 5\n868 6\n",
-		"wrapped lines":                   "128000, 13781, 502,\n1296, 10137, 220,\n868",
-		"a DataFrame with tabs":           "\ttoken_id\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
+		"a line of vLLM's log": receivedWithPrompt,
+		"a newer one":          detailsWithPrompt,
+		"two newer ones":       detailsWithPrompt + "\n" + receivedWithParams,
+		"a line in Docker's log": `{"log":"` + detailsWithPrompt +
+			`\n","stream":"stderr","time":"2026-12-18T09:15:02.114086613Z"}`,
+		"what vLLM's Python returns": "RequestOutput(request_id=0, prompt='brand new test prompt 15', " +
+			"prompt_token_ids=[128000, 13781, 502, 1296, 10137, 220, 868], encoder_prompt=None, " +
+			"encoder_prompt_token_ids=None, prompt_logprobs=None, outputs=[CompletionOutput(index=0, text=' of', " +
+			"token_ids=[315], cumulative_logprob=None, logprobs=None, finish_reason=length, stop_reason=None)], " +
+			"finished=True, metrics=None, lora_request=None, num_cached_tokens=0, multi_modal_placeholders={})",
+		"an answer with return_token_ids": `{"id":"cmpl-bddb7a85","object":"text_completion","created":1766049302,` +
+			`"model":"meta-llama/Llama-3.2-3B-Instruct","choices":[{"index":0,"text":" of","logprobs":null,` +
+			`"finish_reason":"length","stop_reason":null,"token_ids":[315],"prompt_logprobs":null,` +
+			`"prompt_token_ids":[128000,13781,502,1296,10137,220,868]}],"usage":{"prompt_tokens":7,"total_tokens":8,` +
+			`"completion_tokens":1}}`,
+		"a Series of pandas":           ",0\n0,128000\n1,13781\n2,502\n3,1296\n4,10137\n5,220\n6,868\n",
+		"a part of a Series":           ",0\n10,128000\n11,13781\n12,502\n13,1296\n14,10137\n15,220\n16,868\n",
+		"a Series with tabs":           "\t0\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t868\n",
+		"a DataFrame of one line":      ",0,1,2,3,4,5,6\n0,128000,13781,502,1296,10137,220,868\n",
+		"a numbered spreadsheet":       "1;128000\r\n2;13781\r\n3;502\r\n4;1296\r\n5;10137\r\n6;220\r\n7;868\r\n",
+		"numbers in the second column": "128000 0\n13781 1\n502 2\n1296 3\n10137 4\n220 5\n868 6\n",
+		"wrapped lines":                "128000, 13781, 502,\n1296, 10137, 220,\n868",
+		"a DataFrame with tabs": "\ttoken_id\n0\t128000\n1\t13781\n2\t502\n3\t1296\n4\t10137\n5\t220\n6\t86" +
+			"8\n",
 	} {
 		got, err := Parse(text)
 		if diff := cmp.Diff(prompt, got); err != nil || diff != "" {
@@ -83,16 +107,21 @@ func TestParse(t *testing.T) {
 	const tokens = "[128000, 13781, 502, 1296, 10137, 220, 868]"
 	for text, want := range map[string]string{
 		receivedWithParams: "no token ids of a prompt in this text",
-		strings.Replace(receivedWithParams, "stop_token_ids=[]", "stop_token_ids=[128009]", 1):                                        "VLLM_LOGGING_LEVEL=DEBUG",
-		strings.Replace(receivedWithPrompt, tokens, "None", 1):                                                                        "no token ids of a prompt",
-		strings.Replace(receivedWithPrompt, tokens, "[]", 1):                                                                          "no token ids of a prompt",
-		receivedWithPrompt + "\n" + detailsWithPrompt:                                                                                 "several lists of token ids",
-		"INFO 12-18 09:15:03 [logger.py:76] Generated response cmpl-1: output: ' of', output_token_ids: [315], finish_reason: length": "no token ids of a prompt",
-		`{"model":"m","prompt":"Hello","stop_token_ids":[128009]}`:                                                                    "diagnose --text",
-		`{"messages":[{"role":"user","content":"Add up tokens: [1, 2]"}]}`:                                                            "diagnose --text",
-		"0,128000,1\n1,13781,1\n2,502,1\n":                                                                                            "its columns have no names",
-		",0,1\n0,128000,1\n1,13781,1\n":                                                                                               "its columns have no names",
-		"\"x\"\n\"1\",128000\n\"2\",13781\n":                                                                                          "of a table, the column token_id is read",
+		strings.Replace(receivedWithParams, "stop_token_ids=[]", "stop_token_ids=[128009]",
+			1): "VLLM_LOGGING_LEVEL=DEBUG",
+		strings.Replace(receivedWithPrompt, tokens, "None",
+			1): "no token ids of a prompt",
+		strings.Replace(receivedWithPrompt, tokens, "[]",
+			1): "no token ids of a prompt",
+		receivedWithPrompt + "\n" +
+			detailsWithPrompt: "several lists of token ids",
+		"INFO 12-18 09:15:03 [logger.py:76] Generated response cmpl-1: output: ' of', output_token_ids: [315], " +
+			"finish_reason: length": "no token ids of a prompt",
+		`{"model":"m","prompt":"Hello","stop_token_ids":[128009]}`:         "diagnose --text",
+		`{"messages":[{"role":"user","content":"Add up tokens: [1, 2]"}]}`: "diagnose --text",
+		"0,128000,1\n1,13781,1\n2,502,1\n":                                 "its columns have no names",
+		",0,1\n0,128000,1\n1,13781,1\n":                                    "its columns have no names",
+		"\"x\"\n\"1\",128000\n\"2\",13781\n":                               "of a table, the column token_id is read",
 	} {
 		if got, err := Parse(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, %v; want %q", text, got, err, want)

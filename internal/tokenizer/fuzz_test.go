@@ -8,7 +8,10 @@ import (
 
 // FuzzEncode checks that the ids of any text decode to that text.
 func FuzzEncode(f *testing.F) {
-	for _, text := range []string{"", "Hello, world!", " \n\n\t x", "it's IT'ſ", "<|im_start|>user\r\n", "a\u0301 é 日本 \U0001f600 ½", "'", "café au lait"} {
+	for _, text := range []string{
+		"", "Hello, world!", " \n\n\t x", "it's IT'ſ", "<|im_start|>user\r\n", "a\u0301 é 日本 \U0001f600 ½", "'",
+		"café au lait",
+	} {
 		f.Add(text)
 	}
 	type speller struct {
@@ -50,7 +53,8 @@ func FuzzEncode(f *testing.F) {
 
 // FuzzLoad checks that no file causes a panic, and that accepted files can be used.
 func FuzzLoad(f *testing.F) {
-	for _, text := range []string{`{}`, `{"model":{"type":"BPE","vocab":{},"merges":[]}}`, `{"model":null,"pre_tokenizer":{"type":"Sequence","pretokenizers":[null,{}]}}`,
+	for _, text := range []string{`{}`, `{"model":{"type":"BPE","vocab":{},"merges":[]}}`,
+		`{"model":null,"pre_tokenizer":{"type":"Sequence","pretokenizers":[null,{}]}}`,
 		`{"post_processor":{"type":"TemplateProcessing","single":[{}]}}`, `{"added_tokens":[{"content":"x"}]}`} {
 		f.Add(text)
 	}

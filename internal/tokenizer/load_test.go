@@ -47,25 +47,41 @@ func TestLoad_RefusesWhatItDoesNotKnow(t *testing.T) {
 		change     func(f map[string]any)
 		want       string
 	}{
-		{"another model", "gpt2", func(f map[string]any) { in(f, "model")["type"] = "Unigram" }, `model: "Unigram" is not supported`},
+		{"another model", "gpt2", func(f map[string]any) { in(f, "model")["type"] = "Unigram" },
+			`model: "Unigram" is not supported`},
 		{"no model", "gpt2", func(f map[string]any) { delete(f, "model") }, "model: "},
 		{"byte fallback", "gpt2", func(f map[string]any) { in(f, "model")["byte_fallback"] = true }, "byte_fallback"},
 		{"unknown tokens", "gpt2", func(f map[string]any) { in(f, "model")["unk_token"] = "<unk>" }, "unk_token"},
 		{"dropout", "gpt2", func(f map[string]any) { in(f, "model")["dropout"] = 0.5 }, "dropout"},
-		{"an ending of words", "gpt2", func(f map[string]any) { in(f, "model")["end_of_word_suffix"] = "</w>" }, "end_of_word_suffix"},
-		{"a new setting", "gpt2", func(f map[string]any) { in(f, "model")["surprise"] = true }, `unknown field "surprise"`},
-		{"no byte-level vocabulary", "gpt2", func(f map[string]any) { delete(in(f, "model", "vocab"), "Ġ") }, "no token for the byte 0x20"},
-		{"a merge of unknown tokens", "gpt2", func(f map[string]any) { in(f, "model")["merges"] = []any{[]any{"a", "ЖЖ"}} }, "merge 0: "},
-		{"a merge of three", "gpt2", func(f map[string]any) { in(f, "model")["merges"] = []any{"a b c"} }, "want two tokens"},
+		{"an ending of words", "gpt2", func(f map[string]any) {
+			in(f, "model")["end_of_word_suffix"] = "</w>"
+		}, "end_of_word_suffix"},
+		{"a new setting", "gpt2", func(f map[string]any) { in(f, "model")["surprise"] = true },
+			`unknown field "surprise"`},
+		{"no byte-level vocabulary", "gpt2", func(f map[string]any) { delete(in(f, "model", "vocab"), "Ġ") },
+			"no token for the byte 0x20"},
+		{"a merge of unknown tokens", "gpt2", func(f map[string]any) {
+			in(f, "model")["merges"] = []any{[]any{"a", "ЖЖ"}}
+		}, "merge 0: "},
+		{"a merge of three", "gpt2", func(f map[string]any) { in(f, "model")["merges"] = []any{"a b c"} },
+			"want two tokens"},
 		{"a merge twice", "gpt2", func(f map[string]any) {
 			m := in(f, "model")["merges"].([]any)
 			in(f, "model")["merges"] = append(m, m[0])
 		}, "listed twice"},
-		{"another normalizer", "gpt2", func(f map[string]any) { f["normalizer"] = map[string]any{"type": "NFKC"} }, `normalizer: "NFKC"`},
+		{"another normalizer", "gpt2", func(f map[string]any) {
+			f["normalizer"] = map[string]any{"type": "NFKC"}
+		}, `normalizer: "NFKC"`},
 		{"no splitting", "gpt2", func(f map[string]any) { f["pre_tokenizer"] = nil }, "pre_tokenizer: "},
-		{"another splitting", "gpt2", func(f map[string]any) { f["pre_tokenizer"] = map[string]any{"type": "Metaspace"} }, `"Metaspace"`},
-		{"a space before the text", "gpt2", func(f map[string]any) { in(f, "pre_tokenizer")["add_prefix_space"] = true }, "add_prefix_space"},
-		{"bytes only", "gpt2", func(f map[string]any) { in(f, "pre_tokenizer")["use_regex"] = false }, "without use_regex"},
+		{"another splitting", "gpt2", func(f map[string]any) {
+			f["pre_tokenizer"] = map[string]any{"type": "Metaspace"}
+		}, `"Metaspace"`},
+		{"a space before the text", "gpt2", func(f map[string]any) {
+			in(f, "pre_tokenizer")["add_prefix_space"] = true
+		}, "add_prefix_space"},
+		{"bytes only", "gpt2", func(f map[string]any) {
+			in(f, "pre_tokenizer")["use_regex"] = false
+		}, "without use_regex"},
 		{"another expression", "llama3", func(f map[string]any) {
 			in(f, "pre_tokenizer", "pretokenizers", 0, "pattern")["Regex"] = `\w+`
 		}, `"Split by \\w+" is not supported`},
@@ -85,7 +101,9 @@ func TestLoad_RefusesWhatItDoesNotKnow(t *testing.T) {
 		{"steps the other way round", "llama3", func(f map[string]any) {
 			slices.Reverse(in(f, "pre_tokenizer")["pretokenizers"].([]any))
 		}, `"ByteLevel" is not supported`},
-		{"another end", "gpt2", func(f map[string]any) { f["post_processor"] = map[string]any{"type": "RobertaProcessing"} }, `post_processor: "RobertaProcessing"`},
+		{"another end", "gpt2", func(f map[string]any) {
+			f["post_processor"] = map[string]any{"type": "RobertaProcessing"}
+		}, `post_processor: "RobertaProcessing"`},
 		{"a template without a text", "llama3", func(f map[string]any) {
 			p := in(f, "post_processor", "processors", 1)
 			p["single"] = p["single"].([]any)[:1]
@@ -93,9 +111,13 @@ func TestLoad_RefusesWhatItDoesNotKnow(t *testing.T) {
 		{"a template with a token that is not there", "llama3", func(f map[string]any) {
 			in(f, "post_processor", "processors", 1)["special_tokens"] = map[string]any{}
 		}, "does not list"},
-		{"an added token with another id than the vocabulary's", "gpt2", func(f map[string]any) { in(f, "added_tokens", 0)["id"] = 5 }, `added token "<|begin_of_text|>": id 5 is not supported: the Python package would give it 0`},
-		{"an added token with an id further on", "gpt2", func(f map[string]any) { in(f, "added_tokens", 4)["id"] = 5000 }, "would give it 701"},
-		{"a token that takes the space before it", "gpt2", func(f map[string]any) { in(f, "added_tokens", 0)["lstrip"] = true }, `added token "<|begin_of_text|>": `},
+		{"an added token with another id than the vocabulary's", "gpt2",
+			func(f map[string]any) { in(f, "added_tokens", 0)["id"] = 5 },
+			`added token "<|begin_of_text|>": id 5 is not supported: the Python package would give it 0`},
+		{"an added token with an id further on", "gpt2",
+			func(f map[string]any) { in(f, "added_tokens", 4)["id"] = 5000 }, "would give it 701"},
+		{"a token that takes the space before it", "gpt2",
+			func(f map[string]any) { in(f, "added_tokens", 0)["lstrip"] = true }, `added token "<|begin_of_text|>": `},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			_, err := Load(strings.NewReader(changed(t, c.file, c.change)))
@@ -132,7 +154,8 @@ func TestLoad_Same(t *testing.T) {
 		"cut to a length":     func(f map[string]any) { f["truncation"] = map[string]any{"max_length": 3} },
 		"GPT-2's expression by name": func(f map[string]any) {
 			f["pre_tokenizer"] = map[string]any{"type": "Sequence", "pretokenizers": []any{
-				map[string]any{"type": "Split", "pattern": map[string]any{"Regex": patternGPT2}, "behavior": "Isolated", "invert": false},
+				map[string]any{"type": "Split", "pattern": map[string]any{"Regex": patternGPT2}, "behavior": "Isolated",
+					"invert": false},
 				map[string]any{"type": "ByteLevel", "add_prefix_space": false, "use_regex": false},
 			}}
 		},
@@ -165,7 +188,8 @@ func TestEncode_Suffix(t *testing.T) {
 // tokens at the beginning.
 func TestEncodeBare(t *testing.T) {
 	tok := load(t, "llama3")
-	if got, want := tok.EncodeBare("<|begin_of_text|>hi"), tok.Encode("hi"); !slices.Equal(got, want) || len(got) < 2 || got[0] == got[1] {
+	got, want := tok.EncodeBare("<|begin_of_text|>hi"), tok.Encode("hi")
+	if !slices.Equal(got, want) || len(got) < 2 || got[0] == got[1] {
 		t.Errorf("%v, want %v", got, want)
 	}
 }

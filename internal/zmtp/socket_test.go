@@ -49,7 +49,8 @@ func startPeer(t *testing.T, kind zmq.Type, port int) *zmq.Socket {
 			t.Error(err)
 		}
 	})
-	if err := errors.Join(s.SetLinger(0), s.SetSndtimeo(500*time.Millisecond), s.SetRcvtimeo(patience), s.Connect("tcp://127.0.0.1:"+strconv.Itoa(port))); err != nil {
+	if err := errors.Join(s.SetLinger(0), s.SetSndtimeo(500*time.Millisecond), s.SetRcvtimeo(patience),
+		s.Connect("tcp://127.0.0.1:"+strconv.Itoa(port))); err != nil {
 		t.Fatal(err)
 	}
 	return s
@@ -600,7 +601,8 @@ func FuzzServe(f *testing.F) {
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		for _, kind := range []Type{Pull, Router} {
 			s := &Socket{kind: kind, maxFrame: 1 << 20, ping: pulse{interval, timeToLive}.ping(),
-				messages: make(chan Message, len(sent)+1), stopping: t.Context(), closing: t.Context(), conns: map[string]*conn{}}
+				messages: make(chan Message, len(sent)+1), stopping: t.Context(), closing: t.Context(),
+				conns: map[string]*conn{}}
 			client, server := net.Pipe()
 			var both sync.WaitGroup
 			both.Go(func() { _, _ = io.Copy(io.Discard, client) })

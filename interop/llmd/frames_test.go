@@ -75,7 +75,8 @@ func TestRecordedFrames(t *testing.T) {
 			}
 			frames = append(frames, b)
 		}
-		_, _, _, err := engineadapter.NewVLLMAdapter().ParseMessage(&kvevents.RawMessage{Topic: row.Topic, Payload: frames[2]})
+		_, _, _, err := engineadapter.NewVLLMAdapter().ParseMessage(&kvevents.RawMessage{Topic: row.Topic,
+			Payload: frames[2]})
 		if verdict := row.Decoders["llm-d-router 1.0.0"]; (err == nil) != (verdict == "ok") {
 			t.Errorf("%s: %v, recorded is %q", row.Name, err, verdict)
 		}

@@ -63,7 +63,8 @@ func (i *indexer) ask(q question) (scores map[string]float64, err error) {
 	if err != nil {
 		return nil, err
 	}
-	resp, err := (&http.Client{Timeout: 5 * time.Second}).Post("http://"+i.http+"/score", "application/json", bytes.NewReader(body))
+	resp, err := (&http.Client{Timeout: 5 * time.Second}).Post("http://"+i.http+"/score", "application/json",
+		bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}

@@ -17,7 +17,8 @@ func TestManyPods(t *testing.T) {
 		pods = append(pods, fmt.Sprintf("10.0.1.%d:8000", n))
 		want[pods[n]] = inMemory
 	}
-	r := startReplicas(t, i.events, `servers: {node: {models: {llama: meta/llama}, pods: ["`+strings.Join(pods, `", "`)+`"]}}`)
+	r := startReplicas(t, i.events,
+		`servers: {node: {models: {llama: meta/llama}, pods: ["`+strings.Join(pods, `", "`)+`"]}}`)
 	s, a, later := r.register(t, "node"), prompt(1), prompt(2)
 	s.tell(t, "store", "l1", a)
 	i.await(t, soon, a, want)
@@ -31,7 +32,8 @@ func TestManyPods(t *testing.T) {
 // Two servers use one name for different models. What one of them removes, the other still has.
 func TestOneNameForTwoModels(t *testing.T) {
 	i := startIndexer(t)
-	r := startReplicas(t, i.events, `servers: {node-1: {models: {llama: meta/llama}, pods: ["`+pod1+`"]}, node-2: {models: {llama: other/llama}, pods: ["`+pod2+`"]}}`)
+	r := startReplicas(t, i.events, `servers: {node-1: {models: {llama: meta/llama}, pods: ["`+pod1+
+		`"]}, node-2: {models: {llama: other/llama}, pods: ["`+pod2+`"]}}`)
 	one, two := r.register(t, "node-1"), r.register(t, "node-2")
 	a, other := prompt(1), prompt(1)
 	other.Model = "other/llama"

@@ -41,7 +41,8 @@ func startReplicas(t *testing.T, events, podMap string, before ...string) *repli
 		host, port, _ := strings.Cut(strings.TrimPrefix(url, "http://"), ":")
 		r.commands = append(r.commands, append(before[:len(before):len(before)], program, "coordinator",
 			"--node-id", fmt.Sprint("replica-", n), "--data-dir", filepath.Join(dir, fmt.Sprint("data-", n)),
-			"--host", host, "--port", port, "--peer-addr", freeAddress(t), "--join", strings.Join(r.urls, ","), "--bootstrap-expect", "3",
+			"--host", host, "--port", port, "--peer-addr", freeAddress(t), "--join", strings.Join(r.urls, ","),
+			"--bootstrap-expect", "3",
 			"--health-check-interval", "0", // the servers of this test send no heartbeats
 			"--kv-events-connect", events, "--kv-events-map", mapFile))
 	}
@@ -60,7 +61,8 @@ func (r *replicas) start(t *testing.T) {
 	t.Helper()
 	for n, p := range r.processes {
 		if p == nil {
-			r.processes[n] = begin(t, filepath.Join(logs(t), fmt.Sprintf("replica-%d.log", n)), r.commands[n][0], r.commands[n][1:]...)
+			r.processes[n] = begin(t, filepath.Join(logs(t), fmt.Sprintf("replica-%d.log", n)), r.commands[n][0],
+				r.commands[n][1:]...)
 		}
 	}
 	eventually(t, 2*soon, "all are ready", func() error {
@@ -143,7 +145,8 @@ func (r *replicas) post(t *testing.T, path string, body any) {
 			if p == nil {
 				continue
 			}
-			resp, err := (&http.Client{Timeout: soon}).Post(r.urls[n]+path, "application/json", strings.NewReader(string(b)))
+			resp, err := (&http.Client{Timeout: soon}).Post(r.urls[n]+path, "application/json",
+				strings.NewReader(string(b)))
 			if err != nil {
 				return err
 			}

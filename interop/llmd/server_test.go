@@ -28,7 +28,8 @@ func (r *replicas) register(t *testing.T, id string) *server {
 	t.Helper()
 	port := httptest.NewServer(http.NotFoundHandler())
 	t.Cleanup(port.Close)
-	r.post(t, "/instances", map[string]any{"instance_id": id, "ip": "127.0.0.1", "http_port": port.Listener.Addr().(*net.TCPAddr).Port})
+	r.post(t, "/instances",
+		map[string]any{"instance_id": id, "ip": "127.0.0.1", "http_port": port.Listener.Addr().(*net.TCPAddr).Port})
 	return &server{id: id, r: r}
 }
 
@@ -54,7 +55,8 @@ func (s *server) tell(t *testing.T, event, tier string, q question) {
 	t.Helper()
 	s.seq++
 	s.r.post(t, "/events", map[string]any{"batches": []any{map[string]any{
-		"instance_id": s.id, "incarnation": 1, "seq": s.seq, "event_type": event, "tier": tier, "backend": backends[tier], "entries": chunks(event, q),
+		"instance_id": s.id, "incarnation": 1, "seq": s.seq, "event_type": event, "tier": tier,
+		"backend": backends[tier], "entries": chunks(event, q),
 	}}})
 }
 

@@ -18,8 +18,8 @@ type known struct {
 	want scores
 }
 
-// Two routers behind one name, as llm-d's chart makes them, both know what servers hold. They go on choosing right while the
-// leader is killed, and while each replica restarts in turn.
+// Two routers behind one name, as llm-d's chart makes them, both know what servers hold. They go on choosing right
+// while the leader is killed, and while each replica restarts in turn.
 func TestRoutersBehindOneName(t *testing.T) {
 	const name = "llm-d.test"
 	_, port, _ := net.SplitHostPort(freeAddress(t))
@@ -89,7 +89,8 @@ func watch(t *testing.T, routers []*indexer, prompts []known) (stop func()) {
 				} else if since.IsZero() {
 					*since = time.Now()
 				} else if time.Since(*since) > momentarily {
-					t.Errorf("%s: %d tokens from %d on: %v, %v, want %v", i.events, len(p.TokenIDs), p.TokenIDs[0], got, err, p.want)
+					t.Errorf("%s: %d tokens from %d on: %v, %v, want %v", i.events, len(p.TokenIDs), p.TokenIDs[0],
+						got, err, p.want)
 				}
 			}
 		})

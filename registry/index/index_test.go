@@ -26,7 +26,8 @@ func TestIndex_AdmitEvictDrop(t *testing.T) {
 	x.Drop(a)
 	x.Drop(a)
 	if a.Visible() || a.State() != Dead || a.Count() != 0 || a.Sum() != 0 || x.DeadEntries() != 1 {
-		t.Fatalf("dropped holder: state %d, count %d, sum %x, dead entries %d", a.State(), a.Count(), a.Sum(), x.DeadEntries())
+		t.Fatalf("dropped holder: state %d, count %d, sum %x, dead entries %d", a.State(), a.Count(), a.Sum(),
+			x.DeadEntries())
 	}
 	if x.Admit(a, 9) || x.Evict(a, 7) || x.Put(9, []*Holder[string]{a}) != 0 {
 		t.Fatal("a dropped holder took part in a change")

@@ -95,7 +95,8 @@ func checkBooks(t rapid.TB, x *Index[int]) {
 			}
 		}
 		if s.used != used || s.live != alive || used > s.table.Load().limit {
-			t.Fatalf("shard %d: used %d, live %d, want %d, %d, limit %d", i, s.used, s.live, used, alive, s.table.Load().limit)
+			t.Fatalf("shard %d: used %d, live %d, want %d, %d, limit %d", i, s.used, s.live, used, alive,
+				s.table.Load().limit)
 		}
 		live += int64(alive)
 	}
@@ -234,7 +235,8 @@ func TestIndex_AgainstModel(t *testing.T) {
 				before := h.Count()
 				gotIn, gotOut := Apply(x, h, batch, bits)
 				if gotIn != in || gotOut != out || h.Count() != before+int64(in-out) {
-					t.Fatalf("apply: %d in, %d out, count %d, want %d, %d, %d", gotIn, gotOut, h.Count(), in, out, before+int64(in-out))
+					t.Fatalf("apply: %d in, %d out, count %d, want %d, %d, %d", gotIn, gotOut, h.Count(), in, out,
+						before+int64(in-out))
 				}
 			},
 			"put": func(t *rapid.T) {

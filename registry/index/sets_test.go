@@ -73,7 +73,8 @@ func TestIndex_RetiredSetsAreFew(t *testing.T) {
 		held += x.sets.size(id, x.sets.of(id))
 	}
 	if held != x.sets.retiredHolders || held > maxRetiredHolders {
-		t.Fatalf("unused sets have %d holders, counted %d, want at most %d", held, x.sets.retiredHolders, maxRetiredHolders)
+		t.Fatalf("unused sets have %d holders, counted %d, want at most %d", held, x.sets.retiredHolders,
+			maxRetiredHolders)
 	}
 	checkBooks(t, x)
 }

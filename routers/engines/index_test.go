@@ -71,7 +71,8 @@ func (f *fake) store(prompt []uint32) {
 	f.compute(prompt, begin)
 }
 
-// compute stores the blocks of a prompt from a place on, though they may be there: for a request that came before they were.
+// compute stores the blocks of a prompt from a place on, though they may be there: for a request that came before they
+// were.
 func (f *fake) compute(prompt []uint32, begin int) {
 	end := len(prompt) / f.size * f.size
 	if begin >= end {
@@ -92,7 +93,8 @@ func (f *fake) compute(prompt []uint32, begin int) {
 func (f *fake) move(prompt []uint32, t tier, size int) {
 	if key := key(prompt); f.has[gpu][key].times > 0 && len(prompt)%size == 0 {
 		f.has[t][key] = f.has[t][key].again(size)
-		f.tell(kvevents.Event{Kind: kvevents.Stored, BlockSize: size, Hashes: []uint64{f.name(prompt)}, Medium: media[t]})
+		f.tell(kvevents.Event{Kind: kvevents.Stored, BlockSize: size, Hashes: []uint64{f.name(prompt)},
+			Medium: media[t]})
 	}
 }
 
@@ -217,7 +219,8 @@ func check(t *testing.T, x *index) {
 		counted[s.tokens] = s.blocks
 	}
 	if ring != len(x.blocks) || copies != x.copies || names != copies || !maps.Equal(sizes, counted) {
-		t.Fatalf("%d blocks of %d; %d copies, %d names of %d; sizes %v of %v", ring, len(x.blocks), copies, names, x.copies, counted, sizes)
+		t.Fatalf("%d blocks of %d; %d copies, %d names of %d; sizes %v of %v", ring, len(x.blocks), copies, names,
+			x.copies, counted, sizes)
 	}
 }
 
@@ -239,8 +242,10 @@ func TestAdapterAndSaltAreParts(t *testing.T) {
 	x := newIndex(1<<20, nil)
 	f := newFake(x, "a", 4)
 	tokens := sequence(1, 8)
-	f.tell(kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: tokens[:4], BlockSize: 4, LoRA: "l", Salt: "s"},
-		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{2}, Parent: 1, HasParent: true, Tokens: tokens[4:], BlockSize: 4, LoRA: "l"})
+	f.tell(kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: tokens[:4], BlockSize: 4,
+		LoRA: "l", Salt: "s"},
+		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{2}, Parent: 1, HasParent: true, Tokens: tokens[4:],
+			BlockSize: 4, LoRA: "l"})
 	for _, c := range []struct {
 		lora, salt string
 		want       int
@@ -256,7 +261,8 @@ func TestWhatDependsOnImagesIsLeftOut(t *testing.T) {
 	f := newFake(x, "a", 2)
 	tokens := sequence(1, 8)
 	f.tell(kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2, 3}, Tokens: tokens[:6], BlockSize: 2, Other: 2},
-		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{4}, Parent: 3, HasParent: true, Tokens: tokens[6:], BlockSize: 2})
+		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{4}, Parent: 3, HasParent: true, Tokens: tokens[6:],
+			BlockSize: 2})
 	if got := reach(x, f.c, routers.Question{Tokens: tokens}); got[gpu] != 2 {
 		t.Error(got)
 	}
@@ -266,7 +272,8 @@ func TestWhatDependsOnImagesIsLeftOut(t *testing.T) {
 func TestWindows(t *testing.T) {
 	x := newIndex(1<<20, nil)
 	f := newFake(x, "a", 2)
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2, Attention: "full_attention"}
+	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2,
+		Attention: "full_attention"}
 	window := stored
 	window.Group, window.Attention = 1, "sliding_window"
 	f.tell(stored, window, kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{1}, Group: 1})
@@ -280,7 +287,8 @@ func TestLayersTogether(t *testing.T) {
 	x := newIndex(1<<20, nil)
 	f := newFake(x, "a", 2)
 	for _, kind := range []string{"full_attention", "mla_attention", "sink_full_attention"} {
-		one := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2, Attention: kind}
+		one := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2,
+			Attention: kind}
 		other := one
 		other.Group = 1
 		gone := kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{2}, Group: 1}
@@ -305,7 +313,8 @@ func TestRemoteStorage(t *testing.T) {
 	other.c.pod.model = "other"
 	prompt := sequence(1, 6)
 	b.store(prompt[:2])
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{7, 8, 9}, Tokens: prompt, BlockSize: 2, Medium: "STORAGE", Remote: true}
+	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{7, 8, 9}, Tokens: prompt, BlockSize: 2,
+		Medium: "STORAGE", Remote: true}
 	a.tell(stored)
 	for _, c := range []struct {
 		f    *fake
@@ -374,7 +383,8 @@ func TestBound(t *testing.T) {
 func TestWhoTellsOfMemory(t *testing.T) {
 	x := newIndex(1<<20, nil)
 	f := newFake(x, "a", 256)
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: sequence(1, 256), BlockSize: 256, Medium: "CPU",
+	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: sequence(1, 256), BlockSize: 256,
+		Medium:    "CPU",
 		Attention: "full_attention"}
 	if f.tell(stored); f.c.pod.tells != 0 {
 		t.Errorf("with vLLM's offloading, it speaks for %b", f.c.pod.tells)

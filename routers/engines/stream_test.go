@@ -182,7 +182,8 @@ func scene(t *testing.T, p *publisher, replay bool, play func(e *Engines, gpu fu
 			if len(got) == 0 {
 				return 0
 			}
-			if want := (routers.Holder{Server: "node", Pod: "10.0.0.1:8000"}); len(got) > 1 || got[0].Holder != want || got[0].CPU != got[0].GPU {
+			want := (routers.Holder{Server: "node", Pod: "10.0.0.1:8000"})
+			if len(got) > 1 || got[0].Holder != want || got[0].CPU != got[0].GPU {
 				t.Errorf("%+v", got)
 			}
 			return got[0].GPU
@@ -209,7 +210,8 @@ func rewrite(t *testing.T, name string, pods map[string]Pod) {
 	t.Helper()
 	text := "pods:\n"
 	for address, p := range pods {
-		text += fmt.Sprintf("  %q: {events: %q, replay: %q, server: %s, ranks: %d}\n", address, p.Events, p.Replay, p.Server, p.Ranks)
+		text += fmt.Sprintf("  %q: {events: %q, replay: %q, server: %s, ranks: %d}\n", address, p.Events, p.Replay,
+			p.Server, p.Ranks)
 	}
 	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
@@ -462,8 +464,8 @@ func TestTheFileChanges(t *testing.T) {
 	})
 }
 
-// TestFound: an engine that was found keeps what it has while its pod is not ready for a moment, and when its MP server is
-// back under another id.
+// TestFound: an engine that was found keeps what it has while its pod is not ready for a moment, and when its MP server
+// is back under another id.
 func TestFound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPublisher(100)
@@ -511,7 +513,8 @@ func TestFound(t *testing.T) {
 }
 
 func TestFile(t *testing.T) {
-	const good = `{pods: {"10.0.0.5:8000": {events: "tcp://10.0.0.5:5557", replay: "tcp://10.0.0.5:5558", server: mp-node-1}}}`
+	const good = `{pods: {"10.0.0.5:8000": {events: "tcp://10.0.0.5:5557", replay: "tcp://10.0.0.5:5558", server: ` +
+		`mp-node-1}}}`
 	for text, want := range map[string]string{ // the fault, or ""
 		good:                 "",
 		good + "\n---\n":     "",
@@ -524,19 +527,21 @@ func TestFile(t *testing.T) {
 		"pods:\n a: {}":      `line 2: events of a is "", want tcp://HOST:PORT`,
 		good + "\n---\na: 1": "", // as 63fd4a1 had it
 
-		`pods: {a: {events: "tcp://[::1]:1"}}`:                         "",
-		`pods: {a: {events: "tcp://*:5557"}}`:                          "want tcp://HOST:PORT",
-		`pods: {a: {events: "ipc:///tmp/x"}}`:                          "want tcp://HOST:PORT",
-		`pods: {a: {event: "tcp://a:1"}}`:                              `unknown key "event"; the nearest is "events"`,
-		`pods: {a: {events: "tcp://a:0"}}`:                             "no such port",
-		`pods: {a: {events: "tcp://a:99999"}}`:                         "no such port",
-		`pods: {a: {Events: "tcp://a:65535"}}`:                         "",
-		`{pods: {a: {events: "tcp://a:65535", ranks: 2}}}`:             "no such port",
-		`{pods: {a: {events: "tcp://a:1", ranks: -1}}}`:                `ranks is "-1", want a whole number from 0 to 1024`,
+		`pods: {a: {events: "tcp://[::1]:1"}}`:             "",
+		`pods: {a: {events: "tcp://*:5557"}}`:              "want tcp://HOST:PORT",
+		`pods: {a: {events: "ipc:///tmp/x"}}`:              "want tcp://HOST:PORT",
+		`pods: {a: {event: "tcp://a:1"}}`:                  `unknown key "event"; the nearest is "events"`,
+		`pods: {a: {events: "tcp://a:0"}}`:                 "no such port",
+		`pods: {a: {events: "tcp://a:99999"}}`:             "no such port",
+		`pods: {a: {Events: "tcp://a:65535"}}`:             "",
+		`{pods: {a: {events: "tcp://a:65535", ranks: 2}}}`: "no such port",
+		`{pods: {a: {events: "tcp://a:1", ranks: -1}}}`: `ranks is "-1", want a whole number from 0 ` +
+			`to 1024`,
 		`pods: {a: {events: "tcp://a:1", replay: "tcp://a:70000"}}`:    "replay of a",
 		`{pods: {a: {events: "tcp://a:1", ranks: 8.0, model: llama}}}`: "",
 	} {
-		if _, err := parse([]byte(text)); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+		_, err := parse([]byte(text))
+		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want %q", text, err, want)
 		}
 	}

@@ -12,8 +12,10 @@ import (
 
 func sample() []Event {
 	return []Event{
-		{Kind: Stored, Hashes: []uint64{1, math.MaxUint64}, Tokens: []uint32{1, 127, 128, 255, 256, 65535, 65536, math.MaxUint32}, BlockSize: 4, Medium: "CPU"},
-		{Kind: Stored, Hashes: []uint64{3}, Parent: math.MaxUint64, HasParent: true, Tokens: []uint32{9, 8}, BlockSize: 2, Medium: "STORAGE", LoRA: "adapter"},
+		{Kind: Stored, Hashes: []uint64{1, math.MaxUint64},
+			Tokens: []uint32{1, 127, 128, 255, 256, 65535, 65536, math.MaxUint32}, BlockSize: 4, Medium: "CPU"},
+		{Kind: Stored, Hashes: []uint64{3}, Parent: math.MaxUint64, HasParent: true, Tokens: []uint32{9, 8},
+			BlockSize: 2, Medium: "STORAGE", LoRA: "adapter"},
 		{Kind: Removed, Hashes: []uint64{3}},
 		{Kind: Cleared},
 	}
@@ -21,15 +23,18 @@ func sample() []Event {
 
 func TestReadsWhatItWrites(t *testing.T) {
 	salted := []Event{
-		{Kind: Stored, Hashes: []uint64{1, 2}, Tokens: []uint32{1, 2}, BlockSize: 1, Medium: "CPU", LoRA: "a", Salt: "tenant"},
-		{Kind: Stored, Hashes: []uint64{3}, Parent: 2, HasParent: true, Tokens: []uint32{3}, BlockSize: 1, Medium: "CPU", LoRA: "a", Salt: "tenant"},
+		{Kind: Stored, Hashes: []uint64{1, 2}, Tokens: []uint32{1, 2}, BlockSize: 1, Medium: "CPU", LoRA: "a",
+			Salt: "tenant"},
+		{Kind: Stored, Hashes: []uint64{3}, Parent: 2, HasParent: true, Tokens: []uint32{3}, BlockSize: 1,
+			Medium: "CPU", LoRA: "a", Salt: "tenant"},
 	}
 	for form, events := range map[Form][]Event{Maps: append(sample(), salted...), Arrays: append(sample(), salted[0])} {
 		var b Batch
 		if err := b.Read(AppendBatch(nil, 1.5, events, form)); err != nil {
 			t.Fatal(err)
 		}
-		if diff := cmp.Diff(Batch{Time: 1.5, Events: events}, b, cmpopts.IgnoreUnexported(Batch{}), cmpopts.EquateEmpty()); diff != "" {
+		diff := cmp.Diff(Batch{Time: 1.5, Events: events}, b, cmpopts.IgnoreUnexported(Batch{}), cmpopts.EquateEmpty())
+		if diff != "" {
 			t.Errorf("form %d (-written +read):\n%s", form, diff)
 		}
 	}
@@ -110,7 +115,8 @@ func TestExtraKeys(t *testing.T) {
 		"something else than text": {nil, []any{nil, nil, []any{dictionary{"a", 1}}}, "", 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			stored := []any{"BlockStored", []any{1, 2, 3}, c.parent, []any{1, 2, 3}, 1, nil, "GPU", "a", c.keys, 2, "mamba", 0, "REMOTE", "x", "y", []any{}}
+			stored := []any{"BlockStored", []any{1, 2, 3}, c.parent, []any{1, 2, 3}, 1, nil, "GPU", "a", c.keys, 2,
+				"mamba", 0, "REMOTE", "x", "y", []any{}}
 			var b Batch
 			if err := b.Read(build(nil, []any{1, []any{stored}})); err != nil || len(b.Events) != 1 {
 				t.Fatalf("%v, %d events", err, len(b.Events))
@@ -136,12 +142,14 @@ func FuzzRead(f *testing.F) {
 		var b, again Batch
 		err := b.Read(payload)
 		if most := 4*len(payload) + 64; cap(b.hashes) > most || cap(b.tokens) > most || cap(b.Events) > most {
-			t.Fatalf("%d bytes became %d hashes, %d tokens, %d events", len(payload), cap(b.hashes), cap(b.tokens), cap(b.Events))
+			t.Fatalf("%d bytes became %d hashes, %d tokens, %d events", len(payload), cap(b.hashes), cap(b.tokens),
+				cap(b.Events))
 		}
 		if err != nil {
 			return
 		}
-		if err := again.Read(AppendBatch(nil, b.Time, b.Events, Maps)); err != nil || len(again.Events) != len(b.Events) {
+		if err := again.Read(AppendBatch(nil, b.Time, b.Events, Maps)); err != nil ||
+			len(again.Events) != len(b.Events) {
 			t.Fatalf("%d events became %d: %v", len(b.Events), len(again.Events), err)
 		}
 	})

@@ -99,7 +99,8 @@ func TestReadsEveryRecordedBatch(t *testing.T) {
 				t.Errorf("%s: %v", r.Name, err)
 				continue
 			}
-			if diff := cmp.Diff(recorded(t, values[i]), b, cmpopts.IgnoreUnexported(Batch{}), cmpopts.EquateEmpty()); diff != "" {
+			diff := cmp.Diff(recorded(t, values[i]), b, cmpopts.IgnoreUnexported(Batch{}), cmpopts.EquateEmpty())
+			if diff != "" {
 				t.Errorf("%s (-recorded +read):\n%s", r.Name, diff)
 			}
 		}
@@ -147,7 +148,8 @@ func named(t *testing.T, list []any) map[string]any {
 func event(fields map[string]any) Event {
 	text := func(name string) string { s, _ := fields[name].(string); return s }
 	e := Event{
-		Kind:   map[string]Kind{"BlockStored": Stored, "BlockRemoved": Removed, "AllBlocksCleared": Cleared}[text("type")],
+		Kind: map[string]Kind{"BlockStored": Stored, "BlockRemoved": Removed,
+			"AllBlocksCleared": Cleared}[text("type")],
 		Medium: text("medium"), LoRA: text("lora_name"), Salt: text("cache_salt"),
 		Attention: text("kv_cache_spec_kind"), Remote: text("locality") == "REMOTE",
 		BlockSize: int(number(fields["block_size"])), Group: int(number(fields["group_idx"])),

@@ -45,7 +45,8 @@ type change struct {
 // startAPI starts a server in virtual time.
 func startAPI(t *testing.T, certs ...string) *apiServer {
 	t.Helper()
-	s := &apiServer{url: "http://api:443", version: 100, oldest: 100, pods: map[string]podObject{}, changed: make(chan struct{}), asked: map[string]int{}}
+	s := &apiServer{url: "http://api:443", version: 100, oldest: 100, pods: map[string]podObject{},
+		changed: make(chan struct{}), asked: map[string]int{}}
 	n := memnet.New(1)
 	s.dial = func(ctx context.Context, _, addr string) (net.Conn, error) { return n.Host("kvctrl").Dial(ctx, addr) }
 	l, err := n.Host("api").Listen(t.Context(), ":443")
@@ -140,12 +141,16 @@ func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			w.WriteHeader(http.StatusBadRequest)
 			return
 		}
-		s.watch(w, r, func(p podObject) bool { return selected(p, namespace, q.Get("labelSelector")) }, at, time.Duration(seconds)*time.Second)
+		s.watch(w, r, func(p podObject) bool {
+			return selected(p, namespace, q.Get("labelSelector"))
+		}, at, time.Duration(seconds)*time.Second)
 	}
 }
 
 func failure(code int, message string) string {
-	return fmt.Sprintf(`{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":%q,"reason":"x","code":%d}`, message, code)
+	return fmt.Sprintf(
+		`{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":%q,"reason":"x","code":%d}`,
+		message, code)
 }
 
 func selected(p podObject, namespace, selector string) bool {
@@ -186,7 +191,8 @@ func (s *apiServer) list(w http.ResponseWriter, namespace, selector, limit, from
 	_ = json.NewEncoder(w).Encode(answer)
 }
 
-func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, selects func(podObject) bool, at int, most time.Duration) {
+func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, selects func(podObject) bool, at int,
+	most time.Duration) {
 	send := func(kind string, object any) {
 		_ = json.NewEncoder(w).Encode(map[string]any{"type": kind, "object": object})
 		_ = http.NewResponseController(w).Flush()
@@ -229,7 +235,8 @@ func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, selects func(p
 			return
 		case <-changed:
 		case <-bookmark.C:
-			send("BOOKMARK", json.RawMessage(fmt.Sprintf(`{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":"%d"},"spec":{"containers":null},"status":{}}`, at)))
+			send("BOOKMARK", json.RawMessage(fmt.Sprintf(`{"kind":"Pod","apiVersion":"v1",`+
+				`"metadata":{"resourceVersion":"%d"},"spec":{"containers":null},"status":{}}`, at)))
 		}
 	}
 }
@@ -247,13 +254,16 @@ func asJSON(p podObject) any {
 	for _, c := range p.Status.Conditions {
 		conditions = append(conditions, object{"type": c.Type, "status": c.Status, "lastProbeTime": nil})
 	}
-	metadata := object{"name": p.Metadata.Name, "namespace": p.Metadata.Namespace, "resourceVersion": p.Metadata.ResourceVersion, "labels": p.Metadata.Labels}
+	metadata := object{"name": p.Metadata.Name, "namespace": p.Metadata.Namespace,
+		"resourceVersion": p.Metadata.ResourceVersion, "labels": p.Metadata.Labels}
 	if p.Metadata.DeletionTimestamp != "" {
 		metadata["deletionTimestamp"] = p.Metadata.DeletionTimestamp
 	}
 	return object{"metadata": metadata,
-		"spec": object{"nodeName": p.Spec.NodeName, "hostNetwork": p.Spec.HostNetwork, "containers": []object{{"name": "c"}}},
-		"status": object{"phase": p.Status.Phase, "podIP": p.Status.PodIP, "podIPs": ips(p.Status.PodIPs), "hostIP": p.Status.HostIP, "hostIPs": ips(p.Status.HostIPs),
+		"spec": object{"nodeName": p.Spec.NodeName, "hostNetwork": p.Spec.HostNetwork,
+			"containers": []object{{"name": "c"}}},
+		"status": object{"phase": p.Status.Phase, "podIP": p.Status.PodIP, "podIPs": ips(p.Status.PodIPs),
+			"hostIP": p.Status.HostIP, "hostIPs": ips(p.Status.HostIPs),
 			"conditions": conditions}}
 }
 

@@ -20,7 +20,8 @@ func inCluster(t *testing.T, text string, test func(t *testing.T, s *apiServer, 
 	file := filepath.Join(t.TempDir(), "map.yaml")
 	synctest.Test(t, func(t *testing.T) {
 		s := startAPI(t)
-		s.set(mpServer(1, "10.0.1.9"), engine(1, "a", "10.0.1.1"), unready(engine(1, "b", "10.0.1.2")), engine(2, "c", "10.0.2.1"), engine(3, "d", "10.0.3.1"))
+		s.set(mpServer(1, "10.0.1.9"), engine(1, "a", "10.0.1.1"), unready(engine(1, "b", "10.0.1.2")),
+			engine(2, "c", "10.0.2.1"), engine(3, "d", "10.0.3.1"))
 		write(t, file, strings.ReplaceAll(text, "API", s.url))
 		w := watch(t, Options{File: file, dial: s.dial, Servers: func() []Registered {
 			return []Registered{{ID: "mp-1", IP: "10.0.1.9"}, {ID: "mp-2", IP: "192.168.0.2"}}
@@ -43,7 +44,8 @@ func TestKubernetes_Changes(t *testing.T) {
 		}
 
 		s.set(engine(1, "b", "10.0.1.2"), engine(2, "e", "10.0.2.2"))
-		w.after(settled).want(map[string]string{"mp-1": "10.0.1.1:8000 10.0.1.2:8000", "mp-2": "10.0.2.1:8000 10.0.2.2:8000"})
+		w.after(settled).want(map[string]string{"mp-1": "10.0.1.1:8000 10.0.1.2:8000",
+			"mp-2": "10.0.2.1:8000 10.0.2.2:8000"})
 
 		ending := engine(1, "b", "10.0.1.2")
 		ending.Metadata.DeletionTimestamp = "2026-01-01T00:00:00Z"
@@ -185,7 +187,9 @@ func TestKubernetes_Account(t *testing.T) {
 		s.token = "two"
 		s.set(engine(2, "c", "10.0.2.1"))
 		copyFile(t, before.File, account+"ca.crt")
-		w := watch(t, Options{File: file, dial: s.dial, account: account, Servers: func() []Registered { return []Registered{{ID: "mp-2", IP: "192.168.0.2"}} }})
+		w := watch(t, Options{File: file, dial: s.dial, account: account, Servers: func() []Registered {
+			return []Registered{{ID: "mp-2", IP: "192.168.0.2"}}
+		}})
 		w.after(settled).want(map[string]string{})
 		if st := w.Status(); !strings.Contains(st.Kubernetes, "certificate signed by unknown authority") {
 			t.Errorf("status %+v", st)

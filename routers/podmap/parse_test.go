@@ -86,9 +86,11 @@ func TestParse_AsPeopleSaveIt(t *testing.T) {
 
 func TestParse_Forms(t *testing.T) {
 	for text, want := range map[string]*Map{
-		`{"servers": {"a": {"pods": ["h:1"]}}}`:   {BlockSize: 16, Servers: map[string]Server{"a": {Pods: []Pod{{Address: "h:1"}}}}},
-		"form: arrays\ntiers: [L1, l2]\nservers:": {BlockSize: 16, Arrays: true, rest: Server{Tiers: routers.CPU | routers.Disk}, Servers: map[string]Server{}},
-		"form: maps\nblock_size:":                 {BlockSize: 16, Servers: map[string]Server{}},
+		`{"servers": {"a": {"pods": ["h:1"]}}}`: {BlockSize: 16,
+			Servers: map[string]Server{"a": {Pods: []Pod{{Address: "h:1"}}}}},
+		"form: arrays\ntiers: [L1, l2]\nservers:": {BlockSize: 16, Arrays: true,
+			rest: Server{Tiers: routers.CPU | routers.Disk}, Servers: map[string]Server{}},
+		"form: maps\nblock_size:": {BlockSize: 16, Servers: map[string]Server{}},
 	} {
 		got, err := Parse([]byte(text))
 		if err != nil {
@@ -101,11 +103,13 @@ func TestParse_Forms(t *testing.T) {
 
 // Adapters are found by the tag that LMCache 0.5.8 stores for them.
 func TestParse_Adapters(t *testing.T) {
-	m, err := Parse([]byte("adapters: {sql: {model: llama, path: /adapters/sql}}\nservers: {a: {models: {llama: meta/llama}, pods: []}}"))
+	m, err := Parse([]byte(
+		"adapters: {sql: {model: llama, path: /adapters/sql}}\nservers: {a: {models: {llama: meta/llama}, pods: []}}"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	stored := routers.Adapter("llama", "f1e373e435c011e6d47be051d306fe17") // blake2b("sql\0/adapters/sql", digest_size=16) in Python
+	// blake2b("sql\0/adapters/sql", digest_size=16) in Python
+	stored := routers.Adapter("llama", "f1e373e435c011e6d47be051d306fe17")
 	for _, server := range []string{"a", "another"} {
 		if name := m.Requested(server, stored); name != "sql" {
 			t.Errorf("at %s, it is called %q", server, name)

@@ -19,7 +19,8 @@ func fleetOfFour() sight {
 	dual := mpServer(1, "10.0.1.9")
 	dual.Status.PodIPs = []struct{ IP string }{{"10.0.1.9"}, {"fd00::19"}}
 	return sight{kubernetes{Selector: "app=vllm", Port: 8000}, []pod{
-		inSet(engine(1, "vllm-0", "10.0.1.1")), inSet(engine(1, "vllm-1", "10.0.1.2")), inSet(engine(2, "vllm-2", "10.0.2.1")), inSet(host),
+		inSet(engine(1, "vllm-0", "10.0.1.1")), inSet(engine(1, "vllm-1", "10.0.1.2")),
+		inSet(engine(2, "vllm-2", "10.0.2.1")), inSet(host),
 	}, []pod{dual.pod()}}
 }
 
@@ -31,16 +32,24 @@ func TestPlace_Servers(t *testing.T) {
 		want       map[string]string
 		lost       string
 	}{
-		{"by its pod", "servers: {}", []Registered{{ID: "mp", IP: "10.0.1.9"}}, map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
-		{"by its pod's other address", "servers: {}", []Registered{{ID: "mp", IP: "fd00::19"}}, map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
-		{"by its host", "servers: {}", []Registered{{ID: "mp", IP: "192.168.0.1"}, {ID: "mp-3", IP: "::ffff:192.168.0.3"}},
+		{"by its pod", "servers: {}", []Registered{{ID: "mp", IP: "10.0.1.9"}},
+			map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
+		{"by its pod's other address", "servers: {}", []Registered{{ID: "mp", IP: "fd00::19"}},
+			map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
+		{"by its host", "servers: {}",
+			[]Registered{{ID: "mp", IP: "192.168.0.1"}, {ID: "mp-3", IP: "::ffff:192.168.0.3"}},
 			map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000", "mp-3": "192.168.0.3:8000"}, ""},
-		{"in the pod of an engine", "servers: {}", []Registered{{ID: "beside", IP: "10.0.1.2"}, {ID: "mp", IP: "10.0.1.9"}}, map[string]string{"beside": "10.0.1.2:8000", "mp": "10.0.1.1:8000"}, ""},
-		{"registered again under another name", "servers: {}", []Registered{{ID: "old", IP: "192.168.0.1"}, {ID: "new", IP: "10.0.1.9"}}, map[string]string{"new": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
-		{"engines of the controller plane", "servers: {}", []Registered{{ID: "a", IP: "10.0.1.1", Alone: true}, {ID: "b", IP: "192.168.0.1", Alone: true}, {ID: "c", IP: "192.168.0.3", Alone: true}},
+		{"in the pod of an engine", "servers: {}", []Registered{{ID: "beside", IP: "10.0.1.2"},
+			{ID: "mp", IP: "10.0.1.9"}}, map[string]string{"beside": "10.0.1.2:8000", "mp": "10.0.1.1:8000"}, ""},
+		{"registered again under another name", "servers: {}", []Registered{{ID: "old", IP: "192.168.0.1"},
+			{ID: "new", IP: "10.0.1.9"}}, map[string]string{"new": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
+		{"engines of the controller plane", "servers: {}", []Registered{{ID: "a", IP: "10.0.1.1", Alone: true},
+			{ID: "b", IP: "192.168.0.1", Alone: true}, {ID: "c", IP: "192.168.0.3", Alone: true}},
 			map[string]string{"a": "10.0.1.1:8000", "c": "192.168.0.3:8000"}, "b"},
-		{"elsewhere", "servers: {}", []Registered{{ID: "x", IP: "10.9.9.9"}, {ID: "y", IP: "host.name"}}, map[string]string{}, "x y"},
-		{"the file comes first", "servers: {mp: {pods: [h:1]}, other: {pods: ['10.0.2.1:8000']}}", []Registered{{ID: "mp", IP: "10.0.1.9"}, {ID: "mp-2", IP: "192.168.0.2"}},
+		{"elsewhere", "servers: {}", []Registered{{ID: "x", IP: "10.9.9.9"}, {ID: "y", IP: "host.name"}},
+			map[string]string{}, "x y"},
+		{"the file comes first", "servers: {mp: {pods: [h:1]}, other: {pods: ['10.0.2.1:8000']}}",
+			[]Registered{{ID: "mp", IP: "10.0.1.9"}, {ID: "mp-2", IP: "192.168.0.2"}},
 			map[string]string{"mp": "h:1", "other": "10.0.2.1:8000"}, ""},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -69,7 +78,8 @@ func TestPlace_Servers(t *testing.T) {
 
 // Engines publish their own events at the same port of each pod, whatever their address is.
 func TestPlace_Engines(t *testing.T) {
-	file, err := Parse([]byte(`{kubernetes: {selector: app=vllm, vllm_events_port: 5557, vllm_replay_port: 5558}, servers: {}}`))
+	file, err := Parse(
+		[]byte(`{kubernetes: {selector: app=vllm, vllm_events_port: 5557, vllm_replay_port: 5558}, servers: {}}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -117,7 +127,8 @@ func TestPlace_Ports(t *testing.T) {
 	}
 
 	s.engines[1].set = ""
-	if _, problems, _ = place(file, []sight{s}, registered); len(problems) != 1 || !strings.Contains(problems[0], "llm/vllm-1 is of none") {
+	_, problems, _ = place(file, []sight{s}, registered)
+	if len(problems) != 1 || !strings.Contains(problems[0], "llm/vllm-1 is of none") {
 		t.Errorf("problems %q", problems)
 	}
 }

@@ -81,7 +81,8 @@ func (w *watching) want(pods map[string]string) {
 		}
 	}
 	if diff := cmp.Diff(pods, got); diff != "" {
-		w.t.Errorf("pods after %s (-want +got):\n%s\n%s", time.Since(time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)), diff, w.log)
+		w.t.Errorf("pods after %s (-want +got):\n%s\n%s", time.Since(time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)),
+			diff, w.log)
 	}
 }
 
@@ -137,7 +138,8 @@ func TestWatcher_File(t *testing.T) {
 		same := w.Changed()
 		write(t, file, "severs: {}\n")
 		w.after(time.Minute).want(map[string]string{"c": "h:1"})
-		if s := w.Status(); !strings.Contains(s.Fault, `map.yaml: line 1: unknown key "severs"; the nearest is "servers"`) {
+		if s := w.Status(); !strings.Contains(s.Fault,
+			`map.yaml: line 1: unknown key "severs"; the nearest is "servers"`) {
 			t.Errorf("status %+v", s)
 		}
 		if n := strings.Count(w.log.String(), "[ERROR]"); n != 1 {
@@ -207,7 +209,8 @@ func TestOpen_Refuses(t *testing.T) {
 		"kubernetes: {selector: app=vllm, api_server: 'http://api:1'}": "without a namespace",
 	} {
 		write(t, file, text)
-		if _, err := Open(Options{File: file, account: t.TempDir() + "/"}); err == nil || !strings.Contains(err.Error(), want) {
+		_, err := Open(Options{File: file, account: t.TempDir() + "/"})
+		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: error %v, want %q", text, err, want)
 		}
 	}
@@ -224,12 +227,14 @@ func TestWatcher_Metrics(t *testing.T) {
 		# HELP kvctrl_kv_events_map_pods Pods of these.
 		# TYPE kvctrl_kv_events_map_pods gauge
 		kvctrl_kv_events_map_pods 2
-		# HELP kvctrl_kv_events_map_failing 1 while what was known before is used, by source: the newest version of the file has faults, or Kubernetes does not say which pods there are.
+		# HELP kvctrl_kv_events_map_failing 1 while what was known before is used, by source: ` +
+		`the newest version of the file has faults, or Kubernetes does not say which pods there are.
 		# TYPE kvctrl_kv_events_map_failing gauge
 		kvctrl_kv_events_map_failing{source="file"} 0
 		kvctrl_kv_events_map_failing{source="kubernetes"} 0
 	`
-	if err := testutil.CollectAndCompare(w.Metrics(), strings.NewReader(want), "kvctrl_kv_events_map_pods", "kvctrl_kv_events_map_failing"); err != nil {
+	if err := testutil.CollectAndCompare(w.Metrics(), strings.NewReader(want), "kvctrl_kv_events_map_pods",
+		"kvctrl_kv_events_map_failing"); err != nil {
 		t.Error(err)
 	}
 }

@@ -35,7 +35,8 @@ func TestEngineNames(t *testing.T) {
 		tr.Open(v)
 		here := []routers.Copy{{Server: "s", Tiers: routers.CPU}}
 		first := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: text(0, 16000), Copies: here}
-		second := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1", Text: text(32000), Copies: here}
+		second := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1",
+			Text: text(32000), Copies: here}
 		tr.Tell([]routers.Chunk{second, first})
 		items, at := v.Read(0, true, 1000, nil)
 		var names []uint64

@@ -97,12 +97,13 @@ func places(t *testing.T, all []*replica) (leader *replica, others []*replica) {
 	return nil, nil
 }
 
-// TestFailover has a router that waits, and others that have dialled each replica. The one of the leader that is killed dials
-// another replica then.
+// TestFailover has a router that waits, and others that have dialled each replica. The one of the leader that is killed
+// dials another replica then.
 func TestFailover(t *testing.T) {
 	t.Parallel()
 	f := newFleet()
-	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU)), chunk("b", 0, at("s1", routers.Disk))
+	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU)),
+		chunk("b", 0, at("s1", routers.Disk))
 	f.tell(a0, a1, b0)
 	waiting, address := listen(t, "")
 	all := startReplicas(t, 3, f, address)

@@ -132,8 +132,10 @@ func TestKnownAlready(t *testing.T) {
 	for _, h := range appendBlocks(nil, "meta-llama/Llama", "", a0.Hash, 0, 2) {
 		r.pods[topic("p1:80")][block{h, "CPU"}] = 1
 	}
-	p := start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80"}})), Connect: []string{address}})
-	for deadline := time.Now().Add(testPatience); p.Status().Restated == 0 && time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+	p := start(t,
+		Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80"}})), Connect: []string{address}})
+	for deadline := time.Now().Add(testPatience); p.Status().Restated == 0 &&
+		time.Now().Before(deadline); time.Sleep(time.Millisecond) {
 		if _, err := r.socket.GetEvents(); err != nil { // which lets libzmq subscribe
 			t.Fatal(err)
 		}

@@ -62,7 +62,8 @@ func (f *fleet) tell(chunks ...routers.Chunk) {
 
 // chunk returns the i-th of a prompt, which has 32 tokens.
 func chunk(prompt string, i int, copies ...routers.Copy) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)}, Text: routers.Text{Packed: make([]byte, 32), Width: 1}, Copies: copies}
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)},
+		Text: routers.Text{Packed: make([]byte, 32), Width: 1}, Copies: copies}
 	for k := range c.Text.Packed {
 		c.Text.Packed[k] = byte(i + k)
 	}
@@ -127,7 +128,9 @@ func start(t testing.TB, o Options) *Publisher {
 	p := New(o)
 	ctx, stop := context.WithCancel(context.Background())
 	var running sync.WaitGroup
-	for _, f := range []func() error{func() error { return p.Serve(ctx) }, func() error { return p.LeaderTask().Run(ctx, 7) }} {
+	for _, f := range []func() error{
+		func() error { return p.Serve(ctx) }, func() error { return p.LeaderTask().Run(ctx, 7) },
+	} {
 		running.Go(func() {
 			if err := f(); err != nil {
 				t.Error(err)
@@ -216,7 +219,8 @@ func socket(t testing.TB, kind zmq.Type) (s *zmq.Socket, end func()) {
 		}
 	})
 	t.Cleanup(end)
-	if err := errors.Join(s.SetLinger(0), s.SetRcvtimeo(testPatience), s.SetReconnectIvl(10*time.Millisecond)); err != nil {
+	if err := errors.Join(s.SetLinger(0), s.SetRcvtimeo(testPatience),
+		s.SetReconnectIvl(10*time.Millisecond)); err != nil {
 		t.Fatal(err)
 	}
 	return s, end

@@ -22,11 +22,13 @@ type told = map[string][]routers.Chunk
 func TestConnect(t *testing.T) {
 	t.Parallel()
 	f := newFleet()
-	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU|routers.Disk)), chunk("b", 0, at("s2", routers.Disk))
+	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU|routers.Disk)),
+		chunk("b", 0, at("s2", routers.Disk))
 	f.tell(a0, a1, b0)
 	first, address := listen(t, "")
 	second, other := listen(t, "")
-	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80", "p2:80"}, "s2": {"p3:80"}})), Connect: []string{address, other}})
+	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80", "p2:80"}, "s2": {"p3:80"}})),
+		Connect: []string{address, other}})
 	for _, r := range []*router{first, second} {
 		r.await(told{topic("p1:80"): {a0, a1}, topic("p2:80"): {a0, a1}, topic("p3:80"): {b0}})
 	}
@@ -67,8 +69,9 @@ func TestConnect_All(t *testing.T) {
 		addresses.Store(&list)
 	}
 	behind("127.0.0.1", "127.0.0.2")
-	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80"}})), Connect: []string{"tcp://routers:" + port},
-		lookup: func(context.Context, string) ([]netip.Addr, error) { return *addresses.Load(), nil }})
+	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80"}})),
+		Connect: []string{"tcp://routers:" + port},
+		lookup:  func(context.Context, string) ([]netip.Addr, error) { return *addresses.Load(), nil }})
 	first.await(told{topic("p1:80"): {a0}})
 	second.await(told{topic("p1:80"): {a0}})
 	third, _ := listen(t, "tcp://127.0.0.3:"+port)
@@ -84,14 +87,16 @@ func TestConnect_IPv6(t *testing.T) {
 	a0 := chunk("a", 0, at("s1", routers.CPU))
 	f.tell(a0)
 	r, address := listen(t, "")
-	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"[fd00::1]:80"}})), Connect: []string{address}})
+	start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"[fd00::1]:80"}})),
+		Connect: []string{address}})
 	r.await(told{topic("fd00::1:80"): {a0}})
 }
 
 // withPort returns a map with a port for one pod of s1.
 func withPort(topic string) *podmap.Map {
 	m := mapOf(map[string][]string{"s1": {"p1:80", "p2:80"}})
-	m.Servers["s1"].Pods[0].Events, m.Servers["s1"].Pods[0].Replay, m.Servers["s1"].Pods[0].Topic = "tcp://127.0.0.1:0", "tcp://127.0.0.1:0", topic
+	m.Servers["s1"].Pods[0].Events, m.Servers["s1"].Pods[0].Replay, m.Servers["s1"].Pods[0].Topic = "tcp://127.0.0.1:0",
+		"tcp://127.0.0.1:0", topic
 	return m
 }
 
@@ -145,7 +150,8 @@ func TestDial(t *testing.T) {
 	if _, err := asks.SendMessage("", make([]byte, 8)); err != nil {
 		t.Fatal(err)
 	}
-	if answer, err := asks.RecvMessage(0); err != nil || len(answer) != 3 || answer[0]+answer[2] != "" || answer[1] != "\xff\xff\xff\xff\xff\xff\xff\xff" {
+	answer, err := asks.RecvMessage(0)
+	if err != nil || len(answer) != 3 || answer[0]+answer[2] != "" || answer[1] != "\xff\xff\xff\xff\xff\xff\xff\xff" {
 		t.Errorf("answer %q, %v", answer, err)
 	}
 }
@@ -154,7 +160,8 @@ func TestDial(t *testing.T) {
 func TestAdapters(t *testing.T) {
 	t.Parallel()
 	f := newFleet()
-	base, sql, unnamed := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 0, at("s1", routers.CPU)), chunk("a", 0, at("s1", routers.CPU))
+	base, sql, unnamed := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 0, at("s1", routers.CPU)),
+		chunk("a", 0, at("s1", routers.CPU))
 	sql.Model, unnamed.Model = routers.Adapter("llama", "5b0c"), routers.Adapter("llama", "77aa")
 	f.tell(base, unnamed, sql)
 	m := mapOf(map[string][]string{"s1": {"p1:80"}})
@@ -168,7 +175,8 @@ func TestAdapters(t *testing.T) {
 func TestMap(t *testing.T) {
 	t.Parallel()
 	f := newFleet()
-	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU|routers.Disk)), chunk("b", 0, at("s2", routers.CPU))
+	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU|routers.Disk)),
+		chunk("b", 0, at("s2", routers.CPU))
 	f.tell(a0, a1, b0)
 	r, address := listen(t, "")
 	m := newPods(nil)
@@ -217,7 +225,8 @@ func TestSpeaksFor(t *testing.T) {
 	f.tell(a0, a1)
 	r, address := listen(t, "")
 	var speaks atomic.Bool
-	p := start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80", "p2:80"}})), Connect: []string{address},
+	p := start(t, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": {"p1:80", "p2:80"}})),
+		Connect: []string{address},
 		SpeaksFor: func(pod string) routers.Tiers {
 			if speaks.Load() && pod == "p1:80" {
 				return routers.CPU
@@ -260,7 +269,8 @@ func TestSlowRouter(t *testing.T) {
 	greeting := make([]byte, 64)
 	greeting[0], greeting[9], greeting[10] = 0xff, 0x7f, 3
 	copy(greeting[12:], "NULL")
-	if _, err := stuck.Write(append(greeting, "\x04\x19\x05READY\x0bSocket-Type\x00\x00\x00\x03SUB\x00\x01\x01"...)); err != nil {
+	if _, err := stuck.Write(append(greeting,
+		"\x04\x19\x05READY\x0bSocket-Type\x00\x00\x00\x03SUB\x00\x01\x01"...)); err != nil {
 		t.Fatal(err)
 	}
 	var chunks []routers.Chunk

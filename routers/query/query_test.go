@@ -34,15 +34,18 @@ func on(server, pod string, gpu, cpu, disk int) routers.Reach {
 }
 
 var pods = podmap.Map{}.With(map[string]podmap.Server{
-	"mp-1": {Models: map[string]string{"llama": "meta/llama"}, Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}, {Address: "10.0.0.6:8000"}}},
+	"mp-1": {Models: map[string]string{"llama": "meta/llama"},
+		Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}, {Address: "10.0.0.6:8000"}}},
 	"mp-2": {Pods: []podmap.Pod{{Address: "10.0.0.7:8000"}}},
 	"mp-3": {},
 })
 
 func fleet(m *podmap.Map) *Endpoint {
 	return New([]routers.Finder{
-		&plane{model: "llama", has: []routers.Reach{on("mp-1", "", 0, 4, 6), on("mp-2", "", 0, 2, 2), on("mp-3", "", 0, 0, 1)}},
-		&plane{model: "meta/llama", has: []routers.Reach{on("mp-2", "", 0, 3, 3), on("", "10.0.0.6:8000", 5, 5, 5), on("", "10.0.0.8:8000", 2, 2, 2)}},
+		&plane{model: "llama",
+			has: []routers.Reach{on("mp-1", "", 0, 4, 6), on("mp-2", "", 0, 2, 2), on("mp-3", "", 0, 0, 1)}},
+		&plane{model: "meta/llama", has: []routers.Reach{on("mp-2", "", 0, 3, 3), on("", "10.0.0.6:8000", 5, 5, 5),
+			on("", "10.0.0.8:8000", 2, 2, 2)}},
 		&plane{model: "salted", salt: "s", has: []routers.Reach{on("mp-3", "", 0, 9, 9)}},
 	}, func() *podmap.Map { return m })
 }
@@ -77,7 +80,8 @@ func (a adapted) Knows(model string) bool { return model == a.model }
 // TestAdapters: requests name an adapter as a model, or beside its model.
 func TestAdapters(t *testing.T) {
 	m := podmap.Map{}.With(map[string]podmap.Server{"mp-1": {
-		Models: map[string]string{"llama": "meta/llama", routers.Adapter("llama", "5b0c"): "sql"}, Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}},
+		Models: map[string]string{"llama": "meta/llama", routers.Adapter("llama", "5b0c"): "sql"},
+		Pods:   []podmap.Pod{{Address: "10.0.0.5:8000"}},
 	}})
 	for _, pods := range []func() *podmap.Map{func() *podmap.Map { return m }, nil} {
 		e := New([]routers.Finder{adapted{"llama", "5b0c"}}, pods)
@@ -86,13 +90,15 @@ func TestAdapters(t *testing.T) {
 			at, model = "mp-1", "llama"
 		}
 		for question, want := range map[string]int{
-			`"model_name":"sql"`: 1, `"model_name":"MODEL","lora_name":"sql"`: 1, `"model_name":"MODEL","tags":{"lora":"5b0c"}`: 1,
+			`"model_name":"sql"`: 1, `"model_name":"MODEL","lora_name":"sql"`: 1,
+			`"model_name":"MODEL","tags":{"lora":"5b0c"}`: 1,
 			`"model_name":"MODEL","tags":{"lora":"77aa"}`: 0, `"model_name":"MODEL","lora_name":"chat"`: 0,
 		} {
 			if pods == nil && strings.Contains(question, "sql") {
 				continue
 			}
-			got, err := ask(e, &inJSON, []byte(`{"token_ids":[1,2,3],`+strings.Replace(question, "MODEL", model, 1)+`}`))
+			got, err := ask(e, &inJSON,
+				[]byte(`{"token_ids":[1,2,3],`+strings.Replace(question, "MODEL", model, 1)+`}`))
 			if err != nil || strings.Count(string(got), at) != want || strings.Contains(string(got), "base") {
 				t.Errorf("%s: %v %s", question, err, got)
 			}
@@ -111,30 +117,43 @@ func TestGolden(t *testing.T) {
 	}{
 		"pods by their addresses": {pods,
 			`{"token_ids": [1, 2, 3, 4, 5, 6, 7, 8], "model_name": "meta/llama"}`,
-			"83a56d6f64656caa6d6574612f6c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c4200100000002000000030000000400000005000000060000000700000008000000",
+			"83a56d6f64656caa6d6574612f6c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c42001000000020000000300" +
+				"00000400000005000000060000000700000008000000",
 			`{"scores":{"10.0.0.6:8000":{"0":5},"10.0.0.8:8000":{"0":2}},"frequencies":[],"instances":{` +
 				`"10.0.0.5:8000":{"longest_matched":6,"gpu":0,"dp":{"0":0},"cpu":4,"disk":6},` +
 				`"10.0.0.6:8000":{"longest_matched":6,"gpu":5,"dp":{"0":5},"cpu":5,"disk":6},` +
 				`"10.0.0.7:8000":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,"disk":3},` +
 				`"10.0.0.8:8000":{"longest_matched":2,"gpu":2,"dp":{"0":2},"cpu":2,"disk":2}}}`,
 			`{"instances":{` +
-				`"http://10.0.0.5:8000":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6,"dp":{"0":0},"longest_matched":6,"rank_matches":{"0":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6}}},` +
-				`"http://10.0.0.6:8000":{"cpu_local":5,"cpu_share":5,"device":5,"disk":6,"dp":{"0":5},"longest_matched":6,"rank_matches":{"0":{"cpu_local":5,"cpu_share":5,"device":5,"disk":6}}},` +
-				`"http://10.0.0.7:8000":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},"longest_matched":3,"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
-				`"http://10.0.0.8:8000":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2,"dp":{"0":2},"longest_matched":2,"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2}}}}}`},
+				`"http://10.0.0.5:8000":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6,"dp":{"0":0},` +
+				`"longest_matched":6,"rank_matches":{"0":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6}}},` +
+				`"http://10.0.0.6:8000":{"cpu_local":5,"cpu_share":5,"device":5,"disk":6,"dp":{"0":5},` +
+				`"longest_matched":6,"rank_matches":{"0":{"cpu_local":5,"cpu_share":5,"device":5,"disk":6}}},` +
+				`"http://10.0.0.7:8000":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},` +
+				`"longest_matched":3,"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
+				`"http://10.0.0.8:8000":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2,"dp":{"0":2},` +
+				`"longest_matched":2,"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2}}}}}`},
 		"servers by their ids, and no more than the prompt": {nil,
 			`{"token_ids":[1,2,3],"model_name":"llama","lora_name":null}`,
 			"83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c40c010000000200000003000000",
-			`{"scores":{},"frequencies":[],"instances":{"mp-1":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,"disk":3},` +
-				`"mp-2":{"longest_matched":2,"gpu":0,"dp":{"0":0},"cpu":2,"disk":2},"mp-3":{"longest_matched":1,"gpu":0,"dp":{"0":0},"cpu":0,"disk":1}}}`,
-			`{"instances":{"mp-1":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},"longest_matched":3,"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
-				`"mp-2":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2,"dp":{"0":0},"longest_matched":2,"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2}}},` +
-				`"mp-3":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1,"dp":{"0":0},"longest_matched":1,"rank_matches":{"0":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1}}}}}`},
+			`{"scores":{},"frequencies":[],"instances":{"mp-1":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,` +
+				`"disk":3},` +
+				`"mp-2":{"longest_matched":2,"gpu":0,"dp":{"0":0},"cpu":2,"disk":2},"mp-3":{"longest_matched":1,` +
+				`"gpu":0,"dp":{"0":0},"cpu":0,"disk":1}}}`,
+			`{"instances":{"mp-1":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},"longest_matched":3,` +
+				`"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
+				`"mp-2":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2,"dp":{"0":0},"longest_matched":2,` +
+				`"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2}}},` +
+				`"mp-3":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1,"dp":{"0":0},"longest_matched":1,` +
+				`"rank_matches":{"0":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1}}}}}`},
 		"a tenant of a server without pods": {pods,
 			`{"cache_salt":"s","model_name":"salted","routing_group":"default","token_ids":[1,2,3,4,5,6,7,8,9]}`,
-			"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa63616368655f73616c74a173",
-			`{"scores":{},"frequencies":[],"instances":{"mp-3":{"longest_matched":9,"gpu":0,"dp":{"0":0},"cpu":9,"disk":9}}}`,
-			`{"instances":{"mp-3":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9,"dp":{"0":0},"longest_matched":9,"rank_matches":{"0":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9}}}}}`},
+			"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa6361636865" +
+				"5f73616c74a173",
+			`{"scores":{},"frequencies":[],"instances":{"mp-3":{"longest_matched":9,"gpu":0,"dp":{"0":0},"cpu":9,` +
+				`"disk":9}}}`,
+			`{"instances":{"mp-3":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9,"dp":{"0":0},"longest_matched":9,` +
+				`"rank_matches":{"0":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9}}}}}`},
 		"nobody has it": {pods,
 			`{"token_ids":[],"model_name":"salted"}`,
 			"82a56d6f64656ca673616c746564a9746f6b656e5f69647390",
@@ -187,7 +206,8 @@ func TestUnusualJSON(t *testing.T) {
 		`{"token_ids":[1.0,"2",3e2,4],"model_name":"llama"}`,
 		`{"token\u005fids":[1,2,300,4],"model_name":"\u006clama"}`,
 		`{"token_ids":[9],"model_name":"x","token_ids":[1,2,300,4],"model_name":"llama"}`,
-		`{"x":[[{"token_ids":[9]}],null],"token_ids":[1,2,300,4],"model_name":"llama","cache_salt":null,"lora_name":null}`,
+		`{"x":[[{"token_ids":[9]}],null],"token_ids":[1,2,300,4],"model_name":"llama","cache_salt":null,` +
+			`"lora_name":null}`,
 	} {
 		if got, err := ask(fleet(pods), &inJSON, []byte(body)); err != nil || string(got) != string(want) {
 			t.Errorf("%s: %v %s\nwant %s", body, err, got, want)
@@ -207,7 +227,8 @@ func TestRefused(t *testing.T) {
 		`{"model_name":"llama","token_ids":[1]`:                     "delimiter",
 	} {
 		var faults rest.Faults
-		if _, err := ask(fleet(nil), &inJSON, []byte(body)); !errors.As(err, &faults) || !strings.Contains(err.Error()+string(faults[0].Ctx), why) {
+		_, err := ask(fleet(nil), &inJSON, []byte(body))
+		if !errors.As(err, &faults) || !strings.Contains(err.Error()+string(faults[0].Ctx), why) {
 			t.Errorf("%s: %v, want %s", body, err, why)
 		}
 	}
@@ -226,13 +247,17 @@ func TestRefused(t *testing.T) {
 		"\x81\xa1x\xdd\xff\xff\xff\xff\x01":                   `"x": `,
 	} {
 		var p *rest.Problem
-		if _, err := ask(fleet(nil), &inMsgpack, []byte(body)); !errors.As(err, &p) || p.Code != codeBadMsgpack || !strings.Contains(p.Detail, why) {
+		_, err := ask(fleet(nil), &inMsgpack, []byte(body))
+		if !errors.As(err, &p) || p.Code != codeBadMsgpack || !strings.Contains(p.Detail, why) {
 			t.Errorf("%q: %v, want %s", body, err, why)
 		}
 	}
-	for as, body := range map[*encoding]string{&inJSON: `{"model_name":"other","token_ids":[1]}`, &inMsgpack: "\x82\xa5model\xa5other\xa9token_ids\x91\x01"} {
+	for as, body := range map[*encoding]string{
+		&inJSON: `{"model_name":"other","token_ids":[1]}`, &inMsgpack: "\x82\xa5model\xa5other\xa9token_ids\x91\x01",
+	} {
 		var p *rest.Problem
-		if _, err := ask(fleet(pods), as, []byte(body)); !errors.As(err, &p) || p.Code != rest.CodeNotFound || !strings.Contains(p.Detail, `"other"`) {
+		_, err := ask(fleet(pods), as, []byte(body))
+		if !errors.As(err, &p) || p.Code != rest.CodeNotFound || !strings.Contains(p.Detail, `"other"`) {
 			t.Errorf("%s: %v", as.contentType, err)
 		}
 	}
@@ -240,7 +265,9 @@ func TestRefused(t *testing.T) {
 
 // FuzzJSON: what is read in one pass is read in the same way by the general parser.
 func FuzzJSON(f *testing.F) {
-	for _, body := range []string{`{"token_ids":[1,2],"model_name":"m"}`, `{"model_name":"é","token_ids":[0],"cache_salt":null,"lora_name":"a","x":{}}`, `{"model_name":null,"token_ids":[0]}`,
+	for _, body := range []string{`{"token_ids":[1,2],"model_name":"m"}`,
+		`{"model_name":"é","token_ids":[0],"cache_salt":null,"lora_name":"a","x":{}}`,
+		`{"model_name":null,"token_ids":[0]}`,
 		`{"model_name":"m","token_ids":[0],"cache_salt":5}`, `{"model_name":"m","token_ids":null}`} {
 		f.Add([]byte(body))
 	}
@@ -264,7 +291,8 @@ func FuzzJSON(f *testing.F) {
 func FuzzMsgpack(f *testing.F) {
 	for _, body := range []string{
 		"83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c40c010000000200000003000000",
-		"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa63616368655f73616c74a173",
+		"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa63616368655f73" +
+			"616c74a173",
 		"82a56d6f64656ca16da9746f6b656e5f696473ddffffffff01", "81a178dfffffffff81a17890", "81a178c90000000401",
 	} {
 		b, err := hex.DecodeString(body)

@@ -38,7 +38,8 @@ func TestReadDir(t *testing.T) {
 			t.Fatal(err)
 		}
 		if len(d.Snapshots) != 1 || string(state.text) != "state" || len(d.Servers) != 1 || d.Committed != committed {
-			t.Errorf("%q: %+v with the state %q, want it as it was prepared, and entry %d committed", text, d, state.text, committed)
+			t.Errorf("%q: %+v with the state %q, want it as it was prepared, and entry %d committed", text, d,
+				state.text, committed)
 		}
 	}
 }

@@ -17,7 +17,8 @@ type fullDisk struct{ raft.SnapshotStore }
 
 type fullSink struct{ raft.SnapshotSink }
 
-func (d fullDisk) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64, t raft.Transport) (raft.SnapshotSink, error) {
+func (d fullDisk) Create(v raft.SnapshotVersion, index, term uint64, c raft.Configuration, ci uint64,
+	t raft.Transport) (raft.SnapshotSink, error) {
 	sink, err := d.SnapshotStore.Create(v, index, term, c, ci, t)
 	return fullSink{sink}, err
 }
@@ -40,7 +41,8 @@ func TestSnapshotFiles(t *testing.T) {
 			if full {
 				under = fullDisk{store}
 			}
-			sink, err := (&snapshotFiles{under, filepath.Join(dir, SnapshotDir)}).Create(1, uint64(i+1), 1, raft.Configuration{}, 1, transport)
+			sink, err := (&snapshotFiles{under, filepath.Join(dir, SnapshotDir)}).Create(1, uint64(i+1), 1,
+				raft.Configuration{}, 1, transport)
 			if err != nil {
 				t.Fatal(err)
 			}

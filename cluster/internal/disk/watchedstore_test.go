@@ -270,7 +270,8 @@ func TestWatchedStore_PauseIsNoHang(t *testing.T) {
 
 func TestDeleteStep(t *testing.T) {
 	for _, c := range []struct{ entries, bytes, want uint64 }{
-		{0, 0, 64}, {10, 0, 4096}, {1000, 100_000, 4096}, {100, 100 * 16 << 10, 1023}, {100, 100 * 256 << 10, 64}, {3, 3 * 512 << 10, 64},
+		{0, 0, 64}, {10, 0, 4096}, {1000, 100_000, 4096}, {100, 100 * 16 << 10, 1023}, {100, 100 * 256 << 10, 64},
+		{3, 3 * 512 << 10, 64},
 	} {
 		if got := deleteStep(c.entries, c.bytes); got != c.want {
 			t.Errorf("%d entries of %d bytes: steps of %d, want %d", c.entries, c.bytes, got, c.want)

@@ -60,9 +60,11 @@ func virtually(t *testing.T, f func(t *testing.T, net *memnet.Network)) {
 }
 
 // listen opens the port of a replica, which handles what the function returns.
-func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster, handlers func(*peer.Port) map[string]peer.Handler) *peer.Port {
+func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster,
+	handlers func(*peer.Port) map[string]peer.Handler) *peer.Port {
 	t.Helper()
-	p, err := peer.Listen(t.Context(), peer.Config{Network: net.Host(id), Listen: id + ":9400", Log: hclog.NewNullLogger()})
+	p, err := peer.Listen(t.Context(),
+		peer.Config{Network: net.Host(id), Listen: id + ":9400", Log: hclog.NewNullLogger()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -77,7 +79,8 @@ func listen(t *testing.T, net *memnet.Network, id string, c *peer.Cluster, handl
 		p.Handle(path, peer.MaxBody, h)
 	}
 	p.Start(peer.Hooks{
-		Cluster: c, Connected: func(string) {}, Lost: func(string) {}, Address: func(s raft.Server) string { return string(s.Address) },
+		Cluster: c, Connected: func(string) {}, Lost: func(string) {},
+		Address: func(s raft.Server) string { return string(s.Address) },
 	})
 	return p
 }
@@ -160,7 +163,8 @@ func TestPrepare_OrMember(t *testing.T) { virtually(t, testPrepare_OrMember) }
 
 func testPrepare_OrMember(t *testing.T, net *memnet.Network) {
 	m, files := empty(t, net, "n2")
-	c0 := listen(t, net, "n0", peer.NewCluster("n0", "c0", nil), func(*peer.Port) map[string]peer.Handler { return nil })
+	c0 := listen(t, net, "n0", peer.NewCluster("n0", "c0", nil),
+		func(*peer.Port) map[string]peer.Handler { return nil })
 	var member error
 	files.writing = func(string) { // it is about to agree
 		c, err := c0.Dial(raft.ServerAddress(m.Port.Addr().String()), patience)

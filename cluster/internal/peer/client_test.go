@@ -27,7 +27,8 @@ func TestCall_AnswersAndSentinels(t *testing.T) {
 			return fmt.Appendf(nil, "%s of %s says %s", from.NodeID, from.ClusterID, body), nil
 		}),
 		func(p *Port) {
-			p.Handle("/x/large", 1<<20, func(_ context.Context, _ Identity, body []byte) ([]byte, error) { return body, nil })
+			p.Handle("/x/large", 1<<20,
+				func(_ context.Context, _ Identity, body []byte) ([]byte, error) { return body, nil })
 		},
 	}
 	for path, err := range fails {
@@ -86,12 +87,14 @@ func TestError_Encoding(t *testing.T) {
 	if status, b := encodeError(fmt.Errorf("asked: %w", tea)); status != 418 || b.Code != "tea" {
 		t.Errorf("handed on: %d %+v", status, b)
 	}
-	if e := decodeError(502, []byte("<html>")); e.Status != 502 || !strings.Contains(e.Detail, "<html>") || e.Unwrap() != nil {
+	if e := decodeError(502, []byte("<html>")); e.Status != 502 || !strings.Contains(e.Detail, "<html>") ||
+		e.Unwrap() != nil {
 		t.Errorf("an answer of somebody else: %+v", e)
 	}
 	// Older releases know these, and so will newer ones.
 	want := "500 unknown_outcome, 421 not_leader, 503 no_leader, 503 stopping, 503 busy, 503 forming, 413 too_large, " +
-		"422 invalid, 503 stale, 409 not_voter, 404 unknown_node, 409 quorum, 409 conflict, 409 unreachable, 410 removed"
+		"422 invalid, 503 stale, 409 not_voter, 404 unknown_node, 409 quorum, 409 conflict, 409 unreachable, 410 " +
+		"removed"
 	var got []string
 	for _, e := range wireErrors {
 		got = append(got, fmt.Sprint(e.status, " ", e.code))

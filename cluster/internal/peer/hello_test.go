@@ -20,7 +20,8 @@ func TestHello_Formats(t *testing.T) {
 		t.Fatal(err)
 	}
 	want := map[string][]byte{
-		"hello":  append([]byte{streamRaft}, hello{Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, "n2"}.frame()...),
+		"hello": append([]byte{streamRaft},
+			hello{Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, "n2"}.frame()...),
 		"answer": welcome{Code: wrongNode, NodeID: "n3", ClusterID: "c1", Reason: `this is node "n3", not`}.frame(),
 	}
 	for _, m := range peerBlock.FindAllSubmatch(text, -1) {
@@ -38,7 +39,9 @@ func TestHello_Formats(t *testing.T) {
 	for name := range want {
 		t.Errorf("no example %q", name)
 	}
-	for _, code := range []string{malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, tooMany} {
+	for _, code := range []string{
+		malformed, otherVersion, wrongNode, SameNode, WrongCluster, noCluster, notExpected, tooMany,
+	} {
 		if !bytes.Contains(text, []byte("| "+code+" |")) {
 			t.Errorf("code %q is not named", code)
 		}

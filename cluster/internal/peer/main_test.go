@@ -81,7 +81,8 @@ func listen(t testing.TB, c Config) *Port {
 
 func (p testPort) start() {
 	p.Start(Hooks{
-		Cluster: p.cluster, Connected: func(string) {}, Lost: func(string) {}, Address: func(s raft.Server) string { return string(s.Address) },
+		Cluster: p.cluster, Connected: func(string) {}, Lost: func(string) {},
+		Address: func(s raft.Server) string { return string(s.Address) },
 	})
 }
 

@@ -127,34 +127,50 @@ func TestPort_Hello(t *testing.T) {
 	}{
 		{name: "raft, our cluster", kind: raftOf, own: "c", frame: good.frame()},
 		{name: "requests, our cluster", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n1" })},
-		{name: "another cluster", kind: raftOf, own: "other", frame: good.frame(), code: WrongCluster, words: `in cluster "other", not "c"`},
+		{name: "another cluster", kind: raftOf, own: "other", frame: good.frame(), code: WrongCluster,
+			words: `in cluster "other", not "c"`},
 		{name: "another cluster, requests", kind: httpOf, own: "other", frame: good.frame(), code: WrongCluster},
-		{name: "another node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }), code: wrongNode, words: `this is node "n1", not "n3"`},
-		{name: "another node, requests", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }), code: wrongNode},
-		{name: "the same node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.NodeID = "n1" }), code: SameNode},
-		{name: "raft without a cluster", kind: raftOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "" }), code: noCluster},
+		{name: "another node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }), code: wrongNode,
+			words: `this is node "n1", not "n3"`},
+		{name: "another node, requests", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "n3" }),
+			code: wrongNode},
+		{name: "the same node", kind: raftOf, own: "c", frame: with(func(h *hello) { h.NodeID = "n1" }),
+			code: SameNode},
+		{name: "raft without a cluster", kind: raftOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "" }),
+			code: noCluster},
 		{name: "requests without a cluster", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "" })},
 		{name: "requests, both without a cluster", kind: httpOf, frame: with(func(h *hello) { h.ClusterID = "" })},
 		{name: "requests for a node without a cluster", kind: httpOf, frame: good.frame()},
-		{name: "raft, nothing agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }), code: notExpected},
-		{name: "raft, this cluster agreed", kind: raftOf, frame: good.frame(), prepare: func(k *Cluster) { k.Expect("c") }},
-		{name: "raft, another cluster agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }), code: notExpected,
+		{name: "raft, nothing agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }),
+			code: notExpected},
+		{name: "raft, this cluster agreed", kind: raftOf, frame: good.frame(),
+			prepare: func(k *Cluster) { k.Expect("c") }},
+		{name: "raft, another cluster agreed", kind: raftOf, frame: with(func(h *hello) { h.Wanted = "n1" }),
+			code:    notExpected,
 			prepare: func(k *Cluster) { k.Expect("other") }},
 		{name: "raft, agreement taken back", kind: raftOf, frame: good.frame(), code: notExpected,
 			prepare: func(k *Cluster) { k.Expect("c"); k.Expect("") }},
-		{name: "raft, the id cannot be kept", kind: raftOf, frame: good.frame(), code: notExpected, words: errDisk.Error(),
+		{name: "raft, the id cannot be kept", kind: raftOf, frame: good.frame(), code: notExpected,
+			words:   errDisk.Error(),
 			prepare: func(k *Cluster) { k.Expect("c"); k.keep = func(string) error { return errDisk } }},
 		{name: "no node id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.NodeID = "" }), code: malformed},
-		{name: "bad cluster id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "a b" }), code: malformed},
-		{name: "bad wanted id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "\n" }), code: malformed},
+		{name: "bad cluster id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "a b" }),
+			code: malformed},
+		{name: "bad wanted id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.Wanted = "\n" }),
+			code: malformed},
 		{name: "no address", kind: httpOf, own: "c", frame: with(func(h *hello) { h.PeerAddr = "" }), code: malformed},
-		{name: "endless address", kind: httpOf, own: "c", frame: with(func(h *hello) { h.PeerAddr = strings.Repeat("x", MaxAddr+1) }), code: malformed},
-		{name: "another version", kind: httpOf, own: "c", frame: []byte{0, 1, 9}, code: otherVersion, words: "version 9 of the peer protocol, this one version 1"},
+		{name: "endless address", kind: httpOf, own: "c", frame: with(func(h *hello) {
+			h.PeerAddr = strings.Repeat("x", MaxAddr+1)
+		}), code: malformed},
+		{name: "another version", kind: httpOf, own: "c", frame: []byte{0, 1, 9}, code: otherVersion,
+			words: "version 9 of the peer protocol, this one version 1"},
 		{name: "no length", kind: httpOf, own: "c", frame: []byte{0, 0}, code: malformed},
 		{name: "oversize", kind: raftOf, own: "c", frame: []byte{4, 1}, code: malformed, words: "larger than 1024"},
 		{name: "cut short", kind: raftOf, own: "c", frame: []byte{0, 4, 1, 0, 9, 'x'}, code: malformed},
-		{name: "a field too few", kind: raftOf, own: "c", frame: appendHelloFrame("c", "n2", "n2:9400"), code: malformed},
-		{name: "a field of a later version", kind: raftOf, own: "c", frame: appendHelloFrame("c", "n2", "n2:9400", "", "more")},
+		{name: "a field too few", kind: raftOf, own: "c", frame: appendHelloFrame("c", "n2", "n2:9400"),
+			code: malformed},
+		{name: "a field of a later version", kind: raftOf, own: "c",
+			frame: appendHelloFrame("c", "n2", "n2:9400", "", "more")},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p := testPort{listen(t, Config{}), NewCluster("n1", c.own, nil)}
@@ -176,7 +192,8 @@ func TestPort_Hello(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if w.Code != c.code || !strings.Contains(w.Reason, c.words) || w.NodeID != "n1" || w.Code != "" && w.Reason == "" {
+			if w.Code != c.code || !strings.Contains(w.Reason, c.words) || w.NodeID != "n1" ||
+				w.Code != "" && w.Reason == "" {
 				t.Errorf("answer %+v, want code %q and %q", w, c.code, c.words)
 			}
 			if c.code != "" {
@@ -196,7 +213,8 @@ func TestPort_Hello(t *testing.T) {
 				}
 				in.Close()
 				if c.own == "" && (kept != "c" || w.ClusterID != "c") {
-					t.Errorf("cluster id %q kept and %q answered, want it kept before raft is let in", kept, w.ClusterID)
+					t.Errorf("cluster id %q kept and %q answered, want it kept before raft is let in",
+						kept, w.ClusterID)
 				}
 			} else if p.cluster.ID() != c.own {
 				t.Error("a request's hello changed the cluster")
@@ -210,7 +228,10 @@ func TestPort_Hello(t *testing.T) {
 // What is no replica at all is closed and counted.
 func TestPort_NoReplica(t *testing.T) {
 	p := startPort(t, Config{}, "n1", "c")
-	for i, bytes := range []string{"GET / HTTP/1.1\r\n\r\n", "HEAD / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x02\x00", "\x00\x00\x00\x00", strings.Repeat("\xff", 5000), "R\xff\xff"} {
+	for i, bytes := range []string{
+		"GET / HTTP/1.1\r\n\r\n", "HEAD / HTTP/1.1\r\n\r\n", "\x16\x03\x01\x02\x00", "\x00\x00\x00\x00",
+		strings.Repeat("\xff", 5000), "R\xff\xff",
+	} {
 		c := mustDial(t, p.Port)
 		if _, err := io.WriteString(c, bytes); err != nil {
 			t.Fatal(err)
@@ -246,7 +267,8 @@ func TestPort_Slow(t *testing.T) {
 				if i%2 == 0 {
 					_, _ = c.Read(make([]byte, 1)) // says nothing
 				}
-				for _, b := range append([]byte{streamHTTP}, hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}.frame()...) {
+				for _, b := range append([]byte{streamHTTP},
+					hello{Identity: Identity{ClusterID: "c", NodeID: "n9", PeerAddr: "x:1"}}.frame()...) {
 					if _, err := c.Write([]byte{b}); err != nil {
 						break
 					}

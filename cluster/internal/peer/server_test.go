@@ -22,7 +22,8 @@ func TestPort_OpenPaths(t *testing.T) {
 		t.Errorf("%s reached its handler", r.URL.Path)
 	})}
 	for _, path := range []string{PathJoin, PathFound + "agree", "/cluster/found", "/cluster/secret"} {
-		paths = append(paths, at(path, func(context.Context, Identity, []byte) ([]byte, error) { return []byte(path), nil }))
+		paths = append(paths,
+			at(path, func(context.Context, Identity, []byte) ([]byte, error) { return []byte(path), nil }))
 	}
 	in := startPort(t, Config{}, "n1", "c", paths...)
 	out, out2 := startPort(t, Config{}, "n2", "", paths...), startPort(t, Config{}, "n3", "", paths...)
@@ -31,7 +32,8 @@ func TestPort_OpenPaths(t *testing.T) {
 		from, to testPort
 	}{{"none to some", out, in}, {"some to none", in, out}, {"none to none", out, out2}} {
 		for path, open := range map[string]bool{
-			PathJoin: true, PathFound + "agree": true, "/cluster/found": false, "/cluster/secret": false, "/rest/pin": false,
+			PathJoin: true, PathFound + "agree": true, "/cluster/found": false, "/cluster/secret": false,
+			"/rest/pin": false,
 		} {
 			b, err := c.from.Call(ctxFor(t, patience), c.to.target(), path, nil)
 			var e *Error
@@ -67,7 +69,8 @@ func TestPort_HandleBelow(t *testing.T) {
 		"/rest/admin/x":     `admin PUT /rest/admin/x "body" <nil> from n2 true`,
 		"/rest/a%2F..%2Fb/": `rest PUT /rest/a%2F..%2Fb/ "body" <nil> from n2 true`,
 	} {
-		r, err := http.NewRequestWithContext(ctxFor(t, patience), http.MethodPut, "http://elsewhere"+path, strings.NewReader("body"))
+		r, err := http.NewRequestWithContext(ctxFor(t, patience), http.MethodPut, "http://elsewhere"+path,
+			strings.NewReader("body"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -131,12 +134,13 @@ func TestPort_ForwardedRequestsDelayNoCalls(t *testing.T) {
 func TestPort_WorkEnds(t *testing.T) {
 	errLost := errors.New("lost interest")
 	began, ended := make(chan struct{}, 3), make(chan error, 3)
-	p := startPort(t, Config{}, "n1", "c", at("/x/wait", func(ctx context.Context, _ Identity, _ []byte) ([]byte, error) {
-		began <- struct{}{}
-		<-ctx.Done()
-		ended <- ctx.Err()
-		return nil, ctx.Err()
-	}))
+	p := startPort(t, Config{}, "n1", "c",
+		at("/x/wait", func(ctx context.Context, _ Identity, _ []byte) ([]byte, error) {
+			began <- struct{}{}
+			<-ctx.Done()
+			ended <- ctx.Err()
+			return nil, ctx.Err()
+		}))
 	q := startPort(t, Config{}, "n2", "c")
 	ctx, cancel := context.WithCancelCause(context.Background())
 	answered := make(chan error, 1)

@@ -59,8 +59,11 @@ func TestTLS_Refused(t *testing.T) {
 		{"server only", unchecked(t, leaf(ca, usage(x509.ExtKeyUsageServerAuth)), good.ca), false, false},
 		{"for code signing", unchecked(t, leaf(ca, usage(x509.ExtKeyUsageCodeSigning)), good.ca), false, false},
 		{"of another CA", unchecked(t, leaf(other), good.ca), false, false},
-		{"expired", unchecked(t, leaf(ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }), good.ca), false, false},
-		{"for another address", unchecked(t, leaf(ca, func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)} }), good.ca), true, false},
+		{"expired", unchecked(t, leaf(ca, func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) }),
+			good.ca), false, false},
+		{"for another address", unchecked(t, leaf(ca, func(c *x509.Certificate) {
+			c.IPAddresses = []net.IP{net.IPv4(10, 0, 0, 1)}
+		}), good.ca), true, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p := startPort(t, Config{}, "n1", "c", with(good))
@@ -145,7 +148,8 @@ func TestTLS_Renewed(t *testing.T) {
 			if err != nil {
 				t.Fatalf("%s: %v", step.name, err)
 			}
-			if signer := open.(*conn).Conn.(*tls.Conn).ConnectionState().PeerCertificates[0].Issuer.CommonName; signer != step.signer {
+			state := open.(*conn).Conn.(*tls.Conn).ConnectionState()
+			if signer := state.PeerCertificates[0].Issuer.CommonName; signer != step.signer {
 				t.Errorf("%s: a certificate of %q is shown, want one of %q", step.name, signer, step.signer)
 			}
 			open.Close()

@@ -13,9 +13,12 @@ func TestCommitFirst(t *testing.T) {
 		request any
 		ahead   uint64 // commit index of the request that goes ahead, 0: none does
 	}{
-		{"entries, and earlier ones are committed", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2, LeaderCommitIndex: 5, Entries: entries}, 5},
-		{"entries that are committed themselves", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2, LeaderCommitIndex: 9, Entries: entries}, 7},
-		{"entries, nothing committed", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2, Entries: entries}, 0},
+		{"entries, and earlier ones are committed", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2,
+			LeaderCommitIndex: 5, Entries: entries}, 5},
+		{"entries that are committed themselves", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2,
+			LeaderCommitIndex: 9, Entries: entries}, 7},
+		{"entries, nothing committed",
+			&raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2, Entries: entries}, 0},
 		{"the first entries", &raft.AppendEntriesRequest{Term: 3, LeaderCommitIndex: 9, Entries: entries}, 0},
 		{"no entries", &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 2, LeaderCommitIndex: 5}, 0},
 		{"heartbeat", &raft.AppendEntriesRequest{Term: 3}, 0},
@@ -31,7 +34,8 @@ func TestCommitFirst(t *testing.T) {
 			got := <-to
 			if tc.ahead != 0 {
 				r, ok := got.Command.(*raft.AppendEntriesRequest)
-				if !ok || r.LeaderCommitIndex != tc.ahead || len(r.Entries) != 0 || r.Term != 3 || r.PrevLogEntry != 7 || r.PrevLogTerm != 2 {
+				if !ok || r.LeaderCommitIndex != tc.ahead || len(r.Entries) != 0 || r.Term != 3 ||
+					r.PrevLogEntry != 7 || r.PrevLogTerm != 2 {
 					t.Errorf("ahead goes %+v, want commit index %d", got.Command, tc.ahead)
 				}
 				got.Respond(&raft.AppendEntriesResponse{}, nil) // must not wait for a reader

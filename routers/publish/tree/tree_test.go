@@ -202,7 +202,8 @@ func TestView_Model(t *testing.T) {
 				tree.Tell([]routers.Chunk{f.chunk(hash)})
 			}
 			if len(tree.spaces)+len(tree.servers)+tree.known != 0 {
-				t.Errorf("an empty tree keeps %d spaces, %d servers and %d chunks", len(tree.spaces), len(tree.servers), tree.known)
+				t.Errorf("an empty tree keeps %d spaces, %d servers and %d chunks", len(tree.spaces),
+					len(tree.servers), tree.known)
 			}
 		})
 	}
@@ -233,7 +234,8 @@ func TestAge(t *testing.T) {
 	tree := New(16, nil)
 	v := NewView("a", all, false)
 	tree.Open(v)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: text(32), Copies: []routers.Copy{{Server: "a", Tiers: all}}}
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: text(32),
+		Copies: []routers.Copy{{Server: "a", Tiers: all}}}
 	tree.Tell([]routers.Chunk{c})
 	c.Copies = nil
 	tree.Tell([]routers.Chunk{c})
@@ -256,7 +258,8 @@ func BenchmarkTell(b *testing.B) {
 			v := NewView("a", all, false)
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
-				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: routers.Text{Packed: packed, Width: 2}}
+				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
+					Text: routers.Text{Packed: packed, Width: 2}}
 				if i%32 > 0 {
 					c.Parent = strconv.Itoa(i - 1)
 				}
@@ -289,7 +292,8 @@ var packed = make([]byte, 512)
 // TestTell_NewText: the tree has the text that the source has now, and keeps no other memory.
 func TestTell_NewText(t *testing.T) {
 	tr := New(16, nil)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: text(16), Copies: []routers.Copy{{Server: "s", Tiers: all}}}
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: text(16),
+		Copies: []routers.Copy{{Server: "s", Tiers: all}}}
 	tr.Tell([]routers.Chunk{c})
 	c.Text = text(16)
 	tr.Tell([]routers.Chunk{c})
@@ -304,7 +308,8 @@ func TestTell_ManyChanges(t *testing.T) {
 	tr.most = 1000
 	tr.Open(v)
 	tell := func(hash string, tiers routers.Tiers) {
-		tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: text(16), Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
+		tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: text(16),
+			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
 	}
 	tell("a", all)
 	for i := range tr.most {
@@ -325,7 +330,8 @@ func TestRead_Removals(t *testing.T) {
 	tr.Open(v)
 	tell := func(copies ...routers.Copy) {
 		for i := range 1000 {
-			tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: text(256), Copies: copies}})
+			tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: text(256),
+				Copies: copies}})
 		}
 	}
 	tell(routers.Copy{Server: "s", Tiers: all})
