@@ -339,8 +339,8 @@ func TestFollow_Partial(t *testing.T) {
 	})
 	f.store(place{server: "a", model: "m"}, prompt(2, 1))
 	e := f.follow(f.feed())
-	for deadline := time.Now().Add(patience); len(e.without(func(string) bool { return false })) < 3; time.Sleep(
-		time.Millisecond) {
+	none := func(string) bool { return false }
+	for deadline := time.Now().Add(patience); len(e.without(none)) < 3; time.Sleep(time.Millisecond) {
 		if time.Now().After(deadline) {
 			t.Fatal("not told")
 		}
