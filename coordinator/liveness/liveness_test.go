@@ -371,9 +371,10 @@ func TestTracker_SilenceBetweenChecks(t *testing.T) {
 			f.beats(f.nodes[1], "dies", dies, beat)
 			f.beats(f.nodes[1], "lives", lives, time.Minute)
 			silence, err := f.nodes[2].Silence(t.Context())
-			if of, known := silence[lives]; err != nil || !known || of > beat || silence[dies] < time.Minute {
+			const most = beat + reportEvery // a report may come just before the leader's second ends
+			if of, known := silence[lives]; err != nil || !known || of > most || silence[dies] < time.Minute {
 				t.Errorf("checks every %s: silences %v (%v), want up to %s for %d, and a minute for %d",
-					interval, silence, err, beat, lives, dies)
+					interval, silence, err, most, lives, dies)
 			}
 			f.register("dies")
 			time.Sleep(max(interval, check))
