@@ -37,6 +37,8 @@ const (
 	// version2 is that of an entry with anything of format level 3, such as tags, a store without a size, another chunk
 	// size, a lease or a drain. Without any, it is written as before.
 	version2 = 2
+	// version3 is the version of entries and snapshot blocks that need format level 4.
+	version3 = 3
 )
 
 // entry is a change of the state.
@@ -91,8 +93,11 @@ func (Plane) Newest(t fsm.Type) uint8 { return entryTypes[t].newest }
 
 // Since is part of fsm.Leveled.
 func (Plane) Since(_ fsm.Type, v uint8) int {
-	if v == version2 {
+	switch v {
+	case version2:
 		return registry.Level3
+	case version3:
+		return registry.Level4
 	}
 	return fsm.PlaneLevel
 }

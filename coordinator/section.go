@@ -28,6 +28,20 @@ const (
 	blockTags     = 0x80 // added to the kind if keys or families in the block have tags
 )
 
+// optionalSection is a part of the state that format level 4 added. Its blocks follow the placements, are encoded as
+// version3, and are covered by the digest. An empty part has no blocks, so a state without any of these parts has the
+// snapshot and the digest of level 3.
+type optionalSection struct {
+	kind byte
+	// blocks yields one function for each block of the section. The function writes the block.
+	blocks func(w *directory.Whole) iter.Seq[func(*codec.Fields)]
+	// read adds the contents of one block to w.
+	read func(f *codec.Fields, w *directory.Whole)
+}
+
+// optionalSections lists the optional sections in ascending order of their kinds.
+var optionalSections = []optionalSection{}
+
 // captured is a state that is written to a snapshot.
 type captured struct{ *directory.Captured }
 
@@ -66,6 +80,13 @@ func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
 		h.Write(b)
 	}
 	h.Write(placements[:])
+	for _, section := range optionalSections {
+		for write := range section.blocks(w) {
+			f = codec.Fields{Out: append(f.Out[:0], section.kind), Version: version3}
+			write(&f)
+			h.Write(f.Out)
+		}
+	}
 	copy(d[:], h.Sum(nil))
 	return d
 }
@@ -83,7 +104,8 @@ func (s captured) Parts() iter.Seq[[]byte] {
 				return
 			}
 			f := codec.Fields{Out: memory[:0], Version: version}
-			if write(&f); version >= version2 {
+			write(&f)
+			if version == version2 {
 				kind |= blockTags
 			}
 			memory = f.Out
@@ -104,6 +126,11 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			block(blockPlaced, pageVersion(p), func(f *codec.Fields) { placements(f, p) })
 			if ended {
 				return
+			}
+		}
+		for _, section := range optionalSections {
+			for write := range section.blocks(w) {
+				block(section.kind, version3, write)
 			}
 		}
 	}
@@ -197,11 +224,13 @@ func (l *loader) block(kind byte, b []byte) error {
 	if kind&blockTags != 0 {
 		f.Version = version2
 	}
-	switch kind &^= blockTags; {
+	kind &^= blockTags
+	optional := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
+	switch {
 	case f.Version == version2 && kind != blockPins && kind != blockPlaced:
 		return fmt.Errorf("it cannot have tags")
 	case l.last < blockRefused && kind != l.last+1, l.last >= blockRefused && kind < max(l.last, blockPins),
-		kind >= blockKindsEnd:
+		kind >= blockKindsEnd && optional < 0:
 		return fmt.Errorf("after one of kind %d", l.last)
 	}
 	if l.last = kind; kind != blockPlaced {
@@ -227,6 +256,9 @@ func (l *loader) block(kind byte, b []byte) error {
 		if placements(f, p); f.In.Err == nil && f.In.Left() == 0 {
 			return l.place()
 		}
+	default:
+		f.Version = version3
+		optionalSections[optional].read(f, &l.whole)
 	}
 	f.In.End()
 	return f.In.Err

@@ -12,9 +12,10 @@ const (
 	Level1 = 1 // the first release
 	Level2 = 2 // the state has its level; events register their worker
 	Level3 = 3 // keys of MP servers have tags
+	Level4 = 4 // jobs and pins are objects with ids; writes carry their preconditions
 
 	// NewestLevel is the highest level that this build reads.
-	NewestLevel = Level3
+	NewestLevel = Level4
 )
 
 // Level returns the format level of the state.

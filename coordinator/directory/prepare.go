@@ -36,6 +36,9 @@ func (d *Directory) Takes(f *chunks.Family, keys int) bool {
 // KnowsLevel3 reports whether all replicas know that format level. Before level 2, the log takes nothing anyway.
 func (d *Directory) KnowsLevel3() bool { return d.Level == nil || d.Level() != registry.Level2 }
 
+// KnowsLevel4 reports whether the cluster has reached format level 4, so that all replicas read its entries.
+func (d *Directory) KnowsLevel4() bool { return d.Level == nil || d.Level() >= registry.Level4 }
+
 // Prepare makes a batch what the log takes now: without keys that it does not take. While some replicas are older,
 // these count as events that the server has lost, so that its caches are known to be incomplete.
 //
