@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"io"
-	"math"
 	"net/http"
 	"net/url"
 	"slices"
@@ -104,47 +103,6 @@ func (r *remote) why(tokens []int64, body map[string]any) string {
 		return "nothing of the prompt is there; kvctrld diagnose with the same --tokens explains why"
 	}
 	return d.Reasons[0].Detail + "; " + d.Reasons[0].Advice
-}
-
-// newPin returns the verb for both planes: engines are told to pin, one at a time, and what MP
-// servers have is pinned by the coordinator.
-func newPin() *remote {
-	r := newOrder("pin [INSTANCE[/LOCATION]] --tokens ...",
-		"protect a prompt's chunks from eviction", "pinned", (*remote).place)
-	r.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
-		"Without an INSTANCE, it is for MP servers, all of them: what is pinned is not evicted for a quota until " +
-		"kvctrld unpin, or for as long as --for says. Pins are counted.\n\nWith one, it is for an engine, and lasts " +
-		"as long as the engine's LMCache says. Up to LMCache 0.5.6, a pin ends after the engine's pin_timeout_sec, " +
-		"5 minutes by default: repeat it as long as it is needed. From 0.5.7, a pin lasts until the engine restarts. " +
-		"No command ends it, and the engine has that much less cache for other prompts."
-	r.takesModel()
-	var lasts time.Duration
-	var renew bool
-	var loader string
-	r.Flags().DurationVar(&lasts, "for", 0,
-		"MP servers: end the pin after this time, such as 10m; 0: with kvctrld unpin")
-	r.Flags().BoolVar(&renew, "renew", false, "with --for: begin that time anew with each use")
-	r.Flags().StringVar(&loader, "prefetch-to", "", "MP servers: the one that loads the chunks into its memory, once")
-	onEngine := r.RunE
-	r.RunE = func(cmd *cobra.Command, args []string) error {
-		mp := lasts != 0 || renew || loader != ""
-		switch {
-		case mp && len(args) == 1:
-			return misuse("--for, --renew and --prefetch-to are for MP servers, where a pin names no INSTANCE")
-		case lasts < 0 || renew && lasts == 0:
-			return misuse("--for has to be a time such as 10m")
-		case len(args) == 1:
-			return onEngine(cmd, args)
-		}
-		inVain(cmd, "it is for engines, and every pin of MP servers counts at once", "event-id", "wait", "deadline")
-		if !mp {
-			return r.changePins(http.MethodPost, nil)
-		}
-		err := r.changePins(http.MethodPost, map[string]any{
-			"ttl_seconds": int64(math.Ceil(lasts.Seconds())), "renew": renew, "prefetch_to": loader})
-		return r.notForEngines(err, "--prefetch-to", loader)
-	}
-	return r
 }
 
 func newCompress(verb string) *remote {

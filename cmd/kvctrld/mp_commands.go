@@ -20,11 +20,7 @@ import (
 
 // newMPCommands returns the verbs that only the plane of MP servers has.
 func newMPCommands() []*remote {
-	unpin := newRemote("unpin --tokens ...", "undo one kvctrld pin of a prompt on MP servers",
-		func(r *remote, _ []string) error {
-			return r.changePins(http.MethodDelete, nil)
-		})
-	return []*remote{newDelete(), newPrefetch(), unpin.aboutChunks(), newQuota(), newChunkSize(), newDrain(), newWarm()}
+	return []*remote{newDelete(), newPrefetch(), newUnpin(), newQuota(), newChunkSize(), newDrain(), newWarm()}
 }
 
 // aboutChunks adds the flags that name the chunks of a prompt.
@@ -156,53 +152,6 @@ func newPrefetch() *remote {
 		})
 	r.Flags().BoolVar(&wait, "wait", true, "wait until the chunks are loaded")
 	return r.aboutChunks()
-}
-
-// changePins protects a prompt, or undoes that. more has further fields of the request.
-func (r *remote) changePins(method string, more map[string]any) error {
-	body, err := r.chunks(more)
-	if err != nil {
-		return err
-	}
-	path := "/cache/pins"
-	if method == http.MethodDelete {
-		path += "?must_be_pinned=true"
-	}
-	answer, err := r.order(replica.Servers, method, path, body)
-	if errors.Is(err, errNoAnswer) {
-		return fmt.Errorf("%w: it may have been done, and pins are counted: GET /cache/pins lists them", err)
-	}
-	v, err := into[struct {
-		Requested int
-		Status    string
-		Expires   float64 `json:"expires_at"`
-	}](answer, err)
-	if err != nil {
-		return err
-	}
-	if v.Requested == 0 {
-		return errNoChunk
-	}
-	if lasts, _ := more["ttl_seconds"].(int64); lasts > 0 && v.Expires == 0 {
-		return errors.New("the prompt is pinned until kvctrld unpin: " +
-			"the replica that was asked is of a release without leases")
-	}
-	until, early := "", ""
-	if v.Expires != 0 {
-		until = " until " + time.Unix(int64(v.Expires), 0).Format(time.DateTime)
-	}
-	if method == http.MethodPost && !r.json { // it is pinned, whatever these answer
-		m, err := r.oneModel()
-		if err == nil {
-			_, hits, failed := r.match(m, body["token_ids"].([]int64), "")
-			if failed == nil && len(hits) == 0 {
-				early = "; nobody has stored them yet: they are protected as soon as somebody does"
-			}
-		}
-	}
-	return show(r, answer, nil, func(w io.Writer, _ any) {
-		rowf(w, "%s %d chunks on all MP servers%s%s", v.Status, v.Requested, until, early)
-	})
 }
 
 // moveServers moves a prompt between MP servers.
