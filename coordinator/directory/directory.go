@@ -136,7 +136,7 @@ func (d *Directory) Register(r Registration, chunkSize int64) Registered {
 		d.changes.Again++
 		d.dropNote(old)
 	}
-	d.servers.set(r.ID, Server{r, known})
+	d.servers.set(r.ID, Server{Registration: r, Again: known})
 	d.welcome(r.ID)
 	return Registered{Again: known}
 }

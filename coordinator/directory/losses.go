@@ -124,6 +124,7 @@ func (d *Directory) Lost(h chunks.Holder, families []chunks.Family, runs []chunk
 func (d *Directory) Doubt() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.markRestored()
 	d.healing.Listing = Listing{}
 	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
 		c := d.streams.change(instance)

@@ -21,6 +21,8 @@ type Server struct {
 	Registration
 	// Again: it was registered already when it registered last.
 	Again bool
+
+	verification verification // see Unverified
 }
 
 // Registration is what an MP server says of itself.

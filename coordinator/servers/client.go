@@ -36,7 +36,9 @@ const (
 type Client struct {
 	http  *http.Client
 	key   string
-	calls chan struct{} // a semaphore
+	slots chan struct{} // semaphore for requests in flight; nil if the caller holds the slot
+	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
+	rejectDeletes bool
 	// deadline is the limit for each request of a Commander. Others bring theirs in the context.
 	deadline time.Duration
 }
@@ -54,7 +56,7 @@ func NewClient(key string, over http.RoundTripper) *Client {
 			DisableCompression:     true, // an answer that expands would not be bounded
 		}
 	}
-	return &Client{key: key, calls: make(chan struct{}, maxCalls), http: &http.Client{
+	return &Client{key: key, slots: make(chan struct{}, maxCalls), http: &http.Client{
 		Transport: over,
 		// A redirect would take the key elsewhere.
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
@@ -110,12 +112,14 @@ func (c *Client) call(ctx context.Context, to directory.Server, method, path str
 	if body != nil {
 		content = bytes.NewReader(asJSON(body))
 	}
-	select {
-	case c.calls <- struct{}{}:
-		defer func() { <-c.calls }()
-	case <-ctx.Done():
-		return a, &Error{Unreachable, fmt.Sprintf("not sent, because %d other requests were in progress", maxCalls)}
+	if c.rejectDeletes && method == http.MethodDelete {
+		return a, &Error{Unreachable, "bug: a delete request bypassed the gate and was not sent"}
 	}
+	release, err := c.acquireSlot(ctx)
+	if err != nil {
+		return a, err
+	}
+	defer release()
 	req, err := http.NewRequestWithContext(ctx, method, "http://server"+path, content)
 	if err != nil {
 		return a, err
@@ -144,6 +148,24 @@ func (c *Client) call(ctx context.Context, to directory.Server, method, path str
 		return a, &Error{BadAnswer, fmt.Sprintf("its answer has more than %d bytes", maxAnswer)}
 	}
 	return a, nil
+}
+
+// acquireSlot waits until fewer than maxCalls requests are in flight. The caller must call release.
+func (c *Client) acquireSlot(ctx context.Context) (release func(), err error) {
+	if c.slots == nil {
+		return func() {}, nil
+	}
+	if c.deadline != 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, c.deadline)
+		defer cancel()
+	}
+	select {
+	case c.slots <- struct{}{}:
+		return func() { <-c.slots }, nil
+	case <-ctx.Done():
+		return nil, &Error{Unreachable, fmt.Sprintf("not sent, because %d other requests were in progress", maxCalls)}
+	}
 }
 
 // failed explains why there is no answer.

@@ -150,21 +150,25 @@ func quoted(over map[string]*tenant) string {
 // ask sends a request, without what has been pinned since it was planned, and what is of tenants that
 // have another quota now. It returns how many keys were deleted.
 func (e *evictor) ask(ctx context.Context, p *plan, r *request) (int64, error) {
-	r.copies = slices.DeleteFunc(r.copies, func(c victim) bool {
-		return !e.stands(p, c.Salt) || e.opts.Directory.Pinned(c.Key) > 0
+	var silent map[directory.Pool][]chunks.Key
+	done, err := e.deleteGated(ctx, r.to, func() (Deletion, error) {
+		r.copies = slices.DeleteFunc(r.copies, func(c victim) bool {
+			return !e.stands(p, c.Salt) || e.opts.Directory.Pinned(c.Key) > 0
+		})
+		r.clock = e.opts.Directory.Chunks().Clock()
+		d := Deletion{Adapter: e.adapter(r.to.ID, r.backend)}
+		silent = map[directory.Pool][]chunks.Key{}
+		for _, c := range r.copies {
+			d.Keys = append(d.Keys, c.Key)
+			if c.silently {
+				silent[c.from.Pool] = append(silent[c.from.Pool], c.Key)
+			}
+		}
+		return d, nil
 	})
 	if len(r.copies) == 0 {
 		return 0, nil
 	}
-	r.clock = e.opts.Directory.Chunks().Clock()
-	d, silent := Deletion{Adapter: e.adapter(r.to.ID, r.backend)}, map[directory.Pool][]chunks.Key{}
-	for _, c := range r.copies {
-		d.Keys = append(d.Keys, c.Key)
-		if c.silently {
-			silent[c.from.Pool] = append(silent[c.from.Pool], c.Key)
-		}
-	}
-	done, err := e.delete(ctx, r.to, d)
 	if r.done, r.failed = err == nil, err != nil; r.failed {
 		e.evicted.failed.Add(int64(len(r.copies)))
 		return done.Deleted, err

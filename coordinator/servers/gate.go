@@ -1,0 +1,204 @@
+package servers
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http/httptrace"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/fence"
+)
+
+// maxGateAttempts limits the barriers for one request while the process keeps being paused.
+const maxGateAttempts = 10
+
+var (
+	// errGateClosed is wrapped by every error with which the gate itself withholds a request. Such an
+	// error says nothing about the health of the server.
+	errGateClosed = &Error{Unreachable, "delete not sent"}
+
+	errPaused = errors.New("this process was paused after it confirmed its leadership")
+)
+
+// gate sends all delete requests of a Commander. Before each request it
+//
+//  1. commits a barrier, which proves that this node is the leader and that its state is current,
+//  2. has the caller decide, from that state, which keys may still be deleted, and
+//  3. starts over if the process was paused between the barrier and the moment of sending.
+//
+// Concurrency: delete may be called from any goroutine. Concurrent calls share their barriers.
+type gate struct {
+	barrier   *fence.Barrier
+	directory *directory.Directory
+	now       func() time.Time
+
+	// shared is the Commander's client, which rejects deletes. The gate takes its request slots.
+	shared *Client
+	// sender uses the same connections. It accepts deletes and takes no request slots of its own.
+	sender *Client
+}
+
+// newGate returns a gate, and makes client reject every delete that does not pass through the gate.
+func newGate(log cluster.Log, d *directory.Directory, client *Client, now func() time.Time) *gate {
+	g := &gate{directory: d, now: now, shared: client}
+	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, logWait)
+		defer cancel()
+		_, err := log.Propose(ctx, coordinator.EncodeBarrier())
+		return err
+	})
+	if client != nil {
+		sender := *client
+		sender.slots = nil
+		sender.rejectDeletes = false
+		g.sender = &sender
+		client.rejectDeletes = true
+	}
+	return g
+}
+
+// deleteGated deletes keys on a server through the gate. It is the only way for a Commander to send
+// a delete. See gate.delete.
+func (c *Commander) deleteGated(ctx context.Context, server directory.Server,
+	plan func() (Deletion, error)) (Deleted, error) {
+	return c.gate.delete(ctx, server, plan)
+}
+
+// delete deletes the keys that plan returns, in requests of at most MaxDelete keys, and returns the
+// totals. ctx must end when this node loses its leadership.
+//
+// plan is called after each barrier and returns everything that may be deleted at that moment. It may
+// include keys that earlier requests of this call have deleted; those are not sent again. If plan
+// returns no keys or an error, nothing more is sent. Requests go to the address that the server is
+// registered with after the barrier.
+//
+// Errors: the error of plan, unchanged, or an error that wraps an *Error.
+func (g *gate) delete(ctx context.Context, server directory.Server, plan func() (Deletion, error)) (Deleted, error) {
+	var total Deleted
+	sent := map[chunks.Name]int{} // key -> number of times that it has been sent
+	l1Only := false               // true once the server has reported that it lacks the L2 adapter
+	for {
+		var batch Deletion
+		var more bool
+		result, err := g.send(ctx, server.ID, func() (Deletion, error) {
+			var err error
+			batch, err = plan()
+			batch.Keys, more = nextBatch(batch.Keys, sent)
+			if l1Only {
+				batch.Tier = "l1"
+				batch.Adapter = ""
+			}
+			return batch, err
+		})
+
+		if !l1Only && batch.Tier != "" && Refuses(err, "no L2 adapter") {
+			if batch.Tier == "l2" {
+				return total, nil // A server without the adapter has nothing to delete in L2.
+			}
+			// LMCache deletes from L1 before it reports the missing adapter, but returns no counts.
+			// Repeat the request for L1 alone to learn how many keys are locked.
+			l1Only = true
+			continue
+		}
+		if l1Only && err == nil {
+			result.Deleted = int64(len(batch.Keys)) - result.Skipped
+			l1Only = false
+		}
+
+		total.Deleted += result.Deleted
+		total.Skipped += result.Skipped
+		if err != nil || !more {
+			return total, err
+		}
+		for _, key := range batch.Keys {
+			sent[key.Name()]++
+		}
+	}
+}
+
+// nextBatch returns the first MaxDelete keys that have not been sent, and whether more keys remain.
+func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key, more bool) {
+	if len(sent) == 0 {
+		return keys[:min(len(keys), MaxDelete)], len(keys) > MaxDelete
+	}
+	skipped := make(map[chunks.Name]int, len(sent))
+	for _, key := range keys {
+		name := key.Name()
+		switch {
+		case skipped[name] < sent[name]:
+			skipped[name]++
+		case len(batch) == MaxDelete:
+			return batch, true
+		default:
+			batch = append(batch, key)
+		}
+	}
+	return batch, false
+}
+
+// send sends at most one request, with the keys that plan returns after a valid barrier.
+func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
+	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
+	release, err := g.shared.acquireSlot(ctx)
+	if err != nil {
+		return Deleted{}, err
+	}
+	defer release()
+
+	pauses := fence.DetectPauses(g.now)
+	defer pauses.Stop()
+	for range maxGateAttempts {
+		pauses.Reset()
+		result, err := g.attempt(ctx, serverID, plan, pauses)
+		if !errors.Is(err, errPaused) {
+			return result, err
+		}
+	}
+	return Deleted{}, fmt.Errorf("%w: %w, %d times in a row", errGateClosed, errPaused, maxGateAttempts)
+}
+
+// attempt runs one barrier, one plan and one request. After errPaused, nothing has been sent.
+func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deletion, error),
+	pauses *fence.PauseDetector) (Deleted, error) {
+	err := g.barrier.Wait(ctx)
+	if err == nil {
+		err = ctx.Err()
+	}
+	if err != nil {
+		return Deleted{}, fmt.Errorf("%w: cannot confirm that this replica is the leader: %w", errGateClosed, err)
+	}
+	deletion, err := plan()
+	if err != nil || len(deletion.Keys) == 0 {
+		return Deleted{}, err
+	}
+	server, registered := g.directory.Server(serverID)
+	if !registered {
+		return Deleted{}, fmt.Errorf("%w: the server is no longer registered", errGateClosed)
+	}
+	if pauses.Paused() {
+		return Deleted{}, errPaused
+	}
+
+	// Connecting can take seconds, so check again when the connection is ready and nothing is written.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var aborted atomic.Bool
+	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(info httptrace.GotConnInfo) {
+		if pauses.Paused() {
+			aborted.Store(true)
+			cancel()
+			_ = info.Conn.Close() // Cancellation is asynchronous; a closed connection cannot be written to.
+		}
+	}})
+	result, err := g.sender.Delete(ctx, server, deletion)
+	if aborted.Load() {
+		return Deleted{}, errPaused
+	}
+	return result, err
+}
