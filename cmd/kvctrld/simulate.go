@@ -194,6 +194,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	}
 	o.IP, o.Ranks, o.Capacity = e.Worker.IP, e.Ranks, e.Worker.Capacity
 	o.Keep, o.Heartbeat = e.Worker.Keep, e.Worker.HeartbeatEvery
+	o.EvictionInterval = -1 // at a high --rate, periodic eviction would drop most stores
 	if o.IP == "" && len(o.Coordinators) > 0 {
 		if o.IP, err = ownAddress(net.JoinHostPort(hostOfURL(o.Coordinators[0]), "9")); err != nil {
 			return err

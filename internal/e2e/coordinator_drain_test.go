@@ -19,7 +19,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	const prompts, tokens, chunk, bytes = 40, 64, 16, 1 << 20
 	c := StartCluster(t, 3, ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "600"}})
 	o := simserver.Options{MemoryOnly: true, ChunkSize: chunk, ChunkBytes: bytes, Heartbeat: time.Second,
-		Flush: 100 * time.Millisecond, Patience: readyLimit}
+		Flush: 100 * time.Millisecond, Patience: readyLimit, PeerDiscovery: -1}
 	for _, r := range c.Replicas() {
 		o.Coordinators = append(o.Coordinators, r.URL(""))
 	}
@@ -104,7 +104,7 @@ func TestCoordinator_Drain(t *testing.T) {
 	for n := range prompts + 1 {
 		lost := tokens
 		for i := 1; i < 4 && lost > 0; i++ {
-			lost = f.Server(i).Serve(prompt(n))
+			lost = tokens - f.Server(i).Holds(prompt(n))
 		}
 		if lost > 0 {
 			t.Errorf("prompt %d: engines have to compute %d tokens", n, lost)

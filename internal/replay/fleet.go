@@ -48,6 +48,10 @@ type Result struct {
 func NewFleet(servers, capacity int, speed float64, o simserver.Options) (*Fleet, error) {
 	name := o.ID
 	o.Capacity = capacity
+	// A replay can run without a clock, so eviction must follow the stores. A hit is a prefix on the chosen server,
+	// because the replay measures routing and not P2P.
+	o.EvictionInterval = -1
+	o.LocalLookups = true
 	all, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Name: name, Server: o})
 	if err != nil {
 		return nil, err

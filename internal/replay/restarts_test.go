@@ -125,7 +125,7 @@ func TestRestarts(t *testing.T) {
 		coordinator := newReplica(t)
 		clock := NewClock(1000)
 		f, err := NewFleet(2, 100, 1000, simserver.Options{
-			ID: "s", Coordinators: []string{coordinator.URL}, MemoryOnly: true, Clock: clock,
+			ID: "s", Coordinators: []string{coordinator.URL}, MemoryOnly: true, Clock: clock, PeerDiscovery: -1,
 		})
 		if err != nil {
 			t.Fatal(err)

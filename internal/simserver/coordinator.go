@@ -3,7 +3,6 @@ package simserver
 import (
 	"bytes"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -25,10 +24,14 @@ type coordinator struct {
 	http *http.Client
 }
 
-func newCoordinator(urls []string, key string, security *tls.Config) *coordinator {
-	transport := http.DefaultTransport.(*http.Transport).Clone()
-	transport.TLSClientConfig = security.Clone() // the transport changes it
-	return &coordinator{urls: urls, key: key, http: &http.Client{
+func newCoordinator(o Options) *coordinator {
+	transport := o.Transport
+	if transport == nil {
+		network := http.DefaultTransport.(*http.Transport).Clone()
+		network.TLSClientConfig = o.TLS.Clone() // the transport modifies its config
+		transport = network
+	}
+	return &coordinator{urls: o.Coordinators, key: o.Key, http: &http.Client{
 		Transport: transport,
 		// a redirect is an error for LMCache
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },

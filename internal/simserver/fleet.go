@@ -26,6 +26,8 @@ type FleetOptions struct {
 	// coordinator i mod len.
 	Server   Options
 	Workload simworker.WorkloadOptions
+	// Configure, if set, adjusts the options of server i. It is called again for each restart.
+	Configure func(i int, o *Options)
 }
 
 // Fleet is a number of servers and a workload. Life cycle: NewFleet, Start, then Step or Run as
@@ -43,11 +45,11 @@ type Fleet struct {
 func NewFleet(o FleetOptions) (*Fleet, error) {
 	def(&o.Servers, 1)
 	def(&o.Name, "mp-")
-	o.Server = o.Server.withDefaults()
 	if o.Servers < 1 {
 		return nil, fmt.Errorf("simulated fleet: %d MP servers: want at least 1", o.Servers)
 	}
-	f := &Fleet{o: o, work: simworker.NewWorkload(o.Seed, o.Servers, o.Server.ChunkSize, o.Workload)}
+	chunkSize := o.Server.withDefaults().ChunkSize
+	f := &Fleet{o: o, work: simworker.NewWorkload(o.Seed, o.Servers, chunkSize, o.Workload)}
 	for i := range o.Servers {
 		s, err := New(f.options(i))
 		if err != nil {
@@ -68,6 +70,10 @@ func (f *Fleet) options(i int) Options {
 	o.ID = fmt.Sprintf("%s%d", f.o.Name, i)
 	if n := len(o.Coordinators); n > 0 {
 		o.Coordinators = slices.Concat(o.Coordinators[i%n:], o.Coordinators[:i%n])
+	}
+	o.Port = o.withDefaults().Port + i
+	if f.o.Configure != nil {
+		f.o.Configure(i, &o)
 	}
 	return o
 }
@@ -101,8 +107,7 @@ func (f *Fleet) Server(i int) *Server {
 	return f.servers[i]
 }
 
-// Restart kills a server and starts it again: another process with the same name and an empty
-// cache.
+// Restart kills server i and starts a new process with the same ID, an empty L1 and the same L2.
 func (f *Fleet) Restart(ctx context.Context, i int) error {
 	if err := f.Server(i).Kill(); err != nil {
 		return err
@@ -114,7 +119,8 @@ func (f *Fleet) Restart(ctx context.Context, i int) error {
 	return s.Start(ctx)
 }
 
-// Renew puts another process in the place of one that has ended. It is still to be started.
+// Renew replaces server i, which must have ended, with a new process that is not started yet. The new process keeps the
+// contents of L2 and, like LMCache, does not announce them.
 func (f *Fleet) Renew(i int) (*Server, error) {
 	old, o := f.Server(i), f.options(i)
 	o.Incarnation = max(time.Now().Unix(), old.opts.Incarnation+1)
@@ -122,6 +128,9 @@ func (f *Fleet) Renew(i int) (*Server, error) {
 	if err != nil {
 		return nil, err
 	}
+	old.mu.Lock()
+	s.l2.copyFrom(old.l2)
+	old.mu.Unlock()
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.servers[i] = s
@@ -162,6 +171,10 @@ func (f *Fleet) Stats() (sum Stats) {
 		sum.Lost += st.Lost
 		sum.Deletes += st.Deletes
 		sum.Prefetches += st.Prefetches
+		sum.SkippedKeys += st.SkippedKeys
+		sum.OpenPrefetchJobs += st.OpenPrefetchJobs
+		sum.TemporaryCopies += st.TemporaryCopies
+		sum.Evicted += st.Evicted
 		sum.L1 += st.L1
 		sum.L2 += st.L2
 	}

@@ -14,27 +14,28 @@ import (
 // maxDelete is how many keys LMCache takes in one request.
 const maxDelete = 10_000
 
-// handler is the server's own HTTP port, as far as coordinators use it.
-func (s *Server) handler() http.Handler {
+// routes returns the part of LMCache's HTTP API that coordinators use.
+func (s *Server) routes() http.Handler {
 	m := http.NewServeMux()
 	m.HandleFunc("GET /healthcheck", func(w http.ResponseWriter, _ *http.Request) {
-		answer(w, 200, map[string]string{"status": "healthy"})
+		respond(w, 200, map[string]string{"status": "healthy"})
 	})
+	m.HandleFunc("GET /status", s.status)
 	m.HandleFunc("DELETE /cache/objects", s.deleteObjects)
 	m.HandleFunc("GET /cache/objects", s.listObjects)
-	m.HandleFunc("POST /cache/prefetches", s.prefetch)
-	m.HandleFunc("GET /cache/prefetches/{id}", s.prefetched)
+	m.HandleFunc("POST /cache/prefetches", s.submitPrefetch)
+	m.HandleFunc("GET /cache/prefetches/{id}", s.pollPrefetch)
 	return m
 }
 
-func answer(w http.ResponseWriter, status int, v any) {
+func respond(w http.ResponseWriter, status int, v any) {
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)
 	_ = json.NewEncoder(w).Encode(v) // an error means that the client has gone
 }
 
-func refuse(w http.ResponseWriter, status int, format string, args ...any) {
-	answer(w, status, map[string]string{"detail": fmt.Sprintf(format, args...)})
+func reject(w http.ResponseWriter, status int, format string, args ...any) {
+	respond(w, status, map[string]string{"detail": fmt.Sprintf(format, args...)})
 }
 
 func appendText(b []byte, text string) []byte {
@@ -59,60 +60,65 @@ type key struct {
 func (s *Server) objectOf(k key) (o object, ok bool) {
 	hash, err := hex.DecodeString(k.Hash)
 	rank := int(k.Rank >> 16 & 0xff)
-	ours := k.Model == s.opts.Model && k.Salt == s.opts.Salt && len(k.Tags) == 0 && k.Group == 0
-	return object{string(hash), rank}, err == nil && ours && k.Rank == chunks.KVRank(s.opts.Ranks, rank)
+	ours := k.Salt == s.opts.Salt && len(k.Tags) == 0 && k.Rank == chunks.KVRank(s.opts.Ranks, rank)
+	return object{model: k.Model, hash: string(hash), rank: rank, group: int(k.Group)}, err == nil && ours
 }
 
+// deleteObjects handles DELETE /cache/objects. Locked L1 objects are skipped, unless the request has force.
 func (s *Server) deleteObjects(w http.ResponseWriter, r *http.Request) {
-	var ask struct {
+	var req struct {
 		Keys    []key
 		Tier    string
 		Adapter *string
+		Force   bool
 	}
-	if err := json.NewDecoder(r.Body).Decode(&ask); err != nil {
-		refuse(w, 422, "%v", err)
+	if err := json.NewDecoder(r.Body).Decode(&req); err != nil {
+		reject(w, 422, "%v", err)
 		return
 	}
-	def(&ask.Tier, "l2")
+	def(&req.Tier, "l2")
 	switch {
-	case len(ask.Keys) > maxDelete:
-		refuse(w, 400, "too many keys in a single request (limit=%d, got=%d)", maxDelete, len(ask.Keys))
+	case len(req.Keys) > maxDelete:
+		reject(w, 400, "too many keys in a single request (limit=%d, got=%d)", maxDelete, len(req.Keys))
 		return
-	case ask.Adapter != nil && *ask.Adapter != s.opts.Adapter && ask.Tier != "l1":
-		refuse(w, 404, "no L2 adapter matches %q", *ask.Adapter)
+	case req.Adapter != nil && *req.Adapter != s.opts.Adapter && req.Tier != "l1":
+		reject(w, 404, "no L2 adapter matches %q", *req.Adapter)
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.advance()
 	s.stats.Deletes++
-	deleted := 0
+	deleted, skipped := 0, 0
 	for _, t := range s.tiers {
-		if ask.Tier != "all" && ask.Tier != t.name {
+		if req.Tier != "all" && req.Tier != t.name {
 			continue
 		}
-		for _, k := range ask.Keys {
-			o, known := s.objectOf(k)
-			had := known && t.remove(o)
-			if had {
-				s.reports.remove(s, t, o)
+		for _, k := range req.Keys {
+			o, ours := s.objectOf(k)
+			if ours && t == s.l1 && s.isLocked(o) && !req.Force {
+				skipped++
+				continue
 			}
-			if had || t == s.l2 { // which does not know what it had
+			removed := ours && s.remove(t, o)
+			if removed || t == s.l2 { // an L2 adapter counts every requested key
 				deleted++
 			}
 		}
 	}
-	answer(w, 200, map[string]any{"deleted": deleted, "skipped": 0, "ok": true})
+	s.stats.SkippedKeys += skipped
+	respond(w, 200, map[string]any{"deleted": deleted, "skipped": skipped, "ok": true})
 }
 
 // listObjects lists L2 in the order of hashes and ranks.
 func (s *Server) listObjects(w http.ResponseWriter, r *http.Request) {
 	q := r.URL.Query()
 	if a := q.Get("adapter"); a != "" && a != s.opts.Adapter {
-		refuse(w, 404, "no L2 adapter matches %q", a)
+		reject(w, 404, "no L2 adapter matches %q", a)
 		return
 	}
 	if s.opts.Adapter != "s3" {
-		refuse(w, 503, "L2 adapter '%s' does not support listing", s.opts.Adapter)
+		reject(w, 503, "L2 adapter '%s' does not support listing", s.opts.Adapter)
 		return
 	}
 	size, err := strconv.Atoi(q.Get("page_size"))
@@ -125,8 +131,8 @@ func (s *Server) listObjects(w http.ResponseWriter, r *http.Request) {
 		Key  json.RawMessage `json:"key"`
 		Size int64           `json:"size_bytes"`
 	}
-	all := make([]string, 0, len(s.l2.at))
-	for o := range s.l2.at {
+	all := make([]string, 0, len(s.l2.entries))
+	for o := range s.l2.entries {
 		all = append(all, string(s.appendKey(nil, o)))
 	}
 	slices.Sort(all)
@@ -139,5 +145,7 @@ func (s *Server) listObjects(w http.ResponseWriter, r *http.Request) {
 	if from+size < len(all) {
 		next = all[from+size]
 	}
-	answer(w, 200, map[string]any{"adapter": s.opts.Adapter, "shared": false, "entries": page, "next_page_token": next})
+	respond(w, 200, map[string]any{
+		"adapter": s.opts.Adapter, "shared": false, "entries": page, "next_page_token": next,
+	})
 }

@@ -2,6 +2,7 @@ package simserver
 
 import (
 	"encoding/json"
+	"maps"
 	"net/http"
 	"slices"
 	"time"
@@ -9,151 +10,136 @@ import (
 	"github.com/google/uuid"
 )
 
-// maxLoads is how many prefetches can be under way, and how many can wait until somebody asks about them.
-const maxLoads = 1000
+// maxPrefetchJobs bounds the job table, which has no bound in LMCache. At the limit, completed jobs are dropped.
+const maxPrefetchJobs = 10_000
 
-// load is a prefetch. What it has found is in memory once it has arrived.
-type load struct {
-	parts   []part
-	total   int // of which parts were found
-	arrives time.Time
+// prefetchJob is an accepted POST /cache/prefetches.
+type prefetchJob struct {
+	engine    *Engine
+	parts     []part // the objects to load; nil once the job has completed
+	load      *load  // nil unless the job is running
+	completed bool
+	foundKeys int
+	totalKeys int
 }
 
-type part struct {
-	object
-	of *chunk
-}
-
-func (s *Server) prefetch(w http.ResponseWriter, r *http.Request) {
-	var ask struct {
-		Model  string  `json:"model_name"`
-		World  int     `json:"world_size"`
-		Tokens []int64 `json:"token_ids"`
-		Salt   string  `json:"cache_salt"`
-		Tags   map[string]string
+// submitPrefetch handles POST /cache/prefetches.
+func (s *Server) submitPrefetch(w http.ResponseWriter, r *http.Request) {
+	var req struct {
+		Model     string  `json:"model_name"`
+		WorldSize int     `json:"world_size"`
+		Tokens    []int64 `json:"token_ids"`
+		Salt      string  `json:"cache_salt"`
+		Tags      map[string]string
 	}
-	if err := json.NewDecoder(r.Body).Decode(&ask); err != nil {
-		refuse(w, 422, "%v", err)
+	if err := json.NewDecoder(r.Body).Decode(&req); err != nil {
+		reject(w, 422, "%v", err)
 		return
 	}
-	if ask.Model != s.opts.Model || ask.World != s.opts.Ranks {
-		refuse(w, 503, "no layout registered for model_name='%s' world_size=%d; the model has not allocated KV cache "+
-			"on this node yet", ask.Model, ask.World)
+	engine := s.Engine(req.Model)
+	if engine == nil || req.WorldSize != s.opts.Ranks {
+		reject(w, 503, "no layout registered for model_name='%s' world_size=%d; the model has not allocated KV cache "+
+			"on this node yet", req.Model, req.WorldSize)
 		return
 	}
-	all := s.chunksOf(ask.Tokens)
-	if len(all) == 0 {
-		answer(w, 202, map[string]any{"chunks": 0, "status": "noop"})
+	parts := engine.partsOf(req.Tokens)
+	if len(parts) == 0 {
+		respond(w, 202, map[string]any{"chunks": 0, "status": "noop"})
 		return
 	}
-	l := &load{total: len(all) * s.opts.Ranks, arrives: s.opts.Clock.Now()}
-	if ask.Salt == s.opts.Salt && len(ask.Tags) == 0 {
-		s.find(all, l)
+	job := &prefetchJob{engine: engine, totalKeys: len(parts)}
+	// LMCache plans no load at all if an object group has a sliding window. No server has another salt or any tags.
+	if !engine.hybrid && req.Salt == s.opts.Salt && len(req.Tags) == 0 {
+		job.parts = parts
 	}
 	id := uuid.NewString()
+	accepted, hung := s.addJob(id, job)
+	if !accepted {
+		reject(w, 503, "%d prefetches are already running", maxPrefetchJobs)
+		return
+	}
+	if !hung {
+		s.startPrefetch(job)
+	}
+	chunks := len(parts) / engine.partsPerChunk()
+	respond(w, 202, map[string]any{"request_id": id, "chunks": chunks, "status": "submitted"})
+}
+
+// addJob adds a job to the job table. If hung is true, HangPrefetches starts the job later.
+func (s *Server) addJob(id string, job *prefetchJob) (accepted, hung bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.loading) >= maxLoads {
-		refuse(w, 503, "%d prefetches are under way", maxLoads)
-		return
+	if len(s.jobs) >= maxPrefetchJobs {
+		maps.DeleteFunc(s.jobs, func(_ string, j *prefetchJob) bool { return j.completed })
+	}
+	if len(s.jobs) >= maxPrefetchJobs {
+		return false, false
 	}
 	s.stats.Prefetches++
-	if len(s.loads) >= maxLoads {
-		clear(s.loads)
+	s.jobs[id] = job
+	if s.hangPrefetches {
+		s.hungJobs = append(s.hungJobs, job)
 	}
-	s.loads[id], s.loading = l, append(s.loading, l)
-	s.arrive()
-	answer(w, 202, map[string]any{"request_id": id, "chunks": len(all), "status": "submitted"})
+	return true, s.hangPrefetches
 }
 
-// find notes the parts of chunks that the server has itself, and those that others have in memory.
-func (s *Server) find(all []chunk, l *load) {
-	var elsewhere []part
-	s.mu.Lock()
-	for i := range all {
-		for rank := range s.opts.Ranks {
-			p := part{object{all[i].hash, rank}, &all[i]}
-			if s.l1.at[p.object] != nil || s.l2.at[p.object] != nil {
-				l.parts = append(l.parts, p)
-			} else {
-				elsewhere = append(elsewhere, p)
-			}
-		}
-	}
-	s.mu.Unlock()
-	if s.opts.Peers == nil {
-		return
-	}
-	for _, peer := range s.opts.Peers() {
-		if peer != s && len(elsewhere) > 0 {
-			elsewhere = peer.send(elsewhere, l)
-		}
-	}
-}
-
-// send adds to a load of another server what this one has in memory, and returns the rest. It sends to one server after
-// the other.
-func (s *Server) send(wanted []part, l *load) (missing []part) {
+func (s *Server) startPrefetch(job *prefetchJob) {
+	l := job.engine.startLoad(job.parts, prefetchLoad)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, p := range wanted {
-		if s.l1.at[p.object] != nil {
-			l.parts = append(l.parts, p)
-		} else {
-			missing = append(missing, p)
-		}
-	}
-	if bytes := int64(len(wanted)-len(missing)) * s.opts.ChunkBytes; bytes > 0 && s.opts.Link > 0 {
-		if now := s.opts.Clock.Now(); s.sent.Before(now) {
-			s.sent = now
-		}
-		s.sent = s.sent.Add(time.Duration(float64(bytes) / float64(s.opts.Link) * float64(time.Second)))
-		if l.arrives.Before(s.sent) {
-			l.arrives = s.sent
-		}
-	}
-	return missing
+	job.load = l
+	s.runningJobs = append(s.runningJobs, job)
+	s.advance()
 }
 
-// arrive puts into memory what has been loaded by now. The caller holds mu.
-func (s *Server) arrive() {
-	if len(s.loading) == 0 {
-		return
-	}
-	now := s.opts.Clock.Now()
-	s.loading = slices.DeleteFunc(s.loading, func(l *load) bool {
-		if l.arrives.After(now) {
+// completePrefetches completes the jobs whose transfers have ended. The caller holds mu.
+func (s *Server) completePrefetches(now time.Time) {
+	s.runningJobs = slices.DeleteFunc(s.runningJobs, func(job *prefetchJob) bool {
+		if job.load.completesAt.After(now) {
 			return false
 		}
-		for _, p := range l.parts {
-			s.l2.use(p.object)
-			if s.l1.put(p.object) {
-				s.reports.store(s, s.l1, p.object, p.of)
-			}
-		}
-		for _, p := range slices.Backward(l.parts) { // as in touch
-			s.l1.use(p.object)
-		}
-		s.evict()
+		job.foundKeys = len(s.completeLoad(job.load))
+		s.unlockLoad(job.load, 0)
+		s.evictAfterWrite()
+		job.completed = true
+		job.parts = nil
+		job.load = nil
 		return true
 	})
 }
 
-// prefetched tells once that a prefetch is completed.
-func (s *Server) prefetched(w http.ResponseWriter, r *http.Request) {
+// pollPrefetch handles GET /cache/prefetches/{id}. It returns the result of a job once, and then drops the job.
+func (s *Server) pollPrefetch(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.advance()
 	id := r.PathValue("id")
-	l, known := s.loads[id]
-	if !known {
-		refuse(w, 404, "unknown prefetch request_id='%s' (already completed or never submitted)", id)
-		return
+	job := s.jobs[id]
+	switch {
+	case job == nil:
+		reject(w, 404, "unknown prefetch request_id='%s' (already completed or never submitted)", id)
+	case !job.completed:
+		respond(w, 200, map[string]any{"request_id": id, "status": "pending"})
+	default:
+		delete(s.jobs, id)
+		respond(w, 200, map[string]any{
+			"request_id": id, "status": "completed", "found_keys": job.foundKeys, "total_keys": job.totalKeys,
+		})
 	}
-	if s.arrive(); slices.Contains(s.loading, l) {
-		answer(w, 200, map[string]any{"request_id": id, "status": "pending"})
-		return
+}
+
+// HangPrefetches makes new prefetches stay pending, as they do behind a stalled storage backend. Heartbeats and reports
+// continue. HangPrefetches(false) starts the jobs that were waiting.
+func (s *Server) HangPrefetches(hang bool) {
+	s.mu.Lock()
+	s.hangPrefetches = hang
+	var resumed []*prefetchJob
+	if !hang {
+		resumed = s.hungJobs
+		s.hungJobs = nil
 	}
-	delete(s.loads, id)
-	answer(w, 200,
-		map[string]any{"request_id": id, "status": "completed", "found_keys": len(l.parts), "total_keys": l.total})
+	s.mu.Unlock()
+	for _, job := range resumed {
+		s.startPrefetch(job)
+	}
 }

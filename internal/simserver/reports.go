@@ -3,6 +3,7 @@ package simserver
 import (
 	"context"
 	"encoding/hex"
+	"errors"
 	"net/http"
 	"strconv"
 	"time"
@@ -14,6 +15,8 @@ const (
 	// maxPending is how many entries wait for the next report. LMCache drops more than about as
 	// many, before it numbers them.
 	maxPending = 100_000
+	// maxTokenBindings is the number of chunks whose token IDs LMCache remembers for its store events.
+	maxTokenBindings = 1 << 16
 )
 
 // reports are what the coordinator has not been told yet.
@@ -25,6 +28,13 @@ type reports struct {
 
 	declare  bool // capacities have to be told
 	revision int  // of the last declaration
+
+	lose  bool // see LoseReports
+	delay bool // see DelayReports
+
+	// bound and boundEarlier are two generations of the chunk hashes whose token IDs the server knows. LMCache learns
+	// token IDs only from an engine's store, so the store event of a fetched chunk usually has none.
+	bound, boundEarlier map[string]bool
 }
 
 // batch has neighbouring events of one kind in one tier. Its entries are JSON, each with a comma
@@ -40,7 +50,16 @@ func (r *reports) store(s *Server, t *tier, o object, c *chunk) { r.add(s, "stor
 func (r *reports) remove(s *Server, t *tier, o object)          { r.add(s, "delete", t, o, nil) }
 func (r *reports) access(s *Server, t *tier, o object)          { r.add(s, "access", t, o, nil) }
 
-// add notes an event. c is nil unless it is a store.
+// bindTokens records that store events can include the token IDs of a chunk.
+func (r *reports) bindTokens(hash string) {
+	if r.bound == nil || len(r.bound) >= maxTokenBindings/2 {
+		r.boundEarlier = r.bound
+		r.bound = map[string]bool{}
+	}
+	r.bound[hash] = true
+}
+
+// add queues an event. c is nil unless it is a store.
 func (r *reports) add(s *Server, kind string, t *tier, o object, c *chunk) {
 	if s.opts.Flush < 0 {
 		return
@@ -67,6 +86,10 @@ func (r *reports) add(s *Server, kind string, t *tier, o object, c *chunk) {
 		return
 	}
 	e = append(strconv.AppendInt(e, s.opts.ChunkBytes, 10), `,"token_ids":[`...)
+	if !r.bound[o.hash] && !r.boundEarlier[o.hash] {
+		last.entries = append(e, `],"token_offset":-1},`...)
+		return
+	}
 	for _, id := range c.tokens {
 		e = append(strconv.AppendUint(e, uint64(id), 10), ',')
 	}
@@ -78,9 +101,10 @@ func (r *reports) add(s *Server, kind string, t *tier, o object, c *chunk) {
 func (s *Server) appendKey(b []byte, o object) []byte {
 	b = append(b, `{"chunk_hash_hex":"`...)
 	b = hex.AppendEncode(b, []byte(o.hash))
-	b = appendText(append(b, `","model_name":`...), s.opts.Model)
+	b = appendText(append(b, `","model_name":`...), o.model)
 	b = strconv.AppendInt(append(b, `,"kv_rank":`...), chunks.KVRank(s.opts.Ranks, o.rank), 10)
-	b = appendText(append(b, `,"object_group_id":0,"cache_salt":`...), s.opts.Salt)
+	b = strconv.AppendInt(append(b, `,"object_group_id":`...), int64(o.group), 10)
+	b = appendText(append(b, `,"cache_salt":`...), s.opts.Salt)
 	return append(b, '}')
 }
 
@@ -88,17 +112,20 @@ func (s *Server) appendKey(b []byte, o object) []byte {
 func (s *Server) take() (body []byte, batches, entries int, declared bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.arrive()
+	s.advance()
 	r := &s.reports
+	if r.delay {
+		return nil, 0, 0, false
+	}
 	all := r.batches
 	if declared = r.declare; declared {
 		r.declare = false
 		r.revision++
 		var first []batch
 		for _, t := range s.tiers {
-			if t.most > 0 {
+			if t.capacity > 0 {
 				first = append(first, batch{kind: "config", tier: t.name, backend: t.backend,
-					capacity: int64(t.most) * s.opts.ChunkBytes})
+					capacity: int64(t.capacity) * s.opts.ChunkBytes})
 			}
 		}
 		all = append(first, all...)
@@ -108,8 +135,12 @@ func (s *Server) take() (body []byte, batches, entries int, declared bool) {
 	}
 	entries = r.entries
 	r.batches, r.entries = nil, 0
-	now := float64(time.Now().UnixMicro()) / 1e6
-	b := append(make([]byte, 0, 1<<16), `{"batches":[`...)
+	now := float64(time.Now().Add(s.opts.ClockSkew).UnixMicro()) / 1e6
+	size := 0
+	for _, x := range all {
+		size += len(x.entries) + 256
+	}
+	b := append(make([]byte, 0, size), `{"batches":[`...)
 	for _, x := range all {
 		r.seq++
 		b = appendText(append(b, `{"instance_id":`...), s.opts.ID)
@@ -132,15 +163,32 @@ func (s *Server) take() (body []byte, batches, entries int, declared bool) {
 	return append(b[:len(b)-1], `]}`...), len(all), entries, declared
 }
 
-// report tells the coordinator what is new. What it does not take is lost.
-func (s *Server) report(ctx context.Context) {
+var errReportLost = errors.New("report dropped by LoseReports")
+
+// Report sends the pending events now and waits for the response. The events of a failed report are lost.
+func (s *Server) Report(ctx context.Context) {
+	if s.opts.Flush < 0 {
+		return
+	}
+	select {
+	case s.reportSlot <- struct{}{}:
+		defer func() { <-s.reportSlot }()
+	case <-ctx.Done():
+		return
+	}
 	body, batches, entries, declared := s.take()
 	if body == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, s.opts.Patience)
-	defer cancel()
-	err := s.coord.call(ctx, http.MethodPost, "/events", body)
+	s.mu.Lock()
+	lose := s.reports.lose
+	s.mu.Unlock()
+	err := errReportLost
+	if !lose {
+		ctx, cancel := context.WithTimeout(ctx, s.opts.Patience)
+		defer cancel()
+		err = s.coord.call(ctx, http.MethodPost, "/events", body)
+	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err != nil {
@@ -152,10 +200,26 @@ func (s *Server) report(ctx context.Context) {
 	s.stats.Entries += entries
 }
 
-func (s *Server) keepReporting(ctx context.Context) {
-	for s.opts.Clock.For(ctx, s.opts.Flush) {
-		s.report(context.WithoutCancel(ctx)) // within Patience
+// keepReporting sends reports until loop ends. A report in flight continues until requests ends.
+func (s *Server) keepReporting(loop, requests context.Context) {
+	for s.opts.Clock.For(loop, s.opts.Flush) {
+		s.Report(requests)
 	}
+}
+
+// LoseReports makes all reports fail, or ends that fault. The coordinator notices the loss with the next report that
+// it receives, from the gap in the sequence numbers and from dropped_events.
+func (s *Server) LoseReports(lose bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.reports.lose = lose
+}
+
+// DelayReports holds back all events, or ends that fault. Nothing is lost, and heartbeats continue.
+func (s *Server) DelayReports(delay bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.reports.delay = delay
 }
 
 // full reports whether more events would soon be dropped.

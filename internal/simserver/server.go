@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -19,43 +20,48 @@ import (
 	"github.com/kvctrl/kvctrl/internal/pause"
 )
 
-// Server is one simulated MP server with one engine. Life cycle: New, Start, then anything,
-// Stop or Kill.
+// Server is one simulated MP server process with its engines. Create it with New, call Start, and end it with Stop or
+// Kill. The engine methods also work on a server that was never started.
 type Server struct {
-	opts   Options
-	hasher *tokens.Hasher
-	coord  *coordinator
+	opts    Options
+	hasher  *tokens.Hasher
+	coord   *coordinator
+	engines []*Engine // the default engine is first
+	handler http.Handler
 
-	mu      sync.Mutex
-	l1, l2  *tier
-	tiers   []*tier // those that it has: both, or l1
-	reports reports
-	loading []*load          // prefetches that are under way
-	loads   map[string]*load // those whose end nobody has been told yet
-	sent    time.Time        // when all that others load from it has left
-	stats   Stats
+	// registeredAt is the time of the first registration. It is nil before that and after the process has ended.
+	registeredAt atomic.Pointer[time.Time]
+	serving      atomic.Bool   // the HTTP port accepts requests
+	ended        atomic.Bool   // Stop or Kill was called, so the contents of L1 are gone
+	reportSlot   chan struct{} // semaphore that keeps event reports in order
 
-	listener net.Listener
-	http     *http.Server
-	end, cut context.CancelFunc
-	own      errgroup.Group
-	stopping sync.Once
-	stopped  error
+	// mu guards the fields below. A goroutine never holds the mutexes of two servers.
+	mu             sync.Mutex
+	l1, l2         *tier
+	tiers          []*tier        // l1, followed by l2 unless the server is MemoryOnly
+	staged         map[object]int // object -> number of running loads that have reserved L1 memory for it
+	stagedCount    int            // sum of the values in staged
+	nextEviction   time.Time
+	peerLocks      []peerLock
+	linkFreeAt     time.Time               // when all transfers to peers will have finished
+	jobs           map[string]*prefetchJob // by request ID, until a poll has returned the result
+	runningJobs    []*prefetchJob
+	hungJobs       []*prefetchJob // accepted while hangPrefetches was set, and not started yet
+	hangPrefetches bool
+	activeRequests int
+	reports        reports
+	stats          Stats
+
+	addr           string
+	http           *http.Server // nil if the server has a Transport
+	stopLoops      context.CancelFunc
+	cancelRequests context.CancelFunc
+	goroutines     errgroup.Group
+	stopOnce       sync.Once
+	stopErr        error
 }
 
-// Stats are counts since the start.
-type Stats struct {
-	Heartbeats int
-	Registered int // how often
-	Batches    int // of events that the coordinator has taken
-	Entries    int // in these batches
-	Lost       int // entries that it has not
-	Deletes    int // requests on the server's own port
-	Prefetches int
-	L1, L2     int // objects held
-}
-
-// New creates a server that does nothing yet.
+// New creates a server that is not running yet.
 func New(o Options) (*Server, error) {
 	o = o.withDefaults()
 	if err := o.validate(); err != nil {
@@ -65,7 +71,24 @@ func New(o Options) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("simulated MP server: %w", err)
 	}
-	s := &Server{opts: o, hasher: h, coord: newCoordinator(o.Coordinators, o.Key, o.TLS), loads: map[string]*load{}}
+	s := &Server{
+		opts:         o,
+		hasher:       h,
+		coord:        newCoordinator(o),
+		reportSlot:   make(chan struct{}, 1),
+		staged:       map[object]int{},
+		jobs:         map[string]*prefetchJob{},
+		nextEviction: o.Clock.Now().Add(o.EvictionInterval),
+	}
+	s.handler = s.routes()
+	if o.Transport != nil {
+		s.addr = net.JoinHostPort(o.IP, strconv.Itoa(o.Port))
+	}
+	for _, model := range slices.Concat([]string{o.Model}, o.ExtraModels, o.HybridModels) {
+		if s.Engine(model) == nil {
+			s.engines = append(s.engines, newEngine(s, model))
+		}
+	}
 	keep := map[string]bool{}
 	for _, prompt := range o.Keep {
 		for _, c := range s.chunksOf(prompt) {
@@ -75,10 +98,11 @@ func New(o Options) (*Server, error) {
 		}
 	}
 	objects := o.Capacity * o.Ranks
-	s.l1, s.l2 = newTier("l1", "dram", objects, keep), newTier("l2", o.Adapter, 4*objects, keep)
-	s.tiers = []*tier{s.l1, s.l2}
-	if o.MemoryOnly {
-		s.tiers = s.tiers[:1]
+	s.l1 = newTier("l1", "dram", objects, keep)
+	s.l2 = newTier("l2", o.Adapter, 4*objects, keep)
+	s.tiers = []*tier{s.l1}
+	if !o.MemoryOnly {
+		s.tiers = append(s.tiers, s.l2)
 	}
 	return s, nil
 }
@@ -86,38 +110,51 @@ func New(o Options) (*Server, error) {
 // ID returns the server's instance_id.
 func (s *Server) ID() string { return s.opts.ID }
 
-// Addr returns the address of the server's own HTTP port.
-func (s *Server) Addr() string { return s.listener.Addr().String() }
+// Addr returns the address of the server's own HTTP port. Without a Transport, the address is known after Start.
+func (s *Server) Addr() string { return s.addr }
 
-// Start listens, registers and has the chunk size confirmed, as for a first engine. It waits for
-// that until ctx ends. The server then runs until Stop or Kill.
+// Start opens the HTTP port, registers, and has the chunk size confirmed, as LMCache does for its first engine. It
+// retries until ctx ends. The server then runs until Stop or Kill.
 func (s *Server) Start(ctx context.Context) error {
+	if s.opts.Transport == nil {
+		if err := s.listen(); err != nil {
+			return fmt.Errorf("MP server %s: %w", s.opts.ID, err)
+		}
+	}
+	s.serving.Store(true)
+	loops, stopLoops := context.WithCancel(context.WithoutCancel(ctx))
+	requests, cancelRequests := context.WithCancel(context.WithoutCancel(ctx))
+	s.stopLoops = stopLoops
+	s.cancelRequests = cancelRequests
+	if err := s.join(ctx); err != nil {
+		return errors.Join(fmt.Errorf("MP server %s: %w", s.opts.ID, err), s.Kill())
+	}
+	now := s.opts.Clock.Now()
+	s.registeredAt.Store(&now)
+	s.goroutines.Go(func() error { s.keepRegistered(loops, requests); return nil })
+	if s.opts.Flush > 0 {
+		s.goroutines.Go(func() error { s.keepReporting(loops, requests); return nil })
+	}
+	return nil
+}
+
+func (s *Server) listen() error {
 	l, err := net.Listen("tcp", net.JoinHostPort(s.opts.IP, "0"))
 	if err != nil {
-		return fmt.Errorf("MP server %s: %w", s.opts.ID, err)
+		return err
 	}
-	s.listener = l
-	s.http = &http.Server{Handler: s.handler(), ReadHeaderTimeout: 10 * time.Second}
-	running, end := context.WithCancel(context.WithoutCancel(ctx))
-	asking, cut := context.WithCancel(context.WithoutCancel(ctx))
-	s.end, s.cut = end, cut
-	s.own.Go(func() error {
+	s.addr = l.Addr().String()
+	s.http = &http.Server{Handler: s.handler, ReadHeaderTimeout: 10 * time.Second}
+	s.goroutines.Go(func() error {
 		if err := s.http.Serve(l); !errors.Is(err, http.ErrServerClosed) {
 			return fmt.Errorf("MP server %s: %w", s.opts.ID, err)
 		}
 		return nil
 	})
-	if err := s.join(ctx); err != nil {
-		return errors.Join(fmt.Errorf("MP server %s: %w", s.opts.ID, err), s.Kill())
-	}
-	s.own.Go(func() error { s.keepRegistered(running, asking); return nil })
-	if s.opts.Flush > 0 {
-		s.own.Go(func() error { s.keepReporting(running); return nil })
-	}
 	return nil
 }
 
-// join registers and binds the chunk size, again and again while nobody can answer.
+// join registers and binds the chunk size. It retries while no replica is available.
 func (s *Server) join(ctx context.Context) error {
 	for {
 		err := s.register(ctx)
@@ -147,12 +184,14 @@ func (s *Server) register(ctx context.Context) error {
 		return err
 	}
 	p2p := ""
+	mqPort := 0
 	if s.opts.Peers != nil {
 		p2p = s.Addr()
+		mqPort = n
 	}
 	body, err := json.Marshal(map[string]any{
 		"instance_id": s.opts.ID, "ip": host, "http_port": n, "metadata": map[string]string{},
-		"chunk_size": s.opts.ChunkSize, "p2p_advertised_url": p2p, "mq_port": 0,
+		"chunk_size": s.opts.ChunkSize, "p2p_advertised_url": p2p, "mq_port": mqPort,
 	})
 	if err != nil {
 		return err
@@ -167,16 +206,16 @@ func (s *Server) register(ctx context.Context) error {
 	return nil
 }
 
-// keepRegistered sends heartbeats until running ends, and registers again when it is told that it is
-// not known. What it has asked goes on until asking ends.
-func (s *Server) keepRegistered(running, asking context.Context) {
+// keepRegistered sends heartbeats until loop ends, and registers again after a 404 response. A request in flight
+// continues until requests ends.
+func (s *Server) keepRegistered(loop, requests context.Context) {
 	known := true
-	for pause.For(running, s.opts.Heartbeat) {
+	for pause.For(loop, s.opts.Heartbeat) {
 		if !known {
-			known = s.register(asking) == nil
+			known = s.register(requests) == nil
 			continue
 		}
-		err := s.coord.call(asking, http.MethodPut, "/instances/"+url.PathEscape(s.opts.ID)+"/heartbeat", nil)
+		err := s.coord.call(requests, http.MethodPut, "/instances/"+url.PathEscape(s.opts.ID)+"/heartbeat", nil)
 		var refused *refusal
 		switch {
 		case err == nil:
@@ -189,19 +228,19 @@ func (s *Server) keepRegistered(running, asking context.Context) {
 	}
 }
 
-// Stop deregisters and then sends what is left to report, in LMCache's order. It waits for the last
-// heartbeat first, which would otherwise come later. Again, it only returns the same error.
+// Stop deregisters and then reports the remaining events, in LMCache's order. It first waits for a heartbeat in flight,
+// which could otherwise arrive after the deregistration. Stop is idempotent.
 func (s *Server) Stop() error {
-	s.stopping.Do(func() { s.stopped = s.stop() })
-	return s.stopped
+	s.stopOnce.Do(func() { s.stopErr = s.stop() })
+	return s.stopErr
 }
 
 func (s *Server) stop() error {
-	if s.http == nil { // it was never started
+	if !s.serving.Load() { // never started, or killed
 		return nil
 	}
-	defer s.cut()
-	failed := s.halt()
+	defer s.cancelRequests()
+	haltErr := s.halt()
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	defer s.coord.close()
@@ -209,133 +248,28 @@ func (s *Server) stop() error {
 	if err != nil {
 		err = fmt.Errorf("MP server %s: deregister: %w", s.opts.ID, err)
 	}
-	if s.opts.Flush > 0 {
-		s.report(ctx)
-	}
-	return errors.Join(failed, err)
+	s.Report(ctx)
+	return errors.Join(haltErr, err)
 }
 
-// Kill ends the server without a word, like kill -9.
+// Kill ends the server without notifying the coordinator, like kill -9.
 func (s *Server) Kill() error {
-	s.cut()
+	if !s.serving.Load() { // never started, or already ended
+		return nil
+	}
+	s.cancelRequests()
 	defer s.coord.close()
 	return s.halt()
 }
 
-// halt ends everything that runs by itself.
+// halt closes the HTTP port and waits for the server's goroutines.
 func (s *Server) halt() error {
-	s.end()
-	_ = s.http.Close() // its connections end, too; nothing else could fail
-	return s.own.Wait()
-}
-
-// chunk is a whole chunk of a prompt.
-type chunk struct {
-	hash   string
-	tokens []uint32
-	offset int // of its first token
-}
-
-func (s *Server) chunksOf(prompt []int64) []chunk {
-	ids := make([]uint32, len(prompt))
-	for i, id := range prompt {
-		ids[i] = uint32(id)
+	s.serving.Store(false)
+	s.ended.Store(true)
+	s.registeredAt.Store(nil)
+	s.stopLoops()
+	if s.http != nil {
+		_ = s.http.Close() // the only possible error is that of closing the listener
 	}
-	all := make([]chunk, len(ids)/s.opts.ChunkSize)
-	hashes := s.hasher.Hashes(nil, ids)
-	for i := range all {
-		width, at := len(hashes)/len(all), i*s.opts.ChunkSize
-		all[i] = chunk{string(hashes[i*width : (i+1)*width]), ids[at : at+s.opts.ChunkSize], at}
-	}
-	return all
-}
-
-// Serve does what an engine with a prompt makes the server do: it reads the chunks that are
-// there, and stores the others in all tiers. It returns the number of tokens stored.
-func (s *Server) Serve(prompt []int64) (stored int) {
-	all := s.chunksOf(prompt)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.arrive()
-	found := map[object]bool{}
-	s.each(all, func(t *tier, o object, _ *chunk) {
-		if t.use(o) {
-			found[o] = true
-			s.reports.access(s, t, o)
-		}
-	})
-	s.each(all, func(t *tier, o object, c *chunk) {
-		if found[o] {
-			return
-		}
-		t.put(o)
-		s.reports.store(s, t, o, c)
-		if t == s.l1 && o.rank == 0 {
-			stored += len(c.tokens)
-		}
-	})
-	s.touch(all, func(o object) bool { return found[o] })
-	s.touch(all, func(o object) bool { return !found[o] })
-	s.evict()
-	return stored
-}
-
-// touch makes some parts of a prompt the youngest, and of these its beginning, so that this is evicted last: the rest
-// is of no use without it. LMCache does the same with what it reads, and then with what it stores.
-func (s *Server) touch(all []chunk, which func(object) bool) {
-	for _, t := range s.tiers {
-		for _, c := range slices.Backward(all) {
-			for rank := range s.opts.Ranks {
-				if o := (object{c.hash, rank}); which(o) {
-					t.use(o)
-				}
-			}
-		}
-	}
-}
-
-// each calls do for every rank's part of some chunks, in one tier after the other.
-func (s *Server) each(all []chunk, do func(*tier, object, *chunk)) {
-	for _, t := range s.tiers {
-		for i := range all {
-			for rank := range s.opts.Ranks {
-				do(t, object{all[i].hash, rank}, &all[i])
-			}
-		}
-	}
-}
-
-// evict makes room. The caller holds mu.
-func (s *Server) evict() {
-	for _, t := range s.tiers {
-		for _, o := range t.overflow() {
-			s.reports.remove(s, t, o)
-		}
-	}
-}
-
-// Holds returns how many tokens of a prompt, from its beginning, the server has with all ranks.
-func (s *Server) Holds(prompt []int64) (n int) {
-	all := s.chunksOf(prompt)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.arrive()
-	for _, c := range all {
-		for rank := range s.opts.Ranks {
-			if o := (object{c.hash, rank}); s.l1.at[o] == nil && s.l2.at[o] == nil {
-				return n
-			}
-		}
-		n += len(c.tokens)
-	}
-	return n
-}
-
-// Stats returns the counts so far.
-func (s *Server) Stats() Stats {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	st := s.stats
-	st.L1, st.L2, st.Lost = len(s.l1.at), len(s.l2.at), s.reports.dropped
-	return st
+	return s.goroutines.Wait()
 }

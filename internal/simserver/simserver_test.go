@@ -147,7 +147,10 @@ func do(t *testing.T, s *Server, method, path string, body any) (int, map[string
 // TestServer_Reports: what a server holds is what the coordinator knows.
 func TestServer_Reports(t *testing.T) {
 	c := newStandIn(t)
-	s := start(t, c, func(o *Options) { o.Capacity = 3 })
+	s := start(t, c, func(o *Options) {
+		o.Capacity = 4
+		o.EvictionInterval = -1
+	})
 	prompt := sequence(0, 14)
 	if n := s.Serve(prompt); n != 12 {
 		t.Errorf("stored %d tokens, want the three full chunks", n)
@@ -188,7 +191,9 @@ func TestServer_Reports(t *testing.T) {
 // TestFleet_Peers: a server loads what another one has in memory.
 func TestFleet_Peers(t *testing.T) {
 	c := newStandIn(t)
-	f, err := NewFleet(FleetOptions{Servers: 2, Server: Options{Coordinators: []string{c.URL}, ChunkSize: 4}})
+	f, err := NewFleet(FleetOptions{Servers: 2, Server: Options{
+		Coordinators: []string{c.URL}, ChunkSize: 4, PeerDiscovery: -1,
+	}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -218,8 +223,8 @@ func (c *stopped) Now() time.Time { return time.Unix(c.at.Load(), 0) }
 func TestFleet_Link(t *testing.T) {
 	c, clock := newStandIn(t), &stopped{}
 	f, err := NewFleet(FleetOptions{Servers: 3, Server: Options{
-		Coordinators: []string{c.URL}, ChunkSize: 4, Capacity: 3, MemoryOnly: true, ChunkBytes: 100,
-		Link: 100, Clock: clock,
+		Coordinators: []string{c.URL}, ChunkSize: 4, Capacity: 4, MemoryOnly: true, ChunkBytes: 100,
+		Link: 100, Clock: clock, PeerDiscovery: -1, EvictionInterval: -1,
 	}})
 	if err != nil {
 		t.Fatal(err)
@@ -260,13 +265,18 @@ func TestFleet_Link(t *testing.T) {
 func TestServer_Keep(t *testing.T) {
 	c := newStandIn(t)
 	kept := sequence(0, 8)
-	s := start(t, c, func(o *Options) { o.Capacity, o.Keep, o.Adapter = 3, [][]int64{kept}, "s3" })
+	s := start(t, c, func(o *Options) {
+		o.Capacity = 3
+		o.Keep = [][]int64{kept}
+		o.Adapter = "s3"
+		o.EvictionInterval = -1
+	})
 	s.Serve(kept)
 	for i := range 20 { // L2 has room for twelve
 		s.Serve(sequence(100*(i+1), 8))
 	}
-	if st := s.Stats(); st.L1 != 3*2 || st.L2 != 12*2 {
-		t.Errorf("%d and %d objects, want both tiers full", st.L1, st.L2)
+	if st := s.Stats(); st.L1 != 2*2 || st.L2 != 12*2 {
+		t.Errorf("got %d objects in L1 and %d in L2, want 4 (below the watermark) and 24", st.L1, st.L2)
 	}
 	eventually(t, "the prompt is in both tiers", func() bool { return c.has(t, "a", 2, kept) == [3]int{2, 2, 2} })
 	_, page := do(t, s, "GET", "/cache/objects", nil)
@@ -327,10 +337,10 @@ func TestServer_CoordinatorFails(t *testing.T) {
 	s := start(t, c, func(o *Options) { o.Coordinators = []string{gone.URL, c.URL} })
 	c.refuse("PUT /instances/a/heartbeat", 404)
 	eventually(t, "it is registered again", func() bool { return s.Stats().Registered == 2 })
-	s.Serve(sequence(20, 4))
+	s.Store(sequence(20, 4))
 	eventually(t, "the first report", func() bool { return s.Stats().Batches > 0 })
 	c.refuse("POST /events", 503)
-	s.Serve(sequence(0, 12))
+	s.Store(sequence(0, 12))
 	eventually(t, "the loss is counted", func() bool { return s.Stats().Lost == 12 })
 	s.Serve(sequence(50, 12))
 	eventually(t, "the coordinator knows of it", func() bool {
@@ -358,7 +368,7 @@ func TestServer_RefusedForGood(t *testing.T) {
 func TestFleet_Run(t *testing.T) {
 	c := newStandIn(t)
 	f, err := NewFleet(FleetOptions{Servers: 3, Seed: 1, Server: Options{Coordinators: []string{c.URL}, ChunkSize: 4,
-		Capacity: 40, Flush: 2 * time.Millisecond, Patience: time.Minute}})
+		Capacity: 40, EvictionInterval: -1, Flush: 2 * time.Millisecond, Patience: time.Minute}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -2,61 +2,76 @@ package simserver
 
 import "container/list"
 
-// object is one rank's part of a chunk.
+// object identifies one rank's part of a chunk in one object group.
 type object struct {
-	hash string
-	rank int
+	model, hash string
+	rank, group int
 }
 
-// tier is L1 or L2: objects in the order in which they were needed last.
+// entry is an object that is resident in a tier.
+type entry struct {
+	object
+	shard     int  // Options.Shard of the server whose engine computed the data
+	readLocks int  // L1 only
+	temporary bool // L1 only: the object is deleted when its last read lock is released
+	position  *list.Element
+}
+
+// tier is L1 or L2, with its objects in LRU order.
 type tier struct {
 	name, backend string
-	most          int             // objects; 0: no limit
-	keep          map[string]bool // hashes of chunks that are not evicted to make room
-	order         list.List       // the one needed longest ago first
-	at            map[object]*list.Element
+	capacity      int             // in objects; 0 means no limit
+	keep          map[string]bool // hashes of the chunks that are exempt from eviction
+	lru           list.List       // of *entry, least recently used first
+	entries       map[object]*entry
 }
 
-func newTier(name, backend string, most int, keep map[string]bool) *tier {
-	return &tier{name: name, backend: backend, most: most, keep: keep, at: map[object]*list.Element{}}
+func newTier(name, backend string, capacity int, keep map[string]bool) *tier {
+	return &tier{name: name, backend: backend, capacity: capacity, keep: keep, entries: map[object]*entry{}}
 }
 
-// put adds an object, or returns false if it is there.
-func (t *tier) put(o object) bool {
-	if t.use(o) {
+// add inserts an object that is not resident, as the most recently used one.
+func (t *tier) add(o object, shard int) *entry {
+	e := &entry{object: o, shard: shard}
+	e.position = t.lru.PushBack(e)
+	t.entries[o] = e
+	return e
+}
+
+// touch marks an object as the most recently used one, if it is resident.
+func (t *tier) touch(o object) {
+	if e := t.entries[o]; e != nil {
+		t.lru.MoveToBack(e.position)
+	}
+}
+
+// remove deletes an object and reports whether it was resident.
+func (t *tier) remove(o object) bool {
+	e := t.entries[o]
+	if e == nil {
 		return false
 	}
-	t.at[o] = t.order.PushBack(o)
+	t.lru.Remove(e.position)
+	delete(t.entries, o)
 	return true
 }
 
-// use makes an object the youngest, or returns false if it is not there.
-func (t *tier) use(o object) bool {
-	e := t.at[o]
-	if e != nil {
-		t.order.MoveToBack(e)
-	}
-	return e != nil
-}
-
-func (t *tier) remove(o object) bool {
-	e := t.at[o]
-	if e != nil {
-		t.order.Remove(e)
-		delete(t.at, o)
-	}
-	return e != nil
-}
-
-// overflow removes and returns the oldest objects that need not be kept, until the others fit.
-func (t *tier) overflow() (gone []object) {
-	for e := t.order.Front(); e != nil && t.most > 0 && len(t.at) > t.most; {
-		o, next := e.Value.(object), e.Next()
-		if !t.keep[o.hash] {
-			t.remove(o)
-			gone = append(gone, o)
+// evictionCandidates returns up to n of the least recently used objects that are neither locked nor exempt.
+func (t *tier) evictionCandidates(n int) []object {
+	var candidates []object
+	for at := t.lru.Front(); at != nil && len(candidates) < n; at = at.Next() {
+		e := at.Value.(*entry)
+		if e.readLocks == 0 && !t.keep[e.hash] {
+			candidates = append(candidates, e.object)
 		}
-		e = next
 	}
-	return gone
+	return candidates
+}
+
+// copyFrom adds the objects of another tier, in their LRU order.
+func (t *tier) copyFrom(other *tier) {
+	for at := other.lru.Front(); at != nil; at = at.Next() {
+		e := at.Value.(*entry)
+		t.add(e.object, e.shard)
+	}
 }
