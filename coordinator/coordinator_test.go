@@ -533,7 +533,7 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 		}
 	}
 	for text, entry := range map[string][]byte{
-		"this build does not know this type of plane 1": fsm.EncodePlane(Number, TypeGuarded+1, 1,
+		"this build does not know this type of plane 1": fsm.EncodePlane(Number, fsm.TypeIgnorable-1, 1,
 			func(b []byte) []byte { return b }),
 		"of this type up to version 1": fsm.EncodePlane(Number, TypeExpire, 2,
 			func(b []byte) []byte { return b }),

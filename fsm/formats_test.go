@@ -112,6 +112,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v1.3", registry.Level1, script},
 		{"small.v2", registry.Level2, raised(registry.Level2)},
 		{"small.v3", registry.Level3, raised(registry.Level3)},
+		{"small.v4", registry.Level4, raised(registry.Level4)},
 	} {
 		file := filepath.Join("testdata", "snapshots", c.name+".golden")
 		was, _ := newFSM(t)

@@ -348,9 +348,9 @@ func TestRestore_RefusesContradictions(t *testing.T) {
 			p[1] = section(sectionState, p[1][sectionHeaderSize+1:]) // without its version
 			return p
 		})},
-		{"newer level", "format level 4, this build knows 1 to 3: a newer build wrote it",
+		{"newer level", "format level 5, this build knows 1 to 4: a newer build wrote it",
 			with(func(p [][]byte) [][]byte {
-				p[0] = header(func(h []byte) { h[8] = 4 })
+				p[0] = header(func(h []byte) { h[8] = registry.NewestLevel + 1 })
 				return p
 			})},
 		{"other plane", "plane 1", with(func(p [][]byte) [][]byte {
