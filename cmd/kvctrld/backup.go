@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -30,7 +29,7 @@ func newBackup() *remote {
 		func(r *remote, args []string) error {
 			file := args[0]
 			stdout, _ := os.Stdout.Stat()
-			stream := output{r.Context(), r.patience(), "standard output", r.OutOrStdout()}
+			stream := output{r.Context(), r.patience(), "standard output", unescaped(r.OutOrStdout())}
 			switch was, err := os.Stat(file); {
 			case file == "-" || os.SameFile(was, stdout):
 				return r.streamBackup(stream, r.ErrOrStderr())
@@ -203,9 +202,9 @@ func (r *remote) restoreTo(file string, to cluster.NewDir) error {
 	if r.json {
 		return printJSON(r.OutOrStdout(), map[string]any{"data_dir": to.Path, "cluster_id": id, "backup": seen.source})
 	}
-	fmt.Fprintf(r.OutOrStdout(), "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n"+
-		"Start a replica with --data-dir %s. Others join it with empty directories.\n",
-		to.Path, id, seen.ClusterID, seen.Index, seen.Digest, to.Path)
+	fmt.Fprintf(r.OutOrStdout(), "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n",
+		to.Path, id, seen.ClusterID, seen.Index, seen.Digest)
+	fmt.Fprintf(r.OutOrStdout(), "Start a replica with --data-dir %s. Others join it with empty directories.\n", to.Path)
 	return nil
 }
 
@@ -253,14 +252,6 @@ func newInspect() *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&asJSON, "json", false, "print JSON")
 	return cmd
-}
-
-func printJSON(to io.Writer, v any) error {
-	b, err := json.MarshalIndent(v, "", "  ")
-	if err == nil {
-		_, err = fmt.Fprintf(to, "%s\n", b)
-	}
-	return err
 }
 
 // inspected is what is in a backup or a data directory.

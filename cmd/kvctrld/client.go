@@ -208,7 +208,7 @@ func readAnswerError(status int, body []byte) error {
 	if out.detail == "" {
 		out.detail = http.StatusText(status)
 	}
-	if out.detail = printable(out.detail); status == http.StatusUnauthorized {
+	if status == http.StatusUnauthorized {
 		out.detail += "; show a token with --token-file or KVCTRL_TOKEN"
 	}
 	return out

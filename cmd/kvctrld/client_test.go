@@ -193,7 +193,7 @@ func TestVerbs(t *testing.T) {
 			`"urgent":true},{"detail":"later","advice":"wait"}]}`,
 			"GET", []string{"leader", "follower (no vote)", "no contact for 70ms", "unknown", "follower (catching up)",
 				" 7 ", "cluster c9, as its leader n1 sees it",
-				"1 problem\n! it hangs\n    restart it\n  later\n    wait\n", "3 workers of engines, 4 keys"}},
+				"1 problem\n! it hangs\n    restart it\n1 notice\n- later\n    wait\n", "3 workers of engines, 4 keys"}},
 		{"status in an upgrade", []string{"status"}, "/admin/status", `{"node_id":"n1","leader":{"node_id":"n1"},` +
 			`"format_level":1,"nodes":[{"node_id":"n1","version":"0.2.0","format_level":2},{"node_id":"n2",` +
 			`"format_level":1}]}`,
@@ -454,11 +454,11 @@ func TestCommandLine_Faults(t *testing.T) {
 		text string
 	}{
 		{[]string{"lookup", "--tokens", "x"}, 2, `token "x"`},
-		{[]string{"lookup", "--tokens", "3..1"}, 2, "first..last"},
+		{[]string{"lookup", "--tokens", "3..1"}, 2, "FIRST..LAST"},
 		{[]string{"lookup", "--tokens", "0..99999999"}, 2, "more than"},
 		{[]string{"lookup", "--tokens", "@/nonexistent"}, 2, "nonexistent"},
 		{[]string{"lookup", "--tokens", "[1,"}, 2, "tokens"},
-		{[]string{"lookup"}, 2, "\"tokens\" not set; see kvctrld lookup --help"},
+		{[]string{"lookup"}, 2, "[tokens text] is required; see kvctrld lookup --help"},
 		{[]string{"move", "a", "--tokens", "1"}, 2,
 			"TO[/LOCATION] is missing: kvctrld move FROM[/LOCATION] TO[/LOCATION]"},
 		{[]string{"status", "extra"}, 2, "extra"},
@@ -530,7 +530,7 @@ func TestWhatPeopleTryFirst(t *testing.T) {
 		"start": "serve", "run": "serve", "find": "lookup", "get": "lookup", "remove": "leave", "lokup": "lookup",
 		"leader": "status",
 	} {
-		if code, _, errs := kvctrld(word); code != exitConfig || !strings.Contains(errs, "\t"+hint+"\n") {
+		if code, _, errs := kvctrld(word); code != exitConfig || !strings.Contains(errs, " "+hint) {
 			t.Errorf("%s: exit %d, %s; want %s in it", word, code, errs, hint)
 		}
 	}

@@ -54,23 +54,50 @@ func newClusterVerbs() []*remote {
 }
 
 func newStatus() *remote {
-	r := newRemote("status", "say what is wrong and what to do about it; exits with 1 if there is no leader",
-		func(r *remote, _ []string) error {
-			if err := r.look(); err != nil {
-				return err
-			}
-			s := r.good[0]
-			s.Problems = r.problems()
-			if err := show(r, s.raw, s.err, func(w io.Writer, _ any) { printStatus(w, s.Status) }); err != nil {
-				return err
-			}
-			if s.Leader.NodeID == "" {
-				return errors.New("the cluster has no leader")
-			}
+	var strict bool
+	r := newRemote("status", "show cluster health, problems and members", func(r *remote, _ []string) error {
+		if err := r.look(); err != nil {
+			return err
+		}
+		s := r.good[0]
+		s.Problems = r.problems()
+		if err := show(r, s.raw, s.err, func(w io.Writer, _ any) { printStatus(w, s.Status) }); err != nil {
+			return err
+		}
+		if s.Leader.NodeID == "" {
+			return errors.New("the cluster has no leader")
+		}
+		problems, _ := splitNotices(s.Problems)
+		if !strict || len(problems) == 0 {
 			return nil
-		})
+		}
+		// The --json output has only one replica's response, so the error names the first problem.
+		return fmt.Errorf("the cluster has %s: %s", count(len(problems), "problem"), problems[0].Detail)
+	})
 	r.Aliases, r.SuggestFor = []string{"members", "peers", "nodes"}, []string{"leader", "cluster", "info"}
+	r.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
 	return r
+}
+
+// splitNotices separates problems, which need an operator, from notices, which clear by themselves or result from a
+// deliberate choice.
+func splitNotices(all []replica.Problem) (problems, notices []replica.Problem) {
+	for _, p := range all {
+		if p.Urgent {
+			problems = append(problems, p)
+		} else {
+			notices = append(notices, p)
+		}
+	}
+	return problems, notices
+}
+
+// count formats a number with a noun that takes a regular plural.
+func count[N int | int64 | uint64](n N, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
 }
 
 // problems are those that the best replica names, those that others have for themselves, and the addresses that do not
@@ -100,20 +127,23 @@ func (r *remote) problems() []replica.Problem {
 	return all
 }
 
+// printProblems prints the verdict, then each problem and each notice with its advice.
 func printProblems(w io.Writer, all []replica.Problem) {
-	urgent := 0
-	for _, p := range all {
-		if p.Urgent {
-			urgent++
-		}
+	problems, notices := splitNotices(all)
+	if len(problems) == 0 {
+		row(w, "All is well")
+	} else {
+		row(w, count(len(problems), "problem"))
 	}
-	row(w, cmp.Or(map[int]string{0: "All is well", 1: "1 problem"}[urgent], fmt.Sprintf("%d problems", urgent)))
-	for _, p := range all {
-		mark := "! "
-		if !p.Urgent {
-			mark = "  "
-		}
-		row(w, mark+p.Detail)
+	for _, p := range problems {
+		row(w, "! "+p.Detail)
+		row(w, "    "+p.Advice)
+	}
+	if len(notices) > 0 {
+		row(w, count(len(notices), "notice"))
+	}
+	for _, p := range notices {
+		row(w, "- "+p.Detail)
 		row(w, "    "+p.Advice)
 	}
 	row(w)

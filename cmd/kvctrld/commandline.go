@@ -97,7 +97,7 @@ func flagError(cmd *cobra.Command, err error) error {
 func inVain(cmd *cobra.Command, why string, flags ...string) {
 	for _, name := range flags {
 		if cmd.Flags().Changed(name) {
-			fmt.Fprintf(cmd.ErrOrStderr(), "kvctrld: --%s has no effect: %s\n", name, why)
+			warnf(cmd, "--%s has no effect: %s", name, why)
 		}
 	}
 }

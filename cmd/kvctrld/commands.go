@@ -48,7 +48,10 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		body["event_id"] = eventID
 		var tokens []int64
 		if r.prompt != "" {
-			if tokens, err = readTokens(r.prompt, r.InOrStdin()); err != nil {
+			if tokens, err = r.readPrompt(); err != nil {
+				return err
+			}
+			if err := r.checkPromptForEngines(); err != nil {
 				return err
 			}
 			body["tokens"] = tokens

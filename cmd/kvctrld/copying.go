@@ -155,7 +155,7 @@ const copyingLook = 500 * time.Millisecond
 // follow shows how far it is until it has ended. A leader that is lost changes nothing: the next one goes on, with
 // another event.
 func (c *copying) follow() (answer []byte, now copied, err error) {
-	line := progressLine{to: c.OutOrStdout(), log: c.ErrOrStderr()}
+	line := progressLine{to: unescaped(c.OutOrStdout()), log: c.ErrOrStderr()}
 	defer line.clear()
 	err = c.until(copyingLook, func() (ended bool, err error) {
 		answer, err = c.get(replica.Servers, "/events/"+url.PathEscape(c.event)+"?consistency=linearizable")

@@ -32,6 +32,7 @@ var commandGroups = []struct{ title, commands, others string }{
 func setHelp(root *cobra.Command) {
 	whole, usage := root.HelpFunc(), root.UsageFunc()
 	root.SetHelpFunc(func(cmd *cobra.Command, args []string) {
+		cmd.SetOut(unescaped(cmd.OutOrStdout())) // a running command can print its own help
 		if cmd == root {
 			printCommands(cmd.OutOrStdout(), root)
 			return
@@ -71,6 +72,7 @@ func printCommands(w io.Writer, root *cobra.Command) {
 func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
 	all = cmd.Flags().Bool("help-all", false, "explain every flag")
 	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
+		cmd.SetOut(unescaped(cmd.OutOrStdout()))
 		if *all {
 			new(cobra.Command).HelpFunc()(cmd, nil)
 			return

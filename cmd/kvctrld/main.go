@@ -51,6 +51,8 @@ func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		if work := cmd.RunE; work != nil {
 			cmd.RunE = func(cmd *cobra.Command, args []string) error {
 				began = true
+				cmd.SetOut(escapingWriter{stdout})
+				cmd.SetErr(escapingWriter{stderr})
 				return work(cmd, args)
 			}
 		}
@@ -64,22 +66,31 @@ func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		return 0
 	}
 	if !began {
-		text, join := strings.TrimSpace(err.Error()), "; "
-		if strings.Contains(text, "\n") { // cobra's suggestions are on separate lines
-			join = "\n"
-		}
-		err = &exitError{code: exitConfig, err: fmt.Errorf("%s%ssee %s --help", text, join, cmd.CommandPath())}
+		err = commandLineError(cmd, err)
 	}
 	if errors.Is(err, errInterrupted) { // nothing is wrong with what was being read
 		err = errInterrupted
 	}
-	fmt.Fprintln(stderr, "kvctrld:", err)
+	prefix := "kvctrld: "
+	for _, line := range errorLines(err) {
+		fmt.Fprintln(escapingWriter{stderr}, prefix+line)
+		prefix = ""
+	}
 	if known, ok := errors.AsType[*exitError](err); ok {
 		return known.code
 	} else if ctx.Err() != nil {
 		return exitInterrupted
 	}
 	return exitFailed
+}
+
+// commandLineError converts an error from cobra's parser to a usage error on one line.
+func commandLineError(cmd *cobra.Command, err error) error {
+	text, suggestions, ok := strings.Cut(err.Error(), "\n\nDid you mean this?\n")
+	if ok {
+		text += " (did you mean " + strings.Join(strings.Fields(suggestions), " or ") + "?)"
+	}
+	return misuse("%s; see %s --help", strings.TrimSpace(text), cmd.CommandPath())
 }
 
 // below returns all subcommands of a command, recursively.

@@ -33,7 +33,7 @@ func (r *remote) aboutChunks() *remote {
 
 // chunks returns a request about the prompt, as the coordinator wants it. more has its further fields.
 func (r *remote) chunks(more map[string]any) (map[string]any, error) {
-	tokens, err := readTokens(r.prompt, r.InOrStdin())
+	tokens, err := r.readPrompt()
 	if err != nil {
 		return nil, err
 	}

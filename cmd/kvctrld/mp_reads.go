@@ -2,10 +2,8 @@ package main
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"net"
 	"slices"
 	"strconv"
@@ -16,116 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// This file, and the others whose names begin with mp, have the client's side of the plane of
-// LMCache's MP servers.
-
-// mpModel says whose chunks a prompt means. On this plane, a chunk belongs to a model, a tenant
-// and a number of ranks.
-type mpModel struct {
-	Name  string `json:"model_name"`
-	Salt  string `json:"cache_salt"`
-	Tags  tags   `json:"tags"`
-	World int    `json:"world_size"`
-}
-
-// tags are those of keys, such as lora, and the value of a flag that adds one of them.
-type tags map[string]string
-
-func (t tags) list(before string) string {
-	var b strings.Builder
-	for _, name := range sortedKeys(t) {
-		b.WriteString(before + name + "=" + t[name])
-	}
-	return b.String()
-}
-
-func (t *tags) String() string { return strings.TrimPrefix(t.list(" "), " ") }
-
-func (t *tags) Type() string { return "name=value" }
-
-func (t *tags) Set(s string) error {
-	name, value, ok := strings.Cut(s, "=")
-	if !ok || name == "" {
-		return errors.New("want name=value")
-	}
-	if *t == nil {
-		*t = tags{}
-	}
-	(*t)[name] = value
-	return nil
-}
-
-func (m mpModel) String() string {
-	text := fmt.Sprintf("--model %s --ranks %d", m.Name, m.World)
-	if m.Salt != "" {
-		text += " --salt " + m.Salt
-	}
-	return text + m.Tags.list(" --tag ")
-}
-
-// takesModel adds the flags that say which model is meant.
-func (r *remote) takesModel() {
-	f, m := r.Flags(), &r.model
-	f.StringVar(&m.Name, "model", "", "MP servers: the model whose chunks are meant (default: all that are stored)")
-	f.StringVar(&m.Salt, "salt", "", "MP servers: the tenant (cache_salt) whose chunks are meant")
-	f.Var(&m.Tags, "tag", "MP servers: a tag that the chunks have, such as lora=5b0c…; "+
-		"may be repeated (default: none, as chunks of the base model)")
-	f.IntVar(&m.World, "ranks", 0, "MP servers: the ranks of the engine (world_size)")
-}
-
-// modelFields are what these flags say, as requests name it. Each of them means MP servers.
-func (r *remote) modelFields() map[string]any {
-	m := r.model
-	return r.given([]flagField{
-		{"model", "model_name", m.Name}, {"salt", "cache_salt", m.Salt},
-		{"tag", "tags", m.Tags}, {"ranks", "world_size", m.World},
-	})
-}
-
-// models returns those of which something is stored, and that are meant.
-func (r *remote) models() ([]mpModel, error) {
-	given, m := r.Flags().Changed, r.model
-	if given("model") && given("ranks") {
-		return []mpModel{m}, nil
-	}
-	v, err := into[struct{ Models []mpModel }](r.get(replica.Servers, "/directory/models"))
-	return slices.DeleteFunc(v.Models, func(x mpModel) bool {
-		return given("model") && x.Name != m.Name || given("salt") && x.Salt != m.Salt ||
-			given("tag") && !maps.Equal(x.Tags, m.Tags) || given("ranks") && x.World != m.World
-	}), err
-}
-
-// oneModel returns the only one that is meant. Without tags, that is the base model, if there is one.
-func (r *remote) oneModel() (mpModel, error) {
-	all, err := r.models()
-	if err != nil {
-		return mpModel{}, err
-	}
-	base := slices.DeleteFunc(slices.Clone(all), func(m mpModel) bool { return len(m.Tags) > 0 })
-	if len(base) > 0 && !r.Flags().Changed("tag") {
-		all = base
-	}
-	switch len(all) {
-	case 0:
-		return mpModel{}, misuse("nothing like that is stored: name the engine's --model and --ranks")
-	case 1:
-		return all[0], nil
-	}
-	names := ""
-	for _, m := range all[:min(len(all), 5)] {
-		names += "\n  " + m.String()
-	}
-	return mpModel{}, misuse("%d models or tenants have chunks here; say which one is meant:%s", len(all), names)
-}
-
-// prompt is a prompt as the coordinator wants it.
-func (m mpModel) prompt(tokens []int64) map[string]any {
-	body := map[string]any{"model_name": m.Name, "cache_salt": m.Salt, "world_size": m.World, "token_ids": tokens}
-	if len(m.Tags) > 0 {
-		body["tags"] = m.Tags
-	}
-	return body
-}
+// This file has the read-only commands for MP servers.
 
 // mostModels is how many models a lookup asks about if none is named.
 const mostModels = 20
@@ -158,9 +47,17 @@ func (r *remote) match(m mpModel, tokens []int64, instance string) (answer []byt
 
 // lookupServers shows which MP servers have the beginning of a prompt.
 func (r *remote) lookupServers(tokens []int64, instance string) error {
-	models, err := r.models()
+	models, excluded, err := r.models()
 	if err != nil {
 		return err
+	}
+	switch {
+	case len(models) == 0 && len(excluded) > 0:
+		warnf(r.Command, "no chunks are stored for %s; chunks exist for other values, such as %s",
+			r.selector, excluded[0])
+	case len(models) > mostModels:
+		warnf(r.Command, "searching only %d of %d combinations of model and tenant; "+
+			"narrow the lookup with --model or --salt", mostModels, len(models))
 	}
 	var hits []mpMatch
 	for _, m := range models[:min(len(models), mostModels)] {
@@ -169,7 +66,9 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 			return err
 		}
 		if hits = append(hits, found...); r.json {
-			fmt.Fprintf(r.OutOrStdout(), "%s\n", answer)
+			if err := printLines(r.OutOrStdout(), string(answer)); err != nil {
+				return err
+			}
 		}
 	}
 	if r.json {
@@ -198,7 +97,7 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 
 // diagnoseServers explains what a lookup finds.
 func (r *remote) diagnoseServers(tokens []int64, instance string) error {
-	body := r.modelFields()
+	body := r.selector.fields()
 	body["token_ids"] = tokens
 	if instance != "" {
 		body["instance_id"] = instance

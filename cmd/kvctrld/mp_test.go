@@ -179,7 +179,7 @@ func TestVerbs_MPServers(t *testing.T) {
 		says string
 	}{
 		{[]string{"delete", "a", "--tokens", "1"}, 2, "--model n --ranks 1 --salt s"},
-		{[]string{"delete", "a", "--tokens", "1", "--model", "x"}, 2, "name the engine's --model"},
+		{[]string{"delete", "a", "--tokens", "1", "--model", "x"}, 2, "no chunks are stored for model \"x\""},
 		{[]string{"quota", "t", "much"}, 2, "want a number of GiB"},
 		{[]string{"clear", "a"}, 1, "serves MP servers only"},
 		{[]string{"pin", "a", "--tokens", "1", "--for", "1m"}, 2, "for MP servers"},

@@ -2,190 +2,181 @@ package main
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
-	"net/http"
 	"os"
-	"path/filepath"
 	"strings"
 
+	"github.com/spf13/pflag"
+
 	"github.com/kvctrl/kvctrl/internal/tokenids"
-	"github.com/kvctrl/kvctrl/internal/tokenizer"
 )
 
-// maxTokenText is the largest size in bytes of a file with tokens.
-const maxTokenText = 64 << 20
+// maxPromptFileBytes is the size limit for a file with token IDs.
+const maxPromptFileBytes = 64 << 20
 
-// readTokens reads a prompt: "1,2,3", ranges such as "0..1023", "@FILE", or "-" for
-// standard input. The text may also be what tools save: JSON, a line of a log, or a table.
-func readTokens(arg string, stdin io.Reader) ([]int64, error) {
-	text, err := readInput(arg, stdin, maxTokenText)
+// takesPrompt adds --tokens, and its alias --prompt.
+func (r *remote) takesPrompt() {
+	r.Flags().SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
+		if name == "prompt" {
+			name = "tokens"
+		}
+		return pflag.NormalizedName(name)
+	})
+	r.Flags().StringVar(&r.prompt, "tokens", "", "token IDs of the prompt: a list (1,2,3), a range (0..1023), @FILE, "+
+		"or - for standard input; the model, cache salt, tags and world size in a saved request are used too")
+}
+
+// readPrompt returns the token IDs from --tokens or --text. It merges the attributes of a prompt file into r.selector,
+// and rejects a file that contradicts the command line. The input is read only once.
+func (r *remote) readPrompt() ([]int64, error) {
+	if r.loaded != nil {
+		return r.loaded.Tokens, nil
+	}
+	p, err := r.parsePromptFlags()
 	if err != nil {
-		return nil, misuse("tokens: %w", err)
+		return nil, err
+	}
+	if err := checkTruncation(p); err != nil {
+		return nil, err
+	}
+	if r.selector, err = r.flagSelector().merge(p.Attributes); err != nil {
+		return nil, err
+	}
+	if err := r.checkSavedOptions(p.Options); err != nil {
+		return nil, err
+	}
+	r.loaded = &p
+	return p.Tokens, nil
+}
+
+// parsePromptFlags reads the prompt from whichever of --tokens and --text is set.
+func (r *remote) parsePromptFlags() (tokenids.Prompt, error) {
+	hasText, hasTokenizer := r.Flags().Changed("text"), r.text.tokenizer != "" || r.text.tokenizeURL != ""
+	switch {
+	case hasText && !hasTokenizer:
+		return tokenids.Prompt{}, misuse("--text needs --tokenizer FILE or --tokenize-url URL")
+	case hasTokenizer && !hasText:
+		return tokenids.Prompt{}, misuse("--tokenizer and --tokenize-url need --text")
+	case hasText:
+		return r.text.read(r)
+	}
+	p, err := parsePromptArg(r.prompt, r.InOrStdin())
+	if err != nil {
+		return p, misuse("--tokens: %w", err)
+	}
+	return p, nil
+}
+
+// parsePromptArg parses "1,2,3", a range such as "0..1023", "@FILE", or "-" for standard input. Package tokenids lists
+// the file formats.
+func parsePromptArg(arg string, stdin io.Reader) (p tokenids.Prompt, err error) {
+	text, err := readInput(arg, stdin, maxPromptFileBytes)
+	if err != nil {
+		return p, err
 	}
 	if strings.TrimSpace(text) == "" && arg != "" {
-		return nil, misuse("tokens: the input is empty")
+		return p, errors.New("the input is empty")
 	}
-	tokens, err := tokenids.Parse(text)
-	if _, noFile := os.Stat(arg); err != nil && noFile == nil {
-		return nil, misuse("%w; to read the file, write @%s", err, arg)
-	} else if err != nil {
-		return nil, misuse("%w", err)
-	} else if len(tokens) > tokenids.Most {
-		return nil, misuse("more than %d tokens", tokenids.Most)
+	p, err = tokenids.ParsePrompt(text)
+	if err != nil && fileExists(arg) {
+		return p, fmt.Errorf("%w; to read the file, write @%s", err, arg)
 	}
-	return tokens, nil
+	if len(p.Tokens) > tokenids.Most {
+		return p, fmt.Errorf("the prompt has more than %d tokens", tokenids.Most)
+	}
+	return p, err
 }
 
-// maxText is the largest size in bytes of a prompt that is given as text.
-const maxText = 16 << 20
-
-// textArgs are the flags for a prompt that is given as text, and how to tokenize it.
-type textArgs struct {
-	text, tokenizer, tokenizeURL string
-	bare                         bool // add no special tokens
+func fileExists(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil
 }
 
-func (a *textArgs) flags(r *remote) {
-	f := r.Flags()
-	f.StringVar(&a.text, "text", "",
-		"the prompt as text, @FILE, or - for standard input; needs --tokenizer or --tokenize-url")
-	f.StringVar(&a.tokenizer, "tokenizer", "", "the model's tokenizer.json, or its folder, "+
-		"used to tokenize --text (byte-level BPE only, as in Llama 3 and Qwen)")
-	f.StringVar(&a.tokenizeURL, "tokenize-url", "",
-		"a vLLM server, such as http://vllm-0:8000, whose POST /tokenize tokenizes --text")
-	f.BoolVar(&a.bare, "no-special-tokens", false,
-		"do not add special tokens to --text, because the chat template has already done so")
-	r.MarkFlagsMutuallyExclusive("tokens", "text")
-	r.MarkFlagsMutuallyExclusive("tokens", "no-special-tokens")
-	r.MarkFlagsOneRequired("tokens", "text")
-	r.MarkFlagsMutuallyExclusive("tokenizer", "tokenize-url")
+// checkTruncation rejects a prompt that the engine would truncate. Which end vLLM keeps depends on its version.
+func checkTruncation(p tokenids.Prompt) error {
+	if p.MaxTokens > 0 && len(p.Tokens) > p.MaxTokens {
+		return misuse("the prompt file sets truncate_prompt_tokens to %d, but the prompt has %d tokens: "+
+			"pass the token IDs that remain after truncation", p.MaxTokens, len(p.Tokens))
+	}
+	return nil
 }
 
-// read returns the prompt's token ids, whether they are given themselves or as text.
-func (a *textArgs) read(r *remote) ([]int64, error) {
-	if asText := r.Flags().Changed("text"); asText != (a.tokenizer != "" || a.tokenizeURL != "") {
-		return nil, misuse("--text needs --tokenizer FILE or --tokenize-url URL, and these need --text: " +
-			"engines hash token ids")
-	} else if !asText {
-		return readTokens(r.prompt, r.InOrStdin())
-	}
-	text, err := readInput(a.text, r.InOrStdin(), maxText)
-	if err != nil {
-		return nil, misuse("text: %w", err)
-	}
-	if _, noFile := os.Stat(a.text); noFile == nil {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: the prompt is the text %q; to read the file, write @%s\n",
-			a.text, a.text)
-	}
-	ask, tokens, err := askFor(text)
-	if err != nil || tokens != nil {
-		return tokens, err
-	}
-	if a.bare {
-		ask["add_special_tokens"] = false
-	}
-	if a.tokenizer == "" {
-		return a.tokenize(r, ask)
-	}
-	text, isText := ask["prompt"].(string)
-	if !isText {
-		return nil, misuse("text: this is a chat, and only a server knows the model's chat template: " +
-			"use --tokenize-url")
-	}
-	return a.encode(text, ask["add_special_tokens"] == false)
+// savedOptions maps the options in a saved request to the flags that set them. Ignoring one of these options would
+// delete more, or pin for longer, than the saved request does.
+var savedOptions = []struct{ field, flag string }{
+	{"tier", "tier"}, {"keep_source", "copy"}, {"should_copy", "copy"}, {"copy", "copy"}, {"ttl_seconds", "for"},
 }
 
-// encode tokenizes a text with a tokenizer.json.
-func (a *textArgs) encode(text string, bare bool) ([]int64, error) {
-	path := a.tokenizer
-	if info, err := os.Stat(path); err == nil && info.IsDir() { // of a model
-		path = filepath.Join(path, "tokenizer.json")
+// checkSavedOptions rejects a saved request whose options differ from the flags of this command.
+func (r *remote) checkSavedOptions(fields map[string]json.RawMessage) error {
+	for _, option := range savedOptions {
+		flag, saved := r.Flags().Lookup(option.flag), strings.Trim(string(fields[option.field]), `"`)
+		if flag == nil || saved == "" || saved == "null" {
+			continue
+		}
+		parse := kinds[flag.Value.Type()].read
+		savedValue, _ := parse(strings.ToLower(saved))
+		flagValue, _ := parse(strings.ToLower(flag.Value.String()))
+		if savedValue != flagValue {
+			return misuse("the prompt file sets %s to %.60s, but --%s is %s: pass --%[3]s=%.60[2]s, "+
+				"or remove the field from the file", option.field, saved, flag.Name, flag.Value)
+		}
 	}
-	f, err := os.Open(path)
-	if err != nil {
-		return nil, misuse("--tokenizer: %w", err)
-	}
-	defer f.Close()
-	t, err := tokenizer.Load(decoded(f))
-	if err != nil {
-		return nil, misuse("--tokenizer %s: %w; ask an engine instead: "+
-			"--tokenize-url http://HOST:8000, or POST its /tokenize and give --tokens", a.tokenizer, err)
-	}
-	if bare {
-		return t.EncodeBare(text), nil
-	}
-	return t.Encode(text), nil
+	return nil
 }
 
-// tokenize asks a vLLM server, which adds the special tokens that it adds for completions unless it is told not to.
-func (a *textArgs) tokenize(r *remote, ask map[string]any) ([]int64, error) {
-	base, err := restURL(a.tokenizeURL)
-	if err != nil {
-		return nil, misuse("--tokenize-url: %w", err)
+// checkPromptForEngines rejects a prompt file that selects a tenant or an adapter, because LMCache's in-process
+// protocol identifies chunks by their tokens alone. An engine serves one model, so a model name only causes a warning.
+func (r *remote) checkPromptForEngines() error {
+	if r.loaded == nil {
+		return nil
 	}
-	base = strings.TrimSuffix(strings.TrimSuffix(base, "/tokenize"), "/v1") // clients know vLLM by its /v1
-	server := client{http: http.DefaultClient, patience: r.patience()}
-	answer, err := server.send(r.Context(), base, request{method: http.MethodPost, path: "/tokenize", body: ask})
-	if err != nil {
-		return nil, fmt.Errorf("token ids from %s/tokenize: %w; give them with --tokens, or name another server",
-			base, err)
+	if what := tenantAttribute(r.loaded.Attributes); what != "" {
+		return misuse("the prompt file has %s, but in-process engines identify chunks by token IDs only; "+
+			"remove that field to use the tokens alone", what)
 	}
-	got, err := into[struct{ Tokens *[]int64 }](answer, nil)
-	if err != nil || got.Tokens == nil {
-		return nil, fmt.Errorf("token ids from %s/tokenize: the answer has no list of tokens: is it a vLLM server?",
-			base)
+	if r.loaded.Model != "" || r.loaded.WorldSize != 0 {
+		warnf(r.Command, "in-process engines do not report a model or world size, "+
+			"so those fields of the prompt file are not checked for engines")
 	}
-	return *got.Tokens, nil
+	return nil
 }
 
-// askFor returns what to ask /tokenize for a text, or the token ids that it has already. The text may also be a saved
-// chat, with or without the request around it, or the body of a request for completions, as clients send them to
-// engines.
-func askFor(text string) (ask map[string]any, tokens []int64, err error) {
-	object := strings.TrimSpace(text)
-	if strings.HasPrefix(object, "[") {
-		object = `{"messages":` + object + "}"
-	}
-	var chat struct{ Messages []struct{ Role string } }
-	var body map[string]json.RawMessage
-	isChat := json.Unmarshal([]byte(object), &chat) == nil && len(chat.Messages) > 0 && chat.Messages[0].Role != ""
-	isBody := json.Unmarshal([]byte(object), &body) == nil && body["messages"] == nil
-	prompt, ask := body["prompt"], map[string]any{}
+// tenantAttribute describes the cache salt, tags or adapter of a prompt file. It returns "" if the file has none.
+func tenantAttribute(a tokenids.Attributes) string {
 	switch {
-	case isChat:
-		for _, name := range chatFields {
-			if part, ok := body[name]; ok {
-				ask[name] = part
-			}
-		}
-		return ask, nil, nil
-	case isBody && prompt == nil && body["model"] != nil && body["input"] != nil: // of another route
-		return nil, nil, errNoOnePrompt
-	case !isBody || prompt == nil:
-		return map[string]any{"prompt": text}, nil, nil
+	case a.Salt != nil && *a.Salt != "":
+		return fmt.Sprintf("cache_salt %q", *a.Salt)
+	case len(a.Tags) > 0:
+		return "tags (" + tags(a.Tags).join() + ")"
+	case a.Adapter != "":
+		return fmt.Sprintf("a LoRA adapter (%.80s)", a.Adapter)
 	}
-	texts := []string{""}
-	if prompt[0] == '"' {
-		err = json.Unmarshal(prompt, &texts[0])
-	} else if json.Unmarshal(prompt, &texts) != nil {
-		if tokens, err = tokenids.OfJSON(prompt); err == nil {
-			return nil, tokens, nil
-		}
-	}
-	if err != nil || len(texts) != 1 { // a batch of one prompt is as good
-		return nil, nil, errNoOnePrompt
-	}
-	if ask["prompt"] = texts[0]; string(body["add_special_tokens"]) == "false" {
-		ask["add_special_tokens"] = false
-	}
-	return ask, nil, nil
+	return ""
 }
 
-// chatFields are what the tokens of a chat depend on.
-var chatFields = []string{
-	"messages", "tools", "chat_template", "chat_template_kwargs", "add_generation_prompt", "continue_final_message",
+// queryPrompt runs a read-only query about the prompt on each plane that can answer it. Only MP servers can answer for
+// a tenant or an adapter.
+func (r *remote) queryPrompt(engines, servers func() error) error {
+	checkedEngines := func() error {
+		if err := r.checkPromptForEngines(); err != nil {
+			return err
+		}
+		return engines()
+	}
+	if len(r.flagSelector().fields()) > 0 {
+		return servers()
+	}
+	if tenantAttribute(r.loaded.Attributes) == "" {
+		return r.both(checkedEngines, servers)
+	}
+	if err := r.look(); err != nil {
+		return err
+	}
+	if s := r.good[0]; s.Plane != "" && (s.Ports.Servers == 0 || s.Servers == 0 && s.Workers > 0) {
+		return r.checkPromptForEngines()
+	}
+	return servers()
 }
-
-var errNoOnePrompt = misuse("text: this is the body of a request, but not of one with one prompt: " +
-	"want a text or a list of token ids as its prompt, or a chat with its messages")

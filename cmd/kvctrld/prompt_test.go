@@ -146,10 +146,10 @@ func TestDiagnose_WrongLines(t *testing.T) {
 		{nil, "at least one of the flags in the group [tokens text]"},
 		{[]string{"--tokens", "1", "--text", "x"}, "none of the others can be"},
 		{[]string{"--text", "x"}, "--text needs --tokenizer FILE or --tokenize-url URL"},
-		{[]string{"--tokens", "1", "--tokenizer", "x"}, "these need --text"},
+		{[]string{"--tokens", "1", "--tokenizer", "x"}, "--tokenize-url need --text"},
 		{[]string{"--text", "x", "--tokenizer", "a", "--tokenize-url", "b"}, "none of the others can be"},
 		{[]string{"--tokens", "1", "--no-special-tokens"}, "none of the others can be"},
-		{[]string{"--tokens", "x"}, `token "x" is not a whole number`},
+		{[]string{"--tokens", "x"}, `token "x" is not an integer`},
 		{[]string{"--text", "@/nowhere", "--tokenizer", "x"}, "text: open /nowhere"},
 		{[]string{"--text", "@" + notUTF8, "--tokenizer", "x"}, "text: not UTF-8"},
 		{[]string{"--text", "x", "--tokenizer", "/nowhere"}, "--tokenizer: open /nowhere"},
@@ -210,10 +210,10 @@ func TestDiagnose_Request(t *testing.T) {
 	}
 	for _, text := range []string{
 		`{"model":"m","prompt":["a","b"]}`, `{"model":"m","prompt":["1","2"]}`, `{"model":"m","prompt":[]}`,
-		`{"model":"m","prompt":[[1],[2]]}`, `{"model":"m","prompt":null}`, `{"model":"m","input":"Hello"}`,
+		`{"model":"m","prompt":[[1],[2]]}`, `{"model":"m","prompt":null}`,
 	} {
 		code, _, errs := kvctrld("diagnose", "--text", text, "--tokenizer", "x")
-		if code != exitConfig || !strings.Contains(errs, "not of one with one prompt") {
+		if code != exitConfig || !strings.Contains(errs, "exactly one prompt") {
 			t.Errorf("%s: exit %d, %s", text, code, errs)
 		}
 	}
@@ -227,9 +227,9 @@ func TestDiagnose_Tokenize(t *testing.T) {
 		want   string
 	}{
 		{404, `{"detail":"Not Found"}`, "/tokenize: Not Found (404)"},
-		{200, `{"token_ids":[1]}`, "the answer has no list of tokens"},
-		{200, `<html>`, "the answer has no list of tokens"},
-		{200, `{"tokens":["a"]}`, "the answer has no list of tokens"},
+		{200, `{"token_ids":[1]}`, "the response has no list of tokens"},
+		{200, `<html>`, "the response has no list of tokens"},
+		{200, `{"tokens":["a"]}`, "the response has no list of tokens"},
 	} {
 		r := startReplica(t, c.status, map[string]string{"/tokenize": c.body})
 		code, _, errs := kvctrld("diagnose", "--text", "x", "--tokenize-url", r.URL)
@@ -238,7 +238,7 @@ func TestDiagnose_Tokenize(t *testing.T) {
 		}
 	}
 	code, _, errs := kvctrld("diagnose", "--text", "x", "--tokenize-url", deadAddr(t))
-	if code != exitFailed || !strings.Contains(errs, "give them with --tokens") {
+	if code != exitFailed || !strings.Contains(errs, "pass token IDs with --tokens") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 }

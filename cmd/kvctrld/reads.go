@@ -79,11 +79,11 @@ func newLookup() *remote {
 	var instance string
 	r := newRemote("lookup --tokens 1,2,3 | 0..1023 | @FILE | -",
 		"show which engines and MP servers hold the beginning of a prompt", func(r *remote, _ []string) error {
-			tokens, err := readTokens(r.prompt, r.InOrStdin())
+			tokens, err := r.readPrompt()
 			if err != nil {
 				return err
 			}
-			return r.both(func() error { return r.lookupEngines(tokens, instance) },
+			return r.queryPrompt(func() error { return r.lookupEngines(tokens, instance) },
 				func() error { return r.lookupServers(tokens, instance) })
 		})
 	r.SuggestFor = []string{"find", "get", "query"}
@@ -91,7 +91,9 @@ func newLookup() *remote {
 	f.StringVar(&instance, "instance", "", "look at this instance only")
 	f.String("consistency", "stale", "stale, bounded (with --max-staleness) or linearizable")
 	f.Duration("max-staleness", 0, "how old the answer may be, such as 250ms; implies --consistency bounded")
-	return r.aboutChunks()
+	r.takesModel()
+	r.takesText()
+	return r
 }
 
 // freshness are the parameters that say how old an answer may be.
@@ -307,15 +309,14 @@ func printEvent(w io.Writer, v copied) {
 }
 
 func newDiagnose() *remote {
-	var text textArgs
 	var instance string
 	r := newRemote("diagnose --tokens 1,2,3 | 0..1023 | @FILE | -",
 		"explain the result of a lookup, and what to do about a miss", func(r *remote, _ []string) error {
-			tokens, err := text.read(r)
+			tokens, err := r.readPrompt()
 			if err != nil {
 				return err
 			}
-			return r.both(func() error {
+			return r.queryPrompt(func() error {
 				answer, err := r.askEngines("/diagnose", tokens, instance)
 				return show(r, answer, err, printDiagnosis)
 			}, func() error { return r.diagnoseServers(tokens, instance) })
@@ -328,8 +329,7 @@ or with the model's tokenizer.json (--tokenizer). The text must be what the mode
 for a chat, give a server the body of the request, or apply the chat template yourself
 and add --no-special-tokens.`
 	r.takesModel()
-	r.takesPrompt()
-	text.flags(r)
+	r.takesText()
 	r.Flags().StringVar(&instance, "instance", "", "explain why this instance does not hold the prompt")
 	r.Flags().String("consistency", "stale", "stale or linearizable")
 	return r

@@ -11,18 +11,14 @@ import (
 	"net/http"
 	"net/url"
 	"os"
-	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
-	"unicode"
 
-	"github.com/mattn/go-isatty"
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/internal/tokenids"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -35,8 +31,12 @@ type remote struct {
 	yes       bool // asks nothing
 	tls       tlsFiles
 	tokenFile string
-	prompt    string  // as readTokens takes it
-	model     mpModel // whose chunks of the prompt are meant
+
+	prompt   string           // value of --tokens
+	text     textFlags        // --text and its tokenizer
+	model    mpModel          // values of --model, --salt, --tag and --ranks
+	loaded   *tokenids.Prompt // set by readPrompt
+	selector selector         // model merged with the prompt file's attributes; set by readPrompt
 
 	client    *client // set by look, as what follows
 	good, bad []sight
@@ -77,26 +77,13 @@ func verb[T any](use, short string, send func(r *remote, args []string) ([]byte,
 // show prints an answer: as it is with --json, and otherwise decoded.
 func show[T any](r *remote, answer []byte, err error, print func(w io.Writer, v T)) error {
 	if r.json && err == nil {
-		_, err := fmt.Fprintf(r.OutOrStdout(), "%s\n", answer)
-		return err
+		return printLines(r.OutOrStdout(), string(answer))
 	}
 	v, err := into[T](answer, err)
 	if err != nil {
 		return err
 	}
 	return table(r.Command, func(w io.Writer) { print(w, v) })
-}
-
-// takesPrompt adds --tokens, which can also be called --prompt, as simulate does.
-func (r *remote) takesPrompt() {
-	r.Flags().SetNormalizeFunc(func(_ *pflag.FlagSet, name string) pflag.NormalizedName {
-		if name == "prompt" {
-			name = "tokens"
-		}
-		return pflag.NormalizedName(name)
-	})
-	r.Flags().StringVar(&r.prompt, "tokens", "",
-		"the prompt's token ids: 1,2,3 or 0..1023, @FILE, or - for standard input")
 }
 
 // query returns the parameters of a request that some flags set. The server checks them.
@@ -136,7 +123,7 @@ func (r *remote) asks() *remote {
 
 // confirm says what will be destroyed, and asks whether to go on if somebody is there to answer.
 func (r *remote) confirm(format string, args ...any) error {
-	fmt.Fprintf(r.ErrOrStderr(), "kvctrld: "+format+"\n", args...)
+	warnf(r.Command, format, args...)
 	if r.yes || !terminal(r.InOrStdin()) || !terminal(r.OutOrStdout()) {
 		return nil
 	}
@@ -147,12 +134,6 @@ func (r *remote) confirm(format string, args ...any) error {
 		return errors.New("nothing was changed")
 	}
 	return nil
-}
-
-// terminal reports whether a person may sit at a stream.
-func terminal(stream any) bool {
-	f, ok := stream.(interface{ Fd() uintptr })
-	return ok && isatty.IsTerminal(f.Fd())
 }
 
 // look asks all addresses how they are, once for a command.
@@ -206,7 +187,7 @@ func (r *remote) send(q request) ([]byte, error) {
 		return nil, err
 	}
 	for _, s := range r.bad {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: %s: %v; %s\n", s.addr, s.err, remedy(s.err))
+		warnf(r.Command, "%s: %v; %s", s.addr, s.err, remedy(s.err))
 	}
 	r.bad = nil
 	var faults []error
@@ -289,11 +270,8 @@ func into[T any](answer []byte, err error) (v T, _ error) {
 }
 
 // both does something for engines and for MP servers, as far as there are any. With --json, there is one answer: that
-// of the port in --addr. Whoever names a model means MP servers.
+// of the port in --addr.
 func (r *remote) both(engines, servers func() error) error {
-	if len(r.modelFields()) > 0 {
-		return servers()
-	}
 	if err := r.look(); err != nil {
 		return err
 	}
@@ -313,11 +291,11 @@ func (r *remote) both(engines, servers func() error) error {
 		return engines()
 	}
 	if _, err := r.at(s, replica.Servers); err != nil {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: MP servers are left out: %v\n", err)
+		warnf(r.Command, "skipping MP servers: %v", err)
 		return engines()
 	}
 	if _, err := r.at(s, replica.Engines); err != nil {
-		fmt.Fprintf(r.ErrOrStderr(), "kvctrld: engines are left out: %v\n", err)
+		warnf(r.Command, "skipping engines: %v", err)
 		return servers()
 	}
 	err := engines()
@@ -353,34 +331,4 @@ func (r *remote) at(s sight, plane replica.Plane) (string, error) {
 			addr, s.NodeID, port, cmp.Or(o.err, errors.New("it belongs to another cluster")))
 	}
 	return addr, nil
-}
-
-// table prints rows.
-func table(cmd *cobra.Command, print func(w io.Writer)) error {
-	w := tabwriter.NewWriter(cmd.OutOrStdout(), 2, 8, 2, ' ', 0)
-	print(w)
-	return w.Flush()
-}
-
-func row(w io.Writer, cells ...any) {
-	for i, c := range cells {
-		if i > 0 {
-			fmt.Fprint(w, "\t")
-		}
-		fmt.Fprint(w, printable(fmt.Sprint(c)))
-	}
-	fmt.Fprintln(w)
-}
-
-// rowf prints a row with one cell.
-func rowf(w io.Writer, format string, args ...any) { row(w, fmt.Sprintf(format, args...)) }
-
-// printable escapes characters that would break a table or act as terminal commands,
-// because workers and callers choose names freely.
-func printable(s string) string {
-	if strings.IndexFunc(s, func(r rune) bool { return !unicode.IsPrint(r) }) < 0 {
-		return s
-	}
-	quoted := strconv.QuoteToGraphic(s)
-	return strings.ReplaceAll(quoted[1:len(quoted)-1], `\"`, `"`)
 }

@@ -28,6 +28,6 @@ func run(ctx context.Context, c config, stderr io.Writer) error {
 func newLogger(level, format string, to io.Writer) hclog.Logger {
 	return hclog.New(&hclog.LoggerOptions{
 		Name: "kvctrld", Level: hclog.LevelFromString(level), JSONFormat: format == "json",
-		Output: to, TimeFormat: "2006-01-02T15:04:05.000Z0700",
+		Output: unescaped(to), TimeFormat: "2006-01-02T15:04:05.000Z0700",
 	})
 }

@@ -75,14 +75,11 @@ func newSimulate() *cobra.Command {
 				ctx, cancel = context.WithTimeout(ctx, s.duration)
 				defer cancel()
 			}
-			for _, p := range s.prompts {
-				tokens, err := readTokens(p, cmd.InOrStdin())
-				if err != nil {
-					return configError(fmt.Errorf("--prompt: %w", err))
-				}
-				s.engines.Worker.Keep = append(s.engines.Worker.Keep, tokens)
+			s.mp = s.mp || slices.ContainsFunc(mpOnly, cmd.Flags().Changed)
+			if err := s.readPrompts(cmd); err != nil {
+				return configError(fmt.Errorf("--prompt: %w", err))
 			}
-			if s.mp || slices.ContainsFunc(mpOnly, cmd.Flags().Changed) {
+			if s.mp {
 				if !cmd.Flags().Changed("name") {
 					s.engines.Name = "mp-"
 				}
@@ -123,6 +120,35 @@ func newSimulate() *cobra.Command {
 		cmd.MarkFlagsMutuallyExclusive(flag, "reply")
 	}
 	return cmd
+}
+
+// readPrompts reads every --prompt. The model, cache salt and world size in a prompt file configure the simulated
+// fleet, so they must agree with the flags and with the other prompt files.
+func (s *simulation) readPrompts(cmd *cobra.Command) error {
+	changed := cmd.Flags().Changed
+	fleet := selector{mpModel: mpModel{Name: s.servers.Model, Salt: s.servers.Salt, World: s.engines.Ranks},
+		hasName: changed("model"), hasSalt: changed("salt"), hasWorld: changed("ranks")}
+	for _, arg := range s.prompts {
+		p, err := parsePromptArg(arg, cmd.InOrStdin())
+		if err != nil {
+			return err
+		}
+		if err := checkTruncation(p); err != nil {
+			return err
+		}
+		if len(p.Tags) > 0 || p.Adapter != "" {
+			return errors.New("the prompt file has tags or a LoRA adapter, which the simulator does not support")
+		}
+		if what := tenantAttribute(p.Attributes); what != "" && !s.mp {
+			return fmt.Errorf("the prompt file has %s, which only MP servers support: add --mp", what)
+		}
+		if fleet, err = fleet.merge(p.Attributes); err != nil {
+			return err
+		}
+		s.engines.Worker.Keep = append(s.engines.Worker.Keep, p.Tokens)
+	}
+	s.servers.Model, s.servers.Salt, s.engines.Ranks = fleet.Name, fleet.Salt, fleet.World
+	return nil
 }
 
 // play lets a fleet store prompts until the simulation ends.

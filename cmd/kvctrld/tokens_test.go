@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/binary"
+	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,6 +11,12 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 )
+
+// readTokens returns only the token IDs of a --tokens argument.
+func readTokens(arg string, stdin io.Reader) ([]int64, error) {
+	p, err := parsePromptArg(arg, stdin)
+	return p.Tokens, err
+}
 
 func TestReadTokens(t *testing.T) {
 	for arg, want := range map[string][]int64{

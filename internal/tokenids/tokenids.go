@@ -1,5 +1,6 @@
-// Package tokenids reads the token ids of a prompt from what people type and tools save: numbers and ranges, JSON, a
-// line of vLLM's log, what Python prints, and tables. It refuses what could mean several prompts.
+// Package tokenids parses prompt files: numbers and ranges, JSON, vLLM log lines, printed Python objects, and tables.
+// It returns the token IDs, and the attributes that select among chunks with the same tokens: model, world size,
+// cache salt, tags and adapter. Input that could describe more than one prompt is rejected.
 //
 // Callers: cmd/kvctrld, for --tokens and --text.
 package tokenids
@@ -32,8 +33,8 @@ var notOnlyPrompt = regexp.MustCompile(`prompt_token_ids|CompletionOutput\(|"(?:
 // otherList is a prompt in what Python prints of anything else.
 var otherList = regexp.MustCompile(`\b(?:token_ids|tokens|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])`)
 
-var errNoPrompt = errors.New(`tokens: no token ids of a prompt in this text. vLLM's log has them as ` +
-	`"prompt_token_ids: [...]"; newer releases write that in the line "Request ... details", ` +
+var errNoPrompt = errors.New(`no prompt token IDs found in the input; vLLM logs them as ` +
+	`"prompt_token_ids: [...]", in newer releases only in the "Request ... details" line ` +
 	`with VLLM_LOGGING_LEVEL=DEBUG`)
 
 // Parse returns the token ids in a text.
@@ -61,7 +62,7 @@ func tokensOfLog(text string, err error) ([]int64, error) {
 	}
 	switch {
 	case len(lists) > 1:
-		return nil, errors.New("tokens: this text has several lists of token ids: give one prompt")
+		return nil, errors.New("the input has several lists of token IDs: pass one prompt at a time")
 	case len(lists) == 1 && strings.ContainsAny(lists[0][1], "0123456789"):
 		return OfJSON([]byte(lists[0][1]))
 	case strings.Contains(text, "_token_ids") && !errors.Is(err, errNoTokens):
@@ -80,10 +81,10 @@ func tokensOfLines(text string) ([]int64, error) {
 	if err == nil || !strings.ContainsAny(strings.TrimSpace(text), "\r\n") {
 		return tokens, err
 	}
-	if column, isTable := tokenColumn(strings.Trim(text, "\r\n")); isTable {
+	if column, isTable := tokenColumn(text); isTable {
 		return tokensOfWords(column)
 	}
-	return nil, fmt.Errorf("%w; of a table, the column token_id is read", err)
+	return nil, fmt.Errorf("%w; a table needs a header row with a token_id column", err)
 }
 
 // tokensOfWords reads numbers and ranges, however they are separated.
@@ -95,16 +96,16 @@ func tokensOfWords(text string) ([]int64, error) {
 		a, ok := tokenOf(first)
 		// Quotes around several numbers are around a prompt.
 		if !ok || strings.HasPrefix(word, number) != strings.HasSuffix(word, number) {
-			return nil, fmt.Errorf("token %q is not a whole number", word)
+			return nil, fmt.Errorf("token %q is not an integer", word)
 		}
 		b := a
 		if isRange {
 			if b, ok = tokenOf(last); !ok || b < a {
-				return nil, fmt.Errorf("token range %q: want first..last", word)
+				return nil, fmt.Errorf("invalid token range %q: want FIRST..LAST", word)
 			}
 		}
 		if b-a >= Most || int64(len(tokens))+b-a+1 > Most {
-			return nil, fmt.Errorf("more than %d tokens", Most)
+			return nil, fmt.Errorf("the prompt has more than %d tokens", Most)
 		}
 		for t := a; t <= b; t++ {
 			tokens = append(tokens, t)
@@ -132,22 +133,17 @@ func tokenOf(text string) (int64, bool) {
 // vLLM's answers and requests, and Hugging Face's tokenizers.
 var promptFields = []string{"tokens", "prompt_token_ids", "token_ids", "input_ids", "ids", "prompt"}
 
-var errNoTokens = errors.New(`tokens: no token ids in this JSON: want a list of numbers, ` +
-	`or an object with "tokens"; kvctrld diagnose --text takes texts and chats`)
+var errNoTokens = errors.New(`no token IDs found in the JSON input: want a list of integers, ` +
+	`or an object with "tokens"; for text and chat requests, use kvctrld lookup --text or kvctrld diagnose --text`)
 
 // OfJSON returns the token ids in a list or an object. b is valid JSON, or begins like it.
 func OfJSON(b []byte) ([]int64, error) {
 	if b[0] == '{' {
 		var fields map[string]json.RawMessage
 		if err := json.Unmarshal(b, &fields); err != nil {
-			return nil, fmt.Errorf("tokens: %w", err)
+			return nil, fmt.Errorf("invalid JSON: %w", err)
 		}
-		for _, name := range promptFields {
-			if list := fields[name]; len(list) > 0 && list[0] == '[' {
-				return OfJSON(list)
-			}
-		}
-		return nil, errNoTokens
+		return tokensOfObject(fields)
 	}
 	var nested []json.RawMessage
 	var numbers []json.Number
@@ -157,13 +153,13 @@ func OfJSON(b []byte) ([]int64, error) {
 		for i, n := range numbers {
 			var ok bool
 			if tokens[i], ok = tokenOf(n.String()); !ok {
-				return nil, fmt.Errorf("token %q is not a whole number", cmp.Or(n, "null"))
+				return nil, fmt.Errorf("token %q is not an integer", cmp.Or(n, "null"))
 			}
 		}
 		return tokens, nil
 	}
 	if json.Unmarshal(b, &nested) != nil {
-		return nil, fmt.Errorf("tokens: %w", err)
+		return nil, fmt.Errorf("invalid JSON: %w", err)
 	}
 	if len(nested) == 1 && nested[0][0] == '[' { // a batch of one prompt
 		return OfJSON(nested[0])
@@ -171,11 +167,21 @@ func OfJSON(b []byte) ([]int64, error) {
 	return nil, errNoTokens
 }
 
-// lineEnds replaces those of Windows and of old Macs.
+// tokensOfObject returns the token IDs in the fields of a JSON object.
+func tokensOfObject(fields map[string]json.RawMessage) ([]int64, error) {
+	for _, name := range promptFields {
+		if list := fields[name]; len(list) > 0 && list[0] == '[' {
+			return OfJSON(list)
+		}
+	}
+	return nil, errNoTokens
+}
+
+// lineEnds converts Windows and classic Mac OS line endings to \n.
 var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n")
 
-var errUnnamedColumns = errors.New("tokens: this looks like a table, but its columns have no names: " +
-	"call the one with the tokens token_id, or give only the tokens")
+var errUnnamedColumns = errors.New("the input looks like a table without a header row: " +
+	"name the token column token_id, or remove the other columns")
 
 // withoutIndex removes the numbers of the lines from a table without names, and returns any
 // other text as it is. pandas saves a list as 0,128000 and 1,271, below a line ",0", and a
@@ -229,11 +235,14 @@ func countsUp(cells []string) bool {
 	return len(cells) > 0
 }
 
-// tokenColumn returns the column of a table that has the tokens, one a line. The table has a
-// line of names, as in a CSV file, and either one column or one that is called token_id.
-func tokenColumn(text string) (column string, isTable bool) {
-	text = lineEnds.Replace(text)
+// readTable parses a CSV or TSV table with a header row, and returns the index of its token column: the only column,
+// or the one named token_id. The index is -1 if the text is not such a table.
+func readTable(text string) (rows [][]string, column int) {
+	text = strings.Trim(lineEnds.Replace(text), "\n")
 	head, _, _ := strings.Cut(text, "\n")
+	if strings.ContainsAny(head, "0123456789") {
+		return nil, -1
+	}
 	r := csv.NewReader(strings.NewReader(text))
 	r.FieldsPerRecord = -1 // a line may end with more separators than others
 	for _, separator := range ";\t" {
@@ -242,16 +251,21 @@ func tokenColumn(text string) (column string, isTable bool) {
 		}
 	}
 	rows, err := r.ReadAll()
-	if err != nil || len(rows) < 2 || strings.ContainsAny(head, "0123456789") {
-		return "", false
+	if err != nil || len(rows) < 2 {
+		return nil, -1
 	}
-	at := 0
-	if len(rows[0]) > 1 {
-		at = slices.IndexFunc(rows[0], func(name string) bool {
-			name = strings.ToLower(strings.TrimSpace(name))
-			return slices.Contains([]string{"token_id", "token_ids", "tokens", "input_ids"}, name)
-		})
+	if len(rows[0]) == 1 {
+		return rows, 0
 	}
+	return rows, slices.IndexFunc(rows[0], func(name string) bool {
+		name = strings.ToLower(strings.TrimSpace(name))
+		return slices.Contains([]string{"token_id", "token_ids", "tokens", "input_ids"}, name)
+	})
+}
+
+// tokenColumn returns the cells of a table's token column, one per line.
+func tokenColumn(text string) (column string, isTable bool) {
+	rows, at := readTable(text)
 	if at < 0 {
 		return "", false
 	}

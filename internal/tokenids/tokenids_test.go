@@ -106,41 +106,41 @@ func TestParse(t *testing.T) {
 	}
 	const tokens = "[128000, 13781, 502, 1296, 10137, 220, 868]"
 	for text, want := range map[string]string{
-		receivedWithParams: "no token ids of a prompt in this text",
+		receivedWithParams: "no prompt token IDs found",
 		strings.Replace(receivedWithParams, "stop_token_ids=[]", "stop_token_ids=[128009]",
 			1): "VLLM_LOGGING_LEVEL=DEBUG",
 		strings.Replace(receivedWithPrompt, tokens, "None",
-			1): "no token ids of a prompt",
+			1): "no prompt token IDs found",
 		strings.Replace(receivedWithPrompt, tokens, "[]",
-			1): "no token ids of a prompt",
+			1): "no prompt token IDs found",
 		receivedWithPrompt + "\n" +
-			detailsWithPrompt: "several lists of token ids",
+			detailsWithPrompt: "several lists of token IDs",
 		"INFO 12-18 09:15:03 [logger.py:76] Generated response cmpl-1: output: ' of', output_token_ids: [315], " +
-			"finish_reason: length": "no token ids of a prompt",
+			"finish_reason: length": "no prompt token IDs found",
 		`{"model":"m","prompt":"Hello","stop_token_ids":[128009]}`:         "diagnose --text",
 		`{"messages":[{"role":"user","content":"Add up tokens: [1, 2]"}]}`: "diagnose --text",
-		"0,128000,1\n1,13781,1\n2,502,1\n":                                 "its columns have no names",
-		",0,1\n0,128000,1\n1,13781,1\n":                                    "its columns have no names",
-		"\"x\"\n\"1\",128000\n\"2\",13781\n":                               "of a table, the column token_id is read",
+		"0,128000,1\n1,13781,1\n2,502,1\n":                                 "a table without a header row",
+		",0,1\n0,128000,1\n1,13781,1\n":                                    "a table without a header row",
+		"\"x\"\n\"1\",128000\n\"2\",13781\n":                               "a header row with a token_id column",
 	} {
 		if got, err := Parse(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, %v; want %q", text, got, err, want)
 		}
 	}
 	for text, want := range map[string]string{
-		"[1.5]":                            `token "1.5" is not a whole number`,
-		"[1, null]":                        `token "null" is not a whole number`,
-		"\"1,2,3\"\n\"4,5,6\"":             `token "\"1" is not a whole number`,
-		`"1,2","3,4"`:                      `token "\"1" is not a whole number`,
-		"1\n12a\n3":                        `token "12a" is not a whole number`,
-		"12a\n3":                           `token "12a" is not a whole number`,
-		"[[1], [2]]":                       "no token ids in this JSON",
-		`[{"role":"user","content":"hi"}]`: "kvctrld diagnose --text takes texts and chats",
+		"[1.5]":                            `token "1.5" is not an integer`,
+		"[1, null]":                        `token "null" is not an integer`,
+		"\"1,2,3\"\n\"4,5,6\"":             `token "\"1" is not an integer`,
+		`"1,2","3,4"`:                      `token "\"1" is not an integer`,
+		"1\n12a\n3":                        `token "12a" is not an integer`,
+		"12a\n3":                           `token "12a" is not an integer`,
+		"[[1], [2]]":                       "no token IDs found in the JSON",
+		`[{"role":"user","content":"hi"}]`: "kvctrld diagnose --text",
 		`{"prompt":"hi"}`:                  "diagnose --text",
-		`{"tokens":[1]} {"tokens":[2]}`:    "several lists of token ids",
-		"a,b\n1,2":                         `token "a" is not a whole number`,
-		"tokens: [1], tokens: [2]":         "several lists of token ids",
-		"[99999999999999999999]":           "is not a whole number",
+		`{"tokens":[1]} {"tokens":[2]}`:    "several lists of token IDs",
+		"a,b\n1,2":                         `token "a" is not an integer`,
+		"tokens: [1], tokens: [2]":         "several lists of token IDs",
+		"[99999999999999999999]":           "is not an integer",
 	} {
 		if got, err := Parse(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, %v; want %q", text, got, err, want)
