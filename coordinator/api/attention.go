@@ -123,7 +123,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 				"if that is a mistake, give it more at once: kvctrld quota NAME GIB")
 		}
 	}
-	for _, p := range now.incomplete {
+	for _, p := range now.incomplete { // an event gap is a notice: the index converges as chunks are replaced
 		lost := p.lost()
 		detail := strings.ToUpper(p.Tier) + " is not known whole: " + p.Why
 		if !lost {
@@ -131,12 +131,12 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 		}
 		switch {
 		case p.Instance == nil:
-			add(*p.Backend, lost, "pool_incomplete", detail, repairs[p.Repair])
+			add(*p.Backend, false, "pool_incomplete", detail, repairs[p.Repair])
 		case !s.opts.Directory.Known(*p.Instance): // so nobody can list it
 			add(*p.Instance, false, "incomplete", detail,
 				"it has left; if it is gone for good: kvctrld forget NAME --storage")
 		default:
-			add(*p.Instance, lost, "incomplete", detail, repairs[p.Repair])
+			add(*p.Instance, false, "incomplete", detail, repairs[p.Repair])
 		}
 	}
 }

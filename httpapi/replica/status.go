@@ -116,7 +116,7 @@ func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
 // same ones.
 type Problem struct {
 	Reason
-	Urgent bool `json:"urgent"` // false for what harms only if something else happens
+	Urgent bool `json:"urgent"` // false for a notice: a condition that clears by itself or was chosen
 	// Node is the replica that alone knows of it; "" if all do.
 	Node string `json:"node_id,omitempty"`
 }
