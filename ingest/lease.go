@@ -33,6 +33,8 @@ type LeaseOptions struct {
 	PutBack func([]registry.Heard)
 	// Gone says which of the silent workers are gone: Server.Gone. Without it, none is.
 	Gone func(silent []registry.WorkerInfo) map[registry.WorkerRef]bool
+	// Expired, if not nil, is called with the number of workers in each committed expiry: Server.CountExpired.
+	Expired func(workers int)
 
 	// Interval between leases. Default 5s: 3 bytes per second and worker in the log.
 	Interval time.Duration
@@ -132,6 +134,9 @@ func (o LeaseOptions) once(ctx context.Context, now, since registry.Micros) erro
 				late += len(p.Heard)
 			}
 			return fmt.Errorf("commit lease of %d workers: %w", late, err)
+		}
+		if o.Expired != nil && len(part.Expired) > 0 {
+			o.Expired(len(part.Expired))
 		}
 		for _, w := range part.Expired {
 			o.Logger.Warn("worker expired: nothing was received from it within the timeout", "instance", w.Instance,

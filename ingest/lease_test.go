@@ -146,7 +146,7 @@ func leaseRig(t *testing.T) (*memlog.Log, *Server) {
 func lead(t *testing.T, log *memlog.Log, heard *Server, now func() time.Time) {
 	task := LeaseTask(LeaseOptions{
 		Log: log, State: log, PutBack: heard.PutBackHeard,
-		Heard:    heard.TakeHeard,
+		Heard: heard.TakeHeard, Expired: heard.CountExpired,
 		Interval: time.Second, HealthCheckInterval: time.Hour, WorkerTimeout: 5 * time.Second, Now: now,
 	})
 	ctx, cancel := context.WithCancel(context.Background())
@@ -175,6 +175,9 @@ func TestLeaseTask_CommitsAndExpires(t *testing.T) {
 		}
 		if n := log.Len() - entries; n != 1 {
 			t.Errorf("%d entries to expire one worker", n)
+		}
+		if got := heard.Stats().ExpiredWorkers; got != 1 {
+			t.Errorf("ExpiredWorkers = %d, want 1", got)
 		}
 	})
 }

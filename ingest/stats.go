@@ -117,6 +117,9 @@ type Stats struct {
 	HeardSent  uint64 // acknowledged by the leader
 	HeardTaken uint64 // received from other replicas while this one led
 	HeardLate  uint64 // not acknowledged: kept for the next report
+
+	// ExpiredWorkers counts the workers that this replica expired while it was the leader.
+	ExpiredWorkers uint64
 }
 
 // counters are the live values behind Stats.
@@ -197,4 +200,9 @@ func (s *Server) Stats() Stats {
 	n.QueueBytes, n.Outstanding, n.Waiting = s.queue.figures()
 	n.QueueMaxBytes, n.PendingMax = s.opts.MaxQueue, s.opts.MaxPending
 	return n
+}
+
+// CountExpired adds to Stats.ExpiredWorkers. It is the Expired callback of LeaseOptions.
+func (s *Server) CountExpired(workers int) {
+	s.stats.count(func(n *Stats) { n.ExpiredWorkers += uint64(workers) })
 }

@@ -234,7 +234,7 @@ func (p *process) addController() error {
 		ingest.LeaseTask(ingest.LeaseOptions{
 			Log: p.node, State: p.state, Heard: workers.TakeHeard, PutBack: workers.PutBackHeard, Gone: workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
-			Logger: p.log.Named("lease"),
+			Expired: workers.CountExpired, Logger: p.log.Named("lease"),
 		}))
 	return nil
 }
