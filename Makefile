@@ -124,7 +124,7 @@ page: go chromium ## the web page in a headless Chromium, with axe-core: a part 
 	go test -count=1 -v ./internal/browser
 
 screenshots: go chromium ## those of the web page in docs/
-	go test -count=1 ./internal/browser -run '^TestPage_Engines$$' -shots $(CURDIR)/docs
+	go test -count=1 ./internal/browser -run '^TestPage_(Engines|ServersScreenshot)$$' -shots $(CURDIR)/docs
 
 demo: build ## three replicas, simulated engines and MP servers, lookups and commands at any of them, kill -9 of the leader
 	scripts/demo.sh

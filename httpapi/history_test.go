@@ -20,7 +20,8 @@ func TestHistory(t *testing.T) {
 		Lookup  plot    `json:"lookup_ms"`
 		Commit  plot    `json:"commit_ms"`
 	}
-	const none = `{"time_ms":[],"events_per_second":[],"lookups_per_second":[],"lookup_ms":[],"commit_ms":[]}`
+	const none = `{"time_ms":[],"events_per_second":[],"lookups_per_second":[],"lookup_ms":[],"commit_ms":[],` +
+		`"lookup_tokens_per_second":[],"found_tokens_per_second":[]}`
 	r := newRig(t)
 	want(t, r.get("/admin/history"), http.StatusOK, none)
 	r.serve()

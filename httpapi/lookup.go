@@ -84,7 +84,7 @@ func (s *Server) find(p promptkeys.Prompt) (hits []promptkeys.Hit, miss, why str
 	}
 	began := time.Now()
 	found := s.opts.Finder.Find(reg, p)
-	s.countLookup(time.Since(began), found.Hits)
+	s.countLookup(time.Since(began), len(p.Tokens), found.Hits)
 	if len(found.Hits) == 0 {
 		miss = s.misses.Why(reg, p, found.First, s.opts.Now())
 	}

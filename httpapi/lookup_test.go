@@ -223,6 +223,8 @@ func TestLookup_CountsHits(t *testing.T) {
 	for _, line := range []string{
 		`kvctrl_lookup_hit_chunks_bucket{le="0"} 1`, `kvctrl_lookup_hit_chunks_bucket{le="1"} 1`,
 		`kvctrl_lookup_hit_chunks_bucket{le="2"} 2`,
+		`kvctrl_http_lookup_tokens_total{route="/lookup"} 1024`,
+		`kvctrl_http_lookup_found_tokens_total{route="/lookup"} 512`,
 		`kvctrl_lookup_seconds_count 2`, `kvctrl_http_requests_total{method="POST",route="/lookup",status="200"} 2`,
 	} {
 		if !strings.Contains(body, line+"\n") {

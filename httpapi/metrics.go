@@ -21,6 +21,7 @@ func (s *Server) keepMetrics() {
 	s.lookupSeconds = histogram.New(.000005, .00001, .000025, .00005, .0001, .00025,
 		.0005, .001, .0025, .005, .01, .025, .1)
 	s.lookupChunks = histogram.New(0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
+	s.lookupHits = s.HitCounter("/lookup")
 	s.Metrics.MustRegister(scrape.New(s.sample, lmcacheMetrics(), ingestMetrics(),
 		registryMetrics(), commandMetrics(), hashMetrics(), []family{
 			scrape.Spread("kvctrl_lookup_seconds", "Time to hash a prompt and search for its chunks, without HTTP.",
@@ -32,18 +33,20 @@ func (s *Server) keepMetrics() {
 }
 
 // countLookup counts one lookup.
-func (s *Server) countLookup(took time.Duration, hits []promptkeys.Hit) {
-	best := 0
+func (s *Server) countLookup(took time.Duration, promptTokens int, hits []promptkeys.Hit) {
+	var bestChunks, bestTokens int
 	for _, h := range hits {
-		best = max(best, h.Chunks)
+		bestChunks = max(bestChunks, h.Chunks)
+		bestTokens = max(bestTokens, h.Tokens)
 	}
 	s.lookupSeconds.Observe(took.Seconds())
-	s.lookupChunks.Observe(float64(best))
+	s.lookupChunks.Observe(float64(bestChunks))
+	s.lookupHits.Observe(promptTokens, bestTokens)
 }
 
 // figures are those of the history.
 func (s *Server) figures() replica.Figures {
-	return replica.Figures{Events: s.opts.State.Stats().Operations, Lookups: s.lookupSeconds.Snapshot(),
+	return replica.Figures{Events: s.opts.State.Stats().Operations, Lookups: s.Counts.Seconds("/lookup", "/query"),
 		Commits: s.opts.Ingest.Stats().CommitSeconds}
 }
 
@@ -270,6 +273,9 @@ func ingestMetrics() []family {
 		count("kvctrl_ingest_sync_slots_unanswered_total",
 			"Requests to start a full sync that the leader did not answer.",
 			func(x ingest.Stats) uint64 { return x.SlotsUnanswered }),
+		count("kvctrl_ingest_expired_workers_total",
+			"Workers that this replica removed, while it was the leader, because they exceeded the worker timeout.",
+			func(x ingest.Stats) uint64 { return x.ExpiredWorkers }),
 		count("kvctrl_ingest_heard_sent_total", "Workers reported to the leader as alive, and acknowledged.",
 			func(x ingest.Stats) uint64 { return x.HeardSent }),
 		count("kvctrl_ingest_heard_taken_total", "Workers reported as alive by other replicas.",

@@ -1,80 +1,112 @@
-// The plane of engines with in-process LMCache: instances with workers.
+// The web UI of the controller plane: engines that run LMCache in-process. main.js documents the constant plane.
 
-const tiers = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
-const tier = location => tiers[location] || location;
+const cpuLocation = "LocalCPUBackend";
+const tierNames = {LocalCPUBackend: "CPU", LocalDiskBackend: "disk", RemoteBackend: "remote", P2PBackend: "P2P"};
+const tierName = location => tierNames[location] || location;
 
-// state names what is wrong with an instance's workers. The verdict says what to do about it.
-function state(i) {
-  const flaws = {
-    silent: w => w.liveness !== "alive", "not registered": w => w.unregistered, "name used twice": w => w.rival,
-    "events lost": w => w.sync_state === "unrepaired" || w.locations.some(l => l.lossy), "syncs fail": w => w.sync_failures,
+// engineProblems lists the problems of an engine's workers. The health banner gives the remedies.
+function engineProblems(engine) {
+  const checks = {
+    "unresponsive": w => w.liveness !== "alive",
+    "not registered": w => w.unregistered,
+    "duplicate instance ID": w => w.rival,
+    "events lost": w => w.sync_state === "unrepaired" || w.locations.some(l => l.lossy),
+    "full sync failing": w => w.sync_failures,
   };
-  return Object.entries(flaws).flatMap(([what, is]) => {
-    const ids = i.workers.filter(is).map(w => String(w.worker_id));
-    return ids.length ? [(ids.length === i.workers.length ? "" : `worker ${list(ids)}: `) + what] : [];
+  return Object.entries(checks).flatMap(([problem, isAffected]) => {
+    const ids = engine.workers.filter(isAffected).map(w => String(w.worker_id));
+    return ids.length ? [(ids.length === engine.workers.length ? "" : `worker ${list(ids)}: `) + problem] : [];
   });
 }
 
-const chunks = (i, location) => i.workers.flatMap(w => w.locations).filter(l => l.location === location).reduce((n, l) => n + l.key_count, 0);
-const locations = i => [...new Set(i.workers.flatMap(w => w.locations.map(l => l.location)))].sort();
-const instance = id => now.answers[0].instances.find(i => i.instance_id === id) || {instance_id: id, key_count: 0, workers: []};
+const chunkCount = (engine, location) => engine.workers.flatMap(w => w.locations).filter(l => l.location === location).reduce((n, l) => n + l.key_count, 0);
+const locationsOf = engine => [...new Set(engine.workers.flatMap(w => w.locations.map(l => l.location)))].sort();
+const engines = () => snapshot.bodies[0].instances;
+const engineById = id => engines().find(e => e.instance_id === id) || {instance_id: id, key_count: 0, workers: []};
 
-function engineCommands(id) {
-  const cpu = "LocalCPUBackend"; // LMCache clears nothing else
-  const clear = {name: "clear its CPU memory", yes: `Clear ${id}`, harm: true,
-    says: () => `${id} drops the ${many(chunks(instance(id), cpu), "chunk")} that its ${many(instance(id).workers.length, "worker")} hold in CPU memory; only what is pinned or in use stays. Prompts that need them are computed again, or read from another tier.`,
-    send: () => ({path: "/clear", body: {instance_id: id, location: cpu}}), done: got => `Cleared ${many(got.num_tokens, "token")}.`};
-  const check = {name: "check its health", yes: `Check ${id}`, says: () => `Each worker of ${id} is asked to check itself. Nothing changes.`,
-    send: () => ({path: "/health", body: {instance_id: id}}), done: got => list(Object.entries(got.error_codes).map(([w, code]) => `worker ${w}: ${code ? "error " + code : "well"}`))};
-  const forget = {name: "forget it", yes: `Forget ${id}`, harm: true,
-    says: () => `The replicas forget ${id} and the ${many(instance(id).key_count, "chunk")} it held, because it is gone for good. The engine itself is told nothing; if it still runs, it comes back with its next message.`,
-    send: () => ({path: "/admin/forget", body: {instance_id: id}}), done: () => `${id} is forgotten.`};
-  act("Engine " + id, locations(instance(id)).includes(cpu) ? [check, clear, forget] : [check, forget]);
+function openEngineActions(id) {
+  const check = {
+    name: "Check health", confirm: `Check ${id}`,
+    describe: () => `Runs a health check on each worker of ${id}. The cache is not changed.`,
+    request: () => ({path: "/health", body: {instance_id: id}}),
+    result: body => list(Object.entries(body.error_codes).map(([worker, code]) => `worker ${worker}: ${code ? "error " + code : "healthy"}`)),
+  };
+  const clear = { // LMCache cannot clear any other location
+    name: "Clear CPU cache", confirm: `Clear ${id}`, danger: true,
+    describe: () => `Deletes ${plural(chunkCount(engineById(id), cpuLocation), "chunk")} from the CPU memory of ${id} (${plural(engineById(id).workers.length, "worker")}), `
+      + "except chunks that are pinned or in use. Prompts that need the deleted chunks are recomputed or read from another tier.",
+    request: () => ({path: "/clear", body: {instance_id: id, location: cpuLocation}}),
+    result: body => `Cleared ${plural(body.num_tokens, "token")}.`,
+  };
+  const forget = {
+    name: "Forget (remove from index)", confirm: `Forget ${id}`, danger: true,
+    describe: () => `Removes ${id} and its ${plural(engineById(id).key_count, "chunk")} from the index. Use this for an engine that is permanently gone. `
+      + "The engine is not notified. If it is still running, it reappears with its next message.",
+    request: () => ({path: "/admin/forget", body: {instance_id: id}}),
+    result: () => `Removed ${id} from the index.`,
+  };
+  openActions("Engine " + id, locationsOf(engineById(id)).includes(cpuLocation) ? [check, clear, forget] : [check, forget]);
 }
 
-function promptCommands(ids, from, location) {
-  const tokens = many(ids.length, "token"), targets = () => now.answers[0].instances.map(i => i.instance_id).filter(i => i !== from);
-  const to = [{name: "to", label: "To", options: targets().map(i => [i])}];
-  const move = copy => ({name: copy ? "copy it" : "move it", yes: copy ? "Copy" : "Move", fields: to,
-    says: v => `${from} sends the chunks of these ${tokens} from ${location} to the CPU memory of ${v.to}, and ${copy ? "keeps its own" : "drops its own"}.`,
-    send: v => ({path: "/move", body: {old_position: [from, location], new_position: [v.to, "LocalCPUBackend"], tokens: ids, should_copy: copy}}), done: got => `${copy ? "Copied" : "Moved"} ${many(got.num_tokens, "token")}.`});
-  const plain = (kind, says, more) => ({name: kind + " it", yes: `${kind[0].toUpperCase() + kind.slice(1)} at ${from}`, says: () => says,
-    send: () => ({path: "/" + kind, body: {instance_id: from, location, tokens: ids, ...more}}), done: got => `${many(got.num_tokens, "token")}.`});
+// promptActions returns the actions for a prompt that the engine named source holds in a location.
+function promptActions(ids, source, location) {
+  const targets = engines().map(e => e.instance_id).filter(id => id !== source);
+  const transfer = keepSource => ({
+    name: keepSource ? "Copy to another engine" : "Move to another engine", confirm: keepSource ? "Copy" : "Move",
+    fields: [{name: "to", label: "Destination", options: targets.map(id => [id])}],
+    describe: v => `Copies this prompt's chunks from ${location} on ${source} to the CPU memory of ${v.to}. ${source} ${keepSource ? "keeps" : "then deletes"} its copy.`,
+    request: v => ({path: "/move", body: {old_position: [source, location], new_position: [v.to, cpuLocation], tokens: ids, should_copy: keepSource}}),
+    result: body => `${keepSource ? "Copied" : "Moved"} ${plural(body.num_tokens, "token")}.`,
+  });
+  const inPlace = (name, pastTense, description, options) => ({
+    name, confirm: `${name} on ${source}`, describe: () => description,
+    request: () => ({path: "/" + name.toLowerCase(), body: {instance_id: source, location, tokens: ids, ...options}}),
+    result: body => `${pastTense} ${plural(body.num_tokens, "token")}.`,
+  });
+  const chunks = `this prompt's chunks in ${location} on ${source}`;
   return [
-    plain("pin", `${from} keeps the chunks of these ${tokens} in ${location}: they are not evicted until the pin ends, after its pin_timeout_sec (5 minutes, if it is not set).`),
-    ...targets().length ? [move(true), move(false)] : [],
-    plain("compress", `${from} compresses the chunks of these ${tokens} in ${location} with CacheGen, which loses some precision.`, {method: "cachegen"}),
-    plain("decompress", `${from} decompresses the chunks of these ${tokens} in ${location}.`, {method: "cachegen"}),
+    inPlace("Pin", "Pinned", `Protects ${chunks} from eviction. Since LMCache 0.5.7, a pin lasts until the engine restarts. `
+      + "In earlier versions, it expires after the engine's pin_timeout_sec (default: 5 minutes)."),
+    ...targets.length ? [transfer(true), transfer(false)] : [],
+    inPlace("Compress", "Compressed", `Compresses ${chunks} with CacheGen. The compression is lossy.`, {method: "cachegen"}),
+    inPlace("Decompress", "Decompressed", `Decompresses ${chunks}.`, {method: "cachegen"}),
   ];
 }
 
-const plane = {
-  reads: ["/instances"], verb: "workers", nobody: "No engine is registered: start LMCache with this replica as its controller.",
-  columns: ["Engine", "Workers", "Holds", "State"],
-  events: {title: "Events a second", name: "admitted, evicted and others"},
+function engineRow(engine) {
+  const {instance_id: id, workers} = engine;
+  const problems = engineProblems(engine), alive = workers.filter(w => w.liveness === "alive").length;
+  const tiers = locationsOf(engine).flatMap((l, k) => [k > 0 && ", ", tierName(l) + " ", el("b", number(chunkCount(engine, l)))]);
+  return row(id, {
+    Engine: el("td.name", id, {title: list(workers.map(w => `worker ${w.worker_id} at ${w.ip}:${w.port}`))}),
+    Workers: alive === workers.length ? number(alive) : `${alive} of ${workers.length}`,
+    "Cached chunks": tiers.length ? tiers : "none",
+    Status: el("td.name", problems.length ? problems.map(p => el("div", mark("bad", p))) : mark("good", "healthy")),
+    "": el("td.do", actionsButton(`engine ${id}`, () => openEngineActions(id))),
+  });
+}
 
-  show({st, answers: [inst]}) {
-    const all = inst.instances.flatMap(i => i.workers);
-    const rows = inst.instances.map(i => {
-      const said = state(i), alive = i.workers.filter(w => w.liveness === "alive").length;
-      return row(i.instance_id, {
-        Engine: el("td.name", i.instance_id, {title: list(i.workers.map(w => `worker ${w.worker_id} at ${w.ip}:${w.port}`))}),
-        Workers: alive === i.workers.length ? number(alive) : `${alive} of ${i.workers.length}`,
-        Holds: locations(i).map((l, k) => [k > 0 && ", ", tier(l) + " ", el("b", number(chunks(i, l)))]).flat().concat(locations(i).length ? " chunks" : "nothing"),
-        State: el("td.name", said.length ? said.map(s => el("div", mark("bad", s))) : mark("good", "alive, complete")),
-        "": el("td.do", button("Commands for engine", i.instance_id, () => engineCommands(i.instance_id))),
-      });
-    });
-    const total = `${many(inst.instances.length, "engine")} with ${many(all.length, "worker")}`;
-    return {rows, fleet: `${total}, ${many(st.keys, "chunk")}; each worker's counts.`};
+const plane = {
+  endpoints: ["/instances"],
+  columns: ["Engine", "Workers", "Cached chunks", "Status"],
+  emptyText: "No engines are registered. Start LMCache with this cluster as its controller.",
+  listCommand: "workers",
+  events: {title: "Cache events/s", label: "events"},
+
+  render({status, bodies: [{instances}]}) {
+    const workers = instances.flatMap(e => e.workers).length;
+    return {
+      rows: instances.map(engineRow),
+      summary: `${plural(instances.length, "engine")}, ${plural(workers, "worker")}, ${plural(status.keys, "chunk")} (counted per worker).`,
+    };
   },
 
-  async explain(ids) {
-    const d = (await ask("/diagnose", {method: "POST", body: {tokens: ids}, limit: 60000, question: true})).body;
-    const holders = d.profiles.flatMap(p => p.instances.map(i => ({
-      who: `${i.instance_id} ${tier(i.location)}`, tokens: i.tokens, note: i.suspect ? " silent" : i.lossy ? " events lost" : "",
-      commands: promptCommands(ids, i.instance_id, i.location),
+  async diagnose(ids) {
+    const {body} = await request("/diagnose", {method: "POST", body: {tokens: ids}, timeoutMs: 60000, idempotent: true});
+    const holders = body.profiles.flatMap(p => p.instances.map(i => ({
+      name: `${i.instance_id} (${tierName(i.location)})`, tokens: i.tokens, warning: i.suspect ? "unresponsive" : i.lossy ? "events lost" : "",
+      actions: promptActions(ids, i.instance_id, i.location),
     })));
-    return {reasons: d.reasons, holders: holders.sort((a, b) => b.tokens - a.tokens)};
+    return {reasons: body.reasons, holders: holders.sort((a, b) => b.tokens - a.tokens)};
   },
 };

@@ -152,6 +152,7 @@ type Server struct {
 	opts Options
 
 	lookupSeconds, lookupChunks *histogram.Histogram
+	lookupHits                  *replica.HitCounter
 
 	misses diagnose.Misses
 	// diagnosing is a semaphore for diagnoses.

@@ -51,7 +51,9 @@ func (s *Server) blend(w http.ResponseWriter, m *lookupMemory) error {
 		}
 		m.matches = m.finder.Find(s.opts.Directory.Fragments(), q.Tokens, size, s.opts.BlendStride, usable, m.matches)
 	}
-	s.lookups[byFragments].count(len(q.Tokens)/size, covered(m.matches, size)/size)
+	foundTokens := covered(m.matches, size)
+	s.lookups[byFragments].count(len(q.Tokens)/size, foundTokens/size)
+	s.hits.blend.Observe(len(q.Tokens), foundTokens)
 	out := answer{s: s, w: w, b: append(m.answer[:0], `{"matches":[`...)}
 	for _, c := range m.matches {
 		out.b = append(hex.AppendEncode(append(out.b, `{"chunk_hash":"`...), []byte(c.Hash)), `","old_st":`...)

@@ -125,6 +125,7 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 	m.results.Reset(parts, len(groups))
 
 	width, size, hits := m.search.Width, m.search.Size, 0
+	prefixChunks := 0 // the hits before the first miss
 	n := len(m.question.Tokens) / size
 	out := answer{s: s, w: w, b: m.answer[:0]}
 	out.begin("chunks", n, "results")
@@ -144,6 +145,9 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 			if hit {
 				hits++
 			}
+			if hit && prefixChunks == first+i {
+				prefixChunks++
+			}
 			hash := hashes[i*width : (i+1)*width]
 			m.tokens = m.tokens[:0]
 			if _, known := s.opts.Directory.ContentLen(hash); known && (hit || table.Held(hash)) {
@@ -154,6 +158,7 @@ func (s *Server) lookup(w http.ResponseWriter, m *lookupMemory) error {
 		}
 	}
 	s.lookups[byPrefix].count(n, hits)
+	s.hits.lookup.Observe(len(m.question.Tokens), prefixChunks*size)
 	m.answer = out.end()
 	return nil
 }
@@ -251,6 +256,22 @@ func newLookups() map[string]*lookups {
 func (l *lookups) count(requested, found int) {
 	l.requested.Add(uint64(requested))
 	l.found.Observe(float64(found))
+}
+
+// hitCounters measure the token hit rate of each lookup route. LMCache's own lookup metrics count chunks and do not
+// include /directory/match. /query has its counter in package query.
+type hitCounters struct {
+	lookup *replica.HitCounter // counts lookups by token IDs only: a lookup by keys has no prompt
+	match  *replica.HitCounter
+	blend  *replica.HitCounter
+}
+
+func newHitCounters(s *replica.Server) hitCounters {
+	return hitCounters{
+		lookup: s.HitCounter("/directory/lookup"),
+		match:  s.HitCounter("/directory/match"),
+		blend:  s.HitCounter("/directory/blend-lookup"),
+	}
 }
 
 // lookupStat is what GET /directory/stats says of lookups.

@@ -36,6 +36,7 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), s.quiet(a.Instance)-s.quiet(b.Instance))
 	})
 
+	foundTokens := 0 // the longest prefix in the response
 	b, size := append(m.answer[:0], `{"chunk_size":`...), m.search.Size
 	b = strconv.AppendInt(b, int64(size), 10)
 	b = append(b, `,"num_tokens":`...)
@@ -50,6 +51,7 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 		if !registered {
 			continue
 		}
+		foundTokens = max(foundTokens, p.Chunks*size, gpu[p.Instance])
 		b = rest.AppendString(append(b, `{"instance_id":`...), p.Instance)
 		b = rest.AppendString(append(b, `,"ip":`...), server.IP)
 		b = strconv.AppendInt(append(b, `,"http_port":`...), server.HTTPPort, 10)
@@ -65,11 +67,13 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 	b = append(endList(b), `,"shared":[`...)
 	for _, p := range m.search.Found {
 		if p.Instance == "" {
+			foundTokens = max(foundTokens, p.Chunks*size)
 			b = rest.AppendString(append(b, `{"backend":`...), p.Backend)
 			b = strconv.AppendInt(append(b, `,"tokens":`...), int64(p.Chunks*size), 10)
 			b = append(b, `},`...)
 		}
 	}
+	s.hits.match.Observe(len(q.Tokens), foundTokens)
 	m.answer = append(endList(b), '}')
 	s.Write(w, http.StatusOK, "application/json", m.answer)
 	return nil

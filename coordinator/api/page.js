@@ -1,119 +1,184 @@
-// The plane of LMCache's MP servers.
+// The web UI of the coordinator plane: LMCache's MP servers. main.js documents the constant plane.
 
-const silence = 20; // seconds without a heartbeat; the coordinator removes a server soon after
+const heartbeatWarningSeconds = 20; // by default, the coordinator expires a server soon after this
+const maxJobsShown = 20;            // each job's progress costs one request per refresh
+const maxTenantsShown = 10;
 
-// used tells the bytes in one tier of a server, and how much it can hold if that is known.
-const used = (modules, tier) => modules.filter(m => m.tier === tier).map(m =>
-  el("div", m.capacity_bytes ? meter(m.used_bytes / m.capacity_bytes, `${bytes(m.used_bytes)} of ${bytes(m.capacity_bytes)}`.replace(/ (\w+) of (.*) \1$/, " of $2 $1")) : bytes(m.used_bytes), {title: m.backend}));
+// usageMeters shows the used bytes of each backend in a tier, and its capacity if the server has declared one.
+const usageMeters = (modules, tier) => modules.filter(m => m.tier === tier).map(m => {
+  if (!m.capacity_bytes) return el("div", bytes(m.used_bytes), {title: m.backend});
+  const text = `${bytes(m.used_bytes)} of ${bytes(m.capacity_bytes)}`.replace(/ (\w+) of (.*) \1$/, " of $2 $1"); // "3 of 8 GiB"
+  return el("div", meter(m.used_bytes / m.capacity_bytes, text), {title: m.backend});
+});
 
-// mostCopied is for how many servers the page says how far a drain or a warm-up is.
-const mostCopied = 20;
-
-// copying tells what is copied for a server.
-function copying(server, events) {
-  const e = events.get(server.event_id), how = e ? copied(e) : [];
-  const state = server.drain_failed ? mark("bad", "could not be drained") : mark("busy", server.warming ? "being warmed" : server.drained ? "drained: it can stop" : "being drained");
-  return [el("div", state), ...how];
+// jobState shows the state and the progress of a server's drain or warm-up.
+function jobState(server, job) {
+  let state = mark("busy", server.warming ? "warming up" : "draining");
+  if (server.drain_failed) state = mark("bad", "drain failed");
+  else if (server.drained) state = mark("good", "drained, ready to stop");
+  return [el("div", state), ...job ? jobProgress(job) : []];
 }
 
-// copyCommands take a server out of the fleet and into it. server is it as it was when it was last seen.
-function copyCommands(id, server) {
-  const path = "/instances/" + encodeURIComponent(id);
-  const fields = [{name: "rate", label: "Copy", options: [["0", "as fast as the servers can"], ["1000000000", "1 GB a second at most"], ["100000000", "100 MB a second at most"]]}];
-  const send = verb => v => ({path: `${path}/${verb}`, body: {max_bytes_per_second: Number(v.rate)}}), done = () => "Under way, also when this is closed.";
+// jobActions start or cancel a drain or a warm-up. server is the server's entry in the last snapshot.
+function jobActions(id, server) {
+  const path = kind => `/instances/${encodeURIComponent(id)}/${kind}`;
+  const start = (kind, name, confirm, description) => ({
+    name, confirm, describe: () => description,
+    fields: [{name: "rate", label: "Rate limit", options: [["0", "none"], ["1000000000", "1 GB/s"], ["100000000", "100 MB/s"]]}],
+    request: v => ({path: path(kind), body: {max_bytes_per_second: Number(v.rate)}}),
+    result: () => "Started. The job continues if you close this dialog.",
+  });
+  const stop = (kind, name, description) => ({
+    name, confirm: name, describe: () => description, request: () => ({path: path(kind), method: "DELETE"}), result: () => "Stopped.",
+  });
+  if (server.draining) return [stop("drain", "Stop drain", `Returns ${id} to normal service, so that it can receive copies again.`)];
   return [
-    server.draining ? {name: "end its drain", yes: "End it", says: () => `${id} is a server like the others again.`, send: () => ({path: path + "/drain", method: "DELETE"}), done: () => `${id} is not drained any more.`}
-      : {name: "drain it", yes: `Drain ${id}`, fields, says: () => `What only ${id} has is copied to others, what was needed most first. It goes on serving. Nothing is copied to it until it restarts or its drain is ended; routers may still send it prompts.`, send: send("drain"), done},
-    ...server.draining ? [] : [server.warming ? {name: "end its warm-up", yes: "End it", says: () => `Nothing more is copied to ${id}.`, send: () => ({path: path + "/warm", method: "DELETE"})}
-      : {name: "warm it", yes: `Warm ${id}`, fields, says: () => `${id} loads what the fleet uses most, as far as it has room.`, send: send("warm"), done}],
+    start("drain", "Drain", `Drain ${id}`, `Copies the chunks that only ${id} holds to other servers, hottest first. ${id} keeps serving, `
+      + "but receives no copies until it restarts or the drain is stopped."),
+    server.warming ? stop("warm", "Stop warm-up", `Stops copying chunks to ${id}.`)
+      : start("warm", "Warm up", `Warm up ${id}`, `Copies the fleet's hottest chunks into the free L1 memory of ${id}.`),
   ];
 }
 
-function serverCommands(id, server) {
-  const registered = Boolean(server);
-  const forget = storage => ({name: storage ? "forget it and its disks" : "forget it", yes: `Forget ${id}`, harm: true,
-    says: () => `The replicas forget ${id} and what it held in memory${storage ? " and on its own disks" : "; what is on its disks stays known"}. ${registered ? "If it still runs, it comes back with its next heartbeat." : "It is not registered any more."}`,
-    send: () => ({path: "/admin/forget", body: {instance_id: id, storage}}), done: () => `${id} is forgotten.`});
-  act("MP server " + id, registered ? [...copyCommands(id, server), forget(false), forget(true)] : [forget(true)]);
+// openServerActions opens the action dialog of a server. server is undefined if the server is no longer registered.
+function openServerActions(id, server) {
+  const forget = storage => ({
+    name: storage ? "Forget, including local L2" : "Forget (remove from index)", confirm: `Forget ${id}`, danger: true,
+    describe: () => (storage ? `Removes ${id}, its L1 entries and the entries of its local L2 from the index.` : `Removes ${id} and its L1 entries from the index. Its L2 entries stay.`)
+      + " No cached data is deleted." + (server ? " If the server is still running, it registers again after its next heartbeat." : ""),
+    request: () => ({path: "/admin/forget", body: {instance_id: id, storage}}),
+    result: () => `Removed ${id} from the index.`,
+  });
+  openActions("MP server " + id, server ? [...jobActions(id, server), forget(false), forget(true)] : [forget(true)]);
 }
 
-function promptCommands(ids, h) {
-  const whose = `model ${h.model_name}${h.cache_salt ? `, tenant ${h.cache_salt}` : ""}, ${many(h.world_size, "rank")}`, tokens = many(ids.length, "token");
-  const body = {model_name: h.model_name, world_size: h.world_size, cache_salt: h.cache_salt, tags: h.tags, token_ids: ids}, at = {...body, instance_id: h.instance_id};
-  const all = now.answers[0].instances.filter(i => !i.draining).map(i => [i.instance_id, i.instance_id]), others = all.filter(i => i[0] !== h.instance_id);
-  const pins = [
-    {name: "pin it", yes: "Pin", fields: [{name: "ttl", label: "Until", options: [["0", "they are unpinned"], ["600", "nobody has used them for 10 minutes"], ["3600", "nobody has used them for an hour"]]},
-      {name: "to", label: "Load them into the memory of", options: [["", "no server"], ...all]}],
-      says: v => `The chunks of these ${tokens} (${whose}) stay when their tenant is over its quota.` + (v.to && ` ${v.to} loads them into memory, once.`),
-      send: v => ({path: "/cache/pins", body: {...body, ...v.ttl === "0" ? {} : {ttl_seconds: Number(v.ttl), renew: true}, ...v.to && {prefetch_to: v.to}}}), done: got => `Pinned ${many(got.affected, "key")}.`},
-    {name: "unpin it", yes: "Unpin", says: () => `One pin is taken off the chunks of these ${tokens} (${whose}). Without any, they can go when their tenant is over its quota.`,
-      send: () => ({path: "/cache/pins", method: "DELETE", body}), done: got => `Unpinned ${many(got.affected, "key")}.`},
-  ];
-  if (!h.instance_id) return pins;
-  return [
-    ...pins,
-    ...others.length ? [{name: "move it to another server", yes: "Move it", fields: [{name: "to", label: "To", options: others}, {name: "keep", label: `${h.instance_id} keeps it, too`, tick: true}],
-      says: v => `${v.to} loads the chunks of these ${tokens} (${whose}) into memory.` + (v.keep ? "" : ` When it has all of them, ${h.instance_id} deletes them from its memory, also for other prompts that begin with them.`),
-      send: v => ({path: "/cache/moves", body: {...body, source_instance_id: h.instance_id, target_instance_id: v.to, keep_source: v.keep}}),
-      done: got => got.requested ? `${many(got.requested, "chunk")} on the way.` : "It is shorter than a chunk."}] : [],
-    {name: "load it into memory", yes: `Load at ${h.instance_id}`, says: () => `${h.instance_id} loads the chunks of these ${tokens} (${whose}) from L2 into L1.`,
-      send: () => ({path: "/cache/prefetches", body: at}), done: got => `${h.instance_id} loads ${many(got.chunks, "chunk")}.`},
-    {name: "delete it", yes: `Delete at ${h.instance_id}`, harm: true,
-      fields: [{name: "tier", label: "Where", options: [["all", "memory and storage (L1, L2)"], ["l1", "memory (L1)"], ["l2", "storage (L2)"]]}, {name: "force", label: "also if pinned or in use", tick: true}],
-      says: v => `${h.instance_id} deletes the chunks of these ${tokens} (${whose}) from ${v.tier === "all" ? "L1 and L2" : v.tier.toUpperCase()}${v.force ? ", pinned ones and those in use included" : "; what is pinned or in use stays"}. Prompts that need them are computed again.`,
-      send: v => ({path: "/cache/delete", body: {...at, tier: v.tier, force: v.force}}), done: got => `Deleted ${many(got.affected, "key")}` + (got.skipped ? `; ${many(got.skipped, "key")} stayed, pinned or in use.` : ".")},
-  ];
+// promptActions returns the actions for a prompt at one holder of /directory/diagnose.
+function promptActions(ids, holder) {
+  const id = holder.instance_id;
+  const chunks = `this prompt's chunks (model ${holder.model_name}${holder.cache_salt ? `, tenant ${holder.cache_salt}` : ""}, ${plural(holder.world_size, "rank")})`;
+  const prompt = {model_name: holder.model_name, world_size: holder.world_size, cache_salt: holder.cache_salt, tags: holder.tags, token_ids: ids};
+  const servers = snapshot.bodies[0].instances.filter(s => !s.draining).map(s => [s.instance_id]);
+  const targets = servers.filter(([other]) => other !== id);
+
+  const pin = {
+    name: "Pin", confirm: "Pin",
+    fields: [
+      {name: "ttl", label: "TTL", options: [["0", "none (until unpinned)"], ["600", "10 minutes after the last use"], ["3600", "1 hour after the last use"]]},
+      {name: "to", label: "Also prefetch to", options: [["", "no server"], ...servers]},
+    ],
+    describe: v => `Protects ${chunks} from quota eviction.` + (v.to && ` Also loads them into L1 on ${v.to}, once.`),
+    request: v => ({path: "/cache/pins", body: {...prompt, ...v.ttl === "0" ? {} : {ttl_seconds: Number(v.ttl), renew: true}, ...v.to && {prefetch_to: v.to}}}),
+    result: body => `Pinned ${plural(body.affected, "key")}.`,
+  };
+  const unpin = {
+    name: "Unpin", confirm: "Unpin",
+    describe: () => `Releases one pin on ${chunks}. Chunks without a pin can be evicted when their tenant exceeds its quota.`,
+    request: () => ({path: "/cache/pins", method: "DELETE", body: prompt}),
+    result: body => `Unpinned ${plural(body.affected, "key")}.`,
+  };
+  if (!id) return [pin, unpin]; // the holder is a shared backend
+
+  const move = {
+    name: "Move to another server", confirm: "Move",
+    fields: [{name: "to", label: "Destination", options: targets}, {name: "keep", label: `Keep the copy on ${id}`, checkbox: true}],
+    describe: v => `Loads ${chunks} into L1 on ${v.to}.`
+      + (v.keep ? "" : ` Once the copy is confirmed, deletes them from L1 on ${id}. This also affects other prompts with the same prefix.`),
+    request: v => ({path: "/cache/moves", body: {...prompt, source_instance_id: id, target_instance_id: v.to, keep_source: v.keep}}),
+    result: body => body.requested ? `Started moving ${plural(body.requested, "chunk")}.` : "Nothing to move: the prompt is shorter than one chunk.",
+  };
+  const prefetch = {
+    name: "Prefetch into L1", confirm: `Prefetch on ${id}`,
+    describe: () => `Loads ${chunks} from L2 into L1 on ${id}.`,
+    request: () => ({path: "/cache/prefetches", body: {...prompt, instance_id: id}}),
+    result: body => `Started prefetching ${plural(body.chunks, "chunk")}.`,
+  };
+  const remove = {
+    name: "Delete", confirm: `Delete on ${id}`, danger: true,
+    fields: [
+      {name: "tier", label: "Tier", options: [["all", "L1 and L2"], ["l1", "L1 (memory)"], ["l2", "L2 (storage)"]]},
+      {name: "force", label: "Also delete chunks that are pinned or in use", checkbox: true},
+    ],
+    describe: v => `Deletes ${chunks} from ${v.tier === "all" ? "L1 and L2" : v.tier.toUpperCase()} on ${id}, ${v.force ? "including" : "except"} chunks that are pinned or in use. `
+      + "Prompts that need the deleted chunks are recomputed.",
+    request: v => ({path: "/cache/delete", body: {...prompt, instance_id: id, tier: v.tier, force: v.force}}),
+    result: body => `Deleted ${plural(body.affected, "key")}.` + (body.skipped ? ` Skipped ${plural(body.skipped, "key")} (pinned or in use).` : ""),
+  };
+  return [pin, unpin, ...targets.length ? [move] : [], prefetch, remove];
 }
 
-// tenants are the fullest ones, if there is more than the one without a salt, or a quota.
-function tenants(all) {
-  if (!all.some(q => q.cache_salt || q.quota_exists)) return [];
-  const share = q => q.quota_exists ? q.usage_gb / q.quota_limit_gb || 0 : 0, gib = 2 ** 30, shown = 10;
-  const rows = [...all].sort((a, b) => share(b) - share(a) || b.usage_gb - a.usage_gb).slice(0, shown).map(q => row(q.cache_salt, {
-    Tenant: el("td.name", q.cache_salt || el("span.dim", "without a salt")),
-    "Storage (L2)": el("td", q.quota_exists ? meter(share(q), bytes(q.usage_gb * gib)) : bytes(q.usage_gb * gib)),
-    Quota: el("td", q.quota_exists ? bytes(q.quota_limit_gb * gib) : el("span.dim", "none of its own"), q.leased_gb > 0 && `, ${bytes(q.leased_gb * gib)} leased`),
+// tenantRows lists the tenants that are closest to their quota. It returns no rows if the fleet uses neither salts nor quotas.
+function tenantRows(tenants) {
+  if (!tenants.some(t => t.cache_salt || t.quota_exists)) return [];
+  const gib = 2 ** 30, quotaUsed = t => t.quota_exists ? t.usage_gb / t.quota_limit_gb || 0 : 0;
+  const rows = [...tenants].sort((a, b) => quotaUsed(b) - quotaUsed(a) || b.usage_gb - a.usage_gb).slice(0, maxTenantsShown).map(t => row(t.cache_salt, {
+    Tenant: el("td.name", t.cache_salt || el("span.dim", "(no cache salt)")),
+    "Storage (L2)": el("td", t.quota_exists ? meter(quotaUsed(t), bytes(t.usage_gb * gib)) : bytes(t.usage_gb * gib)),
+    Quota: el("td", t.quota_exists ? bytes(t.quota_limit_gb * gib) : el("span.dim", "default"), t.leased_gb > 0 && `, ${bytes(t.leased_gb * gib)} leased`),
   }));
-  return all.length > shown ? [...rows, row("", {"": el("td.dim", `and ${number(all.length - shown)} more: see kvctrld quota`, {colspan: 3})})] : rows;
+  if (tenants.length <= maxTenantsShown) return rows;
+  return [...rows, row("", {"": el("td.dim", `${number(tenants.length - maxTenantsShown)} more not shown. Run kvctrld quota to list all.`, {colspan: 3})})];
 }
+
+// serverStatus returns the status lines of a server. The health banner gives the remedies.
+// server is undefined if the server is no longer registered. report is the body of GET /status.
+function serverStatus(id, server, report, jobs) {
+  const problems = [], notices = [];
+  const heartbeatAge = report.registry.seconds_since_heartbeat[id];
+  if (!server) notices.push("not registered; its stored chunks are still indexed");
+  else if (heartbeatAge > heartbeatWarningSeconds) problems.push(`no heartbeat for ${duration(heartbeatAge)}`);
+  if (server && !report.ingest.streams[id]) notices.push("no cache events received yet");
+  for (const gap of report.healing.incomplete.filter(gap => gap.instance_id === id)) {
+    const lostEvents = gap.missing_batches + gap.events_dropped > 0;
+    (lostEvents || gap.tier === "l1" ? problems : notices).push(`${gap.tier.toUpperCase()} index may be incomplete`);
+  }
+  return [
+    ...problems.map(p => el("div", mark("bad", p))),
+    !problems.length && server && mark("good", notices.length ? "up" : "healthy"),
+    ...server?.event_id ? jobState(server, jobs.get(server.event_id)) : [],
+    ...notices.map(n => el("div.dim", n)),
+  ];
+}
+
+// uniqueDataCell shows only_here_bytes, which is null or absent if the server's contents are unknown.
+const uniqueDataCell = n => typeof n === "number"
+  ? el("td", bytes(n), {title: "Data that was used in the last hour and has no confirmed copy elsewhere"})
+  : el("td.dim", "unknown", {title: "kvctrl does not know what this server holds"});
 
 const plane = {
-  reads: ["/instances", "/instances/usage", "/status", "/quota?tier=l2", "/instances/worth"], verb: "instances", nobody: "No MP server is registered: start one with this replica as its coordinator.",
-  columns: ["Server", "Memory (L1)", "Storage (L2)", "Only here", "State"],
-  events: {title: "Event batches a second", name: "of MP servers"},
+  endpoints: ["/instances", "/instances/usage", "/status", "/quota?tier=l2", "/instances/worth"],
+  jobIds: ([registered]) => registered.instances.flatMap(s => s.event_id || []).slice(0, maxJobsShown),
+  columns: ["Server", "Memory (L1)", "Storage (L2)", "Unique data", "Status"],
+  emptyText: "No MP servers are registered. Start lmcache server with --coordinator-url set to this cluster.",
+  listCommand: "instances",
+  events: {title: "Event batches/s", label: "batches"},
 
-  follows: ([registered]) => registered.instances.flatMap(i => i.event_id || []).slice(0, mostCopied),
-
-  show({st, events, answers: [registered, usage, known, quotas, worth]}) {
-    const only = new Map((worth?.instances || []).map(w => [w.instance_id, w.only_here_bytes]));
-    const here = new Map(registered.instances.map(i => [i.instance_id, i]));
-    const rows = usage.instances.map(u => {
-      const id = u.instance_id, i = here.get(id), bad = [], notes = []; // the verdict says what to do
-      const heard = known.registry.seconds_since_heartbeat[id];
-      if (!i) notes.push("not registered any more; what it stored is still known");
-      else if (heard > silence) bad.push(`silent for ${ago(heard)}`);
-      if (i && !known.ingest.streams[id]) notes.push("has reported nothing yet");
-      for (const p of known.healing.incomplete.filter(p => p.instance_id === id)) {
-        const lost = p.missing_batches + p.events_dropped;
-        (lost || p.tier === "l1" ? bad : notes).push(`${p.tier.toUpperCase()} is not known whole`);
-      }
+  render({status, jobs, bodies: [registered, usage, report, quotas, worth]}) {
+    const uniqueBytes = new Map((worth?.instances || []).map(w => [w.instance_id, w.only_here_bytes]));
+    const servers = new Map(registered.instances.map(s => [s.instance_id, s]));
+    const rows = usage.instances.map(({instance_id: id, modules}) => {
+      const server = servers.get(id);
       return row(id, {
-        Server: el("td.name", id, {title: i ? `${i.ip}:${i.http_port}` : ""}),
-        "Memory (L1)": el("td", used(u.modules, "l1")), "Storage (L2)": el("td", used(u.modules, "l2")),
-        "Only here": el("td", only.has(id) && bytes(only.get(id)), {title: "What was used within an hour, and nobody else has"}),
-        State: el("td.name", bad.map(b => el("div", mark("bad", b))), !bad.length && i && mark("good", notes.length ? "alive" : "alive, complete"), i?.event_id && copying(i, events), notes.map(n => el("div.dim", n))),
-        "": el("td.do", button("Commands for MP server", id, () => serverCommands(id, i))),
+        Server: el("td.name", id, {title: server ? `${server.ip}:${server.http_port}` : ""}),
+        "Memory (L1)": el("td", usageMeters(modules, "l1")),
+        "Storage (L2)": el("td", usageMeters(modules, "l2")),
+        "Unique data": uniqueDataCell(uniqueBytes.get(id)),
+        Status: el("td.name", serverStatus(id, server, report, jobs)),
+        "": el("td.do", actionsButton(`MP server ${id}`, () => openServerActions(id, server))),
       });
     });
-    for (const m of usage.shared_modules) rows.push(row([m.tier, m.backend], {Server: `shared ${m.backend}`, "Memory (L1)": "", "Storage (L2)": el("td", used([m], m.tier)), "Only here": "", State: "", "": ""}));
-    const total = many(registered.instances.length, "MP server");
-    return {rows, tenants: tenants(quotas?.by_cache_salt || []), fleet: `${total}, ` + (st.chunk_size ? `chunks of ${st.chunk_size} tokens.` : "no engine has started yet.")};
+    for (const m of usage.shared_modules) {
+      rows.push(row([m.tier, m.backend], {Server: `shared ${m.backend}`, "Memory (L1)": "", "Storage (L2)": el("td", usageMeters([m], m.tier)), "Unique data": "", Status: "", "": ""}));
+    }
+    const chunkSize = status.chunk_size ? `Chunk size: ${status.chunk_size} tokens.` : "The chunk size is set when the first engine starts.";
+    return {rows, tenants: tenantRows(quotas?.by_cache_salt || []), summary: `${plural(servers.size, "MP server")}. ${chunkSize}`};
   },
 
-  async explain(ids) {
-    const d = (await ask("/directory/diagnose", {method: "POST", body: {token_ids: ids}, limit: 60000, question: true})).body;
-    return {reasons: d.reasons, holders: d.holders.map(h => ({
-      who: `${h.instance_id || "shared " + h.backend}, model ${h.model_name}` + (h.cache_salt ? `, tenant ${h.cache_salt}` : ""), tokens: h.tokens, commands: promptCommands(ids, h),
-    }))};
+  async diagnose(ids) {
+    const {body} = await request("/directory/diagnose", {method: "POST", body: {token_ids: ids}, timeoutMs: 60000, idempotent: true});
+    const holders = body.holders.map(h => ({
+      name: `${h.instance_id || "shared " + h.backend}, model ${h.model_name}` + (h.cache_salt ? `, tenant ${h.cache_salt}` : ""),
+      tokens: h.tokens, actions: promptActions(ids, h),
+    }));
+    return {reasons: body.reasons, holders};
   },
 };

@@ -28,6 +28,7 @@ type Server struct {
 	strangers atomic.Uint64
 	prompts   *prompts.Finder
 	lookups   map[string]*lookups // by type
+	hits      hitCounters
 	arrivals  arrivals
 	valued    valued
 	listing   atomic.Pointer[listing]
@@ -52,6 +53,7 @@ func New(o Options) (*Server, error) {
 		lookups: newLookups(),
 		large:   make(chan struct{}, max(1, min(runtime.NumCPU(), runtime.GOMAXPROCS(0))-1)),
 	}
+	s.hits = newHitCounters(s.Server)
 	s.prefetches = newPrefetches(promauto.With(s.Server.Metrics))
 	var all part
 	for _, p := range s.parts() {

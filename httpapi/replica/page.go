@@ -23,8 +23,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/tokenizer"
 )
 
-// pageFiles are the parts of the web page that all planes share: a file each for asking the replica, showing answers,
-// commands and plots. Planes add a script of their own.
+// pageFiles are the parts of the web UI that both planes share: the API client, DOM helpers, the action dialog and the
+// charts. Each plane adds a script of its own.
 //
 //go:embed page
 var pageFiles embed.FS
@@ -37,18 +37,18 @@ func pageFile(name string) string {
 	return string(b)
 }
 
-// Page is the answer to GET /: a single file without external resources, which uses the same
+// Page is the web UI, served at GET /: a single file without external resources, which uses the same
 // endpoints as any other client.
 type Page struct {
 	html          []byte
 	style, script string // their hashes in the Content-Security-Policy
 }
 
-// NewPage makes the page of a plane. Its script defines the constant plane.
+// NewPage builds the web UI of a plane. planeScript must define the JavaScript constant "plane".
 func NewPage(fleet, planeScript, version string) Page {
 	style := pageFile("uplot/uPlot.min.css") + "\n" + pageFile("page.css")
 	script := "\n\"use strict\";\n"
-	for _, name := range []string{"uplot/uPlot.iife.min.js", "ask.js", "show.js", "act.js", "plots.js"} {
+	for _, name := range []string{"uplot/uPlot.iife.min.js", "api.js", "dom.js", "actions.js", "charts.js"} {
 		script += pageFile(name) + "\n"
 	}
 	script += planeScript + "\n" + pageFile("main.js")
@@ -61,19 +61,19 @@ func NewPage(fleet, planeScript, version string) Page {
 	return Page{html: []byte(fill.Replace(pageFile("page.html"))), style: hash(style), script: hash(script)}
 }
 
-// PageRoute is the route of a page. Who has shown no token gets the page, too, so that it can
-// ask for one: there is nothing in it but the replicas' hosts.
+// PageRoute returns the route of the web UI. A client without an API token also gets the page, so that the page can
+// show its sign-in form. The response reveals only the version and the replicas' host names.
 func (s *Server) PageRoute(p Page) Route {
 	s.page = &p
-	return Route{Method: "GET", Path: "/", Summary: "Web page",
+	return Route{Method: "GET", Path: "/", Summary: "Open the web UI",
 		Handle: func(w http.ResponseWriter, _ *http.Request) error {
 			s.writePage(w, http.StatusOK)
 			return nil
 		}}
 }
 
-// writePage allows the page its own script and style and this replica, and to find out which
-// other replica answers when this one does not.
+// writePage writes the web UI. Its Content-Security-Policy allows the page's own script and style, requests to this
+// replica, and the health checks that the page sends to the other replicas when this one fails.
 func (s *Server) writePage(w http.ResponseWriter, status int) {
 	hosts := strings.Join(append([]string{"'self'"}, s.replicaHosts()...), " ")
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; connect-src "+hosts+"; form-action 'none'; "+
@@ -96,24 +96,29 @@ func (s *Server) replicaHosts() []string {
 	return slices.Compact(hosts)
 }
 
-// Figures are what a plane counts for its history.
+// Figures are the cumulative counters from which the history is sampled.
 type Figures = hour.Figures
 
-// history is the last hour of this replica, for the page.
+// history is this replica's activity in the last hour, for the charts of the web UI.
 type history struct {
 	hour.Hour
 	count func() Figures // nil if there is no route for it
 }
 
-// HistoryRoute is the route of the last hour. It is kept from the start of Serve on.
+// HistoryRoute returns the route of the history, which Serve samples while it runs. count returns the plane's counters.
+// The server fills in the token counts from its HitCounters.
 func (s *Server) HistoryRoute(count func() Figures) Route {
-	s.history.count = count
+	s.history.count = func() Figures {
+		f := count()
+		f.PromptTokens, f.FoundTokens = s.hits.totals()
+		return f
+	}
 	return Route{Method: "GET", Path: "/admin/history", Handle: s.lastHour,
-		Summary: "The last hour of this replica: events and lookups a second, and how long lookups and commits took",
+		Summary: "Get this replica's event rate, lookup rate, hit rate and p99 latencies for the last hour",
 		Params:  []string{"after"}, Answer: "History", Errors: []int{422}}
 }
 
-// Serve answers requests until ctx ends, see rest.Server.
+// Serve handles requests until ctx ends, see rest.Server.
 func (s *Server) Serve(ctx context.Context) error {
 	if s.history.count != nil {
 		until, end := context.WithCancel(ctx)
@@ -125,7 +130,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	return s.Server.Serve(ctx)
 }
 
-// figure is a number of the history: with four digits, or null.
+// figure is a value of the history. Its JSON form has four significant digits, or is null for NaN.
 type figure float64
 
 // MarshalJSON is part of json.Marshaler.
@@ -142,35 +147,42 @@ func (s *Server) lastHour(w http.ResponseWriter, r *http.Request) error {
 	if err := q.Err(); err != nil {
 		return err
 	}
-	answer := struct {
+	response := struct {
 		Time    []int64  `json:"time_ms"`
 		Events  []figure `json:"events_per_second"`
 		Lookups []figure `json:"lookups_per_second"`
 		Lookup  []figure `json:"lookup_ms"`
 		Commit  []figure `json:"commit_ms"`
-	}{[]int64{}, []figure{}, []figure{}, []figure{}, []figure{}}
-	for _, p := range s.history.Since(time.UnixMilli(after)) {
-		answer.Time = append(answer.Time, p.At.UnixMilli())
-		answer.Events = append(answer.Events, figure(p.Events))
-		answer.Lookups = append(answer.Lookups, figure(p.Lookups))
-		answer.Lookup = append(answer.Lookup, figure(p.LookupMs))
-		answer.Commit = append(answer.Commit, figure(p.CommitMs))
+		Tokens  []figure `json:"lookup_tokens_per_second"`
+		Found   []figure `json:"found_tokens_per_second"`
+	}{
+		Time: []int64{}, Events: []figure{}, Lookups: []figure{}, Lookup: []figure{}, Commit: []figure{},
+		Tokens: []figure{}, Found: []figure{},
 	}
-	return s.WriteJSON(w, http.StatusOK, answer)
+	for _, p := range s.history.Since(time.UnixMilli(after)) {
+		response.Time = append(response.Time, p.At.UnixMilli())
+		response.Events = append(response.Events, figure(p.Events))
+		response.Lookups = append(response.Lookups, figure(p.Lookups))
+		response.Lookup = append(response.Lookup, figure(p.LookupMs))
+		response.Commit = append(response.Commit, figure(p.CommitMs))
+		response.Tokens = append(response.Tokens, figure(p.PromptTokens))
+		response.Found = append(response.Found, figure(p.FoundTokens))
+	}
+	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// bodyTokenize: the web page sends the file that its user has chosen.
+// bodyTokenize is the body of POST /tokenize. The web UI sends the tokenizer file that the user selected.
 var bodyTokenize = rest.Schema{
 	{Name: "text", Kind: rest.KindString, Required: true,
-		Doc: "What the model receives, with the chat template applied."},
+		Doc: "The prompt text, with the chat template already applied."},
 	{Name: "tokenizer", Kind: rest.KindAny, Required: true,
 		Doc:   "The content of the model's tokenizer.json; byte-level BPE only, as in Llama 3 and Qwen.",
 		Shape: map[string]any{"type": "object"}},
-	{Name: "add_special_tokens", Kind: rest.KindBool, Doc: "Add those that begin and end every text. Default: true."},
+	{Name: "add_special_tokens", Kind: rest.KindBool, Doc: "Add the BOS and EOS tokens. Default: true."},
 }
 
-// tokenize keeps nothing. A tokenizer.json takes many times its size in memory, so there is
-// one at a time.
+// tokenize handles POST /tokenize and caches nothing. A loaded tokenizer.json takes many times its size in memory, so
+// only one request runs at a time.
 func (s *Server) tokenize(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
 	if !s.tokenizing.TryLock() {
 		return &rest.Problem{Code: rest.CodeBusy, Detail: "another text is being tokenized: try again"}

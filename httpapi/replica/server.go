@@ -90,6 +90,7 @@ type Server struct {
 	document   []byte  // /openapi.json
 	page       *Page   // at /; nil for none
 	history    history
+	hits       hitCounters
 	tokenizing sync.Mutex
 	// Metrics has the metrics of this package. Planes register theirs there.
 	Metrics  *prometheus.Registry
@@ -108,8 +109,9 @@ func New(o Options) *Server {
 	if o.Planes == nil {
 		o.Planes = &Planes{}
 	}
-	s := &Server{Server: rest.New(o.REST), opts: o}
+	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
 	s.keepMetrics()
+	s.Metrics.MustRegister(s.hits.collector())
 	return s
 }
 

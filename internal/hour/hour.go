@@ -1,6 +1,5 @@
-// Package hour remembers what a REST server has done in the last hour: how much a second, and
-// how long it took. It fits into some 30 KB, and whatever counts events and lookups knows
-// nothing of it: a few times a minute, it looks at their counters.
+// Package hour keeps the rates and p99 latencies of a REST server for the last hour, in about 50 KB.
+// It samples cumulative counters at a fixed interval, so it adds no work to the request path.
 //
 // Callers: httpapi/replica.
 package hour
@@ -21,21 +20,25 @@ const (
 	Every  = 5 * time.Second
 	Points = int(time.Hour / Every)
 
-	share = .99 // of the latencies that a point's are above
+	share = .99 // the quantile of the reported latencies
 )
 
-// Figures count since the process has started. Their histograms are of seconds.
+// Figures are cumulative counters since the start of the process. The histograms are in seconds.
 type Figures struct {
 	Events           uint64
 	Lookups, Commits histogram.Snapshot
+	// PromptTokens counts the tokens that clients looked up, and FoundTokens those of them that were cached.
+	PromptTokens, FoundTokens uint64
 }
 
 // Point is what happened between the point before it and a time. NaN means that it is not known,
 // or that there was nothing to measure.
 type Point struct {
 	At                 time.Time // whole milliseconds: clients name the last one they have by them
-	Events, Lookups    float64   // a second
-	LookupMs, CommitMs float64   // 99 of 100 took at most this long, in milliseconds
+	Events, Lookups    float64   // per second
+	LookupMs, CommitMs float64   // p99 latency in milliseconds
+	// PromptTokens and FoundTokens are per second. Their ratio is the cache hit rate.
+	PromptTokens, FoundTokens float64
 }
 
 // Hour is the last hour. The zero value is empty.
@@ -60,10 +63,13 @@ func (h *Hour) Keep(ctx context.Context, count func() Figures) {
 // process stood still.
 func (h *Hour) add(now time.Time, f Figures) {
 	none, took := math.NaN(), now.Sub(h.at)
-	p := Point{At: now.Truncate(time.Millisecond), Events: none, Lookups: none, LookupMs: none, CommitMs: none}
+	p := Point{At: now.Truncate(time.Millisecond), Events: none, Lookups: none, LookupMs: none, CommitMs: none,
+		PromptTokens: none, FoundTokens: none}
 	if took > 0 && took < 3*Every {
 		p.Events = float64(f.Events-h.last.Events) / took.Seconds()
 		p.Lookups = float64(f.Lookups.Count-h.last.Lookups.Count) / took.Seconds()
+		p.PromptTokens = float64(f.PromptTokens-h.last.PromptTokens) / took.Seconds()
+		p.FoundTokens = float64(f.FoundTokens-h.last.FoundTokens) / took.Seconds()
 		p.LookupMs, p.CommitMs = within(f.Lookups, h.last.Lookups), within(f.Commits, h.last.Commits)
 	}
 	h.last, h.at = f, now

@@ -61,6 +61,20 @@ func TestHour(t *testing.T) {
 	}
 }
 
+func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
+	var h Hour
+	start := time.Unix(1e9, 0)
+	h.add(start, Figures{PromptTokens: 9000, FoundTokens: 9000})
+	h.add(start.Add(Every), Figures{PromptTokens: 10000, FoundTokens: 9250})
+	points := h.Since(time.Time{})
+	if p := points[0]; !math.IsNaN(p.PromptTokens) || !math.IsNaN(p.FoundTokens) {
+		t.Errorf("first point: got %g of %g tokens/s, want NaN for both", p.FoundTokens, p.PromptTokens)
+	}
+	if p := points[1]; p.PromptTokens != 200 || p.FoundTokens != 50 {
+		t.Errorf("second point: got %g of %g tokens/s, want 50 of 200", p.FoundTokens, p.PromptTokens)
+	}
+}
+
 func TestHour_Keep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var (

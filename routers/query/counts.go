@@ -5,6 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 	"github.com/kvctrl/kvctrl/routers"
 )
@@ -15,7 +16,8 @@ type counts struct {
 	found  [3]atomic.Uint64 // gpu, cpu, disk
 }
 
-func (c *counts) answered(tokens int, pods []routers.Reach) {
+// observe records one query, in the counters by tier and in hits, the counter of the port that received the query.
+func (c *counts) observe(hits *replica.HitCounter, tokens int, pods []routers.Reach) {
 	var most [3]int
 	for i := range pods {
 		most = [3]int{max(most[0], pods[i].GPU), max(most[1], pods[i].CPU), max(most[2], pods[i].Disk)}
@@ -24,6 +26,7 @@ func (c *counts) answered(tokens int, pods []routers.Reach) {
 	for i, n := range most {
 		c.found[i].Add(uint64(n))
 	}
+	hits.Observe(tokens, most[2]) // disk includes the other tiers
 }
 
 func (c *counts) metrics() prometheus.Collector {

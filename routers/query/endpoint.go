@@ -67,24 +67,7 @@ func (q *request) release() {
 	}
 }
 
-// answer reads a question, and appends the answer to into. It asks for fresh state in between, because the question may
-// have taken long to arrive.
-func (e *Endpoint) answer(as *encoding, body, into []byte, fresh func() error) ([]byte, error) {
-	q := requestPool.Get().(*request)
-	defer q.release()
-	if err := as.read(body, q); err != nil {
-		return into, err
-	}
-	if err := fresh(); err != nil {
-		return into, err
-	}
-	if err := e.find(q); err != nil {
-		return into, err
-	}
-	return as.append(into, q.pods), nil
-}
-
-func (e *Endpoint) handler(s *replica.Server) rest.Handler {
+func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
 		as := encodingOf(r.Header.Get("Content-Type"))
 		err := s.WithBody(w, r, func(body []byte) error {
@@ -93,9 +76,19 @@ func (e *Endpoint) handler(s *replica.Server) rest.Handler {
 					return err
 				}
 			}
-			answer, err := e.answer(as, body, nil, func() error { return s.Fresh(w, r, rest.QueryOf(r)) })
+			q := requestPool.Get().(*request)
+			defer q.release()
+			if err := as.read(body, q); err != nil {
+				return err
+			}
+			// Check freshness after reading the body, which may have taken long to arrive.
+			if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+				return err
+			}
+			err := e.find(q)
+			e.counts.observe(hits, len(q.Tokens), q.pods) // a model with nothing cached gets 404 and counts as a miss
 			if err == nil {
-				s.Write(w, http.StatusOK, as.contentType, answer)
+				s.Write(w, http.StatusOK, as.contentType, as.append(nil, q.pods))
 				s.Resume(w, r)
 			}
 			return err
@@ -108,8 +101,17 @@ func (e *Endpoint) handler(s *replica.Server) rest.Handler {
 	}
 }
 
-// quick answers ordinary requests, as the handler does.
-func (e *Endpoint) quick(contentType string, body, into []byte) (answer []byte, miss string, ok bool) {
-	answer, err := e.answer(encodingOf(contentType), body, into, func() error { return nil })
-	return answer, "", err == nil
+// quick returns the fast path for plain requests. The fast path leaves every failed request to the handler, so it
+// counts only the requests that succeed.
+func (e *Endpoint) quick(hits *replica.HitCounter) func(string, []byte, []byte) ([]byte, string, bool) {
+	return func(contentType string, body, into []byte) (response []byte, miss string, ok bool) {
+		as := encodingOf(contentType)
+		q := requestPool.Get().(*request)
+		defer q.release()
+		if as.read(body, q) != nil || e.find(q) != nil {
+			return into, "", false
+		}
+		e.counts.observe(hits, len(q.Tokens), q.pods)
+		return as.append(into, q.pods), "", true
+	}
 }

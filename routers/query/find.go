@@ -42,7 +42,6 @@ func (e *Endpoint) find(q *request) error {
 			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
 	q.pods = merge(q.pods, len(q.Tokens))
-	e.counts.answered(len(q.Tokens), q.pods)
 	return nil
 }
 

@@ -14,8 +14,9 @@ func (e *Endpoint) Routes(s *replica.Server) []replica.Route {
 		return nil
 	}
 	s.Metrics.MustRegister(e)
+	hits := s.HitCounter(path)
 	return []replica.Route{{
-		Method: "POST", Path: path, Role: access.Read, Handle: e.handler(s), Quick: e.quick,
+		Method: "POST", Path: path, Role: access.Read, Handle: e.handler(s, hits), Quick: e.quick(hits),
 		Summary: "How much of a prompt, from its beginning, each pod has in which tier, for routers",
 		Body:    jsonSchema, Params: replica.ReadParams, Answer: "Object", Errors: []int{400, 404, 413, 422, 503},
 	}}

@@ -1,223 +1,284 @@
-// The page: what all planes have in common. A plane adds its fleet, its prompts and its plots.
+// The parts of the web UI that both planes share. Each plane's script defines the constant plane:
+//   endpoints         the paths to get at each refresh
+//   jobIds(bodies)    optional; returns the IDs of the jobs whose progress the fleet table shows
+//   columns           the columns of the fleet table
+//   emptyText         the text of an empty fleet table
+//   listCommand       the kvctrld command that lists the whole fleet
+//   events            the title and the line label of the events chart
+//   render(snapshot)  returns the fleet table's rows and summary, and the tenant rows
+//   diagnose(ids)     returns the holders of a prompt, and the reasons for a cache miss
 
-const pause = 3000;    // ms between two looks
-const tooOld = 15000;  // ms after which what is shown counts as old
-const patience = 4000; // ms that a replica may be silent before the page looks for another
+const refreshIntervalMs = 3000;
+const staleAfterMs = 15000;   // data older than this is marked as stale
+const failOverAfterMs = 4000; // the UI switches to another replica after refreshes have failed for this long
+const maxProblems = 6;
+const maxFleetRows = 50;
 
-// now is the last complete look. Commands read from it what they are about when they are given.
-let now = null, failing = null, looking = null;
-const from = new URLSearchParams(location.hash.slice(1)).get("from"); // the replica that follow has left
+let snapshot = null;       // the result of the last successful refresh
+let failingSince = null;   // the time of the first failed refresh since then
+let pendingRefresh = null; // the promise of the refresh in flight
+const failedOverFrom = new URLSearchParams(location.hash.slice(1)).get("from"); // a replica ID, set by failOver
 
-// called is what people call a replica: its id, or its address if the id was generated.
-function called(id) {
-  const n = now && now.st.nodes.find(n => n.node_id === id);
+// replicaName returns the display name of a replica: its ID, or its address if the ID is a generated UUID.
+function replicaName(id) {
+  const n = snapshot && snapshot.status.nodes.find(n => n.node_id === id);
   if (!n || !/^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/.test(id)) return id;
   try { return new URL(n.url).host; } catch { return id; }
 }
 
-// verdict shows the problems that the replica has found: with the cluster, with engines and with MP servers.
-function verdict(problems, summary) {
-  const urgent = problems.filter(p => p.urgent).length, most = 6;
-  const head = urgent ? many(urgent, "problem") : "All is well";
-  document.title = `${urgent ? "⚠ " + head : "✓"} · kvctrl`;
-  const box = el("div", el("strong", head), el("span", summary),
-    problems.length > 0 && el("ul", problems.slice(0, most).map(p => el("li", p.urgent ? null : {class: "dim"}, p.detail, el("div.dim", p.advice))),
-      problems.length > most && el("li.dim", `and ${problems.length - most} more: kvctrld status lists all`)));
-  if (!$("verdict").firstChild || !$("verdict").firstChild.isEqualNode(box)) $("verdict").replaceChildren(box);
-  $("verdict").className = "verdict " + (urgent ? "bad" : "good");
+// renderHealth shows the problems and notices of the cluster, the engines and the MP servers.
+function renderHealth(problems, summary) {
+  const urgent = problems.filter(p => p.urgent).length;
+  const headline = urgent ? plural(urgent, "problem") : "Healthy";
+  document.title = `${urgent ? "⚠ " + headline : "✓"} · kvctrl`;
+  const items = problems.slice(0, maxProblems).map(p => el("li", p.urgent ? null : {class: "dim"}, p.detail, el("div.dim", p.advice)));
+  if (problems.length > maxProblems) items.push(el("li.dim", `${problems.length - maxProblems} more not shown. Run kvctrld status to list all.`));
+  const box = el("div", el("strong", headline), el("span", summary), items.length > 0 && el("ul", items));
+  if (!$("health").firstChild?.isEqualNode(box)) $("health").replaceChildren(box);
+  $("health").className = "health " + (urgent ? "bad" : "good");
 }
 
-function cluster(st) {
-  $("leader").textContent = !st.leader.node_id ? `No leader; term ${st.term}.`
-    : `${called(st.leader.node_id)} leads` + (st.leader_known_ms ? ` since ${clock(now.time - st.leader_known_ms)}, ${ago(st.leader_known_ms / 1000)} ago` : "") + `; term ${st.term}, entry ${number(st.commit_index)}.`;
-  const pages = new Map(others(st).map(o => [o.id, o.page]));
-  fill($("nodes"), st.nodes.map(n => row(n.node_id, {
-    Replica: el("td.name", pages.has(n.node_id) ? el("a", called(n.node_id), {href: pages.get(n.node_id)}) : called(n.node_id), n.node_id === st.node_id && el("span.dim", " this one"), {title: `${n.node_id} at ${n.url}; peers dial ${n.peer_addr}`}),
-    Role: n.role === "leader" ? el("b", "leader") : n.joining ? "catching up" : !n.voter ? "copy, no vote" : n.reachable === false ? "has a vote" : n.role || "–",
-    Lag: el("td.n", n.lag === null ? "–" : number(n.lag)),
-    Contact: n.reachable === null ? el("td.dim", "unknown") : n.reachable ? mark("good", "ok") : mark("bad", "none" + (n.last_contact_ms === null ? "" : " for " + ago(n.last_contact_ms / 1000))),
-    Version: n.version || "–",
-    "": el("td.do", button("Commands for replica", called(n.node_id), () => nodeCommands(n.node_id))),
-  })), "This replica is in no cluster yet.");
+function leaderText(status) {
+  if (!status.leader.node_id) return `No leader. Term ${status.term}.`;
+  const since = status.leader_known_ms ? ` for ${duration(status.leader_known_ms / 1000)}` : "";
+  return `Leader: ${replicaName(status.leader.node_id)}${since}. Term ${status.term}, commit index ${number(status.commit_index)}.`;
 }
 
-function nodeCommands(id) {
-  const name = called(id);
-  const voters = () => now.st.nodes.filter(n => n.voter).length;
-  const lead = {name: "make it the leader", yes: `Make ${name} the leader`,
-    says: () => now.st.leader.node_id === id ? `${name} leads already.` : `${called(now.st.leader.node_id) || "The leader"} hands over to ${name}. Commands and events wait for a moment; nothing is lost.`,
-    send: () => ({path: "/admin/transfer", body: {node_id: id}}), done: got => got.leader.node_id ? `${called(got.leader.node_id)} leads.` : "Handed over."};
-  const leave = {name: "remove it from the cluster", yes: `Remove ${name}`, harm: true,
-    says: () => `${name} leaves the cluster, which then has ${many(now.st.nodes.length - 1, "replica")}, ${number(voters() - (now.st.nodes.find(n => n.node_id === id)?.voter ? 1 : 0))} of them with a vote. Its data directory stays, but it cannot come back with it.`,
-    send: () => ({path: "/admin/leave", body: {node_id: id}}), done: () => `${name} is not in the cluster any more.`};
-  act("Replica " + name, [lead, leave]);
+function roleCell(node) {
+  if (node.role === "leader") return el("b", "leader");
+  if (node.joining) return "catching up";
+  if (!node.voter) return "non-voter";
+  return node.reachable === false ? "voter" : node.role || "–";
 }
 
-const place = p => p.instance_id + (p.location ? " " + p.location : "");
-const fine = ["done", "pending", "running"];
-
-// ending says how a command has ended. Those to MP servers have that in JSON.
-function ending(e) {
-  if (!e.detail.startsWith("{")) return e.detail;
-  try { return JSON.parse(e.detail).error || ""; } catch { return e.detail; }
+function reachabilityCell(node) {
+  if (node.reachable === null) return el("td.dim", "unknown");
+  if (node.reachable) return mark("good", "up");
+  return mark("bad", "unreachable" + (node.last_contact_ms === null ? "" : " for " + duration(node.last_contact_ms / 1000)));
 }
 
-function commands(ev) {
-  fill($("commands"), ev.events.map(e => row(e.event_id, {
-    Given: el("td.dim", ago(now.time / 1000 - e.created_us / 1e6) + " ago", {title: new Date(e.created_us / 1000).toISOString()}),
-    Command: el("td.name", el("b", e.kind), " " + place(e.source) + (e.destination ? " → " + place(e.destination) : ""), {title: e.event_id}),
-    Outcome: el("td", mark(fine.includes(e.status) ? e.status === "done" ? "good" : "busy" : "bad", e.status.replace("_", " ")), e.num_tokens ? " " + amount(e.num_tokens, e) : "",
-      e.confirmed === "unconfirmed" && el("div.bad", "the destination has not reported them"), ending(e) && (e.status !== "done" || e.kind === "evict") && el("div.dim", ending(e))),
-    Answers: el("td.name", workers(e)),
-  })), "No command yet.");
+function renderCluster(status) {
+  $("leader").textContent = leaderText(status);
+  const pages = new Map(otherReplicas(status).map(o => [o.id, o.page]));
+  updateRows($("nodes"), status.nodes.map(n => {
+    const name = replicaName(n.node_id);
+    return row(n.node_id, {
+      Replica: el("td.name", pages.has(n.node_id) ? el("a", name, {href: pages.get(n.node_id)}) : name,
+        n.node_id === status.node_id && el("span.dim", " (connected)"), {title: `ID ${n.node_id}, URL ${n.url}, peer address ${n.peer_addr}`}),
+      Role: roleCell(n),
+      Lag: el("td.n", number(n.lag)),
+      Status: reachabilityCell(n),
+      Version: n.version || "–",
+      "": el("td.do", actionsButton(`replica ${name}`, () => openReplicaActions(n.node_id))),
+    });
+  }), "This replica has not joined a cluster yet.");
 }
 
-// fleet shows the first rows, those with a problem before the others.
-const most = 50;
-function fleet(rows) {
-  const wanted = $("filter").value.trim().toLowerCase();
-  const some = rows.filter(r => !wanted || r.textContent.toLowerCase().includes(wanted));
-  some.sort((a, b) => Boolean(b.querySelector(".mark.bad")) - Boolean(a.querySelector(".mark.bad")));
-  $("search").hidden = rows.length <= 12 && !wanted;
-  fill($("fleet"), some.slice(0, most), rows.length ? "None has that in its name or state." : plane.nobody);
-  $("fleet-more").hidden = some.length <= most;
-  $("fleet-more").textContent = `and ${number(some.length - most)} more: narrow the list down above, or see kvctrld ${plane.verb}`;
+function openReplicaActions(id) {
+  const name = replicaName(id);
+  const transfer = {
+    name: "Transfer leadership", confirm: `Make ${name} the leader`,
+    describe: () => snapshot.status.leader.node_id === id ? `${name} is already the leader.`
+      : `Transfers leadership to ${name}. Writes pause briefly, and none is lost.`,
+    request: () => ({path: "/admin/transfer", body: {node_id: id}}),
+    result: body => body.leader.node_id ? `${replicaName(body.leader.node_id)} is the leader.` : "Leadership transferred.",
+  };
+  const remove = {
+    name: "Remove from cluster", confirm: `Remove ${name}`, danger: true,
+    describe: () => {
+      const remaining = snapshot.status.nodes.filter(n => n.node_id !== id);
+      return `Removes ${name} from the cluster, which leaves ${plural(remaining.length, "replica")} (${plural(remaining.filter(n => n.voter).length, "voter")}). `
+        + `Its data directory is not deleted, but ${name} can rejoin only with an empty one.`;
+    },
+    request: () => ({path: "/admin/leave", body: {node_id: id}}),
+    result: () => `Removed ${name} from the cluster.`,
+  };
+  openActions("Replica " + name, [transfer, remove]);
 }
 
-// otherPlane is a link to the page of the other port, if there is one and it is not the address that a proxy gave us.
-function otherPlane(st) {
-  const [port, name] = st.plane === "engines" ? [st.ports.mp_servers, "MP servers"] : [st.ports.engines, "Engines"];
-  if (!port || Number(location.port) !== (st.plane === "engines" ? st.ports.engines : st.ports.mp_servers)) return [];
-  return [` ${name} have `, el("a", "a page of their own", {href: `${location.protocol}//${location.hostname}:${port}/`}), "."];
+const locationText = p => p.instance_id + (p.location ? " " + p.location : "");
+
+function renderOperations(operations) {
+  updateRows($("operations"), operations.map(op => {
+    const hasProgress = isCopyJob(op) && op.copied_bytes !== undefined; // jobProgress shows the amount and the error
+    const showsError = !hasProgress && errorOf(op) && (statusOf(op) !== "done" || op.kind === "evict");
+    return row(op.event_id, {
+      Started: el("td.dim", duration(snapshot.time / 1000 - op.created_us / 1e6) + " ago", {title: new Date(op.created_us / 1000).toISOString()}),
+      Operation: el("td.name", el("b", op.kind), " " + locationText(op.source) + (op.destination ? " → " + locationText(op.destination) : ""), {title: op.event_id}),
+      Status: el("td", statusMark(op), op.num_tokens && !hasProgress ? ", " + amount(op.num_tokens, op) : "",
+        op.confirmed === "unconfirmed" && el("div.bad", "not confirmed by the destination"), showsError && el("div.dim", errorOf(op))),
+      Details: el("td.name", isCopyJob(op) ? jobProgress(op) : workerResults(op)),
+    });
+  }), "No operations yet.");
 }
 
-async function look() {
-  const [status, ev, , ...rest] = await Promise.all([ask("/admin/status"), ask("/events?limit=12"), recall(), ...plane.reads.map(offered)]);
-  const st = status.body;
-  const answers = rest.map(r => r.body);
-  const followed = await Promise.all((plane.follows?.(answers) || []).map(id => offered("/events/" + encodeURIComponent(id))));
-  now = {st, at: performance.now(), time: status.time, answers, events: new Map(followed.flatMap(r => r.body ? [[r.body.event_id, r.body]] : []))};
-  const told = plane.show(now);
-  verdict(st.problems, [many(st.nodes.length, "replica"), many(st.workers, "worker") + " of engines", many(st.servers, "MP server")].join(", ") + ".");
-  cluster(st);
-  fleet(told.rows);
-  $("fleet-sum").replaceChildren(told.fleet, ...otherPlane(st));
-  fill($("tenants"), told.tenants || []);
-  $("tenants").parentElement.hidden = !told.tenants?.length;
-  commands(ev.body);
-  $("place").textContent = `${called(st.node_id) === address ? "" : called(st.node_id) + " at "}${address}, ${clock(Date.now())}`
-    + (st.nodes.some(n => n.node_id === from) ? `. You were at ${called(from)}, which stopped answering.` : "");
+// renderFleet shows the first rows that match the filter. Rows with a problem come first.
+function renderFleet(rows) {
+  const filter = $("filter").value.trim().toLowerCase();
+  const matches = rows.filter(r => !filter || r.textContent.toLowerCase().includes(filter));
+  matches.sort((a, b) => Boolean(b.querySelector(".mark.bad")) - Boolean(a.querySelector(".mark.bad")));
+  $("search").hidden = rows.length <= 12 && !filter;
+  updateRows($("fleet"), matches.slice(0, maxFleetRows), rows.length ? "Nothing matches the filter." : plane.emptyText);
+  $("fleet-more").hidden = matches.length <= maxFleetRows;
+  $("fleet-more").textContent = `${number(matches.length - maxFleetRows)} more not shown. Use the filter, or run kvctrld ${plane.listCommand}.`;
+}
+
+// otherPlaneLink links to the UI of the other plane. Behind a proxy its address is unknown, so there is no link.
+function otherPlaneLink({plane: name, ports}) {
+  const [ownPort, otherPort, text] = name === "engines" ? [ports.engines, ports.mp_servers, "View MP servers"] : [ports.mp_servers, ports.engines, "View in-process engines"];
+  if (!otherPort || Number(location.port) !== ownPort) return [];
+  return [" ", el("a", text, {href: `${location.protocol}//${location.hostname}:${otherPort}/`})];
+}
+
+function connectionText(status) {
+  const name = replicaName(status.node_id);
+  const text = `Connected to ${name === address ? name : `${name} (${address})`}, updated ${clock(Date.now())}`;
+  if (!status.nodes.some(n => n.node_id === failedOverFrom)) return text;
+  return `${text}. Switched from ${replicaName(failedOverFrom)}, which stopped responding.`;
+}
+
+async function fetchAndRender() {
+  const [{body: status, time}, recent, , ...responses] = await Promise.all([
+    request("/admin/status"), request("/events?limit=12"), fetchHistory(), ...plane.endpoints.map(optionalRequest)]);
+  const bodies = responses.map(r => r.body), operations = recent.body.events;
+  // The list of operations lacks the progress of drains and warm-ups, so each of them needs a request of its own.
+  const jobIds = new Set([...plane.jobIds?.(bodies) || [], ...operations.filter(isCopyJob).map(op => op.event_id)]);
+  const jobResponses = await Promise.all([...jobIds].map(id => optionalRequest("/events/" + encodeURIComponent(id))));
+  const jobs = new Map(jobResponses.flatMap(r => r.body ? [[r.body.event_id, r.body]] : []));
+  snapshot = {status, at: performance.now(), time, bodies, jobs};
+
+  const fleet = plane.render(snapshot);
+  renderHealth(status.problems, [plural(status.nodes.length, "replica"), plural(status.workers, "engine worker"), plural(status.servers, "MP server")].join(", "));
+  renderCluster(status);
+  renderFleet(fleet.rows);
+  $("fleet-sum").replaceChildren(fleet.summary, ...otherPlaneLink(status));
+  updateRows($("tenants"), fleet.tenants || []);
+  $("tenants").parentElement.hidden = !fleet.tenants?.length;
+  renderOperations(operations.map(op => jobs.get(op.event_id) || op));
+  $("connection").textContent = connectionText(status);
   $("all").hidden = false;
   if (charts.length) drawCharts();
-  else if (hour) startCharts();
+  else if (samples) startCharts();
 }
 
-// old says that what is shown is not of now.
-function old(why) {
+// showStale marks the displayed data as out of date, and links to the other replicas.
+function showStale(reason) {
   document.title = "✗ kvctrl";
-  document.body.classList.add("old");
-  const since = now ? ` What is below is from ${clock(Date.now() - (performance.now() - now.at))}.` : "";
-  $("verdict").className = "verdict bad";
-  $("verdict").replaceChildren(el("div", el("strong", "No answer"), el("span", why + since),
-    now && others(now.st).length > 0 && el("p", "Other replicas: ", others(now.st).flatMap((o, i) => [i > 0 && ", ", el("a", called(o.id), {href: o.page})]))));
+  document.body.classList.add("stale");
+  const age = snapshot ? ` The data below is from ${clock(Date.now() - (performance.now() - snapshot.at))}.` : "";
+  const links = snapshot ? otherReplicas(snapshot.status).flatMap((o, i) => [i > 0 && ", ", el("a", replicaName(o.id), {href: o.page})]) : [];
+  $("health").className = "health bad";
+  $("health").replaceChildren(el("div", el("strong", "Disconnected"), el("span", reason + age), links.length > 0 && el("p", "Other replicas: ", links)));
   $("all").hidden = false;
 }
 
-function signIn(refused) {
+function showSignIn(error) {
   $("sign-in").hidden = false;
   $("all").hidden = true;
-  $("refused").textContent = refused;
+  $("sign-in-error").textContent = error;
   document.title = "kvctrl: sign in";
   if (document.activeElement !== $("token")) $("token").focus();
 }
 
-// refresh looks once; a second call joins the look that is under way.
+// refresh updates the UI once. A call during a refresh returns the promise of that refresh.
 function refresh() {
-  looking ??= look().then(() => {
-    failing = null;
-    document.body.classList.remove("old");
+  pendingRefresh ??= fetchAndRender().then(() => {
+    failingSince = null;
+    document.body.classList.remove("stale");
     $("sign-in").hidden = true;
     $("sign-out").hidden = !token.get();
   }, async e => {
     if (e.status === 401) {
-      const had = token.get();
+      const hadToken = Boolean(token.get());
       token.set(null);
-      signIn(had ? "This token is unknown here." : "");
+      showSignIn(hadToken ? "Invalid API token." : "");
       return;
     }
-    failing ??= performance.now();
-    old(e instanceof Refused ? `${address} says: ${e.message}.` : `${address} does not answer.`);
-    if (now && performance.now() - failing > patience) await follow(now.st);
-  }).finally(() => { looking = null; });
-  return looking;
+    failingSince ??= performance.now();
+    showStale(e instanceof ApiError ? `${address} returned an error: ${e.message}.` : `${address} is not responding.`);
+    if (snapshot && performance.now() - failingSince > failOverAfterMs) await failOver(snapshot.status);
+  }).finally(() => { pendingRefresh = null; });
+  return pendingRefresh;
 }
 
 $("sign-in").addEventListener("submit", e => {
   e.preventDefault();
-  const given = $("token").value.trim();
-  if (!/^[\x21-\x7e]+$/.test(given)) { $("refused").textContent = "A token is one word of plain characters."; return; }
-  token.set(given);
+  const entered = $("token").value.trim();
+  if (!/^[\x21-\x7e]+$/.test(entered)) {
+    $("sign-in-error").textContent = "An API token consists of printable ASCII characters, without spaces.";
+    return;
+  }
+  token.set(entered);
   $("token").value = "";
   refresh();
 });
 $("sign-out").addEventListener("click", () => { token.set(null); location.reload(); });
-$("filter").addEventListener("input", () => now && fleet(plane.show(now).rows));
+$("filter").addEventListener("input", () => snapshot && renderFleet(plane.render(snapshot).rows));
 
-// tokenIds reads "1, 2, 3", "0..1023", an answer of /tokenize or a line of a log.
-function tokenIds(text) {
-  const named = /(?:tokens|token_ids|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])/.exec(text);
-  const out = [];
-  for (const word of (named ? named[1] : text).split(/[\s,[\]]+/).filter(x => x)) {
-    if (!/^-?\d+(\.\.-?\d+)?$/.test(word)) throw new Error(`“${word.slice(0, 40)}” is no token id.`);
-    const [a, b = a] = word.split("..").map(Number);
-    for (let t = a; t <= b && out.length < 1 << 20; t++) out.push(t);
+// parseTokenIds accepts "1, 2, 3", "0..1023", a response of /tokenize, or a log line that contains token IDs.
+function parseTokenIds(text) {
+  const field = /(?:tokens|token_ids|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])/.exec(text);
+  const ids = [];
+  for (const word of (field ? field[1] : text).split(/[\s,[\]]+/).filter(x => x)) {
+    if (!/^-?\d+(\.\.-?\d+)?$/.test(word)) throw new Error(`“${word.slice(0, 40)}” is not a token ID.`);
+    const [first, last = first] = word.split("..").map(Number);
+    for (let id = first; id <= last && ids.length < 1 << 20; id++) ids.push(id);
   }
-  if (!out.length) throw new Error("There are no token ids.");
-  return out;
+  if (!ids.length) throw new Error("Enter at least one token ID.");
+  return ids;
 }
 
-// textIds has the replica tokenize a text with the file that was chosen.
-async function textIds(text) {
+// tokenize sends the text and the selected tokenizer file to the replica, and returns the token IDs.
+async function tokenize(text) {
   const file = $("tokenizer").files[0];
-  if (!file) throw new Error("Choose the tokenizer.json of the model: it is beside its weights.");
+  if (!file) throw new Error("Select the model's tokenizer.json. It is in the same directory as the weights.");
   const body = new Blob([`{"add_special_tokens":${!$("bare").checked},"text":${JSON.stringify(text)},"tokenizer":`, file, "}"]);
-  const ids = (await ask("/tokenize", {method: "POST", body, limit: 60000, question: true})).body.tokens;
-  if (!ids.length) throw new Error("There is no text.");
+  const ids = (await request("/tokenize", {method: "POST", body, timeoutMs: 60000, idempotent: true})).body.tokens;
+  if (!ids.length) throw new Error("Enter the text of a prompt.");
   return ids;
 }
 
 $("prompt").addEventListener("change", () => {
-  const text = $("as-text").checked;
-  $("text-help").hidden = !text;
-  $("prompt-help").hidden = text;
-  $("tokens").placeholder = text ? "<|begin_of_text|>…" : "0..1023";
+  const asText = $("as-text").checked;
+  $("text-help").hidden = !asText;
+  $("prompt-help").hidden = asText;
+  $("tokens").placeholder = asText ? "<|begin_of_text|>…" : "0..1023";
 });
+
+function holdersTable(holders, promptTokens) {
+  const rows = holders.map(h => row(h.name, {
+    Location: el("td.name", h.name, h.warning && [" ", mark("bad", h.warning)]),
+    "Cached tokens": meter(h.tokens / promptTokens, `${number(h.tokens)} of ${number(promptTokens)}`),
+    "": el("td.do", actionsButton(`this prompt on ${h.name}`, () => openActions(`Prompt of ${plural(promptTokens, "token")} on ${h.name}`, h.actions))),
+  }));
+  return el("table", el("thead", el("tr", el("th", "Location", {scope: "col"}), el("th", "Cached tokens", {scope: "col"}), el("td"))), el("tbody", rows));
+}
 
 $("prompt").addEventListener("submit", async e => {
   e.preventDefault();
-  $("found").replaceChildren(el("p.dim", "Looking…"));
+  $("found").replaceChildren(el("p.dim", "Looking up…"));
   try {
-    const ids = $("as-text").checked ? await textIds($("tokens").value) : tokenIds($("tokens").value);
-    const {reasons, holders} = await plane.explain(ids);
+    const ids = $("as-text").checked ? await tokenize($("tokens").value) : parseTokenIds($("tokens").value);
+    const {reasons, holders} = await plane.diagnose(ids);
     $("found").replaceChildren(
-      holders.length ? el("table", el("thead", el("tr", el("th", "Held by", {scope: "col"}), el("th", "Tokens", {scope: "col"}), el("td"))), el("tbody", holders.map(h => row(h.who, {
-        "Held by": el("td.name", h.who, h.note && mark("bad", h.note)),
-        Tokens: meter(h.tokens / ids.length, `${number(h.tokens)} of ${number(ids.length)}`),
-        "": el("td.do", button("Commands for this prompt at", h.who, () => act(`${many(ids.length, "token")} at ${h.who}`, h.commands))),
-      })))) : el("p", el("b", "Nobody holds its beginning.")),
-      el("p.dim", `At ${clock(Date.now())}:`),
+      holders.length ? holdersTable(holders, ids.length) : el("p", el("b", "Cache miss: no prefix of this prompt is cached.")),
+      el("p.dim", `Diagnosis at ${clock(Date.now())}:`),
       el("ol", reasons.map(r => el("li", r.detail, el("div.dim", r.advice)))));
   } catch (err) { $("found").replaceChildren(el("p.bad", err.message)); }
 });
 
 (async () => {
   $("fleet-head").append(el("tr", plane.columns.map(c => el("th", c, {scope: "col"})), el("td")));
-  if (from) history.replaceState(null, "", location.pathname);
-  setInterval(() => { if (now && !document.hidden && performance.now() - now.at > tooOld && !document.body.classList.contains("old")) old(`${address} has not answered in time.`); }, 1000);
+  if (failedOverFrom) history.replaceState(null, "", location.pathname);
+  setInterval(() => {
+    const isStale = snapshot && !document.hidden && performance.now() - snapshot.at > staleAfterMs;
+    if (isStale && !document.body.classList.contains("stale")) showStale(`Requests to ${address} are timing out.`);
+  }, 1000);
   document.addEventListener("visibilitychange", () => { if (!document.hidden && $("sign-in").hidden) refresh(); });
   for (;;) {
-    const began = performance.now();
+    const start = performance.now();
     if (!document.hidden && $("sign-in").hidden) await refresh();
-    await wait(failing ? 1000 : Math.min(Math.max(pause, 2 * (performance.now() - began)), tooOld / 2));
+    // Back off when refreshes are slow, so that open tabs do not add to the load of a busy replica.
+    await sleep(failingSince ? 1000 : Math.min(Math.max(refreshIntervalMs, 2 * (performance.now() - start)), staleAfterMs / 2));
   }
 })();

@@ -1,10 +1,10 @@
-// Putting answers on the page. Everything becomes a text node, so that names stay text.
+// DOM and formatting helpers. Strings always become text nodes, so a name cannot inject markup.
 
 const $ = id => document.getElementById(id);
 
-// el makes an element: el("td.n", "text", {title: "…"}, another).
-function el(what, ...parts) {
-  const [tag, ...classes] = what.split(".");
+// el creates an element from a tag with classes, children and attributes: el("td.n", "text", {title: "…"}, child).
+function el(selector, ...parts) {
+  const [tag, ...classes] = selector.split(".");
   const e = document.createElement(tag);
   if (classes.length) e.className = classes.join(" ");
   for (const p of parts.flat()) {
@@ -18,7 +18,7 @@ function el(what, ...parts) {
   return e;
 }
 
-// row makes a line of a table. Its cells have names, which narrow screens show beside them.
+// row creates a table row from cells keyed by column name. Narrow screens show the name beside each cell.
 function row(key, cells) {
   const tr = el("tr");
   tr.dataset.key = JSON.stringify(key);
@@ -30,9 +30,9 @@ function row(key, cells) {
   return tr;
 }
 
-// fill replaces what has changed and nothing else: a button under a finger stays where it is.
-function fill(body, rows, none) {
-  if (!rows.length && none) rows = [row("", {"": el("td.dim", none, {colspan: 9})})];
+// updateRows replaces only the cells that have changed, so that a refresh does not disturb focus or a click.
+function updateRows(body, rows, emptyText) {
+  if (!rows.length && emptyText) rows = [row("", {"": el("td.dim", emptyText, {colspan: 9})})];
   rows.forEach((tr, i) => {
     const old = body.rows[i];
     if (!old) body.append(tr);
@@ -43,7 +43,9 @@ function fill(body, rows, none) {
 }
 
 const number = n => n === null || n === undefined ? "–" : n.toLocaleString("en");
-const many = (n, one, more = one + "s") => `${number(n)} ${n === 1 ? one : more}`;
+const plural = (n, noun) => `${number(n)} ${n === 1 ? noun : noun + "s"}`;
+// percent rounds down, so that "100%" always means all.
+const percent = ratio => Math.floor(ratio * 100 + 1e-9) + "%";
 const list = words => words.length < 2 ? words.join("") : words.slice(0, -1).join(", ") + " and " + words.at(-1);
 const clock = ms => new Date(ms).toLocaleTimeString("en-GB");
 const bytes = n => {
@@ -53,7 +55,7 @@ const bytes = n => {
   }
   return n.toFixed(1) + " TiB";
 };
-function ago(seconds) {
+function duration(seconds) {
   const s = Math.max(0, Math.round(seconds));
   if (s < 120) return s + " s";
   if (s < 7200) return Math.round(s / 60) + " min";
@@ -61,9 +63,9 @@ function ago(seconds) {
 }
 const mark = (kind, text) => el("span.mark." + kind, text);
 
-// meter shows a share of something, with its words.
-const meter = (share, text) => {
+// meter shows text above a bar that is filled to the given ratio.
+const meter = (ratio, text) => {
   const bar = el("span.bar", {"aria-hidden": "true"}, el("i"));
-  bar.firstChild.style.width = Math.min(100, 100 * share) + "%";
+  bar.firstChild.style.width = Math.min(100, 100 * ratio) + "%";
   return el("span.meter", text, bar);
 };
