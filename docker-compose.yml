@@ -23,7 +23,7 @@ x-replica: &replica
       NO_PROXY: ${NO_PROXY:-}
       COMMIT: ${COMMIT:-unknown}
   restart: unless-stopped
-  # Stopping finishes requests in progress and hands over leadership; it takes less than 28 s.
+  # A graceful shutdown finishes in-flight requests and transfers leadership; it takes less than 28 s.
   stop_grace_period: 30s
   healthcheck:
     test: ["CMD", "kvctrld", "alive"]
@@ -35,12 +35,12 @@ x-replica: &replica
     driver: json-file
     options: {max-size: 10m, max-file: "3"}
 
-# The same for all three. Node ids are generated on the first start and kept in the volume,
-# so a replica that has lost its volume comes back with a new id.
+# Shared by all three replicas. Node IDs are generated on the first start and kept in the volume,
+# so a replica that has lost its volume rejoins with a new ID.
 x-settings: &settings
   KVCTRL_JOIN: http://kv-1:9000,http://kv-2:9000,http://kv-3:9000
   KVCTRL_BOOTSTRAP_EXPECT: "3"
-  # The peer port trusts whoever reaches it: keep it on this network and never publish it.
+  # The peer port is not authenticated: keep it on this network and never publish it.
   KVCTRL_PEER_ADDR: 0.0.0.0:9400
   KVCTRL_COORDINATOR_PORT: "9300" # for MP servers
   KVCTRL_ADVERTISE_HOST: ${KVCTRL_ADVERTISE_HOST:-front}
@@ -79,7 +79,7 @@ services:
       args: *args
     restart: unless-stopped
     environment:
-      FRONT_RESOLVE: "yes" # a container that is created anew has a new address
+      FRONT_RESOLVE: "yes" # a recreated container gets a new address
       FRONT_COORDINATOR_PORT: "9300"
     stop_grace_period: 10s
     healthcheck:
@@ -89,8 +89,8 @@ services:
       retries: 3
       start_period: 60s
     logging: *logging
-    # Without tokens, everybody who reaches these ports may do everything: published on this host only
-    # by default.
+    # Authentication is off, so any client that reaches these ports has full access. By default, they
+    # are published only on loopback.
     ports:
       - "${PUBLISH:-127.0.0.1}:9000:9000"
       - "${PUBLISH:-127.0.0.1}:8300:8300"
@@ -99,7 +99,7 @@ services:
       - "${PUBLISH:-127.0.0.1}:8082:8082"
       - "${PUBLISH:-127.0.0.1}:9300:9300"
 
-  # Each has its own address, so the proxy assigns each of them to one replica.
+  # Each simulated fleet has its own IP address, so the proxy assigns each one to a single replica.
   fleet-1:
     <<: *fleet
     command: [simulate, --pull, "front:8300", --reply, "front:8400", --instances, "2", --rate, "2", --name, rack-1-, --seed, "1", --prompt, 0..1023]
@@ -124,7 +124,7 @@ services:
     ports: ["127.0.0.1:9090:9090"]
     logging: *logging
 
-  # Everybody on this host may look, and nobody may change anything: there is no account.
+  # Anonymous read-only access from this host. No admin account is created.
   grafana:
     image: grafana/grafana:12.1.0
     profiles: [monitoring]

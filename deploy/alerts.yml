@@ -1,131 +1,137 @@
-# Prometheus alerts for kvctrl. prometheus.yml scrapes the replicas as these rules expect: each one
-# directly, under the job name "kvctrl".
+# Prometheus alerting rules for kvctrl. The rules expect the setup of prometheus.yml: each replica is
+# scraped directly, under the job name "kvctrl". They are evaluated separately for each value of the
+# target label kvctrl_cluster. A single cluster does not need that label.
 #
-# Severity "page": a guarantee is broken or soon will be. "ticket": all guarantees hold,
-# with less in reserve. runbook_url leads to what to do.
+# Severity "page" means that a guarantee is broken or soon will be. Severity "ticket" means that all
+# guarantees hold, but with less margin. runbook_url links to the remedy.
 #
-# Prometheus scrapes the replicas at different times, by default once a minute. So no
-# expression compares numbers of one replica with those of another that change quickly, and
-# conditions that may last from one scrape to the next have a longer "for". alerts_test.yml
-# has a case of firing and of staying quiet for each alert: promtool test rules.
+# Prometheus scrapes the replicas at different times, by default once per minute. Therefore no rule
+# compares fast-changing values across replicas, and "for" is long enough to ignore a condition that
+# lasts for only one scrape.
+#
+# To test the rules: promtool test rules alerts_test.yml
 groups:
   - name: kvctrl-cluster
     rules:
       - alert: KvctrlNoLeader
-        # If no replica answers, there is nothing to take a maximum of.
-        expr: (max(kvctrl_raft_has_leader) or vector(0)) == 0
+        # If all replicas are down, only "up" is left. If the targets are gone too, there is no series at all.
+        expr: >-
+          (max by (kvctrl_cluster) (kvctrl_raft_has_leader) or 0 * max by (kvctrl_cluster) (up{job="kvctrl"})) == 0
+          or absent(kvctrl_raft_has_leader or up{job="kvctrl"})
         for: 1m
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlNoLeader"
-          summary: no replica knows a leader, or none answers
-          description: Commands and registrations wait and are then refused. The replicas that are left still answer lookups. A majority is down, or they cannot reach each other.
+          summary: "The kvctrl cluster has no leader"
+          description: "A majority of the replicas is down or partitioned. Writes and registrations wait and then fail. The remaining replicas still serve lookups."
       - alert: KvctrlReplicaDown
         expr: up{job="kvctrl"} == 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlReplicaDown"
-          summary: "replica {{ $labels.instance }} does not answer"
-          description: The other replicas carry on, but another failure stops the cluster.
+          summary: "Replica {{ $labels.instance }} is down"
+          description: "Prometheus cannot scrape the replica. In a cluster of three, one more failure will lose quorum and block writes."
       - alert: KvctrlReplicaRestarts
-        # A replica is back within a second, between two scrapes, so "up" does not show it.
+        # A replica can restart between two scrapes, so "up" does not show a crash loop.
         expr: changes(kvctrl_start_time_seconds[15m]) > 2
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlReplicaRestarts"
-          summary: "replica {{ $labels.instance }} keeps restarting"
-          description: Its log says why, such as a failing disk; docs/runbook.md explains the exit codes.
+          summary: "Replica {{ $labels.instance }} is crash looping"
+          description: "The replica restarted more than twice in 15 minutes. Its log and its exit code give the cause, such as a failing disk."
       - alert: KvctrlReplicaWithoutLeader
-        expr: kvctrl_raft_has_leader == 0 and on() max(kvctrl_raft_has_leader) == 1
+        expr: kvctrl_raft_has_leader == 0 and on (kvctrl_cluster) max by (kvctrl_cluster) (kvctrl_raft_has_leader) == 1
         for: 3m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlReplicaWithoutLeader"
-          summary: "replica {{ $labels.instance }} is cut off from the others"
-          description: Its lookups become outdated, and events from its workers wait. It keeps its workers; the proxy sends it no new ones.
+          summary: "Replica {{ $labels.instance }} is partitioned from the leader"
+          description: "Lookups on this replica are stale, and events from its workers are queued. The proxy keeps its existing connections and sends it no new ones."
       - alert: KvctrlTwoLeaders
-        expr: sum(kvctrl_raft_leading) > 1
+        expr: sum by (kvctrl_cluster) (kvctrl_raft_leading) > 1
         for: 3m
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlTwoLeaders"
-          summary: two replicas claim to be the leader
-          description: A leader that is cut off steps down within a second. Two leaders for minutes mean two clusters under one job name, or a bug in kvctrl.
+          summary: "More than one replica reports being the leader"
+          description: "A partitioned leader steps down within a second. Either two clusters are scraped with the same kvctrl_cluster label, or this is a bug in kvctrl."
       - alert: KvctrlMemberMissing
-        expr: max(kvctrl_raft_replicas_unreachable) > 0
+        expr: max by (kvctrl_cluster) (kvctrl_raft_replicas_unreachable) > 0
         for: 2m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMemberMissing"
-          summary: "the leader has lost contact with {{ $value }} of its replicas"
+          summary: "The leader cannot reach {{ $value }} of the replicas"
+          description: "The cluster tolerates fewer failures until the replicas return. Run kvctrld status to see which replicas are unreachable."
       - alert: KvctrlTooFewReplicas
-        expr: max(kvctrl_raft_replicas) < 3
+        expr: max by (kvctrl_cluster) (kvctrl_raft_replicas) < 3
         for: 10m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlTooFewReplicas"
-          summary: "the cluster has only {{ $value }} replicas and tolerates no failure"
+          summary: "The cluster has fewer than three replicas"
+          description: "With a replica count of {{ $value }}, any failure will lose quorum and block writes. Add replicas with --join."
       - alert: KvctrlReplicaBehind
-        # Each replica knows the lag of all. One that is not reachable has other alerts.
-        expr: max by (node) (kvctrl_raft_replica_lag_entries) > 20000 and on (node) min by (node) (kvctrl_raft_replica_reachable) == 1
+        # Every replica exports the lag of all replicas. Other alerts cover an unreachable replica.
+        expr: max by (kvctrl_cluster, node) (kvctrl_raft_replica_lag_entries) > 20000 and on (kvctrl_cluster, node) min by (kvctrl_cluster, node) (kvctrl_raft_replica_reachable) == 1
         for: 3m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlReplicaBehind"
-          summary: "replica {{ $labels.node }} is {{ $value }} entries behind"
-          description: Its lookups are outdated. It is slow, or keeps receiving the same snapshot.
+          summary: "Replica {{ $labels.node }} lags by {{ $value }} log entries"
+          description: "Lookups on this replica are stale. The replica is too slow for the write load, or is installing a snapshot repeatedly."
       - alert: KvctrlElections
-        # The highest term now and an hour ago: a new replica begins at 0, and one that was
-        # down may know an old term.
-        expr: max(kvctrl_raft_term) - max(max_over_time(kvctrl_raft_term[10m] offset 1h)) > 5
+        # Compares the highest term now with the highest term an hour ago. increase() would be
+        # wrong, because a new replica starts at term 0 and a returning one at an old term.
+        expr: max by (kvctrl_cluster) (kvctrl_raft_term) - max by (kvctrl_cluster) (max_over_time(kvctrl_raft_term[10m] offset 1h)) > 5
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlElections"
-          summary: "{{ $value }} elections within an hour"
-          description: Replicas lose contact with each other, or their disks stall. Each election delays commands by about a second.
+          summary: "{{ $value }} leader elections in the last hour"
+          description: "The network between the replicas is unreliable, or their disks stall. Each election delays writes by about a second."
       - alert: KvctrlCommitSlow
-        expr: histogram_quantile(0.99, sum by (le, instance) (rate(kvctrl_raft_commit_seconds_bucket[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (kvctrl_cluster, le, instance) (rate(kvctrl_raft_commit_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommitSlow"
-          summary: "one commit in a hundred on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
-          description: fsync is slow on the leader's disk, or on that of the faster follower.
+          summary: "p99 commit latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: "A commit waits for fsync on the leader and on the fastest follower. Check the disk latency of the replicas."
       - alert: KvctrlCertificateExpires
         expr: kvctrl_certificate_end_seconds > 0 and kvctrl_certificate_end_seconds - time() < 7 * 86400
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCertificateExpires"
-          summary: "the certificate of the {{ $labels.port }} port on {{ $labels.instance }} expires within a week"
-          description: Once it has expired, clients and other replicas refuse to connect. Replace the files; no restart is needed. If the new files cannot be used, the log says why.
+          summary: "The TLS certificate of the {{ $labels.port }} port on {{ $labels.instance }} expires within a week"
+          description: "Clients and other replicas will reject an expired certificate. Replace the files. The replica reloads them without a restart, and logs an error if they are invalid."
 
   - name: kvctrl-disk
     rules:
       - alert: KvctrlDiskFills
-        # Eight times 128 MiB.
+        # The threshold is 1 GiB with the default minimum of 128 MiB.
         expr: kvctrl_disk_free_bytes < 8 * kvctrl_disk_min_free_bytes
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlDiskFills"
-          summary: "the disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B left"
-          description: With less than 128 MiB, the replica stops with exit code 5, and its lookups with it. Replicas with equal disks stop together.
+          summary: "The data disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
+          description: "Below 128 MiB, the replica exits with code 5 and stops serving lookups. Replicas with disks of the same size will exit at about the same time."
       - alert: KvctrlSnapshotFails
         expr: increase(kvctrl_raft_snapshot_failures_total[1h]) > 0
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlSnapshotFails"
-          summary: "{{ $labels.instance }} cannot write snapshots"
-          description: Its log is not truncated and grows until the disk is full.
+          summary: "Replica {{ $labels.instance }} cannot write snapshots"
+          description: "Without snapshots, the Raft log is not compacted and grows until the disk is full."
       - alert: KvctrlBackupOld
-        # Of a replica with --backup-dir; elsewhere, both are 0.
+        # Both metrics are 0 on a replica without --backup-dir.
         expr: kvctrl_backup_age_seconds > 2 * kvctrl_backup_interval_seconds
         for: 5m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlBackupOld"
-          summary: "the newest scheduled backup of {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
-          description: Its log says why there is no newer one, such as a full disk. docs/backup.md.
+          summary: "The latest scheduled backup on {{ $labels.instance }} is {{ $value | humanizeDuration }} old"
+          description: "Scheduled backups are failing. The replica's log gives the cause, such as a full disk."
 
   - name: kvctrl-workers
     rules:
@@ -135,127 +141,130 @@ groups:
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlQueueFills"
-          summary: "the queue for worker events on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          description: Workers produce events faster than the log takes them, or there is no leader. When the queue is full, workers keep their events; nothing is lost.
+          summary: "The worker event queue on {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          description: "Workers send events faster than the cluster commits them, or there is no leader. When the queue is full, workers buffer their events, so none is lost."
       - alert: KvctrlEventsWait
         expr: kvctrl_ingest_waiting_seconds > 10
         for: 1m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEventsWait"
-          summary: "worker events on {{ $labels.instance }} have been waiting to be logged for {{ $value | humanizeDuration }}"
-          description: There is no leader, or this replica cannot reach it. Nothing is lost, but until then lookups on all replicas miss these events.
+          summary: "Worker events on {{ $labels.instance }} have been waiting {{ $value | humanizeDuration }} to be committed"
+          description: "There is no leader, or this replica cannot reach the leader. No events are lost, but lookups on all replicas are stale until the events are committed."
       - alert: KvctrlHeardLate
         expr: increase(kvctrl_ingest_heard_late_total[5m]) > 60
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlHeardLate"
-          summary: "the leader does not acknowledge worker heartbeats forwarded by {{ $labels.instance }}"
-          description: At least a fifth of its requests in five minutes failed. If this continues, healthy workers are shown as suspect, and lookups list them last.
+          summary: "The leader is not acknowledging the worker heartbeats that {{ $labels.instance }} forwards"
+          description: "At least 20% of the replica's liveness reports failed in the last five minutes. If this continues, healthy workers will be marked suspect and ranked last in lookups."
       - alert: KvctrlOperationsLost
         expr: increase(kvctrl_ingest_lost_operations_total[10m]) > 0
         labels: {severity: page}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlOperationsLost"
-          summary: "{{ $labels.instance }} dropped worker events"
-          description: The index is inaccurate for these workers until they have completed a full sync.
+          summary: "Replica {{ $labels.instance }} dropped worker events"
+          description: "The index is inaccurate for the affected workers until they complete a full sync."
       - alert: KvctrlStreamsLossy
-        expr: max(kvctrl_registry_lossy_streams) > 0
+        expr: max by (kvctrl_cluster) (kvctrl_registry_lossy_streams) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlStreamsLossy"
-          summary: "{{ $value }} locations with lost events have not been repaired"
-          description: Lookups may miss chunks there or name chunks that are gone, and list these locations last. Workers without heartbeats cannot be asked for a full sync, and a full sync does not cover disks; a disk is repaired once it is empty or its engine has restarted.
+          summary: "The index of {{ $value }} cache locations is incomplete because events were lost"
+          description: "Lookups may return false hits or misses for these locations, and rank them last. A full sync repairs the index, but requires worker heartbeats and does not cover disks. The index of a disk is repaired when the disk is empty or its engine restarts."
       - alert: KvctrlWorkersUnrepaired
-        expr: max(kvctrl_registry_sync_workers{state="unrepaired"}) > 0
+        expr: max by (kvctrl_cluster) (kvctrl_registry_sync_workers{state="unrepaired"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersUnrepaired"
-          summary: "{{ $value }} workers have lost events and send no heartbeats"
-          description: They cannot be asked for a full sync. Set lmcache_worker_heartbeat_time in their engines, and a heartbeat port on the replicas; kvctrld instances lists them.
+          summary: "{{ $value }} workers have lost events and cannot be repaired"
+          description: "kvctrl requests a full sync in its response to a heartbeat, and these workers send no heartbeats. Set lmcache_worker_heartbeat_time on their engines and a heartbeat port on the replicas. Run kvctrld instances to list the workers."
       - alert: KvctrlSyncsFail
-        # Without a replica's first hour: it reads its log then, and counts the syncs in it.
-        expr: max(increase(kvctrl_registry_syncs_ended_total{outcome="failed"}[1h]) and on (instance) (time() - kvctrl_start_time_seconds > 2 * 3600)) > 3
+        # Ignores recently started replicas, which count old syncs again while they replay the log.
+        expr: max by (kvctrl_cluster) (increase(kvctrl_registry_syncs_ended_total{outcome="failed"}[1h]) and on (kvctrl_cluster, instance) (time() - kvctrl_start_time_seconds > 2 * 3600)) > 3
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlSyncsFail"
-          summary: "{{ $value }} full syncs have failed within an hour"
-          description: Each one pauses its engine, and is retried after a delay that grows to 10 minutes. kvctrld instances lists the workers; their engines' logs say why.
+          summary: "{{ $value }} full syncs failed in the last hour"
+          description: "Each attempt pauses caching on the engine. Failed syncs are retried with a backoff of up to 10 minutes. Run kvctrld instances to list the workers, and check their engines' logs."
       - alert: KvctrlSyncsNotStarted
-        expr: sum(increase(kvctrl_ingest_syncs_not_started_total[1h])) > 5
+        expr: sum by (kvctrl_cluster) (increase(kvctrl_ingest_syncs_not_started_total[1h])) > 5
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlSyncsNotStarted"
-          summary: "workers were asked for a full sync {{ $value }} times within an hour and did not start it"
-          description: Engines without a CPU cache cannot do a full sync; others may still be starting, or hang.
+          summary: "Workers ignored {{ $value }} requests for a full sync in the last hour"
+          description: "An engine without a CPU cache cannot run a full sync. Other engines may still be starting, or may be hung."
       - alert: KvctrlEventsLostOnTheWay
-        # The counter is part of the replicated state. On a new replica, it goes from zero to
-        # the total of all time.
-        expr: max(kvctrl_registry_sequence_gaps_total) - max(max_over_time(kvctrl_registry_sequence_gaps_total[10m] offset 30m)) > 10
+        # The counter is replicated state, so on a new replica it jumps from 0 to the all-time
+        # total. increase() would count that jump.
+        expr: max by (kvctrl_cluster) (kvctrl_registry_sequence_gaps_total) - max by (kvctrl_cluster) (max_over_time(kvctrl_registry_sequence_gaps_total[10m] offset 30m)) > 10
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEventsLostOnTheWay"
-          summary: "{{ $value }} gaps in worker events within half an hour"
-          description: Each one costs a full sync. Connections to the replicas or the proxy keep breaking.
+          summary: "{{ $value }} gaps in worker event streams in the last 30 minutes"
+          description: "Connections from the workers to the proxy or the replicas keep breaking. Each gap triggers a full sync."
       - alert: KvctrlWorkersSuspect
-        expr: max(kvctrl_registry_workers{liveness="suspect"}) > 0
+        expr: max by (kvctrl_cluster) (kvctrl_registry_workers{liveness="suspect"}) > 0
         for: 5m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlWorkersSuspect"
-          summary: "{{ $value }} workers have stopped sending heartbeats, or do not answer at their ports"
+          summary: "{{ $value }} workers are unresponsive"
+          description: "The workers have stopped sending heartbeats, or their ports are unreachable. Lookups rank them last. Run kvctrld instances to list them."
       - alert: KvctrlBadFrames
-        expr: sum by (instance, reason) (increase(kvctrl_ingest_bad_frames_total[10m])) > 10
+        expr: sum by (kvctrl_cluster, instance, reason) (increase(kvctrl_ingest_bad_frames_total[10m])) > 10
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlBadFrames"
-          summary: "{{ $labels.instance }} receives invalid messages on its worker ports ({{ $labels.reason }})"
+          summary: "Replica {{ $labels.instance }} is receiving invalid messages on its worker ports ({{ $labels.reason }})"
+          description: "A client other than an LMCache worker may be connecting to a worker port. The replica's log names the sender."
 
   - name: kvctrl-coordinator
     rules:
       - alert: KvctrlCacheEventsLost
-        # Both are part of the replicated state, as in KvctrlEventsLostOnTheWay.
+        # Both counters are replicated state, so the rule avoids increase(), as KvctrlEventsLostOnTheWay does.
         expr: >-
-          max(lmcache_coordinator_ingest_event_batches_missing_total) - max(max_over_time(lmcache_coordinator_ingest_event_batches_missing_total[10m] offset 30m)) > 0
-          or max(lmcache_coordinator_ingest_events_dropped_by_servers_total) - max(max_over_time(lmcache_coordinator_ingest_events_dropped_by_servers_total[10m] offset 30m)) > 0
+          max by (kvctrl_cluster) (lmcache_coordinator_ingest_event_batches_missing_total) - max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_event_batches_missing_total[10m] offset 30m)) > 0
+          or max by (kvctrl_cluster) (lmcache_coordinator_ingest_events_dropped_by_servers_total) - max by (kvctrl_cluster) (max_over_time(lmcache_coordinator_ingest_events_dropped_by_servers_total[10m] offset 30m)) > 0
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheEventsLost"
-          summary: "{{ $value }} reports of MP servers were lost within half an hour"
-          description: No replica took them in time. GET /status (healing) lists what is incomplete now, and what repairs it. A relay beside each MP server keeps its reports until a replica has them.
+          summary: "{{ $value }} cache events or event batches from MP servers were lost in the last 30 minutes"
+          description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. To prevent such losses, run kvctrld relay next to each MP server."
       - alert: KvctrlCacheIncomplete
-        # What nothing can repair is left out: the alert would never end.
-        expr: max by (tier) (kvctrl_coordinator_incomplete_holders{repaired_by="restart"} or kvctrl_coordinator_incomplete_holders{repaired_by="listing"}) > 0
+        # Indexes that cannot be repaired are excluded, because the alert would never resolve.
+        expr: max by (kvctrl_cluster, tier) (kvctrl_coordinator_incomplete_holders{repaired_by="restart"} or kvctrl_coordinator_incomplete_holders{repaired_by="listing"}) > 0
         for: 3h
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
-          summary: "{{ $value }} parts of {{ $labels.tier }} have been incomplete for three hours"
-          description: Chunks there may be unknown, or known and gone. L1 is complete again when its MP server has restarted. For L2, the log of the leader says why its listing fails. GET /status (healing) names the servers.
+          summary: "{{ $value }} {{ $labels.tier }} indexes have been incomplete for three hours"
+          description: "Lookups may return false hits or misses for the affected MP servers, which the healing section of GET /status on port 9300 lists. To reset an L1 index, drain and restart the server. For L2, the leader's log shows why reconciliation fails."
 
   - name: kvctrl-commands
     rules:
       - alert: KvctrlCommandsStuck
-        expr: min(kvctrl_registry_open_events) > 0
+        expr: min by (kvctrl_cluster) (kvctrl_registry_open_events) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCommandsStuck"
-          summary: "there have been unfinished commands for 15 minutes without a break"
-          description: There are many commands, or a worker hangs. kvctrld events lists them.
+          summary: "Operations have been in progress continuously for 15 minutes"
+          description: "A worker is hung, a drain or warm-up is slow, or clients start operations continuously. Run kvctrld events --status running to list them."
       - alert: KvctrlPanics
         expr: increase(kvctrl_http_panics_total[1h]) > 0
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPanics"
-          summary: "a request to {{ $labels.instance }} hit a bug in kvctrl"
-          description: Please report it with the log.
+          summary: "A request handler on {{ $labels.instance }} panicked"
+          description: "This is a bug in kvctrl. Please report it, with the stack trace from the replica's log."
       - alert: KvctrlConnectionsFull
         expr: kvctrl_http_connections / kvctrl_http_connections_max > 0.9
         for: 2m
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlConnectionsFull"
-          summary: "{{ $labels.instance }} is close to its connection limit"
+          summary: "Replica {{ $labels.instance }} is using {{ $value | humanizePercentage }} of its HTTP connection limit"
+          description: "At the limit, new connections are closed immediately. Look for clients that do not close their connections."

@@ -1,12 +1,11 @@
-# Cases for alerts.yml: promtool test rules alerts_test.yml
+# Unit tests for alerts.yml. To run them: promtool test rules alerts_test.yml
 #
-# Each case lists every alert that fires at a time, and none that does not. "for" and missing
-# samples count as in Prometheus, with a scrape each minute.
+# Each check lists exactly the alerts that fire at that time. The scrape interval is one minute.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: three replicas under load, with an election, a restart and a command now and then
+  - name: a healthy cluster under load, with an election, a restart and occasional operations
     interval: 1m
     input_series:
       - &up {series: 'up{job="kvctrl", instance="a"}', values: 1x300}
@@ -71,7 +70,31 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlNoLeader"}', value: 1}, {labels: '{alertname="KvctrlReplicaDown"}', value: 1}]
 
-  - name: a majority is down, and the last replica answers
+  - name: Prometheus has no kvctrl targets
+    interval: 1m
+    promql_expr_test:
+      - {eval_time: 5m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlNoLeader"}', value: 1}]}
+
+  - name: two labeled clusters are evaluated separately, and one of them goes down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvctrl", kvctrl_cluster="prod", instance="a"}', values: 1x150}
+      - {series: 'kvctrl_raft_has_leader{kvctrl_cluster="prod", instance="a"}', values: 1x150}
+      - {series: 'kvctrl_raft_leading{kvctrl_cluster="prod", instance="a"}', values: 1x150}
+      - {series: 'kvctrl_raft_term{kvctrl_cluster="prod", instance="a"}', values: 4x150}
+      - {series: 'up{job="kvctrl", kvctrl_cluster="test", instance="b"}', values: _x70 1x30 0x50}
+      - {series: 'kvctrl_raft_has_leader{kvctrl_cluster="test", instance="b"}', values: _x70 1x30 stale}
+      - {series: 'kvctrl_raft_leading{kvctrl_cluster="test", instance="b"}', values: _x70 1x30 stale}
+      - {series: 'kvctrl_raft_term{kvctrl_cluster="test", instance="b"}', values: _x70 90x30 stale}
+    promql_expr_test:
+      - {eval_time: 90m, expr: *firing}
+      - eval_time: 110m
+        expr: group by (alertname, kvctrl_cluster) (ALERTS{alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="KvctrlNoLeader", kvctrl_cluster="test"}', value: 1}
+          - {labels: '{alertname="KvctrlReplicaDown", kvctrl_cluster="test"}', value: 1}
+
+  - name: a majority is down, and one replica is up
     interval: 1m
     input_series:
       - *up
@@ -80,7 +103,7 @@ tests:
       - {eval_time: 10m, expr: *firing}
       - {eval_time: 13m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlNoLeader"}', value: 1}]}
 
-  - name: a replica crashes every 45 seconds, and answers whenever it is asked
+  - name: a replica is crash looping, but is up at every scrape
     interval: 1m
     input_series:
       - *leader
@@ -90,7 +113,7 @@ tests:
       - {eval_time: 30m, expr: *firing}
       - {eval_time: 36m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlReplicaRestarts"}', value: 1}]}
 
-  - name: c is replaced by d, which is empty, waits, and gets a long history
+  - name: replica c is replaced by d, which starts empty and then installs a snapshot with large counters
     interval: 1m
     input_series:
       - *leader
@@ -115,12 +138,12 @@ tests:
       - {eval_time: 35m, expr: *firing}
       - {eval_time: 45m, expr: *firing}
       - {eval_time: 63m, expr: *firing}
-      - {eval_time: 91m, expr: *firing} # it has run for an hour, without the half minute in which it caught up
+      - {eval_time: 91m, expr: *firing} # d's first samples are about to leave the one-hour window
       - {eval_time: 95m, expr: *firing}
       - {eval_time: 2h, expr: *firing}
       - {eval_time: 4h, expr: *firing}
 
-  - name: a replica comes back after a day, with an old term; all restart, and read long logs
+  - name: a replica returns with an old term, and later all replicas restart and replay their logs
     interval: 1m
     input_series:
       - *leader
@@ -133,11 +156,11 @@ tests:
       - {eval_time: 123m, expr: *firing}
       - {eval_time: 151m, expr: *firing}
       - {eval_time: 182m, expr: *firing}
-      - eval_time: 182m # "Elections in the last hour" of the dashboard
-        expr: clamp_min(max(kvctrl_raft_term) - (max(max_over_time(kvctrl_raft_term[10m] offset 1h)) or max(min_over_time(kvctrl_raft_term[1h]))), 0)
+      - eval_time: 182m # the dashboard panel "Elections (1h)", with an empty cluster variable
+        expr: clamp_min(max(kvctrl_raft_term{kvctrl_cluster=""}) - (max(max_over_time(kvctrl_raft_term{kvctrl_cluster=""}[10m] offset 1h)) or max(min_over_time(kvctrl_raft_term{kvctrl_cluster=""}[1h]))), 0)
         exp_samples: [{labels: '{}', value: 1}]
 
-  - name: elections without end, and gaps
+  - name: continuous elections and event gaps
     interval: 1m
     input_series:
       - *leader
@@ -149,7 +172,7 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlElections"}', value: 1}, {labels: '{alertname="KvctrlEventsLostOnTheWay"}', value: 1}]
 
-  - name: a replica restarts while a command is open, which later ends; another command hangs
+  - name: an operation spans a replica restart and finishes, and a later operation hangs
     interval: 1m
     input_series:
       - *leader
@@ -184,7 +207,7 @@ tests:
       - {eval_time: 90m, expr: *firing}
       - {eval_time: 130m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlBackupOld"}', value: 1}]}
 
-  - name: b is cut off, and the leader misses it
+  - name: replica b is partitioned from the leader
     interval: 1m
     input_series:
       - *leader
@@ -198,7 +221,7 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlReplicaWithoutLeader"}', value: 1}, {labels: '{alertname="KvctrlMemberMissing"}', value: 1}]
 
-  - name: two clusters under one job name, each with one replica
+  - name: two single-replica clusters are scraped without a kvctrl_cluster label
     interval: 1m
     input_series:
       - *leader
@@ -211,7 +234,7 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlTwoLeaders"}', value: 1}, {labels: '{alertname="KvctrlTooFewReplicas"}', value: 1}]
 
-  - name: a slow disk, a slow replica, and a certificate that ends in six days
+  - name: a slow disk, a slow replica, and a certificate that expires in six days
     interval: 1m
     input_series:
       - *leader
@@ -226,7 +249,7 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlReplicaBehind"}', value: 1}, {labels: '{alertname="KvctrlCommitSlow"}', value: 1}, {labels: '{alertname="KvctrlCertificateExpires"}', value: 1}]
 
-  - name: events wait, and are lost
+  - name: worker events queue up and are then dropped
     interval: 1m
     input_series:
       - *leader
@@ -249,7 +272,7 @@ tests:
           - {labels: '{alertname="KvctrlOperationsLost"}', value: 1}
           - {labels: '{alertname="KvctrlBadFrames"}', value: 1}
 
-  - name: workers that are silent, or are not repaired
+  - name: workers are unresponsive or cannot be repaired
     interval: 1m
     input_series:
       - *leader
@@ -273,7 +296,7 @@ tests:
           - {labels: '{alertname="KvctrlSyncsFail"}', value: 1}
           - {labels: '{alertname="KvctrlSyncsNotStarted"}', value: 1}
 
-  - name: reports of MP servers are lost, one pool is repaired by listing, and one server restarts
+  - name: events of MP servers are lost, reconciliation repairs L2, and a restart repairs L1
     interval: 1m
     input_series:
       - *leader
@@ -294,7 +317,7 @@ tests:
         exp_samples: [{labels: '{alertname="KvctrlCacheIncomplete"}', value: 1}]
       - {eval_time: 295m, expr: *firing}
 
-  - name: a bug, and clients that never close a connection
+  - name: a handler panics, and clients leak connections
     interval: 1m
     input_series:
       - *leader

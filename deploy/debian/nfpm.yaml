@@ -9,8 +9,9 @@ homepage: https://github.com/kvctrl/kvctrl
 license: Apache-2.0
 description: |
   highly available cache controller for LMCache fleets
-  Knows which LLM server holds which part of the KV cache, and keeps that in a
-  replicated log. Replaces lmcache_controller and lmcache coordinator.
+  Tracks which server holds the KV cache for each prompt prefix, and replicates
+  this index with Raft. Replaces lmcache_controller and
+  lmcache coordinator.
 depends:
   - adduser
   - libc6 (>= ${LIBC})
@@ -22,8 +23,8 @@ contents:
   - {src: "${FILES}/completion/kvctrld.zsh", dst: /usr/share/zsh/vendor-completions/_kvctrld, expand: true}
   - {src: "${FILES}/completion/kvctrld.fish", dst: /usr/share/fish/vendor_completions.d/kvctrld.fish, expand: true}
   - {src: deploy/kvctrld.service, dst: /lib/systemd/system/kvctrld.service}
-  # Not a conffile: it may be written before the package is installed, and nobody is asked
-  # about differences.
+  # Not a conffile: operators may write the file before installing the package, and dpkg would
+  # then prompt about the differences.
   - {src: deploy/debian/kvctrld.default, dst: /usr/share/kvctrld/kvctrld.default}
   - {src: deploy/debian/copyright, dst: /usr/share/doc/kvctrld/copyright}
 scripts:

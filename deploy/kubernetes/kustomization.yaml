@@ -1,22 +1,23 @@
 # kubectl apply -k deploy/kubernetes
 #
-# Three replicas of kvctrld with a disk each, and a Service in front of them. Push the image where
-# your nodes can pull it (docker build -t REGISTRY/kvctrld .), and name it here. Memory and disk are
-# under "resources" in kvctrl.yaml. To keep your settings apart, write a kustomization.yaml of your
-# own with "resources: [THIS DIRECTORY]".
+# Deploys three kvctrld replicas, each with a persistent volume, behind a Service. Build the image
+# (docker build -t REGISTRY/kvctrld .), push it to a registry that your nodes can pull from, and
+# set it under "images" below. Memory and disk sizes are under "resources" in kvctrl.yaml. To keep
+# your settings separate, write an overlay with "resources: [THIS DIRECTORY]".
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 # namespace: llm
 
 resources:
   - kvctrl.yaml
-  # - servicemonitor.yaml # if you have the Prometheus operator
+  # - servicemonitor.yaml # requires the Prometheus Operator
 
 # components:
-#   - tokens    # clients need a token; see tokens/kustomization.yaml
-#   - openshift # which chooses the pods' user itself
+#   - tokens    # enables authentication; see tokens/kustomization.yaml
+#   - openshift # lets OpenShift assign the pods' user ID
 
-# A second cluster in the same namespace needs names and labels of its own:
+# To run several clusters in one namespace, give EVERY cluster its own prefix and label. The
+# selectors of a cluster without the label would also match the pods of the others.
 # namePrefix: test-
 # labels: [{pairs: {fleet: test}, includeSelectors: true}]
 configurations: [names.yaml]
@@ -24,6 +25,6 @@ configurations: [names.yaml]
 images:
   - {name: kvctrld, newName: kvctrld, newTag: latest}
 
-# Three or five; one more than three survives no more failures.
+# Use three or five replicas. Four tolerate no more failures than three.
 replicas:
   - {name: kvctrl, count: 3}

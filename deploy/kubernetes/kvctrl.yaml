@@ -1,17 +1,17 @@
-# Three replicas for engines and MP servers. kustomization.yaml has what you may want to set.
+# Three replicas that serve in-process engines and MP servers. Common settings are in kustomization.yaml.
 #
 # Engines use the Service as their controller: kvctrl:8300, kvctrl:8400 and, for REST,
-# http://kvctrl:9000. MP servers get --coordinator-url http://kvctrl:9300. From other namespaces,
-# its name is kvctrl.NAMESPACE.svc, which then also belongs into KVCTRL_ADVERTISE_HOST.
+# http://kvctrl:9000. Start MP servers with --coordinator-url http://kvctrl:9300. Clients in other
+# namespaces use kvctrl.NAMESPACE.svc. In that case, also set KVCTRL_ADVERTISE_HOST to that name.
 
-# In front of the replicas, like the proxy elsewhere.
+# The Service for clients. It replaces the HAProxy of other deployments.
 apiVersion: v1
 kind: Service
 metadata: {name: kvctrl, labels: {app: kvctrl}}
 spec:
   selector: {app: kvctrl}
-  # All connections of a worker or MP server should reach the same replica, also those that it
-  # opens later.
+  # All connections of a worker or MP server should reach the same replica, so that its events
+  # stay in order.
   sessionAffinity: ClientIP
   sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
   ports:
@@ -22,8 +22,8 @@ spec:
     - {name: heartbeat, port: 8082}
     - {name: coordinator, port: 9300}
 ---
-# Gives each replica a name of its own, by which the others find it before it is ready.
-# Prometheus finds the replicas here, too.
+# The headless Service gives each replica a DNS name that resolves before the replica is ready.
+# Prometheus also discovers the replicas through this Service.
 apiVersion: v1
 kind: Service
 metadata: {name: kvctrl-peers, labels: {app: kvctrl, each: replica}}
@@ -42,13 +42,13 @@ metadata: {name: kvctrl, labels: {app: kvctrl}}
 spec:
   serviceName: kvctrl-peers
   replicas: 3
-  # The first replica is ready only when there are others.
+  # A replica becomes ready only with a quorum, so the pods must start in parallel.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: kvctrl}}
   template:
     metadata: {labels: {app: kvctrl}}
     spec:
-      # Stopping takes at most 28 s.
+      # A graceful shutdown takes at most 28 s.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -68,7 +68,7 @@ spec:
       containers:
         - name: kvctrld
           image: kvctrld
-          # What an overlay sets comes first.
+          # Environment variables that an overlay sets override these defaults.
           command:
             - sh
             - -c
@@ -87,8 +87,8 @@ spec:
             - {name: heartbeat, containerPort: 8082}
             - {name: coordinator, containerPort: 9300}
             - {name: peer, containerPort: 9400}
-          # 60 bytes for each chunk that an engine holds (docs/operating.md). Without a limit for the
-          # processor, which would make lookups wait.
+          # Allow 60 bytes of memory per cached chunk. There is no CPU limit, because throttling
+          # would delay lookups.
           resources:
             requests: {cpu: "1", memory: 4Gi}
             limits: {memory: 4Gi}
@@ -98,25 +98,25 @@ spec:
             capabilities: {drop: [ALL]}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            # The names of the StatefulSet and its Services, which follow a namePrefix: see names.yaml.
+            # The names of the StatefulSet and its Services. names.yaml applies a namePrefix to them.
             - {name: SET, value: kvctrl}
             - {name: PEERS, value: kvctrl-peers}
             - {name: KVCTRL_ADVERTISE_HOST, value: kvctrl}
-            - {name: KVCTRL_DATA_DIR, value: /data/kvctrl} # the volume itself belongs to root
+            - {name: KVCTRL_DATA_DIR, value: /data/kvctrl} # a subdirectory, because root owns the mount point
             - {name: KVCTRL_BOOTSTRAP_EXPECT, value: "3"}
             - {name: KVCTRL_PEER_ADDR, value: "0.0.0.0:9400"}
             - {name: KVCTRL_COORDINATOR_PORT, value: "9300"} # for MP servers
-            # For routers, with the ConfigMap below:
+            # To publish KV events to routers, using the ConfigMap below:
             # - {name: KVCTRL_KV_EVENTS_MAP, value: /etc/kvctrl/map.yaml}
-            # - {name: KVCTRL_TOKEN_MEMORY, value: "1000000000"} # they hear of half a million chunks, not of 32 000
-          # A replica gets its first workers and requests when it has read its log. From then
-          # on, it keeps them as long as it answers. With /readyz as readinessProbe, each
-          # election would leave the Service without replicas. Workers leave a frozen replica
-          # after 6 s, and must not get it again.
+            # - {name: KVCTRL_TOKEN_MEMORY, value: "1000000000"} # token IDs for 500,000 chunks (default: 32,000)
+          # A replica receives traffic once it has replayed its log, and then for as long as it
+          # responds. Do not use /readyz for the readinessProbe: every election would remove all
+          # endpoints from the Service. The probe is fast because workers disconnect from a hung
+          # replica after 6 s, and must not reconnect to the same one.
           startupProbe: {httpGet: {path: /readyz, port: 9000}, periodSeconds: 1, failureThreshold: 1000000}
           readinessProbe: {httpGet: {path: /healthz, port: 9000}, periodSeconds: 1, failureThreshold: 2}
           livenessProbe: {httpGet: {path: /healthz, port: 9000}, periodSeconds: 10, failureThreshold: 6}
-          # Without subPath, so that changes of the ConfigMap arrive.
+          # Do not use subPath: the pod would not receive updates of the ConfigMap.
           volumeMounts: [{name: data, mountPath: /data}, {name: routers, mountPath: /etc/kvctrl}]
       volumes: [{name: routers, configMap: {name: kvctrl-routers}}]
   volumeClaimTemplates:
@@ -130,21 +130,22 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: kvctrl}}
 ---
-# Which pods are engines, as routers address them: all that are ready on the node of an MP server.
+# Maps MP servers to the engine pods that routers address: all ready pods that match the
+# selector and run on the same node as the server.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: kvctrl-routers}
 data:
   map.yaml: |
     kubernetes: {selector: app=vllm, port: 8000}
-    # tiers: [l2] # if engines tell their L1 themselves: docs/routers.md
+    # tiers: [l2] # if engines publish their own L1 events; see docs/routers.md
 ---
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: kvctrl}
 ---
-# If the engines are in another namespace, this and the RoleBinding belong there, and the file
-# above says "namespace: NAME".
+# If the engines run in another namespace, create this Role and the RoleBinding there, and add
+# "namespace: NAME" to map.yaml above.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: kvctrl}
@@ -155,4 +156,4 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata: {name: kvctrl}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: kvctrl}
-subjects: [{kind: ServiceAccount, name: kvctrl}] # with "namespace: NAME" if it is in another one
+subjects: [{kind: ServiceAccount, name: kvctrl}] # add "namespace: NAME" if kvctrl runs in another namespace

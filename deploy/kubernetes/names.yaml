@@ -1,3 +1,3 @@
-# With a namePrefix or nameSuffix, kustomize also renames the Services that the container's variables name.
+# Makes kustomize apply a namePrefix or nameSuffix to the Service names in the container's environment variables.
 nameReference:
   - {kind: Service, version: v1, fieldSpecs: [{kind: StatefulSet, path: spec/template/spec/containers/env/value}]}

@@ -10,16 +10,23 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
 	"go.yaml.in/yaml/v3"
 )
 
-// TestAlerts_NameWhatThereIs checks that a running replica has every metric, label and
-// label value in deploy/alerts.yml and in the dashboard. An alert on a missing series would never
-// fire, and a panel would stay empty.
-func TestAlerts_NameWhatThereIs(t *testing.T) {
+// clusterLabel is the target label that tells clusters apart. Prometheus adds it, so /metrics does not have it.
+const (
+	clusterLabel   = "kvctrl_cluster"
+	clusterMatcher = clusterLabel + `="$cluster"`
+)
+
+// TestAlerts_UseOnlyExportedSeries checks that a running replica exports every metric, label and label value in
+// deploy/alerts.yml and in the dashboard, and that the scrape configuration keeps the metric. An alert on a missing
+// series would never fire, and a panel would stay empty.
+func TestAlerts_UseOnlyExportedSeries(t *testing.T) {
 	t.Parallel()
 	root, err := moduleRoot()
 	if err != nil {
@@ -34,8 +41,17 @@ func TestAlerts_NameWhatThereIs(t *testing.T) {
 		t.Fatalf("%d alerts found", len(rules))
 	}
 
+	podMap := filepath.Join(t.TempDir(), "map.yaml") // enables the metrics of KV events for routers
+	if err := os.WriteFile(podMap, []byte("servers: {}\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	// The patterns are those of the metrics that deploy/prometheus.yml keeps of each port.
+	ports := map[*Replica]*regexp.Regexp{
+		Start(t, Options{Args: []string{"--kv-events-map", podMap}}): regexp.MustCompile(`.`),
+		Start(t, Options{Coordinator: true}):                         coordinatorKeepPattern(t, root),
+	}
 	var lines []string
-	for _, r := range []*Replica{Start(t, Options{}), Start(t, Options{Coordinator: true})} {
+	for r, keep := range ports {
 		Eventually(t, readyLimit, "all metrics are there", func() error {
 			resp, err := r.client.Get(r.URL("/metrics"))
 			if err != nil {
@@ -50,7 +66,7 @@ func TestAlerts_NameWhatThereIs(t *testing.T) {
 			if !hasSeries(some, "kvctrl_disk_free_bytes", "") {
 				return errors.New("the disk has not been measured")
 			}
-			lines = append(lines, some...)
+			lines = append(lines, slices.DeleteFunc(some, func(line string) bool { return !keep.MatchString(line) })...)
 			return nil
 		})
 	}
@@ -63,17 +79,58 @@ func TestAlerts_NameWhatThereIs(t *testing.T) {
 		hasAll(t, name, expr, lines)
 	}
 	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
-		hasAll(t, name, expr, lines)
+		hasAll(t, name, strings.NewReplacer("{"+clusterMatcher+"}", "", clusterMatcher+", ", "").Replace(expr), lines)
+	}
+}
+
+// coordinatorKeepPattern returns the pattern of the metrics that deploy/prometheus.yml keeps of the coordinator port.
+func coordinatorKeepPattern(t *testing.T, root string) *regexp.Regexp {
+	t.Helper()
+	config, err := os.ReadFile(filepath.Join(root, "deploy", "prometheus.yml"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	m := regexp.MustCompile(`regex: "(.*)", action: keep`).FindSubmatch(config)
+	if m == nil {
+		t.Fatal("got no keep rule in prometheus.yml, want one for the coordinator job")
+	}
+	return regexp.MustCompile("^" + string(m[1]))
+}
+
+// TestAlerts_KeepClustersApart checks that neither a dashboard query nor an alert merges the series of two clusters.
+func TestAlerts_KeepClustersApart(t *testing.T) {
+	t.Parallel()
+	root, err := moduleRoot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
+		for _, m := range regexp.MustCompile(selector.String()+`|\bup\b(\{[^}]*\})?`).FindAllString(expr, -1) {
+			if !strings.Contains(m, clusterMatcher) {
+				t.Errorf("%s: got the selector %s, want one with %s", name, m, clusterMatcher)
+			}
+		}
+	}
+	rules, err := os.ReadFile(filepath.Join(root, "deploy", "alerts.yml"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	aggregation := regexp.MustCompile(`\b(sum|min|max|avg|count|on)( by)? ?\([^)]*`)
+	for name, expr := range alertRules(t, rules) {
+		for _, m := range aggregation.FindAllString(expr, -1) {
+			if !strings.Contains(m, "("+clusterLabel) {
+				t.Errorf("%s: got %q, want grouping by %s", name, m, clusterLabel)
+			}
+		}
 	}
 }
 
 var grouping = regexp.MustCompile(`\bby \(([^)]*)\)`)
 
-// hasAll checks that there is every series that an expression names, and every label that it
-// groups them by.
+// hasAll checks that lines has every series that an expression selects, and every label that it groups by.
 func hasAll(t *testing.T, name, expr string, lines []string) {
 	t.Helper()
-	found := selector.FindAllStringSubmatch(expr, -1)
+	found := selectors(expr)
 	if len(found) == 0 && !strings.Contains(expr, `up{job="kvctrl"}`) {
 		t.Errorf("%s: no metric in %q", name, expr)
 	}
@@ -83,9 +140,13 @@ func hasAll(t *testing.T, name, expr string, lines []string) {
 				t.Errorf("%s: no series %s{%s} in /metrics", name, m[1], labels)
 			}
 		}
+		if strings.Contains(expr, "group_left") {
+			continue // the two sides have different labels
+		}
 		for _, labels := range grouping.FindAllStringSubmatch(expr, -1) {
 			for label := range strings.SplitSeq(labels[1], ",") {
-				if label = strings.TrimSpace(label); label != "instance" && !hasSeries(lines, m[1], label+"=") {
+				label = strings.TrimSpace(label)
+				if label != "instance" && label != clusterLabel && !hasSeries(lines, m[1], label+"=") {
 					t.Errorf("%s: %s has no label %q in /metrics", name, m[1], label)
 				}
 			}
@@ -93,7 +154,7 @@ func hasAll(t *testing.T, name, expr string, lines []string) {
 	}
 }
 
-// alternatives returns what label=~"a|b" stands for.
+// alternatives expands label=~"a|b" into label="a" and label="b".
 func alternatives(labels string) []string {
 	label, values, several := strings.Cut(labels, `=~"`)
 	if !several {
@@ -140,6 +201,12 @@ func dashboardQueries(t *testing.T, file string) map[string]string {
 // selector finds the metrics in an expression, and their labels.
 var selector = regexp.MustCompile(`\b(kvctrl_[a-z0-9_]+|lmcache[:_][a-z0-9_:]+)(?:\{([^}]*)\})?`)
 
+// selectors returns the matches of selector in an expression, except for the cluster label, which is not a metric.
+func selectors(expr string) [][]string {
+	return slices.DeleteFunc(selector.FindAllStringSubmatch(expr, -1),
+		func(m []string) bool { return m[1] == clusterLabel })
+}
+
 // TestAlerts_FireAndStayQuiet runs the cases in deploy/alerts_test.yml, and checks that none
 // is missing: each alert fires in one, and stays quiet in the first, a healthy cluster that
 // has all of its metrics.
@@ -161,7 +228,7 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 		if !strings.Contains(strings.Join(cases[2:], ""), `{alertname="`+name+`"}`) {
 			t.Errorf("%s: no case in which it fires", name)
 		}
-		for _, m := range selector.FindAllStringSubmatch(expr, -1) {
+		for _, m := range selectors(expr) {
 			if !strings.Contains(cases[1], m[1]) {
 				t.Errorf("%s: the healthy cluster has no %s", name, m[1])
 			}
@@ -169,6 +236,7 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 	}
 
 	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
+		expr = strings.ReplaceAll(expr, "$cluster", "")
 		if strings.Contains(expr, "kvctrl_raft_term") && !strings.Contains(strings.Join(cases, ""), expr) {
 			t.Errorf("%s: no case for %s", name, expr)
 		}

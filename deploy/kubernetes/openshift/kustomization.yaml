@@ -1,5 +1,5 @@
-# OpenShift gives each namespace a range of users and groups, and refuses pods that name others. It
-# fills in what is removed here.
+# OpenShift assigns each namespace a range of user and group IDs, and rejects pods that request
+# others. This component removes the fixed IDs, so that OpenShift can assign them.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

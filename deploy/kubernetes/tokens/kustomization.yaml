@@ -1,9 +1,10 @@
-# Clients need a token (docs/security.md). Before you apply it, make the Secret:
+# Enables authentication with API tokens (docs/security.md). Create the Secret first:
 #
 #   kubectl create secret generic kvctrl-tokens --from-file=tokens.yaml --from-file=replica.token
 #
-# tokens.yaml names the clients and their roles. replica.token is what replicas show each other;
-# the role read is enough. A changed Secret is used within a minute or two, without a restart.
+# tokens.yaml lists the clients and their roles. replica.token is the API token that replicas send
+# to each other. It needs only the read role. Changes to the Secret take effect within about two
+# minutes, without a restart.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
