@@ -218,7 +218,8 @@ func TestPage_Engines(t *testing.T) {
 	p.Await(`document.body.classList.contains("stale") || !location.href.startsWith("` + all[0].URL("") + `")`)
 	p.Await(`!location.href.startsWith("` + all[0].URL("") + `") && ` +
 		`/stopped responding/.test($("connection").textContent)`)
-	p.Await(`/1 problem/.test($("health").innerText) && ` + rows("nodes") + `.some(r => /voter .*unreachable/.test(r))`)
+	p.Await(`/1 problem/.test($("health").innerText)`)
+	p.Await(rows("nodes") + `.some(r => /voter .*unreachable/.test(r))`)
 	awaitHistory(p) // the history of the new replica
 	proxied.Await(`document.body.classList.contains("stale")`)
 	to(all[1])
