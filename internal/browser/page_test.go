@@ -233,7 +233,8 @@ func TestPage_Servers(t *testing.T) {
 	r := e2e.Start(t, e2e.Options{Coordinator: true})
 	simulate(t, "--coordinator", r.URL(""), "--instances", "3", "--prompt", "0..1023", "--name", "<b>mp</b>-")
 	p := b.Open(r.URL("/"), 1440, 900)
-	p.Await(rows("fleet") + `.filter(r => /^<b>mp<\/b>-\d .* of .* GiB .* of .* GiB (up|healthy)/.test(r)).length === 3`)
+	p.Await(rows("fleet") +
+		`.filter(r => /^<b>mp<\/b>-\d .* of .* GiB .* of .* GiB (up|healthy)/.test(r)).length === 3`)
 	req, err := http.NewRequest(http.MethodPut, r.URL("/quota/team-a"), strings.NewReader(`{"limit_gb":5}`))
 	if err != nil {
 		t.Fatal(err)
