@@ -53,33 +53,33 @@ func (h Header) Append(dst []byte) []byte {
 func ReadHeader(r io.Reader) (Header, error) {
 	b := make([]byte, fixedSize)
 	if _, err := io.ReadFull(r, b); err != nil {
-		return Header{}, fmt.Errorf("%w: it has fewer than %d bytes: %w", ErrFormat, fixedSize, err)
+		return Header{}, fmt.Errorf("%w: the file is shorter than %d bytes: %w", ErrFormat, fixedSize, err)
 	}
 	length := binary.LittleEndian.Uint32(b[9:])
 	switch {
 	case slices.ContainsFunc(packed, func(begin string) bool { return strings.HasPrefix(string(b), begin) }):
-		return Header{}, fmt.Errorf("%w: it is compressed, so unpack it first", ErrFormat)
+		return Header{}, fmt.Errorf("%w: the file is compressed; decompress it first", ErrFormat)
 	case string(b[:8]) != magic:
-		return Header{}, fmt.Errorf("%w: it begins with %q, want %q", ErrFormat, b[:8], magic)
+		return Header{}, fmt.Errorf("%w: the file begins with %q, want %q", ErrFormat, b[:8], magic)
 	case b[8] != version:
-		return Header{}, fmt.Errorf("%w that this release can read: it has version %d, want %d; "+
+		return Header{}, fmt.Errorf("%w that this release can read: the file has version %d, want %d; "+
 			"use the release that wrote it, or a newer one", ErrFormat, b[8], version)
 	case length > maxFields:
-		return Header{}, fmt.Errorf("%w: it is damaged: a header of %d bytes", ErrFormat, length)
+		return Header{}, fmt.Errorf("%w: the file is damaged: invalid header length of %d bytes", ErrFormat, length)
 	}
 	b = append(b, make([]byte, length+4)...)
 	if _, err := io.ReadFull(r, b[fixedSize:]); err != nil {
-		return Header{}, fmt.Errorf("%w: it is cut off in its header: %w", ErrFormat, err)
+		return Header{}, fmt.Errorf("%w: the header is truncated: %w", ErrFormat, err)
 	}
 	body := b[:len(b)-4]
 	if got, want := crc32.Checksum(body, castagnoli), binary.LittleEndian.Uint32(b[len(b)-4:]); got != want {
-		return Header{}, fmt.Errorf("%w: its header is damaged: checksum %08x, want %08x", ErrFormat, got, want)
+		return Header{}, fmt.Errorf("%w: the header is damaged: checksum %08x, want %08x", ErrFormat, got, want)
 	}
 	c := codec.Reader{Data: body, Off: fixedSize}
 	h := Header{ClusterID: c.Text("cluster"), NodeID: c.Text("node"), Version: c.Text("version"),
 		Made: time.UnixMicro(c.Int()).UTC()}
 	if c.Err != nil {
-		return Header{}, fmt.Errorf("%w: its header is damaged: %w", ErrFormat, c.Err)
+		return Header{}, fmt.Errorf("%w: the header is damaged: %w", ErrFormat, c.Err)
 	}
 	return h, nil // what a newer release adds behind these fields is skipped
 }

@@ -85,7 +85,7 @@ func (s *Schedule) Serve(ctx context.Context) error {
 		} else if ctx.Err() == nil {
 			s.change(func() { s.done.Failures++ })
 			wait = min(again, s.Every)
-			s.Logger.Error("the scheduled backup failed; will retry", "dir", s.Dir, "retry", wait, "error", err)
+			s.Logger.Error("scheduled backup failed; will retry", "dir", s.Dir, "retry_in", wait, "error", err)
 		}
 	}
 	return nil
@@ -127,9 +127,9 @@ func (s *Schedule) files() (all, unfinished []string, err error) {
 		}
 	}
 	if strangers > s.strangers {
-		s.Logger.Warn("there are backups of another cluster, which this one never deletes; "+
-			"if its state is missed here, bring it back with kvctrld restore",
-			"dir", s.Dir, "backups", strangers, "newest", newest)
+		s.Logger.Warn("backup directory contains backups of another cluster",
+			"dir", s.Dir, "backups", strangers, "newest", newest,
+			"hint", "this cluster never deletes these backups; to recover their state, use kvctrld restore")
 	}
 	s.strangers = strangers
 	slices.Sort(all)
@@ -187,7 +187,7 @@ func (s *Schedule) once(ctx context.Context) error {
 		return err
 	}
 	if err := s.tidy(); err != nil {
-		s.Logger.Warn("backups that are not needed any more stay", "dir", s.Dir, "error", err)
+		s.Logger.Warn("cannot delete old backups", "dir", s.Dir, "error", err)
 	}
 	from, err := Take(ctx, s.Node)
 	if err != nil {

@@ -44,7 +44,7 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	fresh, cancel := context.WithTimeout(ctx, backupFresh)
 	defer cancel()
 	if err := n.barrier(fresh); err != nil {
-		n.log.Warn("no leader says what is committed: the backup has what this replica knows",
+		n.log.Warn("no leader confirmed the commit index; backing up this replica's local state",
 			"applied", n.machine.Applied(), "error", err)
 	}
 	if err := n.takeSnapshot(ctx); err != nil {
@@ -202,10 +202,10 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 		since = time.Now()
 		abort := fsm.Replace{ID: id, Step: fsm.ReplaceAbort, At: now()}
 		if _, err := n.apply(ctx, fsm.EncodeReplace(abort)); err != nil {
-			n.log.Warn("cannot give up a backup that stands still; will retry", "error", err)
+			n.log.Warn("cannot abort a stalled restore; will retry", "error", err)
 			continue
 		}
-		n.log.Warn("gave up a backup that was to replace the state: nothing more of it came",
+		n.log.Warn("stalled restore aborted: no more backup data arrived",
 			"bytes", received, "waited", replaceIdle)
 	}
 	return nil
@@ -229,12 +229,12 @@ func (n *Node) markBackupLossy(ctx context.Context) error {
 		return err
 	}
 	if level := n.level(); level < fsm.PlaneLevel {
-		n.log.Warn("the state is a backup's, and lost events cannot be marked at this format level: "+
-			"restart engines, or start this replica without --format-level", "level", level)
+		n.log.Warn("backup restored, but this format level cannot mark the index as incomplete", "level", level,
+			"hint", "restart the engines, or start this replica without --format-level")
 		return nil // the next term does it, if the level allows it then
 	}
 	if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: now()})); err != nil {
-		return fmt.Errorf("mark the state as a backup's: %w", err)
+		return fmt.Errorf("mark the restored state as incomplete: %w", err)
 	}
 	return n.parts.dir.Remove(disk.RestoredFile)
 }

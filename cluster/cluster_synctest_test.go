@@ -555,7 +555,7 @@ func TestCluster_TransferNobodyAnswers(t *testing.T) {
 		other := c.nodes[1-slices.Index(c.nodes, leader)]
 		mustClose(t, other)
 		err := leader.Transfer(context.Background(), "")
-		wantError(t, "transfer", err, ErrUnreachable, "nobody to hand over to answers", other.id)
+		wantError(t, "transfer", err, ErrUnreachable, "no transfer target is reachable", other.id)
 	})
 }
 
@@ -563,7 +563,7 @@ func TestTransferred(t *testing.T) {
 	n := &Node{}
 	for _, c := range []struct{ err, is error }{
 		{errors.New("leadership transfer timeout"), ErrConflict},
-		{peer.Errorf(ErrUnreachable, "nobody to hand over to answers"), ErrUnreachable},
+		{peer.Errorf(ErrUnreachable, "no transfer target is reachable"), ErrUnreachable},
 		{raft.ErrLeadershipTransferInProgress, ErrBusy},
 		{context.DeadlineExceeded, context.DeadlineExceeded},
 		{ErrStopped, ErrStopped},

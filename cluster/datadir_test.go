@@ -65,7 +65,7 @@ func TestOpen_DirectoryRefused(t *testing.T) {
 		setup func(t *testing.T, o *Options)
 		want  string // advice or value in the text
 	}{
-		{"a file", func(t *testing.T, o *Options) { mustWrite(t, o.DataDir, "") }, "it is a file"},
+		{"a file", func(t *testing.T, o *Options) { mustWrite(t, o.DataDir, "") }, "the path is a file"},
 		{"not to be made", func(t *testing.T, o *Options) { o.DataDir = "/proc/self/data" }, "cannot be created"},
 		{"not writable", func(t *testing.T, o *Options) { o.DataDir = "/proc/self" }, "cannot be used by user id"},
 		{"somebody else's", func(t *testing.T, o *Options) {
@@ -75,11 +75,11 @@ func TestOpen_DirectoryRefused(t *testing.T) {
 		{"of a newer program", func(t *testing.T, o *Options) {
 			*o = usedDir(t, LogStoreBolt, 0)
 			mustWrite(t, filepath.Join(o.DataDir, disk.VersionFile), strconv.Itoa(disk.NewestVersion+1)+"\n")
-		}, "it was written by a newer kvctrld; use that version"},
+		}, "was written by a newer kvctrld"},
 		{"of an older build", func(t *testing.T, o *Options) {
 			*o = usedDir(t, LogStoreBolt, 0)
 			mustWrite(t, filepath.Join(o.DataDir, disk.VersionFile), "1\n")
-		}, "format 1, from a build before the first release"},
+		}, "format 1 was written by a build before the first release"},
 		{"version unreadable", func(t *testing.T, o *Options) {
 			*o = usedDir(t, LogStoreBolt, 0)
 			mustWrite(t, filepath.Join(o.DataDir, disk.VersionFile), "one\n")

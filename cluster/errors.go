@@ -29,7 +29,7 @@ var (
 	ErrInvalid = peer.ErrInvalid
 	// ErrLevel is returned for an entry of a format level that the cluster does not write yet.
 	// It is also an ErrInvalid.
-	ErrLevel = peer.Errorf(ErrInvalid, "not all replicas are known to read such an entry yet")
+	ErrLevel = peer.Errorf(ErrInvalid, "some replicas may not support this entry's format level yet")
 	// ErrBusy is returned when raft did not accept the entry in time.
 	ErrBusy = peer.ErrBusy
 	// ErrStopped is returned once Close has been called or the node has failed.

@@ -214,7 +214,7 @@ func TestForm_SameNodeID(t *testing.T) {
 		wait(8 * time.Second)
 		for _, h := range []*virtualReplica{n1, twin} {
 			err := h.node.Ready()
-			if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `it is also node "n1"`) {
+			if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `duplicate node id "n1"`) {
 				t.Errorf("at %s: %v", h.host, err)
 			}
 		}
@@ -286,7 +286,7 @@ func TestFound_FounderStops(t *testing.T) {
 					t.Fatal("the founder asked before it had written down that it does")
 				}
 				err := n2.node.Ready()
-				if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `promised node "n1"`) ||
+				if !errors.Is(err, ErrForming) || !strings.Contains(err.Error(), `waiting for node "n1" at`) ||
 					!strings.Contains(err.Error(), "empty this replica's data directory") {
 					t.Errorf("n2: %v", err)
 				}
@@ -372,7 +372,8 @@ func TestFound_BoundJoinsNoOther(t *testing.T) {
 		}
 		n2.start()
 		wait(8 * time.Second)
-		wantError(t, "bound", n2.node.Ready(), ErrForming, `promised node "n1"`, other.node.Identity().ClusterID)
+		wantError(t, "bound", n2.node.Ready(), ErrForming, `another cluster with node "n1"`,
+			other.node.Identity().ClusterID)
 		n1.start()
 		w.together(n1, n2, other)
 	})
@@ -418,7 +419,7 @@ func TestFound_Refusals(t *testing.T) {
 			{"not among them", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n4")}, ErrConflict,
 				"is not one of the nodes"},
 			{"another's word", members.Attempt{Cluster: "c1", Nodes: who("n0", "n1", "n2")}, ErrConflict,
-				`asks for a promise to node "n0"`},
+				`bootstrap request on behalf of node "n0"`},
 			{"out of order", members.Attempt{Cluster: "c1", Nodes: who("n1", "n3", "n2")}, ErrConflict,
 				`"n2" is listed after "n3"`},
 			{"no cluster id", members.Attempt{Cluster: "", Nodes: who("n1", "n2", "n3")}, ErrConflict, "is not valid"},

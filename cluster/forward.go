@@ -44,7 +44,7 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 	ctx, release := n.view.whileLeading(ctx, to)
 	defer release()
 	ctx, cancel := context.WithTimeoutCause(ctx, submitTimeout,
-		fmt.Errorf("no answer within %v: %w", submitTimeout, context.DeadlineExceeded))
+		fmt.Errorf("no response within %v: %w", submitTimeout, context.DeadlineExceeded))
 	defer cancel()
 	b, err := n.port.Call(ctx, to, pathPropose, entry)
 	if err != nil {
@@ -55,7 +55,7 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 		return Applied{}, again, err
 	}
 	if applied, err = decodeApplied(b); err != nil {
-		return Applied{}, false, unknown(fmt.Errorf("answer of %v: %w", to, err))
+		return Applied{}, false, unknown(fmt.Errorf("response from %v: %w", to, err))
 	}
 	return applied, false, nil
 }
@@ -63,7 +63,7 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 // servePropose proposes an entry for another replica.
 func (n *Node) servePropose(ctx context.Context, from Identity, entry []byte) ([]byte, error) {
 	if !fsm.Repeatable(entry) {
-		return nil, fmt.Errorf("%w: node %q may only forward worker batches and the entries of planes",
+		return nil, fmt.Errorf("%w: node %q may only forward worker batches and plane entries",
 			ErrInvalid, from.NodeID)
 	}
 	a, err := n.propose(ctx, entry, false)

@@ -138,7 +138,7 @@ func TestJoinList_ThreeClustersInsteadOfOne(t *testing.T) {
 			}
 			text := logs[h.id].text()
 			for _, o := range without(all, h) {
-				if !strings.Contains(fmt.Sprint(foreign), o.id) || !strings.Contains(text, "replica="+o.id) {
+				if !strings.Contains(fmt.Sprint(foreign), o.id) || !strings.Contains(text, "other_node="+o.id) {
 					t.Errorf("%s names %v as members of other clusters, want %s among them\n%s", h.id,
 						foreign, o.id, text)
 				}

@@ -56,9 +56,9 @@ func (n *Node) keepLeading(ctx context.Context) {
 		switch err := n.runTerm(ctx); {
 		case ctx.Err() != nil:
 		case errors.Is(err, errReplaced):
-			n.log.Info("the leader's work begins anew", "because", err)
+			n.log.Info("restarting leader tasks", "reason", err)
 		default:
-			n.log.Warn("the leader's work failed; handing over leadership", "error", err)
+			n.log.Warn("leader task failed; transferring leadership", "error", err)
 			n.handOver(context.Background())
 			pause.For(ctx, retryTerm)
 		}
@@ -92,7 +92,7 @@ func (n *Node) runTerm(ctx context.Context) error {
 		return fmt.Errorf("begin term %d: %w", number, err)
 	}
 	n.view.update(func(s *viewState) { s.leading, s.term = true, number })
-	n.log.Info("leading", "node", n.id, "term", number, "index", applied.Index)
+	n.log.Info("leadership acquired", "node", n.id, "term", number, "index", applied.Index)
 
 	return n.runTasks(ctx, number)
 }

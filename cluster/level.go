@@ -65,7 +65,7 @@ func (n *Node) raiseLevel(ctx context.Context) {
 		n.log.Warn("cannot raise the format level; will retry", "level", level, "error", err)
 		return
 	}
-	n.log.Info("format level raised: older builds that do not know it can no longer take part", "level", level)
+	n.log.Info("format level raised: builds that do not support this level can no longer join", "level", level)
 }
 
 // keepLevel records the state's format level in the data directory. A build that does not

@@ -26,10 +26,10 @@ func (n *Node) recoverQuorum(conf *raft.Config) error {
 	if err := raft.RecoverCluster(conf, machine, n.store, n.store, p.snapshots, p.transport, *peers); err != nil {
 		return fmt.Errorf("cannot apply %s: %w", disk.PeersFile, err)
 	}
-	n.log.Warn("RECOVERED from peers.json: the cluster now has exactly the members listed there; "+
-		"entries that were not committed may now be committed; never start a replica that is not listed "+
-		"with its old data",
-		"node", n.id, "members", members.IDs(*peers), "cluster", n.cluster.ID())
+	n.log.Warn("RECOVERED from peers.json",
+		"node", n.id, "members", members.IDs(*peers), "cluster", n.cluster.ID(),
+		"hint", "the cluster now has exactly the listed members, and uncommitted entries may now be committed. "+
+			"Never start an unlisted replica with its old data")
 	return p.dir.MarkPeersUsed()
 }
 

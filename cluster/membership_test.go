@@ -338,7 +338,7 @@ func TestJoin_UsedID(t *testing.T) {
 		twin.host, twin.url = "twin", "http://twin:9000"
 		twin.start()
 		_, err := leader.node.Join(context.Background(), request(twin))
-		wantError(t, "while the other lives", err, ErrConflict, "still answers at "+f.addr(), "--node-id")
+		wantError(t, "while the other lives", err, ErrConflict, "is still running at "+f.addr(), "--node-id")
 		if id := twin.node.Identity().ClusterID; id != "" {
 			t.Errorf("the twin is in cluster %q", id)
 		}

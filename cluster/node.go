@@ -233,7 +233,7 @@ func (n *Node) fixClusterID() error {
 		return n.cluster.Enter(uuid.NewString())
 	}
 	if len(conf.Servers) > 0 {
-		return disk.DirError(n.opts.DataDir, "it belongs to a cluster of %d, but its file %s is missing; "+
+		return disk.DirError(n.opts.DataDir, "belongs to a cluster of %d, but the file %s is missing; "+
 			"copy that file from another replica of the cluster", len(conf.Servers), disk.ClusterIDFile)
 	}
 	return nil

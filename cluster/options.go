@@ -256,7 +256,7 @@ func (o Options) Validate() error {
 		bad(err == nil && (parsed.Scheme == "http" || parsed.Scheme == "https") && parsed.Host != "",
 			"replica %q to join: want a REST URL, like http://host:9000", u)
 	}
-	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join are given without a Discover function to ask them")
+	bad(len(o.Join) == 0 || o.Discover != nil, "replicas to join require a Discover function")
 	bad(len(o.Join) <= members.MaxJoin, "%d replicas to join: want at most %d", len(o.Join), members.MaxJoin)
 	bad(o.BootstrapExpect >= 0,
 		"bootstrap expect %d: want the number of replicas that form a cluster, or 0 to form none", o.BootstrapExpect)
@@ -264,9 +264,9 @@ func (o Options) Validate() error {
 		all = append(all, o.firstStartFaults()...)
 	}
 	bad(o.FormatLevel >= registry.Level1 && o.FormatLevel <= registry.NewestLevel,
-		"format level %d: this build knows %d to %d", o.FormatLevel, registry.Level1, registry.NewestLevel)
+		"format level %d: this build supports %d to %d", o.FormatLevel, registry.Level1, registry.NewestLevel)
 	bad(o.TimingFactor >= 0.4 && o.TimingFactor <= 20,
-		"timing factor %v: want 0.4 to 20 (if it is lower, ordinary pauses of a host look like a dead leader)",
+		"timing factor %v: want 0.4 to 20 (with a lower factor, ordinary pauses of a host look like a failed leader)",
 		o.TimingFactor)
 	bad(o.SnapshotThreshold >= 16, "snapshot threshold %d: want at least 16 entries", o.SnapshotThreshold)
 	bad(2*o.TrailingLogs >= 3*o.SnapshotThreshold,
@@ -304,21 +304,20 @@ func (o Options) Validate() error {
 func (o Options) firstStartFaults() (all faults) {
 	bad, named := all.check, len(o.Join)
 	bad(!o.NoVote || len(o.Join) > 0,
-		"--no-vote without replicas to join: name the replicas of the cluster with --join")
+		"--no-vote without replicas to join: list the replicas of the cluster in --join")
 	bad(!o.NoVote || o.BootstrapExpect < 2,
-		"--no-vote with --bootstrap-expect=%d: replicas that form a cluster must vote; leave out one of the two",
+		"--no-vote with --bootstrap-expect=%d: replicas that form a cluster must vote; remove one of the two flags",
 		o.BootstrapExpect)
 	if o.BootstrapExpect < 2 {
 		return all
 	}
 	bad(len(o.Join) > 0,
-		"bootstrap expect %d without replicas to join: name all of them with --join, with the same list on "+
-			"each replica",
+		"bootstrap expect %d without replicas to join: list all of them in --join, with the same list on each replica",
 		o.BootstrapExpect)
 	bad(len(o.Join) == 0 || o.BootstrapExpect <= named+1,
-		"bootstrap expect %d, but only %d replicas are named with --join: name all of them", o.BootstrapExpect, named)
+		"bootstrap expect %d, but only %d replicas are listed in --join: list all of them", o.BootstrapExpect, named)
 	bad(2*o.BootstrapExpect > named,
-		"bootstrap expect %d of %d replicas named with --join could form two clusters: want at least %d",
+		"bootstrap expect %d of %d replicas listed in --join could form two clusters: want at least %d",
 		o.BootstrapExpect, named, named/2+1)
 	return all
 }

@@ -87,7 +87,7 @@ func TestOptions_FirstStartOnly(t *testing.T) {
 		want         string
 	}{
 		{7, 3, false, "could form two clusters"},
-		{1, 3, false, "only 1 replicas are named"},
+		{1, 3, false, "only 1 replicas are listed"},
 		{0, 3, false, "without replicas to join"},
 		{3, 3, true, "--no-vote with --bootstrap-expect=3"},
 		{0, 1, true, "--no-vote without replicas to join"},

@@ -128,10 +128,10 @@ func TestPeerTLS_Files(t *testing.T) {
 	}{
 		{"half of them", PeerTLS{Cert: good.Cert, Key: good.Key}, "all three or none"},
 		{"no such file", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty + "-not"}, "no such file"},
-		{"no CA in it", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty}, "no certificate"},
+		{"no CA in it", PeerTLS{Cert: good.Cert, Key: good.Key, CA: empty}, "no PEM certificate"},
 		{"no certificate in it", PeerTLS{Cert: empty, Key: good.Key, CA: good.CA}, "certificate"},
 		{"another key", PeerTLS{Cert: good.Cert, Key: leaf(ca).Key, CA: good.CA}, "does not match"},
-		{"another CA", PeerTLS{Cert: good.Cert, Key: good.Key, CA: leaf(other).CA}, "refused by the other replicas"},
+		{"another CA", PeerTLS{Cert: good.Cert, Key: good.Key, CA: leaf(other).CA}, "rejected by the other replicas"},
 		{"for clients only", leaf(ca, func(c *x509.Certificate) {
 			c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 		}), "serverAuth and clientAuth"},
@@ -170,7 +170,8 @@ func TestPeerTLS_Dates(t *testing.T) {
 			if name != "soon" { // on a busy machine, the clock is right before anybody looks
 				await(t, "waits", func() error {
 					err := n.Ready()
-					if !errors.Is(err, ErrStarting) || !strings.Contains(err.Error(), "outside its dates") {
+					if !errors.Is(err, ErrStarting) ||
+						!strings.Contains(err.Error(), "has expired or is not yet valid") {
 						return fmt.Errorf("%w", err)
 					}
 					return nil
@@ -194,7 +195,8 @@ func TestPeerTLS_Dates(t *testing.T) {
 			mustClose(t, n)
 			said := log.String()
 			if name != "soon" &&
-				(!strings.Contains(said, "this replica waits") || !strings.Contains(said, o.PeerTLS.Cert)) {
+				(!strings.Contains(said, "waiting for a valid peer certificate") ||
+					!strings.Contains(said, o.PeerTLS.Cert)) {
 				t.Errorf("the log does not say why it waited:\n%s", said)
 			}
 		})

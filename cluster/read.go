@@ -140,7 +140,7 @@ func (n *Node) barrier(ctx context.Context) error {
 		err = fmt.Errorf("applied index %d, committed %d: %w", n.machine.Applied(), index, err)
 	}
 	if ctx.Err() != nil {
-		return fmt.Errorf("%w: the commit index was not learned or not applied in time: %w", ErrStale, err)
+		return fmt.Errorf("%w: timed out fetching or applying the leader's commit index: %w", ErrStale, err)
 	}
 	return err
 }
@@ -158,7 +158,7 @@ func (n *Node) proposeNoop(ctx context.Context) (uint64, error) {
 func (n *Node) askReadIndex(ctx context.Context) (uint64, error) {
 	b, err := n.ask(ctx, pathReadIndex, nil)
 	if err == nil && len(b) != 8 {
-		err = fmt.Errorf("answer of the leader: %d bytes, want an index", len(b))
+		err = fmt.Errorf("response from the leader: %d bytes, want an index", len(b))
 	}
 	if err != nil {
 		return 0, err
@@ -236,7 +236,7 @@ func (s *sharedRounds) run(learn func(context.Context) (uint64, error)) bool {
 		return false
 	}
 	ctx, cancel := context.WithTimeoutCause(context.Background(), roundTimeout,
-		fmt.Errorf("the commit index was not learned within %v: %w", roundTimeout, context.DeadlineExceeded))
+		fmt.Errorf("the leader's commit index was not received within %v: %w", roundTimeout, context.DeadlineExceeded))
 	defer cancel()
 	r.index, r.err = learn(ctx)
 	close(r.done)

@@ -42,7 +42,7 @@ func (n *Node) checkState() error {
 			// ends between them leaves a term without a log, and raft refuses to create a log where there
 			// is a term. This node was to create it and has not voted. So no other node knows of the log,
 			// and the term has no meaning.
-			n.log.Info("an earlier run stopped while it created the log; creating it again", "node", n.id)
+			n.log.Info("log creation was interrupted in an earlier run; creating the log again", "node", n.id)
 			return n.store.SetUint64(raftTermKey, 0)
 		case hadLog != "":
 			return errors.New("the log had entries, but now it is empty and there is no snapshot")
@@ -114,8 +114,8 @@ func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
 	last := logs[len(logs)-1]
 	if err := m.store.Save(disk.EntryID{Index: last.Index, Term: last.Term}); err != nil {
 		m.warnings.Log(m.log.Warn, "committed",
-			"cannot record which entries are committed; after a restart without a leader, this replica will not "+
-				"answer lookups", "file", disk.CommittedFile, "error", err)
+			"cannot record the commit index; after a restart without a leader, this replica will not serve lookups",
+			"file", disk.CommittedFile, "error", err)
 	}
 	return m.StateMachine.ApplyBatch(logs)
 }
@@ -137,8 +137,8 @@ func (n *Node) committedBefore() disk.EntryID {
 		err = fmt.Errorf("entry %d is the newest recorded, and the snapshot has entry %d", e.Index, applied)
 	}
 	if err != nil {
-		n.log.Warn("it is not known which entries of the log are committed; this replica answers lookups once there "+
-			"is a leader", "file", disk.CommittedFile, "error", err)
+		n.log.Warn("commit index unknown; this replica will serve lookups once there is a leader",
+			"file", disk.CommittedFile, "error", err)
 		return disk.EntryID{}
 	}
 	return e
@@ -178,7 +178,7 @@ func (n *Node) awaitWhole() {
 		applied := n.machine.Applied()
 		alone := time.Since(began) >= limit && time.Since(n.fresh.lastLed()) >= limit
 		if alone && n.recorded.Index > 0 && applied >= n.recorded.Index {
-			n.log.Warn("no leader found; answering lookups with what this replica knew before it was restarted",
+			n.log.Warn("no leader found; serving lookups from the state before the restart",
 				"applied", applied)
 			n.becomeWhole()
 		}

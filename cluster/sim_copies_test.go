@@ -242,7 +242,7 @@ func TestOptions_NoVote(t *testing.T) {
 		o    Options
 		want string
 	}{
-		{Options{}, "name the replicas of the cluster"},
+		{Options{}, "list the replicas of the cluster"},
 		{Options{Join: []string{"http://a", "http://b", "http://c"}, BootstrapExpect: 3},
 			"replicas that form a cluster must vote"},
 	} {

@@ -161,7 +161,7 @@ func (n *Node) takeDueSnapshots() {
 			continue
 		}
 		if err := n.takeSnapshot(n.life); err != nil && n.life.Err() == nil {
-			n.log.Warn("cannot take a snapshot to shorten the log; will retry", "error", err)
+			n.log.Warn("cannot take a snapshot to compact the log; will retry", "error", err)
 			pause.For(n.life, n.opts.SnapshotInterval)
 		}
 	}

@@ -47,8 +47,9 @@ func (n *Node) Start(ctx context.Context, o Options) error {
 		return err
 	}
 	if err := errors.Join(o.firstStartFaults()...); err != nil {
-		o.Logger.Named("cluster").Warn("these settings are ignored, since this replica is in a cluster; "+
-			"with an empty --data-dir it would not start", "error", err)
+		o.Logger.Named("cluster").Warn("invalid settings ignored because this replica is already in a cluster",
+			"error", err,
+			"hint", "with an empty --data-dir, these settings would prevent startup")
 	}
 	if err := o.PeerTLS.Await(ctx, &n.waits, o.Logger.Named("cluster")); err != nil {
 		return err

@@ -76,8 +76,8 @@ const readyLag = 5 * time.Second
 // has not fallen far behind since. Otherwise the error says what is missing.
 func (n *Node) Ready() error {
 	if n.waits.Load() {
-		return fmt.Errorf("%w: its certificate for other replicas is outside its dates; replace the files, or set the "+
-			"machine's clock", ErrStarting)
+		return fmt.Errorf("%w: its peer certificate has expired or is not yet valid; replace the files, or correct "+
+			"the machine's clock", ErrStarting)
 	}
 	if !n.started.Load() {
 		return fmt.Errorf("%w: it is opening its log", ErrStarting)

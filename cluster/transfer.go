@@ -51,14 +51,14 @@ func (n *Node) transferred(err error, to string) error {
 	case errors.Is(err, raft.ErrEnqueueTimeout) || errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("transfer leadership: another transfer is in progress: %w", ErrBusy)
 	case errors.Is(err, ErrUnreachable):
-		return peer.Errorf(ErrUnreachable, "leadership was not handed over: %w", err)
+		return peer.Errorf(ErrUnreachable, "leadership transfer failed: %w", err)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled),
 		errors.Is(err, ErrStopped), errors.Is(err, ErrUnknownOutcome), errors.Is(err, ErrNotVoter):
 		return fmt.Errorf("transfer leadership: %w", err)
 	case to == "":
-		return peer.Errorf(ErrConflict, "leadership was not handed over: no other voter took over in time (%w)", err)
+		return peer.Errorf(ErrConflict, "leadership transfer failed: no other voter took over in time (%w)", err)
 	}
-	return peer.Errorf(ErrConflict, "leadership was not handed over: node %q did not take over in time (%w)", to, err)
+	return peer.Errorf(ErrConflict, "leadership transfer failed: node %q did not take over in time (%w)", to, err)
 }
 
 // watchTransfer stops the node if raft has refused every entry because of a transfer for
@@ -73,7 +73,7 @@ func (n *Node) watchTransfer(err error) {
 	case w.since.IsZero():
 		w.since = time.Now()
 	case time.Since(w.since) > 4*n.timeout && n.raft.State() == raft.Leader:
-		n.fail(fmt.Errorf("%w: raft has refused every entry for %v; restart this replica",
+		n.fail(fmt.Errorf("%w: raft has rejected every entry for %v; restart this replica",
 			ErrTransferStuck, time.Since(w.since).Round(time.Millisecond)))
 	}
 }
@@ -123,7 +123,7 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 	case ctx.Err() != nil:
 		return best, context.Cause(ctx)
 	case best.ID == "":
-		return best, peer.Errorf(ErrUnreachable, "nobody to hand over to answers: %s", strings.Join(silent, ", "))
+		return best, peer.Errorf(ErrUnreachable, "no transfer target is reachable: %s", strings.Join(silent, ", "))
 	}
 	return best, nil
 }
@@ -137,6 +137,6 @@ func (n *Node) handOver(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, 2*n.leaderWait())
 	defer cancel()
 	if err := n.handTo(ctx, ""); err != nil {
-		n.log.Warn("leadership was not handed over", "error", err)
+		n.log.Warn("leadership transfer failed", "error", err)
 	}
 }

@@ -80,7 +80,7 @@ func (v *view) known() time.Duration {
 }
 
 // errLeaderChanged ends requests that were sent before the latest leader was heard.
-var errLeaderChanged = errors.New("another replica leads now, or the leader was away")
+var errLeaderChanged = errors.New("the leader changed or was temporarily unreachable")
 
 // whileLeading returns a ctx that also ends with the leader's span: when another replica is
 // known to lead, or the same one again after an interruption. A leader that hangs or is cut
@@ -126,7 +126,7 @@ func (n *Node) observe() {
 					"term", n.raft.CurrentTerm())
 			case n.id:
 			default:
-				n.log.Info("leader",
+				n.log.Info("leader elected",
 					"node", string(d.LeaderID), "peer", string(d.LeaderAddr), "term", n.raft.CurrentTerm())
 			}
 		}

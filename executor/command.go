@@ -57,7 +57,7 @@ func (c *Command) validate() error {
 		return fmt.Errorf("event_id has %d characters, want at most %d", n, MaxEventID)
 	}
 	if c.Kind == registry.CommandPin && c.Tokens == nil {
-		return errors.New("pin needs tokens")
+		return errors.New("pin requires tokens")
 	}
 	return nil
 }

@@ -88,7 +88,7 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply
 		return nil, unreachable(fmt.Errorf("connect %s: %w", endpoint, err))
 	}
 	if err := poll(connecting, func() error { _, err := s.SendBytes(request, 0); return err }); err != nil {
-		return nil, unreachable(fmt.Errorf("it accepts connections but does not speak ZeroMQ: %w", err))
+		return nil, unreachable(fmt.Errorf("the port accepts connections but does not speak ZeroMQ: %w", err))
 	}
 	var parts [][]byte
 	err = poll(ctx, func() (err error) { parts, err = s.RecvMessageBytes(0); return err })

@@ -117,20 +117,20 @@ func TestDo_Outcomes(t *testing.T) {
 		{"worker error keeps the worker's words", []answerFunc{failing}, registry.EventFailed, CauseWorkerError,
 			"Worker error: no such location"},
 		{"error without words", []answerFunc{sayMessage(&lmcache.ErrorMsg{Error: " "})}, registry.EventFailed,
-			CauseWorkerError, "without a text"},
+			CauseWorkerError, "empty error message"},
 		{"one of two fails", []answerFunc{say(5), failing}, registry.EventPartial, CausePartial,
-			`1 of 2 workers succeeded; worker "i"/1 answered`},
+			`1 of 2 workers succeeded; worker "i"/1 returned an error`},
 		{"counts differ", []answerFunc{say(512), say(256)}, registry.EventPartial, CauseDisagree,
 			"worker 0 reports 512 tokens, worker 1 reports 256 tokens"},
 		{"garbage", []answerFunc{sayBytes(0xc1)}, registry.EventFailed, CauseBadAnswer, "cannot be decoded"},
 		{"nil", []answerFunc{sayBytes(0xc0)}, registry.EventFailed, CauseBadAnswer, "cannot be decoded"},
 		{"another command's reply", []answerFunc{sayMessage(&lmcache.PinWorkerRetMsg{NumTokens: 5})},
-			registry.EventFailed, CauseBadAnswer, "answered with PinWorkerRetMsg, want ClearWorkerRetMsg"},
+			registry.EventFailed, CauseBadAnswer, "responded with PinWorkerRetMsg, want ClearWorkerRetMsg"},
 		{"negative count", []answerFunc{say(-7)}, registry.EventFailed, CauseBadAnswer, "token count of -7"},
 		{"silent", []answerFunc{silence}, registry.EventTimedOut, CauseTimeout,
-			"did not answer within 300ms; it may still carry out the command"},
+			"did not respond within 300ms; it may still execute the command"},
 		{"one of two silent", []answerFunc{silence, say(5)}, registry.EventPartial, CausePartial,
-			`worker "i"/0 did not answer`},
+			`worker "i"/0 did not respond`},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			simulated(t, Options{Deadline: 300 * time.Millisecond}, func(t *testing.T, w *world) {
@@ -254,8 +254,8 @@ func TestDo_PartsOfWorkers(t *testing.T) {
 		}
 		want := []registry.WorkerOutcome{
 			part(0, registry.EventDone, 5, ""),
-			part(1, registry.EventFailed, 0, "answered: Worker error: 'cachegen'"),
-			part(2, registry.EventTimedOut, 0, "did not answer within 100ms; it may still carry out the command"),
+			part(1, registry.EventFailed, 0, "returned an error: Worker error: 'cachegen'"),
+			part(2, registry.EventTimedOut, 0, "did not respond within 100ms; it may still execute the command"),
 		}
 		logged, _ := w.log.Registry().Event(ev.ID)
 		if diff := cmp.Diff(want, logged.Workers); diff != "" {

@@ -25,7 +25,7 @@ func (e *Executor) partnersGone(ctx context.Context, c *Command, tasks []task) s
 	faults := together(tasks, func(t task) string {
 		p := t.partner
 		if err := e.opts.PeerAnswers(ctx, *p.PeerInitURL, p.Address()); err != nil {
-			return fmt.Sprintf("worker %q/%d does not answer its peers at %s: %v",
+			return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
 				p.Instance, p.Worker, *p.PeerInitURL, err)
 		}
 		return ""
@@ -34,8 +34,9 @@ func (e *Executor) partnersGone(ctx context.Context, c *Command, tasks []task) s
 	if len(faults) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("move: nothing was sent to instance %q, because its workers would wait for the destination "+
-		"without end: %s", c.Source.Instance, strings.Join(faults, "; "))
+	return fmt.Sprintf(
+		"move: nothing was sent to instance %q, because its workers would wait for the destination forever: %s",
+		c.Source.Instance, strings.Join(faults, "; "))
 }
 
 // KeysOf returns a function that computes the keys under which an instance stores the

@@ -43,7 +43,7 @@ func TestMove_DestinationGone(t *testing.T) {
 			if !errors.As(err, &failed) || failed.Cause != CauseUnreachable || ev.State != registry.EventFailed {
 				t.Fatalf("%+v, %v", ev, err)
 			}
-			if !strings.Contains(ev.Detail, `worker "b"/1 does not answer its peers at `+url) ||
+			if !strings.Contains(ev.Detail, `worker "b"/1 is unreachable on its P2P port `+url) ||
 				strings.Contains(ev.Detail, `"b"/0`) {
 				t.Errorf("%q does not name the worker that is gone", ev.Detail)
 			}

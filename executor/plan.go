@@ -65,8 +65,8 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	}
 	for _, w := range append(slices.Clone(source), dest...) {
 		if w.Unregistered {
-			return nil, impossible("unregistered", "worker %d of instance %q is known by its events alone, "+
-				"so nobody knows its address: restart its engine", w.Worker, w.Instance)
+			return nil, impossible("unregistered", "worker %d of instance %q sends events but is not registered, so "+
+				"its address is unknown: restart its engine", w.Worker, w.Instance)
 		}
 	}
 	tasks := make([]task, len(source))
@@ -109,7 +109,7 @@ func destinations(r *registry.Registry, c *Command, source []registry.WorkerInfo
 	}
 	if c.Source == c.Dest {
 		return nil, impossible("same_place", "source and destination are both %q of instance %q: "+
-			"its workers would find every chunk there already and then delete it; name another destination",
+			"the move would delete the only copy; choose another destination",
 			c.Source.Location, c.Source.Instance)
 	}
 	if len(source) != len(dest) {

@@ -43,13 +43,13 @@ func (e *Executor) ask(leading context.Context, deadline time.Duration, t task) 
 		a.Error = fmt.Sprintf("could not be reached at %s, so nothing was sent: %v", t.worker.addr, err)
 		return a
 	case errors.Is(err, context.DeadlineExceeded):
-		a.Error = fmt.Sprintf("did not answer within %s", deadline)
+		a.Error = fmt.Sprintf("did not respond within %s", deadline)
 	case errors.Is(err, context.Canceled):
-		a.Error = "had not answered when this replica lost leadership"
+		a.Error = "had not responded when this replica lost leadership"
 	default:
-		a.Error = fmt.Sprintf("did not answer: %v", err)
+		a.Error = fmt.Sprintf("did not respond: %v", err)
 	}
-	a.Error += "; it may still carry out the command"
+	a.Error += "; it may still execute the command"
 	return a
 }
 
@@ -124,15 +124,15 @@ func reports(answers []answer) string {
 func (a *answer) read(msg lmcache.Message, reply []byte) {
 	m, err := lmcache.Decode(reply)
 	if err != nil {
-		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("sent an answer that cannot be decoded: %v", err)
+		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("sent a response that cannot be decoded: %v", err)
 		return
 	}
 	switch m := m.(type) {
 	case *lmcache.ErrorMsg:
 		if strings.TrimSpace(m.Error) == "" { // as of a failed assertion in an engine
-			m.Error = "an error without a text"
+			m.Error = "(empty error message)"
 		}
-		a.cause, a.Error = CauseWorkerError, "answered: "+m.Error
+		a.cause, a.Error = CauseWorkerError, "returned an error: "+m.Error
 		return
 	case *lmcache.ClearWorkerRetMsg:
 		a.NumTokens = m.NumTokens
@@ -148,9 +148,9 @@ func (a *answer) read(msg lmcache.Message, reply []byte) {
 	want := strings.TrimSuffix(msg.Type(), "Msg") + "RetMsg"
 	switch {
 	case m.Type() != want:
-		a.NumTokens, a.cause, a.Error = 0, CauseBadAnswer, fmt.Sprintf("answered with %s, want %s", m.Type(), want)
+		a.NumTokens, a.cause, a.Error = 0, CauseBadAnswer, fmt.Sprintf("responded with %s, want %s", m.Type(), want)
 	case a.NumTokens < 0:
-		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("answered with a token count of %d", a.NumTokens)
+		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("responded with a token count of %d", a.NumTokens)
 		a.NumTokens = 0
 	}
 }

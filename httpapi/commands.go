@@ -48,7 +48,7 @@ func commandTokens(v rest.Value) (*[]lmcache.Token, error) {
 	tokens := lmcache.TokensOf(v.Ints...)
 	for i, n := range v.Large {
 		if !n.IsUint64() {
-			return nil, &rest.SenselessError{Why: "a token beyond 64 bits: no worker could have stored it"}
+			return nil, &rest.SenselessError{Why: "a token ID does not fit in 64 bits"}
 		}
 		tokens[i] = lmcache.LargeTokenOf(n.Uint64())
 	}
@@ -171,7 +171,7 @@ type forgotten struct {
 // there is no such engine then, the first attempt has removed it.
 func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
 	if s.opts.Forget == nil {
-		return nil, &rest.Problem{Code: rest.CodeNotFound, Detail: "no engines connect to this replica"}
+		return nil, &rest.Problem{Code: rest.CodeNotFound, Detail: "this replica does not serve in-process engines"}
 	}
 	instance := vs["instance_id"].Str
 	var worker *int64
@@ -182,7 +182,7 @@ func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, err
 	unknown := rest.Problemf(codeUnknown, "instance %q is not registered", instance)
 	if w := vs["worker_id"]; w.Present {
 		if w.Beyond() {
-			return nil, &rest.SenselessError{Why: "a worker id beyond 64 bits"}
+			return nil, &rest.SenselessError{Why: "the worker id does not fit in 64 bits"}
 		}
 		worker = &w.Ints[0]
 		m.What = fmt.Sprintf("removal of worker %d of instance %q", *worker, instance)
@@ -203,10 +203,10 @@ func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, err
 
 var (
 	codeUnknown = rest.Define("unknown_instance",
-		rest.KindOf{Status: 404, Advice: "GET /instances lists those that are registered"})
+		rest.KindOf{Status: 404, Advice: "GET /instances lists the registered instances"})
 	codeUnknownWorker  = rest.Define("unknown_worker", rest.KindOf{Status: 404})
 	codeUnknownAddress = rest.Define("unknown_address",
-		rest.KindOf{Status: 404, Advice: "GET /controller/workers lists the addresses as workers registered them"})
+		rest.KindOf{Status: 404, Advice: "GET /controller/workers lists the registered worker addresses"})
 	codeWorkerError = rest.Define("worker_error", rest.KindOf{Status: 502})
 	codeUnreachable = rest.Define("unreachable", rest.KindOf{Status: 504})
 
@@ -217,8 +217,9 @@ var (
 	_ = rest.Define("no_location", rest.KindOf{Status: 404})
 	_ = rest.Define("unregistered", rest.KindOf{Status: 409})
 	_ = rest.Define("bad_answer", rest.KindOf{Status: 502})
-	_ = rest.Define("disagree", rest.KindOf{Status: 502, Advice: "every worker has done it; see workers"})
-	_ = rest.Define("partial", rest.KindOf{Status: 502, Advice: "see workers for who did"})
+	_ = rest.Define("disagree",
+		rest.KindOf{Status: 502, Advice: "all workers executed the command; see workers for their results"})
+	_ = rest.Define("partial", rest.KindOf{Status: 502, Advice: "see workers for the result of each worker"})
 )
 
 // problemOf converts any error to a problem.

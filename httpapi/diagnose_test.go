@@ -135,7 +135,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.state.Registry().Lease(registry.Lease{At: day,
 				Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
 			r.state.Registry().Lease(registry.Lease{At: day + 2*60_000_000})
-		}, want: []string{"hit", "worker_suspect"}, words: "silent"},
+		}, want: []string{"hit", "worker_suspect"}, words: "no heartbeat or event"},
 		{name: "stream_lossy: a hit", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
@@ -144,8 +144,9 @@ func TestDiagnose_EachReason(t *testing.T) {
 				disk.First, disk.Keys = int64(2*i), []registry.Key{registry.Key(k)}
 				r.state.Registry().ApplyOps(disk)
 			}
-		}, want: []string{"hit", "stream_lossy"}, words: "engine a: no full sync repairs this: events are lost in " +
-			"LocalDiskBackend, so some of its chunks are not found"},
+		}, want: []string{"hit", "stream_lossy"},
+			words: "engine a: a full sync cannot repair the index; events were lost for " +
+				"LocalDiskBackend, so lookups miss some of its chunks"},
 		{name: "mixed_profiles", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
@@ -157,7 +158,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
 		}, tokens: prompt[:255], want: []string{"short_prompt"}, miss: "short_prompt",
-			words: "255 tokens, which is less than a chunk of 256"},
+			words: "255 tokens, fewer than the chunk size of 256"},
 		{name: "short_prompt: stored in smaller chunks", fleet: func(r *rig, keys []lmcache.Key) {
 			p, err := lmcache.ParseProfile("builtin@0")
 			if err != nil {
@@ -201,7 +202,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.node.read = func(context.Context, cluster.Read) (cluster.Freshness, error) {
 				return cluster.Freshness{Index: 7, Staleness: cluster.StalenessUnknown}, nil
 			}
-		}, want: []string{"stale_replica", "no_workers"}, miss: "no_workers", words: "since its start"},
+		}, want: []string{"stale_replica", "no_workers"}, miss: "no_workers", words: "since it started"},
 		{name: "profile_mismatch: the fixed one is another", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, chain(r.t, "builtin@seed=0", prompt)...)
@@ -269,7 +270,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("b", 0)
 			r.expire("a", 0)
 		}, want: []string{"worker_expired", "not_stored"}, miss: "worker_expired", words: `worker "a"/0 expired at ` +
-			`2023-11-14T22:13:30Z because it was silent; it held 3 chunks and has not come back`},
+			`2023-11-14T22:13:30Z after it stopped sending messages; it held 3 chunks and has not registered again`},
 		{name: "worker_expired: more than are listed", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			for rank := range int64(9) {
@@ -294,7 +295,8 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.admit("a", 0, cpu, keys...)
 			r.expire("a", 0)
 			r.register("a", 0)
-		}, want: []string{"worker_expired", "not_stored"}, miss: "not_stored", words: "is back and holds 0"},
+		}, want: []string{"worker_expired", "not_stored"}, miss: "not_stored",
+			words: "now holds 0 after registering again"},
 		{name: "worker_deregistered", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
@@ -316,26 +318,26 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.state.Registry().Register(registry.Registration{WorkerRef: registry.WorkerRef{Instance: "a"},
 				IP: "1.2.3.4", Port: 1, At: day, ByHeartbeat: true})
 		}, want: []string{"syncing", "not_stored"}, miss: "syncing",
-			words: "engine a: a full sync is to tell what it holds"},
+			words: "engine a: a full sync is pending or in progress"},
 		{name: "syncing: under way", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.state.Registry().SyncStart(
 				registry.SyncStart{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
 					Location: cpu}, SyncID: "s", TotalKeys: 9, BatchCount: 1, At: day})
 		}, want: []string{"syncing", "not_stored"}, miss: "syncing",
-			words: "engine a: a full sync is to tell what it holds"},
+			words: "engine a: a full sync is pending or in progress"},
 		{name: "unrepaired", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.ops("a", 0, 0, false, 7)
 			r.ops("a", 0, 5, false, 8)
 		}, want: []string{"unrepaired", "unknown_profile", "not_stored"}, miss: "unrepaired",
-			words: "engine a: it cannot be asked what it holds, because it has sent no heartbeat: events are lost in " +
-				"LocalCPUBackend"},
+			words: "engine a: a full sync cannot be requested, because it has sent no heartbeat; " +
+				"events were lost for LocalCPUBackend"},
 		{name: "worker_unregistered", fleet: func(r *rig, keys []lmcache.Key) {
 			r.state.Registry().RaiseLevel(registry.Level2)
 			r.ops("a", 0, 41, false, 7)
 		}, want: []string{"worker_unregistered", "unknown_profile", "not_stored"}, miss: "worker_unregistered",
-			words: "engine a: it is not registered"},
+			words: "engine a: not registered"},
 		{name: "same_instance_id", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			for i := range int64(6) {
@@ -343,7 +345,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 					IP: "1.2.3.4", Port: i % 2, At: day + registry.Micros(i)*1_000_000, ByHeartbeat: true})
 			}
 		}, want: []string{"same_instance_id", "not_stored"}, miss: "same_instance_id",
-			words: "another engine at 1.2.3.4:0 has the same name"},
+			words: "another engine at 1.2.3.4:0 has the same instance id"},
 		{name: "stream_lossy", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			disk := registry.Ops{Stream: registry.StreamRef{WorkerRef: registry.WorkerRef{Instance: "a"},
@@ -353,7 +355,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 				r.state.Registry().ApplyOps(disk)
 			}
 		}, want: []string{"stream_lossy", "unknown_profile", "not_stored"}, miss: "stream_lossy",
-			words: "events are lost in LocalDiskBackend"},
+			words: "events were lost for LocalDiskBackend"},
 		{name: "unknown_profile", options: auto(256), fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, 7, 8, 9)
@@ -362,7 +364,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, chain(r.t, "builtin@0", counting(90_000, 256))...)
 			r.post("/lookup", lookupBody(counting(90_000, 256), ""))
-		}, want: []string{"not_stored"}, miss: "not_stored", words: "other prompts take up 1 chunk at 1 worker"},
+		}, want: []string{"not_stored"}, miss: "not_stored", words: "other prompts take up 1 chunk on 1 worker"},
 		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
 			want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
 	} {
@@ -445,7 +447,7 @@ func TestDiagnose_Answer(t *testing.T) {
 		`{"instance_id":"b","worker_id":0,"location":"LocalCPUBackend","profile":"builtin@0","chunk_size":256,`+
 		`"chunks":1,"prefix_chunks":1,"first_chunk":0}],`+
 		`"reasons":[{"code":"hit","detail":"instance \"a\" holds the first 600 of 600 tokens in LocalDiskBackend, `+
-		`found by builtin@0 with chunks of 256","advice":"Nothing to do: a lookup finds it."}]}`)
+		`found by builtin@0 with chunks of 256","advice":"No action needed: a lookup finds the prompt."}]}`)
 
 	d := r.diagnose(prompt, "b")
 	if len(d.Profiles) != 1 || len(d.Profiles[0].Instances) != 1 || d.Profiles[0].HitChunks != 1 {

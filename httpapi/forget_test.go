@@ -32,8 +32,8 @@ func TestForget(t *testing.T) {
 		{`{"instance_id":"a","worker_id":"1"}`, 404,
 			`{"detail":"instance \"a\" has no worker 1","code":"unknown_worker"}`},
 		{`{"instance_id":"a","worker_id":null}`, 200, `{"instance_id":"a","workers":[0]}`},
-		{`{"instance_id":"a"}`, 404, `{"detail":"instance \"a\" is not registered: GET /instances lists those that ` +
-			`are registered","code":"unknown_instance"}`},
+		{`{"instance_id":"a"}`, 404, `{"detail":"instance \"a\" is not registered: GET /instances lists the ` +
+			`registered instances","code":"unknown_instance"}`},
 		{`{"instance_id":"b/0"}`, 200, `{"instance_id":"b/0","workers":[0]}`},
 		{`{"instance_id":"a","worker_id":99999999999999999999}`, 400, ""},
 		{`{"instance_id":"a","worker_id":"first"}`, 422, ""},
@@ -44,7 +44,7 @@ func TestForget(t *testing.T) {
 		t.Run(c.body, func(t *testing.T) { want(t, r.post("/admin/forget", c.body), c.status, c.answer) })
 	}
 	w := newRig(t).post("/admin/forget", `{"instance_id":"a"}`)
-	if w.Code != 404 || !strings.Contains(fmt.Sprint(w.Body), "no engines connect") {
+	if w.Code != 404 || !strings.Contains(fmt.Sprint(w.Body), "does not serve in-process engines") {
 		t.Errorf("without worker ports: %d %s", w.Code, w.Body)
 	}
 }

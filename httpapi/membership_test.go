@@ -276,7 +276,7 @@ func TestAdmin_TimeIsOver(t *testing.T) {
 		}
 		began := time.Now()
 		w := r.post("/admin/join?timeout=30s", joinN3)
-		if w.Code != 504 || !strings.Contains(w.Body.String(), "GET /admin/status tells") ||
+		if w.Code != 504 || !strings.Contains(w.Body.String(), "check GET /admin/status") ||
 			time.Since(began) != 45*time.Second {
 			t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(began))
 		}

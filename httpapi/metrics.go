@@ -24,10 +24,11 @@ func (s *Server) keepMetrics() {
 	s.lookupHits = s.HitCounter("/lookup")
 	s.Metrics.MustRegister(scrape.New(s.sample, lmcacheMetrics(), ingestMetrics(),
 		registryMetrics(), commandMetrics(), hashMetrics(), []family{
-			scrape.Spread("kvctrl_lookup_seconds", "Time to hash a prompt and search for its chunks, without HTTP.",
+			scrape.Spread("kvctrl_lookup_seconds",
+				"Time to hash a prompt and search for its chunks, excluding HTTP handling.",
 				func(*sample) histogram.Snapshot { return s.lookupSeconds.Snapshot() }),
 			scrape.Spread("kvctrl_lookup_hit_chunks",
-				"Chunks of the prompt that the best instance holds; 0 for a miss.",
+				"Chunks of the prompt held by the best-matching instance, per lookup; 0 for a miss.",
 				func(*sample) histogram.Snapshot { return s.lookupChunks.Snapshot() }),
 		}))
 }
@@ -123,7 +124,8 @@ func registryMetrics() []family {
 				emit(float64(s.totals.SuspectWorkers), "suspect")
 			}},
 		scrape.One("kvctrl_registry_unregistered_workers",
-			"Workers known by their events alone: they get no commands and serve no peers until their engines restart.",
+			"Workers that send events but are not registered. They receive no commands and serve no peers until "+
+				"their engines restart.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.UnregisteredWorkers) }),
 		scrape.One("kvctrl_registry_rival_workers", "Workers whose instance id is used by two engines.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.RivalWorkers) }),
@@ -134,15 +136,16 @@ func registryMetrics() []family {
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Chunks) }),
 		scrape.One("kvctrl_registry_dead_entries", "Dead index entries that are not yet removed.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.DeadSlots) }),
-		scrape.One("kvctrl_registry_index_bytes", "Memory of the chunk index.",
+		scrape.One("kvctrl_registry_index_bytes", "Memory used by the chunk index.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.IndexBytes) }),
-		scrape.One("kvctrl_registry_sequence_gaps_total", "Gaps in the sequence numbers of all workers ever seen.",
+		scrape.One("kvctrl_registry_sequence_gaps_total",
+			"Gaps in the event sequence numbers of all workers, including removed workers.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.totals.Gaps) }),
-		scrape.One("kvctrl_registry_lossy_streams", "Locations with lost events that have not been repaired.",
+		scrape.One("kvctrl_registry_lossy_streams", "Worker locations with lost events that have not been repaired.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.LossyStreams) }),
-		{Name: "kvctrl_registry_sync_workers", Help: "Workers by the state of their full sync, " +
-			"except those that need none. wanted: requested with the next heartbeat; unrepaired: cannot be " +
-			"requested because the worker sends no heartbeats.", Kind: scrape.Gauge, Labels: []string{"state"},
+		{Name: "kvctrl_registry_sync_workers", Help: "Workers by full sync state, excluding workers that need no " +
+			"sync. wanted: will be requested with the next heartbeat; unrepaired: cannot be requested because the " +
+			"worker sends no heartbeats.", Kind: scrape.Gauge, Labels: []string{"state"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.totals.WantedWorkers-s.totals.UnrepairedWorkers), "wanted")
 				emit(float64(s.totals.UnrepairedWorkers), "unrepaired")
@@ -151,9 +154,9 @@ func registryMetrics() []family {
 			}},
 		scrape.One("kvctrl_registry_syncs_started_total", "Full syncs started by workers, as applied by this process.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.syncs.Started) }),
-		{Name: "kvctrl_registry_syncs_ended_total", Help: "Full syncs that have ended, by outcome. " +
-			"failed: timed out, or too many evicts in the meantime; replaced: by a new one of the same worker; " +
-			"dropped: the worker left or registered again.", Kind: scrape.Counter, Labels: []string{"outcome"},
+		{Name: "kvctrl_registry_syncs_ended_total", Help: "Finished full syncs, by outcome. failed: timed out, or " +
+			"too many concurrent evictions; replaced: superseded by a new sync of the same worker; dropped: " +
+			"the worker left or registered again.", Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.syncs.Completed), "completed")
 				emit(float64(s.syncs.Failed), "failed")
@@ -164,12 +167,12 @@ func registryMetrics() []family {
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.MissingBatches) }),
 		scrape.One("kvctrl_registry_events", "Commands kept in the history.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Events) }),
-		scrape.One("kvctrl_registry_open_events", "Commands without an outcome yet.",
+		scrape.One("kvctrl_registry_open_events", "Commands that have not finished yet.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.OpenEvents) }),
 		scrape.One("kvctrl_registry_awaited_moves",
 			"Finished moves whose destination has not reported the moved chunks yet.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.AwaitedMoves) }),
-		scrape.One("kvctrl_registry_sessions", "Batch sessions kept to detect duplicates.",
+		scrape.One("kvctrl_registry_sessions", "Batch sessions kept to deduplicate worker batches.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Sessions) }),
 	}
 }
@@ -189,9 +192,9 @@ func ingestMetrics() []family {
 	return []family{
 		sockets("kvctrl_ingest_messages_total", "Messages received from workers.",
 			scrape.Counter, func(x ingest.SocketStats) float64 { return float64(x.Messages) }),
-		sockets("kvctrl_ingest_active", "Messages being handled.",
+		sockets("kvctrl_ingest_active", "Worker messages currently being handled.",
 			scrape.Gauge, func(x ingest.SocketStats) float64 { return float64(x.Active) }),
-		{Name: "kvctrl_ingest_operations_total", Help: "Operations received from workers.",
+		{Name: "kvctrl_ingest_operations_total", Help: "Cache operations (admits and evicts) received from workers.",
 			Kind: scrape.Counter, Labels: []string{"op"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.ingest.Admits), "admit")
@@ -204,22 +207,24 @@ func ingestMetrics() []family {
 					emit(float64(s.ingest.BadFrames[r]), string(r))
 				}
 			}},
-		{Name: "kvctrl_ingest_refused_total", Help: "Valid messages from workers that were refused.",
+		{Name: "kvctrl_ingest_refused_total", Help: "Valid messages from workers that were rejected.",
 			Kind: scrape.Counter, Labels: []string{"reason"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range ingest.Refusals() {
 					emit(float64(s.ingest.Refused[r]), string(r))
 				}
 			}},
-		scrape.Spread("kvctrl_ingest_batch_bytes", "Size of the batches committed to the log.",
+		scrape.Spread("kvctrl_ingest_batch_bytes", "Size of the worker batches committed to the Raft log.",
 			func(s *sample) histogram.Snapshot { return s.ingest.BatchBytes }),
 		scrape.Spread("kvctrl_ingest_commit_seconds",
-			"Time from the first attempt to write a batch to the log until it is committed.",
+			"Time from the first attempt to write a worker batch to the Raft log until it is committed.",
 			func(s *sample) histogram.Snapshot { return s.ingest.CommitSeconds }),
 		scrape.Spread("kvctrl_ingest_forward_seconds",
-			"The same as kvctrl_ingest_commit_seconds, for batches that another replica wrote to the log.",
+			"Time from the first attempt to write a worker batch until it is committed, for batches forwarded "+
+				"to the leader.",
 			func(s *sample) histogram.Snapshot { return s.ingest.ForwardSeconds }),
-		{Name: "kvctrl_ingest_retries_total", Help: "Failed attempts to write a batch to the log, which were retried.",
+		{Name: "kvctrl_ingest_retries_total",
+			Help: "Failed attempts to write a worker batch to the Raft log that were retried.",
 			Kind: scrape.Counter, Labels: []string{"cause"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, c := range ingest.RetryCauses() {
@@ -227,10 +232,10 @@ func ingestMetrics() []family {
 				}
 			}},
 		count("kvctrl_ingest_leader_changes_survived_total",
-			"Batches committed after a change of leader during the attempt.",
+			"Worker batches committed despite a leader change during the attempt.",
 			func(x ingest.Stats) uint64 { return x.LeaderChanges }),
 		count("kvctrl_ingest_duplicate_batches_total",
-			"Batches that turned out to be applied already, by an earlier attempt.",
+			"Worker batches that an earlier attempt had already applied.",
 			func(x ingest.Stats) uint64 { return x.Duplicates }),
 		count("kvctrl_ingest_lost_records_total", "Records received from workers and then dropped.",
 			func(x ingest.Stats) uint64 { return x.LostRecords }),
@@ -242,25 +247,26 @@ func ingestMetrics() []family {
 			"Operations dropped because their worker is not registered.",
 			func(x ingest.Stats) uint64 { return x.UnknownOperations }),
 		count("kvctrl_ingest_late_operations_total",
-			"Operations that arrived too late to be applied, because newer ones of the same worker had been applied.",
+			"Operations dropped because newer operations of the same worker had already been applied.",
 			func(x ingest.Stats) uint64 { return x.LateOperations }),
-		count("kvctrl_ingest_refused_records_total", "Records of known workers refused because of a registry limit.",
+		count("kvctrl_ingest_refused_records_total", "Records of known workers rejected because of a registry limit.",
 			func(x ingest.Stats) uint64 { return x.RefusedRecords }),
 		scrape.One("kvctrl_ingest_queue_bytes", "Size of the queue of worker events that are not yet applied.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.QueueBytes) }),
 		scrape.One("kvctrl_ingest_queue_max_bytes",
-			"Limit of kvctrl_ingest_queue_bytes, at which the PULL sockets are no longer read.",
+			"Limit of kvctrl_ingest_queue_bytes. At the limit, the replica stops reading its PULL sockets.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.QueueMaxBytes) }),
 		count("kvctrl_ingest_queue_blocked_total", "Times that a PULL socket had to wait because the queue was full.",
 			func(x ingest.Stats) uint64 { return x.Blocked }),
-		scrape.One("kvctrl_ingest_batches_outstanding", "Batches being written to the log.",
+		scrape.One("kvctrl_ingest_batches_outstanding", "Worker batches being written to the Raft log.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.Outstanding) }),
-		scrape.One("kvctrl_ingest_waiting_seconds", "Time that the current batch has been waiting to be committed.",
+		scrape.One("kvctrl_ingest_waiting_seconds",
+			"Time that the current worker batch has been waiting to be committed.",
 			scrape.Gauge, func(s *sample) float64 { return s.ingest.Waiting.Seconds() }),
-		scrape.One("kvctrl_ingest_pending_max", "Limit of unanswered requests per ROUTER socket.",
+		scrape.One("kvctrl_ingest_pending_max", "Maximum number of pending worker requests per ROUTER socket.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.PendingMax) }),
 		count("kvctrl_ingest_late_answers_total",
-			"Requests answered without what they waited for, the log or a peer's P2P port, because it took too long.",
+			"Worker requests that got a response after their wait for the Raft log or for a peer's P2P port timed out.",
 			func(x ingest.Stats) uint64 { return x.LateAnswers }),
 		count("kvctrl_ingest_undelivered_replies_total",
 			"Replies that could not be delivered because the worker was gone or did not read them.",
@@ -268,20 +274,21 @@ func ingestMetrics() []family {
 		count("kvctrl_ingest_syncs_asked_total", "Full syncs requested from workers.",
 			func(x ingest.Stats) uint64 { return x.SyncsAsked }),
 		count("kvctrl_ingest_syncs_not_started_total",
-			"Workers that were asked for a full sync and did not start one in time, as counted by the leader.",
+			"Full sync requests that a worker did not act on in time, as counted by the leader.",
 			func(x ingest.Stats) uint64 { return x.SyncsNotStarted }),
 		count("kvctrl_ingest_sync_slots_unanswered_total",
-			"Requests to start a full sync that the leader did not answer.",
+			"Requests for a full sync slot that got no response from the leader.",
 			func(x ingest.Stats) uint64 { return x.SlotsUnanswered }),
 		count("kvctrl_ingest_expired_workers_total",
 			"Workers that this replica removed, while it was the leader, because they exceeded the worker timeout.",
 			func(x ingest.Stats) uint64 { return x.ExpiredWorkers }),
-		count("kvctrl_ingest_heard_sent_total", "Workers reported to the leader as alive, and acknowledged.",
+		count("kvctrl_ingest_heard_sent_total",
+			"Workers in the liveness reports that this replica sent and the leader acknowledged.",
 			func(x ingest.Stats) uint64 { return x.HeardSent }),
-		count("kvctrl_ingest_heard_taken_total", "Workers reported as alive by other replicas.",
+		count("kvctrl_ingest_heard_taken_total", "Workers in the liveness reports received from other replicas.",
 			func(x ingest.Stats) uint64 { return x.HeardTaken }),
 		count("kvctrl_ingest_heard_late_total",
-			"Reports of live workers that the leader did not acknowledge; the next report includes them.",
+			"Liveness reports that the leader did not acknowledge. The next report includes their workers.",
 			func(x ingest.Stats) uint64 { return x.HeardLate }),
 	}
 }
@@ -301,20 +308,22 @@ func hashMetrics() []family {
 			}}
 	}
 	return []family{
-		each("in_use", "Whether lookups begin with the profile: it is the fixed one, or has found something recently.",
+		each("in_use", "1 if lookups try this hash profile first, because it is configured or has had a recent hit.",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return scrape.Flag(p.InUse) }),
-		each("hits_total", "Lookups that found something under the profile.",
+		each("hits_total", "Lookups that had a hit with this hash profile.",
 			scrape.Counter, func(p *promptkeys.ProfileStats) float64 { return float64(p.Hits) }),
-		each("last_hit_timestamp_seconds", "When a lookup last found something under the profile; 0 is never.",
+		each("last_hit_timestamp_seconds",
+			"Unix time of the last lookup hit with this hash profile; 0 if there was none.",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return float64(p.LastHit) / 1e6 }),
-		each("instances", "Registered instances that were last found under the profile.",
+		each("instances", "Registered instances whose last lookup hit used this hash profile.",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return float64(p.Count) }),
-		scrape.One("kvctrl_hash_profiles_found_total", "Times that auto put a profile into use.",
+		scrape.One("kvctrl_hash_profiles_found_total",
+			"Times that automatic detection (--hash auto) started using a hash profile.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.hash.Found) }),
 		scrape.One("kvctrl_hash_candidates", "Combinations of hash profile and chunk size that lookups may try.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.hash.Candidates) }),
 		{Name: "kvctrl_hash_probes_total",
-			Help: "Lookups that tried the profiles not in use, by whether one of them found something.",
+			Help: "Lookups that also tried the unused hash profiles, by whether one of them had a hit.",
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.hash.ProbesHit), "hit")
@@ -334,7 +343,7 @@ func commandMetrics() []family {
 	return []family{
 		scrape.One("kvctrl_commands_open", "Commands in progress on this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.executor.Open) }),
-		{Name: "kvctrl_commands_total", Help: "Commands carried out by this replica, by outcome.",
+		{Name: "kvctrl_commands_total", Help: "Commands executed by this replica, by outcome.",
 			Kind: scrape.Counter, Labels: []string{"command", "outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, k := range commandKinds {
@@ -344,14 +353,15 @@ func commandMetrics() []family {
 				}
 			}},
 		{Name: "kvctrl_command_seconds",
-			Help: "Time from the creation of a command until its outcome is in the log.", Labels: []string{"command"},
+			Help:   "Time from the creation of a command until its outcome is committed to the Raft log.",
+			Labels: []string{"command"},
 			Histograms: func(s *sample, emit func(histogram.Snapshot, ...string)) {
 				for _, k := range commandKinds {
 					emit(s.executor.Commands[k], string(k))
 				}
 			}},
 		scrape.Spread("kvctrl_worker_answer_seconds",
-			"Time until a worker answered a command, or the wait was given up.",
+			"Time until a worker responded to a command or the request timed out.",
 			func(s *sample) histogram.Snapshot { return s.executor.Answers }),
 	}
 }

@@ -2,6 +2,8 @@ package httpapi
 
 import (
 	"encoding/json"
+	"net/http"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -37,6 +39,28 @@ func TestOpenAPI_Answers(t *testing.T) {
 			w := r.send(rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
 			if err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
 				t.Errorf("%s %s %s: %d %.200s: %v", rt.Method, path, body, w.Code, w.Body, err)
+			}
+		}
+	}
+}
+
+// TestOpenAPI_DurationPatternsMatchTheServersLimits: a client that validates its requests against the document can send
+// every common duration that the server accepts, and none that is over the limit.
+func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {
+	r := newRig(t)
+	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
+	patterns := map[string]string{}
+	for _, p := range doc.Operation("GET /instances").Parameters {
+		patterns[p.Name], _ = p.Schema["pattern"].(string)
+	}
+	for _, name := range []string{"timeout", "max_staleness"} {
+		pattern := regexp.MustCompile(patterns[name])
+		for _,
+			value := range strings.Fields("1ms 250ms 600000ms 0.05 0.5s 1.5s 2 100s 599.999s 600 601s 1m30s 5m 5m0s " +
+			"10m 11m 3600s 86400 86401 1h 24h 25h -1s 5x soon") {
+			status := r.get("/instances?" + name + "=" + value).Code
+			if got, want := pattern.MatchString(value), status != http.StatusUnprocessableEntity; got != want {
+				t.Errorf("%s=%s: pattern matches: got %t, want %t (status %d)", name, value, got, want, status)
 			}
 		}
 	}

@@ -50,14 +50,15 @@ func TestProblems_OfTheCluster(t *testing.T) {
 			Nodes: three(&yes, &yes, &yes)}},
 		"one is silent": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &no)},
-			want: []string{"replica n3 does not answer the others for 25 s: if one more fails, nothing can be changed",
-				"start it"}},
+			want: []string{"replica n3 is unreachable (no contact for 25 s); one more failure will lose " +
+				"quorum and block writes",
+				"start the replica"}},
 		"no quorum": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, &no, &no)},
-			want: []string{"because n2, n3 of 3 replicas do not answer",
-				"start n2 or n3. Only if they are gone for good",
-				`put [{"address":"h1:9400","id":"n1"}] into peers.json`}},
+			want: []string{"quorum lost, so there is no leader (unreachable: n2, n3; voters: 3)",
+				"start n2 or n3. Only if they are permanently lost",
+				`write [{"address":"h1:9400","id":"n1"}] to peers.json`}},
 		"an election": {status: cluster.Status{NodeID: "n1", Nodes: three(&yes, nil, nil)},
-			want: []string{"no replica leads"}},
+			want: []string{"the cluster has no leader"}},
 		"not formed": {status: cluster.Status{NodeID: "n1"}, change: func(r *rig) {
 			r.node.ready = fmt.Errorf("%w: it sees no other", cluster.ErrForming)
 		},
@@ -66,17 +67,17 @@ func TestProblems_OfTheCluster(t *testing.T) {
 		"another cluster": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes:   three(&yes, &yes, &yes),
 			Foreign: []cluster.Identity{{URL: "http://h4:9000", ClusterID: "c2"}}},
-			want: []string{"http://h4:9000, named in --join, belongs to another cluster, c2",
-				"keep the data of one of the two"}},
+			want: []string{"http://h4:9000 is listed in --join but belongs to another cluster, c2",
+				"keep the data of one cluster"}},
 		"an old certificate": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.PeerCertificateEnd = time.Now().Add(-time.Hour) },
 			want: []string{"replica n1 has a certificate that expired 60 min ago",
-				"put the new certificate files in place of the old ones; no restart is needed"}},
+				"replace the certificate files; no restart is needed"}},
 		"a full disk": {status: cluster.Status{NodeID: "n1", Leader: cluster.Leader{NodeID: "n1"},
 			Nodes: three(&yes, &yes, &yes)},
 			change: func(r *rig) { r.node.counters.FreeBytes, r.node.counters.MinFreeBytes = 200<<20, 128<<20 },
-			want:   []string{"replica n1 has 200 MiB of disk left, and stops at 128"}},
+			want:   []string{"replica n1 has 200 MiB of free disk space, and stops at 128"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t)
@@ -109,8 +110,9 @@ func TestProblems_OfManyEngines(t *testing.T) {
 	r.state.Registry().Lease(registry.Lease{At: day, Heard: beats})
 	r.state.Registry().Lease(registry.Lease{At: day + 61_000_000})
 	got := r.problems()
-	if strings.Count(got, "silent for") != 1 || !strings.Contains(got,
-		"40 engines (e00, e01, e02 and 37 more): silent for ") || !strings.Contains(got, "kvctrld forget NAME") {
+	if strings.Count(got, "no heartbeat or event for") != 1 || !strings.Contains(got,
+		"40 engines (e00, e01, e02 and 37 more): no heartbeat or event for ") ||
+		!strings.Contains(got, "kvctrld forget NAME") {
 		t.Errorf("%s", got)
 	}
 }

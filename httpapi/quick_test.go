@@ -404,7 +404,7 @@ func TestQuick_Deadlines(t *testing.T) {
 		conn, in := begin(t, tw.quick)
 		io.WriteString(conn, request[:20_000])
 		resp, err := http.ReadResponse(in, nil)
-		if code, body := read(t, resp, err); code != 400 || !strings.Contains(body, "did not come to its end") {
+		if code, body := read(t, resp, err); code != 400 || !strings.Contains(body, "incomplete request body") {
 			t.Errorf("%d %s", code, body)
 		}
 	})

@@ -336,8 +336,9 @@ func TestAdmin(t *testing.T) {
 		`"url":"http://n1:9000",`+
 		`"plane":"engines","ports":{"engines":0,"mp_servers":0},"hash":{"mode":"fixed","chunk_size":256,`+
 		`"chunk_sizes":[256],"candidates":1,"profiles":[{"name":"builtin@0","chunk_size":256,"in_use":true,"hits":0,`+
-		`"last_hit_us":0,"instances":[],"instance_count":0}]},"problems":[{"code":"few_replicas","detail":"1 of 1 `+
-		`replicas are needed for every change","advice":"three replicas tolerate the loss of one: docs/operating.md",`+
+		`"last_hit_us":0,"instances":[],"instance_count":0}]},"problems":[{"code":"few_replicas","detail":`+
+		`"no fault tolerance: every write needs 1 of 1 replicas",`+
+		`"advice":"run three replicas to tolerate the loss of one: docs/operating.md",`+
 		`"urgent":false}]}`)
 	want(t, r.post("/admin/snapshot", ""), 200, `{"last_snapshot_index":5}`)
 	want(t, r.post("/admin/snapshot", "{}"), 200, `{"last_snapshot_index":5}`)

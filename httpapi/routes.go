@@ -21,7 +21,7 @@ func (s *Server) routeTable() []replica.Route {
 	read := []int{400, 413, 422, 503}
 	return slices.Concat(s.CommonRoutes(), s.EventRoutes(), s.opts.Query.Routes(s.Server), []replica.Route{
 		{Method: "POST", Path: "/lookup", Role: access.Read, Handle: s.lookup, Quick: s.quickLookup,
-			Summary: "Find the instances that hold the beginning of a prompt, best first",
+			Summary: "Find the instances that hold a prefix of a prompt, best match first",
 			Body:    bodyLookup, Params: replica.ReadParams, Answer: "Lookup", Errors: read},
 		s.commandRoute(registry.CommandClear, bodyClear, "Remove all chunks from an instance's location"),
 		s.commandRoute(registry.CommandPin, bodyPin, "Protect a prompt's chunks from eviction"),
@@ -29,54 +29,54 @@ func (s *Server) routeTable() []replica.Route {
 		s.commandRoute(registry.CommandDecompress, bodyCompress, "Decompress a prompt's chunks in place"),
 		s.commandRoute(registry.CommandMove, bodyMove, "Move or copy a prompt's chunks between instances"),
 		{Method: "POST", Path: "/health", Role: access.Read, Fields: s.health,
-			Summary: "Ask every worker of an instance to check itself",
+			Summary: "Run a health check on every worker of an instance",
 			Body:    bodyHealth, Params: []string{"timeout"}, Answer: "Health", Errors: []int{400, 413, 422, 503, 504}},
 		{Method: "POST", Path: "/check_finish", Role: access.Read, Fields: s.checkFinish,
-			Summary: "Status of a command", Body: bodyCheckFinish, Params: replica.ReadParams,
+			Summary: "Get the status of a command", Body: bodyCheckFinish, Params: replica.ReadParams,
 			Answer: "Finish", Errors: read},
 		{Method: "POST", Path: "/query_instance", Role: access.Read, Fields: s.queryInstance,
-			Summary: "The instance that has a worker at an address", Body: bodyQueryInstance,
+			Summary: "Find the instance that has a worker at an IP address", Body: bodyQueryInstance,
 			Params: replica.ReadParams, Answer: "QueryInstance", Errors: []int{400, 404, 413, 422, 503}},
 		{Method: "POST", Path: "/query_worker_info", Role: access.Read, Fields: s.queryWorkerInfo,
-			Summary: "Workers of an instance, or of all",
+			Summary: "List the workers of one instance or of all instances",
 			Body:    bodyQueryWorkerInfo, Params: replica.ReadParams, Answer: "QueryWorkerInfo", Errors: read},
 
-		{Method: "GET", Path: "/controller/workers", Handle: s.workers, Summary: "Workers with their key counts, " +
-			"in order of registration; a single object if both instance_id and worker_id are set",
+		{Method: "GET", Path: "/controller/workers", Handle: s.workers, Summary: "List workers with their key " +
+			"counts, in order of registration; returns a single object if both instance_id and worker_id are set",
 			Params: append(slices.Clone(replica.ReadParams), "instance_id", "worker_id"),
 			Answer: "Workers", Errors: []int{404, 422, 503}},
 		{Method: "GET", Path: "/controller/key-stats", Handle: s.keyStats,
-			Summary: "Key counts; a chunk counts once per worker and location",
+			Summary: "Get key counts; a chunk counts once per worker and location",
 			Params:  replica.ReadParams, Answer: "KeyStats", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/metrics/reset", Role: access.Read, Handle: s.resetMetrics,
-			Summary: "Does nothing: LMCache resets engine counters here, which a controller does not have"},
+			Summary: "No-op for compatibility: LMCache resets engine counters here, which a controller does not have"},
 		{Method: "GET", Path: "/env", Role: access.Admin, Handle: s.env,
-			Summary: "Names of environment variables, with the values of those known to hold no secrets"},
+			Summary: "List environment variables; values are shown only for variables known to hold no secrets"},
 		{Method: "GET", Path: "/threads", Role: access.Admin, Handle: s.threads,
-			Summary: "Stacks of all goroutines", Params: []string{"name", "thread_id"}, Errors: []int{422}},
+			Summary: "Dump the stacks of all goroutines", Params: []string{"name", "thread_id"}, Errors: []int{422}},
 		{Method: "GET", Path: "/loglevel", Role: access.Admin, Handle: s.logLevel,
-			Summary: "Show or set the log level of the whole process",
+			Summary: "Get or set the log level of the process",
 			Params:  []string{"logger_name", "level:log"}, Errors: []int{400}},
 		{Method: "GET", Path: "/periodic-threads", Handle: s.periodicThreads,
-			Summary: "LMCache's periodic threads: always empty",
+			Summary: "List LMCache's periodic threads (always empty)",
 			Params:  []string{"level", "running_only", "active_only"}, Answer: "Object", Errors: []int{400, 422}},
 		{Method: "GET", Path: "/periodic-threads/{thread}", Handle: s.periodicThread,
-			Summary: "One of LMCache's periodic threads: always 404", Answer: "Object", Errors: []int{404}},
+			Summary: "Get one of LMCache's periodic threads (always 404)", Answer: "Object", Errors: []int{404}},
 		{Method: "GET", Path: "/periodic-threads-health", Handle: s.periodicThreadsHealth,
-			Summary: "Health of LMCache's periodic threads: always healthy", Answer: "Object"},
+			Summary: "Get the health of LMCache's periodic threads (always healthy)", Answer: "Object"},
 		s.PageRoute(replica.NewPage("Engines", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.figures),
 
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "The process is alive", Answer: "Object"},
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object"},
 		{Method: "GET", Path: "/instances", Handle: s.instances,
-			Summary: "Instances, workers and locations, with liveness and lost events",
+			Summary: "List instances, workers and locations, with liveness and lost events",
 			Params:  replica.ReadParams, Answer: "Instances", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/diagnose", Role: access.Read, Fields: s.diagnose, Summary: "Explain the result of a " +
-			"lookup: the likely reasons, what to do about them, what each hash profile finds, and who holds the chunks",
+			"lookup: likely causes, advice, matches per hash profile, and the workers that hold the chunks",
 			Body: bodyDiagnose, Params: replica.ReadParams, Answer: "Diagnosis", Errors: read},
 		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Mutate: s.forget,
-			Summary: "Remove an engine that is gone, or one of its workers, with what it held; " +
-				"one that still runs comes back with its next message",
+			Summary: "Remove a stopped engine or one of its workers from the index; a running engine reappears with " +
+				"its next message",
 			Body: bodyForget, Params: replica.AdminParams, Answer: "Forgotten", Errors: replica.AdminErrors},
 	})
 }
@@ -91,14 +91,14 @@ func (s *Server) commandRoute(kind registry.CommandKind, body rest.Schema, summa
 // There is a table for the body of each POST route. LMCache's fields come first, in
 // LMCache's order. Comments mark the fields that only kvctrl has.
 
-const tokensDoc = "Token ids of the prompt."
+const tokensDoc = "Token IDs of the prompt."
 
 // bodyLookup: instance_id is kvctrl's own field. LMCache ignores it, but its clients send
 // it, so its value may restrict the answer but never cause an error.
 var bodyLookup = rest.Schema{
 	{Name: "tokens", Kind: rest.KindInts, Required: true, Doc: tokensDoc},
 	{Name: "instance_id", Kind: rest.KindAny,
-		Doc:   "Look at this instance only. Ignored if the instance is not registered.",
+		Doc:   "Search only this instance. Ignored if the instance is not registered.",
 		Shape: map[string]any{"type": "string"}},
 }
 
@@ -110,7 +110,7 @@ var bodyDiagnose = rest.Schema{
 
 // fieldEventID is kvctrl's own field in every command.
 var fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: executor.MaxEventID,
-	Doc: "Your own id for this command. Reusing an id returns the outcome of the first command and sends nothing. " +
+	Doc: "Idempotency key: reusing an ID returns the outcome of the first command and sends nothing to the workers. " +
 		"Default: generated."}
 
 // What most commands act on.
@@ -118,8 +118,8 @@ var (
 	fieldInstance = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true,
 		Doc: "The instance to act on."}
 	fieldLocation = rest.Field{Name: "location", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Doc: "A backend of the instance; local_cpu, local_disk, remote and p2p stand for LocalCPUBackend, " +
-			"LocalDiskBackend, RemoteBackend and P2PBackend."}
+		Doc: "A storage backend of the instance. local_cpu, local_disk, remote and p2p are aliases of " +
+			"LocalCPUBackend, LocalDiskBackend, RemoteBackend and P2PBackend."}
 )
 
 var bodyClear = rest.Schema{fieldInstance, fieldLocation, fieldEventID}
@@ -154,7 +154,7 @@ var bodyMove = rest.Schema{
 }
 
 var bodyHealth = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance whose workers are asked."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance whose workers are checked."},
 }
 
 var bodyCheckFinish = rest.Schema{
@@ -167,15 +167,15 @@ var bodyQueryInstance = rest.Schema{
 }
 
 var bodyQueryWorkerInfo = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The instance, or all."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "Instance ID, or \"all\" for every instance."},
 	{Name: "worker_ids", Kind: rest.KindInts, Nullable: true,
 		Doc: "Ranks to return, in this order. Default: every rank.", Shape: rest.Int64s},
 }
 
 var bodyForget = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The engine that is gone."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "Instance ID of the engine to remove."},
 	{Name: "worker_id", Kind: rest.KindInt, Nullable: true,
-		Doc: "Only this worker of it. Default: all.", Shape: rest.Int64},
+		Doc: "Remove only this worker. Default: all workers of the instance.", Shape: rest.Int64},
 }
 
 // answerSchemas are the JSON Schemas of the answers, by name.
@@ -186,7 +186,7 @@ var answerSchemas []byte
 // paramDocs describe the query parameters that routes name.
 var paramDocs = replica.WithParams(map[string]map[string]any{
 	"wait": {"type": "boolean", "default": true,
-		"description": "With false, the answer is 202 with the event id, before the command is carried out."},
+		"description": "If false, respond with 202 and the event id without waiting for the command to finish."},
 	"instance_id": {"type": "string"},
 	"worker_id":   {"type": "integer"},
 	"name":        {"type": "string", "description": "Only goroutines whose stack contains this text."},
@@ -202,9 +202,9 @@ var paramDocs = replica.WithParams(map[string]map[string]any{
 // document describes the API in /openapi.json.
 func (s *Server) document() replica.Document {
 	return replica.Document{
-		Title: "kvctrl", Version: s.opts.Version,
-		Description: "Replicated cache controller for LMCache. " +
-			"It has LMCache's own endpoints, and others for running a cluster. Any replica answers any request.",
+		Title: "kvctrl controller API", Version: s.opts.Version,
+		Description: "Replicated cache controller for LMCache in in-process mode. It serves LMCache's controller " +
+			"endpoints, plus endpoints for operating the cluster. Any replica accepts any request.",
 		Params: paramDocs, Schemas: answerSchemas, Amend: amend,
 	}
 }
@@ -216,18 +216,18 @@ func amend(path string, operation map[string]any) {
 	text := map[string]any{"type": "string"}
 	switch path {
 	case "/":
-		out["200"] = replica.Response("The page.", "text/html", text)
+		out["200"] = replica.Response("The web UI.", "text/html", text)
 	case "/loglevel":
 		content := out["200"].(map[string]any)["content"].(map[string]any)
 		content["application/json"] = map[string]any{"schema": map[string]any{"type": "null"}}
 		out["400"] = replica.Response(http.StatusText(400), "text/plain", text)
 	case "/lookup":
 		headers := maps.Clone(replica.HeaderDocs)
-		headers[rest.HeaderMiss] = map[string]any{"description": "The most likely reason for an " +
-			"empty answer. /diagnose explains it in detail.", "schema": replica.SchemaRef("Why")}
+		headers[rest.HeaderMiss] = map[string]any{"description": "The most likely reason for an empty result. " +
+			"/diagnose explains it in detail.", "schema": replica.SchemaRef("Why")}
 		out["200"].(map[string]any)["headers"] = headers
 	case "/clear", "/pin", "/compress", "/decompress", "/move":
-		out["202"] = replica.Response("Accepted; GET /events/{id} shows the outcome.",
+		out["202"] = replica.Response("Accepted. GET /events/{id} shows the outcome.",
 			"application/json", replica.SchemaRef("Accepted"))
 	case "/periodic-threads":
 		out["400"] = replica.Response(http.StatusText(400), "application/json", replica.SchemaRef("Object"))

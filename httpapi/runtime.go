@@ -125,7 +125,7 @@ func (s *Server) logLevel(w http.ResponseWriter, r *http.Request) error {
 		return s.WriteText(w, http.StatusBadRequest, "Invalid log level: "+word)
 	}
 	s.Logger.SetLevel(level)
-	s.Logger.Warn("log level set over REST", "level", level.String())
+	s.Logger.Warn("log level changed through the REST API", "level", level.String())
 	return s.WriteText(w, http.StatusOK,
 		fmt.Sprintf("Set %s level to %s (including all handlers)", name, strings.ToUpper(word)))
 }

@@ -268,7 +268,7 @@ func TestServer_BodyTimeout(t *testing.T) {
 	}
 	fmt.Fprintf(conn, "POST /lookup HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{\"tokens\":")
 	half, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	if code, body := read(t, half, err); code != 400 || !strings.Contains(body, "did not come to its end") {
+	if code, body := read(t, half, err); code != 400 || !strings.Contains(body, "incomplete request body") {
 		t.Errorf("%d %s", code, body)
 	}
 	// The same applies if the handler does not need the body.
@@ -446,7 +446,7 @@ func TestOptions_Validate(t *testing.T) {
 		t.Fatal("no fault found")
 	}
 	for _, has := range []string{
-		"no Node", "no State", "no Executor", "no Ingest", "no Finder", `"nowhere"`, `key "k"`, "largest body 10",
+		"no Node", "no State", "no Executor", "no Ingest", "no Finder", `"nowhere"`, `key "k"`, "maximum body size 10",
 		"read wait -1ns",
 	} {
 		if !strings.Contains(err.Error(), has) {

@@ -111,7 +111,7 @@ func TestTLS_Dates(t *testing.T) {
 		})
 		_, stop := r.serve()
 		stop()
-		said := strings.Contains(log.String(), "clients refuse the certificate of the REST port")
+		said := strings.Contains(log.String(), "certificate of the REST port has expired or is not yet valid")
 		if said != (name != "valid") {
 			t.Errorf("%s: %s", name, &log)
 		}

@@ -145,13 +145,13 @@ func TestSchema_Parse(t *testing.T) {
 		{ints, "{\"n\":\"\n\"}", `json_invalid ["body",6] {} {"error":"Invalid control character at"}`},
 		{ints, `{"n":"\x"}`, `json_invalid ["body",6] {} {"error":"Invalid \\escape"}`},
 		{ints, `{"n":"\u12g4"}`, `json_invalid ["body",7] {} {"error":"Invalid \\uXXXX escape"}`},
-		{ints, `{"x":"\ud800","n":[1]}`, `400 a text with half a surrogate pair`},
-		{ints, `{"x":"\udc00\ud800","n":[1]}`, `400 a text with half a surrogate pair`},
-		{ints, `{"x":1e400}`, `400 a number beyond 64-bit floating point`},
-		{ints, `{"x":-` + strings.Repeat("9", 400) + `.5}`, `400 a number beyond 64-bit floating point`},
+		{ints, `{"x":"\ud800","n":[1]}`, `400 a string with an unpaired surrogate`},
+		{ints, `{"x":"\udc00\ud800","n":[1]}`, `400 a string with an unpaired surrogate`},
+		{ints, `{"x":1e400}`, `400 a number outside the range of 64-bit floating point`},
+		{ints, `{"x":-` + strings.Repeat("9", 400) + `.5}`, `400 a number outside the range of 64-bit floating point`},
 		{ints, `{"x":` + strings.Repeat("9", 5000) + `}`, `400 a number of more than 4300 digits`},
 		{ints, `{"x":` + strings.Repeat("[", rest.MaxDepth) + `}`,
-			`400 more than 64 lists and objects inside each other`},
+			`400 more than 64 nested arrays and objects`},
 		{ints, "{\"n\":[1],\"x\":\"\xff\"}", `400 the body is not valid UTF-8`},
 	} {
 		got := show(c.sc.Parse([]byte(c.body)))
@@ -170,8 +170,8 @@ func TestSchema_FaultsAreBounded(t *testing.T) {
 		t.Fatalf("%d, %d faults, %v", w.Code, len(answer.Detail), err)
 	}
 	w = r.post("/lookup", `{"x":"`+strings.Repeat("y", 100_000)+`"}`)
-	if w.Code != 422 || w.Body.Len() > 1000 || !strings.Contains(w.Body.String(), `"(100009 bytes, left out)"`) &&
-		!strings.Contains(w.Body.String(), "bytes, left out") {
+	if w.Code != 422 || w.Body.Len() > 1000 || !strings.Contains(w.Body.String(), `"(100009 bytes, omitted)"`) &&
+		!strings.Contains(w.Body.String(), "bytes, omitted") {
 		t.Fatalf("%d %d bytes %.300s", w.Code, w.Body.Len(), w.Body)
 	}
 	w = r.send("POST", "/lookup", strings.Repeat("é", 100_000), "Content-Type", "text/plain")

@@ -63,7 +63,7 @@ func (s *Server) queryWorkerInfo(w http.ResponseWriter, r *http.Request, vs rest
 		return err
 	}
 	if vs["worker_ids"].Beyond() {
-		return &rest.SenselessError{Why: "a worker id beyond 64 bits"}
+		return &rest.SenselessError{Why: "the worker id does not fit in 64 bits"}
 	}
 	infos := workerInfos(s.opts.State.Registry(), vs["instance_id"].Str, vs["worker_ids"].Ints)
 	return s.WriteJSON(w, http.StatusOK, struct {
@@ -267,7 +267,7 @@ func silent(instance string, all []executor.WorkerHealth) *rest.Problem {
 		var what string
 		switch h.Code {
 		case executor.CodeNotAnswering:
-			what, worst = "did not answer in time", rest.CodeTimeout
+			what, worst = "did not respond in time", rest.CodeTimeout
 		case executor.CodeNotAsked:
 			what, worst = "was busy with an earlier command", rest.CodeTimeout
 		case executor.CodeNotReached:

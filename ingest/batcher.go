@@ -273,7 +273,7 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 	}, func(err error) {
 		q.stats.count(func(n *Stats) { n.Retries[retryCause(err)]++ })
 		if failures++; failures%64 == 1 {
-			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "number", b.number,
+			q.opts.Logger.Warn("cannot commit a batch of worker events; will retry", "batch", b.number,
 				"attempt", failures, "bytes", len(b.entry), "error", err)
 		}
 	})
@@ -289,7 +289,7 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		q.stats.count(func(n *Stats) { n.LeaderChanges++ })
 	}
 	if failures > 0 {
-		q.opts.Logger.Info("batch committed after retries", "number", b.number, "attempts", failures+1,
+		q.opts.Logger.Info("batch committed after retries", "batch", b.number, "attempts", failures+1,
 			"bytes", len(b.entry), "index", applied.Index, "took", time.Since(b.began))
 	}
 	b.applied(applied)
@@ -303,7 +303,7 @@ func (b *batch) applied(a cluster.Applied) {
 	case error:
 		b.err = r
 	default:
-		b.err = fmt.Errorf("bug: a batch was answered with %T", r)
+		b.err = fmt.Errorf("bug: committing a batch returned %T", r)
 	}
 }
 
@@ -323,8 +323,8 @@ func (q *batcher) finish(b *batch) {
 		if errors.Is(b.err, errClosed) || errors.Is(b.err, cluster.ErrStopped) || errors.Is(b.err, context.Canceled) {
 			q.opts.Logger.Debug("batch dropped at shutdown", "records", len(b.ops), "operations", lost)
 		} else {
-			q.opts.Logger.Error("batch lost: the streams of its workers have a gap until their next full sync",
-				"number", b.number, "records", len(b.ops), "operations", lost, "error", b.err)
+			q.opts.Logger.Error("batch lost: the index of its workers is incomplete until their next full sync",
+				"batch", b.number, "records", len(b.ops), "operations", lost, "error", b.err)
 		}
 	case b.result.Duplicate:
 		q.stats.count(func(n *Stats) { n.Duplicates++ })

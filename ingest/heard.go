@@ -118,7 +118,7 @@ func (s *Server) sendHeard(ctx context.Context) {
 			s.stats.count(func(n *Stats) { n.HeardLate++ })
 			// Without a leader this happens every second, so it is not logged.
 			if !errors.Is(err, cluster.ErrNoLeader) && !errors.Is(err, cluster.ErrNotLeader) && ctx.Err() == nil {
-				s.opts.Logger.Debug("cannot tell the leader which workers are alive; will retry",
+				s.opts.Logger.Debug("cannot send the liveness report to the leader; will retry",
 					"parts", len(parts)-i, "error", err)
 			}
 			return
@@ -139,7 +139,7 @@ func (s *Server) takeHeardOf(body []byte) ([]byte, error) {
 	}
 	lease, ok := entry.Value.(registry.Lease)
 	if !ok || len(lease.Expired) > 0 {
-		return nil, fmt.Errorf("%s with %d expired workers: want a lease that lists only live workers",
+		return nil, fmt.Errorf("%s with %d expired workers: want a liveness report that lists only live workers",
 			entry.Type, len(lease.Expired))
 	}
 	now := micros(s.opts.Now())

@@ -165,7 +165,7 @@ func TestPeerHandler_Refusals(t *testing.T) {
 		{"nothing", 0, pathHeard, nil, http.StatusBadRequest, "0 bytes"},
 		{"noise", 0, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
 		{"another entry", 0, pathHeard, fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"}),
-			http.StatusBadRequest, "want a lease"},
+			http.StatusBadRequest, "want a liveness report"},
 		{"expired workers", 0, pathHeard, fsm.EncodeLease(registry.Lease{Expired: []registry.WorkerRef{ref("a")}}),
 			http.StatusBadRequest, "1 expired"},
 		{"too large", 0, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,

@@ -81,7 +81,7 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 		if away := time.Duration(now-looked) * time.Microsecond; away > 2*o.Interval {
 			// This process was stopped, its machine was suspended or the clock was set.
 			// What the workers sent meanwhile has yet to be read.
-			o.Logger.Warn("worker timeouts were not checked for a while; they start again now", "time", away)
+			o.Logger.Warn("worker timeout checks were paused; restarting the timeouts", "paused_for", away)
 			since = now
 		}
 		err := o.once(ctx, now, since)
@@ -90,7 +90,7 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return nil
 			}
-			o.Logger.Warn("cannot commit the lease with live and expired workers; will retry", "error", err)
+			o.Logger.Warn("cannot commit worker liveness; will retry", "error", err)
 		}
 	}
 	return nil
@@ -133,13 +133,13 @@ func (o LeaseOptions) once(ctx context.Context, now, since registry.Micros) erro
 				o.PutBack(p.Heard) // committing a note twice does no harm: it holds a time, not a count
 				late += len(p.Heard)
 			}
-			return fmt.Errorf("commit lease of %d workers: %w", late, err)
+			return fmt.Errorf("commit liveness of %d workers: %w", late, err)
 		}
 		if o.Expired != nil && len(part.Expired) > 0 {
 			o.Expired(len(part.Expired))
 		}
 		for _, w := range part.Expired {
-			o.Logger.Warn("worker expired: nothing was received from it within the timeout", "instance", w.Instance,
+			o.Logger.Warn("worker expired: no message received within the timeout", "instance", w.Instance,
 				"worker", w.Worker, "timeout", o.WorkerTimeout)
 		}
 	}

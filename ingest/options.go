@@ -181,7 +181,7 @@ func (o Options) Validate() error {
 		fault("ingest: max pending %d and max syncs %d, want at least 1", o.MaxPending, o.MaxSyncs)
 	}
 	if o.LogPatience <= 0 || o.DrainTimeout <= 0 || o.ProposeTimeout <= 0 || o.HeardEvery <= 0 {
-		fault("ingest: log patience %v, drain timeout %v, propose timeout %v, heard every %v, want more than 0",
+		fault("ingest: LogPatience %v, DrainTimeout %v, ProposeTimeout %v, HeardEvery %v, want more than 0",
 			o.LogPatience, o.DrainTimeout, o.ProposeTimeout, o.HeardEvery)
 	}
 	return errors.Join(faults...)

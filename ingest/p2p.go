@@ -198,7 +198,7 @@ func (p *peerPorts) try(which peer, port *peerPort, most int) bool {
 }
 
 // errNoEvidence is the result if the peer is no longer registered, or this replica stops.
-var errNoEvidence = errors.New("nothing was found out")
+var errNoEvidence = errors.New("the probe was inconclusive")
 
 // peerURL returns the address of a worker's P2P port, or "".
 func peerURL(w registry.WorkerInfo) string {
@@ -232,7 +232,8 @@ func (p *peerPorts) tried(which peer, port *peerPort, err error) {
 		p.opts.State.Registry().SetPeerRefuses(which.instance, which.url, gone)
 	}
 	if gone && !port.gone {
-		p.opts.Logger.Info("An engine does not answer: lookups name it last, and no peer is sent to it",
+		p.opts.Logger.Info(
+			"engine unreachable on its P2P port; ranking it last in lookups and excluding it from P2P transfers",
 			"instance", which.instance, "peer_init_url", which.url, "error", err)
 	}
 

@@ -38,12 +38,12 @@ func (s *Server) replace(reg registry.Registration, from string) {
 		w := old.WorkerRef
 		err := s.deregister(w, reg.At, asRegistration, func(o outcome) {
 			if o.Result.Deregistered {
-				s.about(w).Info("Removed instance-worker: another one has registered at its address",
-					"ip", reg.IP, "port", reg.Port, "by", reg.Instance)
+				s.about(w).Info("Removed instance-worker: another worker registered at its address",
+					"ip", reg.IP, "port", reg.Port, "new_instance", reg.Instance)
 			}
 		})
 		if err != nil { // it stays, like an engine that is gone without a successor
-			s.about(w).Warn("cannot remove a worker whose address another one has registered", "error", err)
+			s.about(w).Warn("cannot remove a worker whose address was taken over by another worker", "error", err)
 		}
 	}
 }

@@ -131,8 +131,8 @@ func (s *Server) Serve(ctx context.Context) error {
 			"reply", s.ports.Reply, "heartbeat", s.ports.Heartbeat)
 		defer s.opts.Logger.Info("stopped listening for workers")
 		if s.ports.Heartbeat == 0 {
-			s.opts.Logger.Warn("no heartbeat port: workers will send no heartbeats, " +
-				"and cannot be asked for a full sync")
+			s.opts.Logger.Warn(
+				"no heartbeat port configured: workers will send no heartbeats, and full syncs cannot be requested")
 		}
 	}
 

@@ -41,7 +41,7 @@ func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) answer {
 			return refused(o.Err.Error())
 		// The first attempt was applied and its answer lost; the state shows which it was.
 		case o.Duplicate && !s.opts.State.Registry().SyncAccepted(start.Stream, start.SyncID):
-			return refused("it was refused or has been given up")
+			return refused("the sync was rejected or aborted")
 		case !o.Duplicate && !r.Accepted:
 			return refused(r.Reason)
 		}
@@ -162,7 +162,7 @@ func (s *Server) askSlot(ctx context.Context, w registry.WorkerRef) (slot slotAn
 	}
 	if err != nil {
 		s.stats.count(func(n *Stats) { n.SlotsUnanswered++ })
-		s.about(w).Debug("cannot ask the leader for a sync slot", "error", err)
+		s.about(w).Debug("cannot request a sync slot from the leader", "error", err)
 		return slotAnswer{}
 	}
 	return slot

@@ -134,7 +134,7 @@ func TestOptions_Validate(t *testing.T) {
 	err := bad.Validate()
 	for _, want := range []string{"log is nil", "state is nil", "session is all zeros",
 		"pull port 8300 is also the pull port",
-		"reply port 70000", "max batch 1048576", "max queue 1 ", "max pending -1", "log patience -1ns"} {
+		"reply port 70000", "max batch 1048576", "max queue 1 ", "max pending -1", "LogPatience -1ns"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error %v does not say %q", err, want)
 		}

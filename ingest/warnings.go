@@ -21,7 +21,7 @@ type origin struct {
 // bad counts a frame that cannot be decoded, and logs a warning about its sender.
 func (s *Server) bad(reason lmcache.Reason, from origin, err error) {
 	s.stats.count(func(n *Stats) { n.BadFrames[reason]++ })
-	s.complain(from.address, "bad frame", "socket", from.socket, "reason", string(reason), "error", err)
+	s.complain(from.address, "invalid frame", "socket", from.socket, "reason", string(reason), "error", err)
 }
 
 // refuse counts a message that this socket does not accept.
@@ -36,7 +36,7 @@ func (s *Server) refuse(m lmcache.Message, from origin) {
 
 func (s *Server) refuseFor(why Refusal, m lmcache.Message, from origin) {
 	s.stats.count(func(n *Stats) { n.Refused[why]++ })
-	s.complain(from.address, "message refused", "socket", from.socket, "type", m.Type(), "reason", string(why))
+	s.complain(from.address, "message rejected", "socket", from.socket, "type", m.Type(), "reason", string(why))
 }
 
 // notQueued counts a message that could not be queued for the log.
@@ -90,11 +90,13 @@ func (s *Server) warn(before map[registry.WorkerRef]bool) map[registry.WorkerRef
 		switch {
 		case before[w.WorkerRef]:
 		case w.Rival != "":
-			s.about(w.WorkerRef).Warn("two engines use the same instance id: give each its own lmcache_instance_id. "+
-				"Until then, lookups find little of what they hold", "ip", w.IP, "port", w.Port, "other", w.Rival)
+			s.about(w.WorkerRef).Warn("two engines use the same instance id", "ip", w.IP, "port", w.Port,
+				"other_address", w.Rival,
+				"hint", "give each engine its own lmcache_instance_id; until then, lookups miss most of their chunks")
 		default:
-			s.about(w.WorkerRef).Warn("an engine sends events and is not registered: what it stores " +
-				"from now on is found, but it gets no commands and serves no peers until it is restarted")
+			s.about(w.WorkerRef).Warn("unregistered engine is sending events",
+				"hint",
+				"its new chunks are indexed, but it receives no commands and serves no peers until it is restarted")
 		}
 	}
 	return said

@@ -245,7 +245,7 @@ def _(stand):
     return stand.on_tokens("/decompress", WHILE_AWAY, method="cachegen")
 
 
-@step("dead-peer", "kill -9 of inst0; move with copy to it", error(504, "inst0", "does not answer its peers"))
+@step("dead-peer", "kill -9 of inst0; move with copy to it", error(504, "inst0", "is unreachable on its P2P port"))
 def _(stand):
     stand.engines[0].kill()
     return stand.move("inst1", "inst0", *COPIED, copy=True)

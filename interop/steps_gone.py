@@ -45,7 +45,7 @@ def _(stand: Stand) -> Any:
     return fetch(stand, *HELD)
 
 
-@step("move", "move with copy, inst0 to inst2", error(504, "inst2", "does not answer its peers"))
+@step("move", "move with copy, inst0 to inst2", error(504, "inst2", "is unreachable on its P2P port"))
 def _(stand: Stand) -> Any:
     return stand.move("inst0", "inst2", *HELD, copy=True, timeout=IN_TIME)
 

@@ -142,8 +142,8 @@ func TestBackup_Damaged(t *testing.T) {
 	}{
 		"empty":          {nil, "not a backup"},
 		"text":           {[]byte("{\"detail\": \"this needs the role admin\"}"), "not a backup"},
-		"packed":         {packed, "it is compressed"},
-		"cut in header":  {whole[:40], "cut off"},
+		"packed":         {packed, "the file is compressed"},
+		"cut in header":  {whole[:40], "truncated"},
 		"cut":            {whole[:len(whole)/2], "cut off"},
 		"without an end": {whole[:len(whole)-1], "cut off"},
 		"longer":         {append(append([]byte(nil), whole...), 0), "bytes after the end"},

@@ -145,7 +145,7 @@ func TestCoordinator_DamagedCheckpoint(t *testing.T) {
 	code := runWith(ctx, []string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0",
 		"--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
 	_, err := os.Stat(dir)
-	if code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: it ends in the middle") ||
+	if code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: the file is truncated") ||
 		err == nil {
 		t.Errorf("exit code %d, data directory %v\n%s", code, err, stderr.String())
 	}

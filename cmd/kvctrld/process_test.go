@@ -32,7 +32,7 @@ func TestRun_ToldToStopWhileItWaits(t *testing.T) {
 		}()
 		waits := false
 		for lines := bufio.NewScanner(log); lines.Scan(); {
-			if strings.Contains(lines.Text(), "this replica waits") {
+			if strings.Contains(lines.Text(), "waiting for a valid peer certificate") {
 				waits = true
 				stop()
 			}

@@ -34,23 +34,25 @@ func (s *Server) attention(now *sample) []concern {
 	for _, m := range now.Servers {
 		if loopback.Astray(m.Notes().From, m.IP) {
 			all = append(all, concern{m.ID, "unreachable_address",
-				fmt.Sprintf("has registered %s from another machine (%s), where no replica can reach it", m.Address(),
+				fmt.Sprintf("registered the loopback address %s from another machine (%s), so no replica can reach it",
+					m.Address(),
 					m.Notes().From),
-				"start it with --coordinator-advertise-ip"})
+				"start the server with --coordinator-advertise-ip"})
 		}
 		moved := s.opts.Now().Sub(time.UnixMicro(int64(m.At))) < movedFor
 		if before := m.Notes().Before; before != "" && (moved || s.arrivals.disputed(m.ID, s.opts.Now())) {
 			all = append(all, concern{m.ID, "same_id",
-				fmt.Sprintf("is at %s, and was at %s a moment before", m.Address(), before),
-				"if both run, give each an --instance-id of its own: what one of them stores is not found"})
+				fmt.Sprintf("registered from %s, and shortly before from %s", m.Address(), before),
+				"if two servers are running, give each its own --instance-id; until then, lookups miss the " +
+					"chunks of one of them"})
 		}
 	}
 	for _, id := range s.opts.Directory.AllCopying() {
 		server, _ := s.opts.Directory.Server(id)
 		if x := server.Copying(); x.Ended {
 			code, how, then := drainOf(x)
-			all = append(all, concern{id, code, how + ", so nothing is copied to it",
-				then + ", or keep it: kvctrld drain NAME --stop"})
+			all = append(all, concern{id, code, how + ", so it is not used as a copy target",
+				then + ", or return it to service: kvctrld drain NAME --stop"})
 		}
 	}
 	left := map[string]int64{}
@@ -61,8 +63,8 @@ func (s *Server) attention(now *sample) []concern {
 	}
 	for _, id := range slices.Sorted(maps.Keys(left)) {
 		all = append(all, concern{id, "gone",
-			fmt.Sprintf("is gone for long, and %.1f GiB on its own disks are still listed", float64(left[id])/gib),
-			"if the disks are gone, too: kvctrld forget NAME --storage"})
+			fmt.Sprintf("left long ago, but %.1f GiB on its local disks are still indexed", float64(left[id])/gib),
+			"if the disks are gone too, run kvctrld forget NAME --storage"})
 	}
 	return all
 }
@@ -75,9 +77,12 @@ const muchOver = 1.5
 
 // repairs say what makes a part of the cache known whole again.
 var repairs = map[string]string{
-	repairRestart: "restart the server",
-	repairListing: "nothing: the next comparison with what is stored repairs this",
-	repairNone:    "nothing: it cannot be listed, and what is stored anew is found",
+	repairRestart: "usually no action is needed: lookups may be inaccurate for the affected chunks only. To reset " +
+		"the index, run kvctrld drain NAME and then restart the server (a restart discards its L1 cache). " +
+		"To prevent event loss, run kvctrld relay next to each server",
+	repairListing: "no action needed: the next L2 reconciliation will repair the index",
+	repairNone: "no action needed: this backend cannot be listed for reconciliation, but newly stored " +
+		"chunks are indexed",
 }
 
 // describe adds the MP servers to what all ports show.
@@ -98,20 +103,21 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 		add(c.ID, c.Code != drained && c.Code != drainFailed, c.Code, c.Detail, c.Advice)
 	}
 	runs := func(loop string) bool { l := s.opts.Loops[loop]; return l != nil && l.Interval > 0 }
-	whatOfSilent, whatOfMore := "if it is gone for good: kvctrld forget NAME", ""
+	whatOfSilent, whatOfMore := "if it is permanently gone, run kvctrld forget NAME", ""
 	if runs("health") {
-		whatOfSilent = "it is removed soon, and comes back by itself"
+		whatOfSilent = "it will be removed soon, and registers again when it recovers"
 	}
 	if runs("eviction") {
-		whatOfMore = ", so what is over is being deleted"
+		whatOfMore = ", so the excess is being evicted"
 	}
 	for _, m := range now.Servers {
 		if silent := now.silence[m.ID]; silent > longSilent {
-			add(m.ID, true, "silent", "no heartbeat for "+replica.Ago(silent), "look at the server; "+whatOfSilent)
+			add(m.ID, true, "silent", "no heartbeat for "+replica.Ago(silent),
+				"check that the server is running; "+whatOfSilent)
 		}
 		if s.opts.Directory.Incarnation(m.ID) < 0 {
-			add(m.ID, false, "no_events", "it has reported nothing yet, so nobody knows what it stores",
-				"start it with --coordinator-event-reporting")
+			add(m.ID, false, "no_events", "no cache events received yet, so the cache contents are unknown",
+				"start the server with --coordinator-event-reporting")
 		}
 	}
 	tenants, _ := s.tenants(chunks.L2.String())
@@ -119,22 +125,23 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 		used, most := float64(tenants[salt].Usage), float64(s.opts.Directory.Limit(salt))/gib
 		if most >= 0 && used > muchOver*most {
 			add(cmp.Or(salt, "_default"), true, "tenant_over_quota",
-				fmt.Sprintf("it stores %.1f GiB and may store %.1f%s", used, most, whatOfMore),
-				"if that is a mistake, give it more at once: kvctrld quota NAME GIB")
+				fmt.Sprintf("uses %.1f GiB, over its quota of %.1f GiB%s", used, most, whatOfMore),
+				"if the quota is too low, raise it now: kvctrld quota NAME GIB")
 		}
 	}
 	for _, p := range now.incomplete { // an event gap is a notice: the index converges as chunks are replaced
 		lost := p.lost()
-		detail := strings.ToUpper(p.Tier) + " is not known whole: " + p.Why
+		detail := strings.ToUpper(p.Tier) + " index may be incomplete (" + p.Why + ")"
 		if !lost {
-			detail = strings.ToUpper(p.Tier) + " may hold more than is known, from before the server started"
+			detail = strings.ToUpper(p.Tier) +
+				" may hold more chunks than are indexed (stored before the server started)"
 		}
 		switch {
 		case p.Instance == nil:
 			add(*p.Backend, false, "pool_incomplete", detail, repairs[p.Repair])
 		case !s.opts.Directory.Known(*p.Instance): // so nobody can list it
 			add(*p.Instance, false, "incomplete", detail,
-				"it has left; if it is gone for good: kvctrld forget NAME --storage")
+				"the server has left; if it is permanently gone, run kvctrld forget NAME --storage")
 		default:
 			add(*p.Instance, false, "incomplete", detail, repairs[p.Repair])
 		}
@@ -169,18 +176,18 @@ func incompletes(d *directory.Directory) []Incomplete {
 	for _, s := range d.Streams() {
 		if s.Gap {
 			all = append(all, Incomplete{&s.Instance, chunks.L1.String(), nil, at(s.GapSince), s.Missing, s.Dropped,
-				"events are lost", repairRestart})
+				"events were lost", repairRestart})
 		}
 	}
 	for _, l := range d.Losses() {
 		one := Incomplete{&l.Instance, chunks.L2.String(), &l.Backend, at(l.Since), l.Batches, l.Events,
-			"events are lost", repairListing}
+			"events were lost", repairListing}
 		if l.Instance == "" {
 			one.Instance = nil
 		}
 		if !l.Certain {
-			one.Why = "a server that has it was started, and does not report what was there before, " +
-				"or did not report deletes"
+			one.Why = "a server that uses this backend started without reporting its existing contents, or did not " +
+				"report deletes"
 		}
 		if l.Unlistable {
 			one.Repair = repairNone
@@ -203,8 +210,8 @@ type healing struct {
 func (s *Server) repairing() part {
 	return part{metrics: []family{
 		{Name: "kvctrl_coordinator_incomplete_holders", Kind: scrape.Gauge, Labels: []string{"tier", "repaired_by"},
-			Help: "Parts of the cache about which events are lost, by what makes them complete again: " +
-				"a restart of the server, a listing by the leader, or nothing.",
+			Help: "L1 caches and L2 pools whose index may be incomplete, by tier and by what repairs the index: " +
+				"a server restart, a listing by the leader, or nothing.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				n := map[string]int{}
 				for _, one := range s.incomplete {
@@ -214,10 +221,10 @@ func (s *Server) repairing() part {
 				emit(float64(n[repairListing]), "l2", repairListing)
 				emit(float64(n[repairNone]), "l2", repairNone)
 			}},
-		counter("kvctrl_coordinator_repairs_total", "Pools in L2 that were compared with what an MP server lists.",
+		counter("kvctrl_coordinator_repairs_total", "L2 pools reconciled against an MP server's listing.",
 			func(s *sample) uint64 { return s.healed.Repairs }),
 		counters("kvctrl_coordinator_repaired_keys_total", "change",
-			"Keys that such repairs added to the directory or removed from it.",
+			"Keys that L2 reconciliation added to or removed from the directory.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"added": s.healed.Added, "removed": s.healed.Removed}
 			}),

@@ -31,8 +31,8 @@ func TestProblems_OfManyServers(t *testing.T) {
 			said = append(said, fmt.Sprintf("%v %s -> %s", p.Urgent, p.Detail, p.Advice))
 		}
 		all := strings.Join(said, "\n")
-		for _, w := range []string{"true tenant ", "-> if that is a mistake, give it more at once: kvctrld quota ",
-			"false 39 MP servers (mp-01, mp-02, mp-03 and 36 more): it has reported nothing yet"} {
+		for _, w := range []string{"true tenant ", "-> if the quota is too low, raise it now: kvctrld quota ",
+			"false 39 MP servers (mp-01, mp-02, mp-03 and 36 more): no cache events received yet"} {
 			if strings.Count(all, w) != 1 {
 				t.Errorf("%s\nwant %q once", all, w)
 			}
@@ -48,7 +48,7 @@ func TestProblems_OfManyServers(t *testing.T) {
 func TestProblems_DisksOfWhoHasLeft(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		const waits, forget = "the next comparison", "kvctrld forget mp-1 --storage"
+		const waits, forget = "the next L2 reconciliation", "kvctrld forget mp-1 --storage"
 		says := func(about string) bool {
 			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), about)
 		}

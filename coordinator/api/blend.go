@@ -14,7 +14,7 @@ import (
 func (s *Server) blending() part {
 	p := part{routes: []replica.Route{
 		ask("/directory/blend-lookup", s.question(wire.ReadBlend, s.blend), bodyBlend, "Blend",
-			"Which stored chunks are anywhere in a prompt, if the replica was started with --enable-blend-lookup"),
+			"Find stored chunks at any position in a prompt (requires --enable-blend-lookup)"),
 	}}
 	if s.opts.Directory.Blend {
 		const name = "lmcache_coordinator_blend_index_"

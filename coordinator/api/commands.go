@@ -32,15 +32,15 @@ import (
 
 var (
 	fieldServer = rest.Field{Name: "instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Doc: "The MP server."}
+		Doc: "ID of the MP server."}
 	fieldEventID = rest.Field{Name: "event_id", Kind: rest.KindString, Nullable: true, MaxChars: 128,
-		Doc: "An id for this command. Sent again with the same id, it is not carried out twice. Default: generated."}
+		Doc: "Idempotency key: a command that is sent again with the same ID runs only once. Default: generated."}
 
 	bodyPrefetch = append(append(rest.Schema{fieldServer}, bodyPins...), fieldEventID)
 	bodyDelete   = append(append(rest.Schema{fieldServer}, bodyPins...),
-		rest.Field{Name: "tier", Kind: rest.KindString, Words: tiers, Doc: "Default: all."},
+		rest.Field{Name: "tier", Kind: rest.KindString, Words: tiers, Doc: "Tier to delete from. Default: all."},
 		rest.Field{Name: "force", Kind: rest.KindBool,
-			Doc: "Delete pinned and locked keys, too, and remove their pins."}, fieldEventID)
+			Doc: "Also delete pinned and locked keys, and remove their pins."}, fieldEventID)
 
 	commandParams = []string{"timeout"}
 	commandErrors = []int{400, 404, 409, 413, 422, 502, 503, 504}
@@ -53,7 +53,7 @@ func (s *Server) mutation(t replica.Terms, kind registry.CommandKind, what strin
 		needs, news = registry.Level3, "drains and warm-ups"
 	}
 	if s.opts.State.Registry().Level() < needs {
-		return nil, rest.Problemf(rest.CodeNotReady, "some replicas are of a version that does not know %s", news)
+		return nil, rest.Problemf(rest.CodeNotReady, "some replicas run a version that does not support %s", news)
 	}
 	return &replica.Mutation{What: what, Longest: cmp.Or(t.Timeout, commandWait)}, nil
 }
@@ -159,10 +159,10 @@ func (s *Server) prefetchRoutes() []replica.Route {
 	return []replica.Route{
 		{Method: "POST", Path: "/cache/prefetches", Fleet: true, Mutate: s.prefetch, Body: bodyPrefetch,
 			Params: commandParams, Answer: "Submitted", Errors: commandErrors,
-			Summary: "Have one MP server load a prompt's chunks from L2 into L1"},
+			Summary: "Prefetch a prompt's chunks from L2 into L1 on one MP server"},
 		{Method: "GET", Path: "/cache/prefetches/{instance_id:(?s:.+)}/{request_id:[^/]+}", Handle: s.prefetched,
 			Answer: "Object", Errors: []int{404, 502},
-			Summary: "What the MP server says of a prefetch. It forgets one of which it has said that it is completed"},
+			Summary: "Get the status of a prefetch (the MP server reports completion once, then discards the status)"},
 	}
 }
 

@@ -159,7 +159,7 @@ func TestDrain_OlderReplicas(t *testing.T) {
 		want(t, c.all[0].send(t, "POST", "/instances", registration("a", "10.0.0.1", 1)), 200, "")
 		for _, method := range []string{"POST", "DELETE"} {
 			w := c.all[0].send(t, method, "/instances/a/drain", "")
-			if w.Code != 503 || !strings.Contains(w.Body.String(), "does not know drains") {
+			if w.Code != 503 || !strings.Contains(w.Body.String(), "does not support drains") {
 				t.Errorf("%s: %d %s", method, w.Code, w.Body)
 			}
 		}

@@ -19,8 +19,9 @@ import (
 )
 
 var bodyDiagnose = rest.Schema{
-	required(wire.FieldTokens, wire.FieldTokens.Doc), described(wire.FieldModel, "Default: any."), anyWorld,
-	described(wire.FieldSalt, "The tenant. Default: any."), wire.FieldTags,
+	required(wire.FieldTokens, wire.FieldTokens.Doc), described(wire.FieldModel, "Model name. Default: any model."),
+	anyWorld,
+	described(wire.FieldSalt, "Tenant (cache salt). Default: any tenant."), wire.FieldTags,
 	{Name: "instance_id", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "Explain why this MP server does not have the prompt."},
 }
@@ -28,11 +29,11 @@ var bodyDiagnose = rest.Schema{
 // diagnosing is for people who wonder what a lookup finds.
 func (s *Server) diagnosing() part {
 	explain := ask("/directory/diagnose", nil, bodyDiagnose, "Diagnosis",
-		"Explain what a lookup finds, and what to do if it is nothing")
+		"Explain the result of a lookup, with likely causes of a cache miss")
 	explain.Fields = s.diagnose
 	return part{routes: []replica.Route{
 		s.read("/directory/models", s.listModels, "Models",
-			"Whose chunks are stored: what model_name, cache_salt, tags and world_size can be in a lookup"),
+			"List the stored combinations of model_name, cache_salt, tags and world_size"),
 		explain,
 	}}
 }
@@ -126,8 +127,8 @@ func (x *explainer) about(id string) bool { return x.instance == "" || x.instanc
 
 func (x *explainer) short() bool {
 	if x.Width == 0 {
-		x.Add("short_prompt", "Nothing to do: MP servers store whole chunks only.",
-			"the prompt has %d tokens, which is less than a chunk of %d", len(x.q.Tokens), x.Size)
+		x.Add("short_prompt", "No action needed: MP servers store only complete chunks.",
+			"the prompt has %d tokens, fewer than the chunk size of %d", len(x.q.Tokens), x.Size)
 	}
 	return x.Width == 0
 }
@@ -136,11 +137,12 @@ func (x *explainer) nobody() bool {
 	_, registered := x.s.opts.Directory.Server(x.instance)
 	switch {
 	case x.instance != "" && !registered:
-		x.Add("unknown_instance", "Check the name with kvctrld instances. A server's name is its --instance-id, which "+
-			"is random unless it is set.", "no MP server %q is registered", x.instance)
+		x.Add("unknown_instance",
+			"Check the ID with kvctrld instances. A server's ID is its --instance-id, which is random by default.",
+			"no MP server %q is registered", x.instance)
 	case len(x.models) == 0 && len(x.s.opts.Directory.State().Servers) == 0:
-		x.Add("no_servers", "Start the MP servers with --coordinator-url URL --coordinator-event-reporting, where URL "+
-			"leads to this port.", "no MP server is registered, and nothing is stored")
+		x.Add("no_servers", "Start the MP servers with --coordinator-url URL --coordinator-event-reporting, where "+
+			"URL points to this port.", "no MP server is registered, and nothing is stored")
 	}
 	return len(x.Reasons) > 0
 }
@@ -170,23 +172,24 @@ func (x *explainer) held() bool {
 	h := slices.MaxFunc(x.holders, func(a, b holding) int { return a.Tokens - b.Tokens })
 	switch whole := len(x.q.Tokens) - len(x.q.Tokens)%x.Size; {
 	case !here:
-		x.Add("held_elsewhere", "Send such prompts there. If that is a shared pool that this server mounts, kvctrld "+
-			"prefetch loads them.",
-			"%s has the first %d tokens, and MP server %q nothing", h.who(), h.Tokens, x.instance)
+		x.Add("held_elsewhere", "Route this prompt to the server that has it. If it is in a shared pool that this "+
+			"server mounts, load it with kvctrld prefetch.",
+			"%s has the first %d tokens, but MP server %q has none", h.who(), h.Tokens, x.instance)
 	case h.Tokens == whole:
-		x.Add("held", "Nothing to do: a lookup that names this model, tenant and number of ranks finds it.",
+		x.Add("held", "No action needed: a lookup with this model, tenant and world size finds the prompt.",
 			"%s has the whole prompt (%s)", h.who(), h.of())
 	default:
-		x.Add("held_partly", "Nothing to do if no engine has served the rest of the prompt yet. Otherwise the rest "+
-			"was evicted: give the servers more room (--l1-size-gb, --l2-adapter), or raise the tenant's quota.",
+		x.Add("held_partly", "No action needed if no engine has served the rest of the prompt yet. Otherwise the "+
+			"rest was evicted: increase the servers' capacity (--l1-size-gb, --l2-adapter), or raise "+
+			"the tenant's quota.",
 			"%s has the first %d of %d tokens (%s)", h.who(), h.Tokens, len(x.q.Tokens), h.of())
 	}
 	for _, id := range []string{x.instance, h.Instance} {
 		if server, _ := x.s.opts.Directory.Server(id); server.Copying().Drain {
 			_, how, then := drainOf(server.Copying())
-			advice := then + ", or keep it: kvctrld drain " + id + " --stop."
+			advice := then + ", or return it to service: kvctrld drain " + id + " --stop."
 			x.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
-				"MP server %q %s: nothing is copied to it, and answers to routers name it last", id, how)
+				"MP server %q %s: it is not used as a copy target, and ranks last among equal matches", id, how)
 			break
 		}
 	}
@@ -214,11 +217,13 @@ func (x *explainer) otherModel() bool {
 		return false
 	}
 	h := x.found[i]
-	code, advice := "other_model", fmt.Sprintf("Ask for model_name %q, cache_salt %q and world_size %d: all three "+
-		"have to be the engine's.", h.Model, h.Salt, h.World)
+	code, advice := "other_model", fmt.Sprintf(
+		"Look the prompt up with model_name %q, cache_salt %q and world_size %d: all three must match the engine.",
+		h.Model, h.Salt, h.World)
 	if h.Tags != x.q.Tags {
-		code, advice = "other_tags", fmt.Sprintf("Ask for \"tags\": %s. LoRA adapters and pinned revisions of a model "+
-			"have chunks of their own, and without tags a lookup is for the base model.", wire.AppendTags(nil, h.Tags))
+		code, advice = "other_tags", fmt.Sprintf("Look the prompt up with \"tags\": %s. LoRA adapters and pinned "+
+			"model revisions have their own chunks, and a lookup without tags matches only the base model.",
+			wire.AppendTags(nil, h.Tags))
 	}
 	x.Add(code, advice, "%s has the first %d tokens, but for %s", h.who(), h.Tokens, h.of())
 	return true
@@ -228,9 +233,9 @@ func (x *explainer) otherModel() bool {
 func (x *explainer) gone() bool {
 	i := slices.IndexFunc(x.found, func(h holding) bool { return !h.registered && x.about(h.Instance) })
 	if i >= 0 {
-		x.Add("server_gone", "If it runs, check that it reaches this port: it registers with its next heartbeat, and "+
-			"is found again. If it is gone for good, kvctrld forget removes it.",
-			"%s has the first %d tokens, but is not registered any more", x.found[i].who(), x.found[i].Tokens)
+		x.Add("server_gone", "If the server is running, check that it can reach this port: "+
+			"it registers again with its next heartbeat. If it is permanently gone, remove it with kvctrld forget.",
+			"%s has the first %d tokens, but is no longer registered", x.found[i].who(), x.found[i].Tokens)
 	}
 	return i >= 0
 }
@@ -284,21 +289,22 @@ func (x *explainer) parts() bool {
 			case p.has == 0:
 				continue
 			case i > 0:
-				x.Add("hole", "The first chunk was evicted before the rest, or the event for it was lost. The prompt "+
-					"is found again once it is stored again.",
-					"MP server %q has chunk %d of the prompt, but nothing can be loaded without the first one",
+				x.Add("hole", "The first chunk was evicted before the rest, or its store event was lost. "+
+					"Lookups will find the prompt after an engine stores it again.",
+					"MP server %q has chunk %d of the prompt, but nothing can be loaded without the first chunk",
 					p.who, i+1)
 			case p.layers:
-				x.Add("layers_missing", "Nothing to do: sliding windows and recurrent layers (Mamba) are stored at "+
-					"some places of a prompt only, mostly its end. Prompts that share more of it are found.",
-					"MP server %q has the first chunk, but no place in this prompt from which all layers of "+
-						"model %q can go on",
+				x.Add("layers_missing", "No action needed: sliding-window and recurrent (Mamba) layers are stored "+
+					"only at some positions of a prompt, usually its end. Prompts that share a longer "+
+					"prefix are found.",
+					"MP server %q has the first chunk, but no position in this prompt from which all layers of model "+
+						"%q can resume",
 					p.who, m.Model)
 			default:
-				x.Add("ranks_missing", "An engine can only load chunks of which every rank's part is there. The "+
-					"others were evicted, or their events were lost: the chunk is found again when it has been "+
-					"stored again.",
-					"MP server %q has %d of the %d parts that engines store of the first chunk", p.who, p.has, p.of)
+				x.Add("ranks_missing", "An engine can load a chunk only if the parts of all ranks are cached. The "+
+					"missing parts were evicted, or their events were lost. Lookups will find the chunk after an "+
+					"engine stores it again.",
+					"MP server %q has %d of the %d parts of the first chunk", p.who, p.has, p.of)
 			}
 			return true
 		}
@@ -331,14 +337,15 @@ func (x *explainer) otherHash() bool {
 				case who == "":
 					continue
 				case size != x.Size:
-					x.Add("other_chunk_size", fmt.Sprintf("Restart this MP server with --chunk-size %d. Servers "+
-						"before LMCache 0.5.7 do not check that theirs is the fleet's.", x.Size),
-						"MP server %q has the prompt in chunks of %d, and the fleet's have %d", who, size, x.Size)
+					x.Add("other_chunk_size", fmt.Sprintf("Restart this MP server with --chunk-size %d. "+
+						"Servers before LMCache 0.5.7 do not check their chunk size against the fleet's.", x.Size),
+						"MP server %q stored the prompt with chunk size %d, but the fleet's chunk size is %d", who,
+						size, x.Size)
 				default:
 					x.Add("other_hash", fmt.Sprintf("All MP servers and replicas need the same --hash-algorithm (and "+
-						"PYTHONHASHSEED, unless it is blake3): restart those that have another than %s.",
+						"PYTHONHASHSEED, except with blake3). Restart those that do not use %s.",
 						x.s.prompts.Algorithm()),
-						"MP server %q has the prompt under %s, and this replica looks for %s",
+						"MP server %q hashed the prompt with %s, but this replica uses %s",
 						who, algorithm, x.s.prompts.Algorithm())
 				}
 				return true
@@ -349,7 +356,7 @@ func (x *explainer) otherHash() bool {
 		if x.asked(m.engine) && !slices.Contains(m.widths, x.Width) {
 			x.Add("other_hash", "All MP servers and replicas need the same --hash-algorithm, and with vLLM's "+
 				"algorithms the same PYTHONHASHSEED.",
-				"the chunks of model %q have hashes of %d bytes, and %s makes %d",
+				"the chunks of model %q have hashes of %d bytes, but %s produces %d bytes",
 				m.Model, m.widths[0], x.s.prompts.Algorithm(), x.Width)
 			return true
 		}
@@ -366,9 +373,10 @@ func (x *explainer) unreported() {
 		}
 	}
 	if len(silent) > 0 {
-		x.Add("no_events", "Unless they have just started: start them with --coordinator-event-reporting (or "+
-			"LMCACHE_COORDINATOR_EVENT_REPORTING=1): it is off by default, and then nobody knows what a server stores.",
-			"%s registered, but never reported anything that is stored", replica.List(silent))
+		x.Add("no_events", "Unless the servers have just started, restart them with --coordinator-event-reporting "+
+			"(or LMCACHE_COORDINATOR_EVENT_REPORTING=1). Event reporting is off by default, and kvctrl cannot index "+
+			"a server's cache without it.",
+			"%s registered, but never reported a stored chunk", replica.List(silent))
 	}
 }
 
@@ -389,20 +397,21 @@ func (x *explainer) lost() {
 		names[certain] = append(names[certain], name)
 	}
 	if lost := names[true]; len(lost) > 0 {
-		x.Add("events_lost", "kvctrld status lists what is incomplete, and when it will be complete again. kvctrld "+
-			"relay beside each MP server prevents losses.",
-			"events did not arrive, so what is in %s is not completely known", replica.List(lost))
+		x.Add("events_lost", "kvctrld status lists the incomplete indexes and how each is repaired. "+
+			"To prevent event loss, run kvctrld relay next to each MP server.",
+			"events were lost, so the index of %s may be incomplete", replica.List(lost))
 	}
 	if before := names[false]; len(before) > 0 {
-		x.Add("from_before", "What can be listed (s3) is known soon after a server starts. Anything else is found "+
-			"again when an engine has stored it again.",
-			"MP servers do not report what was in L2 when they started: %s may have the prompt", replica.List(before))
+		x.Add("from_before", "Backends that can be listed (s3) are indexed soon after a server starts. "+
+			"On other backends, a chunk is indexed when an engine stores it again.",
+			"MP servers do not report chunks that were already in L2 at startup: %s may have the prompt",
+			replica.List(before))
 	}
 }
 
 func (x *explainer) notStored() {
-	x.Add("not_stored", "If an engine has served this prompt, compare its token ids with these: the chat template and "+
-		"special tokens count. Events take a second or two.",
+	x.Add("not_stored", "If an engine has served this prompt, compare its token IDs with these, including the chat "+
+		"template and special tokens. Events can take a second or two to arrive.",
 		"no MP server has reported the first chunk of the prompt: it was never stored, or has been evicted")
 }
 

@@ -38,7 +38,7 @@ const (
 func (s *Server) eventRoutes() []replica.Route {
 	return []replica.Route{
 		{Method: "POST", Path: "/events", Fleet: true, Handle: s.events, Body: bodyEvents, Answer: "Taken",
-			Errors: []int{400, 404, 413, 422, 503}, Summary: "Take what MP servers report of their caches"},
+			Errors: []int{400, 404, 413, 422, 503}, Summary: "Report cache events from MP servers"},
 	}
 }
 
@@ -90,7 +90,7 @@ func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
 		return &rest.Problem{Code: rest.CodeStopping, Detail: err.Error()}
 	case errors.Is(err, outbox.ErrQueued) && committed:
 		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true,
-			Detail: err.Error() + ": send them again, a second time changes nothing"}
+			Detail: err.Error() + ": retry the request; it is idempotent"}
 	case err != nil && !errors.Is(err, outbox.ErrQueued):
 		return err
 	}
@@ -251,13 +251,14 @@ func (s *Server) kafka() part {
 					"failed": s.kafka.Failed}
 			}),
 		gauge("lmcache_coordinator_kafka_partitions_assigned",
-			"Partitions of the cache-event topic that this replica reads: all of them at the leader, else 0.",
+			"Partitions of the cache-event topic that this replica reads: all of them on the leader, 0 on followers.",
 			func(s *sample) int { return s.kafka.Partitions }),
 		partitions("lmcache_coordinator_kafka_unread_records",
-			"Cache-event records not yet read, per partition. Only at the leader.",
+			"Cache-event records not yet read, per partition. Reported only by the leader.",
 			func(f *kafka.Figures) map[int32]int64 { return f.Unread }),
 		partitions("kvctrl_coordinator_kafka_lost_records",
-			"Cache-event records that Kafka deleted before they were read, ever, per partition. Only at the leader.",
+			"Total cache-event records that Kafka deleted before they were read, per partition. "+
+				"Reported only by the leader.",
 			func(f *kafka.Figures) map[int32]int64 { return f.Lost }),
 	}}
 }

@@ -79,7 +79,7 @@ func TestHealing_Shown(t *testing.T) {
 			}
 			part := func(tier string, backend any, since float64, by string) map[string]any {
 				return map[string]any{"instance_id": "mp-1", "tier": tier, "backend": backend, "since": since,
-					"missing_batches": 2.0, "events_dropped": 7.0, "why": "events are lost", "repaired_by": by}
+					"missing_batches": 2.0, "events_dropped": 7.0, "why": "events were lost", "repaired_by": by}
 			}
 			want := []map[string]any{part("l1", nil, 1004, "restart"), part("l2", "s3", 1001, "listing")}
 			if !reflect.DeepEqual(got.Healing.Incomplete, want) {

@@ -26,11 +26,11 @@ import (
 func (s *Server) directoryRoutes() []replica.Route {
 	return []replica.Route{
 		ask("/directory/lookup", s.question(wire.ReadLookup, s.lookup), bodyLookup, "Lookup",
-			"Where the chunks of a prompt are, or certain keys: every rank's part on its own"),
-		s.read("/directory/keys", s.keys, "Keys", "The keys that somebody has, by hash",
+			"Look up the placements of a prompt's chunks or of given keys, per rank"),
+		s.read("/directory/keys", s.keys, "Keys", "List the keys in the directory, ordered by hash",
 			"tier", "instance_id", "backend", "offset", "limit:list"),
 		s.read("/directory/stats", s.stats, "Stats",
-			"How many keys and placements there are, and how many lookups this replica has answered"),
+			"Get key and placement counts, and this replica's lookup statistics"),
 	}
 }
 
@@ -335,10 +335,11 @@ var (
 	bodyMatch = rest.Schema{wire.FieldTokens, wire.FieldPacked, wire.FieldModel, anyWorld, wire.FieldSalt,
 		wire.FieldTags, wire.FieldInstances}
 	// bodyPins is for changes, where the fields that say whose the chunks are may not be left out.
-	bodyPins = rest.Schema{required(wire.FieldModel, "The model that stores them."),
-		required(wire.FieldWorld, "Ranks of the engine."), wire.FieldTokens, wire.FieldSalt, wire.FieldTags}
+	bodyPins = rest.Schema{required(wire.FieldModel, "Name of the model that stores the chunks."),
+		required(wire.FieldWorld, "World size (number of ranks) of the engine."), wire.FieldTokens, wire.FieldSalt,
+		wire.FieldTags}
 
-	anyWorld = described(wire.FieldWorld, "Ranks of the engine. Default: any number.")
+	anyWorld = described(wire.FieldWorld, "World size (number of ranks) of the engine. Default: any.")
 )
 
 func described(f rest.Field, doc string) rest.Field {

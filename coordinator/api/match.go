@@ -17,7 +17,7 @@ import (
 func (s *Server) routing() part {
 	return part{routes: append(s.opts.Query.Routes(s.Server),
 		ask("/directory/match", s.question(wire.ReadMatch, s.match), bodyMatch, "Match",
-			"How much of a prompt, from its beginning, each MP server has with all ranks"))}
+			"Find the longest prefix of a prompt that each MP server holds for all ranks"))}
 }
 
 // match answers how much of a prompt each MP server has, for routers, and the engines that use it.

@@ -89,12 +89,12 @@ func ingestMetrics() []family {
 				return map[string]uint64{"applied": s.counts.Applied, "duplicate": s.counts.Duplicate + s.counts.Late,
 					"stale": s.counts.Stale}
 			}),
-		counter("kvctrl_coordinator_event_batches_late_total", "Cache-event batches that were never applied, because "+
-			"a later one of the same server came first. LMCache counts them as duplicates.",
+		counter("kvctrl_coordinator_event_batches_late_total", "Cache-event batches that were never applied because "+
+			"a later batch from the same server arrived first. LMCache counts them as duplicates.",
 			func(s *sample) uint64 { return s.counts.Late }),
 		counter("kvctrl_coordinator_event_batches_refused_total",
-			"Cache-event batches that are lost, because a limit of the replicated state is reached. Always 0 in a "+
-				"healthy fleet.",
+			"Cache-event batches dropped because a limit of the replicated state was reached. "+
+				"Always 0 in a healthy fleet.",
 			func(s *sample) uint64 { return s.counts.Refused }),
 		counter(name+"event_batches_missing_total",
 			"Cache-event batches that never arrived: skipped seq values in a stream the gate was already tracking.",
@@ -112,15 +112,16 @@ func ingestMetrics() []family {
 			func(st stream) *float64 { return new(scrape.Flag(st.Gap)) }),
 		perServer("seconds_since_last_event", "Seconds since this server's last cache-event batch was applied.",
 			func(st stream) *float64 { return st.Age }),
-		perServer("event_delivery_delay_seconds", "For this server's last applied batch, time from the server sending "+
-			"it to the coordinator receiving it, across the two hosts' clocks. Only at the replica that received it.",
+		perServer("event_delivery_delay_seconds", "For this server's last applied batch, time from the server "+
+			"sending it to the coordinator receiving it, across the two hosts' clocks. "+
+			"Reported only by the replica that received the batch.",
 			func(st stream) *float64 { return st.Delay }),
 		counters(name+"batches_delivered_total", "consumer", "Admitted cache-event batches handed to each consumer.",
 			func(s *sample) map[string]uint64 {
 				return mapped(s.consumers(), func(c consumer) uint64 { return c.Batches })
 			}),
 		counters(name+"batch_apply_time_seconds_total", "consumer",
-			"Time each consumer spent applying admitted batches. KeyDirectory has the time of all.",
+			"Time each consumer spent applying admitted batches. kvctrl reports the total under KeyDirectory.",
 			func(s *sample) map[string]float64 {
 				return mapped(s.consumers(), func(c consumer) float64 { return c.Seconds })
 			}),
@@ -185,7 +186,7 @@ func memberMetrics() []family {
 		gauges("lmcache_coordinator_registry_server_seconds_since_heartbeat", "instance_id",
 			"Seconds since each registered server's last heartbeat.",
 			func(s *sample) map[string]float64 { return mapped(s.silence, time.Duration.Seconds) }),
-		gauge("kvctrl_coordinator_chunk_size", "The fleet's chunk size in tokens; 0 until it is bound.",
+		gauge("kvctrl_coordinator_chunk_size", "The fleet's chunk size in tokens; 0 until the chunk size is set.",
 			func(s *sample) int64 { return s.ChunkSize }),
 	}
 }
@@ -221,7 +222,7 @@ func loopMetrics() []family {
 			"1 if the controller is running, 0 if it failed to start and the work it does is not happening.",
 			func(s *sample) map[string]float64 { return mapped(s.controllers, scrape.Flag) }),
 		counter("lmcache_coordinator_event_loop_blocked_seconds_total",
-			"Total time the coordinator's event loop was blocked. Always 0: there is none.", none),
+			"Total time the coordinator's event loop was blocked. Always 0: kvctrl has no event loop.", none),
 	}
 }
 
@@ -232,27 +233,27 @@ func none(*sample) int { return 0 }
 // metadata.
 func fileMetrics() []family {
 	return append(spread("lmcache_coordinator_checkpoint_file_write_duration_seconds",
-		"Time per snapshot; everything but phase write is 0.", []string{"phase"},
+		"Time to write a snapshot, by phase. All phases except write are 0.", []string{"phase"},
 		func(s *sample, emit func(histogram.Snapshot, ...string)) {
 			emit(histogram.Snapshot{}, "pause_ingest")
 			emit(histogram.Snapshot{}, "copy")
 			emit(s.node.SnapshotSeconds, "write")
 		}),
 		counters("lmcache_coordinator_checkpoint_file_writes_total", "result",
-			"Snapshots of the state, by result. quiesce_timeout is always 0: they hold up nothing.",
+			"Snapshots of the state, by result. quiesce_timeout is always 0, because snapshots do not block writes.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"ok": s.node.SnapshotSeconds.Count, "quiesce_timeout": 0,
 					"error": s.node.SnapshotFailures}
 			}),
 		gauges("lmcache_coordinator_checkpoint_file_restored_on_start", "outcome",
-			"1 for what startup did with the snapshot: cold (none) or restored. "+
-				"One that cannot be read ends the start.",
+			"1 for how this replica started: cold (no snapshot) or restored (from a snapshot). "+
+				"An unreadable snapshot fails startup.",
 			func(s *sample) map[string]float64 {
 				return map[string]float64{"cold": scrape.Flag(s.fsm.Restores == 0),
 					"restored": scrape.Flag(s.fsm.Restores > 0), "ignored": 0}
 			}),
 		counters("lmcache_coordinator_metadata_file_writes_total", "result",
-			"Always 0: pins and quotas are in the log.",
+			"Writes of LMCache's metadata file. Always 0: kvctrl stores pins and quotas in the Raft log.",
 			func(*sample) map[string]int { return map[string]int{"ok": 0, "error": 0} }),
 	)
 }
@@ -261,27 +262,33 @@ func fileMetrics() []family {
 func outboxMetrics() []family {
 	const name = "kvctrl_coordinator_outbox_"
 	return []family{
-		gauge(name+"bytes", "Cache events that this replica has accepted and the log does not have yet.",
+		gauge(name+"bytes",
+			"Bytes of cache events that this replica has accepted but not yet committed to the Raft log.",
 			func(s *sample) int64 { return s.queue.Bytes }),
-		gauge(name+"max_bytes", "Beyond this, further events are refused, and lost.",
+		gauge(name+"max_bytes",
+			"Limit of kvctrl_coordinator_outbox_bytes. Above it, new cache events are rejected and lost.",
 			func(s *sample) int64 { return s.queue.MaxBytes }),
-		gauge(name+"servers", "MP servers with events in the outbox.",
+		gauge(name+"servers", "MP servers with cache events waiting in this replica's outbox for the Raft log.",
 			func(s *sample) int { return s.queue.Instances }),
-		gauge(name+"waiting_seconds", "Time since the first attempt to commit the oldest events in flight.",
+		gauge(name+"waiting_seconds", "Time since the first attempt to commit the oldest in-flight cache events.",
 			func(s *sample) float64 { return s.queue.Waiting.Seconds() }),
-		counter(name+"refused_batches_total", "Cache-event batches refused because the outbox was full.",
+		counter(name+"refused_batches_total", "Cache-event batches rejected because the outbox was full.",
 			func(s *sample) uint64 { return s.queue.Refused }),
-		counter(name+"lost_batches_total", "Cache-event batches that were accepted and never reached the log.",
+		counter(name+"lost_batches_total",
+			"Cache-event batches that were accepted but never committed to the Raft log.",
 			func(s *sample) uint64 { return s.queue.Lost }),
-		counter(name+"held_requests_total", "Requests answered while some of their batches still waited for the log.",
+		counter(name+"held_requests_total",
+			"POST /events requests that got a response before all of their batches were committed to the Raft log.",
 			func(s *sample) uint64 { return s.queue.Held }),
-		counter(name+"retries_total", "Attempts to commit cache events that failed and were repeated.",
+		counter(name+"retries_total", "Attempts to commit cache events that failed and were retried.",
 			func(s *sample) uint64 { return s.queue.Retries }),
-		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Keys with tags that this replica left out of "+
-			"the directory: while some replicas are of an older release, and while there are too many different tags.",
+		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Tagged keys that this replica did not index, "+
+			"because some replicas run an older release or there are too many distinct tags.",
 			func(s *sample) map[string]uint64 { return s.leftOut }),
-		gauge("lmcache_mp_event_bus_queue_depth", "Always 0: see kvctrl_coordinator_outbox_bytes.", none),
-		gauge("lmcache_mp_event_bus_drain_lag_seconds", "Always 0: see kvctrl_coordinator_outbox_waiting_seconds.",
+		gauge("lmcache_mp_event_bus_queue_depth",
+			"Depth of LMCache's event bus queue. Always 0: see kvctrl_coordinator_outbox_bytes.", none),
+		gauge("lmcache_mp_event_bus_drain_lag_seconds",
+			"Drain lag of LMCache's event bus. Always 0: see kvctrl_coordinator_outbox_waiting_seconds.",
 			none),
 	}
 }

@@ -153,8 +153,8 @@ func (o Options) Validate() error {
 	need(o.State != nil, "no State")
 	need(o.Directory != nil, "no Directory")
 	need(o.Outbox != nil, "no Outbox")
-	need((o.Commander == nil) == (o.Servers == nil), "a Commander without Servers, or the other way round")
-	need(o.ChunkSize >= 0, "least chunk size %d: want at least 1, or 0 for any", o.ChunkSize)
+	need((o.Commander == nil) == (o.Servers == nil), "Commander and Servers must be set together")
+	need(o.ChunkSize >= 0, "minimum chunk size %d: want at least 1, or 0 for any", o.ChunkSize)
 	need(o.BlendStride >= 1, "blend stride %d: want at least 1", o.BlendStride)
 	if _, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err != nil {
 		faults = append(faults, fmt.Errorf("hash algorithm: %w", err))

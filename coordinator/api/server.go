@@ -102,9 +102,9 @@ func (s *Server) processRoutes() []replica.Route {
 	return slices.Concat([]replica.Route{
 		s.PageRoute(replica.NewPage("MP servers", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.figures),
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "The process is alive", Answer: "Object"},
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object"},
 		{Method: "GET", Path: "/status", Handle: s.status, Answer: "Object",
-			Summary: "For people: what arrives, what is missing, and what runs"},
+			Summary: "Get the coordinator's status: event ingestion, incomplete indexes and background tasks"},
 	}, s.EventRoutes(), s.CommonRoutes())
 }
 
@@ -140,9 +140,9 @@ var answerSchemas []byte
 // document has what the table of routes and the fields of bodies do not say in /openapi.json.
 func (s *Server) document() replica.Document {
 	return replica.Document{
-		Title: "LMCache MP Coordinator", Version: s.opts.Version,
-		Description: "Replicated coordinator for LMCache's MP servers. It has LMCache's own endpoints, and others " +
-			"for running a cluster. Any replica answers any request.",
+		Title: "kvctrl coordinator API", Version: s.opts.Version,
+		Description: "Replicated coordinator for LMCache's multi-process (MP) servers. It serves LMCache's " +
+			"coordinator endpoints, plus endpoints for operating the cluster. Any replica accepts any request.",
 		Params: replica.WithParams(listParams), Schemas: answerSchemas,
 		Amend: amend,
 	}
@@ -152,20 +152,21 @@ func (s *Server) document() replica.Document {
 var listParams = map[string]map[string]any{
 	"tier": {"type": "string", "enum": []string{"l1", "l2", "all"},
 		"description": "Only placements in this tier."},
-	"tier:quota": {"type": "string", "enum": []string{"l2"}, "default": "l2", "description": "Quotas are for l2 only."},
+	"tier:quota": {"type": "string", "enum": []string{"l2"}, "default": "l2",
+		"description": "Tier of the quota. Only l2 has quotas."},
 	"tier:usage": {"type": "string", "enum": []string{"l1", "l2"}, "default": "l2",
-		"description": "Where usage is counted."},
+		"description": "Tier whose usage is reported."},
 	"instance_id": {"type": "string", "description": "Only placements that this MP server has reported."},
 	"backend":     {"type": "string", "description": "Only placements in this backend."},
-	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "How many to leave out first."},
+	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "Number of results to skip."},
 	"limit:list": {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000,
-		"description": "Most to list."},
+		"description": "Maximum number of results."},
 	"must_be_pinned": {"type": "boolean", "default": false,
-		"description": "Answer 404 if no chunk of the prompt is pinned."},
+		"description": "Return 404 if no chunk of the prompt is pinned."},
 	"window": {"type": "integer", "minimum": 1, "maximum": longestWindow, "default": usualWindow,
-		"description": "Only what was stored or read within so many seconds."},
-	"cache_salt": {"type": "string", "description": "Only this tenant's."},
-	"model_name": {"type": "string", "description": "Only this model's."},
+		"description": "Count only chunks that were stored or read within this many seconds."},
+	"cache_salt": {"type": "string", "description": "Only results for this tenant."},
+	"model_name": {"type": "string", "description": "Only results for this model."},
 }
 
 // amend describes what the table of routes cannot.
@@ -174,20 +175,20 @@ func amend(path string, operation map[string]any) {
 	responses := operation["responses"].(map[string]any)
 	switch path {
 	case "/":
-		responses["200"] = replica.Response("The page.", "text/html", map[string]any{"type": "string"})
+		responses["200"] = replica.Response("The web UI.", "text/html", map[string]any{"type": "string"})
 	case pathInstance:
-		responses["204"] = map[string]any{"description": "It is not registered any more, or never was.",
+		responses["204"] = map[string]any{"description": "The server is deregistered, or was never registered.",
 			"headers": replica.HeaderDocs}
 		delete(responses, "200")
 	case pathDrain, pathWarm:
 		if _, begins := operation["requestBody"]; begins {
-			responses["202"] = replica.Response("Accepted; GET /events/{id} shows how far it is.",
+			responses["202"] = replica.Response("Accepted. GET /events/{id} shows the progress.",
 				"application/json", replica.SchemaRef("Accepted"))
 			delete(responses, "200")
 			return // it needs no body
 		}
 	case pathHeartbeat:
-		responses["404"] = replica.Response("It is not registered, and has to register again.", "application/json",
+		responses["404"] = replica.Response("The server is not registered and must register again.", "application/json",
 			replica.SchemaRef("Unknown"))
 	}
 	body, ok := operation["requestBody"].(map[string]any)

@@ -16,7 +16,7 @@ import (
 var _ routers.Source = (*Feed)(nil)
 
 // ErrFollowed is returned when somebody follows already.
-var ErrFollowed = errors.New("somebody follows the coordinator plane already")
+var ErrFollowed = errors.New("the coordinator plane already has a follower")
 
 // Follow is part of routers.Source. One can follow at a time.
 //

@@ -53,7 +53,7 @@ func (o Options) withDefaults() Options {
 
 func (o Options) validate() error {
 	if o.Topic == "" || len(o.Topic) > 249 {
-		return errors.New("want a topic's name of 1 to 249 bytes")
+		return errors.New("want a topic name of 1 to 249 bytes")
 	}
 	if err := kgo.ValidateOpts(o.client()...); err != nil {
 		return fmt.Errorf("bootstrap servers: %w", err)
@@ -121,10 +121,10 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 		switch err := s.run(ctx); {
 		case ctx.Err() != nil:
 		case errors.Is(err, errChanged):
-			c.opts.Logger.Info("the topic of events has changed: reading goes on with its new partitions",
+			c.opts.Logger.Info("Kafka topic changed; reading its new partitions",
 				"topic", c.opts.Topic)
 		default:
-			c.said.Log(c.opts.Logger.Warn, "read", "cannot read events of MP servers from Kafka; will retry",
+			c.said.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)
 			pause.For(ctx, min(c.opts.Refresh, time.Second))
 		}

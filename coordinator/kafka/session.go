@@ -40,8 +40,8 @@ func (s *session) run(ctx context.Context) (err error) {
 	s.now.Store(s.topic)
 	first, later := s.begin()
 	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: first})
-	s.opts.Logger.Info("reading events of MP servers from Kafka", "topic", s.opts.Topic, "partitions", len(first),
-		"later", len(later))
+	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(first),
+		"deferred_partitions", len(later))
 
 	s.queue = outbox.New(outbox.Options{Log: leaderLog{s.opts.Log}, Directory: s.opts.Directory,
 		TokenMemory: s.opts.TokenMemory, MaxBytes: maxQueued, Logger: s.opts.Logger})
@@ -71,7 +71,7 @@ func (s *session) begin() (first, later map[int32]kgo.Offset) {
 		case next == 0:
 			later[n] = kgo.NewOffset().AtStart()
 		case known && next > end:
-			s.opts.Logger.Error("Kafka has lost records that it had: the partition is read again from its beginning",
+			s.opts.Logger.Error("Kafka partition lost records; reading it again from the beginning",
 				"source", source, "read_up_to", next, "end", end)
 			first[n] = kgo.NewOffset().AtStart()
 		default:
@@ -107,7 +107,7 @@ func (s *session) watch(ctx context.Context, later map[int32]kgo.Offset) error {
 		switch {
 		case ctx.Err() != nil:
 		case err != nil:
-			s.said.Log(s.opts.Logger.Warn, "watch", "cannot ask Kafka about the topic of events; will retry",
+			s.said.Log(s.opts.Logger.Warn, "watch", "cannot fetch Kafka topic metadata; will retry",
 				"topic", s.opts.Topic, "error", err)
 		case !maps.Equal(t.partitions, s.topic.partitions):
 			return errChanged
@@ -150,7 +150,7 @@ func (s *session) poll(ctx context.Context) error {
 		var failed error
 		fetches.EachError(func(_ string, partition int32, err error) {
 			if lost := (*kgo.ErrDataLoss)(nil); errors.As(err, &lost) {
-				s.opts.Logger.Error("Kafka has lost records that it had", "topic", s.opts.Topic, "partition", partition,
+				s.opts.Logger.Error("Kafka partition lost records", "topic", s.opts.Topic, "partition", partition,
 					"error", err)
 			} else {
 				failed = err
@@ -179,15 +179,15 @@ func (s *session) feed(p *kgo.FetchPartition) error {
 		if deleted := min(r.Offset, p.LogStartOffset) - at.next; at.next > 0 && deleted > 0 {
 			at.lost += deleted
 			read = append(read, directory.Position{Source: lostOf(at.source), Next: at.lost})
-			s.opts.Logger.Error("Kafka has deleted events of MP servers before they were read: reading goes on with "+
-				"the oldest record. Keep them for longer (retention.ms, retention.bytes)",
-				"topic", s.opts.Topic, "partition", p.Partition, "records", deleted)
+			s.opts.Logger.Error("Kafka deleted cache events before they were read; continuing from the oldest record",
+				"topic", s.opts.Topic, "partition", p.Partition, "records", deleted,
+				"hint", "increase the topic's retention.ms or retention.bytes")
 		}
 		at.next = r.Offset + 1
 		batches, unread := wire.ReadEvents(r.Value, s.queue.Wanted())
 		if unread != nil {
 			s.said.Log(s.opts.Logger.Warn, "undecodable",
-				"a record in Kafka is not a report of an MP server, and is skipped",
+				"skipped a Kafka record that is not a cache event report",
 				"source", at.source, "offset", r.Offset, "error", unread)
 		}
 		if err := s.queue.Feed(at.source, read, batches, func(err error) { s.count(unread, err) }); err != nil {

@@ -55,16 +55,16 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	n, err := io.ReadFull(buf, head[:])
 	switch {
 	case errors.Is(err, io.EOF):
-		return nil, errors.New("it is empty")
+		return nil, errors.New("the file is empty")
 	case err != nil && !errors.Is(err, io.ErrUnexpectedEOF):
 		return nil, err
 	case string(head[:min(n, len(magic))]) != magic[:min(n, len(magic))]:
-		return nil, errors.New("it is no checkpoint of LMCache's MP coordinator")
+		return nil, errors.New("the file is not a checkpoint of LMCache's MP coordinator")
 	case err != nil:
 		return nil, errHalf
 	}
 	if v := binary.LittleEndian.Uint32(head[len(magic):]); v != version {
-		return nil, fmt.Errorf("it has format version %d, and this build reads %d", v, version)
+		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", v, version)
 	}
 	c, r := &Checkpoint{contents: map[string]directory.Content{}}, &reader{in: msgpack.NewDecoder(buf)}
 	streams := map[string]*directory.Cursor{}
@@ -97,7 +97,7 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	})
 	if r.err == nil {
 		if _, err := buf.ReadByte(); err == nil {
-			r.err = errors.New("it is damaged: there is something behind its end")
+			r.err = errors.New("the file is damaged: unexpected data after the end")
 		}
 	}
 	if r.err != nil {
@@ -216,7 +216,7 @@ func (c *Checkpoint) ChunkSize() int64 {
 	return int64(size)
 }
 
-var errHalf = errors.New("it ends in the middle: it was not written, or not copied, to its end")
+var errHalf = errors.New("the file is truncated: it was not written or copied completely")
 
 // reader reads msgpack. After an error, there is nothing more.
 type reader struct {
@@ -230,7 +230,7 @@ func (r *reader) fail(err error) {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 		r.err = errHalf
 	case err != nil:
-		r.err = fmt.Errorf("it is damaged: %w", err)
+		r.err = fmt.Errorf("the file is damaged: %w", err)
 	}
 }
 

@@ -56,7 +56,7 @@ type FileError struct {
 }
 
 func (e *FileError) Error() string {
-	return fmt.Sprintf("%s cannot be read: %v; without this setting, the cluster starts without what the file knows",
+	return fmt.Sprintf("%s cannot be read: %v; remove this setting to start the cluster without importing the file",
 		e.Path, e.Err)
 }
 
@@ -141,15 +141,15 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 	var syntax *json.SyntaxError
 	switch {
 	case len(bytes.TrimSpace(text)) == 0:
-		return nil, errors.New("it is empty")
+		return nil, errors.New("the file is empty")
 	case errors.As(err, &syntax) && syntax.Offset >= int64(len(text)):
 		return nil, errHalf
 	case err != nil:
-		return nil, fmt.Errorf("it is damaged: %w", err)
+		return nil, fmt.Errorf("the file is damaged: %w", err)
 	case file.Version == nil || file.Components == nil:
-		return nil, errors.New("it is no metadata of LMCache's MP coordinator")
+		return nil, errors.New("the file is not a metadata file of LMCache's MP coordinator")
 	case *file.Version != version:
-		return nil, fmt.Errorf("it has format version %d, and this build reads %d", *file.Version, version)
+		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", *file.Version, version)
 	}
 	m := &Metadata{DefaultQuota: directory.None}
 	for salt, limit := range file.Components.Quotas.Limits {
@@ -164,7 +164,7 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 	for _, e := range file.Components.Pins.Entries {
 		hash, err := hex.DecodeString(e.Key.Hash)
 		if err != nil {
-			return nil, fmt.Errorf("it is damaged: pin %q: %w", e.Key.Hash, err)
+			return nil, fmt.Errorf("the file is damaged: pin %q: %w", e.Key.Hash, err)
 		}
 		k := chunks.Key{Hash: hash, Model: e.Key.Model, Salt: e.Key.Salt, Tags: e.Key.Tags, Rank: e.Key.Rank}
 		if e.Count > 0 && storable(&k) {

@@ -273,24 +273,24 @@ func TestRead_Damaged(t *testing.T) {
 	}
 	tier := bytes.LastIndex(whole[:bytes.Index(whole, []byte("server_config"))], []byte("\xa2l2"))
 	for want, b := range map[string][]byte{
-		"it is empty": nil,
-		"it is no checkpoint of LMCache's MP coordinator":  meta,
-		"it has format version 2, and this build reads 1":  with(whole, 8, "\x02"),
-		"it is damaged: there is something behind its end": append(slices.Clone(whole), 0),
-		`it is damaged: field 3 is l3`:                     with(whole, tier, "\xa2l3"),
-		"it is damaged: msgpack: unexpected code=c1":       with(whole, 12+1+15, "\xc1"),
+		"the file is empty": nil,
+		"the file is not a checkpoint of LMCache's MP coordinator": meta,
+		"the file has format version 2, and this build reads 1":    with(whole, 8, "\x02"),
+		"the file is damaged: unexpected data after the end":       append(slices.Clone(whole), 0),
+		`the file is damaged: field 3 is l3`:                       with(whole, tier, "\xa2l3"),
+		"the file is damaged: msgpack: unexpected code=c1":         with(whole, 12+1+15, "\xc1"),
 	} {
 		if _, err := ReadCheckpoint(bytes.NewReader(b)); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
 		}
 	}
 	for want, text := range map[string]string{
-		"it is empty": " \n",
-		"it is no metadata of LMCache's MP coordinator":   `{"a": 1}`,
-		"it has format version 2, and this build reads 1": `{"version": 2, "components": {}}`,
-		"it is damaged: invalid character":                string(whole),
-		"it is damaged: json: cannot unmarshal":           `{"version": 1, "components": {"quotas": []}}`,
-		`it is damaged: pin "xy"`: `{"version": 1, "components": {"pins": {"entries": ` +
+		"the file is empty": " \n",
+		"the file is not a metadata file of LMCache's MP coordinator": `{"a": 1}`,
+		"the file has format version 2, and this build reads 1":       `{"version": 2, "components": {}}`,
+		"the file is damaged: invalid character":                      string(whole),
+		"the file is damaged: json: cannot unmarshal":                 `{"version": 1, "components": {"quotas": []}}`,
+		`the file is damaged: pin "xy"`: `{"version": 1, "components": {"pins": {"entries": ` +
 			`[{"key": {"chunk_hash_hex": "xy"}, "count": 1}]}}}`,
 	} {
 		if _, err := ReadMetadata(strings.NewReader(text)); err == nil || !strings.HasPrefix(err.Error(), want) {

@@ -75,7 +75,7 @@ func Start(ctx context.Context, o Options) error {
 	case at.Next == directory.WarmDone:
 		return nil
 	case !begun && !o.empty():
-		log.Info("the files of LMCache's coordinator are not read: the cluster has a state of its own")
+		log.Info("LMCache checkpoint import skipped: the cluster already has state")
 		return nil
 	}
 	began := time.Now()
@@ -91,20 +91,20 @@ func Start(ctx context.Context, o Options) error {
 		once:   binary.LittleEndian.Uint64(o.Files.sum[8:]),
 	}
 	if begun && at.Source != s.source {
-		log.Warn("a warm start from other files, or by another release, has begun and is not continued: " +
-			"quotas, pins and chunks may be missing")
+		log.Warn("LMCache checkpoint import is incomplete: quotas, pins and chunks may be missing",
+			"hint", "the import was started with different files or by another release, and cannot be resumed")
 		return nil
 	}
 	s.run(ctx)
 	switch c, m := s.checkpoint, o.Files.metadata; {
 	case s.err == nil && !s.other:
-		log.Info("the cluster starts with what LMCache's coordinator knew", "keys", c.Keys(), "skipped", c.Skipped,
+		log.Info("LMCache checkpoint imported", "keys", c.Keys(), "skipped", c.Skipped,
 			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", len(m.Pins),
 			"chunk_size", o.Directory.ChunkSize(), "took", time.Since(began).Round(time.Millisecond))
 	case s.err == nil:
-		log.Warn("the cluster starts with other files of LMCache's coordinator, which another replica has")
+		log.Warn("LMCache checkpoint import skipped: another replica imports different files")
 	case ctx.Err() == nil:
-		log.Error("the log refuses what LMCache's coordinator knew: not all of it is taken", "error", s.err)
+		log.Error("LMCache checkpoint import is incomplete: the log rejected an entry", "error", s.err)
 	}
 	return nil
 }
@@ -181,8 +181,8 @@ func (s *start) bind(ctx context.Context) {
 	}
 	bound := commit(ctx, s, coordinator.EncodeBindChunkSize(size), coordinator.DecodeBound)
 	if !s.ended() && bound != size && s.checkpoint.Keys() > 0 {
-		s.log.Warn("the checkpoint of LMCache's coordinator is not taken: its chunks have another size",
-			"tokens", size, "cluster", bound)
+		s.log.Warn("LMCache checkpoint not imported: its chunk size differs from the cluster's",
+			"chunk_size", size, "cluster_chunk_size", bound)
 		s.checkpoint = &Checkpoint{}
 	}
 }

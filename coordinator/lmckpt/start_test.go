@@ -255,7 +255,7 @@ func TestStart_Files(t *testing.T) {
 	}
 	var file *FileError
 	err := Start(t.Context(), o)
-	if !errors.As(err, &file) || !strings.Contains(err.Error(), "ends in the middle") || l.Len() != 1 {
+	if !errors.As(err, &file) || !strings.Contains(err.Error(), "the file is truncated") || l.Len() != 1 {
 		t.Errorf("half a file: %v, %d entries", err, l.Len())
 	}
 }

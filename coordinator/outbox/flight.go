@@ -121,14 +121,14 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		o.mu.Lock()
 		defer o.mu.Unlock()
 		o.counts.Retries++
-		o.said.Log(o.opts.Logger.Warn, "retry", "events of MP servers wait for the log; will retry",
+		o.said.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
 			"batches", len(parts), "error", err)
 	})
 	verdicts := make([]directory.Verdict, len(parts))
 	if err == nil {
 		var all []directory.Verdict
 		if all, err = coordinator.DecodeVerdicts(applied.Result); err == nil && copy(verdicts, all) != len(parts) {
-			err = errors.New("bug: not as many verdicts as batches")
+			err = errors.New("bug: the number of results differs from the number of batches")
 		}
 	}
 	switch {
@@ -149,12 +149,14 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		case err != nil:
 			if p.of.err = err; !p.of.again {
 				o.counts.Lost++
-				o.said.Log(o.opts.Logger.Error, "lost", "events of MP servers are lost",
+				o.said.Log(o.opts.Logger.Error, "lost", "cache events lost",
 					"instance", p.Instance, "seq", p.Seq, "error", err)
 			}
 		case verdict == directory.Refused:
-			o.said.Log(o.opts.Logger.Error, "refused", "events of MP servers are refused and lost: a limit of the "+
-				"replicated state is reached, see docs/coordinator.md", "instance", p.Instance, "seq", p.Seq)
+			o.said.Log(o.opts.Logger.Error, "refused",
+				"cache events dropped: a limit of the replicated state was reached", "instance", p.Instance,
+				"seq", p.Seq,
+				"hint", "see the limits in docs/coordinator.md")
 		case verdict == directory.Duplicate && applied.Repeated: // an earlier attempt has applied it
 			verdict = directory.Applied
 		}

@@ -46,9 +46,9 @@ var (
 	// ErrQueued is returned if some batches are not in the log yet. After Put they will be,
 	// unless the process is killed before, or a later batch of the same server gets there
 	// first through another replica; after Try they may be.
-	ErrQueued = errors.New("the events wait for the log")
+	ErrQueued = errors.New("the events are not committed yet")
 	// ErrFull is returned if there is no room. None of the batches was accepted.
-	ErrFull = errors.New("the queue of events for the log is full")
+	ErrFull = errors.New("the event queue is full")
 	// ErrClosed is returned after Serve has ended, and for batches that it had to give up.
 	ErrClosed = errors.New("this replica is stopping")
 )
@@ -198,7 +198,7 @@ func (o *Outbox) accept(parts []part, wait bool) error {
 		if !wait {
 			o.counts.Refused += uint64(len(parts[0].of.Verdicts))
 			o.said.Log(o.opts.Logger.Error, "full",
-				"events of MP servers are refused and lost: the queue for the log is full",
+				"cache events dropped: the event queue is full",
 				"bytes", o.bytes, "limit", o.opts.MaxBytes)
 			return ErrFull
 		}

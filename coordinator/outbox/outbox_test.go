@@ -369,7 +369,7 @@ func TestOutbox_Refused(t *testing.T) {
 		}
 	})
 	said := log.String()
-	if strings.Count(said, "a limit of the replicated state is reached") != 1 ||
+	if strings.Count(said, "a limit of the replicated state was reached") != 1 ||
 		!strings.Contains(said, "instance=a seq=65") {
 		t.Error(said)
 	}

@@ -56,11 +56,11 @@ func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 			switch {
 			case err == nil:
 				if err := r.spool.delivered(b); err != nil {
-					r.Logger.Warn("delivered events stay on disk, and will be sent again", "error", err)
+					r.Logger.Warn("cannot delete delivered events from disk; they will be sent again", "error", err)
 				}
 				r.counts.delivered.Add(1)
 				if waits {
-					r.Logger.Info("events are delivered again", "replica", r.replicas.urls[to])
+					r.Logger.Info("event delivery resumed", "replica", r.replicas.urls[to])
 				}
 				return true
 			case ctx.Err() != nil:
@@ -71,18 +71,19 @@ func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 			}
 			if status == http.StatusUnprocessableEntity || blames == blamed {
 				where, asideErr := r.spool.refused(b)
-				r.Logger.Error("events were refused for good and set aside",
+				r.Logger.Error("events permanently rejected; moved to a dead-letter file",
 					"replica", r.replicas.urls[to], "file", where, "error", errors.Join(err, asideErr))
 				r.counts.refused.Add(1)
 				return true
 			}
 			r.counts.attempts.Add(1)
-			r.Logger.Debug("a replica did not take events", "replica", r.replicas.urls[to], "error", err)
+			r.Logger.Debug("event delivery to a replica failed", "replica", r.replicas.urls[to], "error", err)
 			r.replicas.best.CompareAndSwap(to, r.replicas.after(to, 1))
 		}
 		if !waits {
 			waits = true
-			r.Logger.Warn("events wait: no replica takes them", "last_asked", r.replicas.urls[to], "error", err)
+			r.Logger.Warn("event delivery failed on all replicas; buffering events on disk",
+				"replica", r.replicas.urls[to], "error", err)
 		}
 		if errors.Is(err, context.DeadlineExceeded) {
 			limit = max(limit, min(2*limit, longAttempt))
@@ -125,7 +126,7 @@ func (r *Relay) attempt(ctx context.Context, to int32, b spooled, limit time.Dur
 func explanation(answer []byte) string {
 	var said struct{ Detail json.RawMessage }
 	if json.Unmarshal(answer, &said) != nil {
-		return "an answer that cannot be read"
+		return "invalid response"
 	}
 	var faults []struct {
 		Loc json.RawMessage `json:"loc"`

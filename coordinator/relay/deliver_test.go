@@ -191,8 +191,8 @@ func TestExplanation(t *testing.T) {
 	for answer, want := range map[string]string{
 		`{"detail":"no leader","code":"no_leader"}`:                           `"no leader"`,
 		`{"detail":[{` + fault + `,"type":"int","input":{"salt":"secret"}}]}`: `[{` + fault + `}]`,
-		`{"detail":[{"loc":["body"],"msg":"cut off","input":"` + long:         "an answer that cannot be read",
-		"<html>": "an answer that cannot be read",
+		`{"detail":[{"loc":["body"],"msg":"cut off","input":"` + long:         "invalid response",
+		"<html>": "invalid response",
 		`{}`:     "",
 	} {
 		if got := explanation([]byte(answer)); got != want {

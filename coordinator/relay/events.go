@@ -29,7 +29,7 @@ func (r *Relay) events(w http.ResponseWriter, req *http.Request) {
 		// LMCache's answer: none of them is applied yet.
 		answer(w, http.StatusOK, map[string]any{"applied": 0, "duplicates": 0, "stale": 0, "spooled": true})
 	case theirs:
-		answer(w, http.StatusBadRequest, problem{fmt.Sprintf("the body did not come to its end: %v", err), "bad_body"})
+		answer(w, http.StatusBadRequest, problem{fmt.Sprintf("incomplete request body: %v", err), "bad_body"})
 	case errors.Is(err, errFull):
 		r.counts.full.Add(1)
 		r.keep(w, fmt.Errorf("%w: %d bytes (--max-bytes)", err, r.MaxBytes))
@@ -41,7 +41,7 @@ func (r *Relay) events(w http.ResponseWriter, req *http.Request) {
 
 // keep tells a client that its events are not taken.
 func (r *Relay) keep(w http.ResponseWriter, err error) {
-	r.Logger.Error("events were not taken and are lost, unless their sender has them", "error", err)
+	r.Logger.Error("cannot buffer events; they are lost unless the sender retries", "error", err)
 	unavailable(w, problem{err.Error(), "busy"})
 }
 
@@ -79,28 +79,33 @@ func (r *Relay) metrics() http.Handler {
 	}
 	all := prometheus.NewRegistry()
 	all.MustRegister(scrape.New(take, []scrape.Family[backlog]{
-		count("kvctrl_relay_spooled_total", "POSTs of events that were answered because they are on disk.",
+		count("kvctrl_relay_spooled_total", "Event requests that the relay wrote to disk and acknowledged.",
 			&r.counts.spooled),
-		count("kvctrl_relay_delivered_total", "POSTs of events that the coordinator has in its log.",
+		count("kvctrl_relay_delivered_total", "Event requests that the relay delivered and the coordinator committed.",
 			&r.counts.delivered),
 		count("kvctrl_relay_refused_total",
-			"POSTs of events that the coordinator refused for good. They are set aside in the data directory.",
+			"Event requests that the coordinator rejected permanently. The relay keeps them as dead-letter files in "+
+				"its data directory.",
 			&r.counts.refused),
-		count("kvctrl_relay_failed_deliveries_total", "Attempts to deliver events that a replica did not take.",
+		count("kvctrl_relay_failed_deliveries_total", "Failed attempts to deliver events to a replica.",
 			&r.counts.attempts),
 		{Name: "kvctrl_relay_lost_total", Kind: scrape.Counter, Labels: []string{"reason"},
-			Help: "POSTs of events that the relay did not take, by reason: full (--max-bytes) or disk.",
+			Help: "Event requests that the relay rejected, by reason: full (--max-bytes) or disk (write error).",
 			Values: func(_ backlog, emit func(float64, ...string)) {
 				emit(float64(r.counts.full.Load()), "full")
 				emit(float64(r.counts.failed.Load()), "disk")
 			}},
-		scrape.One("kvctrl_relay_waiting", "POSTs of events that wait for the coordinator.", scrape.Gauge,
+		scrape.One("kvctrl_relay_waiting", "Event requests buffered on disk, waiting for delivery to the coordinator.",
+			scrape.Gauge,
 			func(b backlog) float64 { return b.bodies }),
-		scrape.One("kvctrl_relay_waiting_bytes", "Their size on disk.", scrape.Gauge,
+		scrape.One("kvctrl_relay_waiting_bytes", "Size on disk of the event requests that are waiting for delivery.",
+			scrape.Gauge,
 			func(b backlog) float64 { return b.bytes }),
-		scrape.One("kvctrl_relay_max_bytes", "The limit for that (--max-bytes).", scrape.Gauge,
+		scrape.One("kvctrl_relay_max_bytes", "Maximum size on disk of the buffered event requests (--max-bytes).",
+			scrape.Gauge,
 			func(backlog) float64 { return float64(r.MaxBytes) }),
-		scrape.One("kvctrl_relay_oldest_seconds", "How long the oldest of them has waited; 0 if none does.",
+		scrape.One("kvctrl_relay_oldest_seconds",
+			"Age of the oldest event request that is waiting for delivery; 0 if there is none.",
 			scrape.Gauge, func(b backlog) float64 { return b.seconds }),
 	}))
 	return promhttp.HandlerFor(all, promhttp.HandlerOpts{})

@@ -72,13 +72,13 @@ func (o Options) validate() (replicas []*url.URL, err error) {
 		replicas = append(replicas, u)
 	}
 	if len(o.Replicas) == 0 {
-		faults = append(faults, errors.New("no replica"))
+		faults = append(faults, errors.New("no replica URL given"))
 	}
 	if o.DataDir == "" {
-		faults = append(faults, errors.New("no data directory"))
+		faults = append(faults, errors.New("no data directory given"))
 	}
 	if o.MaxBytes < 1<<20 {
-		faults = append(faults, fmt.Errorf("%d bytes for events that wait: want at least %d", o.MaxBytes, 1<<20))
+		faults = append(faults, fmt.Errorf("event buffer of %d bytes: want at least %d", o.MaxBytes, 1<<20))
 	}
 	return replicas, errors.Join(faults...)
 }
@@ -154,7 +154,7 @@ func (r *Relay) Serve(ctx context.Context) error {
 	failed := make(chan error, 1)
 	work.Go(func() { failed <- server.Serve(r.listener) }) // until Shutdown
 	if n, bytes, _ := r.spool.size(); n > 0 {
-		r.Logger.Info("events wait from before", "bodies", n, "bytes", bytes)
+		r.Logger.Info("found buffered events from a previous run", "requests", n, "bytes", bytes)
 	}
 
 	var err error
@@ -175,7 +175,8 @@ func (r *Relay) Serve(ctx context.Context) error {
 	end()
 	r.replicas.close()
 	if n, bytes, _ := r.spool.size(); n > 0 {
-		r.Logger.Warn("events wait on disk for the next start", "bodies", n, "bytes", bytes, "data", r.DataDir)
+		r.Logger.Warn("undelivered events remain on disk until the next start", "requests", n, "bytes", bytes,
+			"data_dir", r.DataDir)
 	}
 	return errors.Join(err, r.lock.Release())
 }
@@ -195,7 +196,8 @@ func (r *Relay) handler() http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		switch {
 		case rest.OfAnotherSite(req) || rest.UnderAnotherName(req, nil): // it would show them the MP server's key
-			answer(w, http.StatusForbidden, problem{"pages change nothing through a relay", "forbidden"})
+			answer(w, http.StatusForbidden,
+				problem{"the relay does not accept write requests from browsers", "forbidden"})
 		case req.URL.Path == "/events" && req.Method == http.MethodPost:
 			r.events(w, req)
 		case req.URL.Path == "/relay/healthz":

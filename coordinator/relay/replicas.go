@@ -81,7 +81,7 @@ func (s *replicas) ask(req *http.Request, body []byte, more io.Reader) (*http.Re
 			end()
 		}
 	}()
-	last := result{err: fmt.Errorf("no replica answered within %s", hold)} // the best one that is no answer
+	last := result{err: fmt.Errorf("no replica responded within %s", hold)} // the best one that is no answer
 	next, pause, late := time.After(0), patience, (<-chan time.Time)(nil)
 	if twice {
 		late = time.After(hold)
@@ -249,8 +249,8 @@ func (r *Relay) unanswered(w http.ResponseWriter, req *http.Request, err error) 
 	if req.Context().Err() != nil { // the client has gone
 		panic(http.ErrAbortHandler)
 	}
-	r.Logger.Warn("a request was not answered by any replica", "method", req.Method, "path", req.URL.Path, "error", err)
-	unavailable(w, problem{fmt.Sprintf("no coordinator has answered: %v", err), "no_coordinator"})
+	r.Logger.Warn("request failed on all replicas", "method", req.Method, "path", req.URL.Path, "error", err)
+	unavailable(w, problem{fmt.Sprintf("no coordinator responded: %v", err), "no_coordinator"})
 }
 
 // keys are the headers with the API key that an MP server presented last. The relay shows them

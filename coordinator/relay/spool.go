@@ -16,7 +16,7 @@ import (
 )
 
 // errFull is returned if a body does not fit into the spool.
-var errFull = errors.New("too many events wait for a coordinator")
+var errFull = errors.New("the relay's event buffer is full")
 
 // spool is a queue of bodies on disk, each a file of its own: NUMBER.json.gz, in order of
 // arrival. A file gets that name when it is complete and on disk, so that a crash leaves no

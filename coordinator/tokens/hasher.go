@@ -174,7 +174,7 @@ func (s *Sized) For(chunkSize int) (*Hasher, error) {
 	}
 	h, err := New(s.algorithm, chunkSize)
 	if err != nil {
-		return nil, fmt.Errorf("hashes of chunks: %w", err)
+		return nil, fmt.Errorf("hash chunks: %w", err)
 	}
 	s.now.Store(h)
 	return h, nil

@@ -51,21 +51,23 @@ const (
 
 // The fields with which requests name chunks.
 var (
-	FieldKeys = rest.Field{Name: "keys", Kind: rest.KindAny, Doc: "Instead of tokens: a list of keys as in the answer.",
+	FieldKeys = rest.Field{Name: "keys", Kind: rest.KindAny,
+		Doc:   "Keys to look up instead of token_ids, in the same format as in the response.",
 		Shape: listOf(map[string]any{"$ref": "#/components/schemas/Key"})}
 	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Most: math.MaxUint32,
-		Doc: "The whole prompt, from its first token on."}
+		Doc: "Token IDs of the whole prompt, starting with its first token."}
 	FieldModel = rest.Field{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
-		Doc: "Needed with tokens.", Shape: map[string]any{"pattern": `^[^@]*$`}}
+		Doc: "Model name. Required with token IDs.", Shape: map[string]any{"pattern": `^[^@]*$`}}
 	FieldWorld = rest.Field{Name: "world_size", Kind: rest.KindInt, Least: 1, Most: MaxWorld,
-		Doc: "Ranks of the engine. Default: 1."}
+		Doc: "World size (number of ranks) of the engine. Default: 1."}
 	FieldSalt = rest.Field{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
-		Doc: "The tenant. Default: none.", Shape: map[string]any{"pattern": `^[^@/\\\x00]*$`, "maxLength": 128}}
+		Doc:   "Tenant (cache salt). Default: none.",
+		Shape: map[string]any{"pattern": `^[^@/\\\x00]*$`, "maxLength": 128}}
 	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: isTags,
-		Doc:   "All tags of the keys, such as lora. Default: none, as the base model's keys have.",
+		Doc:   "Exact set of tags on the keys, such as lora. Default: no tags, which matches the base model.",
 		Shape: map[string]any{"propertyNames": map[string]any{"minLength": 1}}}
 	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString,
-		Doc:   "Instead of token_ids: the ids as little-endian uint32, in base64.",
+		Doc:   "Alternative to token_ids: the token IDs as base64-encoded little-endian uint32.",
 		Shape: map[string]any{"pattern": `^([A-Za-z0-9+/]{16})*([A-Za-z0-9+/]{6}==|[A-Za-z0-9+/]{11}=)?$`}}
 	FieldInstances = rest.Field{Name: "instance_ids", Kind: rest.KindAny,
 		Doc: "Only these MP servers. Default: all.", Shape: listOf(map[string]any{"type": "string"})}
@@ -220,7 +222,7 @@ func TagsOf(all map[string]string) (chunks.Tags, error) {
 	}
 	tags := chunks.NewTags(all)
 	if len(tags) > chunks.MaxTags {
-		return "", fmt.Errorf("tags have %d bytes, and a key has room for %d", len(tags), chunks.MaxTags)
+		return "", fmt.Errorf("tags have %d bytes, the limit is %d", len(tags), chunks.MaxTags)
 	}
 	return tags, nil
 }

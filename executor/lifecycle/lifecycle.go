@@ -147,11 +147,12 @@ func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.E
 		return nil, ev, err
 	}
 	if len(x.turns) >= x.opts.MaxOpen {
-		return nil, ev, fmt.Errorf("%d commands are open, which is the limit: %w", len(x.turns), ErrBusy)
+		return nil, ev, fmt.Errorf("%d commands are in progress, which is the limit: %w", len(x.turns), ErrBusy)
 	}
 	if x.tokens > 0 && x.tokens+j.Tokens > x.opts.MaxTokens {
-		return nil, ev, fmt.Errorf("open commands contain %d tokens, and %d more would exceed the limit of %d: %w",
-			x.tokens, j.Tokens, x.opts.MaxTokens, ErrBusy)
+		return nil, ev,
+			fmt.Errorf("commands in progress contain %d tokens, and %d more would exceed the limit of %d: %w",
+				x.tokens, j.Tokens, x.opts.MaxTokens, ErrBusy)
 	}
 	t = &Turn{of: x, ctx: x.ctx, term: x.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
 	x.turns[j.ID] = t
@@ -189,7 +190,7 @@ func Recorded(reg *registry.Registry, j Job) (ev registry.Event, known bool, err
 var (
 	// ErrNotLeading is returned when this replica does not lead, or no longer leads. It
 	// did not send the command.
-	ErrNotLeading = errors.New("this replica does not lead")
+	ErrNotLeading = errors.New("this replica is not the leader")
 
 	// ErrBusy is returned when there are too many open commands, or when earlier commands
 	// kept a worker busy for the whole deadline. Nothing was sent.

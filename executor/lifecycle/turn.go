@@ -66,7 +66,7 @@ func (t *Turn) carryOut(work Work) (registry.Event, error) {
 	}
 	switch created, ok := result.(registry.EventCreateResult); {
 	case !ok:
-		return blank, fmt.Errorf("bug: creating an event was answered with %T", result)
+		return blank, fmt.Errorf("bug: creating an event returned %T", result)
 	case created.Refused != "":
 		return blank, fmt.Errorf("%s: %w", created.Refused, ErrBusy)
 	case created.Existing:
@@ -80,7 +80,7 @@ func (t *Turn) carryOut(work Work) (registry.Event, error) {
 	}
 	ev, err := t.finish(finish)
 	if err == nil && finish.Cause != "" {
-		t.of.opts.Logger.Info("command did not succeed", "event", ev.ID, "state", string(ev.State),
+		t.of.opts.Logger.Info("command did not succeed", "event_id", ev.ID, "state", string(ev.State),
 			"instance", j.Source.Instance, "detail", ev.Detail)
 		err = &CommandError{ev}
 	}

@@ -157,7 +157,7 @@ func Parse(b []byte) (map[[sha256.Size]byte]Caller, error) {
 				switch {
 				case who.Name == "" || who.Role == Open: // the fault is noted
 				case names[who.Name]:
-					item.Fault("there is another token named %s", who.Name)
+					item.Fault("duplicate token name %s", who.Name)
 				case tokens[of].Name != "":
 					item.Fault("%s and %s have the same token", tokens[of].Name, who.Name)
 				default:
@@ -177,7 +177,7 @@ func token(v yamlfile.Value) (of sum, who Caller) {
 		"sha256": func(v yamlfile.Value) {
 			b, err := hex.DecodeString(v.Text())
 			if err != nil || len(b) != len(of) {
-				v.Fault("sha256 has to be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints",
+				v.Fault("sha256 must be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints",
 					2*len(of))
 				return
 			}

@@ -19,7 +19,7 @@ func entry(name, role, token string) string {
 func TestParse_Faults(t *testing.T) {
 	good := entry("router-a", "read", "a")
 	for text, want := range map[string]string{
-		"tokens:\n" + good + entry("router-a", "read", "b"): "line 3: there is another token named router-a",
+		"tokens:\n" + good + entry("router-a", "read", "b"): "line 3: duplicate token name router-a",
 		"tokens:\n" + good + entry("b", "admin", "a"):       "router-a and b have the same token",
 		"tokens:\n" + entry("b", "root", "a"):               `role is "root", want read, operate or admin`,
 		"tokens:\n  - {name: b, role: read, sha256: a}":     "64 hexadecimal digits",

@@ -19,32 +19,34 @@ import (
 // CommonRoutes are the routes about the replica and its cluster that all planes have.
 func (s *Server) CommonRoutes() []Route {
 	return []Route{
-		{Method: "GET", Path: "/metrics", Handle: s.serveMetrics, Summary: "Prometheus text"},
+		{Method: "GET", Path: "/metrics", Handle: s.serveMetrics, Summary: "Get metrics in the Prometheus text format"},
 		{Method: "GET", Path: "/openapi.json", Handle: s.serveDocument,
-			Summary: "All endpoints with their fields, for tools (OpenAPI 3.1)", Answer: "Object"},
+			Summary: "Get this OpenAPI 3.1 document", Answer: "Object"},
 		{Method: "GET", Path: "/readyz", Handle: s.readyz,
-			Summary: "This replica knows a leader and has caught up", Answer: "Object", Errors: []int{503}},
+			Summary: "Readiness probe: succeeds if this replica has a leader and has caught up", Answer: "Object",
+			Errors: []int{503}},
 		{Method: "POST", Path: "/tokenize", Role: access.Read, Fields: s.tokenize,
-			Summary: "Token ids of a text, for those who look a prompt up by its words",
+			Summary: "Convert text to token IDs for a lookup",
 			Body:    bodyTokenize, Answer: "Tokens", Errors: []int{400, 413, 422, 503}},
 		{Method: "GET", Path: "/admin/status", Handle: s.adminStatus, Answer: "Status",
-			Summary: "This replica, the cluster as seen by it, and what is wrong with engines and MP servers"},
+			Summary: "Get the status of this replica and the cluster, including problems with engines and MP servers"},
 		{Method: "GET", Path: "/admin/digest", Handle: s.digest,
-			Summary: "Digest of the state, which is the same on all replicas at the same index",
+			Summary: "Get the state digest, which is identical on all replicas at the same log index",
 			Params:  ReadParams, Answer: "Digest", Errors: []int{422, 503}},
 		{Method: "POST", Path: "/admin/join", Mutate: s.join,
-			Summary: "Add a replica to the cluster, or change a replica's address; it votes once it has caught up",
-			Body:    bodyJoin, Params: AdminParams, Answer: "Joined", Errors: AdminErrors},
+			Summary: "Add a replica to the cluster or change its address; a new replica becomes a voter once " +
+				"it has caught up",
+			Body: bodyJoin, Params: AdminParams, Answer: "Joined", Errors: AdminErrors},
 		{Method: "POST", Path: "/admin/leave", Mutate: s.leave, Summary: "Remove a replica from the cluster",
 			Body: bodyLeave, Params: AdminParams, Answer: "Left", Errors: AdminErrors},
 		{Method: "POST", Path: "/admin/transfer", Mutate: s.transfer,
-			Summary: "Hand leadership to the named replica, or to the most up-to-date voter",
+			Summary: "Transfer leadership to the given replica, or to the most up-to-date voter",
 			Body:    bodyTransfer, Params: AdminParams, Answer: "Transferred", Errors: AdminErrors},
 		{Method: "GET", Path: "/admin/backup", Handle: s.backup,
-			Summary: "A backup of the whole state, for kvctrld restore and /admin/restore",
+			Summary: "Download a backup of the whole state, for kvctrld restore or /admin/restore",
 			Role:    access.Admin, File: true, Errors: []int{503}},
 		{Method: "POST", Path: "/admin/restore", Handle: s.restore,
-			Summary: "Replace the state of the whole cluster with that of a backup",
+			Summary: "Replace the cluster's state with a backup",
 			Params:  []string{"replace"}, File: true, Answer: "Restored", Errors: []int{400, 409, 422, 503}},
 		{Method: "POST", Path: "/admin/snapshot", Handle: s.snapshot,
 			Summary: "Take a snapshot of this replica's state now",
@@ -95,7 +97,8 @@ func (s *Server) takeSnapshot(w http.ResponseWriter, r *http.Request) error {
 	if err := s.opts.Node.Snapshot(ctx); err != nil {
 		if ctx.Err() != nil && r.Context().Err() == nil {
 			return rest.Problemf(rest.CodeBusy,
-				"the snapshot was not done within %s; it goes on: /admin/status shows last_snapshot_index", wait)
+				"the snapshot did not finish within %s and is still running: "+
+					"check last_snapshot_index in /admin/status", wait)
 		}
 		return err
 	}
@@ -193,19 +196,19 @@ var bodyJoin = rest.Schema{
 		Pattern: regexp.MustCompile(`^[^\s/]+:[0-9]{1,5}$`), Doc: "Address that other replicas dial: host:port."},
 	{Name: "url", Kind: rest.KindString, Nullable: true, MaxBytes: fsm.MaxName,
 		Pattern: regexp.MustCompile(`^https?://[^\s/]+(/\S*)?$`),
-		Doc:     "REST URL at which clients reach it. Default: the replica's own --advertise-url."},
+		Doc:     "REST URL at which clients reach the replica. Default: the replica's own --advertise-url."},
 	{Name: "voter", Kind: rest.KindBool, Nullable: true,
-		Doc: "Whether it gets a vote once it has caught up. Default: true."},
+		Doc: "Whether the replica becomes a voter once it has caught up. Default: true."},
 }
 
 var bodyLeave = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, MaxChars: 64, Doc: "The replica's node id."},
 	{Name: "force", Kind: rest.KindBool, Nullable: true,
-		Doc: "Also when the cluster then cannot commit. Default: false."},
+		Doc: "Remove the replica even if the cluster then loses its quorum. Default: false."},
 }
 
 // bodyTransfer: all fields are optional, and so is the body.
 var bodyTransfer = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Nullable: true, MaxChars: 64,
-		Doc: "Who is to lead. Default: the voter that is furthest."},
+		Doc: "Node id of the new leader. Default: the most up-to-date voter."},
 }

@@ -29,7 +29,7 @@ func (s *Server) keeper() (keeper, error) {
 	if k, ok := s.opts.Node.(keeper); ok {
 		return k, nil
 	}
-	return nil, &rest.Problem{Code: rest.CodeNotReady, Detail: "this replica has no backups"}
+	return nil, &rest.Problem{Code: rest.CodeNotReady, Detail: "this replica does not support backups"}
 }
 
 // backup streams a backup of this replica's state.
@@ -63,7 +63,7 @@ func (s *Server) backup(w http.ResponseWriter, r *http.Request) error {
 		case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 			return nil
 		case err != nil:
-			s.Logger.Error("a backup was cut off: the snapshot cannot be read", "index", b.Index, "error", err)
+			s.Logger.Error("backup download aborted: cannot read the snapshot", "index", b.Index, "error", err)
 			panic(http.ErrAbortHandler) // the client sees that bytes are missing
 		}
 	}
@@ -78,15 +78,15 @@ func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
 	own := s.opts.Node.Identity().ClusterID
 	if id, _ := rest.QueryOf(r).Get("replace"); id != own || own == "" {
 		return rest.Problemf(rest.CodeConflict,
-			"this replaces everything that cluster %q knows: confirm it with replace=%s", own, own)
+			"a restore replaces the entire state of cluster %q: confirm it with replace=%s", own, own)
 	}
 	body := &steadyBody{ReadCloser: r.Body, control: http.NewResponseController(w), limit: s.BodyTimeout}
 	head, err := backup.ReadHeader(body)
 	if err != nil {
 		return badBackup(body, err)
 	}
-	s.Logger.Warn("a backup is to replace the state of this cluster",
-		"from_cluster", head.ClusterID, "made", head.Made, "client", clientOf(callerOf(r), r))
+	s.Logger.Warn("replacing the cluster's state from a backup",
+		"from_cluster", head.ClusterID, "created", head.Made, "client", clientOf(callerOf(r), r))
 	index, err := node.ReplaceState(r.Context(), body)
 	if err != nil {
 		return badBackup(body, err)
@@ -106,7 +106,7 @@ func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
 func badBackup(body *steadyBody, err error) error {
 	switch {
 	case body.failed != nil:
-		return rest.Problemf(rest.CodeBadBody, "the backup did not come to its end, and nothing was changed: %v",
+		return rest.Problemf(rest.CodeBadBody, "the backup upload is incomplete, and nothing was changed: %v",
 			body.failed)
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, cluster.ErrBackup):
 		return rest.Problemf(codeBackup, "nothing was changed: %v", err)

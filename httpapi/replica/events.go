@@ -18,17 +18,17 @@ import (
 // EventRoutes are the routes that show commands.
 func (s *Server) EventRoutes() []Route {
 	return []Route{
-		{Method: "GET", Path: "/events", Handle: s.events, Summary: "Commands and their outcomes, newest first",
+		{Method: "GET", Path: "/events", Handle: s.events, Summary: "List commands and their outcomes, newest first",
 			Params: append(slices.Clone(ReadParams), "kind", "status", "limit"),
 			Answer: "Events", Errors: []int{422, 503}},
 		{Method: "GET", Path: "/events/{id:.+}", Handle: s.event,
-			Summary: "One command, with the outcome of each worker",
+			Summary: "Get one command, with the outcome for each worker",
 			Params:  ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
 	}
 }
 
 var codeUnknownEvent = rest.Define("unknown_event",
-	rest.KindOf{Status: 404, Advice: "finished events are kept for a day, the latest 10000"})
+	rest.KindOf{Status: 404, Advice: "finished commands are kept for one day, up to the latest 10000"})
 
 // WorkerPart is the outcome of a command on one worker.
 type WorkerPart struct {

@@ -72,7 +72,7 @@ func (s *Server) guarded(h http.Handler) http.Handler {
 			})
 	}
 	unknown := refuse(&rest.Problem{Code: codeNoToken, Detail: "Invalid or missing API key", Plain: true})
-	abroad := refuse(&rest.Problem{Code: codeForbidden, Detail: "a page of another site may change nothing here"})
+	abroad := refuse(&rest.Problem{Code: codeForbidden, Detail: "cross-origin write requests are not allowed"})
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if rest.OfAnotherSite(r) {
 			abroad.ServeHTTP(w, r)
@@ -102,13 +102,14 @@ func (s *Server) permitted(rt Route) rest.Handler {
 		}
 		// With a token or a certificate, browsers and this replica know each other.
 		if role > access.Read && s.opts.Access == nil && r.TLS == nil && rest.UnderAnotherName(r, s.PageNames) {
-			return &rest.Problem{Code: codeForbidden, Detail: "without tokens, a page changes nothing here if " +
-				"it was opened under a name that this replica does not know; --page-names takes further names"}
+			return &rest.Problem{Code: codeForbidden, Detail: "without API tokens, the web UI can send write " +
+				"requests only from known host names; add this host name to --page-names"}
 		}
 		if paced {
 			if wait := s.opts.Pace.Wait(clientOf(who, r), time.Now()); wait > 0 {
 				w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
-				return rest.Problemf(codeTooOften, "more than %g changes a second from one client", s.opts.Pace.Rate)
+				return rest.Problemf(codeTooOften,
+					"rate limit exceeded: more than %g write requests per second from one client", s.opts.Pace.Rate)
 			}
 		}
 		return rt.Handle(w, r)
@@ -123,7 +124,8 @@ func enough(who access.Caller, role access.Role) error {
 	if who.Name != "" {
 		name = fmt.Sprintf("the token %q", who.Name)
 	}
-	return rest.Problemf(codeForbidden, "this needs the role %s, and %s has %s", role, name, who.Role)
+	return rest.Problemf(codeForbidden, "this request requires the role %s, but %s has the role %s", role, name,
+		who.Role)
 }
 
 // clientOf returns what a client is counted under: its token's name, or its address.

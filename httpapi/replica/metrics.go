@@ -42,7 +42,7 @@ func (s *Server) keepMetrics() {
 	// client_golang's process_start_time_seconds is missing where /proc/stat is hidden, as in
 	// services that see only their own processes.
 	auto.NewGauge(prometheus.GaugeOpts{Name: "kvctrl_start_time_seconds",
-		Help: "When this process started, in Unix time."}).Set(float64(time.Now().UnixMilli()) / 1000)
+		Help: "Start time of the process, in Unix seconds."}).Set(float64(time.Now().UnixMilli()) / 1000)
 	s.scrape = promhttp.HandlerFor(s.Metrics, promhttp.HandlerOpts{DisableCompression: true, MaxRequestsInFlight: 8})
 }
 
@@ -64,10 +64,10 @@ func newForwardCounts(auto promauto.Factory) *forwardCounts {
 	return &forwardCounts{
 		attempts: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forward_requests_total",
 			Help: "Attempts to forward a request to the leader, by route and outcome. " +
-				"All except answered and cancelled are retried where that is safe."},
+				"Outcomes other than answered and cancelled are retried if that is safe."},
 			[]string{"route", "outcome"}),
 		seconds: auto.NewHistogramVec(prometheus.HistogramOpts{Name: "kvctrl_forward_seconds",
-			Help:    "Time from forwarding a request to the leader until its answer, by route.",
+			Help:    "Time from forwarding a request to the leader until its response, by route.",
 			Buckets: []float64{.001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
 			[]string{"route"}),
 		taken: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forwarded_requests_total",
@@ -118,18 +118,20 @@ func (w plainText) Write(b []byte) (int, error) {
 // in rest.Counts.
 func httpMetrics() []family {
 	return []family{
-		scrape.One("kvctrl_http_requests_under_way", "Requests being handled.",
+		scrape.One("kvctrl_http_requests_under_way", "HTTP requests currently being handled.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Requests.Inside()) }),
 		scrape.One("kvctrl_http_body_bytes", "Total size of the bodies of requests in progress.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Bodies.Load()) }),
-		scrape.One("kvctrl_http_body_max_bytes", "Limit of kvctrl_http_body_bytes, beyond which requests get 503.",
+		scrape.One("kvctrl_http_body_max_bytes",
+			"Limit of kvctrl_http_body_bytes. Above it, requests are rejected with 503.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.MaxBodies) }),
 		scrape.One("kvctrl_http_connections", "Open client connections.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Open.Load()) }),
 		scrape.One("kvctrl_http_connections_max",
 			"Limit of kvctrl_http_connections; further connections are closed immediately.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Max) }),
-		scrape.One("kvctrl_http_connections_refused_total", "Connections closed because of the limit.",
+		scrape.One("kvctrl_http_connections_refused_total",
+			"Client connections closed because kvctrl_http_connections was at its limit.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.rest.Conns.Refused.Load()) }),
 	}
 }
@@ -139,7 +141,7 @@ var roles = []string{"leader", "follower", "candidate", "stopped"}
 
 func raftMetrics() []family {
 	return []family{
-		{Name: "kvctrl_raft_role", Help: "1 for the current role of this replica.",
+		{Name: "kvctrl_raft_role", Help: "1 for the current Raft role of this replica, 0 for the other roles.",
 			Kind: scrape.Gauge, Labels: []string{"role"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range roles {
@@ -148,19 +150,19 @@ func raftMetrics() []family {
 			}},
 		scrape.One("kvctrl_raft_has_leader", "1 if this replica knows a leader.",
 			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.node.Leader.NodeID != "") }),
-		scrape.One("kvctrl_raft_leading", "1 if this replica is the leader and ready to act.",
+		scrape.One("kvctrl_raft_leading", "1 if this replica is the leader and ready to accept writes.",
 			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.leading) }),
-		scrape.One("kvctrl_raft_term", "Latest known term.",
+		scrape.One("kvctrl_raft_term", "Latest Raft term known to this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.Term) }),
 		scrape.One("kvctrl_raft_commit_index", "Latest log index known to be committed.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.CommitIndex) }),
 		scrape.One("kvctrl_raft_applied_index", "Latest log index applied to the state.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.AppliedIndex) }),
-		scrape.One("kvctrl_raft_snapshot_index", "Index of the newest snapshot.",
+		scrape.One("kvctrl_raft_snapshot_index", "Log index of the newest snapshot.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LastSnapshotIndex) }),
-		scrape.One("kvctrl_raft_log_bytes", "Size of the log on disk.",
+		scrape.One("kvctrl_raft_log_bytes", "Size of the Raft log on disk.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LogBytes) }),
-		scrape.One("kvctrl_raft_log_bytes_since_snapshot", "Bytes of log since the newest snapshot.",
+		scrape.One("kvctrl_raft_log_bytes_since_snapshot", "Bytes appended to the Raft log since the newest snapshot.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.LogBytesSinceSnapshot) }),
 		{Name: "kvctrl_disk_free_bytes",
 			Help: "Free space on the disk that holds the data directory; absent until it has been measured.",
@@ -174,9 +176,9 @@ func raftMetrics() []family {
 			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.MinFreeBytes) }),
 		scrape.One("kvctrl_raft_replicas", "Replicas in the cluster's configuration.",
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Nodes)) }),
-		scrape.One("kvctrl_raft_foreign_replicas", "Replicas named in --join that belong to another cluster.",
+		scrape.One("kvctrl_raft_foreign_replicas", "Replicas listed in --join that belong to another cluster.",
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Foreign)) }),
-		scrape.One("kvctrl_raft_replicas_unreachable", "Replicas that the leader has not heard from recently.",
+		scrape.One("kvctrl_raft_replicas_unreachable", "Replicas with which the leader has had no recent contact.",
 			scrape.Gauge, func(s *sample) float64 {
 				n := 0
 				for _, r := range s.node.Nodes {
@@ -186,8 +188,9 @@ func raftMetrics() []family {
 				}
 				return float64(n)
 			}),
-		{Name: "kvctrl_raft_replica_reachable", Help: "1 if the replica was heard from recently, else 0. " +
-			"Followers get the values of the others from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
+		{Name: "kvctrl_raft_replica_reachable", Help: "1 if the replica was reachable recently, otherwise 0. " +
+			"Followers get the values for other replicas from the leader.", Kind: scrape.Gauge,
+			Labels: []string{"node"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range s.node.Nodes {
 					if r.Reachable != nil {
@@ -213,7 +216,7 @@ func raftMetrics() []family {
 			}},
 		scrape.Spread("kvctrl_raft_commit_seconds", "Time from proposing an entry on this replica until it is applied.",
 			func(s *sample) histogram.Snapshot { return s.counters.CommitSeconds }),
-		scrape.One("kvctrl_raft_proposals_in_flight", "Proposals in progress.",
+		scrape.One("kvctrl_raft_proposals_in_flight", "Raft proposals in progress on this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.InFlight) }),
 		{Name: "kvctrl_raft_forwarded_total",
 			Help: "Worker batches forwarded to another replica, by attempt and outcome.",
@@ -226,16 +229,16 @@ func raftMetrics() []family {
 		scrape.One("kvctrl_peer_requests_total", "Requests from other replicas on the peer port.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerRequests) }),
 		scrape.One("kvctrl_peer_requests_busy_total",
-			"Connections from other replicas refused because too many were open.",
+			"Connections from other replicas rejected because too many were open.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerBusy) }),
-		scrape.One("kvctrl_peer_connections_refused_total", "Connections to the peer port that were refused: "+
-			"another cluster, meant for another node, no hello, or too many.",
+		scrape.One("kvctrl_peer_connections_refused_total", "Connections to the peer port that were rejected: "+
+			"wrong cluster, wrong node, no handshake, or too many connections.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerConnectionsRefused) }),
 		scrape.One("kvctrl_peer_dials_refused_total",
-			"Connections from this replica that another replica refused; the log says why.",
+			"Connections from this replica that another replica rejected. This replica logs the reason.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerDialsRefused) }),
 		{Name: "kvctrl_certificate_end_seconds",
-			Help: "When the certificate used on a port expires, in Unix time; 0 without TLS.",
+			Help: "Expiry time of the TLS certificate used on a port, in Unix time; 0 without TLS.",
 			Kind: scrape.Gauge, Labels: []string{"port"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(scrape.UnixSeconds(s.counters.PeerCertificateEnd), "peer")
@@ -249,7 +252,8 @@ func raftMetrics() []family {
 			scrape.Counter, func(s *sample) float64 { return s.counters.StoreTime.Seconds() }),
 		scrape.Spread("kvctrl_raft_snapshot_seconds", "Time to take a snapshot.",
 			func(s *sample) histogram.Snapshot { return s.counters.SnapshotSeconds }),
-		scrape.One("kvctrl_raft_snapshot_failures_total", "Snapshots that could not be written; the log keeps growing.",
+		scrape.One("kvctrl_raft_snapshot_failures_total",
+			"Snapshots that could not be written. The Raft log keeps growing until a snapshot succeeds.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.SnapshotFailures) }),
 		scrape.One("kvctrl_fsm_entries_total", "Log entries applied by this process.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Entries) }),

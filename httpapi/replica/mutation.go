@@ -178,10 +178,10 @@ func (s *Server) carryOut(r *http.Request, rt Route, m *Mutation, body []byte) (
 		switch {
 		case r.Context().Err() != nil:
 		case t.lost != nil && !now.Before(t.deadline):
-			return t.unclear(rest.CodeTimeout, fmt.Sprintf("is not known to be done after %s (%v)", m.Longest, t.lost))
+			return t.unclear(rest.CodeTimeout, fmt.Sprintf("has an unknown outcome after %s (%v)", m.Longest, t.lost))
 		case t.lost != nil && (!m.Repeats || !now.Before(leaderBy)):
 			return t.unclear(rest.CodeUnknownOutcome,
-				fmt.Sprintf("may have been done, its answer was lost (%v)", t.lost))
+				fmt.Sprintf("may have completed, but the response was lost (%v)", t.lost))
 		case errors.Is(err, cluster.ErrStopped) && !now.Before(leaderBy):
 			return nil, err
 		case !now.Before(leaderBy):
@@ -268,7 +268,7 @@ func (m *Mutation) open(c rest.Code, running bool, detail string) error {
 	if m.Open != nil {
 		return m.Open(c, running, detail)
 	}
-	return &rest.Problem{Code: c, Plain: true, Detail: detail + ": GET /admin/status tells whether it was done"}
+	return &rest.Problem{Code: c, Plain: true, Detail: detail + ": check GET /admin/status for the outcome"}
 }
 
 // unclear returns the answer if no attempt has produced one: the outcome, if this replica's
@@ -290,7 +290,7 @@ func (t *attempts) unclear(c rest.Code, detail string) (*answer, error) {
 // disconnected or this replica is stopping.
 func (t *attempts) cutShort(err error) (*answer, error) {
 	if t.server.Life.Err() != nil && t.lost != nil {
-		return t.unclear(rest.CodeUnknownOutcome, "may have been done, and this replica is stopping")
+		return t.unclear(rest.CodeUnknownOutcome, "may have completed, but this replica is stopping")
 	}
 	return nil, err
 }
@@ -323,7 +323,7 @@ const (
 
 // errLeaderless ends an attempt if no answer arrives and there is no leader any more. (If
 // a leader is found anew, the transport ends the attempt.)
-var errLeaderless = errors.New("no replica leads since")
+var errLeaderless = errors.New("the cluster lost its leader")
 
 // forward sends a mutation to the leader and copies its answer, except for the headers that
 // describe the replica that the client asked.
@@ -446,7 +446,7 @@ func (t *attempts) send(ctx context.Context, left time.Duration) (*http.Response
 	defer resp.Body.Close()
 	answer, err := io.ReadAll(io.LimitReader(resp.Body, maxAnswer+1))
 	if err == nil && len(answer) > maxAnswer {
-		err = fmt.Errorf("an answer of more than %d bytes", maxAnswer)
+		err = fmt.Errorf("the response is larger than %d bytes", maxAnswer)
 	}
 	return resp, answer, err
 }
@@ -499,7 +499,7 @@ func (s *Server) PeerHandler() http.Handler {
 	m.Handle("/", s.Wrap(rest.Asked{Route: "other", Peer: true}, s.forwards.ofPeers("other"),
 		func(http.ResponseWriter, *http.Request) error {
 			return &rest.Problem{Code: rest.CodeNotFound,
-				Detail: "the leader does not know this request: it is of an older version"}
+				Detail: "the leader runs an older version that does not support this request"}
 		}))
 	return m
 }

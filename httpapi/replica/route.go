@@ -101,44 +101,53 @@ var schemas []byte
 func WithParams(own map[string]map[string]any) map[string]map[string]any {
 	all := map[string]map[string]any{
 		"consistency": {"type": "string", "enum": rest.Consistencies, "default": "stale",
-			"description": "stale: answer at once from this replica's state; " +
-				"bounded: from a state no older than max_staleness; " +
-				"linearizable: from a state as recent as the leader's."},
-		"max_staleness": {"type": "string", "pattern": usualDuration, "examples": []string{"250ms"},
-			"description": "With consistency=bounded: how old the state may be."},
-		"min_index": {"type": "integer", "minimum": 0, "description": "Wait until this replica " +
-			"has applied this index, such as the X-Kvctrl-Index of an earlier answer."},
+			"description": "Read consistency. stale: respond immediately from this replica's state; bounded: " +
+				"from a state no older than max_staleness; linearizable: from a state as recent as the leader's."},
+		"max_staleness": {"type": "string", "pattern": stalenessPattern, "examples": []string{"250ms"},
+			"description": "Maximum age of the state, up to 24 hours. Requires consistency=bounded."},
+		"min_index": {"type": "integer", "minimum": 0, "description": "Wait until this replica has applied this log " +
+			"index, such as the X-Kvctrl-Index of an earlier response."},
 		"after": {"type": "integer", "minimum": 0, "default": 0,
-			"description": "Only what is newer than this, in milliseconds since 1970."},
+			"description": "Only samples newer than this time, in Unix milliseconds."},
 		"limit": {"type": "integer", "minimum": 1, "maximum": maxEvents, "default": defaultEvents,
-			"description": "Most commands to list."},
+			"description": "Maximum number of commands to list."},
 		"kind": {"type": "string", "enum": texts(registry.CommandKinds),
 			"description": "Only commands of this kind."},
 		"status": {"type": "string", "enum": texts(eventStates),
 			"description": "Only commands with this status."},
-		"replace": {"type": "string", "description": "The id of the cluster whose state is to be replaced, " +
-			"as /admin/status shows it. Without it, nothing is."},
-		"timeout": {"type": "string", "pattern": usualDuration, "examples": []string{"2s"},
-			"description": "Longest wait, up to 10 minutes: for a read, until the state is fresh enough; " +
-				"for a command, until each worker answers."},
+		"replace": {"type": "string", "description": "ID of the cluster whose state is replaced, as shown by " +
+			"/admin/status. Required as a confirmation."},
+		"timeout": {"type": "string", "pattern": timeoutPattern, "examples": []string{"2s", "5m"},
+			"description": "Maximum time to wait, up to 10 minutes. A read waits until the state is fresh enough, " +
+				"and a command until every worker responds."},
 	}
 	maps.Copy(all, own)
 	return all
 }
 
-// usualDuration matches the durations that clients should use. Others, such as 1m30s, are
-// accepted, too.
-const usualDuration = `^([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)$`
+// These patterns match the common spellings of a duration, such as 250ms, 2s, 1.5, 5m and 1m30s, up to the limit of the
+// parameter. The server also accepts every other spelling that time.ParseDuration does.
+// scripts/openapi/hooks.py has a copy of the patterns.
+const (
+	upToTenMinutes = `([1-9][0-9]{0,4}|[1-5][0-9]{5}|600000)ms|` +
+		`(0\.0{0,2}[1-9][0-9]{0,2}|([1-9][0-9]?|[1-5][0-9]{2})(\.[0-9]{1,3})?|600)s?|` +
+		`[1-9]m([1-5]?[0-9]s)?|10m(0s)?`
+	timeoutPattern   = `^(` + upToTenMinutes + `)$`
+	stalenessPattern = `^(` + upToTenMinutes + `|([1-9][0-9]{2,3}|[1-7][0-9]{4}|8[0-5][0-9]{3}|86400)s?|` +
+		`[1-9][0-9]{1,2}m|([1-9]|1[0-9]|2[0-4])h)$`
+)
 
 // HeaderDocs describe the headers of every answer.
 var HeaderDocs = map[string]any{
-	rest.HeaderNode:   HeaderDoc("string", "The replica that answers."),
-	rest.HeaderRole:   HeaderDoc("string", "The role of that replica: leader, follower or candidate."),
+	rest.HeaderNode: HeaderDoc("string", "Node id of the replica that served the request."),
+	rest.HeaderRole: HeaderDoc("string",
+		"Raft role of the replica that served the request: leader, follower or candidate."),
 	rest.HeaderLeader: HeaderDoc("string", "The leader's URL; empty if there is no leader or it is not known."),
 	rest.HeaderIndex: HeaderDoc("integer",
-		"The answer comes from a state that has applied at least this log index."),
+		"The response reflects at least this log index."),
 	rest.HeaderStaleness: HeaderDoc("string",
-		"How old the answer may be, in milliseconds: everything committed before that is included. Empty if unknown."),
+		"Maximum staleness of the response, in milliseconds: it includes everything committed before then. "+
+			"Empty if unknown."),
 }
 
 func HeaderDoc(typ, text string) map[string]any {
@@ -165,10 +174,11 @@ func (d Document) JSON(routes []Route) []byte {
 	doc, err := json.MarshalIndent(map[string]any{
 		"openapi": "3.1.0",
 		"info":    map[string]any{"title": d.Title, "version": d.Version, "description": d.Description},
+		"tags":    tagsInUse(routes),
 		"paths":   paths,
 		"components": map[string]any{"schemas": d.schemas(), "securitySchemes": map[string]any{"token": map[string]any{
 			"type": "http", "scheme": "bearer",
-			"description": "Only where tokens are set (--auth-file, --api-key-file).",
+			"description": "API token. Required only if authentication is enabled (--auth-file, --api-key-file).",
 		}}},
 	}, "", " ")
 	if err != nil {
@@ -203,12 +213,13 @@ func (d Document) operation(rt Route) map[string]any {
 	id := strings.ToLower(rt.Method) + PathVariable.ReplaceAllString(rt.Path, "$1")
 	op := map[string]any{
 		"summary":     rt.Summary,
+		"tags":        []string{tagOf(rt).Name},
 		"operationId": strings.Trim(regexp.MustCompile(`\W+`).ReplaceAllString(id, "_"), "_"),
 		"responses":   responses(rt),
 	}
 	if role := need(rt); role != access.Open {
 		op["security"] = []any{map[string]any{}, map[string]any{"token": []string{}}}
-		op["description"] = "With tokens, this needs the role " + role.String() + "."
+		op["description"] = "If authentication is enabled, this operation needs the role " + role.String() + "."
 	}
 	var params []map[string]any
 	for _, v := range PathVariable.FindAllStringSubmatch(rt.Path, -1) {

@@ -159,7 +159,7 @@ func (p *Problems) List() []Problem {
 		default:
 			example := ""
 			if s.differs {
-				example = ", such as " + s.names[0]
+				example = ", for example " + s.names[0]
 			}
 			s.Detail = fmt.Sprintf("%d %ss (%s)%s: %s", len(s.names), s.kind, List(s.names), example, s.Detail)
 		}
@@ -200,7 +200,7 @@ const (
 	soonExpired  = 7 * 24 * time.Hour // of certificates
 	leastVoters  = 3                  // of which one may fail
 	lostQuorum   = "docs/runbook.md#when-the-quorum-is-lost-for-good"
-	RenewAdvice  = "put the new certificate files in place of the old ones; no restart is needed"
+	RenewAdvice  = "replace the certificate files; no restart is needed"
 	mib          = 1 << 20
 	muchLessFree = 8 // times what a replica needs
 )
@@ -217,12 +217,12 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 	s.ownProblems(st.NodeID, me, to)
 	ready := s.opts.Node.Ready()
 	if errors.Is(ready, cluster.ErrForming) {
-		add(true, "forming", "start those that are missing; each names all of them in --join", "%v", ready)
+		add(true, "forming", "start the missing replicas; each replica must list all of them in --join", "%v", ready)
 		return
 	}
 	if len(st.Nodes) == 0 {
 		if ready != nil {
-			add(true, "starting", "wait, and ask another replica meanwhile", "%v", ready)
+			add(true, "starting", "wait for startup to finish, and use another replica in the meantime", "%v", ready)
 		}
 		return
 	}
@@ -246,40 +246,42 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 			if n.Reachable != nil && !*n.Reachable {
 				since, more := "", ""
 				if n.LastContactMS != nil {
-					since = " for " + Ago(time.Duration(*n.LastContactMS)*time.Millisecond)
+					since = " (no contact for " + Ago(time.Duration(*n.LastContactMS)*time.Millisecond) + ")"
 				}
 				if n.Voter && voters-len(silent) == need {
-					more = ": if one more fails, nothing can be changed"
+					more = "; one more failure will lose quorum and block writes"
 				}
 				add(true, "replica_silent",
-					"start it, or restart it if it hangs; if its disk is lost, with an empty data directory",
-					"replica %s does not answer the others%s%s", called(n), since, more)
+					"start the replica, or restart it if it hangs; if its disk is lost, start it with an "+
+						"empty data directory",
+					"replica %s is unreachable%s%s", called(n), since, more)
 			} else if n.Lag != nil && *n.Lag > farBehind {
-				add(true, "replica_behind", "wait as long as that shrinks; else its disk or the network is too slow",
+				add(true, "replica_behind",
+					"no action needed while the lag is shrinking; otherwise the replica's disk or network is too slow",
 					"replica %s is %d entries behind", called(n), *n.Lag)
 			}
 		}
 	case voters-len(silent) < need:
 		peers, _ := json.Marshal(left)
-		add(true, "no_quorum", fmt.Sprintf("start %s. Only if they are gone for good: "+
-			"stop the others, put %s into peers.json in their data directories, and start them (%s)",
+		add(true, "no_quorum", fmt.Sprintf("start %s. Only if they are permanently lost: "+
+			"stop the remaining replicas, write %s to peers.json in their data directories, and start them (%s)",
 			strings.Join(silent, " or "), peers, lostQuorum),
-			"there is no leader, because %s of %d replicas do not answer: "+
-				"lookups are answered, and nothing can be changed",
+			"quorum lost, so there is no leader (unreachable: %s; voters: %d): lookups still work, but "+
+				"writes are blocked",
 			List(silent), voters)
 	default:
 		add(true, "no_leader",
-			"wait some seconds; if it stays so, look whether the replicas reach each other's peer ports",
-			"no replica leads: commands and events wait until one is elected, and lookups are answered")
+			"wait a few seconds; if no leader is elected, check that the replicas can reach each other's peer ports",
+			"the cluster has no leader: commands and events wait until one is elected; lookups still work")
 	}
 	for _, f := range st.Foreign {
-		add(true, "foreign", "keep the data of one of the two: stop each replica of the other, "+
-			"move its data directory away and start it again. If they are to stay apart, correct --join",
-			"%s, named in --join, belongs to another cluster, %s", cmp.Or(f.URL, f.PeerAddr), f.ClusterID)
+		add(true, "foreign", "keep the data of one cluster: on each replica of the other, stop it, move its data "+
+			"directory away and start it again. If the clusters should stay separate, correct --join",
+			"%s is listed in --join but belongs to another cluster, %s", cmp.Or(f.URL, f.PeerAddr), f.ClusterID)
 	}
 	if voters < leastVoters {
-		add(false, "few_replicas", "three replicas tolerate the loss of one: docs/operating.md",
-			"%d of %d replicas are needed for every change", need, voters)
+		add(false, "few_replicas", "run three replicas to tolerate the loss of one: docs/operating.md",
+			"no fault tolerance: every write needs %d of %d replicas", need, voters)
 	}
 	var versions []string
 	for _, n := range st.Nodes {
@@ -288,7 +290,7 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 		}
 	}
 	if len(versions) > 1 {
-		add(false, "versions", "go on with the upgrade: docs/upgrades.md",
+		add(false, "versions", "finish the upgrade: docs/upgrades.md",
 			"replicas run different versions: %s", List(versions))
 	}
 }
@@ -305,19 +307,20 @@ func (s *Server) ownProblems(id, me string, to *Problems) {
 		case left > 0:
 			add("certificate_expires", RenewAdvice, "has a certificate that expires in %s", Ago(left))
 		default:
-			add("certificate_expired", RenewAdvice, "has a certificate that expired %s ago, so others refuse it",
+			add("certificate_expired", RenewAdvice, "has a certificate that expired %s ago, so connections to it fail",
 				Ago(-left))
 		}
 	}
 	if c.FreeBytes > 0 && c.FreeBytes < muchLessFree*c.MinFreeBytes {
-		add("disk_fills", "free space on the disk of its data directory", "has %d MiB of disk left, and stops at %d",
+		add("disk_fills", "free up space on the disk that holds its data directory",
+			"has %d MiB of free disk space, and stops at %d MiB",
 			c.FreeBytes/mib, c.MinFreeBytes/mib)
 	}
 	fresh, err := s.opts.Node.Read(s.Life, cluster.Read{})
 	if _, led := s.opts.Node.Leader(); err == nil && led && !s.opts.Node.IsLeader() && fresh.Staleness > longUnheard &&
 		fresh.Staleness != cluster.StalenessUnknown {
-		add("stale", "look at the network between it and the leader; others know more",
-			"has heard nothing new from the leader for %s", Ago(fresh.Staleness))
+		add("stale", "check the network between this replica and the leader; other replicas have newer state",
+			"has received no update from the leader for %s", Ago(fresh.Staleness))
 	}
 }
 

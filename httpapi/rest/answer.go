@@ -164,7 +164,7 @@ func (s *Server) writeProblem(w http.ResponseWriter, r *http.Request, err error)
 	}
 	body, err := b.with(p.More)
 	if err != nil {
-		s.Logger.Error("answer not written", "route", askedOf(r).Route, "error", err)
+		s.Logger.Error("cannot write response", "route", askedOf(r).Route, "error", err)
 		return
 	}
 	s.Write(w, status, "application/json", body)
@@ -203,7 +203,7 @@ func (s *Server) writeFaults(w http.ResponseWriter, fs Faults) {
 	for i, f := range fs {
 		shown[i] = f
 		if len(f.Input) > MaxInput {
-			shown[i].Input = asText(fmt.Appendf(nil, "(%d bytes, left out)", len(f.Input)))
+			shown[i].Input = asText(fmt.Appendf(nil, "(%d bytes, omitted)", len(f.Input)))
 		}
 	}
 	// The input is a part of the body, so it is valid JSON, and this cannot fail.
@@ -264,29 +264,30 @@ var (
 	CodeNotFound = Define("not_found", KindOf{Status: 404})
 	codeMethod   = Define("method_not_allowed", KindOf{Status: 405})
 	CodeConflict = Define("conflict", KindOf{Status: 409})
-	CodeTimeout  = Define("timeout", KindOf{Status: 504, Advice: "GET /events/{event_id} shows what is known"})
+	CodeTimeout  = Define("timeout", KindOf{Status: 504, Advice: "GET /events/{event_id} shows the current status"})
 	CodeStarting = Define("starting",
-		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again, or ask another replica"})
+		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again, or use another replica"})
 	CodeNoLeader       = Define("no_leader", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again"})
 	CodeNotLeader      = Define("not_leader", KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "try again"})
 	CodeUnknownOutcome = Define("unknown_outcome", KindOf{Verdict: MaybeDone, Status: 503, Retry: 1,
-		Advice: "send it again with the same event_id: it is not done twice"})
+		Advice: "retry with the same event_id: the command runs at most once"})
 	CodeBusy  = Define("busy", KindOf{Status: 503, Retry: 1})
 	codeStale = Define("stale", KindOf{Status: 503, Retry: 1,
-		Advice: "ask again, ask the leader, or ask for less (consistency, max_staleness, min_index, timeout)"})
+		Advice: "try again, query the leader, or relax the read options (consistency, " +
+			"max_staleness, min_index, timeout)"})
 	CodeNotReady = Define("not_ready", KindOf{Status: 503, Retry: 1})
 	CodeStopping = Define("stopping",
-		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "ask another replica"})
+		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "use another replica"})
 	CodeUnknownNode = Define("unknown_node", KindOf{Status: 404, Advice: "GET /admin/status lists the replicas"})
 	codeQuorum      = Define("quorum",
-		KindOf{Status: 409, Advice: "force overrides this, but may leave a cluster that cannot commit"})
+		KindOf{Status: 409, Advice: "force overrides this check, but the cluster may then be unable to commit writes"})
 	codeNotVoter = Define("not_voter", KindOf{Status: 409})
 	CodePeer     = Define("peer_unreachable",
-		KindOf{Status: 409, Advice: "is it running, and is this its peer address?"})
-	codeRemoved     = Define("removed", KindOf{Status: 409, Advice: "start it on an empty data directory"})
+		KindOf{Status: 409, Advice: "check that the replica is running and that this is its peer address"})
+	codeRemoved     = Define("removed", KindOf{Status: 409, Advice: "start the replica with an empty data directory"})
 	CodeInterrupted = Define("interrupted",
-		KindOf{Status: 502, Advice: "send it again under a new event id if it is still wanted"})
-	CodeUnsent   = Define("unsent", KindOf{Status: 503, Retry: 1, Advice: "send it again under a new event id"})
+		KindOf{Status: 502, Advice: "to retry, send the command with a new event id"})
+	CodeUnsent   = Define("unsent", KindOf{Status: 503, Retry: 1, Advice: "send the command again with a new event id"})
 	CodeInternal = Define("internal", KindOf{Status: 500})
 )
 
@@ -331,5 +332,5 @@ func ProblemOf(err error) *Problem {
 			return &Problem{Code: s.code, Detail: err.Error()}
 		}
 	}
-	return &Problem{Code: CodeInternal, Detail: "an internal error of the controller: " + err.Error()}
+	return &Problem{Code: CodeInternal, Detail: "internal error: " + err.Error()}
 }

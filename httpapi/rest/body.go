@@ -69,7 +69,7 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, most int64
 		return bodyTooLarge(most)
 	case err != nil:
 		return &Problem{Code: CodeBadBody,
-			Detail: fmt.Sprintf("the body did not come to its end: %v", err), closing: true}
+			Detail: fmt.Sprintf("incomplete request body: %v", err), closing: true}
 	}
 	// The deadline (see Wrap) is for the body only. If it stayed set, it would cancel
 	// commands that take longer, because net/http watches the connection in the meantime.

@@ -26,17 +26,17 @@ type Counts struct {
 
 var (
 	descSeconds = prometheus.NewDesc("kvctrl_http_request_seconds",
-		"Time from receiving the headers to sending the answer, by route.", []string{"route"}, nil)
+		"Time from receiving the request headers to sending the response, by route.", []string{"route"}, nil)
 	boundsSeconds = []float64{.00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}
 )
 
 func newCounts() *Counts {
 	return &Counts{
 		requests: prometheus.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_http_requests_total",
-			Help: "Requests by route, method and status; 499 is a client that went away."},
+			Help: "HTTP requests by route, method and status. Status 499 means that the client disconnected."},
 			[]string{"route", "method", "status"}),
 		Panics: prometheus.NewCounter(prometheus.CounterOpts{Name: "kvctrl_http_panics_total",
-			Help: "Requests that hit a bug in kvctrl."}),
+			Help: "HTTP requests that failed because of a bug in kvctrl."}),
 		seconds: map[string]*histogram.Histogram{},
 	}
 }

@@ -113,12 +113,13 @@ func (o Options) Validate() error {
 	_, _, err := net.SplitHostPort(o.Addr)
 	need(err == nil, "address %q: want host:port", o.Addr)
 	need((o.TLSCert == "") == (o.TLSKey == ""), "TLS certificate %q and key %q: want both or none", o.TLSCert, o.TLSKey)
-	need(o.TLSClientCA == "" || o.TLSCert != "", "TLS client authority %q without a certificate of our own",
+	need(o.TLSClientCA == "" || o.TLSCert != "", "TLS client CA %q requires a server certificate",
 		o.TLSClientCA)
-	need(o.MaxBody >= 1024, "largest body %d bytes: want at least 1024", o.MaxBody)
-	need(o.MaxBodies >= o.MaxBody, "bytes of all bodies %d: want at least the largest body, %d", o.MaxBodies, o.MaxBody)
-	need(o.MaxConns > 0, "largest number of connections %d: want at least 1", o.MaxConns)
-	need(o.MaxHeaderBytes >= 4096, "largest headers %d bytes: want at least 4096", o.MaxHeaderBytes)
+	need(o.MaxBody >= 1024, "maximum body size %d bytes: want at least 1024", o.MaxBody)
+	need(o.MaxBodies >= o.MaxBody, "total size of all bodies %d: want at least the maximum body size, %d", o.MaxBodies,
+		o.MaxBody)
+	need(o.MaxConns > 0, "maximum number of connections %d: want at least 1", o.MaxConns)
+	need(o.MaxHeaderBytes >= 4096, "maximum header size %d bytes: want at least 4096", o.MaxHeaderBytes)
 	for _, d := range []struct {
 		name string
 		v    time.Duration

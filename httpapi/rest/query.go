@@ -162,7 +162,7 @@ func (s *Server) freshnessOf(q *query) (read cluster.Read, wait time.Duration) {
 	bound, given := q.Duration("max_staleness", 24*time.Hour)
 	switch {
 	case given && read.Consistency != cluster.Bounded && word != "":
-		q.Fault("max_staleness", "value_error", "max_staleness goes with consistency=bounded", nil)
+		q.Fault("max_staleness", "value_error", "max_staleness requires consistency=bounded", nil)
 	case given:
 		read.Consistency, read.MaxStaleness = cluster.Bounded, bound
 	case read.Consistency == cluster.Bounded:

@@ -148,7 +148,7 @@ func (s *Server) caught(w *recorder, r *http.Request) {
 	s.Panicked(askedOf(r).Route, p)
 	if w.status == 0 {
 		s.writeProblem(w, r,
-			&Problem{Code: CodeInternal, Detail: "an internal error of the controller; its log has the details"})
+			&Problem{Code: CodeInternal, Detail: "internal error; see the replica's log for details"})
 	}
 }
 

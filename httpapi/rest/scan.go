@@ -91,7 +91,7 @@ func (s *scanner) value(depth int) {
 	switch c := s.peek(); {
 	case c == '{' || c == '[':
 		if depth == MaxDepth {
-			s.refuse("more than %d lists and objects inside each other", MaxDepth)
+			s.refuse("more than %d nested arrays and objects", MaxDepth)
 			return
 		}
 		s.elements(c+2, depth+1) // ']' and '}' come two after '[' and '{'
@@ -211,7 +211,7 @@ func (s *scanner) number() {
 	case integer:
 		s.refuse("a number of more than %d digits", maxDigits)
 	case tooLarge(text):
-		s.refuse("a number beyond 64-bit floating point")
+		s.refuse("a number outside the range of 64-bit floating point")
 	}
 }
 
@@ -275,7 +275,7 @@ func (s *scanner) escape(open int) bool {
 		if utf16.IsSurrogate(r) {
 			low, ok := lowHalf(s.buf, s.pos+6)
 			if !ok || utf16.DecodeRune(r, low) == utf8.RuneError {
-				s.refuse("a text with half a surrogate pair")
+				s.refuse("a string with an unpaired surrogate")
 				return false
 			}
 			s.pos += 6

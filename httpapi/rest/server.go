@@ -270,7 +270,7 @@ func (s *Server) keepTLS() (*tls.Config, error) {
 		return nil, nil
 	}
 	files, err := reload.New(o.loadTLS, func(err error) {
-		s.Logger.Warn("the changed files for TLS on the "+s.Name+" port cannot be used; the previous ones stay in use",
+		s.Logger.Warn("cannot reload the TLS files of the "+s.Name+" port; keeping the previous ones",
 			"error", err)
 	}, o.TLSCert, o.TLSKey, o.TLSClientCA)
 	s.secure = files.Get
@@ -284,9 +284,10 @@ func (s *Server) keepTLS() (*tls.Config, error) {
 func (s *Server) tellDates(ctx context.Context) {
 	for again := true; again; again = pause.For(ctx, time.Minute) {
 		if c, now := s.secure().Certificates[0].Leaf, time.Now(); now.Before(c.NotBefore) || now.After(c.NotAfter) {
-			s.Logger.Warn("clients refuse the certificate of the "+s.Name+
-				" port: replace its files, or set this machine's clock",
-				"file", s.TLSCert, "from", c.NotBefore, "until", c.NotAfter, "clock", now.UTC().Format(time.RFC3339))
+			s.Logger.Warn("certificate of the "+s.Name+" port has expired or is not yet valid",
+				"file", s.TLSCert, "not_before", c.NotBefore, "not_after", c.NotAfter,
+				"clock", now.UTC().Format(time.RFC3339),
+				"hint", "replace the certificate files, or correct this machine's clock")
 		}
 	}
 }
@@ -310,11 +311,11 @@ func (o Options) loadTLS() (*tls.Config, error) {
 	if o.TLSClientCA != "" {
 		pem, err := os.ReadFile(o.TLSClientCA)
 		if err != nil {
-			return nil, fmt.Errorf("%s client authority: %w", o.Name, err)
+			return nil, fmt.Errorf("%s client CA: %w", o.Name, err)
 		}
 		config.ClientCAs = x509.NewCertPool()
 		if !config.ClientCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s client authority %s: no certificate in it", o.Name, o.TLSClientCA)
+			return nil, fmt.Errorf("%s client CA %s: the file contains no certificate", o.Name, o.TLSClientCA)
 		}
 		config.ClientAuth = tls.RequireAndVerifyClientCert
 	}

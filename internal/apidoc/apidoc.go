@@ -12,6 +12,7 @@ import (
 
 // Document is an OpenAPI document.
 type Document struct {
+	Tags       []struct{ Name, Description string }
 	Paths      map[string]map[string]*Operation
 	Components struct{ Schemas map[string]any }
 }
@@ -20,6 +21,7 @@ type Document struct {
 type Operation struct {
 	ID          string `json:"operationId"`
 	Description string
+	Tags        []string
 	Parameters  []struct {
 		Name, In string
 		Schema   map[string]any
@@ -50,13 +52,19 @@ func Read(t testing.TB, text []byte) *Document {
 			t.Errorf("schema %q is not used", name)
 		}
 	}
-	ids := map[string]bool{}
+	ids, declared := map[string]bool{}, map[string]bool{}
+	for _, tag := range d.Tags {
+		declared[tag.Name] = tag.Description != ""
+	}
 	for path, ops := range d.Paths {
 		for method, op := range ops {
 			if ids[op.ID] {
 				t.Errorf("%s %s: operationId %q exists twice", method, path, op.ID)
 			}
 			ids[op.ID] = true
+			if len(op.Tags) != 1 || !declared[op.Tags[0]] {
+				t.Errorf("%s %s: got tags %q, want one tag that the document describes", method, path, op.Tags)
+			}
 			for _, p := range op.Parameters {
 				if p.Schema == nil {
 					t.Errorf("%s %s: parameter %q is not described", method, path, p.Name)

@@ -141,7 +141,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		return errors.Join(err, servers.Wait())
 	}
 	log.Info("serving", slices.Concat([]any{"node", p.node.NodeID()}, p.listeners,
-		[]any{"peer", p.node.PeerAddr(), "data", c.DataDir, "took", time.Since(started).Round(time.Millisecond)})...)
+		[]any{"peer", p.node.PeerAddr(), "data_dir", c.DataDir,
+			"took", time.Since(started).Round(time.Millisecond)})...)
 
 	select {
 	case <-ctx.Done(): // told to stop, or the node cannot continue
@@ -273,14 +274,14 @@ func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 		acting.Go(func() error { return a.StopActing(ctx, finishWithin, settle) })
 	}
 	if err := acting.Wait(); err != nil {
-		log.Warn("handing leadership over interrupts commands", "error", err)
+		log.Warn("leadership transfer interrupts running commands", "error", err)
 	}
 	began := time.Now()
 	if err := node.Transfer(ctx, ""); err != nil {
-		log.Warn("leadership was not handed over", "error", err)
+		log.Warn("leadership transfer failed", "error", err)
 		return
 	}
-	log.Info("leadership handed over", "took", time.Since(began).Round(time.Millisecond))
+	log.Info("leadership transferred", "took", time.Since(began).Round(time.Millisecond))
 }
 
 // CannotListen reports whether an address cannot be listened on, because it is in use or does not belong to this

@@ -53,11 +53,11 @@ func (p *process) addAccess() (err error) {
 	}
 	said := &seldom.Limiter{Every: time.Minute, Max: 4}
 	p.access, err = access.New(access.Options{File: p.Access.AuthFile, Keys: keys, Failed: func(err error) {
-		log.Error("the tokens of clients stay as they were", "error", err)
+		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 	}, Unhashed: func(name string) {
 		if _, due := said.Due(name, time.Now()); due {
-			log.Warn("a client was refused: it shows what auth-file has as the sha256 of a token; "+
-				"if that is the token itself, write its hash there", "name", name)
+			log.Warn("client rejected: it sent the sha256 value from auth-file as its token", "name", name,
+				"hint", "if auth-file contains the token itself, replace it with the token's SHA-256 hash")
 		}
 	}})
 	if err != nil {
@@ -267,8 +267,8 @@ func leftOut(log hclog.Logger) func(*chunks.Family, string) {
 	said := &seldom.Limiter{Every: time.Minute, Max: 4}
 	return func(f *chunks.Family, why string) {
 		if more, due := said.Due(why, time.Now()); due {
-			log.Warn("chunks with tags are left out of the directory, so lookups do not find them", "why", why,
-				"model", f.Model, "tenant", f.Salt, "tags", f.Tags.Map(), "not_shown", more)
+			log.Warn("tagged chunks are not indexed, so lookups miss them", "reason", why,
+				"model", f.Model, "tenant", f.Salt, "tags", f.Tags.Map(), "suppressed", more)
 		}
 	}
 }
@@ -368,8 +368,8 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 		if len(p.Join) == 0 {
 			return nil, Error{err}
 		}
-		o.Logger.Warn("the cluster starts without what LMCache's coordinator knew, "+
-			"unless another replica has its files", "error", err)
+		o.Logger.Warn("cannot read the LMCache checkpoint; it is imported only if another replica has the files",
+			"error", err)
 	}
 	if o.New && o.There() {
 		if o.Files, err = lmckpt.Read(o.Paths); err != nil {
@@ -378,7 +378,7 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 	}
 	return func(ctx context.Context) {
 		if err := lmckpt.Start(ctx, o); err != nil { // the cluster may be in use by now
-			o.Logger.Error("the cluster goes on without what LMCache's coordinator knew", "error", err)
+			o.Logger.Error("LMCache checkpoint import failed; continuing without it", "error", err)
 		}
 		o.Files = nil // they are large
 	}, nil

@@ -17,7 +17,7 @@ func Explain(err error, taken string) error {
 	case Foreign(err):
 		return fmt.Errorf("%w: this is not an address of this machine", err)
 	case errors.Is(err, syscall.EACCES):
-		return fmt.Errorf("%w: this user may not use that port: choose one above 1023", err)
+		return fmt.Errorf("%w: this user may not bind that port: choose one above 1023", err)
 	}
 	return err
 }

@@ -20,7 +20,7 @@ import (
 
 // ErrDamaged is returned for a file that bbolt must not open. It is wrapped with what is
 // wrong and where.
-var ErrDamaged = errors.New("unsound bbolt file")
+var ErrDamaged = errors.New("corrupt bbolt file")
 
 // Check checks the bbolt file at path. An empty or missing file is not damaged: bbolt
 // creates a new one, so callers that expect data must check that first.
@@ -47,7 +47,7 @@ func Check(path string) (err error) {
 	defer db.Close()
 	return db.View(func(tx *bbolt.Tx) error {
 		if info.Size() < tx.Size() {
-			return fmt.Errorf("%w: it has %d of its %d bytes: it was truncated", ErrDamaged, info.Size(), tx.Size())
+			return fmt.Errorf("%w: the file is truncated: it has %d of %d bytes", ErrDamaged, info.Size(), tx.Size())
 		}
 		file, err := os.Open(path)
 		if err != nil {

@@ -37,13 +37,13 @@ func demand(ok bool, format string, args ...any) {
 // page returns a page and those into which it runs on. Nothing else may refer to them.
 func (f *pages) page(id uint64) []byte {
 	f.at = id
-	demand(id < uint64(len(f.data))/f.size, "it lies behind the end")
+	demand(id < uint64(len(f.data))/f.size, "the page is past the end of the file")
 	p := f.data[id*f.size:]
-	demand(num.Uint64(p) == id, "it says that it is page %d", num.Uint64(p))
+	demand(num.Uint64(p) == id, "the header has page number %d", num.Uint64(p))
 	more := uint64(num.Uint32(p[12:]))
 	p = p[: (more+1)*f.size : (more+1)*f.size]
 	for i := id; i <= id+more; i++ {
-		demand(!f.seen[i], "page %d is referred to twice", i)
+		demand(!f.seen[i], "page %d is referenced twice", i)
 		f.seen[i] = true
 	}
 	return p
@@ -89,7 +89,7 @@ type item struct {
 func items(p []byte) []item {
 	kind, list := num.Uint16(p[8:]), make([]item, num.Uint16(p[10:]))
 	demand(kind == leafPage || kind == branchPage && len(list) > 0,
-		"%d items and flags %#x: no leaf and no branch", len(list), kind)
+		"%d items and flags %#x: neither a leaf nor a branch", len(list), kind)
 	for i := range list {
 		b := p[headerSize+i*itemSize:]
 		if kind == branchPage {
@@ -118,7 +118,7 @@ func (f *pages) freelist(head uint64) {
 	}
 	for i := range count {
 		free := num.Uint64(ids[8*i:])
-		demand(free < uint64(len(f.data))/f.size && !f.seen[free], "page %d is called free", free)
+		demand(free < uint64(len(f.data))/f.size && !f.seen[free], "page %d is wrongly listed as free", free)
 		f.seen[free] = true
 	}
 }

@@ -100,7 +100,7 @@ func (s Store) StoreLogs(logs []*raft.Log) error {
 	pieces := make([]*raft.Log, 0, len(logs))
 	for _, l := range logs {
 		if len(l.Data) > MaxEntry {
-			return fmt.Errorf("entry %d has %d bytes, the log takes at most %d", l.Index, len(l.Data), MaxEntry)
+			return fmt.Errorf("entry %d has %d bytes, the limit is %d", l.Index, len(l.Data), MaxEntry)
 		}
 		head := *l // the first piece has all fields of the entry, the others only its term
 		for at, data := l.Index<<indexBits, l.Data; ; at++ {

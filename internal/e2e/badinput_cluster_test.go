@@ -540,7 +540,7 @@ func (b *badCluster) foreign(t *testing.T) {
 			if !other.Running() {
 				return fmt.Errorf("it has ended: %s", tail(other.Log(), 1000))
 			}
-			if !strings.Contains(other.Log(), "another replica refused our connection") {
+			if !strings.Contains(other.Log(), "connection rejected by another replica") {
 				return errors.New("its log has none")
 			}
 			return nil

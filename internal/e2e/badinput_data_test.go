@@ -128,7 +128,7 @@ func badDataDir(t *testing.T, b *badBench) {
 			[]string{fmt.Sprint(b.r.Pid()), "in use"}},
 		{"a file", func(t *testing.T) string {
 			return mustFile(t, filepath.Join(t.TempDir(), "data"), "")
-		}, nil, []string{"it is a file"}},
+		}, nil, []string{"the path is a file"}},
 		{"in a file", func(t *testing.T) string {
 			return filepath.Join(mustFile(t, filepath.Join(t.TempDir(), "file"), ""), "data")
 		}, nil, []string{"cannot be created"}},
@@ -390,7 +390,7 @@ func badDisk(t *testing.T, b *badBench) {
 	b.separate(t, "full at the start", func(t *testing.T) {
 		dir := filepath.Join(mountTmpfs(t, "16m"), "data")
 		code, output := startOnce(t, nil, freeArgs(t, dir)...)
-		wantEnd(t, code, output, codeStorage, "too little disk space", dir)
+		wantEnd(t, code, output, codeStorage, "not enough disk space", dir)
 	})
 	for _, c := range []struct {
 		name string

@@ -258,7 +258,7 @@ func badPull(t *testing.T, b *badBench) {
 			comesAndGoes(t, nobody)
 		})
 	}
-	if !strings.Contains(b.r.Log(), "bad frame") {
+	if !strings.Contains(b.r.Log(), "invalid frame") {
 		t.Error("the log does not name a bad frame")
 	}
 }

@@ -44,7 +44,7 @@ func badRequests() []badRequest {
 		{"a number of 5000 digits", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat("9", 5000) + `]}`,
 			400, "digits"},
 		{"5000 objects inside each other", "POST", "/lookup", "", strings.Repeat(`{"tokens":`, 5_000), 400,
-			"inside each other"},
+			"nested arrays and objects"},
 		{"5000 bad tokens", "POST", "/lookup", "", `{"tokens":[` + strings.Repeat(`"x",`, 5000) + `1]}`, 422,
 			"int_parsing"},
 		{"an index to come", "POST", "/lookup?min_index=999999999&timeout=50ms", "", `{"tokens":[1]}`, 503, "stale"},
@@ -69,7 +69,7 @@ func badRequests() []badRequest {
 			`{"old_position":["good","LocalDiskBackend"],"new_position":["good","LocalCPUBackend"]}`, 409,
 			"peer_init_url"},
 		{"a worker id beyond 64 bits", "POST", "/query_worker_info", "",
-			`{"instance_id":"good","worker_ids":[99999999999999999999]}`, 400, "beyond 64 bits"},
+			`{"instance_id":"good","worker_ids":[99999999999999999999]}`, 400, "does not fit in 64 bits"},
 		{"events: limit 1001", "GET", "/events?limit=1001", "-", "", 422, "less than or equal to 1000"},
 		{"events: a path upwards", "GET", "/events/..%2f..%2fetc%2fpasswd", "-", "", 404, "unknown_event"},
 		{"threads: an id of letters", "GET", "/threads?thread_id=main", "-", "", 422, "int_parsing"},
@@ -180,7 +180,7 @@ func badWorkers(t *testing.T, b *badBench) {
 		status int
 		words  string
 	}{
-		{name: "silent", script: simworker.Scripted{Silent: true}, status: 504, words: "did not answer"},
+		{name: "silent", script: simworker.Scripted{Silent: true}, status: 504, words: "did not respond"},
 		{name: "not there", worker: simworker.Options{Port: unused, Deaf: true}, status: 504, words: "unreachable"},
 		{name: "answers with an error", script: simworker.Scripted{Message: &lmcache.ErrorMsg{Error: "out of order"}},
 			status: 502, words: "out of order"},

@@ -86,7 +86,7 @@ func TestNight(t *testing.T) {
 	first := all[0]
 	first.Pause()
 	says("the first replica is frozen", 0, []string{"replica " + first.address(first.Ports.REST) +
-		" does not answer the others", "restart it if it hangs"})
+		" is unreachable", "restart it if it hangs"})
 	does([]string{"the quota of team is 5 GiB", "it hangs"}, "quota", "team", "5")
 	does([]string{"no engine and no MP server is registered yet"}, "instances")
 	first.Resume()
@@ -118,7 +118,7 @@ func TestNight(t *testing.T) {
 		return nil
 	})
 	says("expired certificates", -1, []string{"has a certificate that expired",
-		"put the new certificate files in place of the old ones; no restart is needed"})
+		"replace the certificate files; no restart is needed"})
 	put(month)
 	well("new certificates")
 
@@ -131,11 +131,11 @@ func TestNight(t *testing.T) {
 	}
 	slices.Sort(names)
 	says("a lost quorum", 1,
-		[]string{"there is no leader", "of 3 replicas do not answer", "start " + strings.Join(names, " or "),
+		[]string{"there is no leader", "voters: 3", "start " + strings.Join(names, " or "),
 			`"address":"` + left.PeerAddr() + `"`, "peers.json"})
 	gone[0].Restart()
-	says("one is back", 0, []string{"replica " + gone[1].address(gone[1].Ports.REST) + " does not answer the others",
-		"if one more fails, nothing can be changed"}, "no leader")
+	says("one is back", 0, []string{"replica " + gone[1].address(gone[1].Ports.REST) + " is unreachable",
+		"one more failure will lose quorum"}, "no leader")
 	gone[1].Restart()
 	well("both are back")
 
@@ -157,7 +157,7 @@ func TestNight(t *testing.T) {
 	does([]string{"2.5 GiB that _default stores will be deleted", "the quota of _default is 0.5 GiB"}, "quota",
 		"_default", "0.5")
 	says("a wrong quota", 0,
-		[]string{"tenant _default: it stores 3.0 GiB and may store 0.5", "kvctrld quota _default GIB"})
+		[]string{"tenant _default: uses 3.0 GiB, over its quota of 0.5 GiB", "kvctrld quota _default GIB"})
 	does([]string{"the quota of _default is 50 GiB"}, "quota", "_default", "50")
 	says("the right quota", 0, nil, "tenant _default")
 }

@@ -52,7 +52,7 @@ func (c *Cluster) tooOld(old string) {
 	member.Use(old)
 	member.Relaunch(c.o.Args...) // none that it does not know
 	code := member.AwaitEnd()
-	if code == 0 || !strings.Contains(member.Log()[told:], "it was written by a newer kvctrld; use that version") {
+	if code == 0 || !strings.Contains(member.Log()[told:], "was written by a newer kvctrld") {
 		c.t.Errorf("a replica of an older release ended with exit code %d, and does not say that it is too old", code)
 	}
 	member.Use(today)

@@ -43,8 +43,8 @@ const (
 const MaxDepth = 128
 
 var (
-	ErrShort  = errors.New("the MessagePack ends too early")
-	ErrSyntax = errors.New("a byte 0xc1, which MessagePack does not use")
+	ErrShort  = errors.New("truncated MessagePack")
+	ErrSyntax = errors.New("invalid MessagePack byte 0xc1")
 	ErrDepth  = errors.New("more than 128 nested arrays and maps")
 )
 

@@ -46,7 +46,7 @@ func Check(ctx context.Context, url, command string) error {
 	defer stop()
 	var signature [10]byte
 	if _, err := io.ReadFull(conn, signature[:]); err != nil {
-		return fmt.Errorf("%s accepts connections but says nothing: %w", addr, cmp.Or(context.Cause(ctx), err))
+		return fmt.Errorf("%s accepts connections but sends no handshake: %w", addr, cmp.Or(context.Cause(ctx), err))
 	}
 	if signature[0] != 0xff || signature[9] != 0x7f {
 		return fmt.Errorf("%s does not speak ZeroMQ", addr)

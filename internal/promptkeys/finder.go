@@ -103,7 +103,7 @@ func New(o Options) (*Finder, error) {
 	} else {
 		p, err := lmcache.ParseProfile(o.Profile)
 		if err != nil {
-			return nil, errors.Join(err, errors.New("or write auto"))
+			return nil, errors.Join(err, errors.New("or use auto"))
 		}
 		if err := p.Validate(f.sizes[0]); err != nil {
 			return nil, err

@@ -338,7 +338,7 @@ func TestFind_SaysOnceWhatItFinds(t *testing.T) {
 			f.Find(reg.Registry, Prompt{Tokens: prompt(i, 256)})
 		}
 	}
-	if n := strings.Count(log.String(), "hash profile found"); n != len(list) {
+	if n := strings.Count(log.String(), "hash profile detected"); n != len(list) {
 		t.Errorf("%d lines, want %d:\n%s", n, len(list), log.String())
 	}
 	if !strings.Contains(log.String(), "profile=builtin@seed=0 chunk_size=256 instance=i1 in_use=2") &&
@@ -381,7 +381,7 @@ func TestNew_Refuses(t *testing.T) {
 		want string
 	}{
 		{Options{Profile: "builtin"}, "no root"},
-		{Options{Profile: "md5@0"}, "or write auto"},
+		{Options{Profile: "md5@0"}, "or use auto"},
 		{Options{Profile: "sha256@seed=0", ChunkSizes: []int{20_000}}, "above 13000"},
 		{Options{ChunkSizes: []int{256, 0}}, "chunk size 0: want 1 to"},
 		{Options{ChunkSizes: []int{256, 16, 256}}, "256 is listed twice"},

@@ -51,7 +51,7 @@ func (f *Finder) take(c *candidate, instance string) {
 	if c.once.Swap(true) {
 		log = f.log.Debug // there are more profiles than can be in use, so this happens again and again
 	}
-	log("hash profile found", "profile", c.name, "chunk_size", c.size, "instance", instance, "in_use", len(k.use))
+	log("hash profile detected", "profile", c.name, "chunk_size", c.size, "instance", instance, "in_use", len(k.use))
 }
 
 const (

@@ -64,7 +64,7 @@ func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 func (l *Limiter) Log(log func(msg string, args ...any), subject, msg string, args ...any) {
 	suppressed, ok := l.Due(subject, time.Now())
 	if suppressed > 0 {
-		args = append(args, "not_shown", suppressed)
+		args = append(args, "suppressed", suppressed)
 	}
 	if ok {
 		log(msg, args...)

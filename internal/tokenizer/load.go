@@ -118,8 +118,8 @@ func typeOf(raw json.RawMessage) string {
 }
 
 func unsupported(typ string) error {
-	return fmt.Errorf("%q is not supported: known are byte-level BPE tokenizers "+
-		"split as GPT-2's, Llama 3's or Qwen 2's", typ)
+	return fmt.Errorf("%q is not supported: only byte-level BPE tokenizers with the pre-tokenizer of GPT-2, Llama 3 "+
+		"or Qwen 2 are supported", typ)
 }
 
 func (t *Tokenizer) loadNormalizer(raw json.RawMessage) error {

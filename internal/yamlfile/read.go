@@ -98,7 +98,7 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 		return nil, errors.New("the file is empty")
 	}
 	if visits := maxValues; !bounded(all.node, maxDepth, &visits) {
-		return nil, errors.New("too many aliases, or too many values in each other")
+		return nil, errors.New("too many aliases or nested values")
 	}
 	read(all)
 	if f.more > 0 {

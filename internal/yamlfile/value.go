@@ -53,7 +53,7 @@ func Whole(into *int, least, most int) func(Value) {
 
 func unknown(key string, known []string) string {
 	if near, ok := nearest.Name(strings.ToLower(key), known); ok {
-		return fmt.Sprintf("unknown key %q; the nearest is %q", key, near)
+		return fmt.Sprintf("unknown key %q; did you mean %q?", key, near)
 	}
 	return fmt.Sprintf("unknown key %q, want %s", key, strings.Join(known, ", "))
 }
@@ -122,7 +122,7 @@ func (v Value) IsText() bool { return v.node.Kind == yaml.ScalarNode }
 // entries returns what a mapping has, with what it takes over by "<<".
 func (v Value) entries() []Value {
 	if v.node.Kind != yaml.MappingNode {
-		v.Fault("%s is %s, want keys with values", v.Name, kind(v.node))
+		v.Fault("%s is %s, want a mapping", v.Name, kind(v.node))
 		return nil
 	}
 	var all, merged []Value
@@ -141,7 +141,7 @@ func (v Value) entries() []Value {
 		}
 		e.Name = key.Value
 		if first, twice := lines[e.Name]; twice {
-			e.Fault("%q is there twice, first on line %d", e.Name, first)
+			e.Fault("duplicate key %q, first defined on line %d", e.Name, first)
 			continue
 		}
 		lines[e.Name] = e.Line
@@ -161,7 +161,7 @@ func kind(n *yaml.Node) string {
 	case yaml.SequenceNode:
 		return "a list"
 	case yaml.MappingNode:
-		return "keys with values"
+		return "a mapping"
 	default:
 		return strconv.Quote(n.Value)
 	}

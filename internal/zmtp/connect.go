@@ -125,7 +125,7 @@ func (l *Link) Receive() ([][]byte, error) {
 		case f.command():
 			continue
 		case len(parts) == maxParts:
-			return nil, errors.New("a message of too many parts")
+			return nil, errors.New("the message has too many parts")
 		}
 		parts = append(parts, f.body)
 		size += int64(len(f.body))

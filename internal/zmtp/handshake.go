@@ -61,7 +61,7 @@ func readGreeting(r io.Reader) (heartbeats bool, err error) {
 		return false, err
 	}
 	if mechanism := bytes.TrimRight(g[mechanismAt:mechanismEnd], "\x00"); string(mechanism) != "NULL" {
-		return false, fmt.Errorf("the sender wants the mechanism %q", mechanism)
+		return false, fmt.Errorf("the sender requires the security mechanism %q", mechanism)
 	}
 	return g[versionAt] > 3 || g[versionAt+1] >= 1, nil
 }
@@ -92,7 +92,7 @@ func checkReady(f frame, types []string) error {
 		}
 		rest = after
 	}
-	return errors.New("the sender does not name its type of socket")
+	return errors.New("the sender does not state its socket type")
 }
 
 func cutProperty(b []byte) (name, value, rest []byte, err error) {
@@ -109,4 +109,4 @@ func cutProperty(b []byte) (name, value, rest []byte, err error) {
 	return b[1:nameEnd], rest[:size], rest[size:], nil
 }
 
-var errShortProperty = errors.New("a property of READY is cut short")
+var errShortProperty = errors.New("a property of READY is truncated")

@@ -110,7 +110,7 @@ func (s *Socket) Messages() <-chan Message { return s.messages }
 
 // Errors of Send.
 var (
-	ErrGone   = errors.New("the peer is gone")
+	ErrGone   = errors.New("the peer disconnected")
 	ErrUnread = errors.New("the peer does not read its messages")
 )
 

@@ -43,9 +43,9 @@ func parse(b []byte) (pods map[string]Pod, err error) {
 		}})
 		switch {
 		case pods == nil: // whoever writes the file anew empties it first
-			v.Fault("it has no pods; for none, write pods: {}")
+			v.Fault("the file has no pods key; for an empty list, write pods: {}")
 		case len(pods) > maxPods:
-			v.Fault("%d pods, more than %d", len(pods), maxPods)
+			v.Fault("%d pods, the limit is %d", len(pods), maxPods)
 		}
 	})
 	return pods, err
@@ -76,7 +76,7 @@ func endpoint(first string, rank int) (string, error) {
 	}
 	port, err := strconv.Atoi(service)
 	if err != nil || port < 1 || port+rank > 65535 {
-		return "", fmt.Errorf("%q: no such port", first)
+		return "", fmt.Errorf("%q: invalid port", first)
 	}
 	return net.JoinHostPort(host, strconv.Itoa(port+rank)), nil
 }

@@ -48,15 +48,15 @@ func (e *Engines) Metrics() prometheus.Collector {
 	one := scrape.One[Stats]
 	return scrape.New(e.Stats, []scrape.Family[Stats]{
 		{Name: "kvctrl_engine_events_sources",
-			Help: "Processes of engines whose KV events are read (--vllm-events), by whether they are connected.",
+			Help: "Engine processes whose KV events this replica subscribes to (--vllm-events), by connection state.",
 			Kind: scrape.Gauge, Labels: []string{"connected"},
 			Values: func(s Stats, emit func(float64, ...string)) {
 				emit(float64(s.Connected), "yes")
 				emit(float64(s.Processes-s.Connected), "no")
 			}},
-		{Name: "kvctrl_engine_events_total", Help: "KV events of engines, by kind. Those that are unreadable, of " +
-			"layers that keep a part of each prompt (partial), or of a prompt whose beginning is unknown (unplaced) " +
-			"changed nothing.", Kind: scrape.Counter, Labels: []string{"kind"},
+		{Name: "kvctrl_engine_events_total", Help: "KV events received from engines, by kind. Three kinds are " +
+			"ignored: unreadable, partial (layers that keep only part of a prompt) and unplaced (unknown prefix).",
+			Kind: scrape.Counter, Labels: []string{"kind"},
 			Values: func(s Stats, emit func(float64, ...string)) {
 				emit(float64(s.Stored), "stored")
 				emit(float64(s.Removed), "removed")
@@ -66,21 +66,27 @@ func (e *Engines) Metrics() prometheus.Collector {
 				emit(float64(s.Partial), "partial")
 			}},
 		one("kvctrl_engine_events_gaps_total",
-			"Times that KV events were lost. What the engine then had on its GPU counts again when the engine uses it.",
+			"Gaps in the KV event streams of engines. After a gap, the engine's GPU blocks are indexed again when "+
+				"the engine reuses them.",
 			scrape.Counter, func(s Stats) float64 { return float64(s.Gaps) }),
 		one("kvctrl_engine_events_restarts_total",
-			"Times that an engine was forgotten because it had restarted, or was away for a minute.", scrape.Counter,
+			"Times that an engine's blocks were dropped from the index because the engine restarted or was "+
+				"disconnected for a minute.", scrape.Counter,
 			func(s Stats) float64 { return float64(s.Restarts) }),
-		one("kvctrl_engine_events_blocks", "Different blocks of prompts that engines have.", scrape.Gauge,
+		one("kvctrl_engine_events_blocks", "Distinct prompt blocks indexed from the KV events of engines.",
+			scrape.Gauge,
 			func(s Stats) float64 { return float64(s.Blocks) }),
-		one("kvctrl_engine_events_copies", "Copies of these blocks, in all engines and tiers.", scrape.Gauge,
+		one("kvctrl_engine_events_copies", "Copies of indexed prompt blocks, across all engines and tiers.",
+			scrape.Gauge,
 			func(s Stats) float64 { return float64(s.Copies) }),
-		one("kvctrl_engine_events_bytes", "Memory for these blocks and copies, about.", scrape.Gauge,
+		one("kvctrl_engine_events_bytes", "Estimated memory used by the index of the engines' prompt blocks.",
+			scrape.Gauge,
 			func(s Stats) float64 { return float64(s.Bytes) }),
 		one("kvctrl_engine_events_forgotten_total",
-			"Blocks that were forgotten because there was no memory left for them.", scrape.Counter,
+			"Prompt blocks dropped from the engine index because it reached its memory limit.", scrape.Counter,
 			func(s Stats) float64 { return float64(s.Forgotten) }),
-		one("kvctrl_engine_events_texts_total", "Chunks whose tokens engines told.", scrape.Counter,
+		one("kvctrl_engine_events_texts_total", "Chunks whose token IDs were learned from the KV events of engines.",
+			scrape.Counter,
 			func(s Stats) float64 { return float64(s.Texts) }),
 	})
 }

@@ -26,7 +26,7 @@ const (
 	largeBatch = 1 << 20
 )
 
-var errNoEvents = errors.New("these are no KV events")
+var errNoEvents = errors.New("the stream does not contain KV events")
 
 // stream follows the events of one process of an engine. It is owned by run.
 type stream struct {
@@ -57,7 +57,7 @@ func (s *stream) run(ctx context.Context) {
 			lost, pause, said = time.Now(), minPause, false
 		}
 		if !said {
-			s.log.Warn("no KV events from this engine; trying again", "address", s.events, "error", err)
+			s.log.Warn("cannot receive KV events from engine; will retry", "address", s.events, "error", err)
 			said = true
 		}
 		// Where nobody listens, the process has ended, and its cache with it.
@@ -82,7 +82,7 @@ func (s *stream) follow(ctx context.Context) (connected bool, err error) {
 	defer live.Close()
 	s.connects(true)
 	defer s.connects(false)
-	s.log.Info("reading the KV events of this engine", "address", s.events)
+	s.log.Info("reading KV events from engine", "address", s.events)
 
 	before := s.next
 	s.catchUp(ctx, math.MaxInt64)
@@ -123,7 +123,7 @@ func (s *stream) catchUp(ctx context.Context, number int64) {
 			return
 		}
 		if s.next == from || ctx.Err() != nil {
-			s.log.Warn("no replay of missed KV events", "address", s.replay, "error", err)
+			s.log.Warn("cannot replay missed KV events", "address", s.replay, "error", err)
 			return
 		}
 	}
@@ -169,7 +169,7 @@ func (s *stream) ask(ctx context.Context, number int64) (whole bool, err error) 
 // changes all the time, so everything there is forgotten; larger tiers keep what they have longer.
 func (s *stream) apply(number int64, payload []byte) {
 	if s.next > 0 && number > s.next {
-		s.log.Warn("KV events were lost; what this engine has on its GPU is unknown", "batches", number-s.next)
+		s.log.Warn("KV events lost; the engine's GPU cache contents are unknown", "batches", number-s.next)
 		s.index.miss(s.cache)
 	}
 	s.next = number + 1
@@ -178,7 +178,7 @@ func (s *stream) apply(number int64, payload []byte) {
 		s.changed()
 	}
 	if err != nil {
-		s.log.Warn("a batch of KV events cannot be read", "number", number, "error", err)
+		s.log.Warn("cannot decode a batch of KV events", "seq", number, "error", err)
 	}
 	if len(payload) > largeBatch {
 		s.batch = kvevents.Batch{}

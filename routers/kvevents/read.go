@@ -11,7 +11,7 @@ import (
 
 var (
 	errBatch = errors.New("not a batch of KV events")
-	errValue = errors.New("a value that the field cannot have")
+	errValue = errors.New("invalid field value")
 )
 
 // Read reads a batch. Fields, tags and elements that it does not know are skipped; an event that

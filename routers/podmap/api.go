@@ -36,8 +36,8 @@ func apiOf(k kubernetes, o Options) (api, error) {
 	if a.url == "" {
 		host, port := os.Getenv("KUBERNETES_SERVICE_HOST"), os.Getenv("KUBERNETES_SERVICE_PORT")
 		if host == "" || port == "" {
-			return a, errors.New("kubernetes: this is not in a pod, since KUBERNETES_SERVICE_HOST is not set; " +
-				"api_server can name a server")
+			return a, errors.New("kubernetes: not running in a pod (KUBERNETES_SERVICE_HOST is not set); " +
+				"set api_server to the API server's URL")
 		}
 		a.url = "https://" + net.JoinHostPort(host, port)
 		a.token, a.ca = cmp.Or(a.token, account+"token"), cmp.Or(a.ca, account+"ca.crt")
@@ -46,7 +46,7 @@ func apiOf(k kubernetes, o Options) (api, error) {
 	if namespace == "" {
 		own, err := os.ReadFile(account + "namespace")
 		if err != nil {
-			return a, fmt.Errorf("kubernetes: without a namespace, it is that of this pod: %w", err)
+			return a, fmt.Errorf("kubernetes: no namespace is set, and this pod's namespace cannot be read: %w", err)
 		}
 		namespace = strings.TrimSpace(string(own))
 	}
@@ -88,7 +88,7 @@ func (a api) pods(ctx context.Context, query url.Values) (io.ReadCloser, error) 
 		}
 		to.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
 		if !to.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s has no certificate", a.ca)
+			return nil, fmt.Errorf("%s contains no certificate", a.ca)
 		}
 	}
 	answer, err := to.RoundTrip(req)

@@ -73,7 +73,7 @@ func (p *parser) server(v yamlfile.Value) {
 		}})
 	}
 	if !pods {
-		v.Fault("%s has no pods; without any, write pods: []", id)
+		v.Fault("%s has no pods; for an empty list, write pods: []", id)
 	}
 	p.m.Servers[id] = s
 }
@@ -103,10 +103,10 @@ func (p *parser) pod(server string, v yamlfile.Value) Pod {
 // once faults what was named before.
 func (p *parser) once(name, server string, v yamlfile.Value) {
 	if before := p.seen[name]; before != "" {
-		v.Fault("%s is named on %s", name, before)
+		v.Fault("%s is already used on %s", name, before)
 		return
 	}
-	p.seen[name] = fmt.Sprintf("line %d already, for %s", v.Line, server)
+	p.seen[name] = fmt.Sprintf("line %d, for %s", v.Line, server)
 }
 
 // engineHash reads --prefix-caching-hash-algo of vLLM, and @seed= with PYTHONHASHSEED. Since 0.28,
@@ -141,7 +141,7 @@ func tiers(s *Server) func(yamlfile.Value) {
 			s.Tiers |= [...]routers.Tiers{0, routers.CPU, routers.Disk}[1+item.Choice("l1", "l2")]
 		}
 		if len(v.List()) == 0 {
-			v.Fault("tiers is empty; to tell nothing of a server, write pods: []")
+			v.Fault("tiers is empty; to publish nothing for a server, write pods: []")
 		}
 	}
 }
@@ -153,7 +153,7 @@ func adapters(v yamlfile.Value) map[string]string {
 		var model, path string
 		v.Keys(yamlfile.Keys{"model": yamlfile.Text(&model), "path": yamlfile.Text(&path)})
 		if model == "" || path == "" {
-			v.Fault("%s needs a model, as LMCache calls it, and a path, as in vLLM's --lora-modules", v.Name)
+			v.Fault("%s needs a model (LMCache's model name) and a path (as in vLLM's --lora-modules)", v.Name)
 		}
 		names[routers.Adapter(model, loraTag(v.Name, path))] = v.Name
 	})
@@ -187,7 +187,7 @@ func address(v yamlfile.Value) string {
 	host, port, err := net.SplitHostPort(short)
 	if err != nil || host == "" || !isPort(port) || strings.ContainsAny(short, "/@ ") {
 		if v.IsText() {
-			v.Fault("%q is no address of a pod, want HOST:PORT", text)
+			v.Fault("%q is not a pod address, want HOST:PORT", text)
 		}
 		return ""
 	}

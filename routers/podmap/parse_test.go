@@ -159,9 +159,9 @@ func TestParse_NoText(t *testing.T) {
 		"servers:\n a: \xfc":      "line 2: not UTF-8: save the file with that encoding",
 		"s\x00e\x00r\x00v\x00":    "line 1: not UTF-8: save the file with that encoding",
 		strings.Repeat("[", 1e5):  "exceeded max depth of 10000",
-		"a: &a [*a]":              "too many aliases, or too many values in each other",
-		"- 1\n- 2":                `line 1: the file is a list, want keys with values`,
-		"10.0.0.5:8000":           `line 1: the file is "10.0.0.5:8000", want keys with values`,
+		"a: &a [*a]":              "too many aliases or nested values",
+		"- 1\n- 2":                `line 1: the file is a list, want a mapping`,
+		"10.0.0.5:8000":           `line 1: the file is "10.0.0.5:8000", want a mapping`,
 		"servers: {a: {pods: []}": "line 1: did not find expected ',' or '}'",
 	} {
 		if _, err := Parse([]byte(text)); err == nil || !strings.Contains(err.Error(), want) {

@@ -140,7 +140,7 @@ func (p *placing) isOneSet(s sight) bool {
 		switch first := s.engines[0]; {
 		case e.set == "":
 			p.problems = append(p.problems,
-				fmt.Sprintf("events_port needs the pods of a StatefulSet, and %s is of none", e.name))
+				fmt.Sprintf("events_port needs the pods of a StatefulSet, and %s does not belong to one", e.name))
 		case e.set != first.set:
 			p.problems = append(p.problems,
 				fmt.Sprintf("events_port needs the pods of one StatefulSet, but %q finds %s and %s", s.Selector,
@@ -160,7 +160,7 @@ func (p *placing) listen(e pod, first int) string {
 	}
 	port := strconv.Itoa(first + e.number)
 	if !isPort(port) || p.taken[port] {
-		p.problems = append(p.problems, fmt.Sprintf("port %s for %s is taken or too high", port, e.name))
+		p.problems = append(p.problems, fmt.Sprintf("port %s for %s is already in use or out of range", port, e.name))
 		return ""
 	}
 	p.taken[port] = true

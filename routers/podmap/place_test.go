@@ -113,7 +113,7 @@ func TestPlace_Ports(t *testing.T) {
 	if diff := cmp.Diff(want, m.Servers); diff != "" {
 		t.Errorf("servers (-want +got):\n%s", diff)
 	}
-	if len(problems) != 1 || !strings.Contains(problems[0], "port 5602 for llm/vllm-2 is taken") {
+	if len(problems) != 1 || !strings.Contains(problems[0], "port 5602 for llm/vllm-2 is already in use") {
 		t.Errorf("problems %q", problems)
 	}
 
@@ -128,7 +128,7 @@ func TestPlace_Ports(t *testing.T) {
 
 	s.engines[1].set = ""
 	_, problems, _ = place(file, []sight{s}, registered)
-	if len(problems) != 1 || !strings.Contains(problems[0], "llm/vllm-1 is of none") {
+	if len(problems) != 1 || !strings.Contains(problems[0], "llm/vllm-1 does not belong to one") {
 		t.Errorf("problems %q", problems)
 	}
 }

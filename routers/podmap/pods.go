@@ -100,10 +100,10 @@ func (l *podList) note(ctx context.Context, err error) {
 	l.mu.Unlock()
 	switch {
 	case err != nil && was == nil:
-		l.log.Warn("cannot follow pods of Kubernetes; what is known of them stays, and it is tried again",
+		l.log.Warn("cannot watch Kubernetes pods; keeping the last known pods and retrying",
 			"selector", l.selector, "error", err)
 	case err == nil && was != nil:
-		l.log.Info("pods of Kubernetes are followed again", "selector", l.selector)
+		l.log.Info("Kubernetes pod watch resumed", "selector", l.selector)
 	}
 }
 
@@ -128,7 +128,7 @@ func (l *podList) list(ctx context.Context) (at string, err error) {
 		}
 	}
 	if at == "" {
-		return "", errors.New("a list without a resourceVersion: is this the API of Kubernetes?")
+		return "", errors.New("the pod list has no resourceVersion: check that the URL is a Kubernetes API server")
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -260,7 +260,7 @@ type refusal struct {
 }
 
 func (r *refusal) Error() string {
-	return "Kubernetes answers " + strconv.Itoa(r.code) + ": " + r.message
+	return "Kubernetes returned " + strconv.Itoa(r.code) + ": " + r.message
 }
 
 // refusalOf reads a Status of Kubernetes.

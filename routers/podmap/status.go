@@ -50,15 +50,16 @@ func (w *Watcher) Status() Status {
 // Metrics returns the metrics of the map.
 func (w *Watcher) Metrics() prometheus.Collector {
 	return scrape.New(w.Status, []scrape.Family[Status]{
-		scrape.One("kvctrl_kv_events_map_servers", "Engines and MP servers whose pods are known (--kv-events-map).",
+		scrape.One("kvctrl_kv_events_map_servers",
+			"Engines and MP servers that have an entry in the pod map (--kv-events-map).",
 			scrape.Gauge, func(s Status) float64 { return float64(s.Servers) }),
-		scrape.One("kvctrl_kv_events_map_pods", "Pods of these.", scrape.Gauge,
+		scrape.One("kvctrl_kv_events_map_pods", "Pods in the pod map (--kv-events-map).", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Pods) }),
 		scrape.One("kvctrl_kv_events_map_unplaced_servers",
-			"Registered servers whose address is that of no pod or node of Kubernetes.", scrape.Gauge,
+			"Registered servers whose address matches no Kubernetes pod or node.", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Unplaced) }),
-		{Name: "kvctrl_kv_events_map_failing", Help: "1 while what was known before is used, by source: the newest " +
-			"version of the file has faults, or Kubernetes does not say which pods there are.", Kind: scrape.Gauge,
+		{Name: "kvctrl_kv_events_map_failing", Help: "1 while the pod map is stale, by source: " +
+			"the latest version of the file is invalid, or pods cannot be listed from Kubernetes.", Kind: scrape.Gauge,
 			Labels: []string{"source"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(scrape.Flag(s.Fault != ""), "file")

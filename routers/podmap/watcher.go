@@ -140,7 +140,7 @@ func (w *Watcher) look() {
 
 // failed notes why the newest version of the file is not used.
 func (w *Watcher) failed(err error) {
-	w.opts.Logger.Error("the new version of the file with the pods of servers is not used, the last one stays",
+	w.opts.Logger.Error("cannot reload the pod map file; keeping the previous version",
 		"error", err)
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -182,7 +182,7 @@ func (w *Watcher) combine() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
-		w.opts.Logger.Warn("routers cannot dial a socket for each pod", "problems", problems)
+		w.opts.Logger.Warn("cannot assign a KV event port to every pod", "problems", problems)
 	}
 	w.problems, w.lost = problems, lost
 	if reflect.DeepEqual(m, w.current) {

@@ -139,7 +139,7 @@ func TestWatcher_File(t *testing.T) {
 		write(t, file, "severs: {}\n")
 		w.after(time.Minute).want(map[string]string{"c": "h:1"})
 		if s := w.Status(); !strings.Contains(s.Fault,
-			`map.yaml: line 1: unknown key "severs"; the nearest is "servers"`) {
+			`map.yaml: line 1: unknown key "severs"; did you mean "servers"?`) {
 			t.Errorf("status %+v", s)
 		}
 		if n := strings.Count(w.log.String(), "[ERROR]"); n != 1 {
@@ -205,8 +205,8 @@ func TestOpen_Refuses(t *testing.T) {
 	t.Setenv("KUBERNETES_SERVICE_HOST", "")
 	for text, want := range map[string]string{
 		"pods: x":                          "line 1: unknown key",
-		"kubernetes: {selector: app=vllm}": "this is not in a pod",
-		"kubernetes: {selector: app=vllm, api_server: 'http://api:1'}": "without a namespace",
+		"kubernetes: {selector: app=vllm}": "not running in a pod",
+		"kubernetes: {selector: app=vllm, api_server: 'http://api:1'}": "no namespace is set",
 	} {
 		write(t, file, text)
 		_, err := Open(Options{File: file, account: t.TempDir() + "/"})
@@ -224,11 +224,11 @@ func TestWatcher_Metrics(t *testing.T) {
 		t.Fatal(err)
 	}
 	const want = `
-		# HELP kvctrl_kv_events_map_pods Pods of these.
+		# HELP kvctrl_kv_events_map_pods Pods in the pod map (--kv-events-map).
 		# TYPE kvctrl_kv_events_map_pods gauge
 		kvctrl_kv_events_map_pods 2
-		# HELP kvctrl_kv_events_map_failing 1 while what was known before is used, by source: ` +
-		`the newest version of the file has faults, or Kubernetes does not say which pods there are.
+		# HELP kvctrl_kv_events_map_failing 1 while the pod map is stale, by source: ` +
+		`the latest version of the file is invalid, or pods cannot be listed from Kubernetes.
 		# TYPE kvctrl_kv_events_map_failing gauge
 		kvctrl_kv_events_map_failing{source="file"} 0
 		kvctrl_kv_events_map_failing{source="kubernetes"} 0

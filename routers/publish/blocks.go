@@ -25,7 +25,7 @@ func engineNames(m *podmap.Map) tree.Namer {
 		h, err = profile.NewHasher(m.BlockSize)
 	}
 	if err != nil {
-		panic("bug: the map has a hash that cannot be: " + err.Error())
+		panic("bug: invalid hash in the pod map: " + err.Error())
 	}
 	var tokens []int64
 	return func(before []byte, text routers.Text) (names []uint64, after []byte) {

@@ -40,7 +40,7 @@ func (p *Publisher) connect(ctx context.Context, endpoint string) {
 		if err == nil {
 			listed.Clear()
 		} else if !said {
-			p.opts.Logger.Warn("a router's name cannot be looked up; those that were found stay", "router", endpoint,
+			p.opts.Logger.Warn("cannot resolve router host name; keeping the known addresses", "router", endpoint,
 				"error", err)
 		}
 		said = err != nil
@@ -103,7 +103,7 @@ func (p *Publisher) keep(ctx context.Context, endpoint, address string, wanted f
 		c, err := (&net.Dialer{}).DialContext(dialling, "tcp", address)
 		cancel()
 		if err == nil {
-			log.Info("connected to a router")
+			log.Info("connected to router")
 			said = false
 			err = p.meet(ctx, c, nil)
 		}
@@ -112,7 +112,7 @@ func (p *Publisher) keep(ctx context.Context, endpoint, address string, wanted f
 		}
 		if !said {
 			said = true
-			log.Warn("a router hears nothing until it can be reached again", "error", err)
+			log.Warn("router unreachable; it receives no KV events until it is reconnected", "error", err)
 		}
 		if !pause.For(ctx, redial/2+rand.N(redial)) {
 			return

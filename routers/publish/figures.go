@@ -74,8 +74,9 @@ func (p *Publisher) Status() Status {
 func (p *Publisher) Metrics() prometheus.Collector {
 	one := scrape.One[Status]
 	return scrape.New(p.Status, []scrape.Family[Status]{
-		{Name: "kvctrl_kv_events_routers", Help: "Routers that this replica sends KV events to, by who has " +
-			"connected: us (--kv-events-connect, only at the leader) or them (ports of pods).", Kind: scrape.Gauge,
+		{Name: "kvctrl_kv_events_routers", Help: "Routers that this replica publishes KV events to, by who opened " +
+			"the connection: us (kvctrl, with --kv-events-connect, on the leader only) or them (the router, " +
+			"on a pod's port).", Kind: scrape.Gauge,
 			Labels: []string{"connected_by"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Connected), "us")
@@ -83,26 +84,29 @@ func (p *Publisher) Metrics() prometheus.Collector {
 			}},
 		one("kvctrl_kv_events_sent_total", "KV events sent to routers.", scrape.Counter,
 			func(s Status) float64 { return float64(s.Events) }),
-		one("kvctrl_kv_events_sent_bytes_total", "Bytes of these.", scrape.Counter,
+		one("kvctrl_kv_events_sent_bytes_total", "Bytes of KV events sent to routers.", scrape.Counter,
 			func(s Status) float64 { return float64(s.Bytes) }),
-		one("kvctrl_kv_events_restated_total", "Times that a router was told everything of a pod: when it "+
-			"subscribes, when the pod is new, or when its engine has restarted.", scrape.Counter,
+		one("kvctrl_kv_events_restated_total", "Full resyncs of a pod's cache contents to a router. "+
+			"A resync happens when the router subscribes, the pod is new, or its engine restarts.", scrape.Counter,
 			func(s Status) float64 { return float64(s.Restated) }),
-		{Name: "kvctrl_kv_events_dropped_total", Help: "What slow routers have missed, by kind: connections closed " +
-			"because nothing was read for a minute, and batches after removals that were forgotten before they were " +
-			"sent.", Kind: scrape.Counter, Labels: []string{"what"},
+		{Name: "kvctrl_kv_events_dropped_total", Help: "Data dropped for slow routers. connection: connections " +
+			"closed because the router read nothing for a minute; removals: batches sent after pending removal " +
+			"events were discarded.", Kind: scrape.Counter, Labels: []string{"what"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Cut), "connection")
 				emit(float64(s.Missed), "removals")
 			}},
-		one("kvctrl_kv_events_chunks", "Chunks whose tokens and place are known.", scrape.Gauge,
+		one("kvctrl_kv_events_chunks",
+			"Chunks whose token IDs and position in a prompt are known, as required for publishing KV events.",
+			scrape.Gauge,
 			func(s Status) float64 { return float64(s.Chunks) }),
 		one("kvctrl_kv_events_odd_chunks",
-			"Chunks of these that cannot be told, because their size is no multiple of the routers' blocks.",
+			"Chunks that cannot be published because their size is not a multiple of the routers' block size.",
 			scrape.Gauge, func(s Status) float64 { return float64(s.Odd) }),
-		{Name: "kvctrl_kv_events_copies", Help: "Copies of these at servers: told to routers, or why not. " +
-			"no_beginning: a chunk before it is missing there, or only in tiers that are not told; no_pods: the map " +
-			"has none for the server.", Kind: scrape.Gauge, Labels: []string{"state"},
+		{Name: "kvctrl_kv_events_copies", Help: "Chunk copies on servers, by publication state. told: published to " +
+			"routers; no_beginning: an earlier chunk of the prefix is missing on the server, or is only in " +
+			"unpublished tiers; no_pods: the server has no pods in the pod map.", Kind: scrape.Gauge,
+			Labels: []string{"state"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Told), "told")
 				emit(float64(s.Broken), "no_beginning")

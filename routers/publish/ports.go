@@ -74,8 +74,9 @@ func (p *ports) retry(ctx context.Context) {
 			p.bound(l.pod, port.listener.Addr(), port.replayPort())
 		} else if !port.said {
 			port.said = true
-			p.log.Error("routers cannot dial the port of a pod: change its events or replay in the map, or stop what "+
-				"uses the port", "pod", l.pod, "error", err)
+			p.log.Error("cannot listen on a pod's KV event port", "pod", l.pod, "error", err,
+				"hint",
+				"change the pod's events or replay address in the pod map, or stop the process that uses the port")
 		}
 	}
 }

@@ -176,7 +176,8 @@ func (p *Publisher) serve(ctx context.Context, c net.Conn, l listening) {
 	}
 	began := time.Now()
 	err := p.meet(ctx, c, &pod.Pod)
-	p.opts.Logger.Debug("a router has left", "pod", l.pod, "after", time.Since(began).Round(time.Second), "error", err)
+	p.opts.Logger.Debug("router disconnected", "pod", l.pod, "connected_for", time.Since(began).Round(time.Second),
+		"error", err)
 }
 
 // wake wakes the sessions. The caller holds mu.

@@ -56,7 +56,7 @@ type stream struct {
 const maxFilters = 1024
 
 // errPodGone ends the session of a pod that the map no longer has at this port.
-var errPodGone = errors.New("the map has the pod no longer, or at another port")
+var errPodGone = errors.New("the pod was removed from the pod map, or its port changed")
 
 // errAlone ends the session of a router that had better dial another replica.
 var errAlone = errors.New("this replica has lost its leader")

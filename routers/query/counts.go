@@ -31,10 +31,11 @@ func (c *counts) observe(hits *replica.HitCounter, tokens int, pods []routers.Re
 
 func (c *counts) metrics() prometheus.Collector {
 	return scrape.New(func() *counts { return c }, []scrape.Family[*counts]{
-		scrape.One("kvctrl_query_tokens_total", "Tokens of the prompts that routers asked for (POST /query).",
+		scrape.One("kvctrl_query_tokens_total", "Prompt tokens in router queries (POST /query).",
 			scrape.Counter, func(c *counts) float64 { return float64(c.tokens.Load()) }),
 		{Name: "kvctrl_query_found_tokens_total", Kind: scrape.Counter, Labels: []string{"tier"},
-			Help: "Those that the pod with the longest beginning had, by tier: each includes those above it.",
+			Help: "Prompt tokens cached on the best-matching pod, cumulative by tier. " +
+				"Divide by kvctrl_query_tokens_total for the hit rate.",
 			Values: func(c *counts, emit func(float64, ...string)) {
 				for i, tier := range [...]string{"gpu", "cpu", "disk"} {
 					emit(float64(c.found[i].Load()), tier)

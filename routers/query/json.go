@@ -27,13 +27,14 @@ var (
 	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "tags"}
 	jsonSchema = rest.Schema{
 		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32,
-			Doc: "The whole prompt, from its first token on."},
-		{Name: jsonFields[jsonModel], Kind: rest.KindString, Required: true, Doc: "As requests call it."},
-		{Name: jsonFields[jsonSalt], Kind: rest.KindString, Nullable: true, Doc: "The tenant. Default: none."},
+			Doc: "Token IDs of the whole prompt, starting with its first token."},
+		{Name: jsonFields[jsonModel], Kind: rest.KindString, Required: true,
+			Doc: "Model name, as used in inference requests."},
+		{Name: jsonFields[jsonSalt], Kind: rest.KindString, Nullable: true, Doc: "Tenant (cache salt). Default: none."},
 		{Name: jsonFields[jsonLoRA], Kind: rest.KindString, Nullable: true,
-			Doc: "The adapter, for what engines report. Default: none."},
+			Doc: "LoRA adapter name, matched against the KV events of engines. Default: none."},
 		{Name: jsonFields[jsonTags], Kind: rest.KindTexts, Nullable: true,
-			Doc: "For MP servers: the tags of the prompt's chunks. Default: none, as the base model's have."},
+			Doc: "Tags of the prompt's chunks on MP servers. Default: no tags, which matches the base model."},
 	}
 )
 

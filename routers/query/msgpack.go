@@ -34,13 +34,13 @@ func readMsgpack(body []byte, into *request) error {
 func (q *request) unpack(r *msgpack.Reader) error {
 	whole, err := r.Next()
 	if err != nil || whole.Kind != msgpack.Map {
-		return errors.New("the body has to be a map")
+		return errors.New("the body must be a map")
 	}
 	tokens := false
 	for range whole.N {
 		name, err := r.Next()
 		if err != nil || !name.IsText() {
-			return errors.New("names of fields have to be strings")
+			return errors.New("field names must be strings")
 		}
 		switch string(r.Bytes(name)) {
 		case "model":

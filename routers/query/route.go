@@ -17,7 +17,7 @@ func (e *Endpoint) Routes(s *replica.Server) []replica.Route {
 	hits := s.HitCounter(path)
 	return []replica.Route{{
 		Method: "POST", Path: path, Role: access.Read, Handle: e.handler(s, hits), Quick: e.quick(hits),
-		Summary: "How much of a prompt, from its beginning, each pod has in which tier, for routers",
+		Summary: "Get the cached prefix length of a prompt for each pod and tier (for routers)",
 		Body:    jsonSchema, Params: replica.ReadParams, Answer: "Object", Errors: []int{400, 404, 413, 422, 503},
 	}}
 }

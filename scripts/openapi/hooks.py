@@ -13,7 +13,19 @@ ADDRESSES = {
     "url": (re.compile(r"https?://[^\s/]"), "http://127.0.0.1:1"),
 }
 
-DOCUMENTED = re.compile(r"([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)")
+# The duration patterns of httpapi/replica/route.go.
+UP_TO_TEN_MINUTES = (
+    r"([1-9][0-9]{0,4}|[1-5][0-9]{5}|600000)ms|"
+    r"(0\.0{0,2}[1-9][0-9]{0,2}|([1-9][0-9]?|[1-5][0-9]{2})(\.[0-9]{1,3})?|600)s?|"
+    r"[1-9]m([1-5]?[0-9]s)?|10m(0s)?"
+)
+DOCUMENTED = {
+    "timeout": re.compile(UP_TO_TEN_MINUTES),
+    "max_staleness": re.compile(
+        UP_TO_TEN_MINUTES + r"|([1-9][0-9]{2,3}|[1-7][0-9]{4}|8[0-5][0-9]{3}|86400)s?|"
+        r"[1-9][0-9]{1,2}m|([1-9]|1[0-9]|2[0-4])h"
+    ),
+}
 
 
 @schemathesis.hook
@@ -40,7 +52,7 @@ def ask(query):
         query["min_index"] = 1
     # More durations are taken than are documented. One that is none stands for them.
     for name in ("timeout", "max_staleness"):
-        if name in query and not DOCUMENTED.fullmatch(str(query[name])):
+        if name in query and not DOCUMENTED[name].fullmatch(str(query[name])):
             query[name] = "soon"
 
 

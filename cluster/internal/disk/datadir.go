@@ -75,12 +75,12 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 		return nil, DirError(dataDir, "%w", err)
 	}
 	if info, err := os.Stat(path); err == nil && !info.IsDir() {
-		return nil, DirError(path, "it is a file; name a directory with --data-dir")
+		return nil, DirError(path, "the path is a file; set --data-dir to a directory")
 	}
 	if err := os.MkdirAll(path, 0o700); err != nil {
 		return nil, DirError(path,
-			"it cannot be created (%w); create it with user id %d as its owner, or choose another directory with "+
-				"--data-dir", err, os.Geteuid())
+			"cannot be created (%w); create it with user id %d as its owner, or choose another "+
+				"directory with --data-dir", err, os.Geteuid())
 	}
 	d := &Dir{Path: path}
 	d.Lock, err = dirlock.Acquire(path)
@@ -88,19 +88,19 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 	switch {
 	case errors.As(err, &held) && held.PID == os.Getpid():
 		return nil, DirError(path,
-			"it is in use by another replica in this process (%d); give each replica its own --data-dir", held.PID)
+			"in use by another replica in this process (%d); give each replica its own --data-dir", held.PID)
 	case errors.As(err, &held) && held.PID != 0:
 		return nil, DirError(path,
-			"it is in use by process %d; stop that process, or choose another directory with --data-dir", held.PID)
+			"in use by process %d; stop that process, or choose another directory with --data-dir", held.PID)
 	case errors.As(err, &held):
 		return nil, DirError(path,
-			"it is in use by another process; stop that process, or choose another directory with --data-dir")
+			"in use by another process; stop that process, or choose another directory with --data-dir")
 	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE):
-		return nil, DirError(path, "it cannot be opened: %w (ulimit -n)", err)
+		return nil, DirError(path, "cannot be opened: %w (check ulimit -n)", err)
 	case err != nil:
 		return nil, DirError(path,
-			"it cannot be used by user id %d (%w); make that user its owner, or choose another directory with "+
-				"--data-dir", os.Geteuid(), err)
+			"cannot be used by user id %d (%w); make that user its owner, or choose another directory with --data-dir",
+			os.Geteuid(), err)
 	}
 	defer func() {
 		if err != nil {
@@ -108,8 +108,8 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 		}
 	}()
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o077 != 0 {
-		log.Warn("data directory is open to other users",
-			"path", path, "mode", info.Mode().Perm().String(), "want", "0700")
+		log.Warn("data directory is accessible to other users",
+			"data_dir", path, "mode", info.Mode().Perm().String(), "want", "0700")
 	}
 	if err := d.checkVersion(); err != nil {
 		return nil, err
@@ -145,7 +145,7 @@ func (d *Dir) Read(name string) (string, error) {
 	}
 	text := strings.TrimSpace(string(b))
 	if text == "" {
-		return "", DirError(d.Path, "its file %s is empty; restore its content, or start with an empty directory", name)
+		return "", DirError(d.Path, "file %s is empty; restore its content, or start with an empty directory", name)
 	}
 	return text, nil
 }
@@ -204,8 +204,8 @@ func (d *Dir) checkVersion() error {
 		return err
 	}
 	if text == "" {
-		const hint = " but no VERSION file, so it is not a kvctrl data directory; " +
-			"name an empty or new directory with --data-dir"
+		const hint = " but no VERSION file, so it is not a kvctrl data directory; set --data-dir to an empty " +
+			"or new directory"
 		if err := d.mustBeEmpty(hint); err != nil {
 			return err
 		}
@@ -214,16 +214,16 @@ func (d *Dir) checkVersion() error {
 	version, err := strconv.Atoi(text)
 	switch {
 	case err != nil || version < 1:
-		return DirError(d.Path, "its %s file contains %q, want a number", VersionFile, text)
+		return DirError(d.Path, "the %s file contains %q, want a number", VersionFile, text)
 	case version > NewestVersion:
 		return DirError(d.Path,
-			"it has format %d, and this program reads formats up to %d: it was written by a newer kvctrld; use that "+
-				"version", version, NewestVersion)
+			"format %d was written by a newer kvctrld, and this version reads formats up to %d; use the newer version",
+			version, NewestVersion)
 	case version < Version:
 		return DirError(d.Path,
-			"it has format %d, from a build before the first release, and this program reads format %d: name an empty "+
-				"directory with --data-dir. One of several replicas then gets the state from the others, a single one "+
-				"from its workers", version, Version)
+			"format %d was written by a build before the first release, and this version reads format %d; set "+
+				"--data-dir to an empty directory. The replica then gets its state from the other replicas or, if it "+
+				"is the only one, from its workers", version, Version)
 	}
 	return nil
 }
@@ -238,7 +238,7 @@ func (d *Dir) mustBeEmpty(hint string) error {
 		switch e.Name() {
 		case dirlock.FileName, VersionFile + ".new", "lost+found": // a new file system contains lost+found
 		default:
-			return DirError(d.Path, "it contains %q%s", e.Name(), hint)
+			return DirError(d.Path, "contains %q%s", e.Name(), hint)
 		}
 	}
 	return nil
@@ -252,7 +252,7 @@ func (d *Dir) readLogStore(want string) error {
 		return err
 	}
 	if have != "" && have != want {
-		return DirError(d.Path, "its log store is %q, not %q; start with --log-store=%s", have, want, have)
+		return DirError(d.Path, "the log store is %q, not %q; start with --log-store=%s", have, want, have)
 	}
 	d.LogStore = have
 	return nil
@@ -267,17 +267,18 @@ func (d *Dir) fixNodeID(want string) error {
 	switch {
 	case have != "" && !IDPattern.MatchString(have):
 		return DirError(d.Path,
-			"its %s file contains %q, which is not a valid node id; write the correct id to the file", NodeIDFile, have)
+			"the %s file contains %q, which is not a valid node id; write the correct id to the file", NodeIDFile, have)
 	case have != "" && want != "" && want != have:
 		return DirError(d.Path,
-			"it belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
+			"belongs to node %q, not %q; start without --node-id, or with an empty --data-dir for a new node",
 			have, want)
 	case have != "":
 		d.NodeID = have
 		return nil
 	case d.LogStore != "" && want == "":
 		return DirError(d.Path,
-			"it has a log but its %s file is missing; name the node that it belongs to with --node-id", NodeIDFile)
+			"contains a log, but the %s file is missing; set --node-id to the node that the directory belongs to",
+			NodeIDFile)
 	case want == "":
 		want = uuid.NewString()
 	}
@@ -289,8 +290,8 @@ func (d *Dir) checkClusterID() error {
 	id, err := d.Read(ClusterIDFile)
 	if err == nil && id != "" && !IDPattern.MatchString(id) {
 		err = DirError(d.Path,
-			"its %s file contains %q, which is not a valid cluster id; copy the file from another replica of the "+
-				"cluster", ClusterIDFile, id)
+			"the %s file contains %q, which is not a valid cluster id; copy the file from another replica "+
+				"of the cluster", ClusterIDFile, id)
 	}
 	return err
 }

@@ -5,7 +5,7 @@ import "errors"
 // Package cluster offers these errors under the same names, and describes them there.
 var (
 	ErrStore     = errors.New("log store failed")
-	ErrDiskSpace = errors.New("too little disk space")
+	ErrDiskSpace = errors.New("not enough disk space")
 	ErrDataDir   = errors.New("data directory")
 	ErrDamaged   = errors.New("damaged")
 )

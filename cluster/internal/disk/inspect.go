@@ -34,7 +34,7 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 	release, err := dirlock.Look(path)
 	if held, ok := errors.AsType[*dirlock.HeldError](err); ok {
 		return nil, DirError(path,
-			"it is in use by process %d: use kvctrld backup or kvctrld status, or stop that process", held.PID)
+			"in use by process %d: use kvctrld backup or kvctrld status, or stop that process", held.PID)
 	}
 	if err != nil {
 		return nil, DirError(path, "%w", err)
@@ -42,7 +42,7 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 	defer release()
 	files := &Dir{Path: path}
 	if version, err := files.Read(VersionFile); err != nil || version == "" {
-		return nil, errors.Join(DirError(path, "it is no kvctrl data directory: it has no %s file", VersionFile), err)
+		return nil, errors.Join(DirError(path, "not a kvctrl data directory: it has no %s file", VersionFile), err)
 	}
 	d = &StoppedDir{}
 	for name, to := range map[string]*string{

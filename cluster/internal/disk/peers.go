@@ -24,13 +24,13 @@ func (d *Dir) ReadPeers() (*raft.Configuration, error) {
 	conf, err := raft.ReadConfigJSON(path)
 	if err != nil {
 		return nil, DirError(d.Path,
-			`its file %s is not valid: %w; it must list the remaining members: [{"id": "n1", "address": "host:9400"}]`,
+			`file %s is not valid: %w; it must list the remaining members: [{"id": "n1", "address": "host:9400"}]`,
 			PeersFile, err)
 	}
 	if !slices.ContainsFunc(conf.Servers, func(s raft.Server) bool { return string(s.ID) == d.NodeID }) {
 		return nil, DirError(d.Path,
-			"its file %s does not list this node, %q: it must list all remaining members; use the same file on each "+
-				"of them", PeersFile, d.NodeID)
+			"file %s does not list this node, %q: it must list all remaining members; "+
+				"use the same file on each of them", PeersFile, d.NodeID)
 	}
 	return &conf, nil
 }
@@ -38,5 +38,5 @@ func (d *Dir) ReadPeers() (*raft.Configuration, error) {
 // MarkPeersUsed renames peers.json after the recovery.
 func (d *Dir) MarkPeersUsed() error {
 	err := os.Rename(d.File(PeersFile), d.File(UsedPeersFile))
-	return d.changed(err, "its file %s was applied but cannot be renamed", PeersFile)
+	return d.changed(err, "file %s was applied but cannot be renamed", PeersFile)
 }

@@ -43,7 +43,7 @@ func (d NewDir) Prepare(snapshot io.Reader) (clusterID string, err error) {
 		return "", DirError(d.Path, "%w", err)
 	}
 	files := &Dir{Path: d.Path}
-	if err := files.mustBeEmpty(": a backup is only restored into an empty directory"); err != nil {
+	if err := files.mustBeEmpty(": a backup can only be restored into an empty directory"); err != nil {
 		return "", err
 	}
 	lock, err := dirlock.Acquire(d.Path)

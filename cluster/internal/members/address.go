@@ -42,7 +42,7 @@ func (m *Membership) announce(ctx context.Context) {
 	}
 	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	if err := m.requestJoin(ctx, targets, call); err != nil {
-		m.limits.Log(m.Log.Warn, "announce", "cannot tell the cluster this replica's current addresses; will retry",
+		m.limits.Log(m.Log.Warn, "announce", "cannot announce this replica's addresses to the cluster; will retry",
 			"node", m.NodeID, "peer", want.PeerAddr, "known_peer", string(listed.Address),
 			"url", want.URL, "known_url", known.URL, "error", err)
 	}
@@ -53,7 +53,7 @@ func (m *Membership) announce(ctx context.Context) {
 func (m *Membership) fixAddress(ctx context.Context) error {
 	addr := raft.ServerAddress(m.Port.Addr().String())
 	if s, ok := Find(m.configuration(), m.NodeID); ok && s.Address != addr {
-		m.Log.Info("address changed", "node", m.NodeID, "from", string(s.Address), "to", string(addr))
+		m.Log.Info("member address changed", "node", m.NodeID, "from", string(s.Address), "to", string(addr))
 		if err := m.freeAddress(ctx, addr, m.NodeID); err != nil {
 			return err
 		}
@@ -84,8 +84,8 @@ func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, b
 	if !ok || string(old.ID) == by {
 		return nil
 	}
-	m.Log.Info("a member's address belongs to another member now",
-		"node", string(old.ID), "peer", string(addr), "now", by)
+	m.Log.Info("member address taken over by another member",
+		"node", string(old.ID), "peer", string(addr), "new_node", by)
 	return m.addNonvoter(ctx, old.ID, raft.ServerAddress(net.JoinHostPort(string(old.ID), movedPort)))
 }
 
@@ -97,6 +97,6 @@ func (m *Membership) movedAway(ctx context.Context, known raft.Server, run strin
 		return nil
 	}
 	return conflict(
-		"node %q still answers at %s: stop it first, or give the new node a different --node-id",
+		"node %q is still running at %s: stop it first, or give the new node a different --node-id",
 		known.ID, known.Address)
 }

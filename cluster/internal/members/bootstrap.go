@@ -52,7 +52,7 @@ func (a *Attempt) Founder() peer.Identity { return a.Nodes[0] }
 
 // hint says what an operator can do if the founder never returns.
 func (a *Attempt) hint(dir string) string {
-	return fmt.Sprintf("start node %q again; if it is lost for good, empty this replica's data directory %q, "+
+	return fmt.Sprintf("start node %q again; if it is permanently lost, empty this replica's data directory %q, "+
 		"which holds no data yet, and restart this replica", a.Founder().NodeID, dir)
 }
 
@@ -86,8 +86,9 @@ func (m *Membership) loadAttempt() error {
 		err = a.check()
 	}
 	if err != nil {
-		return disk.DirError(m.DataDir, "its file %s cannot be read: %w; this replica has no data yet: "+
-			"empty the directory and restart the replica", AttemptFile, err)
+		return disk.DirError(m.DataDir,
+			"file %s cannot be read: %w; this replica has no data yet: empty the directory and restart the replica",
+			AttemptFile, err)
 	}
 	m.search.attempt = a
 	m.Cluster.Expect(a.Cluster)
@@ -107,7 +108,7 @@ func (m *Membership) HasCommitted() bool {
 // prepare binds this replica to an attempt. A second time changes nothing.
 func (m *Membership) prepare(a *Attempt) error {
 	if err := a.check(); err != nil {
-		return conflict("invalid request to found a cluster: %w", err)
+		return conflict("invalid bootstrap request: %w", err)
 	}
 	s := &m.search
 	s.mu.Lock()
@@ -120,13 +121,14 @@ func (m *Membership) prepare(a *Attempt) error {
 	case s.attempt != nil && s.attempt.Cluster == a.Cluster:
 		return nil
 	case s.attempt != nil:
-		return conflict("node %q has promised node %q to found a cluster with it", m.NodeID, s.attempt.Founder().NodeID)
+		return conflict("node %q has already agreed to bootstrap a cluster with node %q", m.NodeID,
+			s.attempt.Founder().NodeID)
 	case s.cluster != "":
-		return conflict("node %q has found cluster %q and is joining it", m.NodeID, s.cluster)
+		return conflict("node %q has discovered cluster %q and is joining it", m.NodeID, s.cluster)
 	case len(m.JoinURLs) == 0 || m.Expect != len(a.Nodes):
 		return conflict("node %q was not started with --join and --bootstrap-expect=%d", m.NodeID, len(a.Nodes))
 	case at < 0 || a.Nodes[at].PeerAddr != self.PeerAddr:
-		return conflict("node %q at %s is not one of the nodes that are to form the cluster", m.NodeID, self.PeerAddr)
+		return conflict("node %q at %s is not one of the nodes that bootstrap the cluster", m.NodeID, self.PeerAddr)
 	}
 	for _, o := range a.Nodes {
 		if o.NodeID != m.NodeID && !slices.Contains(s.sees, o.NodeID) {
@@ -147,8 +149,8 @@ func (m *Membership) prepare(a *Attempt) error {
 		return err
 	}
 	s.attempt = a
-	m.Log.Info("promised to found a cluster",
-		"node", m.NodeID, "founder", a.Founder().NodeID, "cluster", a.Cluster, "nodes", len(a.Nodes))
+	m.Log.Info("agreed to bootstrap cluster",
+		"node", m.NodeID, "bootstrap_node", a.Founder().NodeID, "cluster", a.Cluster, "nodes", len(a.Nodes))
 	return nil
 }
 
@@ -193,13 +195,13 @@ func (m *Membership) continueAttempt(ctx context.Context) (*Attempt, bool) {
 		return m.askFounder(ctx, a), true
 	case m.HasCommitted(): // in an earlier run, which stopped before it wrote the first entry
 		if err := m.commit(ctx, a); err != nil {
-			m.waitFor("all founding nodes have agreed, but it cannot create the log: %v", err)
+			m.waitFor("all nodes agreed to bootstrap the cluster, but the log cannot be created: %v", err)
 		}
 		return nil, false
 	}
 	// An earlier run was stopped while it asked the others.
 	if err := m.abort(ctx, a); err != nil {
-		m.waitFor("it cannot cancel its attempt to form a cluster: %v", err)
+		m.waitFor("cannot cancel the bootstrap attempt: %v", err)
 		return nil, false
 	}
 	return nil, true
@@ -224,11 +226,11 @@ func (m *Membership) askFounder(ctx context.Context, a *Attempt) *Attempt {
 		return a
 	}
 	if err := m.release(a); err != nil {
-		m.Log.Warn("the founding node has cancelled its attempt, but the promise to it cannot be removed", "error", err)
+		m.Log.Warn("cannot remove the record of a cancelled bootstrap attempt", "error", err)
 		return a
 	}
-	m.Log.Info("released from the promise to found a cluster: the founding node has cancelled its attempt",
-		"founder", a.Founder().NodeID, "cluster", a.Cluster)
+	m.Log.Info("bootstrap attempt cancelled by the node that started it",
+		"bootstrap_node", a.Founder().NodeID, "cluster", a.Cluster)
 	return m.bound() // a new attempt may have started meanwhile
 }
 
@@ -242,7 +244,8 @@ func (m *Membership) answerAttempt(_ context.Context, _ peer.Identity, c attempt
 
 func (m *Membership) answerPrepare(_ context.Context, from peer.Identity, a Attempt) (none, error) {
 	if len(a.Nodes) > 0 && a.Founder().NodeID != from.NodeID {
-		return none{}, conflict("node %q asks for a promise to node %q: only the founding node may ask",
+		return none{}, conflict("node %q sent a bootstrap request on behalf of node %q: "+
+			"only the node that starts the bootstrap may send it",
 			from.NodeID, a.Founder().NodeID)
 	}
 	return none{}, m.prepare(&a)
@@ -289,9 +292,9 @@ func (m *Membership) abort(ctx context.Context, a *Attempt) error {
 	if err := m.release(a); err != nil {
 		return err
 	}
-	m.Log.Info("attempt to found a cluster cancelled", "cluster", a.Cluster)
+	m.Log.Info("bootstrap attempt cancelled", "cluster", a.Cluster)
 	if err := m.broadcast(ctx, a, pathAbort, attemptCall{a.Cluster}, lookTimeout); err != nil {
-		m.Log.Debug("cannot tell all nodes that the attempt is cancelled; they will ask", "error", err)
+		m.Log.Debug("cannot notify all nodes of the cancelled bootstrap attempt; they will poll for it", "error", err)
 	}
 	return nil
 }
@@ -310,6 +313,6 @@ func (m *Membership) commit(ctx context.Context, a *Attempt) error {
 	if err := m.Await(ctx, func() error { return m.Raft.BootstrapCluster(conf).Error() }); err != nil {
 		return fmt.Errorf("create the log of cluster %q: %w", a.Cluster, err)
 	}
-	m.Log.Info("cluster founded", "cluster", a.Cluster, "nodes", len(a.Nodes))
+	m.Log.Info("cluster bootstrapped", "cluster", a.Cluster, "nodes", len(a.Nodes))
 	return m.release(a)
 }

@@ -59,7 +59,7 @@ func (m *Membership) change(ctx context.Context, do func(context.Context) error)
 var (
 	errSlow = fmt.Errorf("%w: the membership change did not finish within %v: send the request again",
 		peer.ErrUnknownOutcome, changeTimeout)
-	errTermEnded = fmt.Errorf("%w: the leader changed: try again", peer.ErrUnknownOutcome)
+	errTermEnded = fmt.Errorf("%w: the leader changed: send the request again", peer.ErrUnknownOutcome)
 )
 
 // Lead makes all membership changes of a term in which this replica leads, until ctx ends.

@@ -52,18 +52,18 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 	case err != nil:
 		return Description{}, err
 	case who.NodeID == "" || who.PeerAddr == "":
-		return Description{}, errors.New("it does not report its node id and peer address: " +
-			"check that it is a kvctrld of the same release")
+		return Description{}, errors.New(
+			"the response has no node id and peer address: check that the server is a kvctrld of the same release")
 	case who.NodeID == m.NodeID && who.PeerAddr != m.Identity().PeerAddr:
 		return Description{}, fmt.Errorf(
-			"it is also node %q, at peer address %s: give one of the two a different --node-id",
+			"duplicate node id %q, at peer address %s: give one of the two replicas a different --node-id",
 			who.NodeID, who.PeerAddr)
 	case who.NodeID == m.NodeID || who.ClusterID != "":
 		return Description{Identity: who}, nil
 	}
 	there, err := m.Look(ctx, who.Target())
 	if err != nil {
-		return Description{}, fmt.Errorf("node %q does not answer on its peer port %s: %w",
+		return Description{}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
 			who.NodeID, who.PeerAddr, err)
 	}
 	return there, nil

@@ -126,8 +126,8 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 
 	if self := m.Identity(); r.NodeID == self.NodeID {
 		if r.PeerAddr != self.PeerAddr {
-			return JoinResult{}, conflict("that node is the leader and its peer address is %s; to change the address, "+
-				"restart that node with another --peer-advertise", self.PeerAddr)
+			return JoinResult{}, conflict("that node is the leader and its peer address is %s; "+
+				"to change the address, restart that node with a different --peer-advertise", self.PeerAddr)
 		}
 		return m.joined(ctx, wish, changed)
 	}
@@ -140,15 +140,16 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		return JoinResult{}, joinRefused(err)
 	}
 	if reads, level := max(there.Reads, registry.Level1), m.Level(); reads < level {
-		return JoinResult{}, conflict("it runs a release that reads data up to format level %d, and this cluster "+
-			"writes level %d: start it with the release that this cluster runs", reads, level)
+		return JoinResult{}, conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
+			"start it with the release that this cluster runs", reads, level)
 	}
 	wish.URL = cmp.Or(there.URL, wish.URL)
 	empty := there.ClusterID == ""
 	switch {
 	case !empty && there.ClusterID != m.Cluster.ID():
-		return JoinResult{}, conflict("it is in cluster %q, and this is cluster %q; start it with an empty --data-dir",
-			there.ClusterID, m.Cluster.ID())
+		return JoinResult{},
+			conflict("the node is in cluster %q, and this is cluster %q; start it with an empty --data-dir",
+				there.ClusterID, m.Cluster.ID())
 	case !isMember && there.WasMember:
 		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir",
 			peer.ErrRemoved)
@@ -161,12 +162,12 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		if isMember { // both have moved
 			err = m.freeAddress(ctx, other.Address, r.NodeID)
 		} else { // no replica can reach the old member there any more
-			m.Log.Info("another node now has the address of a member; removing the old member",
-				"node", string(other.ID), "peer", r.PeerAddr, "new", r.NodeID)
+			m.Log.Info("member address taken over by a joining node; removing the old member",
+				"node", string(other.ID), "peer", r.PeerAddr, "new_node", r.NodeID)
 			err = m.removeServer(ctx, conf, other, false)
 		}
 		if err != nil {
-			return JoinResult{}, fmt.Errorf("its address belongs to node %q, which must give way first: %w",
+			return JoinResult{}, fmt.Errorf("the address belongs to node %q, which must be removed first: %w",
 				other.ID, err)
 		}
 		conf, changed = m.configuration(), true
@@ -174,10 +175,10 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	if empty && isMember && known.Suffrage == raft.Voter {
 		// It has lost its vote and its entries, and must not count before it has caught
 		// up.
-		m.Log.Warn("a voter has come back with an empty data directory; removing it and adding it again",
+		m.Log.Warn("voter returned with an empty data directory; removing it and adding it again",
 			"node", r.NodeID)
 		if err := m.removeServer(ctx, conf, known, false); err != nil {
-			return JoinResult{}, fmt.Errorf("it has lost its data and must be removed first: %w", err)
+			return JoinResult{}, fmt.Errorf("the node has lost its data and must be removed first: %w", err)
 		}
 		isMember, changed = false, true
 		wish.Voter = true
@@ -196,7 +197,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	if err := m.addNonvoter(ctx, id, addr); err != nil {
 		return JoinResult{}, err
 	}
-	m.Log.Info("member added or moved", "node", r.NodeID, "peer", r.PeerAddr, "url", wish.URL)
+	m.Log.Info("member added or updated", "node", r.NodeID, "peer", r.PeerAddr, "url", wish.URL)
 	return m.joined(ctx, wish, true)
 }
 
@@ -204,7 +205,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 func (m *Membership) joined(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
 	if m.Members != nil && m.Record(r.NodeID) != r {
 		if err := m.Propose(ctx, fsm.EncodeSetMember(r)); err != nil {
-			return JoinResult{}, fmt.Errorf("record its addresses: %w", err)
+			return JoinResult{}, fmt.Errorf("record the node's addresses: %w", err)
 		}
 		changed = true
 	}
@@ -251,10 +252,11 @@ func (m *Membership) answerAdded(_ context.Context, from peer.Identity, c attemp
 	case own != "" || from.ClusterID != c.Cluster:
 		return none{}, conflict("this node is in cluster %q", own)
 	case s.attempt != nil && s.attempt.Cluster != c.Cluster:
-		return none{}, conflict("this node has promised node %q to found a cluster with it", s.attempt.Founder().NodeID)
+		return none{},
+			conflict("this node has already agreed to bootstrap a cluster with node %q", s.attempt.Founder().NodeID)
 	case len(m.JoinURLs) > 0 && s.asked != c.Cluster:
-		return none{}, conflict("this node was started with --join and has not asked to join cluster %q; start it "+
-			"without --join, or name replicas of that cluster", c.Cluster)
+		return none{}, conflict("this node was started with --join and has not requested to join cluster %q; "+
+			"start it without --join, or list replicas of that cluster in --join", c.Cluster)
 	case !m.Cluster.Expect(c.Cluster):
 		return none{}, conflict("this node is now in cluster %q", m.Cluster.ID())
 	}

@@ -89,14 +89,15 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 	m.list.foreign = foreign
 	m.list.mu.Unlock()
 	for _, i := range foreign {
-		m.limits.Log(m.Log.Error, "foreign "+i.NodeID, "a replica in --join belongs to another cluster: the two share "+
-			"nothing, and each knows only a part of the workers. Keep the data of one cluster. On each replica of the "+
-			"other: stop it, move its --data-dir away, and start it again; it then joins",
-			"replica", i.NodeID, "url", i.URL, "its_cluster", i.ClusterID,
-			"this_replica", m.NodeID, "this_cluster", own)
+		m.limits.Log(m.Log.Error, "foreign "+i.NodeID, "replica in --join belongs to another cluster",
+			"other_node", i.NodeID, "url", i.URL, "other_cluster", i.ClusterID,
+			"node", m.NodeID, "cluster", own,
+			"hint", "the two clusters share no state, and each knows only some of the workers. Keep the data of one "+
+				"cluster. On each replica of the other: stop it, move its --data-dir away, and start it again so "+
+				"that it joins")
 	}
 	if leaderless && len(d.missing) > 0 {
-		m.limits.Log(m.Log.Warn, "leaderless", "there is no leader, and replicas in --join do not answer",
+		m.limits.Log(m.Log.Warn, "leaderless", "no leader, and replicas in --join are unreachable",
 			"missing", strings.Join(d.missing, ", "))
 	}
 }
@@ -131,8 +132,8 @@ func (m *Membership) WarnIgnored() {
 	if !SoleVoter(m.configuration(), m.NodeID) || m.Alone || len(m.JoinURLs) == 0 {
 		return
 	}
-	m.Log.Warn("--join and --bootstrap-expect are ignored: this replica already has data, and is a cluster of its "+
-		"own. Empty replicas can join it. To make it join another cluster instead, stop it, move its --data-dir away, "+
-		"and start it again",
-		"node", m.NodeID, "cluster", m.Cluster.ID(), "data", m.DataDir)
+	m.Log.Warn("--join and --bootstrap-expect are ignored: this replica already has data and is a single-node cluster",
+		"node", m.NodeID, "cluster", m.Cluster.ID(), "data_dir", m.DataDir,
+		"hint", "empty replicas can join this one. To join another cluster instead, stop this replica, move its "+
+			"--data-dir away, and start it again")
 }

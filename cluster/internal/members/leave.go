@@ -42,7 +42,7 @@ func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft
 		case !ok:
 			return fmt.Errorf("%w: the members are %s", peer.ErrUnknownNode, IDs(conf))
 		case nodeID == m.NodeID:
-			return fmt.Errorf("%w: it is now the leader: send the request again", peer.ErrBusy)
+			return fmt.Errorf("%w: the node has just become the leader: send the request again", peer.ErrBusy)
 		}
 		if err := m.removeServer(ctx, conf, s, force); err != nil {
 			return err
@@ -86,8 +86,8 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 		}
 	}
 	if healthy, need := len(rest)-len(silent), len(rest)/2+1; healthy < need {
-		return fmt.Errorf("%w: of the %d voters that remain without node %q, %d must answer, but only %d do; "+
-			"no answer from %s: start them again, remove them first, or use force",
+		return fmt.Errorf("%w: of the %d voters that remain without node %q, %d must be reachable, but only %d are; "+
+			"unreachable: %s: restart them, remove them first, or use force",
 			peer.ErrQuorum, len(rest), s.ID, need, healthy, strings.Join(silent, ", "))
 	}
 	return nil
@@ -97,7 +97,8 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 // leader to remove it.
 func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, changeTimeout,
-		fmt.Errorf("%w: it was not removed within %v: send the request again", peer.ErrUnknownOutcome, changeTimeout))
+		fmt.Errorf("%w: the node was not removed within %v: send the request again", peer.ErrUnknownOutcome,
+			changeTimeout))
 	defer cancel()
 	conf := m.configuration()
 	self, ok := Find(conf, m.NodeID)
@@ -108,7 +109,7 @@ func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
 		return err
 	}
 	if err := m.HandOver(ctx); err != nil {
-		return fmt.Errorf("it is the leader, and leadership was not handed over: %w", err)
+		return fmt.Errorf("the node is the leader, and the leadership transfer failed: %w", err)
 	}
 	for {
 		id, _, changed := m.View()

@@ -40,7 +40,7 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 				continue
 			}
 			if err := m.change(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
-				m.Log.Warn("cannot make a member that has caught up a voter; will retry",
+				m.Log.Warn("cannot promote member to voter; will retry",
 					"node", string(s.ID), "error", err)
 			}
 		}
@@ -56,7 +56,7 @@ func (m *Membership) caughtUp(ctx context.Context, s raft.Server) bool {
 	to := m.Target(s)
 	if there, err := m.Look(ctx, to); err == nil && there.ClusterID == "" {
 		if err := m.notifyAdded(ctx, to); err != nil {
-			m.Log.Debug("a new member does not accept log entries yet", "node", to.ID, "error", err)
+			m.Log.Debug("new member does not accept log entries yet", "node", to.ID, "error", err)
 		}
 	}
 	return false
@@ -71,7 +71,7 @@ func (m *Membership) promote(ctx context.Context, s raft.Server) error {
 	if err := m.addVoter(ctx, s.ID, s.Address); err != nil {
 		return err
 	}
-	m.Log.Info("member has caught up and is now a voter", "node", string(s.ID))
+	m.Log.Info("member promoted to voter", "node", string(s.ID))
 	return nil
 }
 

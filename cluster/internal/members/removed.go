@@ -48,7 +48,7 @@ type removedCall struct {
 func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
 	err := m.ask(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft.CurrentTerm()}, nil)
 	if err != nil {
-		m.Log.Debug("cannot tell a node that it was removed; it will ask", "node", string(gone.ID), "error", err)
+		m.Log.Debug("cannot notify a node of its removal; it will poll for it", "node", string(gone.ID), "error", err)
 	}
 }
 
@@ -63,7 +63,7 @@ func (m *Membership) answerRemoved(_ context.Context, from peer.Identity, c remo
 
 // stopRemoved marks the data directory as removed and stops this replica.
 func (m *Membership) stopRemoved(by string, term uint64) {
-	mark := fmt.Sprintf("node %q, the leader of term %d of cluster %q, said so on %s",
+	mark := fmt.Sprintf("reported by node %q, the leader of term %d of cluster %q, on %s",
 		by, term, m.Cluster.ID(), time.Now().UTC().Format(time.RFC3339))
 	m.Fail(errors.Join(removedError(m.DataDir, m.NodeID, mark), m.Files.Write(removedFile, mark)))
 }

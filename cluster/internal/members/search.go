@@ -58,8 +58,8 @@ func (m *Membership) Run(ctx context.Context) {
 				m.findCluster(ctx)
 			}
 		case len(conf.Servers) > 0:
-			m.waitFor("its log of cluster %q does not list it as a member, but may be incomplete; "+
-				"it is asking the other replicas", m.Cluster.ID())
+			m.waitFor("the local log of cluster %q does not list this node as a member, but may be incomplete; "+
+				"checking with the other replicas", m.Cluster.ID())
 			if m.mustJoin(ctx) {
 				m.findCluster(ctx)
 			}
@@ -81,7 +81,7 @@ func (m *Membership) waitFor(format string, args ...any) {
 	defer s.mu.Unlock()
 	if text != s.waits || time.Since(s.logged) >= logEvery {
 		s.waits, s.logged = text, time.Now()
-		m.Log.Info("not in a cluster yet", "node", m.NodeID, "waits", text)
+		m.Log.Info("not in a cluster yet", "node", m.NodeID, "reason", text)
 	}
 }
 
@@ -94,7 +94,7 @@ func (m *Membership) Waiting() error {
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waits, "it has just started"))
+	return fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waits, "starting up"))
 }
 
 // entered records that this replica is a member.
@@ -105,7 +105,7 @@ func (m *Membership) entered() {
 	s.mu.Unlock()
 	if leftover := m.bound(); leftover != nil {
 		if err := m.release(leftover); err != nil {
-			m.Log.Warn("this node is now in the cluster, but its promise to found it cannot be removed", "error", err)
+			m.Log.Warn("joined the cluster, but cannot remove the record of the bootstrap attempt", "error", err)
 		}
 	}
 }
@@ -124,26 +124,27 @@ func (m *Membership) findCluster(ctx context.Context) {
 	m.search.mu.Unlock()
 	switch own := m.Cluster.ID(); {
 	case id == severalClusters:
-		m.waitFor("the replicas in --join belong to different clusters (%s): name replicas of one cluster only",
+		m.waitFor("the replicas in --join belong to different clusters (%s): list replicas of one cluster only",
 			d.clusters())
 	case own != "" && id != "" && own != id:
-		m.waitFor("it belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
+		m.waitFor("this node belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
 			"start it with an empty --data-dir, or correct --join", own, id)
 	case bound != nil && id != "" && id != bound.Cluster:
-		m.waitFor("it sees cluster %q, but has promised node %q to found another one: %s",
+		m.waitFor("discovered cluster %q, but already agreed to bootstrap another cluster with node %q: %s",
 			id, bound.Founder().NodeID, bound.hint(m.DataDir))
 	case bound != nil && id != "" && m.expectsLeader():
-		m.waitFor("cluster %q has been founded; it is waiting for the leader to contact it", id)
+		m.waitFor("cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
 	case id != "":
 		m.askToJoin(ctx, id, d.members)
 	case bound != nil:
-		m.waitFor("it has promised node %q at %s to found cluster %q with it and is waiting for that node: %s",
+		m.waitFor("waiting for node %q at %s to finish bootstrapping cluster %q: %s",
 			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster, bound.hint(m.DataDir))
 	case own != "":
-		m.waitFor("it was added to cluster %q and is waiting for the leader; %s", own, d.missingText())
+		m.waitFor("added to cluster %q and waiting for the leader; %s", own, d.missingText())
 	case len(m.JoinURLs) == 0:
-		m.waitFor("it is waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of "+
-			"the cluster", m.NodeID, m.Identity().PeerAddr)
+		m.waitFor(
+			"waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of the cluster",
+			m.NodeID, m.Identity().PeerAddr)
 	default:
 		m.tryToFound(ctx, d)
 	}
@@ -170,10 +171,10 @@ func (m *Membership) askToJoin(ctx context.Context, cluster string, members map[
 		through = append(through, o.Target())
 	}
 	if err := m.requestJoin(ctx, through, call); err != nil {
-		m.waitFor("it is trying to join cluster %q: %v", cluster, err)
+		m.waitFor("trying to join cluster %q: %v", cluster, err)
 		return
 	}
-	m.waitFor("cluster %q has added it; it is waiting for the leader to contact it", cluster)
+	m.waitFor("added to cluster %q; waiting for the leader to contact this node", cluster)
 }
 
 // tryToFound founds a cluster if that is this replica's task.
@@ -186,26 +187,26 @@ func (m *Membership) tryToFound(ctx context.Context, d discovery) {
 	slices.SortFunc(candidates, func(a, b peer.Identity) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	switch {
 	case m.NoVote:
-		m.waitFor("it can only join a cluster as a non-voter (--no-vote), and none of the replicas in --join is in a "+
-			"cluster yet; %s", d.text(candidates))
+		m.waitFor("a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
+			"in a cluster yet; %s", d.text(candidates))
 	case m.Expect <= 1 && !m.Alone:
-		m.waitFor("it can only join a cluster (--bootstrap-expect=%d), and none of the replicas in --join is in one; "+
-			"%s; to form a cluster together, start all of them with --bootstrap-expect; to form one alone, start this "+
-			"replica without --join", m.Expect, d.text(candidates))
+		m.waitFor("this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+
+			"--join is in one; %s; to form a cluster together, start all of them with --bootstrap-expect; "+
+			"to form a single-node cluster, start this replica without --join", m.Expect, d.text(candidates))
 	case 2*m.Expect <= total:
 		m.waitFor("--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
 			m.Expect, total)
 	case len(candidates) < m.Expect:
-		m.waitFor("it is waiting until %d replicas can form a cluster; %s", m.Expect, d.text(candidates))
+		m.waitFor("waiting until %d replicas can form a cluster; %s", m.Expect, d.text(candidates))
 	case candidates[0].NodeID != m.NodeID:
-		m.waitFor("it is waiting for node %q to form the cluster, because that node has the smallest id; %s",
+		m.waitFor("waiting for node %q to form the cluster, because that node has the smallest id; %s",
 			candidates[0].NodeID, d.text(candidates))
 	default:
 		set := candidates[:m.Expect]
 		if err := d.ready(set, m.Expect); err != nil {
-			m.waitFor("it is about to form a cluster of %d: %v", m.Expect, err)
+			m.waitFor("about to form a cluster of %d: %v", m.Expect, err)
 		} else if err := m.found(ctx, set); err != nil {
-			m.waitFor("it failed to form a cluster of %d and will retry: %v", m.Expect, err)
+			m.waitFor("failed to form a cluster of %d and will retry: %v", m.Expect, err)
 		}
 	}
 }

@@ -90,7 +90,7 @@ func (p *Port) send(pool *http.Transport, r *http.Request, to Target) (*http.Res
 	case !sent.Load():
 		return nil, fmt.Errorf("%w: %v: %w", ErrUnreachable, to, cause(ctx, err))
 	}
-	return nil, fmt.Errorf("no answer from %v: %w", to, cause(ctx, err))
+	return nil, fmt.Errorf("no response from %v: %w", to, cause(ctx, err))
 }
 
 // cause returns the reason why ctx ended if that is what caused err, and err otherwise.
@@ -108,7 +108,7 @@ func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([
 	if _, ok := ctx.Deadline(); !ok {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, callTimeout,
-			fmt.Errorf("no answer within %v: %w", callTimeout, context.DeadlineExceeded))
+			fmt.Errorf("no response within %v: %w", callTimeout, context.DeadlineExceeded))
 		defer cancel()
 	}
 	r := &http.Request{
@@ -130,9 +130,9 @@ func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([
 	answer, err := io.ReadAll(io.LimitReader(response.Body, maxAnswer+1))
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("answer of %v: %w", to, cause(ctx, err))
+		return nil, fmt.Errorf("response from %v: %w", to, cause(ctx, err))
 	case len(answer) > maxAnswer:
-		return nil, fmt.Errorf("answer of %v: more than %d bytes", to, maxAnswer)
+		return nil, fmt.Errorf("response from %v: more than %d bytes", to, maxAnswer)
 	case response.StatusCode != http.StatusOK:
 		return nil, decodeError(response.StatusCode, answer)
 	}
@@ -150,7 +150,7 @@ func (p *Port) Ask(ctx context.Context, to Target, path string, question, answer
 		return err
 	}
 	if err := json.Unmarshal(got, answer); err != nil {
-		return fmt.Errorf("answer of %v to %s: %w", to, path, err)
+		return fmt.Errorf("response from %v to %s: %w", to, path, err)
 	}
 	return nil
 }

@@ -13,13 +13,13 @@ import (
 var (
 	ErrUnknownOutcome = wireError(500, "unknown_outcome", "the entry may or may not be committed")
 	ErrNotLeader      = wireError(421, "not_leader", "this replica is not the leader")
-	ErrNoLeader       = wireError(503, "no_leader", "the cluster has no leader at present")
+	ErrNoLeader       = wireError(503, "no_leader", "the cluster has no leader")
 	ErrStopped        = wireError(503, codeStopping, "this replica is stopped")
 	ErrBusy           = wireError(503, "busy", "the log is busy; the entry was not proposed")
 	ErrForming        = wireError(503, "forming", "this node is not in a cluster yet")
 	ErrTooLarge       = wireError(413, "too_large", "entry too large")
 	ErrInvalid        = wireError(422, "invalid", "the entry cannot be applied and was not proposed")
-	ErrStale          = wireError(503, "stale", "not fresh enough")
+	ErrStale          = wireError(503, "stale", "the replica's state is too stale")
 	ErrNotVoter       = wireError(409, "not_voter", "not a voting member")
 	ErrUnknownNode    = wireError(404, "unknown_node", "no such node in the cluster")
 	ErrQuorum         = wireError(409, "quorum", "the cluster would lose its quorum")
@@ -148,7 +148,8 @@ func decodeError(status int, body []byte) *Error {
 	var b errorBody
 	if json.Unmarshal(body, &b) != nil || b.Detail == "" {
 		const most = 512
-		return &Error{Status: status, Code: codeError, Detail: fmt.Sprintf("answer %d: %.*q", status, most, body)}
+		return &Error{Status: status, Code: codeError,
+			Detail: fmt.Sprintf("response with status %d: %.*q", status, most, body)}
 	}
 	e := &Error{Status: status, Code: b.Code, Detail: b.Detail}
 	for _, known := range wireErrors {

@@ -27,12 +27,12 @@ func (p *Port) receive(c *conn) {
 	if err != nil {
 		p.Refused.Add(1)
 		if refused, ok := errors.AsType[*Refusal](err); ok {
-			p.warn("refused "+refused.Code, "connection to the peer port refused",
+			p.warn("refused "+refused.Code, "peer connection rejected",
 				"peer", c.RemoteAddr().String(), "reason", refused.Reason)
 		} else if !errors.Is(err, io.EOF) { // a port scan or a health check sends nothing
-			p.warn("hello", "connection to the peer port failed before it identified itself: "+
-				"check whether something other than a replica connects to this port",
-				"peer", c.RemoteAddr().String(), "error", err)
+			p.warn("hello", "peer connection failed before the handshake",
+				"peer", c.RemoteAddr().String(), "error", err,
+				"hint", "check whether something other than a replica connects to the peer port")
 		}
 		c.abort()
 		return
@@ -112,7 +112,7 @@ func (p *Port) letIn(c *conn, kind byte, frame []byte) *Refusal {
 // caller was sent.
 func (p *Port) dial(ctx context.Context, kind byte, to Target) (net.Conn, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout,
-		fmt.Errorf("no answer within %v: %w", helloTimeout, context.DeadlineExceeded))
+		fmt.Errorf("no response within %v: %w", helloTimeout, context.DeadlineExceeded))
 	defer cancel()
 	defer context.AfterFunc(p.life, cancel)()
 	raw, err := p.Network.Dial(ctx, to.Addr)
@@ -155,7 +155,7 @@ func (p *Port) introduce(ctx context.Context, c *conn, kind byte, to Target) err
 	}
 	frame, err := readHelloFrame(c)
 	if err != nil {
-		return fmt.Errorf("hello was not answered: %w", err)
+		return fmt.Errorf("no response to the handshake: %w", err)
 	}
 	w, err := parseWelcome(frame)
 	if err != nil {
@@ -163,7 +163,7 @@ func (p *Port) introduce(ctx context.Context, c *conn, kind byte, to Target) err
 	}
 	if w.Code != "" {
 		p.DialsRefused.Add(1)
-		p.warn(to.Addr+w.Code, "another replica refused our connection", "peer", to.Addr, "reason", w.Reason)
+		p.warn(to.Addr+w.Code, "connection rejected by another replica", "peer", to.Addr, "reason", w.Reason)
 		return &Refusal{w}
 	}
 	return nil

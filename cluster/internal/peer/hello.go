@@ -58,7 +58,7 @@ const (
 type Refusal struct{ welcome }
 
 func (e *Refusal) Error() string {
-	return fmt.Sprintf("refused by node %q: %s", e.NodeID, e.Reason)
+	return fmt.Sprintf("rejected by node %q: %s", e.NodeID, e.Reason)
 }
 
 func refuse(code, format string, args ...any) *Refusal {
@@ -80,7 +80,7 @@ func (h hello) frame() []byte { return appendHelloFrame(h.ClusterID, h.NodeID, h
 
 func (w welcome) frame() []byte { return appendHelloFrame(w.Code, w.NodeID, w.ClusterID, w.Reason) }
 
-var errHelloSize = fmt.Errorf("hello is empty or larger than %d bytes", maxHello)
+var errHelloSize = fmt.Errorf("the handshake message is empty or larger than %d bytes", maxHello)
 
 // readHelloFrame reads one frame. The caller sets the deadline.
 func readHelloFrame(r io.Reader) ([]byte, error) {
@@ -99,7 +99,7 @@ func readHelloFrame(r io.Reader) ([]byte, error) {
 	return b, nil
 }
 
-var errHelloCut = errors.New("hello is cut short")
+var errHelloCut = errors.New("the handshake message is truncated")
 
 // helloFields splits a frame into n fields.
 func helloFields(frame []byte, n int) ([]string, error) {
@@ -153,7 +153,7 @@ func parseWelcome(frame []byte) (welcome, error) {
 	}
 	w := welcome{Code: f[0], NodeID: f[1], ClusterID: f[2], Reason: f[3]}
 	if !disk.IDPattern.MatchString(w.NodeID) || w.ClusterID != "" && !disk.IDPattern.MatchString(w.ClusterID) {
-		return welcome{}, fmt.Errorf("answer from node %.64q of cluster %.64q: want valid ids", w.NodeID, w.ClusterID)
+		return welcome{}, fmt.Errorf("response from node %.64q of cluster %.64q: want valid ids", w.NodeID, w.ClusterID)
 	}
 	return w, nil
 }

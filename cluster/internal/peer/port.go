@@ -132,8 +132,8 @@ func (p *Port) warnOpen() {
 	at := p.listener.Addr().String()
 	host, _, err := net.SplitHostPort(at)
 	if ip := net.ParseIP(host); err == nil && ip != nil && !ip.IsLoopback() {
-		p.Log.Warn("the peer port accepts anyone who can reach it: keep it on a private network, or set "+
-			"--peer-tls-cert, --peer-tls-key and --peer-tls-ca", "address", at)
+		p.Log.Warn("peer port is not authenticated", "address", at,
+			"hint", "keep the port on a private network, or set --peer-tls-cert, --peer-tls-key and --peer-tls-ca")
 	}
 }
 
@@ -163,7 +163,7 @@ func (p *Port) accept() {
 			}
 			// Most likely there are no file descriptors left; some may become free soon.
 			wait = min(max(2*wait, 5*time.Millisecond), time.Second)
-			p.warn("accept", "cannot accept a connection", "error", err)
+			p.warn("accept", "cannot accept a peer connection", "error", err)
 			pause.For(p.life, wait)
 			continue
 		}
@@ -174,9 +174,9 @@ func (p *Port) accept() {
 		}
 		if n, oldest := p.count(c, unverified); n > maxConns {
 			oldest.abort()
-			p.warn("unverified", "too many connections to the peer port are not of replicas in a cluster; closed the "+
-				"oldest: check whether something other than a replica connects to this port",
-				"peer", oldest.RemoteAddr().String(), "limit", maxConns)
+			p.warn("unverified", "too many peer connections from outside the cluster; closed the oldest",
+				"peer", oldest.RemoteAddr().String(), "limit", maxConns,
+				"hint", "check whether something other than a replica connects to the peer port")
 		}
 		p.wg.Go(func() { p.receive(c) })
 	}

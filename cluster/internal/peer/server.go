@@ -173,7 +173,7 @@ func writeError(w http.ResponseWriter, err error) {
 func marshal(v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
-		panic(fmt.Sprintf("bug: %T has no JSON: %v", v, err))
+		panic(fmt.Sprintf("bug: cannot encode %T as JSON: %v", v, err))
 	}
 	return b
 }

@@ -48,7 +48,7 @@ func (t TLS) load(log hclog.Logger) (func() *certificates, error) {
 		return nil, nil
 	}
 	files, err := reload.New(t.read, func(err error) {
-		log.Warn("the changed files for TLS between replicas cannot be used; the previous ones stay in use",
+		log.Warn("cannot reload the peer TLS files; keeping the previous ones",
 			"error", err)
 	}, t.Cert, t.Key, t.CA)
 	return files.Get, err
@@ -62,7 +62,7 @@ func (t TLS) read() (*certificates, error) {
 		return nil, fmt.Errorf("%w: peer TLS: %w", ErrOptions, err)
 	}
 	if !c.ca.AppendCertsFromPEM(authorities) {
-		return nil, fmt.Errorf("%w: peer TLS: %q has no certificate in PEM form", ErrOptions, t.CA)
+		return nil, fmt.Errorf("%w: peer TLS: %q contains no PEM certificate", ErrOptions, t.CA)
 	}
 	if c.cert, err = tls.LoadX509KeyPair(t.Cert, t.Key); err != nil {
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q with key %q: %w", ErrOptions, t.Cert, t.Key, err)
@@ -76,14 +76,14 @@ func (t TLS) read() (*certificates, error) {
 		if then := c.verify(chain, chain[0].NotBefore); outsideDates(err) && (then == nil || outsideDates(then)) {
 			err = errors.Join(errDates, err)
 		}
-		return nil, fmt.Errorf("%w: peer TLS: certificate %q would be refused by the other replicas: %w",
+		return nil, fmt.Errorf("%w: peer TLS: certificate %q would be rejected by the other replicas: %w",
 			ErrOptions, t.Cert, err)
 	}
 	return c, nil
 }
 
 // errDates says that the clock is all that is wrong with a certificate.
-var errDates = errors.New("it is outside its dates")
+var errDates = errors.New("the certificate has expired or is not yet valid")
 
 // outsideDates reports whether an error of x509 is about the dates of a certificate.
 func outsideDates(err error) bool {
@@ -104,8 +104,8 @@ func (t TLS) Await(ctx context.Context, waits *atomic.Bool, log hclog.Logger) er
 		waits.Store(true)
 		if now := time.Now(); now.Sub(said) >= time.Minute {
 			said = now
-			log.Warn("this replica waits: replace the files of its certificate for other replicas, or set this "+
-				"machine's clock", "clock", now.UTC().Format(time.RFC3339), "error", err)
+			log.Warn("waiting for a valid peer certificate", "clock", now.UTC().Format(time.RFC3339), "error", err,
+				"hint", "replace the certificate files, or correct this machine's clock")
 		}
 		if !pause.For(ctx, time.Second) {
 			return ctx.Err()
@@ -127,8 +127,8 @@ func (t *certificates) verify(chain []*x509.Certificate, at time.Time) error {
 	for _, usage := range usages {
 		o.KeyUsages = []x509.ExtKeyUsage{usage}
 		if _, err := chain[0].Verify(o); err != nil {
-			return fmt.Errorf("certificate of %q: %w; the peer CA must have issued a replica's certificate, for "+
-				"servers and clients (serverAuth and clientAuth)", chain[0].Subject.CommonName, err)
+			return fmt.Errorf("certificate of %q: %w; a replica's certificate must be issued by the peer CA for both "+
+				"server and client use (serverAuth and clientAuth)", chain[0].Subject.CommonName, err)
 		}
 	}
 	return nil

@@ -18,10 +18,10 @@ import (
 func (x *explainer) short() bool {
 	smallest := x.finder.SmallestChunk()
 	if x.Tokens < smallest {
-		x.Reasons.Add("short_prompt", "Nothing to do for short prompts: "+
-			"engines store whole chunks only, unless save_unfull_chunk is on (the default before LMCache 0.3.11). "+
-			"If the engines' chunk_size is smaller, set it with --chunk-size, or in --chunk-sizes with --hash auto.",
-			"the prompt has %d tokens, which is less than a chunk of %d", x.Tokens, smallest)
+		x.Reasons.Add("short_prompt", "No action needed for short prompts: engines store only complete chunks, "+
+			"unless save_unfull_chunk is on (the default before LMCache 0.3.11). If the engines' chunk_size is "+
+			"smaller, set it with --chunk-size, or in --chunk-sizes with --hash auto.",
+			"the prompt has %d tokens, fewer than the chunk size of %d", x.Tokens, smallest)
 	}
 	return x.Tokens < smallest
 }
@@ -33,19 +33,20 @@ const staleAfter = 5 * time.Second
 func (x *explainer) stale() {
 	what := fmt.Sprintf("this replica's state is up to %s old", x.staleness.Round(time.Second))
 	if x.staleness == cluster.StalenessUnknown {
-		what = "this replica has not heard from a leader since its start, so its state may be of any age"
+		what = "this replica has had no contact with a leader since it started, so its state may be arbitrarily stale"
 	} else if x.staleness <= staleAfter {
 		return
 	}
-	x.Reasons.Add("stale_replica", "Ask another replica, or this one with consistency=linearizable, and check kvctrld "+
-		"status: this replica may be cut off from the leader.", "%s", what)
+	x.Reasons.Add("stale_replica", "Query another replica, or use consistency=linearizable. Check kvctrld status: "+
+		"this replica may be partitioned from the leader.", "%s", what)
 }
 
 // nobody: the requested instance is not registered, or no worker at all.
 func (x *explainer) nobody() {
 	if x.instance != "" {
-		x.Reasons.Add("unknown_instance", "Check the name with kvctrld instances. A lookup for an unregistered "+
-			"instance is answered for all instances.", "no worker of instance %q is registered", x.instance)
+		x.Reasons.Add("unknown_instance", "Check the name with kvctrld instances. "+
+			"A lookup for an unregistered instance returns results for all instances.",
+			"no worker of instance %q is registered", x.instance)
 		return
 	}
 	x.Reasons.Add("no_workers", "Check that the engines run with enable_controller, and that their "+
@@ -127,7 +128,8 @@ func (x *explainer) elsewhere() bool {
 	}
 	if len(names) > 0 {
 		x.Reasons.Add("held_elsewhere",
-			"Look it up without naming an instance, or bring it there with kvctrld move (--copy keeps the original).",
+			"Look the prompt up without an instance, or move it to this instance with kvctrld move (--copy "+
+				"keeps the original).",
 			"the prompt's first chunk is at %s, not at instance %q", replica.List(names), x.instance)
 	}
 	return len(names) > 0
@@ -139,10 +141,10 @@ func (x *explainer) evicted() bool {
 	if i < 0 {
 		return false
 	}
-	x.Reasons.Add("all_evicted", "Nothing to do after a clear. "+
-		"Otherwise, enlarge the engine's cache (max_local_cpu_size, a disk or remote backend), or route such "+
-		"prompts to the same engine so that they stay in use. kvctrld pin helps for five minutes up to LMCache 0.5.6 "+
-		"(pin_timeout_sec), and from 0.5.7 until the engine restarts, but nothing frees pinned chunks before that.",
+	x.Reasons.Add("all_evicted", "No action needed after a clear. Otherwise, enlarge the engine's cache "+
+		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
+		"in use. kvctrld pin protects chunks for five minutes up to LMCache 0.5.6 (pin_timeout_sec). "+
+		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned.",
 		"the prompt's first chunk was stored (under %s), but its last holder has evicted it", profileAt(&x.Profiles[i]))
 	return true
 }
@@ -156,8 +158,8 @@ func (x *explainer) hole() bool {
 			continue
 		}
 		h := p.Holders[0]
-		x.Reasons.Add("first_chunk_missing", "The first chunk was evicted before the rest, or the event for it "+
-			"was lost (kvctrld instances shows gaps). The prompt is found again once it is stored again.",
+		x.Reasons.Add("first_chunk_missing", "The first chunk was evicted before the rest, or its store event was "+
+			"lost (kvctrld instances shows gaps). Lookups will find the prompt after an engine stores it again.",
 			"worker %q/%d holds %s of the prompt in %s (under %s), "+
 				"from chunk %d on, but nothing can be loaded without the first chunk",
 			h.Instance, h.Worker, count(h.Chunks, "chunk"), h.Location, profileAt(p), h.First+1)
@@ -178,15 +180,15 @@ func (x *explainer) gone() {
 		}
 		told[d.Why]++
 		code, how, advice := "worker_deregistered", "deregistered at %s",
-			"Nothing to do if this was intended: the chunks that an engine holds in memory are lost when it stops."
+			"No action needed if this was intended: an engine loses its in-memory chunks when it stops."
 		if d.Why == registry.DepartedExpired {
-			code, how, advice = "worker_expired", "expired at %s because it was silent",
+			code, how, advice = "worker_expired", "expired at %s after it stopped sending messages",
 				"Check that the engine is running and can reach the controller. "+
 					"--lmcache-worker-timeout should be several times the engine's lmcache_worker_heartbeat_time."
 		}
-		now := "has not come back"
+		now := "has not registered again"
 		if w, back := x.reg.Worker(d.WorkerRef); back {
-			now = fmt.Sprintf("is back and holds %d", w.Keys)
+			now = fmt.Sprintf("now holds %d after registering again", w.Keys)
 		}
 		x.Reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
 			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), count(d.Keys, "chunk"), now)
@@ -219,12 +221,12 @@ func (x *explainer) neverFound() {
 	if len(names) == 0 {
 		return
 	}
-	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, "+
-		"compare their PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status. "+
-		"Add the seed to --hash-seeds and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on "+
-		"all engines: without it, each process of vLLM picks a random seed, and nobody else can compute its keys.",
-		"lookups on this replica have not found any prompt at %s yet (%s): "+
-			"either none of them was for a prompt stored there, or the hash is not among the %s tried",
+	x.Reasons.Add("unknown_profile", "If prompts that these engines have served are not found either, compare their "+
+		"PYTHONHASHSEED, pre_caching_hash_algorithm and chunk_size with kvctrld status. Add the seed to --hash-seeds "+
+		"and the size to --chunk-sizes, or set PYTHONHASHSEED to the same number on all engines. "+
+		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys.",
+		"lookups on this replica have not found any prompt at %s yet (%s): either no lookup was for a prompt stored "+
+			"there, or the engine's hash profile is not among the %s tried",
 		replica.List(names), count(keys, "chunk"), count(x.finder.Stats(x.reg).Candidates, "profile"))
 }
 
@@ -234,8 +236,8 @@ func (x *explainer) notStored() {
 	for _, engine := range x.engines {
 		keys, workers = keys+engine.Keys, workers+len(engine.Workers)
 	}
-	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, or not since the "+
-		"engine restarted, or it was evicted too long ago for this replica to remember; other prompts take up %s at %s",
+	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, was lost in an engine "+
+		"restart, or was evicted too long ago to be tracked; other prompts take up %s on %s",
 		count(keys, "chunk"), count(workers, "worker"))
 	if keys == 0 {
 		what = fmt.Sprintf("nothing is stored at all (%s registered)", count(workers, "worker"))

@@ -82,21 +82,22 @@ func (x *explainer) found() bool {
 	if by == nil {
 		return false
 	}
-	x.Reasons.Add("hit", "Nothing to do: a lookup finds it.",
+	x.Reasons.Add("hit", "No action needed: a lookup finds the prompt.",
 		"instance %q holds the first %d of %d tokens in %s, found by %s",
 		hit.Instance, hit.Tokens, x.Tokens, hit.Location, profileAt(by))
 	if hit.Suspect {
 		x.Reasons.Add("worker_suspect", "Check that the engine is running and can reach the controller. "+
-			"Its chunks are listed normally again as soon as it sends anything.",
-			"a worker of instance %q has been silent for too long: its chunks are kept, but listed last", hit.Instance)
+			"Its chunks are ranked normally again as soon as it sends a message.",
+			"a worker of instance %q has sent no heartbeat or event for too long: its chunks stay indexed, "+
+				"but rank last", hit.Instance)
 	}
 	switch {
 	case hit.Tokens == x.Tokens:
 	case hit.Chunks >= by.FullChunks:
-		x.Reasons.Add("tail_missing", "Nothing to do: since LMCache 0.3.11 engines store whole chunks only.",
-			"only the last %d tokens are missing, less than a chunk of %d", x.Tokens-hit.Tokens, by.ChunkSize)
+		x.Reasons.Add("tail_missing", "No action needed: since LMCache 0.3.11, engines store only complete chunks.",
+			"only the last %d tokens are missing, fewer than the chunk size of %d", x.Tokens-hit.Tokens, by.ChunkSize)
 	default:
-		x.Reasons.Add("prefix_only", "Nothing to do if prompts differ from there on. "+
+		x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on. "+
 			"Otherwise see any reasons below, and check that the engine's cache is large enough.",
 			"instance %q does not hold chunk %d of %d (tokens %d to %d): not stored yet, or evicted",
 			hit.Instance, hit.Chunks+1, by.FullChunks, hit.Tokens, min(hit.Tokens+by.ChunkSize, x.Tokens)-1)

@@ -43,35 +43,38 @@ func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	slices.Sort(lost)
 	flaw := func(code, detail, advice string) replica.Problem {
 		if len(lost) > 0 {
-			detail += ": events are lost in " + strings.Join(lost, " and ") + ", so some of its chunks are not found"
+			detail += "; events were lost for " + strings.Join(lost, " and ") + ", so lookups miss some of its chunks"
 		}
 		return replica.Problem{Reason: replica.Reason{Code: code, Detail: detail, Advice: advice}, Urgent: true}
 	}
 	switch {
 	case w.Rival != "":
 		return flaw("same_instance_id",
-			"another engine at "+w.Rival+" has the same name, and each replaces what is known of the other",
-			"give each engine a name of its own (lmcache_instance_id), and restart them")
+			"another engine at "+w.Rival+" has the same instance id, and each overwrites the other's index entries",
+			"give each engine its own lmcache_instance_id, and restart them")
 	case w.Unregistered:
 		return flaw("worker_unregistered",
-			"it is not registered, so it gets no commands, and what it stored before is not known",
-			"restart the engine; with lmcache_worker_heartbeat_time, it would have come back by itself")
+			"not registered, so it receives no commands, and the chunks it stored earlier are not indexed",
+			"restart the engine; set lmcache_worker_heartbeat_time so that it registers again automatically")
 	case w.Liveness != registry.Alive:
-		return flaw("worker_suspect", "silent for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastHeard)))),
-			"look at the engine; if it is gone for good: kvctrld forget NAME")
+		return flaw("worker_suspect",
+			"no heartbeat or event for "+replica.Ago(now.Sub(time.UnixMicro(int64(w.LastHeard)))),
+			"check that the engine is running; if it is permanently gone, run kvctrld forget NAME")
 	case w.SyncState == registry.SyncUnrepaired:
-		return flaw("unrepaired", "it cannot be asked what it holds, because it has sent no heartbeat",
+		return flaw("unrepaired", "a full sync cannot be requested, because it has sent no heartbeat",
 			"set lmcache_worker_heartbeat_time on the engine, and restart it")
 	case w.SyncFailures > 0:
-		return flaw("syncing", "full syncs fail", "the log of the engine says why; it is asked again")
+		return flaw("syncing", "full syncs are failing",
+			"see the engine's log for the cause; the sync is retried automatically")
 	case w.SyncState == registry.SyncWanted || w.SyncState == registry.SyncSyncing:
-		p := flaw("syncing", "a full sync is to tell what it holds",
-			"nothing: it takes seconds, but some may wait for others")
+		p := flaw("syncing", "a full sync is pending or in progress",
+			"no action needed: a full sync takes seconds, but may be queued behind other syncs")
 		p.Urgent = len(lost) > 0
 		return p
 	case len(lost) > 0:
-		return flaw("stream_lossy", "no full sync repairs this", "nothing: it is complete again when the engine has "+
-			"evicted everything there, or restarts. If there are new gaps, look at the network and at the engine's log")
+		return flaw("stream_lossy", "a full sync cannot repair the index", "no action needed: the index is complete "+
+			"again once the engine has evicted everything in that location, or restarts. "+
+			"If new gaps appear, check the network and the engine's log")
 	}
 	return replica.Problem{}
 }

@@ -67,7 +67,7 @@ func (x *Rows) Take() uint32 {
 	}
 	x.next++
 	if x.next == 0 {
-		panic("bug: more than 4 thousand million chunks")
+		panic("bug: more than 4 billion chunks")
 	}
 	return x.next - 1
 }

@@ -1,8 +1,8 @@
-#! line 6: unknown key "blocksize"; the nearest is "block_size"
-#! line 9: unknown key "pod"; the nearest is "pods"
-#! line 8: mp-1 has no pods; without any, write pods: []
+#! line 6: unknown key "blocksize"; did you mean "block_size"?
+#! line 9: unknown key "pod"; did you mean "pods"?
+#! line 8: mp-1 has no pods; for an empty list, write pods: []
 #! line 12: unknown key "port", want address, events, replay, topic
-#! line 13: mp-3 has no pods; without any, write pods: []
+#! line 13: mp-3 has no pods; for an empty list, write pods: []
 blocksize: 16
 servers:
   mp-1:

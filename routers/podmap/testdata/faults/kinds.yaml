@@ -1,7 +1,7 @@
-#! line 5: servers is a list, want keys with values
-#! line 7: models is "llama", want keys with values
+#! line 5: servers is a list, want a mapping
+#! line 7: models is "llama", want a mapping
 #! line 9: block_size is a list, want a single value
-#! line 10: tiers is empty; to tell nothing of a server, write pods: []
+#! line 10: tiers is empty; to publish nothing for a server, write pods: []
 servers:
   - mp-1
 models:

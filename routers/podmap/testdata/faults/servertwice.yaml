@@ -1,4 +1,4 @@
-#! line 4: "mp-1" is there twice, first on line 3
+#! line 4: duplicate key "mp-1", first defined on line 3
 servers:
   mp-1: {pods: []}
   mp-1: {pods: []}

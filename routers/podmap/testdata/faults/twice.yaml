@@ -1,5 +1,5 @@
-#! line 8: 10.0.0.5:8000 is named on line 5 already, for mp-1
-#! line 9: port 5601 is named on line 6 already, for mp-1
+#! line 8: 10.0.0.5:8000 is already used on line 5, for mp-1
+#! line 9: port 5601 is already used on line 6, for mp-1
 servers:
   mp-1:
     pods: [10.0.0.5:8000,

@@ -2,11 +2,11 @@
 #! line 11: form is "map", want maps or arrays
 #! line 14: llama has no name in requests
 #! line 15: tiers is "l3", want l1 or l2
-#! line 17: "10.0.0.5" is no address of a pod, want HOST:PORT
+#! line 17: "10.0.0.5" is not a pod address, want HOST:PORT
 #! line 18: a pod of mp-1 has no address
-#! line 19: "10.0.0.6:80000" is no address of a pod, want HOST:PORT
+#! line 19: "10.0.0.6:80000" is not a pod address, want HOST:PORT
 #! line 20: events is "tcp://*", want an address to listen on such as tcp://*:5601
-#! line 21: "“10.0.0.8:8000”" is no address of a pod, want HOST:PORT
+#! line 21: "“10.0.0.8:8000”" is not a pod address, want HOST:PORT
 block_size: sixteen
 form: map
 servers:
