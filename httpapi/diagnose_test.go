@@ -365,6 +365,14 @@ func TestDiagnose_EachReason(t *testing.T) {
 			r.admit("a", 0, cpu, chain(r.t, "builtin@0", counting(90_000, 256))...)
 			r.post("/lookup", lookupBody(counting(90_000, 256), ""))
 		}, want: []string{"not_stored"}, miss: "not_stored", words: "other prompts take up 1 chunk on 1 worker"},
+		{name: "not_stored ranks first once the hash has found chunks on any engine",
+			fleet: func(r *rig, keys []lmcache.Key) {
+				r.register("a", 0)
+				r.admit("a", 0, cpu, chain(r.t, "builtin@0", counting(90_000, 256))...)
+				r.post("/lookup", lookupBody(counting(90_000, 256), ""))
+				r.register("b", 0)
+				r.admit("b", 0, cpu, 7, 8, 9)
+			}, want: []string{"not_stored", "unknown_profile"}, miss: "not_stored"},
 		{name: "not_stored: nothing is", fleet: func(r *rig, keys []lmcache.Key) { r.register("a", 0) },
 			want: []string{"not_stored"}, miss: "not_stored", words: "nothing is stored at all"},
 	} {

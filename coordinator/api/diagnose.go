@@ -117,8 +117,10 @@ func (x *explainer) explain() {
 	x.find()
 	if !x.held() && !x.otherModel() && !x.gone() && !x.parts() && !x.otherHash() {
 		x.unreported()
-		x.lost()
+		lost, preexisting := x.incompleteTiers()
+		x.eventsLost(lost)
 		x.notStored()
+		x.fromBefore(preexisting) // true of every L2 that cannot be listed, so it says little about this prompt
 	}
 }
 
@@ -381,7 +383,9 @@ func (x *explainer) unreported() {
 }
 
 // lost: not everything is known of some caches.
-func (x *explainer) lost() {
+// incompleteTiers names the cache tiers that lost events, and those that may hold chunks from before their server
+// started.
+func (x *explainer) incompleteTiers() (lost, preexisting []string) {
 	names := map[bool][]string{} // whether anything is certainly lost
 	for _, p := range incompletes(x.s.opts.Directory) {
 		var name string
@@ -396,12 +400,19 @@ func (x *explainer) lost() {
 		certain := p.lost()
 		names[certain] = append(names[certain], name)
 	}
-	if lost := names[true]; len(lost) > 0 {
+	return names[true], names[false]
+}
+
+func (x *explainer) eventsLost(lost []string) {
+	if len(lost) > 0 {
 		x.Add("events_lost", "kvctrld status lists the incomplete indexes and how each is repaired. "+
 			"To prevent event loss, run kvctrld relay next to each MP server.",
 			"events were lost, so the index of %s may be incomplete", replica.List(lost))
 	}
-	if before := names[false]; len(before) > 0 {
+}
+
+func (x *explainer) fromBefore(before []string) {
+	if len(before) > 0 {
 		x.Add("from_before", "Backends that can be listed (s3) are indexed soon after a server starts. "+
 			"On other backends, a chunk is indexed when an engine stores it again.",
 			"MP servers do not report chunks that were already in L2 at startup: %s may have the prompt",

@@ -144,10 +144,21 @@ func (x *explainer) missed() {
 	certain = x.hole() || certain
 	x.gone()
 	x.unsettled("")
-	if !certain {
+	switch {
+	case certain:
+	case x.hashIsConfirmed():
+		x.notStored()
+		x.neverFound()
+	default:
 		x.neverFound()
 		x.notStored()
 	}
+}
+
+// hashIsConfirmed reports whether a lookup has found chunks on an engine that the diagnosis covers. Engines of one
+// fleet usually share their hash settings, so a miss then more likely means that the prompt was never stored.
+func (x *explainer) hashIsConfirmed() bool {
+	return slices.ContainsFunc(x.engines, func(e registry.InstanceInfo) bool { return x.finder.HasFoundAt(e.Instance) })
 }
 
 // profileAt names a profile and its chunk size.
