@@ -62,9 +62,9 @@ func Quote(s string) string {
 	return "'" + strings.NewReplacer(`\`, `\\`, "'", `\'`, "\n", `\n`, "\r", `\r`, "\t", `\t`).Replace(s) + "'"
 }
 
-// NewEventID generates the id of a command.
+// NewEventID generates the ID of an operation: its kind, a hyphen and a UUID.
 func NewEventID(kind registry.CommandKind) string {
-	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + uuid.NewString()
+	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + "-" + uuid.NewString()
 }
 
 // Request is what all commands have in common.
