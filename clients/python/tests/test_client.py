@@ -182,6 +182,9 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
         await self.check(fleet, "unknown model")
         self.assertEqual(fleet.hosts(), "a")
 
+    async def test_wrong_port_gets_a_hint(self) -> None:
+        await self.check(Fleet(a=says({"detail": "Not Found", "code": "not_found"}, 404)), "the port for MP servers (9300)")
+
     def test_urls(self) -> None:
         urls: str | list[str]
         for urls in ("10.0.0.1:9000", "", ",", [], "http://"):

@@ -6,6 +6,8 @@ import tempfile
 import unittest
 import zipfile
 
+import kvctrl
+
 PACKAGE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..")
 
 
@@ -17,6 +19,7 @@ class WheelTest(unittest.TestCase):
             (wheel,) = os.listdir(directory)
             path = os.path.join(directory, wheel)
             self.assertLessEqual({"kvctrl/py.typed", "kvctrl/production_stack.py"}, set(zipfile.ZipFile(path).namelist()))
+            self.assertIn(f"kvctrl-{kvctrl.__version__}.dist-info/licenses/LICENSE", zipfile.ZipFile(path).namelist())
             command = [sys.executable, "-c", "import kvctrl; print(kvctrl.__file__)"]
             printed = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, check=True, capture_output=True, text=True).stdout
             self.assertTrue(printed.startswith(path), printed)

@@ -1,8 +1,10 @@
-"""Asks kvctrl where KV cache lies. AsyncClient is where to start."""
+"""Python client for kvctrl. Start with AsyncClient."""
 
 from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
 from ._tokens import Tokens
+
+__version__ = "0.4.0.dev0"
 
 __all__ = [
     "Answer",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib
+import re
 import time
 from collections.abc import Callable, Iterable
 
@@ -26,6 +27,8 @@ STALE = 10_000
 MOST_LATE, LATE_STEP = 64, 1.0
 # An event loop that is late by more (seconds) has more to do than it can: answers may be there, unread.
 BUSY = 0.002
+# The response for an unknown route, as opposed to an unknown model or server.
+NO_SUCH_ROUTE = re.compile(r'"detail":\s*"Not Found"')
 
 Outcome = httpx.Response | str  # or why there is none
 
@@ -121,5 +124,11 @@ class Asker:
 
 
 def reason(response: httpx.Response) -> str:
-    """What a replica says is wrong."""
-    return f"{response.status_code} {response.text[:300]}"
+    """Describes an error response."""
+    text = f"{response.status_code} {response.text[:300]}"
+    if response.status_code == 404 and NO_SUCH_ROUTE.search(response.text):
+        text += (
+            f"; this port does not serve {response.request.url.path}: lookup() needs the port for in-process engines (9000),"
+            " and match(), leases, drains and warm-ups need the port for MP servers (9300)"
+        )
+    return text
