@@ -1,21 +1,20 @@
 #!/bin/sh
-# The story of three replicas, told by the real program: they form one cluster from
-# empty directories, simulated LMCache workers talk to all of them, any of them answers,
-# and the leader is killed. Then the same with LMCache's MP servers. Nothing but the binary
-# is needed, and nothing is left behind: ports are free ones, data and logs live in a
-# temporary directory.
+# Implements `make demo`. Three replicas bootstrap a cluster, simulated LMCache engines connect,
+# every replica serves lookups, and the leader is killed. The demo then repeats the failover with
+# simulated MP servers. It needs only the kvctrld binary, uses free ports, and keeps its data and
+# logs in a temporary directory that it removes on exit.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 pid_1= pid_2= pid_3= fleet= servers= late=
 
-# Nothing of the surroundings may lead the demo to somebody's real controller.
+# Configuration in the caller's environment is meant for a real cluster.
 for name in $(env | sed -n 's/^\(KVCTRL_[A-Z_]*\)=.*/\1/p; s/^\(LMCACHE_CONTROLLER_[A-Z_]*\)=.*/\1/p'); do
 	unset "$name"
 done
 
-# end PID: asks a process of ours to stop, and waits.
+# end PID stops a process that this script started, and waits for it.
 end() { [ -z "$1" ] || { kill "$1" 2>/dev/null && wait "$1" 2>/dev/null; } || true; }
 cleanup() {
 	status=$?
@@ -42,7 +41,7 @@ trap 'exit 130' HUP INT TERM
 
 if [ -t 1 ]; then bold=$(printf '\033[1m'); plain=$(printf '\033[0m'); else bold=; plain=; fi
 say() { printf '\n%s%s%s\n' "$bold" "$*" "$plain"; }
-fail() { printf '\nSomething went wrong: %s\n' "$*"; exit 1; }
+fail() { printf '\nerror: %s\n' "$*"; exit 1; }
 now_ms() {
 	now=$(date +%s%N)
 	case $now in
@@ -59,19 +58,19 @@ mp_url() { echo "http://127.0.0.1:$(($(port "$1") + 5))"; }
 ask=url # or mp_url: the port that commands are sent to
 pid() { eval "echo \$pid_$1"; }
 
-# on N COMMAND...: asks replica N, and only that one.
+# on N COMMAND... runs a client command against replica N only.
 on() {
 	replica=$1
 	shift
 	"$kvctrld" "$@" --addr "$($ask "$replica")"
 }
-# run N COMMAND...: the same, shown.
+# run N COMMAND... is like on, and prints the command first.
 run() {
 	replica=$1
 	shift
 	printf '$ kvctrld'
 	for word in "$@"; do printf ' %s' "$word"; done
-	printf '    # asks replica %s\n' "$replica"
+	printf '    # against replica %s\n' "$replica"
 	on "$replica" "$@"
 }
 
@@ -88,7 +87,7 @@ until_ok() {
 	tries=0
 	until "$@" >/dev/null 2>&1; do
 		tries=$((tries + 1))
-		[ "$tries" -lt 150 ] || fail "gave up waiting for: $*"
+		[ "$tries" -lt 150 ] || fail "timed out waiting for: $*"
 		sleep 0.1
 	done
 }
@@ -101,7 +100,7 @@ one_leader() {
 	first=$(leader 1 2>/dev/null) && [ -n "$first" ] && [ "$(leader 2 2>/dev/null)" = "$first" ] && [ "$(leader 3 2>/dev/null)" = "$first" ]
 }
 one_of_two() { first=$(leader "$follower" 2>/dev/null) && [ -n "$first" ] && [ "$(leader "$other" 2>/dev/null)" = "$first" ]; }
-# number URL: which of the three it is.
+# number URL prints the number of the replica with that URL.
 number() { for n in 1 2 3; do if [ "$1" = "$(url $n)" ]; then echo "$n"; fi; done; }
 
 form() {
@@ -113,13 +112,13 @@ form() {
 		tries=$((tries + 1))
 		sleep 0.1
 	done
-	fail "three replicas did not become one cluster within 15 seconds"
+	fail "the replicas did not form a cluster within 15 seconds"
 }
 
-say "1. Three replicas start with empty data directories. All get the same options: the addresses of all three, and to form a cluster of three."
+say "1. Three replicas start with empty data directories. All three get the same --join and --bootstrap-expect flags, and bootstrap one cluster."
 began=
 for try in 1 2 3 4 5; do
-	# Below the ports that the system gives to others by itself; the next try is elsewhere.
+	# Stay below the ephemeral port range, and use other ports on each attempt.
 	base=$((20000 + ($$ * 18 + try * 1777) % 10000))
 	began=$(now_ms)
 	if form; then break; fi
@@ -127,12 +126,12 @@ for try in 1 2 3 4 5; do
 		end "$(pid "$n")"
 		eval "pid_$n="
 	done
-	grep -qi 'address already in use' "$dir"/replica-*.log || fail "a replica ended"
+	grep -qi 'address already in use' "$dir"/replica-*.log || fail "a replica exited"
 	[ "$try" != 5 ] || fail "no free ports found"
 	rm -rf "$dir"/data-* "$dir"/replica-*.log
 done
 echo "\$ kvctrld serve --join $(url 1),$(url 2),$(url 3) --bootstrap-expect 3    # three times, each with its own ports and data directory"
-echo "The cluster was formed after $(seconds "$began")."
+echo "The cluster formed in $(seconds "$began")."
 until_ok complete 1
 run 1 status
 
@@ -144,36 +143,37 @@ fleet=$!
 for n in 1 2 3; do until_ok holds "$n" sim-0; done
 run 3 workers
 
-say "3. A router asks who holds the beginning of a prompt. Every replica answers from its own memory."
+say "3. A router looks up which engine has the longest cached prefix of a prompt. Every replica serves lookups from its own memory."
 for n in 1 2 3; do run "$n" lookup --tokens 0..1099; done
 
 until_ok one_leader # on a busy machine it may have changed
 led=$(number "$(leader 1)")
 follower=$((led % 3 + 1))
 other=$((follower % 3 + 1))
-say "4. Commands are sent to a follower. Replica $led is the leader; replica $follower forwards the commands to it and returns the answers."
+say "4. Any replica accepts operations. Replica $follower, a follower, forwards them to the leader, replica $led."
 run "$follower" pin sim-0 --tokens 0..1023
 run "$follower" move sim-0 sim-1 --tokens 0..1023 --copy
 until_ok holds "$other" sim-1
 run "$other" lookup --tokens 0..1023
 run "$follower" health sim-1
 
-say "5. kill -9 of the leader, replica $led."
+say "5. The leader, replica $led, is killed with kill -9."
 kill -9 "$(pid "$led")"
 began=$(now_ms)
 wait "$(pid "$led")" 2>/dev/null || true
 eval "pid_$led="
-echo "The others still answer lookups immediately, without a leader:"
+echo "The other replicas keep serving lookups, even without a leader:"
 run "$other" lookup --tokens 0..1023
 run "$follower" lookup --tokens 0..1023
-echo "A command waits until they have elected a new leader:"
-run "$follower" pin sim-1 --tokens 0..1023 || fail "a command through a survivor"
-echo "The command succeeded $(seconds "$began") after the kill."
+echo "A write waits until a new leader is elected:"
+run "$follower" pin sim-1 --tokens 0..1023 || fail "a write through a surviving replica failed"
+echo "The write succeeded $(seconds "$began") after the kill."
+echo "The demo has no load balancer, so the engine that was connected to replica $led sends no heartbeats until that replica is back."
 run "$other" status
 
-say "6. Everything keeps working with two replicas."
+say "6. The cluster keeps working with two replicas."
 if ! run "$other" move sim-1 sim-2 --tokens 0..1023 --copy; then
-	echo "The leader changed once more, which can happen on a busy machine. Interrupted commands are never repeated automatically, so send it again:"
+	echo "The leader changed again, which can happen on a busy machine. kvctrl never repeats an interrupted operation on an engine, so the demo retries:"
 	until_ok one_of_two
 	run "$other" move sim-1 sim-2 --tokens 0..1023 --copy
 fi
@@ -195,7 +195,7 @@ same() {
 until_ok same
 for n in 1 2 3; do run "$n" digest; done
 
-say "8. The same replicas are the coordinator of LMCache's MP servers. Three simulated ones start; mp-0 stores a prompt."
+say "8. The same replicas also coordinate LMCache's MP servers. Three simulated MP servers start, and mp-0 stores a prompt."
 "$kvctrld" simulate --coordinator "$(mp_url 1),$(mp_url 2),$(mp_url 3)" --instances 3 --prompt 0..1023 >"$dir/servers.log" 2>&1 &
 servers=$!
 ask=mp_url
@@ -208,18 +208,18 @@ follower=$((led % 3 + 1))
 other=$((follower % 3 + 1))
 ask=mp_url
 
-say "9. kill -9 of the leader, replica $led, just when another MP server starts with its first engine. With LMCache's own coordinator gone, that engine would not start."
+say "9. The leader, replica $led, is killed while a new MP server starts. With LMCache's single coordinator down, that server's engine could not start."
 kill -9 "$(pid "$led")"
 began=$(now_ms)
 "$kvctrld" simulate --coordinator "$(mp_url "$follower")" --instances 1 --name late- --rate -1 >"$dir/late.log" 2>&1 &
 late=$!
 wait "$(pid "$led")" 2>/dev/null || true
 eval "pid_$led="
-echo "Lookups do not wait:"
+echo "Lookups are served during the election:"
 run "$follower" lookup --tokens 0..1099
 run "$other" lookup --tokens 0..1099
 until_ok grep -q registered "$dir/late.log"
-echo "The engine has started $(seconds "$began") after the kill."
+echo "The new MP server registered $(seconds "$began") after the kill."
 run "$other" status
 end "$late"
 late=
@@ -229,7 +229,7 @@ servers=
 say "10. Summary of the simulated fleets:"
 cat "$dir/fleet.log" "$dir/servers.log"
 for n in "$follower" "$other"; do
-	alive "$n" || fail "replica $n has ended"
+	alive "$n" || fail "replica $n exited"
 done
 
-say "Real engines and MP servers know a single address: put deploy/haproxy.cfg in front of the replicas, or see docker-compose.yml for a complete setup. docs/engines.md explains how to replace lmcache_controller, and docs/coordinator.md lmcache coordinator."
+say "Real engines and MP servers are configured with one address, so put a load balancer in front of the replicas (deploy/haproxy.cfg, or docker-compose.yml for a complete setup). Next steps: docs/coordinator.md for MP servers, docs/engines.md for in-process engines."

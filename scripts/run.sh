@@ -1,55 +1,67 @@
 #!/bin/sh
-# run.sh [127.0.0]: what make run does. Three replicas at NET.1 to NET.3, with simulated engines and MP
-# servers, until Ctrl-C. If others have their ports there, it goes elsewhere. Nothing is left behind: the
-# data lies in a temporary directory, and all that is started here is ended here.
+# Usage: run.sh [NET]
+#
+# Implements `make run`: starts three replicas on NET.1 to NET.3 (default 127.0.0) with simulated engines
+# and MP servers, and runs until Ctrl-C. If the ports are in use, it picks other addresses. On exit, it
+# stops every process that it started and removes its temporary data directory.
 set -eu
 
 kvctrld=${KVCTRLD:-bin/kvctrld}
 dir=$(mktemp -d)
 started=
 
-# Settings of the surroundings are for somebody's real replicas.
+# Configuration in the caller's environment is meant for a real cluster.
 for name in $(env | sed -n 's/^\(KVCTRL_[A-Z_]*\)=.*/\1/p; s/^\(LMCACHE_CONTROLLER_[A-Z_]*\)=.*/\1/p'); do
 	unset "$name"
 done
 
-# end: nothing here is worth an orderly stop.
-end() {
+# stop_all kills all started processes and removes their data. The data is disposable, so no graceful
+# shutdown is needed.
+stop_all() {
 	# shellcheck disable=SC2086 # process ids
 	[ -z "$started" ] || { kill -9 $started; wait $started; } 2>/dev/null || true
 	started=
 	rm -rf "$dir"/*
 }
-leave() {
+cleanup() {
 	status=$?
 	trap '' EXIT HUP INT TERM
-	end
+	stop_all
 	rm -rf "$dir"
 	exit "$status"
 }
-trap leave EXIT
+trap cleanup EXIT
 trap 'exit 0' HUP INT TERM
 
-# start NAME ARGUMENT...: starts kvctrld, with its messages in NAME.log.
+# start NAME ARGUMENT... runs kvctrld in the background, with its output in NAME.log.
 start() {
 	log=$dir/$1.log
 	shift
 	"$kvctrld" "$@" >"$log" 2>&1 &
 	started="$started $!"
 }
-# going: whether all that was started still runs.
-going() {
+all_running() {
 	for pid in $started; do kill -0 "$pid" 2>/dev/null || return 1; done
 }
 fail() {
-	echo "$1. The last lines of the logs:" >&2
+	echo "error: $1. The last lines of the logs are:" >&2
 	tail -n 5 "$dir"/*.log >&2
 	exit 1
 }
+# wait_for DESCRIPTION COMMAND... retries a command until it succeeds, for at least two minutes.
+wait_for() {
+	description=$1 tries=0
+	shift
+	until "$@" >/dev/null 2>&1; do
+		all_running || fail "a process exited while waiting for $description"
+		[ $((tries += 1)) -lt 600 ] || fail "timed out waiting for $description"
+		sleep 0.2
+	done
+}
 
-# replicas NET PLUS: starts them on NET.1 to NET.3, with PLUS added to all ports. It fails if somebody
-# else is there, of whose cluster they could become a part.
-replicas() {
+# start_replicas NET OFFSET starts the replicas on NET.1 to NET.3, with OFFSET added to all ports. It fails
+# if the ports are in use, so that the replicas never join another cluster.
+start_replicas() {
 	rest=$((9000 + $2)) mp=$((9300 + $2)) pull=$((8300 + $2)) reply=$((8400 + $2)) beat=$((8082 + $2)) peer=$((9400 + $2))
 	urls=http://$1.1:$rest,http://$1.2:$rest,http://$1.3:$rest
 	for n in 1 2 3; do
@@ -60,48 +72,62 @@ replicas() {
 			--monitor-ports "{\"pull\":$pull,\"reply\":$reply,\"heartbeat\":$beat}" --data-dir "$dir/n$n" \
 			--join "$urls" --bootstrap-expect 3
 	done
+	n3_pid=$!
 	until "$kvctrld" status --addr "$urls" >/dev/null 2>&1; do
 		for n in 1 2 3; do
 			if grep -q 'address already in use' "$dir/n$n.log"; then return 1; fi
 		done
-		going || fail "A replica has ended"
+		all_running || fail "a replica exited"
 		sleep 0.2
 	done
 }
 
-echo "starting three replicas"
-elsewhere=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
-at=${1:-127.0.0}
-if ! replicas "$at" 0; then
-	end
-	echo "somebody has these ports at $at.1 to $at.3, so it is $elsewhere.1 to $elsewhere.3 instead"
-	at=$elsewhere
-	if ! replicas "$at" 0; then # and at all other addresses
-		end
-		replicas "$at" 10000 || fail "No free ports were found"
+echo "Starting three replicas"
+fallback=127.$(($$ % 250 + 1)).$(($$ / 250 % 250 + 1))
+net=${1:-127.0.0}
+if ! start_replicas "$net" 0; then
+	stop_all
+	echo "The ports on $net.1 to $net.3 are in use; using $fallback.1 to $fallback.3 instead"
+	net=$fallback
+	if ! start_replicas "$net" 0; then # another process listens on all addresses
+		stop_all
+		start_replicas "$net" 10000 || fail "no free ports found"
 	fi
 fi
 
-echo "starting simulated engines and MP servers"
-start engines simulate --prompt 0..1023 --pull "$at.1:$pull,$at.2:$pull,$at.3:$pull" --reply "$at.1:$reply,$at.2:$reply,$at.3:$reply"
-start servers simulate --prompt 0..1023 --coordinator "http://$at.1:$mp,http://$at.2:$mp,http://$at.3:$mp"
-has() { "$kvctrld" lookup --tokens 0..1023 --addr "$1" 2>/dev/null | grep -q "^$2 "; }
-until has "http://$at.3:$rest" sim-0 && has "http://$at.3:$mp" mp-0; do
-	going || fail "A simulated fleet has ended"
-	sleep 0.2
+# The failover demo kills the leader. Making n3 the leader keeps the web UI on n1 available. A real fleet
+# connects through a load balancer that skips a dead replica; the simulated fleet connects to n1 and n2.
+n3_leads() {
+	"$kvctrld" transfer n3 --addr "$urls" || true
+	"$kvctrld" status --strict --addr "$urls" | grep -q '^n3  *leader '
+}
+wait_for "n3 to become the leader" n3_leads
+
+echo "Starting simulated engines and MP servers"
+start engines simulate --prompt 0..1023 --pull "$net.1:$pull,$net.2:$pull" --reply "$net.1:$reply,$net.2:$reply"
+start servers simulate --prompt 0..1023 --coordinator "http://$net.1:$mp,http://$net.2:$mp"
+
+# Each replica detects the engines' hash settings from its own first hit, so look the prompt up on all three.
+finds() { "$kvctrld" lookup --tokens 0..1023 --addr "$1" | grep -q "^$2 "; }
+for n in 1 2 3; do
+	wait_for "the simulated engines" finds "http://$net.$n:$rest" sim-0
+	wait_for "the simulated MP servers" finds "http://$net.$n:$mp" mp-0
 done
 
-# shellcheck disable=SC2086 # the first one is the replica n1
-set -- $started
 cat <<TEXT
 
-The page is at http://$at.1:$rest, for MP servers at http://$at.1:$mp. In another terminal, you can type:
+Web UI: http://$net.1:$rest (engines), http://$net.1:$mp (MP servers)
+
+In another terminal, run:
 
   export KVCTRL_ADDR=$urls
   $kvctrld status
-  $kvctrld lookup --tokens 0..1023    # which engine and which MP server has this prompt?
-  kill -9 $1    # one of the three fails: ask again
+  $kvctrld lookup --tokens 0..1023
 
-Ctrl-C ends it all, and nothing is left behind.
+To test failover, kill the leader (n3) and repeat the commands:
+
+  kill -9 $n3_pid
+
+Press Ctrl-C to stop all processes and delete their data.
 TEXT
 wait

@@ -14,24 +14,34 @@ import (
 	"time"
 )
 
-// TestQuickStart does what README.md tells newcomers to: it starts what make run starts, types the
-// lines of the README and those that make run prints, and ends it. Nothing is left behind.
-func TestQuickStart(t *testing.T) {
-	t.Parallel()
-	root, err := moduleRoot()
-	if err != nil {
-		t.Fatal(err)
-	}
+// quickStartCommands returns the kvctrld commands in the code blocks of the README's quick start.
+func quickStartCommands(t *testing.T, root string) string {
+	t.Helper()
 	readme, err := os.ReadFile(filepath.Join(root, "README.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, section, _ := strings.Cut(string(readme), "\n## Quick start\n")
 	section, _, _ = strings.Cut(section, "\n## ")
-	blocks := regexp.MustCompile("(?ms)^```sh\n(.*?)^```").FindAllStringSubmatch(section, -1)
-	if len(blocks) != 2 || !strings.HasPrefix(blocks[0][1], "make run ") {
-		t.Fatalf("want make run, and then lines to type, in:\n%s", section)
+	var commands string
+	for _, m := range regexp.MustCompile(`(?m)^(?:\$ )?(bin/kvctrld .*\n)`).FindAllStringSubmatch(section, -1) {
+		commands += m[1]
 	}
+	if !strings.Contains(section, "\nmake run ") || commands == "" {
+		t.Fatalf("got this quick start, want make run and kvctrld commands in it:\n%s", section)
+	}
+	return commands
+}
+
+// TestQuickStart follows the README: it starts what make run starts, runs the README's commands, kills the replica that
+// make run names, and runs the same commands again. Stopping make run leaves no process and no file behind.
+func TestQuickStart(t *testing.T) {
+	t.Parallel()
+	root, err := moduleRoot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	commands := quickStartCommands(t, root)
 
 	dir, temporary := t.TempDir(), t.TempDir()
 	if err := os.Mkdir(filepath.Join(dir, "bin"), 0o755); err != nil {
@@ -42,7 +52,7 @@ func TestQuickStart(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
-	// command starts one in a group of its own, with which it ends.
+	// Each command gets its own process group, which is killed as a whole on timeout.
 	command := func(name string, args ...string) *exec.Cmd {
 		cmd := exec.CommandContext(ctx, name, args...)
 		cmd.Dir, cmd.Env, cmd.Stderr = dir, append(plainEnvironment(), "TMPDIR="+temporary), t.Output()
@@ -51,7 +61,7 @@ func TestQuickStart(t *testing.T) {
 		return cmd
 	}
 
-	// Other tests and other people use 127.0.0.1.
+	// 127.0.0.1 may be in use by other tests.
 	run := command(filepath.Join(root, "scripts", "run.sh"),
 		fmt.Sprintf("127.%d.%d", 1+os.Getpid()%250, 1+os.Getpid()/250%250))
 	out, err := run.StdoutPipe()
@@ -61,29 +71,43 @@ func TestQuickStart(t *testing.T) {
 	if err := run.Start(); err != nil {
 		t.Fatal(err)
 	}
-	var page, printed string
-	for lines := bufio.NewScanner(out); lines.Scan() && !strings.HasPrefix(lines.Text(), "Ctrl-C"); {
+	var printed []string // the commands that make run prints: the export first, the kill last
+	for lines := bufio.NewScanner(out); lines.Scan() && !strings.Contains(lines.Text(), "Ctrl-C"); {
 		t.Log(lines.Text())
-		if m := regexp.MustCompile(`The page is at (http\S+), `).FindStringSubmatch(lines.Text()); m != nil {
-			page = m[1]
-		} else if line, ok := strings.CutPrefix(lines.Text(), "  "); ok {
-			printed += line + "\n"
+		if line, ok := strings.CutPrefix(lines.Text(), "  "); ok {
+			printed = append(printed, line+"\n")
 		}
 	}
-	// A busy machine may have no leader for a moment: then people type a command again.
-	typed := `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; return; ` +
-		`fi; sleep 1; done; return 1; }` + "\n"
-	typed += "export KVCTRL_ADDR=" + page + "\n" + blocks[1][1] + printed
-	typed += regexp.MustCompile(`(?m)^.* lookup .*\n`).FindString(printed) // one has failed: ask again
-	b, err := command("bash", "-ec", typed).Output()
-	if err != nil || page == "" {
-		t.Errorf("%v after\n%s\nof\n%s", err, b, typed)
+	if len(printed) < 2 || !strings.HasPrefix(printed[0], "export ") ||
+		!strings.HasPrefix(printed[len(printed)-1], "kill -9 ") {
+		t.Fatalf("make run printed the commands %q, want an export first and a kill last", printed)
 	}
-	for what, times := range map[string]int{
-		`(?m)^n3 `: 2, `(?m)^mp-0 .* 1024 `: 3, `(?m)^sim-0 .* 1024$`: 3, `copied 1024 tokens`: 1, `not_stored`: 2,
+	// status exits with 1 during an election. A person would simply run it again.
+	const retry = `bin/kvctrld() { for _ in $(seq 60); do if out=$(command bin/kvctrld "$@"); then echo "$out"; ` +
+		`return; fi; sleep 1; done; return 1; }` + "\n"
+	const awaitDeadReplica = `until bin/kvctrld status | grep -q '^! .*n3'; do sleep 0.2; done` + "\n"
+	for _, phase := range []struct {
+		name, script string
+		problems     int
+	}{
+		{"before the kill", strings.Join(printed[:len(printed)-1], "") + commands, 0},
+		{"after the kill", printed[0] + printed[len(printed)-1] + awaitDeadReplica + commands, 1},
 	} {
-		if n := len(regexp.MustCompile(what).FindAll(b, -1)); n != times {
-			t.Errorf("%d times %s, want %d, in\n%s", n, what, times, b)
+		output, err := command("bash", "-ec", retry+phase.script).Output()
+		if err != nil {
+			t.Errorf("%s: %v in\n%s", phase.name, err, phase.script)
+		}
+		count := func(pattern string) int { return len(regexp.MustCompile(pattern).FindAll(output, -1)) }
+		for _, pattern := range []string{`(?m)^n3 `, `(?m)^mp-0 .* 1024 `, `(?m)^sim-0 .* 1024$`, `copied 1024 tokens`} {
+			if count(pattern) == 0 {
+				t.Errorf("%s: got no match for %s in\n%s", phase.name, pattern, output)
+			}
+		}
+		if got := count(`(?m)^1\. not_stored`); got != 2 {
+			t.Errorf("%s: not_stored ranks first on %d planes, want 2, in\n%s", phase.name, got, output)
+		}
+		if got := count(`(?m)^! `); got != phase.problems {
+			t.Errorf("%s: got %d problems, want %d, in\n%s", phase.name, got, phase.problems, output)
 		}
 	}
 
