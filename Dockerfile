@@ -13,7 +13,7 @@ ENV GOTOOLCHAIN=local
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG VERSION=0.1.0-dev
+ARG VERSION=0.4.0-dev
 ARG COMMIT=unknown
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION} -X main.commit=${COMMIT}" -o /kvctrld ./cmd/kvctrld
 

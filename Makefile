@@ -1,6 +1,6 @@
-# make alone lists what there is. `make run` and `make test` are where to start.
+# `make help` lists the targets. Start with `make run` and `make test`.
 
-# What scripts/need-*.sh have fetched comes first.
+# Prefer the tools that scripts/need-*.sh have installed in bin/.
 export PATH := $(CURDIR)/bin:$(PATH)
 
 STATICCHECK  = honnef.co/go/tools/cmd/staticcheck@v0.8.2
@@ -8,7 +8,7 @@ GOVULNCHECK  = golang.org/x/vuln/cmd/govulncheck@v1.11.0
 APIDIFF      = golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 COMMIT      := $(shell git rev-parse --short HEAD 2>/dev/null || echo unknown)
 VERSION     ?=
-LDFLAGS      = -X main.version=$(or $(VERSION),0.1.0-dev) -X main.commit=$(COMMIT)
+LDFLAGS      = -X main.version=$(or $(VERSION),0.4.0-dev) -X main.commit=$(COMMIT)
 FUZZTIME    ?= 60s
 SIMRUNS     ?= 200
 MODELSTEPS  ?= 1000000
@@ -26,12 +26,12 @@ GOTESTFLAGS ?=
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-15s %s\n", $$1, $$2); if ($$1 ~ /^(run|test)$$/) first = first line; else others = others line } \
-		END { printf "Begin with these two; they install what they need:\n%s\nThe others:\n%s", first, others }' $(MAKEFILE_LIST)
+		END { printf "Start here (missing tools are installed automatically):\n%s\nOther targets:\n%s", first, others }' $(MAKEFILE_LIST)
 
-run: build ## three replicas with simulated engines and MP servers, until Ctrl-C
+run: build ## run three replicas with simulated engines and MP servers until Ctrl-C
 	@scripts/run.sh
 
-# What compiling kvctrl needs.
+# Build dependencies.
 go:
 	@scripts/need-go.sh
 	@scripts/need-libzmq.sh
@@ -58,17 +58,17 @@ tools: go haproxy promtool netns python chromium
 build: go ## build bin/kvctrld
 	@scripts/go-build.sh -ldflags '$(LDFLAGS)' -o bin/kvctrld ./cmd/kvctrld
 
-docs: go ## write docs/reference anew: every setting, command, endpoint and metric
+docs: go ## regenerate docs/reference (settings, commands, REST API, metrics)
 	go test -count=1 -run '^TestReference$$' ./cmd/kvctrld -update
 
-test: tools format build ## gofmt, vet and every test in its short form: a verdict within five minutes, also on a fresh clone
+test: tools format build ## run gofmt, vet and the short form of all tests (about 10 minutes on a fresh machine)
 	go vet ./...
 	go test -short -vet=off -p 4 -timeout 40m -skip '^TestCluster_' $(GOTESTFLAGS) $(QUICKFIRST)
 	cd bench && python3 -m unittest -q
 	cd interop && python3 -m unittest -q
 	scripts/test-python-client.sh
 
-test-long: tools ## the tests that have a longer form, whole: the simulated cluster with 20 seeds, three real replicas under load
+test-long: tools ## run the long tests: the simulated cluster with 20 seeds, and three replicas under load
 	go test -vet=off -timeout 40m $(GOTESTFLAGS) $$(scripts/long-tests.sh packages)
 	go test -vet=off -timeout 40m -run "$$(scripts/long-tests.sh e2e)" $(GOTESTFLAGS) ./internal/e2e
 
@@ -79,7 +79,7 @@ QUICKFIRST = $$(go list ./... | grep -v -e '/cluster$$' -e '/e2e$$') ./cluster .
 format: go
 	@unformatted=$$(gofmt -l $$(find . -name '*.go' -not -path './.*')); if [ -n "$$unformatted" ]; then echo "not formatted with gofmt:"; echo "$$unformatted"; exit 1; fi
 
-lint: go format lint-python ## gofmt, vet, staticcheck, go mod tidy, ruff, mypy, the Kubernetes manifests, and whether every exported identifier of the releases is still there
+lint: go format lint-python ## run gofmt, vet, staticcheck, go mod tidy, ruff, mypy, and the Kubernetes and Go API checks
 	go vet ./...
 	go run $(STATICCHECK) ./...
 	go mod tidy -diff
@@ -89,67 +89,67 @@ lint: go format lint-python ## gofmt, vet, staticcheck, go mod tidy, ruff, mypy,
 lint-python: python
 	@scripts/lint-python.sh
 
-openapi: build ## a replica answers as its OpenAPI documents say, to thousands of requests that schemathesis makes up from them
+openapi: build ## check the REST responses against the OpenAPI documents with schemathesis
 	@scripts/openapi.sh
 
-vulncheck: go ## whether kvctrld calls a function of a module, or of Go itself, with a known vulnerability
+vulncheck: go ## check Go and the dependencies for known vulnerabilities with govulncheck
 	@scripts/vulncheck.sh $(GOVULNCHECK)
 
-fuzz: go ## look for new faults: every fuzz target for FUZZTIME (60s), MODELSTEPS (1000000) steps of the model
+fuzz: go ## run each fuzz target for FUZZTIME (60s), and the model test for MODELSTEPS (1000000) steps
 	scripts/fuzz.sh $(FUZZTIME)
 	go test -count=1 -timeout 20m -run '^TestModel$$' ./ingest -model.steps $(MODELSTEPS)
 
-sim: go ## the simulated cluster with SIMRUNS (200) seeds, without the race detector
+sim: go ## run the simulated cluster with SIMRUNS (200) seeds
 	go test -run 'TestSim_' -timeout 60m $(GOTESTFLAGS) ./cluster -sim.runs $(SIMRUNS)
 
-bench: build ## LMCache's controller and kvctrld under the same load, one after the other, into docs/benchmarks.md and .json (LEGS=lookup,events: only these; LEGS=day: 100 M operations; LEGS=before BEFORE=FILE: processor time beside another kvctrld)
+bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=lookup,events selects benchmarks, LEGS=day runs 100 million operations, LEGS=before BEFORE=FILE compares with another kvctrld
 	LMCACHE=$(LMCACHE) python3 bench/run.py --legs '$(LEGS)'
 
-microbench: go ## go benchmarks of the parts, COUNT (1) times each: two outputs go into benchstat
+microbench: go ## run the Go benchmarks COUNT (1) times, with output for benchstat
 	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /internal/e2e)
 
-e2e: go netns ## three real replicas under full load, hurt in every way ROUNDS (5) times (three quarters of an hour)
+e2e: go netns ## inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes)
 	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./internal/e2e -e2e.long -e2e.rounds $(ROUNDS)
 
-failover: go ## how long nobody takes a mutation after kill -9 of the leader, and after SIGTERM: 20 times each
+failover: go ## measure the failover time for writes after kill -9 and after SIGTERM of the leader
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./internal/e2e
 
-visibility: go ## how long an admit takes from a follower to lookups on all replicas, beside ADMITS (200000) others a second
+visibility: go ## measure how soon lookups see an event, under a load of ADMITS (200000) events/s
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./internal/e2e -e2e.admits $(ADMITS)
 
-idle: go ## what a leader costs while 3 000 MP servers with disks of their own send heartbeats: % of a core
+idle: go ## measure the leader's CPU usage with 3,000 idle MP servers
 	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./internal/e2e
 
-page: go chromium ## the web page in a headless Chromium, with axe-core: a part of make test
+page: go chromium ## test the web UI in headless Chromium, including accessibility (part of make test)
 	go test -count=1 -v ./internal/browser
 
-screenshots: go chromium ## those of the web page in docs/
+screenshots: go chromium ## retake the web UI screenshots in docs/
 	go test -count=1 ./internal/browser -run '^TestPage_(Engines|ServersScreenshot)$$' -shots $(CURDIR)/docs
 
-demo: build ## three replicas, simulated engines and MP servers, lookups and commands at any of them, kill -9 of the leader
+demo: build ## run a scripted demo: bootstrap, lookups, operations and leader failover
 	scripts/demo.sh
 
-interop: build ## the same story with real LMCache engines (LMCACHE=0.5.7.post1): beside LMCache's own controller, with an engine gone, with messages lost, behind HAProxy with replicas killed; and MP servers with three coordinators (PART=kvctrld: only that part)
+interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.post1) selects the version, PART=kvctrld one part
 	cd interop && python3 -m unittest -q
 	LMCACHE=$(LMCACHE) interop/run.sh $(if $(PART),--only $(PART))
 
-interop-routers: build haproxy ## real routers (vllm-router, NVIDIA Dynamo's indexer) with three coordinators of which some are killed: whom they choose
+interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo indexer while replicas fail
 	interop/run_routers.py
 
-interop-llmd: build ## llm-d's own index of KV events learns from three replicas who holds what (needs Go 1.27 and many modules from the module proxy; the first build takes some minutes)
+interop-llmd: build ## test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes)
 	interop/llmd/run.sh
 
-kafka: go ## LMCache's own producer, a real Kafka broker, and three replicas whose leaders are killed
+kafka: go ## test the Kafka transport with a real broker and LMCache's producer while leaders fail
 	scripts/kafka.sh
 
-soak: build ## real engines behind three replicas that store, clear and move at random for SOAK (600) seconds; the index against what they hold
+soak: build ## run real engines with random operations for SOAK (600) seconds, then verify the index
 	LMCACHE=$(LMCACHE) SOAK=$(SOAK) interop/run.sh --only soak
 
-walkthrough: go ## what docs/walkthrough.md says, on clean Debian 12 machines: TLS, tokens, a fleet, a backup, a machine lost and replaced
+walkthrough: go ## run the tutorial in docs/walkthrough.md on clean Debian 12 machines
 	@deploy/walkthrough.sh
 
-release: go ## the Debian package, an archive and their checksums for VERSION (scripts/version.sh), into dist
+release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)
 
-clean: ## remove what was built; .interop (LMCache's virtual environment) stays
+clean: ## remove bin/ and dist/; keep the LMCache virtual environment in .interop/
 	rm -rf bin dist

@@ -11,13 +11,13 @@ if [ "$(id -u)" != 0 ]; then
 	command -v sudo >/dev/null 2>&1 || exit 3
 	sudo=sudo
 fi
-echo "installing with apt-get, for $what_for: $*"
+echo "installing $* with apt-get (needed for $what_for)"
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 install() { $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "$@" >"$log" 2>&1; }
 # A machine that was just set up has no package lists yet.
 if ! install "$@" && ! { $sudo apt-get update >"$log" 2>&1 && install "$@"; }; then
 	tail -n 5 "$log" >&2
-	echo "apt-get could not install $*; its last lines are above" >&2
+	echo "error: apt-get could not install $*; see its output above" >&2
 	exit 1
 fi

@@ -9,16 +9,16 @@ dir=$PWD/.interop/kafka-$version
 lmcache=$(realpath -m "${KVCTRL_INTEROP_VENV:-.interop/venv}")
 for tool in java mvn; do
 	command -v $tool >/dev/null || {
-		echo "$tool is missing (Debian: default-jre-headless, maven)" >&2
+		echo "error: $tool is not installed (Debian packages: default-jre-headless, maven)" >&2
 		exit 1
 	}
 done
 [ -x "$lmcache/bin/python" ] || {
-	echo "no LMCache in $lmcache: make interop installs it, or name it in KVCTRL_INTEROP_VENV" >&2
+	echo "error: LMCache is not installed in $lmcache; run make interop, or set KVCTRL_INTEROP_VENV" >&2
 	exit 1
 }
 if [ ! -e "$dir/complete" ]; then
-	echo "fetching Kafka $version into $dir (45 MB, once)"
+	echo "downloading Kafka $version to $dir (45 MB, first run only)"
 	rm -rf "$dir"
 	mkdir -p "$dir"
 	cat >"$dir/pom.xml" <<-POM

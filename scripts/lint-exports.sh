@@ -12,7 +12,7 @@ for release in testdata/released/*/api.export; do
 	}
 	broken=$(echo "$broken" | grep -v -x -F -f testdata/released/changed.txt || true)
 	if [ -n "$broken" ]; then
-		echo "changed since $(basename "$(dirname "$release")"):"
+		echo "incompatible Go API changes since $(basename "$(dirname "$release")"):"
 		echo "$broken"
 		exit 1
 	fi

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes sure that Chromium is there, in which the tests of the web page look at it. On Debian
+# Makes sure that Chromium is there, in which the web UI tests look at it. On Debian
 # it is installed without its windows, which starts in a third of the time; elsewhere those tests
 # are skipped, and say so.
 set -eu
@@ -7,8 +7,8 @@ set -eu
 for name in chromium-headless-shell chromium chromium-browser google-chrome; do
 	command -v "$name" >/dev/null 2>&1 && exit 0
 done
-install() { "$(dirname "$0")/apt-install.sh" "the tests of the web page" "$1"; }
+install() { "$(dirname "$0")/apt-install.sh" "the web UI tests" "$1"; }
 install chromium-headless-shell || install chromium || {
 	[ $? = 3 ] || exit 1
-	echo "chromium is not installed: the tests of the web page will be skipped" >&2
+	echo "chromium is not installed: the web UI tests will be skipped" >&2
 }

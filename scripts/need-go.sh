@@ -31,11 +31,11 @@ fetch() {
 command -v go >/dev/null 2>&1 || scripts/apt-install.sh "kvctrl" golang-go || [ $? = 3 ]
 if command -v go >/dev/null 2>&1 && fetch; then exit 0; fi
 if newer "$allowed"; then
-	echo "building with Go $here instead" >&2
+	echo "warning: cannot download Go $wanted; building with Go $here" >&2
 	exit 0
 fi
 cat >&2 <<TEXT
-Go $allowed or newer is needed, and could not be installed for you; here is $(command -v go || echo none)${here:+, Go $here}.
-Install it from https://go.dev/dl, make sure that go starts it, and try again.
+kvctrl needs Go $allowed or newer, and the automatic installation failed. Found: $(command -v go || echo none)${here:+, Go $here}.
+Install it from https://go.dev/dl, check that go is in your PATH, and try again.
 TEXT
 exit 1

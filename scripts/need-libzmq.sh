@@ -10,7 +10,7 @@ have && exit 0
 "$(dirname "$0")/apt-install.sh" "github.com/pebbe/zmq4" gcc libc6-dev libzmq3-dev pkg-config || [ $? = 3 ]
 have && exit 0
 cat >&2 <<'TEXT'
-A C compiler or libzmq's headers are missing, and could not be installed for you. Install them and try again:
+kvctrl needs a C compiler and the libzmq headers, and the automatic installation failed. Install them and try again:
   Debian, Ubuntu apt-get install gcc libc6-dev libzmq3-dev pkg-config
   Fedora, RHEL   dnf install gcc zeromq-devel pkgconf
   Arch           pacman -S gcc zeromq pkgconf

@@ -5,7 +5,7 @@
 set -eu
 
 cannot() {
-	echo "no Debian machines can be started here, so docs/walkthrough.md is not tested: $*" >&2
+	echo "skipping the test of docs/walkthrough.md because Debian machines cannot be started: $*" >&2
 	exit 3
 }
 [ "$(id -u)" = 0 ] || cannot "only root can start them"

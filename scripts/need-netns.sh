@@ -13,7 +13,7 @@ code=3
 if [ "$(id -u)" = 0 ]; then
 	code=0
 	# shellcheck disable=SC2086 # one word a package
-	"$(dirname "$0")/apt-install.sh" "tests of network partitions" $missing || code=$?
+	"$(dirname "$0")/apt-install.sh" "the network partition tests" $missing || code=$?
 fi
-[ "$code" != 3 ] || echo "not installed:$missing: tests of network partitions will be skipped" >&2
+[ "$code" != 3 ] || echo "the network partition tests will be skipped because these packages are missing:$missing" >&2
 [ "$code" != 1 ]

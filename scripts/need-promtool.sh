@@ -13,7 +13,7 @@ skip() {
 }
 command -v apt-get >/dev/null 2>&1 || skip
 
-echo "fetching promtool with apt-get, for the tests of deploy/alerts.yml"
+echo "downloading promtool with apt-get (needed for the tests of deploy/alerts.yml)"
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 chmod 755 "$dir" # apt-get downloads as a user of its own
@@ -24,7 +24,7 @@ if ! fetch; then
 	[ "$(id -u)" = 0 ] || sudo=$(command -v sudo) || skip
 	if ! { $sudo apt-get update >"$dir/log" 2>&1 && fetch; }; then
 		tail -n 5 "$dir/log" >&2
-		echo "apt-get could not fetch prometheus; its last lines are above" >&2
+		echo "error: apt-get could not download prometheus; see its output above" >&2
 		exit 1
 	fi
 fi

@@ -10,8 +10,8 @@ have && exit 0
 "$(dirname "$0")/apt-install.sh" "the tests of bench and interop" python3 python3-venv || [ $? = 3 ]
 have && exit 0
 cat >&2 <<TEXT
-Python 3.10 or newer with its venv module is needed, and could not be installed for you; here is $(python3 --version 2>/dev/null || echo none).
-Install it, make sure that python3 starts it, and try again:
+The tests need Python 3.10 or newer with the venv module, and the automatic installation failed. Found: $(python3 --version 2>/dev/null || echo none).
+Install it, check that python3 is in your PATH, and try again:
   Debian, Ubuntu apt-get install python3 python3-venv
   Fedora, RHEL   dnf install python3
   Arch           pacman -S python

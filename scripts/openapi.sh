@@ -11,7 +11,7 @@ cd "$(dirname "$0")/.."
 if [ "${1-}" != alone ]; then
 	scripts/venv.sh openapi schemathesis==4.32.5 hypothesis==6.177.1 jsonschema_rs==0.60.3
 	unshare --user --map-root-user --net true || {
-		echo "NOT TESTED: the OpenAPI documents: this needs Linux, and network namespaces" >&2
+		echo "NOT TESTED: the OpenAPI check needs Linux with network namespaces" >&2
 		[ -z "${CI-}" ]
 		exit
 	}

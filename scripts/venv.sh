@@ -7,11 +7,11 @@ venv=.interop/$1
 shift
 [ "$(cat "$venv/installed" 2>/dev/null)" = "$*" ] && exit 0
 scripts/need-python.sh
-echo "installing $* into $venv (once)"
+echo "installing $* into $venv (first run only)"
 rm -rf "$venv"
 python3 -m venv "$venv"
 "$venv/bin/python" -m pip install --quiet --disable-pip-version-check --no-input "$@" || {
-	echo "$* could not be installed: is the package index reachable?" >&2
+	echo "error: cannot install $*; check that the package index is reachable" >&2
 	exit 1
 }
 echo "$*" >"$venv/installed"

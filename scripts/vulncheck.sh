@@ -7,7 +7,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 list=$(go mod download -json golang.org/x/vulndb@latest | sed -n 's/^\t"Dir": "\(.*\)",*$/\1/p')
-[ -d "$list/data/osv" ] || { echo "the list of vulnerabilities could not be fetched" >&2; exit 1; }
+[ -d "$list/data/osv" ] || { echo "error: cannot download the Go vulnerability database" >&2; exit 1; }
 code=0
 found=$(go run "$1" -db "file://$list/data/osv" ./cmd/kvctrld 2>&1) || code=$?
 case $found in

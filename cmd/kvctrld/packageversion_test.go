@@ -43,8 +43,8 @@ func TestPackageVersion(t *testing.T) {
 	}
 	run("git", "init", "-q")
 	run("git", "add", ".")
-	before := "0.1.0~dev" // as packages were called
-	for _, tag := range []string{"", "", "v0.1.0-rc1", "", "v0.1.0", "", "", "v0.2.0"} {
+	before := "0.1.0~dev" // the version of the oldest packages
+	for _, tag := range []string{"v0.3.0", "", "", "v0.4.0-rc1", "", "v0.4.0", "", "", "v0.5.0"} {
 		run("git", "commit", "-q", "--allow-empty", "-m", "next")
 		at = at.Add(time.Second)
 		if tag != "" {
