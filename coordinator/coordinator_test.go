@@ -182,13 +182,30 @@ func TestEntries_Golden(t *testing.T) {
 			t.Errorf("%s: decoded as %+v, %v", s.name, got, err)
 		}
 	}
-	if len(samples)+3 != len(entryTypes) { // leases, copying and guards came with version 2
-		t.Error("a type has no golden file")
-	}
 	for _, s := range tagged() {
 		golden(t, s.name+".v2", s.entry)
 		if got, err := decoded(s.entry); err != nil || !reflect.DeepEqual(got, s.want) {
 			t.Errorf("%s with tags: decoded as %+v, want %+v, %v", s.name, got, s.want, err)
+		}
+	}
+}
+
+func TestEntries_EveryTypeHasGoldenFile(t *testing.T) {
+	files, err := filepath.Glob(filepath.Join("testdata", "*.golden"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	headers := map[string]bool{}
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		headers[string(text[:min(len(text), 8)])] = true
+	}
+	for typ, kind := range entryTypes {
+		if !headers[fmt.Sprintf("%02x%02x%02x00", uint8(typ), kind.newest, Number)] {
+			t.Errorf("entry type %d has no golden file of its newest version, %d", typ, kind.newest)
 		}
 	}
 }
@@ -397,10 +414,13 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		var tickets randomTickets
 		for i := range 200 {
 			entry := anyEntry(rnd, a.plane.Directory.Speakers())
 			if rnd.IntN(2) == 0 {
 				entry = Guard(rnd.Uint64(), entry)
+			} else if NeedsTicket(entry) || rnd.IntN(8) == 0 {
+				entry = tickets.next(rnd, entry)
 			}
 			first := a.apply(entry)
 			if err, bad := first.(error); bad {
@@ -551,7 +571,7 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 // FuzzPlane decodes anything as an entry and as a section. What is accepted is encoded to the
 // same bytes again.
 func FuzzPlane(f *testing.F) {
-	for _, s := range slices.Concat(samples, tagged()) {
+	for _, s := range slices.Concat(samples, tagged(), ticketSamples()) {
 		f.Add(s.entry[0], s.entry[4:len(s.entry)-4])
 	}
 	if section, err := os.ReadFile(filepath.Join("testdata", "section.v1.golden")); err == nil {

@@ -302,7 +302,7 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	d.Turn(e.generation)
 	out := make(fsm.PlaneResult, len(e.batches))
 	if !d.Advance(e.positions) { // what cannot be read on from its place is not begun
-		d.Refuse(max(len(out), 1))
+		d.RejectForPositions(e.batches, e.at)
 		return bytes.Repeat(fsm.PlaneResult{byte(directory.Refused)}, len(out))
 	}
 	d.Chunks().SetMinute(e.at / 60)

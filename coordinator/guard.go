@@ -6,24 +6,26 @@ import (
 	"github.com/kvctrl/kvctrl/internal/codec"
 )
 
-// guardable are the entries that replace what is there, whatever it is, with their versions. The others say what they
-// are about: a lease, a place in a stream, a term, or a random number.
+// This file deduplicates writes at format level 3. From level 4 on, proposers use write tickets instead (ticket.go).
+
+// guardable maps the entry types that overwrite a value unconditionally to the version that can be guarded. All other
+// entries carry their own precondition or idempotency key: a registration ID, a stream position, a term or a nonce.
 var guardable = map[fsm.Type]uint8{
 	TypeRegister: version, TypeDeregister: version, TypeForget: version,
 	TypeQuota: version, TypeDefaultQuota: version, TypeBindChunkSize: version2,
 }
 
-// guarded is such an entry, of which a late copy changes nothing.
+// guarded wraps a guardable entry with an idempotency key.
 type guarded struct {
-	once   uint64
-	of     fsm.Type
-	change entry
+	key       uint64
+	innerType fsm.Type
+	inner     entry
 }
 
-// Guard returns an entry with the same effect and result, of which a copy that comes after a newer change does not
-// undo that. once is a random number. It needs format level 3.
+// Guard wraps an entry with the idempotency key once, which is a random number. The wrapped entry has the same effect
+// and result, but a delayed duplicate of it does not undo a newer write. An entry that needs no key is returned
+// unchanged. Guarded entries need format level 3.
 func Guard(once uint64, entry []byte) []byte {
-	const header, checksum = 4, 4
 	t := fsm.Type(entry[0])
 	if guardable[t] != entry[1] {
 		return entry
@@ -31,27 +33,38 @@ func Guard(once uint64, entry []byte) []byte {
 	return fsm.EncodePlane(Number, TypeGuarded, version2, func(b []byte) []byte {
 		f := codec.Fields{Out: b}
 		f.Fixed(&once)
-		return append(append(f.Out, byte(t)), entry[header:len(entry)-checksum]...)
+		return append(append(f.Out, byte(t)), entryBody(entry)...)
 	})
 }
 
-func (g *guarded) fields(f *codec.Fields) {
-	f.Fixed(&g.once)
-	f.Byte((*uint8)(&g.of))
-	if f.In != nil {
-		if guardable[g.of] == 0 {
-			f.In.Fail("a guarded entry of type %d", g.of)
-			return
-		}
-		g.change = entryTypes[g.of].empty()
-	}
-	f.Version = int(guardable[g.of])
-	g.change.fields(f)
+// entryBody returns an encoded entry without its header and its checksum.
+func entryBody(entry []byte) []byte {
+	const headerBytes, checksumBytes = 4, 4
+	return entry[headerBytes : len(entry)-checksumBytes]
 }
 
-// apply goes by times for what servers do: a fleet that registers would drive all other numbers out of the state.
+func (g *guarded) fields(f *codec.Fields) {
+	f.Fixed(&g.key)
+	f.Byte((*uint8)(&g.innerType))
+	if f.In != nil {
+		if guardable[g.innerType] == 0 {
+			f.In.Fail("a guarded entry of type %d", g.innerType)
+			return
+		}
+		g.inner = entryTypes[g.innerType].empty()
+	}
+	f.Version = int(guardable[g.innerType])
+	g.inner.fields(f)
+}
+
+// apply applies the inner entry unless it is a duplicate. Registrations and deregistrations are compared by their
+// times and store no key, because a large fleet that registers would evict all other keys from the state.
 func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
-	switch e := g.change.(type) {
+	if d.Superseded(0, g.inner.(overwrite).target(), false) {
+		// The entry was proposed before the level rose to 4, so it may be older than a write that had a ticket.
+		return fsm.PlaneResult{ticketRequired}
+	}
+	switch e := g.inner.(type) {
 	case *register:
 		if d.After(e.ID, e.At) != e.At {
 			return result(directory.Registered{Late: true}, registered)
@@ -63,22 +76,22 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 		}
 		return e.apply(d)
 	}
-	if d.Done(g.once) {
-		return g.repeated(d)
+	if d.Done(g.key) {
+		return g.duplicateResult(d)
 	}
-	out := g.change.apply(d)
-	if _, is := g.change.(*quota); is {
-		if _, full := readChanged(out); full != nil {
-			return out // a copy has to say so, too
+	out := g.inner.apply(d)
+	if _, isQuota := g.inner.(*quota); isQuota {
+		if _, err := readChanged(out); err != nil {
+			return out // the key is not stored, so that a duplicate also reports the limit
 		}
 	}
-	d.SetDone(g.once)
+	d.SetDone(g.key)
 	return out
 }
 
-// repeated is the result of a copy.
-func (g *guarded) repeated(d *directory.Directory) fsm.PlaneResult {
-	switch g.change.(type) {
+// duplicateResult returns the result of an entry whose key is already stored.
+func (g *guarded) duplicateResult(d *directory.Directory) fsm.PlaneResult {
+	switch g.inner.(type) {
 	case *quota:
 		return result(changed{}, changedFields)
 	case *bind:

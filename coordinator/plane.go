@@ -30,6 +30,8 @@ const (
 	TypeLease         = fsm.TypePlane + 12
 	TypeCopying       = fsm.TypePlane + 13
 	TypeGuarded       = fsm.TypePlane + 14
+	TypeIssueTicket   = fsm.TypePlane + 19
+	TypeTicketed      = fsm.TypePlane + 20
 )
 
 const (
@@ -67,6 +69,8 @@ var entryTypes = map[fsm.Type]struct {
 	TypeLease:         {version2, func() entry { return new(lease) }},
 	TypeCopying:       {version2, func() entry { return new(copying) }},
 	TypeGuarded:       {version2, func() entry { return new(guarded) }},
+	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
+	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
 }
 
 func encode(t fsm.Type, version int, e entry) []byte {
@@ -110,7 +114,10 @@ func (Plane) Decode(t fsm.Type, version uint8, c *codec.Reader) any {
 }
 
 // Doubt is part of fsm.Plane.
-func (p Plane) Doubt() { p.Directory.Doubt() }
+func (p Plane) Doubt() {
+	p.Directory.Doubt()
+	p.Directory.RevokeTickets()
+}
 
 // sweepRows is how many rows each entry sweeps for what was dropped: that takes some ten
 // microseconds if there is any, else nothing. The number may change between builds, because a

@@ -40,7 +40,9 @@ type optionalSection struct {
 }
 
 // optionalSections lists the optional sections in ascending order of their kinds.
-var optionalSections = []optionalSection{}
+var optionalSections = []optionalSection{
+	ticketSection,
+}
 
 // captured is a state that is written to a snapshot.
 type captured struct{ *directory.Captured }

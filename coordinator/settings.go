@@ -10,15 +10,18 @@ import (
 	"github.com/kvctrl/kvctrl/internal/codec"
 )
 
-// ErrFull says that a change was refused, because a limit of the state is reached:
-// directory.MaxQuotas or directory.MaxPins.
+// ErrFull means that a write was rejected because it would exceed a limit of the state, such as directory.MaxQuotas.
 var ErrFull = errors.New("a limit is reached")
 
-// changed is the result of a change: whether there was something, and whether there is no room.
-type changed struct{ was, full bool }
+// changed is the result of a write to a quota or to pins.
+type changed struct {
+	was  bool // the value existed before the write
+	full bool // the write was rejected because of a limit
+}
 
 func changedFields(f *codec.Fields, c *changed) { f.Flags(&c.was, &c.full) }
 
+// readChanged decodes a changed result. The error is ErrFull if the write was rejected.
 func readChanged(result any) (was bool, err error) {
 	c, err := read(result, changedFields)
 	if err == nil && c.full {
@@ -27,25 +30,27 @@ func readChanged(result any) (was bool, err error) {
 	return c.was, err
 }
 
-// bind sets the chunk size.
+// bind is the entry that sets the fleet's chunk size.
 type bind struct {
-	size          int64
-	change, force bool // since version2
+	size int64
+	// change allows the entry to replace an existing size while no server is registered. It is true in version2.
+	change bool
+	// force allows the entry to replace an existing size while servers are registered.
+	force bool
 }
 
-// EncodeBindChunkSize returns the entry that makes size the fleet's chunk size, if there is
-// none yet.
+// EncodeBindChunkSize returns the entry that sets the fleet's chunk size if it has none yet.
 func EncodeBindChunkSize(size int64) []byte {
 	return encode(TypeBindChunkSize, version, &bind{size: size})
 }
 
-// EncodeChangeChunkSize returns the entry that makes size the fleet's chunk size if no server is registered, or in any
-// case with force: directory.Directory.ChangeChunkSize.
+// EncodeChangeChunkSize returns the entry that replaces the fleet's chunk size if no server is registered or force is
+// set. See directory.Directory.ChangeChunkSize.
 func EncodeChangeChunkSize(size int64, force bool) []byte {
-	return encode(TypeBindChunkSize, version2, &bind{size, true, force})
+	return encode(TypeBindChunkSize, version2, &bind{size: size, change: true, force: force})
 }
 
-// DecodeBound reads the result of binding a chunk size: the one that is bound.
+// DecodeBound decodes the result of a chunk size entry, which is the fleet's chunk size after the entry.
 func DecodeBound(result any) (size int64, err error) { return read(result, number) }
 
 func (b *bind) fields(f *codec.Fields) {
@@ -64,15 +69,16 @@ func (b *bind) apply(d *directory.Directory) fsm.PlaneResult {
 	return result(d.Bind(b.size), number)
 }
 
+// quota is the entry that sets or removes one tenant's quota.
 type quota directory.Quota
 
-// EncodeQuota returns the entry that sets a tenant's quota, or removes it with directory.None.
+// EncodeQuota returns the entry that sets a tenant's quota, or removes it if bytes is directory.None.
 func EncodeQuota(salt string, bytes int64) []byte {
-	return encode(TypeQuota, version, &quota{salt, bytes})
+	return encode(TypeQuota, version, &quota{Salt: salt, Bytes: bytes})
 }
 
-// DecodeQuota reads the result of a change of a quota: whether there was one. The error is
-// ErrFull if there are too many.
+// DecodeQuota decodes the result of a quota entry. was reports whether the tenant had a quota before. The error is
+// ErrFull if the state has no room for another quota.
 func DecodeQuota(result any) (was bool, err error) { return readChanged(result) }
 
 func (q *quota) fields(f *codec.Fields) {
@@ -82,19 +88,20 @@ func (q *quota) fields(f *codec.Fields) {
 
 func (q *quota) apply(d *directory.Directory) fsm.PlaneResult {
 	was, full := d.SetQuota(q.Salt, q.Bytes)
-	return result(changed{was, full}, changedFields)
+	return result(changed{was: was, full: full}, changedFields)
 }
 
-// limit is a number of bytes, or directory.None.
+// limit encodes or decodes a quota, which is a number of bytes or directory.None.
 func limit(f *codec.Fields, bytes *int64) {
 	f.Int(bytes)
 	f.Require(*bytes >= directory.None && *bytes < math.MaxInt64, "quota of %d bytes", *bytes)
 }
 
+// defaultQuota is the entry that sets or removes the default quota.
 type defaultQuota struct{ bytes int64 }
 
-// EncodeDefaultQuota returns the entry that sets the quota of all others, or removes it with
-// directory.None.
+// EncodeDefaultQuota returns the entry that sets the quota of all tenants without their own quota, or removes it if
+// bytes is directory.None.
 func EncodeDefaultQuota(bytes int64) []byte {
 	return encode(TypeDefaultQuota, version, &defaultQuota{bytes})
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/internal/app"
 )
@@ -76,7 +77,7 @@ func mpSettings(c *config) optionGroup {
 		setting(&m.CheckInterval, "health-check-interval", 10*time.Second, "",
 			"time between checks for silent MP servers; 0 for none, so that none expires", orOff),
 		setting(&size, "chunk-size", 256, "", "if given: the smallest chunk size that the fleet may agree on. "+
-			"The first engine decides; kvctrld chunk-size changes it", atLeast(1)),
+			"The first engine decides; kvctrld chunk-size changes it", between(1, directory.MaxChunkSize)),
 		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients may present; "+
 			"may be repeated. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY add one each"),
 		setting(&m.KeepAlive, "timeout-keep-alive", 10*time.Second, "",

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"math"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -62,7 +61,7 @@ func TestRegister_Refused(t *testing.T) {
 		// The largest that fits is taken.
 		large, err := json.Marshal(map[string]any{
 			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535,
-			"mq_port": 65535, "chunk_size": int64(math.MaxInt64),
+			"mq_port": 65535, "chunk_size": directory.MaxChunkSize,
 			"p2p_advertised_url": strings.Repeat("u", 1024),
 			"metadata":           map[string]string{"n": strings.Repeat("v", coordinator.MaxMetadata-1)},
 		})
@@ -216,7 +215,7 @@ func TestChunkSize_LogSaysWho(t *testing.T) {
 				`requiring chunk size 64","code":"conflict"}`)
 		said := 0
 		for _, line := range strings.Split(r.log.String(), "\n") {
-			if strings.Contains(line, "refused") {
+			if strings.Contains(line, "MP server rejected") {
 				said++
 				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") ||
 					!strings.Contains(line, "64") {

@@ -30,7 +30,7 @@ const movedFor = 10 * time.Minute
 // attention lists what is wrong with who MP servers say they are, and what those have left behind that
 // nobody has heard of for long.
 func (s *Server) attention(now *sample) []concern {
-	all := []concern{}
+	all := append([]concern{}, s.limitConcerns()...)
 	for _, m := range now.Servers {
 		if loopback.Astray(m.Notes().From, m.IP) {
 			all = append(all, concern{m.ID, "unreachable_address",

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
@@ -48,6 +49,9 @@ var (
 
 // mutation begins one for a kind of command, unless older replicas could not read that in the log.
 func (s *Server) mutation(t replica.Terms, kind registry.CommandKind, what string) (*replica.Mutation, error) {
+	if _, err := s.opts.Node.Read(s.Life, cluster.Read{}); err != nil {
+		return nil, err // a replica that is still starting does not know the format level or the chunk size
+	}
 	needs, news := registry.Level2, "commands to MP servers"
 	if kind == registry.CommandDrain || kind == registry.CommandWarm {
 		needs, news = registry.Level3, "drains and warm-ups"

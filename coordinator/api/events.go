@@ -53,6 +53,9 @@ type taken struct {
 	Duplicates int `json:"duplicates"`
 	Stale      int `json:"stale"`
 	Queued     int `json:"queued,omitempty"`
+	// Refused counts the batches that exceeded a limit of the state, and Limit describes the first such limit.
+	Refused int    `json:"refused,omitempty"`
+	Limit   string `json:"limit,omitempty"`
 }
 
 // events takes batches of events. They are in the log when it answers, or safe in the outbox:
@@ -97,7 +100,9 @@ func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
 	seen, cancel := context.WithTimeout(ctx, eventsSeen)
 	defer cancel()
 	s.see(seen, w, answer.Index)
-	return s.WriteJSON(w, http.StatusOK, count(answer.Verdicts))
+	response := count(answer.Verdicts)
+	response.Limit = s.firstExceededLimit(batches, answer.Verdicts)
+	return s.WriteJSON(w, http.StatusOK, response)
 }
 
 // readEvents decodes a body. Large ones take turns, so that there is always a core for
@@ -123,6 +128,8 @@ func count(verdicts []directory.Verdict) (t taken) {
 			t.Duplicates++
 		case 0:
 			t.Queued++
+		case directory.Refused:
+			t.Refused++
 		default:
 			t.Stale++
 		}

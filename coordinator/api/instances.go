@@ -86,7 +86,7 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 	case got.Bound != 0:
 		return s.conflict(r, server.ID, otherSize(got.Bound, size))
 	case got.Full:
-		return rest.Problemf(rest.CodeBusy, "%d MP servers are registered, which is the most", directory.MaxServers)
+		return errRegistrationLimit(server.ID)
 	case got.Late:
 		return rest.Problemf(rest.CodeBusy, "MP server %q has registered or left meanwhile: send this again", server.ID)
 	}
@@ -259,7 +259,7 @@ var bodyRegister = rest.Schema{
 		Doc: "The server's HTTP port."},
 	{Name: "metadata", Kind: rest.KindTexts, MaxBytes: coordinator.MaxMetadata,
 		Doc: "Texts by name, which the list of servers shows."},
-	{Name: "chunk_size", Kind: rest.KindInt, Nullable: true, Least: 1, Most: math.MaxInt64,
+	{Name: "chunk_size", Kind: rest.KindInt, Nullable: true, Least: 1, Most: directory.MaxChunkSize,
 		Doc: "Tokens per chunk, once the server's first engine has started."},
 	{Name: "p2p_advertised_url", Kind: rest.KindString, Trim: true, MaxBytes: fsm.MaxName,
 		Doc: "Where peers transfer chunks from. Default: none."},

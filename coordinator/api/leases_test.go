@@ -114,7 +114,7 @@ func TestPins_AbsurdSizes(t *testing.T) {
 		for _, id := range []string{"b", "c", "d"} {
 			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,
 				"event_type":"store","tier":"l2","backend":"fs","entries":[
-				{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":9000000000000000000}]}]}`,
+				{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":4398046511104}]}]}`,
 				id, all[0].Hash, all[0].Rank)), 200, applied)
 		}
 		want(t, r.send(t, "POST", "/cache/pins",

@@ -154,7 +154,8 @@ func (o Options) Validate() error {
 	need(o.Directory != nil, "no Directory")
 	need(o.Outbox != nil, "no Outbox")
 	need((o.Commander == nil) == (o.Servers == nil), "Commander and Servers must be set together")
-	need(o.ChunkSize >= 0, "minimum chunk size %d: want at least 1, or 0 for any", o.ChunkSize)
+	need(o.ChunkSize >= 0 && o.ChunkSize <= directory.MaxChunkSize,
+		"minimum chunk size %d: want 1 to %d, or 0 for any", o.ChunkSize, directory.MaxChunkSize)
 	need(o.BlendStride >= 1, "blend stride %d: want at least 1", o.BlendStride)
 	if _, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err != nil {
 		faults = append(faults, fmt.Errorf("hash algorithm: %w", err))

@@ -19,57 +19,171 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// propose has an entry applied, by whichever replica leads, and returns its result as decode reads it. It tries for as
-// long as wait: a second time changes nothing. what is the change, for messages.
+// This file commits writes that consist of log entries only. Any replica proposes them. Commands that need the leader
+// to act go through replica.Mutation instead.
+
+// propose commits an entry through the leader and returns its decoded result. It retries for up to timeout, so the
+// entry must be idempotent. description names the write in error messages.
 //
-// The answer's index is one at which the change is done. This replica has applied it, too,
-// unless it is far behind: who asks the same replica next sees it.
-func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, wait time.Duration, what string, entry []byte,
-	decode func(result any) (T, error)) (result T, err error) {
-	ctx, cancel := context.WithTimeout(r.Context(), wait)
+// The index in the response headers includes the write. This replica has also applied the write unless it lags far
+// behind, so the client's next read at this replica sees it.
+func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, timeout time.Duration, description string,
+	entry []byte, decode func(result any) (T, error)) (result T, err error) {
+	ctx, cancel := context.WithTimeout(r.Context(), timeout)
 	defer cancel()
-	if s.opts.State.Registry().Level() >= registry.Level3 {
-		entry = coordinator.Guard(rand.Uint64(), entry)
+	var applied cluster.Applied
+	if coordinator.NeedsTicket(entry) {
+		applied, err = s.commitOverwrite(ctx, entry)
+	} else {
+		applied, err = s.commitEntry(ctx, entry)
 	}
-	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
-		return s.opts.Node.Submit(ctx, entry)
-	})
-	switch {
-	case err == nil:
-		s.see(ctx, w, applied.Index)
-		return decode(applied.Result)
-	case r.Context().Err() != nil:
-		return result, r.Context().Err()
-	case ctx.Err() == nil:
-		return result, err
+	if err != nil {
+		return result, s.writeError(ctx, w, r, description, timeout, err)
 	}
-	s.SetPlace(w.Header())
-	return result, late(what, wait, err)
+	s.see(ctx, w, applied.Index)
+	return decode(applied.Result)
 }
 
-// change has an entry applied. Its outcome may remain unknown, which is not 503: that would
-// mean that nothing was done. then says what to do about it.
-func change[T any](s *Server, w http.ResponseWriter, r *http.Request, what, then string, entry []byte,
-	decode func(result any) (T, error)) (T, error) {
-	result, err := propose(s, w, r, replica.DefaultHold, what, entry, decode)
-	var p *rest.Problem
-	if errors.As(err, &p) && p.Code == rest.CodeUnknownOutcome {
-		err = &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: strings.TrimSuffix(p.Detail, sendAgain) + then}
+// change is propose for an operator's write. It first waits until this replica has caught up. An unknown outcome
+// becomes 504, because clients take 503 to mean that nothing changed. advice tells the client what to do after a 504.
+func change[T any](s *Server, w http.ResponseWriter, r *http.Request, description, advice string, entry []byte,
+	decode func(result any) (T, error)) (result T, err error) {
+	if err := s.requireCaughtUp(w, r, description); err != nil {
+		return result, err
+	}
+	result, err = propose(s, w, r, replica.DefaultHold, description, entry, decode)
+	if p, ok := errors.AsType[*rest.Problem](err); ok && p.Code == rest.CodeUnknownOutcome {
+		detail := strings.TrimSuffix(p.Detail, sendAgain) + advice
+		return result, &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: detail}
 	}
 	return result, err
 }
 
-// What to do after an unknown outcome. An entry does nothing twice, but another request has an entry of its own.
+// Advice for a client whose write has an unknown outcome.
 const (
-	sendAgain = "send it again, a second time changes nothing"
-	lookFirst = "pins are counted, so look at GET /cache/pins before you send it again"
+	sendAgain = "the request is idempotent, so send it again"
+	lookFirst = "pins are counted, so check GET /cache/pins before you send it again"
 )
 
-// done is the decode of changes whose result says nothing.
+// done is the decoder for entries that have no result.
 func done(any) (struct{}, error) { return struct{}{}, nil }
 
-// see waits until this replica has applied an entry, and sets the headers to an index that
-// includes it.
+// commitEntry submits an idempotent entry until it is applied, it is rejected, or ctx ends.
+func (s *Server) commitEntry(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	return cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
+		return s.opts.Node.Submit(ctx, entry)
+	})
+}
+
+// commitOverwrite commits an entry that replaces a value, with the best protection against delayed attempts that the
+// cluster's format level offers: a write ticket from level 4 on, and an idempotency key at level 3.
+func (s *Server) commitOverwrite(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	if s.opts.State.Registry().Level() < registry.Level4 {
+		// A replica that has not caught up may see a lower level than the cluster has.
+		if err := s.awaitCaughtUp(ctx); err != nil {
+			return cluster.Applied{}, err
+		}
+	}
+	switch level := s.opts.State.Registry().Level(); {
+	case level < registry.Level3:
+		return s.commitEntry(ctx, entry)
+	case level == registry.Level3:
+		applied, err := s.commitEntry(ctx, coordinator.Guard(rand.Uint64(), entry))
+		if err != nil || !coordinator.TicketRequired(applied.Result) {
+			return applied, err
+		}
+		if applied.Repeated {
+			return cluster.Applied{}, fmt.Errorf("%w: the format level rose meanwhile", cluster.ErrUnknownOutcome)
+		}
+	}
+	return s.commitWithTicket(ctx, entry)
+}
+
+// commitWithTicket obtains a write ticket and commits the entry with it. It starts over with a new ticket only if no
+// attempt can have been applied.
+func (s *Server) commitWithTicket(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	for {
+		id := rand.Uint64()
+		number, err := s.issueTicket(ctx, id)
+		if err != nil {
+			return cluster.Applied{}, err
+		}
+		applied, err := s.commitEntry(ctx, coordinator.WithTicket(id, number, entry))
+		if err != nil {
+			return cluster.Applied{}, err
+		}
+		applied.Result, err = coordinator.UnwrapTicketed(applied.Result)
+		expired := errors.Is(err, coordinator.ErrTicketExpired)
+		switch {
+		case expired && applied.Repeated:
+			return cluster.Applied{}, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, err)
+		case !expired && !errors.Is(err, coordinator.ErrWriteConflict):
+			return applied, err
+		}
+	}
+}
+
+// issueTicket commits a write ticket and returns its number. A ticket alone changes nothing that clients see, so the
+// error is never cluster.ErrUnknownOutcome.
+func (s *Server) issueTicket(ctx context.Context, id uint64) (number uint64, err error) {
+	applied, err := s.commitEntry(ctx, coordinator.EncodeIssueTicket(id))
+	switch {
+	case errors.Is(err, cluster.ErrUnknownOutcome):
+		return 0, fmt.Errorf("%w: no leader confirmed the start of the write", cluster.ErrNoLeader)
+	case err != nil:
+		return 0, err
+	}
+	return coordinator.DecodeTicketNumber(applied.Result)
+}
+
+// awaitCaughtUp returns at once if this replica is ready. Otherwise it waits until this replica has applied everything
+// that the cluster has committed, or until ctx ends.
+func (s *Server) awaitCaughtUp(ctx context.Context) error {
+	if s.opts.Node.Ready() == nil {
+		return nil
+	}
+	_, err := s.opts.Node.Read(ctx, cluster.Read{Consistency: cluster.Linearizable})
+	return err
+}
+
+// requireCaughtUp waits up to replica.DefaultHold for this replica to catch up, and returns a 503 error if it does not.
+// A handler calls it before it computes a write from local state, such as the chunk size or a quota.
+func (s *Server) requireCaughtUp(w http.ResponseWriter, r *http.Request, description string) error {
+	ctx, cancel := context.WithTimeout(r.Context(), replica.DefaultHold)
+	defer cancel()
+	if err := s.awaitCaughtUp(ctx); err != nil {
+		return s.writeError(ctx, w, r, description, replica.DefaultHold, err)
+	}
+	return nil
+}
+
+// withCatchUp makes the write handlers among routes call requireCaughtUp first. Reads, and mutations that the leader
+// executes, are unchanged.
+func (s *Server) withCatchUp(routes []replica.Route) []replica.Route {
+	for i, route := range routes {
+		switch {
+		case route.Method == http.MethodGet:
+		case route.Fields != nil:
+			routes[i].Fields = func(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
+				if err := s.requireCaughtUp(w, r, "the write"); err != nil {
+					return err
+				}
+				return route.Fields(w, r, vs)
+			}
+		case route.Handle != nil:
+			routes[i].Handle = func(w http.ResponseWriter, r *http.Request) error {
+				if err := s.requireCaughtUp(w, r, "the write"); err != nil {
+					return err
+				}
+				return route.Handle(w, r)
+			}
+		}
+	}
+	return routes
+}
+
+// see waits until this replica has applied the entry at index or ctx ends. It then sets the response headers to an
+// index that includes the entry.
 func (s *Server) see(ctx context.Context, w http.ResponseWriter, index uint64) {
 	_, _ = s.opts.Node.Read(ctx, cluster.Read{MinIndex: index})
 	s.SetPlace(w.Header())
@@ -78,38 +192,50 @@ func (s *Server) see(ctx context.Context, w http.ResponseWriter, index uint64) {
 	}
 }
 
-// late returns the answer if a change was not done in time.
-func late(what string, wait time.Duration, last error) error {
-	switch {
-	case errors.Is(last, cluster.ErrUnknownOutcome):
-		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true,
-			Detail: fmt.Sprintf("%s may have been done within %s (%v): %s", what, wait, last, sendAgain)}
-	case errors.Is(last, cluster.ErrLevel):
-		return rest.Problemf(rest.CodeNotReady, "%s was not done: some replicas are of a version that does not know "+
-			"MP servers, their tags, or leases (%v)", what, last)
-	case errors.Is(last, context.DeadlineExceeded):
-		last = cluster.ErrNoLeader
+// writeError converts the error of a failed write to the error for the client. ctx is the context of the write, which
+// ends after timeout.
+func (s *Server) writeError(ctx context.Context, w http.ResponseWriter, r *http.Request, description string,
+	timeout time.Duration, err error) error {
+	if r.Context().Err() != nil {
+		return r.Context().Err()
 	}
-	return rest.Problemf(rest.CodeNoLeader, "%s was not done within %s: %v", what, wait, last)
+	s.SetPlace(w.Header())
+	_, hasLeader := s.opts.Node.Leader()
+	switch {
+	case errors.Is(err, cluster.ErrUnknownOutcome):
+		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true,
+			Detail: fmt.Sprintf("%s may or may not have been applied (%v): %s", description, err, sendAgain)}
+	case ctx.Err() == nil:
+		return err
+	case errors.Is(err, cluster.ErrLevel):
+		return rest.Problemf(rest.CodeNotReady, "%s was not applied: some replicas run a version that does not "+
+			"support this write; finish the upgrade first (%v)", description, err)
+	case errors.Is(err, cluster.ErrStale) && hasLeader:
+		return rest.Problemf(rest.CodeNotReady, "%s was not applied: this replica did not catch up with the leader "+
+			"within %s; retry, or use another replica", description, timeout)
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, cluster.ErrStale):
+		err = cluster.ErrNoLeader
+	}
+	return rest.Problemf(rest.CodeNoLeader, "%s was not applied within %s: %v", description, timeout, err)
 }
 
 var (
 	codeServer        = rest.Define("server_failed", rest.KindOf{Status: http.StatusBadGateway})
 	codeUnknownServer = rest.Define("unknown_server", rest.KindOf{Status: http.StatusNotFound,
-		Advice: "GET /instances lists those that are registered"})
+		Advice: "GET /instances lists the registered MP servers"})
 )
 
-// badRequest refuses a request in LMCache's words.
+// badRequest returns a 400 error. detail is sent unchanged, so that it can reproduce LMCache's message.
 func badRequest(detail string) error {
 	return &rest.Problem{Code: rest.CodeBadBody, Detail: detail, Plain: true}
 }
 
-// valueError refuses a body as LMCache's models do where its fields have the right types.
-func valueError(why string, input []byte, loc ...any) error {
-	return rest.Faults{{Type: "value_error", Loc: loc, Msg: "Value error, " + why, Input: input}}
+// valueError returns the 422 error that LMCache's models raise for a field with the right type and an invalid value.
+func valueError(reason string, input []byte, loc ...any) error {
+	return rest.Faults{{Type: "value_error", Loc: loc, Msg: "Value error, " + reason, Input: input}}
 }
 
-// problemOf converts any error to a problem.
+// problemOf converts an error to the error response of this port.
 func problemOf(err error) *rest.Problem {
 	p := &rest.Problem{Code: codeServer, Detail: err.Error()}
 	var failed *lifecycle.CommandError

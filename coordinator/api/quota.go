@@ -18,79 +18,87 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// tiers are the values of LMCache's parameter and field tier.
+// tiers are the values that LMCache accepts for the tier parameter and the tier field.
 var tiers = []string{"l1", "l2", "all"}
 
 var (
-	fieldTier = rest.Field{Name: "tier", Kind: rest.KindString, Words: tiers, Doc: "Quotas are for l2 only.",
+	fieldTier = rest.Field{Name: "tier", Kind: rest.KindString, Words: tiers, Doc: "Quotas apply to l2 only.",
 		Shape: map[string]any{"enum": []string{"l2"}}}
 
-	bodyQuota = rest.Schema{{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Most: mostGiB,
-		Doc: "How much the tenant may keep in L2, in GiB; 0 for nothing."}, fieldTier}
-	bodyDefaultQuota = rest.Schema{{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Most: mostGiB,
-		Doc: "The same for each tenant without a quota of its own; null for no limit."},
-		{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Most: mostGiB}, fieldTier}
+	bodyQuota = rest.Schema{{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Most: maxQuotaGiB,
+		Doc: "The tenant's L2 quota, in GiB. A quota of 0 evicts all of its unpinned chunks."}, fieldTier}
+	bodyDefaultQuota = rest.Schema{{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB,
+		Doc: "The L2 quota of each tenant without its own quota, in GiB. null means no limit."},
+		{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB}, fieldTier}
 )
 
 const pathDefaultQuota = "/quota/config"
 
-// quotas is what LMCache has with its FleetEvictionController: quotas of tenants, pins, and deletes. They are
-// written for the whole cluster, and read from this replica's own state.
+// quotas returns the features of LMCache's FleetEvictionController: tenant quotas, pins and deletes. Writes go through
+// the log, and reads are served from this replica's state.
 func (s *Server) quotas() part {
 	p := part{metrics: []family{counters("kvctrl_coordinator_evicted_keys_total", "result",
-		"Copies in L2 that servers were asked to delete because of quotas: confirmed by the server, or in a request "+
-			"that failed.",
+		"L2 keys in quota eviction requests, by result: confirmed by the MP server, or part of a failed request.",
 		func(s *sample) map[string]int64 { return s.evicted })}}
 	if s.opts.NoEviction {
 		return p
 	}
-	const one = "/quota/{cache_salt:(?s:.+)}" // a slash is refused in words
-	refused := []int{400, 422, 503, 504}
+	const pathQuota = "/quota/{cache_salt:(?s:.+)}" // matches slashes, so that they get a clear error instead of 404
+	writeErrors := []int{400, 422, 503, 504}
 	p.routes = []replica.Route{
 		{Method: "PUT", Path: pathDefaultQuota, Fields: s.setDefaultQuota, Body: bodyDefaultQuota,
-			Answer: "DefaultQuota", Errors: refused,
-			Summary: "Set the quota of tenants that have none of their own"},
-		s.read(pathDefaultQuota, s.defaultQuota, "DefaultQuota", "The quota of tenants that have none of their own",
-			"tier:quota"),
-		{Method: "PUT", Path: one, Fields: s.setQuota, Body: bodyQuota, Answer: "QuotaChange", Errors: refused,
-			Summary: "Set a tenant's quota; _default is the tenant without a salt"},
-		{Method: "DELETE", Path: one, Handle: s.deleteQuota, Answer: "QuotaChange", Params: []string{"tier:quota"},
-			Errors: refused, Summary: "Remove a tenant's quota"},
-		s.read(one, s.quota, "Quota", "A tenant's quota, and what it uses", "tier:usage"),
-		s.read("/quota", s.quota, "Quotas", "All tenants with a quota or something in the cache", "tier:usage"),
+			Answer: "DefaultQuota", Errors: writeErrors,
+			Summary: "Set the default quota, which applies to tenants without their own quota"},
+		s.read(pathDefaultQuota, s.defaultQuota, "DefaultQuota", "Get the default quota", "tier:quota"),
+		{Method: "PUT", Path: pathQuota, Fields: s.setQuota, Body: bodyQuota, Answer: "QuotaChange",
+			Errors: writeErrors, Summary: "Set a tenant's quota; _default is the tenant without a salt"},
+		{Method: "DELETE", Path: pathQuota, Handle: s.deleteQuota, Answer: "QuotaChange",
+			Params: []string{"tier:quota"}, Errors: writeErrors, Summary: "Remove a tenant's quota"},
+		s.read(pathQuota, s.quota, "Quota", "Get a tenant's quota and usage", "tier:usage"),
+		s.read("/quota", s.quota, "Quotas", "List the tenants that have a quota or cached chunks", "tier:usage"),
 	}
 	for i := range p.routes {
 		p.routes[i].Errors = slices.Compact(append([]int{400}, p.routes[i].Errors...))
 	}
-	p.routes = append(p.routes, s.pinRoutes()...)
+	p.routes = append(p.routes, s.withCatchUp(s.pinRoutes())...)
 	return p
 }
 
 const (
-	gib     = 1 << 30
-	mostGiB = math.MaxInt64 / gib
+	gib         = 1 << 30
+	maxQuotaGiB = math.MaxInt64 / gib
 )
 
 func inGiB(bytes int64) rest.Float { return rest.Float(float64(bytes) / gib) }
 
-// limited refuses tiers without quotas.
-func limited(tier string, err error) error {
-	if err == nil && tier != "l2" && tier != "" {
-		err = badRequest("quotas apply to tier 'l2' only, not '" + tier + "'")
+// checkQuotaTier returns LMCache's error for a tier that has no quotas. The empty tier stands for l2.
+func checkQuotaTier(tier string) error {
+	if tier != "l2" && tier != "" {
+		return badRequest("quotas apply to tier 'l2' only, not '" + tier + "'")
 	}
-	return err
+	return nil
 }
 
+// checkQuotaTierParam is checkQuotaTier for the tier query parameter.
+func checkQuotaTierParam(r *http.Request) error {
+	tier, err := tierOf(r)
+	if err != nil {
+		return err
+	}
+	return checkQuotaTier(tier)
+}
+
+// tierOf returns the tier query parameter. The default is l2.
 func tierOf(r *http.Request) (string, error) {
 	q := rest.QueryOf(r)
 	return q.Word("tier", tiers, "l2"), q.Err()
 }
 
-// salted returns the tenant in a path, which is config in that of the default quota. Bytes that are no UTF-8 are
-// replaced, as LMCache does.
-func salted(r *http.Request) string {
-	switch salt, other := mux.Vars(r)["cache_salt"]; {
-	case !other:
+// saltInPath returns the cache salt in the request's path. For the path of the default quota, the salt is "config".
+// Invalid UTF-8 is replaced, as in LMCache.
+func saltInPath(r *http.Request) string {
+	switch salt, hasVariable := mux.Vars(r)["cache_salt"]; {
+	case !hasVariable:
 		return "config"
 	case salt == "_default":
 		return ""
@@ -99,7 +107,7 @@ func salted(r *http.Request) string {
 	}
 }
 
-// quotaChange is the answer to a change.
+// quotaChange is the response to setting or removing a tenant's quota.
 type quotaChange struct {
 	Salt   string     `json:"cache_salt"`
 	Limit  rest.Float `json:"limit_gb"`
@@ -107,8 +115,8 @@ type quotaChange struct {
 }
 
 func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	salt := salted(r)
-	if err := limited(vs["tier"].Str, nil); err != nil {
+	salt := saltInPath(r)
+	if err := checkQuotaTier(vs["tier"].Str); err != nil {
 		return err
 	}
 	if err := wire.CheckSalt(salt); err != nil {
@@ -117,39 +125,41 @@ func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values
 	_, err := change(s, w, r, fmt.Sprintf("the quota of %q", salt), sendAgain,
 		coordinator.EncodeQuota(salt, int64(vs["limit_gb"].Float*gib)), coordinator.DecodeQuota)
 	if errors.Is(err, coordinator.ErrFull) {
-		return rest.Problemf(rest.CodeBusy, "%d tenants have quotas, which is the most", directory.MaxQuotas)
+		return rest.Problemf(rest.CodeBusy, "cannot add a quota for %q: the limit is %d quotas, with %d MiB of "+
+			"salts in total; remove unused quotas, or use the default quota", salt, directory.MaxQuotas,
+			directory.MaxQuotaBytes>>20)
 	}
 	if err != nil {
 		return err
 	}
-	return s.WriteJSON(w, http.StatusOK, quotaChange{salt, rest.Float(vs["limit_gb"].Float), "ok"})
+	return s.WriteJSON(w, http.StatusOK, quotaChange{Salt: salt, Limit: rest.Float(vs["limit_gb"].Float), Status: "ok"})
 }
 
 func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {
-	if err := limited(tierOf(r)); err != nil {
+	if err := checkQuotaTierParam(r); err != nil {
 		return err
 	}
-	salt, status := salted(r), "not_found"
-	if wire.CheckSalt(salt) == nil { // no other can have one
-		was, err := change(s, w, r, fmt.Sprintf("removing the quota of %q", salt), sendAgain,
+	salt, status := saltInPath(r), "not_found"
+	if wire.CheckSalt(salt) == nil { // an invalid salt cannot have a quota
+		existed, err := change(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), sendAgain,
 			coordinator.EncodeQuota(salt, directory.None), coordinator.DecodeQuota)
 		if err != nil {
 			return err
 		}
-		if was {
+		if existed {
 			status = "removed"
 		}
 	}
-	return s.WriteJSON(w, http.StatusOK, quotaChange{salt, 0, status})
+	return s.WriteJSON(w, http.StatusOK, quotaChange{Salt: salt, Status: status})
 }
 
-// defaultLimit is the default quota in an answer.
+// defaultLimit is the response that contains the default quota.
 type defaultLimit struct {
 	Limit *rest.Float `json:"default_limit_gb"`
 }
 
-// setDefaultQuota also takes the quota of a tenant called config, whose path this is: its
-// body has another field.
+// setDefaultQuota sets or removes the default quota. A tenant named "config" has the same path, so a body with only
+// limit_gb sets that tenant's quota.
 func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
 	limit := vs["default_limit_gb"]
 	switch {
@@ -157,36 +167,37 @@ func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest
 		return rest.NoBody
 	case vs["limit_gb"].Present && !limit.Present && !limit.Null:
 		return s.setQuota(w, r, vs)
-	case vs["limit_gb"].Null && !limit.Present && !limit.Null: // no limit for a tenant would be one for all
+	case vs["limit_gb"].Null && !limit.Present && !limit.Null: // must not remove the default quota by accident
 		return rest.Faults{{Type: "float_type", Loc: []any{"body", "limit_gb"}, Msg: "Input should be a valid number",
 			Input: []byte("null")}}
 	}
-	if err := limited(vs["tier"].Str, nil); err != nil {
+	if err := checkQuotaTier(vs["tier"].Str); err != nil {
 		return err
 	}
-	size, answer := int64(directory.None), defaultLimit{}
+	size, response := int64(directory.None), defaultLimit{}
 	if limit.Present {
-		size, answer.Limit = int64(limit.Float*gib), new(rest.Float(limit.Float))
+		size = int64(limit.Float * gib)
+		response.Limit = new(rest.Float(limit.Float))
 	}
 	_, err := change(s, w, r, "the default quota", sendAgain, coordinator.EncodeDefaultQuota(size), done)
 	if err != nil {
 		return err
 	}
-	return s.WriteJSON(w, http.StatusOK, answer)
+	return s.WriteJSON(w, http.StatusOK, response)
 }
 
 func (s *Server) defaultQuota(w http.ResponseWriter, r *http.Request) error {
-	if err := limited(tierOf(r)); err != nil {
+	if err := checkQuotaTierParam(r); err != nil {
 		return err
 	}
-	var answer defaultLimit
+	var response defaultLimit
 	if size, ok := s.opts.Directory.DefaultQuota(); ok {
-		answer.Limit = new(inGiB(size))
+		response.Limit = new(inGiB(size))
 	}
-	return s.WriteJSON(w, http.StatusOK, answer)
+	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// TenantQuota is what a tenant may keep in a tier, and what it does.
+// TenantQuota is a tenant's quota and usage in one tier.
 type TenantQuota struct {
 	Salt   string     `json:"cache_salt"`
 	Limit  rest.Float `json:"quota_limit_gb"`
@@ -195,7 +206,7 @@ type TenantQuota struct {
 	Leased rest.Float `json:"leased_gb,omitempty"`
 }
 
-// tenants returns the tenants with a quota or something in a tier, and what all of them have there.
+// tenants returns, by salt, the tenants that have a quota or cached chunks in a tier, and their total usage in bytes.
 func (s *Server) tenants(tier string) (all map[string]TenantQuota, total int64) {
 	used := map[string]int64{}
 	for _, u := range s.opts.Directory.Chunks().Usage() {
@@ -213,18 +224,19 @@ func (s *Server) tenants(tier string) (all map[string]TenantQuota, total int64) 
 			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: inGiB(q.Bytes), Exists: true, Usage: all[q.Salt].Usage}
 		}
 		for salt, n := range s.opts.Directory.Leases() {
-			one := all[salt]
-			one.Salt, one.Leased = salt, inGiB(n)
-			all[salt] = one
+			tenant := all[salt]
+			tenant.Salt = salt
+			tenant.Leased = inGiB(n)
+			all[salt] = tenant
 		}
 	}
 	return all, total
 }
 
-// quota answers for the tenant in the path, or for all.
+// quota returns the quota and usage of the tenant in the path, or of all tenants if the path has none.
 func (s *Server) quota(w http.ResponseWriter, r *http.Request) error {
 	tier, err := tierOf(r)
-	if err == nil && tier == "all" { // a key in both would count twice
+	if err == nil && tier == "all" { // a key that is in both tiers would count twice
 		err = badRequest("tier 'all' has no usage accounting; only 'l1', 'l2'")
 	}
 	if err != nil {
@@ -232,9 +244,9 @@ func (s *Server) quota(w http.ResponseWriter, r *http.Request) error {
 	}
 	all, total := s.tenants(tier)
 	if len(mux.Vars(r)) > 0 {
-		one := all[salted(r)]
-		one.Salt = salted(r)
-		return s.WriteJSON(w, http.StatusOK, one)
+		tenant := all[saltInPath(r)]
+		tenant.Salt = saltInPath(r)
+		return s.WriteJSON(w, http.StatusOK, tenant)
 	}
 	rows := make([]TenantQuota, 0, len(all))
 	for _, salt := range slices.Sorted(maps.Keys(all)) {

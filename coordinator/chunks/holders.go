@@ -84,7 +84,9 @@ func (t *Table) holder(h Holder) uint32 {
 // store counts more that is stored of a family, or less, and of its layout.
 func (t *Table) store(f *familyInfo, keys, bytes int64) {
 	t.live.keys += keys
-	t.live.families += count(&f.stored.keys, keys)
+	change := count(&f.stored.keys, keys)
+	t.live.families += change
+	t.liveNameBytes += change * f.nameBytes
 	f.stored.bytes += bytes
 	f.layout.stored.keys += keys
 	f.layout.stored.bytes += bytes
@@ -108,6 +110,7 @@ func (t *Table) account(family uint32, sum uint64, x rows.Record, before, now ui
 	first := count(&h.last.keys, keys)
 	if first != 0 && len(h.usage) == 1 { // it has begun, or ceased, to have anything
 		t.live.holders += first
+		t.liveNameBytes += first * h.Holder.nameBytes()
 	}
 	if first < 0 {
 		delete(h.usage, family)
@@ -193,6 +196,7 @@ func (t *Table) drop(instance string, everything bool) {
 		}
 		if len(x.of.usage) > 0 {
 			t.live.holders--
+			t.liveNameBytes -= x.of.Holder.nameBytes()
 		}
 		x.of = held{Holder: x.of.Holder}
 		delete(t.holders.of, x.key)

@@ -68,6 +68,41 @@ func (t *Table) Room(h Holder, families []Family, runs []Run) bool {
 	return t.live.families+len(more) <= most.families
 }
 
+// MaxNameBytes limits the names of all families and holders that have placements. It is part of the state's rules from
+// format level 4 on.
+const MaxNameBytes = 256 << 20
+
+func (f *Family) nameBytes() int { return len(f.Model) + len(f.Salt) + len(f.Tags) }
+
+func (h *Holder) nameBytes() int { return len(h.Instance) + len(h.Backend) }
+
+// RoomForNames reports whether a Store would stay within MaxNameBytes. A Store that adds no family and no holder always
+// has room.
+func (t *Table) RoomForNames(h Holder, families []Family, runs []Run) bool {
+	upperBound := h.nameBytes()
+	for i := range families {
+		upperBound += families[i].nameBytes()
+	}
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if t.liveNameBytes+upperBound <= MaxNameBytes {
+		return true
+	}
+	growth := 0
+	if len(t.holders.all[t.holders.of[h]].of.usage) == 0 {
+		growth = h.nameBytes()
+	}
+	counted := make([]bool, len(families))
+	for _, r := range runs {
+		f := &families[r.Family]
+		if !counted[r.Family] && t.families.all[t.families.of[*f]].of.stored.keys == 0 {
+			growth += f.nameBytes()
+		}
+		counted[r.Family] = true
+	}
+	return growth == 0 || t.liveNameBytes+growth <= MaxNameBytes
+}
+
 // liveSizes returns how many sizes placements have.
 func (t *Table) liveSizes() (n int) {
 	if t.dead == 0 && len(t.sizes.idle) == 0 { // else some may have no placement any more

@@ -2,6 +2,7 @@ package chunks
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 )
 
@@ -57,5 +58,52 @@ func (t *Table) recount() (n counts) {
 		}
 	}
 	n.families = len(families)
+	return n
+}
+
+func TestTable_RoomForNamesCountsOnlyLiveNames(t *testing.T) {
+	table := New(Options{})
+	long := strings.Repeat("n", MaxNameBytes/64-1)
+	family := func(i int) []Family { return []Family{{Model: long, Group: int64(i), Ranks: KVRank(1, 0), Width: 1}} }
+	holder, runs := Holder{Instance: "a", Tier: L1}, []Run{{Ranks: 1, Hashes: []byte{1}}}
+	stored := 0
+	for stored < 100 && table.RoomForNames(holder, family(stored), runs) {
+		table.Store(holder, family(stored), runs)
+		stored++
+	}
+	if stored != 64 {
+		t.Fatalf("got room for %d families, want 64", stored)
+	}
+	if !table.RoomForNames(holder, family(0), runs) {
+		t.Error("a full table has no room for a known family and holder")
+	}
+	if table.RoomForNames(Holder{Instance: long, Tier: L1}, family(0), runs) {
+		t.Error("a full table has room for another holder")
+	}
+	table.Delete(holder, family(0), runs)
+	if !table.RoomForNames(holder, family(stored), runs) {
+		t.Error("deleting a family's last key did not free its name")
+	}
+	table.Drop("a")
+	if table.liveNameBytes != 0 {
+		t.Errorf("got %d bytes of names after dropping everything, want 0", table.liveNameBytes)
+	}
+}
+
+// recountNameBytes recomputes liveNameBytes.
+func (t *Table) recountNameBytes() (n int) {
+	families := map[uint32]bool{}
+	for i := range t.holders.all {
+		h := &t.holders.all[i].of
+		if len(h.usage) > 0 {
+			n += h.Holder.nameBytes()
+		}
+		for f := range h.usage {
+			families[f] = true
+		}
+	}
+	for f := range families {
+		n += t.families.all[f].key.nameBytes()
+	}
 	return n
 }

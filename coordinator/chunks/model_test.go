@@ -165,6 +165,7 @@ func (p *player) look(t *Table, m *naive) {
 		p.Fatalf("after %s: find %+v: %t, %+v, want %t, %+v", p.last, k, a, got, b, want)
 	}
 	p.same("counts", t.live, t.recount())
+	p.same("name bytes", t.liveNameBytes, t.recountNameBytes())
 	p.same("held", t.Held(k.Hash), m.Held(k.Hash))
 	p.same("groups", t.Groups(k), m.Groups(k))
 	for _, g := range m.Groups(k) {

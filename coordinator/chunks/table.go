@@ -24,8 +24,10 @@ type Table struct {
 	sizes    numbers[int64, struct{}]
 	marks    []mark // of the holders
 	models   map[string]map[Family]*layout
-	tagged   int             // what families with tags take
-	hidden   map[string]bool // instances
+	tagged   int // what families with tags take
+	// liveNameBytes is the length of the names of all families and holders that have placements.
+	liveNameBytes int
+	hidden        map[string]bool // instances
 
 	live   counts // without what was dropped, and without sizes
 	limits counts
@@ -50,7 +52,9 @@ type familyInfo struct {
 	seed   uint64
 	ranks  uint16
 	layout *layout
-	stored total // by all holders, hidden or not
+	// nameBytes is the length of the family's model, salt and tags.
+	nameBytes int
+	stored    total // by all holders, hidden or not
 }
 
 // New returns an empty table.
@@ -77,7 +81,8 @@ func (t *Table) Bytes() int64 {
 func (t *Table) family(f Family) uint32 {
 	n, created := t.families.number(f)
 	if created {
-		t.families.all[n].of = familyInfo{seed: f.seed(), ranks: f.ranks(), layout: t.join(&f)}
+		t.families.all[n].of = familyInfo{seed: f.seed(), ranks: f.ranks(), layout: t.join(&f),
+			nameBytes: f.nameBytes()}
 		t.noteTags(&f, 1)
 	}
 	return n

@@ -72,20 +72,22 @@ type Position struct {
 }
 
 // Advance notes how far sources were read. A position never goes back. It reports false, and
-// notes nothing, if there would be more than MaxPositions.
+// notes nothing, if there would be more than MaxPositions or MaxPositionBytes.
 func (d *Directory) Advance(positions []Position) bool {
 	if len(positions) == 0 {
 		return true
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	more := map[string]bool{}
+	added, addedBytes := map[string]bool{}, 0
 	for _, p := range positions {
-		if !d.positions.has(p.Source) {
-			more[p.Source] = true
+		if !d.positions.has(p.Source) && !added[p.Source] {
+			added[p.Source] = true
+			addedBytes += p.nameBytes()
 		}
 	}
-	if len(more) > 0 && d.positions.len()+len(more) > MaxPositions {
+	if len(added) > 0 && d.positions.len()+len(added) > MaxPositions ||
+		d.exceedsByteLimit(d.positions.nameBytes(), addedBytes, MaxPositionBytes) {
 		return false
 	}
 	for _, p := range positions {

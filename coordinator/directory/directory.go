@@ -31,6 +31,9 @@ type Directory struct {
 	loads   uint64                 // counts restored snapshots
 	dropped map[string]droppedNote // by server
 
+	// rejections maps a server id to its most recent batch that exceeded a limit.
+	rejections map[string]Rejection
+
 	joined atomic.Uint64 // counts changes of Members
 	noted  atomic.Uint64 // and of what is copied for servers
 
@@ -58,6 +61,7 @@ type state struct {
 	contents     contents
 	losses       list[Pool, Loss]
 	healing      Healing
+	tickets      Tickets
 }
 
 // Chunks returns the table of placements. Ask again for each request, because a restored
@@ -86,7 +90,7 @@ type Registered struct {
 	// Bound is the fleet's chunk size if the server has another one, which is why it was not
 	// registered.
 	Bound int64
-	// Full: it was not registered, because there are MaxServers.
+	// Full: the server was not registered because of MaxServers, MaxRegistrationBytes or MaxChunkSize.
 	Full bool
 	// Late: it was not registered, because it has registered or left at a later time (After).
 	Late bool
@@ -123,7 +127,7 @@ func (d *Directory) Register(r Registration, chunkSize int64) Registered {
 		return Registered{Again: old.Again}
 	case chunkSize != 0 && d.chunkSize != 0 && chunkSize != d.chunkSize:
 		return Registered{Bound: d.chunkSize}
-	case !known && d.servers.len() >= MaxServers:
+	case !d.registrationFits(r), d.chunkSize == 0 && !d.chunkSizeAllowed(chunkSize):
 		return Registered{Full: true}
 	}
 	if chunkSize != 0 && chunkSize != d.chunkSize {

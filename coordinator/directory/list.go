@@ -11,6 +11,33 @@ import (
 type list[K comparable, V any] struct {
 	places map[K]int
 	values []*V // nil: removed
+
+	// bytes is the sum of nameBytes over the values, if V implements named. It is valid unless bytesStale is set.
+	bytes      int
+	bytesStale bool
+}
+
+// named is a value whose strings count toward a byte limit.
+type named interface{ nameBytes() int }
+
+// nameBytesOf returns the bytes that a value counts toward a byte limit, or 0 for nil.
+func nameBytesOf[V any](v *V) int {
+	if n, ok := any(v).(named); ok && v != nil {
+		return n.nameBytes()
+	}
+	return 0
+}
+
+// nameBytes returns the sum of nameBytes over the values. The caller holds the directory's lock for writing.
+func (l *list[K, V]) nameBytes() int {
+	if l.bytesStale {
+		l.bytes = 0
+		for v := range l.each() {
+			l.bytes += nameBytesOf(v)
+		}
+		l.bytesStale = false
+	}
+	return l.bytes
 }
 
 func (l *list[K, V]) len() int { return len(l.places) }
@@ -30,6 +57,7 @@ func (l *list[K, V]) change(k K) *V {
 	value := &l.values[l.places[k]]
 	changed := **value
 	*value = &changed
+	l.bytesStale = true
 	return &changed
 }
 
@@ -43,6 +71,7 @@ func (l *list[K, V]) set(k K, v V) {
 		i = len(l.values)
 		l.places[k], l.values = i, append(l.values, nil)
 	}
+	l.bytes += nameBytesOf(&v) - nameBytesOf(l.values[i])
 	l.values[i] = &v
 }
 
@@ -51,6 +80,7 @@ func (l *list[K, V]) remove(k K) {
 	if !known {
 		return
 	}
+	l.bytes -= nameBytesOf(l.values[i])
 	l.values[i] = nil
 	if delete(l.places, k); len(l.values) > 2*len(l.places) {
 		left, places := make([]*V, 0, len(l.places)), make([]int, len(l.values))

@@ -67,8 +67,8 @@ func (d *Directory) lose(p Pool, certain bool, at registry.Micros, batches, even
 	}
 	l := d.losses.change(p)
 	l.Last = d.healing.Losses
-	l.Batches += batches
-	l.Events += events
+	d.addLost(&l.Batches, batches)
+	d.addLost(&l.Events, events)
 	l.Certain = l.Certain || certain
 }
 
@@ -76,7 +76,7 @@ func (d *Directory) lose(p Pool, certain bool, at registry.Micros, batches, even
 // this one.
 func (d *Directory) mount(c *Cursor, b *Batch) {
 	m := Mount{b.Backend, b.Shared}
-	if b.Tier != chunks.L2 || m.Backend == "" || len(c.Mounts) >= MaxCapacities || slices.Contains(c.Mounts, m) {
+	if b.Tier != chunks.L2 || m.Backend == "" || slices.Contains(c.Mounts, m) || !d.newMountFits(c, m.Backend) {
 		return
 	}
 	c.Mounts = append(slices.Clone(c.Mounts), m)

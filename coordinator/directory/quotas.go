@@ -17,8 +17,8 @@ type Quota struct {
 // None stands for no quota.
 const None = -1
 
-// SetQuota sets a tenant's quota, or removes it with None. was: there was one. full: there
-// are MaxQuotas, and nothing has changed.
+// SetQuota sets a tenant's quota, or removes it if bytes is None. was reports whether the tenant had a quota. full
+// reports that nothing changed because of MaxQuotas or MaxQuotaBytes.
 func (d *Directory) SetQuota(salt string, bytes int64) (was, full bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -26,7 +26,7 @@ func (d *Directory) SetQuota(salt string, bytes int64) (was, full bool) {
 	switch {
 	case bytes == None:
 		d.quotas.remove(salt)
-	case !was && d.quotas.len() >= MaxQuotas:
+	case !was && !d.newQuotaFits(salt):
 		return false, true
 	default:
 		d.quotas.set(salt, Quota{salt, bytes})

@@ -193,7 +193,7 @@ func (d *Directory) correct(r *Repair) (out Repaired) {
 	case r.Step == Remove:
 		d.Chunks().Delete(h, r.Families, wrong)
 		d.healing.Removed += uint64(n)
-	case !d.Chunks().Room(h, r.Families, wrong):
+	case d.storeLimit(h, r.Families, wrong) != "":
 		d.healing.Listing.Filter = nil // it cannot be completed
 		return out
 	default:

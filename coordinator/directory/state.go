@@ -59,6 +59,7 @@ type Whole struct {
 	Old, Young   []Content // packed, in the order in which they came
 	Losses       []Loss    // in the order in which they came
 	Healing      Healing
+	Tickets      Tickets
 }
 
 // Captured is a Directory between two changes, to be read beside later ones.
@@ -80,11 +81,15 @@ func (d *Directory) Capture() *Captured {
 	c.positions, c.pins, c.losses = d.positions.capture(), d.pins.capture(), d.losses.capture()
 	c.contents.old.pages = slices.Clone(d.contents.old.pages)
 	c.contents.young.pages = slices.Clone(d.contents.young.pages)
+	c.tickets.Recent = slices.Clone(d.tickets.Recent)
 	c.healing.Listing.Filter = slices.Clone(d.healing.Listing.Filter)
 	return c
 }
 
 func (d *Directory) untouched() bool {
+	if len(d.tickets.Recent) > 0 {
+		return false
+	}
 	return d.chunkSize == 0 && d.changes == (Changes{}) && d.counts == (Counts{}) && d.defaultQuota == 0 &&
 		len(d.once) == 0 && d.contents.generation == 0 && d.healing.untouched() &&
 		d.streams.len()+d.quotas.len()+d.positions.len()+d.losses.len() == 0
@@ -98,6 +103,7 @@ func (c *Captured) Whole() *Whole {
 		Positions: c.positions.all(), Pins: c.pins.all(), Once: c.once, Losses: c.losses.all(), Healing: c.healing,
 		Generation: c.contents.generation, Old: c.contents.old.pages.public(), Young: c.contents.young.pages.public(),
 	}
+	w.Tickets = c.tickets
 	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(w.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
 	return w
@@ -124,6 +130,7 @@ func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err err
 	for p := range s.pins.each() {
 		s.leases.add(pinOf(p.Key), p.Lease)
 	}
+	s.tickets = w.Tickets
 	index := d.indexed(w.ChunkSize)
 	s.contents.put(w.Old, index)
 	s.contents.turn(w.Generation)

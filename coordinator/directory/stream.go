@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
@@ -146,7 +147,7 @@ func (d *Directory) Refuse(batches int) {
 // is gone; if the server was silent, it is not any more.
 func (d *Directory) judge(b *Batch, now int64) Verdict {
 	known, tracked := d.streams.get(b.Instance)
-	if !tracked && !d.room() {
+	if !tracked && !d.admitStream(b, now) {
 		return Refused
 	}
 	var c Cursor
@@ -180,8 +181,14 @@ func (d *Directory) judge(b *Batch, now int64) Verdict {
 		}
 		return Duplicate
 	case barred:
-	case b.Type == Config && !c.declare(b), b.Type == Store && !d.Chunks().Room(b.Holder, b.Families, b.Runs):
-		return Refused
+	default:
+		if limit := d.batchLimit(&c, b); limit != "" {
+			d.recordRejection(b.Instance, limit, now)
+			return Refused
+		}
+		if b.Type == Config {
+			c.declare(b)
+		}
 	}
 	if ended {
 		d.restarted(&c, b.Sent)
@@ -264,7 +271,7 @@ func (d *Directory) advance(c *Cursor, b *Batch, tracked bool) {
 	}
 	if lost := b.Dropped - c.Reported; c.Reported >= 0 && lost > 0 {
 		gap = true
-		c.Dropped += lost
+		d.addLost(&c.Dropped, lost)
 		d.counts.Dropped += uint64(lost)
 	}
 	c.Reported = b.Dropped
@@ -284,11 +291,11 @@ func (d *Directory) advance(c *Cursor, b *Batch, tracked bool) {
 	}
 }
 
-// declare takes a capacity, and reports whether there was room for it. A declaration
-// consists of the batches with one revision; a newer one replaces it.
-func (c *Cursor) declare(b *Batch) bool {
+// declare records a capacity that capacityLimit has accepted. A declaration consists of the batches with one revision,
+// and a newer revision replaces it.
+func (c *Cursor) declare(b *Batch) {
 	if b.Revision < c.Revision {
-		return true
+		return
 	}
 	var all []Declared
 	if b.Revision == c.Revision {
@@ -299,16 +306,29 @@ func (c *Cursor) declare(b *Batch) bool {
 		o.Bytes = one.Bytes
 		return o == one
 	})
-	switch {
-	case i >= 0:
+	if i >= 0 {
 		all[i] = one
-	case len(all) >= MaxCapacities:
-		return false
-	default:
+	} else {
 		all = append(all, one)
 	}
 	c.Revision, c.Capacities = b.Revision, all
-	return true
+}
+
+// admitStream makes room for the stream that begins with b, or records the limit that prevents it. From format level 4
+// on, it evicts no other stream for a batch that exceeds another limit.
+func (d *Directory) admitStream(b *Batch, now int64) bool {
+	limit := ""
+	if d.KnowsLevel4() {
+		c := newCursor(b.Instance, b.Incarnation)
+		limit = d.batchLimit(&c, b)
+	}
+	if limit == "" && !d.room() {
+		limit = fmt.Sprintf("at most %d servers can report events", MaxStreams)
+	}
+	if limit != "" {
+		d.recordRejection(b.Instance, limit, now)
+	}
+	return limit == ""
 }
 
 // room reports whether another stream can be followed. If there are MaxStreams, the server that

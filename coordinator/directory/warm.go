@@ -54,7 +54,7 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 		}
 	}
 	for _, q := range w.Quotas {
-		if !d.quotas.has(q.Salt) && d.quotas.len() < MaxQuotas {
+		if !d.quotas.has(q.Salt) && d.newQuotaFits(q.Salt) {
 			d.quotas.set(q.Salt, q)
 		}
 	}
@@ -63,7 +63,7 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 	for i := range w.Batches {
 		b := &w.Batches[i]
 		if b.Type == Access || b.Tier == chunks.L2 || b.Shared || d.lives(b.Instance, b.Incarnation) {
-			if b.Type == Store && !d.Chunks().Room(b.Holder, b.Families, b.Runs) {
+			if b.Type == Store && d.storeLimit(b.Holder, b.Families, b.Runs) != "" {
 				d.counts.Refused++
 				continue
 			}

@@ -155,15 +155,16 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		case verdict == directory.Refused:
 			o.said.Log(o.opts.Logger.Error, "refused",
 				"cache events dropped: a limit of the replicated state was reached", "instance", p.Instance,
-				"seq", p.Seq,
-				"hint", "see the limits in docs/coordinator.md")
+				"seq", p.Seq, "limit", o.opts.Directory.ExceededLimit(p.Instance))
 		case verdict == directory.Duplicate && applied.Repeated: // an earlier attempt has applied it
 			verdict = directory.Applied
 		}
 		o.bytes -= p.size
 		r := p.of
-		// The verdict is that of the last part that has a place in the stream.
-		if !p.More && (r.Verdicts[p.nth] == 0 || verdict == directory.Applied) {
+		// A batch is rejected if any part is. Otherwise its verdict is that of its last part with a stream position.
+		previous := r.Verdicts[p.nth]
+		if verdict == directory.Refused ||
+			!p.More && (previous == 0 || verdict == directory.Applied && previous != directory.Refused) {
 			r.Verdicts[p.nth] = verdict
 		}
 		r.Index = max(r.Index, applied.Index)

@@ -91,6 +91,9 @@ func (h *Hasher) Next(dst, before []byte, ids []uint32) []byte {
 }
 
 func (h *Hasher) after(dst, before []byte, ids []uint32, chunkSize int) []byte {
+	if len(ids) < chunkSize { // the buffer below has the size of a chunk, which only the prompt's length bounds
+		return dst
+	}
 	if !h.blake3 {
 		return h.python(dst, before, ids, chunkSize)
 	}

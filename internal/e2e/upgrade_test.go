@@ -141,7 +141,7 @@ func (u *upgradeMP) arrive(i int) []string {
 		for tries := 0; tries < 5 && strings.Contains(answer, "unknown_outcome"); tries++ {
 			status, answer = ask(u.t, http.MethodPost, u.url(0)+"/instances", mpRegistration("mp-0", u.ports+3))
 		}
-		if status != http.StatusServiceUnavailable || !strings.Contains(answer, "does not know MP servers") {
+		if status != http.StatusServiceUnavailable || !strings.Contains(answer, "finish the upgrade first") {
 			u.t.Errorf("a registration while replicas are older: %d %s", status, answer)
 		}
 		if status, answer := u.report(0, i); status != http.StatusOK || !strings.Contains(answer, `"queued":1`) {

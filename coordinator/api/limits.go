@@ -1,0 +1,46 @@
+package api
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// This file reports the limits of the replicated state to the senders of rejected requests and to operators.
+
+// rejectionVisibleFor is how long a rejected batch is listed as a problem.
+const rejectionVisibleFor = 10 * time.Minute
+
+// limitConcerns returns one entry for each server that recently had a batch rejected because of a limit.
+func (s *Server) limitConcerns() []concern {
+	var all []concern
+	for _, r := range s.opts.Directory.Rejections() {
+		if s.opts.Now().Sub(time.Unix(r.At, 0)) >= rejectionVisibleFor {
+			continue
+		}
+		all = append(all, concern{
+			ID:     r.Instance,
+			Code:   "limit_reached",
+			Detail: "cache events were rejected and are missing from the index: " + r.Limit,
+			Advice: "correct the server's configuration, or split the fleet between two clusters",
+		})
+	}
+	return all
+}
+
+// firstExceededLimit describes the limit that caused the first rejected batch of a request, or returns "".
+func (s *Server) firstExceededLimit(batches []directory.Batch, verdicts []directory.Verdict) string {
+	for i, verdict := range verdicts {
+		if verdict == directory.Refused {
+			return s.opts.Directory.ExceededLimit(batches[i].Instance)
+		}
+	}
+	return ""
+}
+
+// errRegistrationLimit returns the error for a registration that the state has no room for.
+func errRegistrationLimit(id string) error {
+	return rest.Problemf(rest.CodeBusy, "cannot register MP server %q: the limit is %d servers, with %d MiB of ids, "+
+		"addresses and metadata in total", id, directory.MaxServers, directory.MaxRegistrationBytes>>20)
+}
