@@ -95,8 +95,8 @@ func (s *Server) warn(before map[registry.WorkerRef]bool) map[registry.WorkerRef
 				"hint", "give each engine its own lmcache_instance_id; until then, lookups miss most of their chunks")
 		default:
 			s.about(w.WorkerRef).Warn("unregistered engine is sending events",
-				"hint",
-				"its new chunks are indexed, but it receives no commands and serves no peers until it is restarted")
+				"hint", "its new chunks are indexed, but it receives no commands and serves no peers "+
+					"until it is restarted")
 		}
 	}
 	return said

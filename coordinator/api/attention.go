@@ -35,8 +35,7 @@ func (s *Server) attention(now *sample) []concern {
 		if loopback.Astray(m.Notes().From, m.IP) {
 			all = append(all, concern{m.ID, "unreachable_address",
 				fmt.Sprintf("registered the loopback address %s from another machine (%s), so no replica can reach it",
-					m.Address(),
-					m.Notes().From),
+					m.Address(), m.Notes().From),
 				"start the server with --coordinator-advertise-ip"})
 		}
 		moved := s.opts.Now().Sub(time.UnixMicro(int64(m.At))) < movedFor

@@ -20,8 +20,7 @@ import (
 
 var bodyDiagnose = rest.Schema{
 	required(wire.FieldTokens, wire.FieldTokens.Doc), described(wire.FieldModel, "Model name. Default: any model."),
-	anyWorld,
-	described(wire.FieldSalt, "Tenant (cache salt). Default: any tenant."), wire.FieldTags,
+	anyWorld, described(wire.FieldSalt, "Tenant (cache salt). Default: any tenant."), wire.FieldTags,
 	{Name: "instance_id", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc: "Explain why this MP server does not have the prompt."},
 }

@@ -75,8 +75,8 @@ func (p *ports) retry(ctx context.Context) {
 		} else if !port.said {
 			port.said = true
 			p.log.Error("cannot listen on a pod's KV event port", "pod", l.pod, "error", err,
-				"hint",
-				"change the pod's events or replay address in the pod map, or stop the process that uses the port")
+				"hint", "change the pod's events or replay address in the pod map, "+
+					"or stop the process that uses the port")
 		}
 	}
 }
