@@ -74,7 +74,7 @@ const longSilent = 20 * time.Second
 // muchOver is how many times its quota a tenant may store before people should know: eviction takes some seconds.
 const muchOver = 1.5
 
-// repairs say what makes a part of the cache known whole again.
+// repairs maps each way to repair an incomplete index to the advice for the operator.
 var repairs = map[string]string{
 	repairRestart: "usually no action is needed: lookups may be inaccurate for the affected chunks only. To reset " +
 		"the index, run kvctrld drain NAME and then restart the server (a restart discards its L1 cache). " +

@@ -10,7 +10,9 @@ import (
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/kvctrl/kvctrl/internal/simworker"
@@ -132,10 +134,43 @@ func missing(at string, old, new any) []string {
 		}
 		return out
 	}
+	if pattern, ok := new.(string); ok && old == releasedDurationPattern && matchesReleasedDurations(pattern) {
+		return nil
+	}
 	if old != new {
 		return []string{fmt.Sprintf("%s is %v, and was %v", at, new, old)}
 	}
 	return nil
+}
+
+// releasedDurationPattern is the pattern of timeout and max_staleness up to 0.3.0. It rejects durations that the server
+// accepts, so a wider pattern may replace it.
+const releasedDurationPattern = `^([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)$`
+
+// checkedPatterns caches the results of matchesReleasedDurations: pattern -> bool.
+var checkedPatterns sync.Map
+
+// matchesReleasedDurations reports whether pattern matches every string that releasedDurationPattern matches.
+func matchesReleasedDurations(pattern string) bool {
+	if result, ok := checkedPatterns.Load(pattern); ok {
+		return result.(bool)
+	}
+	released, current := regexp.MustCompile(releasedDurationPattern), regexp.MustCompile(pattern)
+	result := true
+	for n := 1; n <= 99_999; n++ {
+		number := strconv.Itoa(n)
+		values := []string{number + "ms"}
+		if n < 100 {
+			values = append(values, number, number+"s", "0."+number, "0."+number+"s")
+		}
+		for _, value := range values {
+			if !current.MatchString(value) && released.MatchString(value) {
+				result = false
+			}
+		}
+	}
+	checkedPatterns.Store(pattern, result)
+	return result
 }
 
 // TestReleased_Metrics: every metric of a release is there, of the same kind. Labels are compared where there is a
