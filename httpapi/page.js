@@ -80,7 +80,7 @@ function engineRow(engine) {
   return row(id, {
     Engine: el("td.name", id, {title: list(workers.map(w => `worker ${w.worker_id} at ${w.ip}:${w.port}`))}),
     Workers: alive === workers.length ? number(alive) : `${alive} of ${workers.length}`,
-    "Cached chunks": tiers.length ? tiers : "none",
+    "Cached chunks": el("td.name", tiers.length ? tiers : "none"),
     Status: el("td.name", problems.length ? problems.map(p => el("div", mark("bad", p))) : mark("good", "healthy")),
     "": el("td.do", actionsButton(`engine ${id}`, () => openEngineActions(id))),
   });

@@ -35,8 +35,8 @@ function hitRates() {
 function recentHitRate() {
   const since = samples.time_ms.at(-1) - hitRateSeconds * 1000;
   const sum = name => series(name).reduce((total, v, i) => samples.time_ms[i] > since ? total + v : total, 0);
-  const tokens = sum("lookup_tokens_per_second"), period = `in ${duration(hitRateSeconds)}`;
-  if (!tokens) return [el("span.dim", `no lookups ${period}`)];
+  const tokens = sum("lookup_tokens_per_second"), period = `(last ${duration(hitRateSeconds)})`;
+  if (!tokens) return [el("span.dim", "no recent lookups")];
   return [el("b", percent(Math.min(sum("found_tokens_per_second") / tokens, 1))), el("span.dim", " " + period)];
 }
 
@@ -109,13 +109,14 @@ function drawCharts() {
   for (const {spec, plot, figure} of charts) {
     plot.setData([times, ...Object.values(spec.lines).map(values => values())]);
     if ((plot.cursor.left ?? -1) < 0) plot.setLegend({idx: times.length - 1}); // without a cursor, show the newest sample
-    figure.querySelector(".summary").replaceChildren(...spec.summary ? [...spec.summary(), " "] : [], el("span.dim", "on " + replicaName(samples.node)));
+    if (spec.summary) figure.querySelector(".summary").replaceChildren(...spec.summary());
+    figure.querySelector(".source").textContent = "Replica " + replicaName(samples.node);
   }
 }
 
 function startCharts() {
   $("charts").append(...chartSpecs().map(spec => el("figure.panel",
-    el("figcaption", el("h2", spec.title, spec.help && {title: spec.help}), el("span.summary")),
+    el("figcaption", el("h2", spec.title, spec.help && {title: spec.help}), el("span.summary"), el("span.source.dim")),
     el("div", {role: "img", "aria-label": spec.title + " in the last hour"}))));
   createCharts();
   const resize = c => { if (c.box.clientWidth !== c.plot.width) c.plot.setSize({width: c.box.clientWidth, height: chartHeight}); };

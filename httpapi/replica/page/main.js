@@ -132,7 +132,7 @@ function otherPlaneLink({plane: name, ports}) {
 
 function connectionText(status) {
   const name = replicaName(status.node_id);
-  const text = `Connected to ${name === address ? name : `${name} (${address})`}, updated ${clock(Date.now())}`;
+  const text = `Connected to ${name === address ? name : `${name} via ${address}`}, updated ${clock(Date.now())}`;
   if (!status.nodes.some(n => n.node_id === failedOverFrom)) return text;
   return `${text}. Switched from ${replicaName(failedOverFrom)}, which stopped responding.`;
 }
@@ -148,7 +148,8 @@ async function fetchAndRender() {
   snapshot = {status, at: performance.now(), time, bodies, jobs};
 
   const fleet = plane.render(snapshot);
-  renderHealth(status.problems, [plural(status.nodes.length, "replica"), plural(status.workers, "engine worker"), plural(status.servers, "MP server")].join(", "));
+  const counts = {"replica": status.nodes.length, "engine worker": status.workers, "MP server": status.servers};
+  renderHealth(status.problems, Object.entries(counts).flatMap(([noun, n]) => n ? [plural(n, noun)] : []).join(", "));
   renderCluster(status);
   renderFleet(fleet.rows);
   $("fleet-sum").replaceChildren(fleet.summary, ...otherPlaneLink(status));
