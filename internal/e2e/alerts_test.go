@@ -248,6 +248,31 @@ func TestAlerts_FireAndStayQuiet(t *testing.T) {
 	}
 }
 
+// TestAlerts_DashboardQueriesAreValidPromQL has promtool parse each query of the dashboard as a recording rule.
+func TestAlerts_DashboardQueriesAreValidPromQL(t *testing.T) {
+	t.Parallel()
+	root, err := moduleRoot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var groups []map[string]any
+	for name, expr := range dashboardQueries(t, filepath.Join(root, "deploy", "grafana", "kvctrl.json")) {
+		rule := map[string]string{"record": "query", "expr": strings.ReplaceAll(expr, "$__rate_interval", "1m")}
+		groups = append(groups, map[string]any{"name": name, "rules": []any{rule}})
+	}
+	rules, err := yaml.Marshal(map[string]any{"groups": groups})
+	if err != nil {
+		t.Fatal(err)
+	}
+	file := filepath.Join(t.TempDir(), "rules.yml")
+	if err := os.WriteFile(file, rules, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := promtool(t, "check", "rules", "--lint=none", file).CombinedOutput(); err != nil {
+		t.Errorf("promtool check rules: got %v, want success:\n%s", err, out)
+	}
+}
+
 // promtool returns a run of promtool, or skips the test if it is not there.
 func promtool(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
