@@ -571,9 +571,10 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 // FuzzPlane decodes anything as an entry and as a section. What is accepted is encoded to the
 // same bytes again.
 func FuzzPlane(f *testing.F) {
-	for _, s := range slices.Concat(samples, tagged(), ticketSamples()) {
+	for _, s := range slices.Concat(samples, tagged(), ticketSamples(), pinSamples()) {
 		f.Add(s.entry[0], s.entry[4:len(s.entry)-4])
 	}
+	f.Add(uint8(0), pinSectionSample())
 	if section, err := os.ReadFile(filepath.Join("testdata", "section.v1.golden")); err == nil {
 		b, _ := hex.DecodeString(strings.Join(strings.Fields(string(section)), ""))
 		f.Add(uint8(0), b)

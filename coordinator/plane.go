@@ -30,6 +30,9 @@ const (
 	TypeLease         = fsm.TypePlane + 12
 	TypeCopying       = fsm.TypePlane + 13
 	TypeGuarded       = fsm.TypePlane + 14
+	TypePin           = fsm.TypePlane + 16
+	TypePinRelease    = fsm.TypePlane + 17
+	TypePinUpload     = fsm.TypePlane + 18
 	TypeIssueTicket   = fsm.TypePlane + 19
 	TypeTicketed      = fsm.TypePlane + 20
 )
@@ -69,6 +72,9 @@ var entryTypes = map[fsm.Type]struct {
 	TypeLease:         {version2, func() entry { return new(lease) }},
 	TypeCopying:       {version2, func() entry { return new(copying) }},
 	TypeGuarded:       {version2, func() entry { return new(guarded) }},
+	TypePin:           {version3, func() entry { return new(pinRequest) }},
+	TypePinRelease:    {version3, func() entry { return new(releaseRequest) }},
+	TypePinUpload:     {version3, func() entry { return new(pinUpload) }},
 	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
 	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
 }

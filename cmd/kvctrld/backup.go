@@ -305,7 +305,9 @@ type stillState struct {
 
 func newStillState() stillState {
 	d := app.NewDirectory(app.Coordinator{})
-	return stillState{fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: d}}}), d}
+	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: d}}})
+	d.Level = func() int { return state.Registry().Level() } // the effect of some entries depends on the level
+	return stillState{state, d}
 }
 
 // describe fills in what the state says.
@@ -324,8 +326,9 @@ func (s stillState) describe(to *inspected) {
 	if c := s.directory.Capture(); c != nil {
 		defer c.Release()
 		w := c.Whole()
+		pinnedKeys, _ := s.directory.PinUsage()
 		to.MPServers = serverPart{len(w.Servers), s.directory.Chunks().Keys(), w.ChunkSize,
-			len(w.Quotas), w.DefaultQuota, len(w.Pins)}
+			len(w.Quotas), w.DefaultQuota, pinnedKeys}
 	}
 }
 

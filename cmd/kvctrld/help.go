@@ -24,7 +24,7 @@ var commandGroups = []struct{ title, commands, others string }{
 	{"Run", "serve coordinator relay", ""},
 	{"Cluster", "status join leave transfer backup restore", "digest inspect snapshot"},
 	{"Look and explain", "lookup diagnose instances events", "check-finish health workers"},
-	{"Cache", "move pin clear quota drain warm forget", "chunk-size compress decompress delete prefetch unpin"},
+	{"Cache", "move pin clear quota drain warm forget", "chunk-size compress decompress delete pins prefetch unpin"},
 	{"Tools", "simulate bench", "alive completion help version"},
 }
 

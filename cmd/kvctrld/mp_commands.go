@@ -20,7 +20,8 @@ import (
 
 // newMPCommands returns the verbs that only the plane of MP servers has.
 func newMPCommands() []*remote {
-	return []*remote{newDelete(), newPrefetch(), newUnpin(), newQuota(), newChunkSize(), newDrain(), newWarm()}
+	return []*remote{newDelete(), newPrefetch(), newUnpin(), newPins(), newQuota(), newChunkSize(), newDrain(),
+		newWarm()}
 }
 
 // aboutChunks adds the flags that name the chunks of a prompt.
@@ -320,7 +321,7 @@ func newChunkSize() *remote {
 			now, err := into[chunkSize](answer, nil)
 			if err == nil && now.Size != 0 && now.Size != size {
 				err = r.confirm("all that is known of chunks of %d tokens will be forgotten, "+
-					"and engines find none of them", now.Size)
+					"engines find none of them, and all pins and leases end", now.Size)
 			}
 			if err != nil {
 				return nil, err
@@ -332,14 +333,16 @@ func newChunkSize() *remote {
 			} else {
 				row(w, v.Size)
 			}
+			v.pinOutcome.print(w)
 		})
 	r.Long = "The first engine decides, and others with another size do not start. " +
 		"A change drops what is known of chunks: with\n" +
-		"another size, none of them would be found. Quotas and pins stay. " +
+		"another size, none of them would be found. Quotas stay; all pins and leases are released. " +
 		"Then restart the MP servers with that --chunk-size."
 	return r.asks()
 }
 
 type chunkSize struct {
 	Size int64 `json:"chunk_size"`
+	pinOutcome
 }

@@ -1,11 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"math"
 	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,98 +17,254 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// newPin returns the verb for both planes: engines are told to pin, one at a time, and what MP
-// servers have is pinned by the coordinator.
+// pinFlags are the flags of kvctrld pin that apply only to MP servers.
+type pinFlags struct {
+	id         string
+	ttl        time.Duration
+	renew      bool
+	prefetchTo string
+}
+
+// newPin returns the pin command. With an instance, it sends a command to that engine. Without one, it creates a pin in
+// the coordinator, which covers all MP servers.
 func newPin() *remote {
 	r := newOrder("pin [INSTANCE[/LOCATION]] --tokens ...",
 		"protect a prompt's chunks from eviction", "pinned", (*remote).place)
 	r.Long = "Pin protects a prompt's chunks from eviction.\n\n" +
-		"Without an INSTANCE, it is for MP servers, all of them: what is pinned is not evicted for a quota until " +
-		"kvctrld unpin, or for as long as --for says. Pins are counted.\n\nWith one, it is for an engine, and lasts " +
-		"as long as the engine's LMCache says. Up to LMCache 0.5.6, a pin ends after the engine's pin_timeout_sec, " +
-		"5 minutes by default: repeat it as long as it is needed. From 0.5.7, a pin lasts until the engine restarts. " +
-		"No command ends it, and the engine has that much less cache for other prompts."
+		"Without an INSTANCE, the pin covers all MP servers: quota eviction skips the chunks until kvctrld unpin, or " +
+		"until the --ttl expires. With --id, the command is idempotent, and repeating it extends the TTL. Without " +
+		"--id or --ttl, pins are counted as in LMCache: each one needs its own unpin.\n\n" +
+		"With an INSTANCE, the pin is sent to that engine, whose LMCache decides how long it lasts. Up to LMCache " +
+		"0.5.6, a pin expires after the engine's pin_timeout_sec (5 minutes by default), so repeat it as needed. " +
+		"From 0.5.7, a pin lasts until the engine restarts. No command releases it, and the engine has that much " +
+		"less cache for other prompts."
 	r.takesModel()
-	var lasts time.Duration
-	var renew bool
-	var loader string
-	r.Flags().DurationVar(&lasts, "for", 0,
-		"MP servers: end the pin after this time, such as 10m; 0: with kvctrld unpin")
-	r.Flags().BoolVar(&renew, "renew", false, "with --for: begin that time anew with each use")
-	r.Flags().StringVar(&loader, "prefetch-to", "", "MP servers: the one that loads the chunks into its memory, once")
-	onEngine := r.RunE
+	var flags pinFlags
+	f := r.Flags()
+	f.StringVar(&flags.id, "id", "", "MP servers: an ID for the pin, for kvctrld unpin --id")
+	f.DurationVar(&flags.ttl, "ttl", 0, "MP servers: release the pin after this time, such as 10m (default: never)")
+	f.DurationVar(&flags.ttl, "for", 0, "another name for --ttl")
+	f.BoolVar(&flags.renew, "renew", false, "with --ttl: restart the TTL whenever an engine reads the prompt")
+	f.StringVar(&flags.prefetchTo, "prefetch-to", "", "MP servers: a server that prefetches the chunks into L1, once")
+	pinOnEngine := r.RunE
 	r.RunE = func(cmd *cobra.Command, args []string) error {
-		mp := lasts != 0 || renew || loader != ""
 		switch {
-		case mp && len(args) == 1:
-			return misuse("--for, --renew and --prefetch-to are for MP servers, where a pin names no INSTANCE")
-		case lasts < 0 || renew && lasts == 0:
-			return misuse("--for has to be a time such as 10m")
+		case f.Changed("id") && flags.id == "":
+			return misuse("--id is empty")
+		case f.Changed("ttl") && f.Changed("for"):
+			return misuse("--ttl and --for are the same flag: give only one of them")
+		case len(args) == 1 && flags != pinFlags{}:
+			return misuse("--id, --ttl, --for, --renew and --prefetch-to are for MP servers: omit the INSTANCE")
+		case flags.ttl < 0 || flags.renew && flags.ttl == 0:
+			return misuse("--ttl or --for has to be a time such as 10m")
 		case len(args) == 1:
-			return onEngine(cmd, args)
+			return pinOnEngine(cmd, args)
 		}
-		inVain(cmd, "it is for engines, and every pin of MP servers counts at once", "event-id", "wait", "deadline")
-		if !mp {
-			return r.changePins(http.MethodPost, nil)
-		}
-		err := r.changePins(http.MethodPost, map[string]any{
-			"ttl_seconds": int64(math.Ceil(lasts.Seconds())), "renew": renew, "prefetch_to": loader})
-		return r.notForEngines(err, "--prefetch-to", loader)
+		inVain(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
+			"event-id", "wait", "deadline")
+		return r.notForEngines(r.pinOnServers(flags), "--prefetch-to", flags.prefetchTo)
 	}
 	return r
 }
 
-func newUnpin() *remote {
-	r := newRemote("unpin --tokens ...", "undo one kvctrld pin of a prompt on MP servers",
-		func(r *remote, _ []string) error {
-			return r.changePins(http.MethodDelete, nil)
-		})
-	return r.aboutChunks()
+// pinResponse is the response to a pin or a release.
+type pinResponse struct {
+	Chunks  int     `json:"requested"`
+	ID      string  `json:"pin_id"`
+	Expires float64 `json:"expires_at"`
 }
 
-// changePins protects a prompt, or undoes that. more has further fields of the request.
-func (r *remote) changePins(method string, more map[string]any) error {
-	body, err := r.chunks(more)
+func (r *remote) pinOnServers(flags pinFlags) error {
+	fields := map[string]any{}
+	if flags.ttl != 0 || flags.prefetchTo != "" {
+		fields["ttl_seconds"] = int64(math.Ceil(flags.ttl.Seconds()))
+		fields["renew"] = flags.renew
+		fields["prefetch_to"] = flags.prefetchTo
+	}
+	if flags.id != "" {
+		fields["pin_id"] = flags.id
+		fields["event_id"] = r.newEventID() // so that a late copy of this request cannot undo an unpin
+	}
+	body, err := r.chunks(fields)
 	if err != nil {
 		return err
 	}
-	path := "/cache/pins"
-	if method == http.MethodDelete {
-		path += "?must_be_pinned=true"
-	}
-	answer, err := r.order(replica.Servers, method, path, body)
-	if errors.Is(err, errNoAnswer) {
-		return fmt.Errorf("%w: it may have been done, and pins are counted: GET /cache/pins lists them", err)
-	}
-	v, err := into[struct {
-		Requested int
-		Status    string
-		Expires   float64 `json:"expires_at"`
-	}](answer, err)
-	if err != nil {
+	idempotent := flags.id != ""
+	raw, pin, err := r.changePin(request{method: http.MethodPost, path: "/cache/pins", body: body, again: idempotent})
+	switch {
+	case err != nil:
 		return err
-	}
-	if v.Requested == 0 {
+	case pin.Chunks == 0:
 		return errNoChunk
+	case flags.ttl > 0 && pin.Expires == 0 && pin.ID == "":
+		return errors.New("the prompt is pinned until kvctrld unpin: the replica is of a release without leases")
+	case flags.id != "" && pin.ID == "":
+		return errors.New("the prompt is pinned without an ID: the replica is of a release without pin IDs; " +
+			"kvctrld unpin --tokens releases the pin")
 	}
-	if lasts, _ := more["ttl_seconds"].(int64); lasts > 0 && v.Expires == 0 {
-		return errors.New("the prompt is pinned until kvctrld unpin: " +
-			"the replica that was asked is of a release without leases")
+
+	summary := fmt.Sprintf("pinned %d chunks on all MP servers", pin.Chunks)
+	if pin.Expires != 0 {
+		summary += " until " + formatExpiry(pin.Expires)
 	}
-	until, early := "", ""
-	if v.Expires != 0 {
-		until = " until " + time.Unix(int64(v.Expires), 0).Format(time.DateTime)
+	if pin.ID != "" {
+		summary += " (pin " + pin.ID + ")"
 	}
-	if method == http.MethodPost && !r.json { // it is pinned, whatever these answer
-		m, err := r.oneModel()
-		if err == nil {
-			_, hits, failed := r.match(m, body["token_ids"].([]int64), "")
-			if failed == nil && len(hits) == 0 {
-				early = "; nobody has stored them yet: they are protected as soon as somebody does"
-			}
+	if flags.ttl > 0 && pin.Expires == 0 {
+		summary += "; the pin already existed without a TTL, and does not expire"
+	}
+	if !r.json && r.isUncached(body["token_ids"].([]int64)) {
+		summary += "; no server has stored them yet, and they are protected as soon as one does"
+	}
+	return show(r, raw, nil, func(w io.Writer, _ any) { row(w, summary) })
+}
+
+// changePin sends a pin or a release to the coordinator. q.again says that the request is idempotent.
+func (r *remote) changePin(q request) (raw []byte, response pinResponse, err error) {
+	q.plane = replica.Servers
+	raw, err = r.send(q)
+	if errors.Is(err, errNoAnswer) {
+		advice := "check kvctrld pins before you repeat the command"
+		if q.again {
+			advice = "it is safe to repeat the command"
 		}
+		return nil, response, fmt.Errorf("%w: the request may have been applied; %s", err, advice)
 	}
-	return show(r, answer, nil, func(w io.Writer, _ any) {
-		rowf(w, "%s %d chunks on all MP servers%s%s", v.Status, v.Requested, until, early)
-	})
+	response, err = into[pinResponse](raw, err)
+	return raw, response, err
+}
+
+// isUncached reports whether a lookup succeeds and finds no chunk of the prompt.
+func (r *remote) isUncached(tokens []int64) bool {
+	model, err := r.oneModel()
+	if err != nil {
+		return false
+	}
+	_, hits, err := r.match(model, tokens, "")
+	return err == nil && len(hits) == 0
+}
+
+func formatExpiry(unixSeconds float64) string {
+	return time.Unix(int64(unixSeconds), 0).Format(time.DateTime)
+}
+
+func newUnpin() *remote {
+	var id string
+	r := newRemote("unpin --id ID | --tokens ...", "release a pin or lease on MP servers",
+		func(r *remote, _ []string) error {
+			switch {
+			case (id == "") == (r.prompt == ""):
+				return misuse("give either --id or --tokens; kvctrld pins lists the IDs")
+			case id == "":
+				return r.unpinPrompt()
+			}
+			inVain(r.Command, "--id selects the pin", "model", "salt", "tag", "ranks")
+			path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(r.newEventID())
+			raw, pin, err := r.changePin(request{method: http.MethodDelete, path: path, again: true})
+			return show(r, raw, err, func(w io.Writer, _ any) {
+				rowf(w, "released pin %s of %d chunks", id, pin.Chunks)
+			})
+		})
+	r.Long = "Unpin releases one pin or lease on MP servers. " +
+		"Chunks stay protected while any other pin names them.\n\n" +
+		"With --id, unpin releases exactly that pin. With --tokens, it releases the prompt's lease without an ID, or " +
+		"else one of its counted pins, or else its newest pin with an ID. If the prompt has none of these, it " +
+		"removes one count from each of the prompt's chunks, as LMCache does. It never releases another prompt's lease."
+	r.takesModel()
+	r.takesPrompt()
+	r.Flags().StringVar(&id, "id", "", "ID of the pin, from kvctrld pin --id or kvctrld pins")
+	return r
+}
+
+func (r *remote) unpinPrompt() error {
+	body, err := r.chunks(nil)
+	if err != nil {
+		return err
+	}
+	const path = "/cache/pins?must_be_pinned=true"
+	raw, pin, err := r.changePin(request{method: http.MethodDelete, path: path, body: body})
+	if err == nil && pin.Chunks == 0 {
+		err = errNoChunk
+	}
+	return show(r, raw, err, func(w io.Writer, _ any) { rowf(w, "unpinned %d chunks on all MP servers", pin.Chunks) })
+}
+
+// pinList is the response of GET /cache/pin-objects.
+type pinList struct {
+	Total int
+	Pins  []struct {
+		mpModel
+		ID      string `json:"pin_id"`
+		Kind    string
+		Chunks  int
+		Count   int64   `json:"pin_count"`
+		Expires float64 `json:"expires_at"`
+		Renew   int64   `json:"renew_seconds"`
+	}
+}
+
+func newPins() *remote {
+	var model, salt string
+	var offset, limit int
+	r := verb("pins", "list the pins and leases on MP servers",
+		func(r *remote, _ []string) ([]byte, error) {
+			query := url.Values{"model_name": {model}, "cache_salt": {salt},
+				"offset": {strconv.Itoa(offset)}, "limit": {strconv.Itoa(limit)}}
+			return r.get(replica.Servers, "/cache/pin-objects?"+query.Encode())
+		}, func(w io.Writer, list pinList) { printPins(w, list, offset) })
+	r.Long = "Pins lists the pins and leases on MP servers, oldest first.\n\n" +
+		"KIND is named for a pin with an --id, lease for one with only a --ttl, and counted for one with neither. " +
+		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
+		"from LMCache. kvctrld unpin --id releases any row."
+	f := r.Flags()
+	f.StringVar(&model, "model", "", "list only the pins of this model")
+	f.StringVar(&salt, "salt", "", "list only the pins of this tenant (cache_salt)")
+	f.IntVar(&offset, "offset", 0, "number of pins to skip")
+	f.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
+	return r
+}
+
+func printPins(w io.Writer, list pinList, offset int) {
+	if list.Total == 0 {
+		row(w, "no pins")
+		return
+	}
+	row(w, "ID", "KIND", "MODEL", "RANKS", "TENANT", "CHUNKS", "COUNT", "EXPIRES", "TAGS")
+	for _, p := range list.Pins {
+		ranks, count, expires := "-", "-", "never"
+		if p.World > 0 {
+			ranks = strconv.Itoa(p.World)
+		}
+		if p.Count > 0 {
+			count = strconv.FormatInt(p.Count, 10)
+		}
+		if p.Expires != 0 {
+			expires = formatExpiry(p.Expires)
+		}
+		if p.Renew > 0 {
+			expires += fmt.Sprintf(" (renews for %s)", time.Duration(p.Renew)*time.Second)
+		}
+		row(w, p.ID, p.Kind, p.Name, ranks, cmp.Or(p.Salt, "_default"), p.Chunks, count, expires,
+			cmp.Or(strings.TrimSpace(p.Tags.list(" ")), "-"))
+	}
+	if next := offset + len(list.Pins); next < list.Total {
+		rowf(w, "%d more; continue with --offset %d", list.Total-next, next)
+	}
+}
+
+// pinOutcome is what a change of the chunk size did to the pins.
+type pinOutcome struct {
+	PinsReleased int `json:"pins_released"`
+	PinsStale    int `json:"pins_stale"`
+}
+
+func (o pinOutcome) print(w io.Writer) {
+	if o.PinsReleased > 0 {
+		rowf(w, "released all pins and leases (%d), because they named chunks of the old size; pin the prompts again",
+			o.PinsReleased)
+	}
+	if o.PinsStale > 0 {
+		row(w, "the existing pins name chunks of the old size and protect nothing; pin the prompts again, and after "+
+			"the upgrade release the old pins with kvctrld unpin --id")
+	}
 }

@@ -230,7 +230,7 @@ func TestChunkSize_LogSaysWho(t *testing.T) {
 }
 
 // TestChunkSize_Changes: by itself while no server is registered, and else if an administrator says so. Where chunks
-// are is forgotten with it, and what people have set is not.
+// are is forgotten with it, and so are pins. Quotas stay.
 func TestChunkSize_Changes(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
@@ -252,7 +252,8 @@ func TestChunkSize_Changes(t *testing.T) {
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":8}`), 409, "")
 		known("with a server", 4, 2)
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":0}`), 422, "")
-		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200, `{"chunk_size":8}`)
+		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200,
+			`{"chunk_size":8,"pins_released":1}`)
 		known("changed", 8, 0)
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200, `{"chunk_size":8}`)
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, sequence(8), 8, 1, 1)
@@ -260,8 +261,8 @@ func TestChunkSize_Changes(t *testing.T) {
 		if q, ok := r.dir.Quota("t"); !ok || q != 1<<30 {
 			t.Errorf("the quota is %d", q)
 		}
-		if n, _ := r.dir.Pins("", "", 0, 0); n != 1 {
-			t.Errorf("%d pins", n)
+		if n, _ := r.dir.Pins("", "", 0, 0); n != 0 {
+			t.Errorf("got %d pinned keys of the old chunk size, want 0", n)
 		}
 	})
 }

@@ -32,7 +32,7 @@ func (s *Server) sizeRoutes() []replica.Route {
 			"Get the fleet's chunk size, which is 0 until the first engine starts"),
 		{Method: "POST", Path: "/admin/chunk-size", Fields: s.setChunkSize, Body: bodyChunkSize, Answer: "ChunkSize",
 			Errors:  sizeErrors,
-			Summary: "Change the fleet's chunk size. This empties the index and keeps the quotas"},
+			Summary: "Change the fleet's chunk size. This empties the index, releases all pins and keeps the quotas"},
 	}
 }
 
@@ -80,8 +80,8 @@ func (s *Server) agree(w http.ResponseWriter, r *http.Request, id string, fleetS
 	mayChange := size >= s.opts.ChunkSize && len(s.opts.Directory.Members().IDs) == 0 &&
 		s.opts.State.Registry().Level() >= registry.Level3
 	if mayChange {
-		if current, err := s.changeChunkSize(w, r, size, false); err == nil {
-			fleetSize = current
+		if result, err := s.changeChunkSize(w, r, size, false); err == nil {
+			fleetSize = result.Size
 		}
 	}
 	if fleetSize != size {
@@ -99,28 +99,47 @@ func (s *Server) setChunkSize(w http.ResponseWriter, r *http.Request, vs rest.Va
 	if err := s.requireCaughtUp(w, r, "the change of the chunk size"); err != nil {
 		return err
 	}
-	size, err := s.changeChunkSize(w, r, vs["chunk_size"].Int(), true)
+	result, err := s.changeChunkSize(w, r, vs["chunk_size"].Int(), true)
 	if err != nil {
 		return err
 	}
-	return s.writeChunkSize(w, size)
+	return s.WriteJSON(w, http.StatusOK, result)
 }
 
 func (s *Server) writeChunkSize(w http.ResponseWriter, size int64) error {
 	return s.WriteJSON(w, http.StatusOK, map[string]int64{"chunk_size": size})
 }
 
-// changeChunkSize commits a change of the fleet's chunk size, and returns the size after that entry. Without force, the
-// size does not change while a server is registered.
-func (s *Server) changeChunkSize(w http.ResponseWriter, r *http.Request, size int64, force bool) (int64, error) {
+// chunkSizeChange is the result of a change of the chunk size. The pins are counted just before the change.
+type chunkSizeChange struct {
+	Size         int64 `json:"chunk_size"`
+	PinsReleased int   `json:"pins_released,omitempty"`
+	PinsStale    int   `json:"pins_stale,omitempty"` // below format level 4, pins stay although they protect nothing
+}
+
+// changeChunkSize commits a change of the fleet's chunk size. The result has the size after that entry. Without force,
+// the size does not change while a server is registered.
+func (s *Server) changeChunkSize(w http.ResponseWriter, r *http.Request, size int64,
+	force bool) (chunkSizeChange, error) {
 	previous := s.opts.Directory.ChunkSize()
+	pins, _ := s.opts.Directory.PinObjects("", "", 0, 0)
 	current, err := propose(s, w, r, bindTimeout, fmt.Sprintf("the change of the chunk size to %d", size),
 		coordinator.EncodeChangeChunkSize(size, force), coordinator.DecodeBound)
-	if err == nil && current == size && previous != size {
-		s.Logger.Warn("fleet chunk size changed; all chunks were removed from the index",
-			"chunk_size", size, "before", previous, "asked_by", s.describeSender(r, ""))
+	result := chunkSizeChange{Size: current}
+	if err != nil || current != size || previous == size {
+		return result, err
 	}
-	return current, err
+	switch {
+	case previous == 0: // the first binding keeps the pins
+	case s.opts.Directory.KnowsLevel4():
+		result.PinsReleased = pins
+	default:
+		result.PinsStale = pins
+	}
+	s.Logger.Warn("fleet chunk size changed; all chunks were removed from the index",
+		"chunk_size", size, "before", previous, "pins_released", result.PinsReleased, "pins_stale", result.PinsStale,
+		"asked_by", s.describeSender(r, ""))
+	return result, nil
 }
 
 // allowed returns a 409 error if the fleet has no chunk size yet and size is below the minimum (Options.ChunkSize).

@@ -54,6 +54,7 @@ func TestPins_Leases(t *testing.T) {
 		}
 		pin("DELETE", first, "", 200) // the lease goes first
 		pin("DELETE", both, "", 200)
+		pin("DELETE", first, "", 200)
 		if all := listed(); !strings.Contains(all, `"total":0`) {
 			t.Error(all)
 		}

@@ -62,7 +62,7 @@ func change[T any](s *Server, w http.ResponseWriter, r *http.Request, descriptio
 // Advice for a client whose write has an unknown outcome.
 const (
 	sendAgain = "the request is idempotent, so send it again"
-	lookFirst = "pins are counted, so check GET /cache/pins before you send it again"
+	lookFirst = "pins without an ID are counted, so check GET /cache/pins before you send it again"
 )
 
 // done is the decoder for entries that have no result.

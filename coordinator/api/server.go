@@ -161,6 +161,8 @@ var listParams = map[string]map[string]any{
 	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "Number of results to skip."},
 	"limit:list": {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000,
 		"description": "Maximum number of results."},
+	"event_id:pin": {"type": "string",
+		"description": "An idempotency key: a repeated request does not release a newer pin with the same ID."},
 	"must_be_pinned": {"type": "boolean", "default": false,
 		"description": "Return 404 if no chunk of the prompt is pinned."},
 	"window": {"type": "integer", "minimum": 1, "maximum": longestWindow, "default": usualWindow,

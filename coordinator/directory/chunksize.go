@@ -20,6 +20,7 @@ func (d *Directory) Bind(size int64) int64 {
 
 // setChunkSize sets the fleet's chunk size, and reindexes the token IDs that arrived before it. The caller holds mu.
 func (d *Directory) setChunkSize(size int64) {
+	d.resizePins(size)
 	if index := d.indexed(size); index != d.indexed(d.chunkSize) {
 		d.contents = d.contents.reindexed(index)
 	}
@@ -31,6 +32,7 @@ func (d *Directory) setChunkSize(size int64) {
 //
 // Hashes that were computed for another size match no prompt, so a change drops all placements and token IDs. Quotas
 // stay. The servers may still hold the dropped chunks, so from format level 4 on their caches are marked as incomplete.
+// For pins, see resizePins.
 func (d *Directory) ChangeChunkSize(size int64, force bool) int64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -57,6 +57,7 @@ type state struct {
 	positions    list[string, Position]
 	pins         list[chunks.Name, Pin]
 	leases       leases
+	pinTable     pinTable
 	once         []uint64
 	contents     contents
 	losses       list[Pool, Loss]
@@ -169,6 +170,7 @@ func (d *Directory) Deregister(id string, lease uint64, at registry.Micros) bool
 // judged stays. Then it forgets those who have been away for long, and ends the leases whose time is over.
 func (d *Directory) Expire(leases []uint64, silent []Speaker, at registry.Micros) {
 	d.endLeases(int64(at / 1e6))
+	d.expirePinObjects(int64(at / 1e6))
 	gone := make(map[uint64]bool, len(leases))
 	for _, l := range leases {
 		gone[l] = true

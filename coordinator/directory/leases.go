@@ -80,7 +80,7 @@ func (d *Directory) Lease(once uint64, keys []chunks.Key, x Lease, most int64) L
 		return Leased{Full: true}
 	}
 	all, more := d.leased(keys)
-	if bytes := d.leases.bytes[keys[0].Salt] + more; most != None && bytes > most {
+	if bytes := d.leasedBytes(keys[0].Salt) + more; most != None && bytes > most {
 		return Leased{Bytes: bytes}
 	}
 	d.remember(once)
@@ -113,17 +113,27 @@ func (d *Directory) leased(keys []chunks.Key) (all []Pin, more int64) {
 	return all, more
 }
 
-// Leases returns how much each tenant has leased.
+// Leases returns the leased bytes of each tenant.
 func (d *Directory) Leases() map[string]int64 {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return maps.Clone(d.leases.bytes)
+	total := make(map[string]int64)
+	maps.Copy(total, d.leases.bytes)
+	for salt, bytes := range d.pinTable.leasedBytes {
+		total[salt] += bytes
+	}
+	return total
+}
+
+// leasedBytes returns the leased bytes of one tenant. The caller holds mu.
+func (d *Directory) leasedBytes(salt string) int64 {
+	return d.leases.bytes[salt] + d.pinTable.leasedBytes[salt]
 }
 
 // WouldLease returns how much a tenant would have leased with these keys.
 func (d *Directory) WouldLease(salt string, keys []chunks.Key) int64 {
 	d.mu.RLock()
-	bytes := d.leases.bytes[salt]
+	bytes := d.leasedBytes(salt)
 	d.mu.RUnlock()
 	for some := range slices.Chunk(keys, 1000) { // changes do not wait for all of them
 		d.mu.RLock()
@@ -155,11 +165,11 @@ func (d *Directory) renew(b *Batch, at int64) {
 	}
 }
 
-// LeasesEnded reports whether the time of any lease may be over.
+// LeasesEnded reports whether any lease or pin upload may have expired.
 func (d *Directory) LeasesEnded(now int64) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return len(d.leases.ends) > 0 && d.leases.first <= now
+	return len(d.leases.ends) > 0 && d.leases.first <= now || d.pinTable.expiryDue(now)
 }
 
 // endLeases ends those whose time is over.

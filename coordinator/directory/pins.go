@@ -14,16 +14,17 @@ const MaxPins = 1_000_000
 // second change.
 const maxOnce = 10_000
 
-// Pin is a key that must stay: how often that was said, and until when at least. A pin holds in all groups.
+// Pin is the protection of one key in all object groups: a count and a lease. Below format level 4, pins are stored in
+// this form. From level 4 on, requests create a PinObject, and the pins that are stored per key are called legacy pins.
 type Pin struct {
 	chunks.Key
 	Count int64
 	Lease
 }
 
-// ChangePins adds change to the pins of keys, but not below 0; 0 removes them, and leases. -1 ends a
-// key's lease instead, if it has one. The same once again changes nothing. It reports false, and changes
-// nothing, if there would be more than MaxPins.
+// ChangePins changes the legacy pins of keys. A change of +1 adds a count. A change of -1 ends a key's lease if it has
+// one, and otherwise removes a count. A change of 0 removes all counts and the lease. A duplicate with the same random
+// number once has no effect. ChangePins reports false, and changes nothing, if the result would exceed MaxPins.
 func (d *Directory) ChangePins(once uint64, keys []chunks.Key, change int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -67,7 +68,21 @@ func (d *Directory) remember(once uint64) {
 	d.once = append(d.once[max(0, len(d.once)+1-maxOnce):], once)
 }
 
-// roomForPins reports whether there would be no more than MaxPins with these.
+// HasRoomForPins reports whether legacy pins for these keys would stay within MaxPins.
+func (d *Directory) HasRoomForPins(keys []chunks.Key) bool {
+	used, _ := d.PinUsage()
+	if used+len(keys) <= MaxPins {
+		return true
+	}
+	for _, k := range keys {
+		if _, pinned := find(d, &d.pins, pinOf(k)); !pinned {
+			used++
+		}
+	}
+	return used <= MaxPins
+}
+
+// roomForPins is HasRoomForPins for a caller that holds mu. A repeated key counts once.
 func (d *Directory) roomForPins(keys []chunks.Key) bool {
 	more := map[chunks.Name]bool{}
 	for _, k := range keys {
@@ -75,7 +90,7 @@ func (d *Directory) roomForPins(keys []chunks.Key) bool {
 			more[p] = true
 		}
 	}
-	return d.pins.len()+len(more) <= MaxPins
+	return d.pins.len()+d.pinTable.numKeys+len(more) <= MaxPins
 }
 
 // pin returns the pin of a key, which may keep nothing yet.
@@ -107,26 +122,18 @@ func pinOf(k chunks.Key) chunks.Name {
 	return k.Name()
 }
 
-// Pinned returns how often a key is pinned; a lease counts once. Its group does not matter.
+// Pinned returns a key's pin count, or 0 if the key is not protected. All leases together count once. A pin covers the
+// key in every object group.
+//
+// Cost: a few map lookups.
 func (d *Directory) Pinned(k chunks.Key) int64 {
-	p, _ := find(d, &d.pins, pinOf(k))
-	if p.Until != 0 {
-		return p.Count + 1
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	legacy := d.legacyPin(k)
+	count, leased := d.pinTable.objectPins(&k)
+	count += legacy.Count
+	if leased || legacy.Until != 0 {
+		count++
 	}
-	return p.Count
-}
-
-// Pins returns a page of the pins of one model and tenant, or of all with "", in the order in
-// which they were pinned first, and how many there are.
-func (d *Directory) Pins(model, salt string, offset, limit int) (total int, page []Pin) {
-	for p := range listed(d, &d.pins).each() {
-		if model != "" && p.Model != model || salt != "" && p.Salt != salt {
-			continue
-		}
-		if total >= offset && len(page) < limit {
-			page = append(page, *p)
-		}
-		total++
-	}
-	return total, page
+	return count
 }

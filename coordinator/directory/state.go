@@ -53,13 +53,14 @@ type Whole struct {
 	Quotas       []Quota    // by salt
 	DefaultQuota int64      // or None
 	Positions    []Position // by source
-	Pins         []Pin      // in the order in which they were pinned first
+	Pins         []Pin      // legacy pins, in the order in which they were first pinned
 	Once         []uint64   // the changes of pins that are remembered
 	Generation   uint64
 	Old, Young   []Content // packed, in the order in which they came
 	Losses       []Loss    // in the order in which they came
 	Healing      Healing
 	Tickets      Tickets
+	PinObjects   PinState
 }
 
 // Captured is a Directory between two changes, to be read beside later ones.
@@ -79,6 +80,7 @@ func (d *Directory) Capture() *Captured {
 	c := &Captured{d.Chunks().Snapshot(), d.state}
 	c.servers, c.streams, c.quotas = d.servers.capture(), d.streams.capture(), d.quotas.capture()
 	c.positions, c.pins, c.losses = d.positions.capture(), d.pins.capture(), d.losses.capture()
+	c.pinTable = d.pinTable.capture()
 	c.contents.old.pages = slices.Clone(d.contents.old.pages)
 	c.contents.young.pages = slices.Clone(d.contents.young.pages)
 	c.tickets.Recent = slices.Clone(d.tickets.Recent)
@@ -91,7 +93,7 @@ func (d *Directory) untouched() bool {
 		return false
 	}
 	return d.chunkSize == 0 && d.changes == (Changes{}) && d.counts == (Counts{}) && d.defaultQuota == 0 &&
-		len(d.once) == 0 && d.contents.generation == 0 && d.healing.untouched() &&
+		len(d.once) == 0 && d.contents.generation == 0 && d.healing.untouched() && d.pinTable.untouched() &&
 		d.streams.len()+d.quotas.len()+d.positions.len()+d.losses.len() == 0
 }
 
@@ -102,6 +104,7 @@ func (c *Captured) Whole() *Whole {
 		Counts: c.counts, Cursors: c.streams.all(), Quotas: bySalt(c.quotas.all()), DefaultQuota: c.defaultQuota - 1,
 		Positions: c.positions.all(), Pins: c.pins.all(), Once: c.once, Losses: c.losses.all(), Healing: c.healing,
 		Generation: c.contents.generation, Old: c.contents.old.pages.public(), Young: c.contents.young.pages.public(),
+		PinObjects: c.pinTable.export(),
 	}
 	w.Tickets = c.tickets
 	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
@@ -122,6 +125,7 @@ func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err err
 		s.positions.load("position", w.Positions, MaxPositions, func(p *Position) string { return p.Source }),
 		s.losses.load("loss", w.Losses, maxLosses, func(l *Loss) Pool { return l.Pool }),
 		w.Healing.check(),
+		s.pinTable.load(&w.PinObjects),
 		s.pins.load("pin", w.Pins, MaxPins, func(p *Pin) chunks.Name { return pinOf(p.Key) }),
 	)
 	if err != nil {

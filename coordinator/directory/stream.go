@@ -120,6 +120,7 @@ func (d *Directory) ApplyAt(b *Batch, now int64) Verdict {
 		d.learn(b)
 		b.change(d.Chunks()) // which has locks of its own, and is not changed at once
 		d.renew(b, now)
+		d.renewPinObjects(b, now)
 	}
 	return v
 }

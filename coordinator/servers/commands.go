@@ -6,13 +6,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
-	"slices"
 	"strings"
 
 	"github.com/google/uuid"
 
-	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
@@ -137,6 +134,7 @@ func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, ch
 
 // remove carries out a delete.
 func (c *Commander) remove(ctx context.Context, r Request, to directory.Server, keys []chunks.Key) (Deleted, error) {
+	pinRevision := c.opts.Directory.PinRevision() // a forced delete leaves later pins alone
 	known, silent := c.atStorers(ctx, r, keys)
 	all := []Deletion{{Keys: keys, Tier: r.Tier, Force: &r.Force}}
 	if adapters := c.opts.Directory.Adapters(r.Server); len(adapters) > 1 && r.Tier != "l1" {
@@ -155,7 +153,7 @@ func (c *Commander) remove(ctx context.Context, r Request, to directory.Server, 
 		}
 	}
 	if r.Force && r.Tier != "l1" {
-		if err := c.unpin(ctx, keys); err != nil {
+		if err := c.releasePins(ctx, r.Prompt, keys, pinRevision); err != nil {
 			return done, fmt.Errorf("%d keys deleted, but some are still pinned: %w", done.Deleted, err)
 		}
 	}
@@ -181,17 +179,6 @@ func (c *Commander) propose(ctx context.Context, entry []byte) error {
 	defer cancel()
 	_, err := c.opts.Log.Propose(ctx, entry)
 	return err
-}
-
-// unpin removes all pins of keys.
-func (c *Commander) unpin(ctx context.Context, keys []chunks.Key) error {
-	keys = slices.DeleteFunc(slices.Clone(keys), func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) == 0 })
-	for part := range slices.Chunk(keys, coordinator.MaxPinned) {
-		if err := c.propose(ctx, coordinator.EncodePins(rand.Uint64(), part, 0)); err != nil {
-			return err
-		}
-	}
-	return nil
 }
 
 // Prefetch makes the request's server load its prompt's chunks from L2 into L1. The outcome

@@ -52,6 +52,14 @@ type Field struct {
 // Closed in a Schema says that other fields are refused: where a misspelt one could destroy something.
 var Closed = Field{Name: "*"}
 
+// Misspelled returns a schema entry that rejects the unlisted fields whose names match a pattern, with a hint. It is
+// for bodies that must ignore unknown fields, as LMCache does, but where ignoring a near miss would do harm.
+func Misspelled(names *regexp.Regexp, hint string) Field {
+	return Field{Name: misspelledEntry, Pattern: names, Check: func(Value) error { return errors.New(hint) }}
+}
+
+const misspelledEntry = "*misspelled"
+
 // Schema lists the fields of a body, in the order in which their errors are reported. Other
 // fields are ignored.
 type Schema []Field
@@ -137,6 +145,11 @@ func (sc Schema) Parse(body []byte) (Values, error) {
 	if slices.ContainsFunc(sc, func(f Field) bool { return f.Name == Closed.Name }) {
 		sc.unknown(whole, &faults)
 	}
+	for i := range sc {
+		if sc[i].Name == misspelledEntry {
+			sc.rejectMisspelled(&sc[i], whole, &faults)
+		}
+	}
 	if len(faults) > 0 {
 		return nil, faults
 	}
@@ -155,6 +168,17 @@ func (sc Schema) unknown(object []byte, faults *Faults) {
 		if sc.index(rawName) < 0 {
 			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", text(rawName)},
 				Msg: "Extra inputs are not permitted", Input: value})
+		}
+	})
+}
+
+// rejectMisspelled adds a fault for each unlisted field that matches an entry from Misspelled and is not null.
+func (sc Schema) rejectMisspelled(entry *Field, object []byte, faults *Faults) {
+	eachField(object, func(rawName, value []byte) {
+		name := text(rawName)
+		if sc.index(rawName) < 0 && value[0] != 'n' && entry.Pattern.MatchString(name) {
+			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", name},
+				Msg: "Extra inputs are not permitted: " + entry.Check(Value{}).Error(), Input: value})
 		}
 	})
 }

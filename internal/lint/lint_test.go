@@ -71,7 +71,7 @@ var mayImport = map[string][]string{
 	// Neither plane imports the other.
 	"coordinator/chunks":    {"coordinator/chunks/internal/rows"},
 	"coordinator/blend":     {},
-	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks"},
+	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens"},
 	"coordinator/tokens":    {"lmcache"}, // for Python's hash, which servers of both planes use
 	"coordinator/wire":      {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
 	"coordinator":           {"internal/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},

@@ -73,6 +73,12 @@ class KvctrldTest(unittest.IsolatedAsyncioTestCase):
             self.assertGreater(lease.chunks, 0)
             again = (await client.lease(PROMPT, "sim", 60, deadline=FOREVER)).raise_for_status()
             self.assertEqual(again.expires_at, lease.expires_at)
+            self.assertEqual(again.pin_id, lease.pin_id)
+            named = (await client.lease(PROMPT, "sim", 60, pin_id="agent:1", deadline=FOREVER)).raise_for_status()
+            self.assertEqual(named.pin_id, "agent:1")
+            self.assertLess(named.expires_at, lease.expires_at)
+            for pin_id, released in ("agent:1", True), ("agent:1", False), (lease.pin_id, True):
+                self.assertEqual((await client.release(pin_id, deadline=FOREVER)).raise_for_status().released, released, pin_id)
             refused = await client.lease(PROMPT, "sim", 60, prefetch_to="mp-9", deadline=FOREVER)
             self.assertEqual((refused.expires_at, refused.replica), (0.0, lease.replica))
             self.assertIn("mp-9", refused.error)

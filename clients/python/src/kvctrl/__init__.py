@@ -1,6 +1,6 @@
 """Python client for kvctrl. Start with AsyncClient."""
 
-from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Server, Unsaved, Worth, Worths
+from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Pool, Query, Reach, Release, Server, Unsaved, Worth, Worths
 from ._client import AsyncClient
 from ._tokens import Tokens
 
@@ -18,6 +18,7 @@ __all__ = [
     "Pool",
     "Query",
     "Reach",
+    "Release",
     "Server",
     "Tokens",
     "Unsaved",

@@ -116,16 +116,33 @@ class Worths(Answer):
 
 @dataclass(frozen=True)
 class Lease(Answer):
-    """Until when a prompt is protected, in seconds since 1970 by the replica's clock, and how many chunks it has."""
+    """A lease on a prompt.
+
+    expires_at: Unix time by the replica's clock; 0 if the prompt is shorter than a chunk, or if pin_id names a pin without a TTL
+    chunks: the number of protected chunks
+    pin_id: the argument for release(); empty until all replicas are of version 0.4 or later
+    """
 
     expires_at: float = 0.0
     chunks: int = 0
+    pin_id: str = ""
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Lease:
-        if body["requested"] and "expires_at" not in body:
+        if body["requested"] and "expires_at" not in body and "pin_id" not in body:
             raise ValueError(f"{replica} is of a release without leases: the prompt is pinned until kvctrld unpin")
-        return cls(replica=replica, expires_at=body.get("expires_at", 0.0), chunks=body["requested"])
+        return cls(replica=replica, expires_at=body.get("expires_at", 0.0), chunks=body["requested"], pin_id=body.get("pin_id", ""))
+
+
+@dataclass(frozen=True)
+class Release(Answer):
+    """The result of releasing a pin or lease. released is False if the pin had already expired or been released."""
+
+    released: bool = False
+
+    @classmethod
+    def read(cls, replica: str, body: Any) -> Release:
+        return cls(replica=replica, released=body["status"] == "unpinned")
 
 
 @dataclass(frozen=True)

@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import os
 import ssl
+import uuid
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 
 from ._addresses import Addresses
-from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Worths
+from ._answers import A, Copied, Lease, Lookup, Match, NoAnswer, Query, Release, Worths
 from ._ask import Asker, reason
 from ._copying import copy
 from ._tokens import Tokens, as_base64, as_json
@@ -121,6 +123,7 @@ class AsyncClient:
         model_name: str,
         seconds: int,
         *,
+        pin_id: str | None = None,
         renew: bool = False,
         prefetch_to: str | None = None,
         world_size: int = 1,
@@ -128,14 +131,22 @@ class AsyncClient:
         tags: Mapping[str, str] | None = None,
         deadline: float = LIST,
     ) -> Lease:
-        """Protects a prompt from evictions for a time, which each use begins anew with renew (port 9300). prefetch_to
-        names the MP server that loads it into memory. The same again does no harm."""
+        """Protects a prompt from eviction for a number of seconds (port 9300). Repeating the call extends the lease and
+        never shortens it.
+
+        pin_id: names the lease. Without one, all callers that lease the same prompt share one lease
+        renew: restart the TTL whenever an engine reads the prompt
+        prefetch_to: an MP server that prefetches the prompt into its memory, once
+        """
 
         def body() -> str:
             if seconds < 1:
                 raise ValueError(f"a lease of {seconds} seconds")
             more = {
                 "model_name": model_name,
+                "pin_id": pin_id,
+                # The request may be hedged. With this key, a copy that arrives after release() has no effect.
+                "event_id": uuid.uuid4().hex if pin_id else None,
                 "ttl_seconds": seconds,
                 "renew": renew,
                 "prefetch_to": prefetch_to,
@@ -147,6 +158,14 @@ class AsyncClient:
             return f'{{"token_ids":{as_json(tokens)},{rest[1:]}'
 
         return await self._ask(Lease, "POST", "/cache/pins", body, deadline, LIST / 5)
+
+    async def release(self, pin_id: str, *, deadline: float = LIST) -> Release:
+        """Releases one lease or pin (port 9300). Other leases of the same chunks stay. It is not an error if the
+        lease has already ended."""
+        if not pin_id:
+            return Release(error="pin_id is empty")
+        path = f"/cache/pins/{quote(pin_id, safe='')}?event_id={uuid.uuid4().hex}"
+        return await self._ask(Release, "DELETE", path, lambda: None, deadline, LIST / 5, empty_on="not_pinned")
 
     async def worth(self, *, window: int = 3600, deadline: float = LIST) -> Worths:
         """How much of what was stored or read within so many seconds would be lost with each MP server (port 9300).
@@ -200,9 +219,14 @@ class AsyncClient:
     async def _post(self, kind: type[A], path: str, body: Callable[[], str], deadline: float | None) -> A:
         return await self._ask(kind, "POST", path, body, self.deadline if deadline is None else deadline, self.hedge_after)
 
-    async def _ask(self, kind: type[A], method: str, path: str, body: Callable[[], str | None], deadline: float, hedge_after: float) -> A:
+    async def _ask(
+        self, kind: type[A], method: str, path: str, body: Callable[[], str | None], deadline: float, hedge_after: float, empty_on: str = ""
+    ) -> A:
+        """Sends a request. A 404 with the error code empty_on gives an empty result without an error."""
         try:
             replica, response = await self._asker.ask(method, path, body(), deadline, hedge_after)
+            if empty_on and response.status_code == 404 and response.json().get("code") == empty_on:
+                return kind(replica=replica)
             if not response.is_success:
                 return kind(error=f"{replica}: {reason(response)}", replica=replica)
             return kind.read(replica, response.json())

@@ -1,0 +1,124 @@
+package api
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// This file handles pin requests below format level 4, with the per-key entries that older replicas read.
+
+func pinIDsNotReady() error {
+	return rest.Problemf(rest.CodeNotReady,
+		"some replicas are of a version that does not know pin IDs; finish the upgrade first")
+}
+
+// pinLegacy pins or leases each key of a prompt.
+func (s *Server) pinLegacy(w http.ResponseWriter, r *http.Request, spec *pinSpec) (pinResponse, error) {
+	if spec.id != "" && !spec.singleUse {
+		return pinResponse{}, pinIDsNotReady()
+	}
+	keys, numChunks, err := s.keysOf(&lookupMemory{question: spec.prompt})
+	response := pinResponse{Chunks: numChunks, Keys: len(keys), Status: "pinned"}
+	switch {
+	case err != nil:
+	case !s.opts.Directory.HasRoomForPins(keys): // checked here too, because the keys may take several entries
+		err = tooManyPins()
+	case spec.lease.Until == 0:
+		err = s.changeLegacyCounts(w, r, keys, +1, requestNumber("pin", spec.id, &spec.prompt))
+	default:
+		response.Expires, err = s.leaseLegacy(w, r, spec.prompt.Salt, keys, spec.lease)
+	}
+	return response, err
+}
+
+// unpinLegacy ends the lease of each key of a prompt, or removes one count from a key without a lease.
+func (s *Server) unpinLegacy(w http.ResponseWriter, r *http.Request, prompt *wire.Lookup, key string,
+	mustBePinned bool) (pinResponse, error) {
+	keys, numChunks, err := s.keysOf(&lookupMemory{question: *prompt})
+	if err != nil {
+		return pinResponse{}, err
+	}
+	number := requestNumber("release", key, prompt)
+	pinned := func(k chunks.Key) bool { return s.opts.Directory.Pinned(k) > 0 }
+	if mustBePinned && len(keys) > 0 && !slices.ContainsFunc(keys, pinned) && !s.opts.Directory.Done(number) {
+		return pinResponse{}, promptNotPinned()
+	}
+	err = s.changeLegacyCounts(w, r, keys, -1, number)
+	return pinResponse{Chunks: numChunks, Keys: len(keys), Status: "unpinned"}, err
+}
+
+// changeLegacyCounts commits a change of +1 or -1 for each key. Its entries are numbered consecutively from number.
+func (s *Server) changeLegacyCounts(w http.ResponseWriter, r *http.Request, keys []chunks.Key, delta int,
+	number uint64) error {
+	status := "pinned"
+	if delta < 0 {
+		status = "unpinned"
+	}
+	decode := func(result any) (any, error) { return nil, coordinator.DecodePins(result) }
+	return inParts(keys, coordinator.MaxPinned, status, func(part []chunks.Key) error {
+		entry := coordinator.EncodePins(number, part, delta)
+		number++
+		_, err := change(s, w, r, fmt.Sprintf("a change of %d pins", len(part)), lookFirst, entry, decode)
+		if errors.Is(err, coordinator.ErrFull) {
+			return tooManyPins()
+		}
+		return err
+	})
+}
+
+// leaseLegacy leases keys of one tenant, and returns the earliest expiry of any of them.
+func (s *Server) leaseLegacy(w http.ResponseWriter, r *http.Request, salt string, keys []chunks.Key,
+	lease directory.Lease) (earliest rest.Seconds, err error) {
+	limit := int64(directory.None)
+	if quota := s.opts.Directory.Limit(salt); quota != directory.None {
+		limit = int64(s.opts.LeaseShare * float64(quota))
+		if bytes := s.opts.Directory.WouldLease(salt, keys); bytes > limit { // before the first entry leases any key
+			return 0, s.overShare(salt, bytes, limit)
+		}
+	}
+	err = inParts(keys, coordinator.MaxLeased, "leased", func(part []chunks.Key) error {
+		result, err := change(s, w, r, fmt.Sprintf("a lease of %d keys", len(part)), sendAgain,
+			coordinator.EncodeLease(rand.Uint64(), part, lease, limit), coordinator.DecodeLeased)
+		switch {
+		case err != nil:
+			return err
+		case result.Full:
+			return tooManyPins()
+		case result.Bytes > 0:
+			return s.overShare(salt, result.Bytes, limit)
+		}
+		until := rest.Seconds(max(result.Until, lease.Until) * 1e6) // a duplicate entry may find the lease expired
+		if earliest == 0 || until < earliest {
+			earliest = until
+		}
+		return nil
+	})
+	return earliest, err
+}
+
+// inParts calls commit for consecutive parts of at most maxKeys keys. If a part other than the first fails, the error
+// is a 504, because a 503 would promise that nothing has changed.
+func inParts(keys []chunks.Key, maxKeys int, status string, commit func(part []chunks.Key) error) error {
+	done := 0
+	for part := range slices.Chunk(keys, maxKeys) {
+		err := commit(part)
+		if err != nil && done > 0 {
+			return &rest.Problem{Code: rest.CodeTimeout, Plain: true,
+				Detail: fmt.Sprintf("only the first %d of %d keys are certainly %s: %v", done, len(keys), status, err)}
+		}
+		if err != nil {
+			return err
+		}
+		done += len(part)
+	}
+	return nil
+}

@@ -1,0 +1,97 @@
+package directory
+
+import (
+	"cmp"
+	"math"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// renewPinObjects restarts the TTL of each renewable lease whose last chunk an access batch names. Reads of earlier
+// chunks do not count: other prompts with the same prefix would keep an abandoned lease alive. at is the time of the
+// entry in Unix seconds, or 0 if it is unknown. Only the goroutine that applies entries may call it.
+func (d *Directory) renewPinObjects(b *Batch, at int64) {
+	t := &d.pinTable
+	if at == 0 || b.Type != Access || len(t.renewable) == 0 {
+		return
+	}
+	for _, run := range b.Runs {
+		family := &b.Families[run.Family]
+		if t.renewableTenants[family.Salt] == 0 {
+			continue
+		}
+		for hash := range slices.Chunk(run.Hashes, family.Width) {
+			for _, id := range t.renewable[string(hash)] {
+				o, _ := t.objects.get(id)
+				if at+o.Renew > o.Until && o.Scope.covers(family) {
+					d.extendLease(id, at+o.Renew)
+				}
+			}
+		}
+	}
+}
+
+// covers reports whether the keys of a family are in the scope.
+func (s *PinScope) covers(f *chunks.Family) bool {
+	if f.Space() != s.Space {
+		return false
+	}
+	for world := range worldsOf(f.Ranks) {
+		if world == s.World {
+			return true
+		}
+	}
+	return false
+}
+
+func (d *Directory) extendLease(id string, until int64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	t := &d.pinTable
+	o := t.objects.change(id)
+	t.cancelExpiry(id, o.Until)
+	o.Until = until
+	t.scheduleExpiry(id, until)
+}
+
+// expiryDue reports whether any object or upload may have expired.
+func (t *pinTable) expiryDue(now int64) bool {
+	return len(t.expiries) > 0 && t.nextExpiry <= now ||
+		slices.ContainsFunc(t.uploads, func(u PinUpload) bool { return u.Until <= now })
+}
+
+// expirePinObjects removes the objects and uploads that have expired. Only the goroutine that applies entries may call
+// it.
+func (d *Directory) expirePinObjects(now int64) {
+	t := &d.pinTable
+	if !t.expiryDue(now) {
+		return
+	}
+	var expired []*PinObject
+	next := int64(math.MaxInt64)
+	for until, ids := range t.expiries {
+		if until > now {
+			next = min(next, until)
+			continue
+		}
+		for id := range ids {
+			o, _ := t.objects.get(id)
+			expired = append(expired, o)
+		}
+	}
+	// The history needs the same order on all replicas.
+	slices.SortFunc(expired, func(a, b *PinObject) int {
+		return cmp.Or(cmp.Compare(a.Created, b.Created), cmp.Compare(a.ID, b.ID))
+	})
+	for _, o := range expired {
+		d.mu.Lock() // for each object, so that readers do not wait for a mass expiry
+		t.remove(o)
+		t.history.add(expiryKey(o.Scope, o.Prompt), PinOK)
+		d.mu.Unlock()
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	t.nextExpiry = next
+	t.dropUploads(func(u PinUpload) bool { return u.Until <= now })
+}

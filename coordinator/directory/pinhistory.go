@@ -1,0 +1,88 @@
+package directory
+
+import (
+	"crypto/sha256"
+	"fmt"
+)
+
+// MaxPinHistory is the number of pin records that the state keeps. It is part of the state machine's rules.
+const MaxPinHistory = 50_000
+
+// PinRecord remembers a recent request, release or expiry, so that a duplicate or delayed entry has no effect.
+type PinRecord struct {
+	Key    [16]byte // see requestKey, idKey, leaseKey and expiryKey
+	Status PinStatus
+}
+
+// pinHistory is a bounded queue of records. Each record increments the pin revision, which orders all pin changes
+// without a clock: an entry carries the revision that its proposer had applied.
+type pinHistory struct {
+	revision uint64              // revision of the newest record
+	records  []PinRecord         // oldest first; only appended to, so a capture can share the array
+	latest   map[[16]byte]uint64 // key -> revision of its newest record
+}
+
+// add appends a record and returns its revision.
+func (h *pinHistory) add(key [16]byte, status PinStatus) uint64 {
+	if h.latest == nil {
+		h.latest = map[[16]byte]uint64{}
+	}
+	if len(h.records) == MaxPinHistory {
+		oldest := h.records[0].Key
+		if h.latest[oldest] == h.compacted()+1 {
+			delete(h.latest, oldest)
+		}
+		h.records = h.records[1:]
+	}
+	h.revision++
+	h.records = append(h.records, PinRecord{Key: key, Status: status})
+	h.latest[key] = h.revision
+	return h.revision
+}
+
+// compacted returns the revision of the newest record that has been discarded.
+func (h *pinHistory) compacted() uint64 { return h.revision - uint64(len(h.records)) }
+
+// find returns the newest record with a key. The revision is 0 if there is none.
+func (h *pinHistory) find(key [16]byte) (status PinStatus, revision uint64) {
+	revision = h.latest[key]
+	if revision == 0 {
+		return 0, 0
+	}
+	return h.records[revision-h.compacted()-1].Status, revision
+}
+
+// covers reports whether the history has all records after a revision. If not, an entry that was proposed at that
+// revision cannot be told apart from a duplicate. A revision from the future predates the restore of a backup.
+func (h *pinHistory) covers(revision uint64) bool {
+	return h.compacted() <= revision && revision <= h.revision
+}
+
+// requestKey is the key of the record with a request's outcome.
+func requestKey(request uint64) [16]byte { return recordKey("request %d", request) }
+
+// idKey is the key of the record of an ID's release.
+func idKey(id string) [16]byte { return recordKey("id %s", id) }
+
+// leaseKey is the key of the record of the release of a prompt's PinLease object.
+func leaseKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("lease", s, prompt) }
+
+// expiryKey is the key of the record of a prompt's expired lease. The status is PinOK until a release of the prompt has
+// been matched to the expiry, and PinNotFound afterwards.
+func expiryKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("expiry", s, prompt) }
+
+func promptKey(kind string, s *PinScope, prompt PromptDigest) [16]byte {
+	return recordKey("%s %x %x %x %d %x", kind, s.Model, s.Salt, string(s.Tags), s.World, prompt[:])
+}
+
+func recordKey(format string, args ...any) [16]byte {
+	sum := sha256.Sum256(fmt.Appendf(nil, format, args...))
+	return [16]byte(sum[:16])
+}
+
+// PinRevision returns the revision of the latest pin change that this replica has applied.
+func (d *Directory) PinRevision() uint64 {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.pinTable.history.revision
+}

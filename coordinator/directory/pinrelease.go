@@ -1,0 +1,266 @@
+package directory
+
+import (
+	"bytes"
+	"slices"
+)
+
+// ReleaseMode selects what a ReleaseRequest releases.
+type ReleaseMode uint8
+
+const (
+	// ReleaseByID releases the object or legacy group with an ID.
+	ReleaseByID ReleaseMode = 1
+	// ReleaseTarget releases the object that FindReleaseTarget chose for a prompt, or one count of a PinCounted object.
+	ReleaseTarget ReleaseMode = 2
+	// ReleaseKeys is for a prompt that owns no object. It ends the prompt's legacy lease if there is one. Otherwise it
+	// takes one count from each of the prompt's keys, as LMCache does.
+	ReleaseKeys ReleaseMode = 3
+	// ReleaseForced follows a forced delete. It releases all objects of the prompt, and all counted pins of its keys.
+	ReleaseForced ReleaseMode = 4
+)
+
+// ReleaseRequest releases pins. It affects only what existed at Revision, so a delayed entry cannot end a newer pin.
+type ReleaseRequest struct {
+	Request  uint64 // number that identifies duplicates of the entry, and retries with the same idempotency key
+	Revision uint64 // the proposer's PinRevision, after a linearizable read
+	Mode     ReleaseMode
+
+	// ID is used by ReleaseByID and ReleaseTarget.
+	ID string
+
+	// The following fields are used by ReleaseKeys and ReleaseForced.
+	Scope     PinScope
+	Prompt    PromptDigest
+	ChunkSize int64      // the chunk size with which the proposer hashed the prompt; 0 to skip the check
+	Width     int        // bytes per hash
+	Payload   PinPayload // the chunk hashes
+
+	// SharedChunks is the number of leading chunks that the prompt shares with legacy leases of other prompts. These
+	// chunks keep their legacy leases.
+	SharedChunks int64
+}
+
+// FindReleaseTarget returns the ID of the object that a release of a prompt applies to, or "" if the prompt owns none.
+// The order of preference is the prompt's lease without a client's ID, its counted pin, and its newest named pin.
+func (d *Directory) FindReleaseTarget(scope PinScope, prompt PromptDigest) (id string, revision uint64) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	t := &d.pinTable
+	if owned := t.ownedBy(pinOwner{t.sharedScope(scope), prompt}, 1); len(owned) > 0 {
+		id = owned[0].ID
+	}
+	return id, t.history.revision
+}
+
+// ownedBy returns a prompt's objects in the order of FindReleaseTarget, with at most maxNamed named pins.
+func (t *pinTable) ownedBy(owner pinOwner, maxNamed int) (owned []*PinObject) {
+	for _, kind := range []PinKind{PinLease, PinCounted} {
+		if o := t.unnamedObject(owner, kind); o != nil {
+			owned = append(owned, o)
+		}
+	}
+	ids := t.named[owner]
+	for _, id := range slices.Backward(ids[max(len(ids)-maxNamed, 0):]) {
+		o, _ := t.objects.get(id)
+		owned = append(owned, o)
+	}
+	return owned
+}
+
+// ApplyRelease applies a release request. It is atomic and idempotent. The status is PinOK, PinNotFound or PinStale.
+func (d *Directory) ApplyRelease(r *ReleaseRequest) PinStatus {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	t := &d.pinTable
+	hashes, complete := t.takePayload(r.Payload)
+	if status, _ := t.history.find(requestKey(r.Request)); status != 0 {
+		return status
+	}
+	otherSize := r.ChunkSize != 0 && d.chunkSize != 0 && r.ChunkSize != d.chunkSize
+	if !complete || otherSize || !t.history.covers(r.Revision) {
+		return PinStale
+	}
+
+	var status PinStatus
+	switch r.Mode {
+	case ReleaseByID:
+		status = d.releaseByID(r)
+	case ReleaseTarget:
+		status = d.releaseTarget(r)
+	case ReleaseKeys:
+		status = d.releaseKeys(r, slices.Collect(slices.Chunk(hashes, r.Width)))
+	case ReleaseForced:
+		status = d.releaseForced(r, slices.Collect(slices.Chunk(hashes, r.Width)))
+	}
+	if status != PinStale {
+		t.history.add(requestKey(r.Request), status)
+	}
+	return status
+}
+
+func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {
+	t := &d.pinTable
+	o, exists := t.objects.get(r.ID)
+	switch {
+	case exists && o.Created > r.Revision:
+		return PinNotFound
+	case exists:
+		t.release(o, r.Revision)
+		return PinOK
+	case d.releaseLegacyGroup(r.ID):
+		return PinOK
+	}
+	// A request that creates this pin may still be in flight. Keep the record of an earlier release otherwise.
+	status, _ := t.history.find(idKey(r.ID))
+	if status != PinOK {
+		status = PinNotFound
+	}
+	t.history.add(idKey(r.ID), status)
+	return PinNotFound
+}
+
+func (d *Directory) releaseTarget(r *ReleaseRequest) PinStatus {
+	t := &d.pinTable
+	o, exists := t.objects.get(r.ID)
+	if !exists || o.Created > r.Revision {
+		return PinStale
+	}
+	hashes := slices.Collect(slices.Chunk(o.Hashes, o.Width))
+	switch o.Kind {
+	case PinCounted:
+		d.decrementCounts(o.Scope, hashes, o, r.Revision)
+	case PinLease:
+		t.release(o, r.Revision)
+		d.endLegacyLease(o.Scope, hashes, r.SharedChunks) // the lease may have been refreshed across the upgrade
+	default:
+		t.release(o, r.Revision)
+	}
+	return PinOK
+}
+
+func (d *Directory) releaseKeys(r *ReleaseRequest, hashes [][]byte) PinStatus {
+	t := &d.pinTable
+	if d.endLegacyLease(&r.Scope, hashes, r.SharedChunks) {
+		return PinOK
+	}
+	// A client that releases its lease just after the expiry does not mean the counted pins of other prompts.
+	expiry := expiryKey(&r.Scope, r.Prompt)
+	if status, _ := t.history.find(expiry); status == PinOK {
+		t.history.add(expiry, PinNotFound)
+		return PinNotFound
+	}
+	if d.decrementCounts(&r.Scope, hashes, nil, r.Revision) {
+		return PinOK
+	}
+	return PinNotFound
+}
+
+func (d *Directory) releaseForced(r *ReleaseRequest, hashes [][]byte) PinStatus {
+	t := &d.pinTable
+	for _, o := range t.ownedBy(pinOwner{t.sharedScope(r.Scope), r.Prompt}, t.objects.len()) {
+		if o.Kind != PinCounted {
+			t.release(o, r.Revision)
+		}
+	}
+	for _, o := range t.countedWithPrefix(&r.Scope, hashes, r.Revision) {
+		counts := slices.Clone(o.Counts)
+		clear(counts[:commonChunks(o, hashes)])
+		t.setCounts(o, counts)
+	}
+	d.endLegacyLease(&r.Scope, hashes, r.SharedChunks)
+	for _, hash := range hashes {
+		d.reduceLegacyCounts(&r.Scope, hash, func(int64) int64 { return 0 })
+	}
+	return PinOK
+}
+
+// release removes an object and records its release. If a request has pinned the object again since the proposer's
+// revision, the release is ordered before that request, and the object stays.
+func (t *pinTable) release(o *PinObject, revision uint64) {
+	if o.Kind != PinCounted && o.Updated > revision {
+		return
+	}
+	t.remove(o)
+	t.history.add(idKey(o.ID), PinOK)
+	if o.Kind == PinLease {
+		t.history.add(leaseKey(o.Scope, o.Prompt), PinOK)
+	}
+}
+
+// decrementCounts takes one count from each chunk of a prompt, and reports whether any chunk had one. LMCache counts
+// per key, so a chunk for which own has no count loses one from another counted pin, or else from a legacy pin. own is
+// the prompt's counted pin, or nil.
+func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinObject, revision uint64) (changed bool) {
+	t := &d.pinTable
+	done := make([]bool, len(hashes))
+	takeFrom := func(o *PinObject) {
+		counts, taken := slices.Clone(o.Counts), false
+		for i := range commonChunks(o, hashes) {
+			if !done[i] && counts[i] > 0 {
+				counts[i]--
+				done[i], taken = true, true
+			}
+		}
+		if taken {
+			t.setCounts(o, counts)
+			changed = true
+		}
+	}
+	if own != nil {
+		takeFrom(own)
+	}
+	if !slices.Contains(done, false) {
+		return changed
+	}
+	for _, o := range slices.Backward(t.countedWithPrefix(scope, hashes, revision)) {
+		takeFrom(o)
+	}
+	for i, hash := range hashes {
+		if !done[i] && d.reduceLegacyCounts(scope, hash, func(count int64) int64 { return count - 1 }) {
+			changed = true
+		}
+	}
+	return changed
+}
+
+// countedWithPrefix returns the counted pins that existed at a revision and begin with a prompt's first chunk, oldest
+// first. A chunk's hash covers all chunks before it, so no other counted pin shares a chunk with the prompt.
+//
+// Cost: linear in the number of objects, if any chunk of the prompt has a pin without a TTL.
+func (t *pinTable) countedWithPrefix(scope *PinScope, hashes [][]byte, revision uint64) (found []*PinObject) {
+	shared := t.sharedScope(*scope)
+	hasPins := func(hash []byte) bool {
+		chunk, ok := t.chunks.get(chunkRef{shared, string(hash)})
+		return ok && chunk.pins > 0
+	}
+	if !slices.ContainsFunc(hashes, hasPins) {
+		return nil
+	}
+	for o := range t.objects.each() {
+		if o.Kind == PinCounted && o.Scope == shared && o.Created <= revision && bytes.Equal(o.hash(0), hashes[0]) {
+			found = append(found, o)
+		}
+	}
+	return found
+}
+
+// commonChunks returns the length of the common prefix of an object and a prompt, in chunks.
+func commonChunks(o *PinObject, hashes [][]byte) int {
+	n := 0
+	for n < min(o.numChunks(), len(hashes)) && bytes.Equal(o.hash(n), hashes[n]) {
+		n++
+	}
+	return n
+}
+
+// setCounts replaces the counts of a counted pin, and removes the pin if all of them are zero.
+func (t *pinTable) setCounts(o *PinObject, counts []int64) {
+	if slices.Max(counts) == 0 {
+		t.remove(o)
+		return
+	}
+	changed := *o
+	changed.Counts = counts
+	t.put(changed)
+}

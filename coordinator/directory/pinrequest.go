@@ -1,0 +1,257 @@
+package directory
+
+import (
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// PinStatus is the outcome of a pin or release request. With any status but PinOK, no pin has changed.
+type PinStatus uint8
+
+const (
+	// PinOK means that the request took effect.
+	PinOK PinStatus = 1
+	// PinStale means that the request was computed from an outdated state, such as another chunk size or a pin that has
+	// been released since. A proposer whose client is still waiting catches up and proposes a new request.
+	PinStale PinStatus = 2
+	// PinFull means that the request would exceed MaxPins, MaxPinBytes or the limits of uploads.
+	PinFull PinStatus = 3
+	// PinOverShare means that the tenant's leases would exceed their share of its quota.
+	PinOverShare PinStatus = 4
+	// PinConflict means that the ID belongs to a pin of another prompt.
+	PinConflict PinStatus = 5
+	// PinReleased means that the request has a single-use ID whose pin has been released.
+	PinReleased PinStatus = 6
+	// PinNotFound means that there was nothing to release.
+	PinNotFound PinStatus = 7
+)
+
+// PinRequest creates a pin object, or extends the existing one.
+type PinRequest struct {
+	Request  uint64 // random number that identifies duplicates of the entry
+	Revision uint64 // the proposer's PinRevision
+
+	// ID is the client's ID for the pin. If it is empty, the request is for the prompt's PinLease object if Until is
+	// set, and for its PinCounted object otherwise.
+	ID string
+	// SingleUse says that ID is an idempotency key, which cannot create a second pin after the first was released.
+	SingleUse bool
+
+	Scope     PinScope
+	Prompt    PromptDigest
+	ChunkSize int64 // the chunk size with which the proposer hashed the prompt
+	Width     int   // bytes per hash
+	// Payload holds the chunk hashes, followed by TokenBytes bytes in the form of PinSource.Tokens. The token IDs and
+	// Algorithm are required while the fleet has no chunk size.
+	Payload    PinPayload
+	TokenBytes int64
+	Algorithm  string
+
+	Until      int64   // see PinObject
+	Renew      int64   // see PinObject
+	LeaseShare float64 // fraction of the tenant's quota that its leases may use
+}
+
+// PinResult is the result of a PinRequest. The result of a duplicate has the original Status, and describes the object
+// as it is now.
+type PinResult struct {
+	Status PinStatus
+	ID     string // empty unless the request succeeded and the object exists
+	Until  int64  // the object's expiry
+
+	// With PinOverShare, LeasedBytes is what the tenant's leases would use and LimitBytes is what they may use. Both
+	// are 0 for a duplicate.
+	LeasedBytes, LimitBytes int64
+}
+
+// ApplyPin applies a pin request. It is atomic and idempotent.
+func (d *Directory) ApplyPin(r *PinRequest) PinResult {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	t := &d.pinTable
+	payload, complete := t.takePayload(r.Payload)
+	var result PinResult
+	result.Status, _ = t.history.find(requestKey(r.Request))
+	if result.Status == 0 {
+		if !complete || d.isStalePin(r) {
+			return PinResult{Status: PinStale}
+		}
+		result = d.pinPrompt(r, payload)
+		t.history.add(requestKey(r.Request), result.Status)
+	}
+	if o := t.objectFor(r); o != nil && result.Status == PinOK {
+		result.ID, result.Until = o.ID, o.Until
+	}
+	return result
+}
+
+func (r *PinRequest) kind() PinKind {
+	switch {
+	case r.ID != "":
+		return PinNamed
+	case r.Until != 0:
+		return PinLease
+	}
+	return PinCounted
+}
+
+// objectFor returns the existing object that a request refers to, or nil.
+func (t *pinTable) objectFor(r *PinRequest) *PinObject {
+	if r.ID == "" {
+		return t.unnamedObject(pinOwner{t.sharedScope(r.Scope), r.Prompt}, r.kind())
+	}
+	o, _ := t.objects.get(r.ID)
+	return o
+}
+
+// isStalePin reports whether the proposer hashed with the wrong chunk size, or did not know of a release of the pin.
+func (d *Directory) isStalePin(r *PinRequest) bool {
+	history := &d.pinTable.history
+	var releasedAt uint64
+	switch r.kind() {
+	case PinNamed:
+		_, releasedAt = history.find(idKey(r.ID))
+	case PinLease:
+		_, releasedAt = history.find(leaseKey(&r.Scope, r.Prompt))
+	}
+	if releasedAt > r.Revision || !history.covers(r.Revision) {
+		return true
+	}
+	if d.chunkSize == 0 {
+		return r.TokenBytes == 0
+	}
+	return r.ChunkSize != d.chunkSize
+}
+
+// pinPrompt checks a current request against the limits and applies it. The caller holds mu, and adds the request's
+// record to the history next.
+func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
+	t := &d.pinTable
+	revision := t.history.revision + 1
+	old := t.objectFor(r)
+	var o PinObject
+	if old == nil {
+		if status, _ := t.history.find(idKey(r.ID)); r.SingleUse && status == PinOK {
+			return PinResult{Status: PinReleased}
+		}
+		o = d.newPinObject(r, payload, revision)
+		if t.objects.has(o.ID) { // a client has chosen the generated ID for another pin
+			return PinResult{Status: PinConflict}
+		}
+	} else {
+		if *old.Scope != r.Scope || old.Prompt != r.Prompt || old.Kind == PinCounted && r.ID != "" {
+			return PinResult{Status: PinConflict}
+		}
+		o = extended(*old, r)
+	}
+	o.Updated = revision
+	if !t.fits(&o, old, d.pins.len()) {
+		return PinResult{Status: PinFull}
+	}
+	if o.Until == 0 {
+		t.put(o)
+		return PinResult{Status: PinOK}
+	}
+
+	weights, leased := d.weighLease(&o)
+	if limit := d.leaseLimit(o.Scope.Salt, r.LeaseShare); leased > limit {
+		return PinResult{Status: PinOverShare, LeasedBytes: leased, LimitBytes: limit}
+	}
+	t.put(o)
+	t.setWeights(&o, weights)
+	return PinResult{Status: PinOK}
+}
+
+func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64) PinObject {
+	hashBytes := len(payload) - int(r.TokenBytes)
+	o := PinObject{
+		ID: r.ID, Kind: r.kind(), Scope: d.pinTable.sharedScope(r.Scope), Prompt: r.Prompt,
+		Width: r.Width, Hashes: payload[:hashBytes], Until: r.Until, Renew: r.Renew, Created: revision,
+	}
+	if o.Scope == nil {
+		o.Scope = new(r.Scope)
+	}
+	if o.ID == "" {
+		o.ID = fmt.Sprintf("%s-%016x", o.Kind, r.Request)
+	}
+	if o.Kind == PinCounted {
+		o.Counts = slices.Repeat([]int64{1}, o.numChunks())
+	}
+	if d.chunkSize == 0 {
+		o.Source = &PinSource{ChunkSize: r.ChunkSize, Algorithm: r.Algorithm, Tokens: payload[hashBytes:]}
+	}
+	return o
+}
+
+// extended returns an object after another request for it. A request never shortens the protection.
+func extended(o PinObject, r *PinRequest) PinObject {
+	switch {
+	case o.Kind == PinCounted:
+		o.Counts = slices.Clone(o.Counts)
+		for i := range o.Counts {
+			o.Counts[i]++
+		}
+	case o.Until == 0 || r.Until == 0:
+		o.Kind, o.Until, o.Renew = PinNamed, 0, 0
+	default:
+		o.Until, o.Renew = max(o.Until, r.Until), max(o.Renew, r.Renew)
+	}
+	return o
+}
+
+// weighLease returns the current size of each chunk of a lease, and the tenant's leased bytes with these sizes. A key
+// that has a legacy lease is already counted, so it adds nothing.
+func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
+	t, table := &d.pinTable, d.Chunks()
+	leased = d.leasedBytes(o.Scope.Salt)
+	weights = make([]int64, o.numChunks())
+	for i := range weights {
+		for key := range o.Scope.Keys(o.hash(i)) {
+			if d.legacyPin(key).Until == 0 {
+				weights[i] += table.Weight(key)
+			}
+		}
+		leased += weights[i]
+		if chunk, ok := t.chunks.get(chunkRef{o.Scope, string(o.hash(i))}); ok {
+			leased -= chunk.LeasedBytes
+		}
+	}
+	return weights, leased
+}
+
+// setWeights records the result of weighLease for a lease that is in the table.
+func (t *pinTable) setWeights(o *PinObject, weights []int64) {
+	for i, bytes := range weights {
+		t.setLeasedBytes(t.chunks.change(chunkRef{o.Scope, string(o.hash(i))}), bytes)
+	}
+}
+
+// leaseLimit returns how many bytes a tenant's leases may use. The caller holds mu.
+func (d *Directory) leaseLimit(salt string, share float64) int64 {
+	quota := d.defaultQuota - 1
+	if own, ok := d.quotas.get(salt); ok {
+		quota = own.Bytes
+	}
+	if limit := share * float64(quota); quota != None && limit < math.MaxInt64 {
+		return int64(limit)
+	}
+	return math.MaxInt64
+}
+
+// objectPins returns the pin count that objects give a key, and whether any object leases the key. The caller holds mu.
+func (t *pinTable) objectPins(k *chunks.Key) (count int64, leased bool) {
+	if t.numKeys == 0 {
+		return 0, false
+	}
+	for world := range worldsOf(k.Rank) {
+		scope := t.sharedScope(PinScope{k.Space(), world})
+		if chunk, ok := t.chunks.get(chunkRef{scope, string(k.Hash)}); ok {
+			count += chunk.pins
+			leased = leased || chunk.leases > 0
+		}
+	}
+	return count, leased
+}

@@ -1,0 +1,94 @@
+package directory
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// PinState is the replicated state of the pin objects, as snapshots store it.
+type PinState struct {
+	Revision uint64
+	History  []PinRecord // oldest first; the last record has Revision
+	Uploads  []PinUpload
+	Scopes   []*PinScope   // the scopes that Objects and Chunks point to, in order of first use by an object
+	Objects  []PinObject   // in order of creation
+	Chunks   []PinnedChunk // in the order in which they were first pinned
+}
+
+// capture returns a read-only copy of the table without its indexes.
+func (t *pinTable) capture() pinTable {
+	return pinTable{
+		objects: t.objects.capture(),
+		chunks:  t.chunks.capture(),
+		history: pinHistory{revision: t.history.revision, records: t.history.records},
+		uploads: t.uploads,
+	}
+}
+
+func (t *pinTable) untouched() bool { return t.history.revision == 0 && len(t.uploads) == 0 }
+
+func (t *pinTable) export() PinState {
+	s := PinState{
+		Revision: t.history.revision, History: t.history.records, Uploads: t.uploads,
+		Objects: t.objects.all(), Chunks: t.chunks.all(),
+	}
+	seen := map[*PinScope]bool{}
+	for o := range t.objects.each() {
+		if !seen[o.Scope] {
+			seen[o.Scope] = true
+			s.Scopes = append(s.Scopes, o.Scope)
+		}
+	}
+	return s
+}
+
+// load fills an empty table from a snapshot, and checks that the parts of the snapshot agree with each other.
+func (t *pinTable) load(s *PinState) error {
+	t.init()
+	if len(s.History) > MaxPinHistory || uint64(len(s.History)) > s.Revision || len(s.Uploads) > MaxPinUploads {
+		return fmt.Errorf("%d pin records and %d uploads at revision %d", len(s.History), len(s.Uploads), s.Revision)
+	}
+	t.history.revision = s.Revision - uint64(len(s.History))
+	for _, r := range s.History {
+		t.history.add(r.Key, r.Status)
+	}
+	for _, u := range s.Uploads {
+		u.Data = slices.Clone(u.Data) // later parts are appended in place
+		t.uploads = append(t.uploads, u)
+	}
+
+	err := t.chunks.load("pinned chunk", s.Chunks, MaxPins, func(c *PinnedChunk) chunkRef {
+		return chunkRef{c.Scope, c.Hash}
+	})
+	if err != nil {
+		return err
+	}
+	for c := range t.chunks.each() {
+		*c = PinnedChunk{Scope: c.Scope, Hash: c.Hash} // the leased bytes are set once the leases are known
+		t.numKeys += c.Scope.World
+	}
+	var scopes []*PinScope
+	for _, o := range s.Objects {
+		shared := t.sharedScope(*o.Scope)
+		if shared == nil {
+			scopes = append(scopes, o.Scope)
+		}
+		duplicate := t.objects.has(o.ID) || t.unnamedObject(pinOwner{o.Scope, o.Prompt}, o.Kind) != nil
+		if duplicate || shared != nil && shared != o.Scope || o.Created == 0 || o.Created > s.Revision {
+			return fmt.Errorf("pin %q has a duplicate ID, prompt or scope, or an impossible revision", o.ID)
+		}
+		t.put(o)
+	}
+	if !slices.Equal(scopes, s.Scopes) || t.chunks.len() != len(s.Chunks) {
+		return errors.New("the pin objects do not match the list of scopes or the list of pinned chunks")
+	}
+	for _, saved := range s.Chunks {
+		c := t.chunks.change(chunkRef{saved.Scope, saved.Hash})
+		if c.leases == 0 && (c.pins == 0 || saved.LeasedBytes != 0) {
+			return fmt.Errorf("no pin object accounts for pinned chunk %x", saved.Hash)
+		}
+		t.setLeasedBytes(c, saved.LeasedBytes)
+	}
+	return nil
+}

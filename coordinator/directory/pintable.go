@@ -1,0 +1,256 @@
+package directory
+
+import (
+	"math"
+	"slices"
+)
+
+// pinTable holds the pin objects of format level 4 and the indexes derived from them. The zero value is empty.
+//
+// Concurrency: Directory.mu guards the table. The goroutine that applies entries may read it without the lock.
+type pinTable struct {
+	objects list[string, PinObject]     // by ID, in order of creation
+	chunks  list[chunkRef, PinnedChunk] // in the order in which they were first pinned
+	history pinHistory
+	uploads []PinUpload // oldest first; replaced on every change
+
+	scopes    map[PinScope]*scopeUse
+	unnamed   map[ownerKind]string      // ID of a prompt's PinCounted or PinLease object
+	named     map[pinOwner][]string     // IDs of a prompt's PinNamed objects, oldest first
+	expiries  map[int64]map[string]bool // Unix seconds -> IDs of the objects that expire then
+	renewable map[string][]string       // hash of the last chunk -> IDs of the objects that a read renews
+
+	nextExpiry       int64            // no key of expiries is smaller
+	renewableTenants map[string]int   // salt -> number of objects that a read renews
+	leasedBytes      map[string]int64 // salt -> sum of PinnedChunk.LeasedBytes
+	numKeys          int              // pinned chunks times their world sizes
+	sizeBytes        int64            // usage of MaxPinBytes
+}
+
+// scopeUse is the shared copy of a scope, with the number of objects that use it.
+type scopeUse struct {
+	scope   *PinScope
+	objects int
+}
+
+type chunkRef struct {
+	scope *PinScope
+	hash  string
+}
+
+// pinOwner identifies a prompt.
+type pinOwner struct {
+	scope  *PinScope
+	prompt PromptDigest
+}
+
+type ownerKind struct {
+	pinOwner
+	kind PinKind
+}
+
+func (t *pinTable) init() {
+	if t.scopes != nil {
+		return
+	}
+	t.scopes = map[PinScope]*scopeUse{}
+	t.unnamed = map[ownerKind]string{}
+	t.named = map[pinOwner][]string{}
+	t.expiries = map[int64]map[string]bool{}
+	t.renewable = map[string][]string{}
+	t.renewableTenants = map[string]int{}
+	t.leasedBytes = map[string]int64{}
+	t.nextExpiry = math.MaxInt64
+}
+
+// sharedScope returns the shared copy of a scope, or nil if no object uses the scope.
+func (t *pinTable) sharedScope(s PinScope) *PinScope {
+	if use := t.scopes[s]; use != nil {
+		return use.scope
+	}
+	return nil
+}
+
+// unnamedObject returns a prompt's object of kind PinCounted or PinLease, or nil.
+func (t *pinTable) unnamedObject(owner pinOwner, kind PinKind) *PinObject {
+	id, ok := t.unnamed[ownerKind{owner, kind}]
+	if !ok {
+		return nil
+	}
+	o, _ := t.objects.get(id)
+	return o
+}
+
+// put adds an object, or replaces the object with the same ID. o.Scope must be the shared copy if there is one.
+func (t *pinTable) put(o PinObject) {
+	t.init()
+	old, replaces := t.objects.get(o.ID)
+	// Add the new references first, so that chunks which both versions name keep their position and leased bytes.
+	t.reference(&o, +1)
+	if replaces {
+		t.reference(old, -1)
+		t.unindexExpiry(old)
+	}
+	if !replaces || old.Kind != o.Kind {
+		if replaces {
+			t.unindexOwner(old)
+		}
+		t.indexOwner(&o)
+	}
+	t.indexExpiry(&o)
+	t.objects.set(o.ID, o)
+}
+
+func (t *pinTable) remove(o *PinObject) {
+	t.unindexExpiry(o)
+	t.unindexOwner(o)
+	t.reference(o, -1)
+	t.objects.remove(o.ID)
+}
+
+// reference adds (+1) or removes (-1) an object's references to its scope and its chunks.
+func (t *pinTable) reference(o *PinObject, sign int64) {
+	use := t.scopes[*o.Scope]
+	if use == nil {
+		use = &scopeUse{scope: o.Scope}
+		t.scopes[*o.Scope] = use
+		t.sizeBytes += o.Scope.sizeBytes()
+	}
+	use.objects += int(sign)
+	if use.objects == 0 {
+		delete(t.scopes, *o.Scope)
+		t.sizeBytes -= o.Scope.sizeBytes()
+	}
+	t.sizeBytes += sign * o.sizeBytes()
+
+	for i := range o.numChunks() {
+		if o.count(i) == 0 {
+			continue
+		}
+		ref := chunkRef{o.Scope, string(o.hash(i))}
+		if !t.chunks.has(ref) {
+			t.chunks.set(ref, PinnedChunk{Scope: ref.scope, Hash: ref.hash})
+			t.numKeys += o.Scope.World
+		}
+		chunk := t.chunks.change(ref)
+		if o.Until != 0 {
+			chunk.leases += sign
+		} else {
+			chunk.pins += sign * o.count(i)
+		}
+		if chunk.leases == 0 {
+			t.setLeasedBytes(chunk, 0)
+		}
+		if chunk.leases == 0 && chunk.pins == 0 {
+			t.chunks.remove(ref)
+			t.numKeys -= o.Scope.World
+		}
+	}
+}
+
+// setLeasedBytes updates a chunk that list.change has returned, and its tenant's total.
+func (t *pinTable) setLeasedBytes(chunk *PinnedChunk, bytes int64) {
+	if bytes != chunk.LeasedBytes {
+		addCount(t.leasedBytes, chunk.Scope.Salt, bytes-chunk.LeasedBytes)
+		chunk.LeasedBytes = bytes
+	}
+}
+
+func (t *pinTable) indexOwner(o *PinObject) {
+	owner := pinOwner{o.Scope, o.Prompt}
+	if o.Kind != PinNamed {
+		t.unnamed[ownerKind{owner, o.Kind}] = o.ID
+		return
+	}
+	// A lease that becomes a named pin may be older than the prompt's other named pins.
+	ids := t.named[owner]
+	at := len(ids)
+	for ; at > 0; at-- {
+		if other, _ := t.objects.get(ids[at-1]); other.Created <= o.Created {
+			break
+		}
+	}
+	t.named[owner] = slices.Insert(ids, at, o.ID)
+}
+
+func (t *pinTable) unindexOwner(o *PinObject) {
+	owner := pinOwner{o.Scope, o.Prompt}
+	if o.Kind == PinNamed {
+		removeID(t.named, owner, o.ID)
+	} else {
+		delete(t.unnamed, ownerKind{owner, o.Kind})
+	}
+}
+
+func (t *pinTable) indexExpiry(o *PinObject) {
+	if o.Until != 0 {
+		t.scheduleExpiry(o.ID, o.Until)
+	}
+	if o.Renew > 0 {
+		last := string(o.lastHash())
+		t.renewable[last] = append(t.renewable[last], o.ID)
+		addCount(t.renewableTenants, o.Scope.Salt, +1)
+	}
+}
+
+func (t *pinTable) unindexExpiry(o *PinObject) {
+	if o.Until != 0 {
+		t.cancelExpiry(o.ID, o.Until)
+	}
+	if o.Renew > 0 {
+		removeID(t.renewable, string(o.lastHash()), o.ID)
+		addCount(t.renewableTenants, o.Scope.Salt, -1)
+	}
+}
+
+func (t *pinTable) scheduleExpiry(id string, until int64) {
+	if t.expiries[until] == nil {
+		t.expiries[until] = map[string]bool{}
+	}
+	t.expiries[until][id] = true
+	t.nextExpiry = min(t.nextExpiry, until)
+}
+
+func (t *pinTable) cancelExpiry(id string, until int64) {
+	delete(t.expiries[until], id)
+	if len(t.expiries[until]) == 0 {
+		delete(t.expiries, until)
+	}
+}
+
+// fits reports whether the table stays within MaxPins and MaxPinBytes if o replaces old, which may be nil. legacyKeys
+// is the number of per-key pins, which count towards MaxPins too.
+func (t *pinTable) fits(o, old *PinObject, legacyKeys int) bool {
+	size, keys := t.sizeBytes+o.sizeBytes(), t.numKeys
+	if old != nil {
+		size -= old.sizeBytes()
+	}
+	if t.scopes[*o.Scope] == nil {
+		size += o.Scope.sizeBytes()
+	}
+	for i := range o.numChunks() {
+		if !t.chunks.has(chunkRef{o.Scope, string(o.hash(i))}) {
+			keys += o.Scope.World
+		}
+	}
+	return size <= MaxPinBytes && keys+legacyKeys <= MaxPins
+}
+
+// addCount adds to a counter in a map, and deletes counters that reach zero.
+func addCount[N int | int64](counts map[string]N, key string, delta N) {
+	counts[key] += delta
+	if counts[key] == 0 {
+		delete(counts, key)
+	}
+}
+
+// removeID removes an ID from a list in a map, and deletes lists that become empty.
+func removeID[K comparable](lists map[K][]string, key K, id string) {
+	ids := lists[key]
+	i := slices.Index(ids, id)
+	if len(ids) == 1 {
+		delete(lists, key)
+	} else {
+		lists[key] = slices.Delete(ids, i, i+1)
+	}
+}

@@ -1,0 +1,236 @@
+package coordinator
+
+import (
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// modelPrompts share prefixes. A chunk is identified by the prefix that ends with it.
+var modelPrompts = []string{"s", "sa", "sab", "sac", "sd", "x", "xy"}
+
+// modelPin is an acknowledged lease or named pin.
+type modelPin struct {
+	id, prompt string
+	named      bool
+	until      int64
+}
+
+// pinModel runs random requests against a state machine and a naive model of the API's contract.
+type pinModel struct {
+	*pinFixture
+	rand    *rand.Rand
+	now     int64
+	pins    []*modelPin      // oldest first
+	counts  map[string]int64 // chunk -> LMCache's pin count
+	expired map[string]bool  // prompts with an expired lease that no release has been matched to
+	late    [][]byte         // duplicates, and first attempts of requests whose retries succeeded
+}
+
+// TestPinObjects_MatchModel checks after every step that each acknowledged pin exists and protects its chunks, that
+// nothing else is protected, and that neither late entries nor restores from snapshots change any of this.
+func TestPinObjects_MatchModel(t *testing.T) {
+	seeds := uint64(40)
+	if testing.Short() {
+		seeds = 8
+	}
+	for seed := range seeds {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			m := &pinModel{pinFixture: newPinFixture(t, 0), rand: rand.New(rand.NewPCG(seed, 4)),
+				now: pinEpoch, counts: map[string]int64{}, expired: map[string]bool{}}
+			m.follower = newReplica()
+			m.apply(EncodeBindChunkSize(pinChunkSize))
+			for _, prompt := range modelPrompts {
+				m.report(directory.Store, prompt, m.now)
+			}
+			for range 300 {
+				m.step()
+				m.check()
+			}
+			if got, want := m.digest(), m.follower.digest(); got != want {
+				t.Errorf("digest: got %v after restores, want %v as without them", got, want)
+			}
+		})
+	}
+}
+
+func (m *pinModel) step() {
+	prompt := modelPrompts[m.rand.IntN(len(modelPrompts))]
+	id := fmt.Sprint("id", m.rand.IntN(5))
+	until := m.now + 1 + m.rand.Int64N(30)
+	switch op := m.rand.IntN(20); {
+	case op < 2:
+		m.pinCounted(prompt)
+	case op < 4:
+		m.pinObject(prompt, "", until)
+	case op < 8:
+		m.pinObject(prompt, id, until*m.rand.Int64N(2))
+	case op < 12:
+		m.unpinPrompt(prompt)
+	case op < 13:
+		m.unpinID(id)
+	case op < 14:
+		m.forceDelete(prompt)
+	case op < 16:
+		m.now += m.rand.Int64N(10)
+		m.expireLeases()
+	case op < 19 && len(m.late) > 0:
+		m.deliverLateEntry()
+	default:
+		m.restart()
+	}
+}
+
+func (m *pinModel) find(match func(*modelPin) bool) *modelPin {
+	for _, p := range slices.Backward(m.pins) {
+		if match(p) {
+			return p
+		}
+	}
+	return nil
+}
+
+func (m *pinModel) remove(match func(*modelPin) bool) { m.pins = slices.DeleteFunc(m.pins, match) }
+
+func (m *pinModel) pinCounted(prompt string) {
+	r := m.pinRequest(prompt, "", 0)
+	m.pin(r, directory.PinOK)
+	m.late = append(m.late, EncodePin(r))
+	for i := range prompt {
+		m.counts[prompt[:i+1]]++
+	}
+}
+
+func (m *pinModel) pinObject(prompt, id string, until int64) {
+	p := m.find(func(p *modelPin) bool { return p.id == id || id == "" && !p.named && p.prompt == prompt })
+	firstAttempt, retry := m.pinRequest(prompt, id, until), m.pinRequest(prompt, id, until)
+	if p != nil && p.prompt != prompt {
+		m.pin(retry, directory.PinConflict)
+		m.late = append(m.late, EncodePin(retry))
+		return
+	}
+	result := m.pin(retry, directory.PinOK)
+	m.late = append(m.late, EncodePin(firstAttempt), EncodePin(retry))
+	switch {
+	case p == nil:
+		m.pins = append(m.pins, &modelPin{id: result.ID, prompt: prompt, named: id != "", until: until})
+	case until == 0 || p.until == 0:
+		p.until = 0
+	default:
+		p.until = max(p.until, until)
+	}
+}
+
+func (m *pinModel) unpinPrompt(prompt string) {
+	firstAttempt, r := m.releasePrompt(prompt), m.releasePrompt(prompt)
+	target := m.find(func(p *modelPin) bool { return !p.named && p.prompt == prompt })
+	ownsCounted := strings.HasPrefix(r.ID, "counted-") // which prompt owns a count is not a part of the model
+	if target == nil && !ownsCounted {
+		target = m.find(func(p *modelPin) bool { return p.prompt == prompt })
+	}
+	status := directory.PinNotFound
+	switch {
+	case target != nil:
+		status = directory.PinOK
+		m.remove(func(p *modelPin) bool { return p == target })
+		m.late = append(m.late, EncodeRelease(firstAttempt))
+	case m.expired[prompt] && !ownsCounted:
+		delete(m.expired, prompt)
+	default:
+		for i := range prompt {
+			if m.counts[prompt[:i+1]] > 0 {
+				m.counts[prompt[:i+1]]--
+				status = directory.PinOK
+			}
+		}
+	}
+	m.release(r, status)
+	m.late = append(m.late, EncodeRelease(r))
+}
+
+func (m *pinModel) unpinID(id string) {
+	hasID := func(p *modelPin) bool { return p.id == id }
+	status := directory.PinNotFound
+	if m.find(hasID) != nil {
+		status = directory.PinOK
+	}
+	m.late = append(m.late, EncodeRelease(m.releaseByID(id)))
+	m.release(m.releaseByID(id), status)
+	m.remove(hasID)
+}
+
+func (m *pinModel) forceDelete(prompt string) {
+	r := m.releaseKeys(prompt, directory.ReleaseForced)
+	m.release(r, directory.PinOK)
+	m.late = append(m.late, EncodeRelease(r))
+	m.remove(func(p *modelPin) bool { return p.prompt == prompt })
+	for i := range prompt {
+		delete(m.counts, prompt[:i+1])
+	}
+}
+
+func (m *pinModel) expireLeases() {
+	m.expire(m.now)
+	m.remove(func(p *modelPin) bool {
+		expired := p.until != 0 && p.until <= m.now
+		m.expired[p.prompt] = m.expired[p.prompt] || expired
+		return expired
+	})
+}
+
+// deliverLateEntry applies an old entry. Its only permitted effect is to recreate a lease that has already expired.
+func (m *pinModel) deliverLateEntry() {
+	recent := m.late[max(len(m.late)-20, 0):]
+	m.apply(recent[m.rand.IntN(len(recent))])
+	_, objects := m.dir.PinObjects("", "", 0, 100)
+	for _, prompt := range modelPrompts {
+		m.expired[prompt] = m.expired[prompt] || slices.ContainsFunc(objects, func(o directory.PinInfo) bool {
+			return o.Until != 0 && o.Until <= m.now && o.Prompt == directory.DigestPrompt(promptOf(prompt))
+		})
+	}
+	m.expire(m.now)
+}
+
+func (m *pinModel) check() {
+	m.t.Helper()
+	counts, expiries := maps.Clone(m.counts), map[string]int64{}
+	for _, p := range m.pins {
+		if got, ok := m.dir.PinByID(p.id); !ok || got.Until != p.until || got.Chunks != len(p.prompt) {
+			m.t.Fatalf("acknowledged pin: got %+v, want %+v", got, *p)
+		}
+		for i := range p.prompt {
+			chunk := p.prompt[:i+1]
+			if p.until == 0 {
+				counts[chunk]++
+			} else {
+				expiries[chunk] = max(expiries[chunk], p.until)
+			}
+		}
+	}
+	if got, want := m.dir.Leases()["t"], int64(200*len(expiries)); got != want {
+		m.t.Fatalf("leased bytes: got %d, want %d", got, want)
+	}
+
+	_, page := m.dir.Pins("", "", 0, 100)
+	listed := map[string]directory.Pin{}
+	for _, pin := range page {
+		listed[string(pin.Hash)] = pin
+	}
+	numKeys := 0
+	for _, chunk := range modelPrompts {
+		key := keysOfPrompt(chunk, pinChunkSize)[len(chunk)*testScope.World-1]
+		want := counts[chunk] + min(expiries[chunk], 1)
+		row := listed[string(key.Hash)]
+		if got := m.dir.Pinned(key); got != want || row.Count != counts[chunk] || row.Until != expiries[chunk] {
+			m.t.Fatalf("chunk %q: got pin count %d, listed with count %d until %d; want %d, %d and %d",
+				chunk, got, row.Count, row.Until, want, counts[chunk], expiries[chunk])
+		}
+		numKeys += testScope.World * int(min(want, 1))
+	}
+	m.wantUsage(numKeys)
+}

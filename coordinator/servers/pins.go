@@ -1,0 +1,69 @@
+package servers
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// releasePins follows a forced delete of a prompt's keys. It releases the pins that the prompt owned at a pin revision,
+// and the counted pins of the keys. Leases and named pins of other prompts stay.
+func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
+	pinned := func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) > 0 }
+	if !slices.ContainsFunc(keys, pinned) {
+		return nil
+	}
+	if !c.opts.Directory.KnowsLevel4() || prompt.WorldSize == 0 {
+		return c.removeLegacyPins(ctx, keys)
+	}
+
+	var hashes []byte
+	for _, k := range keys { // the keys of one chunk are adjacent
+		if !bytes.HasSuffix(hashes, k.Hash) {
+			hashes = append(hashes, k.Hash...)
+		}
+	}
+	uploads, payload := coordinator.SplitPinPayload(hashes, c.opts.Now())
+	release := coordinator.EncodeRelease(directory.ReleaseRequest{
+		Request: rand.Uint64(), Revision: revision, Mode: directory.ReleaseForced,
+		Scope:  directory.PinScope{Space: keys[0].Space(), World: int(prompt.WorldSize)},
+		Prompt: directory.DigestPrompt(prompt.Tokens), Width: len(keys[0].Hash), Payload: payload,
+	})
+	for _, entry := range append(uploads, release) {
+		if err := c.proposeRelease(ctx, entry); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (c *Commander) proposeRelease(ctx context.Context, entry []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, logWait)
+	defer cancel()
+	applied, err := c.opts.Log.Propose(ctx, entry)
+	if err != nil {
+		return err
+	}
+	status, err := coordinator.DecodePinStatus(applied.Result)
+	if err == nil && status != directory.PinOK {
+		return errors.New("too many other pin requests were in progress; repeat the delete")
+	}
+	return err
+}
+
+// removeLegacyPins removes the per-key pins and leases of keys.
+func (c *Commander) removeLegacyPins(ctx context.Context, keys []chunks.Key) error {
+	keys = slices.DeleteFunc(slices.Clone(keys), func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) == 0 })
+	for part := range slices.Chunk(keys, coordinator.MaxPinned) {
+		if err := c.propose(ctx, coordinator.EncodePins(rand.Uint64(), part, 0)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
