@@ -4,6 +4,7 @@ to most readers. Run as a program, it writes that page anew and prints all rows.
 
 import json
 import os
+from typing import Any
 
 import plot
 
@@ -11,66 +12,134 @@ RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 
 INTRO = """# Benchmarks
 
-What kvctrl does beside LMCache's own controller and coordinator, one after the other on the same machine under the same
-load. Absolute figures move from machine to machine, so look at the ratio.
+All processes, including the replicas and the load generator, share one two-core machine. Comparisons with LMCache run on the
+same machine under the same load, one after the other. Absolute figures depend on the [hardware](#method), so the ratios are
+more meaningful. No benchmark uses GPUs or real engines.
 """
 
-# (leg, what its row is called, what the page calls it)
-SHOWN = (
-    ("lookup", "lookups that hit, 2048 tokens", "lookups of 2 048 tokens"),
-    ("lookup", "lookups that hit, 32768 tokens", "lookups of 32 768 tokens"),
-    ("events", "events taken in for a minute, 1000 lookups/s beside them, one replica",
-     "chunks that engines store or evict, beside 1 000 lookups/s"),
-    ("events", "events taken in for a minute, 1000 lookups/s beside them, three replicas", "the same through three replicas"),
-    ("memory", "memory of a (chunk, holder) at 10 M, one holder a chunk", "memory of a chunk at one engine, of 10 million"),
-    ("memory", "kill -9 with 10 M keys, until /readyz again", "`kill -9` of a replica with 10 million chunks, until it is back"),
-    ("failover", "kill -9 of the leader, until a mutation is taken again: p50",
-     "`kill -9` of the leader, until commands are taken again"),
-    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 1",
-     "new chunks that 64 MP servers report, 100 at a time for each tier, with 256 token ids each"),
-    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 8", "the same with an entry for each of 8 ranks"),
-    ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "lookups of 2 048 tokens at MP servers, 8 ranks"),
-    ("query", "POST /query, 8192 tokens in JSON",
-     "`POST /query` of 8 192 tokens; in the column of LMCache, NVIDIA Dynamo's indexer"),
+# Each table row is (leg, name of the row in benchmarks.json, label on the page).
+THREE_REPLICAS = (
+    ("events", "events taken in for a minute, 1000 lookups/s beside them, three replicas",
+     "Event throughput, in-process engines, with 1,000 lookups/s"),
+    ("mp-three", "the same through three replicas, 1 rank", "Event throughput, MP servers, 1 rank, no token IDs"),
+    ("mp-three", "the same through three replicas, 8 ranks", "Event throughput, MP servers, 8 ranks, no token IDs"),
+    ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p50", "Event visibility latency, p50"),
+    ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p99", "Event visibility latency, p99"),
 )
+THREE_REPLICAS_NOTES = """
+Event visibility latency is the time from sending an event to a follower until lookups on all three replicas find it, under a
+load of 200,000 stores/s and as many evictions. It misses the project's targets of 5 ms (p50) and 25 ms (p99).
+"""
+
+ONE_REPLICA = (
+    ("lookup", "lookups that hit, 2048 tokens", "Lookup throughput, in-process engines, 2,048 tokens"),
+    ("lookup", "lookups that hit, 32768 tokens", "Lookup throughput, in-process engines, 32,768 tokens"),
+    ("lookup", "lookups of 2048 tokens at 1000/s: p99", "Lookup latency, p99, in-process engines, 2,048 tokens at 1,000/s"),
+    ("mp", "/directory/lookup by 2048 tokens, 8 ranks", "Lookup throughput, MP servers, 2,048 tokens, 8 ranks"),
+    ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Lookup latency, p50, MP servers, 2,048 tokens, 8 ranks"),
+    ("query", "POST /query, 8192 tokens in JSON", "`POST /query` throughput, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
+    ("query", "500/s of them beside 100 000 events/s, in JSON: p99", "`POST /query` latency, p99, at 500/s with 100,000 events/s"),
+    ("events", "events taken in for a minute, 1000 lookups/s beside them, one replica",
+     "Event throughput, in-process engines, with 1,000 lookups/s"),
+    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 1",
+     "Event throughput, 64 MP servers, 1 rank, most token IDs dropped"),
+    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 8",
+     "Event throughput, 64 MP servers, 8 ranks, most token IDs dropped"),
+    ("memory", "memory of a (chunk, holder) at 10 M, one holder a chunk", "Steady-state memory per chunk, in-process engines"),
+    ("mp-restart", "the same, 1 rank", "Steady-state memory per placement, MP servers, 1 rank"),
+    ("mp", "memory of a placement, 8 ranks in L1 and L2", "Steady-state memory per placement, MP servers, 8 ranks"),
+    ("memory", "kill -9 with 10 M keys, until /readyz again", "Restart after `kill -9`, 10 million in-process chunks"),
+    ("mp-restart", "the same with 10 M", "Restart after `kill -9`, 10 million MP placements"),
+)
+ONE_REPLICA_NOTES = """
+These figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
+its own memory.
+
+In the rows with 64 MP servers, every chunk is sent with 256 token IDs. That load overflows the default `--token-memory`, so
+kvctrl drops most token IDs but still indexes every chunk. The ratio is therefore not a comparison of equal work.
+
+To plan memory, use the figures under [Requirements and sizing](sizing.md#memory-and-disk), which include headroom.
+"""
+
+FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
+FAILOVER = """
+## Failover time
+
+Failover time is how long writes wait after the leader of three replicas fails. Lookups on the other replicas are not
+interrupted. Plan for the loss of a machine.
+
+| Failure | Failover time | Source |
+|---|---|---|
+| The leader's process crashes (`kill -9`) | {crash} | Median of 20 runs, `make bench LEGS=failover` |
+| The leader's machine is lost, frozen or partitioned | 0.5 to 1 s | The default [election timeout](configuration.md#election-timeout). \
+Not measured on real machines. The median in simulation is 0.59 s (`go test -v -run TestSim_SuccessorIsQuick ./cluster`) |
+"""
+
+SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
+
+# Prefix of the hit rate rows in benchmarks.json, and the labels of their variants on the page and in routing.svg.
+HAD = "prompt tokens that the chosen server had: "
+VARIANT_LABELS = {
+    "POST /query": "kvctrl (POST /query)",
+    "perfect knowledge": "Oracle",
+    "in turn": "Round robin",
+    "by the hash of the first block": "Hash of the first block",
+    "no restart": "No restart",
+    "a rolling restart": "Rolling restart",
+    "each server drained before": "Rolling restart with drain",
+    "drained before, and warmed after": "Rolling restart with drain and warm-up",
+}
 
 ROUTING = """
-## Real requests
-A router that asks `POST /query` sends an hour of real requests (Mooncake's trace of conversations) to eight simulated MP
-servers with limited memory. So much of the prompts did the chosen server have, while the leader was killed and the router
-was started again three times:
+## Cache hit rate by routing policy
 
-![](routing.svg)
+A router sends one hour of real requests ([Mooncake](https://github.com/kvcache-ai/Mooncake)'s conversation trace) to eight
+simulated MP servers. kvctrl runs as three replicas. During the run, the leader is killed once and the router is restarted
+three times. The chart shows the token hit rate on the selected server.
 
-Perfect knowledge looks into each server at that moment. All prompts of this trace have the same first block, so its hash
-sends them all to one server. `make bench LEGS=trace TRACE=FILE` measures it again.
+![Token hit rate by routing policy: {rates}](routing.svg)
+
+The oracle inspects every server's actual contents. All prompts in this trace share their first block, so hashing it sends
+them all to one server.
+
+Command: `make bench LEGS=trace TRACE=FILE`
 """
-HAD = "prompt tokens that the chosen server had: "
 
 RESTARTS = """
-## A rolling restart of all MP servers
-The same hour, with servers that have no disks: what they know is lost with their process. One after the other is
-restarted, every 6 minutes, and is away for 30 s. So much of the prompts did the chosen server have:
+## Cache hit rate during a rolling restart
 
-| | |
+This benchmark replays the same trace while one MP server is restarted every 6 minutes and stays down for 30 s. The servers
+have no L2, so a restart loses their whole cache.
+
+**The three replicas run with `--token-memory 1000000000`, 15 times the default.** With the default, a drain can copy only a
+part of a cache of this size. See [Token memory](sizing.md#token-memory).
+
+| Scenario | Token hit rate |
 |---|---|
 {rows}
 
-- **Counted** is what the chosen server has itself, not what it could load from another one meanwhile.
-- **Memory:** 20 000 chunks of 256 tokens in each server, 640 GiB if a token takes 128 KiB.
-- **Time:** the trace is played 30 times as fast, but in real time while a server is drained or warmed, so that this has as
-  much of it as it would have there. A server sends copies with 100 Gbit/s.
-- **Copied:** {copied}
+- Only hits on the selected server count, not chunks that it could load from a peer.
+- Each server holds 20,000 chunks of 256 tokens, which is 640 GiB at 128 KiB per token, and sends at 100 Gbit/s.
+- The trace runs at 30x speed, but at 1x during drains and warm-ups, so that copies get a realistic amount of time.
+- The drains copied {copied} in total, and the longest took {longest}.
 
-`make bench LEGS=restarts TRACE=FILE` measures it again.
+Command: `make bench LEGS=restarts TRACE=FILE`
 """
 COPIED, LONGEST = "copied for eight servers that were drained", "the longest drain"
 
-END = """
-While MP servers report more token ids than `--token-memory` has room for, kvctrl leaves most of them out; of chunks, none.
+METHOD = """
+## Method
 
-`make bench` measures all of it again and writes this page. [benchmarks.json](benchmarks.json) has every row, with its
-machine, versions and commands, and what was aimed at; `python3 bench/document.py` prints them as a table.
+`make bench` runs the throughput, latency and failover benchmarks, and regenerates this page. `LEGS` selects benchmarks.
+[benchmarks.json](benchmarks.json) has every result with its exact commands and target, and `python3 bench/document.py` prints
+them as a table.
+
+Replicas use the default settings, with these exceptions: the MP benchmarks set `--instance-timeout 3600`, because the load
+generator sends no heartbeats, and the visibility and failover benchmarks set `--chunk-size 16 --hash builtin@0`.
+
+| Benchmarks | Date | Machine and versions |
+|---|---|---|
+{rows}
 """
 
 
@@ -88,32 +157,55 @@ def save(path, legs):
     with open(os.path.splitext(path)[0] + ".md", "w") as f:
         f.write(page(legs))
     if "trace" in legs:
-        had = {row["what"].removeprefix(HAD): row["ours"] for row in legs["trace"]["rows"] if row["what"].startswith(HAD)}
         with open(os.path.join(os.path.dirname(path), "routing.svg"), "w") as f:
-            f.write(plot.bars(had, "%"))
+            f.write(plot.bars(hit_rates(legs["trace"]), "%"))
 
 
 def page(legs):
     """Returns docs/benchmarks.md."""
-    lines = [INTRO, "| what | LMCache | kvctrl | ratio | measured by |", "|---|---|---|---|---|"]
     named = {(name, row["what"]): row for name, leg in legs.items() for row in leg["rows"]}
-    shown = [(leg, named[leg, what], text) for leg, what, text in SHOWN if (leg, what) in named]
-    for leg, row, text in shown:
-        lines.append("| " + " | ".join([text, *figures(row), f"`make bench LEGS={leg}`"]) + " |")
-    lines += ["", "| leg | date | machine |", "|---|---|---|"]
-    machines = {}
-    for name in dict.fromkeys(leg for leg, _, _ in shown):
-        machine = ", ".join(part for part in legs[name]["machine"].split(", ") if not part.startswith("kvctrld "))
-        machines.setdefault((legs[name]["date"], machine), []).append(name)
-    lines += [f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in machines.items()]
-    return "\n".join(lines) + "\n" + END + (ROUTING if "trace" in legs else "") + (restarts(legs["restarts"]) if "restarts" in legs else "")
+    sections = [INTRO]
+    if "trace" in legs:
+        rates = ", ".join(f"{policy} {value(rate, '%')}" for policy, rate in hit_rates(legs["trace"]).items())
+        sections.append(ROUTING.format(rates=rates))
+    if "restarts" in legs:
+        sections.append(restarts(legs["restarts"]))
+    if FAILOVER_ROW in named:
+        sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s")))
+    sections += [comparison("Three replicas", THREE_REPLICAS, named), THREE_REPLICAS_NOTES,
+                 comparison("One replica", ONE_REPLICA, named), ONE_REPLICA_NOTES, method(legs)]
+    return "".join(sections)
+
+
+def comparison(title: str, rows: tuple[tuple[str, str, str], ...], named: dict[tuple[str, str], Any]) -> str:
+    """Returns a section that compares LMCache with kvctrl. Rows that were not measured are omitted."""
+    lines = ["", f"## {title}", "", "| Measurement | LMCache | kvctrl | Ratio | Command |", "|---|---|---|---|---|"]
+    lines += ["| " + " | ".join([label, *figures(named[leg, what]), f"`make bench LEGS={leg}`"]) + " |"
+              for leg, what, label in rows if (leg, what) in named]
+    return "\n".join(lines) + "\n"
+
+
+def hit_rates(leg: dict[str, Any]) -> dict[str, float]:
+    """Returns the hit rate of each variant of a trace benchmark, by its label."""
+    rates = {row["what"].removeprefix(HAD): row["ours"] for row in leg["rows"] if row["what"].startswith(HAD)}
+    return {VARIANT_LABELS.get(variant, variant): rate for variant, rate in rates.items()}
 
 
 def restarts(leg):
     """Returns the section about a rolling restart."""
     found = {row["what"]: value(row["ours"], row["unit"]) for row in leg["rows"]}
-    return RESTARTS.format(rows="\n".join(f"| {what.removeprefix(HAD)} | {had} |" for what, had in found.items() if what.startswith(HAD)),
-                           copied=f"{found[COPIED]} in all by draining; the longest drain took {found[LONGEST]}.")
+    return RESTARTS.format(rows="\n".join(f"| {scenario} | {rate:.1f}% |" for scenario, rate in hit_rates(leg).items()),
+                           copied=found[COPIED], longest=found[LONGEST])
+
+
+def method(legs: dict[str, Any]) -> str:
+    """Returns the section that lists the date and machine of each benchmark on the page."""
+    machines: dict[tuple[str, str], list[str]] = {}
+    for name in dict.fromkeys(["trace", "restarts", *(leg for leg, _, _ in SHOWN)]):
+        if name in legs:
+            machine = ", ".join(part for part in legs[name]["machine"].split(", ") if not part.startswith("kvctrld "))
+            machines.setdefault((legs[name]["date"], machine), []).append(name)
+    return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))
 
 
 def table(legs):
@@ -136,13 +228,13 @@ def figures(row):
 
 
 def value(v, unit):
-    return "-" if v is None else f"{number(v)} {unit}".strip()
+    return "-" if v is None else number(v) + (unit if unit in ("", "%", "/s") else f" {unit}")
 
 
 def number(v):
-    """Formats a number with three significant digits and a space between thousands."""
+    """Formats a number with three significant digits and a comma between thousands."""
     rounded = float(f"{v:.3g}")
-    return f"{rounded:,.0f}".replace(",", " ") if abs(rounded) >= 1000 else f"{rounded:g}"
+    return f"{rounded:,.0f}" if abs(rounded) >= 1000 else f"{rounded:g}"
 
 
 if __name__ == "__main__":

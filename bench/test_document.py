@@ -18,11 +18,11 @@ class TableTest(unittest.TestCase):
     def test_ratios(self):
         for row, want in (
                 (Row.times("P1", "more is better", "/s", 26500, 1325, 20),
-                 "| P1 | more is better | 1 320 /s | 26 500 /s | 20x | 20x | yes | 2026-12-17 |"),
+                 "| P1 | more is better | 1,320/s | 26,500/s | 20x | 20x | yes | 2026-12-17 |"),
                 (Row.times("P1", "less is better", "ms", 0.7, 5.9, 0.1),
                  "| P1 | less is better | 5.9 ms | 0.7 ms | 0.119x | at most 0.1x | **no** | 2026-12-17 |"),
                 (Row.times("P3", "alone", "/s", 2_345_678, None, 2),
-                 "| P3 | alone | - | 2 350 000 /s | - | 2x | - | 2026-12-17 |"),
+                 "| P3 | alone | - | 2,350,000/s | - | 2x | - | 2026-12-17 |"),
                 (Row.most("P4", "a limit", "B", 31.96, 32, 86.4), "| P4 | a limit | 86.4 B | 32 B | 0.37x | at most 32 | yes | 2026-12-17 |"),
                 (Row.most("P2", "not printed", "us", None, 0.1), "| P2 | not printed | - | - | - | at most 0.1 | - | 2026-12-17 |"),
                 (Row.most("P2", "none", "", 0, 0), "| P2 | none | - | 0 | - | at most 0 | yes | 2026-12-17 |")):

@@ -26,7 +26,7 @@ follow() {
 
 say "one machine"
 machine 9
-follow 9 '**One machine**'
+follow 9 '### Single node'
 shown on 9 kvctrld status
 shown on 9 kvctrld instances --addr http://127.0.0.1:9300
 shown on 9 systemctl is-enabled kvctrld
@@ -53,7 +53,7 @@ on 9 sh -c 'ls -d /var/lib/kvctrl /etc/default/kvctrld /etc/systemd/system/*/kvc
 say "three machines"
 for n in 1 2 3; do
 	machine $n
-	follow $n '**Three machines.**'
+	follow $n '### Three nodes'
 done
 three() { [ "$(on 2 kvctrld status | grep -c ' ok ')" = 3 ]; }
 await three

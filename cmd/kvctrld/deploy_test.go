@@ -129,7 +129,7 @@ func TestDeploy_Kubernetes(t *testing.T) {
 // order gets one cluster of three, not three clusters.
 func TestDeploy_SettingsBeforeTheFirstStart(t *testing.T) {
 	for file, steps := range map[string]struct{ from, setting, start string }{
-		"../../docs/install.md": {"**Three machines.**", `(?m)^(KVCTRL_.*)$`, "\napt install"},
+		"../../docs/install.md": {"### Three nodes", `(?m)^(KVCTRL_.*)$`, "\napt install"},
 		"../../deploy/debian/kvctrld.default": {"THREE MACHINES: write this file", `(?m)^#   (KVCTRL_.*)$`,
 			"\n# A machine"},
 	} {

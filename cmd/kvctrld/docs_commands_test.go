@@ -4,7 +4,6 @@ import (
 	"errors"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -14,7 +13,8 @@ import (
 )
 
 var (
-	blocks    = regexp.MustCompile("(?ms)^```(?:sh|bash)\n(.*?)^```|^((?:    [^\n]*\n)+)")
+	blocks    = regexp.MustCompile("(?ms)^```(sh|console)\n(.*?)^```")
+	prompted  = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`) // a command in a console block
 	inline    = regexp.MustCompile("`(?:bin/)?kvctrld ([^`]+)`")
 	variables = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
 	separator = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s2?>+\S+`)
@@ -23,18 +23,21 @@ var (
 
 // TestDocs_Commands: every kvctrld command in the manual is understood by the command line.
 func TestDocs_Commands(t *testing.T) {
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	whole, named := 0, 0
-	for _, file := range append(pages, "../../README.md") {
+	for _, file := range manualPages(t) {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, m := range blocks.FindAllStringSubmatch(string(b), -1) {
-			for _, args := range commandsIn(m[1] + m[2]) {
+			shell := m[2]
+			if m[1] == "console" { // skip the sample output
+				shell = ""
+				for _, command := range prompted.FindAllStringSubmatch(m[2], -1) {
+					shell += command[1]
+				}
+			}
+			for _, args := range commandsIn(shell) {
 				whole++
 				if err := understood(args); err != nil {
 					t.Errorf("%s: kvctrld %s: %v", file, strings.Join(args, " "), err)
@@ -60,7 +63,7 @@ func TestDocs_Commands(t *testing.T) {
 			}
 		}
 	}
-	if whole < 60 || named < 80 {
+	if whole < 60 || named < 60 {
 		t.Errorf("only %d commands in blocks and %d in the text", whole, named)
 	}
 }

@@ -21,7 +21,7 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
 		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
 		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
-		"profile latency") {
+		"profile latency p2p-advertise-url kv-events-config enable-scale-out") {
 		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, cmd := range below(newRoot()) {
@@ -30,18 +30,17 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { flags[f.Name] = true })
 	}
 	source := sourceText(t)
-	files := []string{"../../README.md", "../../CHANGELOG.md", "../../scripts/demo.sh"}
-	pages, err := filepath.Glob("../../docs/*.md")
-	if err != nil || len(pages) < 10 {
-		t.Fatal(pages, err)
+	metricList, err := os.ReadFile("../../docs/reference/metrics.md")
+	if err != nil {
+		t.Fatal(err)
 	}
-	for _, file := range append(files, pages...) {
+	for _, file := range append(manualPages(t), "../../CHANGELOG.md", "../../scripts/demo.sh") {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
 		text := string(b)
-		for _, m := range regexp.MustCompile("(?:^|[ `])--([a-z][a-z-]*[a-z])").FindAllStringSubmatch(text, -1) {
+		for _, m := range regexp.MustCompile("(?:^|[ `])--([a-z][a-z0-9-]*[a-z])").FindAllStringSubmatch(text, -1) {
 			if !flags[m[1]] {
 				t.Errorf("%s names --%s, which is no flag", file, m[1])
 			}
@@ -51,13 +50,47 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 				t.Errorf("%s names kvctrld %s, which is no command", file, m[1])
 			}
 		}
-		// Some names are made of parts: tests of what /metrics answers have them whole.
+		// Metric names that the code builds from parts appear whole in the generated reference, or in tests.
 		for _, name := range regexp.MustCompile(`\b(?:kvctrl|lmcache:cache)_[a-z0-9_]*[a-z0-9]\b`).FindAllString(
 			text, -1) {
-			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") {
+			name = strings.TrimSuffix(name, "_bucket")
+			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
+				!strings.Contains(string(metricList), "`"+name+"`") {
 				t.Errorf("%s names %s, which is no metric", file, name)
 			}
 		}
+	}
+}
+
+// manualPages returns the paths of the README and the hand-written pages of the manual.
+func manualPages(t *testing.T) []string {
+	pages, err := filepath.Glob("../../docs/*.md")
+	if err != nil || len(pages) < 10 {
+		t.Fatalf("got pages %v and error %v, want at least 10 pages", pages, err)
+	}
+	return append(pages, "../../README.md", "../../docs/reference/limits.md", "../../docs/reference/pod-map.md")
+}
+
+// TestDocs_ExampleConfig checks that the example file in docs/configuration.md configures a three-node cluster.
+func TestDocs_ExampleConfig(t *testing.T) {
+	page, err := os.ReadFile("../../docs/configuration.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	example := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindSubmatch(page)
+	if example == nil {
+		t.Fatal("got no YAML block, want the example config file")
+	}
+	file := filepath.Join(t.TempDir(), "kvctrld.yaml")
+	if err := os.WriteFile(file, example[1], 0o600); err != nil {
+		t.Fatal(err)
+	}
+	config, err := serveLine.read([]string{"--config", file}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(config.Join) != 3 || config.BootstrapExpect != 3 {
+		t.Errorf("got join %q and bootstrap-expect %d, want three replicas", config.Join, config.BootstrapExpect)
 	}
 }
 

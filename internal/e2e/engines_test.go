@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/simworker"
 )
 
-// Engines as they come and go: see docs/engines.md, "Engines that come and go".
+// Engines as they come and go: see docs/engines.md, "Engine liveness".
 
 // engine starts a simulated engine; the test ends it.
 func engine(t *testing.T, at *Replica, o simworker.Options) *simworker.Worker {

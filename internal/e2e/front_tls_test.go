@@ -143,7 +143,7 @@ func TestFront_CertificatesOfTheGuide(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	commands := regexp.MustCompile(`(?m)^    openssl req -x509.*\n(    .*\n)+`).Find(guide)
+	commands := regexp.MustCompile("(?m)^openssl req -x509.*\n([^`].*\n)+").Find(guide)
 	cmd := exec.Command("sh", "-e")
 	cmd.Dir, cmd.Stdin = t.TempDir(), bytes.NewReader(commands)
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -1,6 +1,6 @@
 // Package diagnose says why a lookup finds an engine's chunks, or does not, and what is wrong with engines: for POST
 // /diagnose, for the reason in an empty answer to a lookup, and for the status of a replica. What the reasons mean to
-// users is in docs/lookups.md.
+// users is in docs/cache-misses.md.
 //
 // Callers: httpapi.
 package diagnose
