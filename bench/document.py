@@ -208,12 +208,12 @@ def method(legs: dict[str, Any]) -> str:
     return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))
 
 
-def table(legs):
+def table(legs, baseline="LMCache"):
     """Returns all rows, with what was aimed at."""
     rows = [(row, leg["date"]) for leg in legs.values() for row in leg["rows"]]
     # Those of the controller come first. Legs keep their order within a target.
     rows.sort(key=lambda pair: ("PCR".index(pair[0]["target"][0]), int(pair[0]["target"][1:])))
-    lines = ["| target | what | LMCache | kvctrl | ratio | wanted | reached | measured |",
+    lines = [f"| target | what | {baseline} | kvctrl | ratio | wanted | reached | measured |",
              "|---|---|---|---|---|---|---|---|"]
     for row, date in rows:
         reached = {True: "yes", False: "**no**", None: "-"}[row["reached"]]

@@ -63,8 +63,12 @@ def main():
         results[name] = {"date": datetime.date.today().isoformat(), "machine": where, "commands": leg.commands,
                          "notes": leg.notes, "rows": [dataclasses.asdict(row) for row in rows]}
         if not args.trial and name not in legs_before.ALONE:  # those are only printed
-            document.save(document.RESULTS, {name: results[name] for name in KNOWN if name in results})
-    print(document.table(results))
+            document.save(document.RESULTS, {name: results[name] for name in KNOWN if name in results and name not in legs_before.ALONE})
+    compared = {name: results.pop(name) for name in legs_before.ALONE if name in results}
+    if not compared or len(names) > len(compared):
+        print(document.table(results))
+    if compared:
+        print(document.table(compared, baseline="older build"))
     if faults:
         sys.exit("\n".join([f"bench: logs are in {run_dir}", *faults]))
     shutil.rmtree(run_dir)

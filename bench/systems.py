@@ -126,20 +126,20 @@ class Systems:
         return System("LMCache's controller", self.binary,
                       [LMCacheController(self.package, Endpoint.take(self.ports), self.home())])
 
-    def one(self, *more):
-        return self._kvctrld("one replica", 1, more)
+    def one(self, *more, binary=None):
+        return self._kvctrld("one replica", 1, more, binary)
 
     def three(self, *more):
         return self._kvctrld("three replicas" + "".join(f" {word}" for word in more), 3, more)
 
-    def _kvctrld(self, name, replicas, more):
+    def _kvctrld(self, name, replicas, more, binary=None):
         home = self.home()
         endpoints = [Endpoint.take(self.ports) for _ in range(replicas)]
         more = ["--monitor-port", "0", *more]
         if replicas > 1:
             more += ["--join", ",".join(f"http://{e.host}:{e.rest}" for e in endpoints), "--bootstrap-expect", str(replicas)]
         return System(name, self.binary,
-                      [Kvctrld(self.binary, None, e, home, f"kv-{i}", more) for i, e in enumerate(endpoints, 1)])
+                      [Kvctrld(binary or self.binary, None, e, home, f"kv-{i}", more) for i, e in enumerate(endpoints, 1)])
 
     def home(self):
         self._made += 1
