@@ -141,7 +141,7 @@ func (t leaderTransport) RoundTrip(r *http.Request) (response *http.Response, er
 		return nil, err
 	}
 	ctx, release := n.view.whileLeading(r.Context(), to)
-	response, err = n.port.Forward(r.WithContext(ctx), to)
+	response, err = n.port.Forward(n.withExpiry(ctx, r), to)
 	if err != nil {
 		release()
 		return nil, err

@@ -49,6 +49,9 @@ type Node struct {
 	reports    sync.Map                   // heardReport by node id, while this node leads
 	leaderList atomic.Pointer[leaderList] // while it follows; nil if there is none
 
+	// leaderClock is the most recent reading of a leader's clock, or nil. It sets the expiry of forwarded requests.
+	leaderClock atomic.Pointer[leaderClock]
+
 	cluster    *peer.Cluster
 	membership *members.Membership
 	port       *peer.Port
@@ -242,7 +245,7 @@ func (n *Node) fixClusterID() error {
 // peerPaths registers all requests that this node handles for other replicas.
 func (n *Node) peerPaths() {
 	for prefix, h := range n.opts.PeerHandlers {
-		n.port.HandleBelow(prefix, h)
+		n.port.HandleBelow(prefix, n.rejectExpired(h))
 	}
 	n.handlePeer(pathPropose, n.opts.MaxEntry, n.servePropose)
 	n.handlePeer(pathReadIndex, peer.MaxBody, n.serveReadIndex)
