@@ -114,7 +114,7 @@ func (x *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, 
 	}
 	select {
 	case <-t.done:
-		return t.event, t.err
+		return *t.event, t.err
 	case <-created:
 		if ev, ok := x.opts.Registry().Event(j.ID); ok {
 			return ev, nil

@@ -21,7 +21,7 @@ type Turn struct {
 
 	created chan struct{} // closed once the event is in the log; may stay open if the command fails
 	done    chan struct{}
-	event   registry.Event // event and err are set before done is closed
+	event   *registry.Event // event and err are set before done is closed; a pointer keeps Turn comparable
 	err     error
 }
 
@@ -31,7 +31,9 @@ func (t *Turn) Context() context.Context { return t.ctx }
 // run carries the command out, on a goroutine that Lead waits for.
 func (t *Turn) run(work Work) {
 	x, began := t.of, t.of.opts.Now()
-	t.event, t.err = t.carryOut(work)
+	event, err := t.carryOut(work)
+	t.event = &event
+	t.err = err
 	took := time.Duration(0)
 	select {
 	case <-t.created:
@@ -45,7 +47,7 @@ func (t *Turn) run(work Work) {
 	x.tokens -= t.job.Tokens
 	x.mu.Unlock()
 	if x.opts.Ended != nil {
-		x.opts.Ended(t.job.Kind, t.event, t.err, took)
+		x.opts.Ended(t.job.Kind, event, err, took)
 	}
 	close(t.done)
 }

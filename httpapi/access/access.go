@@ -67,7 +67,7 @@ type Options struct {
 // Keeper knows the tokens.
 type Keeper struct {
 	tokens   *reload.Value[map[sum]Caller]
-	unhashed func(name string)
+	unhashed *func(name string) // Options.Unhashed, or nil; a pointer keeps Keeper comparable
 }
 
 // lookEvery is how often the file is looked at, at most. That takes a fifth of the time of a lookup.
@@ -83,7 +83,11 @@ func New(o Options) (*Keeper, error) {
 		return nil, err
 	}
 	tokens.Every = lookEvery
-	return &Keeper{tokens: tokens, unhashed: o.Unhashed}, nil
+	k := &Keeper{tokens: tokens}
+	if o.Unhashed != nil {
+		k.unhashed = &o.Unhashed
+	}
+	return k, nil
 }
 
 func (o Options) load() (map[sum]Caller, error) {
@@ -124,7 +128,7 @@ func (k *Keeper) Shown(authorization, key string) (Caller, bool) {
 		}
 		if b, err := hex.DecodeString(shown); err == nil && len(b) == sha256.Size && k.unhashed != nil {
 			if who, ok := all[sum(b)]; ok {
-				k.unhashed(who.Name)
+				(*k.unhashed)(who.Name)
 			}
 		}
 	}

@@ -19,9 +19,13 @@ import (
 type Counts struct {
 	requests *prometheus.CounterVec
 	Panics   prometheus.Counter
+	latency  *routeLatency // a pointer keeps Counts comparable
+}
 
+// routeLatency holds one latency histogram for each route.
+type routeLatency struct {
 	mu      sync.Mutex
-	seconds map[string]*histogram.Histogram // by route
+	byRoute map[string]*histogram.Histogram
 }
 
 var (
@@ -37,7 +41,7 @@ func newCounts() *Counts {
 			[]string{"route", "method", "status"}),
 		Panics: prometheus.NewCounter(prometheus.CounterOpts{Name: "kvctrl_http_panics_total",
 			Help: "HTTP requests that failed because of a bug in kvctrl."}),
-		seconds: map[string]*histogram.Histogram{},
+		latency: &routeLatency{byRoute: map[string]*histogram.Histogram{}},
 	}
 }
 
@@ -51,9 +55,9 @@ func (m *Counts) Describe(ch chan<- *prometheus.Desc) {
 func (m *Counts) Collect(ch chan<- prometheus.Metric) {
 	m.requests.Collect(ch)
 	m.Panics.Collect(ch)
-	m.mu.Lock()
-	routes := maps.Clone(m.seconds)
-	m.mu.Unlock()
+	m.latency.mu.Lock()
+	routes := maps.Clone(m.latency.byRoute)
+	m.latency.mu.Unlock()
 	for route, seconds := range routes {
 		h := seconds.Snapshot()
 		ch <- prometheus.MustNewConstHistogram(descSeconds, h.Count, h.Sum, h.Buckets, route)
@@ -63,13 +67,13 @@ func (m *Counts) Collect(ch chan<- prometheus.Metric) {
 // Seconds returns how long the requests of some routes have taken.
 func (m *Counts) Seconds(routes ...string) histogram.Snapshot {
 	all := histogram.Snapshot{Buckets: map[float64]uint64{}}
-	m.mu.Lock()
-	defer m.mu.Unlock()
+	m.latency.mu.Lock()
+	defer m.latency.mu.Unlock()
 	for _, route := range routes {
-		if m.seconds[route] == nil {
+		if m.latency.byRoute[route] == nil {
 			continue
 		}
-		h := m.seconds[route].Snapshot()
+		h := m.latency.byRoute[route].Snapshot()
 		all.Count, all.Sum = all.Count+h.Count, all.Sum+h.Sum
 		for bound, n := range h.Buckets {
 			all.Buckets[bound] += n
@@ -79,12 +83,12 @@ func (m *Counts) Seconds(routes ...string) histogram.Snapshot {
 }
 
 func (m *Counts) secondsOf(route string) *histogram.Histogram {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.seconds[route] == nil {
-		m.seconds[route] = histogram.New(boundsSeconds...)
+	m.latency.mu.Lock()
+	defer m.latency.mu.Unlock()
+	if m.latency.byRoute[route] == nil {
+		m.latency.byRoute[route] = histogram.New(boundsSeconds...)
 	}
-	return m.seconds[route]
+	return m.latency.byRoute[route]
 }
 
 var methods = []string{

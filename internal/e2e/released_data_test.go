@@ -3,6 +3,7 @@ package e2e
 import (
 	"encoding/json"
 	"fmt"
+	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -26,7 +27,12 @@ type releasedDir struct {
 	Prompt   map[string]int `json:"prompt"`            // tokens that each instance has of releasedPrompt
 	Shown    any            `json:"shown"`             // releasedPaths, without times
 	Servers  []string       `json:"servers,omitempty"` // MP servers that were registered
+	// Coordinator holds responses of the port for MP servers, by path.
+	Coordinator map[string]any `json:"coordinator,omitempty"`
 }
+
+// unreleasedFields are the fields of the state that no released format level has.
+var unreleasedFields = []string{"State.Workers.Unverified"}
 
 // releasedPrompt is what kvctrld simulate stores at the start.
 var releasedPrompt = func() (tokens []int64) {
@@ -68,7 +74,9 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			}
 			st := whole.Registry().State()
 			for _, path := range empty(reflect.ValueOf(st)) {
-				t.Errorf("the data says nothing about %s", path)
+				if !slices.Contains(unreleasedFields, path) {
+					t.Errorf("the data says nothing about %s", path)
+				}
 			}
 			// One of three replicas goes on alone, as after the loss of the others.
 			port := FreePorts(t, 1)
@@ -86,13 +94,22 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 				if err == nil && !reflect.DeepEqual(prompt, want.Prompt) {
 					err = fmt.Errorf("the prompt is found at %v, want %v", prompt, want.Prompt)
 				}
-				if err == nil && !has(shown, want.Shown) {
+				if err == nil && !has(withoutNewOperations(shown, want.Shown), want.Shown) {
 					got, _ := json.Marshal(shown)
 					should, _ := json.Marshal(want.Shown)
 					err = fmt.Errorf("shows\n%s\nwant\n%s", got, should)
 				}
 				return err
 			})
+			for path, recorded := range want.Coordinator {
+				Eventually(t, readyLimit, "GET "+path, func() error {
+					status, body := ask(t, http.MethodGet, "http://"+addr(port)+path, "")
+					if status != http.StatusOK || !has(parse(t, body), recorded) {
+						return fmt.Errorf("got %d %s, want at least %s", status, body, asJSON(t, recorded))
+					}
+					return nil
+				})
+			}
 			// What the release did not know is served beside it.
 			registerMP(t, "http://"+addr(port), "mp")
 			r.Kill()
@@ -109,6 +126,22 @@ func TestReleased_DataOpensWhole(t *testing.T) {
 			}
 		})
 	}
+}
+
+// withoutNewOperations removes the drains and evictions that were not recorded. The new leader starts
+// them when the data has a running drain or a tenant over its quota.
+func withoutNewOperations(shown, recorded any) any {
+	listing := func(all any) map[string]any { return all.(map[string]any)["/events"].(map[string]any) }
+	recordedIDs := map[any]bool{}
+	for _, operation := range listing(recorded)["events"].([]any) {
+		recordedIDs[operation.(map[string]any)["event_id"]] = true
+	}
+	operations, _ := listing(shown)["events"].([]any)
+	listing(shown)["events"] = slices.DeleteFunc(operations, func(operation any) bool {
+		fields := operation.(map[string]any)
+		return !recordedIDs[fields["event_id"]] && (fields["kind"] == "drain" || fields["kind"] == "evict")
+	})
+	return shown
 }
 
 // has reports whether an answer has everything that an earlier one had.
@@ -148,7 +181,7 @@ func lasting(v any) any {
 	case map[string]any:
 		for k := range v {
 			if strings.HasSuffix(k, "_time") || strings.HasSuffix(k, "_us") ||
-				slices.Contains([]string{"liveness", "sync_state", "status", "detail", "cause"}, k) {
+				slices.Contains([]string{"liveness", "sync_state", "status", "detail", "cause", "leased_gb"}, k) {
 				delete(v, k)
 				continue
 			}

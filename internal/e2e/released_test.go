@@ -6,7 +6,6 @@ import (
 	"maps"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -66,15 +65,7 @@ func TestReleased_Flags(t *testing.T) {
 		verb, flag := words[:len(words)-1], words[len(words)-1]
 		name := strings.Join(verb, " ")
 		if _, ok := help[name]; !ok {
-			whole := "--help"
-			if slices.Contains([]string{"serve", "coordinator", "relay"}, name) {
-				whole = "--help-all"
-			}
-			out, err := exec.Command(Binary(t), append(slices.Clone(verb), whole)...).CombinedOutput()
-			if err != nil {
-				t.Errorf("kvctrld %s --help: %v\n%s", name, err, out)
-			}
-			help[name] = string(out)
+			help[name] = helpText(t, Binary(t), verb...)
 		}
 		if !regexp.MustCompile(`(?m)^\s+(-\w, )?` + flag + `\b`).MatchString(help[name]) {
 			t.Errorf("kvctrld %s no longer has %s", name, flag)

@@ -21,7 +21,7 @@ import (
 )
 
 var writeReleased = flag.String("e2e.write-released", "",
-	"write the data directories of the release with this commit to "+releasedData)
+	"record the release with this commit (12 digits) in testdata/released")
 
 // TestReleased_WriteData writes the data directories of a release, with its own binary.
 func TestReleased_WriteData(t *testing.T) {
@@ -31,14 +31,21 @@ func TestReleased_WriteData(t *testing.T) {
 	binary := Released(t, *writeReleased)
 	for _, store := range []string{"bolt", "wal"} {
 		t.Run(store, func(t *testing.T) {
+			t.Parallel()
 			c := StartCluster(t, 3, ClusterOptions{Binary: binary, Args: []string{"--log-store", store, "--max-syncs",
 				"32", "--full-sync-timeout", "20s", "--worker-deadline", "2s"}})
 			c.AwaitMembers(3)
 			rare := newRareWorker(t, c)
 			rare.begin()
 			fleets, servers := []*exec.Cmd{simulate(t, binary, c)}, []string(nil)
+			var level3 *level3Writer
 			if *writeReleased != FirstRelease { // which knows no MP servers
-				fleets, servers = append(fleets, simulateMP(t, binary, c)), []string{"mp-0", "mp-1", "mp-2"}
+				fleet, url := simulateMP(t, binary, c)
+				fleets = append(fleets, fleet)
+				servers = []string{"mp-0", "mp-1", "mp-2"}
+				if *writeReleased != secondRelease {
+					level3 = &level3Writer{t: t, binary: binary, url: url}
+				}
 			}
 			at := newClient(t, c.replicas[0])
 			Eventually(t, readyLimit, "the prompt", func() error {
@@ -60,8 +67,17 @@ func TestReleased_WriteData(t *testing.T) {
 				return err
 			})
 			rare.continues()
+			if level3 != nil {
+				level3.beforeSnapshot()
+			}
 			for _, r := range c.replicas {
 				c.must(r, http.StatusOK, "/admin/snapshot", nil)
+			}
+			if level3 != nil {
+				level3.afterSnapshot()
+				if store == "bolt" {
+					level3.writeBackup()
+				}
 			}
 			rare.leavesOpen()
 			for _, fleet := range fleets {
@@ -79,11 +95,18 @@ func TestReleased_WriteData(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+			var responses map[string]any
+			if level3 != nil {
+				responses = level3.responses()
+				servers = level3.serverIDs()
+			}
 			for _, r := range c.replicas {
 				r.Kill()
 			}
-			text, err := json.MarshalIndent(releasedDir{store, s.NodeID, digest.Index, digest.Digest, prompt, shown,
-				servers}, "", " ")
+			text, err := json.MarshalIndent(releasedDir{
+				LogStore: store, NodeID: s.NodeID, Index: digest.Index, Digest: digest.Digest, Prompt: prompt,
+				Shown: shown, Servers: servers, Coordinator: responses,
+			}, "", " ")
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -101,7 +124,8 @@ func TestReleased_WriteData(t *testing.T) {
 }
 
 // simulateMP lets a replica serve MP servers, too, and runs some that store, pin and have quotas.
-func simulateMP(t *testing.T, binary string, c *Cluster) *exec.Cmd {
+// It returns the simulator and the URL of the replica's port for MP servers.
+func simulateMP(t *testing.T, binary string, c *Cluster) (*exec.Cmd, string) {
 	t.Helper()
 	port, r := FreePorts(t, 1), c.replicas[2]
 	r.Terminate()
@@ -122,7 +146,7 @@ func simulateMP(t *testing.T, binary string, c *Cluster) *exec.Cmd {
 			return err
 		})
 	}
-	return cmd
+	return cmd, url
 }
 
 // simulate runs the release's own simulated fleet.
