@@ -43,6 +43,7 @@ type optionalSection struct {
 var optionalSections = []optionalSection{
 	pinSection,
 	ticketSection,
+	restoredSection,
 }
 
 // captured is a state that is written to a snapshot.

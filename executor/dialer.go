@@ -87,7 +87,18 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply
 	if err := s.Connect(endpoint); err != nil {
 		return nil, unreachable(fmt.Errorf("connect %s: %w", endpoint, err))
 	}
-	if err := poll(connecting, func() error { _, err := s.SendBytes(request, 0); return err }); err != nil {
+	var deposed error
+	err = poll(connecting, func() error {
+		if deposed = confirmLeadership(ctx); deposed != nil {
+			return deposed
+		}
+		_, err := s.SendBytes(request, 0)
+		return err
+	})
+	if deposed != nil {
+		return nil, unreachable(deposed)
+	}
+	if err != nil {
 		return nil, unreachable(fmt.Errorf("the port accepts connections but does not speak ZeroMQ: %w", err))
 	}
 	var parts [][]byte

@@ -26,7 +26,7 @@ func (e *UnknownInstanceError) Error() string {
 // Nothing was sent. Nothing was logged either, unless the workers changed while the
 // command waited.
 type PlanError struct {
-	Code   string // "ranks", "no_p2p", "same_place" or "unregistered"
+	Code   string // "ranks", "no_p2p", "same_place", "unregistered" or "unverified"
 	Detail string
 }
 

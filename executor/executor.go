@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/fence"
 	"github.com/kvctrl/kvctrl/internal/p2pport"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -75,9 +76,19 @@ func (e *Executor) carryOut(turn *lifecycle.Turn, c *Command, planned []task) (f
 		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
 	}
 	confirm := e.expect(c, tasks)
-	if err := turn.Begin(refsOf(tasks)); err != nil {
+	proof := &leadershipProof{turn: turn, workers: refsOf(tasks), pauses: fence.DetectPauses(e.opts.Now)}
+	defer proof.pauses.Stop()
+	if err := turn.Begin(proof.workers); err != nil {
 		return f, err
 	}
+	if err := proof.renew(); err != nil {
+		return f, err
+	}
+	// The state is current only now. A restore may have made the workers unverified in the meantime.
+	if _, err := plan(e.opts.Registry(), c); err != nil {
+		return f, err
+	}
+	leading = context.WithValue(leading, proofKey{}, proof)
 	f = finishOf(c, together(tasks, func(t task) answer { return e.ask(leading, c.Deadline, t) }))
 	e.checkLocation(c, &f)
 	confirm(&f)

@@ -18,7 +18,7 @@ const (
 	CodeOtherAnswer   = -1002 // the worker sent another message
 	CodeBadAnswer     = -1003 // the answer could not be decoded
 	CodeNotAnswering  = -1004 // ours: no answer within the deadline
-	CodeNotReached    = -1005 // ours: no connection
+	CodeNotReached    = -1005 // ours: no connection, or the address is from a backup and was not tried
 	CodeNotAsked      = -1006 // ours: busy with an earlier command for the whole deadline
 	maxHealthDeadline = 10 * time.Second
 )
@@ -48,6 +48,9 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 }
 
 func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
+	if w.Unverified {
+		return CodeNotReached
+	}
 	asked := []process{processOf(w)}
 	release, free := e.lines.acquire(ctx, asked, func() bool { return true })
 	defer release()

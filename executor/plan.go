@@ -68,6 +68,10 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 			return nil, impossible("unregistered", "worker %d of instance %q sends events but is not registered, so "+
 				"its address is unknown: restart its engine", w.Worker, w.Instance)
 		}
+		if w.Unverified {
+			return nil, impossible("unverified", "worker %d of instance %q was restored from a backup and has not "+
+				"contacted this cluster: retry after its next heartbeat or cache event", w.Worker, w.Instance)
+		}
 	}
 	tasks := make([]task, len(source))
 	for i, w := range source {

@@ -148,7 +148,11 @@ func (f *FSM) changeOver(backup *reading, at registry.Micros) {
 func (f *FSM) markAllLossy(at registry.Micros) {
 	f.Registry().MarkAllLossy(at)
 	for _, p := range f.opts.Planes {
-		p.Doubt()
+		if leveled, ok := p.(interface{ DoubtAtLevel(level int) }); ok {
+			leveled.DoubtAtLevel(f.Registry().Level())
+		} else {
+			p.Doubt()
+		}
 	}
 }
 

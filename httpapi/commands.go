@@ -216,6 +216,7 @@ var (
 	_ = rest.Define("same_place", rest.KindOf{Status: 409})
 	_ = rest.Define("no_location", rest.KindOf{Status: 404})
 	_ = rest.Define("unregistered", rest.KindOf{Status: 409})
+	_ = rest.Define("unverified", rest.KindOf{Status: 409})
 	_ = rest.Define("bad_answer", rest.KindOf{Status: 502})
 	_ = rest.Define("disagree",
 		rest.KindOf{Status: 502, Advice: "all workers executed the command; see workers for their results"})

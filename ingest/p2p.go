@@ -210,7 +210,7 @@ func peerURL(w registry.WorkerInfo) string {
 
 func (p *peerPorts) knock(ctx context.Context, which peer) error {
 	for _, w := range p.opts.State.Registry().Workers(which.instance) {
-		if peerURL(w) != which.url {
+		if peerURL(w) != which.url || w.Unverified {
 			continue
 		}
 		err := p.opts.PeerAnswers(ctx, which.url, w.Address())

@@ -35,6 +35,7 @@ type worker struct {
 	instance *instance
 	seat     uint32
 	refuses  atomic.Bool // no state: see SetPeerRefuses
+	restored atomic.Bool // WorkerState.Unverified for readers without the lock; also set below Level4
 
 	// Published by the writer.
 	Suspect     atomic.Bool
@@ -162,8 +163,10 @@ func (r *Registry) Register(g Registration) RegisterResult {
 		return RegisterResult{Known: true}
 	} else if w.repeats(g) {
 		w.hear(g.At, 0)
+		w.markVerified()
 		return RegisterResult{Known: true}
 	}
+	w.markVerified()
 	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
 		w.rivals.moved(from, to, g.ByHeartbeat, g.At)
 	}

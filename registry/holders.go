@@ -56,7 +56,7 @@ func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found boo
 		run := &s.runs[i]
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
-		if w.Instance == asker.Instance || w.doubtful() || url == nil || *url == "" ||
+		if w.Instance == asker.Instance || w.doubtful() || w.restored.Load() || url == nil || *url == "" ||
 			best != nil && comparePeers(run, best, asker.Worker, now) >= 0 {
 			continue
 		}

@@ -17,6 +17,11 @@ func (r *Registry) Lease(l Lease) {
 
 	for _, h := range l.Heard {
 		if w := r.workers[h.WorkerRef]; w != nil {
+			// Only a heartbeat confirms the address. A worker that sends none can offer no better proof
+			// than any other message, because it registers only when its engine starts.
+			if h.Heartbeat > 0 || !w.Beats {
+				w.markVerified()
+			}
 			w.hear(h.Any, h.Heartbeat)
 		}
 	}

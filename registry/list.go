@@ -30,6 +30,9 @@ type WorkerInfo struct {
 	// Unregistered: it is known by its events alone. What it stores is found, but it gets no
 	// commands and serves no peers until its engine restarts.
 	Unregistered bool
+	// Unverified is true if the worker was restored from a backup and has not contacted this cluster
+	// since. Nothing may be sent to its addresses.
+	Unverified bool
 	// Rival is the address of another engine that uses the same name, or "". Both write to
 	// this worker's keys, so these are of little use until one of the two gets its own name.
 	Rival        string
@@ -232,6 +235,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 		LastHeard:     w.LastHeard.load(),
 		Beats:         w.Beats,
 		Unregistered:  w.unregistered(),
+		Unverified:    w.restored.Load(),
 		Rival:         w.rival(now),
 		Liveness:      Alive,
 		Stores:        w.stores(),

@@ -99,6 +99,7 @@ func (l *Loader) loadWorker(ws *WorkerState) {
 	w := l.reg.newWorker(inst, *ws)
 	w.WorkerState.Streams = nil
 	w.Suspect.Store(ws.Suspect)
+	w.restored.Store(ws.Unverified)
 	w.LastHeard.store(ws.LastHeard)
 	w.setPeer(ws.PeerInitURL)
 	before = 0
@@ -207,13 +208,14 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 
 // MarkAllLossy notes that every worker may have sent events that this registry lacks, because it comes
 // from a backup. Any number may follow in a stream, and every worker owes a full sync. Nobody's
-// silence began before now.
+// silence began before now. Every worker is unverified until it contacts this cluster.
 func (r *Registry) MarkAllLossy(at Micros) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for w := range r.fleet("") {
 		w.want(ReasonEventsLost)
 		w.hear(at, 0)
+		w.markUnverified(r.state.Level)
 		for _, st := range w.Streams {
 			r.endSync(st)
 			st.Sequence = SequenceState{}

@@ -78,6 +78,9 @@ type WorkerState struct {
 	SyncFailures  int    // full syncs given up since the last that completed
 	SyncFailed    Micros // when the last of them was
 	Streams       []StreamState
+
+	// Unverified is true for a worker from a backup that has not contacted this cluster. From Level4 on.
+	Unverified bool
 }
 
 func (w *WorkerState) fields(f *codec.Fields) {
@@ -98,6 +101,9 @@ func (w *WorkerState) fields(f *codec.Fields) {
 	f.Name("reason of a full sync", &w.Wanted)
 	codec.Ints(f, &w.SyncFailures)
 	codec.Ints(f, &w.SyncFailed)
+	if f.Version >= Level4 {
+		f.Flags(&w.Unverified)
+	}
 	codec.List(f, "streams", 33, &w.Streams, func(s *StreamState) { s.fields(f) })
 }
 

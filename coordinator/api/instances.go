@@ -42,14 +42,14 @@ func (s *Server) memberRoutes() []replica.Route {
 		{Method: "POST", Path: "/instances", Fleet: true, Fields: s.register, Body: bodyRegister, Answer: "Registered",
 			Errors: sizeErrors, Summary: "Register an MP server, or replace its registration"},
 		s.read("/instances", s.instances, "Instances",
-			"The registered MP servers, in order of their first registration"),
+			"List the registered MP servers, in order of their first registration"),
 		{Method: "PUT", Path: pathHeartbeat, Fleet: true, Handle: s.heartbeat, Answer: "Heartbeat",
-			Errors: []int{404, 503}, Summary: "Say that a registered MP server lives"},
+			Errors: []int{404, 503}, Summary: "Send an MP server's heartbeat"},
 		{Method: "DELETE", Path: pathInstance, Fleet: true, Handle: s.deregister, Answer: "Object", Errors: []int{503},
-			Summary: "Remove an MP server"},
+			Summary: "Deregister an MP server"},
 		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Fields: s.forget, Body: bodyForget,
 			Answer: "Forgotten", Params: replica.AdminParams, Errors: replica.AdminErrors,
-			Summary: "Remove an MP server that is gone; one that still runs comes back with its next heartbeat"},
+			Summary: "Remove a stopped MP server; a running server registers again after its next heartbeat"},
 	}
 }
 
@@ -88,36 +88,36 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 	case got.Full:
 		return errRegistrationLimit(server.ID)
 	case got.Late:
-		return rest.Problemf(rest.CodeBusy, "MP server %q has registered or left meanwhile: send this again", server.ID)
+		return rest.Problemf(rest.CodeBusy,
+			"a newer registration or deregistration of MP server %q superseded this request; retry", server.ID)
 	}
 	s.opts.Heard(server.ID, server.Lease)
 	if isNew {
 		s.takeOver(w, r, server)
 	}
-	s.Logger.Info("MP server registered", "server", server.ID, "ip", server.IP, "http_port", server.HTTPPort, "again",
-		got.Again)
+	s.Logger.Info("MP server registered", "server", server.ID, "ip", server.IP, "http_port", server.HTTPPort,
+		"re_registered", got.Again)
 	return s.WriteJSON(w, http.StatusOK, struct {
 		ID    string `json:"instance_id"`
 		Again bool   `json:"re_registered"`
 	}{server.ID, got.Again})
 }
 
-// heartbeat records a sign of life. 404 makes the server register again under a new lease,
-// so this replica says so only if the server is certainly not registered: it may be behind,
-// and without a leader nobody knows.
+// heartbeat records that a server is alive. A 404 makes the server register again, and is the response
+// for an unknown or unverified server. This replica may lag, so it catches up before it responds with 404.
 func (s *Server) heartbeat(w http.ResponseWriter, r *http.Request) error {
 	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
 		return err // a part of the state may lack the server, or have one that has left
 	}
 	id := mux.Vars(r)["instance_id"]
 	server, known := s.opts.Directory.Server(id)
-	if !known {
+	if !known || server.Unverified() {
 		if err := s.UpToDate(r, heartbeatWait); err != nil {
 			return err
 		}
 		server, known = s.opts.Directory.Server(id)
 	}
-	if !known {
+	if !known || server.Unverified() {
 		s.strangers.Add(1)
 		return s.WriteJSON(w, http.StatusNotFound,
 			map[string]string{"error": fmt.Sprintf("unknown instance %s; re-register", id)})
@@ -163,10 +163,10 @@ func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Durati
 }
 
 var bodyForget = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "The MP server that is gone."},
-	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "For engines only: MP servers have no workers."},
+	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "ID of the MP server to remove."},
+	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only. MP servers have no workers."},
 	{Name: "storage", Kind: rest.KindBool, Nullable: true,
-		Doc: "Its own disks are gone, too: forget what it had there."},
+		Doc: "Also remove the chunks on the server's local L2 storage from the directory."},
 }
 
 // forget removes a server that is gone, as deregister does, but says if there is none. The
@@ -188,8 +188,8 @@ func (s *Server) forget(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 	case vs["worker_id"].Present || !known && !stores:
 		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)
 	case stores && !storage:
-		return rest.Problemf(codeUnknownServer, "MP server %q has left already; "+
-			"what is on its disks is only forgotten with storage (kvctrld forget --storage)", id)
+		return rest.Problemf(codeUnknownServer, "MP server %q is already removed; to also remove the chunks on its "+
+			"local disks from the directory, set storage (kvctrld forget --storage)", id)
 	}
 	if err := s.remove(w, r, wait, id, server.Lease, storage); err != nil {
 		return err
@@ -216,6 +216,8 @@ type Instance struct {
 	DrainFailed bool   `json:"drain_failed,omitempty"`
 	Warming     bool   `json:"warming,omitempty"`
 	EventID     string `json:"event_id,omitempty"`
+	// Unverified is true if the registration is from a backup and the server has not registered since.
+	Unverified bool `json:"unverified,omitempty"`
 }
 
 // listing is an answer with all servers. With P2P, each of them asks for it every 5 s.
@@ -234,8 +236,12 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	all := []Instance{}
 	for _, m := range s.opts.Directory.State().Servers {
 		x := m.Copying()
-		all = append(all, Instance{m.ID, m.IP, m.HTTPPort, rest.Seconds(m.At), m.Told(), m.P2PURL, m.MQPort,
-			x.Drain, x.Ended && !x.Failed, x.Failed, x.Event != "" && !x.Drain, x.Event})
+		all = append(all, Instance{
+			ID: m.ID, IP: m.IP, HTTPPort: m.HTTPPort, Registered: rest.Seconds(m.At), Metadata: m.Told(),
+			P2PURL: m.P2PURL, MQPort: m.MQPort,
+			Draining: x.Drain, Drained: x.Ended && !x.Failed, DrainFailed: x.Failed,
+			Warming: x.Event != "" && !x.Drain, EventID: x.Event, Unverified: m.Unverified(),
+		})
 	}
 	body, err := rest.PlainJSON(map[string][]Instance{"instances": all})
 	if err != nil {
@@ -258,13 +264,13 @@ var bodyRegister = rest.Schema{
 	{Name: "http_port", Kind: rest.KindInt, Required: true, Least: 1, Most: math.MaxUint16,
 		Doc: "The server's HTTP port."},
 	{Name: "metadata", Kind: rest.KindTexts, MaxBytes: coordinator.MaxMetadata,
-		Doc: "Texts by name, which the list of servers shows."},
+		Doc: "String key-value pairs, returned by GET /instances."},
 	{Name: "chunk_size", Kind: rest.KindInt, Nullable: true, Least: 1, Most: directory.MaxChunkSize,
 		Doc: "Tokens per chunk, once the server's first engine has started."},
 	{Name: "p2p_advertised_url", Kind: rest.KindString, Trim: true, MaxBytes: fsm.MaxName,
-		Doc: "Where peers transfer chunks from. Default: none."},
+		Doc: "Address from which peers fetch chunks (P2P). Default: none."},
 	{Name: "mq_port", Kind: rest.KindInt, Most: math.MaxUint16,
-		Doc: "The server's message queue, for peers. Default: none."},
+		Doc: "Port of the server's message queue, used by peers. Default: none."},
 }
 
 // registrationOf may return one without an id.
@@ -325,11 +331,11 @@ const maxHops = 4
 func (s *Server) identify(r *http.Request, server *directory.Registration) {
 	notes := directory.Notes{From: origin(r)}
 	old, known := s.opts.Directory.Server(server.ID)
-	if known && old.Address() != server.Address() && !s.opts.Directory.Quiet(server.ID) {
+	if known && !old.Unverified() && old.Address() != server.Address() && !s.opts.Directory.Quiet(server.ID) {
 		notes.Before = old.Address()
-		s.Logger.Warn("an MP server has registered with the id of one that was alive a moment ago; "+
-			"if both run, each needs an --instance-id of its own",
-			"server", server.ID, "address", server.Address(), "before", notes.Before)
+		s.Logger.Warn("MP server registered with the ID of a live server at another address; "+
+			"if both are running, give each a unique --instance-id",
+			"server", server.ID, "address", server.Address(), "previous_address", notes.Before)
 	}
 	size := 256 // of the names and addresses
 	for name, value := range server.Metadata {
@@ -339,8 +345,8 @@ func (s *Server) identify(r *http.Request, server *directory.Registration) {
 		return
 	}
 	if server.Note(notes); loopback.Astray(notes.From, server.IP) {
-		s.Logger.Warn("an MP server has registered an address that leads to this machine, but is on another one, "+
-			"so it cannot be told anything; it needs --coordinator-advertise-ip",
+		s.Logger.Warn("remote MP server registered a loopback address and cannot receive requests; "+
+			"start the server with --coordinator-advertise-ip",
 			"server", server.ID, "address", server.Address(), "from", notes.From)
 	}
 }
@@ -355,11 +361,11 @@ func (s *Server) takeOver(w http.ResponseWriter, r *http.Request, server directo
 			continue
 		}
 		if err := s.remove(w, r, replica.DefaultHold, old.ID, old.Lease, false); err != nil {
-			s.Logger.Warn("an MP server whose address another one has now is still registered, until it expires",
+			s.Logger.Warn("cannot deregister an MP server whose address was reused; it stays listed until it expires",
 				"server", old.ID, "error", err)
 			continue
 		}
-		s.Logger.Info("MP server ended: another one has its address",
-			"server", old.ID, "address", old.Address(), "now", server.ID)
+		s.Logger.Info("MP server deregistered because a new server registered at its address",
+			"server", old.ID, "address", old.Address(), "new_server", server.ID)
 	}
 }

@@ -39,7 +39,7 @@ func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) b
 	if !known || s.Lease != lease {
 		return false
 	}
-	now := s.Copying()
+	now := s.Registration.Copying() // Server.Copying depends on a mark that may not be replicated.
 	if now.Event == was {
 		delete(d.dropped, id)
 	}

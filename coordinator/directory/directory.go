@@ -63,6 +63,8 @@ type state struct {
 	losses       list[Pool, Loss]
 	healing      Healing
 	tickets      Tickets
+
+	awaitingContact restoreMark // see AwaitingContact
 }
 
 // Chunks returns the table of placements. Ask again for each request, because a restored
@@ -141,6 +143,10 @@ func (d *Directory) Register(r Registration, chunkSize int64) Registered {
 		d.changes.Again++
 		d.dropNote(old)
 	}
+	if known && old.Unverified() {
+		d.joined.Add(1)
+	}
+	d.awaitingContact = notRestored
 	d.servers.set(r.ID, Server{Registration: r, Again: known})
 	d.welcome(r.ID)
 	return Registered{Again: known}

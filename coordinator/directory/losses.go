@@ -119,12 +119,21 @@ func (d *Directory) Lost(h chunks.Holder, families []chunks.Family, runs []chunk
 	}
 }
 
-// Doubt notes that every server may have reported events that this state lacks, because it comes
-// from a backup. Their pools in L2 are compared again, and the next repair may have any number.
+// Doubt marks the state as restored from a backup. Every server becomes unverified and gets an event
+// gap, every L2 pool needs a repair, and the next repair may have any number.
 func (d *Directory) Doubt() {
+	level := registry.NewestLevel
+	if d.Level != nil {
+		level = d.Level()
+	}
+	d.DoubtAtLevel(level)
+}
+
+// DoubtAtLevel is Doubt with the effect that it has at the given format level.
+func (d *Directory) DoubtAtLevel(level int) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.markRestored()
+	d.markRestored(level)
 	d.healing.Listing = Listing{}
 	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
 		c := d.streams.change(instance)
@@ -152,7 +161,7 @@ func (d *Directory) Losses() []Loss {
 // Loss returns what may be lost of a pool.
 func (d *Directory) Loss(p Pool) (Loss, bool) { return find(d, &d.losses, p) }
 
-// Mounting returns the registered servers that have a pool, by id.
+// Mounting returns the servers that can be sent requests for a pool, sorted by ID. See Mounts.
 func (d *Directory) Mounting(p Pool) (all []Server) {
 	ids := []string{p.Instance}
 	if p.Instance == "" {
@@ -166,23 +175,24 @@ func (d *Directory) Mounting(p Pool) (all []Server) {
 	return all
 }
 
-// Mounts returns a registered server if it has a pool.
+// Mounts returns a server if it is registered, is not unverified, and mounts the pool.
 func (d *Directory) Mounts(id string, p Pool) (s Server, has bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	server, registered := d.servers.get(id)
-	if c, speaks := d.streams.get(id); !registered || !speaks || !c.mounts(p) {
+	if c, speaks := d.streams.get(id); !registered || server.Unverified() || !speaks || !c.mounts(p) {
 		return s, false
 	}
 	return *server, true
 }
 
-// Away returns how many servers have had a pool lately, but are not registered.
+// Away returns how many servers have mounted a pool recently, but are now unregistered or unverified.
 func (d *Directory) Away(p Pool) (n int) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	for c := range d.streams.each() {
-		if c.mounts(p) && !d.servers.has(c.Instance) {
+		server, registered := d.servers.get(c.Instance)
+		if c.mounts(p) && (!registered || server.Unverified()) {
 			n++
 		}
 	}

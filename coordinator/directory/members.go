@@ -13,6 +13,8 @@ type Members struct {
 	IDs    map[string]bool
 	Mounts map[string][]string // by backend, sorted
 	Stored int                 // how many of them have reported anything of L2, in whatever pool
+	// Unverified holds the IDs of the members that have not registered since a restore.
+	Unverified map[string]bool
 
 	number uint64 // Directory.joined when they were so
 }
@@ -24,10 +26,14 @@ func (d *Directory) Members() *Members {
 	}
 	d.mu.RLock()
 	m := &Members{IDs: map[string]bool{}, Mounts: map[string][]string{}, number: d.joined.Load()}
+	m.Unverified = map[string]bool{}
 	servers, streams := d.servers.capture(), d.streams.capture()
 	d.mu.RUnlock()
 	for s := range servers.each() {
 		m.IDs[s.ID] = true
+		if s.Unverified() {
+			m.Unverified[s.ID] = true
+		}
 	}
 	for c := range streams.each() {
 		if !m.IDs[c.Instance] {

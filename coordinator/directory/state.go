@@ -22,7 +22,7 @@ type Server struct {
 	// Again: it was registered already when it registered last.
 	Again bool
 
-	verification verification // see Unverified
+	restored restoreMark // see Unverified
 }
 
 // Registration is what an MP server says of itself.
@@ -61,6 +61,7 @@ type Whole struct {
 	Healing      Healing
 	Tickets      Tickets
 	PinObjects   PinState
+	Restored     Restored
 }
 
 // Captured is a Directory between two changes, to be read beside later ones.
@@ -107,6 +108,7 @@ func (c *Captured) Whole() *Whole {
 		PinObjects: c.pinTable.export(),
 	}
 	w.Tickets = c.tickets
+	w.Restored = c.replicatedMarks()
 	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(w.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
 	return w
@@ -126,6 +128,7 @@ func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err err
 		s.losses.load("loss", w.Losses, maxLosses, func(l *Loss) Pool { return l.Pool }),
 		w.Healing.check(),
 		s.pinTable.load(&w.PinObjects),
+		s.loadMarks(w.Restored),
 		s.pins.load("pin", w.Pins, MaxPins, func(p *Pin) chunks.Name { return pinOf(p.Key) }),
 	)
 	if err != nil {

@@ -62,8 +62,8 @@ func (r *repair) unlisted(ctx context.Context) (*directory.Server, error) {
 		}
 	}
 	if known, missing := r.missing(func(chunks.Key) {}); unasked > 0 && missing*few > known {
-		return nil, fmt.Errorf("%d of %d keys are not listed, but %d servers that may have another bucket cannot be "+
-			"asked: nothing is removed", missing, known, unasked)
+		return nil, fmt.Errorf("%d of %d indexed keys are missing from the listing, but %d unreachable servers "+
+			"may store them in another bucket, so no keys are removed", missing, known, unasked)
 	}
 	return nil, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/fence"
 	"github.com/kvctrl/kvctrl/internal/passes"
 	"github.com/kvctrl/kvctrl/internal/pause"
 	"github.com/kvctrl/kvctrl/internal/seldom"
@@ -49,13 +50,21 @@ type Healer struct {
 	// Passes counts the looks for something to repair. One fails if its repair does.
 	Passes passes.Loop
 	said   *seldom.Limiter
+	// barrier confirms the leadership before placements are removed.
+	barrier *fence.Barrier
 }
 
 // New returns a Healer. Its LeaderTask must run for it to do anything.
 func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	said := &seldom.Limiter{Every: time.Minute, Max: 1}
-	return &Healer{opts: o, Passes: passes.Loop{Interval: checkEvery}, said: said}
+	barrier := fence.NewBarrier(func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, proposeWait)
+		defer cancel()
+		_, err := o.Log.Propose(ctx, coordinator.EncodeBarrier())
+		return err
+	})
+	return &Healer{opts: o, Passes: passes.Loop{Interval: checkEvery}, said: said, barrier: barrier}
 }
 
 // LeaderTask repairs one pool after the other.
@@ -95,8 +104,8 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 			}
 			h.Passes.Done(time.Now(), err)
 			if err != nil { // one of many, if no server can be reached
-				h.said.Log(h.opts.Logger.Warn, "failed", "cannot repair what is known of a pool in L2; will retry",
-					"instance", l.Instance, "backend", l.Backend, "error", err, "in", t.pause)
+				h.said.Log(h.opts.Logger.Warn, "failed", "L2 pool repair failed; will retry",
+					"instance", l.Instance, "backend", l.Backend, "error", err, "retry_in", t.pause)
 			}
 			if !pause.For(ctx, pagePause) {
 				return nil

@@ -27,9 +27,9 @@ const (
 	keyCost   = 128
 )
 
-// errEnded says that a newer repair has begun, or that there is nothing to repair any more, or no
-// room to note what events change.
-var errEnded = errors.New("the repair was ended by another one, or by too many changes")
+// errEnded means that the state no longer accepts this repair: a newer repair has begun, the pool needs
+// none any more, or too many keys have changed since the listing began.
+var errEnded = errors.New("the repair was aborted by a newer repair or by too many concurrent cache events")
 
 // repair compares a pool with what one of its servers lists.
 type repair struct {
@@ -45,6 +45,8 @@ type repair struct {
 	elsewhere        int      // keys that are known in another pool, and perhaps there only
 	left             int      // keys that the log does not take now
 	asked            []string // the servers that have listed all they have
+	// listedBy holds the registrations of the servers in asked, as they were during their listings.
+	listedBy []directory.Server
 }
 
 func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory.Server) error {
@@ -62,14 +64,14 @@ func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory
 	}
 	err := r.compare(ctx)
 	if err == nil && r.left > 0 {
-		err = fmt.Errorf("%d keys have tags that the log does not take now", r.left)
+		err = fmt.Errorf("%d listed keys have tags that the directory cannot accept at present", r.left)
 	}
 	if err == nil && h.opts.Directory.Healing().Listing.Changed < 0 {
 		err = errEnded
 	}
 	if err != nil {
 		if end := r.step(ctx, directory.Abandon); end != nil {
-			h.opts.Logger.Debug("cannot end a repair; the next one will", "error", end)
+			h.opts.Logger.Debug("cannot record that an L2 pool repair was abandoned; the next repair replaces it", "error", end)
 		}
 		return err
 	}
@@ -82,9 +84,33 @@ func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory
 			return err
 		}
 	}
-	h.opts.Logger.Info("compared what is known of a pool in L2 with what its server lists",
-		"instance", r.Instance, "backend", r.Backend, "at", r.asked, "listed", len(r.listed), "corrected", r.fixed,
-		"known in other pools", r.elsewhere, "took", time.Since(began).Round(time.Millisecond))
+	h.opts.Logger.Info("L2 pool repair finished",
+		"instance", r.Instance,
+		"backend", r.Backend,
+		"listed_by", r.asked,
+		"keys_listed", len(r.listed),
+		"keys_corrected", r.fixed,
+		"keys_in_other_pools", r.elsewhere,
+		"took", time.Since(began).Round(time.Millisecond))
+	return nil
+}
+
+// confirmRemoval is the gate before placements are removed. It confirms that this replica is the leader,
+// and that every listing came from a registration that is still current. A server that has re-registered
+// since may have changed its storage, and its old address may have belonged to another server.
+//
+// A pause needs no check here, unlike before a request to a server: the removal is a log entry, which a
+// deposed leader cannot commit.
+func (r *repair) confirmRemoval(ctx context.Context) error {
+	if err := r.barrier.Wait(ctx); err != nil {
+		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
+	}
+	for _, lister := range r.listedBy {
+		current, mounts := r.opts.Directory.Mounts(lister.ID, r.Pool)
+		if !mounts || current.Lease != lister.Lease {
+			return fmt.Errorf("MP server %q left or re-registered during the repair, so no keys are removed", lister.ID)
+		}
+	}
 	return nil
 }
 
@@ -109,7 +135,7 @@ func (r *repair) listable(ctx context.Context) (bool, error) {
 	defer cancel()
 	types, err := r.opts.Servers.Adapters(ask, r.from)
 	if err != nil && !servers.Refuses(err, "") { // not every server can tell
-		return false, fmt.Errorf("%s does not tell its adapters: %w", r.from.ID, err)
+		return false, fmt.Errorf("cannot get the L2 adapters of MP server %q: %w", r.from.ID, err)
 	}
 	same := 0
 	for _, t := range types {
@@ -134,16 +160,17 @@ func (r *repair) page(ctx context.Context, from directory.Server, token string, 
 	p, err := r.opts.Servers.List(ctx, from, r.Backend, token, size)
 	switch {
 	case err != nil:
-		return p, fmt.Errorf("%s does not list %q: %w", from.ID, r.Backend, err)
+		return p, fmt.Errorf("cannot list backend %q on MP server %q: %w", r.Backend, from.ID, err)
 	case p.Adapter != r.Backend || p.Shared != (r.Instance == ""):
-		return p, fmt.Errorf("%s lists another pool: %.80q, shared %t", from.ID, p.Adapter, p.Shared)
+		return p, fmt.Errorf("MP server %q listed a different pool (adapter %.80q, shared %t)",
+			from.ID, p.Adapter, p.Shared)
 	case token != "" && p.Next == token:
-		return p, fmt.Errorf("%s lists the same page again", from.ID)
+		return p, fmt.Errorf("MP server %q returned the same page token twice", from.ID)
 	}
 	for _, k := range p.Entries {
 		if len(k.Hash) < 1 || len(k.Hash) > chunks.MaxHash || max(len(k.Model), len(k.Salt)) > codec.MaxName ||
 			min(k.Size, k.Rank, k.Group) < 0 || !k.Tags.Valid() {
-			return p, fmt.Errorf("%s lists a key that cannot be: hash %.16x, model %.80q, rank %d, %d bytes",
+			return p, fmt.Errorf("MP server %q listed an invalid key (hash %.16x, model %.80q, rank %d, %d bytes)",
 				from.ID, k.Hash, k.Model, k.Rank, k.Size)
 		}
 	}
@@ -198,7 +225,7 @@ func (r *repair) add(ctx context.Context) error {
 			}
 		}
 		if len(r.listed) > maxListed {
-			return fmt.Errorf("it has more than %d keys", maxListed)
+			return fmt.Errorf("the pool exceeds the repair limit of %d keys", maxListed)
 		}
 		if token = p.Next; token == "" {
 			break
@@ -208,6 +235,7 @@ func (r *repair) add(ctx context.Context) error {
 		}
 	}
 	r.asked = append(r.asked, r.from.ID)
+	r.listedBy = append(r.listedBy, r.from)
 	slices.Sort(r.listed)
 	return r.flush(ctx, directory.Add)
 }
@@ -227,6 +255,12 @@ func (r *repair) correct(ctx context.Context, s directory.Step, k chunks.Key, si
 func (r *repair) flush(ctx context.Context, s directory.Step) error {
 	if len(r.keys) == 0 {
 		return nil
+	}
+	if s == directory.Remove {
+		if err := r.confirmRemoval(ctx); err != nil {
+			r.keys, r.sizes, r.size = nil, nil, 0
+			return err
+		}
 	}
 	return r.step(ctx, s)
 }

@@ -32,6 +32,9 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 	t.mu.Lock()
 	t.last, t.spoke = map[uint64]int{}, nil // from an earlier term
 	t.mu.Unlock()
+	if !t.expireRestored(ctx) {
+		return nil
+	}
 	for t.opts.CheckInterval <= 0 { // people and routers are still told who is silent
 		if t.silent(); !pause.For(ctx, lookEvery) {
 			return nil
@@ -44,7 +47,7 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 		}
 		t.Checks.Done(time.Now(), err)
 		if err != nil {
-			t.opts.Logger.Warn("cannot remove MP servers that are silent; will retry", "error", err)
+			t.opts.Logger.Warn("cannot expire MP servers; will retry", "error", err)
 		}
 		if !pause.For(ctx, t.opts.CheckInterval) {
 			return nil
@@ -52,7 +55,32 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 	}
 }
 
-// expire proposes to remove who is silent.
+// expireRestored removes the registrations that were restored below format level 4, where the state
+// cannot record that they are unverified. It retries until it succeeds, and returns false if ctx ends.
+// The leader's tasks restart after a restore, so one call per start is enough.
+func (t *Tracker) expireRestored(ctx context.Context) bool {
+	for {
+		registrationIDs := t.opts.Directory.RestoredBelowLevel4()
+		if len(registrationIDs) == 0 {
+			return true
+		}
+		entry := coordinator.EncodeExpire(registrationIDs, nil, registry.Micros(time.Now().UnixMicro()))
+		_, err := t.opts.Log.Propose(ctx, entry)
+		if err == nil {
+			t.opts.Logger.Info("removed restored MP server registrations; running servers will register again",
+				"servers", len(registrationIDs))
+			return true
+		}
+		if ctx.Err() == nil {
+			t.opts.Logger.Warn("cannot remove restored MP server registrations; will retry", "error", err)
+		}
+		if !pause.For(ctx, reportEvery) {
+			return false
+		}
+	}
+}
+
+// expire proposes to remove the servers that have timed out.
 func (t *Tracker) expire(ctx context.Context) error {
 	now := registry.Micros(time.Now().UnixMicro())
 	servers, speakers := t.silent()
@@ -67,12 +95,12 @@ func (t *Tracker) expire(ctx context.Context) error {
 		return err
 	}
 	for _, s := range servers {
-		t.opts.Logger.Warn("MP server expired: nothing was heard from it within the timeout",
+		t.opts.Logger.Warn("MP server expired: no heartbeat or cache event within the timeout",
 			"instance", s.ID, "ip", s.IP, "timeout", t.opts.Timeout)
 	}
 	for _, s := range speakers {
-		t.opts.Logger.Warn("MP server is silent, and was never registered or has expired: "+
-			"what it holds in L1 is hidden", "instance", s.Instance, "timeout", t.opts.Timeout)
+		t.opts.Logger.Warn("unregistered MP server stopped sending cache events; hiding its L1 chunks",
+			"instance", s.Instance, "timeout", t.opts.Timeout)
 	}
 	return nil
 }
@@ -121,7 +149,7 @@ func (t *Tracker) tooOld(heard int) bool {
 // hear notes the leases in a report, and returns those of the servers that have missed heartbeats.
 func (t *Tracker) hear(report []byte) (quiet []byte, err error) {
 	if len(report)%leaseBytes != 0 {
-		return nil, fmt.Errorf("%d bytes, want leases of %d", len(report), leaseBytes)
+		return nil, fmt.Errorf("invalid liveness report: %d bytes is not a multiple of %d", len(report), leaseBytes)
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -107,8 +107,8 @@ func (t *Tracker) report(ctx context.Context) {
 		}
 		t.opts.Directory.SetQuiet(leases)
 	} else if len(heard) > 0 {
-		t.opts.Logger.Debug("cannot tell the leader which MP servers are alive; will retry", "servers", len(heard),
-			"error", err)
+		t.opts.Logger.Debug("cannot send the liveness report to the leader; will retry",
+			"servers", len(heard), "error", err)
 		t.heard.PutBack(heard)
 	}
 }
@@ -130,7 +130,7 @@ func (t *Tracker) Silence(ctx context.Context) (map[uint64]time.Duration, error)
 		return nil, err
 	}
 	if len(b)%(leaseBytes+4) != 0 {
-		return nil, fmt.Errorf("the leader's answer has %d bytes", len(b))
+		return nil, fmt.Errorf("invalid last-seen response from the leader: %d bytes", len(b))
 	}
 	out := make(map[uint64]time.Duration, len(b)/(leaseBytes+4))
 	for ; len(b) > 0; b = b[leaseBytes+4:] {

@@ -137,7 +137,7 @@ func (p *process) addRouters() error {
 	restate = publisher.Restate // before any engine is followed
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.serve = append(p.serve, pods.Serve, publisher.Serve)
-	p.tasks = append(p.tasks, publisher.LeaderTask())
+	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
 	return nil
 }
 
@@ -167,12 +167,15 @@ func enginesOf(pods *podmap.Watcher) func() map[string]engines.Pod {
 func (p *process) registered() (all []podmap.Registered) {
 	at := map[string]registry.Micros{}
 	for _, w := range p.state.Registry().Workers("") {
-		if _, known := at[w.Instance]; !known {
+		if _, known := at[w.Instance]; !known && !w.Unverified {
 			at[w.Instance] = w.Registered
 			all = append(all, podmap.Registered{ID: w.Instance, IP: strings.Trim(w.IP, "[]"), Alone: true})
 		}
 	}
 	for _, s := range p.directory.State().Servers {
+		if s.Unverified() {
+			continue // The address is from a backup, and may belong to another server by now.
+		}
 		at[s.ID] = s.At
 		all = append(all, podmap.Registered{ID: s.ID, IP: strings.Trim(s.IP, "[]")})
 	}

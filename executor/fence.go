@@ -1,0 +1,55 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/fence"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// maxProofAttempts limits how often a command confirms the leadership again before one request.
+const maxProofAttempts = 10
+
+// leadershipProof keeps the proof of leadership from Turn.Begin valid until a command's requests are
+// sent. Seconds can pass in between, while the dialer waits for a socket and connects.
+//
+// Concurrency: renew is called by the goroutines of all the command's workers.
+type leadershipProof struct {
+	turn    *lifecycle.Turn
+	workers []registry.WorkerRef
+	pauses  *fence.PauseDetector // started before Turn.Begin
+
+	mu  sync.Mutex
+	err error // set once the leadership could not be confirmed
+}
+
+// renew returns nil if a request may be sent now. If the process was paused since the last proof, it
+// commits the "running" entry again, which is idempotent and succeeds only on the leader.
+func (p *leadershipProof) renew() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for attempt := 0; p.err == nil && p.pauses.Paused(); attempt++ {
+		if attempt == maxProofAttempts {
+			p.err = errors.New("this process keeps being paused and cannot confirm that it is the leader")
+			break
+		}
+		p.pauses.Reset()
+		p.err = p.turn.Begin(p.workers)
+	}
+	return p.err
+}
+
+// proofKey is the context key of a command's *leadershipProof. The proof travels in the context
+// because the Dialer interface is released and cannot get another parameter.
+type proofKey struct{}
+
+// confirmLeadership renews the proof in ctx. Requests that change nothing have none.
+func confirmLeadership(ctx context.Context) error {
+	if proof, ok := ctx.Value(proofKey{}).(*leadershipProof); ok {
+		return proof.renew()
+	}
+	return nil
+}

@@ -1,0 +1,18 @@
+package registry
+
+// A worker from a backup may have moved since, or still belong to the cluster that the backup was
+// taken from. It is unverified until it contacts this cluster: it gets no commands or probes, and is
+// not offered as a peer.
+
+// markUnverified marks a worker that was restored from a backup. Below Level4, the mark is not part of
+// the replicated state, so a replica that starts from a later snapshot does not have it.
+func (w *worker) markUnverified(level int) {
+	w.Unverified = level >= Level4
+	w.restored.Store(true)
+}
+
+// markVerified records that the worker has contacted this cluster.
+func (w *worker) markVerified() {
+	w.Unverified = false
+	w.restored.Store(false)
+}
