@@ -159,6 +159,11 @@ func fill(v reflect.Value, n *int) {
 	switch v.Kind() {
 	case reflect.Struct:
 		for i := range v.NumField() {
+			if v.Type().Field(i).Name == "Unverified" {
+				// A field from level 4 must not advance the counter, or the values of older levels would change.
+				v.Field(i).SetBool(true)
+				continue
+			}
 			fill(v.Field(i), n)
 		}
 	case reflect.Pointer:

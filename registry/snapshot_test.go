@@ -152,7 +152,9 @@ func changed(leaf reflect.Value) (undo func()) {
 // digest. What a load then makes of it is a registry in which the value is as changed, or it is
 // noticed: by an error, or because the registry has another digest.
 func TestDigest_CoversEveryField(t *testing.T) {
-	st, keys := contents(richRegistry(t))
+	rich := richRegistry(t)
+	rich.RaiseLevel(NewestLevel)
+	st, keys := contents(rich)
 	want := st.Digest()
 	if reg, err := load(st, keys); err != nil || reg.Digest() != want {
 		t.Fatalf("loaded unchanged: %v, or another digest", err)

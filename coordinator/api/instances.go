@@ -164,7 +164,7 @@ func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Durati
 
 var bodyForget = rest.Schema{
 	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "ID of the MP server to remove."},
-	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only. MP servers have no workers."},
+	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only; MP servers have none."},
 	{Name: "storage", Kind: rest.KindBool, Nullable: true,
 		Doc: "Also remove the chunks on the server's local L2 storage from the directory."},
 }

@@ -115,7 +115,7 @@ var better = map[string]struct {
 		{"chunk_hash_hex":"98efc76eafb06cfe774c31ff151f300b61a614c27982a211bb8cdbd83a8c0e19","model_name":"m",
 		"kv_rank":16777472,"object_group_id":3,"cache_salt":"","tags":{}}],"tier":"all","force":false}}]`},
 	"delete: node failed with 200": {status: 502,
-		body: `{"detail":"delete to 'n1' failed: it deleted 0 keys and then failed: adapter timed out"}`},
+		body: `{"detail":"delete to 'n1' failed: the server deleted 0 keys and then failed: adapter timed out"}`},
 	"delete: node's answer is no JSON":      {status: 502, body: `{}`},
 	"events_refused: GET is no method here": {status: 200, body: `{"events":[]}`}, // commands
 	"restart_cold: quota after it": {status: 200,

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -17,201 +16,202 @@ import (
 	"github.com/kvctrl/kvctrl/internal/loopback"
 )
 
-// Limits of requests to MP servers.
-const (
-	// DefaultDeadline is the limit for a whole request, as in LMCache.
-	DefaultDeadline = 30 * time.Second
-	connectWait     = 5 * time.Second
-	// idleFor is less than the 5 s after which LMCache's servers close idle connections. A request
-	// on one that is just being closed may have been carried out or not.
-	idleFor = 4 * time.Second
+// DefaultDeadline is the timeout for one request to an MP server. LMCache uses the same value.
+const DefaultDeadline = 30 * time.Second
 
-	maxCalls     = 256      // at the same time
-	maxPerServer = 8        // connections
-	maxAnswer    = 16 << 20 // a page of a listing has up to 5 000 keys
-	maxReason    = 300      // bytes of a server's own words in an error
+const (
+	dialTimeout = 5 * time.Second
+	// idleTimeout is shorter than the 5 s after which LMCache closes an idle connection. The outcome of
+	// a request on a connection that is just being closed would be unknown.
+	idleTimeout = 4 * time.Second
+
+	maxRequestsInFlight = 256
+	maxConnsPerServer   = 8
+	maxResponseBytes    = 16 << 20 // enough for a listing page of 5,000 keys
+	maxDetailBytes      = 300      // length of a server's own explanation in an error message
 )
 
-// Client sends requests to MP servers.
+// Client sends HTTP requests to MP servers. It sends nothing to a server that is unverified after a
+// restore.
+//
+// Concurrency: all methods may be called from any goroutine.
 type Client struct {
-	http  *http.Client
-	key   string
-	slots chan struct{} // semaphore for requests in flight; nil if the caller holds the slot
+	http   *http.Client
+	apiKey string
+	// slots is the semaphore for requests in flight. It is nil if the caller acquires the slot.
+	slots chan struct{}
+	// deadline is the timeout for each request. If it is 0, only the caller's context limits a request.
+	deadline time.Duration
 	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
 	rejectDeletes bool
-	// deadline is the limit for each request of a Commander. Others bring theirs in the context.
-	deadline time.Duration
 }
 
-// NewClient returns a client that shows an API key, or none if it is empty. over sends the
-// requests; nil is the network. Close the client.
-func NewClient(key string, over http.RoundTripper) *Client {
-	if over == nil {
-		over = &http.Transport{
-			DialContext:            (&net.Dialer{Timeout: connectWait}).DialContext,
-			MaxConnsPerHost:        maxPerServer,
-			MaxIdleConnsPerHost:    maxPerServer,
-			IdleConnTimeout:        idleFor,
+// NewClient returns a client that sends the API key, unless it is empty. A nil transport selects the
+// network. The caller must close the client.
+func NewClient(key string, transport http.RoundTripper) *Client {
+	if transport == nil {
+		transport = &http.Transport{
+			DialContext:            (&net.Dialer{Timeout: dialTimeout}).DialContext,
+			MaxConnsPerHost:        maxConnsPerServer,
+			MaxIdleConnsPerHost:    maxConnsPerServer,
+			IdleConnTimeout:        idleTimeout,
 			MaxResponseHeaderBytes: 64 << 10,
-			DisableCompression:     true, // an answer that expands would not be bounded
+			DisableCompression:     true, // The size of a compressed response would not be bounded.
 		}
 	}
-	return &Client{key: key, slots: make(chan struct{}, maxCalls), http: &http.Client{
-		Transport: over,
-		// A redirect would take the key elsewhere.
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
-	}}
+	return &Client{
+		apiKey: key,
+		slots:  make(chan struct{}, maxRequestsInFlight),
+		http: &http.Client{
+			Transport: transport,
+			// Following a redirect would send the API key to another host.
+			CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+		},
+	}
 }
 
 // Close closes idle connections.
 func (c *Client) Close() { c.http.CloseIdleConnections() }
 
-// Failure says what went wrong with a request to an MP server.
-type Failure uint8
-
-const (
-	Unreachable Failure = iota + 1 // nothing was sent
-	NoAnswer                       // it may have done it, or do it yet
-	Refused                        // it answered that it did not do it, or not all of it
-	BadAnswer                      // it answered what makes no sense
-)
-
-// Error is a request that failed.
-type Error struct {
-	Failure
-	Why string
-}
-
-func (e *Error) Error() string { return e.Why }
-
-// Refuses reports whether a server has refused a request, with these words among others.
-func Refuses(err error, words string) bool {
-	var e *Error
-	return errors.As(err, &e) && e.Failure == Refused && strings.Contains(e.Why, words)
-}
-
-// answer is what a server said, whatever it was.
-type answer struct {
+// response is an MP server's HTTP response, with any status.
+type response struct {
 	status int
 	body   []byte
 }
 
-// call sends a request to a server and returns its answer. path may contain escapes.
-func (c *Client) call(ctx context.Context, to directory.Server, method, path string, query url.Values,
-	body any) (a answer, err error) {
-	if c.deadline != 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.deadline)
-		defer cancel()
+// ask sends a request, requires a 2xx status, and decodes the JSON response body into result.
+func (c *Client) ask(ctx context.Context, server directory.Server, method, path string, query url.Values,
+	body, result any) (response, error) {
+	resp, err := c.roundTrip(ctx, server, method, path, query, body)
+	if err != nil {
+		return resp, err
 	}
-	if loopback.Astray(to.Notes().From, to.IP) {
-		return a, &Error{Unreachable, fmt.Sprintf("not sent: it has registered %s from another machine, "+
-			"which leads to this one; it needs --coordinator-advertise-ip", to.Address())}
+	if resp.status < 200 || resp.status > 299 {
+		return resp, errorf(Refused, "the server responded with %d %s: %s",
+			resp.status, http.StatusText(resp.status), resp.detail())
 	}
+	if json.Unmarshal(resp.body, result) != nil {
+		return resp, errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s",
+			resp.status, resp.detail())
+	}
+	return resp, nil
+}
+
+// roundTrip sends a request and returns the response. Every request to an MP server passes through it.
+// The path must already be escaped. A body that is not nil is sent as JSON.
+func (c *Client) roundTrip(ctx context.Context, server directory.Server, method, path string, query url.Values,
+	body any) (response, error) {
+	if err := c.checkAllowed(server, method); err != nil {
+		return response{}, err
+	}
+	ctx, cancel := c.withDeadline(ctx)
+	defer cancel()
+	req, err := c.newRequest(ctx, server, method, path, query, body)
+	if err != nil {
+		return response{}, err
+	}
+	release, err := c.acquireSlot(ctx)
+	if err != nil {
+		return response{}, err
+	}
+	defer release()
+
+	resp, err := c.http.Do(req)
+	if err != nil {
+		return response{}, transportError(ctx, err)
+	}
+	defer resp.Body.Close()
+	content, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes+1))
+	if err != nil {
+		return response{}, transportError(ctx, err)
+	}
+	if len(content) > maxResponseBytes {
+		return response{}, errorf(BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
+	}
+	return response{status: resp.StatusCode, body: content}, nil
+}
+
+// checkAllowed returns an error if the request must not be sent.
+func (c *Client) checkAllowed(server directory.Server, method string) error {
+	switch {
+	case server.Unverified():
+		return errorf(Unreachable, "request not sent: the server's registration was restored from a backup, "+
+			"and the server has not registered with this cluster since; retry after its next heartbeat")
+	case loopback.Astray(server.Notes().From, server.IP):
+		return errorf(Unreachable, "request not sent: the server registered the loopback address %s from another "+
+			"machine; start it with --coordinator-advertise-ip", server.Address())
+	case c.rejectDeletes && method == http.MethodDelete:
+		return errorf(Unreachable, "bug: a delete request bypassed the gate and was not sent")
+	}
+	return nil
+}
+
+func (c *Client) newRequest(ctx context.Context, server directory.Server, method, path string, query url.Values,
+	body any) (*http.Request, error) {
 	var content io.Reader = http.NoBody
 	if body != nil {
 		content = bytes.NewReader(asJSON(body))
 	}
-	if c.rejectDeletes && method == http.MethodDelete {
-		return a, &Error{Unreachable, "bug: a delete request bypassed the gate and was not sent"}
-	}
-	release, err := c.acquireSlot(ctx)
-	if err != nil {
-		return a, err
-	}
-	defer release()
 	req, err := http.NewRequestWithContext(ctx, method, "http://server"+path, content)
 	if err != nil {
-		return a, err
+		return nil, err
 	}
-	// The host is not parsed as a part of a URL: whatever a server registered as its IP, it
-	// is nothing but that.
-	req.URL.Host = to.Address()
-	req.Host, req.URL.RawQuery = req.URL.Host, query.Encode()
+	// Set the host after parsing, so that a registered address cannot change the path or the query.
+	req.URL.Host = server.Address()
+	req.Host = req.URL.Host
+	req.URL.RawQuery = query.Encode()
 	if body != nil {
 		req.Header.Set("Content-Type", "application/json")
 	}
-	if c.key != "" {
-		req.Header.Set("Authorization", "Bearer "+c.key)
+	if c.apiKey != "" {
+		req.Header.Set("Authorization", "Bearer "+c.apiKey)
 	}
-	resp, err := c.http.Do(req)
-	if err != nil {
-		return a, failed(ctx, err)
-	}
-	defer resp.Body.Close()
-	a.status = resp.StatusCode
-	a.body, err = io.ReadAll(io.LimitReader(resp.Body, maxAnswer+1))
-	switch {
-	case err != nil:
-		return a, failed(ctx, err)
-	case len(a.body) > maxAnswer:
-		return a, &Error{BadAnswer, fmt.Sprintf("its answer has more than %d bytes", maxAnswer)}
-	}
-	return a, nil
+	return req, nil
 }
 
-// acquireSlot waits until fewer than maxCalls requests are in flight. The caller must call release.
+// withDeadline limits ctx to the client's timeout, if it has one.
+func (c *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	if c.deadline == 0 {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, c.deadline)
+}
+
+// acquireSlot waits until fewer than maxRequestsInFlight requests are running. The caller must call release.
 func (c *Client) acquireSlot(ctx context.Context) (release func(), err error) {
 	if c.slots == nil {
 		return func() {}, nil
-	}
-	if c.deadline != 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.deadline)
-		defer cancel()
 	}
 	select {
 	case c.slots <- struct{}{}:
 		return func() { <-c.slots }, nil
 	case <-ctx.Done():
-		return nil, &Error{Unreachable, fmt.Sprintf("not sent, because %d other requests were in progress", maxCalls)}
+		return nil, errorf(Unreachable, "request not sent: %d other requests were in flight until the deadline",
+			maxRequestsInFlight)
 	}
 }
 
-// failed explains why there is no answer.
-func failed(ctx context.Context, err error) error {
-	var wrapped *url.Error
-	if errors.As(err, &wrapped) {
-		err = wrapped.Err // without the URL, which the caller knows
+// detail returns the server's own explanation, or else the start of the response body.
+func (r response) detail() string {
+	text := strings.TrimSpace(string(r.body))
+	var problem struct{ Detail any }
+	if json.Unmarshal(r.body, &problem) == nil && problem.Detail != nil {
+		text = fmt.Sprint(problem.Detail)
 	}
-	var dial *net.OpError
 	switch {
-	case errors.As(err, &dial) && dial.Op == "dial":
-		return &Error{Unreachable, fmt.Sprintf("no connection, so nothing was sent: %v", err)}
-	case errors.Is(ctx.Err(), context.Canceled):
-		return &Error{NoAnswer, "given up before it answered; it may still do it"}
-	case errors.Is(err, context.DeadlineExceeded):
-		return &Error{NoAnswer, "it did not answer in time; it may still do it"}
-	}
-	return &Error{NoAnswer, fmt.Sprintf("it did not answer: %v; it may have done it", err)}
-}
-
-// ask sends a request that should succeed, and reads the answer.
-func (c *Client) ask(ctx context.Context, to directory.Server, method, path string, query url.Values,
-	body, into any) (a answer, err error) {
-	a, err = c.call(ctx, to, method, path, query, body)
-	switch {
-	case err != nil:
-	case a.status < 200 || a.status > 299:
-		err = &Error{Refused, fmt.Sprintf("it answered %d %s: %s", a.status, http.StatusText(a.status), a.words())}
-	case json.Unmarshal(a.body, into) != nil:
-		err = &Error{BadAnswer, fmt.Sprintf("it answered %d, but not in JSON as expected: %s", a.status, a.words())}
-	}
-	return a, err
-}
-
-// words returns the server's own explanation, or the beginning of its answer.
-func (a answer) words() string {
-	var said struct{ Detail any }
-	text := strings.TrimSpace(string(a.body))
-	if json.Unmarshal(a.body, &said) == nil && said.Detail != nil {
-		text = fmt.Sprint(said.Detail)
-	}
-	if len(text) > maxReason {
-		text = strings.ToValidUTF8(text[:maxReason], "") + "..."
-	}
-	if text == "" {
-		return "nothing more"
+	case text == "":
+		return "(empty body)"
+	case len(text) > maxDetailBytes:
+		return strings.ToValidUTF8(text[:maxDetailBytes], "") + "..."
 	}
 	return text
+}
+
+// asJSON encodes a value whose type is known to be encodable.
+func asJSON(v any) []byte {
+	encoded, err := json.Marshal(v)
+	if err != nil {
+		panic("bug: cannot encode a value as JSON: " + err.Error())
+	}
+	return encoded
 }

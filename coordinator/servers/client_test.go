@@ -20,33 +20,33 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// mock is an MP server that answers as a test says, and keeps what it was asked.
-type mock struct {
+// httpMock is an MP server on loopback that responds with a given handler and records its requests.
+type httpMock struct {
 	directory.Server
-	mu    sync.Mutex
-	asked []string
+	mu       sync.Mutex
+	received []string
 }
 
-func newMock(t testing.TB, id string, answer http.HandlerFunc) *mock {
+func newHTTPMock(t testing.TB, id string, handler http.HandlerFunc) *httpMock {
 	t.Helper()
-	m := &mock{}
+	m := &httpMock{}
 	s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, err := io.ReadAll(r.Body)
 		if err != nil {
 			t.Error(err)
 		}
 		m.mu.Lock()
-		m.asked = append(m.asked,
+		m.received = append(m.received,
 			strings.TrimSpace(fmt.Sprintf("%s %s %s %s", r.Method, r.RequestURI, r.Header.Get("Authorization"), body)))
 		m.mu.Unlock()
-		answer(w, r)
+		handler(w, r)
 	}))
 	t.Cleanup(s.Close)
-	m.Server = server(t, id, s.Listener.Addr().String())
+	m.Server = serverAt(t, id, s.Listener.Addr().String())
 	return m
 }
 
-func server(t testing.TB, id, addr string) directory.Server {
+func serverAt(t testing.TB, id, addr string) directory.Server {
 	t.Helper()
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -59,13 +59,13 @@ func server(t testing.TB, id, addr string) directory.Server {
 	return directory.Server{Registration: directory.Registration{ID: id, IP: host, HTTPPort: n}}
 }
 
-func (m *mock) requests() []string {
+func (m *httpMock) requests() []string {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return append([]string(nil), m.asked...)
+	return append([]string(nil), m.received...)
 }
 
-func says(status int, body string) http.HandlerFunc {
+func respondWith(status int, body string) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(status)
 		_, _ = io.WriteString(w, body)
@@ -78,45 +78,47 @@ func newClient(t testing.TB, key string) *Client {
 	return c
 }
 
-var aKey = chunks.Key{Hash: []byte{1, 0xab}, Model: "m", Salt: "t", Rank: 16777472, Group: 3}
+var sampleKey = chunks.Key{Hash: []byte{1, 0xab}, Model: "m", Salt: "t", Rank: 16777472, Group: 3}
 
-const aKeyJSON = `{"chunk_hash_hex":"01ab","model_name":"m","kv_rank":16777472,"object_group_id":3,"cache_salt":"t",` +
-	`"tags":{}}`
+const sampleKeyJSON = `{"chunk_hash_hex":"01ab","model_name":"m","kv_rank":16777472,"object_group_id":3,` +
+	`"cache_salt":"t","tags":{}}`
 
-func TestClient_Requests(t *testing.T) {
-	m := newMock(t, "a", func(w http.ResponseWriter, r *http.Request) {
+func TestClient_SendsRequestsInLMCacheFormat(t *testing.T) {
+	m := newHTTPMock(t, "a", func(w http.ResponseWriter, r *http.Request) {
 		switch r.Method {
 		case "GET":
-			says(200, `{"adapter":"fs","shared":true,"entries":[{"key":`+aKeyJSON+
+			respondWith(200, `{"adapter":"fs","shared":true,"entries":[{"key":`+sampleKeyJSON+
 				`,"size_bytes":7}],"next_page_token":null}`)(w, r)
 		case "POST":
-			says(202, `{"request_id":"job-1","chunks":2,"status":"submitted"}`)(w, r)
+			respondWith(202, `{"request_id":"job-1","chunks":2,"status":"submitted"}`)(w, r)
 		default:
-			says(200, `{"deleted":4,"skipped":1,"ok":true}`)(w, r)
+			respondWith(200, `{"deleted":4,"skipped":1,"ok":true}`)(w, r)
 		}
 	})
 	c, ctx, force := newClient(t, "first"), t.Context(), false
-	if d, err := c.Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}}); err != nil || d != (Deleted{4, 1}) {
-		t.Error(d, err)
+	d, err := c.Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{sampleKey}})
+	if err != nil || d != (Deleted{Deleted: 4, Skipped: 1}) {
+		t.Errorf("Delete: got %+v, %v, want 4 deleted and 1 skipped", d, err)
 	}
 	if _, err := c.Delete(ctx, m.Server,
-		Deletion{Keys: []chunks.Key{aKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
+		Deletion{Keys: []chunks.Key{sampleKey}, Tier: "all", Force: &force, Adapter: "fs"}); err != nil {
 		t.Error(err)
 	}
-	if s, err := c.Prefetch(ctx, m.Server, Prompt{"m", 2, []int64{1, 2}, "t", ""}); err != nil ||
+	prompt := Prompt{Model: "m", WorldSize: 2, Tokens: []int64{1, 2}, Salt: "t"}
+	if s, err := c.Prefetch(ctx, m.Server, prompt); err != nil ||
 		s != (Submitted{"job-1", 2, "submitted"}) {
-		t.Error(s, err)
+		t.Errorf("Prefetch: got %+v, %v, want job-1 submitted", s, err)
 	}
 	if p, err := c.List(ctx, m.Server, "fs", "p&2", 500); err != nil || !p.Shared || p.Adapter != "fs" ||
-		p.Next != "" || len(p.Entries) != 1 || fmt.Sprint(p.Entries[0]) != fmt.Sprint(Object{aKey, 7}) {
-		t.Error(p, err)
+		p.Next != "" || len(p.Entries) != 1 || fmt.Sprint(p.Entries[0]) != fmt.Sprint(Object{sampleKey, 7}) {
+		t.Errorf("List: got %+v, %v, want one key in the shared pool fs", p, err)
 	}
 	if status, _, err := c.Prefetched(ctx, m.Server, "../a?b/c d"); err != nil || status != 200 {
-		t.Error(status, err)
+		t.Errorf("Prefetched: got %d, %v, want 200", status, err)
 	}
 	want := []string{
-		`DELETE /cache/objects Bearer first {"keys":[` + aKeyJSON + `]}`,
-		`DELETE /cache/objects Bearer first {"keys":[` + aKeyJSON + `],"tier":"all","force":false,"adapter":"fs"}`,
+		`DELETE /cache/objects Bearer first {"keys":[` + sampleKeyJSON + `]}`,
+		`DELETE /cache/objects Bearer first {"keys":[` + sampleKeyJSON + `],"tier":"all","force":false,"adapter":"fs"}`,
 		`POST /cache/prefetches Bearer first {"model_name":"m","world_size":2,"token_ids":[1,2],"cache_salt":"t"}`,
 		`GET /cache/objects?adapter=fs&page_size=500&page_token=p%262 Bearer first`,
 		`GET /cache/prefetches/..%2Fa%3Fb%2Fc%20d Bearer first`,
@@ -128,38 +130,37 @@ func TestClient_Requests(t *testing.T) {
 	}
 }
 
-// TestClient_Failures: whatever a server does instead of its work is an error that says so.
-func TestClient_Failures(t *testing.T) {
-	elsewhere := newMock(t, "elsewhere", says(200, `{"deleted":1,"ok":true}`))
+func TestClient_ClassifiesFailuresAndNeverRetries(t *testing.T) {
+	elsewhere := newHTTPMock(t, "elsewhere", respondWith(200, `{"deleted":1,"ok":true}`))
 	for _, tt := range []struct {
-		name   string
-		answer http.HandlerFunc
-		is     Failure
-		says   string
+		name        string
+		handler     http.HandlerFunc
+		want        Failure
+		wantMessage string
 	}{
-		{"fails with 200", says(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`), Refused,
-			"adapter timed out"},
-		{"refuses", says(400, `{"detail":"batch too large"}`), Refused, "400 Bad Request: batch too large"},
-		{"refuses at length", says(500, strings.Repeat("ü", 1000)), Refused, "üü..."},
-		{"no JSON", says(200, "no json"), BadAnswer, "no json"},
-		{"other JSON", says(200, `{"a":1}`), BadAnswer, `{"a":1}`},
-		{"no answer", says(204, ``), BadAnswer, "nothing more"},
+		{"fails with 200", respondWith(200, `{"deleted":0,"skipped":0,"ok":false,"error":"adapter timed out"}`),
+			Refused, "adapter timed out"},
+		{"refuses", respondWith(400, `{"detail":"batch too large"}`), Refused, "400 Bad Request: batch too large"},
+		{"refuses at length", respondWith(500, strings.Repeat("ü", 1000)), Refused, "üü..."},
+		{"no JSON", respondWith(200, "no json"), BadAnswer, "no json"},
+		{"other JSON", respondWith(200, `{"a":1}`), BadAnswer, `{"a":1}`},
+		{"no answer", respondWith(204, ``), BadAnswer, "empty body"},
 		{"endless", func(w http.ResponseWriter, _ *http.Request) {
 			for b := make([]byte, 1<<20); ; {
 				if _, err := w.Write(b); err != nil {
 					return
 				}
 			}
-		}, BadAnswer, "more than"},
+		}, BadAnswer, "exceeds the limit"},
 		{"redirects", func(w http.ResponseWriter, r *http.Request) {
 			http.Redirect(w, r, fmt.Sprintf("http://%s:%d/cache/objects", elsewhere.IP, elsewhere.HTTPPort),
 				http.StatusTemporaryRedirect)
 		}, Refused, "307"},
 		{"hangs up", func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) }, NoAnswer, "EOF"},
-		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, NoAnswer, "in time"},
+		{"hangs", func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }, NoAnswer, "timed out"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			m := newMock(t, "a", tt.answer)
+			m := newHTTPMock(t, "a", tt.handler)
 			wait := 20 * time.Second
 			if tt.name == "hangs" {
 				wait = 100 * time.Millisecond
@@ -167,12 +168,12 @@ func TestClient_Failures(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), wait)
 			defer cancel()
 			var e *Error
-			_, err := newClient(t, "k").Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{aKey}})
-			if !errors.As(err, &e) || e.Failure != tt.is || !strings.Contains(e.Why, tt.says) {
-				t.Errorf("%#v, want failure %v with %q", err, tt.is, tt.says)
+			_, err := newClient(t, "k").Delete(ctx, m.Server, Deletion{Keys: []chunks.Key{sampleKey}})
+			if !errors.As(err, &e) || e.Failure != tt.want || !strings.Contains(e.Why, tt.wantMessage) {
+				t.Errorf("got %#v, want failure %v with %q", err, tt.want, tt.wantMessage)
 			}
 			if n := len(m.requests()); n != 1 {
-				t.Errorf("%v requests", n)
+				t.Errorf("got %v requests, want 1", n)
 			}
 		})
 	}
@@ -181,9 +182,8 @@ func TestClient_Failures(t *testing.T) {
 	}
 }
 
-// TestClient_IdleConnections: LMCache's servers close a connection that was idle for 5 s. The client
-// does it before, since a request that meets the end may have been carried out or not.
-func TestClient_IdleConnections(t *testing.T) {
+// LMCache closes a connection after 5 s of idleness. A request that races with that has an unknown outcome.
+func TestClient_ClosesIdleConnectionsBeforeTheServerDoes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, idle := NewClient("", nil), make(chan time.Duration, 1)
 		c.http.Transport.(*http.Transport).DialContext = func(context.Context, string, string) (net.Conn, error) {
@@ -209,27 +209,26 @@ func TestClient_IdleConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 		if d := <-idle; d >= 5*time.Second {
-			t.Errorf("closed after %v", d)
+			t.Errorf("the client closed the idle connection after %v, want less than 5s", d)
 		}
 	})
 }
 
-func TestClient_Unreachable(t *testing.T) {
+func TestClient_RefusedConnectionMeansNotSent(t *testing.T) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	gone := server(t, "gone", l.Addr().String())
+	gone := serverAt(t, "gone", l.Addr().String())
 	l.Close()
 	var e *Error
 	if _, err := newClient(t, "").Delete(t.Context(), gone, Deletion{}); !errors.As(err, &e) ||
 		e.Failure != Unreachable {
-		t.Error(err)
+		t.Errorf("got %v, want an Unreachable error", err)
 	}
 }
 
-// TestClient_Address: what a server registered as its IP is a host, and nothing else.
-func TestClient_Address(t *testing.T) {
+func TestClient_UsesRegisteredIPOnlyAsHost(t *testing.T) {
 	c := newClient(t, "")
 	dialed := ""
 	c.http.Transport.(*http.Transport).DialContext = func(_ context.Context, _, addr string) (net.Conn, error) {
@@ -247,25 +246,25 @@ func TestClient_Address(t *testing.T) {
 	}
 }
 
-// TestClient_Connections: a slow server gets only so many requests at once, over as many connections.
-func TestClient_Connections(t *testing.T) {
+func TestClient_LimitsConnectionsPerServer(t *testing.T) {
 	var mu sync.Mutex
-	at, most, from := 0, 0, map[string]bool{}
-	m := newMock(t, "a", func(w http.ResponseWriter, r *http.Request) {
+	inFlight, peak, clients := 0, 0, map[string]bool{}
+	m := newHTTPMock(t, "a", func(w http.ResponseWriter, r *http.Request) {
 		mu.Lock()
-		at++
-		most, from[r.RemoteAddr] = max(most, at), true
+		inFlight++
+		peak = max(peak, inFlight)
+		clients[r.RemoteAddr] = true
 		mu.Unlock()
 		time.Sleep(5 * time.Millisecond)
 		mu.Lock()
-		at--
+		inFlight--
 		mu.Unlock()
-		says(200, `{"deleted":1,"ok":true}`)(w, r)
+		respondWith(200, `{"deleted":1,"ok":true}`)(w, r)
 	})
 	c := newClient(t, "")
 	var all sync.WaitGroup
 	for range 5 {
-		for range 2 * maxPerServer {
+		for range 2 * maxConnsPerServer {
 			all.Go(func() {
 				if _, err := c.Delete(t.Context(), m.Server, Deletion{}); err != nil {
 					t.Error(err)
@@ -274,7 +273,8 @@ func TestClient_Connections(t *testing.T) {
 		}
 		all.Wait()
 	}
-	if most > maxPerServer || len(from) > 2*maxPerServer { // some may have been idle for too long
-		t.Errorf("%d at once, %d connections", most, len(from))
+	if peak > maxConnsPerServer || len(clients) > 2*maxConnsPerServer { // Idle connections may be replaced.
+		t.Errorf("got %d concurrent requests over %d connections, want at most %d over %d",
+			peak, len(clients), maxConnsPerServer, 2*maxConnsPerServer)
 	}
 }

@@ -16,9 +16,8 @@ import (
 
 var eachSecond = Eviction{Every: time.Second, Ratio: 0.5, Watermark: 1}
 
-// TestEvict: the oldest half goes once, to its owner, and more only when that is reported. A
-// changed quota is a new decision.
-func TestEvict(t *testing.T) {
+// One round evicts the oldest half. The next round starts when that is reported, or when the quota changes.
+func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a", "b")
 		fs := chunks.Holder{Instance: "a", Backend: "fs"}
@@ -34,7 +33,7 @@ func TestEvict(t *testing.T) {
 		ev := f.events(registry.CommandEvict)
 		if len(ev) != 1 || ev[0].State != registry.EventDone || ev[0].NumTokens != 3 ||
 			ev[0].Detail != "over quota: 't'" {
-			t.Errorf("%+v", ev)
+			t.Errorf("got %+v, want one successful eviction of 3 keys for t", ev)
 		}
 		f.report(fs, directory.Delete, []chunks.Run{{Ranks: 1, Hashes: []byte("020304")}}, chunks.Family{Salt: "t"})
 		f.after(30*time.Second, "below the quota", "")
@@ -45,14 +44,12 @@ func TestEvict(t *testing.T) {
 		f.commit(coordinator.EncodeDefaultQuota(100))
 		f.after(3*time.Second, "a default", "a: 05/0")
 		if confirmed, failed := f.Evicted(); confirmed != 7 || failed != 0 {
-			t.Errorf("%d confirmed, %d failed", confirmed, failed)
+			t.Errorf("got %d confirmed and %d failed copies, want 7 and 0", confirmed, failed)
 		}
 	})
 }
 
-// TestEvict_Ends: with servers that report, a tenant comes below its quota, and nothing is
-// asked twice.
-func TestEvict_Ends(t *testing.T) {
+func TestEvict_ConvergesWithoutRepeatingDeletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 0.8}, "a")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "00010203040506070809")
@@ -62,12 +59,11 @@ func TestEvict_Ends(t *testing.T) {
 	})
 }
 
-// TestEvict_Turns: a tenant with very much to delete does not keep others above their quotas.
-func TestEvict_Turns(t *testing.T) {
+func TestEvict_LargeTenantDoesNotStarveOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a")
 		var hashes []byte
-		for n := range maxVictims/8 + 1 {
+		for n := range maxVictimsPerRound/8 + 1 {
 			hashes = append(hashes, byte(n>>8), byte(n))
 		}
 		f.report(chunks.Holder{Instance: "a", Backend: "fs"}, directory.Store,
@@ -75,16 +71,15 @@ func TestEvict_Turns(t *testing.T) {
 			chunks.Family{Salt: "gone", Ranks: chunks.KVRank(8, 0)})
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
 		f.commit(coordinator.EncodeDefaultQuota(0))
-		if p := newEvictor(f.Commander).plan(t.Context(), time.Now()); len(p.over) != 2 || p.copies < maxVictims {
-			t.Errorf("%d copies of %d tenants are to go", p.copies, len(p.over))
+		round := f.newEvictor().planRound(t.Context(), time.Now())
+		if len(round.tenants) != 2 || round.victimCount < maxVictimsPerRound {
+			t.Errorf("got %d victims of %d tenants, want a full round for 2", round.victimCount, len(round.tenants))
 		}
 	})
 }
 
-// TestEvict_Aim: a private copy is deleted by its owner, and one in a pool by a server that
-// mounts it, with the adapter named if the server has several. Pinned chunks stay, whichever
-// group they are in.
-func TestEvict_Aim(t *testing.T) {
+// The request names the adapter if the server has several. A pin protects a key in every object group.
+func TestEvict_TargetsServerThatMountsThePool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a", "b", "c", "gone")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
@@ -106,8 +101,7 @@ func TestEvict_Aim(t *testing.T) {
 	})
 }
 
-// TestEvict_WholeChunks: all ranks of a chunk go, in all adapters.
-func TestEvict_WholeChunks(t *testing.T) {
+func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.3, Watermark: 1}, "a")
 		for _, backend := range []string{"fs", "s3"} {
@@ -121,9 +115,7 @@ func TestEvict_WholeChunks(t *testing.T) {
 	})
 }
 
-// TestEvict_Ghosts: a key that its holder does not have is not asked for for ever, and does
-// not keep others in the cache.
-func TestEvict_Ghosts(t *testing.T) {
+func TestEvict_RemovesKeyThatServerDoesNotHave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.3, Watermark: 1}, "a")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102030405060708")
@@ -133,14 +125,13 @@ func TestEvict_Ghosts(t *testing.T) {
 		f.after(5*time.Minute, "with others at first, then alone, then with one more",
 			"a: 01/0; a: 01/0 02/0; a: 01/0 03/0; a: 01/0 04/0; a: 05/0; a: 06/0")
 		if f.held() != 2 {
-			t.Errorf("%d keys are left", f.held())
+			t.Errorf("got %d keys in the directory, want 2", f.held())
 		}
 	})
 }
 
-// TestEvict_Swallowed: LMCache confirms deletes also if its storage refuses them all. The keys
-// stay, and no others go instead.
-func TestEvict_Swallowed(t *testing.T) {
+// LMCache confirms a delete even if its storage rejects every key. No other keys are evicted instead.
+func TestEvict_BacksOffWhenStorageRejectsDeletes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.5, Watermark: 1}, "a", "b")
 		f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "t", 0, "01020304")
@@ -152,14 +143,14 @@ func TestEvict_Swallowed(t *testing.T) {
 		asked := f.asked()
 		if f.held() != 6 || strings.Contains(asked, "b") || strings.Contains(asked, "05") ||
 			strings.Count(asked, "a") > 8 {
-			t.Errorf("%d keys are left; asked %s", f.held(), asked)
+			t.Errorf("got %d keys after the requests %s, want 6 keys and at most 8 requests, all to a",
+				f.held(), asked)
 		}
 	})
 }
 
-// TestEvict_FormerProcess: an adapter that reports only what its own process has stored deletes what the one before has
-// left, and is believed.
-func TestEvict_FormerProcess(t *testing.T) {
+// A native adapter does not report the deletion of keys that an earlier process stored.
+func TestEvict_TrustsResponseWhenAdapterWillNotReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.5, Watermark: 1}, "a")
 		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native"}, "t", 0, "01020304")
@@ -169,13 +160,12 @@ func TestEvict_FormerProcess(t *testing.T) {
 		defer f.lead()()
 		f.after(time.Hour, "the half, once", "a: 01/0 02/0 03/0")
 		if f.held() != 3 {
-			t.Errorf("%d keys are left", f.held())
+			t.Errorf("got %d keys in the directory, want 3", f.held())
 		}
 	})
 }
 
-// TestEvict_SharedPool: who has stored a copy in a pool deletes it, and another server only if that one is gone.
-func TestEvict_SharedPool(t *testing.T) {
+func TestEvict_PrefersWriterInSharedPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c", "gone")
 		for id, hashes := range map[string]string{"a": "010203", "b": "0405", "c": "06", "gone": "07"} {
@@ -201,13 +191,12 @@ func TestEvict_SharedPool(t *testing.T) {
 			}
 		}
 		if of["b"] != "" || strings.Count(asked, "/0") != 7 || f.held() != 0 {
-			t.Errorf("asked %s, %d left", asked, f.held())
+			t.Errorf("got requests %s and %d keys, want 7 deletes, none on b, and no keys", asked, f.held())
 		}
 	})
 }
 
-// TestEvict_StoredAgain: a chunk in use comes back after each delete, and is no ghost.
-func TestEvict_StoredAgain(t *testing.T) {
+func TestEvict_KeepsIndexingKeyThatIsStoredAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, pool := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a"),
 			chunks.Holder{Instance: "a", Backend: "s3", Shared: true}
@@ -222,13 +211,12 @@ func TestEvict_StoredAgain(t *testing.T) {
 			time.Sleep(13 * time.Second)
 		}
 		if n := strings.Count(f.asked(), "01"); n < 50 {
-			t.Errorf("asked %d times: it was forgotten", n)
+			t.Errorf("got %d deletes of the key, want at least 50", n)
 		}
 	})
 }
 
-// TestEvict_ChangedMeanwhile: pins and quotas count for all requests that are not sent yet.
-func TestEvict_ChangedMeanwhile(t *testing.T) {
+func TestEvict_RechecksPinsAndQuotasBeforeEachRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a")
 		for _, salt := range []string{"t", "u"} {
@@ -253,13 +241,12 @@ func TestEvict_ChangedMeanwhile(t *testing.T) {
 		f.commit(coordinator.EncodeQuota("u", 1<<40))
 		time.Sleep(time.Minute)
 		if asked := f.asked(); strings.Count(asked, "/0") != 2499 || strings.Contains(asked, "Y0/0") {
-			t.Errorf("asked for %d keys", strings.Count(asked, "/0"))
+			t.Errorf("got %d deleted keys, want 2499 without the pinned one", strings.Count(asked, "/0"))
 		}
 	})
 }
 
-// TestEvict_GoneForGood: what a server had that is gone does not make others smaller.
-func TestEvict_GoneForGood(t *testing.T) {
+func TestEvict_IgnoresUsageOfDeregisteredServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "old", "new")
 		f.store(chunks.Holder{Instance: "old", Backend: "fs"}, "t", 0, "01020304050607")
@@ -273,9 +260,7 @@ func TestEvict_GoneForGood(t *testing.T) {
 	})
 }
 
-// TestEvict_FormerAdapter: an adapter that a server does not have any more does not keep the keys
-// of its other one in the cache.
-func TestEvict_FormerAdapter(t *testing.T) {
+func TestEvict_FailingAdapterDoesNotBlockOtherAdapter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a")
 		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "t", 0, "0102")
@@ -293,22 +278,21 @@ func TestEvict_FormerAdapter(t *testing.T) {
 		defer f.lead()()
 		time.Sleep(time.Minute)
 		if asked := f.asked(); !strings.Contains(asked, "a fs: 04/0") {
-			t.Errorf("asked %s", asked)
+			t.Errorf("got requests %s, want a delete of 04 in fs", asked)
 		}
 	})
 }
 
-// TestEvict_Failures: a server that fails has a rest, and others go on.
-func TestEvict_Failures(t *testing.T) {
+func TestEvict_BacksOffFailingServersOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 1, Watermark: 1}, "a", "b", "c")
 		for _, id := range []string{"a", "b", "c"} {
 			f.store(chunks.Holder{Instance: id, Backend: "fs"}, "t", 0, "01")
 		}
 		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "u", 0, "02")
-		var well atomic.Bool
+		var recovered atomic.Bool
 		f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool {
-			if well.Load() {
+			if recovered.Load() {
 				return false
 			}
 			<-r.Context().Done()
@@ -320,53 +304,54 @@ func TestEvict_Failures(t *testing.T) {
 		f.after(8*time.Second, "one hangs and one refuses", "a: 01/0; b: 01/0; c: 01/0")
 		f.commit(coordinator.EncodeQuota("u", 0))
 		f.after(10*time.Second, "another tenant, meanwhile", "b: 02/0")
-		f.after(30*time.Second, "while they rest", "")
+		f.after(30*time.Second, "during the backoff", "")
 		ev := f.events(registry.CommandEvict)
 		last := ev[len(ev)-1]
 		if len(ev) != 2 || last.State != registry.EventPartial || last.NumTokens != 1 ||
 			!strings.Contains(last.Detail, "2 of 3 servers failed") {
-			t.Errorf("%+v", ev)
+			t.Errorf("got %+v, want 2 evictions, the older one partial", ev)
 		}
-		well.Store(true)
-		f.after(60*time.Second, "after it", "a: 01/0; c: 01/0")
+		recovered.Store(true)
+		f.after(60*time.Second, "after the backoff", "a: 01/0; c: 01/0")
 		if _, failed := f.Evicted(); failed != 3 {
-			t.Errorf("%d failed", failed)
+			t.Errorf("got %d failed copies, want 3", failed)
 		}
 	})
 }
 
-// TestEvict_FailsMeanwhile: a server that does not answer says nothing about what its storage refuses to delete.
-func TestEvict_FailsMeanwhile(t *testing.T) {
-	e, now := newEvictor(NewCommander(Options{})), time.Now()
-	in := share{"t", directory.Pool{Backend: "s3"}}
-	e.trouble(in).again(now)
-	r := &request{backend: "s3", copies: []victim{{from: in}}, failed: true}
-	if e.note(t.Context(), &plan{requests: map[string][]*request{"a": {r}}}, now); e.troubles[in] == nil {
-		t.Error("everything is asked for again")
+func TestEvict_FailedRequestKeepsPoolBackoff(t *testing.T) {
+	e := NewCommander(Options{}).newEvictor()
+	now := time.Now()
+	pool := tenantPool{salt: "t", Pool: directory.Pool{Backend: "s3"}}
+	e.poolHistories[pool] = &poolHistory{}
+	e.poolHistories[pool].backoff.recordFailure(now)
+
+	request := &evictionRequest{backend: "s3", victims: []victim{{pool: pool}}, failed: true}
+	e.recordOutcome(t.Context(), &evictionRound{requests: map[string][]*evictionRequest{"a": {request}}}, now)
+	if !e.poolInBackoff(pool, now) {
+		t.Error("a failed request ended the pool's backoff, want it to continue")
 	}
 }
 
-// TestEvict_NextLeader: it does not repeat what the last one has begun, until the servers have
-// had the time to report it.
-func TestEvict_NextLeader(t *testing.T) {
+func TestEvict_NextLeaderWaitsForPendingReports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, eachSecond, "a")
 		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
 		f.commit(coordinator.EncodeQuota("t", 150))
 		f.servers["a"].answer = func(_ http.ResponseWriter, r *http.Request) bool { <-r.Context().Done(); return true }
 		end := f.lead()
-		f.after(1500*time.Millisecond, "the first", "a: 01/0")
+		f.after(1500*time.Millisecond, "first leader", "a: 01/0")
 		end()
 		if ev := f.events(registry.CommandEvict); len(ev) != 1 || ev[0].State != registry.EventRunning {
-			t.Errorf("%+v", ev)
+			t.Errorf("got %+v, want one running eviction", ev)
 		}
 		f.servers["a"].answer = nil
 		defer f.lead()()
 		if ev := f.events(registry.CommandEvict); len(ev) != 1 || ev[0].State != registry.EventInterrupted {
-			t.Errorf("%+v", ev)
+			t.Errorf("got %+v, want one interrupted eviction", ev)
 		}
-		f.after(14*time.Second, "the next, at first", "")
-		f.after(2*time.Second, "then", "a: 01/0")
+		f.after(14*time.Second, "next leader, while reports are due", "")
+		f.after(2*time.Second, "next leader, afterwards", "a: 01/0")
 		f.after(time.Minute, "in the end", "")
 	})
 }

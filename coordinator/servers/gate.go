@@ -21,7 +21,7 @@ const maxGateAttempts = 10
 var (
 	// errGateClosed is wrapped by every error with which the gate itself withholds a request. Such an
 	// error says nothing about the health of the server.
-	errGateClosed = &Error{Unreachable, "delete not sent"}
+	errGateClosed = errorf(Unreachable, "delete withheld")
 
 	errPaused = errors.New("this process was paused after it confirmed its leadership")
 )
@@ -145,9 +145,11 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 // send sends at most one request, with the keys that plan returns after a valid barrier.
 func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
 	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
-	release, err := g.shared.acquireSlot(ctx)
+	slotCtx, cancel := g.shared.withDeadline(ctx)
+	release, err := g.shared.acquireSlot(slotCtx)
+	cancel()
 	if err != nil {
-		return Deleted{}, err
+		return Deleted{}, fmt.Errorf("%w: %w", errGateClosed, err)
 	}
 	defer release()
 

@@ -137,7 +137,9 @@ func (c *Commander) move(ctx context.Context, m *Move, from, to directory.Server
 		return err
 	}
 	held, _ := c.inMemory(nil, m.From, m)
-	done, err := c.deleteAll(ctx, from, Deletion{Keys: held, Tier: "l1", Force: new(bool)})
+	done, err := c.deleteGated(ctx, from, func() (Deletion, error) {
+		return Deletion{Keys: held, Tier: "l1", Force: new(bool)}, nil
+	})
 	now.Deleted, now.Skipped = done.Deleted, done.Skipped
 	if err != nil {
 		return fmt.Errorf("%s has all of it; delete to %s failed: %w", Quote(m.To), Quote(m.From), err)

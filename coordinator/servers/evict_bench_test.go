@@ -12,8 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// ownDisks returns the eviction of a fleet in which each server has some chunks in an L2 of its own.
-func ownDisks(servers int) *evictor {
+// evictorWithLocalDisks returns an evictor for a fleet in which each server has two chunks on a local disk.
+func evictorWithLocalDisks(servers int) *evictor {
 	d := &directory.Directory{}
 	for i := range servers {
 		id := fmt.Sprint("mp-", i)
@@ -26,10 +26,10 @@ func ownDisks(servers int) *evictor {
 		})
 	}
 	c := NewCommander(Options{Directory: d, Client: NewClient("", nil), Eviction: Eviction{Ratio: 0.2, Watermark: 1}})
-	return newEvictor(c)
+	return c.newEvictor()
 }
 
-// processorTime is what this process has used, which does not depend on what else runs.
+// processorTime returns the CPU time of this process, which does not depend on the machine's load.
 func processorTime(t testing.TB) time.Duration {
 	var u unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &u); err != nil {
@@ -38,41 +38,41 @@ func processorTime(t testing.TB) time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// BenchmarkLook is a look at the quotas of 10 000 servers, and the longest that a heartbeat waits
-// behind it, while servers register. The processor time is for all but the requests: also for what
-// the servers report.
-func BenchmarkLook(b *testing.B) {
+// BenchmarkEvictionPass measures one pass over 10,000 servers, and the longest delay that it causes for a
+// registration. The CPU time includes closing the round, but not the requests.
+func BenchmarkEvictionPass(b *testing.B) {
 	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
 		b.Run("quota="+name, func(b *testing.B) {
-			e := ownDisks(directory.MaxServers)
-			d := e.opts.Directory
+			e := evictorWithLocalDisks(directory.MaxServers)
+			d := e.directory
 			d.SetDefaultQuota(quota)
 			ctx, stop := context.WithCancel(b.Context())
 			longest := make(chan time.Duration)
 			go func() { // ends with ctx
-				var most time.Duration
+				var peak time.Duration
 				for i := uint64(1); ctx.Err() == nil; i++ {
 					began := time.Now()
 					d.Register(directory.Registration{ID: "mp-1", Lease: directory.MaxServers + i}, 0)
 					d.Server("mp-2")
-					most = max(most, time.Since(began))
+					peak = max(peak, time.Since(began))
 					time.Sleep(100 * time.Microsecond)
 				}
-				longest <- most
+				longest <- peak
 			}()
 			before := processorTime(b)
 			for b.Loop() {
-				p := e.plan(ctx, time.Now())
-				if p.copies == 0 {
+				round := e.planRound(ctx, time.Now())
+				if round.victimCount == 0 {
 					continue
 				}
 				b.StopTimer()
-				for _, r := range p.all() {
-					r.done, r.due = true, r.copies // and all was stored again, since the clock was 0
+				for _, r := range round.allRequests() {
+					r.succeeded = true
+					r.awaitedReport = r.victims // With sentAtClock 0, all of them count as stored again.
 				}
-				close(p.sent)
-				if !e.ended(ctx, p, time.Now()) || len(e.troubles) > 0 {
-					b.Fatalf("%d shares are left alone", len(e.troubles))
+				close(round.sent)
+				if !e.closeIfComplete(ctx, round, time.Now()) || len(e.poolHistories) > 0 {
+					b.Fatalf("got %d pools in backoff, want a complete round and none", len(e.poolHistories))
 				}
 				b.StartTimer()
 			}
@@ -83,17 +83,16 @@ func BenchmarkLook(b *testing.B) {
 	}
 }
 
-// TestLook_LargeFleet: what a look costs does not grow with the square of the fleet.
-func TestLook_LargeFleet(t *testing.T) {
-	e := ownDisks(3000)
+func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
+	e := evictorWithLocalDisks(3000)
 	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
-		e.opts.Directory.SetDefaultQuota(quota)
+		e.directory.SetDefaultQuota(quota)
 		began := processorTime(t)
-		if p := e.plan(t.Context(), time.Now()); len(p.requests) > 0 != (name == "exceeded") {
-			t.Errorf("quota %s: %d servers are asked", name, len(p.requests))
+		if round := e.planRound(t.Context(), time.Now()); len(round.requests) > 0 != (name == "exceeded") {
+			t.Errorf("quota %s: got requests for %d servers, want some only if exceeded", name, len(round.requests))
 		}
-		if took := processorTime(t) - began; took > time.Second { // it is some milliseconds
-			t.Errorf("quota %s: took %v", name, took)
+		if took := processorTime(t) - began; took > time.Second { // A few milliseconds are normal.
+			t.Errorf("quota %s: got %v of CPU time, want at peak 1s", name, took)
 		}
 	}
 }

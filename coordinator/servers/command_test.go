@@ -27,29 +27,28 @@ func keysOf(n int) []chunks.Key {
 	return keys
 }
 
-// TestDelete: a delete is one event, however many requests it takes, and its id stands for its
-// outcome.
-func TestDelete(t *testing.T) {
+// A delete of many keys takes several requests. Repeating it with the same ID returns the recorded result.
+func TestDelete_IsOneIdempotentOperation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all", Force: true}
 		if _, err := f.Delete(t.Context(), r, keysOf(1), 1, 0); !errors.Is(err, lifecycle.ErrNotLeading) {
-			t.Errorf("where nobody leads: %v", err)
+			t.Errorf("without a leader: got %v, want ErrNotLeading", err)
 		}
 		defer f.lead()()
 		f.commit(coordinator.EncodePins(1, keysOf(2), 1))
 		want := Removed{Chunks: 7, Deleted: 2*MaxDelete + 1, Skipped: 3}
 		for range 2 {
 			if got, err := f.Delete(t.Context(), r, keysOf(2*MaxDelete+1), 7, 3); err != nil || got != want {
-				t.Errorf("%+v, %v", got, err)
+				t.Errorf("got %+v, %v, want %+v", got, err, want)
 			}
 		}
 		if n := strings.Count(f.asked(), "a all:"); n != 3 {
-			t.Errorf("%d requests", n)
+			t.Errorf("got %d requests, want 3", n)
 		}
 		if got, known, err := Recorded[Removed](f.state.Registry(), r); !known || err != nil || got != want {
-			t.Errorf("recorded: %+v, %v", got, err)
+			t.Errorf("Recorded: got %+v, %v, want %+v", got, err, want)
 		}
 		if n, _ := f.dir.Pins("", "", 0, 10); n != 0 {
 			t.Errorf("%d keys are still pinned", n)
@@ -57,19 +56,18 @@ func TestDelete(t *testing.T) {
 		other, conflict := r, (*lifecycle.ConflictError)(nil)
 		other.Force = false
 		if _, err := f.Delete(t.Context(), other, keysOf(1), 1, 0); !errors.As(err, &conflict) {
-			t.Errorf("another delete with the same id: %v", err)
+			t.Errorf("a different delete with the same ID: got %v, want a ConflictError", err)
 		}
 		ev, _ := f.state.Registry().Event("e")
 		if ev.Kind != registry.CommandDelete || ev.State != registry.EventDone || ev.NumTokens != want.Deleted ||
 			ev.Source != (registry.Target{Instance: "a", Location: "all"}) || len(ev.Workers) != 1 {
-			t.Errorf("%+v", ev)
+			t.Errorf("got operation %+v, want a successful delete of %d keys on a", ev, want.Deleted)
 		}
 	})
 }
 
-// TestDelete_SharedPool: who has stored a chunk in a pool deletes it first, or it would take it for stored. What nobody
-// will report goes from the directory.
-func TestDelete_SharedPool(t *testing.T) {
+// Copies whose deletion no server will report are removed from the directory.
+func TestDelete_SharedPoolCopyIsDeletedByItsWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a", "b")
 		f.store(chunks.Holder{Instance: "a", Incarnation: 1, Backend: "fs_native", Shared: true}, "", 0, "0102")
@@ -84,17 +82,16 @@ func TestDelete_SharedPool(t *testing.T) {
 		r := Request{EventID: "e", Kind: registry.CommandDelete, Server: "a",
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
 		if got, err := f.Delete(t.Context(), r, keys, 3, 0); err != nil || got.Deleted != 3 {
-			t.Errorf("%+v, %v", got, err)
+			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
 		f.after(time.Minute, "both", "a all: 01/0 03/0 05/0; b l2: 03/0 05/0")
 		if n := f.held(); n != 4 { // 01 and 05 are reported by those who have stored them
-			t.Errorf("%d keys are left", n)
+			t.Errorf("got %d keys in the directory, want 4", n)
 		}
 	})
 }
 
-// TestDelete_Adapters: what a server has in its second adapter goes, too.
-func TestDelete_Adapters(t *testing.T) {
+func TestDelete_ReachesEveryAdapter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		f.store(chunks.Holder{Instance: "a", Backend: "s3"}, "", 0, "0102")
@@ -105,16 +102,15 @@ func TestDelete_Adapters(t *testing.T) {
 			Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: "all"}
 		got, err := f.Delete(t.Context(), r, []chunks.Key{key("01"), key("02")}, 2, 0)
 		if err != nil || got.Deleted != 3 {
-			t.Errorf("%+v, %v", got, err)
+			t.Errorf("got %+v, %v, want 3 deleted keys", got, err)
 		}
 		f.after(2*time.Second, "all keys, and what the other has", "a fs l2: 02/0; a s3 all: 01/0 02/0")
 	})
 }
 
-// TestDelete_WithoutL2: a server that has no L2, or not the adapter that it had, has nothing there. It
-// says so after it has emptied L1.
-func TestDelete_WithoutL2(t *testing.T) {
-	for _, words := range []string{"no L2 adapters configured", "no L2 adapter with type_name='fs'"} {
+// LMCache reports the missing adapter after it has deleted from L1.
+func TestDelete_MissingL2AdapterIsNoError(t *testing.T) {
+	for _, detail := range []string{"no L2 adapters configured", "no L2 adapter with type_name='fs'"} {
 		synctest.Test(t, func(t *testing.T) {
 			f, left := newFleet(t, Eviction{}, "a"), 4
 			defer f.lead()()
@@ -130,7 +126,7 @@ func TestDelete_WithoutL2(t *testing.T) {
 					fmt.Fprintf(w, `{"deleted":%d,"skipped":1,"ok":true}`, deleted)
 				} else {
 					w.WriteHeader(http.StatusServiceUnavailable)
-					fmt.Fprintf(w, `{"detail":%q}`, words)
+					fmt.Fprintf(w, `{"detail":%q}`, detail)
 				}
 				return true
 			}
@@ -138,15 +134,14 @@ func TestDelete_WithoutL2(t *testing.T) {
 				r := Request{EventID: tier, Kind: registry.CommandDelete, Server: "a",
 					Prompt: Prompt{Model: "m", Tokens: []int64{1}}, Tier: tier}
 				if got, err := f.Delete(t.Context(), r, keysOf(4), 4, 0); err != nil || got != want {
-					t.Errorf("%s, %s: %+v, %v", words, tier, got, err)
+					t.Errorf("%s, tier %s: got %+v, %v, want %+v", detail, tier, got, err, want)
 				}
 			}
 		})
 	}
 }
 
-// TestCommands_Fail: the event says in words what went wrong, and how it ended.
-func TestCommands_Fail(t *testing.T) {
+func TestCommand_RecordsStateAndReasonOfFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
@@ -170,15 +165,16 @@ func TestCommands_Fail(t *testing.T) {
 			return true
 		}
 		for i, tt := range []struct {
-			keys  int
-			state registry.EventState
-			says  string
+			keys        int
+			state       registry.EventState
+			wantMessage string
 		}{
-			{1, registry.EventFailed, "delete to 'a' failed: it deleted 0 keys and then failed: adapter timed out"},
+			{1, registry.EventFailed,
+				"delete to 'a' failed: the server deleted 0 keys and then failed: adapter timed out"},
 			{MaxDelete + 1, registry.EventPartial, "400"},
-			{1, registry.EventTimedOut, "it may still do it"},
+			{1, registry.EventTimedOut, "the server may still execute it"},
 			{0, registry.EventFailed,
-				"prefetch submit to 'a' failed: it answered 200, but not in JSON as expected: no json"},
+				"prefetch submit to 'a' failed: the server responded with 200, but not with the expected JSON"},
 			{0, registry.EventPartial, "too long"},
 		} {
 			r := Request{EventID: fmt.Sprint(i), Kind: registry.CommandDelete, Server: "a"}
@@ -190,10 +186,11 @@ func TestCommands_Fail(t *testing.T) {
 				_, err = f.Prefetch(t.Context(), r)
 			}
 			var failed *lifecycle.CommandError
-			if !errors.As(err, &failed) || failed.Event.State != tt.state || !strings.Contains(err.Error(), tt.says) {
-				t.Errorf("%d: %v, %+v", i, err, failed)
+			if !errors.As(err, &failed) || failed.Event.State != tt.state ||
+				!strings.Contains(err.Error(), tt.wantMessage) {
+				t.Errorf("case %d: got %v (%+v), want state %s and %q", i, err, failed, tt.state, tt.wantMessage)
 			} else if cause := failed.Event.Cause; strings.Trim(cause, "abcdefghijklmnopqrstuvwxyz_") != "" {
-				t.Errorf("%d: the cause is %q", i, cause)
+				t.Errorf("case %d: got cause %q, want a snake_case code", i, cause)
 			}
 		}
 		var unknown *UnknownServerError
@@ -204,8 +201,7 @@ func TestCommands_Fail(t *testing.T) {
 	})
 }
 
-// TestPrefetch_LeaderLost: nobody repeats what may have been done.
-func TestPrefetch_LeaderLost(t *testing.T) {
+func TestPrefetch_IsNotRepeatedByTheNextLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		asked := 0
@@ -224,19 +220,18 @@ func TestPrefetch_LeaderLost(t *testing.T) {
 		time.Sleep(time.Second)
 		end()
 		if err := <-ended; !errors.Is(err, lifecycle.ErrOutcomeUnknown) {
-			t.Errorf("at the old leader: %v", err)
+			t.Errorf("old leader: got %v, want ErrOutcomeUnknown", err)
 		}
 		defer f.lead()()
 		var failed *lifecycle.CommandError
 		_, err := f.Prefetch(t.Context(), r)
 		if !errors.As(err, &failed) || failed.Event.State != registry.EventInterrupted || asked != 1 {
-			t.Errorf("at the next one: %v, asked %d times", err, asked)
+			t.Errorf("new leader: got %v after %d requests, want an interrupted operation after 1", err, asked)
 		}
 	})
 }
 
-// TestDelete_PinsNotSaved: what was deleted is said, although its pins stay.
-func TestDelete_PinsNotSaved(t *testing.T) {
+func TestDelete_ReportsDeletedKeysWhenUnpinFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
@@ -257,9 +252,7 @@ func TestDelete_PinsNotSaved(t *testing.T) {
 	})
 }
 
-// TestOptions_Deadline: a command waits for its server for as long as the options say, and a client alone for as long
-// as its caller wants.
-func TestOptions_Deadline(t *testing.T) {
+func TestOptions_DeadlineLimitsOnlyTheCommandersRequests(t *testing.T) {
 	for _, deadline := range []time.Duration{0, time.Second, 5 * time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFleet(t, Eviction{}, "a")
@@ -285,15 +278,14 @@ func TestOptions_Deadline(t *testing.T) {
 				began := time.Now()
 				err := send(Request{EventID: what, Kind: registry.CommandKind(what), Server: "a"})
 				if took := time.Since(began); err == nil || took != want {
-					t.Errorf("%s with deadline %v: %v after %v", what, deadline, err, took)
+					t.Errorf("%s: got %v after %v, want an error after %v", what, err, took, want)
 				}
 			}
 		})
 	}
 }
 
-// TestOptions_Now: events have the time of the clock in the options.
-func TestOptions_Now(t *testing.T) {
+func TestOptions_NowTimestampsOperations(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, at := newFleet(t, Eviction{}, "a"), time.Now().Add(time.Hour)
 		f.Commander = NewCommander(Options{Log: f.state, Registry: f.state.Registry, Directory: f.dir,

@@ -1,0 +1,59 @@
+package servers
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"strings"
+)
+
+// Failure classifies a failed request to an MP server.
+type Failure uint8
+
+const (
+	// Unreachable means that the request was not sent.
+	Unreachable Failure = iota + 1
+	// NoAnswer means that no response arrived. The server may have executed the request, or may still do so.
+	NoAnswer
+	// Refused means that the server responded that it did not execute the request, or only part of it.
+	Refused
+	// BadAnswer means that the response was invalid.
+	BadAnswer
+)
+
+// Error is a failed request to an MP server.
+type Error struct {
+	Failure
+	Why string // the error message
+}
+
+func (e *Error) Error() string { return e.Why }
+
+func errorf(failure Failure, format string, args ...any) *Error {
+	return &Error{Failure: failure, Why: fmt.Sprintf(format, args...)}
+}
+
+// Refuses reports whether err is a server's rejection of a request, and its message contains substring.
+func Refuses(err error, substring string) bool {
+	requestErr, ok := errors.AsType[*Error](err)
+	return ok && requestErr.Failure == Refused && strings.Contains(requestErr.Why, substring)
+}
+
+// transportError classifies the error of a request that got no complete response.
+func transportError(ctx context.Context, err error) error {
+	if urlErr, ok := errors.AsType[*url.Error](err); ok {
+		err = urlErr.Err // The caller already knows the URL.
+	}
+	opErr, isOpErr := errors.AsType[*net.OpError](err)
+	switch {
+	case isOpErr && opErr.Op == "dial":
+		return errorf(Unreachable, "no connection, so nothing was sent: %v", err)
+	case errors.Is(ctx.Err(), context.Canceled):
+		return errorf(NoAnswer, "the request was cancelled before the response; the server may still execute it")
+	case errors.Is(err, context.DeadlineExceeded):
+		return errorf(NoAnswer, "the request timed out; the server may still execute it")
+	}
+	return errorf(NoAnswer, "no response: %v; the server may have executed the request", err)
+}

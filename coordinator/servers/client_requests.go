@@ -1,0 +1,187 @@
+package servers
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"net/http"
+	"net/url"
+	"strconv"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// MaxDelete is the number of keys that an MP server accepts in one delete request.
+const MaxDelete = 10_000
+
+// Deletion is a delete request for one server. Empty fields are omitted; the server then deletes from
+// its first L2 adapter.
+type Deletion struct {
+	Keys    []chunks.Key // Client.Delete accepts at most MaxDelete
+	Tier    string       // "l1", "l2" or "all"
+	Force   *bool        // whether to delete locked keys from L1
+	Adapter string       // backend name of the L2 adapter
+}
+
+// Deleted is the result of a delete request.
+type Deleted struct {
+	Deleted int64 // In L2, a key counts as deleted even if the server did not have it.
+	Skipped int64 // keys that are locked in L1
+}
+
+// objectKey is the JSON form of a key in the MP server's API.
+type objectKey struct {
+	Hash  string      `json:"chunk_hash_hex"`
+	Model string      `json:"model_name"`
+	Rank  int64       `json:"kv_rank"`
+	Group int64       `json:"object_group_id"`
+	Salt  string      `json:"cache_salt"`
+	Tags  chunks.Tags `json:"tags"`
+}
+
+// Delete deletes keys on one server. After an *Error, some of the keys may have been deleted.
+// Code in this package must use the gate instead.
+func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion) (Deleted, error) {
+	request := struct {
+		Keys    []objectKey `json:"keys"`
+		Tier    string      `json:"tier,omitempty"`
+		Force   *bool       `json:"force,omitempty"`
+		Adapter string      `json:"adapter,omitempty"`
+	}{Keys: make([]objectKey, len(d.Keys)), Tier: d.Tier, Force: d.Force, Adapter: d.Adapter}
+	for i, k := range d.Keys {
+		request.Keys[i] = objectKey{
+			Hash: hex.EncodeToString(k.Hash), Model: k.Model, Rank: k.Rank, Group: k.Group, Salt: k.Salt, Tags: k.Tags,
+		}
+	}
+	var body struct {
+		Deleted *int64
+		Skipped int64
+		OK      *bool
+		Error   string
+	}
+	resp, err := c.ask(ctx, server, http.MethodDelete, "/cache/objects", nil, request, &body)
+	if err != nil {
+		return Deleted{}, err
+	}
+	if body.Deleted == nil {
+		return Deleted{}, errorf(BadAnswer, "the response has no count of deleted keys: %s", resp.detail())
+	}
+	result := Deleted{Deleted: *body.Deleted, Skipped: body.Skipped}
+	if body.OK != nil && !*body.OK {
+		return result, errorf(Refused, "the server deleted %d keys and then failed: %s",
+			result.Deleted, cmp.Or(body.Error, "no reason given"))
+	}
+	return result, nil
+}
+
+// Page is one page of the keys in an L2 adapter.
+type Page struct {
+	Adapter string
+	Shared  bool // true if other servers mount the same pool
+	Entries []Object
+	Next    string // token of the next page; empty on the last page
+}
+
+// Object is a key in a listing, with its size in bytes.
+type Object struct {
+	chunks.Key
+	Size int64
+}
+
+// List returns a page of the keys that a server stores in L2. An empty adapter selects the server's
+// first adapter, and an empty token the first page.
+func (c *Client) List(ctx context.Context, server directory.Server, adapter, token string, size int) (Page, error) {
+	query := url.Values{"page_size": {strconv.Itoa(size)}}
+	if adapter != "" {
+		query.Set("adapter", adapter)
+	}
+	if token != "" {
+		query.Set("page_token", token)
+	}
+	var body struct {
+		Adapter string
+		Shared  bool
+		Entries []struct {
+			Key  objectKey
+			Size int64 `json:"size_bytes"`
+		}
+		Next string `json:"next_page_token"` // null on the last page
+	}
+	if _, err := c.ask(ctx, server, http.MethodGet, "/cache/objects", query, nil, &body); err != nil {
+		return Page{}, err
+	}
+	page := Page{Adapter: body.Adapter, Shared: body.Shared, Next: body.Next}
+	page.Entries = make([]Object, len(body.Entries))
+	for i, entry := range body.Entries {
+		k := entry.Key
+		hash, err := hex.DecodeString(k.Hash)
+		if err != nil {
+			return Page{}, errorf(BadAnswer, "the listing contains the invalid chunk hash %.80q", k.Hash)
+		}
+		page.Entries[i] = Object{
+			Key:  chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Tags: k.Tags, Rank: k.Rank, Group: k.Group},
+			Size: entry.Size,
+		}
+	}
+	return page, nil
+}
+
+// Adapters returns the types of a server's L2 adapters. A type can occur several times; List reaches
+// only the first adapter of each type.
+func (c *Client) Adapters(ctx context.Context, server directory.Server) (types []string, err error) {
+	var body struct {
+		Adapters []struct {
+			Type string `json:"type_name"`
+		}
+	}
+	if _, err := c.ask(ctx, server, http.MethodGet, "/config/adapters", nil, nil, &body); err != nil {
+		return nil, err
+	}
+	for _, adapter := range body.Adapters {
+		types = append(types, adapter.Type)
+	}
+	return types, nil
+}
+
+// Prompt is a token sequence with the fields that determine its keys. Its JSON form is the body of a
+// prefetch request.
+type Prompt struct {
+	Model     string      `json:"model_name"`
+	WorldSize int64       `json:"world_size"`
+	Tokens    []int64     `json:"token_ids"`
+	Salt      string      `json:"cache_salt"`
+	Tags      chunks.Tags `json:"tags,omitempty"`
+}
+
+// Submitted is a server's response to a prefetch request.
+type Submitted struct {
+	ID     string `json:"request_id"` // empty if there was nothing to load
+	Chunks int64  `json:"chunks"`
+	Status string `json:"status"` // "submitted" or "noop"
+}
+
+// Prefetch makes a server load a prompt's chunks into L1. The server loads them in the background.
+func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt) (Submitted, error) {
+	if p.Tokens == nil {
+		p.Tokens = []int64{} // The server rejects null.
+	}
+	var submitted Submitted
+	_, err := c.ask(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
+	return submitted, err
+}
+
+// Prefetched returns the HTTP status and the body of a server's response about a prefetch, for any
+// status. A server reports a completed prefetch once and then discards it.
+func (c *Client) Prefetched(ctx context.Context, server directory.Server,
+	id string) (status int, body json.RawMessage, err error) {
+	resp, err := c.roundTrip(ctx, server, http.MethodGet, "/cache/prefetches/"+url.PathEscape(id), nil, nil)
+	if err != nil {
+		return 0, nil, err
+	}
+	if !json.Valid(resp.body) {
+		resp.body = asJSON(map[string]string{"detail": string(resp.body)})
+	}
+	return resp.status, resp.body, nil
+}

@@ -1,0 +1,203 @@
+package servers
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/google/uuid"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// A command is a delete or a prefetch on one server. The log records it as an operation, so any replica
+// can report its outcome and no later leader repeats it.
+
+// Open returns the number of operations that are in progress.
+func (c *Commander) Open() int { return c.commands.Open() + c.moves.Open() + c.copies.Open() }
+
+// UnknownServerError is returned when a command names a server that is not registered.
+type UnknownServerError struct{ ID string }
+
+// Error returns LMCache's message.
+func (e *UnknownServerError) Error() string {
+	return "no MP server registered with instance_id=" + Quote(e.ID)
+}
+
+// Registered returns a registered server, or an *UnknownServerError.
+func Registered(d *directory.Directory, id string) (directory.Server, error) {
+	server, registered := d.Server(id)
+	if !registered {
+		return server, &UnknownServerError{id}
+	}
+	return server, nil
+}
+
+// Receiving returns a server that may be sent new chunks, or an *UnknownServerError or *DrainingError.
+func Receiving(d *directory.Directory, id string) (directory.Server, error) {
+	server, err := Registered(d, id)
+	if err == nil && d.Draining(id) {
+		err = &DrainingError{id}
+	}
+	return server, err
+}
+
+// Quote formats a string like Python's repr, as LMCache's messages do.
+func Quote(s string) string {
+	if strings.Contains(s, "'") && !strings.Contains(s, `"`) {
+		return `"` + s + `"`
+	}
+	return "'" + strings.NewReplacer(`\`, `\\`, "'", `\'`, "\n", `\n`, "\r", `\r`, "\t", `\t`).Replace(s) + "'"
+}
+
+// NewEventID generates the ID of an operation: its kind, a hyphen and a UUID.
+func NewEventID(kind registry.CommandKind) string {
+	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + "-" + uuid.NewString()
+}
+
+// Request describes a command.
+type Request struct {
+	EventID string               // operation ID, which is also the idempotency key
+	Kind    registry.CommandKind // delete or prefetch
+	Server  string
+	Prompt  Prompt
+	Tier    string // delete only: "l1", "l2" or "all"
+	Force   bool   // delete only: also delete pinned and locked keys
+}
+
+// operation returns the command as the log records it.
+func (r *Request) operation() lifecycle.Job {
+	return lifecycle.Job{
+		ID:          r.EventID,
+		Kind:        r.Kind,
+		Source:      registry.Target{Instance: r.Server, Location: r.Tier},
+		Fingerprint: fingerprint(r.Server, r.Prompt, r.Tier, r.Force),
+		Tokens:      int64(len(r.Prompt.Tokens)),
+	}
+}
+
+// fingerprint hashes an operation's parameters. It reveals that an ID is reused for a different request.
+func fingerprint(parameters ...any) [16]byte {
+	sum := sha256.Sum256(asJSON(parameters))
+	return [16]byte(sum[:16])
+}
+
+// Recorded returns the outcome of a finished command from this replica's own state. The result is the
+// value that Commander.Delete or Commander.Prefetch returned.
+func Recorded[Answer any](reg *registry.Registry, r Request) (result Answer, known bool, err error) {
+	operation, known, err := lifecycle.Recorded(reg, r.operation())
+	if !known || err != nil {
+		return result, known, err
+	}
+	result, err = decodeCommandResult[Answer](operation)
+	return result, true, err
+}
+
+// decodeCommandResult returns the result that a successful command stored in its operation record.
+func decodeCommandResult[Result any](operation registry.Event) (Result, error) {
+	var result Result
+	if err := json.Unmarshal([]byte(operation.Detail), &result); err != nil {
+		return result, fmt.Errorf("cannot decode the result of operation %q: %w", operation.ID, err)
+	}
+	return result, nil
+}
+
+// Prefetch makes the request's server load the prompt's chunks into L1. It returns once the server has
+// accepted the request.
+//
+// Errors: *UnknownServerError, *DrainingError, and those of lifecycle.Runner.Do.
+func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) {
+	send := func(ctx context.Context, server directory.Server) (Submitted, int64, error) {
+		submitted, err := c.opts.Client.Prefetch(ctx, server, r.Prompt)
+		return submitted, submitted.Chunks, err
+	}
+	return runCommand(ctx, c, r, "prefetch submit to", send)
+}
+
+// runCommand records a command as an operation and executes it with send, which returns the result and
+// the number of affected keys or chunks. An error message starts with action, in LMCache's wording.
+func runCommand[Result any](ctx context.Context, c *Commander, r Request, action string,
+	send func(context.Context, directory.Server) (Result, int64, error)) (Result, error) {
+	findServer := Registered
+	if r.Kind == registry.CommandPrefetch {
+		findServer = Receiving
+	}
+	work := func(turn *lifecycle.Turn) (registry.EventFinish, error) {
+		if err := turn.Begin([]registry.WorkerRef{{Instance: r.Server}}); err != nil {
+			return registry.EventFinish{}, err
+		}
+		// The state is current only now. The server may have moved, or a restore may have replaced it.
+		server, err := findServer(c.opts.Directory, r.Server)
+		if err != nil {
+			return registry.EventFinish{}, err
+		}
+		result, affected, err := send(turn.Context(), server)
+		return commandOutcome(r.Server, action, asJSON(result), affected, err), nil
+	}
+	operation, err := c.commands.Do(ctx, r.operation(), false, func() (lifecycle.Work, error) {
+		_, err := findServer(c.opts.Directory, r.Server)
+		return work, err
+	})
+	if err != nil {
+		var none Result
+		return none, err
+	}
+	return decodeCommandResult[Result](operation)
+}
+
+// commandOutcome returns the final record of a command. On success, its detail is the JSON result.
+func commandOutcome(serverID, action string, result []byte, affected int64, err error) registry.EventFinish {
+	finish := registry.EventFinish{State: registry.EventDone, NumTokens: affected, Detail: string(result)}
+	outcome := registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: serverID}, NumTokens: affected}
+	prefix := action + " " + Quote(serverID) + " failed"
+	switch {
+	case err != nil:
+		finish.State, finish.Cause = stateOf(err, affected)
+		finish.Detail = fmt.Sprintf("%s: %v", prefix, err)
+		outcome.Error = err.Error()
+	case len(result) > fsm.MaxText:
+		finish.State = registry.EventPartial
+		finish.Cause = causeCodes[BadAnswer]
+		finish.Detail = fmt.Sprintf("%s: the response is too long to be recorded: %.200s", prefix, result)
+	}
+	outcome.State = finish.State
+	finish.Workers = []registry.WorkerOutcome{outcome}
+	return finish
+}
+
+// causeCodes maps a Failure to the stable cause code of an operation.
+var causeCodes = map[Failure]string{
+	Unreachable: "unreachable",
+	NoAnswer:    "timeout",
+	Refused:     "worker_error",
+	BadAnswer:   "bad_answer",
+}
+
+// stateOf returns the final state and the cause code of an operation that failed with err, after it had
+// affected the given number of keys.
+func stateOf(err error, affected int64) (registry.EventState, string) {
+	requestErr, isRequestErr := errors.AsType[*Error](err)
+	switch {
+	case !isRequestErr: // The requests succeeded, but a follow-up entry was not committed.
+		return registry.EventPartial, "partial"
+	case affected > 0:
+		return registry.EventPartial, causeCodes[requestErr.Failure]
+	case requestErr.Failure == NoAnswer:
+		return registry.EventTimedOut, causeCodes[requestErr.Failure]
+	}
+	return registry.EventFailed, causeCodes[requestErr.Failure]
+}
+
+// propose commits an entry, and waits at most logWait.
+func (c *Commander) propose(ctx context.Context, entry []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, logWait)
+	defer cancel()
+	_, err := c.opts.Log.Propose(ctx, entry)
+	return err
+}

@@ -1,0 +1,147 @@
+package servers
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// Removed is the result of a delete command.
+type Removed struct {
+	Chunks  int64 `json:"requested"` // chunks in the prompt
+	Deleted int64 `json:"affected"`  // keys that were deleted
+	Skipped int64 `json:"skipped"`   // keys that are pinned or locked
+}
+
+// Delete deletes keys of the request's prompt on its server. chunks is the prompt's number of chunks, and
+// pinned is the number of keys that the caller has left out because they are pinned.
+//
+// A delete that includes L2 also skips keys that are pinned by the time that a request is sent. With
+// Force, it deletes them and removes their pins.
+//
+// Errors: *UnknownServerError, and those of lifecycle.Runner.Do.
+func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, chunks, pinned int64) (Removed, error) {
+	send := func(ctx context.Context, server directory.Server) (Removed, int64, error) {
+		result, err := c.executeDelete(ctx, r, server, keys)
+		return Removed{Chunks: chunks, Deleted: result.Deleted, Skipped: pinned + result.Skipped}, result.Deleted, err
+	}
+	return runCommand(ctx, c, r, "delete to", send)
+}
+
+// executeDelete sends the requests of a delete command, and then updates the directory and the pins.
+func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
+	keys []chunks.Key) (Deleted, error) {
+	pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
+	var copies l2Copies
+	if r.Tier != "l1" {
+		copies = findL2Copies(c.opts.Directory, r.Server, keys)
+	}
+	protected := map[chunks.Name]bool{} // keys that were found to be pinned at the gate
+	isProtected := func(key chunks.Key) bool {
+		if !r.Force && r.Tier != "l1" && c.opts.Directory.Pinned(key) > 0 {
+			protected[key.Name()] = true
+		}
+		return len(protected) > 0 && protected[key.Name()]
+	}
+	send := func(server directory.Server, d Deletion) (Deleted, error) {
+		if len(d.Keys) == 0 {
+			return Deleted{}, nil
+		}
+		d.Force = &r.Force
+		d.Keys = slices.Clone(d.Keys)
+		return c.deleteGated(ctx, server, func() (Deletion, error) {
+			d.Keys = slices.DeleteFunc(d.Keys, isProtected)
+			return d, nil
+		})
+	}
+
+	// In a shared pool, the server that stored a copy deletes it first; see pools.go. A failure is not
+	// fatal, because the command's own server deletes the copy as well.
+	for writer, keys := range copies.byOtherWriter {
+		other, registered := c.opts.Directory.Server(writer.server)
+		if !registered {
+			continue
+		}
+		adapter := adapterParameter(c.opts.Directory, writer.server, writer.backend)
+		if _, err := send(other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
+			c.opts.Logger.Warn("delete failed on the server that stored the chunks in a shared pool; "+
+				"it may still consider them stored",
+				"server", writer.server, "backend", writer.backend, "keys", len(keys), "error", err)
+		}
+	}
+
+	// A request reaches one L2 adapter, so each further adapter gets its own request.
+	deletions := []Deletion{{Keys: keys, Tier: r.Tier}}
+	if adapters := c.opts.Directory.Adapters(r.Server); len(adapters) > 1 && r.Tier != "l1" {
+		deletions[0].Adapter = adapters[0]
+		for _, adapter := range adapters[1:] {
+			deletions = append(deletions, Deletion{Keys: copies.byBackend[adapter], Tier: "l2", Adapter: adapter})
+		}
+	}
+	var total Deleted
+	for _, deletion := range deletions {
+		result, err := send(server, deletion)
+		total.Deleted += result.Deleted
+		total.Skipped += result.Skipped
+		if err != nil {
+			return total, err
+		}
+	}
+	total.Skipped += int64(len(protected))
+
+	for holder, keys := range copies.unreported {
+		keys = slices.DeleteFunc(keys, func(key chunks.Key) bool { return protected[key.Name()] })
+		if err := c.removePlacements(ctx, holder, keys); err != nil {
+			return total, fmt.Errorf("%d keys deleted, but lookups may still return some: %w", total.Deleted, err)
+		}
+	}
+	if r.Force && r.Tier != "l1" {
+		if err := c.releasePins(ctx, r.Prompt, keys, pinRevision); err != nil {
+			return total, fmt.Errorf("%d keys deleted, but some are still pinned: %w", total.Deleted, err)
+		}
+	}
+	return total, nil
+}
+
+// l2Copies groups the L2 copies that a delete command affects.
+type l2Copies struct {
+	byBackend     map[string][]chunks.Key        // backend -> keys in that adapter of the command's server
+	byOtherWriter map[serverAdapter][]chunks.Key // another server -> keys that it stored in a shared pool
+	unreported    map[chunks.Holder][]chunks.Key // pool -> keys whose deletion no server will report
+}
+
+// findL2Copies returns the copies of keys in the pools that a server mounts.
+func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2Copies {
+	copies := l2Copies{
+		byBackend:     map[string][]chunks.Key{},
+		byOtherWriter: map[serverAdapter][]chunks.Key{},
+		unreported:    map[chunks.Holder][]chunks.Key{},
+	}
+	var entry chunks.Entry
+	for _, key := range keys {
+		if !d.Chunks().Find(key, &entry) {
+			continue
+		}
+		for _, placement := range entry.Placements {
+			pool := directory.PoolOf(&placement.Holder)
+			if _, mounts := d.Mounts(serverID, pool); placement.Tier != chunks.L2 || !mounts {
+				continue
+			}
+			copies.byBackend[placement.Backend] = append(copies.byBackend[placement.Backend], key)
+
+			deleter := serverID
+			if _, mounts := d.Mounts(placement.Instance, pool); mounts && placement.Instance != serverID {
+				deleter = placement.Instance
+				writer := serverAdapter{server: deleter, backend: placement.Backend}
+				copies.byOtherWriter[writer] = append(copies.byOtherWriter[writer], key)
+			}
+			if deletesWithoutReport(d, deleter, &placement) {
+				copies.unreported[pool.Holder()] = append(copies.unreported[pool.Holder()], key)
+			}
+		}
+	}
+	return copies
+}

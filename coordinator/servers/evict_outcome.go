@@ -1,0 +1,154 @@
+package servers
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+const (
+	minEvictionBackoff = time.Minute
+	maxEvictionBackoff = 15 * time.Minute
+	// evictionHistoryTTL is how long a failure is remembered after its backoff has ended.
+	evictionHistoryTTL = time.Hour
+	// maxUnreportedDeletes is how many consecutive times a server may confirm the deletion of a key without
+	// reporting it, while it reports other keys. The key is then assumed not to exist.
+	maxUnreportedDeletes = 3
+)
+
+// evictionBackoff suspends deletes after a failure. The delay doubles with each consecutive failure.
+type evictionBackoff struct {
+	delay time.Duration // 0 if the last attempt succeeded
+	until time.Time
+}
+
+func (b *evictionBackoff) recordFailure(now time.Time) {
+	b.delay = min(max(2*b.delay, minEvictionBackoff), maxEvictionBackoff)
+	b.until = now.Add(b.delay)
+}
+
+// active reports whether deletes are suspended. A nil backoff is not active.
+func (b *evictionBackoff) active(now time.Time) bool { return b != nil && now.Before(b.until) }
+
+func (b *evictionBackoff) expired(now time.Time) bool { return now.Sub(b.until) > evictionHistoryTTL }
+
+// poolHistory records a tenant's deletes in one pool that were confirmed but not reported.
+type poolHistory struct {
+	backoff           evictionBackoff
+	unreportedDeletes map[chunks.Name]int // key -> consecutive deletes without a report
+}
+
+func (e *evictor) poolInBackoff(pool tenantPool, now time.Time) bool {
+	history := e.poolHistories[pool]
+	return history != nil && history.backoff.active(now)
+}
+
+// closeIfComplete reports whether a round is complete: all its requests have returned, and their deletes
+// have been reported or are overdue. It then records the round's failures.
+func (e *evictor) closeIfComplete(ctx context.Context, round *evictionRound, now time.Time) bool {
+	select {
+	case <-round.sent:
+	default:
+		return false
+	}
+	table := e.directory.Chunks()
+	var scratch chunks.Entry
+	for _, request := range round.allRequests() {
+		request.awaitedReport = slices.DeleteFunc(request.awaitedReport, func(v victim) bool {
+			if !v.pool.Has(table, v.Key, &scratch) {
+				request.reportedCount++
+				return true
+			}
+			// A key that was used after the delete exists again. A new quota needs a new round.
+			return table.Used(v.Key) > request.sentAtClock || e.quotaChanged(round, v.Salt)
+		})
+		if len(request.awaitedReport) > 0 && now.Before(round.reportDeadline) {
+			return false
+		}
+	}
+	e.recordOutcome(ctx, round, now)
+	return true
+}
+
+// recordOutcome updates the backoffs from a complete round, and removes keys that do not exist from the
+// directory.
+func (e *evictor) recordOutcome(ctx context.Context, round *evictionRound, now time.Time) {
+	unreported := map[tenantPool][]victim{} // has an entry for every pool with a successful request
+	for _, request := range round.allRequests() {
+		adapter := serverAdapter{server: request.server.ID, backend: request.backend}
+		switch {
+		case request.failed:
+			if e.adapterBackoffs[adapter] == nil {
+				e.adapterBackoffs[adapter] = &evictionBackoff{}
+			}
+			e.adapterBackoffs[adapter].recordFailure(now)
+		case request.succeeded:
+			delete(e.adapterBackoffs, adapter)
+			for _, v := range request.victims {
+				if _, present := unreported[v.pool]; !present {
+					unreported[v.pool] = nil
+				}
+			}
+			for _, v := range request.awaitedReport {
+				unreported[v.pool] = append(unreported[v.pool], v)
+			}
+		}
+	}
+
+	for pool, victims := range unreported {
+		missing := e.recordUnreported(pool, victims, now)
+		if len(missing) == 0 {
+			continue
+		}
+		err := e.removePlacements(ctx, pool.Holder(), missing) // If this fails, a later round finds them again.
+		e.logger.Warn("removing keys from the directory whose deletion was repeatedly confirmed but never reported",
+			"server", pool.Instance, "backend", pool.Backend, "keys", len(missing), "error", err)
+	}
+
+	maps.DeleteFunc(e.adapterBackoffs, func(_ serverAdapter, b *evictionBackoff) bool { return b.expired(now) })
+	maps.DeleteFunc(e.poolHistories, func(_ tenantPool, h *poolHistory) bool {
+		return h.backoff.delay == 0 && len(h.unreportedDeletes) == 0 || h.backoff.expired(now)
+	})
+}
+
+// recordUnreported updates a pool's history with the deletes that were confirmed but not reported, and
+// returns the keys that are assumed not to exist.
+//
+// LMCache confirms a delete even if its storage rejects every key. A request of which no key was reported
+// therefore proves nothing about its keys, and puts the pool into backoff instead.
+func (e *evictor) recordUnreported(pool tenantPool, victims []victim, now time.Time) (missing []chunks.Key) {
+	history := e.poolHistories[pool]
+	if history == nil {
+		history = &poolHistory{}
+		e.poolHistories[pool] = history
+	}
+	counts := make(map[chunks.Name]int, len(victims))
+	var whollyUnreported *evictionRequest
+	for _, v := range victims {
+		name := v.Name()
+		counts[name] = history.unreportedDeletes[name]
+		if v.request.reportedCount == 0 {
+			whollyUnreported = v.request
+			continue
+		}
+		counts[name]++
+		if counts[name] >= maxUnreportedDeletes {
+			missing = append(missing, v.Key)
+		}
+	}
+	history.unreportedDeletes = counts
+
+	if whollyUnreported == nil {
+		history.backoff = evictionBackoff{until: now}
+		return missing
+	}
+	history.backoff.recordFailure(now)
+	e.warnings.Log(e.logger.Warn, "unreported",
+		"MP server confirmed an eviction but reported no deleted key; check that it may delete from its L2 storage",
+		"server", whollyUnreported.server.ID, "backend", pool.Backend, "keys", len(whollyUnreported.victims),
+		"retry_in", history.backoff.delay)
+	return missing
+}

@@ -1,0 +1,287 @@
+package servers
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// pausableClock simulates a paused process: time jumps without any timer firing.
+type pausableClock struct{ skipped atomic.Int64 }
+
+func (c *pausableClock) now() time.Time { return time.Now().Add(time.Duration(c.skipped.Load())) }
+func (c *pausableClock) pause()         { c.skipped.Add(int64(2 * time.Second)) }
+
+// gateLog is a log that calls a hook with the number of each barrier, starting at 1.
+type gateLog struct {
+	*memlog.Log
+	barriers  atomic.Int64
+	onBarrier func(number int64) error
+}
+
+func (l *gateLog) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	if bytes.Equal(entry, coordinator.EncodeBarrier()) {
+		if err := l.onBarrier(l.barriers.Add(1)); err != nil {
+			return cluster.Applied{}, err
+		}
+	}
+	return l.Log.Propose(ctx, entry)
+}
+
+// newGatedFleet returns a fleet whose Commander uses the clock and calls onBarrier before each barrier.
+func newGatedFleet(t *testing.T, clock *pausableClock, onBarrier func(int64) error, ids ...string) (*fleet, *gateLog) {
+	f := newFleet(t, Eviction{}, ids...)
+	log := &gateLog{Log: f.state, onBarrier: onBarrier}
+	f.Commander = NewCommander(Options{Log: log, Registry: f.state.Registry, Directory: f.dir,
+		Client: NewClient("", f), Eviction: Eviction{Every: time.Second, Ratio: 1, Watermark: 1}, Now: clock.now})
+	return f, log
+}
+
+func tenantKey(hash string) chunks.Key {
+	return chunks.Key{Hash: []byte(hash), Model: "m", Salt: "t", Rank: chunks.KVRank(1, 0)}
+}
+
+// Server b has stored the keys 01 and 02 in a pool that it shares with server a. Each sender tries to
+// delete both keys, and each fault happens during a barrier.
+func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
+	deleteOn := func(server string) func(*fleet) {
+		return func(f *fleet) {
+			request := Request{EventID: "e", Kind: registry.CommandDelete, Server: server, Tier: "l2"}
+			_, _ = f.Delete(f.t.Context(), request, []chunks.Key{tenantKey("01"), tenantKey("02")}, 2, 0)
+		}
+	}
+	senders := map[string]func(*fleet){
+		"eviction":                 func(f *fleet) { f.commit(coordinator.EncodeQuota("t", 0)) },
+		"delete":                   deleteOn("b"),
+		"delete in another's pool": deleteOn("a"),
+	}
+	pin := func(f *fleet) { f.commit(coordinator.EncodePins(1, []chunks.Key{tenantKey("01")}, 1)) }
+	faults := map[string]struct {
+		onBarrier   func(f *fleet, clock *pausableClock, number int64) error
+		wantDeleted []string
+	}{
+		"none": {func(*fleet, *pausableClock, int64) error { return nil }, []string{"01", "02"}},
+		"deposed": {func(*fleet, *pausableClock, int64) error {
+			return &cluster.NotLeaderError{}
+		}, nil},
+		"pinned before the barrier": {func(f *fleet, _ *pausableClock, _ int64) error {
+			pin(f)
+			return nil
+		}, []string{"02"}},
+		"paused and deposed": {func(_ *fleet, clock *pausableClock, number int64) error {
+			if number > 1 {
+				return &cluster.NotLeaderError{}
+			}
+			clock.pause()
+			return nil
+		}, nil},
+		"pinned during a pause": {func(f *fleet, clock *pausableClock, number int64) error {
+			if number == 1 {
+				clock.pause()
+			} else {
+				pin(f)
+			}
+			return nil
+		}, []string{"02"}},
+		"always paused": {func(_ *fleet, clock *pausableClock, _ int64) error {
+			clock.pause()
+			return nil
+		}, nil},
+		"slow log": {func(*fleet, *pausableClock, int64) error {
+			time.Sleep(3 * time.Second)
+			return nil
+		}, []string{"01", "02"}},
+		"restored": {func(f *fleet, _ *pausableClock, _ int64) error {
+			f.dir.Doubt()
+			return nil
+		}, nil},
+	}
+	for senderName, send := range senders {
+		for faultName, fault := range faults {
+			t.Run(senderName+"/"+faultName, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					var f *fleet
+					var clock pausableClock
+					onBarrier := func(number int64) error { return fault.onBarrier(f, &clock, number) }
+					f, _ = newGatedFleet(t, &clock, onBarrier, "a", "b")
+					f.store(chunks.Holder{Instance: "a", Backend: "s3", Shared: true}, "other", 0, "09")
+					f.store(chunks.Holder{Instance: "b", Backend: "s3", Shared: true}, "t", 0, "0102")
+					defer f.lead()()
+					send(f)
+					time.Sleep(10 * time.Second)
+					synctest.Wait()
+
+					requests := f.asked()
+					deleted := slices.DeleteFunc([]string{"01", "02"}, func(hash string) bool {
+						return !strings.Contains(requests, hash)
+					})
+					if !slices.Equal(deleted, fault.wantDeleted) {
+						t.Errorf("got requests %q, want deletes of %v", requests, fault.wantDeleted)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestGate_CommandersClientRejectsDirectDelete(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, Eviction{}, "a")
+		server, _ := f.dir.Server("a")
+		_, err := f.opts.Client.Delete(t.Context(), server, Deletion{Keys: keysOf(1)})
+		if requests := f.asked(); err == nil || requests != "" {
+			t.Errorf("got error %v and requests %q, want an error and no request", err, requests)
+		}
+	})
+}
+
+func TestGate_PlansAgainBeforeEachBatch(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f, log := newGatedFleet(t, &pausableClock{}, func(int64) error { return nil }, "a")
+		f.servers["a"].quiet = true
+		server, _ := f.dir.Server("a")
+		keys := make([]chunks.Key, 3*MaxDelete)
+		for i := range keys {
+			keys[i] = tenantKey(fmt.Sprint(i))
+		}
+		errReasonGone := errors.New("the reason is gone")
+		result, err := f.deleteGated(t.Context(), server, func() (Deletion, error) {
+			switch log.barriers.Load() {
+			case 1:
+				return Deletion{Keys: keys}, nil
+			case 2: // The directory no longer lists half of the first batch.
+				return Deletion{Keys: keys[MaxDelete/2:]}, nil
+			}
+			return Deletion{Keys: keys}, errReasonGone
+		})
+		if err != errReasonGone || result.Deleted != 2*MaxDelete {
+			t.Errorf("got %+v, %v, want %d deleted keys and the plan's error", result, err, 2*MaxDelete)
+		}
+		requests := f.asked()
+		for hash, want := range map[int]int{0: 1, MaxDelete - 1: 1, 2*MaxDelete - 1: 1, 2 * MaxDelete: 0} {
+			if got := strings.Count(requests, fmt.Sprintf(" %d/", hash)); got != want {
+				t.Errorf("key %d: got %d deletes, want %d", hash, got, want)
+			}
+		}
+	})
+}
+
+func TestGate_ConcurrentDeletesShareBarriers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ids := make([]string, 2000)
+		for i := range ids {
+			ids[i] = fmt.Sprint("mp-", i)
+		}
+		commitTakesTime := func(int64) error {
+			time.Sleep(10 * time.Millisecond)
+			return nil
+		}
+		f, log := newGatedFleet(t, &pausableClock{}, commitTakesTime, ids...)
+		var senders sync.WaitGroup
+		for _, id := range ids {
+			f.servers[id].quiet = true
+			server, _ := f.dir.Server(id)
+			senders.Go(func() {
+				plan := func() (Deletion, error) { return Deletion{Keys: keysOf(1)}, nil }
+				if result, err := f.deleteGated(t.Context(), server, plan); err != nil || result.Deleted != 1 {
+					t.Errorf("%s: got %+v, %v, want 1 deleted key", id, result, err)
+				}
+			})
+		}
+		senders.Wait()
+		if got := log.barriers.Load(); got > 20 {
+			t.Errorf("got %d barriers for %d servers, want at most 20", got, len(ids))
+		}
+	})
+}
+
+func TestGate_PauseWhileConnectingSendsNothing(t *testing.T) {
+	mock := newHTTPMock(t, "a", respondWith(http.StatusOK, `{"deleted":1,"ok":true}`))
+	dir := &directory.Directory{}
+	dir.Register(mock.Registration, 0)
+
+	var clock pausableClock
+	var deposed atomic.Bool
+	client := newClient(t, "")
+	client.http.Transport.(*http.Transport).DialContext = func(ctx context.Context, _, addr string) (net.Conn, error) {
+		clock.pause()
+		deposed.Store(true)
+		return (&net.Dialer{}).DialContext(ctx, "tcp", addr)
+	}
+	log := &gateLog{Log: memlog.New(coordinator.Plane{Directory: dir}), onBarrier: func(int64) error {
+		if deposed.Load() {
+			return &cluster.NotLeaderError{}
+		}
+		return nil
+	}}
+	c := NewCommander(Options{Log: log, Directory: dir, Client: client, Now: clock.now})
+
+	_, err := c.deleteGated(t.Context(), mock.Server, func() (Deletion, error) {
+		return Deletion{Keys: keysOf(1)}, nil
+	})
+	if !errors.Is(err, cluster.ErrNotLeader) || len(mock.requests()) > 0 {
+		t.Errorf("got %v and requests %q, want ErrNotLeader and no request", err, mock.requests())
+	}
+}
+
+func TestRestore_NothingIsSentUntilTheServerRegisters(t *testing.T) {
+	for _, level := range []int{registry.Level3, registry.Level4} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t, Eviction{Every: time.Second, Ratio: 1, Watermark: 1}, "a")
+			f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "01")
+			f.commit(coordinator.EncodeQuota("t", 0))
+			var received atomic.Int64
+			f.servers["a"].answer = func(http.ResponseWriter, *http.Request) bool {
+				received.Add(1)
+				return false
+			}
+			f.dir.DoubtAtLevel(level)
+			defer f.lead()()
+
+			ctx := t.Context()
+			client := NewClient("", f)
+			server, _ := f.dir.Server("a")
+			_, _, statusErr := client.Prefetched(ctx, server, "id")
+			prefetch := Request{EventID: "p", Kind: registry.CommandPrefetch, Server: "a"}
+			remove := Request{EventID: "d", Kind: registry.CommandDelete, Server: "a", Tier: "all", Force: true}
+			for name, err := range map[string]error{
+				"Client.Delete":      second(client.Delete(ctx, server, Deletion{Keys: keysOf(1)})),
+				"Client.List":        second(client.List(ctx, server, "", "", 1)),
+				"Client.Adapters":    second(client.Adapters(ctx, server)),
+				"Client.Prefetch":    second(client.Prefetch(ctx, server, Prompt{})),
+				"Client.Prefetched":  statusErr,
+				"Commander.Prefetch": second(f.Prefetch(ctx, prefetch)),
+				"Commander.Delete":   second(f.Delete(ctx, remove, keysOf(1), 1, 0)),
+			} {
+				if err == nil || !strings.Contains(err.Error(), "restored from a backup") {
+					t.Errorf("level %d, %s: got %v, want an error that names the restore", level, name, err)
+				}
+			}
+			time.Sleep(time.Minute)
+			if requests, evictions := received.Load(), f.events(registry.CommandEvict); requests > 0 ||
+				len(evictions) > 0 {
+				t.Errorf("level %d: got %d requests and %d evictions, want none", level, requests, len(evictions))
+			}
+
+			f.commit(coordinator.EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 80, Lease: 99}, 0))
+			f.after(5*time.Second, "after the server has registered", "a: 01/0")
+		})
+	}
+}

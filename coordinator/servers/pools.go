@@ -1,0 +1,123 @@
+package servers
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// LMCache's L2 adapters remember the keys that their own process has stored, and some know no others.
+// If another server deletes such a key from a shared pool, the writer still considers it stored, and does
+// not report it when it is stored again. A delete therefore goes to the server that stored the copy.
+
+// serverAdapter identifies one L2 adapter of one server.
+type serverAdapter struct{ server, backend string }
+
+// nativeBackends are the adapters on LMCache's native connector. They delete any key, but report only the
+// deletion of keys that their own process has stored.
+var nativeBackends = map[string]bool{
+	"fs_native": true, "resp": true, "mooncake_store": true, "hf3fs": true, "aerospike": true,
+	"nixl_native": true, "native_plugin": true,
+}
+
+// deletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its HTTP
+// response is then the only confirmation.
+func deletesWithoutReport(d *directory.Directory, serverID string, placement *chunks.Placement) bool {
+	if !nativeBackends[placement.Backend] {
+		return false
+	}
+	return placement.Instance != serverID || placement.Incarnation != d.Incarnation(serverID)
+}
+
+// adapterParameter returns the adapter name for a request to a server's backend. It is empty if the server
+// has only one adapter, so that the request equals that of LMCache's coordinator.
+func adapterParameter(d *directory.Directory, serverID, backend string) string {
+	if len(d.Adapters(serverID)) > 1 {
+		return backend
+	}
+	return ""
+}
+
+// removePlacements removes copies from the directory whose deletion no cache event will report.
+func (c *Commander) removePlacements(ctx context.Context, holder chunks.Holder, keys []chunks.Key) error {
+	for batch := range slices.Chunk(keys, coordinator.MaxLost) {
+		if err := c.propose(ctx, coordinator.EncodeLost(holder, batch)); err != nil {
+			return fmt.Errorf("cannot remove deleted keys from the directory: %w", err)
+		}
+	}
+	return nil
+}
+
+// poolRepairDelay returns the time from a delete to the repair of the shared pools. It is one hour, and
+// proportionally less if quotas are checked more often than every 5 s.
+func poolRepairDelay(evictionInterval time.Duration) time.Duration {
+	const passesPerRepair = 720
+	if evictionInterval > 0 && evictionInterval < time.Hour/passesPerRepair {
+		return passesPerRepair * evictionInterval
+	}
+	return time.Hour
+}
+
+// compareShared is the leader task that schedules a repair of the shared pools some time after deletes.
+//
+// Several servers can have stored the same chunk, but only the last one is asked to delete it. The others
+// still consider it stored, and some adapters (s3) report nothing when they store it again. Only a listing
+// reveals such a chunk.
+func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
+	delay := poolRepairDelay(c.opts.Eviction.Every)
+	var oldestPending time.Time                // oldest delete that no repair has covered; zero if there is none
+	newestSeen := c.opts.Now().Add(-2 * delay) // The previous leader has handled older deletes.
+	for pause.For(ctx, delay/60) {
+		for _, kind := range []registry.CommandKind{registry.CommandEvict, registry.CommandDelete} {
+			started, found := newestOperation(c.opts.Registry(), kind)
+			if !found || !started.After(newestSeen) {
+				continue
+			}
+			newestSeen = started
+			if oldestPending.IsZero() {
+				oldestPending = started
+			}
+		}
+		if oldestPending.IsZero() || c.opts.Now().Sub(oldestPending) < delay {
+			continue
+		}
+		if err := c.markSharedPoolsIncomplete(ctx); err != nil {
+			continue // Retry on the next tick.
+		}
+		if oldestPending.Equal(newestSeen) {
+			oldestPending = time.Time{}
+		} else {
+			oldestPending = newestSeen
+		}
+	}
+	return nil
+}
+
+// newestOperation returns the creation time of the newest operation of a kind.
+func newestOperation(reg *registry.Registry, kind registry.CommandKind) (created time.Time, found bool) {
+	operations := reg.Events(registry.EventFilter{Kind: kind}, 1)
+	if len(operations) == 0 {
+		return time.Time{}, false
+	}
+	return time.UnixMicro(int64(operations[0].Created)), true
+}
+
+// markSharedPoolsIncomplete requests a repair of every shared pool whose adapters may not report a store.
+func (c *Commander) markSharedPoolsIncomplete(ctx context.Context) error {
+	for backend, servers := range c.opts.Directory.Members().Mounts {
+		if nativeBackends[backend] || len(servers) < 2 {
+			continue
+		}
+		if err := c.propose(ctx, coordinator.EncodeLost(directory.Pool{Backend: backend}.Holder(), nil)); err != nil {
+			return err
+		}
+	}
+	return nil
+}

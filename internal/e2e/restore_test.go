@@ -1,0 +1,135 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// countingMPServer confirms every delete, and counts all requests.
+type countingMPServer struct {
+	port     int
+	requests atomic.Int64
+}
+
+func startCountingMPServer(t *testing.T) *countingMPServer {
+	s := &countingMPServer{}
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		s.requests.Add(1)
+		fmt.Fprint(w, `{"deleted":1,"skipped":0,"ok":true}`)
+	}))
+	t.Cleanup(server.Close)
+	s.port = server.Listener.Addr().(*net.TCPAddr).Port
+	return s
+}
+
+// The backup has two MP servers whose tenant is over its quota. After the restore and a restart, one of
+// them comes back at a new address. Its eviction shows that the restored cluster is running passes.
+func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
+	for _, tt := range []struct {
+		name                      string
+		backupLevel, clusterLevel int
+		replace                   bool
+	}{
+		{"empty directory", registry.NewestLevel, registry.NewestLevel, false},
+		{"empty directory, level 2 backup", registry.Level2, registry.NewestLevel, false},
+		{"empty directory, level 3 cluster", registry.Level3, registry.Level3, false},
+		{"replace, level 3 backup", registry.Level3, registry.NewestLevel, true},
+		{"replace, level 3 cluster", registry.Level3, registry.Level3, true},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			expect := func(r *Replica, method, path, body string, want int) string {
+				t.Helper()
+				status, response := ask(t, method, r.URL(path), body)
+				if status != want {
+					t.Fatalf("%s %s: got %d %s, want %d", method, path, status, response, want)
+				}
+				return response
+			}
+			register := func(r *Replica, id string, s *countingMPServer) {
+				t.Helper()
+				body := fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d}`, id, s.port)
+				expect(r, http.MethodPost, "/instances", body, http.StatusOK)
+			}
+			options := func(level int, evictionInterval string) Options {
+				return Options{Coordinator: true, Args: []string{"--format-level", fmt.Sprint(level),
+					"--eviction-check-interval", evictionInterval, "--instance-timeout", "600"}}
+			}
+
+			original := Start(t, options(tt.backupLevel, "1h"))
+			restoredAddresses := map[string]*countingMPServer{}
+			for i, id := range []string{"moved", "foreign"} {
+				restoredAddresses[id] = startCountingMPServer(t)
+				register(original, id, restoredAddresses[id])
+				expect(original, http.MethodPost, "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,
+					"incarnation":1,"seq":1,"event_type":"store","tier":"l2","backend":"fs","entries":[{
+					"size_bytes":100,"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472,
+					"cache_salt":"t"}}]}]}`, id, i), http.StatusOK)
+			}
+			expect(original, http.MethodPut, "/quota/t", `{"limit_gb":0}`, http.StatusOK)
+			backup := filepath.Join(t.TempDir(), "backup")
+			wantVerb(t, original.URL(""), 0, nil, "backup", backup)
+			original.Kill()
+			for _, s := range restoredAddresses {
+				s.requests.Store(0)
+			}
+
+			restoredOptions := options(tt.clusterLevel, "100ms")
+			if !tt.replace {
+				restoredOptions.DataDir = filepath.Join(t.TempDir(), "data")
+				wantVerb(t, "", 0, nil, "restore", backup, "--data-dir", restoredOptions.DataDir)
+			}
+			restored := Start(t, restoredOptions)
+			if tt.replace {
+				var status struct {
+					ClusterID string `json:"cluster_id"`
+				}
+				response := expect(restored, http.MethodGet, "/admin/status", "", http.StatusOK)
+				if err := json.Unmarshal([]byte(response), &status); err != nil {
+					t.Fatal(err)
+				}
+				wantVerb(t, restored.URL(""), 0, nil, "restore", backup, "--replace", status.ClusterID)
+			}
+			wantListed := 2
+			if tt.clusterLevel < registry.Level4 {
+				wantListed = 0
+			}
+			Eventually(t, readyLimit, "the restored registrations are marked or removed", func() error {
+				response := expect(restored, http.MethodGet, "/instances", "", http.StatusOK)
+				if strings.Count(response, `"instance_id"`) != wantListed ||
+					strings.Count(response, `"unverified":true`) != wantListed {
+					return fmt.Errorf("got %s, want %d servers, all unverified", response, wantListed)
+				}
+				return nil
+			})
+			expect(restored, http.MethodPost, "/admin/snapshot", "", http.StatusOK)
+			restored.Kill()
+			restored.Restart()
+
+			expect(restored, http.MethodPut, "/instances/moved/heartbeat", "", http.StatusNotFound)
+			newAddress := startCountingMPServer(t)
+			register(restored, "moved", newAddress)
+			expect(restored, http.MethodPut, "/instances/moved/heartbeat", "", http.StatusOK)
+			Eventually(t, readyLimit, "an eviction at the new address", func() error {
+				if newAddress.requests.Load() == 0 {
+					return fmt.Errorf("got no request on port %d", newAddress.port)
+				}
+				return nil
+			})
+			for id, s := range restoredAddresses {
+				if got := s.requests.Load(); got > 0 {
+					t.Errorf("the restored address of %s got %d requests, want none", id, got)
+				}
+			}
+		})
+	}
+}
