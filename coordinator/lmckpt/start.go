@@ -96,10 +96,11 @@ func Start(ctx context.Context, o Options) error {
 		return nil
 	}
 	s.run(ctx)
+	pinnedKeys, _ := o.Directory.PinUsage()
 	switch c, m := s.checkpoint, o.Files.metadata; {
 	case s.err == nil && !s.other:
 		log.Info("LMCache checkpoint imported", "keys", c.Keys(), "skipped", c.Skipped,
-			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", len(m.Pins),
+			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", pinnedKeys,
 			"chunk_size", o.Directory.ChunkSize(), "took", time.Since(began).Round(time.Millisecond))
 	case s.err == nil:
 		log.Warn("LMCache checkpoint import skipped: another replica imports different files")
@@ -124,6 +125,7 @@ type start struct {
 	source     string // names the content of both files
 	once       uint64 // the number of the last change of pins
 	made       int64  // steps so far
+	skipPins   bool   // the pins were hashed with another chunk size than the cluster has
 	other      bool   // other files were first
 	err        error  // why there is nothing more to be done
 }
@@ -134,7 +136,7 @@ func (s *start) run(ctx context.Context) {
 	s.bind(ctx)
 	m := s.Files.metadata
 	s.step(ctx, directory.Warm{DefaultQuota: m.DefaultQuota + 1})
-	if s.position() <= s.made {
+	if s.position() <= s.made && !s.skipPins {
 		s.pins(ctx, m.Pins)
 	}
 	quotaSize := func(q *directory.Quota) int { return 16 + len(q.Salt) }
@@ -172,8 +174,8 @@ func (s *start) step(ctx context.Context, w directory.Warm) {
 	s.other = commit(ctx, s, coordinator.EncodeWarm(w), coordinator.DecodeWarm) < 0 || s.other
 }
 
-// bind makes the chunk size of the files the cluster's. If that has another one, the checkpoint
-// is left out: no server would ask for its chunks.
+// bind makes the chunk size of the files the cluster's. If the cluster has another size, the checkpoint and the pins
+// are not imported, because their hashes would match no chunk.
 func (s *start) bind(ctx context.Context) {
 	size := cmp.Or(s.checkpoint.ChunkSize(), s.ChunkSize)
 	if size == 0 {
@@ -184,6 +186,11 @@ func (s *start) bind(ctx context.Context) {
 		s.log.Warn("LMCache checkpoint not imported: its chunk size differs from the cluster's",
 			"chunk_size", size, "cluster_chunk_size", bound)
 		s.checkpoint = &Checkpoint{}
+	}
+	if pins := len(s.Files.metadata.Pins); !s.ended() && bound != size && pins > 0 {
+		s.log.Warn("LMCache pins not imported: their chunk size differs from the cluster's; pin the prompts again",
+			"pinned_keys", pins, "chunk_size", size, "cluster_chunk_size", bound)
+		s.skipPins = true
 	}
 }
 

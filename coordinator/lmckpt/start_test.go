@@ -259,3 +259,12 @@ func TestStart_Files(t *testing.T) {
 		t.Errorf("half a file: %v, %d entries", err, l.Len())
 	}
 }
+
+func TestStart_SkipsPinsOfAnotherChunkSize(t *testing.T) {
+	l := newLog()
+	l.Commit(t, coordinator.EncodeBindChunkSize(512))
+	mustStart(t, l)
+	if keys, _ := l.dir.PinUsage(); keys != 0 || len(l.dir.Quotas()) != 2 {
+		t.Errorf("got %d pinned keys and %d quotas, want 0 and 2", keys, len(l.dir.Quotas()))
+	}
+}
