@@ -536,3 +536,29 @@ func TestLegacyPins_StayListableAndReleasable(t *testing.T) {
 	f.release(f.releaseByID(groups[0].ID), directory.PinOK)
 	f.wantUsage(0)
 }
+
+func TestPinObjects_RepeatAfterAChangeOfTheHashAlgorithmProtectsTheNewHashes(t *testing.T) {
+	for id, want := range map[string]int64{"x": 1, "": 2} {
+		f := newPinFixture(t, pinChunkSize)
+		old := f.pinRequest("ab", id, 0)
+		old.Width, old.Payload.Inline = 8, []byte("hash-001hash-002")
+		f.pin(old, directory.PinOK)
+		f.pin(f.pinRequest("ab", id, 0), directory.PinOK)
+		f.wantPinned("ab", want, want)
+		f.wantUsage(2 * testScope.World)
+		f.restart()
+	}
+}
+
+func TestPinObjects_SecondReadInTheSameSecondRenewsANewLease(t *testing.T) {
+	f := newPinFixture(t, pinChunkSize)
+	for _, id := range []string{"x", "y"} {
+		r := f.pinRequest("ab", id, pinEpoch+1)
+		r.Renew = 60
+		f.pin(r, directory.PinOK)
+		f.report(directory.Access, "ab", pinEpoch)
+		if got, _ := f.dir.PinByID(id); got.Until != pinEpoch+60 {
+			t.Errorf("lease %s: got expiry %d, want %d", id, got.Until, pinEpoch+60)
+		}
+	}
+}

@@ -8,6 +8,13 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
+// renewal is a read of a chunk that has been applied to the leases ending with that chunk. An equal read cannot change
+// these leases, so skipping it keeps a hot prompt with many leases cheap, and does not affect the replicated state.
+type renewal struct {
+	at     int64 // Unix seconds
+	family chunks.Family
+}
+
 // renewPinObjects restarts the TTL of each renewable lease whose last chunk an access batch names. Reads of earlier
 // chunks do not count: other prompts with the same prefix would keep an abandoned lease alive. at is the time of the
 // entry in Unix seconds, or 0 if it is unknown. Only the goroutine that applies entries may call it.
@@ -22,7 +29,16 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 			continue
 		}
 		for hash := range slices.Chunk(run.Hashes, family.Width) {
-			for _, id := range t.renewable[string(hash)] {
+			ids := t.renewable[string(hash)]
+			if len(ids) == 0 {
+				continue
+			}
+			read := renewal{at, *family}
+			if t.lastRenewal[string(hash)] == read {
+				continue
+			}
+			t.lastRenewal[string(hash)] = read
+			for _, id := range ids {
 				o, _ := t.objects.get(id)
 				if at+o.Renew > o.Until && o.Scope.covers(family) {
 					d.extendLease(id, at+o.Renew)

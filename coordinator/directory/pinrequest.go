@@ -1,6 +1,7 @@
 package directory
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"slices"
@@ -98,6 +99,14 @@ func (r *PinRequest) kind() PinKind {
 	return PinCounted
 }
 
+// hashes returns the chunk hashes in a request's payload, in memory that does not keep the token IDs alive.
+func (r *PinRequest) hashes(payload []byte) []byte {
+	if r.TokenBytes == 0 {
+		return payload
+	}
+	return slices.Clone(payload[:len(payload)-int(r.TokenBytes)])
+}
+
 // objectFor returns the existing object that a request refers to, or nil.
 func (t *pinTable) objectFor(r *PinRequest) *PinObject {
 	if r.ID == "" {
@@ -145,7 +154,11 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		if *old.Scope != r.Scope || old.Prompt != r.Prompt || old.Kind == PinCounted && r.ID != "" {
 			return PinResult{Status: PinConflict}
 		}
-		o = extended(*old, r)
+		o = *old
+		if hashes := r.hashes(payload); d.chunkSize != 0 && !bytes.Equal(hashes, o.Hashes) {
+			o = withHashes(o, hashes, r.Width) // the replicas were restarted with another hash algorithm
+		}
+		o = extended(o, r)
 	}
 	o.Updated = revision
 	if !t.fits(&o, old, d.pins.len()) {
@@ -166,10 +179,10 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 }
 
 func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64) PinObject {
-	hashBytes := len(payload) - int(r.TokenBytes)
+	hashes := r.hashes(payload)
 	o := PinObject{
 		ID: r.ID, Kind: r.kind(), Scope: d.pinTable.sharedScope(r.Scope), Prompt: r.Prompt,
-		Width: r.Width, Hashes: payload[:hashBytes], Until: r.Until, Renew: r.Renew, Created: revision,
+		Width: r.Width, Hashes: hashes, Until: r.Until, Renew: r.Renew, Created: revision,
 	}
 	if o.Scope == nil {
 		o.Scope = new(r.Scope)
@@ -181,7 +194,16 @@ func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64)
 		o.Counts = slices.Repeat([]int64{1}, o.numChunks())
 	}
 	if d.chunkSize == 0 {
-		o.Source = &PinSource{ChunkSize: r.ChunkSize, Algorithm: r.Algorithm, Tokens: payload[hashBytes:]}
+		o.Source = &PinSource{ChunkSize: r.ChunkSize, Algorithm: r.Algorithm, Tokens: payload[len(hashes):]}
+	}
+	return o
+}
+
+// withHashes returns an object with other hashes for the same prompt. A counted pin keeps its highest count.
+func withHashes(o PinObject, hashes []byte, width int) PinObject {
+	o.Hashes, o.Width = hashes, width
+	if o.Kind == PinCounted {
+		o.Counts = slices.Repeat([]int64{slices.Max(o.Counts)}, o.numChunks())
 	}
 	return o
 }
@@ -224,8 +246,8 @@ func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
 
 // setWeights records the result of weighLease for a lease that is in the table.
 func (t *pinTable) setWeights(o *PinObject, weights []int64) {
-	for i, bytes := range weights {
-		t.setLeasedBytes(t.chunks.change(chunkRef{o.Scope, string(o.hash(i))}), bytes)
+	for i, weight := range weights {
+		t.setLeasedBytes(t.chunks.change(chunkRef{o.Scope, string(o.hash(i))}), weight)
 	}
 }
 

@@ -20,11 +20,12 @@ type pinTable struct {
 	expiries  map[int64]map[string]bool // Unix seconds -> IDs of the objects that expire then
 	renewable map[string][]string       // hash of the last chunk -> IDs of the objects that a read renews
 
-	nextExpiry       int64            // no key of expiries is smaller
-	renewableTenants map[string]int   // salt -> number of objects that a read renews
-	leasedBytes      map[string]int64 // salt -> sum of PinnedChunk.LeasedBytes
-	numKeys          int              // pinned chunks times their world sizes
-	sizeBytes        int64            // usage of MaxPinBytes
+	lastRenewal      map[string]renewal // hash of the last chunk -> latest read that was applied to renewable
+	nextExpiry       int64              // no key of expiries is smaller
+	renewableTenants map[string]int     // salt -> number of objects that a read renews
+	leasedBytes      map[string]int64   // salt -> sum of PinnedChunk.LeasedBytes
+	numKeys          int                // pinned chunks times their world sizes
+	sizeBytes        int64              // usage of MaxPinBytes
 }
 
 // scopeUse is the shared copy of a scope, with the number of objects that use it.
@@ -58,6 +59,7 @@ func (t *pinTable) init() {
 	t.named = map[pinOwner][]string{}
 	t.expiries = map[int64]map[string]bool{}
 	t.renewable = map[string][]string{}
+	t.lastRenewal = map[string]renewal{}
 	t.renewableTenants = map[string]int{}
 	t.leasedBytes = map[string]int64{}
 	t.nextExpiry = math.MaxInt64
@@ -189,6 +191,7 @@ func (t *pinTable) indexExpiry(o *PinObject) {
 	if o.Renew > 0 {
 		last := string(o.lastHash())
 		t.renewable[last] = append(t.renewable[last], o.ID)
+		delete(t.lastRenewal, last)
 		addCount(t.renewableTenants, o.Scope.Salt, +1)
 	}
 }
@@ -198,7 +201,9 @@ func (t *pinTable) unindexExpiry(o *PinObject) {
 		t.cancelExpiry(o.ID, o.Until)
 	}
 	if o.Renew > 0 {
-		removeID(t.renewable, string(o.lastHash()), o.ID)
+		last := string(o.lastHash())
+		removeID(t.renewable, last, o.ID)
+		delete(t.lastRenewal, last)
 		addCount(t.renewableTenants, o.Scope.Salt, -1)
 	}
 }
@@ -248,9 +253,12 @@ func addCount[N int | int64](counts map[string]N, key string, delta N) {
 func removeID[K comparable](lists map[K][]string, key K, id string) {
 	ids := lists[key]
 	i := slices.Index(ids, id)
-	if len(ids) == 1 {
+	switch {
+	case len(ids) == 1:
 		delete(lists, key)
-	} else {
+	case i == 0: // leases usually expire oldest first, which must not take quadratic time
+		lists[key] = ids[1:]
+	default:
 		lists[key] = slices.Delete(ids, i, i+1)
 	}
 }
