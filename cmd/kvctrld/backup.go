@@ -25,7 +25,7 @@ import (
 )
 
 func newBackup() *remote {
-	r := newRemote("backup FILE", "save the whole state of a running cluster to a file, or to standard output with -",
+	r := newRemote("backup FILE", "save the cluster's state to a file, or to standard output with -",
 		func(r *remote, args []string) error {
 			file := args[0]
 			stdout, _ := os.Stdout.Stat()
@@ -35,10 +35,11 @@ func newBackup() *remote {
 				return r.streamBackup(stream, r.ErrOrStderr())
 			case err != nil:
 				if to, err := os.Readlink(file); err == nil { // perhaps to a disk that is not mounted
-					return misuse("%s is a link to %s, which is not there", file, to)
+					return misuse("%s is a symbolic link to %s, which does not exist", file, to)
 				}
 			case was.IsDir():
-				return misuse("%s is a directory: name a file, such as %s", file, filepath.Join(file, "kvctrl.backup"))
+				return misuse("%s is a directory: pass a file name, such as "+
+					"%s", file, filepath.Join(file, "kvctrl.backup"))
 			case !was.Mode().IsRegular(): // a pipe or a device, which must stay what it is
 				stream.name = file
 				to, err := stream.open()
@@ -49,19 +50,19 @@ func newBackup() *remote {
 				return errors.Join(r.streamBackup(stream, r.OutOrStdout()), to.Close())
 			default:
 				when := was.ModTime().Format(time.DateTime)
-				if err := r.confirm("%s of %s will be replaced", file, when); err != nil {
+				if err := r.confirm("%s (modified %s) will be overwritten", file, when); err != nil {
 					return err
 				}
 			}
 			return r.saveBackup(file)
 		})
 	r.SuggestFor = []string{"save", "dump", "export"}
-	r.Long = "Saves the whole state of a running cluster, of engines and MP servers alike, and checks it on the way. " +
-		"The file appears\n" +
-		"when it is complete. With -, the backup goes to standard output, and so it does into a pipe or a device: " +
-		"it is complete if the exit code is 0."
-	r.Flags().Lookup("timeout").Usage = "longest time without progress"
-	r.Flags().Lookup("json").Usage = "print what the backup holds as JSON; with -, on standard error"
+	r.Long = "Saves and verifies the state of a running cluster, for both in-process engines and MP servers. FILE is " +
+		"created atomically when the backup is complete.\n\n" +
+		"If FILE is -, a pipe or a device, the backup is streamed. A streamed backup is complete only if the exit " +
+		"code is 0."
+	r.Flags().Lookup("timeout").Usage = "fail if no data is transferred for this long"
+	r.Flags().Lookup("json").Usage = "print the backup's summary as JSON (to standard error if FILE is -)"
 	return r.asks()
 }
 
@@ -110,9 +111,10 @@ func (r *remote) streamBackup(to output, asJSON io.Writer) error {
 func openBackup(file string) (*os.File, error) {
 	switch is, err := os.Stat(file); {
 	case err == nil && is.IsDir():
-		return nil, misuse("%s is a directory: name one backup", file)
+		return nil, misuse("%s is a directory: pass a backup file", file)
 	case err == nil && !is.Mode().IsRegular(), err != nil && file == "-":
-		return nil, misuse("%s is no file, and a backup is checked to its end before it is used: save it first", file)
+		return nil, misuse("%s is not a regular file: save the backup to a file first, because it is verified in "+
+			"full before use", file)
 	}
 	return os.Open(file)
 }
@@ -145,38 +147,37 @@ func summaryOf(c backup.Contents) summary {
 }
 
 func (s summary) print(w io.Writer) {
-	row(w, "CLUSTER", "INDEX", "FORMAT LEVEL", "WORKERS", "THEIR CHUNKS", "OF MP SERVERS", "DIGEST")
+	row(w, "CLUSTER", "INDEX", "FORMAT LEVEL", "WORKERS", "ENGINE CHUNKS", "MP STATE", "DIGEST")
 	row(w, s.ClusterID, s.Index, s.Level, s.Workers, s.Chunks, fmt.Sprintf("%d bytes", s.MPBytes), s.Digest)
 }
 
 func newRestore() *remote {
 	var to cluster.NewDir
 	var replace string
-	r := newRemote("restore FILE", "begin a new cluster with a backup, or replace the state of a running one",
+	r := newRemote("restore FILE", "start a new cluster from a backup, or replace a running cluster's state",
 		func(r *remote, args []string) error {
 			switch {
 			case (to.Path == "") == (replace == ""):
-				return misuse("say where to: --data-dir for a new cluster, " +
-					"or --replace with the id of a running one (kvctrld status --json shows it)")
+				return misuse("pass either --data-dir to start a new cluster, or --replace with the ID of a running " +
+					"cluster (kvctrld status shows it)")
 			case to.Path != "":
-				inVain(r.Command, "with --data-dir, no replica is asked",
+				inVain(r.Command, "--data-dir restores offline and contacts no replica",
 					"addr", "timeout", "cacert", "cert", "key", "token-file")
 				return r.restoreTo(args[0], to)
 			}
-			inVain(r.Command, "with --replace, replicas keep their ids", "node-id")
+			inVain(r.Command, "replicas keep their IDs with --replace", "node-id")
 			return r.replaceState(args[0], replace)
 		})
 	r.SuggestFor = []string{"load", "import", "recover"}
-	r.Long = "With --data-dir, prepares an empty data directory with a backup. " +
-		"Start one replica there, and the others with empty\n" +
-		"directories: they form a new cluster. " +
-		"With --replace, replaces the state of the running cluster that has this id."
+	r.Long = "With --data-dir, restores the backup into an empty data directory. Start one replica on that " +
+		"directory, then start the others with empty directories and --join. They form a new cluster.\n\n" +
+		"With --replace, overwrites the state of the running cluster that has the given ID."
 	f := r.Flags()
-	f.Lookup("timeout").Usage = "longest time without progress"
+	f.Lookup("timeout").Usage = "fail if no data is transferred for this long"
 	f.Lookup("json").Usage = "print the result as JSON"
-	f.StringVar(&to.Path, "data-dir", "", "empty data directory to prepare")
-	f.StringVar(&to.NodeID, "node-id", "", "with data-dir: the replica's identity (default: generated)")
-	f.StringVar(&replace, "replace", "", "id of the running cluster whose state to replace, on all replicas")
+	f.StringVar(&to.Path, "data-dir", "", "empty data directory to restore into")
+	f.StringVar(&to.NodeID, "node-id", "", "node ID of the restored replica, with --data-dir (default: generated)")
+	f.StringVar(&replace, "replace", "", "ID of the running cluster whose state is overwritten on all replicas")
 	return r
 }
 
@@ -202,9 +203,11 @@ func (r *remote) restoreTo(file string, to cluster.NewDir) error {
 	if r.json {
 		return printJSON(r.OutOrStdout(), map[string]any{"data_dir": to.Path, "cluster_id": id, "backup": seen.source})
 	}
-	fmt.Fprintf(r.OutOrStdout(), "%s begins the new cluster %s with the state of cluster %s at index %d, digest %s.\n",
+	fmt.Fprintf(r.OutOrStdout(),
+		"Prepared %s for the new cluster %s from a backup of cluster %s at index %d, digest %s.\n",
 		to.Path, id, seen.ClusterID, seen.Index, seen.Digest)
-	fmt.Fprintf(r.OutOrStdout(), "Start a replica with --data-dir %s. Others join it with empty directories.\n", to.Path)
+	fmt.Fprintf(r.OutOrStdout(),
+		"Start a replica with --data-dir %s, then join the others with empty data directories.\n", to.Path)
 	return nil
 }
 
@@ -221,7 +224,7 @@ func (r *remote) replaceState(file, id string) error {
 	answer, err := r.send(request{method: http.MethodPost, path: "/admin/restore?replace=" + url.QueryEscape(id),
 		file: func() (io.ReadCloser, error) { return os.Open(file) }})
 	return show(r, answer, err, func(w io.Writer, v struct{ Index uint64 }) {
-		rowf(w, "cluster %s has the state of the backup since index %d", id, v.Index)
+		rowf(w, "restored the backup into cluster %s at log index %d", id, v.Index)
 	})
 }
 
@@ -229,10 +232,9 @@ func newInspect() *cobra.Command {
 	var asJSON bool
 	cmd := &cobra.Command{
 		Use:   "inspect PATH",
-		Short: "show what is in a backup, or in the data directory of a replica that is stopped",
-		Long: "Reads a backup or the data directory of a replica that is stopped, " +
-			"checks all of it, and shows what is in it. It\n" +
-			"changes nothing, and needs as much memory as a replica with that state.",
+		Short: "show the contents of a backup, or of a stopped replica's data directory",
+		Long: "Verifies a backup or the data directory of a stopped replica, and prints a summary. The command " +
+			"changes nothing. It needs as much memory as a replica with that state.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var seen *inspected
 			info, err := os.Stat(args[0])
@@ -387,7 +389,7 @@ func readDataDir(path string) (*inspected, error) {
 func (i *inspected) print(w io.Writer) {
 	row(w, "kind", i.Kind)
 	if i.Made != nil {
-		row(w, "made", fmt.Sprintf("%s by node %s, kvctrld %s", i.Made.Format(time.RFC3339), i.NodeID, i.Version))
+		row(w, "created", fmt.Sprintf("%s by node %s, kvctrld %s", i.Made.Format(time.RFC3339), i.NodeID, i.Version))
 	}
 	row(w, "cluster", i.ClusterID)
 	row(w, "node", i.NodeID)
@@ -400,13 +402,13 @@ func (i *inspected) print(w io.Writer) {
 			l.Store, l.First, l.Last, l.Bytes, l.Snapshots)))
 	}
 	for _, m := range i.Members {
-		role := "copy"
+		role := "non-voting"
 		if m.Voter {
 			role = "voter"
 		}
 		row(w, "member", strings.TrimSpace(fmt.Sprintf("%s (%s) at %s %s", m.NodeID, role, m.PeerAddr, m.URL)))
 	}
-	row(w, "engines", fmt.Sprintf("%d with %d workers, %d chunks, %d commands",
+	row(w, "engines", fmt.Sprintf("%d with %d workers, %d chunks, %d operations",
 		i.Engines.Instances, i.Engines.Workers, i.Engines.Chunks, i.Engines.Commands))
 	row(w, "MP servers", fmt.Sprintf("%d with %d chunks of %d tokens, %d quotas, %d pins",
 		i.MPServers.Servers, i.MPServers.Chunks, i.MPServers.ChunkSize, i.MPServers.Quotas, i.MPServers.Pins))

@@ -22,11 +22,11 @@ import (
 func newBench() *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "bench",
-		Short: "measure lookups and events, of kvctrld or of LMCache's own programs",
-		Long: "Measures a controller or a coordinator (mp-...) from outside, " +
-			"through REST and LMCache's protocol only. docs/benchmarks.md\n" +
-			"has the results of a full run (make bench). " +
-			"Replicas that set auth-file are shown the token in KVCTRL_TOKEN.",
+		Short: "benchmark lookups and cache events against kvctrl or LMCache",
+		Long: "Benchmarks a running controller, or a coordinator with the mp- subcommands. The benchmarks use only " +
+			"REST and LMCache's protocols, so they also work against LMCache's own controller and coordinator. For a " +
+			"cluster with authentication, set KVCTRL_TOKEN. docs/benchmarks.md has the results of a full run (make " +
+			"bench).",
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	cmd.AddCommand(newBenchLookup(), newBenchEvents(), newBenchStores(), newBenchStored(), newBenchTrace())
@@ -59,22 +59,22 @@ func (b *benched) flags(cmd *cobra.Command) {
 // common has the flags of both planes.
 func (b *benched) common(cmd *cobra.Command, addr string) {
 	f := cmd.Flags()
-	f.StringSliceVar(&b.addrs, "addr", []string{addr}, "REST addresses of all replicas, comma separated")
-	f.DurationVar(&b.duration, "duration", 10*time.Second, "how long to measure")
+	f.StringSliceVar(&b.addrs, "addr", []string{addr}, "comma-separated REST URLs of all replicas")
+	f.DurationVar(&b.duration, "duration", 10*time.Second, "duration of the measurement")
 	f.IntSliceVar(&b.pids, "pid", nil,
-		"process ids of the controller on this machine, comma separated; adds its CPU time per operation to the output")
+		"comma-separated process IDs of local servers; adds their CPU time per operation to the output")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 }
 
 // lookupFlags has those of lookups on both planes.
 func (b *benched) lookupFlags(cmd *cobra.Command, sizes ...int) {
 	f := cmd.Flags()
-	f.IntVar(&b.connections, "connections", 4, "keep-alive connections, spread over the replicas")
+	f.IntVar(&b.connections, "connections", 4, "number of keep-alive connections, spread over the replicas")
 	f.IntSliceVar(&b.sizes, "tokens", sizes,
-		"prompt lengths in tokens, comma separated; each is measured for the whole --duration")
+		"comma-separated prompt lengths in tokens; each is measured for the full --duration")
 	f.IntVar(&b.prompts, "prompts", 16, "number of different prompts of each length")
 	f.Float64Var(&b.rate, "rate", 0,
-		"lookups per second, with their latency from when they were due; 0 for the next one after each answer")
+		"target lookups per second (open loop); 0 sends each lookup after the previous response (closed loop)")
 }
 
 // check validates the addresses of all ports, and converts those of REST to the form http://host:port.
@@ -85,7 +85,7 @@ func (b *benched) check() error {
 // rest checks the REST addresses.
 func (b *benched) rest() error {
 	if len(b.addrs) == 0 {
-		return errors.New("no --addr")
+		return errors.New("--addr is empty")
 	}
 	for i, a := range b.addrs {
 		to, err := restURL(a)
@@ -211,7 +211,7 @@ func (b *benched) lookups(cmd *cobra.Command, found bool,
 			{"p99_ms", "P99 MS", "%.3f", millis(took.Percentile(99))},
 			{"max_ms", "MAX MS", "%.3f", millis(took.Max())},
 			{"lookups", "", "", took.Count()},
-			{"unanswered", "UNANSWERED", "%d", met.Unanswered},
+			{"unanswered", "NO RESPONSE", "%d", met.Unanswered},
 			{"controller_cpu_us", "CPU US", "%.1f", known(cpu)},
 		})
 	}
@@ -235,13 +235,11 @@ func newBenchLookup() *cobra.Command {
 	var miss bool
 	cmd := &cobra.Command{
 		Use:   "lookup",
-		Short: "measure lookups per second and their latency",
-		Long: "Stores prompts as an engine does, " +
-			"then looks them up in turn over a few connections and checks every answer. Without\n" +
-			"--rate, each connection sends the next lookup as soon as it has an answer. " +
-			"With it, latency is counted from the time at\n" +
-			"which a lookup was due, so that waiting behind a slow answer counts. " +
-			"LMCache's own controller needs PYTHONHASHSEED=0.",
+		Short: "measure lookup throughput and latency for in-process engines",
+		Long: "Stores prompts through a simulated engine, looks them up over several connections, and verifies every " +
+			"response. Without --rate, each connection sends its next lookup after the previous response. With " +
+			"--rate, latency is measured from each lookup's scheduled time, so it includes queueing. LMCache's own " +
+			"controller needs PYTHONHASHSEED=0.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := configError(b.check(), positive("prompts", b.prompts),
 				positive("tokens", slices.Min(b.sizes))); err != nil {
@@ -268,7 +266,7 @@ func newBenchLookup() *cobra.Command {
 	}
 	b.flags(cmd)
 	b.lookupFlags(cmd, 2048, 8192, 32768)
-	cmd.Flags().BoolVar(&miss, "miss", false, "look up prompts that nobody has stored")
+	cmd.Flags().BoolVar(&miss, "miss", false, "look up prompts that are not stored")
 	return cmd
 }
 
@@ -284,7 +282,7 @@ func (b *benched) store(ctx context.Context, prompts [][]*loadgen.Prompt) (*simw
 		err = w.Start(ctx)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("no controller answers at %s: %w", b.reply[0], err)
+		return nil, fmt.Errorf("cannot register with a controller at %s: %w", b.reply[0], err)
 	}
 	for _, length := range prompts {
 		for _, p := range length {
@@ -300,12 +298,10 @@ func newBenchEvents() *cobra.Command {
 	var hold bool
 	cmd := &cobra.Command{
 		Use:   "events",
-		Short: "measure how many admits and evicts per second a controller takes",
-		Long: "Registers workers, one per instance, and pushes their admits and evicts in numbered batches. " +
-			"The clock stops when every\n" +
-			"--addr shows all keys. " +
-			"The workers share a few connections, and neither take commands nor send heartbeats; those of\n" +
-			"kvctrld simulate do.",
+		Short: "measure cache event throughput for in-process engines",
+		Long: "Registers one worker per instance and sends admit and evict events in batches. The measurement ends " +
+			"when every --addr reports all keys. Unlike those of kvctrld simulate, the workers share connections, " +
+			"send no heartbeats and accept no operations.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := configError(b.check(), positive("workers", e.Workers), positive("holders", e.Holders),
 				positive("batch", e.Batch)); err != nil {
@@ -313,8 +309,9 @@ func newBenchEvents() *cobra.Command {
 			}
 			if e.Evicts < 0 || e.Evicts > 50 || e.Capacity < 0 || hold && !e.Keep ||
 				b.duration <= 0 && e.Operations == 0 {
-				return configError(fmt.Errorf("%d%% evicts, capacity %d, duration %s: "+
-					"want 0 to 50%%, no negative capacity, an end, and --hold with --keep only",
+				return configError(fmt.Errorf("got --evicts %d, --capacity %d and --duration %s: want --evicts from "+
+					"0 to 50, a non-negative --capacity, a --duration or --operations limit, and --hold only with "+
+					"--keep",
 					e.Evicts, e.Capacity, b.duration))
 			}
 			var err error
@@ -340,19 +337,22 @@ func newBenchEvents() *cobra.Command {
 	}
 	b.flags(cmd)
 	f := cmd.Flags()
-	f.IntVar(&b.connections, "connections", 8, "PUSH connections that the workers share, spread over the replicas")
+	f.IntVar(&b.connections, "connections", 8,
+		"number of ZeroMQ connections that the workers share, spread over the replicas")
 	f.IntVar(&e.Workers, "workers", 100, "number of workers, one per instance")
 	f.StringVar(&e.Name, "name", "",
-		"prefix of the instance names; a number from 0 follows (default: a new one for each run)")
-	f.IntVar(&e.Batch, "batch", 100, "operations per message")
-	f.IntVar(&e.Evicts, "evicts", 25, "percentage of evicts among the operations, 0 to 50")
-	f.IntVar(&e.Capacity, "capacity", 0, "chunks that a worker holds before each admit evicts another; 0 for no limit")
+		"prefix of the instance names, which are numbered from 0 (default: random)")
+	f.IntVar(&e.Batch, "batch", 100, "events per message")
+	f.IntVar(&e.Evicts, "evicts", 25, "percentage of events that are evictions, from 0 to 50")
+	f.IntVar(&e.Capacity, "capacity", 0,
+		"number of chunks that a worker holds before each admit evicts one; 0 for no limit")
 	f.IntVar(&e.Holders, "holders", 1, "number of workers that hold the same chunks")
-	f.Float64Var(&e.Rate, "rate", 0, "operations per second; 0 for as many as possible")
-	f.Uint64Var(&e.Operations, "operations", 0, "stop after this many operations; with --duration 0, only then")
+	f.Float64Var(&e.Rate, "rate", 0, "events per second; 0 for as many as possible")
+	f.Uint64Var(&e.Operations, "operations", 0,
+		"stop after this many events; use --duration 0 to remove the time limit")
 	f.BoolVar(&e.Keep, "keep", false, "leave the workers and their chunks registered")
-	f.BoolVar(&hold, "hold", false, "with --keep: "+
-		"keep the workers' ports open until stopped, because LMCache's controller keeps reconnecting to closed ones")
+	f.BoolVar(&hold, "hold", false, "with --keep, keep the workers' ports open until interrupted, because LMCache's "+
+		"controller keeps reconnecting to closed ports")
 	return cmd
 }
 
@@ -366,8 +366,8 @@ func (b *benched) showEvents(cmd *cobra.Command, met *loadgen.EventFigures) erro
 		{"operations", "OPERATIONS", "%d", met.Operations},
 		{"keys", "KEYS", "%d", met.Keys},
 		{"seconds", "SECONDS", "%.2f", met.Elapsed.Seconds()},
-		{"sending_seconds", "OF THAT SENDING", "%.2f", met.Sending.Seconds()},
-		{"registering_seconds", "REGISTERING", "%.2f", met.Registering.Seconds()},
+		{"sending_seconds", "SENDING S", "%.2f", met.Sending.Seconds()},
+		{"registering_seconds", "REGISTERING S", "%.2f", met.Registering.Seconds()},
 		{"controller_cpu_us", "CPU US", "%.3f", known(cpu)},
 	}
 	return b.print(cmd, f, f)

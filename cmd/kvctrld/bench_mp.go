@@ -16,18 +16,18 @@ func newBenchStores() *cobra.Command {
 	var s loadgen.Stores
 	cmd := &cobra.Command{
 		Use:   "mp-events",
-		Short: "measure how many stores of MP servers per second a coordinator takes",
-		Long: "Registers MP servers, which report new chunks to POST /events as LMCache's do: " +
-			"a list for L1, then the same for L2, and in\n" +
-			"each all chunks of the first rank, then those of the next. They stay registered, with their chunks.",
+		Short: "measure cache event throughput for MP servers",
+		Long: "Registers simulated MP servers and sends store events to POST /events in the order that LMCache uses: " +
+			"L1 before L2, and one rank after another. The servers and their chunks stay registered afterwards.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := configError(b.rest(), positive("servers", s.Servers), positive("entries", s.Entries),
 				positive("ranks", s.Ranks)); err != nil {
 				return err
 			}
 			if s.Ranks > 255 || s.TokenIDs < 0 || b.duration <= 0 && s.Placements == 0 {
-				return configError(fmt.Errorf("%d ranks, %d token ids, duration %s: "+
-					"want at most 255 ranks, no negative number, and an end", s.Ranks, s.TokenIDs, b.duration))
+				return configError(fmt.Errorf("got --ranks %d, --token-ids %d and --duration %s: want at most 255 "+
+					"ranks, a non-negative --token-ids, and a --duration or --placements "+
+					"limit", s.Ranks, s.TokenIDs, b.duration))
 			}
 			s.Addrs, s.Name, s.Duration = b.hosts(), unusedName(), b.duration
 			if s.Beats > 0 { // they must not wait here
@@ -45,13 +45,14 @@ func newBenchStores() *cobra.Command {
 	}
 	b.common(cmd, "http://127.0.0.1:9300")
 	f := cmd.Flags()
-	f.IntVar(&s.Servers, "servers", 4, "MP servers, each with one request at a time")
-	f.IntVar(&s.Entries, "entries", 4000, "entries of a request: a half in L1, a half in L2")
-	f.IntVar(&s.Ranks, "ranks", 8, "ranks of the engine, each of which has an entry for every chunk")
-	f.IntVar(&s.TokenIDs, "token-ids", 0, "token ids of each chunk; LMCache sends 256")
-	f.Float64Var(&s.Rate, "rate", 0, "requests per second of each server; 0 for the next one after each answer")
-	f.Uint64Var(&s.Placements, "placements", 0, "stop after this many entries; with --duration 0, only then")
-	f.Float64Var(&s.Beats, "heartbeats", 0, "heartbeats per second beside the stores, whose latency is measured")
+	f.IntVar(&s.Servers, "servers", 4, "number of MP servers; each has one request in flight")
+	f.IntVar(&s.Entries, "entries", 4000, "events per request, half for L1 and half for L2")
+	f.IntVar(&s.Ranks, "ranks", 8, "ranks per engine; each rank has one event per chunk")
+	f.IntVar(&s.TokenIDs, "token-ids", 0, "token IDs per chunk; LMCache sends 256")
+	f.Float64Var(&s.Rate, "rate", 0, "requests per second per server; 0 sends each request after the previous response")
+	f.Uint64Var(&s.Placements, "placements", 0,
+		"stop after this many events; use --duration 0 to remove the time limit")
+	f.Float64Var(&s.Beats, "heartbeats", 0, "heartbeats per second to send during the run; their latency is reported")
 	return cmd
 }
 
@@ -82,17 +83,18 @@ func newBenchStored() *cobra.Command {
 	var publish string
 	cmd := &cobra.Command{
 		Use:   "mp-lookup",
-		Short: "measure lookups of prompts at a coordinator",
-		Long: "Makes an MP server store prompts in L1 and L2, " +
-			"then looks them up in turn over a few connections and checks every answer.\n" +
-			"Each connection sends the next lookup as soon as it has an answer.",
+		Short: "measure lookup throughput and latency for MP servers",
+		Long: "Stores prompts in L1 and L2 of a simulated MP server, looks them up over several connections, and " +
+			"verifies every response. Without --rate, each connection sends its next lookup after the previous " +
+			"response.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := configError(b.rest(), positive("prompts", b.prompts), positive("ranks", ranks),
 				positive("connections", b.connections)); err != nil {
 				return err
 			}
 			if slices.Min(b.sizes) < 256 || ranks > 255 {
-				return configError(fmt.Errorf("%d tokens and %d ranks: want at least 256, and at most 255 ranks",
+				return configError(fmt.Errorf("got --tokens %d and --ranks %d: want at least 256 tokens and at most "+
+					"255 ranks",
 					slices.Min(b.sizes), ranks))
 			}
 			path := "/directory/lookup"
@@ -124,13 +126,13 @@ func newBenchStored() *cobra.Command {
 	b.common(cmd, "http://127.0.0.1:9300")
 	b.lookupFlags(cmd, 2048, 32768)
 	f := cmd.Flags()
-	f.IntVar(&ranks, "ranks", 8, "ranks of the engine")
+	f.IntVar(&ranks, "ranks", 8, "ranks per engine")
 	f.BoolVar(&match, "match", false,
-		"ask how much each server has (/directory/match), which LMCache's coordinator cannot answer")
-	f.BoolVar(&query, "query", false, "ask as routers do (/query)")
-	f.BoolVar(&packed, "msgpack", false, "ask as vllm-router does: /query in msgpack")
-	f.StringVar(&publish, "publish", "", "for NVIDIA Dynamo's indexer: "+
-		"store nothing, and publish the prompts as KV events at this address, such as tcp://127.0.0.1:5557")
+		"use POST /directory/match, which LMCache's coordinator does not have")
+	f.BoolVar(&query, "query", false, "use POST /query with JSON, as routers do")
+	f.BoolVar(&packed, "msgpack", false, "use POST /query with MessagePack, as vllm-router does")
+	f.StringVar(&publish, "publish", "", "benchmark NVIDIA Dynamo's indexer: publish the prompts as KV events at "+
+		"this address, such as tcp://127.0.0.1:5557, instead of storing them")
 	cmd.MarkFlagsMutuallyExclusive("match", "query", "msgpack")
 	cmd.MarkFlagsMutuallyExclusive("publish", "match", "msgpack")
 	return cmd

@@ -16,18 +16,14 @@ func newBenchTrace() *cobra.Command {
 	var most int
 	cmd := &cobra.Command{
 		Use:   "trace FILE",
-		Short: "measure how well a router chooses that asks kvctrld",
-		Long: "Replays a trace of real requests, as Mooncake's makers publish them, " +
-			"to simulated MP servers with limited memory. A router\n" +
-			"sends each request to the server that would have computed it first, " +
-			"by what POST /query says, by perfect knowledge, and, for\n" +
-			"comparison, to one server after the other and by the hash of the first block. " +
-			"The result is how much of the prompts the\n" +
-			"chosen server had already.\n\n" +
-			"With --restart-every, only the first way is measured, " +
-			"while one MP server after the other is restarted.\n" +
-			"With --drain and --warm, each is drained before, and warmed afterwards. " +
-			"Meanwhile, the trace passes in real time.",
+		Short: "replay a request trace and compare the cache hit rate of routing policies",
+		Long: "Replays a request trace in Mooncake's format against simulated MP servers with limited memory, and " +
+			"reports the token hit rate of four routing policies. Two policies send each request to the server that " +
+			"would finish it first: one uses POST /query, and the other has perfect knowledge of all caches. The two " +
+			"baselines are round robin (\"in turn\") and a hash of the first block.\n\n" +
+			"With --restart-every, only POST /query is measured, during a rolling restart of the MP servers. --drain " +
+			"and --warm drain each server before its restart and warm it afterwards. The trace runs in real time " +
+			"during drains and warm-ups.",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			err := configError(b.rest(), m.Validate())
 			if err != nil {
@@ -44,24 +40,24 @@ func newBenchTrace() *cobra.Command {
 	}
 	f := cmd.Flags()
 	f.StringSliceVar(&b.addrs, "addr", []string{"http://127.0.0.1:9300"},
-		"REST addresses of all replicas, comma separated")
+		"comma-separated REST URLs of all replicas")
 	f.IntSliceVar(&b.pids, "pid", nil,
-		"process ids of the replicas on this machine, comma separated; adds their CPU time per request to the output")
+		"comma-separated process IDs of local replicas; adds their CPU time per request to the output")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 	f.IntVar(&m.Servers, "servers", 8, "number of MP servers, with one engine each")
 	f.IntVar(&m.Capacity, "capacity", 4000,
-		"chunks of 256 tokens in the memory of each; its disk has four times as many")
-	f.Float64Var(&m.Compute, "compute", 20_000, "tokens that an engine computes in a second")
-	f.Float64Var(&m.Speed, "speed", 20, "how many times as fast as the trace to ask kvctrld")
-	f.IntVar(&most, "requests", 0, "only so many requests; 0 for all")
+		"L1 capacity of each server, in chunks of 256 tokens; L2 holds four times as many")
+	f.Float64Var(&m.Compute, "compute", 20_000, "prefill speed of each engine, in tokens per second")
+	f.Float64Var(&m.Speed, "speed", 20, "replay speed, as a multiple of real time")
+	f.IntVar(&most, "requests", 0, "replay only the first N requests; 0 for all")
 	f.IntVar(&m.Forgets, "restarts", 0,
-		"how often the router is started again meanwhile, and forgets what it has sent where")
+		"number of router restarts during the trace; each clears the router's own routing history")
 	f.DurationVar(&m.Restarts.Every, "restart-every", 0,
-		"restart one MP server after the other meanwhile, so long after each other in the trace's time")
-	f.BoolVar(&m.Restarts.Drain, "drain", false, "with --restart-every: drain each before")
+		"restart the MP servers one at a time, at this interval of trace time")
+	f.BoolVar(&m.Restarts.Drain, "drain", false, "with --restart-every, drain each server before its restart")
 	f.BoolVar(&m.MemoryOnly, "memory-only", false,
-		"the MP servers have no disks, so that a restart loses all that they have")
-	f.BoolVar(&m.Restarts.Warm, "warm", false, "with --restart-every: warm each afterwards")
+		"give the MP servers no L2, so that a restart loses their whole cache")
+	f.BoolVar(&m.Restarts.Warm, "warm", false, "with --restart-every, warm each server after its restart")
 	return cmd
 }
 
@@ -93,10 +89,10 @@ func (b *benched) trace(cmd *cobra.Command, m *replay.Measurement, requests []re
 			ofPerfect = share(r.Had, alone[0].Had)
 		}
 		f := figures{
-			{"way", "CHOSEN BY", "%s", r.Way},
-			{"had_percent", "HAD %", "%.1f", share(r.Had, r.Tokens)}, // of all prompt tokens
+			{"way", "POLICY", "%s", r.Way},
+			{"had_percent", "HIT RATE %", "%.1f", share(r.Had, r.Tokens)}, // of all prompt tokens
 			{"perfect_percent", "OF PERFECT %", "%.1f", ofPerfect},
-			{"blind", "BLIND", "%d", r.Blind},
+			{"blind", "FAILED QUERIES", "%d", r.Blind},
 			{"busiest_percent", "BUSIEST %", "%.0f", share(r.Busiest, r.Tokens)},
 			{"wait_p50_s", "WAIT P50 S", "%.2f", wait(50)},
 			{"wait_p90_s", "P90 S", "%.2f", wait(90)},
@@ -124,7 +120,7 @@ func readTrace(file string, most int) ([]replay.Request, error) {
 	defer from.Close()
 	requests, err := replay.Read(from)
 	if err == nil && len(requests) == 0 {
-		err = errors.New("it has no requests")
+		err = errors.New("the trace has no requests")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", file, err)

@@ -14,6 +14,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -30,7 +31,7 @@ const maxAnswer = 256 << 20
 
 // errNoAnswer is returned if a replica may have received a request, but its answer did not
 // arrive. The request may still be carried out.
-var errNoAnswer = errors.New("no answer")
+var errNoAnswer = errors.New("no response")
 
 // errHangs is the errNoAnswer of a replica that says nothing.
 var errHangs = fmt.Errorf("%w", errNoAnswer)
@@ -208,10 +209,38 @@ func readAnswerError(status int, body []byte) error {
 	if out.detail == "" {
 		out.detail = http.StatusText(status)
 	}
+	out.detail = routesToCommands(out.detail)
 	if status == http.StatusUnauthorized {
-		out.detail += "; show a token with --token-file or KVCTRL_TOKEN"
+		out.detail += "; pass an API token with --token-file or KVCTRL_TOKEN"
 	}
 	return out
+}
+
+// commandForRoute maps the REST routes that servers mention in their advice to the equivalent CLI commands.
+var commandForRoute = map[string]string{
+	"GET /instances":          "kvctrld instances",
+	"GET /controller/workers": "kvctrld workers",
+	"GET /admin/status":       "kvctrld status",
+	"GET /status":             "kvctrld status",
+	"GET /cache/pins":         "kvctrld pins",
+	"GET /events":             "kvctrld events",
+	"GET /events/{id}":        "kvctrld events ID",
+	"GET /events/{event_id}":  "kvctrld events ID",
+	"GET /quota":              "kvctrld quota",
+	"POST /admin/chunk-size":  "kvctrld chunk-size",
+	"POST /admin/forget":      "kvctrld forget",
+	"POST /admin/join":        "kvctrld join",
+	"POST /admin/leave":       "kvctrld leave",
+	"POST /admin/transfer":    "kvctrld transfer",
+}
+
+var routePattern = regexp.MustCompile(`\b(?:GET|POST) /[\w/{}-]+`)
+
+// routesToCommands rewrites a server's message for a CLI user. Routes without a command are left unchanged.
+func routesToCommands(message string) string {
+	return routePattern.ReplaceAllStringFunc(message, func(route string) string {
+		return cmp.Or(commandForRoute[route], route)
+	})
 }
 
 const lookMost = 10 * time.Second // for the first answer
@@ -276,7 +305,7 @@ func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 	for i := len(good) - 1; i > 0; i-- { // what is for one cluster must not reach another
 		if s := good[i]; good[0].ClusterID != "" && s.err == nil && s.ClusterID != good[0].ClusterID {
 			if s.err = errStarting; s.ClusterID != "" {
-				s.err = fmt.Errorf("it belongs to another cluster, %s", s.ClusterID)
+				s.err = fmt.Errorf("the replica belongs to another cluster, %s", s.ClusterID)
 			}
 			bad, good = append(bad, s), slices.Delete(good, i, i+1)
 		}
@@ -290,7 +319,7 @@ func (c client) statusOf(ctx context.Context, addr string) sight {
 	s := sight{addr: addr}
 	s.raw, s.err = c.send(ctx, addr, request{method: http.MethodGet, path: "/admin/status"})
 	if s.err == nil && json.Unmarshal(s.raw, &s.Status) != nil {
-		s.err = errors.New("no replica of kvctrl answers there")
+		s.err = errors.New("the response is not from a kvctrl replica")
 	}
 	return s
 }
@@ -310,8 +339,8 @@ func (s sight) nodeAt(addr string) int {
 	})
 }
 
-// errStarting: its log is not open yet, or it waits for others.
-var errStarting = errors.New("it is starting, or in no cluster yet")
+// errStarting is the probe error for a replica that is opening its log or waiting for its peers.
+var errStarting = errors.New("the replica is starting or has not joined a cluster yet")
 
 func withPort(addr string, port int) string {
 	u, err := url.Parse(addr)
@@ -322,39 +351,52 @@ func withPort(addr string, port int) string {
 	return u.String()
 }
 
-// remedy says what to do about an address that does not answer.
-func remedy(err error) string {
+// describeFailure says why the probe of an address failed.
+func (s sight) describeFailure() string {
+	op, isNetwork := errors.AsType[*net.OpError](s.err)
+	if !isNetwork || !neverSent(s.err) {
+		return fmt.Sprintf("%s: %v", s.addr, s.err)
+	}
+	cause := op.Err // op repeats the address
+	if call, ok := errors.AsType[*os.SyscallError](cause); ok {
+		cause = call.Err
+	}
+	return fmt.Sprintf("replica at %s is unreachable (%v)%s", s.addr, cause, portHint(s.addr))
+}
+
+// connectionAdvice returns advice, in full sentences, for an address whose probe failed.
+func connectionAdvice(err error) string {
 	var invalid x509.CertificateInvalidError
-	switch tls := tlsRemedy(err, "--addr", "--cacert", "--cert and --key"); {
+	switch tls := tlsAdvice(err, "--addr", "--cacert", "--cert and --key"); {
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired && time.Now().Before(invalid.Cert.NotBefore):
-		return "its certificate is not valid yet: set the clocks"
+		return "The server's certificate is not valid yet. Check the clocks of both machines."
 	case errors.As(err, &invalid) && invalid.Reason == x509.Expired:
 		return replica.RenewAdvice
 	case tls != "":
 		return tls
 	case neverSent(err):
-		return "start it; its log ends with the reason"
+		return "Check that the replica is running, and see its log."
 	case errors.Is(err, errStarting):
-		return "wait for it; /readyz says what it is waiting for"
+		return "Wait for the replica to start. Its log shows what it is waiting for."
 	case errors.Is(err, errHangs):
-		return "it hangs, or its machine does: restart it"
+		return "The replica or its machine is not responding. Check the network, or restart the replica."
 	}
-	return "correct --addr or KVCTRL_ADDR"
+	return "Check --addr and KVCTRL_ADDR."
 }
 
-// tlsRemedy says what lets this side talk to an address with TLS, or without; "" if that is not what is wrong. at, ca
-// and own are the flags that name the address, the CA of its certificate, and this side's own certificate.
-func tlsRemedy(err error, at, ca, own string) string {
+// tlsAdvice returns advice for a TLS error, or "" for any other error. at, ca and own are the names of the flags that
+// set the server's address, the server's CA, and the client certificate.
+func tlsAdvice(err error, at, ca, own string) string {
 	has := func(text string) bool { return strings.Contains(strings.ToLower(err.Error()), text) } // they have no types
 	switch {
 	case errors.As(err, new(x509.UnknownAuthorityError)):
-		return "name the CA that signed its certificate with " + ca
+		return "Pass the CA that signed the server's certificate with " + ca + "."
 	case has("tls: certificate required"), has("tls: bad certificate"):
-		return "it demands a client certificate (--tls-ca): show one with " + own
+		return "The server requires a client certificate (--tls-ca). Pass one with " + own + "."
 	case has("server gave http response to https client"):
-		return "it does not use TLS for REST: name it in " + at + " with http://"
+		return "The server does not use TLS. Use http:// in " + at + "."
 	case has("client sent an http request to an https server"):
-		return "it uses TLS for REST: name it in " + at + " with https://"
+		return "The server uses TLS. Use https:// in " + at + "."
 	}
 	return ""
 }
@@ -367,10 +409,10 @@ type tlsFiles struct {
 
 func (f *tlsFiles) flags(fs *pflag.FlagSet) {
 	fs.StringVar(&f.ca, "cacert", os.Getenv("KVCTRL_CACERT"),
-		"file of the CA that signs the replicas' certificates, instead of the system's CAs (KVCTRL_CACERT)")
+		"CA file for verifying the replicas' certificates, instead of the system CAs (env KVCTRL_CACERT)")
 	fs.StringVar(&f.cert, "cert", os.Getenv("KVCTRL_CERT"),
-		"client certificate file, for replicas that set tls-ca (KVCTRL_CERT)")
-	fs.StringVar(&f.key, "key", os.Getenv("KVCTRL_KEY"), "private key file for --cert (KVCTRL_KEY)")
+		"client certificate file, for replicas that require mutual TLS (env KVCTRL_CERT)")
+	fs.StringVar(&f.key, "key", os.Getenv("KVCTRL_KEY"), "private key file for --cert (env KVCTRL_KEY)")
 }
 
 // config reads the files that are set.
@@ -383,7 +425,8 @@ func (f tlsFiles) config() (*tls.Config, error) {
 		}
 	}
 	if (f.cert == "") != (f.key == "") {
-		return nil, fmt.Errorf("certificate %q and key %q go together", f.cert, f.key)
+		return nil, fmt.Errorf("a certificate and its key must be set together, got certificate %q and key "+
+			"%q", f.cert, f.key)
 	}
 	if f.cert != "" {
 		own, err := tls.LoadX509KeyPair(f.cert, f.key)
@@ -408,10 +451,10 @@ func (f tlsFiles) config() (*tls.Config, error) {
 func addAuthority(to *x509.CertPool, file string) error {
 	pem, err := os.ReadFile(file)
 	if err != nil {
-		return fmt.Errorf("certificate authority: %w", err)
+		return fmt.Errorf("cannot read the CA file: %w", err)
 	}
 	if !to.AppendCertsFromPEM(pem) {
-		return fmt.Errorf("certificate authority %s: no certificate in it", file)
+		return fmt.Errorf("CA file %s contains no certificate", file)
 	}
 	return nil
 }

@@ -97,7 +97,7 @@ func TestVerbs(t *testing.T) {
 		{"lookup raw", []string{"lookup", "--tokens", "1", "--json"}, "/lookup", `{"layout_info":{}}`, `[1]`,
 			[]string{`{"layout_info":{}}`}},
 		{"clear", []string{"clear", "i"}, "/clear", done, `"location":"LocalCPUBackend"`,
-			[]string{"cleared 512 tokens (event E1)"}},
+			[]string{"cleared 512 tokens (operation E1)"}},
 		{"clear of a location", []string{"clear", "i/LocalDiskBackend"}, "/clear", done,
 			`"instance_id":"i","location":"LocalDiskBackend"`, nil},
 		{"pin", []string{"pin", "i", "--tokens", "5"}, "/pin", done, `"tokens":[5]`, []string{"pinned 512"}},
@@ -110,7 +110,7 @@ func TestVerbs(t *testing.T) {
 				`"tokens":[5]`, []string{"copied 512"}},
 		{"own event id", []string{"clear", "i", "--event-id", "mine"}, "/clear", done, `"event_id":"mine"`, nil},
 		{"not waited for", []string{"clear", "i", "--wait=false"}, "/clear", `{"event_id":"E1"}`, `/clear?wait=false `,
-			[]string{"event E1 is in progress"}},
+			[]string{"operation E1 is in progress"}},
 		{"deadline", []string{"clear", "i", "--deadline", "90s"}, "/clear", done, `/clear?timeout=1m30s `,
 			[]string{"cleared 512"}},
 		{"lookup of an age", []string{"lookup", "--tokens", "1", "--max-staleness", "250ms"}, "/lookup",
@@ -134,7 +134,7 @@ func TestVerbs(t *testing.T) {
 		{"instances that need attention", []string{"instances"}, "/instances", `{"instances":[{"instance_id":"i",` +
 			`"workers":[{"worker_id":0,"liveness":"alive","rival":"h:2"},{"worker_id":1,"liveness":"alive",` +
 			`"unregistered":true}]}]}`,
-			"GET", []string{"alive (same id: h:2)", "alive (not registered)"}},
+			"GET", []string{"alive (duplicate ID at h:2)", "alive (not registered)"}},
 		{"a worker that is not registered", []string{"workers"}, "/controller/workers",
 			`{"workers":[{"instance_id":"i","ip":"","port":0,"unregistered":true}]}`, "GET",
 			[]string{"- (not registered)"}},
@@ -144,7 +144,7 @@ func TestVerbs(t *testing.T) {
 		{"a move that has arrived", []string{"events", "E1"}, "/events/E1", `{"event_id":"E1","kind":"move",` +
 			`"status":"done","confirmed":"confirmed","source":{"instance_id":"a","location":"L"},` +
 			`"destination":{"instance_id":"b","location":"M"}}`,
-			"GET", []string{"E1: move on a/L -> b/M is done", "instance b has reported the chunks"}},
+			"GET", []string{"E1: move on a/L -> b/M: done", "instance b has reported the chunks"}},
 		{"events in capitals", []string{"events", "--kind", "MOVE", "--status", "Timed-Out", "--limit", "'5'"},
 			"/events", `{"events":[]}`, "/events?kind=move&limit=5&status=timed_out ", nil},
 		{"consistency in capitals", []string{"lookup", "--tokens", "1", "--consistency", "Linearizable"}, "/lookup",
@@ -166,22 +166,22 @@ func TestVerbs(t *testing.T) {
 		{"join", []string{"join", "--node-id", "n3", "--peer-addr", "h3:9400", "--url", "h3:9000/"}, "/admin/join",
 			`{"node_id":"n3","voter":false,"changed":true}`,
 			`{"node_id":"n3","peer_addr":"h3:9400","url":"http://h3:9000","voter":true}`,
-			[]string{`node "n3" is in the cluster and will vote once it has caught up`}},
+			[]string{`node "n3" joined the cluster and becomes a voter once it has caught up`}},
 		{"join without a vote", []string{"join", "--node-id", "n3", "--peer-addr", "h3:9400", "--url", "http://h3:9000",
 			"--no-vote"}, "/admin/join", `{"node_id":"n3","voter":false,"changed":true}`,
-			`"voter":false`, []string{"node \"n3\" is in the cluster\n"}},
+			`"voter":false`, []string{"node \"n3\" joined the cluster\n"}},
 		{"join by the replica's own URL", []string{"join", "--node-id", "n3", "--peer-addr", "h3:9400"}, "/admin/join",
 			`{"node_id":"n3","voter":true,"changed":true}`,
 			`{"node_id":"n3","peer_addr":"h3:9400","voter":true}`, nil},
 		{"join again", []string{"join", "--node-id", "n3", "--peer-addr", "h3:9400", "--url", "http://h3:9000"},
-			"/admin/join", `{"node_id":"n3","voter":true,"changed":false}`, "n3", []string{"as requested"}},
+			"/admin/join", `{"node_id":"n3","voter":true,"changed":false}`, "n3", []string{"nothing changed"}},
 		{"forget", []string{"forget", "i"}, "/admin/forget", `{"instance_id":"i","workers":[0,1]}`,
 			`{"instance_id":"i"}`, []string{`removed instance "i": worker 0, 1`}},
 		{"leave", []string{"leave", "n3"}, "/admin/leave", `{"node_id":"n3"}`, `{"force":false,"node_id":"n3"}`,
 			[]string{`node "n3" has left`}},
 		{"leave by force", []string{"leave", "n3", "--force"}, "/admin/leave", `{"node_id":"n3"}`, `"force":true`, nil},
 		{"transfer", []string{"transfer"}, "/admin/transfer", `{"leader":{"node_id":"n2"}}`, `{}`,
-			[]string{`node "n2" leads`}},
+			[]string{`node "n2" is the leader`}},
 		{"transfer to one", []string{"transfer", "n2"}, "/admin/transfer", `{"leader":{"node_id":"","url":""}}`,
 			`"node_id":"n2"`, []string{"not known yet"}},
 		{"snapshot", []string{"snapshot"}, "/admin/snapshot", `{"last_snapshot_index":9}`, "POST", []string{"index 9"}},
@@ -191,28 +191,30 @@ func TestVerbs(t *testing.T) {
 			`"last_contact_ms":70},{"node_id":"n3"},{"node_id":"n4","role":"follower","joining":true,` +
 			`"applied_index":1,"lag":7}],"workers":3,"keys":4,"problems":[{"detail":"it hangs","advice":"restart it",` +
 			`"urgent":true},{"detail":"later","advice":"wait"}]}`,
-			"GET", []string{"leader", "follower (no vote)", "no contact for 70ms", "unknown", "follower (catching up)",
-				" 7 ", "cluster c9, as its leader n1 sees it",
-				"1 problem\n! it hangs\n    restart it\n1 notice\n- later\n    wait\n", "3 workers of engines, 4 keys"}},
+			"GET", []string{"leader", "follower (non-voting)", "unreachable for 70ms", "unknown",
+				"follower (catching up)",
+				" 7 ", "Cluster: c9, leader n1",
+				"1 problem\n! it hangs\n    restart it\n" +
+					"1 notice\n- later\n    wait\n", "3 workers, 4 keys"}},
 		{"status in an upgrade", []string{"status"}, "/admin/status", `{"node_id":"n1","leader":{"node_id":"n1"},` +
 			`"format_level":1,"nodes":[{"node_id":"n1","version":"0.2.0","format_level":2},{"node_id":"n2",` +
 			`"format_level":1}]}`,
-			"GET", []string{"0.2.0", "up to 2", "up to 1",
-				"format level 1, until these replicas accept a newer one: n2"}},
+			"GET", []string{"0.2.0", "0.2.0    2\n", "-        1\n",
+				"Format level: 1 (held back by n2)"}},
 		{"status after it", []string{"status"}, "/admin/status",
 			`{"node_id":"n1","leader":{"node_id":"n1"},"format_level":2,"nodes":[{"node_id":"n1","format_level":2}]}`,
-			"GET", []string{"format level 2\n"}},
+			"GET", []string{"Format level: 2\n"}},
 		{"status of a finder", []string{"status"}, "/admin/status",
 			`{"node_id":"n1","leader":{"node_id":"n1"},"hash":{"mode":"auto","chunk_size":256,"profiles":[` +
 				`{"name":"builtin@seed=0","chunk_size":256,"in_use":true,"hits":12,"last_hit_us":1700000000000000,` +
 				`"instances":["a","b","c","d","e","f","g","h","i"],"instance_count":11},` +
 				`{"name":"xxhash@seed=0","chunk_size":64,"in_use":false,"hits":1,"last_hit_us":1600000000000000,` +
 				`"instances":[],"instance_count":0}]}}`,
-			"GET", []string{"hash auto; profiles that lookups on replica n1 have found chunks with:", "builtin@seed=0",
-				"  12 ", "a, b, c, d, e, f, g, h and 3 more", "xxhash@seed=0 (not recently)"}},
+			"GET", []string{"Hash profile: auto; lookups on n1 have had hits with these profiles:", "builtin@seed=0",
+				"  12 ", "a, b, c, d, e, f, g, h and 3 more", "xxhash@seed=0 (inactive)"}},
 		{"status of a finder that has found nothing", []string{"status"}, "/admin/status",
 			`{"node_id":"n1","leader":{"node_id":"n1"},"hash":{"mode":"auto","chunk_size":256,"profiles":[]}}`,
-			"GET", []string{"hash auto, 256 tokens per chunk; no lookup on replica n1 has found anything yet"}},
+			"GET", []string{"auto, chunk size 256; no lookup on n1 has had a hit yet"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := startReplica(t, 200, map[string]string{tt.path: tt.body})
@@ -248,7 +250,7 @@ func TestStatus_LagOfWhoIsLost(t *testing.T) {
 	r := startReplica(t, 200, map[string]string{"/admin/status": `{"leader":{"node_id":"n1"},"commit_index":8,` +
 		`"nodes":[{"node_id":"n2","voter":true,"reachable":false,"applied_index":8,"lag":0}]}`})
 	_, out, _ := kvctrld("status", "--addr", r.URL)
-	if !strings.Contains(strings.Join(strings.Fields(out), " "), " 8 - no contact") {
+	if !strings.Contains(strings.Join(strings.Fields(out), " "), " 8 - unreachable") {
 		t.Errorf("it says\n%s", out)
 	}
 }
@@ -304,7 +306,7 @@ func TestClient_NextAddress(t *testing.T) {
 	}{
 		{"the first is down", deadAddr(t) + "," + good.URL, 0, ""},
 		{"the first has no leader", away.URL + "," + good.URL, 0, ""},
-		{"who does not answer is named", hungUp(t) + "," + refusing.URL, 1, "no answer"},
+		{"who does not answer is named", hungUp(t) + "," + refusing.URL, 1, "no response"},
 		{"a refusal is final", refusing.URL + "," + good.URL, 1, `no worker of instance "i" (404 unknown_instance)`},
 		{"nobody", deadAddr(t) + "," + deadAddr(t), 1, "connection refused"},
 		{"no leader anywhere", away.URL, 1, "no leader (503 no_leader)"},
@@ -342,8 +344,7 @@ func hungUp(t *testing.T) string {
 // TestClient_Words: an error is reported once, and in a readable form.
 func TestClient_Words(t *testing.T) {
 	dead := deadAddr(t)
-	// ours and the dialler's
-	if _, _, errs := kvctrld("status", "--addr", dead); strings.Count(errs, strings.TrimPrefix(dead, "http://")) != 2 {
+	if _, _, errs := kvctrld("status", "--addr", dead); strings.Count(errs, strings.TrimPrefix(dead, "http://")) != 1 {
 		t.Errorf("nobody there: %q", errs)
 	}
 	bad := startReplica(t, 422, map[string]string{"/lookup": `{"detail":[{"type":"missing","loc":["query",` +
@@ -365,27 +366,27 @@ func TestClient_Words(t *testing.T) {
 	// Although one replica certainly did nothing, the other one may have carried it out.
 	away := startReplica(t, 503, map[string]string{"/clear": `{"detail":"no leader","code":"no_leader"}`})
 	if _, _, errs := kvctrld("clear", "i", "--timeout", "5s", "--addr", slow.URL+","+away.URL); !strings.Contains(errs,
-		"it may still be carried out") {
+		"it may still run") {
 		t.Errorf("%q", errs)
 	}
-	if _, _, errs := kvctrld("clear", "i", "--addr", dead+","+away.URL); strings.Contains(errs, "carried out") {
+	if _, _, errs := kvctrld("clear", "i", "--addr", dead+","+away.URL); strings.Contains(errs, "may still run") {
 		t.Errorf("%q", errs)
 	}
 	limited := startReplica(t, 429, map[string]string{"/clear": `{"detail":"not so often","code":"too_often"}`})
 	if _, _, errs := kvctrld("clear", "i", "--timeout", "5s", "--addr",
-		slow.URL+","+limited.URL); !strings.Contains(errs, "it may still be carried out") {
+		slow.URL+","+limited.URL); !strings.Contains(errs, "it may still run") {
 		t.Errorf("%q", errs)
 	}
 	missing := startReplica(t, 404, map[string]string{"/clear": `{"detail":"no such location","code":"no_location"}`})
 	for addr, named := range map[string]bool{dead: false, limited.URL: false, missing.URL: true} {
 		_, _, errs := kvctrld("clear", "i", "--event-id", "mine", "--addr", addr)
-		if strings.Contains(errs, `event "mine"`) != named {
+		if strings.Contains(errs, `operation "mine"`) != named {
 			t.Errorf("%q, want the event: %v", errs, named)
 		}
 	}
 	code, _, errs := kvctrld("clear", "i", "--event-id", "mine", "--timeout", "5s", "--addr", slow.URL)
-	if code != 1 || errs != "kvctrld: event \"mine\": "+slow.URL+
-		": no answer within 5s: it may still be carried out; kvctrld events shows the outcome\n" {
+	if code != 1 || errs != "kvctrld: operation \"mine\": "+slow.URL+
+		": no response within 5s; it may still run, and kvctrld events shows its outcome\n" {
 		t.Errorf("exit %d, %q", code, errs)
 	}
 }
@@ -395,7 +396,7 @@ func TestStatus_NoLeaderIsAFailure(t *testing.T) {
 	for _, args := range [][]string{{"status"}, {"status", "--json"}} {
 		code, out, errs := kvctrld(append(args, "--addr", r.URL)...)
 		if code != 1 || !strings.Contains(errs, "no leader") ||
-			len(args) == 1 && !strings.Contains(out, "not in a cluster yet") {
+			len(args) == 1 && !strings.Contains(out, "has not joined a cluster yet") {
 			t.Errorf("%v: exit %d, %q, %q", args, code, out, errs)
 		}
 	}
@@ -413,8 +414,8 @@ func TestClient_TLS(t *testing.T) {
 	}{
 		{[]string{"--cert", cert, "--key", key}, 0, ""},
 		{nil, 1, "certificate required"},
-		{[]string{"--cert", cert}, 2, "go together"},
-		{[]string{"--cacert", key}, 2, "no certificate in it"},
+		{[]string{"--cert", cert}, 2, "must be set together"},
+		{[]string{"--cacert", key}, 2, "contains no certificate"},
 		{[]string{"--cacert", "/nonexistent"}, 2, "/nonexistent"},
 		{[]string{"--cert", key, "--key", key}, 2, "with key"},
 	} {
@@ -460,31 +461,31 @@ func TestCommandLine_Faults(t *testing.T) {
 		{[]string{"lookup", "--tokens", "[1,"}, 2, "tokens"},
 		{[]string{"lookup"}, 2, "[tokens text] is required; see kvctrld lookup --help"},
 		{[]string{"move", "a", "--tokens", "1"}, 2,
-			"TO[/LOCATION] is missing: kvctrld move FROM[/LOCATION] TO[/LOCATION]"},
+			"missing argument TO[/LOCATION]; usage: kvctrld move FROM"},
 		{[]string{"status", "extra"}, 2, "extra"},
 		{[]string{"join"}, 2, `"node-id", "peer-addr" not set`},
 		{[]string{"join", "--node-id", "a", "--peer-addr", "b:1", "--url", "ftp://c"}, 2,
 			"--url: \"ftp://c\", want a URL"},
-		{[]string{"leave"}, 2, "NODE is missing"},
+		{[]string{"leave"}, 2, "missing argument NODE"},
 		{[]string{"transfer", "a", "b"}, 2, `unexpected argument "b"`},
 		{[]string{"serve", "--nope"}, 2, "--nope"},
-		{[]string{"serve", "prot=1"}, 2, `unknown setting "prot"; the nearest is "port"`},
+		{[]string{"serve", "prot=1"}, 2, `unknown setting "prot" (did you mean "port"`},
 		{[]string{"simulate", "--pull", "a,b"}, 2, "want one of each"},
 		{[]string{"simulate", "--pull", "http://a:1"}, 2, `--pull is "http://a:1", want host:port`},
 		{[]string{"bench", "events", "--reply", "a"}, 2, `--reply is "a", want host:port`},
 		{[]string{"bench", "lookup", "--addr", "https://a:1"}, 2, "want http://host:port"},
-		{[]string{"bench", "trace", "x", "--drain"}, 2, "--drain and --warm go with --restart-every"},
+		{[]string{"bench", "trace", "x", "--drain"}, 2, "--drain and --warm need --restart-every"},
 		{[]string{"bench", "trace", "x", "--restart-every", "1m"}, 2, "--restart-every needs --memory-only"},
-		{[]string{"backup"}, 2, "FILE is missing"},
+		{[]string{"backup"}, 2, "missing argument FILE"},
 		{[]string{"nonsense"}, 2, "nonsense"},
-		{[]string{"clear", "i", "--wait", "no"}, 2, "as in --flag=no"},
-		{[]string{"status", "--adr", "x"}, 2, "unknown flag: --adr; the nearest is --addr"},
-		{[]string{"status", "-addr", "x"}, 2, "write --addr"},
-		{[]string{"events", "--limit", "many"}, 2, `--limit is "many", want a whole number`},
+		{[]string{"clear", "i", "--wait", "no"}, 2, "as in --flag=false"},
+		{[]string{"status", "--adr", "x"}, 2, "unknown flag: --adr (did you mean --addr?)"},
+		{[]string{"status", "-addr", "x"}, 2, "did you mean --addr"},
+		{[]string{"events", "--limit", "many"}, 2, `--limit is "many", want an integer`},
 		{[]string{"status", "--timeout", "soon"}, 2, `--timeout is "soon", want a duration such as 30s`},
 		{[]string{"join", "--node-id", "a", "--peer-addr", "http://b:1"}, 2,
 			`--peer-addr is "http://b:1", want host:port`},
-		{[]string{"bench", "lookup", "--tokens", "2k"}, 2, `--tokens is "2k", want whole numbers`},
+		{[]string{"bench", "lookup", "--tokens", "2k"}, 2, `--tokens is "2k", want integers`},
 		{[]string{"remove"}, 2, "leave"},
 	} {
 		code, _, errs := kvctrld(tt.args...)
@@ -522,7 +523,7 @@ func TestWhatPeopleTryFirst(t *testing.T) {
 			"/admin/status": `{"node_id":"n1","cluster_id":"c9","leader":{"node_id":"n1"},"nodes":[{"node_id":"n1"}]}`,
 		})
 	for _, word := range []string{"members", "peers", "nodes"} {
-		if code, out, errs := kvctrld(word, "--addr", r.URL); code != 0 || !strings.Contains(out, "cluster c9") {
+		if code, out, errs := kvctrld(word, "--addr", r.URL); code != 0 || !strings.Contains(out, "Cluster: c9") {
 			t.Errorf("%s: exit %d, %s%s", word, code, out, errs)
 		}
 	}
@@ -601,7 +602,7 @@ func TestCommands_OfNothing(t *testing.T) {
 	} {
 		code, out, errs := kvctrld(append(strings.Fields(args), "--tokens", "1", "--addr", r.URL)...)
 		if code != 1 || out != "" ||
-			!strings.Contains(errs, done+" 0 tokens (event E1): it is shorter than a chunk; ask for more") {
+			!strings.Contains(errs, done+" 0 tokens (operation E1): it is shorter than a chunk. ask for more") {
 			t.Errorf("%s: exit %d, %s%s", args, code, out, errs)
 		}
 		if asked := r.got[len(r.got)-1]; !strings.Contains(asked, `"instance_id":"a"`) {

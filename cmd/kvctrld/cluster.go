@@ -19,7 +19,7 @@ func newClusterVerbs() []*remote {
 	return []*remote{
 		newStatus(), newJoin(), newLeave(), newBackup(), newRestore(),
 
-		verb("transfer [NODE]", "hand leadership to NODE, or to the most up-to-date voter",
+		verb("transfer [NODE]", "transfer leadership to NODE, or to the most up-to-date voter",
 			func(r *remote, args []string) ([]byte, error) {
 				body := map[string]any{}
 				if len(args) == 1 {
@@ -28,19 +28,20 @@ func newClusterVerbs() []*remote {
 				return r.order("", http.MethodPost, "/admin/transfer", body)
 			}, func(w io.Writer, v struct{ Leader cluster.Leader }) {
 				if v.Leader.NodeID == "" {
-					row(w, "leadership has been handed over; the new leader is not known yet")
+					row(w, "leadership transferred; the new leader is not known yet")
 					return
 				}
-				rowf(w, "node %q leads", v.Leader.NodeID)
+				rowf(w, "node %q is the leader", v.Leader.NodeID)
 			}),
 
-		verb("snapshot", "make the replica take a snapshot now", func(r *remote, _ []string) ([]byte, error) {
-			return r.ask("", "/admin/snapshot", map[string]any{})
-		}, func(w io.Writer, v cluster.Status) {
-			rowf(w, "snapshot taken at index %d", v.LastSnapshotIndex)
-		}),
+		verb("snapshot",
+			"take a Raft snapshot on one replica and compact its log", func(r *remote, _ []string) ([]byte, error) {
+				return r.ask("", "/admin/snapshot", map[string]any{})
+			}, func(w io.Writer, v cluster.Status) {
+				rowf(w, "snapshot taken at index %d", v.LastSnapshotIndex)
+			}),
 
-		verb("digest", "show a digest of a replica's state, which is the same on all replicas at the same index",
+		verb("digest", "show a hash of one replica's state, to compare replicas at the same log index",
 			func(r *remote, _ []string) ([]byte, error) {
 				return r.get("", "/admin/digest")
 			}, func(w io.Writer, v struct {
@@ -75,6 +76,11 @@ func newStatus() *remote {
 		return fmt.Errorf("the cluster has %s: %s", count(len(problems), "problem"), problems[0].Detail)
 	})
 	r.Aliases, r.SuggestFor = []string{"members", "peers", "nodes"}, []string{"leader", "cluster", "info"}
+	r.Long = "Shows the cluster's problems and notices with advice for each, then the replicas and a summary of the " +
+		"fleet. A problem needs an operator. A notice clears by itself, like an event gap, or results from a " +
+		"choice, like a single-node cluster.\n\n" +
+		"The exit code is 1 if no replica responds or the cluster has no leader. With --strict, it is also 1 if " +
+		"there is any problem."
 	r.Flags().BoolVar(&strict, "strict", false, "exit with code 1 if there is any problem; notices do not count")
 	return r
 }
@@ -113,15 +119,15 @@ func (r *remote) problems() []replica.Problem {
 		}
 	}
 	for _, b := range r.bad {
-		i, advice := s.nodeAt(b.addr), remedy(b.err)
+		i, advice := s.nodeAt(b.addr), connectionAdvice(b.err)
 		if i >= 0 && s.Nodes[i].Reachable != nil && !*s.Nodes[i].Reachable &&
 			(errors.Is(b.err, errHangs) || neverSent(b.err)) {
-			continue // the replica itself is silent, which is named already
+			continue // the cluster already reports this replica as unreachable
 		}
 		if i < 0 && neverSent(b.err) {
-			advice += ". If it has left the cluster, leave it out of --addr and KVCTRL_ADDR"
+			advice += " If it has left the cluster, remove it from --addr and KVCTRL_ADDR."
 		}
-		all = append(all, replica.Problem{Reason: replica.Reason{Detail: b.addr + ": " + b.err.Error(), Advice: advice},
+		all = append(all, replica.Problem{Reason: replica.Reason{Detail: b.describeFailure(), Advice: advice},
 			Urgent: true})
 	}
 	return all
@@ -153,14 +159,14 @@ func printStatus(w io.Writer, s replica.Status) {
 	if s.Problems != nil { // the replica is not older
 		printProblems(w, s.Problems)
 	}
-	row(w, "NODE", "ROLE", "ADDRESS", "REST", "TERM", "APPLIED", "LAG", "HEALTH", "VERSION", "FORMATS")
+	row(w, "NODE", "ROLE", "RAFT ADDRESS", "REST URL", "TERM", "APPLIED", "LAG", "HEALTH", "VERSION", "MAX FORMAT")
 	for _, n := range s.Nodes {
 		role := n.Role
 		switch {
 		case n.Joining:
 			role += " (catching up)"
 		case !n.Voter:
-			role += " (no vote)"
+			role += " (non-voting)"
 		}
 		health, applied, lag, formats := "unknown", "-", "-", "-"
 		if n.AppliedIndex != nil {
@@ -173,32 +179,33 @@ func printStatus(w io.Writer, s replica.Status) {
 		case n.Reachable != nil && *n.Reachable:
 			health = "ok"
 		case n.Reachable != nil:
-			health, lag = "no contact", "-" // its last report says nothing about now
+			health, lag = "unreachable", "-" // its last report says nothing about now
 			if n.LastContactMS != nil {
 				health += " for " +
 					(time.Duration(*n.LastContactMS) * time.Millisecond).Round(10*time.Millisecond).String()
 			}
 		}
 		if n.FormatLevel > 0 {
-			formats = fmt.Sprintf("up to %d", n.FormatLevel)
+			formats = fmt.Sprintf("%d", n.FormatLevel)
 		}
 		row(w, n.NodeID, role, n.PeerAddr, n.URL, s.Term, applied, lag, health, cmp.Or(n.Version, "-"), formats)
 	}
 	row(w)
 	switch {
 	case s.ClusterID == "":
-		rowf(w, "replica %s is not in a cluster yet", s.NodeID)
+		rowf(w, "Cluster: replica %s has not joined a cluster yet", s.NodeID)
 	case s.Leader.NodeID == "":
-		rowf(w, "cluster %s, without a leader, as replica %s sees it", s.ClusterID, s.NodeID)
+		rowf(w, "Cluster: %s, no leader (reported by replica %s)", s.ClusterID, s.NodeID)
 	default:
-		rowf(w, "cluster %s, as its leader %s sees it", s.ClusterID, s.Leader.NodeID)
+		rowf(w, "Cluster: %s, leader %s", s.ClusterID, s.Leader.NodeID)
 	}
-	size := "no chunk size yet"
+	size := "chunk size not set yet"
 	if s.ChunkSize > 0 {
 		size = fmt.Sprintf("chunk size %d", s.ChunkSize)
 	}
-	rowf(w, "%d workers of engines, %d keys; %d MP servers, %s", s.Workers, s.Keys, s.Servers, size)
-	rowf(w, "replica %s: log %d bytes, last snapshot at index %d", s.NodeID, s.LogBytes, s.LastSnapshotIndex)
+	rowf(w, "In-process engines: %s, %s", count(s.Workers, "worker"), count(s.Keys, "key"))
+	rowf(w, "MP servers: %d, %s", s.Servers, size)
+	rowf(w, "Raft log on %s: %s, last snapshot at index %d", s.NodeID, sizeText(s.LogBytes), s.LastSnapshotIndex)
 	printLevel(w, s.Status)
 	printHash(w, s)
 }
@@ -215,9 +222,9 @@ func printLevel(w io.Writer, s cluster.Status) {
 	switch {
 	case s.FormatLevel == 0: // the replica is older
 	case newest > s.FormatLevel && len(hold) > 0:
-		rowf(w, "format level %d, until these replicas accept a newer one: %s", s.FormatLevel, strings.Join(hold, ", "))
+		rowf(w, "Format level: %d (held back by %s)", s.FormatLevel, strings.Join(hold, ", "))
 	default:
-		rowf(w, "format level %d", s.FormatLevel)
+		rowf(w, "Format level: %d", s.FormatLevel)
 	}
 }
 
@@ -231,17 +238,17 @@ func printHash(w io.Writer, s replica.Status) {
 	case s.Hash == nil || s.Workers == 0 && s.Servers > 0:
 		return
 	case len(s.Hash.Profiles) == 0:
-		rowf(w, "hash %s, %d tokens per chunk; no lookup on replica %s has found anything yet",
+		rowf(w, "Hash profile: %s, chunk size %d; no lookup on %s has had a hit yet",
 			s.Hash.Mode, s.Hash.ChunkSize, s.NodeID)
 		return
 	}
-	rowf(w, "hash %s; profiles that lookups on replica %s have found chunks with:", s.Hash.Mode, s.NodeID)
+	rowf(w, "Hash profile: %s; lookups on %s have had hits with these profiles:", s.Hash.Mode, s.NodeID)
 	row(w)
-	row(w, "PROFILE", "CHUNK", "LOOKUPS", "LAST HIT", "INSTANCES")
+	row(w, "PROFILE", "CHUNK SIZE", "HITS", "LAST HIT", "INSTANCES")
 	for _, p := range s.Hash.Profiles {
 		name, last := p.Name, "never"
 		if !p.InUse {
-			name += " (not recently)"
+			name += " (inactive)"
 		}
 		if p.LastHit > 0 {
 			last = clock(p.LastHit)
@@ -258,7 +265,7 @@ func newJoin() *remote {
 	var id, peer, rest string
 	var noVote bool
 	r := verb("join --node-id ID --peer-addr HOST:PORT",
-		"add a running replica to the cluster, or change a replica's address",
+		"add a running replica to the cluster, or change its address",
 		func(r *remote, _ []string) ([]byte, error) {
 			if _, err := hostPort(peer); err != nil {
 				return nil, misuse("--peer-addr is %w", err)
@@ -275,18 +282,18 @@ func newJoin() *remote {
 		}, func(w io.Writer, v cluster.JoinResult) {
 			switch {
 			case !v.Changed:
-				rowf(w, "node %q is already in the cluster as requested", id)
+				rowf(w, "node %q is already a member; nothing changed", id)
 			case v.Voter || noVote:
-				rowf(w, "node %q is in the cluster", id)
+				rowf(w, "node %q joined the cluster", id)
 			default:
-				rowf(w, "node %q is in the cluster and will vote once it has caught up", id)
+				rowf(w, "node %q joined the cluster and becomes a voter once it has caught up", id)
 			}
 		})
 	f := r.Flags()
-	f.StringVar(&id, "node-id", "", "the replica's node id, as shown by kvctrld status --addr on the replica itself")
-	f.StringVar(&peer, "peer-addr", "", "host:port that other replicas dial to reach it")
-	f.StringVar(&rest, "url", "", "REST URL at which clients reach it (default: the replica's own --advertise-url)")
-	f.BoolVar(&noVote, "no-vote", false, "add it as a permanent copy that never votes")
+	f.StringVar(&id, "node-id", "", "node ID of the replica; kvctrld status --addr REPLICA shows it")
+	f.StringVar(&peer, "peer-addr", "", "Raft address (host:port) at which the other replicas reach the replica")
+	f.StringVar(&rest, "url", "", "REST URL of the replica (default: its --advertise-url)")
+	f.BoolVar(&noVote, "no-vote", false, "add the replica as a non-voting replica")
 	must(r.MarkFlagRequired("node-id"))
 	must(r.MarkFlagRequired("peer-addr"))
 	return r
@@ -294,16 +301,15 @@ func newJoin() *remote {
 
 func newLeave() *remote {
 	var force bool
-	r := verb("leave NODE", "remove a replica from the cluster; its process then exits",
+	r := verb("leave NODE", "remove a replica from the cluster and stop its process",
 		func(r *remote, args []string) ([]byte, error) {
 			if err := r.look(); err != nil {
 				return nil, err
 			}
 			if left, need := without(r.good[0].Status.Status, args[0]); need > 0 {
 				r.yes = r.yes || force
-				if err := r.confirm("%s is alive, and without it no failure is tolerated: "+
-					"%d of %d replicas are needed for every change, "+
-					"and it can come back only with an empty data directory",
+				if err := r.confirm("replica %s is healthy. Without it, writes need %d of %d voters, so the cluster "+
+					"tolerates no further failure. It can rejoin only with an empty data directory",
 					args[0], need, left); err != nil {
 					return nil, err
 				}
@@ -315,7 +321,7 @@ func newLeave() *remote {
 			rowf(w, "node %q has left the cluster", v.NodeID)
 		})
 	r.SuggestFor = []string{"remove", "rm", "delete"}
-	r.Flags().BoolVar(&force, "force", false, "remove it even if the remaining replicas have no majority")
+	r.Flags().BoolVar(&force, "force", false, "remove the replica even if the remaining voters have no quorum")
 	return r.asks()
 }
 

@@ -66,7 +66,7 @@ func flagError(cmd *cobra.Command, err error) error {
 	if word := unknown.GetSpecifiedShortnames(); word != "" { // -port 9000
 		name, _, _ := strings.Cut(word, "=")
 		if cmd.Flags().Lookup(name) != nil && len(name) > 1 {
-			return fmt.Errorf("%w; write --%s", err, name)
+			return fmt.Errorf("%w (did you mean --%s?)", err, name)
 		}
 		return err
 	}
@@ -79,15 +79,15 @@ func flagError(cmd *cobra.Command, err error) error {
 		}
 	})
 	if len(longer) > 0 {
-		return fmt.Errorf("%w; it may be %s", err, strings.Join(longer, " or "))
+		return fmt.Errorf("%w (did you mean %s?)", err, strings.Join(longer, " or "))
 	}
 	if !cmd.HasParent() { // kvctrld --port 9000
 		if serveLine.named(name) != nil {
-			return fmt.Errorf("%w; write kvctrld serve --%s", err, name)
+			return fmt.Errorf("%w (did you mean kvctrld serve --%s?)", err, name)
 		}
 	}
 	if near, ok := nearest.Name(name, names); ok {
-		return fmt.Errorf("%w; the nearest is --%s", err, near)
+		return fmt.Errorf("%w (did you mean --%s?)", err, near)
 	}
 	return err
 }
@@ -117,12 +117,13 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 	}
 	switch {
 	case len(args) < least:
-		return fmt.Errorf("%s is missing: %s %s", names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
+		return fmt.Errorf("missing argument %s; usage: %s "+
+			"%s", names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
 	case len(args) > len(names):
 		return fmt.Errorf("unexpected argument %q%s", args[len(names)], argumentHint(args[len(names)]))
 	case slices.Contains(args, "") && cmd.Name() != "transfer": // for which that is any node
 		name, _, _ := strings.Cut(strings.Trim(names[slices.Index(args, "")], "[]"), "[")
-		return fmt.Errorf("%s is empty: is a variable not set?", name)
+		return fmt.Errorf("argument %s is empty (is a shell variable unset?)", name)
 	}
 	return nil
 }
@@ -130,7 +131,7 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 // argumentHint says what may have been meant by an argument that does not belong there.
 func argumentHint(arg string) string {
 	if _, ok := yesOrNo(arg); ok { // --wait no
-		return "; a flag that is on or off takes its value after =, as in --flag=no"
+		return "; a boolean flag takes its value after =, as in --flag=false"
 	}
 	if name := strings.TrimLeft(arg, "–—"); name != arg { // word processors turn -- into these
 		return "; write --" + strings.TrimLeft(name, "-")

@@ -24,7 +24,7 @@ func newCommands() []*remote {
 	return []*remote{
 		newPin(), newCompress("compress"), newCompress("decompress"), newMove(), newForget(),
 
-		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from an instance's location",
+		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from one location of an in-process engine",
 			"cleared", (*remote).place),
 	}
 }
@@ -40,7 +40,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		if err != nil {
 			return err
 		}
-		inVain(r.Command, "it is for MP servers", "model", "salt", "tag", "ranks")
+		inVain(r.Command, "it applies only to MP servers", "model", "salt", "tag", "ranks")
 		if body["should_copy"] == true {
 			done = "copied"
 		}
@@ -72,22 +72,24 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 			Tokens int64  `json:"num_tokens"`
 		}](answer, r.otherKind(err, replica.Engines, body["instance_id"]))
 		if err == nil && wait && v.Tokens == 0 && tokens != nil {
-			err = fmt.Errorf("%s 0 tokens (event %s): %s", done, v.Event, r.why(tokens, body))
+			err = fmt.Errorf("%s 0 tokens (operation %s): %s", done, v.Event, r.why(tokens, body))
 		}
 		return show(r, answer, err, func(w io.Writer, _ any) {
 			if wait {
-				rowf(w, "%s %d tokens (event %s)", done, v.Tokens, v.Event)
+				rowf(w, "%s %d tokens (operation %s)", done, v.Tokens, v.Event)
 			} else {
-				rowf(w, "event %s is in progress; kvctrld events shows the outcome", v.Event)
+				rowf(w, "operation %s is in progress; kvctrld events shows its outcome", v.Event)
 			}
 		})
 	})
 	f := r.Flags()
 	f.StringVar(&eventID, "event-id", "",
-		"your own id for this command; reusing an id returns the first outcome and runs nothing (default: generated)")
-	f.BoolVar(&wait, "wait", true, "wait for the outcome; with --wait=false, kvctrld events shows it")
+		"idempotency key and ID of the operation; repeating an ID returns the first outcome and runs nothing "+
+			"(default: generated)")
+	f.BoolVar(&wait, "wait", true,
+		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
 	f.DurationVar(&deadline, "deadline", 0,
-		"longest wait for each worker to answer (default: the server's --worker-deadline)")
+		"timeout for each worker's response (default: the server's --worker-deadline)")
 	if strings.Contains(use, "--tokens") {
 		r.takesPrompt()
 		must(r.MarkFlagRequired("tokens"))
@@ -103,14 +105,15 @@ func (r *remote) why(tokens []int64, body map[string]any) string {
 	}
 	d, err := into[httpapi.Diagnosis](r.askEngines("/diagnose", tokens, name))
 	if err != nil || len(d.Reasons) == 0 {
-		return "nothing of the prompt is there; kvctrld diagnose with the same --tokens explains why"
+		return "the instance has no chunk of the prompt; run kvctrld diagnose with the same --tokens for the cause"
 	}
-	return d.Reasons[0].Detail + "; " + d.Reasons[0].Advice
+	return d.Reasons[0].Detail + ". " + d.Reasons[0].Advice
 }
 
 func newCompress(verb string) *remote {
 	var method string
-	r := newOrder(verb+" INSTANCE[/LOCATION] --tokens ...", verb+" a prompt's chunks in place", verb+"ed",
+	r := newOrder(verb+" INSTANCE[/LOCATION] --tokens ...", verb+" a prompt's chunks on an in-process "+
+		"engine", verb+"ed",
 		func(r *remote, args []string) (map[string]any, error) {
 			body, err := r.place(args)
 			body["method"] = method
@@ -156,7 +159,8 @@ func newMove() *remote {
 		if refusal(err).status == http.StatusNotFound {
 			to, unknown := r.find(args[1])
 			if unknown == nil && (m.server && to.kind == "engine" || to.server && m.kind == "engine") {
-				return fmt.Errorf("%q is an %s and %q an %s: prompts move between two of a kind",
+				return fmt.Errorf("%q is an %s and %q is an %s: source and destination must both be engines or both "+
+					"be MP servers",
 					args[0], m.kind, args[1], to.kind)
 			}
 		}
@@ -202,7 +206,7 @@ func namesLocation(arg string) bool {
 
 func newForget() *remote {
 	var storage bool
-	r := verb("forget INSTANCE[/WORKER]", "remove an engine or MP server that is gone, or one of an engine's workers",
+	r := verb("forget INSTANCE[/WORKER]", "remove a permanently stopped engine, worker or MP server from the index",
 		func(r *remote, args []string) ([]byte, error) {
 			m, err := r.find(args[0])
 			if err == nil && storage && m.plane != replica.Servers { // no engine is meant, whatever its name
@@ -210,7 +214,7 @@ func newForget() *remote {
 				err = r.mpServer(&m, args[0])
 			}
 			if err == nil && m.alive {
-				err = r.confirm("%s %s is alive: what it holds will not be found until it has come back by itself",
+				err = r.confirm("%s %s is alive: lookups will miss its chunks until it registers again",
 					m.kind, args[0])
 			}
 			if err != nil {
@@ -223,7 +227,7 @@ func newForget() *remote {
 			if storage {
 				err = r.notForEngines(err, "--storage", args[0])
 			} else if slices.Contains([]string{"unknown_instance", "unknown_server"}, refusal(err).code) {
-				err = fmt.Errorf("nobody is called %q: kvctrld instances lists engines and MP servers", args[0])
+				err = fmt.Errorf("no engine or MP server is named %q; kvctrld instances lists them", args[0])
 			}
 			return answer, err
 		}, func(w io.Writer, v struct {
@@ -236,11 +240,12 @@ func newForget() *remote {
 			}
 			row(w, text)
 		})
-	r.Long = "Removes an engine or MP server that is gone, or one of an engine's workers, " +
-		"with what it held in memory. One that still\n" +
-		"runs comes back by itself, with its next heartbeat or the next chunk that it stores."
+	r.Long = "Removes an engine, one worker of an engine, or an MP server from the index, together with its " +
+		"in-memory chunks. No cached data is deleted. An instance that is still running registers again with its " +
+		"next heartbeat or cache event."
 	r.Flags().BoolVar(&storage, "storage", false,
-		"for an MP server whose machine is gone: also forget what it had on disks of its own")
+		"also remove the chunks on the MP server's local disks from the index; use this if its machine is "+
+			"permanently gone")
 	return r.asks()
 }
 
@@ -306,11 +311,11 @@ func (r *remote) otherKind(err error, asked replica.Plane, id any) error {
 func (r *remote) wrongKind(asked replica.Plane, name string) error {
 	switch m, _ := r.find(name); {
 	case m.server && asked == replica.Engines && r.Name() == "pin":
-		return fmt.Errorf("%q is an MP server, and a pin is for all of them: leave its name out", name)
+		return fmt.Errorf("%q is an MP server, and pins apply to all MP servers: omit the instance name", name)
 	case m.server && asked == replica.Engines:
-		return fmt.Errorf("%q is an MP server, and %s is for engines", name, r.Name())
+		return fmt.Errorf("%q is an MP server, but %s applies only to in-process engines", name, r.Name())
 	case m.kind == "engine" && asked == replica.Servers:
-		return fmt.Errorf("%q is an engine, and %s is for MP servers", name, r.Name())
+		return fmt.Errorf("%q is an engine, but %s applies only to MP servers", name, r.Name())
 	}
 	return nil
 }
@@ -319,7 +324,7 @@ func (r *remote) wrongKind(asked replica.Plane, name string) error {
 func (r *remote) notForEngines(err error, flag, name string) error {
 	if name != "" && refusal(err).status == http.StatusNotFound {
 		if m, _ := r.find(name); m.kind == "engine" {
-			return fmt.Errorf("%q is an engine, and %s is for MP servers", name, flag)
+			return fmt.Errorf("%q is an engine, but %s applies only to MP servers", name, flag)
 		}
 	}
 	return err

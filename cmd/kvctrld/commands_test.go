@@ -47,7 +47,7 @@ func TestForget_OneWorker(t *testing.T) {
 			defer s.Close()
 			code, _, stderr := kvctrld("forget", c.typed, "--addr", s.URL)
 			if code != c.code || code == 0 && removed["worker_id"] != c.worker ||
-				code != 0 && !strings.Contains(stderr, "nobody is called") {
+				code != 0 && !strings.Contains(stderr, "no engine or MP server is named") {
 				t.Errorf("exit code %d, removed %v; want %d, worker %v\n%s", code, removed, c.code, c.worker, stderr)
 			}
 		})

@@ -30,12 +30,12 @@ func (c config) discover(ctx context.Context, url string) (cluster.Identity, err
 	defer client.http.CloseIdleConnections()
 	s := client.statusOf(ctx, url)
 	if s.err == nil && s.NodeID == "" {
-		s.err = errors.New("it does not know its node id yet: its log is being opened")
+		s.err = errors.New("the replica is still opening its log and has no node ID yet")
 	}
 	if s.err != nil {
 		err := fmt.Errorf("%s: %w", url, s.err)
-		if advice := tlsRemedy(s.err, "--join", "--join-ca", "--tls-cert and --tls-key"); advice != "" {
-			err = fmt.Errorf("%w; %s", err, advice)
+		if advice := tlsAdvice(s.err, "--join", "--join-ca", "--tls-cert and --tls-key"); advice != "" {
+			err = fmt.Errorf("%w. %s", err, advice)
 		}
 		return cluster.Identity{}, err
 	}
@@ -56,7 +56,7 @@ func (c config) client() (*client, error) {
 		}
 		if security.RootCAs == nil {
 			if security.RootCAs, err = x509.SystemCertPool(); err != nil {
-				return nil, fmt.Errorf("the system's certificate authorities: %w", err)
+				return nil, fmt.Errorf("cannot load the system CAs: %w", err)
 			}
 		}
 		if err := addAuthority(security.RootCAs, file); err != nil {
@@ -74,7 +74,7 @@ func newAlive() *cobra.Command {
 	var timeout time.Duration
 	cmd := &cobra.Command{
 		Use:   "alive [URL]",
-		Short: "check whether the replica in this container answers, with or without a leader",
+		Short: "liveness check: exit with code 0 if the local replica responds, even without a leader",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			var own tlsFiles // replicas with a tls-ca ask for it
 			if len(args) == 0 {
@@ -100,7 +100,7 @@ func newAlive() *cobra.Command {
 			return nil
 		},
 	}
-	cmd.Flags().DurationVar(&timeout, "timeout", 3*time.Second, "longest wait for an answer")
+	cmd.Flags().DurationVar(&timeout, "timeout", 3*time.Second, "request timeout")
 	return cmd
 }
 
@@ -143,7 +143,7 @@ func secretIn(file string) (string, error) {
 	text, err := readInput("@"+file, nil, 4096)
 	secret := strings.TrimSpace(text)
 	if err == nil && (secret == "" || strings.ContainsAny(secret, "\r\n")) {
-		err = errors.New("want one line with a key")
+		err = errors.New("want a single line with the token or key")
 	}
 	if err != nil {
 		return "", fmt.Errorf("%s: %w", file, err)

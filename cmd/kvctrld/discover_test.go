@@ -34,8 +34,8 @@ func TestDiscovery(t *testing.T) {
 		url, has string
 	}{
 		{startReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL,
-			"does not know its node id yet"},
-		{startReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "no replica of kvctrl answers there"},
+			"has no node ID yet"},
+		{startReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "not from a kvctrl replica"},
 		{startReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL,
 			"404"},
 		{startReplica(t, 401,

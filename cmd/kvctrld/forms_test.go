@@ -143,11 +143,11 @@ func TestConfig_LMCachesBeginnings(t *testing.T) {
 		t.Errorf("%s", diff)
 	}
 	for flag, words := range map[string]string{
-		"--monitor": "it may be --monitor-ports or --monitor-port",
-		"--h":       "it may be --host or --health-check-interval or --hash or --hash-seeds or --help-all or --help",
-		"--boot":    "it may be --bootstrap-expect", // LMCache has no such flag
-		"--prot":    "the nearest is --port",
-		"-port":     "write --port",
+		"--monitor": "did you mean --monitor-ports or --monitor-port",
+		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --help-all or --help",
+		"--boot":    "did you mean --bootstrap-expect", // LMCache has no such flag
+		"--prot":    "did you mean --port",
+		"-port":     "did you mean --port",
 	} {
 		if code, _, errs := kvctrld("serve", flag, "1"); code != exitConfig || !strings.Contains(errs, words) {
 			t.Errorf("%s: exit %d, %s; want %q", flag, code, errs, words)
@@ -158,7 +158,7 @@ func TestConfig_LMCachesBeginnings(t *testing.T) {
 // TestFlagWithoutCommand: whoever forgets serve is told so.
 func TestFlagWithoutCommand(t *testing.T) {
 	code, _, errs := kvctrld("--port", "9000")
-	if code != exitConfig || !strings.Contains(errs, "write kvctrld serve --port") {
+	if code != exitConfig || !strings.Contains(errs, "did you mean kvctrld serve --port") {
 		t.Errorf("exit %d, %s", code, errs)
 	}
 }
@@ -166,17 +166,17 @@ func TestFlagWithoutCommand(t *testing.T) {
 // TestConfig_WhatIsWrong: the message names the value and what is wanted, in plain English.
 func TestConfig_WhatIsWrong(t *testing.T) {
 	for _, tt := range []struct{ flag, value, want string }{
-		{"port", "abc", `--port is "abc", want a whole number`},
-		{"port", "", `--port is "", want a whole number`},
+		{"port", "abc", `--port is "abc", want an integer`},
+		{"port", "", `--port is "", want an integer`},
 		{"max-body", "32XB", `--max-body is "32XB", want a size such as 500MB or 2GiB`},
 		{"lmcache-worker-timeout", "soon", `--lmcache-worker-timeout is "soon", want a duration such as 30s`},
-		{"host", "http://0.0.0.0", `host is "http://0.0.0.0", want a host alone, such as 0.0.0.0`},
-		{"host", "10.0.0.1:9000", `want a host alone, such as 10.0.0.1`},
+		{"host", "http://0.0.0.0", `host is "http://0.0.0.0", want a host name or IP address`},
+		{"host", "10.0.0.1:9000", `without scheme or port, such as 10.0.0.1`},
 		{"advertise-host", "http://kv-proxy",
-			`advertise-host is "http://kv-proxy", want a host alone, such as kv-proxy`},
-		{"advertise-host", "https://kv-proxy:9000/", `want a host alone, such as kv-proxy`},
-		{"advertise-host", "kv-proxy/", `want a host alone, such as kv-proxy`},
-		{"advertise-host", "a,b", `want a host alone`},
+			`without scheme or port, such as kv-proxy`},
+		{"advertise-host", "https://kv-proxy:9000/", `without scheme or port, such as kv-proxy`},
+		{"advertise-host", "kv-proxy/", `without scheme or port, such as kv-proxy`},
+		{"advertise-host", "a,b", `without scheme or port`},
 		{"peer-addr", "http://10.0.0.1:9400", `want host:port, such as 10.0.0.1:9400`},
 		{"peer-addr", "fd00::1:9400", `or [fd00::1]:9400`},
 		{"peer-addr", "10.0.0.1:peer", `want host:port`},
@@ -202,7 +202,7 @@ func TestConfig_WhatIsWrong(t *testing.T) {
 func TestConfig_WithoutEffect(t *testing.T) {
 	c := mustLoad(t, nil, nil,
 		[]string{"KVCTRLD_PORT=9100", "KVCTRLD_SERVICE_HOST=10.0.0.1", "KVCTRLD_PORT_9000_TCP=tcp://10.0.0.1:9000"})
-	if !cmp.Equal(c.Warnings, []string{"KVCTRLD_PORT has no effect: write KVCTRL_PORT"}) {
+	if !cmp.Equal(c.Warnings, []string{"KVCTRLD_PORT has no effect (did you mean KVCTRL_PORT?)"}) {
 		t.Errorf("warnings %q", c.Warnings)
 	}
 }

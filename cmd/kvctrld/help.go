@@ -12,8 +12,7 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// This file prints kvctrld --help and the --help of the commands that start a replica, each on
-// one screen.
+// This file formats the help of the root command and of the server commands so that each fits on one screen.
 
 // helpWidth is the longest line of a help text.
 const helpWidth = 98
@@ -21,9 +20,9 @@ const helpWidth = 98
 // commandGroups are the headings of kvctrld --help. Each command is in one of them; the others
 // there are only named.
 var commandGroups = []struct{ title, commands, others string }{
-	{"Run", "serve coordinator relay", ""},
+	{"Servers", "serve coordinator relay", ""},
 	{"Cluster", "status join leave transfer backup restore", "digest inspect snapshot"},
-	{"Look and explain", "lookup diagnose instances events", "check-finish health workers"},
+	{"Inspect", "lookup diagnose instances events", "check-finish health workers"},
 	{"Cache", "move pin clear quota drain warm forget", "chunk-size compress decompress delete pins prefetch unpin"},
 	{"Tools", "simulate bench", "alive completion help version"},
 }
@@ -37,7 +36,7 @@ func setHelp(root *cobra.Command) {
 			printCommands(cmd.OutOrStdout(), root)
 			return
 		}
-		cmd.Long = paragraphs(cmd.Long)
+		cmd.Long = paragraphs(description(cmd))
 		whole(cmd, args)
 	})
 	root.SetUsageFunc(func(cmd *cobra.Command) error { // after kvctrld help NONSENSE
@@ -51,8 +50,16 @@ func setHelp(root *cobra.Command) {
 		fmt.Sprintf(".FlagUsagesWrapped %d", helpWidth)))
 }
 
+// description returns a command's long description, or its summary as a sentence.
+func description(cmd *cobra.Command) string {
+	if cmd.Long != "" || cmd.Short == "" {
+		return cmd.Long
+	}
+	return strings.ToUpper(cmd.Short[:1]) + cmd.Short[1:] + "."
+}
+
 func printCommands(w io.Writer, root *cobra.Command) {
-	fmt.Fprintf(w, "kvctrld runs replicas of a %s,\nand is the client for them.\n", root.Short)
+	fmt.Fprintf(w, "kvctrld is the server and the command-line client of kvctrl,\na %s.\n", root.Short)
 	for _, g := range commandGroups {
 		fmt.Fprintf(w, "\n%s\n", g.title)
 		for _, name := range strings.Fields(g.commands) {
@@ -64,13 +71,12 @@ func printCommands(w io.Writer, root *cobra.Command) {
 			fmt.Fprintf(w, "  also: %s\n", strings.ReplaceAll(g.others, " ", ", "))
 		}
 	}
-	fmt.Fprintln(w, "\nkvctrld COMMAND --help explains one, with its flags.")
+	fmt.Fprintln(w, "\nRun \"kvctrld COMMAND --help\" for the flags and examples of a command.")
 }
 
-// setHelp shows the flags that everybody needs, and the names of the others. --help-all
-// explains all.
+// setHelp makes --help describe the common flags and only name the others. It adds --help-all, which describes all.
 func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
-	all = cmd.Flags().Bool("help-all", false, "explain every flag")
+	all = cmd.Flags().Bool("help-all", false, "show all flags with their descriptions")
 	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout()))
 		if *all {
@@ -82,7 +88,7 @@ func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
 		for _, name := range l.common {
 			printFlag(w, cmd.Flags().Lookup(name))
 		}
-		fmt.Fprintf(w, "\nFurther flags; %s --help-all explains them:\n", cmd.CommandPath())
+		fmt.Fprintf(w, "\nOther flags (%s --help-all describes them):\n", cmd.CommandPath())
 		for _, g := range l.groups {
 			var names []string
 			for _, o := range g.options {
@@ -96,16 +102,16 @@ func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
 	return all
 }
 
-// printFlag prints the beginning of what a flag means, which says enough.
+// printFlag prints one line for a flag: its name, its value type, the first clause of its description, and its default.
 func printFlag(w io.Writer, f *pflag.Flag) {
 	text := f.Usage
-	for _, end := range []string{"; ", ". ", " (default"} {
+	for _, end := range []string{"; ", ". "} {
 		text, _, _ = strings.Cut(text, end)
 	}
 	if f.DefValue != "" && f.DefValue != "0" {
-		text += " (" + f.DefValue + ")"
+		text += " (default " + f.DefValue + ")"
 	}
-	fmt.Fprintf(w, "  --%-18s %s\n", f.Name, text)
+	fmt.Fprintf(w, "  --%-22s %s\n", f.Name+" "+f.Value.Type(), text)
 }
 
 // paragraphs breaks a text into lines anew, except where lines are indented.
@@ -139,7 +145,7 @@ func wrap(words []string, width int, newline string) string {
 func newMan() *cobra.Command {
 	return &cobra.Command{
 		Use:    "man DIRECTORY",
-		Short:  "write the manual pages of all commands to a directory",
+		Short:  "write the man pages of all commands to a directory",
 		Hidden: true,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := os.MkdirAll(args[0], 0o755); err != nil {

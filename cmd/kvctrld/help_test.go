@@ -64,3 +64,40 @@ func TestHelp_All(t *testing.T) {
 		}
 	}
 }
+
+func TestEveryCommandHasExamplesThatParse(t *testing.T) {
+	for _, cmd := range below(newRoot()) {
+		if cmd.Hidden || cmd.HasSubCommands() || cmd.Name() == "version" {
+			continue
+		}
+		lines := commandsIn(cmd.Example)
+		if len(lines) == 0 {
+			t.Errorf("%s has no example", cmd.CommandPath())
+		}
+		for _, args := range lines {
+			if err := understood(args); err != nil {
+				t.Errorf("example kvctrld %s: %v", strings.Join(args, " "), err)
+			}
+		}
+	}
+}
+
+func TestServerHelpShowsValueTypesAndOnlyRealDefaults(t *testing.T) {
+	_, out, _ := kvctrld("serve", "--help")
+	for _, want := range []string{
+		`--data-dir string .*\(default kvctrl-data\)\n`, `--coordinator-port int .*\(default: off\)\n`,
+	} {
+		if !regexp.MustCompile(want).MatchString(out) {
+			t.Errorf("got no match for %s in\n%s", want, out)
+		}
+	}
+}
+
+func TestServerErrorsNameCommandsInsteadOfRoutes(t *testing.T) {
+	r := startReplica(t, 404, map[string]string{
+		"/clear": `{"detail":"no such instance: GET /instances lists them; see GET /instances/usage","code":"x"}`})
+	const want = "kvctrld instances lists them; see GET /instances/usage"
+	if _, _, stderr := kvctrld("clear", "a", "--addr", r.URL); !strings.Contains(stderr, want) {
+		t.Errorf("got %q, want %q in it", stderr, want)
+	}
+}

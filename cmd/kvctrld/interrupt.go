@@ -126,7 +126,7 @@ func (out output) Write(p []byte) (int, error) {
 
 func (out output) limit() (context.Context, context.CancelFunc) {
 	return context.WithTimeoutCause(out.ctx, out.patience, &os.PathError{Op: "write", Path: out.name,
-		Err: fmt.Errorf("nobody has read from it for %s (--timeout)", out.patience)})
+		Err: fmt.Errorf("no data was read from it for %s (--timeout)", out.patience)})
 }
 
 // unlessEnded returns what work does with a file, or why ctx has ended before. The work then goes on alone.

@@ -65,10 +65,10 @@ func TestLook_WhoWins(t *testing.T) {
 	}{
 		{"the first", []string{led, led}, 0, ""},
 		{"the leader", []string{led, status("c", "n1", `,"role":"leader"`)}, 1, ""},
-		{"after one that is frozen", []string{"", led}, 1, "it hangs"},
-		{"after two", []string{"", "", led}, 2, "it hangs"},
+		{"after one that is frozen", []string{"", led}, 1, "is not responding"},
+		{"after two", []string{"", "", led}, 2, "is not responding"},
 		{"after one without a leader", []string{leaderless, led}, 1, ""},
-		{"after one in no cluster yet", []string{status("", "", ""), led}, 1, "it is starting, or in no cluster yet"},
+		{"after one in no cluster yet", []string{status("", "", ""), led}, 1, "is starting or has not joined"},
 		{"the newest term", []string{status("c", "n1", `,"term":1`), status("c", "n1", `,"term":2`)}, 1, ""},
 		{"most addresses", []string{status("other", "n9", ""), led, led}, 1, "belongs to another cluster, other"},
 		{"most addresses, though nobody leads there", []string{status("other", "n9", ""), leaderless, leaderless}, 1,
@@ -114,7 +114,7 @@ func TestLook_Ports(t *testing.T) {
 	tunnel := startStandIn(t, `{"node_id":"n1","cluster_id":"c","leader":{"node_id":"n1"},"plane":"engines",`+
 		`"ports":{"engines":PORT,"mp_servers":`+portOf(stranger.URL)+`}}`)
 	if code, _, errs := kvctrld("quota", "t", "1", "--addr", tunnel.URL); code != 1 || stranger.changes.Load() != 0 ||
-		!strings.Contains(errs, "name the right address in --addr") {
+		!strings.Contains(errs, "add the correct address") {
 		t.Errorf("exit %d, %s; %d changes at another cluster", code, errs, stranger.changes.Load())
 	}
 	alone := startStandIn(t, `{"node_id":"n1","leader":{"node_id":"n1"},"plane":"engines","ports":{"engines":PORT}}`)
@@ -145,20 +145,20 @@ func TestOtherKind(t *testing.T) {
 	}))
 	defer s.Close()
 	for line, says := range map[string]string{
-		"move engine server --tokens 1":       "prompts move between two of a kind",
-		"move server engine --tokens 1":       "prompts move between two of a kind",
-		"pin server --tokens 1":               "leave its name out",
-		"clear server":                        `"server" is an MP server, and clear is for engines`,
-		"compress server --tokens 1":          "compress is for engines",
-		"delete engine --tokens 1":            `"engine" is an engine, and delete is for MP servers`,
-		"prefetch engine --tokens 1":          "prefetch is for MP servers",
-		"drain engine":                        "drain is for MP servers",
-		"drain engine --stop":                 "drain is for MP servers",
-		"warm engine --stop":                  "warm is for MP servers",
-		"forget engine --storage":             `"engine" is an engine, and --storage is for MP servers`,
-		"pin --tokens 1 --prefetch-to engine": "--prefetch-to is for MP servers",
-		"health server":                       "health is for engines",
-		"workers server":                      "workers is for engines",
+		"move engine server --tokens 1":       "must both be engines or both be MP servers",
+		"move server engine --tokens 1":       "must both be engines or both be MP servers",
+		"pin server --tokens 1":               "omit the instance name",
+		"clear server":                        `"server" is an MP server, but clear applies only to in-process engines`,
+		"compress server --tokens 1":          "compress applies only to in-process engines",
+		"delete engine --tokens 1":            `"engine" is an engine, but delete applies only to MP servers`,
+		"prefetch engine --tokens 1":          "prefetch applies only to MP servers",
+		"drain engine":                        "drain applies only to MP servers",
+		"drain engine --stop":                 "drain applies only to MP servers",
+		"warm engine --stop":                  "warm applies only to MP servers",
+		"forget engine --storage":             `an engine, but --storage applies only to MP servers`,
+		"pin --tokens 1 --prefetch-to engine": "--prefetch-to applies only to MP servers",
+		"health server":                       "health applies only to in-process engines",
+		"workers server":                      "workers applies only to in-process engines",
 		"health nobody":                       `no engine "nobody" is registered`,
 		"clear nobody":                        "who is that",
 	} {
@@ -187,8 +187,8 @@ func TestOlderRelease(t *testing.T) {
 	}))
 	defer s.Close()
 	for line, says := range map[string]string{
-		"backup -": "has no /admin/backup: it may be of an older release",
-		"quota":    "MP servers behind port 9300",
+		"backup -": "does not support /admin/backup; it may run an older release",
+		"quota":    "port 9300 for MP servers",
 	} {
 		code, _, errs := kvctrld(append(strings.Fields(line), "--addr", s.URL)...)
 		if code != 1 || !strings.Contains(errs, says) {

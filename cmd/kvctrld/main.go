@@ -104,7 +104,7 @@ func below(cmd *cobra.Command) (all []*cobra.Command) {
 func newRoot() *cobra.Command {
 	root := &cobra.Command{
 		Use:           "kvctrld",
-		Short:         "highly available cache controller for LMCache fleets",
+		Short:         "highly available control plane for LMCache",
 		Version:       versionText(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
@@ -118,6 +118,7 @@ func newRoot() *cobra.Command {
 	}
 	for _, cmd := range below(root) {
 		prepare(cmd)
+		addExamples(cmd)
 	}
 	setHelp(root)
 	return root
@@ -163,7 +164,7 @@ func exitOf(err error) error {
 // configError marks errors in the command line or the configuration; nil if there are none.
 func configError(faults ...error) error {
 	if err := errors.Join(faults...); err != nil {
-		return misuse("configuration: %w", err)
+		return misuse("invalid configuration: %w", err)
 	}
 	return nil
 }
@@ -177,7 +178,7 @@ var (
 func newVersion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "show the version, commit, Go version, worker protocol and format levels",
+		Short: "show the version, commit, Go version and supported formats",
 		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), versionText()) },
 	}
 }

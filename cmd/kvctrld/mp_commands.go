@@ -100,8 +100,7 @@ func mayChange(err error) bool {
 	}
 }
 
-var errNoChunk = errors.New("nothing was done: " +
-	"the prompt is shorter than a chunk (kvctrld chunk-size shows how long one is)")
+var errNoChunk = errors.New("nothing was done: the prompt is shorter than a chunk (kvctrld chunk-size shows the size)")
 
 func newDelete() *remote {
 	var tier string
@@ -113,12 +112,13 @@ func newDelete() *remote {
 		}, func(w io.Writer, v struct{ Requested, Affected, Skipped int }) {
 			kept := ""
 			if v.Skipped > 0 {
-				kept = fmt.Sprintf(", and kept %d that are pinned or in use (--force deletes those, too)", v.Skipped)
+				kept = fmt.Sprintf("; skipped %d pinned or locked keys (--force deletes those too)", v.Skipped)
 			}
-			rowf(w, "deleted %d parts of the prompt's %d chunks%s", v.Affected, v.Requested, kept)
+			rowf(w, "deleted %s of the prompt's %s%s", count(v.Affected, "key"), count(v.Requested, "chunk"), kept)
 		})
-	r.Flags().StringVar(&tier, "tier", "all", "l1, l2 or all")
-	r.Flags().BoolVar(&force, "force", false, "also delete what is pinned or in use, and remove the pins")
+	r.Flags().StringVar(&tier, "tier", "all",
+		"cache tier to delete from: l1 (memory), l2 (disk or remote storage) or all")
+	r.Flags().BoolVar(&force, "force", false, "also delete pinned and locked keys, and remove their pins")
 	return r.aboutChunks()
 }
 
@@ -131,7 +131,7 @@ func newPrefetch() *remote {
 		Found  int `json:"found_keys"`
 		Total  int `json:"total_keys"`
 	}
-	r := verb("prefetch INSTANCE --tokens ...", "have an MP server load a prompt's chunks from L2 into L1",
+	r := verb("prefetch INSTANCE --tokens ...", "load a prompt's chunks into an MP server's memory (L1)",
 		func(r *remote, args []string) ([]byte, error) {
 			answer, err := r.orderChunks("/cache/prefetches", map[string]any{"instance_id": args[0]})
 			now, err := into[job](answer, err)
@@ -140,16 +140,16 @@ func newPrefetch() *remote {
 			}
 			answer, err = r.await("/cache/prefetches/" + url.PathEscape(args[0]) + "/" + url.PathEscape(now.ID))
 			if now, err = into[job](answer, err); err == nil && now.Found == 0 && now.Total > 0 {
-				err = fmt.Errorf("nothing was loaded: %s finds none of the prompt's %d parts, or has no room for them "+
-					"(kvctrld lookup shows who has it)", args[0], now.Total)
+				err = fmt.Errorf("nothing was loaded: %s found none of the prompt's %d keys, or has no free memory "+
+					"for them (kvctrld lookup shows where the prompt is cached)", args[0], now.Total)
 			}
 			return answer, err
 		}, func(w io.Writer, v job) {
 			if v.Total == 0 && v.Status == "" {
-				rowf(w, "%d chunks are to be loaded", v.Chunks)
+				rowf(w, "started the prefetch of %d chunks", v.Chunks)
 				return
 			}
-			rowf(w, "%d of the prompt's %d parts are in L1", v.Found, v.Total)
+			rowf(w, "%d of the prompt's %d keys are in L1", v.Found, v.Total)
 		})
 	r.Flags().BoolVar(&wait, "wait", true, "wait until the chunks are loaded")
 	return r.aboutChunks()
@@ -238,25 +238,25 @@ func (q quotas) excess(tenant string, limit *float64) (gib float64) {
 }
 
 func newQuota() *remote {
-	r := newRemote("quota [TENANT [GIB | none]]", "show or set how much the MP servers keep in "+
-		"L2 for a tenant (cache_salt)", func(r *remote, args []string) error {
-		if len(args) < 2 {
-			return r.showQuotas(args)
-		}
-		return r.setQuota(args[0], args[1])
-	})
-	r.Long = "Without arguments, lists what every tenant stores, and how much it may. " +
-		"With a tenant, shows or sets its quota.\n" +
-		"The tenant _default is the one without a name (cache_salt \"\"), " +
-		"and _others all that have no quota of their own.\n" +
-		"What exceeds a quota is evicted, beginning with what was needed longest ago."
+	r := newRemote("quota [TENANT [GIB | none]]",
+		"show or set a tenant's L2 storage quota on MP servers", func(r *remote, args []string) error {
+			if len(args) < 2 {
+				return r.showQuotas(args)
+			}
+			return r.setQuota(args[0], args[1])
+		})
+	r.Long = "Without arguments, lists each tenant's L2 usage and quota. With TENANT, shows that tenant. With a size " +
+		"in GiB, sets its quota; none removes the quota.\n\n" +
+		"A tenant is identified by its cache_salt. The name _default stands for requests without a salt, and _others " +
+		"sets the default quota for tenants that have none.\n\n" +
+		"When a tenant exceeds its quota, its least recently used chunks are evicted."
 	return r.asks()
 }
 
 func (r *remote) setQuota(tenant, text string) error {
 	gib, isNumber := number(text)
 	if !isNumber && !strings.EqualFold(text, "none") || gib < 0 {
-		return misuse("quota %q: want a number of GiB, or none", text)
+		return misuse("invalid quota %q: want a number of GiB, or none", text)
 	}
 	limit, done := &gib, fmt.Sprintf("the quota of %s is %s GiB", tenant, strconv.FormatFloat(gib, 'f', -1, 64))
 	if !isNumber {
@@ -267,7 +267,7 @@ func (r *remote) setQuota(tenant, text string) error {
 		return err
 	}
 	if over := now.excess(tenant, limit); over > 0 {
-		if err := r.confirm("%.1f GiB that %s stores will be deleted: they are over that quota",
+		if err := r.confirm("the new quota will evict %.1f GiB stored by %s",
 			over, tenant); err != nil {
 			return err
 		}
@@ -308,7 +308,7 @@ func (r *remote) showQuotas(tenant []string) error {
 }
 
 func newChunkSize() *remote {
-	r := verb("chunk-size [TOKENS]", "show or change how many tokens the chunks of MP servers have",
+	r := verb("chunk-size [TOKENS]", "show or change the MP servers' chunk size, in tokens",
 		func(r *remote, args []string) ([]byte, error) {
 			answer, err := r.get(replica.Servers, "/admin/chunk-size")
 			if err != nil || len(args) == 0 {
@@ -316,12 +316,12 @@ func newChunkSize() *remote {
 			}
 			size, err := strconv.ParseInt(args[0], 10, 64)
 			if err != nil || size < 1 {
-				return nil, misuse("chunk size %q: want a number of tokens", args[0])
+				return nil, misuse("invalid chunk size %q: want a positive number of tokens", args[0])
 			}
 			now, err := into[chunkSize](answer, nil)
 			if err == nil && now.Size != 0 && now.Size != size {
-				err = r.confirm("all that is known of chunks of %d tokens will be forgotten, "+
-					"engines find none of them, and all pins and leases end", now.Size)
+				err = r.confirm("all chunks of %d tokens will be removed from the index, and all pins and leases "+
+					"will end", now.Size)
 			}
 			if err != nil {
 				return nil, err
@@ -329,16 +329,16 @@ func newChunkSize() *remote {
 			return r.order(replica.Servers, http.MethodPost, "/admin/chunk-size", map[string]any{"chunk_size": size})
 		}, func(w io.Writer, v chunkSize) {
 			if v.Size == 0 {
-				row(w, "no engine has decided yet")
+				row(w, "not set yet; the first engine to start sets the chunk size")
 			} else {
 				row(w, v.Size)
 			}
 			v.pinOutcome.print(w)
 		})
-	r.Long = "The first engine decides, and others with another size do not start. " +
-		"A change drops what is known of chunks: with\n" +
-		"another size, none of them would be found. Quotas stay; all pins and leases are released. " +
-		"Then restart the MP servers with that --chunk-size."
+	r.Long = "Shows or changes the chunk size of the MP servers. The first engine to start sets the chunk size, and " +
+		"engines with a different size fail to start.\n\n" +
+		"Changing the size removes all chunks from the index and releases all pins and leases. Quotas are kept. " +
+		"Afterwards, restart the MP servers with the new --chunk-size."
 	return r.asks()
 }
 

@@ -32,10 +32,10 @@ var coordinatorLine = startLine{
 func newCoordinator() *cobra.Command {
 	return coordinatorLine.complete(&cobra.Command{
 		Use:   "coordinator",
-		Short: "run a replica for MP servers only, in place of `lmcache coordinator`",
-		Long: "Runs a replica until SIGTERM or SIGINT; without flags, it is a cluster of one. It takes the flags of\n" +
-			"`lmcache coordinator`. Every flag is also a key of the YAML file (--config) and an environment\n" +
-			"variable (KVCTRL_ and the name in capitals).",
+		Short: "run a replica for MP servers only (replaces `lmcache coordinator`)",
+		Long: "Runs a replica until SIGTERM or SIGINT. Without flags, it forms a single-node cluster.\n" +
+			"Every flag is also a key in the YAML file (--config) and an environment variable, such as\n" +
+			"KVCTRL_DATA_DIR. The flags of `lmcache coordinator` work too.",
 	})
 }
 
@@ -70,51 +70,58 @@ func mpSettings(c *config) optionGroup {
 	positive := need("more than 0", func(d time.Duration) bool { return d > 0 })
 	share := need("more than 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })
 	return optionGroup{"MP servers", []*option{
-		setting(&host, "host", "0.0.0.0", "", "address to listen on", listenHost),
-		setting(&port, "port", 9300, "", "port to listen on", portNumber),
-		setting(&m.Timeout, "instance-timeout", 30*time.Second, "", "silence after which an MP server expires",
+		setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", listenHost),
+		setting(&port, "port", 9300, "", "port of the REST API and the web UI", portNumber),
+		setting(&m.Timeout, "instance-timeout", 30*time.Second, "",
+			"time without a heartbeat after which an MP server expires",
 			positive),
 		setting(&m.CheckInterval, "health-check-interval", 10*time.Second, "",
-			"time between checks for silent MP servers; 0 for none, so that none expires", orOff),
-		setting(&size, "chunk-size", 256, "", "if given: the smallest chunk size that the fleet may agree on. "+
-			"The first engine decides; kvctrld chunk-size changes it", between(1, directory.MaxChunkSize)),
-		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients may present; "+
-			"may be repeated. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY add one each"),
+			"interval between checks for expired MP servers; 0 disables expiry", orOff),
+		setting(&size, "chunk-size", 256, "", "minimum chunk size in tokens, enforced only if you set it. The first "+
+			"engine to start sets the fleet's chunk size, and kvctrld chunk-size changes "+
+			"it", between(1, directory.MaxChunkSize)),
+		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients can "+
+			"authenticate with; repeatable. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY each add one more key"),
 		setting(&m.KeepAlive, "timeout-keep-alive", 10*time.Second, "",
-			"shortest time that idle connections stay open", positive),
-		setting(&m.Files.Checkpoint, "checkpoint-path", "", "", "checkpoint of LMCache's own coordinator, "+
-			"which a new cluster starts with. It is never written: the state is in the data directory"),
+			"minimum time that idle HTTP connections stay open", positive),
+		setting(&m.Files.Checkpoint, "checkpoint-path", "", "",
+			"checkpoint file of LMCache's coordinator to import into a new cluster. kvctrl never writes this file"),
 		setting(&checkpoints, "checkpoint-interval", 60*time.Second, "",
-			"no effect: every change is on disk before it is answered"),
-		setting(&m.Files.Metadata, "metadata-path", "", "", "quotas and pins of LMCache's own coordinator, "+
-			"which a new cluster starts with. It is never written, either"),
-		setting(&extra, "extra-config", "{}", "", "JSON; disabled_controllers may name FleetEvictionController (no "+
-			"quotas, pins and deletes) and PrefetchManager. There are no Python controllers here to load or configure"),
+			"ignored; accepted for compatibility with LMCache. kvctrl persists every write before it responds"),
+		setting(&m.Files.Metadata, "metadata-path", "", "", "metadata file of LMCache's coordinator, with quotas and "+
+			"pins to import into a new cluster. kvctrl never writes this file"),
+		setting(&extra, "extra-config", "{}", "", "JSON object. Its only supported key, disabled_controllers, can "+
+			"list FleetEvictionController (disables quotas, pins and deletes) and PrefetchManager (disables "+
+			"prefetches)"),
 
 		setting(&m.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
-			"time between looks for tenants that are over their quota; 0 for none, so that nothing is evicted", orOff),
+			"interval between checks for tenants over their quota; 0 disables eviction", orOff),
 		setting(&m.Eviction.Ratio, "eviction-ratio", 0.2, "",
-			"how much of such a tenant's keys is evicted at a time, from 0 to 1", between(0.0, 1)),
+			"fraction of an over-quota tenant's keys to evict in each round, from 0 to 1", between(0.0, 1)),
 		setting(&m.Eviction.Watermark, "trigger-watermark", 1, "",
-			"the part of its quota from which on a tenant is over it, up to 1", share),
+			"fraction of a tenant's quota at which eviction starts, up to 1", share),
 		setting(&m.LeaseShare, "lease-share", 0.5, "",
-			"the part of its quota that a tenant's leases (kvctrld pin --for) may take", share),
-		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "how MP servers hash chunks; builtin: those "+
-			"without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, PYTHONHASHSEED has to be theirs, too"),
-		setting(&m.Blend, "enable-blend-lookup", false, "", "answer MP servers with CacheBlend, "+
-			"which ask for stored chunks anywhere in a prompt. All replicas need it"),
+			"fraction of a tenant's quota that its leases (pins with a TTL) may use", share),
+		setting(&algorithm, "hash-algorithm", tokens.Blake3, "", "chunk hash algorithm of the MP servers; use "+
+			"builtin for servers without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, set PYTHONHASHSEED "+
+			"to the servers' value"),
+		setting(&m.Blend, "enable-blend-lookup", false, "",
+			"serve CacheBlend lookups, which find stored chunks at any position in a prompt. Set it on all replicas"),
 		setting(&m.BlendStride, "blend-probe-stride", 1, "",
-			"distance of the positions of a prompt where those are looked for; 1 finds all", atLeast(1)),
-		setting(&noMetrics, "disable-metrics", false, "", "no effect: /metrics costs nothing unless it is read"),
-		setting(&otlp, "otlp-endpoint", "", "", notYet,
-			func(text string) (string, error) { return "", fmt.Errorf("%q, which is %s", text, notYet) }),
-		setting(&transport, "event-transport", "http", "", "where the events of MP servers come from: http (POST "+
-			"/events) or kafka. The same for every replica, because the leader reads for all", choice("http", "kafka")),
+			"step in tokens between the prompt positions that a CacheBlend lookup checks; 1 checks every "+
+				"position", atLeast(1)),
+		setting(&noMetrics, "disable-metrics", false, "",
+			"ignored; accepted for compatibility with LMCache. /metrics is always served"),
+		setting(&otlp, "otlp-endpoint", "", "", "not supported: kvctrl does not export OpenTelemetry data",
+			func(text string) (string, error) { return "", fmt.Errorf("%q, but OTLP export is not supported", text) }),
+		setting(&transport, "event-transport", "http", "", "transport for cache events from MP servers: http or "+
+			"kafka. Use the same value on all replicas", choice("http", "kafka")),
 		setting(&brokers, "kafka-bootstrap-servers", "", "",
-			"some of Kafka's brokers, host:port, with commas; required with event-transport kafka"),
-		setting(&topic, "kafka-topic", "lmcache-cache-events", "", "topic that MP servers write to"),
+			"comma-separated host:port addresses of Kafka brokers; required with --event-transport kafka"),
+		setting(&topic, "kafka-topic", "lmcache-cache-events", "",
+			"Kafka topic that MP servers publish cache events to"),
 		setting(&group, "kafka-group-id", "lmcache-coordinator", "",
-			"client id that the brokers see. There is no consumer group: the position is in the replicated log"),
+			"Kafka client ID. kvctrl uses no consumer group and stores its offsets in the Raft log"),
 	}, func(s *settings) {
 		m.Addr = net.JoinHostPort(host, strconv.Itoa(port))
 		if s.given("chunk-size") {
@@ -144,31 +151,29 @@ func mpSettings(c *config) optionGroup {
 		paths := map[string]string{"checkpoint-path": m.Files.Checkpoint, "metadata-path": m.Files.Metadata}
 		for name, path := range paths {
 			if path != "" {
-				s.warn("%s is never written: the state is in the data directory (%s) of every replica", name, c.DataDir)
+				s.warn("%s is only imported and never written: each replica keeps its state in the data directory "+
+					"(%s)", name, c.DataDir)
 			}
 		}
 		if noMetrics {
-			s.warn("disable-metrics has no effect: /metrics is there, and costs nothing unless it is read")
+			s.warn("disable-metrics has no effect: /metrics is always served")
 		}
 	}}
 }
 
-// notYet marks settings that only have their default so far.
-const notYet = "not yet available"
-
 // contentSettings are those that LMCache does not have.
 func contentSettings(c *config) optionGroup {
 	m := &c.Coordinator
-	return optionGroup{"token ids", []*option{
-		setting(&m.TokenMemory, "token-memory", 64<<20, "", "bytes for the token ids that MP servers report with "+
-			"their chunks. kv-events-map and CacheBlend need them; those neither stored nor read for longest "+
-			"go first, and 0 keeps none. With kvctrld coordinator --enable-blend-lookup, the default is 2 GiB",
+	return optionGroup{"token store", []*option{
+		setting(&m.TokenMemory, "token-memory", 64<<20, "", "memory for the token IDs of stored chunks, in bytes; 0 "+
+			"keeps none. Drains, warm-ups, KV events and CacheBlend need token IDs. The least recently used ones are "+
+			"dropped first. With --enable-blend-lookup, the default is 2 GiB",
 			need("0 (none) or more", func(n int64) bool { return n >= 0 })),
 	}, func(s *settings) {
 		if m.Blend && !s.given("token-memory") {
 			m.TokenMemory = 2 << 30 // a chunk of 256 tokens takes 1 kB, so that the older half alone has a million
 		} else if m.Blend && m.TokenMemory == 0 {
-			s.fault("enable-blend-lookup needs token ids, and token-memory is 0")
+			s.fault("enable-blend-lookup needs token IDs, but token-memory is 0")
 		}
 	}}
 }
@@ -209,7 +214,8 @@ func disable(m *app.Coordinator, text string, s *settings) {
 		names, list := extra[key].([]any)
 		switch {
 		case key != "disabled_controllers":
-			s.fault("extra-config has %s, which is for Python controllers: they cannot run here", key)
+			s.fault("extra-config has %s, but kvctrl supports only disabled_controllers and cannot run Python "+
+				"controllers", key)
 		case !list:
 			s.fault("extra-config has disabled_controllers %v, want a list", extra[key])
 		default:

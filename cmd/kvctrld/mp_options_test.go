@@ -72,18 +72,18 @@ func TestCoordinator_NotYetAvailable(t *testing.T) {
 		"--trigger-watermark 0":                         "more than 0",
 		`--extra-config {"disabled_controllers":"a"}`:   "want a list",
 		"--hash-algorithm sha256_cbor":                  "no seed",
-		"--otlp-endpoint http://127.0.0.1:1":            notYet,
+		"--otlp-endpoint http://127.0.0.1:1":            "not supported",
 		`--extra-config {"controller_packages":["a"]}`:  "controller_packages",
 		"--config " + yaml:                              "controller_packages",
 		`--extra-config {"disabled_controllers":["a"]}`: "",
 		"--extra-config [1]":                            "JSON object",
 		"--instance-timeout 0":                          "more than 0",
 		"--health-check-interval -1":                    "0 (off)",
-		"--chunk-size 0":                                "at least 1",
+		"--chunk-size 0":                                "want 1 to",
 		"--port 70000":                                  "0 to 65535",
-		"--host http://a":                               "a host alone",
+		"--host http://a":                               "without scheme or port",
 		"--monitor-port 1":                              "unknown flag",
-		"--api-key-file " + there:                       "one line with a key",
+		"--api-key-file " + there:                       "a single line",
 	} {
 		c, err := loadCoordinator(t, nil, strings.Fields(args)...)
 		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {

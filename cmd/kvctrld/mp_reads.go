@@ -81,7 +81,7 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 			if instance != "" {
 				who = fmt.Sprintf("MP server %q does not hold", instance)
 			}
-			row(w, who+" the beginning of this prompt; kvctrld diagnose with the same --tokens explains why")
+			row(w, who+" a prefix of this prompt; run kvctrld diagnose with the same prompt for the cause")
 			return
 		}
 		row(w, "MP SERVER", "ADDRESS", "TOKENS", "IN L1", "IN L2", "MODEL", "RANKS", "TENANT")
@@ -198,7 +198,7 @@ func (r *remote) printServers() error {
 	}
 	moving := slices.ContainsFunc(servers.Instances, func(s api.Instance) bool { return copyingFor(s) != "" })
 	return table(r.Command, func(w io.Writer) {
-		head := []any{"MP SERVER", "ADDRESS", "HEARTBEAT", "L1 (GIB)", "L2 (GIB)", "ONLY HERE", "EVENTS"}
+		head := []any{"MP SERVER", "ADDRESS", "HEARTBEAT", "L1 (GIB)", "L2 (GIB)", "UNIQUE", "EVENTS"}
 		if moving {
 			head = append(head, "STATE")
 		}

@@ -90,8 +90,8 @@ func TestVerbs_MPServers(t *testing.T) {
 			"GET /instances/usage": `{"instances":[{"instance_id":"a","modules":[{"tier":"l1",` +
 				`"used_bytes":1073741824,"capacity_bytes":4294967296}]}]}`,
 			"GET /instances/worth": `{"instances":[{"instance_id":"a","only_here_bytes":536870912}]}`},
-			"GET /instances/worth", []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB    complete",
-				"some lost (l1)", "c          h:3      3s ago     -           -         -          none"}},
+			"GET /instances/worth", []string{"a          h:1      1s ago     1.0 of 4.0  -         0.5 GiB  complete",
+				"some lost (l1)", "c          h:3      3s ago     -           -         -        none"}},
 		{"events", []string{"events", "--kind", "drain"}, map[string]string{"GET /events": `{"events":[{"event_id":"1` +
 			`","kind":"drain","source":{"instance_id":"a"},"status":"partial","num_tokens":2048,` +
 			`"detail":"{\"copied_bytes\":2048,\"left_bytes\":0,\"unsaved\":[{\"reason\":\"no_room\",` +
@@ -109,7 +109,7 @@ func TestVerbs_MPServers(t *testing.T) {
 				"GET /admin/status": `{"node_id":"n1","leader":{"node_id":"n1"},"servers":3,"chunk_size":256,` +
 					`"problems":[]}`,
 			},
-			"GET /admin/status", []string{"All is well", "3 MP servers, chunk size 256"}},
+			"GET /admin/status", []string{"All is well", "MP servers: 3, chunk size 256"}},
 		{"pin", []string{"pin", "--tokens", "1"},
 			map[string]string{"GET /directory/models": one,
 				"POST /cache/pins": `{"requested":2,"affected":4,"status":"pinned"}`, "POST /directory/match": match},
@@ -156,11 +156,11 @@ func TestVerbs_MPServers(t *testing.T) {
 			map[string]string{"GET /directory/models": two,
 				"POST /cache/delete": `{"requested":1,"affected":1,"skipped":3}`},
 			`"force":false,"instance_id":"a","model_name":"n","tier":"l1","token_ids":[1],"world_size":1`,
-			[]string{"deleted 1 parts", "kept 3"}},
+			[]string{"deleted 1 key ", "skipped 3"}},
 		{"prefetch", []string{"prefetch", "a/b", "--tokens", "1"},
 			map[string]string{"GET /directory/models": one, "POST /cache/prefetches": `{"request_id":"r","chunks":1}`,
 				"GET /cache/prefetches/a/b/r": `{"status":"completed","found_keys":1,"total_keys":2}`},
-			"GET /cache/prefetches/a%2Fb/r", []string{"1 of the prompt's 2 parts are in L1"}},
+			"GET /cache/prefetches/a%2Fb/r", []string{"1 of the prompt's 2 keys are in L1"}},
 		{"quotas", []string{"quota"}, map[string]string{"GET /quota": `{"by_cache_salt":[{"cache_salt":"",` +
 			`"usage_gb":1.5},{"cache_salt":"t","quota_exists":true,"quota_limit_gb":2}]}`,
 			"GET /quota/config": `{"default_limit_gb":null}`},

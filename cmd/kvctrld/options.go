@@ -70,10 +70,10 @@ func newServe() *cobra.Command {
 	return serveLine.complete(&cobra.Command{
 		Use:        "serve [key=value ...]",
 		SuggestFor: []string{"start", "run", "server"},
-		Short:      "run a replica, for engines with LMCache inside and for MP servers",
-		Long: "Runs a replica until SIGTERM or SIGINT; without flags, it is a cluster of one. Every flag is also\n" +
-			"a key of the YAML file (--config) and an environment variable (KVCTRL_ and the name in capitals).\n" +
-			"LMCache's own flags, key=value words, keys and LMCACHE_CONTROLLER_ variables work unchanged.",
+		Short:      "run a replica for in-process engines and, with --coordinator-port, for MP servers",
+		Long: "Runs a replica until SIGTERM or SIGINT. Without flags, it forms a single-node cluster.\n" +
+			"Every flag is also a key in the YAML file (--config) and an environment variable, such as\n" +
+			"KVCTRL_DATA_DIR. The flags, key=value arguments and variables of lmcache_controller work too.",
 		Args: cobra.ArbitraryArgs,
 	})
 }
@@ -93,25 +93,28 @@ func engineSettings(c *config) optionGroup {
 	var ports string
 	var oldPort, coordinatorPort int
 	return optionGroup{"engines", []*option{
-		setting(&c.Host, "host", "0.0.0.0", "controller_host", "address that REST and the worker sockets listen on",
+		setting(&c.Host, "host", "0.0.0.0", "controller_host",
+			"address that the REST API and the worker sockets listen on",
 			listenHost),
-		setting(&c.Port, "port", 9000, "controller_port", "REST port", portNumber),
+		setting(&c.Port, "port", 9000, "controller_port",
+			"port of the REST API and the web UI for in-process engines", portNumber),
 		setting(&ports, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`, "controller_monitor_ports",
-			"worker ports as JSON; without a heartbeat port, workers are not asked to send heartbeats"),
+			"ZeroMQ ports for workers, as JSON; without a heartbeat port, workers send no heartbeats"),
 		setting(&oldPort, "monitor-port", defaultOldPort, "",
-			"port for engines before LMCache 0.3.12; 0 for none, which is also the default when monitor-ports is set",
+			"event port for engines with LMCache older than 0.3.12; 0 disables it. It is also disabled if you set "+
+				"--monitor-ports but not this flag",
 			portNumber),
 		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval",
-			"time between checks for silent workers; -1 for none, so that no worker expires. "+
-				"Only those expire that used to send heartbeats, or have a P2P port and answer at none of their ports",
+			"interval between checks for expired workers; -1 disables expiry. A worker can expire only if it has "+
+				"sent heartbeats before, or if it has a P2P port and none of its ports respond",
 			need("-1 (off) or at least 1s", func(d time.Duration) bool { return d >= time.Second })),
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
-			"silence after which a check expires a worker", atLeast(time.Second)),
+			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
-			"host that workers are told to send heartbeats to, or host:port; set it behind a proxy or a Kubernetes "+
-				"Service (default: host, or this machine's address on the route to the internet)", heartbeatHost),
+			"host or host:port that workers send heartbeats to. Set it when replicas are behind a load balancer or a "+
+				"Kubernetes Service (default: --host, or this machine's primary address)", heartbeatHost),
 		setting(&coordinatorPort, "coordinator-port", 0, "",
-			"port for LMCache's MP servers, as kvctrld coordinator has it (9300); 0 for none", portNumber),
+			"also serve MP servers on this port, usually 9300 (default: off)", portNumber),
 	}, func(s *settings) {
 		if s.given("monitor-ports") && !s.given("monitor-port") {
 			oldPort = 0 // if the command line names the ports, no other port is opened
@@ -121,7 +124,7 @@ func engineSettings(c *config) optionGroup {
 		}
 		for _, host := range []string{c.Host, c.AdvertiseHost} {
 			if strings.Count(host, ":") > 1 && !loopback.Any(host) { // host:port has one colon
-				s.warn("LMCache's workers cannot reach %s: they connect over IPv4 only", host)
+				s.warn("LMCache workers cannot reach %s because they support only IPv4", host)
 			}
 		}
 		if !c.Controller {
@@ -134,45 +137,47 @@ func engineSettings(c *config) optionGroup {
 		if c.Coordinator.Keys, err = apiKeys(nil, s.environ); err != nil && coordinatorPort != 0 {
 			s.fault("%w", err)
 		} else if err != nil {
-			s.warn("MP servers are shown no key: %v", err)
+			s.warn("requests to MP servers will have no API key: %v", err)
 		}
 	}}
 }
 
 // clusterSettings say which replicas there are, and what each keeps.
 func clusterSettings(c *config) optionGroup {
-	return optionGroup{"replicas", []*option{
-		setting(&c.NodeID, "node-id", "", "", "this replica's identity, independent of its address (default: "+
-			"generated on the first start and kept in the data directory)"),
-		setting(&c.DataDir, "data-dir", "kvctrl-data", "", "directory for the log, snapshots and node id"),
+	return optionGroup{"cluster", []*option{
+		setting(&c.NodeID, "node-id", "", "", "unique ID of this replica, independent of its address (default: "+
+			"generated on first start and stored in the data directory)"),
+		setting(&c.DataDir, "data-dir", "kvctrl-data", "", "directory for the Raft log and snapshots"),
 		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "",
-			"address that this replica listens on for other replicas", hostPort),
-		setting(&c.PeerAdvertise, "peer-advertise", "", "", "address that other replicas dial (default: peer-addr)",
+			"listen address for Raft traffic", hostPort),
+		setting(&c.PeerAdvertise, "peer-advertise", "", "",
+			"address that other replicas use for Raft traffic to this replica (default: --peer-addr)",
 			hostPort),
 		setting(&c.AdvertiseURL, "advertise-url", "", "",
-			"this replica's REST URL as others reach it (default: from host and port)", restURL),
-		setting(&c.Join, "join", nil, "", "REST URLs of the replicas whose cluster to join, comma separated; "+
-			"every node can have the same list, which may include the node itself", each(restURL)),
-		setting(&c.JoinCA, "join-ca", "", "", "file of the CA that signs the REST certificates of the replicas "+
-			"in join, if it is none of the system's and not tls-ca; clients need no certificate from it"),
-		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "with join: form a new cluster once so many empty "+
-			"replicas see each other; 0 to never form one and wait to be added", between(0, maxReplicas)),
-		setting(&c.NoVote, "no-vote", false, "", "with join: join as a permanent copy, for use next to a router: "+
-			"it answers lookups but never votes or leads"),
+			"REST URL at which clients and other replicas reach this replica (default: derived from --host and "+
+				"--port)", restURL),
+		setting(&c.Join, "join", nil, "", "comma-separated REST URLs of the cluster's replicas; all replicas can use "+
+			"the same list, which may include the replica itself", each(restURL)),
+		setting(&c.JoinCA, "join-ca", "", "", "CA file for verifying the REST certificates of the --join replicas, "+
+			"in addition to the system CAs and --tls-ca; it does not enable client certificate checks"),
+		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "number of replicas needed to bootstrap a new "+
+			"cluster; 0 never bootstraps and waits to be added to an existing cluster", between(0, maxReplicas)),
+		setting(&c.NoVote, "no-vote", false, "", "join as a non-voting replica, which serves lookups (for example, "+
+			"next to a router) but never votes or becomes the leader"),
 		setting(&c.LogStore, "log-store", "bolt", "",
-			"storage engine of the log: bolt, or wal, which is faster and which its makers call experimental",
+			"storage engine for the Raft log: bolt, or wal (faster, but its authors consider it experimental)",
 			choice("bolt", "wal")),
 		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "",
-			"newest data format that this replica lets the cluster write; hold it at the old level during an "+
-				"upgrade to keep the way back to the old release open", between(registry.Level1, registry.NewestLevel)),
-		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "bytes of log after which a snapshot is "+
-			"taken, however few the entries; but never for less than half a snapshot", atLeast[int64](1<<20)),
+			"highest data format level that the cluster may write. Keep it at the previous level during an upgrade "+
+				"so that rollback stays possible", between(registry.Level1, registry.NewestLevel)),
+		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "take a snapshot when the Raft log has grown "+
+			"by this many bytes, or by half the size of the last snapshot if that is larger", atLeast[int64](1<<20)),
 		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "",
-			"1 to 10, the same at all replicas: how many times half a second the leader may be silent before "+
-				"another one takes over. Raise it where machines stall or are far apart", between(1.0, 10.0)),
+			"factor for the election timeout of 500ms, from 1 to 10. Use the same value on all replicas, and raise "+
+				"it if machines stall or network latency is high", between(1.0, 10.0)),
 	}, func(s *settings) {
 		if strings.HasPrefix(c.DataDir, "~") || strings.ContainsAny(c.DataDir, "$:") { // no shell has replaced them
-			s.warn("data-dir is taken as it is written: %q", c.DataDir)
+			s.warn("data-dir %q is used literally: ~ and variables are not expanded", c.DataDir)
 		}
 		for _, to := range c.Join {
 			if hint := portHint(to); hint != "" {
@@ -182,13 +187,14 @@ func clusterSettings(c *config) optionGroup {
 		here := func(url string) bool { return loopback.Is(hostOfURL(url)) }
 		at := cmp.Or(c.PeerAdvertise, c.PeerAddr)
 		if here("http://"+at) && len(c.Join) > 0 && !slices.ContainsFunc(c.Join, here) {
-			s.warn("only replicas on this machine reach %s: for others, set peer-addr to this machine's address", at)
+			s.warn("the Raft address %s is reachable only from this machine; set peer-addr to an address that the "+
+				"other replicas can reach", at)
 		}
 		if hostOfURL(c.AdvertiseURL) == "" {
 			c.AdvertiseURL = "" // the default says how others reach this replica
 		}
 		if c.BootstrapExpect > 1 && len(c.Join) == 0 && !cluster.InCluster(c.DataDir) {
-			s.fault("bootstrap-expect is %d without join: where are the other replicas?", c.BootstrapExpect)
+			s.fault("bootstrap-expect is %d without join: list the other replicas in join", c.BootstrapExpect)
 		}
 	}}
 }
@@ -196,14 +202,15 @@ func clusterSettings(c *config) optionGroup {
 func promptSettings(c *config) optionGroup {
 	var size int
 	var more []string
-	return optionGroup{"prompts", []*option{
+	return optionGroup{"hashing", []*option{
 		setting(&c.Hash, "hash", "auto", "",
-			"chunk-hash profile for lookups: auto, or a name such as builtin@0 or sha256_cbor@seed=0", hashProfile),
-		setting(&size, "chunk-size", 256, "", "tokens per chunk, as in the engines' chunk_size"),
+			"hash profile that lookups use to compute chunk keys: auto detects it, or name one such as builtin@0 or "+
+				"sha256_cbor@seed=0", hashProfile),
+		setting(&size, "chunk-size", 256, "", "tokens per chunk; must match the engines' chunk_size"),
 		setting(&more, "chunk-sizes", nil, "",
-			"further chunk sizes for hash=auto to try, comma separated; each makes misses slower"),
-		setting(&c.HashSeeds, "hash-seeds", nil, "", "further PYTHONHASHSEED values for hash=auto to try, "+
-			"comma separated; the one in kvctrld's own environment is always tried"),
+			"comma-separated additional chunk sizes for --hash auto to try; each one slows down lookups that miss"),
+		setting(&c.HashSeeds, "hash-seeds", nil, "", "comma-separated additional PYTHONHASHSEED values for --hash "+
+			"auto to try; kvctrld's own PYTHONHASHSEED is always tried"),
 	}, func(s *settings) {
 		// If our own seed is that of the engines, no setting is needed.
 		if seed := unquoted(s.environ["PYTHONHASHSEED"]); seed != "" {
@@ -226,49 +233,50 @@ func promptSettings(c *config) optionGroup {
 
 // commandSettings are about what engines are asked to do.
 func commandSettings(c *config) optionGroup {
-	return optionGroup{about: "syncs", options: []*option{
+	return optionGroup{about: "workers", options: []*option{
 		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
-			"a worker may store again once its full sync is complete; "+
-				"failing that, after 30s if this share of the workers syncing with it are done, "+
-				"and after 60s regardless",
+			"fraction of concurrently syncing workers that must finish before a worker with an incomplete full sync "+
+				"may store again, after 30s. After 60s, it may store regardless",
 			need("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
 		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s",
-			"time after which an unfinished full sync is abandoned", atLeast(time.Second)),
-		setting(&c.MaxSyncs, "max-syncs", 4, "", "most workers that are asked for a full sync at the same time",
+			"timeout for a worker's full sync", atLeast(time.Second)),
+		setting(&c.MaxSyncs, "max-syncs", 4, "", "maximum number of concurrent full syncs",
 			atLeast(1)),
 		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "",
-			"longest wait for a worker to answer a command", between(10*time.Millisecond, 24*time.Hour)),
+			"timeout for a worker's response to an operation", between(10*time.Millisecond, 24*time.Hour)),
 	}}
 }
 
 func processSettings(c *config) optionGroup {
 	return optionGroup{about: "process", options: []*option{
-		setting(&c.MaxBody, "max-body", 32<<20, "", "largest REST request body in bytes", atLeast[int64](1024)),
+		setting(&c.MaxBody, "max-body", 32<<20, "",
+			"maximum size of a REST request body, in bytes", atLeast[int64](1024)),
 		setting(&c.LogLevel, "log-level", "info", "",
-			"least severe lines of the log: trace, debug, info, warn or error", logLevel),
-		setting(&c.LogFormat, "log-format", "text", "", "form of the log: text or json", logFormat),
+			"log level: trace, debug, info, warn or error", logLevel),
+		setting(&c.LogFormat, "log-format", "text", "", "log format: text or json", logFormat),
 	}}
 }
 
 func tlsSettings(c *config) optionGroup {
 	return optionGroup{"TLS", []*option{
-		setting(&c.TLSCert, "tls-cert", "", "", "certificate file for REST, which then uses TLS"),
-		setting(&c.TLSKey, "tls-key", "", "", "private key file for tls-cert"),
-		setting(&c.TLSCA, "tls-ca", "", "", "CA file; clients must present a certificate signed by this CA"),
+		setting(&c.TLSCert, "tls-cert", "", "", "certificate file that enables TLS on the REST ports"),
+		setting(&c.TLSKey, "tls-key", "", "", "private key file for --tls-cert"),
+		setting(&c.TLSCA, "tls-ca", "", "",
+			"CA file; enables mutual TLS, so that REST clients must present a certificate signed by this CA"),
 		setting(&c.PeerTLS.Cert, "peer-tls-cert", "", "",
-			"certificate file; enables mutual TLS between replicas, together with peer-tls-key and peer-tls-ca"),
-		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for peer-tls-cert"),
-		setting(&c.PeerTLS.CA, "peer-tls-ca", "", "", "file of the CA that signs the replicas' certificates"),
+			"certificate file for mutual TLS between replicas; needs --peer-tls-key and --peer-tls-ca"),
+		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for --peer-tls-cert"),
+		setting(&c.PeerTLS.CA, "peer-tls-ca", "", "", "CA file for verifying the Raft certificates of other replicas"),
 	}, func(s *settings) {
 		if (c.TLSCert == "") != (c.TLSKey == "") {
-			s.fault("tls-cert and tls-key go together: %q, %q", c.TLSCert, c.TLSKey)
+			s.fault("tls-cert and tls-key must be set together, got %q and %q", c.TLSCert, c.TLSKey)
 		}
 		if c.TLSCA != "" && c.TLSCert == "" {
 			s.fault("tls-ca is %q without tls-cert", c.TLSCA)
 		}
 		peer := []string{c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}
 		if slices.Contains(peer, "") && strings.Join(peer, "") != "" {
-			s.fault("peer-tls-cert, peer-tls-key and peer-tls-ca go together: %q, %q, %q",
+			s.fault("peer-tls-cert, peer-tls-key and peer-tls-ca must be set together, got %q, %q and %q",
 				c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA)
 		}
 	}}
@@ -369,15 +377,16 @@ func (c *config) setPorts(ports string, old int) error {
 func routerSettings(c *config) optionGroup {
 	r := &c.Routers
 	return optionGroup{"routers", []*option{
-		setting(&r.Connect, "kv-events-connect", nil, "", "routers that wait for KV events, as llm-d does: "+
-			"tcp://host:port, comma separated. They learn what MP servers hold near their pods; needs kv-events-map"),
-		setting(&r.Map, "kv-events-map", "", "", "YAML file with the pods that each MP server or engine serves, "+
-			"as routers address them, or with where to find them in Kubernetes; it is read again when it changes"),
-		setting(&r.Engines, "vllm-events", "", "", "YAML file with the vLLM engines whose own KV events are read, "+
-			"so that routers also learn what is on their GPUs; it is read again when it changes"),
+		setting(&r.Connect, "kv-events-connect", nil, "", "comma-separated tcp://host:port addresses of routers that "+
+			"listen for KV events, such as llm-d. kvctrl publishes the MP servers' cache contents to them; needs "+
+			"--kv-events-map"),
+		setting(&r.Map, "kv-events-map", "", "", "YAML file that maps MP servers and engines to the pods that "+
+			"routers address, or configures Kubernetes discovery; reloaded when it changes"),
+		setting(&r.Engines, "vllm-events", "", "", "YAML file that lists vLLM engines whose KV events kvctrl "+
+			"consumes, so that routers also see GPU cache contents; reloaded when it changes"),
 	}, func(s *settings) {
 		if len(r.Connect) > 0 && r.Map == "" {
-			s.fault("kv-events-connect is %s without kv-events-map: routers know pods, not servers",
+			s.fault("kv-events-connect is %s without kv-events-map: routers need the map from servers to pods",
 				strings.Join(r.Connect, ","))
 		}
 	}}
@@ -388,16 +397,17 @@ func accessSettings(c *config) optionGroup {
 	a := &c.Access
 	return optionGroup{about: "access", options: []*option{
 		setting(&a.AuthFile, "auth-file", "", "",
-			"YAML file with the tokens of clients and their roles: read, operate or admin; read again when it "+
-				"changes. Without it, and without API keys, everybody who reaches a REST port may do everything"),
-		setting(&c.TokenFile, "token-file", "", "", "file with this replica's own token, "+
-			"which it shows to the replicas in join; the role read is enough. KVCTRL_TOKEN has the token itself"),
+			"YAML file with API tokens and roles, to enable authentication. Roles are read, operate and admin. The "+
+				"file is reloaded when it changes. Without it or an API key, every client has full access"),
+		setting(&c.TokenFile, "token-file", "", "", "file with the API token that this replica sends to the --join "+
+			"replicas; the read role is sufficient. Alternatively, set KVCTRL_TOKEN to the token"),
 		setting(&a.Changes, "changes-per-second", 0, "",
-			"how many requests a second one client may send that need more than the role read; 0 for no limit. "+
-				"A client is a token, or else an address", need("0 or more", func(v float64) bool { return v >= 0 })),
-		setting(&a.PageNames, "page-names", nil, "", "further names under which people open the page, "+
-			"such as a proxy's, comma separated. Without tokens, it changes nothing under names that have "+
-			"a dot and are neither here nor in join, advertise-url or advertise-host", each(hostOf)),
+			"rate limit per client for requests that need the operate or admin role, in requests per second; 0 "+
+				"disables it. Clients are identified by API token, or else by IP "+
+				"address", need("0 or more", func(v float64) bool { return v >= 0 })),
+		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, from "+
+			"which the web UI may send write requests when authentication is off. Names without a dot and the hosts "+
+			"in --join, --advertise-url and --advertise-host are always allowed", each(hostOf)),
 	}}
 }
 
@@ -418,12 +428,12 @@ func (c config) pageNames() []string {
 func backupSettings(c *config) optionGroup {
 	b := &c.Backup
 	return optionGroup{about: "backups", options: []*option{
-		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups of this replica's state. Replicas "+
-			"may share one: each writes and deletes its own files there, and never deletes those of another cluster"),
-		setting(&b.Every, "backup-every", time.Hour, "", "with backup-dir: time between two backups",
+		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; enables them. Replicas can share a "+
+			"directory: each deletes only its own backups, never those of another cluster"),
+		setting(&b.Every, "backup-every", time.Hour, "", "interval between scheduled backups",
 			atLeast(time.Second)),
 		setting(&b.Keep, "backup-keep", 24, "",
-			"with backup-dir: how many to keep beside the newest; the oldest are deleted when the next one is due",
+			"number of scheduled backups to keep in addition to the newest one",
 			atLeast(1)),
 	}}
 }

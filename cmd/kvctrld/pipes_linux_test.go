@@ -84,7 +84,7 @@ func TestInterrupt_Question(t *testing.T) {
 	ctx, ctrlC := context.WithCancel(t.Context())
 	defer ctrlC()
 	interrupted(t, ctx, []string{"chunk-size", "512", "--addr", url}, os.Stdin, writerFunc(func(said []byte) {
-		if bytes.Contains(said, []byte("Go on?")) {
+		if bytes.Contains(said, []byte("Continue?")) {
 			ctrlC()
 		}
 	}))
@@ -178,14 +178,14 @@ func TestBackup_NoFile(t *testing.T) {
 		says string
 	}{
 		{[]string{"backup", dir, "--addr", url}, "is a directory"},
-		{[]string{"backup", nowhere, "--addr", url}, "is a link to unmounted/x, which is not there"},
+		{[]string{"backup", nowhere, "--addr", url}, "link to unmounted/x, which does not exist"},
 		{[]string{"backup", "", "--addr", url}, "FILE is empty"},
-		{[]string{"events", "", "--addr", url}, "EVENT is empty"},
+		{[]string{"events", "", "--addr", url}, "ID is empty"},
 		{[]string{"quota", "", "1", "--addr", url}, "TENANT is empty"},
 		{[]string{"restore", dir, "--data-dir", t.TempDir()}, "is a directory"},
-		{[]string{"restore", fifo, "--data-dir", t.TempDir()}, "save it first"},
-		{[]string{"restore", "-", "--replace", "c", "--addr", url}, "save it first"},
-		{[]string{"inspect", fifo}, "save it first"},
+		{[]string{"restore", fifo, "--data-dir", t.TempDir()}, "not a regular file"},
+		{[]string{"restore", "-", "--replace", "c", "--addr", url}, "not a regular file"},
+		{[]string{"inspect", fifo}, "not a regular file"},
 	} {
 		if code, _, errs := kvctrld(tt.args...); code != exitConfig || !strings.Contains(errs, tt.says) {
 			t.Errorf("kvctrld %s: exit %d, %s", tt.args, code, errs)
@@ -285,7 +285,7 @@ func TestBackup_NobodyReads(t *testing.T) {
 			var said strings.Builder
 			code := runWith(ctx, []string{"backup", file, "--timeout", "3s", "--addr", url}, stdout, &said)
 			if code != exitFailed ||
-				!strings.HasSuffix(said.String(), name+": nobody has read from it for 3s (--timeout)\n") ||
+				!strings.HasSuffix(said.String(), name+": no data was read from it for 3s (--timeout)\n") ||
 				strings.Contains(said.String(), url) || strings.Contains(said.String(), "cut off") {
 				t.Errorf("%s: exit %d, %s", name, code, &said)
 			}

@@ -38,14 +38,14 @@ func TestDiagnose(t *testing.T) {
 2. prefix_only: the rest is not held
    Look there.
 
-PROFILE        CHUNK  HELD           LOOKUPS    INSTANCE  LOCATION         TOKENS  NOTE
-builtin@0      256    1 of 2 chunks  in use     a         LocalCPUBackend  256     silent
-builtin@0      256    1 of 2 chunks  in use     b         L                256     events lost
-sha256@seed=0  64     9 of 9 chunks  not tried  c         L                576     
-profiles that find none of the 600 tokens: 1
+PROFILE        CHUNK SIZE  FOUND          LOOKUPS    INSTANCE  LOCATION         TOKENS  NOTE
+builtin@0      256         1 of 2 chunks  in use     a         LocalCPUBackend  256     suspect
+builtin@0      256         1 of 2 chunks  in use     b         L                256     events lost
+sha256@seed=0  64          9 of 9 chunks  not tried  c         L                576     
+other hash profiles with no match for the 600 tokens: 1
 
-INSTANCE  WORKER  LOCATION         PROFILE    CHUNK  PREFIX CHUNKS  ALL CHUNKS  FIRST CHUNK
-a         1       LocalCPUBackend  builtin@0  256    1              2           1
+INSTANCE  WORKER  LOCATION         PROFILE    CHUNK SIZE  PREFIX CHUNKS  ALL CHUNKS  FIRST CHUNK
+a         1       LocalCPUBackend  builtin@0  256         1              2           1
 `
 	if out != want {
 		t.Errorf("%s\nwant\n%s", out, want)
@@ -63,7 +63,7 @@ func TestDiagnose_OfNothing(t *testing.T) {
 		`"advice":"a"}]}`})
 	code, out, errs := kvctrld("diagnose", "--tokens", "1", "--addr", r.URL)
 	if code != 0 || strings.Contains(out, "WORKER") ||
-		!strings.Contains(out, "builtin@0  256    0 of 0 chunks  in use") {
+		!strings.Contains(out, "builtin@0  256         0 of 0 chunks  in use") {
 		t.Errorf("exit %d: %s%s", code, out, errs)
 	}
 }

@@ -28,19 +28,19 @@ func newReads() []*remote {
 	return []*remote{
 		newLookup(), newDiagnose(), newEvents(),
 
-		newRemote("instances", "list engines and MP servers: what they hold, who is silent, who lost events",
+		newRemote("instances", "list engines and MP servers with their cache usage and health",
 			func(r *remote, _ []string) error {
 				return r.both(r.printEngines, r.printServers)
 			}),
 
-		verb("health INSTANCE", "ask every worker of an instance to check itself",
+		verb("health INSTANCE", "run a health check on every worker of an in-process engine",
 			func(r *remote, args []string) ([]byte, error) {
 				answer, err := r.ask(replica.Engines, "/health", map[string]any{"instance_id": args[0]})
 				if v, err := into[codes](answer, err); err != nil || len(v.Codes) > 0 || r.json {
 					return answer, err
 				}
 				return nil, cmp.Or(r.wrongKind(replica.Engines, args[0]),
-					fmt.Errorf("no engine %q is registered: kvctrld instances lists those that are", args[0]))
+					fmt.Errorf("no engine %q is registered; kvctrld instances lists the registered engines", args[0]))
 			}, func(w io.Writer, v codes) {
 				row(w, "WORKER", "CODE")
 				for _, k := range sortedKeys(v.Codes) {
@@ -48,37 +48,39 @@ func newReads() []*remote {
 				}
 			}),
 
-		verb("check-finish EVENT", "show the status of a command", func(r *remote, args []string) ([]byte, error) {
-			return r.ask(replica.Engines, "/check_finish", map[string]any{"event_id": args[0]})
-		}, func(w io.Writer, v struct{ Status string }) { row(w, v.Status) }),
+		verb("check-finish ID",
+			"show the status of an operation on an in-process engine", func(r *remote, args []string) ([]byte, error) {
+				return r.ask(replica.Engines, "/check_finish", map[string]any{"event_id": args[0]})
+			}, func(w io.Writer, v struct{ Status string }) { row(w, v.Status) }),
 
-		verb("workers [INSTANCE]", "list registered workers", func(r *remote, args []string) ([]byte, error) {
-			if len(args) == 0 {
-				return r.get(replica.Engines, "/controller/workers")
-			}
-			answer, err := r.get(replica.Engines, "/controller/workers?instance_id="+url.QueryEscape(args[0]))
-			return answer, r.otherKind(err, replica.Engines, args[0])
-		}, func(w io.Writer, v httpapi.Workers) {
-			row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS")
-			for _, x := range v.Workers {
-				peer, address := "-", fmt.Sprintf("%s:%d", x.IP, x.Port)
-				if x.PeerInitURL != nil {
-					peer = *x.PeerInitURL
+		verb("workers [INSTANCE]",
+			"list the registered workers of in-process engines", func(r *remote, args []string) ([]byte, error) {
+				if len(args) == 0 {
+					return r.get(replica.Engines, "/controller/workers")
 				}
-				if x.Unregistered {
-					address = "-"
+				answer, err := r.get(replica.Engines, "/controller/workers?instance_id="+url.QueryEscape(args[0]))
+				return answer, r.otherKind(err, replica.Engines, args[0])
+			}, func(w io.Writer, v httpapi.Workers) {
+				row(w, "INSTANCE", "WORKER", "ADDRESS", "PEER", "REGISTERED", "KEYS")
+				for _, x := range v.Workers {
+					peer, address := "-", fmt.Sprintf("%s:%d", x.IP, x.Port)
+					if x.PeerInitURL != nil {
+						peer = *x.PeerInitURL
+					}
+					if x.Unregistered {
+						address = "-"
+					}
+					row(w, x.Instance, x.Worker, address+standing(x.Unregistered, x.Rival),
+						peer, clock(int64(x.Registered)), x.Keys)
 				}
-				row(w, x.Instance, x.Worker, address+standing(x.Unregistered, x.Rival),
-					peer, clock(int64(x.Registered)), x.Keys)
-			}
-		}),
+			}),
 	}
 }
 
 func newLookup() *remote {
 	var instance string
-	r := newRemote("lookup --tokens 1,2,3 | 0..1023 | @FILE | -",
-		"show which engines and MP servers hold the beginning of a prompt", func(r *remote, _ []string) error {
+	r := newRemote("lookup --tokens TOKENS | --text TEXT",
+		"show which engines and MP servers have a prompt's prefix cached", func(r *remote, _ []string) error {
 			tokens, err := r.readPrompt()
 			if err != nil {
 				return err
@@ -86,11 +88,16 @@ func newLookup() *remote {
 			return r.queryPrompt(func() error { return r.lookupEngines(tokens, instance) },
 				func() error { return r.lookupServers(tokens, instance) })
 		})
+	r.Long = "Shows which in-process engines and MP servers have a prefix of the prompt cached, and how many " +
+		"tokens that prefix has. A miss is not an error: the exit code is 0.\n\n" +
+		"Pass the prompt as token IDs (--tokens) or as text (--text). A prompt file can be a JSON list, a response " +
+		"of vLLM's /tokenize, a saved request, a vLLM log line, or a CSV file with a token_id column."
 	r.SuggestFor = []string{"find", "get", "query"}
 	f := r.Flags()
-	f.StringVar(&instance, "instance", "", "look at this instance only")
-	f.String("consistency", "stale", "stale, bounded (with --max-staleness) or linearizable")
-	f.Duration("max-staleness", 0, "how old the answer may be, such as 250ms; implies --consistency bounded")
+	f.StringVar(&instance, "instance", "", "search only this engine or MP server")
+	f.String("consistency", "stale",
+		"read consistency: stale (any replica's local state), bounded (needs --max-staleness) or linearizable")
+	f.Duration("max-staleness", 0, "maximum staleness of the result, such as 250ms; implies --consistency bounded")
 	r.takesModel()
 	r.takesText()
 	return r
@@ -113,7 +120,7 @@ type hits []hit
 func (h *hits) UnmarshalJSON(b []byte) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	if t, err := d.Token(); err != nil || t != json.Delim('{') {
-		return errors.New("layout_info is no object")
+		return errors.New("layout_info is not a JSON object")
 	}
 	for d.More() {
 		name, err := d.Token()
@@ -148,9 +155,9 @@ func (r *remote) lookupEngines(tokens []int64, instance string) error {
 		}
 		if len(v.Layout) == 0 {
 			if v.Miss != "" {
-				why = fmt.Sprintf("; likely reason: %s (kvctrld diagnose with the same --tokens explains it)", v.Miss)
+				why = fmt.Sprintf("; likely cause: %s (run kvctrld diagnose with the same prompt for details)", v.Miss)
 			}
-			row(w, who+" the beginning of this prompt"+why)
+			row(w, who+" a prefix of this prompt"+why)
 			return
 		}
 		row(w, "INSTANCE", "LOCATION", "TOKENS")
@@ -164,7 +171,7 @@ func (r *remote) lookupEngines(tokens []int64, instance string) error {
 func standing(unregistered bool, rival string) string {
 	switch {
 	case rival != "":
-		return " (same id: " + rival + ")"
+		return " (duplicate ID at " + rival + ")"
 	case unregistered:
 		return " (not registered)"
 	}
@@ -175,10 +182,10 @@ func (r *remote) printEngines() error {
 	answer, err := r.get(replica.Engines, "/instances")
 	return show(r, answer, err, func(w io.Writer, v httpapi.Instances) {
 		if len(v.Instances) == 0 {
-			row(w, "no engine and no MP server is registered yet")
+			row(w, "no engine or MP server is registered yet")
 			return
 		}
-		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY")
+		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "EVENTS LOST")
 		for _, i := range v.Instances {
 			for _, x := range i.Workers {
 				who := []any{i.Instance, x.Worker, string(x.Liveness) + standing(x.Unregistered, x.Rival), x.SyncState}
@@ -198,7 +205,7 @@ func (r *remote) printEngines() error {
 
 func newEvents() *remote {
 	var status string
-	r := newRemote("events [EVENT]", "list commands and their outcomes, newest first; or show one, with each worker",
+	r := newRemote("events [ID]", "list recent operations and their outcomes, or show one in detail",
 		func(r *remote, args []string) error {
 			if len(args) == 1 {
 				answer, err := r.get("", "/events/"+url.PathEscape(args[0]))
@@ -209,11 +216,11 @@ func newEvents() *remote {
 			return show(r, answer, err, printEvents)
 		})
 	f := r.Flags()
-	f.String("kind", "", "list only this kind: clear, pin, compress, decompress or move; "+
-		"of MP servers: delete, prefetch, move, evict, drain or warm")
+	f.String("kind", "", "filter by kind: clear, pin, compress, decompress or move for engines; delete, prefetch, "+
+		"move, evict, drain or warm for MP servers")
 	f.StringVar(&status, "status", "",
-		"list only this status: pending, running, done, partial, failed, timed_out or interrupted")
-	f.Int("limit", 100, "most commands to list, up to 1000")
+		"filter by status: pending, running, done, partial, failed, timed_out or interrupted")
+	f.Int("limit", 100, "maximum number of operations to list, up to 1000")
 	return r
 }
 
@@ -275,7 +282,7 @@ func took(e replica.Event) string {
 }
 
 func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
-	row(w, "CREATED", "EVENT", "COMMAND", "ON", "STATUS", "CONFIRMED", "AMOUNT", "TOOK", "DETAIL")
+	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, e := range v.Events {
 		row(w, clock(int64(e.Created)), e.ID, e.Kind, actsOn(e), e.Status, cmp.Or(e.Confirmed, "-"),
 			amount(e, e.NumTokens), took(e), detail(e))
@@ -285,7 +292,7 @@ func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
 func printEvent(w io.Writer, v copied) {
 	e := v.Event
 	much := amount(e, max(e.NumTokens, v.Copied.Copied))
-	rowf(w, "%s: %s on %s is %s, %s", e.ID, e.Kind, actsOn(e), e.Status, much)
+	rowf(w, "%s: %s on %s: %s, %s", e.ID, e.Kind, actsOn(e), e.Status, much)
 	text := detail(e)
 	if e.Finished == 0 && (e.Kind == registry.CommandDrain || e.Kind == registry.CommandWarm) {
 		text = copiedText(v.Copied)
@@ -310,8 +317,8 @@ func printEvent(w io.Writer, v copied) {
 
 func newDiagnose() *remote {
 	var instance string
-	r := newRemote("diagnose --tokens 1,2,3 | 0..1023 | @FILE | -",
-		"explain the result of a lookup, and what to do about a miss", func(r *remote, _ []string) error {
+	r := newRemote("diagnose --tokens TOKENS | --text TEXT",
+		"explain why a prompt is or is not cached, and how to fix a miss", func(r *remote, _ []string) error {
 			tokens, err := r.readPrompt()
 			if err != nil {
 				return err
@@ -321,17 +328,15 @@ func newDiagnose() *remote {
 				return show(r, answer, err, printDiagnosis)
 			}, func() error { return r.diagnoseServers(tokens, instance) })
 		})
-	r.Long = `Explains the result of a lookup: the likely reasons for a miss and what to do about them,
-most likely first, what each hash profile finds, and who holds the prompt's chunks.
-
-Give the prompt as token ids, or as text to be tokenized by a vLLM server (--tokenize-url)
-or with the model's tokenizer.json (--tokenizer). The text must be what the model receives:
-for a chat, give a server the body of the request, or apply the chat template yourself
-and add --no-special-tokens.`
+	r.Long = "Explains the result of a lookup. For a miss, lists the possible causes, most likely first, with advice " +
+		"for each. Also shows which hash profiles match and which instances hold the prompt's chunks.\n\n" +
+		"Pass the prompt as token IDs (--tokens) or as text (--text). Text must be exactly what the model receives. " +
+		"For a chat, pass the request body and --tokenize-url, so that vLLM applies the chat template. Or apply the " +
+		"template yourself and add --no-special-tokens."
 	r.takesModel()
 	r.takesText()
-	r.Flags().StringVar(&instance, "instance", "", "explain why this instance does not hold the prompt")
-	r.Flags().String("consistency", "stale", "stale or linearizable")
+	r.Flags().StringVar(&instance, "instance", "", "explain why this engine or MP server does not have the prompt")
+	r.Flags().String("consistency", "stale", "read consistency: stale (any replica's local state) or linearizable")
 	return r
 }
 
@@ -339,7 +344,7 @@ and add --no-special-tokens.`
 func printReasons(w io.Writer, all replica.Reasons) {
 	for i, r := range all {
 		rowf(w, "%d. %s: %s", i+1, r.Code, r.Detail)
-		row(w, "   "+r.Advice)
+		row(w, "   "+routesToCommands(r.Advice))
 	}
 }
 
@@ -354,7 +359,7 @@ func printDiagnosis(w io.Writer, d httpapi.Diagnosis) {
 			continue
 		}
 		if !head {
-			row(w, "PROFILE", "CHUNK", "HELD", "LOOKUPS", "INSTANCE", "LOCATION", "TOKENS", "NOTE")
+			row(w, "PROFILE", "CHUNK SIZE", "FOUND", "LOOKUPS", "INSTANCE", "LOCATION", "TOKENS", "NOTE")
 			head = true
 		}
 		held, lookups := fmt.Sprintf("%d of %d chunks", p.HitChunks, p.FullChunks), "not tried"
@@ -371,7 +376,7 @@ func printDiagnosis(w io.Writer, d httpapi.Diagnosis) {
 			note := ""
 			switch {
 			case i.Suspect:
-				note = "silent"
+				note = "suspect"
 			case i.Lossy:
 				note = "events lost"
 			}
@@ -379,13 +384,13 @@ func printDiagnosis(w io.Writer, d httpapi.Diagnosis) {
 		}
 	}
 	if silent > 0 {
-		rowf(w, "profiles that find none of the %d tokens: %d", d.Tokens, silent)
+		rowf(w, "other hash profiles with no match for the %d tokens: %d", d.Tokens, silent)
 	}
 	if len(d.Holders) == 0 {
 		return
 	}
 	row(w)
-	row(w, "INSTANCE", "WORKER", "LOCATION", "PROFILE", "CHUNK", "PREFIX CHUNKS", "ALL CHUNKS", "FIRST CHUNK")
+	row(w, "INSTANCE", "WORKER", "LOCATION", "PROFILE", "CHUNK SIZE", "PREFIX CHUNKS", "ALL CHUNKS", "FIRST CHUNK")
 	for _, h := range d.Holders {
 		row(w, h.Instance, h.Worker, h.Location, h.Profile, h.ChunkSize, h.Prefix, h.Chunks, h.First+1)
 	}

@@ -13,15 +13,16 @@ import (
 func settingsPage(l startLine) string {
 	var p page
 	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", l.command)
-	fmt.Fprintf(&p, "Each can be a flag, a variable, or a key of the YAML file that `--config` or `KVCTRL_CONFIG` "+
-		"names: the flag's name without dashes in front. "+
-		"Flags win over variables, and these over the file.")
+	fmt.Fprintf(&p, "Set each setting with a flag, an environment variable, or a key in the YAML file that "+
+		"`--config` or `KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags "+
+		"override environment variables, which override the file.")
 	if l.command == "serve" {
-		p.WriteString(" Names of LMCache's controller work in all three places, and in `key=value` words: " +
-			"`controller_port`, `LMCACHE_CONTROLLER_PORT`.")
+		p.WriteString(" The setting names of LMCache's controller also work, in all three places and as `key=value` " +
+			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
 	}
 	fmt.Fprintf(&p,
-		" [Running a cluster](../operating.md) says how they work together.\n\nMost people need only these: ")
+		" [Running a cluster](../operating.md) shows them in use.\n\n"+
+			"Most deployments need only these settings: ")
 	for i, name := range l.common {
 		if i > 0 {
 			p.WriteString(", ")
@@ -31,7 +32,7 @@ func settingsPage(l startLine) string {
 	p.WriteString(".\n")
 	for _, g := range l.groups {
 		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.about[:1])+g.about[1:])
-		p.head("flag", "default", "variable", "meaning")
+		p.head("Flag", "Type", "Default", "Environment variable", "Description")
 		for _, o := range g.options {
 			def := o.String()
 			if def == "false" {
@@ -39,12 +40,12 @@ func settingsPage(l startLine) string {
 			}
 			text, upstream := o.usage, ""
 			if o.lmcache != "" && dashed(o.lmcache) != o.name {
-				upstream = " LMCache: " + code(o.lmcache)
+				upstream = " LMCache name: " + code(o.lmcache)
 			}
 			if upstream != "" {
 				text += "." + upstream
 			}
-			p.row(code("--"+o.name), code(def),
+			p.row(code("--"+o.name), o.Type(), code(def),
 				code("KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))), text)
 		}
 	}
@@ -56,13 +57,13 @@ var variable = regexp.MustCompile(`KVCTRL_[A-Z_]+`)
 // commandsPage lists all other commands with their flags.
 func commandsPage() string {
 	var p page
-	p.WriteString("# Commands\n\n`kvctrld serve` and `kvctrld coordinator` have pages of their own: " +
-		"[serve](serve.md), [coordinator](coordinator.md). [What all commands have in " +
-		"common](../operating.md#client-commands).\n\n")
+	p.WriteString("# CLI reference\n\n" +
+		"The server commands have their own pages: [`kvctrld serve`](serve.md) and [`kvctrld " +
+		"coordinator`](coordinator.md).\n\n")
 	all := newRemote("all", "", nil)
 	prepare(all.Command)
 	root := newRoot()
-	p.head("command", "")
+	p.head("Command", "Description")
 	commands := listed(root)
 	for _, cmd := range commands {
 		title := strings.TrimPrefix(cmd.CommandPath(), "kvctrld ")
@@ -73,11 +74,10 @@ func commandsPage() string {
 	for _, cmd := range commands {
 		fmt.Fprintf(&p, "\n## %s\n", strings.TrimPrefix(cmd.CommandPath(), "kvctrld "))
 		fmt.Fprintf(&p, "`%s`\n\n", strings.TrimSuffix(cmd.UseLine(), " [flags]"))
-		text := cmd.Long
-		if text == "" {
-			text = strings.ToUpper(cmd.Short[:1]) + cmd.Short[1:] + "."
+		fmt.Fprintf(&p, "%s\n", description(cmd))
+		if cmd.Example != "" {
+			fmt.Fprintf(&p, "\n```sh%s\n```\n", strings.ReplaceAll("\n"+cmd.Example, "\n  ", "\n"))
 		}
-		fmt.Fprintf(&p, "%s\n", text)
 		flagTable(&p, cmd.Flags(), all.Flags())
 	}
 	return p.String()
@@ -122,7 +122,7 @@ func flagTable(p *page, flags, without *pflag.FlagSet) {
 		return
 	}
 	p.WriteString("\n")
-	p.head("flag", "default", "variable", "meaning")
+	p.head("Flag", "Default", "Environment variable", "Description")
 	for _, r := range rows {
 		p.row(r...)
 	}

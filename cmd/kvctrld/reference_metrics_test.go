@@ -11,20 +11,21 @@ import (
 func metricsPage(engines, servers []byte) string {
 	one, two := metricsOf(engines), metricsOf(servers)
 	var p page
-	p.WriteString("# Metrics\n\n`GET /metrics` on ports 9000 and 9300, for Prometheus. [Metrics and " +
-		"alerts](../monitoring.md) says which to watch. Go's own (`go_…`, `process_…`) are there, too. " +
-		"Some come later: those of Kafka with `--event-transport kafka`, and those of a hash profile when it has " +
-		"found something. `kvctrld relay` has its own at `/relay/metrics`.\n")
+	p.WriteString("# Metrics\n\n" +
+		"Replicas serve Prometheus metrics at `GET /metrics` on ports 9000 and 9300. [Monitoring](../monitoring.md) " +
+		"lists the ones to watch. The standard Go runtime and process metrics (`go_*`, `process_*`) are exported " +
+		"too. Kafka metrics appear only with `--event-transport kafka`, and the metrics of a hash profile appear " +
+		"after its first hit. `kvctrld relay` serves its own metrics at `/relay/metrics`.\n")
 	for _, part := range []struct {
 		title string
 		in    func(name string) bool
 	}{
-		{"Of every replica", func(name string) bool { return one[name] != nil && two[name] != nil }},
-		{"Engines, port 9000", func(name string) bool { return two[name] == nil }},
+		{"Cluster metrics, both ports", func(name string) bool { return one[name] != nil && two[name] != nil }},
+		{"In-process engines, port 9000", func(name string) bool { return two[name] == nil }},
 		{"MP servers, port 9300", func(name string) bool { return one[name] == nil }},
 	} {
 		fmt.Fprintf(&p, "\n## %s\n", part.title)
-		p.head("metric", "", "")
+		p.head("Metric", "Type", "Description")
 		both := maps.Clone(one)
 		maps.Copy(both, two)
 		for _, name := range slices.Sorted(maps.Keys(both)) {

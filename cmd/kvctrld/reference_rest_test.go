@@ -66,7 +66,9 @@ var role = regexp.MustCompile(`role (\w+)`)
 func restPage(title, other string, document []byte) string {
 	api := decode[openAPI](document)
 	var p page
-	fmt.Fprintf(&p, "# %s\n\n%s `GET /openapi.json` has all details for tools. [The other port](%s).\n\n", title,
+	fmt.Fprintf(&p, "# %s\n\n"+
+		"%s `GET /openapi.json` returns the full OpenAPI document. See also the [API of the other "+
+		"port](%s).\n\n", title,
 		api.Info.Description, other)
 	type route struct {
 		method, path string
@@ -81,7 +83,7 @@ func restPage(title, other string, document []byte) string {
 	slices.SortFunc(routes, func(a, b route) int {
 		return cmp.Or(cmp.Compare(a.path, b.path), cmp.Compare(a.method, b.method))
 	})
-	p.head("endpoint", "does", "role")
+	p.head("Endpoint", "Description", "Role")
 	reads := map[string]parameter{}
 	for _, r := range routes {
 		needs := "none"
@@ -95,22 +97,26 @@ func restPage(title, other string, document []byte) string {
 			}
 		}
 	}
-	p.WriteString("\nThe role counts where there are [tokens](../security.md#tokens-and-roles).\n\n## Reads\nMarked " +
-		"as *read* below, they take these parameters in the query:\n\n")
-	p.head("parameter", "", "")
+	p.WriteString("\n" +
+		"Roles apply only if [authentication](../security.md) is enabled.\n\n" +
+		"## Reads\n" +
+		"Endpoints marked *Read* accept these query parameters:\n\n")
+	p.head("Parameter", "Type", "Description")
 	for _, name := range everyRead {
 		p.row(code(name), api.typeOf(reads[name].Schema), reads[name].Description)
 	}
-	p.WriteString("\n## Errors\n`{\"detail\": \"what is wrong\", \"code\": \"a_word_for_programs\"}`. 422 has a list " +
-		"in `detail`, as FastAPI has.\n\n")
-	p.head("status", "")
+	p.WriteString("\n" +
+		"## Errors\n" +
+		"An error response has the form `{\"detail\": \"human-readable message\", \"code\": \"stable_error_code\"}`. " +
+		"For status 422, `detail` is a list of validation errors, as in FastAPI.\n\n")
+	p.head("Status", "Meaning")
 	for _, e := range [][2]string{
-		{"400, 413, 422", "the request is wrong, too large, or has a field that is"},
-		{"401, 403", "no token, or one with too little of a role"}, {"404", "what it names is not there"},
-		{"409", "it contradicts what is there"}, {"429", "too many changes from this client"},
-		{"502", "an engine or MP server answered with an error"},
-		{"503", "no leader, or this replica is just starting: try again after `Retry-After`"},
-		{"504", "no answer in time; a command may still be carried out: `GET /events/{id}`"},
+		{"400, 413, 422", "Malformed request, body too large, or invalid field"},
+		{"401, 403", "Missing or invalid API token, or insufficient role"}, {"404", "The resource does not exist"},
+		{"409", "The request conflicts with the current state"}, {"429", "Write rate limit exceeded"},
+		{"502", "An engine or MP server returned an error"},
+		{"503", "No leader, or the replica is starting or overloaded. Retry after `Retry-After`"},
+		{"504", "Timeout. The operation may still run; check `GET /events/{id}`"},
 	} {
 		p.row(e[0], e[1])
 	}
@@ -130,7 +136,7 @@ func restPage(title, other string, document []byte) string {
 			if shared < len(everyRead) || !slices.Contains(everyRead, q.Name) {
 				text := q.Description
 				if q.Name == "timeout" {
-					text = "[as for reads](#reads)"
+					text = "See [Reads](#reads)"
 				}
 				rows = append(rows, []string{code(q.Name), q.In, api.typeOf(q.Schema), text})
 			}
@@ -152,7 +158,7 @@ func restPage(title, other string, document []byte) string {
 		p.WriteString("\n")
 		if len(rows) > 0 {
 			p.WriteString("\n")
-			p.head("field", "in", "type", "")
+			p.head("Field", "In", "Type", "Description")
 			for _, row := range rows {
 				p.row(row...)
 			}

@@ -24,12 +24,11 @@ func newRelay() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "relay --coordinator URL[,URL...]",
-		Short: "run next to an MP server, so that no event is lost while replicas are away",
-		Long: "Runs until SIGTERM or SIGINT next to an MP server of LMCache, " +
-			"whose coordinator URL is http://127.0.0.1:9300 then.\n" +
-			"Events are on disk before they are answered, and delivered in order to any replica that takes them. " +
-			"All other\n" +
-			"requests are passed on to a replica that answers.",
+		Short: "buffer an MP server's cache events on disk, so that a failover loses none",
+		Long: "Runs next to an MP server until SIGTERM or SIGINT. Set the server's coordinator URL to the relay's " +
+			"address, http://127.0.0.1:9300 by default.\n\n" +
+			"The relay writes cache events to disk before it acknowledges them, and delivers them in order to any " +
+			"available replica. It forwards all other requests to a replica.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
 			if o.Replicas, err = each(restURL)(replicas); err != nil {
@@ -58,25 +57,27 @@ func newRelay() *cobra.Command {
 			if err := r.Open(); err != nil {
 				return relayExit(err)
 			}
-			o.Logger.Info("relaying", "listen", r.Addr(),
-				"coordinator", strings.Join(o.Replicas, ","), "data", o.DataDir)
+			o.Logger.Info("relay started", "listen", r.Addr(),
+				"coordinator", strings.Join(o.Replicas, ","), "data_dir", o.DataDir)
 			stopInOrder()
 			return relayExit(r.Serve(cmd.Context()))
 		},
 	}
 	f := cmd.Flags()
 	f.SortFlags = false
-	f.StringSliceVar(&replicas, "coordinator", nil, "URLs of the coordinator's replicas, comma separated")
+	f.StringSliceVar(&replicas, "coordinator", nil, "comma-separated URLs of the replicas' MP port")
 	must(cmd.MarkFlagRequired("coordinator"))
-	f.StringVar(&o.Addr, "listen", "127.0.0.1:9300", "address to listen on; nothing there asks for a key")
-	f.StringVar(&o.DataDir, "data-dir", "kvctrl-relay", "directory for events that are not delivered yet")
+	f.StringVar(&o.Addr, "listen", "127.0.0.1:9300",
+		"address to listen on; the relay does not authenticate its clients")
+	f.StringVar(&o.DataDir, "data-dir", "kvctrl-relay", "directory for undelivered events")
 	f.Int64Var(&o.MaxBytes, "max-bytes", relay.DefaultMaxBytes,
-		"most bytes that may wait there, compressed; further events are refused, which MP servers count")
-	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key to deliver events with, "+
-		"until the MP server has shown its own. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY work, too")
+		"maximum compressed size of undelivered events; beyond it, new events are rejected, and the MP server counts "+
+			"them as dropped")
+	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key for delivering events until the MP "+
+		"server has sent its own key (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
 	security.flags(f)
-	f.StringVar(&level, "log-level", "info", "trace, debug, info, warn or error")
-	f.StringVar(&format, "log-format", "text", "text or json")
+	f.StringVar(&level, "log-level", "info", "log level: trace, debug, info, warn or error")
+	f.StringVar(&format, "log-format", "text", "log format: text or json")
 	return cmd
 }
 

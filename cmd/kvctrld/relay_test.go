@@ -47,7 +47,7 @@ func TestRelay_EndsCleanly(t *testing.T) {
 	if code := runWith(ctx,
 		[]string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir(),
 			"--log-level", "INFO", "--log-format", "JSON"}, // as a replica takes them
-		&stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), `"relaying"`) {
+		&stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), `"relay started"`) {
 		t.Errorf("exit code %d\n%s", code, stderr.String())
 	}
 }

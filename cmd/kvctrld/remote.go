@@ -50,12 +50,12 @@ func newRemote(use, short string, run func(r *remote, args []string) error) *rem
 		RunE: func(_ *cobra.Command, args []string) error { return run(r, args) }}
 	f := r.Flags()
 	f.StringVar(&r.addr, "addr", cmp.Or(os.Getenv("KVCTRL_ADDR"), defaultAddrs),
-		"REST addresses of replicas, comma separated, with either port; all are asked at once who leads (KVCTRL_ADDR)")
-	f.DurationVar(&r.timeout, "timeout", 60*time.Second, "longest wait for an answer")
+		"comma-separated REST URLs of the replicas, on either port; unreachable ones are skipped (env KVCTRL_ADDR)")
+	f.DurationVar(&r.timeout, "timeout", 60*time.Second, "request timeout; 0 for none")
 	r.tls.flags(f)
 	f.StringVar(&r.tokenFile, "token-file", "",
-		"file with the token to show, for replicas that set auth-file (KVCTRL_TOKEN has the token itself)")
-	f.BoolVar(&r.json, "json", false, "print the raw response body")
+		"file with an API token, for clusters with authentication (or set KVCTRL_TOKEN to the token)")
+	f.BoolVar(&r.json, "json", false, "print the server's JSON response")
 	return r
 }
 
@@ -117,7 +117,7 @@ func (r *remote) given(all []flagField) map[string]any {
 // asks adds --yes to a command that destroys something.
 func (r *remote) asks() *remote {
 	r.Flags().BoolVarP(&r.yes, "yes", "y", false,
-		"do it without asking; where standard input or output is no terminal, nothing is asked")
+		"skip the confirmation prompt, which appears only on a terminal")
 	return r
 }
 
@@ -127,11 +127,11 @@ func (r *remote) confirm(format string, args ...any) error {
 	if r.yes || !terminal(r.InOrStdin()) || !terminal(r.OutOrStdout()) {
 		return nil
 	}
-	fmt.Fprint(r.ErrOrStderr(), "Go on? [y/N] ")
+	fmt.Fprint(r.ErrOrStderr(), "Continue? [y/N] ")
 	var answer string
 	_, _ = fmt.Fscanln(r.InOrStdin(), &answer)
 	if yes, _ := yesOrNo(strings.ToLower(answer)); !yes {
-		return errors.New("nothing was changed")
+		return errors.New("cancelled; nothing was changed")
 	}
 	return nil
 }
@@ -148,7 +148,7 @@ func (r *remote) look() error {
 	}
 	addrs, bad := each(restURL)(listOf(r.addr))
 	if bad != nil {
-		err = cmp.Or(err, fmt.Errorf("address: %w", bad))
+		err = cmp.Or(err, fmt.Errorf("--addr: %w", bad))
 	}
 	if len(addrs) == 0 {
 		err = cmp.Or(err, errors.New("no address: set --addr or KVCTRL_ADDR"))
@@ -170,11 +170,11 @@ func (r *remote) look() error {
 	gone := true
 	for _, s := range r.bad {
 		gone = gone && neverSent(s.err)
-		faults = append(faults, fmt.Errorf("%s: %w%s; %s", s.addr, s.err, portHint(s.addr), remedy(s.err)))
+		faults = append(faults, fmt.Errorf("%s. %s", s.describeFailure(), connectionAdvice(s.err)))
 	}
 	if gone {
 		faults = append(faults,
-			errors.New("kvctrld serve starts a replica here; --addr or KVCTRL_ADDR names those that run elsewhere"))
+			errors.New("To start a local replica, run kvctrld serve. For a remote cluster, set --addr or KVCTRL_ADDR."))
 	}
 	r.nobody = errors.Join(faults...)
 	return r.nobody
@@ -187,7 +187,7 @@ func (r *remote) send(q request) ([]byte, error) {
 		return nil, err
 	}
 	for _, s := range r.bad {
-		warnf(r.Command, "%s: %v; %s", s.addr, s.err, remedy(s.err))
+		warnf(r.Command, "%s. %s", s.describeFailure(), connectionAdvice(s.err))
 	}
 	r.bad = nil
 	var faults []error
@@ -208,10 +208,10 @@ func (r *remote) send(q request) ([]byte, error) {
 		switch path, _, _ := strings.Cut(q.path, "?"); {
 		case !notHere(err):
 		case q.plane == "" || s.Plane != "": // the port is the right one
-			err = fmt.Errorf("%w: this replica has no %s: it may be of an older release", err, path)
+			err = fmt.Errorf("%w: the replica does not support %s; it may run an older release", err, path)
 		default:
-			err = fmt.Errorf("%w: this port has no %s. Engines with LMCache inside are behind port "+
-				"9000 of kvctrld serve, and MP servers behind port 9300", err, path)
+			err = fmt.Errorf("%w: this port does not serve %s; use port 9000 for in-process engines and port 9300 "+
+				"for MP servers", err, path)
 		}
 		faults = append(faults, fmt.Errorf("%s: %w", base, err))
 		open := refused.status == 0 && !neverSent(err) || refused.code == "unknown_outcome"
@@ -239,7 +239,7 @@ func (r *remote) order(plane replica.Plane, method, path string, body map[string
 	event := body["event_id"]
 	answer, err := r.send(request{plane: plane, method: method, path: path, body: body, again: event != nil})
 	if err == nil && !json.Valid(answer) { // a proxy's page, say
-		err = fmt.Errorf("%w: unexpected answer: %.200q", errNoAnswer, answer)
+		err = fmt.Errorf("%w: unexpected response: %.200q", errNoAnswer, answer)
 	}
 	switch refused := refusal(err); {
 	case event == nil || err == nil:
@@ -247,7 +247,7 @@ func (r *remote) order(plane replica.Plane, method, path string, body map[string
 	case errors.Is(err, errNoAnswer): // also if another replica has refused it afterwards
 		return nil, stillGoingOn(event, err)
 	case refused.status >= http.StatusInternalServerError, refused.code == "no_location":
-		return nil, fmt.Errorf("event %q: %w", event, err)
+		return nil, fmt.Errorf("operation %q: %w", event, err)
 	}
 	return nil, err
 }
@@ -256,14 +256,14 @@ func (r *remote) order(plane replica.Plane, method, path string, body map[string
 func (r *remote) newEventID() string { return servers.NewEventID(registry.CommandKind(r.Name())) }
 
 func stillGoingOn(event any, err error) error {
-	return fmt.Errorf("event %q: %w: it may still be carried out; kvctrld events shows the outcome", event, err)
+	return fmt.Errorf("operation %q: %w; it may still run, and kvctrld events shows its outcome", event, err)
 }
 
 // into reads an answer into a value.
 func into[T any](answer []byte, err error) (v T, _ error) {
 	if err == nil {
 		if err = json.Unmarshal(answer, &v); err != nil {
-			err = fmt.Errorf("unexpected answer: %w", err)
+			err = fmt.Errorf("unexpected response: %w", err)
 		}
 	}
 	return v, err
@@ -319,16 +319,16 @@ func (r *remote) at(s sight, plane replica.Plane) (string, error) {
 	case plane == "" || plane == s.Plane || s.Plane == "": // "": an older replica
 		return s.addr, nil
 	case port == 0 && plane == replica.Servers:
-		return "", fmt.Errorf("replica %s does not serve MP servers: see --coordinator-port", s.NodeID)
+		return "", fmt.Errorf("replica %s does not serve MP servers: start it with --coordinator-port", s.NodeID)
 	case port == 0:
-		return "", fmt.Errorf("replica %s serves MP servers only: engines with LMCache inside need kvctrld serve",
+		return "", fmt.Errorf("replica %s serves MP servers only: in-process engines need kvctrld serve",
 			s.NodeID)
 	}
 	addr := withPort(s.addr, port)
 	if o := r.client.statusOf(r.Context(), addr); o.err != nil || o.ClusterID != s.ClusterID {
-		return "", fmt.Errorf("%s is not that of replica %s, which has port %d: "+
-			"name the right address in --addr, too (%w)",
-			addr, s.NodeID, port, cmp.Or(o.err, errors.New("it belongs to another cluster")))
+		return "", fmt.Errorf("cannot reach %s, where replica %s reports port %d; add the correct address of that "+
+			"port to --addr (%w)",
+			addr, s.NodeID, port, cmp.Or(o.err, errors.New("the address belongs to another cluster")))
 	}
 	return addr, nil
 }

@@ -76,19 +76,19 @@ func TestConfirm(t *testing.T) {
 		says  string // "": nothing is destroyed
 		force bool
 	}{
-		{args: "quota _default 0.5", says: "14.3 GiB that _default stores will be deleted"},
+		{args: "quota _default 0.5", says: "evict 14.3 GiB stored by _default"},
 		{args: "quota _default 20"},
-		{args: "quota own none", says: "4.0 GiB that own stores"}, // then that of the others counts
-		{args: "quota _others 10", says: "4.8 GiB that _others stores"},
+		{args: "quota own none", says: "4.0 GiB stored by own"}, // then that of the others counts
+		{args: "quota _others 10", says: "4.8 GiB stored by _others"},
 		{args: "quota _others none"},
-		{args: "leave n3", says: "n3 is alive, and without it no failure is tolerated: 2 of 2 replicas are needed",
+		{args: "leave n3", says: "n3 is healthy. Without it, writes need 2 of 2 voters",
 			force: true},
 		{args: "forget vllm-0", says: "engine vllm-0 is alive"},
 		{args: "forget vllm-0/0", says: "worker vllm-0/0 is alive"},
 		{args: "forget mp-0 --storage", says: "MP server mp-0 is alive"},
 		{args: "forget dead"},
 		{args: "forget late"},
-		{args: "chunk-size 512", says: "chunks of 256 tokens will be forgotten"},
+		{args: "chunk-size 512", says: "chunks of 256 tokens will be removed"},
 		{args: "chunk-size 256"},
 	} {
 		t.Run(tt.args, func(t *testing.T) {
@@ -108,7 +108,7 @@ func TestConfirm(t *testing.T) {
 			code, changed, errs := run("n\n")
 			want := map[bool]int{true: 1}[asked]
 			if code != want || (changed == 0) != asked || !strings.Contains(errs, tt.says) ||
-				strings.Contains(errs, "Go on?") != asked {
+				strings.Contains(errs, "Continue?") != asked {
 				t.Errorf("no: exit %d, %d changes, %s", code, changed, errs)
 			}
 			if code, changed, errs := run("y\n"); code != 0 || changed != 1 {
@@ -120,13 +120,15 @@ func TestConfirm(t *testing.T) {
 			}
 			for _, flag := range through {
 				code, changed, errs := run("", flag)
-				if code != 0 || changed != 1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
+				if code != 0 || changed != 1 || strings.Contains(errs, "Continue?") ||
+					!strings.Contains(errs, tt.says) {
 					t.Errorf("%s: exit %d, %d changes, %s", flag, code, changed, errs)
 				}
 			}
 			before := changes.Load() // a script, whose input is a terminal and whose output is not
 			if code, _, errs := kvctrld(append(strings.Fields(tt.args), "--addr", s.URL)...); code != 0 ||
-				changes.Load() != before+1 || strings.Contains(errs, "Go on?") || !strings.Contains(errs, tt.says) {
+				changes.Load() != before+1 || strings.Contains(errs, "Continue?") ||
+				!strings.Contains(errs, tt.says) {
 				t.Errorf("in a script: exit %d, %s", code, errs)
 			}
 		})
@@ -139,7 +141,7 @@ func TestConfirm(t *testing.T) {
 	var said bytes.Buffer
 	code := runWith(context.Background(), []string{"backup", old, "--addr", s.URL}, program, &said)
 	b, err := os.ReadFile(old)
-	if code != 1 || err != nil || string(b) != "precious" || !strings.Contains(said.String(), "will be replaced") {
+	if code != 1 || err != nil || string(b) != "precious" || !strings.Contains(said.String(), "will be overwritten") {
 		t.Errorf("backup: exit %d, %s; the file has %q (%v)", code, &said, b, err)
 	}
 }

@@ -9,7 +9,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/tokenids"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 // On MP servers, the same tokens have separate chunks for each model, tenant, set of tags and world size. This file
@@ -71,6 +70,9 @@ func (t *tags) Set(s string) error {
 	(*t)[name] = value
 	return nil
 }
+
+// adapterTag is the tag that holds the hash of a LoRA adapter.
+const adapterTag = "lora"
 
 // deploymentTags are set by an engine's configuration, so a saved inference request does not mention them.
 var deploymentTags = []string{"revision", "kv_dtype"}
@@ -135,7 +137,7 @@ func (s selector) merge(file tokenids.Attributes) (selector, error) {
 		}
 		merged[name] = value
 	}
-	if file.Adapter != "" && merged[routers.TagLoRA] == "" {
+	if file.Adapter != "" && merged[adapterTag] == "" {
 		return s, misuse("the prompt file names a LoRA adapter (%.80s), but MP servers identify adapters by a hash: "+
 			"add --tag lora=HASH (kvctrld diagnose without the adapter field shows the stored hashes)", file.Adapter)
 	}

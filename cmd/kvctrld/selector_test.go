@@ -115,7 +115,8 @@ func TestSavedOptionsMustMatchTheFlags(t *testing.T) {
 		if code != exitConfig || request != "" || !strings.Contains(stderr, "pass "+tt.flag) {
 			t.Errorf("%q: got exit code %d, request %q, %q; want a hint at %s", args, code, request, stderr, tt.flag)
 		}
-		if _, request, stderr = runWithPrompt(t, route, append(args, tt.flag)...); !strings.Contains(request, tt.field) {
+		_, request, stderr = runWithPrompt(t, route, append(args, tt.flag)...)
+		if !strings.Contains(request, tt.field) {
 			t.Errorf("%q with %s: got request %q (%s), want %s in it", args, tt.flag, request, stderr, tt.field)
 		}
 	}
@@ -162,9 +163,9 @@ func TestSimulateRejectsPromptFilesThatItCannotHonor(t *testing.T) {
 func TestTextIsTokenizedWholeOrRejected(t *testing.T) {
 	const messages = `"messages":[{"role":"user","content":"hi"}]`
 	for text, want := range map[string]string{
-		`{"custom_id":"1","method":"POST","url":"/v1/chat/completions","body":{` + messages + `}}`: `{` + messages + `}`,
-		`{"reasoning_effort":"low","documents":[1],"chat_template_kwargs":{"a":1},` + messages + `}`: `{"chat_template_` +
-			`kwargs":{"a":1,"documents":[1],"reasoning_effort":"low"},` + messages + `}`,
+		`{"custom_id":"1","url":"/v1/chat/completions","body":{` + messages + `}}`: `{` + messages + `}`,
+		`{"reasoning_effort":"low","documents":[1],"chat_template_kwargs":{"a":1},` + messages + `}`: `{"chat_` +
+			`template_kwargs":{"a":1,"documents":[1],"reasoning_effort":"low"},` + messages + `}`,
 		`{"extra_body":{"add_generation_prompt":false},` + messages + `}`: `{"add_generation_prompt":false,` +
 			messages + `}`,
 	} {

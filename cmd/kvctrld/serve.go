@@ -13,7 +13,7 @@ import (
 func run(ctx context.Context, c config, stderr io.Writer) error {
 	log := newLogger(c.LogLevel, c.LogFormat, stderr)
 	for _, text := range c.Warnings {
-		log.Warn(text)
+		log.Warn("configuration warning", "detail", text)
 	}
 	if _, err := c.client(); err != nil {
 		return configError(err)

@@ -85,7 +85,7 @@ func readInto[T any](to *T, kind string, texts []string) error {
 		}
 	}
 	if i := slices.IndexFunc(texts, comment.MatchString); i >= 0 {
-		return fmt.Errorf("%q, with a comment behind the value: write that on a line of its own", texts[i])
+		return fmt.Errorf("%q, which ends with a comment: move the comment to its own line", texts[i])
 	}
 	v, ok := kinds[kind].read(unquoted(raw))
 	if !ok {
@@ -342,12 +342,12 @@ func serviceLink(name, value string) bool {
 func withoutEffect(env map[string]string) (warnings []string) {
 	for _, name := range sortedKeys(env) {
 		if rest, ok := strings.CutPrefix(name, "KVCTRLD_"); ok && !serviceLink(name, env[name]) {
-			warnings = append(warnings, fmt.Sprintf("%s has no effect: write KVCTRL_%s", name, rest))
+			warnings = append(warnings, fmt.Sprintf("%s has no effect (did you mean KVCTRL_%s?)", name, rest))
 		}
 		secret := strings.HasPrefix(name, "LMCACHE_") && strings.HasSuffix(name, "API_KEY")
 		if (secret || name == "KVCTRL_TOKEN" || name == "PYTHONHASHSEED") && comment.MatchString(env[name]) {
 			warnings = append(warnings,
-				name+" ends with a comment, which is taken for a part of its value: write that on a line of its own")
+				name+" ends with a comment, which becomes part of its value: move the comment to its own line")
 		}
 	}
 	return warnings
@@ -356,9 +356,9 @@ func withoutEffect(env map[string]string) (warnings []string) {
 // unknownKey returns the error for an unknown setting. It names the nearest known one.
 func (l startLine) unknownKey(key string) error {
 	if near, ok := nearest.Name(dashed(key), namesOf(l.options)); ok {
-		return fmt.Errorf("unknown setting %q; the nearest is %q", key, near)
+		return fmt.Errorf("unknown setting %q (did you mean %q?)", key, near)
 	}
-	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists them all", key, l.command)
+	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists all settings", key, l.command)
 }
 
 // complete makes cmd run a replica with these settings.
@@ -393,7 +393,7 @@ func (l startLine) addFlags(fs *pflag.FlagSet) {
 		return pflag.NormalizedName(name)
 	})
 	fs.SortFlags = false // those that most people need come first
-	fs.String("config", "", "YAML file with any of these settings as keys")
+	fs.String("config", "", "YAML configuration file, with flag names as keys")
 	for _, o := range l.options {
 		f := fs.VarPF(o, o.name, "", o.usage)
 		if _, ok := o.def.(bool); ok {

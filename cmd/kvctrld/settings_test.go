@@ -30,7 +30,7 @@ func TestSettings_Comments(t *testing.T) {
 		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {
 			err := loads(name + "=" + value)
 			if err == nil || !strings.Contains(err.Error(), name) ||
-				!strings.Contains(err.Error(), "a line of its own") {
+				!strings.Contains(err.Error(), "its own line") {
 				t.Errorf("%s=%s: %v", name, value, err)
 			}
 		}
@@ -138,7 +138,7 @@ func TestSettings_PageNames(t *testing.T) {
 		}
 	}
 	_, err := load(t, []string{"--page-names", "https://front.example"}, nil, nil)
-	if err == nil || !strings.Contains(err.Error(), "want a host alone, such as front.example") {
+	if err == nil || !strings.Contains(err.Error(), "without scheme or port, such as front.example") {
 		t.Errorf("a URL: %v", err)
 	}
 }

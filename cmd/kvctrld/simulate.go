@@ -34,9 +34,10 @@ type simulation struct {
 type workerPorts struct{ pull, reply []string }
 
 func (p *workerPorts) flags(f *pflag.FlagSet) {
-	f.StringSliceVar(&p.pull, "pull", []string{"127.0.0.1:8300"}, "PULL addresses of replicas, comma separated")
+	f.StringSliceVar(&p.pull, "pull", []string{"127.0.0.1:8300"},
+		"comma-separated addresses of the replicas' ZeroMQ pull ports")
 	f.StringSliceVar(&p.reply, "reply", []string{"127.0.0.1:8400"},
-		"ROUTER addresses of replicas, comma separated, in the same order")
+		"comma-separated addresses of the replicas' ZeroMQ reply ports, in the order of --pull")
 }
 
 // check also removes tcp://, which LMCache's settings may have in front.
@@ -62,12 +63,10 @@ func newSimulate() *cobra.Command {
 	var s simulation
 	cmd := &cobra.Command{
 		Use:   "simulate",
-		Short: "run simulated engines or MP servers, which speak LMCache's own protocols",
-		Long: "Registers instances with a controller, sends heartbeats, admits and evicts, " +
-			"and answers commands and full sync requests,\n" +
-			"as LMCache's workers do; or, with --mp, what LMCache's MP servers do. " +
-			"Runs until SIGTERM, SIGINT or --duration. Several\n" +
-			"replicas share the workers evenly.",
+		Short: "run simulated engines or MP servers, for trying kvctrl without GPUs",
+		Long: "Runs simulated in-process engines, or MP servers with --mp. They use LMCache's protocols to register, " +
+			"send heartbeats and cache events, and carry out operations. Instances are spread evenly over the " +
+			"replicas. The simulation runs until SIGTERM, SIGINT or the end of --duration.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			ctx := cmd.Context()
 			if s.duration > 0 {
@@ -85,7 +84,7 @@ func newSimulate() *cobra.Command {
 				}
 				return s.runServers(ctx, cmd.OutOrStdout())
 			}
-			inVain(cmd, "it is for --mp, and LMCache's workers know no TLS", "cacert", "cert", "key")
+			inVain(cmd, "it applies only to --mp, because LMCache workers do not support TLS", "cacert", "cert", "key")
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
@@ -93,27 +92,28 @@ func newSimulate() *cobra.Command {
 	s.workerPorts.flags(f)
 	f.IntVar(&e.Instances, "instances", 4, "number of instances")
 	f.IntVar(&e.Ranks, "ranks", 1, "workers per instance")
-	f.StringVar(&e.Name, "name", "sim-", "prefix of the instance names; a number from 0 follows. With --mp: mp-")
-	f.StringVar(&w.IP, "ip", "", "address at which the workers or MP servers take commands (default: "+
-		"this host's address on the route to the first --pull or --coordinator)")
+	f.StringVar(&e.Name, "name", "sim-",
+		"prefix of the instance names, which are numbered from 0; with --mp, the default is mp-")
+	f.StringVar(&w.IP, "ip", "", "IP address at which the simulated instances accept operations (default: the local "+
+		"address on the route to the first --pull or --coordinator)")
 	f.Uint64Var(&e.Seed, "seed", 1, "random seed; the same seed stores the same prompts")
 	f.Float64Var(&s.rate, "rate", 20,
 		"prompts stored per second by the whole fleet; 0 for as many as possible, -1 for none")
 	f.DurationVar(&w.HeartbeatEvery, "heartbeat", time.Second,
-		"interval between heartbeats; 0 for none, as is LMCache's default")
+		"interval between heartbeats; 0 disables them, which is LMCache's default")
 	f.IntVar(&w.Capacity, "capacity", 4096,
-		"chunks that a location, or an MP server's L1, holds before it evicts; 0 for no limit")
+		"number of chunks that an engine's location or an MP server's L1 holds before it evicts; 0 for no limit")
 	f.DurationVar(&s.duration, "duration", 0, "how long to run; 0 to run until stopped")
-	f.StringArrayVar(&s.prompts, "prompt", nil, "token ids, such as 0..1023, "+
-		"that the first instance stores at the start, and none evicts by itself; may be repeated")
+	f.StringArrayVar(&s.prompts, "prompt", nil, "token IDs of a prompt, such as 0..1023, that the first instance "+
+		"stores at startup and never evicts; repeatable")
 
-	f.BoolVar(&s.mp, "mp", false, "simulate MP servers, which talk to kvctrld coordinator, instead of workers. "+
-		"--coordinator, --model, --salt and --chunk-size imply it")
+	f.BoolVar(&s.mp, "mp", false,
+		"simulate MP servers instead of engines; implied by --coordinator, --model, --salt and --chunk-size")
 	f.StringSliceVar(&s.servers.Coordinators, "coordinator", []string{"http://127.0.0.1:9300"},
-		"URLs of replicas, comma separated. A server changes to the next one when its own cannot be reached")
-	f.StringVar(&s.servers.Model, "model", "sim", "model whose chunks the MP servers hold")
-	f.StringVar(&s.servers.Salt, "salt", "", "tenant whose chunks the MP servers hold")
-	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "tokens in a chunk of the MP servers")
+		"comma-separated URLs of the replicas' MP port; a server fails over to the next URL when one is unreachable")
+	f.StringVar(&s.servers.Model, "model", "sim", "model name of the MP servers' chunks")
+	f.StringVar(&s.servers.Salt, "salt", "", "cache_salt of the MP servers' chunks")
+	f.IntVar(&s.servers.ChunkSize, "chunk-size", tokens.DefaultChunkSize, "chunk size of the MP servers, in tokens")
 	s.tls.flags(f)
 	for _, flag := range append([]string{"mp"}, mpOnly...) {
 		cmd.MarkFlagsMutuallyExclusive(flag, "pull")
@@ -182,7 +182,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	}
 	stopInOrder()
 	if err := fleet.Start(ctx); err != nil {
-		return fmt.Errorf("no controller answers at %v: %w", s.reply, err)
+		return fmt.Errorf("cannot register with a controller at %v: %w", s.reply, err)
 	}
 	for _, tokens := range o.Worker.Keep {
 		for rank := range o.Ranks {
@@ -204,8 +204,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 func ownAddress(to string) (string, error) {
 	conn, err := net.Dial("udp", to)
 	if err != nil {
-		return "", fmt.Errorf("this host's address on the way to %s, "+
-			"for the workers to register (or name it with --ip): %w", to, err)
+		return "", fmt.Errorf("cannot determine the local address on the route to %s (set it with --ip): %w", to, err)
 	}
 	defer conn.Close()
 	host, _, err := net.SplitHostPort(conn.LocalAddr().String())

@@ -28,7 +28,7 @@ func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
 		}
 		for _, format := range []string{"--json=false", "--json"} {
 			if code, _, stderr := kvctrld("status", "--strict", format, "--addr", addr); code != tt.wantStrict {
-				t.Errorf("%+v with --strict %s: got exit code %d (%s), want %d", tt, format, code, stderr, tt.wantStrict)
+				t.Errorf("%+v --strict %s: got exit code %d (%s), want %d", tt, format, code, stderr, tt.wantStrict)
 			}
 		}
 	}

@@ -56,15 +56,15 @@ type kind struct {
 // kinds has all of them, by pflag's names of the types.
 var kinds = map[string]kind{
 	"string":   {"", func(text string) (any, bool) { return text, true }},
-	"int":      {"a whole number", func(text string) (any, bool) { return wholeNumber(text) }},
+	"int":      {"an integer", func(text string) (any, bool) { return wholeNumber(text) }},
 	"size":     {"a size such as 500MB or 2GiB", func(text string) (any, bool) { return bytesOf(text) }},
-	"uint64":   {"a whole number that is not negative", func(text string) (any, bool) { return wholeNumber(text) }},
+	"uint64":   {"a non-negative integer", func(text string) (any, bool) { return wholeNumber(text) }},
 	"float64":  {"a number", func(text string) (any, bool) { return number(text) }},
 	"bool":     {"true or false", func(text string) (any, bool) { return yesOrNo(text) }},
 	"duration": {"a duration such as 30s", func(text string) (any, bool) { return duration(text) }},
 
 	"stringSlice": {"", func(text string) (any, bool) { return strings.Join(listOf(text), ","), true }},
-	"intSlice": {"whole numbers such as 1,2",
+	"intSlice": {"integers such as 1,2",
 		func(text string) (any, bool) { return strings.Join(listOf(text), ","), true }},
 }
 
@@ -188,7 +188,7 @@ func portHint(addr string) string {
 	if u, err := url.Parse(addr); err != nil || u.Port() != "" {
 		return ""
 	}
-	return ": the address has no port, and replicas listen on 9000 by default, or 9300 with kvctrld coordinator"
+	return "; the address has no port (the default ports are 9000 for kvctrld serve and 9300 for kvctrld coordinator)"
 }
 
 // listenHost reads the host to listen on.
@@ -215,7 +215,7 @@ func hostOf(text string) (string, error) {
 	if u, err := url.Parse("//" + rest); err == nil && u.Hostname() != "" {
 		instead = u.Hostname()
 	}
-	return "", fmt.Errorf("%q, want a host alone, such as %s", text, instead)
+	return "", fmt.Errorf("%q, want a host name or IP address without scheme or port, such as %s", text, instead)
 }
 
 // heartbeatHost reads the host that workers are told to send heartbeats to, which may have
@@ -269,7 +269,7 @@ func readInput(arg string, stdin io.Reader, most int64) (string, error) {
 	case err != nil:
 		return "", err
 	case int64(len(b)) > most:
-		return "", fmt.Errorf("more than %d bytes", most)
+		return "", fmt.Errorf("the input has more than %d bytes", most)
 	case !utf8.Valid(b) || strings.IndexByte(string(b), 0) >= 0: // UTF-16 without a mark has zeros
 		return "", errors.New("not UTF-8: save it with that encoding")
 	}

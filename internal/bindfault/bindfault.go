@@ -15,7 +15,7 @@ func Explain(err error, taken string) error {
 	case errors.Is(err, syscall.EADDRINUSE):
 		return fmt.Errorf("%w: %s", err, taken)
 	case Foreign(err):
-		return fmt.Errorf("%w: this is not an address of this machine", err)
+		return fmt.Errorf("%w: the host is not an address of this machine", err)
 	case errors.Is(err, syscall.EACCES):
 		return fmt.Errorf("%w: this user may not bind that port: choose one above 1023", err)
 	}

@@ -87,8 +87,8 @@ func TestNight(t *testing.T) {
 	first.Pause()
 	says("the first replica is frozen", 0, []string{"replica " + first.address(first.Ports.REST) +
 		" is unreachable", "restart it if it hangs"})
-	does([]string{"the quota of team is 5 GiB", "it hangs"}, "quota", "team", "5")
-	does([]string{"no engine and no MP server is registered yet"}, "instances")
+	does([]string{"the quota of team is 5 GiB", "is not responding"}, "quota", "team", "5")
+	does([]string{"no engine or MP server is registered yet"}, "instances")
 	first.Resume()
 	first.AwaitReady()
 	well("it was woken up")
@@ -154,7 +154,7 @@ func TestNight(t *testing.T) {
 		t.Fatalf("%d %s", status, answer)
 	}
 	does([]string{"_default  3.0"}, "quota")
-	does([]string{"2.5 GiB that _default stores will be deleted", "the quota of _default is 0.5 GiB"}, "quota",
+	does([]string{"will evict 2.5 GiB stored by _default", "the quota of _default is 0.5 GiB"}, "quota",
 		"_default", "0.5")
 	says("a wrong quota", 0,
 		[]string{"tenant _default: uses 3.0 GiB, over its quota of 0.5 GiB", "kvctrld quota _default GIB"})

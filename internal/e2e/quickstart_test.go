@@ -98,7 +98,7 @@ func TestQuickStart(t *testing.T) {
 			t.Errorf("%s: %v in\n%s", phase.name, err, phase.script)
 		}
 		count := func(pattern string) int { return len(regexp.MustCompile(pattern).FindAll(output, -1)) }
-		for _, pattern := range []string{`(?m)^n3 `, `(?m)^mp-0 .* 1024 `, `(?m)^sim-0 .* 1024$`, `copied 1024 tokens`} {
+		for _, pattern := range []string{`(?m)^n3 `, `(?m)^mp-0 .* 1024 `, `(?m)^sim-0 .* 1024$`, `copied 1024`} {
 			if count(pattern) == 0 {
 				t.Errorf("%s: got no match for %s in\n%s", phase.name, pattern, output)
 			}

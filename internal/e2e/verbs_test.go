@@ -84,7 +84,7 @@ func TestVerbs_OfACluster(t *testing.T) {
 	}
 	mv := ended("mv", verb("move", "from", dest)...)
 	// not done twice
-	wantVerb(t, addrs, 0, []string{"moved 32 tokens (event " + mv + ")"},
+	wantVerb(t, addrs, 0, []string{"moved 32 tokens (operation " + mv + ")"},
 		verb("move", "from", dest, "--event-id", mv)...)
 	Eventually(t, readyLimit, "the move is seen to have arrived", func() error {
 		_, out, errs := runVerb(t, addrs, "events", mv)
@@ -99,10 +99,10 @@ func TestVerbs_OfACluster(t *testing.T) {
 		wantVerb(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
 			verb(kind, "broken", "--event-id", id)...)
 		wantVerb(t, leader.URL(""), 0,
-			[]string{id + ": " + kind + " on broken/LocalCPUBackend is failed", "the disk is on fire"}, "events", id)
+			[]string{id + ": " + kind + " on broken/LocalCPUBackend: failed", "the disk is on fire"}, "events", id)
 	}
 	cl := "cl"
-	wantVerb(t, addrs, 0, []string{"event cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
+	wantVerb(t, addrs, 0, []string{"operation cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
 	Eventually(t, readyLimit, "what was not waited for is done", func() error {
 		_, out, _ := runVerb(t, addrs, "check-finish", cl)
 		if out == "interrupted\n" {
@@ -163,7 +163,7 @@ func TestVerbs_OfACluster(t *testing.T) {
 		})
 	}
 	says(1, "quorum", "leave", needed.NodeID)
-	says(0, `node "`+needed.NodeID+`" leads`, "transfer") // not to the lost one
+	says(0, `node "`+needed.NodeID+`" is the leader`, "transfer") // not to the lost one
 	says(0, `node "`+lost.NodeID+`" has left`, "leave", lost.NodeID)
 	c.Forget(followers[0])
 	followers[1].ExpectDown()

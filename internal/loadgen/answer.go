@@ -36,7 +36,7 @@ func (a *answers) next() (status int, body []byte, err error) {
 		more, err := a.r.Read(a.buf[n:])
 		if n += more; err != nil && (whole == 0 || n < whole) {
 			if errors.Is(err, io.EOF) {
-				err = fmt.Errorf("connection closed %d bytes into an answer", n)
+				err = fmt.Errorf("connection closed after %d bytes of a response", n)
 			}
 			return 0, nil, err
 		}
@@ -58,11 +58,11 @@ func (a *answers) next() (status int, body []byte, err error) {
 				return status, a.buf[head:n], nil
 			}
 		} else if n > 64<<10 {
-			return 0, nil, errors.New("answer whose headers do not end")
+			return 0, nil, errors.New("the response headers are too long or incomplete")
 		}
 	}
 	if n > whole {
-		return 0, nil, fmt.Errorf("%d bytes after an answer of %d", n-whole, whole)
+		return 0, nil, fmt.Errorf("%d unexpected bytes after a response of %d bytes", n-whole, whole)
 	}
 	return status, a.buf[head:n], nil
 }
@@ -72,10 +72,10 @@ func (a *answers) next() (status int, body []byte, err error) {
 func readHead(head []byte) (status, length int, err error) {
 	first, rest, _ := bytes.Cut(head, []byte("\r\n"))
 	if len(first) < 12 || !bytes.HasPrefix(first, []byte("HTTP/1.1 ")) {
-		return 0, 0, fmt.Errorf("answer begins with %.40q, want HTTP/1.1 and a status", first)
+		return 0, 0, fmt.Errorf("the response starts with %.40q, want an HTTP/1.1 status line", first)
 	}
 	if status, err = strconv.Atoi(string(first[9:12])); err != nil {
-		return 0, 0, fmt.Errorf("answer's status: %w", err)
+		return 0, 0, fmt.Errorf("invalid response status: %w", err)
 	}
 	for len(rest) > 0 {
 		var line []byte
@@ -90,9 +90,9 @@ func readHead(head []byte) (status, length int, err error) {
 		}
 		length, err = strconv.Atoi(string(bytes.TrimSpace(value)))
 		if err != nil || length < 0 || length > maxAnswer {
-			return 0, 0, fmt.Errorf("answer's Content-Length is %.40q, want 0 to %d", value, maxAnswer)
+			return 0, 0, fmt.Errorf("the response's Content-Length is %.40q, want 0 to %d", value, maxAnswer)
 		}
 		return status, length, nil
 	}
-	return 0, 0, fmt.Errorf("answer %d has no Content-Length", status)
+	return 0, 0, fmt.Errorf("the response with status %d has no Content-Length", status)
 }

@@ -17,12 +17,12 @@ func TestAnswers(t *testing.T) {
 	}{
 		{"ours", ours, 200, 2, ""},
 		{"LMCache's, longer than the buffer", theirs, 422, 5000, ""},
-		{"cut off", ours[:40], 0, 0, "connection closed 40 bytes into"},
-		{"two at once", ours + ours, 0, 0, "bytes after an answer"},
+		{"cut off", ours[:40], 0, 0, "connection closed after 40 bytes"},
+		{"two at once", ours + ours, 0, 0, "bytes after a response"},
 		{"in chunks", "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\n\r\n", 200, 12, ""},
 		{"of no length", "HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n", 0, 0, "no Content-Length"},
 		{"of a wrong length", "HTTP/1.1 200 OK\r\nContent-Length: -1\r\n\r\n", 0, 0, `Content-Length is " -1"`},
-		{"no HTTP", "SSH-2.0-OpenSSH\r\n\r\n", 0, 0, "want HTTP/1.1"},
+		{"no HTTP", "SSH-2.0-OpenSSH\r\n\r\n", 0, 0, "want an HTTP/1.1"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := answers{r: strings.NewReader(c.text)}

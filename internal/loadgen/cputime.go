@@ -18,7 +18,7 @@ func CPUTime(pids []int) (time.Duration, error) {
 	for _, pid := range pids {
 		b, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		if err != nil {
-			return 0, fmt.Errorf("processor time: %w", err)
+			return 0, fmt.Errorf("read CPU time: %w", err)
 		}
 		// The second field is the program's name in parentheses, which may contain
 		// anything.
@@ -26,7 +26,7 @@ func CPUTime(pids []int) (time.Duration, error) {
 		for _, f := range fields[11:13] { // user and system
 			ticks, err := strconv.ParseInt(f, 10, 64)
 			if err != nil {
-				return 0, fmt.Errorf("processor time of %d: %w", pid, err)
+				return 0, fmt.Errorf("read CPU time of process %d: %w", pid, err)
 			}
 			sum += time.Duration(ticks) * tick
 		}

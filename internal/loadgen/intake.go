@@ -35,10 +35,10 @@ func held(ctx context.Context, url, prefix string) (keys uint64, err error) {
 		} `json:"instances"`
 	}
 	if resp.StatusCode != http.StatusOK {
-		return 0, fmt.Errorf("key counts of %s: answered %s", url, resp.Status)
+		return 0, fmt.Errorf("get key counts from %s: status %s", url, resp.Status)
 	}
 	if err := json.NewDecoder(resp.Body).Decode(&stats); err != nil {
-		return 0, fmt.Errorf("key counts of %s: %w", url, err)
+		return 0, fmt.Errorf("get key counts from %s: %w", url, err)
 	}
 	for _, i := range stats.Instances {
 		if strings.HasPrefix(i.Instance, prefix) {

@@ -70,7 +70,7 @@ func TestLookups_ClosedLoop(t *testing.T) {
 func TestLookups_Learn(t *testing.T) {
 	l := Lookups{Addrs: []string{serve(t, 256, 0, nil)}}
 	for instance, want := range map[string]string{
-		"i": "did not find all", "other": "did not find all", "": "nobody has stored",
+		"i": "did not find all", "other": "did not find all", "": "never stored",
 	} {
 		err := l.Learn(t.Context(), NewPrompts(1, 1, 512), instance, 1100*time.Millisecond)
 		if err == nil || !strings.Contains(err.Error(), want) {

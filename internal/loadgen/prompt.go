@@ -58,20 +58,20 @@ func (p *Prompt) learn(status int, answer []byte, instance string) error {
 		Layout map[string][2]any `json:"layout_info"`
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("a lookup was answered with status %d: %.200s", status, answer)
+		return fmt.Errorf("lookup failed with status %d: %.200s", status, answer)
 	}
 	if err := json.Unmarshal(answer, &a); err != nil {
-		return fmt.Errorf("the answer to a lookup: %w", err)
+		return fmt.Errorf("invalid lookup response: %w", err)
 	}
 	if instance == "" && len(a.Layout) > 0 {
-		return fmt.Errorf("a lookup found a prompt that nobody has stored: %.200s", answer)
+		return fmt.Errorf("a lookup found a prompt that was never stored: %.200s", answer)
 	}
 	if found := a.Layout[instance]; instance != "" && found[1] != float64(len(p.Tokens)) {
 		return fmt.Errorf("a lookup did not find all of a stored prompt of %d tokens: %.200s", len(p.Tokens), answer)
 	}
 	at := bytes.Index(answer, []byte(`"layout_info"`))
 	if at < 0 {
-		return fmt.Errorf("the answer to a lookup has no layout_info: %.200s", answer)
+		return fmt.Errorf("the lookup response has no layout_info: %.200s", answer)
 	}
 	layout, _, _ := bytes.Cut(answer[at:], []byte(`,"miss"`))
 	p.layout = bytes.Clone(layout)
@@ -83,6 +83,6 @@ func (p *Prompt) check(status int, answer []byte) error {
 	if status == http.StatusOK && bytes.Contains(answer, p.layout) {
 		return nil
 	}
-	return fmt.Errorf("a lookup of %d tokens was answered with status %d: %.200s; the first answer was %.200s",
+	return fmt.Errorf("a lookup of %d tokens returned status %d and %.200s, but the first response was %.200s",
 		len(p.Tokens), status, answer, p.layout)
 }

@@ -33,7 +33,7 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 		return nil, fmt.Errorf("bind %s: %w", addr, err)
 	}
 	if _, err := sock.RecvBytes(0); err != nil {
-		return nil, fmt.Errorf("nobody subscribes at %s: %w", addr, err)
+		return nil, fmt.Errorf("no subscriber connected to %s: %w", addr, err)
 	}
 	began, hash := time.Now(), uint64(0) // an index drops what has lower numbers than before
 	for i, p := range all.Prompts {

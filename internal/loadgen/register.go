@@ -34,14 +34,14 @@ func register(ctx context.Context, zctx *zmq.Context, reply string, workers []*l
 		}
 		frames, err := sock.RecvMessageBytes(0)
 		if err != nil {
-			return fmt.Errorf("register %s at %s: no answer: %w", w.InstanceID, reply, err)
+			return fmt.Errorf("register %s at %s: no response: %w", w.InstanceID, reply, err)
 		}
 		m, err := lmcache.Decode(frames[len(frames)-1])
 		if err != nil {
 			return fmt.Errorf("register %s at %s: %w", w.InstanceID, reply, err)
 		}
 		if _, ok := m.(*lmcache.RegisterRetMsg); !ok {
-			return fmt.Errorf("register %s at %s: answered with %s", w.InstanceID, reply, m.Type())
+			return fmt.Errorf("register %s at %s: unexpected response %s", w.InstanceID, reply, m.Type())
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()

@@ -106,7 +106,7 @@ func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit tim
 			found = n
 		}
 		if status != http.StatusOK || found != n {
-			return fmt.Errorf("a prompt of %d chunks that is stored was answered with status %d, and %d chunks: %.200s",
+			return fmt.Errorf("a lookup of a stored prompt of %d chunks returned status %d and %d chunks: %.200s",
 				n, status, found, answer)
 		}
 		return nil

@@ -118,7 +118,7 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 		`{"instance_id":%q,"ip":"127.%d.%d.%d","http_port":%d,"chunk_size":%d}`,
 		r.instance, byte(host>>16), byte(host>>8), byte(host), number%math.MaxUint16+1, chunkSize))
 	if err == nil && status != http.StatusOK {
-		err = fmt.Errorf("registration was answered with status %d: %.200s", status, answer)
+		err = fmt.Errorf("registration failed with status %d: %.200s", status, answer)
 	}
 	if err != nil {
 		c.conn.Close()
@@ -230,7 +230,7 @@ func (r *reporter) report() error {
 	case bytes.Contains(answer, []byte(`"queued":`)):
 		r.queued++
 	case status != http.StatusOK || !bytes.Contains(answer, []byte(`"applied":2`)):
-		return fmt.Errorf("a report was answered with status %d: %.200s", status, answer)
+		return fmt.Errorf("POST /events failed with status %d: %.200s", status, answer)
 	}
 	return nil
 }
@@ -261,7 +261,7 @@ func (s *Stores) beat(ctx context.Context, taken *Latencies, ended chan struct{}
 		}
 		status, answer, err := c.send(http.MethodPut, "/instances/"+s.Name+"0/heartbeat")
 		if err == nil && status != http.StatusOK {
-			err = fmt.Errorf("a heartbeat was answered with status %d: %.200s", status, answer)
+			err = fmt.Errorf("heartbeat failed with status %d: %.200s", status, answer)
 		}
 		if err != nil {
 			return err

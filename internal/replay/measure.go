@@ -35,15 +35,15 @@ const (
 func (m *Measurement) Validate() error {
 	switch r := m.Restarts; {
 	case m.Servers < 1 || m.Capacity < 1:
-		return errors.New("--servers and --capacity: want at least 1")
+		return errors.New("--servers and --capacity must be at least 1")
 	case m.Compute <= 0 || m.Speed <= 0:
-		return errors.New("--compute and --speed: want more than 0")
+		return errors.New("--compute and --speed must be greater than 0")
 	case r.Every < 0 || r.Every > 0 && m.Servers < 2:
-		return errors.New("--restart-every: want a time, and two servers at least")
+		return errors.New("--restart-every needs a positive duration and at least two servers")
 	case r.Every > 0 && !m.MemoryOnly:
-		return errors.New("--restart-every needs --memory-only: simulated disks do not outlive their server")
+		return errors.New("--restart-every needs --memory-only, because simulated disks do not survive a restart")
 	case (r.Drain || r.Warm) && r.Every == 0:
-		return errors.New("--drain and --warm go with --restart-every")
+		return errors.New("--drain and --warm need --restart-every")
 	}
 	return nil
 }

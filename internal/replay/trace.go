@@ -58,10 +58,11 @@ func Read(r io.Reader) ([]Request, error) {
 		at := time.Duration(line.Timestamp * float64(time.Millisecond))
 		switch {
 		case line.Input < 1 || line.Input > len(line.Blocks)*blockTokens:
-			return nil, fmt.Errorf("line %d: input_length is %d with %d hash_ids, want 1 to %d for each", number,
+			return nil, fmt.Errorf("line %d: input_length is %d with %d hash_ids, want 1 to %d tokens per hash "+
+				"ID", number,
 				line.Input, len(line.Blocks), blockTokens)
 		case len(all) > 0 && at < all[len(all)-1].At:
-			return nil, fmt.Errorf("line %d: its timestamp is before that of the line above", number)
+			return nil, fmt.Errorf("line %d: the timestamp is earlier than that of the previous line", number)
 		}
 		for _, b := range line.Blocks {
 			if b > maxBlock {

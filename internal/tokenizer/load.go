@@ -40,7 +40,7 @@ func Load(r io.Reader) (*Tokenizer, error) {
 		return nil, err
 	}
 	if len(b) > maxFile {
-		return nil, fmt.Errorf("more than %d bytes: not a tokenizer.json", maxFile)
+		return nil, fmt.Errorf("the file has more than %d bytes, which is too large for a tokenizer.json", maxFile)
 	}
 	var f file
 	if err := json.Unmarshal(b, &f); err != nil {
@@ -84,7 +84,7 @@ func (t *Tokenizer) addToken(a addedJSON, next *int64) error {
 	}
 	switch {
 	case a.ID != id:
-		return fmt.Errorf("id %d is not supported: the Python package would give it %d", a.ID, id)
+		return fmt.Errorf("ID %d is not supported: the Hugging Face tokenizers library would assign ID %d", a.ID, id)
 	case a.SingleWord || a.Lstrip || a.Rstrip:
 		return errors.New("single_word, lstrip and rstrip are not supported")
 	case !a.Normalized:
@@ -233,7 +233,7 @@ func (t *Tokenizer) loadTemplate(raw json.RawMessage) error {
 		case piece.SpecialToken != nil && piece.Sequence == nil:
 			special, known := tpl.Special[piece.SpecialToken.ID]
 			if !known {
-				return fmt.Errorf("template names special token %q, which it does not list", piece.SpecialToken.ID)
+				return fmt.Errorf("the template uses the undefined special token %q", piece.SpecialToken.ID)
 			}
 			if texts == 0 {
 				before = append(before, special.IDs...)

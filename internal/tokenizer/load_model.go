@@ -70,7 +70,7 @@ func (b *bpe) addMerge(raw json.RawMessage, rank int) error {
 	r, rk := b.texts[two[1]]
 	id, known := b.texts[two[0]+two[1]]
 	if !lk || !rk || !known {
-		return fmt.Errorf("%s: not all in the vocabulary", raw)
+		return fmt.Errorf("%s: a token is not in the vocabulary", raw)
 	}
 	if _, twice := b.merges[pair{l, r}]; twice {
 		return fmt.Errorf("%s: listed twice", raw)

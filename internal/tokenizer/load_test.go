@@ -110,12 +110,12 @@ func TestLoad_RefusesWhatItDoesNotKnow(t *testing.T) {
 		}, "a text 0 times"},
 		{"a template with a token that is not there", "llama3", func(f map[string]any) {
 			in(f, "post_processor", "processors", 1)["special_tokens"] = map[string]any{}
-		}, "does not list"},
+		}, "undefined special token"},
 		{"an added token with another id than the vocabulary's", "gpt2",
 			func(f map[string]any) { in(f, "added_tokens", 0)["id"] = 5 },
-			`added token "<|begin_of_text|>": id 5 is not supported: the Python package would give it 0`},
+			`added token "<|begin_of_text|>": ID 5 is not supported`},
 		{"an added token with an id further on", "gpt2",
-			func(f map[string]any) { in(f, "added_tokens", 4)["id"] = 5000 }, "would give it 701"},
+			func(f map[string]any) { in(f, "added_tokens", 4)["id"] = 5000 }, "would assign ID 701"},
 		{"a token that takes the space before it", "gpt2",
 			func(f map[string]any) { in(f, "added_tokens", 0)["lstrip"] = true }, `added token "<|begin_of_text|>": `},
 	} {

@@ -63,7 +63,7 @@ func Read(b []byte, read func(Value)) error {
 			return syntax(b, err)
 		}
 		if len(next.Content) > 0 && next.Content[0].Tag != "!!null" {
-			return fmt.Errorf("line %d: a second document begins, want one", next.Line)
+			return fmt.Errorf("line %d: found a second YAML document, want only one", next.Line)
 		}
 	}
 }
@@ -102,7 +102,7 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 	}
 	read(all)
 	if f.more > 0 {
-		f.faults = append(f.faults, fmt.Errorf("and %d more", f.more))
+		f.faults = append(f.faults, fmt.Errorf("and %d more errors", f.more))
 	}
 	return rest, errors.Join(f.faults...)
 }

@@ -98,7 +98,7 @@ func (v Value) Whole(least, most int) int {
 		n, err = int(f), nil
 	}
 	if v.IsText() && (err != nil || n < least || n > most) {
-		v.Fault("%s is %q, want a whole number from %d to %d", v.Name, text, least, most)
+		v.Fault("%s is %q, want an integer from %d to %d", v.Name, text, least, most)
 		return 0
 	}
 	return n

@@ -535,7 +535,7 @@ func TestFile(t *testing.T) {
 		`pods: {a: {events: "tcp://a:99999"}}`:             "invalid port",
 		`pods: {a: {Events: "tcp://a:65535"}}`:             "",
 		`{pods: {a: {events: "tcp://a:65535", ranks: 2}}}`: "invalid port",
-		`{pods: {a: {events: "tcp://a:1", ranks: -1}}}`: `ranks is "-1", want a whole number from 0 ` +
+		`{pods: {a: {events: "tcp://a:1", ranks: -1}}}`: `ranks is "-1", want an integer from 0 ` +
 			`to 1024`,
 		`pods: {a: {events: "tcp://a:1", replay: "tcp://a:70000"}}`:    "replay of a",
 		`{pods: {a: {events: "tcp://a:1", ranks: 8.0, model: llama}}}`: "",
