@@ -9,6 +9,9 @@
 // Servers with different buckets seem to share one pool. Before anything is removed from a shared
 // one, the other servers that have it are asked, and those with another bucket list it, too.
 //
+// A server that is unverified after a restore is never listed. Before placements are removed, the leader
+// commits a barrier and checks that every listing came from a registration that is still current.
+//
 // One pool is repaired at a time. The next attempt for the same one waits longer each time, also
 // after a success: a server that keeps losing events is not listed all the time.
 //

@@ -20,5 +20,8 @@
 // A server that is heard by nobody but a replica that is cut off from the leader expires, and
 // registers again when that replica has caught up.
 //
+// Below format level 4, the state cannot record that a registration was restored from a backup. The
+// leader therefore expires such registrations at once, and running servers register again.
+//
 // Callers: internal/app runs a Tracker in every replica; coordinator/api tells it whom it hears.
 package liveness

@@ -83,7 +83,10 @@ func TestReleased_REST(t *testing.T) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json") {
 			for _, m := range missing("", parse(t, then), now) {
-				t.Errorf("since %s: %s", release, m)
+				// Releases accepted any chunk size, although a huge one crashed every replica on a lookup.
+				if !strings.Contains(m, "/properties/chunk_size/maximum is ") {
+					t.Errorf("since %s: %s", release, m)
+				}
 			}
 		}
 	})
