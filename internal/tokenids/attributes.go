@@ -69,7 +69,9 @@ const tagPrefix = "lmcache.tag."
 var nameSeparators = strings.NewReplacer("_", "", "-", "", " ", "")
 
 // normalize makes cache_salt, cacheSalt and "Cache Salt" the same name.
-func normalize(name string) string { return nameSeparators.Replace(strings.ToLower(name)) }
+func normalize(name string) string {
+	return nameSeparators.Replace(strings.ToLower(strings.TrimSpace(name)))
+}
 
 // AttributesOfRequest returns the attributes in the fields of a JSON object.
 func AttributesOfRequest(fields map[string]json.RawMessage) (Attributes, error) {
@@ -226,7 +228,9 @@ var (
 	// fieldStart matches a field name up to the start of its value: name=, name: or "name":.
 	fieldStart = regexp.MustCompile(`([A-Za-z][\w.-]*)['"]?[ \t]*[:=][ \t]*`)
 	// fieldValue matches a string, a flat object or list, or a bare word.
-	fieldValue  = regexp.MustCompile(`^\s{0,64}(?:` + stringLiteral + `|\{[^{}]*\}|\[[^\[\]]*\])|^[^\s,;(){}\[\]]+`)
+	fieldValue = regexp.MustCompile(`^\s{0,64}(?:` + stringLiteral + `|\{[^{}]*\}|\[[^\[\]]*\])|^[^\s,;(){}\[\]]+`)
+	// yamlScalar matches an unquoted YAML value, which extends to the end of its line and can contain spaces.
+	yamlScalar  = regexp.MustCompile(`^[^\s'"{\[][^\r\n]*`)
 	quotedValue = regexp.MustCompile(stringLiteral)
 )
 
@@ -240,6 +244,12 @@ func attributesOfText(text string) (Attributes, error) {
 			continue
 		}
 		value := strings.TrimSpace(fieldValue.FindString(text[m[1]:]))
+		if startsLine := m[0] == 0 || text[m[0]-1] == '\n'; startsLine && text[m[3]] == ':' {
+			if plain := yamlScalar.FindString(text[m[1]:]); plain != "" && strings.Contains(text, "\n") {
+				plain, _, _ = strings.Cut(plain, " #")
+				value = strings.TrimSpace(plain)
+			}
+		}
 		switch kind := attributeByName[normalize(name)]; {
 		case kind == attrAdapter:
 			a.ImpliesNoTags = true // even "lora_request: None" shows that the request used no adapter
@@ -281,14 +291,13 @@ func literalToJSON(value string) json.RawMessage {
 			return `"` + strings.NewReplacer(`\'`, `'`, `\\`, `\\`, `"`, `\"`).Replace(s[1:len(s)-1]) + `"`
 		}))
 	}
-	word := strings.TrimSuffix(value, ".") // vLLM ends its log lines with a period
-	if word == "None" || word == "null" {
+	switch value {
+	case "None", "None.", "null": // vLLM ends its log lines with a period
 		return json.RawMessage("null")
+	case "0":
+		return json.RawMessage(value)
 	}
-	if word == "0" {
-		return json.RawMessage(word)
-	}
-	return json.RawMessage(strconv.Quote(word))
+	return json.RawMessage(strconv.Quote(value))
 }
 
 // attributesOfTable returns the attributes in the columns of a table whose first row has the column names. Each such

@@ -30,13 +30,20 @@ func TestParsePromptKeepsTheAttributesInEveryFormat(t *testing.T) {
 			`lora_request: None.`,
 		"Docker log record": `{"log":"model=\"org/m\" world_size=2 cache_salt=\"bob\" lmcache.tag.user=u ` +
 			`prompt_token_ids: [7, 8]\n"}`,
-		"table": "token_id;Model Name;world_size;cache_salt;lmcache.tag.user\n7;org/m;2;bob;u\n8;org/m;2.0;;u\n",
+		"table": "Token ID;Model Name;world_size;cache_salt;lmcache.tag.user\n7;org/m;2;bob;u\n8;org/m;2.0;;u\n",
 	} {
 		got, err := ParsePrompt(text)
 		ignore := cmpopts.IgnoreFields(Attributes{}, "Options", "ExactTags", "ImpliesNoSalt", "ImpliesNoTags")
 		if diff := cmp.Diff(want, got, ignore); err != nil || diff != "" {
 			t.Errorf("%s: %v (-want +got):\n%s", name, err, diff)
 		}
+	}
+}
+
+func TestParsePromptReadsAWholeYAMLValue(t *testing.T) {
+	got, err := ParsePrompt("cache_salt: team a, b. # the tenant\r\ntoken_ids: [1]\r\n")
+	if want := "team a, b."; err != nil || got.Salt == nil || *got.Salt != want {
+		t.Errorf("got %+v, %v; want the salt %q", got.Attributes, err, want)
 	}
 }
 

@@ -258,8 +258,7 @@ func readTable(text string) (rows [][]string, column int) {
 		return rows, 0
 	}
 	return rows, slices.IndexFunc(rows[0], func(name string) bool {
-		name = strings.ToLower(strings.TrimSpace(name))
-		return slices.Contains([]string{"token_id", "token_ids", "tokens", "input_ids"}, name)
+		return slices.Contains([]string{"tokenid", "tokenids", "tokens", "inputids"}, normalize(name))
 	})
 }
 
