@@ -161,11 +161,11 @@ func newRestore() *remote {
 				return misuse("pass either --data-dir to start a new cluster, or --replace with the ID of a running " +
 					"cluster (kvctrld status shows it)")
 			case to.Path != "":
-				inVain(r.Command, "--data-dir restores offline and contacts no replica",
+				warnIgnored(r.Command, "--data-dir restores offline and contacts no replica",
 					"addr", "timeout", "cacert", "cert", "key", "token-file")
 				return r.restoreTo(args[0], to)
 			}
-			inVain(r.Command, "replicas keep their IDs with --replace", "node-id")
+			warnIgnored(r.Command, "replicas keep their IDs with --replace", "node-id")
 			return r.replaceState(args[0], replace)
 		})
 	r.SuggestFor = []string{"load", "import", "recover"}

@@ -26,15 +26,15 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// maxAnswer is the largest answer in bytes that is kept in memory.
-const maxAnswer = 256 << 20
+// maxResponseBytes is the size limit for a response that is read into memory.
+const maxResponseBytes = 256 << 20
 
-// errNoAnswer is returned if a replica may have received a request, but its answer did not
-// arrive. The request may still be carried out.
+// errNoAnswer means that a replica may have received a request, but no response arrived. The request may still take
+// effect.
 var errNoAnswer = errors.New("no response")
 
-// errHangs is the errNoAnswer of a replica that says nothing.
-var errHangs = fmt.Errorf("%w", errNoAnswer)
+// errStalled is the errNoAnswer for a request that timed out.
+var errStalled = fmt.Errorf("%w", errNoAnswer)
 
 // client sends requests to replicas. Any goroutine may use it.
 type client struct {
@@ -57,22 +57,22 @@ type request struct {
 	again bool
 }
 
-// answerError is an answer with an error status.
-type answerError struct {
+// responseError is a response with an error status.
+type responseError struct {
 	status int
 	detail string
 	code   string
 }
 
-// refusal returns the answerError in err, or an empty one.
-func refusal(err error) answerError {
-	if refused, ok := errors.AsType[*answerError](err); ok {
+// refusal returns the responseError in err, or an empty one.
+func refusal(err error) responseError {
+	if refused, ok := errors.AsType[*responseError](err); ok {
 		return *refused
 	}
-	return answerError{}
+	return responseError{}
 }
 
-func (e *answerError) Error() string {
+func (e *responseError) Error() string {
 	if e.code != "" {
 		return fmt.Sprintf("%s (%d %s)", e.detail, e.status, e.code)
 	}
@@ -83,7 +83,7 @@ func (e *answerError) Error() string {
 func (c *client) send(ctx context.Context, base string, q request) (answer []byte, err error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	stalled := time.AfterFunc(c.patience, func() { cancel(fmt.Errorf("%w within %s", errHangs, c.patience)) })
+	stalled := time.AfterFunc(c.patience, func() { cancel(fmt.Errorf("%w within %s", errStalled, c.patience)) })
 	defer stalled.Stop()
 	moves := func(from io.Reader) io.Reader {
 		return io.TeeReader(from, progress(func() { stalled.Reset(c.patience) }))
@@ -130,12 +130,12 @@ func (c *client) send(ctx context.Context, base string, q request) (answer []byt
 		}
 		return nil, err
 	}
-	answer, err = io.ReadAll(io.LimitReader(moves(resp.Body), maxAnswer))
+	answer, err = io.ReadAll(io.LimitReader(moves(resp.Body), maxResponseBytes))
 	switch {
 	case err != nil:
 		return nil, unanswered(ctx, err)
 	case resp.StatusCode/100 != 2:
-		return nil, readAnswerError(resp.StatusCode, answer)
+		return nil, readResponseError(resp.StatusCode, answer)
 	}
 	return answer, nil
 }
@@ -180,14 +180,14 @@ func notHere(err error) bool {
 	return refused.status == http.StatusNotFound && refused.detail == "Not Found"
 }
 
-// readAnswerError reads the message of an error answer: {"detail": text}, or for a 422
+// readResponseError parses an error response: {"detail": text}, or for a 422
 // {"detail": [{"loc": [...], "msg": text}, ...]}.
-func readAnswerError(status int, body []byte) error {
+func readResponseError(status int, body []byte) error {
 	var e struct {
 		Detail json.RawMessage `json:"detail"`
 		Code   string          `json:"code"`
 	}
-	out := &answerError{status: status, detail: strings.TrimSpace(string(body))}
+	out := &responseError{status: status, detail: strings.TrimSpace(string(body))}
 	if json.Unmarshal(body, &e) == nil && len(e.Detail) > 0 {
 		out.code, out.detail = e.Code, ""
 		var faults []struct {
@@ -243,30 +243,32 @@ func routesToCommands(message string) string {
 	})
 }
 
-const lookMost = 10 * time.Second // for the first answer
+// probeTimeout is how long to wait for the first response to the status probe.
+const probeTimeout = 10 * time.Second
 
-var lookFor = time.Second // for all answers, once somebody knows a leader; tests on a busy machine wait longer
+// probeGrace is how long to wait for the remaining addresses once a replica has reported a leader. Tests raise it.
+var probeGrace = time.Second
 
-// sight is what an address says when all are asked.
-type sight struct {
+// probeResult is the outcome of GET /admin/status at one address.
+type probeResult struct {
 	addr string
 	replica.Status
-	raw []byte // the status
-	err error  // why there is none
+	raw []byte // the response body
+	err error  // set if the probe failed
 }
 
 // look asks all addresses at once how they are, so that one that hangs, has lost its cluster or belongs to another one
 // costs a second and not the answer. It returns who answers, the best to ask first, and who does not.
-func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
-	most := min(lookMost, c.patience)
+func (c *client) look(ctx context.Context, addrs []string) (good, bad []probeResult) {
+	most := min(probeTimeout, c.patience)
 	ctx, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	answers := make(chan sight, len(addrs))
+	answers := make(chan probeResult, len(addrs))
 	for _, addr := range addrs { // Owner: this function, which waits for all
 		go func() { answers <- c.statusOf(ctx, addr) }()
 	}
-	var all []sight
-	began, tick := time.Now(), time.NewTicker(lookFor/10)
+	var all []probeResult
+	began, tick := time.Now(), time.NewTicker(probeGrace/10)
 	defer tick.Stop()
 	for len(all) < len(addrs) {
 		select {
@@ -274,13 +276,16 @@ func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 			all = append(all, s)
 		case <-tick.C:
 		}
-		answered := slices.ContainsFunc(all, func(s sight) bool { return s.err == nil })
-		led := slices.ContainsFunc(all, func(s sight) bool { return s.Leader.NodeID != "" })
-		if waited := time.Since(began); led && waited > lookFor || answered && waited > 3*lookFor || waited > most {
-			stop(fmt.Errorf("%w within %s", errHangs, waited.Round(time.Second)))
+		answered := slices.ContainsFunc(all, func(s probeResult) bool { return s.err == nil })
+		led := slices.ContainsFunc(all, func(s probeResult) bool { return s.Leader.NodeID != "" })
+		waited := time.Since(began)
+		if led && waited > probeGrace || answered && waited > 3*probeGrace || waited > most {
+			stop(fmt.Errorf("%w within %s", errStalled, waited.Round(time.Second)))
 		}
 	}
-	slices.SortFunc(all, func(a, b sight) int { return slices.Index(addrs, a.addr) - slices.Index(addrs, b.addr) })
+	slices.SortFunc(all, func(a, b probeResult) int {
+		return slices.Index(addrs, a.addr) - slices.Index(addrs, b.addr)
+	})
 	for _, s := range all {
 		if s.err == nil || refusal(s.err).status != 0 { // it says more when it is asked for something
 			good = append(good, s)
@@ -288,7 +293,7 @@ func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 			bad = append(bad, s)
 		}
 	}
-	members := func(s sight) (n int) {
+	members := func(s probeResult) (n int) {
 		for _, addr := range addrs {
 			if s.ClusterID != "" && s.has(addr, good) {
 				n++
@@ -297,7 +302,7 @@ func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 		return n
 	}
 	first := func(is bool) int { return map[bool]int{true: 0, false: 1}[is] }
-	slices.SortStableFunc(good, func(a, b sight) int {
+	slices.SortStableFunc(good, func(a, b probeResult) int {
 		return cmp.Or(members(b)-members(a), first(a.Leader.NodeID != "")-first(b.Leader.NodeID != ""),
 			cmp.Compare(b.Term, a.Term),
 			first(a.Role == "leader")-first(b.Role == "leader"))
@@ -314,9 +319,9 @@ func (c *client) look(ctx context.Context, addrs []string) (good, bad []sight) {
 }
 
 // statusOf asks one address how it is. That takes no replica long, whatever --timeout allows.
-func (c client) statusOf(ctx context.Context, addr string) sight {
-	c.patience = min(lookMost, c.patience)
-	s := sight{addr: addr}
+func (c client) statusOf(ctx context.Context, addr string) probeResult {
+	c.patience = min(probeTimeout, c.patience)
+	s := probeResult{addr: addr}
 	s.raw, s.err = c.send(ctx, addr, request{method: http.MethodGet, path: "/admin/status"})
 	if s.err == nil && json.Unmarshal(s.raw, &s.Status) != nil {
 		s.err = errors.New("the response is not from a kvctrl replica")
@@ -325,15 +330,15 @@ func (c client) statusOf(ctx context.Context, addr string) sight {
 }
 
 // has reports whether an address belongs to the cluster that s sees: as it says itself, or else as s does.
-func (s sight) has(addr string, answered []sight) bool {
-	if i := slices.IndexFunc(answered, func(o sight) bool { return o.addr == addr }); i >= 0 {
+func (s probeResult) has(addr string, answered []probeResult) bool {
+	if i := slices.IndexFunc(answered, func(o probeResult) bool { return o.addr == addr }); i >= 0 {
 		return answered[i].ClusterID == s.ClusterID
 	}
 	return s.nodeAt(addr) >= 0
 }
 
 // nodeAt returns which of the cluster's replicas has an address, or -1.
-func (s sight) nodeAt(addr string) int {
+func (s probeResult) nodeAt(addr string) int {
 	return slices.IndexFunc(s.Nodes, func(n cluster.NodeStatus) bool {
 		return n.URL == addr || withPort(n.URL, s.Ports.Servers) == addr || withPort(n.URL, s.Ports.Engines) == addr
 	})
@@ -352,7 +357,7 @@ func withPort(addr string, port int) string {
 }
 
 // describeFailure says why the probe of an address failed.
-func (s sight) describeFailure() string {
+func (s probeResult) describeFailure() string {
 	op, isNetwork := errors.AsType[*net.OpError](s.err)
 	if !isNetwork || !neverSent(s.err) {
 		return fmt.Sprintf("%s: %v", s.addr, s.err)
@@ -378,7 +383,7 @@ func connectionAdvice(err error) string {
 		return "Check that the replica is running, and see its log."
 	case errors.Is(err, errStarting):
 		return "Wait for the replica to start. Its log shows what it is waiting for."
-	case errors.Is(err, errHangs):
+	case errors.Is(err, errStalled):
 		return "The replica or its machine is not responding. Check the network, or restart the replica."
 	}
 	return "Check --addr and KVCTRL_ADDR."

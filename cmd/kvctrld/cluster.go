@@ -106,8 +106,8 @@ func count[N int | int64 | uint64](n N, noun string) string {
 	return fmt.Sprintf("%d %ss", n, noun)
 }
 
-// problems are those that the best replica names, those that others have for themselves, and the addresses that do not
-// answer.
+// problems returns the problems and notices of the preferred replica, the local problems of the other replicas, and one
+// problem for each unreachable address.
 func (r *remote) problems() []replica.Problem {
 	s := r.good[0]
 	all := slices.Clone(s.Problems)
@@ -121,7 +121,7 @@ func (r *remote) problems() []replica.Problem {
 	for _, b := range r.bad {
 		i, advice := s.nodeAt(b.addr), connectionAdvice(b.err)
 		if i >= 0 && s.Nodes[i].Reachable != nil && !*s.Nodes[i].Reachable &&
-			(errors.Is(b.err, errHangs) || neverSent(b.err)) {
+			(errors.Is(b.err, errStalled) || neverSent(b.err)) {
 			continue // the cluster already reports this replica as unreachable
 		}
 		if i < 0 && neverSent(b.err) {
@@ -228,8 +228,8 @@ func printLevel(w io.Writer, s cluster.Status) {
 	}
 }
 
-// mostNamed is how many instances the table names for one profile.
-const mostNamed = 8
+// maxListedInstances is the number of instances that the table lists for one hash profile.
+const maxListedInstances = 8
 
 // printHash prints how the replica hashes prompts. Each replica detects that through its
 // own lookups.
@@ -253,8 +253,8 @@ func printHash(w io.Writer, s replica.Status) {
 		if p.LastHit > 0 {
 			last = clock(p.LastHit)
 		}
-		names := strings.Join(p.Instances[:min(len(p.Instances), mostNamed)], ", ")
-		if more := p.Count - min(len(p.Instances), mostNamed); more > 0 {
+		names := strings.Join(p.Instances[:min(len(p.Instances), maxListedInstances)], ", ")
+		if more := p.Count - min(len(p.Instances), maxListedInstances); more > 0 {
 			names += fmt.Sprintf(" and %d more", more)
 		}
 		row(w, name, p.ChunkSize, p.Hits, last, names)

@@ -52,7 +52,7 @@ func (f typedFlag) Set(text string) error {
 	return f.Value.Set(text)
 }
 
-// flagError says what is wrong with a flag, and what may have been meant.
+// flagError rewrites a flag parsing error, and suggests the flag that was probably meant.
 func flagError(cmd *cobra.Command, err error) error {
 	var invalid *pflag.InvalidValueError
 	var unknown *pflag.NotExistError
@@ -92,9 +92,9 @@ func flagError(cmd *cobra.Command, err error) error {
 	return err
 }
 
-// inVain warns of flags that are given although this form of a command has no use for them. They are not refused,
-// because releases have taken them.
-func inVain(cmd *cobra.Command, why string, flags ...string) {
+// warnIgnored warns about flags that are set but have no effect in this form of the command. They are not errors,
+// because earlier releases accepted them.
+func warnIgnored(cmd *cobra.Command, why string, flags ...string) {
 	for _, name := range flags {
 		if cmd.Flags().Changed(name) {
 			warnf(cmd, "--%s has no effect: %s", name, why)
@@ -128,7 +128,7 @@ func checkArguments(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
-// argumentHint says what may have been meant by an argument that does not belong there.
+// argumentHint returns a suggestion for an unexpected argument, or "".
 func argumentHint(arg string) string {
 	if _, ok := yesOrNo(arg); ok { // --wait no
 		return "; a boolean flag takes its value after =, as in --flag=false"

@@ -40,7 +40,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 		if err != nil {
 			return err
 		}
-		inVain(r.Command, "it applies only to MP servers", "model", "salt", "tag", "ranks")
+		warnIgnored(r.Command, "it applies only to MP servers", "model", "salt", "tag", "ranks")
 		if body["should_copy"] == true {
 			done = "copied"
 		}

@@ -18,7 +18,7 @@ import (
 
 // The process ends some time later in any case: the command may wait for what no context ends, such as a pipe.
 const (
-	lastWords   = 2 * time.Second // after the signal
+	signalGrace = 2 * time.Second // after the signal
 	orderlyStop = time.Minute     // more, after stopInOrder: longer than the limits that such commands have themselves
 )
 
@@ -35,7 +35,7 @@ func untilInterrupted() context.Context {
 	go func() { // Owner: the process, which it ends
 		<-interrupts
 		interrupt()
-		time.Sleep(lastWords)
+		time.Sleep(signalGrace)
 		if inOrder.Load() {
 			time.Sleep(orderlyStop)
 		}

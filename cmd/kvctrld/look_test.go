@@ -52,7 +52,7 @@ func status(cluster, leader, more string) string {
 		`"ports":{"engines":PORT,"mp_servers":PORT}%s}`, cluster, leader, more)
 }
 
-func init() { lookFor = 5 * time.Second } // a busy machine may stop whoever is to answer
+func init() { probeGrace = 5 * time.Second } // a busy machine may stop whoever is to answer
 
 // TestLook_WhoWins: of all that answer, the one that knows most is asked, and a change reaches nobody else.
 func TestLook_WhoWins(t *testing.T) {

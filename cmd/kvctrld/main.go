@@ -1,5 +1,5 @@
-// Command kvctrld runs a replica of the cache controller, and is also the command-line
-// client for it. README.md says what it is for, and docs/operating.md how to run it.
+// Command kvctrld is the server and the command-line client of kvctrl. See README.md for an overview, and
+// docs/operating.md for how to run a cluster.
 package main
 
 import (
@@ -42,8 +42,8 @@ func misuse(format string, args ...any) error {
 }
 
 // runWith runs a command line and returns the exit code: 0 for success, 1 if the command
-// failed, 2 if the command line or the configuration is invalid, 130 if somebody has interrupted
-// it. serve has more exit codes, which are below.
+// failed, 2 if the command line or the configuration is invalid, 130 if it was interrupted.
+// The server commands have more exit codes, which are listed below.
 func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	root := newRoot()
 	began := false // whether the command itself has started, which means that cobra has accepted the command line

@@ -60,7 +60,7 @@ func newPin() *remote {
 		case len(args) == 1:
 			return pinOnEngine(cmd, args)
 		}
-		inVain(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
+		warnIgnored(cmd, "it is for engines; on MP servers, a pin takes effect at once and is named with --id",
 			"event-id", "wait", "deadline")
 		return r.notForEngines(r.pinOnServers(flags), "--prefetch-to", flags.prefetchTo)
 	}
@@ -158,7 +158,7 @@ func newUnpin() *remote {
 			case id == "":
 				return r.unpinPrompt()
 			}
-			inVain(r.Command, "--id selects the pin", "model", "salt", "tag", "ranks")
+			warnIgnored(r.Command, "--id selects the pin", "model", "salt", "tag", "ranks")
 			path := "/cache/pins/" + url.PathEscape(id) + "?event_id=" + url.QueryEscape(r.newEventID())
 			raw, pin, err := r.changePin(request{method: http.MethodDelete, path: path, again: true})
 			return show(r, raw, err, func(w io.Writer, _ any) {

@@ -16,8 +16,8 @@ import (
 
 // This file has the read-only commands for MP servers.
 
-// mostModels is how many models a lookup asks about if none is named.
-const mostModels = 20
+// maxLookupModels is the number of stored models that one lookup command searches.
+const maxLookupModels = 20
 
 // mpMatch is how much of a prompt somebody has.
 type mpMatch struct {
@@ -45,7 +45,7 @@ func (r *remote) match(m mpModel, tokens []int64, instance string) (answer []byt
 	return answer, hits, err
 }
 
-// lookupServers shows which MP servers have the beginning of a prompt.
+// lookupServers prints the MP servers that have a prefix of the prompt.
 func (r *remote) lookupServers(tokens []int64, instance string) error {
 	models, excluded, err := r.models()
 	if err != nil {
@@ -55,12 +55,12 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 	case len(models) == 0 && len(excluded) > 0:
 		warnf(r.Command, "no chunks are stored for %s; chunks exist for other values, such as %s",
 			r.selector, excluded[0])
-	case len(models) > mostModels:
+	case len(models) > maxLookupModels:
 		warnf(r.Command, "searching only %d of %d combinations of model and tenant; "+
-			"narrow the lookup with --model or --salt", mostModels, len(models))
+			"narrow the lookup with --model or --salt", maxLookupModels, len(models))
 	}
 	var hits []mpMatch
-	for _, m := range models[:min(len(models), mostModels)] {
+	for _, m := range models[:min(len(models), maxLookupModels)] {
 		answer, found, err := r.match(m, tokens, instance)
 		if err != nil {
 			return err
@@ -95,7 +95,7 @@ func (r *remote) lookupServers(tokens []int64, instance string) error {
 	})
 }
 
-// diagnoseServers explains what a lookup finds.
+// diagnoseServers prints the diagnosis of a prompt on MP servers.
 func (r *remote) diagnoseServers(tokens []int64, instance string) error {
 	body := r.selector.fields()
 	body["token_ids"] = tokens

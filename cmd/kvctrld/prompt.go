@@ -106,7 +106,7 @@ func checkTruncation(p tokenids.Prompt) error {
 // savedOptions maps the options in a saved request to the flags that set them. Ignoring one of these options would
 // delete more, or pin for longer, than the saved request does.
 var savedOptions = []struct{ field, flag string }{
-	{"tier", "tier"}, {"keep_source", "copy"}, {"should_copy", "copy"}, {"copy", "copy"}, {"ttl_seconds", "for"},
+	{"tier", "tier"}, {"keep_source", "copy"}, {"should_copy", "copy"}, {"copy", "copy"}, {"ttl_seconds", "ttl"},
 }
 
 // checkSavedOptions rejects a saved request whose options differ from the flags of this command.

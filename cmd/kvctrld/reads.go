@@ -70,7 +70,7 @@ func newReads() []*remote {
 					if x.Unregistered {
 						address = "-"
 					}
-					row(w, x.Instance, x.Worker, address+standing(x.Unregistered, x.Rival),
+					row(w, x.Instance, x.Worker, address+registrationNote(x.Unregistered, x.Rival),
 						peer, clock(int64(x.Registered)), x.Keys)
 				}
 			}),
@@ -167,8 +167,8 @@ func (r *remote) lookupEngines(tokens []int64, instance string) error {
 	})
 }
 
-// standing is what is wrong with a worker's registration.
-func standing(unregistered bool, rival string) string {
+// registrationNote returns a table suffix for a worker with a duplicate ID or without a registration.
+func registrationNote(unregistered bool, rival string) string {
 	switch {
 	case rival != "":
 		return " (duplicate ID at " + rival + ")"
@@ -185,10 +185,11 @@ func (r *remote) printEngines() error {
 			row(w, "no engine or MP server is registered yet")
 			return
 		}
-		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "EVENTS LOST")
+		row(w, "INSTANCE", "WORKER", "LIVENESS", "SYNC", "LOCATION", "KEYS", "GAPS", "LOSSY")
 		for _, i := range v.Instances {
 			for _, x := range i.Workers {
-				who := []any{i.Instance, x.Worker, string(x.Liveness) + standing(x.Unregistered, x.Rival), x.SyncState}
+				liveness := string(x.Liveness) + registrationNote(x.Unregistered, x.Rival)
+				who := []any{i.Instance, x.Worker, liveness, x.SyncState}
 				if x.SyncFailures > 0 {
 					who[3] = fmt.Sprintf("%s (%d failed)", x.SyncState, x.SyncFailures)
 				}
@@ -224,8 +225,8 @@ func newEvents() *remote {
 	return r
 }
 
-// actsOn describes what a command acts on.
-func actsOn(e replica.Event) string {
+// operationTarget formats the source of an operation, and its destination if it has one.
+func operationTarget(e replica.Event) string {
 	place := func(p registry.Target) string {
 		if p.Instance == "" || p.Location == "" { // an eviction is about l2 of many
 			return p.Instance + p.Location
@@ -284,7 +285,7 @@ func took(e replica.Event) string {
 func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
 	row(w, "CREATED", "ID", "KIND", "TARGET", "STATUS", "CONFIRMED", "AMOUNT", "DURATION", "DETAIL")
 	for _, e := range v.Events {
-		row(w, clock(int64(e.Created)), e.ID, e.Kind, actsOn(e), e.Status, cmp.Or(e.Confirmed, "-"),
+		row(w, clock(int64(e.Created)), e.ID, e.Kind, operationTarget(e), e.Status, cmp.Or(e.Confirmed, "-"),
 			amount(e, e.NumTokens), took(e), detail(e))
 	}
 }
@@ -292,7 +293,7 @@ func printEvents(w io.Writer, v struct{ Events []replica.Event }) {
 func printEvent(w io.Writer, v copied) {
 	e := v.Event
 	much := amount(e, max(e.NumTokens, v.Copied.Copied))
-	rowf(w, "%s: %s on %s: %s, %s", e.ID, e.Kind, actsOn(e), e.Status, much)
+	rowf(w, "%s: %s on %s: %s, %s", e.ID, e.Kind, operationTarget(e), e.Status, much)
 	text := detail(e)
 	if e.Finished == 0 && (e.Kind == registry.CommandDrain || e.Kind == registry.CommandWarm) {
 		text = copiedText(v.Copied)

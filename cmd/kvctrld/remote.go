@@ -39,7 +39,7 @@ type remote struct {
 	selector selector         // model merged with the prompt file's attributes; set by readPrompt
 
 	client    *client // set by look, as what follows
-	good, bad []sight
+	good, bad []probeResult
 	nobody    error // why nobody is good
 }
 
@@ -305,7 +305,7 @@ func (r *remote) both(engines, servers func() error) error {
 
 // at returns the URL of a plane at a replica: the address that was given, or else the host of another one and the port
 // that the replica names. Behind a tunnel or an Ingress, that can be a port of somebody else.
-func (r *remote) at(s sight, plane replica.Plane) (string, error) {
+func (r *remote) at(s probeResult, plane replica.Plane) (string, error) {
 	for _, o := range r.good {
 		if o.Plane == plane && o.NodeID == s.NodeID && s.NodeID != "" {
 			return o.addr, nil

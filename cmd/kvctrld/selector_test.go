@@ -107,7 +107,7 @@ func TestSavedOptionsMustMatchTheFlags(t *testing.T) {
 	for route, tt := range map[string]struct{ field, flag string }{
 		"POST /cache/delete": {`"tier":"l1"`, "--tier=l1"},
 		"POST /cache/moves":  {`"keep_source":true`, "--copy=true"},
-		"POST /cache/pins":   {`"ttl_seconds":60`, "--for=60"},
+		"POST /cache/pins":   {`"ttl_seconds":60`, "--ttl=60"},
 	} {
 		args := append(slices.Clone(promptCommands[route]), "--tokens",
 			`{"token_ids":[1],"model_name":"m",`+tt.field+`}`)

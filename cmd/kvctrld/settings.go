@@ -194,7 +194,7 @@ func (l startLine) load(c *config, fs *pflag.FlagSet, environ []string) error {
 			g.finish(s)
 		}
 	}
-	c.Warnings = append(s.warnings, withoutEffect(s.environ)...)
+	c.Warnings = append(s.warnings, environmentWarnings(s.environ)...)
 	return errors.Join(s.faults...)
 }
 
@@ -338,8 +338,8 @@ func serviceLink(name, value string) bool {
 	return serviceLinkName.MatchString(name) || strings.HasSuffix(name, "_PORT") && strings.Contains(value, "://")
 }
 
-// withoutEffect warns of variables that people set in vain.
-func withoutEffect(env map[string]string) (warnings []string) {
+// environmentWarnings returns warnings about misspelled variables and about secrets that include a comment.
+func environmentWarnings(env map[string]string) (warnings []string) {
 	for _, name := range sortedKeys(env) {
 		if rest, ok := strings.CutPrefix(name, "KVCTRLD_"); ok && !serviceLink(name, env[name]) {
 			warnings = append(warnings, fmt.Sprintf("%s has no effect (did you mean KVCTRL_%s?)", name, rest))

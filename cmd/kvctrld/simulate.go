@@ -84,7 +84,8 @@ func newSimulate() *cobra.Command {
 				}
 				return s.runServers(ctx, cmd.OutOrStdout())
 			}
-			inVain(cmd, "it applies only to --mp, because LMCache workers do not support TLS", "cacert", "cert", "key")
+			warnIgnored(cmd, "it applies only to --mp, because LMCache workers do not support TLS",
+				"cacert", "cert", "key")
 			return s.runEngines(ctx, cmd.OutOrStdout())
 		},
 	}
