@@ -183,7 +183,7 @@ class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(fleet.hosts(), "a")
 
     async def test_wrong_port_gets_a_hint(self) -> None:
-        await self.check(Fleet(a=says({"detail": "Not Found", "code": "not_found"}, 404)), "the port for MP servers (9300)")
+        await self.check(Fleet(a=says({"detail": "Not Found", "code": "not_found"}, 404)), "need the port for MP servers")
 
     def test_urls(self) -> None:
         urls: str | list[str]
