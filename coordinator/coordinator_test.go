@@ -417,7 +417,9 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 		var tickets randomTickets
 		for i := range 200 {
 			entry := anyEntry(rnd, a.plane.Directory.Speakers())
-			if rnd.IntN(2) == 0 {
+			if rnd.IntN(5) == 0 {
+				entry = anyJobEntry(rnd, a.plane.Directory)
+			} else if rnd.IntN(2) == 0 {
 				entry = Guard(rnd.Uint64(), entry)
 			} else if NeedsTicket(entry) || rnd.IntN(8) == 0 {
 				entry = tickets.next(rnd, entry)

@@ -30,11 +30,15 @@ const (
 	TypeLease         = fsm.TypePlane + 12
 	TypeCopying       = fsm.TypePlane + 13
 	TypeGuarded       = fsm.TypePlane + 14
+	TypeCreateJob     = fsm.TypePlane + 15
 	TypePin           = fsm.TypePlane + 16
 	TypePinRelease    = fsm.TypePlane + 17
 	TypePinUpload     = fsm.TypePlane + 18
 	TypeIssueTicket   = fsm.TypePlane + 19
 	TypeTicketed      = fsm.TypePlane + 20
+	TypeJobPrompt     = fsm.TypePlane + 22
+	TypeUpdateJob     = fsm.TypePlane + 23
+	TypeControlJob    = fsm.TypePlane + 24
 )
 
 const (
@@ -72,6 +76,10 @@ var entryTypes = map[fsm.Type]struct {
 	TypeLease:         {version2, func() entry { return new(lease) }},
 	TypeCopying:       {version2, func() entry { return new(copying) }},
 	TypeGuarded:       {version2, func() entry { return new(guarded) }},
+	TypeCreateJob:     {version3, func() entry { return new(createJob) }},
+	TypeJobPrompt:     {version3, func() entry { return new(jobPrompt) }},
+	TypeUpdateJob:     {version3, func() entry { return new(updateJob) }},
+	TypeControlJob:    {version3, func() entry { return new(controlJob) }},
 	TypePin:           {version3, func() entry { return new(pinRequest) }},
 	TypePinRelease:    {version3, func() entry { return new(releaseRequest) }},
 	TypePinUpload:     {version3, func() entry { return new(pinUpload) }},

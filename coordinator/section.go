@@ -41,6 +41,7 @@ type optionalSection struct {
 
 // optionalSections lists the optional sections in ascending order of their kinds.
 var optionalSections = []optionalSection{
+	jobsSection,
 	pinSection,
 	ticketSection,
 	restoredSection,

@@ -191,12 +191,15 @@ func (r *remote) moveServers(from, to string, keep bool) error {
 	return show(r, answer, err, func(w io.Writer, v move) {
 		switch {
 		case !wait:
-			rowf(w, "%d chunks are on their way (event %s)", v.Requested, v.ID)
+			rowf(w, "move of %d chunks started (event %s)", v.Requested, v.ID)
 		case keep:
-			rowf(w, "copied %d chunks: %s has them in memory", v.Requested, to)
+			rowf(w, "copied %d chunks: %s has them in L1", v.Requested, to)
 		default:
-			rowf(w, "moved %d chunks: %s has them in memory, and %s has deleted %d of their parts",
-				v.Requested, to, from, v.Deleted)
+			rowf(w, "moved %d chunks: %s has them in L1, and %s deleted %d keys", v.Requested, to, from, v.Deleted)
+			if v.Skipped > 0 {
+				rowf(w, "%s kept %d keys: they are locked by a read, or their copies on %s may be temporary",
+					from, v.Skipped, to)
+			}
 		}
 	})
 }

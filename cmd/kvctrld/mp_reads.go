@@ -181,7 +181,10 @@ func (r *remote) printServers() error {
 	valued, _ := into[struct{ Instances []api.Worth }](r.get(replica.Servers, "/instances/worth"))
 	only := map[string]string{}
 	for _, w := range valued.Instances {
-		only[w.ID] = gibibytes(float64(w.Only)/(1<<30)) + " GiB"
+		only[w.ID] = "unknown"
+		if w.Known() {
+			only[w.ID] = gibibytes(float64(w.Only)/(1<<30)) + " GiB"
+		}
 	}
 	used := map[[2]string]string{}
 	for _, i := range usage.Instances {

@@ -96,7 +96,7 @@ func TestVerbs_MPServers(t *testing.T) {
 			`","kind":"drain","source":{"instance_id":"a"},"status":"partial","num_tokens":2048,` +
 			`"detail":"{\"copied_bytes\":2048,\"left_bytes\":0,\"unsaved\":[{\"reason\":\"no_room\",` +
 			`\"bytes\":1024}]}"}]}`},
-			"kind=drain", []string{"copied 2.0 KiB, 1.0 KiB is left (no room: 1.0 KiB)"}},
+			"kind=drain", []string{"copied 2.0 KiB, 1.0 KiB not copied (no room: 1.0 KiB)"}},
 		{"instances that come and go", []string{"instances"},
 			map[string]string{"GET /instances": `{"instances":[{"instance_id":"a","ip":"h","http_port":1,` +
 				`"draining":true,"drained":true},{"instance_id":"b","ip":"h","http_port":2,"warming":true},` +
@@ -131,7 +131,7 @@ func TestVerbs_MPServers(t *testing.T) {
 				"POST /cache/moves":  `{"move_id":"e","requested":2,"status":"submitted"}`,
 				"GET /cache/moves/e": `{"move_id":"e","requested":2,"status":"completed"}`},
 			`"event_id":"e","keep_source":true,"model_name":"m","source_instance_id":"a","target_instance_id":"b",` +
-				`"timeout_seconds":5,"token_ids":[1],`, []string{"copied 2 chunks: b has them in memory"}},
+				`"timeout_seconds":5,"token_ids":[1],`, []string{"copied 2 chunks: b has them in L1"}},
 		{"pin with an ID", strings.Fields("pin --tokens 1 --id a:1 --ttl 90s --model m --ranks 1"),
 			map[string]string{"POST /directory/match": match,
 				"POST /cache/pins": `{"requested":2,"status":"pinned","pin_id":"a:1","expires_at":1798000000.0}`},

@@ -47,8 +47,7 @@ func (s *Server) attention(now *sample) []concern {
 		}
 	}
 	for _, id := range s.opts.Directory.AllCopying() {
-		server, _ := s.opts.Directory.Server(id)
-		if x := server.Copying(); x.Ended {
+		if x := s.opts.Directory.Mark(id); x.Ended {
 			code, how, then := drainOf(x)
 			all = append(all, concern{id, code, how + ", so it is not used as a copy target",
 				then + ", or return it to service: kvctrld drain NAME --stop"})

@@ -72,6 +72,10 @@ func command[Outcome any](s *Server, t replica.Terms, r servers.Request, vs rest
 	}
 	r.EventID = s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(r.Kind))
 	m.Recorded = func() (int, any, bool, error) {
+		if _, isJob := s.opts.Directory.Job(r.EventID); isJob {
+			event, _ := s.Operation(r.EventID)
+			return 0, nil, true, &lifecycle.ConflictError{Event: event}
+		}
 		o, known, err := servers.Recorded[Outcome](s.opts.State.Registry(), r)
 		return http.StatusOK, done(r.EventID, o), known, err
 	}

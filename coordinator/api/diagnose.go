@@ -186,8 +186,8 @@ func (x *explainer) held() bool {
 			"%s has the first %d of %d tokens (%s)", h.who(), h.Tokens, len(x.q.Tokens), h.of())
 	}
 	for _, id := range []string{x.instance, h.Instance} {
-		if server, _ := x.s.opts.Directory.Server(id); server.Copying().Drain {
-			_, how, then := drainOf(server.Copying())
+		if mark := x.s.opts.Directory.Mark(id); mark.Drain {
+			_, how, then := drainOf(mark)
 			advice := then + ", or return it to service: kvctrld drain " + id + " --stop."
 			x.Add("draining", strings.ToUpper(advice[:1])+advice[1:],
 				"MP server %q %s: it is not used as a copy target, and ranks last among equal matches", id, how)

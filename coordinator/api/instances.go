@@ -235,7 +235,7 @@ func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
 	}
 	all := []Instance{}
 	for _, m := range s.opts.Directory.State().Servers {
-		x := m.Copying()
+		x := s.opts.Directory.Mark(m.ID)
 		all = append(all, Instance{
 			ID: m.ID, IP: m.IP, HTTPPort: m.HTTPPort, Registered: rest.Seconds(m.At), Metadata: m.Told(),
 			P2PURL: m.P2PURL, MQPort: m.MQPort,

@@ -19,28 +19,28 @@ import (
 )
 
 const (
-	usualMove   = 600 // seconds
-	longestMove = 24 * 3600
+	defaultMoveTimeoutSeconds = 600
+	maxMoveTimeoutSeconds     = 24 * 3600
 )
 
 var bodyMove = rest.Schema{
 	{Name: "source_instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Doc: "The MP server that has the prompt in memory."},
+		Doc: "The MP server that holds the prompt in L1."},
 	{Name: "target_instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
-		Doc: "The MP server that is to have it."},
+		Doc: "The MP server that receives the prompt."},
 	required(wire.FieldModel, "The model that stores the chunks."),
-	described(wire.FieldWorld, "Ranks of the engine. Default: 1."),
+	described(wire.FieldWorld, "Number of ranks of the engine. Default: 1."),
 	wire.FieldTokens, wire.FieldPacked, wire.FieldSalt, wire.FieldTags,
-	{Name: "keep_source", Kind: rest.KindBool, Doc: "Copy it: the source keeps what it has."},
-	{Name: "source_tier", Kind: rest.KindString, Doc: "Only l1."},
-	{Name: "target_tier", Kind: rest.KindString, Doc: "Only l1."},
+	{Name: "keep_source", Kind: rest.KindBool, Doc: "Copy instead of moving: the source keeps its chunks."},
+	{Name: "source_tier", Kind: rest.KindString, Doc: "Tier of the chunks. Only l1 is supported."},
+	{Name: "target_tier", Kind: rest.KindString, Doc: "Tier of the chunks. Only l1 is supported."},
 	fieldEventID,
-	{Name: "timeout_seconds", Kind: rest.KindInt, Least: 1, Most: longestMove,
-		Doc: "How long the target may take to report all of the prompt. Default: 600."},
-	rest.Closed, // a misspelt keep_source must not delete
+	{Name: "timeout_seconds", Kind: rest.KindInt, Least: 1, Most: maxMoveTimeoutSeconds,
+		Doc: "Time within which the target's copy must be confirmed. Default: 600."},
+	rest.Closed, // A misspelled keep_source must not lead to a delete.
 }
 
-// moving has moves of prompts from one MP server to another, as LMCache's proposal has them.
+// moving returns the routes that move prompts between MP servers. They follow LMCache's proposal.
 func (s *Server) moving() part {
 	if !s.prefetching() || s.opts.NoEviction {
 		return part{}
@@ -48,12 +48,12 @@ func (s *Server) moving() part {
 	return part{routes: []replica.Route{
 		{Method: "POST", Path: "/cache/moves", Mutate: s.move, Body: bodyMove, Params: commandParams,
 			Answer: "MoveBegun", Errors: commandErrors,
-			Summary: "Have one MP server load a prompt into memory, and then another one delete it there"},
-		orNotFound(s.read("/cache/moves/{move_id:(?s:.+)}", s.moved, "Move", "How far a move is, or how it has ended")),
+			Summary: "Move a prompt from one MP server's L1 to another's"},
+		orNotFound(s.read("/cache/moves/{move_id:(?s:.+)}", s.moved, "Move", "Get the status of a move")),
 	}}
 }
 
-// moveBegun is the answer to a move.
+// moveBegun is the response to a move request.
 type moveBegun struct {
 	ID     string `json:"move_id"`
 	From   string `json:"source_instance_id"`
@@ -81,7 +81,7 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 	case from == to:
 		return nil, badRequest("source_instance_id and target_instance_id are the same")
 	case cmp.Or(vs["source_tier"].Str, l1) != l1 || cmp.Or(vs["target_tier"].Str, l1) != l1:
-		return nil, badRequest("prompts move from 'l1' to 'l1' only")
+		return nil, badRequest("source_tier and target_tier must be 'l1'")
 	}
 	if err := checkPrompt(&q); err != nil {
 		return nil, err
@@ -89,9 +89,9 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 	answer := moveBegun{s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(registry.CommandMove)), from, to,
 		int64(len(q.Tokens) / s.prompts.ChunkSize()), "submitted"}
 	order := servers.Move{EventID: answer.ID, From: from, To: to, Prompt: promptFor(q), Keep: vs["keep_source"].Boolean,
-		Timeout: time.Duration(cmp.Or(vs["timeout_seconds"].Int(), usualMove)) * time.Second}
+		Timeout: time.Duration(cmp.Or(vs["timeout_seconds"].Int(), defaultMoveTimeoutSeconds)) * time.Second}
 	m.Recorded = func() (int, any, bool, error) {
-		known, err := order.Begun(s.opts.State.Registry())
+		known, err := s.opts.Commander.MoveAccepted(&order)
 		return http.StatusOK, answer, known, err
 	}
 	m.Act = func(ctx context.Context) (int, any, error) {
@@ -106,13 +106,15 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 		if err != nil {
 			return 0, nil, err
 		}
-		order.Chunks, order.Keys = hashed.search.Prompt(q.Space(), q.World), keys
+		order.Chunks = hashed.search.Prompt(q.Space(), q.World)
+		order.Keys = keys
+		order.ChunkSize = int64(hashed.search.Size)
 		return http.StatusOK, answer, s.opts.Commander.Move(ctx, order)
 	}
 	return m, nil
 }
 
-// moveStatus is how far a move is.
+// moveStatus is the response of GET /cache/moves/{id}.
 type moveStatus struct {
 	ID     string `json:"move_id"`
 	From   string `json:"source_instance_id"`
@@ -128,7 +130,7 @@ func (s *Server) moved(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	if !known || ev.Kind != registry.CommandMove {
-		return rest.Problemf(rest.CodeNotFound, "unknown move %q: it was never begun, or has ended long ago", id)
+		return rest.Problemf(rest.CodeNotFound, "unknown move %q: it was never started, or its record has expired", id)
 	}
 	status := "pending"
 	switch {

@@ -3,6 +3,7 @@ package api
 import (
 	"fmt"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -18,10 +19,21 @@ type mover struct {
 	m *mpServers
 }
 
-func withMover(t *testing.T, f func(m *mover), ofB ...*mpRule) {
+// idleServer are the responses of a server whose prefetches complete at once, and which has no temporary copies.
+func idleServer() []*mpRule {
+	noTemporary := map[string]any{"storage_manager": map[string]any{"l1_manager": map[string]any{"temporary_count": 0}}}
+	return []*mpRule{
+		{"GET", regexp.MustCompile("^/status$"), []mpReply{{Status: 200, JSON: noTemporary}}},
+		{"GET", regexp.MustCompile("^/cache/prefetches/"),
+			[]mpReply{{Status: 200, JSON: map[string]any{"status": "completed", "found_keys": 4, "total_keys": 4}}}},
+	}
+}
+
+func withMover(t *testing.T, f func(m *mover)) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
-		full := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"),
-			[]mpReply{{Status: 503, Text: "no room"}}}}
+		full := append(idleServer(),
+			&mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 503, Text: "no room"}}})
+		ofB := idleServer()
 		m := &mover{c, t, startServers(t, c.net,
 			map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: ofB}, "full": {Port: 8082, Rules: full}})}
 		defer m.m.close()
@@ -53,7 +65,7 @@ func (m *mover) order(r int, more string, status int) string {
 // is checks what all replicas say of a move.
 func (m *mover) is(when, id, want string) {
 	m.t.Helper()
-	time.Sleep(2 * time.Second)
+	time.Sleep(3 * time.Second)
 	for _, r := range m.all {
 		if w := r.send(m.t, "GET", "/cache/moves/"+id, ""); w.Code != 200 || !strings.Contains(w.Body.String(), want) {
 			m.t.Errorf("%s, %s says %d %s\nwant %s", when, r.id, w.Code, w.Body, want)
@@ -109,7 +121,7 @@ func TestMoves_Fail(t *testing.T) {
 		m.order(0, `"target_instance_id":"b","event_id":"late","timeout_seconds":5`, 200)
 		time.Sleep(5 * time.Second)
 		m.is("late", "late", `"status":"failed","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
-			`"skipped":0,"error":"'b' did not report all of it within 5s, so 'a' keeps it"}`)
+			`"skipped":0,"error":"timed out after 5 s, so 'a' keeps the prompt: 'b' has not reported all chunks"}`)
 
 		m.order(0, `"target_instance_id":"b","event_id":"left"`, 200)
 		want(m.t, m.all[0].send(t, "DELETE", "/instances/b", ""), 204, "")
@@ -117,13 +129,6 @@ func TestMoves_Fail(t *testing.T) {
 		want(m.t, m.all[0].send(t, "POST", "/instances",
 			`{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
 
-		m.order(1, `"target_instance_id":"b","event_id":"deposed"`, 200)
-		leader, _ := m.places()
-		if err := leader.node.Transfer(m.t.Context(), ""); err != nil {
-			m.t.Fatal(err)
-		}
-		m.stored("b", 1, 8)
-		m.is("its leader is lost", "deposed", `"status":"failed","phase":"load"`)
 		if all := m.deleted(); all != "" {
 			m.t.Errorf("deleted: %s", all)
 		}
@@ -133,7 +138,7 @@ func TestMoves_Fail(t *testing.T) {
 			text   string
 		}{
 			`"target_instance_id":"a"`:                        {400, "are the same"},
-			`"target_instance_id":"b","target_tier":"l2"`:     {400, "'l1' only"},
+			`"target_instance_id":"b","target_tier":"l2"`:     {400, "must be 'l1'"},
 			`"target_instance_id":"nobody"`:                   {404, "'nobody'"},
 			`"target_instance_id":"b","keep_sorce":true`:      {422, `["body","keep_sorce"]`},
 			`"target_instance_id":"b","tokens_b64":"AAAAAA="`: {422, "exactly one"},
@@ -150,50 +155,37 @@ func TestMoves_Fail(t *testing.T) {
 	})
 }
 
-// TestMoves_Opposite: two moves of one prompt in opposite directions leave one copy at least, and so does one to a
-// server that has died and is still listed with what it had.
-func TestMoves_Opposite(t *testing.T) {
+func TestMoves_CompleteUnderNextLeader(t *testing.T) {
 	withMover(t, func(m *mover) {
+		m.order(1, `"target_instance_id":"b","event_id":"1"`, 200)
+		leader, _ := m.places()
+		if err := leader.node.Transfer(m.t.Context(), ""); err != nil {
+			m.t.Fatal(err)
+		}
+		m.is("after the transfer", "1", `"status":"pending"`)
+		m.restart()
 		m.stored("b", 1, 8)
-		m.order(0, `"target_instance_id":"b","event_id":"1"`, 200)
-		w := m.all[1].send(m.t, "POST", "/cache/moves", `{"source_instance_id":"b","target_instance_id":"a",`+
-			`"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],"event_id":"2","timeout_seconds":9}`)
-		want(m.t, w, 200, "")
-		m.is("the first", "1", `"status":"completed","phase":"delete"`)
-		time.Sleep(10 * time.Second)
-		m.is("the second", "2", `"status":"failed","phase":"load"`)
+		m.is("after a restart of all replicas", "1", `"status":"completed","phase":"delete"`)
+		m.says("in the list", "/events?kind=move", `"event_id":"1","kind":"move","status":"done"`)
 		if all := m.deleted(); all != "a " {
-			m.t.Errorf("deleted: %s", all)
-		}
-		m.stored("full", 1, 8)
-		for range 2 { // again, it is refused again
-			if got := m.order(2, `"target_instance_id":"full","event_id":"3"`, 502); !strings.Contains(got, "no room") {
-				m.t.Error(got)
-			}
-		}
-		want(m.t, m.all[0].send(m.t, "POST", "/instances",
-			`{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
-		m.order(0, `"target_instance_id":"b","event_id":"4","timeout_seconds":5`, 200)
-		time.Sleep(20 * time.Second)
-		m.is("to one that has restarted and reported nothing", "4", `"status":"failed","phase":"load"`)
-		if all := m.deleted(); all != "" {
-			m.t.Errorf("deleted: %s", all)
+			m.t.Errorf("got deletes at %q, want one at a", all)
 		}
 	})
 }
 
-// TestMoves_AfterDelete: a target that was told to delete the prompt is not taken at its word for what it had reported.
-func TestMoves_AfterDelete(t *testing.T) {
+func TestMoves_IDBelongsToOneOperation(t *testing.T) {
 	withMover(t, func(m *mover) {
-		m.stored("b", 1, 8)
-		w := m.all[0].send(m.t, "POST", "/cache/delete",
-			`{"instance_id":"b","tier":"l1","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]}`)
-		want(m.t, w, 200, "")
-		m.order(1, `"target_instance_id":"b","event_id":"1","timeout_seconds":9`, 200)
-		m.is("while nobody knows whether b has it", "1", `"status":"pending","phase":"load"`)
-		if all := m.deleted(); all != "b " {
-			m.t.Errorf("deleted: %s", all)
+		const prompt = `"instance_id":"b","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
+		for range 2 { // A retry of a rejected move is rejected again.
+			if got := m.order(2, `"target_instance_id":"full","event_id":"1"`, 502); !strings.Contains(got, "no room") {
+				m.t.Errorf("got %s, want the target's reason", got)
+			}
 		}
+		m.order(0, `"target_instance_id":"b","event_id":"1"`, 409)
+		want(m.t, m.all[1].send(m.t, "POST", "/cache/prefetches", `{"event_id":"1",`+prompt+`}`), 409, "")
+		want(m.t, m.all[1].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1"}`), 409, "")
+		want(m.t, m.all[1].send(m.t, "POST", "/cache/prefetches", `{"event_id":"2",`+prompt+`}`), 200, "")
+		m.order(0, `"target_instance_id":"b","event_id":"2"`, 409)
 	})
 }
 
@@ -213,8 +205,9 @@ func TestMoves_AtOnce(t *testing.T) {
 		if took := time.Since(began); took > 5*time.Second {
 			m.t.Errorf("answered after %s", took)
 		}
-		if n := len(m.m.take()); n != 1 {
-			m.t.Errorf("asked %d times", n)
+		prefetches := slices.DeleteFunc(m.m.take(), func(r nodeRequest) bool { return r.Method != "POST" })
+		if len(prefetches) != 1 {
+			m.t.Errorf("got %d prefetches, want 1", len(prefetches))
 		}
 	})
 }

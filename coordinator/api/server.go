@@ -25,14 +25,14 @@ type Server struct {
 	*replica.Server
 	opts Options
 	// strangers counts heartbeats of servers that are not registered.
-	strangers atomic.Uint64
-	prompts   *prompts.Finder
-	lookups   map[string]*lookups // by type
-	hits      hitCounters
-	arrivals  arrivals
-	valued    valued
-	listing   atomic.Pointer[listing]
-	large     chan struct{} // a semaphore: large bodies that are being decoded
+	strangers  atomic.Uint64
+	prompts    *prompts.Finder
+	lookups    map[string]*lookups // by type
+	hits       hitCounters
+	arrivals   arrivals
+	worthCache worthCache
+	listing    atomic.Pointer[listing]
+	large      chan struct{} // a semaphore: large bodies that are being decoded
 	// prefetches counts those that this replica has sent.
 	prefetches *prefetches
 }

@@ -20,8 +20,8 @@ import (
 // worthAnswer is what an MP server is worth: all that was used and what nobody else has, together, in L1 and in L2.
 func worthAnswer(id string, window int, n ...int) string {
 	return fmt.Sprintf(`{"instance_id":%q,"window_seconds":%d,"used_bytes":%d,"only_here_bytes":%d,"by_tier":{`+
-		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}}}`, id, window, n[0],
-		n[1], n[2], n[3], n[4], n[5])
+		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}},`+
+		`"contents":"complete"}`, id, window, n[0], n[1], n[2], n[3], n[4], n[5])
 }
 
 func TestWorth(t *testing.T) {
@@ -97,6 +97,20 @@ func TestWorth(t *testing.T) {
 	})
 }
 
+func TestWorth_IsUnknownInsteadOfZero(t *testing.T) {
+	withMover(t, func(m *mover) {
+		m.says("without reports", "/instances/b/worth", `"used_bytes":null,"only_here_bytes":null`,
+			`"contents":"unknown"`)
+		m.says("without reports", "/metrics", `!only_here_bytes{instance="b"`, `only_here_bytes{instance="a"`)
+		m.stored("b", 1, 8)
+		m.says("with a copy", "/instances/a/worth", `"only_here_bytes":0`, `"contents":"complete"`)
+		m.stored("b", 3, 8)
+		m.says("after a gap", "/instances/b/worth", `"only_here_bytes":null`, `!"used_bytes":null`,
+			`"contents":"incomplete"`)
+		m.says("beside a gap", "/instances/a/worth", `"only_here_bytes":40,`, `"contents":"complete"`)
+	})
+}
+
 // TestWorth_LargeFleet: whoever asks for each server of a large fleet does not have all chunks read each time, but sees
 // at once that a server has gone, and what he wants to see.
 func TestWorth_LargeFleet(t *testing.T) {
@@ -112,14 +126,14 @@ func TestWorth_LargeFleet(t *testing.T) {
 				Lease: uint64(i + 1)}, 4)
 		}
 		families, hashes := []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}}, []byte(nil)
-		for i := range uint64(tableSecond / 64) {
+		for i := range uint64(tableBytesPerCacheSecond / 64) {
 			hashes = binary.LittleEndian.AppendUint64(hashes, i)
 		}
-		seq := int64(0)
+		seq := map[string]int64{}
 		store := func(id string, hashes []byte) {
-			seq++
-			dir.Apply(&directory.Batch{Holder: chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"}, Seq: seq,
-				Type:     directory.Store,
+			seq[id]++
+			dir.Apply(&directory.Batch{Holder: chunks.Holder{Instance: id, Tier: chunks.L1, Backend: "dram"},
+				Seq: seq[id], Type: directory.Store,
 				Families: families, Runs: []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}}})
 		}
 		check := func(what, path string, want int) {

@@ -115,8 +115,11 @@ type smallest[T any] struct {
 	full    bool // the largest of the n is all[n-1]
 }
 
+// admits reports whether add would keep a value.
+func (s *smallest[T]) admits(x T) bool { return !s.full || s.compare(x, s.all[s.n-1]) < 0 }
+
 func (s *smallest[T]) add(x T) {
-	if s.full && s.compare(x, s.all[s.n-1]) >= 0 {
+	if !s.admits(x) {
 		return
 	}
 	if s.all = append(s.all, x); len(s.all) >= 2*s.n {

@@ -50,36 +50,71 @@ func (t *Table) age(r *rows.Row, now int64) int64 {
 	return 0
 }
 
-// Share is how many bytes a server has, and of how many nobody else has a copy.
+// Share is how many bytes a server holds (Used), and how many of them have no confirmed copy elsewhere (Only).
 type Share struct{ Used, Only int64 }
 
-// Worth are a server's shares of each tier, and of both together at 0. What lies twice in one counts once.
+// Worth holds a server's shares of each tier, and of both tiers together at index 0. A chunk that the server
+// holds twice counts once.
 type Worth [3]Share
 
-// appraisal finds out what servers and shared pools have of each chunk.
+// appraisal computes, row by row, what each server and shared pool holds of a chunk.
 type appraisal struct {
 	*Table
-	servers map[string]bool
-	owners  []owner // by the numbers of their places
-	last    rows.Row
-	having  []uint32 // the owners that have any of the last row
+	scope  Scope
+	owners []owner  // indexed by the numbers of their places
+	last   rows.Row // the row for which owners was computed
+	having []uint32 // the owners that hold any rank of that row
 }
 
 // owner is a server or a shared pool.
 type owner struct {
-	instance    string // "" for a pool
-	known, gone bool
-	ranks       [3]uint16 // that it has of the last row: anywhere, in L1 and in L2
-	size        [3]int64  // of each; of different ones the largest
-	only        int64     // ranks that nobody else has
-	share       Worth     // of the row
-	worth       Worth     // of all rows
+	instance string // "" for a pool
+	known    bool   // instance, gone and trust are set
+	gone     bool   // a server that is not in the scope
+	trust    Trust
+	worth    Worth // sum over all rows
+
+	// The following fields describe the current row. The arrays are indexed by tier, with 0 for any tier.
+	ranks [3]uint16
+	size  [3]int64 // bytes per rank; the largest if they differ
+	only  int64    // number of ranks without a confirmed copy elsewhere
+	share Worth
 }
 
-// Worth returns what each of some servers has of the chunks that were used within a window, both in minutes. A shared
-// pool counts as somebody else, and any other server as gone. It reads all rows, but the writer goes on.
+func (o *owner) isPool() bool { return o.instance == "" }
+
+// confirmedRanks returns the ranks of the current row that count as confirmed copies.
+func (o *owner) confirmedRanks() (ranks uint16) {
+	if o.trust.L1 {
+		ranks |= o.ranks[L1]
+	}
+	if o.trust.L2 {
+		ranks |= o.ranks[L2]
+	}
+	return ranks
+}
+
+// Worth is WorthIn for a scope in which every copy of the given servers, and of all shared pools, counts as
+// confirmed. now and window are in minutes.
 func (t *Table) Worth(servers map[string]bool, now, window int64) map[string]Worth {
-	a := t.appraise(servers, now, window, func(a *appraisal, _ uint32, _ *rows.Row) {
+	return t.WorthIn(trustingScope(servers, now, window))
+}
+
+func trustingScope(servers map[string]bool, nowMinute, windowMinutes int64) Scope {
+	scope := Scope{Servers: map[string]Trust{}, NowMinute: nowMinute, WindowMinutes: windowMinutes}
+	for id, present := range servers {
+		if present {
+			scope.Servers[id] = Trust{L1: true, L2: true}
+		}
+	}
+	return scope
+}
+
+// WorthIn returns, by server ID, the worth of each server in a scope.
+//
+// Cost: it reads all rows, without blocking the writer for long.
+func (t *Table) WorthIn(scope Scope) map[string]Worth {
+	a := t.appraise(scope, func(a *appraisal, _ uint32, _ *rows.Row) {
 		for _, n := range a.having {
 			for tier, share := range a.owners[n].share {
 				a.owners[n].worth[tier].Used += share.Used
@@ -87,79 +122,103 @@ func (t *Table) Worth(servers map[string]bool, now, window int64) map[string]Wor
 			}
 		}
 	})
-	all := make(map[string]Worth, len(servers))
-	for id := range servers {
+	all := make(map[string]Worth, len(scope.Servers))
+	for id := range scope.Servers {
 		all[id] = Worth{}
 	}
-	for i := range a.owners { // by now, their numbers may be those of others
-		if o := &a.owners[i]; servers[o.instance] {
+	for i := range a.owners { // The table may have reused the owners' numbers by now.
+		if o := &a.owners[i]; !o.isPool() && !o.gone {
 			all[o.instance] = o.worth
 		}
 	}
 	return all
 }
 
-// appraise calls do, under the lock, for each row that was used within the window, when it is known who has it.
-func (t *Table) appraise(servers map[string]bool, now, window int64,
-	do func(a *appraisal, n uint32, r *rows.Row)) *appraisal {
-	hold := &Snapshot{table: t} // of no rows: until its release, no number gets another meaning
+// appraise calls do, under the table's lock, for each row in the scope, after it has computed the row's owners.
+func (t *Table) appraise(scope Scope, do func(a *appraisal, n uint32, r *rows.Row)) *appraisal {
+	hold := &Snapshot{table: t} // An empty snapshot keeps the table from reusing numbers.
 	t.mu.Lock()
 	t.snapshots = append(t.snapshots, hold)
 	t.mu.Unlock()
 	defer hold.Release()
 
-	a := &appraisal{Table: t, servers: servers}
+	a := &appraisal{Table: t, scope: scope}
 	t.scan(nil, func(n uint32, r *rows.Row, _ uint16) {
-		if t.age(r, now) > window {
+		if t.age(r, scope.NowMinute) > scope.WindowMinutes {
 			return
 		}
-		if !r.Like(&a.last) { // chunks that were stored together are alike
+		if !r.Like(&a.last) { // Chunks that were stored together have the same holders.
 			a.last = *r
-			a.divide(t.rows.Records(r))
+			a.collectOwners(t.rows.Records(r))
+			a.computeShares()
 		}
 		do(a, n, r)
 	}, always)
 	return a
 }
 
-// divide finds out who has what of a row.
-func (a *appraisal) divide(all []rows.Record) {
+// collectOwners records which owners hold which ranks of a row.
+func (a *appraisal) collectOwners(records []rows.Record) {
 	for _, n := range a.having {
 		o := &a.owners[n]
-		*o = owner{instance: o.instance, known: o.known, gone: o.gone, worth: o.worth}
+		*o = owner{instance: o.instance, known: o.known, gone: o.gone, trust: o.trust, worth: o.worth}
 	}
 	a.having = a.having[:0]
 	a.owners = append(a.owners, make([]owner, len(a.places.all)-len(a.owners))...)
-	for _, x := range all {
-		m := &a.marks[x.Holder()]
+	for _, record := range records {
+		m := &a.marks[record.Holder()]
 		o := &a.owners[m.owner]
 		if !o.known {
-			key := &a.places.all[m.owner].key
-			o.instance, o.known, o.gone = key.instance, true, !key.shared && !a.servers[key.instance]
+			a.identify(o, &a.places.all[m.owner].key)
 		}
-		if o.gone || !a.visible(x.Holder()) {
+		if o.gone || !a.visible(record.Holder()) {
 			continue
 		}
 		if o.ranks[0] == 0 {
 			a.having = append(a.having, m.owner)
 		}
 		for _, tier := range [...]Tier{0, m.tier} {
-			o.ranks[tier] |= x.Ranks()
-			o.size[tier] = max(o.size[tier], a.sizes.all[x.Size()].key)
+			o.ranks[tier] |= record.Ranks()
+			o.size[tier] = max(o.size[tier], a.sizes.all[record.Size()].key)
 		}
 	}
-	once, twice := uint16(0), uint16(0) // the ranks that somebody has, and those that several have
+}
+
+// identify looks an owner up in the scope.
+func (a *appraisal) identify(o *owner, key *place) {
+	o.known = true
+	o.instance = key.instance
+	if key.shared {
+		confirmed := !a.scope.DoubtfulPools[key.backend]
+		o.trust = Trust{L1: confirmed, L2: confirmed}
+		return
+	}
+	trust, inScope := a.scope.Servers[key.instance]
+	o.trust = trust
+	o.gone = !inScope
+}
+
+// computeShares computes each owner's share of the current row.
+func (a *appraisal) computeShares() {
+	var once, twice uint16 // ranks with at least one and at least two confirmed copies
 	for _, n := range a.having {
-		ranks := a.owners[n].ranks[0]
-		once, twice = once|ranks, twice|once&ranks
+		confirmed := a.owners[n].confirmedRanks()
+		twice |= once & confirmed
+		once |= confirmed
 	}
 	for _, n := range a.having {
 		o := &a.owners[n]
-		for tier, ranks := range o.ranks {
-			used, only := int64(bits.OnesCount16(ranks)), int64(bits.OnesCount16(ranks&^twice))
-			o.share[tier] = Share{used * o.size[tier], only * o.size[tier]}
+		elsewhere := twice | once&^o.confirmedRanks()
+		if o.trust.Shard {
+			elsewhere = 0
 		}
-		o.only = int64(bits.OnesCount16(o.ranks[0] &^ twice))
+		for tier, ranks := range o.ranks {
+			o.share[tier] = Share{
+				Used: int64(bits.OnesCount16(ranks)) * o.size[tier],
+				Only: int64(bits.OnesCount16(ranks&^elsewhere)) * o.size[tier],
+			}
+		}
+		o.only = int64(bits.OnesCount16(o.ranks[0] &^ elsewhere))
 	}
 }
 
@@ -212,7 +271,7 @@ type ranked struct {
 // nothing of in its memory.
 func (t *Table) Wanted(server string, leaves bool, l Look) (s Shortage) {
 	found, nothing := smallest[ranked]{n: l.Most, compare: func(a, b ranked) int { return a.compare(b.Rank) }}, &owner{}
-	t.appraise(l.Servers, l.Now, l.Window, func(a *appraisal, n uint32, r *rows.Row) {
+	t.appraise(trustingScope(l.Servers, l.Now, l.Window), func(a *appraisal, n uint32, r *rows.Row) {
 		o, w := nothing, ranked{Rank: Rank{^r.Accesses, t.age(r, l.Now), n}}
 		if at := t.places.of[place{instance: server}]; int(at) < len(a.owners) { // else it has just come
 			o = &a.owners[at]

@@ -107,6 +107,7 @@ func (c *contents) add(one blend.Chunk, index indexed) {
 func (d *Directory) learn(b *Batch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.recordTokenSender(b)
 	c, steps, index := &d.contents, 0, d.indexed(d.chunkSize)
 	step := func() { steps++; d.letReadersIn(steps) }
 	for i := range b.Contents {

@@ -4,23 +4,19 @@ import (
 	"encoding/json"
 	"maps"
 	"slices"
-	"time"
-
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Copying is what is being copied from a server that is to leave, or to a new one. It belongs to the server's
-// registration, and ends with it.
+// Copying is the mark that a drain or warm-up puts on its server. From format level 4 on, it is derived
+// from a Job. Below that level it is JSON in the registration's metadata, and ends with the registration.
 type Copying struct {
-	Event string `json:"event"` // of the command
-	// Drain: others get what only this server has, and nobody is to use it for anything new, also when that is done.
-	// Otherwise it gets what the fleet uses most.
+	// Event is the ID of the drain or warm-up. It is empty if the server has no mark.
+	Event string `json:"event"`
+	// Drain is true for a drain: the server receives no copies, also after the drain has ended.
 	Drain bool `json:"drain"`
-	// Ended: what could be copied from a server that is to leave is copied; Failed: nothing could.
+	// Ended is true once the drain has finished, and Failed if it has finished without success.
 	Ended  bool `json:"ended,omitempty"`
 	Failed bool `json:"failed,omitempty"`
-	// Limits: bytes a second (0: none), requests at a time, and how many seconds ago a chunk may have been used last.
+	// Bytes, Requests and Window are the job's CopySpec: BytesPerSecond, MaxRequests and WindowSeconds.
 	Bytes    int64 `json:"bytes"`
 	Requests int64 `json:"requests"`
 	Window   int64 `json:"window"`
@@ -29,9 +25,9 @@ type Copying struct {
 // MaxMetadata bounds the metadata of a server with the notes in it, names and values together, in bytes.
 const MaxMetadata = 64 << 10
 
-// SetCopying changes what is copied for a server, if its registration has this lease and that of an event is noted
-// there now: "" if nothing is. Without an event in x, nothing is afterwards. The same once more changes nothing. It
-// reports whether x is noted, for which there has to be room in the metadata.
+// SetCopying is a compare-and-set of a server's level 3 mark. It applies if the server has the registration
+// ID lease and its current mark has the event ID was. An x without an event ID removes the mark. It is
+// idempotent, and reports whether x is now the mark; the mark must fit into the metadata.
 func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -66,11 +62,11 @@ func (d *Directory) SetCopying(id string, lease uint64, was string, x Copying) b
 		}
 	}
 	d.servers.set(id, changed)
-	d.noted.Add(1)
+	d.marksChanged()
 	return true
 }
 
-// Copying returns what is copied for a server; without an event, nothing is.
+// Copying returns the registration's level 3 mark. Directory.Mark also covers the jobs of format level 4.
 func (r *Registration) Copying() (x Copying) {
 	if text := r.Metadata[notedCopying]; text != "" && json.Unmarshal([]byte(text), &x) != nil {
 		return Copying{}
@@ -87,11 +83,14 @@ type droppedNote struct {
 
 // dropNote is for a server that leaves or registers anew: what was copied for it is over, unless it was only cut off.
 func (d *Directory) dropNote(s *Server) {
+	if d.jobs.marking(s.ID) != nil {
+		d.marksChanged() // The job's mark does not apply to another registration.
+	}
 	x := s.Copying()
 	if x.Event == "" {
 		return
 	}
-	d.noted.Add(1)
+	d.marksChanged()
 	if d.dropped == nil {
 		d.dropped = map[string]droppedNote{}
 	}
@@ -133,71 +132,67 @@ func (d *Directory) CutOff() map[string]Copying {
 	return all
 }
 
-// copyings is what is copied for all servers, after so many changes of that.
+// removeLevel3Mark removes a server's level 3 mark, because a job replaces it. The caller holds d.mu.
+func (d *Directory) removeLevel3Mark(id string) {
+	delete(d.dropped, id)
+	if s, registered := d.servers.get(id); registered && s.Metadata[notedCopying] != "" {
+		changed := d.servers.change(id)
+		changed.Metadata = maps.Clone(s.Metadata)
+		delete(changed.Metadata, notedCopying)
+	}
+}
+
+// marksChanged invalidates the caches that depend on the servers' marks.
+func (d *Directory) marksChanged() {
+	d.noted.Add(1)
+	d.joined.Add(1)
+}
+
+// markOf returns the mark of a server. It reads only replicated state. The caller holds d.mu.
+func (d *Directory) markOf(id string) Copying {
+	s, registered := d.servers.get(id)
+	if !registered {
+		return Copying{}
+	}
+	if j := d.jobs.marking(id); j != nil && j.Server.RegistrationID == s.Lease {
+		return j.copying()
+	}
+	return s.Registration.Copying()
+}
+
+// copyings caches the marks of all servers.
 type copyings struct {
-	of      map[string]Copying
-	changes uint64
+	of      map[string]Copying // by server ID
+	changes uint64             // value of Directory.noted for which the cache is valid
 }
 
 func (d *Directory) copyings() map[string]Copying {
-	if now := d.copying.Load(); now != nil && now.changes == d.noted.Load() {
-		return now.of
+	if cached := d.copying.Load(); cached != nil && cached.changes == d.noted.Load() {
+		return cached.of
 	}
 	d.mu.RLock()
-	now, servers := &copyings{map[string]Copying{}, d.noted.Load()}, d.servers.capture()
+	current := &copyings{of: map[string]Copying{}, changes: d.noted.Load()}
+	servers := d.servers.capture()
+	for id := range d.jobs.marks {
+		if mark := d.markOf(id); mark.Event != "" {
+			current.of[id] = mark
+		}
+	}
 	d.mu.RUnlock()
 	for s := range servers.each() {
-		if x := s.Copying(); x.Event != "" {
-			now.of[s.ID] = x
+		if mark := s.Copying(); mark.Event != "" && current.of[s.ID].Event == "" {
+			current.of[s.ID] = mark
 		}
 	}
-	d.copying.Store(now)
-	return now.of
+	d.copying.Store(current)
+	return current.of
 }
 
-// AllCopying returns the servers for which something is copied, sorted. It takes next to no time if there are none.
+// Mark returns the mark of a server's drain or warm-up. Its Event is empty if there is none.
+func (d *Directory) Mark(id string) Copying { return d.copyings()[id] }
+
+// AllCopying returns the sorted IDs of the servers that have a mark. It is cheap if there are none.
 func (d *Directory) AllCopying() []string { return slices.Sorted(maps.Keys(d.copyings())) }
 
-// Draining reports whether a server is to leave, so that it gets nothing new.
-func (d *Directory) Draining(id string) bool { return d.copyings()[id].Drain }
-
-// MaxWindow is the longest window of Worth.
-const MaxWindow = chunks.MaxWindow * time.Minute
-
-// Worth returns, by id, what each server has of the chunks that were stored or read within a window until now, and how
-// much of that nobody else has. The servers are those that are registered or report events. What others have left on
-// their disks is of no use to anybody, so it does not count as a copy.
-func (d *Directory) Worth(now registry.Micros, window time.Duration) map[string]chunks.Worth {
-	minute, within := minutes(now, window)
-	return d.Chunks().Worth(d.there(), minute, within)
-}
-
-// Wanted returns what would be lost if a server leaves, else what others have and it has not in its memory: at most so
-// many parts of chunks that were used within a window, from a place on. What others have that are to leave, too, or
-// have restarted and said nothing yet, would be lost all the same.
-func (d *Directory) Wanted(server string, leaves bool, now registry.Micros, window time.Duration, from chunks.Rank,
-	most int) chunks.Shortage {
-	servers := d.there()
-	maps.DeleteFunc(servers, func(id string, _ bool) bool {
-		return leaves && id != server && (d.Draining(id) || d.Unheard(id))
-	})
-	minute, within := minutes(now, window)
-	return d.Chunks().Wanted(server, leaves,
-		chunks.Look{Servers: servers, Now: minute, Window: within, From: from, Most: most})
-}
-
-func minutes(now registry.Micros, window time.Duration) (minute, within int64) {
-	minute = int64(now) / 60e6
-	return minute, minute - (int64(now)-window.Microseconds())/60e6
-}
-
-// there returns the servers that are registered or report events.
-func (d *Directory) there() map[string]bool {
-	servers := maps.Clone(d.Members().IDs)
-	for c := range listed(d, &d.streams).each() {
-		if !c.Silent && !c.Left { // one that has left may still report what it wrote last
-			servers[c.Instance] = true
-		}
-	}
-	return servers
-}
+// Draining reports whether a server is being drained or has been, so that it receives no copies.
+func (d *Directory) Draining(id string) bool { return d.Mark(id).Drain }

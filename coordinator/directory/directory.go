@@ -43,6 +43,12 @@ type Directory struct {
 	left    struct{ older, crowded atomic.Uint64 } // see LeftOut
 	quiet   atomic.Pointer[map[uint64]bool]        // leases
 	copying atomic.Pointer[copyings]
+
+	// The following fields are local to this replica.
+	multiNode       atomic.Pointer[map[string]bool] // see SetMultiNode
+	deleteObservers atomic.Pointer[[]DeleteObserver]
+	tokenSenders    map[string]bool   // by server ID; guarded by mu
+	greeted         map[string]uint64 // server ID -> registration ID, see recordGreeting; guarded by mu
 }
 
 // state is all but the table of placements.
@@ -62,6 +68,7 @@ type state struct {
 	contents     contents
 	losses       list[Pool, Loss]
 	healing      Healing
+	jobs         jobTable
 	tickets      Tickets
 
 	awaitingContact restoreMark // see AwaitingContact

@@ -135,6 +135,7 @@ func (d *Directory) DoubtAtLevel(level int) {
 	defer d.mu.Unlock()
 	d.markRestored(level)
 	d.healing.Listing = Listing{}
+	d.abandonJobs()
 	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
 		c := d.streams.change(instance)
 		if !c.Gap {

@@ -15,8 +15,10 @@ type Members struct {
 	Stored int                 // how many of them have reported anything of L2, in whatever pool
 	// Unverified holds the IDs of the members that have not registered since a restore.
 	Unverified map[string]bool
+	// Drained lists the servers whose drain has succeeded. Routers should forget their chunks.
+	Drained map[string]bool
 
-	number uint64 // Directory.joined when they were so
+	number uint64 // Directory.joined at the time of the capture
 }
 
 // Members returns who is there now: the same pointer as before if that has not changed.
@@ -27,12 +29,18 @@ func (d *Directory) Members() *Members {
 	d.mu.RLock()
 	m := &Members{IDs: map[string]bool{}, Mounts: map[string][]string{}, number: d.joined.Load()}
 	m.Unverified = map[string]bool{}
+	m.Drained = map[string]bool{}
 	servers, streams := d.servers.capture(), d.streams.capture()
 	d.mu.RUnlock()
 	for s := range servers.each() {
 		m.IDs[s.ID] = true
 		if s.Unverified() {
 			m.Unverified[s.ID] = true
+		}
+	}
+	for id, mark := range d.copyings() {
+		if mark.Drain && mark.Ended && !mark.Failed {
+			m.Drained[id] = true
 		}
 	}
 	for c := range streams.each() {

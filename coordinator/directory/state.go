@@ -59,6 +59,7 @@ type Whole struct {
 	Old, Young   []Content // packed, in the order in which they came
 	Losses       []Loss    // in the order in which they came
 	Healing      Healing
+	Jobs         []Job // in order of creation
 	Tickets      Tickets
 	PinObjects   PinState
 	Restored     Restored
@@ -81,6 +82,7 @@ func (d *Directory) Capture() *Captured {
 	c := &Captured{d.Chunks().Snapshot(), d.state}
 	c.servers, c.streams, c.quotas = d.servers.capture(), d.streams.capture(), d.quotas.capture()
 	c.positions, c.pins, c.losses = d.positions.capture(), d.pins.capture(), d.losses.capture()
+	c.jobs = jobTable{all: d.jobs.all.capture()}
 	c.pinTable = d.pinTable.capture()
 	c.contents.old.pages = slices.Clone(d.contents.old.pages)
 	c.contents.young.pages = slices.Clone(d.contents.young.pages)
@@ -109,6 +111,7 @@ func (c *Captured) Whole() *Whole {
 	}
 	w.Tickets = c.tickets
 	w.Restored = c.replicatedMarks()
+	w.Jobs = c.jobs.all.all()
 	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
 	slices.SortFunc(w.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
 	return w
@@ -127,6 +130,7 @@ func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err err
 		s.positions.load("position", w.Positions, MaxPositions, func(p *Position) string { return p.Source }),
 		s.losses.load("loss", w.Losses, maxLosses, func(l *Loss) Pool { return l.Pool }),
 		w.Healing.check(),
+		s.jobs.load(w.Jobs),
 		s.pinTable.load(&w.PinObjects),
 		s.loadMarks(w.Restored),
 		s.pins.load("pin", w.Pins, MaxPins, func(p *Pin) chunks.Name { return pinOf(p.Key) }),

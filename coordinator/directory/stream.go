@@ -118,6 +118,7 @@ func (d *Directory) ApplyAt(b *Batch, now int64) Verdict {
 	d.mu.Unlock()
 	if v == Applied {
 		d.learn(b)
+		d.notifyDeletes(b)
 		b.change(d.Chunks()) // which has locks of its own, and is not changed at once
 		d.renew(b, now)
 		d.renewPinObjects(b, now)
@@ -212,6 +213,9 @@ func (d *Directory) judge(b *Batch, now int64) Verdict {
 		c.Since = 0
 	}
 	c.Renewed = c.Renewed && d.isOlder(b)
+	if c.Renewed && (ended || b.Type == Config) {
+		d.recordGreeting(b)
+	}
 	d.streams.set(b.Instance, c)
 	return Applied
 }

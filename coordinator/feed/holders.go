@@ -82,6 +82,8 @@ func (h *holders) credit() {
 	}
 	// Routers must not get events for a server that may belong to another cluster.
 	maps.DeleteFunc(tiers, func(server string, _ routers.Tiers) bool { return h.members.Unverified[server] })
+	// Routers should stop sending requests to a server that is about to stop.
+	maps.DeleteFunc(tiers, func(server string, _ routers.Tiers) bool { return h.members.Drained[server] })
 	if h.copies, h.sum = nil, 0; len(tiers) == 0 {
 		return
 	}

@@ -19,9 +19,6 @@ import (
 // A command is a delete or a prefetch on one server. The log records it as an operation, so any replica
 // can report its outcome and no later leader repeats it.
 
-// Open returns the number of operations that are in progress.
-func (c *Commander) Open() int { return c.commands.Open() + c.moves.Open() + c.copies.Open() }
-
 // UnknownServerError is returned when a command names a server that is not registered.
 type UnknownServerError struct{ ID string }
 

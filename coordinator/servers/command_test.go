@@ -304,8 +304,8 @@ func TestOptions_Fewest(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
 		id, err := f.Copy(t.Context(), "a", directory.Copying{Drain: true})
-		synctest.Wait()
-		ev, _ := f.state.Registry().Event(id)
+		time.Sleep(time.Minute)
+		ev, _ := f.state.Operation(id)
 		if now := f.Copied(t.Context(), &ev); err != nil || ev.State != registry.EventFailed || now.Error == "" {
 			t.Errorf("%s, %+v: %v", ev.State, now, err)
 		}
@@ -314,3 +314,6 @@ func TestOptions_Fewest(t *testing.T) {
 		}
 	})
 }
+
+// second returns the error of a call with two results.
+func second[T any](_ T, err error) error { return err }

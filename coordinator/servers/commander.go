@@ -3,12 +3,10 @@ package servers
 import (
 	"cmp"
 	"errors"
-	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
-	"golang.org/x/sync/singleflight"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -18,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Options are the dependencies and limits of a Commander. All are required but the last ones.
+// Options are the dependencies and limits of a Commander. The first five are required.
 type Options struct {
 	Log       lifecycle.Log // *cluster.Node
 	Registry  func() *registry.Registry
@@ -26,35 +24,35 @@ type Options struct {
 	Client    *Client
 	Eviction  Eviction
 
-	Texts    func() (Texts, error) // of the chunks that are known; without it, drains and warm-ups fail
-	Leader   alive.Leader          // who knows how far those and moves are; without it, only their end is known
-	Deadline time.Duration         // for one request to a server (DefaultDeadline)
+	// Texts opens the token IDs of the known chunks. Without it, drains and warm-ups fail.
+	Texts func() (Texts, error)
+	// Leader is asked for the progress of jobs below format level 4. Without it, only their results are known.
+	Leader alive.Leader
+	// Deadline limits one request to a server. The default is DefaultDeadline.
+	Deadline time.Duration
 	Logger   hclog.Logger
-	Now      func() time.Time // the clock of events and evictions
+	// Now is the clock of operations and evictions.
+	Now func() time.Time
 }
 
 // Limits of commands.
 const (
-	logWait   = 10 * time.Second // for an entry to be committed
-	maxOpen   = 1024             // commands
-	maxTokens = 16 << 20         // tokens and keys of open commands
-	maxMoves  = 256              // may be open, besides: each waits for minutes
+	logWait   = 10 * time.Second // longest wait for an entry to be committed
+	maxOpen   = 1024             // commands in flight
+	maxTokens = 16 << 20         // tokens and keys in the commands in flight
 )
 
-// Commander sends commands to MP servers while this replica leads.
+// Commander runs commands, jobs and eviction against MP servers while this replica leads.
 type Commander struct {
+	// Looks counts the passes in which eviction compared tenants with their quotas.
+	Looks passes.Loop
+
 	opts     Options
 	gate     *gate // sends every delete
 	commands *lifecycle.Runner
-	moves    *lifecycle.Runner
-	// Looks counts how often tenants were compared with their quotas.
-	Looks      passes.Loop
-	submitting singleflight.Group // moves, by event
-	emptying   sync.Mutex         // of the sources of moves
-	copies     *lifecycle.Runner  // drains and warm-ups
-	copiers    chan struct{}      // a semaphore
-	underway   sync.Map           // how far moves, drains and warm-ups are, by event: Moved and Copied
-	// evicted are the copies that servers were asked to delete because of quotas.
+	jobs     *jobReconciler
+	level3   *level3Jobs
+	// evicted counts the copies that servers were asked to delete because of quotas.
 	evicted struct{ confirmed, failed atomic.Int64 }
 }
 
@@ -65,7 +63,7 @@ func NewCommander(o Options) *Commander {
 		o.Now = time.Now
 	}
 	if o.Texts == nil {
-		o.Texts = func() (Texts, error) { return nil, errors.New("the tokens of chunks are not known here") }
+		o.Texts = func() (Texts, error) { return nil, errors.New("this replica has no token IDs") }
 	}
 	if o.Client != nil {
 		limited := *o.Client // with the same connections
@@ -78,22 +76,37 @@ func NewCommander(o Options) *Commander {
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: passes.Loop{Interval: o.Eviction.Every}}
 	c.gate = newGate(o.Log, o.Directory, o.Client, o.Now)
-	commands.Ended = func(_ registry.CommandKind, ev registry.Event, _ error, _ time.Duration) {
-		c.underway.Delete(ev.ID)
+
+	deps := &jobDeps{
+		directory: o.Directory,
+		client:    o.Client,
+		gate:      c.gate,
+		tokens:    &tokenSource{open: o.Texts},
+		logger:    o.Logger,
 	}
-	commands.MaxOpen = maxMoves
-	c.moves = lifecycle.New(commands)
-	commands.MaxOpen = maxCopying
-	c.copies, c.copiers = lifecycle.New(commands), make(chan struct{}, maxCopiers)
+	c.jobs = newJobReconciler(deps, o.Log)
+	c.level3 = newLevel3Jobs(c.jobs, commands, o.Leader)
+	deps.jobsInMemory = c.level3.jobsInMemory
 	return c
 }
 
-// LeaderTasks carry out commands, evict, end leases, and have shared pools listed.
+// LeaderTasks returns the tasks that the leader must run: commands, jobs, eviction, lease expiry and the
+// listing of shared pools.
 func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 	return []cluster.LeaderTask{
-		{Name: "commands to MP servers", Run: c.commands.Lead}, {Name: "moves", Run: c.moves.Lead},
+		{Name: "commands to MP servers", Run: c.commands.Lead},
 		{Name: "eviction", Run: c.evict},
-		{Name: "drains and warm-ups", Run: c.copies.Lead}, {Name: "what is drained and warmed", Run: c.tendCopying},
-		{Name: "leases", Run: c.endLeases}, {Name: "shared pools", Run: c.compareShared},
+		{Name: "jobs", Run: c.jobs.lead},
+		{Name: "level 3 moves", Run: c.level3.moves.Lead},
+		{Name: "level 3 drains and warm-ups", Run: c.level3.copies.Lead},
+		{Name: "level 3 marks", Run: c.level3.lead},
+		{Name: "leases", Run: c.endLeases},
+		{Name: "shared pools", Run: c.compareShared},
 	}
+}
+
+// Open returns the number of operations in flight that a leader change would interrupt. Jobs at format
+// level 4 are not among them.
+func (c *Commander) Open() int {
+	return c.commands.Open() + c.level3.moves.Open() + c.level3.copies.Open()
 }

@@ -1,20 +1,22 @@
-// Package servers makes LMCache's MP servers do something: delete chunks, load them from L2,
-// list them. It also keeps tenants within their quotas.
+// Package servers manages the caches of LMCache's MP servers: it deletes, prefetches and moves chunks,
+// drains and warms servers, and keeps tenants within their quotas.
 //
-// Client sends single requests, from any replica. What changes something is a command, and only
-// the leader sends those: Commander makes each an event in the log (executor/lifecycle), so
-// that any replica can tell its outcome, and no other leader repeats it. The directory does not
-// change with a command, but when the servers report what they did.
+// Client sends single requests, from any replica. Only the leader changes anything, through a Commander.
+// The directory does not change when a request is sent, but when the server reports what it has done.
 //
-//   - client.go, requests.go: single requests
-//   - commands.go: what all commands have in common, deletes and prefetches; move.go: moves
-//   - copying.go: drains and warm-ups. copier.go carries one out: it makes paths of what is wanted
-//     (paths.go), and has them loaded (loading.go) by whoever can take them (targets.go)
-//   - evict.go, plan.go, trouble.go: quotas; shared.go: pools that several servers share
-//   - leases.go: the end of leases
+//   - client*.go: requests to one server
+//   - gate.go: the check before every delete
+//   - command*.go: deletes and prefetches, which are sent at most once
+//   - job*.go: what moves, drains and warm-ups share; they are replicated and survive leader changes
+//   - move*.go: moves
+//   - copy*.go: what drains (drain*.go) and warm-ups (warm.go) share
+//   - evict*.go: quotas; pools.go: shared L2 pools
+//   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
-// Callers: coordinator/api, for operators; coordinator/heal, which lists; internal/app runs the
+// DESIGN.md explains the decisions, and docs/glossary.md the terms.
+//
+// Callers: coordinator/api for operators, coordinator/heal for listings, and internal/app, which runs the
 // leader's tasks.
 //
-// Concurrency: all methods may be called from any goroutine.
+// Concurrency: all exported methods may be called from any goroutine.
 package servers

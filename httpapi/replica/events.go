@@ -8,6 +8,7 @@ import (
 
 	"github.com/gorilla/mux"
 
+	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -73,7 +74,7 @@ func (s *Server) Commanded(m *Mutation, t Terms, given, fresh string) (id string
 	m.Open = func(code rest.Code, running bool, detail string) error {
 		ev := FailedEvent{ID: id, State: registry.EventRunning}
 		if !running {
-			known, _ := s.opts.State.Registry().Event(id)
+			known, _ := s.Operation(id)
 			ev.State = known.State
 		}
 		return &rest.Problem{Code: code, More: ev, Detail: detail}
@@ -139,24 +140,54 @@ func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 	rows := []Event{}
-	for _, e := range s.opts.State.Registry().Events(filter, int(limit)) {
+	for _, e := range s.operations(filter, int(limit)) {
 		rows = append(rows, rowOf(e))
 	}
 	return s.WriteJSON(w, http.StatusOK, map[string][]Event{"events": rows})
 }
 
-// eventWait is how long a question about a command waits for proof that there is none.
-const eventWait = 2 * time.Second
-
-// EventOf returns a command. The leader may have begun it just now, so that this replica does not know it yet: it is
-// unknown only if that is certain.
-func (s *Server) EventOf(r *http.Request, id string) (e registry.Event, known bool, err error) {
-	if e, known = s.opts.State.Registry().Event(id); !known {
-		if err = s.UpToDate(r, eventWait); err == nil {
-			e, known = s.opts.State.Registry().Event(id)
-		}
+// Operation returns an operation of any plane from this replica's own state.
+func (s *Server) Operation(id string) (registry.Event, bool) {
+	if source, ok := s.opts.State.(fsm.OperationSource); ok {
+		return source.Operation(id)
 	}
-	return e, known, err
+	return s.opts.State.Registry().Event(id)
+}
+
+// operations returns the newest operations of all planes that match a filter.
+func (s *Server) operations(filter registry.EventFilter, limit int) []registry.Event {
+	if source, ok := s.opts.State.(fsm.OperationSource); ok {
+		return source.Operations(filter, limit)
+	}
+	return s.opts.State.Registry().Events(filter, limit)
+}
+
+// How long a request for an operation waits for this replica to catch up: to prove that there is no such
+// operation, and to get the latest progress of a running job.
+const (
+	eventWait    = 2 * time.Second
+	progressWait = 500 * time.Millisecond
+)
+
+// EventOf returns an operation. It reports an operation as unknown only after this replica has caught up,
+// because the leader may have started it just now.
+func (s *Server) EventOf(r *http.Request, id string) (e registry.Event, known bool, err error) {
+	e, known = s.Operation(id)
+	_, inRegistry := s.opts.State.Registry().Event(id)
+	switch {
+	case !known:
+		if err := s.UpToDate(r, eventWait); err != nil {
+			return e, false, err
+		}
+	case !e.State.Final() && !inRegistry:
+		// A client that alternates between replicas must not see the progress of a job go backwards.
+		// Without a leader, the job makes no progress, so the local state will do.
+		_ = s.UpToDate(r, progressWait)
+	default:
+		return e, true, nil
+	}
+	e, known = s.Operation(id)
+	return e, known, nil
 }
 
 func (s *Server) event(w http.ResponseWriter, r *http.Request) error {

@@ -95,23 +95,24 @@ class Match(Answer):
 
 @dataclass(frozen=True)
 class Worth:
-    """How many bytes an MP server has of what was used lately, and how many of them nobody else has."""
+    """An MP server's recently used bytes, and the part without a confirmed copy elsewhere. None means unknown."""
 
     instance_id: str
-    used_bytes: int
-    only_here_bytes: int
+    used_bytes: int | None
+    only_here_bytes: int | None
 
 
 @dataclass(frozen=True)
 class Worths(Answer):
-    """What all MP servers are worth, the cheapest first."""
+    """The worth of all MP servers: the cheapest to remove first, and those of unknown worth last."""
 
     instances: tuple[Worth, ...] = ()
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Worths:
         found = [Worth(w["instance_id"], w["used_bytes"], w["only_here_bytes"]) for w in body["instances"]]
-        return cls(replica=replica, instances=tuple(sorted(found, key=lambda w: (w.only_here_bytes, w.used_bytes, w.instance_id))))
+        found.sort(key=lambda w: (w.only_here_bytes is None, w.only_here_bytes or 0, w.used_bytes or 0, w.instance_id))
+        return cls(replica=replica, instances=tuple(found))
 
 
 @dataclass(frozen=True)
@@ -147,7 +148,8 @@ class Release(Answer):
 
 @dataclass(frozen=True)
 class Unsaved:
-    """What could not be copied, and why: tokens_forgotten, no_other_server, no_room or not_loaded."""
+    """Bytes that were not copied, for one reason: tokens_forgotten, no_tokens, no_other_server, no_room, not_loaded,
+    prefetch_unsupported, unconfirmed or not_indexed."""
 
     reason: str
     bytes: int
@@ -155,14 +157,18 @@ class Unsaved:
 
 @dataclass(frozen=True)
 class Copied(Answer):
-    """How a drain or a warm-up has ended. error says why nothing could be copied, or who has stopped it. If there was no
-    time for all, error says so, too, and it goes on."""
+    """The result of a drain or warm-up. error says why the job failed, or that it is still running after the deadline.
+
+    saved_fraction is, of the bytes that only the drained server held, the share that is confirmed elsewhere. It is None
+    for a warm-up. index_incomplete is true if events of the drained server were lost, so it may hold more."""
 
     copied_bytes: int = 0
     left_bytes: int = 0
     unsaved: tuple[Unsaved, ...] = ()
     event_id: str = ""
     status: str = ""  # running, done, partial, failed or interrupted
+    saved_fraction: float | None = None
+    index_incomplete: bool = False
 
     @classmethod
     def read(cls, replica: str, body: Any) -> Copied:
@@ -174,6 +180,8 @@ class Copied(Answer):
             unsaved=tuple(Unsaved(u["reason"], u["bytes"]) for u in body.get("unsaved", ())),
             event_id=body["event_id"],
             status=body.get("status", "running"),
+            saved_fraction=body.get("saved_fraction"),
+            index_incomplete=body.get("index_incomplete", False),
         )
 
 

@@ -179,13 +179,17 @@ class AsyncClient:
         max_bytes_per_second: int | None = None,
         max_requests: int | None = None,
         window: int | None = None,
+        min_saved: float | None = None,
         deadline: float = HOUR,
     ) -> Copied:
-        """Has others load what only one MP server has of what was stored or read within the window (an hour, in seconds),
-        and returns when that has ended (port 9300). Nothing is copied to it from then on, until it restarts. After
-        the deadline, all that goes on, and the same call waits for it again; limits that are given then are new ones.
-        Without an error, the server can stop: raise_for_status() raises it."""
-        return await copy(self._asker, "drain", instance_id, limits(max_bytes_per_second, max_requests, window), deadline)
+        """Copies the chunks that only this MP server holds to other servers, and returns when the drain has finished
+        (port 9300). It covers the chunks used within window seconds (default: an hour), and fails if it saves less than
+        the fraction min_saved. The drain continues after the deadline; the same call attaches to it and applies the
+        limits that are given. If the result has no error, the server can stop: raise_for_status() checks that."""
+        spec: dict[str, float] = dict(limits(max_bytes_per_second, max_requests, window))
+        if min_saved is not None:
+            spec["min_saved"] = min_saved
+        return await copy(self._asker, "drain", instance_id, spec, deadline)
 
     async def warm(
         self,

@@ -19,7 +19,7 @@ LOOK = 1.0  # seconds between two
 UNKNOWN = 60.0  # seconds until a replica knows an event
 
 
-async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, int], deadline: float) -> Copied:
+async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, float], deadline: float) -> Copied:
     """Has something copied, and waits for its end. A leader that is lost changes nothing: the next one goes on, with
     another event."""
     end = time.monotonic() + deadline
@@ -35,7 +35,7 @@ async def copy(asker: Asker, kind: str, instance_id: str, limits: Mapping[str, i
         try:
             seen = Copied.read(*await ask(asker, "GET", f"/events/{quote(now.event_id, safe='')}?consistency=linearizable"))
             answered, last = time.monotonic(), now.event_id
-            if seen.status in ("interrupted", "failed"):
+            if seen.status == "interrupted" or (seen.status == "failed" and seen.saved_fraction is None):
                 last = await latest(asker, kind, instance_id, now.event_id)
             if last != now.event_id:
                 before, now = before + now.copied_bytes, Copied(replica=seen.replica, event_id=last, status="running")

@@ -12,8 +12,7 @@ import (
 	"time"
 )
 
-// TestCopying: how a drain and a warm-up end, in words and as an exit code.
-func TestCopying(t *testing.T) {
+func TestDrainAndWarm_PrintVerdictAndExitCode(t *testing.T) {
 	const begun = `{"event_id":"e"}`
 	ended := func(more string) string {
 		return `{"event_id":"e","kind":"drain","source":{"instance_id":"a/b"},"created_us":1000000,` +
@@ -32,46 +31,51 @@ func TestCopying(t *testing.T) {
 		{name: "drain", args: "drain a/b --max-rate 1.5GB/s --max-requests 2 --window 90m",
 			event: ended(`"status":"done","copied_bytes":3221225472,"left_bytes":0,"unsaved":[]`),
 			asked: `"max_bytes_per_second":1500000000,"max_requests":2,"window_seconds":5400}`,
-			out: "copied 3.0 GiB from a/b in 2s; 0 B is left\nnothing is copied to a/b until it restarts, or until " +
-				"kvctrld drain a/b --stop\n"},
-		{name: "with a rest", args: "drain a/b", event: ended(`"status":"partial","copied_bytes":3221225472,` +
-			`"left_bytes":0,"unsaved":[{"reason":"tokens_forgotten","keys":3,"bytes":10485760},{"reason":"new",` +
-			`"keys":1,"bytes":5242880}]`),
-			asked: `/drain {"event_id":"Drain`, out: "from a/b in 2s; 15 MiB is left\n  10 MiB: its tokens are " +
-				"forgotten: a larger --token-memory keeps more\n  5.0 MiB: new\n"},
-		{name: "with nothing to do", args: "drain a/b",
+			out:   "copied 3.0 GiB from a/b in 2s; 0 B not copied\ndrain succeeded: a/b can be stopped."},
+		{name: "partly saved", args: "drain a/b --min-saved 0.5", event: ended(`"status":"done","copied_bytes":3072,` +
+			`"saved_fraction":0.99999,"index_incomplete":true,"unsaved":[{"reason":"no_tokens","bytes":1024},` +
+			`{"reason":"new","bytes":1}]`),
+			asked: `"min_saved":0.5}`,
+			out: "1.0 KiB not copied; 99.9% of its unique bytes are saved\n  1.0 KiB: " +
+				unsavedExplanations["no_tokens"] + "\n  1 B: new\nwarning: the index of a/b is incomplete"},
+		{name: "below the minimum", args: "drain a/b --min-saved 0.5",
+			event: ended(`"status":"failed","copied_bytes":1,"left_bytes":3,"saved_fraction":0.25,` +
+				`"failure_reason":"below_min_saved","error":"too little"`),
+			code: 1, out: "25% of its unique bytes are saved\n", errs: "drain of a/b failed: too little"},
+		{name: "invalid minimum", args: "drain a/b --min-saved 90", code: 2, errs: "from 0 to 1"},
+		{name: "nothing to copy", args: "drain a/b",
 			event: ended(`"status":"done","copied_bytes":0,"left_bytes":0,"unsaved":[]`),
-			out:   "a/b has nothing that others lack\n"},
-		{name: "stored meanwhile", args: "drain a/b",
+			out:   "nothing to copy: a/b has no recently used chunks that exist only there\n"},
+		{name: "partial in release 0.3.0", args: "drain a/b",
 			event: ended(`"status":"partial","copied_bytes":1,"left_bytes":2048,"unsaved":[]`),
-			out:   "2.0 KiB is left\n  2.0 KiB: engines have stored it meanwhile"},
-		{name: "in vain", args: "drain a/b", event: ended(`"status":"failed","copied_bytes":0,"left_bytes":0,` +
+			out:   "2.0 KiB not copied\n  2.0 KiB: stored while the drain was finishing"},
+		{name: "nothing copied", args: "drain a/b", event: ended(`"status":"failed","copied_bytes":0,"left_bytes":0,` +
 			`"unsaved":[{"reason":"no_other_server","keys":3,"bytes":1024}]`),
 			fleet: `{"instance_id":"a/b","draining":true,"drain_failed":true,"event_id":"e"}`, code: 1,
-			out: "copied 0 B from a/b in 2s; 1.0 KiB is left\n  1.0 KiB: no other MP server takes it: those with " +
-				"such an engine are drained, too", errs: "nothing could be copied"},
-		{name: "stopped", args: "drain a/b",
+			out:  "copied 0 B from a/b in 2s; 1.0 KiB not copied\n  1.0 KiB: no eligible MP server",
+			errs: "nothing could be copied"},
+		{name: "cancelled", args: "drain a/b",
 			event: ended(`"status":"partial","copied_bytes":1,"left_bytes":9,"unsaved":[],"error":"stopped"`), code: 1,
-			out: "copied 1 B from a/b in 2s; 9 B is left\n", errs: "somebody has ended it"},
+			out: "copied 1 B from a/b in 2s; 9 B not copied\n", errs: "it was cancelled"},
 		{name: "failed", args: "warm a/b",
 			event: ended(`"status":"failed","copied_bytes":0,"left_bytes":9,"unsaved":[],"error":"'a/b' has left or ` +
-				`restarted"`), code: 1, errs: "warm of a/b: 'a/b' has left or restarted"},
+				`restarted"`), code: 1, errs: "warm-up of a/b failed: 'a/b' has left or restarted"},
 		{name: "restarted without a leader", args: "drain a/b", event: ended(`"status":"interrupted"`),
-			fleet: `{"instance_id":"a/b"}`, code: 1, errs: "it has left or restarted, or somebody has ended this"},
+			fleet: `{"instance_id":"a/b"}`, code: 1, errs: "the server has left or restarted"},
 		{name: "mistyped", args: "drain b", code: 2, errs: "404"},
 		{name: "warm", args: "warm a/b", event: ended(`"status":"done","copied_bytes":999,"left_bytes":0,"unsaved":[]`),
-			asked: "POST /instances/a%2Fb/warm", out: "copied 999 B to a/b in 2s; 0 B is left\n"},
+			asked: "POST /instances/a%2Fb/warm", out: "copied 999 B to a/b in 2s; 0 B not copied\n"},
 		{name: "json", args: "drain a/b --json", event: ended(`"status":"done","copied_bytes":7`),
 			out: `"copied_bytes":7}` + "\n"},
 		{name: "without waiting", args: "drain a/b --wait=false",
-			out: "drain is under way (event e); kvctrld events e shows how far it is\n"},
-		{name: "its end", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain",
-			out: "a/b is not drained any more: it is a server like the others again\n"},
-		{name: "of a warm-up, too", args: "warm a/b --stop", asked: "DELETE /instances/a%2Fb/warm",
-			out: "nothing more is copied to a/b\n"},
+			out: "drain started (event e); run kvctrld events e to see its progress\n"},
+		{name: "cancel a drain", args: "drain a/b --stop", asked: "DELETE /instances/a%2Fb/drain",
+			out: "drain cancelled: a/b is back in normal service\n"},
+		{name: "cancel a warm-up", args: "warm a/b --stop", asked: "DELETE /instances/a%2Fb/warm",
+			out: "warm-up of a/b cancelled\n"},
 		{name: "no size", args: "drain a/b --max-rate fast", code: 2,
 			errs: `--max-rate is "fast", want a size such as 500MB or 2GiB`},
-		{name: "no requests", args: "drain a/b --max-requests 0", code: 2, errs: "--max-requests has to be at least 1"},
+		{name: "no requests", args: "drain a/b --max-requests 0", code: 2, errs: "--max-requests must be at least 1"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			answers := map[string]string{"GET /events/e": tt.event, "GET /events": `{"events":[]}`,
@@ -119,8 +123,8 @@ func startScript(t *testing.T, answers map[string][]string) (url string) {
 // TestCopying_GoesOn: a script can tell from the exit code that the server must not stop yet, and a log says how far it
 // is.
 func TestCopying_GoesOn(t *testing.T) {
-	defer func(each time.Duration) { logEach = each }(logEach)
-	logEach = 0
+	defer func(each time.Duration) { progressLogInterval = each }(progressLogInterval)
+	progressLogInterval = 0
 	const running = `{"event_id":"1","kind":"drain","status":"running","copied_bytes":1048576,"left_bytes":3145728}`
 	url := startScript(t,
 		map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": {running}})
@@ -138,7 +142,7 @@ func TestCopying_GoesOn(t *testing.T) {
 			stop()
 		}
 	}
-	if got := <-code; got != 130 || !strings.Contains(said, "it goes on alone") {
+	if got := <-code; got != 130 || !strings.Contains(said, "the drain continues") {
 		t.Errorf("interrupted: exit %d\n%s", got, said)
 	}
 

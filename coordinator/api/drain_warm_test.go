@@ -2,7 +2,6 @@ package api
 
 import (
 	"fmt"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -63,8 +62,9 @@ func TestDrain(t *testing.T) {
 		ask(1, "POST", "/instances/a/drain", "", 202, `{"event_id":"1"}`) // it is under way
 		m.says("under way", "/instances", `"instance_id":"a"`, `"mq_port":0,"draining":true,"event_id":"1"}`,
 			`"mq_port":0},`)
+		time.Sleep(2 * time.Second)
 		m.says("under way", "/events/1", `"kind":"drain","status":"running"`,
-			`"copied_bytes":0,"left_bytes":40,"unsaved":[]}`)
+			`"copied_bytes":0,"left_bytes":40,"unsaved":[],"saved_fraction":0}`)
 		m.says("under way", "/admin/status", "!drain")
 
 		const prompt = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
@@ -85,7 +85,9 @@ func TestDrain(t *testing.T) {
 		ask(0, "GET", "/metrics", "", 200, "\nkvctrl_coordinator_draining{instance_id=\"a\"} 1\n")
 
 		m.told("b", 1)
-		m.says("in the end", "/events/1", `"status":"done"`, `"copied_bytes":40,"left_bytes":0,"unsaved":[]}`)
+		time.Sleep(10 * time.Second)
+		m.says("in the end", "/events/1", `"status":"done"`,
+			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1}`)
 		m.says("in the end", "/admin/status", "MP server a: is drained", "kvctrld drain a --stop")
 		m.says("in the end", "/status", `"code":"drained"`)
 		m.says("in the end", "/instances", `"draining":true`)
@@ -96,24 +98,22 @@ func TestDrain(t *testing.T) {
 		m.says("after its end", "/instances", `"instance_id":"a"`, "!draining")
 		m.says("after its end", "/admin/status", "!drain")
 		ask(0, "POST", "/cache/pins", `{"prefetch_to":"a",`+prompt+`}`, 200, "pinned")
-	}, &mpRule{"GET", regexp.MustCompile("^/cache/prefetches/"),
-		[]mpReply{{Status: 200, JSON: map[string]any{"status": "completed"}}}})
+	})
 }
 
-// TestDrain_InVain: nobody is left who could take what a server has, and it does not look as if it could stop.
-func TestDrain_InVain(t *testing.T) {
+func TestDrain_FailureIsShownEverywhere(t *testing.T) {
 	withMover(t, func(m *mover) {
 		m.told("a", 2)
 		for _, id := range []string{"b", "full", "a"} {
 			want(t, m.all[0].send(t, "POST", "/instances/"+id+"/drain", fmt.Sprintf(`{"event_id":%q}`, id)), 202, "")
-			time.Sleep(3 * time.Second)
+			time.Sleep(15 * time.Second)
 		}
-		m.says("in the end", "/events/a", `"status":"failed"`, `"reason":"no_other_server"`)
-		m.says("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`,
-			`"draining":true,"drained":true,"event_id":"b"`)
-		m.says("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`,
-			`{"instance_id":"b","code":"drained"`)
-		m.says("in the end", "/admin/status", "MP server a: could not be drained", "(b, full): is drained")
+		m.says("in the end", "/events/a", `"status":"failed"`, `"reason":"no_other_server"`,
+			`"saved_fraction":0,"failure_reason":"nothing_copied"`)
+		m.says("in the end", "/events/b", `"status":"failed"`, `"failure_reason":"no_reports"`)
+		m.says("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`, `!"drained"`)
+		m.says("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`)
+		m.says("in the end", "/admin/status", "(a, b, full): could not be drained")
 		w := m.all[1].send(t, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`)
 		if !strings.Contains(w.Body.String(), "could not be drained") {
 			t.Error(w.Body)
@@ -136,6 +136,8 @@ func TestWarm(t *testing.T) {
 			"/instances/a%2Fb/drain":        {``, 404, "'a/b'"},
 			"/instances/b/drain?":           {`{"event_id":"2"}`, 409, `"code":"conflict"`},
 			"/instances/b/warm?":            {`{"max_request":1}`, 422, `["body","max_request"]`},
+			"/instances/a/drain":            {`{"min_saved":1.5}`, 422, `["body","min_saved"]`},
+			"/instances/a/warm":             {`{"min_saved":0.5}`, 422, `["body","min_saved"]`},
 			"/instances/b/warm?timeout=5s":  {`{"max_requests":0}`, 422, `["body","max_requests"]`},
 			"/instances/b/drain?timeout=5s": {`{"max_bytes_per_second":-1}`, 422, `["body","max_bytes_per_second"]`},
 		} {

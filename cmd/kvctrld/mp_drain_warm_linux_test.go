@@ -32,7 +32,7 @@ func TestCopying_Terminal(t *testing.T) {
 	said := string(all)
 	for _, want := range []string{
 		"\r1.0 MiB copied, 3.0 MiB left, 0 B/s\x1b[K", "\r4.0 MiB copied, 0 B left, ",
-		"\r\x1b[Kcopied 4.0 MiB from a in 1s; 0 B is left",
+		"\r\x1b[Kcopied 4.0 MiB from a in 1s; 0 B not copied",
 	} {
 		if !strings.Contains(said, want) {
 			t.Errorf("shown: %q\nwant %q", said, want)

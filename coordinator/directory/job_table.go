@@ -1,0 +1,376 @@
+package directory
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Limits of jobs. They are part of the state's rules.
+const (
+	MaxRunningMoves  = 256
+	MaxRunningCopies = 64 // drains and warm-ups together
+	// MaxMoveTokens limits the total length of the prompts of all running moves.
+	MaxMoveTokens = 16 << 20
+	// MaxMoveHashBytes limits the total size of the chunk hashes of all running moves.
+	MaxMoveHashBytes = 64 << 20
+
+	// A finished job that marks no server is kept for jobRetention, among the newest maxFinishedJobs.
+	maxFinishedJobs                 = 10_000
+	jobRetention    registry.Micros = 24 * 3600e6
+
+	maxJobs = maxFinishedJobs + 2*(MaxRunningMoves+MaxRunningCopies+MaxStreams)
+)
+
+// jobTable holds the jobs in order of creation.
+type jobTable struct {
+	all list[string, Job]
+	// active and marks are derived from all.
+	active map[string]bool   // IDs of the jobs that are running or mark a server
+	marks  map[string]string // server ID -> ID of the job that marks the server
+}
+
+// put adds or replaces a job.
+func (t *jobTable) put(j Job) {
+	if t.active == nil {
+		t.active = map[string]bool{}
+		t.marks = map[string]string{}
+	}
+	t.all.set(j.ID, j)
+	if j.MarksServer {
+		t.marks[j.Server.ID] = j.ID
+	} else if t.marks[j.Server.ID] == j.ID {
+		delete(t.marks, j.Server.ID)
+	}
+	if j.Running() || j.MarksServer {
+		t.active[j.ID] = true
+	} else {
+		delete(t.active, j.ID)
+	}
+}
+
+// marking returns the job that marks a server, or nil.
+func (t *jobTable) marking(server string) *Job {
+	id, marked := t.marks[server]
+	if !marked {
+		return nil
+	}
+	j, _ := t.all.get(id)
+	return j
+}
+
+// prune removes the inactive jobs that are too old or too many.
+func (t *jobTable) prune(now registry.Micros) {
+	excess := t.all.len() - len(t.active) - maxFinishedJobs
+	var expired []string
+	for j := range t.all.each() {
+		if !t.active[j.ID] && (len(expired) < excess || now-j.Result.Finished > jobRetention) {
+			expired = append(expired, j.ID)
+		}
+	}
+	for _, id := range expired {
+		t.all.remove(id)
+	}
+}
+
+// load fills an empty table from a snapshot.
+func (t *jobTable) load(jobs []Job) error {
+	if err := t.all.load("job", jobs, maxJobs, func(j *Job) string { return j.ID }); err != nil {
+		return err
+	}
+	for _, j := range jobs {
+		t.put(j)
+	}
+	return nil
+}
+
+// JobVerdict is the result of a change to a job.
+type JobVerdict uint8
+
+// A change has no effect unless its verdict is JobApplied.
+const (
+	JobApplied JobVerdict = iota
+	// JobExists means that a job with the ID exists already.
+	JobExists
+	// JobGone means that the job is unknown or has finished.
+	JobGone
+	// JobStale means that a newer change has been applied, or that the server has registered again.
+	JobStale
+	// JobDraining means that the server which would receive chunks is being drained.
+	JobDraining
+	// JobLimit means that a limit of jobs is reached.
+	JobLimit
+	// JobChunkSize means that the prompt was hashed with another chunk size than the fleet's.
+	JobChunkSize
+	// JobConflict means that another move may be deleting the prompt from the target.
+	JobConflict
+)
+
+// CreateJob adds a running job. A drain or warm-up marks its server, and replaces the server's
+// previous mark. It is idempotent.
+func (d *Directory) CreateJob(j Job) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if verdict := d.admitJob(&j); verdict != JobApplied {
+		return verdict
+	}
+	j.Sequence = 0
+	j.Result = JobResult{}
+	j.MoveProgress = MoveProgress{}
+	j.MarksServer = j.Kind != registry.CommandMove
+	if j.MarksServer {
+		if previous := d.jobs.marking(j.Server.ID); previous != nil {
+			d.cancelJob(*previous, CauseCancelled, j.Created)
+		}
+		d.removeLevel3Mark(j.Server.ID)
+		d.marksChanged()
+	}
+	d.jobs.prune(j.Created)
+	d.jobs.put(j)
+	return JobApplied
+}
+
+// admitJob checks the assumptions of the proposer of a new job. The caller holds d.mu.
+func (d *Directory) admitJob(j *Job) JobVerdict {
+	isMove := j.Kind == registry.CommandMove
+	switch {
+	case d.jobs.all.has(j.ID):
+		return JobExists
+	case !d.isRegistered(j.Server), isMove && !d.isRegistered(j.Move.Target):
+		return JobStale
+	case isMove && d.chunkSize != 0 && d.chunkSize != j.Move.ChunkSize:
+		return JobChunkSize
+	case isMove && d.markOf(j.Move.Target.ID).Drain, j.Kind == registry.CommandWarm && d.markOf(j.Server.ID).Drain:
+		return JobDraining
+	case !isMove && !d.jobs.all.has(d.jobs.marks[j.Server.ID]) && len(d.jobs.marks) >= MaxStreams:
+		return JobLimit
+	}
+
+	moves, copies := 0, 0
+	tokens := j.Move.TokenCount
+	hashBytes := j.Move.Chunks() * j.Move.Prompt.HashBytes
+	for id := range d.jobs.active {
+		switch other, _ := d.jobs.all.get(id); {
+		case !other.Running():
+		case other.Kind == registry.CommandMove:
+			moves++
+			tokens += other.Move.TokenCount
+			hashBytes += other.Move.Chunks() * other.Move.Prompt.HashBytes
+		case other.Server.ID != j.Server.ID:
+			copies++
+		}
+	}
+	if isMove && (moves >= MaxRunningMoves || tokens > MaxMoveTokens || hashBytes > MaxMoveHashBytes) {
+		return JobLimit
+	}
+	if !isMove && copies >= MaxRunningCopies {
+		return JobLimit
+	}
+	return JobApplied
+}
+
+// isRegistered reports whether a server still has the registration. The caller holds d.mu.
+func (d *Directory) isRegistered(p ServerProcess) bool {
+	s, registered := d.servers.get(p.ID)
+	return registered && s.Lease == p.RegistrationID
+}
+
+// PromptPart is a piece of the prompt of a move.
+type PromptPart struct {
+	JobID string
+	// TokenOffset and HashOffset are the lengths that the prompt must have for the part to continue it.
+	TokenOffset, HashOffset int64
+	Tokens                  []uint32
+	Hashes                  []byte
+}
+
+// AppendJobPrompt adds the next piece to the prompt of a move. It is idempotent.
+func (d *Directory) AppendJobPrompt(part *PromptPart) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	j, running := d.runningJob(part.JobID)
+	if !running {
+		return JobGone
+	}
+	prompt := &j.Move.Prompt
+	if int64(len(prompt.Tokens)) != part.TokenOffset || int64(len(prompt.Hashes)) != part.HashOffset {
+		return JobStale
+	}
+	if part.TokenOffset+int64(len(part.Tokens)) > j.Move.TokenCount ||
+		part.HashOffset+int64(len(part.Hashes)) > j.Move.Chunks()*prompt.HashBytes {
+		return JobLimit
+	}
+	// Earlier copies of the job never read beyond their own lengths, so the arrays can be shared.
+	prompt.Tokens = append(prompt.Tokens, part.Tokens...)
+	prompt.Hashes = append(prompt.Hashes, part.Hashes...)
+	d.jobs.put(j)
+	return JobApplied
+}
+
+// UpdateJob records the progress of a running job, and finishes the job if the status has a result.
+// It is idempotent.
+func (d *Directory) UpdateJob(id string, status JobStatus) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	j, running := d.runningJob(id)
+	switch {
+	case !running:
+		return JobGone
+	case status.Sequence <= j.Sequence:
+		return JobStale
+	}
+	if status.MoveProgress.ClaimsSource && !j.MoveProgress.ClaimsSource {
+		if verdict := d.admitClaim(&j); verdict != JobApplied {
+			return verdict
+		}
+	}
+
+	status.CopyProgress.CopiedBytes = max(status.CopyProgress.CopiedBytes, j.CopyProgress.CopiedBytes)
+	status.MoveProgress.LoadedKeys = max(status.MoveProgress.LoadedKeys, j.MoveProgress.LoadedKeys)
+	status.MoveProgress.DeletedKeys = max(status.MoveProgress.DeletedKeys, j.MoveProgress.DeletedKeys)
+	j.JobStatus = status
+	if j.Running() {
+		d.jobs.put(j)
+	} else {
+		j.MarksServer = j.MarksServer && j.Kind == registry.CommandDrain
+		d.storeFinished(j)
+	}
+	return JobApplied
+}
+
+// admitClaim decides whether a move may begin to delete from its source. The caller holds d.mu.
+func (d *Directory) admitClaim(j *Job) JobVerdict {
+	if d.markOf(j.Move.Target.ID).Drain {
+		return JobDraining
+	}
+	for id := range d.jobs.active {
+		if other, _ := d.jobs.all.get(id); j.ConflictsWith(other) {
+			return JobConflict
+		}
+	}
+	return JobApplied
+}
+
+// SetJobLimits replaces the limits of a running drain or warm-up.
+func (d *Directory) SetJobLimits(id string, limits CopySpec) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	j, running := d.runningJob(id)
+	if !running {
+		return JobGone
+	}
+	j.Copy = limits
+	d.jobs.put(j)
+	d.marksChanged()
+	return JobApplied
+}
+
+// CancelJob fails a job if it is running, and removes its mark from its server. It is idempotent.
+func (d *Directory) CancelJob(id string, at registry.Micros) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if !d.jobs.active[id] {
+		return JobGone
+	}
+	j, _ := d.jobs.all.get(id)
+	d.cancelJob(*j, CauseCancelled, at)
+	return JobApplied
+}
+
+// RebindJob moves the mark of a job to the server's current registration. It applies if the same
+// process has registered again, as a server does after a network partition.
+func (d *Directory) RebindJob(id string, registrationID uint64) JobVerdict {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	current, known := d.jobs.all.get(id)
+	if !known || !current.MarksServer {
+		return JobGone
+	}
+	j := *current
+	j.Server.RegistrationID = registrationID
+	stream, reports := d.streams.get(j.Server.ID)
+	if !d.isRegistered(j.Server) || !reports || stream.Incarnation != j.Server.Incarnation {
+		return JobStale
+	}
+	d.jobs.put(j)
+	d.marksChanged()
+	return JobApplied
+}
+
+// cancelJob fails a job if it is running, and removes its mark. The caller holds d.mu.
+func (d *Directory) cancelJob(j Job, cause string, at registry.Micros) {
+	if j.Running() {
+		j.Result = JobResult{State: registry.EventFailed, Cause: cause, Finished: at}
+	}
+	j.MarksServer = false
+	d.storeFinished(j)
+}
+
+// storeFinished stores a job that has a result. The caller holds d.mu.
+func (d *Directory) storeFinished(j Job) {
+	j.Result.Finished = max(j.Result.Finished, j.Created, 1)
+	j.Move.Prompt = MovePrompt{}
+	d.jobs.put(j)
+	if j.Kind != registry.CommandMove {
+		d.marksChanged()
+	}
+}
+
+// abandonJobs fails all running jobs and removes all marks, because the state comes from a backup.
+// The caller holds d.mu.
+func (d *Directory) abandonJobs() {
+	for _, id := range slices.Sorted(maps.Keys(d.jobs.active)) {
+		j, _ := d.jobs.all.get(id)
+		d.cancelJob(*j, CauseRestored, j.Created)
+	}
+}
+
+// runningJob returns a copy of a job if the job is running. The caller holds d.mu.
+func (d *Directory) runningJob(id string) (Job, bool) {
+	j, known := d.jobs.all.get(id)
+	if !known || !j.Running() {
+		return Job{}, false
+	}
+	return *j, true
+}
+
+// Job returns the job with an ID.
+func (d *Directory) Job(id string) (Job, bool) { return find(d, &d.jobs.all, id) }
+
+// MarkingJob returns the job that marks a server, even while the server is not registered.
+func (d *Directory) MarkingJob(server string) (Job, bool) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	if j := d.jobs.marking(server); j != nil {
+		return *j, true
+	}
+	return Job{}, false
+}
+
+// ActiveJobs returns the jobs that are running or mark a server, in no particular order.
+func (d *Directory) ActiveJobs() []Job {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	var active []Job
+	for id := range d.jobs.active {
+		j, _ := d.jobs.all.get(id)
+		active = append(active, *j)
+	}
+	return active
+}
+
+// NewestJobs returns the jobs for which match returns true, newest first. A limit of 0 or less means
+// all of them.
+func (d *Directory) NewestJobs(match func(*Job) bool, limit int) []Job {
+	var found []Job
+	for _, j := range slices.Backward(listed(d, &d.jobs.all).values) {
+		if limit > 0 && len(found) == limit {
+			break
+		}
+		if j != nil && match(j) {
+			found = append(found, *j)
+		}
+	}
+	return found
+}

@@ -1,0 +1,104 @@
+package directory
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// This file holds what a replica observes while it applies events. None of it is part of the state.
+
+// DeleteObserver is notified of chunks that servers delete from L1.
+//
+// Concurrency: the methods are called while an entry is applied, so they must return quickly.
+type DeleteObserver interface {
+	// Observes reports whether deletes at a server are of interest.
+	Observes(server string) bool
+	// Deleted is called for each chunk of which an observed server has deleted a key. The hash is valid
+	// only during the call.
+	Deleted(server string, hash []byte)
+}
+
+// ObserveDeletes adds an observer, and returns the function that removes it.
+func (d *Directory) ObserveDeletes(observer DeleteObserver) (stop func()) {
+	change := func(edit func([]DeleteObserver) []DeleteObserver) {
+		for {
+			current := d.deleteObservers.Load()
+			var next []DeleteObserver
+			if current != nil {
+				next = slices.Clone(*current)
+			}
+			next = edit(next)
+			if d.deleteObservers.CompareAndSwap(current, &next) {
+				return
+			}
+		}
+	}
+	change(func(all []DeleteObserver) []DeleteObserver { return append(all, observer) })
+	return func() {
+		change(func(all []DeleteObserver) []DeleteObserver {
+			return slices.DeleteFunc(all, func(o DeleteObserver) bool { return o == observer })
+		})
+	}
+}
+
+// notifyDeletes passes the L1 deletes of an applied batch to the observers.
+func (d *Directory) notifyDeletes(b *Batch) {
+	observers := d.deleteObservers.Load()
+	if observers == nil || b.Type != Delete || b.Tier != chunks.L1 {
+		return
+	}
+	for _, observer := range *observers {
+		if !observer.Observes(b.Instance) {
+			continue
+		}
+		for _, run := range b.Runs {
+			for hash := range slices.Chunk(run.Hashes, b.Families[run.Family].Width) {
+				observer.Deleted(b.Instance, hash)
+			}
+		}
+	}
+}
+
+// recordGreeting handles a batch that a server sends right after it has registered: its capacities, or the
+// first batch of a new process. If the server's clock is a few seconds behind, the batch seems older than
+// the registration and leaves Cursor.Renewed set. The caller holds d.mu.
+func (d *Directory) recordGreeting(b *Batch) {
+	s, registered := d.servers.get(b.Instance)
+	if !registered || s.At-b.Sent > lately*1e6 {
+		return
+	}
+	if d.greeted == nil || len(d.greeted) >= MaxStreams {
+		d.greeted = map[string]uint64{}
+	}
+	d.greeted[b.Instance] = s.Lease
+}
+
+// awaitsReport reports whether a server has registered and sent nothing since, so that its stream may
+// describe an earlier process. Code that applies an entry must not call it. The caller holds d.mu.
+func (d *Directory) awaitsReport(stream *Cursor) bool {
+	if !stream.Renewed {
+		return false
+	}
+	s, registered := d.servers.get(stream.Instance)
+	greetedAs, greeted := d.greeted[stream.Instance]
+	return !registered || !greeted || greetedAs != s.Lease
+}
+
+// recordTokenSender remembers that a server has reported token IDs. The caller holds d.mu.
+func (d *Directory) recordTokenSender(b *Batch) {
+	if len(b.Contents) == 0 || d.tokenSenders[b.Instance] {
+		return
+	}
+	if d.tokenSenders == nil || len(d.tokenSenders) >= MaxStreams {
+		d.tokenSenders = map[string]bool{}
+	}
+	d.tokenSenders[b.Instance] = true
+}
+
+// SentTokenIDs reports whether this replica has applied token IDs from a server since it started.
+func (d *Directory) SentTokenIDs(server string) bool {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.tokenSenders[server]
+}

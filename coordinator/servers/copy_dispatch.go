@@ -1,0 +1,298 @@
+package servers
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// This file sends the queued prefixes of a pass to their targets, and handles the outcomes.
+
+const (
+	// maxPassDuration is how long a pass starts new loads. The next pass sees how the fleet has changed.
+	maxPassDuration = 5 * time.Minute
+	// maxUnreported limits the finished loads that wait for the targets' reports.
+	maxUnreported = 1024
+	// maxStagingTimeouts is how many staging requests in a row may time out before a drain gives up the
+	// chunks that are only in its server's L2.
+	maxStagingTimeouts = 2
+)
+
+// loadQueue loads the queued prefixes and waits for the targets' reports. Prefixes that are deferred or
+// left over are found again by the next pass.
+func (c *copier) loadQueue(ctx context.Context) error {
+	var running sync.WaitGroup
+	defer running.Wait()
+	loadCtx, cancelLoads := context.WithCancel(ctx)
+	defer cancelLoads()
+	finished := make(chan *load, MaxRequests)
+	ticker := time.NewTicker(jobPollInterval)
+	defer ticker.Stop()
+
+	c.startedLoads = 0
+	c.hasDeferred = false
+	for passEnd := time.Now().Add(maxPassDuration); ; {
+		c.limiter.bytesPerSecond.Store(c.job.Copy.BytesPerSecond)
+		if time.Now().After(passEnd) {
+			c.queue = nil
+		}
+		for l := c.nextLoad(); l != nil; l = c.nextLoad() {
+			c.inFlight.Add(1)
+			running.Go(func() {
+				c.runLoad(loadCtx, l)
+				if l.needsStaging {
+					c.unstage(ctx, l) // also if the job has been cancelled
+				}
+				finished <- l
+			})
+		}
+		if len(c.queue) == 0 && c.inFlight.Load() == 0 && len(c.unreported) == 0 {
+			return c.saveProgress(ctx)
+		}
+
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case l := <-finished:
+			c.inFlight.Add(-1)
+			c.handleFinished(l)
+		case <-ticker.C:
+			c.checkReports()
+			if err := c.refresh(ctx); err != nil {
+				c.summarize()
+				return err
+			}
+			if c.progressDue() {
+				if err := c.saveProgress(ctx); err != nil {
+					return err
+				}
+			}
+		}
+	}
+}
+
+// nextLoad takes prefixes from the queue until one has a target, and returns its load. It returns nil
+// if no load can start now.
+func (c *copier) nextLoad() *load {
+	maxInFlight := min(max(c.job.Copy.MaxRequests, 1), MaxRequests)
+	for len(c.queue) > 0 && c.inFlight.Load() < maxInFlight && len(c.unreported) < maxUnreported {
+		l := &load{prefix: c.queue[0]}
+		reason := c.prepare(l)
+		if reason == reasonNoRoom && !c.isDrain && c.inFlight.Load() > 0 {
+			return nil // A load that fails makes room.
+		}
+		c.queue = c.queue[1:]
+		switch {
+		case reason == "":
+			c.start(l)
+			return l
+		case reason == reasonDeferred:
+			c.hasDeferred = true
+		case reason == reasonNoRoom && !c.isDrain:
+			c.queue = nil
+			c.targetFull = !c.hasDeferred
+		default:
+			c.skip(l.prefix, reason)
+		}
+	}
+	return nil
+}
+
+// prepare finds the chunks, the target and the token IDs of a load. If the load cannot start, it returns
+// the reason.
+func (c *copier) prepare(l *load) (reason string) {
+	prefetchable, probed := c.prefetchable[l.last.Model]
+	switch {
+	case probed && !prefetchable:
+		return reasonPrefetchUnsupported
+	case l.needsStaging && c.stagingTimeouts >= maxStagingTimeouts:
+		return reasonNotLoaded
+	case c.loadsOf[l.last] >= maxLoadsPerPrefix:
+		return reasonUnconfirmed
+	}
+	var known bool
+	if l.hashes, known = c.tokens.chain(l.last.hash); !known {
+		return reasonTokensForgotten
+	}
+	if reason := c.chooseTarget(l); reason != "" {
+		return reason
+	}
+	if l.tokens, known = c.tokens.tokenIDs(l.hashes); !known {
+		return reasonTokensForgotten
+	}
+	l.source, _ = c.directory.Server(c.job.Server.ID)
+	// The probe relies on the drained server having the prefix in L1.
+	l.probeModel = !probed && c.isDrain && !l.needsStaging &&
+		c.directory.IndexState(l.source.ID) == directory.IndexComplete && c.sourceHoldsPrefix(l)
+	return ""
+}
+
+// sourceHoldsPrefix reports whether the directory lists the whole prefix in the drained server's L1.
+func (c *copier) sourceHoldsPrefix(l *load) bool {
+	for _, found := range c.directory.Chunks().Usable(l.prompt(), nil) {
+		if found.Instance == l.source.ID {
+			return found.L1 == len(l.hashes)
+		}
+	}
+	return false
+}
+
+// start records that a load is beginning.
+func (c *copier) start(l *load) {
+	c.startedLoads++
+	l.target.assignedBytes += l.transferBytes
+	for _, hash := range l.hashes {
+		c.assignedTo[chunkRef{engineKind: l.last.engineKind, hash: hash}] = l.target
+	}
+	l.absentBefore = map[*wantedChunk]bool{}
+	for _, w := range l.wanted {
+		if !c.inL1At(l.target.ID, w) {
+			l.absentBefore[w] = true
+		}
+	}
+	if l.needsStaging {
+		c.staging.add(c.directory.Chunks(), l)
+	}
+}
+
+// handleFinished handles a load whose goroutine has ended.
+func (c *copier) handleFinished(l *load) {
+	l.tokens = nil
+	if l.modelProbed {
+		c.prefetchable[l.last.Model] = !l.modelUnsupported
+	}
+	if l.err != nil {
+		c.handleLoadFailure(l)
+		return
+	}
+	c.prefetchable[l.last.Model] = true
+	c.loadsOf[l.last]++
+	delete(c.stalled, l.target.ID)
+	if l.needsStaging {
+		c.stagingTimeouts = 0
+	}
+
+	c.applyDeletes() // Earlier deletes do not concern the copies that the prefetch has just found.
+	for _, w := range l.wanted {
+		w.dropCopy()
+		w.copy = observeCopy(l.target.ID, l.target.status.temporaryKeys)
+		w.copy.evidence.Prefetched = true
+		w.copy.evidence.Epoch = l.target.standing.Epoch
+		w.copy.evidence.NewCopy = l.absentBefore[w]
+		w.unique = w.unique || l.absentBefore[w]
+	}
+	l.reportDeadline = time.Now().Add(reportedWithin)
+	c.unreported = append(c.unreported, l)
+}
+
+// checkReports settles the finished loads that their targets have reported, or should have by now.
+func (c *copier) checkReports() {
+	c.applyDeletes()
+	c.unreported = slices.DeleteFunc(c.unreported, func(l *load) bool {
+		switch {
+		case slices.ContainsFunc(l.wanted, func(w *wantedChunk) bool { return w.copy == nil }):
+			// The prefetch found a temporary copy, or the target has evicted it. The next pass retries.
+			l.target.assignedBytes -= l.transferBytes
+		case !slices.ContainsFunc(l.wanted, func(w *wantedChunk) bool { return !c.inL1At(l.target.ID, w) }):
+			c.handleReported(l)
+		case time.Now().After(l.reportDeadline):
+			for _, w := range l.wanted {
+				w.dropCopy()
+			}
+			l.err = errNotReported
+			c.handleLoadFailure(l)
+		default:
+			return false
+		}
+		return true
+	})
+}
+
+// handleReported handles a load whose chunks are all in the directory.
+func (c *copier) handleReported(l *load) {
+	delete(c.consecutiveFailures, l.target.engine(l.last.engineKind))
+	delete(c.noEngineUntil, l.target.engine(l.last.engineKind))
+	l.target.reportedBytes += l.transferBytes
+	c.lastProgress = time.Now()
+	for _, w := range l.wanted {
+		w.reported = true
+		c.countCopied(w)
+	}
+}
+
+// handleLoadFailure handles a load that failed or was not reported in time. The prefix is retried once,
+// on another target if possible, and skipped after its second failure. Failures that say nothing about
+// the prefix do not count.
+func (c *copier) handleLoadFailure(l *load) {
+	target := l.target
+	engine := target.engine(l.last.engineKind)
+	c.logger.Debug("prefetch failed", "event_id", c.job.ID, "target", target.ID, "error", l.err)
+	target.assignedBytes -= l.transferBytes
+
+	requestErr, requestFailed := errors.AsType[*Error](l.err)
+	switch {
+	case l.modelUnsupported:
+	case errors.Is(l.err, errStagingTimeout):
+		c.stagingTimeouts++
+	case Refuses(l.err, noLayout):
+		c.noEngineUntil[engine] = time.Now().Add(engineRetryInterval)
+	case errors.Is(l.err, errPrefetchTimeout):
+		c.handleTimeout(l)
+	case errors.Is(l.err, errFoundNothing) && c.peersMayBeMissing(target):
+		target.paused[l.last.Model] = true
+	case errors.Is(l.err, errTargetLeft), requestFailed && requestErr.Failure != Refused:
+		// The target may be restarting, so the prefix keeps its retry.
+		c.countTargetFailure(l, true)
+	default:
+		if !errors.Is(l.err, errFoundPart) {
+			c.countTargetFailure(l, requestFailed)
+		}
+		if c.firstFailedOn[l.last] != "" {
+			c.skip(l.prefix, c.notLoadedReason(l))
+			return
+		}
+		c.firstFailedOn[l.last] = target.ID
+		c.failedInPass[l.last] = c.pass
+	}
+	c.queue = slices.Insert(c.queue, 0, l.prefix)
+}
+
+// countTargetFailure counts a failed load against its target. The target is paused for the rest of the
+// pass after an HTTP error, or after several empty loads.
+func (c *copier) countTargetFailure(l *load, httpError bool) {
+	if l.target.paused[l.last.Model] {
+		return // Loads that were in flight together count once.
+	}
+	engine := l.target.engine(l.last.engineKind)
+	c.consecutiveFailures[engine]++
+	l.target.paused[l.last.Model] = httpError || c.consecutiveFailures[engine]%failuresBeforePause == 0
+}
+
+// handleTimeout makes a target whose prefetch has timed out the last choice. If the job has waited long
+// for the target because there was no other one, the second timeout gives the target up.
+func (c *copier) handleTimeout(l *load) {
+	if !c.stalled[l.target.ID] {
+		c.logger.Warn("prefetch timed out; preferring other targets", "event_id", c.job.ID, "target", l.target.ID)
+	}
+	c.stalled[l.target.ID] = true
+	if !l.hasAlternative && !l.target.paused[l.last.Model] {
+		c.consecutiveFailures[l.target.engine(l.last.engineKind)] += failuresBeforeGivingUp / 2
+		l.target.paused[l.last.Model] = true
+	}
+}
+
+// notLoadedReason returns why a prefix is given up after its second failure. A model with several object
+// groups of which no prefetch has ever found anything is taken to have a sliding window.
+func (c *copier) notLoadedReason(l *load) string {
+	_, worked := c.prefetchable[l.last.Model]
+	hasGroups := len(c.directory.Chunks().GroupsOf(l.wanted[0].Family)) > 0
+	if hasGroups && !worked && errors.Is(l.err, errFoundNothing) {
+		c.prefetchable[l.last.Model] = false
+		return reasonPrefetchUnsupported
+	}
+	return reasonNotLoaded
+}

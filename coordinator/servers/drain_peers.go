@@ -1,0 +1,144 @@
+package servers
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"sync"
+
+	"github.com/zeebo/xxh3"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// This file selects and probes the servers that a drain works with.
+
+const (
+	// maxPeers limits the servers that a drain copies to and whose L1 it relies on. Each status lists all
+	// P2P peers, so probing a whole fleet would be quadratic.
+	maxPeers = 128
+	// maxConcurrentProbes limits the status requests that a drain has in flight.
+	maxConcurrentProbes = 32
+)
+
+// peer is what a drain knows about another server in the current pass.
+type peer struct {
+	standing directory.Standing
+	status   serverStatus
+}
+
+// selectPeers returns the servers that the drain works with, sorted by ID. In a large fleet, it prefers
+// the servers that hold the most of the drained server's chunks, and replaces those without an engine.
+func (d *drainRun) selectPeers() []directory.Server {
+	servers := slices.DeleteFunc(d.directory.State().Servers, func(s directory.Server) bool {
+		return s.ID == d.job.Server.ID || s.Unverified()
+	})
+	if len(servers) > maxPeers {
+		sharedBytes := d.sharedBytes()
+		unfit := map[string]bool{}
+		for engine := range d.noEngineUntil {
+			unfit[engine.server] = true
+		}
+		for _, id := range d.directory.AllCopying() {
+			unfit[id] = unfit[id] || d.directory.Draining(id)
+		}
+		seed := xxh3.HashString(d.job.Server.ID)
+		slices.SortFunc(servers, func(a, b directory.Server) int {
+			return cmp.Or(
+				cmp.Compare(sharedBytes[b.ID], sharedBytes[a.ID]),
+				compareBools(unfit[a.ID], unfit[b.ID]),
+				cmp.Compare(xxh3.HashStringSeed(a.ID, seed), xxh3.HashStringSeed(b.ID, seed)),
+			)
+		})
+		servers = servers[:maxPeers]
+	}
+	slices.SortFunc(servers, func(a, b directory.Server) int { return cmp.Compare(a.ID, b.ID) })
+	return servers
+}
+
+// sharedBytes returns, by server ID, the size of the drained server's chunks that other servers hold.
+func (d *drainRun) sharedBytes() map[string]int64 {
+	shared := map[string]int64{}
+	if d.pass == 0 {
+		table := d.directory.Chunks()
+		found, _ := table.Candidates(d.job.Server.ID, chunks.WithoutDurableCopy, d.scope(), maxCandidates)
+		for _, candidate := range found {
+			shared[candidate.Holder] += candidate.Bytes()
+		}
+	}
+	for _, w := range d.wanted {
+		if w.copy != nil {
+			shared[w.copy.server] += w.Bytes()
+		}
+	}
+	return shared
+}
+
+// probe requests the status of servers, and returns the statuses by server ID.
+func (deps *jobDeps) probe(ctx context.Context, servers []directory.Server) map[string]serverStatus {
+	var mu sync.Mutex
+	statuses := make(map[string]serverStatus, len(servers))
+	var probes errgroup.Group
+	probes.SetLimit(maxConcurrentProbes)
+	for _, server := range servers {
+		probes.Go(func() error {
+			status := deps.client.status(ctx, server)
+			mu.Lock()
+			defer mu.Unlock()
+			statuses[server.ID] = status
+			return nil
+		})
+	}
+	_ = probes.Wait() // The probes return no errors.
+	return statuses
+}
+
+// l1Totals is the number and the size of the keys in one server's L1.
+type l1Totals struct{ keys, bytes int64 }
+
+// indexedL1 returns, by server ID, what the directory lists in L1.
+func (deps *jobDeps) indexedL1() map[string]l1Totals {
+	totals := map[string]l1Totals{}
+	for _, usage := range deps.directory.Chunks().Usage() {
+		if usage.Tier == chunks.L1 && !usage.Shared {
+			sum := totals[usage.Instance]
+			totals[usage.Instance] = l1Totals{keys: sum.keys + usage.Keys, bytes: sum.bytes + usage.Bytes}
+		}
+	}
+	return totals
+}
+
+// assessPeer returns what the drain knows about a server. before is the server's standing at the time of
+// its status, and indexed is what the directory lists in its L1 at least directory.ReportLag later.
+func (d *drainRun) assessPeer(id string, before directory.Standing, status serverStatus, indexed l1Totals) peer {
+	standing := d.directory.Standing(id)
+	usable := standing.State == directory.CopyConfirmed || standing.State == directory.CopyUnproven
+	// A lost report leaves no gap until the server reports again. Until then, only the counts show it.
+	lostDeletes := standing.Position == before.Position && status.residentKeys != directory.UnknownCount &&
+		status.residentKeys < indexed.keys
+	switch {
+	case usable && !status.reachable:
+		standing.State = directory.CopySuspect
+	case usable && lostDeletes:
+		standing.State = directory.CopyUnproven
+		// Copies that were verified with fewer missing keys must be verified again.
+		standing.Epoch.LostEvents += indexed.keys - status.residentKeys
+	}
+	return peer{standing: standing, status: status}
+}
+
+// trust adjusts the trust in a server to what the drain knows about it.
+func (p *peer) trust(trust chunks.Trust) chunks.Trust {
+	trust.L2 = trust.L2 && p.status.reachable
+	switch {
+	case p.standing.State == directory.CopyConfirmed && p.status.temporaryKeys == 0:
+		trust.Preference = 3
+	case p.standing.State == directory.CopyConfirmed:
+		trust.Preference = 2
+	case p.standing.State == directory.CopyUnproven:
+		trust.Preference = 1
+	}
+	return trust
+}

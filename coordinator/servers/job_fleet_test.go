@@ -1,0 +1,407 @@
+package servers
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/feed"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/coordinator/wire"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/internal/simserver"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// Sizes in the job tests. A prompt has promptChunks chunks, and a chunk has one key.
+const (
+	testChunkSize = 4
+	chunkBytes    = 100
+	promptChunks  = 4
+	promptBytes   = promptChunks * chunkBytes
+)
+
+// jobFleet is a leader with the real state machine, and simulated MP servers with P2P that are named
+// mp-0, mp-1 and so on. It runs in a synctest bubble.
+type jobFleet struct {
+	*Commander
+	t      *testing.T
+	state  *memlog.Log
+	dir    *directory.Directory
+	sim    *simserver.Fleet
+	resign func() // ends the current term
+
+	mu            sync.Mutex
+	level         int
+	term          uint64
+	registrations uint64
+	// intercept, if set, sees each request to a server first. A response or error replaces the server's.
+	intercept interceptor
+	// prefetches lists, by server ID, the first token of each prefetch that was sent.
+	prefetches map[string][]int64
+}
+
+type interceptor func(server string, r *http.Request, prefetch *Prompt) (*http.Response, error)
+
+// withJobFleet runs a test against servers that have been running for an hour. configure may be nil.
+func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.Options), test func(f *jobFleet)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		f := &jobFleet{t: t, level: registry.NewestLevel, prefetches: map[string][]int64{}}
+		f.dir = &directory.Directory{Level: func() int {
+			f.mu.Lock()
+			defer f.mu.Unlock()
+			return f.level
+		}}
+		f.state = memlog.New(coordinator.Plane{Directory: f.dir})
+		texts, err := feed.New(feed.Options{Directory: f.dir})
+		f.check(err)
+		f.Commander = NewCommander(Options{
+			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", f),
+			Texts: func() (Texts, error) { return texts.Texts() }, Leader: soleLeader{},
+		})
+		f.sim, err = simserver.NewFleet(simserver.FleetOptions{
+			Servers:   servers,
+			Configure: configure,
+			Server: simserver.Options{
+				Coordinators: []string{"http://coordinator"},
+				Transport:    simserver.HandlerTransport(http.HandlerFunc(f.serveCoordinator)),
+				Model:        "m", ChunkSize: testChunkSize, ChunkBytes: chunkBytes, Capacity: 10_000, MemoryOnly: true,
+			},
+		})
+		f.check(err)
+		f.check(f.sim.Start(t.Context()))
+		time.Sleep(drainEngineWait + time.Second)
+		f.elect()
+		defer func() {
+			f.resign()
+			_ = f.sim.Stop()
+		}()
+		test(f)
+	})
+}
+
+type soleLeader struct{}
+
+func (soleLeader) IsLeader() bool { return true }
+
+func (soleLeader) AskLeader(context.Context, string, []byte) ([]byte, error) {
+	return nil, cluster.ErrIsLeader
+}
+
+func (f *jobFleet) check(err error) {
+	f.t.Helper()
+	if err != nil {
+		f.t.Fatal(err)
+	}
+}
+
+// elect ends the current term, if there is one, and begins the next.
+func (f *jobFleet) elect() {
+	if f.resign != nil {
+		f.resign()
+	}
+	f.term++
+	f.state.Commit(f.t, fsm.EncodeTermBegin(registry.TermBegin{Term: f.term, Node: "n1", At: nowMicros()}))
+	ctx, cancel := context.WithCancel(f.t.Context())
+	var tasks sync.WaitGroup
+	for _, task := range f.LeaderTasks() {
+		tasks.Go(func() {
+			if err := task.Run(ctx, f.term); err != nil {
+				f.t.Errorf("leader task %q: %v", task.Name, err)
+			}
+		})
+	}
+	synctest.Wait()
+	f.resign = func() {
+		cancel()
+		tasks.Wait()
+	}
+}
+
+func (f *jobFleet) setLevel(level int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.level = level
+}
+
+func (f *jobFleet) setIntercept(intercept interceptor) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.intercept = intercept
+}
+
+// serveCoordinator is the part of the coordinator's API that MP servers call.
+func (f *jobFleet) serveCoordinator(w http.ResponseWriter, r *http.Request) {
+	var body []byte
+	if r.Body != nil {
+		body, _ = io.ReadAll(r.Body)
+	}
+	id := strings.TrimSuffix(strings.TrimPrefix(r.URL.Path, "/instances/"), "/heartbeat")
+	switch {
+	case r.URL.Path == "/events":
+		batches, err := wire.ReadEvents(body, func([]byte) bool { return true })
+		if err != nil {
+			f.t.Errorf("invalid events: %v", err)
+		}
+		f.state.Commit(f.t, coordinator.EncodeReportsAt(f.dir, time.Now(), 0, batches))
+	case r.URL.Path == "/instances":
+		var server struct {
+			ID   string `json:"instance_id"`
+			IP   string `json:"ip"`
+			Port int64  `json:"http_port"`
+		}
+		_ = json.Unmarshal(body, &server)
+		f.mu.Lock()
+		f.registrations++
+		registration := directory.Registration{
+			ID: server.ID, IP: server.IP, HTTPPort: server.Port, Lease: f.registrations, At: nowMicros(),
+		}
+		f.mu.Unlock()
+		f.state.Commit(f.t, coordinator.EncodeRegister(registration, testChunkSize))
+	case r.Method == http.MethodDelete:
+		f.state.Commit(f.t, coordinator.EncodeDeregister(id, 0, nowMicros()))
+	case strings.HasSuffix(r.URL.Path, "/heartbeat"):
+		if _, registered := f.dir.Server(id); !registered {
+			w.WriteHeader(http.StatusNotFound)
+		}
+	}
+	fmt.Fprintf(w, `{"chunk_size":%d}`, testChunkSize)
+}
+
+// RoundTrip carries the leader's requests to the servers.
+func (f *jobFleet) RoundTrip(r *http.Request) (*http.Response, error) {
+	var server string
+	for _, s := range f.dir.State().Servers {
+		if s.Address() == r.URL.Host {
+			server = s.ID
+		}
+	}
+	var prefetch *Prompt
+	if r.Method == http.MethodPost {
+		body, _ := io.ReadAll(r.Body)
+		r.Body = io.NopCloser(bytes.NewReader(body))
+		prefetch = &Prompt{}
+		_ = json.Unmarshal(body, prefetch)
+	}
+	f.mu.Lock()
+	intercept := f.intercept
+	if prefetch != nil {
+		f.prefetches[server] = append(f.prefetches[server], prefetch.Tokens[0])
+	}
+	f.mu.Unlock()
+	if intercept != nil {
+		if response, err := intercept(server, r, prefetch); response != nil || err != nil {
+			return response, err
+		}
+	}
+	return f.sim.RoundTrip(r)
+}
+
+func cannedResponse(status int, body string) *http.Response {
+	w := httptest.NewRecorder()
+	w.WriteHeader(status)
+	fmt.Fprint(w, body)
+	return w.Result()
+}
+
+// withoutStatus makes all servers lack GET /status.
+func withoutStatus(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+	if r.URL.Path == "/status" {
+		return cannedResponse(http.StatusNotFound, "{}"), nil
+	}
+	return nil, nil
+}
+
+// prefetchesTo returns the number of prefetches that a server has been sent.
+func (f *jobFleet) prefetchesTo(server int) int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.prefetches[serverID(server)])
+}
+
+func serverID(i int) string { return fmt.Sprint("mp-", i) }
+
+// testPrompt returns prompt number n. Its first token is 1000*n.
+func testPrompt(n int) []int64 { return longPrompt(n, promptChunks) }
+
+func longPrompt(n, chunkCount int) []int64 {
+	prompt := make([]int64, chunkCount*testChunkSize)
+	for i := range prompt {
+		prompt[i] = int64(1000*n + i)
+	}
+	return prompt
+}
+
+// store gives a server permanent copies of the prompts from first to last, and waits for its report.
+func (f *jobFleet) store(server, first, last int) {
+	for n := first; n <= last; n++ {
+		f.sim.Server(server).Store(testPrompt(n))
+	}
+	f.awaitReports()
+}
+
+func (f *jobFleet) awaitReports() { time.Sleep(directory.ReportLag) }
+
+// holders returns the servers that really have a permanent copy of a whole prompt in L1.
+func (f *jobFleet) holders(prompt []int64, servers ...int) (holding []int) {
+	for _, i := range servers {
+		if f.sim.Server(i).HoldsInL1(prompt) == len(prompt) {
+			holding = append(holding, i)
+		}
+	}
+	return holding
+}
+
+// countHeld returns how many of the prompts from first to last at least one of the servers really has.
+func (f *jobFleet) countHeld(first, last int, servers ...int) (held int) {
+	for n := first; n <= last; n++ {
+		held += min(len(f.holders(testPrompt(n), servers...)), 1)
+	}
+	return held
+}
+
+// expire removes a server's registration, as the leader does after missed heartbeats.
+func (f *jobFleet) expire(server int) {
+	s, _ := f.dir.Server(serverID(server))
+	f.state.Commit(f.t, coordinator.EncodeExpire([]uint64{s.Lease}, nil, nowMicros()))
+}
+
+// loseReports runs a function while a server's reports are lost. With reveal, the server then reports
+// something else, which shows the gap.
+func (f *jobFleet) loseReports(server int, reveal bool, during func(s *simserver.Server)) {
+	s := f.sim.Server(server)
+	s.LoseReports(true)
+	during(s)
+	f.awaitReports()
+	s.LoseReports(false)
+	if reveal {
+		s.Store(longPrompt(900, 1))
+		s.Evict(longPrompt(900, 1))
+		f.awaitReports()
+	}
+}
+
+func (f *jobFleet) newMove(id string, from, to int, prompt []int64) Move {
+	hasher, err := tokens.New(tokens.Blake3, testChunkSize)
+	f.check(err)
+	ids := make([]uint32, len(prompt))
+	for i, token := range prompt {
+		ids[i] = uint32(token)
+	}
+	m := Move{
+		EventID: id, From: serverID(from), To: serverID(to), Timeout: 10 * time.Minute,
+		Prompt: Prompt{Model: "m", WorldSize: 1, Tokens: prompt},
+		Chunks: chunks.Prompt{Space: chunks.Space{Model: "m"}, World: 1, Width: 32, Hashes: hasher.Hashes(nil, ids)},
+	}
+	for hash := range slices.Chunk(m.Chunks.Hashes, 32) {
+		m.Keys = append(m.Keys, chunks.Key{Hash: hash, Model: "m", Rank: chunks.KVRank(1, 0)})
+	}
+	return m
+}
+
+// move starts a move and returns its ID.
+func (f *jobFleet) move(from, to int, prompt []int64) string {
+	f.t.Helper()
+	m := f.newMove(NewEventID(registry.CommandMove), from, to, prompt)
+	f.check(f.Move(f.t.Context(), m))
+	return m.EventID
+}
+
+// start starts a drain or warm-up and returns its ID.
+func (f *jobFleet) start(kind registry.CommandKind, server int, request CopyRequest) string {
+	f.t.Helper()
+	request.Kind = kind
+	request.Server = serverID(server)
+	id, err := f.StartCopy(f.t.Context(), request)
+	f.check(err)
+	return id
+}
+
+func (f *jobFleet) drain(server int) string {
+	f.t.Helper()
+	return f.start(registry.CommandDrain, server, CopyRequest{})
+}
+
+func (f *jobFleet) warm(server int) string {
+	f.t.Helper()
+	return f.start(registry.CommandWarm, server, CopyRequest{})
+}
+
+// describe returns the state of a job in one line.
+func (f *jobFleet) describe(id string) string {
+	event, _ := f.state.Operation(id)
+	parts := []string{strings.TrimSpace(string(event.State) + " " + event.Cause)}
+	if event.Kind == registry.CommandMove {
+		moved := f.Moved(f.t.Context(), &event)
+		return fmt.Sprintf("%s, deleted %d, skipped %d", parts[0], moved.Deleted, moved.Skipped)
+	}
+	copied := f.Copied(f.t.Context(), &event)
+	parts = append(parts, fmt.Sprint("copied ", copied.Copied))
+	if copied.Left > 0 {
+		parts = append(parts, fmt.Sprint("left ", copied.Left))
+	}
+	for _, u := range copied.Unsaved {
+		parts = append(parts, fmt.Sprint(u.Reason, " ", u.Bytes))
+	}
+	if copied.SavedFraction != nil {
+		parts = append(parts, fmt.Sprintf("saved %.2f", *copied.SavedFraction))
+	}
+	if copied.IndexIncomplete {
+		parts = append(parts, "index incomplete")
+	}
+	return strings.Join(parts, ", ")
+}
+
+func (f *jobFleet) finished(id string) bool {
+	event, known := f.state.Operation(id)
+	return known && event.State.Final()
+}
+
+// await waits until a job has finished, and returns how long that took.
+func (f *jobFleet) await(id string) time.Duration {
+	f.t.Helper()
+	began := time.Now()
+	for !f.finished(id) {
+		if time.Since(began) > time.Hour {
+			f.t.Fatalf("job has not finished after an hour: %s", f.describe(id))
+		}
+		time.Sleep(jobPollInterval)
+	}
+	return time.Since(began)
+}
+
+// wantResult waits until a job has finished, and compares its description.
+func (f *jobFleet) wantResult(id, want string) time.Duration {
+	f.t.Helper()
+	took := f.await(id)
+	if got := f.describe(id); got != want {
+		event, _ := f.state.Operation(id)
+		f.t.Errorf("job result after %v:\n got %s\nwant %s\n%s", took, got, want, event.Detail)
+	}
+	return took
+}
+
+// wantRunning checks that a job has not finished after some time.
+func (f *jobFleet) wantRunning(id string, after time.Duration) {
+	f.t.Helper()
+	time.Sleep(after)
+	if f.finished(id) {
+		f.t.Fatalf("job has finished within %v, want it still running: %s", after, f.describe(id))
+	}
+}

@@ -1,0 +1,60 @@
+package servers
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// Limits of how often a job polls a server for the end of a prefetch.
+const (
+	minPrefetchPoll = 50 * time.Millisecond
+	maxPrefetchPoll = time.Second
+	// prefetchPollSpacing keeps all loads of one job together at 250 polls per second.
+	prefetchPollSpacing = 4 * time.Millisecond
+)
+
+// noLayout is how LMCache reports that no engine with the model and world size has attached yet.
+const noLayout = "no layout registered"
+
+// prefetchResult is the outcome of a prefetch that has ended.
+type prefetchResult struct {
+	// forgotten is true if the server no longer knows the prefetch, so the counts are unknown.
+	forgotten bool
+	// foundKeys of totalKeys are in the server's L1, including the keys that were there before.
+	foundKeys, totalKeys int64
+}
+
+// foundAll reports whether the server had all keys of the prompt in L1 when the prefetch ended.
+func (r prefetchResult) foundAll() bool { return !r.forgotten && r.foundKeys >= r.totalKeys }
+
+// pollPrefetch asks a server whether a prefetch has ended. The server drops a prefetch only when it is
+// polled after its end, so every prefetch should be polled until then. An error counts as not ended.
+func (c *Client) pollPrefetch(ctx context.Context, server directory.Server, id string) (r prefetchResult, ended bool) {
+	status, body, err := c.Prefetched(ctx, server, id)
+	if err != nil {
+		return r, false
+	}
+	if status == http.StatusNotFound {
+		return prefetchResult{forgotten: true}, true
+	}
+	var response struct {
+		Status    string `json:"status"`
+		FoundKeys int64  `json:"found_keys"`
+		TotalKeys int64  `json:"total_keys"`
+	}
+	if json.Unmarshal(body, &response) != nil || response.Status != "completed" {
+		return r, false
+	}
+	return prefetchResult{foundKeys: response.FoundKeys, totalKeys: response.TotalKeys}, true
+}
+
+// prefetchPollDelay returns the delay before the next poll of a prefetch. It grows with the age of the
+// prefetch and with the number of prefetches that the job has in flight.
+func prefetchPollDelay(age time.Duration, inFlight int64) time.Duration {
+	delay := time.Duration(inFlight) * max(prefetchPollSpacing, age/MaxRequests)
+	return min(max(delay, minPrefetchPoll), maxPrefetchPoll)
+}

@@ -1,0 +1,161 @@
+package servers
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+)
+
+// jobReconciler runs the jobs in the replicated state while this replica leads.
+//
+// Concurrency: all methods may be called from any goroutine.
+type jobReconciler struct {
+	*jobDeps
+	log cluster.Log
+
+	leading atomic.Bool
+	wakeup  chan struct{} // signals a new job; holds at most one signal
+	workers sync.Map      // IDs of the jobs that a goroutine of this term works on
+}
+
+func newJobReconciler(deps *jobDeps, log cluster.Log) *jobReconciler {
+	return &jobReconciler{jobDeps: deps, log: log, wakeup: make(chan struct{}, 1)}
+}
+
+// lead is a leader task. It starts a worker for every running job, and keeps the marks of drains and
+// warm-ups in step with their servers.
+func (r *jobReconciler) lead(ctx context.Context, _ uint64) error {
+	r.leading.Store(true)
+	defer r.leading.Store(false)
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	ticker := time.NewTicker(jobPollInterval)
+	defer ticker.Stop()
+	for ctx.Err() == nil {
+		for _, job := range r.directory.ActiveJobs() {
+			if job.MarksServer {
+				r.reconcileMark(ctx, &job)
+			}
+			if !job.Running() {
+				continue
+			}
+			if _, started := r.workers.LoadOrStore(job.ID, true); !started {
+				workers.Go(func() { r.work(ctx, job.ID) })
+			}
+		}
+		select {
+		case <-ctx.Done():
+		case <-r.wakeup:
+		case <-ticker.C:
+		}
+	}
+	return nil
+}
+
+// reconcileMark keeps a job's mark if the same process has registered again, and removes the mark of a
+// finished job if the process has ended. A failure is retried with the next poll.
+func (r *jobReconciler) reconcileMark(ctx context.Context, job *directory.Job) {
+	switch state, registrationID := r.directory.ProcessState(job.Server); {
+	case state == directory.ProcessReregistered:
+		_, _ = r.propose(ctx, coordinator.EncodeRebindJob(job.ID, registrationID))
+	case state == directory.ProcessEnded && !job.Running():
+		_, _ = r.propose(ctx, coordinator.EncodeCancelJob(job.ID, nowMicros()))
+	}
+}
+
+// work runs one job and records its result.
+func (r *jobReconciler) work(ctx context.Context, id string) {
+	defer r.workers.Delete(id)
+	record := &replicatedJob{reconciler: r, id: id}
+	if _, running := record.load(); !running {
+		return
+	}
+	job := r.execute(ctx, record)
+	if ctx.Err() != nil {
+		return
+	}
+	job.Sequence++
+	job.MoveProgress.ClaimsSource = false // A claim could be rejected, and the job needs none any more.
+	if _, err := record.update(ctx, job.JobStatus); err != nil {
+		return // The job is still running in the state, so it is started again.
+	}
+	if finished, known := r.directory.Job(id); known && !finished.Running() {
+		r.logResult(&finished)
+	}
+}
+
+// propose commits an entry about a job, with one attempt.
+func (r *jobReconciler) propose(ctx context.Context, entry []byte) (directory.JobVerdict, error) {
+	ctx, cancel := context.WithTimeout(ctx, logWait)
+	defer cancel()
+	applied, err := r.log.Propose(ctx, entry)
+	if err != nil {
+		return 0, err
+	}
+	return coordinator.DecodeJobVerdict(applied.Result)
+}
+
+// create commits a new job. It succeeds if a job with the ID exists already.
+//
+// Errors: *DrainingError, lifecycle.ErrBusy, and those of the log.
+func (r *jobReconciler) create(ctx context.Context, job directory.Job) error {
+	verdict, err := r.propose(ctx, coordinator.EncodeCreateJob(job))
+	if err != nil {
+		return err
+	}
+	select {
+	case r.wakeup <- struct{}{}:
+	default:
+	}
+	switch verdict {
+	case directory.JobDraining:
+		if job.Move.Target.ID != "" {
+			return &DrainingError{ID: job.Move.Target.ID}
+		}
+		return &DrainingError{ID: job.Server.ID}
+	case directory.JobStale:
+		return fmt.Errorf("the %s was not started because an MP server registered again meanwhile: %w",
+			jobNoun(job.Kind), lifecycle.ErrBusy)
+	case directory.JobChunkSize:
+		return fmt.Errorf("the move was not started because the chunk size changed meanwhile: %w", lifecycle.ErrBusy)
+	case directory.JobLimit:
+		return fmt.Errorf("the %s was not started because a limit is reached (%d drains and warm-ups, "+
+			"%d moves, or %d tokens in all moves): %w", jobNoun(job.Kind),
+			directory.MaxRunningCopies, directory.MaxRunningMoves, directory.MaxMoveTokens, lifecycle.ErrBusy)
+	}
+	return nil
+}
+
+// replicatedJob is the jobRecord of a job in the replicated state.
+type replicatedJob struct {
+	reconciler *jobReconciler
+	id         string
+}
+
+func (j *replicatedJob) load() (directory.Job, bool) {
+	job, known := j.reconciler.directory.Job(j.id)
+	return job, known && job.Running()
+}
+
+// update retries until the entry is applied or ctx ends. Updates are idempotent.
+func (j *replicatedJob) update(ctx context.Context, status directory.JobStatus) (directory.JobVerdict, error) {
+	entry := coordinator.EncodeUpdateJob(j.id, status)
+	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
+		return j.reconciler.log.Propose(ctx, entry)
+	})
+	if err != nil {
+		return 0, err
+	}
+	verdict, err := coordinator.DecodeJobVerdict(applied.Result)
+	if verdict == directory.JobStale && applied.Repeated {
+		verdict = directory.JobApplied // by an earlier attempt
+	}
+	return verdict, err
+}

@@ -1,0 +1,256 @@
+package servers
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/internal/simserver"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+func (f *jobFleet) wantHolders(prompt []int64, want ...int) {
+	f.t.Helper()
+	if got := f.holders(prompt, 0, 1); !slices.Equal(got, want) {
+		f.t.Errorf("servers with a permanent copy: got %v, want %v", got, want)
+	}
+}
+
+func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
+	for _, level := range []int{registry.Level3, registry.Level4} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.setLevel(level)
+			f.store(0, 1, 1)
+			if took := f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0"); took > 5*time.Second {
+				t.Errorf("level %d: the move took %v, want at most 5s", level, took)
+			}
+			f.wantHolders(testPrompt(1), 1)
+			if open := f.sim.Stats().OpenPrefetchJobs; open != 0 {
+				t.Errorf("level %d: the move left %d prefetch jobs on the servers, want 0", level, open)
+			}
+		})
+	}
+}
+
+func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
+	for _, hasStatus := range []bool{true, false} {
+		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
+			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
+				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
+					withJobFleet(t, 2, nil, func(f *jobFleet) {
+						if !hasStatus {
+							f.setIntercept(withoutStatus)
+						}
+						f.store(0, 1, 1)
+						request := f.sim.Server(1).Lookup(testPrompt(1))
+						time.Sleep(lookupBefore)
+						time.AfterFunc(requestWaits, request.Abort)
+						id := f.move(0, 1, testPrompt(1))
+						if requestWaits < time.Minute {
+							f.wantResult(id, "done, deleted 4, skipped 0")
+							f.wantHolders(testPrompt(1), 1)
+							return
+						}
+						f.wantResult(id, "done, deleted 0, skipped 4")
+						time.Sleep(requestWaits)
+						f.wantHolders(testPrompt(1), 0)
+					})
+				})
+			}
+		}
+	}
+}
+
+func TestMove_NoticesRequestThatOvertakesItsPrefetch(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		var once sync.Once
+		f.setIntercept(func(_ string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
+			if prefetch != nil {
+				once.Do(func() { time.AfterFunc(2*time.Minute, f.sim.Server(1).Lookup(testPrompt(1)).Abort) })
+			}
+			return nil, nil
+		})
+		id := f.move(0, 1, testPrompt(1))
+		f.wantRunning(id, 110*time.Second)
+		f.wantResult(id, "done, deleted 4, skipped 0")
+		f.wantHolders(testPrompt(1), 1)
+	})
+}
+
+func TestMove_SucceedsBesideUnrelatedTraffic(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 2)
+		defer f.sim.Server(1).Lookup(testPrompt(2)).Abort()
+		id := f.move(0, 1, testPrompt(1))
+		for n := 10; !f.finished(id) && n < 200; n++ {
+			f.sim.Server(1).Store(testPrompt(n))
+			time.Sleep(time.Second)
+			f.sim.Server(1).Evict(testPrompt(n))
+		}
+		f.wantResult(id, "done, deleted 4, skipped 0")
+		f.wantHolders(testPrompt(1), 1)
+	})
+}
+
+func TestMove_DoesNotTrustIndexAfterLostEviction(t *testing.T) {
+	for _, gapIsVisible := range []bool{true, false} {
+		withJobFleet(t, 2, func(_ int, o *simserver.Options) { o.Link = promptBytes / 8 }, func(f *jobFleet) {
+			f.store(0, 1, 1)
+			f.store(1, 1, 1)
+			f.loseReports(1, gapIsVisible, func(s *simserver.Server) { s.Evict(testPrompt(1)) })
+			f.wantResult(f.move(0, 1, testPrompt(1)), "done, deleted 4, skipped 0")
+			f.wantHolders(testPrompt(1), 1)
+		})
+	}
+}
+
+func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
+	for name, c := range map[string]struct {
+		configure func(i int, o *simserver.Options)
+		before    func(f *jobFleet)
+		after     func(f *jobFleet)
+		want      string
+	}{
+		"the prefetch hangs": {
+			before: func(f *jobFleet) { f.sim.Server(1).HangPrefetches(true) }, want: "incomplete"},
+		"the reports are lost": {before: func(f *jobFleet) { f.sim.Server(1).LoseReports(true) }, want: "incomplete"},
+		"the target restarts": {
+			after: func(f *jobFleet) { f.check(f.sim.Restart(f.t.Context(), 1)) }, want: "server_left"},
+		"the target is drained": {after: func(f *jobFleet) { f.drain(1) }, want: "incomplete"},
+		"the target is suspect": {
+			before: func(f *jobFleet) {
+				s, _ := f.dir.Server("mp-1")
+				f.dir.SetQuiet(map[uint64]bool{s.Lease: true})
+			},
+			want: "incomplete"},
+		"the target is buffer-only": {
+			configure: func(i int, o *simserver.Options) { o.BufferOnly, o.MemoryOnly = i == 1, i != 1 },
+			want:      "unsupported"},
+		"the target holds a part of an engine": {
+			before: func(f *jobFleet) { f.dir.SetMultiNode(map[string]bool{"mp-1": true}) }, want: "unsupported"},
+		"the model is hybrid": {
+			configure: func(_ int, o *simserver.Options) { o.HybridModels = []string{"m"} }, want: "incomplete"},
+		"the cluster is restored": {after: func(f *jobFleet) { f.dir.Doubt() }, want: "restored"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withJobFleet(t, 2, c.configure, func(f *jobFleet) {
+				f.store(0, 1, 1)
+				if c.before != nil {
+					c.before(f)
+				}
+				id := f.move(0, 1, testPrompt(1))
+				if c.after != nil {
+					c.after(f)
+				}
+				f.wantResult(id, "failed "+c.want+", deleted 0, skipped 0")
+				time.Sleep(time.Minute)
+				if len(f.holders(testPrompt(1), 0)) == 0 {
+					t.Error("the source has lost the prompt")
+				}
+			})
+		})
+	}
+}
+
+func TestMove_CycleOfMovesLeavesACopy(t *testing.T) {
+	for _, level := range []int{registry.Level3, registry.Level4} {
+		withJobFleet(t, 3, nil, func(f *jobFleet) {
+			f.setLevel(level)
+			for server := range 3 {
+				f.store(server, 1, 1)
+			}
+			f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+				if r.Method == http.MethodDelete {
+					time.Sleep(5 * time.Second)
+				}
+				return nil, nil
+			})
+			ids := []string{f.move(0, 1, testPrompt(1)), f.move(1, 2, testPrompt(1)), f.move(2, 0, testPrompt(1))}
+			for _, id := range ids {
+				f.await(id)
+			}
+			if len(f.holders(testPrompt(1), 0, 1, 2)) == 0 {
+				t.Errorf("level %d: no server has the prompt", level)
+			}
+		})
+	}
+}
+
+func TestMove_KeepsItsIDAcrossLeaderChanges(t *testing.T) {
+	// Elect at every point of the move, also for servers whose status cannot prove anything.
+	for delay := time.Duration(0); delay < 8*time.Second; delay += 450 * time.Millisecond {
+		withJobFleet(t, 2, func(_ int, o *simserver.Options) { o.Link = promptBytes / 2 }, func(f *jobFleet) {
+			f.setIntercept(withoutStatus)
+			f.store(0, 1, 1)
+			id := f.move(0, 1, testPrompt(1))
+			time.Sleep(delay)
+			f.elect()
+			f.await(id)
+			if event, _ := f.state.Operation(id); event.State != registry.EventDone {
+				t.Errorf("election after %v: got %s, want done", delay, f.describe(id))
+			}
+			f.wantHolders(testPrompt(1), 1)
+		})
+	}
+}
+
+func TestMove_ReplicatesPromptThatExceedsOneEntry(t *testing.T) {
+	const chunkCount = 2*coordinator.MaxPartTokens/testChunkSize + 1
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.sim.Server(1).HangPrefetches(true)
+		m := f.newMove("long", 0, 1, longPrompt(1, chunkCount))
+		f.check(f.Move(f.t.Context(), m))
+		job, _ := f.dir.Job("long")
+		if !job.Move.PromptComplete() || !slices.Equal(job.Move.Prompt.Hashes, m.Chunks.Hashes) {
+			t.Errorf("the state has %d tokens and %d bytes of hashes, want %d and %d",
+				len(job.Move.Prompt.Tokens), len(job.Move.Prompt.Hashes), len(m.Prompt.Tokens), len(m.Chunks.Hashes))
+		}
+	})
+}
+
+func TestMove_RetriesLockedKeysAndReportsTheRest(t *testing.T) {
+	for lockedFor, want := range map[time.Duration]string{
+		4 * time.Second: "done, deleted 4, skipped 0",
+		time.Minute:     "done, deleted 0, skipped 4",
+	} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.store(0, 1, 1)
+			time.AfterFunc(lockedFor, f.sim.Server(0).Lookup(testPrompt(1)).Abort)
+			f.wantResult(f.move(0, 1, testPrompt(1)), want)
+			time.Sleep(lockedFor)
+		})
+	}
+}
+
+func TestMove_IsIdempotent(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 2)
+		var deletes atomic.Int64
+		f.setIntercept(func(_ string, r *http.Request, _ *Prompt) (*http.Response, error) {
+			if r.Method == http.MethodDelete {
+				deletes.Add(1)
+			}
+			return nil, nil
+		})
+		for range 3 {
+			f.check(f.Move(f.t.Context(), f.newMove("same", 0, 1, testPrompt(1))))
+			time.Sleep(2 * time.Second)
+		}
+		f.wantResult("same", "done, deleted 4, skipped 0")
+		if deletes.Load() != 1 {
+			t.Errorf("got %d deletes, want 1", deletes.Load())
+		}
+		err := f.Move(f.t.Context(), f.newMove("same", 0, 1, testPrompt(2)))
+		if !errors.As(err, new(*lifecycle.ConflictError)) {
+			t.Errorf("the same ID with another prompt: got %v, want a conflict", err)
+		}
+	})
+}
