@@ -21,6 +21,8 @@ type events struct {
 	positions  []directory.Position
 	batches    []directory.Batch
 	at         int64 // since version2: when it was proposed, in Unix seconds; 0 if unknown
+	// withParents is true for version3, whose contents carry their parents and go only to the prefix store.
+	withParents bool
 }
 
 // EncodeEvents returns the entry that applies batches, in order. It must not become larger
@@ -28,10 +30,13 @@ type events struct {
 // takes. generation is that of the contents (directory.ContentSpace), and the positions are
 // how far the sources were read from which the batches come, if they have any.
 func EncodeEvents(generation uint64, batches []directory.Batch, positions ...directory.Position) []byte {
-	return encodeEvents(&events{generation, positions, batches, 0})
+	return encodeEvents(&events{generation: generation, positions: positions, batches: batches})
 }
 
 func encodeEvents(e *events) []byte {
+	if e.withParents {
+		return encode(TypeEvents, version3, e)
+	}
 	if e.at != 0 {
 		return encode(TypeEvents, version2, e)
 	}
@@ -49,8 +54,9 @@ func EncodeReports(d *directory.Directory, memory int64, batches []directory.Bat
 // EncodeReportsAt is EncodeEvents for the proposer of what servers report now: it leaves out the keys that the
 // log does not take now (directory.Directory.Prepare). What they say was used then.
 //
-// The state keeps two generations of contents. When the younger one takes half of the memory,
-// the next entry begins another, and the older one is dropped; not if memory is 0.
+// From format level 4 on, contents carry their parents (directory.Directory.ResolveParents). Below that level, the
+// state keeps two generations of contents. When the younger one takes half of the memory, the next entry starts a new
+// generation and drops the older one, unless memory is 0.
 //
 // Ownership: the batches get other Runs; the old ones are not changed.
 func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches []directory.Batch,
@@ -62,7 +68,9 @@ func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches
 	for i := range batches {
 		d.Prepare(&batches[i])
 	}
-	e := events{generation, positions, batches, 0}
+	e := events{generation: generation, positions: positions, batches: batches}
+	hasContents := func(b directory.Batch) bool { return len(b.Contents) > 0 }
+	e.withParents = d.KnowsLevel4() && slices.ContainsFunc(batches, hasContents)
 	if d.KnowsLevel3() {
 		e.at = max(at.Add(time.Second-1).Unix(), 0)
 	}
@@ -70,6 +78,7 @@ func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches
 }
 
 func (e *events) fields(f *codec.Fields) {
+	e.withParents = f.Version >= version3
 	f.Uint(&e.generation)
 	if f.Version >= version2 {
 		f.Count("time", &e.at)
@@ -274,6 +283,7 @@ func readRuns(c *codec.Reader, version int, b *directory.Batch) []chunks.Run {
 
 // contents share the memory of what they are read from.
 func contents(f *codec.Fields, all *[]directory.Content) {
+	var previous []byte
 	codec.List(f, "contents", 4, all, func(c *directory.Content) {
 		packed, width := c.Packed, c.Width
 		if f.In == nil && packed == nil {
@@ -287,7 +297,44 @@ func contents(f *codec.Fields, all *[]directory.Content) {
 		} else {
 			f.Out = append(codec.AppendUint(f.Out, uint64(len(packed)/width)), packed...)
 		}
+		if f.Version >= version3 {
+			parent(f, c, previous)
+			previous = c.Hash
+		}
 	})
+}
+
+// The forms of a content's parent in an entry.
+const (
+	parentUnknown  = iota
+	parentNone     // the chunk is the first of its prompt
+	parentPrevious // the preceding content of the batch
+	parentExplicit // the hash follows
+)
+
+// parent is the parent of a content. previous is the hash of the preceding content of the batch, if there is one.
+func parent(f *codec.Fields, c *directory.Content, previous []byte) {
+	form := uint8(parentExplicit)
+	switch {
+	case !c.ParentKnown:
+		form = parentUnknown
+	case len(c.Parent) == 0:
+		form = parentNone
+	case bytes.Equal(c.Parent, previous):
+		form = parentPrevious
+	}
+	f.Byte(&form)
+	if form == parentExplicit {
+		f.Bytes("parent", chunks.MaxHash, &c.Parent)
+	}
+	if f.In == nil {
+		return
+	}
+	if form == parentPrevious {
+		c.Parent = previous
+	}
+	c.ParentKnown = form != parentUnknown
+	f.Require(form <= parentExplicit && (form < parentPrevious || len(c.Parent) > 0), "parent of form %d", form)
 }
 
 // keysOf returns the keys that runs name.
@@ -299,6 +346,9 @@ func keysOf(families []chunks.Family, runs []chunks.Run) (keys []chunks.Key) {
 }
 
 func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
+	if e.withParents {
+		d.DropGenerations()
+	}
 	d.Turn(e.generation)
 	out := make(fsm.PlaneResult, len(e.batches))
 	if !d.Advance(e.positions) { // what cannot be read on from its place is not begun

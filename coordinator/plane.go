@@ -65,7 +65,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeDeregister:    {version, func() entry { return new(deregister) }},
 	TypeExpire:        {version, func() entry { return new(expire) }},
 	TypeBindChunkSize: {version2, func() entry { return new(bind) }},
-	TypeEvents:        {version2, func() entry { return new(events) }},
+	TypeEvents:        {version3, func() entry { return new(events) }},
 	TypeQuota:         {version, func() entry { return new(quota) }},
 	TypeDefaultQuota:  {version, func() entry { return new(defaultQuota) }},
 	TypePins:          {version2, func() entry { return new(pins) }},

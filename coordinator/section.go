@@ -45,10 +45,15 @@ var optionalSections = []optionalSection{
 	pinSection,
 	ticketSection,
 	restoredSection,
+	prefixStoreSection,
 }
 
 // captured is a state that is written to a snapshot.
-type captured struct{ *directory.Captured }
+type captured struct {
+	*directory.Captured
+	// prefixes yields the content of the prefix store as it is when the snapshot is written.
+	prefixes iter.Seq[[]byte]
+}
 
 // Capture is part of fsm.Plane.
 func (p Plane) Capture() fsm.PlaneState {
@@ -56,7 +61,7 @@ func (p Plane) Capture() fsm.PlaneState {
 	if c == nil {
 		return nil
 	}
-	return captured{c}
+	return captured{c, p.Directory.Prefixes().Export()}
 }
 
 // Digest is part of fsm.PlaneState.
@@ -136,6 +141,14 @@ func (s captured) Parts() iter.Seq[[]byte] {
 		for _, section := range optionalSections {
 			for write := range section.blocks(w) {
 				block(section.kind, version3, write)
+			}
+			if section.kind != blockPrefixStore || !w.PrefixStoreOnly || ended {
+				continue
+			}
+			for records := range s.prefixes {
+				if !yield(codec.AppendUint([]byte{blockPrefixes}, uint64(len(records)))) || !yield(records) {
+					return
+				}
 			}
 		}
 	}
@@ -235,10 +248,13 @@ func (l *loader) block(kind byte, b []byte) error {
 	case f.Version == version2 && kind != blockPins && kind != blockPlaced:
 		return fmt.Errorf("it cannot have tags")
 	case l.last < blockRefused && kind != l.last+1, l.last >= blockRefused && kind < max(l.last, blockPins),
-		kind >= blockKindsEnd && optional < 0:
+		kind >= blockKindsEnd && optional < 0 && (kind != blockPrefixes || !l.whole.PrefixStoreOnly):
 		return fmt.Errorf("after one of kind %d", l.last)
 	}
-	if l.last = kind; kind != blockPlaced {
+	if l.last = kind; kind == blockPrefixes {
+		return l.into.Prefixes().Import(b)
+	}
+	if kind != blockPlaced {
 		f.In.Data = bytes.Clone(b) // what is read from it is kept
 	}
 	switch kind {

@@ -34,7 +34,7 @@ func EventsSize(b *directory.Batch) int {
 func familySize(f *chunks.Family) int { return 32 + len(f.Model) + len(f.Salt) + len(f.Tags) }
 
 func contentSize(c *directory.Content) int {
-	return contentCost + len(c.Hash) + len(c.Packed) + 4*len(c.Tokens)
+	return contentCost + len(c.Hash) + len(c.Parent) + len(c.Packed) + 4*len(c.Tokens)
 }
 
 // SplitBatch returns the batch in parts of at most about that many bytes; PartSize, if they get

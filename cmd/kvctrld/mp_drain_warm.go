@@ -253,7 +253,10 @@ func (c *copyCommand) failure(job copied) error {
 
 // unsavedExplanations explains each reason why chunks are unsaved.
 var unsavedExplanations = map[string]string{
-	"tokens_forgotten": "the token IDs of these chunks are no longer known; a larger --token-memory keeps more",
+	"tokens_forgotten": "the prefix store lacks the token IDs of these chunks; " +
+		"kvctrld status shows whether the store is degraded",
+	"parent_unknown": "an earlier chunk of the prompt was never reported with token IDs, " +
+		"or --hash-algorithm differs from that of the MP servers",
 	"no_tokens": "the server reports no token IDs, so its chunks cannot be prefetched; " +
 		"this happens in LMCache's transfer mode engine_driven",
 	"no_other_server": "no eligible MP server has an engine for the model " +

@@ -164,11 +164,16 @@ func mpSettings(c *config) optionGroup {
 // contentSettings are those that LMCache does not have.
 func contentSettings(c *config) optionGroup {
 	m := &c.Coordinator
-	return optionGroup{"token store", []*option{
-		setting(&m.TokenMemory, "token-memory", 64<<20, "", "memory for the token IDs of stored chunks, in bytes; 0 "+
-			"keeps none. Drains, warm-ups, KV events and CacheBlend need token IDs. The least recently used ones are "+
-			"dropped first. With --enable-blend-lookup, the default is 2 GiB",
+	return optionGroup{"prefix store", []*option{
+		setting(&m.TokenMemory, "token-memory", 64<<20, "", "memory for caching the token IDs of stored chunks, in "+
+			"bytes. With 0, this replica discards the token IDs in the reports that it receives. Drains, warm-ups, KV "+
+			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend index, "+
+			"and the default is 2 GiB",
 			need("0 (none) or more", func(n int64) bool { return n >= 0 })),
+		setting(&m.TokenDisk, "token-disk", directory.DefaultPrefixStoreBudget, "", "disk budget for the token IDs "+
+			"of stored chunks, in bytes. A chunk of 256 tokens needs 0.8 to 1.5 KiB. When the budget is reached, "+
+			"KV events and drains miss new chunks",
+			need("at least 4194304 (4 MiB)", func(n int64) bool { return n >= 4<<20 })),
 	}, func(s *settings) {
 		if m.Blend && !s.given("token-memory") {
 			m.TokenMemory = 2 << 30 // a chunk of 256 tokens takes 1 kB, so that the older half alone has a million

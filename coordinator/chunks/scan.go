@@ -95,6 +95,35 @@ func (t *Table) Rows() iter.Seq2[*Family, []byte] {
 	}
 }
 
+// HashesIncludingHidden is like Rows, but also yields the chunks that only hidden instances hold.
+func (t *Table) HashesIncludingHidden() iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		var hashes []byte
+		var ends []int
+		notDropped := func(x rows.Record) bool { return !t.marks[x.Holder()].dropped }
+		for at, end := uint32(1), uint32(2); at < end; {
+			hashes, ends = hashes[:0], ends[:0]
+			t.mu.RLock()
+			end = t.rows.End()
+			for to := min(end, at+1024); at < to; at++ {
+				r := t.rows.At(at)
+				if slices.ContainsFunc(t.rows.Records(r), notDropped) {
+					hashes = t.appendHash(hashes, r, t.long[at])
+					ends = append(ends, len(hashes))
+				}
+			}
+			t.mu.RUnlock()
+			start := 0
+			for _, next := range ends {
+				if !yield(hashes[start:next]) {
+					return
+				}
+				start = next
+			}
+		}
+	}
+}
+
 // Claims yields the hashes of all chunks of which somebody has one of the first 16 ranks, once
 // for each space. It reads all rows, but the writer goes on. A hash is valid until the next.
 func (t *Table) Claims() iter.Seq[[]byte] {

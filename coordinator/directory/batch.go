@@ -45,6 +45,10 @@ type Content struct {
 	// set, Tokens is not.
 	Packed []byte
 	Width  int // bytes of a token in Packed
+	// Parent is the hash of the preceding chunk, or empty for the first chunk of a prompt. Unless ParentKnown is true,
+	// it is only the server's claim, which Directory.ResolveParents verifies and the log does not carry.
+	Parent      []byte
+	ParentKnown bool
 }
 
 // MaxSeq is the highest number that a batch or a part can have, so that it can be counted on.

@@ -25,6 +25,7 @@ func (d *Directory) setChunkSize(size int64) {
 		d.contents = d.contents.reindexed(index)
 	}
 	d.chunkSize = size
+	d.indexPrefixFragments(size)
 }
 
 // ChangeChunkSize is like Bind, but also replaces an existing chunk size if no server is registered or force is set. It
@@ -41,6 +42,7 @@ func (d *Directory) ChangeChunkSize(size int64, force bool) int64 {
 	}
 	if d.chunkSize != 0 {
 		d.contents = contents{generation: d.contents.generation + 1}
+		d.Prefixes().Reset()
 		d.loads++
 		table := chunks.New(d.TableOptions())
 		for c := range d.streams.each() {

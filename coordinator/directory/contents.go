@@ -7,8 +7,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 )
 
-// contents holds what chunks consist of, in two generations. A proposer names the next
-// generation when the younger one has grown enough; that drops the older one.
+// contents holds the token IDs of the replicated state below format level 4, in two generations. A proposer starts the
+// next generation when the younger one has grown enough, which drops the older one. It is empty after DropGenerations,
+// and the methods of this file then read the prefix store.
 type contents struct {
 	generation uint64
 	young, old generation
@@ -105,9 +106,13 @@ func (c *contents) add(one blend.Chunk, index indexed) {
 // learn puts what a batch says of contents, and takes over from the older generation what was read.
 // Only whoever changes the directory may call it.
 func (d *Directory) learn(b *Batch) {
+	d.storePrefixes(b.Contents)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.recordTokenSender(b)
+	if d.prefixStoreOnly {
+		return
+	}
 	c, steps, index := &d.contents, 0, d.indexed(d.chunkSize)
 	step := func() { steps++; d.letReadersIn(steps) }
 	for i := range b.Contents {
@@ -160,6 +165,14 @@ func (t texts) public() (out []Content) {
 
 // Content returns what a chunk consists of, if that is known.
 func (d *Directory) Content(hash []byte) (Content, bool) {
+	if d.usesPrefixStore() {
+		info, _ := d.Prefixes().Lookup(hash)
+		ids, known := d.Prefixes().AppendTokens(make([]uint32, 0, info.NumTokens), hash)
+		if !known {
+			return Content{}, false
+		}
+		return Content{Hash: hash, Offset: info.Offset, Tokens: ids}, true
+	}
 	d.mu.RLock()
 	c := d.contents.find(hash)
 	d.mu.RUnlock()
@@ -173,6 +186,10 @@ func (d *Directory) Content(hash []byte) (Content, bool) {
 func (d *Directory) ContentLen(hash []byte) (tokens int, ok bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
+	if d.prefixStoreOnly {
+		info, known := d.Prefixes().Lookup(hash)
+		return info.NumTokens, known
+	}
 	if c := d.contents.find(hash); c != nil {
 		return c.Len(), true
 	}
@@ -184,6 +201,9 @@ func (d *Directory) ContentLen(hash []byte) (tokens int, ok bool) {
 func (d *Directory) Young(hash []byte) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
+	if d.prefixStoreOnly {
+		return !d.Prefixes().Needs(hash)
+	}
 	return d.contents.young.places[string(hash)] != nil
 }
 
@@ -207,6 +227,9 @@ func (d *Directory) Turn(generation uint64) {
 func (d *Directory) Fragments() (in []*blend.Index) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
+	if d.prefixStoreOnly {
+		return d.Prefixes().Fragments()
+	}
 	for _, g := range []*generation{&d.contents.old, &d.contents.young} {
 		if g.index != nil {
 			in = append(in, g.index)
@@ -234,6 +257,9 @@ func (d *Directory) FragmentCounts(claims bool) (n FragmentCounts) {
 		texts, slots := x.Size()
 		n.Texts, n.Slots = n.Texts+texts, n.Slots+slots
 	}
+	if d.usesPrefixStore() {
+		n.Chunks, n.Texts, n.Slots = d.Prefixes().FragmentSize()
+	}
 	n.Spaces = d.Chunks().Spaces()
 	if claims {
 		for hash := range d.Chunks().Claims() {
@@ -249,6 +275,9 @@ func (d *Directory) FragmentCounts(claims bool) (n FragmentCounts) {
 func (d *Directory) fragment(hash []byte) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
+	if d.prefixStoreOnly {
+		return d.Prefixes().IsFragment(hash)
+	}
 	c := d.contents.find(hash)
 	return c != nil && c.Offset >= 0 && d.indexed(d.chunkSize).has(c.Len())
 }

@@ -5,6 +5,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -45,6 +46,8 @@ type Directory struct {
 	copying atomic.Pointer[copyings]
 
 	// The following fields are local to this replica.
+	prefixes        atomic.Pointer[prefixstore.Store]
+	resolver        atomic.Pointer[prefixstore.Resolver]
 	multiNode       atomic.Pointer[map[string]bool] // see SetMultiNode
 	deleteObservers atomic.Pointer[[]DeleteObserver]
 	tokenSenders    map[string]bool   // by server ID; guarded by mu
@@ -72,6 +75,7 @@ type state struct {
 	tickets      Tickets
 
 	awaitingContact restoreMark // see AwaitingContact
+	prefixStoreOnly bool        // see DropGenerations
 }
 
 // Chunks returns the table of placements. Ask again for each request, because a restored

@@ -63,6 +63,8 @@ type Whole struct {
 	Tickets      Tickets
 	PinObjects   PinState
 	Restored     Restored
+	// PrefixStoreOnly is true after Directory.DropGenerations. Old and Young are then empty.
+	PrefixStoreOnly bool
 }
 
 // Captured is a Directory between two changes, to be read beside later ones.
@@ -92,7 +94,7 @@ func (d *Directory) Capture() *Captured {
 }
 
 func (d *Directory) untouched() bool {
-	if len(d.tickets.Recent) > 0 {
+	if len(d.tickets.Recent) > 0 || d.prefixStoreOnly {
 		return false
 	}
 	return d.chunkSize == 0 && d.changes == (Changes{}) && d.counts == (Counts{}) && d.defaultQuota == 0 &&
@@ -110,6 +112,7 @@ func (c *Captured) Whole() *Whole {
 		PinObjects: c.pinTable.export(),
 	}
 	w.Tickets = c.tickets
+	w.PrefixStoreOnly = c.prefixStoreOnly
 	w.Restored = c.replicatedMarks()
 	w.Jobs = c.jobs.all.all()
 	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
@@ -142,15 +145,24 @@ func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err err
 		s.leases.add(pinOf(p.Key), p.Lease)
 	}
 	s.tickets = w.Tickets
+	s.prefixStoreOnly = w.PrefixStoreOnly
 	index := d.indexed(w.ChunkSize)
 	s.contents.put(w.Old, index)
 	s.contents.turn(w.Generation)
 	s.contents.put(w.Young, index)
-	return func() { d.replace(s, table) }, nil
+	return func() {
+		d.replace(s, table)
+		d.Prefixes().ImportDone()
+		d.storePrefixes(w.Old)
+		d.storePrefixes(w.Young)
+	}, nil
 }
 
 // Reset makes the state that of a new Directory.
-func (d *Directory) Reset() { d.replace(state{}, nil) }
+func (d *Directory) Reset() {
+	d.replace(state{}, nil)
+	d.Prefixes().Reset()
+}
 
 func (d *Directory) replace(s state, table *chunks.Table) {
 	d.mu.Lock()
@@ -160,5 +172,6 @@ func (d *Directory) replace(s state, table *chunks.Table) {
 	d.noted.Add(1)
 	d.loads++
 	d.table.Store(table)
+	d.indexPrefixFragments(d.chunkSize)
 	d.Applied()
 }

@@ -68,12 +68,15 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 				continue
 			}
 			taken = append(taken, b)
-			d.contents.put(b.Contents, d.indexed(d.chunkSize))
+			if !d.prefixStoreOnly {
+				d.contents.put(b.Contents, d.indexed(d.chunkSize))
+			}
 		}
 	}
 	d.mu.Unlock()
 
 	for _, b := range taken {
+		d.storePrefixes(b.Contents)
 		b.change(d.Chunks())
 	}
 	return next

@@ -15,19 +15,32 @@ const contentsStay = 5 * time.Second
 // wanted now: contents are useful but not needed, and many times as large as the rest, so events come first
 // when the queue grows.
 func (o *Outbox) Wanted() func(hash []byte) bool {
-	_, bytes := o.opts.Directory.ContentSpace()
-	stays, queued := o.stays(), o.Figures().Bytes
-	if o.opts.TokenMemory <= 0 || stays && bytes+queued >= o.opts.TokenMemory/2 || queued > o.opts.MaxBytes/8 {
+	d := o.opts.Directory
+	if o.opts.TokenMemory <= 0 || !o.hasRoomForContents() {
 		return nil
+	}
+	needed := func(hash []byte) bool { return !d.Young(hash) }
+	if d.KnowsLevel4() {
+		needed = d.Prefixes().Needs
 	}
 	read := map[string]bool{} // a server reports a chunk once for each tier
 	return func(hash []byte) bool {
-		if read[string(hash)] || o.opts.Directory.Young(hash) {
+		if read[string(hash)] || !needed(hash) {
 			return false
 		}
 		read[string(hash)] = true
 		return true
 	}
+}
+
+// hasRoomForContents reports whether the queue and, below format level 4, the younger generation take more token IDs.
+func (o *Outbox) hasRoomForContents() bool {
+	queued := o.Figures().Bytes
+	if o.opts.Directory.KnowsLevel4() {
+		return queued <= o.opts.MaxBytes/2
+	}
+	_, bytes := o.opts.Directory.ContentSpace()
+	return queued <= o.opts.MaxBytes/8 && (!o.stays() || bytes+queued < o.opts.TokenMemory/2)
 }
 
 // stays reports whether it is too early for the next generation.

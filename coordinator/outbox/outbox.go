@@ -27,7 +27,8 @@ type Options struct {
 	Level func() int
 	// MaxBytes bounds the queue (256 MiB). One request may exceed it if the queue is empty.
 	MaxBytes int64
-	// TokenMemory is how many bytes of token ids the state may keep; 0 for none.
+	// TokenMemory is how many bytes of token IDs the state may keep below format level 4. With 0, the outbox
+	// proposes no token IDs at any level.
 	TokenMemory int64
 	// DrainTimeout is how long Serve goes on after its context has ended (5 s).
 	DrainTimeout time.Duration
@@ -130,6 +131,7 @@ func (o *Outbox) Try(ctx context.Context, batches []directory.Batch) (Answer, er
 func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats bool) (Answer, error) {
 	done := make(chan struct{})
 	r := &request{ended: func() { close(done) }}
+	o.opts.Directory.ResolveParents(batches)
 	parts := r.split(batches)
 	if len(parts) == 0 {
 		return r.Answer, nil
@@ -164,6 +166,7 @@ func (o *Outbox) Feed(source string, read []directory.Position, batches []direct
 	if len(batches) == 0 { // one that says nothing takes the positions along
 		batches = []directory.Batch{{Type: directory.Store}}
 	}
+	o.opts.Directory.ResolveParents(batches)
 	parts := r.split(batches)
 	for i := range parts {
 		parts[i].stream = source

@@ -2,7 +2,6 @@ package servers
 
 import (
 	"cmp"
-	"errors"
 	"sync/atomic"
 	"time"
 
@@ -24,7 +23,7 @@ type Options struct {
 	Client    *Client
 	Eviction  Eviction
 
-	// Texts opens the token IDs of the known chunks. Without it, drains and warm-ups fail.
+	// Texts opens the token IDs of the known chunks. The default is the directory's prefix store.
 	Texts func() (Texts, error)
 	// Leader is asked for the progress of jobs below format level 4. Without it, only their results are known.
 	Leader alive.Leader
@@ -63,7 +62,7 @@ func NewCommander(o Options) *Commander {
 		o.Now = time.Now
 	}
 	if o.Texts == nil {
-		o.Texts = func() (Texts, error) { return nil, errors.New("this replica has no token IDs") }
+		o.Texts = func() (Texts, error) { return storedTexts{o.Directory}, nil }
 	}
 	if o.Client != nil {
 		limited := *o.Client // with the same connections

@@ -26,7 +26,8 @@ const (
 
 // Reasons why chunks are unsaved.
 const (
-	reasonTokensForgotten     = "tokens_forgotten"     // the token IDs or the parent of the chunk are unknown
+	reasonTokensForgotten     = "tokens_forgotten"     // the prefix store lacks the token IDs of the chunk
+	reasonParentUnknown       = "parent_unknown"       // the chunk cannot be traced to the beginning of its prompt
 	reasonNoTokens            = "no_tokens"            // the server never reports token IDs
 	reasonNoOtherServer       = "no_other_server"      // no eligible server has an engine for the model
 	reasonNoRoom              = "no_room"              // the eligible servers have no room in L1

@@ -217,9 +217,12 @@ func (c *copier) plan(ctx context.Context, toLoad []*wantedChunk, orphanReason s
 		return err
 	}
 	for _, w := range orphans {
-		tokens, known := c.directory.ContentLen([]byte(w.Hash))
-		w.ignored = known && int64(tokens) < c.directory.ChunkSize()
+		info, known := c.directory.Prefixes().Lookup([]byte(w.Hash))
+		w.ignored = known && int64(info.NumTokens) < c.directory.ChunkSize()
 		w.skipReason = orphanReason
+		if known {
+			w.skipReason = reasonParentUnknown
+		}
 	}
 	for _, p := range prefixes {
 		p.needsStaging = p.needsStaging && c.isDrain

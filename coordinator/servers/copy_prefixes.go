@@ -5,14 +5,16 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
 // A server computes the keys of a prefetch from token IDs, starting at the beginning of the prompt.
 // This file therefore groups the chunks that a job wants to copy into prompt prefixes.
 
-// Texts provides the token IDs and the parent of chunks. *feed.Texts implements it.
+// Texts provides the token IDs and the parent of chunks.
 type Texts interface {
 	// Read catches up with the directory. If ctx ends meanwhile, the Texts must not be used again.
 	Read(ctx context.Context)
@@ -23,8 +25,30 @@ type Texts interface {
 	Append(dst []uint32, hash string) []uint32
 }
 
-// tokenSource shares one Texts among all running drains and warm-ups, because each Texts needs memory
-// for every known chunk.
+// maxParentSearch limits how long one pass of a job searches for unknown parents.
+const maxParentSearch = 20 * time.Second
+
+// storedTexts reads the replica's prefix store.
+type storedTexts struct{ directory *directory.Directory }
+
+func (t storedTexts) Read(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, maxParentSearch)
+	defer cancel()
+	t.directory.Prefixes().ResolveOrphans(ctx)
+}
+
+func (t storedTexts) Parent(hash string) (parent string, known bool) {
+	info, _ := t.directory.Prefixes().Lookup([]byte(hash))
+	// No prefetch can load the partial chunk at the end of a prompt.
+	return string(info.Parent), info.ParentKnown && int64(info.NumTokens) >= t.directory.ChunkSize()
+}
+
+func (t storedTexts) Append(dst []uint32, hash string) []uint32 {
+	dst, _ = t.directory.Prefixes().AppendTokens(dst, []byte(hash))
+	return dst
+}
+
+// tokenSource shares one Texts among all running drains and warm-ups.
 //
 // Concurrency: all methods may be called from any goroutine.
 type tokenSource struct {
@@ -71,7 +95,7 @@ func (s *tokenSource) prefixes(ctx context.Context, wanted []*wantedChunk) (all 
 }
 
 // chain returns the hashes of a chunk and all of its ancestors, first chunk first. It reports false if
-// some have been dropped from the token store since the chunk was planned.
+// some have been dropped from the prefix store since the chunk was planned.
 func (s *tokenSource) chain(last string) (hashes []string, known bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,7 +124,9 @@ func (s *tokenSource) tokenIDs(hashes []string) (tokens []int64, known bool) {
 		if _, known := s.texts.Parent(hash); !known {
 			return nil, false
 		}
-		ids = s.texts.Append(ids[:0], hash)
+		if ids = s.texts.Append(ids[:0], hash); len(ids) == 0 {
+			return nil, false
+		}
 		for _, id := range ids {
 			tokens = append(tokens, int64(id))
 		}

@@ -239,7 +239,7 @@ func (d *drainRun) orphanReason(toLoad []*wantedChunk) string {
 		return reasonTokensForgotten
 	}
 	hasTokens := func(w *wantedChunk) bool {
-		_, known := d.directory.ContentLen([]byte(w.Hash))
+		_, known := d.directory.Prefixes().Lookup([]byte(w.Hash))
 		return known
 	}
 	if slices.ContainsFunc(toLoad, hasTokens) {

@@ -19,7 +19,6 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -69,11 +68,10 @@ func withJobFleet(t *testing.T, servers int, configure func(i int, o *simserver.
 			return f.level
 		}}
 		f.state = memlog.New(coordinator.Plane{Directory: f.dir})
-		texts, err := feed.New(feed.Options{Directory: f.dir})
-		f.check(err)
+		var err error
 		f.Commander = NewCommander(Options{
 			Log: f.state, Registry: f.state.Registry, Directory: f.dir, Client: NewClient("", f),
-			Texts: func() (Texts, error) { return texts.Texts() }, Leader: soleLeader{},
+			Leader: soleLeader{},
 		})
 		f.sim, err = simserver.NewFleet(simserver.FleetOptions{
 			Servers:   servers,

@@ -70,7 +70,7 @@ func (w *warmRun) survey(ctx context.Context) error {
 	}
 
 	orphanReason := reasonTokensForgotten
-	if generation, bytes := w.directory.ContentSpace(); generation == 0 && bytes == 0 {
+	if stats := w.directory.Prefixes().Stats(); stats.Chunks == 0 && stats.Rejected+stats.Damaged == 0 {
 		orphanReason = reasonNoTokens
 	}
 	return w.plan(ctx, w.scanned, orphanReason)

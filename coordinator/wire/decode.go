@@ -214,8 +214,9 @@ const maxSalt = 128
 var (
 	entryFields = rest.Schema{{Name: "key", Kind: rest.KindAny, Required: true}, integer("size_bytes", false),
 		{Name: "token_ids", Kind: rest.KindInts}, integer("token_offset", false)}
-	entryNames = entryFields.Names()
-	keyFields  = rest.Schema{{Name: "chunk_hash_hex", Kind: rest.KindString, Required: true}, name("model_name"),
+	parentField = rest.Schema{{Name: "parent_hash_hex", Kind: rest.KindAny}}
+	entryNames  = append(entryFields.Names(), parentField.Names()...)
+	keyFields   = rest.Schema{{Name: "chunk_hash_hex", Kind: rest.KindString, Required: true}, name("model_name"),
 		integer("kv_rank", true), integer("object_group_id", false), {Name: "cache_salt", Kind: rest.KindString},
 		{Name: "tags", Kind: rest.KindTexts}}
 )
@@ -249,6 +250,7 @@ func (d *decoder) entry(loc []any, raw []byte, g *groups) {
 		// LMCache takes any integers as token ids, but can use them only if all fit into 32 bits.
 		if ids, odd := rest.TokenIDs(v[2].Ints, nil); odd < 0 && !v[2].Beyond() && len(ids) > 0 && g.wants(c, k.Hash) {
 			g.content(k.Hash, offset, ids)
+			g.claimParent(parentField.Find(raw)[0].Raw)
 		}
 	case d.invalid == nil:
 		d.invalid = invalid

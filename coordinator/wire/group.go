@@ -2,6 +2,7 @@ package wire
 
 import (
 	"bytes"
+	"encoding/hex"
 	"hash/maphash"
 	"math"
 	"sync"
@@ -95,6 +96,17 @@ func (g *groups) content(hash []byte, offset int64, tokens []uint32) {
 	all := g.packed[at:len(g.packed):len(g.packed)]
 	c.Hash, c.Packed = all[:len(hash):len(hash)], all[len(hash):]
 	g.contents = append(g.contents, c)
+}
+
+// claimParent records the parent_hash_hex of the entry whose content was added last. raw is the field's JSON value, or
+// nil. The claim is only a hint that is verified later, so an invalid one is ignored, as LMCache's releases ignore it.
+func (g *groups) claimParent(raw []byte) {
+	if len(raw) <= 2 || len(raw) > 2+hex.EncodedLen(chunks.MaxHash) || raw[0] != '"' {
+		return
+	}
+	if parent, err := hex.AppendDecode(nil, raw[1:len(raw)-1]); err == nil {
+		g.contents[len(g.contents)-1].Parent = parent
+	}
 }
 
 // family returns the place of a key's family, which is added if it is new, and of its rank within that.

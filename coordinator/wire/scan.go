@@ -288,8 +288,12 @@ func (s *scanner) content(i int, g *groups, c *chunk, hash []byte) (next int, ok
 		g.content(hash, offset, s.tokens)
 	}
 	if next, more := rest.Expect(s.b, i, ","); more { // of a newer version
-		known := [...][]byte{{}, {}, {}, {}} // entryFields have been there
-		return rest.ScanFields(s.b, next, inEntry, entryNames, known[:], -1, nil)
+		known := [...][]byte{{}, {}, {}, {}, nil} // entryFields have been there; parentField may follow
+		next, ok = rest.ScanFields(s.b, next, inEntry, entryNames, known[:], -1, nil)
+		if ok && len(s.tokens) > 0 {
+			g.claimParent(known[len(known)-1])
+		}
+		return next, ok
 	}
 	return rest.Expect(s.b, i, "}")
 }

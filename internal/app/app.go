@@ -19,7 +19,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
@@ -56,7 +55,6 @@ type process struct {
 	query   *query.Endpoint
 	prompts *promptkeys.Finder
 	engines routers.Finder         // what is in GPU memory; nil if engines do not tell
-	feed    *feed.Feed             // the MP servers' plane as routers see it
 	metrics []prometheus.Collector // of what routers ask and hear
 
 	// What the planes add.
@@ -111,7 +109,9 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		return err
 	}
 	defer p.close()
-	for _, add := range []func() error{p.addAccess, p.addBackups, p.addRouters, p.addController, p.addCoordinator} {
+	for _, add := range []func() error{
+		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addController, p.addCoordinator,
+	} {
 		if err := add(); err != nil {
 			return err
 		}

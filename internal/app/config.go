@@ -92,6 +92,7 @@ type Coordinator struct {
 	Keys          []string      // API keys: accepted if Addr is set, and the first one is shown to MP servers
 	HashAlgorithm string        // as tokens.New takes it; "" for LMCache's default
 	TokenMemory   int64         // bytes for the token ids of chunks; 0 for none
+	TokenDisk     int64         // disk budget of the prefix store, in bytes; 0 for the default
 	Blend         bool          // find fragments of prompts, too
 	BlendStride   int
 	Eviction      servers.Eviction

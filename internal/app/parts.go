@@ -97,7 +97,6 @@ func (p *process) addRouters() error {
 	if err != nil {
 		return Error{err}
 	}
-	p.feed = servers
 	finders := []routers.Finder{&httpapi.Engines{State: p.state, Prompts: p.prompts}, servers}
 	events := publish.Options{
 		Source: servers, Connect: p.Routers.Connect, Ready: p.node.Ready, Logger: p.log.Named("routers"),
@@ -289,7 +288,7 @@ func (p *process) addCoordinator() error {
 	client := servers.NewClient(cmp.Or(c.Keys...), nil) // servers take the same keys
 	commander := servers.NewCommander(servers.Options{
 		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
-		Texts: func() (servers.Texts, error) { return p.feed.Texts() }, Leader: p.node, Logger: p.log.Named("servers"),
+		Leader: p.node, Logger: p.log.Named("servers"),
 	})
 	healer := heal.New(heal.Options{Log: p.node, Directory: p.directory,
 		Servers: client, Logger: p.log.Named("healing")})

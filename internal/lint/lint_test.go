@@ -66,15 +66,18 @@ var mayImport = map[string][]string{
 	"routers/publish/tree": {"routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
 	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
+	// coordinator/internal/prefixstore has the token IDs and parents of chunks, outside the replicated state.
+	"coordinator/internal/prefixstore": {"internal/codec", "coordinator/blend"},
 	// coordinator/chunks/internal/rows has the memory of the table of placements.
 	"coordinator/chunks/internal/rows": {},
 	// Neither plane imports the other.
-	"coordinator/chunks":    {"coordinator/chunks/internal/rows"},
-	"coordinator/blend":     {},
-	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens"},
-	"coordinator/tokens":    {"lmcache"}, // for Python's hash, which servers of both planes use
-	"coordinator/wire":      {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
-	"coordinator":           {"internal/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},
+	"coordinator/chunks": {"coordinator/chunks/internal/rows"},
+	"coordinator/blend":  {},
+	"coordinator/directory": {"registry", "coordinator/blend", "coordinator/chunks", "coordinator/tokens",
+		"coordinator/internal/prefixstore"},
+	"coordinator/tokens": {"lmcache"}, // for Python's hash, which servers of both planes use
+	"coordinator/wire":   {"registry", "fsm", "coordinator/chunks", "coordinator/directory", "httpapi/rest"},
+	"coordinator":        {"internal/codec", "registry", "fsm", "coordinator/chunks", "coordinator/directory"},
 	"coordinator/api": {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks",
 		"coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox",
 		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
@@ -89,13 +92,13 @@ var mayImport = map[string][]string{
 		"coordinator/servers"},
 	"coordinator/relay": {"httpapi/rest", "httpapi/scrape"},
 	"coordinator/feed": {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts",
-		"coordinator/tokens", "routers"},
+		"coordinator/internal/prefixstore", "coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
 		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
 		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
-		"coordinator/outbox", "coordinator/servers", "routers", "routers/engines", "routers/podmap", "routers/publish",
-		"routers/query"},
+		"coordinator/outbox", "coordinator/servers", "coordinator/tokens", "routers", "routers/engines",
+		"routers/podmap", "routers/publish", "routers/query"},
 	"cmd": {"registry", "fsm", "cluster", "backup", "executor", "httpapi", "httpapi/replica", "coordinator",
 		"coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens",
 		"internal/app"},

@@ -1,0 +1,156 @@
+package directory
+
+import (
+	"iter"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+)
+
+// The prefix store receives the token IDs of every applied batch, at every format level. It is local to the replica, so
+// no result of Apply may depend on it. Below level 4, the state also keeps token IDs in two generations (contents.go).
+
+// PrefixStoreOptions configure the prefix store of a Directory.
+type PrefixStoreOptions = prefixstore.Options
+
+// PrefixServeOptions configure the background work of the prefix store.
+type PrefixServeOptions = prefixstore.ServeOptions
+
+// MaxPrefixRequestBytes limits the request of a replica that fetches token IDs from another one.
+const MaxPrefixRequestBytes = prefixstore.MaxRequestBytes
+
+// DefaultPrefixStoreBudget is the default disk budget of the prefix store, in bytes.
+const DefaultPrefixStoreBudget = prefixstore.DefaultBudget
+
+// OpenPrefixStore replaces the default prefix store, which is in memory. Call it before any other method, and close the
+// store when the directory is no longer used.
+func (d *Directory) OpenPrefixStore(o PrefixStoreOptions) { d.prefixes.Store(prefixstore.New(o)) }
+
+// Prefixes returns the prefix store. It is the same for the life of the directory.
+func (d *Directory) Prefixes() *prefixstore.Store {
+	if s := d.prefixes.Load(); s != nil {
+		return s
+	}
+	hasher, _ := tokens.New(tokens.Blake3, tokens.DefaultChunkSize) // These arguments are valid.
+	d.prefixes.CompareAndSwap(nil, prefixstore.New(prefixstore.Options{Hash: hasher.Next}))
+	return d.prefixes.Load()
+}
+
+// DropGenerations removes the token IDs from the replicated state for good. The first events entry of format level 4
+// does that. From then on, only the prefix store has token IDs, and snapshots include its content.
+func (d *Directory) DropGenerations() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.prefixStoreOnly {
+		return
+	}
+	d.prefixStoreOnly = true
+	d.contents = contents{generation: d.contents.generation}
+	d.loads++
+	d.indexPrefixFragments(d.chunkSize)
+}
+
+// usesPrefixStore reports whether DropGenerations was called.
+func (d *Directory) usesPrefixStore() bool {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.prefixStoreOnly
+}
+
+// indexPrefixFragments makes the prefix store keep the index for CacheBlend, if that is its job. The caller holds mu.
+func (d *Directory) indexPrefixFragments(chunkSize int64) {
+	if d.Blend && d.prefixStoreOnly {
+		d.Prefixes().IndexFragments(int(d.indexed(chunkSize)))
+	}
+}
+
+// prefixChunk returns the content in the form of the prefix store.
+func (c *Content) prefixChunk() prefixstore.Chunk {
+	chunk := prefixstore.Chunk{Hash: c.Hash, Offset: c.Offset, Packed: c.Packed, Width: c.Width,
+		Parent: c.Parent, ParentKnown: c.ParentKnown}
+	if chunk.Packed == nil {
+		chunk.Packed, chunk.Width = PackTokens(nil, c.Tokens)
+	}
+	return chunk
+}
+
+// storePrefixes adds contents to the prefix store. The caller must not hold mu.
+func (d *Directory) storePrefixes(all []Content) {
+	if len(all) == 0 {
+		return
+	}
+	store := d.Prefixes()
+	store.CollectIfUnattended(d)
+	for i := range all {
+		chunk := all[i].prefixChunk()
+		store.Put(&chunk)
+	}
+}
+
+// ResolveParents sets the verified parents in the contents of batches that this replica is about to propose. The
+// batches must be in the order in which their servers sent them. Below format level 4, the log carries no parents.
+func (d *Directory) ResolveParents(batches []Batch) {
+	if !d.KnowsLevel4() {
+		for i := range batches {
+			for j := range batches[i].Contents {
+				batches[i].Contents[j].Parent = nil
+			}
+		}
+		return
+	}
+	resolver := d.resolver.Load()
+	if resolver == nil {
+		d.resolver.CompareAndSwap(nil, prefixstore.NewResolver(d.Prefixes()))
+		resolver = d.resolver.Load()
+	}
+	var chunks []prefixstore.Chunk
+	for i := range batches {
+		b := &batches[i]
+		if b.Type == Access || b.Type == Store {
+			for _, r := range b.Runs {
+				resolver.Used(b.Instance, r.Hashes, b.Families[r.Family].Width)
+			}
+		}
+		chunks = chunks[:0]
+		for j := range b.Contents {
+			chunks = append(chunks, b.Contents[j].prefixChunk())
+		}
+		resolver.Resolve(b.Instance, chunks)
+		for j, c := range chunks {
+			b.Contents[j].Parent, b.Contents[j].ParentKnown = c.Parent, c.ParentKnown
+		}
+	}
+}
+
+// CachedChunks yields the hash of each chunk that lookups find, once for each family. A hash is valid until the next.
+func (d *Directory) CachedChunks() iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		for _, hash := range d.Chunks().Rows() {
+			if !yield(hash) {
+				return
+			}
+		}
+	}
+}
+
+// ChunksInUse yields the hashes of the chunks whose token IDs the prefix store must keep: those that are cached, also
+// by a silent server, and those that are pinned. A hash may come more than once, and is valid until the next.
+func (d *Directory) ChunksInUse() iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		for hash := range d.Chunks().HashesIncludingHidden() {
+			if !yield(hash) {
+				return
+			}
+		}
+		for pinned := range listed(d, &d.pinTable.chunks).each() {
+			if !yield([]byte(pinned.Hash)) {
+				return
+			}
+		}
+		for pin := range listed(d, &d.pins).each() {
+			if !yield(pin.Hash) {
+				return
+			}
+		}
+	}
+}

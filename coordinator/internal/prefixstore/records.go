@@ -1,0 +1,128 @@
+package prefixstore
+
+import (
+	"iter"
+	"math"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/codec"
+)
+
+// Snapshots and responses to peers carry chunks as a series of records. fsm/FORMATS.md specifies the encoding.
+
+const (
+	// recordsPerBlock is the size at which a series of records is cut, in bytes.
+	recordsPerBlock = 256 << 10
+	// importPatience is how long loading a snapshot waits, once, for a disk that has fallen behind.
+	importPatience = 10 * time.Second
+	// flagParentKnown is added to the token width in a record.
+	flagParentKnown = 0x80
+)
+
+func appendBytes(dst, b []byte) []byte { return append(codec.AppendUint(dst, uint64(len(b))), b...) }
+
+func appendRecord(dst []byte, c *Chunk) []byte {
+	flags := byte(c.Width)
+	if c.ParentKnown {
+		flags |= flagParentKnown
+	}
+	dst = appendBytes(append(dst, flags), c.Hash)
+	dst = appendBytes(dst, c.Parent)
+	dst = codec.AppendInt(dst, c.Offset)
+	return appendBytes(dst, c.Packed)
+}
+
+// readRecords calls use for each record. The chunk shares the memory of records.
+func readRecords(records []byte, use func(*Chunk)) error {
+	r := codec.Reader{Data: records}
+	var c Chunk
+	for r.Err == nil && r.Left() > 0 {
+		flags := r.Byte()
+		c = Chunk{Width: int(flags &^ flagParentKnown), ParentKnown: flags&flagParentKnown != 0}
+		c.Hash = r.Bytes(r.Count("bytes of a hash", 1))
+		c.Parent = r.Bytes(r.Count("bytes of a parent", 1))
+		c.Offset = r.Int()
+		c.Packed = r.Bytes(r.Count("bytes of token IDs", 1))
+		if r.Err == nil && (!c.valid() || c.Offset < -1 || c.Offset > math.MaxInt64-segmentSize) {
+			continue // Content is not state, so an unusable record must not make a snapshot unreadable.
+		}
+		if r.Err == nil {
+			use(&c)
+		}
+	}
+	return r.Err
+}
+
+// appendStored appends the record of a stored chunk, if there is one. scratch is reused between calls.
+func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
+	info, ok := s.Lookup(hash)
+	if !ok {
+		return dst
+	}
+	c := Chunk{Hash: hash, Offset: info.Offset, Parent: info.Parent, ParentKnown: info.ParentKnown}
+	if c.Packed, c.Width, ok = s.AppendPacked((*scratch)[:0], hash); !ok {
+		return dst
+	}
+	*scratch = c.Packed
+	return appendRecord(dst, &c)
+}
+
+// Export yields all chunks for a snapshot, in blocks of records. A block is valid until the next one.
+//
+// If the disk has no room for the records, Export yields nothing and marks the store as degraded: a snapshot that fails
+// would keep the log from being truncated.
+func (s *Store) Export() iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		if size := s.Stats().LiveBytes; s.opts.Path != "" && size > segmentSize && !s.hasDiskSpace(size-diskReserve/2) {
+			s.mu.Lock()
+			s.counters.setCondition(DiskFull)
+			s.mu.Unlock()
+			return
+		}
+		var block, scratch []byte
+		wanted := true
+		s.eachHash(func(n *node) bool { return n.hasTokens() }, func(hash []byte) bool {
+			if block = s.appendStored(block, hash, &scratch); len(block) >= recordsPerBlock {
+				wanted = yield(block)
+				block = block[:0]
+			}
+			return wanted
+		})
+		if wanted && len(block) > 0 {
+			yield(block)
+		}
+	}
+}
+
+// eachHash calls use, without holding the lock, for the hash of each node that matches. It ends if use returns false.
+func (s *Store) eachHash(matches func(*node) bool, use func(hash []byte) bool) {
+	var batch [][]byte
+	s.scan(s.mu.RLocker(), func(id nodeID, n *node) {
+		if matches(n) {
+			batch = append(batch, s.index.hash(id))
+		}
+	}, func() bool {
+		for _, hash := range batch {
+			if !use(hash) {
+				return false
+			}
+		}
+		batch = batch[:0]
+		return true
+	})
+}
+
+// Import adds a block of a snapshot. Garbage collection pauses until ImportDone is called, or for importGrace.
+func (s *Store) Import(records []byte) error {
+	s.mu.Lock()
+	s.importing = time.Now()
+	s.mu.Unlock()
+	return readRecords(records, func(c *Chunk) { s.put(c, false, importPatience) })
+}
+
+// ImportDone resumes garbage collection after a snapshot has been installed.
+func (s *Store) ImportDone() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.importing = time.Time{}
+}

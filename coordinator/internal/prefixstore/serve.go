@@ -1,0 +1,187 @@
+package prefixstore
+
+import (
+	"cmp"
+	"context"
+	"iter"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/kvctrl/kvctrl/internal/pause"
+)
+
+const (
+	// minCollectInterval is the shortest time between collection cycles. Large stores wait longer, so that collection
+	// takes at most 1/collectDutyCycle of a core, but never longer than maxCollectInterval.
+	minCollectInterval = 10 * time.Second
+	maxCollectInterval = 2 * time.Minute
+	collectDutyCycle   = 30
+
+	// The search for parents runs in slices, and pauses for three times as long as a slice took.
+	searchSlice       = 2 * time.Second
+	minSearchInterval = 100 * time.Millisecond
+
+	// The interval between fetches doubles while peers have nothing to give.
+	minFetchInterval = 2 * time.Second
+	maxFetchInterval = 2 * time.Minute
+
+	// quickCoverage is the longest time for which a request may count the coverage itself.
+	quickCoverage = 10 * time.Millisecond
+	// unattendedGrowth is the least growth, in bytes, after which CollectIfUnattended collects.
+	unattendedGrowth = 16 << 20
+)
+
+// Source says which chunks are in use. *directory.Directory implements it. A hash is valid until the next one.
+type Source interface {
+	// ChunksInUse yields the hashes of the chunks that are cached, also by a silent server, or pinned.
+	ChunksInUse() iter.Seq[[]byte]
+	// CachedChunks yields the hashes of the chunks that lookups find.
+	CachedChunks() iter.Seq[[]byte]
+}
+
+// ServeOptions configure Serve. Source is required.
+type ServeOptions struct {
+	Source Source
+	// Peers returns the other replicas. nil means that there are none.
+	Peers  func() []Peer
+	Logger hclog.Logger
+}
+
+// maintenance is the state of the background work.
+type maintenance struct {
+	mu           sync.Mutex
+	served       bool
+	collectAbove int64 // live bytes at which CollectIfUnattended collects
+	coverage     Coverage
+	coverageAt   time.Time
+	coverageTook time.Duration
+}
+
+// Serve collects garbage, searches for unknown parents and fetches missing content until ctx ends.
+func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
+	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
+	s.maintenance.mu.Lock()
+	s.maintenance.served = true
+	s.maintenance.mu.Unlock()
+	var loops sync.WaitGroup
+	loops.Go(func() { s.collectLoop(ctx, &o) })
+	loops.Go(func() { s.searchLoop(ctx) })
+	if o.Peers != nil {
+		loops.Go(func() { s.fetchLoop(ctx, &o) })
+	}
+	loops.Wait()
+	return nil
+}
+
+func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
+	logged := Healthy
+	for interval := minCollectInterval; pause.For(ctx, interval); {
+		began := time.Now()
+		s.Collect(ctx, o.Source.ChunksInUse())
+		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
+		if ctx.Err() == nil {
+			s.countCoverage(o.Source)
+		}
+
+		stats := s.Stats()
+		switch {
+		case stats.Condition == logged:
+		case stats.Condition == Healthy:
+			o.Logger.Info("the prefix store has recovered")
+		default:
+			o.Logger.Warn("the prefix store is degraded; router events and drains may miss chunks",
+				"condition", stats.Condition, "used_bytes", stats.UsedBytes, "budget_bytes", stats.BudgetBytes,
+				"rejected_chunks", stats.Rejected, "damaged_chunks", stats.Damaged, "error", stats.Error)
+		}
+		logged = stats.Condition
+	}
+}
+
+func (s *Store) searchLoop(ctx context.Context) {
+	for interval := minSearchInterval; pause.For(ctx, interval); {
+		began := time.Now()
+		slice, cancel := context.WithTimeout(ctx, searchSlice)
+		s.ResolveOrphans(slice)
+		cancel()
+		took := time.Since(began)
+		interval = max(3*took, minSearchInterval)
+		if took < searchSlice { // The search is complete, so its cost was mostly the scan for new work.
+			interval = max(min(20*took, 3*searchSlice), minSearchInterval)
+		}
+	}
+}
+
+func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
+	var lost uint64
+	interval, waited := minFetchInterval, time.Duration(0)
+	for pause.For(ctx, minFetchInterval) {
+		stats := s.Stats()
+		if stats.Damaged+stats.Rejected != lost && s.hasRoom() {
+			lost = stats.Damaged + stats.Rejected
+			interval = minFetchInterval
+		}
+		if waited += minFetchInterval; waited < interval || !s.hasRoom() {
+			continue
+		}
+		peers := o.Peers()
+		if len(peers) == 0 {
+			continue
+		}
+		fetched, err := s.Fetch(ctx, o.Source.ChunksInUse(), peers)
+		waited, interval = 0, min(2*interval, maxFetchInterval)
+		if fetched > 0 {
+			interval = minFetchInterval
+			o.Logger.Info("fetched missing token IDs from other replicas", "chunks", fetched)
+		}
+		if err != nil && ctx.Err() == nil {
+			o.Logger.Debug("cannot fetch token IDs from a replica", "error", err)
+		}
+	}
+}
+
+// hasRoom reports whether the store can take another segment.
+func (s *Store) hasRoom() bool {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return int64(s.inUse+1)*segmentSize <= s.opts.Budget && !s.backlogFull()
+}
+
+// CollectIfUnattended runs a collection cycle if the store is in memory, has grown by a quarter, and Serve has never
+// run. That bounds the store of a program that only replays a log.
+func (s *Store) CollectIfUnattended(source Source) {
+	m := &s.maintenance
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.served || s.opts.Path != "" || s.Stats().LiveBytes < max(m.collectAbove, unattendedGrowth) {
+		return
+	}
+	s.Collect(context.Background(), source.ChunksInUse())
+	live := s.Stats().LiveBytes
+	m.collectAbove = live + max(live/4, unattendedGrowth)
+}
+
+// RecentCoverage returns the coverage of the cached chunks. It counts now if that is quick, and otherwise returns the
+// count of the last collection cycle.
+func (s *Store) RecentCoverage(source Source) Coverage {
+	m := &s.maintenance
+	m.mu.Lock()
+	recent := m.coverage
+	reuse := m.coverageTook > quickCoverage && recent.Cached > 4096 && time.Since(m.coverageAt) < 2*maxCollectInterval
+	m.mu.Unlock()
+	if reuse {
+		return recent
+	}
+	return s.countCoverage(source)
+}
+
+func (s *Store) countCoverage(source Source) Coverage {
+	began := time.Now()
+	coverage := s.Coverage(source.CachedChunks())
+	m := &s.maintenance
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.coverage, m.coverageAt, m.coverageTook = coverage, time.Now(), time.Since(began)
+	return coverage
+}

@@ -1,0 +1,31 @@
+package coordinator
+
+import (
+	"iter"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/codec"
+)
+
+const (
+	// blockPrefixStore is the kind of the snapshot block that says that the state has no token IDs of its own any more.
+	blockPrefixStore = 11
+	// blockPrefixes is the kind of the blocks with the content of the prefix store. They follow blockPrefixStore. They
+	// differ between replicas, and the digest does not cover them.
+	blockPrefixes = 12
+)
+
+// prefixStoreSection has one block from the first events entry of format level 4 on.
+var prefixStoreSection = optionalSection{
+	kind: blockPrefixStore,
+	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+		return func(yield func(func(*codec.Fields)) bool) {
+			if w.PrefixStoreOnly {
+				yield(func(f *codec.Fields) { prefixStoreFields(f, w) })
+			}
+		}
+	},
+	read: prefixStoreFields,
+}
+
+func prefixStoreFields(f *codec.Fields, w *directory.Whole) { f.Flags(&w.PrefixStoreOnly) }

@@ -1,0 +1,65 @@
+package app
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"net/http"
+	"path/filepath"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+)
+
+const (
+	// prefixStoreFile is the name of the prefix store in the data directory.
+	prefixStoreFile = "prefixes.dat"
+	// prefixesPath is the route of the peer port at which a replica serves token IDs.
+	prefixesPath = "/prefixes/"
+)
+
+// addPrefixStore adds the store for the token IDs and parents of chunks. It comes before every part that reads them.
+func (p *process) addPrefixStore() error {
+	c, log := p.Coordinator, p.log.Named("prefix-store")
+	hasher, err := tokens.New(cmp.Or(c.HashAlgorithm, tokens.Blake3), tokens.DefaultChunkSize)
+	if err != nil {
+		return Error{fmt.Errorf("hash-algorithm: %w", err)}
+	}
+	options := directory.PrefixStoreOptions{Budget: c.TokenDisk, Memory: c.TokenMemory, Hash: hasher.Next}
+	if p.DataDir != "" {
+		options.Path = filepath.Join(p.DataDir, prefixStoreFile)
+	}
+	p.directory.OpenPrefixStore(options)
+	store := p.directory.Prefixes()
+	p.closers = append(p.closers, func() {
+		if err := store.Close(); err != nil {
+			log.Warn("cannot remove the prefix store", "error", err)
+		}
+	})
+	p.serve = append(p.serve, func(ctx context.Context) error {
+		return store.Serve(ctx, directory.PrefixServeOptions{Source: p.directory, Peers: p.prefixPeers, Logger: log})
+	})
+	p.peers[prefixesPath] = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, directory.MaxPrefixRequestBytes))
+		if err == nil {
+			body, err = store.ServePeer(body)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		_, _ = w.Write(body) // A peer that does not get the response asks again.
+	})
+	return nil
+}
+
+// prefixPeers returns one function for each other replica, which requests token IDs from that replica.
+func (p *process) prefixPeers() (peers []func(context.Context, []byte) ([]byte, error)) {
+	for _, id := range p.node.OtherMembers() {
+		peers = append(peers, func(ctx context.Context, request []byte) ([]byte, error) {
+			return p.node.AskMember(ctx, id, prefixesPath, request)
+		})
+	}
+	return peers
+}
