@@ -205,9 +205,22 @@ func printStatus(w io.Writer, s replica.Status) {
 	}
 	rowf(w, "In-process engines: %s, %s", count(s.Workers, "worker"), count(s.Keys, "key"))
 	rowf(w, "MP servers: %d, %s", s.Servers, size)
+	printPrefixStore(w, s)
 	rowf(w, "Raft log on %s: %s, last snapshot at index %d", s.NodeID, sizeText(s.LogBytes), s.LastSnapshotIndex)
 	printLevel(w, s.Status)
 	printHash(w, s)
+}
+
+// printPrefixStore prints the share of cached chunks that KV events and drains can use.
+func printPrefixStore(w io.Writer, s replica.Status) {
+	p := s.PrefixStore
+	if p == nil || p.CachedChunks == 0 {
+		return
+	}
+	percent := func(n int64) float64 { return float64(n*1000/p.CachedChunks) / 10 } // never rounded up to 100
+	rowf(w, "Prefix store on %s: token IDs for %.1f%% and parents for %.1f%% of %s, %s of %s used", s.NodeID,
+		percent(p.WithTokenIDs), percent(p.WithParent), count(p.CachedChunks, "cached chunk"),
+		sizeText(p.UsedBytes), sizeText(p.BudgetBytes))
 }
 
 // printLevel prints the format level, and during an upgrade which replicas hold it down.

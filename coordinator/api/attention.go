@@ -87,6 +87,7 @@ var repairs = map[string]string{
 func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	now := s.sample()
 	st.Servers, st.ChunkSize = len(now.Servers), now.ChunkSize
+	describePrefixStore(now.prefixes, st, wrong)
 	add := func(id string, urgent bool, code, detail, advice string) {
 		kind := "MP server"
 		if strings.HasPrefix(code, "pool") {

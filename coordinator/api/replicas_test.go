@@ -20,7 +20,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/feed"
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
@@ -166,14 +165,7 @@ func (c *replicas) build(r *standing) {
 	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""),
 		&http.Transport{DialContext: r.dial(c), DisableKeepAlives: true})
 	o.Commander = servers.NewCommander(servers.Options{Log: r.node, Registry: r.state.Registry, Directory: r.dir,
-		Client: o.Servers, Eviction: c.eviction, Leader: r.node,
-		Texts: func() (servers.Texts, error) {
-			f, err := feed.New(feed.Options{Directory: r.dir, HashAlgorithm: "blake3", TextMemory: o.TokenMemory})
-			if err != nil {
-				return nil, err
-			}
-			return f.Texts()
-		}})
+		Client: o.Servers, Eviction: c.eviction, Leader: r.node})
 	o.Loops["eviction"] = &o.Commander.Looks
 	r.tasks, r.moves = o.Commander.LeaderTasks(), o.Commander.PeerHandler()
 	if r.api, err = New(o); err != nil {

@@ -91,6 +91,7 @@ func (s *Server) parts() []part {
 		s.diagnosing(),
 		s.kafka(),
 		s.repairing(),
+		s.prefixStore(),
 	}
 }
 

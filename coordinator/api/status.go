@@ -145,6 +145,7 @@ type sample struct {
 	node        cluster.Counters
 	evicted     map[string]int64 // copies, by result
 	fragments   directory.FragmentCounts
+	prefixes    replica.PrefixStore
 }
 
 // stored is how much there is.
@@ -181,7 +182,7 @@ func (s *Server) sample() *sample {
 		State: d.State(), stored: sync.OnceValue(s.stored), counts: d.Counts(),
 		silence: map[string]time.Duration{}, strangers: s.strangers.Load(), queue: s.opts.Outbox.Figures(),
 		loops: s.opts.Loops, fsm: s.opts.State.Stats(), node: s.opts.Node.Counters(),
-		incomplete: incompletes(d), healed: d.Healing(),
+		incomplete: incompletes(d), healed: d.Healing(), prefixes: s.prefixStoreStatus(),
 		controllers: map[string]bool{"FleetEvictionController": s.opts.Loops["eviction"] != nil,
 			"PrefetchManager": s.prefetching()},
 		evicted: map[string]int64{"confirmed": 0, "failed": 0},

@@ -31,7 +31,18 @@ type Mark struct {
 
 // Texts returns the contents that came after a mark, in the order in which they came, and the next
 // mark. anew: others have gone since, and these are all there are. Some may come twice.
+//
+// Cost: after DropGenerations, any change makes Texts read the whole prefix store into memory. Use Prefixes instead.
 func (d *Directory) Texts(since Mark) (pages [][]Text, next Mark, anew bool) {
+	if d.usesPrefixStore() {
+		d.mu.RLock()
+		next = Mark{loads: d.loads, generation: d.Prefixes().Version(), read: -1}
+		d.mu.RUnlock()
+		if next == since {
+			return nil, next, false
+		}
+		return [][]Text{d.Prefixes().All()}, next, true
+	}
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	c := &d.contents

@@ -424,6 +424,7 @@ func TestOutbox_Contents(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+		l.dir.Level = func() int { return registry.Level3 }
 		put(0)
 		_, one := l.dir.ContentSpace()
 		for range 10 {
@@ -453,7 +454,7 @@ func TestOutbox_Contents(t *testing.T) {
 // TestOutbox_Wanted: what a generation has no room for within seconds is left out.
 func TestOutbox_Wanted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		d := &directory.Directory{}
+		d := &directory.Directory{Level: func() int { return registry.Level3 }}
 		o := New(Options{Directory: d, TokenMemory: 8000})
 		report := func(generation uint64, hash string) {
 			d.Turn(generation)

@@ -131,7 +131,7 @@ func TestDrain_FailsIfNothingIsSavedOrKnown(t *testing.T) {
 			prepare:   func(f *jobFleet) { f.setIntercept(withoutStatus) },
 			want:      "failed nothing_copied, copied 0, no_tokens 800, saved 0.00"},
 		"forgotten token IDs": {
-			prepare: func(f *jobFleet) { f.dir.Turn(1); f.dir.Turn(2) },
+			prepare: func(f *jobFleet) { f.dir.Prefixes().Reset() },
 			want:    "failed nothing_copied, copied 0, tokens_forgotten 800, saved 0.00"},
 		"the other server has crashed": {
 			prepare: func(f *jobFleet) { f.check(f.sim.Server(1).Kill()) },

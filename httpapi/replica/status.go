@@ -32,6 +32,28 @@ type Status struct {
 	Ports    Ports             `json:"ports"`
 	Hash     *promptkeys.Stats `json:"hash,omitempty"` // how engines hash
 	Problems []Problem         `json:"problems"`
+	// PrefixStore is nil if the replica is of an earlier release.
+	PrefixStore *PrefixStore `json:"prefix_store,omitempty"`
+}
+
+// PrefixStore describes the token IDs and parents that one replica has for the chunks of MP servers.
+type PrefixStore struct {
+	Condition string `json:"condition"`       // ok, budget_reached, disk_full, disk_error, disk_slow or damaged
+	Error     string `json:"error,omitempty"` // of the last write, if it failed
+
+	CachedChunks int64 `json:"cached_chunks"`
+	WithTokenIDs int64 `json:"with_token_ids"` // of the cached chunks
+	WithParent   int64 `json:"with_parent"`    // of those with token IDs
+
+	StoredChunks int64 `json:"stored_chunks"`
+	UsedBytes    int64 `json:"used_bytes"`
+	BudgetBytes  int64 `json:"budget_bytes"`
+
+	// These count chunks since the process started.
+	Rejected  uint64 `json:"rejected_chunks"`
+	Damaged   uint64 `json:"damaged_chunks"`
+	Fetched   uint64 `json:"fetched_chunks"`
+	Collected uint64 `json:"collected_chunks"`
 }
 
 // Whoami is this replica's identity in /admin/status, for replicas that look for a cluster

@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/internal/codec"
 )
 
@@ -73,7 +74,7 @@ func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
 // would keep the log from being truncated.
 func (s *Store) Export() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		if size := s.Stats().LiveBytes; s.opts.Path != "" && size > segmentSize && !s.hasDiskSpace(size-diskReserve/2) {
+		if size := s.Stats().LiveBytes; s.opts.Path != "" && size > segmentSize && !s.hasDiskSpace(size-diskReserve/4) {
 			s.mu.Lock()
 			s.counters.setCondition(DiskFull)
 			s.mu.Unlock()
@@ -81,7 +82,7 @@ func (s *Store) Export() iter.Seq[[]byte] {
 		}
 		var block, scratch []byte
 		wanted := true
-		s.eachHash(func(n *node) bool { return n.hasTokens() }, func(hash []byte) bool {
+		s.eachHash((*node).hasTokens, func(hash []byte) bool {
 			if block = s.appendStored(block, hash, &scratch); len(block) >= recordsPerBlock {
 				wanted = yield(block)
 				block = block[:0]
@@ -92,6 +93,25 @@ func (s *Store) Export() iter.Seq[[]byte] {
 			yield(block)
 		}
 	}
+}
+
+// All returns the token IDs of all chunks. It reads the whole store into memory.
+func (s *Store) All() (all []blend.Chunk) {
+	s.eachHash((*node).hasTokens, func(hash []byte) bool {
+		info, _ := s.Lookup(hash)
+		if packed, width, ok := s.AppendPacked(nil, hash); ok {
+			all = append(all, blend.Chunk{Hash: string(hash), Offset: info.Offset, Tokens: packed, Width: width})
+		}
+		return true
+	})
+	return all
+}
+
+// Version changes whenever the result of All does.
+func (s *Store) Version() uint64 {
+	s.mu.RLock()
+	defer s.mu.RUnlock()
+	return s.links + s.counters.orphansAdded + s.counters.collected + s.counters.damaged
 }
 
 // eachHash calls use, without holding the lock, for the hash of each node that matches. It ends if use returns false.

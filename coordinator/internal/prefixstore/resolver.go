@@ -74,8 +74,8 @@ func (r *Resolver) remember(server string, end int64, hash []byte) {
 // Parent is the server's unverified claim, if any.
 func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	v := r.store.newVerifier()
-	// Each chunk adds to the allowance of hashes. Chunks that match no parent, as with a wrong hash algorithm, thus cost
-	// a constant amount each.
+	// Each chunk adds to the allowance of hashes. Chunks that match no parent, as with a wrong hash algorithm, thus
+	// cost a constant amount each.
 	allowance := 4 * maxCandidates
 	for i := range chunks {
 		c := &chunks[i]

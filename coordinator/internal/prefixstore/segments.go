@@ -217,7 +217,7 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 
 		offset := int64(next.slot) * segmentSize
 		var err error
-		if offset >= *fileSize && !s.hasDiskSpace(liveBytes) {
+		if offset >= *fileSize && !s.hasDiskSpace(2*liveBytes) { // for the next snapshot and the log before it
 			err = errLowDisk
 		}
 		if err == nil && file == nil {

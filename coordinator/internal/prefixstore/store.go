@@ -269,9 +269,8 @@ func (s *Store) dropTokens(id nodeID, n *node) {
 
 // link records the parent of a node, unless that would close a cycle.
 func (s *Store) link(id nodeID, n *node, parentHash []byte) {
-	if len(parentHash) == 0 {
-		n.offset = max(n.offset, 0)
-	} else {
+	var offset int64
+	if len(parentHash) > 0 {
 		parentID, parent := s.index.find(parentHash)
 		if parent == nil {
 			parentID, parent = s.index.insert(parentHash)
@@ -281,9 +280,12 @@ func (s *Store) link(id nodeID, n *node, parentHash []byte) {
 		}
 		n.parent = parentID
 		parent.children++
-		if n.offset < 0 {
-			n.offset = parent.end()
-		}
+		offset = parent.end()
+	}
+	// Engines report no offsets. A chunk that a server reports without one keeps none, so CacheBlend does not match it,
+	// as in LMCache.
+	if n.offset < 0 && n.local {
+		n.offset = offset
 	}
 	s.links++
 	n.linkedAt = s.links

@@ -110,7 +110,8 @@ function statusMark(operation) {
 }
 
 const unsavedReasons = {
-  tokens_forgotten: "kvctrl no longer has the token IDs (increase --token-memory)",
+  tokens_forgotten: "the prefix store lacks the token IDs",
+  parent_unknown: "an earlier chunk of the prompt is unknown",
   no_tokens: "the server does not report token IDs",
   no_other_server: "no other MP server can take this model's chunks",
   no_room: "not enough free L1 memory on the target",

@@ -1,0 +1,100 @@
+package api
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file reports the state of the replica's prefix store in the status, the problems and the metrics.
+
+// prefixStoreStatus returns the current state of the prefix store.
+func (s *Server) prefixStoreStatus() replica.PrefixStore {
+	d := s.opts.Directory
+	stats, coverage := d.Prefixes().Stats(), d.Prefixes().RecentCoverage(d)
+	return replica.PrefixStore{
+		Condition: string(stats.Condition), Error: stats.Error,
+		CachedChunks: coverage.Cached, WithTokenIDs: coverage.WithTokens, WithParent: coverage.WithParent,
+		StoredChunks: int64(stats.Chunks), UsedBytes: stats.UsedBytes, BudgetBytes: stats.BudgetBytes,
+		Rejected: stats.Rejected, Damaged: stats.Damaged, Fetched: stats.Fetched, Collected: stats.Collected,
+	}
+}
+
+// prefixStoreProblems explains each condition of a degraded prefix store.
+var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string }{
+	prefixstore.BudgetReached: {"has reached its disk budget", "raise --token-disk"},
+	prefixstore.DiskFull: {"is out of disk space, and snapshots and backups may lack token IDs",
+		"free up space on the disk that holds the data directory"},
+	prefixstore.DiskError: {"cannot write its file", "check the disk that holds the data directory"},
+	prefixstore.DiskSlow: {"receives token IDs faster than its disk writes them",
+		"use a faster disk, or raise --token-memory to absorb bursts"},
+	prefixstore.Damaged: {"has lost token IDs to a damaged file",
+		"check the disk that holds the data directory; the replica fetches the lost token IDs from its peers"},
+}
+
+// minOrphans is the number of cached chunks without a parent below which the status reports no problem.
+const minOrphans = 100
+
+// describePrefixStore adds the prefix store to the status of the replica.
+func describePrefixStore(store replica.PrefixStore, st *replica.Status, problems *replica.Problems) {
+	st.PrefixStore = &store
+	if p, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
+		detail := fmt.Sprintf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
+			st.NodeID, p.cause,
+			cmp.Or(store.Error, fmt.Sprintf("%d chunks rejected, %d damaged", store.Rejected, store.Damaged)))
+		problems.Add(replica.Problem{Urgent: true, Node: st.NodeID,
+			Reason: replica.Reason{Code: "prefix_store_" + store.Condition, Detail: detail, Advice: p.advice}})
+	}
+	if orphans := store.WithTokenIDs - store.WithParent; orphans >= minOrphans && orphans*100 > store.WithTokenIDs {
+		advice := "no action needed: the preceding chunks were stored before kvctrl received events, or their " +
+			"events were lost; the share falls as the cache turns over"
+		if store.WithParent == 0 {
+			advice = "check that --hash-algorithm and PYTHONHASHSEED match those of the MP servers"
+		}
+		problems.Add(replica.Problem{Reason: replica.Reason{Code: "parents_unknown", Advice: advice,
+			Detail: fmt.Sprintf("the parent of %d of %d cached chunks is unknown, so KV events and drains miss them",
+				orphans, store.CachedChunks)}})
+	}
+}
+
+// prefixStore has the metrics of the prefix store. They differ between replicas.
+func (s *Server) prefixStore() part {
+	const name = "kvctrl_coordinator_prefix_store_"
+	return part{metrics: []family{
+		gauges(name+"cached_chunks", "state",
+			"Cached chunks, by what this replica knows of them: complete (token IDs and parent), parent_unknown, "+
+				"or no_token_ids. KV events and drains cover only complete chunks.",
+			func(s *sample) map[string]int64 {
+				p := &s.prefixes
+				return map[string]int64{"complete": p.WithParent, "parent_unknown": p.WithTokenIDs - p.WithParent,
+					"no_token_ids": p.CachedChunks - p.WithTokenIDs}
+			}),
+		gauge(name+"stored_chunks", "Chunks in the prefix store, including evicted ancestors of cached chunks.",
+			func(s *sample) int64 { return s.prefixes.StoredChunks }),
+		gauge(name+"used_bytes", "Bytes of its disk budget that the prefix store uses.",
+			func(s *sample) int64 { return s.prefixes.UsedBytes }),
+		gauge(name+"budget_bytes", "Disk budget of the prefix store (--token-disk).",
+			func(s *sample) int64 { return s.prefixes.BudgetBytes }),
+		gauges(name+"degraded", "condition", "1 while the prefix store is degraded for this reason, otherwise 0.",
+			func(s *sample) map[string]int {
+				degraded := map[string]int{}
+				for condition := range prefixStoreProblems {
+					degraded[string(condition)] = 0
+					if string(condition) == s.prefixes.Condition {
+						degraded[string(condition)] = 1
+					}
+				}
+				return degraded
+			}),
+		counters(name+"chunks_total", "event",
+			"Chunks that the prefix store rejected for lack of room, found damaged, fetched from a peer, or "+
+				"collected as garbage.",
+			func(s *sample) map[string]uint64 {
+				p := &s.prefixes
+				return map[string]uint64{"rejected": p.Rejected, "damaged": p.Damaged, "fetched": p.Fetched,
+					"collected": p.Collected}
+			}),
+	}}
+}

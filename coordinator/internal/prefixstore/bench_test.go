@@ -1,0 +1,60 @@
+package prefixstore
+
+import (
+	"encoding/binary"
+	"path/filepath"
+	"syscall"
+	"testing"
+	"time"
+
+	"go.etcd.io/bbolt"
+)
+
+// BenchmarkPut compares the store with bbolt, the embedded store that kvctrl already links. Both take chunks of 256
+// tokens with random hashes, and neither syncs. Run it with -benchtime 256000x.
+func BenchmarkPut(b *testing.B) {
+	run := func(b *testing.B, put func(batch []Chunk)) {
+		random := seeded()
+		batch := withoutParents(extend(random, nil, 1000))
+		began := cpuTime(b)
+		for left := b.N; left > 0; left -= len(batch) {
+			for i := range batch {
+				binary.LittleEndian.PutUint64(batch[i].Hash, random.Uint64())
+				batch[i].ParentKnown = true
+			}
+			put(batch[:min(left, len(batch))])
+		}
+		b.ReportMetric(float64(cpuTime(b)-began)/float64(b.N), "cpu-ns/op")
+	}
+	b.Run("store", func(b *testing.B) {
+		s := newStore(b, Options{Memory: 64 << 20})
+		run(b, func(batch []Chunk) { putAll(s, batch) })
+	})
+	b.Run("bbolt", func(b *testing.B) {
+		db, err := bbolt.Open(filepath.Join(b.TempDir(), "bolt"), 0o600,
+			&bbolt.Options{NoSync: true, NoGrowSync: true, NoFreelistSync: true, FreelistType: bbolt.FreelistMapType})
+		if err != nil {
+			b.Fatal(err)
+		}
+		defer db.Close()
+		run(b, func(batch []Chunk) {
+			if err := db.Update(func(tx *bbolt.Tx) error {
+				bucket, err := tx.CreateBucketIfNotExists([]byte("chunks"))
+				for i := 0; i < len(batch) && err == nil; i++ {
+					err = bucket.Put(batch[i].Hash, batch[i].Packed)
+				}
+				return err
+			}); err != nil {
+				b.Fatal(err)
+			}
+		})
+	})
+}
+
+func cpuTime(b *testing.B) time.Duration {
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		b.Fatal(err)
+	}
+	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
+}
