@@ -130,9 +130,12 @@ type Coverage struct {
 	WithParent int64 // token IDs and a verified parent
 }
 
-// Coverage counts the chunks that cached yields.
-func (s *Store) Coverage(cached iter.Seq[[]byte]) (c Coverage) {
+// coverage counts the first limit chunks that cached yields.
+func (s *Store) coverage(cached iter.Seq[[]byte], limit int64) (c Coverage) {
 	for hash := range cached {
+		if c.Cached == limit {
+			break
+		}
 		c.Cached++
 		s.mu.RLock()
 		if _, n := s.index.find(hash); n != nil && n.hasTokens() {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"iter"
+	"math"
 	"sync"
 	"time"
 
@@ -27,8 +28,8 @@ const (
 	minFetchInterval = 2 * time.Second
 	maxFetchInterval = 2 * time.Minute
 
-	// quickCoverage is the longest time for which a request may count the coverage itself.
-	quickCoverage = 10 * time.Millisecond
+	// smallCache is the number of cached chunks up to which a request counts the coverage itself.
+	smallCache = 2048
 	// unattendedGrowth is the least growth, in bytes, after which CollectIfUnattended collects.
 	unattendedGrowth = 16 << 20
 )
@@ -55,8 +56,7 @@ type maintenance struct {
 	served       bool
 	collectAbove int64 // live bytes at which CollectIfUnattended collects
 	coverage     Coverage
-	coverageAt   time.Time
-	coverageTook time.Duration
+	large        bool // more than smallCache chunks were cached at the last count
 }
 
 // Serve collects garbage, searches for unknown parents and fetches missing content until ctx ends.
@@ -82,7 +82,7 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
 		if ctx.Err() == nil {
-			s.countCoverage(o.Source)
+			s.countCoverage(o.Source, math.MaxInt64-1)
 		}
 
 		stats := s.Stats()
@@ -162,26 +162,29 @@ func (s *Store) CollectIfUnattended(source Source) {
 	m.collectAbove = live + max(live/4, unattendedGrowth)
 }
 
-// RecentCoverage returns the coverage of the cached chunks. It counts now if that is quick, and otherwise returns the
-// count of the last collection cycle.
+// RecentCoverage returns the coverage of the cached chunks. It counts a small cache now. For a large one, it returns
+// the count of the last collection cycle, so that a status request never scans the directory.
 func (s *Store) RecentCoverage(source Source) Coverage {
 	m := &s.maintenance
 	m.mu.Lock()
-	recent := m.coverage
-	reuse := m.coverageTook > quickCoverage && recent.Cached > 4096 && time.Since(m.coverageAt) < 2*maxCollectInterval
+	large := m.large
 	m.mu.Unlock()
-	if reuse {
-		return recent
+	if !large {
+		s.countCoverage(source, smallCache)
 	}
-	return s.countCoverage(source)
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.coverage
 }
 
-func (s *Store) countCoverage(source Source) Coverage {
-	began := time.Now()
-	coverage := s.Coverage(source.CachedChunks())
+// countCoverage updates the recent coverage, unless more than limit chunks are cached.
+func (s *Store) countCoverage(source Source, limit int64) {
+	coverage := s.coverage(source.CachedChunks(), limit+1)
 	m := &s.maintenance
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.coverage, m.coverageAt, m.coverageTook = coverage, time.Now(), time.Since(began)
-	return coverage
+	m.large = coverage.Cached > smallCache
+	if coverage.Cached <= limit {
+		m.coverage = coverage
+	}
 }
