@@ -112,7 +112,7 @@ This benchmark replays the same trace while one MP server is restarted every 6 m
 have no L2, so a restart loses their whole cache.
 
 **The three replicas run with `--token-memory 1000000000`, 15 times the default.** With the default, a drain can copy only a
-part of a cache of this size. See [Token memory](sizing.md#token-memory).
+part of a cache of this size. See [Prefix store](sizing.md#prefix-store).
 
 | Scenario | Token hit rate |
 |---|---|

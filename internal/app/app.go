@@ -140,6 +140,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		}
 		return errors.Join(err, servers.Wait())
 	}
+	p.directory.Prefixes().RemoveStaleFile()
 	log.Info("serving", slices.Concat([]any{"node", p.node.NodeID()}, p.listeners,
 		[]any{"peer", p.node.PeerAddr(), "data_dir", c.DataDir,
 			"took", time.Since(started).Round(time.Millisecond)})...)

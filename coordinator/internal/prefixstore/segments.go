@@ -217,11 +217,12 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 
 		offset := int64(next.slot) * segmentSize
 		var err error
-		if offset >= *fileSize && !s.hasDiskSpace(2*liveBytes) { // for the next snapshot and the log before it
-			err = errLowDisk
-		}
-		if err == nil && file == nil {
+		if file == nil {
 			file, err = createFile(s.opts.Path)
+		}
+		// The next snapshot and the log before it each need about as much space as the live token IDs.
+		if err == nil && offset >= *fileSize && !s.hasDiskSpace(2*liveBytes) {
+			err = errLowDisk
 		}
 		if err == nil {
 			_, err = file.WriteAt(data, offset)
@@ -263,6 +264,16 @@ func (s *Store) hasDiskSpace(size int64) bool {
 	}
 	free, err := freeSpace(filepath.Dir(s.opts.Path))
 	return err != nil || free >= size+diskReserve
+}
+
+// RemoveStaleFile removes the file that a killed process has left behind, unless the store has replaced it already. The
+// caller must own the data directory.
+func (s *Store) RemoveStaleFile() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.opts.Path != "" && s.file == nil && len(s.backlog) == 0 {
+		_ = os.Remove(s.opts.Path) // Usually there is none, and createFile tries again.
+	}
 }
 
 // createFile replaces the file of an earlier process.
