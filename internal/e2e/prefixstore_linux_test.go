@@ -228,7 +228,7 @@ func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
 			if err := json.Unmarshal([]byte(mustRun("backup", backup, "--json")), &saved); err != nil {
 				t.Fatal(err)
 			}
-			mustRun("chunk-size", "128", "--force") // This empties the prefix store of every replica.
+			mustRun("chunk-size", "128", "--yes") // This empties the prefix store of every replica.
 			file, err := os.ReadFile(backup)
 			if err != nil {
 				t.Fatal(err)

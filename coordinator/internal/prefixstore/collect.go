@@ -1,7 +1,6 @@
 package prefixstore
 
 import (
-	"cmp"
 	"context"
 	"iter"
 	"slices"
@@ -82,9 +81,7 @@ func (s *Store) compact(ctx context.Context) {
 			moves = append(moves, move{id, n.location})
 		}
 	}, nil)
-	slices.SortFunc(moves, func(a, b move) int {
-		return cmp.Or(cmp.Compare(a.from.slot, b.from.slot), cmp.Compare(a.from.position, b.from.position))
-	})
+	slices.SortFunc(moves, func(a, b move) int { return a.from.compare(b.from) })
 
 	unmoved := func(m move) *node {
 		if m.id >= s.index.limit || !s.index.at(m.id).hasTokens() || s.index.at(m.id).location != m.from {

@@ -3,6 +3,7 @@ package prefixstore
 import (
 	"iter"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
@@ -80,19 +81,81 @@ func (s *Store) Export() iter.Seq[[]byte] {
 			s.mu.Unlock()
 			return
 		}
-		var block, scratch []byte
+		e := exporter{store: s}
 		wanted := true
-		s.eachHash((*node).hasTokens, func(hash []byte) bool {
-			if block = s.appendStored(block, hash, &scratch); len(block) >= recordsPerBlock {
-				wanted = yield(block)
-				block = block[:0]
+		s.scan(s.mu.RLocker(), e.add, func() bool {
+			if e.flush(); len(e.block) >= recordsPerBlock {
+				wanted = yield(e.block)
+				e.block = e.block[:0]
 			}
 			return wanted
 		})
-		if wanted && len(block) > 0 {
-			yield(block)
+		if wanted && len(e.block) > 0 {
+			yield(e.block)
 		}
 	}
+}
+
+// exporter encodes batches of nodes. Chunks that were stored together are adjacent in the file, and take one read.
+type exporter struct {
+	store  *Store
+	batch  []exported
+	hashes []byte // memory for the hashes in batch
+	read   []byte
+	block  []byte
+}
+
+type exported struct {
+	Chunk // without Packed
+	ref   tokenRef
+}
+
+// add adds a node to the batch. The caller holds the store's lock.
+func (e *exporter) add(id nodeID, n *node) {
+	if !n.hasTokens() {
+		return
+	}
+	copyHash := func(id nodeID) []byte {
+		start := len(e.hashes)
+		e.hashes = append(e.hashes, e.store.index.borrowHash(id)...)
+		return e.hashes[start:]
+	}
+	c := Chunk{Hash: copyHash(id), Offset: n.offset, Width: int(n.width), ParentKnown: n.parentKnown()}
+	if n.parent != 0 {
+		c.Parent = copyHash(n.parent)
+	}
+	e.batch = append(e.batch, exported{c, e.store.refOf(n)})
+}
+
+// flush appends the records of the batch to the block.
+func (e *exporter) flush() {
+	slices.SortFunc(e.batch, func(a, b exported) int { return a.ref.compare(b.ref.location) })
+	for rest := e.batch; len(rest) > 0; {
+		first := &rest[0].ref
+		n, size := 1, first.size
+		for n < len(rest) && rest[n].ref.slot == first.slot && rest[n].ref.position == first.position+size {
+			size += rest[n].ref.size
+			n++
+		}
+		var data []byte
+		if first.memory != nil {
+			data = first.memory[:size] // The segment continues after the first chunk.
+		} else {
+			e.read = slices.Grow(e.read[:0], int(size))[:size]
+			_, _ = first.file.ReadAt(e.read, first.fileOffset()) // The checksums detect a failure.
+			data = e.read
+		}
+		for _, c := range rest[:n] {
+			c.Packed, data = data[:c.ref.size], data[c.ref.size:]
+			if c.ref.matches(c.Packed) {
+				e.block = appendRecord(e.block, &c.Chunk)
+			} else { // The chunk has moved, or is damaged.
+				e.block = e.store.appendStored(e.block, c.Hash, new([]byte))
+			}
+		}
+		rest = rest[n:]
+	}
+	e.batch, e.hashes = e.batch[:0], e.hashes[:0]
 }
 
 // All returns the token IDs of all chunks. It reads the whole store into memory.

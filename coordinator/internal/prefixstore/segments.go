@@ -1,6 +1,7 @@
 package prefixstore
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -33,6 +34,16 @@ var errLowDisk = errors.New("the remaining disk space is reserved for the log an
 // location is the position and checksum of a chunk's token IDs.
 type location struct {
 	slot, position, size, checksum uint32
+}
+
+func (at location) fileOffset() int64 { return int64(at.slot)*segmentSize + int64(at.position) }
+
+func (at location) compare(other location) int {
+	return cmp.Compare(at.fileOffset(), other.fileOffset())
+}
+
+func (at location) matches(packed []byte) bool {
+	return crc32.Checksum(packed, castagnoli) == at.checksum
 }
 
 type segment struct {
@@ -173,8 +184,8 @@ func (r *tokenRef) read(dst []byte) ([]byte, bool) {
 	}
 	start := len(dst)
 	dst = slices.Grow(dst, int(r.size))[:start+int(r.size)]
-	_, err := r.file.ReadAt(dst[start:], int64(r.slot)*segmentSize+int64(r.position))
-	if err != nil || crc32.Checksum(dst[start:], castagnoli) != r.checksum {
+	_, err := r.file.ReadAt(dst[start:], r.fileOffset())
+	if err != nil || !r.matches(dst[start:]) {
 		return dst[:start], false
 	}
 	return dst, true
