@@ -11,6 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
@@ -52,6 +53,9 @@ func New(o Options) (*Server, error) {
 		Server: replica.New(base), opts: o, prompts: prompts.New(o.Directory, o.HashAlgorithm, int(o.ChunkSize)),
 		lookups: newLookups(),
 		large:   make(chan struct{}, max(1, min(runtime.NumCPU(), runtime.GOMAXPROCS(0))-1)),
+	}
+	if hasher, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err == nil { // The options were validated.
+		o.Directory.Prefixes().SetHash(hasher.Next)
 	}
 	s.hits = newHitCounters(s.Server)
 	s.prefetches = newPrefetches(promauto.With(s.Server.Metrics))

@@ -80,6 +80,7 @@ func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
 	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: simserver.Options{
 		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true, PeerDiscovery: -1,
 		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit,
+		Capacity: 1 << 24, // The test evicts, so that the other servers have room for a drain.
 	}})
 	if err == nil {
 		err = fleet.Start(t.Context())
