@@ -1,8 +1,12 @@
 package routers
 
-import "context"
+import (
+	"context"
+	"encoding/binary"
+	"slices"
+)
 
-// Tiers are kinds of places for copies.
+// Tiers is a set of storage tiers.
 type Tiers uint8
 
 // Routers prefer GPU to CPU, and CPU to Disk.
@@ -12,30 +16,34 @@ const (
 	Disk
 )
 
-// ChunkID names a chunk of a prompt. Equal ids are equal tokens after equal beginnings.
+// ChunkID identifies a chunk. Chunks with equal IDs have the same token IDs and the same prefix.
 type ChunkID struct {
-	Model, Salt string // Adapter returns the name of an adapter
-	Hash        string // its bytes, as the plane has them
+	// Model is the model's name, or the result of Adapter for a LoRA adapter. Salt is the cache_salt.
+	Model, Salt string
+	// Hash holds the raw bytes of the chunk hash.
+	Hash string
 }
 
-// Chunk is what is known of a chunk at one moment.
+// Chunk is the state of a chunk at one point in time.
 type Chunk struct {
 	ChunkID
-	Parent string // the hash of the chunk before it; "" for the first one of a prompt
-	Text   Text
-	// Copies are the servers from which engines can load the chunk, if need be with later ones. Without
-	// any, it is gone.
+	// Parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
+	Parent string
+	// Text holds the token IDs. LazySource.FollowPlacements leaves Text empty and sets NumTokens instead.
+	Text      Text
+	NumTokens int
+	// Copies lists the servers from which engines can load the chunk. A chunk without copies has been removed.
 	Copies []Copy
 }
 
-// Copy says in which tiers a server has a chunk.
+// Copy lists the tiers in which one server holds a chunk.
 type Copy struct {
 	Server string
 	Tiers  Tiers
 }
 
-// Text are the tokens of a chunk, Width bytes each, little endian. Nobody changes them, so they
-// can be shared.
+// Text holds the token IDs of a chunk, packed as little-endian integers of Width bytes. A Text is
+// immutable and can be shared.
 type Text struct {
 	Packed []byte
 	Width  int
@@ -51,7 +59,12 @@ func (t Text) Len() int {
 
 // Append appends the tokens.
 func (t Text) Append(dst []uint32) []uint32 {
-	for b := t.Packed; len(b) > 0; b = b[t.Width:] {
+	dst = slices.Grow(dst, t.Len())
+	b, mask := t.Packed, uint32(1<<(8*t.Width)-1)
+	for ; len(b) >= max(4, t.Width); b = b[t.Width:] {
+		dst = append(dst, binary.LittleEndian.Uint32(b)&mask)
+	}
+	for ; len(b) > 0; b = b[t.Width:] { // the last few IDs, which are too close to the end for a 4-byte load
 		var token uint32
 		for i, digit := range b[:t.Width] {
 			token |= uint32(digit) << (8 * i)
@@ -61,12 +74,23 @@ func (t Text) Append(dst []uint32) []uint32 {
 	return dst
 }
 
-// Source is a plane that says which chunks lie where.
+// Source reports which servers hold which chunks.
 type Source interface {
-	// Follow calls tell with every chunk whose text is known, and then again with those that
-	// change, until ctx ends. A chunk comes after its parent if both are new. A change may be
-	// told late and only its result, but the last call always says what is. tell returns before
-	// Follow goes on, and keeps nothing of the slice; the source keeps nothing either that grows
-	// while tell is slow.
-	Follow(ctx context.Context, tell func([]Chunk)) error
+	// Follow calls update with every chunk whose token IDs and parent are known, and then with every
+	// chunk that changes, until ctx ends. If a chunk and its parent are both new, the parent comes
+	// first. Changes may be delayed and coalesced, but the last update of a chunk is always its current
+	// state. Calls to update do not overlap, and update must not retain the slice. The source's memory
+	// does not grow while update is slow.
+	Follow(ctx context.Context, update func([]Chunk)) error
+}
+
+// LazySource is a Source that provides token IDs on demand, so that a subscriber does not have to keep
+// the token IDs of all chunks in memory.
+type LazySource interface {
+	Source
+	// FollowPlacements is like Follow, but sets Chunk.NumTokens instead of Chunk.Text.
+	FollowPlacements(ctx context.Context, update func([]Chunk)) error
+	// TokenIDs returns the token IDs of a chunk, or false if they are no longer available. It may read
+	// from disk, and may be called from any goroutine.
+	TokenIDs(id ChunkID) (Text, bool)
 }

@@ -1,8 +1,9 @@
-// Package feed tells routers where the coordinator plane's chunks are. A Feed answers questions
-// about prompts (routers.Finder), and tells which chunks lie where (routers.Source), both from
-// this replica's state.
+// Package feed exposes the coordinator plane's directory to routers.
 //
-// It changes nothing, and the log never waits for it.
+// A Feed answers prompt lookups (routers.Finder) and streams the placements of chunks (routers.LazySource).
+// Both use this replica's state. Token IDs and parents come from the directory's token store.
 //
-// Callers: internal/app.
+// The package never changes replicated state, and applying the log never waits for it.
+//
+// Callers: internal/app. DESIGN.md explains the design, and docs/glossary.md defines the terms.
 package feed

@@ -2,94 +2,94 @@ package feed
 
 import (
 	"cmp"
-	"sync"
+	"sync/atomic"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// Options are what a Feed reads.
+// Options configure a Feed.
 type Options struct {
-	// Directory is the coordinator plane's part of the state. Required.
+	// Directory is the coordinator plane's state. Required.
 	Directory *directory.Directory
-	// HashAlgorithm is how MP servers hash chunks (tokens.New). Default: blake3.
+	// HashAlgorithm is the algorithm with which MP servers hash chunks (see tokens.New). Default: blake3.
 	HashAlgorithm string
-	// ChunkSize is what prompts are looked up with until the fleet has bound its own. Default: 256.
+	// ChunkSize is used for lookups until the fleet's chunk size is known. Default: 256.
 	ChunkSize int
-	// TextMemory is how many bytes the texts of chunks may take that engines have told, and
-	// LMCache has not. 0 keeps none.
+	// TextMemory enables Learn if it is positive. The token store's limits bound what Learn keeps.
 	TextMemory int64
 }
 
-// Feed is the coordinator plane as routers see it.
+// Feed is the coordinator plane's interface to routers.
 //
-// Concurrency: any number of goroutines.
+// Concurrency: all methods may be called from any goroutine.
 type Feed struct {
-	directory *directory.Directory
-	prompts   *prompts.Finder
-	lessons   lessons
+	directory    *directory.Directory
+	prompts      *prompts.Finder
+	hashWidth    int // bytes in a chunk hash
+	learnEnabled bool
+
+	// tokenIDsLost is set when the token IDs of a published chunk turn out to be missing. The subscription
+	// then rescans the directory, which retracts the chunk.
+	tokenIDsLost atomic.Bool
 }
 
-var _ routers.Finder = (*Feed)(nil)
+var (
+	_ routers.Finder     = (*Feed)(nil)
+	_ routers.LazySource = (*Feed)(nil)
+)
 
-// New returns a Feed.
+// New returns a Feed. If o.HashAlgorithm is set, New also configures the directory's token store with it.
 //
 // Errors: those of tokens.New for the algorithm.
 func New(o Options) (*Feed, error) {
-	f := &Feed{directory: o.Directory, lessons: lessons{memory: o.TextMemory},
-		prompts: prompts.New(o.Directory, cmp.Or(o.HashAlgorithm, tokens.Blake3), o.ChunkSize)}
-	_, err := f.prompts.For(tokens.DefaultChunkSize)
-	return f, err
+	f := &Feed{
+		directory:    o.Directory,
+		prompts:      prompts.New(o.Directory, cmp.Or(o.HashAlgorithm, tokens.Blake3), o.ChunkSize),
+		learnEnabled: o.TextMemory > 0,
+	}
+	hasher, err := f.prompts.For(tokens.DefaultChunkSize) // Hasher.Next accepts chunks of any size
+	if err != nil {
+		return f, err
+	}
+	f.hashWidth = len(hasher.Next(nil, nil, []uint32{0}))
+	if o.HashAlgorithm != "" {
+		o.Directory.Prefixes().SetHash(hasher.Next)
+	}
+	return f, nil
 }
 
-var searches = sync.Pool{New: func() any { return new(prompts.Search) }}
+// ChunkSize returns the number of tokens in a chunk, or 0 until the fleet's chunk size is known.
+func (f *Feed) ChunkSize() int { return int(f.directory.ChunkSize()) }
 
-// Knows is part of routers.Finder.
-func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(model) }
-
-// Find is part of routers.Finder. A server counts that is registered. Which engine asks is not known, so
-// any number of ranks will do. An adapter's chunks are found by their tags: LMCache makes these of more than its name.
-func (f *Feed) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
-	if !f.Knows(q.Model) {
-		return into
+// Learn adds token IDs from an engine's KV event to this replica's token store, for MP servers that report
+// chunks without token IDs. parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
+// Learn returns the chunk's hash, or "" if the number of tokens is not the fleet's chunk size.
+func (f *Feed) Learn(parent string, tokens []uint32) (hash string) {
+	size := f.ChunkSize()
+	if size == 0 || size != len(tokens) {
+		return ""
 	}
-	s := searches.Get().(*prompts.Search)
-	if f.prompts.Find(chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}, 0, q.Tokens, s) == nil {
-		into = f.credit(s.Found, s.Size, into)
+	hasher, err := f.prompts.For(size)
+	if err != nil {
+		return ""
 	}
-	if s.Small() {
-		searches.Put(s)
+	if !f.learnEnabled {
+		return string(hasher.Next(nil, []byte(parent), tokens))
 	}
-	return into
+	return string(f.directory.Prefixes().Learn([]byte(parent), tokens))
 }
 
-// credit adds what was found to the answer.
-func (f *Feed) credit(found []chunks.Prefix, size int, into []routers.Reach) []routers.Reach {
-	if len(found) == 0 {
-		return into
+// TokenIDs implements routers.LazySource.
+func (f *Feed) TokenIDs(id routers.ChunkID) (routers.Text, bool) {
+	hash := id.Hash[:min(f.hashWidth, len(id.Hash))] // without the tags; see namespace.chunkKey
+	packed, width, ok := f.directory.Prefixes().AppendPacked(nil, []byte(hash))
+	if !ok {
+		f.tokenIDsLost.Store(true)
+		f.directory.Applied() // wakes the subscription
+		return routers.Text{}, false
 	}
-	places := map[string]int{}
-	add := func(server string, cpu, disk, shared int) {
-		i, known := places[server]
-		if !known {
-			i, into = len(into), append(into,
-				routers.Reach{Holder: routers.Holder{Server: server}, Quiet: f.directory.Quiet(server)})
-			places[server] = i
-		}
-		r := &into[i]
-		r.CPU, r.Disk, r.Shared = max(r.CPU, cpu), max(r.Disk, disk), max(r.Shared, shared)
-	}
-	for _, p := range found {
-		if p.Instance == "" {
-			for _, server := range f.directory.Members().Mounts[p.Backend] {
-				add(server, 0, p.Chunks*size, p.Chunks*size)
-			}
-		} else if _, registered := f.directory.Server(p.Instance); registered {
-			add(p.Instance, p.L1*size, p.Chunks*size, 0)
-		}
-	}
-	return into
+	return routers.Text{Packed: packed, Width: width}, true
 }

@@ -21,17 +21,17 @@ func reach(server string, cpu, disk, shared int) routers.Reach {
 		Shared: shared * size}
 }
 
-// An adapter's chunks are found by their tags alone. Routers are told of them under another model, and of a revision's
-// as the model's.
-func TestFeed_Tags(t *testing.T) {
+// Find selects chunks by their exact tags. Follow reports a LoRA adapter's chunks under another model, and a
+// revision's chunks under the base model.
+func TestFeed_SeparatesChunksByTags(t *testing.T) {
 	f := newFleet(t, size)
 	feed := f.feed()
 	f.register("a", "b", "c")
 	ids := prompt(1, 3)
 	lora, revision := map[string]string{"lora": "5b0c"}, map[string]string{"revision": "8a72"}
-	f.store(place{server: "a", model: "m"}, ids[:size])
-	f.store(place{server: "b", model: "m", tags: lora}, ids[:2*size])
-	f.store(place{server: "c", model: "m", tags: revision}, ids)
+	f.store(location{server: "a", model: "m"}, ids[:size])
+	f.store(location{server: "b", model: "m", tags: lora}, ids[:2*size])
+	f.store(location{server: "c", model: "m", tags: revision}, ids)
 	for _, c := range []struct {
 		tags map[string]string
 		want []routers.Reach
@@ -41,15 +41,13 @@ func TestFeed_Tags(t *testing.T) {
 		{map[string]string{"lora": "5b0c", "revision": "8a72"}, nil},
 	} {
 		if got := feed.Find(&routers.Question{Tokens: ids, Model: "m", Tags: c.tags}, nil); !slices.Equal(got, c.want) {
-			t.Errorf("%v: %+v, want %+v", c.tags, got, c.want)
+			t.Errorf("tags %v: got %+v, want %+v", c.tags, got, c.want)
 		}
 	}
-	e := f.follow(feed)
-	told := func() string {
-		e.mu.Lock()
-		defer e.mu.Unlock()
+	sub := f.subscribe(feed.Follow)
+	chunksPerServer := func() string {
 		n := map[string]int{}
-		for _, c := range e.chunks {
+		for _, c := range sub.snapshot() {
 			n[c.Copies[0].Server]++
 		}
 		return fmt.Sprint(n)
@@ -57,35 +55,35 @@ func TestFeed_Tags(t *testing.T) {
 	await := func(want string) {
 		t.Helper()
 		f.Applied() // as the log does
-		for deadline := time.Now().Add(patience); told() != want; time.Sleep(time.Millisecond) {
+		for deadline := time.Now().Add(testTimeout); chunksPerServer() != want; time.Sleep(time.Millisecond) {
 			if time.Now().After(deadline) {
-				t.Fatalf("told %s, want %s", told(), want)
+				t.Fatalf("got chunks per server %s, want %s", chunksPerServer(), want)
 			}
 		}
 	}
 	await("map[a:1 b:2 c:3]")
-	f.delete(place{server: "c", model: "m", tags: revision}, ids[:size])
+	f.delete(location{server: "c", model: "m", tags: revision}, ids[:size])
 	await("map[a:1 b:2 c:2]")
-	f.store(place{server: "b", model: "m"}, ids[:2*size])
-	f.delete(place{server: "b", model: "m", tags: lora}, ids[:2*size])
+	f.store(location{server: "b", model: "m"}, ids[:2*size])
+	f.delete(location{server: "b", model: "m", tags: lora}, ids[:2*size])
 	await("map[a:1 b:1 c:2]")
 }
 
-func TestFind(t *testing.T) {
+func TestFind_ReportsLongestPrefixPerRegisteredServer(t *testing.T) {
 	f := newFleet(t, size)
 	feed := f.feed()
 	f.register("a", "b", "c", "d")
 	ids := prompt(1, 6)
-	f.store(place{server: "a", model: "m"}, ids[:3*size])
-	f.store(place{server: "a", model: "m", l2: "fs"}, ids[:5*size]) // its own
-	f.store(place{server: "b", model: "m", l2: "s3", shared: true}, ids[:4*size])
-	f.store(place{server: "c", model: "x", l2: "s3", shared: true}, ids[:size]) // so it mounts the pool
-	f.store(place{server: "stranger", model: "m"}, ids)
-	f.store(place{server: "d", model: "m", world: 2, ranks: 1}, ids) // one of two ranks
-	f.store(place{server: "b", model: "m", world: 2}, ids[:2*size])
-	f.store(place{server: "d", model: "groups"}, ids)
-	f.store(place{server: "d", model: "groups", group: 1}, ids[:2*size])
-	f.store(place{server: "c", model: "m", salt: "tenant"}, ids)
+	f.store(location{server: "a", model: "m"}, ids[:3*size])
+	f.store(location{server: "a", model: "m", l2: "fs"}, ids[:5*size]) // a private backend
+	f.store(location{server: "b", model: "m", l2: "s3", shared: true}, ids[:4*size])
+	f.store(location{server: "c", model: "x", l2: "s3", shared: true}, ids[:size]) // makes c mount the pool
+	f.store(location{server: "unregistered", model: "m"}, ids)
+	f.store(location{server: "d", model: "m", world: 2, ranks: 1}, ids) // one of two ranks
+	f.store(location{server: "b", model: "m", world: 2}, ids[:2*size])
+	f.store(location{server: "d", model: "groups"}, ids)
+	f.store(location{server: "d", model: "groups", group: 1}, ids[:2*size])
+	f.store(location{server: "c", model: "m", salt: "tenant"}, ids)
 
 	for _, c := range []struct {
 		model, salt string
@@ -100,44 +98,43 @@ func TestFind(t *testing.T) {
 		kept := reach("kept", 1, 1, 1)
 		got := feed.Find(&routers.Question{Tokens: append(ids, 1), Model: c.model, Salt: c.salt}, []routers.Reach{kept})
 		if got[0] != kept {
-			t.Errorf("%q, %q: changed what was there: %+v", c.model, c.salt, got)
+			t.Errorf("%q, %q: got %+v, want the existing element unchanged", c.model, c.salt, got)
 		}
 		got = got[1:]
 		slices.SortFunc(got, func(a, b routers.Reach) int { return cmp.Compare(a.Server, b.Server) })
 		if !slices.Equal(got, c.want) {
-			t.Errorf("%q, %q: %+v, want %+v", c.model, c.salt, got, c.want)
+			t.Errorf("%q, %q: got %+v, want %+v", c.model, c.salt, got, c.want)
 		}
 		if feed.Knows(c.model) != (c.model != "other") {
-			t.Errorf("%q: known %v", c.model, feed.Knows(c.model))
+			t.Errorf("Knows(%q): got %t, want the opposite", c.model, feed.Knows(c.model))
 		}
 	}
 	f.reload()
 	f.Deregister("a", 0, 1)
 	got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil)
 	if len(got) != 2 {
-		t.Errorf("after a restored snapshot, and without a: %+v", got)
+		t.Errorf("after a snapshot install and a deregistration: got %+v, want 2 servers", got)
 	}
 }
 
-// TestFind_Unbound: MP servers that report chunks without having agreed on their size are found, too.
-func TestFind_Unbound(t *testing.T) {
+func TestFind_UsesConfiguredChunkSizeUntilFleetHasOne(t *testing.T) {
 	f := newFleet(t, size)
 	f.Directory = &directory.Directory{}
 	f.register("a")
 	ids := prompt(1, 3)
-	f.store(place{server: "a", model: "m"}, ids)
+	f.store(location{server: "a", model: "m"}, ids)
 	feed, err := New(Options{Directory: f.Directory, ChunkSize: size})
 	if err != nil {
 		t.Fatal(err)
 	}
 	got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil)
 	if !slices.Equal(got, []routers.Reach{reach("a", 3, 3, 0)}) {
-		t.Errorf("%+v", got)
+		t.Errorf("got %+v, want 3 chunks on server a", got)
 	}
 }
 
-// cpu returns the processor time of this thread, since other programs make this machine busy.
-func cpu() int64 {
+// threadCPUTime returns the CPU time of the calling thread, in nanoseconds.
+func threadCPUTime() int64 {
 	var t unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &t); err != nil {
 		panic(err)
@@ -145,7 +142,7 @@ func cpu() int64 {
 	return t.Nano()
 }
 
-// BenchmarkFind asks for prompts of 8 192 tokens, of which three quarters are the same.
+// BenchmarkFind looks up prompts of 8,192 tokens that share their first three quarters.
 func BenchmarkFind(b *testing.B) {
 	const chunkSize, n, prompts = 256, 32, 512
 	f := newFleet(b, chunkSize)
@@ -168,29 +165,29 @@ func BenchmarkFind(b *testing.B) {
 		if i < 16 {
 			f.register(server)
 		}
-		f.store(place{server: server, model: "m", world: 8}, p)
-		f.store(place{server: server, model: "m", world: 8, l2: "s3", shared: i%2 == 0}, p)
+		f.store(location{server: server, model: "m", world: 8}, p)
+		f.store(location{server: server, model: "m", world: 8, l2: "s3", shared: i%2 == 0}, p)
 	}
 	var into []routers.Reach
 	b.ReportAllocs()
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	i, began := 0, cpu()
+	i, start := 0, threadCPUTime()
 	for b.Loop() {
 		into = feed.Find(&routers.Question{Tokens: all[i%prompts], Model: "m"}, into[:0])
 		if i++; len(into) != 16 {
 			b.Fatal(into)
 		}
 	}
-	b.ReportMetric(float64(cpu()-began)/float64(b.N), "cpu-ns/op")
+	b.ReportMetric(float64(threadCPUTime()-start)/float64(b.N), "cpu-ns/op")
 	h, err := tokens.New(tokens.Blake3, chunkSize)
 	if err != nil {
 		b.Fatal(err)
 	}
 	var hashes []byte
-	began = cpu()
+	start = threadCPUTime()
 	for i := range b.N {
 		hashes = h.Hashes(hashes[:0], all[i%prompts])
 	}
-	b.ReportMetric(float64(cpu()-began)/float64(b.N), "cpu-ns/hashing")
+	b.ReportMetric(float64(threadCPUTime()-start)/float64(b.N), "cpu-ns/hashing")
 }

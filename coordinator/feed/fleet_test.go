@@ -9,17 +9,22 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
-// size is the chunk size of the fleets in most tests.
+// size is the chunk size in most tests.
 const size = 4
 
-// fleet is a directory as a replica has it: entries change it.
+// fleet applies cache events to a directory, as the log of a replica does.
 type fleet struct {
 	testing.TB
 	*directory.Directory
-	hasher *tokens.Hasher
-	seqs   map[string]int64
-	lease  uint64
-	taught []directory.Content // by engines
+	hasher         *tokens.Hasher
+	seqs           map[string]int64
+	registrationID uint64
+	contents       map[string]content // chunk hash -> content, for every prompt that the test has used
+}
+
+type content struct {
+	parent string
+	tokens []uint32
 }
 
 func newFleet(t testing.TB, chunkSize int) *fleet {
@@ -27,7 +32,8 @@ func newFleet(t testing.TB, chunkSize int) *fleet {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f := &fleet{TB: t, Directory: &directory.Directory{}, hasher: h, seqs: map[string]int64{}}
+	f := &fleet{TB: t, Directory: &directory.Directory{}, hasher: h, seqs: map[string]int64{},
+		contents: map[string]content{}}
 	f.Bind(int64(chunkSize))
 	return f
 }
@@ -40,42 +46,50 @@ func (f *fleet) feed() *Feed {
 	return feed
 }
 
-// teach is what happens when an engine tells a prompt.
-func (f *fleet) teach(feed *Feed, ids []uint32) {
-	size, parent := f.hasher.ChunkSize(), ""
-	for i := 0; i+size <= len(ids); i += size {
-		want := f.hasher.Hashes(nil, ids[:i+size])
-		want = want[len(want)-32:]
-		if _, told := f.ContentLen(want); !told { // else it is of no use
-			f.taught = append(f.taught, directory.Content{Hash: want, Offset: int64(i), Tokens: ids[i : i+size]})
-		}
-		hash := feed.Learn(parent, ids[i:i+size])
-		if hash != string(want) {
-			f.Fatalf("chunk at %d of %d: hash %x", i, len(ids), hash)
-		}
+// hashes returns the concatenated chunk hashes of a prompt, and records its chunks for the reference model.
+func (f *fleet) hashes(ids []uint32) []byte {
+	hashes, chunkSize := f.hasher.Hashes(nil, ids), f.hasher.ChunkSize()
+	parent := ""
+	for i := 0; f.contents != nil && i < len(hashes)/32; i++ {
+		hash := string(hashes[i*32 : (i+1)*32])
+		f.contents[hash] = content{parent, ids[i*chunkSize : (i+1)*chunkSize]}
 		parent = hash
+	}
+	return hashes
+}
+
+// learnFromEngine passes a prompt to Feed.Learn, as an engine's KV events do.
+func (f *fleet) learnFromEngine(feed *Feed, ids []uint32) {
+	hashes, chunkSize := f.hashes(ids), f.hasher.ChunkSize()
+	parent := ""
+	for i := range len(hashes) / 32 {
+		got, want := feed.Learn(parent, ids[i*chunkSize:(i+1)*chunkSize]), string(hashes[i*32:(i+1)*32])
+		if got != want {
+			f.Fatalf("Learn of chunk %d: got hash %x, want %x", i, got, want)
+		}
+		parent = got
 	}
 }
 
 func (f *fleet) register(ids ...string) {
 	for _, id := range ids {
-		f.lease++
-		f.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, Lease: f.lease}, 0)
+		f.registrationID++
+		f.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 1, Lease: f.registrationID}, 0)
 	}
 }
 
-// place is where a server keeps chunks, and of which engine.
-type place struct {
+// location describes where a server stores chunks, and for which engine.
+type location struct {
 	server, model, salt string
 	l2                  string // the backend in L2, or "" for L1
 	shared              bool
-	world               int // 0: 1
+	world               int // world size; 0 means 1
 	ranks               uint16
 	group               int64
 	tags                map[string]string
 }
 
-func (p place) holder() chunks.Holder {
+func (p location) holder() chunks.Holder {
 	h := chunks.Holder{Instance: p.server, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
 	if p.l2 != "" {
 		h.Tier, h.Backend, h.Shared = chunks.L2, p.l2, p.shared
@@ -83,10 +97,10 @@ func (p place) holder() chunks.Holder {
 	return h
 }
 
-// report applies a batch about the chunks of a prompt from one on. A store has their tokens.
-func (f *fleet) report(p place, what directory.EventType, prompt []uint32, from int) {
+// report applies a batch for the chunks of a prompt, starting at index from. A store includes token IDs.
+func (f *fleet) report(p location, eventType directory.EventType, prompt []uint32, from int) {
 	chunkSize := f.hasher.ChunkSize()
-	hashes := f.hasher.Hashes(nil, prompt)
+	hashes := f.hashes(prompt)
 	part := chunks.World(chunks.Family{Model: p.model, Salt: p.salt, Tags: chunks.NewTags(p.tags), Group: p.group,
 		Width: 32}, max(p.world, 1))[0]
 	if p.ranks != 0 {
@@ -94,23 +108,23 @@ func (f *fleet) report(p place, what directory.EventType, prompt []uint32, from 
 	}
 	f.seqs[p.server]++
 	b := directory.Batch{
-		Holder: p.holder(), Seq: f.seqs[p.server], Type: what,
+		Holder: p.holder(), Seq: f.seqs[p.server], Type: eventType,
 		Families: []chunks.Family{part.Family},
 		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Times: 1, Hashes: hashes[from*32:]}},
 	}
-	for i := from; i < len(prompt)/chunkSize && what == directory.Store; i++ {
+	for i := from; i < len(prompt)/chunkSize && eventType == directory.Store; i++ {
 		b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * chunkSize),
-			Tokens: prompt[i*chunkSize : (i+1)*chunkSize]})
+			Tokens: prompt[i*chunkSize : (i+1)*chunkSize], Parent: hashes[max(i-1, 0)*32 : i*32], ParentKnown: true})
 	}
 	if v := f.Apply(&b); v != directory.Applied {
-		f.Fatalf("%+v: verdict %d", p, v)
+		f.Fatalf("%+v: got verdict %d, want Applied", p, v)
 	}
 }
 
-func (f *fleet) store(p place, prompt []uint32)  { f.report(p, directory.Store, prompt, 0) }
-func (f *fleet) delete(p place, prompt []uint32) { f.report(p, directory.Delete, prompt, 0) }
+func (f *fleet) store(p location, prompt []uint32)  { f.report(p, directory.Store, prompt, 0) }
+func (f *fleet) delete(p location, prompt []uint32) { f.report(p, directory.Delete, prompt, 0) }
 
-// reload replaces the state by its own snapshot.
+// reload takes a snapshot of the directory and installs it.
 func (f *fleet) reload() {
 	plane := coordinator.Plane{Directory: f.Directory}
 	l := plane.Loader()
@@ -129,18 +143,20 @@ func (f *fleet) reload() {
 	install()
 }
 
-// prompt returns n chunks of tokens, the same ones for the same text, and others for another one.
-func prompt(text uint32, n int) []uint32 {
+// prompt returns n chunks of token IDs. Different seeds give prompts without a common prefix.
+func prompt(seed uint32, n int) []uint32 {
 	ids := make([]uint32, n*size)
 	for i := range ids {
-		ids[i] = text*100_000 + uint32(i)
+		ids[i] = seed*100_000 + uint32(i)
 	}
 	return ids
 }
 
-// part and runs are what engines with one rank store of chunks.
-func part(model string) []chunks.Family {
+// singleRankFamily and singleRankRuns build the batch of an engine with one rank.
+func singleRankFamily(model string) []chunks.Family {
 	return []chunks.Family{chunks.World(chunks.Family{Model: model, Width: 32}, 1)[0].Family}
 }
 
-func runs(hashes []byte) []chunks.Run { return []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}} }
+func singleRankRuns(hashes []byte) []chunks.Run {
+	return []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}}
+}

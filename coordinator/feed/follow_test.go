@@ -6,7 +6,6 @@ import (
 	"maps"
 	"math/rand/v2"
 	"reflect"
-	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -16,101 +15,104 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// ear remembers what it was told last of each chunk.
-type ear struct {
+// subscriber records the latest update of each published chunk.
+type subscriber struct {
+	t      testing.TB
 	mu     sync.Mutex
 	chunks map[routers.ChunkID]routers.Chunk
-	faults []string
 }
 
-func (e *ear) tell(all []routers.Chunk) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	for _, c := range all {
-		_, known := e.chunks[c.ChunkID]
-		switch {
-		case len(c.Copies) > 0:
-			c.Copies = slices.Clone(c.Copies)
-			e.chunks[c.ChunkID] = c
-		case !known:
-			e.faults = append(e.faults, fmt.Sprintf("%x is gone, and was never there", c.Hash))
-		default:
-			delete(e.chunks, c.ChunkID)
+func (s *subscriber) update(batch []routers.Chunk) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range batch {
+		if len(c.Copies) > 0 {
+			s.chunks[c.ChunkID] = c
+			continue
+		}
+		if _, published := s.chunks[c.ChunkID]; !published {
+			s.t.Errorf("got a removal of chunk %x, which is not published", c.Hash)
+		}
+		delete(s.chunks, c.ChunkID)
+	}
+}
+
+func (s *subscriber) snapshot() map[routers.ChunkID]routers.Chunk {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.chunks)
+}
+
+// awaitLen waits until the given number of chunks is published.
+func (s *subscriber) awaitLen(want int) {
+	s.t.Helper()
+	for deadline := time.Now().Add(testTimeout); len(s.snapshot()) != want; time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			s.t.Fatalf("got %d published chunks, want %d", len(s.snapshot()), want)
 		}
 	}
 }
 
-// without returns what it was told last, without the chunks that are cut off from the beginning of
-// their prompt: routers cannot use them.
-func (e *ear) without(cut func(hash string) bool) map[routers.ChunkID]routers.Chunk {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	out := maps.Clone(e.chunks)
-	maps.DeleteFunc(out, func(id routers.ChunkID, _ routers.Chunk) bool { return cut(id.Hash) })
-	return out
-}
-
-// follow follows the fleet until the test ends.
-func (f *fleet) follow(feed *Feed) *ear {
-	e := &ear{chunks: map[routers.ChunkID]routers.Chunk{}}
-	ctx, stop := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- feed.Follow(ctx, e.tell) }()
+// subscribe runs Feed.Follow or Feed.FollowPlacements until the test ends.
+func (f *fleet) subscribe(follow func(context.Context, func([]routers.Chunk)) error) *subscriber {
+	s := &subscriber{t: f.TB, chunks: map[routers.ChunkID]routers.Chunk{}}
+	ctx, cancel := context.WithCancel(context.Background())
+	done := make(chan error, 1)
+	go func() { done <- follow(ctx, s.update) }()
 	f.Cleanup(func() {
-		stop()
-		if err := <-ended; err != nil {
+		cancel()
+		if err := <-done; err != nil {
 			f.Error(err)
 		}
-		for _, fault := range e.faults {
-			f.Error(fault)
-		}
 	})
-	return e
+	return s
 }
 
-// patience is for a machine that does much else; tests that pass never use it up.
-const patience = time.Minute
+// testTimeout bounds waits that a passing test finishes at once.
+const testTimeout = time.Minute
 
-// settle waits until the ear has heard what the state says.
-func (f *fleet) settle(e *ear, after string) {
+// awaitInSync waits until the subscriber agrees with the reference model. It ignores chunks whose prefix lacks
+// token IDs, because routers cannot use them.
+func (f *fleet) awaitInSync(s *subscriber, after string) {
 	f.Helper()
-	want, cut := f.naive()
+	want := f.expectedChunks()
 	var got map[routers.ChunkID]routers.Chunk
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
-		if got = e.without(cut); len(got) == len(want) && (len(got) == 0 || reflect.DeepEqual(got, want)) {
+	for deadline := time.Now().Add(testTimeout); time.Now().Before(deadline); time.Sleep(time.Millisecond) {
+		got = s.snapshot()
+		maps.DeleteFunc(got, func(id routers.ChunkID, _ routers.Chunk) bool { return !f.hasCompletePrefix(id.Hash) })
+		if maps.EqualFunc(got, want, func(a, b routers.Chunk) bool { return reflect.DeepEqual(a, b) }) {
 			return
 		}
 	}
 	for id := range want {
 		if !reflect.DeepEqual(got[id], want[id]) {
-			f.Errorf("%q %q %x: %+v, want %+v", id.Model, id.Salt, id.Hash[:4], got[id].Copies, want[id].Copies)
+			f.Errorf("chunk %q %q %x: got %+v, want %+v", id.Model, id.Salt, id.Hash[:4], got[id], want[id])
 		}
 	}
 	for id, c := range got {
-		if _, ok := want[id]; !ok {
-			f.Errorf("%q %q %x: %+v, want nothing", id.Model, id.Salt, id.Hash[:4], c.Copies)
+		if _, wanted := want[id]; !wanted {
+			f.Errorf("chunk %q %q %x: got copies %+v, want none", id.Model, id.Salt, id.Hash[:4], c.Copies)
 		}
 	}
-	f.Fatalf("after %s; members %+v", after, f.Members())
+	f.Fatalf("the subscriber is out of sync after %s; members: %+v", after, f.Members())
 }
 
-// TestFollow_Order: a chunk comes after its parent, in whichever order they were stored.
-func TestFollow_Order(t *testing.T) {
+func TestFollow_ReportsParentFirstRegardlessOfStoreOrder(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a")
 	for _, from := range []int{3, 1, 0} {
-		f.report(place{server: "a", model: "m"}, directory.Store, prompt(1, 6), from)
+		f.report(location{server: "a", model: "m"}, directory.Store, prompt(1, 6), from)
 	}
 	ctx, stop := context.WithCancel(t.Context())
-	told := map[string]bool{"": true}
+	seen := map[string]bool{"": true}
 	if err := f.feed().Follow(ctx, func(all []routers.Chunk) {
 		for _, c := range all {
-			if !told[c.Parent] {
-				t.Errorf("%x comes before its parent %x", c.Hash, c.Parent)
+			if !seen[c.Parent] {
+				t.Errorf("got chunk %x before its parent %x", c.Hash, c.Parent)
 			}
-			told[c.Hash] = true
+			seen[c.Hash] = true
 		}
-		if len(told) == 7 {
+		if len(seen) == 7 {
 			stop()
 		}
 	}); err != nil {
@@ -118,87 +120,80 @@ func TestFollow_Order(t *testing.T) {
 	}
 }
 
-func TestFollow(t *testing.T) {
+func TestFollow_TracksEachKindOfChange(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a", "b", "c")
-	a := place{server: "a", model: "m"}
+	a := location{server: "a", model: "m"}
 	f.store(a, prompt(1, 5))
-	e := f.follow(f.feed())
-	f.settle(e, "5 chunks")
-	if len(e.chunks) != 5 {
-		t.Fatalf("%d chunks", len(e.chunks))
-	}
-	if err := f.feed().Follow(t.Context(), e.tell); err != ErrFollowed {
-		t.Errorf("a second one: %v", err)
+	sub := f.subscribe(f.feed().Follow)
+	f.awaitInSync(sub, "5 chunks")
+	sub.awaitLen(5)
+	if err := f.feed().Follow(t.Context(), sub.update); err != ErrFollowed {
+		t.Errorf("second subscriber: got error %v, want ErrFollowed", err)
 	}
 	steps := []struct {
-		what string
+		name string
 		do   func()
 	}{
-		{"a store", func() { f.store(place{server: "b", model: "m", l2: "fs"}, prompt(1, 3)) }},
-		{"a shared pool", func() { f.store(place{server: "b", model: "m", l2: "s3", shared: true}, prompt(2, 3)) }},
-		{"another one that mounts it", func() {
-			f.store(place{server: "c", model: "m", l2: "s3", shared: true}, prompt(3, 1))
+		{"a store", func() { f.store(location{server: "b", model: "m", l2: "fs"}, prompt(1, 3)) }},
+		{"a shared pool", func() { f.store(location{server: "b", model: "m", l2: "s3", shared: true}, prompt(2, 3)) }},
+		{"a second server mounts the pool", func() {
+			f.store(location{server: "c", model: "m", l2: "s3", shared: true}, prompt(3, 1))
 		}},
-		{"all of them", func() { f.store(place{server: "a", model: "m", l2: "s3", shared: true}, prompt(3, 1)) }},
-		{"a newcomer that does not", func() {
+		{"all servers mount the pool", func() { f.store(location{server: "a", model: "m", l2: "s3", shared: true}, prompt(3, 1)) }},
+		{"a new server does not mount the pool", func() {
 			f.register("d")
-			f.store(place{server: "d", model: "m", l2: "fs"}, prompt(4, 1))
+			f.store(location{server: "d", model: "m", l2: "fs"}, prompt(4, 1))
 		}},
 		{"a delete", func() { f.delete(a, prompt(1, 2)) }},
 		{"a snapshot", f.reload},
-		{"another group", func() { f.store(place{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
-		{"it goes", func() { f.delete(place{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
-		{"a departure", func() { f.Deregister("a", 0, 1) }},
-		{"a generation of texts", func() { f.Turn(1) }},
-		{"another one", func() { f.Turn(2) }},
+		{"a second object group is stored", func() { f.store(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
+		{"the second object group is deleted", func() { f.delete(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
+		{"a deregistration", func() { f.Deregister("a", 0, 1) }},
+		{"a reset of the token store", f.Prefixes().Reset},
 	}
 	for _, s := range steps {
 		s.do()
 		f.Applied()
-		f.settle(e, s.what)
+		f.awaitInSync(sub, s.name)
 	}
-	if len(e.chunks) != 0 {
-		t.Errorf("without texts: %+v", e.chunks)
-	}
+	sub.awaitLen(0)
 }
 
-// TestFollow_Model makes random changes, and compares what was told last with what the state says.
-func TestFollow_Model(t *testing.T) {
+func TestFollow_MatchesModelAfterRandomChanges(t *testing.T) {
 	for seed := range uint64(40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			p := &play{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)), incarnations: map[string]int64{},
+			p := &randomChanges{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)), incarnations: map[string]int64{},
 				learns: seed%2 == 0, groups: int(seed % 3)}
 			p.feed = p.fleet.feed()
-			e := p.follow(p.feed)
+			sub := p.subscribe(p.feed.Follow)
 			for range 12 {
 				var last string
 				for range 1 + p.IntN(12) {
 					last = p.step()
 					p.Applied()
 				}
-				p.settle(e, last)
+				p.awaitInSync(sub, last)
 			}
 		})
 	}
 }
 
-// play makes random changes.
-type play struct {
+// randomChanges applies random changes to a fleet.
+type randomChanges struct {
 	*fleet
 	*rand.Rand
 	feed         *Feed
 	incarnations map[string]int64
-	generation   uint64
 	repairs      uint64
-	learns       bool // from engines, too
-	groups       int  // that some models have besides the first
+	learns       bool // also pass prompts to Feed.Learn
+	groups       int  // number of additional object groups
 }
 
-func pick[T any](p *play, all ...T) T { return all[p.IntN(len(all))] }
+func pick[T any](p *randomChanges, all ...T) T { return all[p.IntN(len(all))] }
 
-func (p *play) step() string {
+func (p *randomChanges) step() string {
 	server := pick(p, "a", "b", "c", "d")
 	switch n := p.IntN(40); {
 	case n < 8:
@@ -214,40 +209,36 @@ func (p *play) step() string {
 		return "expire " + server
 	case n == 10:
 		p.Expire(nil, p.Speakers(), 1)
-		return "silence"
+		return "expire unregistered reporters"
 	case n == 11:
 		p.incarnations[server]++
 		p.seqs[server] = 0
 		return "restart " + server
-	case n == 12:
-		p.generation++
-		p.Turn(p.generation)
-		return "turn"
-	case n == 13:
+	case n == 12, n == 13:
 		p.reload()
 		return "reload"
 	case n == 14:
 		return p.repair()
 	case n == 15 && p.learns:
-		p.teach(p.feed, p.prompt())
-		return "an engine"
+		p.learnFromEngine(p.feed, p.prompt())
+		return "learn from an engine"
 	}
 	b := p.batch(server)
 	if v := p.Apply(&b); v != directory.Applied && v != directory.Stale && v != directory.Learned {
-		p.Fatalf("verdict %d on %+v", v, b)
+		p.Fatalf("got verdict %d for %+v, want it to be accepted", v, b)
 	}
 	return fmt.Sprintf("%+v", b)
 }
 
-// prompt returns one of those that begin alike.
-func (p *play) prompt() []uint32 {
+// prompt returns one of several prompts with a common prefix.
+func (p *randomChanges) prompt() []uint32 {
 	return append(prompt(0, 2), prompt(uint32(p.IntN(3)), 1+p.IntN(5))...)
 }
 
-// batch returns a store or a delete of chunks.
-func (p *play) batch(server string) directory.Batch {
+// batch returns a random store or delete. Its token IDs have no parents, so the token store must resolve them.
+func (p *randomChanges) batch(server string) directory.Batch {
 	ids := p.prompt()
-	hashes := p.hasher.Hashes(nil, ids)
+	hashes := p.hashes(ids)
 	from := p.IntN(len(hashes) / 32)
 	world := 1 + p.IntN(2)*p.IntN(2)
 	part := chunks.World(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"),
@@ -272,20 +263,20 @@ func (p *play) batch(server string) directory.Batch {
 			b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size),
 				Tokens: ids[i*size : (i+1)*size]})
 		}
-		if p.IntN(4) == 0 { // they may also come in any order, and alone
+		if p.IntN(4) == 0 { // token IDs may arrive out of order, in a separate entry
 			p.Shuffle(len(b.Contents), func(i, j int) { b.Contents[i], b.Contents[j] = b.Contents[j], b.Contents[i] })
-			alone := directory.Batch{Holder: b.Holder, Type: b.Type, Contents: b.Contents}
+			tokensOnly := directory.Batch{Holder: b.Holder, Type: b.Type, Contents: b.Contents}
 			b.Contents = nil
 			p.Apply(&b)
 			p.Applied()
-			return alone
+			return tokensOnly
 		}
 	}
 	return b
 }
 
-// repair adds or removes chunks as a listing of the pool says.
-func (p *play) repair() string {
+// repair adds or removes chunks, as the repair of a shared pool does.
+func (p *randomChanges) repair() string {
 	p.repairs++
 	b := p.batch("a")
 	r := directory.Repair{Number: p.repairs, Pool: directory.Pool{Backend: "s3"}, Step: directory.Begin,
@@ -296,62 +287,50 @@ func (p *play) repair() string {
 	return fmt.Sprintf("%+v", r)
 }
 
-// TestFollow_Newcomer: a server that has not used its storage yet may mount the pool of all others, too.
-func TestFollow_Newcomer(t *testing.T) {
+func TestFollow_NewServerDoesNotPublishPoolThatAllServersMount(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a", "b")
-	pool := place{server: "a", model: "m", l2: "s3", shared: true}
+	pool := location{server: "a", model: "m", l2: "s3", shared: true}
 	f.store(pool, prompt(1, 5))
 	pool.server = "b"
 	f.store(pool, prompt(1, 5))
-	e := f.follow(f.feed())
-	f.store(place{server: "a", model: "m"}, prompt(2, 1))
+	sub := f.subscribe(f.feed().Follow)
+	f.store(location{server: "a", model: "m"}, prompt(2, 1))
 	f.Applied()
-	f.settle(e, "a pool that all mount")
+	f.awaitInSync(sub, "all servers mount the pool")
 	f.register("c")
-	f.store(place{server: "c", model: "m"}, prompt(2, 1))
+	f.store(location{server: "c", model: "m"}, prompt(2, 1))
 	f.Applied()
-	f.settle(e, "a newcomer")
-	if len(e.chunks) != 1 {
-		t.Errorf("%d chunks, want only the one in memory", len(e.chunks))
-	}
-	f.store(place{server: "c", model: "m", l2: "fs"}, prompt(2, 1))
+	f.awaitInSync(sub, "a new server registers")
+	sub.awaitLen(1) // only the chunk in L1
+	f.store(location{server: "c", model: "m", l2: "fs"}, prompt(2, 1))
 	f.Applied()
-	f.settle(e, "it has other storage")
-	if len(e.chunks) != 6 {
-		t.Errorf("%d chunks, want also those in the pool", len(e.chunks))
-	}
+	f.awaitInSync(sub, "the new server uses other storage")
+	sub.awaitLen(6) // also the chunks in the pool
 }
 
-// TestFollow_Partial: the end of a prompt that fills no chunk is not told, although some servers store it.
-func TestFollow_Partial(t *testing.T) {
+func TestFollow_OmitsPartialChunks(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a")
 	ids := append(prompt(1, 2), 7, 8)
-	f.store(place{server: "a", model: "m"}, ids)
+	f.store(location{server: "a", model: "m"}, ids)
 	hashes := f.hasher.Hashes(nil, ids)
 	end := f.hasher.Next(nil, hashes[32:], ids[2*size:])
 	f.seqs["a"]++
 	f.Apply(&directory.Batch{
-		Holder: place{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store, Families: part("m"),
-		Runs:     runs(end),
+		Holder: location{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store, Families: singleRankFamily("m"),
+		Runs:     singleRankRuns(end),
 		Contents: []directory.Content{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
 	})
-	f.store(place{server: "a", model: "m"}, prompt(2, 1))
-	e := f.follow(f.feed())
-	none := func(string) bool { return false }
-	for deadline := time.Now().Add(patience); len(e.without(none)) < 3; time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("not told")
-		}
-	}
-	if all := e.without(func(hash string) bool { return hash != string(end) }); len(all) != 0 {
-		t.Errorf("%+v", all)
+	f.store(location{server: "a", model: "m"}, prompt(2, 1))
+	sub := f.subscribe(f.feed().Follow)
+	sub.awaitLen(3)
+	if c, found := sub.snapshot()[routers.ChunkID{Model: "m", Hash: string(end)}]; found {
+		t.Errorf("got partial chunk %+v, want only full chunks", c)
 	}
 }
 
-// TestFollow_NoHashes: chunks that no hash can be made of are not told, and that is all.
-func TestFollow_NoHashes(t *testing.T) {
+func TestFollow_RunsIfHashAlgorithmRejectsChunkSize(t *testing.T) {
 	f := newFleet(t, 1<<14)
 	feed, err := New(Options{Directory: f.Directory, HashAlgorithm: "sha256@seed=0"})
 	if err != nil {
@@ -361,5 +340,59 @@ func TestFollow_NoHashes(t *testing.T) {
 	defer stop()
 	if err := feed.Follow(ctx, nil); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestFollowPlacements_ProvidesTokenIDsOnDemand(t *testing.T) {
+	f := newFleet(t, size)
+	f.register("a")
+	ids := prompt(1, 1)
+	f.store(location{server: "a", model: "m", tags: map[string]string{"revision": "8a72"}}, ids)
+	feed := f.feed()
+	sub := f.subscribe(feed.FollowPlacements)
+	sub.awaitLen(1)
+	for id, c := range sub.snapshot() {
+		if c.Text.Len() != 0 || c.NumTokens != size {
+			t.Errorf("got %d token IDs and NumTokens %d, want 0 and %d", c.Text.Len(), c.NumTokens, size)
+		}
+		if text, ok := feed.TokenIDs(id); !ok || !reflect.DeepEqual(text.Append(nil), ids) {
+			t.Errorf("TokenIDs: got %v, %t; want %v", text.Append(nil), ok, ids)
+		}
+	}
+}
+
+func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
+	const numChunks = 8 * rescanStride
+	f := newFleet(t, size)
+	f.register("a")
+	at := location{server: "a", model: "m"}
+	f.store(at, prompt(1, numChunks))
+	newHash := string(f.hashes(prompt(2, 1)))
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
+	defer cancel()
+	received, newChunkIndex := 0, -1
+	err := f.feed().FollowPlacements(ctx, func(batch []routers.Chunk) {
+		if len(batch) > maxUpdateSize {
+			t.Errorf("got %d chunks in one update, want at most %d", len(batch), maxUpdateSize)
+		}
+		if received == 0 {
+			f.store(at, prompt(2, 1))
+			f.Applied()
+		}
+		for _, c := range batch {
+			if c.Hash == newHash {
+				newChunkIndex = received
+			}
+			received++
+		}
+		if received > numChunks {
+			cancel()
+		}
+	})
+	if err != nil || received != numChunks+1 {
+		t.Fatalf("got %d chunks and error %v, want %d chunks", received, err, numChunks+1)
+	}
+	if newChunkIndex > 2*rescanStride {
+		t.Errorf("got the new chunk after %d others, want at most %d", newChunkIndex, 2*rescanStride)
 	}
 }

@@ -11,14 +11,14 @@ import (
 func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {
 	f := newFleet(t, size)
 	f.register("a", "b")
-	f.store(place{server: "a", model: "m"}, prompt(1, 1))
-	f.store(place{server: "b", model: "m"}, prompt(1, 1))
-	subscriber := f.follow(f.feed())
+	f.store(location{server: "a", model: "m"}, prompt(1, 1))
+	f.store(location{server: "b", model: "m"}, prompt(1, 1))
+	sub := f.subscribe(f.feed().Follow)
 	awaitServers := func(want ...string) {
 		t.Helper()
 		memlog.Eventually(t, fmt.Sprintf("the chunk is published for exactly %v", want), func() bool {
 			var got []string
-			for _, chunk := range subscriber.without(func(string) bool { return false }) {
+			for _, chunk := range sub.snapshot() {
 				for _, c := range chunk.Copies {
 					got = append(got, c.Server)
 				}
