@@ -12,15 +12,15 @@ PATIENCE = ["--instance-timeout", "3600"]  # the load tool's servers send no hea
 class LMCacheCoordinator(Controller):
     name = "lmcache_coordinator"
 
-    def __init__(self, release, endpoint, run_dir):
+    def __init__(self, release, endpoint, run_dir, checkpoint_interval=5):
         super().__init__(endpoint, run_dir)
-        self._release = release
+        self._release, self._checkpoint_interval = release, checkpoint_interval
         self.checkpoint = os.path.join(run_dir, "checkpoint")
 
     def command(self):
         lmcache = os.path.join(os.path.dirname(self._release.python), "lmcache")
         return [lmcache, "coordinator", "--host", self.endpoint.host, "--port", str(self.endpoint.rest), *PATIENCE,
-                "--checkpoint-path", self.checkpoint, "--checkpoint-interval", "5"]
+                "--checkpoint-path", self.checkpoint, "--checkpoint-interval", str(self._checkpoint_interval)]
 
     def env(self):
         return self._release.env() | {"PYTHONDONTWRITEBYTECODE": "1"}  # the installation may be shared
@@ -48,9 +48,10 @@ class Coordinators:
     def __init__(self, systems):
         self._systems = systems
 
-    def lmcache(self):
+    def lmcache(self, checkpoint_interval=5):
         s = self._systems
-        return CoordinatorSystem("LMCache's coordinator", s.binary, [LMCacheCoordinator(s.package, Endpoint.take(s.ports), s.home())])
+        coordinator = LMCacheCoordinator(s.package, Endpoint.take(s.ports), s.home(), checkpoint_interval)
+        return CoordinatorSystem("LMCache's coordinator", s.binary, [coordinator])
 
     def replicas(self, n, binary=None, more=()):
         s, home = self._systems, self._systems.home()

@@ -17,10 +17,20 @@ same machine under the same load, one after the other. Absolute figures depend o
 more meaningful. No benchmark uses GPUs or real engines.
 """
 
+QUERY_UNDER_INGEST = "POST /query at 500/s with 50,000 new chunks/s and their token IDs: p99"
+
+
+def ingest_row_name(replicas: int, ranks: int) -> str:
+    """Returns the name of a row of the mp-reports benchmark in benchmarks.json."""
+    return f"POST /events with all token IDs kept, replicas: {replicas}, ranks: {ranks}"
+
+
 # Each table row is (leg, name of the row in benchmarks.json, label on the page).
 THREE_REPLICAS = (
     ("events", "events taken in for a minute, 1000 lookups/s beside them, three replicas",
      "Event throughput, in-process engines, with 1,000 lookups/s"),
+    ("mp-reports", ingest_row_name(3, 1), "Event throughput, 64 MP servers, 1 rank, all token IDs kept"),
+    ("mp-reports", ingest_row_name(3, 8), "Event throughput, 64 MP servers, 8 ranks, all token IDs kept"),
     ("mp-three", "the same through three replicas, 1 rank", "Event throughput, MP servers, 1 rank, no token IDs"),
     ("mp-three", "the same through three replicas, 8 ranks", "Event throughput, MP servers, 8 ranks, no token IDs"),
     ("visibility", "admit at a follower until visible on all three, at 200 000 admits/s: p50", "Event visibility latency, p50"),
@@ -39,12 +49,11 @@ ONE_REPLICA = (
     ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Lookup latency, p50, MP servers, 2,048 tokens, 8 ranks"),
     ("query", "POST /query, 8192 tokens in JSON", "`POST /query` throughput, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
     ("query", "500/s of them beside 100 000 events/s, in JSON: p99", "`POST /query` latency, p99, at 500/s with 100,000 events/s"),
+    ("mp-query", QUERY_UNDER_INGEST, "`POST /query` latency, p99, at 500/s with 50,000 new chunks/s, all token IDs kept"),
     ("events", "events taken in for a minute, 1000 lookups/s beside them, one replica",
      "Event throughput, in-process engines, with 1,000 lookups/s"),
-    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 1",
-     "Event throughput, 64 MP servers, 1 rank, most token IDs dropped"),
-    ("mp-reports", "POST /events, 100 entries with token ids for L1 and for L2, ranks: 8",
-     "Event throughput, 64 MP servers, 8 ranks, most token IDs dropped"),
+    ("mp-reports", ingest_row_name(1, 1), "Event throughput, 64 MP servers, 1 rank, all token IDs kept"),
+    ("mp-reports", ingest_row_name(1, 8), "Event throughput, 64 MP servers, 8 ranks, all token IDs kept"),
     ("memory", "memory of a (chunk, holder) at 10 M, one holder a chunk", "Steady-state memory per chunk, in-process engines"),
     ("mp-restart", "the same, 1 rank", "Steady-state memory per placement, MP servers, 1 rank"),
     ("mp", "memory of a placement, 8 ranks in L1 and L2", "Steady-state memory per placement, MP servers, 8 ranks"),
@@ -55,8 +64,9 @@ ONE_REPLICA_NOTES = """
 These figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
 its own memory.
 
-In the rows with 64 MP servers, every chunk is sent with 256 token IDs. That load overflows the default `--token-memory`, so
-kvctrl drops most token IDs but still indexes every chunk. The ratio is therefore not a comparison of equal work.
+`mp-reports` and `mp-query` send every chunk with 256 token IDs and a correctly chained hash, for L1 and for L2. They fail unless
+every replica has the token IDs and the parent of every chunk afterwards. Throughput is timed until all replicas have applied
+all events.
 
 To plan memory, use the figures under [Requirements and sizing](sizing.md#memory-and-disk), which include headroom.
 """
@@ -111,15 +121,14 @@ RESTARTS = """
 This benchmark replays the same trace while one MP server is restarted every 6 minutes and stays down for 30 s. The servers
 have no L2, so a restart loses their whole cache.
 
-**The three replicas run with `--token-memory 1000000000`, 15 times the default.** With the default, a drain can copy only a
-part of a cache of this size. See [Prefix store](sizing.md#prefix-store).
+{notes}
 
 | Scenario | Token hit rate |
 |---|---|
 {rows}
 
 - Only hits on the selected server count, not chunks that it could load from a peer.
-- Each server holds 20,000 chunks of 256 tokens, which is 640 GiB at 128 KiB per token, and sends at 100 Gbit/s.
+- Each server's L1 has room for 20,000 chunks of 256 tokens, which is 625 GiB at 128 KiB per token. A server sends at 100 Gbit/s.
 - The trace runs at 30x speed, but at 1x during drains and warm-ups, so that copies get a realistic amount of time.
 - The drains copied {copied} in total, and the longest took {longest}.
 
@@ -195,7 +204,7 @@ def restarts(leg):
     """Returns the section about a rolling restart."""
     found = {row["what"]: value(row["ours"], row["unit"]) for row in leg["rows"]}
     return RESTARTS.format(rows="\n".join(f"| {scenario} | {rate:.1f}% |" for scenario, rate in hit_rates(leg).items()),
-                           copied=found[COPIED], longest=found[LONGEST])
+                           copied=found[COPIED], longest=found[LONGEST], notes=" ".join(leg["notes"]))
 
 
 def method(legs: dict[str, Any]) -> str:

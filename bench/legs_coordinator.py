@@ -1,6 +1,5 @@
 """The measurements of the coordinator plane, C1 to C7."""
 
-import contextlib
 import functools
 import os
 import time
@@ -86,26 +85,6 @@ def _fill(system, placements, **flags):
     return (held[1] - held[0]) / (placements - first)
 
 
-def mp_reports(leg):
-    """C1 with what 64 MP servers send, by turns."""
-    new = Coordinators(leg.systems)
-    systems = {"ours": new.replicas(1)}
-    if leg.systems.package:
-        systems["theirs"] = new.lmcache()
-    rates = {(name, ranks): [] for name in systems for ranks in (1, 8)}
-    with contextlib.ExitStack() as running:
-        for system in systems.values():
-            running.enter_context(system)
-        for _ in range(3):
-            for name, ranks in rates:
-                figures = systems[name].load("mp-events", servers=64, entries=200, token_ids=256, ranks=ranks, duration=f"{leg.part_of(5)}s")
-                rates[name, ranks].append(figures["per_second"])
-    leg.commands += dict.fromkeys(systems["ours"].commands)
-    best = {key: max(turns) for key, turns in rates.items()}  # whatever else runs on the machine only slows down
-    return [Row.times("C1", f"POST /events, 100 entries with token ids for L1 and for L2, ranks: {ranks}", "/s",
-                      best["ours", ranks], best.get(("theirs", ranks)), 30) for ranks in (1, 8)]
-
-
 def mp_restart(leg):
     """C6, and C4 with one rank."""
 
@@ -135,4 +114,4 @@ def mp_kills(leg):
             Row.most("C7", "the same through kvctrld relay, all counted", "", lost["lost-through-relay"], 0)]
 
 
-LEGS = {"mp": mp, "mp-reports": mp_reports, "mp-restart": mp_restart, "mp-three": mp_three, "mp-kills": mp_kills}
+LEGS = {"mp": mp, "mp-restart": mp_restart, "mp-three": mp_three, "mp-kills": mp_kills}

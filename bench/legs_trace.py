@@ -4,8 +4,8 @@ import os
 import time
 
 from coordinators import Coordinators
-from document import COPIED, HAD, LONGEST
-from legs import Row
+from document import COPIED, HAD, LONGEST, VARIANT_LABELS
+from legs import Leg, Row
 from processes import GaveUp, wait_until
 
 SPEED = 30  # times as fast as the trace
@@ -19,14 +19,21 @@ def path_of_trace():
     return path
 
 
+def trial_flags(leg: Leg, path: str) -> dict[str, int]:
+    """Returns the flags that shorten the trace in a trial run."""
+    with open(path) as f:
+        total = sum(1 for _ in f)
+    return {"requests": leg.part_of(total)} if leg.part_of(total) < total else {}
+
+
 def trace(leg):
     """R3: how much of the prompts the chosen server had, beside perfect knowledge and ways that know nothing."""
     path = path_of_trace()
     with Coordinators(leg.systems).replicas(3) as system:
-        load = system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, restarts=3)
+        load = system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, restarts=3, **trial_flags(leg, path))
         first = system.controllers[0].endpoint
         wait_until("the servers are registered", lambda: len(first.request("GET", "/instances")[1]["instances"]) == SERVERS, 600)
-        time.sleep(40)
+        time.sleep(leg.part_of(40))
         next(r for r in system.controllers if r.endpoint.request("GET", "/admin/status")[1]["role"] == "leader").kill()
         ways = load.figures()
     leg.commands += [command.replace(path, "$TRACE") for command in system.commands]
@@ -39,20 +46,37 @@ def trace(leg):
             Row("R3", "until a prompt is computed, p90: in turn", "s", ways[2]["wait_p90_s"])]
 
 
-def restarts(leg):
-    """R4: the same while all MP servers are restarted, one after the other. They have no disks."""
+def restarts(leg: Leg) -> list[Row]:
+    """R4: the hit rate while all MP servers, which have no L2, are restarted one at a time."""
     path = path_of_trace()
-    ways = {"no restart": {"restart_every": "2h"},  # longer than the trace
-            "a rolling restart": {"restart_every": "6m"},
-            "each server drained before": {"restart_every": "6m", "drain": True},
-            "drained before, and warmed after": {"restart_every": "6m", "drain": True, "warm": True}}
-    tokens = ("--token-memory", "1000000000")  # 2 kB for each chunk of the fleet
-    with Coordinators(leg.systems).replicas(3, more=tokens) as system:
-        had = {way: system.start_load(f"trace {path}", speed=SPEED, servers=SERVERS, capacity=20_000, memory_only=True,
-                                      **flags).figures()[0] for way, flags in ways.items()}
-    leg.commands += [command.replace(path, "$TRACE") for command in system.commands]
-    drained = had["each server drained before"]
-    return [*(Row("R4", HAD + way, "%", figures["had_percent"]) for way, figures in had.items()),
+    common = {"speed": SPEED, "servers": SERVERS, "capacity": 20_000, "memory_only": True, **trial_flags(leg, path)}
+    rolling = {"restart_every": f"{leg.part_of(360)}s"}
+    scenarios: dict[str, dict[str, object]] = {
+        "no restart": {"restart_every": "2h"},  # longer than the trace
+        "a rolling restart": {**rolling},
+        "each server drained before": {**rolling, "drain": True},
+        "drained before, and warmed after": {**rolling, "drain": True, "warm": True},
+    }
+    # Jobs run in real time and leave the machine almost idle. The longest scenario therefore runs on a second cluster,
+    # at the same time as the others.
+    *short, longest = scenarios
+    coordinators = Coordinators(leg.systems)
+    with coordinators.replicas(3) as first, coordinators.replicas(3) as second:
+        background = second.start_load(f"trace {path}", **common, **scenarios[longest])
+        try:
+            results = {name: first.load(f"trace {path}", **common, **scenarios[name])[0] for name in short}
+            results[longest] = background.figures()[0]
+        finally:
+            if background.running():
+                background.end()
+    leg.commands += [command.replace(path, "$TRACE") for command in first.commands + second.commands]
+    leg.notes.append("kvctrl runs as three replicas with the default token store settings.")
+    for name, result in results.items():
+        if name != "no restart" and (result["restarted"] < SERVERS or result["failed_jobs"]):
+            leg.notes.append(f"{VARIANT_LABELS[name]}: {result['restarted']} of {SERVERS} servers were restarted, "
+                             f"and {result['failed_jobs']} jobs failed.")
+    drained = results["each server drained before"]
+    return [*(Row("R4", HAD + name, "%", result["had_percent"]) for name, result in results.items()),
             Row("R4", COPIED, "GB", drained["copied_bytes"] / 1e9), Row("R4", LONGEST, "s", drained["longest_copying_s"])]
 
 

@@ -21,20 +21,22 @@ import document
 import legs
 import legs_before
 import legs_coordinator
+import legs_ingest
 import legs_query
 import legs_trace
 import release
 from processes import GaveUp, Ports, end_all
 from systems import Systems
 
-KNOWN = legs.LEGS | legs_coordinator.LEGS | legs_query.LEGS | legs_trace.ALONE | legs.ALONE | legs_before.ALONE
+DEFAULT = legs.LEGS | legs_coordinator.LEGS | legs_ingest.LEGS | legs_query.LEGS
+KNOWN = DEFAULT | legs_trace.ALONE | legs.ALONE | legs_before.ALONE
 
 
 def main():
     args = arguments()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
-    names = [name for name in args.legs.split(",") if name] or [*legs.LEGS, *legs_coordinator.LEGS, *legs_query.LEGS]
+    names = [name for name in args.legs.split(",") if name] or list(DEFAULT)
     unknown = [name for name in names if name not in KNOWN]
     if unknown:
         sys.exit(f"bench: no leg {', '.join(unknown)}: there are {', '.join(KNOWN)}")

@@ -48,7 +48,8 @@ func newBenchStores() *cobra.Command {
 	f.IntVar(&s.Servers, "servers", 4, "number of MP servers; each has one request in flight")
 	f.IntVar(&s.Entries, "entries", 4000, "events per request, half for L1 and half for L2")
 	f.IntVar(&s.Ranks, "ranks", 8, "ranks per engine; each rank has one event per chunk")
-	f.IntVar(&s.TokenIDs, "token-ids", 0, "token IDs per chunk; LMCache sends 256")
+	f.IntVar(&s.TokenIDs, "token-ids", 0,
+		"token IDs per chunk; with 256, as LMCache sends, the chunk hashes are chained and verifiable")
 	f.Float64Var(&s.Rate, "rate", 0, "requests per second per server; 0 sends each request after the previous response")
 	f.Uint64Var(&s.Placements, "placements", 0,
 		"stop after this many events; use --duration 0 to remove the time limit")
@@ -64,6 +65,7 @@ func (b *benched) showStores(cmd *cobra.Command, met *loadgen.StoreFigures) erro
 	f := figures{
 		{"per_second", "ENTRIES/S", "%.0f", float64(met.Placements) / met.Elapsed.Seconds()},
 		{"placements", "ENTRIES", "%d", met.Placements},
+		{"chunks", "CHUNKS", "%d", met.Chunks},
 		{"seconds", "SECONDS", "%.2f", met.Elapsed.Seconds()},
 		{"p50_ms", "P50 MS", "%.1f", millis(met.Requests.Percentile(50))},
 		{"max_ms", "MAX MS", "%.1f", millis(met.Requests.Max())},

@@ -104,7 +104,8 @@ func (b *benched) trace(cmd *cobra.Command, m *replay.Measurement, requests []re
 		if restarts.Every > 0 {
 			f = append(f, figure{"restarted", "RESTARTED", "%d", restarts.Restarted},
 				figure{"copied_bytes", "COPIED", "%d", restarts.Copied},
-				figure{"longest_copying_s", "LONGEST S", "%.0f", restarts.Longest.Seconds()})
+				figure{"longest_copying_s", "LONGEST S", "%.0f", restarts.Longest.Seconds()},
+				figure{"failed_jobs", "FAILED JOBS", "%d", restarts.FailedJobs})
 		}
 		all = append(all, f)
 	}

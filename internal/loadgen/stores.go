@@ -23,12 +23,14 @@ const chunkSize = tokens.DefaultChunkSize
 
 // Stores generates what LMCache's MP servers report to a coordinator: new chunks.
 type Stores struct {
-	Addrs    []string // host:port of the coordinator's replicas; the servers are spread over them
-	Name     string   // prefix of the instance names; a number follows
-	Servers  int      // each sends one request at a time, over a connection of its own
-	Entries  int      // of a request: a half for L1, and the same chunks again for L2
-	Ranks    int      // of the engine: rank after rank, each lists all chunks
-	TokenIDs int      // of each chunk, which every rank and tier repeats; 0 for none
+	Addrs   []string // host:port of the coordinator's replicas; the servers are spread over them
+	Name    string   // prefix of the instance names; a number follows
+	Servers int      // each sends one request at a time, over a connection of its own
+	Entries int      // of a request: a half for L1, and the same chunks again for L2
+	Ranks   int      // of the engine: rank after rank, each lists all chunks
+	// TokenIDs is the number of token IDs per chunk, which every rank and tier repeats. If it is the chunk size,
+	// each request stores one new prompt with correctly chained BLAKE3 hashes. Otherwise the hashes are random.
+	TokenIDs int
 
 	Placements uint64        // limit for the total. 0: no limit
 	Duration   time.Duration // 0: until all Placements are sent
@@ -42,6 +44,7 @@ type Stores struct {
 // StoreFigures are the results of a load of stores.
 type StoreFigures struct {
 	Placements uint64 // one for each entry
+	Chunks     uint64 // distinct chunk hashes
 	Queued     uint64 // batches that were not in the log yet when they were answered
 	Elapsed    time.Duration
 	Requests   Latencies
@@ -57,7 +60,9 @@ func (s *Stores) Run(ctx context.Context) (*StoreFigures, error) {
 			return nil, err
 		}
 		defer r.conn.Close()
-		r.list(max(s.Entries/2/s.Ranks, 1))
+		if err := r.buildEntries(max(s.Entries/2/s.Ranks, 1)); err != nil {
+			return nil, err
+		}
 		reporters[i] = r
 	}
 	began := time.Now()
@@ -85,14 +90,15 @@ func (s *Stores) Run(ctx context.Context) (*StoreFigures, error) {
 	f.Beats = beats
 	for _, r := range reporters {
 		f.Placements += r.placements
+		f.Chunks += r.placements / uint64(2*s.Ranks)
 		f.Queued += r.queued
 		f.Requests.Add(&r.latencies)
 	}
 	return f, nil
 }
 
-// reporter is one MP server. Its requests differ only by the numbers of the batches and by the
-// beginnings of the hashes, so that a new one costs next to nothing.
+// reporter simulates one MP server. It encodes its entries once and patches them for each request, which keeps
+// the load generator's CPU time low.
 type reporter struct {
 	*Stores
 	*connection
@@ -101,6 +107,8 @@ type reporter struct {
 	hashes   []int32 // where they begin in entries: for each chunk, those of all ranks
 	row      uint64  // selects the hashes
 	seq      int
+	chain    *chainedPrompt // nil if the hashes are random
+	phase    float64        // fraction of the request interval by which this server is delayed
 
 	placements, queued uint64
 	latencies          Latencies
@@ -111,7 +119,8 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &reporter{Stores: s, connection: c, instance: s.Name + strconv.Itoa(number), row: rand.Uint64()}
+	r := &reporter{Stores: s, connection: c, instance: s.Name + strconv.Itoa(number), row: rand.Uint64(),
+		phase: float64(number) / float64(max(s.Servers, 1))}
 	// Two loads beside each other need addresses of their own: the newest server has an address.
 	host := rand.Uint32()
 	status, answer, err := c.send(http.MethodPost, "/instances", fmt.Appendf(nil,
@@ -127,21 +136,34 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 	return r, nil
 }
 
-// list writes the entries of one tier.
-func (r *reporter) list(chunkCount int) {
-	ids := make([][]byte, chunkCount)
-	suffixes := make([][]byte, chunkCount)
-	for i := range ids {
-		ids[i], suffixes[i] = tokenList(r.TokenIDs), fmt.Appendf(nil, "%064x", rand.Uint64())
+// buildEntries encodes the entries of one tier.
+func (r *reporter) buildEntries(numChunks int) (err error) {
+	if r.TokenIDs == chunkSize {
+		if r.chain, err = newChainedPrompt(numChunks, r.Ranks); err != nil {
+			return err
+		}
 	}
-	r.hashes = make([]int32, chunkCount*r.Ranks)
+	tokenLists, hashes := make([][]byte, numChunks), make([][]byte, numChunks)
+	for i := range numChunks {
+		ids := randomTokenIDs(r.TokenIDs)
+		if r.chain != nil {
+			ids = r.chain.tokens[i]
+		}
+		tokenLists[i], hashes[i] = encodeTokenIDs(ids), fmt.Appendf(nil, "%064x", rand.Uint64())
+	}
+	r.hashes = make([]int32, numChunks*r.Ranks)
 	for rank := range r.Ranks {
-		for i := range ids {
-			r.hashes[i*r.Ranks+rank] = int32(len(r.entries) + len(entryStart))
-			r.entries = r.entry(r.entries, suffixes[i], rank, ids[i], i)
+		for i := range numChunks {
+			start := len(r.entries)
+			r.entries = r.entry(r.entries, hashes[i], rank, tokenLists[i], i)
+			r.hashes[i*r.Ranks+rank] = int32(start + len(entryStart))
+			if r.chain != nil {
+				r.chain.tokenOffsets[i*r.Ranks+rank] = int32(start + bytes.IndexByte(r.entries[start:], '[') + 1)
+			}
 		}
 	}
 	r.entries = bytes.TrimSuffix(r.entries, []byte(","))
+	return nil
 }
 
 // model is what the servers' engines run.
@@ -158,20 +180,35 @@ func (s *Stores) entry(b, hash []byte, rank int, ids []byte, nth int) []byte {
 	return fmt.Appendf(b, `,"token_offset":%d},`, chunkSize*nth)
 }
 
-func tokenList(n int) []byte {
+func randomTokenIDs(n int) []uint32 {
+	ids := make([]uint32, n)
+	for i := range ids {
+		ids[i] = rand.Uint32N(vocabulary)
+	}
+	return ids
+}
+
+// encodeTokenIDs returns a JSON array.
+func encodeTokenIDs(ids []uint32) []byte {
 	b := []byte("[")
-	for i := range n {
+	for i, id := range ids {
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = strconv.AppendInt(b, rand.Int64N(vocabulary), 10)
+		b = strconv.AppendUint(b, uint64(id), 10)
 	}
 	return append(b, ']')
 }
 
 func (r *reporter) run(began time.Time, sent *atomic.Uint64) error {
 	each := uint64(2 * len(r.hashes))
-	for n := 1; r.Duration == 0 || time.Since(began) < r.Duration; n++ {
+	for n := 0; ; n++ {
+		if r.Rate > 0 { // The phase spreads the servers' requests evenly over the interval.
+			time.Sleep(time.Until(began.Add(time.Duration((float64(n) + r.phase) / r.Rate * float64(time.Second)))))
+		}
+		if r.Duration > 0 && time.Since(began) >= r.Duration {
+			return nil
+		}
 		if all := sent.Add(each); r.Placements > 0 && all > r.Placements+each-1 {
 			return nil
 		}
@@ -182,15 +219,15 @@ func (r *reporter) run(began time.Time, sent *atomic.Uint64) error {
 		}
 		r.latencies.Record(time.Since(asked))
 		r.placements += each
-		if r.Rate > 0 {
-			time.Sleep(time.Until(began.Add(time.Duration(float64(n) / r.Rate * float64(time.Second)))))
-		}
 	}
-	return nil
 }
 
 // renew gives new hashes to all chunks.
 func (r *reporter) renew() {
+	if r.chain != nil {
+		r.chain.renew(r.entries, r.hashes, r.Ranks)
+		return
+	}
 	r.row++
 	var digits [16]byte
 	for i := 0; i < len(r.hashes); i += r.Ranks {

@@ -8,28 +8,29 @@ import (
 	"time"
 )
 
-// Restarts are a rolling restart: one server after the other takes no more requests, ends when it has computed those
-// that it has, and comes back with an empty memory.
+// Restarts performs a rolling restart. Each server in turn stops taking requests, finishes those that it has, and
+// comes back with an empty cache.
 type Restarts struct {
-	Every time.Duration // from one to the next in the trace's time, unless one takes longer
-	Away  time.Duration // until a server is back
-	// Drain and Warm have Ask's replicas drain each server before, and warm it afterwards. Meanwhile, the trace passes
-	// in real time, so that they have as much of it as they would have there.
+	Every time.Duration // trace time between two restarts, unless a restart takes longer
+	Away  time.Duration // trace time for which a server is down
+	// Drain and Warm run a drain before each restart and a warm-up after it. During these jobs the trace runs in real
+	// time, so that a job competes with a realistic amount of traffic.
 	Drain, Warm bool
-	Ask         *Query
+	Ask         *Query // the client for the jobs
 	Clock       *Clock
 
-	Restarted int           // servers
-	Copied    int64         // bytes, by draining and warming
-	Longest   time.Duration // that one of them took
+	Restarted  int           // number of restarted servers
+	Copied     int64         // bytes copied by all jobs
+	Longest    time.Duration // duration of the longest job
+	FailedJobs int
 
 	left []step
 }
 
-// step is a part of a restart. It is called before each request until it is done.
+// step is one phase of a restart. It is called before each request until it is done.
 type step func(ctx context.Context, at time.Duration) (done bool, err error)
 
-// Go restarts servers, as far as it is time for that.
+// Go advances the rolling restart to a time of the trace.
 func (r *Restarts) Go(ctx context.Context, f *Fleet, at time.Duration) error {
 	if r.left == nil {
 		for i := range f.servers {
@@ -51,7 +52,7 @@ func (r *Restarts) steps(f *Fleet, i int) []step {
 		return at >= r.Every*time.Duration(i+1), nil
 	}}
 	if r.Drain {
-		all = append(all, r.order("drain", s))
+		all = append(all, r.jobStep("drain", s))
 	}
 	all = append(all, func(_ context.Context, at time.Duration) (bool, error) {
 		if s.away = true; s.now != nil || len(s.waiting) > 0 {
@@ -68,50 +69,53 @@ func (r *Restarts) steps(f *Fleet, i int) []step {
 		return true, f.begin(ctx, i)
 	})
 	if r.Warm {
-		all = append(all, r.order("warm", s))
+		all = append(all, r.jobStep("warm", s))
 	}
 	return all
 }
 
-// order has the replicas drain or warm a server, and waits until they have.
-func (r *Restarts) order(what string, s *server) step {
+// jobStep starts a job on a server and polls it until it has finished. kind is "drain" or "warm".
+func (r *Restarts) jobStep(kind string, s *server) step {
 	var id string
-	var began time.Time
+	var start time.Time
 	return func(ctx context.Context, _ time.Duration) (bool, error) {
 		if id == "" {
-			if began.IsZero() {
+			if start.IsZero() {
 				r.Clock.Real(true)
-				began = time.Now()
+				start = time.Now()
 			}
-			var begun struct {
+			var created struct {
 				ID string `json:"event_id"`
 			}
-			path := "/instances/" + url.PathEscape(s.ID()) + "/" + what
-			err := r.Ask.call(ctx, orderLimit, http.MethodPost, path, []byte("{}"), &begun)
-			if id = begun.ID; err == nil && id == "" {
-				err = fmt.Errorf("no replica can %s %s", what, s.ID())
+			path := "/instances/" + url.PathEscape(s.ID()) + "/" + kind
+			err := r.Ask.call(ctx, orderLimit, http.MethodPost, path, []byte("{}"), &created)
+			if id = created.ID; err == nil && id == "" {
+				err = fmt.Errorf("no replica can %s %s", kind, s.ID())
 			}
 			return false, err
 		}
-		var now struct {
+		var job struct {
 			Status, Detail string
 			Copied         int64 `json:"copied_bytes"`
 		}
-		err := r.Ask.call(ctx, orderLimit, http.MethodGet, "/events/"+url.PathEscape(id), nil, &now)
-		switch {
-		case err != nil:
+		if err := r.Ask.call(ctx, orderLimit, http.MethodGet, "/events/"+url.PathEscape(id), nil, &job); err != nil {
 			return false, err
-		case now.Status == "pending" || now.Status == "running" || now.Status == "": // not known yet at this replica
+		}
+		switch job.Status {
+		case "pending", "running", "": // The status is empty if this replica does not know the job yet.
 			return false, nil
-		case now.Status == "interrupted": // the next leader goes on, and whoever asks it again gets its event
-			id, r.Copied = "", r.Copied+now.Copied
+		case "interrupted": // Below format level 4, a new leader continues the job under a new ID.
+			id, r.Copied = "", r.Copied+job.Copied
 			return false, nil
-		case now.Status != "done" && now.Status != "partial" && now.Status != "failed": // as without room
-			return false, fmt.Errorf("%s %s: %s: %s", what, s.ID(), now.Status, now.Detail)
+		case "failed": // The restart goes ahead, and the hit rate shows the cost.
+			r.FailedJobs++
+		case "done", "partial":
+		default:
+			return false, fmt.Errorf("%s %s: %s: %s", kind, s.ID(), job.Status, job.Detail)
 		}
 		r.Clock.Real(false)
-		r.Copied += now.Copied
-		r.Longest = max(r.Longest, time.Since(began))
+		r.Copied += job.Copied
+		r.Longest = max(r.Longest, time.Since(start))
 		return true, nil
 	}
 }
