@@ -70,7 +70,7 @@ def restarts(leg: Leg) -> list[Row]:
             if background.running():
                 background.end()
     leg.commands += [command.replace(path, "$TRACE") for command in first.commands + second.commands]
-    leg.notes.append("kvctrl runs as three replicas with the default token store settings.")
+    leg.notes.append("kvctrl runs as three replicas with the default prefix store settings.")
     for name, result in results.items():
         if name != "no restart" and (result["restarted"] < SERVERS or result["failed_jobs"]):
             leg.notes.append(f"{VARIANT_LABELS[name]}: {result['restarted']} of {SERVERS} servers were restarted, "

@@ -6,12 +6,12 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
 )
 
-// Texts is a view of the directory's token store. It holds no data of its own.
+// Texts is a view of the directory's prefix store. It holds no data of its own.
 //
 // Deprecated: use Feed.FollowPlacements and Feed.TokenIDs.
 type Texts struct{ store *prefixstore.Store }
 
-// Texts returns a view of the directory's token store. The error is always nil.
+// Texts returns a view of the directory's prefix store. The error is always nil.
 //
 // Deprecated: use Feed.FollowPlacements and Feed.TokenIDs.
 func (f *Feed) Texts() (*Texts, error) { return &Texts{f.directory.Prefixes()}, nil }

@@ -18,7 +18,7 @@ type Options struct {
 	HashAlgorithm string
 	// ChunkSize is used for lookups until the fleet's chunk size is known. Default: 256.
 	ChunkSize int
-	// TextMemory enables Learn if it is positive. The token store's limits bound what Learn keeps.
+	// TextMemory enables Learn if it is positive. The prefix store's limits bound what Learn keeps.
 	TextMemory int64
 }
 
@@ -41,7 +41,7 @@ var (
 	_ routers.LazySource = (*Feed)(nil)
 )
 
-// New returns a Feed. If o.HashAlgorithm is set, New also configures the directory's token store with it.
+// New returns a Feed. If o.HashAlgorithm is set, New also configures the directory's prefix store with it.
 //
 // Errors: those of tokens.New for the algorithm.
 func New(o Options) (*Feed, error) {
@@ -64,7 +64,7 @@ func New(o Options) (*Feed, error) {
 // ChunkSize returns the number of tokens in a chunk, or 0 until the fleet's chunk size is known.
 func (f *Feed) ChunkSize() int { return int(f.directory.ChunkSize()) }
 
-// Learn adds token IDs from an engine's KV event to this replica's token store, for MP servers that report
+// Learn adds token IDs from an engine's KV event to this replica's prefix store, for MP servers that report
 // chunks without token IDs. parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
 // Learn returns the chunk's hash, or "" if the number of tokens is not the fleet's chunk size.
 func (f *Feed) Learn(parent string, tokens []uint32) (hash string) {

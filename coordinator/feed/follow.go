@@ -27,7 +27,7 @@ const (
 )
 
 // FollowPlacements implements routers.LazySource. A directory supports one subscriber at a time. A chunk is
-// reported once the token store has resolved its parent, which Directory.ServePrefixes does in the background.
+// reported once the prefix store has resolved its parent, which Directory.ServePrefixes does in the background.
 //
 // Errors: ErrFollowed.
 func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
@@ -111,7 +111,7 @@ type subscription struct {
 	needsRescan bool
 	nextRescan  time.Time // earliest start
 	// hasUnresolved is set if a chunk lacked token IDs or a parent since the last rescan began. While it is
-	// false, no chunk waits for the token store.
+	// false, no chunk waits for the prefix store.
 	hasUnresolved bool
 
 	namespaces     map[chunks.Space]*namespace

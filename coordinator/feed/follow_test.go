@@ -140,17 +140,19 @@ func TestFollow_TracksEachKindOfChange(t *testing.T) {
 		{"a second server mounts the pool", func() {
 			f.store(location{server: "c", model: "m", l2: "s3", shared: true}, prompt(3, 1))
 		}},
-		{"all servers mount the pool", func() { f.store(location{server: "a", model: "m", l2: "s3", shared: true}, prompt(3, 1)) }},
+		{"all servers mount the pool", func() {
+			f.store(location{server: "a", model: "m", l2: "s3", shared: true}, prompt(3, 1))
+		}},
 		{"a new server does not mount the pool", func() {
 			f.register("d")
 			f.store(location{server: "d", model: "m", l2: "fs"}, prompt(4, 1))
 		}},
 		{"a delete", func() { f.delete(a, prompt(1, 2)) }},
 		{"a snapshot", f.reload},
-		{"a second object group is stored", func() { f.store(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
-		{"the second object group is deleted", func() { f.delete(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
+		{"a second group is stored", func() { f.store(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
+		{"that group is deleted", func() { f.delete(location{server: "a", model: "m", group: 1}, prompt(1, 5)) }},
 		{"a deregistration", func() { f.Deregister("a", 0, 1) }},
-		{"a reset of the token store", f.Prefixes().Reset},
+		{"a reset of the prefix store", f.Prefixes().Reset},
 	}
 	for _, s := range steps {
 		s.do()
@@ -164,8 +166,8 @@ func TestFollow_MatchesModelAfterRandomChanges(t *testing.T) {
 	for seed := range uint64(40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
-			p := &randomChanges{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)), incarnations: map[string]int64{},
-				learns: seed%2 == 0, groups: int(seed % 3)}
+			p := &randomChanges{fleet: newFleet(t, size), Rand: rand.New(rand.NewPCG(seed, 1)),
+				incarnations: map[string]int64{}, learns: seed%2 == 0, groups: int(seed % 3)}
 			p.feed = p.fleet.feed()
 			sub := p.subscribe(p.feed.Follow)
 			for range 12 {
@@ -235,7 +237,7 @@ func (p *randomChanges) prompt() []uint32 {
 	return append(prompt(0, 2), prompt(uint32(p.IntN(3)), 1+p.IntN(5))...)
 }
 
-// batch returns a random store or delete. Its token IDs have no parents, so the token store must resolve them.
+// batch returns a random store or delete. Its token IDs have no parents, so the prefix store must resolve them.
 func (p *randomChanges) batch(server string) directory.Batch {
 	ids := p.prompt()
 	hashes := p.hashes(ids)
@@ -318,7 +320,8 @@ func TestFollow_OmitsPartialChunks(t *testing.T) {
 	end := f.hasher.Next(nil, hashes[32:], ids[2*size:])
 	f.seqs["a"]++
 	f.Apply(&directory.Batch{
-		Holder: location{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store, Families: singleRankFamily("m"),
+		Holder: location{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store,
+		Families: singleRankFamily("m"),
 		Runs:     singleRankRuns(end),
 		Contents: []directory.Content{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
 	})

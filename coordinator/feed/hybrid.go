@@ -84,7 +84,7 @@ func (x hybridIndex) setRoutes(hash, parent string, routes []route) (changed boo
 	return true
 }
 
-// clearRoutes removes the routes of a chunk that the token store no longer knows. It may be called on a nil index.
+// clearRoutes removes the routes of a chunk that the prefix store no longer knows. It may be called on a nil index.
 func (x hybridIndex) clearRoutes(hash string) (parent string, changed bool) {
 	n := x[hash]
 	if n == nil {

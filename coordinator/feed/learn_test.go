@@ -58,6 +58,6 @@ func TestLearn_StoresNothingWithoutTextMemory(t *testing.T) {
 	}
 	f.learnFromEngine(feed, prompt(1, 1))
 	if _, found := f.Prefixes().Lookup(f.hashes(prompt(1, 1))); found {
-		t.Error("got the chunk in the token store, want nothing stored")
+		t.Error("got the chunk in the prefix store, want nothing stored")
 	}
 }

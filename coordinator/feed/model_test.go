@@ -96,7 +96,8 @@ func (f *fleet) expectedChunks() (out map[routers.ChunkID]routers.Chunk) {
 	}
 
 	// completeGroups returns the groups of a chunk for which an owner stores all ranks in the given tiers.
-	completeGroups := func(id routers.ChunkID, e modelPart, owner string, shared bool, in ...chunks.Tier) map[int64]bool {
+	completeGroups := func(id routers.ChunkID, e modelPart, owner string, shared bool,
+		in ...chunks.Tier) map[int64]bool {
 		groups := map[int64]bool{}
 		for part, all := range layout[id.Model] {
 			if part.world != e.world || part.local != e.local {
@@ -207,7 +208,7 @@ func (f *fleet) expectedChunks() (out map[routers.ChunkID]routers.Chunk) {
 	return out
 }
 
-// hasCompletePrefix reports whether the token store has a chunk and all of its ancestors.
+// hasCompletePrefix reports whether the prefix store has a chunk and all of its ancestors.
 func (f *fleet) hasCompletePrefix(hash string) bool {
 	for ; hash != ""; hash = f.contents[hash].parent {
 		if _, found := f.Prefixes().Lookup([]byte(hash)); !found {

@@ -38,7 +38,7 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 	s.chain = chain
 }
 
-// evaluate computes the state of a chunk from the token store and the table. For a hybrid model it also updates
+// evaluate computes the state of a chunk from the prefix store and the table. For a hybrid model it also updates
 // the hybrid index, and affectsParent reports whether the parent must be evaluated again.
 func (s *subscription) evaluate(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
