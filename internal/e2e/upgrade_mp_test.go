@@ -77,15 +77,22 @@ func TestUpgrade_MPServers(t *testing.T) {
 	keys("after the upgrade", known+1)
 }
 
-// TestUpgrade_BothPlanes goes from the second release to this build, back, and forth again, under the load of engines.
-// Between two restarts, an MP server registers, reports and gets a quota at the replica that was restarted last.
+// TestUpgrade_BothPlanes upgrades each release that has both planes to this build, rolls back, and upgrades again,
+// under the load of engines. Between two restarts, an MP server registers, reports and gets a quota at the replica that
+// was restarted last.
 func TestUpgrade_BothPlanes(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds another release and upgrades to it twice: not in -short")
 	}
-	old, today := Released(t, secondRelease), Binary(t)
+	t.Run(secondRelease, func(t *testing.T) { upgradeBothPlanes(t, secondRelease, registry.Level2) })
+	t.Run(thirdRelease, func(t *testing.T) { upgradeBothPlanes(t, thirdRelease, registry.Level3) })
+}
+
+// upgradeBothPlanes is TestUpgrade_BothPlanes for one release, whose newest format level is oldLevel.
+func upgradeBothPlanes(t *testing.T, release string, oldLevel int) {
+	old, today := Released(t, release), Binary(t)
 	c := StartCluster(t, 3, ClusterOptions{Args: upgradeArgs, Binary: old})
-	c.awaitLevel(registry.Level2)
+	c.awaitLevel(oldLevel)
 	l := startClusterLoad(t, c, upgradeRates())
 	servers, url := 0, ""
 	arrive := func() {
@@ -129,9 +136,9 @@ func TestUpgrade_BothPlanes(t *testing.T) {
 			})
 		}
 	}
-	roll(old, registry.Level2)
-	roll(today, registry.Level2)
-	roll(old, registry.Level2)
+	roll(old, oldLevel)
+	roll(today, oldLevel)
+	roll(old, oldLevel)
 	roll(today, registry.NewestLevel)
 	l.settle(false)
 }
