@@ -1,4 +1,4 @@
-#! line 3: a second document begins, want one
+#! line 3: found a second YAML document, want only one
 servers: {}
 ---
 servers: {}

@@ -8,7 +8,7 @@
 #! line 20: unknown key "wrong8", want adapters, block_size, form, kubernetes, models, servers, tiers, vllm_hash
 #! line 21: unknown key "wrong9", want adapters, block_size, form, kubernetes, models, servers, tiers, vllm_hash
 #! line 22: unknown key "wrong10", want adapters, block_size, form, kubernetes, models, servers, tiers, vllm_hash
-#! and 2 more
+#! and 2 more errors
 
 wrong1: 1
 wrong2: 1

@@ -1,4 +1,4 @@
-#! line 10: block_size is "sixteen", want a whole number from 1 to 65536
+#! line 10: block_size is "sixteen", want an integer from 1 to 65536
 #! line 11: form is "map", want maps or arrays
 #! line 14: llama has no name in requests
 #! line 15: tiers is "l3", want l1 or l2
