@@ -6,6 +6,8 @@ after its imports, and then answers each line of its input, a JSON list, with on
     ["attach"]                                the chunk size, for which an engine asks first of all
     ["store", START, END, SALT]               the number of tokens stored: those of the prompt START, START + 1, ...
     ["retrieve", START, END, SALT]            the number of tokens that were read back and are what a store writes
+    ["lookup", START, END, SALT]              the number of tokens found; the request then waits, and holds its chunks in L1
+    ["resume", START, END, SALT]              the same as "retrieve", for the request that "lookup" has left waiting
     ["clear"]                                 true: the server's L1 is empty
     ["traffic", START, SECONDS, INTERVAL]     the number of prompts of 4 chunks that were stored within these seconds
     ["lmcache", WORD, ...]                    the exit code of that command, and what it prints
@@ -42,6 +44,7 @@ class Engine:
         self._chunk = 0
         self._caches: list[dict[str, torch.Tensor]] = []
         self._workers: list[Any] = []
+        self._waiting: dict[tuple[int, int, str], tuple[str, int]] = {}  # prompt -> request ID, tokens found
 
     def attach(self) -> int:
         self._chunk = self._server.get_chunk_size().result(timeout=PATIENCE)
@@ -67,6 +70,10 @@ class Engine:
         return len(tokens) if stored else 0
 
     def retrieve(self, start: int, end: int, salt: str) -> int:
+        self.lookup(start, end, salt)
+        return self.resume(start, end, salt)
+
+    def lookup(self, start: int, end: int, salt: str) -> int:
         tokens, request = list(range(start, end)), uuid.uuid4().hex
         self._server.lookup(self._key(tokens, salt, request), WORKERS).result(timeout=PATIENCE)
         deadline = time.monotonic() + PATIENCE
@@ -74,7 +81,12 @@ class Engine:
             if time.monotonic() > deadline:
                 raise TimeoutError("the lookup does not end")
             time.sleep(0.005)
-        tokens = tokens[:chunks * self._chunk]
+        self._waiting[start, end, salt] = request, chunks * self._chunk
+        return chunks * self._chunk
+
+    def resume(self, start: int, end: int, salt: str) -> int:
+        request, found = self._waiting.pop((start, end, salt))
+        tokens = list(range(start, start + found))
         right = True
         if tokens:
             for cache in self._caches:

@@ -1,0 +1,166 @@
+"""Moves, drains and warm-ups between real MP servers. Each scenario checks that engines hit what kvctrl reported as saved.
+
+The servers have no L2, so a prompt that is in neither L1 is lost. To prove that a server holds a prompt itself, a step first
+empties the other server, because an engine would otherwise hit through P2P.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from processes import wait_until
+from script import Script
+from stand_jobs import PROMPT_BYTES, TIMEOUT_SECONDS, JobsStand, Server, l1_status
+
+STEPS = Script()
+step = STEPS.step
+
+# How long requests wait between lookup and retrieve while a job runs. A job that trusts their temporary copies finishes sooner.
+QUEUE_SECONDS = 10
+
+MOVED_IDLE = 0  # no request reads this prompt during its move
+MOVED_AFTER_REPORT = 1  # the directory lists the target's temporary copy when the move starts
+MOVED_BEFORE_REPORT = 2  # the move starts right after the lookup, usually before the target reports its temporary copy
+DRAINED = range(10, 18)
+DRAINED_WHILE_READ = DRAINED[:4]
+WORKING_SET = range(100, 140)  # larger than the small server's L1
+HOTTEST = WORKING_SET[-4:]
+MARKER = 199  # events arrive in order, so all earlier reads have been reported once the directory lists this prompt
+NEW_PROMPTS = range(200, 232)
+
+
+@step("start", "two servers start and find each other: their P2P peers", [["mp-1"], ["mp-0"]])
+def _(stand: JobsStand) -> Any:
+    stand.start()
+    return [server.status()["p2p_peers"] for server in (stand.small, stand.large)]
+
+
+@step("move", "three moves, two of them while a request waits at the target: the prompts with a wrong result",
+      {"bad reads": [], "lost": [], "reported as moved, but not on the target": [], "not moved although idle": []})
+def _(stand: JobsStand) -> Any:
+    source, target = stand.small, stand.large
+    being_read = [MOVED_AFTER_REPORT, MOVED_BEFORE_REPORT]
+    prompts = [MOVED_IDLE, *being_read]
+    stand.store(source, prompts)
+    stand.wait_until_listed(source, prompts)
+
+    stand.begin_reads(target, [MOVED_AFTER_REPORT])
+    stand.wait_until_listed(target, [MOVED_AFTER_REPORT])
+    stand.begin_reads(target, [MOVED_BEFORE_REPORT])
+    require_temporary_copies(target)
+    job_ids = {prompt: stand.start_move(source, target, prompt) for prompt in reversed(prompts)}
+    stand.let_jobs_run(job_ids.values(), QUEUE_SECONDS)
+    read = stand.finish_reads(target, being_read)
+    statuses = {prompt: stand.wait_for_job(job_ids[prompt])["status"] for prompt in prompts}
+    stand.remarks.append(f"status by prompt: {statuses}")
+
+    moved = [prompt for prompt in prompts if statuses[prompt] == "done"]
+    anywhere = stand.hits(target, prompts)
+    stand.clear(source)
+    on_target = stand.hits(target, prompts)
+    return {
+        "bad reads": without(being_read, read),
+        "lost": without(prompts, anywhere),
+        "reported as moved, but not on the target": without(moved, on_target),
+        "not moved although idle": [MOVED_IDLE] if MOVED_IDLE not in moved else [],
+    }
+
+
+@step("drain", "mp-0 is drained while mp-1 reads half of its prompts over P2P, and is then killed: the result against mp-1's hits",
+      {"status": "done", "bad reads": [], "saved fraction overstated by": 0, "lost although idle": []})
+def _(stand: JobsStand) -> Any:
+    source, target = stand.small, stand.large
+    stand.store(source, DRAINED)
+    stand.wait_until_listed(source, DRAINED)
+    stand.begin_reads(target, DRAINED_WHILE_READ)
+    stand.wait_until_listed(target, DRAINED_WHILE_READ)
+    require_temporary_copies(target)
+
+    job_id = stand.start_job("drain", source)
+    stand.let_jobs_run([job_id], QUEUE_SECONDS)
+    read = stand.finish_reads(target, DRAINED_WHILE_READ)
+    job = stand.wait_for_job(job_id)
+    stand.restart(source)
+
+    hits = stand.hits(target, DRAINED)
+    reported, actual = saved_fraction(job, len(DRAINED) * PROMPT_BYTES), len(hits) / len(DRAINED)
+    stand.remarks.append(f"{reported:.0%} reported as saved, {actual:.0%} hit, unsaved: {json.dumps(job['unsaved'])}")
+    return {
+        "status": job["status"],
+        "bad reads": without(DRAINED_WHILE_READ, read),
+        "saved fraction overstated by": round(max(reported - actual, 0), 3),
+        "lost although idle": without(without(DRAINED, DRAINED_WHILE_READ), hits),
+    }
+
+
+@step("warm", "the restarted mp-0 is warmed up, and its engine stores new prompts until L1 evicts: the result against its hits",
+      {"status": "done", "filled at least half": True, "copied bytes overstated by": 0, "evicted by the first stores": [],
+       "hottest prompts missed": [], "listed, but missed": []})
+def _(stand: JobsStand) -> Any:
+    source, target = stand.large, stand.small
+    stand.clear(source)
+    stand.store(source, WORKING_SET)
+    stand.wait_until_listed(source, WORKING_SET)
+    for _ in range(3):  # makes these prompts both the most often and the most recently used
+        stand.hits(source, HOTTEST)
+    stand.store(source, [MARKER])
+    stand.wait_until_listed(source, [MARKER])
+
+    job = stand.wait_for_job(stand.start_job("warm", target))
+    held_bytes = l1_status(target)["memory_used_bytes"]
+    warmed = stand.listed(target, WORKING_SET)
+    stand.clear(source)
+
+    # A tenth of L1 must fit without an eviction. No engine reads the warmed prompts yet, because a read changes the LRU order.
+    new_prompts = iter(NEW_PROMPTS)
+    stand.store(target, [next(new_prompts) for _ in range(target.capacity // 10)])
+    wait_for_eviction(stand, target)
+    after_first_stores = stand.listed(target, WORKING_SET)
+
+    # Crossing the watermark evicts a fifth of L1, least recently used first. The hottest prompts must not be among them.
+    while not above_watermark(target) and stand.listed(target, WORKING_SET) == warmed:
+        stand.store(target, [next(new_prompts)])
+    wait_for_eviction(stand, target)
+    listed = stand.listed(target, WORKING_SET)
+    hits = stand.hits(target, WORKING_SET)
+    stand.remarks.append(f"{len(warmed)} prompts warmed, {len(hits)} hit after the eviction")
+    return {
+        "status": job["status"],
+        "filled at least half": len(warmed) >= target.capacity // 2,
+        "copied bytes overstated by": max(job["copied_bytes"] - held_bytes, 0),
+        "evicted by the first stores": without(warmed, after_first_stores),
+        "hottest prompts missed": without(HOTTEST, hits),
+        "listed, but missed": without(listed, hits),
+    }
+
+
+def without(prompts: range | list[int], excluded: range | list[int]) -> list[int]:
+    return [prompt for prompt in prompts if prompt not in excluded]
+
+
+def require_temporary_copies(server: Server) -> None:
+    """Fails if the waiting requests hold no temporary copies, because the scenario would then test nothing."""
+    if l1_status(server)["temporary_count"] == 0:
+        raise RuntimeError(f"{server.name} holds no temporary copies while requests wait")
+
+
+def saved_fraction(drain: dict[str, Any], unique_bytes: int) -> float:
+    """Returns the fraction that a drain reported as saved. Releases up to 0.3.0 report only the bytes that they did not save."""
+    if "saved_fraction" in drain:
+        return float(drain["saved_fraction"])
+    unsaved_bytes: int = drain["left_bytes"] + sum(entry["bytes"] for entry in drain["unsaved"])
+    return 1 - unsaved_bytes / unique_bytes
+
+
+def above_watermark(server: Server) -> bool:
+    storage = server.status()["storage_manager"]
+    return bool(storage["l1_manager"]["memory_usage_ratio"] >= storage["l1_eviction_controller"]["trigger_watermark"])
+
+
+def wait_for_eviction(stand: JobsStand, server: Server) -> None:
+    """Waits until the server's L1 is below its watermark and the directory lists as many keys as the server holds."""
+    def has_settled() -> bool:
+        return not above_watermark(server) and stand.listed_keys(server) == l1_status(server)["total_object_count"]
+
+    wait_until(f"{server.name} is below its eviction watermark and has reported all changes", has_settled, TIMEOUT_SECONDS)
