@@ -126,6 +126,7 @@ function serverStatus(id, server, report, jobs) {
   const heartbeatAge = report.registry.seconds_since_heartbeat[id];
   if (!server) notices.push("not registered; its stored chunks are still indexed");
   else if (heartbeatAge > heartbeatWarningSeconds) problems.push(`no heartbeat for ${duration(heartbeatAge)}`);
+  if (server?.unverified) notices.push("restored from a backup; waiting for the server to register again");
   if (server && !report.ingest.streams[id]) notices.push("no cache events received yet");
   for (const gap of report.healing.incomplete.filter(gap => gap.instance_id === id)) {
     const lostEvents = gap.missing_batches + gap.events_dropped > 0;
@@ -133,7 +134,7 @@ function serverStatus(id, server, report, jobs) {
   }
   return [
     ...problems.map(p => el("div", mark("bad", p))),
-    !problems.length && server && mark("good", notices.length ? "up" : "healthy"),
+    !problems.length && server && !server.unverified && mark("good", notices.length ? "up" : "healthy"),
     ...server?.event_id ? jobState(server, jobs.get(server.event_id)) : [],
     ...notices.map(n => el("div.dim", n)),
   ];
@@ -142,7 +143,7 @@ function serverStatus(id, server, report, jobs) {
 // uniqueDataCell shows only_here_bytes, which is null or absent if the server's contents are unknown.
 const uniqueDataCell = n => typeof n === "number"
   ? el("td", bytes(n), {title: "Data that was used in the last hour and has no confirmed copy elsewhere"})
-  : el("td.dim", "unknown", {title: "kvctrl does not know what this server holds"});
+  : el("td.dim", "unknown", {title: "The server has sent no cache events, or some of them were lost"});
 
 const plane = {
   endpoints: ["/instances", "/instances/usage", "/status", "/quota?tier=l2", "/instances/worth"],

@@ -116,6 +116,8 @@ const unsavedReasons = {
   no_room: "not enough free L1 memory on the target",
   not_loaded: "the target did not load the chunks (it needs P2P or a shared L2)",
   prefetch_unsupported: "LMCache cannot prefetch this model",
+  unconfirmed: "the copy on another server may be temporary",
+  not_indexed: "the chunks are missing from the index because events were lost",
 };
 
 // jobProgress shows how much a drain or warm-up has copied, and why it has skipped the rest.
@@ -126,6 +128,7 @@ function jobProgress(job) {
   if (typeof job.saved_fraction === "number") figures.push(`${percent(job.saved_fraction)} saved`);
   return [
     el("div", figures.join(", ")),
+    ...job.index_incomplete ? [el("div.dim", "The server's index may be incomplete (events were lost).")] : [],
     ...job.error ? [el("div.dim", job.error)] : [],
     ...(job.unsaved || []).map(u => el("div.dim", `${bytes(u.bytes)} not copied: ${unsavedReasons[u.reason] || u.reason.replaceAll("_", " ")}`)),
   ];
