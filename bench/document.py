@@ -203,8 +203,7 @@ def method(legs: dict[str, Any]) -> str:
     machines: dict[tuple[str, str], list[str]] = {}
     for name in dict.fromkeys(["trace", "restarts", *(leg for leg, _, _ in SHOWN)]):
         if name in legs:
-            machine = ", ".join(part for part in legs[name]["machine"].split(", ") if not part.startswith("kvctrld "))
-            machines.setdefault((legs[name]["date"], machine), []).append(name)
+            machines.setdefault((legs[name]["date"], legs[name]["machine"]), []).append(name)
     return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))
 
 

@@ -21,7 +21,8 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
 		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
 		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
-		"profile latency p2p-advertise-url kv-events-config enable-scale-out") {
+		"profile latency p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
+		"l2-prefetch-policy") {
 		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, cmd := range below(newRoot()) {
