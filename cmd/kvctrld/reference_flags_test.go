@@ -21,7 +21,7 @@ func settingsPage(l startLine) string {
 			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
 	}
 	fmt.Fprintf(&p,
-		" [Running a cluster](../operating.md) shows them in use.\n\n"+
+		" [Configuration](../configuration.md) has an example file.\n\n"+
 			"Most deployments need only these settings: ")
 	for i, name := range l.common {
 		if i > 0 {
@@ -59,7 +59,7 @@ func commandsPage() string {
 	var p page
 	p.WriteString("# CLI reference\n\n" +
 		"The server commands have their own pages: [`kvctrld serve`](serve.md) and [`kvctrld " +
-		"coordinator`](coordinator.md).\n\n")
+		"coordinator`](coordinator.md). See also [Using the CLI](../cli.md).\n\n")
 	all := newRemote("all", "", nil)
 	prepare(all.Command)
 	root := newRoot()

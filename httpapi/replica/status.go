@@ -199,7 +199,7 @@ const (
 	longUnheard  = 5 * time.Second    // since a follower heard of its leader
 	soonExpired  = 7 * 24 * time.Hour // of certificates
 	leastVoters  = 3                  // of which one may fail
-	lostQuorum   = "docs/runbook.md#when-the-quorum-is-lost-for-good"
+	lostQuorum   = "docs/runbook.md#recovering-from-quorum-loss"
 	RenewAdvice  = "replace the certificate files; no restart is needed"
 	mib          = 1 << 20
 	muchLessFree = 8 // times what a replica needs
