@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
@@ -106,6 +107,8 @@ type explainer struct {
 	models   []model
 	found    []holding // the beginning of the prompt, for all models
 	holders  []holding // those of them that answer the question
+	// shortfalls lists the servers that hold more of the prompt than their multi-node engine can load.
+	shortfalls []directory.Shortfall
 }
 
 // explain looks for one certain reason, and else lists all that are possible.
@@ -114,7 +117,11 @@ func (x *explainer) explain() {
 		return
 	}
 	x.find()
-	if !x.held() && !x.otherModel() && !x.gone() && !x.parts() && !x.otherHash() {
+	held := x.held()
+	if x.incompleteEngine(held) || held {
+		return
+	}
+	if !x.otherModel() && !x.gone() && !x.parts() && !x.otherHash() {
 		x.unreported()
 		lost, preexisting := x.incompleteTiers()
 		x.eventsLost(lost)
@@ -151,7 +158,13 @@ func (x *explainer) nobody() bool {
 // find finds who has the beginning of the prompt.
 func (x *explainer) find() {
 	for _, m := range x.models {
-		for _, p := range x.s.opts.Directory.Chunks().Usable(x.Prompt(m.space(), m.World), nil) {
+		prefixes := x.s.opts.Directory.Chunks().Usable(x.Prompt(m.space(), m.World), nil)
+		if x.asked(m.engine) {
+			var shortfalls []directory.Shortfall
+			prefixes, shortfalls = x.s.opts.Directory.LimitToEngines(prefixes)
+			x.shortfalls = append(x.shortfalls, shortfalls...)
+		}
+		for _, p := range prefixes {
 			_, registered := x.s.opts.Directory.Server(p.Instance)
 			x.found = append(x.found, holding{p.Instance, p.Backend, m.engine, p.Chunks * x.Size, x.asked(m.engine),
 				registered || p.Instance == ""})
@@ -194,6 +207,31 @@ func (x *explainer) held() bool {
 			break
 		}
 	}
+	return true
+}
+
+// incompleteEngine adds a reason if a multi-node engine cannot load all that one of its servers holds. If a lookup
+// finds the prompt somewhere (held), only the engines of the server in question matter.
+func (x *explainer) incompleteEngine(held bool) bool {
+	i := slices.IndexFunc(x.shortfalls, func(s directory.Shortfall) bool {
+		return x.about(s.Server) || x.about(s.Limiter)
+	})
+	if i < 0 && (held || len(x.shortfalls) == 0) {
+		return false
+	}
+	s := x.shortfalls[max(i, 0)]
+	if _, registered := x.s.opts.Directory.Server(s.Limiter); !registered {
+		x.Add("server_gone", "Check that the server is running and can reach this port, and that the pod map "+
+			"(--kv-events-map) has its current instance ID.",
+			"MP server %q has the first %d tokens, but its multi-node engine also needs MP server %q, "+
+				"which is not registered", s.Server, s.Chunks*x.Size, s.Limiter)
+		return true
+	}
+	x.Add("ranks_missing", "A multi-node engine can load only the prefix that all of its MP servers hold. The "+
+		"missing parts were evicted, or their events were lost. Lookups will find them after the engine stores "+
+		"them again.",
+		"MP server %q has the first %d tokens, but MP server %q of the same multi-node engine has %d",
+		s.Server, s.Chunks*x.Size, s.Limiter, s.LimiterChunks*x.Size)
 	return true
 }
 

@@ -30,6 +30,7 @@ func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
 	if err := s.prompts.Find(q.Space(), q.World, q.Tokens, &m.search); err != nil {
 		return err
 	}
+	m.search.Found, _ = s.opts.Directory.LimitToEngines(m.search.Found)
 	gpu := s.inEngines(m)
 	slices.Sort(q.Instances) // a router may name the whole fleet, and all of it has a system prompt
 	slices.SortStableFunc(m.search.Found, func(a, b chunks.Prefix) int {

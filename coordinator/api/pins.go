@@ -163,6 +163,11 @@ func (s *Server) checkPin(vs rest.Values, prefetchTo string, ttl int64) error {
 	if err == nil && !s.prefetching() {
 		return badRequest("prefetch_to: this coordinator runs without prefetches")
 	}
+	if err == nil && s.opts.Directory.MultiNode(prefetchTo) {
+		// The engine cannot use a prefix on one server, and a peer would supply another part under the same keys.
+		return badRequest("prefetch_to: MP server " + servers.Quote(prefetchTo) + " holds only one part of a " +
+			"multi-node engine's KV cache; pin without prefetch_to, and send the prompt to the engine to load it")
+	}
 	return err
 }
 

@@ -45,7 +45,8 @@ type Directory struct {
 	copying atomic.Pointer[copyings]
 
 	// The following fields are local to this replica.
-	multiNode       atomic.Pointer[map[string]bool] // see SetMultiNode
+	multiNode       atomic.Pointer[map[string]bool]       // see SetMultiNode
+	enginesByServer atomic.Pointer[map[string][][]string] // see SetMultiNodeEngines
 	deleteObservers atomic.Pointer[[]DeleteObserver]
 	tokenSenders    map[string]bool   // by server ID; guarded by mu
 	greeted         map[string]uint64 // server ID -> registration ID, see recordGreeting; guarded by mu

@@ -115,6 +115,19 @@ func TestEvict_DeletesAllRanksAndCopiesOfAChunk(t *testing.T) {
 	})
 }
 
+// The parts of a multi-node engine's chunk are useless alone, so eviction must not leave one behind.
+func TestEvict_DeletesAllPartsOfAMultiNodeChunk(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, Eviction{Every: time.Second, Ratio: 0.25, Watermark: 1}, "a", "b")
+		f.dir.SetMultiNodeEngines([][]string{{"a", "b"}})
+		f.store(chunks.Holder{Instance: "a", Backend: "fs"}, "t", 0, "0102")
+		f.store(chunks.Holder{Instance: "b", Backend: "fs"}, "t", 0, "0102")
+		f.commit(coordinator.EncodeQuota("t", 350))
+		defer f.lead()()
+		f.after(time.Minute, "one of four copies is over the quota", "a: 01/0; b: 01/0")
+	})
+}
+
 func TestEvict_RemovesKeyThatServerDoesNotHave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{Every: 5 * time.Second, Ratio: 0.3, Watermark: 1}, "a")

@@ -104,7 +104,10 @@ func (p *process) addRouters() error {
 	}
 	var pods *podmap.Watcher
 	if p.Routers.Map != "" {
-		pods, err = podmap.Open(podmap.Options{File: p.Routers.Map, Servers: p.registered, Logger: p.log.Named("pods")})
+		pods, err = podmap.Open(podmap.Options{
+			File: p.Routers.Map, Servers: p.registered, OnMultiNode: p.directory.SetMultiNodeEngines,
+			Logger: p.log.Named("pods"),
+		})
 		if err != nil {
 			return Error{fmt.Errorf("kv-events-map: %w", err)}
 		}

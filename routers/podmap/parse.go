@@ -3,7 +3,6 @@ package podmap
 import (
 	"cmp"
 	"encoding/hex"
-	"fmt"
 	"maps"
 	"net"
 	"strconv"
@@ -21,11 +20,18 @@ const defaultBlockSize = 16
 
 // Parse reads the file of --kv-events-map. Its error has a line for each fault.
 func Parse(b []byte) (*Map, error) {
-	p := parser{m: &Map{BlockSize: defaultBlockSize, Servers: map[string]Server{}}, seen: map[string]string{}}
+	p := parser{
+		m:     &Map{BlockSize: defaultBlockSize, Servers: map[string]Server{}},
+		pods:  map[string]*listedPod{},
+		ports: map[string]portUse{},
+	}
 	if err := yamlfile.Read(b, p.file); err != nil {
 		return nil, err
 	}
 	for id, s := range p.m.Servers {
+		for i := range s.Pods {
+			s.Pods[i] = p.pods[s.Pods[i].Address].Pod
+		}
 		p.m.Servers[id] = p.named(p.m.rest.filled(s))
 	}
 	p.m.rest = p.named(p.m.rest)
@@ -35,8 +41,28 @@ func Parse(b []byte) (*Map, error) {
 // parser fills a map.
 type parser struct {
 	m        *Map
-	seen     map[string]string // where pods and ports were named, since each may be so only once
-	adapters map[string]string // as models
+	pods     map[string]*listedPod // by address
+	ports    map[string]portUse    // by port number
+	repeated []podEntry            // entries of pods that an earlier server lists too, in file order
+	adapters map[string]string     // as models
+}
+
+// listedPod is a pod with the merged settings of all its entries.
+type listedPod struct {
+	Pod
+	entries []podEntry // in file order
+}
+
+// podEntry is one item in a server's list of pods.
+type podEntry struct {
+	server, address string
+	value           yamlfile.Value
+}
+
+// portUse is the first use of a listen port.
+type portUse struct {
+	podEntry
+	key string // "events" or "replay"
 }
 
 func (p *parser) file(v yamlfile.Value) {
@@ -54,6 +80,7 @@ func (p *parser) file(v yamlfile.Value) {
 		"tiers":    tiers(&p.m.rest),
 		"servers":  func(v yamlfile.Value) { v.Each(p.server) },
 	})
+	p.checkMultiNodeServers()
 	if profile, err := lmcache.ParseProfile(p.m.EngineHash); err == nil {
 		if err := profile.Validate(p.m.BlockSize); err != nil {
 			v.Fault("vllm_hash: %v", err)
@@ -80,14 +107,15 @@ func (p *parser) server(v yamlfile.Value) {
 
 func (p *parser) pod(server string, v yamlfile.Value) Pod {
 	var pod Pod
+	var events, replay yamlfile.Value
 	named := v.IsText()
 	if named {
 		pod.Address = address(v)
 	} else {
 		v.Keys(yamlfile.Keys{
 			"address": func(v yamlfile.Value) { pod.Address, named = address(v), true },
-			"events":  func(v yamlfile.Value) { pod.Events = p.endpoint(server, v) },
-			"replay":  func(v yamlfile.Value) { pod.Replay = p.endpoint(server, v) },
+			"events":  func(v yamlfile.Value) { pod.Events, events = endpoint(v), v },
+			"replay":  func(v yamlfile.Value) { pod.Replay, replay = endpoint(v), v },
 			"topic":   yamlfile.Text(&pod.Topic),
 		})
 		if !named {
@@ -95,18 +123,68 @@ func (p *parser) pod(server string, v yamlfile.Value) Pod {
 		}
 	}
 	if pod.Address != "" {
-		p.once(pod.Address, server, v)
+		p.addEntry(pod, podEntry{server: server, address: pod.Address, value: v})
 	}
+	p.usePort(pod.Events, "events", podEntry{server: server, address: pod.Address, value: events})
+	p.usePort(pod.Replay, "replay", podEntry{server: server, address: pod.Address, value: replay})
 	return pod
 }
 
-// once faults what was named before.
-func (p *parser) once(name, server string, v yamlfile.Value) {
-	if before := p.seen[name]; before != "" {
-		v.Fault("%s is already used on %s", name, before)
+// addEntry records an entry of a pod. A pod that several servers list is a multi-node engine. Its settings may be
+// in any of its entries, and must be equal where they are repeated.
+func (p *parser) addEntry(pod Pod, entry podEntry) {
+	listed := p.pods[pod.Address]
+	if listed == nil {
+		p.pods[pod.Address] = &listedPod{Pod: pod, entries: []podEntry{entry}}
 		return
 	}
-	p.seen[name] = fmt.Sprintf("line %d, for %s", v.Line, server)
+	if last := listed.entries[len(listed.entries)-1]; last.server == entry.server {
+		entry.value.Fault("%s is already used on line %d, for %s", pod.Address, last.value.Line, last.server)
+		return
+	}
+	listed.entries = append(listed.entries, entry)
+	p.repeated = append(p.repeated, entry)
+
+	merge := func(key string, merged *string, value string) {
+		if *merged == "" {
+			*merged = value
+		} else if value != "" && value != *merged {
+			entry.value.Fault("%s has %s %q here and %q under another server; "+
+				"a pod that spans several servers has one %s setting", pod.Address, key, value, *merged, key)
+		}
+	}
+	merge("events", &listed.Events, pod.Events)
+	merge("replay", &listed.Replay, pod.Replay)
+	merge("topic", &listed.Topic, pod.Topic)
+}
+
+// usePort reports a fault if the port of an endpoint already has another use. Only the entries of a multi-node
+// engine may repeat a port.
+func (p *parser) usePort(endpoint, key string, entry podEntry) {
+	if endpoint == "" {
+		return
+	}
+	port := portOf(endpoint)
+	first, used := p.ports[port]
+	if !used {
+		p.ports[port] = portUse{podEntry: entry, key: key}
+	} else if first.address != entry.address || first.key != key {
+		entry.value.Fault("port %s is already used on line %d, for %s", port, first.value.Line, first.server)
+	}
+}
+
+// checkMultiNodeServers reports a fault if the servers of a multi-node engine disagree on what routers get for it.
+func (p *parser) checkMultiNodeServers() {
+	for _, entry := range p.repeated {
+		firstID := p.pods[entry.address].entries[0].server
+		first := p.m.rest.filled(p.m.Servers[firstID])
+		other := p.m.rest.filled(p.m.Servers[entry.server])
+		const allTiers = routers.CPU | routers.Disk
+		if !maps.Equal(first.Models, other.Models) || cmp.Or(first.Tiers, allTiers) != cmp.Or(other.Tiers, allTiers) {
+			entry.value.Fault("%s spans %s and %s, so both servers need the same models and tiers",
+				entry.address, firstID, entry.server)
+		}
+	}
 }
 
 // engineHash reads --prefix-caching-hash-algo of vLLM, and @seed= with PYTHONHASHSEED. Since 0.28,
@@ -195,7 +273,7 @@ func address(v yamlfile.Value) string {
 }
 
 // endpoint returns where to listen, as tcp://HOST:PORT.
-func (p *parser) endpoint(server string, v yamlfile.Value) string {
+func endpoint(v yamlfile.Value) string {
 	text := v.Text()
 	host, port, err := net.SplitHostPort(strings.TrimPrefix(text, "tcp://"))
 	if err != nil || !isPort(port) || strings.ContainsAny(host, "/@ ") {
@@ -204,7 +282,6 @@ func (p *parser) endpoint(server string, v yamlfile.Value) string {
 		}
 		return ""
 	}
-	p.once("port "+port, server, v)
 	if host == "" {
 		host = "*"
 	}

@@ -34,7 +34,7 @@ type sight struct {
 // what the user wanted and does not get, and lost are the servers whose address is that of no
 // pod or node.
 //
-// Each pod belongs to one server at most, so that nothing is told of it twice.
+// A discovered pod belongs to one server at most. Only the file can declare a multi-node engine.
 func place(file *Map, sights []sight, registered []Registered) (m *Map, problems, lost []string) {
 	if len(sights) == 0 {
 		return file, nil, nil

@@ -23,6 +23,7 @@ type Map struct {
 	rest       Server // what holds for servers that say nothing else of it, and for those not named
 	kubernetes []kubernetes
 	stored     map[string][]string // names in LMCache of the models in requests, where any server has another one
+	multiNode  map[string][]string // pod address -> sorted server IDs, for pods that span several servers
 }
 
 // Server is an MP server, or an engine of the controller plane.
@@ -30,7 +31,7 @@ type Server struct {
 	// Models have LMCache's name, or that of routers.Adapter, with the name in requests. Models that are left out have
 	// the same in both.
 	Models map[string]string
-	Pods   []Pod
+	Pods   []Pod         // the pod of a multi-node engine is listed, with equal fields, under each of its servers
 	Tiers  routers.Tiers // what may be told of its copies; 0 for all
 }
 
@@ -64,6 +65,7 @@ func (m *Map) Requested(server, model string) string {
 // With returns the map with other servers.
 func (m Map) With(servers map[string]Server) *Map {
 	m.Servers, m.stored = servers, map[string][]string{}
+	m.multiNode = multiNodePods(servers)
 	add := func(s Server) {
 		for stored, requested := range s.Models {
 			if names := m.stored[requested]; !slices.Contains(names, stored) {

@@ -43,6 +43,9 @@ func (w *Watcher) Status() Status {
 		for _, server := range w.current.Servers {
 			s.Pods += len(server.Pods)
 		}
+		for _, servers := range w.current.multiNode {
+			s.Pods -= len(servers) - 1 // Count the pod of a multi-node engine once.
+		}
 	}
 	return s
 }

@@ -2,6 +2,7 @@ package podmap
 
 import (
 	"context"
+	"maps"
 	"reflect"
 	"slices"
 	"sync"
@@ -21,7 +22,10 @@ type Options struct {
 	// Servers returns who is registered, the newest last. It is only called if the file names
 	// Kubernetes, which knows the pods of their nodes. It must not block.
 	Servers func() []Registered
-	Logger  hclog.Logger // default: none
+	// OnMultiNode receives Map.MultiNodeEngines during Open, and after each reload of the file. It does not wait
+	// for Kubernetes, because only the file declares multi-node engines. It is optional and must not block.
+	OnMultiNode func(engines [][]string)
+	Logger      hclog.Logger // default: none
 
 	dial    dialFunc // default: TCP
 	account string   // default: where Kubernetes puts it in each pod
@@ -63,7 +67,7 @@ func Open(o Options) (*Watcher, error) {
 	if w.file, err = reload.File(o.File, w.parse, w.failed); err != nil {
 		return nil, err
 	}
-	w.says = w.file.Get()
+	w.use(w.file.Get())
 	w.combine()
 	return w, nil
 }
@@ -132,10 +136,28 @@ func (w *Watcher) look() {
 	if says == w.says {
 		return
 	}
-	w.says = says
+	w.use(says)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.fault = ""
+}
+
+// use makes a valid version of the file the current one.
+func (w *Watcher) use(file *Map) {
+	var previous map[string][]string
+	if w.says != nil {
+		previous = w.says.multiNode
+	}
+	// Log new multi-node engines, because a pod that was listed twice by mistake looks the same.
+	for _, address := range slices.Sorted(maps.Keys(file.multiNode)) {
+		if servers := file.multiNode[address]; !slices.Equal(servers, previous[address]) {
+			w.opts.Logger.Info("pod map declares a multi-node engine", "pod", address, "servers", servers)
+		}
+	}
+	w.says = file
+	if w.opts.OnMultiNode != nil {
+		w.opts.OnMultiNode(file.MultiNodeEngines())
+	}
 }
 
 // failed notes why the newest version of the file is not used.

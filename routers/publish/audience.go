@@ -3,6 +3,7 @@ package publish
 import (
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/routers"
@@ -13,7 +14,7 @@ import (
 
 // audience are the pods of a server that are told the same. It never changes.
 type audience struct {
-	server string
+	server string // the server's ID; for a multi-node engine, the IDs of all its servers, joined by NUL
 	tiers  routers.Tiers
 	best   bool              // only the best tier of each chunk
 	models map[string]string // LMCache's name: the name in requests
@@ -60,8 +61,15 @@ func (p *Publisher) arrange(m *podmap.Map) {
 	before, pods := p.audiences, make(map[string]*pod, len(p.pods))
 	p.audiences = make(map[string][]*audience, len(m.Servers))
 	var fresh []*tree.View
-	for server, s := range m.Servers {
+	for id, s := range m.Servers {
 		for _, entry := range s.Pods {
+			servers := m.MultiNodeServers(entry.Address)
+			if servers == nil {
+				servers = []string{id}
+			} else if servers[0] != id {
+				continue // A multi-node engine gets one stream, which is set up at its first server.
+			}
+			server := strings.Join(servers, "\x00")
 			now := &pod{Pod: entry}
 			if old := p.pods[entry.Address]; old != nil {
 				now.stated = old.stated
@@ -83,7 +91,7 @@ func (p *Publisher) arrange(m *podmap.Map) {
 				}
 				if a = find(before[server], want); a == nil {
 					a = new(want)
-					a.view = tree.NewView(server, want.tiers, best)
+					a.view = tree.NewMultiNodeView(servers, want.tiers, best)
 					fresh = append(fresh, a.view)
 				}
 				p.audiences[server] = append(p.audiences[server], a)

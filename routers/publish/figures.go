@@ -104,7 +104,8 @@ func (p *Publisher) Metrics() prometheus.Collector {
 			scrape.Gauge, func(s Status) float64 { return float64(s.Odd) }),
 		{Name: "kvctrl_kv_events_copies", Help: "Chunk copies on servers, by publication state. told: published to " +
 			"routers; no_beginning: an earlier chunk of the prefix is missing on the server, or is only in " +
-			"unpublished tiers; no_pods: the server has no pods in the pod map.", Kind: scrape.Gauge,
+			"unpublished tiers, or another server of a multi-node engine lacks the chunk; " +
+			"no_pods: the server has no pods in the pod map.", Kind: scrape.Gauge,
 			Labels: []string{"state"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Told), "told")

@@ -35,6 +35,9 @@ func (e *Endpoint) find(q *request) error {
 			for _, r := range q.found {
 				q.pods = appendPods(q.pods, m, r, model, q.Model)
 			}
+			if m.HasMultiNode() {
+				q.pods = appendMultiNodePods(q.pods, m, q.found, model, q.Model)
+			}
 		}
 	}
 	if !known {
@@ -56,7 +59,7 @@ func tagsOf(m *podmap.Map, model, adapter string) map[string]string {
 }
 
 // appendPods adds the pods that a holder stands for, or its server if no pod is known. It adds none if what the holder
-// calls model is not what requests call requested.
+// calls model is not what requests call requested. It leaves the pods of multi-node engines to appendMultiNodePods.
 func appendPods(into []routers.Reach, m *podmap.Map, r routers.Reach, model, requested string) []routers.Reach {
 	if r.Pod != "" { // an engine, which calls models as requests do
 		if _, adapter := routers.SplitAdapter(model); model == requested || adapter != "" {
@@ -72,10 +75,58 @@ func appendPods(into []routers.Reach, m *podmap.Map, r routers.Reach, model, req
 		return append(into, r)
 	}
 	for _, pod := range m.Servers[r.Server].Pods {
-		r.Holder = routers.Holder{Pod: pod.Address}
-		into = append(into, r)
+		if m.MultiNodeServers(pod.Address) == nil {
+			r.Holder = routers.Holder{Pod: pod.Address}
+			into = append(into, r)
+		}
 	}
 	return into
+}
+
+// appendMultiNodePods adds each multi-node engine with the prefix that all of its servers hold. found is the result
+// of one finder, and is reordered.
+func appendMultiNodePods(
+	into []routers.Reach, m *podmap.Map, found []routers.Reach, model, requested string,
+) []routers.Reach {
+	slices.SortFunc(found, func(a, b routers.Reach) int { return compareHolder(a, b.Holder) })
+	for _, r := range found {
+		if r.Pod != "" || m.Requested(r.Server, model) != requested {
+			continue
+		}
+		for _, pod := range m.Servers[r.Server].Pods {
+			servers := m.MultiNodeServers(pod.Address)
+			if servers == nil || servers[0] != r.Server { // Add each engine once, at its first server.
+				continue
+			}
+			if common, ok := commonReach(r, servers[1:], found); ok {
+				common.Holder = routers.Holder{Pod: pod.Address}
+				into = append(into, common)
+			}
+		}
+	}
+	return into
+}
+
+// commonReach limits a server's reach, per tier, to the reach of the other servers. It returns false if one of them
+// is not in found, which is sorted by compareHolder.
+func commonReach(common routers.Reach, others []string, found []routers.Reach) (routers.Reach, bool) {
+	for _, server := range others {
+		i, ok := slices.BinarySearchFunc(found, routers.Holder{Server: server}, compareHolder)
+		if !ok {
+			return routers.Reach{}, false
+		}
+		other := &found[i]
+		common.GPU = min(common.GPU, other.GPU)
+		common.CPU = min(common.CPU, other.CPU)
+		common.Disk = min(common.Disk, other.Disk)
+		common.Shared = min(common.Shared, other.Shared)
+		common.Quiet = common.Quiet || other.Quiet
+	}
+	return common, true
+}
+
+func compareHolder(r routers.Reach, h routers.Holder) int {
+	return cmp.Or(cmp.Compare(r.Server, h.Server), cmp.Compare(r.Pod, h.Pod))
 }
 
 // nameOf returns how routers know a holder.

@@ -118,16 +118,40 @@ func (f *fleet) chunk(hash string) routers.Chunk {
 
 func text(tokens int) routers.Text { return routers.Text{Packed: make([]byte, tokens), Width: 1} }
 
-// visible returns the chunks whose whole beginning lies at a server.
-func (f *fleet) visible(server string, tiers routers.Tiers) map[string]routers.Tiers {
+// tiersOn returns the tiers from which an engine that spans the servers can load a chunk.
+func (f *fleet) tiersOn(servers []string, hash string) routers.Tiers {
+	inCPU, onDisk := 0, 0
+	for _, server := range servers {
+		tiers := f.places[hash][server]
+		if tiers == 0 {
+			return 0
+		}
+		if tiers&routers.CPU != 0 {
+			inCPU++
+		}
+		if tiers&routers.Disk != 0 {
+			onDisk++
+		}
+	}
+	switch {
+	case inCPU < len(servers):
+		return routers.Disk
+	case onDisk < len(servers):
+		return routers.CPU
+	}
+	return all
+}
+
+// visible returns the chunks whose entire prefix is on all of the servers.
+func (f *fleet) visible(servers []string, tiers routers.Tiers) map[string]routers.Tiers {
 	seen := map[string]routers.Tiers{}
-	for hash, places := range f.places {
+	for hash := range f.places {
 		whole := true
 		for at := hash; at != "" && whole; at = f.parents[at] {
-			whole = f.places[at][server]&tiers != 0
+			whole = f.tiersOn(servers, at)&tiers != 0
 		}
 		if whole {
-			seen[hash] = places[server] & tiers
+			seen[hash] = f.tiersOn(servers, hash) & tiers
 		}
 	}
 	return seen
@@ -144,8 +168,11 @@ func TestView_Model(t *testing.T) {
 			hashes := slices.Sorted(maps.Keys(f.parents))
 			servers := []string{"a", "b", "c"}
 			tree := New(16, nil)
-			views := []*View{NewView("a", all, true), NewView("a", routers.Disk, false), NewView("b", all, false)}
-			tree.Open(views[:2]...)
+			views := []*View{
+				NewView("a", all, true), NewView("a", routers.Disk, false), NewMultiNodeView(servers, all, true),
+				NewView("b", all, false), NewMultiNodeView(servers[1:], all, false), // These two open later.
+			}
+			tree.Open(views[:3]...)
 			readers := make([]*router, 2*len(views))
 			for i := range readers {
 				readers[i] = newRouter(t)
@@ -163,7 +190,7 @@ func TestView_Model(t *testing.T) {
 				}
 				tree.Tell([]routers.Chunk{f.chunk(hash)})
 				if step == 200 {
-					tree.Open(views[2])
+					tree.Open(views[3:]...)
 				}
 				if i := r.IntN(len(readers)); r.IntN(3) == 0 {
 					readers[i].follow(views[i%len(views)], 1+r.IntN(500))
@@ -176,7 +203,7 @@ func TestView_Model(t *testing.T) {
 				v := views[i%len(views)]
 				for !reader.follow(v, 100) {
 				}
-				want, got := f.visible(v.name, v.tiers), reader.knows()
+				want, got := f.visible(v.names, v.tiers), reader.knows()
 				for hash, tiers := range want {
 					if v.best && tiers == all {
 						want[hash] = routers.CPU

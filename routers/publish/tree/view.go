@@ -20,12 +20,12 @@ const (
 // Positions grow with every change. The chunks that are told have the position at which they were
 // first told, so that in this order each comes after the one before it in its prompt.
 type View struct {
-	name   string
-	tiers  routers.Tiers
-	best   bool
-	tree   *Tree // nil before Open
-	server *server
-	end    uint64
+	names   []string // IDs of the servers; several for a multi-node engine
+	tiers   routers.Tiers
+	best    bool
+	tree    *Tree     // nil before Open
+	servers []*server // in the order of names; the view is in the views of each
+	end     uint64
 
 	told []told
 	gone int // entries of told without a chunk
@@ -58,16 +58,26 @@ type mark struct {
 // NewView returns a view of a server's copies in some tiers, which is empty until Tree.Open. With best, it is as llm-d
 // needs it: only the tier that routers prefer is told of each chunk, and never twice, since llm-d counts.
 func NewView(server string, tiers routers.Tiers, best bool) *View {
-	return &View{name: server, tiers: tiers, best: best}
+	return NewMultiNodeView([]string{server}, tiers, best)
+}
+
+// NewMultiNodeView is like NewView for an engine that stores one part of each chunk on each of several distinct
+// servers. The view contains a chunk only while all of the servers hold it.
+func NewMultiNodeView(servers []string, tiers routers.Tiers, best bool) *View {
+	return &View{names: servers, tiers: tiers, best: best}
 }
 
 // Open makes views follow the tree. It looks at all chunks once.
 func (t *Tree) Open(views ...*View) {
 	fresh := map[*server][]*View{}
 	for _, v := range views {
-		v.tree, v.server = t, t.server(v.name)
-		v.server.views = append(v.server.views, v)
-		fresh[v.server] = append(fresh[v.server], v)
+		v.tree, v.servers = t, nil
+		for _, name := range v.names {
+			s := t.server(name)
+			s.views = append(s.views, v)
+			v.servers = append(v.servers, s)
+		}
+		fresh[v.servers[0]] = append(fresh[v.servers[0]], v)
 	}
 	if len(views) == 0 {
 		return
@@ -95,8 +105,10 @@ func (t *Tree) Close(v *View) {
 		}
 	}
 	t.changes -= len(v.changes)
-	v.server.views = slices.DeleteFunc(v.server.views, func(o *View) bool { return o == v })
-	t.drop(v.server)
+	for _, s := range v.servers {
+		s.views = slices.DeleteFunc(s.views, func(o *View) bool { return o == v })
+		t.drop(s)
+	}
 }
 
 // refresh decides anew what a view tells of a chunk, and of those behind it if they depend on it.
@@ -139,11 +151,28 @@ func (c *chunk) due(v *View) routers.Tiers {
 	if !c.known || c.blocks == 0 || c.parent != nil && c.parent.mark(v).tiers == 0 {
 		return 0
 	}
-	tiers := c.tiersAt(v.server) & v.tiers
+	tiers := c.commonTiers(v.servers) & v.tiers
 	if v.best {
 		tiers &= -tiers // the lowest bit
 	}
 	return tiers
+}
+
+// commonTiers returns the tiers in which all servers hold the chunk. If all hold it but have no tier in common, the
+// result is Disk, because the engine waits for its slowest part.
+func (c *chunk) commonTiers(servers []*server) routers.Tiers {
+	common := ^routers.Tiers(0)
+	for _, s := range servers {
+		tiers := c.tiersAt(s)
+		if tiers == 0 {
+			return 0
+		}
+		common &= tiers
+	}
+	if common == 0 {
+		return routers.Disk
+	}
+	return common
 }
 
 func (c *chunk) marked(v *View) int {
@@ -215,6 +244,9 @@ func (t *Tree) Age() {
 func (t *Tree) forgetChanges(old func(all []change) int) {
 	for _, s := range t.servers {
 		for _, v := range s.views {
+			if v.servers[0] != s {
+				continue // Trim the view of a multi-node engine only once.
+			}
 			if n := old(v.changes); n > 0 {
 				v.lost = v.changes[n-1].at
 				v.changes = slices.Delete(v.changes, 0, n)

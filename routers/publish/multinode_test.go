@@ -1,0 +1,53 @@
+package publish
+
+import (
+	"testing"
+
+	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/routers/podmap"
+)
+
+// The test router counts stores as llm-d does, so a block that is announced twice never matches.
+func TestMultiNode_PublishesBlockOnceWhileAllServersHoldIt(t *testing.T) {
+	t.Parallel()
+	const cpu, disk = routers.CPU, routers.Disk
+	indexed := func(servers map[string][]string) *podmap.Map {
+		m := mapOf(servers)
+		return m.With(m.Servers)
+	}
+	spanning := indexed(map[string][]string{"s1": {"both:80", "own:80"}, "s2": {"both:80"}})
+	a0, a1 := chunk("a", 0, at("s1", cpu), at("s2", cpu)), chunk("a", 1, at("s1", cpu))
+	source, podMap := newFleet(), newPods(spanning)
+	source.tell(a0, a1)
+	r, address := listen(t, "")
+	start(t, Options{Source: source, Map: podMap, Connect: []string{address}})
+	r.await(told{topic("both:80"): {a0}, topic("own:80"): {a0, a1}})
+
+	source.tell(chunk("a", 1, at("s1", cpu), at("s2", disk))) // The slower tier counts.
+	r.await(told{topic("both:80"): {a0, chunk("a", 1, at("", disk))}, topic("own:80"): {a0, a1}})
+
+	source.tell(chunk("a", 0, at("s1", cpu))) // The second server evicts the start of the prompt.
+	r.await(told{topic("own:80"): {a0, a1}})
+
+	podMap.set(indexed(map[string][]string{"s1": {"both:80", "own:80"}}))
+	r.await(told{topic("both:80"): {a0, a1}, topic("own:80"): {a0, a1}})
+
+	podMap.set(spanning)
+	r.await(told{topic("own:80"): {a0, a1}})
+}
+
+func TestMultiNode_ServesOneEventPort(t *testing.T) {
+	t.Parallel()
+	m := mapOf(map[string][]string{"s1": {"p:80"}, "s2": {"p:80"}})
+	for _, server := range m.Servers {
+		server.Pods[0].Events, server.Pods[0].Topic = "tcp://127.0.0.1:0", "kv"
+	}
+	source := newFleet()
+	a0 := chunk("a", 0, at("s1", routers.CPU), at("s2", routers.CPU|routers.Disk))
+	source.tell(chunk("b", 0, at("s1", routers.CPU)), chunk("c", 0, at("s2", routers.CPU)), a0)
+	o := Options{Source: source, Map: newPods(m.With(m.Servers))}
+	port := opened(&o)
+	start(t, o)
+	address, _ := port()
+	dial(t, address).await(told{"kv": {a0}})
+}
