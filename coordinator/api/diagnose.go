@@ -223,14 +223,14 @@ func (x *explainer) incompleteEngine(held bool) bool {
 	if _, registered := x.s.opts.Directory.Server(s.Limiter); !registered {
 		x.Add("server_gone", "Check that the server is running and can reach this port, and that the pod map "+
 			"(--kv-events-map) has its current instance ID.",
-			"MP server %q has the first %d tokens, but its multi-node engine also needs MP server %q, "+
+			"MP server %q has its part of the first %d tokens, but its multi-node engine also needs MP server %q, "+
 				"which is not registered", s.Server, s.Chunks*x.Size, s.Limiter)
 		return true
 	}
 	x.Add("ranks_missing", "A multi-node engine can load only the prefix that all of its MP servers hold. The "+
 		"missing parts were evicted, or their events were lost. Lookups will find them after the engine stores "+
 		"them again.",
-		"MP server %q has the first %d tokens, but MP server %q of the same multi-node engine has %d",
+		"MP server %q has its part of the first %d tokens, but MP server %q of the same multi-node engine has %d",
 		s.Server, s.Chunks*x.Size, s.Limiter, s.LimiterChunks*x.Size)
 	return true
 }
