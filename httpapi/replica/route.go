@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 
 	"github.com/gorilla/mux"
 
@@ -56,7 +57,8 @@ var probed = []string{"/healthz", "/readyz"}
 // Routed returns the handler for all routes, which /openapi.json describes; any other path
 // is 404. PeerHandler answers their mutations. Call it once.
 func (s *Server) Routed(all []Route, d Document) http.Handler {
-	s.Routes, s.document = all, d.JSON(all)
+	s.Routes = all
+	s.document = sync.OnceValue(func() []byte { return d.JSON(all) })
 	var endpoints []rest.Endpoint
 	for _, rt := range all {
 		if rt.Mutate != nil {
@@ -287,6 +289,6 @@ func SchemaRef(name string) map[string]any {
 }
 
 func (s *Server) serveDocument(w http.ResponseWriter, r *http.Request) error {
-	s.Write(w, http.StatusOK, "application/json", s.document)
+	s.Write(w, http.StatusOK, "application/json", s.document())
 	return nil
 }

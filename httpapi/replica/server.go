@@ -85,10 +85,10 @@ type Options struct {
 type Server struct {
 	*rest.Server
 	opts       Options
-	plane      Plane   // set by Describe
-	Routes     []Route // set by Routed
-	document   []byte  // /openapi.json
-	page       *Page   // at /; nil for none
+	plane      Plane         // set by Describe
+	Routes     []Route       // set by Routed
+	document   func() []byte // returns /openapi.json, which is generated at the first request
+	page       *Page         // at /; nil for none
 	history    history
 	hits       hitCounters
 	tokenizing sync.Mutex
