@@ -101,8 +101,10 @@ func (r *CopyRequest) applyTo(limits directory.CopySpec) directory.CopySpec {
 // Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, lifecycle.ErrBusy, and those of
 // the log.
 func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID string, err error) {
-	c.level3.changingMarks.Lock()
-	defer c.level3.changingMarks.Unlock()
+	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+		return "", err
+	}
+	defer c.level3.changingMarks.Release(1)
 	d := c.opts.Directory
 	_, isJob := d.Job(r.EventID)
 	if _, isEvent := c.opts.Registry().Event(r.EventID); isJob || isEvent {
@@ -172,8 +174,10 @@ func kindOf(mark directory.Copying) registry.CommandKind {
 //
 // Errors: *UnknownServerError, and those of the log.
 func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) error {
-	c.level3.changingMarks.Lock()
-	defer c.level3.changingMarks.Unlock()
+	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.level3.changingMarks.Release(1)
 	if err := c.level3.stopCopy(ctx, server, drain); err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/kvctrl/kvctrl/coordinator"
@@ -44,8 +45,9 @@ type level3Jobs struct {
 
 	moves, copies *lifecycle.Runner
 	submitting    singleflight.Group // moves, by event ID
-	// changingMarks keeps a drain or warm-up from being adopted while it is started or cancelled.
-	changingMarks sync.Mutex
+	// changingMarks keeps a drain or warm-up from being adopted while it is started or cancelled. Its
+	// holder waits for the log, so it is a semaphore: a waiter gives up when its context ends.
+	changingMarks *semaphore.Weighted
 
 	mu      sync.Mutex
 	running map[string]directory.Job // by event ID
@@ -53,11 +55,12 @@ type level3Jobs struct {
 
 func newLevel3Jobs(reconciler *jobReconciler, options lifecycle.Options, leader alive.Leader) *level3Jobs {
 	l := &level3Jobs{
-		jobDeps:    reconciler.jobDeps,
-		reconciler: reconciler,
-		registry:   options.Registry,
-		leader:     leader,
-		running:    map[string]directory.Job{},
+		jobDeps:       reconciler.jobDeps,
+		reconciler:    reconciler,
+		registry:      options.Registry,
+		leader:        leader,
+		changingMarks: semaphore.NewWeighted(1),
+		running:       map[string]directory.Job{},
 	}
 	options.Ended = func(_ registry.CommandKind, event registry.Event, _ error, _ time.Duration) {
 		l.mu.Lock()
@@ -299,9 +302,11 @@ func (l *level3Jobs) lead(ctx context.Context, _ uint64) error {
 			_ = l.replaceMark(ctx, id, directory.Copying{}, mark) // The next poll retries.
 		}
 		for _, id := range l.directory.AllCopying() {
-			l.changingMarks.Lock()
+			if l.changingMarks.Acquire(ctx, 1) != nil {
+				break // The term has ended.
+			}
 			l.reconcileServer(ctx, id)
-			l.changingMarks.Unlock()
+			l.changingMarks.Release(1)
 		}
 		pause.For(ctx, jobPollInterval)
 	}
