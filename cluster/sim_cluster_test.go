@@ -82,6 +82,7 @@ type simOptions struct {
 	events   bool     // the leader opens and closes events
 	wal      bool     // the logs are monotonic
 	fleet    SimFleet // MP servers that report to the replicas
+	app      SimApp   // builds the rest of each replica's process
 }
 
 // startSim starts the replicas, all of them members from the start.
@@ -193,6 +194,10 @@ func (r *simReplica) tryStart() error {
 		l.copies = NewSimCommander(lateLog{l}, l.machine.Registry, l.machine.directory, memory)
 		opts.LeaderTasks = l.copies.LeaderTasks()
 	}
+	n := New()
+	if r.c.opts.app != nil {
+		r.startApp(l, n, &opts)
+	}
 	if r.c.opts.tune != nil {
 		r.c.opts.tune(&opts)
 	}
@@ -200,8 +205,7 @@ func (r *simReplica) tryStart() error {
 	if err != nil {
 		return err
 	}
-	n, err := start(opts.withDefaults(), p)
-	if err != nil {
+	if err := n.start(opts.withDefaults(), p); err != nil {
 		return errors.Join(err, p.transport.Close())
 	}
 	n.raft.RegisterObserver(raft.NewObserver(nil, false, func(o *raft.Observation) bool {
@@ -232,6 +236,9 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p parts, err error) {
 	}
 	if err := members.NotRemoved(files, p.storePath, r.id); err != nil {
 		return parts{}, err
+	}
+	if r.c.opts.app != nil {
+		p.commitTimeout = simAppCommitTimeout
 	}
 	if r.founding {
 		p.bootstrap = r.c.conf

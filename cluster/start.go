@@ -167,6 +167,9 @@ func (n *Node) start(o Options, p parts) error {
 func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 	p := n.parts
 	conf := n.opts.raftConfig(n.id)
+	if p.commitTimeout != 0 {
+		conf.CommitTimeout = p.commitTimeout
+	}
 	err = disk.Guard(func() error {
 		if err := n.checkState(); err != nil {
 			return err

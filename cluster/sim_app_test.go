@@ -1,0 +1,149 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"testing"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+
+	"github.com/kvctrl/kvctrl/cluster/internal/disk"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// This file exports the simulated cluster to package cluster_test. Scenarios that need the coordinator's HTTP API live
+// there, because that API imports this package.
+
+const (
+	// simAppCommitTimeout makes a minute of virtual time cheap. It also lets followers lag for longer than usual.
+	simAppCommitTimeout = 250 * time.Millisecond
+	// simAppStartup is how long a process serves HTTP before its node has started, as while a real log is opened.
+	simAppStartup = 300 * time.Millisecond
+)
+
+// SimProcess is one run of a simulated replica, before its node has started.
+type SimProcess struct {
+	ID        string
+	Node      *Node
+	State     *fsm.FSM
+	Directory *directory.Directory
+	Logger    hclog.Logger
+	// Context ends when the process has crashed or stopped.
+	Context context.Context
+}
+
+// SimParts are the components that a SimApp adds to a process.
+type SimParts struct {
+	LeaderTasks  []LeaderTask
+	PeerHandlers map[string]http.Handler
+	Services     []func(context.Context) error // each runs until the process ends
+}
+
+// SimApp builds the components of a process, as internal/app does.
+type SimApp func(SimProcess) SimParts
+
+// startApp builds and starts the components of a new process, and adds them to the options of its node.
+func (r *simReplica) startApp(l *simLife, n *Node, o *Options) {
+	ctx, cancel := context.WithCancel(context.Background())
+	r.c.closing.Go(func() {
+		<-l.dead
+		cancel()
+	})
+	parts := r.c.opts.app(SimProcess{
+		ID: r.id, Node: n, State: l.machine.FSM, Directory: l.machine.directory, Logger: o.Logger.Named(r.id),
+		Context: ctx,
+	})
+	o.SnapshotInterval = 2 * time.Second
+	o.LeaderTasks = parts.LeaderTasks
+	o.PeerHandlers = parts.PeerHandlers
+	for _, serve := range parts.Services {
+		r.c.closing.Go(func() {
+			if err := serve(ctx); err != nil && ctx.Err() == nil {
+				r.c.h.failf("%s: a service failed: %v", r.id, err)
+			}
+		})
+	}
+	r.c.wait(simAppStartup)
+}
+
+// SimCluster is a simulated cluster of three replicas, n1 to n3. Only one goroutine may call its methods, except
+// Failf and RunSpare.
+type SimCluster struct{ c *simCluster }
+
+// RunSimSeeds runs a scenario in virtual time, in one parallel subtest per seed. -sim.runs and -sim.seed select the
+// seeds. With -short, there are shortRuns seeds.
+func RunSimSeeds(t *testing.T, shortRuns int, scenario func(t *testing.T, seed uint64)) {
+	runs := *simRuns
+	if testing.Short() {
+		runs = shortRuns
+	}
+	first, last := simSeeds(runs)
+	for seed := first; seed <= last; seed++ {
+		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
+			simulated(t, func(t *testing.T) { scenario(t, seed) })
+		})
+	}
+}
+
+// StartSimCluster starts a cluster and waits until it writes the newest format level. It stops when the test ends.
+func StartSimCluster(t *testing.T, seed uint64, app SimApp) SimCluster {
+	c := startSim(t, simOptions{seed: seed, delay: time.Millisecond, wal: seed%2 == 0, app: app})
+	await(t, "the newest format level", isTrue("not reached", func() bool {
+		return c.mustLead().Status().FormatLevel == registry.NewestLevel
+	}))
+	return SimCluster{c: c}
+}
+
+// InjectFault starts a random fault of the network or of replicas, and returns its name.
+func (s SimCluster) InjectFault() string {
+	fault := simFaults[s.c.rand.IntN(len(simFaults))]
+	fault.begin(s.c)
+	return fault.name
+}
+
+// Heal ends all faults and restarts the replicas that have crashed.
+func (s SimCluster) Heal() { s.c.heal() }
+
+// Settle waits until all replicas have applied the whole log, and compares their digests.
+func (s SimCluster) Settle() { s.c.settle() }
+
+// Failf fails the test, with the virtual time in the message.
+func (s SimCluster) Failf(format string, args ...any) {
+	s.c.t.Helper()
+	s.c.h.failf(format, args...)
+}
+
+// SimBackup is the content of a Backup.
+type SimBackup struct {
+	Index, Term uint64
+	Snapshot    []byte
+}
+
+// RunSpare restores a backup into the empty data directory of a separate cluster of one, as kvctrld restore does. It
+// runs that cluster for a while, and reports whether its replica became the leader.
+func (s SimCluster) RunSpare(b SimBackup, app SimApp, d time.Duration) (led bool) {
+	spare := &simCluster{t: s.c.t, net: s.c.net, h: newHistory(s.c.t), opts: simOptions{seed: s.c.opts.seed, app: app}}
+	r := spare.add("spare")
+	r.expect = 1
+	only := raft.Server{Suffrage: raft.Voter, ID: raft.ServerID(r.id), Address: raft.ServerAddress(r.addr())}
+	r.disk.snaps = []*simSnapshot{{data: b.Snapshot, meta: raft.SnapshotMeta{
+		Version: raft.SnapshotVersionMax, ID: "backup", Index: b.Index, Term: b.Term, Size: int64(len(b.Snapshot)),
+		Configuration: raft.Configuration{Servers: []raft.Server{only}}, ConfigurationIndex: 1,
+	}}}
+	r.disk.vars[string(fileKey(disk.ClusterIDFile))] = "spare"
+	r.disk.vars[string(fileKey(disk.RestoredFile))] = time.Now().UTC().Format(time.RFC3339)
+	if err := r.tryStart(); err != nil {
+		s.Failf("cannot start a replica from the backup: %v", err)
+		return false
+	}
+	spare.wait(d)
+	led = spare.leader() != nil
+	r.stop()
+	spare.closing.Wait()
+	return led
+}

@@ -1,0 +1,229 @@
+package cluster_test
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/internal/pause"
+)
+
+// TestSim_Jobs runs random moves, drains, warm-ups, pins, leases and releases through the coordinator's HTTP API,
+// against MP servers that behave like LMCache's (internal/simserver). Meanwhile reports are lost, requests hold
+// temporary copies, servers and replicas restart, leaders change, and backups are restored.
+//
+// The invariants are checked against the servers' true contents and against what clients were told:
+//   - No job deletes the last copy of a chunk (sim_jobs_oracle_test.go).
+//   - No drain overstates saved_fraction (sim_jobs_oracle_test.go).
+//   - No acknowledged pin is missing or evicted, and no release affects another pin (sim_jobs_pins_test.go).
+//   - A job keeps its ID, its progress never goes backwards, and it ends (sim_jobs_operator_test.go).
+//   - A backup that is restored on a spare machine sends nothing to the servers (sim_jobs_pins_test.go).
+//
+// A seed fixes the fleet and the random choices, but not the scheduling of goroutines. A failure therefore prints the
+// trace of its run.
+//
+//	go test -run TestSim_Jobs ./cluster -sim.runs 500
+//	go test -run TestSim_Jobs ./cluster -sim.seed 7 -count 20
+func TestSim_Jobs(t *testing.T) {
+	var total jobCounters
+	t.Cleanup(func() { checkJobCoverage(t, &total) })
+	cluster.RunSimSeeds(t, 6, func(t *testing.T, seed uint64) {
+		s := newJobScenario(t, seed)
+		s.run()
+		total.addRun(&s.counters)
+	})
+}
+
+// faultPhase is how long faults are injected and new jobs are started.
+const faultPhase = 36 * time.Second
+
+// jobScenario is one run of TestSim_Jobs.
+type jobScenario struct {
+	t        *testing.T
+	seed     uint64
+	start    time.Time
+	rand     *rand.Rand // safe for concurrent use
+	cluster  cluster.SimCluster
+	replicas *replicaSet
+	fleet    *jobFleet
+	oracle   *cacheOracle
+	operator *jobOperator
+	pins     *pinClient
+	counters jobCounters
+
+	traceMu sync.Mutex
+	trace   []string
+}
+
+func newJobScenario(t *testing.T, seed uint64) *jobScenario {
+	s := &jobScenario{t: t, seed: seed, start: time.Now()}
+	s.rand = rand.New(&lockedSource{source: rand.NewPCG(seed, 600)})
+	s.replicas = &replicaSet{s: s, processes: map[string]*replicaProcess{}}
+	s.fleet = newJobFleet(s)
+	s.oracle = newCacheOracle(s)
+	s.operator = &jobOperator{s: s}
+	s.pins = &pinClient{s: s}
+	s.cluster = cluster.StartSimCluster(t, seed, s.replicas.startProcess)
+	return s
+}
+
+func (s *jobScenario) run() {
+	// Engines and the oracle run to the end. The operator, the pin client and the faults stop earlier.
+	background, stopBackground := context.WithCancel(context.Background())
+	var backgroundTasks sync.WaitGroup
+	defer func() {
+		stopBackground()
+		backgroundTasks.Wait()
+		s.fleet.stop()
+		if s.t.Failed() {
+			s.t.Logf("trace of seed %d:\n%s", s.seed, strings.Join(s.trace, "\n"))
+		}
+	}()
+	s.fleet.start()
+	backgroundTasks.Go(func() { s.repeat(background, sampleInterval, sampleInterval, s.oracle.sampleAll) })
+	time.Sleep(3 * time.Second) // the servers report their first prompts
+
+	active, cancel := context.WithTimeout(background, faultPhase)
+	defer cancel()
+	var actors sync.WaitGroup
+	actors.Go(func() { s.repeat(active, 300*time.Millisecond, 2*time.Second, s.fleet.serveRequest) })
+	actors.Go(func() { s.repeat(active, 3*time.Second, 12*time.Second, s.fleet.injectFault) })
+	actors.Go(func() { s.repeat(active, time.Second, 5*time.Second, s.operator.startJob) })
+	actors.Go(func() { s.pins.run(active) })
+	s.repeat(active, 2*time.Second, 12*time.Second, s.injectClusterFault)
+	actors.Wait()
+
+	s.pins.releaseAll()
+	s.operator.jobs.Wait()
+	s.fleet.tasks.Wait()
+	s.cluster.Settle()
+}
+
+func (s *jobScenario) injectClusterFault() {
+	s.tracef("cluster fault: %s", s.cluster.InjectFault())
+	time.Sleep(s.duration(100*time.Millisecond, 3*time.Second))
+	s.cluster.Heal()
+	s.tracef("cluster healed")
+}
+
+// repeat calls step at random intervals until ctx ends or the test has failed.
+func (s *jobScenario) repeat(ctx context.Context, minPause, maxPause time.Duration, step func()) {
+	for pause.For(ctx, s.duration(minPause, maxPause)) && !s.t.Failed() {
+		step()
+	}
+}
+
+// duration returns a random duration in a closed range.
+func (s *jobScenario) duration(low, high time.Duration) time.Duration {
+	return low + time.Duration(s.rand.Int64N(int64(high-low)+1))
+}
+
+func (s *jobScenario) oneIn(n int) bool { return s.rand.IntN(n) == 0 }
+
+func (s *jobScenario) tracef(format string, args ...any) {
+	line := fmt.Sprintf("%8.3fs %s", time.Since(s.start).Seconds(), fmt.Sprintf(format, args...))
+	s.traceMu.Lock()
+	defer s.traceMu.Unlock()
+	s.trace = append(s.trace, line)
+}
+
+// violation fails the test and marks the place in the trace.
+func (s *jobScenario) violation(invariant, format string, args ...any) {
+	message := fmt.Sprintf("VIOLATION of %q: %s", invariant, fmt.Sprintf(format, args...))
+	s.tracef("%s", message)
+	s.cluster.Failf("%s", message)
+}
+
+// lockedSource makes a random source safe for concurrent use.
+type lockedSource struct {
+	mu     sync.Mutex
+	source rand.Source
+}
+
+func (l *lockedSource) Uint64() uint64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.source.Uint64()
+}
+
+// jobCounters counts what has happened, by name.
+type jobCounters struct {
+	mu     sync.Mutex
+	counts map[string]int
+	runs   int
+	inRuns map[string]int // name -> number of runs in which it happened
+}
+
+func (c *jobCounters) add(name string, n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.counts == nil {
+		c.counts = map[string]int{}
+	}
+	c.counts[name] += n
+}
+
+// addRun adds the counters of a run that has ended.
+func (c *jobCounters) addRun(run *jobCounters) {
+	for name, n := range run.counts {
+		c.add(name, n)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.inRuns == nil {
+		c.inRuns = map[string]int{}
+	}
+	c.runs++
+	for name, n := range run.counts {
+		if n > 0 {
+			c.inRuns[name]++
+		}
+	}
+}
+
+// expectedCoverage is the share of runs in which each thing happens, measured with 500 seeds and rounded down. Without
+// such a check, a coordinator that fails every job would satisfy all invariants.
+var expectedCoverage = map[string]float64{
+	"move completed":                         0.8,
+	"chunks deleted by jobs":                 0.8,
+	"drain done":                             0.8,
+	"drains that copied everything":          0.55,
+	"drains that truly left chunks unsaved":  0.15,
+	"warm-ups that copied chunks":            0.7,
+	"jobs that succeeded under a new leader": 0.75,
+	"pins acknowledged":                      0.95,
+	"pins released":                          0.95,
+	"chunks evicted by the quota":            0.2,
+	"temporary copies":                       0.95,
+	"locked keys skipped by deletes":         0.15,
+	"lost cache events":                      0.8,
+	"server restarts":                        0.9,
+	"restores in place":                      0.2,
+	"restores on a spare machine":            0.1,
+}
+
+// checkJobCoverage fails if something has happened in less than half as many runs as expected. With few runs, the
+// threshold is four standard deviations below the expectation, if that is lower.
+func checkJobCoverage(t *testing.T, total *jobCounters) {
+	for _, name := range slices.Sorted(maps.Keys(total.counts)) {
+		t.Logf("%-40s %6d times, in %d of %d runs", name, total.counts[name], total.inRuns[name], total.runs)
+	}
+	if t.Failed() {
+		return // a failed run ends early
+	}
+	for name, share := range expectedCoverage {
+		expected := share * float64(total.runs)
+		want := int(min(expected/2, expected-4*math.Sqrt(expected*(1-share))))
+		if got := total.inRuns[name]; got < want {
+			t.Errorf("%s: got %d of %d runs, want at least %d", name, got, total.runs, want)
+		}
+	}
+}
