@@ -289,7 +289,7 @@ func TestPage_Servers(t *testing.T) {
 	choose(`[...$("fleet").rows].find(r => r.innerText.startsWith("<b>mp</b>-2")).querySelector("button")`, 0)
 	p.Await(`$("act-description").textContent.startsWith("Copies the chunks that only <b>mp</b>-2 holds")`)
 	p.Do(`$("act-yes").click()`)
-	p.Await(`/done\s.*B copied/.test($("act-outcome").innerText)`)
+	p.Await(`/done\s.*B copied.* \d+% saved/.test($("act-outcome").innerText)`)
 	p.Do(`$("act-no").click()`)
 	p.Await(rows("fleet") + `.some(r => /^<b>mp<\/b>-2 .*drained, ready to stop .*B copied/.test(r))`)
 	p.Await(rows("operations") + `.some(r => /drain <b>mp<\/b>-2 .*done .*B copied/.test(r))`)
@@ -343,6 +343,8 @@ func TestPage_ShowsUnknownValuesAndOneJobStatus(t *testing.T) {
 			"done | 3.0 KiB copied, 75% saved | 1.0 KiB not copied: the server does not report token IDs",
 		`drain({status: "done", saved_fraction: 0.999})`: "mark good | done | 3.0 KiB copied, 99% saved",
 		`drain({status: "failed", error: "why"})`:        "mark bad | failed | 3.0 KiB copied | why",
+		`workerResults({kind: "move", detail: '{"skipped":8}', workers: []})[0].textContent`: "8 keys kept on the " +
+			"source: in use, or not confirmed on the destination",
 		// Releases up to 0.3.0 recorded "partial", and their CLI exited with 0 unless there was an error.
 		`drain({status: "partial"})`:               "mark good | done | 3.0 KiB copied",
 		`drain({status: "partial", error: "why"})`: "mark bad | failed | 3.0 KiB copied | why",

@@ -90,11 +90,15 @@ const amount = (n, operation) => unit(operation) === "byte" ? bytes(n) : plural(
 const isCopyJob = operation => operation.kind === "drain" || operation.kind === "warm";
 const okStatuses = ["done", "pending", "running"];
 
-// errorOf returns the error message of an operation, or "". Operations on MP servers may keep it as JSON in detail.
+// reportOf returns the final report of a move, drain or warm-up, which detail holds as JSON. Other operations have none.
+function reportOf(operation) {
+  try { return operation.detail.startsWith("{") ? JSON.parse(operation.detail) : null; } catch { return null; }
+}
+
+// errorOf returns the error message of an operation, or "".
 function errorOf(operation) {
-  if (operation.error) return operation.error;
-  if (!operation.detail.startsWith("{")) return operation.detail;
-  try { return JSON.parse(operation.detail).error || ""; } catch { return operation.detail; }
+  const report = reportOf(operation);
+  return operation.error || (report ? report.error || "" : operation.detail);
 }
 
 // statusOf returns the status of an operation. A drain or warm-up is either done or failed, as in the CLI's exit code.
@@ -144,7 +148,10 @@ function workerResults(operation) {
     groups.get(key).ids.push(String(w.worker_id));
   }
   const label = g => unit(operation) !== "token" ? g.instance : `${g.instance}, worker${g.ids.length > 1 ? "s" : ""} ${list(g.ids)}`;
-  return [...groups.values()].map(g => el("div", el("span.dim", label(g) + ": "), g.ok ? g.result : mark("bad", g.result)));
+  const lines = [...groups.values()].map(g => el("div", el("span.dim", label(g) + ": "), g.ok ? g.result : mark("bad", g.result)));
+  const skipped = operation.kind === "move" && reportOf(operation)?.skipped;
+  if (skipped) lines.push(el("div.dim", `${plural(skipped, "key")} kept on the source: in use, or not confirmed on the destination`));
+  return lines;
 }
 
 const actionsButton = (subject, onClick) => el("button.quiet", "…", {type: "button", "aria-label": `Actions for ${subject}`, title: `Actions for ${subject}`, click: onClick});
