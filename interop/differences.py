@@ -25,6 +25,8 @@ REASONS = {
     "engine-restart-clear": ADDRESS + ", and LMCache's socket to it is stuck since the health before",
     "end-sync": FRESH,
     "p2p-move": "LMCache has a proposal for moves, and no code yet",
+    "p2p-move-back": "LMCache has a proposal for moves, and no code yet",
+    "p2p-copy": "LMCache has a proposal for moves, and no code yet",
     "drain": "LMCache has no drain: what a server has in its memory or on its own disk is lost with it",
     "busy": "nobody kills LMCache's coordinator; a replica that is killed takes along what it has in memory",
     "replay": "LMCache's coordinator is what kvctrld is compared with",

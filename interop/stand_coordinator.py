@@ -185,7 +185,7 @@ class CoordinatorStand:
         status, answer = random.choice(self.coordinator.running()).endpoint.request(method, path, body)
         if status != 200:
             return {"status": status, "answer": answer}
-        self._ids = {field: answer.pop(field, "") for field in ("request_id", "event_id")}
+        self._ids = {field: answer.pop(field, "") for field in ("request_id", "event_id", "move_id")}
         return answer
 
     def registrations(self) -> dict[str, float]:
@@ -213,9 +213,22 @@ class CoordinatorStand:
         return answer
 
     def move(self, source: str, target: str, start: int, end: int, **more: Any) -> None:
+        self._ids["move_id"] = ""  # stays empty if the request is rejected
         answer = self.tell("POST", "/cache/moves", {"source_instance_id": source, "target_instance_id": target,
                                                     **self.prompt(start, end), **more})
         self.remarks.append(str(answer.get("status")))
+
+    def wait_for_move(self) -> str:
+        """Waits for the move that the last write started, and returns its final status. LMCache's coordinator has no moves."""
+        move_id = self._ids.get("move_id")
+        if not move_id:
+            return "not started"
+
+        def final_status() -> str:
+            status, move = self.coordinator.running()[0].endpoint.request("GET", f"/cache/moves/{move_id}?consistency=linearizable")
+            return str(move["status"]) if status == 200 and move["status"] != "pending" else ""
+
+        return wait_until("the move has finished", final_status, 120)
 
     def drain(self, server: str) -> None:
         """Drains a server, if the coordinator can."""

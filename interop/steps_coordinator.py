@@ -69,22 +69,26 @@ def _(stand: CoordinatorStand) -> Any:
 @step("p2p-move", "the prompt moves from mp-0's memory to that of mp-1", {"mp-0 l2": KEYS, "mp-1 l1": KEYS})
 def _(stand: CoordinatorStand) -> Any:
     stand.move("mp-0", "mp-1", 0, 1024)
+    stand.remarks.append(stand.wait_for_move())
     return lambda: stand.holders(0, 1024)
 
 
-@step("p2p-move-back", "and back, while the leader is killed: the prompt is in a memory, and nothing of it is lost", True)
+@step("p2p-move-back", "the prompt moves back, and the leader is killed meanwhile: the move's status, and where the keys are",
+      ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
 def _(stand: CoordinatorStand) -> Any:
     stand.move("mp-1", "mp-0", 0, 1024)
     stand.coordinator.without_leader(lambda: None)
-    return lambda: KEYS in {where: keys for where, keys in stand.holders(0, 1024).items() if where.endswith("l1")}.values()
+    status = stand.wait_for_move()
+    return (lambda: [status, stand.holders(0, 1024)]) if status == "completed" else status
 
 
-@step("p2p-copy", "a copy of it goes to mp-0, and mp-1 clears its memory", {"mp-0 l1": KEYS, "mp-0 l2": KEYS})
+@step("p2p-copy", "the prompt is copied to mp-1, which then clears its memory: the copy's status, and where the keys are",
+      ["completed", {"mp-0 l1": KEYS, "mp-0 l2": KEYS}])
 def _(stand: CoordinatorStand) -> Any:
-    stand.move("mp-1", "mp-0", 0, 1024, keep_source=True)
-    wait_until("mp-0 has it in memory", lambda: stand.holders(0, 1024).get("mp-0 l1") == KEYS, 15)
+    stand.move("mp-0", "mp-1", 0, 1024, keep_source=True)
+    status = stand.wait_for_move()
     stand.servers[1].do("clear")
-    return lambda: stand.holders(0, 1024)
+    return (lambda: [status, stand.holders(0, 1024)]) if status == "completed" else status
 
 
 @step("query", "`lmcache query coordinator` with every --api: what it says about the prefetch",
