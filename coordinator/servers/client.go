@@ -134,6 +134,8 @@ func (c *Client) roundTrip(ctx context.Context, server directory.Server, method,
 // checkAllowed returns an error if the request must not be sent.
 func (c *Client) checkAllowed(server directory.Server, method string) error {
 	switch {
+	case server.IP == "" && server.HTTPPort == 0: // the zero Server, which a lookup returns after a deregistration
+		return errorf(Unreachable, "request not sent: the server is no longer registered")
 	case server.Unverified():
 		return errorf(Unreachable, "request not sent: the server's registration was restored from a backup, "+
 			"and the server has not registered with this cluster since; retry after its next heartbeat")

@@ -228,6 +228,18 @@ func TestClient_RefusedConnectionMeansNotSent(t *testing.T) {
 	}
 }
 
+func TestClient_SendsNothingToServerThatIsNotRegistered(t *testing.T) {
+	c := newClient(t, "")
+	c.http.Transport.(*http.Transport).DialContext = func(_ context.Context, _, addr string) (net.Conn, error) {
+		t.Errorf("dialed %q, want no connection", addr)
+		return nil, errors.New("not in this test")
+	}
+	_, err := c.Delete(t.Context(), directory.Server{}, Deletion{})
+	if e, ok := errors.AsType[*Error](err); !ok || e.Failure != Unreachable {
+		t.Errorf("got %v, want an Unreachable error", err)
+	}
+}
+
 func TestClient_UsesRegisteredIPOnlyAsHost(t *testing.T) {
 	c := newClient(t, "")
 	dialed := ""
