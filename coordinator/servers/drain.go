@@ -128,13 +128,14 @@ func (d *drainRun) survey(ctx context.Context) error {
 
 	scope := d.scope()
 	indexed := d.indexedL1()
-	d.peers = map[string]*peer{}
+	peers := map[string]*peer{}
 	for _, server := range servers {
 		p := d.assessPeer(server.ID, before[server.ID], statuses[server.ID], indexed[server.ID])
-		d.peers[server.ID] = &p
+		peers[server.ID] = &p
 		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
 		scope.Servers[server.ID] = p.trust(scope.Servers[server.ID])
 	}
+	d.peers = peers
 	d.assessIndex(before[d.server.ID], indexed[d.server.ID])
 	d.scan(chunks.WithoutDurableCopy, scope)
 	d.setTargets(servers, statuses)

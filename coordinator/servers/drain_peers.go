@@ -27,6 +27,10 @@ const (
 type peer struct {
 	standing directory.Standing
 	status   serverStatus
+	// keySurplus is by how much the server's own key count exceeded the directory's when the server was last idle.
+	keySurplus int64
+	// unreportedChanges counts how often keySurplus has changed. Each change means lost or late events.
+	unreportedChanges int64
 }
 
 // selectPeers returns the servers that the drain works with, sorted by ID. In a large fleet, it prefers
@@ -113,20 +117,31 @@ func (deps *jobDeps) indexedL1() map[string]l1Totals {
 // assessPeer returns what the drain knows about a server. before is the server's standing at the time of
 // its status, and indexed is what the directory lists in its L1 at least directory.ReportLag later.
 func (d *drainRun) assessPeer(id string, before directory.Standing, status serverStatus, indexed l1Totals) peer {
-	standing := d.directory.Standing(id)
-	usable := standing.State == directory.CopyConfirmed || standing.State == directory.CopyUnproven
-	// A lost report leaves no gap until the server reports again. Until then, only the counts show it.
-	lostDeletes := standing.Position == before.Position && status.residentKeys != directory.UnknownCount &&
-		status.residentKeys < indexed.keys
+	var p peer
+	if previous := d.peers[id]; previous != nil {
+		p = *previous
+	}
+	p.standing = d.directory.Standing(id)
+	p.status = status
+
+	// A lost report leaves no gap until the server reports again. Until then, only the counts show it. A
+	// surplus is no better than a deficit, because lost stores can outnumber lost deletes.
+	countsCompare := p.standing.Position == before.Position && status.residentKeys != directory.UnknownCount
+	if surplus := status.residentKeys - indexed.keys; countsCompare && surplus != p.keySurplus {
+		p.keySurplus = surplus
+		p.unreportedChanges++
+	}
+	// A copy that was verified before the latest change must be verified again.
+	p.standing.Epoch.LostEvents += p.unreportedChanges
+
+	usable := p.standing.State == directory.CopyConfirmed || p.standing.State == directory.CopyUnproven
 	switch {
 	case usable && !status.reachable:
-		standing.State = directory.CopySuspect
-	case usable && lostDeletes:
-		standing.State = directory.CopyUnproven
-		// Copies that were verified with fewer missing keys must be verified again.
-		standing.Epoch.LostEvents += indexed.keys - status.residentKeys
+		p.standing.State = directory.CopySuspect
+	case usable && countsCompare && p.keySurplus != 0:
+		p.standing.State = directory.CopyUnproven
 	}
-	return peer{standing: standing, status: status}
+	return p
 }
 
 // trust adjusts the trust in a server to what the drain knows about it.

@@ -615,3 +615,23 @@ func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 		}
 	})
 }
+
+// A lost store makes the holder's key count exceed the directory's. That surplus must not hide a lost delete.
+func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		holder := f.sim.Server(1)
+		f.store(0, 1, 1)
+		f.loseReports(1, true, func(s *simserver.Server) { s.Store(longPrompt(7, 3*promptChunks)) })
+		request := holder.Lookup(testPrompt(1))
+		f.awaitReports()
+
+		id := f.drain(0)
+		time.Sleep(10300 * time.Millisecond)
+		holder.LoseReports(true)
+		request.Abort()
+		f.await(id)
+		if got := f.describe(id); strings.HasSuffix(got, "saved 1.00") && len(f.holders(testPrompt(1), 1)) == 0 {
+			t.Errorf("got %s, but the holder has deleted its temporary copy", got)
+		}
+	})
+}
