@@ -255,15 +255,14 @@ func (f *memoryFleet) finish() {
 		open = ""
 		l := f.c.mustLead()
 		for _, kind := range []registry.CommandKind{registry.CommandMove, registry.CommandDrain, registry.CommandWarm} {
-			for _, ev := range l.machine.Registry().Events(registry.EventFilter{Kind: kind}, 0) {
+			for _, ev := range l.machine.Operations(registry.EventFilter{Kind: kind}, 0) {
 				if !ev.State.Final() {
 					open += fmt.Sprintf("%s %s; ", ev.ID, ev.State)
 				}
 			}
 		}
 		for _, m := range f.memory {
-			s, _ := l.machine.directory.Server(m.id)
-			if x := s.Copying(); x.Event != "" && !x.Ended {
+			if x := l.machine.directory.Mark(m.id); x.Event != "" && !x.Ended {
 				open += fmt.Sprintf("%s has %+v; ", m.id, x)
 			}
 			f.mu.Lock()
@@ -280,26 +279,26 @@ func (f *memoryFleet) upgrade() {
 	l := f.c.mustLead()
 	f.mu.Lock()
 	f.done.moves = 0
-	for _, ev := range l.machine.Registry().Events(registry.EventFilter{Kind: registry.CommandMove}, 0) {
+	for _, ev := range l.machine.Operations(registry.EventFilter{Kind: registry.CommandMove}, 0) {
 		if ev.State == registry.EventDone {
 			f.done.moves++
 		}
 	}
 	f.mu.Unlock()
 	for _, m := range f.memory {
-		s, _ := l.machine.directory.Server(m.id)
-		x := s.Copying()
+		x := l.machine.directory.Mark(m.id)
 		if m.leaving = x.Ended; !x.Ended {
 			continue
 		}
-		ev, _ := l.machine.Registry().Event(x.Event)
+		ev, _ := l.machine.Operation(x.Event)
 		f.note("the drain of %s was over at %v: %s", m.id, time.UnixMicro(int64(ev.Finished)).Sub(simStart), ev.State)
 		f.mu.Lock()
-		if f.done.drains++; ev.State != registry.EventDone {
+		savedAll := ev.State == registry.EventDone && !strings.Contains(ev.Detail, `"reason"`)
+		if f.done.drains++; !savedAll {
 			f.done.partial++
 		}
 		for hash := range m.has {
-			if ev.State == registry.EventDone && !f.elsewhere(hash, m) {
+			if savedAll && !f.elsewhere(hash, m) {
 				f.c.h.failf("%s is drained, and nobody else has %q: %s", m.id, f.words[hash], ev.Detail)
 			}
 		}
@@ -369,7 +368,7 @@ func (f *memoryFleet) RoundTrip(r *http.Request) (*http.Response, error) {
 		answer = fmt.Sprintf(`{"deleted":%d,"skipped":0,"ok":true}`, m.remove(hashes))
 	case "POST":
 		id := fmt.Sprint(time.Now().UnixNano(), m.id)
-		go m.load(id, string(q.Tokens))
+		go m.load(id, strings.ReplaceAll(string(q.Tokens), "\x00", ""))
 		status, answer = http.StatusAccepted,
 			fmt.Sprintf(`{"request_id":%q,"chunks":%d,"status":"submitted"}`, id, len(q.Tokens))
 	default:

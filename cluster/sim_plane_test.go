@@ -32,20 +32,25 @@ func init() {
 }
 
 // simCommander has the drains, warm-ups and moves of one replica.
-type simCommander struct{ *servers.Commander }
+type simCommander struct {
+	*servers.Commander
+	directory *directory.Directory
+}
 
 func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory,
 	f cluster.SimMemory) cluster.SimCommander {
 	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f),
 		Texts: func() (servers.Texts, error) { return f, nil }}
-	return simCommander{servers.NewCommander(o)}
+	return simCommander{servers.NewCommander(o), d}
 }
 
 func (c simCommander) Move(ctx context.Context, event, from, to string, prompt chunks.Prompt, tokens []rune) error {
 	m := servers.Move{EventID: event, From: from, To: to, Timeout: time.Minute}
 	m.Prompt = servers.Prompt{Model: prompt.Model, WorldSize: int64(prompt.World)}
 	for _, token := range tokens {
-		m.Prompt.Tokens = append(m.Prompt.Tokens, int64(token))
+		chunk := make([]int64, max(c.directory.ChunkSize(), 1)) // one letter, padded with zeros
+		chunk[0] = int64(token)
+		m.Prompt.Tokens = append(m.Prompt.Tokens, chunk...)
 	}
 	m.Chunks = prompt
 	for hash := range slices.Chunk(prompt.Hashes, prompt.Width) {

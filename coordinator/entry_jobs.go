@@ -19,7 +19,7 @@ const (
 	MaxPartTokens    = 60_000
 	MaxPartHashBytes = 128 << 10
 
-	maxKVRanks        = 256
+	maxKVRanks        = 1024 // the largest world_size that the API accepts
 	maxUnsavedReasons = 32
 	maxReasonBytes    = 64
 	maxJobSeconds     = 1 << 30
@@ -120,7 +120,9 @@ func jobStatusFields(f *codec.Fields, s *directory.JobStatus) {
 	m := &s.MoveProgress
 	f.Flags(&m.Accepted, &m.Surveyed, &m.ClaimsSource, &m.DeleteStarted)
 	f.Int(&m.BaselineTemporary)
-	for _, n := range []*int64{&m.InheritedChunks, &m.LoadedKeys, &m.MissingKeys, &m.DeletedKeys, &m.SkippedKeys} {
+	for _, n := range []*int64{
+		&m.InheritedChunks, &m.LoadedKeys, &m.MissingKeys, &m.DeletedKeys, &m.SkippedKeys, &m.UnconfirmedKeys,
+	} {
 		boundedCount(f, "move progress", maxJobCount, n)
 	}
 

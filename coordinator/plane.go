@@ -135,7 +135,10 @@ func (p Plane) Doubt() {
 
 // DoubtAtLevel is called by the state machine instead of Doubt. The effect depends on the format level,
 // and a directory that replays a log offline has no other way to learn it.
-func (p Plane) DoubtAtLevel(level int) { p.Directory.DoubtAtLevel(level) }
+func (p Plane) DoubtAtLevel(level int) {
+	p.Directory.DoubtAtLevel(level)
+	p.Directory.RevokeTickets()
+}
 
 // sweepRows is how many rows each entry sweeps for what was dropped: that takes some ten
 // microseconds if there is any, else nothing. The number may change between builds, because a

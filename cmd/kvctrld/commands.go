@@ -135,12 +135,13 @@ func newMove() *remote {
 			return map[string]any{"old_position": []string{from, fromLocation},
 				"new_position": []string{to, toLocation}, "should_copy": keep}, err
 		})
-	r.Long = "Move moves a prompt's chunks from one engine to another, or from the memory of one MP server to that " +
-		"of another.\n\nEngines need P2P. With --copy, the chunks stay at the source, pinned as by kvctrld pin.\n\n" +
-		"MP servers need P2P or storage that both have. The source deletes the chunks when the target has " +
-		"reported all of them, also those with which other prompts begin; with --copy, it keeps them."
+	r.Long = "Move a prompt's chunks from one engine to another, or from one MP server's L1 to another's.\n\n" +
+		"Engines need P2P. With --copy, the source keeps the chunks and pins them.\n\n" +
+		"MP servers need P2P or shared L2 storage. The source deletes only chunks that have a confirmed copy on " +
+		"the target, including chunks that the prompt shares with other prompts. With --copy, the source " +
+		"deletes nothing."
 	r.Flags().BoolVar(&keep, "copy", false, "keep the chunks at the source")
-	r.Flags().Lookup("deadline").Usage += "; MP servers: for the target to report all chunks (default: 10m)"
+	r.Flags().Lookup("deadline").Usage += "; on MP servers, the time limit for the whole move (default 10m)"
 	r.takesModel()
 	onEngine := r.RunE
 	r.RunE = func(cmd *cobra.Command, args []string) error {
@@ -151,7 +152,8 @@ func newMove() *remote {
 		if err != nil {
 			return err
 		}
-		if m.server || r.good[0].Plane != "" && r.good[0].Ports.Engines == 0 { // which then says that there is none
+		// If the controller is disabled, the coordinator reports an unknown name.
+		if m.server || r.good[0].Plane != "" && r.good[0].Ports.Engines == 0 {
 			err = r.moveServers(args[0], args[1], keep)
 		} else {
 			err = onEngine(cmd, args)

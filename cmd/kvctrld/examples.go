@@ -186,6 +186,9 @@ kvctrld chunk-size 512`,
 	"drain": `
 kvctrld drain mp-1 --max-rate 500MB
 
+# Fail unless 90 % of the cache that only mp-1 holds is saved
+kvctrld drain mp-1 --min-saved 0.9
+
 # Cancel the drain and return the server to service
 kvctrld drain mp-1 --stop`,
 

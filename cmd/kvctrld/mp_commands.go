@@ -172,6 +172,7 @@ func (r *remote) moveServers(from, to string, keep bool) error {
 		Requested                int
 		Status, Error            string
 		Loaded, Deleted, Skipped int
+		Unconfirmed              int
 	}
 	answer, err := r.order(replica.Servers, http.MethodPost, "/cache/moves", body)
 	now, err := into[move](answer, err)
@@ -194,6 +195,9 @@ func (r *remote) moveServers(from, to string, keep bool) error {
 			rowf(w, "move of %d chunks started (event %s)", v.Requested, v.ID)
 		case keep:
 			rowf(w, "copied %d chunks: %s has them in L1", v.Requested, to)
+			if v.Unconfirmed > 0 {
+				rowf(w, "%d keys that %s already had may be temporary copies", v.Unconfirmed, to)
+			}
 		default:
 			rowf(w, "moved %d chunks: %s has them in L1, and %s deleted %d keys", v.Requested, to, from, v.Deleted)
 			if v.Skipped > 0 {

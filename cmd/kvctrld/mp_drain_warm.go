@@ -55,9 +55,6 @@ func newDrain() *remote {
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
 		"130 after Ctrl-C; the drain continues."
-	c.Example = "  kvctrld drain mp-0\n" +
-		"  kvctrld drain mp-0 --min-saved 0.9 --max-rate 500MB\n" +
-		"  kvctrld drain mp-0 --stop"
 	c.Flags().Float64Var(&c.minSaved, "min-saved", 0,
 		"fail unless at least this fraction (0 to 1) of the server's unique bytes is confirmed on other servers")
 	return c.remote
@@ -70,8 +67,6 @@ func newWarm() *remote {
 		"Exit codes: 0 if the warm-up succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be loaded, the server has left, or the warm-up was cancelled. " +
 		"2 if it has not started or is still running. 130 after Ctrl-C; the warm-up continues."
-	c.Example = "  kvctrld warm mp-3\n" +
-		"  kvctrld warm mp-3 --window 10m --wait=false"
 	return c.remote
 }
 
@@ -264,6 +259,7 @@ var unsavedExplanations = map[string]string{
 		"(sliding-window or recurrent layers with --separate-object-groups)",
 	"unconfirmed": "the copies on other servers may be temporary; --l2-prefetch-policy retain avoids that",
 	"not_indexed": "the server holds chunks whose events were lost, so kvctrl cannot copy them",
+	"evicted":     "the server deleted these chunks before they were copied; stop its traffic or raise --max-rate",
 }
 
 // notCopiedBytes returns the amount that a job has not copied, for whatever reason.

@@ -118,6 +118,9 @@ type MoveProgress struct {
 	MissingKeys int64 // keys that the target lacks
 	DeletedKeys int64 // keys that the source has deleted
 	SkippedKeys int64 // keys that the source has kept
+	// UnconfirmedKeys is the number of keys that the target had before the move and that may be
+	// temporary copies.
+	UnconfirmedKeys int64
 }
 
 // CopyProgress is the progress of a drain or warm-up.

@@ -16,7 +16,7 @@ type DeleteObserver interface {
 	Observes(server string) bool
 	// Deleted is called for each chunk of which an observed server has deleted a key. The hash is valid
 	// only during the call.
-	Deleted(server string, hash []byte)
+	Deleted(server string, space chunks.Space, hash []byte)
 }
 
 // ObserveDeletes adds an observer, and returns the function that removes it.
@@ -53,8 +53,9 @@ func (d *Directory) notifyDeletes(b *Batch) {
 			continue
 		}
 		for _, run := range b.Runs {
-			for hash := range slices.Chunk(run.Hashes, b.Families[run.Family].Width) {
-				observer.Deleted(b.Instance, hash)
+			family := &b.Families[run.Family]
+			for hash := range slices.Chunk(run.Hashes, family.Width) {
+				observer.Deleted(b.Instance, family.Space(), hash)
 			}
 		}
 	}

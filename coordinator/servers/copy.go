@@ -34,6 +34,7 @@ const (
 	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
 	reasonUnconfirmed         = "unconfirmed"          // the other copy may be temporary
 	reasonNotIndexed          = "not_indexed"          // the server holds chunks whose reports were lost
+	reasonEvicted             = "evicted"              // the server deleted the chunk before it was copied
 )
 
 // ErrMinSavedUnsupported is returned for a drain with a minimum saved fraction while the cluster is

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
@@ -105,6 +106,13 @@ func (c *copier) nextLoad() *load {
 // prepare finds the chunks, the target and the token IDs of a load. If the load cannot start, it returns
 // the reason.
 func (c *copier) prepare(l *load) (reason string) {
+	// Since the scan, the drained server may have evicted chunks to its own L2.
+	leftL1 := func(w *wantedChunk) bool {
+		onDisk := c.directory.Chunks().RanksAt(c.job.Server.ID, chunks.L2, w.Family, []byte(w.Hash))
+		return w.Ranks&^onDisk == 0 && !c.inL1At(c.job.Server.ID, w)
+	}
+	l.needsStaging = l.needsStaging || c.isDrain && slices.ContainsFunc(l.wanted, leftL1)
+
 	prefetchable, probed := c.prefetchable[l.last.Model]
 	switch {
 	case probed && !prefetchable:

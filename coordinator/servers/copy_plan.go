@@ -78,11 +78,12 @@ type copier struct {
 
 	// State of the whole job.
 	wanted       map[candidateID]*wantedChunk
-	wantedByHash map[string][]*wantedChunk
+	wantedByName map[chunkName][]*wantedChunk
 	lastProgress time.Time // start of this run, or the last reported load
 	pass         int
-	// newBytesBefore is the size of the new chunks in the previous pass. convergedAt is the first pass that
-	// found no less, or 0: from then on, engines store as fast as the job copies.
+	evicted      l1Totals // chunks that a drained server has deleted before they had another copy
+	// newBytesBefore is the size of the new chunks in the last pass that found any. convergedAt is the first
+	// pass that found no less, or 0: from then on, engines store as fast as the job copies.
 	newBytesBefore int64
 	convergedAt    int
 
@@ -176,15 +177,23 @@ func (c *copier) scan(selection chunks.Selection, scope chunks.Scope) {
 		c.scanned[i] = w
 	}
 
-	// A chunk that the scan no longer returns matters only if the job has saved it.
+	// A chunk that the scan no longer returns matters only if the job has saved it, or if it is lost.
 	maps.DeleteFunc(c.wanted, func(_ candidateID, w *wantedChunk) bool {
-		return w.lastPass != c.pass && (!w.unique || w.copy == nil)
+		if w.lastPass == c.pass || w.unique && w.copy != nil {
+			return false
+		}
+		if c.isDrain && w.unique && !w.ignored && !c.heldAnywhere(w) {
+			c.evicted.keys = addBytes(c.evicted.keys, w.Keys())
+			c.evicted.bytes = addBytes(c.evicted.bytes, w.Bytes())
+		}
+		return true
 	})
-	c.wantedByHash = make(map[string][]*wantedChunk, len(c.wanted))
-	watched := make(map[string]bool, len(c.wanted))
+	c.wantedByName = make(map[chunkName][]*wantedChunk, len(c.wanted))
+	watched := make(map[chunkName]bool, len(c.wanted))
 	for id, w := range c.wanted {
-		c.wantedByHash[id.hash] = append(c.wantedByHash[id.hash], w)
-		watched[id.hash] = true
+		name := chunkName{space: id.family.Space(), hash: id.hash}
+		c.wantedByName[name] = append(c.wantedByName[name], w)
+		watched[name] = true
 	}
 	c.deletes.watch(watched)
 }
@@ -192,12 +201,20 @@ func (c *copier) scan(selection chunks.Selection, scope chunks.Scope) {
 // applyDeletes forgets the copies whose deletes have been reported.
 func (c *copier) applyDeletes() {
 	for deleted := range c.deletes.take() {
-		for _, w := range c.wantedByHash[deleted.hash] {
+		for _, w := range c.wantedByName[deleted.chunkName] {
 			if w.copy != nil && w.copy.server == deleted.server {
 				w.dropCopy()
 			}
 		}
 	}
+}
+
+// heldAnywhere reports whether the directory lists all ranks of a wanted chunk, in any tier of any server.
+func (c *copier) heldAnywhere(w *wantedChunk) bool {
+	var entry chunks.Entry
+	return !slices.ContainsFunc(appendKeys(nil, w.Family, []byte(w.Hash), w.Ranks), func(key chunks.Key) bool {
+		return !c.directory.Chunks().Find(key, &entry)
+	})
 }
 
 // inL1At reports whether the directory lists a wanted chunk in a server's L1.
@@ -259,7 +276,7 @@ func (c *copier) hasWork() bool {
 	if c.convergedAt == 0 && c.newBytesBefore > 0 && newBytes >= c.newBytesBefore {
 		c.convergedAt = c.pass
 	}
-	c.newBytesBefore = newBytes
+	c.newBytesBefore = cmp.Or(newBytes, c.newBytesBefore)
 	return retries || c.convergedAt == 0 && newBytes > 0
 }
 

@@ -43,6 +43,11 @@ func runDrain(ctx context.Context, run *jobRun) error {
 	defer release()
 	d := &drainRun{copier: c, samples: map[string]temporarySamples{}, previous: run.job.CopyProgress}
 	c.summarize = d.summarize
+	for _, unsaved := range d.previous.Unsaved {
+		if unsaved.Reason == reasonEvicted {
+			c.evicted = l1Totals{keys: unsaved.Keys, bytes: unsaved.Bytes}
+		}
+	}
 	if err := d.checkDrainable(ctx); err != nil {
 		return err
 	}
@@ -190,7 +195,7 @@ func (d *drainRun) classify() (toLoad []*wantedChunk) {
 
 	if d.pass == 1 {
 		// Chunks without a holder, beyond those that the earlier leaders had not copied, were lost since.
-		notCopied := d.previous.AtRiskBytes() - (d.previous.ReportedBytes - d.previous.SavedBytes)
+		notCopied := d.previous.AtRiskBytes() - (d.previous.ReportedBytes - d.previous.SavedBytes) - d.evicted.bytes
 		d.carriedLimit = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
 	}
 	return toLoad
@@ -335,6 +340,9 @@ func (d *drainRun) summarize() {
 	if d.notIndexed.keys > 0 {
 		unsaved.add(reasonNotIndexed, d.notIndexed.keys, d.notIndexed.bytes)
 	}
+	if d.evicted.keys > 0 {
+		unsaved.add(reasonEvicted, d.evicted.keys, d.evicted.bytes)
+	}
 	d.progress.Surveyed = true
 	d.progress.SavedBytes = saved + min(d.carriedLimit, inheritedSaved)
 	d.progress.ReportedBytes = reported + min(d.carriedLimit, inheritedReported)
@@ -347,7 +355,7 @@ func (d *drainRun) verdict() error {
 	fraction := d.progress.SavedFraction()
 	minimum := float64(d.job.Copy.MinSavedPPM) / 1e6
 	switch {
-	case d.progress.AtRiskBytes() > 0 && d.progress.SavedBytes == 0:
+	case d.progress.AtRiskBytes() > d.evicted.bytes && d.progress.SavedBytes == 0:
 		return jobErrorf(causeNothingCopied, "none of the chunks that only MP server %s holds could be saved",
 			Quote(d.server.ID))
 	case fraction < minimum:

@@ -563,6 +563,9 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 			f.expire(0)
 			f.elect()
 			time.Sleep(time.Minute)
+			if level == registry.Level3 {
+				f.store(0, 2, 2) // At this level, only the next report proves that the process is the same.
+			}
 			if !f.dir.Draining("mp-0") {
 				t.Errorf("level %d: the same process has registered again and is not drained", level)
 			}

@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
@@ -68,8 +69,18 @@ func (s temporarySamples) fewest(from, to time.Time) int64 {
 	return fewest
 }
 
-// serverChunk names a chunk on one server by its hash, whatever its model, tenant or rank.
-type serverChunk struct{ server, hash string }
+// chunkName names a chunk with all of its ranks and object groups. The hash alone is not enough: models
+// and tenants that share a prompt have the same hashes.
+type chunkName struct {
+	space chunks.Space
+	hash  string
+}
+
+// serverChunk names a chunk on one server.
+type serverChunk struct {
+	server string
+	chunkName
+}
 
 // deleteLog records which of some chunks were deleted from L1. Polling the directory would miss a
 // temporary copy that is deleted and fetched again between two polls.
@@ -80,32 +91,32 @@ type deleteLog struct {
 	onlyServer string
 
 	mu      sync.Mutex
-	watched map[string]bool // hashes
+	watched map[chunkName]bool
 	deleted map[serverChunk]bool
 }
 
 var _ directory.DeleteObserver = (*deleteLog)(nil)
 
 func newDeleteLog(onlyServer string) *deleteLog {
-	return &deleteLog{onlyServer: onlyServer, watched: map[string]bool{}, deleted: map[serverChunk]bool{}}
+	return &deleteLog{onlyServer: onlyServer, watched: map[chunkName]bool{}, deleted: map[serverChunk]bool{}}
 }
 
-// watch replaces the set of hashes whose deletes are recorded. The log takes ownership of the map.
-func (l *deleteLog) watch(hashes map[string]bool) {
+// watch replaces the set of chunks whose deletes are recorded. The log takes ownership of the map.
+func (l *deleteLog) watch(watched map[chunkName]bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.watched = hashes
+	l.watched = watched
 }
 
 // Observes is part of directory.DeleteObserver.
 func (l *deleteLog) Observes(server string) bool { return l.onlyServer == "" || l.onlyServer == server }
 
 // Deleted is part of directory.DeleteObserver.
-func (l *deleteLog) Deleted(server string, hash []byte) {
+func (l *deleteLog) Deleted(server string, space chunks.Space, hash []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.watched[string(hash)] {
-		l.deleted[serverChunk{server: server, hash: string(hash)}] = true
+	if l.watched[chunkName{space: space, hash: string(hash)}] {
+		l.deleted[serverChunk{server: server, chunkName: chunkName{space: space, hash: string(hash)}}] = true
 	}
 }
 

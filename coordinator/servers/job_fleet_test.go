@@ -349,7 +349,11 @@ func (f *jobFleet) describe(id string) string {
 	parts := []string{strings.TrimSpace(string(event.State) + " " + event.Cause)}
 	if event.Kind == registry.CommandMove {
 		moved := f.Moved(f.t.Context(), &event)
-		return fmt.Sprintf("%s, deleted %d, skipped %d", parts[0], moved.Deleted, moved.Skipped)
+		parts = append(parts, fmt.Sprintf("deleted %d, skipped %d", moved.Deleted, moved.Skipped))
+		if moved.Unconfirmed > 0 {
+			parts = append(parts, fmt.Sprint("unconfirmed ", moved.Unconfirmed))
+		}
+		return strings.Join(parts, ", ")
 	}
 	copied := f.Copied(f.t.Context(), &event)
 	parts = append(parts, fmt.Sprint("copied ", copied.Copied))

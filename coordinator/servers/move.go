@@ -50,6 +50,8 @@ type Moved struct {
 	// target's copy may be temporary.
 	Skipped int64  `json:"skipped"`
 	Error   string `json:"error"` // why the move failed
+	// Unconfirmed is the number of keys that the target had before the move and that may be temporary.
+	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
 func (m *Move) fingerprint() [16]byte { return fingerprint(m.From, m.To, m.Prompt, m.Keep) }

@@ -105,11 +105,11 @@ func newMoveRun(run *jobRun) *moveRun {
 	for _, token := range stored.Tokens {
 		m.request.Tokens = append(m.request.Tokens, int64(token))
 	}
-	watched := map[string]bool{}
+	watched := map[chunkName]bool{}
 	for hash := range slices.Chunk(stored.Hashes, max(m.prompt.Width, 1)) {
 		m.inherited = append(m.inherited, int64(len(m.hashes)) < m.progress.InheritedChunks || !m.progress.Surveyed)
 		m.hashes = append(m.hashes, string(hash))
-		watched[string(hash)] = true
+		watched[chunkName{space: stored.Space, hash: string(hash)}] = true
 	}
 	m.deletes.watch(watched)
 	return m
@@ -149,6 +149,13 @@ func (m *moveRun) attempt(ctx context.Context, needsSurvey bool) error {
 	// from the target until the claim. So ask the target itself once more.
 	if err := m.loadAll(ctx); err != nil {
 		return err
+	}
+	// That prefetch also succeeds with a temporary copy that has just replaced the confirmed one. The
+	// report of the confirmed copy's delete would then still be in flight.
+	if m.client.status(ctx, m.target).temporaryKeys != 0 {
+		if err := m.wait(ctx, directory.ReportLag); err != nil {
+			return err
+		}
 	}
 	return m.deleteFromSource(ctx)
 }
@@ -210,11 +217,13 @@ func (m *moveRun) survey(ctx context.Context) error {
 		}
 	}
 	deleted := m.deletes.take()
+	// If the count has risen since the previous survey, the chunks that were new then may be temporary.
+	countHasRisen := m.progress.Surveyed && status.temporaryKeys > m.progress.BaselineTemporary
 	m.progress.InheritedChunks = 0
 	for i, hash := range m.hashes {
 		present := len(m.keysInL1(m.target.ID, i)) > 0
-		storedAgain := deleted[serverChunk{server: m.target.ID, hash: hash}]
-		m.inherited[i] = present && (m.inherited[i] || storedAgain)
+		storedAgain := deleted[m.onTarget(hash)]
+		m.inherited[i] = present && (m.inherited[i] || storedAgain || countHasRisen)
 		if m.inherited[i] {
 			m.progress.InheritedChunks = int64(i + 1)
 		}
@@ -291,7 +300,8 @@ func (m *moveRun) prefetch(ctx context.Context) (prefetchResult, error) {
 }
 
 // awaitConfirmation observes the target until the chunks that this move has loaded are confirmed. For
-// inherited chunks it waits only a limited time; the source keeps those that remain unconfirmed.
+// inherited chunks it waits only a limited time; the source keeps those that remain unconfirmed. The
+// move fails if all chunks may be temporary.
 func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 	var sampled time.Time
 	for {
@@ -320,8 +330,13 @@ func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 			m.waitingFor = m.describeDoubt(newState)
 		case slices.Contains(m.inherited, true) && !inheritedSettled:
 			m.waitingFor = m.describeDoubt(inheritedState)
+		case !slices.Contains(m.inherited, false) && inheritedState == directory.CopyMaybeTemporary:
+			m.countUnconfirmedKeys(inheritedState)
+			return fmt.Errorf("no chunk is confirmed, so %s keeps the prompt: %s",
+				Quote(m.source), m.describeDoubt(inheritedState))
 		default:
 			m.countTargetKeys()
+			m.countUnconfirmedKeys(inheritedState)
 			return nil
 		}
 		if err := m.wait(ctx, jobPollInterval); err != nil {
@@ -336,7 +351,7 @@ func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 func (m *moveRun) confirm() (newState, inheritedState directory.CopyState, err error) {
 	if deleted := m.deletes.take(); deleted != nil {
 		for i, hash := range m.hashes {
-			if deleted[serverChunk{server: m.target.ID, hash: hash}] {
+			if deleted[m.onTarget(hash)] {
 				m.inherited[i] = true // unless the next survey finds the chunk absent
 			}
 		}
@@ -379,6 +394,21 @@ func (m *moveRun) countTargetKeys() {
 	}
 	m.progress.LoadedKeys = max(m.progress.LoadedKeys, loaded)
 	m.progress.MissingKeys = missing
+}
+
+// countUnconfirmedKeys updates the number of the target's keys that may be temporary.
+func (m *moveRun) countUnconfirmedKeys(inheritedState directory.CopyState) {
+	m.progress.UnconfirmedKeys = 0
+	for i, inherited := range m.inherited {
+		if inherited && inheritedState != directory.CopyConfirmed {
+			m.progress.UnconfirmedKeys += int64(len(m.keysInL1(m.target.ID, i)))
+		}
+	}
+}
+
+// onTarget names one of the prompt's chunks on the target.
+func (m *moveRun) onTarget(hash string) serverChunk {
+	return serverChunk{server: m.target.ID, chunkName: chunkName{space: m.prompt.Space, hash: hash}}
 }
 
 // key returns the key of one rank of a chunk in object group 0.

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/simserver"
 	"github.com/kvctrl/kvctrl/registry"
@@ -42,7 +43,7 @@ func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
 func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
 	for _, hasStatus := range []bool{true, false} {
 		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
-			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
+			for _, requestWaits := range []time.Duration{1300 * time.Millisecond, 10300 * time.Millisecond, 4 * time.Minute} {
 				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
 					withJobFleet(t, 2, nil, func(f *jobFleet) {
 						if !hasStatus {
@@ -53,18 +54,51 @@ func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
 						time.Sleep(lookupBefore)
 						time.AfterFunc(requestWaits, request.Abort)
 						id := f.move(0, 1, testPrompt(1))
+						if !hasStatus && requestWaits < 2*directory.ReportLag {
+							// Without a count, the move cannot tell who loaded the chunks after their delete.
+							f.await(id)
+							time.Sleep(time.Minute)
+							if !slices.Contains(f.holders(testPrompt(1), 0, 1), 1) {
+								f.t.Errorf("the target lacks the prompt after the move: %s", f.describe(id))
+							}
+							return
+						}
 						if requestWaits < time.Minute {
 							f.wantResult(id, "done, deleted 4, skipped 0")
 							f.wantHolders(testPrompt(1), 1)
 							return
 						}
-						f.wantResult(id, "done, deleted 0, skipped 4")
+						want := "failed incomplete, deleted 0, skipped 0, unconfirmed 4"
+						if !hasStatus {
+							want = "done, deleted 0, skipped 4, unconfirmed 4"
+						}
+						f.wantResult(id, want)
 						time.Sleep(requestWaits)
 						f.wantHolders(testPrompt(1), 0)
 					})
 				})
 			}
 		}
+	}
+}
+
+func TestMove_ReportsUnconfirmedPrefix(t *testing.T) {
+	for keep, want := range map[bool]string{
+		false: "done, deleted 4, skipped 4, unconfirmed 4",
+		true:  "done, deleted 0, skipped 0, unconfirmed 4",
+	} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			prompt := longPrompt(1, 2*promptChunks)
+			f.sim.Server(0).Store(prompt)
+			time.Sleep(5 * time.Second)
+			defer f.sim.Server(1).Lookup(testPrompt(1)).Abort()
+			time.Sleep(5 * time.Second)
+
+			move := f.newMove(NewEventID(registry.CommandMove), 0, 1, prompt)
+			move.Keep = keep
+			f.check(f.Move(f.t.Context(), move))
+			f.wantResult(move.EventID, want)
+		})
 	}
 }
 

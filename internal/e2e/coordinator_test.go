@@ -144,7 +144,7 @@ func TestCoordinator_LeaderIsKilled(t *testing.T) {
 	leader.Restart()
 	c.Converge()
 	for _, c := range [][2]string{
-		{"status", "1 MP servers, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"},
+		{"status", "MP servers: 1, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"},
 		{"forget lives", `"lives"`},
 	} {
 		forgotten.Store(strings.HasPrefix(c[0], "forget"))

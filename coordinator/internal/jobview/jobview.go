@@ -27,6 +27,8 @@ type Move struct {
 	Deleted int64  `json:"deleted"`
 	Skipped int64  `json:"skipped"`
 	Error   string `json:"error"`
+
+	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
 // Copy is the progress report of a drain or warm-up. See servers.Copied for its fields.
@@ -83,6 +85,8 @@ func moveReport(j *directory.Job) Move {
 		Deleted: p.DeletedKeys,
 		Skipped: p.SkippedKeys,
 		Error:   Message(j),
+
+		Unconfirmed: p.UnconfirmedKeys,
 	}
 	if p.DeleteStarted {
 		report.Phase = PhaseDelete

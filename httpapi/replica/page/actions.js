@@ -122,6 +122,7 @@ const unsavedReasons = {
   prefetch_unsupported: "LMCache cannot prefetch this model",
   unconfirmed: "the copy on another server may be temporary",
   not_indexed: "the chunks are missing from the index because events were lost",
+  evicted: "the server deleted the chunks before they were copied",
 };
 
 // jobProgress shows how much a drain or warm-up has copied, and why it has skipped the rest.
