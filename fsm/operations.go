@@ -28,8 +28,8 @@ func (f *FSM) Operation(id string) (registry.Event, bool) {
 	return f.Registry().Event(id)
 }
 
-// Operations returns at most limit operations of the registry and of all planes, newest first. limit
-// must be positive.
+// Operations returns at most limit operations of the registry and of all planes, newest first. A
+// limit of 0 or less returns all of them.
 func (f *FSM) Operations(filter registry.EventFilter, limit int) []registry.Event {
 	events := slices.DeleteFunc(f.Registry().Events(filter, limit), func(e registry.Event) bool {
 		_, takenOver := f.planeOperation(e.ID)
@@ -44,7 +44,10 @@ func (f *FSM) Operations(filter registry.EventFilter, limit int) []registry.Even
 	if len(events) > fromRegistry {
 		slices.SortStableFunc(events, func(a, b registry.Event) int { return cmp.Compare(b.Created, a.Created) })
 	}
-	return events[:min(len(events), limit)]
+	if limit > 0 && len(events) > limit {
+		return events[:limit]
+	}
+	return events
 }
 
 func (f *FSM) planeOperation(id string) (registry.Event, bool) {

@@ -43,7 +43,7 @@ func TestMove_DeletesFromSourceOnceTargetIsConfirmed(t *testing.T) {
 func TestMove_NeverReliesOnTemporaryCopy(t *testing.T) {
 	for _, hasStatus := range []bool{true, false} {
 		for _, lookupBefore := range []time.Duration{0, 5 * time.Second} {
-			for _, requestWaits := range []time.Duration{1300 * time.Millisecond, 10300 * time.Millisecond, 4 * time.Minute} {
+			for _, requestWaits := range []time.Duration{time.Second, 10 * time.Second, 4 * time.Minute} {
 				t.Run(fmt.Sprint(hasStatus, lookupBefore, requestWaits), func(t *testing.T) {
 					withJobFleet(t, 2, nil, func(f *jobFleet) {
 						if !hasStatus {
