@@ -35,6 +35,7 @@ const (
 	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
 	reasonUnconfirmed         = "unconfirmed"          // the other copy may be temporary
 	reasonNotIndexed          = "not_indexed"          // the server holds chunks whose reports were lost
+	reasonEvicted             = "evicted"              // the server deleted the chunk before it was copied
 )
 
 // ErrMinSavedUnsupported is returned for a drain with a minimum saved fraction while the cluster is
@@ -102,8 +103,10 @@ func (r *CopyRequest) applyTo(limits directory.CopySpec) directory.CopySpec {
 // Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, lifecycle.ErrBusy, and those of
 // the log.
 func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID string, err error) {
-	c.level3.changingMarks.Lock()
-	defer c.level3.changingMarks.Unlock()
+	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+		return "", err
+	}
+	defer c.level3.changingMarks.Release(1)
 	d := c.opts.Directory
 	_, isJob := d.Job(r.EventID)
 	if _, isEvent := c.opts.Registry().Event(r.EventID); isJob || isEvent {
@@ -173,8 +176,10 @@ func kindOf(mark directory.Copying) registry.CommandKind {
 //
 // Errors: *UnknownServerError, and those of the log.
 func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) error {
-	c.level3.changingMarks.Lock()
-	defer c.level3.changingMarks.Unlock()
+	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.level3.changingMarks.Release(1)
 	if err := c.level3.stopCopy(ctx, server, drain); err != nil {
 		return err
 	}

@@ -563,6 +563,9 @@ func TestDrain_MarkSurvivesPartitionButNotRestart(t *testing.T) {
 			f.expire(0)
 			f.elect()
 			time.Sleep(time.Minute)
+			if level == registry.Level3 {
+				f.store(0, 2, 2) // At this level, only the next report proves that the process is the same.
+			}
 			if !f.dir.Draining("mp-0") {
 				t.Errorf("level %d: the same process has registered again and is not drained", level)
 			}
@@ -612,6 +615,26 @@ func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 		f.wantHeld(1, 30, 30, 1)
 		if listed := f.state.Operations(registry.EventFilter{Kind: registry.CommandDrain}, 10); len(listed) != 2 {
 			t.Errorf("got %d drains in the list of operations, want 2", len(listed))
+		}
+	})
+}
+
+// A lost store makes the holder's key count exceed the directory's. That surplus must not hide a lost delete.
+func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		holder := f.sim.Server(1)
+		f.store(0, 1, 1)
+		f.loseReports(1, true, func(s *simserver.Server) { s.Store(longPrompt(7, 3*promptChunks)) })
+		request := holder.Lookup(testPrompt(1))
+		f.awaitReports()
+
+		id := f.drain(0)
+		time.Sleep(10300 * time.Millisecond)
+		holder.LoseReports(true)
+		request.Abort()
+		f.await(id)
+		if got := f.describe(id); strings.HasSuffix(got, "saved 1.00") && len(f.holders(testPrompt(1), 1)) == 0 {
+			t.Errorf("got %s, but the holder has deleted its temporary copy", got)
 		}
 	})
 }
