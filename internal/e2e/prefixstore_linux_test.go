@@ -145,7 +145,7 @@ func (f *chatFleet) report() {
 	}
 }
 
-// drain drains a server, and returns the share of its conversations' chunks that the servers after it then hold.
+// drain drains a server, and returns the share of its conversations' chunks that the other servers then hold.
 func (f *chatFleet) drain(server int, via *Replica) (saved float64) {
 	out, err := exec.Command(Binary(f.t), "drain", f.Server(server).ID(), "--max-requests", "16",
 		"--addr", via.URL("")).CombinedOutput()
@@ -155,8 +155,8 @@ func (f *chatFleet) drain(server int, via *Replica) (saved float64) {
 	held := 0
 	for _, c := range f.cached[server] {
 		prompt, longest := c.prompt(), 0
-		for other := server + 1; other < len(f.cached) && longest < len(prompt); other++ {
-			longest = max(longest, f.Server(other).Holds(prompt))
+		for i := 1; i < len(f.cached) && longest < len(prompt); i++ {
+			longest = max(longest, f.Server((server+i)%len(f.cached)).Holds(prompt))
 		}
 		held += max(longest/tokensPerChunk-systemChunks, 0)
 	}
