@@ -111,11 +111,11 @@ func (p *process) addRouters() error {
 			return Error{fmt.Errorf("kv-events-map: %w", err)}
 		}
 	}
-	restate := func(string) {}
+	resync := func(string) {}
 	if p.Routers.Engines != "" || pods != nil {
 		e, err := engines.New(engines.Options{
 			File: p.Routers.Engines, Pods: enginesOf(pods), Texts: servers,
-			Changed: func(pod string) { restate(pod) }, Log: p.log.Named("engines"),
+			Changed: func(pod string) { resync(pod) }, Log: p.log.Named("engines"),
 		})
 		if err != nil {
 			return Error{err}
@@ -136,9 +136,9 @@ func (p *process) addRouters() error {
 		return Error{fmt.Errorf("kv-events-connect: %w", err)}
 	}
 	publisher := publish.New(events)
-	restate = publisher.Restate // before any engine is followed
+	resync = publisher.Resync // before any engine is followed
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
-	p.serve = append(p.serve, pods.Serve, publisher.Serve)
+	p.serve = append(p.serve, pods.Serve, publisher.Serve, tuneGC) // the publisher doubles the heap per chunk
 	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
 	return nil
 }

@@ -62,7 +62,7 @@ var mayImport = map[string][]string{
 	"routers/engines": {"httpapi/scrape", "routers", "routers/kvevents"},
 	"routers/query": {"httpapi/access", "httpapi/rest", "httpapi/replica", "httpapi/scrape", "internal/msgpack",
 		"routers", "routers/podmap"},
-	// routers/publish/tree decides what is told.
+	// routers/publish/tree decides which chunks are published.
 	"routers/publish/tree": {"routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
 	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},

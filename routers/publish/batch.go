@@ -10,161 +10,170 @@ import (
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
 )
 
-// batch is what an audience has to know after a position. All streams that are there share it.
-type batch struct {
-	batchKey
-	to    uint64
-	whole bool // to was the end when this was read
-
-	once     sync.Once
-	items    []tree.Item // until once
-	messages []message
-}
-
-type batchKey struct {
-	audience *audience
-	from     uint64
-	how      how
-	ours     bool // blocks have our names, even if the map wants those of engines
-}
-
-// how is what a stream needs.
-type how uint8
-
 const (
-	changes how = iota // since its position, at which it knew exactly what there was
-	again              // everything anew: nobody knows what the router knows
-	goodbye            // everything is taken back
+	// maxBatchTokens is the approximate number of token IDs in a full batch, which encodes to 200 to 330 kB.
+	maxBatchTokens = 1 << 16
+	// maxCachedBatches and maxCachedTokens bound the batch cache. The cache can be small because streams that
+	// share a batch request it at about the same time.
+	maxCachedBatches = 64
+	maxCachedTokens  = 16 * maxBatchTokens
 )
 
-// message is a batch as routers read it.
-type message struct {
-	model   string // as requests have it
-	apart   bool   // routers that do not read all fields would take it for the base model's, or another tenant's
-	events  int
-	payload []byte
+// batchKey identifies the events that a stream needs next.
+type batchKey struct {
+	group *podGroup
+	from  uint64 // position in the group's view
+	mode  streamMode
 }
 
-// keptBatches is how many batches are kept for other streams. Those of one audience are next to
-// each other in a session, and sessions do the same at about the same time.
-const keptBatches = 64
+// batch holds the events of a pod group between two positions. All streams with the same batchKey share it.
+type batch struct {
+	batchKey
+	next       uint64 // the position after this batch
+	reachedEnd bool   // next was the end of the view when the batch was read
+	numTokens  int
 
-// next returns the batch after a position. The caller holds mu, and calls encode without it.
+	encodeOnce    sync.Once
+	items         []tree.Item // released by encode
+	messages      []message
+	numUnreadable int // chunks that were omitted because their token IDs could not be loaded
+}
+
+// message is one encoded KV event batch. All of its events belong to one model.
+type message struct {
+	model string // the model name in requests
+	// scoped is set for chunks with a cache salt or a LoRA adapter. A router that ignores those fields would
+	// attribute such chunks to the base model or to other tenants.
+	scoped    bool
+	numEvents int
+	payload   []byte
+}
+
+// batchCache holds recently read batches, so that a batch is loaded and encoded once for all pods and routers.
 //
-// A kept one may name chunks that are gone by now. So it is of use only while the view still has all
-// changes after it, which the reader hears next.
-func (p *Publisher) next(key batchKey) *batch {
-	usable := func(b *batch) bool { return b.batchKey == key && b.to >= key.audience.view.Lost() }
-	if i := slices.IndexFunc(p.recent, usable); i >= 0 {
-		return p.recent[i]
+// Concurrency: guarded by Publisher.mu.
+type batchCache struct {
+	batches   []*batch // oldest first
+	numTokens int
+}
+
+// get returns the batch for a key, and reads it from the view if it is not cached.
+func (c *batchCache) get(key batchKey) *batch {
+	view := key.group.view
+	for _, b := range c.batches {
+		// A cached batch may store chunks that were removed since. It is valid only while the view still has
+		// all later changes, which the stream sends next.
+		if b.batchKey == key && b.next >= view.Lost() {
+			return b
+		}
 	}
 	b := &batch{batchKey: key}
-	b.items, b.to = key.audience.view.Read(key.from, key.how != changes, batchTokens, nil)
-	b.whole = b.to == key.audience.view.End()
-	if b.to == key.from { // there was nothing; soon there may be something
-		return b
+	b.items, b.next = view.Read(key.from, key.mode != modeDelta, maxBatchTokens, nil)
+	b.reachedEnd = b.next == view.End()
+	if b.next == key.from {
+		return b // caching an empty batch would hide later changes
 	}
-	if len(p.recent) == keptBatches {
-		p.recent = slices.Delete(p.recent, 0, 1)
+	for i := range b.items {
+		if b.items[i].Stored != 0 {
+			b.numTokens += b.items[i].Blocks * key.group.blockSize
+		}
 	}
-	p.recent = append(p.recent, b)
+	c.batches = append(c.batches, b)
+	c.numTokens += b.numTokens
+	for len(c.batches) > maxCachedBatches || c.numTokens > maxCachedTokens {
+		c.numTokens -= c.batches[0].numTokens
+		c.batches = slices.Delete(c.batches, 0, 1)
+	}
 	return b
 }
 
-// encode returns the messages of a batch.
-func (b *batch) encode() []message {
-	b.once.Do(func() {
-		for len(b.items) > 0 { // almost always, all are of one model
-			stored, salted := b.items[0].Model, b.items[0].Salt != ""
-			model := b.audience.requested(stored)
-			var group, others []tree.Item
-			for _, i := range b.items {
-				if i.Model != stored || (i.Salt != "") != salted {
-					others = append(others, i)
-					continue
-				}
-				if i.Model = model; b.ours { // names of blocks, too, are to differ where routers see another model
-					i.Names, i.ParentNames = nil, nil
-				}
-				group = append(group, i)
-			}
-			b.items = others
-			if model == "" {
-				continue
-			}
-			_, adapter := routers.SplitAdapter(stored)
-			if events := eventsOf(group, b.audience.blockSize, b.how == goodbye); len(events) > 0 {
-				now := float64(time.Now().UnixMicro()) / 1e6
-				b.messages = append(b.messages, message{model, salted || adapter != "", len(events),
-					kvevents.AppendBatch(nil, now, events, b.audience.form)})
-			}
+// encode loads the token IDs and fills b.messages. Only the first call has an effect. It may read from disk,
+// so the caller must not hold Publisher.mu.
+func (b *batch) encode(load tree.TokenLoader) {
+	b.encodeOnce.Do(func() {
+		if b.mode != modeRetract {
+			b.loadTokens(load)
 		}
+		for remaining := b.items; len(remaining) > 0; {
+			var items []tree.Item
+			items, remaining = splitByModel(remaining)
+			b.encodeMessage(items)
+		}
+		b.items = nil
 	})
-	return b.messages
 }
 
-// media are the names of tiers that all routers know.
-var media = []struct {
-	tier routers.Tiers
-	name string
-}{{routers.CPU, "CPU"}, {routers.Disk, "STORAGE"}}
-
-// eventsOf returns what routers are told about some chunks.
-func eventsOf(items []tree.Item, blockSize int, goodbye bool) []kvevents.Event {
-	if goodbye {
-		return removed(nil, items, func(i *tree.Item) routers.Tiers { return i.First | i.Stored | i.Last })
-	}
-	events := removed(nil, items, func(i *tree.Item) routers.Tiers {
-		if i.Stored != 0 {
-			return 0
-		}
-		return i.First
-	})
-	var tokens []uint32
-	var hashes []uint64
-	for k := range items {
-		i := &items[k]
-		if i.Stored == 0 {
+// loadTokens fills in the token IDs of the stored items. If they cannot be loaded, the item's store event is
+// omitted, and so are those of its descendants in the batch.
+func (b *batch) loadTokens(load tree.TokenLoader) {
+	omitted := map[routers.ChunkID]bool{}
+	for i := range b.items {
+		item := &b.items[i]
+		if item.Stored == 0 || item.Text.Len() > 0 || b.group.requestModel(item.Model) == "" {
 			continue
 		}
-		e := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: i.Salt}
-		at := len(hashes)
-		hashes = appendNames(hashes, i)
-		e.Hashes = hashes[at:len(hashes):len(hashes)]
-		at = len(tokens)
-		tokens = i.Text.Append(tokens)
-		e.Tokens = tokens[at:len(tokens):len(tokens)]
-		if i.Parent != "" {
-			last := i.ParentNames
-			if last == nil {
-				last = appendBlocks(nil, i.Model, i.Salt, i.Parent, i.ParentBlocks-1, i.ParentBlocks)
-			}
-			e.Parent, e.HasParent = last[len(last)-1], true
+		id := routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Hash}
+		if !omitted[routers.ChunkID{Model: item.Model, Salt: item.Salt, Hash: item.Parent}] {
+			item.Text, _ = load(id)
 		}
-		// A router applies one event after the other. So each chunk is taken back just before it is stored.
-		events = removed(events, items[k:k+1], func(i *tree.Item) routers.Tiers { return i.First })
-		for _, m := range media {
-			if i.Stored&m.tier != 0 {
-				e.Medium = m.name
-				events = append(events, e)
-			}
+		if item.Text.Len() != item.Blocks*b.group.blockSize {
+			item.Stored, omitted[id] = 0, true
 		}
 	}
-	return removed(events, items, func(i *tree.Item) routers.Tiers { return i.Last })
+	b.numUnreadable = len(omitted)
 }
 
-// removed appends an event for each tier in which blocks are taken back.
-func removed(events []kvevents.Event, items []tree.Item, from func(*tree.Item) routers.Tiers) []kvevents.Event {
-	for _, m := range media {
-		var hashes []uint64
-		for k := range items {
-			if i := &items[k]; from(i)&m.tier != 0 {
-				hashes = appendNames(hashes, i)
-			}
-		}
-		if len(hashes) > 0 {
-			events = append(events, kvevents.Event{Kind: kvevents.Removed, Hashes: hashes, Medium: m.name})
+// splitByModel separates the items that can share a message with the first item from the others. It
+// preserves their order and reuses the slice.
+func splitByModel(items []tree.Item) (same, others []tree.Item) {
+	model, salted := items[0].Model, items[0].Salt != ""
+	same = items[:0]
+	for _, item := range items {
+		if item.Model == model && (item.Salt != "") == salted {
+			same = append(same, item)
+		} else {
+			others = append(others, item)
 		}
 	}
-	return events
+	return same, others
+}
+
+// encodeMessage appends the message for items of one model that are all salted or all unsalted.
+func (b *batch) encodeMessage(items []tree.Item) {
+	model := b.group.requestModel(items[0].Model)
+	if model == "" {
+		return
+	}
+	_, adapter := routers.SplitAdapter(items[0].Model)
+	for i := range items {
+		items[i].Model = model
+		// llm-d has one table of block hashes for all models, and vLLM's hashes do not cover the model.
+		// Outbound connections therefore always use derived block hashes.
+		if b.group.bestTierOnly {
+			items[i].Names, items[i].ParentNames = nil, nil
+		}
+	}
+	var events []kvevents.Event
+	if b.mode == modeRetract {
+		events = retractionEvents(items)
+	} else {
+		events = updateEvents(items, b.group.blockSize)
+	}
+	if len(events) == 0 {
+		return
+	}
+	timestamp := float64(time.Now().UnixMicro()) / 1e6
+	b.messages = append(b.messages, message{
+		model: model, scoped: items[0].Salt != "" || adapter != "", numEvents: len(events),
+		payload: kvevents.AppendBatch(make([]byte, 0, estimateSize(events)), timestamp, events, b.group.form),
+	})
+}
+
+// estimateSize returns roughly how many bytes the encoded events take.
+func estimateSize(events []kvevents.Event) (size int) {
+	const bytesPerEvent, bytesPerHash, bytesPerToken = 128, 9, 5
+	for i := range events {
+		size += bytesPerEvent + bytesPerHash*len(events[i].Hashes) + bytesPerToken*len(events[i].Tokens)
+	}
+	return size
 }

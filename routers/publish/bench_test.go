@@ -11,59 +11,59 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// BenchmarkLeader measures what the leader pays for each chunk: one router, a server with 8 pods,
-// and 1 000 chunks of 256 tokens a second, of which as many go as come. The router's index is not
-// part of it, but its socket and the test's source are.
+// BenchmarkLeader measures the leader's CPU time per chunk, with one router, one server and 8 pods. Each second,
+// 1,000 chunks of 256 tokens are stored and 1,000 are evicted. The result includes the router's socket and the
+// fake source.
 func BenchmarkLeader(b *testing.B) {
-	f := newFleet()
-	r, address := listen(b, "")
+	source := newFakeSource()
+	r, address := bindRouter(b, "")
 	if err := r.socket.SetRcvtimeo(100 * time.Millisecond); err != nil {
 		b.Fatal(err)
 	}
 	pods := []string{"p1:80", "p2:80", "p3:80", "p4:80", "p5:80", "p6:80", "p7:80", "p8:80"}
-	p := start(b, Options{Source: f, Map: newPods(mapOf(map[string][]string{"s1": pods})), Connect: []string{address}})
-	var over atomic.Bool
+	p := startLeader(b, Options{Source: source, Map: newFakeMap(mapOf(map[string][]string{"s1": pods})),
+		Connect: []string{address}})
+	var stopped atomic.Bool
 	var reading sync.WaitGroup
 	defer reading.Wait()
-	defer over.Store(true)
+	defer stopped.Store(true)
 	reading.Go(func() {
-		for !over.Load() {
-			_, _ = r.socket.RecvMessageBytes(0) // or nothing came for a moment
+		for !stopped.Load() {
+			_, _ = r.socket.RecvMessageBytes(0) // a timeout is expected
 		}
 	})
 	next := func(i int) routers.Chunk {
-		c := chunk(fmt.Sprint("prompt", i/32, "-"), i%32, at("s1", routers.CPU))
-		c.Text = routers.Text{Packed: text, Width: 4}
+		c := chunk(fmt.Sprint("prompt", i/32, "-"), i%32, on("s1", routers.CPU))
+		c.Text = routers.Text{Packed: packedTokens, Width: 4}
 		return c
 	}
 	const perTick = 10
 	tick := time.NewTicker(perTick * time.Millisecond)
 	defer tick.Stop()
-	before := cpu()
+	before := processCPUTime()
 	i := 0
 	for b.Loop() {
-		gone := next(i - 6400)
-		gone.Copies = nil
-		f.tell(next(i), gone)
+		evicted := next(i - 6400)
+		evicted.Copies = nil
+		source.update(next(i), evicted)
 		if i++; i%perTick == 0 {
 			<-tick.C
 		}
 	}
 	b.StopTimer()
-	b.ReportMetric(float64((cpu()-before).Microseconds())/float64(i), "cpu-µs/chunk")
+	b.ReportMetric(float64((processCPUTime()-before).Microseconds())/float64(i), "cpu-µs/chunk")
 	b.ReportMetric(float64(p.Status().Bytes)/float64(i), "bytes/chunk")
 }
 
-var text = func() []byte {
+var packedTokens = func() []byte {
 	b := make([]byte, 1024)
 	for i := range b {
-		b[i] = byte(i * (1 - i%4/2)) // numbers up to 65535
+		b[i] = byte(i * (1 - i%4/2)) // token IDs below 65536
 	}
 	return b
 }()
 
-// cpu returns the time that this process has used.
-func cpu() time.Duration {
+func processCPUTime() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
 		panic(err)

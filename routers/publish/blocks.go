@@ -3,6 +3,7 @@ package publish
 import (
 	"bytes"
 	"encoding/binary"
+	"slices"
 
 	"lukechampine.com/blake3"
 
@@ -12,10 +13,10 @@ import (
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
 )
 
-// engineNames returns what names blocks as vLLM's engines do, or nil if the map does not say how.
-// Dynamo needs that if it hears both of an engine: where the blocks in the GPU end, it looks for
-// one that says that it comes after the last of them.
-func engineNames(m *podmap.Map) tree.Namer {
+// engineBlockHasher returns a Namer that computes the same block hashes as vLLM, or nil if the pod map does
+// not set vllm_hash. Dynamo needs these hashes if it also subscribes to the engine: it continues a match from
+// the GPU into other tiers by looking for a child of the last GPU block.
+func engineBlockHasher(m *podmap.Map) tree.Namer {
 	if m.EngineHash == "" {
 		return nil
 	}
@@ -27,48 +28,62 @@ func engineNames(m *podmap.Map) tree.Namer {
 	if err != nil {
 		panic("bug: invalid hash in the pod map: " + err.Error())
 	}
+	var unpacked []uint32
 	var tokens []int64
-	return func(before []byte, text routers.Text) (names []uint64, after []byte) {
-		tokens = tokens[:0]
-		for _, t := range text.Append(nil) {
-			tokens = append(tokens, int64(t))
+	return func(parentDigest []byte, text routers.Text) (blockHashes []uint64, digest []byte) {
+		unpacked, tokens = text.Append(unpacked[:0]), tokens[:0]
+		for _, id := range unpacked {
+			tokens = append(tokens, int64(id))
 		}
-		if h.Start(tokens, false); before != nil {
-			h.Continue(before)
+		h.Start(tokens, false)
+		if parentDigest != nil {
+			h.Continue(parentDigest)
 		}
+		blockHashes = make([]uint64, 0, len(tokens)/m.BlockSize)
 		for _, _, ok := h.Next(); ok; _, _, ok = h.Next() {
-			after = h.Digest()
-			names = append(names, binary.BigEndian.Uint64(after[len(after)-8:]))
+			digest = h.Digest()
+			blockHashes = append(blockHashes, binary.BigEndian.Uint64(digest[len(digest)-8:]))
 		}
-		return names, bytes.Clone(after)
+		return blockHashes, bytes.Clone(digest)
 	}
 }
 
-// appendNames appends the names of a chunk's blocks.
-func appendNames(dst []uint64, i *tree.Item) []uint64 {
-	if i.Names != nil {
-		return append(dst, i.Names...)
+// appendBlockHashes appends the hashes of all blocks of an item.
+func appendBlockHashes(dst []uint64, item *tree.Item) []uint64 {
+	if item.Names != nil {
+		return append(dst, item.Names...)
 	}
-	return appendBlocks(dst, i.Model, i.Salt, i.Hash, 0, i.Blocks)
+	return appendDerivedHashes(dst, item.Model, item.Salt, item.Hash, 0, item.Blocks)
 }
 
-// perSum is how many block hashes come from one sum.
-const perSum = 8
+// parentBlockHash returns the hash of the last block of an item's parent.
+func parentBlockHash(item *tree.Item) uint64 {
+	hashes := item.ParentNames
+	if hashes == nil {
+		hashes = appendDerivedHashes(nil, item.Model, item.Salt, item.Parent, item.ParentBlocks-1, item.ParentBlocks)
+	}
+	return hashes[len(hashes)-1]
+}
 
-// appendBlocks appends the names of blocks of a chunk. They follow from the chunk, so that every
-// replica has the same, and one that starts anew, too. 0 means no block to some routers.
-func appendBlocks(dst []uint64, model, salt, hash string, from, to int) []uint64 {
+// hashesPerDigest is the number of 8-byte block hashes that one 64-byte BLAKE3 digest yields.
+const hashesPerDigest = 8
+
+// appendDerivedHashes appends the hashes of the blocks [from, to) of a chunk. The hashes depend only on the
+// arguments, so they are the same on all replicas and after a restart. A hash is never 0, which some routers
+// treat as "no block".
+func appendDerivedHashes(dst []uint64, model, salt, chunkHash string, from, to int) []uint64 {
 	var buffer [256]byte
-	b := buffer[:0]
-	for _, s := range []string{hash, model, salt} {
-		b = append(binary.AppendUvarint(b, uint64(len(s))), s...)
+	input := buffer[:0]
+	for _, field := range []string{chunkHash, model, salt} {
+		input = append(binary.AppendUvarint(input, uint64(len(field))), field...)
 	}
-	text := len(b)
+	prefixLen := len(input)
+	dst = slices.Grow(dst, to-from)
 	for i := from; i < to; {
-		b = binary.BigEndian.AppendUint32(b[:text], uint32(i/perSum))
-		sum := blake3.Sum512(b)
-		for end := min((i/perSum+1)*perSum, to); i < end; i++ {
-			dst = append(dst, max(binary.BigEndian.Uint64(sum[i%perSum*8:]), 1))
+		input = binary.BigEndian.AppendUint32(input[:prefixLen], uint32(i/hashesPerDigest))
+		digest := blake3.Sum512(input)
+		for end := min((i/hashesPerDigest+1)*hashesPerDigest, to); i < end; i++ {
+			dst = append(dst, max(binary.BigEndian.Uint64(digest[i%hashesPerDigest*8:]), 1))
 		}
 	}
 	return dst

@@ -2,13 +2,17 @@ package publish
 
 import "net/http"
 
-// PeerPath is where followers of the second release look for the leader's PeerHandler.
+// PeerPath is the path at which followers of release 0.2 call the leader's PeerHandler.
 //
-// Deprecated: every replica serves the routers that dial it.
+// Deprecated: every replica serves its own inbound connections.
 const PeerPath = "/kv-events/"
 
-// PeerHandler answers those followers that nobody takes over their routers. They disconnect them, and the routers dial
-// again.
+// PeerHandler responds with 404 Not Found. A follower of release 0.2 then disconnects its routers, which reconnect.
 //
-// Deprecated: every replica serves the routers that dial it.
+// Deprecated: every replica serves its own inbound connections.
 func (*Publisher) PeerHandler() http.Handler { return http.NotFoundHandler() }
+
+// Restate calls Resync.
+//
+// Deprecated: use Resync.
+func (p *Publisher) Restate(pod string) { p.Resync(pod) }

@@ -13,15 +13,15 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// replica is one of a cluster, with a Publisher as internal/app connects it.
+// replica is a cluster member with a Publisher, wired as in internal/app.
 type replica struct {
 	node   *cluster.Node
 	events string // port of p1:80
 	stop   func()
 }
 
-// startReplicas starts a cluster, which connects to a router.
-func startReplicas(t *testing.T, size int, f routers.Source, connect string) []*replica {
+// startReplicas starts a cluster whose leader connects to one router.
+func startReplicas(t *testing.T, size int, source routers.Source, connect string) []*replica {
 	t.Helper()
 	var all []*replica
 	var urls []string
@@ -39,20 +39,20 @@ func startReplicas(t *testing.T, size int, f routers.Source, connect string) []*
 	}
 	var starting sync.WaitGroup
 	for i, r := range all {
-		o := Options{Source: f, Map: newPods(withPort("")), Connect: []string{connect}, Ready: r.node.Ready}
-		port := opened(&o)
+		o := Options{Source: source, Map: newFakeMap(mapWithPort("")), Connect: []string{connect}, Ready: r.node.Ready}
+		nextPorts := watchPorts(&o)
 		p := New(o)
-		ctx, end := context.WithCancel(context.Background())
+		ctx, stopServing := context.WithCancel(context.Background())
 		var serving sync.WaitGroup
 		serving.Go(func() {
 			if err := p.Serve(ctx); err != nil {
 				t.Error(err)
 			}
 		})
-		r.stop = sync.OnceFunc(func() { // as the process does: the node last
-			end()
+		r.stop = sync.OnceFunc(func() { // the node stops last, as in internal/app
+			stopServing()
 			serving.Wait()
-			limit, cancel := context.WithTimeout(context.Background(), testPatience)
+			limit, cancel := context.WithTimeout(context.Background(), testTimeout)
 			defer cancel()
 			if err := r.node.Close(limit); err != nil {
 				t.Error(err)
@@ -71,64 +71,64 @@ func startReplicas(t *testing.T, size int, f routers.Source, connect string) []*
 				t.Error(err)
 			}
 		})
-		r.events, _ = port()
+		r.events, _ = nextPorts()
 	}
 	starting.Wait()
 	return all
 }
 
-// places returns the leader and the others, as soon as there is one.
-func places(t *testing.T, all []*replica) (leader *replica, others []*replica) {
+// awaitLeader waits for an election, and returns the leader and the followers.
+func awaitLeader(t *testing.T, all []*replica) (leader *replica, followers []*replica) {
 	t.Helper()
-	for deadline := time.Now().Add(testPatience); time.Now().Before(deadline); <-time.After(10 * time.Millisecond) {
-		leader, others = nil, nil
+	for deadline := time.Now().Add(testTimeout); time.Now().Before(deadline); <-time.After(10 * time.Millisecond) {
+		leader, followers = nil, nil
 		for _, r := range all {
 			if r.node.IsLeader() {
 				leader = r
 			} else {
-				others = append(others, r)
+				followers = append(followers, r)
 			}
 		}
 		if leader != nil {
-			return leader, others
+			return leader, followers
 		}
 	}
-	t.Fatal("nobody leads")
+	t.Fatal("no leader was elected")
 	return nil, nil
 }
 
-// TestFailover has a router that waits, and others that have dialled each replica. The one of the leader that is killed
-// dials another replica then.
-func TestFailover(t *testing.T) {
+// One router has an outbound connection, and one is connected to each replica. The router of the stopped leader
+// reconnects to another replica.
+func TestFailover_AllRoutersConverge(t *testing.T) {
 	t.Parallel()
-	f := newFleet()
-	a0, a1, b0 := chunk("a", 0, at("s1", routers.CPU)), chunk("a", 1, at("s1", routers.CPU)),
-		chunk("b", 0, at("s1", routers.Disk))
-	f.tell(a0, a1, b0)
-	waiting, address := listen(t, "")
-	all := startReplicas(t, 3, f, address)
-	leader, others := places(t, all)
-	moves := dial(t, leader.events)
-	dialled := []*router{moves}
-	for _, r := range others {
-		dialled = append(dialled, dial(t, r.events))
+	source := newFakeSource()
+	a0, a1, b0 := chunk("a", 0, on("s1", routers.CPU)), chunk("a", 1, on("s1", routers.CPU)),
+		chunk("b", 0, on("s1", routers.Disk))
+	source.update(a0, a1, b0)
+	outbound, address := bindRouter(t, "")
+	all := startReplicas(t, 3, source, address)
+	leader, followers := awaitLeader(t, all)
+	movingRouter := connectRouter(t, leader.events)
+	inbound := []*fakeRouter{movingRouter}
+	for _, r := range followers {
+		inbound = append(inbound, connectRouter(t, r.events))
 	}
-	everywhere := func(chunks ...routers.Chunk) {
+	awaitAll := func(chunks ...routers.Chunk) {
 		t.Helper()
-		waiting.await(told{topic("p1:80"): chunks, topic("p2:80"): chunks})
-		for _, r := range dialled {
-			r.await(told{"": chunks})
+		outbound.await(chunksByTopic{topic("p1:80"): chunks, topic("p2:80"): chunks})
+		for _, r := range inbound {
+			r.await(chunksByTopic{"": chunks})
 		}
 	}
-	everywhere(a0, a1, b0)
+	awaitAll(a0, a1, b0)
 
 	leader.stop()
-	if err := moves.socket.Connect(others[0].events); err != nil {
+	if err := movingRouter.socket.Connect(followers[0].events); err != nil {
 		t.Fatal(err)
 	}
-	f.tell(chunk("a", 1)) // nobody may be there to say so
-	places(t, others)
-	c0 := chunk("c", 0, at("s1", routers.CPU))
-	f.tell(c0)
-	everywhere(a0, b0, c0) // with higher numbers than before, as read checks
+	source.update(chunk("a", 1)) // the cluster may have no leader at this point
+	awaitLeader(t, followers)
+	c0 := chunk("c", 0, on("s1", routers.CPU))
+	source.update(c0)
+	awaitAll(a0, b0, c0) // read also checks that sequence numbers increase
 }

@@ -16,24 +16,24 @@ func TestMultiNode_PublishesBlockOnceWhileAllServersHoldIt(t *testing.T) {
 		return m.With(m.Servers)
 	}
 	spanning := indexed(map[string][]string{"s1": {"both:80", "own:80"}, "s2": {"both:80"}})
-	a0, a1 := chunk("a", 0, at("s1", cpu), at("s2", cpu)), chunk("a", 1, at("s1", cpu))
-	source, podMap := newFleet(), newPods(spanning)
-	source.tell(a0, a1)
-	r, address := listen(t, "")
-	start(t, Options{Source: source, Map: podMap, Connect: []string{address}})
-	r.await(told{topic("both:80"): {a0}, topic("own:80"): {a0, a1}})
+	a0, a1 := chunk("a", 0, on("s1", cpu), on("s2", cpu)), chunk("a", 1, on("s1", cpu))
+	source, podMap := newFakeSource(), newFakeMap(spanning)
+	source.update(a0, a1)
+	r, address := bindRouter(t, "")
+	startLeader(t, Options{Source: source, Map: podMap, Connect: []string{address}})
+	r.await(chunksByTopic{topic("both:80"): {a0}, topic("own:80"): {a0, a1}})
 
-	source.tell(chunk("a", 1, at("s1", cpu), at("s2", disk))) // The slower tier counts.
-	r.await(told{topic("both:80"): {a0, chunk("a", 1, at("", disk))}, topic("own:80"): {a0, a1}})
+	source.update(chunk("a", 1, on("s1", cpu), on("s2", disk))) // The slower tier counts.
+	r.await(chunksByTopic{topic("both:80"): {a0, chunk("a", 1, on("", disk))}, topic("own:80"): {a0, a1}})
 
-	source.tell(chunk("a", 0, at("s1", cpu))) // The second server evicts the start of the prompt.
-	r.await(told{topic("own:80"): {a0, a1}})
+	source.update(chunk("a", 0, on("s1", cpu))) // The second server evicts the start of the prompt.
+	r.await(chunksByTopic{topic("own:80"): {a0, a1}})
 
 	podMap.set(indexed(map[string][]string{"s1": {"both:80", "own:80"}}))
-	r.await(told{topic("both:80"): {a0, a1}, topic("own:80"): {a0, a1}})
+	r.await(chunksByTopic{topic("both:80"): {a0, a1}, topic("own:80"): {a0, a1}})
 
 	podMap.set(spanning)
-	r.await(told{topic("own:80"): {a0, a1}})
+	r.await(chunksByTopic{topic("own:80"): {a0, a1}})
 }
 
 func TestMultiNode_ServesOneEventPort(t *testing.T) {
@@ -42,12 +42,12 @@ func TestMultiNode_ServesOneEventPort(t *testing.T) {
 	for _, server := range m.Servers {
 		server.Pods[0].Events, server.Pods[0].Topic = "tcp://127.0.0.1:0", "kv"
 	}
-	source := newFleet()
-	a0 := chunk("a", 0, at("s1", routers.CPU), at("s2", routers.CPU|routers.Disk))
-	source.tell(chunk("b", 0, at("s1", routers.CPU)), chunk("c", 0, at("s2", routers.CPU)), a0)
-	o := Options{Source: source, Map: newPods(m.With(m.Servers))}
-	port := opened(&o)
-	start(t, o)
-	address, _ := port()
-	dial(t, address).await(told{"kv": {a0}})
+	source := newFakeSource()
+	a0 := chunk("a", 0, on("s1", routers.CPU), on("s2", routers.CPU|routers.Disk))
+	source.update(chunk("b", 0, on("s1", routers.CPU)), chunk("c", 0, on("s2", routers.CPU)), a0)
+	o := Options{Source: source, Map: newFakeMap(m.With(m.Servers))}
+	nextPorts := watchPorts(&o)
+	startLeader(t, o)
+	address, _ := nextPorts()
+	connectRouter(t, address).await(chunksByTopic{"kv": {a0}})
 }

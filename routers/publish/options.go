@@ -2,12 +2,12 @@ package publish
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"net/netip"
 	"strings"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 
@@ -15,35 +15,39 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// Map says which pods there are; *podmap.Watcher implements it.
+// Map provides the current pod map. *podmap.Watcher implements it.
 type Map interface {
-	// Current returns nil before anything is known.
+	// Current returns the pod map, or nil if it has not been loaded yet.
 	Current() *podmap.Map
-	// Changed returns a channel that is closed when Current returns something else.
+	// Changed returns a channel that is closed when the result of Current changes.
 	Changed() <-chan struct{}
 }
 
-// Options are what a Publisher needs. Source and Map are required.
+// Options configure a Publisher. Source and Map are required.
 type Options struct {
+	// Source reports the cached chunks. If it implements routers.LazySource, the Publisher loads token IDs
+	// on demand. Otherwise the Publisher retains the token IDs of every chunk.
 	Source routers.Source
 	Map    Map
-	// Connect are the routers that wait for publishers: tcp://host:port.
+	// Connect lists the routers to which the leader opens outbound connections, as tcp://host:port.
 	Connect []string
-	// SpeaksFor returns the tiers that a pod tells routers itself, so that they are left out.
-	// Restate must be called when that changes. Default: none.
+	// SpeaksFor returns the tiers for which a pod publishes KV events itself. The Publisher omits these
+	// tiers. Call Publisher.Resync when the result changes. Default: no tiers.
 	SpeaksFor func(pod string) routers.Tiers
-	// Ready returns nil while this replica has a leader and has caught up with it. Default: it always has.
-	Ready  func() error
-	Logger hclog.Logger // default: none
+	// Ready returns nil while this replica has a leader and is caught up. Default: always nil.
+	Ready func() error
+	// Logger receives log messages. Default: they are discarded.
+	Logger hclog.Logger
 
-	// Deprecated: Leader is not needed: every replica serves the routers that dial it.
+	// Deprecated: Leader is ignored, because every replica serves its own inbound connections.
 	Leader http.RoundTripper
 
-	bound  func(pod string, events net.Addr, replay int)                // a pod's ports are open
-	lookup func(ctx context.Context, host string) ([]netip.Addr, error) // default: as the machine does
+	// Test hooks.
+	onListen func(pod string, events net.Addr, replayPort int)            // called when a pod's ports are open
+	resolve  func(ctx context.Context, host string) ([]netip.Addr, error) // default: the system's resolver
 }
 
-// Validate reports addresses that cannot be dialled.
+// Validate returns an error if an address in Connect is malformed.
 func (o Options) Validate() error {
 	for _, address := range o.Connect {
 		if _, err := hostPort(address); err != nil {
@@ -53,50 +57,36 @@ func (o Options) Validate() error {
 	return nil
 }
 
-// hostPort returns the address in a ZeroMQ endpoint; * stands for all addresses of this machine.
+func (o Options) withDefaults() Options {
+	if o.SpeaksFor == nil {
+		o.SpeaksFor = func(string) routers.Tiers { return 0 }
+	}
+	if o.Ready == nil {
+		o.Ready = func() error { return nil }
+	}
+	if o.Logger == nil {
+		o.Logger = hclog.NewNullLogger()
+	}
+	if o.onListen == nil {
+		o.onListen = func(string, net.Addr, int) {}
+	}
+	if o.resolve == nil {
+		o.resolve = func(ctx context.Context, host string) ([]netip.Addr, error) {
+			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
+		}
+	}
+	return o
+}
+
+// hostPort converts a ZeroMQ endpoint to a TCP address. The host * stands for all local addresses.
 func hostPort(endpoint string) (string, error) {
 	address, ok := strings.CutPrefix(endpoint, "tcp://")
 	host, port, err := net.SplitHostPort(address)
 	if !ok || err != nil || port == "" {
-		return "", fmt.Errorf("want tcp://host:port")
+		return "", errors.New("want tcp://host:port")
 	}
 	if host == "*" {
 		host = ""
 	}
 	return net.JoinHostPort(host, port), nil
 }
-
-const (
-	// gather is how long events wait for others. It is short beside the time that a prompt takes.
-	gather = 20 * time.Millisecond
-	// settle is how long the first call of Restate waits for others, because all engines are found
-	// at about the same time, and looking at all chunks may take 100 ms.
-	settle = 200 * time.Millisecond
-	// batchTokens is about how many token ids a batch has: 200 to 330 kB.
-	batchTokens = 1 << 16
-	// patience is how long a router may not read at all before it is disconnected. It gets
-	// everything anew when it comes back.
-	patience = time.Minute
-	// catchUp is how long a replica may take to learn what another one has told a router. Until then, it does not rely
-	// on what it has told itself.
-	catchUp = time.Minute
-	// catchUpLimit is how long a router that has dialled waits for a replica that has not caught up, or has no leader.
-	catchUpLimit = 5 * time.Second
-	// ageing is the interval of tree.Age: new sessions repeat what was taken back in the last five minutes.
-	ageing = time.Minute
-	// remember is how long pods are remembered as they were before the map changed. maxFormer is how
-	// many there may be more than pods, since some come and go all the time.
-	remember, maxFormer = 5 * time.Minute, 64
-	// redial is the pause before a router is dialled again, about. It is short, because llm-d does not
-	// listen for 5 s whenever any publisher has left it, and knows what it knew before.
-	redial = 200 * time.Millisecond
-	// dialLimit is how long dialling may take, and retry the pause before a port is bound again.
-	dialLimit, retry = 5 * time.Second, 5 * time.Second
-	// repeat is how long a router that we dial goes without hearing everything of a pod again, up to
-	// twice that. llm-d forgets blocks when there are too many, and pods that are away for a moment.
-	repeat = 15 * time.Minute
-	// farewell is how long routers stay connected to a port that is closed.
-	farewell = 5 * time.Second
-	// maxDialled is how many routers may have dialled the port of a pod.
-	maxDialled = 64
-)

@@ -3,13 +3,9 @@ package publish
 import (
 	"context"
 	"fmt"
-	"net"
-	"net/netip"
 	"slices"
 	"sync"
 	"time"
-
-	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/pause"
 	"github.com/kvctrl/kvctrl/routers"
@@ -17,112 +13,128 @@ import (
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
 )
 
-// Publisher tells routers which chunks lie near which pods.
-//
-// Concurrency: any goroutine, but Serve runs once.
-type Publisher struct {
-	opts     Options
-	ports    ports
-	figures  figures
-	restated chan struct{} // capacity 1: restate has pods
+const (
+	// resyncDebounce is how long a Resync call waits for further calls. Engines tend to be discovered at
+	// the same time, and applying the pod map may scan all chunks.
+	resyncDebounce = 200 * time.Millisecond
+	// expiryInterval is the interval between calls to tree.Age. The tree keeps a removal for five intervals.
+	expiryInterval = time.Minute
+	// catchUpPeriod is how long this replica may lag behind another replica that has served the same
+	// router. During this period the router may already know chunks that are new to this replica.
+	catchUpPeriod = time.Minute
+)
 
-	mu        sync.Mutex
-	tree      *tree.Tree
-	pods      map[string]*pod        // by address
-	audiences map[string][]*audience // by server
-	left      []*formerly            // in the last minutes, the newest last
-	restate   map[string]bool        // pods whose routers are to be told everything again
-	recent    []*batch               // the newest last
-	unsure    time.Time              // until then, routers may know chunks that are new here
-	arranged  int                    // how often pods has changed
-	changed   chan struct{}          // closed when there is something to tell
+// Publisher sends KV events to routers.
+//
+// Concurrency: all methods may be called from any goroutine. Serve must be called only once.
+type Publisher struct {
+	opts            Options
+	follow          func(context.Context, func([]routers.Chunk)) error
+	loadTokens      tree.TokenLoader
+	listeners       listeners
+	stats           stats
+	resyncRequested chan struct{} // capacity 1; signals that pendingResyncs is not empty
+
+	mu           sync.Mutex
+	tree         *tree.Tree
+	catchUpUntil time.Time // end of the catchUpPeriod that began when the tree was created
+	batches      batchCache
+	changed      chan struct{} // closed and replaced when sessions may have events to send
+
+	pods           map[string]*pod        // address -> pod
+	podsVersion    int                    // incremented whenever pods is rebuilt
+	groups         map[string][]*podGroup // podGroup.key -> groups
+	retiredPods    []retiredPod           // oldest first
+	pendingResyncs map[string]bool        // pod addresses
 }
 
-// New returns a Publisher. It works while Serve runs.
+// New returns a Publisher, which is idle until Serve is called.
 func New(o Options) *Publisher {
-	if o.Logger == nil {
-		o.Logger = hclog.NewNullLogger()
+	o = o.withDefaults()
+	p := &Publisher{
+		opts: o, tree: tree.New(0, nil), changed: make(chan struct{}),
+		resyncRequested: make(chan struct{}, 1), pendingResyncs: map[string]bool{},
 	}
-	if o.lookup == nil {
-		o.lookup = func(ctx context.Context, host string) ([]netip.Addr, error) {
-			return net.DefaultResolver.LookupNetIP(ctx, "ip", host)
-		}
+	if lazy, ok := o.Source.(routers.LazySource); ok {
+		p.follow, p.loadTokens = lazy.FollowPlacements, lazy.TokenIDs
+	} else {
+		p.follow = func(ctx context.Context, update func([]routers.Chunk)) error { return o.Source.Follow(ctx, update) }
+		p.loadTokens = func(routers.ChunkID) (routers.Text, bool) { return routers.Text{}, false }
 	}
-	if o.Ready == nil {
-		o.Ready = func() error { return nil }
-	}
-	if o.bound == nil {
-		o.bound = func(string, net.Addr, int) {}
-	}
-	p := &Publisher{opts: o, tree: tree.New(0, nil), restated: make(chan struct{}, 1), restate: map[string]bool{},
-		changed: make(chan struct{})}
-	p.ports.serve, p.ports.bound, p.ports.log = p.serve, o.bound, o.Logger
+	p.listeners = listeners{serve: p.serveInbound, onListen: o.onListen, log: o.Logger}
 	return p
 }
 
-// Restate says that routers may have forgotten what they knew of a pod, because its engine has
-// restarted or cleared its cache, or that SpeaksFor has changed.
-func (p *Publisher) Restate(pod string) {
+// Resync sends the full state of a pod to all connected routers again. Call it when the pod's engine has
+// restarted or cleared its cache, because routers then forget the pod, and when the result of
+// Options.SpeaksFor has changed.
+func (p *Publisher) Resync(pod string) {
 	p.mu.Lock()
-	p.restate[pod] = true
+	p.pendingResyncs[pod] = true
 	p.mu.Unlock()
 	select {
-	case p.restated <- struct{}{}:
+	case p.resyncRequested <- struct{}{}:
 	default:
 	}
 }
 
-// Serve follows the source and the map, and listens for routers, until ctx ends.
+// Serve follows the source and the pod map, and accepts inbound connections, until ctx ends. It returns an
+// error only if the source fails.
 func (p *Publisher) Serve(ctx context.Context) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	defer p.ports.close()
-	blockSize, engineHash, stop := 0, "", func() {}
-	defer func() { stop() }()
-	age, rebind := time.NewTicker(ageing), time.NewTicker(retry)
-	defer age.Stop()
-	defer rebind.Stop()
+	defer p.listeners.close()
+	expiry, listenRetry := time.NewTicker(expiryInterval), time.NewTicker(listenRetryInterval)
+	defer expiry.Stop()
+	defer listenRetry.Stop()
+
+	applied, stopFollowing := &podmap.Map{}, func() {}
+	defer func() { stopFollowing() }()
+	var mapChanged <-chan struct{}
+	reloadMap := func() {
+		mapChanged = p.opts.Map.Changed()
+		m := p.effectiveMap()
+		if m.BlockSize != applied.BlockSize || m.EngineHash != applied.EngineHash {
+			stopFollowing()
+			stopFollowing = p.startFollowing(ctx, m, fail)
+		}
+		applied = m
+		p.applyMap(m)
+		p.listeners.reconcile(ctx, m)
+	}
+
+	reloadMap()
 	for {
-		changed := p.opts.Map.Changed()
-		m := p.opts.Map.Current()
-		if m == nil || len(p.opts.Connect) == 0 && !dialled(m) { // there is nobody to tell
-			m = &podmap.Map{}
-		}
-		if m.BlockSize != blockSize || m.EngineHash != engineHash {
-			stop()
-			blockSize, engineHash, stop = m.BlockSize, m.EngineHash, p.follow(ctx, m, fail)
-		}
-		p.mu.Lock()
-		p.arrange(m)
-		p.mu.Unlock()
-		p.ports.open(ctx, m)
-		for old := false; !old; {
-			select {
-			case <-ctx.Done():
-				if err := context.Cause(ctx); err != ctx.Err() {
-					return err
-				}
-				return nil
-			case <-changed:
-				old = true
-			case <-p.restated:
-				old = true
-				pause.For(ctx, settle)
-			case <-rebind.C:
-				p.ports.retry(ctx)
-			case <-age.C:
-				p.mu.Lock()
-				p.tree.Age()
-				p.left = slices.DeleteFunc(p.left, func(f *formerly) bool { return time.Since(f.until) > remember })
-				p.recent = nil // whatever else needs one reads it again
-				p.mu.Unlock()
+		select {
+		case <-ctx.Done():
+			if err := context.Cause(ctx); err != ctx.Err() {
+				return err
 			}
+			return nil
+		case <-mapChanged:
+			reloadMap()
+		case <-p.resyncRequested:
+			if pause.For(ctx, resyncDebounce) {
+				reloadMap()
+			}
+		case <-listenRetry.C:
+			p.listeners.listenAll(ctx)
+		case <-expiry.C:
+			p.expire()
 		}
 	}
 }
 
-// dialled reports whether routers can dial any pod's port.
-func dialled(m *podmap.Map) bool {
+// effectiveMap returns the pod map, or an empty map if no router can receive events.
+func (p *Publisher) effectiveMap() *podmap.Map {
+	m := p.opts.Map.Current()
+	if m == nil || len(p.opts.Connect) == 0 && !hasEventPorts(m) {
+		return &podmap.Map{}
+	}
+	return m
+}
+
+func hasEventPorts(m *podmap.Map) bool {
 	for _, s := range m.Servers {
 		if slices.ContainsFunc(s.Pods, func(p podmap.Pod) bool { return p.Events != "" }) {
 			return true
@@ -131,24 +143,25 @@ func dialled(m *podmap.Map) bool {
 	return false
 }
 
-// follow begins a tree for the blocks of a map, which the source fills until stop is called, unless
-// the map is empty. What was told with the old one is taken back.
-func (p *Publisher) follow(ctx context.Context, m *podmap.Map, fail context.CancelCauseFunc) (stop func()) {
-	t := tree.New(m.BlockSize, engineNames(m))
+// startFollowing replaces the tree with an empty one for the map's block size and hash, and fills it from
+// the source until stop is called. The next applyMap creates new pod groups, so sessions retract everything
+// that they published from the old tree.
+func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail context.CancelCauseFunc) (stop func()) {
+	t := tree.NewLazy(m.BlockSize, engineBlockHasher(m), p.loadTokens)
 	p.mu.Lock()
-	p.tree, p.audiences, p.unsure = t, nil, time.Now().Add(catchUp)
+	p.tree, p.groups, p.catchUpUntil = t, nil, time.Now().Add(catchUpPeriod)
 	p.mu.Unlock()
-	if m.BlockSize == 0 {
+	if m.BlockSize == 0 { // the empty map
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	var following sync.WaitGroup
-	following.Go(func() {
-		err := p.opts.Source.Follow(ctx, func(chunks []routers.Chunk) {
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		err := p.follow(ctx, func(chunks []routers.Chunk) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
-			t.Tell(chunks)
-			p.wake()
+			t.Update(chunks)
+			p.notifySessionsLocked()
 		})
 		if err != nil && ctx.Err() == nil {
 			fail(fmt.Errorf("KV events for routers: %w", err))
@@ -156,32 +169,22 @@ func (p *Publisher) follow(ctx context.Context, m *podmap.Map, fail context.Canc
 	})
 	return func() {
 		cancel()
-		following.Wait()
+		wg.Wait()
 	}
 }
 
-// serve runs a session with a router that has dialled a pod's port. A replica that has just started catches up first.
-// But if nobody leads, what this one has is better than nothing.
-func (p *Publisher) serve(ctx context.Context, c net.Conn, l listening) {
-	for begun := time.Now(); p.opts.Ready() != nil && time.Since(begun) < catchUpLimit; {
-		if !pause.For(ctx, gather) {
-			return
-		}
-	}
+// expire discards old removals, old retired pods and all cached batches.
+func (p *Publisher) expire() {
 	p.mu.Lock()
-	pod := p.pods[l.pod]
-	p.mu.Unlock()
-	if pod == nil || pod.Events != l.endpoint { // the map has just changed
-		return
-	}
-	began := time.Now()
-	err := p.meet(ctx, c, &pod.Pod)
-	p.opts.Logger.Debug("router disconnected", "pod", l.pod, "connected_for", time.Since(began).Round(time.Second),
-		"error", err)
+	defer p.mu.Unlock()
+	p.tree.Age()
+	p.retiredPods = slices.DeleteFunc(p.retiredPods, func(r retiredPod) bool {
+		return time.Since(r.retiredAt) > retiredPodTTL
+	})
+	p.batches = batchCache{}
 }
 
-// wake wakes the sessions. The caller holds mu.
-func (p *Publisher) wake() {
+func (p *Publisher) notifySessionsLocked() {
 	close(p.changed)
 	p.changed = make(chan struct{})
 }

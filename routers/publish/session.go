@@ -1,15 +1,12 @@
 package publish
 
 import (
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"io"
 	"math/rand/v2"
-	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -19,307 +16,248 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// session is a connection to a router. It is told of all pods, or of one if the router has dialled
-// that one's port.
+const (
+	// batchDelay is how long a session waits after a change, to send it together with later changes.
+	batchDelay = 20 * time.Millisecond
+	// sendTimeout is how long a router may leave a message unread before it is disconnected.
+	sendTimeout = time.Minute
+	// checkInterval is how often an idle session checks for scheduled resyncs and for the loss of the leader.
+	checkInterval = time.Minute
+	// periodicResyncInterval is the minimum time between resyncs of a pod on an outbound connection; jitter
+	// adds up to the same again. llm-d silently forgets blocks when its index is full, and pods that were
+	// briefly unavailable.
+	periodicResyncInterval = 15 * time.Minute
+	// unreadableResyncDelay is the time until a stream resynchronizes after it had to omit chunks.
+	unreadableResyncDelay = time.Minute
+)
+
+var (
+	errPodRemoved = errors.New("the pod was removed from the pod map, or its port changed")
+	errLeaderLost = errors.New("this replica has lost its leader")
+)
+
+// session serves one connection to a router. An outbound session publishes all pods. An inbound session
+// publishes the pod whose port the router connected to.
+//
+// Concurrency: the goroutine that runs sendLoop owns all fields. A second goroutine updates subscriptions.
 type session struct {
-	p    *Publisher
-	only *podmap.Pod // nil for all
-	to   *zmtp.Link
-	seq  uint64
-	// Until then, the router may know chunks that are new here: from another replica, which was ahead of this one.
-	unsure time.Time
-	alone  bool // this replica had no leader when the session began
+	publisher     *Publisher
+	inboundPod    *podmap.Pod // nil for an outbound session
+	link          *zmtp.Link
+	subscriptions *subscriptions
+	seq           uint64    // sequence number of the last message
+	catchUpUntil  time.Time // end of the session's catchUpPeriod
+	hadLeader     bool      // this replica has been ready at some point during the session
 
-	// What tell knows of the pods.
-	streams  map[string]*stream // nil until the router has subscribed
-	order    []*stream          // those of one audience are together
-	left     []*formerly        // to be taken back before there is a stream for such a pod
-	arranged int                // the Publisher's
-
-	mu         sync.Mutex
-	filters    map[string]bool
-	subscribed bool          // since the streams began
-	woken      chan struct{} // capacity 1
+	streams            map[string]*stream // pod address -> stream; nil until the router has subscribed
+	sortedStreams      []*stream
+	pendingRetractions []retiredPod
+	podsVersion        int // the Publisher.podsVersion that streams reflects, or staleVersion
 }
 
-// stream is what the router is told of a pod.
-type stream struct {
-	pod string
-	*audience
-	at     uint64
-	how    how
-	stated int // the pod's
-	repeat time.Time
-}
+// staleVersion is a session.podsVersion that forces the streams to be reconciled.
+const staleVersion = -1
 
-// maxFilters is how many subscriptions of a router count.
-const maxFilters = 1024
-
-// errPodGone ends the session of a pod that the map no longer has at this port.
-var errPodGone = errors.New("the pod was removed from the pod map, or its port changed")
-
-// errAlone ends the session of a router that had better dial another replica.
-var errAlone = errors.New("this replica has lost its leader")
-
-// meet runs a session with a router until ctx or the connection ends.
-func (p *Publisher) meet(ctx context.Context, c io.ReadWriteCloser, only *podmap.Pod) error {
-	to, err := zmtp.Connect(ctx, c, zmtp.Pub, zmtp.MaxTopic)
+// runSession serves a router until ctx ends or the connection fails. inboundPod is nil for an outbound connection.
+func (p *Publisher) runSession(ctx context.Context, conn io.ReadWriteCloser, inboundPod *podmap.Pod) error {
+	link, err := zmtp.Connect(ctx, conn, zmtp.Pub, zmtp.MaxTopic)
 	if err != nil {
 		return err
 	}
-	s := &session{p: p, only: only, to: to, seq: p.figures.begin(), unsure: time.Now().Add(catchUp),
-		alone:    p.opts.Ready() != nil,
-		arranged: -1, filters: map[string]bool{}, woken: make(chan struct{}, 1)}
-	p.figures.routers(only, 1)
-	defer p.figures.routers(only, -1)
-	both, ctx := errgroup.WithContext(ctx)
-	defer context.AfterFunc(ctx, func() { to.Close() })()
-	both.Go(s.listen)
-	both.Go(func() error { return s.tell(ctx) })
-	return both.Wait()
-}
-
-// listen reads what the router subscribes to. A router that binds sends all its subscriptions again
-// whenever anybody connects to it, so that only new ones count.
-func (s *session) listen() error {
-	for {
-		topic, on, err := s.to.Next()
-		if err != nil {
-			return err
-		}
-		s.mu.Lock()
-		if !on {
-			delete(s.filters, topic)
-		} else if !s.filters[topic] && len(s.filters) < maxFilters {
-			s.filters[topic], s.subscribed = true, true
-		}
-		s.mu.Unlock()
-		select {
-		case s.woken <- struct{}{}:
-		default:
-		}
+	s := &session{
+		publisher: p, inboundPod: inboundPod, link: link, subscriptions: newSubscriptions(),
+		seq: p.stats.initialSeq(), catchUpUntil: time.Now().Add(catchUpPeriod), hadLeader: p.opts.Ready() == nil,
+		podsVersion: staleVersion,
 	}
+	connections := &p.stats.outbound
+	if s.isInbound() {
+		connections = &p.stats.inbound
+	}
+	connections.Add(1)
+	defer connections.Add(-1)
+
+	group, ctx := errgroup.WithContext(ctx)
+	defer context.AfterFunc(ctx, func() { link.Close() })()
+	group.Go(func() error { return s.subscriptions.receive(link) })
+	group.Go(func() error { return s.sendLoop(ctx) })
+	return group.Wait()
 }
 
-// tell sends what there is, until ctx ends or the router does not read.
-func (s *session) tell(ctx context.Context) error {
-	look := time.NewTicker(repeat / 15)
-	defer look.Stop()
+func (s *session) isInbound() bool { return s.inboundPod != nil }
+
+// sendLoop sends events until ctx ends or the session fails.
+func (s *session) sendLoop(ctx context.Context) error {
+	check := time.NewTicker(checkInterval)
+	defer check.Stop()
 	for {
-		due, changed, err := s.due()
+		pending, changed, err := s.pendingStreams()
 		if err != nil {
 			return err
 		}
-		// What is new goes out for all. But everything is repeated for one pod after the other: llm-d
-		// works on several at a time, and can lose a block that two of them take back and store.
-		repeated := false
-		for _, stream := range due {
-			if stream.how != changes {
-				if repeated {
-					continue
-				}
-				repeated = true
-			}
-			if err := s.advance(stream); err != nil {
+		if len(pending) > 0 {
+			if err := s.sendRound(pending); err != nil {
 				return err
 			}
-		}
-		if len(due) > 0 {
 			continue
 		}
 		select {
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-s.woken:
-		case <-look.C:
-			if s.only == nil {
-				continue
-			}
-			switch ready := s.p.opts.Ready() == nil; {
-			case ready && s.alone:
-				s.alone, s.unsure = false, time.Now().Add(catchUp)
-			case !ready && !s.alone:
-				return errAlone
+		case <-s.subscriptions.changed:
+		case <-check.C:
+			if err := s.checkLeader(); err != nil {
+				return err
 			}
 		case <-changed:
-			if !pause.For(ctx, gather) {
+			if !pause.For(ctx, batchDelay) {
 				return context.Cause(ctx)
 			}
 		}
 	}
 }
 
-// due returns the streams with something to tell, and a channel that is closed when there may be
-// more.
-func (s *session) due() (due []*stream, changed <-chan struct{}, err error) {
-	s.mu.Lock()
-	silent, anew := len(s.filters) == 0, s.subscribed
-	s.subscribed = false
-	s.mu.Unlock()
-
-	s.p.mu.Lock()
-	defer s.p.mu.Unlock()
-	changed = s.p.changed
-	if silent {
-		return nil, changed, nil
-	}
-	if s.arranged != s.p.arranged {
-		s.arrange()
-	}
-	if s.only != nil && len(s.order) == 0 {
-		if pod := s.p.pods[s.only.Address]; pod == nil || pod.Pod != *s.only {
-			return nil, nil, errPodGone
-		}
-	}
-	now := time.Now()
-	for _, st := range s.order {
-		if anew && st.how != goodbye || s.only == nil && st.how == changes && now.After(st.repeat) {
-			st.at, st.how = 0, again
-		}
-		if st.how != changes || st.at != st.view.End() {
-			due = append(due, st)
-		}
-	}
-	return due, changed, nil
-}
-
-// arrange begins and ends streams as the map has it. The caller holds the Publisher's mu.
-func (s *session) arrange() {
-	s.arranged = s.p.arranged
-	if s.streams == nil {
-		s.streams, s.left = map[string]*stream{}, slices.Clone(s.p.left)
-	}
-	for address, st := range s.streams {
-		switch pod := s.p.pods[address]; {
-		case st.how == goodbye:
-		case s.audience(pod) != st.audience:
-			st.at, st.how = 0, goodbye
-		case pod.stated != st.stated:
-			st.at, st.how, st.stated = 0, again, pod.stated
-			s.p.figures.restated.Add(1)
-		}
-	}
-	s.left = slices.DeleteFunc(s.left, s.takeBack)
-	for address, pod := range s.p.pods {
-		if a := s.audience(pod); a != nil && s.streams[address] == nil {
-			s.streams[address] = &stream{pod: address, audience: a, how: again, stated: pod.stated}
-			s.p.figures.restated.Add(1)
-		}
-	}
-	s.order = s.order[:0]
-	for _, st := range s.streams {
-		s.order = append(s.order, st)
-	}
-	slices.SortFunc(s.order, byAudience)
-}
-
-// audience returns with whom a pod is told here, or nil if it is not.
-func (s *session) audience(pod *pod) *audience {
-	switch {
-	case pod == nil:
+// checkLeader ends an inbound session when the replica loses its leader, so that the router can reconnect to
+// a replica with newer state. A session that began without a leader continues.
+func (s *session) checkLeader() error {
+	if !s.isInbound() {
 		return nil
-	case s.only == nil:
-		return pod.dialled
-	case *s.only == pod.Pod:
-		return pod.dialling
+	}
+	ready := s.publisher.opts.Ready() == nil
+	if !ready && s.hadLeader {
+		return errLeaderLost
+	}
+	if ready && !s.hadLeader {
+		s.hadLeader, s.catchUpUntil = true, time.Now().Add(catchUpPeriod)
 	}
 	return nil
 }
 
-// takeBack begins to take back what the router may have heard of a pod as it was, and reports whether
-// that needs no other call.
-func (s *session) takeBack(was *formerly) bool {
-	address, a := was.Address, was.dialled
-	if s.only != nil {
-		if was.Address != s.only.Address && was.Events != s.only.Events {
-			return true
+// pendingStreams returns the streams that have events to send, and a channel that is closed when there may
+// be more.
+func (s *session) pendingStreams() (pending []*stream, changed <-chan struct{}, err error) {
+	subscribed, newSubscription := s.subscriptions.poll()
+	p := s.publisher
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !subscribed {
+		return nil, p.changed, nil
+	}
+	if s.podsVersion != p.podsVersion {
+		s.reconcileStreamsLocked()
+	}
+	if s.isInbound() && len(s.streams) == 0 {
+		if pod := p.pods[s.inboundPod.Address]; pod == nil || pod.Pod != *s.inboundPod {
+			return nil, nil, errPodRemoved
 		}
-		address, a = s.only.Address, was.dialling
 	}
-	if a == nil || a == s.audience(s.p.pods[address]) {
-		return true
+	now := time.Now()
+	for _, st := range s.sortedStreams {
+		resyncDue := st.mode == modeDelta && !st.nextResync.IsZero() && now.After(st.nextResync)
+		if resyncDue || newSubscription && st.mode != modeRetract {
+			st.restart(modeResync)
+		}
+		if st.mode != modeDelta || st.position != st.group.view.End() {
+			pending = append(pending, st)
+		}
 	}
-	if s.streams[address] != nil { // one after the other
-		return false
-	}
-	s.streams[address] = &stream{pod: address, audience: a, how: goodbye}
-	return true
+	return pending, p.changed, nil
 }
 
-// advance sends the next batch of a stream.
-func (s *session) advance(st *stream) error {
-	p := s.p
-	p.mu.Lock()
-	if 0 < st.at && st.at < st.view.Lost() {
-		p.figures.missed.Add(1)
+// sendRound sends one batch for every pending stream in modeDelta, and for the first of the others. Pods are
+// resynchronized one at a time because llm-d processes pods concurrently, and can lose a block that one pod
+// removes while another pod stores it.
+func (s *session) sendRound(pending []*stream) error {
+	sentResync := false
+	for _, st := range pending {
+		if st.mode != modeDelta {
+			if sentResync {
+				continue
+			}
+			sentResync = true
+		}
+		if err := s.sendBatch(st); err != nil {
+			return err
+		}
 	}
-	how := st.how
-	if now := time.Now(); how == changes && (now.Before(p.unsure) || now.Before(s.unsure)) {
-		how = again
-	}
-	b := p.next(batchKey{st.audience, st.at, how, st.engineNames && s.only == nil})
-	whole := b.whole && (how != goodbye || b.to == st.view.End()) // another pod may have left before
-	p.mu.Unlock()
-	for _, m := range b.encode() {
+	return nil
+}
+
+// sendBatch sends the next batch of a stream and advances the stream.
+func (s *session) sendBatch(st *stream) error {
+	b, reachedEnd := s.nextBatch(st)
+	b.encode(s.publisher.loadTokens)
+	for _, m := range b.messages {
 		if err := s.send(st, m); err != nil {
 			return err
 		}
 	}
-	switch st.at = b.to; {
-	case !whole && st.how == changes:
-		st.how = again
-	case whole && st.how == goodbye: // if the pod is still there, it begins anew
+	if b.numUnreadable > 0 {
+		s.publisher.stats.unreadableChunks.Add(uint64(b.numUnreadable))
+		st.scheduleResync(unreadableResyncDelay)
+	}
+	st.position = b.next
+	switch {
+	case !reachedEnd && st.mode == modeDelta:
+		st.mode = modeResync // a delta is valid only from a position that was the end of the view
+	case reachedEnd && st.mode == modeRetract:
 		delete(s.streams, st.pod)
-		s.arranged = -1
-	case whole:
-		if st.how == again {
-			st.repeat = time.Now().Add(repeat + rand.N(repeat))
+		s.podsVersion = staleVersion // the pod may need a new stream
+	case reachedEnd && st.mode == modeResync:
+		st.mode = modeDelta
+		if !s.isInbound() {
+			st.scheduleResync(periodicResyncInterval + rand.N(periodicResyncInterval))
 		}
-		st.how = changes
 	}
 	return nil
 }
 
-// bare writes addresses as llm-d does, which leaves the brackets of IPv6 out.
-var bare = strings.NewReplacer("[", "", "]", "")
-
-// send sends a message, if it is for this router.
-func (s *session) send(st *stream, m message) error {
-	topic := "kv@" + bare.Replace(st.pod) + "@" + m.model
-	if s.only != nil {
-		topic = s.only.Topic
+// nextBatch returns the batch at a stream's position, and whether the stream is caught up after sending it.
+func (s *session) nextBatch(st *stream) (b *batch, reachedEnd bool) {
+	p, view := s.publisher, st.group.view
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if 0 < st.position && st.position < view.Lost() {
+		p.stats.missedRemovals.Add(1)
 	}
-	if s.only != nil && m.apart || !s.wants(topic) { // vllm-router would offer salted ones to all tenants
+	mode := st.mode
+	if now := time.Now(); mode == modeDelta && (now.Before(p.catchUpUntil) || now.Before(s.catchUpUntil)) {
+		mode = modeResync
+	}
+	b = p.batches.get(batchKey{st.group, st.position, mode})
+	if mode == modeRetract {
+		// The batch may have been cached for a pod that was retired earlier, when the view was shorter.
+		return b, b.reachedEnd && b.next == view.End()
+	}
+	return b, b.reachedEnd
+}
+
+// stripBrackets formats an IPv6 address and port as llm-d does, without brackets.
+var stripBrackets = strings.NewReplacer("[", "", "]", "")
+
+// send sends a message, unless the router has not subscribed to it or must not receive it.
+func (s *session) send(st *stream, m message) error {
+	topic := "kv@" + stripBrackets.Replace(st.pod) + "@" + m.model
+	if s.isInbound() {
+		if m.scoped {
+			return nil // the router may be vllm-router, which would offer these chunks to all tenants
+		}
+		topic = s.inboundPod.Topic
+	}
+	if !s.subscriptions.matches(topic) {
 		return nil
 	}
+	stats := &s.publisher.stats
 	s.seq++
-	s.p.figures.raise(s.seq)
-	late := time.AfterFunc(patience, func() {
-		s.p.figures.cut.Add(1)
-		s.to.Close()
+	stats.observeSeq(s.seq)
+	timeout := time.AfterFunc(sendTimeout, func() {
+		stats.sendTimeouts.Add(1)
+		s.link.Close()
 	})
-	defer late.Stop()
-	if err := s.to.Send([]byte(topic), binary.BigEndian.AppendUint64(nil, s.seq), m.payload); err != nil {
+	defer timeout.Stop()
+	if err := s.link.Send([]byte(topic), binary.BigEndian.AppendUint64(nil, s.seq), m.payload); err != nil {
 		return err
 	}
-	s.p.figures.events.Add(uint64(m.events))
-	s.p.figures.bytes.Add(uint64(len(m.payload)))
+	stats.events.Add(uint64(m.numEvents))
+	stats.bytes.Add(uint64(len(m.payload)))
 	return nil
-}
-
-// wants reports whether a topic begins with anything that the router subscribes to.
-func (s *session) wants(topic string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for beginning := range s.filters {
-		if strings.HasPrefix(topic, beginning) {
-			return true
-		}
-	}
-	return false
-}
-
-// byAudience puts those together that are told the same, because they share batches.
-func byAudience(a, b *stream) int {
-	return cmp.Or(strings.Compare(a.server, b.server), cmp.Compare(a.tiers, b.tiers), strings.Compare(a.pod, b.pod))
 }

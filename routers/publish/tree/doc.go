@@ -1,20 +1,21 @@
-// Package tree decides which chunks routers are told of. A router drops what it hears of a chunk
-// if it does not know the one before it, and a chunk is of no use without all those before it. So
-// a chunk is told to the pods of a server only while the server has the whole beginning of the
-// prompt, in whatever tier.
+// Package tree decides which chunks are published to routers.
 //
-// A Tree keeps what a routers.Source tells. A View is what the pods of one server are to know. It
-// is read like a log, from a position on:
+// A router discards a block whose parent it does not know, and an engine can reuse a chunk only
+// together with its whole prefix. A chunk is therefore published for a server only while that server
+// holds the chunk and all of its ancestors, in any tier.
+//
+// A Tree holds the prefix tree of the chunks that a routers.Source reports. A View is the part of the
+// tree that is published for one server. A reader consumes a View like a log, starting at a position:
 //
 //	t := tree.New(16, nil)
 //	v := tree.NewView("mp-node-1", routers.CPU|routers.Disk, false)
 //	t.Open(v)
-//	t.Tell(chunks)
-//	items, to := v.Read(from, again, most, nil)
+//	t.Update(chunks)
+//	items, next := v.Read(position, resync, maxTokens, nil)
 //
-// But there is no log: a View knows which chunks are told, in the order in which they were, and
-// what was taken back lately. Whoever reads slowly or begins at 0 gets the present state, and
-// nothing has to be kept for readers.
+// A View stores only the published chunks, in publication order, and the recent changes. It keeps no
+// state per reader. A reader that is slow, or that starts at position 0, receives the current state.
 //
-// The package has no goroutines and no clock. Caller: routers/publish, which has a lock around it.
+// The package has no goroutines, locks or clock. Its caller, routers/publish, serializes all calls.
+// docs/glossary.md defines the terms.
 package tree

@@ -7,98 +7,124 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// Item is what a reader has to do about a chunk: it is no longer in the tiers of First, then it is
-// in those of Stored, and no longer in those of Last, which comes after everything is stored.
+// Item describes the events that a reader must send for one chunk.
 type Item struct {
 	Model, Salt string
 	Hash        string
-	Blocks      int      // of the routers
-	Names       []uint64 // of these blocks, by the tree's Namer; nil if it has none
+	// Blocks is the number of router blocks in the chunk.
+	Blocks int
+	// Names are the block hashes that the tree's Namer computed, or nil.
+	Names []uint64
 
+	// The reader first removes the chunk from the tiers in First, and then stores it in the tiers in
+	// Stored. After storing all items, it removes the chunk from the tiers in Last.
 	First, Stored, Last routers.Tiers
 
-	// The rest is set if something is stored.
-	Parent       string // "" for the first one of a prompt
+	// The remaining fields are set only if Stored is not 0.
+
+	// Parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
+	Parent       string
 	ParentBlocks int
 	ParentNames  []uint64
-	Text         routers.Text
+	// Text holds the token IDs. It is empty if the chunk's update carried none; the reader then loads them.
+	Text routers.Text
 
-	since uint64
+	publishedAt uint64 // 0 if the chunk is not published
 }
 
-// Read appends what to do about the chunks that have changed after a position, and returns the
-// position that the reader has reached then. It ends after about so many tokens. None comes before
-// its parent.
+// Read appends an Item for each chunk that changed after position from, and returns the reader's next
+// position. It stops after about maxTokens tokens. A chunk never precedes its parent.
 //
-// Without again, the reader must know exactly what there was at its position: it has read to the
-// end. With again, it may know anything: all tiers but the present ones are taken back. llm-d counts, so
-// with best, these are, too, before they are stored.
-func (v *View) Read(from uint64, again bool, most int, into []Item) (items []Item, to uint64) {
+// If resync is false, the items are a delta, so the reader must know exactly the view's state at from. That
+// is the case if its previous Read reached End. If resync is true, the reader may be in any state, and each
+// item also removes the chunk from every tier in which it is not published. A bestTierOnly view removes the
+// chunk from all tiers before storing it, which resets llm-d's reference count.
+func (v *View) Read(from uint64, resync bool, maxTokens int, into []Item) (items []Item, next uint64) {
 	if v.tree == nil {
 		return into, from
 	}
-	v.tree.turn++
-	again = again || from < v.lost
-	begin, to := len(into), from
-	i, _ := slices.BinarySearchFunc(v.told, from+1, func(e told, at uint64) int { return cmp.Compare(e.at, at) })
-	k, _ := slices.BinarySearchFunc(v.changes, from+1, func(c change, at uint64) int { return cmp.Compare(c.at, at) })
-	var touched []*chunk
-	for size := 0; size < most; {
-		var n *chunk
-		var was routers.Tiers // what the reader knows; the first change of a chunk says it
-		if k < len(v.changes) && (i == len(v.told) || v.changes[k].at < v.told[i].at) {
-			c := v.changes[k]
-			k++
-			if to, n = c.at, c.chunk; c.since <= from {
-				was = c.was
-			}
-		} else if i < len(v.told) {
-			to, n = v.told[i].at, v.told[i].chunk
-			i++
-		} else {
-			to = v.end
-			break
+	resync = resync || from < v.truncatedAt
+	changed, next := v.changedSince(from, maxTokens)
+	start := len(into)
+	into = slices.Grow(into, len(changed))
+	for _, c := range changed {
+		if item := v.itemFor(c, resync, next); item.First|item.Stored|item.Last != 0 {
+			into = append(into, item)
 		}
-		if n == nil || n.read == v.tree.turn {
-			continue
-		}
-		n.read = v.tree.turn
-		touched = append(touched, n)
-		into = append(into,
-			Item{Model: n.model, Salt: n.salt, Hash: n.hash, Blocks: n.blocks, Names: n.names, Last: was})
-		size += max(n.text.Len(), n.blocks, 1) // what is taken back has no text, but names
 	}
-	for i, n := range touched {
-		into[begin+i].complete(n, v, again, to)
-	}
-	items = slices.DeleteFunc(into[begin:], func(i Item) bool { return i.First|i.Stored|i.Last == 0 })
-	slices.SortStableFunc(items, func(a, b Item) int { return cmp.Compare(a.since, b.since) })
-	return into[:begin+len(items)], to
+	slices.SortStableFunc(into[start:], func(a, b Item) int { return cmp.Compare(a.publishedAt, b.publishedAt) })
+	return into, next
 }
 
-// complete adds what there is, if Last is what the reader knows. A chunk that is told anew since a
-// position behind the reader's is gone until then.
-func (i *Item) complete(n *chunk, v *View, again bool, to uint64) {
-	was, is := i.Last, n.mark(v)
-	if is.since > to {
-		is = mark{}
+// changedChunk is a chunk that changed after a reader's position.
+type changedChunk struct {
+	node        *node
+	readerTiers routers.Tiers // the tiers in which the chunk was published at the reader's position
+}
+
+// changedSince merges the entries and changes after a position, and lists each chunk once. It returns the
+// last position that it consumed.
+func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk, next uint64) {
+	entries, changes := v.entries[v.searchEntries(from+1):], v.changes[v.searchChanges(from+1):]
+	seen := map[*node]bool{}
+	next = from
+	for size := 0; size < maxTokens; {
+		var c changedChunk
+		switch {
+		case len(changes) > 0 && (len(entries) == 0 || changes[0].position < entries[0].position):
+			next, c.node = changes[0].position, changes[0].node
+			if changes[0].publishedAt <= from {
+				c.readerTiers = changes[0].previousTiers
+			}
+			changes = changes[1:]
+		case len(entries) > 0:
+			next, c.node = entries[0].position, entries[0].node
+			entries = entries[1:]
+		default:
+			return changed, v.end
+		}
+		if c.node == nil || seen[c.node] {
+			continue
+		}
+		seen[c.node] = true
+		changed = append(changed, c)
+		if blocks := int(c.node.blocks); c.node.isCached() {
+			size += max(blocks*v.tree.blockSize, 1)
+		} else {
+			size += max(blocks, 1) // a removal has block hashes but no token IDs
+		}
 	}
+	return changed, next
+}
+
+// itemFor returns the events that bring a reader to the chunk's state at position next.
+func (v *View) itemFor(c changedChunk, resync bool, next uint64) Item {
+	n := c.node
+	current := n.publicationIn(v)
+	if current.since > next {
+		current = publication{} // the chunk was published again later; a later Read stores it
+	}
+	item := Item{
+		Model: n.namespace.model, Salt: n.namespace.salt, Hash: n.hash, Blocks: int(n.blocks), Names: n.blockHashes(),
+		publishedAt: current.since,
+	}
+	// Where possible, stores precede removals, so that the router never loses a chunk that changes tiers.
 	switch {
-	case again:
-		i.First, i.Stored, i.Last = v.tiers, is.tiers, 0
-		if !v.best && is.tiers != 0 { // routers that do not count are not to lose sight of it
-			i.First, i.Last = 0, v.tiers&^is.tiers
-		}
-	case is.tiers == 0: // or it is another item, because it was forgotten in between
-		i.First, i.Last = was, 0
-	default: // routers are not to lose sight of it
-		i.Stored, i.Last = is.tiers&^was, was&^is.tiers
+	case resync && (v.bestTierOnly || current.tiers == 0):
+		item.First, item.Stored = v.tiers, current.tiers
+	case resync:
+		item.Stored, item.Last = current.tiers, v.tiers&^current.tiers
+	case current.tiers == 0:
+		// The removal goes first because a newer node of the same chunk may be stored in this batch.
+		item.First = c.readerTiers
+	default:
+		item.Stored, item.Last = current.tiers&^c.readerTiers, c.readerTiers&^current.tiers
 	}
-	i.since = is.since
-	if i.Stored != 0 {
-		i.Text = n.text
-		if n.parent != nil {
-			i.Parent, i.ParentBlocks, i.ParentNames = n.parent.hash, n.parent.blocks, n.parent.names
+	if item.Stored != 0 {
+		item.Text = n.tokens()
+		if p := n.parent; p != nil {
+			item.Parent, item.ParentBlocks, item.ParentNames = p.hash, int(p.blocks), p.blockHashes()
 		}
 	}
+	return item
 }

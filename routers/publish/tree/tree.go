@@ -1,285 +1,248 @@
 package tree
 
 import (
-	"slices"
+	"cmp"
 
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// Tree has all chunks, each behind the one before it.
+// Tree is the prefix tree of all cached chunks.
 //
-// Concurrency: one goroutine at a time, together with all its views.
+// Concurrency: a Tree and its views must be used by one goroutine at a time.
 type Tree struct {
-	blockSize int
-	name      Namer
-	spaces    map[[2]string]*space // by model and salt
-	servers   map[string]*server
-	turn      uint64 // number of the last call that marks servers or chunks
+	blockSize  int
+	namer      Namer
+	loadTokens TokenLoader
 
-	known, odd int // chunks, and those that routers cannot have
+	namespaces map[namespaceKey]*namespace
+	servers    map[string]*server // servers that have copies or views, by ID
+	views      []*View            // all open views
+	interner   copyInterner
 
-	// The age of changes counts calls of Age.
-	age     int
-	changes int // in all views
-	most    int // of them
-}
+	numChunks     int
+	numMisaligned int // chunks whose size is not a multiple of blockSize
 
-// space are the chunks whose hashes can be parents of each other.
-type space struct {
-	model, salt string
-	chunks      map[string]*chunk
-}
-
-// chunk is one of them. It is also there while only chunks behind it are known, or while a view
-// remembers it, and then has no text.
-type chunk struct {
-	*space
-	hash   string
-	known  bool
-	parent *chunk // nil for the first of a prompt
-	text   routers.Text
-	blocks int      // 0: not a multiple of the routers' blocks
-	names  []uint64 // since it was told, if there is a Namer
-	after  []byte   // what the Namer needs for the chunks behind it
-	copies []place
-	marks  []mark // in the views that tell it
-
-	// The chunks behind it are a list.
-	child, next, prev *chunk
-
-	read uint64 // the last turn of View.Read that has looked at it
-}
-
-// place says in which tiers a server has a chunk.
-type place struct {
-	server *server
-	tiers  routers.Tiers
+	epoch      uint32 // number of calls to Age
+	numChanges int    // total length of the change logs of all views
+	maxChanges int
 }
 
 type server struct {
-	name   string
-	views  []*View
-	copies int
-
-	// Where the chunk at hand is now, if turn is the present one.
-	turn uint64
-	now  routers.Tiers
+	views     []*View
+	numCopies int
 }
 
-// Namer names the blocks of a chunk. before is what it returned for the chunk before, and nil for
-// the first one of a prompt.
-type Namer func(before []byte, text routers.Text) (names []uint64, after []byte)
+// Namer computes the block hashes of a chunk. parentState is the state that the Namer returned for the
+// chunk's parent, or nil for the first chunk of a prompt.
+type Namer func(parentState []byte, tokens routers.Text) (blockHashes []uint64, state []byte)
 
-// New returns an empty tree for routers with blocks of so many tokens. name is nil if their names
-// need not follow from the text.
-func New(blockSize int, name Namer) *Tree {
-	return &Tree{blockSize: blockSize, name: name, spaces: map[[2]string]*space{}, servers: map[string]*server{},
-		most: maxChanges}
+// TokenLoader returns the token IDs of a chunk, or false if they are not available.
+type TokenLoader func(routers.ChunkID) (routers.Text, bool)
+
+// New returns an empty tree for routers whose blocks have blockSize tokens. namer is nil if block
+// hashes do not have to be derived from token IDs.
+func New(blockSize int, namer Namer) *Tree { return NewLazy(blockSize, namer, nil) }
+
+// NewLazy is like New, for updates that carry no token IDs (see routers.LazySource). The tree calls load
+// only to run the namer, and does not retain the result.
+func NewLazy(blockSize int, namer Namer, load TokenLoader) *Tree {
+	return &Tree{
+		blockSize: blockSize, namer: namer, loadTokens: load, maxChanges: defaultMaxChanges,
+		namespaces: map[namespaceKey]*namespace{}, servers: map[string]*server{},
+	}
 }
 
-// BlockSize returns the tokens in each of the routers' blocks.
+// BlockSize returns the number of tokens in a router block.
 func (t *Tree) BlockSize() int { return t.blockSize }
 
-// Tell says what is now known of some chunks.
-func (t *Tree) Tell(chunks []routers.Chunk) {
+// Update records the current state of the given chunks and updates all open views.
+func (t *Tree) Update(chunks []routers.Chunk) {
 	for i := range chunks {
-		t.tell(&chunks[i])
+		t.update(&chunks[i])
 	}
-	if t.changes > t.most { // readers may not have come to the newest yet
-		t.forgetChanges(func(all []change) int { return len(all) / 2 })
+	if t.numChanges > t.maxChanges {
+		// Keep the newer half, which even fast readers may not have consumed yet.
+		t.truncateChanges(func(changes []change) int { return len(changes) / 2 })
 	}
 }
 
-func (t *Tree) tell(c *routers.Chunk) {
-	key := [2]string{c.Model, c.Salt}
-	s := t.spaces[key]
-	if len(c.Copies) == 0 {
-		if s != nil && s.chunks[c.Hash] != nil {
-			t.forget(s.chunks[c.Hash])
-		}
+func (t *Tree) update(c *routers.Chunk) {
+	key := namespaceKey{c.Model, c.Salt}
+	copies := t.interner.intern(c.Copies)
+	var n *node
+	if ns := t.namespaces[key]; ns != nil {
+		n = ns.nodes[c.Hash]
+	}
+	// A hash determines its parent. If a source reports another parent anyway, the chunk is replaced.
+	if n != nil && n.isCached() && (copies == nil || n.parentHash() != c.Parent) {
+		t.remove(n)
+	}
+	if copies == nil {
 		return
 	}
-	if s == nil {
-		s = &space{c.Model, c.Salt, map[string]*chunk{}}
-		t.spaces[key] = s
+	if n == nil || !n.isCached() {
+		n = t.insert(key, c)
 	}
-	n := s.get(c.Hash)
-	if n.known && n.parentHash() != c.Parent { // hashes do not allow that
-		t.forget(n)
-		t.tell(c)
-		return
+	if c.Text.Len() > 0 {
+		n.ensureExtra().tokens = c.Text
 	}
-	if !n.known {
-		n.known, n.blocks = true, 0
-		t.known++
-		if size := c.Text.Len(); size%t.blockSize == 0 {
-			n.blocks = size / t.blockSize
-		}
-		if n.blocks == 0 {
-			t.odd++
-		}
-		if c.Parent != "" {
-			n.follow(s.get(c.Parent))
-		}
-	}
-	n.text = c.Text // which may be in other memory than before
-	t.setCopies(n, c.Copies)
+	t.setCopies(n, copies)
 }
 
-func (s *space) get(hash string) *chunk {
-	n := s.chunks[hash]
-	if n == nil {
-		n = &chunk{space: s, hash: hash}
-		s.chunks[hash] = n
+// insert adds a chunk to the tree, without its copies.
+func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
+	ns := t.namespaces[key]
+	if ns == nil {
+		ns = &namespace{key, map[string]*node{}}
+		t.namespaces[key] = ns
+	}
+	n := ns.getOrCreate(c.Hash)
+	n.blocks = 0
+	if numTokens := cmp.Or(c.Text.Len(), c.NumTokens); numTokens%t.blockSize == 0 {
+		n.blocks = int32(numTokens / t.blockSize)
+	}
+	t.numChunks++
+	if n.blocks == 0 {
+		t.numMisaligned++
+	}
+	if c.Parent != "" {
+		n.attach(ns.getOrCreate(c.Parent))
 	}
 	return n
 }
 
-// setCopies replaces the copies of a chunk, and updates the views of those servers for which
-// something has changed.
-func (t *Tree) setCopies(n *chunk, copies []routers.Copy) {
-	t.turn++
-	for _, c := range copies {
-		if c.Tiers == 0 {
-			continue
-		}
-		s := t.server(c.Server)
-		if s.turn != t.turn {
-			s.turn, s.now = t.turn, 0
-		}
-		s.now |= c.Tiers
+// remove retracts a chunk from all views and removes it. If the chunk has children, its node remains as
+// a placeholder.
+func (t *Tree) remove(n *node) {
+	t.setCopies(n, nil)
+	t.numChunks--
+	if n.blocks == 0 {
+		t.numMisaligned--
 	}
-	var changed []*server
-	kept := n.copies[:0]
-	for _, old := range n.copies {
-		s := old.server
-		if s.turn != t.turn {
-			s.copies--
-			changed = append(changed, s)
-			continue
-		}
-		s.turn = 0 // not a new one
-		if old.tiers != s.now {
-			old.tiers = s.now
-			changed = append(changed, s)
-		}
-		kept = append(kept, old)
+	if n.extra != nil {
+		n.extra.tokens = routers.Text{} // a change log may keep the node for minutes
 	}
-	clear(n.copies[len(kept):])
-	for _, c := range copies {
-		if s := t.servers[c.Server]; s != nil && s.turn == t.turn {
-			s.turn = 0
-			s.copies++
-			kept = append(kept, place{s, s.now})
-			changed = append(changed, s)
-		}
-	}
-	n.copies = kept
-	for _, s := range changed {
-		for _, v := range s.views {
-			t.refresh(n, v)
-		}
-		t.drop(s)
+	parent := n.parent
+	n.detach()
+	t.deleteIfUnused(n)
+	if parent != nil {
+		t.deleteIfUnused(parent)
 	}
 }
 
-func (t *Tree) server(name string) *server {
-	s := t.servers[name]
+// deleteIfUnused deletes a placeholder that has no children.
+func (t *Tree) deleteIfUnused(n *node) {
+	if n.isCached() || n.firstChild != nil {
+		return
+	}
+	ns := n.namespace
+	delete(ns.nodes, n.hash)
+	if len(ns.nodes) == 0 {
+		delete(t.namespaces, ns.namespaceKey)
+	}
+}
+
+// setCopies replaces the copies of a chunk and refreshes the views of the servers whose copy changed.
+func (t *Tree) setCopies(n *node, copies *copySet) {
+	previous := n.copies
+	if previous == copies {
+		return
+	}
+	n.copies = copies
+	for _, c := range previous.list() {
+		if copies.tiersOn(c.Server) == 0 {
+			s := t.servers[c.Server]
+			s.numCopies--
+			s.refresh(n)
+			t.deleteServerIfUnused(c.Server)
+		}
+	}
+	for _, c := range copies.list() {
+		previousTiers := previous.tiersOn(c.Server)
+		if previousTiers == c.Tiers {
+			continue
+		}
+		s := t.getOrCreateServer(c.Server)
+		if previousTiers == 0 {
+			s.numCopies++
+		}
+		s.refresh(n)
+	}
+}
+
+func (s *server) refresh(n *node) {
+	for _, v := range s.views {
+		v.refresh(n)
+	}
+}
+
+func (t *Tree) getOrCreateServer(id string) *server {
+	s := t.servers[id]
 	if s == nil {
-		s = &server{name: name}
-		t.servers[name] = s
+		s = &server{}
+		t.servers[id] = s
 	}
 	return s
 }
 
-// drop forgets a server of which nothing is left.
-func (t *Tree) drop(s *server) {
-	if s.copies == 0 && len(s.views) == 0 {
-		delete(t.servers, s.name)
+func (t *Tree) deleteServerIfUnused(id string) {
+	if s := t.servers[id]; s != nil && s.numCopies == 0 && len(s.views) == 0 {
+		delete(t.servers, id)
 	}
 }
 
-// forget removes a chunk, unless others are behind it: then it is only not known any more.
-func (t *Tree) forget(n *chunk) {
-	if !n.known {
-		return
+// computeBlockHashes runs the Namer for a chunk whose parent is published, unless it has already run. It
+// returns false if the chunk's token IDs are not available.
+func (t *Tree) computeBlockHashes(n *node) bool {
+	if t.namer == nil || n.blockHashes() != nil {
+		return true
 	}
-	t.setCopies(n, nil)
-	t.known--
-	if n.blocks == 0 {
-		t.odd--
+	// vLLM also hashes the salt and the LoRA adapter, so the Namer's result would not match the engine's.
+	if _, adapter := routers.SplitAdapter(n.namespace.model); adapter != "" || n.namespace.salt != "" {
+		return true
 	}
-	n.known, n.text, n.copies = false, routers.Text{}, nil // a view may keep n itself for some time
-	parent := n.parent
-	n.leave()
-	for _, c := range []*chunk{n, parent} {
-		if c != nil && !c.known && c.child == nil {
-			if delete(c.chunks, c.hash); len(c.chunks) == 0 {
-				delete(t.spaces, [2]string{c.model, c.salt})
-			}
-		}
+	tokens := n.tokens()
+	if tokens.Len() == 0 && t.loadTokens != nil {
+		tokens, _ = t.loadTokens(n.id())
 	}
+	if tokens.Len() == 0 {
+		return false
+	}
+	var parentState []byte
+	if n.parent != nil {
+		parentState = n.parent.extra.hashState
+	}
+	extra := n.ensureExtra()
+	extra.blockHashes, extra.hashState = t.namer(parentState, tokens)
+	return true
 }
 
-func (c *chunk) parentHash() string {
-	if c.parent == nil {
-		return ""
-	}
-	return c.parent.hash
-}
-
-// follow puts a chunk behind another one.
-func (c *chunk) follow(parent *chunk) {
-	c.parent, c.next = parent, parent.child
-	if c.next != nil {
-		c.next.prev = c
-	}
-	parent.child = c
-}
-
-// leave is the reverse of follow.
-func (c *chunk) leave() {
-	switch {
-	case c.prev != nil:
-		c.prev.next = c.next
-	case c.parent != nil:
-		c.parent.child = c.next
-	}
-	if c.next != nil {
-		c.next.prev = c.prev
-	}
-	c.parent, c.next, c.prev = nil, nil, nil
-}
-
-// tiersAt returns where a server has a chunk.
-func (c *chunk) tiersAt(s *server) routers.Tiers {
-	if i := slices.IndexFunc(c.copies, func(p place) bool { return p.server == s }); i >= 0 {
-		return c.copies[i].tiers
-	}
-	return 0
-}
-
-// Counts are what a tree has.
+// Counts are the statistics of a Tree. A copy on a server with several views counts once per view.
 type Counts struct {
-	Chunks int // that are known
-	Odd    int // of them, those that are not a multiple of the routers' blocks
-	// Copies at servers: those that are told, those without the whole beginning of the prompt,
-	// or in tiers that the server's pods are not told of, and those at servers without pods.
-	// If the pods of a server are told different things, its copies count for each.
-	Told, Broken, Alone int
+	// Chunks is the number of chunks that have at least one copy.
+	Chunks int
+	// Odd is the number of misaligned chunks, whose size is not a multiple of the block size.
+	Odd int
+	// Told is the number of published copies.
+	Told int
+	// Broken is the number of copies that are not published because the server lacks a part of their
+	// prefix, because another server of a multi-node engine lacks the chunk, or because the view excludes
+	// their tiers.
+	Broken int
+	// Alone is the number of copies on servers that have no view.
+	Alone int
 }
 
-// Counts counts what there is.
+// Counts returns the tree's statistics, in time proportional to the number of servers.
 func (t *Tree) Counts() Counts {
-	c := Counts{Chunks: t.known, Odd: t.odd}
+	c := Counts{Chunks: t.numChunks, Odd: t.numMisaligned}
 	for _, s := range t.servers {
 		if len(s.views) == 0 {
-			c.Alone += s.copies
+			c.Alone += s.numCopies
 		}
 		for _, v := range s.views {
-			told := v.Told()
-			c.Told += told
-			c.Broken += s.copies - told
+			c.Told += v.Published()
+			c.Broken += s.numCopies - v.Published()
 		}
 	}
 	return c

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"strconv"
 	"testing"
@@ -11,25 +12,24 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-const all = routers.CPU | routers.Disk
+const allTiers = routers.CPU | routers.Disk
 
-// router is a simple index, as llm-d and Dynamo have it: it drops blocks whose parent it does not
-// know. For a view with best, it counts how often each is stored.
+// router is a minimal index that fails the test if a chunk arrives before its parent.
 type router struct {
-	t      *testing.T
-	blocks map[string]*[2]int // in CPU and on Disk
-	at     uint64
-	again  bool
-	counts bool
+	t                *testing.T
+	blocks           map[string]*[2]int // chunk hash -> references in CPU and on Disk
+	position         uint64
+	resync           bool
+	countsReferences bool // as llm-d does
 }
 
 func newRouter(t *testing.T) *router {
-	return &router{t: t, blocks: map[string]*[2]int{}, again: true}
+	return &router{t: t, blocks: map[string]*[2]int{}, resync: true}
 }
 
-// follow reads some of a view, and reports whether that was all.
-func (r *router) follow(v *View, most int) bool {
-	items, to := v.Read(r.at, r.again, most, nil)
+// read applies one batch of a view, and reports whether the router has reached the end.
+func (r *router) read(v *View, maxTokens int) bool {
+	items, to := v.Read(r.position, r.resync, maxTokens, nil)
 	for _, i := range items {
 		r.remove(i.Hash, i.First)
 	}
@@ -41,13 +41,13 @@ func (r *router) follow(v *View, most int) bool {
 	for _, i := range items {
 		r.remove(i.Hash, i.Last)
 	}
-	r.at, r.again = to, to != v.End()
-	return !r.again
+	r.position, r.resync = to, to != v.End()
+	return !r.resync
 }
 
 func (r *router) store(i Item) {
 	if i.Parent != "" && r.blocks[i.Parent] == nil {
-		r.t.Fatalf("%q comes before its parent %q", i.Hash, i.Parent)
+		r.t.Fatalf("got chunk %q before its parent %q", i.Hash, i.Parent)
 	}
 	b := r.blocks[i.Hash]
 	if b == nil {
@@ -56,8 +56,8 @@ func (r *router) store(i Item) {
 	}
 	for tier := range b {
 		if i.Stored&(routers.CPU<<tier) != 0 {
-			if b[tier]++; b[tier] > 1 && r.counts {
-				r.t.Fatalf("%q is stored twice in a tier", i.Hash)
+			if b[tier]++; b[tier] > 1 && r.countsReferences {
+				r.t.Fatalf("got chunk %q twice in one tier without a removal", i.Hash)
 			}
 			b[tier] = 1
 		}
@@ -76,7 +76,7 @@ func (r *router) remove(hash string, tiers routers.Tiers) {
 	}
 }
 
-func (r *router) knows() map[string]routers.Tiers {
+func (r *router) contents() map[string]routers.Tiers {
 	known := map[string]routers.Tiers{}
 	for hash, b := range r.blocks {
 		for tier := range b {
@@ -88,41 +88,41 @@ func (r *router) knows() map[string]routers.Tiers {
 	return known
 }
 
-// fleet is the naive model: where each chunk is.
+// fleet is the reference model. It maps each chunk hash to its parent, and to its tiers on each server.
 type fleet struct {
 	parents map[string]string
-	places  map[string]map[string]routers.Tiers
+	copies  map[string]map[string]routers.Tiers
 }
 
-// newFleet returns a fleet with some prompts that share beginnings.
+// newFleet returns a fleet with random prompts that share prefixes. No chunk is cached yet.
 func newFleet(r *rand.Rand, chunks int) *fleet {
-	f := &fleet{parents: map[string]string{}, places: map[string]map[string]routers.Tiers{}}
+	f := &fleet{parents: map[string]string{}, copies: map[string]map[string]routers.Tiers{}}
 	for i := range chunks {
 		parent := ""
 		if i > 2 && r.IntN(8) > 0 {
 			parent = "c" + strconv.Itoa(r.IntN(i))
 		}
 		hash := "c" + strconv.Itoa(i)
-		f.parents[hash], f.places[hash] = parent, map[string]routers.Tiers{}
+		f.parents[hash], f.copies[hash] = parent, map[string]routers.Tiers{}
 	}
 	return f
 }
 
 func (f *fleet) chunk(hash string) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash], Text: text(32)}
-	for server, tiers := range f.places[hash] {
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash], Text: tokenIDs(32)}
+	for server, tiers := range f.copies[hash] {
 		c.Copies = append(c.Copies, routers.Copy{Server: server, Tiers: tiers})
 	}
 	return c
 }
 
-func text(tokens int) routers.Text { return routers.Text{Packed: make([]byte, tokens), Width: 1} }
+func tokenIDs(tokens int) routers.Text { return routers.Text{Packed: make([]byte, tokens), Width: 1} }
 
 // tiersOn returns the tiers from which an engine that spans the servers can load a chunk.
 func (f *fleet) tiersOn(servers []string, hash string) routers.Tiers {
 	inCPU, onDisk := 0, 0
 	for _, server := range servers {
-		tiers := f.places[hash][server]
+		tiers := f.copies[hash][server]
 		if tiers == 0 {
 			return 0
 		}
@@ -139,28 +139,26 @@ func (f *fleet) tiersOn(servers []string, hash string) routers.Tiers {
 	case onDisk < len(servers):
 		return routers.CPU
 	}
-	return all
+	return allTiers
 }
 
 // visible returns the chunks whose entire prefix is on all of the servers.
 func (f *fleet) visible(servers []string, tiers routers.Tiers) map[string]routers.Tiers {
 	seen := map[string]routers.Tiers{}
-	for hash := range f.places {
-		whole := true
-		for at := hash; at != "" && whole; at = f.parents[at] {
-			whole = f.tiersOn(servers, at)&tiers != 0
+	for hash := range f.copies {
+		complete := true
+		for at := hash; at != "" && complete; at = f.parents[at] {
+			complete = f.tiersOn(servers, at)&tiers != 0
 		}
-		if whole {
+		if complete {
 			seen[hash] = f.tiersOn(servers, hash) & tiers
 		}
 	}
 	return seen
 }
 
-// TestView_Model checks that after any changes, a router that reads in whatever steps knows
-// exactly the chunks whose whole prefix lies at its server, and never hears of one before its
-// parent.
-func TestView_Model(t *testing.T) {
+// Readers use random batch sizes and restart at random. No reader may receive a chunk before its parent.
+func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 	for seed := range uint64(300) {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 14))
@@ -169,120 +167,119 @@ func TestView_Model(t *testing.T) {
 			servers := []string{"a", "b", "c"}
 			tree := New(16, nil)
 			views := []*View{
-				NewView("a", all, true), NewView("a", routers.Disk, false), NewMultiNodeView(servers, all, true),
-				NewView("b", all, false), NewMultiNodeView(servers[1:], all, false), // These two open later.
+				NewView("a", allTiers, true), NewView("a", routers.Disk, false),
+				NewMultiNodeView(servers, allTiers, true),
+				NewView("b", allTiers, false), NewMultiNodeView(servers[1:], allTiers, false), // These two open later.
 			}
 			tree.Open(views[:3]...)
 			readers := make([]*router, 2*len(views))
 			for i := range readers {
 				readers[i] = newRouter(t)
-				readers[i].counts = views[i%len(views)].best
+				readers[i].countsReferences = views[i%len(views)].bestTierOnly
 			}
 			for step := range 400 {
 				hash := hashes[r.IntN(len(hashes))]
 				if tiers := routers.Tiers(r.IntN(4)) << 1; tiers == 0 {
-					delete(f.places[hash], servers[r.IntN(len(servers))])
+					delete(f.copies[hash], servers[r.IntN(len(servers))])
 				} else {
-					f.places[hash][servers[r.IntN(len(servers))]] = tiers
+					f.copies[hash][servers[r.IntN(len(servers))]] = tiers
 				}
 				if r.IntN(50) == 0 {
-					clear(f.places[hash])
+					clear(f.copies[hash])
 				}
-				tree.Tell([]routers.Chunk{f.chunk(hash)})
+				tree.Update([]routers.Chunk{f.chunk(hash)})
 				if step == 200 {
 					tree.Open(views[3:]...)
 				}
 				if i := r.IntN(len(readers)); r.IntN(3) == 0 {
-					readers[i].follow(views[i%len(views)], 1+r.IntN(500))
+					readers[i].read(views[i%len(views)], 1+r.IntN(500))
 				}
 				if i := r.IntN(len(readers)); r.IntN(50) == 0 { // a new connection, or a new leader
-					readers[i].at, readers[i].again = 0, true
+					readers[i].position, readers[i].resync = 0, true
 				}
 			}
 			for i, reader := range readers {
 				v := views[i%len(views)]
-				for !reader.follow(v, 100) {
+				for !reader.read(v, 100) {
 				}
-				want, got := f.visible(v.names, v.tiers), reader.knows()
+				want, got := f.visible(v.servers, v.tiers), reader.contents()
 				for hash, tiers := range want {
-					if v.best && tiers == all {
+					if v.bestTierOnly && tiers == allTiers {
 						want[hash] = routers.CPU
 					}
 				}
-				if !maps.Equal(got, want) || v.Told() != len(want) {
-					t.Errorf("reader %d knows %v, want %v; the view counts %d", i, got, want, v.Told())
+				if !maps.Equal(got, want) || v.Published() != len(want) {
+					t.Errorf("reader %d: got %v, want %v; the view reports %d chunks", i, got, want, v.Published())
 				}
 			}
 			for _, v := range views {
 				tree.Close(v)
 			}
 			for i, reader := range readers {
-				reader.at, reader.again = 0, true
-				for !reader.follow(views[i%len(views)], 100) {
+				reader.position, reader.resync = 0, true
+				for !reader.read(views[i%len(views)], 100) {
 				}
-				if got := reader.knows(); len(got) > 0 {
-					t.Errorf("reader %d still knows %v after the view was closed", i, got)
+				if got := reader.contents(); len(got) > 0 {
+					t.Errorf("reader %d: got %v after the view was closed, want nothing", i, got)
 				}
 			}
 			for _, hash := range hashes {
-				clear(f.places[hash])
-				tree.Tell([]routers.Chunk{f.chunk(hash)})
+				clear(f.copies[hash])
+				tree.Update([]routers.Chunk{f.chunk(hash)})
 			}
-			if len(tree.spaces)+len(tree.servers)+tree.known != 0 {
-				t.Errorf("an empty tree keeps %d spaces, %d servers and %d chunks", len(tree.spaces),
-					len(tree.servers), tree.known)
+			if len(tree.namespaces)+len(tree.servers)+tree.numChunks != 0 {
+				t.Errorf("got %d namespaces, %d servers and %d chunks, want an empty tree", len(tree.namespaces),
+					len(tree.servers), tree.numChunks)
 			}
 		})
 	}
 }
 
-// TestTree_Counts names why chunks are not told.
-func TestTree_Counts(t *testing.T) {
+func TestCounts_ClassifiesUnpublishedCopies(t *testing.T) {
 	tree := New(16, nil)
 	tree.Open(NewView("a", routers.CPU, false))
-	at := func(server string, tiers routers.Tiers) []routers.Copy {
+	on := func(server string, tiers routers.Tiers) []routers.Copy {
 		return []routers.Copy{{Server: server, Tiers: tiers}}
 	}
 	id := func(hash string) routers.ChunkID { return routers.ChunkID{Model: "m", Hash: hash} }
-	tree.Tell([]routers.Chunk{
-		{ChunkID: id("1"), Text: text(32), Copies: at("a", all)},
-		{ChunkID: id("2"), Text: text(32), Parent: "1", Copies: at("a", routers.CPU)},
-		{ChunkID: id("4"), Text: text(32), Parent: "3", Copies: at("a", routers.CPU)},
-		{ChunkID: id("5"), Text: text(32), Copies: at("b", routers.CPU)},
-		{ChunkID: id("6"), Text: text(33), Copies: at("a", routers.CPU)},
+	tree.Update([]routers.Chunk{
+		{ChunkID: id("1"), Text: tokenIDs(32), Copies: on("a", allTiers)},
+		{ChunkID: id("2"), Text: tokenIDs(32), Parent: "1", Copies: on("a", routers.CPU)},
+		{ChunkID: id("4"), Text: tokenIDs(32), Parent: "3", Copies: on("a", routers.CPU)},
+		{ChunkID: id("5"), Text: tokenIDs(32), Copies: on("b", routers.CPU)},
+		{ChunkID: id("6"), Text: tokenIDs(33), Copies: on("a", routers.CPU)},
 	})
 	if got, want := tree.Counts(), (Counts{Chunks: 5, Odd: 1, Told: 2, Broken: 2, Alone: 1}); got != want {
-		t.Errorf("%+v, want %+v", got, want)
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 
-// TestAge checks that what is gone is forgotten after a while, and that readers can know it.
-func TestAge(t *testing.T) {
+func TestAge_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	tree := New(16, nil)
-	v := NewView("a", all, false)
+	v := NewView("a", allTiers, false)
 	tree.Open(v)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: text(32),
-		Copies: []routers.Copy{{Server: "a", Tiers: all}}}
-	tree.Tell([]routers.Chunk{c})
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: tokenIDs(32),
+		Copies: []routers.Copy{{Server: "a", Tiers: allTiers}}}
+	tree.Update([]routers.Chunk{c})
 	c.Copies = nil
-	tree.Tell([]routers.Chunk{c})
-	for range keepAges {
+	tree.Update([]routers.Chunk{c})
+	for range retainedEpochs {
 		tree.Age()
 	}
-	if items, _ := v.Read(0, true, 100, nil); len(items) != 1 || items[0].First != all || items[0].Stored != 0 {
-		t.Errorf("after some time: %+v", items)
+	if items, _ := v.Read(0, true, 100, nil); len(items) != 1 || items[0].First != allTiers || items[0].Stored != 0 {
+		t.Errorf("got %+v before expiry, want one removal", items)
 	}
 	tree.Age()
 	if items, _ := v.Read(0, true, 100, nil); len(items) != 0 || v.Lost() != v.End() {
-		t.Errorf("at the end: %+v", items)
+		t.Errorf("got %+v after expiry, want no items and Lost equal to End", items)
 	}
 }
 
-func BenchmarkTell(b *testing.B) {
+func BenchmarkUpdate(b *testing.B) {
 	for _, size := range []int{100_000, 1_000_000} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
 			tree := New(16, nil)
-			v := NewView("a", all, false)
+			v := NewView("a", allTiers, false)
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
 				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
@@ -296,75 +293,121 @@ func BenchmarkTell(b *testing.B) {
 			for i := range size {
 				c := chunk(i)
 				c.Copies = at
-				tree.Tell([]routers.Chunk{c})
+				tree.Update([]routers.Chunk{c})
 			}
 			var items []Item
 			position := v.End()
 			i := 0
-			for b.Loop() { // one chunk comes and one goes, oldest prompt first but its end before its beginning
+			for b.Loop() { // stores one chunk, and evicts the last chunk of the oldest prompt
 				c, old := chunk(size+i), chunk(i/32*32+31-i%32)
 				c.Copies = at
-				tree.Tell([]routers.Chunk{c, old})
+				tree.Update([]routers.Chunk{c, old})
 				if i++; i%20 == 0 {
 					items, position = v.Read(position, false, 1<<20, items[:0])
 				}
 			}
-			b.ReportMetric(float64(tree.known), "chunks")
+			b.ReportMetric(float64(tree.numChunks), "chunks")
 		})
 	}
 }
 
 var packed = make([]byte, 512)
 
-// TestTell_NewText: the tree has the text that the source has now, and keeps no other memory.
-func TestTell_NewText(t *testing.T) {
+func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
 	tr := New(16, nil)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: text(16),
-		Copies: []routers.Copy{{Server: "s", Tiers: all}}}
-	tr.Tell([]routers.Chunk{c})
-	c.Text = text(16)
-	tr.Tell([]routers.Chunk{c})
-	if kept := tr.spaces[[2]string{"m", ""}].chunks["a"].text; &kept.Packed[0] != &c.Text.Packed[0] {
-		t.Error("the old text is kept")
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: tokenIDs(16),
+		Copies: []routers.Copy{{Server: "s", Tiers: allTiers}}}
+	tr.Update([]routers.Chunk{c})
+	c.Text = tokenIDs(16)
+	tr.Update([]routers.Chunk{c})
+	if kept := tr.namespaces[namespaceKey{"m", ""}].nodes["a"].tokens(); &kept.Packed[0] != &c.Text.Packed[0] {
+		t.Error("got the token IDs of the first update, want those of the second")
 	}
 }
 
-// TestTell_ManyChanges: only the oldest of too many changes are forgotten.
-func TestTell_ManyChanges(t *testing.T) {
-	tr, v, r := New(16, nil), NewView("s", all, false), newRouter(t)
-	tr.most = 1000
+func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
+	tr, v, r := New(16, nil), NewView("s", allTiers, false), newRouter(t)
+	tr.maxChanges = 1000
 	tr.Open(v)
-	tell := func(hash string, tiers routers.Tiers) {
-		tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: text(16),
+	update := func(hash string, tiers routers.Tiers) {
+		tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: tokenIDs(16),
 			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
 	}
-	tell("a", all)
-	for i := range tr.most {
-		tell("b", routers.CPU<<(i%2))
+	update("a", allTiers)
+	for i := range tr.maxChanges {
+		update("b", routers.CPU<<(i%2))
 	}
-	r.follow(v, 1<<20)
-	tell("a", 0)
-	tell("b", 0)
-	r.follow(v, 1<<20)
-	if known := r.knows(); len(known) > 0 || tr.changes > tr.most {
-		t.Errorf("the router knows %v after %d changes", known, tr.changes)
+	r.read(v, 1<<20)
+	update("a", 0)
+	update("b", 0)
+	r.read(v, 1<<20)
+	if known := r.contents(); len(known) > 0 || tr.numChanges > tr.maxChanges {
+		t.Errorf("got chunks %v and %d changes, want no chunks and at most %d", known, tr.numChanges, tr.maxChanges)
 	}
 }
 
-// TestRead_Removals: what is taken back has a size, too.
-func TestRead_Removals(t *testing.T) {
-	tr, v := New(16, nil), NewView("s", all, false)
+func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
+	tr, v := New(16, nil), NewView("s", allTiers, false)
 	tr.Open(v)
-	tell := func(copies ...routers.Copy) {
+	update := func(copies ...routers.Copy) {
 		for i := range 1000 {
-			tr.Tell([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: text(256),
+			tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: tokenIDs(256),
 				Copies: copies}})
 		}
 	}
-	tell(routers.Copy{Server: "s", Tiers: all})
+	update(routers.Copy{Server: "s", Tiers: allTiers})
 	at := v.End()
-	tell()
+	update()
 	if items, _ := v.Read(at, false, 1600, nil); len(items) != 100 {
-		t.Errorf("%d chunks of 16 blocks in a batch of 1600 tokens", len(items))
+		t.Errorf("got %d removals of 16 blocks in a batch of size 1600, want 100", len(items))
+	}
+}
+
+// The publisher's share of the memory budget depends on this bound. It includes the 32-byte hash.
+func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
+	const numChunks, maxBytesPerChunk = 50_000, 220
+	liveHeap := func() int64 {
+		var stats runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&stats)
+		return int64(stats.HeapAlloc)
+	}
+	before := liveHeap()
+	tr, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
+	tr.Open(v)
+	for i := range numChunks {
+		c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: fmt.Sprintf("%032d", i)}, NumTokens: 256,
+			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}
+		if i%32 > 0 {
+			c.Parent = fmt.Sprintf("%032d", i-1)
+		}
+		tr.Update([]routers.Chunk{c})
+	}
+	if got := (liveHeap() - before) / numChunks; got > maxBytesPerChunk {
+		t.Errorf("got %d bytes per chunk, want at most %d", got, maxBytesPerChunk)
+	}
+	if got := v.Published(); got != numChunks {
+		t.Errorf("got %d published chunks, want %d", got, numChunks)
+	}
+}
+
+func TestUpdate_WithholdsSubtreeIfNamerLacksTokenIDs(t *testing.T) {
+	namer := func([]byte, routers.Text) ([]uint64, []byte) { return []uint64{1}, []byte{1} }
+	tr := NewLazy(16, namer, func(id routers.ChunkID) (routers.Text, bool) {
+		if id.Hash == "2" {
+			return routers.Text{}, false
+		}
+		return tokenIDs(16), true
+	})
+	v := NewView("s", allTiers, false)
+	tr.Open(v)
+	parent := ""
+	for _, hash := range []string{"1", "2", "3"} {
+		tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: parent, NumTokens: 16,
+			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}})
+		parent = hash
+	}
+	if got := v.Published(); got != 1 {
+		t.Errorf("got %d published chunks, want only the first", got)
 	}
 }

@@ -8,260 +8,233 @@ import (
 )
 
 const (
-	// keepAges is how many calls of Age a change is kept for, after the one in which it happened.
-	keepAges = 5
-	// maxChanges is how many changes all views keep together, 50 bytes each and the hashes of
-	// chunks that are gone.
-	maxChanges = 1 << 20
+	// retainedEpochs is the number of calls to Age that a change survives.
+	retainedEpochs = 5
+	// defaultMaxChanges bounds the change logs of all views together. A change takes 32 bytes, and keeps
+	// the node of a removed chunk alive.
+	defaultMaxChanges = 1 << 20
+	// minTombstones is the number of retracted entries below which a view does not compact its entries.
+	minTombstones = 64
 )
 
-// View is what the pods of a server are to know: of each chunk, in which tiers it is told.
+// View is the set of chunks that are published for one server or multi-node engine, with the tiers of each chunk.
 //
-// Positions grow with every change. The chunks that are told have the position at which they were
-// first told, so that in this order each comes after the one before it in its prompt.
+// Every publication, tier change and retraction gets the next position. A chunk is published after its
+// parent, so position order is also prefix order.
 type View struct {
-	names   []string // IDs of the servers; several for a multi-node engine
-	tiers   routers.Tiers
-	best    bool
-	tree    *Tree     // nil before Open
-	servers []*server // in the order of names; the view is in the views of each
-	end     uint64
+	servers      []string // IDs; more than one for a multi-node engine
+	tiers        routers.Tiers
+	bestTierOnly bool
+	tree         *Tree  // nil until Tree.Open
+	end          uint64 // the last position that was assigned
 
-	told []told
-	gone int // entries of told without a chunk
+	entries       []entry // published chunks, by position
+	numTombstones int     // entries whose chunk was retracted
 
-	changes []change // that are not old yet
-	lost    uint64   // position of the last one that was forgotten
+	changes     []change // recent tier changes and retractions, by position
+	truncatedAt uint64   // position of the last change that was discarded
 }
 
-// told is a chunk that is told since a position; nil if it was taken back.
-type told struct {
-	at    uint64
-	chunk *chunk
+// entry records the position at which a chunk was published. node is nil if the chunk was retracted since.
+type entry struct {
+	position uint64
+	node     *node
 }
 
-// change is another one in the tiers of a chunk that was told since a position.
+// change records that a published chunk changed its tiers or was retracted.
 type change struct {
-	at, since uint64
-	chunk     *chunk
-	was       routers.Tiers
-	age       int
+	position      uint64
+	node          *node
+	publishedAt   uint64 // position of the publication that changed
+	previousTiers routers.Tiers
+	epoch         uint32
 }
 
-// mark is what a view tells of a chunk.
-type mark struct {
-	view  *View
-	since uint64
-	tiers routers.Tiers
-}
-
-// NewView returns a view of a server's copies in some tiers, which is empty until Tree.Open. With best, it is as llm-d
-// needs it: only the tier that routers prefer is told of each chunk, and never twice, since llm-d counts.
-func NewView(server string, tiers routers.Tiers, best bool) *View {
-	return NewMultiNodeView([]string{server}, tiers, best)
+// NewView returns a view of a server's copies in the given tiers. The view is empty until Tree.Open.
+//
+// bestTierOnly selects the behavior that llm-d needs. Only the fastest tier of each chunk is published, and
+// a block is never stored twice without a removal in between, because llm-d counts references.
+func NewView(server string, tiers routers.Tiers, bestTierOnly bool) *View {
+	return NewMultiNodeView([]string{server}, tiers, bestTierOnly)
 }
 
 // NewMultiNodeView is like NewView for an engine that stores one part of each chunk on each of several distinct
 // servers. The view contains a chunk only while all of the servers hold it.
-func NewMultiNodeView(servers []string, tiers routers.Tiers, best bool) *View {
-	return &View{names: servers, tiers: tiers, best: best}
+func NewMultiNodeView(servers []string, tiers routers.Tiers, bestTierOnly bool) *View {
+	return &View{servers: servers, tiers: tiers, bestTierOnly: bestTierOnly}
 }
 
-// Open makes views follow the tree. It looks at all chunks once.
+// Open fills the views and keeps them up to date from now on. It scans all chunks once.
 func (t *Tree) Open(views ...*View) {
-	fresh := map[*server][]*View{}
+	toFill := map[string][]*View{} // server ID -> new views
 	for _, v := range views {
-		v.tree, v.servers = t, nil
-		for _, name := range v.names {
-			s := t.server(name)
+		v.tree = t
+		t.views = append(t.views, v)
+		for _, id := range v.servers {
+			s := t.getOrCreateServer(id)
 			s.views = append(s.views, v)
-			v.servers = append(v.servers, s)
 		}
-		fresh[v.servers[0]] = append(fresh[v.servers[0]], v)
+		if first := v.servers[0]; t.servers[first].numCopies > 0 {
+			toFill[first] = append(toFill[first], v)
+		}
 	}
-	if len(views) == 0 {
+	if len(toFill) == 0 {
 		return
 	}
-	for _, s := range t.spaces {
-		for _, n := range s.chunks {
-			if !n.known || n.parent != nil {
+	for _, ns := range t.namespaces {
+		for _, n := range ns.nodes {
+			if n.parent != nil {
 				continue
 			}
-			for _, p := range n.copies {
-				for _, v := range fresh[p.server] {
-					t.refresh(n, v)
+			for _, c := range n.copies.list() {
+				for _, v := range toFill[c.Server] {
+					v.refresh(n)
 				}
 			}
 		}
 	}
 }
 
-// Close takes back everything that a view tells, for those who read it from 0 again. It does not
-// change any more.
+// Close stops updating a view. A reader that then resynchronizes from position 0 receives a removal for
+// every chunk that the view published.
 func (t *Tree) Close(v *View) {
-	for _, e := range v.told {
-		if e.chunk != nil {
-			e.chunk.unmark(v)
+	for _, e := range v.entries {
+		if e.node != nil {
+			e.node.clearPublication(v)
 		}
 	}
-	t.changes -= len(v.changes)
-	for _, s := range v.servers {
-		s.views = slices.DeleteFunc(s.views, func(o *View) bool { return o == v })
-		t.drop(s)
+	t.numChanges -= len(v.changes)
+	isClosed := func(other *View) bool { return other == v }
+	t.views = slices.DeleteFunc(t.views, isClosed)
+	for _, id := range v.servers {
+		if s := t.servers[id]; s != nil {
+			s.views = slices.DeleteFunc(s.views, isClosed)
+		}
+		t.deleteServerIfUnused(id)
 	}
 }
 
-// refresh decides anew what a view tells of a chunk, and of those behind it if they depend on it.
-func (t *Tree) refresh(n *chunk, v *View) {
-	was, is := n.mark(v).tiers, n.due(v)
+// refresh brings the publication of a chunk up to date, and those of its descendants if they depend on it.
+func (v *View) refresh(n *node) {
+	current, desired := n.publicationIn(v), v.desiredTiers(n)
 	switch {
-	case was == is:
-	case was == 0:
-		for open := []*chunk{n}; len(open) > 0; {
-			n := open[len(open)-1]
-			open = open[:len(open)-1]
-			if is := n.due(v); is != 0 {
-				v.tell(n, is)
-				for c := n.child; c != nil; c = c.next {
-					open = append(open, c)
-				}
-			}
-		}
-	case is == 0:
-		all := []*chunk{n}
-		for i := 0; i < len(all); i++ {
-			for c := all[i].child; c != nil; c = c.next {
-				if c.mark(v).tiers != 0 {
-					all = append(all, c)
-				}
-			}
-		}
-		for _, n := range slices.Backward(all) { // the last of a prompt goes first
-			t.note(v, n)
-			v.untell(n)
-		}
+	case current.tiers == desired:
+	case current.tiers == 0:
+		v.publishSubtree(n)
+	case desired == 0:
+		v.retractSubtree(n)
 	default:
-		t.note(v, n)
-		n.marks[n.marked(v)].tiers = is
+		v.logChange(n)
+		n.setPublication(publication{v, current.since, desired})
 	}
 }
 
-// due returns in which tiers a view should tell a chunk.
-func (c *chunk) due(v *View) routers.Tiers {
-	if !c.known || c.blocks == 0 || c.parent != nil && c.parent.mark(v).tiers == 0 {
+// desiredTiers returns the tiers in which the view should publish a chunk, or 0.
+func (v *View) desiredTiers(n *node) routers.Tiers {
+	if n.blocks == 0 || n.parent != nil && !n.parent.isPublishedIn(v) {
 		return 0
 	}
-	tiers := c.commonTiers(v.servers) & v.tiers
-	if v.best {
-		tiers &= -tiers // the lowest bit
+	tiers := n.copies.commonTiers(v.servers) & v.tiers
+	if v.bestTierOnly {
+		tiers &= -tiers // the lowest bit is the fastest tier
 	}
 	return tiers
 }
 
-// commonTiers returns the tiers in which all servers hold the chunk. If all hold it but have no tier in common, the
-// result is Disk, because the engine waits for its slowest part.
-func (c *chunk) commonTiers(servers []*server) routers.Tiers {
-	common := ^routers.Tiers(0)
-	for _, s := range servers {
-		tiers := c.tiersAt(s)
-		if tiers == 0 {
-			return 0
+// publishSubtree publishes root and the descendants that were waiting for it, parents first.
+func (v *View) publishSubtree(root *node) {
+	for stack := []*node{root}; len(stack) > 0; {
+		n := stack[len(stack)-1]
+		stack = stack[:len(stack)-1]
+		tiers := v.desiredTiers(n)
+		if tiers == 0 || !v.tree.computeBlockHashes(n) {
+			continue
 		}
-		common &= tiers
-	}
-	if common == 0 {
-		return routers.Disk
-	}
-	return common
-}
-
-func (c *chunk) marked(v *View) int {
-	return slices.IndexFunc(c.marks, func(m mark) bool { return m.view == v })
-}
-
-func (c *chunk) mark(v *View) mark {
-	if i := c.marked(v); i >= 0 {
-		return c.marks[i]
-	}
-	return mark{}
-}
-
-func (c *chunk) unmark(v *View) {
-	i := c.marked(v)
-	c.marks = slices.Delete(c.marks, i, i+1)
-}
-
-// tell comes after that of the chunk before. vLLM names salted ones by their salt, too, and those of an adapter by
-// that.
-func (v *View) tell(n *chunk, tiers routers.Tiers) {
-	_, adapter := routers.SplitAdapter(n.model)
-	if v.tree.name != nil && n.names == nil && n.salt == "" && adapter == "" {
-		var before []byte
-		if n.parent != nil {
-			before = n.parent.after
+		v.end++
+		v.entries = append(v.entries, entry{v.end, n})
+		n.setPublication(publication{v, v.end, tiers})
+		for child := n.firstChild; child != nil; child = child.nextSibling {
+			stack = append(stack, child)
 		}
-		n.names, n.after = v.tree.name(before, n.text)
 	}
-	v.end++
-	v.told = append(v.told, told{v.end, n})
-	n.marks = append(n.marks, mark{v, v.end, tiers})
 }
 
-func (v *View) untell(n *chunk) {
-	i, _ := slices.BinarySearchFunc(v.told, n.mark(v).since, func(e told, at uint64) int {
-		return cmp.Compare(e.at, at)
+// retractSubtree retracts root and its published descendants, children first.
+func (v *View) retractSubtree(root *node) {
+	subtree := []*node{root}
+	for i := 0; i < len(subtree); i++ {
+		for child := subtree[i].firstChild; child != nil; child = child.nextSibling {
+			if child.isPublishedIn(v) {
+				subtree = append(subtree, child)
+			}
+		}
+	}
+	for _, n := range slices.Backward(subtree) {
+		v.logChange(n)
+		v.entries[v.searchEntries(n.publicationIn(v).since)].node = nil
+		v.numTombstones++
+		n.clearPublication(v)
+	}
+	if v.numTombstones > max(minTombstones, len(v.entries)/4) {
+		v.entries = slices.DeleteFunc(v.entries, func(e entry) bool { return e.node == nil })
+		v.numTombstones = 0
+	}
+}
+
+// searchEntries returns the index of the first entry at or after a position.
+func (v *View) searchEntries(position uint64) int {
+	i, _ := slices.BinarySearchFunc(v.entries, position, func(e entry, position uint64) int {
+		return cmp.Compare(e.position, position)
 	})
-	v.told[i].chunk = nil
-	n.unmark(v)
-	if v.gone++; v.gone > 64 && v.gone > len(v.told)/2 {
-		v.told = slices.DeleteFunc(v.told, func(e told) bool { return e.chunk == nil })
-		v.gone = 0
-	}
+	return i
 }
 
-// note remembers what a chunk was until now.
-func (t *Tree) note(v *View, n *chunk) {
-	m := n.mark(v)
+// searchChanges returns the index of the first change at or after a position.
+func (v *View) searchChanges(position uint64) int {
+	i, _ := slices.BinarySearchFunc(v.changes, position, func(c change, position uint64) int {
+		return cmp.Compare(c.position, position)
+	})
+	return i
+}
+
+// logChange records the publication of a chunk before it is modified.
+func (v *View) logChange(n *node) {
+	p := n.publicationIn(v)
 	v.end++
-	v.changes = append(v.changes, change{v.end, m.since, n, m.tiers, t.age})
-	t.changes++
+	v.changes = append(v.changes,
+		change{position: v.end, node: n, publishedAt: p.since, previousTiers: p.tiers, epoch: v.tree.epoch})
+	v.tree.numChanges++
 }
 
-// Age forgets changes that are older than the last few calls. Readers that have not come to them
-// yet never hear that those chunks are gone.
+// Age starts a new epoch and discards the changes that are more than five epochs old. A reader that has
+// not consumed a discarded change never receives its removal.
 func (t *Tree) Age() {
-	t.age++
-	t.forgetChanges(func(all []change) int {
-		young := slices.IndexFunc(all, func(c change) bool { return c.age+keepAges >= t.age })
-		if young < 0 {
-			return len(all)
+	t.epoch++
+	t.truncateChanges(func(changes []change) int {
+		firstKept := slices.IndexFunc(changes, func(c change) bool { return c.epoch+retainedEpochs >= t.epoch })
+		if firstKept < 0 {
+			return len(changes)
 		}
-		return young
+		return firstKept
 	})
 }
 
-// forgetChanges forgets the first changes of each view, as many as old returns.
-func (t *Tree) forgetChanges(old func(all []change) int) {
-	for _, s := range t.servers {
-		for _, v := range s.views {
-			if v.servers[0] != s {
-				continue // Trim the view of a multi-node engine only once.
-			}
-			if n := old(v.changes); n > 0 {
-				v.lost = v.changes[n-1].at
-				v.changes = slices.Delete(v.changes, 0, n)
-				t.changes -= n
-			}
+// truncateChanges discards the oldest changes of every view. count returns how many to discard.
+func (t *Tree) truncateChanges(count func([]change) int) {
+	for _, v := range t.views {
+		if n := count(v.changes); n > 0 {
+			v.truncatedAt = v.changes[n-1].position
+			v.changes = slices.Clone(v.changes[n:]) // releases the memory of a burst
+			t.numChanges -= n
 		}
 	}
 }
 
-// Told returns how many chunks are told.
-func (v *View) Told() int { return len(v.told) - v.gone }
+// Published returns the number of published chunks.
+func (v *View) Published() int { return len(v.entries) - v.numTombstones }
 
-// End returns the position of the last change.
+// End returns the view's latest position.
 func (v *View) End() uint64 { return v.end }
 
-// Lost returns the position of the last change that is forgotten. Readers that were not as far
-// have missed it.
-func (v *View) Lost() uint64 { return v.lost }
+// Lost returns the position of the last discarded change. A reader at an earlier position has missed it.
+func (v *View) Lost() uint64 { return v.truncatedAt }
