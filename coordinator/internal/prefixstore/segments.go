@@ -261,7 +261,8 @@ func (s *Store) markWritten(written *segment) {
 	}
 	s.backlog = slices.Delete(s.backlog, 0, 1)
 	s.cached = append(s.cached, written)
-	for int64(len(s.cached))*segmentSize > s.opts.Memory/4 {
+	// The cache is small, because the kernel's page cache serves the same reads without growing the heap.
+	for int64(len(s.cached))*segmentSize > s.opts.Memory/16 {
 		s.cached[0].data = nil
 		s.cached = slices.Delete(s.cached, 0, 1)
 	}

@@ -26,9 +26,9 @@ type Options struct {
 	Path string
 	// Budget limits the size of the file, in bytes.
 	Budget int64
-	// Memory limits the token IDs in memory, in bytes: a quarter for recently written segments, and the rest for
-	// segments that wait for the disk. The fragment index has a separate limit of the same size. 0 means no cache, and
-	// no limit for the fragment index.
+	// Memory limits the token IDs in memory, in bytes: a sixteenth for recently written segments, and three
+	// quarters for segments that wait for the disk. The fragment index has a separate limit of the same size. 0 means
+	// no cache, and no limit for the fragment index.
 	Memory int64
 	// Hash verifies parents. See also SetHash.
 	Hash HashFunc
