@@ -58,7 +58,9 @@ func (r *simReplica) startApp(l *simLife, n *Node, o *Options) {
 		ID: r.id, Node: n, State: l.machine.FSM, Directory: l.machine.directory, Logger: o.Logger.Named(r.id),
 		Context: ctx,
 	})
-	o.SnapshotInterval = 2 * time.Second
+	// Digests and snapshots are costly, and the other scenarios cover them densely.
+	l.machine.digestInterval = 256
+	o.SnapshotInterval = 5 * time.Second
 	o.LeaderTasks = parts.LeaderTasks
 	o.PeerHandlers = parts.PeerHandlers
 	for _, serve := range parts.Services {

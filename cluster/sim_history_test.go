@@ -260,6 +260,8 @@ type recorder struct {
 	directory *directory.Directory // of the coordinator plane
 	node      string
 	h         *history
+	// digestInterval is the number of entries between two periodic comparisons of the digest.
+	digestInterval uint64
 
 	// of raft's FSM goroutine
 	last  uint64
@@ -276,24 +278,24 @@ func newSimState(d *directory.Directory) *fsm.FSM {
 
 func newRecorder(node string, h *history) *recorder {
 	d := &directory.Directory{}
-	return &recorder{FSM: newSimState(d), directory: d, node: node, h: h}
+	return &recorder{FSM: newSimState(d), directory: d, node: node, h: h, digestInterval: 64}
 }
 
 // checkpoint reports whether the digest after an entry is compared: after every
 // lease (by which tests mark a place), after what begins a term, and now and then.
-func checkpoint(log *raft.Log) bool {
+func (r *recorder) checkpoint(log *raft.Log) bool {
 	if log.Type != raft.LogCommand || len(log.Data) == 0 {
 		return false
 	}
 	t := fsm.Type(log.Data[0])
-	return t == fsm.TypeLease || t == fsm.TypeTermBegin || log.Index%64 == 0
+	return t == fsm.TypeLease || t == fsm.TypeTermBegin || log.Index%r.digestInterval == 0
 }
 
 func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
 	out := make([]any, 0, len(logs))
 	for begin := 0; begin < len(logs); {
 		end := begin
-		for end < len(logs) && !checkpoint(logs[end]) {
+		for end < len(logs) && !r.checkpoint(logs[end]) {
 			end++
 		}
 		end = min(end+1, len(logs))
@@ -309,7 +311,7 @@ func (r *recorder) ApplyBatch(logs []*raft.Log) []any {
 			r.last = log.Index
 			r.h.applied(r.node, log, results[i])
 		}
-		if checkpoint(part[len(part)-1]) {
+		if r.checkpoint(part[len(part)-1]) {
 			index, d := r.FSM.Digest()
 			r.h.digest(r.node, index, d)
 		}
