@@ -13,6 +13,9 @@ import (
 const (
 	// firstEventsWait is how long after its registration a server may take to send its first events.
 	firstEventsWait = 10 * time.Second
+	// restoredServerWait is how long after a restore a server may take to register again. LMCache needs two
+	// heartbeat intervals.
+	restoredServerWait = 30 * time.Second
 	// confirmationWait is how long a drain that has nothing left to copy waits for copies to be confirmed.
 	confirmationWait = time.Minute
 )
@@ -91,6 +94,9 @@ func (d *drainRun) checkDrainable(ctx context.Context) error {
 		// The registration's age depends on another replica's clock, so wait briefly in any case.
 		waited := time.Since(began) >= firstEventsWait ||
 			time.Since(began) >= directory.ReportLag && registrationAge(server) >= firstEventsWait
+		if server.Unverified() {
+			waited = time.Since(began) >= restoredServerWait
+		}
 		if registered && (waited || d.directory.IndexState(id) != directory.IndexUnknown) {
 			d.server = server
 			break
@@ -98,6 +104,10 @@ func (d *drainRun) checkDrainable(ctx context.Context) error {
 		if err := d.sleep(ctx, jobPollInterval); err != nil {
 			return err
 		}
+	}
+	if d.server.Unverified() {
+		return jobErrorf(causeNoReports, "MP server %s has not registered with this cluster since the restore of a "+
+			"backup, so its contents are unknown; check that it is running and uses this cluster", Quote(id))
 	}
 	d.ownStatus = d.client.status(ctx, d.server)
 	if d.directory.IndexState(id) == directory.IndexUnknown {

@@ -638,3 +638,20 @@ func TestDrain_NoticesLostDeleteOnHolderWithUnindexedKeys(t *testing.T) {
 		}
 	})
 }
+
+func TestDrain_AfterRestoreWaitsForTheServerToRegisterAgain(t *testing.T) {
+	for running, want := range map[bool]string{
+		true:  "done, copied 400, saved 1.00, index incomplete",
+		false: "failed no_reports, copied 0, saved 0.00",
+	} {
+		withJobFleet(t, 2, nil, func(f *jobFleet) {
+			f.store(0, 1, 1)
+			time.Sleep(firstEventsWait)
+			f.dir.Doubt()
+			if !running {
+				f.check(f.sim.Server(0).Kill())
+			}
+			f.wantResult(f.drain(0), want)
+		})
+	}
+}

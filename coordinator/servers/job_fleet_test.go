@@ -177,7 +177,7 @@ func (f *jobFleet) serveCoordinator(w http.ResponseWriter, r *http.Request) {
 	case r.Method == http.MethodDelete:
 		f.state.Commit(f.t, coordinator.EncodeDeregister(id, 0, nowMicros()))
 	case strings.HasSuffix(r.URL.Path, "/heartbeat"):
-		if _, registered := f.dir.Server(id); !registered {
+		if _, registered := f.dir.Server(id); !registered || f.dir.Unverified(id) {
 			w.WriteHeader(http.StatusNotFound)
 		}
 	}
