@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"sync"
@@ -33,6 +34,9 @@ import (
 //	go test -run TestSim_Jobs ./cluster -sim.runs 500
 //	go test -run TestSim_Jobs ./cluster -sim.seed 7 -count 20
 func TestSim_Jobs(t *testing.T) {
+	// The live heap is small, so the default setting would collect garbage far too often.
+	gcPercent := debug.SetGCPercent(800)
+	t.Cleanup(func() { debug.SetGCPercent(gcPercent) })
 	var total jobCounters
 	t.Cleanup(func() { checkJobCoverage(t, &total) })
 	cluster.RunSimSeeds(t, 6, func(t *testing.T, seed uint64) {
