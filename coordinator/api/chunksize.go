@@ -52,7 +52,7 @@ var bodyChunkSize = rest.Schema{
 func (s *Server) bindChunkSize(w http.ResponseWriter, r *http.Request, vs rest.Values) (err error) {
 	size, fleetSize := vs["chunk_size"].Int(), s.opts.Directory.ChunkSize()
 	if fleetSize == 0 {
-		if err := s.allowed(r, "", size); err != nil {
+		if err := s.checkMinChunkSize(r, "", size); err != nil {
 			return err
 		}
 		fleetSize, err = propose(s, w, r, bindTimeout, fmt.Sprintf("setting the chunk size to %d", size),
@@ -65,15 +65,15 @@ func (s *Server) bindChunkSize(w http.ResponseWriter, r *http.Request, vs rest.V
 			s.Logger.Info("fleet chunk size set", "chunk_size", size, "asked_by", s.describeSender(r, ""))
 		}
 	}
-	if err := s.agree(w, r, "", fleetSize, size); err != nil {
+	if err := s.reconcileChunkSize(w, r, "", fleetSize, size); err != nil {
 		return err
 	}
 	return s.writeChunkSize(w, size)
 }
 
-// agree returns a 409 error if a server's chunk size differs from the fleet's. If no server is registered, it first
-// tries to change the fleet's chunk size to the server's.
-func (s *Server) agree(w http.ResponseWriter, r *http.Request, id string, fleetSize, size int64) error {
+// reconcileChunkSize returns a 409 error if a server's chunk size differs from the fleet's. If no server is registered,
+// it first tries to change the fleet's chunk size to the server's.
+func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id string, fleetSize, size int64) error {
 	if fleetSize == size {
 		return nil
 	}
@@ -85,7 +85,7 @@ func (s *Server) agree(w http.ResponseWriter, r *http.Request, id string, fleetS
 		}
 	}
 	if fleetSize != size {
-		return s.conflict(r, id, otherSize(fleetSize, size))
+		return s.rejectChunkSize(r, id, chunkSizeMismatch(fleetSize, size))
 	}
 	return nil
 }
@@ -142,9 +142,9 @@ func (s *Server) changeChunkSize(w http.ResponseWriter, r *http.Request, size in
 	return result, nil
 }
 
-// allowed returns a 409 error if the fleet has no chunk size yet and size is below the minimum (Options.ChunkSize).
-// This replica may be lagging, so it catches up before it rejects the size.
-func (s *Server) allowed(r *http.Request, id string, size int64) error {
+// checkMinChunkSize returns a 409 error if the fleet has no chunk size yet and size is below the minimum
+// (Options.ChunkSize). This replica may be lagging, so it catches up before it rejects the size.
+func (s *Server) checkMinChunkSize(r *http.Request, id string, size int64) error {
 	if size >= s.opts.ChunkSize || s.opts.Directory.ChunkSize() != 0 {
 		return nil
 	}
@@ -154,19 +154,19 @@ func (s *Server) allowed(r *http.Request, id string, size int64) error {
 	if s.opts.Directory.ChunkSize() != 0 {
 		return nil
 	}
-	return s.conflict(r, id, fmt.Sprintf("Chunk size %d is smaller than the coordinator's configured minimum %d", size,
-		s.opts.ChunkSize))
+	return s.rejectChunkSize(r, id,
+		fmt.Sprintf("Chunk size %d is smaller than the coordinator's configured minimum %d", size, s.opts.ChunkSize))
 }
 
-// otherSize returns LMCache's message for a chunk size that differs from the fleet's.
-func otherSize(fleetSize, size int64) string {
+// chunkSizeMismatch returns LMCache's message for a chunk size that differs from the fleet's.
+func chunkSizeMismatch(fleetSize, size int64) string {
 	return fmt.Sprintf("Coordinator is already bound to chunk size %d; use a separate coordinator for a fleet "+
 		"requiring chunk size %d", fleetSize, size)
 }
 
-// conflict returns the 409 error for a rejected chunk size. It also logs the server and the reason, because the
+// rejectChunkSize returns the 409 error for a rejected chunk size. It also logs the server and the reason, because the
 // server's own log shows only the status.
-func (s *Server) conflict(r *http.Request, id, detail string) error {
+func (s *Server) rejectChunkSize(r *http.Request, id, detail string) error {
 	s.Logger.Warn("MP server rejected because of its chunk size; its engines cannot start, or it stays unregistered; "+
 		"kvctrld chunk-size changes the fleet's chunk size", "server", s.describeSender(r, id), "reason", detail)
 	return &rest.Problem{Code: rest.CodeConflict, Detail: detail, Plain: true}

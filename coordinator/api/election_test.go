@@ -218,13 +218,13 @@ func TestChanges_UnknownOutcome(t *testing.T) {
 		status             int
 		advice             string
 	}{
-		{"POST", "/instances", server1, 503, sendAgain},
-		{"PUT", "/quota/a", `{"limit_gb":1}`, 504, sendAgain},
-		{"DELETE", "/quota/a", "", 504, sendAgain},
-		{"PUT", "/quota/config", `{"default_limit_gb":1}`, 504, sendAgain},
-		{"POST", "/cache/pins", prompt + `,"ttl_seconds":600}`, 504, sendAgain},
-		{"POST", "/cache/pins", prompt + "}", 504, lookFirst},
-		{"DELETE", "/cache/pins", prompt + "}", 504, lookFirst},
+		{"POST", "/instances", server1, 503, adviceRetry},
+		{"PUT", "/quota/a", `{"limit_gb":1}`, 504, adviceRetry},
+		{"DELETE", "/quota/a", "", 504, adviceRetry},
+		{"PUT", "/quota/config", `{"default_limit_gb":1}`, 504, adviceRetry},
+		{"POST", "/cache/pins", prompt + `,"ttl_seconds":600}`, 504, adviceRetry},
+		{"POST", "/cache/pins", prompt + "}", 504, adviceCheckPins},
+		{"DELETE", "/cache/pins", prompt + "}", 504, adviceCheckPins},
 	} {
 		node := &faulty{submitted: func() error { return cluster.ErrUnknownOutcome }}
 		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {

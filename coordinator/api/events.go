@@ -99,7 +99,7 @@ func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
 	}
 	seen, cancel := context.WithTimeout(ctx, eventsSeen)
 	defer cancel()
-	s.see(seen, w, answer.Index)
+	s.awaitApplied(seen, w, answer.Index)
 	response := count(answer.Verdicts)
 	response.Limit = s.firstExceededLimit(batches, answer.Verdicts)
 	return s.WriteJSON(w, http.StatusOK, response)

@@ -65,11 +65,11 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 		server.ID = "mp-" + hex.EncodeToString(id[:])
 	}
 	if size != 0 {
-		if err := s.allowed(r, server.ID, size); err != nil {
+		if err := s.checkMinChunkSize(r, server.ID, size); err != nil {
 			return err
 		}
 		if bound := s.opts.Directory.ChunkSize(); bound != 0 {
-			if err := s.agree(w, r, server.ID, bound, size); err != nil {
+			if err := s.reconcileChunkSize(w, r, server.ID, bound, size); err != nil {
 				return err // servers ask again every 5 s
 			}
 		}
@@ -84,7 +84,7 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 	case err != nil:
 		return err
 	case got.Bound != 0:
-		return s.conflict(r, server.ID, otherSize(got.Bound, size))
+		return s.rejectChunkSize(r, server.ID, chunkSizeMismatch(got.Bound, size))
 	case got.Full:
 		return errRegistrationLimit(server.ID)
 	case got.Late:
@@ -158,7 +158,7 @@ func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Durati
 	if storage {
 		entry = coordinator.EncodeForget(id, at)
 	}
-	_, err := propose(s, w, r, wait, fmt.Sprintf("removal of %q", id), entry, done)
+	_, err := propose(s, w, r, wait, fmt.Sprintf("removal of %q", id), entry, noResult)
 	return err
 }
 

@@ -203,9 +203,9 @@ func (s *Server) pinObject(w http.ResponseWriter, r *http.Request, spec *pinSpec
 		Scope: scopeOf(&spec.prompt), Prompt: directory.DigestPrompt(spec.prompt.Tokens),
 		Until: spec.lease.Until, Renew: spec.lease.Renew, LeaseShare: s.opts.LeaseShare,
 	}
-	retryAdvice := sendAgain
+	retryAdvice := adviceRetry
 	if spec.id == "" && spec.lease.Until == 0 {
-		retryAdvice = lookFirst
+		retryAdvice = adviceCheckPins
 	}
 	var result directory.PinResult
 	var numChunks int
@@ -232,7 +232,7 @@ func (s *Server) pinObject(w http.ResponseWriter, r *http.Request, spec *pinSpec
 		if request.Payload, err = s.uploadPayload(w, r, payload); err != nil {
 			return 0, err
 		}
-		result, err = change(s, w, r, fmt.Sprintf("a pin of %d chunks", numChunks), retryAdvice,
+		result, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("a pin of %d chunks", numChunks), retryAdvice,
 			coordinator.EncodePin(request), coordinator.DecodePinResult)
 		if err == nil && spec.requestKey != "" && result.Status == directory.PinOK {
 			if result.ID == "" {

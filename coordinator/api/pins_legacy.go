@@ -67,7 +67,8 @@ func (s *Server) changeLegacyCounts(w http.ResponseWriter, r *http.Request, keys
 	return inParts(keys, coordinator.MaxPinned, status, func(part []chunks.Key) error {
 		entry := coordinator.EncodePins(number, part, delta)
 		number++
-		_, err := change(s, w, r, fmt.Sprintf("a change of %d pins", len(part)), lookFirst, entry, decode)
+		_, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("a change of %d pins", len(part)), adviceCheckPins,
+			entry, decode)
 		if errors.Is(err, coordinator.ErrFull) {
 			return tooManyPins()
 		}
@@ -86,7 +87,7 @@ func (s *Server) leaseLegacy(w http.ResponseWriter, r *http.Request, salt string
 		}
 	}
 	err = inParts(keys, coordinator.MaxLeased, "leased", func(part []chunks.Key) error {
-		result, err := change(s, w, r, fmt.Sprintf("a lease of %d keys", len(part)), sendAgain,
+		result, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("a lease of %d keys", len(part)), adviceRetry,
 			coordinator.EncodeLease(rand.Uint64(), part, lease, limit), coordinator.DecodeLeased)
 		switch {
 		case err != nil:

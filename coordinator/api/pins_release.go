@@ -71,9 +71,9 @@ func (s *Server) unpin(w http.ResponseWriter, r *http.Request, vs rest.Values) e
 func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *wire.Lookup, key string,
 	mustBePinned bool) (pinResponse, error) {
 	dir, scope, digest := s.opts.Directory, scopeOf(prompt), directory.DigestPrompt(prompt.Tokens)
-	number, retryAdvice := requestNumber("release", key, prompt), sendAgain
+	number, retryAdvice := requestNumber("release", key, prompt), adviceRetry
 	if key == "" {
-		retryAdvice = lookFirst
+		retryAdvice = adviceCheckPins
 	}
 	var status directory.PinStatus
 	var numChunks int
@@ -101,8 +101,8 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 				return 0, err
 			}
 		}
-		status, err = change(s, w, r, fmt.Sprintf("the release of a pin of %d chunks", numChunks), retryAdvice,
-			coordinator.EncodeRelease(request), coordinator.DecodePinStatus)
+		status, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("the release of a pin of %d chunks", numChunks),
+			retryAdvice, coordinator.EncodeRelease(request), coordinator.DecodePinStatus)
 		return status, err
 	})
 	if err == nil && mustBePinned && status == directory.PinNotFound {
@@ -160,7 +160,7 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, id, key str
 			return 0, pinConflict(id)
 		}
 		var err error
-		status, err = change(s, w, r, fmt.Sprintf("the release of pin %q", id), sendAgain,
+		status, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("the release of pin %q", id), adviceRetry,
 			coordinator.EncodeRelease(request), coordinator.DecodePinStatus)
 		return status, err
 	})

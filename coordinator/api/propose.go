@@ -40,20 +40,21 @@ func propose[T any](s *Server, w http.ResponseWriter, r *http.Request, timeout t
 	if err != nil {
 		return result, s.writeError(ctx, w, r, description, timeout, err)
 	}
-	s.see(ctx, w, applied.Index)
+	s.awaitApplied(ctx, w, applied.Index)
 	return decode(applied.Result)
 }
 
-// change is propose for an operator's write. It first waits until this replica has caught up. An unknown outcome
-// becomes 504, because clients take 503 to mean that nothing changed. advice tells the client what to do after a 504.
-func change[T any](s *Server, w http.ResponseWriter, r *http.Request, description, advice string, entry []byte,
-	decode func(result any) (T, error)) (result T, err error) {
+// proposeOperatorWrite is propose for an operator's write. It first waits until this replica has caught up. An unknown
+// outcome becomes 504, because clients take 503 to mean that nothing changed. advice tells the client what to do after
+// a 504.
+func proposeOperatorWrite[T any](s *Server, w http.ResponseWriter, r *http.Request, description, advice string,
+	entry []byte, decode func(result any) (T, error)) (result T, err error) {
 	if err := s.requireCaughtUp(w, r, description); err != nil {
 		return result, err
 	}
 	result, err = propose(s, w, r, replica.DefaultHold, description, entry, decode)
 	if p, ok := errors.AsType[*rest.Problem](err); ok && p.Code == rest.CodeUnknownOutcome {
-		detail := strings.TrimSuffix(p.Detail, sendAgain) + advice
+		detail := strings.TrimSuffix(p.Detail, adviceRetry) + advice
 		return result, &rest.Problem{Code: rest.CodeTimeout, Plain: true, Detail: detail}
 	}
 	return result, err
@@ -61,12 +62,12 @@ func change[T any](s *Server, w http.ResponseWriter, r *http.Request, descriptio
 
 // Advice for a client whose write has an unknown outcome.
 const (
-	sendAgain = "the request is idempotent, so send it again"
-	lookFirst = "pins without an ID are counted, so check GET /cache/pins before you send it again"
+	adviceRetry     = "the request is idempotent, so send it again"
+	adviceCheckPins = "pins without an ID are counted, so check GET /cache/pins before you send it again"
 )
 
-// done is the decoder for entries that have no result.
-func done(any) (struct{}, error) { return struct{}{}, nil }
+// noResult is the decoder for entries that have no result.
+func noResult(any) (struct{}, error) { return struct{}{}, nil }
 
 // commitEntry submits an idempotent entry until it is applied, it is rejected, or ctx ends.
 func (s *Server) commitEntry(ctx context.Context, entry []byte) (cluster.Applied, error) {
@@ -182,9 +183,9 @@ func (s *Server) withCatchUp(routes []replica.Route) []replica.Route {
 	return routes
 }
 
-// see waits until this replica has applied the entry at index or ctx ends. It then sets the response headers to an
-// index that includes the entry.
-func (s *Server) see(ctx context.Context, w http.ResponseWriter, index uint64) {
+// awaitApplied waits until this replica has applied the entry at index or ctx ends. It then sets the response headers
+// to an index that includes the entry.
+func (s *Server) awaitApplied(ctx context.Context, w http.ResponseWriter, index uint64) {
 	_, _ = s.opts.Node.Read(ctx, cluster.Read{MinIndex: index})
 	s.SetPlace(w.Header())
 	if s.opts.State.Applied() < index {
@@ -204,7 +205,7 @@ func (s *Server) writeError(ctx context.Context, w http.ResponseWriter, r *http.
 	switch {
 	case errors.Is(err, cluster.ErrUnknownOutcome):
 		return &rest.Problem{Code: rest.CodeUnknownOutcome, Plain: true,
-			Detail: fmt.Sprintf("%s may or may not have been applied (%v): %s", description, err, sendAgain)}
+			Detail: fmt.Sprintf("%s may or may not have been applied (%v): %s", description, err, adviceRetry)}
 	case ctx.Err() == nil:
 		return err
 	case errors.Is(err, cluster.ErrLevel):

@@ -122,7 +122,7 @@ func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err := wire.CheckSalt(salt); err != nil {
 		return badRequest(err.Error())
 	}
-	_, err := change(s, w, r, fmt.Sprintf("the quota of %q", salt), sendAgain,
+	_, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the quota of %q", salt), adviceRetry,
 		coordinator.EncodeQuota(salt, int64(vs["limit_gb"].Float*gib)), coordinator.DecodeQuota)
 	if errors.Is(err, coordinator.ErrFull) {
 		return rest.Problemf(rest.CodeBusy, "cannot add a quota for %q: the limit is %d quotas, with %d MiB of "+
@@ -141,7 +141,7 @@ func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {
 	}
 	salt, status := saltInPath(r), "not_found"
 	if wire.CheckSalt(salt) == nil { // an invalid salt cannot have a quota
-		existed, err := change(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), sendAgain,
+		existed, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), adviceRetry,
 			coordinator.EncodeQuota(salt, directory.None), coordinator.DecodeQuota)
 		if err != nil {
 			return err
@@ -179,7 +179,8 @@ func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest
 		size = int64(limit.Float * gib)
 		response.Limit = new(rest.Float(limit.Float))
 	}
-	_, err := change(s, w, r, "the default quota", sendAgain, coordinator.EncodeDefaultQuota(size), done)
+	_, err := proposeOperatorWrite(s, w, r, "the default quota", adviceRetry,
+		coordinator.EncodeDefaultQuota(size), noResult)
 	if err != nil {
 		return err
 	}
