@@ -125,7 +125,7 @@ func (d *Directory) CutOff() map[string]Copying {
 	d.pruneNotes()
 	all := map[string]Copying{}
 	for id, note := range d.dropped {
-		if c, reports := d.streams.get(id); d.servers.has(id) && !(reports && c.Renewed) {
+		if c, reports := d.streams.get(id); d.servers.has(id) && !(reports && d.awaitsReport(c)) {
 			all[id] = note.Copying
 		}
 	}
