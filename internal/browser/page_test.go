@@ -100,6 +100,7 @@ func screenshot(t *testing.T, p *Page, name string) {
 	if *shots == "" {
 		return
 	}
+	p.Await(`$("health").className === "health good" && performance.now() - snapshot.at < refreshIntervalMs`)
 	if err := p.Shoot(filepath.Join(*shots, name)); err != nil {
 		t.Fatal(err)
 	}
@@ -309,9 +310,9 @@ func TestPage_ServersScreenshot(t *testing.T) {
 	simulate(t, "--coordinator", r.URL(""), "--instances", "4", "--prompt", "0..1023", "--name", "mp-")
 	p := b.Open(r.URL("/"), 1440, 900)
 	p.Await(rows("fleet") + `.filter(r => /healthy/.test(r)).length === 4`)
+	sendLookups(t, r.URL("/directory/match"), "token_ids")
 	p.Do(`request("/instances/mp-3/drain", {method: "POST", body: {}})`)
 	p.Await(rows("fleet") + `.some(r => /drained/.test(r))`)
-	sendLookups(t, r.URL("/directory/match"), "token_ids")
 	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
 	p.Await(`$("found").querySelector("table")`)
 	screenshot(t, p, "page-servers.png")

@@ -129,7 +129,7 @@ const unsavedReasons = {
 function jobProgress(job) {
   if (job.copied_bytes === undefined) return [];
   const figures = [`${bytes(job.copied_bytes)} copied`];
-  if (job.left_bytes > 0) figures.push(`${bytes(job.left_bytes)} remaining`);
+  if (job.left_bytes > 0) figures.push(`${bytes(job.left_bytes)} ${job.finished_us ? "not copied" : "remaining"}`);
   if (typeof job.saved_fraction === "number") figures.push(`${percent(job.saved_fraction)} saved`);
   return [
     el("div", figures.join(", ")),
