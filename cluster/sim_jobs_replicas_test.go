@@ -59,7 +59,8 @@ func (r *replicaSet) startProcess(p cluster.SimProcess) cluster.SimParts {
 func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.RoundTripper,
 ) (http.Handler, cluster.SimParts) {
 	const tokenMemory = 1 << 20
-	tokenFeed, err := feed.New(feed.Options{
+	// The feed gives the prefix store the hash function with which it verifies parents.
+	_, err := feed.New(feed.Options{
 		Directory: p.Directory, HashAlgorithm: tokens.Blake3, TextMemory: tokenMemory,
 	})
 	if err != nil {
@@ -75,7 +76,6 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	commander := servers.NewCommander(servers.Options{
 		Log: p.Node, Leader: p.Node, Registry: p.State.Registry, Directory: p.Directory, Client: client,
 		Eviction: servers.Eviction{Every: 5 * time.Second, Ratio: 0.2, Watermark: 1},
-		Texts:    func() (servers.Texts, error) { return tokenFeed.Texts() },
 		Logger:   p.Logger,
 	})
 	healer := heal.New(heal.Options{Log: p.Node, Directory: p.Directory, Servers: client, Logger: p.Logger})

@@ -173,8 +173,9 @@ func (r *remote) look() error {
 		faults = append(faults, fmt.Errorf("%s. %s", s.describeFailure(), connectionAdvice(s.err)))
 	}
 	if gone {
-		faults = append(faults,
-			errors.New("To start a local replica, run kvctrld serve. For a remote cluster, set --addr or KVCTRL_ADDR."))
+		const advice = "To start a local replica, run kvctrld serve. For a remote cluster, set --addr or KVCTRL_ADDR."
+		//lint:ignore ST1005 The advice is printed as a line of its own, and is never wrapped in another error.
+		faults = append(faults, errors.New(advice))
 	}
 	r.nobody = errors.Join(faults...)
 	return r.nobody

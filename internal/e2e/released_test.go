@@ -76,6 +76,11 @@ func TestReleased_Flags(t *testing.T) {
 	}
 }
 
+// correctedSchemas matches the differences from a release that correct a wrong result. Releases accepted any chunk
+// size, although a huge one crashed every replica on a lookup. They reported a worth of 0 where it is unknown.
+var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` +
+	`/Worth/properties/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
+
 // TestReleased_REST: every route, parameter and field of a release is there, of the same type.
 func TestReleased_REST(t *testing.T) {
 	t.Parallel()
@@ -83,8 +88,7 @@ func TestReleased_REST(t *testing.T) {
 		now := parse(t, text(t, r, "/openapi.json"))
 		for release, then := range released(t, "openapi"+kind+".json") {
 			for _, m := range missing("", parse(t, then), now) {
-				// Releases accepted any chunk size, although a huge one crashed every replica on a lookup.
-				if !strings.Contains(m, "/properties/chunk_size/maximum is ") {
+				if !correctedSchemas.MatchString(m) {
 					t.Errorf("since %s: %s", release, m)
 				}
 			}
