@@ -20,7 +20,7 @@ func (s *Schedule) Metrics() prometheus.Collector {
 			scrape.Gauge, func(f Figures) float64 { return float64(f.Size) }),
 		one("kvctrl_backups_total", "Scheduled backups written successfully.",
 			scrape.Counter, func(f Figures) float64 { return float64(f.Made) }),
-		one("kvctrl_backup_failures_total", "Scheduled backups that failed. The replica logs the cause.",
+		one("kvctrl_backup_failures_total", "Number of scheduled backups that failed. The replica logs the cause.",
 			scrape.Counter, func(f Figures) float64 { return float64(f.Failures) }),
 	})
 }

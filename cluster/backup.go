@@ -205,7 +205,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 			n.log.Warn("cannot abort a stalled restore; will retry", "error", err)
 			continue
 		}
-		n.log.Warn("stalled restore aborted: no more backup data arrived",
+		n.log.Warn("aborted a restore because the backup upload stalled",
 			"bytes", received, "waited", replaceIdle)
 	}
 	return nil
@@ -229,7 +229,8 @@ func (n *Node) markBackupLossy(ctx context.Context) error {
 		return err
 	}
 	if level := n.level(); level < fsm.PlaneLevel {
-		n.log.Warn("backup restored, but this format level cannot mark the index as incomplete", "level", level,
+		n.log.Warn("cannot mark the restored cache index as incomplete at the current data format level",
+			"level", level,
 			"hint", "restart the engines, or start this replica without --format-level")
 		return nil // the next term does it, if the level allows it then
 	}

@@ -113,7 +113,8 @@ func (n *Node) checkLeader() {
 	for _, less := range []time.Duration{0, time.Millisecond} {
 		err := n.reload(func(rc *raft.ReloadableConfig) { rc.HeartbeatTimeout = n.timeout - less })
 		if err != nil {
-			n.log.Warn("cannot start an election early", "error", err) // it happens later by itself
+			n.log.Warn("cannot trigger an early leader election; waiting for the election timeout",
+				"error", err) // it happens later by itself
 			return
 		}
 	}

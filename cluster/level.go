@@ -62,10 +62,10 @@ func (n *Node) raiseLevel(ctx context.Context) {
 	ctx, cancel := context.WithTimeoutCause(ctx, raiseTimeout, ErrUnknownOutcome)
 	defer cancel()
 	if _, err := n.apply(ctx, fsm.EncodeRaiseLevel(level)); err != nil {
-		n.log.Warn("cannot raise the format level; will retry", "level", level, "error", err)
+		n.log.Warn("cannot raise the cluster's data format level; will retry", "level", level, "error", err)
 		return
 	}
-	n.log.Info("format level raised: builds that do not support this level can no longer join", "level", level)
+	n.log.Info("data format level raised; releases that do not support this level can no longer join", "level", level)
 }
 
 // keepLevel records the state's format level in the data directory. A build that does not

@@ -42,7 +42,7 @@ func (n *Node) checkState() error {
 			// ends between them leaves a term without a log, and raft refuses to create a log where there
 			// is a term. This node was to create it and has not voted. So no other node knows of the log,
 			// and the term has no meaning.
-			n.log.Info("log creation was interrupted in an earlier run; creating the log again", "node", n.id)
+			n.log.Info("Raft log creation was interrupted in an earlier run; creating the log again", "node", n.id)
 			return n.store.SetUint64(raftTermKey, 0)
 		case hadLog != "":
 			return errors.New("the log had entries, but now it is empty and there is no snapshot")

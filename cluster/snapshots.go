@@ -177,7 +177,7 @@ func (n *Node) watchDisk() {
 			n.fail(err)
 		}
 		if err := n.keepLevel(); err != nil {
-			n.log.Warn("cannot record the format level; will retry", "error", err)
+			n.log.Warn("cannot write the data format level to the data directory; will retry", "error", err)
 		}
 	}
 }

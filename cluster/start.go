@@ -195,7 +195,7 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 	latest := n.configuration()
 	if _, listed := members.Find(latest, n.id); !listed && len(latest.Servers) > 0 {
 		n.log.Warn(
-			"the log does not list this node as a member of the cluster; it cannot vote or lead until it is added",
+			"this replica is not in the Raft configuration and cannot vote or lead until it is added",
 			"node", n.id, "members", len(latest.Servers))
 	}
 	if members.SoleVoter(latest, n.id) {

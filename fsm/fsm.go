@@ -193,7 +193,7 @@ func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
 		result = k.apply(f, value)
 	} else {
 		f.counts.Ignored++
-		f.logger.Warn("skipped an entry from a newer build: entries of its type are safe to skip",
+		f.logger.Warn("skipped an optional Raft log entry written by a newer release",
 			"index", log.Index, "type", uint8(env.typ), "version", env.version)
 	}
 	f.Registry().Sweep(sweepSlots)

@@ -28,7 +28,7 @@ func (s *Server) keepMetrics() {
 				"Time to hash a prompt and search for its chunks, excluding HTTP handling.",
 				func(*sample) histogram.Snapshot { return s.lookupSeconds.Snapshot() }),
 			scrape.Spread("kvctrl_lookup_hit_chunks",
-				"Chunks of the prompt held by the best-matching instance, per lookup; 0 for a miss.",
+				"Number of the prompt's chunks that are cached on the best-matching engine, per lookup; 0 for a miss.",
 				func(*sample) histogram.Snapshot { return s.lookupChunks.Snapshot() }),
 		}))
 }
@@ -115,64 +115,77 @@ func lmcacheMetrics() []family {
 
 func registryMetrics() []family {
 	return []family{
-		scrape.One("kvctrl_registry_instances", "Registered instances.",
+		scrape.One("kvctrl_registry_instances", "Number of registered in-process engines (LMCache instances).",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Instances) }),
-		{Name: "kvctrl_registry_workers", Help: "Registered workers by liveness.",
+		{Name: "kvctrl_registry_workers", Help: "Number of registered workers, by liveness state.",
 			Kind: scrape.Gauge, Labels: []string{"liveness"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.totals.Workers-s.totals.SuspectWorkers), "alive")
 				emit(float64(s.totals.SuspectWorkers), "suspect")
 			}},
 		scrape.One("kvctrl_registry_unregistered_workers",
-			"Workers that send events but are not registered. They receive no commands and serve no peers until "+
-				"their engines restart.",
+			"Number of workers that send cache events but are not registered. These workers receive no commands and "+
+				"serve no P2P transfers until their engines restart.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.UnregisteredWorkers) }),
-		scrape.One("kvctrl_registry_rival_workers", "Workers whose instance id is used by two engines.",
+		scrape.One("kvctrl_registry_rival_workers",
+			"Number of workers whose instance ID (lmcache_instance_id) is used by two engines at the same time.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.RivalWorkers) }),
-		scrape.One("kvctrl_registry_keys", "Exact number of chunks held, counted once per holder.",
+		scrape.One("kvctrl_registry_keys", "Exact number of chunk copies in the index. A chunk counts once for each "+
+			"worker storage backend that holds it.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Keys) }),
 		scrape.One("kvctrl_registry_chunks",
-			"Estimated number of distinct chunks; includes dead entries that are not yet removed.",
+			"Estimated number of distinct cache chunks in the index, including obsolete entries that await garbage "+
+				"collection.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Chunks) }),
-		scrape.One("kvctrl_registry_dead_entries", "Dead index entries that are not yet removed.",
+		scrape.One("kvctrl_registry_dead_entries",
+			"Number of obsolete entries in the chunk index that await garbage collection.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.DeadSlots) }),
 		scrape.One("kvctrl_registry_index_bytes", "Memory used by the chunk index.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.IndexBytes) }),
 		scrape.One("kvctrl_registry_sequence_gaps_total",
-			"Gaps in the event sequence numbers of all workers, including removed workers.",
+			"Number of gaps in the sequence numbers of workers' cache events, including those of removed workers. A "+
+				"gap indicates lost events.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.totals.Gaps) }),
-		scrape.One("kvctrl_registry_lossy_streams", "Worker locations with lost events that have not been repaired.",
+		scrape.One("kvctrl_registry_lossy_streams",
+			"Number of worker storage backends whose index may be incorrect because cache events were lost.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.LossyStreams) }),
-		{Name: "kvctrl_registry_sync_workers", Help: "Workers by full sync state, excluding workers that need no " +
-			"sync. wanted: will be requested with the next heartbeat; unrepaired: cannot be requested because the " +
-			"worker sends no heartbeats.", Kind: scrape.Gauge, Labels: []string{"state"},
+		{Name: "kvctrl_registry_sync_workers", Help: "Number of workers that need to resend their cache keys (full " +
+			"sync), by sync state. wanted: the sync will be requested at the worker's next heartbeat. unrepaired: " +
+			"the sync cannot be requested because the worker sends no heartbeats.",
+			Kind: scrape.Gauge, Labels: []string{"state"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.totals.WantedWorkers-s.totals.UnrepairedWorkers), "wanted")
 				emit(float64(s.totals.UnrepairedWorkers), "unrepaired")
 				emit(float64(s.totals.SyncingWorkers), "syncing")
 				emit(float64(s.totals.SyncedWorkers), "completed")
 			}},
-		scrape.One("kvctrl_registry_syncs_started_total", "Full syncs started by workers, as applied by this process.",
+		scrape.One("kvctrl_registry_syncs_started_total", "Number of full syncs (a worker resends all its cache "+
+			"keys) that workers started, counted when this process applies the Raft log.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.syncs.Started) }),
-		{Name: "kvctrl_registry_syncs_ended_total", Help: "Finished full syncs, by outcome. failed: timed out, or " +
-			"too many concurrent evictions; replaced: superseded by a new sync of the same worker; dropped: " +
-			"the worker left or registered again.", Kind: scrape.Counter, Labels: []string{"outcome"},
+		{Name: "kvctrl_registry_syncs_ended_total", Help: "Number of finished full syncs (a worker resends all its " +
+			"cache keys), by outcome. failed: the sync timed out, or there were too many concurrent evictions. " +
+			"replaced: the worker started a new sync. dropped: the worker left or registered again.",
+			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.syncs.Completed), "completed")
 				emit(float64(s.syncs.Failed), "failed")
 				emit(float64(s.syncs.Replaced), "replaced")
 				emit(float64(s.syncs.Dropped), "dropped")
 			}},
-		scrape.One("kvctrl_registry_sync_missing_batches", "Batches that full syncs in progress are still missing.",
+		scrape.One("kvctrl_registry_sync_missing_batches",
+			"Number of key batches not yet received from workers that are resending their cache keys (full sync).",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.MissingBatches) }),
-		scrape.One("kvctrl_registry_events", "Commands kept in the history.",
+		scrape.One("kvctrl_registry_events",
+			"Number of cache commands (such as move or clear) kept in the command history.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Events) }),
-		scrape.One("kvctrl_registry_open_events", "Commands that have not finished yet.",
+		scrape.One("kvctrl_registry_open_events",
+			"Number of cache commands (such as move or clear) in the cluster that have not finished.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.OpenEvents) }),
 		scrape.One("kvctrl_registry_awaited_moves",
-			"Finished moves whose destination has not reported the moved chunks yet.",
+			"Number of finished move commands whose destination engine has not yet reported the moved chunks.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.AwaitedMoves) }),
-		scrape.One("kvctrl_registry_sessions", "Batch sessions kept to deduplicate worker batches.",
+		scrape.One("kvctrl_registry_sessions",
+			"Number of writer sessions that the state machine tracks to deduplicate retried batches of worker events.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.totals.Sessions) }),
 	}
 }
@@ -194,7 +207,8 @@ func ingestMetrics() []family {
 			scrape.Counter, func(x ingest.SocketStats) float64 { return float64(x.Messages) }),
 		sockets("kvctrl_ingest_active", "Worker messages currently being handled.",
 			scrape.Gauge, func(x ingest.SocketStats) float64 { return float64(x.Active) }),
-		{Name: "kvctrl_ingest_operations_total", Help: "Cache operations (admits and evicts) received from workers.",
+		{Name: "kvctrl_ingest_operations_total", Help: "Number of cache events (chunk stored or evicted) received " +
+			"from workers.",
 			Kind: scrape.Counter, Labels: []string{"op"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.ingest.Admits), "admit")
@@ -214,17 +228,18 @@ func ingestMetrics() []family {
 					emit(float64(s.ingest.Refused[r]), string(r))
 				}
 			}},
-		scrape.Spread("kvctrl_ingest_batch_bytes", "Size of the worker batches committed to the Raft log.",
+		scrape.Spread("kvctrl_ingest_batch_bytes", "Size of the batches of worker events committed to the Raft log.",
 			func(s *sample) histogram.Snapshot { return s.ingest.BatchBytes }),
 		scrape.Spread("kvctrl_ingest_commit_seconds",
-			"Time from the first attempt to write a worker batch to the Raft log until it is committed.",
+			"Time from the first attempt to write a batch of worker events to the Raft log until the batch is "+
+				"committed.",
 			func(s *sample) histogram.Snapshot { return s.ingest.CommitSeconds }),
 		scrape.Spread("kvctrl_ingest_forward_seconds",
-			"Time from the first attempt to write a worker batch until it is committed, for batches forwarded "+
-				"to the leader.",
+			"Time from the first attempt to forward a batch of worker events to the leader until the batch is "+
+				"committed.",
 			func(s *sample) histogram.Snapshot { return s.ingest.ForwardSeconds }),
 		{Name: "kvctrl_ingest_retries_total",
-			Help: "Failed attempts to write a worker batch to the Raft log that were retried.",
+			Help: "Number of retries of writing a batch of worker events to the Raft log.",
 			Kind: scrape.Counter, Labels: []string{"cause"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, c := range ingest.RetryCauses() {
@@ -232,63 +247,80 @@ func ingestMetrics() []family {
 				}
 			}},
 		count("kvctrl_ingest_leader_changes_survived_total",
-			"Worker batches committed despite a leader change during the attempt.",
+			"Number of batches of worker events that were committed although the leader changed during the write.",
 			func(x ingest.Stats) uint64 { return x.LeaderChanges }),
 		count("kvctrl_ingest_duplicate_batches_total",
-			"Worker batches that an earlier attempt had already applied.",
+			"Number of retried batches of worker events that an earlier attempt had already applied.",
 			func(x ingest.Stats) uint64 { return x.Duplicates }),
-		count("kvctrl_ingest_lost_records_total", "Records received from workers and then dropped.",
+		count("kvctrl_ingest_lost_records_total", "Number of records that were received from workers but never "+
+			"committed to the Raft log. A record is one state update, such as a registration or a group of cache "+
+			"events.",
 			func(x ingest.Stats) uint64 { return x.LostRecords }),
-		count("kvctrl_ingest_lost_operations_total", "Operations received from workers and then dropped.",
+		count("kvctrl_ingest_lost_operations_total", "Number of cache events (chunk stored or evicted) that were "+
+			"received from workers but never committed to the Raft log.",
 			func(x ingest.Stats) uint64 { return x.LostOperations }),
-		count("kvctrl_ingest_sequence_gaps_total", "Gaps in the sequence numbers of messages received by this replica.",
+		count("kvctrl_ingest_sequence_gaps_total", "Number of gaps in the sequence numbers of the worker messages "+
+			"received by this replica. A gap indicates lost events.",
 			func(x ingest.Stats) uint64 { return x.Gaps }),
 		count("kvctrl_ingest_unknown_worker_operations_total",
-			"Operations dropped because their worker is not registered.",
+			"Number of cache events dropped because the worker that sent them is not registered.",
 			func(x ingest.Stats) uint64 { return x.UnknownOperations }),
 		count("kvctrl_ingest_late_operations_total",
-			"Operations dropped because newer operations of the same worker had already been applied.",
+			"Number of cache events dropped because newer events from the same worker had already been applied.",
 			func(x ingest.Stats) uint64 { return x.LateOperations }),
-		count("kvctrl_ingest_refused_records_total", "Records of known workers rejected because of a registry limit.",
+		count("kvctrl_ingest_refused_records_total", "Number of state updates from known workers that were rejected "+
+			"because a limit of the replicated state was reached.",
 			func(x ingest.Stats) uint64 { return x.RefusedRecords }),
 		scrape.One("kvctrl_ingest_queue_bytes", "Size of the queue of worker events that are not yet applied.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.QueueBytes) }),
 		scrape.One("kvctrl_ingest_queue_max_bytes",
-			"Limit of kvctrl_ingest_queue_bytes. At the limit, the replica stops reading its PULL sockets.",
+			"Maximum size of the queue of worker events. While the queue is full, the replica stops reading events "+
+				"from workers.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.QueueMaxBytes) }),
-		count("kvctrl_ingest_queue_blocked_total", "Times that a PULL socket had to wait because the queue was full.",
+		count("kvctrl_ingest_queue_blocked_total",
+			"Number of times that this replica paused reading worker events because its event queue was full.",
 			func(x ingest.Stats) uint64 { return x.Blocked }),
-		scrape.One("kvctrl_ingest_batches_outstanding", "Worker batches being written to the Raft log.",
+		scrape.One("kvctrl_ingest_batches_outstanding",
+			"Number of batches of worker events that are being written to the Raft log.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.Outstanding) }),
 		scrape.One("kvctrl_ingest_waiting_seconds",
-			"Time that the current worker batch has been waiting to be committed.",
+			"Time that the current batch of worker events has been waiting to be committed to the Raft log.",
 			scrape.Gauge, func(s *sample) float64 { return s.ingest.Waiting.Seconds() }),
-		scrape.One("kvctrl_ingest_pending_max", "Maximum number of pending worker requests per ROUTER socket.",
+		scrape.One("kvctrl_ingest_pending_max",
+			"Maximum number of pending worker requests per ZeroMQ request (ROUTER) socket.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.ingest.PendingMax) }),
 		count("kvctrl_ingest_late_answers_total",
-			"Worker requests that got a response after their wait for the Raft log or for a peer's P2P port timed out.",
+			"Number of worker requests that were answered only after a timeout, while waiting for a Raft commit or "+
+				"for another worker's P2P port.",
 			func(x ingest.Stats) uint64 { return x.LateAnswers }),
 		count("kvctrl_ingest_undelivered_replies_total",
-			"Replies that could not be delivered because the worker was gone or did not read them.",
+			"Number of responses that could not be delivered because the worker had disconnected or was not reading.",
 			func(x ingest.Stats) uint64 { return x.UndeliveredReplies }),
-		count("kvctrl_ingest_syncs_asked_total", "Full syncs requested from workers.",
+		count("kvctrl_ingest_syncs_asked_total",
+			"Number of times that a worker was asked to resend all its cache keys (full sync).",
 			func(x ingest.Stats) uint64 { return x.SyncsAsked }),
 		count("kvctrl_ingest_syncs_not_started_total",
-			"Full sync requests that a worker did not act on in time, as counted by the leader.",
+			"Number of times that a worker was asked to resend all its cache keys (full sync) but did not start in "+
+				"time. Counted by the leader.",
 			func(x ingest.Stats) uint64 { return x.SyncsNotStarted }),
 		count("kvctrl_ingest_sync_slots_unanswered_total",
-			"Requests for a full sync slot that got no response from the leader.",
+			"Number of requests for permission to start a full sync (a worker resends all its cache keys) that got "+
+				"no response from the leader.",
 			func(x ingest.Stats) uint64 { return x.SlotsUnanswered }),
 		count("kvctrl_ingest_expired_workers_total",
-			"Workers that this replica removed, while it was the leader, because they exceeded the worker timeout.",
+			"Number of workers that this replica removed as the leader because they were silent for longer than "+
+				"--lmcache-worker-timeout.",
 			func(x ingest.Stats) uint64 { return x.ExpiredWorkers }),
 		count("kvctrl_ingest_heard_sent_total",
-			"Workers in the liveness reports that this replica sent and the leader acknowledged.",
+			"Number of workers that this replica reported to the leader as alive, summed over all acknowledged "+
+				"reports.",
 			func(x ingest.Stats) uint64 { return x.HeardSent }),
-		count("kvctrl_ingest_heard_taken_total", "Workers in the liveness reports received from other replicas.",
+		count("kvctrl_ingest_heard_taken_total",
+			"Number of workers that other replicas reported to this replica as alive, summed over all reports.",
 			func(x ingest.Stats) uint64 { return x.HeardTaken }),
 		count("kvctrl_ingest_heard_late_total",
-			"Liveness reports that the leader did not acknowledge. The next report includes their workers.",
+			"Number of worker liveness reports from this replica that the leader did not acknowledge. The affected "+
+				"workers are included in the next report.",
 			func(x ingest.Stats) uint64 { return x.HeardLate }),
 	}
 }
@@ -308,22 +340,26 @@ func hashMetrics() []family {
 			}}
 	}
 	return []family{
-		each("in_use", "1 if lookups try this hash profile first, because it is configured or has had a recent hit.",
+		each("in_use", "1 if lookups try this hash profile (algorithm and seed) first, because the profile is "+
+			"configured or has had a recent hit.",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return scrape.Flag(p.InUse) }),
-		each("hits_total", "Lookups that had a hit with this hash profile.",
+		each("hits_total", "Number of lookups that had a hit with this hash profile (algorithm and seed).",
 			scrape.Counter, func(p *promptkeys.ProfileStats) float64 { return float64(p.Hits) }),
 		each("last_hit_timestamp_seconds",
-			"Unix time of the last lookup hit with this hash profile; 0 if there was none.",
+			"Unix time of the last lookup hit with this hash profile (algorithm and seed); 0 if there was none.",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return float64(p.LastHit) / 1e6 }),
-		each("instances", "Registered instances whose last lookup hit used this hash profile.",
+		each("instances",
+			"Number of registered engines whose last lookup hit used this hash profile (algorithm and seed).",
 			scrape.Gauge, func(p *promptkeys.ProfileStats) float64 { return float64(p.Count) }),
 		scrape.One("kvctrl_hash_profiles_found_total",
-			"Times that automatic detection (--hash auto) started using a hash profile.",
+			"Number of times that automatic detection (--hash auto) started using a hash profile (algorithm and seed).",
 			scrape.Counter, func(s *sample) float64 { return float64(s.hash.Found) }),
-		scrape.One("kvctrl_hash_candidates", "Combinations of hash profile and chunk size that lookups may try.",
+		scrape.One("kvctrl_hash_candidates", "Number of combinations of hash profile (algorithm and seed) and chunk "+
+			"size that lookups may try when computing chunk keys.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.hash.Candidates) }),
 		{Name: "kvctrl_hash_probes_total",
-			Help: "Lookups that also tried the unused hash profiles, by whether one of them had a hit.",
+			Help: "Number of lookups that also tried the hash profiles (algorithm and seed) that are not in use, by " +
+				"whether one of those profiles had a hit.",
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.hash.ProbesHit), "hit")
@@ -341,9 +377,11 @@ var (
 
 func commandMetrics() []family {
 	return []family{
-		scrape.One("kvctrl_commands_open", "Commands in progress on this replica.",
+		scrape.One("kvctrl_commands_open",
+			"Number of cache commands (such as move or clear) in progress on this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.executor.Open) }),
-		{Name: "kvctrl_commands_total", Help: "Commands executed by this replica, by outcome.",
+		{Name: "kvctrl_commands_total", Help: "Number of cache commands (such as move or clear) executed by this " +
+			"replica, by outcome.",
 			Kind: scrape.Counter, Labels: []string{"command", "outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, k := range commandKinds {
@@ -353,7 +391,8 @@ func commandMetrics() []family {
 				}
 			}},
 		{Name: "kvctrl_command_seconds",
-			Help:   "Time from the creation of a command until its outcome is committed to the Raft log.",
+			Help: "Time from the creation of a cache command (such as move or clear) until its outcome is " +
+				"committed to the Raft log.",
 			Labels: []string{"command"},
 			Histograms: func(s *sample, emit func(histogram.Snapshot, ...string)) {
 				for _, k := range commandKinds {

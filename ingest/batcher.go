@@ -289,7 +289,7 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		q.stats.count(func(n *Stats) { n.LeaderChanges++ })
 	}
 	if failures > 0 {
-		q.opts.Logger.Info("batch committed after retries", "batch", b.number, "attempts", failures+1,
+		q.opts.Logger.Info("batch of worker events committed after retries", "batch", b.number, "attempts", failures+1,
 			"bytes", len(b.entry), "index", applied.Index, "took", time.Since(b.began))
 	}
 	b.applied(applied)
@@ -323,7 +323,8 @@ func (q *batcher) finish(b *batch) {
 		if errors.Is(b.err, errClosed) || errors.Is(b.err, cluster.ErrStopped) || errors.Is(b.err, context.Canceled) {
 			q.opts.Logger.Debug("batch dropped at shutdown", "records", len(b.ops), "operations", lost)
 		} else {
-			q.opts.Logger.Error("batch lost: the index of its workers is incomplete until their next full sync",
+			q.opts.Logger.Error("batch of worker events lost; the index is incomplete until the affected workers "+
+				"resend their cache keys",
 				"batch", b.number, "records", len(b.ops), "operations", lost, "error", b.err)
 		}
 	case b.result.Duplicate:

@@ -81,7 +81,8 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 		if away := time.Duration(now-looked) * time.Microsecond; away > 2*o.Interval {
 			// This process was stopped, its machine was suspended or the clock was set.
 			// What the workers sent meanwhile has yet to be read.
-			o.Logger.Warn("worker timeout checks were paused; restarting the timeouts", "paused_for", away)
+			o.Logger.Warn("detected a process pause or clock jump; resetting the liveness timeouts of all workers",
+				"paused_for", away)
 			since = now
 		}
 		err := o.once(ctx, now, since)
@@ -90,7 +91,7 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return nil
 			}
-			o.Logger.Warn("cannot commit worker liveness; will retry", "error", err)
+			o.Logger.Warn("cannot commit worker liveness updates to the Raft log; will retry", "error", err)
 		}
 	}
 	return nil

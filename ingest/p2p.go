@@ -233,7 +233,8 @@ func (p *peerPorts) tried(which peer, port *peerPort, err error) {
 	}
 	if gone && !port.gone {
 		p.opts.Logger.Info(
-			"engine unreachable on its P2P port; ranking it last in lookups and excluding it from P2P transfers",
+			"engine is unreachable on its P2P port; ranking the engine last in lookups and excluding it from P2P "+
+				"transfers",
 			"instance", which.instance, "peer_init_url", which.url, "error", err)
 	}
 

@@ -57,7 +57,7 @@ func (s *Server) enter(reg registry.Registration, as claim, tell func(outcome)) 
 		switch r := o.Result.Register; {
 		case o.Err != nil || o.Duplicate || r.Known && reg.ByHeartbeat:
 		case r.Refused != "":
-			s.complain(reg.Instance, "registration rejected", "instance", reg.Instance, "worker", reg.Worker,
+			s.complain(reg.Instance, "worker registration rejected", "instance", reg.Instance, "worker", reg.Worker,
 				"error", r.Refused)
 		case reg.ByHeartbeat:
 			log.Info("Registered instance-worker by its heartbeat", at...)

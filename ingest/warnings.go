@@ -21,7 +21,9 @@ type origin struct {
 // bad counts a frame that cannot be decoded, and logs a warning about its sender.
 func (s *Server) bad(reason lmcache.Reason, from origin, err error) {
 	s.stats.count(func(n *Stats) { n.BadFrames[reason]++ })
-	s.complain(from.address, "invalid frame", "socket", from.socket, "reason", string(reason), "error", err)
+	s.complain(from.address,
+		"received an invalid frame on a worker port",
+		"socket", from.socket, "reason", string(reason), "error", err)
 }
 
 // refuse counts a message that this socket does not accept.
@@ -36,7 +38,7 @@ func (s *Server) refuse(m lmcache.Message, from origin) {
 
 func (s *Server) refuseFor(why Refusal, m lmcache.Message, from origin) {
 	s.stats.count(func(n *Stats) { n.Refused[why]++ })
-	s.complain(from.address, "message rejected", "socket", from.socket, "type", m.Type(), "reason", string(why))
+	s.complain(from.address, "worker message rejected", "socket", from.socket, "type", m.Type(), "reason", string(why))
 }
 
 // notQueued counts a message that could not be queued for the log.

@@ -345,12 +345,13 @@ func newBenchEvents() *cobra.Command {
 	f.IntVar(&e.Batch, "batch", 100, "events per message")
 	f.IntVar(&e.Evicts, "evicts", 25, "percentage of events that are evictions, from 0 to 50")
 	f.IntVar(&e.Capacity, "capacity", 0,
-		"number of chunks that a worker holds before each admit evicts one; 0 for no limit")
+		"capacity of each worker, in chunks; a full worker evicts one chunk for each chunk that it stores; 0 for no "+
+			"limit")
 	f.IntVar(&e.Holders, "holders", 1, "number of workers that hold the same chunks")
 	f.Float64Var(&e.Rate, "rate", 0, "events per second; 0 for as many as possible")
 	f.Uint64Var(&e.Operations, "operations", 0,
 		"stop after this many events; use --duration 0 to remove the time limit")
-	f.BoolVar(&e.Keep, "keep", false, "leave the workers and their chunks registered")
+	f.BoolVar(&e.Keep, "keep", false, "leave the workers and their chunks registered after the benchmark")
 	f.BoolVar(&hold, "hold", false, "with --keep, keep the workers' ports open until interrupted, because LMCache's "+
 		"controller keeps reconnecting to closed ports")
 	return cmd

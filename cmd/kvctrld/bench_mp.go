@@ -130,7 +130,7 @@ func newBenchStored() *cobra.Command {
 	f := cmd.Flags()
 	f.IntVar(&ranks, "ranks", 8, "ranks per engine")
 	f.BoolVar(&match, "match", false,
-		"use POST /directory/match, which LMCache's coordinator does not have")
+		"send lookups to POST /directory/match, which LMCache's coordinator does not support")
 	f.BoolVar(&query, "query", false, "use POST /query with JSON, as routers do")
 	f.BoolVar(&packed, "msgpack", false, "use POST /query with MessagePack, as vllm-router does")
 	f.StringVar(&publish, "publish", "", "benchmark NVIDIA Dynamo's indexer: publish the prompts as KV events at "+

@@ -24,7 +24,7 @@ func newCommands() []*remote {
 	return []*remote{
 		newPin(), newCompress("compress"), newCompress("decompress"), newMove(), newForget(),
 
-		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from one location of an in-process engine",
+		newOrder("clear INSTANCE[/LOCATION]", "remove all chunks from one storage backend of an in-process engine",
 			"cleared", (*remote).place),
 	}
 }
@@ -84,8 +84,8 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 	})
 	f := r.Flags()
 	f.StringVar(&eventID, "event-id", "",
-		"idempotency key and ID of the operation; repeating an ID returns the first outcome and runs nothing "+
-			"(default: generated)")
+		"ID and idempotency key of the operation; a request with a used ID returns the original outcome and does not "+
+			"run again (default: generated)")
 	f.BoolVar(&wait, "wait", true,
 		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
 	f.DurationVar(&deadline, "deadline", 0,
@@ -246,8 +246,8 @@ func newForget() *remote {
 		"in-memory chunks. No cached data is deleted. An instance that is still running registers again with its " +
 		"next heartbeat or cache event."
 	r.Flags().BoolVar(&storage, "storage", false,
-		"also remove the chunks on the MP server's local disks from the index; use this if its machine is "+
-			"permanently gone")
+		"also remove the chunks on the MP server's local disks from the index; use this flag if the server's machine "+
+			"is permanently gone")
 	return r.asks()
 }
 

@@ -178,7 +178,7 @@ var (
 func newVersion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
-		Short: "show the version, commit, Go version and supported formats",
+		Short: "show the version, commit, Go version and the supported data format levels",
 		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), versionText()) },
 	}
 }

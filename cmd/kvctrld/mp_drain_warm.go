@@ -46,24 +46,26 @@ const copyRerunHelp = "The job runs in the cluster and survives leader changes. 
 	"attaches to the running job and applies the limits that are given, or starts a new job if it has finished."
 
 func newDrain() *remote {
-	c := newCopyCommand(registry.CommandDrain, "copy an MP server's unique chunks to other servers before it stops")
-	c.Long = "Copy the chunks that only this MP server holds to other servers, the most used first. " +
-		"The server keeps serving, but receives no copies and ranks last among equal matches. " +
-		"When the drain has succeeded, routers that follow KV events are told to forget its blocks. " +
-		"Both last until the server restarts or the drain is cancelled with --stop.\n\n" + copyRerunHelp + "\n\n" +
+	c := newCopyCommand(registry.CommandDrain,
+		"copy the chunks that only one MP server holds to other servers before shutdown")
+	c.Long = "Copy the chunks that only this MP server holds to other servers, the most used first. The server keeps " +
+		"serving, but receives no copies and ranks last among equal matches. When the drain has succeeded, kvctrl " +
+		"publishes KV events that remove the server's blocks from the routers. The server stays drained until it " +
+		"restarts or the drain is cancelled with --stop.\n\n" + copyRerunHelp + "\n\n" +
 		"Exit codes: 0 if the drain succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
 		"130 after Ctrl-C; the drain continues."
 	c.Flags().Float64Var(&c.minSaved, "min-saved", 0,
-		"fail unless at least this fraction (0 to 1) of the server's unique bytes is confirmed on other servers")
+		"minimum fraction (0 to 1) of the data held only by this server that must be confirmed on other servers for "+
+			"the drain to succeed")
 	return c.remote
 }
 
 func newWarm() *remote {
 	c := newCopyCommand(registry.CommandWarm, "load the fleet's most used chunks into a new MP server")
-	c.Long = "Load the fleet's most used chunks into an MP server's L1, as far as they survive an eviction there. " +
-		"The server can serve requests meanwhile.\n\n" + copyRerunHelp + "\n\n" +
+	c.Long = "Load the fleet's most used chunks into an MP server's L1, up to the amount that L1 retains after an " +
+		"eviction. The server can serve requests during the warm-up.\n\n" + copyRerunHelp + "\n\n" +
 		"Exit codes: 0 if the warm-up succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be loaded, the server has left, or the warm-up was cancelled. " +
 		"2 if it has not started or is still running. 130 after Ctrl-C; the warm-up continues."

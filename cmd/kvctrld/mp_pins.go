@@ -41,11 +41,14 @@ func newPin() *remote {
 	r.takesModel()
 	var flags pinFlags
 	f := r.Flags()
-	f.StringVar(&flags.id, "id", "", "MP servers: an ID for the pin, for kvctrld unpin --id")
-	f.DurationVar(&flags.ttl, "ttl", 0, "MP servers: release the pin after this time, such as 10m (default: never)")
-	f.DurationVar(&flags.ttl, "for", 0, "another name for --ttl")
-	f.BoolVar(&flags.renew, "renew", false, "with --ttl: restart the TTL whenever an engine reads the prompt")
-	f.StringVar(&flags.prefetchTo, "prefetch-to", "", "MP servers: a server that prefetches the chunks into L1, once")
+	f.StringVar(&flags.id, "id", "",
+		"ID to assign to the pin, for use with kvctrld unpin --id; applies only to MP servers")
+	f.DurationVar(&flags.ttl, "ttl", 0,
+		"time after which the pin expires, such as 10m; applies only to MP servers (default: no expiry)")
+	f.DurationVar(&flags.ttl, "for", 0, "alias for --ttl")
+	f.BoolVar(&flags.renew, "renew", false, "reset the TTL whenever an engine reads the prompt; requires --ttl")
+	f.StringVar(&flags.prefetchTo, "prefetch-to", "",
+		"ID of an MP server that prefetches the pinned chunks into its memory (L1) once")
 	pinOnEngine := r.RunE
 	r.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
@@ -150,7 +153,7 @@ func formatExpiry(unixSeconds float64) string {
 
 func newUnpin() *remote {
 	var id string
-	r := newRemote("unpin --id ID | --tokens ...", "release a pin or lease on MP servers",
+	r := newRemote("unpin --id ID | --tokens ...", "release a pin or a lease (a pin with a TTL) on MP servers",
 		func(r *remote, _ []string) error {
 			switch {
 			case (id == "") == (r.prompt == ""):
@@ -206,7 +209,7 @@ type pinList struct {
 func newPins() *remote {
 	var model, salt string
 	var offset, limit int
-	r := verb("pins", "list the pins and leases on MP servers",
+	r := verb("pins", "list the pins and leases (pins with a TTL) on MP servers",
 		func(r *remote, _ []string) ([]byte, error) {
 			query := url.Values{"model_name": {model}, "cache_salt": {salt},
 				"offset": {strconv.Itoa(offset)}, "limit": {strconv.Itoa(limit)}}

@@ -173,8 +173,8 @@ func clusterSettings(c *config) optionGroup {
 		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "take a snapshot when the Raft log has grown "+
 			"by this many bytes, or by half the size of the last snapshot if that is larger", atLeast[int64](1<<20)),
 		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "",
-			"factor for the election timeout of 500ms, from 1 to 10. Use the same value on all replicas, and raise "+
-				"it if machines stall or network latency is high", between(1.0, 10.0)),
+			"multiplier for the Raft election timeout of 500ms, from 1 to 10. Use the same value on all replicas. "+
+				"Increase the value if machines stall or network latency is high", between(1.0, 10.0)),
 	}, func(s *settings) {
 		if strings.HasPrefix(c.DataDir, "~") || strings.ContainsAny(c.DataDir, "$:") { // no shell has replaced them
 			s.warn("data-dir %q is used literally: ~ and variables are not expanded", c.DataDir)
@@ -204,8 +204,8 @@ func promptSettings(c *config) optionGroup {
 	var more []string
 	return optionGroup{"hashing", []*option{
 		setting(&c.Hash, "hash", "auto", "",
-			"hash profile that lookups use to compute chunk keys: auto detects it, or name one such as builtin@0 or "+
-				"sha256_cbor@seed=0", hashProfile),
+			"hash profile (algorithm and seed) that lookups use to compute chunk keys, such as builtin@0 or "+
+				"sha256_cbor@seed=0; auto detects the engines' profile", hashProfile),
 		setting(&size, "chunk-size", 256, "", "tokens per chunk; must match the engines' chunk_size"),
 		setting(&more, "chunk-sizes", nil, "",
 			"comma-separated additional chunk sizes for --hash auto to try; each one slows down lookups that miss"),
@@ -235,15 +235,18 @@ func promptSettings(c *config) optionGroup {
 func commandSettings(c *config) optionGroup {
 	return optionGroup{about: "workers", options: []*option{
 		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
-			"fraction of concurrently syncing workers that must finish before a worker with an incomplete full sync "+
-				"may store again, after 30s. After 60s, it may store regardless",
+			"fraction of concurrently syncing workers that must finish resending their cache keys (full sync) before "+
+				"a worker with an incomplete sync may store chunks again. The threshold applies after 30s. After "+
+				"60s, the worker may store chunks regardless",
 			need("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
 		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s",
-			"timeout for a worker's full sync", atLeast(time.Second)),
-		setting(&c.MaxSyncs, "max-syncs", 4, "", "maximum number of concurrent full syncs",
+			"timeout for a worker to resend all its cache keys (full sync)", atLeast(time.Second)),
+		setting(&c.MaxSyncs, "max-syncs", 4, "",
+			"maximum number of workers that resend their cache keys (full sync) at the same time",
 			atLeast(1)),
 		setting(&c.WorkerDeadline, "worker-deadline", executor.DefaultDeadline, "",
-			"timeout for a worker's response to an operation", between(10*time.Millisecond, 24*time.Hour)),
+			"timeout for a worker's response to a cache operation, such as move or clear",
+			between(10*time.Millisecond, 24*time.Hour)),
 	}}
 }
 
@@ -428,8 +431,9 @@ func (c config) pageNames() []string {
 func backupSettings(c *config) optionGroup {
 	b := &c.Backup
 	return optionGroup{about: "backups", options: []*option{
-		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; enables them. Replicas can share a "+
-			"directory: each deletes only its own backups, never those of another cluster"),
+		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; setting it enables scheduled "+
+			"backups. Replicas can share a directory. Each replica deletes only its own backups, never those of "+
+			"another cluster"),
 		setting(&b.Every, "backup-every", time.Hour, "", "interval between scheduled backups",
 			atLeast(time.Second)),
 		setting(&b.Keep, "backup-keep", 24, "",

@@ -24,7 +24,7 @@ func newRelay() *cobra.Command {
 	)
 	cmd := &cobra.Command{
 		Use:   "relay --coordinator URL[,URL...]",
-		Short: "buffer an MP server's cache events on disk, so that a failover loses none",
+		Short: "buffer an MP server's cache events on disk to prevent loss during a failover",
 		Long: "Runs next to an MP server until SIGTERM or SIGINT. Set the server's coordinator URL to the relay's " +
 			"address, http://127.0.0.1:9300 by default.\n\n" +
 			"The relay writes cache events to disk before it acknowledges them, and delivers them in order to any " +
@@ -71,10 +71,10 @@ func newRelay() *cobra.Command {
 		"address to listen on; the relay does not authenticate its clients")
 	f.StringVar(&o.DataDir, "data-dir", "kvctrl-relay", "directory for undelivered events")
 	f.Int64Var(&o.MaxBytes, "max-bytes", relay.DefaultMaxBytes,
-		"maximum compressed size of undelivered events; beyond it, new events are rejected, and the MP server counts "+
-			"them as dropped")
-	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key for delivering events until the MP "+
-		"server has sent its own key (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
+		"maximum compressed size of undelivered events, in bytes. At the limit, the relay rejects new events, and "+
+			"the MP server counts them as dropped")
+	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key that the relay uses to deliver events "+
+		"until it receives a key from the MP server (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
 	security.flags(f)
 	f.StringVar(&level, "log-level", "info", "log level: trace, debug, info, warn or error")
 	f.StringVar(&format, "log-format", "text", "log format: text or json")

@@ -88,11 +88,14 @@ type selector struct {
 // takesModel adds the flags that select a model, tenant, tags and world size.
 func (r *remote) takesModel() {
 	f, m := r.Flags(), &r.model
-	f.StringVar(&m.Name, "model", "", "MP servers: model name (default: from the prompt file, or any stored model)")
-	f.StringVar(&m.Salt, "salt", "", "MP servers: cache_salt of the tenant (default: from the prompt file, or any)")
-	f.Var(&m.Tags, "tag", "MP servers: a tag of the chunks, such as lora=5b0c; repeatable "+
-		"(default: from the prompt file, or the base model)")
-	f.IntVar(&m.World, "ranks", 0, "MP servers: world_size of the engine (default: from the prompt file, or any)")
+	f.StringVar(&m.Name, "model", "",
+		"model name; applies only to MP servers (default: the value in the prompt file, otherwise all stored models)")
+	f.StringVar(&m.Salt, "salt", "", "cache_salt that identifies the tenant; applies only to MP servers (default: "+
+		"the value in the prompt file, otherwise all tenants)")
+	f.Var(&m.Tags, "tag", "tag in the chunks' cache keys, such as lora=5b0c; repeatable; applies only to MP servers "+
+		"(default: the tags in the prompt file, otherwise none, which selects the base model)")
+	f.IntVar(&m.World, "ranks", 0, "number of ranks (world_size) of the engine; applies only to MP servers (default: "+
+		"the value in the prompt file, otherwise all world sizes)")
 }
 
 // flagSelector returns the selector that the flags alone specify.

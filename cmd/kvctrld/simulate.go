@@ -35,9 +35,10 @@ type workerPorts struct{ pull, reply []string }
 
 func (p *workerPorts) flags(f *pflag.FlagSet) {
 	f.StringSliceVar(&p.pull, "pull", []string{"127.0.0.1:8300"},
-		"comma-separated addresses of the replicas' ZeroMQ pull ports")
+		"comma-separated addresses of the replicas' ZeroMQ pull ports, which receive cache events")
 	f.StringSliceVar(&p.reply, "reply", []string{"127.0.0.1:8400"},
-		"comma-separated addresses of the replicas' ZeroMQ reply ports, in the order of --pull")
+		"comma-separated addresses of the replicas' ZeroMQ reply ports, which serve worker requests, in the same "+
+			"order as --pull")
 }
 
 // check also removes tcp://, which LMCache's settings may have in front.
@@ -91,7 +92,7 @@ func newSimulate() *cobra.Command {
 	}
 	f, e, w := cmd.Flags(), &s.engines, &s.engines.Worker
 	s.workerPorts.flags(f)
-	f.IntVar(&e.Instances, "instances", 4, "number of instances")
+	f.IntVar(&e.Instances, "instances", 4, "number of simulated engines or MP servers")
 	f.IntVar(&e.Ranks, "ranks", 1, "workers per instance")
 	f.StringVar(&e.Name, "name", "sim-",
 		"prefix of the instance names, which are numbered from 0; with --mp, the default is mp-")
@@ -103,7 +104,7 @@ func newSimulate() *cobra.Command {
 	f.DurationVar(&w.HeartbeatEvery, "heartbeat", time.Second,
 		"interval between heartbeats; 0 disables them, which is LMCache's default")
 	f.IntVar(&w.Capacity, "capacity", 4096,
-		"number of chunks that an engine's location or an MP server's L1 holds before it evicts; 0 for no limit")
+		"capacity of each engine's storage backend or each MP server's L1 cache, in chunks; 0 for no limit")
 	f.DurationVar(&s.duration, "duration", 0, "how long to run; 0 to run until stopped")
 	f.StringArrayVar(&s.prompts, "prompt", nil, "token IDs of a prompt, such as 0..1023, that the first instance "+
 		"stores at startup and never evicts; repeatable")

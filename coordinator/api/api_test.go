@@ -215,7 +215,7 @@ func TestChunkSize_LogSaysWho(t *testing.T) {
 				`requiring chunk size 64","code":"conflict"}`)
 		said := 0
 		for _, line := range strings.Split(r.log.String(), "\n") {
-			if strings.Contains(line, "MP server rejected") {
+			if strings.Contains(line, "rejected an MP server") {
 				said++
 				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") ||
 					!strings.Contains(line, "64") {

@@ -209,8 +209,8 @@ type healing struct {
 func (s *Server) repairing() part {
 	return part{metrics: []family{
 		{Name: "kvctrl_coordinator_incomplete_holders", Kind: scrape.Gauge, Labels: []string{"tier", "repaired_by"},
-			Help: "L1 caches and L2 pools whose index may be incomplete, by tier and by what repairs the index: " +
-				"a server restart, a listing by the leader, or nothing.",
+			Help: "Number of L1 caches and L2 storage pools whose index may be incomplete, by tier and repair " +
+				"method: an MP server restart, a key listing that the leader requests, or none.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				n := map[string]int{}
 				for _, one := range s.incomplete {
@@ -220,10 +220,11 @@ func (s *Server) repairing() part {
 				emit(float64(n[repairListing]), "l2", repairListing)
 				emit(float64(n[repairNone]), "l2", repairNone)
 			}},
-		counter("kvctrl_coordinator_repairs_total", "L2 pools reconciled against an MP server's listing.",
+		counter("kvctrl_coordinator_repairs_total",
+			"Number of times that the index of an L2 storage pool was reconciled with the keys listed by an MP server.",
 			func(s *sample) uint64 { return s.healed.Repairs }),
 		counters("kvctrl_coordinator_repaired_keys_total", "change",
-			"Keys that L2 reconciliation added to or removed from the directory.",
+			"Number of keys added to or removed from the index to match the actual contents of L2 storage.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"added": s.healed.Added, "removed": s.healed.Removed}
 			}),

@@ -20,13 +20,15 @@ func (s *Server) blending() part {
 		const name = "lmcache_coordinator_blend_index_"
 		p.metrics = []family{
 			gauge(name+"chunks_indexed",
-				"Chunks in the blend (fragment) index; reported only when blend lookup is enabled.",
+				"Number of chunks in the CacheBlend index, which finds chunks at any position in a prompt. Reported "+
+					"only with --enable-blend-lookup.",
 				func(s *sample) int { return s.fragments.Chunks }),
 			gauge(name+"unique_chunk_contents",
-				"Distinct chunk contents in the blend index; "+
-					"fewer than chunks means the same content is stored more than once.",
+				"Number of distinct token sequences in the CacheBlend index. A value below the number of indexed "+
+					"chunks means that some sequences are stored more than once.",
 				func(s *sample) int { return s.fragments.Texts }),
-			gauge(name+"namespaces", "Namespaces (model, cache salt, world size) holding chunks.",
+			gauge(name+"namespaces", "Number of namespaces (combinations of model, cache salt and world size) that "+
+				"have chunks in the CacheBlend index.",
 				func(s *sample) int { return s.fragments.Spaces }),
 		}
 	}

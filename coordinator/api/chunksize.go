@@ -167,8 +167,10 @@ func chunkSizeMismatch(fleetSize, size int64) string {
 // rejectChunkSize returns the 409 error for a rejected chunk size. It also logs the server and the reason, because the
 // server's own log shows only the status.
 func (s *Server) rejectChunkSize(r *http.Request, id, detail string) error {
-	s.Logger.Warn("MP server rejected because of its chunk size; its engines cannot start, or it stays unregistered; "+
-		"kvctrld chunk-size changes the fleet's chunk size", "server", s.describeSender(r, id), "reason", detail)
+	s.Logger.Warn("rejected an MP server with an incompatible chunk size",
+		"server", s.describeSender(r, id), "reason", detail,
+		"hint", "the server's engines cannot start, or the server stays unregistered. To change the fleet's "+
+			"chunk size, run kvctrld chunk-size")
 	return &rest.Problem{Code: rest.CodeConflict, Detail: detail, Plain: true}
 }
 

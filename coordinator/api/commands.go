@@ -329,15 +329,17 @@ func newPrefetches(auto promauto.Factory) *prefetches {
 	}
 	return &prefetches{
 		submitted: results("requests_submitted_total",
-			"Prefetches asked for, by result: submitted, noop (shorter than a chunk), unknown_server, server_error.",
+			"Number of prefetch requests, by result: submitted, noop (the prompt is shorter than one chunk), "+
+				"unknown_server or server_error.",
 			"submitted", "noop", "unknown_server", "server_error"),
 		polled: results("status_polls_total",
 			"Prefetch status polls, by result: pending, completed, unknown_request, server_error.",
 			"pending", "completed", "unknown_request", "server_error"),
 		requested: auto.NewCounter(prometheus.CounterOpts{Name: prefetchMetric + "keys_requested_total",
-			Help: "Keys the completed prefetches asked to warm."}),
+			Help: "Number of keys requested by completed prefetches."}),
 		found: auto.NewCounter(prometheus.CounterOpts{Name: prefetchMetric + "keys_found_total",
-			Help: "Keys found in L2 and loaded into L1; found / requested is the prefetch hit rate."}),
+			Help: "Number of keys that prefetches found in L2 and loaded into L1. Divide by the number of requested " +
+				"keys for the prefetch hit rate."}),
 		chunks:     histogram.New(chunkBounds...),
 		submit:     histogram.New(.001, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30),
 		completion: histogram.New(.1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600),
@@ -354,14 +356,16 @@ func (s *Server) prefetchMetrics() []family {
 	}
 	return slices.Concat([]family{
 		gauges(prefetchMetric+"requests_in_flight", "instance_id",
-			"Prefetches submitted to each server and not yet seen completed.",
+			"Number of prefetches submitted to each MP server that no status poll has reported as completed yet.",
 			func(*sample) map[string]int { all, _ := p.open(s.opts.Now()); return all }),
 		counter(prefetchMetric+"requests_abandoned_total",
-			"Prefetches never polled to completion within 10 minutes: the caller gave up, or the server left.",
+			"Number of prefetches that no status poll reported as completed within 10 minutes, because the client "+
+				"stopped polling or the MP server left.",
 			func(*sample) int { _, n := p.open(s.opts.Now()); return n }),
-	}, one("chunks_requested_per_request", "Chunks each prefetch asked to warm.", p.chunks),
-		one("submit_duration_seconds", "Time for the mp server to accept a prefetch.", p.submit),
+	}, one("chunks_requested_per_request", "Number of chunks per prefetch request.", p.chunks),
+		one("submit_duration_seconds", "Time for an MP server to accept a prefetch request.", p.submit),
 		one("completion_duration_seconds",
-			"Submit to the first poll that saw the prefetch completed; includes the caller's poll interval.",
+			"Time from submitting a prefetch until a status poll first reports its completion. Includes the client's "+
+				"polling interval.",
 			p.completion))
 }

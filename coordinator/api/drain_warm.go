@@ -58,7 +58,7 @@ func (s *Server) copying() part {
 				"Warm up an MP server with the fleet's most used chunks",
 				"Cancel a warm-up")),
 		metrics: []family{{Name: "kvctrl_coordinator_draining", Kind: scrape.Gauge, Labels: []string{"instance_id"},
-			Help: "1 if the MP server is being drained or has been drained, and so receives no copies.",
+			Help: "1 if the MP server is being drained or has been drained. No chunks are copied to such a server.",
 			Values: func(now *sample, emit func(float64, ...string)) {
 				for _, server := range now.Servers {
 					emit(scrape.Flag(s.opts.Directory.Draining(server.ID)), server.ID)

@@ -361,7 +361,8 @@ func (s *Server) takeOver(w http.ResponseWriter, r *http.Request, server directo
 			continue
 		}
 		if err := s.remove(w, r, replica.DefaultHold, old.ID, old.Lease, false); err != nil {
-			s.Logger.Warn("cannot deregister an MP server whose address was reused; it stays listed until it expires",
+			s.Logger.Warn("cannot deregister an MP server whose address was reused; the old registration remains "+
+				"until it expires",
 				"server", old.ID, "error", err)
 			continue
 		}

@@ -308,7 +308,7 @@ func (s *Server) lookupMetrics() []family {
 			return mapped(s.lookups, func(l *lookups) uint64 { return v(l.stat()) })
 		}
 	}
-	return append(spread(name+"_chunks_found_per_request", "How many chunks each lookup found.", []string{label},
+	return append(spread(name+"_chunks_found_per_request", "Number of cached chunks found per lookup.", []string{label},
 		func(_ *sample, emit func(histogram.Snapshot, ...string)) {
 			for kind, l := range s.lookups {
 				emit(l.found.Snapshot(), kind)
@@ -318,9 +318,10 @@ func (s *Server) lookupMetrics() []family {
 			"Lookup requests served, by lookup_type: "+
 				"prefix (/directory/lookup) or non_prefix (/directory/blend-lookup).",
 			each(func(s lookupStat) uint64 { return s.Lookups })),
-		counters(name+"_chunks_requested_total", label, "Chunks the lookups asked for.",
+		counters(name+"_chunks_requested_total", label, "Number of chunks requested by lookups.",
 			each(func(s lookupStat) uint64 { return s.Requested })),
-		counters(name+"_chunks_found_total", label, "Chunks the lookups found; found / requested is the hit rate.",
+		counters(name+"_chunks_found_total", label,
+			"Number of cached chunks found by lookups. Divide by the number of requested chunks for the hit rate.",
 			each(func(s lookupStat) uint64 { return s.Found })),
 	)
 }

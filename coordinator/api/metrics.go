@@ -64,9 +64,12 @@ func spread(name, help string, labels []string,
 	}
 	return []family{
 		{Name: name, Help: help, Labels: labels, Histograms: each},
-		one("_sum_total", " Sum of the observed values.", func(h histogram.Snapshot) float64 { return h.Sum }),
-		one("_count_total", " Number of observations.", func(h histogram.Snapshot) float64 { return float64(h.Count) }),
-		{Name: name + "_bucket_total", Help: help + " Cumulative bucket counts, labelled le.", Kind: scrape.Counter,
+		one("_sum_total",
+			" This series is the sum of the observed values.", func(h histogram.Snapshot) float64 { return h.Sum }),
+		one("_count_total",
+			" This series counts the observations.", func(h histogram.Snapshot) float64 { return float64(h.Count) }),
+		{Name: name + "_bucket_total", Help: help + " This series holds the cumulative histogram buckets. The le " +
+			"label is the upper bound.", Kind: scrape.Counter,
 			Labels: append([]string{"le"}, labels...),
 			Values: func(s *sample, emit func(float64, ...string)) {
 				each(s, func(h histogram.Snapshot, labels ...string) {
@@ -84,7 +87,8 @@ func ingestMetrics() []family {
 	const name = "lmcache_coordinator_ingest_"
 	return []family{
 		counters(name+"event_batches_received_total", "result",
-			"Cache-event batches received from mp servers, by what the gate did with them.",
+			"Number of cache-event batches received from MP servers, by the result of the duplicate and staleness "+
+				"checks.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"applied": s.counts.Applied, "duplicate": s.counts.Duplicate + s.counts.Late,
 					"stale": s.counts.Stale}
@@ -97,37 +101,41 @@ func ingestMetrics() []family {
 				"Always 0 in a healthy fleet.",
 			func(s *sample) uint64 { return s.counts.Refused }),
 		counter(name+"event_batches_missing_total",
-			"Cache-event batches that never arrived: skipped seq values in a stream the gate was already tracking.",
+			"Number of cache-event batches that never arrived, detected as gaps in an MP server's sequence numbers.",
 			func(s *sample) uint64 { return s.counts.Missing }),
 		counter(name+"events_dropped_by_servers_total",
-			"Cache events the mp servers reported dropping before they reached the coordinator.",
+			"Number of cache events that MP servers dropped instead of delivering them, as reported by the servers.",
 			func(s *sample) uint64 { return s.counts.Dropped }),
 		perServer("event_batches_missing",
-			"Cache-event batches from this server that never arrived, in its current run.",
+			"Number of cache-event batches from this MP server that never arrived, since the server last started.",
 			func(st stream) *float64 { return new(float64(st.Missing)) }),
-		perServer("events_dropped", "Cache events this server reported dropping before they reached the coordinator, "+
-			"in its current run.",
+		perServer("events_dropped", "Number of cache events that this MP server dropped instead of delivering them, "+
+			"since the server last started.",
 			func(st stream) *float64 { return new(float64(st.Dropped)) }),
-		perServer("view_incomplete", "1 while the coordinator knows it is missing part of this server's cache.",
+		perServer("view_incomplete",
+			"1 if the index is known to be missing part of this MP server's cache contents, otherwise 0.",
 			func(st stream) *float64 { return new(scrape.Flag(st.Gap)) }),
-		perServer("seconds_since_last_event", "Seconds since this server's last cache-event batch was applied.",
+		perServer("seconds_since_last_event",
+			"Seconds since the last cache-event batch from this MP server was applied.",
 			func(st stream) *float64 { return st.Age }),
-		perServer("event_delivery_delay_seconds", "For this server's last applied batch, time from the server "+
-			"sending it to the coordinator receiving it, across the two hosts' clocks. "+
-			"Reported only by the replica that received the batch.",
+		perServer("event_delivery_delay_seconds", "Delivery latency of the last applied cache-event batch from this "+
+			"MP server. The value includes the clock skew between the two hosts. Reported only by the replica that "+
+			"received the batch.",
 			func(st stream) *float64 { return st.Delay }),
-		counters(name+"batches_delivered_total", "consumer", "Admitted cache-event batches handed to each consumer.",
+		counters(name+"batches_delivered_total", "consumer",
+			"Number of accepted cache-event batches delivered to each consuming component of the coordinator.",
 			func(s *sample) map[string]uint64 {
 				return mapped(s.consumers(), func(c consumer) uint64 { return c.Batches })
 			}),
 		counters(name+"batch_apply_time_seconds_total", "consumer",
-			"Time each consumer spent applying admitted batches. kvctrl reports the total under KeyDirectory.",
+			"Total time spent applying accepted cache-event batches, by consuming component. kvctrl reports all of "+
+				"the time under KeyDirectory.",
 			func(s *sample) map[string]float64 {
 				return mapped(s.consumers(), func(c consumer) float64 { return c.Seconds })
 			}),
 		{Name: name + "batch_apply_failures_total", Kind: scrape.Counter, Labels: []string{"consumer", "op"},
-			Help: "Batches (op=consume) or fences (op=fence) a consumer failed to apply. Always 0: a replica that " +
-				"cannot apply an entry stops.",
+			Help: "Number of failures to apply a cache-event batch (op=consume) or to invalidate an MP server's L1 " +
+				"keys (op=fence). Always 0, because a replica stops if it cannot apply a Raft log entry.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for name, c := range s.consumers() {
 					emit(float64(c.Failures), name, "consume")
@@ -156,20 +164,24 @@ func contentMetrics() []family {
 	bytes := func(s *sample) map[string]int64 { return s.stored().bytes }
 	return []family{
 		gauge("lmcache_coordinator_key_directory_keys_tracked",
-			"Keys with at least one placement in the key directory.",
+			"Number of indexed cache keys that are stored in at least one location.",
 			func(s *sample) int64 { return s.stored().keys }),
 		gauges("lmcache_coordinator_key_directory_server_l1_keys", "instance_id",
-			"L1 keys each server reported; a sudden drop to 0 is a fence.",
+			"Number of L1 keys reported by each MP server. A sudden drop to 0 means that the server's keys were "+
+				"invalidated, for example after a restart.",
 			func(s *sample) map[string]int64 { return s.stored().l1Keys }),
-		gauges("lmcache_coordinator_key_directory_placements", "tier", "Placements recorded in the key directory, by "+
-			"tier. A placement is one place a key is stored: L1 on one server, or one L2 backend.", placements),
+		gauges("lmcache_coordinator_key_directory_placements", "tier", "Number of indexed placements, by tier. A "+
+			"placement is one copy of a cache key, in the L1 cache of one MP server or in one L2 backend.", placements),
 		gauges("lmcache_coordinator_key_directory_placement_bytes", "tier",
-			"Reported logical bytes of the placements recorded in the key directory, by tier.", bytes),
-		gauges("lmcache_coordinator_usage_bytes_stored", "tier", "Reported bytes the fleet holds, by tier.", bytes),
+			"Logical size of all indexed copies of cache keys, as reported by MP servers, by tier.", bytes),
+		gauges("lmcache_coordinator_usage_bytes_stored", "tier",
+			"Total size of the cached data that MP servers have reported, by tier.", bytes),
 		gauges("lmcache_mp_key_directory_placement_count", "tier",
-			"Deprecated: use lmcache_coordinator.key_directory.placements.", placements),
+			"Number of indexed copies of cache keys. Deprecated: use lmcache_coordinator_key_directory_placements.",
+			placements),
 		gauges("lmcache_mp_key_directory_placement_size_bytes", "tier",
-			"Deprecated: use lmcache_coordinator.key_directory.placement_bytes.", bytes),
+			"Logical size of all indexed copies of cache keys. Deprecated: use "+
+				"lmcache_coordinator_key_directory_placement_bytes.", bytes),
 	}
 }
 
@@ -177,14 +189,14 @@ func contentMetrics() []family {
 func memberMetrics() []family {
 	return []family{
 		gauge("lmcache_coordinator_registry_servers_registered",
-			"Number of mp servers registered with the coordinator.",
+			"Number of MP servers registered with the coordinator.",
 			func(s *sample) int { return len(s.Servers) }),
 		counters("lmcache_coordinator_registry_server_membership_changes_total", "change",
-			"Fleet membership changes, by change: registered, re_registered, deregistered, timed_out, "+
-				"unknown_heartbeat. A climbing re_registered or timed_out means servers are flapping.",
+			"Number of MP server membership changes, by type: registered, re_registered, deregistered, timed_out or "+
+				"unknown_heartbeat. A steady increase in re_registered or timed_out indicates flapping servers.",
 			(*sample).changes),
 		gauges("lmcache_coordinator_registry_server_seconds_since_heartbeat", "instance_id",
-			"Seconds since each registered server's last heartbeat.",
+			"Seconds since the last heartbeat of each registered MP server.",
 			func(s *sample) map[string]float64 { return mapped(s.silence, time.Duration.Seconds) }),
 		gauge("kvctrl_coordinator_chunk_size", "The fleet's chunk size in tokens; 0 until the chunk size is set.",
 			func(s *sample) int64 { return s.ChunkSize }),
@@ -196,7 +208,7 @@ func loopMetrics() []family {
 	const name = "lmcache_coordinator_background_loop_"
 	return []family{
 		gauges(name+"last_success_timestamp_seconds", "loop",
-			"Wall-clock time each background loop last finished a pass without an error. Only the leader runs them.",
+			"Unix time of the last successful run of each background loop. Only the leader runs background loops.",
 			func(s *sample) map[string]float64 {
 				all := map[string]float64{}
 				for loop, l := range s.loops {
@@ -206,12 +218,13 @@ func loopMetrics() []family {
 				}
 				return all
 			}),
-		gauges(name+"interval_seconds", "loop", "Configured seconds between each background loop's passes.",
+		gauges(name+"interval_seconds", "loop", "Configured interval between runs of each background loop.",
 			func(s *sample) map[string]float64 {
 				return mapped(s.loops, func(l *passes.Loop) float64 { return l.Interval.Seconds() })
 			}),
 		{Name: name + "passes_total", Kind: scrape.Counter, Labels: []string{"loop", "result"},
-			Help: "Background loop passes, by result; a failed pass is logged and the loop keeps running.",
+			Help: "Number of runs of each background loop, by result. A failed run is logged and does not stop the " +
+				"loop.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for loop, l := range s.loops {
 					emit(float64(l.Stats().OK), loop, "ok")
@@ -219,10 +232,12 @@ func loopMetrics() []family {
 				}
 			}},
 		gauges("lmcache_coordinator_controller_up", "controller",
-			"1 if the controller is running, 0 if it failed to start and the work it does is not happening.",
+			"1 if the named coordinator component (such as quota eviction or prefetching) is running, 0 if the "+
+				"component failed to start.",
 			func(s *sample) map[string]float64 { return mapped(s.controllers, scrape.Flag) }),
 		counter("lmcache_coordinator_event_loop_blocked_seconds_total",
-			"Total time the coordinator's event loop was blocked. Always 0: kvctrl has no event loop.", none),
+			"Total time that the event loop of LMCache's coordinator was blocked. Always 0, because kvctrl has no "+
+				"event loop.", none),
 	}
 }
 
@@ -233,21 +248,23 @@ func none(*sample) int { return 0 }
 // metadata.
 func fileMetrics() []family {
 	return append(spread("lmcache_coordinator_checkpoint_file_write_duration_seconds",
-		"Time to write a snapshot, by phase. All phases except write are 0.", []string{"phase"},
+		"Time to write a Raft snapshot, by phase. Only the write phase is measured; the other phases are always 0.",
+		[]string{"phase"},
 		func(s *sample, emit func(histogram.Snapshot, ...string)) {
 			emit(histogram.Snapshot{}, "pause_ingest")
 			emit(histogram.Snapshot{}, "copy")
 			emit(s.node.SnapshotSeconds, "write")
 		}),
 		counters("lmcache_coordinator_checkpoint_file_writes_total", "result",
-			"Snapshots of the state, by result. quiesce_timeout is always 0, because snapshots do not block writes.",
+			"Number of attempts to write a Raft snapshot, by result. quiesce_timeout is always 0, because snapshots "+
+				"do not block writes.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"ok": s.node.SnapshotSeconds.Count, "quiesce_timeout": 0,
 					"error": s.node.SnapshotFailures}
 			}),
 		gauges("lmcache_coordinator_checkpoint_file_restored_on_start", "outcome",
-			"1 for how this replica started: cold (no snapshot) or restored (from a snapshot). "+
-				"An unreadable snapshot fails startup.",
+			"1 for the startup mode of this replica: cold (no Raft snapshot) or restored (from a Raft snapshot). A "+
+				"replica with an unreadable snapshot does not start.",
 			func(s *sample) map[string]float64 {
 				return map[string]float64{"cold": scrape.Flag(s.fsm.Restores == 0),
 					"restored": scrape.Flag(s.fsm.Restores > 0), "ignored": 0}
@@ -266,13 +283,16 @@ func outboxMetrics() []family {
 			"Bytes of cache events that this replica has accepted but not yet committed to the Raft log.",
 			func(s *sample) int64 { return s.queue.Bytes }),
 		gauge(name+"max_bytes",
-			"Limit of kvctrl_coordinator_outbox_bytes. Above it, new cache events are rejected and lost.",
+			"Maximum size of the cache events that wait on this replica to be committed to the Raft log. Events that "+
+				"exceed the limit are rejected and lost.",
 			func(s *sample) int64 { return s.queue.MaxBytes }),
-		gauge(name+"servers", "MP servers with cache events waiting in this replica's outbox for the Raft log.",
+		gauge(name+"servers",
+			"Number of MP servers whose cache events are waiting on this replica to be committed to the Raft log.",
 			func(s *sample) int { return s.queue.Instances }),
 		gauge(name+"waiting_seconds", "Time since the first attempt to commit the oldest in-flight cache events.",
 			func(s *sample) float64 { return s.queue.Waiting.Seconds() }),
-		counter(name+"refused_batches_total", "Cache-event batches rejected because the outbox was full.",
+		counter(name+"refused_batches_total",
+			"Number of cache-event batches rejected because the queue of uncommitted events was full.",
 			func(s *sample) uint64 { return s.queue.Refused }),
 		counter(name+"lost_batches_total",
 			"Cache-event batches that were accepted but never committed to the Raft log.",
@@ -282,13 +302,16 @@ func outboxMetrics() []family {
 			func(s *sample) uint64 { return s.queue.Held }),
 		counter(name+"retries_total", "Attempts to commit cache events that failed and were retried.",
 			func(s *sample) uint64 { return s.queue.Retries }),
-		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Tagged keys that this replica did not index, "+
-			"because some replicas run an older release or there are too many distinct tags.",
+		counters("kvctrl_coordinator_left_out_keys_total", "reason", "Number of cache keys with tags (such as a LoRA "+
+			"adapter) that this replica did not index, because some replicas run an older release or there are too "+
+			"many distinct tags.",
 			func(s *sample) map[string]uint64 { return s.leftOut }),
 		gauge("lmcache_mp_event_bus_queue_depth",
-			"Depth of LMCache's event bus queue. Always 0: see kvctrl_coordinator_outbox_bytes.", none),
+			"Length of the queue of LMCache's event bus. Always 0 in kvctrl; use kvctrl_coordinator_outbox_bytes "+
+				"instead.", none),
 		gauge("lmcache_mp_event_bus_drain_lag_seconds",
-			"Drain lag of LMCache's event bus. Always 0: see kvctrl_coordinator_outbox_waiting_seconds.",
+			"Processing delay of LMCache's event bus. Always 0 in kvctrl; use "+
+				"kvctrl_coordinator_outbox_waiting_seconds instead.",
 			none),
 	}
 }
@@ -303,7 +326,8 @@ func (s *Server) targetInfo() family {
 	if err != nil {
 		port = "9300"
 	}
-	return family{Name: "target_info", Help: "Target metadata", Kind: scrape.Gauge,
+	return family{Name: "target_info", Help: "OpenTelemetry resource attributes of this process, as labels. The " +
+		"value is always 1.", Kind: scrape.Gauge,
 		Labels: []string{"service_instance_id", "service_name"},
 		Values: func(_ *sample, emit func(float64, ...string)) {
 			emit(1, net.JoinHostPort(host, port), "lmcache-mp-coordinator")

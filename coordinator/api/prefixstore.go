@@ -64,20 +64,25 @@ func (s *Server) prefixStore() part {
 	const name = "kvctrl_coordinator_prefix_store_"
 	return part{metrics: []family{
 		gauges(name+"cached_chunks", "state",
-			"Cached chunks, by what this replica knows of them: complete (token IDs and parent), parent_unknown, "+
-				"or no_token_ids. KV events and drains cover only complete chunks.",
+			"Number of cached chunks, by the metadata that this replica has: complete (the token IDs and the "+
+				"preceding chunk are known), parent_unknown (the preceding chunk is unknown) or no_token_ids. KV "+
+				"events and drains cover only complete chunks.",
 			func(s *sample) map[string]int64 {
 				p := &s.prefixes
 				return map[string]int64{"complete": p.WithParent, "parent_unknown": p.WithTokenIDs - p.WithParent,
 					"no_token_ids": p.CachedChunks - p.WithTokenIDs}
 			}),
-		gauge(name+"stored_chunks", "Chunks in the prefix store, including evicted ancestors of cached chunks.",
+		gauge(name+"stored_chunks", "Number of chunks in the prefix store (this replica's on-disk store of token "+
+			"IDs), including evicted chunks that precede a cached chunk in a prompt.",
 			func(s *sample) int64 { return s.prefixes.StoredChunks }),
-		gauge(name+"used_bytes", "Bytes of its disk budget that the prefix store uses.",
+		gauge(name+"used_bytes", "Disk space used by the prefix store (this replica's on-disk store of token IDs), "+
+			"counted against --token-disk.",
 			func(s *sample) int64 { return s.prefixes.UsedBytes }),
-		gauge(name+"budget_bytes", "Disk budget of the prefix store (--token-disk).",
+		gauge(name+"budget_bytes",
+			"Maximum disk space for the prefix store (this replica's on-disk store of token IDs), set by --token-disk.",
 			func(s *sample) int64 { return s.prefixes.BudgetBytes }),
-		gauges(name+"degraded", "condition", "1 while the prefix store is degraded for this reason, otherwise 0.",
+		gauges(name+"degraded", "condition", "1 if the prefix store (this replica's on-disk store of token IDs) is "+
+			"degraded by the condition in the label, otherwise 0.",
 			func(s *sample) map[string]int {
 				degraded := map[string]int{}
 				for condition := range prefixStoreProblems {
@@ -89,8 +94,9 @@ func (s *Server) prefixStore() part {
 				return degraded
 			}),
 		counters(name+"chunks_total", "event",
-			"Chunks that the prefix store rejected for lack of room, found damaged, fetched from a peer, or "+
-				"collected as garbage.",
+			"Number of chunks handled by the prefix store (this replica's on-disk store of token IDs), by event: "+
+				"rejected (no space), damaged (found corrupt), fetched (from another replica) or collected (garbage "+
+				"collection).",
 			func(s *sample) map[string]uint64 {
 				p := &s.prefixes
 				return map[string]uint64{"rejected": p.Rejected, "damaged": p.Damaged, "fetched": p.Fetched,

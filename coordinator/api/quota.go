@@ -38,7 +38,8 @@ const pathDefaultQuota = "/quota/config"
 // the log, and reads are served from this replica's state.
 func (s *Server) quotas() part {
 	p := part{metrics: []family{counters("kvctrl_coordinator_evicted_keys_total", "result",
-		"L2 keys in quota eviction requests, by result: confirmed by the MP server, or part of a failed request.",
+		"Number of L2 keys that MP servers were asked to evict to enforce a quota, by result: the server confirmed "+
+			"the eviction, or the request failed.",
 		func(s *sample) map[string]int64 { return s.evicted })}}
 	if s.opts.NoEviction {
 		return p

@@ -46,8 +46,8 @@ func (s *Server) valuing() part {
 		},
 		metrics: []family{{Name: "kvctrl_coordinator_only_here_bytes", Kind: scrape.Gauge,
 			Labels: []string{"instance", "tier"},
-			Help: "Bytes on an MP server that were used within the last hour and have no confirmed copy elsewhere. " +
-				"The series is absent while the value is unknown.",
+			Help: "Size of the cache chunks on an MP server that were used within the last hour and have no " +
+				"confirmed copy elsewhere. The series is absent while the value is unknown.",
 			Values: func(_ *sample, emit func(float64, ...string)) {
 				scan := s.worths(usualWindow, time.Now(), false)
 				for id := range scan.of {

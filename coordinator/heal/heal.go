@@ -104,7 +104,8 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 			}
 			h.Passes.Done(time.Now(), err)
 			if err != nil { // one of many, if no server can be reached
-				h.said.Log(h.opts.Logger.Warn, "failed", "L2 pool repair failed; will retry",
+				h.said.Log(h.opts.Logger.Warn, "failed",
+					"cannot reconcile the index with the contents of an L2 storage pool; will retry",
 					"instance", l.Instance, "backend", l.Backend, "error", err, "retry_in", t.pause)
 			}
 			if !pause.For(ctx, pagePause) {

@@ -85,7 +85,7 @@ func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory
 			return err
 		}
 	}
-	h.opts.Logger.Info("L2 pool repair finished",
+	h.opts.Logger.Info("reconciled the index with the contents of an L2 storage pool",
 		"instance", r.Instance,
 		"backend", r.Backend,
 		"listed_by", r.asked,

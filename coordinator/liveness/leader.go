@@ -67,12 +67,14 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 		entry := coordinator.EncodeExpire(registrationIDs, nil, registry.Micros(time.Now().UnixMicro()))
 		_, err := t.opts.Log.Propose(ctx, entry)
 		if err == nil {
-			t.opts.Logger.Info("removed restored MP server registrations; running servers will register again",
+			t.opts.Logger.Info("removed the MP server registrations restored from a backup; running servers will "+
+				"register again",
 				"servers", len(registrationIDs))
 			return true
 		}
 		if ctx.Err() == nil {
-			t.opts.Logger.Warn("cannot remove restored MP server registrations; will retry", "error", err)
+			t.opts.Logger.Warn("cannot remove the MP server registrations restored from a backup; will retry",
+				"error", err)
 		}
 		if !pause.For(ctx, reportEvery) {
 			return false
@@ -99,7 +101,7 @@ func (t *Tracker) expire(ctx context.Context) error {
 			"instance", s.ID, "ip", s.IP, "timeout", t.opts.Timeout)
 	}
 	for _, s := range speakers {
-		t.opts.Logger.Warn("unregistered MP server stopped sending cache events; hiding its L1 chunks",
+		t.opts.Logger.Warn("unregistered MP server stopped sending cache events; excluding its L1 chunks from lookups",
 			"instance", s.Instance, "timeout", t.opts.Timeout)
 	}
 	return nil

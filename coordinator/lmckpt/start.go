@@ -105,7 +105,7 @@ func Start(ctx context.Context, o Options) error {
 	case s.err == nil:
 		log.Warn("LMCache checkpoint import skipped: another replica imports different files")
 	case ctx.Err() == nil:
-		log.Error("LMCache checkpoint import is incomplete: the log rejected an entry", "error", s.err)
+		log.Error("LMCache checkpoint import is incomplete: a Raft log entry was rejected", "error", s.err)
 	}
 	return nil
 }

@@ -71,7 +71,7 @@ func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 			}
 			if status == http.StatusUnprocessableEntity || blames == blamed {
 				where, asideErr := r.spool.refused(b)
-				r.Logger.Error("events permanently rejected; moved to a dead-letter file",
+				r.Logger.Error("coordinator permanently rejected cache events; moved the events to a dead-letter file",
 					"replica", r.replicas.urls[to], "file", where, "error", errors.Join(err, asideErr))
 				r.counts.refused.Add(1)
 				return true

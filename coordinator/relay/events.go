@@ -79,9 +79,11 @@ func (r *Relay) metrics() http.Handler {
 	}
 	all := prometheus.NewRegistry()
 	all.MustRegister(scrape.New(take, []scrape.Family[backlog]{
-		count("kvctrl_relay_spooled_total", "Event requests that the relay wrote to disk and acknowledged.",
+		count("kvctrl_relay_spooled_total",
+			"Number of cache-event requests that the relay wrote to disk and acknowledged.",
 			&r.counts.spooled),
-		count("kvctrl_relay_delivered_total", "Event requests that the relay delivered and the coordinator committed.",
+		count("kvctrl_relay_delivered_total",
+			"Number of cache-event requests that the relay delivered and the coordinator committed.",
 			&r.counts.delivered),
 		count("kvctrl_relay_refused_total",
 			"Event requests that the coordinator rejected permanently. The relay keeps them as dead-letter files in "+

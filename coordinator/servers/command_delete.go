@@ -67,8 +67,8 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 		}
 		adapter := adapterParameter(c.opts.Directory, writer.server, writer.backend)
 		if _, err := send(other, Deletion{Keys: keys, Tier: "l2", Adapter: adapter}); err != nil {
-			c.opts.Logger.Warn("delete failed on the server that stored the chunks in a shared pool; "+
-				"it may still consider them stored",
+			c.opts.Logger.Warn("cannot delete chunks from shared L2 storage through the MP server that wrote them; "+
+				"that server may still consider the chunks stored",
 				"server", writer.server, "backend", writer.backend, "keys", len(keys), "error", err)
 		}
 	}

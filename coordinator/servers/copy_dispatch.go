@@ -284,7 +284,8 @@ func (c *copier) countTargetFailure(l *load, httpError bool) {
 // for the target because there was no other one, the second timeout gives the target up.
 func (c *copier) handleTimeout(l *load) {
 	if !c.stalled[l.target.ID] {
-		c.logger.Warn("prefetch timed out; preferring other targets", "event_id", c.job.ID, "target", l.target.ID)
+		c.logger.Warn("prefetch timed out on an MP server; preferring other servers as copy targets",
+			"event_id", c.job.ID, "target", l.target.ID)
 	}
 	c.stalled[l.target.ID] = true
 	if !l.hasAlternative && !l.target.paused[l.last.Model] {

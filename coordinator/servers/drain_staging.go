@@ -108,7 +108,8 @@ func (deps *jobDeps) deleteStaged(ctx context.Context, server directory.Server, 
 	for retries := 0; len(staged) > 0; retries++ {
 		result, err := deps.gate.delete(ctx, server, plan)
 		if err != nil && ctx.Err() == nil {
-			deps.logger.Warn("cannot delete staged chunks from L1", "instance", server.ID, "error", err)
+			deps.logger.Warn("cannot delete the temporary L1 copies that a drain created",
+				"instance", server.ID, "error", err)
 		}
 		if err != nil || result.Skipped == 0 || retries == lockedRetries || !pause.For(ctx, lockedRetryInterval) {
 			return

@@ -104,7 +104,8 @@ func (e *evictor) recordOutcome(ctx context.Context, round *evictionRound, now t
 			continue
 		}
 		err := e.removePlacements(ctx, pool.Holder(), missing) // If this fails, a later round finds them again.
-		e.logger.Warn("removing keys from the directory whose deletion was repeatedly confirmed but never reported",
+		e.logger.Warn("removing evicted keys from the index: the MP server repeatedly confirmed their deletion but "+
+			"sent no cache event",
 			"server", pool.Instance, "backend", pool.Backend, "keys", len(missing), "error", err)
 	}
 
@@ -147,8 +148,9 @@ func (e *evictor) recordUnreported(pool tenantPool, victims []victim, now time.T
 	}
 	history.backoff.recordFailure(now)
 	e.warnings.Log(e.logger.Warn, "unreported",
-		"MP server confirmed an eviction but reported no deleted key; check that it may delete from its L2 storage",
+		"MP server confirmed an eviction but reported no deleted key",
 		"server", whollyUnreported.server.ID, "backend", pool.Backend, "keys", len(whollyUnreported.victims),
-		"retry_in", history.backoff.delay)
+		"retry_in", history.backoff.delay,
+		"hint", "check that the MP server has permission to delete from its L2 storage")
 	return missing
 }

@@ -48,7 +48,7 @@ func (e *evictor) startRound(ctx context.Context, round *evictionRound) {
 	if _, hasRun := errors.AsType[*lifecycle.CommandError](err); err == nil || hasRun {
 		e.openRounds = append(e.openRounds, round)
 	} else if ctx.Err() == nil {
-		e.logger.Warn("cannot start an eviction; will retry", "error", err)
+		e.logger.Warn("cannot start a quota eviction; will retry", "error", err)
 	}
 }
 

@@ -18,7 +18,7 @@ func (c *Commander) endLeases(ctx context.Context, _ uint64) error {
 		if now := time.Now(); c.opts.Directory.LeasesEnded(now.Unix()) {
 			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {
-				c.opts.Logger.Warn("cannot end leases whose time is over; will retry", "error", err)
+				c.opts.Logger.Warn("cannot release pins whose TTL has expired; will retry", "error", err)
 			}
 		}
 	}

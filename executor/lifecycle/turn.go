@@ -82,7 +82,7 @@ func (t *Turn) carryOut(work Work) (registry.Event, error) {
 	}
 	ev, err := t.finish(finish)
 	if err == nil && finish.Cause != "" {
-		t.of.opts.Logger.Info("command did not succeed", "event_id", ev.ID, "state", string(ev.State),
+		t.of.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
 			"instance", j.Source.Instance, "detail", ev.Detail)
 		err = &CommandError{ev}
 	}

@@ -63,8 +63,8 @@ type forwardCounts struct {
 func newForwardCounts(auto promauto.Factory) *forwardCounts {
 	return &forwardCounts{
 		attempts: auto.NewCounterVec(prometheus.CounterOpts{Name: "kvctrl_forward_requests_total",
-			Help: "Attempts to forward a request to the leader, by route and outcome. " +
-				"Outcomes other than answered and cancelled are retried if that is safe."},
+			Help: "Number of attempts to forward a request to the leader, by route and outcome. Unless the outcome " +
+				"is answered or cancelled, the request is retried if a retry is safe."},
 			[]string{"route", "outcome"}),
 		seconds: auto.NewHistogramVec(prometheus.HistogramOpts{Name: "kvctrl_forward_seconds",
 			Help:    "Time from forwarding a request to the leader until its response, by route.",
@@ -120,18 +120,19 @@ func httpMetrics() []family {
 	return []family{
 		scrape.One("kvctrl_http_requests_under_way", "HTTP requests currently being handled.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Requests.Inside()) }),
-		scrape.One("kvctrl_http_body_bytes", "Total size of the bodies of requests in progress.",
+		scrape.One("kvctrl_http_body_bytes", "Total size of the bodies of in-flight HTTP requests.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Bodies.Load()) }),
 		scrape.One("kvctrl_http_body_max_bytes",
-			"Limit of kvctrl_http_body_bytes. Above it, requests are rejected with 503.",
+			"Maximum total size of the bodies of in-flight HTTP requests. Requests that exceed the limit are "+
+				"rejected with status 503.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.MaxBodies) }),
-		scrape.One("kvctrl_http_connections", "Open client connections.",
+		scrape.One("kvctrl_http_connections", "Number of open HTTP client connections.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Open.Load()) }),
 		scrape.One("kvctrl_http_connections_max",
-			"Limit of kvctrl_http_connections; further connections are closed immediately.",
+			"Maximum number of open HTTP client connections. Further connections are closed immediately.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.rest.Conns.Max) }),
 		scrape.One("kvctrl_http_connections_refused_total",
-			"Client connections closed because kvctrl_http_connections was at its limit.",
+			"Number of HTTP client connections closed because the connection limit was reached.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.rest.Conns.Refused.Load()) }),
 	}
 }
@@ -154,11 +155,11 @@ func raftMetrics() []family {
 			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.leading) }),
 		scrape.One("kvctrl_raft_term", "Latest Raft term known to this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.Term) }),
-		scrape.One("kvctrl_raft_commit_index", "Latest log index known to be committed.",
+		scrape.One("kvctrl_raft_commit_index", "Index of the latest Raft log entry known to be committed.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.CommitIndex) }),
-		scrape.One("kvctrl_raft_applied_index", "Latest log index applied to the state.",
+		scrape.One("kvctrl_raft_applied_index", "Index of the latest Raft log entry applied to the state machine.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.AppliedIndex) }),
-		scrape.One("kvctrl_raft_snapshot_index", "Log index of the newest snapshot.",
+		scrape.One("kvctrl_raft_snapshot_index", "Raft log index of the newest snapshot.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LastSnapshotIndex) }),
 		scrape.One("kvctrl_raft_log_bytes", "Size of the Raft log on disk.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.node.LogBytes) }),
@@ -174,7 +175,7 @@ func raftMetrics() []family {
 			}},
 		scrape.One("kvctrl_disk_min_free_bytes", "Free disk space below which this replica stops.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.MinFreeBytes) }),
-		scrape.One("kvctrl_raft_replicas", "Replicas in the cluster's configuration.",
+		scrape.One("kvctrl_raft_replicas", "Number of replicas in the Raft configuration.",
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Nodes)) }),
 		scrape.One("kvctrl_raft_foreign_replicas", "Replicas listed in --join that belong to another cluster.",
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Foreign)) }),
@@ -198,8 +199,9 @@ func raftMetrics() []family {
 					}
 				}
 			}},
-		{Name: "kvctrl_raft_replica_lag_entries", Help: "Committed entries that a replica has not applied after " +
-			"a second. Followers get the values from the leader.", Kind: scrape.Gauge, Labels: []string{"node"},
+		{Name: "kvctrl_raft_replica_lag_entries", Help: "Number of Raft log entries that a replica has not applied " +
+			"one second after they were committed. Followers report the values that they receive from the leader.",
+			Kind: scrape.Gauge, Labels: []string{"node"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				for _, r := range s.node.Nodes {
 					if r.Lag != nil {
@@ -207,32 +209,34 @@ func raftMetrics() []family {
 					}
 				}
 			}},
-		{Name: "kvctrl_raft_proposals_total", Help: "Entries proposed on this replica, by outcome.",
+		{Name: "kvctrl_raft_proposals_total", Help: "Number of Raft log entries proposed on this replica, by outcome.",
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Applied), "applied")
 				emit(float64(s.counters.Refused), "refused")
 				emit(float64(s.counters.Unknown), "unknown")
 			}},
-		scrape.Spread("kvctrl_raft_commit_seconds", "Time from proposing an entry on this replica until it is applied.",
+		scrape.Spread("kvctrl_raft_commit_seconds",
+			"Time from proposing a Raft log entry on this replica until the entry is applied.",
 			func(s *sample) histogram.Snapshot { return s.counters.CommitSeconds }),
 		scrape.One("kvctrl_raft_proposals_in_flight", "Raft proposals in progress on this replica.",
 			scrape.Gauge, func(s *sample) float64 { return float64(s.counters.InFlight) }),
 		{Name: "kvctrl_raft_forwarded_total",
-			Help: "Worker batches forwarded to another replica, by attempt and outcome.",
+			Help: "Number of attempts to forward a batch of worker events to another replica, by outcome.",
 			Kind: scrape.Counter, Labels: []string{"outcome"},
 			Values: func(s *sample, emit func(float64, ...string)) {
 				emit(float64(s.counters.Forwarded.Applied), "applied")
 				emit(float64(s.counters.Forwarded.Refused), "refused")
 				emit(float64(s.counters.Forwarded.Unknown), "unknown")
 			}},
-		scrape.One("kvctrl_peer_requests_total", "Requests from other replicas on the peer port.",
+		scrape.One("kvctrl_peer_requests_total",
+			"Number of requests received from other replicas on the Raft peer port.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerRequests) }),
 		scrape.One("kvctrl_peer_requests_busy_total",
-			"Connections from other replicas rejected because too many were open.",
+			"Number of connections from other replicas that were rejected because too many connections were open.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerBusy) }),
-		scrape.One("kvctrl_peer_connections_refused_total", "Connections to the peer port that were rejected: "+
-			"wrong cluster, wrong node, no handshake, or too many connections.",
+		scrape.One("kvctrl_peer_connections_refused_total", "Number of connections to the Raft peer port that were "+
+			"rejected because of a wrong cluster ID, a wrong node ID, a missing handshake, or the connection limit.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.PeerConnectionsRefused) }),
 		scrape.One("kvctrl_peer_dials_refused_total",
 			"Connections from this replica that another replica rejected. This replica logs the reason.",
@@ -244,27 +248,30 @@ func raftMetrics() []family {
 				emit(scrape.UnixSeconds(s.counters.PeerCertificateEnd), "peer")
 				emit(scrape.UnixSeconds(s.restCert), "rest")
 			}},
-		scrape.One("kvctrl_raft_store_calls_total", "Calls to the log store.",
+		scrape.One("kvctrl_raft_store_calls_total", "Number of calls to the Raft log store.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreCalls) }),
-		scrape.One("kvctrl_raft_store_failures_total", "Calls to the log store that failed.",
+		scrape.One("kvctrl_raft_store_failures_total", "Number of failed calls to the Raft log store.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.StoreFailures) }),
-		scrape.One("kvctrl_raft_store_append_seconds_total", "Total time spent on appends to the log store.",
+		scrape.One("kvctrl_raft_store_append_seconds_total",
+			"Total time spent appending entries to the Raft log store.",
 			scrape.Counter, func(s *sample) float64 { return s.counters.StoreTime.Seconds() }),
-		scrape.Spread("kvctrl_raft_snapshot_seconds", "Time to take a snapshot.",
+		scrape.Spread("kvctrl_raft_snapshot_seconds", "Time to take a Raft snapshot.",
 			func(s *sample) histogram.Snapshot { return s.counters.SnapshotSeconds }),
 		scrape.One("kvctrl_raft_snapshot_failures_total",
 			"Snapshots that could not be written. The Raft log keeps growing until a snapshot succeeds.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.counters.SnapshotFailures) }),
-		scrape.One("kvctrl_fsm_entries_total", "Log entries applied by this process.",
+		scrape.One("kvctrl_fsm_entries_total", "Number of Raft log entries applied by this process.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Entries) }),
-		scrape.One("kvctrl_fsm_operations_total", "Admits, evicts and keys of full syncs applied by this process.",
+		scrape.One("kvctrl_fsm_operations_total", "Number of cache index updates applied by this process: chunks "+
+			"that workers stored, evicted, or resent in a full sync.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Operations) }),
 		scrape.One("kvctrl_fsm_duplicate_batches_total",
-			"Worker batches in the log that were duplicates of batches already applied.",
+			"Number of batches of worker events in the Raft log that were skipped as duplicates.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Duplicates) }),
-		scrape.One("kvctrl_fsm_restores_total", "Snapshots restored by this process.",
+		scrape.One("kvctrl_fsm_restores_total", "Number of Raft snapshots restored by this process.",
 			scrape.Counter, func(s *sample) float64 { return float64(s.fsm.Restores) }),
-		scrape.One("kvctrl_fsm_stopped", "1 if the state machine has stopped at an entry that it cannot apply.",
+		scrape.One("kvctrl_fsm_stopped",
+			"1 if the state machine has stopped because it cannot apply a Raft log entry, otherwise 0.",
 			scrape.Gauge, func(s *sample) float64 { return scrape.Flag(s.fsm.Stopped) }),
 	}
 }

@@ -275,7 +275,8 @@ func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 		acting.Go(func() error { return a.StopActing(ctx, finishWithin, settle) })
 	}
 	if err := acting.Wait(); err != nil {
-		log.Warn("leadership transfer interrupts running commands", "error", err)
+		log.Warn("transferring leadership while cache commands are still running; the commands will be interrupted",
+			"error", err)
 	}
 	began := time.Now()
 	if err := node.Transfer(ctx, ""); err != nil {

@@ -56,7 +56,7 @@ func (p *process) addAccess() (err error) {
 		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 	}, Unhashed: func(name string) {
 		if _, due := said.Due(name, time.Now()); due {
-			log.Warn("client rejected: it sent the sha256 value from auth-file as its token", "name", name,
+			log.Warn("rejected a client that sent the SHA-256 hash from --auth-file instead of the token", "name", name,
 				"hint", "if auth-file contains the token itself, replace it with the token's SHA-256 hash")
 		}
 	}})
@@ -272,7 +272,7 @@ func leftOut(log hclog.Logger) func(*chunks.Family, string) {
 	said := &seldom.Limiter{Every: time.Minute, Max: 4}
 	return func(f *chunks.Family, why string) {
 		if more, due := said.Due(why, time.Now()); due {
-			log.Warn("tagged chunks are not indexed, so lookups miss them", "reason", why,
+			log.Warn("cannot index chunks whose cache keys have tags; lookups will miss these chunks", "reason", why,
 				"model", f.Model, "tenant", f.Salt, "tags", f.Tags.Map(), "suppressed", more)
 		}
 	}
@@ -373,7 +373,7 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 		if len(p.Join) == 0 {
 			return nil, Error{err}
 		}
-		o.Logger.Warn("cannot read the LMCache checkpoint; it is imported only if another replica has the files",
+		o.Logger.Warn("cannot read the LMCache checkpoint; the import succeeds only if another replica has the files",
 			"error", err)
 	}
 	if o.New && o.There() {

@@ -34,7 +34,7 @@ func (p *process) addPrefixStore() error {
 	store := p.directory.Prefixes()
 	p.closers = append(p.closers, func() {
 		if err := store.Close(); err != nil {
-			log.Warn("cannot remove the prefix store", "error", err)
+			log.Warn("cannot delete the on-disk store of token IDs (prefix store) during shutdown", "error", err)
 		}
 	})
 	p.serve = append(p.serve, func(ctx context.Context) error {

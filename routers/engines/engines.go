@@ -82,7 +82,7 @@ func open(o Options, n network) (*Engines, error) {
 	}
 	var err error
 	e.file, err = reload.File(o.File, parse, func(err error) {
-		e.log.Error("cannot reload the engines file; keeping the previous version", "error", err)
+		e.log.Error("cannot reload the --vllm-events file; keeping the previous version", "error", err)
 	})
 	return e, err
 }

@@ -54,8 +54,9 @@ func (e *Engines) Metrics() prometheus.Collector {
 				emit(float64(s.Connected), "yes")
 				emit(float64(s.Processes-s.Connected), "no")
 			}},
-		{Name: "kvctrl_engine_events_total", Help: "KV events received from engines, by kind. Three kinds are " +
-			"ignored: unreadable, partial (layers that keep only part of a prompt) and unplaced (unknown prefix).",
+		{Name: "kvctrl_engine_events_total", Help: "Number of KV events received from vLLM engines, by kind. Three " +
+			"kinds are ignored: unreadable, partial (from layers that cache only part of a prompt) and unplaced (the " +
+			"block's prefix is unknown).",
 			Kind: scrape.Counter, Labels: []string{"kind"},
 			Values: func(s Stats, emit func(float64, ...string)) {
 				emit(float64(s.Stored), "stored")
@@ -73,16 +74,20 @@ func (e *Engines) Metrics() prometheus.Collector {
 			"Times that an engine's blocks were dropped from the index because the engine restarted or was "+
 				"disconnected for a minute.", scrape.Counter,
 			func(s Stats) float64 { return float64(s.Restarts) }),
-		one("kvctrl_engine_events_blocks", "Distinct prompt blocks indexed from the KV events of engines.",
+		one("kvctrl_engine_events_blocks",
+			"Number of distinct KV cache blocks indexed from the KV events of vLLM engines.",
 			scrape.Gauge, func(s Stats) float64 { return float64(s.Blocks) }),
-		one("kvctrl_engine_events_copies", "Copies of indexed prompt blocks, across all engines and tiers.",
+		one("kvctrl_engine_events_copies",
+			"Number of copies of indexed KV cache blocks, across all vLLM engines and cache tiers.",
 			scrape.Gauge, func(s Stats) float64 { return float64(s.Copies) }),
-		one("kvctrl_engine_events_bytes", "Estimated memory used by the index of the engines' prompt blocks.",
+		one("kvctrl_engine_events_bytes", "Estimated memory used by the index of the vLLM engines' KV cache blocks.",
 			scrape.Gauge, func(s Stats) float64 { return float64(s.Bytes) }),
 		one("kvctrl_engine_events_forgotten_total",
-			"Prompt blocks dropped from the engine index because it reached its memory limit.", scrape.Counter,
+			"Number of vLLM KV cache blocks dropped from the index because the index reached its memory limit.",
+			scrape.Counter,
 			func(s Stats) float64 { return float64(s.Forgotten) }),
-		one("kvctrl_engine_events_texts_total", "Chunks whose token IDs were learned from the KV events of engines.",
+		one("kvctrl_engine_events_texts_total",
+			"Number of cache chunks whose token IDs were obtained from the KV events of vLLM engines.",
 			scrape.Counter, func(s Stats) float64 { return float64(s.Texts) }),
 	})
 }

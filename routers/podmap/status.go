@@ -59,7 +59,7 @@ func (w *Watcher) Metrics() prometheus.Collector {
 		scrape.One("kvctrl_kv_events_map_pods", "Pods in the pod map (--kv-events-map).", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Pods) }),
 		scrape.One("kvctrl_kv_events_map_unplaced_servers",
-			"Registered servers whose address matches no Kubernetes pod or node.", scrape.Gauge,
+			"Number of registered cache servers whose address matches no Kubernetes pod or node.", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Unplaced) }),
 		{Name: "kvctrl_kv_events_map_failing", Help: "1 while the pod map is stale, by source: " +
 			"the latest version of the file is invalid, or pods cannot be listed from Kubernetes.", Kind: scrape.Gauge,

@@ -131,7 +131,7 @@ func (p *Publisher) maintainConnection(ctx context.Context, endpoint, address st
 		}
 		if !errorLogged {
 			errorLogged = true
-			log.Warn("router unreachable; it receives no KV events until it is reconnected", "error", err)
+			log.Warn("router is unreachable and receives no KV events until the connection is restored", "error", err)
 		}
 		if !pause.For(ctx, reconnectDelay/2+rand.N(reconnectDelay)) {
 			return

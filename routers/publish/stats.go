@@ -89,9 +89,9 @@ func (p *Publisher) Status() Status {
 func (p *Publisher) Metrics() prometheus.Collector {
 	one := scrape.One[Status]
 	return scrape.New(p.Status, []scrape.Family[Status]{
-		{Name: "kvctrl_kv_events_routers", Help: "Routers that this replica publishes KV events to, by who opened " +
-			"the connection: us (kvctrl, with --kv-events-connect, on the leader only) or them (the router, " +
-			"on a pod's port).", Kind: scrape.Gauge,
+		{Name: "kvctrl_kv_events_routers", Help: "Number of routers that this replica publishes KV events to, by the " +
+			"initiator of the connection. us: kvctrl connected to the router (--kv-events-connect, leader only). " +
+			"them: the router connected to the KV event port that kvctrl serves for a pod.", Kind: scrape.Gauge,
 			Labels: []string{"connected_by"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Connected), "us")
@@ -104,9 +104,10 @@ func (p *Publisher) Metrics() prometheus.Collector {
 		one("kvctrl_kv_events_restated_total", "Full resyncs of a pod's cache contents to a router. "+
 			"A resync happens when the router subscribes, the pod is new, or its engine restarts.", scrape.Counter,
 			func(s Status) float64 { return float64(s.Restated) }),
-		{Name: "kvctrl_kv_events_dropped_total", Help: "Data dropped for slow routers. connection: connections " +
-			"closed because the router read nothing for a minute; removals: batches sent after pending removal " +
-			"events were discarded.", Kind: scrape.Counter, Labels: []string{"what"},
+		{Name: "kvctrl_kv_events_dropped_total", Help: "Number of times that KV events were dropped because a router " +
+			"was too slow. connection: the connection was closed because the router read nothing for a minute. " +
+			"removals: pending removal events were discarded before a batch was sent.",
+			Kind: scrape.Counter, Labels: []string{"what"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Cut), "connection")
 				emit(float64(s.Missed), "removals")
@@ -115,15 +116,18 @@ func (p *Publisher) Metrics() prometheus.Collector {
 			"IDs could not be read from the prefix store. The pod is resynchronized a minute or two later.",
 			scrape.Counter, func(s Status) float64 { return float64(s.Unreadable) }),
 		one("kvctrl_kv_events_chunks",
-			"Chunks whose token IDs and position in a prompt are known, as required for publishing KV events.",
+			"Number of cache chunks whose token IDs and position in a prompt are known. Only these chunks can be "+
+				"published to routers as KV events.",
 			scrape.Gauge, func(s Status) float64 { return float64(s.Chunks) }),
 		one("kvctrl_kv_events_odd_chunks",
-			"Chunks that cannot be published because their size is not a multiple of the routers' block size.",
+			"Number of cache chunks that cannot be published as KV events because their size is not a multiple of "+
+				"the routers' block size.",
 			scrape.Gauge, func(s Status) float64 { return float64(s.Odd) }),
-		{Name: "kvctrl_kv_events_copies", Help: "Chunk copies on servers, by publication state. told: published to " +
-			"routers; no_beginning: an earlier chunk of the prefix is missing on the server, or is only in " +
-			"unpublished tiers, or another server of a multi-node engine lacks the chunk; " +
-			"no_pods: the server has no pods in the pod map.", Kind: scrape.Gauge,
+		{Name: "kvctrl_kv_events_copies", Help: "Number of chunk copies on cache servers, by publication state. " +
+			"told: published to routers as KV events. no_beginning: not published, because an earlier chunk of the " +
+			"prefix is missing on the server or is only in unpublished tiers, or because another server of a " +
+			"multi-node engine lacks the chunk. no_pods: not published, because the server has no pods in the pod " +
+			"map (--kv-events-map).", Kind: scrape.Gauge,
 			Labels: []string{"state"},
 			Values: func(s Status, emit func(float64, ...string)) {
 				emit(float64(s.Told), "told")

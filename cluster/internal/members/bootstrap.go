@@ -149,7 +149,7 @@ func (m *Membership) prepare(a *Attempt) error {
 		return err
 	}
 	s.attempt = a
-	m.Log.Info("agreed to bootstrap cluster",
+	m.Log.Info("accepted another replica's proposal to bootstrap a cluster",
 		"node", m.NodeID, "bootstrap_node", a.Founder().NodeID, "cluster", a.Cluster, "nodes", len(a.Nodes))
 	return nil
 }

@@ -84,7 +84,7 @@ func (m *Membership) Lead(ctx context.Context, _ uint64) error {
 			m.RaiseLevel(ctx)
 		case <-tick.C:
 			if err := m.makeChange(ctx, m.forgetRemoved); err != nil {
-				m.Log.Warn("cannot delete a removed member from the state; will retry", "error", err)
+				m.Log.Warn("cannot delete the metadata of a replica that left the cluster; will retry", "error", err)
 			}
 		}
 	}

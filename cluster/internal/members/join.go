@@ -175,7 +175,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	if empty && isMember && known.Suffrage == raft.Voter {
 		// It has lost its vote and its entries, and must not count before it has caught
 		// up.
-		m.Log.Warn("voter returned with an empty data directory; removing it and adding it again",
+		m.Log.Warn("voter restarted with an empty data directory; removing and re-adding the member",
 			"node", r.NodeID)
 		if err := m.removeServer(ctx, conf, known, false); err != nil {
 			return JoinResult{}, fmt.Errorf("the node has lost its data and must be removed first: %w", err)

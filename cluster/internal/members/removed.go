@@ -118,7 +118,7 @@ func (m *Membership) markMember() {
 		return
 	}
 	if err := m.Files.Write(MemberFile, m.Cluster.ID()); err != nil {
-		m.Log.Warn("cannot record that this node is a member", "error", err)
+		m.Log.Warn("cannot write the cluster membership marker to the data directory", "error", err)
 		return
 	}
 	m.wasMember.Store(true)
