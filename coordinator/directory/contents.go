@@ -106,6 +106,7 @@ func (c *contents) add(one blend.Chunk, index indexed) {
 // learn puts what a batch says of contents, and takes over from the older generation what was read.
 // Only whoever changes the directory may call it.
 func (d *Directory) learn(b *Batch) {
+	d.storePrefixes(d.contentsInGenerations(b))
 	d.storePrefixes(b.Contents)
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -131,6 +132,25 @@ func (d *Directory) learn(b *Batch) {
 			step()
 		}
 	}
+}
+
+// contentsInGenerations returns the contents that the generations hold for the chunks of a Store batch. Below format
+// level 4, a proposer omits those token IDs, although the prefix store may have collected them after an eviction.
+func (d *Directory) contentsInGenerations(b *Batch) (known []Content) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	if b.Type != Store || len(d.contents.young.places)+len(d.contents.old.places) == 0 {
+		return nil
+	}
+	for _, r := range b.Runs {
+		width := b.Families[r.Family].Width
+		for h := r.Hashes; len(h) >= width; h = h[width:] {
+			if c := d.contents.find(h[:width]); c != nil {
+				known = append(known, Content{Hash: h[:width], Offset: c.Offset, Packed: c.Tokens, Width: c.Width})
+			}
+		}
+	}
+	return known
 }
 
 // reindexed returns the same contents with another index.

@@ -86,3 +86,17 @@ func TestContents_BeforeTheChunkSize(t *testing.T) {
 		expect(t, what, fragments(d, 20, 21, 10, 11), "2@0 1@2")
 	}
 }
+
+func TestContents_ChunkStoredAgainReturnsToThePrefixStore(t *testing.T) {
+	d := &Directory{}
+	d.Apply(batch(1, 1, text(1, 0, 10, 11)))
+	d.Apply(batch(1, 2, func(b *Batch) { b.Type, b.Runs[0].Hashes = Delete, []byte{1} }))
+	for range 3 {
+		d.Prefixes().Collect(t.Context(), d.ChunksInUse())
+	}
+	expect(t, "chunks after collection", d.Prefixes().Stats().Chunks, 0)
+
+	d.Apply(batch(1, 3, func(b *Batch) { b.Runs[0].Hashes = []byte{1} }))
+	tokenIDs, _ := d.Prefixes().AppendTokens(nil, []byte{1})
+	expect(t, "token IDs after a report that omits them", tokenIDs, []uint32{10, 11})
+}
