@@ -19,6 +19,12 @@ const (
 	importPatience = 10 * time.Second
 	// flagParentKnown is added to the token width in a record.
 	flagParentKnown = 0x80
+	// recordOverhead is the size of a record without its token IDs, for hashes of 32 bytes.
+	recordOverhead = 72
+	// exportReserve is the free space that an export leaves to the log. A replica stops below 128 MiB.
+	exportReserve = 192 << 20
+	// exportCheckInterval is the number of exported bytes after which an export checks the free space again.
+	exportCheckInterval = 4 * recordsPerBlock
 )
 
 func appendBytes(dst, b []byte) []byte { return append(codec.AppendUint(dst, uint64(len(b))), b...) }
@@ -71,29 +77,50 @@ func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
 
 // Export yields all chunks for a snapshot, in blocks of records. A block is valid until the next one.
 //
-// If the disk has no room for the records, Export yields nothing and marks the store as degraded: a snapshot that fails
-// would keep the log from being truncated.
+// Export yields nothing if the disk has no room for the records, and ends early if the disk fills up meanwhile. A
+// snapshot with partial content is valid, whereas a failed snapshot keeps the log from being truncated. The store then
+// reports DiskFull until an export is complete.
 func (s *Store) Export() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		if size := s.Stats().LiveBytes; s.opts.Path != "" && size > segmentSize && !s.hasDiskSpace(size-diskReserve/4) {
-			s.mu.Lock()
-			s.counters.setCondition(DiskFull)
-			s.mu.Unlock()
+		fits := func(size int64) bool { return s.opts.Path == "" || s.hasDiskSpace(size+exportReserve) }
+		stats := s.Stats()
+		size := stats.LiveBytes + int64(stats.Chunks)*recordOverhead
+		if size > segmentSize && !fits(size) {
+			s.setExportIncomplete(true)
 			return
 		}
 		e := exporter{store: s}
-		wanted := true
+		proceed, uncheckedBytes := true, 0
+		yieldBlock := func() {
+			if uncheckedBytes += len(e.block); uncheckedBytes > exportCheckInterval {
+				uncheckedBytes = 0
+				if proceed = fits(int64(len(e.block))); !proceed {
+					s.setExportIncomplete(true)
+					return
+				}
+			}
+			proceed = yield(e.block)
+			e.block = e.block[:0]
+		}
 		s.scan(s.mu.RLocker(), e.add, func() bool {
 			if e.flush(); len(e.block) >= recordsPerBlock {
-				wanted = yield(e.block)
-				e.block = e.block[:0]
+				yieldBlock()
 			}
-			return wanted
+			return proceed
 		})
-		if wanted && len(e.block) > 0 {
-			yield(e.block)
+		if proceed && len(e.block) > 0 {
+			yieldBlock()
+		}
+		if proceed {
+			s.setExportIncomplete(false)
 		}
 	}
+}
+
+func (s *Store) setExportIncomplete(incomplete bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.exportIncomplete = incomplete
 }
 
 // exporter encodes batches of nodes. Chunks that were stored together are adjacent in the file, and take one read.

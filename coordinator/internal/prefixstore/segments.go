@@ -232,7 +232,7 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 			file, err = createFile(s.opts.Path)
 		}
 		// The next snapshot and the log before it each need about as much space as the live token IDs.
-		if err == nil && offset >= *fileSize && !s.hasDiskSpace(2*liveBytes) {
+		if err == nil && offset >= *fileSize && !s.hasDiskSpace(2*liveBytes+diskReserve) {
 			err = errLowDisk
 		}
 		if err == nil {
@@ -268,14 +268,14 @@ func (s *Store) markWritten(written *segment) {
 	}
 }
 
-// hasDiskSpace reports whether size bytes fit on the store's file system in addition to the reserve.
+// hasDiskSpace reports whether the store's file system has at least size bytes free.
 func (s *Store) hasDiskSpace(size int64) bool {
 	freeSpace := s.opts.FreeSpace
 	if freeSpace == nil {
 		freeSpace = diskspace.Free
 	}
 	free, err := freeSpace(filepath.Dir(s.opts.Path))
-	return err != nil || free >= size+diskReserve
+	return err != nil || free >= size
 }
 
 // RemoveStaleFile removes the file that a killed process has left behind, unless the store has replaced it already. The

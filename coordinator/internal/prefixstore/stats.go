@@ -75,6 +75,8 @@ func (s *Store) Stats() Stats {
 		stats.Condition, stats.Error = conditionOf(s.writeErr), s.writeErr.Error()
 	} else if c.condition != "" && time.Since(c.conditionAt) < conditionTTL {
 		stats.Condition = c.condition
+	} else if s.exportIncomplete {
+		stats.Condition = DiskFull
 	}
 	return stats
 }

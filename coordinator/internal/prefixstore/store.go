@@ -87,6 +87,8 @@ type Store struct {
 	counters  counters
 	importing time.Time // when a snapshot that is not installed yet last added content
 
+	exportIncomplete bool // the last export omitted content for lack of disk space
+
 	maintenance maintenance
 	collecting  sync.Mutex    // held during a collection cycle
 	resolving   chan struct{} // holds a value during a search for parents

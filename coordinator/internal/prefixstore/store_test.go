@@ -198,8 +198,13 @@ func TestFullDiskDegradesTheStoreWithoutDelayingPut(t *testing.T) {
 		time.Sleep(conditionTTL)
 		putAll(s, prompt)
 		wantIntact(t, s, prompt, len(prompt))
+		if got := s.Stats().Condition; got != DiskFull {
+			t.Errorf("got condition %s while the last snapshot lacks the content, want %s", got, DiskFull)
+		}
+		for range s.Export() {
+		}
 		if got := s.Stats().Condition; got != Healthy {
-			t.Errorf("got condition %s after space was freed, want %s", got, Healthy)
+			t.Errorf("got condition %s after a complete export, want %s", got, Healthy)
 		}
 	})
 }
