@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 func TestExportLeavesTheReserveFree(t *testing.T) {
@@ -33,6 +34,61 @@ func TestExportLeavesTheReserveFree(t *testing.T) {
 		}
 		if got := s.Stats().Condition; got != DiskFull {
 			t.Errorf("got condition %s after a partial export, want %s", got, DiskFull)
+		}
+	})
+}
+
+// slowDisk returns options for a disk that takes the given time to write a segment.
+func slowDisk(latency time.Duration) Options {
+	return Options{FreeSpace: func(string) (int64, error) {
+		time.Sleep(latency)
+		return 1 << 40, nil
+	}}
+}
+
+// segmentChunks returns n chunks that each fill one segment.
+func segmentChunks(n int) (chunks []Chunk) {
+	packed := make([]byte, segmentSize)
+	for i := range n {
+		chunks = append(chunks, Chunk{Hash: []byte{byte(i)}, Packed: packed, Width: 4, ParentKnown: true})
+	}
+	return chunks
+}
+
+func TestSlowDiskDoesNotKeepDelayingPut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newStore(t, slowDisk(time.Second))
+		var delayed time.Duration
+		for _, c := range segmentChunks(50) {
+			began := time.Now()
+			s.Put(&c)
+			delayed += time.Since(began)
+			time.Sleep(110 * time.Millisecond)
+		}
+		// One wait may end with a write before the next wait times out.
+		if got, limit := s.Stats().Condition, 2*applyTimeout; delayed > limit || got != DiskSlow {
+			t.Errorf("got a delay of %v and condition %s, want at most %v and %s", delayed, got, limit, DiskSlow)
+		}
+	})
+}
+
+func TestFastDiskKeepsEveryChunkUnderSustainedIngest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, chunks := newStore(t, slowDisk(20*time.Millisecond)), segmentChunks(50)
+		putAll(s, chunks)
+		wantIntact(t, s, chunks, len(chunks))
+	})
+}
+
+func TestCloseDoesNotWriteTheBacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := slowDisk(time.Second)
+		o.Path = t.TempDir() + "/prefixes.dat"
+		s, began := New(o), time.Now()
+		putAll(s, segmentChunks(10))
+		synctest.Wait()
+		if err := s.Close(); err != nil || time.Since(began) > time.Second {
+			t.Errorf("got error %v after %v, want Close to wait for at most one write", err, time.Since(began))
 		}
 	})
 }

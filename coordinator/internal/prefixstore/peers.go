@@ -117,7 +117,7 @@ func (s *Store) fetchFrom(ctx context.Context, peer Peer, hashes [][]byte, paren
 		gained := 0
 		err = readRecords(response[r.Off:], func(c *Chunk) {
 			v.tokens = c.appendTokens(v.tokens[:0])
-			if c.ParentKnown && v.follows(c.Hash, c.Parent) && s.put(c, false, applyPatience) {
+			if c.ParentKnown && v.follows(c.Hash, c.Parent) && s.put(c, false, applyTimeout) {
 				gained++
 				if len(c.Parent) > 0 {
 					*parents = append(*parents, slices.Clone(c.Parent))

@@ -15,8 +15,8 @@ import (
 const (
 	// recordsPerBlock is the size at which a series of records is cut, in bytes.
 	recordsPerBlock = 256 << 10
-	// importPatience is how long loading a snapshot waits, once, for a disk that has fallen behind.
-	importPatience = 10 * time.Second
+	// importTimeout is how long loading a snapshot waits, once, for a disk that has fallen behind.
+	importTimeout = 10 * time.Second
 	// flagParentKnown is added to the token width in a record.
 	flagParentKnown = 0x80
 	// recordOverhead is the size of a record without its token IDs, for hashes of 32 bytes.
@@ -227,7 +227,7 @@ func (s *Store) Import(records []byte) error {
 	s.mu.Lock()
 	s.importing = time.Now()
 	s.mu.Unlock()
-	return readRecords(records, func(c *Chunk) { s.put(c, false, importPatience) })
+	return readRecords(records, func(c *Chunk) { s.put(c, false, importTimeout) })
 }
 
 // ImportDone resumes garbage collection after a snapshot has been installed.

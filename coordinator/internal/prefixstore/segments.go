@@ -64,7 +64,8 @@ type segments struct {
 
 	file     *os.File // nil until the first segment is written
 	writeErr error    // of the last write
-	stalled  bool     // a wait for the backlog timed out, and no write has finished since
+	// stalledFor is the longest timeout that has expired since the backlog was last at most half full.
+	stalledFor time.Duration
 }
 
 // needsSegment reports whether size bytes do not fit into the active segment.
@@ -132,30 +133,34 @@ func (s *Store) freeSegment(free *segment) {
 	signal(s.writeNeeded) // The file may shrink.
 }
 
-// backlogFull reports whether the segments that wait for the disk have reached their share of Options.Memory.
-func (s *Store) backlogFull() bool {
-	return int64(len(s.backlog))*segmentSize >= max(s.opts.Memory/4*3, minBacklog)
-}
+// backlogLimit returns the number of segments that may wait for the disk.
+func (s *Store) backlogLimit() int { return int(max(s.opts.Memory/4*3, minBacklog) / segmentSize) }
 
-// awaitBacklog waits until the backlog has room, for at most patience. After one timeout or a failed write, it does not
-// wait again until a write succeeds. The caller holds mu, which is released while waiting.
-func (s *Store) awaitBacklog(patience time.Duration) {
-	if !s.backlogFull() || s.stalled || s.writeErr != nil {
+func (s *Store) backlogFull() bool { return len(s.backlog) >= s.backlogLimit() }
+
+// awaitBacklog waits until the backlog has room or the timeout expires. After a timeout, only a caller with a longer
+// timeout waits again before the backlog has drained to half. No caller waits while writes fail. The caller holds mu,
+// which is released while waiting.
+func (s *Store) awaitBacklog(timeout time.Duration) {
+	mustWait := func() bool { return s.backlogFull() && s.stalledFor < timeout && s.writeErr == nil }
+	if !mustWait() {
 		return
 	}
-	timeout := time.NewTimer(patience)
-	defer timeout.Stop()
-	for s.backlogFull() && !s.stalled && s.writeErr == nil {
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+	for mustWait() {
 		timedOut := false
 		s.mu.Unlock()
 		select {
 		case <-s.writeDone:
-		case <-timeout.C:
+		case <-timer.C:
 			timedOut = true
 		}
 		s.mu.Lock()
+		if timedOut && mustWait() {
+			s.stalledFor = timeout
+		}
 		if timedOut {
-			s.stalled = s.backlogFull()
 			return
 		}
 	}
@@ -210,12 +215,18 @@ func (s *Store) writeSegments() {
 }
 
 // writeBacklog writes segments until the backlog is empty, and then cuts free slots off the end of the file.
+// It returns early when the store is closed.
 func (s *Store) writeBacklog(fileSize *int64) error {
 	for {
+		select {
+		case <-s.closing:
+			return nil
+		default:
+		}
 		s.mu.Lock()
 		file, liveBytes, needed := s.file, s.liveBytes, int64(len(s.slots))*segmentSize
 		if len(s.backlog) == 0 {
-			s.writeErr, s.stalled = nil, false
+			s.writeErr, s.stalledFor = nil, 0
 			s.mu.Unlock()
 			if *fileSize > needed && file.Truncate(needed) == nil {
 				*fileSize = needed
@@ -255,11 +266,13 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 
 // markWritten moves a segment from the backlog to the cache, unless it was freed during the write.
 func (s *Store) markWritten(written *segment) {
-	s.stalled = false
 	if len(s.backlog) == 0 || s.backlog[0] != written {
 		return
 	}
 	s.backlog = slices.Delete(s.backlog, 0, 1)
+	if len(s.backlog) <= s.backlogLimit()/2 {
+		s.stalledFor = 0
+	}
 	s.cached = append(s.cached, written)
 	// The cache is small, because the kernel's page cache serves the same reads without growing the heap.
 	for int64(len(s.cached))*segmentSize > s.opts.Memory/16 {

@@ -162,14 +162,14 @@ func (v *verifier) follows(hash, parent []byte) bool {
 	return bytes.Equal(v.sum, hash)
 }
 
-// applyPatience is how long Put waits, once, for a disk that has fallen behind.
-const applyPatience = 250 * time.Millisecond
+// applyTimeout is how long Put waits, once, for a disk that has fallen behind.
+const applyTimeout = 250 * time.Millisecond
 
 // Put stores a chunk from the log, and trusts its parent. If the budget is reached or the disk does not keep up, the
 // chunk is rejected, and Stats reports that.
 //
 // Ownership: Put copies the chunk.
-func (s *Store) Put(c *Chunk) { s.put(c, false, applyPatience) }
+func (s *Store) Put(c *Chunk) { s.put(c, false, applyTimeout) }
 
 // Learn stores a chunk from an engine's own events, and returns its hash. It returns nil if the store has no hash
 // function.
@@ -185,18 +185,18 @@ func (s *Store) Learn(parent []byte, tokens []uint32) (hash []byte) {
 }
 
 // put reports whether the store has gained token IDs or a parent.
-func (s *Store) put(c *Chunk, local bool, patience time.Duration) (changed bool) {
+func (s *Store) put(c *Chunk, local bool, timeout time.Duration) (changed bool) {
 	if !c.valid() {
 		return false
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if patience > 0 {
-		s.awaitBacklog(patience)
-	}
 	id, n := s.index.find(c.Hash)
-	// Token IDs without a parent are unverified, so verified ones replace them.
-	if n == nil || !n.hasTokens() || !n.parentKnown() && c.ParentKnown {
+	if c.replacesTokensOf(n) && s.needsSegment(len(c.Packed)) && s.backlogFull() {
+		s.awaitBacklog(timeout)
+		id, n = s.index.find(c.Hash) // The index may have changed during the wait.
+	}
+	if c.replacesTokensOf(n) {
 		if !s.admit(len(c.Packed)) {
 			return false
 		}
@@ -227,6 +227,12 @@ func (s *Store) put(c *Chunk, local bool, patience time.Duration) (changed bool)
 	s.indexFragment(id, n, c.Packed)
 	s.notify(c.Hash)
 	return true
+}
+
+// replacesTokensOf reports whether the token IDs of c must be stored for a node, which may be nil. Token IDs without a
+// parent are unverified, so verified ones replace them.
+func (c *Chunk) replacesTokensOf(n *node) bool {
+	return n == nil || !n.hasTokens() || !n.parentKnown() && c.ParentKnown
 }
 
 // admit reports whether size more bytes of token IDs can be stored, and counts a rejection otherwise.
