@@ -19,11 +19,11 @@ type node struct {
 	next     nodeID // in the same bucket, or in the free list
 	children uint32
 	usedIn   uint32 // the last collection cycle in which the chunk was cached, pinned or reported
+	indexed  uint32 // ID of the generation of the fragment index to which the chunk was added
 	location
 	hashLen uint8 // 0 for a free node
 	width   uint8 // bytes per token; 0 for a placeholder
 	local   bool  // learned from an engine, so the other replicas may lack it
-	indexed uint8 // version of the fragment index that contains the chunk
 }
 
 func (n *node) hasTokens() bool   { return n.width != 0 }

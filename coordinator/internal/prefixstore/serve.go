@@ -59,7 +59,8 @@ type maintenance struct {
 	large        bool // more than smallCache chunks were cached at the last count
 }
 
-// Serve collects garbage, searches for unknown parents and fetches missing content until ctx ends.
+// Serve collects garbage, searches for unknown parents, builds the fragment index and fetches missing content until ctx
+// ends.
 func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	s.maintenance.mu.Lock()
@@ -68,6 +69,7 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	var loops sync.WaitGroup
 	loops.Go(func() { s.collectLoop(ctx, &o) })
 	loops.Go(func() { s.searchLoop(ctx) })
+	loops.Go(func() { s.fragmentLoop(ctx) })
 	if o.Peers != nil {
 		loops.Go(func() { s.fetchLoop(ctx, &o) })
 	}
@@ -96,6 +98,17 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 				"rejected_chunks", stats.Rejected, "damaged_chunks", stats.Damaged, "error", stats.Error)
 		}
 		logged = stats.Condition
+	}
+}
+
+func (s *Store) fragmentLoop(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-s.rebuildNeeded:
+			s.refreshFragments(ctx)
+		}
 	}
 }
 

@@ -28,7 +28,7 @@ type Options struct {
 	Budget int64
 	// Memory limits the token IDs in memory, in bytes: a sixteenth for recently written segments, and three
 	// quarters for segments that wait for the disk. The fragment index has a separate limit of the same size. 0 means
-	// no cache, and no limit for the fragment index.
+	// no cache and no fragment index. In a store without a file, 0 means no limit for the fragment index.
 	Memory int64
 	// Hash verifies parents. See also SetHash.
 	Hash HashFunc
@@ -91,10 +91,11 @@ type Store struct {
 
 	maintenance maintenance
 	collecting  sync.Mutex    // held during a collection cycle
+	rebuilding  sync.Mutex    // held while the fragment index is rebuilt in the background
 	resolving   chan struct{} // holds a value during a search for parents
 	searched    searchMark    // guarded by resolving
 
-	writeNeeded, writeDone, closing, writerDone chan struct{}
+	rebuildNeeded, writeNeeded, writeDone, closing, writerDone chan struct{}
 }
 
 // New returns an empty store. If it has a file, the caller must call Close.
@@ -103,7 +104,7 @@ func New(o Options) *Store {
 	s := &Store{
 		opts: o, index: newIndex(), orphans: map[nodeID]orphan{}, resolving: make(chan struct{}, 1),
 		writeNeeded: make(chan struct{}, 1), writeDone: make(chan struct{}, 1),
-		closing: make(chan struct{}), writerDone: make(chan struct{}),
+		closing: make(chan struct{}), writerDone: make(chan struct{}), rebuildNeeded: make(chan struct{}, 1),
 	}
 	if o.Hash != nil {
 		s.SetHash(o.Hash)

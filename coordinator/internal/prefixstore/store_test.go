@@ -373,11 +373,11 @@ func TestFragmentIndexFollowsTheStore(t *testing.T) {
 		usable := func(*blend.Chunk) bool { return true }
 		return len(new(blend.Finder).Find(s.Fragments(), ids, chunkSize, 1, usable, nil))
 	}
-	if a, b := found(first), found(second); a != 10 || b != 0 {
-		t.Errorf("found %d and %d chunks, want the 10 that fit into memory, and 0", a, b)
-	}
-	collectFully(s, second)
 	if a, b := found(first), found(second); a != 0 || b != 10 {
-		t.Errorf("found %d and %d chunks after collection, want 0 and 10", a, b)
+		t.Errorf("found %d old and %d new chunks, want 0 and the 10 that fit into memory", a, b)
+	}
+	collectFully(s, first)
+	if a, b := found(first), found(second); a != 10 || b != 0 {
+		t.Errorf("found %d old and %d new chunks after the new ones were collected, want 10 and 0", a, b)
 	}
 }
