@@ -305,8 +305,11 @@ type stillState struct {
 	directory *directory.Directory
 }
 
+// newStillState returns a state for verifying and describing stored data. The state discards the content of the prefix
+// store, which is outside the digest and can exceed the memory. It must therefore never be written to a snapshot.
 func newStillState() stillState {
 	d := app.NewDirectory(app.Coordinator{})
+	d.OpenPrefixStore(directory.PrefixStoreOptions{Discard: true})
 	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: d}}})
 	d.Level = func() int { return state.Registry().Level() } // the effect of some entries depends on the level
 	return stillState{state, d}

@@ -184,3 +184,12 @@ func TestRestore_UnknownOutcome(t *testing.T) {
 		t.Errorf("exit %d, %s; the next replica got %d requests", code, errs, len(next.got))
 	}
 }
+
+func TestInspect_DoesNotKeepThePrefixStoreInMemory(t *testing.T) {
+	store := newStillState().directory.Prefixes()
+	store.SetHash(func(dst, _ []byte, _ []uint32) []byte { return append(dst, 1) })
+	store.Learn(nil, []uint32{1, 2, 3})
+	if got := store.Stats().LiveBytes; got != 0 {
+		t.Errorf("got %d bytes of token IDs in memory, want 0", got)
+	}
+}

@@ -30,6 +30,9 @@ type Options struct {
 	// quarters for segments that wait for the disk. The fragment index has a separate limit of the same size. 0 means
 	// no cache and no fragment index. In a store without a file, 0 means no limit for the fragment index.
 	Memory int64
+	// Discard makes the store drop all content. Import still validates its input. A state with such a store must not
+	// be written to a snapshot, because the snapshot would have no token IDs.
+	Discard bool
 	// Hash verifies parents. See also SetHash.
 	Hash HashFunc
 	// FreeSpace returns the free bytes of a directory's file system. Tests replace it.
@@ -187,7 +190,7 @@ func (s *Store) Learn(parent []byte, tokens []uint32) (hash []byte) {
 
 // put reports whether the store has gained token IDs or a parent.
 func (s *Store) put(c *Chunk, local bool, timeout time.Duration) (changed bool) {
-	if !c.valid() {
+	if s.opts.Discard || !c.valid() {
 		return false
 	}
 	s.mu.Lock()

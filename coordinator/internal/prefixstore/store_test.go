@@ -381,3 +381,13 @@ func TestFragmentIndexFollowsTheStore(t *testing.T) {
 		t.Errorf("found %d old and %d new chunks after the new ones were collected, want 10 and 0", a, b)
 	}
 }
+
+func TestDiscardingStoreValidatesRecordsAndKeepsNone(t *testing.T) {
+	s, records := New(Options{Discard: true}), appendRecord(nil, &extend(seeded(), nil, 1)[0])
+	if err := s.Import(records); err != nil || s.Stats().Chunks != 0 {
+		t.Errorf("got error %v and %d chunks, want no error and no chunks", err, s.Stats().Chunks)
+	}
+	if err := s.Import(records[:len(records)-1]); err == nil {
+		t.Error("got no error for a truncated record, want one")
+	}
+}
