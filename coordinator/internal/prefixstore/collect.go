@@ -11,6 +11,9 @@ const (
 	// graceCycles is for how many collection cycles a chunk stays after its last use. Content can arrive before the
 	// chunk is cached, and a report without token IDs can be in flight (see Needs).
 	graceCycles = 2
+	// omittedGraceCycles replaces graceCycles for a chunk whose token IDs this replica has omitted from a report. The
+	// report can stay queued for minutes while the cluster has no leader.
+	omittedGraceCycles = 30
 	// importGrace is how long collection pauses for a snapshot that is being loaded. The snapshot's content arrives
 	// before its placements are installed.
 	importGrace = 2 * time.Minute
@@ -36,10 +39,13 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 		}
 		s.mu.Lock()
 		if _, n := s.index.find(hash); n != nil {
-			n.usedIn = s.cycle
+			n.usedIn, n.omitted = s.cycle, false
 		}
 		s.mu.Unlock()
 	}
+	s.mu.Lock()
+	s.markedCycle = s.cycle
+	s.mu.Unlock()
 	s.scan(&s.mu, func(id nodeID, _ *node) { s.removeIfUnused(id) }, func() bool { return ctx.Err() == nil })
 	s.compact(ctx)
 	s.refreshFragments(ctx)
@@ -49,7 +55,8 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 func (s *Store) removeIfUnused(id nodeID) {
 	for id != 0 {
 		n := s.index.at(id)
-		if n.children > 0 || s.cycle-n.usedIn <= graceCycles {
+		idle := s.cycle - n.usedIn
+		if n.children > 0 || idle <= graceCycles || n.omitted && idle <= omittedGraceCycles {
 			return
 		}
 		if n.hasTokens() {

@@ -24,6 +24,7 @@ type node struct {
 	hashLen uint8 // 0 for a free node
 	width   uint8 // bytes per token; 0 for a placeholder
 	local   bool  // learned from an engine, so the other replicas may lack it
+	omitted bool  // Needs returned false after the last cycle that found the chunk in use
 }
 
 func (n *node) hasTokens() bool   { return n.width != 0 }

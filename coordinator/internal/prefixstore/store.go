@@ -79,16 +79,17 @@ type Store struct {
 
 	mu sync.RWMutex
 	segments
-	index     index
-	chunks    int    // nodes with token IDs
-	links     uint64 // number of times that a parent became known
-	orphans   map[nodeID]orphan
-	lastAdded nodeID
-	cycle     uint32 // number of the current collection cycle
-	watchers  []*Watcher
-	fragments fragments
-	counters  counters
-	importing time.Time // when a snapshot that is not installed yet last added content
+	index       index
+	chunks      int    // nodes with token IDs
+	links       uint64 // number of times that a parent became known
+	orphans     map[nodeID]orphan
+	lastAdded   nodeID
+	cycle       uint32 // number of the current collection cycle
+	markedCycle uint32 // the last cycle that has marked all chunks in use
+	watchers    []*Watcher
+	fragments   fragments
+	counters    counters
+	importing   time.Time // when a snapshot that is not installed yet last added content
 
 	exportIncomplete bool // the last export omitted content for lack of disk space
 
@@ -328,13 +329,30 @@ func (s *Store) Lookup(hash []byte) (Info, bool) {
 	return info, true
 }
 
-// Needs reports whether a report of a chunk should carry its token IDs into the log. That is the case unless the log
-// has already delivered the token IDs and the parent, and no replica is about to collect them.
+// Needs reports whether a report of a chunk should carry its token IDs into the log. It returns false only if the log
+// has delivered the token IDs and the parent, and the chunk was in use in the last collection cycle or arrived later.
+//
+// After returning false, the store keeps the chunk for omittedGraceCycles, or until a cycle finds the chunk in use.
+// Replicas that collect the chunk before the report is applied can therefore fetch the chunk from this replica.
 func (s *Store) Needs(hash []byte) bool {
+	needed := func(n *node) bool {
+		return n == nil || !n.hasTokens() || !n.parentKnown() || n.local || n.usedIn < s.markedCycle
+	}
 	s.mu.RLock()
-	defer s.mu.RUnlock()
 	_, n := s.index.find(hash)
-	return n == nil || !n.hasTokens() || !n.parentKnown() || n.local || s.cycle-n.usedIn > 1
+	isNeeded := needed(n)
+	isRetained := !isNeeded && n.omitted
+	s.mu.RUnlock()
+	if isNeeded || isRetained {
+		return isNeeded
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if _, n = s.index.find(hash); needed(n) {
+		return true
+	}
+	n.omitted = true
+	return false
 }
 
 // AppendPacked appends a chunk's token IDs in the form of blend.Pack. It reports false if the store lacks them. Token

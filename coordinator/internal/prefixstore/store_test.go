@@ -391,3 +391,19 @@ func TestDiscardingStoreValidatesRecordsAndKeepsNone(t *testing.T) {
 		t.Error("got no error for a truncated record, want one")
 	}
 }
+
+func TestTokenIDsThatAReportOmitsOutlastTheQueue(t *testing.T) {
+	s, random := New(Options{}), seeded()
+	omitted, evicted := extend(random, nil, 1), extend(random, nil, 1)
+	putAll(s, slices.Concat(omitted, evicted))
+	s.Collect(t.Context(), hashesOf(omitted))
+	if a, b := s.Needs(omitted[0].Hash), s.Needs(evicted[0].Hash); a || !b {
+		t.Errorf("got Needs %t for a cached chunk and %t for an evicted chunk, want false and true", a, b)
+	}
+	for range omittedGraceCycles {
+		s.Collect(t.Context(), hashesOf(nil))
+	}
+	wantIntact(t, s, omitted, 1)
+	s.Collect(t.Context(), hashesOf(nil))
+	wantIntact(t, s, omitted, 0)
+}
