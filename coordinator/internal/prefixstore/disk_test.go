@@ -1,6 +1,8 @@
 package prefixstore
 
 import (
+	"os"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -89,6 +91,38 @@ func TestCloseDoesNotWriteTheBacklog(t *testing.T) {
 		synctest.Wait()
 		if err := s.Close(); err != nil || time.Since(began) > time.Second {
 			t.Errorf("got error %v after %v, want Close to wait for at most one write", err, time.Since(began))
+		}
+	})
+}
+
+func TestFullDiskReusesFreeSlotsOfTheFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var free atomic.Int64
+		free.Store(1 << 40)
+		s := newStore(t, Options{FreeSpace: func(string) (int64, error) { return free.Load(), nil }})
+		chunks := segmentChunks(7)
+		for i := range chunks {
+			chunks[i].Packed = slices.Repeat([]byte{byte(i)}, segmentSize)
+		}
+		putAll(s, chunks[:5])
+		synctest.Wait()
+		free.Store(0)
+		putAll(s, chunks[5:])
+		synctest.Wait()
+		if got := s.Stats().Condition; got != DiskFull {
+			t.Errorf("got condition %s while the file cannot grow, want %s", got, DiskFull)
+		}
+
+		collectFully(s, chunks[2:])
+		time.Sleep(2 * retryWrite)
+		if got := s.Stats().Condition; got != Healthy {
+			t.Errorf("got condition %s after two slots were freed, want %s", got, Healthy)
+		}
+		wantIntact(t, s, chunks, 5)
+		if file, err := os.Stat(s.opts.Path); err != nil {
+			t.Error(err)
+		} else if file.Size() != 4*segmentSize {
+			t.Errorf("got a file of %d bytes, want %d", file.Size(), 4*segmentSize)
 		}
 	})
 }

@@ -87,16 +87,21 @@ func (s *Store) appendTokens(packed []byte) location {
 	return at
 }
 
-func (s *Store) startSegment() {
-	full := s.active
-	for s.firstFree < len(s.slots) && s.slots[s.firstFree] != nil {
-		s.firstFree++
+// lowestFreeSlot returns the first free slot, which is len(slots) if all slots are in use.
+func (g *segments) lowestFreeSlot() uint32 {
+	for g.firstFree < len(g.slots) && g.slots[g.firstFree] != nil {
+		g.firstFree++
 	}
-	if s.firstFree == len(s.slots) {
+	return uint32(g.firstFree)
+}
+
+func (s *Store) startSegment() {
+	full, slot := s.active, s.lowestFreeSlot()
+	if int(slot) == len(s.slots) {
 		s.slots = append(s.slots, nil)
 	}
-	s.active = &segment{slot: uint32(s.firstFree)}
-	s.slots[s.firstFree] = s.active
+	s.active = &segment{slot: slot}
+	s.slots[slot] = s.active
 	s.inUse++
 	if full == nil {
 		return // The first segment grows on demand, which keeps a small store small.
@@ -124,9 +129,13 @@ func (s *Store) freeSegment(free *segment) {
 	isFree := func(other *segment) bool { return other == free }
 	s.backlog = slices.DeleteFunc(s.backlog, isFree)
 	s.cached = slices.DeleteFunc(s.cached, isFree)
-	s.slots[free.slot] = nil
-	s.firstFree = min(s.firstFree, int(free.slot))
 	s.inUse--
+	s.freeSlot(free.slot)
+}
+
+func (s *Store) freeSlot(slot uint32) {
+	s.slots[slot] = nil
+	s.firstFree = min(s.firstFree, int(slot))
 	for len(s.slots) > 0 && s.slots[len(s.slots)-1] == nil {
 		s.slots = s.slots[:len(s.slots)-1]
 	}
@@ -252,6 +261,10 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 		}
 
 		s.mu.Lock()
+		if errors.Is(err, errLowDisk) && s.prioritizeSlotsInFile(*fileSize) {
+			s.mu.Unlock()
+			continue
+		}
 		s.file, s.writeErr = file, err
 		if err == nil {
 			s.markWritten(next)
@@ -262,6 +275,36 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 			return err
 		}
 	}
+}
+
+// prioritizeSlotsInFile lets the backlog drain while the file cannot grow. It moves waiting segments from beyond the
+// end of the file to free slots, and puts the segments inside the file first. It reports whether the first segment of
+// the backlog is now inside the file. The caller holds mu.
+func (s *Store) prioritizeSlotsInFile(fileSize int64) bool {
+	inFile := func(slot uint32) bool { return int64(slot)*segmentSize < fileSize }
+	var inside, beyond []*segment
+	moved := map[uint32]uint32{}
+	for _, waiting := range s.backlog {
+		if from, to := waiting.slot, s.lowestFreeSlot(); !inFile(from) && inFile(to) {
+			waiting.slot, s.slots[to], moved[from] = to, waiting, to
+			s.freeSlot(from)
+		}
+		if inFile(waiting.slot) {
+			inside = append(inside, waiting)
+		} else {
+			beyond = append(beyond, waiting)
+		}
+	}
+	s.backlog = append(inside, beyond...)
+	// All nodes change under one lock, because readers look up a node's segment by its slot.
+	for id := nodeID(1); len(moved) > 0 && id < s.index.limit; id++ {
+		if n := s.index.at(id); n.hasTokens() && !inFile(n.slot) {
+			if to, ok := moved[n.slot]; ok {
+				n.slot = to
+			}
+		}
+	}
+	return len(inside) > 0
 }
 
 // markWritten moves a segment from the backlog to the cache, unless it was freed during the write.
