@@ -201,12 +201,17 @@ func (s *Store) put(c *Chunk, local bool, timeout time.Duration) (changed bool) 
 		s.awaitBacklog(timeout)
 		id, n = s.index.find(c.Hash) // The index may have changed during the wait.
 	}
+	likelyParent := s.lastAdded
 	if c.replacesTokensOf(n) {
 		if !s.admit(len(c.Packed)) {
 			return false
 		}
 		if n == nil {
 			id, n = s.index.insert(c.Hash)
+		}
+		if n.parentKnown() { // The link was verified for token IDs that were lost to damage.
+			likelyParent = cmp.Or(n.parent, likelyParent)
+			s.unlink(n)
 		}
 		s.setTokens(id, n, c)
 		n.local = local
@@ -225,7 +230,7 @@ func (s *Store) put(c *Chunk, local bool, timeout time.Duration) (changed bool) 
 		s.link(id, n, c.Parent)
 	}
 	if !n.parentKnown() {
-		s.orphans[id] = orphan{previous: s.lastAdded}
+		s.orphans[id] = orphan{previous: likelyParent}
 		s.counters.orphansAdded++
 	}
 	s.lastAdded = id
@@ -303,6 +308,16 @@ func (s *Store) link(id nodeID, n *node, parentHash []byte) {
 	s.links++
 	n.linkedAt = s.links
 	delete(s.orphans, id)
+}
+
+// unlink forgets the parent of a node. The former parent stays for graceCycles, so that a search can find it again.
+func (s *Store) unlink(n *node) {
+	if n.parent != 0 {
+		parent := s.index.at(n.parent)
+		parent.children--
+		parent.usedIn = s.cycle
+	}
+	n.parent, n.linkedAt = 0, 0
 }
 
 func (s *Store) isAncestor(ancestor, of nodeID) bool {

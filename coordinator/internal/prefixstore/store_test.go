@@ -407,3 +407,19 @@ func TestTokenIDsThatAReportOmitsOutlastTheQueue(t *testing.T) {
 	s.Collect(t.Context(), hashesOf(nil))
 	wantIntact(t, s, omitted, 0)
 }
+
+func TestUnverifiedTokenIDsDoNotInheritTheParentOfADamagedChunk(t *testing.T) {
+	s, prompt := New(Options{Hash: blake3.Next}), extend(seeded(), nil, 2)
+	putAll(s, prompt)
+	s.dropTokens(s.index.find(prompt[1].Hash))
+	wrong := withoutParents(prompt[1:])
+	wrong[0].Packed = prompt[0].Packed
+	putAll(s, wrong)
+	if info, _ := s.Lookup(prompt[1].Hash); info.ParentKnown {
+		t.Error("got a known parent for unverified token IDs, want an orphan")
+	}
+	putAll(s, prompt)
+	wantIntact(t, s, prompt, 2)
+	collectFully(s, nil)
+	wantIntact(t, s, prompt, 0)
+}
