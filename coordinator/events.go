@@ -298,7 +298,7 @@ func contents(f *codec.Fields, all *[]directory.Content) {
 			f.Out = append(codec.AppendUint(f.Out, uint64(len(packed)/width)), packed...)
 		}
 		if f.Version >= version3 {
-			parent(f, c, previous)
+			parentFields(f, c, previous)
 			previous = c.Hash
 		}
 	})
@@ -312,8 +312,9 @@ const (
 	parentExplicit // the hash follows
 )
 
-// parent is the parent of a content. previous is the hash of the preceding content of the batch, if there is one.
-func parent(f *codec.Fields, c *directory.Content, previous []byte) {
+// parentFields encodes or decodes the parent hash of a chunk. previous is the hash of the preceding chunk in the batch,
+// or empty for the first chunk.
+func parentFields(f *codec.Fields, c *directory.Content, previous []byte) {
 	form := uint8(parentExplicit)
 	switch {
 	case !c.ParentKnown:

@@ -8,7 +8,8 @@ import (
 )
 
 const (
-	// blockPrefixStore is the kind of the snapshot block that says that the state has no token IDs of its own any more.
+	// blockPrefixStore is the kind of the snapshot block that marks a migrated state. In such a state, only the prefix
+	// store holds token IDs.
 	blockPrefixStore = 11
 	// blockPrefixes is the kind of the blocks with the content of the prefix store. They follow blockPrefixStore. They
 	// differ between replicas, and the digest does not cover them.

@@ -36,8 +36,8 @@ func (d *Directory) Prefixes() *prefixstore.Store {
 	return d.prefixes.Load()
 }
 
-// DropGenerations removes the token IDs from the replicated state for good. The first events entry of format level 4
-// does that. From then on, only the prefix store has token IDs, and snapshots include its content.
+// DropGenerations permanently removes the token IDs from the replicated state. It is called when an events entry of
+// format level 4 is applied. Afterwards, only the prefix store holds token IDs, and snapshots include its content.
 func (d *Directory) DropGenerations() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -57,7 +57,8 @@ func (d *Directory) usesPrefixStore() bool {
 	return d.prefixStoreOnly
 }
 
-// indexPrefixFragments makes the prefix store keep the index for CacheBlend, if that is its job. The caller holds mu.
+// indexPrefixFragments enables the prefix store's fragment index if CacheBlend is enabled and the generations have been
+// dropped. The caller holds mu.
 func (d *Directory) indexPrefixFragments(chunkSize int64) {
 	if d.Blend && d.prefixStoreOnly {
 		d.Prefixes().IndexFragments(int(d.indexed(chunkSize)))

@@ -27,7 +27,7 @@ const (
 )
 
 // FollowPlacements implements routers.LazySource. A directory supports one subscriber at a time. A chunk is
-// reported once the prefix store has resolved its parent, which Directory.ServePrefixes does in the background.
+// reported once the prefix store has resolved its parent, which the store's Serve method does in the background.
 //
 // Errors: ErrFollowed.
 func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
@@ -35,7 +35,7 @@ func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk
 }
 
 // Follow implements routers.Source. It is like FollowPlacements, but loads the token IDs of each chunk, and
-// does not depend on Directory.ServePrefixes.
+// resolves parents itself, so the prefix store's Serve method need not run.
 //
 // Errors: ErrFollowed.
 func (f *Feed) Follow(ctx context.Context, update func([]routers.Chunk)) error {

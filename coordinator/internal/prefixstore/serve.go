@@ -24,7 +24,7 @@ const (
 	searchSlice       = 2 * time.Second
 	minSearchInterval = 100 * time.Millisecond
 
-	// The interval between fetches doubles while peers have nothing to give.
+	// Fetches back off exponentially while the peers return no missing content.
 	minFetchInterval = 2 * time.Second
 	maxFetchInterval = 2 * time.Minute
 
@@ -34,7 +34,8 @@ const (
 	unattendedGrowth = 16 << 20
 )
 
-// Source says which chunks are in use. *directory.Directory implements it. A hash is valid until the next one.
+// Source lists the chunks that are in use. *directory.Directory implements Source. The iterators may reuse the memory
+// of a hash, so a caller must copy a hash to keep it.
 type Source interface {
 	// ChunksInUse yields the hashes of the chunks that are cached, also by a silent server, or pinned.
 	ChunksInUse() iter.Seq[[]byte]

@@ -436,9 +436,9 @@ func (s *Store) Reset() {
 // scanBatch is how many nodes a scan visits each time that it holds the lock.
 const scanBatch = 512
 
-// scan calls visit for each node while holding lock. After each batch, it releases the lock and calls then, unless that
-// is nil. The scan ends if then returns false. Nodes that are added meanwhile may be missed.
-func (s *Store) scan(lock sync.Locker, visit func(id nodeID, n *node), then func() bool) {
+// scan calls visit for each node while holding lock. After each batch, it releases the lock and calls afterBatch, which
+// may be nil. The scan ends if afterBatch returns false. Nodes that are added meanwhile may be missed.
+func (s *Store) scan(lock sync.Locker, visit func(id nodeID, n *node), afterBatch func() bool) {
 	for id, done := nodeID(1), false; !done; {
 		lock.Lock()
 		for end := min(id+scanBatch, s.index.limit); id < end; id++ {
@@ -448,7 +448,7 @@ func (s *Store) scan(lock sync.Locker, visit func(id nodeID, n *node), then func
 		}
 		done = id >= s.index.limit
 		lock.Unlock()
-		if then != nil && !then() {
+		if afterBatch != nil && !afterBatch() {
 			return
 		}
 	}

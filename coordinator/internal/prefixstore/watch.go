@@ -44,7 +44,7 @@ func (w *Watcher) Close() {
 	s.watchers = slices.DeleteFunc(s.watchers, func(other *Watcher) bool { return other == w })
 }
 
-// notify tells the watchers about a chunk. The caller holds mu.
+// notify queues the hash of a changed chunk for each watcher. The caller holds mu.
 func (s *Store) notify(hash []byte) {
 	for _, w := range s.watchers {
 		switch {
