@@ -72,6 +72,7 @@ To plan memory, use the figures under [Requirements and sizing](sizing.md#memory
 """
 
 FAILOVER_ROW = ("failover", "kill -9 of the leader, until a mutation is taken again: p50")
+FREEZE_ROW = ("failover", "SIGSTOP of the leader, until a write succeeds: p50")
 FAILOVER = """
 ## Failover time
 
@@ -81,8 +82,8 @@ interrupted. Plan for the loss of a machine.
 | Failure | Failover time | Source |
 |---|---|---|
 | The leader's process crashes (`kill -9`) | {crash} | Median of 20 runs, `make bench LEGS=failover` |
-| The leader's machine is lost, frozen or partitioned | 0.5 to 1 s | The default [election timeout](configuration.md#election-timeout). \
-Not measured on real machines. The median in simulation is 0.59 s (`go test -v -run TestSim_SuccessorIsQuick ./cluster`) |
+| The leader's machine is lost, frozen or partitioned | {freeze} | Median of 20 runs in which the leader is frozen with `SIGSTOP`. \
+The followers wait for the [election timeout](configuration.md#election-timeout) of 0.5 to 1 s |
 """
 
 SHOWN = (*THREE_REPLICAS, *ONE_REPLICA, (*FAILOVER_ROW, "Failover time"))
@@ -180,7 +181,8 @@ def page(legs):
     if "restarts" in legs:
         sections.append(restarts(legs["restarts"]))
     if FAILOVER_ROW in named:
-        sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s")))
+        sections.append(FAILOVER.format(crash=value(named[FAILOVER_ROW]["ours"], "s"),
+                                        freeze=value(named.get(FREEZE_ROW, {}).get("ours"), "s")))
     sections += [comparison("Three replicas", THREE_REPLICAS, named), THREE_REPLICAS_NOTES,
                  comparison("One replica", ONE_REPLICA, named), ONE_REPLICA_NOTES, method(legs)]
     return "".join(sections)

@@ -175,9 +175,11 @@ def visibility(leg):
 
 def failover(leg):
     """P6."""
-    figures = leg.go("./internal/e2e", "^BenchmarkFailover_Kill$", "-benchtime", "1x")
+    figures = leg.go("./internal/e2e", "^BenchmarkFailover_(Kill|Freeze)$", "-benchtime", "1x")
     return [Row.most("P6", "kill -9 of the leader, until a mutation is taken again: p50", "s",
-                     of(figures, "BenchmarkFailover_Kill", "p50-ms", 1000), 1.2)]
+                     of(figures, "BenchmarkFailover_Kill", "p50-ms", 1000), 1.2),
+            Row.most("P6", "SIGSTOP of the leader, until a write succeeds: p50", "s",
+                     of(figures, "BenchmarkFailover_Freeze", "p50-ms", 1000), 1.2)]
 
 
 def apply(leg):

@@ -116,6 +116,14 @@ groups:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlDiskFills"
           summary: "The data disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
           description: "Below 128 MiB, the replica exits with code 5 and stops serving lookups. Replicas with disks of the same size will exit at about the same time."
+      - alert: KvctrlPrefixStoreDegraded
+        expr: kvctrl_coordinator_prefix_store_degraded == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlPrefixStoreDegraded"
+          summary: "The prefix store of {{ $labels.instance }} is degraded: {{ $labels.condition }}"
+          description: "The replica lacks the token IDs of some chunks, so KV events for routers and drains miss those chunks. Lookups are not affected."
       - alert: KvctrlSnapshotFails
         expr: increase(kvctrl_raft_snapshot_failures_total[1h]) > 0
         labels: {severity: page}

@@ -197,6 +197,15 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlDiskFills"}', value: 1}, {labels: '{alertname="KvctrlSnapshotFails"}', value: 1}]
 
+  - name: a prefix store reaches its disk budget
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_coordinator_prefix_store_degraded{instance="a",condition="budget_reached"}', values: 0x10 1x20}
+    promql_expr_test:
+      - {eval_time: 15m, expr: *firing}
+      - {eval_time: 25m, expr: *firing, exp_samples: [{labels: '{alertname="KvctrlPrefixStoreDegraded"}', value: 1}]}
+
   - name: scheduled backups fail
     interval: 1m
     input_series:

@@ -33,6 +33,12 @@ func BenchmarkFailover_Kill(b *testing.B) {
 	failover(b, 1200*time.Millisecond, 2500*time.Millisecond, (*Replica).Kill)
 }
 
+// BenchmarkFailover_Freeze measures the same for a lost machine. After SIGSTOP, the leader neither responds nor closes
+// its connections, so the followers must wait for the election timeout.
+func BenchmarkFailover_Freeze(b *testing.B) {
+	failover(b, 1200*time.Millisecond, 2500*time.Millisecond, (*Replica).Pause)
+}
+
 // BenchmarkFailover_Terminate measures the same for SIGTERM.
 func BenchmarkFailover_Terminate(b *testing.B) {
 	failover(b, 200*time.Millisecond, 200*time.Millisecond, func(r *Replica) {
@@ -75,6 +81,9 @@ func failover(b *testing.B, p50, worst time.Duration, end func(*Replica)) {
 		pauses = append(pauses, pause)
 		fmt.Printf("%s %2d: leader %d of 3, mutations through %d: %s\n", b.Name(), n+1, c.number(leader)+1,
 			c.number(survivor)+1, pause.Round(100*time.Microsecond))
+		if leader.Running() {
+			leader.Kill()
+		}
 		leader.Restart()
 	}
 	if st := target.Stats(); st.Syncs > 0 || st.Heartbeats == 0 {

@@ -110,7 +110,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
             return httpx.Response(200, json=body) if body else httpx.Response(404, json={"detail": "no event", "code": "unknown_event"})
 
         fleet = Fleet(a=answer)
-        with patch("kvctrl._copying.LOOK", 0):
+        with patch("kvctrl._copying.POLL_INTERVAL", 0):
             async with fleet.client() as client:
                 return await client.drain("a/b", max_bytes_per_second=7), fleet
 
@@ -155,7 +155,7 @@ class CopyingTest(unittest.IsolatedAsyncioTestCase):
         async with Fleet(a=says({"event_id": "1", "status": "running", "copied_bytes": 5})).client() as client:
             got = await client.warm("a", deadline=0)
             self.assertEqual((got.copied_bytes, got.status), (5, "running"))
-            self.assertIn("goes on", got.error)
+            self.assertIn("is still running", got.error)
 
 
 class NoAnswerTest(unittest.IsolatedAsyncioTestCase):
