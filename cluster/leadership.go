@@ -56,9 +56,9 @@ func (n *Node) keepLeading(ctx context.Context) {
 		switch err := n.runTerm(ctx); {
 		case ctx.Err() != nil:
 		case errors.Is(err, errReplaced):
-			n.log.Info("restarting leader tasks", "reason", err)
+			n.log.Info("restarting the leader's background tasks", "reason", err)
 		default:
-			n.log.Warn("leader task failed; transferring leadership", "error", err)
+			n.log.Warn("background task on the leader failed; transferring leadership", "error", err)
 			n.handOver(context.Background())
 			pause.For(ctx, retryTerm)
 		}

@@ -118,7 +118,8 @@ func (n *Node) sendReport() bool {
 	var a reportAnswer
 	if err := n.port.Ask(ctx, to, pathReport, r, &a); err != nil {
 		if ctx.Err() == nil && !errors.Is(err, ErrNotLeader) {
-			n.log.Debug("cannot report to the leader", "node", to.ID, "peer", to.Addr, "error", err)
+			n.log.Debug("cannot send this replica's status report to the leader",
+				"node", to.ID, "peer", to.Addr, "error", err)
 		}
 		return false // the staleness will show it
 	}

@@ -137,7 +137,8 @@ func (n *Node) committedBefore() disk.EntryID {
 		err = fmt.Errorf("entry %d is the newest recorded, and the snapshot has entry %d", e.Index, applied)
 	}
 	if err != nil {
-		n.log.Warn("commit index unknown; this replica will serve lookups once there is a leader",
+		n.log.Warn("cannot recover the Raft commit index from disk; "+
+			"this replica will serve lookups once there is a leader",
 			"file", disk.CommittedFile, "error", err)
 		return disk.EntryID{}
 	}

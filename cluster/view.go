@@ -122,7 +122,7 @@ func (n *Node) observe() {
 			switch d := o.Data.(raft.LeaderObservation); string(d.LeaderID) {
 			case "":
 				n.parts.transport.ForgetContacts()
-				n.log.Warn("no leader: commands and worker events wait until one is elected",
+				n.log.Warn("no leader: cache commands and worker events are delayed until a leader is elected",
 					"term", n.raft.CurrentTerm())
 			case n.id:
 			default:

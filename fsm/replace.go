@@ -142,7 +142,7 @@ func (f *FSM) changeOver(backup *reading, at registry.Micros) {
 	f.install(backup)
 	f.markAllLossy(at)
 	f.replacings++
-	f.logger.Warn("state replaced from a backup", "index", f.index+1)
+	f.logger.Warn("cluster state replaced from a backup", "index", f.index+1)
 }
 
 func (f *FSM) markAllLossy(at registry.Micros) {

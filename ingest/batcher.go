@@ -321,7 +321,8 @@ func (q *batcher) finish(b *batch) {
 			n.LostOperations += uint64(lost)
 		})
 		if errors.Is(b.err, errClosed) || errors.Is(b.err, cluster.ErrStopped) || errors.Is(b.err, context.Canceled) {
-			q.opts.Logger.Debug("batch dropped at shutdown", "records", len(b.ops), "operations", lost)
+			q.opts.Logger.Debug("dropped an uncommitted batch of worker events during shutdown",
+				"records", len(b.ops), "operations", lost)
 		} else {
 			q.opts.Logger.Error("batch of worker events lost; the index is incomplete until the affected workers "+
 				"resend their cache keys",

@@ -60,9 +60,10 @@ func (s *Server) enter(reg registry.Registration, as claim, tell func(outcome)) 
 			s.complain(reg.Instance, "worker registration rejected", "instance", reg.Instance, "worker", reg.Worker,
 				"error", r.Refused)
 		case reg.ByHeartbeat:
-			log.Info("Registered instance-worker by its heartbeat", at...)
+			log.Info("Registered instance-worker by its heartbeat because the worker was not in the registry", at...)
 		case r.Known:
-			log.Info("Registered instance-worker again: its previous keys are dropped", at...)
+			log.Info("Registered instance-worker again: the worker's previous cache keys are dropped from the index",
+				at...)
 		default:
 			log.Info("Registered instance-worker", at...)
 		}

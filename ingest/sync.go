@@ -162,7 +162,9 @@ func (s *Server) askSlot(ctx context.Context, w registry.WorkerRef) (slot slotAn
 	}
 	if err != nil {
 		s.stats.count(func(n *Stats) { n.SlotsUnanswered++ })
-		s.about(w).Debug("cannot request a sync slot from the leader", "error", err)
+		s.about(w).Debug("cannot request a sync slot from the leader; "+
+			"the full sync of the worker's cache keys is delayed",
+			"error", err)
 		return slotAnswer{}
 	}
 	return slot

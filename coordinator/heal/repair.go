@@ -71,7 +71,8 @@ func (h *Healer) repair(ctx context.Context, of directory.Repair, from directory
 	}
 	if err != nil {
 		if end := r.step(ctx, directory.Abandon); end != nil {
-			h.opts.Logger.Debug("cannot record that an L2 pool repair was abandoned; the next repair replaces it",
+			h.opts.Logger.Debug("cannot record that a repair of the index for an L2 pool was abandoned; "+
+				"the next repair will start over",
 				"error", end)
 		}
 		return err

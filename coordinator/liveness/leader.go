@@ -47,7 +47,7 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 		}
 		t.Checks.Done(time.Now(), err)
 		if err != nil {
-			t.opts.Logger.Warn("cannot expire MP servers; will retry", "error", err)
+			t.opts.Logger.Warn("cannot expire MP servers whose heartbeats timed out; will retry", "error", err)
 		}
 		if !pause.For(ctx, t.opts.CheckInterval) {
 			return nil

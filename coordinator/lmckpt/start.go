@@ -103,7 +103,7 @@ func Start(ctx context.Context, o Options) error {
 			"servers", len(c.Streams), "quotas", len(m.Quotas), "pins", pinnedKeys,
 			"chunk_size", o.Directory.ChunkSize(), "took", time.Since(began).Round(time.Millisecond))
 	case s.err == nil:
-		log.Warn("LMCache checkpoint import skipped: another replica imports different files")
+		log.Warn("LMCache checkpoint import skipped: another replica is importing a different checkpoint")
 	case ctx.Err() == nil:
 		log.Error("LMCache checkpoint import is incomplete: a Raft log entry was rejected", "error", s.err)
 	}

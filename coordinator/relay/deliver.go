@@ -56,7 +56,9 @@ func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 			switch {
 			case err == nil:
 				if err := r.spool.delivered(b); err != nil {
-					r.Logger.Warn("cannot delete delivered events from disk; they will be sent again", "error", err)
+					r.Logger.Warn("cannot delete delivered cache events from the disk buffer; "+
+						"the events will be sent again",
+						"error", err)
 				}
 				r.counts.delivered.Add(1)
 				if waits {

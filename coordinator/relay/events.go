@@ -41,7 +41,7 @@ func (r *Relay) events(w http.ResponseWriter, req *http.Request) {
 
 // keep tells a client that its events are not taken.
 func (r *Relay) keep(w http.ResponseWriter, err error) {
-	r.Logger.Error("cannot buffer events; they are lost unless the sender retries", "error", err)
+	r.Logger.Error("cannot buffer cache events on disk; the events are lost unless the sender retries", "error", err)
 	unavailable(w, problem{err.Error(), "busy"})
 }
 

@@ -249,7 +249,8 @@ func (r *Relay) unanswered(w http.ResponseWriter, req *http.Request, err error) 
 	if req.Context().Err() != nil { // the client has gone
 		panic(http.ErrAbortHandler)
 	}
-	r.Logger.Warn("request failed on all replicas", "method", req.Method, "path", req.URL.Path, "error", err)
+	r.Logger.Warn("relayed request failed on all replicas of the coordinator",
+		"method", req.Method, "path", req.URL.Path, "error", err)
 	unavailable(w, problem{fmt.Sprintf("no coordinator responded: %v", err), "no_coordinator"})
 }
 

@@ -341,7 +341,7 @@ func (l *level3Jobs) reconcileServer(ctx context.Context, id string) {
 		err = l.replaceMark(ctx, id, mark, next)
 	}
 	if err != nil && ctx.Err() == nil && !errors.Is(err, lifecycle.ErrNotLeading) {
-		l.logger.Warn("cannot resume drain or warm-up; will retry",
+		l.logger.Warn("cannot resume the drain or warm-up of an MP server; will retry",
 			"instance", id, "event_id", mark.Event, "error", err)
 	}
 }

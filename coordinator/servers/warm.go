@@ -156,7 +156,8 @@ func (w *warmRun) touchMostUsed(ctx context.Context) error {
 	}
 	if touchErr := touches.Wait(); touchErr != nil && ctx.Err() == nil {
 		// The chunks are loaded, so the warm-up has succeeded all the same.
-		w.logger.Warn("cannot refresh the LRU order after warm-up", "instance", server.ID, "error", touchErr)
+		w.logger.Warn("cannot update the LRU order of an MP server's chunks after a cache warm-up",
+			"instance", server.ID, "error", touchErr)
 	}
 	return err
 }

@@ -184,7 +184,7 @@ func (w *Worker) beat(ctx context.Context) error {
 			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
 		if err != nil {
 			if ctx.Err() == nil {
-				w.opts.Logger.Warn("heartbeat", "worker", w.String(), "error", err)
+				w.opts.Logger.Warn("heartbeat request failed", "worker", w.String(), "error", err)
 			}
 			continue
 		}

@@ -151,7 +151,9 @@ func (w *Watcher) use(file *Map) {
 	// Log new multi-node engines, because a pod that was listed twice by mistake looks the same.
 	for _, address := range slices.Sorted(maps.Keys(file.multiNode)) {
 		if servers := file.multiNode[address]; !slices.Equal(servers, previous[address]) {
-			w.opts.Logger.Info("pod map declares a multi-node engine", "pod", address, "servers", servers)
+			w.opts.Logger.Info("pod map file assigns several MP servers to one pod; "+
+				"treating the pod as a multi-node engine",
+				"pod", address, "servers", servers)
 		}
 	}
 	w.says = file
@@ -204,7 +206,7 @@ func (w *Watcher) combine() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
-		w.opts.Logger.Warn("cannot assign a KV event port to every pod", "problems", problems)
+		w.opts.Logger.Warn("cannot assign a KV event port to some pods", "problems", problems)
 	}
 	w.problems, w.lost = problems, lost
 	if reflect.DeepEqual(m, w.current) {

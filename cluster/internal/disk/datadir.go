@@ -305,7 +305,7 @@ func (d *Dir) removeUnfinished(log hclog.Logger) error {
 		if err := os.RemoveAll(path); err != nil {
 			return DirError(d.Path, "cannot remove an unfinished snapshot: %w", err)
 		}
-		log.Info("unfinished snapshot removed", "path", path)
+		log.Info("removed an unfinished snapshot from the data directory", "path", path)
 	}
 	return err
 }

@@ -226,10 +226,10 @@ func (m *Membership) askFounder(ctx context.Context, a *Attempt) *Attempt {
 		return a
 	}
 	if err := m.release(a); err != nil {
-		m.Log.Warn("cannot remove the record of a cancelled bootstrap attempt", "error", err)
+		m.Log.Warn("cannot delete the file that records a cancelled cluster bootstrap attempt", "error", err)
 		return a
 	}
-	m.Log.Info("bootstrap attempt cancelled by the node that started it",
+	m.Log.Info("cluster bootstrap attempt cancelled by the initiating replica",
 		"bootstrap_node", a.Founder().NodeID, "cluster", a.Cluster)
 	return m.bound() // a new attempt may have started meanwhile
 }
@@ -294,7 +294,9 @@ func (m *Membership) abort(ctx context.Context, a *Attempt) error {
 	}
 	m.Log.Info("bootstrap attempt cancelled", "cluster", a.Cluster)
 	if err := m.broadcast(ctx, a, pathAbort, attemptCall{a.Cluster}, lookTimeout); err != nil {
-		m.Log.Debug("cannot notify all nodes of the cancelled bootstrap attempt; they will poll for it", "error", err)
+		m.Log.Debug("cannot notify all replicas of the cancelled bootstrap attempt; "+
+			"the replicas will detect the cancellation by polling",
+			"error", err)
 	}
 	return nil
 }

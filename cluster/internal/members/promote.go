@@ -56,7 +56,9 @@ func (m *Membership) caughtUp(ctx context.Context, s raft.Server) bool {
 	to := m.Target(s)
 	if there, err := m.Look(ctx, to); err == nil && there.ClusterID == "" {
 		if err := m.notifyAdded(ctx, to); err != nil {
-			m.Log.Debug("new member does not accept log entries yet", "node", to.ID, "error", err)
+			m.Log.Debug("cannot notify a new member that it was added to the cluster; "+
+				"Raft log replication to the member is delayed",
+				"node", to.ID, "error", err)
 		}
 	}
 	return false

@@ -48,7 +48,9 @@ type removedCall struct {
 func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
 	err := m.ask(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft.CurrentTerm()}, nil)
 	if err != nil {
-		m.Log.Debug("cannot notify a node of its removal; it will poll for it", "node", string(gone.ID), "error", err)
+		m.Log.Debug("cannot notify a replica of its removal from the cluster; "+
+			"the replica will detect the removal by polling",
+			"node", string(gone.ID), "error", err)
 	}
 }
 
@@ -118,7 +120,9 @@ func (m *Membership) markMember() {
 		return
 	}
 	if err := m.Files.Write(MemberFile, m.Cluster.ID()); err != nil {
-		m.Log.Warn("cannot write the cluster membership marker to the data directory", "error", err)
+		m.Log.Warn("cannot write the marker file in the data directory that records that this replica has "+
+			"joined the cluster",
+			"error", err)
 		return
 	}
 	m.wasMember.Store(true)

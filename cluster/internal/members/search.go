@@ -105,7 +105,8 @@ func (m *Membership) entered() {
 	s.mu.Unlock()
 	if leftover := m.bound(); leftover != nil {
 		if err := m.release(leftover); err != nil {
-			m.Log.Warn("joined the cluster, but cannot remove the record of the bootstrap attempt", "error", err)
+			m.Log.Warn("joined the cluster, but cannot delete the file that records the bootstrap attempt",
+				"error", err)
 		}
 	}
 }

@@ -92,9 +92,9 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 		switch {
 		case stats.Condition == logged:
 		case stats.Condition == Healthy:
-			o.Logger.Info("the prefix store has recovered")
+			o.Logger.Info("the prefix store has recovered; the on-disk store of token IDs is healthy again")
 		default:
-			o.Logger.Warn("the prefix store is degraded; router events and drains may miss chunks",
+			o.Logger.Warn("the prefix store is degraded and may lack token IDs; KV events and drains may miss chunks",
 				"condition", stats.Condition, "used_bytes", stats.UsedBytes, "budget_bytes", stats.BudgetBytes,
 				"rejected_chunks", stats.Rejected, "damaged_chunks", stats.Damaged, "error", stats.Error)
 		}
@@ -150,7 +150,8 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 			o.Logger.Info("fetched missing token IDs from other replicas", "chunks", fetched)
 		}
 		if err != nil && ctx.Err() == nil {
-			o.Logger.Debug("cannot fetch token IDs from a replica", "error", err)
+			o.Logger.Debug("cannot fetch the missing token IDs from a replica; the prefix store remains incomplete",
+				"error", err)
 		}
 	}
 }
