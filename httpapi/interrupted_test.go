@@ -109,6 +109,12 @@ func openReplicas(t *testing.T) *replicas {
 	for i := range 3 {
 		urls = append(urls, fmt.Sprintf("http://n%d:9000", i+1))
 	}
+	started := make(chan struct{}) // Discovery reads c.all, so it must wait until the list is complete.
+	defer close(started)
+	discover := func(ctx context.Context, url string) (cluster.Identity, error) {
+		<-started
+		return c.discover(ctx, url)
+	}
 	for i, url := range urls {
 		id := fmt.Sprintf("n%d", i+1)
 		node, state := cluster.New(), fsm.New(fsm.Options{})
@@ -121,7 +127,7 @@ func openReplicas(t *testing.T) *replicas {
 		must(node.Start(t.Context(), cluster.Options{
 			DataDir: t.TempDir(), NodeID: id, PeerAddr: id + ":9400", URL: url, Network: c.net.Host(id),
 			MinFreeBytes: -1,
-			Join:         urls, BootstrapExpect: 3, Discover: c.discover,
+			Join:         urls, BootstrapExpect: 3, Discover: discover,
 			PeerHandlers: map[string]http.Handler{"/rest/": r.rest.PeerHandler()},
 			FSM:          state, Members: func() []registry.Member { return state.Registry().Members() },
 			LeaderTasks: []cluster.LeaderTask{{Name: "executor", Run: exec.Lead}},
