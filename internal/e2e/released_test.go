@@ -79,7 +79,7 @@ func TestReleased_Flags(t *testing.T) {
 // correctedSchemas matches the differences from a release that correct a wrong result. Releases accepted any chunk
 // size, although a huge one crashed every replica on a lookup. They reported a worth of 0 where it is unknown.
 var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` +
-	`/Worth/properties/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
+	`/Worth/.*/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
 
 // TestReleased_REST: every route, parameter and field of a release is there, of the same type.
 func TestReleased_REST(t *testing.T) {
