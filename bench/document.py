@@ -13,8 +13,8 @@ RESULTS = os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 INTRO = """# Benchmarks
 
 All processes, including the replicas and the load generator, share one two-core machine. Comparisons with LMCache run on the
-same machine under the same load, one after the other. Absolute figures depend on the [hardware](#method), so the ratios are
-more meaningful. No benchmark uses GPUs or real engines.
+same machine under the same load, one after the other. Absolute figures depend on the [hardware](#method), so the ratios between
+kvctrl and LMCache are more meaningful. No benchmark uses GPUs or real engines.
 """
 
 QUERY_UNDER_INGEST = "POST /query at 500/s with 50,000 new chunks/s and their token IDs: p99"
@@ -38,7 +38,8 @@ THREE_REPLICAS = (
 )
 THREE_REPLICAS_NOTES = """
 Event visibility latency is the time from sending an event to a follower until lookups on all three replicas find it, under a
-load of 200,000 stores/s and as many evictions. It misses the project's targets of 5 ms (p50) and 25 ms (p99).
+load of 200,000 stores/s and as many evictions. The measured visibility latency misses the
+project's targets of 5 ms (p50) and 25 ms (p99).
 """
 
 ONE_REPLICA = (
@@ -61,12 +62,12 @@ ONE_REPLICA = (
     ("mp-restart", "the same with 10 M", "Restart after `kill -9`, 10 million MP placements"),
 )
 ONE_REPLICA_NOTES = """
-These figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
+The one-replica figures are for a single-node cluster, which does not replicate. In a larger cluster, each replica serves lookups from
 its own memory.
 
-`mp-reports` and `mp-query` send every chunk with 256 token IDs and a correctly chained hash, for L1 and for L2. They fail unless
-every replica has the token IDs and the parent of every chunk afterwards. Throughput is timed until all replicas have applied
-all events.
+The benchmarks `mp-reports` and `mp-query` report every chunk with 256 token IDs and a correctly chained hash, for L1 and for L2.
+Both benchmarks fail unless every replica ends up with the token IDs and the parent of every chunk. Event throughput is timed until
+all replicas have applied all events.
 
 To plan memory, use the figures under [Requirements and sizing](sizing.md#memory-and-disk), which include headroom.
 """
@@ -110,8 +111,8 @@ three times. The chart shows the token hit rate on the selected server.
 
 ![Token hit rate by routing policy: {rates}](routing.svg)
 
-The oracle inspects every server's actual contents. All prompts in this trace share their first block, so hashing it sends
-them all to one server.
+The oracle is an ideal router that inspects every server's actual contents. All prompts in the trace start with the same block,
+so routing by the hash of the first block sends every request to the same server.
 
 Command: `make bench LEGS=trace TRACE=FILE`
 """
@@ -119,8 +120,8 @@ Command: `make bench LEGS=trace TRACE=FILE`
 RESTARTS = """
 ## Cache hit rate during a rolling restart
 
-This benchmark replays the same trace while one MP server is restarted every 6 minutes and stays down for 30 s. The servers
-have no L2, so a restart loses their whole cache.
+The rolling restart benchmark replays the Mooncake trace while one MP server is restarted every 6 minutes and stays down for 30 s.
+The simulated MP servers have no L2, so a restarted server loses its whole cache.
 
 {notes}
 
@@ -128,8 +129,9 @@ have no L2, so a restart loses their whole cache.
 |---|---|
 {rows}
 
-- Only hits on the selected server count, not chunks that it could load from a peer.
-- Each server's L1 has room for 20,000 chunks of 256 tokens, which is 625 GiB at 128 KiB per token. A server sends at 100 Gbit/s.
+- The hit rate counts only chunks on the server that the router selects, not chunks that the server could load from a peer.
+- Each server's L1 has room for 20,000 chunks of 256 tokens, which is 625 GiB at 128 KiB per token.
+- Each simulated server transfers chunks to its peers at 100 Gbit/s.
 - The trace runs at 30x speed, but at 1x during drains and warm-ups, so that copies get a realistic amount of time.
 - The drains copied {copied} in total, and the longest took {longest}.
 
@@ -140,7 +142,8 @@ COPIED, LONGEST = "copied for eight servers that were drained", "the longest dra
 METHOD = """
 ## Method
 
-`make bench` runs the throughput, latency and failover benchmarks, and regenerates this page. `LEGS` selects benchmarks.
+`make bench` runs the throughput, latency and failover benchmarks, and regenerates this page. Set `LEGS` to run only the
+named benchmarks.
 [benchmarks.json](benchmarks.json) has every result with its exact commands and target, and `python3 bench/document.py` prints
 them as a table.
 
