@@ -61,7 +61,7 @@ func newBackup() *remote {
 		"created atomically when the backup is complete.\n\n" +
 		"If FILE is -, a pipe or a device, the backup is streamed. A streamed backup is complete only if the exit " +
 		"code is 0."
-	r.Flags().Lookup("timeout").Usage = "fail if no data is transferred for this long"
+	r.Flags().Lookup("timeout").Usage = "maximum time without any data transfer before the command fails"
 	r.Flags().Lookup("json").Usage = "print the backup's summary as JSON (to standard error if FILE is -)"
 	return r.asks()
 }
@@ -173,7 +173,7 @@ func newRestore() *remote {
 		"directory, then start the others with empty directories and --join. They form a new cluster.\n\n" +
 		"With --replace, overwrites the state of the running cluster that has the given ID."
 	f := r.Flags()
-	f.Lookup("timeout").Usage = "fail if no data is transferred for this long"
+	f.Lookup("timeout").Usage = "maximum time without any data transfer before the command fails"
 	f.Lookup("json").Usage = "print the result as JSON"
 	f.StringVar(&to.Path, "data-dir", "", "empty data directory to restore into")
 	f.StringVar(&to.NodeID, "node-id", "", "node ID of the restored replica, with --data-dir (default: generated)")

@@ -62,7 +62,8 @@ func (b *benched) common(cmd *cobra.Command, addr string) {
 	f.StringSliceVar(&b.addrs, "addr", []string{addr}, "comma-separated REST URLs of all replicas")
 	f.DurationVar(&b.duration, "duration", 10*time.Second, "duration of the measurement")
 	f.IntSliceVar(&b.pids, "pid", nil,
-		"comma-separated process IDs of local servers; adds their CPU time per operation to the output")
+		"comma-separated process IDs of local servers; the output includes the CPU time that these processes use per "+
+			"operation")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 }
 
@@ -350,7 +351,7 @@ func newBenchEvents() *cobra.Command {
 	f.IntVar(&e.Holders, "holders", 1, "number of workers that hold the same chunks")
 	f.Float64Var(&e.Rate, "rate", 0, "events per second; 0 for as many as possible")
 	f.Uint64Var(&e.Operations, "operations", 0,
-		"stop after this many events; use --duration 0 to remove the time limit")
+		"number of cache events after which the benchmark stops; use --duration 0 to remove the time limit")
 	f.BoolVar(&e.Keep, "keep", false, "leave the workers and their chunks registered after the benchmark")
 	f.BoolVar(&hold, "hold", false, "with --keep, keep the workers' ports open until interrupted, because LMCache's "+
 		"controller keeps reconnecting to closed ports")

@@ -49,11 +49,13 @@ func newBenchStores() *cobra.Command {
 	f.IntVar(&s.Entries, "entries", 4000, "events per request, half for L1 and half for L2")
 	f.IntVar(&s.Ranks, "ranks", 8, "ranks per engine; each rank has one event per chunk")
 	f.IntVar(&s.TokenIDs, "token-ids", 0,
-		"token IDs per chunk; with 256, as LMCache sends, the chunk hashes are chained and verifiable")
+		"number of token IDs to send with each chunk. LMCache sends 256. With 256, the chunk hashes form a prefix "+
+			"hash chain that can be verified against the token IDs")
 	f.Float64Var(&s.Rate, "rate", 0, "requests per second per server; 0 sends each request after the previous response")
 	f.Uint64Var(&s.Placements, "placements", 0,
-		"stop after this many events; use --duration 0 to remove the time limit")
-	f.Float64Var(&s.Beats, "heartbeats", 0, "heartbeats per second to send during the run; their latency is reported")
+		"number of cache events after which the benchmark stops; use --duration 0 to remove the time limit")
+	f.Float64Var(&s.Beats, "heartbeats", 0,
+		"number of heartbeats to send per second; the benchmark reports the heartbeat latency")
 	return cmd
 }
 
@@ -133,8 +135,9 @@ func newBenchStored() *cobra.Command {
 		"send lookups to POST /directory/match, which LMCache's coordinator does not support")
 	f.BoolVar(&query, "query", false, "use POST /query with JSON, as routers do")
 	f.BoolVar(&packed, "msgpack", false, "use POST /query with MessagePack, as vllm-router does")
-	f.StringVar(&publish, "publish", "", "benchmark NVIDIA Dynamo's indexer: publish the prompts as KV events at "+
-		"this address, such as tcp://127.0.0.1:5557, instead of storing them")
+	f.StringVar(&publish, "publish", "", "ZeroMQ address, such as tcp://127.0.0.1:5557, for benchmarking NVIDIA "+
+		"Dynamo's indexer. The benchmark publishes the prompts as KV events at this address instead of storing "+
+		"the prompts")
 	cmd.MarkFlagsMutuallyExclusive("match", "query", "msgpack")
 	cmd.MarkFlagsMutuallyExclusive("publish", "match", "msgpack")
 	return cmd

@@ -42,18 +42,19 @@ func newBenchTrace() *cobra.Command {
 	f.StringSliceVar(&b.addrs, "addr", []string{"http://127.0.0.1:9300"},
 		"comma-separated REST URLs of all replicas")
 	f.IntSliceVar(&b.pids, "pid", nil,
-		"comma-separated process IDs of local replicas; adds their CPU time per request to the output")
+		"comma-separated process IDs of local replicas; the output includes the CPU time that these processes use "+
+			"per request")
 	f.BoolVar(&b.json, "json", false, "print the results as JSON")
 	f.IntVar(&m.Servers, "servers", 8, "number of MP servers, with one engine each")
 	f.IntVar(&m.Capacity, "capacity", 4000,
 		"L1 capacity of each server, in chunks of 256 tokens; L2 holds four times as many")
 	f.Float64Var(&m.Compute, "compute", 20_000, "prefill speed of each engine, in tokens per second")
 	f.Float64Var(&m.Speed, "speed", 20, "replay speed, as a multiple of real time")
-	f.IntVar(&most, "requests", 0, "replay only the first N requests; 0 for all")
+	f.IntVar(&most, "requests", 0, "number of requests to replay from the start of the trace; 0 for all")
 	f.IntVar(&m.Forgets, "restarts", 0,
-		"number of router restarts during the trace; each clears the router's own routing history")
+		"number of router restarts during the trace; each restart clears the router's routing history")
 	f.DurationVar(&m.Restarts.Every, "restart-every", 0,
-		"restart the MP servers one at a time, at this interval of trace time")
+		"interval between MP server restarts, in trace time; the servers restart one at a time, as in a rolling restart")
 	f.BoolVar(&m.Restarts.Drain, "drain", false, "with --restart-every, drain each server before its restart")
 	f.BoolVar(&m.MemoryOnly, "memory-only", false,
 		"give the MP servers no L2, so that a restart loses their whole cache")

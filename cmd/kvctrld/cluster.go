@@ -303,9 +303,10 @@ func newJoin() *remote {
 			}
 		})
 	f := r.Flags()
-	f.StringVar(&id, "node-id", "", "node ID of the replica; kvctrld status --addr REPLICA shows it")
+	f.StringVar(&id, "node-id", "", "node ID of the replica to add, as shown by kvctrld status --addr REPLICA")
 	f.StringVar(&peer, "peer-addr", "", "Raft address (host:port) at which the other replicas reach the replica")
-	f.StringVar(&rest, "url", "", "REST URL at which clients reach the replica (default: its own --advertise-url)")
+	f.StringVar(&rest, "url", "",
+		"REST URL at which clients reach the replica (default: the replica's --advertise-url)")
 	f.BoolVar(&noVote, "no-vote", false, "add the replica as a non-voting replica")
 	must(r.MarkFlagRequired("node-id"))
 	must(r.MarkFlagRequired("peer-addr"))

@@ -84,8 +84,8 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 	})
 	f := r.Flags()
 	f.StringVar(&eventID, "event-id", "",
-		"ID and idempotency key of the operation; a request with a used ID returns the original outcome and does not "+
-			"run again (default: generated)")
+		"ID and idempotency key of the operation; a request that reuses an ID returns the original outcome and does "+
+			"not run the operation again (default: generated)")
 	f.BoolVar(&wait, "wait", true,
 		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
 	f.DurationVar(&deadline, "deadline", 0,

@@ -98,7 +98,8 @@ func newCopyCommand(kind registry.CommandKind, short string) *copyCommand {
 	flags := c.Flags()
 	flags.Int64Var(&c.bytesPerSecond, "max-rate", 0, "maximum bytes to copy per second, such as 500MB; 0 is unlimited")
 	flags.IntVar(&c.maxRequests, "max-requests", 4, "maximum number of prefetch requests in flight")
-	flags.DurationVar(&c.window, "window", time.Hour, "copy the chunks that were stored or read within this time")
+	flags.DurationVar(&c.window, "window", time.Hour,
+		"time window for selecting chunks; only chunks that were stored or read within this window are copied")
 	flags.BoolVar(&c.wait, "wait", true,
 		"wait for the job and show its progress; with --wait=false, return once it has started")
 	flags.BoolVar(&stop, "stop", false, "cancel the "+c.noun())

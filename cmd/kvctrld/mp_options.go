@@ -77,9 +77,9 @@ func mpSettings(c *config) optionGroup {
 			positive),
 		setting(&m.CheckInterval, "health-check-interval", 10*time.Second, "",
 			"interval between checks for expired MP servers; 0 disables expiry", orOff),
-		setting(&size, "chunk-size", 256, "", "minimum chunk size in tokens, enforced only if you set it. The first "+
-			"engine to start sets the fleet's chunk size, and kvctrld chunk-size changes "+
-			"it", between(1, directory.MaxChunkSize)),
+		setting(&size, "chunk-size", 256, "", "minimum chunk size in tokens, enforced only if you set this flag. The "+
+			"first engine to start sets the fleet's chunk size, and kvctrld chunk-size changes that "+
+			"size", between(1, directory.MaxChunkSize)),
 		setting(&files, "api-key-file", nil, "http-api-key-file", "file with an API key that clients can "+
 			"authenticate with; repeatable. LMCACHE_API_KEY_FILE and LMCACHE_API_KEY each add one more key"),
 		setting(&m.KeepAlive, "timeout-keep-alive", 10*time.Second, "",
@@ -90,9 +90,9 @@ func mpSettings(c *config) optionGroup {
 			"ignored; accepted for compatibility with LMCache. kvctrl persists every write before it responds"),
 		setting(&m.Files.Metadata, "metadata-path", "", "", "metadata file of LMCache's coordinator, with quotas and "+
 			"pins to import into a new cluster. kvctrl never writes this file"),
-		setting(&extra, "extra-config", "{}", "", "JSON object. Its only supported key, disabled_controllers, can "+
-			"list FleetEvictionController (disables quotas, pins and deletes) and PrefetchManager (disables "+
-			"prefetches)"),
+		setting(&extra, "extra-config", "{}", "", "additional settings, as a JSON object. The only supported key, "+
+			"disabled_controllers, can list FleetEvictionController (disables quotas, pins and deletes) and "+
+			"PrefetchManager (disables prefetches)"),
 
 		setting(&m.Eviction.Every, "eviction-check-interval", 5*time.Second, "",
 			"interval between checks for tenants over their quota; 0 disables eviction", orOff),
@@ -106,7 +106,8 @@ func mpSettings(c *config) optionGroup {
 			"builtin for servers without vLLM. For sha256, sha256_cbor, xxhash and xxhash_cbor, set PYTHONHASHSEED "+
 			"to the servers' value"),
 		setting(&m.Blend, "enable-blend-lookup", false, "",
-			"serve CacheBlend lookups, which find stored chunks at any position in a prompt. Set it on all replicas"),
+			"serve CacheBlend lookups, which find stored chunks at any position in a prompt. Set this flag on all "+
+				"replicas"),
 		setting(&m.BlendStride, "blend-probe-stride", 1, "",
 			"step in tokens between the prompt positions that a CacheBlend lookup checks; 1 checks every "+
 				"position", atLeast(1)),
@@ -166,13 +167,13 @@ func contentSettings(c *config) optionGroup {
 	m := &c.Coordinator
 	return optionGroup{"prefix store", []*option{
 		setting(&m.TokenMemory, "token-memory", 64<<20, "", "memory for caching the token IDs of stored chunks, in "+
-			"bytes. With 0, this replica discards the token IDs in the reports that it receives. Drains, warm-ups, KV "+
-			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend index, "+
-			"and the default is 2 GiB",
+			"bytes. With 0, this replica discards the token IDs in incoming cache events. Drains, warm-ups, KV "+
+			"events and CacheBlend need token IDs. With --enable-blend-lookup, the value also limits the blend "+
+			"index, and the default is 2 GiB",
 			need("0 (none) or more", func(n int64) bool { return n >= 0 })),
 		setting(&m.TokenDisk, "token-disk", directory.DefaultPrefixStoreBudget, "", "disk budget for the token IDs "+
 			"of stored chunks, in bytes. A chunk of 256 tokens needs 0.8 to 1.5 KiB. When the budget is reached, "+
-			"KV events and drains miss new chunks",
+			"new chunks are omitted from KV events and drains",
 			need("at least 4194304 (4 MiB)", func(n int64) bool { return n >= 4<<20 })),
 	}, func(s *settings) {
 		if m.Blend && !s.given("token-memory") {

@@ -48,7 +48,7 @@ func newPin() *remote {
 	f.DurationVar(&flags.ttl, "for", 0, "alias for --ttl")
 	f.BoolVar(&flags.renew, "renew", false, "reset the TTL whenever an engine reads the prompt; requires --ttl")
 	f.StringVar(&flags.prefetchTo, "prefetch-to", "",
-		"ID of an MP server that prefetches the pinned chunks into its memory (L1) once")
+		"ID of an MP server that prefetches the pinned chunks into its memory (L1); the prefetch runs only once")
 	pinOnEngine := r.RunE
 	r.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
@@ -220,8 +220,8 @@ func newPins() *remote {
 		"A legacy row stands for all pins of a model and tenant that were created before version 0.4 or imported " +
 		"from LMCache. kvctrld unpin --id releases any row."
 	f := r.Flags()
-	f.StringVar(&model, "model", "", "list only the pins of this model")
-	f.StringVar(&salt, "salt", "", "list only the pins of this tenant (cache_salt)")
+	f.StringVar(&model, "model", "", "model name; only the pins of this model are listed")
+	f.StringVar(&salt, "salt", "", "cache_salt of a tenant; only the pins of this tenant are listed")
 	f.IntVar(&offset, "offset", 0, "number of pins to skip")
 	f.IntVar(&limit, "limit", 1000, "maximum number of pins to list, up to 10000")
 	return r

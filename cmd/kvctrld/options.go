@@ -101,8 +101,8 @@ func engineSettings(c *config) optionGroup {
 		setting(&ports, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`, "controller_monitor_ports",
 			"ZeroMQ ports for workers, as JSON; without a heartbeat port, workers send no heartbeats"),
 		setting(&oldPort, "monitor-port", defaultOldPort, "",
-			"event port for engines with LMCache older than 0.3.12; 0 disables it. It is also disabled if you set "+
-				"--monitor-ports but not this flag",
+			"event port for engines with LMCache older than 0.3.12; 0 disables it. The port is also disabled if you "+
+				"set --monitor-ports but not this flag",
 			portNumber),
 		setting(&c.HealthCheckInterval, "health-check-interval", -time.Second, "health_check_interval",
 			"interval between checks for expired workers; -1 disables expiry. A worker can expire only if it has "+
@@ -111,10 +111,11 @@ func engineSettings(c *config) optionGroup {
 		setting(&c.WorkerTimeout, "lmcache-worker-timeout", 300*time.Second, "lmcache_worker_timeout",
 			"time without a heartbeat after which a worker expires", atLeast(time.Second)),
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
-			"host or host:port that workers send heartbeats to. Set it when replicas are behind a load balancer or a "+
-				"Kubernetes Service (default: --host, or this machine's primary address)", heartbeatHost),
+			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
+				"balancer or a Kubernetes Service (default: --host, or this machine's primary "+
+				"address)", heartbeatHost),
 		setting(&coordinatorPort, "coordinator-port", 0, "",
-			"also serve MP servers on this port, usually 9300 (default: off)", portNumber),
+			"additional REST port for MP servers, usually 9300 (default: off)", portNumber),
 	}, func(s *settings) {
 		if s.given("monitor-ports") && !s.given("monitor-port") {
 			oldPort = 0 // if the command line names the ports, no other port is opened
@@ -159,19 +160,21 @@ func clusterSettings(c *config) optionGroup {
 		setting(&c.Join, "join", nil, "", "comma-separated REST URLs of the cluster's replicas; all replicas can use "+
 			"the same list, which may include the replica itself", each(restURL)),
 		setting(&c.JoinCA, "join-ca", "", "", "CA file for verifying the REST certificates of the --join replicas, "+
-			"in addition to the system CAs and --tls-ca; it does not enable client certificate checks"),
+			"in addition to the system CAs and --tls-ca. This flag does not enable client certificate checks"),
 		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "number of replicas needed to bootstrap a new "+
-			"cluster; 0 never bootstraps and waits to be added to an existing cluster", between(0, maxReplicas)),
+			"cluster; with 0, the replica never bootstraps a cluster and waits to be added to an existing "+
+			"cluster", between(0, maxReplicas)),
 		setting(&c.NoVote, "no-vote", false, "", "join as a non-voting replica, which serves lookups (for example, "+
 			"next to a router) but never votes or becomes the leader"),
 		setting(&c.LogStore, "log-store", "bolt", "",
 			"storage engine for the Raft log: bolt, or wal (faster, but its authors consider it experimental)",
 			choice("bolt", "wal")),
 		setting(&c.FormatLevel, "format-level", registry.NewestLevel, "",
-			"highest data format level that the cluster may write. Keep it at the previous level during an upgrade "+
-				"so that rollback stays possible", between(registry.Level1, registry.NewestLevel)),
-		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "take a snapshot when the Raft log has grown "+
-			"by this many bytes, or by half the size of the last snapshot if that is larger", atLeast[int64](1<<20)),
+			"highest data format level that the cluster may write. Keep the previous release's level during an "+
+				"upgrade so that rollback stays possible", between(registry.Level1, registry.NewestLevel)),
+		setting(&c.LogBytesSnapshot, "log-bytes-snapshot", 64<<20, "", "growth of the Raft log, in bytes, that "+
+			"triggers a snapshot. The effective threshold is the larger of this value and half the size of the "+
+			"last snapshot", atLeast[int64](1<<20)),
 		setting(&c.RaftMultiplier, "raft-multiplier", 1.0, "",
 			"multiplier for the Raft election timeout of 500ms, from 1 to 10. Use the same value on all replicas. "+
 				"Increase the value if machines stall or network latency is high", between(1.0, 10.0)),
@@ -208,7 +211,8 @@ func promptSettings(c *config) optionGroup {
 				"sha256_cbor@seed=0; auto detects the engines' profile", hashProfile),
 		setting(&size, "chunk-size", 256, "", "tokens per chunk; must match the engines' chunk_size"),
 		setting(&more, "chunk-sizes", nil, "",
-			"comma-separated additional chunk sizes for --hash auto to try; each one slows down lookups that miss"),
+			"comma-separated additional chunk sizes for --hash auto to try; each additional size increases the "+
+				"latency of lookups that miss"),
 		setting(&c.HashSeeds, "hash-seeds", nil, "", "comma-separated additional PYTHONHASHSEED values for --hash "+
 			"auto to try; kvctrld's own PYTHONHASHSEED is always tried"),
 	}, func(s *settings) {
@@ -237,7 +241,7 @@ func commandSettings(c *config) optionGroup {
 		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
 			"fraction of concurrently syncing workers that must finish resending their cache keys (full sync) before "+
 				"a worker with an incomplete sync may store chunks again. The threshold applies after 30s. After "+
-				"60s, the worker may store chunks regardless",
+				"60s, the worker may store chunks even if the threshold is not reached",
 			need("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
 		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s",
 			"timeout for a worker to resend all its cache keys (full sync)", atLeast(time.Second)),
@@ -265,7 +269,8 @@ func tlsSettings(c *config) optionGroup {
 		setting(&c.TLSCert, "tls-cert", "", "", "certificate file that enables TLS on the REST ports"),
 		setting(&c.TLSKey, "tls-key", "", "", "private key file for --tls-cert"),
 		setting(&c.TLSCA, "tls-ca", "", "",
-			"CA file; enables mutual TLS, so that REST clients must present a certificate signed by this CA"),
+			"CA file for verifying client certificates. This flag enables mutual TLS: REST clients must present a "+
+				"certificate signed by this CA"),
 		setting(&c.PeerTLS.Cert, "peer-tls-cert", "", "",
 			"certificate file for mutual TLS between replicas; needs --peer-tls-key and --peer-tls-ca"),
 		setting(&c.PeerTLS.Key, "peer-tls-key", "", "", "private key file for --peer-tls-cert"),
@@ -381,10 +386,10 @@ func routerSettings(c *config) optionGroup {
 	r := &c.Routers
 	return optionGroup{"routers", []*option{
 		setting(&r.Connect, "kv-events-connect", nil, "", "comma-separated tcp://host:port addresses of routers that "+
-			"listen for KV events, such as llm-d. kvctrl publishes the MP servers' cache contents to them; needs "+
-			"--kv-events-map"),
+			"listen for KV events, such as llm-d. kvctrl publishes the MP servers' cache contents to these "+
+			"routers; needs --kv-events-map"),
 		setting(&r.Map, "kv-events-map", "", "", "YAML file that maps MP servers and engines to the pods that "+
-			"routers address, or configures Kubernetes discovery; reloaded when it changes"),
+			"routers send requests to, or that configures Kubernetes discovery; reloaded when it changes"),
 		setting(&r.Engines, "vllm-events", "", "", "YAML file that lists vLLM engines whose KV events kvctrl "+
 			"consumes, so that routers also see GPU cache contents; reloaded when it changes"),
 	}, func(s *settings) {
@@ -401,12 +406,12 @@ func accessSettings(c *config) optionGroup {
 	return optionGroup{about: "access", options: []*option{
 		setting(&a.AuthFile, "auth-file", "", "",
 			"YAML file with API tokens and roles, to enable authentication. Roles are read, operate and admin. The "+
-				"file is reloaded when it changes. Without it or an API key, every client has full access"),
+				"file is reloaded when it changes. Without this file or an API key, every client has full access"),
 		setting(&c.TokenFile, "token-file", "", "", "file with the API token that this replica sends to the --join "+
 			"replicas; the read role is sufficient. Alternatively, set KVCTRL_TOKEN to the token"),
 		setting(&a.Changes, "changes-per-second", 0, "",
 			"rate limit per client for requests that need the operate or admin role, in requests per second; 0 "+
-				"disables it. Clients are identified by API token, or else by IP "+
+				"disables the limit. Clients are identified by API token, or else by IP "+
 				"address", need("0 or more", func(v float64) bool { return v >= 0 })),
 		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, from "+
 			"which the web UI may send write requests when authentication is off. Names without a dot and the hosts "+
@@ -431,7 +436,7 @@ func (c config) pageNames() []string {
 func backupSettings(c *config) optionGroup {
 	b := &c.Backup
 	return optionGroup{about: "backups", options: []*option{
-		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; setting it enables scheduled "+
+		setting(&b.Dir, "backup-dir", "", "", "directory for scheduled backups; setting this flag enables scheduled "+
 			"backups. Replicas can share a directory. Each replica deletes only its own backups, never those of "+
 			"another cluster"),
 		setting(&b.Every, "backup-every", time.Hour, "", "interval between scheduled backups",

@@ -25,7 +25,8 @@ func (r *remote) takesPrompt() {
 		return pflag.NormalizedName(name)
 	})
 	r.Flags().StringVar(&r.prompt, "tokens", "", "token IDs of the prompt: a list (1,2,3), a range (0..1023), @FILE, "+
-		"or - for standard input; the model, cache salt, tags and world size in a saved request are used too")
+		"or - for standard input. If the input is a JSON request body, the command also reads the model, cache "+
+		"salt, tags and world size from the request")
 }
 
 // readPrompt returns the token IDs from --tokens or --text. It merges the attributes of a prompt file into r.selector,

@@ -29,12 +29,12 @@ func (r *remote) takesText() {
 	f, t := r.Flags(), &r.text
 	f.StringVar(&t.text, "text", "", "the prompt as text or as a saved OpenAI request: a string, @FILE, "+
 		"or - for standard input; needs --tokenizer or --tokenize-url")
-	f.StringVar(&t.tokenizer, "tokenizer", "", "tokenize --text with this tokenizer.json file or model directory "+
-		"(byte-level BPE only, as in Llama 3 and Qwen)")
+	f.StringVar(&t.tokenizer, "tokenizer", "",
+		"tokenizer.json file or model directory for tokenizing --text (byte-level BPE only, as in Llama 3 and Qwen)")
 	f.StringVar(&t.tokenizeURL, "tokenize-url", "",
-		"tokenize --text with the vLLM server at this URL, such as http://vllm-0:8000")
+		"URL of the vLLM server that tokenizes --text, such as http://vllm-0:8000")
 	f.BoolVar(&t.noSpecialTokens, "no-special-tokens", false,
-		"do not add special tokens to --text; use this if the text already has the chat template applied")
+		"do not add special tokens to --text; use this flag if the text already has the chat template applied")
 	r.MarkFlagsMutuallyExclusive("tokens", "text")
 	r.MarkFlagsMutuallyExclusive("tokens", "no-special-tokens")
 	r.MarkFlagsOneRequired("tokens", "text")

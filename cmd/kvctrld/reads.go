@@ -94,7 +94,7 @@ func newLookup() *remote {
 		"of vLLM's /tokenize, a saved request, a vLLM log line, or a CSV file with a token_id column."
 	r.SuggestFor = []string{"find", "get", "query"}
 	f := r.Flags()
-	f.StringVar(&instance, "instance", "", "search only this engine or MP server")
+	f.StringVar(&instance, "instance", "", "ID of the engine or MP server to search (default: all instances)")
 	f.String("consistency", "stale",
 		"read consistency: stale (any replica's local state), bounded (needs --max-staleness) or linearizable")
 	f.Duration("max-staleness", 0, "maximum staleness of the result, such as 250ms; implies --consistency bounded")
@@ -217,10 +217,10 @@ func newEvents() *remote {
 			return show(r, answer, err, printEvents)
 		})
 	f := r.Flags()
-	f.String("kind", "", "filter by kind: clear, pin, compress, decompress or move for engines; delete, prefetch, "+
-		"move, evict, drain or warm for MP servers")
+	f.String("kind", "", "kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
+		"prefetch, move, evict, drain or warm for MP servers")
 	f.StringVar(&status, "status", "",
-		"filter by status: pending, running, done, partial, failed, timed_out or interrupted")
+		"status of the operations to list: pending, running, done, partial, failed, timed_out or interrupted")
 	f.Int("limit", 100, "maximum number of operations to list, up to 1000")
 	return r
 }
@@ -336,7 +336,8 @@ func newDiagnose() *remote {
 		"template yourself and add --no-special-tokens."
 	r.takesModel()
 	r.takesText()
-	r.Flags().StringVar(&instance, "instance", "", "explain why this engine or MP server does not have the prompt")
+	r.Flags().StringVar(&instance, "instance", "",
+		"ID of the engine or MP server to diagnose; the command explains why the prompt is not cached on that instance")
 	r.Flags().String("consistency", "stale", "read consistency: stale (any replica's local state) or linearizable")
 	return r
 }

@@ -50,7 +50,8 @@ func newRemote(use, short string, run func(r *remote, args []string) error) *rem
 		RunE: func(_ *cobra.Command, args []string) error { return run(r, args) }}
 	f := r.Flags()
 	f.StringVar(&r.addr, "addr", cmp.Or(os.Getenv("KVCTRL_ADDR"), defaultAddrs),
-		"comma-separated REST URLs of the replicas, on either port; unreachable ones are skipped (env KVCTRL_ADDR)")
+		"comma-separated REST URLs of the replicas, on the port for in-process engines or for MP servers; "+
+			"unreachable replicas are skipped (env KVCTRL_ADDR)")
 	f.DurationVar(&r.timeout, "timeout", 60*time.Second, "request timeout; 0 for none")
 	r.tls.flags(f)
 	f.StringVar(&r.tokenFile, "token-file", "",

@@ -97,15 +97,15 @@ func newSimulate() *cobra.Command {
 	f.StringVar(&e.Name, "name", "sim-",
 		"prefix of the instance names, which are numbered from 0; with --mp, the default is mp-")
 	f.StringVar(&w.IP, "ip", "", "IP address at which the simulated instances accept operations (default: the local "+
-		"address on the route to the first --pull or --coordinator)")
+		"IP address that is used to reach the first --pull or --coordinator address)")
 	f.Uint64Var(&e.Seed, "seed", 1, "random seed; the same seed stores the same prompts")
 	f.Float64Var(&s.rate, "rate", 20,
 		"prompts stored per second by the whole fleet; 0 for as many as possible, -1 for none")
 	f.DurationVar(&w.HeartbeatEvery, "heartbeat", time.Second,
-		"interval between heartbeats; 0 disables them, which is LMCache's default")
+		"interval between heartbeats; 0 disables heartbeats, which is LMCache's default")
 	f.IntVar(&w.Capacity, "capacity", 4096,
 		"capacity of each engine's storage backend or each MP server's L1 cache, in chunks; 0 for no limit")
-	f.DurationVar(&s.duration, "duration", 0, "how long to run; 0 to run until stopped")
+	f.DurationVar(&s.duration, "duration", 0, "duration of the simulation; 0 to run until stopped")
 	f.StringArrayVar(&s.prompts, "prompt", nil, "token IDs of a prompt, such as 0..1023, that the first instance "+
 		"stores at startup and never evicts; repeatable")
 

@@ -56,8 +56,9 @@ func (p *process) addAccess() (err error) {
 		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 	}, Unhashed: func(name string) {
 		if _, due := said.Due(name, time.Now()); due {
-			log.Warn("rejected a client that sent the SHA-256 hash from --auth-file instead of the token", "name", name,
-				"hint", "if auth-file contains the token itself, replace it with the token's SHA-256 hash")
+			log.Warn("rejected a request: the bearer token equals a value that --auth-file lists as a SHA-256 hash",
+				"name", name,
+				"hint", "clients must send the plaintext token; --auth-file must contain the token's SHA-256 hash")
 		}
 	}})
 	if err != nil {
