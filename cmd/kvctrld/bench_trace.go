@@ -54,7 +54,7 @@ func newBenchTrace() *cobra.Command {
 	f.IntVar(&m.Forgets, "restarts", 0,
 		"number of router restarts during the trace; each restart clears the router's routing history")
 	f.DurationVar(&m.Restarts.Every, "restart-every", 0,
-		"interval between MP server restarts, in trace time; the servers restart one at a time, as in a rolling restart")
+		"interval between MP server restarts, in trace time; the servers restart one at a time, as in a rollout")
 	f.BoolVar(&m.Restarts.Drain, "drain", false, "with --restart-every, drain each server before its restart")
 	f.BoolVar(&m.MemoryOnly, "memory-only", false,
 		"give the MP servers no L2, so that a restart loses their whole cache")
