@@ -3,6 +3,7 @@ package api
 import (
 	_ "embed"
 	"maps"
+	"math"
 	"net/http"
 	"runtime"
 	"slices"
@@ -163,7 +164,8 @@ var listParams = map[string]map[string]any{
 		"description": "Tier whose usage is reported."},
 	"instance_id": {"type": "string", "description": "Only placements that this MP server has reported."},
 	"backend":     {"type": "string", "description": "Only placements in this backend."},
-	"offset":      {"type": "integer", "minimum": 0, "default": 0, "description": "Number of results to skip."},
+	"offset": {"type": "integer", "minimum": 0, "maximum": math.MaxInt64, "default": 0,
+		"description": "Number of results to skip."},
 	"limit:list": {"type": "integer", "minimum": 1, "maximum": 10_000, "default": 1000,
 		"description": "Maximum number of results."},
 	"event_id:pin": {"type": "string",
