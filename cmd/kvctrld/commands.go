@@ -89,7 +89,7 @@ func newOrder(use, short, done string, about func(r *remote, args []string) (bod
 	f.BoolVar(&wait, "wait", true,
 		"wait for the operation to finish; with --wait=false, check its outcome with kvctrld events")
 	f.DurationVar(&deadline, "deadline", 0,
-		"timeout for each worker's response (default: the server's --worker-deadline)")
+		"timeout for each worker's response (default: the --worker-deadline of kvctrld serve)")
 	if strings.Contains(use, "--tokens") {
 		r.takesPrompt()
 		must(r.MarkFlagRequired("tokens"))

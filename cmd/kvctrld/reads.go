@@ -220,7 +220,8 @@ func newEvents() *remote {
 	f.String("kind", "", "kind of operation to list: clear, pin, compress, decompress or move for engines; delete, "+
 		"prefetch, move, evict, drain or warm for MP servers")
 	f.StringVar(&status, "status", "",
-		"status of the operations to list: pending, running, done, partial, failed, timed_out or interrupted")
+		"list only the cache operations (such as moves) with this status: pending, running, done, partial, failed, "+
+			"timed_out or interrupted")
 	f.Int("limit", 100, "maximum number of operations to list, up to 1000")
 	return r
 }

@@ -54,7 +54,7 @@ func (w *Watcher) Status() Status {
 func (w *Watcher) Metrics() prometheus.Collector {
 	return scrape.New(w.Status, []scrape.Family[Status]{
 		scrape.One("kvctrl_kv_events_map_servers",
-			"Engines and MP servers that have an entry in the pod map (--kv-events-map).",
+			"Number of engines and MP servers for which the --kv-events-map file lists pods.",
 			scrape.Gauge, func(s Status) float64 { return float64(s.Servers) }),
 		scrape.One("kvctrl_kv_events_map_pods", "Pods in the pod map (--kv-events-map).", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Pods) }),
