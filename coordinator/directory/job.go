@@ -14,7 +14,7 @@ import (
 type Job struct {
 	ID   string
 	Kind registry.CommandKind // CommandMove, CommandDrain or CommandWarm
-	// Fingerprint identifies the request, so that a retry can be told from a reused ID.
+	// Fingerprint identifies the request, which distinguishes a retry from a reused ID.
 	Fingerprint [16]byte
 	Created     registry.Micros
 

@@ -34,7 +34,7 @@ type serverStatus struct {
 
 	// When L1 is filled to watermark, the server evicts evictionRatio of its keys at once.
 	watermark, evictionRatio float64
-	// bufferOnly is true if the server never evicts from L1, so prefetched chunks would fill it for good.
+	// bufferOnly is true if the server never evicts from L1, so prefetched chunks would fill it permanently.
 	bufferOnly bool
 
 	p2pEnabled bool

@@ -12,7 +12,7 @@ import (
 
 // Peers read only each other's L1, so a drained server must first load the chunks that it has only in
 // L2. This is called staging. Staged chunks are deleted from L1 again as soon as the target has them:
-// otherwise they would displace chunks that are not copied yet, or fill a buffer-only server for good.
+// otherwise they would displace chunks that are not copied yet, or fill a buffer-only server permanently.
 
 // stagingArea tracks the chunks that a drain has staged.
 //
