@@ -33,6 +33,7 @@ tests:
       - {series: 'lmcache_coordinator_ingest_event_batches_missing_total{instance="a"}', values: 5x300}
       - {series: 'lmcache_coordinator_ingest_events_dropped_by_servers_total{instance="a"}', values: 5x300}
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="listing"}', values: 0x60 1x20 0x220}
+      - {series: 'kvctrl_coordinator_prefix_store_degraded{instance="a", condition="disk_slow"}', values: 0x60 1x5 0x235}
       - {series: 'kvctrl_ingest_queue_bytes{instance="a"}', values: 0x60 2e6x2 1e5x240}
       - {series: 'kvctrl_ingest_queue_max_bytes{instance="a"}', values: 2097152x300}
       - {series: 'kvctrl_ingest_waiting_seconds{instance="a"}', values: 0x60 1.5x240}
