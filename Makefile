@@ -70,11 +70,11 @@ test: tools format build ## run gofmt, vet and the short form of all tests (abou
 
 test-long: tools ## run the long tests: the simulated cluster with 20 seeds, and three replicas under load
 	go test -vet=off -timeout 40m $(GOTESTFLAGS) $$(scripts/long-tests.sh packages)
-	go test -vet=off -timeout 40m -run "$$(scripts/long-tests.sh e2e)" $(GOTESTFLAGS) ./internal/e2e
+	go test -vet=off -timeout 40m -run "$$(scripts/long-tests.sh e2e)" $(GOTESTFLAGS) ./internal/testutil/e2e
 
 # The packages whose tests take long come last, so that results appear from the start. Four at a time,
 # because tests wait more than they compute.
-QUICKFIRST = $$(go list ./... | grep -v -e '/cluster$$' -e '/e2e$$') ./cluster ./internal/e2e
+QUICKFIRST = $$(go list ./... | grep -v -e '/cluster$$' -e '/e2e$$') ./cluster ./internal/testutil/e2e
 
 format: go
 	@unformatted=$$(gofmt -l $$(find . -name '*.go' -not -path './.*')); if [ -n "$$unformatted" ]; then echo "not formatted with gofmt:"; echo "$$unformatted"; exit 1; fi
@@ -106,25 +106,25 @@ bench: build ## benchmark against LMCache and update docs/benchmarks.*; LEGS=loo
 	LMCACHE=$(LMCACHE) python3 bench/run.py --legs '$(LEGS)'
 
 microbench: go ## run the Go benchmarks COUNT (1) times, with output for benchstat
-	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /internal/e2e)
+	go test -run '^$$' -bench . -benchmem -count $(COUNT) $$(go list ./... | grep -v /internal/testutil/e2e)
 
 e2e: go netns ## inject faults into three replicas under load, ROUNDS (5) times (about 45 minutes)
-	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./internal/e2e -e2e.long -e2e.rounds $(ROUNDS)
+	go test -count=1 -timeout 90m -v -run '^TestCluster_' $(GOTESTFLAGS) ./internal/testutil/e2e -e2e.long -e2e.rounds $(ROUNDS)
 
 failover: go ## measure the failover time for writes after kill -9 and after SIGTERM of the leader
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./internal/e2e
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkFailover_' -benchtime 1x ./internal/testutil/e2e
 
 visibility: go ## measure how soon lookups see an event, under a load of ADMITS (200000) events/s
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./internal/e2e -e2e.admits $(ADMITS)
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkVisibility$$' -benchtime 1x ./internal/testutil/e2e -e2e.admits $(ADMITS)
 
 idle: go ## measure the leader's CPU usage with 3,000 idle MP servers
-	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./internal/e2e
+	go test -count=1 -timeout 20m -run '^$$' -bench '^BenchmarkIdleLeader$$' -benchtime 6x ./internal/testutil/e2e
 
 page: go chromium ## test the web UI in headless Chromium, including accessibility (part of make test)
-	go test -count=1 -v ./internal/browser
+	go test -count=1 -v ./internal/testutil/browser
 
 screenshots: go chromium ## retake the web UI screenshots in docs/
-	go test -count=1 ./internal/browser -run '^TestPage_(Engines|ServersScreenshot)$$' -shots $(CURDIR)/docs
+	go test -count=1 ./internal/testutil/browser -run '^TestPage_(Engines|ServersScreenshot)$$' -shots $(CURDIR)/docs
 
 demo: build ## run a scripted demo: bootstrap, lookups, operations and leader failover
 	scripts/demo.sh

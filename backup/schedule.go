@@ -15,7 +15,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Schedule writes backups of this replica to a directory, and deletes the oldest ones. Those of another cluster
@@ -70,7 +70,7 @@ func (s *Schedule) change(f func()) {
 // enough, so a replica that restarts often does not fill it.
 func (s *Schedule) Serve(ctx context.Context) error {
 	s.change(func() { s.began = time.Now() })
-	for wait := time.Second; pause.For(ctx, wait); { // until the replica has its state
+	for wait := time.Second; backoff.For(ctx, wait); { // until the replica has its state
 		if s.Node.NodeID() == "" {
 			continue
 		}

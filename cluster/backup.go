@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Backup is a snapshot of this replica's state, to be read and closed.
@@ -187,7 +187,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 	var last [16]byte
 	var bytes uint64
 	since := time.Now()
-	for pause.For(ctx, replaceTick) {
+	for backoff.For(ctx, replaceTick) {
 		if state.Replaced() != before {
 			return errReplaced
 		}

@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/bbolt"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/internal/boltlog"
+	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 )
 
 // openError opens a node that must not open.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // diskCluster is replicas on real data directories, in real time, with a network in memory

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -60,7 +60,7 @@ func (n *Node) keepLeading(ctx context.Context) {
 		default:
 			n.log.Warn("background task on the leader failed; transferring leadership", "error", err)
 			n.handOver(context.Background())
-			pause.For(ctx, retryTerm)
+			backoff.For(ctx, retryTerm)
 		}
 	}
 }

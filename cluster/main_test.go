@@ -23,9 +23,9 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/indexwait"
-	"github.com/kvctrl/kvctrl/internal/leaks"
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/syncutil/indexwait"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

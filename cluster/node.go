@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/gate"
+	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
 
 // Node is a replica's Raft node.
@@ -64,8 +64,8 @@ type Node struct {
 	}
 
 	slots   chan struct{}  // one per outstanding proposal
-	calls   gate.Gate      // calls of Propose, Read and the admin methods in progress
-	futures gate.Gate      // goroutines that wait for raft's answers
+	calls   inflight.Gate  // calls of Propose, Read and the admin methods in progress
+	futures inflight.Gate  // goroutines that wait for raft's answers
 	loops   sync.WaitGroup // the node's own goroutines
 
 	life    context.Context // ends when Close begins

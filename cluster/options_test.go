@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/boltlog"
+	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 )
 
 func TestOptions_Defaults(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Log takes entries if this replica leads; *Node implements it.
@@ -181,7 +181,7 @@ func Commit(
 	ctx context.Context, submit func(context.Context) (Applied, error), failed ...func(error),
 ) (Applied, error) {
 	unsure, last := false, error(nil)
-	for range pause.Between(ctx, retryFirst, retryMost) {
+	for range backoff.Between(ctx, retryFirst, retryMost) {
 		attempt, cancel := context.WithTimeout(ctx, attemptWithin)
 		applied, err := submit(attempt)
 		cancel()

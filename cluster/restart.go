@@ -9,8 +9,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // The keys under which raft keeps its term and its vote.
@@ -107,7 +107,7 @@ type committedMachine struct {
 	StateMachine
 	store    committedStore
 	log      hclog.Logger
-	warnings seldom.Limiter
+	warnings loglimit.Limiter
 }
 
 func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
@@ -175,7 +175,7 @@ const startingTick = 5 * time.Millisecond
 func (n *Node) awaitWhole() {
 	n.loops.Go(func() { n.membership.ContactOthers(n.life) })
 	began, limit := time.Now(), n.leaderlessLimit()
-	for !n.isWhole() && pause.For(n.life, startingTick) {
+	for !n.isWhole() && backoff.For(n.life, startingTick) {
 		applied := n.machine.Applied()
 		alone := time.Since(began) >= limit && time.Since(n.fresh.lastLed()) >= limit
 		if alone && n.recorded.Index > 0 && applied >= n.recorded.Index {

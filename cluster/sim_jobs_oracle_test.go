@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/internal/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
 const (

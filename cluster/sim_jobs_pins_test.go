@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
 const (

@@ -14,11 +14,11 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // TestSim_Jobs runs random moves, drains, warm-ups, pins, leases and releases through the coordinator's HTTP API,
-// against MP servers that behave like LMCache's (internal/simserver). Meanwhile reports are lost, requests hold
+// against MP servers that behave like LMCache's (internal/sim/simserver). Meanwhile reports are lost, requests hold
 // temporary copies, servers and replicas restart, leaders change, and backups are restored.
 //
 // The invariants are checked against the servers' true contents and against what clients were told:
@@ -120,7 +120,7 @@ func (s *jobScenario) injectClusterFault() {
 
 // repeat calls step at random intervals until ctx ends or the test has failed.
 func (s *jobScenario) repeat(ctx context.Context, minPause, maxPause time.Duration, step func()) {
-	for pause.For(ctx, s.duration(minPause, maxPause)) && !s.t.Failed() {
+	for backoff.For(ctx, s.duration(minPause, maxPause)) && !s.t.Failed() {
 		step()
 	}
 }

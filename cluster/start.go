@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // New returns a replica that has not been started. Every method may be called already:
@@ -115,7 +115,7 @@ func (n *Node) start(o Options, p parts) error {
 	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
 	n.proposals, n.forwards = newCounters(), newCounters()
 	n.machine = &committedMachine{
-		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: seldom.Limiter{Every: time.Minute, Max: 1},
+		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
 	n.port, n.snapshots = p.port, newSnapshots()
 	n.clock = time.Now().Add(-1) // which never shows 0

@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
 // Status is the state of the node as shown to operators. The JSON names are those of GET

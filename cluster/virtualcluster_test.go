@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // virtualCluster is replicas that find each other, in a synctest bubble: each has a disk that

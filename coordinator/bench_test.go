@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/hugemem"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
 // stored is a batch with this many new keys.

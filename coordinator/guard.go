@@ -3,7 +3,7 @@ package coordinator
 import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/codec"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
 // This file deduplicates writes at format level 3. From level 4 on, proposers use write tickets instead (ticket.go).

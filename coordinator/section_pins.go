@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/codec"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
 // blockPinObjects is the kind of the snapshot blocks that hold a directory.PinState.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/codec"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
 // This file has the entries and the snapshot block of write tickets. directory/tickets.go explains the protocol.

@@ -11,8 +11,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/fence"
-	"github.com/kvctrl/kvctrl/internal/p2pport"
+	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
+	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

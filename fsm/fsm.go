@@ -10,9 +10,9 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/codec"
-	"github.com/kvctrl/kvctrl/internal/hugemem"
-	"github.com/kvctrl/kvctrl/internal/indexwait"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/syncutil/indexwait"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

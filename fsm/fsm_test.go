@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

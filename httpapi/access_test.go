@@ -10,7 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/quick/quicktest"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/apidoc"
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
 // BenchmarkLookup is a whole lookup over HTTP on loopback: one client, one connection,

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
 // BenchmarkAutoMiss compares a miss under auto with one under a fixed profile, over HTTP,

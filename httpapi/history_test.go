@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
 // TestHistory: it begins with Serve, at a point where nothing has been measured yet.

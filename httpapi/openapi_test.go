@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/apidoc"
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
 // TestOpenAPI_IsTheRouter: every route is documented, and nothing else is.

@@ -15,8 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/ingest"
-	"github.com/kvctrl/kvctrl/internal/histogram"
-	"github.com/kvctrl/kvctrl/internal/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers/query"
 )

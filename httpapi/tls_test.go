@@ -14,7 +14,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 func TestServer_TLS(t *testing.T) {

@@ -7,7 +7,7 @@ import (
 
 func TestTokenize(t *testing.T) {
 	r := newRig(t)
-	file, err := os.ReadFile("../internal/tokenizer/testdata/llama3.json")
+	file, err := os.ReadFile("../internal/prompt/tokenizer/testdata/llama3.json")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -34,7 +34,7 @@ func TestNotes_StrangersMakeRoom(t *testing.T) {
 	r := start(t, nil)
 	r.register("i")
 	r.s.TakeHeard(t.Context())
-	for i := range int64(alive.Most) {
+	for i := range int64(leaderrpc.Most) {
 		r.s.heardFrom(registry.WorkerRef{Instance: "stranger", Worker: i}, 1, false)
 	}
 	r.s.heardFrom(ref("i"), 2, true)

@@ -27,7 +27,7 @@
 // the other replicas).
 //
 // Goroutines, all started by Serve, which waits for them before it returns: one per socket,
-// the only one that reads it; one per unanswered request; those of the sockets (internal/zmtp); the
+// the only one that reads it; one per unanswered request; those of the sockets (internal/netutil/zmtp); the
 // batcher's, and one for each batch whose outcome it tells; one that reports to the leader which
 // workers were heard from (and, on the leader, checks which workers have started a sync); and up to 64
 // that try the ports of engines. What is told of an outcome may not block.

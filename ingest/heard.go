@@ -10,8 +10,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -85,7 +85,7 @@ const (
 // to the leader.
 func (s *Server) everySecond(ctx context.Context) {
 	var warned map[registry.WorkerRef]bool
-	for pause.For(ctx, s.opts.HeardEvery) {
+	for backoff.For(ctx, s.opts.HeardEvery) {
 		s.noteTerm()
 		if s.opts.Leader.IsLeader() {
 			s.slots.look(s.opts.Now())
@@ -94,7 +94,7 @@ func (s *Server) everySecond(ctx context.Context) {
 		warned = s.warn(warned)
 		s.sendHeard(ctx)
 	}
-	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), alive.Within)
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderrpc.Within)
 	defer cancel()
 	s.sendHeard(last)
 }
@@ -111,7 +111,7 @@ func (s *Server) sendHeard(ctx context.Context) {
 	parts := leaseParts(registry.Lease{Heard: heard}, maxHeardPart)
 	for i, part := range parts {
 		part.At = micros(s.opts.Now())
-		if _, err := alive.Ask(ctx, s.opts.Leader, pathHeard, fsm.EncodeLease(part), s.takeHeardOf); err != nil {
+		if _, err := leaderrpc.Ask(ctx, s.opts.Leader, pathHeard, fsm.EncodeLease(part), s.takeHeardOf); err != nil {
 			for _, late := range parts[i:] {
 				s.PutBackHeard(late.Heard) // sending one twice does no harm: it holds a time, not a count
 			}

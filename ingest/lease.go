@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -76,7 +76,7 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 	// nobody to talk to.
 	since := micros(o.Now())
 	looked := since
-	for pause.For(ctx, o.Interval) {
+	for backoff.For(ctx, o.Interval) {
 		now := micros(o.Now())
 		if away := time.Duration(now-looked) * time.Microsecond; away > 2*o.Interval {
 			// This process was stopped, its machine was suspended or the clock was set.

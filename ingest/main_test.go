@@ -13,8 +13,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/leaks"
-	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/p2pport"
+	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

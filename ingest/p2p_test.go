@@ -16,8 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/memlog"
-	"github.com/kvctrl/kvctrl/internal/p2pport"
+	"github.com/kvctrl/kvctrl/internal/netutil/p2pport"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )

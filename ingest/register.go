@@ -9,7 +9,7 @@ import (
 	"sync"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -165,7 +165,7 @@ func (s *senders) change(w registry.WorkerRef, change func(*sender)) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.all == nil || len(s.all) >= alive.Most { // names are chosen by the senders
+	if s.all == nil || len(s.all) >= leaderrpc.Most { // names are chosen by the senders
 		s.all = make(map[registry.WorkerRef]sender)
 	}
 	x := s.all[w]

@@ -13,17 +13,17 @@ import (
 	zmq "github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/memlog"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/simworker"
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
 // noQuorum is a log without one: it waits for a moment, as cluster does during an election, and refuses.
 func noQuorum(ctx context.Context, _ []byte) (apply bool, err error) {
-	if !pause.For(ctx, 20*time.Millisecond) {
+	if !backoff.For(ctx, 20*time.Millisecond) {
 		return false, context.Cause(ctx)
 	}
 	return false, cluster.ErrNoLeader

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 

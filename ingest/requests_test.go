@@ -11,8 +11,8 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/kvctrl/kvctrl/internal/memlog"
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 

@@ -13,11 +13,11 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/alive"
-	"github.com/kvctrl/kvctrl/internal/bindfault"
-	"github.com/kvctrl/kvctrl/internal/gate"
-	"github.com/kvctrl/kvctrl/internal/seldom"
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -30,8 +30,8 @@ type Server struct {
 	stats *counters
 	queue *batcher
 
-	complaints seldom.Limiter                                  // limits the warnings about each sender
-	contacts   alive.Notes[registry.WorkerRef, registry.Heard] // since the last lease
+	complaints loglimit.Limiter                                    // limits the warnings about each sender
+	contacts   leaderrpc.Notes[registry.WorkerRef, registry.Heard] // since the last lease
 	senders    senders
 	peers      peerPorts
 	slots      syncSlots
@@ -43,7 +43,7 @@ type Server struct {
 	ownIP   string
 
 	served  atomic.Bool
-	serving gate.Gate
+	serving inflight.Gate
 	life    context.Context // ends with Close
 	end     context.CancelFunc
 }
@@ -59,7 +59,7 @@ type Ports struct {
 func New(o Options) *Server {
 	o = o.withDefaults()
 	s := &Server{opts: o, stats: newCounters(),
-		complaints: seldom.Limiter{Every: complaintPause, Max: maxSenders},
+		complaints: loglimit.Limiter{Every: complaintPause, Max: maxSenders},
 		questions:  make(chan struct{}, maxSlotQuestions)}
 	s.life, s.end = context.WithCancel(context.Background())
 	s.contacts.Both = bothHeard
@@ -216,11 +216,11 @@ func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) 
 	address := net.JoinHostPort(host, strconv.Itoa(max(port, 0))) // AnyPort is -1
 	sock, err := zmtp.Listen(kind, network, address, maxFrame)
 	if err != nil {
-		if bindfault.Foreign(err) {
+		if listenerr.Foreign(err) {
 			flag = "--host"
 		}
 		return nil, fmt.Errorf("%s: %w", flag,
-			bindfault.Explain(err, "stop the process that uses the port, or choose another port"))
+			listenerr.Explain(err, "stop the process that uses the port, or choose another port"))
 	}
 	return sock, nil
 }
@@ -228,7 +228,7 @@ func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) 
 // Leader gives access to the replica that leads; *cluster.Node implements it.
 type Leader interface {
 	// IsLeader, and AskLeader: after its error, the leader may have processed the request all the same.
-	alive.Leader
+	leaderrpc.Leader
 	// Term is the newest term that this replica knows of.
 	Term() uint64
 }
@@ -249,7 +249,7 @@ const maxPeerBody = 64 << 10
 // "/ingest/".
 func (s *Server) PeerHandler() http.Handler {
 	mux, leads := http.NewServeMux(), s.opts.Leader.IsLeader
-	mux.Handle("POST "+pathHeard, alive.AtLeader(leads, maxPeerBody, s.takeHeardOf))
-	mux.Handle("POST "+pathSyncSlot, alive.AtLeader(leads, maxPeerBody, s.answerSlot))
+	mux.Handle("POST "+pathHeard, leaderrpc.AtLeader(leads, maxPeerBody, s.takeHeardOf))
+	mux.Handle("POST "+pathSyncSlot, leaderrpc.AtLeader(leads, maxPeerBody, s.answerSlot))
 	return mux
 }

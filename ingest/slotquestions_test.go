@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -276,7 +276,7 @@ func TestSlots_ManyQuestionsAreBounded(t *testing.T) {
 		if waiting := cap(told) - len(told); waiting != maxSlotQuestions {
 			t.Errorf("%d of %d heartbeats wait, want %d", waiting, cap(told), maxSlotQuestions)
 		}
-		time.Sleep(alive.Within)
+		time.Sleep(leaderrpc.Within)
 		synctest.Wait()
 		if n := s.Stats().SlotsUnanswered; len(told) != cap(told) || n != maxSlotQuestions {
 			t.Errorf("%d are told, and %d unanswered questions counted", len(told), n)

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
 // TestCounters_Batches checks that a batch is counted once, by its size and with the time

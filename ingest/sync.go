@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -155,7 +155,7 @@ func (s *Server) askSlot(ctx context.Context, w registry.WorkerRef) (slot slotAn
 	}
 	question, err := json.Marshal(slotQuestion{w.Instance, w.Worker})
 	if err == nil {
-		question, err = alive.Ask(ctx, s.opts.Leader, pathSyncSlot, question, s.answerSlot)
+		question, err = leaderrpc.Ask(ctx, s.opts.Leader, pathSyncSlot, question, s.answerSlot)
 	}
 	if err == nil {
 		err = json.Unmarshal(question, &slot)

@@ -6,7 +6,7 @@ import (
 	"reflect"
 	"unicode/utf8"
 
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
 // MaxDepth is how deeply arrays and maps may be nested, in a value that is skipped or, in

@@ -33,7 +33,7 @@
 //
 // A Profile is one variant of LMCache's hashing; NewHasher and Chain compute the keys of a
 // prompt with it. AutoCandidates lists the profiles to try when the variant is not known.
-// The callers are lookups (package internal/promptkeys). DESIGN.md has the reasons.
+// The callers are lookups (package internal/prompt/promptkeys). DESIGN.md has the reasons.
 //
 // # Glossary
 //

@@ -4,7 +4,7 @@ import (
 	"reflect"
 	"slices"
 
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
 // Gen is a generation of the wire format. A message may have different bytes in different

@@ -3,7 +3,7 @@ package lmcache
 import (
 	"strconv"
 
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
 // Commands to a worker, and its answers.

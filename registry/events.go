@@ -1,6 +1,6 @@
 package registry
 
-import "github.com/kvctrl/kvctrl/internal/codec"
+import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 
 // CommandKind names an operator's command.
 type CommandKind string

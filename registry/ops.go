@@ -1,6 +1,6 @@
 package registry
 
-import "github.com/kvctrl/kvctrl/internal/codec"
+import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 
 // This file holds the registry's input: one plain struct per change. A change arrives as
 // a log entry and is applied by the one writer, the FSM. Its time comes from the entry

@@ -1,6 +1,6 @@
 package registry
 
-import "github.com/kvctrl/kvctrl/internal/codec"
+import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 
 // State is everything in a registry except the index, as plain data. A snapshot writes it
 // before the shards, and a Loader starts from it. Its order is determined by the state

@@ -15,8 +15,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/internal/loadgen"
-	"github.com/kvctrl/kvctrl/internal/simworker"
+	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
 func newBench() *cobra.Command {

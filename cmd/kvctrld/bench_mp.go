@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/internal/loadgen"
+	"github.com/kvctrl/kvctrl/internal/sim/loadgen"
 )
 
 func newBenchStores() *cobra.Command {

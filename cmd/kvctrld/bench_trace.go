@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvctrl/kvctrl/internal/replay"
+	"github.com/kvctrl/kvctrl/internal/sim/replay"
 )
 
 func newBenchTrace() *cobra.Command {

@@ -15,7 +15,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 // fakeReplica answers requests from a table of bodies by path, and records the requests.

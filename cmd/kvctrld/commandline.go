@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/kvctrl/kvctrl/internal/nearest"
+	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
 // This file makes all commands understand flags and arguments as people type them, and say
@@ -86,7 +86,7 @@ func flagError(cmd *cobra.Command, err error) error {
 			return fmt.Errorf("%w (did you mean kvctrld serve --%s?)", err, name)
 		}
 	}
-	if near, ok := nearest.Name(name, names); ok {
+	if near, ok := suggest.Name(name, names); ok {
 		return fmt.Errorf("%w (did you mean --%s?)", err, near)
 	}
 	return err

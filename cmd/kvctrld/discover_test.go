@@ -16,7 +16,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/internal/app"
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 func TestDiscovery(t *testing.T) {

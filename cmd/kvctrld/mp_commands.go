@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/api"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // newMPCommands returns the verbs that only the plane of MP servers has.
@@ -84,7 +84,7 @@ func (r *remote) until(each time.Duration, look func() (ended bool, err error)) 
 		case !mayChange(err) || time.Since(answered) > r.client.patience:
 			return err
 		}
-		if !pause.For(r.Context(), each) {
+		if !backoff.For(r.Context(), each) {
 			return r.Context().Err()
 		}
 	}

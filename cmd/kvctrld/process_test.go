@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 // TestRun_ToldToStopWhileItWaits: a replica that waits for a better certificate ends in order.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/pflag"
 
-	"github.com/kvctrl/kvctrl/internal/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
 // maxPromptFileBytes is the size limit for a file with token IDs.

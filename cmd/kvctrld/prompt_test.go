@@ -74,7 +74,7 @@ func TestDiagnose_Text(t *testing.T) {
 	if err := os.WriteFile(file, []byte("héllo\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	const tokenizers = "../../internal/tokenizer/testdata/"
+	const tokenizers = "../../internal/prompt/tokenizer/testdata/"
 	folder := t.TempDir()
 	model, err := os.ReadFile(tokenizers + "gpt2.json")
 	if err != nil {

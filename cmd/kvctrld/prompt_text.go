@@ -10,8 +10,8 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/internal/tokenids"
-	"github.com/kvctrl/kvctrl/internal/tokenizer"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 
 // maxTextBytes is the size limit for a prompt that is given as text.

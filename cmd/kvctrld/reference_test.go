@@ -16,7 +16,7 @@ import (
 
 	"github.com/google/go-cmp/cmp"
 
-	"github.com/kvctrl/kvctrl/internal/e2e"
+	"github.com/kvctrl/kvctrl/internal/testutil/e2e"
 )
 
 var update = flag.Bool("update", false, "regenerate docs/reference")

@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/relay"
 	"github.com/kvctrl/kvctrl/internal/app"
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
 // newRelay runs next to an MP server, which has its address as coordinator URL.

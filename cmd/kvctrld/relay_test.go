@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
 func TestRelay_SaysWhatIsWrong(t *testing.T) {

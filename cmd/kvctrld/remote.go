@@ -18,7 +18,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/tokenids"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
 // On MP servers, the same tokens have separate chunks for each model, tenant, set of tags and world size. This file

@@ -16,7 +16,7 @@ import (
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/kvctrl/kvctrl/internal/nearest"
+	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
 // option is one setting: a flag, a key of the YAML file, and an environment variable (KVCTRL_ and the name in
@@ -355,7 +355,7 @@ func environmentWarnings(env map[string]string) (warnings []string) {
 
 // unknownKey returns the error for an unknown setting. It names the nearest known one.
 func (l startLine) unknownKey(key string) error {
-	if near, ok := nearest.Name(dashed(key), namesOf(l.options)); ok {
+	if near, ok := suggest.Name(dashed(key), namesOf(l.options)); ok {
 		return fmt.Errorf("unknown setting %q (did you mean %q?)", key, near)
 	}
 	return fmt.Errorf("unknown setting %q; kvctrld %s --help-all lists all settings", key, l.command)

@@ -14,8 +14,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
-	"github.com/kvctrl/kvctrl/internal/simserver"
-	"github.com/kvctrl/kvctrl/internal/simworker"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
 )
 
 // simulation has the options of simulate.

@@ -19,7 +19,7 @@ import (
 	utf "golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 
-	"github.com/kvctrl/kvctrl/internal/loopback"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
 // This file reads single values as people type them, and as shells, YAML and files with

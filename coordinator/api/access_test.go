@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/apidoc"
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
 // TestAccess_EveryRoute: each route answers those who have its role, and nobody without a token.

@@ -17,7 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
-	"github.com/kvctrl/kvctrl/internal/apidoc"
+	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/loopback"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
 // concern is something about an MP server that only a person can mend.

@@ -114,7 +114,7 @@ func TestDiagnose(t *testing.T) {
 	})
 }
 
-// TestPage: internal/e2e looks at it in a browser.
+// TestPage: internal/testutil/e2e looks at it in a browser.
 func TestPage(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		w := c.all[0].send(t, "GET", "/", "")

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/histogram"
-	"github.com/kvctrl/kvctrl/internal/passes"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
 // This file has the ways to write a metric, and those of what LMCache's coordinator has, too: with the same names,
@@ -220,7 +220,7 @@ func loopMetrics() []family {
 			}),
 		gauges(name+"interval_seconds", "loop", "Configured interval between runs of each background loop.",
 			func(s *sample) map[string]float64 {
-				return mapped(s.loops, func(l *passes.Loop) float64 { return l.Interval.Seconds() })
+				return mapped(s.loops, func(l *loopstats.Loop) float64 { return l.Interval.Seconds() })
 			}),
 		{Name: name + "passes_total", Kind: scrape.Counter, Labels: []string{"loop", "result"},
 			Help: "Number of runs of each background loop, by result. A failed run is logged and does not stop the " +

@@ -18,7 +18,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/passes"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
@@ -46,7 +46,7 @@ type Options struct {
 	// Kafka is where the reports come from instead; nil if they come over HTTP.
 	Kafka *kafka.Consumer
 	// Loops are the background loops of this process, by LMCache's names for them.
-	Loops map[string]*passes.Loop
+	Loops map[string]*loopstats.Loop
 	// Silence asks the leader how long registered servers have been silent, by lease. Default:
 	// it is not known.
 	Silence func(ctx context.Context) (map[uint64]time.Duration, error)

@@ -14,7 +14,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // mpServers play the MP servers of a scenario (scenarios.json, "nodes"). They listen on

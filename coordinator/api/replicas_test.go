@@ -26,8 +26,8 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/memnet"
-	"github.com/kvctrl/kvctrl/internal/passes"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -143,7 +143,7 @@ func (c *replicas) build(r *standing) {
 		CheckInterval: c.timing.CheckInterval, Logger: log})
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
-		Loops:       map[string]*passes.Loop{"health": &r.alive.Checks}, Silence: r.alive.Silence,
+		Loops:       map[string]*loopstats.Loop{"health": &r.alive.Checks}, Silence: r.alive.Silence,
 		Heard: func(id string, lease uint64) {
 			if s, _ := r.dir.Server(id); s.Lease != lease {
 				c.t.Errorf("heard %q with lease %d, registered is %d", id, lease, s.Lease)

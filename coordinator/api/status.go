@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/passes"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -67,7 +67,7 @@ func (s *Server) status(w http.ResponseWriter, r *http.Request) error {
 	for _, st := range now.streams {
 		in.Streams[st.Instance] = st
 	}
-	loops := mapped(now.loops, func(l *passes.Loop) loop { return describe(l, s.opts.Now()) })
+	loops := mapped(now.loops, func(l *loopstats.Loop) loop { return describe(l, s.opts.Now()) })
 	node, _ := s.Status()
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Source      source              `json:"event_source"`
@@ -103,7 +103,7 @@ type queued struct {
 	Waiting float64 `json:"waiting_seconds"`
 }
 
-func describe(l *passes.Loop, now time.Time) loop {
+func describe(l *loopstats.Loop, now time.Time) loop {
 	s := l.Stats()
 	out := loop{Interval: l.Interval.Seconds(), OK: s.OK, Failed: s.Failed, LastOK: at(s.LastOK.UnixMicro()),
 		LastFail: at(s.LastFailed.UnixMicro())}
@@ -138,7 +138,7 @@ type sample struct {
 	incomplete []Incomplete
 	healed     directory.Healing
 	leftOut    map[string]uint64 // keys with tags, by reason (directory.Directory.LeftOut)
-	loops      map[string]*passes.Loop
+	loops      map[string]*loopstats.Loop
 	// controllers are LMCache's, and whether what they do is done here.
 	controllers map[string]bool
 	fsm         fsm.Stats

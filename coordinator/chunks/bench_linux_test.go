@@ -7,7 +7,7 @@ import (
 	"runtime"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/hugemem"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 	"golang.org/x/sys/unix"
 )
 

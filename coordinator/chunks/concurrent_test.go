@@ -5,7 +5,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/hugemem"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
 // TestTable_ReadersBesideTheWriter makes all reads beside all changes. What is stored before they

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/memlog"
+	"github.com/kvctrl/kvctrl/internal/testutil/memlog"
 )
 
 func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {

@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -49,11 +49,11 @@ func (r *repair) unlisted(ctx context.Context) (*directory.Server, error) {
 				unknown = append(unknown, more{&s, k.Key})
 			}
 		}
-		if !pause.For(ctx, pagePause) {
+		if !backoff.For(ctx, pagePause) {
 			return nil, ctx.Err()
 		}
 	}
-	if len(unknown) > 0 && !pause.For(ctx, late) {
+	if len(unknown) > 0 && !backoff.For(ctx, late) {
 		return nil, ctx.Err()
 	}
 	for _, k := range unknown {

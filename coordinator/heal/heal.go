@@ -13,10 +13,10 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/fence"
-	"github.com/kvctrl/kvctrl/internal/passes"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
 const (
@@ -48,8 +48,8 @@ type Options struct {
 type Healer struct {
 	opts Options
 	// Passes counts the looks for something to repair. One fails if its repair does.
-	Passes passes.Loop
-	said   *seldom.Limiter
+	Passes loopstats.Loop
+	said   *loglimit.Limiter
 	// barrier confirms the leadership before placements are removed.
 	barrier *fence.Barrier
 }
@@ -57,14 +57,14 @@ type Healer struct {
 // New returns a Healer. Its LeaderTask must run for it to do anything.
 func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	said := &seldom.Limiter{Every: time.Minute, Max: 1}
+	said := &loglimit.Limiter{Every: time.Minute, Max: 1}
 	barrier := fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, proposeWait)
 		defer cancel()
 		_, err := o.Log.Propose(ctx, coordinator.EncodeBarrier())
 		return err
 	})
-	return &Healer{opts: o, Passes: passes.Loop{Interval: checkEvery}, said: said, barrier: barrier}
+	return &Healer{opts: o, Passes: loopstats.Loop{Interval: checkEvery}, said: said, barrier: barrier}
 }
 
 // LeaderTask repairs one pool after the other.
@@ -108,7 +108,7 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 					"cannot reconcile the index with the contents of an L2 storage pool; will retry",
 					"instance", l.Instance, "backend", l.Backend, "error", err, "retry_in", t.pause)
 			}
-			if !pause.For(ctx, pagePause) {
+			if !backoff.For(ctx, pagePause) {
 				return nil
 			}
 		}
@@ -117,7 +117,7 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 			return (!lost || l.Unlistable) && time.Since(t.next) > t.pause
 		})
 		h.Passes.Done(time.Now(), nil)
-		if !pause.For(ctx, checkEvery) {
+		if !backoff.For(ctx, checkEvery) {
 			return nil
 		}
 	}

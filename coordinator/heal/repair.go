@@ -13,8 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/internal/codec"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -232,7 +232,7 @@ func (r *repair) add(ctx context.Context) error {
 		if token = p.Next; token == "" {
 			break
 		}
-		if !pause.For(ctx, pagePause) {
+		if !backoff.For(ctx, pagePause) {
 			return ctx.Err()
 		}
 	}

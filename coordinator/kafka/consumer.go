@@ -17,8 +17,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // Log takes entries of the leader only; *cluster.Node implements it.
@@ -83,7 +83,7 @@ func (o Options) client() []kgo.Opt {
 // Consumer reads the topic while this replica leads. Any goroutine may call its methods.
 type Consumer struct {
 	opts Options
-	said seldom.Limiter
+	said loglimit.Limiter
 	now  atomic.Pointer[topic] // what is being read; nil while this replica does not lead
 
 	mu     sync.Mutex
@@ -96,7 +96,7 @@ func New(o Options) (*Consumer, error) {
 	if err := o.validate(); err != nil {
 		return nil, fmt.Errorf("kafka: %w", err)
 	}
-	return &Consumer{opts: o, said: seldom.Limiter{Every: time.Minute, Max: 64}}, nil
+	return &Consumer{opts: o, said: loglimit.Limiter{Every: time.Minute, Max: 64}}, nil
 }
 
 // LeaderTask reads the topic.
@@ -126,7 +126,7 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 		default:
 			c.said.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)
-			pause.For(ctx, min(c.opts.Refresh, time.Second))
+			backoff.For(ctx, min(c.opts.Refresh, time.Second))
 		}
 	}
 	return nil

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // session reads the partitions that a topic had when it began.
@@ -98,7 +98,7 @@ func (s *session) caughtUp() bool {
 
 // watch notices when the topic changes, and begins the partitions that have to wait.
 func (s *session) watch(ctx context.Context, later map[int32]kgo.Offset) error {
-	for began := time.Now(); pause.For(ctx, s.opts.Refresh); {
+	for began := time.Now(); backoff.For(ctx, s.opts.Refresh); {
 		if len(later) > 0 && (s.caughtUp() || time.Since(began) > newcomerWait) {
 			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: later})
 			later = nil

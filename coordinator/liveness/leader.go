@@ -10,7 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -36,7 +36,7 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 		return nil
 	}
 	for t.opts.CheckInterval <= 0 { // people and routers are still told who is silent
-		if t.silent(); !pause.For(ctx, lookEvery) {
+		if t.silent(); !backoff.For(ctx, lookEvery) {
 			return nil
 		}
 	}
@@ -49,7 +49,7 @@ func (t *Tracker) lead(ctx context.Context, _ uint64) error {
 		if err != nil {
 			t.opts.Logger.Warn("cannot expire MP servers whose heartbeats timed out; will retry", "error", err)
 		}
-		if !pause.For(ctx, t.opts.CheckInterval) {
+		if !backoff.For(ctx, t.opts.CheckInterval) {
 			return nil
 		}
 	}
@@ -76,7 +76,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 			t.opts.Logger.Warn("cannot remove the MP server registrations restored from a backup; will retry",
 				"error", err)
 		}
-		if !pause.For(ctx, reportEvery) {
+		if !backoff.For(ctx, reportEvery) {
 			return false
 		}
 	}

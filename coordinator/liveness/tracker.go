@@ -13,9 +13,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/alive"
-	"github.com/kvctrl/kvctrl/internal/passes"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
 const (
@@ -31,7 +31,7 @@ const (
 type Log = cluster.Log
 
 // Leader gives access to the replica that leads; *cluster.Node implements it.
-type Leader = alive.Leader
+type Leader = leaderrpc.Leader
 
 // Options configure a Tracker. Log, Leader and Directory are required.
 type Options struct {
@@ -51,8 +51,8 @@ type Options struct {
 type Tracker struct {
 	opts Options
 	// Checks counts the leader's checks for servers that are silent.
-	Checks passes.Loop
-	heard  alive.Notes[string, uint64] // by server: the lease of its last registration
+	Checks loopstats.Loop
+	heard  leaderrpc.Notes[string, uint64] // by server: the lease of its last registration
 
 	mu sync.Mutex
 	// seconds counts the reports. It is the clock by which silence is measured: it stands
@@ -68,8 +68,8 @@ type Tracker struct {
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return &Tracker{opts: o, last: map[uint64]int{}, Checks: passes.Loop{Interval: max(o.CheckInterval, 0)},
-		heard: alive.Notes[string, uint64]{Both: func(_, next uint64) uint64 { return next }}}
+	return &Tracker{opts: o, last: map[uint64]int{}, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)},
+		heard: leaderrpc.Notes[string, uint64]{Both: func(_, next uint64) uint64 { return next }}}
 }
 
 // Heard notes a sign of life of a registered server.
@@ -77,7 +77,7 @@ func (t *Tracker) Heard(id string, of uint64) { t.heard.Note(id, of) }
 
 // Serve reports to the leader each second until ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
-	for pause.For(ctx, reportEvery) {
+	for backoff.For(ctx, reportEvery) {
 		t.report(ctx)
 	}
 	return nil
@@ -99,7 +99,7 @@ func (t *Tracker) report(ctx context.Context) {
 			delete(heard, id)
 		}
 	}
-	quiet, err := alive.Ask(ctx, t.opts.Leader, PeerPath, body, t.hear)
+	quiet, err := leaderrpc.Ask(ctx, t.opts.Leader, PeerPath, body, t.hear)
 	if err == nil {
 		leases := map[uint64]bool{}
 		for ; len(quiet) >= leaseBytes; quiet = quiet[leaseBytes:] { // an older leader says nothing
@@ -117,15 +117,15 @@ func (t *Tracker) report(ctx context.Context) {
 // /coordinator/ on the peer port.
 func (t *Tracker) PeerHandler() http.Handler {
 	m := http.NewServeMux()
-	m.Handle(PeerPath, alive.AtLeader(t.opts.Leader.IsLeader, leaseBytes*directory.MaxServers, t.hear))
-	m.Handle(silencePath, alive.AtLeader(t.opts.Leader.IsLeader, 0, t.silences))
+	m.Handle(PeerPath, leaderrpc.AtLeader(t.opts.Leader.IsLeader, leaseBytes*directory.MaxServers, t.hear))
+	m.Handle(silencePath, leaderrpc.AtLeader(t.opts.Leader.IsLeader, 0, t.silences))
 	return m
 }
 
 // Silence returns how long registered servers have been silent, by lease and to the second, as
 // the leader knows it. Those that it has neither heard nor judged yet are missing.
 func (t *Tracker) Silence(ctx context.Context) (map[uint64]time.Duration, error) {
-	b, err := alive.Ask(ctx, t.opts.Leader, silencePath, nil, t.silences)
+	b, err := leaderrpc.Ask(ctx, t.opts.Leader, silencePath, nil, t.silences)
 	if err != nil {
 		return nil, err
 	}

@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Options are what a warm start needs. Log, Directory and Logger are required.
@@ -61,7 +61,7 @@ func Start(ctx context.Context, o Options) error {
 	if o.Files == nil && !o.There() {
 		return nil
 	}
-	for range pause.Between(ctx, 10*time.Millisecond, time.Second) {
+	for range backoff.Between(ctx, 10*time.Millisecond, time.Second) {
 		if _, err := o.Log.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err == nil {
 			break
 		}

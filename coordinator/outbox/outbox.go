@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // Log has entries applied by the leader, whichever replica that is; *cluster.Node implements it.
@@ -57,7 +57,7 @@ var (
 // Outbox is the queue. Any goroutine may call its methods.
 type Outbox struct {
 	opts Options
-	said seldom.Limiter
+	said loglimit.Limiter
 
 	mu      sync.Mutex
 	changed sync.Cond          // on mu: there is work or room, or the end has come
@@ -109,7 +109,7 @@ type Answer struct {
 // New returns an Outbox. Serve must run for anything to get into the log.
 func New(o Options) *Outbox {
 	q := &Outbox{opts: o.withDefaults(), began: time.Now(), streams: map[string]*stream{},
-		said: seldom.Limiter{Every: time.Minute, Max: 16}}
+		said: loglimit.Limiter{Every: time.Minute, Max: 16}}
 	q.changed.L = &q.mu
 	return q
 }

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // deliver sends what waits, one body after the other, until ctx ends. After stopping is
@@ -46,7 +46,7 @@ const blamed = 10
 // good. It returns false if ctx ended first.
 func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
 	limit, blames, waits := shortAttempt+time.Duration(b.bytes>>20)*time.Second, 0, false
-	for range pause.Between(ctx, shortPause, longPause) {
+	for range backoff.Between(ctx, shortPause, longPause) {
 		var to int32
 		var err error
 		for range r.replicas.urls {

@@ -4,7 +4,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 )
 
 func TestMain(m *testing.M) {

@@ -17,8 +17,8 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/bindfault"
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
 // Options configure a Relay. Replicas and DataDir are required.
@@ -128,7 +128,7 @@ func (r *Relay) Open() (err error) {
 		return fmt.Errorf("events in %s: %w", r.DataDir, err)
 	}
 	if r.listener, err = net.Listen("tcp", r.Options.Addr); err != nil {
-		return bindfault.Explain(err, "stop the process that uses the port, or choose another one")
+		return listenerr.Explain(err, "stop the process that uses the port, or choose another one")
 	}
 	return nil
 }

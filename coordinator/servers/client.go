@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/loopback"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
 // DefaultDeadline is the timeout for one request to an MP server. LMCache uses the same value.

@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/alive"
-	"github.com/kvctrl/kvctrl/internal/passes"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -26,7 +26,7 @@ type Options struct {
 	// Texts opens the token IDs of the known chunks. The default is the directory's prefix store.
 	Texts func() (Texts, error)
 	// Leader is asked for the progress of jobs below format level 4. Without it, only their results are known.
-	Leader alive.Leader
+	Leader leaderrpc.Leader
 	// Deadline limits one request to a server. The default is DefaultDeadline.
 	Deadline time.Duration
 	Logger   hclog.Logger
@@ -44,7 +44,7 @@ const (
 // Commander runs commands, jobs and eviction against MP servers while this replica leads.
 type Commander struct {
 	// Looks counts the passes in which eviction compared tenants with their quotas.
-	Looks passes.Loop
+	Looks loopstats.Loop
 
 	opts     Options
 	gate     *gate // sends every delete
@@ -73,7 +73,7 @@ func NewCommander(o Options) *Commander {
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Now: o.Now,
 		LogWait: logWait, MaxOpen: maxOpen, MaxTokens: maxTokens,
 	}
-	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: passes.Loop{Interval: o.Eviction.Every}}
+	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
 	c.gate = newGate(o.Log, o.Directory, o.Client, o.Now)
 
 	deps := &jobDeps{

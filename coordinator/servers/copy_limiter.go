@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // rateLimiter limits the bytes per second of all loads of a job. A request of any size passes as soon as
@@ -28,7 +28,7 @@ func (l *rateLimiter) wait(ctx context.Context, bytes int64) error {
 		if delay <= 0 {
 			break
 		}
-		pause.For(ctx, min(delay, jobPollInterval)) // The limit may change meanwhile.
+		backoff.For(ctx, min(delay, jobPollInterval)) // The limit may change meanwhile.
 	}
 	return ctx.Err()
 }

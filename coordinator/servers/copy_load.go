@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // This file is the part of a load that runs on its own goroutine.
@@ -151,7 +151,7 @@ func (c *copier) prefetch(ctx context.Context, server directory.Server, request 
 	case submitted.ID == "":
 		return prefetchResult{forgotten: true}, nil
 	}
-	for began := time.Now(); pause.For(ctx, prefetchPollDelay(time.Since(began), c.inFlight.Load())); {
+	for began := time.Now(); backoff.For(ctx, prefetchPollDelay(time.Since(began), c.inFlight.Load())); {
 		if current, registered := c.directory.Server(server.ID); !registered || current.Lease != server.Lease {
 			return prefetchResult{}, errTargetLeft
 		}

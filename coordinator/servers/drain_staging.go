@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Peers read only each other's L1, so a drained server must first load the chunks that it has only in
@@ -111,7 +111,7 @@ func (deps *jobDeps) deleteStaged(ctx context.Context, server directory.Server, 
 			deps.logger.Warn("cannot delete the temporary L1 copies that a drain created",
 				"instance", server.ID, "error", err)
 		}
-		if err != nil || result.Skipped == 0 || retries == lockedRetries || !pause.For(ctx, lockedRetryInterval) {
+		if err != nil || result.Skipped == 0 || retries == lockedRetries || !backoff.For(ctx, lockedRetryInterval) {
 			return
 		}
 	}

@@ -11,9 +11,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/passes"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -48,7 +48,7 @@ type evictor struct {
 	logger           hclog.Logger
 
 	// Statistics, which outlive the term.
-	passes        *passes.Loop
+	passes        *loopstats.Loop
 	copiesDeleted *atomic.Int64
 	copiesFailed  *atomic.Int64
 
@@ -58,7 +58,7 @@ type evictor struct {
 	adapterBackoffs map[serverAdapter]*evictionBackoff
 	// poolHistories holds the pools in which confirmed deletes of a tenant were not reported.
 	poolHistories map[tenantPool]*poolHistory
-	warnings      seldom.Limiter
+	warnings      loglimit.Limiter
 }
 
 // newEvictor returns an evictor for one leader term.
@@ -77,7 +77,7 @@ func (c *Commander) newEvictor() *evictor {
 		copiesFailed:     &c.evicted.failed,
 		adapterBackoffs:  map[serverAdapter]*evictionBackoff{},
 		poolHistories:    map[tenantPool]*poolHistory{},
-		warnings:         seldom.Limiter{Every: time.Minute, Max: 1},
+		warnings:         loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
 }
 
@@ -98,7 +98,7 @@ func (c *Commander) Evicted() (confirmed, failed int64) {
 // run runs one pass per interval until ctx ends.
 func (e *evictor) run(ctx context.Context) {
 	delay := max(e.config.Every, e.previousLeaderReportsDue())
-	for pause.For(ctx, delay) {
+	for backoff.For(ctx, delay) {
 		e.runPass(ctx)
 		delay = e.config.Every
 	}

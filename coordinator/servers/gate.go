@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/fence"
+	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
 // maxGateAttempts limits the barriers for one request while the process keeps being paused.

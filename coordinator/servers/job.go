@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -202,7 +202,7 @@ func (r *jobRun) sleep(ctx context.Context, d time.Duration) error {
 		if remaining <= 0 {
 			return nil
 		}
-		pause.For(ctx, min(remaining, jobPollInterval))
+		backoff.For(ctx, min(remaining, jobPollInterval))
 	}
 }
 

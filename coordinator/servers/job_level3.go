@@ -17,8 +17,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/alive"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/leaderrpc"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -41,7 +41,7 @@ type level3Jobs struct {
 	*jobDeps
 	reconciler *jobReconciler // takes the jobs over at level 4
 	registry   func() *registry.Registry
-	leader     alive.Leader
+	leader     leaderrpc.Leader
 
 	moves, copies *lifecycle.Runner
 	submitting    singleflight.Group // moves, by event ID
@@ -53,7 +53,7 @@ type level3Jobs struct {
 	running map[string]directory.Job // by event ID
 }
 
-func newLevel3Jobs(reconciler *jobReconciler, options lifecycle.Options, leader alive.Leader) *level3Jobs {
+func newLevel3Jobs(reconciler *jobReconciler, options lifecycle.Options, leader leaderrpc.Leader) *level3Jobs {
 	l := &level3Jobs{
 		jobDeps:       reconciler.jobDeps,
 		reconciler:    reconciler,
@@ -308,7 +308,7 @@ func (l *level3Jobs) lead(ctx context.Context, _ uint64) error {
 			l.reconcileServer(ctx, id)
 			l.changingMarks.Release(1)
 		}
-		pause.For(ctx, jobPollInterval)
+		backoff.For(ctx, jobPollInterval)
 	}
 	return nil
 }
@@ -389,7 +389,7 @@ func (l *level3Jobs) askLeader(ctx context.Context, eventID string, into any) {
 	if l.leader == nil {
 		return
 	}
-	if report, err := alive.Ask(ctx, l.leader, MovesPath, []byte(eventID), l.report); err == nil {
+	if report, err := leaderrpc.Ask(ctx, l.leader, MovesPath, []byte(eventID), l.report); err == nil {
 		_ = json.Unmarshal(report, into)
 	}
 }
@@ -407,5 +407,5 @@ func (l *level3Jobs) report(eventID []byte) ([]byte, error) {
 
 // PeerHandler serves MovesPath for the other replicas.
 func (c *Commander) PeerHandler() http.Handler {
-	return alive.AtLeader(c.opts.Leader.IsLeader, fsm.MaxName, c.level3.report)
+	return leaderrpc.AtLeader(c.opts.Leader.IsLeader, fsm.MaxName, c.level3.report)
 }

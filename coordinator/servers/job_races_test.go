@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/wire"
-	"github.com/kvctrl/kvctrl/internal/simserver"
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -14,7 +14,7 @@ const leasesEvery = 100 * time.Millisecond
 
 // endLeases is a leader's task. Leases end with an entry, so the leader's clock decides for all replicas.
 func (c *Commander) endLeases(ctx context.Context, _ uint64) error {
-	for pause.For(ctx, leasesEvery) {
+	for backoff.For(ctx, leasesEvery) {
 		if now := time.Now(); c.opts.Directory.LeasesEnded(now.Unix()) {
 			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {

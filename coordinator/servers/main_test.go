@@ -3,7 +3,7 @@ package servers
 import (
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }

@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -123,7 +123,7 @@ func (c *Commander) Move(ctx context.Context, m Move) error {
 	if err := c.submitMove(ctx, job); err != nil {
 		return err
 	}
-	for pause.For(ctx, acceptPollInterval) {
+	for backoff.For(ctx, acceptPollInterval) {
 		if known, err := c.MoveAccepted(&m); known {
 			return err
 		}

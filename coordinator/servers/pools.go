@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -74,7 +74,7 @@ func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
 	delay := poolRepairDelay(c.opts.Eviction.Every)
 	var oldestPending time.Time                // oldest delete that no repair has covered; zero if there is none
 	newestSeen := c.opts.Now().Add(-2 * delay) // The previous leader has handled older deletes.
-	for pause.For(ctx, delay/60) {
+	for backoff.For(ctx, delay/60) {
 		for _, kind := range []registry.CommandKind{registry.CommandEvict, registry.CommandDelete} {
 			started, found := newestOperation(c.opts.Registry(), kind)
 			if !found || !started.After(newestSeen) {

@@ -18,8 +18,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/reload"
-	"github.com/kvctrl/kvctrl/internal/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
 // Role is what a client may do. Each one includes those before it.

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // CommonRoutes are the routes about the replica and its cluster that all planes have.
@@ -179,7 +179,7 @@ func (s *Server) transfer(t Terms, vs rest.Values) (*Mutation, error) {
 func (s *Server) leaderAfter(ctx context.Context, wanted string) cluster.Leader {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	for range pause.Between(ctx, lookFirst, lookFirst) {
+	for range backoff.Between(ctx, lookFirst, lookFirst) {
 		if l, known := s.opts.Node.Leader(); known && (l.NodeID != s.opts.Node.NodeID() || l.NodeID == wanted) {
 			return l
 		}

@@ -15,7 +15,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
-	"github.com/kvctrl/kvctrl/internal/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
 // sample is the state of the replica at one scrape.

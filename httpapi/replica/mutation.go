@@ -19,7 +19,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Only the leader carries out requests that change something. Any replica accepts and
@@ -163,7 +163,7 @@ const (
 func (s *Server) carryOut(r *http.Request, rt Route, m *Mutation, body []byte) (*answer, error) {
 	t := &attempts{server: s, request: r, route: rt, mutation: m, body: body, deadline: time.Now().Add(m.Longest)}
 	leaderBy := time.Now().Add(m.hold)
-	for range pause.Between(r.Context(), lookFirst, lookMost) {
+	for range backoff.Between(r.Context(), lookFirst, lookMost) {
 		answer, verdict, err := t.attempt(r.Context())
 		if verdict == rest.Final {
 			return answer, err
@@ -472,7 +472,7 @@ func (s *Server) whileLed(ctx context.Context, hold time.Duration) (_ context.Co
 	go func() {
 		defer close(ended)
 		led := time.Now()
-		for range pause.Between(ctx, lookMost, lookMost) {
+		for range backoff.Between(ctx, lookMost, lookMost) {
 			if _, known := s.opts.Node.Leader(); known {
 				led = time.Now()
 			} else if time.Since(led) > hold {

@@ -18,9 +18,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/httpapi/internal/history"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/hour"
-	"github.com/kvctrl/kvctrl/internal/tokenizer"
+	"github.com/kvctrl/kvctrl/internal/prompt/tokenizer"
 )
 
 // pageFiles are the parts of the web UI that both planes share: the API client, DOM helpers, the action dialog and the
@@ -97,11 +97,11 @@ func (s *Server) replicaHosts() []string {
 }
 
 // Figures are the cumulative counters from which the history is sampled.
-type Figures = hour.Figures
+type Figures = history.Figures
 
-// history is this replica's activity in the last hour, for the charts of the web UI.
-type history struct {
-	hour.Hour
+// activityHistory is this replica's activity in the last hour, for the charts of the web UI.
+type activityHistory struct {
+	history.Hour
 	count func() Figures // nil if there is no route for it
 }
 

@@ -17,8 +17,8 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/quick"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/gate"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -89,7 +89,7 @@ type Server struct {
 	Routes     []Route       // set by Routed
 	document   func() []byte // returns /openapi.json, which is generated at the first request
 	page       *Page         // at /; nil for none
-	history    history
+	history    activityHistory
 	hits       hitCounters
 	tokenizing sync.Mutex
 	// Metrics has the metrics of this package. Planes register theirs there.
@@ -97,8 +97,8 @@ type Server struct {
 	scrape   http.Handler
 	forwards *forwardCounts
 
-	acts     gate.Gate   // running mutations on this replica
-	stopping atomic.Bool // StopReady was called
+	acts     inflight.Gate // running mutations on this replica
+	stopping atomic.Bool   // StopReady was called
 }
 
 // New returns a server without routes.
@@ -174,7 +174,7 @@ func (s *Server) idle(ctx context.Context, limit time.Duration) int {
 		if s.opts.Busy != nil {
 			n = max(n, s.opts.Busy())
 		}
-		if n == 0 || !pause.For(ctx, idleLook) {
+		if n == 0 || !backoff.For(ctx, idleLook) {
 			return n
 		}
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/google/uuid"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
 // Status is the answer of /admin/status. The ports of both planes say the same, but for Plane.

@@ -10,7 +10,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"github.com/kvctrl/kvctrl/internal/histogram"
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
 // Counts are the metrics about the requests of a REST server. Routes are the patterns

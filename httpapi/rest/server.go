@@ -15,10 +15,10 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/bindfault"
-	"github.com/kvctrl/kvctrl/internal/gate"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/reload"
+	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
 
 // Server is a REST server of a replica, whatever its routes. New creates it, Handle gives it
@@ -39,8 +39,8 @@ type Server struct {
 	Serving, Life       context.Context
 	endServing, endLife context.CancelFunc
 
-	Requests gate.Gate    // running handlers, for clients and for other replicas
-	Bodies   atomic.Int64 // bytes of all bodies being handled
+	Requests inflight.Gate // running handlers, for clients and for other replicas
+	Bodies   atomic.Int64  // bytes of all bodies being handled
 	Conns    connections
 
 	LastWords time.Duration // that of the constant, unless a test has more patience
@@ -97,7 +97,7 @@ func (s *Server) Listen(early func(net.Listener) EarlyListener) error {
 	l, err := net.Listen("tcp", s.Options.Addr)
 	if err != nil {
 		return fmt.Errorf("%s on %s: %w", s.Name, s.Options.Addr,
-			bindfault.Explain(err, "is another "+s.Rival+" running, or is the port taken?"))
+			listenerr.Explain(err, "is another "+s.Rival+" running, or is the port taken?"))
 	}
 	s.Conns.Listener = l
 	switch {
@@ -282,7 +282,7 @@ func (s *Server) keepTLS() (*tls.Config, error) {
 
 // tellDates says once a minute until ctx ends that clients refuse the certificate, while it is outside its dates.
 func (s *Server) tellDates(ctx context.Context) {
-	for again := true; again; again = pause.For(ctx, time.Minute) {
+	for again := true; again; again = backoff.For(ctx, time.Minute) {
 		if c, now := s.secure().Certificates[0].Leaf, time.Now(); now.Before(c.NotBefore) || now.After(c.NotAfter) {
 			s.Logger.Warn("certificate of the "+s.Name+" port has expired or is not yet valid",
 				"file", s.TLSCert, "not_before", c.NotBefore, "not_after", c.NotAfter,

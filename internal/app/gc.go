@@ -7,7 +7,7 @@ import (
 	"runtime/metrics"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -25,7 +25,7 @@ const (
 func tuneGC(ctx context.Context) error {
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	current, enabled := defaultGCPercent, os.Getenv("GOGC") == ""
-	for pause.For(ctx, gcTuneInterval) {
+	for backoff.For(ctx, gcTuneInterval) {
 		metrics.Read(sample)
 		if percent := gcPercentFor(sample[0].Value.Uint64()); enabled && percent != current {
 			debug.SetGCPercent(percent)

@@ -32,9 +32,9 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/ingest"
-	"github.com/kvctrl/kvctrl/internal/hugemem"
-	"github.com/kvctrl/kvctrl/internal/passes"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/engines"
@@ -51,7 +51,7 @@ func (p *process) addAccess() (err error) {
 	if p.Coordinator.Addr == "" { // LMCache's controller asks for no key, whatever is in the environment
 		keys = nil
 	}
-	said := &seldom.Limiter{Every: time.Minute, Max: 4}
+	said := &loglimit.Limiter{Every: time.Minute, Max: 4}
 	p.access, err = access.New(access.Options{File: p.Access.AuthFile, Keys: keys, Failed: func(err error) {
 		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 	}, Unhashed: func(name string) {
@@ -270,7 +270,7 @@ func NewDirectory(c Coordinator) *directory.Directory {
 
 // leftOut returns what logs, once a minute, that chunks with tags are left out of the directory.
 func leftOut(log hclog.Logger) func(*chunks.Family, string) {
-	said := &seldom.Limiter{Every: time.Minute, Max: 4}
+	said := &loglimit.Limiter{Every: time.Minute, Max: 4}
 	return func(f *chunks.Family, why string) {
 		if more, due := said.Due(why, time.Now()); due {
 			log.Warn("cannot index chunks whose cache keys have tags; lookups will miss these chunks", "reason", why,
@@ -296,7 +296,7 @@ func (p *process) addCoordinator() error {
 	})
 	healer := heal.New(heal.Options{Log: p.node, Directory: p.directory,
 		Servers: client, Logger: p.log.Named("healing")})
-	loops := map[string]*passes.Loop{"health": &alive.Checks, "healing": &healer.Passes}
+	loops := map[string]*loopstats.Loop{"health": &alive.Checks, "healing": &healer.Passes}
 	if !c.NoEviction {
 		loops["eviction"] = &commander.Looks
 	}

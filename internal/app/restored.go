@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // contactPollInterval is how often a restored cluster checks whether an MP server has registered.
@@ -22,7 +22,7 @@ func afterFirstContact(d *directory.Directory, log hclog.Logger, task cluster.Le
 			log.Info("not connecting to routers until an MP server registers with the restored cluster")
 		}
 		for d.AwaitingContact() {
-			if !pause.For(ctx, contactPollInterval) {
+			if !backoff.For(ctx, contactPollInterval) {
 				return nil
 			}
 		}

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/hugemem"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
 const benchKeys = 10_000_000
@@ -164,7 +164,7 @@ func BenchmarkApply(b *testing.B) {
 
 // BenchmarkBytes is not about time: bytes a (key, holder) pair takes, by the index's
 // own account and by the heap's growth (with -heap; else tables are not in it).
-// What a process takes: BenchmarkRestart of internal/e2e.
+// What a process takes: BenchmarkRestart of internal/testutil/e2e.
 func BenchmarkBytes(b *testing.B) {
 	for _, c := range []struct {
 		name       string

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"github.com/kvctrl/kvctrl/internal/hugemem"
+	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
 // window tells readers which holders a key had before and after a change: version is odd

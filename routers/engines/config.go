@@ -6,8 +6,8 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/internal/reload"
-	"github.com/kvctrl/kvctrl/internal/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
 // Pod says where an engine publishes its events.

@@ -3,7 +3,7 @@ package engines
 import (
 	"context"
 
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 

@@ -18,7 +18,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )

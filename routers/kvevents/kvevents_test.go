@@ -7,7 +7,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 	"github.com/google/go-cmp/cmp/cmpopts"
 
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
 func sample() []Event {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
 var (

@@ -1,6 +1,6 @@
 package kvevents
 
-import "github.com/kvctrl/kvctrl/internal/msgpack"
+import "github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 
 // Form is how events are written.
 type Form uint8

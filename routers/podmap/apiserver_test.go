@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // apiServer has the pods of a cluster, and answers as Kubernetes' API concepts say: lists in

@@ -3,7 +3,7 @@ package podmap
 import (
 	"strings"
 
-	"github.com/kvctrl/kvctrl/internal/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 )
 
 // kubernetes is an entry of the file that says which pods are engines, and which are MP servers.

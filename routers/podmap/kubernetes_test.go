@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 // inCluster runs a Watcher in virtual time whose file has this text, with API for the address of

@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/crypto/blake2b"
 
-	"github.com/kvctrl/kvctrl/internal/yamlfile"
+	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/lmcache"
 	"github.com/kvctrl/kvctrl/routers"
 )

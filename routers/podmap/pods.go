@@ -18,7 +18,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -71,7 +71,7 @@ func (l *podList) follow(ctx context.Context) {
 		if time.Since(began) > maxPause { // it worked for a while
 			wait = firstPause
 		}
-		pause.For(ctx, wait/2+rand.N(wait)) // replicas do not all come at once
+		backoff.For(ctx, wait/2+rand.N(wait)) // replicas do not all come at once
 	}
 }
 
@@ -83,7 +83,7 @@ func (l *podList) listAndWatch(ctx context.Context) error {
 		began := time.Now()
 		at, err = l.watch(ctx, at)
 		if time.Since(began) < firstPause { // something between us ends all of them
-			pause.For(ctx, firstPause)
+			backoff.For(ctx, firstPause)
 		}
 	}
 	return err

@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/reload"
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
 // lookEvery is how often a Watcher looks for changes of the file, of pods and of servers.

@@ -9,8 +9,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
@@ -36,7 +36,7 @@ const (
 // serveInbound serves a router that has connected to a pod's port.
 func (p *Publisher) serveInbound(ctx context.Context, conn net.Conn, endpoints podEndpoints) {
 	for deadline := time.Now().Add(readyTimeout); p.opts.Ready() != nil && time.Now().Before(deadline); {
-		if !pause.For(ctx, readyPollInterval) {
+		if !backoff.For(ctx, readyPollInterval) {
 			return
 		}
 	}
@@ -160,7 +160,7 @@ func (l *listeners) acceptLoop(ctx context.Context, listener net.Listener, endpo
 			return
 		}
 		if err != nil {
-			pause.For(ctx, acceptBackoff)
+			backoff.For(ctx, acceptBackoff)
 			continue
 		}
 		select {

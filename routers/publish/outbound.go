@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -133,7 +133,7 @@ func (p *Publisher) maintainConnection(ctx context.Context, endpoint, address st
 			errorLogged = true
 			log.Warn("router is unreachable and receives no KV events until the connection is restored", "error", err)
 		}
-		if !pause.For(ctx, reconnectDelay/2+rand.N(reconnectDelay)) {
+		if !backoff.For(ctx, reconnectDelay/2+rand.N(reconnectDelay)) {
 			return
 		}
 	}

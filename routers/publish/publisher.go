@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
@@ -114,7 +114,7 @@ func (p *Publisher) Serve(ctx context.Context) error {
 		case <-mapChanged:
 			reloadMap()
 		case <-p.resyncRequested:
-			if pause.For(ctx, resyncDebounce) {
+			if backoff.For(ctx, resyncDebounce) {
 				reloadMap()
 			}
 		case <-listenRetry.C:

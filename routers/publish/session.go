@@ -11,8 +11,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
@@ -109,7 +109,7 @@ func (s *session) sendLoop(ctx context.Context) error {
 				return err
 			}
 		case <-changed:
-			if !pause.For(ctx, batchDelay) {
+			if !backoff.For(ctx, batchDelay) {
 				return context.Cause(ctx)
 			}
 		}

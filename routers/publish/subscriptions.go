@@ -4,7 +4,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/kvctrl/kvctrl/internal/zmtp"
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
 )
 
 // maxSubscriptions bounds the subscriptions of one connection. Further subscriptions are ignored.

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/msgpack"
+	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 	"github.com/kvctrl/kvctrl/routers"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/google/uuid"
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -48,7 +48,7 @@ const (
 
 	// Version is the format of a new directory, and NewestVersion the newest that
 	// this program reads. Builds before the first release used 1; their bolt
-	// logs did not store large entries in pieces (internal/boltlog).
+	// logs did not store large entries in pieces (internal/osutil/boltlog).
 	Version       = 2
 	NewestVersion = Version + registry.NewestLevel - registry.Level1
 )

@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
 // StoppedDir is what is in the data directory of a replica that does not run.

@@ -14,8 +14,8 @@ import (
 	wal "github.com/hashicorp/raft-wal"
 	"github.com/hashicorp/raft-wal/metadb"
 
-	"github.com/kvctrl/kvctrl/internal/boltcheck"
-	"github.com/kvctrl/kvctrl/internal/boltlog"
+	"github.com/kvctrl/kvctrl/cluster/internal/boltcheck"
+	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 )
 
 // The kinds of LogStore.

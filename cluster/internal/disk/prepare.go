@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/dirlock"
+	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 	"github.com/kvctrl/kvctrl/registry"
 )
 

@@ -3,7 +3,7 @@ package disk
 import (
 	"fmt"
 
-	"github.com/kvctrl/kvctrl/internal/diskspace"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
 // CheckSpace returns how much is free, and ErrDiskSpace if that is less than floor. With a floor below 0, it does

@@ -14,7 +14,7 @@ import (
 	raftboltdb "github.com/hashicorp/raft-boltdb/v2"
 	wal "github.com/hashicorp/raft-wal"
 
-	"github.com/kvctrl/kvctrl/internal/boltlog"
+	"github.com/kvctrl/kvctrl/internal/osutil/boltlog"
 )
 
 var errDisk = errors.New("no space left on device")

@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -32,8 +32,8 @@ type Membership struct {
 	Node
 	run       string // random id of this run of the process
 	changes   chan change
-	wasMember atomic.Bool    // this replica has certainly been a member; also recorded in the data directory
-	limits    seldom.Limiter // for warnings, by kind
+	wasMember atomic.Bool      // this replica has certainly been a member; also recorded in the data directory
+	limits    loglimit.Limiter // for warnings, by kind
 	search    search
 	list      joinList
 }
@@ -104,7 +104,7 @@ type Files interface {
 func Load(c Config) (*Membership, error) {
 	m := &Membership{
 		Config: c, run: uuid.NewString(), changes: make(chan change),
-		limits: seldom.Limiter{Every: time.Minute, Max: 64},
+		limits: loglimit.Limiter{Every: time.Minute, Max: 64},
 		list:   joinList{moved: map[raft.ServerID]movedMember{}},
 	}
 	member, err := c.Files.Read(MemberFile)

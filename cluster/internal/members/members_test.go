@@ -13,8 +13,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
-	"github.com/kvctrl/kvctrl/internal/leaks"
-	"github.com/kvctrl/kvctrl/internal/memnet"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
 // The way of whole replicas into a cluster and out of it is tested in package cluster.

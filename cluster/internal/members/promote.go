@@ -8,7 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/fsm"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // A non-voter becomes a voter once it has been within promoteLag entries of the leader
@@ -21,7 +21,7 @@ const (
 // promoteLearners makes members voters that are to vote and have caught up, until ctx ends.
 func (m *Membership) promoteLearners(ctx context.Context) {
 	near := map[raft.Server]time.Time{} // since when
-	for pause.For(ctx, checkTick) {
+	for backoff.For(ctx, checkTick) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
 			if s.Suffrage != raft.Voter && m.Record(string(s.ID)).Voter {

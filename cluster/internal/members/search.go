@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -66,7 +66,7 @@ func (m *Membership) Run(ctx context.Context) {
 		case m.Cluster.ID() == "" || m.mustJoin(ctx):
 			m.findCluster(ctx)
 		}
-		if !pause.For(ctx, searchTick*2/3+rand.N(searchTick*2/3)) {
+		if !backoff.For(ctx, searchTick*2/3+rand.N(searchTick*2/3)) {
 			return
 		}
 	}

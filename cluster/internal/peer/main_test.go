@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/leaks"
+	"github.com/kvctrl/kvctrl/internal/testutil/leaks"
 )
 
 func TestMain(m *testing.M) { leaks.Main(m) }

@@ -18,9 +18,9 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
-	"github.com/kvctrl/kvctrl/internal/bindfault"
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 // maxConns limits the accepted connections of replicas in a cluster, which are refused beyond it, and
@@ -62,7 +62,7 @@ type Port struct {
 	DialsRefused atomic.Uint64 // dials that the other side refused
 	Requests     atomic.Uint64 // from other replicas
 
-	limits seldom.Limiter // for warnings, by kind
+	limits loglimit.Limiter // for warnings, by kind
 
 	mu    sync.Mutex
 	conns map[*conn]struct{} // all connections, accepted and dialled; no new ones when life has ended
@@ -101,7 +101,7 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	c.Log = c.Log.Named("peer")
 	p := &Port{
 		Config: c, started: make(chan struct{}), conns: map[*conn]struct{}{},
-		limits: seldom.Limiter{Every: time.Minute, Max: 64},
+		limits: loglimit.Limiter{Every: time.Minute, Max: 64},
 	}
 	var err error
 	if p.tls, err = c.TLS.load(c.Log); err != nil {
@@ -109,7 +109,7 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	}
 	if p.listener, err = c.Network.Listen(ctx, c.Listen); err != nil {
 		return nil, fmt.Errorf("--peer-addr: %w",
-			bindfault.Explain(err, "choose another port, or stop the process that uses this one"))
+			listenerr.Explain(err, "choose another port, or stop the process that uses this one"))
 	}
 	if p.addr = p.listener.Addr(); c.Advertise != "" {
 		p.addr = advertised(c.Advertise)
@@ -164,7 +164,7 @@ func (p *Port) accept() {
 			// Most likely there are no file descriptors left; some may become free soon.
 			wait = min(max(2*wait, 5*time.Millisecond), time.Second)
 			p.warn("accept", "cannot accept a peer connection", "error", err)
-			pause.For(p.life, wait)
+			backoff.For(p.life, wait)
 			continue
 		}
 		wait = 0
@@ -216,7 +216,7 @@ func (p *Port) Ended(ctx context.Context, replica Target) bool {
 		case !p.connected(replica.ID):
 			return true
 		}
-		if !pause.For(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
+		if !backoff.For(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
 			return false
 		}
 	}

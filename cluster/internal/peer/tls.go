@@ -14,8 +14,8 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
-	"github.com/kvctrl/kvctrl/internal/reload"
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // TLS names the PEM files for mutual TLS on the peer port: all three or none.
@@ -107,7 +107,7 @@ func (t TLS) Await(ctx context.Context, waits *atomic.Bool, log hclog.Logger) er
 			log.Warn("waiting for a valid peer certificate", "clock", now.UTC().Format(time.RFC3339), "error", err,
 				"hint", "replace the certificate files, or correct this machine's clock")
 		}
-		if !pause.For(ctx, time.Second) {
+		if !backoff.For(ctx, time.Second) {
 			return ctx.Err()
 		}
 	}

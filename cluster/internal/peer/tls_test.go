@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/testcert"
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
 )
 
 // leaf makes a certificate for 127.0.0.1, changed by tune.

@@ -10,7 +10,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/kvctrl/kvctrl/internal/seldom"
+	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
 const (
@@ -36,13 +36,13 @@ var repetitive = map[string]bool{
 // quietLogger suppresses the messages that raft repeats while peers are away.
 type quietLogger struct {
 	hclog.Logger
-	limits seldom.Limiter // by message, peer and term
+	limits loglimit.Limiter // by message, peer and term
 }
 
 // QuietLogger returns a logger for raft that does not repeat itself while peers are away, and takes no stop for an
 // error.
 func QuietLogger(l hclog.Logger) hclog.Logger {
-	return &quietLogger{Logger: l, limits: seldom.Limiter{Every: quietFor, Max: maxSubjects}}
+	return &quietLogger{Logger: l, limits: loglimit.Limiter{Every: quietFor, Max: maxSubjects}}
 }
 
 func (l *quietLogger) Error(msg string, args ...any) { l.log(l.Logger.Error, msg, args) }

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
-	"github.com/kvctrl/kvctrl/internal/codec"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
 // Snapshots and responses to peers carry chunks as a series of records. fsm/FORMATS.md specifies the encoding.

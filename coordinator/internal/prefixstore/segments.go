@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/kvctrl/kvctrl/internal/diskspace"
+	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
 // Token IDs are appended to the active segment in memory. A full segment is written to its slot of the file by a

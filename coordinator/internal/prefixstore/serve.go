@@ -10,7 +10,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/kvctrl/kvctrl/internal/pause"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -80,7 +80,7 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 
 func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 	logged := Healthy
-	for interval := minCollectInterval; pause.For(ctx, interval); {
+	for interval := minCollectInterval; backoff.For(ctx, interval); {
 		began := time.Now()
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
@@ -114,7 +114,7 @@ func (s *Store) fragmentLoop(ctx context.Context) {
 }
 
 func (s *Store) searchLoop(ctx context.Context) {
-	for interval := minSearchInterval; pause.For(ctx, interval); {
+	for interval := minSearchInterval; backoff.For(ctx, interval); {
 		began := time.Now()
 		slice, cancel := context.WithTimeout(ctx, searchSlice)
 		s.ResolveOrphans(slice)
@@ -130,7 +130,7 @@ func (s *Store) searchLoop(ctx context.Context) {
 func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	var lost uint64
 	interval, waited := minFetchInterval, time.Duration(0)
-	for pause.For(ctx, minFetchInterval) {
+	for backoff.For(ctx, minFetchInterval) {
 		stats := s.Stats()
 		if stats.Damaged+stats.Rejected != lost && s.hasRoom() {
 			lost = stats.Damaged + stats.Rejected

@@ -1,0 +1,101 @@
+package history
+
+import (
+	"fmt"
+	"math"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+)
+
+// told is a point without its time.
+func told(p Point) string {
+	return fmt.Sprintf("%g events, %g lookups, %g ms, %g ms", p.Events, p.Lookups, p.LookupMs, p.CommitMs)
+}
+
+func TestHour(t *testing.T) {
+	var (
+		h       Hour
+		f       Figures
+		lookups = histogram.New(.001, .01, .1)
+		now     = time.Unix(1e9, 0)
+	)
+	for _, tt := range []struct {
+		name  string
+		after time.Duration
+		does  func()
+		want  string
+	}{
+		{"the first one only counts", 0, func() { f.Events = 7 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
+		{"nothing was measured", Every, func() { f.Events += 50 }, "10 events, 0 lookups, NaN ms, NaN ms"},
+		{"one of a hundred is slow", Every, func() {
+			for range 99 {
+				lookups.Observe(.005)
+			}
+			lookups.Observe(.05)
+		}, "0 events, 20 lookups, 10 ms, NaN ms"},
+		{"two of a hundred are slow", 10 * time.Second, func() {
+			for range 98 {
+				lookups.Observe(.005)
+			}
+			lookups.Observe(.05)
+			lookups.Observe(.05)
+		}, "0 events, 10 lookups, 100 ms, NaN ms"},
+		{"slower than all bounds", Every, func() { lookups.Observe(7) }, "0 events, 0.2 lookups, 100 ms, NaN ms"},
+		{"it stood still", time.Minute, func() { f.Events += 1000 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
+	} {
+		tt.does()
+		f.Lookups = lookups.Snapshot()
+		before := now
+		now = now.Add(tt.after)
+		h.add(now, f)
+		got := h.Since(before.Add(-time.Nanosecond))
+		if len(got) == 0 || told(got[len(got)-1]) != tt.want || !got[len(got)-1].At.Equal(now) {
+			t.Errorf("%s: %+v, want %s", tt.name, got, tt.want)
+		}
+		if got := h.Since(now); len(got) != 0 {
+			t.Errorf("%s: %d points after the last one", tt.name, len(got))
+		}
+	}
+}
+
+func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
+	var h Hour
+	start := time.Unix(1e9, 0)
+	h.add(start, Figures{PromptTokens: 9000, FoundTokens: 9000})
+	h.add(start.Add(Every), Figures{PromptTokens: 10000, FoundTokens: 9250})
+	points := h.Since(time.Time{})
+	if p := points[0]; !math.IsNaN(p.PromptTokens) || !math.IsNaN(p.FoundTokens) {
+		t.Errorf("first point: got %g of %g tokens/s, want NaN for both", p.FoundTokens, p.PromptTokens)
+	}
+	if p := points[1]; p.PromptTokens != 200 || p.FoundTokens != 50 {
+		t.Errorf("second point: got %g of %g tokens/s, want 50 of 200", p.FoundTokens, p.PromptTokens)
+	}
+}
+
+func TestHour_Keep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var (
+			h Hour
+			f Figures
+		)
+		began := time.Now()
+		go h.Keep(t.Context(), func() Figures { f.Events += 10; return f })
+		time.Sleep(2*time.Hour + time.Second)
+		all := h.Since(time.Time{})
+		if len(all) != Points || all[0].At.Sub(began) != time.Hour+Every || all[Points-1].At.Sub(began) != 2*time.Hour {
+			t.Fatalf("%d points from %s to %s", len(all), all[0].At.Sub(began), all[len(all)-1].At.Sub(began))
+		}
+		for _, p := range all {
+			if p.Events != 2 || !math.IsNaN(p.LookupMs) {
+				t.Fatalf("%+v", p)
+			}
+		}
+		rest := h.Since(all[Points-3].At)
+		if len(rest) != 2 || rest[0] != all[Points-2] && told(rest[0]) != told(all[Points-2]) {
+			t.Errorf("%+v", rest)
+		}
+	})
+}

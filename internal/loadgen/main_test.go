@@ -1,9 +1,0 @@
-package loadgen
-
-import (
-	"testing"
-
-	"github.com/kvctrl/kvctrl/internal/leaks"
-)
-
-func TestMain(m *testing.M) { leaks.Main(m) }

@@ -1,0 +1,32 @@
+// Package listenerr says what to do about an address that cannot be listened on. It is for the
+// listeners of replicas and relays, whose addresses people choose.
+package listenerr
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"syscall"
+)
+
+// Explain adds advice to the error of a net.Listen. taken is the one for a port that is in use.
+func Explain(err error, taken string) error {
+	switch {
+	case errors.Is(err, syscall.EADDRINUSE):
+		return fmt.Errorf("%w: %s", err, taken)
+	case Foreign(err):
+		return fmt.Errorf("%w: the host is not an address of this machine", err)
+	case errors.Is(err, syscall.EACCES):
+		return fmt.Errorf("%w: this user may not bind that port: choose one above 1023", err)
+	}
+	return err
+}
+
+// Foreign reports whether a net.Listen failed because its host is no address of this machine: no other port would do.
+func Foreign(err error) bool {
+	switch errno, _ := errors.AsType[syscall.Errno](err); errno {
+	case syscall.EADDRNOTAVAIL, syscall.EAFNOSUPPORT, syscall.EINVAL, syscall.ENODEV: // fe80::1 is invalid
+		return true
+	}
+	return errors.As(err, new(*net.DNSError))
+}

@@ -1,0 +1,322 @@
+package zmtp
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"strconv"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// Type is a type of socket that listens.
+type Type struct {
+	name   string
+	peers  []string // types that may connect
+	whole  bool     // whether the parts of a message belong together
+	buffer int      // bytes that each connection takes, and that a system call reads
+}
+
+var (
+	// Pull receives every part of a multipart message as a message of its own.
+	Pull = Type{name: "PULL", peers: []string{"PUSH"}, buffer: 8 << 10}
+	// Router receives whole messages and can answer them.
+	Router = Type{name: "ROUTER", peers: []string{"REQ", "DEALER", "ROUTER"}, whole: true, buffer: 1 << 10}
+)
+
+// Message is what a peer has sent. The receiver owns the parts.
+type Message struct {
+	Parts [][]byte
+	Peer  string // the connection, for Send; never used again
+	From  string // the peer's address, without its port
+}
+
+const (
+	// handshakeLimit is how long a connection may take to become useful.
+	handshakeLimit = 30 * time.Second
+	// lastWords is how long Stop continues to read what peers have sent, and linger how long
+	// Close continues to send what Send was given.
+	lastWords = 50 * time.Millisecond
+	linger    = 500 * time.Millisecond
+	// overtakeLimit is less than the 30 s for which a peer waits for the handshake: it may have
+	// begun to wait while this process was frozen.
+	overtakeLimit = 10 * time.Second
+	// waiting is how many messages of all connections together are read ahead. They are lost
+	// with the process; those that wait at their senders are not.
+	waiting = 16
+	// maxParts is how many parts of a Router's message are kept; the others are ignored.
+	maxParts = 8
+	// The pause after a failed accept, which usually means that there are too many files.
+	minPause, maxPause = 5 * time.Millisecond, time.Second
+)
+
+// Socket listens on one port.
+//
+// Concurrency: any goroutine may call any method.
+type Socket struct {
+	kind     Type
+	listener net.Listener
+	maxFrame int64
+	pulse    pulse
+	ping     []byte
+	messages chan Message
+
+	stopping, closing context.Context // they end with Stop and with Close
+	stop, close       context.CancelFunc
+
+	reading sync.WaitGroup // accept, and the connections that are read
+	all     sync.WaitGroup // all goroutines
+
+	mu    sync.Mutex
+	conns map[string]*conn // by Message.Peer, from accept on
+	last  uint64           // number of the last connection
+}
+
+// Listen opens a port. A peer that sends a frame, or a message to a Router, of more than
+// maxFrame bytes is disconnected.
+func Listen(kind Type, network, address string, maxFrame int64) (*Socket, error) {
+	return listen(kind, network, address, maxFrame, pulse{interval, timeToLive})
+}
+
+func listen(kind Type, network, address string, maxFrame int64, pulse pulse) (*Socket, error) {
+	l, err := net.Listen(network, address)
+	if err != nil {
+		return nil, err
+	}
+	s := &Socket{kind: kind, listener: l, maxFrame: maxFrame, pulse: pulse, ping: pulse.ping(),
+		messages: make(chan Message, waiting), conns: map[string]*conn{}}
+	s.stopping, s.stop = context.WithCancel(context.Background())
+	s.closing, s.close = context.WithCancel(context.Background())
+	s.reading.Go(s.accept)
+	s.all.Go(s.beat)
+	s.all.Go(func() { // ends after Stop
+		s.reading.Wait()
+		close(s.messages)
+	})
+	return s, nil
+}
+
+// Port returns the port that the socket listens on.
+func (s *Socket) Port() int { return s.listener.Addr().(*net.TCPAddr).Port }
+
+// Messages returns the channel of received messages, which is closed at the end. Messages of
+// one connection are in order.
+func (s *Socket) Messages() <-chan Message { return s.messages }
+
+// Errors of Send.
+var (
+	ErrGone   = errors.New("the peer disconnected")
+	ErrUnread = errors.New("the peer does not read its messages")
+)
+
+// Send sends a message to a peer, without waiting for it. The socket owns the parts.
+func (s *Socket) Send(peer string, parts ...[]byte) error {
+	s.mu.Lock()
+	c := s.conns[peer]
+	s.mu.Unlock()
+	if c == nil {
+		return ErrGone
+	}
+	head, last := encode(parts)
+	return c.send(append(head, last...))
+}
+
+// Stop closes the port and reads only what has arrived. Somebody must continue to take the
+// messages, or call Close. Peers of a Pull are disconnected, so that what they send from now
+// on waits there. Those of a Router can still be answered, until Close.
+func (s *Socket) Stop() { s.end(lastWords) }
+
+// end makes all goroutines end, those that read messages after a last moment. Whoever has not
+// finished the handshake has sent none.
+func (s *Socket) end(moment time.Duration) {
+	s.stop()
+	s.listener.Close()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.conns {
+		if !c.welcome {
+			c.Close()
+		}
+		_ = c.SetReadDeadline(time.Now().Add(moment)) // it fails only if the connection is closed
+	}
+}
+
+// Close closes everything and waits for all goroutines. What Send was given before is still
+// sent, if the peers take it soon.
+func (s *Socket) Close() {
+	s.close()
+	s.end(0)
+	s.all.Wait()
+}
+
+// accept is owned by Socket and ends with Stop.
+func (s *Socket) accept() {
+	for wait := minPause; ; {
+		accepted, err := s.listener.Accept()
+		if err != nil {
+			if !backoff.For(s.stopping, wait) {
+				return
+			}
+			wait = min(2*wait, maxPause)
+			continue
+		}
+		wait = minPause
+		if c := s.add(accepted); c != nil {
+			s.reading.Add(1)
+			s.all.Go(func() { s.serve(c) })
+		}
+	}
+}
+
+// beat is owned by Socket and ends with Stop.
+func (s *Socket) beat() {
+	for backoff.For(s.stopping, s.pulse.interval) {
+		for _, c := range s.connections(func(c *conn) bool { return c.welcome }) {
+			if !c.beat() {
+				c.Close() // serve notices
+			}
+		}
+	}
+}
+
+// serve owns a connection. It ends with the connection, or with Stop or Close.
+func (s *Socket) serve(c *conn) {
+	defer c.finish()
+	err := s.read(c)
+	s.reading.Done()
+	if s.kind.whole && errors.Is(err, os.ErrDeadlineExceeded) { // after Stop
+		<-s.closing.Done()
+	}
+	s.forget(c)
+}
+
+// read reads a connection until it ends.
+func (s *Socket) read(c *conn) error {
+	from, _, err := net.SplitHostPort(c.RemoteAddr().String())
+	if err != nil {
+		return err
+	}
+	r := bufio.NewReaderSize(c, s.kind.buffer)
+	if err := s.shakeHands(c, r); err != nil {
+		return err
+	}
+	var parts [][]byte
+	var size int64
+	for {
+		f, err := readFrame(r, s.maxFrame-size)
+		if err != nil {
+			return err
+		}
+		c.heard()
+		if f.command() {
+			c.answer(f.body)
+			continue
+		}
+		if len(parts) < maxParts {
+			parts = append(parts, f.body)
+			size += int64(len(f.body))
+		}
+		if s.kind.whole && f.more() {
+			continue
+		}
+		c.busy.Store(true)
+		select {
+		case s.messages <- Message{Parts: parts, Peer: c.peer, From: from}:
+		case <-s.closing.Done():
+			return net.ErrClosed
+		}
+		c.busy.Store(false)
+		parts, size = nil, 0
+	}
+}
+
+// shakeHands makes a connection useful. If that fails, the peer tries again.
+func (s *Socket) shakeHands(c *conn, r *bufio.Reader) error {
+	if err := c.SetReadDeadline(time.Now().Add(handshakeLimit)); err != nil {
+		return err
+	}
+	if !s.kind.whole {
+		s.awaitLapsed()
+	}
+	beats, err := shakeHands(c.Conn, r, s.kind)
+	if err != nil {
+		return fmt.Errorf("handshake: %v", err) // not a deadline of Stop
+	}
+	if beats {
+		c.mu.Lock()
+		c.ping, c.spoke = s.ping, time.Now()
+		c.mu.Unlock()
+	}
+	if !s.welcome(c) {
+		return net.ErrClosed
+	}
+	// The first PING at once: this process may freeze before the next tick.
+	if !c.beat() {
+		return net.ErrClosed
+	}
+	return nil
+}
+
+// awaitLapsed waits until lapsed connections are read to their end, for at most overtakeLimit: the
+// peers are back on new ones, and their events would overtake those that they sent before.
+func (s *Socket) awaitLapsed() {
+	limit, cancel := context.WithTimeout(s.stopping, overtakeLimit)
+	defer cancel()
+	lapsed := func(c *conn) bool {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		return c.lapsed()
+	}
+	for _, c := range s.connections(lapsed) {
+		select {
+		case <-c.gone:
+		case <-limit.Done():
+		}
+	}
+}
+
+// connections returns those that are wanted, which is asked under mu.
+func (s *Socket) connections(wanted func(*conn) bool) (all []*conn) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, c := range s.conns {
+		if wanted(c) {
+			all = append(all, c)
+		}
+	}
+	return all
+}
+
+// add registers a connection, or closes it after Stop.
+func (s *Socket) add(accepted net.Conn) *conn {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.stopping.Err() != nil {
+		accepted.Close()
+		return nil
+	}
+	s.last++
+	c := &conn{Conn: accepted, peer: strconv.FormatUint(s.last, 36), lapse: s.pulse.lapse(), gone: make(chan struct{})}
+	s.conns[c.peer] = c
+	return c
+}
+
+// welcome removes the limit of a connection's handshake, unless Stop has been called.
+func (s *Socket) welcome(c *conn) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c.welcome = s.stopping.Err() == nil && c.SetReadDeadline(time.Time{}) == nil
+	return c.welcome
+}
+
+func (s *Socket) forget(c *conn) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	delete(s.conns, c.peer)
+	close(c.gone)
+}

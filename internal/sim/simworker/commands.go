@@ -1,0 +1,171 @@
+package simworker
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/lmcache"
+)
+
+// Command is a command that the worker has received.
+type Command struct {
+	At      time.Time
+	Message lmcache.Message // nil if it could not be decoded
+	Raw     []byte
+}
+
+// serveCommands executes commands, one at a time, as LMCache's worker does. Its port is a ROUTER, which the
+// REQ or DEALER on the other side cannot distinguish from LMCache's REP, except that it can stay silent and
+// still receive the next command. It is owned by the Worker and ends with ctx.
+func (w *Worker) serveCommands(ctx context.Context) error {
+	defer w.commands.Close()
+	stop := context.AfterFunc(ctx, w.commands.Close)
+	defer stop()
+	for m := range w.commands.Messages() {
+		if len(m.Parts) < 2 {
+			continue // a REP drops messages without a delimiter
+		}
+		if answer, ok := w.answer(ctx, m.Parts[1]); ok {
+			_ = w.commands.Send(m.Peer, nil, answer) // the controller may be gone
+		}
+	}
+	return nil
+}
+
+// answer executes a command; false means that there is no answer.
+func (w *Worker) answer(ctx context.Context, frame []byte) ([]byte, bool) {
+	m, err := lmcache.Decode(frame)
+	w.mu.Lock()
+	w.received = append(w.received, Command{time.Now(), m, frame})
+	w.mu.Unlock()
+	if err != nil {
+		return lmcache.Append(nil, &lmcache.ErrorMsg{Error: "Worker error: " + err.Error()}), true
+	}
+	script, _ := w.script(m.Type())
+	switch {
+	case !backoff.For(ctx, script.Delay), script.Silent:
+		return nil, false
+	case script.Message != nil:
+		return lmcache.Append(nil, script.Message), true
+	case script.Raw != nil:
+		return script.Raw, true
+	}
+	return lmcache.Append(nil, w.execute(m)), true
+}
+
+// execute does what LMCache's engine does for a command.
+func (w *Worker) execute(m lmcache.Message) lmcache.Message {
+	switch m := m.(type) {
+	case *lmcache.HealthWorkerMsg:
+		return &lmcache.HealthWorkerRetMsg{}
+	case *lmcache.ClearWorkerMsg:
+		n := 0
+		if m.Location == LocalCPU { // no other backend can be cleared
+			n = w.store.clear(LocalCPU)
+		}
+		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(n)}
+	case *lmcache.PinWorkerMsg:
+		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.prefix(m.Location, w.Chunks(ids(m.Tokens)), true))}
+	case *lmcache.CompressWorkerMsg:
+		n, bad := w.compress(m.Method, m.Location, m.Tokens)
+		if bad != nil {
+			return bad
+		}
+		return &lmcache.CompressWorkerRetMsg{NumTokens: w.tokens(n)}
+	case *lmcache.DecompressWorkerMsg:
+		n, bad := w.compress(m.Method, m.Location, m.Tokens)
+		if bad != nil {
+			return bad
+		}
+		return &lmcache.DecompressWorkerRetMsg{NumTokens: w.tokens(n)}
+	case *lmcache.MoveWorkerMsg:
+		return w.move(m)
+	default:
+		return &lmcache.ErrorMsg{Error: "Unknown message: " + m.Type()}
+	}
+}
+
+// ids converts tokens to the type that the hash needs. No workload has ids above 2^63-1.
+func ids(tokens []lmcache.Token) []int64 {
+	out := make([]int64, len(tokens))
+	for i, t := range tokens {
+		out[i], _ = t.Int64()
+	}
+	return out
+}
+
+func (w *Worker) tokens(chunks int) int64 { return int64(chunks) * int64(w.opts.ChunkSize) }
+
+// compress removes the leading chunks that are held, and puts them back in another form.
+func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int, lmcache.Message) {
+	if tokens == nil {
+		return 0, &lmcache.ErrorMsg{Error: "Worker error: "} // a failed assertion
+	}
+	if method != "cachegen" {
+		return 0, nil
+	}
+	keys := w.Chunks(ids(*tokens))
+	n := w.store.prefix(location, keys, false)
+	w.store.replace(location, keys[:n])
+	return n, nil
+}
+
+// move copies the leading chunks that are held to another worker, which admits them, and
+// removes them here unless it is a copy.
+func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
+	switch {
+	case m.NewPosition[1] != LocalCPU:
+		return &lmcache.ErrorMsg{Error: "Worker error: Only support moving to cpu for now."}
+	case m.Tokens == nil:
+		return &lmcache.ErrorMsg{Error: "Worker error: "}
+	case w.opts.Peers == nil:
+		return &lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}
+	}
+	keys := w.Chunks(ids(*m.Tokens))
+	keys = keys[:w.store.prefix(m.OldPosition, keys, false)]
+	if len(keys) == 0 {
+		return &lmcache.MoveWorkerRetMsg{}
+	}
+	target := w.opts.Peers.find(m.NewPosition[0])
+	if target == nil {
+		return &lmcache.ErrorMsg{Error: fmt.Sprintf("Worker error: no peer at %s", m.NewPosition[0])}
+	}
+	n := target.store.put(LocalCPU, keys)
+	if m.Copy == nil || !*m.Copy {
+		w.store.remove(m.OldPosition, keys[:n])
+	}
+	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(n)}
+}
+
+// Peers are workers that can reach each other. The zero value has none.
+// Concurrency: any goroutine.
+type Peers struct {
+	mu    sync.Mutex
+	byURL map[string]*Worker
+}
+
+func (p *Peers) join(url string, w *Worker) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.byURL == nil {
+		p.byURL = make(map[string]*Worker)
+	}
+	p.byURL[url] = w
+}
+
+func (p *Peers) leave(url string, w *Worker) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.byURL[url] == w {
+		delete(p.byURL, url)
+	}
+}
+
+func (p *Peers) find(url string) *Worker {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.byURL[url]
+}

@@ -1,0 +1,211 @@
+package e2e
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/lmcache"
+)
+
+const (
+	crashChunk = 16 // tokens in a chunk: short prompts
+	keptChunks = 3  // chunks of a prompt that is looked up
+)
+
+// keptPrompt is a prompt whose chunks every rank of an instance holds and never evicts.
+type keptPrompt struct {
+	instance string
+	tokens   []int64
+}
+
+// sentCommand is a command, which is sent until there is an answer, and that answer.
+type sentCommand struct {
+	id, path string
+	body     map[string]any
+	worker   string // the one worker that may get it
+
+	status int    // 0: no answer came
+	state  string // the event's, as the answer tells it
+	tokens int64
+
+	began time.Time
+	call  int64 // began, in the history
+	took  time.Duration
+}
+
+// registered is a worker that got its RegisterRetMsg.
+type registered struct {
+	instance string
+	port     int
+}
+
+// holdPort keeps the port of a worker that has ended for the rest of the test, and reports
+// whether it could. Otherwise the system may give it to another worker, and an address belongs
+// to whoever registers it last.
+func holdPort(t *testing.T, host string, port int) bool {
+	return nil == Poll(time.Second, func() error { // libzmq closes it a moment later
+		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
+		if err == nil {
+			t.Cleanup(func() { l.Close() })
+		}
+		return err
+	})
+}
+
+// syncsOf returns how many full syncs workers have run.
+func syncsOf(workers []*simworker.Worker) (n uint64) {
+	for _, w := range workers {
+		n += w.Stats().Syncs
+	}
+	return n
+}
+
+func randomKeys(rng *rand.Rand, n int) []lmcache.Key {
+	keys := make([]lmcache.Key, n)
+	for i := range keys {
+		keys[i] = lmcache.Key(rng.Uint64())
+	}
+	return keys
+}
+
+func randomTokens(rng *rand.Rand, chunks int) []int64 {
+	tokens := make([]int64, chunks*crashChunk)
+	for i := range tokens {
+		tokens[i] = rng.Int64N(128_000)
+	}
+	return tokens
+}
+
+// tick waits briefly and reports whether ctx is still active.
+func tick(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// drawCommand returns a random clear, pin or move, the n-th of its sender, to one of three
+// workers.
+func drawCommand(rng *rand.Rand, to *simworker.Fleet, id string, n int) *sentCommand {
+	at := rng.IntN(3)
+	from := to.Worker(at, 0)
+	tokens := randomTokens(rng, 2)
+	from.Store(tokens)
+	s := &sentCommand{id: id, worker: from.String()}
+	switch rng.IntN(3) {
+	case 0:
+		s.path, s.body = "/clear", map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU}
+	case 1:
+		s.path, s.body = "/pin",
+			map[string]any{"instance_id": from.Instance(), "location": simworker.LocalCPU, "tokens": tokens}
+	default:
+		s.path, s.body = "/move", map[string]any{"old_position": []string{from.Instance(), simworker.LocalCPU},
+			"new_position": []string{to.Worker((at+1+rng.IntN(2))%3, 0).Instance(), simworker.LocalCPU},
+			"tokens":       tokens, "copy": n%2 == 0}
+	}
+	s.body["event_id"] = id
+	return s
+}
+
+// shown compares how many chunks a worker holds with how many the replica shows. Where
+// events were lost, a full sync repairs that, but only in the one location that has syncs, and
+// only what had happened when it listed the chunks.
+func shown(w *simworker.Worker, view workerView) error {
+	for _, location := range w.Locations() {
+		keys, gaps, lossy := view.at(location)
+		held := len(w.Holds(location))
+		switch {
+		case gaps == 0 && keys == held:
+		case gaps > 0 && location != simworker.LocalCPU:
+		case gaps > 0 && (keys == held || w.Outdated()) && !lossy && view.SyncState == "completed" && !w.Frozen():
+		default:
+			return fmt.Errorf("worker %s holds %d chunks in %s, the replica shows %d (gaps %d, lossy %v, sync %s)",
+				w, held, location, keys, gaps, lossy, view.SyncState)
+		}
+	}
+	return nil
+}
+
+// sayMore lets workers store one more chunk in each location, so that a loss at the end of
+// a stream becomes visible as a gap.
+func sayMore(t *testing.T, workers []*simworker.Worker, rng *rand.Rand) {
+	t.Helper()
+	for _, w := range workers {
+		for _, location := range w.Locations() {
+			storeOne(t, w, location, rng)
+		}
+	}
+}
+
+func storeOne(t *testing.T, w *simworker.Worker, location string, rng *rand.Rand) {
+	t.Helper()
+	Eventually(t, readyLimit, "one more chunk on "+w.String(), func() error {
+		if w.StoreKeys(location, randomKeys(rng, 1)) == 0 {
+			return errors.New("the worker is frozen by a full sync")
+		}
+		return nil
+	})
+}
+
+// awaitHeartbeats waits until every worker has had two more heartbeats answered.
+func awaitHeartbeats(t *testing.T, workers []*simworker.Worker) {
+	t.Helper()
+	before := map[string]uint64{}
+	for _, w := range workers {
+		before[w.String()] = w.Stats().Heartbeats
+	}
+	Eventually(t, readyLimit, "heartbeats", func() error {
+		for _, w := range workers {
+			if n := w.Stats().Heartbeats; n < before[w.String()]+2 {
+				return fmt.Errorf("worker %s had %d answered, %d before", w, n, before[w.String()])
+			}
+		}
+		return nil
+	})
+}
+
+// countDeliveries counts how often each command reached a worker, by worker event id.
+func countDeliveries(to []*simworker.Worker) map[string]int {
+	got := map[string]int{}
+	for _, w := range to {
+		for _, c := range w.Received() {
+			switch m := c.Message.(type) {
+			case *lmcache.ClearWorkerMsg:
+				got[m.WorkerEventID]++
+			case *lmcache.PinWorkerMsg:
+				got[m.WorkerEventID]++
+			case *lmcache.MoveWorkerMsg:
+				got[moveKey(m.Tokens)]++
+			}
+		}
+	}
+	return got
+}
+
+// moveKey identifies a move by its tokens, which are different for each, because the worker
+// event id of a move does not contain the event's id.
+func moveKey(tokens *[]lmcache.Token) string {
+	if tokens == nil {
+		return "move of nothing"
+	}
+	return fmt.Sprint("move ", *tokens)
+}
+
+// delivered returns how often a command reached its worker.
+func (s *sentCommand) delivered(got map[string]int) int {
+	if s.path == "/move" {
+		tokens := lmcache.TokensOf(s.body["tokens"].([]int64)...)
+		return got[moveKey(&tokens)]
+	}
+	return got["Worker"+s.worker[strings.LastIndexByte(s.worker, '/')+1:]+s.id]
+}

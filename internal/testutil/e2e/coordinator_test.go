@@ -1,0 +1,219 @@
+package e2e
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math/rand/v2"
+	"net/http"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+)
+
+// ask sends a request as LMCache's MP servers do: to one address, without following redirects.
+func ask(t *testing.T, method, url, body string) (status int, answer string) {
+	t.Helper()
+	req, err := http.NewRequest(method, url, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := (&http.Client{Timeout: answerLimit}).Do(req)
+	if err != nil {
+		return 0, err.Error()
+	}
+	defer resp.Body.Close()
+	b, err := io.ReadAll(resp.Body)
+	if err != nil {
+		return 0, err.Error()
+	}
+	return resp.StatusCode, string(b)
+}
+
+// registerMP registers an MP server, of which nothing listens, at a coordinator's address.
+func registerMP(t *testing.T, url, id string) {
+	t.Helper()
+	body := mpRegistration(id, FreePorts(t, 1))
+	Eventually(t, formLimit, "registration of "+id, func() error {
+		status, answer := ask(t, http.MethodPost, url+"/instances", body)
+		if status != http.StatusOK {
+			return fmt.Errorf("answer %d %s", status, answer)
+		}
+		return nil
+	})
+}
+
+// mpRegistration gives each server an address of its own: the next one there would end it.
+func mpRegistration(id string, port int) string {
+	at := crc32.ChecksumIEEE([]byte(id))
+	return fmt.Sprintf(`{"instance_id":%q,"ip":"127.%d.%d.%d","http_port":%d}`, id, at>>16&255, at>>8&255, at&255, port)
+}
+
+// listed returns the ids in GET /instances.
+func listed(t *testing.T, url string) (ids []string) {
+	t.Helper()
+	status, answer := ask(t, http.MethodGet, url+"/instances", "")
+	var list struct {
+		Instances []struct {
+			ID string `json:"instance_id"`
+		}
+	}
+	if err := json.Unmarshal([]byte(answer), &list); err != nil || status != http.StatusOK {
+		t.Fatalf("GET %s/instances: %d %s", url, status, answer)
+	}
+	for _, i := range list.Instances {
+		ids = append(ids, i.ID)
+	}
+	return ids
+}
+
+func awaitListed(t *testing.T, url string, want ...string) {
+	t.Helper()
+	Eventually(t, formLimit, "the list of servers", func() error {
+		if got := listed(t, url); !slices.Equal(got, want) {
+			return fmt.Errorf("%v, want %v", got, want)
+		}
+		return nil
+	})
+}
+
+// Servers stay registered when the leader is killed, the chunk size is confirmed all the time
+// by every replica that is left, and a server that is silent expires.
+func TestCoordinator_LeaderIsKilled(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 3,
+		ClusterOptions{Coordinator: true, Args: []string{"--instance-timeout", "15", "--health-check-interval", "1"}})
+	leader, others := c.Roles()
+	registerMP(t, leader.URL(""), "lives")
+	registerMP(t, others[0].URL(""), "dies")
+	const size = `{"chunk_size":256}`
+	if status, answer := ask(t, http.MethodPut, others[1].URL("/config/chunk-size"), size); status != http.StatusOK {
+		t.Fatalf("chunk size: %d %s", status, answer)
+	}
+	for _, r := range others {
+		awaitListed(t, r.URL(""), "lives", "dies")
+	}
+	leader.Kill()
+	killed := time.Now()
+	for _, r := range others {
+		if got := listed(t, r.URL("")); len(got) != 2 {
+			t.Errorf("right after the kill, %s lists %v", r.URL(""), got)
+		}
+	}
+	living, end := context.WithCancel(t.Context())
+	var forgotten atomic.Bool
+	var beats sync.WaitGroup
+	defer beats.Wait()
+	defer end()
+	beats.Go(func() {
+		for beat := 0; tick(living, 100*time.Millisecond); beat++ {
+			status, answer := ask(t, http.MethodPut, others[beat%2].URL("/instances/lives/heartbeat"), "")
+			if status == http.StatusNotFound && !forgotten.Load() {
+				t.Errorf("heartbeat: %s", answer)
+			}
+		}
+	})
+	for gone := false; !gone; {
+		for _, r := range others {
+			if status, answer := ask(t, http.MethodPut, r.URL("/config/chunk-size"), size); status != http.StatusOK {
+				t.Fatalf("%v after the kill, the chunk size is answered %d %s", time.Since(killed), status, answer)
+			}
+		}
+		gone = len(listed(t, others[0].URL(""))) == 1
+		if time.Since(killed) > formLimit {
+			t.Fatal("the silent server does not expire")
+		}
+		time.Sleep(100 * time.Millisecond)
+	}
+	for _, r := range others {
+		awaitListed(t, r.URL(""), "lives")
+	}
+	status, answer := ask(t, http.MethodPut, others[0].URL("/instances/dies/heartbeat"), "")
+	if status != http.StatusNotFound {
+		t.Errorf("heartbeat of the server that expired: %d %s", status, answer)
+	}
+	leader.Restart()
+	c.Converge()
+	for _, c := range [][2]string{
+		{"status", "MP servers: 1, chunk size 256"}, {"instances", "lives"}, {"digest", "DIGEST"},
+		{"forget lives", `"lives"`},
+	} {
+		forgotten.Store(strings.HasPrefix(c[0], "forget"))
+		verb := append(strings.Fields(c[0]), "--addr", others[0].URL(""))
+		Eventually(t, formLimit, c[0], func() error { // a busy machine may have no leader for a moment
+			if out, err := exec.Command(Binary(t), verb...).CombinedOutput(); !strings.Contains(string(out), c[1]) {
+				return fmt.Errorf("%v, %s", err, out)
+			}
+			return nil
+		})
+	}
+	awaitListed(t, others[1].URL(""))
+}
+
+// A coordinator that stood still does not take its own absence for that of the servers.
+func TestCoordinator_Paused(t *testing.T) {
+	t.Parallel()
+	r := Start(t,
+		Options{Coordinator: true, Args: []string{"--instance-timeout", "10", "--health-check-interval", "1"}})
+	registerMP(t, r.URL(""), "a")
+	r.Pause()
+	time.Sleep(12 * time.Second)
+	r.Resume()
+	r.AwaitReady()
+	time.Sleep(1500 * time.Millisecond) // a check
+	if got := listed(t, r.URL("")); len(got) != 1 {
+		t.Errorf("after the pause, %v are left", got)
+	}
+	awaitListed(t, r.URL(""))
+}
+
+// Replicas of one cluster may be started either way, and whoever leads does so for both.
+func TestCoordinator_BesideServe(t *testing.T) {
+	t.Parallel()
+	port := FreePorts(t, 1)
+	both := "http://" + addr(port)
+	first := Start(t,
+		Options{Args: []string{"--chunk-size", "16", "--hash", "builtin@0", "--coordinator-port", fmt.Sprint(port)}})
+	second := Start(t, Options{Coordinator: true, Args: []string{"--join", first.URL("")}})
+	third := Start(t, Options{Coordinator: true, Args: []string{"--join", second.URL("")}})
+	registerMP(t, both, "mp")
+	awaitListed(t, third.URL(""), "mp")
+
+	var s Status
+	Eventually(t, formLimit, "three voters", func() error {
+		_, answer := ask(t, http.MethodGet, second.URL("/admin/status"), "")
+		if err := json.Unmarshal([]byte(answer), &s); err != nil {
+			return err
+		}
+		if len(s.Nodes) != 3 || slices.ContainsFunc(s.Nodes, func(m StatusMember) bool { return !m.Voter }) {
+			return fmt.Errorf("%+v", s.Nodes)
+		}
+		return nil
+	})
+	Eventually(t, formLimit, "leadership of a coordinator", func() error {
+		status, answer := ask(t, http.MethodPost, first.URL("/admin/transfer"), fmt.Sprintf(`{"node_id":%q}`, s.NodeID))
+		if status != http.StatusOK {
+			return fmt.Errorf("%d %s", status, answer)
+		}
+		return nil
+	})
+	w := startWorker(t, first, simworker.Options{Instance: "engine"})
+	w.StoreKeys(simworker.LocalCPU, randomKeys(rand.New(rand.NewPCG(1, 1)), 100))
+	Eventually(t, formLimit, "a command through the coordinator that leads", func() error {
+		status, answer := ask(t, http.MethodPost, first.URL("/clear"),
+			`{"instance_id":"engine","location":"LocalCPUBackend"}`)
+		if status != http.StatusOK {
+			return fmt.Errorf("%d %s", status, answer)
+		}
+		return nil
+	})
+}

@@ -1,0 +1,189 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+)
+
+// Engines as they come and go: see docs/engines.md, "Engine liveness".
+
+// engine starts a simulated engine; the test ends it.
+func engine(t *testing.T, at *Replica, o simworker.Options) *simworker.Worker {
+	t.Helper()
+	o.Pull, o.Reply = at.PullAddr(), at.ReplyAddr()
+	w, err := simworker.New(o)
+	if err == nil {
+		err = w.Start(t.Context())
+	}
+	if err != nil {
+		t.Fatalf("engine %s: %v", o.Instance, err)
+	}
+	t.Cleanup(func() {
+		if err := w.Kill(); err != nil {
+			t.Error(err)
+		}
+	})
+	return w
+}
+
+func prompt(first int64) []int64 {
+	tokens := make([]int64, 256)
+	for i := range tokens {
+		tokens[i] = first + int64(i)
+	}
+	return tokens
+}
+
+// found waits until a lookup names these instances.
+func (c *client) found(t *testing.T, tokens []int64, want ...string) {
+	t.Helper()
+	Eventually(t, readyLimit, fmt.Sprintf("lookup of %d… names %q", tokens[0], want), func() error {
+		hits, err := c.lookup(tokens)
+		if got := slices.Sorted(maps.Keys(hits)); err == nil && !slices.Equal(got, want) {
+			err = fmt.Errorf("it names %q", got)
+		}
+		return err
+	})
+}
+
+// TestEngines_AddressTakenOver: an engine restarts under another name, as LMCache chooses by
+// default, and a command for the old one does not reach it.
+func TestEngines_AddressTakenOver(t *testing.T) {
+	t.Parallel()
+	r := Start(t, Options{})
+	c := newClient(t, r)
+	old := engine(t, r, simworker.Options{Instance: "old"})
+	old.Store(prompt(0))
+	c.found(t, prompt(0), "old")
+	if err := old.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	successor := engine(t, r, simworker.Options{Instance: "new", Port: old.Port()})
+	if hits, err := c.lookup(prompt(0)); err != nil || len(hits) > 0 {
+		t.Errorf("the lookup still names %v, %v", hits, err)
+	}
+	status, answer, err := c.post("/clear", map[string]string{"instance_id": "old", "location": simworker.LocalCPU})
+	if err != nil || status != http.StatusNotFound {
+		t.Errorf("clear of the old one: %d %s %v", status, answer, err)
+	}
+	if got := successor.Received(); len(got) > 0 {
+		t.Errorf("the new engine got a command for the old one: %+v", got)
+	}
+}
+
+// TestEngines_Unregistered: a controller that has lost its data, or from which an engine was
+// removed, finds what the engine stores from then on, and says that it must be restarted.
+func TestEngines_Unregistered(t *testing.T) {
+	t.Parallel()
+	r := Start(t, Options{})
+	c := newClient(t, r)
+	w := engine(t, r, simworker.Options{Instance: "engine-7"})
+	w.Store(prompt(0))
+	c.found(t, prompt(0), "engine-7")
+
+	r.Terminate()
+	if err := os.RemoveAll(r.DataDir); err != nil {
+		t.Fatal(err)
+	}
+	r.Restart()
+	for i, how := range []string{"the data is lost", "removed by a person"} {
+		tokens := prompt(int64(1000 * (i + 1)))
+		Eventually(t, readyLimit, how, func() error { // until its connection is back
+			w.Evict(simworker.LocalCPU, w.Chunks(tokens))
+			w.Store(tokens)
+			hits, err := c.lookup(tokens)
+			if err == nil && len(hits) == 0 {
+				err = fmt.Errorf("not found")
+			}
+			return err
+		})
+		if hits, err := c.lookup(prompt(0)); err != nil || len(hits) > 0 {
+			t.Errorf("%s: what it stored before is found: %v, %v", how, hits, err)
+		}
+		var list struct {
+			Instances []struct {
+				Workers []struct{ Unregistered bool }
+			}
+		}
+		if err := c.into("/instances", &list); err != nil || len(list.Instances) != 1 ||
+			!list.Instances[0].Workers[0].Unregistered {
+			t.Errorf("%s: %+v, %v; want one worker that is not registered", how, list, err)
+		}
+		body, _ := json.Marshal(map[string]any{"tokens": prompt(5000)})
+		if _, answer, err := c.do(http.MethodPost, "/diagnose", body); err != nil ||
+			!strings.Contains(string(answer), "worker_unregistered") || !strings.Contains(string(answer), "engine-7") {
+			t.Errorf("%s: the diagnosis does not name it: %s %v", how, answer, err)
+		}
+		status, answer, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"})
+		if err != nil || status != http.StatusOK {
+			t.Errorf("forget: %d %s %v", status, answer, err)
+		}
+	}
+	status, _, err := c.post("/admin/forget", map[string]string{"instance_id": "engine-7"})
+	if err != nil || status != http.StatusNotFound {
+		t.Errorf("forget again: %d %v, want 404", status, err)
+	}
+}
+
+// TestEngines_OneNameForTwo: two engines with one instance id are named to whoever looks, and
+// are not kept busy with full syncs.
+func TestEngines_OneNameForTwo(t *testing.T) {
+	t.Parallel()
+	r := Start(t, Options{})
+	c := newClient(t, r)
+	o := simworker.Options{Instance: "default", HeartbeatEvery: 500 * time.Millisecond,
+		Sync: simworker.SyncOptions{Delay: -1, Poll: 200 * time.Millisecond, Pause: -1}}
+	both := []*simworker.Worker{engine(t, r, o), engine(t, r, o)}
+	addresses := []string{fmt.Sprint("127.0.0.1:", both[0].Port()), fmt.Sprint("127.0.0.1:", both[1].Port())}
+	stores := int64(0)
+	store := func() {
+		for i, w := range both {
+			w.Store(prompt(1_000_000*int64(i) + 1000*stores))
+		}
+		stores++
+	}
+	Eventually(t, readyLimit, "a warning with both addresses", func() error {
+		store()
+		for line := range strings.Lines(r.Log()) {
+			if strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[0]) &&
+				strings.Contains(line, "port="+addresses[1][len("127.0.0.1:"):]) ||
+				strings.Contains(line, "[WARN]") && strings.Contains(line, addresses[1]) &&
+					strings.Contains(line, "port="+addresses[0][len("127.0.0.1:"):]) {
+				return nil
+			}
+		}
+		return fmt.Errorf("none yet")
+	})
+	asked, err := c.metric("kvctrl_ingest_syncs_asked_total")
+	if err != nil {
+		t.Fatal(err)
+	}
+	began := both[0].Stats().Heartbeats
+	Eventually(t, readyLimit, "both go on", func() error {
+		store()
+		if n := both[0].Stats().Heartbeats - began; n < 10 {
+			return fmt.Errorf("%d heartbeats", n)
+		}
+		return nil
+	})
+	if now, err := c.metric("kvctrl_ingest_syncs_asked_total"); err != nil || now != asked {
+		t.Errorf("%v full syncs were asked for, then %v, %v", asked, now, err)
+	}
+	if n, err := c.metric("kvctrl_registry_rival_workers"); err != nil || n != 1 {
+		t.Errorf("kvctrl_registry_rival_workers is %v, %v", n, err)
+	}
+	_, answer, err := c.do(http.MethodGet, "/controller/workers", nil)
+	if err != nil || !strings.Contains(string(answer), addresses[0]) &&
+		!strings.Contains(string(answer), addresses[1]) {
+		t.Errorf("the list of workers does not name the other one: %s %v", answer, err)
+	}
+}

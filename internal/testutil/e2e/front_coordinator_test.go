@@ -1,0 +1,190 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+)
+
+// startCoordinatorFront starts the proxy that is for MP servers alone, and returns its URL.
+func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
+	env := append(plainEnvironment(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
+	for i, r := range o.Replicas {
+		env = append(env, fmt.Sprintf("FRONT_REPLICA_%d=%s", i+1, r))
+	}
+	p, err := launch(HAProxy(t), []string{"-db", "-f", patientConfig(t, "haproxy-coordinator.cfg")}, env,
+		filepath.Join(t.TempDir(), "haproxy.log"), "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := p.killGroup(); err != nil {
+			t.Error(err)
+		}
+		<-p.done
+	})
+	return fmt.Sprintf("http://%s:%d", o.Host, port)
+}
+
+// serveAt answers at a port of all replicas' addresses.
+func serveAt(t *testing.T, o FrontOptions, port int, answer http.HandlerFunc) {
+	for _, host := range o.Replicas {
+		l, err := net.Listen("tcp", net.JoinHostPort(host, strconv.Itoa(port)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := httptest.NewUnstartedServer(answer)
+		s.Listener.Close()
+		s.Listener = l
+		s.Start()
+		t.Cleanup(s.Close)
+	}
+}
+
+// TestFront_QuestionsLeaveAFrozenReplica: with either proxy, a router's question at port 9300 is answered by another
+// replica, also if no check notices that the first one hangs.
+func TestFront_QuestionsLeaveAFrozenReplica(t *testing.T) {
+	t.Parallel()
+	for name, start := range map[string]func(t *testing.T, o FrontOptions) (url string){
+		"for MP servers": func(t *testing.T, o FrontOptions) string {
+			return startCoordinatorFront(t, o, o.Ports.peer)
+		},
+		"for both kinds": func(t *testing.T, o FrontOptions) string {
+			o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)}
+			f, _ := startFrontWith(t, o)
+			return "http://" + f.Addr(o.Ports.peer)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			o := FrontNetwork(t)
+			var frozen sync.Map // by path: the replica that was asked first
+			serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
+				me := r.Context().Value(http.LocalAddrContextKey).(net.Addr).String()
+				_, _ = io.Copy(io.Discard, r.Body) // after which the context ends with the connection
+				if first, _ := frozen.LoadOrStore(r.URL.Path, me); first == me && r.Method == http.MethodPost {
+					select {
+					case <-r.Context().Done():
+					case <-t.Context().Done():
+					}
+				}
+			})
+			front := start(t, o)
+			Eventually(t, readyLimit, "the proxy answers", func() error {
+				resp, err := http.Get(front + "/healthz")
+				if err == nil {
+					err = resp.Body.Close()
+				}
+				return err
+			})
+			client := http.Client{Timeout: time.Minute}
+			var all sync.WaitGroup
+			for _, path := range []string{
+				"/query", "/directory/match", "/directory/lookup", "/directory/blend-lookup",
+			} {
+				all.Go(func() {
+					resp, err := client.Post(front+path, "application/json", strings.NewReader("{}"))
+					if err != nil {
+						t.Errorf("%s: %v", path, err)
+					} else if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+						t.Errorf("%s: %s", path, resp.Status)
+					}
+				})
+			}
+			all.Wait()
+		})
+	}
+}
+
+// TestFront_SaysWhoAsks: two MP servers with one address are two machines if they ask from different ones, and one
+// replaces the other if not. So the proxy for both kinds of LMCache has to say who asks.
+func TestFront_SaysWhoAsks(t *testing.T) {
+	t.Parallel()
+	o := FrontNetwork(t)
+	o.Env = []string{"FRONT_COORDINATOR_PORT=" + strconv.Itoa(o.Ports.peer)} // stand-ins do not use it
+	serveAt(t, o, o.Ports.peer, func(w http.ResponseWriter, r *http.Request) {
+		fmt.Fprint(w, r.Header.Get("X-Forwarded-For"))
+	})
+	f, _ := startFrontWith(t, o)
+	Eventually(t, readyLimit, "a replica hears who asks", func() error {
+		status, who := ask(t, http.MethodGet, "http://"+f.Addr(o.Ports.peer)+"/instances", "")
+		if net.ParseIP(who) == nil {
+			return fmt.Errorf("%d, X-Forwarded-For: %q", status, who)
+		}
+		return nil
+	})
+}
+
+// TestFront_MPServers: MP servers that know only the proxy lose no event when replicas are
+// killed, and what they hold is found through it.
+func TestFront_MPServers(t *testing.T) {
+	t.Parallel()
+	o := FrontNetwork(t)
+	HAProxy(t)
+	c := StartCluster(t, 3, ClusterOptions{front: &o, Coordinator: true})
+	front := startCoordinatorFront(t, o, o.Ports.REST)
+	f, err := simserver.NewFleet(simserver.FleetOptions{Servers: 6, Seed: 1,
+		Server: simserver.Options{Coordinators: []string{front}, Ranks: 2, Capacity: 1000, Heartbeat: time.Second,
+			Flush: 100 * time.Millisecond, Patience: readyLimit}})
+	if err == nil {
+		err = f.Start(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	prompt := func(n int) (ids []int64) {
+		for i := range 512 {
+			ids = append(ids, int64(1000*n+i))
+		}
+		return ids
+	}
+	stored := 0
+	for _, r := range c.Replicas() {
+		r.Kill()
+		for began := time.Now(); time.Since(began) < 2*time.Second; time.Sleep(20 * time.Millisecond) {
+			f.Server(stored % 6).Serve(prompt(stored))
+			stored++
+		}
+		r.Restart()
+		c.Converge()
+	}
+	for n := range stored {
+		body, err := json.Marshal(map[string]any{"model_name": "sim", "world_size": 2, "token_ids": prompt(n)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		Eventually(t, readyLimit, "a prompt is found through the proxy", func() error {
+			status, answer := ask(t, http.MethodPost, front+"/directory/match", string(body))
+			var v struct {
+				Instances []struct {
+					ID     string `json:"instance_id"`
+					Tokens int
+				}
+			}
+			err := json.Unmarshal([]byte(answer), &v)
+			if err != nil || len(v.Instances) != 1 || v.Instances[0].ID != fmt.Sprint("mp-", n%6) ||
+				v.Instances[0].Tokens != 512 {
+				return fmt.Errorf("prompt %d of %d: %d %s, %w", n, stored, status, answer, err)
+			}
+			return nil
+		})
+	}
+	t.Logf("%d prompts, %+v", stored, f.Stats())
+	if err := f.Stop(); err != nil {
+		t.Error(err)
+	}
+	if st := f.Stats(); st.Lost > 0 || st.Registered != 6 {
+		t.Errorf("%+v", st)
+	}
+}

@@ -1,0 +1,735 @@
+package e2e
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/testutil/testcert"
+)
+
+// standIn replaces a replica behind the front: a REST server with configurable answers, and
+// worker ports that send the stand-in's name.
+type standIn struct {
+	t         testing.TB
+	name      string
+	host      string
+	ports     FrontPorts
+	notReady  atomic.Bool
+	frozen    atomic.Bool // takes connections and says nothing
+	dropping  atomic.Bool // closes the connection where an answer should be
+	listeners []net.Listener
+	starting  atomic.Bool // answers everything except checks with 503, like a replica that has just been started
+	tls       *tls.Config
+	serving   sync.WaitGroup
+	ended     context.Context // of stop
+	end       context.CancelFunc
+
+	mu    sync.Mutex
+	asked map[string]int // requests by path
+}
+
+// startStandIn listens on all ports of one replica.
+func startStandIn(t testing.TB, o FrontOptions, number int) *standIn {
+	t.Helper()
+	s := &standIn{t: t, name: fmt.Sprintf("kv-%d", number+1), host: o.Replicas[number], ports: o.Ports, tls: o.tls,
+		asked: map[string]int{}}
+	s.start()
+	t.Cleanup(s.stop)
+	return s
+}
+
+func (s *standIn) start() {
+	s.t.Helper()
+	s.ended, s.end = context.WithCancel(context.Background())
+	rest := s.listen(s.ports.REST)
+	if s.tls != nil {
+		rest = tls.NewListener(rest, s.tls)
+	}
+	server := &http.Server{Handler: s, ReadHeaderTimeout: 5 * time.Second, ErrorLog: log.New(io.Discard, "", 0)}
+	s.serving.Go(func() {
+		if err := server.Serve(rest); !errors.Is(err, http.ErrServerClosed) && s.ended.Err() == nil {
+			s.t.Errorf("stand-in %s: %v", s.name, err)
+		}
+	})
+	context.AfterFunc(s.ended, func() { server.Close() })
+	for _, port := range s.ports.Worker() {
+		l := s.listen(port)
+		s.serving.Go(func() { s.greet(l) })
+	}
+}
+
+func (s *standIn) listen(port int) net.Listener {
+	s.t.Helper()
+	l, err := net.Listen("tcp", net.JoinHostPort(s.host, strconv.Itoa(port)))
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	s.listeners = append(s.listeners, l)
+	return l
+}
+
+// greet sends this stand-in's name on every connection and keeps it open until stop.
+func (s *standIn) greet(l net.Listener) {
+	for {
+		conn, err := l.Accept()
+		if err != nil {
+			return
+		}
+		s.serving.Go(func() {
+			defer conn.Close()
+			stop := context.AfterFunc(s.ended, func() { conn.Close() })
+			defer stop()
+			fmt.Fprintln(conn, s.name)
+			_, _ = io.Copy(io.Discard, conn) // until either side ends
+		})
+	}
+}
+
+// stop closes everything, like the end of a process.
+func (s *standIn) stop() {
+	s.end()
+	for _, l := range s.listeners {
+		l.Close()
+	}
+	s.serving.Wait()
+	s.listeners = nil
+}
+
+func (s *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	if s.frozen.Load() {
+		select {
+		case <-r.Context().Done():
+		case <-s.ended.Done():
+		}
+		return
+	}
+	check := r.URL.Path == "/readyz" || r.URL.Path == "/healthz"
+	s.mu.Lock()
+	s.asked[r.URL.Path]++
+	s.mu.Unlock()
+	switch {
+	case r.URL.Path == "/readyz" && s.notReady.Load():
+		w.WriteHeader(http.StatusServiceUnavailable)
+	case !check && s.starting.Load():
+		w.WriteHeader(http.StatusServiceUnavailable)
+	case !check && s.dropping.Load():
+		s.reset(w)
+		return
+	case !check:
+		if _, err := io.Copy(io.Discard, r.Body); err != nil {
+			return
+		}
+	}
+	fmt.Fprint(w, s.name)
+}
+
+// reset closes a connection as the kernel does for a process that is killed before it has
+// read everything.
+func (s *standIn) reset(w http.ResponseWriter) {
+	conn, _, err := http.NewResponseController(w).Hijack()
+	if err != nil {
+		s.t.Errorf("stand-in %s: %v", s.name, err)
+		return
+	}
+	if err := conn.(*net.TCPConn).SetLinger(0); err != nil {
+		s.t.Errorf("stand-in %s: %v", s.name, err)
+	}
+	conn.Close()
+}
+
+func (s *standIn) count(path string) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.asked[path]
+}
+
+// startFront starts three stand-ins and a front that has found all of them.
+func startFront(t *testing.T) (*Front, []*standIn) {
+	t.Helper()
+	return startFrontWith(t, FrontNetwork(t))
+}
+
+func startFrontWith(t testing.TB, o FrontOptions) (*Front, []*standIn) {
+	t.Helper()
+	HAProxy(t)
+	var replicas []*standIn
+	for i := range o.Replicas {
+		replicas = append(replicas, startStandIn(t, o, i))
+	}
+	f := StartFront(t, o)
+	for _, r := range replicas {
+		f.AwaitState("replicas", r.name, "UP")
+		f.AwaitState("alive", r.name, "UP")
+	}
+	return f, replicas
+}
+
+// workerAt opens a connection to a worker port from one of the fleet's addresses and
+// returns the name of the replica that it reached. HAProxy closes a connection that it is
+// opening to a replica in the moment in which a check finds this dead; then it connects
+// again, as ZeroMQ does.
+func (f *Front) workerAt(t *testing.T, from string, port int) (net.Conn, string) {
+	t.Helper()
+	conn, who, err := f.dialWorker(from, port)
+	if err != nil {
+		conn, who, err = f.dialWorker(from, port)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	return conn, who
+}
+
+func (f *Front) dialWorker(from string, port int) (net.Conn, string, error) {
+	d := net.Dialer{Timeout: endLimit, LocalAddr: &net.TCPAddr{IP: net.ParseIP(from)}}
+	conn, err := d.Dial("tcp", f.Addr(port))
+	if err != nil {
+		return nil, "", err
+	}
+	who := make([]byte, len("kv-1\n"))
+	if err := conn.SetReadDeadline(time.Now().Add(endLimit)); err != nil {
+		return nil, "", errors.Join(err, conn.Close())
+	}
+	if _, err := io.ReadFull(conn, who); err != nil {
+		return nil, "", errors.Join(fmt.Errorf("worker at %s on port %d: %w", from, port, err), conn.Close())
+	}
+	return conn, strings.TrimSpace(string(who)), nil
+}
+
+// held reports whether a connection is still open: nothing arrives on it, not even its end.
+func held(conn net.Conn) error {
+	if err := conn.SetReadDeadline(time.Now().Add(20 * time.Millisecond)); err != nil {
+		return err
+	}
+	_, err := conn.Read(make([]byte, 1))
+	var timeout net.Error
+	if errors.As(err, &timeout) && timeout.Timeout() {
+		return nil
+	}
+	return fmt.Errorf("a connection that should be held: %v", err)
+}
+
+// awaitClosed waits until the other side has closed a connection.
+func awaitClosed(conn net.Conn) error {
+	if err := conn.SetReadDeadline(time.Now().Add(endLimit)); err != nil {
+		return err
+	}
+	n, err := conn.Read(make([]byte, 1))
+	var timeout net.Error
+	switch {
+	case n > 0:
+		return errors.New("something arrived on a connection that should be closed")
+	case errors.As(err, &timeout) && timeout.Timeout():
+		return fmt.Errorf("the connection is still open after %s", endLimit)
+	}
+	return nil
+}
+
+// fleetAddress returns the address of a worker's host. The addresses are adjacent, as in a
+// real rack.
+func (f *Front) fleetAddress(i int) string {
+	return f.Host[:strings.LastIndex(f.Host, ".")+1] + strconv.Itoa(20+i)
+}
+
+type frontAnswer struct {
+	status int
+	header http.Header
+	body   string
+}
+
+func (f *Front) ask(t *testing.T, method, path string) frontAnswer {
+	t.Helper()
+	var body io.Reader
+	if method == http.MethodPost {
+		body = strings.NewReader(`{"tokens": [1, 2, 3]}`)
+	}
+	req, err := http.NewRequestWithContext(t.Context(), method, f.URL(path), body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	resp, err := f.client.Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer resp.Body.Close()
+	b, err := io.ReadAll(resp.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return frontAnswer{resp.StatusCode, resp.Header, string(b)}
+}
+
+// TestFront_Config checks that haproxy accepts the file with every setting, without even a warning. Only
+// FRONT_RESOLVE=yes and a name server make it look names up while it runs:
+// otherwise, a name that is unknown at the start is an error.
+func TestFront_Config(t *testing.T) {
+	t.Parallel()
+	ca := testcert.New(t, "replicas")
+	own := pemOf(t, ca)
+	const unknown, wrong = "kv-1.invalid", "FRONT_RESOLVE has to be yes or no"
+	const atStart = "could not resolve address 'kv-1.invalid'"
+	for _, tt := range []struct {
+		env   []string
+		first string // replica, if not the usual
+		want  string // of what haproxy says; nothing if it accepts the file
+	}{
+		{nil, "", ""},
+		{[]string{"FRONT_USER=root", "FRONT_SOCKET=" + t.TempDir() + "/front.sock"}, "", ""},
+		{[]string{"FRONT_RESOLVE=yes"}, "", ""},
+		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_RESOLVE=yes"}, "", ""},
+		{[]string{"FRONT_COORDINATOR_PORT=9300", "FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own,
+			"FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
+		{[]string{"FRONT_TLS_CA=" + ca.File}, "", ""},
+		{[]string{"FRONT_TLS_CERT=" + own}, "", ""},
+		{[]string{"FRONT_TLS_CA=" + ca.File, "FRONT_TLS_CERT=" + own, "FRONT_TLS_CLIENT_CA=" + ca.File}, "", ""},
+
+		{nil, unknown, atStart},
+		{[]string{"FRONT_RESOLVE="}, unknown, atStart},
+		{[]string{"FRONT_RESOLVE=no"}, unknown, atStart},
+		{[]string{"FRONT_RESOLVE=", "FRONT_NAMESERVER="}, unknown, atStart},
+		{[]string{"FRONT_RESOLVE=yes"}, unknown, ""},
+		{[]string{"FRONT_RESOLVE=yes", "FRONT_NAMESERVER="}, unknown, ""},
+		{[]string{"FRONT_NAMESERVER=127.0.0.1:5353"}, unknown, ""},
+		{[]string{"FRONT_RESOLVE=false"}, unknown, wrong},
+	} {
+		f := &Front{FrontOptions: FrontNetwork(t)}
+		f.Env = tt.env
+		f.Replicas[0] = cmp.Or(tt.first, f.Replicas[0])
+		cmd := exec.Command(HAProxy(t), "-c", "-f", FrontConfig(t))
+		cmd.Env = f.environment()
+		out, err := cmd.CombinedOutput()
+		said := string(out)
+		if (err == nil) != (tt.want == "") || !strings.Contains(said, tt.want) ||
+			tt.first == "" && strings.Contains(said, "WARNING") {
+			t.Errorf("%q with %s: %v, want %q\n%s", tt.env, f.Replicas[0], err, tt.want, out)
+		}
+	}
+}
+
+// TestFront_OneWorkerOneReplica checks that all connections from a worker's host go to one
+// replica, and that adjacent hosts are spread over all three.
+func TestFront_OneWorkerOneReplica(t *testing.T) {
+	t.Parallel()
+	f, _ := startFront(t)
+	const hosts = 90
+	workers := map[string]int{}
+	for i := range hosts {
+		from := f.fleetAddress(i)
+		var first string
+		for _, port := range f.Ports.Worker() {
+			conn, who := f.workerAt(t, from, port)
+			conn.Close()
+			if first == "" {
+				first = who
+			}
+			if who != first {
+				t.Errorf("worker at %s: port %d reaches %s, an earlier one %s", from, port, who, first)
+			}
+		}
+		workers[first]++
+	}
+	t.Logf("%d hosts with neighbouring addresses: %v", hosts, workers)
+	for _, name := range []string{"kv-1", "kv-2", "kv-3"} {
+		if workers[name] < hosts/9 {
+			t.Errorf("%s has %d of %d hosts: badly spread: %v", name, workers[name], hosts, workers)
+		}
+	}
+}
+
+// TestFront_FrozenReplicaLosesItsWorkers checks that a frozen replica's connections are
+// closed and those of the others are not, and that only its workers get another replica.
+func TestFront_FrozenReplicaLosesItsWorkers(t *testing.T) {
+	t.Parallel()
+	o := FrontNetwork(t)
+	o.Strict = true
+	f, replicas := startFrontWith(t, o)
+	frozen := replicas[1]
+	conns, at := map[string]net.Conn{}, map[string]string{}
+	for i := range 40 {
+		from := f.fleetAddress(i)
+		conns[from], at[from] = f.workerAt(t, from, f.Ports.Pull)
+	}
+	frozen.frozen.Store(true)
+	// No check has noticed yet. If the frozen replica receives a lookup, it is sent again
+	// to another one in time.
+	f.awaitAlive(t, http.StatusOK)
+	for range len(replicas) {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+			t.Errorf("lookup while %s freezes: %d from %q", frozen.name, a.status, a.body)
+		}
+	}
+	moved := 0
+	for from, conn := range conns {
+		if at[from] != frozen.name {
+			continue
+		}
+		moved++
+		if err := awaitClosed(conn); err != nil {
+			t.Fatalf("worker at %s on the frozen replica: %v", from, err)
+		}
+	}
+	if moved == 0 {
+		t.Fatal("no worker was on the frozen replica")
+	}
+	f.AwaitState("workers", frozen.name, "DOWN")
+	for from, conn := range conns {
+		_, who := f.workerAt(t, from, f.Ports.Pull)
+		if at[from] == frozen.name {
+			if who == frozen.name {
+				t.Errorf("worker at %s reaches the frozen replica", from)
+			}
+			continue
+		}
+		if err := held(conn); err != nil {
+			t.Errorf("worker at %s on %s: %v", from, at[from], err)
+		}
+		if who != at[from] {
+			t.Errorf("worker at %s reached %s and now reaches %s, although its replica is well", from, at[from], who)
+		}
+	}
+	for range 6 {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == frozen.name {
+			t.Errorf("lookup: %d from %q", a.status, a.body)
+		}
+	}
+	frozen.frozen.Store(false)
+	f.AwaitState("workers", frozen.name, "UP")
+}
+
+// TestFront_ReplicaThatIsNotReady checks that such a replica keeps its workers and gets no
+// new ones: an election is no reason to close connections.
+func TestFront_ReplicaThatIsNotReady(t *testing.T) {
+	t.Parallel()
+	f, replicas := startFront(t)
+	from := f.fleetAddress(0)
+	conn, at := f.workerAt(t, from, f.Ports.Reply)
+	for _, r := range replicas {
+		r.notReady.Store(r.name == at)
+	}
+	f.AwaitState("workers", at, "NOLB")
+	f.AwaitState("replicas", at, "NOLB")
+	if err := held(conn); err != nil {
+		t.Error(err)
+	}
+	if _, who := f.workerAt(t, from, f.Ports.Reply); who == at {
+		t.Errorf("a new connection reaches %s, which is not ready", who)
+	}
+	for range 6 {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+			t.Errorf("lookup while %s is not ready: %d from %q", at, a.status, a.body)
+		}
+	}
+
+	f.withNobodyReady(t, replicas)
+	if err := held(conn); err != nil {
+		t.Error(err)
+	}
+
+	// If a replica dies meanwhile, the remaining ones answer.
+	dead := replicas[2]
+	dead.stop()
+	f.AwaitState("alive", dead.name, "DOWN")
+	for range 6 {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == dead.name {
+			t.Errorf("lookup with one dead and nobody ready: %d from %q", a.status, a.body)
+		}
+	}
+}
+
+// withNobodyReady checks that if no replica is ready, all live ones answer, and a worker still has
+// a single one.
+func (f *Front) withNobodyReady(t *testing.T, replicas []*standIn) {
+	t.Helper()
+	for _, r := range replicas {
+		r.notReady.Store(true)
+	}
+	for _, r := range replicas {
+		f.AwaitState("workers", r.name, "NOLB")
+		f.AwaitState("replicas", r.name, "NOLB")
+	}
+	answered := map[string]bool{}
+	for range 9 {
+		a := f.ask(t, http.MethodPost, "/lookup")
+		if a.status != http.StatusOK {
+			t.Fatalf("lookup while nobody is ready: %d %s", a.status, a.body)
+		}
+		answered[a.body] = true
+	}
+	if len(answered) != len(replicas) {
+		t.Errorf("lookups while nobody is ready are answered by %v, want all three", answered)
+	}
+	reached := map[string]bool{}
+	for _, port := range f.Ports.Worker() {
+		_, who := f.workerAt(t, f.fleetAddress(0), port)
+		reached[who] = true
+	}
+	if len(reached) != 1 {
+		t.Errorf("while nobody is ready, a worker's connections reach %v", reached)
+	}
+}
+
+// TestFront_DeadReplica checks that other replicas take over its workers and clients
+// immediately, before any health check has noticed.
+func TestFront_DeadReplica(t *testing.T) {
+	t.Parallel()
+	f, replicas := startFront(t)
+	from := f.fleetAddress(3)
+	conn, at := f.workerAt(t, from, f.Ports.Heartbeat)
+	var dead *standIn
+	for _, r := range replicas {
+		if r.name == at {
+			dead = r
+		}
+	}
+	dead.stop()
+	if err := awaitClosed(conn); err != nil {
+		t.Error(err)
+	}
+	if _, who := f.workerAt(t, from, f.Ports.Heartbeat); who == at {
+		t.Errorf("reached %s, which is dead", who)
+	}
+	for range 9 {
+		if a := f.ask(t, http.MethodPost, "/pin"); a.status != http.StatusOK || a.body == at {
+			t.Errorf("command after the death of %s: %d from %q", at, a.status, a.body)
+		}
+	}
+	f.AwaitState("replicas", at, "DOWN")
+	dead.start()
+	f.AwaitState("replicas", at, "UP")
+	f.AwaitState("workers", at, "UP")
+	if _, who := f.workerAt(t, from, f.Ports.Heartbeat); who != at {
+		t.Errorf("reached %s, want %s, which is back", who, at)
+	}
+}
+
+// TestFront_RepeatsReadsOnly checks that only reads are sent again if a connection breaks before the
+// answer, whatever the size of the request and whether or not it is the first on the client's
+// connection, or if a replica has just been started and no check has noticed.
+func TestFront_RepeatsReadsOnly(t *testing.T) {
+	t.Parallel()
+	f, replicas := startFront(t)
+	breaking := replicas[0]
+	for _, failing := range []struct {
+		as      *atomic.Bool
+		command int // the answer to a command that goes there
+	}{{&breaking.starting, http.StatusServiceUnavailable}, {&breaking.dropping, http.StatusBadGateway}} {
+		failing.as.Store(true)
+		for _, read := range []struct{ method, path string }{
+			{"POST", "/lookup"}, {"POST", "/query"}, {"POST", "/query_instance"}, {"POST", "/query_worker_info"},
+			{"POST", "/check_finish"}, {"POST", "/diagnose"}, {"GET", "/instances"}, {"GET", "/events/Pin1"},
+		} {
+			before := breaking.count(read.path)
+			for range replicas { // one of three goes to the replica that fails
+				if a := f.ask(t, read.method, read.path); a.status != http.StatusOK || a.body == breaking.name {
+					t.Errorf("%s %s: %d %s", read.method, read.path, a.status, a.body)
+				}
+			}
+			if breaking.count(read.path) == before {
+				t.Errorf("%s %s never reached the replica that fails: nothing was tested", read.method, read.path)
+			}
+		}
+		sent := func() int {
+			return replicas[0].count("/move") + replicas[1].count("/move") + replicas[2].count("/move")
+		}
+		before, lost := sent(), 0
+		for range replicas {
+			a := f.ask(t, http.MethodPost, "/move")
+			if a.status == failing.command {
+				lost++
+			} else if a.status != http.StatusOK {
+				t.Errorf("move: %d %s", a.status, a.body)
+			}
+			if a.status == http.StatusBadGateway {
+				wantDetail(t, a, "replica_lost")
+			}
+		}
+		if n := sent() - before; lost != 1 || n != len(replicas) {
+			t.Errorf("%d commands, of which %d were lost, were sent %d times: want 1 lost, and each sent once",
+				len(replicas), lost, n)
+		}
+		failing.as.Store(false)
+	}
+
+	keeping := &http.Transport{}
+	defer keeping.CloseIdleConnections()
+	f.client = &http.Client{Timeout: answerLimit, Transport: keeping}
+	for _, size := range []int{100, 5000, 50_000} {
+		before := breaking.count("/lookup")
+		for i := range 30 {
+			breaking.dropping.Store(i%10 >= 4) // sessions have connections of their own to it
+			resp, err := f.client.Post(f.URL("/lookup"), "application/json",
+				strings.NewReader(strings.Repeat("x", size)))
+			if err != nil {
+				t.Fatalf("lookup %d of %d bytes: %v", i, size, err)
+			}
+			if _, err := io.Copy(io.Discard, resp.Body); err != nil || resp.StatusCode != http.StatusOK {
+				t.Errorf("lookup %d of %d bytes: %d, %v", i, size, resp.StatusCode, err)
+			}
+			resp.Body.Close()
+		}
+		if breaking.count("/lookup") == before {
+			t.Errorf("no lookup of %d bytes reached the replica that breaks: nothing was tested", size)
+		}
+	}
+}
+
+// TestFront_NoReplica checks that the answer is JSON with an explanation and a time for the
+// next attempt.
+func TestFront_NoReplica(t *testing.T) {
+	t.Parallel()
+	wantNoReplica(t, StartFront(t, FrontNetwork(t)))
+}
+
+func wantNoReplica(t *testing.T, f *Front) {
+	t.Helper()
+	defer f.awaitAlive(t, http.StatusServiceUnavailable)
+	Eventually(t, readyLimit, "the front knows that there is no replica", func() error {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusServiceUnavailable {
+			return fmt.Errorf("%d %s", a.status, a.body)
+		}
+		return nil
+	})
+	a := f.ask(t, http.MethodPost, "/lookup")
+	wantDetail(t, a, "no_replica")
+	if a.header.Get("Retry-After") == "" {
+		t.Error("no Retry-After")
+	}
+}
+
+// awaitAlive waits until the health check of the front's container gets a status.
+func (f *Front) awaitAlive(t *testing.T, want int) {
+	t.Helper()
+	Eventually(t, readyLimit, fmt.Sprintf("the front's own health is %d", want), func() error {
+		resp, err := f.client.Get("http://" + f.Addr(f.Ports.Stats) + "/alive")
+		if err != nil {
+			return err
+		}
+		resp.Body.Close()
+		if resp.StatusCode != want {
+			return fmt.Errorf("it is %d", resp.StatusCode)
+		}
+		return nil
+	})
+}
+
+// wantDetail checks detail, which LMCache's clients read, and code, which ours do.
+func wantDetail(t *testing.T, a frontAnswer, code string) {
+	t.Helper()
+	var words struct{ Detail, Code string }
+	err := json.Unmarshal([]byte(a.body), &words)
+	if err != nil || words.Code != code || words.Detail == "" || a.header.Get("Content-Type") != "application/json" {
+		t.Errorf("answer %d %q of type %q: want JSON with detail and code %q (%v)", a.status, a.body,
+			a.header.Get("Content-Type"), code, err)
+	}
+}
+
+// TestFront_Maintenance follows the instructions in docs/proxy.md for a replica that is
+// cut off from the others or will be rebooted. One replica has a name that only this host knows,
+// from /etc/hosts: HAProxy's own resolver would ask name servers only, and take the replica out
+// after half a minute, so it must not be in use.
+func TestFront_Maintenance(t *testing.T) {
+	t.Parallel()
+	o := FrontNetwork(t)
+	socket := filepath.Join(t.TempDir(), "front.sock")
+	o.Replicas[0] = "localhost"
+	o.Env = []string{"FRONT_SOCKET=" + socket}
+	f, replicas := startFrontWith(t, o)
+	from := f.fleetAddress(0)
+	conn, at := f.workerAt(t, from, f.Ports.Pull)
+
+	say := func(words string) string {
+		t.Helper()
+		c, err := net.Dial("unix", socket)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		fmt.Fprintln(c, words)
+		out, err := io.ReadAll(c)
+		if err != nil {
+			t.Fatalf("%s: %v", words, err)
+		}
+		return strings.TrimSpace(string(out))
+	}
+	command := func(words string) {
+		t.Helper()
+		if out := say(words); out != "" {
+			t.Fatalf("%s: %q", words, out)
+		}
+	}
+	out := say("show servers state replicas; show resolvers")
+	if !strings.Contains(out, " localhost ") || strings.Contains(out, "section names") {
+		t.Errorf("want localhost among the servers, and no names that are looked up at run time: %s", out)
+	}
+	command("set server replicas/" + at + " state drain")
+	f.AwaitState("workers", at, "DRAIN")
+	if err := held(conn); err != nil {
+		t.Errorf("drain: %v", err)
+	}
+	if _, who := f.workerAt(t, from, f.Ports.Pull); who == at {
+		t.Errorf("a new connection reaches %s, which is drained", who)
+	}
+	command("set server replicas/" + at + " state maint")
+	f.AwaitState("workers", at, "MAINT")
+	if err := awaitClosed(conn); err != nil {
+		t.Errorf("maintenance: %v", err)
+	}
+	for range len(replicas) {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK || a.body == at {
+			t.Errorf("lookup during the maintenance of %s: %d from %q", at, a.status, a.body)
+		}
+	}
+	command("set server replicas/" + at + " state ready")
+	f.AwaitState("workers", at, "UP")
+	if _, who := f.workerAt(t, from, f.Ports.Pull); who != at {
+		t.Errorf("reached %s, want %s, which is back", who, at)
+	}
+}
+
+// TestFront_Reload checks that the old process ends soon after a reload. It makes no more
+// checks, so its workers would stay on a replica that freezes.
+func TestFront_Reload(t *testing.T) {
+	t.Parallel()
+	o := FrontNetwork(t)
+	o.Master = true
+	f, replicas := startFrontWith(t, o)
+	from := f.fleetAddress(0)
+	conn, at := f.workerAt(t, from, f.Ports.Pull)
+
+	// A master that has just started its first process may miss the signal.
+	Eventually(t, readyLimit, "the master reloads", func() error {
+		if strings.Contains(f.Log(), "Reloading HAProxy") {
+			return nil
+		}
+		return errors.Join(errors.New("not yet"), f.proc.signal(syscall.SIGUSR2))
+	})
+	if err := awaitClosed(conn); err != nil {
+		t.Errorf("a worker that was connected before the reload: %v", err)
+	}
+	if _, who := f.workerAt(t, from, f.Ports.Pull); who != at {
+		t.Errorf("after the reload, the worker reaches %s instead of %s", who, at)
+	}
+	for range replicas {
+		if a := f.ask(t, http.MethodPost, "/lookup"); a.status != http.StatusOK {
+			t.Errorf("lookup after the reload: %d %s", a.status, a.body)
+		}
+	}
+}

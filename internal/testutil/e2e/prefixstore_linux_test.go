@@ -1,0 +1,386 @@
+package e2e
+
+import (
+	"container/heap"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"io/fs"
+	"math"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/pebbe/zmq4"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+)
+
+var fleetChunks = flag.Int("fleet-chunks", 256_000, "chunks that the fleet of BenchmarkFleetAtRealSize caches")
+
+const (
+	tokensPerChunk = 256
+	systemChunks   = 2 // the system prompt, with which every conversation begins
+)
+
+// conversation is a prompt that grows with each turn.
+type conversation struct {
+	id     uint64
+	server int
+	chunks int     // without the system prompt
+	due    float64 // simulated second of the next turn
+	gone   bool    // evicted
+}
+
+func (c *conversation) prompt() []int64 {
+	ids := make([]int64, (systemChunks+c.chunks)*tokensPerChunk)
+	random := rand.NewPCG(0, 0)
+	for i := range ids {
+		if i == systemChunks*tokensPerChunk {
+			random.Seed(c.id, 1)
+		}
+		ids[i] = 70_000 + int64(random.Uint64()%58_000)
+	}
+	return ids
+}
+
+// nextTurns is a heap of conversations by the time of their next turn.
+type nextTurns []*conversation
+
+func (h nextTurns) Len() int           { return len(h) }
+func (h nextTurns) Less(i, j int) bool { return h[i].due < h[j].due }
+func (h nextTurns) Swap(i, j int)      { h[i], h[j] = h[j], h[i] }
+func (h *nextTurns) Push(c any)        { *h = append(*h, c.(*conversation)) }
+
+func (h *nextTurns) Pop() any {
+	last := (*h)[len(*h)-1]
+	*h = (*h)[:len(*h)-1]
+	return last
+}
+
+// chatFleet is a fleet of simulated MP servers that serve interleaved conversations.
+type chatFleet struct {
+	*simserver.Fleet
+	t       testing.TB
+	cached  [][]*conversation // by server, oldest first
+	chunks  []int             // by server
+	reports *Replica
+}
+
+func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
+	fleet, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Server: simserver.Options{
+		Coordinators: []string{reports.URL("")}, MemoryOnly: true, LocalLookups: true, PeerDiscovery: -1,
+		Heartbeat: time.Second, Flush: 100 * time.Millisecond, Patience: readyLimit,
+		Capacity: 1 << 24, // The test evicts, so that the other servers have room for a drain.
+	}})
+	if err == nil {
+		err = fleet.Start(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = fleet.Stop() }) // The replicas may be gone by then.
+	return &chatFleet{Fleet: fleet, t: t, reports: reports,
+		cached: make([][]*conversation, servers), chunks: make([]int, servers)}
+}
+
+// chat serves conversations until a third of all chunks has been evicted again. The fleet then caches about capacity
+// chunks. Servers send their events after every reportEvery new chunks.
+func (f *chatFleet) chat(capacity, reportEvery int) {
+	random, servers := rand.New(rand.NewPCG(1, 2)), len(f.cached)
+	var waiting nextTurns
+	now, unreported := 0.0, 0
+	for stored := 0; stored < capacity*3/2; {
+		c, more := &conversation{id: random.Uint64(), server: random.IntN(servers)}, 2+random.IntN(19)
+		if len(waiting) > 0 && waiting[0].due <= now {
+			c, more = heap.Pop(&waiting).(*conversation), 1+random.IntN(3)
+		} else {
+			f.cached[c.server] = append(f.cached[c.server], c)
+		}
+		if c.gone {
+			continue
+		}
+		c.chunks += more
+		f.chunks[c.server] += more
+		f.Server(c.server).Serve(c.prompt())
+		f.evict(c.server, capacity/servers)
+
+		stored += more
+		now += float64(more) / float64(8*servers) // Each server computes 2,000 tokens per second.
+		if random.Float64() < 0.8 {
+			c.due = now + math.Exp(4.1+1.5*random.NormFloat64())
+			heap.Push(&waiting, c)
+		}
+		if unreported += more; unreported >= reportEvery {
+			f.report()
+			unreported = 0
+		}
+	}
+	f.report()
+}
+
+func (f *chatFleet) evict(server, capacity int) {
+	for f.chunks[server] > capacity {
+		oldest := f.cached[server][0]
+		f.cached[server] = f.cached[server][1:]
+		oldest.gone = true
+		f.chunks[server] -= oldest.chunks
+		f.Server(server).Evict(oldest.prompt())
+		f.Server(server).Serve(new(conversation).prompt()) // The system prompt is too hot to be evicted.
+	}
+}
+
+func (f *chatFleet) report() {
+	for i := range f.cached {
+		f.Server(i).Report(f.t.Context())
+	}
+}
+
+// drain drains a server, and returns the share of its conversations' chunks that the other servers then hold.
+func (f *chatFleet) drain(server int, via *Replica) (saved float64) {
+	out, err := exec.Command(Binary(f.t), "drain", f.Server(server).ID(), "--max-requests", "16",
+		"--addr", via.URL("")).CombinedOutput()
+	if err != nil {
+		f.t.Logf("drain: %v: %s", err, tail(string(out), 1000))
+	}
+	held := 0
+	for _, c := range f.cached[server] {
+		prompt, longest := c.prompt(), 0
+		for i := 1; i < len(f.cached) && longest < len(prompt); i++ {
+			longest = max(longest, f.Server((server+i)%len(f.cached)).Holds(prompt))
+		}
+		held += max(longest/tokensPerChunk-systemChunks, 0)
+	}
+	return float64(held) / float64(f.chunks[server])
+}
+
+// metricSum adds up the samples of a replica that begin with prefix.
+func metricSum(t testing.TB, r *Replica, prefix string) (sum float64) {
+	response, err := http.Get(r.URL("/metrics"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range strings.Lines(string(body)) {
+		if fields := strings.Fields(line); strings.HasPrefix(line, prefix) {
+			value, _ := strconv.ParseFloat(fields[len(fields)-1], 64)
+			sum += value
+		}
+	}
+	return sum
+}
+
+// After each way in which a replica gets its state back, a drain that the replica leads saves the server's cache.
+func TestPrefixStore_DrainAfterRecovery(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 3, ClusterOptions{Coordinator: true,
+		Args: []string{"--instance-timeout", "600", "--log-bytes-snapshot", "1MiB"}})
+	stable, others := c.Roles()
+	victim := others[0]
+	f := startChatFleet(t, 6, stable)
+	backup := filepath.Join(t.TempDir(), "kvctrl.backup")
+	mustRun := func(args ...string) string {
+		t.Helper()
+		code, out, errs := runVerb(t, stable.URL(""), args...)
+		if code != 0 {
+			t.Fatalf("%v: exit code %d: %s%s", args, code, out, errs)
+		}
+		return out
+	}
+
+	for server, recovery := range []struct {
+		name string
+		run  func()
+	}{
+		{"snapshot install", func() {
+			victim.Kill()
+			f.chat(4000, 32)
+			for _, r := range c.Running() {
+				c.must(r, http.StatusOK, "/admin/snapshot", nil)
+			}
+			victim.Restart()
+			c.Converge()
+			if !strings.Contains(victim.Log(), "snapshot restored") {
+				t.Error("the replica caught up from the log, want a snapshot install")
+			}
+		}},
+		{"kill -9", func() {
+			victim.Kill()
+			victim.Restart()
+		}},
+		{"replacement", func() { c.Replace(victim) }},
+		{"restore", func() {
+			var saved struct {
+				ClusterID string `json:"cluster_id"`
+			}
+			if err := json.Unmarshal([]byte(mustRun("backup", backup, "--json")), &saved); err != nil {
+				t.Fatal(err)
+			}
+			mustRun("chunk-size", "128", "--yes") // This empties the prefix store of every replica.
+			file, err := os.ReadFile(backup)
+			if err != nil {
+				t.Fatal(err)
+			}
+			url := stable.URL("/admin/restore?replace=" + saved.ClusterID)
+			if status, response := ask(t, http.MethodPost, url, string(file)); status != http.StatusOK {
+				t.Fatalf("restore: %d %s", status, response)
+			}
+			Eventually(t, readyLimit, "the servers register again", func() error {
+				_, list := ask(t, http.MethodGet, stable.URL("/instances"), "")
+				if strings.Contains(list, "unverified") {
+					return fmt.Errorf("instances: %s", list)
+				}
+				return nil
+			})
+		}},
+	} {
+		recovery.run()
+		Eventually(t, formLimit, "the recovered replica leads", func() error {
+			if leader := c.Await(); leader != victim {
+				status, _ := c.Status(victim)
+				_, response, err := c.Post(leader, "/admin/transfer", map[string]string{"node_id": status.NodeID})
+				return fmt.Errorf("another replica leads; transfer: %s %v", response, err)
+			}
+			return nil
+		})
+		if saved := f.drain(server, victim); saved < 0.99 {
+			t.Errorf("after %s, the drain saved %.1f%%, want at least 99%%", recovery.name, 100*saved)
+		}
+	}
+	c.Converge()
+}
+
+func TestFleetAtRealSize_Small(t *testing.T) {
+	t.Parallel()
+	if m := measureFleet(t, 4, 4000); m.published < 0.999 || m.saved < 0.99 {
+		t.Errorf("got %+v, want routers to know 99.9%% of the copies and the drain to save 99%%", m)
+	}
+}
+
+// BenchmarkFleetAtRealSize runs 16 MP servers with interleaved conversations against one replica with default flags.
+// Run it with -benchtime 1x, and set the size with -fleet-chunks.
+func BenchmarkFleetAtRealSize(b *testing.B) {
+	for b.Loop() {
+		m := measureFleet(b, 16, *fleetChunks)
+		b.ReportMetric(100*m.published, "published-%")
+		b.ReportMetric(100*m.saved, "drain-saved-%")
+		b.ReportMetric(m.drainTime.Seconds(), "drain-s")
+		b.ReportMetric(m.restartCPU.Seconds(), "restart-cpu-s")
+		b.ReportMetric(float64(m.memoryBytes>>20), "anon-MiB")
+		b.ReportMetric(float64(m.diskBytes>>20), "disk-MiB")
+	}
+}
+
+type fleetMeasurement struct {
+	published, saved       float64       // shares of all copies, and of the drained server's chunks
+	restartCPU             time.Duration // from kill -9 until routers know the copies again
+	drainTime              time.Duration
+	memoryBytes, diskBytes int64
+}
+
+func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
+	podMap, endpoints := "servers:\n", []string{}
+	for i, port := 0, FreePorts(t, servers); i < servers; i++ {
+		endpoints = append(endpoints, "tcp://"+addr(port+i))
+		podMap += fmt.Sprintf("  mp-%d:\n    pods:\n      - {address: %q, events: %q}\n", i, addr(port+i), endpoints[i])
+	}
+	mapFile := filepath.Join(t.TempDir(), "map.yml")
+	if err := os.WriteFile(mapFile, []byte(podMap), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	r := Start(t, Options{Coordinator: true,
+		Args: []string{"--kv-events-map", mapFile, "--health-check-interval", "0"}})
+	discardEvents(t, endpoints)
+	f := startChatFleet(t, servers, r)
+	f.chat(chunks, 1024)
+
+	copies := servers * systemChunks
+	for _, n := range f.chunks {
+		copies += n
+	}
+	patience := readyLimit + time.Duration(chunks)*100*time.Microsecond
+	awaitPublished := func() (share float64) {
+		for end := time.Now().Add(patience); share < 1 && time.Now().Before(end); {
+			share = metricSum(t, r, `kvctrl_kv_events_copies{state="told"}`) / float64(copies)
+			tick(t.Context(), 200*time.Millisecond)
+		}
+		return share
+	}
+	m.published = awaitPublished()
+	m.memoryBytes = 1024 * procField(t, r, "status", func(f []string) int { return slices.Index(f, "RssAnon:") + 1 })
+	_ = filepath.WalkDir(r.DataDir, func(_ string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return nil // A snapshot or a log segment was removed meanwhile.
+		}
+		if info, err := entry.Info(); err == nil {
+			m.diskBytes += info.Size()
+		}
+		return nil
+	})
+
+	r.Kill()
+	r.Restart()
+	m.published = min(m.published, awaitPublished())
+	for _, field := range []int{13, 14} { // utime and stime, in hundredths of a second
+		ticks := procField(t, r, "stat", func([]string) int { return field })
+		m.restartCPU += time.Duration(ticks) * 10 * time.Millisecond
+	}
+
+	began := time.Now()
+	m.saved = f.drain(0, r)
+	m.drainTime = time.Since(began)
+	return m
+}
+
+// procField returns a number from a file in the replica's /proc directory. index selects it among the file's fields.
+func procField(t testing.TB, r *Replica, file string, index func(fields []string) int) int64 {
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/%s", r.Pid(), file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	fields := strings.Fields(string(text))
+	n, err := strconv.ParseInt(fields[index(fields)], 10, 64)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return n
+}
+
+// discardEvents subscribes to KV events as a router does, until the test ends.
+func discardEvents(t testing.TB, endpoints []string) {
+	must := func(err error) {
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	socket, err := zmq4.NewSocket(zmq4.SUB)
+	must(err)
+	must(socket.SetSubscribe(""))
+	must(socket.SetLinger(0))
+	must(socket.SetRcvtimeo(100 * time.Millisecond))
+	for _, endpoint := range endpoints {
+		must(socket.Connect(endpoint))
+	}
+	var reader sync.WaitGroup
+	ctx := t.Context()
+	reader.Go(func() {
+		defer socket.Close()
+		for ctx.Err() == nil {
+			_, _ = socket.RecvBytes(0) // A timeout only lets the loop check the context.
+		}
+	})
+	t.Cleanup(reader.Wait)
+}

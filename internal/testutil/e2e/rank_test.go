@@ -1,0 +1,117 @@
+package e2e
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/netutil/zmtp"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// scripted is a rank's answer to a type of command.
+type scripted struct {
+	frame  []byte
+	silent bool
+	delay  time.Duration
+}
+
+// heard is a command that has reached a rank.
+type heard struct {
+	instance string
+	worker   int64
+	message  any
+	at       time.Time
+	answered time.Time // zero while it is not
+}
+
+// rank is a worker's command port with scripted answers. It executes one command at a time,
+// as LMCache's worker does.
+type rank struct {
+	instance string
+	worker   int64
+
+	mu      sync.Mutex
+	replies map[string]scripted
+	heard   []heard
+}
+
+// listen opens a rank's command port; the test's cleanup closes it.
+func listen(t *testing.T, instance string, worker int64, port int, replies map[string]scripted) *rank {
+	t.Helper()
+	sock, err := zmtp.Listen(zmtp.Router, "tcp", addr(port), 64<<20)
+	if err != nil {
+		t.Fatalf("command port of %s/%d: %v", instance, worker, err)
+	}
+	k := &rank{instance: instance, worker: worker, replies: replies}
+	ctx, stop := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	running.Go(func() {
+		for m := range sock.Messages() {
+			if reply, ok := k.take(ctx, m.Parts); ok {
+				_ = sock.Send(m.Peer, nil, reply)
+			}
+		}
+	})
+	t.Cleanup(func() {
+		stop()
+		sock.Close()
+		running.Wait()
+	})
+	return k
+}
+
+// take records a command and returns its answer, after the scripted delay.
+func (k *rank) take(ctx context.Context, parts [][]byte) ([]byte, bool) {
+	h := heard{instance: k.instance, worker: k.worker, at: time.Now()}
+	var err error
+	if len(parts) != 2 || len(parts[0]) != 0 {
+		h.message = fmt.Sprintf("%d frames where a REQ socket sends two", len(parts))
+	} else if h.message, err = unpack(parts[1]); err != nil {
+		h.message = err.Error()
+	}
+	kind := ""
+	if m, ok := h.message.(object); ok {
+		kind = m.text("type")
+	}
+	k.mu.Lock()
+	script, ok := k.replies[kind]
+	if !ok {
+		script, ok = k.replies["*"]
+	}
+	k.heard = append(k.heard, h)
+	n := len(k.heard) - 1
+	k.mu.Unlock()
+	if !ok || script.silent || !backoff.For(ctx, script.delay) {
+		return nil, false
+	}
+	k.mu.Lock()
+	k.heard[n].answered = time.Now()
+	k.mu.Unlock()
+	return script.frame, true
+}
+
+// answer replaces all scripts by one.
+func (k *rank) answer(s scripted) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.replies = map[string]scripted{"*": s}
+}
+
+// since returns the commands after the first n.
+func (k *rank) since(n int) []heard {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return append([]heard(nil), k.heard[n:]...)
+}
+
+func (k *rank) count() int {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return len(k.heard)
+}
+
+func (k *rank) String() string { return k.instance + "/" + strconv.FormatInt(k.worker, 10) }

@@ -1,0 +1,231 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// releasedData has a data directory of every release and log store, with what the replicas
+// of that release answered. Nothing in it changes any more: every later build opens it.
+const releasedData = "../../../testdata/released/directories"
+
+// releasedDir is what is known of a data directory: the state's digest at an index, and what
+// REST showed of the state.
+type releasedDir struct {
+	LogStore string         `json:"log_store"`
+	NodeID   string         `json:"node_id"`
+	Index    uint64         `json:"index"`
+	Digest   string         `json:"digest"`
+	Prompt   map[string]int `json:"prompt"`            // tokens that each instance has of releasedPrompt
+	Shown    any            `json:"shown"`             // releasedPaths, without times
+	Servers  []string       `json:"servers,omitempty"` // MP servers that were registered
+	// Coordinator holds responses of the port for MP servers, by path.
+	Coordinator map[string]any `json:"coordinator,omitempty"`
+}
+
+// unreleasedFields are the fields of the state that no released format level has.
+var unreleasedFields = []string{"State.Workers.Unverified"}
+
+// releasedPrompt is what kvctrld simulate stores at the start.
+var releasedPrompt = func() (tokens []int64) {
+	for i := range int64(1024) {
+		tokens = append(tokens, i)
+	}
+	return tokens
+}()
+
+// TestReleased_DataOpensWhole opens data directories of all releases: every entry and
+// snapshot is read, the state has the digest that it had, and lookups and lists say what
+// they said.
+func TestReleased_DataOpensWhole(t *testing.T) {
+	files, err := filepath.Glob(filepath.Join(releasedData, "*.json"))
+	if err != nil || len(files) == 0 {
+		t.Fatalf("no data in %s (%v)", releasedData, err)
+	}
+	for _, file := range files {
+		t.Run(strings.TrimSuffix(filepath.Base(file), ".json"), func(t *testing.T) {
+			t.Parallel()
+			var want releasedDir
+			text, err := os.ReadFile(file)
+			if err == nil {
+				err = json.Unmarshal(text, &want)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			dir := t.TempDir()
+			if out, err := exec.Command("tar", "-xzf", strings.TrimSuffix(file, ".json")+".tar.gz", "-C",
+				dir).CombinedOutput(); err != nil {
+				t.Fatalf("unpack: %v %s", err, out)
+			}
+			log := openOffline(t, dir)
+			whole := log.replayWhole(t, want.Index, true, func() int { return 64 })
+			log.close(t)
+			if _, got := whole.Digest(); got.String() != want.Digest {
+				t.Errorf("the state at index %d has digest %s, want %s", want.Index, got, want.Digest)
+			}
+			st := whole.Registry().State()
+			for _, path := range empty(reflect.ValueOf(st)) {
+				if !slices.Contains(unreleasedFields, path) {
+					t.Errorf("the data says nothing about %s", path)
+				}
+			}
+			// One of three replicas goes on alone, as after the loss of the others.
+			port := FreePorts(t, 1)
+			r := newReplica(t, Options{DataDir: dir,
+				Args: []string{"--log-store", want.LogStore, "--coordinator-port", fmt.Sprint(port)}})
+			peers := fmt.Sprintf(`[{"id": %q, "address": %q}]`, want.NodeID, r.PeerAddr())
+			if err := os.WriteFile(filepath.Join(dir, "peers.json"), []byte(peers), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			r.launch()
+			r.AwaitReady()
+			c := newClient(t, r)
+			Eventually(t, readyLimit, "what the release answered", func() error {
+				prompt, shown, err := answersOfRelease(c)
+				if err == nil && !reflect.DeepEqual(prompt, want.Prompt) {
+					err = fmt.Errorf("the prompt is found at %v, want %v", prompt, want.Prompt)
+				}
+				if err == nil && !has(withoutNewOperations(shown, want.Shown), want.Shown) {
+					got, _ := json.Marshal(shown)
+					should, _ := json.Marshal(want.Shown)
+					err = fmt.Errorf("shows\n%s\nwant\n%s", got, should)
+				}
+				return err
+			})
+			for path, recorded := range want.Coordinator {
+				Eventually(t, readyLimit, "GET "+path, func() error {
+					status, body := ask(t, http.MethodGet, "http://"+addr(port)+path, "")
+					if status != http.StatusOK || !has(parse(t, body), recorded) {
+						return fmt.Errorf("got %d %s, want at least %s", status, body, asJSON(t, recorded))
+					}
+					return nil
+				})
+			}
+			// What the release did not know is served beside it.
+			registerMP(t, "http://"+addr(port), "mp")
+			r.Kill()
+			r.Restart()
+			Eventually(t, readyLimit, "the MP servers", func() error {
+				got := slices.Sorted(slices.Values(listed(t, "http://"+addr(port))))
+				if !slices.Equal(got, append([]string{"mp"}, want.Servers...)) {
+					return fmt.Errorf("%v, want mp and %v", got, want.Servers)
+				}
+				return nil
+			})
+			if _, _, err := answersOfRelease(c); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}
+
+// withoutNewOperations removes the drains and evictions that were not recorded. The new leader starts
+// them when the data has a running drain or a tenant over its quota.
+func withoutNewOperations(shown, recorded any) any {
+	listing := func(all any) map[string]any { return all.(map[string]any)["/events"].(map[string]any) }
+	recordedIDs := map[any]bool{}
+	for _, operation := range listing(recorded)["events"].([]any) {
+		recordedIDs[operation.(map[string]any)["event_id"]] = true
+	}
+	operations, _ := listing(shown)["events"].([]any)
+	listing(shown)["events"] = slices.DeleteFunc(operations, func(operation any) bool {
+		fields := operation.(map[string]any)
+		return !recordedIDs[fields["event_id"]] && (fields["kind"] == "drain" || fields["kind"] == "evict")
+	})
+	return shown
+}
+
+// has reports whether an answer has everything that an earlier one had.
+func has(got, want any) bool {
+	switch want := want.(type) {
+	case map[string]any:
+		g, ok := got.(map[string]any)
+		for k, v := range want {
+			ok = ok && has(g[k], v)
+		}
+		return ok
+	case []any:
+		g, ok := got.([]any)
+		return ok && slices.EqualFunc(g, want, has)
+	}
+	return reflect.DeepEqual(got, want)
+}
+
+func answersOfRelease(c *client) (prompt map[string]int, shown any, err error) {
+	if prompt, err = c.lookup(releasedPrompt); err != nil {
+		return nil, nil, err
+	}
+	all := map[string]any{}
+	for _, path := range []string{"/instances", "/events"} {
+		var v any
+		if err := c.into(path, &v); err != nil {
+			return nil, nil, err
+		}
+		all[path] = lasting(v)
+	}
+	return prompt, all, nil
+}
+
+// lasting removes what changes without an entry, or as soon as there is another leader.
+func lasting(v any) any {
+	switch v := v.(type) {
+	case map[string]any:
+		for k := range v {
+			if strings.HasSuffix(k, "_time") || strings.HasSuffix(k, "_us") ||
+				slices.Contains([]string{"liveness", "sync_state", "status", "detail", "cause", "leased_gb"}, k) {
+				delete(v, k)
+				continue
+			}
+			v[k] = lasting(v[k])
+		}
+	case []any:
+		for i := range v {
+			v[i] = lasting(v[i])
+		}
+	}
+	return v
+}
+
+// empty returns the paths of all fields that are zero wherever they occur.
+func empty(v reflect.Value) []string {
+	filled := map[string]bool{}
+	var walk func(path string, v reflect.Value)
+	walk = func(path string, v reflect.Value) {
+		switch v.Kind() {
+		case reflect.Pointer:
+			filled[path] = filled[path] || !v.IsNil()
+			if !v.IsNil() {
+				walk(path, v.Elem())
+			}
+		case reflect.Struct:
+			for i := range v.NumField() {
+				walk(path+"."+v.Type().Field(i).Name, v.Field(i))
+			}
+		case reflect.Slice:
+			filled[path] = filled[path] || v.Len() > 0
+			for i := range v.Len() {
+				walk(path, v.Index(i))
+			}
+		default:
+			filled[path] = filled[path] || !v.IsZero()
+		}
+	}
+	walk("State", v)
+	var out []string
+	for path, is := range filled {
+		if !is {
+			out = append(out, path)
+		}
+	}
+	slices.Sort(out)
+	return out
+}

@@ -1,0 +1,242 @@
+package e2e
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"net/http"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+)
+
+// released returns a file about what each release offered, by the release's commit. The second one has the same file
+// for replicas that only serve MP servers.
+func released(t *testing.T, name string) map[string]string {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join("..", "..", "..", "testdata", "released", "*", name))
+	if err != nil || len(files) == 0 {
+		t.Fatalf("no release has a file %s: %v", name, err)
+	}
+	texts := map[string]string{}
+	for _, file := range files {
+		b, err := os.ReadFile(file)
+		if err != nil {
+			t.Fatal(err)
+		}
+		texts[filepath.Base(filepath.Dir(file))] = string(b)
+	}
+	return texts
+}
+
+// eachPort calls compare with a replica of either kind, and the end of the names of its files.
+func eachPort(t *testing.T, compare func(t *testing.T, r *Replica, kind string)) {
+	for _, kind := range []string{"", "-coordinator"} {
+		t.Run("serve"+kind, func(t *testing.T) {
+			t.Parallel()
+			compare(t, Start(t, Options{Coordinator: kind != ""}), kind)
+		})
+	}
+}
+
+// text returns the answer to a GET request.
+func text(t *testing.T, r *Replica, path string) string {
+	t.Helper()
+	status, answer, err := newClient(t, r).do(http.MethodGet, path, nil)
+	if err != nil || status != http.StatusOK {
+		t.Fatalf("GET %s: %d, %v", path, status, err)
+	}
+	return string(answer)
+}
+
+// TestReleased_Flags: every command of a release is there, with all its flags.
+func TestReleased_Flags(t *testing.T) {
+	help := map[string]string{}
+	all := slices.Collect(maps.Values(released(t, "flags.txt")))
+	for line := range strings.Lines(strings.Join(all, "")) {
+		words := strings.Fields(line)
+		verb, flag := words[:len(words)-1], words[len(words)-1]
+		name := strings.Join(verb, " ")
+		if _, ok := help[name]; !ok {
+			help[name] = helpText(t, Binary(t), verb...)
+		}
+		if !regexp.MustCompile(`(?m)^\s+(-\w, )?` + flag + `\b`).MatchString(help[name]) {
+			t.Errorf("kvctrld %s no longer has %s", name, flag)
+		}
+	}
+	if len(help) < 30 {
+		t.Errorf("only %d commands were compared", len(help))
+	}
+}
+
+// correctedSchemas matches the differences from a release that correct a wrong result. Releases accepted any chunk
+// size, although a huge one crashed every replica on a lookup. They reported a worth of 0 where it is unknown.
+var correctedSchemas = regexp.MustCompile(`/properties/chunk_size/maximum is |` +
+	`/Worth/.*/(only_here_bytes|used_bytes)/type is \[integer null\], and was integer`)
+
+// TestReleased_REST: every route, parameter and field of a release is there, of the same type.
+func TestReleased_REST(t *testing.T) {
+	t.Parallel()
+	eachPort(t, func(t *testing.T, r *Replica, kind string) {
+		now := parse(t, text(t, r, "/openapi.json"))
+		for release, then := range released(t, "openapi"+kind+".json") {
+			for _, m := range missing("", parse(t, then), now) {
+				if !correctedSchemas.MatchString(m) {
+					t.Errorf("since %s: %s", release, m)
+				}
+			}
+		}
+	})
+}
+
+func parse(t *testing.T, text string) (v any) {
+	t.Helper()
+	if err := json.Unmarshal([]byte(text), &v); err != nil {
+		t.Fatal(err)
+	}
+	return v
+}
+
+// missing lists what the old value has and the new one lacks. Lists are sets here: of types,
+// of required fields, of the words that an enumeration allows. A single word may have become one of several.
+func missing(at string, old, new any) []string {
+	switch old := old.(type) {
+	case map[string]any:
+		fields, ok := new.(map[string]any)
+		if !ok {
+			return []string{fmt.Sprintf("%s is no object any more", at)}
+		}
+		var out []string
+		for name, v := range old {
+			if n, ok := fields[name]; ok {
+				out = append(out, missing(at+"/"+name, v, n)...)
+			} else if words, _ := fields["enum"].([]any); name != "const" || !slices.Contains(words, v) {
+				out = append(out, fmt.Sprintf("%s/%s is gone", at, name))
+			}
+		}
+		return out
+	case []any:
+		items, _ := new.([]any)
+		var out []string
+		for _, v := range old {
+			if !slices.ContainsFunc(items, func(n any) bool { return missing(at, v, n) == nil }) {
+				out = append(out, fmt.Sprintf("%s no longer has %v", at, v))
+			}
+		}
+		return out
+	}
+	if pattern, ok := new.(string); ok && old == releasedDurationPattern && matchesReleasedDurations(pattern) {
+		return nil
+	}
+	if old != new {
+		return []string{fmt.Sprintf("%s is %v, and was %v", at, new, old)}
+	}
+	return nil
+}
+
+// releasedDurationPattern is the pattern of timeout and max_staleness up to 0.3.0. It rejects durations that the server
+// accepts, so a wider pattern may replace it.
+const releasedDurationPattern = `^([1-9][0-9]{0,4}ms|[1-9][0-9]?s?|0\.[1-9]s?)$`
+
+// checkedPatterns caches the results of matchesReleasedDurations: pattern -> bool.
+var checkedPatterns sync.Map
+
+// matchesReleasedDurations reports whether pattern matches every string that releasedDurationPattern matches.
+func matchesReleasedDurations(pattern string) bool {
+	if result, ok := checkedPatterns.Load(pattern); ok {
+		return result.(bool)
+	}
+	released, current := regexp.MustCompile(releasedDurationPattern), regexp.MustCompile(pattern)
+	result := true
+	for n := 1; n <= 99_999; n++ {
+		number := strconv.Itoa(n)
+		values := []string{number + "ms"}
+		if n < 100 {
+			values = append(values, number, number+"s", "0."+number, "0."+number+"s")
+		}
+		for _, value := range values {
+			if !current.MatchString(value) && released.MatchString(value) {
+				result = false
+			}
+		}
+	}
+	checkedPatterns.Store(pattern, result)
+	return result
+}
+
+// TestReleased_Metrics: every metric of a release is there, of the same kind. Labels are compared where there is a
+// sample.
+func TestReleased_Metrics(t *testing.T) {
+	t.Parallel()
+	eachPort(t, func(t *testing.T, r *Replica, kind string) {
+		if kind == "" {
+			hitOnce(t, r) // some metrics appear with the first hit
+		}
+		for release, then := range released(t, "metrics"+kind+".txt") {
+			compareMetrics(t, r, release, then)
+		}
+	})
+}
+
+func compareMetrics(t *testing.T, r *Replica, release, then string) {
+	t.Helper()
+	kinds, labels := map[string]string{}, map[string]string{}
+	for line := range strings.Lines(text(t, r, "/metrics")) {
+		if words := strings.Fields(line); len(words) == 4 && words[1] == "TYPE" {
+			kinds[words[2]] = words[3]
+		} else if name, rest, ok := strings.Cut(line, "{"); ok {
+			labels[regexp.MustCompile(`_(bucket|sum|count)$`).ReplaceAllString(name, "")] = rest
+		}
+	}
+	compared := 0
+	for line := range strings.Lines(then) {
+		words := strings.Fields(line)
+		name, kind := words[0], words[1]
+		if kinds[name] != kind {
+			t.Errorf("%s is a %q, and was a %s in %s", name, kinds[name], kind, release)
+		}
+		for _, label := range words[2:] {
+			if sample, ok := labels[name]; ok && !strings.Contains(sample, label+`="`) {
+				t.Errorf("%s has no label %s any more, which %s had: {%s", name, label, release, sample)
+			}
+		}
+		compared++
+	}
+	if compared < 100 {
+		t.Errorf("only %d metrics were compared", compared)
+	}
+}
+
+// hitOnce has a worker store a prompt, and looks it up until it is found.
+func hitOnce(t *testing.T, r *Replica) {
+	t.Helper()
+	w, err := simworker.New(simworker.Options{Instance: "e", Pull: r.PullAddr(), Reply: r.ReplyAddr()})
+	if err == nil {
+		err = w.Start(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := w.Stop(); err != nil {
+			t.Error(err)
+		}
+	})
+	prompt := make([]int64, 256)
+	w.Store(prompt)
+	c := newClient(t, r)
+	Eventually(t, readyLimit, "a hit", func() error {
+		hits, err := c.lookup(prompt)
+		if err == nil && hits["e"] != len(prompt) {
+			err = fmt.Errorf("found %v", hits)
+		}
+		return err
+	})
+}

@@ -1,0 +1,175 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/simworker"
+	"github.com/kvctrl/kvctrl/lmcache"
+)
+
+// runVerb runs a client command of the binary against replicas.
+func runVerb(t *testing.T, addrs string, args ...string) (code int, stdout, stderr string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	cmd := exec.CommandContext(ctx, Binary(t), append(args, "--addr", addrs)...)
+	cmd.Env, cmd.SysProcAttr = plainEnvironment(), attributes()
+	var out, errs bytes.Buffer
+	cmd.Stdout, cmd.Stderr = &out, &errs
+	err := cmd.Run()
+	var exit *exec.ExitError
+	if err != nil && !errors.As(err, &exit) {
+		t.Fatalf("kvctrld %q: %v", args, err)
+	}
+	return cmd.ProcessState.ExitCode(), out.String(), errs.String()
+}
+
+// wantVerb checks an exit code and the output on both streams.
+func wantVerb(t *testing.T, addrs string, code int, words []string, args ...string) {
+	t.Helper()
+	got, out, errs := runVerb(t, addrs, args...)
+	if got != code {
+		t.Errorf("kvctrld %q: exit code %d, want %d", args, got, code)
+	}
+	for _, w := range words {
+		if !strings.Contains(out+errs, w) {
+			t.Errorf("kvctrld %q says\n%s%swant %q in it", args, out, errs, w)
+		}
+	}
+}
+
+// TestVerbs_OfACluster runs an operator's commands against three replicas, one of which is
+// lost, and checks their effect and output: workers' messages, leadership, leaving.
+func TestVerbs_OfACluster(t *testing.T) {
+	t.Parallel()
+	c := StartCluster(t, 3, ClusterOptions{Args: clusterArgs})
+	addrs := c.urls()
+	leader, followers := c.Roles()
+	var peers simworker.Peers
+	prompt := make([]int64, 2*crashChunk)
+	const dest = "org/model 100%2F é" // instances may be called anything
+	from := startWorker(t, leader, simworker.Options{Instance: "from", Peers: &peers})
+	to := startWorker(t, followers[0], simworker.Options{Instance: dest, Peers: &peers})
+	startWorker(t, followers[1], simworker.Options{Instance: "broken", Script: map[string]simworker.Scripted{
+		"*": {Message: &lmcache.ErrorMsg{Error: "Worker error: the disk is on fire"}},
+	}})
+	from.Store(prompt)
+	at := newClient(t, leader)
+	Eventually(t, readyLimit, "the prompt is known", func() error {
+		hits, err := at.lookup(prompt)
+		if err == nil && hits["from"] != len(prompt) {
+			err = fmt.Errorf("a lookup answers %v", hits)
+		}
+		return err
+	})
+
+	tokens := []string{"--tokens", strings.TrimSuffix(strings.Repeat("0,", len(prompt)), ",")}
+	verb := func(args ...string) []string { return append(args, tokens...) }
+	// ended runs a command until no leader is lost under it, as happens on a busy machine, and returns its event id.
+	ended := func(name string, args ...string) (id string) {
+		for n := 1; ; n++ {
+			id = fmt.Sprint(name, "-", n)
+			_, out, errs := runVerb(t, addrs, append(args, "--event-id", id)...)
+			if !strings.Contains(out+errs, "leader was lost") {
+				return id
+			}
+		}
+	}
+	mv := ended("mv", verb("move", "from", dest)...)
+	// not done twice
+	wantVerb(t, addrs, 0, []string{"moved 32 tokens (operation " + mv + ")"},
+		verb("move", "from", dest, "--event-id", mv)...)
+	Eventually(t, readyLimit, "the move is seen to have arrived", func() error {
+		_, out, errs := runVerb(t, addrs, "events", mv)
+		if !strings.Contains(out, "instance "+dest+" has reported the chunks") {
+			return errors.New(out + errs)
+		}
+		return nil
+	})
+	wantVerb(t, addrs, 1, []string{"are both"}, verb("move", "from", "from")...)
+	for _, kind := range []string{"compress", "decompress"} { // in the worker's own words
+		id := ended(kind, verb(kind, "broken")...)
+		wantVerb(t, addrs, 1, []string{"the disk is on fire", "worker_error", id},
+			verb(kind, "broken", "--event-id", id)...)
+		wantVerb(t, leader.URL(""), 0,
+			[]string{id + ": " + kind + " on broken/LocalCPUBackend: failed", "the disk is on fire"}, "events", id)
+	}
+	cl := "cl"
+	wantVerb(t, addrs, 0, []string{"operation cl is in progress"}, "clear", dest, "--event-id", cl, "--wait=false")
+	Eventually(t, readyLimit, "what was not waited for is done", func() error {
+		_, out, _ := runVerb(t, addrs, "check-finish", cl)
+		if out == "interrupted\n" {
+			cl = ended("cl", "clear", dest)
+		}
+		if out != "done\n" {
+			return errors.New(out)
+		}
+		return nil
+	})
+	code, out, errs := runVerb(t, addrs, "events", "--status", "done")
+	if code != 0 || !strings.Contains(out, "from/LocalCPUBackend -> "+dest+"/LocalCPUBackend") ||
+		!strings.Contains(out, " "+cl+" ") || strings.Contains(out, "compress-") {
+		t.Errorf("events that are done: %d\n%s%s", code, out, errs)
+	}
+	wantVerb(t, addrs, 0, []string{"from", dest, "broken", "alive"}, "instances")
+	if *long { // what the destination says is lost: half a minute later it is called unconfirmed
+		from.Store(prompt)
+		Eventually(t, readyLimit, "the prompt is known again", func() error {
+			hits, err := at.lookup(prompt)
+			if err == nil && hits["from"] != len(prompt) {
+				err = fmt.Errorf("a lookup answers %v", hits)
+			}
+			return err
+		})
+		to.LoseNext(1)
+		wantVerb(t, addrs, 0, []string{"moved 32 tokens"}, verb("move", "from", dest, "--event-id", "lost")...)
+		wantVerb(t, leader.URL(""), 0, []string{"instance " + dest + " has not reported the chunks yet"},
+			"events", "lost")
+		Eventually(t, readyLimit, "the move is unconfirmed", func() error {
+			_, out, _ := runVerb(t, addrs, "events", "lost")
+			if !strings.Contains(out,
+				`instance "`+dest+`" has not reported the moved chunks within 30s: rank 0 does not hold`) {
+				return errors.New(out)
+			}
+			return nil
+		})
+	}
+	wantVerb(t, addrs, 1, []string{"no event", "nothing"}, "events", "nothing")
+
+	lost, err := c.Status(followers[0])
+	if err != nil {
+		t.Fatal(err)
+	}
+	needed, err := c.Status(followers[1])
+	if err != nil {
+		t.Fatal(err)
+	}
+	followers[0].Kill()
+	// says repeats a command until it says something: a busy machine may have no leader for a moment.
+	says := func(code int, words string, args ...string) {
+		t.Helper()
+		Eventually(t, formLimit, strings.Join(args, " "), func() error {
+			if got, out, errs := runVerb(t, addrs, args...); got != code || !strings.Contains(out+errs, words) {
+				return fmt.Errorf("exit code %d, want %d with %q:\n%s%s", got, code, words, out, errs)
+			}
+			return nil
+		})
+	}
+	says(1, "quorum", "leave", needed.NodeID)
+	says(0, `node "`+needed.NodeID+`" is the leader`, "transfer") // not to the lost one
+	says(0, `node "`+lost.NodeID+`" has left`, "leave", lost.NodeID)
+	c.Forget(followers[0])
+	followers[1].ExpectDown()
+	says(0, `node "`+needed.NodeID+`" has left`, "leave", needed.NodeID) // it leads
+	wantEnd(t, followers[1].AwaitEnd(), followers[1].Log(), codeRemoved, "removed")
+	c.Forget(followers[1])
+	c.AwaitMembers(1)
+	wantVerb(t, addrs, 1, []string{"pinned 0 tokens"}, verb("pin", "from")...) // it has moved them away
+}
