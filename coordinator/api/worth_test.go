@@ -44,7 +44,9 @@ func TestWorth(t *testing.T) {
 		}
 		check := func(when, path, answer string) {
 			t.Helper()
-			time.Sleep(time.Second) // for the last one to hear
+			// A server that was silent stays suspect for two liveness reports, which are sent once a second: one
+			// takes its heartbeat to the leader, and the response to the next one informs the followers.
+			time.Sleep(3 * time.Second)
 			for _, r := range c.all {
 				if w := r.send(t, "GET", path, ""); w.Code != 200 || w.Body.String() != answer {
 					t.Errorf("%s, %s at %s: %d %s\nwant %s", when, path, r.id, w.Code, w.Body, answer)
