@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -83,6 +84,8 @@ type Options struct {
 	// package does not read the environment itself. Values that are not known to be
 	// harmless are masked.
 	Environ []string
+	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If it is nil, that path does not exist.
+	Profiler http.Handler
 	// Version is shown in /openapi.json and on the web page.
 	Version string
 	Logger  hclog.Logger
@@ -169,7 +172,8 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
-		Planes: o.Planes, Metrics: o.Metrics, Busy: func() int { return o.Executor.Stats().Open }}
+		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler,
+		Busy: func() int { return o.Executor.Stats().Open }}
 	s := &Server{Server: replica.New(base), opts: o}
 	s.misses.Finder, s.diagnosing = o.Finder, make(chan struct{}, maxDiagnoses)
 	s.keepMetrics()

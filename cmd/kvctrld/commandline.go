@@ -82,7 +82,7 @@ func flagError(cmd *cobra.Command, err error) error {
 		return fmt.Errorf("%w (did you mean %s?)", err, strings.Join(longer, " or "))
 	}
 	if !cmd.HasParent() { // kvctrld --port 9000
-		if serveLine.named(name) != nil {
+		if serveCommand.findOption(name) != nil {
 			return fmt.Errorf("%w (did you mean kvctrld serve --%s?)", err, name)
 		}
 	}

@@ -36,7 +36,7 @@ func TestDeploy_SetsWhatThereIs(t *testing.T) {
 			if m[1] == "NAME" { // of an example
 				continue
 			}
-			if serveLine.named(m[1]) == nil {
+			if serveCommand.findOption(m[1]) == nil {
 				t.Errorf("%s sets KVCTRL_%s, which is no setting", file, m[1])
 			}
 		}
@@ -147,7 +147,7 @@ func TestDeploy_SettingsBeforeTheFirstStart(t *testing.T) {
 			t.Errorf("%s: the settings do not come before the first start:\n%s", file, rest)
 			continue
 		}
-		c, err := serveLine.read(nil, environ)
+		c, err := serveCommand.parse(nil, environ)
 		if err != nil || len(c.Join) != 3 || c.BootstrapExpect != 3 {
 			t.Errorf("%s: settings %q: join %q, bootstrap-expect %d, %v", file, environ, c.Join, c.BootstrapExpect, err)
 		}

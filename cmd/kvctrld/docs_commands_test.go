@@ -103,9 +103,9 @@ func understood(args []string) error {
 	if err := cmd.ParseFlags(rest); err != nil && !errors.Is(err, pflag.ErrHelp) {
 		return err
 	}
-	for _, l := range []startLine{serveLine, coordinatorLine} {
-		if l.command == cmd.Name() {
-			_, err := l.read(rest, nil)
+	for _, l := range []serverCommand{serveCommand, coordinatorCommand} {
+		if l.name == cmd.Name() {
+			_, err := l.parse(rest, nil)
 			if errors.Is(err, fs.ErrNotExist) { // a file that the reader has
 				err = nil
 			}

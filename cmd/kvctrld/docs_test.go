@@ -86,7 +86,7 @@ func TestDocs_ExampleConfig(t *testing.T) {
 	if err := os.WriteFile(file, example[1], 0o600); err != nil {
 		t.Fatal(err)
 	}
-	config, err := serveLine.read([]string{"--config", file}, nil)
+	config, err := serveCommand.parse([]string{"--config", file}, nil)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -122,10 +122,10 @@ func TestConfig_EmptyVariables(t *testing.T) {
 		t.Errorf("they changed something:\n%s", diff)
 	}
 	var all []string
-	for _, o := range serveLine.options {
+	for _, o := range serveCommand.options {
 		all = append(all, "KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))+"=")
-		if o.lmcache != "" {
-			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.lmcache)+"=")
+		if o.lmcacheKey != "" {
+			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.lmcacheKey)+"=")
 		}
 	}
 	if diff := cmp.Diff(mustLoad(t, nil, nil, nil), mustLoad(t, nil, nil, all)); diff != "" {
@@ -144,7 +144,7 @@ func TestConfig_LMCachesBeginnings(t *testing.T) {
 	}
 	for flag, words := range map[string]string{
 		"--monitor": "did you mean --monitor-ports or --monitor-port",
-		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --help-all or --help",
+		"--h":       "--host or --health-check-interval or --hash or --hash-seeds or --hash-algorithm or --help-all",
 		"--boot":    "did you mean --bootstrap-expect", // LMCache has no such flag
 		"--prot":    "did you mean --port",
 		"-port":     "did you mean --port",

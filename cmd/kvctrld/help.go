@@ -75,7 +75,7 @@ func printCommands(w io.Writer, root *cobra.Command) {
 }
 
 // setHelp makes --help describe the common flags and only name the others. It adds --help-all, which describes all.
-func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
+func (l serverCommand) setHelp(cmd *cobra.Command) (all *bool) {
 	all = cmd.Flags().Bool("help-all", false, "show all flags with their descriptions")
 	cmd.SetHelpFunc(func(cmd *cobra.Command, _ []string) {
 		cmd.SetOut(unescaped(cmd.OutOrStdout()))
@@ -85,18 +85,18 @@ func (l startLine) setHelp(cmd *cobra.Command) (all *bool) {
 		}
 		w := cmd.OutOrStdout()
 		fmt.Fprintf(w, "%s\n\nUsage: %s\n\n", cmd.Long, cmd.UseLine())
-		for _, name := range l.common {
+		for _, name := range l.commonFlags {
 			printFlag(w, cmd.Flags().Lookup(name))
 		}
 		fmt.Fprintf(w, "\nOther flags (%s --help-all describes them):\n", cmd.CommandPath())
 		for _, g := range l.groups {
 			var names []string
 			for _, o := range g.options {
-				if !slices.Contains(l.common, o.name) {
+				if !slices.Contains(l.commonFlags, o.name) {
 					names = append(names, "--"+o.name)
 				}
 			}
-			fmt.Fprintf(w, "  %-12s %s\n", g.about, wrap(names, helpWidth-15, "\n"+strings.Repeat(" ", 15)))
+			fmt.Fprintf(w, "  %-12s %s\n", g.title, wrap(names, helpWidth-15, "\n"+strings.Repeat(" ", 15)))
 		}
 	})
 	return all

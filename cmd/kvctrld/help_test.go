@@ -58,7 +58,7 @@ func TestHelp_Lines(t *testing.T) {
 // TestHelp_All explains every flag.
 func TestHelp_All(t *testing.T) {
 	_, out, _ := kvctrld("serve", "--help-all")
-	for _, o := range serveLine.options {
+	for _, o := range serveCommand.options {
 		if !strings.Contains(out, "\n      --"+o.name+" ") {
 			t.Errorf("--%s is missing", o.name)
 		}

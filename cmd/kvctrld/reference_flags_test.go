@@ -10,20 +10,20 @@ import (
 )
 
 // settingsPage lists the settings of a command that starts a replica.
-func settingsPage(l startLine) string {
+func settingsPage(l serverCommand) string {
 	var p page
-	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", l.command)
+	fmt.Fprintf(&p, "# Settings of `kvctrld %s`\n\n", l.name)
 	fmt.Fprintf(&p, "Set each setting with a flag, an environment variable, or a key in the YAML file that "+
 		"`--config` or `KVCTRL_CONFIG` names. The YAML key is the flag name without the leading dashes. Flags "+
 		"override environment variables, which override the file.")
-	if l.command == "serve" {
+	if l.name == "serve" {
 		p.WriteString(" The setting names of LMCache's controller also work, in all three places and as `key=value` " +
 			"arguments, for example `controller_port` and `LMCACHE_CONTROLLER_PORT`.")
 	}
 	fmt.Fprintf(&p,
 		" [Configuration](../configuration.md) has an example file.\n\n"+
 			"Most deployments need only these settings: ")
-	for i, name := range l.common {
+	for i, name := range l.commonFlags {
 		if i > 0 {
 			p.WriteString(", ")
 		}
@@ -31,7 +31,7 @@ func settingsPage(l startLine) string {
 	}
 	p.WriteString(".\n")
 	for _, g := range l.groups {
-		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.about[:1])+g.about[1:])
+		fmt.Fprintf(&p, "\n## %s\n", strings.ToUpper(g.title[:1])+g.title[1:])
 		p.head("Flag", "Type", "Default", "Environment variable", "Description")
 		for _, o := range g.options {
 			def := o.String()
@@ -39,8 +39,8 @@ func settingsPage(l startLine) string {
 				def = ""
 			}
 			text, upstream := o.usage, ""
-			if o.lmcache != "" && dashed(o.lmcache) != o.name {
-				upstream = " LMCache name: " + code(o.lmcache)
+			if o.lmcacheKey != "" && dashed(o.lmcacheKey) != o.name {
+				upstream = " LMCache name: " + code(o.lmcacheKey)
 			}
 			if upstream != "" {
 				text += "." + upstream

@@ -28,8 +28,8 @@ func TestReference(t *testing.T) {
 	}
 	engines, servers := twoPlanes(t)
 	pages := map[string]string{
-		"serve.md":       settingsPage(serveLine),
-		"coordinator.md": settingsPage(coordinatorLine),
+		"serve.md":       settingsPage(serveCommand),
+		"coordinator.md": settingsPage(coordinatorCommand),
 		"commands.md":    commandsPage(),
 		"rest-engines.md": restPage("REST API for in-process engines (port 9000)", "rest-mp-servers.md",
 			read(t, engines+"/openapi.json")),

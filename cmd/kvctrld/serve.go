@@ -9,8 +9,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
-// run runs a replica until ctx ends or a part of it fails.
-func run(ctx context.Context, c config, stderr io.Writer) error {
+// runReplica runs a replica until ctx ends or one of its components fails.
+func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 	log := newLogger(c.LogLevel, c.LogFormat, stderr)
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
@@ -19,7 +19,7 @@ func run(ctx context.Context, c config, stderr io.Writer) error {
 		return configError(err)
 	}
 	c.Access.PageNames = c.pageNames()
-	c.Version, _ = built()
+	c.Version, c.Commit = built()
 	return app.Run(ctx, c.Config, c.discover, stopInOrder, log)
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -97,6 +98,8 @@ type Options struct {
 	HeaderTimeout, BodyTimeout, WriteTimeout, IdleTimeout time.Duration
 	DrainTimeout                                          time.Duration
 
+	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If it is nil, that path does not exist.
+	Profiler http.Handler
 	// Version is shown in /openapi.json.
 	Version string
 	Logger  hclog.Logger

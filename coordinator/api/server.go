@@ -46,7 +46,7 @@ func New(o Options) (*Server, error) {
 		return nil, err
 	}
 	base := replica.Options{REST: o.base(), Node: o.Node, State: o.State, Access: o.Access, Pace: o.Pace,
-		Planes: o.Planes, Metrics: o.Metrics}
+		Planes: o.Planes, Metrics: o.Metrics, Profiler: o.Profiler}
 	if o.Commander != nil {
 		base.Busy, base.Event = o.Commander.Open, o.event
 	}

@@ -186,6 +186,8 @@ func (r *Relay) handler() http.Handler {
 	pass := &httputil.ReverseProxy{
 		Rewrite: func(p *httputil.ProxyRequest) {
 			p.Out.URL.RawQuery = p.In.URL.RawQuery // also what Go would not parse
+			// A replica on the same machine must not mistake a relayed request for that of a local client.
+			p.Out.Header.Add("Via", "1.1 kvctrld-relay")
 		},
 		Transport:     r.replicas,
 		FlushInterval: -1, // at once: an answer may be a stream

@@ -140,6 +140,10 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 	more := make(chan struct{})
 	coordinator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		body, _ := io.ReadAll(req.Body)
+		got, want := req.Header.Get("Via"), "1.1 kvctrld-relay"
+		if req.URL.Path == "/base/metrics" && got != want {
+			t.Errorf("%s: got Via %q, want %q", req.RequestURI, got, want)
+		}
 		w.Header().Set("X-Kvctrl-Index", "7")
 		w.WriteHeader(http.StatusAccepted)
 		fmt.Fprintf(w, "%s %s %s %s|", req.Method, req.RequestURI, req.Header.Get("X-LMCache-API-Key"), body)

@@ -18,7 +18,7 @@ import (
 
 // CommonRoutes are the routes about the replica and its cluster that all planes have.
 func (s *Server) CommonRoutes() []Route {
-	return []Route{
+	routes := []Route{
 		{Method: "GET", Path: "/metrics", Handle: s.serveMetrics, Summary: "Get metrics in the Prometheus text format"},
 		{Method: "GET", Path: "/openapi.json", Handle: s.serveDocument,
 			Summary: "Get this OpenAPI 3.1 document", Answer: "Object"},
@@ -52,6 +52,7 @@ func (s *Server) CommonRoutes() []Route {
 			Summary: "Take a snapshot of this replica's state now",
 			Params:  []string{"timeout"}, Answer: "Snapshot", Errors: []int{422, 503}},
 	}
+	return append(routes, s.profileRoutes()...)
 }
 
 func (s *Server) readyz(w http.ResponseWriter, r *http.Request) error {

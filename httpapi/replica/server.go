@@ -79,6 +79,8 @@ type Options struct {
 	Planes *Planes
 	// Metrics are those of parts that belong to no plane.
 	Metrics []prometheus.Collector
+	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If it is nil, that path does not exist.
+	Profiler http.Handler
 }
 
 // Server is a REST server that belongs to a replica.

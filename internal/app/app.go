@@ -55,7 +55,7 @@ type process struct {
 	query   *query.Endpoint
 	prompts *promptkeys.Finder
 	engines routers.Finder         // what is in GPU memory; nil if engines do not tell
-	metrics []prometheus.Collector // of what routers ask and hear
+	metrics []prometheus.Collector // exported on both REST ports
 
 	// What the planes add.
 	addr      string                        // the first address on which REST listens
@@ -86,7 +86,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 
 	p := &process{
 		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
-		peers: map[string]http.Handler{},
+		peers:   map[string]http.Handler{},
+		metrics: []prometheus.Collector{newBuildInfoMetric(c.Version, c.Commit)},
 	}
 	p.directory.Level, p.directory.OnLeftOut = func() int { return p.state.Registry().Level() }, leftOut(log)
 	p.state = fsm.New(fsm.Options{

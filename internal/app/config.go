@@ -59,7 +59,8 @@ type Config struct {
 	TLSCA   string
 	PeerTLS cluster.PeerTLS
 
-	Version string // of this build
+	Version string // version of this build
+	Commit  string // Git commit of this build
 }
 
 // Routers says who is told which chunks lie where, and who tells us.

@@ -215,7 +215,7 @@ func (p *process) addController() error {
 		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA,
 		PageNames: p.Access.PageNames, Node: p.node, State: p.state, Executor: exec, Ingest: workers,
 		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
-		Access: p.access, Pace: p.pace, Planes: &p.planes,
+		Access: p.access, Pace: p.pace, Planes: &p.planes, Profiler: newProfiler(),
 		MaxBody: p.MaxBody, MaxConns: p.maxConns(), WorkerDeadline: p.WorkerDeadline, Environ: os.Environ(),
 		Version: p.Version, Logger: p.log.Named("http"),
 	})
@@ -320,6 +320,7 @@ func (p *process) addCoordinator() error {
 		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
+		Profiler: newProfiler(),
 	})
 	if err != nil {
 		return Error{err}
@@ -350,6 +351,8 @@ func (p *process) addCoordinator() error {
 		if err := p.listen(rest.Server, "coordinator", serve); err != nil {
 			return err
 		}
+	} else {
+		close(warmed) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
 	}
 	p.rest = append(p.rest, rest.Server) // also if it does not listen: it may lead for those that do
 	p.serve = append(p.serve, alive.Serve)

@@ -14,17 +14,17 @@ import (
 // setting of both commands, and the variable is named. Only a directory that is there under such a name is used.
 func TestSettings_Comments(t *testing.T) {
 	t.Chdir(t.TempDir())
-	for _, o := range append(serveLine.options, coordinatorLine.options...) {
+	for _, o := range append(serveCommand.options, coordinatorCommand.options...) {
 		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))
 		loads := func(environ ...string) error {
-			if serveLine.named(o.name) != nil {
+			if serveCommand.findOption(o.name) != nil {
 				_, err := load(t, nil, nil, environ)
 				return err
 			}
 			_, err := loadCoordinator(t, environ)
 			return err
 		}
-		if _, list := o.def.([]string); list {
+		if _, list := o.defaultValue.([]string); list || o.name == "extra-config" { // serve only warns about the latter
 			continue
 		}
 		for _, value := range []string{"/srv/kvctrl # fast disk", "9100 #old", "a,b\t# c", "# none"} {

@@ -107,13 +107,13 @@ func newAlive() *cobra.Command {
 // configOf returns the configuration of a replica that was started with a command line, in
 // this environment.
 func configOf(commandLine []string) (config, error) {
-	line, args := serveLine, []string(nil)
-	for _, l := range []startLine{serveLine, coordinatorLine} {
-		if i := slices.Index(commandLine, l.command); i > 0 && filepath.Base(commandLine[i-1]) == "kvctrld" {
+	line, args := serveCommand, []string(nil)
+	for _, l := range []serverCommand{serveCommand, coordinatorCommand} {
+		if i := slices.Index(commandLine, l.name); i > 0 && filepath.Base(commandLine[i-1]) == "kvctrld" {
 			line, args = l, commandLine[i+1:]
 		}
 	}
-	return line.read(args, os.Environ())
+	return line.parse(args, os.Environ())
 }
 
 // ownURL returns the REST address at which a replica reaches itself.

@@ -5,16 +5,19 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+
+	"github.com/kvctrl/kvctrl/internal/app"
 )
 
 func load(t *testing.T, args, words, environ []string) (config, error) {
 	t.Helper()
-	return serveLine.read(append(append(args, "--"), words...), environ)
+	return serveCommand.parse(append(append(args, "--"), words...), environ)
 }
 
 func mustLoad(t *testing.T, args, words, environ []string) config {
@@ -247,16 +250,21 @@ func TestConfig_AllFaultsAtOnce(t *testing.T) {
 	}
 }
 
+// isMPSetting reports whether a setting of serve corresponds to a flag of `lmcache coordinator`.
+func isMPSetting(name string) bool {
+	return slices.Contains(optionNames(mpSettings(&config{Config: app.Config{Controller: true}}).options), name)
+}
+
 func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 	sample := map[string]string{"monitor-ports": `{"pull":1,"reply":2}`, "peer-addr": "h:1", "peer-advertise": "h:1",
 		"log-store": "wal", "format-level": "1",
 		"log-level": "debug", "log-format": "json", "full-sync-completion-threshold": "0.5",
 		"health-check-interval": "3", "bootstrap-expect": "0", "hash": "builtin@0", "chunk-sizes": "512",
 		"changes-per-second": "0.5", "raft-multiplier": "2"}
-	for _, o := range serveLine.options {
+	for _, o := range serveCommand.options {
 		v, ok := sample[o.name]
 		if !ok {
-			switch o.def.(type) {
+			switch o.defaultValue.(type) {
 			case int, int64:
 				v = "5000000"
 				if strings.HasSuffix(o.name, "port") || o.name == "chunk-size" {
@@ -272,6 +280,9 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 		}
 		// these only go together, or with another one
 		if strings.Contains(o.name, "tls-") || o.name == "kv-events-connect" {
+			continue
+		}
+		if o.name != "coordinator-port" && isMPSetting(o.name) { // serve_parity_test.go covers these settings.
 			continue
 		}
 		t.Run(o.name, func(t *testing.T) {

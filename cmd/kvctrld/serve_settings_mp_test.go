@@ -17,7 +17,7 @@ import (
 
 func loadCoordinator(t *testing.T, environ []string, args ...string) (config, error) {
 	t.Helper()
-	return coordinatorLine.read(args, environ)
+	return coordinatorCommand.parse(args, environ)
 }
 
 // Every flag of `lmcache coordinator` 0.5.7.post1 is taken, and has LMCache's default.
