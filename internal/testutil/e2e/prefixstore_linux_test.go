@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"container/heap"
+	"context"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -23,6 +24,7 @@ import (
 	"github.com/pebbe/zmq4"
 
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 var fleetChunks = flag.Int("fleet-chunks", 256_000, "chunks that the fleet of BenchmarkFleetAtRealSize caches")
@@ -74,6 +76,7 @@ type chatFleet struct {
 	cached  [][]*conversation // by server, oldest first
 	chunks  []int             // by server
 	reports *Replica
+	rounds  uint64 // number of calls of chat; each call serves different conversations
 }
 
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
@@ -96,7 +99,8 @@ func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
 // chat serves conversations until a third of all chunks has been evicted again. The fleet then caches about capacity
 // chunks. Servers send their events after every reportEvery new chunks.
 func (f *chatFleet) chat(capacity, reportEvery int) {
-	random, servers := rand.New(rand.NewPCG(1, 2)), len(f.cached)
+	f.rounds++
+	random, servers := rand.New(rand.NewPCG(f.rounds, 2)), len(f.cached)
 	var waiting nextTurns
 	now, unreported := 0.0, 0
 	for stored := 0; stored < capacity*3/2; {
@@ -284,6 +288,57 @@ func BenchmarkFleetAtRealSize(b *testing.B) {
 	}
 }
 
+// BenchmarkDiskUnderChurn replaces the fleet's whole cache nine times, and fails if the data directory keeps growing.
+// Run it with -benchtime 1x, and set the size with -fleet-chunks.
+func BenchmarkDiskUnderChurn(b *testing.B) {
+	const roundsPerPhase = 2 // Each round stores 1.5 times the fleet's capacity.
+	for b.Loop() {
+		r := Start(b, Options{Coordinator: true, Args: []string{"--health-check-interval", "0"}})
+		f := startChatFleet(b, 16, r)
+		var peaks [3]int64
+		for phase := range peaks {
+			peaks[phase] = peakDirectorySize(b.Context(), r.DataDir, func() {
+				for range roundsPerPhase {
+					f.chat(*fleetChunks, 1024)
+				}
+			})
+			b.ReportMetric(float64(peaks[phase]>>20), fmt.Sprintf("phase%d-peak-MiB", phase+1))
+		}
+		if peaks[2] > peaks[1]*5/4 {
+			b.Errorf("peak disk usage by phase is %d bytes, want at most 25%% growth in the last phase", peaks)
+		}
+	}
+}
+
+// peakDirectorySize returns the largest size that a directory has while work runs.
+func peakDirectorySize(ctx context.Context, dir string, work func()) (peakBytes int64) {
+	ctx, stop := context.WithCancel(ctx)
+	var sampler sync.WaitGroup
+	defer stop()
+	sampler.Go(func() {
+		for backoff.For(ctx, 500*time.Millisecond) {
+			peakBytes = max(peakBytes, directorySize(dir))
+		}
+	})
+	work()
+	stop()
+	sampler.Wait()
+	return peakBytes
+}
+
+func directorySize(dir string) (bytes int64) {
+	_ = filepath.WalkDir(dir, func(_ string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return nil // A snapshot or a log segment was removed meanwhile.
+		}
+		if info, err := entry.Info(); err == nil {
+			bytes += info.Size()
+		}
+		return nil
+	})
+	return bytes
+}
+
 type fleetMeasurement struct {
 	published, saved       float64       // shares of all copies, and of the drained server's chunks
 	restartCPU             time.Duration // from kill -9 until routers know the copies again
@@ -321,15 +376,7 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	}
 	m.published = awaitPublished()
 	m.memoryBytes = 1024 * procField(t, r, "status", func(f []string) int { return slices.Index(f, "RssAnon:") + 1 })
-	_ = filepath.WalkDir(r.DataDir, func(_ string, entry fs.DirEntry, err error) error {
-		if err != nil {
-			return nil // A snapshot or a log segment was removed meanwhile.
-		}
-		if info, err := entry.Info(); err == nil {
-			m.diskBytes += info.Size()
-		}
-		return nil
-	})
+	m.diskBytes = directorySize(r.DataDir)
 
 	r.Kill()
 	r.Restart()
