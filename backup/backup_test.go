@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/iotest"
 	"testing/synctest"
 	"time"
 
@@ -17,7 +18,8 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 )
 
-func sample(t testing.TB) []byte {
+// goldenBackup returns the bytes of a valid backup of format level 2.
+func goldenBackup(t testing.TB) []byte {
 	b, err := os.ReadFile("../testdata/backups/level2.backup")
 	if err != nil {
 		t.Fatal(err)
@@ -25,99 +27,100 @@ func sample(t testing.TB) []byte {
 	return b
 }
 
-// Every byte counts: no damaged or shortened backup passes the check.
-func TestCheck_Damaged(t *testing.T) {
-	whole := sample(t)
-	if _, err := Check(bytes.NewReader(whole)); err != nil {
+// goldenSnapshot returns the golden backup without its header.
+func goldenSnapshot(t *testing.T) []byte {
+	backup := bytes.NewReader(goldenBackup(t))
+	if _, err := ReadHeader(backup); err != nil {
 		t.Fatal(err)
 	}
-	for at := range whole {
-		if at > 200 && at < len(whole)-200 && at%13 != 0 {
+	snapshot, err := io.ReadAll(backup)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return snapshot
+}
+
+func TestCheck_RejectsCorruptedOrTruncatedBackup(t *testing.T) {
+	golden := goldenBackup(t)
+	if _, err := Check(bytes.NewReader(golden)); err != nil {
+		t.Fatal(err)
+	}
+	for at := range golden {
+		if at > 200 && at < len(golden)-200 && at%13 != 0 {
 			continue
 		}
-		damaged := bytes.Clone(whole)
+		damaged := bytes.Clone(golden)
 		damaged[at] ^= 0x20
 		if _, err := Check(bytes.NewReader(damaged)); err == nil {
-			t.Errorf("byte %d is damaged, and it passes", at)
+			t.Errorf("byte %d corrupted: got no error, want one", at)
 		}
-		if _, err := Check(bytes.NewReader(whole[:at])); err == nil {
-			t.Errorf("cut off after %d bytes, and it passes", at)
+		if _, err := Check(bytes.NewReader(golden[:at])); err == nil {
+			t.Errorf("truncated to %d bytes: got no error, want one", at)
 		}
 	}
 }
 
 func FuzzCheck(f *testing.F) {
-	f.Add(sample(f))
+	f.Add(goldenBackup(f))
 	f.Add(Header{ClusterID: "c", Made: time.Unix(1, 0)}.Append(nil))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if h, err := ReadHeader(bytes.NewReader(b)); err == nil {
-			if again, err := ReadHeader(bytes.NewReader(h.Append(nil))); err != nil || again != h {
-				t.Errorf("%+v becomes %+v, %v", h, again, err)
+		if want, err := ReadHeader(bytes.NewReader(b)); err == nil {
+			got, err := ReadHeader(bytes.NewReader(want.Append(nil)))
+			if err != nil || got != want {
+				t.Errorf("header round trip: got %+v, %v; want %+v", got, err, want)
 			}
 		}
 		_, _ = Check(bytes.NewReader(b))
 	})
 }
 
-// What was there stays until there is something better.
-func TestSave(t *testing.T) {
-	whole, dir := sample(t), t.TempDir()
+func TestSave_KeepsPreviousFileOnError(t *testing.T) {
+	golden, dir := goldenBackup(t), t.TempDir()
 	file := filepath.Join(dir, "b")
-	c, err := Save(file, bytes.NewReader(whole))
+	c, err := Save(file, bytes.NewReader(golden))
 	if err != nil || c.ClusterID == "" || c.Index == 0 {
-		t.Fatalf("%+v, %v", c, err)
+		t.Fatalf("got %+v, %v; want a cluster ID and an index", c, err)
 	}
-	broken := io.MultiReader(bytes.NewReader(whole[:1000]), &failing{})
-	if _, err := Save(file, broken); !errors.Is(err, errBroken) {
-		t.Errorf("a broken connection: %v", err)
+	broken := io.MultiReader(bytes.NewReader(golden[:1000]), iotest.ErrReader(errConnectionReset))
+	if _, err := Save(file, broken); !errors.Is(err, errConnectionReset) {
+		t.Errorf("got error %v, want %v", err, errConnectionReset)
 	}
-	if got, err := os.ReadFile(file); err != nil || !bytes.Equal(got, whole) {
-		t.Errorf("the backup before is gone (%v)", err)
+	if got, err := os.ReadFile(file); err != nil || !bytes.Equal(got, golden) {
+		t.Errorf("got %d bytes, %v; want the previous backup unchanged", len(got), err)
 	}
 	if left, _ := os.ReadDir(dir); len(left) != 1 {
-		t.Errorf("left over: %v", left)
+		t.Errorf("got files %v, want only the previous backup", left)
 	}
 }
 
-var errBroken = errors.New("connection reset")
+var errConnectionReset = errors.New("connection reset")
 
-type failing struct{}
-
-func (*failing) Read([]byte) (int, error) { return 0, errBroken }
-
-// source is a replica whose snapshots can fail.
-type source struct {
-	snapshot []byte
-	fails    error
-	cluster  string
+// fakeSource is a Source that returns a fixed snapshot, or err if err is set.
+type fakeSource struct {
+	snapshot  []byte
+	err       error
+	clusterID string
 }
 
-func (s *source) Identity() cluster.Identity { return cluster.Identity{ClusterID: s.cluster} }
+func (s *fakeSource) Identity() cluster.Identity { return cluster.Identity{ClusterID: s.clusterID} }
 
-func (*source) NodeID() string { return "n1" }
+func (*fakeSource) NodeID() string { return "n1" }
 
-func (s *source) Backup(context.Context) (*cluster.Backup, error) {
-	if s.fails != nil {
-		return nil, s.fails
+func (s *fakeSource) Backup(context.Context) (*cluster.Backup, error) {
+	if s.err != nil {
+		return nil, s.err
 	}
 	return &cluster.Backup{ReadCloser: io.NopCloser(bytes.NewReader(s.snapshot)), Size: int64(len(s.snapshot)),
-		ClusterID: s.cluster}, nil
+		ClusterID: s.clusterID}, nil
 }
 
-// A schedule goes on after a restart, keeps the newest ones, leaves those of others alone, and tells
-// how old the newest is while there are no new ones.
-func TestSchedule(t *testing.T) {
-	whole := bytes.NewReader(sample(t))
-	if _, err := ReadHeader(whole); err != nil {
-		t.Fatal(err)
-	}
-	snapshot, err := io.ReadAll(whole)
-	if err != nil {
-		t.Fatal(err)
-	}
+// A restart does not cause an extra backup, and the backups of other replicas are kept. While backups fail, the
+// reported age keeps growing.
+func TestSchedule_KeepsIntervalAndRetentionAcrossRestarts(t *testing.T) {
+	snapshot := goldenSnapshot(t)
 	dir := filepath.Join(t.TempDir(), "new")
 	synctest.Test(t, func(t *testing.T) {
-		replica := &source{snapshot: snapshot}
+		replica := &fakeSource{snapshot: snapshot}
 		run := func(d time.Duration) *Schedule {
 			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 3, Node: replica, Logger: hclog.NewNullLogger()}
 			ctx, cancel := context.WithTimeout(t.Context(), d)
@@ -134,57 +137,54 @@ func TestSchedule(t *testing.T) {
 			}
 			return len(all)
 		}
-		if f := run(90 * time.Minute).Figures(); f.Made != 2 || count() != 2 || f.Age > 31*time.Minute || f.Size == 0 {
-			t.Errorf("%+v, %d files", f, count())
+		stats := run(90 * time.Minute).Stats()
+		if stats.Made != 2 || count() != 2 || stats.Age > 31*time.Minute || stats.Size == 0 {
+			t.Errorf("got %+v and %d files, want 2 backups, the newest 30 minutes old", stats, count())
 		}
-		others := filepath.Join(dir, "kvctrl-n10-20200101T000000Z.backup")
-		if err := os.WriteFile(others, nil, 0o600); err != nil {
+		otherReplicaFile := filepath.Join(dir, "kvctrl-n10-20200101T000000Z.backup")
+		if err := os.WriteFile(otherReplicaFile, nil, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		if f := run(20 * time.Minute).Figures(); f.Made != 0 {
-			t.Errorf("one more after a restart: %+v", f)
+		stats = run(20 * time.Minute).Stats()
+		if stats.Made != 0 {
+			t.Errorf("after a restart within the interval: got %d backups, want 0", stats.Made)
 		}
-		if f := run(5 * time.Hour).Figures(); f.Made != 5 || count() != 4 {
-			t.Errorf("%+v, %d files", f, count())
+		stats = run(5 * time.Hour).Stats()
+		if stats.Made != 5 || count() != 4 {
+			t.Errorf("got %+v and %d files, want 5 backups and 4 files", stats, count())
 		}
-		replica.fails = cluster.ErrStarting
-		if f := run(3 * time.Hour).Figures(); f.Made != 0 || f.Failures < 100 || f.Age < 2*time.Hour || count() != 3 {
-			t.Errorf("without success: %+v, %d files", f, count())
+		replica.err = cluster.ErrStarting
+		stats = run(3 * time.Hour).Stats()
+		if stats.Made != 0 || stats.Failures < 100 || stats.Age < 2*time.Hour || count() != 3 {
+			t.Errorf("got %+v and %d files, want only failures, an age over 2h and 3 files", stats, count())
 		}
-		if _, err := os.Stat(others); err != nil {
-			t.Errorf("another replica's: %v", err)
+		if _, err := os.Stat(otherReplicaFile); err != nil {
+			t.Errorf("another replica's backup: got %v, want the file kept", err)
 		}
 	})
 }
 
-// What a crash has left does not stay, also while no backup succeeds. Another replica's, whose id
-// begins with this one's, does. A name from the future neither stops the schedule nor outlives it.
-func TestSchedule_Leftovers(t *testing.T) {
-	whole := bytes.NewReader(sample(t))
-	if _, err := ReadHeader(whole); err != nil {
-		t.Fatal(err)
-	}
-	snapshot, err := io.ReadAll(whole)
-	if err != nil {
-		t.Fatal(err)
-	}
+// Partial files are deleted even while backups fail, except those of a replica whose ID starts with this replica's
+// ID. A future-dated file does not delay the next backup, and is pruned first.
+func TestSchedule_DeletesOwnPartialAndFutureDatedFiles(t *testing.T) {
+	snapshot := goldenSnapshot(t)
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		const (
-			mine   = ".kvctrl-n1-20000101T000000Z.backup.123.partial"
-			others = ".kvctrl-n1-b-20000101T000000Z.backup.123.partial"
-			future = "kvctrl-n1-20360101T000000Z.backup"
+			ownPartial   = ".kvctrl-n1-20000101T000000Z.backup.123.partial"
+			otherPartial = ".kvctrl-n1-b-20000101T000000Z.backup.123.partial"
+			future       = "kvctrl-n1-20360101T000000Z.backup"
 		)
-		for _, name := range []string{mine, others, future} {
+		for _, name := range []string{ownPartial, otherPartial, future} {
 			if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
 				t.Fatal(err)
 			}
 		}
-		there := func(name string) bool {
+		exists := func(name string) bool {
 			_, err := os.Stat(filepath.Join(dir, name))
 			return err == nil
 		}
-		replica := &source{snapshot: snapshot, fails: cluster.ErrStarting}
+		replica := &fakeSource{snapshot: snapshot, err: cluster.ErrStarting}
 		s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica, Logger: hclog.NewNullLogger()}
 		run := func(d time.Duration) {
 			ctx, cancel := context.WithTimeout(t.Context(), d)
@@ -194,41 +194,40 @@ func TestSchedule_Leftovers(t *testing.T) {
 			}
 		}
 		run(3 * time.Hour)
-		if f := s.Figures(); there(mine) || !there(others) || !there(future) || f.Failures == 0 || f.Age < 2*time.Hour {
-			t.Errorf("without success: mine %v, others %v, future %v, %+v", there(mine), there(others),
-				there(future), f)
+		if stats := s.Stats(); stats.Failures == 0 || stats.Age < 2*time.Hour {
+			t.Errorf("while backups fail: got %+v, want failures and an age over 2h", stats)
 		}
-		replica.fails = nil
+		for name, want := range map[string]bool{ownPartial: false, otherPartial: true, future: true} {
+			if got := exists(name); got != want {
+				t.Errorf("while backups fail: %s exists: got %t, want %t", name, got, want)
+			}
+		}
+		replica.err = nil
 		run(150 * time.Minute)
-		if f := s.Figures(); f.Made != 3 || there(future) || !there(others) {
-			t.Errorf("afterwards: others %v, future %v, %+v", there(others), there(future), f)
+		if stats := s.Stats(); stats.Made != 3 || exists(future) || !exists(otherPartial) {
+			t.Errorf("other replica's file exists, future-dated file exists, stats: got %t, %t, %+v; "+
+				"want true, false, 3 backups", exists(otherPartial), exists(future), stats)
 		}
 	})
 }
 
-// A cluster that begins anew, with the same replicas and directory, never deletes the backups of the one before:
-// neither to make room, nor by their names after the clock was set back. It begins with its own at once.
-func TestSchedule_AnotherCluster(t *testing.T) {
-	whole := bytes.NewReader(sample(t))
-	if _, err := ReadHeader(whole); err != nil {
-		t.Fatal(err)
-	}
-	snapshot, err := io.ReadAll(whole)
-	if err != nil {
-		t.Fatal(err)
-	}
+// A new cluster with the same node IDs and directory neither prunes the previous cluster's backups nor overwrites
+// them after the clock was set back. Its first backup is written immediately.
+func TestSchedule_NeverDeletesBackupsOfAnotherCluster(t *testing.T) {
+	snapshot := goldenSnapshot(t)
 	dir := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		var log bytes.Buffer
-		run := func(cluster string, d time.Duration) Figures {
-			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: &source{snapshot: snapshot, cluster: cluster},
+		run := func(cluster string, d time.Duration) Stats {
+			replica := &fakeSource{snapshot: snapshot, clusterID: cluster}
+			s := &Schedule{Dir: dir, Every: time.Hour, Keep: 2, Node: replica,
 				Logger: hclog.New(&hclog.LoggerOptions{Output: &log})}
 			ctx, cancel := context.WithTimeout(t.Context(), d)
 			defer cancel()
 			if err := s.Serve(ctx); err != nil {
 				t.Error(err)
 			}
-			return s.Figures()
+			return s.Stats()
 		}
 		count := func(cluster string) (n int) {
 			files, _ := filepath.Glob(filepath.Join(dir, "*.backup"))
@@ -246,32 +245,33 @@ func TestSchedule_AnotherCluster(t *testing.T) {
 		}
 		run("before", 4*time.Hour)
 		if count("before") != 3 || log.Len() > 0 && strings.Contains(log.String(), "another cluster") {
-			t.Fatalf("%d backups\n%s", count("before"), &log)
+			t.Fatalf("got %d backups, want 3 and no warning; log:\n%s", count("before"), &log)
 		}
-		// The newest one as if the clock had been an hour ahead.
+		// Give an old backup the name that the new cluster will choose for its first backup.
 		files, _ := filepath.Glob(filepath.Join(dir, "*.backup"))
-		ahead := filepath.Join(dir, "kvctrl-n1-"+time.Now().Add(time.Second).UTC().Format(stamp)+suffix)
+		ahead := filepath.Join(dir, "kvctrl-n1-"+time.Now().Add(time.Second).UTC().Format(timestampLayout)+backupSuffix)
 		if err := os.Rename(files[0], ahead); err != nil {
 			t.Fatal(err)
 		}
-		if f := run("after", 5*time.Hour); f.Made != 5 || count("before") != 3 || count("after") != 3 {
-			t.Errorf("%+v; of the cluster before %d, of this one %d", f, count("before"), count("after"))
+		stats := run("after", 5*time.Hour)
+		if stats.Made != 5 || count("before") != 3 || count("after") != 3 {
+			t.Errorf("got %+v, %d files of the old cluster and %d of the new; want 5 backups, 3 and 3",
+				stats, count("before"), count("after"))
 		}
 		n := strings.Count(log.String(), "backups of another cluster")
 		if n != 1 || !strings.Contains(log.String(), "kvctrld restore") {
-			t.Errorf("the log tells of them %d times, want once:\n%s", n, &log)
+			t.Errorf("got %d warnings about foreign backups, want 1 that mentions restore:\n%s", n, &log)
 		}
 	})
 }
 
-// TestSchedule_Unsearchable: names in a directory that cannot be searched are not taken for other clusters' backups,
-// so that the next free one is not looked for forever.
-func TestSchedule_Unsearchable(t *testing.T) {
+// If every name counted as foreign, writeBackup would search for a free name forever.
+func TestSchedule_NameInUnsearchableDirectoryIsNotForeign(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "file")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if (&Schedule{Dir: file}).strange("backup") {
-		t.Error("it is strange")
+	if (&Schedule{Dir: file}).isForeign("backup") {
+		t.Error("isForeign: got true, want false")
 	}
 }

@@ -1,9 +1,8 @@
-// Package backup has the file format of backups, and writes such files: when somebody asks for
-// one, and by a schedule.
+// Package backup defines the backup file format, and writes backups on request and on a schedule.
 //
-// A backup is a header that says where it comes from, and a snapshot as raft keeps it
-// (fsm/FORMATS.md, "Backups").
+// A backup is a Header that identifies its origin, followed by a Raft snapshot. fsm/FORMATS.md, "Backups",
+// specifies the bytes, and docs/glossary.md defines the terms.
 //
-// Callers: httpapi/replica streams backups and takes them back; cmd/kvctrld saves, reads and
-// restores files, and runs the Schedule.
+// Callers: httpapi/replica serves and restores backups over HTTP; cmd/kvctrld saves, inspects and restores files;
+// internal/app runs the Schedule.
 package backup

@@ -11,13 +11,14 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// Contents is what is in a backup.
+// Contents describes a verified backup: its header and a summary of its snapshot.
 type Contents struct {
 	Header
 	fsm.Contents
 }
 
-// Check reads a backup to its end. It returns an error if a byte is damaged or missing.
+// Check reads a whole backup and verifies its checksums. Check returns an error if the backup is corrupted or
+// truncated.
 func Check(r io.Reader) (c Contents, err error) {
 	if c.Header, err = ReadHeader(r); err != nil {
 		return c, err
@@ -26,32 +27,32 @@ func Check(r io.Reader) (c Contents, err error) {
 	return c, err
 }
 
-// Copy is Check, and writes what it reads. If that fails, the error is the writer's alone: nothing is wrong with the
-// backup.
-func Copy(to io.Writer, from io.Reader) (Contents, error) {
-	w := &watched{to: to}
-	c, err := Check(io.TeeReader(from, w))
+// Copy copies a backup from src to dst and verifies it as Check does. If a write fails, Copy returns the write
+// error unwrapped, so that a full disk is not reported as a corrupted backup.
+func Copy(dst io.Writer, src io.Reader) (Contents, error) {
+	w := &errorTrackingWriter{dst: dst}
+	c, err := Check(io.TeeReader(src, w))
 	return c, cmp.Or(w.err, err)
 }
 
-// watched is a writer that remembers its first error.
-type watched struct {
-	to  io.Writer
+// errorTrackingWriter forwards writes to dst and records the first write error in err.
+type errorTrackingWriter struct {
+	dst io.Writer
 	err error
 }
 
-func (w *watched) Write(p []byte) (int, error) {
-	n, err := w.to.Write(p)
+func (w *errorTrackingWriter) Write(p []byte) (int, error) {
+	n, err := w.dst.Write(p)
 	w.err = cmp.Or(w.err, err)
 	return n, err
 }
 
-// partialSuffix ends the names of files that are not complete.
+// partialSuffix is the file name suffix of a backup that Save is still writing.
 const partialSuffix = ".partial"
 
-// Save writes a backup to a file, and checks it on the way. The file appears under its name when
-// it is whole and on disk; until then, and after an error, there is what was there before.
-func Save(path string, from io.Reader) (c Contents, err error) {
+// Save verifies the backup in src and writes it atomically to path. A file that already exists at path is replaced
+// only after the new backup is complete and synced to disk.
+func Save(path string, src io.Reader) (c Contents, err error) {
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, "."+filepath.Base(path)+".*"+partialSuffix)
 	if err != nil {
@@ -62,7 +63,7 @@ func Save(path string, from io.Reader) (c Contents, err error) {
 			err = errors.Join(err, f.Close(), os.Remove(f.Name()))
 		}
 	}()
-	if c, err = Copy(f, from); err != nil {
+	if c, err = Copy(f, src); err != nil {
 		return c, err
 	}
 	if err := f.Sync(); err != nil {
@@ -76,8 +77,8 @@ func Save(path string, from io.Reader) (c Contents, err error) {
 	}
 	d, err := os.Open(dir)
 	if err != nil {
-		return c, nil // on disk soon
+		return c, nil // The backup is complete, and the kernel will write the directory entry.
 	}
-	_ = d.Sync() // some file systems cannot
+	_ = d.Sync() // Some file systems cannot sync a directory.
 	return c, d.Close()
 }

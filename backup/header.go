@@ -13,73 +13,88 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
+// The header consists of a preamble (magic, format version, length of the fields), the fields and a CRC-32C.
 const (
-	magic   = "KVCTRLBK"
-	version = 1
+	magic         = "KVCTRLBK"
+	formatVersion = 1
 
-	fixedSize = 8 + 1 + 4 // magic, version, length of the fields
-	maxFields = 64 << 10
+	versionOffset  = len(magic)
+	lengthOffset   = versionOffset + 1
+	preambleBytes  = lengthOffset + 4
+	checksumBytes  = 4
+	maxFieldsBytes = 64 << 10
 )
 
-// packed are the first bytes of what gzip, zstd, xz, bzip2 and zip write.
-var packed = []string{"\x1f\x8b", "\x28\xb5\x2f\xfd", "\xfd7zXZ", "BZh", "PK\x03\x04"}
+// compressionMagics are the magic numbers of gzip, zstd, xz, bzip2 and zip. ReadHeader uses them to recognize a
+// compressed backup.
+var compressionMagics = []string{"\x1f\x8b", "\x28\xb5\x2f\xfd", "\xfd7zXZ", "BZh", "PK\x03\x04"}
 
-// ErrFormat says that a file is no backup, or is damaged at its beginning.
+// ErrFormat is returned if a file is not a backup, or if its header is corrupted or has an unsupported version.
 var ErrFormat = errors.New("not a backup")
 
-// Header says where a backup comes from.
+// Header identifies the origin of a backup.
 type Header struct {
 	ClusterID string
-	NodeID    string
-	Version   string // of kvctrld
-	Made      time.Time
+	NodeID    string    // the replica that wrote the backup
+	Version   string    // the kvctrld version of that replica
+	Made      time.Time // creation time
 }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Append appends the header as it stands before the snapshot.
+// Append appends the encoded header, including its checksum, to dst.
 func (h Header) Append(dst []byte) []byte {
-	at := len(dst)
-	dst = append(append(dst, magic...), version, 0, 0, 0, 0)
+	start := len(dst)
+	dst = append(dst, magic...)
+	dst = append(dst, formatVersion)
+	dst = append(dst, 0, 0, 0, 0) // The length of the fields is filled in below.
 	for _, s := range []string{h.ClusterID, h.NodeID, h.Version} {
 		dst = codec.AppendText(dst, s)
 	}
 	dst = codec.AppendInt(dst, h.Made.UnixMicro())
-	binary.LittleEndian.PutUint32(dst[at+9:], uint32(len(dst)-at-fixedSize))
-	return binary.LittleEndian.AppendUint32(dst, crc32.Checksum(dst[at:], castagnoli))
+	binary.LittleEndian.PutUint32(dst[start+lengthOffset:], uint32(len(dst)-start-preambleBytes))
+	return binary.LittleEndian.AppendUint32(dst, crc32.Checksum(dst[start:], castagnoli))
 }
 
-// ReadHeader reads the header. The snapshot follows.
+// ReadHeader reads and verifies the header of a backup, and leaves r at the start of the snapshot. Errors wrap
+// ErrFormat.
 func ReadHeader(r io.Reader) (Header, error) {
-	b := make([]byte, fixedSize)
+	b := make([]byte, preambleBytes)
 	if _, err := io.ReadFull(r, b); err != nil {
-		return Header{}, fmt.Errorf("%w: the file is shorter than %d bytes: %w", ErrFormat, fixedSize, err)
+		return Header{}, fmt.Errorf("%w: the file is shorter than %d bytes: %w", ErrFormat, preambleBytes, err)
 	}
-	length := binary.LittleEndian.Uint32(b[9:])
+	length := binary.LittleEndian.Uint32(b[lengthOffset:])
+	startsWith := func(prefix string) bool { return strings.HasPrefix(string(b), prefix) }
 	switch {
-	case slices.ContainsFunc(packed, func(begin string) bool { return strings.HasPrefix(string(b), begin) }):
+	case slices.ContainsFunc(compressionMagics, startsWith):
 		return Header{}, fmt.Errorf("%w: the file is compressed; decompress it first", ErrFormat)
-	case string(b[:8]) != magic:
-		return Header{}, fmt.Errorf("%w: the file begins with %q, want %q", ErrFormat, b[:8], magic)
-	case b[8] != version:
+	case string(b[:versionOffset]) != magic:
+		return Header{}, fmt.Errorf("%w: the file begins with %q, want %q", ErrFormat, b[:versionOffset], magic)
+	case b[versionOffset] != formatVersion:
 		return Header{}, fmt.Errorf("%w that this release can read: the file has version %d, want %d; "+
-			"use the release that wrote it, or a newer one", ErrFormat, b[8], version)
-	case length > maxFields:
+			"use the release that wrote it, or a newer one", ErrFormat, b[versionOffset], formatVersion)
+	case length > maxFieldsBytes:
 		return Header{}, fmt.Errorf("%w: the file is damaged: invalid header length of %d bytes", ErrFormat, length)
 	}
-	b = append(b, make([]byte, length+4)...)
-	if _, err := io.ReadFull(r, b[fixedSize:]); err != nil {
+	b = append(b, make([]byte, length+checksumBytes)...)
+	if _, err := io.ReadFull(r, b[preambleBytes:]); err != nil {
 		return Header{}, fmt.Errorf("%w: the header is truncated: %w", ErrFormat, err)
 	}
-	body := b[:len(b)-4]
-	if got, want := crc32.Checksum(body, castagnoli), binary.LittleEndian.Uint32(b[len(b)-4:]); got != want {
+	body := b[:len(b)-checksumBytes]
+	got := crc32.Checksum(body, castagnoli)
+	want := binary.LittleEndian.Uint32(b[len(body):])
+	if got != want {
 		return Header{}, fmt.Errorf("%w: the header is damaged: checksum %08x, want %08x", ErrFormat, got, want)
 	}
-	c := codec.Reader{Data: body, Off: fixedSize}
-	h := Header{ClusterID: c.Text("cluster"), NodeID: c.Text("node"), Version: c.Text("version"),
-		Made: time.UnixMicro(c.Int()).UTC()}
+	c := codec.Reader{Data: body, Off: preambleBytes}
+	h := Header{
+		ClusterID: c.Text("cluster"),
+		NodeID:    c.Text("node"),
+		Version:   c.Text("version"),
+		Made:      time.UnixMicro(c.Int()).UTC(),
+	}
 	if c.Err != nil {
 		return Header{}, fmt.Errorf("%w: the header is damaged: %w", ErrFormat, c.Err)
 	}
-	return h, nil // what a newer release adds behind these fields is skipped
+	return h, nil // Additional fields of a newer release are ignored.
 }

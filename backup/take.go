@@ -9,26 +9,38 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 )
 
-// Source is a replica; *cluster.Node implements it.
+// Source is a replica that can be backed up. *cluster.Node implements Source.
 type Source interface {
-	NodeID() string // "" until it is known
+	// NodeID returns the replica's ID, or "" while the replica is starting and its ID is not known yet.
+	NodeID() string
+	// Backup returns a snapshot of the replica's current state.
 	Backup(ctx context.Context) (*cluster.Backup, error)
 }
 
-// Stream is a backup of a replica's state, to be read and closed.
+// Stream is a backup in progress. Reading the stream yields the header and then the snapshot.
 type Stream struct {
 	io.Reader
 	io.Closer
-	Index uint64
-	Size  int64
+	Index uint64 // Raft log index of the snapshot
+	Size  int64  // total bytes, including the header
 }
 
-// Take begins a backup of the state as it is now.
-func Take(ctx context.Context, from Source) (*Stream, error) {
-	b, err := from.Backup(ctx)
+// Take starts a backup of the replica's current state. The caller must close the stream.
+func Take(ctx context.Context, source Source) (*Stream, error) {
+	snapshot, err := source.Backup(ctx)
 	if err != nil {
 		return nil, err
 	}
-	head := Header{ClusterID: b.ClusterID, NodeID: b.NodeID, Version: b.Version, Made: time.Now()}.Append(nil)
-	return &Stream{io.MultiReader(bytes.NewReader(head), b), b, b.Index, int64(len(head)) + b.Size}, nil
+	header := Header{
+		ClusterID: snapshot.ClusterID,
+		NodeID:    snapshot.NodeID,
+		Version:   snapshot.Version,
+		Made:      time.Now(),
+	}.Append(nil)
+	return &Stream{
+		Reader: io.MultiReader(bytes.NewReader(header), snapshot),
+		Closer: snapshot,
+		Index:  snapshot.Index,
+		Size:   int64(len(header)) + snapshot.Size,
+	}, nil
 }
