@@ -22,76 +22,83 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// A checkpoint is this, a version (uint32, little endian) and one msgpack map of sections.
+// magic is the start of a checkpoint file. A little-endian uint32 format version and one MessagePack map of
+// sections follow.
 const magic = "LMCKPT\x00\x00"
 
-const version = 1
+// formatVersion is the only supported version of the checkpoint and metadata files.
+const formatVersion = 1
 
-// Checkpoint is what a coordinator knew of the fleet's caches.
+// Checkpoint is a parsed checkpoint file: the index of LMCache's coordinator at one point in time.
 type Checkpoint struct {
-	// Streams are how far the reports of each server had come.
-	Streams  []directory.Cursor           // by instance
-	keys     []key                        // in the order in which they were needed last, the oldest first
-	contents map[string]directory.Content // by hash
-	// Skipped are keys that cannot be stored here, such as those with an empty hash.
+	// Streams holds the event stream position of each MP server, sorted by instance ID.
+	Streams      []directory.Cursor
+	keys         []checkpointKey              // least recently used first
+	tokensByHash map[string]directory.Content // chunk hash -> token IDs
+	// Skipped is the number of keys that kvctrl cannot store, such as keys with an empty hash.
 	Skipped int
 }
 
-// key is one rank's part of one chunk.
-type key struct {
+// checkpointKey is a key in a checkpoint, with its usage and its placements.
+type checkpointKey struct {
 	chunks.Key
-	needed     float64 // Unix seconds
+	lastAccess float64 // Unix time in seconds
 	accesses   int64
 	placements []chunks.Placement
 }
 
-// Keys returns how many keys there are.
+// Keys returns the number of keys in the checkpoint, not counting skipped keys.
 func (c *Checkpoint) Keys() int { return len(c.keys) }
 
-// ReadCheckpoint reads a checkpoint. Its errors say what is wrong with the file.
+// ReadCheckpoint parses a checkpoint file. Errors describe the defect in the file and are meant for operators.
 func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	buf := bufio.NewReaderSize(in, 64<<10)
-	var head [len(magic) + 4]byte
-	n, err := io.ReadFull(buf, head[:])
+	var header [len(magic) + 4]byte
+	n, err := io.ReadFull(buf, header[:])
 	switch {
 	case errors.Is(err, io.EOF):
 		return nil, errors.New("the file is empty")
 	case err != nil && !errors.Is(err, io.ErrUnexpectedEOF):
 		return nil, err
-	case string(head[:min(n, len(magic))]) != magic[:min(n, len(magic))]:
+	case string(header[:min(n, len(magic))]) != magic[:min(n, len(magic))]:
 		return nil, errors.New("the file is not a checkpoint of LMCache's MP coordinator")
 	case err != nil:
-		return nil, errHalf
+		return nil, errTruncated
 	}
-	if v := binary.LittleEndian.Uint32(head[len(magic):]); v != version {
-		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", v, version)
+	if v := binary.LittleEndian.Uint32(header[len(magic):]); v != formatVersion {
+		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", v, formatVersion)
 	}
-	c, r := &Checkpoint{contents: map[string]directory.Content{}}, &reader{in: msgpack.NewDecoder(buf)}
-	streams := map[string]*directory.Cursor{}
-	stream := func(instance string) *directory.Cursor {
-		if streams[instance] == nil {
-			streams[instance] = &directory.Cursor{Instance: instance, Next: directory.Place{Seq: 1}, Reported: -1,
-				Revision: -1}
+	c := &Checkpoint{tokensByHash: map[string]directory.Content{}}
+	r := &msgpackReader{decoder: msgpack.NewDecoder(buf)}
+	cursors := map[string]*directory.Cursor{}
+	cursorFor := func(instance string) *directory.Cursor {
+		if cursors[instance] == nil {
+			cursors[instance] = &directory.Cursor{
+				Instance: instance,
+				Next:     directory.Place{Seq: 1},
+				Reported: -1,
+				Revision: -1,
+			}
 		}
-		return streams[instance]
+		return cursors[instance]
 	}
-	r.each(func(section string) {
+	r.readMap(func(section string) {
 		if section != "stream_cursors" && section != "server_config" && section != "key_directory" {
-			r.fail(r.in.Skip()) // the others follow from these
+			r.recordError(r.decoder.Skip()) // The other sections can be derived from these three.
 			return
 		}
-		r.each(func(field string) {
+		r.readMap(func(field string) {
 			switch field {
 			case "cursors":
-				r.each(func(instance string) { readCursor(r, stream(instance)) })
+				r.readMap(func(instance string) { readCursor(r, cursorFor(instance)) })
 			case "declarations":
-				r.rows(func() { readCapacities(r, stream) })
+				r.readArray(func() { readCapacities(r, cursorFor) })
 			case "keys":
-				r.rows(func() { c.readKey(r) })
+				r.readArray(func() { c.readKey(r) })
 			case "bindings":
-				r.rows(func() { c.readContent(r) })
+				r.readArray(func() { c.readTokens(r) })
 			default:
-				r.fail(r.in.Skip())
+				r.recordError(r.decoder.Skip())
 			}
 		})
 	})
@@ -103,199 +110,126 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	if r.err != nil {
 		return nil, r.err
 	}
-	for _, instance := range slices.Sorted(maps.Keys(streams)) {
-		c.Streams = append(c.Streams, *streams[instance])
+	for _, instance := range slices.Sorted(maps.Keys(cursors)) {
+		c.Streams = append(c.Streams, *cursors[instance])
 	}
-	slices.SortStableFunc(c.keys, func(a, b key) int { return cmp.Compare(a.needed, b.needed) })
+	slices.SortStableFunc(c.keys, func(a, b checkpointKey) int { return cmp.Compare(a.lastAccess, b.lastAccess) })
 	return c, nil
 }
 
-// readCursor reads [incarnation, last seq, gap, events lost or nil]. The last one is there since 0.5.7.
-func readCursor(r *reader, s *directory.Cursor) {
-	more := r.row(&s.Incarnation, &s.Next.Seq, &s.Gap)
-	s.Next.Seq++
-	if len(more) == 0 {
+// readCursor reads the event stream position of one server: [incarnation, last sequence number, has gap, lost
+// events or nil]. LMCache 0.5.7 added the last field.
+func readCursor(r *msgpackReader, cursor *directory.Cursor) {
+	extra := r.readTuple(&cursor.Incarnation, &cursor.Next.Seq, &cursor.Gap)
+	cursor.Next.Seq++
+	if len(extra) == 0 {
 		return
 	}
-	switch lost := more[0].(type) {
+	switch lost := extra[0].(type) {
 	case int64:
-		s.Reported = lost
-	case uint64: // from 128 on
-		s.Reported = int64(min(lost, math.MaxInt64))
+		cursor.Reported = lost
+	case uint64: // MessagePack encodes numbers from 128 as unsigned.
+		cursor.Reported = int64(min(lost, math.MaxInt64))
 	}
 }
 
-// readCapacities reads [instance, incarnation, revision, [[tier, backend, bytes, shared], …]].
-func readCapacities(r *reader, stream func(instance string) *directory.Cursor) {
+// readCapacities reads the storage capacities that one server declared, [instance, incarnation, revision, [[tier,
+// backend, bytes, shared], …]], into that server's cursor.
+func readCapacities(r *msgpackReader, cursorFor func(instance string) *directory.Cursor) {
 	var instance string
 	var incarnation, revision int64
-	var all []directory.Declared
-	r.row(&instance, &incarnation, &revision, func() {
-		r.rows(func() {
+	var capacities []directory.Declared
+	r.readTuple(&instance, &incarnation, &revision, func() {
+		r.readArray(func() {
 			var d directory.Declared
-			r.row(&d.Tier, &d.Backend, &d.Bytes, &d.Shared)
-			all = append(all, d)
+			r.readTuple(&d.Tier, &d.Backend, &d.Bytes, &d.Shared)
+			capacities = append(capacities, d)
 		})
 	})
-	s := stream(instance)
-	s.Revision, s.Capacities = revision, all[:min(len(all), directory.MaxCapacities)]
-	if s.Incarnation == 0 { // it has no cursor
-		s.Incarnation = incarnation
+	cursor := cursorFor(instance)
+	cursor.Revision = revision
+	cursor.Capacities = capacities[:min(len(capacities), directory.MaxCapacities)]
+	if cursor.Incarnation == 0 { // The checkpoint has no stream position for this server.
+		cursor.Incarnation = incarnation
 	}
 }
 
-// readContent reads [hash, position of the first token, tokens].
-func (c *Checkpoint) readContent(r *reader) {
-	var one directory.Content
+// readTokens reads the token IDs of one chunk, [hash, offset of the first token, little-endian uint32 IDs], into
+// c.tokensByHash. Invalid entries are ignored.
+func (c *Checkpoint) readTokens(r *msgpackReader) {
+	var content directory.Content
 	var tokens []byte
-	r.row(&one.Hash, &one.Offset, &tokens)
-	if len(tokens) == 0 || len(tokens)%4 != 0 || !storable(&chunks.Key{Hash: one.Hash}) {
+	r.readTuple(&content.Hash, &content.Offset, &tokens)
+	if len(tokens) == 0 || len(tokens)%4 != 0 || !isStorable(&chunks.Key{Hash: content.Hash}) {
 		return
 	}
 	ids := make([]uint32, len(tokens)/4)
 	for i := range ids {
 		ids[i] = binary.LittleEndian.Uint32(tokens[4*i:])
 	}
-	one.Packed, one.Width = directory.PackTokens(nil, ids)
-	c.contents[string(one.Hash)] = one
+	content.Packed, content.Width = directory.PackTokens(nil, ids)
+	c.tokensByHash[string(content.Hash)] = content
 }
 
-// readKey reads [[hash, model, kv_rank, group, salt, tags if any], last access, accesses, [[instance,
-// incarnation, tier, backend, bytes, shared], …]].
-func (c *Checkpoint) readKey(r *reader) {
-	var k key
-	var more []any
-	r.row(func() { more = r.row(&k.Hash, &k.Model, &k.Rank, &k.Group, &k.Salt) }, &k.needed, &k.accesses, func() {
-		r.rows(func() {
+// readKey reads one key and appends it to c.keys, or counts it in c.Skipped. The layout is [[hash, model, kv_rank,
+// group, salt, optional tags], last access, accesses, [[instance, incarnation, tier, backend, bytes, shared], …]].
+func (c *Checkpoint) readKey(r *msgpackReader) {
+	var k checkpointKey
+	var extra []any
+	readIdentity := func() { extra = r.readTuple(&k.Hash, &k.Model, &k.Rank, &k.Group, &k.Salt) }
+	readPlacements := func() {
+		r.readArray(func() {
 			var p chunks.Placement
-			r.row(&p.Instance, &p.Incarnation, &p.Tier, &p.Backend, &p.Size, &p.Shared)
+			r.readTuple(&p.Instance, &p.Incarnation, &p.Tier, &p.Backend, &p.Size, &p.Shared)
 			k.placements = append(k.placements, p)
 		})
-	})
-	var known bool
-	if k.Tags, known = tagsOf(more); !known || !storable(&k.Key) {
+	}
+	r.readTuple(readIdentity, &k.lastAccess, &k.accesses, readPlacements)
+	var tagsOK bool
+	k.Tags, tagsOK = parseTags(extra)
+	if !tagsOK || !isStorable(&k.Key) {
 		c.Skipped++
 		return
 	}
 	c.keys = append(c.keys, k)
 }
 
-// tagsOf reads what follows the salt in a key: its tags, as "x1-" and their JSON in base64, which is how LMCache has
-// them in the names of objects, too. With anything else in its name, a key is not the one that it seems to be.
-func tagsOf(more []any) (tags chunks.Tags, known bool) {
-	more = slices.DeleteFunc(more, func(v any) bool {
+// parseTags parses the fields that follow the salt in a key. Empty fields are ignored. The only known field holds
+// the tags, as "x1-" followed by base64-encoded JSON. With any other field, ok is false: importing the key without
+// that field would confuse it with a different key.
+func parseTags(fields []any) (tags chunks.Tags, ok bool) {
+	fields = slices.DeleteFunc(fields, func(v any) bool {
 		return v == nil || slices.Contains([]string{"", "[]", "map[]"}, fmt.Sprint(v))
 	})
-	if len(more) != 1 {
-		return "", len(more) == 0
+	if len(fields) != 1 {
+		return "", len(fields) == 0
 	}
-	token, known := strings.CutPrefix(fmt.Sprint(more[0]), "x1-")
-	text, err := base64.RawURLEncoding.DecodeString(token)
-	if !known || err != nil || json.Unmarshal(text, &tags) != nil {
+	encoded, hasPrefix := strings.CutPrefix(fmt.Sprint(fields[0]), "x1-")
+	text, err := base64.RawURLEncoding.DecodeString(encoded)
+	if !hasPrefix || err != nil || json.Unmarshal(text, &tags) != nil {
 		return "", false
 	}
 	return unique.Make(tags).Value(), true
 }
 
-// storable reports whether the log takes a key.
-func storable(k *chunks.Key) bool {
+// isStorable reports whether a key is within the size limits of a Raft log entry and has valid tags.
+func isStorable(k *chunks.Key) bool {
 	return len(k.Hash) > 0 && len(k.Hash) <= chunks.MaxHash && max(len(k.Model), len(k.Salt)) <= fsm.MaxName &&
 		(k.Tags == "" || k.Tags.Valid())
 }
 
-// ChunkSize returns the chunk size of the fleet if the contents of chunks tell it, or else 0.
+// ChunkSize infers the chunk size from the stored token IDs. The result is 0 if the checkpoint has no token IDs, or
+// if its chunks differ in length.
 func (c *Checkpoint) ChunkSize() int64 {
 	size := 0
-	for _, one := range c.contents {
-		n := len(one.Packed) / one.Width
-		if size != 0 && n != size {
+	for _, content := range c.tokensByHash {
+		numTokens := len(content.Packed) / content.Width
+		if size != 0 && numTokens != size {
 			return 0
 		}
-		size = n
+		size = numTokens
 	}
 	return int64(size)
 }
 
-var errHalf = errors.New("the file is truncated: it was not written or copied completely")
-
-// reader reads msgpack. After an error, there is nothing more.
-type reader struct {
-	in  *msgpack.Decoder
-	err error
-}
-
-func (r *reader) fail(err error) {
-	switch {
-	case r.err != nil:
-	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
-		r.err = errHalf
-	case err != nil:
-		r.err = fmt.Errorf("the file is damaged: %w", err)
-	}
-}
-
-// each reads the keys of a map, and one the value of each.
-func (r *reader) each(one func(name string)) {
-	for range r.count(r.in.DecodeMapLen) {
-		name, err := r.in.DecodeString()
-		if r.fail(err); r.err == nil {
-			one(name)
-		}
-		if r.err != nil {
-			return
-		}
-	}
-}
-
-// rows reads a list, and one each element.
-func (r *reader) rows(one func()) {
-	for range r.count(r.in.DecodeArrayLen) {
-		if one(); r.err != nil {
-			return
-		}
-	}
-}
-
-func (r *reader) count(read func() (int, error)) int {
-	if r.err != nil {
-		return 0
-	}
-	n, err := read()
-	r.fail(err)
-	return max(0, n)
-}
-
-// row reads a list of these fields: functions read what is a list itself. There may be more fields, of a newer
-// version, which are returned.
-func (r *reader) row(fields ...any) (more []any) {
-	n := r.count(r.in.DecodeArrayLen)
-	if r.err == nil && n < len(fields) {
-		r.fail(fmt.Errorf("%d fields, want %d", n, len(fields)))
-	}
-	for i := 0; i < n && r.err == nil; i++ {
-		if i >= len(fields) {
-			v, err := r.in.DecodeInterfaceLoose()
-			r.fail(err)
-			more = append(more, v)
-			continue
-		}
-		switch v := fields[i].(type) {
-		case func():
-			v()
-		case *string: // names come a million times
-			r.fail(r.in.Decode(v))
-			*v = unique.Make(*v).Value()
-		case *chunks.Tier:
-			name, err := r.in.DecodeString()
-			if *v = chunks.L1; name == chunks.L2.String() {
-				*v = chunks.L2
-			}
-			if r.fail(err); r.err == nil && name != v.String() {
-				r.fail(fmt.Errorf("field %d is %.100s", i+1, name))
-			}
-		default:
-			r.fail(r.in.Decode(v))
-		}
-	}
-	return more
-}
+var errTruncated = errors.New("the file is truncated: it was not written or copied completely")

@@ -1,14 +1,13 @@
-// Package lmckpt reads what LMCache's own MP coordinator leaves on disk, so that a new cluster
-// begins with it: the checkpoint (--checkpoint-path) has where chunks are, the metadata
-// (--metadata-path) quotas and pins. It never writes them.
+// Package lmckpt imports the state files of LMCache's MP coordinator into a new cluster. The checkpoint file
+// (--checkpoint-path) holds chunk placements and event stream positions. The metadata file (--metadata-path) holds
+// quotas and pins. The package never writes these files.
 //
-// Usage:
+// Read parses both files, and Start commits their contents to the Raft log as a sequence of numbered steps. Each step
+// is idempotent, so an interrupted import can be resumed. Older identifiers call the import a "warm start"; see
+// docs/glossary.md.
 //
-//	known, err := lmckpt.ReadCheckpoint(file)
-//	for batches := range lmckpt.Steps(known.Batches(memory), size) { … } // for coordinator.EncodeWarm
-//
-// Both files are of one moment, and of format version 1 in LMCache 0.5.6 to 0.5.8. Neither says
-// with which chunk size the hashes were made. Since 0.5.8, a key can have tags.
+// LMCache 0.5.6 to 0.5.8 write format version 1 of both files. Neither file records the chunk size with which the
+// hashes were computed. Since LMCache 0.5.8, a key can have tags.
 //
 // Callers: internal/app.
 package lmckpt

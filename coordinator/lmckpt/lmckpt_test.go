@@ -19,11 +19,11 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// The files in testdata are those that LMCache's own coordinators have written after
-// testdata/feed.py, and their answers before they were stopped.
+// releases are the LMCache versions whose coordinators wrote the files in testdata, after receiving the requests of
+// testdata/feed.py.
 var releases = []string{"0.5.6", "0.5.7.post1"}
 
-func open(t testing.TB, name string) []byte {
+func readTestdata(t testing.TB, name string) []byte {
 	t.Helper()
 	b, err := os.ReadFile("testdata/" + name)
 	if err != nil {
@@ -34,18 +34,19 @@ func open(t testing.TB, name string) []byte {
 
 func mustRead(t testing.TB, release string) (*Checkpoint, *Metadata) {
 	t.Helper()
-	c, err := ReadCheckpoint(bytes.NewReader(open(t, "checkpoint-"+release)))
+	c, err := ReadCheckpoint(bytes.NewReader(readTestdata(t, "checkpoint-"+release)))
 	if err != nil {
 		t.Fatal(err)
 	}
-	m, err := ReadMetadata(bytes.NewReader(open(t, "metadata-"+release+".json")))
+	m, err := ReadMetadata(bytes.NewReader(readTestdata(t, "metadata-"+release+".json")))
 	if err != nil {
 		t.Fatal(err)
 	}
 	return c, m
 }
 
-type wireKey struct {
+// jsonKey is a key as LMCache's REST API encodes it.
+type jsonKey struct {
 	Hash  string `json:"chunk_hash_hex"`
 	Model string `json:"model_name"`
 	Rank  int64  `json:"kv_rank"`
@@ -53,7 +54,7 @@ type wireKey struct {
 	Salt  string `json:"cache_salt"`
 }
 
-func (k wireKey) key(t *testing.T) chunks.Key {
+func (k jsonKey) key(t *testing.T) chunks.Key {
 	t.Helper()
 	hash, err := hex.DecodeString(k.Hash)
 	if err != nil {
@@ -62,12 +63,12 @@ func (k wireKey) key(t *testing.T) chunks.Key {
 	return chunks.Key{Hash: hash, Model: k.Model, Salt: k.Salt, Rank: k.Rank, Group: k.Group}
 }
 
-// answers are those of LMCache's coordinator.
-type answers struct {
+// recordedResponses are the responses of LMCache's coordinator, by path, just before it wrote its files.
+type recordedResponses struct {
 	Keys struct {
 		Total int
 		Keys  []struct {
-			Key        wireKey
+			Key        jsonKey
 			Placements []struct {
 				Instance    string `json:"instance_id"`
 				Incarnation int64
@@ -82,7 +83,7 @@ type answers struct {
 	} `json:"/directory/keys"`
 	Pins struct {
 		Pins []struct {
-			Key   wireKey
+			Key   jsonKey
 			Count int64 `json:"pin_count"`
 		}
 	} `json:"/cache/pins"`
@@ -98,20 +99,20 @@ type answers struct {
 	} `json:"/quota/config"`
 }
 
-// What was known is known again: each key with its placements, accesses and contents.
-func TestCheckpoint_AsLMCacheAnswered(t *testing.T) {
+// Every key is imported with its placements, access count and token IDs.
+func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 	for _, release := range releases {
-		var want answers
-		if err := json.Unmarshal(open(t, "answers-"+release+".json"), &want); err != nil {
+		var want recordedResponses
+		if err := json.Unmarshal(readTestdata(t, "answers-"+release+".json"), &want); err != nil {
 			t.Fatal(err)
 		}
 		c, _ := mustRead(t, release)
 		if c.Keys() != want.Keys.Total || c.Keys() != 8 || c.Skipped != 0 {
-			t.Errorf("%s: %d keys, %d skipped, want %d", release, c.Keys(), c.Skipped, want.Keys.Total)
+			t.Errorf("%s: got %d keys and %d skipped, want %d and 0", release, c.Keys(), c.Skipped, want.Keys.Total)
 		}
 		d := &directory.Directory{}
 		step := directory.Warm{Source: directory.WarmSource, Cursors: c.Streams}
-		for batches := range Steps(c.Batches(math.MaxInt64), 800) { // small ones, so that there are several
+		for batches := range Steps(c.Batches(math.MaxInt64), 800) { // A small limit forces several steps.
 			step.Batches = batches
 			step.Step = d.Warm(&step)
 			step.Cursors = nil
@@ -133,7 +134,7 @@ func TestCheckpoint_AsLMCacheAnswered(t *testing.T) {
 			}
 			slices.SortFunc(placements, func(a, b chunks.Placement) int {
 				return strings.Compare(a.Instance+a.Tier.String(), b.Instance+b.Tier.String())
-			}) // LMCache lists them as they came
+			}) // LMCache lists placements in order of arrival.
 			if !reflect.DeepEqual(got.Placements, placements) {
 				t.Errorf("%s: %+v\n%+v, want\n%+v", release, key, got.Placements, placements)
 			}
@@ -151,28 +152,29 @@ func TestCheckpoint_AsLMCacheAnswered(t *testing.T) {
 				Bytes: 5 << 40}}}
 		if len(c.Streams) != 2 || c.Streams[0].Gap || c.Streams[0].Next.Seq != 8 || len(c.Streams[0].Capacities) != 2 ||
 			!reflect.DeepEqual(c.Streams[1], s2) {
-			t.Errorf("%s: streams %+v", release, c.Streams)
+			t.Errorf("%s: got streams %+v, want s1 at sequence number 8 and %+v", release, c.Streams, s2)
 		}
 		if size := c.ChunkSize(); size != 256 {
-			t.Errorf("%s: chunk size %d", release, size)
+			t.Errorf("%s: got chunk size %d, want 256", release, size)
 		}
 	}
 }
 
-// TestCheckpoint_ManyLost: numbers from 128 on have another form in MessagePack.
-func TestCheckpoint_ManyLost(t *testing.T) {
-	file := bytes.Replace(open(t, "checkpoint-0.5.7.post1"), []byte("\x0a\xc3\x07"), []byte("\x0a\xc3\xcc\xc8"), 1)
+// MessagePack encodes numbers from 128 as unsigned integers.
+func TestCheckpoint_ReadsLostEventCountAbove127(t *testing.T) {
+	file := readTestdata(t, "checkpoint-0.5.7.post1")
+	file = bytes.Replace(file, []byte("\x0a\xc3\x07"), []byte("\x0a\xc3\xcc\xc8"), 1)
 	c, err := ReadCheckpoint(bytes.NewReader(file))
 	if err != nil || c.Streams[1].Reported != 200 {
-		t.Errorf("%+v, %v", c, err)
+		t.Errorf("got %+v, %v; want 200 lost events in the second stream", c, err)
 	}
 }
 
-func TestMetadata_AsLMCacheAnswered(t *testing.T) {
+func TestMetadata_MatchesLMCacheResponses(t *testing.T) {
 	const gib = 1 << 30
 	for _, release := range releases {
-		var want answers
-		if err := json.Unmarshal(open(t, "answers-"+release+".json"), &want); err != nil {
+		var want recordedResponses
+		if err := json.Unmarshal(readTestdata(t, "answers-"+release+".json"), &want); err != nil {
 			t.Fatal(err)
 		}
 		_, m := mustRead(t, release)
@@ -196,33 +198,35 @@ func TestMetadata_AsLMCacheAnswered(t *testing.T) {
 	}
 }
 
-// Since 0.5.8, a pin of an adapter's chunk has tags. It is not one of the base model's.
-func TestMetadata_Tags(t *testing.T) {
-	text := strings.Replace(string(open(t, "metadata-0.5.7.post1.json")), `"cache_salt": ""`,
+// Since LMCache 0.5.8, tags distinguish a pin of a LoRA adapter's chunk from a pin of the base model's chunk.
+func TestMetadata_PinsKeepTheirTags(t *testing.T) {
+	text := strings.Replace(string(readTestdata(t, "metadata-0.5.7.post1.json")), `"cache_salt": ""`,
 		`"cache_salt": "", "tags": {"lora": "5b0c"}`, 1)
 	m, err := ReadMetadata(strings.NewReader(text))
 	if err != nil || m.Pins[0].Tags != chunks.NewTags(map[string]string{"lora": "5b0c"}) || m.Pins[1].Tags != "" {
-		t.Errorf("%+v, %v", m, err)
+		t.Errorf("got %+v, %v; want a lora tag on the first pin only", m, err)
 	}
 }
 
-// withMore returns a checkpoint of 8 keys, one of which has more behind its tenant.
-func withMore(t *testing.T, more ...any) []byte {
-	file := open(t, "checkpoint-0.5.7.post1")
+// checkpointWithExtraKeyFields returns a checkpoint of 8 keys, one of which has the extra fields after its salt.
+func checkpointWithExtraKeyFields(t *testing.T, extra ...any) []byte {
+	file := readTestdata(t, "checkpoint-0.5.7.post1")
 	section := bytes.Index(file, []byte("key_directory"))
 	first := section + bytes.Index(file[section:], []byte("\x95\xc4\x20"))
-	end := first + bytes.Index(file[first:], []byte("\x00\xa0")) + 2 // behind its group and tenant
-	fields, err := msgpack.Marshal(more)
+	end := first + bytes.Index(file[first:], []byte("\x00\xa0")) + 2 // after the key's group and salt
+	fields, err := msgpack.Marshal(extra)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return slices.Concat(file[:first], []byte{0x95 + byte(len(more))}, file[first+1:end], fields[1:], file[end:])
+	return slices.Concat(file[:first], []byte{0x95 + byte(len(extra))}, file[first+1:end], fields[1:], file[end:])
 }
 
-func token(tags string) string { return "x1-" + base64.RawURLEncoding.EncodeToString([]byte(tags)) }
+// encodeTags encodes a JSON object of tags as LMCache stores it in a key.
+func encodeTags(tags string) string {
+	return "x1-" + base64.RawURLEncoding.EncodeToString([]byte(tags))
+}
 
-// A key has its tags. One with more in its name than is known is not taken for the one without.
-func TestCheckpoint_Tags(t *testing.T) {
+func TestCheckpoint_ReadsTagsAndSkipsKeysWithUnknownFields(t *testing.T) {
 	const skipped = "skipped"
 	lora := chunks.NewTags(map[string]string{"lora": "5b0c?>", "revision": "ü"})
 	for _, c := range []struct {
@@ -230,18 +234,18 @@ func TestCheckpoint_Tags(t *testing.T) {
 		want chunks.Tags
 	}{
 		{[]any{nil}, ""}, {[]any{""}, ""}, {[]any{[]any{}}, ""}, {[]any{map[string]string{}}, ""},
-		{[]any{token(`{"lora":"5b0c?>","revision":"ü"}`)}, lora},
-		{[]any{token(`{"lora":"5b0c?>","revision":"ü"}`), ""}, lora},
-		{[]any{token(`{"lora":"5b0c"}`), "bf16"}, skipped},
-		{[]any{token(`{"":"5b0c"}`)}, skipped},
-		{[]any{token(`{"lora":1}`)}, skipped},
-		{[]any{token(`{"lora":"` + strings.Repeat("a", chunks.MaxTags) + `"}`)}, skipped},
+		{[]any{encodeTags(`{"lora":"5b0c?>","revision":"ü"}`)}, lora},
+		{[]any{encodeTags(`{"lora":"5b0c?>","revision":"ü"}`), ""}, lora},
+		{[]any{encodeTags(`{"lora":"5b0c"}`), "bf16"}, skipped},
+		{[]any{encodeTags(`{"":"5b0c"}`)}, skipped},
+		{[]any{encodeTags(`{"lora":1}`)}, skipped},
+		{[]any{encodeTags(`{"lora":"` + strings.Repeat("a", chunks.MaxTags) + `"}`)}, skipped},
 		{[]any{"x2-kZKkbG9yYaFh"}, skipped},
 		{[]any{"x1-!"}, skipped},
 		{[]any{"bf16"}, skipped},
 		{[]any{map[string]string{"lora": "5b0c"}}, skipped},
 	} {
-		read, err := ReadCheckpoint(bytes.NewReader(withMore(t, c.more...)))
+		read, err := ReadCheckpoint(bytes.NewReader(checkpointWithExtraKeyFields(t, c.more...)))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -255,53 +259,52 @@ func TestCheckpoint_Tags(t *testing.T) {
 	}
 }
 
-// Each error says what is wrong with the file. Half a file is found wherever it ends.
-func TestRead_Damaged(t *testing.T) {
-	whole, meta := open(t, "checkpoint-0.5.7.post1"), open(t, "metadata-0.5.7.post1.json")
-	for n := 1; n < len(whole); n++ {
-		if _, err := ReadCheckpoint(bytes.NewReader(whole[:n])); err != errHalf {
-			t.Fatalf("%d bytes of %d: %v", n, len(whole), err)
+func TestRead_ExplainsCorruptedAndTruncatedFiles(t *testing.T) {
+	checkpoint, meta := readTestdata(t, "checkpoint-0.5.7.post1"), readTestdata(t, "metadata-0.5.7.post1.json")
+	for n := 1; n < len(checkpoint); n++ {
+		if _, err := ReadCheckpoint(bytes.NewReader(checkpoint[:n])); err != errTruncated {
+			t.Fatalf("first %d of %d bytes: got %v, want errTruncated", n, len(checkpoint), err)
 		}
 	}
 	for n := 1; n < len(meta); n++ {
-		if _, err := ReadMetadata(bytes.NewReader(meta[:n])); err != errHalf {
-			t.Fatalf("%d bytes of %d: %v", n, len(meta), err)
+		if _, err := ReadMetadata(bytes.NewReader(meta[:n])); err != errTruncated {
+			t.Fatalf("first %d of %d bytes: got %v, want errTruncated", n, len(meta), err)
 		}
 	}
-	with := func(b []byte, at int, to string) []byte {
+	overwrite := func(b []byte, at int, to string) []byte {
 		return slices.Concat(b[:at], []byte(to), b[at+len(to):])
 	}
-	tier := bytes.LastIndex(whole[:bytes.Index(whole, []byte("server_config"))], []byte("\xa2l2"))
+	tier := bytes.LastIndex(checkpoint[:bytes.Index(checkpoint, []byte("server_config"))], []byte("\xa2l2"))
 	for want, b := range map[string][]byte{
 		"the file is empty": nil,
 		"the file is not a checkpoint of LMCache's MP coordinator": meta,
-		"the file has format version 2, and this build reads 1":    with(whole, 8, "\x02"),
-		"the file is damaged: unexpected data after the end":       append(slices.Clone(whole), 0),
-		`the file is damaged: field 3 is l3`:                       with(whole, tier, "\xa2l3"),
-		"the file is damaged: msgpack: unexpected code=c1":         with(whole, 12+1+15, "\xc1"),
+		"the file has format version 2, and this build reads 1":    overwrite(checkpoint, 8, "\x02"),
+		"the file is damaged: unexpected data after the end":       append(slices.Clone(checkpoint), 0),
+		`the file is damaged: field 3 is l3`:                       overwrite(checkpoint, tier, "\xa2l3"),
+		"the file is damaged: msgpack: unexpected code=c1":         overwrite(checkpoint, 12+1+15, "\xc1"),
 	} {
 		if _, err := ReadCheckpoint(bytes.NewReader(b)); err == nil || !strings.HasPrefix(err.Error(), want) {
-			t.Errorf("%v, want %s", err, want)
+			t.Errorf("got error %v, want %s", err, want)
 		}
 	}
 	for want, text := range map[string]string{
 		"the file is empty": " \n",
 		"the file is not a metadata file of LMCache's MP coordinator": `{"a": 1}`,
 		"the file has format version 2, and this build reads 1":       `{"version": 2, "components": {}}`,
-		"the file is damaged: invalid character":                      string(whole),
+		"the file is damaged: invalid character":                      string(checkpoint),
 		"the file is damaged: json: cannot unmarshal":                 `{"version": 1, "components": {"quotas": []}}`,
 		`the file is damaged: pin "xy"`: `{"version": 1, "components": {"pins": {"entries": ` +
 			`[{"key": {"chunk_hash_hex": "xy"}, "count": 1}]}}}`,
 	} {
 		if _, err := ReadMetadata(strings.NewReader(text)); err == nil || !strings.HasPrefix(err.Error(), want) {
-			t.Errorf("%v, want %s", err, want)
+			t.Errorf("got error %v, want %s", err, want)
 		}
 	}
 }
 
 func FuzzReadCheckpoint(f *testing.F) {
 	for _, release := range releases {
-		f.Add(open(f, "checkpoint-"+release))
+		f.Add(readTestdata(f, "checkpoint-"+release))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		c, err := ReadCheckpoint(bytes.NewReader(b))
@@ -310,7 +313,7 @@ func FuzzReadCheckpoint(f *testing.F) {
 		}
 		for batches := range Steps(c.Batches(1<<20), 4096) {
 			if len(batches) == 0 {
-				t.Error("an empty step")
+				t.Error("got an empty step, want at least one batch")
 			}
 		}
 	})

@@ -373,14 +373,14 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 		Paths: p.Coordinator.Files, New: err != nil || len(there) == 0,
 		ChunkSize: p.Coordinator.ChunkSize, TokenMemory: p.Coordinator.TokenMemory, Logger: p.log.Named("warm-start"),
 	}
-	if err := o.Lacking(); o.New && err != nil {
+	if err := o.CheckMissing(); o.New && err != nil {
 		if len(p.Join) == 0 {
 			return nil, Error{err}
 		}
 		o.Logger.Warn("cannot read the LMCache checkpoint; the import succeeds only if another replica has the files",
 			"error", err)
 	}
-	if o.New && o.There() {
+	if o.New && o.AnyExists() {
 		if o.Files, err = lmckpt.Read(o.Paths); err != nil {
 			return nil, Error{err}
 		}

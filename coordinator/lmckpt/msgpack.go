@@ -1,0 +1,100 @@
+package lmckpt
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"unique"
+
+	"github.com/vmihailenco/msgpack/v5"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+)
+
+// msgpackReader decodes MessagePack with a sticky error: after the first failure, err is set and reads do nothing.
+type msgpackReader struct {
+	decoder *msgpack.Decoder
+	err     error
+}
+
+// recordError sets r.err to an operator-facing form of err, unless err is nil or r.err is already set.
+func (r *msgpackReader) recordError(err error) {
+	switch {
+	case r.err != nil:
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
+		r.err = errTruncated
+	case err != nil:
+		r.err = fmt.Errorf("the file is damaged: %w", err)
+	}
+}
+
+// readMap reads a map with string keys. For each key, readMap calls readValue, which must consume the value.
+func (r *msgpackReader) readMap(readValue func(name string)) {
+	for range r.readLength(r.decoder.DecodeMapLen) {
+		name, err := r.decoder.DecodeString()
+		r.recordError(err)
+		if r.err == nil {
+			readValue(name)
+		}
+		if r.err != nil {
+			return
+		}
+	}
+}
+
+// readArray reads an array. For each element, readArray calls readElement, which must consume the element.
+func (r *msgpackReader) readArray(readElement func()) {
+	for range r.readLength(r.decoder.DecodeArrayLen) {
+		readElement()
+		if r.err != nil {
+			return
+		}
+	}
+}
+
+// readLength returns the length of the next map or array, or 0 after an error.
+func (r *msgpackReader) readLength(decodeLength func() (int, error)) int {
+	if r.err != nil {
+		return 0
+	}
+	n, err := decodeLength()
+	r.recordError(err)
+	return max(0, n)
+}
+
+// readTuple decodes an array into fields, by position. Each field is a pointer, or a func() that consumes a nested
+// value. Additional elements, which newer LMCache versions may write, are returned.
+func (r *msgpackReader) readTuple(fields ...any) (extra []any) {
+	n := r.readLength(r.decoder.DecodeArrayLen)
+	if r.err == nil && n < len(fields) {
+		r.recordError(fmt.Errorf("%d fields, want %d", n, len(fields)))
+	}
+	for i := 0; i < n && r.err == nil; i++ {
+		if i >= len(fields) {
+			v, err := r.decoder.DecodeInterfaceLoose()
+			r.recordError(err)
+			extra = append(extra, v)
+			continue
+		}
+		switch v := fields[i].(type) {
+		case func():
+			v()
+		case *string: // Names repeat for every key, so they are interned.
+			r.recordError(r.decoder.Decode(v))
+			*v = unique.Make(*v).Value()
+		case *chunks.Tier:
+			name, err := r.decoder.DecodeString()
+			*v = chunks.L1
+			if name == chunks.L2.String() {
+				*v = chunks.L2
+			}
+			r.recordError(err)
+			if r.err == nil && name != v.String() {
+				r.recordError(fmt.Errorf("field %d is %.100s", i+1, name))
+			}
+		default:
+			r.recordError(r.decoder.Decode(v))
+		}
+	}
+	return extra
+}
