@@ -15,19 +15,19 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// deliver sends what waits, one body after the other, until ctx ends. After stopping is
-// closed, it ends when nothing waits.
-func (r *Relay) deliver(ctx context.Context, stopping <-chan struct{}) {
+// deliverLoop delivers the spooled bodies one at a time, oldest first. The loop returns when ctx is canceled, or
+// when stopping is closed and the spool is empty.
+func (r *Relay) deliverLoop(ctx context.Context, stopping <-chan struct{}) {
 	for {
 		b, ok := r.spool.oldest()
 		if ok {
-			if !r.deliverOne(ctx, b) {
+			if !r.deliverWithRetry(ctx, b) {
 				return
 			}
 			continue
 		}
 		select {
-		case <-r.spool.more:
+		case <-r.spool.appended:
 		case <-stopping:
 			if _, ok := r.spool.oldest(); !ok {
 				return
@@ -38,79 +38,97 @@ func (r *Relay) deliver(ctx context.Context, stopping <-chan struct{}) {
 	}
 }
 
-// blamed is how often replicas may say that something is wrong with a body before that is
-// believed: one of them may be of another version, or have a smaller limit.
-const blamed = 10
+// maxRejections is the number of 400, 413 or 500 responses after which a body is dead-lettered. One rejection is
+// not enough, because that replica may run another version or have a lower size limit.
+const maxRejections = 10
 
-// deliverOne sends a body to one replica after another until it is in the log, or refused for
-// good. It returns false if ctx ended first.
-func (r *Relay) deliverOne(ctx context.Context, b spooled) bool {
-	limit, blames, waits := shortAttempt+time.Duration(b.bytes>>20)*time.Second, 0, false
-	for range backoff.Between(ctx, shortPause, longPause) {
-		var to int32
+// deliverWithRetry sends a spooled body to the replicas in turn, with backoff between rounds, until the body is
+// committed or dead-lettered. The result is false if ctx was canceled first.
+func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
+	timeout := minDeliveryTimeout + time.Duration(entry.bytes>>20)*time.Second
+	rejections := 0
+	outageLogged := false
+	for range backoff.Between(ctx, minBackoff, maxBackoff) {
+		var replica int32
 		var err error
 		for range r.replicas.urls {
-			to = r.replicas.best.Load()
+			replica = r.replicas.preferred.Load()
 			var status int
-			status, err = r.attempt(ctx, to, b, limit)
+			status, err = r.deliverTo(ctx, replica, entry, timeout)
 			switch {
 			case err == nil:
-				if err := r.spool.delivered(b); err != nil {
-					r.Logger.Warn("cannot delete delivered cache events from the disk buffer; "+
-						"the events will be sent again",
-						"error", err)
-				}
-				r.counts.delivered.Add(1)
-				if waits {
-					r.Logger.Info("event delivery resumed", "replica", r.replicas.urls[to])
+				r.removeDelivered(entry)
+				if outageLogged {
+					r.Logger.Info("event delivery resumed", "replica", r.replicas.urls[replica])
 				}
 				return true
 			case ctx.Err() != nil:
 				return false
 			case status == http.StatusBadRequest, status == http.StatusRequestEntityTooLarge,
 				status == http.StatusInternalServerError:
-				blames++
+				rejections++
 			}
-			if status == http.StatusUnprocessableEntity || blames == blamed {
-				where, asideErr := r.spool.refused(b)
-				r.Logger.Error("coordinator permanently rejected cache events; moved the events to a dead-letter file",
-					"replica", r.replicas.urls[to], "file", where, "error", errors.Join(err, asideErr))
-				r.counts.refused.Add(1)
+			if status == http.StatusUnprocessableEntity || rejections == maxRejections {
+				r.deadLetter(entry, replica, err)
 				return true
 			}
-			r.counts.attempts.Add(1)
-			r.Logger.Debug("event delivery to a replica failed", "replica", r.replicas.urls[to], "error", err)
-			r.replicas.best.CompareAndSwap(to, r.replicas.after(to, 1))
+			r.counters.failedAttempts.Add(1)
+			r.Logger.Debug("event delivery to a replica failed", "replica", r.replicas.urls[replica], "error", err)
+			r.replicas.preferred.CompareAndSwap(replica, r.replicas.indexAfter(replica, 1))
 		}
-		if !waits {
-			waits = true
+		if !outageLogged {
+			outageLogged = true
 			r.Logger.Warn("event delivery failed on all replicas; buffering events on disk",
-				"replica", r.replicas.urls[to], "error", err)
+				"replica", r.replicas.urls[replica], "error", err)
 		}
 		if errors.Is(err, context.DeadlineExceeded) {
-			limit = max(limit, min(2*limit, longAttempt))
+			timeout = max(timeout, min(2*timeout, maxDeliveryTimeout))
 		}
 	}
 	return false
 }
 
-// attempt sends a body to one replica. It returns nil if the log has it, and else the answer's status, if there is one.
-func (r *Relay) attempt(ctx context.Context, to int32, b spooled, limit time.Duration) (status int, err error) {
-	ctx, cancel := context.WithTimeout(ctx, limit)
+// removeDelivered removes a committed entry from the spool and counts the delivery.
+func (r *Relay) removeDelivered(entry spoolEntry) {
+	if err := r.spool.remove(entry); err != nil {
+		r.Logger.Warn("cannot delete delivered cache events from the disk buffer; the events will be sent again",
+			"error", err)
+	}
+	r.counters.delivered.Add(1)
+}
+
+// deadLetter moves a permanently rejected entry to the dead-letter directory, and logs and counts the rejection.
+func (r *Relay) deadLetter(entry spoolEntry, replica int32, cause error) {
+	path, err := r.spool.moveToDeadLetter(entry)
+	r.Logger.Error("coordinator permanently rejected cache events; moved the events to a dead-letter file",
+		"replica", r.replicas.urls[replica], "file", path, "error", errors.Join(cause, err))
+	r.counters.deadLettered.Add(1)
+}
+
+// deliverTo sends a spooled body to one replica, and returns a nil error if the events are committed. status is the
+// HTTP status, or 0 if there was no response. A corrupted spool file is reported as status 422.
+func (r *Relay) deliverTo(
+	ctx context.Context, replica int32, entry spoolEntry, timeout time.Duration,
+) (status int, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	body, err := r.spool.read(b)
+	body, err := r.spool.open(entry)
 	if err != nil {
-		if status = http.StatusUnprocessableEntity; errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
-			status = 0 // that passes; else no replica will ever take it
+		err = fmt.Errorf("the file cannot be read: %w", err)
+		if errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) {
+			return 0, err // A shortage of file descriptors is temporary.
 		}
-		return status, fmt.Errorf("the file cannot be read: %w", err)
+		return http.StatusUnprocessableEntity, err
 	}
 	req := (&http.Request{
-		Method: http.MethodPost, URL: &url.URL{Path: "/events"}, ContentLength: -1, Body: body,
-		Header: http.Header{"Content-Type": {"application/json"}, rest.HeaderCommit: {"required"}},
+		Method:        http.MethodPost,
+		URL:           &url.URL{Path: "/events"},
+		Header:        http.Header{"Content-Type": {"application/json"}, rest.HeaderCommit: {"required"}},
+		ContentLength: -1,
+		Body:          body,
 	}).WithContext(ctx)
-	r.replicas.keys.show(req.Header)
-	resp, err := r.replicas.send(to, req)
+	r.replicas.apiKey.addTo(req.Header)
+	resp, err := r.replicas.send(replica, req)
 	if err != nil {
 		return 0, err
 	}
@@ -119,24 +137,24 @@ func (r *Relay) attempt(ctx context.Context, to int32, b spooled, limit time.Dur
 	if resp.StatusCode/100 == 2 {
 		return resp.StatusCode, nil
 	}
-	refusal := fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), explanation(text))
-	return resp.StatusCode, errors.Join(refusal, err)
+	rejection := fmt.Errorf("%d %s: %s", resp.StatusCode, http.StatusText(resp.StatusCode), redactError(text))
+	return resp.StatusCode, errors.Join(rejection, err)
 }
 
-// explanation returns what the log may show of a refusal. Faults repeat the input, with tenants
-// and token ids in it.
-func explanation(answer []byte) string {
-	var said struct{ Detail json.RawMessage }
-	if json.Unmarshal(answer, &said) != nil {
+// redactError returns the part of an error response that is safe to log, truncated to 1 KiB. Validation errors are
+// reduced to their location and message, because they also echo the input, with its salts and token IDs.
+func redactError(responseBody []byte) string {
+	var response struct{ Detail json.RawMessage }
+	if json.Unmarshal(responseBody, &response) != nil {
 		return "invalid response"
 	}
-	var faults []struct {
+	var validationErrors []struct {
 		Loc json.RawMessage `json:"loc"`
 		Msg string          `json:"msg"`
 	}
-	text := []byte(said.Detail)
-	if json.Unmarshal(text, &faults) == nil {
-		text, _ = json.Marshal(faults[:min(len(faults), 10)])
+	text := []byte(response.Detail)
+	if json.Unmarshal(text, &validationErrors) == nil {
+		text, _ = json.Marshal(validationErrors[:min(len(validationErrors), 10)])
 	}
 	return string(text[:min(len(text), 1<<10)])
 }

@@ -13,190 +13,187 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// delivering runs a relay's deliveries until nothing waits, and returns how long that took.
-func delivering(t *testing.T, r *Relay) time.Duration {
+// deliverAll runs the delivery loop until the spool is empty, and returns the elapsed time.
+func deliverAll(t *testing.T, r *Relay) time.Duration {
 	t.Helper()
-	began, stopping := time.Now(), make(chan struct{})
+	start, stopping := time.Now(), make(chan struct{})
 	close(stopping)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
-	r.deliver(ctx, stopping)
-	if n, _, _ := r.spool.size(); n != 0 {
-		t.Errorf("%d bodies wait", n)
+	r.deliverLoop(ctx, stopping)
+	if n, _, _ := r.spool.backlog(); n != 0 {
+		t.Errorf("got %d undelivered bodies, want 0", n)
 	}
-	return time.Since(began)
+	return time.Since(start)
 }
 
-// Each body is delivered once, in order, whatever the first replicas do.
-func TestDeliver_AnyReplicaWillDo(t *testing.T) {
+func TestDeliver_FailsOverAndKeepsOrder(t *testing.T) {
 	for name, c := range map[string]struct {
-		first func(*http.Request) (*http.Response, error)
-		most  time.Duration
+		first       replicaFunc
+		maxDuration time.Duration
 	}{
-		"refuses connections": {refuses, 0},
-		"resets":              {resets, 0},
-		"hangs":               {hangs, shortAttempt},
-		"has no leader":       {says(503, `{"detail":"no leader","code":"no_leader"}`), 0},
-		"is of old":           {says(404, `{"detail":"Not Found"}`), 0},
-		"wants another key":   {says(401, `{"detail":"Invalid or missing API key"}`), 0},
-		"redirects":           {says(307, ""), 0},
+		"refuses connections": {refusesConnection, 0},
+		"resets":              {resetsConnection, 0},
+		"hangs":               {hangs, minDeliveryTimeout},
+		"has no leader":       {respondsWith(503, `{"detail":"no leader","code":"no_leader"}`), 0},
+		"runs an old version": {respondsWith(404, `{"detail":"Not Found"}`), 0},
+		"rejects the API key": {respondsWith(401, `{"detail":"Invalid or missing API key"}`), 0},
+		"redirects":           {respondsWith(307, ""), 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g := &gate{}
-				r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){
+				coord := &fakeCoordinator{}
+				r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{
 					"a": c.first,
-					"b": func(req *http.Request) (*http.Response, error) { return says(g.take(req), "{}")(req) },
+					"b": coord.respond,
 				}}, Options{})
-				mustPut(t, r.spool, bodyOf(1), bodyOf(2), bodyOf(3))
-				if took := delivering(t, r); took > c.most {
-					t.Errorf("took %s", took)
+				mustAppend(t, r.spool, eventBody(1), eventBody(2), eventBody(3))
+				if took := deliverAll(t, r); took > c.maxDuration {
+					t.Errorf("delivery took %s, want at most %s", took, c.maxDuration)
 				}
-				g.check(t, 3)
-				if g.repeated != 0 || r.counts.delivered.Load() != 3 || r.counts.refused.Load() != 0 {
-					t.Errorf("%d repeated, %d delivered, %d refused", g.repeated, r.counts.delivered.Load(),
-						r.counts.refused.Load())
+				coord.wantAllUpTo(t, 3)
+				if coord.duplicates != 0 || r.counters.delivered.Load() != 3 || r.counters.deadLettered.Load() != 0 {
+					t.Errorf("got %d duplicates, %d delivered, %d dead-lettered; want 0, 3, 0",
+						coord.duplicates, r.counters.delivered.Load(), r.counters.deadLettered.Load())
 				}
 			})
 		})
 	}
 }
 
-// An outage of an hour costs no more than a second after its end, and few log lines.
-func TestDeliver_Outage(t *testing.T) {
+// The outage is logged once when it starts and once when it ends.
+func TestDeliver_ResumesPromptlyAfterLongOutage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g, end := &gate{}, time.Now().Add(50*time.Minute)
+		coord, end := &fakeCoordinator{}, time.Now().Add(50*time.Minute)
 		var log strings.Builder
-		r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){
+		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{
 			"a": hangs,
 			"b": func(req *http.Request) (*http.Response, error) {
 				if time.Now().Before(end) {
-					return refuses(req)
+					return refusesConnection(req)
 				}
-				return says(g.take(req), "{}")(req)
+				return respondsWith(coord.ingest(req), "{}")(req)
 			},
 		}}, Options{Logger: hclog.New(&hclog.LoggerOptions{Output: &log})})
-		mustPut(t, r.spool, bodyOf(1), bodyOf(2))
-		if took := delivering(t, r); took > 50*time.Minute+longAttempt+2*longPause {
-			t.Errorf("took %s", took)
+		mustAppend(t, r.spool, eventBody(1), eventBody(2))
+		if took := deliverAll(t, r); took > 50*time.Minute+maxDeliveryTimeout+2*maxBackoff {
+			t.Errorf("delivery took %s, want at most one attempt longer than the outage of 50m", took)
 		}
-		g.check(t, 2)
+		coord.wantAllUpTo(t, 2)
 		if n := strings.Count(log.String(), "\n"); n != 2 {
-			t.Errorf("%d lines:\n%s", n, log.String())
+			t.Errorf("got %d log lines, want 2:\n%s", n, log.String())
 		}
 	})
 }
 
-// A body that no replica will ever take does not hold up those behind it.
-func TestDeliver_RefusedForGood(t *testing.T) {
+func TestDeliver_RejectedBodyDoesNotBlockTheQueue(t *testing.T) {
 	for name, c := range map[string]struct {
-		answer func(*http.Request) (*http.Response, error)
-		asked  int
+		respond    replicaFunc
+		rejections int
 	}{
-		"invalid":    {says(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1},
-		"too large":  {says(413, `{"detail":"the body is larger"}`), blamed},
-		"breaks all": {says(500, "Internal Server Error"), blamed},
+		"invalid":      {respondsWith(422, `{"detail":[{"loc":["body"],"msg":"Input should be valid"}]}`), 1},
+		"too large":    {respondsWith(413, `{"detail":"the body is larger"}`), maxRejections},
+		"server error": {respondsWith(500, "Internal Server Error"), maxRejections},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				g, asked := &gate{}, 0
-				each := func(req *http.Request) (*http.Response, error) {
+				coord, rejections := &fakeCoordinator{}, 0
+				respond := func(req *http.Request) (*http.Response, error) {
 					if req.Header.Get("Authorization") != "Bearer k" {
-						t.Errorf("shows %v", req.Header)
+						t.Errorf("got headers %v, want the API key k", req.Header)
 					}
-					if asked < c.asked {
-						asked++
-						return c.answer(req)
+					if rejections < c.rejections {
+						rejections++
+						return c.respond(req)
 					}
-					return says(g.take(req), "{}")(req)
+					return respondsWith(coord.ingest(req), "{}")(req)
 				}
-				r := onFleet(t,
-					&fleet{hosts: map[string]func(*http.Request) (*http.Response, error){"a": each, "b": each}},
+				r := newTestRelay(t,
+					&fakeReplicas{hosts: map[string]replicaFunc{"a": respond, "b": respond}},
 					Options{Key: "k"})
-				mustPut(t, r.spool, "bad", bodyOf(1), bodyOf(2))
-				delivering(t, r)
-				g.check(t, 2)
-				aside, err := os.ReadDir(r.spool.aside)
-				if err != nil || len(aside) != 1 || r.counts.refused.Load() != 1 {
-					t.Errorf("%v set aside, %d counted, %v", aside, r.counts.refused.Load(), err)
+				mustAppend(t, r.spool, "bad", eventBody(1), eventBody(2))
+				deliverAll(t, r)
+				coord.wantAllUpTo(t, 2)
+				deadLetters, err := os.ReadDir(r.spool.deadLetterDir)
+				if err != nil || len(deadLetters) != 1 || r.counters.deadLettered.Load() != 1 {
+					t.Errorf("got dead letters %v, counter %d, error %v; want one dead letter",
+						deadLetters, r.counters.deadLettered.Load(), err)
 				}
 			})
 		})
 	}
 }
 
-// A file that the disk has damaged is set aside, too.
-func TestDeliver_DamagedFile(t *testing.T) {
+func TestDeliver_DeadLettersCorruptedFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &gate{}
-		r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){
+		coord := &fakeCoordinator{}
+		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{
 			"a": func(req *http.Request) (*http.Response, error) {
-				status := g.take(req)
-				if status != http.StatusOK { // as http does when the body fails
-					return resets(req)
+				status := coord.ingest(req)
+				if status != http.StatusOK { // net/http resets the connection if reading the body fails.
+					return resetsConnection(req)
 				}
-				return says(status, "{}")(req)
+				return respondsWith(status, "{}")(req)
 			},
 		}}, Options{})
-		mustPut(t, r.spool, bodyOf(1), strings.Repeat(bodyOf(1), 1000), bodyOf(2))
-		b, err := os.ReadFile(name(r.spool.dir, 2))
+		mustAppend(t, r.spool, eventBody(1), strings.Repeat(eventBody(1), 1000), eventBody(2))
+		b, err := os.ReadFile(entryPath(r.spool.dir, 2))
 		if err == nil {
-			err = os.WriteFile(name(r.spool.dir, 2), b[:20], 0o600)
+			err = os.WriteFile(entryPath(r.spool.dir, 2), b[:20], 0o600)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
-		delivering(t, r)
-		g.check(t, 2)
-		if r.counts.refused.Load() != 1 {
-			t.Errorf("%d refused", r.counts.refused.Load())
+		deliverAll(t, r)
+		coord.wantAllUpTo(t, 2)
+		if r.counters.deadLettered.Load() != 1 {
+			t.Errorf("got %d dead letters, want 1", r.counters.deadLettered.Load())
 		}
 	})
 }
 
-// A relay that cannot open files for a while loses nothing.
-func TestDeliver_TooManyFiles(t *testing.T) {
+func TestDeliver_RetriesWhenOutOfFileDescriptors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := &gate{}
-		r := onFleet(t, &fleet{hosts: map[string]func(*http.Request) (*http.Response, error){
-			"a": func(req *http.Request) (*http.Response, error) { return says(g.take(req), "{}")(req) },
+		coord := &fakeCoordinator{}
+		r := newTestRelay(t, &fakeReplicas{hosts: map[string]replicaFunc{
+			"a": coord.respond,
 		}}, Options{})
-		mustPut(t, r.spool, bodyOf(1), bodyOf(2))
-		var most syscall.Rlimit
-		if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &most); err != nil {
+		mustAppend(t, r.spool, eventBody(1), eventBody(2))
+		var original syscall.Rlimit
+		if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &original); err != nil {
 			t.Fatal(err)
 		}
-		limit := func(cur uint64) {
-			if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: cur, Max: most.Max}); err != nil {
+		setLimit := func(cur uint64) {
+			limit := syscall.Rlimit{Cur: cur, Max: original.Max}
+			if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil {
 				t.Error(err)
 			}
 		}
-		limit(0)
-		defer limit(most.Cur)
-		time.AfterFunc(3*time.Second, func() { limit(most.Cur) })
-		if took := delivering(t, r); took < 3*time.Second {
-			t.Errorf("took %s", took)
+		setLimit(0)
+		defer setLimit(original.Cur)
+		time.AfterFunc(3*time.Second, func() { setLimit(original.Cur) })
+		if took := deliverAll(t, r); took < 3*time.Second {
+			t.Errorf("delivery took %s, want at least the 3s without file descriptors", took)
 		}
-		g.check(t, 2)
-		if r.counts.refused.Load() != 0 {
-			t.Errorf("%d refused", r.counts.refused.Load())
+		coord.wantAllUpTo(t, 2)
+		if r.counters.deadLettered.Load() != 0 {
+			t.Errorf("got %d dead letters, want 0", r.counters.deadLettered.Load())
 		}
 	})
 }
 
-// The log says what is wrong with a body, but not what users have sent.
-func TestExplanation(t *testing.T) {
+func TestRedactError_OmitsRequestInput(t *testing.T) {
 	const fault = `"loc":["body",0],"msg":"Input should be valid"`
 	long := strings.Repeat("secret ", 100_000)
-	for answer, want := range map[string]string{
+	for response, want := range map[string]string{
 		`{"detail":"no leader","code":"no_leader"}`:                           `"no leader"`,
 		`{"detail":[{` + fault + `,"type":"int","input":{"salt":"secret"}}]}`: `[{` + fault + `}]`,
 		`{"detail":[{"loc":["body"],"msg":"cut off","input":"` + long:         "invalid response",
 		"<html>": "invalid response",
 		`{}`:     "",
 	} {
-		if got := explanation([]byte(answer)); got != want {
-			t.Errorf("%.60s: %s, want %s", answer, got, want)
+		if got := redactError([]byte(response)); got != want {
+			t.Errorf("%.60s: got %s, want %s", response, got, want)
 		}
 	}
 }

@@ -1,19 +1,19 @@
-// Package relay stands between an MP server and the replicas. The server has its address as
-// coordinator URL.
+// Package relay is a sidecar proxy between one MP server and the coordinator's replicas. The MP server uses the
+// relay's address as its coordinator URL.
 //
-// LMCache's servers send each batch of events once, to one address, and give up after 2 s.
-// The relay answers POST /events when the body is on its own disk, and delivers the bodies in
-// order until a replica says that the log has them. It passes everything else on to a replica
-// that answers.
+// An MP server sends each batch of cache events once, to one address, and gives up after 2 s. To prevent the loss of
+// events, the relay acknowledges POST /events once the body is in its on-disk queue, the spool. The relay then delivers
+// the bodies in order, retrying each until a replica confirms that it is committed. All other requests are proxied,
+// with failover between the replicas and with hedging for idempotent requests. docs/glossary.md defines the terms.
 //
 // Usage:
 //
 //	r, err := relay.New(relay.Options{Addr: "127.0.0.1:9300", Replicas: urls, DataDir: dir})
-//	err = r.Open()     // locks and reads the directory, and starts listening
-//	err = r.Serve(ctx) // until ctx ends
+//	err = r.Open()     // locks and loads the data directory, and starts listening
+//	err = r.Serve(ctx) // blocks until ctx is canceled
 //
 // Callers: cmd/kvctrld.
 //
-// Goroutines: Serve owns the HTTP server and the one goroutine that delivers. Passing on a
-// request has one for each replica that is asked, which ends with the request.
+// Goroutines: Serve owns the HTTP server and one delivery goroutine. A proxied request starts one goroutine per
+// attempt, which ends with the request.
 package relay

@@ -8,8 +8,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv(childDir) != "" {
-		os.Exit(child())
+	if os.Getenv(childDirEnv) != "" {
+		os.Exit(runChildRelay())
 	}
 	leaks.Main(m)
 }

@@ -23,18 +23,18 @@ import (
 
 // Options configure a Relay. Replicas and DataDir are required.
 type Options struct {
-	// Addr is the address to listen on; with port 0, the system chooses one.
+	// Addr is the address to listen on. With port 0, the system chooses a port.
 	Addr string
-	// Replicas are the URLs of the coordinator, any of which will do.
+	// Replicas are the URLs of the coordinator's replicas. Any replica can serve any request.
 	Replicas []string
-	TLS      *tls.Config // for https; nil for the system's CAs
-	// Key is shown with events until a client has presented one that a replica accepts. Keys
-	// of clients are not written to the disk.
+	// TLS configures connections to https replicas. If TLS is nil, the system's CAs are used.
+	TLS *tls.Config
+	// Key is the API key with which the relay delivers events until the MP server presents a key of its own.
 	Key string
 
-	// DataDir is the directory for events that are not delivered yet. Nothing else may use it.
+	// DataDir is the directory for undelivered events. The relay locks the directory for its exclusive use.
 	DataDir string
-	// MaxBytes bounds what waits there, compressed (1 GiB).
+	// MaxBytes limits the compressed size of the undelivered events. The default is DefaultMaxBytes.
 	MaxBytes int64
 
 	Logger hclog.Logger
@@ -43,59 +43,64 @@ type Options struct {
 // DefaultMaxBytes is the default of Options.MaxBytes.
 const DefaultMaxBytes = 1 << 30
 
-// What follows fits to LMCache's clients. They wait 10 s for registrations, heartbeats and
-// chunk sizes, 2 s for events and 1 s for blend lookups.
+// The timeouts fit those of an MP server, which waits 10 s for a registration, a heartbeat or the chunk size, 2 s
+// for POST /events, and 1 s for a CacheBlend lookup.
 const (
-	patience   = 250 * time.Millisecond // until another replica is asked, too
-	hold       = 8 * time.Second        // how long a request waits for a replica that answers it
-	shortPause = 100 * time.Millisecond // between rounds in which no replica does, doubled up to
-	longPause  = time.Second
-	lastTry    = 5 * time.Second // to deliver what waits, when the relay stops
+	// hedgeDelay is the time without a response after which an idempotent request is also sent to the next replica.
+	hedgeDelay = 250 * time.Millisecond
+	// proxyTimeout limits the total time for an idempotent proxied request, including retries.
+	proxyTimeout = 8 * time.Second
+	// minBackoff and maxBackoff bound the delay after a round in which every replica failed.
+	minBackoff = 100 * time.Millisecond
+	maxBackoff = time.Second
+	// shutdownGracePeriod is the time that a stopping relay allows for running requests, and again for delivery.
+	shutdownGracePeriod = 5 * time.Second
 
-	// To deliver one body, which a replica holds for 5 s, there is the short time and a second for each MiB. That is
-	// doubled if it is not enough, up to the long one.
-	shortAttempt, longAttempt = 7 * time.Second, time.Minute
+	// minDeliveryTimeout is the initial timeout of a delivery attempt, to which one second per MiB is added. A
+	// replica may wait 5 s for the commit.
+	minDeliveryTimeout = 7 * time.Second
+	// maxDeliveryTimeout caps the timeout of a delivery attempt, which doubles after each round that timed out.
+	maxDeliveryTimeout = time.Minute
 )
 
-// validate returns the parsed URLs, or all errors at once.
+// validate checks the options and returns the parsed replica URLs. The error lists every problem.
 func (o Options) validate() (replicas []*url.URL, err error) {
-	var faults []error
+	var errs []error
 	if _, _, err := net.SplitHostPort(o.Addr); err != nil {
-		faults = append(faults, fmt.Errorf("address %q: want host:port", o.Addr))
+		errs = append(errs, fmt.Errorf("address %q: want host:port", o.Addr))
 	}
 	for _, text := range o.Replicas {
 		u, err := url.Parse(text)
 		if err != nil || u.Host == "" {
-			faults = append(faults, fmt.Errorf("replica %q: want a URL", text))
+			errs = append(errs, fmt.Errorf("replica %q: want a URL", text))
 			continue
 		}
 		replicas = append(replicas, u)
 	}
 	if len(o.Replicas) == 0 {
-		faults = append(faults, errors.New("no replica URL given"))
+		errs = append(errs, errors.New("no replica URL given"))
 	}
 	if o.DataDir == "" {
-		faults = append(faults, errors.New("no data directory given"))
+		errs = append(errs, errors.New("no data directory given"))
 	}
 	if o.MaxBytes < 1<<20 {
-		faults = append(faults, fmt.Errorf("event buffer of %d bytes: want at least %d", o.MaxBytes, 1<<20))
+		errs = append(errs, fmt.Errorf("event buffer of %d bytes: want at least %d", o.MaxBytes, 1<<20))
 	}
-	return replicas, errors.Join(faults...)
+	return replicas, errors.Join(errs...)
 }
 
-// Relay is the server. New creates it, Open starts listening, and Serve works until its
-// context ends.
+// Relay is the relay server. Create a Relay with New, and then call Open and Serve.
 type Relay struct {
 	Options
-	replicas *replicas
-	counts   counts
+	replicas *replicaSet
+	counters counters
 
 	lock     *dirlock.Lock
 	spool    *spool
 	listener net.Listener
 }
 
-// New returns a relay that does not listen yet.
+// New validates the options and returns a relay that is not listening yet.
 func New(o Options) (*Relay, error) {
 	o.MaxBytes = cmp.Or(o.MaxBytes, DefaultMaxBytes)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
@@ -103,15 +108,15 @@ func New(o Options) (*Relay, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Relay{Options: o, replicas: newReplicas(urls, o.TLS)}
+	r := &Relay{Options: o, replicas: newReplicaSet(urls, o.TLS)}
 	if o.Key != "" {
-		r.replicas.keys.learn(http.Header{"Authorization": {"Bearer " + o.Key}})
+		r.replicas.apiKey.remember(http.Header{"Authorization": {"Bearer " + o.Key}})
 	}
 	return r, nil
 }
 
-// Open locks and reads the data directory, and starts listening. Connections wait until Serve
-// is called. After an error, nothing is left open.
+// Open locks and loads the data directory, and starts listening. Connections are queued until Serve is called.
+// After an error, nothing is left open.
 func (r *Relay) Open() (err error) {
 	if err := os.MkdirAll(r.DataDir, 0o700); err != nil {
 		return err
@@ -136,78 +141,81 @@ func (r *Relay) Open() (err error) {
 // Addr returns the address that the relay listens on.
 func (r *Relay) Addr() string { return r.listener.Addr().String() }
 
-// Serve answers requests and delivers events until ctx ends. Then it lets running requests
-// finish, and gives what waits a last chance. It returns nil unless the listener failed.
+// Serve handles requests and delivers events until ctx is canceled. Serve then allows one grace period for running
+// requests and another for spooled events, and unlocks the data directory. The error is nil unless the listener or
+// the unlocking failed.
 func (r *Relay) Serve(ctx context.Context) error {
-	life, end := context.WithCancel(context.WithoutCancel(ctx))
-	defer end()
+	workCtx, cancelWork := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancelWork()
 	server := &http.Server{
 		Handler:           r.handler(),
 		ReadHeaderTimeout: 10 * time.Second,
 		IdleTimeout:       2 * time.Minute,
 		ErrorLog:          r.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
-		BaseContext:       func(net.Listener) context.Context { return life },
+		BaseContext:       func(net.Listener) context.Context { return workCtx },
 	}
 	stopping := make(chan struct{})
-	var work sync.WaitGroup
-	work.Go(func() { r.deliver(life, stopping) })
-	failed := make(chan error, 1)
-	work.Go(func() { failed <- server.Serve(r.listener) }) // until Shutdown
-	if n, bytes, _ := r.spool.size(); n > 0 {
+	var wg sync.WaitGroup
+	wg.Go(func() { r.deliverLoop(workCtx, stopping) })
+	serveErr := make(chan error, 1)
+	wg.Go(func() { serveErr <- server.Serve(r.listener) }) // Serve returns after Shutdown.
+	if n, bytes, _ := r.spool.backlog(); n > 0 {
 		r.Logger.Info("found buffered events from a previous run", "requests", n, "bytes", bytes)
 	}
 
 	var err error
 	select {
-	case err = <-failed:
-		failed <- nil
+	case err = <-serveErr:
+		serveErr <- nil
 	case <-ctx.Done():
 	}
-	limit, cancel := context.WithTimeout(life, lastTry)
+	shutdownCtx, cancel := context.WithTimeout(workCtx, shutdownGracePeriod)
 	defer cancel()
-	if server.Shutdown(limit) != nil {
+	if server.Shutdown(shutdownCtx) != nil {
 		_ = server.Close()
 	}
 	close(stopping)
-	timer := time.AfterFunc(lastTry, end)
+	timer := time.AfterFunc(shutdownGracePeriod, cancelWork)
 	defer timer.Stop()
-	work.Wait()
-	end()
+	wg.Wait()
+	cancelWork()
 	r.replicas.close()
-	if n, bytes, _ := r.spool.size(); n > 0 {
+	if n, bytes, _ := r.spool.backlog(); n > 0 {
 		r.Logger.Warn("undelivered events remain on disk until the next start", "requests", n, "bytes", bytes,
 			"data_dir", r.DataDir)
 	}
 	return errors.Join(err, r.lock.Release())
 }
 
-// handler has the relay's own endpoints below /relay/, where LMCache's coordinator has none.
+// handler returns the relay's HTTP handler. The relay's own endpoints are below /relay/, a path that the
+// coordinator does not use.
 func (r *Relay) handler() http.Handler {
-	pass := &httputil.ReverseProxy{
+	proxy := &httputil.ReverseProxy{
 		Rewrite: func(p *httputil.ProxyRequest) {
-			p.Out.URL.RawQuery = p.In.URL.RawQuery // also what Go would not parse
+			p.Out.URL.RawQuery = p.In.URL.RawQuery // Keep parameters that net/url cannot parse.
 			// A replica on the same machine must not mistake a relayed request for that of a local client.
 			p.Out.Header.Add("Via", "1.1 kvctrld-relay")
 		},
 		Transport:     r.replicas,
-		FlushInterval: -1, // at once: an answer may be a stream
+		FlushInterval: -1, // Flush immediately, because a response may be a stream.
 		ErrorLog:      r.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
-		ErrorHandler:  r.unanswered,
+		ErrorHandler:  r.handleProxyError,
 	}
-	metrics := r.metrics()
+	metrics := r.metricsHandler()
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		switch {
-		case rest.OfAnotherSite(req) || rest.UnderAnotherName(req, nil): // it would show them the MP server's key
-			answer(w, http.StatusForbidden,
-				problem{"the relay does not accept write requests from browsers", "forbidden"})
+		case rest.OfAnotherSite(req) || rest.UnderAnotherName(req, nil):
+			// Block CSRF and DNS rebinding: a web page could otherwise use the MP server's API key.
+			writeJSON(w, http.StatusForbidden,
+				errorResponse{Detail: "the relay does not accept write requests from browsers", Code: "forbidden"})
 		case req.URL.Path == "/events" && req.Method == http.MethodPost:
-			r.events(w, req)
+			r.handleEvents(w, req)
 		case req.URL.Path == "/relay/healthz":
-			r.healthz(w)
+			r.handleHealthz(w)
 		case req.URL.Path == "/relay/metrics":
 			metrics.ServeHTTP(w, req)
 		default:
-			pass.ServeHTTP(w, req)
+			proxy.ServeHTTP(w, req)
 		}
 	})
 }

@@ -17,12 +17,12 @@ import (
 	"time"
 )
 
-// childDir makes the test binary a relay with this data directory, until it is killed.
-const childDir, childReplicas = "RELAY_TEST_DIR", "RELAY_TEST_REPLICAS"
+// If childDirEnv is set, the test binary runs a relay with that data directory until it is killed.
+const childDirEnv, childReplicasEnv = "RELAY_TEST_DIR", "RELAY_TEST_REPLICAS"
 
-func child() int {
-	r, err := New(Options{Addr: "127.0.0.1:0", DataDir: os.Getenv(childDir),
-		Replicas: strings.Split(os.Getenv(childReplicas), ",")})
+func runChildRelay() int {
+	r, err := New(Options{Addr: "127.0.0.1:0", DataDir: os.Getenv(childDirEnv),
+		Replicas: strings.Split(os.Getenv(childReplicasEnv), ",")})
 	if err == nil {
 		err = r.Open()
 	}
@@ -37,11 +37,11 @@ func child() int {
 	return 0
 }
 
-// startChild returns the process and its URL.
+// startChild starts a relay in a child process, and returns the process and the relay's URL.
 func startChild(t *testing.T, dir, replicas string) (*exec.Cmd, string) {
 	t.Helper()
 	cmd := exec.Command(os.Args[0])
-	cmd.Env = append(os.Environ(), childDir+"="+dir, childReplicas+"="+replicas)
+	cmd.Env = append(os.Environ(), childDirEnv+"="+dir, childReplicasEnv+"="+replicas)
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -56,7 +56,8 @@ func startChild(t *testing.T, dir, replicas string) (*exec.Cmd, string) {
 	return cmd, "http://" + strings.TrimSpace(addr)
 }
 
-func post(url, body string) (status int) {
+// postEvents sends body to POST /events and returns the status, or 0 if there was no response.
+func postEvents(url, body string) (status int) {
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}, Timeout: time.Minute}
 	resp, err := client.Post(url+"/events", "application/json", strings.NewReader(body))
 	if err != nil {
@@ -67,10 +68,10 @@ func post(url, body string) (status int) {
 	return resp.StatusCode
 }
 
-// A relay is killed at any moment, again and again, and its replicas fail in every way. What
-// it has answered with 200 arrives once, in order.
-func TestRelay_Killed(t *testing.T) {
-	g, calls := &gate{took: make(chan int, 1000)}, atomic.Int64{}
+// The relay is killed repeatedly at random moments while the replicas fail some requests. Every acknowledged batch
+// arrives, in order.
+func TestRelay_DeliversAcknowledgedEventsDespiteCrashes(t *testing.T) {
+	coord, calls := &fakeCoordinator{accepted: make(chan int, 1000)}, atomic.Int64{}
 	var replicas []string
 	for range 2 {
 		s := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
@@ -79,8 +80,8 @@ func TestRelay_Killed(t *testing.T) {
 				w.WriteHeader(http.StatusServiceUnavailable)
 				return
 			}
-			status := g.take(req)
-			if n%5 == 2 { // taken, but the relay does not learn of it
+			status := coord.ingest(req)
+			if n%5 == 2 { // The batch is applied, but the response is lost.
 				panic(http.ErrAbortHandler)
 			}
 			w.WriteHeader(status)
@@ -92,20 +93,19 @@ func TestRelay_Killed(t *testing.T) {
 	dir, seq := t.TempDir(), 0
 	for range 8 {
 		cmd, url := startChild(t, dir, strings.Join(replicas, ","))
-		now, killed := make(chan struct{}), make(chan struct{})
+		kill, killed := make(chan struct{}), make(chan struct{})
 		go func() { // ends when the process is dead
 			defer close(killed)
-			<-now
+			<-kill
 			_ = cmd.Process.Kill()
 			_ = cmd.Wait()
 		}()
 		for after := rand.IntN(20); ; after-- {
 			if after == 0 {
-				close(now)
+				close(kill)
 			}
-			// One that was not answered has its number again: its sender does not know it as
-			// sent. It may have arrived all the same.
-			if post(url, bodyOf(seq+1)) != http.StatusOK {
+			// An unacknowledged batch is sent again with the same number, although it may have arrived.
+			if postEvents(url, eventBody(seq+1)) != http.StatusOK {
 				break
 			}
 			seq++
@@ -118,12 +118,12 @@ func TestRelay_Killed(t *testing.T) {
 		_ = last.Wait()
 	}()
 	seq++
-	if status := post(url, bodyOf(seq)); status != http.StatusOK {
-		t.Fatalf("status %d", status)
+	if status := postEvents(url, eventBody(seq)); status != http.StatusOK {
+		t.Fatalf("got status %d, want 200", status)
 	}
 	for deadline := time.After(time.Minute); ; {
 		select {
-		case got := <-g.took:
+		case got := <-coord.accepted:
 			if got < seq {
 				continue
 			}
@@ -131,13 +131,12 @@ func TestRelay_Killed(t *testing.T) {
 		}
 		break
 	}
-	g.check(t, seq)
+	coord.wantAllUpTo(t, seq)
 }
 
-// The relay's own endpoints do not hide those of the coordinator, and everything else passes
-// as it is, a stream included.
-func TestRelay_PassesEverythingElse(t *testing.T) {
-	more := make(chan struct{})
+// The relay's own endpoints hide none of the coordinator's, and streamed responses are not buffered.
+func TestRelay_ProxiesOtherRequestsUnchanged(t *testing.T) {
+	finishStream := make(chan struct{})
 	coordinator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		body, _ := io.ReadAll(req.Body)
 		got, want := req.Header.Get("Via"), "1.1 kvctrld-relay"
@@ -149,7 +148,7 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 		fmt.Fprintf(w, "%s %s %s %s|", req.Method, req.RequestURI, req.Header.Get("X-LMCache-API-Key"), body)
 		if req.URL.Path == "/base/stream" {
 			_ = http.NewResponseController(w).Flush()
-			<-more
+			<-finishStream
 			fmt.Fprint(w, "end")
 		}
 	}))
@@ -172,7 +171,7 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 	}()
 	client := &http.Client{Transport: &http.Transport{}}
 	defer client.CloseIdleConnections()
-	ask := func(method, path, body string) *http.Response {
+	send := func(method, path, body string) *http.Response {
 		t.Helper()
 		req, err := http.NewRequestWithContext(ctx, method, "http://"+r.Addr()+path, strings.NewReader(body))
 		if err != nil {
@@ -185,13 +184,13 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 		}
 		return resp
 	}
-	long := strings.Repeat("x", maxReplay+1)
+	long := strings.Repeat("x", maxReplayBytes+1)
 	for request, body := range map[string]string{
 		"GET /healthz": "", "GET /metrics": "", "GET /events": "", "PATCH /a%2Fb/c?x=%zz;y": "b",
 		"DELETE /cache/pins": "{}", "POST /directory/lookup": long,
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		resp := ask(method, path, body)
+		resp := send(method, path, body)
 		text, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
 		want := fmt.Sprintf("%s /base%s k %s|", method, path, body)
@@ -200,31 +199,30 @@ func TestRelay_PassesEverythingElse(t *testing.T) {
 			t.Errorf("%s: %v, %v, %.100q, want %.100q", request, resp, err, text, want)
 		}
 	}
-	resp := ask("GET", "/stream", "")
+	resp := send("GET", "/stream", "")
 	in := bufio.NewReader(resp.Body)
 	if text, err := in.ReadString('|'); err != nil || !strings.HasPrefix(text, "GET") {
-		t.Errorf("%q, %v before the stream ends", text, err)
+		t.Errorf("before the stream ends: got %q, %v; want the first part", text, err)
 	}
-	close(more)
+	close(finishStream)
 	if text, err := io.ReadAll(in); err != nil || string(text) != "end" {
-		t.Errorf("%q, %v", text, err)
+		t.Errorf("got %q, %v; want the end of the stream", text, err)
 	}
 	resp.Body.Close()
 	for path, want := range map[string]string{
 		"/relay/healthz": `"status":"healthy"`, "/relay/metrics": "kvctrl_relay_spooled_total 0",
 	} {
-		resp := ask("GET", path, "")
+		resp := send("GET", path, "")
 		text, err := io.ReadAll(resp.Body)
 		resp.Body.Close()
 		if err != nil || resp.StatusCode != http.StatusOK || !strings.Contains(string(text), want) {
-			t.Errorf("%s: %v, %s", path, err, text)
+			t.Errorf("%s: got %s, %v; want 200 with %s", path, text, err, want)
 		}
 	}
 }
 
-// MP servers show their key with everything but two requests. With those, the relay shows it for them,
-// and with no others, since whoever is on the machine may ask the relay.
-func TestRelay_KeyForPeersAndFragments(t *testing.T) {
+// Any local process can reach the relay, so the relay must not lend the MP server's key to other requests.
+func TestRelay_AddsAPIKeyOnlyToPeerListAndBlendLookup(t *testing.T) {
 	coordinator := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		fmt.Fprint(w, req.Header.Get("Authorization"))
 	}))
@@ -247,21 +245,21 @@ func TestRelay_KeyForPeersAndFragments(t *testing.T) {
 			if key != "" {
 				req.Header.Set("Authorization", key)
 			}
-			r.replicas.keys.learn(http.Header{"Authorization": {"Bearer k"}})
+			r.replicas.apiKey.remember(http.Header{"Authorization": {"Bearer k"}})
 			resp, err := r.replicas.RoundTrip(req)
 			if err != nil {
 				t.Fatal(err)
 			}
 			text, err := io.ReadAll(resp.Body)
-			if resp.Body.Close(); err != nil || string(text) != want {
-				t.Errorf("%s with %q: shown is %q, %v", request, key, text, err)
+			resp.Body.Close()
+			if err != nil || string(text) != want {
+				t.Errorf("%s with key %q: the replica got %q, %v; want %q", request, key, text, err, want)
 			}
 		}
 	}
 }
 
-// A second relay must not share the directory, and an error leaves nothing locked.
-func TestRelay_OwnDirectory(t *testing.T) {
+func TestRelay_LocksItsDataDirectory(t *testing.T) {
 	o := Options{Addr: "127.0.0.1:0", DataDir: t.TempDir(), Replicas: []string{"http://127.0.0.1:1"}}
 	first, err := New(o)
 	if err == nil {
@@ -275,20 +273,19 @@ func TestRelay_OwnDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := second.Open(); err == nil || !strings.Contains(err.Error(), "in use") {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want an error that the directory is in use", err)
 	}
 	ended, end := context.WithCancel(t.Context())
 	end()
 	if err := first.Serve(ended); err != nil {
 		t.Error(err)
 	}
-	o.Addr = "nowhere"
 	if _, err := New(Options{Addr: "nowhere"}); err == nil || !strings.Contains(err.Error(), "no replica") ||
 		!strings.Contains(err.Error(), "host:port") {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want errors for both the address and the replicas", err)
 	}
 	if err := second.Open(); err != nil {
-		t.Errorf("after the first: %v", err)
+		t.Errorf("Open after the first relay stopped: got %v, want nil", err)
 	}
 	if err := errors.Join(second.listener.Close(), second.lock.Release()); err != nil {
 		t.Error(err)

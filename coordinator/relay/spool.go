@@ -15,138 +15,153 @@ import (
 	"time"
 )
 
-// errFull is returned if a body does not fit into the spool.
+// errFull is returned if a body would exceed the spool's size limit.
 var errFull = errors.New("the relay's event buffer is full")
 
-// spool is a queue of bodies on disk, each a file of its own: NUMBER.json.gz, in order of
-// arrival. A file gets that name when it is complete and on disk, so that a crash leaves no
-// half of one.
+// spool is a durable FIFO queue of request bodies. Each body is a gzip file named after its sequence number. A file
+// gets that name only when it is complete and synced, so a crash never leaves a truncated entry.
+//
+// Concurrency: any number of goroutines may append, and one goroutine consumes.
 type spool struct {
-	dir, aside string // what waits, and what was refused
-	most       int64
+	dir           string // directory of the queued entries
+	deadLetterDir string // directory of the entries that the coordinator rejected permanently
+	maxBytes      int64  // limit of usedBytes
 
-	arriving sync.Mutex // held while a body is made durable and gets its number; before mu
-	last     uint64     // number
+	// appendMu is held while a body is synced and numbered, which keeps the queue in sequence order. appendMu
+	// guards lastSeq and is acquired before mu.
+	appendMu sync.Mutex
+	lastSeq  uint64 // highest sequence number in use
 
-	mu      sync.Mutex
-	waiting []spooled // the oldest first
-	bytes   int64     // of what waits or arrives
-	more    chan struct{}
+	mu        sync.Mutex   // guards waiting and usedBytes
+	waiting   []spoolEntry // queued entries, oldest first
+	usedBytes int64        // compressed bytes of the queued entries and of the bodies being written
+
+	appended chan struct{} // wakes the consumer after an append
 }
 
-// spooled is a body in the spool.
-type spooled struct {
-	number uint64
-	bytes  int64
-	came   time.Time
+// spoolEntry describes the file of one request body in the spool.
+type spoolEntry struct {
+	seq        uint64 // sequence number, in order of arrival
+	bytes      int64  // compressed size
+	receivedAt time.Time
 }
 
 const (
-	complete   = ".json.gz"
-	incomplete = ".part"
-	// asideShare of the limit is how much of what was refused is kept, the newest.
-	asideShare = 10
+	entrySuffix   = ".json.gz" // file name suffix of a complete entry
+	partialSuffix = ".part"    // file name suffix of a body that is being written
+	// deadLetterDivisor limits the dead-letter directory to spool.maxBytes / deadLetterDivisor.
+	deadLetterDivisor = 10
 )
 
-// openSpool reads what waits in dir.
-func openSpool(dir string, most int64) (*spool, error) {
-	s := &spool{dir: filepath.Join(dir, "events"), aside: filepath.Join(dir, "refused"), most: most,
-		more: make(chan struct{}, 1)}
-	var refused []spooled
-	for d, all := range map[string]*[]spooled{s.dir: &s.waiting, s.aside: &refused} {
-		err := os.MkdirAll(d, 0o700)
-		if err == nil {
-			*all, err = list(d)
-		}
-		if err != nil {
+// openSpool opens or creates the spool in dataDir, and queues the entries that a previous run left undelivered.
+func openSpool(dataDir string, maxBytes int64) (*spool, error) {
+	s := &spool{
+		dir:           filepath.Join(dataDir, "events"),
+		deadLetterDir: filepath.Join(dataDir, "refused"),
+		maxBytes:      maxBytes,
+		appended:      make(chan struct{}, 1),
+	}
+	for _, dir := range []string{s.dir, s.deadLetterDir} {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, err
 		}
 	}
-	if err := syncDir(dir); err != nil {
+	var err error
+	if s.waiting, err = loadEntries(s.dir); err != nil {
 		return nil, err
 	}
-	for _, b := range s.waiting {
-		s.bytes += b.bytes
+	deadLetters, err := loadEntries(s.deadLetterDir)
+	if err != nil {
+		return nil, err
 	}
-	for _, b := range slices.Concat(s.waiting, refused) {
-		s.last = max(s.last, b.number)
+	if err := syncDir(dataDir); err != nil {
+		return nil, err
+	}
+	for _, entry := range s.waiting {
+		s.usedBytes += entry.bytes
+	}
+	for _, entry := range slices.Concat(s.waiting, deadLetters) {
+		s.lastSeq = max(s.lastSeq, entry.seq)
 	}
 	return s, nil
 }
 
-// list returns the bodies in a directory, the oldest first. It removes halves of them, whose senders have no answer.
-func list(dir string) (all []spooled, err error) {
-	entries, err := os.ReadDir(dir)
+// loadEntries returns the spool entries in dir, oldest first. It deletes partial files, whose requests were never
+// acknowledged.
+func loadEntries(dir string) (entries []spoolEntry, err error) {
+	files, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, err
 	}
-	for _, e := range entries {
-		if strings.HasSuffix(e.Name(), incomplete) {
-			if err := os.Remove(filepath.Join(dir, e.Name())); err != nil {
+	for _, file := range files {
+		if strings.HasSuffix(file.Name(), partialSuffix) {
+			if err := os.Remove(filepath.Join(dir, file.Name())); err != nil {
 				return nil, err
 			}
 		}
-		digits, ok := strings.CutSuffix(e.Name(), complete)
-		number, err := strconv.ParseUint(digits, 10, 64)
+		digits, ok := strings.CutSuffix(file.Name(), entrySuffix)
+		seq, err := strconv.ParseUint(digits, 10, 64)
 		if !ok || err != nil {
 			continue
 		}
-		info, err := e.Info()
+		info, err := file.Info()
 		if err != nil {
 			return nil, err
 		}
-		all = append(all, spooled{number, info.Size(), info.ModTime()})
+		entries = append(entries, spoolEntry{seq: seq, bytes: info.Size(), receivedAt: info.ModTime()})
 	}
-	slices.SortFunc(all, func(a, b spooled) int { return int(int64(a.number - b.number)) })
-	return all, nil
+	slices.SortFunc(entries, func(a, b spoolEntry) int { return int(int64(a.seq - b.seq)) })
+	return entries, nil
 }
 
-func name(dir string, number uint64) string {
-	return filepath.Join(dir, fmt.Sprintf("%020d%s", number, complete))
+// entryPath returns the path of the spool entry with the given sequence number.
+func entryPath(dir string, seq uint64) string {
+	return filepath.Join(dir, fmt.Sprintf("%020d%s", seq, entrySuffix))
 }
 
-// put adds a body. When it returns nil, the body outlives a power failure. The bool says
-// whether an error is one of reading the body.
-func (s *spool) put(body io.Reader) (theirs bool, err error) {
-	f, err := os.CreateTemp(s.dir, "*"+incomplete)
+// append adds a body to the end of the queue. If err is nil, the body is durable. isReadError distinguishes a
+// failure to read the body from a full spool or a disk error.
+func (s *spool) append(body io.Reader) (isReadError bool, err error) {
+	f, err := os.CreateTemp(s.dir, "*"+partialSuffix)
 	if err != nil {
 		return false, err
 	}
-	out := &bounded{File: f, spool: s}
+	out := &limitedFile{File: f, spool: s}
 	defer func() {
 		if err != nil {
 			os.Remove(f.Name())
-			s.take(-out.n)
+			s.reserve(-out.reservedBytes)
 		}
 	}()
 	if err = compress(out, body); err != nil {
 		f.Close()
 		return out.err == nil, err
 	}
-	s.arriving.Lock()
-	defer s.arriving.Unlock()
+	s.appendMu.Lock()
+	defer s.appendMu.Unlock()
 	if err = errors.Join(f.Sync(), f.Close()); err != nil {
 		return false, err
 	}
-	s.last++
-	b := spooled{s.last, out.n, time.Now()}
-	if err = os.Rename(f.Name(), name(s.dir, b.number)); err != nil {
+	s.lastSeq++
+	entry := spoolEntry{seq: s.lastSeq, bytes: out.reservedBytes, receivedAt: time.Now()}
+	if err = os.Rename(f.Name(), entryPath(s.dir, entry.seq)); err != nil {
 		return false, err
 	}
 	if err = syncDir(s.dir); err != nil {
-		os.Remove(name(s.dir, b.number)) // or else it comes late, which is harmless
+		os.Remove(entryPath(s.dir, entry.seq)) // If this fails, the body is delivered after a restart.
 		return false, err
 	}
 	s.mu.Lock()
-	s.waiting = append(s.waiting, b)
+	s.waiting = append(s.waiting, entry)
 	s.mu.Unlock()
 	select {
-	case s.more <- struct{}{}:
+	case s.appended <- struct{}{}:
 	default:
 	}
 	return false, nil
 }
 
+// syncDir flushes a directory to disk, which makes new and renamed files durable.
 func syncDir(dir string) error {
 	d, err := os.Open(dir)
 	if err != nil {
@@ -155,77 +170,86 @@ func syncDir(dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// compressed is how much of a body is compressed, at some 30 to 100 MB a second. LMCache's server gives up
-// after 2 s, so the rest is only written, as a second part of the file.
-const compressed = 32 << 20
+// maxCompressedBytes limits how much of a body is compressed. Compression runs at 30 to 100 MB/s, and an MP server
+// waits only 2 s for the response.
+const maxCompressedBytes = 32 << 20
 
+// compress copies in to out in gzip format. Data beyond maxCompressedBytes is stored uncompressed, in a second gzip
+// member.
 func compress(out io.Writer, in io.Reader) error {
-	for level, most := gzip.BestSpeed, int64(compressed); ; level, most = gzip.NoCompression, math.MaxInt64 {
-		z, err := gzip.NewWriterLevel(out, level)
-		if err != nil {
-			return err
-		}
-		n, err := io.CopyN(z, in, most)
-		if err != nil && err != io.EOF {
-			return err
-		}
-		if err := z.Close(); err != nil || n < most {
-			return err
-		}
+	n, err := writeGzipMember(out, in, gzip.BestSpeed, maxCompressedBytes)
+	if err != nil || n < maxCompressedBytes {
+		return err
 	}
+	_, err = writeGzipMember(out, in, gzip.NoCompression, math.MaxInt64)
+	return err
 }
 
-// bounded is a file whose bytes count towards the spool's limit.
-type bounded struct {
+// writeGzipMember compresses up to maxBytes of in as one gzip member, and returns the number of bytes read.
+func writeGzipMember(out io.Writer, in io.Reader, level int, maxBytes int64) (int64, error) {
+	w, err := gzip.NewWriterLevel(out, level)
+	if err != nil {
+		return 0, err
+	}
+	n, err := io.CopyN(w, in, maxBytes)
+	if err != nil && err != io.EOF {
+		return n, err
+	}
+	return n, w.Close()
+}
+
+// limitedFile is a file whose writes count toward the spool's size limit, and fail with errFull beyond the limit.
+type limitedFile struct {
 	*os.File
-	spool *spool
-	n     int64
-	err   error
+	spool         *spool
+	reservedBytes int64 // bytes that this file has added to spool.usedBytes
+	err           error // error of the last write
 }
 
-func (b *bounded) Write(p []byte) (n int, err error) {
-	b.n += int64(len(p))
-	if b.spool.take(int64(len(p))) {
-		n, b.err = b.File.Write(p)
+func (f *limitedFile) Write(p []byte) (n int, err error) {
+	f.reservedBytes += int64(len(p))
+	if f.spool.reserve(int64(len(p))) {
+		n, f.err = f.File.Write(p)
 	} else {
-		b.err = errFull
+		f.err = errFull
 	}
-	return n, b.err
+	return n, f.err
 }
 
-// take adds to the bytes, and reports whether they are within the limit.
-func (s *spool) take(n int64) bool {
+// reserve adds n to the bytes in use, and reports whether the total is within the limit. The bytes are added even
+// if the limit is exceeded; a negative n releases them.
+func (s *spool) reserve(n int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.bytes += n
-	return s.bytes <= s.most
+	s.usedBytes += n
+	return s.usedBytes <= s.maxBytes
 }
 
-// oldest returns the body that is next.
-func (s *spool) oldest() (b spooled, ok bool) {
+// oldest returns the entry at the head of the queue, or false if the queue is empty.
+func (s *spool) oldest() (entry spoolEntry, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.waiting) == 0 {
-		return b, false
+		return entry, false
 	}
 	return s.waiting[0], true
 }
 
-// read returns a body as it came, if the disk has kept all of it. The caller closes it.
-func (s *spool) read(b spooled) (io.ReadCloser, error) {
-	f, err := os.Open(name(s.dir, b.number))
+// open verifies an entry's checksum and returns a reader of the original body. The caller must close the reader.
+func (s *spool) open(entry spoolEntry) (io.ReadCloser, error) {
+	f, err := os.Open(entryPath(s.dir, entry.seq))
 	if err != nil {
 		return nil, err
 	}
-	z, err := gzip.NewReader(f)
+	unzipped, err := gzip.NewReader(f)
 	if err == nil {
-		_, err = io.Copy(io.Discard, z) // which checks it
+		_, err = io.Copy(io.Discard, unzipped) // Reading to the end verifies the checksum.
 	}
 	if err == nil {
 		_, err = f.Seek(0, io.SeekStart)
 	}
 	if err == nil {
-		err = z.Reset(f)
+		err = unzipped.Reset(f)
 	}
 	if err != nil {
 		return nil, errors.Join(err, f.Close())
@@ -233,48 +257,52 @@ func (s *spool) read(b spooled) (io.ReadCloser, error) {
 	return struct {
 		io.Reader
 		io.Closer
-	}{z, f}, nil
+	}{unzipped, f}, nil
 }
 
-// delivered removes the oldest body.
-func (s *spool) delivered(b spooled) error {
-	s.pop(b)
-	return os.Remove(name(s.dir, b.number))
+// remove dequeues the oldest entry, which the caller passes in, and deletes its file.
+func (s *spool) remove(entry spoolEntry) error {
+	s.pop(entry)
+	return os.Remove(entryPath(s.dir, entry.seq))
 }
 
-// refused sets the oldest body aside, for someone to look at.
-func (s *spool) refused(b spooled) (where string, err error) {
-	s.pop(b)
-	where = name(s.aside, b.number)
-	if err := os.Rename(name(s.dir, b.number), where); err != nil {
+// moveToDeadLetter dequeues the oldest entry, which the caller passes in, and moves its file to the dead-letter
+// directory for an operator to inspect. The oldest dead letters are deleted if the directory exceeds its limit.
+func (s *spool) moveToDeadLetter(entry spoolEntry) (path string, err error) {
+	s.pop(entry)
+	path = entryPath(s.deadLetterDir, entry.seq)
+	if err := os.Rename(entryPath(s.dir, entry.seq), path); err != nil {
 		return "", err
 	}
-	all, err := list(s.aside)
+	deadLetters, err := loadEntries(s.deadLetterDir)
 	if err != nil {
-		return where, err
+		return path, err
 	}
-	kept := int64(0)
-	for _, old := range slices.Backward(all) {
-		if kept += old.bytes; kept > s.most/asideShare && old.number != b.number {
-			err = errors.Join(err, os.Remove(name(s.aside, old.number)))
+	totalBytes := int64(0)
+	for _, letter := range slices.Backward(deadLetters) {
+		totalBytes += letter.bytes
+		if totalBytes > s.maxBytes/deadLetterDivisor && letter.seq != entry.seq {
+			err = errors.Join(err, os.Remove(entryPath(s.deadLetterDir, letter.seq)))
 		}
 	}
-	return where, err
+	return path, err
 }
 
-func (s *spool) pop(b spooled) {
+// pop removes the oldest entry, which the caller passes in, from the in-memory queue and releases its bytes.
+func (s *spool) pop(entry spoolEntry) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.waiting = s.waiting[1:]
-	s.bytes -= b.bytes
+	s.usedBytes -= entry.bytes
 }
 
-// size returns how many bodies wait, their bytes, and when the oldest came.
-func (s *spool) size() (n int, bytes int64, since time.Time) {
+// backlog returns the number of queued entries, the bytes in use, and the arrival time of the oldest entry, which
+// is zero if the queue is empty.
+func (s *spool) backlog() (n int, bytes int64, since time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.waiting) > 0 {
-		since = s.waiting[0].came
+		since = s.waiting[0].receivedAt
 	}
-	return len(s.waiting), s.bytes, since
+	return len(s.waiting), s.usedBytes, since
 }

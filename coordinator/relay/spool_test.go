@@ -11,25 +11,25 @@ import (
 	"testing/iotest"
 )
 
-func mustOpen(t *testing.T, dir string, most int64) *spool {
+func mustOpen(t *testing.T, dir string, maxBytes int64) *spool {
 	t.Helper()
-	s, err := openSpool(dir, most)
+	s, err := openSpool(dir, maxBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return s
 }
 
-func mustPut(t *testing.T, s *spool, bodies ...string) {
+func mustAppend(t *testing.T, s *spool, bodies ...string) {
 	t.Helper()
 	for _, b := range bodies {
-		if _, err := s.put(strings.NewReader(b)); err != nil {
+		if _, err := s.append(strings.NewReader(b)); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// drain returns the bodies in order, and removes them.
+// drain removes all bodies from the spool and returns them in order.
 func drain(t *testing.T, s *spool) (all []string) {
 	t.Helper()
 	for {
@@ -37,12 +37,12 @@ func drain(t *testing.T, s *spool) (all []string) {
 		if !ok {
 			return all
 		}
-		in, err := s.read(b)
+		in, err := s.open(b)
 		if err != nil {
 			t.Fatal(err)
 		}
 		text, err := io.ReadAll(in)
-		if err := errors.Join(err, in.Close(), s.delivered(b)); err != nil {
+		if err := errors.Join(err, in.Close(), s.remove(b)); err != nil {
 			t.Fatal(err)
 		}
 		all = append(all, string(text))
@@ -52,92 +52,91 @@ func drain(t *testing.T, s *spool) (all []string) {
 func TestSpool_KeepsOrderOverRestarts(t *testing.T) {
 	dir := t.TempDir()
 	s := mustOpen(t, dir, 1<<20)
-	mustPut(t, s, "1", "2", "3")
+	mustAppend(t, s, "1", "2", "3")
 	first, _ := s.oldest()
-	if err := s.delivered(first); err != nil {
+	if err := s.remove(first); err != nil {
 		t.Fatal(err)
 	}
-	// What a crash leaves of a body whose sender has no answer.
-	if err := os.WriteFile(filepath.Join(s.dir, "77"+incomplete), []byte("half"), 0o600); err != nil {
+	// Simulate a crash in the middle of an append.
+	if err := os.WriteFile(filepath.Join(s.dir, "77"+partialSuffix), []byte("half"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	s = mustOpen(t, dir, 1<<20)
-	mustPut(t, s, "4")
+	mustAppend(t, s, "4")
 	if got := strings.Join(drain(t, s), " "); got != "2 3 4" {
-		t.Errorf("got %q", got)
+		t.Errorf("got bodies %q, want 2 3 4", got)
 	}
 	left, err := os.ReadDir(s.dir)
-	if _, bytes, _ := s.size(); err != nil || len(left) != 0 || bytes != 0 {
-		t.Errorf("%v, %d bytes, %v: want nothing", left, bytes, err)
+	if _, bytes, _ := s.backlog(); err != nil || len(left) != 0 || bytes != 0 {
+		t.Errorf("got files %v, %d bytes, %v; want an empty spool", left, bytes, err)
 	}
 }
 
-// If a body cannot be written, the sender is told, nothing of it is left, and the next one is taken when the
-// disk can be written again.
-func TestSpool_BrokenDisk(t *testing.T) {
+// A failed write is reported and leaves no file behind. Later writes succeed once the disk works again.
+func TestSpool_RecoversFromWriteErrors(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	mustPut(t, s, "1")
-	lost := func(when string) {
+	mustAppend(t, s, "1")
+	wantWriteError := func(when string) {
 		t.Helper()
-		_, before, _ := s.size()
-		theirs, err := s.put(strings.NewReader("lost"))
-		if _, bytes, _ := s.size(); theirs || err == nil || bytes != before {
-			t.Errorf("%s: %v, %v, %d bytes are counted for nothing", when, theirs, err, bytes-before)
+		_, before, _ := s.backlog()
+		isReadError, err := s.append(strings.NewReader("lost"))
+		if _, bytes, _ := s.backlog(); isReadError || err == nil || bytes != before {
+			t.Errorf("%s: got isReadError %t, error %v, %d leaked bytes; want a write error and no leak",
+				when, isReadError, err, bytes-before)
 		}
 	}
-	away := s.dir + "-away"
-	if err := os.Rename(s.dir, away); err != nil {
+	moved := s.dir + "-away"
+	if err := os.Rename(s.dir, moved); err != nil {
 		t.Fatal(err)
 	}
-	lost("without the directory")
-	if err := os.Rename(away, s.dir); err != nil {
+	wantWriteError("without the directory")
+	if err := os.Rename(moved, s.dir); err != nil {
 		t.Fatal(err)
 	}
-	inTheWay := name(s.dir, 2)
-	if err := os.Mkdir(inTheWay, 0o700); err != nil {
+	obstacle := entryPath(s.dir, 2)
+	if err := os.Mkdir(obstacle, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	lost("with something where the file belongs")
-	if err := os.Remove(inTheWay); err != nil {
+	wantWriteError("with a directory at the entry's path")
+	if err := os.Remove(obstacle); err != nil {
 		t.Fatal(err)
 	}
-	mustPut(t, s, "2")
+	mustAppend(t, s, "2")
 	if got := strings.Join(drain(t, s), " "); got != "1 2" {
-		t.Errorf("got %q", got)
+		t.Errorf("got bodies %q, want 1 2", got)
 	}
 	if left, err := os.ReadDir(s.dir); err != nil || len(left) != 0 {
-		t.Errorf("%v are left, %v", left, err)
+		t.Errorf("got files %v, %v; want none", left, err)
 	}
 }
 
-func TestSpool_Limit(t *testing.T) {
+func TestSpool_RejectsBodyOverLimit(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 70)
-	mustPut(t, s, "1", "2")
-	if _, err := s.put(strings.NewReader("3 is too many")); !errors.Is(err, errFull) {
-		t.Errorf("got %v", err)
+	mustAppend(t, s, "1", "2")
+	if _, err := s.append(strings.NewReader("3 is too many")); !errors.Is(err, errFull) {
+		t.Errorf("got %v, want errFull", err)
 	}
 	if got := strings.Join(drain(t, s), " "); got != "1 2" {
-		t.Errorf("got %q", got)
+		t.Errorf("got bodies %q, want 1 2", got)
 	}
-	mustPut(t, s, "4")
+	mustAppend(t, s, "4")
 }
 
-// TestSpool_EndlessBody: a body that does not fit is refused when the limit is reached, however long it is.
-func TestSpool_EndlessBody(t *testing.T) {
+func TestSpool_StopsReadingAtLimit(t *testing.T) {
 	s, err := openSpool(t.TempDir(), 1<<20)
 	if err != nil {
 		t.Fatal(err)
 	}
 	read := countingReader(0)
-	if _, err := s.put(&read); !errors.Is(err, errFull) || read > 8<<20 {
-		t.Errorf("%d bytes were read: %v", read, err)
+	if _, err := s.append(&read); !errors.Is(err, errFull) || read > 8<<20 {
+		t.Errorf("read %d bytes and got %v, want errFull within 8 MiB", read, err)
 	}
-	if _, err := s.put(strings.NewReader("fits")); err != nil {
+	if _, err := s.append(strings.NewReader("fits")); err != nil {
 		t.Error(err)
 	}
 }
 
-// countingReader has random bytes without an end.
+// countingReader yields random bytes forever and counts them.
 type countingReader int
 
 func (n *countingReader) Read(b []byte) (int, error) {
@@ -145,42 +144,40 @@ func (n *countingReader) Read(b []byte) (int, error) {
 	return rand.Read(b)
 }
 
-func TestSpool_BrokenBody(t *testing.T) {
+func TestSpool_DiscardsIncompleteBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<20)
-	theirs, err := s.put(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)))
-	if !theirs || err == nil {
-		t.Errorf("%v, %v", theirs, err)
+	isReadError, err := s.append(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF)))
+	if !isReadError || err == nil {
+		t.Errorf("got isReadError %t, error %v; want a read error", isReadError, err)
 	}
 	if _, ok := s.oldest(); ok {
-		t.Error("half a body waits")
+		t.Error("got a queued entry, want none for an incomplete body")
 	}
 }
 
-// Only the newest of what was refused is kept.
-func TestSpool_RefusedIsBounded(t *testing.T) {
+func TestSpool_KeepsOnlyNewestDeadLetters(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1000)
 	for range 20 {
-		mustPut(t, s, "refused")
+		mustAppend(t, s, "refused")
 		b, _ := s.oldest()
-		if where, err := s.refused(b); err != nil || where != name(s.aside, b.number) {
-			t.Fatal(where, err)
+		if where, err := s.moveToDeadLetter(b); err != nil || where != entryPath(s.deadLetterDir, b.seq) {
+			t.Fatalf("got path %q, %v; want a file in the dead-letter directory", where, err)
 		}
 	}
-	all, err := list(s.aside)
-	if err != nil || len(all) == 0 || len(all) > 4 || all[len(all)-1].number != 20 {
-		t.Errorf("%v, %v", all, err)
+	all, err := loadEntries(s.deadLetterDir)
+	if err != nil || len(all) == 0 || len(all) > 4 || all[len(all)-1].seq != 20 {
+		t.Errorf("got dead letters %v, %v; want at most 4, ending with number 20", all, err)
 	}
 }
 
-// Of a long body, only the beginning is compressed. It comes out as it went in.
-func TestSpool_LongBody(t *testing.T) {
+func TestSpool_CompressesOnlyStartOfLongBody(t *testing.T) {
 	s := mustOpen(t, t.TempDir(), 1<<30)
-	body := strings.Repeat("0123456789abcdef", compressed/16+1<<16) + "end"
-	mustPut(t, s, body)
-	if _, bytes, _ := s.size(); bytes < 1<<20 || bytes > 3<<20 {
-		t.Errorf("%d bytes of %d", bytes, len(body))
+	body := strings.Repeat("0123456789abcdef", maxCompressedBytes/16+1<<16) + "end"
+	mustAppend(t, s, body)
+	if _, bytes, _ := s.backlog(); bytes < 1<<20 || bytes > 3<<20 {
+		t.Errorf("got %d bytes on disk for a body of %d, want 1 to 3 MiB", bytes, len(body))
 	}
 	if got := drain(t, s); len(got) != 1 || got[0] != body {
-		t.Error("another body")
+		t.Error("got a different body, want the original")
 	}
 }

@@ -1,0 +1,227 @@
+package relay
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// maxReplayBytes is the size limit of a request body that is buffered, so that it can be sent to another replica.
+const maxReplayBytes = 8 << 20
+
+// RoundTrip implements http.RoundTripper by sending req to the replicas with sendHedged. RoundTrip remembers the
+// client's API key unless the response is 401 or 403.
+func (s *replicaSet) RoundTrip(req *http.Request) (*http.Response, error) {
+	var body []byte
+	var unbuffered io.Reader
+	if req.Body != nil && req.Body != http.NoBody {
+		var err error
+		if body, err = io.ReadAll(io.LimitReader(req.Body, maxReplayBytes+1)); err != nil {
+			return nil, err
+		}
+		if len(body) > maxReplayBytes {
+			unbuffered = req.Body
+		}
+	}
+	clientHeader := req.Header
+	if isSentWithoutKey(req) && !copyAPIKey(http.Header{}, clientHeader) {
+		req = req.Clone(req.Context())
+		s.apiKey.addTo(req.Header)
+	}
+	resp, err := s.sendHedged(req, body, unbuffered)
+	if err == nil && resp.StatusCode != http.StatusUnauthorized && resp.StatusCode != http.StatusForbidden {
+		s.apiKey.remember(clientHeader)
+	}
+	return resp, err
+}
+
+// handleProxyError responds with 503 to a proxied request that got no response from any replica.
+func (r *Relay) handleProxyError(w http.ResponseWriter, req *http.Request, err error) {
+	if req.Context().Err() != nil { // The client has disconnected.
+		panic(http.ErrAbortHandler)
+	}
+	r.Logger.Warn("relayed request failed on all replicas of the coordinator",
+		"method", req.Method, "path", req.URL.Path, "error", err)
+	writeUnavailable(w, errorResponse{Detail: fmt.Sprintf("no coordinator responded: %v", err), Code: "no_coordinator"})
+}
+
+// isIdempotent reports whether req may safely be executed more than once. Requests below /cache/ are not
+// idempotent: pins are counted, and the result of a prefetch can be read only once.
+func isIdempotent(req *http.Request) bool {
+	path := req.URL.Path
+	switch {
+	case strings.HasPrefix(path, "/cache/"):
+		return false
+	case req.Method == http.MethodPost:
+		return path == "/instances" || path == "/query" || strings.HasPrefix(path, "/directory/")
+	}
+	return slices.Contains([]string{"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}, req.Method)
+}
+
+// sendHedged sends req to the replicas in turn until one returns a final response. A failed attempt is followed by
+// the next immediately. If no response is final, the most informative failure is returned.
+//
+// An idempotent request is hedged: after hedgeDelay without a response, the next replica is tried concurrently. It
+// is also retried in rounds, with backoff, until proxyTimeout. Any other request is sent to each replica at most
+// once, and only if the previous attempt certainly had no effect.
+//
+// body is the buffered request body. If the body exceeds maxReplayBytes, unbuffered is its remainder, and the
+// request is treated as not idempotent. Otherwise unbuffered is nil.
+func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Reader) (*http.Response, error) {
+	first := s.preferred.Load()
+	numReplicas := int32(len(s.urls))
+	idempotent := unbuffered == nil && isIdempotent(req)
+	results := make(chan attemptResult, numReplicas)
+	running := map[int32]context.CancelFunc{} // replica index -> cancels its attempt
+	defer func() {
+		for _, cancel := range running {
+			cancel()
+		}
+	}()
+	bestFailure := attemptResult{err: fmt.Errorf("no replica responded within %s", proxyTimeout)}
+	attempts := int32(0)
+	nextAttempt := time.After(0)
+	roundDelay := hedgeDelay
+	var deadline <-chan time.Time
+	if idempotent {
+		deadline = time.After(proxyTimeout)
+	}
+	for {
+		select {
+		case <-nextAttempt:
+			roundComplete := attempts > 0 && attempts%numReplicas == 0
+			if roundComplete && bestFailure.isNotWorthRetrying(req) {
+				return bestFailure.resp, nil
+			}
+			replica := s.indexAfter(first, attempts)
+			attempts++
+			if running[replica] == nil {
+				ctx, cancel := context.WithCancel(req.Context())
+				running[replica] = cancel
+				s.startAttempt(replica, req.Clone(ctx), body, unbuffered, results)
+			}
+			nextAttempt = nil
+			if idempotent {
+				nextAttempt = time.After(hedgeDelay)
+			}
+		case result := <-results:
+			delete(running, result.replica)
+			bodyConsumed := unbuffered != nil && result.err == nil
+			if result.isFinal(idempotent) || bodyConsumed {
+				s.preferred.Store(result.replica)
+				bestFailure.closeBody()
+				return result.resp, result.err
+			}
+			// Prefer a response to a transport error, and a permanent failure to a transient one.
+			if bestFailure.resp == nil || result.err == nil && !isTransient(result.resp) {
+				bestFailure.closeBody()
+				bestFailure = result
+			} else {
+				result.closeBody()
+			}
+			switch {
+			case attempts%numReplicas != 0: // This round has untried replicas.
+				nextAttempt = time.After(0)
+			case !idempotent, len(running) == 0 && bestFailure.isNotWorthRetrying(req):
+				return bestFailure.resp, bestFailure.err
+			default:
+				nextAttempt = time.After(roundDelay)
+				roundDelay = min(2*roundDelay, maxBackoff)
+			}
+		case <-deadline:
+			return bestFailure.resp, bestFailure.err
+		case <-req.Context().Done():
+			bestFailure.closeBody()
+			return nil, req.Context().Err()
+		}
+	}
+}
+
+// startAttempt sends req to one replica in a new goroutine, which ends with req's context. The request body is body
+// followed by unbuffered. results must have capacity for one result per replica.
+func (s *replicaSet) startAttempt(
+	replica int32, req *http.Request, body []byte, unbuffered io.Reader, results chan<- attemptResult,
+) {
+	switch {
+	case unbuffered != nil:
+		req.Body = io.NopCloser(io.MultiReader(bytes.NewReader(body), unbuffered))
+	case len(body) > 0:
+		req.Body = io.NopCloser(bytes.NewReader(body))
+		req.ContentLength = int64(len(body))
+	default:
+		req.Body = http.NoBody
+		req.ContentLength = 0
+	}
+	s.inFlight.Go(func() {
+		resp, err := s.send(replica, req)
+		results <- attemptResult{replica: replica, resp: resp, err: err}
+	})
+}
+
+// attemptResult is the outcome of sending a request to one replica.
+type attemptResult struct {
+	replica int32          // index in replicaSet.urls
+	resp    *http.Response // nil if err is set
+	err     error
+}
+
+// isFinal reports whether the result should be returned to the client without trying another replica.
+//
+// For an idempotent request, transport errors, redirects, 5xx and 404 are not final. A 404 may come from a replica
+// that is lagging or runs an older version. For any other request, every result is final unless the request
+// certainly had no effect.
+func (r *attemptResult) isFinal(idempotent bool) bool {
+	switch {
+	case !idempotent && r.err != nil:
+		opErr, isOpErr := errors.AsType[*net.OpError](r.err)
+		return !isOpErr || opErr.Op != "dial"
+	case !idempotent:
+		return !wasNotExecuted(r.resp)
+	case r.err != nil:
+		return false
+	}
+	status := r.resp.StatusCode
+	isRedirect := status/100 == 3 && status != http.StatusNotModified
+	return status < 500 && status != http.StatusNotFound && !isRedirect
+}
+
+// isNotWorthRetrying reports whether a failure response should be returned after one round over all replicas. Only
+// transient failures get more rounds, and not for GET or HEAD, so that probes learn at once that no replica is ready.
+func (r *attemptResult) isNotWorthRetrying(req *http.Request) bool {
+	return r.resp != nil && (!isTransient(r.resp) || req.Method == http.MethodGet || req.Method == http.MethodHead)
+}
+
+// closeBody closes the response body, if there is a response.
+func (r *attemptResult) closeBody() {
+	if r.resp != nil {
+		r.resp.Body.Close()
+	}
+}
+
+// isTransient reports whether a response has status 502, 503 or 504, so that a retry may succeed.
+func isTransient(r *http.Response) bool {
+	return r.StatusCode >= http.StatusBadGateway && r.StatusCode <= http.StatusGatewayTimeout
+}
+
+// wasNotExecuted reports whether a response is a 503 whose error code guarantees that the request had no effect.
+// The response body remains readable.
+func wasNotExecuted(resp *http.Response) bool {
+	if resp.StatusCode != http.StatusServiceUnavailable {
+		return false
+	}
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
+	resp.Body.Close()
+	resp.Body = io.NopCloser(bytes.NewReader(text))
+	var body struct{ Code rest.Code }
+	return json.Unmarshal(text, &body) == nil && rest.Kinds[body.Code].Verdict == rest.NotDone
+}
