@@ -13,8 +13,9 @@ ENV GOTOOLCHAIN=local
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG VERSION=0.4.0-dev
-ARG COMMIT=unknown
+# `make image` sets both. Without them, the binary reports the development version and an unknown commit.
+ARG VERSION
+ARG COMMIT
 RUN go build -trimpath -buildvcs=false -ldflags "-s -w -X main.version=${VERSION} -X main.commit=${COMMIT}" -o /kvctrld ./cmd/kvctrld
 
 # What both images have.

@@ -8,7 +8,10 @@ GOVULNCHECK  = golang.org/x/vuln/cmd/govulncheck@v1.11.0
 APIDIFF      = golang.org/x/exp/cmd/apidiff@v0.0.0-20261211212107-2c960c75c82f
 COMMIT      := $(shell git rev-parse --short HEAD 2>/dev/null || echo unknown)
 VERSION     ?=
-LDFLAGS      = -X main.version=$(or $(VERSION),0.4.0-dev) -X main.commit=$(COMMIT)
+IMAGE       ?= kvctrld
+# VERSION without the v of a tag, or the development version.
+BUILD_VERSION = $(or $(VERSION:v%=%),$(shell sed -n 's/^next=//p' scripts/version.sh)-dev)
+LDFLAGS      = -X main.version=$(BUILD_VERSION) -X main.commit=$(COMMIT)
 FUZZTIME    ?= 60s
 SIMRUNS     ?= 200
 MODELSTEPS  ?= 1000000
@@ -23,6 +26,7 @@ GOTESTFLAGS ?=
 
 .DEFAULT_GOAL := help
 .PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-llmd kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: image chart wheel
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { line = sprintf("  make %-15s %s\n", $$1, $$2); if ($$1 ~ /^(run|test)$$/) first = first line; else others = others line } \
@@ -150,6 +154,15 @@ walkthrough: go ## run the tutorial in docs/walkthrough.md on clean Debian 12 ma
 
 release: go ## build the Debian package, the archive and checksums for VERSION in dist/
 	scripts/release.sh "$(or $(VERSION),$$(scripts/version.sh))" $(COMMIT)
+
+image: ## build the container image IMAGE (kvctrld) with Docker, tagged with the version
+	docker build --target kvctrld --build-arg VERSION=$(BUILD_VERSION) --build-arg COMMIT=$(COMMIT) -t $(IMAGE):$(BUILD_VERSION) .
+
+chart: ## package the Helm chart in dist/, with IMAGE (kvctrld) as its default image
+	scripts/release-chart.sh $(BUILD_VERSION) $(IMAGE)
+
+wheel: ## build the wheel of the Python client in dist/
+	scripts/release-wheel.sh $(BUILD_VERSION)
 
 clean: ## remove bin/ and dist/; keep the LMCache virtual environment in .interop/
 	rm -rf bin dist

@@ -1,7 +1,6 @@
 #!/bin/sh
-# What make release does: a Debian package, an archive with the same files, and their
-# checksums, for this machine's architecture, into dist. The same sources, Go and libzmq give
-# the same bytes.
+# Builds the Debian package, the archive and their checksums for this machine's architecture into dist/.
+# The build is reproducible, given the same sources, Go version and libzmq.
 #
 #   scripts/release.sh VERSION COMMIT
 set -eu
@@ -24,8 +23,9 @@ gzip -9n "$FILES"/man/*.1
 for shell in bash zsh fish; do
 	"$FILES/kvctrld" completion $shell >"$FILES/completion/kvctrld.$shell"
 done
-cp LICENSE deploy/kvctrld.service "$FILES"
-cp deploy/debian/kvctrld.default "$FILES"
+cp LICENSE CHANGELOG.md deploy/kvctrld.service deploy/debian/kvctrld.default "$FILES"
+# The proxy and monitoring files keep their paths from the repository, which the manual refers to.
+cp --parents deploy/haproxy*.cfg deploy/prometheus.yml deploy/alerts.yml deploy/grafana/kvctrl.json "$FILES"
 
 # The oldest C library that has all that the binary calls.
 LIBC=$(objdump -T "$FILES/kvctrld" | grep -o 'GLIBC_[0-9.]*' | sed 's/GLIBC_//' | sort -uV | tail -n 1)

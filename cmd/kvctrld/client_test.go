@@ -11,7 +11,6 @@ import (
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"runtime/debug"
 	"strings"
 	"testing"
 
@@ -500,18 +499,6 @@ func TestVersion(t *testing.T) {
 		code, out, _ := kvctrld(args)
 		if code != 0 || !strings.Contains(out, "format levels 1 to ") || !strings.Contains(out, "go1.") {
 			t.Errorf("%s: exit %d: %s", args, code, out)
-		}
-	}
-	for _, tt := range []struct{ recorded, version, commit string }{
-		{"v0.0.0-20261217215742-075946ad2b73", "0.0.0-20261217215742-075946ad2b73", "075946ad2b73"},
-		{"v0.0.0-20261217215742-075946ad2b73+dirty", "0.0.0-20261217215742-075946ad2b73+dirty", "075946ad2b73"},
-		{"v1.2.3", "1.2.3", "unknown"},
-		{"(devel)", "dev", "unknown"},
-		{"", "dev", "unknown"},
-	} {
-		version, commit := recorded(&debug.BuildInfo{Main: debug.Module{Version: tt.recorded}})
-		if version != tt.version || commit != tt.commit {
-			t.Errorf("%q: %s (%s), want %s (%s)", tt.recorded, version, commit, tt.version, tt.commit)
 		}
 	}
 }

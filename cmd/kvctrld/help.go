@@ -151,7 +151,7 @@ func newMan() *cobra.Command {
 			if err := os.MkdirAll(args[0], 0o755); err != nil {
 				return err
 			}
-			name, _ := built()
+			name := currentBuild().version
 			root := cmd.Root()
 			root.DisableAutoGenTag = true // the same release gives the same files
 			// The texts become Markdown on their way, where _NAME_ is emphasis.

@@ -8,9 +8,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"regexp"
-	"runtime"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"syscall"
@@ -20,7 +17,6 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/app"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
 func main() {
@@ -167,47 +163,4 @@ func configError(faults ...error) error {
 		return misuse("invalid configuration: %w", err)
 	}
 	return nil
-}
-
-// The Makefile sets these.
-var (
-	version = "dev"
-	commit  = "unknown"
-)
-
-func newVersion() *cobra.Command {
-	return &cobra.Command{
-		Use:   "version",
-		Short: "show the version, commit, Go version and the supported data format levels",
-		Run:   func(cmd *cobra.Command, _ []string) { fmt.Fprint(cmd.OutOrStdout(), versionText()) },
-	}
-}
-
-func versionText() string {
-	name, from := built()
-	return fmt.Sprintf("kvctrld %s (%s) %s\nLMCache worker protocol 0.3.3 to 0.5.7\nformat levels %d to %d\n",
-		name, from, runtime.Version(), registry.Level1, registry.NewestLevel)
-}
-
-// built returns this binary's version, and the commit that it was built from. Without the
-// Makefile, as with go install, these are what Go has recorded.
-func built() (name, from string) {
-	if info, ok := debug.ReadBuildInfo(); ok && version == "dev" {
-		return recorded(info)
-	}
-	return version, commit
-}
-
-// pseudoVersion is the version that Go gives to a commit without a tag.
-var pseudoVersion = regexp.MustCompile(`-([0-9a-f]{12})(\+dirty)?$`)
-
-func recorded(info *debug.BuildInfo) (name, from string) {
-	name, from = version, commit
-	if v := info.Main.Version; v != "" && v != "(devel)" {
-		name = strings.TrimPrefix(v, "v") // as make release writes it
-	}
-	if m := pseudoVersion.FindStringSubmatch(name); m != nil {
-		from = m[1]
-	}
-	return name, from
 }

@@ -19,7 +19,8 @@ func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 		return configError(err)
 	}
 	c.Access.PageNames = c.pageNames()
-	c.Version, c.Commit = built()
+	build := currentBuild()
+	c.Version, c.Commit = build.version, build.commit
 	return app.Run(ctx, c.Config, c.discover, stopInOrder, log)
 }
 

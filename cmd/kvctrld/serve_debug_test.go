@@ -9,14 +9,15 @@ import (
 
 func TestBothPortsServeProfilesAndBuildInfo(t *testing.T) {
 	engines, servers := twoPlanes(t)
-	version, commit := built()
+	build := currentBuild()
+	buildInfo := fmt.Sprintf("kvctrl_build_info{commit=%q,version=%q} 1", build.commit, build.version)
 	gzipMagic := []byte{0x1f, 0x8b}
 	for _, base := range []string{engines, servers} {
 		for path, want := range map[string]string{
 			"/debug/pprof":                   "goroutine?debug=1",
 			"/debug/pprof/":                  "goroutine?debug=1",
 			"/debug/pprof/goroutine?debug=1": "goroutine profile: total",
-			"/metrics":                       fmt.Sprintf("kvctrl_build_info{commit=%q,version=%q} 1", commit, version),
+			"/metrics":                       buildInfo,
 		} {
 			if got := string(read(t, base+path)); !strings.Contains(got, want) {
 				t.Errorf("GET %s: got %.200q, want it to contain %q", base+path, got, want)

@@ -26,6 +26,8 @@ contents:
   # Not a conffile: operators may write the file before installing the package, and dpkg would
   # then prompt about the differences.
   - {src: deploy/debian/kvctrld.default, dst: /usr/share/kvctrld/kvctrld.default}
+  - {src: "${FILES}/deploy/*.*", dst: /usr/share/kvctrld/deploy/, expand: true}
+  - {src: "${FILES}/deploy/grafana/*", dst: /usr/share/kvctrld/deploy/grafana/, expand: true}
   - {src: deploy/debian/copyright, dst: /usr/share/doc/kvctrld/copyright}
 scripts:
   postinstall: deploy/debian/postinst

@@ -1,0 +1,35 @@
+# Runs .ci/run for every pull request and every push to main. The release workflow calls it for tags.
+name: ci
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+permissions:
+  contents: read
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: golang:1.26-bookworm
+      # The tests create network namespaces and start systemd, which needs a privileged container. The init process
+      # reaps the children of the processes that the tests kill.
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The upgrade tests build earlier releases from the history.
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$PWD"
+      - name: Install Python
+        run: scripts/need-python.sh
+      - name: Install micromamba, which provides the Kubernetes test tools
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - run: .ci/run
