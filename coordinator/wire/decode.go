@@ -1,13 +1,10 @@
 package wire
 
 import (
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"math"
 	"slices"
-	"strings"
-	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -16,20 +13,22 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file reads any body as LMCache does: pydantic converts the fields and
-// collects their faults; if an object has none, LMCache checks its values, and reports the
-// first that is wrong. It looks at the keys last, if there is no fault at all.
-
-func decodeEvents(body []byte, wanted func(hash []byte) bool) (batches []directory.Batch, err error) {
-	whole, err := rest.Document(body)
+// decodeEvents parses any POST /events body and reports errors as LMCache does. Pydantic first converts the fields
+// and collects all type errors. For an object without type errors, LMCache reports the first invalid value. An
+// invalid key is reported only if the body has no other error.
+func decodeEvents(body []byte, wantTokens func(hash []byte) bool) (batches []directory.Batch, err error) {
+	document, err := rest.Document(body)
 	if err != nil {
 		return nil, err
 	}
 	var d decoder
-	loc, list := []any{"body", "batches"}, rest.Schema{{Name: "batches"}}.Find(whole)[0].Raw
-	d.list(loc, list, func(loc []any, raw []byte) { batches = append(batches, d.batch(loc, raw, wanted)) })
-	if len(d.faults) == 0 && d.invalid != nil {
-		d.refuse(loc, list, d.invalid)
+	loc := []any{"body", "batches"}
+	list := rest.Schema{{Name: "batches"}}.Find(document)[0].Raw
+	d.eachElement(loc, list, func(loc []any, raw []byte) {
+		batches = append(batches, d.decodeBatch(loc, raw, wantTokens))
+	})
+	if len(d.faults) == 0 && d.invalidKey != nil {
+		d.addValueError(loc, list, d.invalidKey)
 	}
 	if len(d.faults) > 0 {
 		return nil, d.faults
@@ -37,7 +36,7 @@ func decodeEvents(body []byte, wanted func(hash []byte) bool) (batches []directo
 	return batches, nil
 }
 
-// The fields of a batch, in the order in which their faults are reported.
+// Indexes into batchFields. Validation errors are reported in this order.
 const (
 	fieldInstance = iota
 	fieldIncarnation
@@ -55,63 +54,80 @@ const (
 
 var (
 	batchFields = rest.Schema{
-		name("instance_id"), integer("incarnation", true),
+		nameField("instance_id"),
+		int64Field("incarnation", true),
 		{Name: "seq", Kind: rest.KindInt, Required: true, Least: math.MinInt64, Most: directory.MaxSeq},
-		{Name: "event_type", Required: true, Words: eventTypes}, {Name: "tier", Required: true, Words: tiers},
-		name("backend"), {Name: "entries", Kind: rest.KindAny},
-		{Name: "shared", Kind: rest.KindBool}, {Name: "ts", Kind: rest.KindFloat},
-		integer("capacity_bytes", false), integer("capacity_revision", false), integer("dropped_events", false),
+		{Name: "event_type", Required: true, Words: eventTypes},
+		{Name: "tier", Required: true, Words: tiers},
+		nameField("backend"),
+		{Name: "entries", Kind: rest.KindAny},
+		{Name: "shared", Kind: rest.KindBool},
+		{Name: "ts", Kind: rest.KindFloat},
+		int64Field("capacity_bytes", false),
+		int64Field("capacity_revision", false),
+		int64Field("dropped_events", false),
 	}
 	batchNames = batchFields.Names()
 
-	// eventTypes and tiers are in the order of directory.EventType and chunks.Tier.
+	// eventTypes and tiers are the JSON names of directory.EventType and chunks.Tier. Index i is the name of value i+1.
 	eventTypes = []string{"store", "delete", "access", "config"}
 	tiers      = []string{"l1", "l2", "all"}
 )
 
-// batch reads a batch with its entries.
-func (d *decoder) batch(loc []any, raw []byte, wanted func([]byte) bool) (b directory.Batch) {
-	before, entries := len(d.faults), 0
-	v := d.open("CacheEventBatch", batchFields, loc, raw)
+// decodeBatch decodes the batch object raw at location loc, including its entries. Errors are added to d.faults.
+func (d *decoder) decodeBatch(loc []any, raw []byte, wantTokens func([]byte) bool) (b directory.Batch) {
+	faultsBefore := len(d.faults)
+	entries := 0
+	v := d.findFields("CacheEventBatch", batchFields, loc, raw)
 	if v == nil {
 		return b
 	}
 	batchFields[:fieldEntries].Read(v, raw, loc, &d.faults)
-	g := newGroups(eventType(v), wanted)
-	d.list(within(loc, "entries"), v[fieldEntries].Raw, func(loc []any, raw []byte) {
+	g := newChunkGrouper(eventType(v), wantTokens)
+	d.eachElement(childLoc(loc, "entries"), v[fieldEntries].Raw, func(loc []any, raw []byte) {
 		entries++
-		d.entry(loc, raw, g)
+		d.decodeEntry(loc, raw, g)
 	})
 	batchFields[fieldShared:].Read(v[fieldShared:], raw, loc, &d.faults)
-	if len(d.faults) > before {
+	if len(d.faults) > faultsBefore {
 		return b
 	}
-	b = batchOf(v)
-	if err := check(&b, v, entries); err != nil {
-		d.refuse(loc, raw, err)
+	b = batchHeader(v)
+	if err := validateBatch(&b, v, entries); err != nil {
+		d.addValueError(loc, raw, err)
 		return b
 	}
-	g.fill(&b)
+	g.finish(&b)
 	return b
 }
 
+// eventType returns the event type in a batch's field values.
 func eventType(v []rest.Value) directory.EventType {
 	return directory.EventType(slices.Index(eventTypes, v[fieldType].Str) + 1)
 }
 
-// batchOf returns a batch without its entries.
-func batchOf(v []rest.Value) directory.Batch {
+// batchHeader converts a batch's field values to a Batch without entries.
+func batchHeader(v []rest.Value) directory.Batch {
 	return directory.Batch{
-		Holder: chunks.Holder{Instance: v[fieldInstance].Str, Incarnation: v[fieldIncarnation].Int(),
-			Tier: chunks.Tier(slices.Index(tiers, v[fieldTier].Str) + 1), Backend: v[fieldBackend].Str,
-			Shared: v[fieldShared].Boolean},
-		Seq: v[fieldSeq].Int(), Type: eventType(v), Sent: micros(v[fieldSent].Float), Dropped: v[fieldDropped].Int(),
-		Capacity: v[fieldCapacity].Int(), Revision: v[fieldRevision].Int(),
+		Holder: chunks.Holder{
+			Instance:    v[fieldInstance].Str,
+			Incarnation: v[fieldIncarnation].Int(),
+			Tier:        chunks.Tier(slices.Index(tiers, v[fieldTier].Str) + 1),
+			Backend:     v[fieldBackend].Str,
+			Shared:      v[fieldShared].Boolean,
+		},
+		Seq:      v[fieldSeq].Int(),
+		Type:     eventType(v),
+		Sent:     secondsToMicros(v[fieldSent].Float),
+		Dropped:  v[fieldDropped].Int(),
+		Capacity: v[fieldCapacity].Int(),
+		Revision: v[fieldRevision].Int(),
 	}
 }
 
-// check checks the values in LMCache's order.
-func check(b *directory.Batch, v []rest.Value, entries int) error {
+// validateBatch returns the first invalid value of a batch, with LMCache's message and in LMCache's order. v holds
+// the batch's field values, and entries is its number of entries.
+func validateBatch(b *directory.Batch, v []rest.Value, entries int) error {
 	switch {
 	case b.Instance == "":
 		return errors.New("instance_id must be non-empty")
@@ -120,216 +136,164 @@ func check(b *directory.Batch, v []rest.Value, entries int) error {
 	case b.Type == directory.Config && entries > 0:
 		return errors.New("config batches declare capacity and carry no entries")
 	case b.Capacity < 0:
-		return atLeast(0, "capacity_bytes", b.Capacity)
+		return errBelowMinimum(0, "capacity_bytes", b.Capacity)
 	case b.Revision < 0:
-		return atLeast(0, "capacity_revision", b.Revision)
+		return errBelowMinimum(0, "capacity_revision", b.Revision)
 	case b.Incarnation < 0:
-		return atLeast(0, "incarnation", b.Incarnation)
+		return errBelowMinimum(0, "incarnation", b.Incarnation)
 	case b.Seq < 1:
-		return atLeast(1, "seq", b.Seq)
+		return errBelowMinimum(1, "seq", b.Seq)
 	case b.Tier > chunks.L2:
 		return errors.New("cache events must target a concrete tier (got 'all')")
 	case b.Sent < 0:
 		return fmt.Errorf("ts must be >= 0 (got %s)", rest.Float(v[fieldSent].Float))
 	case b.Dropped < 0:
-		return atLeast(0, "dropped_events", b.Dropped)
+		return errBelowMinimum(0, "dropped_events", b.Dropped)
 	}
 	return nil
 }
 
-func atLeast(least int, name string, got int64) error {
-	return fmt.Errorf("%s must be >= %d (got %d)", name, least, got)
+// errBelowMinimum returns LMCache's error for a field whose value is less than minimum.
+func errBelowMinimum(minimum int, name string, got int64) error {
+	return fmt.Errorf("%s must be >= %d (got %d)", name, minimum, got)
 }
 
-// micros converts a time in seconds. A negative one stays negative, and one that no clock shows
-// is unknown.
-func micros(seconds float64) registry.Micros {
+// secondsToMicros converts a Unix time in seconds to microseconds. A negative time stays negative, so that
+// validation rejects it. NaN and times that would overflow become 0, which means unknown.
+func secondsToMicros(seconds float64) registry.Micros {
 	switch us := seconds * 1e6; {
 	case seconds < 0:
 		return registry.Micros(min(-1, max(us, math.MinInt64)))
 	case us < 1<<62:
 		return registry.Micros(us)
 	}
-	return 0 // also for NaN
+	return 0
 }
 
-// decoder collects what is wrong with a body.
+// decoder collects the validation errors of one request body.
 type decoder struct {
 	faults rest.Faults
-	// invalid says what is wrong with the first key that is none.
-	invalid error
+	// invalidKey is the error of the first key with an invalid value. It is reported only if faults is empty.
+	invalidKey error
 }
 
-// open finds the fields of an object. It returns nil if the value is none.
-func (d *decoder) open(class string, fields rest.Schema, loc []any, raw []byte) []rest.Value {
+// findFields locates the given fields in the object raw. If raw is not an object, findFields records pydantic's
+// error for the named Python class and returns nil.
+func (d *decoder) findFields(class string, fields rest.Schema, loc []any, raw []byte) []rest.Value {
 	if raw[0] == '{' {
 		return fields.Find(raw)
 	}
-	d.fault(loc, raw, rest.Fault{Type: "dataclass_type",
+	d.addFault(loc, raw, rest.Fault{Type: "dataclass_type",
 		Msg: "Input should be a dictionary or an instance of " + class, Ctx: rest.CtxOf("class_name", class)})
 	return nil
 }
 
-// list calls f for each element of a list, if there is one, until there are enough faults.
-func (d *decoder) list(loc []any, raw []byte, f func(loc []any, raw []byte)) {
+// eachElement calls f with the location and value of each element of the array raw, until the error limit is
+// reached. A nil raw is an absent field. Any other non-array is recorded as an error.
+func (d *decoder) eachElement(loc []any, raw []byte, f func(loc []any, raw []byte)) {
 	switch {
 	case raw == nil:
 	case raw[0] != '[':
-		d.fault(loc, raw, rest.Fault{Type: "list_type", Msg: "Input should be a valid list"})
+		d.addFault(loc, raw, rest.Fault{Type: "list_type", Msg: "Input should be a valid list"})
 	default:
 		rest.EachElement(raw, func(i int, raw []byte) bool {
-			f(within(loc, i), raw)
+			f(childLoc(loc, i), raw)
 			return len(d.faults) < rest.MaxFaults
 		})
 	}
 }
 
-// fault reports a fault of the value at loc.
-func (d *decoder) fault(loc []any, raw []byte, f rest.Fault) {
-	f.Loc, f.Input = loc, raw
+// addFault records a validation error for the value raw at location loc.
+func (d *decoder) addFault(loc []any, raw []byte, f rest.Fault) {
+	f.Loc = loc
+	f.Input = raw
 	d.faults.Add(f)
 }
 
-// refuse reports what LMCache's own code finds.
-func (d *decoder) refuse(loc []any, raw []byte, err error) {
-	d.fault(loc, raw, rest.Fault{Type: "value_error", Msg: "Value error, " + err.Error()})
+// addValueError records err in the form in which pydantic reports a ValueError of LMCache's own validators.
+func (d *decoder) addValueError(loc []any, raw []byte, err error) {
+	d.addFault(loc, raw, rest.Fault{Type: "value_error", Msg: "Value error, " + err.Error()})
 }
 
-// within returns the loc of something within what is at loc.
-func within(loc []any, place any) []any { return append(loc[:len(loc):len(loc)], place) }
+// childLoc returns a copy of the error location loc, extended by a field name or an array index.
+func childLoc(loc []any, element any) []any { return append(loc[:len(loc):len(loc)], element) }
 
-// name is a field with a name that must fit into the log.
-func name(field string) rest.Field {
+// nameField returns the schema of a required string field that is limited to the name length of a log entry.
+func nameField(field string) rest.Field {
 	return rest.Field{Name: field, Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName}
 }
 
-// integer is a field with one of 64 bits.
-func integer(field string, required bool) rest.Field {
+// int64Field returns the schema of an integer field that must fit into an int64.
+func int64Field(field string, required bool) rest.Field {
 	return rest.Field{Name: field, Kind: rest.KindInt, Required: required, Least: math.MinInt64, Most: math.MaxInt64}
 }
 
-// maxSalt is how many characters a tenant's salt may have.
-const maxSalt = 128
-
-var (
-	entryFields = rest.Schema{{Name: "key", Kind: rest.KindAny, Required: true}, integer("size_bytes", false),
-		{Name: "token_ids", Kind: rest.KindInts}, integer("token_offset", false)}
-	parentField = rest.Schema{{Name: "parent_hash_hex", Kind: rest.KindAny}}
-	entryNames  = append(entryFields.Names(), parentField.Names()...)
-	keyFields   = rest.Schema{{Name: "chunk_hash_hex", Kind: rest.KindString, Required: true}, name("model_name"),
-		integer("kv_rank", true), integer("object_group_id", false), {Name: "cache_salt", Kind: rest.KindString},
-		{Name: "tags", Kind: rest.KindTexts}}
+// Indexes into entryFields.
+const (
+	entryKey = iota
+	entrySize
+	entryTokens
+	entryOffset
 )
 
-// entry reads an entry and adds it to g.
-func (d *decoder) entry(loc []any, raw []byte, g *groups) {
-	before := len(d.faults)
-	v := d.open("CacheEventEntry", entryFields, loc, raw)
+var (
+	entryFields = rest.Schema{
+		{Name: "key", Kind: rest.KindAny, Required: true},
+		int64Field("size_bytes", false),
+		{Name: "token_ids", Kind: rest.KindInts},
+		int64Field("token_offset", false),
+	}
+	// parentField is separate from entryFields because an invalid value is ignored, not reported.
+	parentField = rest.Schema{{Name: "parent_hash_hex", Kind: rest.KindAny}}
+	entryNames  = append(entryFields.Names(), parentField.Names()...)
+	keyFields   = rest.Schema{
+		{Name: "chunk_hash_hex", Kind: rest.KindString, Required: true},
+		nameField("model_name"),
+		int64Field("kv_rank", true),
+		int64Field("object_group_id", false),
+		{Name: "cache_salt", Kind: rest.KindString},
+		{Name: "tags", Kind: rest.KindTexts},
+	}
+)
+
+// decodeEntry decodes one entry of a batch and adds its key and token IDs to g. Errors are recorded in d.
+func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
+	faultsBefore := len(d.faults)
+	v := d.findFields("CacheEventEntry", entryFields, loc, raw)
 	if v == nil {
 		return
 	}
-	var k Key
-	var invalid error
-	if entryFields[:1].Read(v, raw, loc, &d.faults); v[0].Present {
-		k, invalid = d.key(within(loc, "key"), v[0].Raw)
+	var key Key
+	var keyErr error
+	entryFields[:entrySize].Read(v, raw, loc, &d.faults)
+	if v[entryKey].Present {
+		key, keyErr = d.decodeKey(childLoc(loc, "key"), v[entryKey].Raw)
 	}
-	entryFields[1:].Read(v[1:], raw, loc, &d.faults)
-	size, offset := v[1].Int(), int64(-1)
-	if v[3].Present {
-		offset = v[3].Int()
+	entryFields[entrySize:].Read(v[entrySize:], raw, loc, &d.faults)
+	if len(d.faults) > faultsBefore {
+		return
+	}
+	size := v[entrySize].Int()
+	offset := int64(-1)
+	if v[entryOffset].Present {
+		offset = v[entryOffset].Int()
 	}
 	switch {
-	case len(d.faults) > before:
 	case size < 0:
-		d.refuse(loc, raw, atLeast(0, "size_bytes", size))
+		d.addValueError(loc, raw, errBelowMinimum(0, "size_bytes", size))
 	case offset < -1:
-		d.refuse(loc, raw, fmt.Errorf("token_offset must be >= 0 or UNKNOWN_TOKEN_OFFSET (-1), got %d", offset))
-	case invalid == nil:
-		family, rank := g.family(&k.Key)
-		c := g.add(family, rank, k.Hash, size)
-		// LMCache takes any integers as token ids, but can use them only if all fit into 32 bits.
-		if ids, odd := rest.TokenIDs(v[2].Ints, nil); odd < 0 && !v[2].Beyond() && len(ids) > 0 && g.wants(c, k.Hash) {
-			g.content(k.Hash, offset, ids)
+		d.addValueError(loc, raw, fmt.Errorf("token_offset must be >= 0 or UNKNOWN_TOKEN_OFFSET (-1), got %d", offset))
+	case keyErr == nil:
+		family, rank := g.internFamily(&key.Key)
+		c := g.addKey(family, rank, key.Hash, size)
+		// LMCache accepts any integers as token IDs, but uses them only if all fit into 32 bits.
+		ids, invalidAt := rest.TokenIDs(v[entryTokens].Ints, nil)
+		usable := len(ids) > 0 && invalidAt < 0 && !v[entryTokens].Beyond()
+		if usable && g.shouldKeepTokens(c, key.Hash) {
+			g.addTokens(key.Hash, offset, ids)
 			g.claimParent(parentField.Find(raw)[0].Raw)
 		}
-	case d.invalid == nil:
-		d.invalid = invalid
+	case d.invalidKey == nil:
+		d.invalidKey = keyErr
 	}
-}
-
-// key reads a key. The error says why it is none, although its fields have the right types.
-func (d *decoder) key(loc []any, raw []byte) (k Key, err error) {
-	before := len(d.faults)
-	v := d.open("EncodedObjectKey", keyFields, loc, raw)
-	if v == nil {
-		return k, nil
-	}
-	keyFields.Read(v, raw, loc, &d.faults)
-	if len(d.faults) > before {
-		return k, nil
-	}
-	k = Key{Digits: v[0].Str, Key: chunks.Key{Model: v[1].Str, Rank: v[2].Int(), Group: v[3].Int(), Salt: v[4].Str}}
-	if k.Tags, err = TagsOf(v[5].Texts); err != nil {
-		d.refuse(loc, raw, err)
-	}
-	if k.Hash, err = fromHex(k.Digits); err == nil {
-		err = CheckModel(k.Model)
-	}
-	if err == nil && k.Group < 0 {
-		err = errors.New("object_group_id must be >= 0")
-	}
-	if err == nil {
-		err = CheckSalt(k.Salt)
-	}
-	if n := len(k.Hash); err == nil && (n < 1 || n > chunks.MaxHash) {
-		err = fmt.Errorf("chunk_hash_hex must have 1 to %d bytes (got %d)", chunks.MaxHash, n)
-	}
-	return k, err
-}
-
-// CheckModel says what is wrong with the name of a model, in LMCache's words.
-func CheckModel(name string) error {
-	if strings.Contains(name, "@") {
-		return errors.New("model_name must not contain '@'")
-	}
-	return nil
-}
-
-// CheckSalt says what is wrong with a tenant's salt.
-func CheckSalt(salt string) error {
-	switch {
-	case strings.ContainsAny(salt, "@/\\\x00"):
-		return errors.New(`cache_salt must not contain '@', '/', '\' or NUL`)
-	case utf8.RuneCountInString(salt) > maxSalt:
-		return fmt.Errorf("cache_salt exceeds max length %d", maxSalt)
-	}
-	return nil
-}
-
-// fromHex is Python's bytes.fromhex: pairs of digits, which may have white space around them.
-func fromHex(s string) ([]byte, error) {
-	if b, err := hex.DecodeString(s); err == nil {
-		return b, nil
-	}
-	wrong := func(at int) error {
-		return fmt.Errorf("non-hexadecimal number found in fromhex() arg at position %d", at)
-	}
-	if at := strings.IndexFunc(s, func(r rune) bool { return r >= utf8.RuneSelf }); at >= 0 {
-		return nil, wrong(at)
-	}
-	var b []byte
-	for i := 0; i < len(s); {
-		if strings.IndexByte(" \t\n\v\f\r", s[i]) >= 0 {
-			i++
-			continue
-		}
-		for end := i + 2; i < end; i++ {
-			if i >= len(s) || !strings.Contains("0123456789abcdefABCDEF", s[i:i+1]) {
-				return nil, wrong(i)
-			}
-		}
-		pair, _ := hex.DecodeString(s[i-2 : i])
-		b = append(b, pair...)
-	}
-	return b, nil
 }

@@ -1,5 +1,10 @@
-// Package wire is the JSON of LMCache's MP coordinator where there is much of it: the events
-// that MP servers send, and answers about keys and their placements.
+// Package wire parses and writes the high-volume JSON of LMCache's MP coordinator API: the cache events that MP
+// servers send, lookup requests, and lookup responses.
+//
+// Events have two parsers. The scanner (scan.go) is a fast path for the exact layout that LMCache sends. The decoder
+// (decode.go) handles any other body, and reports validation errors as LMCache does. Both feed a chunkGrouper
+// (group.go), which builds the compact batches of the Raft log. DESIGN.md gives the reasons, and docs/glossary.md
+// defines the terms.
 //
 // Callers: coordinator/api, and coordinator/kafka for events.
 package wire

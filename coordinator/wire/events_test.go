@@ -16,7 +16,8 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-type recorded struct {
+// recordedExchange is one request and the response of LMCache's coordinator.
+type recordedExchange struct {
 	Name, Verdict string
 	Request       *struct {
 		Method, Path string
@@ -28,13 +29,13 @@ type recorded struct {
 	}
 }
 
-// recordedEvents returns the event requests that LMCache's coordinators of 0.5.7 and 0.5.8 have answered.
-func recordedEvents(t testing.TB) (all []recorded) {
+// recordedEvents returns the recorded POST /events exchanges of LMCache 0.5.7 and 0.5.8.
+func recordedEvents(t testing.TB) (all []recordedExchange) {
 	t.Helper()
 	return append(eventsIn(t, "mp"), eventsIn(t, "mp-0.5.8")...)
 }
 
-func eventsIn(t testing.TB, recording string) (all []recorded) {
+func eventsIn(t testing.TB, recording string) (all []recordedExchange) {
 	t.Helper()
 	f, err := os.Open("../../testdata/" + recording + "/http.jsonl")
 	if err != nil {
@@ -44,7 +45,7 @@ func eventsIn(t testing.TB, recording string) (all []recorded) {
 	lines := bufio.NewScanner(f)
 	lines.Buffer(nil, 4<<20)
 	for lines.Scan() {
-		var r recorded
+		var r recordedExchange
 		if err := json.Unmarshal(lines.Bytes(), &r); err != nil {
 			t.Fatal(err)
 		}
@@ -54,17 +55,17 @@ func eventsIn(t testing.TB, recording string) (all []recorded) {
 		}
 	}
 	if len(all) < 20 {
-		t.Fatal(len(all), lines.Err())
+		t.Fatalf("got %d recorded event requests (error: %v), want at least 20", len(all), lines.Err())
 	}
 	return all
 }
 
-// faultsOf returns type, loc and msg of a 422.
+// faultsOf returns the type, loc and msg of the validation errors in err, as a decoded 422 response.
 func faultsOf(t testing.TB, err error) any {
 	t.Helper()
 	faults, ok := err.(rest.Faults)
 	if !ok {
-		t.Fatalf("%T %v", err, err)
+		t.Fatalf("got %T %v, want rest.Faults", err, err)
 	}
 	type short struct {
 		Type string `json:"type"`
@@ -86,35 +87,34 @@ func faultsOf(t testing.TB, err error) any {
 	return out
 }
 
-func TestReadEvents_AsRecorded(t *testing.T) {
+func TestReadEvents_MatchesRecordedLMCacheResponses(t *testing.T) {
 	for _, r := range recordedEvents(t) {
 		_, err := ReadEvents([]byte(*r.Request.Body), nil)
 		switch {
-		// LMCache takes what it cannot keep
+		// LMCache accepts these values although it cannot store them.
 		case strings.Contains(r.Name, "beyond 64 bits") || strings.Contains(r.Name, "hash of 100 bytes"):
 			if err == nil {
-				t.Errorf("%s: accepted", r.Name)
+				t.Errorf("%s: got no error, want one", r.Name)
 			}
 		case r.Response.Status == 200 && err != nil:
-			t.Errorf("%s: %v", r.Name, err)
+			t.Errorf("%s: got %v, want no error", r.Name, err)
 		case r.Response.Status == 422:
 			if diff := cmp.Diff(r.Response.Body, faultsOf(t, err)); diff != "" {
-				t.Errorf("%s: %s", r.Name, diff)
+				t.Errorf("%s: errors (-want +got):\n%s", r.Name, diff)
 			}
 		}
 	}
 }
 
-const head = `{"batches":[{"instance_id":"i1","incarnation":100,"seq":1,"event_type":"EVENT","tier":"l2",` +
+const batchPrefix = `{"batches":[{"instance_id":"i1","incarnation":100,"seq":1,"event_type":"EVENT","tier":"l2",` +
 	`"backend":"fs","entries":[`
 
-func entry(hash, rank, rest string) string {
+func entryJSON(hash, rank, moreFields string) string {
 	return `{"key":{"chunk_hash_hex":"` + strings.Repeat(hash, 32) + `","model_name":"m","kv_rank":` + rank +
-		`,"object_group_id":0,"cache_salt":""}` + rest + `}`
+		`,"object_group_id":0,"cache_salt":""}` + moreFields + `}`
 }
 
-// TestReadEvents_Groups: ranks of a chunk come together, wherever they were in the list.
-func TestReadEvents_Groups(t *testing.T) {
+func TestReadEvents_GroupsRanksByChunk(t *testing.T) {
 	const r0, r1 = "33554944", "33620481"
 	family := chunks.Family{Model: "m", Ranks: 33554944, Width: 32}
 	hashes := func(s string) (b []byte) {
@@ -128,25 +128,26 @@ func TestReadEvents_Groups(t *testing.T) {
 		entries []string
 		want    []chunks.Run
 	}{
-		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("02", r0, `,"size_bytes":5`),
-			entry("01", r1, `,"size_bytes":5`), entry("02", r1, `,"size_bytes":5`)},
+		{"store", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("02", r0, `,"size_bytes":5`),
+			entryJSON("01", r1, `,"size_bytes":5`), entryJSON("02", r1, `,"size_bytes":5`)},
 			[]chunks.Run{{Ranks: 3, Size: 5, Hashes: hashes("12")}}},
-		{"store", []string{entry("01", r0, `,"size_bytes":5`), entry("01", r1, `,"size_bytes":6`),
-			entry("01", r0, `,"size_bytes":7`)},
+		{"store", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("01", r1, `,"size_bytes":6`),
+			entryJSON("01", r0, `,"size_bytes":7`)},
 			[]chunks.Run{{Ranks: 1, Size: 7, Hashes: hashes("1")}, {Ranks: 2, Size: 6, Hashes: hashes("1")}}},
-		{"access", []string{entry("01", r0, ``), entry("01", r0, ``), entry("01", r1, ``), entry("02", r0, ``)},
+		{"access", []string{entryJSON("01", r0, ``), entryJSON("01", r0, ``), entryJSON("01", r1, ``),
+			entryJSON("02", r0, ``)},
 			[]chunks.Run{{Ranks: 1, Times: 2, Hashes: hashes("1")}, {Ranks: 2, Times: 1, Hashes: hashes("1")},
 				{Ranks: 1, Times: 1, Hashes: hashes("2")}}},
-		{"delete", []string{entry("01", r0, `,"size_bytes":5`), entry("01", r0, ``), entry("03", r0, ``)},
+		{"delete", []string{entryJSON("01", r0, `,"size_bytes":5`), entryJSON("01", r0, ``), entryJSON("03", r0, ``)},
 			[]chunks.Run{{Ranks: 1, Hashes: hashes("13")}}},
 	} {
-		got, err := ReadEvents([]byte(strings.Replace(head, "EVENT", tt.event, 1)+strings.Join(tt.entries, ",")+`]}]}`),
-			nil)
+		body := strings.Replace(batchPrefix, "EVENT", tt.event, 1) + strings.Join(tt.entries, ",") + `]}]}`
+		got, err := ReadEvents([]byte(body), nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if diff := cmp.Diff(tt.want, got[0].Runs); diff != "" {
-			t.Errorf("%s %v: %s", tt.event, tt.entries, diff)
+			t.Errorf("%s %v: runs (-want +got):\n%s", tt.event, tt.entries, diff)
 		}
 		if diff := cmp.Diff([]chunks.Family{family}, got[0].Families); diff != "" {
 			t.Error(diff)
@@ -154,11 +155,12 @@ func TestReadEvents_Groups(t *testing.T) {
 	}
 }
 
-func TestReadEvents_Contents(t *testing.T) {
-	body := strings.Replace(head, "EVENT", "store", 1) + strings.Join([]string{
-		entry("01", "33554944", `,"token_ids":[1,2],"token_offset":4`), entry("02", "33554944", `,"token_ids":[3]`),
-		entry("01", "33620481", `,"token_ids":[1,2],"token_offset":4`),
-		entry("03", "33554944", `,"token_ids":[-1]`), entry("04", "33554944", `,"token_ids":[7]`),
+func TestReadEvents_KeepsWantedValidTokensOncePerChunk(t *testing.T) {
+	body := strings.Replace(batchPrefix, "EVENT", "store", 1) + strings.Join([]string{
+		entryJSON("01", "33554944", `,"token_ids":[1,2],"token_offset":4`),
+		entryJSON("02", "33554944", `,"token_ids":[3]`),
+		entryJSON("01", "33620481", `,"token_ids":[1,2],"token_offset":4`),
+		entryJSON("03", "33554944", `,"token_ids":[-1]`), entryJSON("04", "33554944", `,"token_ids":[7]`),
 	}, ",") + `]}]}`
 	got, err := ReadEvents([]byte(body), func(hash []byte) bool { return hash[0] != 4 })
 	if err != nil {
@@ -171,8 +173,7 @@ func TestReadEvents_Contents(t *testing.T) {
 	}
 }
 
-// TestReadEvents_Tenants: a batch may name thousands of them, and none of them is mixed up.
-func TestReadEvents_Tenants(t *testing.T) {
+func TestReadEvents_KeepsThousandsOfTenantsApart(t *testing.T) {
 	const tenants = 40_000
 	var entries []string
 	for i := range 2 * tenants {
@@ -180,18 +181,19 @@ func TestReadEvents_Tenants(t *testing.T) {
 			`"object_group_id":0,"cache_salt":"tenant-%d"},"size_bytes":1,"token_ids":[],"token_offset":0}`,
 			i, i%tenants))
 	}
-	got, err := ReadEvents([]byte(strings.Replace(head, "EVENT", "store", 1)+strings.Join(entries, ",")+`]}]}`), nil)
+	body := strings.Replace(batchPrefix, "EVENT", "store", 1) + strings.Join(entries, ",") + `]}]}`
+	got, err := ReadEvents([]byte(body), nil)
 	if err != nil || len(got) != 1 {
-		t.Fatalf("%d batches, %v", len(got), err)
+		t.Fatalf("got %d batches, %v; want 1", len(got), err)
 	}
 	b := got[0]
 	if len(b.Families) != tenants || len(b.Runs) != tenants {
-		t.Fatalf("%d families and %d runs of %d tenants", len(b.Families), len(b.Runs), tenants)
+		t.Fatalf("got %d families and %d runs, want %d of each", len(b.Families), len(b.Runs), tenants)
 	}
 	for i, r := range b.Runs {
 		want := fmt.Sprintf("%064x%064x", i, i+tenants)
 		if b.Families[r.Family].Salt != fmt.Sprint("tenant-", i) || hex.EncodeToString(r.Hashes) != want {
-			t.Fatalf("run %d: %+v, %x", i, b.Families[r.Family], r.Hashes)
+			t.Fatalf("run %d: got %+v, %x; want tenant-%d, %s", i, b.Families[r.Family], r.Hashes, i, want)
 		}
 	}
 }

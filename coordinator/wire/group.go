@@ -11,96 +11,113 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// groups collects the keys of one batch by chunk. The ranks of a chunk report apart from each
-// other, so they are anywhere in the batch.
+// chunkGrouper groups the keys of one event batch by chunk, so that all ranks of a chunk share one hash and a rank
+// mask. Each rank reports separately, so the keys of a chunk can be anywhere in the batch.
 //
-// Cost: about 15 ns a key, and no memory of its own for one batch after another.
-type groups struct {
-	event    directory.EventType
-	wanted   func(hash []byte) bool // whose contents to keep; nil for none
-	families []chunks.Family
-	numbers  map[chunks.Family]int32 // their places
-	contents []directory.Content
-	packed   []byte // memory that the next contents take a part of
+// Cost: about 15 ns per key. Groupers are pooled, so the scratch buffers are not reallocated for each batch.
+type chunkGrouper struct {
+	event      directory.EventType
+	wantTokens func(hash []byte) bool // selects the chunks whose token IDs are kept; nil keeps none
 
-	chunks []chunk // in the order in which they came first
-	hashes []byte
-	newest int     // the chunk of the last key
-	table  []int32 // open addressing: a chunk's place + 1
-	apart  [][16]int64
-	seed   maphash.Seed
+	// Results, which finish hands over to the batch.
+	families    []chunks.Family
+	familyIndex map[chunks.Family]int32 // family -> index in families
+	contents    []directory.Content     // token IDs of the selected chunks
+	arena       []byte                  // backing memory of contents
 
-	last []int32 // of runs: the last run of each family, + 1
+	// Scratch buffers, which are reused for the next batch.
+	chunks     []groupedChunk // in order of first appearance
+	hashes     []byte         // the concatenated hashes of chunks
+	lastChunk  int            // index in chunks of the most recently added key
+	table      []int32        // open-addressing hash table of indexes in chunks, plus 1; 0 is an empty slot
+	rankValues [][16]int64    // per-rank values of the chunks whose ranks differ
+	seed       maphash.Seed
+	lastRun    []int32 // for buildRuns: family index -> index of its last run, plus 1; 0 if it has none
 }
 
-// chunk is one chunk of one family. It has no pointers, which the garbage collector would look
-// for in a million of them.
-type chunk struct {
-	family int32
-	apart  int32 // 0, or where in groups.apart each rank has its value, + 1
-	value  int64 // a size, or a number of accesses: of each rank
-	hash   int   // where its hash begins in groups.hashes
-	text   int   // for the scanner: where its hash is in the body
-	ids    list  // and its token ids
-	ranks  uint16
-	asked  bool // whether its content is wanted
+// groupedChunk holds the keys of one chunk in one family. The type has no pointers, so that the garbage collector
+// need not scan large batches.
+type groupedChunk struct {
+	family         int32  // index in chunkGrouper.families
+	rankValuesRef  int32  // index in chunkGrouper.rankValues, plus 1; 0 if all ranks have the same value
+	value          int64  // size in bytes or access count of each rank, if rankValuesRef is 0
+	hashOffset     int    // offset of the hash in chunkGrouper.hashes
+	hashTextOffset int    // scanner only: offset of the quoted hash in the body; 0 if unknown
+	tokenSpan      span   // scanner only: position of the token ID array in the body
+	ranks          uint16 // bit mask of the ranks seen so far
+	tokensChecked  bool   // true once wantTokens has been called for this chunk
 }
 
-var groupsPool = sync.Pool{New: func() any { return &groups{seed: maphash.MakeSeed()} }}
+var grouperPool = sync.Pool{New: func() any { return &chunkGrouper{seed: maphash.MakeSeed()} }}
 
-// keepChunks is how many chunks a batch may have had whose memory is kept.
-const keepChunks = 1 << 17
+// maxPooledChunks is the capacity above which a chunkGrouper is not returned to grouperPool.
+const maxPooledChunks = 1 << 17
 
-// newGroups returns empty groups. Release them with fill.
-func newGroups(event directory.EventType, wanted func([]byte) bool) *groups {
-	g := groupsPool.Get().(*groups)
+// newChunkGrouper returns an empty grouper from the pool, for a batch of the given type. finish releases it.
+func newChunkGrouper(event directory.EventType, wantTokens func([]byte) bool) *chunkGrouper {
+	g := grouperPool.Get().(*chunkGrouper)
 	if event != directory.Store {
-		wanted = nil
+		wantTokens = nil
 	}
-	if len(g.table) > 16*len(g.chunks) { // small batches should not clear a large table
+	if len(g.table) > 16*len(g.chunks) { // Avoid clearing a large table for each small batch.
 		g.table = g.table[:0]
 	}
 	clear(g.table)
-	g.event, g.wanted, g.numbers = event, wanted, map[chunks.Family]int32{}
-	g.newest = 0
-	g.chunks, g.hashes, g.apart = g.chunks[:0], g.hashes[:0], g.apart[:0]
+	g.event = event
+	g.wantTokens = wantTokens
+	g.familyIndex = map[chunks.Family]int32{}
+	g.lastChunk = 0
+	g.chunks = g.chunks[:0]
+	g.hashes = g.hashes[:0]
+	g.rankValues = g.rankValues[:0]
 	return g
 }
 
-// fill puts everything into a batch. The groups must not be used after that.
-func (g *groups) fill(b *directory.Batch) {
-	b.Families, b.Runs, b.Contents = g.families, g.runs(), g.contents
-	g.wanted, g.families, g.numbers, g.contents, g.packed = nil, nil, nil, nil, nil
-	if cap(g.chunks) <= keepChunks {
-		groupsPool.Put(g)
+// finish stores the grouped keys and token IDs in b, and returns g to the pool. g must not be used afterwards.
+func (g *chunkGrouper) finish(b *directory.Batch) {
+	b.Families = g.families
+	b.Runs = g.buildRuns()
+	b.Contents = g.contents
+	g.wantTokens = nil
+	g.families = nil
+	g.familyIndex = nil
+	g.contents = nil
+	g.arena = nil
+	if cap(g.chunks) <= maxPooledChunks {
+		grouperPool.Put(g)
 	}
 }
 
-// wants reports whether to keep the content of a chunk. It is so once for each chunk.
-func (g *groups) wants(c *chunk, hash []byte) bool {
-	if g.wanted == nil || c.asked {
+// shouldKeepTokens reports whether the token IDs of chunk c should be added to the batch. The result is true at
+// most once per chunk.
+func (g *chunkGrouper) shouldKeepTokens(c *groupedChunk, hash []byte) bool {
+	if g.wantTokens == nil || c.tokensChecked {
 		return false
 	}
-	c.asked = true
-	return g.wanted(hash)
+	c.tokensChecked = true
+	return g.wantTokens(hash)
 }
 
-func (g *groups) content(hash []byte, offset int64, tokens []uint32) {
+// addTokens adds a copy of a chunk's hash and token IDs to the batch. offset is the position of the chunk's first
+// token in its prompt, or -1 if unknown.
+func (g *chunkGrouper) addTokens(hash []byte, offset int64, tokens []uint32) {
 	c := directory.Content{Offset: offset}
-	if need := len(hash) + 4*len(tokens) + 4; cap(g.packed)-len(g.packed) < need {
-		g.packed = make([]byte, 0, max(64<<10, need))
+	if need := len(hash) + 4*len(tokens) + 4; cap(g.arena)-len(g.arena) < need {
+		g.arena = make([]byte, 0, max(64<<10, need))
 	}
-	at := len(g.packed)
-	g.packed = append(g.packed, hash...)
-	g.packed, c.Width = directory.PackTokens(g.packed, tokens)
-	all := g.packed[at:len(g.packed):len(g.packed)]
-	c.Hash, c.Packed = all[:len(hash):len(hash)], all[len(hash):]
+	start := len(g.arena)
+	g.arena = append(g.arena, hash...)
+	g.arena, c.Width = directory.PackTokens(g.arena, tokens)
+	added := g.arena[start:len(g.arena):len(g.arena)]
+	c.Hash = added[:len(hash):len(hash)]
+	c.Packed = added[len(hash):]
 	g.contents = append(g.contents, c)
 }
 
-// claimParent records the parent_hash_hex of the entry whose content was added last. raw is the field's JSON value, or
-// nil. The claim is only a hint that is verified later, so an invalid one is ignored, as LMCache's releases ignore it.
-func (g *groups) claimParent(raw []byte) {
+// claimParent records the parent_hash_hex of the entry whose token IDs were added last. raw is the field's JSON
+// value, or nil. The parent is only a hint that is verified later, so an invalid value is ignored, as LMCache
+// ignores it.
+func (g *chunkGrouper) claimParent(raw []byte) {
 	if len(raw) <= 2 || len(raw) > 2+hex.EncodedLen(chunks.MaxHash) || raw[0] != '"' {
 		return
 	}
@@ -109,62 +126,70 @@ func (g *groups) claimParent(raw []byte) {
 	}
 }
 
-// family returns the place of a key's family, which is added if it is new, and of its rank within that.
-func (g *groups) family(k *chunks.Key) (family int32, rank int) {
-	f, rank := k.Family()
-	at, known := g.numbers[f]
+// internFamily returns the index in g.families of the key's family, adding the family if it is new. rank is the
+// key's bit number in the family's rank mask.
+func (g *chunkGrouper) internFamily(k *chunks.Key) (index int32, rank int) {
+	family, rank := k.Family()
+	index, known := g.familyIndex[family]
 	if !known {
-		at = int32(len(g.families))
-		g.numbers[f], g.families = at, append(g.families, f)
+		index = int32(len(g.families))
+		g.familyIndex[family] = index
+		g.families = append(g.families, family)
 	}
-	return at, rank
+	return index, rank
 }
 
-// add adds a key, and returns its chunk until the next one comes.
-func (g *groups) add(family int32, rank int, hash []byte, size int64) *chunk {
-	value := g.value(size)
+// addKey adds one key, and returns its chunk. The pointer is valid until the next call of addKey.
+func (g *chunkGrouper) addKey(family int32, rank int, hash []byte, size int64) *groupedChunk {
+	value := g.keyValue(size)
 	if 2*len(g.chunks) >= len(g.table) {
-		g.grow()
+		g.growTable()
 	}
-	for at := g.slot(family, hash); ; at = (at + 1) & (len(g.table) - 1) {
-		i := g.table[at]
-		if i == 0 {
-			g.chunks = append(g.chunks, chunk{family: family, ranks: 1 << rank, hash: len(g.hashes), value: value})
+	for slot := g.homeSlot(family, hash); ; slot = (slot + 1) & (len(g.table) - 1) {
+		ref := g.table[slot]
+		if ref == 0 {
+			g.chunks = append(g.chunks,
+				groupedChunk{family: family, ranks: 1 << rank, hashOffset: len(g.hashes), value: value})
 			g.hashes = append(g.hashes, hash...)
-			g.table[at] = int32(len(g.chunks))
-			g.newest = len(g.chunks) - 1
-			return &g.chunks[g.newest]
+			g.table[slot] = int32(len(g.chunks))
+			g.lastChunk = len(g.chunks) - 1
+			return &g.chunks[g.lastChunk]
 		}
-		if c := &g.chunks[i-1]; c.family == family && bytes.Equal(g.hashes[c.hash:c.hash+len(hash)], hash) {
-			g.newest = int(i - 1)
-			g.more(c, rank, value)
+		c := &g.chunks[ref-1]
+		if c.family == family && bytes.Equal(g.hashes[c.hashOffset:c.hashOffset+len(hash)], hash) {
+			g.lastChunk = int(ref - 1)
+			g.mergeRank(c, rank, value)
 			return c
 		}
 	}
 }
 
-// following returns the chunk that came after the one of the last key, if its hash is also at
-// b[i:]. It nearly always is: each rank lists the same chunks in the same order.
-func (g *groups) following(b []byte, i int) (hash []byte, c *chunk) {
-	if g.newest+1 >= len(g.chunks) {
+// predictNext returns the chunk that follows the most recently added one, if the quoted hash at body[i:] is that
+// chunk's hash, and otherwise nil. The prediction nearly always holds, because every rank lists the same chunks in
+// the same order. A match saves decoding the hash and looking it up.
+func (g *chunkGrouper) predictNext(body []byte, i int) (hash []byte, c *groupedChunk) {
+	if g.lastChunk+1 >= len(g.chunks) {
 		return nil, nil
 	}
-	c = &g.chunks[g.newest+1]
+	c = &g.chunks[g.lastChunk+1]
 	width := g.families[c.family].Width
-	if size := 1 + 2*width; c.text == 0 || len(b)-i < size || string(b[i:i+size]) != string(b[c.text:c.text+size]) {
+	n := 1 + 2*width // the opening quote and the hexadecimal digits
+	earlier := c.hashTextOffset
+	if earlier == 0 || len(body)-i < n || string(body[i:i+n]) != string(body[earlier:earlier+n]) {
 		return nil, nil
 	}
-	return g.hashes[c.hash:][:width], c
+	return g.hashes[c.hashOffset:][:width], c
 }
 
-// again adds a key of the chunk that following has returned.
-func (g *groups) again(c *chunk, rank int, size int64) {
-	g.newest++
-	g.more(c, rank, g.value(size))
+// addPredictedKey adds a key of the chunk that predictNext returned, without a hash table lookup.
+func (g *chunkGrouper) addPredictedKey(c *groupedChunk, rank int, size int64) {
+	g.lastChunk++
+	g.mergeRank(c, rank, g.keyValue(size))
 }
 
-// value returns what a group keeps of a key.
-func (g *groups) value(size int64) int64 {
+// keyValue returns the value to record for a key of the given size: the size for a store, a count of 1 for an
+// access, and 0 for other events.
+func (g *chunkGrouper) keyValue(size int64) int64 {
 	switch g.event {
 	case directory.Store:
 		return size
@@ -174,13 +199,14 @@ func (g *groups) value(size int64) int64 {
 	return 0
 }
 
-// slot is where to look for a chunk first. The hashes are the clients', so the seed keeps them
-// from choosing it.
-func (g *groups) slot(family int32, hash []byte) int {
+// homeSlot returns the slot of g.table at which the probe for a chunk starts. The hash function has a random seed,
+// so that clients cannot provoke collisions.
+func (g *chunkGrouper) homeSlot(family int32, hash []byte) int {
 	return int(maphash.Bytes(g.seed, hash)+uint64(family)) & (len(g.table) - 1)
 }
 
-func (g *groups) grow() {
+// growTable quadruples the hash table and reinserts all chunks.
+func (g *chunkGrouper) growTable() {
 	size := max(64, 4*len(g.table))
 	if cap(g.table) < size {
 		g.table = make([]int32, size)
@@ -189,41 +215,43 @@ func (g *groups) grow() {
 	clear(g.table)
 	for i := range g.chunks {
 		c := &g.chunks[i]
-		at := g.slot(c.family, g.hashes[c.hash:][:g.families[c.family].Width])
-		for g.table[at] != 0 {
-			at = (at + 1) & (size - 1)
+		slot := g.homeSlot(c.family, g.hashes[c.hashOffset:][:g.families[c.family].Width])
+		for g.table[slot] != 0 {
+			slot = (slot + 1) & (size - 1)
 		}
-		g.table[at] = int32(i + 1)
+		g.table[slot] = int32(i + 1)
 	}
 }
 
-// more adds a rank to a chunk, or another value for one that is there.
-func (g *groups) more(c *chunk, rank int, value int64) {
-	counts := g.event == directory.Access // equal keys add up; of others, the last one counts
-	bit, known := uint16(1)<<rank, c.ranks&(1<<rank) != 0
-	if c.apart == 0 && value == c.value && (!known || !counts) {
-		c.ranks |= bit
-		return
-	}
-	if c.apart == 0 {
+// mergeRank records a key of the existing chunk c. If the rank is repeated, access counts are summed and any other
+// value replaces the earlier one.
+func (g *chunkGrouper) mergeRank(c *groupedChunk, rank int, value int64) {
+	bit := uint16(1) << rank
+	accumulate := g.event == directory.Access && c.ranks&bit != 0
+	c.ranks |= bit
+	if c.rankValuesRef == 0 {
+		if value == c.value && !accumulate {
+			return
+		}
+		// The ranks now differ, so the chunk needs a value per rank.
 		var values [16]int64
 		for i := range values {
 			values[i] = c.value
 		}
-		g.apart = append(g.apart, values)
-		c.apart = int32(len(g.apart))
+		g.rankValues = append(g.rankValues, values)
+		c.rankValuesRef = int32(len(g.rankValues))
 	}
-	if known && counts {
-		value += g.apart[c.apart-1][rank]
+	if accumulate {
+		value += g.rankValues[c.rankValuesRef-1][rank]
 	}
-	g.apart[c.apart-1][rank] = value
-	c.ranks |= bit
+	g.rankValues[c.rankValuesRef-1][rank] = value
 }
 
-// runs returns the keys as runs of equal chunks. Chunks of a family keep their order.
-func (g *groups) runs() (runs []chunks.Run) {
-	g.last = append(g.last[:0], make([]int32, len(g.families))...)
-	g.pieces(func(c *chunk, ranks uint16, value int64) {
+// buildRuns converts the chunks to runs: consecutive chunks of a family with the same ranks and value share one
+// run. The order of the chunks within a family is preserved.
+func (g *chunkGrouper) buildRuns() (runs []chunks.Run) {
+	g.lastRun = append(g.lastRun[:0], make([]int32, len(g.families))...)
+	g.eachRankSet(func(c *groupedChunk, ranks uint16, value int64) {
 		run := chunks.Run{Family: int(c.family), Ranks: ranks}
 		switch g.event {
 		case directory.Store:
@@ -231,40 +259,41 @@ func (g *groups) runs() (runs []chunks.Run) {
 		case directory.Access:
 			run.Times = uint32(min(value, math.MaxUint32))
 		}
-		at := g.last[c.family]
-		if at == 0 || runs[at-1].Ranks != ranks || runs[at-1].Size != run.Size || runs[at-1].Times != run.Times {
-			if len(runs) == 0 { // nearly always, there is only one
+		last := g.lastRun[c.family] - 1
+		if last < 0 || runs[last].Ranks != ranks || runs[last].Size != run.Size || runs[last].Times != run.Times {
+			if len(runs) == 0 { // Most batches have a single run, so the first run reserves space for all hashes.
 				run.Hashes = make([]byte, 0, len(g.hashes))
 			}
+			last = int32(len(runs))
 			runs = append(runs, run)
-			at = int32(len(runs))
-			g.last[c.family] = at
+			g.lastRun[c.family] = last + 1
 		}
-		r := &runs[at-1]
-		r.Hashes = append(r.Hashes, g.hashes[c.hash:][:g.families[c.family].Width]...)
+		r := &runs[last]
+		r.Hashes = append(r.Hashes, g.hashes[c.hashOffset:][:g.families[c.family].Width]...)
 	})
 	return runs
 }
 
-// pieces calls f for the ranks of each chunk that have the same value.
-func (g *groups) pieces(f func(c *chunk, ranks uint16, value int64)) {
+// eachRankSet calls f once for each chunk and each set of its ranks that have the same value.
+func (g *chunkGrouper) eachRankSet(f func(c *groupedChunk, ranks uint16, value int64)) {
 	for i := range g.chunks {
 		c := &g.chunks[i]
-		if c.apart == 0 {
+		if c.rankValuesRef == 0 {
 			f(c, c.ranks, c.value)
 			continue
 		}
-		values := &g.apart[c.apart-1]
-		for left := c.ranks; left != 0; {
-			var same uint16
+		values := &g.rankValues[c.rankValuesRef-1]
+		for remaining := c.ranks; remaining != 0; {
+			var ranks uint16
 			value := int64(-1)
 			for rank := range 16 {
-				if bit := uint16(1) << rank; left&bit != 0 && (same == 0 || values[rank] == value) {
-					same, value = same|bit, values[rank]
+				if bit := uint16(1) << rank; remaining&bit != 0 && (ranks == 0 || values[rank] == value) {
+					ranks |= bit
+					value = values[rank]
 				}
 			}
-			f(c, same, value)
-			left &^= same
+			f(c, ranks, value)
+			remaining &^= ranks
 		}
 	}
 }

@@ -2,8 +2,7 @@ package wire
 
 import "testing"
 
-// TestFromHex has what Python's bytes.fromhex says.
-func TestFromHex(t *testing.T) {
+func TestFromHex_MatchesPython(t *testing.T) {
 	const wrong = "non-hexadecimal number found in fromhex() arg at position "
 	for text, want := range map[string]string{
 		"": "", "0aFf": "\x0a\xff", " 0a \t ff\n": "\x0a\xff",
@@ -15,7 +14,7 @@ func TestFromHex(t *testing.T) {
 			got = []byte(err.Error())
 		}
 		if string(got) != want {
-			t.Errorf("%q is %q, want %q", text, got, want)
+			t.Errorf("fromHex(%q): got %q, want %q", text, got, want)
 		}
 	}
 }

@@ -13,31 +13,27 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// Lookup is a question about chunks: by keys, or by the tokens of a prompt.
+// Lookup is a parsed lookup request. A request selects chunks either by Keys, or by the Tokens of a prompt together
+// with the prompt's model, salt, tags and world size.
 type Lookup struct {
 	Keys        []Key
 	Tokens      []uint32
 	Model, Salt string
-	World       int      // ranks of the engine
-	Instances   []string // only in questions for matches
+	World       int      // world size of the engine
+	Instances   []string // match requests only: the MP servers to consider; empty means all
 	Tags        chunks.Tags
 }
 
-// Space returns whose chunks are asked for by tokens.
+// Space returns the namespace (model, salt and tags) in which the request's token IDs are looked up.
 func (q *Lookup) Space() chunks.Space {
 	return chunks.Space{Model: q.Model, Salt: q.Salt, Tags: q.Tags}
 }
 
-// Key is a key of LMCache, with its hash as the client wrote it.
-type Key struct {
-	chunks.Key
-	Digits string
-}
-
-// MaxWorld is how many ranks an engine may have. LMCache's keys have room for 255.
+// MaxWorld is the largest world size that a request may specify. LMCache's key format encodes at most 255.
 const MaxWorld = 1024
 
-// The fields of a lookup, and then those that only questions for matches have.
+// Indexes into lookupFields. ReadLookup accepts the fields before lookupPacked, ReadBlend those before
+// lookupInstances, and ReadMatch all of them.
 const (
 	lookupKeys = iota
 	lookupTokens
@@ -49,11 +45,11 @@ const (
 	lookupInstances
 )
 
-// The fields with which requests name chunks.
+// The request fields that select chunks. Several endpoints share these schemas.
 var (
 	FieldKeys = rest.Field{Name: "keys", Kind: rest.KindAny,
 		Doc:   "Keys to look up instead of token_ids, in the same format as in the response.",
-		Shape: listOf(map[string]any{"$ref": "#/components/schemas/Key"})}
+		Shape: arraySchema(map[string]any{"$ref": "#/components/schemas/Key"})}
 	FieldTokens = rest.Field{Name: "token_ids", Kind: rest.KindInts, Most: math.MaxUint32,
 		Doc: "Token IDs of the whole prompt, starting with its first token."}
 	FieldModel = rest.Field{Name: "model_name", Kind: rest.KindString, MaxBytes: fsm.MaxName,
@@ -63,29 +59,31 @@ var (
 	FieldSalt = rest.Field{Name: "cache_salt", Kind: rest.KindString, MaxBytes: fsm.MaxName,
 		Doc:   "Tenant (cache salt). Default: none.",
 		Shape: map[string]any{"pattern": `^[^@/\\\x00]*$`, "maxLength": 128}}
-	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: isTags,
+	FieldTags = rest.Field{Name: "tags", Kind: rest.KindTexts, Check: validateTags,
 		Doc:   "Exact set of tags on the keys, such as lora. Default: no tags, which matches the base model.",
 		Shape: map[string]any{"propertyNames": map[string]any{"minLength": 1}}}
 	FieldPacked = rest.Field{Name: "tokens_b64", Kind: rest.KindString,
 		Doc:   "Alternative to token_ids: the token IDs as base64-encoded little-endian uint32.",
 		Shape: map[string]any{"pattern": `^([A-Za-z0-9+/]{16})*([A-Za-z0-9+/]{6}==|[A-Za-z0-9+/]{11}=)?$`}}
 	FieldInstances = rest.Field{Name: "instance_ids", Kind: rest.KindAny,
-		Doc: "Only these MP servers. Default: all.", Shape: listOf(map[string]any{"type": "string"})}
+		Doc: "Only these MP servers. Default: all.", Shape: arraySchema(map[string]any{"type": "string"})}
 
 	lookupFields = rest.Schema{FieldKeys, FieldTokens, FieldModel, FieldWorld, FieldSalt, FieldTags, FieldPacked,
 		FieldInstances}
 	lookupNames = lookupFields.Names()
 )
 
-func listOf(items map[string]any) map[string]any {
+// arraySchema returns the JSON Schema of an array with the given item schema.
+func arraySchema(items map[string]any) map[string]any {
 	return map[string]any{"type": "array", "items": items}
 }
 
-// ReadLookup reads the body of POST /directory/lookup. Errors are those of package rest.
+// ReadLookup parses and validates the body of POST /directory/lookup. The error is a rest.Faults or a
+// *rest.UnparsableBodyError.
 //
-// Ownership: into does not refer to body, and its memory is used again.
+// Ownership: into does not refer to body. The slices of into are reused.
 func ReadLookup(body []byte, into *Lookup) error {
-	return into.read(body, lookupPacked, func([]rest.Value) error {
+	return into.parse(body, lookupPacked, func([]rest.Value) error {
 		switch {
 		case (len(into.Keys) > 0) == (len(into.Tokens) > 0):
 			return errors.New("supply exactly one of 'keys' or 'token_ids'")
@@ -96,9 +94,10 @@ func ReadLookup(body []byte, into *Lookup) error {
 	})
 }
 
-// ReadMatch reads the body of POST /directory/match, in the same way. World is 0 if any number of ranks will do.
+// ReadMatch parses the body of POST /directory/match, as ReadLookup does. into.World is 0 if the request accepts
+// any world size.
 func ReadMatch(body []byte, into *Lookup) error {
-	return into.read(body, len(lookupFields), func(v []rest.Value) error {
+	return into.parse(body, len(lookupFields), func(v []rest.Value) error {
 		into.World = int(v[lookupWorld].Int())
 		switch {
 		case v[lookupPacked].Present == v[lookupTokens].Present:
@@ -110,9 +109,9 @@ func ReadMatch(body []byte, into *Lookup) error {
 	})
 }
 
-// ReadBlend reads the body of POST /directory/blend-lookup, in the same way. It may ask for nothing.
+// ReadBlend parses the body of POST /directory/blend-lookup, as ReadLookup does. The request may have no tokens.
 func ReadBlend(body []byte, into *Lookup) error {
-	return into.read(body, lookupInstances, func(v []rest.Value) error {
+	return into.parse(body, lookupInstances, func(v []rest.Value) error {
 		switch {
 		case v[lookupPacked].Present && v[lookupTokens].Present:
 			return errors.New("supply only one of 'token_ids' or 'tokens_b64'")
@@ -123,72 +122,85 @@ func ReadBlend(body []byte, into *Lookup) error {
 	})
 }
 
-// idPool keeps slices of up to keepIDs token ids.
-var idPool = sync.Pool{New: func() any { return new([]int64) }}
+// tokenIDPool holds scratch buffers for parsing token IDs.
+var tokenIDPool = sync.Pool{New: func() any { return new([]int64) }}
 
-const keepIDs = 1 << 18
+// maxPooledTokenIDs is the capacity above which a buffer is not returned to tokenIDPool.
+const maxPooledTokenIDs = 1 << 18
 
-// read reads the first fields, the usual form of them in one pass. Anything else is checked first.
-func (q *Lookup) read(body []byte, fields int, check func([]rest.Value) error) (err error) {
-	ids := idPool.Get().(*[]int64)
+// parse parses a request that accepts the first numFields of lookupFields into q. If all fields are valid on their
+// own, validate checks the endpoint's rules across fields.
+func (q *Lookup) parse(body []byte, numFields int, validate func([]rest.Value) error) (err error) {
+	scratch := tokenIDPool.Get().(*[]int64)
 	defer func() {
-		if cap(*ids) <= keepIDs {
-			idPool.Put(ids)
+		if cap(*scratch) <= maxPooledTokenIDs {
+			tokenIDPool.Put(scratch)
 		}
 	}()
 	*q = Lookup{Keys: q.Keys[:0], Tokens: q.Tokens[:0], Instances: q.Instances[:0]}
+
+	// Locate the fields. The single-pass scanner also parses the token IDs, but accepts only the usual layout.
 	var raw [lookupInstances + 1][]byte
-	v, odd := make([]rest.Value, fields), -1
-	found, usual := rest.ScanObject(body, lookupNames[:fields], lookupTokens, raw[:], (*ids)[:0])
-	if *ids = found; usual {
-		q.Tokens, odd = rest.TokenIDs(found, q.Tokens)
+	v := make([]rest.Value, numFields)
+	tokensParsed := false
+	ids, scanned := rest.ScanObject(body, lookupNames[:numFields], lookupTokens, raw[:], (*scratch)[:0])
+	*scratch = ids
+	if scanned {
+		var invalidAt int
+		q.Tokens, invalidAt = rest.TokenIDs(ids, q.Tokens)
+		tokensParsed = invalidAt < 0
 		for i := range v {
 			v[i].Raw = raw[i]
 		}
-	} else if body, err = rest.Document(body); err == nil {
-		v = lookupFields[:fields].Find(body)
 	} else {
-		return err
+		if body, err = rest.Document(body); err != nil {
+			return err
+		}
+		v = lookupFields[:numFields].Find(body)
 	}
 
+	// Convert the fields, in the order in which LMCache reports their errors.
 	var d decoder
 	keys := v[lookupKeys].Raw
-	d.list([]any{"body", "keys"}, keys, func(loc []any, raw []byte) {
-		k, err := d.key(loc, raw)
-		if err != nil && d.invalid == nil {
-			d.invalid = err
+	d.eachElement([]any{"body", "keys"}, keys, func(loc []any, raw []byte) {
+		k, err := d.decodeKey(loc, raw)
+		if err != nil && d.invalidKey == nil {
+			d.invalidKey = err
 		}
 		q.Keys = append(q.Keys, k)
 	})
-	if usual && odd < 0 {
+	if tokensParsed {
 		v[lookupTokens] = rest.Value{Present: raw[lookupTokens] != nil}
-		lookupFields[lookupModel:fields].Read(v[lookupModel:], body, inBody, &d.faults)
+		lookupFields[lookupModel:numFields].Read(v[lookupModel:], body, bodyLoc, &d.faults)
 	} else {
-		lookupFields[lookupTokens:fields].Read(v[lookupTokens:], body, inBody, &d.faults)
+		lookupFields[lookupTokens:numFields].Read(v[lookupTokens:], body, bodyLoc, &d.faults)
 		q.Tokens, _ = rest.TokenIDs(v[lookupTokens].Ints, q.Tokens[:0])
 	}
-	q.Model, q.World, q.Salt = v[lookupModel].Str, max(int(v[lookupWorld].Int()), 1), v[lookupSalt].Str
-	q.Tags, _ = TagsOf(v[lookupTags].Texts) // whose error isTags has reported
-	if fields > lookupPacked && v[lookupPacked].Present {
+	q.Model = v[lookupModel].Str
+	q.World = max(int(v[lookupWorld].Int()), 1)
+	q.Salt = v[lookupSalt].Str
+	q.Tags, _ = TagsOf(v[lookupTags].Texts) // validateTags has already reported any error.
+	if numFields > lookupPacked && v[lookupPacked].Present {
 		if q.Tokens, err = Unpack(v[lookupPacked].Str, q.Tokens); err != nil {
-			d.refuse([]any{"body", "tokens_b64"}, v[lookupPacked].Raw, err)
+			d.addValueError([]any{"body", "tokens_b64"}, v[lookupPacked].Raw, err)
 		}
 	}
-	if fields > lookupInstances {
-		d.list([]any{"body", "instance_ids"}, v[lookupInstances].Raw, func(loc []any, raw []byte) {
+	if numFields > lookupInstances {
+		d.eachElement([]any{"body", "instance_ids"}, v[lookupInstances].Raw, func(loc []any, raw []byte) {
 			id, ok := rest.Text(raw)
 			if !ok {
-				d.fault(loc, raw, rest.Fault{Type: "string_type", Msg: "Input should be a valid string"})
+				d.addFault(loc, raw, rest.Fault{Type: "string_type", Msg: "Input should be a valid string"})
 			}
 			q.Instances = append(q.Instances, id)
 		})
 	}
-	if len(d.faults) == 0 && d.invalid != nil {
-		d.refuse([]any{"body", "keys"}, keys, d.invalid)
+
+	if len(d.faults) == 0 && d.invalidKey != nil {
+		d.addValueError([]any{"body", "keys"}, keys, d.invalidKey)
 	}
 	if len(d.faults) == 0 {
-		if err := check(v); err != nil {
-			d.refuse(inBody, body, err)
+		if err := validate(v); err != nil {
+			d.addValueError(bodyLoc, body, err)
 		}
 	}
 	if len(d.faults) > 0 {
@@ -197,46 +209,22 @@ func (q *Lookup) read(body []byte, fields int, check func([]rest.Value) error) (
 	return nil
 }
 
-var inBody = []any{"body"}
+// bodyLoc is the error location of the request body as a whole.
+var bodyLoc = []any{"body"}
 
-// Unpack appends the token ids that FieldPacked has.
-func Unpack(text string, into []uint32) ([]uint32, error) {
+// Unpack decodes the value of tokens_b64, which is little-endian uint32 values in base64, and appends the token IDs
+// to dst.
+func Unpack(text string, dst []uint32) ([]uint32, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
 	if err != nil {
-		return into, fmt.Errorf("tokens_b64 is not valid base64: %w", err)
+		return dst, fmt.Errorf("tokens_b64 is not valid base64: %w", err)
 	}
 	if len(raw)%4 != 0 {
-		return into, fmt.Errorf("tokens_b64 byte length %d is not a multiple of 4 (malformed uint32 token buffer)",
+		return dst, fmt.Errorf("tokens_b64 byte length %d is not a multiple of 4 (malformed uint32 token buffer)",
 			len(raw))
 	}
 	for ; len(raw) > 0; raw = raw[4:] {
-		into = append(into, binary.LittleEndian.Uint32(raw))
+		dst = append(dst, binary.LittleEndian.Uint32(raw))
 	}
-	return into, nil
-}
-
-// TagsOf returns the tags in a map. The error says what is wrong with them, in LMCache's words if it has any.
-func TagsOf(all map[string]string) (chunks.Tags, error) {
-	if _, nameless := all[""]; nameless {
-		return "", errors.New("tags require non-empty string names and string values")
-	}
-	tags := chunks.NewTags(all)
-	if len(tags) > chunks.MaxTags {
-		return "", fmt.Errorf("tags have %d bytes, the limit is %d", len(tags), chunks.MaxTags)
-	}
-	return tags, nil
-}
-
-func isTags(v rest.Value) error {
-	_, err := TagsOf(v.Texts)
-	return err
-}
-
-// AppendTags appends tags as JSON.
-func AppendTags(b []byte, tags chunks.Tags) []byte {
-	if tags == "" {
-		return append(b, `{}`...)
-	}
-	text, _ := rest.PlainJSON(tags.Map()) // texts are always valid
-	return append(b, text...)
+	return dst, nil
 }

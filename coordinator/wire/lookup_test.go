@@ -32,8 +32,9 @@ var lookupBodies = []string{
 	``, `null`, `[]`, `{}`, `{"token_ids":[1],"model_name":"m"}x`,
 }
 
-// sameLookup reads a body also with an escape in a name, which no scanner takes.
-func sameLookup(t *testing.T, body []byte) {
+// checkFastPathMatchesDecoder parses body as it is, and again with an escaped field name that disables the fast
+// path. Both results must be equal.
+func checkFastPathMatchesDecoder(t *testing.T, body []byte) {
 	t.Helper()
 	const blanks = " \t\r\n"
 	escaped := body
@@ -47,17 +48,17 @@ func sameLookup(t *testing.T, body []byte) {
 	for i, read := range []func([]byte, *Lookup) error{ReadLookup, ReadMatch, ReadBlend} {
 		var got, want Lookup
 		gotErr, wantErr := read(bytes.Clone(body), &got), read(escaped, &want)
-		if kind(gotErr) != kind(wantErr) {
-			t.Errorf("%d: %s: %v, want %v", i, body, gotErr, wantErr)
+		if faultTypes(gotErr) != faultTypes(wantErr) {
+			t.Errorf("parser %d: %s: got %v, want %v", i, body, gotErr, wantErr)
 		}
 		if diff := cmp.Diff(want, got, cmpopts.EquateEmpty()); gotErr == nil && diff != "" {
-			t.Errorf("%d: %s: %s", i, body, diff)
+			t.Errorf("parser %d: %s (-want +got):\n%s", i, body, diff)
 		}
 	}
 }
 
-// kind returns what is wrong, without where.
-func kind(err error) (all string) {
+// faultTypes returns the types of the validation errors in err, without their locations.
+func faultTypes(err error) (all string) {
 	var faults rest.Faults
 	if !errors.As(err, &faults) {
 		return fmt.Sprintf("%T", err)
@@ -68,11 +69,11 @@ func kind(err error) (all string) {
 	return all
 }
 
-func TestReadLookup(t *testing.T) {
+func TestReadLookup_FastPathMatchesDecoder(t *testing.T) {
 	for _, body := range lookupBodies {
-		sameLookup(t, []byte(body))
+		checkFastPathMatchesDecoder(t, []byte(body))
 		for i := range body {
-			sameLookup(t, []byte(body[:i]+body[i+1:]))
+			checkFastPathMatchesDecoder(t, []byte(body[:i]+body[i+1:]))
 		}
 	}
 }
@@ -81,5 +82,5 @@ func FuzzReadLookup(f *testing.F) {
 	for _, body := range lookupBodies {
 		f.Add([]byte(body))
 	}
-	f.Fuzz(sameLookup)
+	f.Fuzz(checkFastPathMatchesDecoder)
 }

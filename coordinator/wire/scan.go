@@ -2,9 +2,7 @@ package wire
 
 import (
 	"bytes"
-	"encoding/binary"
 	"encoding/hex"
-	"math/bits"
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -12,52 +10,46 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// ReadEvents reads the body of POST /events. Each batch has its entries grouped by chunk, so
-// that the ranks of a chunk are together wherever they were in the list.
+// scanner is the single-pass parser for a POST /events body in LMCache's usual layout. It reports no errors: for a
+// body that it does not accept, the caller falls back to the decoder.
 //
-// Contents has the chunks for which wanted returns true, and is empty if wanted is nil.
+// Consecutive entries differ in little more than their hashes, and every rank repeats a chunk's token IDs. The
+// scanner therefore compares text with text that it has already parsed, and parses only on a mismatch.
 //
-// Errors are those of package rest, as for any invalid body. Nothing of the body is valid then.
-//
-// Ownership: the batches do not refer to body.
-func ReadEvents(body []byte, wanted func(hash []byte) bool) ([]directory.Batch, error) {
-	if batches, usual := scanEvents(body, wanted); usual {
-		return batches, nil
-	}
-	return decodeEvents(body, wanted)
-}
-
-// What follows reads events as LMCache sends them, in one pass. What it accepts, the complete
-// decoder reads in the same way; it leaves the rest to that, and all faults.
-//
-// Nearly everything in an entry is the same as in the one before: between the hash and the size
-// there are the model, the tenant, the rank. Equal text means the same, so it is compared, not
-// parsed. The same goes for the token ids, which every rank of a chunk repeats.
-
-// scanner reads one body.
+// By convention, a method takes the offset i in body at which to start, and returns the offset next of the first
+// unconsumed byte. ok is false if the text is not in the expected layout.
 type scanner struct {
-	b      []byte
-	wanted func(hash []byte) bool
-	d      decoder
-	ids    []int64
-	tokens []uint32
-	hash   [chunks.MaxHash]byte
-	lists  []list // of each chunk in the batch before: those of L2 are often the same as those of L1
+	body       []byte
+	wantTokens func(hash []byte) bool // see ReadEvents
+	decoder    decoder                // validates keys and batch fields
 
-	beforeHash, beforeIDs, beforeOffset phrase
+	// Scratch buffers for the current entry.
+	rawIDs  []int64
+	tokens  []uint32
+	hashBuf [chunks.MaxHash]byte
+
+	// prevTokenSpans holds the token ID arrays of the previous batch, by chunk index. An L2 batch often repeats the
+	// chunks of the preceding L1 batch.
+	prevTokenSpans []span
+
+	// The fixed text that precedes an entry's hash, token IDs and token offset.
+	beforeHash, beforeIDs, beforeOffset fixedText
 }
 
-// scanEvents returns false for anything unusual.
-func scanEvents(body []byte, wanted func(hash []byte) bool) (batches []directory.Batch, ok bool) {
-	s := scanner{b: body, wanted: wanted,
-		beforeHash:   phrase{words: []string{"{", `"key"`, ":", "{", `"chunk_hash_hex"`, ":"}},
-		beforeIDs:    phrase{words: []string{",", `"token_ids"`, ":"}},
-		beforeOffset: phrase{words: []string{",", `"token_offset"`, ":"}},
+// scanEvents is the fast path of ReadEvents. ok is false if the body is invalid or deviates from LMCache's usual
+// layout; the caller then uses decodeEvents.
+func scanEvents(body []byte, wantTokens func(hash []byte) bool) (batches []directory.Batch, ok bool) {
+	s := scanner{
+		body:         body,
+		wantTokens:   wantTokens,
+		beforeHash:   fixedText{tokens: []string{"{", `"key"`, ":", "{", `"chunk_hash_hex"`, ":"}},
+		beforeIDs:    fixedText{tokens: []string{",", `"token_ids"`, ":"}},
+		beforeOffset: fixedText{tokens: []string{",", `"token_offset"`, ":"}},
 	}
 	i, ok := s.expect(0, "{", `"batches"`, ":", "[")
 	for more := ok && i < len(body) && body[i] != ']'; more; i, more = rest.Expect(body, i, ",") {
 		var b directory.Batch
-		if b, i, ok = s.batch(i); !ok {
+		if b, i, ok = s.scanBatch(i); !ok {
 			return nil, false
 		}
 		batches = append(batches, b)
@@ -68,298 +60,276 @@ func scanEvents(body []byte, wanted func(hash []byte) bool) (batches []directory
 	return batches, ok && i == len(body)
 }
 
-// phrase is text that all entries have, but for white space.
-type phrase struct {
-	words []string
-	text  []byte // as it was the last time, which it nearly always is again
+// fixedText is a sequence of JSON tokens that every entry contains, with any whitespace between them.
+type fixedText struct {
+	tokens   []string
+	lastSeen []byte // the last occurrence in the body, including whitespace; the next one is nearly always identical
 }
 
-func (s *scanner) skip(i int, p *phrase) (next int, ok bool) {
-	if len(p.text) > 0 && bytes.HasPrefix(s.b[i:], p.text) {
-		return rest.Blanks(s.b, i+len(p.text)), true
+// skipFixed consumes the fixed text p and any whitespace after it.
+func (s *scanner) skipFixed(i int, p *fixedText) (next int, ok bool) {
+	if len(p.lastSeen) > 0 && bytes.HasPrefix(s.body[i:], p.lastSeen) {
+		return rest.Blanks(s.body, i+len(p.lastSeen)), true
 	}
-	if next, ok = s.expect(i, p.words...); ok {
-		p.text = s.b[i:next]
+	if next, ok = s.expect(i, p.tokens...); ok {
+		p.lastSeen = s.body[i:next]
 	}
 	return next, ok
 }
 
-// expect skips words and the white space around them.
-func (s *scanner) expect(i int, words ...string) (next int, ok bool) {
-	i, ok = rest.Blanks(s.b, i), true
-	for _, word := range words {
-		if i, ok = rest.Expect(s.b, i, word); !ok {
+// expect consumes the given JSON tokens and the whitespace around them.
+func (s *scanner) expect(i int, tokens ...string) (next int, ok bool) {
+	i = rest.Blanks(s.body, i)
+	for _, token := range tokens {
+		if i, ok = rest.Expect(s.body, i, token); !ok {
 			return i, false
 		}
 	}
 	return i, true
 }
 
-// How many lists and objects are around the fields of a batch, and of an entry.
+// The JSON nesting depth of the fields of a batch and of an entry.
 const (
-	inBatch = 3
-	inEntry = 5
+	batchDepth = 3
+	entryDepth = 5
 )
 
-// batch reads a batch. Its fields may have any order, but the type has to come before the
-// entries.
-func (s *scanner) batch(i int) (b directory.Batch, next int, ok bool) {
-	if i, ok = rest.Expect(s.b, i, "{"); !ok {
+// scanBatch parses one batch object. The fields may be in any order, except that event_type must precede entries.
+func (s *scanner) scanBatch(i int) (b directory.Batch, next int, ok bool) {
+	if i, ok = rest.Expect(s.body, i, "{"); !ok {
 		return b, i, false
 	}
 	var fields [fieldDropped + 1][]byte
-	var g *groups
-	v, entries := make([]rest.Value, len(fields)), 0
-	i, ok = rest.ScanFields(s.b, i, inBatch, batchNames, fields[:], fieldEntries, func(i int) (next int, ok bool) {
+	var g *chunkGrouper
+	v := make([]rest.Value, len(fields))
+	entries := 0
+	readEntries := func(i int) (next int, ok bool) {
 		if fields[fieldType] == nil {
 			return i, false
 		}
-		v[fieldType] = batchFields[fieldType].Read(fields[fieldType], nil, &s.d.faults)
-		g = newGroups(eventType(v), s.wanted)
-		entries, next, ok = s.entries(i, g)
+		v[fieldType] = batchFields[fieldType].Read(fields[fieldType], nil, &s.decoder.faults)
+		g = newChunkGrouper(eventType(v), s.wantTokens)
+		entries, next, ok = s.scanEntries(i, g)
 		return next, ok
-	})
+	}
+	i, ok = rest.ScanFields(s.body, i, batchDepth, batchNames, fields[:], fieldEntries, readEntries)
 	if !ok {
 		return b, i, false
 	}
 	for i, raw := range fields {
 		v[i].Raw = raw
 	}
-	batchFields.Read(v, nil, nil, &s.d.faults)
-	if b = batchOf(v); len(s.d.faults) > 0 || check(&b, v, entries) != nil {
+	batchFields.Read(v, nil, nil, &s.decoder.faults)
+	b = batchHeader(v)
+	if len(s.decoder.faults) > 0 || validateBatch(&b, v, entries) != nil {
 		return b, i, false
 	}
 	if g != nil {
-		s.lists = s.lists[:0]
+		s.prevTokenSpans = s.prevTokenSpans[:0]
 		for i := range g.chunks {
-			s.lists = append(s.lists, g.chunks[i].ids)
+			s.prevTokenSpans = append(s.prevTokenSpans, g.chunks[i].tokenSpan)
 		}
-		g.fill(&b)
+		g.finish(&b)
 	}
 	return b, i, true
 }
 
-// between is the text between the hash and the token ids of an entry, and what it means.
-type between struct {
-	text   []byte // up to the size
-	size   int64
-	whole  []byte // the text with the size, up to the token ids
-	width  int    // of the hash
-	family int32
-	rank   int
+// entryTemplate caches the text between an entry's hash and its token IDs, with the values parsed from that text.
+// All entries of the same model, tenant and rank match one template.
+type entryTemplate struct {
+	prefix         []byte // the text from the end of the hash up to the value of size_bytes
+	size           int64  // size_bytes of the last matching entry
+	prefixWithSize []byte // prefix, continued through that size up to the token ID array
+	hashBytes      int    // length of the hash
+	family         int32  // index in chunkGrouper.families
+	rank           int    // bit number in the family's rank mask
 }
 
-// entries reads a list of entries.
-func (s *scanner) entries(i int, g *groups) (n, next int, ok bool) {
-	if i, ok = rest.Expect(s.b, i, "["); !ok {
+// scanEntries parses the entries array of a batch into g, and returns the number of entries.
+func (s *scanner) scanEntries(i int, g *chunkGrouper) (count, next int, ok bool) {
+	if i, ok = rest.Expect(s.body, i, "["); !ok {
 		return 0, i, false
 	}
-	if i < len(s.b) && s.b[i] == ']' {
-		return 0, rest.Blanks(s.b, i+1), true
+	if i < len(s.body) && s.body[i] == ']' {
+		return 0, rest.Blanks(s.body, i+1), true
 	}
-	var known []between
-	last := 0
-	for more := true; more; i, more = rest.Expect(s.b, i, ",") {
-		entry := i
-		if i, ok = s.skip(i, &s.beforeHash); !ok {
-			return n, i, false
+	var templates []entryTemplate
+	current := 0 // index of the previous entry's template
+	for more := true; more; i, more = rest.Expect(s.body, i, ",") {
+		entryStart := i
+		if i, ok = s.skipFixed(i, &s.beforeHash); !ok {
+			return count, i, false
 		}
-		text := i
-		hash, c := g.following(s.b, i)
+
+		// Read the hash, unless it is the predicted one.
+		hashStart := i
+		hash, c := g.predictNext(s.body, i)
 		if c != nil {
 			i += 1 + 2*len(hash)
-		} else if hash, i, ok = s.digits(i); !ok {
-			return n, i, false
+		} else if hash, i, ok = s.scanHash(i); !ok {
+			return count, i, false
 		}
-		if last >= len(known) || !known[last].follows(s.b[i:], len(hash)) {
-			last = 0
-			for last < len(known) && !known[last].follows(s.b[i:], len(hash)) {
-				last++
+
+		// Find the template for the rest of the key, or create one.
+		if current >= len(templates) || !templates[current].matches(s.body[i:], len(hash)) {
+			current = 0
+			for current < len(templates) && !templates[current].matches(s.body[i:], len(hash)) {
+				current++
 			}
 		}
-		if last == len(known) {
-			if last == maxKnown {
-				known, last = known[:0], 0
+		if current == len(templates) {
+			if current == maxTemplates {
+				templates = templates[:0]
+				current = 0
 			}
-			k, ok := s.learn(entry, i, len(hash), g)
+			template, ok := s.parseTemplate(entryStart, i, len(hash), g)
 			if !ok {
-				return n, i, false
+				return count, i, false
 			}
-			known = append(known, k)
+			templates = append(templates, template)
 		}
-		k := &known[last]
-		if len(k.whole) > 0 && bytes.HasPrefix(s.b[i:], k.whole) {
-			i += len(k.whole)
-		} else if i, ok = s.size(i, k); !ok {
-			return n, i, false
+		template := &templates[current]
+
+		// Read the size, unless it is unchanged.
+		if len(template.prefixWithSize) > 0 && bytes.HasPrefix(s.body[i:], template.prefixWithSize) {
+			i += len(template.prefixWithSize)
+		} else if i, ok = s.scanSize(i, template); !ok {
+			return count, i, false
 		}
-		if c != nil && c.family == k.family {
-			g.again(c, k.rank, k.size)
+
+		if c != nil && c.family == template.family {
+			g.addPredictedKey(c, template.rank, template.size)
 		} else {
-			c = g.add(k.family, k.rank, hash, k.size)
+			c = g.addKey(template.family, template.rank, hash, template.size)
 		}
-		if c.text == 0 {
-			c.text = text
+		if c.hashTextOffset == 0 {
+			c.hashTextOffset = hashStart
 		}
-		if i, ok = s.content(i, g, c, hash); !ok {
-			return n, i, false
+		if i, ok = s.scanEntryTail(i, g, c, hash); !ok {
+			return count, i, false
 		}
-		n++
+		count++
 	}
-	i, ok = rest.Expect(s.b, i, "]")
-	return n, i, ok
+	i, ok = rest.Expect(s.body, i, "]")
+	return count, i, ok
 }
 
-// maxKnown bounds the search for known text. More than that at a time, such as many tenants
-// taking turns, are slower.
-const maxKnown = 64
+// maxTemplates bounds the linear search for an entryTemplate. When the limit is reached, all templates are
+// discarded, so a batch that alternates among more tenants or ranks is slower.
+const maxTemplates = 64
 
-func (k *between) follows(b []byte, width int) bool {
-	return k.width == width && bytes.HasPrefix(b, k.text)
+// matches reports whether the template applies to an entry whose hash has hashBytes bytes and is followed by the
+// text b.
+func (t *entryTemplate) matches(b []byte, hashBytes int) bool {
+	return t.hashBytes == hashBytes && bytes.HasPrefix(b, t.prefix)
 }
 
-// size reads the size behind known text, and what comes before the token ids.
-func (s *scanner) size(i int, k *between) (next int, ok bool) {
+// scanSize parses the size_bytes value of an entry that matches t at offset i, and stops at the token IDs. The size
+// is cached in t.
+func (s *scanner) scanSize(i int, t *entryTemplate) (next int, ok bool) {
 	start := i
-	if k.size, i, ok = rest.ScanInt(s.b, i+len(k.text)); !ok || k.size < 0 {
+	if t.size, i, ok = rest.ScanInt(s.body, i+len(t.prefix)); !ok || t.size < 0 {
 		return i, false
 	}
-	if i, ok = s.skip(i, &s.beforeIDs); ok {
-		k.whole = s.b[start:i]
+	if i, ok = s.skipFixed(i, &s.beforeIDs); ok {
+		t.prefixWithSize = s.body[start:i]
 	}
 	return i, ok
 }
 
-// learn reads the text from i up to the size, in an entry.
-func (s *scanner) learn(entry, i, width int, g *groups) (k between, ok bool) {
-	key := entry + 1 + bytes.IndexByte(s.b[entry+1:], '{')
-	next, ok := rest.Skip(s.b, key, inEntry)
+// parseTemplate fully parses the key of the entry at entryStart, and returns a template for similar entries. i is
+// the offset after the last digit of the entry's hash.
+func (s *scanner) parseTemplate(entryStart, i, hashBytes int, g *chunkGrouper) (t entryTemplate, ok bool) {
+	keyStart := entryStart + 1 + bytes.IndexByte(s.body[entryStart+1:], '{')
+	next, ok := rest.Skip(s.body, keyStart, entryDepth)
 	if !ok {
-		return k, false
+		return t, false
 	}
-	raw := s.b[key:next]
-	// Another hash would replace the first one, also under a name with escapes.
-	if !utf8.Valid(raw) || bytes.Contains(s.b[i:next], []byte("chunk_hash_hex")) || bytes.IndexByte(raw, '\\') >= 0 {
-		return k, false
+	raw := s.body[keyStart:next]
+	// A repeated chunk_hash_hex, even with an escaped name, would override the hash that was already read.
+	repeatsHash := bytes.Contains(s.body[i:next], []byte("chunk_hash_hex"))
+	if !utf8.Valid(raw) || repeatsHash || bytes.IndexByte(raw, '\\') >= 0 {
+		return t, false
 	}
 	if next, ok = s.expect(next, ",", `"size_bytes"`, ":"); !ok {
-		return k, false
+		return t, false
 	}
-	first, err := s.d.key(nil, raw)
-	if err != nil || len(s.d.faults) > 0 {
-		return k, false
+	key, err := s.decoder.decodeKey(nil, raw)
+	if err != nil || len(s.decoder.faults) > 0 {
+		return t, false
 	}
-	k = between{text: s.b[i:next], width: width}
-	k.family, k.rank = g.family(&first.Key)
-	return k, true
+	t = entryTemplate{prefix: s.body[i:next], hashBytes: hashBytes}
+	t.family, t.rank = g.internFamily(&key.Key)
+	return t, true
 }
 
-// content reads the token ids of an entry, their offset, and fields of newer versions.
-func (s *scanner) content(i int, g *groups, c *chunk, hash []byte) (next int, ok bool) {
-	start, odd := i, 0
-	if c.ids.end == 0 && g.newest < len(s.lists) {
-		c.ids = s.lists[g.newest]
+// scanEntryTail parses the end of an entry of chunk c: the token IDs, the token offset, and any fields that newer
+// LMCache versions add. Wanted token IDs are added to g.
+func (s *scanner) scanEntryTail(i int, g *chunkGrouper, c *groupedChunk, hash []byte) (next int, ok bool) {
+	start := i
+	if c.tokenSpan.end == 0 && g.lastChunk < len(s.prevTokenSpans) {
+		c.tokenSpan = s.prevTokenSpans[g.lastChunk]
 	}
-	s.tokens, ok = s.tokens[:0], true
+	s.tokens = s.tokens[:0]
+	ok = true
 	switch {
-	case i+2 < len(s.b) && s.b[i] == '[' && s.b[i+1] == ']':
-		i = rest.Blanks(s.b, i+2)
-	case g.wants(c, hash):
-		s.ids, i, ok = rest.ScanInts(s.b, i, s.ids[:0])
-		if s.tokens, odd = rest.TokenIDs(s.ids, s.tokens); odd >= 0 {
-			s.tokens, c.asked = s.tokens[:0], false
+	case i+2 < len(s.body) && s.body[i] == '[' && s.body[i+1] == ']':
+		i = rest.Blanks(s.body, i+2)
+	case g.shouldKeepTokens(c, hash):
+		s.rawIDs, i, ok = rest.ScanInts(s.body, i, s.rawIDs[:0])
+		var invalidAt int
+		s.tokens, invalidAt = rest.TokenIDs(s.rawIDs, s.tokens)
+		if invalidAt >= 0 { // An ID exceeds 32 bits. A later entry may still supply usable IDs.
+			s.tokens = s.tokens[:0]
+			c.tokensChecked = false
 		}
-	case s.repeats(i, c.ids):
-		i += c.ids.end - c.ids.start
+	case s.repeatsSpan(i, c.tokenSpan):
+		i += c.tokenSpan.end - c.tokenSpan.start
 	default:
-		i, ok = s.skipIDs(i)
+		i, ok = s.skipTokenIDs(i)
 	}
-	if c.ids = (list{start, i}); !ok {
+	if !ok {
 		return i, false
 	}
-	if i, ok = s.skip(i, &s.beforeOffset); !ok {
+	c.tokenSpan = span{start: start, end: i}
+	if i, ok = s.skipFixed(i, &s.beforeOffset); !ok {
 		return i, false
 	}
-	offset, i, ok := rest.ScanInt(s.b, i)
+	offset, i, ok := rest.ScanInt(s.body, i)
 	if !ok || offset < -1 {
 		return i, false
 	}
 	if len(s.tokens) > 0 {
-		g.content(hash, offset, s.tokens)
+		g.addTokens(hash, offset, s.tokens)
 	}
-	if next, more := rest.Expect(s.b, i, ","); more { // of a newer version
-		known := [...][]byte{{}, {}, {}, {}, nil} // entryFields have been there; parentField may follow
-		next, ok = rest.ScanFields(s.b, next, inEntry, entryNames, known[:], -1, nil)
-		if ok && len(s.tokens) > 0 {
-			g.claimParent(known[len(known)-1])
-		}
-		return next, ok
+	next, hasMoreFields := rest.Expect(s.body, i, ",")
+	if !hasMoreFields {
+		return rest.Expect(s.body, i, "}")
 	}
-	return rest.Expect(s.b, i, "}")
+	// The non-nil values make ScanFields reject a repetition of entryFields. The last value is for parentField.
+	values := [...][]byte{{}, {}, {}, {}, nil}
+	next, ok = rest.ScanFields(s.body, next, entryDepth, entryNames, values[:], -1, nil)
+	if ok && len(s.tokens) > 0 {
+		g.claimParent(values[len(values)-1])
+	}
+	return next, ok
 }
 
-// list is where a list of token ids is in the body; nowhere if end is 0.
-type list struct{ start, end int }
+// span is a range of byte offsets in the request body. A span whose end is 0 is unset.
+type span struct{ start, end int }
 
-// repeats reports whether the text of a list also follows at i.
-func (s *scanner) repeats(i int, l list) bool {
-	return l.end > 0 && bytes.HasPrefix(s.b[i:], s.b[l.start:l.end])
+// repeatsSpan reports whether the text at offset i repeats the text of an earlier span.
+func (s *scanner) repeatsSpan(i int, earlier span) bool {
+	return earlier.end > 0 && bytes.HasPrefix(s.body[i:], s.body[earlier.start:earlier.end])
 }
 
-// What follows looks at eight characters at a time, each in a byte of a number. Marks are the
-// highest bits of such bytes.
-
-const (
-	ones  = 0x0101010101010101
-	marks = 0x80 * ones
-)
-
-// notZero marks the bytes of x that are not 0.
-func notZero(x uint64) uint64 { return ((x&^marks + 0x7f*ones) | x) & marks }
-
-// notDigit marks the bytes that are not from '0' to '9'.
-func notDigit(x uint64) uint64 {
-	x ^= '0' * ones
-	return ((x&^marks + (0x80-10)*ones) | x) & marks
-}
-
-// digits reads a hash in hexadecimal, and stops behind its last digit.
-func (s *scanner) digits(i int) (hash []byte, next int, ok bool) {
-	text, found := bytes.CutPrefix(s.b[i:], []byte{'"'})
+// scanHash decodes a quoted hexadecimal hash, and stops at the closing quote. The hash is valid until the next call.
+func (s *scanner) scanHash(i int) (hash []byte, next int, ok bool) {
+	text, found := bytes.CutPrefix(s.body[i:], []byte{'"'})
 	n := bytes.IndexByte(text, '"')
-	if !found || n < 1 || n > hex.EncodedLen(len(s.hash)) {
+	if !found || n < 1 || n > hex.EncodedLen(len(s.hashBuf)) {
 		return nil, i, false
 	}
-	_, err := hex.Decode(s.hash[:], text[:n])
-	return s.hash[:n/2], i + 1 + n, err == nil
-}
-
-// skipIDs skips a list of token ids that nobody wants, and the white space after it. It still
-// makes sure that they are integers.
-func (s *scanner) skipIDs(i int) (next int, ok bool) {
-	b := s.b
-	if i >= len(b) || b[i] != '[' {
-		return i, false
-	}
-	// Ids have up to seven digits, so there is a comma among any eight characters.
-	before := uint64(0x80) // whether the byte before these is no digit
-	for at := i + 1; len(b)-at >= 8; at += 8 {
-		x := binary.LittleEndian.Uint64(b[at:])
-		other := notDigit(x)
-		first := other<<8 | before                            // those behind one that is no digit
-		wrong := first & (other | marks&^notZero(x^'0'*ones)) // nothing between commas, or a leading zero (or the id 0)
-		if end := other & notZero(x^','*ones); end != 0 {
-			n := bits.TrailingZeros64(end) / 8
-			if b[at+n] == ']' && wrong<<(56-8*n) == 0 {
-				return rest.Blanks(b, at+n+1), true
-			}
-			break
-		}
-		if wrong != 0 || other == 0 {
-			break
-		}
-		before = other >> 56
-	}
-	s.ids, next, ok = rest.ScanInts(b, i, s.ids[:0])
-	return next, ok
+	_, err := hex.Decode(s.hashBuf[:], text[:n])
+	return s.hashBuf[:n/2], i + 1 + n, err == nil
 }

@@ -13,29 +13,31 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// same checks that the scanner reads what it accepts as the complete decoder does.
-func same(t *testing.T, body []byte) (usual bool) {
+// checkScannerMatchesDecoder reports whether the scanner accepts body, and fails the test if the decoder then has a
+// different result.
+func checkScannerMatchesDecoder(t *testing.T, body []byte) (scanned bool) {
 	t.Helper()
-	for name, wanted := range map[string]func([]byte) bool{
+	for name, wantTokens := range map[string]func([]byte) bool{
 		"all": func([]byte) bool { return true }, "some": func(hash []byte) bool { return hash[0]&1 == 0 }, "none": nil,
 	} {
-		got, ok := scanEvents(bytes.Clone(body), wanted)
+		got, ok := scanEvents(bytes.Clone(body), wantTokens)
 		if !ok {
 			return false
 		}
-		want, err := decodeEvents(body, wanted)
+		want, err := decodeEvents(body, wantTokens)
 		if err != nil {
-			t.Fatalf("the scanner accepts what is refused with %v: %s", err, body)
+			t.Fatalf("the scanner accepted a body that the decoder rejects with %v: %s", err, body)
 		}
 		if !reflect.DeepEqual(got, want) {
-			t.Fatalf("%s contents: %s\n%s", name, cmp.Diff(want, got), body)
+			t.Fatalf("keeping %s token IDs (-decoder +scanner):\n%s\n%s", name, cmp.Diff(want, got), body)
 		}
 	}
 	return true
 }
 
-// events returns a body as LMCache writes it: of each rank, all chunks.
-func events(batches, size, ranks, ids int, spaced bool) []byte {
+// eventsBody returns a POST /events body in LMCache's layout, in which each rank lists all chunks. size is the
+// number of entries per batch, and ids the number of token IDs per entry.
+func eventsBody(batches, size, ranks, ids int, spaced bool) []byte {
 	var b strings.Builder
 	b.WriteString(`{"batches":[`)
 	for n := range batches {
@@ -72,8 +74,8 @@ func events(batches, size, ranks, ids int, spaced bool) []byte {
 	return []byte(b.String())
 }
 
-// oddities are changes of a usual body after which it may mean something else, or nothing.
-var oddities = [][2]string{
+// bodyMutations are text replacements that change the meaning of a valid body or make it invalid.
+var bodyMutations = [][2]string{
 	{`"dropped_events":0`, `"dropped_events":0,"new_field":{"a":[1,"]"]}`},
 	{`"token_offset":0}`, `"token_offset":0,"new_field":"}"}`},
 	{`"token_offset":0}`, `"token_offset":0,"size_bytes":1}`},
@@ -119,64 +121,64 @@ var oddities = [][2]string{
 	{`}]`, `},]`},
 }
 
-func TestScan_AsDecoded(t *testing.T) {
-	usual := 0
+func TestScanEvents_MatchesDecoder(t *testing.T) {
+	numScanned := 0
 	for _, ids := range []int{0, 3} {
 		for _, spaced := range []bool{false, true} {
-			body := events(2, 6, 2, ids, spaced)
-			if !same(t, body) {
-				t.Fatalf("not usual: %s", body)
+			body := eventsBody(2, 6, 2, ids, spaced)
+			if !checkScannerMatchesDecoder(t, body) {
+				t.Fatalf("the scanner rejected a body in LMCache's layout: %s", body)
 			}
-			for _, change := range oddities {
+			for _, change := range bodyMutations {
 				if spaced {
 					for i := range change {
 						change[i] = strings.NewReplacer(`,`, `, `, `":`, `": `).Replace(change[i])
 					}
 				}
 				for _, n := range []int{1, -1} {
-					if same(t, bytes.Replace(body, []byte(change[0]), []byte(change[1]), n)) {
-						usual++
+					if checkScannerMatchesDecoder(t, bytes.Replace(body, []byte(change[0]), []byte(change[1]), n)) {
+						numScanned++
 					}
 				}
 			}
-			small := events(1, 2, 1, ids, spaced)
-			for i := range small { // one byte less, and another one
-				same(t, append(bytes.Clone(small[:i]), small[i+1:]...))
+			small := eventsBody(1, 2, 1, ids, spaced)
+			for i := range small { // Delete byte i, and then replace it.
+				checkScannerMatchesDecoder(t, append(bytes.Clone(small[:i]), small[i+1:]...))
 				changed := bytes.Clone(small)
 				changed[i] = `0"],{}x `[i%8]
-				same(t, changed)
+				checkScannerMatchesDecoder(t, changed)
 			}
 		}
 	}
-	if usual < 20 {
-		t.Errorf("only %d changed bodies are usual", usual)
+	if numScanned < 20 {
+		t.Errorf("the scanner accepted %d mutated bodies, want at least 20", numScanned)
 	}
 	for _, r := range recordedEvents(t) {
-		same(t, []byte(*r.Request.Body))
+		checkScannerMatchesDecoder(t, []byte(*r.Request.Body))
 	}
 }
 
-// TestReadEvents_Cut: a record of Kafka may end anywhere, and has no memory behind its end.
-func TestReadEvents_Cut(t *testing.T) {
-	body := events(1, 2, 2, 2, false)
+// A Kafka record can end anywhere. The slice has no spare capacity, so a read beyond its end would panic.
+func TestReadEvents_RejectsTruncatedBody(t *testing.T) {
+	body := eventsBody(1, 2, 2, 2, false)
 	for n := range body {
 		if _, err := ReadEvents(body[:n:n], nil); err == nil {
-			t.Errorf("taken: %s", body[:n])
+			t.Errorf("got no error, want one for %s", body[:n])
 		}
 	}
 }
 
 func FuzzReadEvents(f *testing.F) {
-	f.Add(events(1, 4, 2, 2, false))
-	f.Add(events(2, 2, 1, 0, true))
-	for _, change := range oddities {
-		f.Add(bytes.Replace(events(1, 2, 1, 2, false), []byte(change[0]), []byte(change[1]), 1))
+	f.Add(eventsBody(1, 4, 2, 2, false))
+	f.Add(eventsBody(2, 2, 1, 0, true))
+	for _, change := range bodyMutations {
+		f.Add(bytes.Replace(eventsBody(1, 2, 1, 2, false), []byte(change[0]), []byte(change[1]), 1))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
-		same(t, body)
+		checkScannerMatchesDecoder(t, body)
 		batches, err := ReadEvents(body, nil)
 		if err != nil && batches != nil {
-			t.Error("both batches and an error")
+			t.Error("got batches and an error, want only one of them")
 		}
 	})
 }
@@ -184,8 +186,8 @@ func FuzzReadEvents(f *testing.F) {
 func BenchmarkReadEvents(b *testing.B) {
 	for _, ranks := range []int{1, 8} {
 		for _, ids := range []int{0, 256} {
-			body := events(1, 4096, ranks, ids, false)
-			for name, wanted := range map[string]func([]byte) bool{
+			body := eventsBody(1, 4096, ranks, ids, false)
+			for name, wantTokens := range map[string]func([]byte) bool{
 				"": nil, ",wanted": func([]byte) bool { return true },
 			} {
 				if ids == 0 && name != "" {
@@ -197,7 +199,7 @@ func BenchmarkReadEvents(b *testing.B) {
 					b.Run(fmt.Sprintf("%s/ranks=%d/ids=%d%s", how, ranks, ids, name), func(b *testing.B) {
 						b.ReportAllocs()
 						for b.Loop() {
-							if _, err := read(body, wanted); err != nil {
+							if _, err := read(body, wantTokens); err != nil {
 								b.Fatal(err)
 							}
 						}
