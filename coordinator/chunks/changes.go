@@ -22,7 +22,7 @@ type step struct {
 func (t *Table) each(families []Family, runs []Run, create bool, do func(*rows.Chunk, *step)) {
 	n := 0
 	flush := func() {
-		t.rows.ReadAhead(t.batch[:n])
+		t.rows.Prefetch(t.batch[:n])
 		for i := range t.batch[:n] {
 			do(&t.batch[i], &t.steps[i])
 		}
@@ -80,7 +80,7 @@ func (t *Table) Store(h Holder, families []Family, runs []Run) {
 		n := t.change(c)
 		if n == 0 {
 			n = t.newRow(c, s.hash)
-			t.rows.Place(n, c.Sum)
+			t.rows.Index(n, c.Sum)
 		}
 		r := t.rows.At(n)
 		t.use(r)
@@ -91,7 +91,7 @@ func (t *Table) Store(h Holder, families []Family, runs []Run) {
 		}
 		if h.Tier == L2 {
 			t.clock++
-			r.SetUsed(t.clock)
+			r.SetLastUsed(t.clock)
 		}
 	})
 	t.touch(families, runs)
@@ -128,7 +128,7 @@ func (t *Table) putKept(r *rows.Row, sum uint64, holder uint32, ranks uint16) {
 func (t *Table) put(r *rows.Row, sum uint64, x rows.Record) {
 	before := uint16(0)
 	for i, old := range t.rows.Records(r) {
-		if old.Alike(x) {
+		if old.SameHolderAndSize(x) {
 			before = old.Ranks()
 			t.rows.Records(r)[i] |= x
 			break
@@ -158,12 +158,12 @@ func (t *Table) take(r *rows.Row, sum uint64, place uint32, ranks uint16, but ro
 	records := t.rows.Records(r)
 	for i := len(records) - 1; i >= 0; i-- { // from the end, since the last record fills gaps
 		x := records[i]
-		if x.Ranks()&ranks == 0 || t.marks[x.Holder()].place != place || x.Alike(but) {
+		if x.Ranks()&ranks == 0 || t.marks[x.Holder()].place != place || x.SameHolderAndSize(but) {
 			continue
 		}
 		rest := x.Ranks() &^ ranks
 		t.account(r.Family, sum, x, x.Ranks(), rest)
-		if records[i] = x.With(rest); rest == 0 {
+		if records[i] = x.WithRanks(rest); rest == 0 {
 			t.discard(r, i)
 			records = t.rows.Records(r)
 		}
@@ -218,7 +218,7 @@ func (t *Table) Access(tier Tier, families []Family, runs []Run) {
 		}
 		if t.use(r); tier == L2 {
 			t.clock++
-			r.SetUsed(t.clock)
+			r.SetLastUsed(t.clock)
 		}
 	})
 }

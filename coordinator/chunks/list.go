@@ -114,8 +114,9 @@ func (t *Table) Oldest(salts map[string]bool, wanted func() bool) iter.Seq[Entry
 				x.oldest = smallest[aged]{n: max(n/len(salts), 16), compare: aged.compare}
 			}
 			t.scan(func(h *Holder) bool { return h.Tier == L2 }, func(n uint32, r *rows.Row, _ uint16) {
-				if x := tenants[t.families.all[r.Family].key.Salt]; x != nil && r.Used() >= x.from && r.Used() <= now {
-					x.oldest.add(aged{r.Used(), n})
+				x := tenants[t.families.all[r.Family].key.Salt]
+				if x != nil && r.LastUsed() >= x.from && r.LastUsed() <= now {
+					x.oldest.add(aged{r.LastUsed(), n})
 				}
 			}, wanted)
 			if !wanted() {
@@ -155,7 +156,7 @@ func (t *Table) aged(n uint32, used uint64, salt string) (all []Entry) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	r := t.rows.At(n)
-	if r.Family == 0 || r.Used() != used || t.families.all[r.Family].key.Salt != salt {
+	if r.Family == 0 || r.LastUsed() != used || t.families.all[r.Family].key.Salt != salt {
 		return nil
 	}
 	f := t.families.all[r.Family].key

@@ -14,7 +14,7 @@ type Loader struct {
 	families, holders []uint32 // their numbers in the table, by those in the pages
 	lastSize          int64
 	size              uint32 // its number
-	slots             rows.Slots
+	slots             rows.PendingIndex
 }
 
 // NewLoader returns a loader of a new table.
@@ -23,8 +23,8 @@ func NewLoader(o Options) *Loader { return &Loader{table: New(o)} }
 // Table returns the table, after the last page. Only if its Digest is the snapshot's, each row has
 // come, and has come once. A second call returns the same.
 func (l *Loader) Table() *Table {
-	l.table.rows.PlaceAll(&l.slots)
-	l.slots = rows.Slots{}
+	l.table.rows.IndexAll(&l.slots)
+	l.slots = rows.PendingIndex{}
 	l.table.freeIdle()
 	return l.table
 }
@@ -103,7 +103,7 @@ func (l *Loader) row(x Row, rest *Page) error {
 		return fmt.Errorf("ranks %x, counted %x, of %+v", ranks, x.Counted, f.key)
 	}
 	rest.Held = rest.Held[x.Held:]
-	r.SetUsed(x.Used)
+	r.SetLastUsed(x.Used)
 	r.SetMinute(x.Minute)
 	if counted > 0 {
 		r.Accesses = uint32(min(slices.Max(rest.Accesses[:counted]), 1<<32-1))

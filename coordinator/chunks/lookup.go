@@ -74,7 +74,7 @@ func (t *Table) rowsOf(f Family, hashes []byte, into []*rows.Row) []*rows.Row {
 			name(&group[n], hashes[:f.Width], number, seed)
 			hashes = hashes[f.Width:]
 		}
-		t.rows.ReadAhead(group[:n])
+		t.rows.Prefetch(group[:n])
 		for i := range n {
 			var r *rows.Row
 			if at := t.rows.Find(&group[i]); at != 0 {
@@ -213,7 +213,7 @@ func (t *Table) Used(k Key) uint64 {
 	defer t.mu.RUnlock()
 	family, _ := k.Family()
 	if r := t.rowOf(family, k.Hash); r != nil {
-		return r.Used()
+		return r.LastUsed()
 	}
 	return 0
 }

@@ -139,7 +139,7 @@ func (s *Snapshot) read(p *Page) (more bool) {
 }
 
 func (s *Snapshot) add(p *Page, r *aside) {
-	t, x, ranks, records := s.table, Row{Used: r.Used(), Minute: r.Minute()}, uint16(0), r.list
+	t, x, ranks, records := s.table, Row{Used: r.LastUsed(), Minute: r.Minute()}, uint16(0), r.list
 	if records == nil {
 		records = s.table.rows.Records(&r.Row)
 	}

@@ -134,7 +134,7 @@ func (t *Table) change(c *rows.Chunk) uint32 {
 
 // newRow returns a row to which no slot leads yet.
 func (t *Table) newRow(c *rows.Chunk, hash []byte) uint32 {
-	n := t.rows.Take()
+	n := t.rows.Alloc()
 	t.save(n) // as the free row that it was
 	*t.rows.At(n) = rows.Row{Hash: c.Hash, Family: c.Family}
 	t.families.all[c.Family].users++

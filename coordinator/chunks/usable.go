@@ -223,7 +223,7 @@ func (l *look) chunks(t *Table, hashes []byte, each func() bool) {
 // likeLast reports whether a chunk has the holders of the one before, as nearly all of a prompt do.
 func (l *look) likeLast(i, n int) bool {
 	for ; i < len(l.rows); i += n {
-		if a, b := l.rows[i-1], l.rows[i]; a == nil || b == nil || !a.Like(b) {
+		if a, b := l.rows[i-1], l.rows[i]; a == nil || b == nil || !a.SameInlineRecords(b) {
 			return false
 		}
 	}

@@ -147,7 +147,7 @@ func (t *Table) appraise(scope Scope, do func(a *appraisal, n uint32, r *rows.Ro
 		if t.age(r, scope.NowMinute) > scope.WindowMinutes {
 			return
 		}
-		if !r.Like(&a.last) { // Chunks that were stored together have the same holders.
+		if !r.SameInlineRecords(&a.last) { // Chunks that were stored together have the same holders.
 			a.last = *r
 			a.collectOwners(t.rows.Records(r))
 			a.computeShares()

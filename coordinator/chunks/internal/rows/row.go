@@ -2,11 +2,11 @@ package rows
 
 import "encoding/binary"
 
-// Hash is a chunk's hash as rows keep it: big-endian, so that the words compare like the bytes, with
-// zeros behind a short one.
+// Hash is a chunk hash of up to 32 bytes, padded with zeros. The words are big-endian, so they sort in the same
+// order as the bytes.
 type Hash [4]uint64
 
-// NewHash returns the words of up to 32 bytes.
+// NewHash converts a hash of up to 32 bytes to a Hash.
 func NewHash(hash []byte) Hash {
 	if len(hash) != 32 {
 		var padded [32]byte
@@ -17,7 +17,7 @@ func NewHash(hash []byte) Hash {
 	return Hash{be.Uint64(hash), be.Uint64(hash[8:]), be.Uint64(hash[16:]), be.Uint64(hash[24:])}
 }
 
-// Append appends all 32 bytes.
+// Append appends the hash to dst as 32 bytes, including any padding.
 func (h *Hash) Append(dst []byte) []byte {
 	for _, x := range h {
 		dst = binary.BigEndian.AppendUint64(dst, x)
@@ -25,73 +25,80 @@ func (h *Hash) Append(dst []byte) []byte {
 	return dst
 }
 
-// Row is what is known of a chunk of one family: one cache line. Free rows have family 0.
+// Row is the state of one chunk in one key family. A Row is 64 bytes, the size of a cache line.
 type Row struct {
-	Hash     Hash
-	Family   uint32
-	Accesses uint32
-	state    uint64    // {used 48 | minute 14 | form 2}: the form is the number of records, or listed
-	records  [2]Record // or, if listed: the block that has them, and how many there are
+	Hash     Hash   // in a free row, Hash[0] is the number of the next free row
+	Family   uint32 // family ID; 0 in a free row
+	Accesses uint32 // access count of the chunk
+	// state packs, from the high bits to the low bits: LastUsed (48 bits), Minute (14) and inlineCount (2).
+	state uint64
+	// records holds up to two records. In an overflowed row, records[0] is a block ID and records[1] is the number
+	// of records in that block.
+	records [2]Record
 }
 
-const listed = 3
+// overflowed is the inline count of a row whose records are in a block, because there are more than two.
+const overflowed = 3
 
-func (r *Row) form() uint64 { return r.state & 3 }
+// inlineCount returns the number of records stored in the row itself, 0 to 2, or overflowed.
+func (r *Row) inlineCount() uint64 { return r.state & 3 }
 
-func (r *Row) setForm(form uint64) { r.state = r.state&^3 | form }
+func (r *Row) setInlineCount(count uint64) { r.state = r.state&^3 | count }
 
-// MaxMinute is the greatest that a row can have.
+// MaxMinute is the largest value that Row.SetMinute can store.
 const MaxMinute = 1<<14 - 1
 
-// Minute returns what SetMinute has set, or 0.
+// Minute returns the wall-clock minute of the chunk's last use, as a cyclic value from 1 to MaxMinute, or 0 if unknown.
 func (r *Row) Minute() uint16 { return uint16(r.state) >> 2 }
 
-// SetMinute sets it.
+// SetMinute sets the value that Minute returns.
 func (r *Row) SetMinute(minute uint16) {
-	if r.Minute() != minute { // a row that is only read stays clean in the cache
+	if r.Minute() != minute { // Avoid dirtying the cache line if nothing changes.
 		r.state = r.state&^0xfffc | uint64(minute)<<2
 	}
 }
 
-// Used returns a time of less than 1<<48.
-func (r *Row) Used() uint64 { return r.state >> 16 }
+// LastUsed returns the table's logical LRU clock at the time when the chunk was last stored in or read from L2.
+func (r *Row) LastUsed() uint64 { return r.state >> 16 }
 
-// SetUsed sets it.
-func (r *Row) SetUsed(at uint64) { r.state = r.state&0xffff | at<<16 }
+// SetLastUsed sets the value that LastUsed returns. clock must be less than 1<<48.
+func (r *Row) SetLastUsed(clock uint64) { r.state = r.state&0xffff | clock<<16 }
 
 // Empty reports whether a row has no records.
-func (r *Row) Empty() bool { return r.form() == 0 }
+func (r *Row) Empty() bool { return r.inlineCount() == 0 }
 
-// Like reports whether two rows have the same few records. If it says no, they may have them, too.
-func (r *Row) Like(other *Row) bool {
-	return r.records == other.records && r.form() == other.form() && r.form() != listed
+// SameInlineRecords is a fast, conservative comparison of two rows' records. If the result is true, the records are
+// equal. The result can be false for equal records, and always is for rows with more than two.
+func (r *Row) SameInlineRecords(other *Row) bool {
+	return r.records == other.records && r.inlineCount() == other.inlineCount() && r.inlineCount() != overflowed
 }
 
-// Record is what one holder keeps of a chunk: {holder 22 | size 26 | ranks 16}, two of them numbers.
+// Record states that one holder stores some ranks of a chunk, all of the same size. From the high bits to the low
+// bits, a record packs a holder ID (22 bits), a size ID (26 bits) and a rank mask (16 bits).
 type Record uint64
 
-// These numbers, and greater ones, have no place in a record.
+// Exclusive upper bounds of the holder ID and the size ID in a Record.
 const (
 	MaxHolders = 1 << 22
 	MaxSizes   = 1 << 26
 )
 
-// NewRecord returns a record.
+// NewRecord packs a holder ID, a size ID and a rank mask into a Record.
 func NewRecord(holder, size uint32, ranks uint16) Record {
 	return Record(holder)<<42 | Record(size)<<16 | Record(ranks)
 }
 
-// Holder returns its number.
+// Holder returns the record's holder ID.
 func (r Record) Holder() uint32 { return uint32(r >> 42) }
 
-// Size returns its number.
+// Size returns the record's size ID, which the chunk table maps to a size in bytes.
 func (r Record) Size() uint32 { return uint32(r>>16) & (MaxSizes - 1) }
 
-// Ranks returns them as bits.
+// Ranks returns the bit mask of the ranks that the holder stores.
 func (r Record) Ranks() uint16 { return uint16(r) }
 
-// With returns a record with other ranks.
-func (r Record) With(ranks uint16) Record { return r&^0xffff | Record(ranks) }
+// WithRanks returns a copy of the record with the given rank mask.
+func (r Record) WithRanks(ranks uint16) Record { return r&^0xffff | Record(ranks) }
 
-// Alike reports whether two records differ in their ranks only.
-func (r Record) Alike(other Record) bool { return r>>16 == other>>16 }
+// SameHolderAndSize reports whether two records are equal except for their rank masks.
+func (r Record) SameHolderAndSize(other Record) bool { return r>>16 == other>>16 }

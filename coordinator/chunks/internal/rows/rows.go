@@ -2,116 +2,122 @@ package rows
 
 import "unsafe"
 
-// Memory is where large tables are. It may return nil; then they are in Go's heap.
+// Memory allocates memory outside the Go heap. Alloc returns zeroed memory, or nil to make the caller use the Go heap.
 type Memory interface {
 	Alloc(size int) []byte
 	Free(mem []byte)
 }
 
-// allocate returns n zero values without pointers, and their memory if it is outside of Go's heap.
-func allocate[T any](n int, from Memory) ([]T, []byte) {
-	if from != nil {
-		if mem := from.Alloc(n * int(unsafe.Sizeof(*new(T)))); mem != nil {
+// allocate returns n zero values of a type that must not contain pointers. If the values are outside the Go heap,
+// offHeap is the allocation to pass to Memory.Free; otherwise offHeap is nil.
+func allocate[T any](n int, memory Memory) (values []T, offHeap []byte) {
+	if memory != nil {
+		if mem := memory.Alloc(n * int(unsafe.Sizeof(*new(T)))); mem != nil {
 			return unsafe.Slice((*T)(unsafe.Pointer(unsafe.SliceData(mem))), n), mem
 		}
 	}
 	return make([]T, n), nil
 }
 
-// Rows are numbered from 1, and never move. Create them with New.
+// Rows is a slab allocator of rows, with a hash index by chunk. Rows are numbered from 1 and never move in memory.
+// Create a Rows with New.
 type Rows struct {
 	memory   Memory
-	segments []*[segmentRows]Row
-	next     uint32 // the first that was never used
-	free     uint32 // a free row, whose hash begins with the next one
-	used     int
-	lists    blocks
-	shards   [shards]shard
+	segments []*[rowsPerSegment]Row
+	end      uint32           // lowest row number that has never been allocated
+	freeList uint32           // number of the first free row, or 0
+	inUse    int              // number of allocated rows
+	overflow blockAllocator   // records of the rows that have more than two
+	shards   [numShards]shard // the hash index
 }
 
-// segmentRows makes segments of 64 KiB, which fit into the gaps that tables of slots leave when
-// they grow.
-const segmentRows = 1 << 10
+// rowsPerSegment gives segments of 64 KiB, which are small enough to reuse the memory that growing shards release.
+const rowsPerSegment = 1 << 10
 
-// New returns no rows. memory is for large tables; nil means Go's heap.
-func New(memory Memory) *Rows { return &Rows{memory: memory, next: 1, lists: blocks{memory: memory}} }
+// New returns an empty set of rows. If memory is nil, all allocations use the Go heap.
+func New(memory Memory) *Rows {
+	return &Rows{memory: memory, end: 1, overflow: blockAllocator{memory: memory}}
+}
 
-// At returns a row.
-func (x *Rows) At(n uint32) *Row { return &x.segments[n/segmentRows][n%segmentRows] }
+// At returns the row with number n. The pointer remains valid, because rows never move.
+func (x *Rows) At(n uint32) *Row { return &x.segments[n/rowsPerSegment][n%rowsPerSegment] }
 
-// End returns the first number that no row has had.
-func (x *Rows) End() uint32 { return x.next }
+// End returns the exclusive upper bound of all row numbers allocated so far. Rows below the bound may be free.
+func (x *Rows) End() uint32 { return x.end }
 
-// Len returns how many rows are not free.
-func (x *Rows) Len() int { return x.used }
+// Len returns the number of rows in use.
+func (x *Rows) Len() int { return x.inUse }
 
-// Bytes returns how much memory the rows take, with all that leads to them.
+// Bytes returns the memory used by the rows, their overflow records and the hash index.
 func (x *Rows) Bytes() int64 {
-	n := len(x.segments)*segmentRows*int(unsafe.Sizeof(Row{})) + x.lists.words*8
+	n := len(x.segments)*rowsPerSegment*int(unsafe.Sizeof(Row{})) + x.overflow.totalRecords*8
 	for i := range x.shards {
 		n += len(x.shards[i].slots) * 8
 	}
 	return int64(n)
 }
 
-// Take returns a free row, which is not changed. Until it has a slot, nobody finds it.
-func (x *Rows) Take() uint32 {
-	x.used++
-	if n := x.free; n != 0 {
-		x.free = uint32(x.At(n).Hash[0])
+// Alloc allocates a row and returns its number. The caller must initialize the row, and add it to the hash index
+// with Index or IndexAll.
+func (x *Rows) Alloc() uint32 {
+	x.inUse++
+	if n := x.freeList; n != 0 {
+		x.freeList = uint32(x.At(n).Hash[0])
 		return n
 	}
-	if int(x.next/segmentRows) == len(x.segments) {
-		segment, _ := allocate[Row](segmentRows, x.memory)
-		x.segments = append(x.segments, (*[segmentRows]Row)(segment))
+	if int(x.end/rowsPerSegment) == len(x.segments) {
+		segment, _ := allocate[Row](rowsPerSegment, x.memory)
+		x.segments = append(x.segments, (*[rowsPerSegment]Row)(segment))
 	}
-	x.next++
-	if x.next == 0 {
+	x.end++
+	if x.end == 0 {
 		panic("bug: more than 4 billion chunks")
 	}
-	return x.next - 1
+	return x.end - 1
 }
 
-// Place gives a row its slot.
-func (x *Rows) Place(n uint32, sum uint64) {
+// Index adds row n to the hash index, so that Find returns it. sum is the Chunk.Sum of the row's chunk.
+func (x *Rows) Index(n uint32, sum uint64) {
 	x.shards[shardOf(sum)].insert(int(shardOf(sum)), tagOf(sum), n, x.memory)
 }
 
-// Free frees a row without records.
+// Free removes row n from the hash index and releases it for reuse. The row must have no records. sum is the value
+// that was passed to Index.
 func (x *Rows) Free(n uint32, sum uint64) {
 	x.shards[shardOf(sum)].remove(tagOf(sum), n, x.memory)
-	x.used--
-	*x.At(n) = Row{Hash: Hash{uint64(x.free)}}
-	x.free = n
+	x.inUse--
+	*x.At(n) = Row{Hash: Hash{uint64(x.freeList)}}
+	x.freeList = n
 }
 
-// Chunk is what a row is found by.
+// Chunk is the lookup key of a row.
 type Chunk struct {
 	Hash   Hash
-	Family uint32
-	Sum    uint64 // of both
+	Family uint32 // family ID
+	Sum    uint64 // hash of the chunk hash and the family, which selects the shard and the slot
 }
 
-// ReadAhead reads where the search for some chunks will begin, so that the waits for memory overlap.
+// Prefetch loads the home slots of the chunks into the CPU cache, so that the cache misses of the following Find
+// calls overlap. The result is meaningless; it only keeps the compiler from removing the loads.
 //
 //go:noinline
-func (x *Rows) ReadAhead(chunks []Chunk) (touched uint64) {
+func (x *Rows) Prefetch(chunks []Chunk) (touched uint64) {
 	for i := range chunks {
 		if s := &x.shards[shardOf(chunks[i].Sum)]; len(s.slots) > 0 {
-			touched += s.slots[s.home(tagOf(chunks[i].Sum))]
+			touched += s.slots[s.homeSlot(tagOf(chunks[i].Sum))]
 		}
 	}
-	return touched // else the compiler would leave the reads out
+	return touched
 }
 
-// Find returns a chunk's row, or 0.
+// Find returns the number of the chunk's row, or 0 if there is none.
 func (x *Rows) Find(c *Chunk) uint32 {
 	s := &x.shards[shardOf(c.Sum)]
 	if len(s.slots) == 0 {
 		return 0
 	}
 	tag := tagOf(c.Sum)
-	for i := s.home(tag); s.slots[i] != 0; i = s.next(i) {
+	for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
 		if s.slots[i]>>32 == tag {
 			n := uint32(s.slots[i])
 			if r := x.At(n); r.Hash == c.Hash && r.Family == c.Family {
@@ -122,21 +128,21 @@ func (x *Rows) Find(c *Chunk) uint32 {
 	return 0
 }
 
-// Slots are those of new rows. They get their places at the end, shard by shard: that is much faster
-// than tables that grow.
-type Slots [shards][]uint64
+// PendingIndex collects the hash index slots of new rows, by shard, while a snapshot is loaded. Building each shard
+// once with IndexAll is much faster than growing it row by row.
+type PendingIndex [numShards][]uint64
 
-// Add notes a row that has no slot.
-func (s *Slots) Add(n uint32, sum uint64) {
-	shard := &s[shardOf(sum)]
+// Add queues row n for indexing. sum is the Chunk.Sum of the row's chunk.
+func (p *PendingIndex) Add(n uint32, sum uint64) {
+	shard := &p[shardOf(sum)]
 	*shard = append(*shard, tagOf(sum)<<32|uint64(n))
 }
 
-// PlaceAll gives all rows their slots. There must be no others.
-func (x *Rows) PlaceAll(slots *Slots) {
-	for i, all := range slots {
-		if len(all) > 0 {
-			x.shards[i].fill(i, all, x.memory)
+// IndexAll builds the hash index from the queued rows. The index must be empty.
+func (x *Rows) IndexAll(pending *PendingIndex) {
+	for i, slots := range pending {
+		if len(slots) > 0 {
+			x.shards[i].bulkLoad(i, slots, x.memory)
 		}
 	}
 }

@@ -1,32 +1,38 @@
 package rows
 
 const (
-	shards   = 256
-	minSlots = 8
+	numShards = 256
+	minSlots  = 8
 )
 
-// shard leads from the sums of its chunks to their rows: a table with open addressing and linear
-// probing. A slot is {tag 32, row 32}, and 0 if free. The tag is a part of the sum, and says
-// where the slot would be best, so rows are not read when slots move.
+// shard is one part of the hash index: an open-addressing table with linear probing, from Chunk.Sum to row number.
 type shard struct {
-	slots  []uint64
-	used   int
-	memory []byte // that of the slots, if outside of Go's heap
+	// Each slot packs a tag (high 32 bits) and a row number (low 32 bits), or is 0 if free. The tag determines the
+	// home slot, so slots can be moved without reading their rows.
+	slots   []uint64
+	used    int    // number of occupied slots
+	offHeap []byte // the allocation behind slots, if it is outside the Go heap
 }
 
+// shardOf returns the shard index of a Chunk.Sum: its top 8 bits.
 func shardOf(sum uint64) uint64 { return sum >> 56 }
-func tagOf(sum uint64) uint64   { return sum >> 24 & 0xffffffff }
 
-// home is where the probe for a tag begins.
-func (s *shard) home(tag uint64) int { return int(tag * uint64(len(s.slots)) >> 32) }
+// tagOf returns the tag of a Chunk.Sum: the 32 bits below the shard index.
+func tagOf(sum uint64) uint64 { return sum >> 24 & 0xffffffff }
 
-func (s *shard) next(i int) int {
-	if i++; i == len(s.slots) {
+// homeSlot returns the index at which linear probing for a tag starts.
+func (s *shard) homeSlot(tag uint64) int { return int(tag * uint64(len(s.slots)) >> 32) }
+
+// nextSlot returns the index after i, wrapping around at the end of the table.
+func (s *shard) nextSlot(i int) int {
+	i++
+	if i == len(s.slots) {
 		return 0
 	}
 	return i
 }
 
+// distance returns the number of probe steps from one slot index to another.
 func (s *shard) distance(from, to int) int {
 	if to < from {
 		return to - from + len(s.slots)
@@ -34,62 +40,68 @@ func (s *shard) distance(from, to int) int {
 	return to - from
 }
 
-// insert adds a row that has no slot yet. Each shard grows at another size, so that they do not
-// all do it in one batch.
-func (s *shard) insert(number int, tag uint64, row uint32, memory Memory) {
+// insert adds a row that is not in the shard yet, and first grows the table if it is 80% full.
+func (s *shard) insert(shardIndex int, tag uint64, row uint32, memory Memory) {
 	if s.used >= len(s.slots)-len(s.slots)/5 {
-		s.resize(slotsFor(s.used, number), memory)
+		s.resize(capacityFor(s.used, shardIndex), memory)
 	}
-	s.place(tag<<32 | uint64(row))
+	s.putSlot(tag<<32 | uint64(row))
 	s.used++
 }
 
-// fill makes the table of an empty shard with all slots at once, in no order.
-func (s *shard) fill(number int, slots []uint64, memory Memory) {
-	s.resize(slotsFor(len(slots), number), memory)
+// bulkLoad sizes an empty shard for the given slot values and inserts all of them.
+func (s *shard) bulkLoad(shardIndex int, slots []uint64, memory Memory) {
+	s.resize(capacityFor(len(slots), shardIndex), memory)
 	for _, slot := range slots {
-		s.place(slot)
+		s.putSlot(slot)
 	}
 	s.used = len(slots)
 }
 
-// slotsFor is the size of a new table: 59 to 67 % full.
-func slotsFor(used, number int) int { return used + used*(50+number*20/shards)/100 + 1 }
+// capacityFor returns the number of slots for a table with the given number of used slots. The load factor varies
+// from 67% to 59% with shardIndex, so that the shards do not all grow during the same batch.
+func capacityFor(used, shardIndex int) int { return used + used*(50+shardIndex*20/numShards)/100 + 1 }
 
-func (s *shard) place(slot uint64) {
-	i := s.home(slot >> 32)
+// putSlot stores a slot value at the first free position from its home slot. The table must have a free slot.
+func (s *shard) putSlot(slot uint64) {
+	i := s.homeSlot(slot >> 32)
 	for s.slots[i] != 0 {
-		i = s.next(i)
+		i = s.nextSlot(i)
 	}
 	s.slots[i] = slot
 }
 
-// remove frees a row's slot and closes the gap: later slots whose probe passes it move up.
+// remove deletes a row's slot by backward shifting, which needs no tombstones, and shrinks the table if it is less
+// than a sixth full. The row must be in the shard.
 func (s *shard) remove(tag uint64, row uint32, memory Memory) {
-	gap := s.home(tag)
+	gap := s.homeSlot(tag)
 	for uint32(s.slots[gap]) != row {
-		gap = s.next(gap)
+		gap = s.nextSlot(gap)
 	}
-	for i := s.next(gap); s.slots[i] != 0; i = s.next(i) {
-		if s.distance(s.home(s.slots[i]>>32), i) >= s.distance(gap, i) {
-			s.slots[gap], gap = s.slots[i], i
+	for i := s.nextSlot(gap); s.slots[i] != 0; i = s.nextSlot(i) {
+		if s.distance(s.homeSlot(s.slots[i]>>32), i) >= s.distance(gap, i) {
+			s.slots[gap] = s.slots[i]
+			gap = i
 		}
 	}
 	s.slots[gap] = 0
-	if s.used--; s.used < len(s.slots)/6 && len(s.slots) > minSlots {
+	s.used--
+	if s.used < len(s.slots)/6 && len(s.slots) > minSlots {
 		s.resize(s.used*2, memory)
 	}
 }
 
+// resize rehashes the shard into a new table with the given number of slots, or minSlots if that is more.
 func (s *shard) resize(slots int, memory Memory) {
-	old, mem := s.slots, s.memory
-	s.slots, s.memory = allocate[uint64](max(slots, minSlots), memory)
+	old := s.slots
+	oldOffHeap := s.offHeap
+	s.slots, s.offHeap = allocate[uint64](max(slots, minSlots), memory)
 	for _, slot := range old {
 		if slot != 0 {
-			s.place(slot)
+			s.putSlot(slot)
 		}
 	}
-	if mem != nil {
-		memory.Free(mem)
+	if oldOffHeap != nil {
+		memory.Free(oldOffHeap)
 	}
 }

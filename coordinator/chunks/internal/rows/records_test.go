@@ -6,15 +6,13 @@ import (
 	"testing"
 )
 
-// TestLists_Long keeps the records of rows beside a list of them, up to some that are
-// larger than a segment.
-func TestLists_Long(t *testing.T) {
+func TestRecords_MatchModelFromInlineToLargerThanSegment(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
-	b := New(nil)
+	table := New(nil)
 	rows, want := make([]Row, 3), make([][]Record, 3)
-	for i, most := range []int{5, 300, 40_000} {
-		for n := 0; n < most; n++ {
-			b.Add(&rows[i], Record(n))
+	for i, count := range []int{5, 300, 40_000} {
+		for n := 0; n < count; n++ {
+			table.Add(&rows[i], Record(n))
 			want[i] = append(want[i], Record(n))
 		}
 	}
@@ -22,14 +20,15 @@ func TestLists_Long(t *testing.T) {
 		i := r.IntN(3)
 		for range min(len(want[i]), 1+r.IntN(1+len(want[i])/2)) {
 			at := r.IntN(len(want[i]))
-			b.Remove(&rows[i], at)
+			table.Remove(&rows[i], at)
 			last := len(want[i]) - 1
 			want[i][at] = want[i][last]
 			want[i] = want[i][:last]
 		}
 		for i := range rows {
-			if !slices.Equal(b.Records(&rows[i]), want[i]) {
-				t.Fatalf("row %d: %d records, want %d", i, len(b.Records(&rows[i])), len(want[i]))
+			if !slices.Equal(table.Records(&rows[i]), want[i]) {
+				t.Fatalf("row %d: got %d records that differ from the model, want its %d",
+					i, len(table.Records(&rows[i])), len(want[i]))
 			}
 		}
 	}
