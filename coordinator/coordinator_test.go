@@ -471,15 +471,15 @@ func everything(r *replica) string {
 		d.Healing(), d.Quotas(), pins, generation, size, keys})
 }
 
-// A second time changes nothing, and has the same result, unless that says what was there.
-func TestPlane_EntriesMayBeRepeated(t *testing.T) {
+// A duplicate also has the same result, unless the result reports the previous state.
+func TestPlane_EntriesAreIdempotent(t *testing.T) {
 	r := newReplica()
 	for _, s := range samples {
 		first := r.apply(s.entry)
 		before := r.digest()
 		again := r.apply(s.entry)
 		if s.name != "events" && s.name != "quota" && !reflect.DeepEqual(again, first) || r.digest() != before {
-			t.Errorf("%s: %v, then %v", s.name, first, again)
+			t.Errorf("%s: got result %v, then %v, want the same result and digest", s.name, first, again)
 		}
 		if !fsm.Repeatable(s.entry) {
 			t.Errorf("%s cannot be forwarded", s.name)
@@ -487,8 +487,7 @@ func TestPlane_EntriesMayBeRepeated(t *testing.T) {
 	}
 }
 
-// What comes from a source whose position cannot be kept is refused as a whole, and counted.
-func TestPlane_ManyPositions(t *testing.T) {
+func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 	r := newReplica()
 	positions := make([]directory.Position, directory.MaxPositions)
 	for i := range positions {
@@ -504,11 +503,11 @@ func TestPlane_ManyPositions(t *testing.T) {
 			r.apply(EncodeEvents(0, batches, directory.Position{Source: c.source, Next: 2})))
 		if err != nil || !slices.Equal(verdicts, []directory.Verdict{c.want, c.want}) ||
 			(r.plane.Directory.Position(c.source) == 2) != (c.want == directory.Applied) {
-			t.Errorf("%s: %v, %v", c.source, verdicts, err)
+			t.Errorf("source %s: got verdicts %v and error %v, want %v", c.source, verdicts, err, c.want)
 		}
 	}
 	if n := r.plane.Directory.Counts(); n.Applied != 2 || n.Refused != 2 {
-		t.Errorf("%+v", n)
+		t.Errorf("got counts %+v, want 2 applied and 2 refused", n)
 	}
 }
 
@@ -528,7 +527,7 @@ func TestPlane_CostsNothingUnused(t *testing.T) {
 	}
 	err := without.Restore(io.NopCloser(bytes.NewReader(used.snapshot(t))))
 	if err == nil || !strings.Contains(err.Error(), "does not know plane 1: use a newer build") {
-		t.Errorf("a build without the plane: %v", err)
+		t.Errorf("a build without the plane: got error %v, want one that asks for a newer build", err)
 	}
 }
 
@@ -565,7 +564,7 @@ func TestPlane_NotBelowItsLevel(t *testing.T) {
 		"of 1025 bytes, limit 1024": EncodeDeregister(strings.Repeat("x", 1025), 0, 0),
 	} {
 		if err := r.Check(entry); err == nil || !strings.Contains(err.Error(), text) {
-			t.Errorf("%v, want %q", err, text)
+			t.Errorf("got error %v, want %q", err, text)
 		}
 	}
 }

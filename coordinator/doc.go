@@ -1,17 +1,19 @@
-// Package coordinator makes the state of LMCache's MP coordinator a part of the replicated
-// state: the plane's log entries, and its section of a snapshot.
+// Package coordinator defines the Raft log entries and the snapshot section for the state of MP servers. The state
+// itself is a directory.Directory. Plane connects it to the state machine in package fsm.
 //
 // Usage:
 //
 //	dir := &directory.Directory{}
 //	state := fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: dir}}})
 //	applied, err := node.Submit(ctx, coordinator.EncodeRegister(r, 0))
-//	was, err := coordinator.DecodeRegistered(applied.Result)
+//	registered, err := coordinator.DecodeRegistered(applied.Result)
 //	applied, err = node.Submit(ctx, coordinator.EncodeEvents(generation, batches))
 //	verdicts, err := coordinator.DecodeVerdicts(applied.Result)
 //
-// fsm/FORMATS.md, "The coordinator plane", is the normative text for what is written.
+// The files entry_*.go have the log entries, and the files snapshot*.go have the snapshot blocks. A function that takes
+// a *codec.Fields describes a wire format once for both directions: it decodes if the field In is set, and encodes
+// otherwise. fsm/FORMATS.md, "The coordinator plane", specifies the bytes, and docs/glossary.md defines the terms.
 //
-// Callers: internal/app gives the plane to fsm. api, heal, kafka, liveness, lmckpt, outbox and
-// servers, all below this folder, propose entries.
+// Callers: internal/app passes the Plane to fsm. The subpackages api, heal, kafka, liveness, lmckpt, outbox and servers
+// propose entries.
 package coordinator

@@ -5,18 +5,18 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// PartSize is what the runs of a part of a batch may take. It belongs to the formats, like runCost
-// and familySize: a batch that one replica has begun to commit may be repeated at another one, of
-// another build, which must find the same parts.
+// PartSize limits the size of the runs in one part of a batch, in bytes. PartSize, runCost and familySize are part
+// of the format: a retried batch can reach a replica of another build, which must split it into the same parts.
 const PartSize = 220_000
 
+// Upper bounds for the encoded size of a value without its variable-length fields, in bytes.
 const (
-	batchCost   = 80 // of a batch without names, at most
-	runCost     = 24 // of a run without hashes
+	batchCost   = 80
+	runCost     = 24
 	contentCost = 24
 )
 
-// EventsSize returns how much a batch takes in an entry, at most.
+// EventsSize returns an upper bound for the encoded size of a batch, in bytes.
 func EventsSize(b *directory.Batch) int {
 	n := batchCost + len(b.Instance) + len(b.Backend)
 	for _, f := range b.Families {
@@ -31,76 +31,88 @@ func EventsSize(b *directory.Batch) int {
 	return n
 }
 
+// familySize returns an upper bound for the encoded size of a family, in bytes.
 func familySize(f *chunks.Family) int { return 32 + len(f.Model) + len(f.Salt) + len(f.Tags) }
 
+// contentSize returns an upper bound for the encoded size of a chunk's token IDs and parent, in bytes.
 func contentSize(c *directory.Content) int {
 	return contentCost + len(c.Hash) + len(c.Parent) + len(c.Packed) + 4*len(c.Tokens)
 }
 
-// SplitBatch returns the batch in parts of at most about that many bytes; PartSize, if they get
-// into a stream. Its runs alone decide where a part ends, since another replica may lack the
-// contents. So contents for which there is no room follow without a place in the stream.
-func SplitBatch(b directory.Batch, most int) []directory.Batch {
-	if EventsSize(&b) <= most {
+// SplitBatch splits a batch into parts of at most about maxBytes each. maxBytes must be PartSize for a batch that
+// belongs to a server's event stream.
+//
+// Only the runs determine the numbered parts, because another replica may receive the same batch without its token IDs.
+// If the batch is split, its token IDs follow in additional parts that have no sequence number.
+func SplitBatch(b directory.Batch, maxBytes int) []directory.Batch {
+	if EventsSize(&b) <= maxBytes {
 		return []directory.Batch{b}
 	}
-	head := b
-	head.Families, head.Runs, head.Contents = nil, nil, nil
-	parts := splitRuns(head, b.Families, b.Runs, most)
-	head.Seq, head.Part, head.More = 0, 0, false
-	return append(parts, splitContents(head, b.Contents, most)...)
+	header := b
+	header.Families, header.Runs, header.Contents = nil, nil, nil
+	parts := splitRuns(header, b.Families, b.Runs, maxBytes)
+	header.Seq, header.Part, header.More = 0, 0, false
+	return append(parts, splitContents(header, b.Contents, maxBytes)...)
 }
 
-// splitRuns returns parts that are like head. Each has only the families that it needs.
-func splitRuns(head directory.Batch, families []chunks.Family, runs []chunks.Run, room int) (parts []directory.Batch) {
-	part, left := head, room
-	places := map[int]int{} // of the families in the part
-	for _, r := range runs {
-		f := &families[r.Family]
-		for len(r.Hashes) > 0 {
-			place, known := places[r.Family]
-			cost := runCost
-			if !known {
-				cost += familySize(f)
+// splitRuns distributes runs over consecutively numbered copies of header. Each part lists only the families of its own
+// runs.
+func splitRuns(header directory.Batch, families []chunks.Family, runs []chunks.Run, maxBytes int) []directory.Batch {
+	var parts []directory.Batch
+	part, freeBytes := header, maxBytes
+	indexInPart := map[int]int{} // index in families -> index in part.Families
+	for _, run := range runs {
+		family := &families[run.Family]
+		for len(run.Hashes) > 0 {
+			familyIndex, inPart := indexInPart[run.Family]
+			overheadBytes := runCost
+			if !inPart {
+				overheadBytes += familySize(family)
 			}
-			n := min(len(r.Hashes), (left-cost)/f.Width*f.Width)
-			if n <= 0 && len(part.Runs) > 0 {
+			hashBytes := min(len(run.Hashes), (freeBytes-overheadBytes)/family.Width*family.Width)
+			if hashBytes <= 0 && len(part.Runs) > 0 { // The part is full, so start the next one.
 				part.More = true
 				parts = append(parts, part)
-				next := part.Part + 1
-				part, left = head, room
-				part.Part = next
-				clear(places)
+				nextNumber := part.Part + 1
+				part, freeBytes = header, maxBytes
+				part.Part = nextNumber
+				clear(indexInPart)
 				continue
 			}
-			n = max(n, f.Width)
-			if !known {
-				place = len(part.Families)
-				places[r.Family], part.Families = place, append(part.Families, *f)
+			hashBytes = max(hashBytes, family.Width) // An empty part always takes one hash.
+			if !inPart {
+				familyIndex = len(part.Families)
+				indexInPart[run.Family] = familyIndex
+				part.Families = append(part.Families, *family)
 			}
-			one := r
-			one.Family, one.Hashes, r.Hashes = place, r.Hashes[:n:n], r.Hashes[n:]
-			part.Runs = append(part.Runs, one)
-			left -= cost + n
+			piece := run
+			piece.Family = familyIndex
+			piece.Hashes = run.Hashes[:hashBytes:hashBytes]
+			part.Runs = append(part.Runs, piece)
+			run.Hashes = run.Hashes[hashBytes:]
+			freeBytes -= overheadBytes + hashBytes
 		}
 	}
 	return append(parts, part)
 }
 
-// splitContents returns parts that are like head, without what no part has room for.
-func splitContents(head directory.Batch, all []directory.Content, room int) (parts []directory.Batch) {
-	left := 0
-	for _, c := range all {
-		n := contentSize(&c)
-		if n > room {
+// splitContents distributes the token IDs of chunks over copies of header. It drops a chunk that exceeds maxBytes on
+// its own.
+func splitContents(header directory.Batch, contents []directory.Content, maxBytes int) []directory.Batch {
+	var parts []directory.Batch
+	freeBytes := 0
+	for _, content := range contents {
+		size := contentSize(&content)
+		if size > maxBytes {
 			continue
 		}
-		if n > left {
-			parts, left = append(parts, head), room
+		if size > freeBytes {
+			parts = append(parts, header)
+			freeBytes = maxBytes
 		}
 		last := &parts[len(parts)-1]
-		last.Contents = append(last.Contents, c)
-		left -= n
+		last.Contents = append(last.Contents, content)
+		freeBytes -= size
 	}
 	return parts
 }

@@ -12,8 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 )
 
-// TestSplitBatch_Places: parts begin where fsm/FORMATS.md says, in all builds.
-func TestSplitBatch_Places(t *testing.T) {
+func TestSplitBatch_SplitsWhereTheFormatSpecifies(t *testing.T) {
 	var entries []string
 	for rank := range 2 {
 		for i := range 30_000 {
@@ -46,13 +45,12 @@ func TestSplitBatch_Places(t *testing.T) {
 		"tenant-2/3:6872 ",
 		"tenant-2/3:2519 ",
 	}; !slices.Equal(got, want) {
-		t.Errorf("%q, want %q", got, want)
+		t.Errorf("got parts %q, want %q", got, want)
 	}
 }
 
-// TestSplitBatch: whatever a batch consists of, its parts fit into entries, take about as much as
-// the batch, and say the same. Replicas that have other contents of it can take turns with them.
-func TestSplitBatch(t *testing.T) {
+// The parts of two replicas must be interchangeable, even if the replicas received different token IDs.
+func TestSplitBatch_PartsFitAndEqualTheBatch(t *testing.T) {
 	const most = 100_000
 	for name, c := range map[string]struct{ tenants, chunks, tokens int }{
 		"one tenant":                {1, 20_000, 0},
@@ -88,7 +86,7 @@ func TestSplitBatch(t *testing.T) {
 			for i := range full {
 				n := len(EncodeEvents(0, full[i:i+1]))
 				if n > most+batchCost {
-					t.Errorf("part %d has %d bytes", i, n)
+					t.Errorf("part %d: got %d bytes, want it to fit into an entry", i, n)
 				}
 				size += n
 				keys = append(keys, keysOf(full[i].Families, full[i].Runs)...)
@@ -98,7 +96,7 @@ func TestSplitBatch(t *testing.T) {
 				t.Errorf("%d parts of together %d bytes, of a batch of %d", len(full), size, EventsSize(&b))
 			}
 			if !reflect.DeepEqual(keys, keysOf(b.Families, b.Runs)) {
-				t.Error("the parts have other keys")
+				t.Error("got other keys in the parts, want the keys of the batch")
 			}
 			for i := range b.Contents {
 				if _, known := dir.Content(b.Contents[i].Hash); known != (c.tokens < most) {

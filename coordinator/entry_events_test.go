@@ -6,9 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// TestEncodeReports_Generation: contents are forgotten when they take half of the proposer's
-// memory, but not because a proposer keeps none.
-func TestEncodeReports_Generation(t *testing.T) {
+func TestEncodeReports_RotatesTokenIDsAtHalfOfANonzeroMemoryLimit(t *testing.T) {
 	d := &directory.Directory{}
 	d.Apply(&directory.Batch{Type: directory.Store,
 		Contents: []directory.Content{{Hash: []byte("hash"), Tokens: make([]uint32, 1000)}}})

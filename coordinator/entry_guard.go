@@ -22,17 +22,17 @@ type guarded struct {
 	inner     entry
 }
 
-// Guard wraps an entry with the idempotency key once, which is a random number. The wrapped entry has the same effect
+// Guard wraps an entry with an idempotency key, which is a random number. The wrapped entry has the same effect
 // and result, but a delayed duplicate of it does not undo a newer write. An entry that needs no key is returned
 // unchanged. Guarded entries need format level 3.
-func Guard(once uint64, entry []byte) []byte {
+func Guard(key uint64, entry []byte) []byte {
 	t := fsm.Type(entry[0])
 	if guardable[t] != entry[1] {
 		return entry
 	}
 	return fsm.EncodePlane(Number, TypeGuarded, version2, func(b []byte) []byte {
 		f := codec.Fields{Out: b}
-		f.Fixed(&once)
+		f.Fixed(&key)
 		return append(append(f.Out, byte(t)), entryBody(entry)...)
 	})
 }
@@ -71,7 +71,7 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 		}
 		return e.apply(d)
 	case *deregister:
-		if e.lease == 0 && d.After(e.id, e.at) != e.at {
+		if e.registrationID == 0 && d.After(e.id, e.at) != e.at {
 			return nil
 		}
 		return e.apply(d)

@@ -14,14 +14,14 @@ func registerAt(lease uint64, at registry.Micros) []byte {
 	return EncodeRegister(directory.Registration{ID: "mp-node-1", IP: fmt.Sprint("h", lease), Lease: lease, At: at}, 0)
 }
 
-// An attempt with an unknown outcome can come into the log after the next attempt, and after newer changes.
-func TestGuard_LateCopies(t *testing.T) {
+// An attempt with an unknown outcome can reach the log after its retry, and after newer writes.
+func TestGuard_DelayedDuplicateDoesNotUndoANewerWrite(t *testing.T) {
 	onDisk := sampleBatches()[1]
 	onDisk.Tier, onDisk.Backend = chunks.L2, "fs"
 	for name, c := range map[string]struct {
 		old   []byte
 		newer [][]byte
-		never bool // no copy of the old one has to be applied before
+		never bool // the old write also has no effect if none of its attempts was applied before
 	}{
 		"registration": {registerAt(1, 10), [][]byte{registerAt(2, 20)}, true},
 		"of one that left": {registerAt(1, 10),
@@ -48,14 +48,13 @@ func TestGuard_LateCopies(t *testing.T) {
 			}
 			before := r.digest()
 			if err, bad := r.apply(old).(error); bad || r.digest() != before {
-				t.Errorf("%s, applied before: %t: it has undone a newer change (%v)", name, applied, err)
+				t.Errorf("%s, applied before: %t: got a changed digest or error %v, want no effect", name, applied, err)
 			}
 		}
 	}
 }
 
-// The clock of the replica that takes a registration may be behind that of the one before.
-func TestGuard_Clocks(t *testing.T) {
+func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 	const hour registry.Micros = 3600e6
 	r := newReplica()
 	d := r.plane.Directory
@@ -63,7 +62,8 @@ func TestGuard_Clocks(t *testing.T) {
 		t.Helper()
 		got, err := DecodeRegistered(r.apply(Guard(lease, registerAt(lease, at))))
 		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.Lease == lease) == want.Late {
-			t.Errorf("lease %d: %+v, %v; registered is %d", lease, got, err, s.Lease)
+			t.Errorf("registration %d: got %+v, error %v and current registration %d, want %+v", lease, got, err,
+				s.Lease, want)
 		}
 	}
 	register(1, 5*hour, directory.Registered{})
@@ -72,13 +72,12 @@ func TestGuard_Clocks(t *testing.T) {
 	register(3, d.After("mp-node-1", 5*hour-9), directory.Registered{Again: true})
 	register(1, 5*hour, directory.Registered{Late: true})
 	if at := d.After("mp-node-1", hour); at != hour {
-		t.Errorf("a clock that was far ahead has moved the time to %d", at)
+		t.Errorf("got time %d after a clock that was far ahead, want %d", at, hour)
 	}
 	register(4, hour, directory.Registered{Again: true})
 }
 
-// A copy has a result that its proposer can use.
-func TestGuard_Results(t *testing.T) {
+func TestGuard_DuplicateReturnsAUsableResult(t *testing.T) {
 	r := newReplica()
 	for i := range directory.MaxQuotas - 1 {
 		r.plane.Directory.SetQuota(fmt.Sprint(i), 1)
@@ -88,10 +87,10 @@ func TestGuard_Results(t *testing.T) {
 			t.Error(err)
 		}
 		if _, err := DecodeQuota(r.apply(Guard(2, EncodeQuota("one more", 1)))); !errors.Is(err, ErrFull) {
-			t.Errorf("%v, want %v", err, ErrFull)
+			t.Errorf("got error %v, want %v", err, ErrFull)
 		}
 		if size, err := DecodeBound(r.apply(Guard(3, EncodeChangeChunkSize(64, false)))); size != 64 || err != nil {
-			t.Error(size, err)
+			t.Errorf("got chunk size %d and error %v, want 64", size, err)
 		}
 	}
 }

@@ -8,13 +8,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
+// warm is the entry for one step of importing a checkpoint of LMCache's coordinator.
 type warm struct{ directory.Warm }
 
-// EncodeWarm returns the entry that applies a step of a warm start. It must not become larger
-// than fsm.MaxEntry. See EventsSize for its batches, and CursorSize.
+// EncodeWarm returns the entry for one step of a checkpoint import. The entry must not exceed fsm.MaxEntry. Use
+// EventsSize and CursorSize to estimate its size.
 func EncodeWarm(w directory.Warm) []byte { return encode(TypeWarm, versionOf(w.Batches...), &warm{w}) }
 
-// CursorSize returns how much a cursor takes in an entry, at most.
+// CursorSize returns an upper bound for the encoded size of an event stream's cursor, in bytes.
 func CursorSize(c *directory.Cursor) int {
 	n := 160 + len(c.Instance) + 40*len(c.Holes) + 10*len(c.Ended)
 	for _, d := range c.Capacities {
@@ -41,5 +42,5 @@ func (w *warm) fields(f *codec.Fields) {
 
 func (w *warm) apply(d *directory.Directory) fsm.PlaneResult { return result(d.Warm(&w.Warm), number) }
 
-// DecodeWarm reads the result of a step: which one is next (directory.Warm).
+// DecodeWarm decodes the result of an entry from EncodeWarm: the number of the step that the state expects next.
 func DecodeWarm(result any) (next int64, err error) { return read(result, number) }

@@ -7,9 +7,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
+// repair is the entry for one step of reconciling an L2 pool's placements with a listing of the pool.
 type repair struct{ directory.Repair }
 
-// EncodeRepair returns an entry of a repair. It must not become larger than fsm.MaxEntry.
+// EncodeRepair returns the entry for one step of an L2 pool repair. The entry must not exceed fsm.MaxEntry.
 func EncodeRepair(r directory.Repair) []byte {
 	return encode(TypeRepair, versionOf(directory.Batch{Families: r.Families, Runs: r.Runs}), &repair{r})
 }
@@ -26,7 +27,7 @@ func (r *repair) fields(f *codec.Fields) {
 	}
 	err := r.Check()
 	f.Require(err == nil, "%v", err)
-	switch r.Step { // what is added has sizes
+	switch r.Step { // Only added keys carry their sizes.
 	case directory.Add:
 		f.Name("server", &r.Server)
 		keys(f, directory.Store, &r.Families, &r.Runs)
@@ -40,27 +41,28 @@ func (r *repair) apply(d *directory.Directory) fsm.PlaneResult {
 	return result(d.Repair(&r.Repair), repaired)
 }
 
+// repaired encodes or decodes the result of a repair entry.
 func repaired(f *codec.Fields, r *directory.Repaired) {
 	f.Bool(&r.Active)
 	f.Int(&r.Corrected, &r.Spared, &r.Changed)
 }
 
-// DecodeRepaired reads the result of an entry of a repair.
+// DecodeRepaired decodes the result of an entry from EncodeRepair.
 func DecodeRepaired(result any) (directory.Repaired, error) { return read(result, repaired) }
 
-// MaxLost is how many keys fit into one entry.
+// MaxLost is the maximum number of keys in an entry from EncodeLost.
 const MaxLost = 4_000
 
-// lost are placements that are not there.
+// lost is the entry that removes L2 placements whose data does not exist.
 type lost struct {
 	holder   chunks.Holder
 	families []chunks.Family
 	runs     []chunks.Run
 }
 
-// EncodeLost returns the entry that removes keys from a holder in L2, at most MaxLost. It is
-// for those that the holder does not have, and therefore never reports as deleted. Even without a key, the pool is
-// compared with what is in it, if it can be listed.
+// EncodeLost returns the entry that removes up to MaxLost keys from an L2 holder. Use it for keys that the holder
+// does not have, and for which it therefore never sends a delete event. The entry also schedules a repair of the
+// holder's pool, even if keys is empty.
 func EncodeLost(h chunks.Holder, keys []chunks.Key) []byte {
 	l := lost{holder: h}
 	l.families, l.runs = Runs(keys, make([]int64, len(keys)))

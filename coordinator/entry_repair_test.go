@@ -10,8 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// TestLost: only the named copies go, whichever rank and group they are of.
-func TestLost(t *testing.T) {
+func TestLost_RemovesOnlyTheNamedPlacements(t *testing.T) {
 	r := newReplica()
 	apply := func(entry []byte) {
 		t.Helper()
@@ -38,31 +37,30 @@ func TestLost(t *testing.T) {
 		return s
 	}
 	key := chunks.Key{Hash: []byte("0a"), Model: "m", Salt: "t", Group: 3, Rank: chunks.JoinRank(family.Ranks, 1)}
-	for range 2 { // the second time changes nothing
+	for range 2 { // The entry is idempotent.
 		apply(EncodeLost(private, []chunks.Key{key}))
 		got, want := held(), "0a/0 on fs, 0a/0 on s3, 0a/1 on s3, 1b/0 on fs, 1b/0 on s3, 1b/1 on fs, 1b/1 on s3, "
 		if got != want {
-			t.Errorf("%s\nwant %s", got, want)
+			t.Errorf("got placements %s\nwant %s", got, want)
 		}
 	}
 	if l := r.plane.Directory.Losses(); len(l) != 2 || l[1].Instance != "a" || l[1].Certain {
-		t.Errorf("%+v: the pool is not going to be listed", l)
+		t.Errorf("got losses %+v, want an uncertain loss that schedules a repair of the pool", l)
 	}
 	other := pool
 	other.Instance = "b"
 	apply(EncodeLost(other, []chunks.Key{key}))
 	if got, want := held(), "0a/0 on fs, 0a/0 on s3, 1b/0 on fs, 1b/0 on s3, 1b/1 on fs, 1b/1 on s3, "; got != want {
-		t.Errorf("%s\nwant %s", got, want)
+		t.Errorf("got placements %s\nwant %s", got, want)
 	}
 }
 
-// TestLost_Fits: the most keys with the longest hashes and names.
-func TestLost_Fits(t *testing.T) {
+func TestLost_MaxLostKeysFitIntoOneEntry(t *testing.T) {
 	keys := make([]chunks.Key, MaxLost)
 	for i := range keys {
 		keys[i] = chunks.Key{Hash: bytes.Repeat([]byte{byte(i)}, chunks.MaxHash), Rank: 1<<24 | 1<<8}
 	}
 	if n := len(EncodeLost(chunks.Holder{}, keys)); n > fsm.MaxEntry {
-		t.Errorf("%d bytes", n)
+		t.Errorf("got an entry of %d bytes, want at most %d", n, fsm.MaxEntry)
 	}
 }

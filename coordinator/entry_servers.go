@@ -10,23 +10,25 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// MaxMetadata is directory.MaxMetadata. A server in an entry and in a snapshot stays well below what these can hold.
+// MaxMetadata limits the total size of the names and values in a server's metadata, in bytes.
 const MaxMetadata = directory.MaxMetadata
 
-// MaxExpired is how many leases fit into one entry, and MaxSilent how many speakers beside them.
+// Limits of one entry from EncodeExpire.
 const (
-	MaxExpired = 10_000
-	MaxSilent  = 256
+	MaxExpired = 10_000 // registration IDs
+	MaxSilent  = 256    // unregistered servers that stopped sending events
 )
 
+// register is the entry that adds an MP server or replaces its registration.
 type register struct {
 	directory.Registration
 	chunkSize int64
 }
 
-// EncodeRegister returns the entry that registers a server. chunkSize is 0 if it has none yet.
+// EncodeRegister returns the entry that registers a server. chunkSize is the server's chunk size in tokens, or 0
+// if the server has none yet.
 func EncodeRegister(r directory.Registration, chunkSize int64) []byte {
-	return encode(TypeRegister, version, &register{r, chunkSize})
+	return encode(TypeRegister, version, &register{Registration: r, chunkSize: chunkSize})
 }
 
 func (r *register) fields(f *codec.Fields) {
@@ -38,14 +40,16 @@ func (r *register) apply(d *directory.Directory) fsm.PlaneResult {
 	return result(d.Register(r.Registration, r.chunkSize), registered)
 }
 
+// registered encodes or decodes the result of a register entry.
 func registered(f *codec.Fields, r *directory.Registered) {
 	f.Flags(&r.Again, &r.Full, &r.Late)
 	f.Int(&r.Bound)
 }
 
-// DecodeRegistered reads the result of a registration (cluster.Applied).
+// DecodeRegistered decodes the result of an entry from EncodeRegister. result is cluster.Applied.Result.
 func DecodeRegistered(result any) (directory.Registered, error) { return read(result, registered) }
 
+// registration encodes or decodes the addresses, metadata, ID and time of a server's registration.
 func registration(f *codec.Fields, r *directory.Registration) {
 	f.Name("server", &r.ID)
 	f.Name("ip", &r.IP)
@@ -57,63 +61,68 @@ func registration(f *codec.Fields, r *directory.Registration) {
 	codec.Ints(f, &r.At)
 }
 
-func metadata(f *codec.Fields, of *map[string]string) {
-	names, last, size := slices.Sorted(maps.Keys(*of)), "", 0
+// metadata encodes or decodes a server's metadata as a list of pairs, sorted by name.
+func metadata(f *codec.Fields, values *map[string]string) {
+	names := slices.Sorted(maps.Keys(*values))
+	previousName, totalBytes := "", 0
 	codec.List(f, "metadata", 2, &names, func(name *string) {
-		value := (*of)[*name]
+		value := (*values)[*name]
 		f.String("name of metadata", MaxMetadata, name)
 		f.String("metadata", MaxMetadata, &value)
 		if f.In == nil {
 			return
 		}
-		size += len(*name) + len(value)
-		f.Require(size <= MaxMetadata, "%d bytes of metadata, limit %d", size, MaxMetadata)
-		f.Require(*of == nil || *name > last, "metadata %q after %q", *name, last)
-		if *of == nil {
-			*of = map[string]string{}
+		totalBytes += len(*name) + len(value)
+		f.Require(totalBytes <= MaxMetadata, "%d bytes of metadata, limit %d", totalBytes, MaxMetadata)
+		f.Require(*values == nil || *name > previousName, "metadata %q after %q", *name, previousName)
+		if *values == nil {
+			*values = map[string]string{}
 		}
-		(*of)[*name], last = value, *name
+		(*values)[*name] = value
+		previousName = *name
 	})
 }
 
+// deregister is the entry that removes the registration of one server.
 type deregister struct {
-	id    string
-	lease uint64
-	at    registry.Micros
+	id             string
+	registrationID uint64
+	at             registry.Micros
 }
 
-// EncodeDeregister returns the entry that removes a server, if its registration has this
-// lease; 0 stands for any.
-func EncodeDeregister(id string, lease uint64, at registry.Micros) []byte {
-	return encode(TypeDeregister, version, &deregister{id, lease, at})
+// EncodeDeregister returns the entry that deregisters the server id if its current registration has the ID
+// registrationID. A registrationID of 0 matches any registration.
+func EncodeDeregister(id string, registrationID uint64, at registry.Micros) []byte {
+	return encode(TypeDeregister, version, &deregister{id: id, registrationID: registrationID, at: at})
 }
 
 func (e *deregister) fields(f *codec.Fields) {
 	f.Name("server", &e.id)
-	f.Fixed(&e.lease)
+	f.Fixed(&e.registrationID)
 	codec.Ints(f, &e.at)
 }
 
 func (e *deregister) apply(d *directory.Directory) fsm.PlaneResult {
-	d.Deregister(e.id, e.lease, e.at)
+	d.Deregister(e.id, e.registrationID, e.at)
 	return nil
 }
 
+// expire is the entry with which the leader removes servers that have timed out.
 type expire struct {
-	leases []uint64
-	silent []directory.Speaker
-	at     registry.Micros
+	registrationIDs []uint64
+	silent          []directory.Speaker
+	at              registry.Micros
 }
 
-// EncodeExpire returns the entry that removes the servers with these leases, at most
-// MaxExpired, and tells that those servers are silent which report events without being
-// registered, at most MaxSilent. It also forgets those who have been away for long.
-func EncodeExpire(leases []uint64, silent []directory.Speaker, at registry.Micros) []byte {
-	return encode(TypeExpire, version, &expire{leases, silent, at})
+// EncodeExpire returns the entry that expires up to MaxExpired registrations, and marks up to MaxSilent
+// unregistered servers as silent because they stopped sending events. The entry also ends pin leases and removes
+// absent servers whose time has run out by the time at.
+func EncodeExpire(registrationIDs []uint64, silent []directory.Speaker, at registry.Micros) []byte {
+	return encode(TypeExpire, version, &expire{registrationIDs: registrationIDs, silent: silent, at: at})
 }
 
 func (e *expire) fields(f *codec.Fields) {
-	codec.List(f, "leases", 8, &e.leases, f.Fixed)
+	codec.List(f, "leases", 8, &e.registrationIDs, f.Fixed)
 	codec.List(f, "speakers", 4, &e.silent, func(s *directory.Speaker) {
 		f.Name("server", &s.Instance)
 		f.Int(&s.Incarnation, &s.Next.Seq, &s.Next.Part)
@@ -122,19 +131,20 @@ func (e *expire) fields(f *codec.Fields) {
 }
 
 func (e *expire) apply(d *directory.Directory) fsm.PlaneResult {
-	d.Expire(e.leases, e.silent, e.at)
+	d.Expire(e.registrationIDs, e.silent, e.at)
 	return nil
 }
 
+// forget is the entry that removes a server and the placements in its L1 and its private L2.
 type forget struct {
 	id string
 	at registry.Micros
 }
 
-// EncodeForget returns the entry that removes a server that is gone together with its machine:
-// directory.Directory.Forget.
+// EncodeForget returns the entry that removes a server whose machine is permanently gone, including the placements
+// on its local disks. The entry has no effect if the server has registered after the time at.
 func EncodeForget(id string, at registry.Micros) []byte {
-	return encode(TypeForget, version, &forget{id, at})
+	return encode(TypeForget, version, &forget{id: id, at: at})
 }
 
 func (e *forget) fields(f *codec.Fields) {
@@ -147,22 +157,26 @@ func (e *forget) apply(d *directory.Directory) fsm.PlaneResult {
 	return nil
 }
 
+// copying is the entry that sets or clears the mark of a drain or warm-up on a server. From format level 4 on, job
+// entries replace it.
 type copying struct {
-	id    string
-	lease uint64
-	was   string
+	id             string
+	registrationID uint64
+	expectedEvent  string // operation ID of the mark to replace; empty if the server must have no mark
 	directory.Copying
 }
 
-// EncodeCopying returns the entry that changes what is copied for a server: directory.Directory.SetCopying.
-func EncodeCopying(id string, lease uint64, was string, x directory.Copying) []byte {
-	return encode(TypeCopying, version2, &copying{id, lease, was, x})
+// EncodeCopying returns the entry that replaces a server's drain or warm-up mark. It is a compare-and-set: the
+// server must have the given registration ID, and its current mark must have the operation ID expectedEvent.
+func EncodeCopying(id string, registrationID uint64, expectedEvent string, mark directory.Copying) []byte {
+	e := &copying{id: id, registrationID: registrationID, expectedEvent: expectedEvent, Copying: mark}
+	return encode(TypeCopying, version2, e)
 }
 
 func (e *copying) fields(f *codec.Fields) {
 	f.Name("server", &e.id)
-	f.Fixed(&e.lease)
-	f.Name("event until now", &e.was)
+	f.Fixed(&e.registrationID)
+	f.Name("event until now", &e.expectedEvent)
 	f.Flags(&e.Drain, &e.Ended, &e.Failed)
 	f.Name("event", &e.Event)
 	f.Count("bytes a second", &e.Bytes)
@@ -171,8 +185,8 @@ func (e *copying) fields(f *codec.Fields) {
 }
 
 func (e *copying) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.SetCopying(e.id, e.lease, e.was, e.Copying), (*codec.Fields).Bool)
+	return result(d.SetCopying(e.id, e.registrationID, e.expectedEvent, e.Copying), (*codec.Fields).Bool)
 }
 
-// DecodeCopying reads whether it is noted.
-func DecodeCopying(result any) (noted bool, err error) { return read(result, (*codec.Fields).Bool) }
+// DecodeCopying decodes the result of an entry from EncodeCopying: whether the server now has the requested mark.
+func DecodeCopying(result any) (isSet bool, err error) { return read(result, (*codec.Fields).Bool) }

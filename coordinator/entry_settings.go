@@ -4,7 +4,6 @@ import (
 	"errors"
 	"math"
 
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
@@ -103,7 +102,7 @@ type defaultQuota struct{ bytes int64 }
 // EncodeDefaultQuota returns the entry that sets the quota of all tenants without their own quota, or removes it if
 // bytes is directory.None.
 func EncodeDefaultQuota(bytes int64) []byte {
-	return encode(TypeDefaultQuota, version, &defaultQuota{bytes})
+	return encode(TypeDefaultQuota, version, &defaultQuota{bytes: bytes})
 }
 
 func (q *defaultQuota) fields(f *codec.Fields) { limit(f, &q.bytes) }
@@ -112,78 +111,3 @@ func (q *defaultQuota) apply(d *directory.Directory) fsm.PlaneResult {
 	d.SetDefaultQuota(q.bytes)
 	return nil
 }
-
-type pins struct {
-	once     uint64
-	change   int64
-	families []chunks.Family
-	runs     []chunks.Run
-}
-
-// MaxPinned is how many keys fit into one entry of pins.
-const MaxPinned = 5_000
-
-// EncodePins returns the entry that pins keys once more with change +1, once less with -1, or
-// not at all with 0. once is a random number, so that a repeat of the entry changes nothing.
-// The groups of the keys do not matter. The entry must not become larger than fsm.MaxEntry,
-// which has room for MaxPinned keys of one model and tenant.
-func EncodePins(once uint64, keys []chunks.Key, change int) []byte {
-	p := pins{once: once, change: int64(change)}
-	p.families, p.runs = Runs(keys, make([]int64, len(keys)))
-	return encode(TypePins, versionOf(directory.Batch{Families: p.families}), &p)
-}
-
-// DecodePins reads the result of a change of pins. The error is ErrFull if there would be too
-// many; then nothing has changed.
-func DecodePins(result any) error { _, err := readChanged(result); return err }
-
-func (p *pins) fields(f *codec.Fields) {
-	f.Fixed(&p.once)
-	f.Int(&p.change)
-	f.Require(-1 <= p.change && p.change <= 1, "pins changed by %d", p.change)
-	keys(f, directory.Delete, &p.families, &p.runs)
-}
-
-func (p *pins) apply(d *directory.Directory) fsm.PlaneResult {
-	done := d.ChangePins(p.once, keysOf(p.families, p.runs), int(p.change))
-	return result(changed{full: !done}, changedFields)
-}
-
-// MaxLeased is how many keys EncodeLease takes. Each is looked up when the entry is applied.
-const MaxLeased = 1_000
-
-type lease struct {
-	once uint64
-	directory.Lease
-	most     int64
-	families []chunks.Family
-	runs     []chunks.Run
-}
-
-// EncodeLease returns the entry that leases keys of one tenant: directory.Directory.Lease. once is a random number, so
-// that a repeat of the entry changes nothing.
-func EncodeLease(once uint64, keys []chunks.Key, x directory.Lease, most int64) []byte {
-	l := lease{once: once, Lease: x, most: most}
-	l.families, l.runs = Runs(keys, make([]int64, len(keys)))
-	return encode(TypeLease, version2, &l)
-}
-
-func (l *lease) fields(f *codec.Fields) {
-	f.Fixed(&l.once)
-	f.Count("end", &l.Until)
-	f.Count("renewal", &l.Renew)
-	limit(f, &l.most)
-	keys(f, directory.Delete, &l.families, &l.runs)
-}
-
-func (l *lease) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.Lease(l.once, keysOf(l.families, l.runs), l.Lease, l.most), leased)
-}
-
-func leased(f *codec.Fields, l *directory.Leased) {
-	f.Bool(&l.Full)
-	f.Int(&l.Until, &l.Bytes)
-}
-
-// DecodeLeased reads the result of a lease.
-func DecodeLeased(result any) (directory.Leased, error) { return read(result, leased) }

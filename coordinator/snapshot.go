@@ -1,13 +1,9 @@
 package coordinator
 
 import (
-	"bytes"
 	"crypto/sha256"
-	"fmt"
 	"iter"
-	"runtime/debug"
 	"slices"
-	"sync"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
@@ -16,16 +12,18 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The plane's part of a snapshot is a series of blocks: a kind, a length and that many bytes.
+// The plane's snapshot section is a series of blocks. Each block has a kind, a length and a body. Blocks are sorted by
+// kind. These are the kinds up to format level 3; optionalSections lists the later ones.
 const (
-	blockFleet    = 1 // all but what follows; one
-	blockRefused  = 2 // counts of batches that changed nothing; one
-	blockPins     = 3
-	blockOld      = 4 // contents of the older generation
-	blockYoung    = 5 // and of the younger
-	blockPlaced   = 6 // a page of the table of placements; at least one
-	blockKindsEnd = 7
-	blockTags     = 0x80 // added to the kind if keys or families in the block have tags
+	blockFleet    = 1 // servers, event streams, quotas and repair state; exactly one block
+	blockRefused  = 2 // counts of batches that were not applied; exactly one block
+	blockPins     = 3 // pins and leases of individual keys
+	blockOld      = 4 // token IDs of the previous generation
+	blockYoung    = 5 // token IDs of the current generation
+	blockPlaced   = 6 // one page of the placement table; at least one block
+	blockKindsEnd = 7 // the first kind of an optional section
+
+	blockTags = 0x80 // flag in the kind byte: the body is encoded as version2, which can hold tags
 )
 
 // optionalSection is a part of the state that format level 4 added. Its blocks follow the placements, are encoded as
@@ -48,43 +46,43 @@ var optionalSections = []optionalSection{
 	prefixStoreSection,
 }
 
-// captured is a state that is written to a snapshot.
+// captured is a point-in-time view of the state, from which a snapshot or a digest is made.
 type captured struct {
 	*directory.Captured
 	// prefixes yields the content of the prefix store as it is when the snapshot is written.
 	prefixes iter.Seq[[]byte]
 }
 
-// Capture is part of fsm.Plane.
+// Capture implements fsm.Plane. It returns nil if the state is empty.
 func (p Plane) Capture() fsm.PlaneState {
 	c := p.Directory.Capture()
 	if c == nil {
 		return nil
 	}
-	return captured{c, p.Directory.Prefixes().Export()}
+	return captured{Captured: c, prefixes: p.Directory.Prefixes().Export()}
 }
 
-// Digest is part of fsm.PlaneState.
+// Digest implements fsm.PlaneState.
 func (s captured) Digest() registry.Digest { return digest(s.Whole(), s.Captured.Digest()) }
 
-// digest covers all but the counts of batches that changed nothing, and the tokens, which
-// follow from the hashes.
+// digest hashes the replicated state. It omits the counts of batches that were not applied, which duplicates
+// change, and the token IDs, which the chunk hashes determine.
 func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
 	h := sha256.New()
 	f := codec.Fields{}
 	fleet(&f, w)
 	h.Write(f.Out)
-	for some := range slices.Chunk(w.Pins, perBlock) {
-		f = codec.Fields{Out: f.Out[:0], Version: pinsVersion(some)}
+	for block := range slices.Chunk(w.Pins, perBlock) {
+		f = codec.Fields{Out: f.Out[:0], Version: pinsVersion(block)}
 		if f.Version >= version2 {
 			f.Out = append(f.Out, blockTags)
 		}
-		pinned(&f, &some)
+		pinned(&f, &block)
 		h.Write(f.Out)
 	}
-	for _, all := range [][]directory.Content{w.Old, w.Young} {
-		b := codec.AppendUint(f.Out[:0], uint64(len(all)))
-		for _, c := range all {
+	for _, generation := range [][]directory.Content{w.Old, w.Young} {
+		b := codec.AppendUint(f.Out[:0], uint64(len(generation)))
+		for _, c := range generation {
 			b = codec.AppendInt(append(b, c.Hash...), c.Offset)
 		}
 		h.Write(b)
@@ -101,48 +99,49 @@ func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
 	return d
 }
 
-// perBlock is how many pins or contents are in a block.
+// perBlock is the maximum number of pins, or of chunks with token IDs, in one block.
 const perBlock = 1000
 
-// Parts is part of fsm.PlaneState.
+// Parts implements fsm.PlaneState. It yields the header and the body of each block. A yielded slice is valid only
+// until the next one is yielded.
 func (s captured) Parts() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		var memory []byte
-		ended := false
-		block := func(kind byte, version int, write func(f *codec.Fields)) {
-			if ended {
+		var buffer []byte
+		stopped := false
+		emit := func(kind byte, version int, write func(f *codec.Fields)) {
+			if stopped {
 				return
 			}
-			f := codec.Fields{Out: memory[:0], Version: version}
+			f := codec.Fields{Out: buffer[:0], Version: version}
 			write(&f)
 			if version == version2 {
 				kind |= blockTags
 			}
-			memory = f.Out
-			ended = !yield(codec.AppendUint([]byte{kind}, uint64(len(memory)))) || !yield(memory)
+			buffer = f.Out
+			stopped = !yield(codec.AppendUint([]byte{kind}, uint64(len(buffer)))) || !yield(buffer)
 		}
 		w := s.Whole()
-		block(blockFleet, version, func(f *codec.Fields) { fleet(f, w) })
-		block(blockRefused, version, func(f *codec.Fields) { refused(f, &w.Counts) })
-		for some := range slices.Chunk(w.Pins, perBlock) {
-			block(blockPins, pinsVersion(some), func(f *codec.Fields) { pinned(f, &some) })
+		emit(blockFleet, version, func(f *codec.Fields) { fleet(f, w) })
+		emit(blockRefused, version, func(f *codec.Fields) { refused(f, &w.Counts) })
+		for items := range slices.Chunk(w.Pins, perBlock) {
+			emit(blockPins, pinsVersion(items), func(f *codec.Fields) { pinned(f, &items) })
 		}
-		for i, all := range [][]directory.Content{w.Old, w.Young} {
-			for some := range slices.Chunk(all, perBlock) {
-				block(blockOld+byte(i), version, func(f *codec.Fields) { contents(f, &some) })
+		for i, generation := range [][]directory.Content{w.Old, w.Young} {
+			for items := range slices.Chunk(generation, perBlock) {
+				emit(blockOld+byte(i), version, func(f *codec.Fields) { contents(f, &items) })
 			}
 		}
 		for p := range s.Pages() {
-			block(blockPlaced, pageVersion(p), func(f *codec.Fields) { placements(f, p) })
-			if ended {
+			emit(blockPlaced, pageVersion(p), func(f *codec.Fields) { placements(f, p) })
+			if stopped {
 				return
 			}
 		}
 		for _, section := range optionalSections {
 			for write := range section.blocks(w) {
-				block(section.kind, version3, write)
+				emit(section.kind, version3, write)
 			}
-			if section.kind != blockPrefixStore || !w.PrefixStoreOnly || ended {
+			if section.kind != blockPrefixStore || !w.PrefixStoreOnly || stopped {
 				continue
 			}
 			for records := range s.prefixes {
@@ -154,6 +153,7 @@ func (s captured) Parts() iter.Seq[[]byte] {
 	}
 }
 
+// pinsVersion returns the oldest block version that can encode the pins.
 func pinsVersion(all []directory.Pin) int {
 	if slices.ContainsFunc(all, func(p directory.Pin) bool { return p.Tags != "" || p.Until != 0 }) {
 		return version2
@@ -161,145 +161,10 @@ func pinsVersion(all []directory.Pin) int {
 	return version
 }
 
+// pageVersion returns the oldest block version that can encode a page of placements.
 func pageVersion(p *chunks.Page) int {
 	if p.Since != 0 {
 		return version2
 	}
 	return versionOf(directory.Batch{Families: p.Families})
-}
-
-// Loader is part of fsm.Plane.
-func (p Plane) Loader() fsm.PlaneLoader { return &loader{into: p.Directory, last: 0} }
-
-type loader struct {
-	into    *directory.Directory
-	rest    []byte // of a block that is not complete
-	last    byte   // the kind of the last block
-	parts   int
-	whole   directory.Whole
-	table   *chunks.Loader
-	page    chunks.Page
-	placing placing
-}
-
-// placing puts a page into the table while the next one is read.
-type placing struct {
-	busy sync.WaitGroup
-	page chunks.Page
-	err  error
-}
-
-// place takes the page that was read, and leaves the memory of the one before for the next.
-func (l *loader) place() error {
-	x, hashes := &l.placing, l.page.Hashes // which are a part of the block
-	if x.busy.Wait(); x.err != nil {
-		return x.err
-	}
-	l.page, x.page = x.page, l.page
-	x.page.Hashes = append(l.page.Hashes[:0], hashes...)
-	x.busy.Go(func() {
-		defer func() {
-			if p := recover(); p != nil {
-				x.err = fmt.Errorf("bug: panic while restoring: %v\n%s", p, debug.Stack())
-			}
-		}()
-		x.err = l.table.Load(&x.page)
-	})
-	return nil
-}
-
-// Add is part of fsm.PlaneLoader.
-func (l *loader) Add(part []byte) error {
-	l.parts++
-	data := part
-	if len(l.rest) > 0 {
-		l.rest = append(l.rest, part...)
-		data = l.rest
-	}
-	for {
-		c := codec.Reader{Data: data}
-		if len(data) < 2 {
-			break
-		}
-		kind, size := c.Byte(), c.Uint()
-		if c.Err != nil && len(data) >= 11 {
-			return c.Err
-		}
-		if c.Err != nil || uint64(c.Left()) < size {
-			break
-		}
-		if err := l.block(kind, c.Bytes(int(size))); err != nil {
-			return fmt.Errorf("block of kind %d: %w", kind, err)
-		}
-		data = data[c.Off:]
-	}
-	l.rest = append(l.rest[:0], data...)
-	return nil
-}
-
-func (l *loader) block(kind byte, b []byte) error {
-	f := &codec.Fields{In: &codec.Reader{Data: b}, Version: version}
-	if kind&blockTags != 0 {
-		f.Version = version2
-	}
-	kind &^= blockTags
-	optional := slices.IndexFunc(optionalSections, func(s optionalSection) bool { return s.kind == kind })
-	switch {
-	case f.Version == version2 && kind != blockPins && kind != blockPlaced:
-		return fmt.Errorf("it cannot have tags")
-	case l.last < blockRefused && kind != l.last+1, l.last >= blockRefused && kind < max(l.last, blockPins),
-		kind >= blockKindsEnd && optional < 0 && (kind != blockPrefixes || !l.whole.PrefixStoreOnly):
-		return fmt.Errorf("after one of kind %d", l.last)
-	}
-	if l.last = kind; kind == blockPrefixes {
-		return l.into.Prefixes().Import(b)
-	}
-	if kind != blockPlaced {
-		f.In.Data = bytes.Clone(b) // what is read from it is kept
-	}
-	switch kind {
-	case blockFleet:
-		fleet(f, &l.whole)
-	case blockRefused:
-		refused(f, &l.whole.Counts)
-	case blockPins:
-		pinned(f, &l.whole.Pins)
-	case blockOld:
-		contents(f, &l.whole.Old)
-	case blockYoung:
-		contents(f, &l.whole.Young)
-	case blockPlaced:
-		if l.table == nil {
-			l.table = chunks.NewLoader(l.into.TableOptions())
-		}
-		p := &l.page
-		*p = chunks.Page{Rows: p.Rows[:0], Held: p.Held[:0], Accesses: p.Accesses[:0]}
-		if placements(f, p); f.In.Err == nil && f.In.Left() == 0 {
-			return l.place()
-		}
-	default:
-		f.Version = version3
-		optionalSections[optional].read(f, &l.whole)
-	}
-	f.In.End()
-	return f.In.Err
-}
-
-// Finish is part of fsm.PlaneLoader.
-func (l *loader) Finish() (registry.Digest, func(), error) {
-	if l.parts == 0 {
-		return registry.Digest{}, l.into.Reset, nil
-	}
-	if len(l.rest) > 0 || l.table == nil {
-		return registry.Digest{}, nil, fmt.Errorf("it ends after a block of kind %d", l.last)
-	}
-	if l.placing.busy.Wait(); l.placing.err != nil {
-		return registry.Digest{}, nil, l.placing.err
-	}
-	table := l.table.Table()
-	install, err := l.into.Load(&l.whole, table)
-	if err != nil {
-		return registry.Digest{}, nil, err
-	}
-	return digest(&l.whole, table.Digest()), install, nil
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// fleet is all that has no block of its own.
+// fleet encodes or decodes the first snapshot block: the servers, event streams, quotas, source positions,
+// idempotency keys and repair state.
 func fleet(f *codec.Fields, w *directory.Whole) {
 	f.Count("chunk size", &w.ChunkSize)
 	f.Uint(&w.Changes.Registered, &w.Changes.Again, &w.Changes.Deregistered, &w.Changes.Expired)
@@ -37,12 +38,13 @@ func fleet(f *codec.Fields, w *directory.Whole) {
 	f.Uint(&h.Losses, &h.Repairs, &h.Added, &h.Removed, &l.Term, &l.Number, &l.Seen)
 	pool(f, &l.Pool)
 	f.Int(&l.Changed)
-	if f.Bytes("filter", math.MaxInt32, &l.Filter); f.In != nil && len(l.Filter) == 0 {
-		l.Filter = nil // the repair has ended
+	f.Bytes("filter", math.MaxInt32, &l.Filter)
+	if f.In != nil && len(l.Filter) == 0 {
+		l.Filter = nil // No repair is running.
 	}
 }
 
-// cursor is how far the reports of a server have come.
+// cursor encodes or decodes the state of one server's event stream.
 func cursor(f *codec.Fields, c *directory.Cursor) {
 	f.Name("server", &c.Instance)
 	f.Int(&c.Incarnation)
@@ -66,16 +68,18 @@ func cursor(f *codec.Fields, c *directory.Cursor) {
 	})
 }
 
+// place encodes or decodes a position in an event stream: a batch number and a part number.
 func place(f *codec.Fields, p *directory.Place) {
 	f.Count("batch", &p.Seq)
 	f.Count("part", &p.Part)
 }
 
-// refused are the counts of batches that changed nothing.
+// refused encodes or decodes the counts of batches that were not applied. The digest does not cover them.
 func refused(f *codec.Fields, n *directory.Counts) {
 	f.Uint(&n.Duplicate, &n.Late, &n.Stale, &n.Refused)
 }
 
+// pinned encodes or decodes pins and leases of individual keys. Pin objects are in snapshot_pins.go.
 func pinned(f *codec.Fields, all *[]directory.Pin) {
 	codec.List(f, "pins", 5, all, func(p *directory.Pin) {
 		f.Bytes("hash", chunks.MaxHash, &p.Hash)
@@ -91,6 +95,7 @@ func pinned(f *codec.Fields, all *[]directory.Pin) {
 	})
 }
 
+// tags encodes or decodes the tags of a key. Decoding rejects malformed tags.
 func tags(f *codec.Fields, v *chunks.Tags) {
 	codec.Field(f, v, func(c *codec.Reader) chunks.Tags {
 		t := chunks.Tags(c.RawString("tags", chunks.MaxTags))
@@ -101,10 +106,11 @@ func tags(f *codec.Fields, v *chunks.Tags) {
 	}, func(b []byte, t chunks.Tags) []byte { return codec.AppendString(b, string(t)) })
 }
 
-// family has a model and a tenant, for which name is called.
-func family(f *codec.Fields, x *chunks.Family, name func(what string, v *string)) {
-	name("model", &x.Model)
-	name("salt", &x.Salt)
+// family encodes or decodes a key family. nameField handles the model and the salt, so that an entry can replace
+// them with indexes into its dictionary.
+func family(f *codec.Fields, x *chunks.Family, nameField func(what string, v *string)) {
+	nameField("model", &x.Model)
+	nameField("salt", &x.Salt)
 	f.Int(&x.Group, &x.Ranks)
 	f.Small("bytes in a hash", chunks.MaxHash, &x.Width)
 	if f.Version >= version2 {
@@ -112,22 +118,26 @@ func family(f *codec.Fields, x *chunks.Family, name func(what string, v *string)
 	}
 }
 
-// tier is that of a holder, with more flags.
-func tier(f *codec.Fields, t *chunks.Tier, shared *bool, more ...*bool) {
-	l2 := *t == chunks.L2
-	if f.Flags(append([]*bool{&l2, shared}, more...)...); f.In != nil {
-		if *t = chunks.L1; l2 {
-			*t = chunks.L2
-		}
+// tier encodes or decodes a holder's tier, its shared flag and any extra flags as one byte.
+func tier(f *codec.Fields, t *chunks.Tier, shared *bool, extraFlags ...*bool) {
+	isL2 := *t == chunks.L2
+	f.Flags(append([]*bool{&isL2, shared}, extraFlags...)...)
+	if f.In == nil {
+		return
+	}
+	*t = chunks.L1
+	if isL2 {
+		*t = chunks.L2
 	}
 }
 
-// holder tells where in a server something is.
+// holder encodes or decodes a storage location within a server: its tier, shared flag and backend.
 func holder(f *codec.Fields, t *chunks.Tier, shared *bool, backend *string) {
 	tier(f, t, shared)
 	f.Name("backend", backend)
 }
 
+// pool encodes or decodes the identity of an L2 pool.
 func pool(f *codec.Fields, p *directory.Pool) {
 	f.Name("server", &p.Instance)
 	f.Name("backend", &p.Backend)

@@ -8,11 +8,12 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// placements are a page of the table.
+// placements encodes or decodes one page of the placement table. From version2 on, rows include the minute of
+// their last use.
 func placements(f *codec.Fields, p *chunks.Page) {
 	f.Uint(&p.Clock)
-	timed := f.Version >= version2
-	if timed {
+	withMinutes := f.Version >= version2
+	if withMinutes {
 		f.Int(&p.Since)
 	}
 	codec.List(f, "hidden servers", 1, &p.Hidden, func(id *string) { f.Name("server", id) })
@@ -23,20 +24,21 @@ func placements(f *codec.Fields, p *chunks.Page) {
 		holder(f, &h.Tier, &h.Shared, &h.Backend)
 	})
 	if f.In == nil {
-		f.Out = appendRows(f.Out, p, timed)
+		f.Out = appendRows(f.Out, p, withMinutes)
 	} else {
-		readRows(f.In, p, timed)
+		readRows(f.In, p, withMinutes)
 	}
 }
 
-// appendRows and readRows are apart because there are millions of them.
-func appendRows(b []byte, p *chunks.Page, timed bool) []byte {
+// appendRows encodes the rows of a page. It bypasses codec.Fields, which is two to three times slower, because a
+// table has millions of rows.
+func appendRows(b []byte, p *chunks.Page, withMinutes bool) []byte {
 	b = codec.AppendUint(b, uint64(len(p.Rows)))
 	for i := range p.Rows {
 		r := &p.Rows[i]
 		b = codec.AppendUint(codec.AppendUint(b, uint64(r.Family)), uint64(r.Held))
 		b = codec.AppendUint(binary.LittleEndian.AppendUint16(b, r.Counted), r.Used)
-		if timed {
+		if withMinutes {
 			b = binary.LittleEndian.AppendUint16(b, r.Minute)
 		}
 	}
@@ -54,10 +56,11 @@ func appendRows(b []byte, p *chunks.Page, timed bool) []byte {
 	return b
 }
 
-func readRows(c *codec.Reader, p *chunks.Page, timed bool) {
+// readRows decodes the output of appendRows and appends the rows to p.
+func readRows(c *codec.Reader, p *chunks.Page, withMinutes bool) {
 	for range c.Count("rows", 5) {
 		r := chunks.Row{Family: c.Uint32("family"), Held: c.Uint32("placements"), Counted: c.Fixed16(), Used: c.Uint()}
-		if timed {
+		if withMinutes {
 			r.Minute = c.Fixed16()
 		}
 		p.Rows = append(p.Rows, r)
@@ -65,7 +68,8 @@ func readRows(c *codec.Reader, p *chunks.Page, timed bool) {
 	p.Hashes = c.RawString("hashes", math.MaxInt32)
 	for range c.Count("placements", 4) {
 		h := chunks.Held{Holder: c.Uint32("holder"), Ranks: c.Fixed16(), Size: c.Int()}
-		if p.Held = append(p.Held, h); h.Size < 0 {
+		p.Held = append(p.Held, h)
+		if h.Size < 0 {
 			c.Fail("size %d", h.Size)
 		}
 	}

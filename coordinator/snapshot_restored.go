@@ -10,7 +10,7 @@ import (
 // blockRestored is the kind of the snapshot block that lists the unverified servers.
 const blockRestored = 10
 
-// restoredSection has one block while a restore has left anything unconfirmed.
+// restoredSection has one block as long as a restored cluster waits for contact or has unverified servers.
 var restoredSection = optionalSection{
 	kind: blockRestored,
 	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {

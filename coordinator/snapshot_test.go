@@ -11,9 +11,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// Readers, digests and a snapshot go on beside changes. A snapshot holds what was there when it
-// was taken.
-func TestPlane_ReadsBesideChanges(t *testing.T) {
+func TestSnapshot_IsPointInTimeDuringConcurrentWrites(t *testing.T) {
 	r := newReplica()
 	rnd := rand.New(rand.NewPCG(1, 1))
 	for range 500 {
@@ -71,8 +69,7 @@ func everyRead(d *directory.Directory) {
 	d.Position("mp-1")
 }
 
-// A large state takes many parts, and a reader uses the memory of each again.
-func TestSection_InManyParts(t *testing.T) {
+func TestSnapshot_LoadsFromManyPartsThatShareOneBuffer(t *testing.T) {
 	r := newReplica()
 	rnd := rand.New(rand.NewPCG(1, 1))
 	for seq := range int64(20) {
@@ -108,6 +105,6 @@ func TestSection_InManyParts(t *testing.T) {
 	install()
 	loaded := &replica{plane: into}
 	if everything(loaded) != everything(r) {
-		t.Error("the loaded state is another one")
+		t.Error("got a different state after loading, want the captured state")
 	}
 }
