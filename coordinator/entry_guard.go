@@ -6,7 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// This file deduplicates writes at format level 3. From level 4 on, proposers use write tickets instead (entry_tickets.go).
+// This file deduplicates writes at format level 3. From level 4 on, proposers use write tickets (entry_tickets.go).
 
 // guardable maps the entry types that overwrite a value unconditionally to the version that can be guarded. All other
 // entries carry their own precondition or idempotency key: a registration ID, a stream position, a term or a nonce.

@@ -19,7 +19,7 @@ func TestFormats_Examples(t *testing.T) {
 	}
 	found := example.FindAllStringSubmatch(string(text), -1)
 	if len(found) < 3 {
-		t.Errorf("got only %d examples in fsm/FORMATS.md, want more", len(found))
+		t.Errorf("got %d examples in fsm/FORMATS.md, want at least 3", len(found))
 	}
 	for _, m := range found {
 		var digits strings.Builder
