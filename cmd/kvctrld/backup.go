@@ -29,7 +29,8 @@ func newBackup() *remote {
 		func(r *remote, args []string) error {
 			file := args[0]
 			stdout, _ := os.Stdout.Stat()
-			stream := output{r.Context(), r.patience(), "standard output", unescaped(r.OutOrStdout())}
+			stream := cancelableWriter{ctx: r.Context(), timeout: r.patience(), name: "standard output",
+				to: unescaped(r.OutOrStdout())}
 			switch was, err := os.Stat(file); {
 			case file == "-" || os.SameFile(was, stdout):
 				return r.streamBackup(stream, r.ErrOrStderr())
@@ -90,7 +91,7 @@ func (r *remote) saveBackup(file string) error {
 
 // streamBackup asks one replica only, because a second one's backup would follow what has come of the first.
 // With --json, asJSON is told what it holds.
-func (r *remote) streamBackup(to output, asJSON io.Writer) error {
+func (r *remote) streamBackup(to cancelableWriter, asJSON io.Writer) error {
 	var c backup.Contents
 	_, err := r.send(request{method: http.MethodGet, path: "/admin/backup", take: func(body io.Reader) (err error) {
 		c, err = backup.Copy(to, body)
@@ -196,7 +197,7 @@ func (r *remote) restoreTo(file string, to cluster.NewDir) error {
 		return fmt.Errorf("%s: %w", file, err)
 	}
 	to.Index, to.Term, to.Level = seen.Index, seen.Term, seen.Level
-	id, err := to.Prepare(input{r.Context(), f})
+	id, err := to.Prepare(cancelableReader{ctx: r.Context(), file: f})
 	if err != nil {
 		return exitOf(err)
 	}
@@ -217,7 +218,7 @@ func (r *remote) replaceState(file, id string) error {
 	if err != nil {
 		return err
 	}
-	_, err = backup.Check(input{r.Context(), f})
+	_, err = backup.Check(cancelableReader{ctx: r.Context(), file: f})
 	if err = errors.Join(err, f.Close()); err != nil {
 		return fmt.Errorf("%s: %w", file, err)
 	}
@@ -350,7 +351,7 @@ func readBackup(ctx context.Context, file string) (*inspected, error) {
 		return fail(err)
 	}
 	state := newStillState()
-	if err := state.Restore(io.NopCloser(input{ctx, f})); err != nil {
+	if err := state.Restore(io.NopCloser(cancelableReader{ctx: ctx, file: f})); err != nil {
 		return fail(err)
 	}
 	out := &inspected{Kind: "backup", Members: []member{},

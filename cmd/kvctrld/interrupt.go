@@ -1,11 +1,7 @@
 package main
 
 import (
-	"bytes"
 	"context"
-	"errors"
-	"fmt"
-	"io"
 	"os"
 	"os/signal"
 	"sync/atomic"
@@ -13,47 +9,48 @@ import (
 	"time"
 )
 
-// This file has what Ctrl-C and SIGTERM do. They end the context, so that a command can clean up and say what goes on
-// without it.
+// This file handles signals. SIGINT and SIGTERM cancel the command's context, so that the command can clean up. The
+// process exits after a grace period in any case, because a command may be blocked in a call that ignores the context.
 
-// The process ends some time later in any case: the command may wait for what no context ends, such as a pipe.
 const (
-	signalGrace = 2 * time.Second // after the signal
-	orderlyStop = time.Minute     // more, after stopInOrder: longer than the limits that such commands have themselves
+	// signalGrace is the time that every command has to return after a signal.
+	signalGrace = 2 * time.Second
+	// gracefulShutdownGrace is the additional time after stopInOrder. It exceeds the shutdown timeouts of
+	// the commands themselves.
+	gracefulShutdownGrace = time.Minute
 )
 
-// These belong to the process, as signals do.
+// Signal handling is global to the process.
 var (
-	interrupts = make(chan os.Signal, 1)
-	inOrder    atomic.Bool
+	interrupts       = make(chan os.Signal, 1)
+	gracefulShutdown atomic.Bool
 )
 
-// untilInterrupted returns the context of the command line.
-func untilInterrupted() context.Context {
+// signalContext returns a context that SIGINT or SIGTERM cancels. Call it once.
+func signalContext() context.Context {
 	signal.Notify(interrupts, os.Interrupt, syscall.SIGTERM)
-	ctx, interrupt := context.WithCancel(context.Background())
-	go func() { // Owner: the process, which it ends
+	ctx, cancel := context.WithCancel(context.Background())
+	go func() { // This goroutine runs until the process exits.
 		<-interrupts
-		interrupt()
+		cancel()
 		time.Sleep(signalGrace)
-		if inOrder.Load() {
-			time.Sleep(orderlyStop)
+		if gracefulShutdown.Load() {
+			time.Sleep(gracefulShutdownGrace)
 		}
 		exit(exitInterrupted)
 	}()
 	return ctx
 }
 
-// stopInOrder gives a command the time to hand over or take back what it does from now on. It has read its files.
-func stopInOrder() { inOrder.Store(true) }
+// stopInOrder extends the grace period after a signal, so that a command can transfer leadership or deregister its
+// simulated servers. A command calls it after reading its input files, which could block forever.
+func stopInOrder() { gracefulShutdown.Store(true) }
 
-// stopOnHangup makes SIGHUP harmless, which would otherwise end the process in the middle of
-// its work. If serve runs in a terminal, the signal means that the terminal is closed, and
-// it does what SIGTERM does. If it runs as a service, people send the signal to make
-// it read its configuration again; there is nothing to do then, because certificates are
-// read again by themselves. After nohup, it stays ignored.
+// stopOnHangup prevents SIGHUP and SIGPIPE from killing a long-running command.
 //
-// SIGPIPE is harmless, too: the process that reads our log may end first.
+// In a terminal, SIGHUP means that the terminal was closed, and starts a graceful shutdown like SIGTERM. Otherwise it
+// is ignored: operators send it to reload a service, and kvctrld reloads its certificates automatically. It also stays
+// ignored under nohup. SIGPIPE is ignored because the process that reads the log may exit first.
 func stopOnHangup() {
 	signal.Ignore(syscall.SIGPIPE)
 	if signal.Ignored(syscall.SIGHUP) || !hasTerminal() {
@@ -73,82 +70,13 @@ func hasTerminal() bool {
 	return true
 }
 
-// exit ends the process.
+// exit ends the process. For exitInterrupted it raises SIGINT, because a shell leaves a loop only if the command was
+// killed by that signal.
 func exit(code int) {
-	if code == exitInterrupted { // loops of a shell end only if a command has died of the signal
+	if code == exitInterrupted {
 		signal.Reset(os.Interrupt)
 		_ = syscall.Kill(os.Getpid(), syscall.SIGINT)
-		time.Sleep(time.Second) // which ends here, unless whoever has started this ignores the signal
+		time.Sleep(time.Second) // The process dies here, unless it inherited an ignored SIGINT.
 	}
 	os.Exit(code)
-}
-
-var errInterrupted = errors.New("interrupted")
-
-// input reads a file until a context ends: the standard input of commands, and backups.
-type input struct {
-	ctx  context.Context
-	file *os.File
-}
-
-func (in input) Fd() uintptr { return in.file.Fd() }
-
-func (in input) Read(p []byte) (int, error) {
-	b, err := unlessEnded(in.ctx, func() ([]byte, error) {
-		b := make([]byte, len(p)) // p may be in other use before the read ends
-		n, err := in.file.Read(b)
-		return b[:n], err
-	})
-	return copy(p, b), err
-}
-
-// output writes to a pipe or a device, until a context ends or nobody has taken anything for some time.
-type output struct {
-	ctx      context.Context
-	patience time.Duration
-	name     string
-	to       io.Writer
-}
-
-// open opens the file, which for a pipe takes until somebody reads it.
-func (out output) open() (*os.File, error) {
-	ctx, cancel := out.limit()
-	defer cancel()
-	return unlessEnded(ctx, func() (*os.File, error) { return os.OpenFile(out.name, os.O_WRONLY, 0) })
-}
-
-func (out output) Write(p []byte) (int, error) {
-	ctx, cancel := out.limit()
-	defer cancel()
-	b := bytes.Clone(p) // p may be in other use before the write ends
-	return unlessEnded(ctx, func() (int, error) { return out.to.Write(b) })
-}
-
-func (out output) limit() (context.Context, context.CancelFunc) {
-	return context.WithTimeoutCause(out.ctx, out.patience, &os.PathError{Op: "write", Path: out.name,
-		Err: fmt.Errorf("no data was read from it for %s (--timeout)", out.patience)})
-}
-
-// unlessEnded returns what work does with a file, or why ctx has ended before. The work then goes on alone.
-func unlessEnded[T any](ctx context.Context, work func() (T, error)) (none T, _ error) {
-	if ctx.Err() == nil {
-		var v T
-		done := make(chan error, 1)
-		go func() { // Owner: this function, or the process that is about to end
-			var err error
-			v, err = work()
-			done <- err
-		}()
-		select {
-		case err := <-done:
-			if ctx.Err() == nil { // else Ctrl-C may have ended whoever wrote the input, and it is not whole
-				return v, err
-			}
-		case <-ctx.Done():
-		}
-	}
-	if errors.Is(ctx.Err(), context.Canceled) {
-		return none, errInterrupted
-	}
-	return none, context.Cause(ctx)
 }

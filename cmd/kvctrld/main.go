@@ -20,7 +20,7 @@ import (
 )
 
 func main() {
-	exit(runWith(untilInterrupted(), os.Args[1:], os.Stdout, os.Stderr))
+	exit(runWith(signalContext(), os.Args[1:], os.Stdout, os.Stderr))
 }
 
 // exitError carries an exit code other than 1.
@@ -32,9 +32,9 @@ type exitError struct {
 func (e *exitError) Error() string { return e.err.Error() }
 func (e *exitError) Unwrap() error { return e.err }
 
-// misuse is an error in the command line.
+// misuse returns an error for an invalid command line or configuration, with exit code 2.
 func misuse(format string, args ...any) error {
-	return &exitError{exitConfig, fmt.Errorf(format, args...)}
+	return &exitError{code: exitConfig, err: fmt.Errorf(format, args...)}
 }
 
 // runWith runs a command line and returns the exit code: 0 for success, 1 if the command
@@ -42,29 +42,29 @@ func misuse(format string, args ...any) error {
 // The server commands have more exit codes, which are listed below.
 func runWith(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 	root := newRoot()
-	began := false // whether the command itself has started, which means that cobra has accepted the command line
+	started := false // true once cobra has accepted the command line
 	for _, cmd := range below(root) {
-		if work := cmd.RunE; work != nil {
+		if run := cmd.RunE; run != nil {
 			cmd.RunE = func(cmd *cobra.Command, args []string) error {
-				began = true
+				started = true
 				cmd.SetOut(escapingWriter{stdout})
 				cmd.SetErr(escapingWriter{stderr})
-				return work(cmd, args)
+				return run(cmd, args)
 			}
 		}
 	}
 	root.SetArgs(args)
-	root.SetIn(input{ctx, os.Stdin})
+	root.SetIn(cancelableReader{ctx: ctx, file: os.Stdin})
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	cmd, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return 0
 	}
-	if !began {
+	if !started {
 		err = commandLineError(cmd, err)
 	}
-	if errors.Is(err, errInterrupted) { // nothing is wrong with what was being read
+	if errors.Is(err, errInterrupted) { // Drop the context, which would suggest that the input is invalid.
 		err = errInterrupted
 	}
 	prefix := "kvctrld: "
@@ -120,8 +120,8 @@ func newRoot() *cobra.Command {
 	return root
 }
 
-// Exit codes of serve, for supervisors: 3 and 6 persist until somebody acts, 5 may go away
-// by itself, and 7 is what an operator asked for.
+// Exit codes. A supervisor should not restart a replica after 3 or 6, which need an operator, or after 7, which an
+// operator requested. The cause of 5 may be temporary.
 const (
 	exitFailed  = 1 // anything not named below
 	exitConfig  = 2 // command line, environment or configuration file
@@ -131,10 +131,10 @@ const (
 	exitEntry   = 6 // the log contains an entry that this build cannot apply
 	exitRemoved = 7 // this node was removed from its cluster
 
-	exitInterrupted = 130 // Ctrl-C, as shells have it; of serve only if it could not stop in order
+	exitInterrupted = 130 // SIGINT, by shell convention; a replica returns it only if its graceful shutdown hangs
 )
 
-// exitOf adds the exit code to an error of serve.
+// exitOf wraps the error of a server command with the matching exit code. It returns nil for nil.
 func exitOf(err error) error {
 	if err == nil || errors.As(err, new(*exitError)) {
 		return err
@@ -157,9 +157,9 @@ func exitOf(err error) error {
 	return &exitError{code: code, err: err}
 }
 
-// configError marks errors in the command line or the configuration; nil if there are none.
-func configError(faults ...error) error {
-	if err := errors.Join(faults...); err != nil {
+// configError joins errors in the configuration and gives them exit code 2. It returns nil if all errors are nil.
+func configError(errs ...error) error {
+	if err := errors.Join(errs...); err != nil {
 		return misuse("invalid configuration: %w", err)
 	}
 	return nil

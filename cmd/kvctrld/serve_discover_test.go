@@ -51,9 +51,7 @@ func TestDiscovery(t *testing.T) {
 	}
 }
 
-// TestDiscovery_APIKey: replicas that ask for a key are shown this one's, or else that of the
-// environment. A host that they redirect to does not see it.
-func TestDiscovery_APIKey(t *testing.T) {
+func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 	t.Setenv("LMCACHE_API_KEY", "of the environment")
 	var shown []http.Header
 	elsewhere := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -83,8 +81,7 @@ func TestDiscovery_APIKey(t *testing.T) {
 	}
 }
 
-// TestDiscovery_TLS: this replica presents its certificate to replicas that require one.
-func TestDiscovery_TLS(t *testing.T) {
+func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
 	url, files := startTLS(t, `{"node_id":"n2"}`)
 	for _, tt := range []struct {
 		c  config
@@ -100,9 +97,7 @@ func TestDiscovery_TLS(t *testing.T) {
 	}
 }
 
-// TestDiscovery_PrivateCA: a replica trusts another one's CA without demanding client
-// certificates itself. If it does not, the error names the setting.
-func TestDiscovery_PrivateCA(t *testing.T) {
+func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) {
 	ca := testcert.New(t, "test")
 	cert, key := ca.Leaf()
 	own, err := tlsFiles{cert: cert, key: key}.config()
@@ -140,9 +135,7 @@ func TestDiscovery_PrivateCA(t *testing.T) {
 	}
 }
 
-// TestAlive: the health check finds a replica with any port and with TLS, also if that asks
-// for certificates, and does not care about a leader.
-func TestAlive(t *testing.T) {
+func TestAlive_FindsTheReplicaOnAnyPortAndWithTLS(t *testing.T) {
 	ca := testcert.New(t, "replicas")
 	cert, key := ca.Leaf()
 	pair, err := tls.LoadX509KeyPair(cert, key)
@@ -195,8 +188,7 @@ func TestAlive(t *testing.T) {
 	}
 }
 
-// TestConfigOf: the health check knows the flags of the replica, whatever started it.
-func TestConfigOf(t *testing.T) {
+func TestAlive_ReadsTheReplicasFlagsBehindAnInitProcess(t *testing.T) {
 	t.Setenv("KVCTRL_PORT", "9001")
 	for line, want := range map[string]string{
 		"kvctrld serve": "http://localhost:9001",

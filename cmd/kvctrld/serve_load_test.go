@@ -10,9 +10,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// TestSettings_Comments: what stands behind a value in /etc/default/kvctrld is never taken for a part of it, in any
-// setting of both commands, and the variable is named. Only a directory that is there under such a name is used.
-func TestSettings_Comments(t *testing.T) {
+func TestSettings_TrailingCommentNeverBecomesPartOfAValue(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for _, o := range append(serveCommand.options, coordinatorCommand.options...) {
 		name := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))
@@ -56,8 +54,7 @@ func TestSettings_Comments(t *testing.T) {
 	}
 }
 
-// TestSettings_Line: a wrong setting in the file is named with its line.
-func TestSettings_Line(t *testing.T) {
+func TestSettings_ErrorInTheConfigFileNamesItsLine(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
 	if err := os.WriteFile(file, []byte("# ours\nport: 70000\nmax-syncs: many\n\nlog_levle: info\nhost: 'http://a'\n"),
 		0o600); err != nil {
@@ -85,8 +82,7 @@ func TestSettings_Line(t *testing.T) {
 	}
 }
 
-// TestSettings_Brokers: Kafka's brokers as its own clients take them.
-func TestSettings_Brokers(t *testing.T) {
+func TestSettings_AcceptsBrokerAddressesLikeKafkaClients(t *testing.T) {
 	for typed, want := range map[string]string{
 		"k1:9092": "k1:9092", "PLAINTEXT://k1:9092,plaintext://k2:9093": "k1:9092 k2:9093",
 		"k1, k2:9093":      "k1:9092 k2:9093",
@@ -102,8 +98,7 @@ func TestSettings_Brokers(t *testing.T) {
 	}
 }
 
-// TestSettings_Spellings: what LMCache's controller and its documentation call the advertised host, in every source.
-func TestSettings_Spellings(t *testing.T) {
+func TestSettings_AcceptsLMCachesNamesForTheAdvertisedHost(t *testing.T) {
 	want := mustLoad(t, []string{"--advertise-host", "kv"}, nil, nil)
 	for _, c := range []config{
 		mustLoad(t, nil, []string{"controller_advertise_host=kv"}, nil),
@@ -116,8 +111,7 @@ func TestSettings_Spellings(t *testing.T) {
 	}
 }
 
-// TestSettings_Secrets: a key from a Secret that was made with echo has a line break, which no header can have.
-func TestSettings_Secrets(t *testing.T) {
+func TestSettings_TrimsTheNewlineOfAnAPIKey(t *testing.T) {
 	for _, name := range []string{"LMCACHE_API_KEY", "LMCACHE_HTTP_API_KEY"} {
 		c, err := loadCoordinator(t, []string{name + "=k\n"})
 		if err != nil || !slices.Equal(c.Coordinator.Keys, []string{"k"}) {
@@ -126,8 +120,7 @@ func TestSettings_Secrets(t *testing.T) {
 	}
 }
 
-// TestSettings_PageNames: the page is known under all names that the configuration has.
-func TestSettings_PageNames(t *testing.T) {
+func TestSettings_WebUIIsAllowedUnderEveryConfiguredHostName(t *testing.T) {
 	c := mustLoad(t, []string{"--join", "http://kv-0.kv:9000,10.0.0.1:9000", "--advertise-url", "https://kv.example/a",
 		"--advertise-host", "engines.example:18082", "--page-names", "front.example, other.example"}, nil, nil)
 	for _, name := range []string{

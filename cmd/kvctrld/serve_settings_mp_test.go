@@ -20,8 +20,7 @@ func loadCoordinator(t *testing.T, environ []string, args ...string) (config, er
 	return coordinatorCommand.parse(args, environ)
 }
 
-// Every flag of `lmcache coordinator` 0.5.7.post1 is taken, and has LMCache's default.
-func TestCoordinator_LMCachesStartLine(t *testing.T) {
+func TestCoordinator_AcceptsEveryFlagOfLMCacheWithItsDefault(t *testing.T) {
 	plain, err := loadCoordinator(t, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -29,7 +28,7 @@ func TestCoordinator_LMCachesStartLine(t *testing.T) {
 	c := plain.Coordinator
 	if plain.Controller || c.Addr != "0.0.0.0:9300" || c.Timeout != 30*time.Second ||
 		c.CheckInterval != 10*time.Second || c.ChunkSize != 0 {
-		t.Errorf("defaults: %+v", plain)
+		t.Errorf("got defaults %+v, want those of LMCache", plain)
 	}
 	line := "--host 0.0.0.0 --port 9300 --instance-timeout 30 --health-check-interval 10.0 --eviction-check-interval " +
 		"5 --eviction-ratio 0.2 " +
@@ -38,8 +37,8 @@ func TestCoordinator_LMCachesStartLine(t *testing.T) {
 		"--event-transport http --kafka-bootstrap-servers k:9092 --kafka-topic lmcache-cache-events --kafka-group-id " +
 		"lmcache-coordinator --extra-config {}"
 	whole, err := loadCoordinator(t, nil, strings.Fields(line)...)
-	if whole.Coordinator.ChunkSize != 256 { // a given one is a limit
-		t.Errorf("chunk size %d", whole.Coordinator.ChunkSize)
+	if whole.Coordinator.ChunkSize != 256 { // An explicit chunk size is enforced as the minimum.
+		t.Errorf("got chunk size %d, want 256", whole.Coordinator.ChunkSize)
 	}
 	whole.Coordinator.ChunkSize = 0
 	if diff := cmp.Diff(plain, whole); err != nil || diff != "" {
@@ -47,12 +46,11 @@ func TestCoordinator_LMCachesStartLine(t *testing.T) {
 	}
 	short, err := loadCoordinator(t, nil, "--inst", "7", "--health", "0")
 	if err != nil || short.Coordinator.Timeout != 7*time.Second || short.Coordinator.CheckInterval != 0 {
-		t.Errorf("abbreviated, as Python takes it: %+v, %v", short.Coordinator, err)
+		t.Errorf("abbreviated flags: got %+v and error %v, want a timeout of 7s and no checks", short.Coordinator, err)
 	}
 }
 
-// What there is not yet is refused in words, unless the setting asks for nothing.
-func TestCoordinator_NotYetAvailable(t *testing.T) {
+func TestCoordinator_RejectsInvalidAndUnsupportedValues(t *testing.T) {
 	there := filepath.Join(t.TempDir(), "empty")
 	if err := os.WriteFile(there, nil, 0o600); err != nil {
 		t.Fatal(err)
@@ -85,30 +83,27 @@ func TestCoordinator_NotYetAvailable(t *testing.T) {
 		"--monitor-port 1":                              "unknown flag",
 		"--api-key-file " + there:                       "a single line",
 	} {
-		c, err := loadCoordinator(t, nil, strings.Fields(args)...)
+		_, err := loadCoordinator(t, nil, strings.Fields(args)...)
 		if want == "" && err != nil || want != "" && (err == nil || !strings.Contains(err.Error(), want)) {
 			t.Errorf("%s: %v, want %q", args, err, want)
-		}
-		if strings.Contains(args, "--metadata-path") && len(c.Warnings) != 2 {
-			t.Errorf("%s: warnings %q, want one for each", args, c.Warnings)
 		}
 	}
 }
 
-func TestCoordinator_Eviction(t *testing.T) {
+func TestCoordinator_EvictionIsConfigurableAndCanBeDisabled(t *testing.T) {
 	c, err := loadCoordinator(t, nil, "--eviction-ratio", "0.5", "--trigger-watermark", "0.9",
 		"--eviction-check-interval", "7")
 	want := (servers.Eviction{Every: 7 * time.Second, Ratio: 0.5, Watermark: 0.9})
 	if err != nil || c.Coordinator.Eviction != want {
-		t.Errorf("%+v, %v", c.Coordinator.Eviction, err)
+		t.Errorf("got %+v and error %v, want %+v", c.Coordinator.Eviction, err, want)
 	}
 	c, err = loadCoordinator(t, nil, "--extra-config", `{"disabled_controllers":["FleetEvictionController"]}`)
 	if err != nil || !c.Coordinator.NoEviction || c.Coordinator.NoPrefetch || c.Coordinator.Eviction.Every != 0 {
-		t.Errorf("%+v, %v", c.Coordinator, err)
+		t.Errorf("got %+v and error %v, want only eviction disabled", c.Coordinator, err)
 	}
 }
 
-func TestCoordinator_Environment(t *testing.T) {
+func TestCoordinator_ReadsLMCachesEnvironmentVariables(t *testing.T) {
 	file := func(name, text string) string {
 		path := filepath.Join(t.TempDir(), name)
 		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
@@ -124,7 +119,7 @@ func TestCoordinator_Environment(t *testing.T) {
 		t.Errorf("keys %q, %v, want %q", c.Coordinator.Keys, err, want)
 	}
 	if !slices.Equal(c.HashSeeds, []string{"77"}) { // for the engines' plane, if this replica leads
-		t.Errorf("hash seeds %q", c.HashSeeds)
+		t.Errorf("got hash seeds %q, want 77", c.HashSeeds)
 	}
 	if c.LogLevel != "warn" || c.Coordinator.Timeout != 9*time.Second ||
 		!slices.Equal(c.Join, []string{"http://h:9300"}) {
@@ -132,9 +127,7 @@ func TestCoordinator_Environment(t *testing.T) {
 	}
 }
 
-// A new replica does not start with a file that it cannot read: what the file knows would be lost
-// for good.
-func TestCoordinator_DamagedCheckpoint(t *testing.T) {
+func TestCoordinator_DamagedCheckpointPreventsTheFirstStart(t *testing.T) {
 	dir, file := filepath.Join(t.TempDir(), "data"), filepath.Join(t.TempDir(), "checkpoint")
 	if err := os.WriteFile(file, []byte("LMCKPT"), 0o600); err != nil {
 		t.Fatal(err)

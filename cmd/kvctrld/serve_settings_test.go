@@ -29,8 +29,7 @@ func mustLoad(t *testing.T, args, words, environ []string) config {
 	return c
 }
 
-// A member needs no --join, whatever --bootstrap-expect still says.
-func TestConfig_ExpectWithoutJoinAtAMember(t *testing.T) {
+func TestConfig_ExistingMemberNeedsNoJoinList(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "cluster-id"), []byte("c1\n"), 0o600); err != nil {
 		t.Fatal(err)
@@ -52,7 +51,7 @@ func TestConfig_DefaultsAreLMCaches(t *testing.T) {
 	}
 }
 
-func TestConfig_LMCachesStartLine(t *testing.T) {
+func TestConfig_AcceptsTheFlagsOfLMCachesController(t *testing.T) {
 	c := mustLoad(t, []string{"--host", "127.0.0.1", "--port", "9100", "--monitor-ports", `{"pull":1,"reply":2}`,
 		"--health-check-interval", "7", "--lmcache-worker-timeout", "20"}, nil, nil)
 	if diff := cmp.Diff([]int{1}, c.PullPorts); diff != "" {
@@ -64,16 +63,13 @@ func TestConfig_LMCachesStartLine(t *testing.T) {
 	}
 }
 
-// Routers hear only of chunks whose token ids are kept, also from replicas for both kinds of LMCache.
-func TestConfig_TokenMemory(t *testing.T) {
+func TestConfig_ServeAcceptsTokenMemory(t *testing.T) {
 	if c := mustLoad(t, []string{"--token-memory", "1000000000"}, nil, nil); c.Coordinator.TokenMemory != 1e9 {
 		t.Errorf("%d bytes for token ids, want a billion", c.Coordinator.TokenMemory)
 	}
 }
 
-// LMCache's additional settings can be given as flags, and every setting under LMCache's
-// name.
-func TestConfig_ExtrasAsFlags(t *testing.T) {
+func TestConfig_LMCachesKeysAlsoWorkAsFlags(t *testing.T) {
 	want := mustLoad(t, nil, []string{"controller_port=9100", "health_check_interval=7", "full_sync_timeout_s=60"}, nil)
 	if want.Port != 9100 || want.HealthCheckInterval != 7*time.Second || want.SyncTimeout != time.Minute {
 		t.Fatalf("as words: %+v", want)
@@ -88,9 +84,7 @@ func TestConfig_ExtrasAsFlags(t *testing.T) {
 	}
 }
 
-// Priority of the sources: flags over environment over file, and LMCache's trailing
-// key=value arguments over everything, as in LMCache.
-func TestConfig_Precedence(t *testing.T) {
+func TestConfig_ArgumentsOverrideFlagsThenEnvironmentThenFile(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
 	err := os.WriteFile(file,
 		[]byte("controller_port: 1\nmax-syncs: 11\nlog_level: warn\ncontroller_monitor_ports: {pull: 5, reply: 6}\n"),
@@ -125,7 +119,7 @@ func TestConfig_Precedence(t *testing.T) {
 	}
 }
 
-func TestConfig_Refusals(t *testing.T) {
+func TestConfig_ErrorNamesTheSettingAndTheExpectedValue(t *testing.T) {
 	dir := t.TempDir()
 	bad := filepath.Join(dir, "bad.yaml")
 	if err := os.WriteFile(bad, []byte("max-sincs: 3\n"), 0o600); err != nil {
@@ -205,15 +199,12 @@ func TestConfig_Refusals(t *testing.T) {
 	}
 }
 
-// TestConfig_EnginesEnvironment: variables of an engine on the same machine are not taken
-// for settings, although they have the same prefix.
-func TestConfig_EnginesEnvironment(t *testing.T) {
+func TestConfig_IgnoresTheVariablesOfEngines(t *testing.T) {
 	mustLoad(t, nil, nil, []string{"LMCACHE_CONTROLLER_PULL_URL=h:8300", "LMCACHE_CONTROLLER_REPLY_URL=h:8400",
 		"LMCACHE_CONTROLLER_URL=h:9001", "LMCACHE_ENABLE_CONTROLLER=true"})
 }
 
-// Kubernetes sets these variables in every pod, for each Service of its namespace.
-func TestConfig_KubernetesServiceLinks(t *testing.T) {
+func TestConfig_IgnoresKubernetesServiceLinks(t *testing.T) {
 	for _, service := range []string{
 		"KVCTRL", "KVCTRL_PEERS", "KVCTRL_0", "KVCTRL_FRONT", "KVCTRL_MONITOR", "LMCACHE_CONTROLLER",
 		"LMCACHE_CONTROLLER_CONTROLLER", "LMCACHE_CONTROLLER_REST",
@@ -240,7 +231,7 @@ func TestConfig_KubernetesServiceLinks(t *testing.T) {
 	}
 }
 
-func TestConfig_AllFaultsAtOnce(t *testing.T) {
+func TestConfig_ReportsAllErrorsTogether(t *testing.T) {
 	_, err := load(t, []string{"--port", "-1", "--max-syncs", "0", "--max-body", "32XB"}, []string{"prot=1"},
 		[]string{"KVCTRL_NO_VOTE=maybe"})
 	for _, want := range []string{"port is -1", "max-syncs is 0", "max-body is", "prot", "no-vote is"} {
@@ -303,9 +294,7 @@ func TestConfig_EveryOptionFromEverySource(t *testing.T) {
 	}
 }
 
-// TestConfig_Hashing: the seed in this process's environment is tried before the configured
-// ones, and --chunk-size before other sizes.
-func TestConfig_Hashing(t *testing.T) {
+func TestConfig_OwnSeedAndPrimaryChunkSizeAreTriedFirst(t *testing.T) {
 	c := mustLoad(t, []string{"--hash-seeds", "a,9", "--chunk-sizes", "512,256,16"}, []string{"chunk_size=128"},
 		[]string{"PYTHONHASHSEED=77"})
 	if diff := cmp.Diff([]string{"77", "a", "9"}, c.HashSeeds); diff != "" {
@@ -320,7 +309,7 @@ func TestConfig_Hashing(t *testing.T) {
 	}
 }
 
-func TestConfig_TLS(t *testing.T) {
+func TestConfig_TLSFilesCanComeFromDifferentSources(t *testing.T) {
 	c := mustLoad(t, []string{"--tls-cert", "a", "--tls-key", "b", "--tls-ca", "c", "--peer-tls-cert", "d"},
 		[]string{"peer_tls_key=e"}, []string{"KVCTRL_PEER_TLS_CA=f"})
 	got := []string{c.TLSCert, c.TLSKey, c.TLSCA, c.PeerTLS.Cert, c.PeerTLS.Key, c.PeerTLS.CA}
@@ -329,8 +318,7 @@ func TestConfig_TLS(t *testing.T) {
 	}
 }
 
-// TestConfig_Join: the same list in every source and form.
-func TestConfig_Join(t *testing.T) {
+func TestConfig_JoinListIsNormalizedInEverySource(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "c.yaml")
 	err := os.WriteFile(file, []byte("join: [a:9000, 'https://b:9001/']\nbootstrap_expect: 3\n"), 0o600)
 	if err != nil {
@@ -352,7 +340,7 @@ func TestConfig_Join(t *testing.T) {
 	}
 }
 
-// TestConfig_AsReleased: whatever the first release accepted sets the same as then.
+// Every setting that the first release accepted must keep its effect.
 func TestConfig_AsReleased(t *testing.T) {
 	f, err := os.Open("../../testdata/released/075946a/settings.jsonl")
 	if err != nil {

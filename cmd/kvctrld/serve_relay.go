@@ -14,7 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
-// newRelay runs next to an MP server, which has its address as coordinator URL.
+// newRelay returns the command that runs an event relay next to an MP server.
 func newRelay() *cobra.Command {
 	var (
 		o                  relay.Options
@@ -81,7 +81,7 @@ func newRelay() *cobra.Command {
 	return cmd
 }
 
-// relayExit adds the exit code to an error of the relay. They are those of a replica.
+// relayExit wraps an error of the relay with the exit code that a replica would use.
 func relayExit(err error) error {
 	if errors.As(err, new(*dirlock.HeldError)) || errors.Is(err, os.ErrPermission) && !app.CannotListen(err) {
 		return &exitError{code: exitDataDir, err: err}
