@@ -17,6 +17,7 @@ SIMRUNS     ?= 200
 MODELSTEPS  ?= 1000000
 LMCACHE     ?= 0.5.7.post1
 PART        ?=
+VLLM        ?=
 SOAK        ?= 600
 ROUNDS      ?= 5
 ADMITS      ?= 200000
@@ -25,7 +26,7 @@ COUNT       ?= 1
 GOTESTFLAGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-llmd kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel
 
 help: ## list the targets
@@ -142,6 +143,9 @@ interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo in
 
 interop-llmd: build ## test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes)
 	interop/llmd/run.sh
+
+interop-vllm: build haproxy ## run the setup of docs/vllm.md with your own vLLM, VLLM=/path/to/bin/vllm (not part of CI)
+	@VLLM='$(VLLM)' interop/run_vllm.py
 
 kafka: go ## test the Kafka transport with a real broker and LMCache's producer while leaders fail
 	scripts/kafka.sh

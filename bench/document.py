@@ -14,7 +14,7 @@ INTRO = """# Benchmarks
 
 All processes, including the replicas and the load generator, share one two-core machine. Comparisons with LMCache run on the
 same machine under the same load, one after the other. Absolute figures depend on the [hardware](#method), so the ratios between
-kvctrl and LMCache are more meaningful. No benchmark uses GPUs or real engines.
+kvctrl and LMCache are more meaningful. No benchmark uses GPUs, and only the `vllm` benchmark uses real engines.
 """
 
 QUERY_UNDER_INGEST = "POST /query at 500/s with 50,000 new chunks/s and their token IDs: p99"
@@ -139,6 +139,51 @@ Command: `make bench LEGS=restarts TRACE=FILE`
 """
 COPIED, LONGEST = "copied for eight servers that were drained", "the longest drain"
 
+# Names of the rows of the vllm benchmark in benchmarks.json.
+VLLM_REQUESTS = "chat requests compared with POST /query"
+VLLM_EXACT = "predictions equal to cached_tokens"
+VLLM_LAST_BLOCK = "predictions that differ by the recomputed last block"
+VLLM_P2P_HITS = "predictions that differ by a P2P hit"
+
+TTFT_LABELS = {
+    "median_seconds": "TTFT, median",
+    "mean_seconds": "TTFT, mean",
+    "p90_seconds": "TTFT, p90",
+    "median_displaced_seconds": "TTFT, median of the displaced turns",
+    "hit_rate_percent": "Token hit rate",
+    "new_engine_turns": "Turns sent to a new engine",
+}
+
+VLLM = """
+## Time to first token with real engines
+
+Two vLLM engines run on the CPU in the [documented setup](vllm.md), with two MP servers, three replicas and vllm-router. The table
+compares the time to first token (TTFT) of follow-up turns under the router's `round_robin` and `kv_aware` policies. Halfway
+through each run, the leader is killed with `kill -9` while it publishes KV events to the router.
+
+| Follow-up turns | P2P | Round robin | Cache-aware | Ratio |
+|---|---|---|---|---|
+{rows}
+
+A new engine is an engine that has served no earlier turn of the conversation. The displaced turns are the turns that round robin
+sent to a new engine, compared with the same turns under cache-aware routing. With two engines, round robin sends most follow-up
+turns to an engine that already has the conversation, so the median shows little of the difference. With N engines, round robin
+displaces (N-1)/N of all second turns.
+
+- Each policy serves {turns} follow-up turns per run, two per conversation. A first turn has 550 to 950 tokens and goes directly to an
+  engine, half of them to each. A follow-up turn adds 20 to 60 tokens. Six conversations at a time take turns in random order.
+- Both policies get the same prompt lengths in the same order, with different words. One request is in flight at a time, and the
+  policies alternate, so that other load slows both alike. Each figure comes from a single run.
+- Each engine's own cache holds 2,048 tokens, so many hits come from LMCache. TTFT includes the router's tokenization request.
+- {notes} Prefill on a GPU is much faster than on a CPU, so expect different times and ratios.
+
+The same benchmark compares `POST /query` with the `cached_tokens` that the engine reports, over {requests} chat requests with evictions,
+two tenants and a restarted MP server. The prediction was exact for {exact} requests. The other requests differed by the
+[recomputed last block](vllm.md#predicted-and-actual-hits) ({last_block}) or by a P2P hit ({p2p_hits}).
+
+Command: `make bench LEGS=vllm VLLM=/path/to/vllm`
+"""
+
 METHOD = """
 ## Method
 
@@ -181,6 +226,8 @@ def page(legs):
     if "trace" in legs:
         rates = ", ".join(f"{policy} {value(rate, '%')}" for policy, rate in hit_rates(legs["trace"]).items())
         sections.append(ROUTING.format(rates=rates))
+    if "vllm" in legs:
+        sections.append(real_engines(legs["vllm"]))
     if "restarts" in legs:
         sections.append(restarts(legs["restarts"]))
     if FAILOVER_ROW in named:
@@ -212,10 +259,36 @@ def restarts(leg):
                            copied=found[COPIED], longest=found[LONGEST], notes=" ".join(leg["notes"]))
 
 
+def ttft_row_name(setup: str, policy: str, statistic: str) -> str:
+    """Returns the name of a time-to-first-token row of the vllm benchmark in benchmarks.json."""
+    return f"follow-up turns {setup}, {policy}: {statistic}"
+
+
+def real_engines(leg: dict[str, Any]) -> str:
+    """Returns the section about the benchmark with real vLLM engines."""
+    rows = {row["what"]: row for row in leg["rows"]}
+    lines = []
+    for setup, p2p in (("without P2P", "Off"), ("with P2P", "On")):
+        for statistic, label in TTFT_LABELS.items():
+            baseline, ours = (rows[ttft_row_name(setup, policy, statistic)] for policy in ("round_robin", "kv_aware"))
+            unit = ours["unit"]
+            ratio = f"{baseline['ours'] / ours['ours']:.1f}x" if unit == "s" else "-"
+            lines.append(f"| {label} | {p2p} | {value(baseline['ours'], unit)} | {value(ours['ours'], unit)} | {ratio} |")
+    return VLLM.format(
+        rows="\n".join(lines),
+        notes=" ".join(leg["notes"]),
+        turns=rows[ttft_row_name("without P2P", "kv_aware", "turns")]["ours"],
+        requests=rows[VLLM_REQUESTS]["ours"],
+        exact=rows[VLLM_EXACT]["ours"],
+        last_block=rows[VLLM_LAST_BLOCK]["ours"],
+        p2p_hits=rows[VLLM_P2P_HITS]["ours"],
+    )
+
+
 def method(legs: dict[str, Any]) -> str:
     """Returns the section that lists the date and machine of each benchmark on the page."""
     machines: dict[tuple[str, str], list[str]] = {}
-    for name in dict.fromkeys(["trace", "restarts", *(leg for leg, _, _ in SHOWN)]):
+    for name in dict.fromkeys(["trace", "vllm", "restarts", *(leg for leg, _, _ in SHOWN)]):
         if name in legs:
             machines.setdefault((legs[name]["date"], legs[name]["machine"]), []).append(name)
     return METHOD.format(rows="\n".join(f"| {', '.join(names)} | {date} | {machine} |" for (date, machine), names in sorted(machines.items())))

@@ -8,9 +8,9 @@ import statistics
 from controllers import Controller, Endpoint
 from coordinators import Coordinators, CoordinatorSystem
 from legs import ROOT, Row
+from namespace import loopback_up
 from processes import CannotHave, GaveUp
 from routers import BLOCK, prepare
-from run_routers import loopback_up
 
 MODEL = "meta-llama/Llama-3.1-8B-Instruct"  # that of the load tool
 CLONE_NEWNET = 0x40000000

@@ -3,18 +3,15 @@
 own, with nothing but loopback, because Dynamo's indexer listens on all interfaces.
 """
 
-import fcntl
 import os
 import shutil
 import signal
-import socket
-import struct
-import subprocess
 import sys
 import tempfile
 
 import front
 import interop
+import namespace
 import release
 import routers
 import steps_routers
@@ -33,11 +30,11 @@ def main() -> None:
         haproxy = front.prepare()
         if APART not in os.environ:
             venv = os.environ.get("KVCTRL_ROUTERS_VENV") or os.path.join(interop.ROOT, ".interop", "routers")
-            go_apart(routers.prepare(os.path.abspath(venv)))
+            namespace.enter({APART: routers.prepare(os.path.abspath(venv))})
     except CannotHave as why:
         print(f"NOT TESTED, ROUTERS: {why}")
         sys.exit(0 if os.environ.get("INTEROP_OPTIONAL") == "1" else 3)
-    loopback_up()
+    namespace.loopback_up()
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     run_dir = tempfile.mkdtemp(prefix="kvctrl-routers-")
@@ -60,25 +57,6 @@ def main() -> None:
         shutil.rmtree(run_dir)
         print("every answer as expected")
     sys.exit(1 if faults else 0)
-
-
-def go_apart(python: str) -> None:
-    """Starts this script again in the namespace."""
-    unshare = shutil.which("unshare")
-    if not unshare:
-        raise CannotHave("there is no unshare (util-linux)")
-    command = [unshare, "--net", *([] if os.getuid() == 0 else ["--map-root-user"])]
-    tried = subprocess.run([*command, "true"], capture_output=True, text=True)
-    if tried.returncode:
-        raise CannotHave(f"there can be no network namespace: {tried.stderr.strip()}")
-    os.execve(unshare, [*command, sys.executable, *sys.argv], {**os.environ, APART: python})
-
-
-def loopback_up() -> None:
-    get, put, up = 0x8913, 0x8914, 1  # SIOCGIFFLAGS, SIOCSIFFLAGS, IFF_UP
-    with socket.socket() as s:
-        name, flags = struct.unpack("16sh", fcntl.ioctl(s, get, struct.pack("16sh", b"lo", 0)))
-        fcntl.ioctl(s, put, struct.pack("16sh", name, flags | up))
 
 
 if __name__ == "__main__":

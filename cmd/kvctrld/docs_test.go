@@ -22,7 +22,7 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
 		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
 		"profile latency p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
-		"l2-prefetch-policy") {
+		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode") {
 		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, cmd := range below(newRoot()) {

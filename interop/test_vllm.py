@@ -1,0 +1,103 @@
+"""Tests the parts of `make interop-vllm` that need no vLLM."""
+
+import json
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import unittest
+from collections import Counter
+
+import vllm_ttft
+from vllm_predictions import EXACT, LAST_BLOCK, P2P_HIT, WRONG, Prediction, Sample
+from vllm_recipe import DOCUMENTED_NETWORK, NODES, PAGE, REPLICA_HOSTS, Recipe, RecipeError
+
+
+def flag(command, name):
+    return command[command.index(name) + 1]
+
+
+class RecipeTest(unittest.TestCase):
+
+    def setUp(self):
+        self.recipe = Recipe("/cache/my model")
+
+    def test_no_documented_address_remains(self):
+        texts = [self.recipe.pod_map(REPLICA_HOSTS[1]), self.recipe.engines_file(), *self.recipe.replica("kv-2", REPLICA_HOSTS[1]),
+                 *self.recipe.proxy("haproxy"), *self.recipe.router("kv_aware", 30000)]
+        for node in NODES:
+            texts += [*self.recipe.mp_server(node, 0.5, p2p=True), *self.recipe.engine(node)]
+        self.assertEqual([text for text in texts if DOCUMENTED_NETWORK in text], [])
+
+    def test_replicas_subscribe_to_the_ports_that_the_engines_bind(self):
+        for node in NODES:
+            command = self.recipe.engine(node)
+            self.assertEqual(command[:3], ["vllm", "serve", "/cache/my model"])
+            config = json.loads(flag(command, "--kv-events-config"))
+            for endpoint in (config["endpoint"], config["replay_endpoint"]):
+                self.assertIn(endpoint.replace("*", node.host), self.recipe.engines_file())
+
+    def test_round_robin_router_has_the_same_workers_and_no_event_sources(self):
+        command = self.recipe.router("round_robin", 30010)
+        self.assertEqual([word for word in command if "kv" in word or "tcp://" in word], [])
+        self.assertEqual([word for word in command if word.startswith("http://")], [node.engine_url for node in NODES])
+
+    def test_changed_page_is_an_error(self):
+        with open(PAGE) as page, tempfile.NamedTemporaryFile("w") as changed:
+            changed.write(page.read().replace("tcp://*:5557", "tcp://10.0.0.5:5557"))
+            changed.flush()
+            with self.assertRaisesRegex(RecipeError, r"does not contain 'tcp://\*:5557'"):
+                Recipe("/model", changed.name).engine(NODES[0])
+
+
+class VerdictTest(unittest.TestCase):
+
+    def test_only_the_last_block_and_p2p_hits_may_differ(self):
+        none, peer = Prediction(), Prediction(gpu=288, cpu=288, disk=288)
+        for name, prompt, predicted, peer_predicted, cached, in_gpu, want in (
+                ("equal", 600, Prediction(288, 288, 512), None, 512, 288, EXACT),
+                ("last token from LMCache", 512, Prediction(0, 512, 512), None, 511, 0, LAST_BLOCK),
+                ("last block from the GPU", 512, Prediction(512, 512, 512), None, 480, 480, LAST_BLOCK),
+                ("two blocks short", 512, Prediction(512, 512, 512), None, 448, 448, WRONG),
+                ("one block short inside the prompt", 530, Prediction(0, 512, 512), None, 480, 0, WRONG),
+                ("right total in the wrong tier", 600, Prediction(512, 512, 512), None, 512, 0, WRONG),
+                ("whole chunks of the peer", 600, none, peer, 256, 0, P2P_HIT),
+                ("more than the peer holds", 600, none, peer, 512, 0, WRONG),
+                ("unpredicted hit without P2P", 600, none, None, 256, 0, WRONG),
+                ("overestimate with P2P", 600, Prediction(0, 512, 512), peer, 256, 0, WRONG)):
+            with self.subTest(name):
+                sample = Sample(scenario=name, server_id="mp-1", tenant="", prompt_tokens=prompt, predicted=predicted,
+                                peer_predicted=peer_predicted, cached_tokens=cached, gpu_cached_tokens=in_gpu)
+                self.assertEqual(sample.verdict(), want)
+
+
+class TimeToFirstTokenTest(unittest.TestCase):
+
+    def test_last_batch_starts_after_the_leader_is_killed(self):
+        order = vllm_ttft.schedule(random.Random(1))
+        self.assertEqual(set(Counter(order).values()), {vllm_ttft.TURNS})
+        self.assertGreaterEqual(len(set(order) - set(order[:len(order) // 2])), vllm_ttft.CONVERSATIONS_PER_BATCH)
+
+    def test_displaced_median_compares_the_same_turns(self):
+        def turns(*pairs):
+            return [vllm_ttft.FollowUp(seconds, 100, 50, new_engine) for seconds, new_engine in pairs]
+
+        summary = vllm_ttft.summarize({"round_robin": turns((1, False), (9, True), (2, False)),
+                                       "kv_aware": turns((1, False), (3, False), (2, False))})
+        medians = {policy: (figures["median_seconds"], figures["median_displaced_seconds"]) for policy, figures in summary.items()}
+        self.assertEqual(medians, {"round_robin": (2, 9), "kv_aware": (2, 3)})
+
+
+class PrerequisiteTest(unittest.TestCase):
+
+    def test_missing_vllm_is_named(self):
+        program = os.path.join(os.path.dirname(os.path.abspath(__file__)), "run_vllm.py")
+        for vllm, want in (("", "VLLM is not set"), ("/nonexistent/vllm", "VLLM=/nonexistent/vllm is not an executable file")):
+            result = subprocess.run([sys.executable, program], env={**os.environ, "VLLM": vllm}, capture_output=True, text=True)
+            self.assertEqual(result.returncode, 3, result.stderr)
+            self.assertIn(want, result.stderr)
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,209 @@
+"""The processes of docs/vllm.md on one machine: three replicas, HAProxy, two MP servers, two engines and the routers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from cluster import Cluster
+from controllers import Endpoint, Kvctrld
+from processes import START, GaveUp, Process, wait_until
+from routers import ask
+from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
+
+COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
+CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
+ROUTER_PORTS = {CACHE_AWARE: 30000, ROUND_ROBIN: 30010}
+
+# LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.
+DISCONNECTED = "LMCache server is unhealthy"
+RECONNECTED = "resuming normal operation"
+HEARTBEATS_PER_ENGINE = 2  # The scheduler and the worker each have their own connection.
+
+ENVIRONMENT = {
+    "HF_HUB_OFFLINE": "1",
+    "DO_NOT_TRACK": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "LMCACHE_TRACK_USAGE": "false",
+    "PYTHONUNBUFFERED": "1",
+    # The network namespace has only a loopback interface.
+    "VLLM_HOST_IP": "127.0.0.1",
+    "GLOO_SOCKET_IFNAME": "lo",
+    "UCX_TLS": "tcp,sm,self",
+    "UCX_NET_DEVICES": "lo",
+    # Two engines share the machine, so each engine computes on one thread and compiles no kernels.
+    "OMP_NUM_THREADS": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "TORCHDYNAMO_DISABLE": "1",
+}
+
+
+@dataclass(frozen=True)
+class Programs:
+    """The absolute paths of the programs under test."""
+
+    kvctrld: str
+    haproxy: str
+    vllm: str
+    lmcache: str
+    router: str
+
+
+def call(url: str, body: Any = None) -> Any:
+    """Sends a GET request, or a POST request if there is a body, and returns the body of the 200 response."""
+    status, response = ask(url, body, timeout=120)
+    if status != 200:
+        raise GaveUp(f"{url} returned {status}: {response}")
+    return response
+
+
+def is_healthy(url: str) -> bool:
+    try:
+        return ask(url, timeout=5)[0] == 200
+    except OSError:
+        return False
+
+
+def metric_sum(base_url: str, name: str) -> float:
+    """Returns the sum of all series of a Prometheus metric, or 0 if the metric is absent."""
+    lines = call(f"{base_url}/metrics").splitlines()
+    return sum(float(line.split()[-1]) for line in lines if line.startswith((name + "{", name + " ")))
+
+
+def router_url(policy: str) -> str:
+    return f"http://{PROXY_HOST}:{ROUTER_PORTS[policy]}"
+
+
+class Replica(Kvctrld):
+    """A replica that runs the documented command."""
+
+    def __init__(self, binary: str, recipe: Recipe, name: str, host: str, run_dir: str) -> None:
+        super().__init__(binary, None, Endpoint(host, COORDINATOR_PORT, {}, PEER_PORT), run_dir, name)
+        self._command = [binary, *recipe.replica(name, host)[1:]]
+        self.url = f"http://{host}:{COORDINATOR_PORT}"
+        with open(os.path.join(run_dir, f"{name}-map.yml"), "w") as pod_map:
+            pod_map.write(recipe.pod_map(host))
+
+    def command(self) -> list[str]:
+        return self._command
+
+
+class Replicas(Cluster):
+    """The three replicas of the recipe."""
+
+    process = None
+
+    def __init__(self, binary: str, recipe: Recipe, run_dir: str) -> None:
+        with open(os.path.join(run_dir, "engines.yml"), "w") as engines:
+            engines.write(recipe.engines_file())
+        self.replicas = [Replica(binary, recipe, f"kv-{i}", host, run_dir) for i, host in enumerate(REPLICA_HOSTS, 1)]
+
+    @property
+    def endpoint(self) -> Endpoint:
+        endpoint: Endpoint = self.running()[0].endpoint
+        return endpoint
+
+    def start(self) -> None:
+        """Starts the replicas that are not running, and waits until all replicas are ready."""
+        for replica in self.replicas:
+            if not replica.process or not replica.process.running():
+                replica.launch()
+        for replica in self.replicas:
+            replica.wait_ready()
+
+
+class Stack:
+    """Starts and restarts the processes of the recipe. processes.end_all stops them."""
+
+    def __init__(self, programs: Programs, recipe: Recipe, run_dir: str) -> None:
+        self._programs, self._recipe, self._run_dir = programs, recipe, run_dir
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KVCTRL", "LMCACHE", "FRONT_"))}
+        self._env = {**inherited, **ENVIRONMENT}
+        self._servers: dict[Node, Process] = {}
+        self._engines: dict[Node, Process] = {}
+        self.cluster = Replicas(programs.kvctrld, recipe, run_dir)
+        self.p2p = False
+
+    def start(self, l1_gib: float) -> None:
+        """Starts all processes, without P2P between the MP servers."""
+        self.cluster.start()
+        proxy = self._launch("haproxy", self._recipe.proxy(self._programs.haproxy))
+        wait_until("HAProxy forwards requests", lambda: is_healthy(f"{COORDINATOR_URL}/healthz"), 60, proxy)
+        self._start_servers(NODES, l1_gib)
+        for i, node in enumerate(NODES, 1):
+            self._engines[node] = self._launch(f"engine-{i}", [self._programs.vllm, *self._recipe.engine(node)[1:]])
+        for node, engine in self._engines.items():
+            self._wait_healthy(engine, f"{node.engine_url}/health")
+        for policy, port in ROUTER_PORTS.items():
+            router = self._launch(f"router-{policy}", [self._programs.router, *self._recipe.router(policy, port)[1:]])
+            self._wait_healthy(router, f"{router_url(policy)}/health")
+
+    def restart_servers(self, nodes: Sequence[Node], l1_gib: float, p2p: bool = False) -> None:
+        """Kills MP servers with SIGKILL, starts them again, and waits until their engines have reconnected.
+
+        Each engine must have served a request before, because the connector starts its heartbeats with the first request.
+        """
+        for node in nodes:
+            self._servers[node].kill()
+        # An engine registers its KV cache again only if a heartbeat has failed.
+        for node in nodes:
+            self._wait_failed_heartbeats(node, HEARTBEATS_PER_ENGINE)
+        self.p2p = p2p
+        self._start_servers(nodes, l1_gib)
+        for node in nodes:
+            self._wait_failed_heartbeats(node, 0)
+        if p2p:
+            wait_until("each MP server has a P2P peer", lambda: all(call(f"{n.server_url}/status")["p2p_peers"] for n in nodes), 120)
+
+    def wait_index_current(self) -> None:
+        """Waits until the MP servers are idle and every running replica has indexed as many bytes as the servers hold."""
+        wait_until("the index matches the contents of the MP servers", lambda: all(map(self._index_is_current, NODES)), 60)
+
+    def kvctrld(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Runs a kvctrld client command against the cluster."""
+        command = [self._programs.kvctrld, *arguments, "--addr", ",".join(replica.url for replica in self.cluster.replicas)]
+        return subprocess.run(command, env=self._env, capture_output=True, text=True, timeout=120)
+
+    def _index_is_current(self, node: Node) -> bool:
+        status = call(f"{node.server_url}/status")
+        storage = status["storage_manager"]
+        l1, stores = storage["l1_manager"], storage["store_controller"]
+        if status["active_sessions"] or l1["write_locked_count"] or stores["pending_keys_count"] or stores["in_flight_task_count"]:
+            return False
+        if l1["memory_usage_ratio"] >= storage["l1_eviction_controller"]["trigger_watermark"]:
+            return False  # An eviction is due.
+        l2_files = os.scandir(os.path.join(self._run_dir, node.l2_dir))
+        want = {"l1": l1["memory_used_bytes"], "l2": sum(file.stat().st_size for file in l2_files)}
+        for replica in self.cluster.running():
+            indexed = dict.fromkeys(want, 0)
+            for module in call(f"{replica.url}/instances/{node.server_id}/usage")["modules"]:
+                indexed[module["tier"]] += module["used_bytes"]
+            if indexed != want:
+                return False
+        return True
+
+    def _start_servers(self, nodes: Sequence[Node], l1_gib: float) -> None:
+        for node in nodes:
+            arguments = self._recipe.mp_server(node, l1_gib, self.p2p)[1:]
+            self._servers[node] = self._launch(node.server_id, [self._programs.lmcache, *arguments])
+        for node in nodes:
+            self._wait_healthy(self._servers[node], f"{node.server_url}/healthcheck")
+
+    def _wait_failed_heartbeats(self, node: Node, want: int) -> None:
+        engine = self._engines[node]
+
+        def reached() -> bool:
+            log = engine.log()
+            return log.count(DISCONNECTED) - log.count(RECONNECTED) == want
+
+        wait_until(f"{engine.name} has {want} failing heartbeats to {node.server_id}", reached, 180, engine)
+
+    def _launch(self, name: str, command: list[str]) -> Process:
+        return Process(name, command, os.path.join(self._run_dir, f"{name}.log"), self._env, self._run_dir)
+
+    @staticmethod
+    def _wait_healthy(process: Process, url: str) -> None:
+        wait_until(f"{process.name} is healthy", lambda: is_healthy(url), START, process)

@@ -1,0 +1,147 @@
+"""Measures the time to first token (TTFT) of follow-up turns through vllm-router, with cache-aware and round-robin routing.
+
+Both policies get conversations of the same lengths in the same order, but with different words, so that they share no cached
+prefix. The requests of the two policies alternate, so that other load on the machine slows both policies alike.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import statistics
+import time
+import urllib.request
+from dataclasses import dataclass
+
+from processes import GaveUp, wait_until
+from vllm_chat import Conversation, random_text
+from vllm_recipe import NODES, Node
+from vllm_stack import CACHE_AWARE, ROUND_ROBIN, Stack, metric_sum, router_url
+
+POLICIES = (CACHE_AWARE, ROUND_ROBIN)
+
+L1_GIB = 0.5  # enough for the active conversations of both policies
+BATCHES = 3  # The leader is killed during the second batch, so the third batch depends entirely on the new leader.
+CONVERSATIONS_PER_BATCH = 6
+TURNS = 3
+FIRST_TURN_TOKENS = (550, 950)
+FOLLOW_UP_TOKENS = (20, 60)
+THINK_SECONDS = 2.0  # the minimum time between the turns of a conversation; MP servers report cache events once per second
+
+Statistics = dict[str, float]
+
+
+@dataclass(frozen=True)
+class FollowUp:
+    """The measurement of one follow-up turn."""
+
+    ttft_seconds: float
+    prompt_tokens: int
+    cached_tokens: int
+    new_engine: bool  # The router chose an engine that had served no earlier turn of the conversation.
+
+
+@dataclass
+class Session:
+    """A conversation in progress."""
+
+    conversation: Conversation
+    engines: set[Node]  # the engines that have served a turn
+    next_turn_at: float = 0  # in time.monotonic() seconds
+
+
+def schedule(rng: random.Random) -> list[int]:
+    """Returns the conversation number of each request. Within a batch, the conversations take turns in random order."""
+    order = []
+    for batch in range(BATCHES):
+        numbers = [batch * CONVERSATIONS_PER_BATCH + i for i in range(CONVERSATIONS_PER_BATCH)] * TURNS
+        rng.shuffle(numbers)
+        order += numbers
+    return order
+
+
+def measure(stack: Stack, seed: int) -> dict[str, list[FollowUp]]:
+    """Returns the follow-up turns of each policy. The lists have the same order, so equal indexes are the same turn."""
+    workload = random.Random(seed)
+    words = random.Random(f"ttft-{seed}-{stack.p2p}")
+    order = schedule(workload)
+    sessions = {(policy, number): Session(Conversation(), set()) for policy in POLICIES for number in order}
+    follow_ups: dict[str, list[FollowUp]] = {policy: [] for policy in POLICIES}
+    # Killing a replica that serves no router would not test the router's failover.
+    publisher = max(stack.cluster.running(), key=lambda replica: metric_sum(replica.url, "kvctrl_kv_events_routers"))
+    stack.cluster.transfer(publisher)
+    for position, number in enumerate(order):
+        if position == len(order) // 2:
+            leader = stack.cluster.leader()
+            leader.kill()
+            print(f"killed the leader, {leader.name}", flush=True)
+        first_turn = number not in order[:position]
+        tokens = workload.randint(*(FIRST_TURN_TOKENS if first_turn else FOLLOW_UP_TOKENS))
+        for policy in POLICIES if position % 2 else POLICIES[::-1]:
+            session = sessions[policy, number]
+            session.conversation.user_messages.append(random_text(words, tokens))
+            if first_turn:
+                # First turns bypass the routers, so that both policies start with the same even placement.
+                send_turn(NODES[number % len(NODES)].engine_url, session)
+                continue
+            turn = send_turn(router_url(policy), session)
+            follow_ups[policy].append(turn)
+            print(f"{policy:<11}  conversation {number:>2}: {turn.cached_tokens:>4} of {turn.prompt_tokens:>4} tokens cached, "
+                  f"TTFT {turn.ttft_seconds:.2f} s{', new engine' if turn.new_engine else ''}", flush=True)
+    stack.cluster.start()
+    return follow_ups
+
+
+def send_turn(base_url: str, session: Session) -> FollowUp:
+    """Sends the session's conversation as a streaming request, and records which engine served the request."""
+    time.sleep(max(0, session.next_turn_at - time.monotonic()))
+    counts_before = request_counts()
+    body = {**session.conversation.request(), "stream": True, "stream_options": {"include_usage": True}}
+    request = urllib.request.Request(f"{base_url}/v1/chat/completions", json.dumps(body).encode(), {"Content-Type": "application/json"})
+    ttft_seconds, usage = None, None
+    start = time.monotonic()
+    with urllib.request.urlopen(request, timeout=120) as response:
+        for line in response:
+            if not line.startswith(b"data: {"):
+                continue
+            chunk = json.loads(line.removeprefix(b"data: "))
+            # With max_tokens 1, the chunk with the first token is the chunk with the finish reason.
+            if any(choice["finish_reason"] for choice in chunk.get("choices", [])):
+                ttft_seconds = time.monotonic() - start
+            usage = chunk.get("usage") or usage
+    if ttft_seconds is None or usage is None:
+        raise GaveUp(f"the response stream of {base_url} ended without a token or without usage")
+    session.next_turn_at = time.monotonic() + THINK_SECONDS
+    served_by = wait_until("an engine counts the request", lambda: {node for node, count in request_counts().items() if count > counts_before[node]})
+    new_engine = served_by.isdisjoint(session.engines)
+    session.engines |= served_by
+    return FollowUp(ttft_seconds=ttft_seconds, prompt_tokens=usage["prompt_tokens"],
+                    cached_tokens=usage["prompt_tokens_details"]["cached_tokens"], new_engine=new_engine)
+
+
+def request_counts() -> dict[Node, float]:
+    return {node: metric_sum(node.engine_url, "vllm:request_success_total") for node in NODES}
+
+
+def summarize(follow_ups: dict[str, list[FollowUp]]) -> dict[str, Statistics]:
+    """Returns the statistics of each policy.
+
+    median_displaced_seconds covers the turns that round-robin routing sent to a new engine, and the same turns of the other policy.
+    """
+    displaced = [i for i, turn in enumerate(follow_ups[ROUND_ROBIN]) if turn.new_engine]
+    if not displaced:
+        raise GaveUp("round-robin routing sent no follow-up turn to a new engine")
+    summary: dict[str, Statistics] = {}
+    for policy, turns in follow_ups.items():
+        seconds = [turn.ttft_seconds for turn in turns]
+        summary[policy] = {
+            "turns": len(turns),
+            "new_engine_turns": sum(turn.new_engine for turn in turns),
+            "hit_rate_percent": 100 * sum(turn.cached_tokens for turn in turns) / sum(turn.prompt_tokens for turn in turns),
+            "median_seconds": statistics.median(seconds),
+            "mean_seconds": statistics.mean(seconds),
+            "p90_seconds": sorted(seconds)[math.ceil(0.9 * len(seconds)) - 1],
+            "median_displaced_seconds": statistics.median(seconds[i] for i in displaced),
+        }
+    return summary
