@@ -25,6 +25,7 @@ x-replica: &replica
   restart: unless-stopped
   # A graceful shutdown finishes in-flight requests and transfers leadership; it takes less than 28 s.
   stop_grace_period: 30s
+  # This is a liveness check. The proxy has its own checks, and avoids a partitioned replica.
   healthcheck:
     test: ["CMD", "kvctrld", "alive"]
     interval: 2s

@@ -3,6 +3,8 @@ package cluster
 import (
 	"context"
 	"math/rand/v2"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -58,37 +60,71 @@ func (n *Node) lostConnection(id string) {
 	}
 }
 
-// replaceEndedLeader holds an election if the leader's process has ended, without waiting for the
-// heartbeat timeout. That timeout is for leaders of which nothing is known; this one's machine has
-// closed its connections, and says that nobody listens there any more.
+// replaceEndedLeader starts an election without waiting for the heartbeat timeout if the leader's process has ended:
+// the leader has closed its connections, and its machine refuses new ones.
+//
+// The election skips raft's pre-vote, which the other voters would reject until their own timeouts expire. A local
+// firewall or proxy can also refuse connections, so a majority of the voters must first confirm the loss. Otherwise
+// this replica would raise its term, and depose a healthy leader when it reconnects.
 func (n *Node) replaceEndedLeader() {
-	ended, err := n.leaderTarget()
+	leader, err := n.leaderTarget()
 	if err != nil || !members.IsVoter(n.configuration(), n.id) {
 		return
 	}
 	timeout := n.timeout
-	pause := timeout/10 + time.Duration(n.electionRank())*timeout/4 + rand.N(timeout/32)
+	delay := timeout/10 + time.Duration(n.electionRank())*timeout/4 + rand.N(timeout/32)
 	ctx, cancel := context.WithTimeout(n.life, timeout)
 	defer cancel()
-	for n.port.Ended(ctx, ended) {
-		last, term := n.raft.LastContact(), n.raft.CurrentTerm()
+	for n.port.Ended(ctx, leader) {
+		lastContact, term := n.raft.LastContact(), n.raft.CurrentTerm()
 		select {
-		case <-time.After(pause):
+		case <-time.After(delay):
 		case <-ctx.Done():
 			return
 		}
-		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != ended.ID || n.raft.State() != raft.Follower {
-			return // another replica was quicker, or this one has begun in the usual way
+		confirmed := n.majorityLostLeader(ctx, leader.ID, term)
+		if s, _ := n.view.get(); s.leader.ID != "" && s.leader.ID != leader.ID || n.raft.State() != raft.Follower {
+			return // Another replica has won, or raft has started an ordinary election.
 		}
-		if n.raft.LastContact().Equal(last) && n.raft.CurrentTerm() == term { // else it may be voting for another
-			// A raft that is busy with its disk would hold it later, when the next in line does.
-			soon, cancel := context.WithTimeout(ctx, timeout/16)
-			begun := n.parts.transport.Elect(soon)
-			if cancel(); begun {
-				return
-			}
+		if !confirmed || !n.raft.LastContact().Equal(lastContact) || n.raft.CurrentTerm() != term {
+			continue // The leader may be alive, or this replica may have voted for another candidate.
+		}
+		// If raft is busy with its disk, a late election would collide with that of the next voter.
+		electCtx, cancelElect := context.WithTimeout(ctx, timeout/16)
+		started := n.parts.transport.Elect(electCtx)
+		cancelElect()
+		if started {
+			return
 		}
 	}
+}
+
+// majorityLostLeader reports whether a majority of the voters, including this replica, have no connection from the
+// given leader and know of no newer leader or term.
+func (n *Node) majorityLostLeader(ctx context.Context, leaderID string, term uint64) bool {
+	configuration := n.configuration()
+	voters := slices.DeleteFunc(members.OtherVoters(configuration, n.id),
+		func(voter raft.Server) bool { return string(voter.ID) == leaderID })
+
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	ctx, cancel := context.WithTimeout(ctx, n.timeout/2)
+	defer cancel()
+	responses := make(chan bool, len(voters)) // true if the voter has lost the leader
+	for _, voter := range voters {
+		requests.Go(func() {
+			status, err := n.requestLeaderStatus(ctx, voter)
+			lost := status.LeaderID == "" || status.LeaderID == leaderID && !status.LeaderConnected
+			responses <- err == nil && lost && status.Term <= term
+		})
+	}
+	missing := quorumSize(configuration) - 1
+	for pending := len(voters); missing > 0 && pending >= missing; pending-- {
+		if <-responses {
+			missing--
+		}
+	}
+	return missing == 0
 }
 
 // electionRank returns the number of voters before this node in the member list, without

@@ -20,6 +20,8 @@ var (
 	// ErrStarting is returned while a replica that has just started does not know a leader
 	// yet, and for reads until its state is whole. It is also an ErrNoLeader.
 	ErrStarting = peer.Errorf(ErrNoLeader, "this replica has just started and has not caught up with the cluster yet")
+	// ErrPartitioned is returned by Ready while the replica's Connectivity is Partitioned. It is also an ErrNoLeader.
+	ErrPartitioned = peer.Errorf(ErrNoLeader, "this replica is partitioned from the rest of the cluster")
 	// ErrUnknownOutcome is returned when the entry may or may not be committed. Retry it
 	// only with the same session and number.
 	ErrUnknownOutcome = peer.ErrUnknownOutcome

@@ -54,6 +54,7 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 		}
 		return Applied{}, again, err
 	}
+	n.partition.RecordLeaderContact()
 	if applied, err = decodeApplied(b); err != nil {
 		return Applied{}, false, unknown(fmt.Errorf("response from %v: %w", to, err))
 	}

@@ -91,6 +91,7 @@ func (n *Node) runTerm(ctx context.Context) error {
 	if err := n.markBackupLossy(ctx); err != nil {
 		return fmt.Errorf("begin term %d: %w", number, err)
 	}
+	n.partition.RecordLeaderContact()
 	n.view.update(func(s *viewState) { s.leading, s.term = true, number })
 	n.log.Info("leadership acquired", "node", n.id, "term", number, "index", applied.Index)
 

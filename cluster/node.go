@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
+	"github.com/kvctrl/kvctrl/cluster/internal/partition"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
@@ -54,6 +55,7 @@ type Node struct {
 
 	cluster    *peer.Cluster
 	membership *members.Membership
+	partition  *partition.Detector
 	port       *peer.Port
 	snapshots  *snapshots
 	freeBytes  atomic.Int64 // on the disk, when watchDisk last looked; 0 before
@@ -253,6 +255,7 @@ func (n *Node) peerPaths() {
 	n.handlePeer(pathPropose, n.opts.MaxEntry, n.servePropose)
 	n.handlePeer(pathReadIndex, peer.MaxBody, n.serveReadIndex)
 	n.handlePeer(pathReport, peer.MaxBody, peer.Answer(n.serveReport))
+	n.handlePeer(pathLeaderStatus, peer.MaxBody, peer.Answer(n.serveLeaderStatus))
 	for path, h := range n.membership.Handlers() {
 		n.handlePeer(path, peer.MaxBody, h)
 	}

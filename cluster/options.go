@@ -113,6 +113,13 @@ type Options struct {
 	NoVote bool
 	// Discover asks which replica answers at a REST URL. Required with Join.
 	Discover func(ctx context.Context, url string) (Identity, error)
+	// CheckReady reports whether the replica with the given ID is ready. It returns an error if that replica does not
+	// respond at the REST URL. A replica without a leader uses it when the peer port is blocked. Optional.
+	CheckReady func(ctx context.Context, nodeID, url string) (ready bool, err error)
+	// ReadyDNSName is a DNS name that resolves to the addresses of the replicas that receive traffic, such as a
+	// headless Service in Kubernetes. A replica that reaches no majority uses it to distinguish a partition from quorum
+	// loss. Optional.
+	ReadyDNSName string
 
 	// FSM is the state that entries are applied to. Required.
 	FSM StateMachine

@@ -123,6 +123,7 @@ func (n *Node) sendReport() bool {
 		}
 		return false // the staleness will show it
 	}
+	n.partition.RecordLeaderContact()
 	n.fresh.answered(a.Term, a.Commit, begin, time.Now(), a.Clock)
 	n.leaderClock.Store(&leaderClock{term: a.Term, reading: a.Clock, received: time.Now()})
 	if a.AgeNS != nil {

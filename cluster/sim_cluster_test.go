@@ -9,6 +9,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -36,6 +37,8 @@ type simCluster struct {
 	opts    simOptions
 	conf    raft.Configuration // that the cluster begins with
 	closing sync.WaitGroup     // of lives that have crashed
+	// refusedDials has a key [2]string{from, to} for each direction in which new connections are refused.
+	refusedDials sync.Map
 
 	mu   sync.Mutex
 	list []*simReplica
@@ -458,5 +461,9 @@ func (s simNetwork) Dial(ctx context.Context, addr string) (net.Conn, error) {
 	if s.life.isDead() {
 		return nil, errors.New("dead")
 	}
-	return s.life.replica.host.Dial(ctx, addr)
+	from := s.life.replica
+	if host, _, _ := net.SplitHostPort(addr); from.c.refusesDial(from.id, host) {
+		return nil, syscall.ECONNREFUSED
+	}
+	return from.host.Dial(ctx, addr)
 }

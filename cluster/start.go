@@ -119,6 +119,7 @@ func (n *Node) start(o Options, p parts) error {
 	}
 	n.port, n.snapshots = p.port, newSnapshots()
 	n.clock = time.Now().Add(-1) // which never shows 0
+	n.partition = n.newPartitionDetector()
 	if err := n.loadMembership(); err != nil {
 		return err
 	}
@@ -234,8 +235,10 @@ func startError(dir string, p parts, cause error) error {
 // run starts the node's goroutines. Close ends them and waits for them.
 func (n *Node) run() {
 	join := func() { n.membership.Run(n.life) }
+	detectPartitions := func() { n.partition.Run(n.life) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.awaitWhole, n.takeDueSnapshots, n.watchDisk, join,
+		detectPartitions,
 	} {
 		n.loops.Go(loop)
 	}

@@ -95,6 +95,9 @@ func (n *Node) Ready() error {
 	if s.leading {
 		return n.starting()
 	}
+	if n.Connectivity() == Partitioned {
+		return ErrPartitioned
+	}
 	if s.leader.ID == "" {
 		return n.noLeader()
 	}

@@ -27,7 +27,7 @@ func withTokens(t testing.TB) func(*Options) {
 // one, the routes for its role and those below.
 func TestAccess_EveryRoute(t *testing.T) {
 	r := newRig(t, withTokens(t))
-	open := map[string]bool{"/healthz": true, "/readyz": true, "/metrics": true}
+	open := map[string]bool{"/healthz": true, "/readyz": true, "/servingz": true, "/metrics": true}
 	needs := map[string]access.Role{ // besides GET for read and others for operate
 		"POST /admin/join": access.Admin, "POST /admin/leave": access.Admin, "POST /admin/transfer": access.Admin,
 		"POST /admin/snapshot": access.Admin, "GET /admin/backup": access.Admin, "POST /admin/restore": access.Admin,

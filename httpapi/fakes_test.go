@@ -39,6 +39,12 @@ type fakeNode struct {
 	toLeader http.RoundTripper
 	status   cluster.Status
 	counters cluster.Counters
+
+	connectivity atomic.Int32 // a cluster.Connectivity
+}
+
+func (n *fakeNode) Connectivity() cluster.Connectivity {
+	return cluster.Connectivity(n.connectivity.Load())
 }
 
 var _ Node = (*fakeNode)(nil)

@@ -19,6 +19,7 @@ func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 		return configError(err)
 	}
 	c.Access.PageNames = c.pageNames()
+	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
 	c.Version, c.Commit = build.version, build.commit
 	return app.Run(ctx, c.Config, c.discover, stopInOrder, log)

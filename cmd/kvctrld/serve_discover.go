@@ -68,6 +68,15 @@ func (c config) client() (*client, error) {
 	return &client{http: &http.Client{Transport: inside}, key: key, patience: 3 * time.Second}, err
 }
 
+// replicaHTTPClient implements app.Config.ReplicaClient.
+func (c config) replicaHTTPClient() (*http.Client, error) {
+	client, err := c.client()
+	if err != nil {
+		return nil, err
+	}
+	return client.http, nil
+}
+
 // newAlive is the health check of containers. Whoever restarts unhealthy ones must not
 // restart a replica for lack of a leader: it still answers lookups.
 func newAlive() *cobra.Command {

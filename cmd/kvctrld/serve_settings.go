@@ -71,6 +71,9 @@ func clusterSettings(c *config) optionGroup {
 			"cluster", between(0, maxReplicas)),
 		setting(&c.NoVote, "no-vote", false, "", "join as a non-voting replica, which serves lookups (for example, "+
 			"next to a router) but never votes or becomes the leader"),
+		setting(&c.ReadyDNSName, "ready-dns-name", "", "", "DNS name that resolves to the replicas that pass "+
+			"their readiness probe, such as a headless Kubernetes Service. A replica that cannot reach the other "+
+			"replicas uses the name to distinguish a network partition from quorum loss", hostOf),
 		setting(&c.LogStore, "log-store", "bolt", "",
 			"storage engine for the Raft log: bolt, or wal (faster, but its authors consider it experimental)",
 			choice("bolt", "wal")),

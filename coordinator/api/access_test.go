@@ -21,7 +21,7 @@ func TestAccess_EveryRoute(t *testing.T) {
 		})
 		// Those that are for others than GET for read and the rest for operate.
 		unusual := map[string][]string{
-			"": {"GET /healthz", "GET /metrics", "GET /readyz"},
+			"": {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
 			"read": {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup",
 				"POST /directory/match", "POST /tokenize"},
 			"admin": {"GET /admin/backup", "POST /admin/chunk-size", "POST /admin/join", "POST /admin/leave",

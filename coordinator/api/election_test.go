@@ -92,6 +92,8 @@ func TestElection_Heartbeats(t *testing.T) {
 			if n := len(r.heard); n == 0 || r.heard[n-1] != "mp-1" {
 				t.Errorf("heard %q", r.heard)
 			}
+		}
+		for _, r := range c.all {
 			began := time.Now()
 			want(t, r.send(t, "PUT", "/instances/mp-2/heartbeat", ""), 503, "")
 			want(t, r.send(t, "POST", "/instances", strings.Replace(server1, "mp-1", "mp-2", 1)), 503, "")

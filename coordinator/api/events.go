@@ -79,6 +79,9 @@ func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
 	until, put, committed := arrived.Add(eventsHold), s.opts.Outbox.Put, r.Header.Get(rest.HeaderCommit) != ""
 	switch {
 	case committed: // its sender is patient, and would only send all of it again
+		if err := s.CheckNotPartitioned(); err != nil {
+			return err // The sender is a relay, which retries at another replica.
+		}
 		until, put = time.Now().Add(replica.DefaultHold), s.opts.Outbox.Try
 	case s.opts.Outbox.Figures().Waiting >= eventsHold:
 		until = arrived

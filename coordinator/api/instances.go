@@ -105,12 +105,20 @@ func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values
 
 // heartbeat records that a server is alive. A 404 makes the server register again, and is the response
 // for an unknown or unverified server. This replica may lag, so it catches up before it responds with 404.
+//
+// A partitioned replica responds with 503, so that a relay or a proxy retries at a replica that reaches the leader.
 func (s *Server) heartbeat(w http.ResponseWriter, r *http.Request) error {
 	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
 		return err // a part of the state may lack the server, or have one that has left
 	}
 	id := mux.Vars(r)["instance_id"]
 	server, known := s.opts.Directory.Server(id)
+	if err := s.CheckNotPartitioned(); err != nil {
+		if known && !server.Unverified() {
+			s.opts.Heard(id, server.Lease) // The leader receives this heartbeat if the partition ends in time.
+		}
+		return err
+	}
 	if !known || server.Unverified() {
 		if err := s.UpToDate(r, heartbeatWait); err != nil {
 			return err

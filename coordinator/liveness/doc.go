@@ -17,8 +17,8 @@
 // own state whose streams have moved. Those that stand still for the timeout are hidden, and
 // forgotten later.
 //
-// A server that is heard by nobody but a replica that is cut off from the leader expires, and
-// registers again when that replica has caught up.
+// A replica that is cut off from the leader sends its servers to other replicas. A server that can reach no other
+// replica expires, and registers again after the partition.
 //
 // Below format level 4, the state cannot record that a registration was restored from a backup. The
 // leader therefore expires such registrations at once, and running servers register again.

@@ -111,6 +111,9 @@ func (l *Listener) Resume(w http.ResponseWriter, r *http.Request) {
 	if !r.ProtoAtLeast(1, 1) || slices.ContainsFunc(r.Header["Connection"], other) || l.s.Serving.Err() != nil {
 		return // r.Close is not enough: for "keep-alive close", it is false, and net/http closes
 	}
+	if w.Header().Get("Connection") == "close" {
+		return
+	}
 	control := http.NewResponseController(w)
 	if control.Flush() != nil {
 		return

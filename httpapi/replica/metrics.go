@@ -20,12 +20,13 @@ import (
 
 // sample is the state of the replica at one scrape.
 type sample struct {
-	rest     *rest.Server
-	node     cluster.Status
-	counters cluster.Counters
-	leading  bool
-	fsm      fsm.Stats
-	restCert time.Time // when the REST certificate expires
+	rest        *rest.Server
+	node        cluster.Status
+	counters    cluster.Counters
+	leading     bool
+	partitioned bool
+	fsm         fsm.Stats
+	restCert    time.Time // when the REST certificate expires
 }
 
 type family = scrape.Family[*sample]
@@ -49,7 +50,7 @@ func (s *Server) keepMetrics() {
 func (s *Server) sample() *sample {
 	n := s.opts.Node
 	return &sample{rest: s.Server, node: n.Status(), counters: n.Counters(), leading: n.IsLeader(),
-		fsm: s.opts.State.Stats(), restCert: s.CertificateEnd()}
+		fsm: s.opts.State.Stats(), restCert: s.CertificateEnd(), partitioned: s.partitioned()}
 }
 
 // forwardCounts are about mutations that are forwarded to the leader. Routes are the
@@ -179,6 +180,14 @@ func raftMetrics() []family {
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Nodes)) }),
 		scrape.One("kvctrl_raft_foreign_replicas", "Replicas listed in --join that belong to another cluster.",
 			scrape.Gauge, func(s *sample) float64 { return float64(len(s.node.Foreign)) }),
+		scrape.One("kvctrl_raft_partitioned",
+			"1 if this replica cannot reach a leader although the other replicas appear to have one, otherwise 0.",
+			scrape.Gauge, func(s *sample) float64 {
+				if s.partitioned {
+					return 1
+				}
+				return 0
+			}),
 		scrape.One("kvctrl_raft_replicas_unreachable", "Replicas with which the leader has had no recent contact.",
 			scrape.Gauge, func(s *sample) float64 {
 				n := 0

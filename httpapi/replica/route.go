@@ -52,7 +52,7 @@ var (
 )
 
 // probed are the paths that load balancers also ask for with HEAD.
-var probed = []string{"/healthz", "/readyz"}
+var probed = []string{"/healthz", "/readyz", "/servingz"}
 
 // Routed returns the handler for all routes, which /openapi.json describes; any other path
 // is 404. PeerHandler answers their mutations. Call it once.
@@ -77,7 +77,7 @@ func (s *Server) Routed(all []Route, d Document) http.Handler {
 		}
 		endpoints = append(endpoints, rest.Endpoint{Methods: methods, Path: rt.Path, Handle: rt.Handle})
 	}
-	return s.guarded(s.Router(mux.NewRouter(), endpoints))
+	return s.closeIfPartitioned(s.guarded(s.Router(mux.NewRouter(), endpoints)))
 }
 
 // Document is what /openapi.json says beyond the table of routes.
@@ -117,6 +117,8 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 			"description": "Only commands of this kind."},
 		"status": {"type": "string", "enum": texts(eventStates),
 			"description": "Only commands with this status."},
+		"require_leader": {"type": "boolean", "default": false, "description": "Also fail if the whole cluster has " +
+			"had no leader for several seconds. For load balancers that fall back to all replicas if none is healthy."},
 		"replace": {"type": "string", "description": "ID of the cluster whose state is replaced, as shown by " +
 			"/admin/status. Required as a confirmation."},
 		"timeout": {"type": "string", "pattern": timeoutPattern, "examples": []string{"2s", "5m"},

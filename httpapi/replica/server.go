@@ -126,6 +126,9 @@ func (s *Server) Open() error {
 				role := need(rt)
 				routes = append(routes,
 					quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
+						if s.partitioned() {
+							return false // net/http responds, and closes the connection
+						}
 						if s.opts.Access == nil {
 							return true
 						}
@@ -142,7 +145,7 @@ func (s *Server) Open() error {
 // (StopReady); it carries out no more mutations, so that leadership can be transferred
 // (StopActing); and it is closed (Close).
 
-// StopReady makes /readyz report that this replica is stopping, so that load balancers stop
+// StopReady makes /readyz and /servingz report that this replica is stopping, so that load balancers stop
 // using it. Everything else continues.
 func (s *Server) StopReady() { s.stopping.Store(true) }
 

@@ -263,6 +263,12 @@ func (s *Server) clusterProblems(st *Status, to *Problems) {
 	slices.Sort(silent)
 	need := voters/2 + 1
 	switch {
+	case s.partitioned():
+		add(true, "partitioned",
+			"check the other replicas' status and the network between the replicas; if the other machines have "+
+				"failed, the cluster has lost quorum ("+lostQuorum+")",
+			"%s is partitioned from the rest of the cluster: its lookups are stale, and it sends its clients to "+
+				"other replicas", me)
 	case st.Leader.NodeID != "":
 		for _, n := range st.Nodes {
 			if n.Reachable != nil && !*n.Reachable {

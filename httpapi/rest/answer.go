@@ -275,7 +275,9 @@ var (
 	codeStale = Define("stale", KindOf{Status: 503, Retry: 1,
 		Advice: "try again, query the leader, or relax the read options (consistency, " +
 			"max_staleness, min_index, timeout)"})
-	CodeNotReady = Define("not_ready", KindOf{Status: 503, Retry: 1})
+	CodeNotReady    = Define("not_ready", KindOf{Status: 503, Retry: 1})
+	CodePartitioned = Define("partitioned",
+		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "use another replica"})
 	CodeStopping = Define("stopping",
 		KindOf{Verdict: NotDone, Status: 503, Retry: 1, Advice: "use another replica"})
 	CodeUnknownNode = Define("unknown_node", KindOf{Status: 404, Advice: "GET /admin/status lists the replicas"})

@@ -65,6 +65,8 @@ type process struct {
 	peers     map[string]http.Handler
 	tasks     []cluster.LeaderTask
 	closers   []func()
+	// disconnects close the long-lived connections of workers and routers while the replica is partitioned.
+	disconnects []func()
 }
 
 // Run runs a replica until ctx ends or a part of it fails. discover asks which replica answers at a REST address.
@@ -101,6 +103,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		PeerTLS:      c.PeerTLS,
 		PeerHandlers: p.peers,
 		Join:         c.Join, BootstrapExpect: c.BootstrapExpect, NoVote: c.NoVote, Discover: discover,
+		CheckReady: c.checkReplicaReady, ReadyDNSName: c.ReadyDNSName,
 		FSM: p.state, Members: func() []registry.Member { return p.state.Registry().Members() },
 		Level: func() int { return p.state.Registry().Level() }, FormatLevel: c.FormatLevel, Version: c.Version,
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
@@ -126,6 +129,10 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	for _, serve := range p.serve {
 		servers.Go(func() error { return serve(serversCtx) })
 	}
+	servers.Go(func() error {
+		disconnectWhilePartitioned(serversCtx, p.node.Connectivity, p.disconnects)
+		return nil
+	})
 
 	begun()
 	started := time.Now()

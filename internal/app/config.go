@@ -1,6 +1,7 @@
 package app
 
 import (
+	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -39,6 +40,7 @@ type Config struct {
 	Join             []string // REST URLs
 	BootstrapExpect  int
 	NoVote           bool
+	ReadyDNSName     string // resolves to the replicas that receive traffic; empty for none
 	LogStore         string
 	LogBytesSnapshot int64
 	RaftMultiplier   float64
@@ -58,6 +60,9 @@ type Config struct {
 	TLSKey  string
 	TLSCA   string
 	PeerTLS cluster.PeerTLS
+	// ReplicaClient returns a new client for the REST ports of other replicas. If it is nil, partitions are detected
+	// over the peer port only.
+	ReplicaClient func() (*http.Client, error) `json:"-"`
 
 	Version string // version of this build
 	Commit  string // Git commit of this build

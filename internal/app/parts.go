@@ -137,6 +137,7 @@ func (p *process) addRouters() error {
 		return Error{fmt.Errorf("kv-events-connect: %w", err)}
 	}
 	publisher := publish.New(events)
+	p.disconnects = append(p.disconnects, publisher.DisconnectRouters)
 	resync = publisher.Resync // before any engine is followed
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.serve = append(p.serve, pods.Serve, publisher.Serve, tuneGC) // the publisher doubles the heap per chunk
@@ -234,6 +235,7 @@ func (p *process) addController() error {
 		p.listeners = append(p.listeners, "pull", at.Pull, "reply", at.Reply, "heartbeat", at.Heartbeat)
 	}
 	p.serve = append(p.serve, workers.Serve)
+	p.disconnects = append(p.disconnects, workers.DisconnectWorkers)
 	p.rest = append(p.rest, rest.Server)
 	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
 	p.tasks = append(p.tasks, cluster.LeaderTask{Name: "executor", Run: exec.Lead},

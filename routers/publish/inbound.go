@@ -35,6 +35,8 @@ const (
 
 // serveInbound serves a router that has connected to a pod's port.
 func (p *Publisher) serveInbound(ctx context.Context, conn net.Conn, endpoints podEndpoints) {
+	ctx, untrack := p.trackInbound(ctx)
+	defer untrack()
 	for deadline := time.Now().Add(readyTimeout); p.opts.Ready() != nil && time.Now().Before(deadline); {
 		if !backoff.For(ctx, readyPollInterval) {
 			return

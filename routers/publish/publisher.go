@@ -41,6 +41,8 @@ type Publisher struct {
 	batches      batchCache
 	changed      chan struct{} // closed and replaced when sessions may have events to send
 
+	inboundCancels map[*context.CancelCauseFunc]struct{} // one for each inbound connection
+
 	pods           map[string]*pod        // address -> pod
 	podsVersion    int                    // incremented whenever pods is rebuilt
 	groups         map[string][]*podGroup // podGroup.key -> groups

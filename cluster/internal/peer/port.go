@@ -213,7 +213,7 @@ func (p *Port) Ended(ctx context.Context, replica Target) bool {
 			}
 		case !errors.Is(err, syscall.ECONNREFUSED):
 			return false
-		case !p.connected(replica.ID):
+		case !p.HasConnectionFrom(replica.ID):
 			return true
 		}
 		if !backoff.For(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
@@ -222,8 +222,8 @@ func (p *Port) Ended(ctx context.Context, replica Target) bool {
 	}
 }
 
-// connected reports whether a replica has a connection to this port.
-func (p *Port) connected(id string) bool {
+// HasConnectionFrom reports whether the replica with the given ID has an open connection to this port.
+func (p *Port) HasConnectionFrom(id string) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for c := range p.conns {

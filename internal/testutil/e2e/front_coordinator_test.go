@@ -19,12 +19,19 @@ import (
 
 // startCoordinatorFront starts the proxy that is for MP servers alone, and returns its URL.
 func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
+	url, _ := startCoordinatorFrontWithLog(t, o, port)
+	return url
+}
+
+// startCoordinatorFrontWithLog is startCoordinatorFront, and also returns the path of HAProxy's log.
+func startCoordinatorFrontWithLog(t *testing.T, o FrontOptions, port int) (url, logPath string) {
+	logPath = filepath.Join(t.TempDir(), "haproxy.log")
 	env := append(plainEnvironment(), "FRONT_HOST="+o.Host, "FRONT_PORT="+strconv.Itoa(port))
 	for i, r := range o.Replicas {
 		env = append(env, fmt.Sprintf("FRONT_REPLICA_%d=%s", i+1, r))
 	}
 	p, err := launch(HAProxy(t), []string{"-db", "-f", patientConfig(t, "haproxy-coordinator.cfg")}, env,
-		filepath.Join(t.TempDir(), "haproxy.log"), "")
+		logPath, "")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -34,7 +41,7 @@ func startCoordinatorFront(t *testing.T, o FrontOptions, port int) string {
 		}
 		<-p.done
 	})
-	return fmt.Sprintf("http://%s:%d", o.Host, port)
+	return fmt.Sprintf("http://%s:%d", o.Host, port), logPath
 }
 
 // serveAt answers at a port of all replicas' addresses.

@@ -30,7 +30,9 @@ var mayImport = map[string][]string{
 	"registry":                  {"internal/encoding/codec", "registry/index"},
 	"fsm":                       {"internal/encoding/codec", "lmcache", "registry"},
 	"cluster": {"lmcache", "registry", "fsm", "cluster/internal/disk", "cluster/internal/members",
-		"cluster/internal/peer", "cluster/internal/raftnet"},
+		"cluster/internal/partition", "cluster/internal/peer", "cluster/internal/raftnet"},
+	// cluster/internal/partition distinguishes a network partition from quorum loss.
+	"cluster/internal/partition": {},
 	// cluster/internal/members decides who the members are.
 	"cluster/internal/members": {"registry", "fsm", "cluster/internal/disk", "cluster/internal/peer"},
 	// cluster/internal/peer is the port between replicas.
@@ -99,6 +101,7 @@ var mayImport = map[string][]string{
 		"coordinator/internal/prefixstore", "coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
+		"httpapi/rest",
 		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
 		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
 		"coordinator/outbox", "coordinator/servers", "coordinator/tokens", "routers", "routers/engines",

@@ -1,0 +1,49 @@
+package zmtp
+
+import (
+	"io"
+	"net"
+	"testing"
+	"time"
+)
+
+func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
+	t.Parallel()
+	const messages = 100 // more than the socket reads ahead
+	socket := startSocket(t, Pull, pulse{interval, timeToLive})
+	stream := append(greeting(), ready("PUSH")...)
+	for n := range byte(messages) {
+		stream = append(stream, 0, 1, n)
+	}
+	conn, err := net.Dial("tcp4", socket.listener.Addr().String())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	if _, err := conn.Write(stream); err != nil {
+		t.Fatal(err)
+	}
+	take(t, socket)
+
+	if err := conn.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	readErr := make(chan error, 1)
+	go func() {
+		_, err := io.Copy(io.Discard, conn)
+		readErr <- err
+	}()
+	for len(readErr) == 0 { // A call skips the connection while a PING is being written.
+		socket.DisconnectPeers(nil)
+		time.Sleep(time.Millisecond)
+	}
+	if err := <-readErr; err != nil {
+		t.Fatalf("got %v, want the end of the connection", err)
+	}
+	conn.Close()
+	for want := byte(1); want < messages; want++ {
+		if got := take(t, socket).Parts[0][0]; got != want {
+			t.Fatalf("got message %d, want %d", got, want)
+		}
+	}
+}
