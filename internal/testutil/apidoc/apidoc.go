@@ -4,17 +4,23 @@ package apidoc
 import (
 	"encoding/json"
 	"fmt"
-	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
+
+	"github.com/santhosh-tekuri/jsonschema/v6"
 )
 
-// Document is an OpenAPI document.
+// Document is a parsed OpenAPI document. Create one with Read.
+//
+// Concurrency: only one goroutine may call Answer at a time.
 type Document struct {
 	Tags       []struct{ Name, Description string }
 	Paths      map[string]map[string]*Operation
 	Components struct{ Schemas map[string]any }
+
+	schemas *jsonschema.Compiler // compiles and caches the schemas at publishedURL and closedURL
 }
 
 // Operation is one method of a path.
@@ -34,12 +40,16 @@ type Operation struct {
 // Content is a body of one type.
 type Content struct{ Schema any }
 
-// Read reads a document, and checks that nothing in it is missing or superfluous.
+// Read parses a document, and fails the test if a schema is invalid, missing or unused, or if an operation lacks a
+// unique ID, a tag or the schema of a parameter.
 func Read(t testing.TB, text []byte) *Document {
 	t.Helper()
 	d := &Document{}
 	if err := json.Unmarshal(text, d); err != nil || len(d.Paths) == 0 {
 		t.Fatalf("no document: %v: %.200s", err, text)
+	}
+	if err := d.loadSchemas(); err != nil {
+		t.Fatalf("invalid schema in the OpenAPI document: %v", err)
 	}
 	const ref = `"#/components/schemas/`
 	for _, part := range strings.Split(string(text), ref)[1:] {
@@ -75,7 +85,7 @@ func Read(t testing.TB, text []byte) *Document {
 	return d
 }
 
-// Operations returns what is documented, as "GET /path".
+// Operations returns all documented operations in the form "GET /path", sorted.
 func (d *Document) Operations() []string {
 	var all []string
 	for path, ops := range d.Paths {
@@ -87,118 +97,33 @@ func (d *Document) Operations() []string {
 	return all
 }
 
-// Operation returns one of Operations, or nil for any other.
+// Operation returns the operation with a name from Operations, or nil if there is none.
 func (d *Document) Operation(each string) *Operation {
 	method, path, _ := strings.Cut(each, " ")
 	return d.Paths[path][strings.ToLower(method)]
 }
 
-// Answer checks an answer to a documented operation, and says what is wrong with it.
+// Answer validates a response to a documented operation. The status and the content type must be documented, a JSON
+// body must satisfy its schema, and every field of the body must be documented.
 func (d *Document) Answer(method, path string, status int, contentType string, body []byte) error {
 	op := d.Paths[path][strings.ToLower(method)]
 	if op == nil {
 		return fmt.Errorf("%s %s is not documented", method, path)
 	}
-	described, ok := op.Responses[fmt.Sprint(status)]
+	response, ok := op.Responses[strconv.Itoa(status)]
 	if !ok {
 		return fmt.Errorf("status %d is not documented", status)
 	}
-	typ, _, _ := strings.Cut(contentType, ";")
-	if len(described.Content) == 0 && len(body) == 0 {
+	if len(response.Content) == 0 && len(body) == 0 {
 		return nil
 	}
-	content, ok := described.Content[typ]
+	mediaType, _, _ := strings.Cut(contentType, ";")
+	content, ok := response.Content[mediaType]
 	if !ok {
 		return fmt.Errorf("status %d: content type %q is not documented", status, contentType)
 	}
-	if typ != "application/json" {
+	if mediaType != "application/json" {
 		return nil
 	}
-	var v any
-	if err := json.Unmarshal(body, &v); err != nil {
-		return err
-	}
-	return d.valid(content.Schema, v)
-}
-
-// valid knows the keywords that the schemas of answers have.
-func (d *Document) valid(schema, v any) error {
-	s, ok := schema.(map[string]any)
-	if !ok { // true
-		return nil
-	}
-	if ref, ok := s["$ref"].(string); ok {
-		return d.valid(d.Components.Schemas[ref[strings.LastIndex(ref, "/")+1:]], v)
-	}
-	if some, ok := s["oneOf"].([]any); ok {
-		var err error
-		for _, one := range some {
-			if err = d.valid(one, v); err == nil {
-				return nil
-			}
-		}
-		return err
-	}
-	if !hasType(s["type"], v) {
-		return fmt.Errorf("%.100v is not of type %v", v, s["type"])
-	}
-	if enum, ok := s["enum"].([]any); ok && !slices.Contains(enum, v) {
-		return fmt.Errorf("%v is none of %v", v, enum)
-	}
-	switch v := v.(type) {
-	case []any:
-		for i, item := range v {
-			if err := d.valid(s["items"], item); err != nil {
-				return fmt.Errorf("%d: %w", i, err)
-			}
-		}
-	case map[string]any:
-		required, _ := s["required"].([]any)
-		for _, name := range required {
-			if _, ok := v[name.(string)]; !ok {
-				return fmt.Errorf("no %s in %v", name, slices.Sorted(maps.Keys(v)))
-			}
-		}
-		known, _ := s["properties"].(map[string]any)
-		for name, field := range v {
-			schema, ok := known[name]
-			if !ok {
-				schema = s["additionalProperties"]
-			}
-			if known != nil && schema == nil {
-				return fmt.Errorf("%s is not documented", name)
-			}
-			if err := d.valid(schema, field); err != nil {
-				return fmt.Errorf("%s: %w", name, err)
-			}
-		}
-	}
-	return nil
-}
-
-func hasType(want, v any) bool {
-	if many, ok := want.([]any); ok {
-		return slices.ContainsFunc(many, func(one any) bool { return hasType(one, v) })
-	}
-	var is bool
-	switch want {
-	case nil:
-		return true
-	case "null":
-		return v == nil
-	case "string":
-		_, is = v.(string)
-	case "boolean":
-		_, is = v.(bool)
-	case "number":
-		_, is = v.(float64)
-	case "integer":
-		f, number := v.(float64)
-		is = number && f == float64(int64(f))
-	case "array":
-		_, is = v.([]any)
-	case "object":
-		_, is = v.(map[string]any)
-	}
-	return is
+	return d.validate(body, content.Schema)
 }
