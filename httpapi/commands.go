@@ -48,7 +48,7 @@ func commandTokens(v rest.Value) (*[]lmcache.Token, error) {
 	tokens := lmcache.TokensOf(v.Ints...)
 	for i, n := range v.Large {
 		if !n.IsUint64() {
-			return nil, &rest.SenselessError{Why: "a token ID does not fit in 64 bits"}
+			return nil, &rest.UnparsableBodyError{Why: "a token ID does not fit in 64 bits"}
 		}
 		tokens[i] = lmcache.LargeTokenOf(n.Uint64())
 	}
@@ -57,7 +57,7 @@ func commandTokens(v rest.Value) (*[]lmcache.Token, error) {
 
 // command makes a mutation from a command.
 func (s *Server) command(kind registry.CommandKind) replica.Mutator {
-	return func(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+	return func(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 		c, err := commandOf(kind, vs)
 		if err != nil {
 			return nil, err
@@ -65,7 +65,7 @@ func (s *Server) command(kind registry.CommandKind) replica.Mutator {
 		c.Deadline, c.Detach = t.Timeout, !t.Wait
 		m := &replica.Mutation{What: fmt.Sprintf("%s on instance %q", c.Kind, c.Source.Instance),
 			Longest: s.commandWait(c)}
-		c.EventID = s.Commanded(m, t, c.EventID, executor.NewEventID(c.Kind))
+		c.EventID = s.AssignOperationID(m, t, c.EventID, executor.NewEventID(c.Kind))
 		m.Act = func(ctx context.Context) (int, any, error) {
 			ev, err := s.opts.Executor.Do(ctx, located(s.opts.State.Registry(), c))
 			return answerOf(c, ev, err)
@@ -151,7 +151,7 @@ func locationOf(reg *registry.Registry, t registry.Target) string {
 const eventUnknown = "unknown"
 
 func (s *Server) checkFinish(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	status := eventUnknown
@@ -169,7 +169,7 @@ type forgotten struct {
 
 // forget removes an engine that is gone, or one of its workers. It may be repeated: if
 // there is no such engine then, the first attempt has removed it.
-func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+func (s *Server) forget(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	if s.opts.Forget == nil {
 		return nil, &rest.Problem{Code: rest.CodeNotFound, Detail: "this replica does not serve in-process engines"}
 	}
@@ -181,8 +181,8 @@ func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, err
 	}
 	unknown := rest.Problemf(codeUnknown, "instance %q is not registered", instance)
 	if w := vs["worker_id"]; w.Present {
-		if w.Beyond() {
-			return nil, &rest.SenselessError{Why: "the worker id does not fit in 64 bits"}
+		if w.OverflowsInt64() {
+			return nil, &rest.UnparsableBodyError{Why: "the worker id does not fit in 64 bits"}
 		}
 		worker = &w.Ints[0]
 		m.What = fmt.Sprintf("removal of worker %d of instance %q", *worker, instance)
@@ -199,28 +199,28 @@ func (s *Server) forget(t replica.Terms, vs rest.Values) (*replica.Mutation, err
 	return m, nil
 }
 
-// What can go wrong with commands. rest/answer.go has the rest.
+// The error codes of commands. The codes that all servers share are in rest/codes.go.
 
 var (
 	codeUnknown = rest.Define("unknown_instance",
-		rest.KindOf{Status: 404, Advice: "GET /instances lists the registered instances"})
-	codeUnknownWorker  = rest.Define("unknown_worker", rest.KindOf{Status: 404})
+		rest.ErrorClass{Status: 404, Advice: "GET /instances lists the registered instances"})
+	codeUnknownWorker  = rest.Define("unknown_worker", rest.ErrorClass{Status: 404})
 	codeUnknownAddress = rest.Define("unknown_address",
-		rest.KindOf{Status: 404, Advice: "GET /controller/workers lists the registered worker addresses"})
-	codeWorkerError = rest.Define("worker_error", rest.KindOf{Status: 502})
-	codeUnreachable = rest.Define("unreachable", rest.KindOf{Status: 504})
+		rest.ErrorClass{Status: 404, Advice: "GET /controller/workers lists the registered worker addresses"})
+	codeWorkerError = rest.Define("worker_error", rest.ErrorClass{Status: 502})
+	codeUnreachable = rest.Define("unreachable", rest.ErrorClass{Status: 504})
 
 	// The names of executor.Cause and of executor.PlanError's codes.
-	_ = rest.Define("ranks", rest.KindOf{Status: 409})
-	_ = rest.Define("no_p2p", rest.KindOf{Status: 409})
-	_ = rest.Define("same_place", rest.KindOf{Status: 409})
-	_ = rest.Define("no_location", rest.KindOf{Status: 404})
-	_ = rest.Define("unregistered", rest.KindOf{Status: 409})
-	_ = rest.Define("unverified", rest.KindOf{Status: 409})
-	_ = rest.Define("bad_answer", rest.KindOf{Status: 502})
+	_ = rest.Define("ranks", rest.ErrorClass{Status: 409})
+	_ = rest.Define("no_p2p", rest.ErrorClass{Status: 409})
+	_ = rest.Define("same_place", rest.ErrorClass{Status: 409})
+	_ = rest.Define("no_location", rest.ErrorClass{Status: 404})
+	_ = rest.Define("unregistered", rest.ErrorClass{Status: 409})
+	_ = rest.Define("unverified", rest.ErrorClass{Status: 409})
+	_ = rest.Define("bad_answer", rest.ErrorClass{Status: 502})
 	_ = rest.Define("disagree",
-		rest.KindOf{Status: 502, Advice: "all workers executed the command; see workers for their results"})
-	_ = rest.Define("partial", rest.KindOf{Status: 502, Advice: "see workers for the result of each worker"})
+		rest.ErrorClass{Status: 502, Advice: "all workers executed the command; see workers for their results"})
+	_ = rest.Define("partial", rest.ErrorClass{Status: 502, Advice: "see workers for the result of each worker"})
 )
 
 // problemOf converts any error to a problem.

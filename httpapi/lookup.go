@@ -26,7 +26,7 @@ func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
 			return err
 		}
 		answer, miss, err := s.answer(body, make([]byte, 0, 512),
-			func() error { return s.Fresh(w, r, rest.QueryOf(r)) })
+			func() error { return s.WaitForConsistency(w, r, rest.QueryOf(r)) })
 		if err != nil {
 			return err
 		}
@@ -110,7 +110,7 @@ func lookupPrompt(body []byte, slice *[]int64) (p promptkeys.Prompt, err error) 
 // promptOf returns the prompt in the fields of a lookup or a diagnosis.
 func promptOf(vs rest.Values) promptkeys.Prompt {
 	tokens := vs["tokens"]
-	return promptkeys.Prompt{Tokens: tokens.Ints, Beyond: tokens.Beyond(), Instance: vs["instance_id"].Str}
+	return promptkeys.Prompt{Tokens: tokens.Ints, Beyond: tokens.OverflowsInt64(), Instance: vs["instance_id"].Str}
 }
 
 // appendHits appends {"event_id":…,"layout_info":{instance:[location,tokens]}}, and why it is

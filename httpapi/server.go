@@ -162,8 +162,8 @@ type Server struct {
 	diagnosing chan struct{}
 }
 
-// LastWords is how long cancelled requests may take to send an answer that says so.
-const LastWords = rest.LastWords
+// LastWords is the shutdown grace period: the time that canceled requests get to send their error responses.
+const LastWords = rest.ShutdownGracePeriod
 
 // New returns a server that does not listen yet.
 func New(o Options) (*Server, error) {

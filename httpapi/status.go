@@ -46,7 +46,7 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	default:
 		return rest.Problemf(rest.CodeBusy, "%d diagnoses are in progress, which is the limit: try again", maxDiagnoses)
 	}
-	fresh, err := s.FreshAs(w, r, rest.QueryOf(r))
+	fresh, err := s.WaitForFreshness(w, r, rest.QueryOf(r))
 	if err != nil {
 		return err
 	}

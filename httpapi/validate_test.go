@@ -26,7 +26,8 @@ func show(vs rest.Values, err error) string {
 			if v := vs[name]; v.Null {
 				parts = append(parts, "null")
 			} else {
-				parts = append(parts, fmt.Sprintf("%q %t %v %t %q", v.Str, v.Boolean, v.Ints, v.Beyond(), v.Pair))
+				parts = append(parts,
+					fmt.Sprintf("%q %t %v %t %q", v.Str, v.Boolean, v.Ints, v.OverflowsInt64(), v.Pair))
 			}
 		}
 		return strings.Join(parts, " | ")
@@ -186,7 +187,7 @@ func tokensOf(body []byte) (string, bool) {
 	if err != nil {
 		return show(nil, err), false
 	}
-	return fmt.Sprint(vs["tokens"].Ints, vs["tokens"].Beyond(), vs["instance_id"].Str), true
+	return fmt.Sprint(vs["tokens"].Ints, vs["tokens"].OverflowsInt64(), vs["instance_id"].Str), true
 }
 
 // recordedBodies returns the bodies of less than 4 KiB that LMCache's controller was sent when its

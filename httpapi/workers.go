@@ -59,11 +59,11 @@ const allInstances = "all"
 // queryWorkerInfo returns the workers of one instance by rank, or the requested ones in the
 // order of the request. For all instances, it returns them in order of registration.
 func (s *Server) queryWorkerInfo(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
-	if vs["worker_ids"].Beyond() {
-		return &rest.SenselessError{Why: "the worker id does not fit in 64 bits"}
+	if vs["worker_ids"].OverflowsInt64() {
+		return &rest.UnparsableBodyError{Why: "the worker id does not fit in 64 bits"}
 	}
 	infos := workerInfos(s.opts.State.Registry(), vs["instance_id"].Str, vs["worker_ids"].Ints)
 	return s.WriteJSON(w, http.StatusOK, struct {
@@ -111,7 +111,7 @@ func workerInfos(reg *registry.Registry, instance string, ids []int64) []workerI
 // queryInstance returns the first registered instance that has a worker at the given
 // address.
 func (s *Server) queryInstance(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	ip := vs["ip"].Str
@@ -131,7 +131,7 @@ func (s *Server) workers(w http.ResponseWriter, r *http.Request) error {
 	q := rest.QueryOf(r)
 	instance, byInstance := q.Get("instance_id")
 	worker, byWorker := q.Integer("worker_id")
-	if err := s.Fresh(w, r, q); err != nil {
+	if err := s.WaitForConsistency(w, r, q); err != nil {
 		return err
 	}
 	reg := s.opts.State.Registry()
@@ -158,7 +158,7 @@ func (s *Server) workers(w http.ResponseWriter, r *http.Request) error {
 
 // keyStats counts keys; a chunk counts once per worker and location.
 func (s *Server) keyStats(w http.ResponseWriter, r *http.Request) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	type row struct {
@@ -210,7 +210,7 @@ type listedWorker struct {
 
 // instances returns kvctrl's own, more detailed view of the fleet.
 func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	all := Instances{Instances: []listedInstance{}}

@@ -48,7 +48,7 @@ var (
 )
 
 // mutation begins one for a kind of command, unless older replicas could not read that in the log.
-func (s *Server) mutation(t replica.Terms, kind registry.CommandKind, what string) (*replica.Mutation, error) {
+func (s *Server) mutation(t replica.RequestOptions, kind registry.CommandKind, what string) (*replica.Mutation, error) {
 	if _, err := s.opts.Node.Read(s.Life, cluster.Read{}); err != nil {
 		return nil, err // a replica that is still starting does not know the format level or the chunk size
 	}
@@ -63,14 +63,14 @@ func (s *Server) mutation(t replica.Terms, kind registry.CommandKind, what strin
 }
 
 // command makes a mutation from a command, which act carries out. done is the answer to an outcome.
-func command[Outcome any](s *Server, t replica.Terms, r servers.Request, vs rest.Values,
+func command[Outcome any](s *Server, t replica.RequestOptions, r servers.Request, vs rest.Values,
 	act func(ctx context.Context, r servers.Request) (Outcome, error), done func(eventID string, o Outcome) any,
 ) (*replica.Mutation, error) {
 	m, err := s.mutation(t, r.Kind, fmt.Sprintf("%s on MP server %q", r.Kind, r.Server))
 	if err != nil {
 		return nil, err
 	}
-	r.EventID = s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(r.Kind))
+	r.EventID = s.AssignOperationID(m, t, vs["event_id"].Str, servers.NewEventID(r.Kind))
 	m.Recorded = func() (int, any, bool, error) {
 		if _, isJob := s.opts.Directory.Job(r.EventID); isJob {
 			event, _ := s.Operation(r.EventID)
@@ -117,7 +117,7 @@ type removed struct {
 	EventID string `json:"event_id,omitempty"`
 }
 
-func (s *Server) delete(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+func (s *Server) delete(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	q := promptOf(vs)
 	r := servers.Request{Kind: registry.CommandDelete, Server: vs["instance_id"].Str,
 		Prompt: promptFor(q), Tier: cmp.Or(vs["tier"].Str, "all"), Force: vs["force"].Boolean}
@@ -181,7 +181,7 @@ type submitted struct {
 	EventID string `json:"event_id"`
 }
 
-func (s *Server) prefetch(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+func (s *Server) prefetch(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	q := promptOf(vs)
 	if len(q.Tokens) > maxTokens {
 		return nil, checkPrompt(&q)

@@ -71,7 +71,7 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err := checkPrompt(&q); err != nil {
 		return err
 	}
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	x := explainer{s: s, q: q, instance: vs["instance_id"].Str, models: s.models()}

@@ -33,7 +33,7 @@ var bodyDrain = slices.Concat(rest.Schema{
 		Doc: "The drain fails if its saved_fraction is lower. Default: 0."},
 }, bodyWarm)
 
-var codeDraining = rest.Define("draining", rest.KindOf{Status: http.StatusConflict,
+var codeDraining = rest.Define("draining", rest.ErrorClass{Status: http.StatusConflict,
 	Advice: "choose another server, or return this one to service: kvctrld drain ID --stop"})
 
 // copying returns the routes and metrics of drains and warm-ups.
@@ -69,14 +69,14 @@ func (s *Server) copying() part {
 
 // startCopy returns the handler that starts a drain or warm-up.
 func (s *Server) startCopy(kind registry.CommandKind) replica.Mutator {
-	return func(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+	return func(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 		id := t.Var("instance_id")
 		m, err := s.mutation(t, kind, fmt.Sprintf("%s of MP server %q", kind, id))
 		if err != nil {
 			return nil, err
 		}
 		request := servers.CopyRequest{
-			EventID:       s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(kind)),
+			EventID:       s.AssignOperationID(m, t, vs["event_id"].Str, servers.NewEventID(kind)),
 			Kind:          kind,
 			Server:        id,
 			MaxRequests:   vs["max_requests"].Int(),
@@ -113,7 +113,7 @@ func (s *Server) startCopy(kind registry.CommandKind) replica.Mutator {
 
 // cancelCopy returns the handler that cancels a drain or warm-up.
 func (s *Server) cancelCopy(kind registry.CommandKind) replica.Mutator {
-	return func(t replica.Terms, _ rest.Values) (*replica.Mutation, error) {
+	return func(t replica.RequestOptions, _ rest.Values) (*replica.Mutation, error) {
 		id := t.Var("instance_id")
 		m, err := s.mutation(t, kind, fmt.Sprintf("cancellation of the %s of MP server %q", kind, id))
 		if err != nil {

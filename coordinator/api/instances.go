@@ -143,7 +143,7 @@ func (s *Server) deregister(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["instance_id"]
 	lease, there := uint64(0), len(id) <= fsm.MaxName // nobody can have registered under a longer one
 	if there && s.UpToDate(r, leaseWait) == nil {
-		s.SetPlace(w.Header())
+		s.SetReplicaHeaders(w.Header())
 		server, _ := s.opts.Directory.Server(id)
 		lease, there = server.Lease, s.opts.Directory.Known(id)
 	}

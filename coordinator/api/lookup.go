@@ -72,7 +72,7 @@ func (s *Server) question(read func([]byte, *wire.Lookup) error,
 			return read(body, &m.question)
 		})
 		if err == nil {
-			err = s.Fresh(w, r, rest.QueryOf(r))
+			err = s.WaitForConsistency(w, r, rest.QueryOf(r))
 		}
 		if err != nil {
 			return err

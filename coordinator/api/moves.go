@@ -62,7 +62,7 @@ type moveBegun struct {
 	Status string `json:"status"`
 }
 
-func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error) {
+func (s *Server) move(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	q, from, to := promptOf(vs), vs["source_instance_id"].Str, vs["target_instance_id"].Str
 	m, err := s.mutation(t, registry.CommandMove, fmt.Sprintf("a move from MP server %q to %q", from, to))
 	if err != nil {
@@ -86,7 +86,8 @@ func (s *Server) move(t replica.Terms, vs rest.Values) (*replica.Mutation, error
 	if err := checkPrompt(&q); err != nil {
 		return nil, err
 	}
-	answer := moveBegun{s.Commanded(m, t, vs["event_id"].Str, servers.NewEventID(registry.CommandMove)), from, to,
+	id := s.AssignOperationID(m, t, vs["event_id"].Str, servers.NewEventID(registry.CommandMove))
+	answer := moveBegun{id, from, to,
 		int64(len(q.Tokens) / s.prompts.ChunkSize()), "submitted"}
 	order := servers.Move{EventID: answer.ID, From: from, To: to, Prompt: promptFor(q), Keep: vs["keep_source"].Boolean,
 		Timeout: time.Duration(cmp.Or(vs["timeout_seconds"].Int(), defaultMoveTimeoutSeconds)) * time.Second}

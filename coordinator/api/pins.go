@@ -82,11 +82,11 @@ var (
 )
 
 var (
-	codeLeaseShare = rest.Define("lease_share", rest.KindOf{Status: http.StatusConflict,
+	codeLeaseShare = rest.Define("lease_share", rest.ErrorClass{Status: http.StatusConflict,
 		Advice: "wait until other leases of the tenant have expired, or raise its quota"})
-	codePinConflict = rest.Define("pin_conflict", rest.KindOf{Status: http.StatusConflict,
+	codePinConflict = rest.Define("pin_conflict", rest.ErrorClass{Status: http.StatusConflict,
 		Advice: "choose another ID, or release the existing pin first"})
-	codePinReleased = rest.Define("pin_released", rest.KindOf{Status: http.StatusConflict,
+	codePinReleased = rest.Define("pin_released", rest.ErrorClass{Status: http.StatusConflict,
 		Advice: "to pin the prompt again, send a new event_id or Idempotency-Key"})
 )
 

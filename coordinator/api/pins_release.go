@@ -23,7 +23,7 @@ var bodyUnpin = slices.Concat(bodyPins, rest.Schema{
 		Doc: "An idempotency key: a repeated request releases nothing twice. Default: the Idempotency-Key header."},
 })
 
-var codeNotPinned = rest.Define("not_pinned", rest.KindOf{Status: http.StatusNotFound,
+var codeNotPinned = rest.Define("not_pinned", rest.ErrorClass{Status: http.StatusNotFound,
 	Advice: "GET /cache/pin-objects lists the pins with their IDs, models and tenants"})
 
 func promptNotPinned() error { return rest.Problemf(codeNotPinned, "this prompt is not pinned") }

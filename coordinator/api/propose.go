@@ -187,7 +187,7 @@ func (s *Server) withCatchUp(routes []replica.Route) []replica.Route {
 // to an index that includes the entry.
 func (s *Server) awaitApplied(ctx context.Context, w http.ResponseWriter, index uint64) {
 	_, _ = s.opts.Node.Read(ctx, cluster.Read{MinIndex: index})
-	s.SetPlace(w.Header())
+	s.SetReplicaHeaders(w.Header())
 	if s.opts.State.Applied() < index {
 		w.Header().Set(rest.HeaderIndex, strconv.FormatUint(index, 10))
 	}
@@ -200,7 +200,7 @@ func (s *Server) writeError(ctx context.Context, w http.ResponseWriter, r *http.
 	if r.Context().Err() != nil {
 		return r.Context().Err()
 	}
-	s.SetPlace(w.Header())
+	s.SetReplicaHeaders(w.Header())
 	_, hasLeader := s.opts.Node.Leader()
 	switch {
 	case errors.Is(err, cluster.ErrUnknownOutcome):
@@ -221,8 +221,8 @@ func (s *Server) writeError(ctx context.Context, w http.ResponseWriter, r *http.
 }
 
 var (
-	codeServer        = rest.Define("server_failed", rest.KindOf{Status: http.StatusBadGateway})
-	codeUnknownServer = rest.Define("unknown_server", rest.KindOf{Status: http.StatusNotFound,
+	codeServer        = rest.Define("server_failed", rest.ErrorClass{Status: http.StatusBadGateway})
+	codeUnknownServer = rest.Define("unknown_server", rest.ErrorClass{Status: http.StatusNotFound,
 		Advice: "GET /instances lists the registered MP servers"})
 )
 

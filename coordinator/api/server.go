@@ -117,7 +117,7 @@ func (s *Server) processRoutes() []replica.Route {
 // read is an endpoint that answers from this replica's state, once that is as fresh as the client wants.
 func (s *Server) read(path string, handle rest.Handler, answer, summary string, params ...string) replica.Route {
 	fresh := func(w http.ResponseWriter, r *http.Request) error {
-		if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+		if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 			return err
 		}
 		return handle(w, r)

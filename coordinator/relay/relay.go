@@ -204,7 +204,7 @@ func (r *Relay) handler() http.Handler {
 	metrics := r.metricsHandler()
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
 		switch {
-		case rest.OfAnotherSite(req) || rest.UnderAnotherName(req, nil):
+		case rest.IsCrossOriginWrite(req) || rest.IsWriteFromUntrustedHost(req, nil):
 			// Block CSRF and DNS rebinding: a web page could otherwise use the MP server's API key.
 			writeJSON(w, http.StatusForbidden,
 				errorResponse{Detail: "the relay does not accept write requests from browsers", Code: "forbidden"})

@@ -288,7 +288,7 @@ func (d *decoder) decodeEntry(loc []any, raw []byte, g *chunkGrouper) {
 		c := g.addKey(family, rank, key.Hash, size)
 		// LMCache accepts any integers as token IDs, but uses them only if all fit into 32 bits.
 		ids, invalidAt := rest.TokenIDs(v[entryTokens].Ints, nil)
-		usable := len(ids) > 0 && invalidAt < 0 && !v[entryTokens].Beyond()
+		usable := len(ids) > 0 && invalidAt < 0 && !v[entryTokens].OverflowsInt64()
 		if usable && g.shouldKeepTokens(c, key.Hash) {
 			g.addTokens(key.Hash, offset, ids)
 			g.claimParent(parentField.Find(raw)[0].Raw)

@@ -181,7 +181,7 @@ func (c *earlyConn) write(h head, body []byte, last bool) (ok bool) {
 			ok = false
 		}
 	}()
-	at, err := c.s.Whereabouts() // before the state is asked
+	at, err := c.s.ReplicaInfo() // before the state is asked
 	if err != nil {
 		return false
 	}

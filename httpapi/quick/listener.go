@@ -36,9 +36,9 @@ type Listener struct {
 	net.Listener // the clients' connections
 	s            *rest.Server
 	routes       []Route
-	lines        []string      // the first lines of requests to them
-	counts       []rest.Done   // of requests, by route
-	conns        inflight.Gate // earlyConns, and accept
+	lines        []string               // the first lines of requests to them
+	counts       []rest.RequestObserver // of requests, by route
+	conns        inflight.Gate          // earlyConns, and accept
 
 	others chan arrival // to net/http
 	closed chan struct{}

@@ -14,84 +14,86 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-var codeBackup = rest.Define("bad_backup", rest.KindOf{Status: http.StatusBadRequest})
+var codeBadBackup = rest.Define("bad_backup", rest.ErrorClass{Status: http.StatusBadRequest})
 
-// pieceBytes is how much of a backup must pass within the time that other requests have in all.
-const pieceBytes = 256 << 10
+// downloadChunkBytes is the amount of a backup that a client must receive within each WriteTimeout.
+const downloadChunkBytes = 256 << 10
 
-// keeper is a Node whose state can be saved and replaced, as that of *cluster.Node can.
-type keeper interface {
+// backupNode is the optional interface of a Node that supports backup and restore. *cluster.Node implements backupNode.
+type backupNode interface {
 	backup.Source
 	ReplaceState(ctx context.Context, snapshot io.Reader) (index uint64, err error)
 }
 
-func (s *Server) keeper() (keeper, error) {
-	if k, ok := s.opts.Node.(keeper); ok {
+// backupNode returns the server's Node as a backupNode, or an error for the client if the node is not one.
+func (s *Server) backupNode() (backupNode, error) {
+	if k, ok := s.opts.Node.(backupNode); ok {
 		return k, nil
 	}
 	return nil, &rest.Problem{Code: rest.CodeNotReady, Detail: "this replica does not support backups"}
 }
 
-// backup streams a backup of this replica's state.
-func (s *Server) backup(w http.ResponseWriter, r *http.Request) error {
-	node, err := s.keeper()
+// handleBackup handles GET /admin/backup by streaming a backup of this replica's state.
+func (s *Server) handleBackup(w http.ResponseWriter, r *http.Request) error {
+	node, err := s.backupNode()
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), rest.MaxTimeout)
 	defer cancel()
-	b, err := backup.Take(ctx, node)
+	stream, err := backup.Take(ctx, node)
 	if err != nil {
 		return err
 	}
-	defer b.Close()
+	defer stream.Close()
 	h := w.Header()
 	h.Set("Content-Type", "application/octet-stream")
-	h.Set("Content-Disposition", fmt.Sprintf("attachment; filename=kvctrl-%d.backup", b.Index))
-	h.Set("Content-Length", strconv.FormatInt(b.Size, 10))
-	h.Set(rest.HeaderIndex, strconv.FormatUint(b.Index, 10))
+	h.Set("Content-Disposition", fmt.Sprintf("attachment; filename=kvctrl-%d.backup", stream.Index))
+	h.Set("Content-Length", strconv.FormatInt(stream.Size, 10))
+	h.Set(rest.HeaderIndex, strconv.FormatUint(stream.Index, 10))
 	control := http.NewResponseController(w)
-	for buf := make([]byte, pieceBytes); ; {
-		n, err := io.ReadFull(b, buf)
+	buf := make([]byte, downloadChunkBytes)
+	for {
+		n, err := io.ReadFull(stream, buf)
 		if n > 0 {
-			_ = control.SetWriteDeadline(time.Now().Add(s.WriteTimeout)) // not every writer has one
+			_ = control.SetWriteDeadline(time.Now().Add(s.WriteTimeout)) // unsupported only without a connection
 			if _, err := w.Write(buf[:n]); err != nil {
-				panic(http.ErrAbortHandler) // the client is gone
+				panic(http.ErrAbortHandler) // The client has disconnected.
 			}
 		}
 		switch {
 		case errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF):
 			return nil
 		case err != nil:
-			s.Logger.Error("backup download aborted: cannot read the snapshot", "index", b.Index, "error", err)
-			panic(http.ErrAbortHandler) // the client sees that bytes are missing
+			s.Logger.Error("backup download aborted: cannot read the snapshot", "index", stream.Index, "error", err)
+			panic(http.ErrAbortHandler) // The client detects the truncated response.
 		}
 	}
 }
 
-// restore replaces the state of the cluster with the backup in the request's body.
-func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
-	node, err := s.keeper()
+// handleRestore handles POST /admin/restore, which replaces the cluster's state with the backup in the request body.
+func (s *Server) handleRestore(w http.ResponseWriter, r *http.Request) error {
+	node, err := s.backupNode()
 	if err != nil {
 		return err
 	}
-	own := s.opts.Node.Identity().ClusterID
-	if id, _ := rest.QueryOf(r).Get("replace"); id != own || own == "" {
+	clusterID := s.opts.Node.Identity().ClusterID
+	if id, _ := rest.QueryOf(r).Get("replace"); id != clusterID || clusterID == "" {
 		return rest.Problemf(rest.CodeConflict,
-			"a restore replaces the entire state of cluster %q: confirm it with replace=%s", own, own)
+			"a restore replaces the entire state of cluster %q: confirm it with replace=%s", clusterID, clusterID)
 	}
-	body := &steadyBody{ReadCloser: r.Body, control: http.NewResponseController(w), limit: s.BodyTimeout}
-	head, err := backup.ReadHeader(body)
+	body := &idleTimeoutReader{ReadCloser: r.Body, control: http.NewResponseController(w), timeout: s.BodyTimeout}
+	header, err := backup.ReadHeader(body)
 	if err != nil {
-		return badBackup(body, err)
+		return restoreError(body, err)
 	}
 	s.Logger.Warn("replacing the cluster's state from a backup",
-		"from_cluster", head.ClusterID, "created", head.Made, "client", clientOf(callerOf(r), r))
+		"from_cluster", header.ClusterID, "created", header.Made, "client", clientName(callerOf(r), r))
 	index, err := node.ReplaceState(r.Context(), body)
 	if err != nil {
-		return badBackup(body, err)
+		return restoreError(body, err)
 	}
-	s.SetPlace(w.Header())
+	s.SetReplicaHeaders(w.Header())
 	type origin struct {
 		ClusterID string    `json:"cluster_id"`
 		Made      time.Time `json:"made"`
@@ -99,36 +101,39 @@ func (s *Server) restore(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Index  uint64 `json:"index"`
 		Backup origin `json:"backup"`
-	}{index, origin{head.ClusterID, head.Made}})
+	}{Index: index, Backup: origin{ClusterID: header.ClusterID, Made: header.Made}})
 }
 
-// badBackup says whether the backup is at fault, or how it arrived.
-func badBackup(body *steadyBody, err error) error {
+// restoreError converts a failed restore's error to a 400 if the upload was incomplete or the backup is invalid.
+// Other errors are returned unchanged.
+func restoreError(body *idleTimeoutReader, err error) error {
 	switch {
-	case body.failed != nil:
+	case body.readErr != nil:
 		return rest.Problemf(rest.CodeBadBody, "the backup upload is incomplete, and nothing was changed: %v",
-			body.failed)
+			body.readErr)
 	case errors.Is(err, backup.ErrFormat), errors.Is(err, cluster.ErrBackup):
-		return rest.Problemf(codeBackup, "nothing was changed: %v", err)
+		return rest.Problemf(codeBadBackup, "nothing was changed: %v", err)
 	}
 	return err
 }
 
-// steadyBody limits the time for each piece of a body, and not for all of it.
-type steadyBody struct {
+// idleTimeoutReader is a request body with a timeout for each Read instead of a deadline for the whole body, so
+// that a large upload can take any time while it makes progress.
+type idleTimeoutReader struct {
 	io.ReadCloser
 	control *http.ResponseController
-	limit   time.Duration
-	failed  error
+	timeout time.Duration
+	// readErr is the last read error other than io.EOF.
+	readErr error
 }
 
-func (b *steadyBody) Read(p []byte) (int, error) {
-	_ = b.control.SetReadDeadline(time.Now().Add(b.limit)) // not every writer has one
+func (b *idleTimeoutReader) Read(p []byte) (int, error) {
+	_ = b.control.SetReadDeadline(time.Now().Add(b.timeout)) // unsupported only without a connection
 	n, err := b.ReadCloser.Read(p)
-	// While nothing is read, net/http watches the connection: a deadline would look like its end.
+	// Between reads, net/http watches the connection and would treat an expired deadline as a disconnect.
 	_ = b.control.SetReadDeadline(time.Time{})
 	if err != nil && !errors.Is(err, io.EOF) {
-		b.failed = err
+		b.readErr = err
 	}
 	return n, err
 }

@@ -1,14 +1,13 @@
-// Package replica is what the REST servers of all planes have beyond package rest: it knows
-// that this replica is one of a cluster with a leader.
+// Package replica adds the cluster-aware parts that the REST servers of both planes share to package rest.
 //
-//   - A Route is one endpoint. The router, the metrics and /openapi.json are built from the
-//     table of routes (route.go).
-//   - A Mutation is something that only the leader can do. Any replica accepts it, and then
-//     carries it out or forwards it to the leader over the peer port (mutation.go).
-//   - Routes about the cluster are the same in all planes: readiness, members, leadership,
-//     snapshots and the digest of the state (admin.go), and so are the metrics
-//     about raft, the peer port and the requests (metrics.go).
-//   - A server stops in steps, so that leadership can be transferred (server.go).
+//   - A Route describes one endpoint. The router, the metrics and the OpenAPI document are all derived from the route
+//     table (route.go, openapi.go).
+//   - A Mutation is a write that only the leader can execute. Any replica accepts the request, and executes it or
+//     forwards it to the leader, with retries (mutation.go, retry.go, forward.go, peer.go).
+//   - Middleware authenticates, authorizes and rate-limits clients (auth.go).
+//   - Both planes serve the same routes for membership, backups, operations, status, metrics and the web UI
+//     (admin.go, backup.go, operations.go, status.go, metrics.go, page.go).
+//   - A server stops in steps, so that leadership can be transferred without failing requests (server.go).
 //
 // Usage:
 //
@@ -16,8 +15,9 @@
 //	s.Handle(s.Routed(append(s.CommonRoutes(), ownRoutes...), document))
 //	cluster.Options{PeerHandlers: map[string]http.Handler{"/rest/": s.PeerHandler()}}
 //
-// Callers: httpapi and coordinator/api.
+// Callers: httpapi and coordinator/api. docs/glossary.md defines the terms; in this package, "event" is the legacy
+// name of an operation.
 //
-// Goroutines: one for each mutation that is being forwarded, which checks whether there is a
-// leader; it ends with the attempt.
+// Goroutines: Serve owns one that samples the activity history. Each forwarding attempt owns one that watches for the
+// loss of the leader.
 package replica

@@ -22,11 +22,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Node is the cluster as seen by this replica; *cluster.Node implements it.
+// Node is this replica's Raft node. *cluster.Node implements Node.
 type Node interface {
 	NodeID() string
-	// Identity is how other replicas know this one. Fields are empty while they are
-	// unknown.
+	// Identity returns the IDs and addresses by which other replicas know this one. Unknown fields are empty.
 	Identity() cluster.Identity
 	// IsLeader, Leader and Status must return at once, even without a quorum.
 	IsLeader() bool
@@ -35,15 +34,15 @@ type Node interface {
 	Counters() cluster.Counters
 	// Ready returns nil when the replica has a leader and has caught up.
 	Ready() error
-	// Read waits for the requested freshness. Without conditions, it does not wait.
+	// Read waits until the state is as fresh as r requires. For the zero r, Read does not wait.
 	Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error)
 	Snapshot(ctx context.Context) error
 
-	// LeaderTransport sends requests to the leader over the peer port. It gives up if a
-	// leader is found anew before the answer has arrived. If the error is
-	// cluster.ErrNoLeader, ErrIsLeader, ErrUnreachable or ErrStopped, nothing was sent.
+	// LeaderTransport returns a transport that sends requests to the leader over the peer port. A request is
+	// canceled if the leader changes before the response arrives. After cluster.ErrNoLeader, ErrIsLeader,
+	// ErrUnreachable or ErrStopped, nothing was sent.
 	LeaderTransport() http.RoundTripper
-	// Only the leader can do these; other replicas return cluster.ErrNotLeader.
+	// Join, Leave and Transfer return cluster.ErrNotLeader on any replica but the leader.
 	Join(ctx context.Context, r cluster.JoinRequest) (cluster.JoinResult, error)
 	Leave(ctx context.Context, nodeID string, force bool) error
 	Transfer(ctx context.Context, nodeID string) error
@@ -51,56 +50,60 @@ type Node interface {
 
 // State is this replica's copy of the replicated state; *fsm.FSM implements it.
 type State interface {
-	// Applied is an index that the state includes at least.
+	// Applied returns a lower bound of the log index that has been applied.
 	Applied() uint64
 	// Digest returns the state's digest, and the index at which it was computed.
 	Digest() (index uint64, d registry.Digest)
 	Stats() fsm.Stats
-	// Registry may return a different one after a restore, so it must be called for every
-	// use.
+	// Registry returns the controller plane's state. A restore replaces the registry, so the result must not be cached.
 	Registry() *registry.Registry
 }
 
-// Options are a server's dependencies. REST must be valid, with its defaults filled in.
+// Options are the dependencies of a Server. REST must be valid and have its defaults filled in.
 type Options struct {
 	REST  rest.Options
 	Node  Node
 	State State
-	// Busy returns how many mutations are still in progress although no client waits for
-	// them; nil for none.
+	// Busy returns the number of operations running on this replica, including those that no client waits for. It
+	// may be nil.
 	Busy func() int
-	// Event returns the answer about one command: row, with what else the plane knows of it. nil for row alone.
+	// Event builds the response of GET /events/{id} by adding plane-specific fields to row. If Event is nil, row is
+	// the response.
 	Event func(ctx context.Context, e *registry.Event, row Event) any
-	// Access knows the tokens of clients. Without it, they need none.
+	// Access authenticates API tokens. If Access is nil, authentication is disabled.
 	Access *access.Keeper
-	// Pace limits the changes that one client asks for; nil for no limit.
+	// Pace is the per-client rate limiter for writes, or nil for no limit.
 	Pace *access.Pace
-	// Planes are all servers of this process; nil if this is the only one.
+	// Planes is shared by the servers of one process, so that each reports the status of all. It may be nil for a
+	// single server.
 	Planes *Planes
-	// Metrics are those of parts that belong to no plane.
+	// Metrics are additional collectors, for components that belong to neither plane.
 	Metrics []prometheus.Collector
 	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If it is nil, that path does not exist.
 	Profiler http.Handler
 }
 
-// Server is a REST server that belongs to a replica.
+// Server is the REST server of one plane on one replica.
+//
+// A graceful shutdown has three steps: StopReady fails the probes, StopActing stops executing mutations so that
+// leadership can be transferred, and Close stops the server.
 type Server struct {
 	*rest.Server
 	opts       Options
 	plane      Plane         // set by Describe
 	Routes     []Route       // set by Routed
 	document   func() []byte // returns /openapi.json, which is generated at the first request
-	page       *Page         // at /; nil for none
+	page       *Page         // the web UI; nil if there is none
 	history    activityHistory
 	hits       hitCounters
-	tokenizing sync.Mutex
-	// Metrics has the metrics of this package. Planes register theirs there.
-	Metrics  *prometheus.Registry
-	scrape   http.Handler
-	forwards *forwardCounts
+	tokenizing sync.Mutex // held during POST /tokenize
+	// Metrics is the registry behind /metrics. Each plane registers its own collectors with it.
+	Metrics        *prometheus.Registry
+	metricsHandler http.Handler
+	forwardMetrics *forwardMetrics
 
-	acts     inflight.Gate // running mutations on this replica
-	stopping atomic.Bool   // StopReady was called
+	mutations inflight.Gate // running mutations on this replica
+	stopping  atomic.Bool   // true once StopReady has been called
 }
 
 // New returns a server without routes.
@@ -112,18 +115,19 @@ func New(o Options) *Server {
 		o.Planes = &Planes{}
 	}
 	s := &Server{Server: rest.New(o.REST), opts: o, hits: hitCounters{}}
-	s.keepMetrics()
+	s.initMetrics()
 	s.Metrics.MustRegister(s.hits.collector())
 	return s
 }
 
-// Open starts listening. Connections wait until Serve is called.
+// Open starts listening, with a fast path for the routes that have a Quick function. Connections are queued until
+// Serve is called.
 func (s *Server) Open() error {
 	return s.Listen(func(l net.Listener) rest.EarlyListener {
 		var routes []quick.Route
 		for _, rt := range s.Routes {
 			if rt.Quick != nil {
-				role := need(rt)
+				role := requiredRole(rt)
 				routes = append(routes,
 					quick.Route{Path: rt.Path, Answer: rt.Quick, May: func(authorization, key string) bool {
 						if s.partitioned() {
@@ -132,18 +136,14 @@ func (s *Server) Open() error {
 						if s.opts.Access == nil {
 							return true
 						}
-						who, ok := s.opts.Access.Shown(authorization, key)
-						return ok && who.Role >= role
+						caller, ok := s.opts.Access.Shown(authorization, key)
+						return ok && caller.Role >= role
 					}})
 			}
 		}
 		return quick.New(l, s.Server, routes)
 	})
 }
-
-// A replica stops in three steps: it is no longer ready, but otherwise works as before
-// (StopReady); it carries out no more mutations, so that leadership can be transferred
-// (StopActing); and it is closed (Close).
 
 // StopReady makes /readyz and /servingz report that this replica is stopping, so that load balancers stop
 // using it. Everything else continues.
@@ -152,35 +152,47 @@ func (s *Server) StopReady() { s.stopping.Store(true) }
 // ErrActing is returned by StopActing if some mutations are still running.
 var ErrActing = errors.New("commands are still in progress")
 
-// StopActing makes this replica carry out no more mutations, so that leadership can be
-// transferred. It holds new ones until another replica leads, and then forwards them. For
-// up to wait, it waits for a moment without running mutations while still accepting new
-// ones, so that a command that hangs does not delay others. Then it accepts no more, and
-// the running ones have up to settle to finish.
-func (s *Server) StopActing(ctx context.Context, wait, settle time.Duration) error {
-	s.idle(ctx, wait)
-	s.acts.Close()
-	if n := s.idle(ctx, settle); n > 0 {
+// StopActing stops this replica from executing mutations, in preparation for a leadership transfer. Later mutations
+// wait for a new leader and are then forwarded.
+//
+// StopActing first waits up to idleTimeout for a moment without running mutations, while still accepting new ones.
+// It then stops accepting them and waits up to finishTimeout. If some are still running, the error wraps ErrActing.
+func (s *Server) StopActing(ctx context.Context, idleTimeout, finishTimeout time.Duration) error {
+	s.waitUntilIdle(ctx, idleTimeout)
+	s.mutations.Close()
+	if n := s.waitUntilIdle(ctx, finishTimeout); n > 0 {
 		return fmt.Errorf("%w: %d", ErrActing, n)
 	}
 	return nil
 }
 
-// idleLook is how often idle checks.
-const idleLook = 2 * time.Millisecond
+// idlePollInterval is the interval at which waitUntilIdle checks for running mutations.
+const idlePollInterval = 2 * time.Millisecond
 
-// idle waits until no mutation is running, and returns how many still are after limit.
-// Commands whose clients no longer wait count, too.
-func (s *Server) idle(ctx context.Context, limit time.Duration) int {
-	ctx, cancel := context.WithTimeout(ctx, limit)
+// waitUntilIdle waits up to timeout until no mutation or background operation is running, and returns the number
+// still running.
+func (s *Server) waitUntilIdle(ctx context.Context, timeout time.Duration) int {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for {
-		n := s.acts.Inside()
+		n := s.mutations.Inside()
 		if s.opts.Busy != nil {
 			n = max(n, s.opts.Busy())
 		}
-		if n == 0 || !backoff.For(ctx, idleLook) {
+		if n == 0 || !backoff.For(ctx, idlePollInterval) {
 			return n
 		}
 	}
+}
+
+// Serve handles requests and samples the activity history until ctx is canceled. See rest.Server.Serve.
+func (s *Server) Serve(ctx context.Context) error {
+	if s.history.readCounters != nil {
+		samplingCtx, stopSampling := context.WithCancel(ctx)
+		var wg sync.WaitGroup
+		defer wg.Wait()
+		defer stopSampling()
+		wg.Go(func() { s.history.Keep(samplingCtx, s.history.readCounters) })
+	}
+	return s.Server.Serve(ctx)
 }

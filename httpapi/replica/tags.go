@@ -15,7 +15,10 @@ type tag struct {
 }
 
 // eventsTag is the tag of POST /events. That operation shares its path with the command history.
-var eventsTag = tag{"Cache events", "Reports from MP servers about stored, accessed and deleted chunks.", nil}
+var eventsTag = tag{
+	Name:        "Cache events",
+	Description: "Reports from MP servers about stored, accessed and deleted chunks.",
+}
 
 // tags lists the tags of both planes, in the order in which API viewers show them.
 var tags = []tag{
@@ -44,7 +47,8 @@ func tagOf(rt Route) tag {
 	for _, t := range tags {
 		for _, prefix := range t.prefixes {
 			if len(prefix) > longest && strings.HasPrefix(rt.Path, prefix) {
-				best, longest = t, len(prefix)
+				best = t
+				longest = len(prefix)
 			}
 		}
 	}

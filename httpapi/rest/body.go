@@ -13,63 +13,66 @@ import (
 	"time"
 )
 
-// bodyPool keeps buffers for bodies of up to KeepBody bytes, and largePool those that have grown
-// beyond: new memory of that size costs more than decoding what it holds. The garbage collector
-// empties both when they are not used.
+// bodyPool holds request body buffers of up to KeepBody bytes, and largeBodyPool holds larger ones. Allocating a
+// large buffer costs more than decoding its contents. The garbage collector empties idle pools.
 var (
-	bodyPool  = sync.Pool{New: func() any { return new(bytes.Buffer) }}
-	largePool sync.Pool
+	bodyPool      = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+	largeBodyPool sync.Pool
 )
 
+// KeepBody is the size in bytes above which a body buffer is pooled separately, as a large buffer.
 const KeepBody = 1 << 20
 
+// GetBody returns an empty pooled buffer for a request body. Release the buffer with PutBody.
 func GetBody() *bytes.Buffer { return bodyPool.Get().(*bytes.Buffer) }
 
-// getBody returns a buffer for a body of that length, which may not be true.
-func getBody(announced int64) *bytes.Buffer {
-	if announced > KeepBody {
-		if large, ok := largePool.Get().(*bytes.Buffer); ok {
+// getBodyFor returns an empty pooled buffer that suits a request's declared Content-Length.
+func getBodyFor(contentLength int64) *bytes.Buffer {
+	if contentLength > KeepBody {
+		if large, ok := largeBodyPool.Get().(*bytes.Buffer); ok {
 			return large
 		}
 	}
 	return GetBody()
 }
 
+// PutBody returns a buffer to its pool. The buffer must not be used afterwards.
 func PutBody(buf *bytes.Buffer) {
 	buf.Reset()
 	if buf.Cap() <= KeepBody {
 		bodyPool.Put(buf)
 	} else {
-		largePool.Put(buf)
+		largeBodyPool.Put(buf)
 	}
 }
 
-// WithBody reads the request's body, within the limits for one body and for all, and calls
-// f with it. Ownership: f must not keep the bytes.
+// WithBody reads the whole request body, enforcing MaxBody and MaxBodies, and calls f with it.
+//
+// Ownership: body is valid only until f returns.
 func (s *Server) WithBody(w http.ResponseWriter, r *http.Request, f func(body []byte) error) error {
 	return s.WithBodyUpTo(w, r, s.MaxBody, f)
 }
 
-// WithBodyUpTo is WithBody with another limit for this one.
-func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, most int64, f func(body []byte) error) error {
-	if r.ContentLength > most {
-		return bodyTooLarge(most)
+// WithBodyUpTo is like WithBody, with maxBytes in place of MaxBody.
+func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, maxBytes int64, f func(body []byte) error) error {
+	if r.ContentLength > maxBytes {
+		return errBodyTooLarge(maxBytes)
 	}
-	in := &CountedBody{From: http.MaxBytesReader(w, r.Body, most), All: &s.Bodies, Most: s.MaxBodies}
+	in := &CountedBody{From: http.MaxBytesReader(w, r.Body, maxBytes), All: &s.Bodies, Most: s.MaxBodies}
 	defer in.Release()
-	buf := getBody(r.ContentLength)
+	buf := getBodyFor(r.ContentLength)
 	defer PutBody(buf)
-	err := fill(buf, in, r.ContentLength)
+	err := readBody(buf, in, r.ContentLength)
 	var tooLarge *http.MaxBytesError
-	var full *Problem
+	var overBudget *Problem
 	switch {
-	case errors.As(err, &full):
-		return full
+	case errors.As(err, &overBudget):
+		return overBudget
 	case errors.As(err, &tooLarge):
-		return bodyTooLarge(most)
+		return errBodyTooLarge(maxBytes)
 	case err != nil:
 		return &Problem{Code: CodeBadBody,
-			Detail: fmt.Sprintf("incomplete request body: %v", err), closing: true}
+			Detail: fmt.Sprintf("incomplete request body: %v", err), closeConn: true}
 	}
 	// The deadline (see Wrap) is for the body only. If it stayed set, it would cancel
 	// commands that take longer, because net/http watches the connection in the meantime.
@@ -77,34 +80,34 @@ func (s *Server) WithBodyUpTo(w http.ResponseWriter, r *http.Request, most int64
 	return f(buf.Bytes())
 }
 
-// fill reads a body. A large one gets its whole room at once, instead of being copied each time
-// it has grown, but only when its beginning has come: anybody can announce one.
-func fill(buf *bytes.Buffer, in io.Reader, announced int64) error {
-	if announced > KeepBody {
+// readBody reads a request body into buf. For a large body, the full Content-Length is allocated in one step, but
+// only after KeepBody bytes have arrived, so that a client cannot reserve memory with a header alone.
+func readBody(buf *bytes.Buffer, in io.Reader, contentLength int64) error {
+	if contentLength > KeepBody {
 		if _, err := io.CopyN(buf, in, KeepBody); err != nil {
 			return err
 		}
-		buf.Grow(int(announced-KeepBody) + bytes.MinRead)
+		buf.Grow(int(contentLength-KeepBody) + bytes.MinRead)
 	}
 	_, err := buf.ReadFrom(in)
 	return err
 }
 
-// CountedBody counts a body's bytes towards the limit for all bodies. It counts bytes as
-// they arrive, not the announced length, so that clients which announce a large body and
-// send nothing do not block others.
+// CountedBody is a request body reader that enforces a limit on the total size of all bodies in progress. Bytes are
+// counted as they arrive, so a client that declares a large body and sends nothing does not block others.
 type CountedBody struct {
-	From io.Reader
-	All  *atomic.Int64
-	Most int64
-	N    int64
+	From io.Reader     // the underlying body
+	All  *atomic.Int64 // bytes of all bodies in progress, shared among requests
+	Most int64         // limit of All, above which Read fails with CodeBusy
+	N    int64         // bytes read from this body
 }
 
 func (b *CountedBody) Read(p []byte) (int, error) {
 	n, err := b.From.Read(p)
 	b.N += int64(n)
-	if total := b.All.Add(int64(n)); n > 0 && total > b.Most {
-		return n, &Problem{Code: CodeBusy, closing: true,
+	total := b.All.Add(int64(n))
+	if n > 0 && total > b.Most {
+		return n, &Problem{Code: CodeBusy, closeConn: true,
 			Detail: fmt.Sprintf("requests of %d bytes are in progress, the limit is %d: try again", total, b.Most)}
 	}
 	return n, err
@@ -113,17 +116,17 @@ func (b *CountedBody) Read(p []byte) (int, error) {
 // Release subtracts the body's bytes from the total, once the body is no longer needed.
 func (b *CountedBody) Release() { b.All.Add(-b.N) }
 
-// setReadDeadline sets the deadline for whatever the client still has to send. Writers
-// without support for deadlines have no network connection either.
+// setReadDeadline sets the deadline for reading the rest of the request. A ResponseWriter that does not support
+// deadlines has no network connection and needs none.
 func (s *Server) setReadDeadline(w http.ResponseWriter, t time.Time) {
 	_ = http.NewResponseController(w).SetReadDeadline(t)
 }
 
-func bodyTooLarge(most int64) error {
-	return Problemf(codeTooLarge, "the body is larger than %d bytes (--max-body)", most)
+func errBodyTooLarge(maxBytes int64) error {
+	return Problemf(codeTooLarge, "the body is larger than %d bytes (--max-body)", maxBytes)
 }
 
-// Parsed reads a body according to its schema and calls f with the fields.
+// Parsed reads the request body, validates it against sc, and calls f with the field values.
 func (s *Server) Parsed(w http.ResponseWriter, r *http.Request, sc Schema, f func(Values) error) error {
 	return s.WithBody(w, r, func(body []byte) error {
 		if err := ContentType(r, body); err != nil {
@@ -137,19 +140,18 @@ func (s *Server) Parsed(w http.ResponseWriter, r *http.Request, sc Schema, f fun
 	})
 }
 
-// ContentType refuses bodies that are not JSON with the 422 that FastAPI returns. A missing
-// content type is treated as JSON, as in older versions of FastAPI: LMCache does not pin
-// the version.
+// ContentType returns FastAPI's validation error if a non-empty body is not declared as JSON. A missing
+// Content-Type counts as JSON, as in older FastAPI versions, which LMCache also supports.
 func ContentType(r *http.Request, body []byte) error {
-	given := r.Header.Get("Content-Type")
-	if given == "" || given == "application/json" || len(body) == 0 {
+	contentType := r.Header.Get("Content-Type")
+	if contentType == "" || contentType == "application/json" || len(body) == 0 {
 		return nil
 	}
-	media, _, err := mime.ParseMediaType(given)
+	media, _, err := mime.ParseMediaType(contentType)
 	if media == "application/json" || strings.HasPrefix(media, "application/") && strings.HasSuffix(media, "+json") {
 		if err == nil || errors.Is(err, mime.ErrInvalidMediaParameter) {
 			return nil
 		}
 	}
-	return Faults{notAnObject(asText(body))}
+	return Faults{notAnObject(truncatedJSONString(body))}
 }

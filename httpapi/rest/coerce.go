@@ -12,114 +12,104 @@ import (
 	"unicode/utf8"
 )
 
-// Read converts a value as the field describes it, and adds what is wrong with it to faults. in is where the
-// field is in the body.
-func (f *Field) Read(raw []byte, in []any, faults *Faults) Value {
-	v, before := Value{Present: true, Raw: raw}, len(*faults)
+// Read converts the JSON value raw to the field's Kind and checks its constraints. Errors are added to faults.
+// parentLoc is the error location of the object that contains the field.
+func (f *Field) Read(raw []byte, parentLoc []any, faults *Faults) Value {
+	v := Value{Present: true, Raw: raw}
+	faultsBefore := len(*faults)
 	switch f.Kind {
 	case KindString:
-		v.Str = faults.string(raw, f)
+		v.Str = faults.coerceString(raw, f)
 	case KindBool:
-		v.Boolean = faults.boolean(raw)
+		v.Boolean = faults.coerceBool(raw)
 	case KindInt:
-		v.Ints, v.Large = faults.int(raw)
+		v.Ints, v.Large = faults.coerceInt(raw)
 	case KindInts:
-		v.Ints, v.Large = faults.ints(raw)
+		v.Ints, v.Large = faults.coerceInts(raw)
 	case KindPair:
-		v.Pair = faults.pair(raw, f)
+		v.Pair = faults.coercePair(raw, f)
 	case KindTexts:
-		v.Texts = faults.texts(raw, f.MaxBytes)
+		v.Texts = faults.coerceStringMap(raw, f.MaxBytes)
 	case KindFloat:
-		v.Float = faults.float(raw, f)
+		v.Float = faults.coerceFloat(raw, f)
 	case KindAny:
 		if raw[0] == '"' {
-			v.Str = text(raw)
+			v.Str = decodeString(raw)
 		}
 	}
-	if len(*faults) == before && f.Least|f.Most != 0 {
-		faults.within(&v, f)
+	if len(*faults) == faultsBefore && f.hasBounds() {
+		faults.checkBounds(&v, f)
 	}
-	if len(*faults) == before && f.Check != nil {
+	if len(*faults) == faultsBefore && f.Check != nil {
 		if err := f.Check(v); err != nil {
 			faults.Add(Fault{Type: "value_error", Msg: "Value error, " + err.Error()})
 		}
 	}
-	if len(*faults) > before {
-		(*faults)[before:].at(raw, append(in[:len(in):len(in)], f.Name)...)
+	if len(*faults) > faultsBefore {
+		(*faults)[faultsBefore:].locate(raw, append(parentLoc[:len(parentLoc):len(parentLoc)], f.Name)...)
 	}
 	return v
 }
 
-// at completes errors that were found at loc, or within what is there.
-func (f Faults) at(raw []byte, loc ...any) {
-	for i := range f {
-		f[i].Loc = append(loc[:len(loc):len(loc)], f[i].Loc...)
-		if f[i].Input == nil {
-			f[i].Input = raw
-		}
-	}
-}
-
-// within looks for integers beyond the bounds of a field.
-func (f *Faults) within(v *Value, field *Field) {
+// checkBounds adds a fault for each integer of v that is outside the field's bounds.
+func (f *Faults) checkBounds(v *Value, field *Field) {
 	for i, n := range v.Ints {
-		low, high, text := n < field.Least, n > field.Most, ""
+		tooLow := n < field.Least
+		tooHigh := n > field.Most
+		largeText := ""
 		if large := v.Large[i]; large != nil {
-			low, high, text = large.Sign() < 0, large.Sign() > 0, large.String()
+			tooLow = large.Sign() < 0
+			tooHigh = large.Sign() > 0
+			largeText = large.String()
 		}
-		if !low && !high {
+		if !tooLow && !tooHigh {
 			continue
 		}
-		one := outside(low, field.Least, field.Most)
+		fault := outOfRange(tooLow, field.Least, field.Most)
 		if field.Kind == KindInts {
-			one.Loc, one.Input = []any{i}, []byte(cmp.Or(text, strconv.FormatInt(n, 10)))
+			fault.Loc = []any{i}
+			fault.Input = []byte(cmp.Or(largeText, strconv.FormatInt(n, 10)))
 		}
-		f.Add(one)
+		f.Add(fault)
 	}
 }
 
-// outside is the error for a number that is too low or too high.
-func outside(low bool, least, most int64) Fault {
-	typ, than, ctx, bound := "less_than_equal", "less", "le", most
-	if low {
-		typ, than, ctx, bound = "greater_than_equal", "greater", "ge", least
-	}
-	return Fault{Type: typ, Msg: fmt.Sprintf("Input should be %s than or equal to %d", than, bound),
-		Ctx: CtxOf(ctx, int(bound))}
-}
-
-func (f *Faults) float(raw []byte, field *Field) float64 {
-	v, bad := FloatOf(raw)
-	switch bounded := field.Least|field.Most != 0; {
-	case bad != nil:
-		f.Add(*bad)
+// coerceFloat converts a JSON value to a float and checks the field's bounds. Errors are added to f.
+func (f *Faults) coerceFloat(raw []byte, field *Field) float64 {
+	v, fault := FloatOf(raw)
+	bounded := field.hasBounds()
+	switch {
+	case fault != nil:
+		f.Add(*fault)
 	case bounded && math.IsNaN(v):
 		f.Add(Fault{Type: "finite_number", Msg: "Input should be a finite number"})
 	case bounded && (v < float64(field.Least) || v > float64(field.Most)):
-		f.Add(outside(v < float64(field.Least), field.Least, field.Most))
+		f.Add(outOfRange(v < float64(field.Least), field.Least, field.Most))
 	}
 	return v
 }
 
-// texts reads an object of strings, with up to most bytes together; 0 for any number.
-func (f *Faults) texts(raw []byte, most int) map[string]string {
+// coerceStringMap converts a JSON object of strings to a map. maxBytes limits the total size of the names and
+// values, unless it is 0. Errors are added to f.
+func (f *Faults) coerceStringMap(raw []byte, maxBytes int) map[string]string {
 	all, faults := Texts(raw)
-	for _, one := range faults {
-		f.Add(one)
+	for _, fault := range faults {
+		f.Add(fault)
 	}
 	size := 0
 	for name, value := range all {
 		size += len(name) + len(value)
 	}
-	if most > 0 && size > most {
+	if maxBytes > 0 && size > maxBytes {
 		f.Add(Fault{Type: "too_long", Msg: fmt.Sprintf("Names and values should have at most %d bytes together, not %d",
-			most, size),
-			Ctx: CtxOf("max_length", most, "actual_length", size)})
+			maxBytes, size),
+			Ctx: CtxOf("max_length", maxBytes, "actual_length", size)})
 	}
 	return all
 }
 
-func (f *Faults) string(raw []byte, field *Field) string {
+// coerceString decodes a JSON string and checks the field's constraints. The first error is added to f.
+func (f *Faults) coerceString(raw []byte, field *Field) string {
 	s, ok := Text(raw)
 	if field.Trim {
 		s = strings.TrimSpace(s)
@@ -127,9 +117,11 @@ func (f *Faults) string(raw []byte, field *Field) string {
 	fault := func(typ, msg, rule string, value any) {
 		f.Add(Fault{Type: typ, Msg: msg, Ctx: CtxOf(rule, value)})
 	}
-	switch chars, bytes := field.MaxChars, field.MaxBytes; {
+	chars := field.MaxChars
+	bytes := field.MaxBytes
+	switch {
 	case field.Words != nil && (!ok || !slices.Contains(field.Words, s)):
-		fault("enum", "Input should be "+oneOf(field.Words), "expected", oneOf(field.Words))
+		fault("enum", "Input should be "+joinAlternatives(field.Words), "expected", joinAlternatives(field.Words))
 	case !ok:
 		f.Add(Fault{Type: "string_type", Msg: "Input should be a valid string"})
 	case field.Trim && field.Required && s == "":
@@ -145,18 +137,20 @@ func (f *Faults) string(raw []byte, field *Field) string {
 	return s
 }
 
-// oneOf lists words as pydantic does.
-func oneOf(words []string) string {
+// joinAlternatives formats two or more words as in pydantic's messages: 'a', 'b' or 'c'.
+func joinAlternatives(words []string) string {
 	last := len(words) - 1
 	return "'" + strings.Join(words[:last], "', '") + "' or '" + words[last] + "'"
 }
 
-func (f *Faults) boolean(raw []byte) bool {
+// coerceBool converts a JSON value to a bool as pydantic does, accepting 0, 1 and strings such as "yes". An error
+// is added to f.
+func (f *Faults) coerceBool(raw []byte) bool {
 	switch raw[0] {
 	case 't', 'f':
 		return raw[0] == 't'
 	case '"':
-		if b, ok := boolOf(text(raw)); ok {
+		if b, ok := parseBool(decodeString(raw)); ok {
 			return b
 		}
 	case '{', '[', 'n':
@@ -174,8 +168,8 @@ func (f *Faults) boolean(raw []byte) bool {
 	return false
 }
 
-// boolOf parses the strings that pydantic accepts as a bool.
-func boolOf(word string) (b, ok bool) {
+// parseBool parses the strings that pydantic accepts as a bool.
+func parseBool(word string) (b, ok bool) {
 	switch strings.ToLower(word) {
 	case "1", "true", "t", "yes", "y", "on":
 		return true, true
@@ -185,7 +179,8 @@ func boolOf(word string) (b, ok bool) {
 	return false, false
 }
 
-func (f *Faults) pair(raw []byte, field *Field) (p [2]string) {
+// coercePair converts a JSON array of two strings, each subject to the field's constraints. Errors are added to f.
+func (f *Faults) coercePair(raw []byte, field *Field) (p [2]string) {
 	if raw[0] != '[' {
 		f.Add(Fault{Type: "tuple_type", Msg: "Input should be a valid tuple"})
 		return p
@@ -205,8 +200,8 @@ func (f *Faults) pair(raw []byte, field *Field) (p [2]string) {
 	for i := range p {
 		before := len(*f)
 		if i < len(items) {
-			p[i] = f.string(items[i], field)
-			(*f)[before:].at(items[i], i)
+			p[i] = f.coerceString(items[i], field)
+			(*f)[before:].locate(items[i], i)
 		} else {
 			f.Add(Fault{Type: "missing", Loc: []any{i}, Msg: "Field required"})
 		}
@@ -214,44 +209,24 @@ func (f *Faults) pair(raw []byte, field *Field) (p [2]string) {
 	return p
 }
 
-// EachElement calls f for each element of a list until f returns false, and returns how
-// often f returned true.
-func EachElement(list []byte, f func(i int, raw []byte) bool) (n int) {
-	s := scanner{buf: list, pos: 1}
-	for {
-		s.space()
-		switch s.peek() {
-		case ']':
-			return n
-		case ',':
-			s.pos++
-			continue
-		}
-		start := s.pos
-		s.value(0)
-		if !f(n, s.buf[start:s.pos]) {
-			return n
-		}
-		n++
-	}
-}
-
-// ints converts a list of integers. Those that do not fit into an int64 are reduced in the
-// list, and in large in full, by their index.
-func (f *Faults) ints(raw []byte) (out []int64, large map[int]*big.Int) {
+// coerceInts converts a JSON array to integers, in the form of Value.Ints and Value.Large. Errors are added to f.
+func (f *Faults) coerceInts(raw []byte) (out []int64, large map[int]*big.Int) {
 	if raw[0] != '[' {
 		f.Add(Fault{Type: "list_type", Msg: "Input should be a valid list"})
 		return nil, nil
 	}
-	if out, end, usual := ScanInts(raw, 0, make([]int64, 0, len(raw)/8)); usual && end == len(raw) {
-		return out, nil
+	plain, end, ok := ScanInts(raw, 0, make([]int64, 0, len(raw)/8))
+	if ok && end == len(raw) {
+		return plain, nil
 	}
+	// The array has an element that needs conversion, or is invalid.
 	out = make([]int64, 0, len(raw)/8)
 	EachElement(raw, func(i int, item []byte) bool {
-		v, n, bad := integer(item)
-		if bad != nil {
-			bad.Loc, bad.Input = []any{i}, item
-			f.Add(*bad)
+		v, n, fault := parseIntValue(item)
+		if fault != nil {
+			fault.Loc = []any{i}
+			fault.Input = item
+			f.Add(*fault)
 			return len(*f) < MaxFaults
 		}
 		out = append(out, v)
@@ -266,11 +241,11 @@ func (f *Faults) ints(raw []byte) (out []int64, large map[int]*big.Int) {
 	return out, large
 }
 
-// int converts a single integer to a list of one.
-func (f *Faults) int(raw []byte) (out []int64, large map[int]*big.Int) {
-	v, n, bad := integer(raw)
-	if bad != nil {
-		f.Add(*bad)
+// coerceInt converts a JSON value to one integer, in the form of Value.Ints and Value.Large. An error is added to f.
+func (f *Faults) coerceInt(raw []byte) (out []int64, large map[int]*big.Int) {
+	v, n, fault := parseIntValue(raw)
+	if fault != nil {
+		f.Add(*fault)
 	}
 	if n != nil {
 		large = map[int]*big.Int{0: n}
@@ -278,18 +253,18 @@ func (f *Faults) int(raw []byte) (out []int64, large map[int]*big.Int) {
 	return []int64{v}, large
 }
 
-// integer converts one value as pydantic does. If it does not fit into an int64, v is
-// reduced, and large is the full value. Loc and Input of bad are not set.
-func integer(raw []byte) (v int64, large *big.Int, bad *Fault) {
+// parseIntValue converts a JSON value to an integer as pydantic does. If the integer overflows int64, large is the
+// exact value and v is Reduce(large). The fault has no Loc or Input.
+func parseIntValue(raw []byte) (v int64, large *big.Int, fault *Fault) {
 	switch raw[0] {
 	case 't':
 		return 1, nil, nil
 	case 'f':
 		return 0, nil, nil
 	case '"':
-		v, large, ok := intOfText(text(raw))
+		v, large, ok := parseIntString(decodeString(raw))
 		if !ok {
-			return 0, nil, &Fault{Type: "int_parsing", Msg: intParsing}
+			return 0, nil, &Fault{Type: "int_parsing", Msg: msgIntParsing}
 		}
 		return v, large, nil
 	case 'n', '[', '{':
@@ -299,7 +274,7 @@ func integer(raw []byte) (v int64, large *big.Int, bad *Fault) {
 		return v, nil, nil
 	}
 	if !bytes.ContainsAny(raw, ".eE") {
-		v, large = bigInt(string(raw))
+		v, large = parseDigits(string(raw))
 		return v, large, nil
 	}
 	f, err := strconv.ParseFloat(string(raw), 64)
@@ -314,11 +289,11 @@ func integer(raw []byte) (v int64, large *big.Int, bad *Fault) {
 		Msg: "Unable to parse input string as an integer, exceeded maximum size"}
 }
 
-const intParsing = "Input should be a valid integer, unable to parse string as an integer"
+const msgIntParsing = "Input should be a valid integer, unable to parse string as an integer"
 
-// bigInt parses an integer of any length that check accepts. If it does not fit into an
-// int64, v is reduced, and large is the full value.
-func bigInt(digits string) (v int64, large *big.Int) {
+// parseDigits parses a valid decimal integer of any length. If the integer overflows int64, large is the exact
+// value and v is Reduce(large).
+func parseDigits(digits string) (v int64, large *big.Int) {
 	if v, err := strconv.ParseInt(digits, 10, 64); err == nil {
 		return v, nil
 	}
@@ -332,9 +307,9 @@ func Reduce(n *big.Int) int64 {
 	return new(big.Int).Rem(n, big.NewInt(1<<61-1)).Int64()
 }
 
-// intOfText parses an integer as pydantic does. It accepts white space around the number, a
+// parseIntString parses an integer as pydantic does. It accepts white space around the number, a
 // sign, underscores between digits, and a fraction of zeros.
-func intOfText(s string) (v int64, large *big.Int, ok bool) {
+func parseIntString(s string) (v int64, large *big.Int, ok bool) {
 	s = strings.TrimSpace(s)
 	if len(s) > maxDigits {
 		return 0, nil, false
@@ -354,25 +329,72 @@ func intOfText(s string) (v int64, large *big.Int, ok bool) {
 	if plus && minus || digits == "" || strings.Trim(digits, "0123456789") != "" {
 		return 0, nil, false
 	}
-	v, large = bigInt(s)
+	v, large = parseDigits(s)
 	return v, large, true
 }
 
-// TokenIDs appends ids as LMCache's MP servers and engines have them, in 32 bits. It stops at one that
-// does not fit, and returns its index; otherwise -1.
-func TokenIDs(ids []int64, into []uint32) (tokens []uint32, odd int) {
+// TokenIDs appends ids to dst as 32-bit token IDs. It stops at the first ID that is out of range and returns that
+// ID's index as invalidAt; otherwise invalidAt is -1.
+func TokenIDs(ids []int64, dst []uint32) (tokens []uint32, invalidAt int) {
 	for i, id := range ids {
 		if id < 0 || id > math.MaxUint32 {
-			return into, i
+			return dst, i
 		}
-		into = append(into, uint32(id))
+		dst = append(dst, uint32(id))
 	}
-	return into, -1
+	return dst, -1
 }
 
-// OddTokenID is the fault of a token id that does not fit.
-func OddTokenID(loc []any, id int64) Fault {
-	f := outside(id < 0, 0, math.MaxUint32)
-	f.Loc, f.Input = loc, strconv.AppendInt(nil, id, 10)
-	return f
+// Texts decodes a JSON object whose values must be strings. The locations of the faults are relative to the object.
+func Texts(raw []byte) (all map[string]string, faults Faults) {
+	if raw[0] != '{' {
+		return nil, Faults{{Type: "dict_type", Msg: "Input should be a valid dictionary", Input: raw}}
+	}
+	all = map[string]string{}
+	eachField(raw, func(rawName, value []byte) {
+		s, ok := Text(value)
+		if !ok && len(faults) < MaxFaults {
+			faults = append(faults,
+				Fault{Type: "string_type", Loc: []any{decodeString(rawName)}, Msg: "Input should be a valid string",
+					Input: value})
+		}
+		all[decodeString(rawName)] = s
+	})
+	return all, faults
+}
+
+// FloatOf converts a JSON value to a float as pydantic does. A string can yield an infinity or NaN.
+func FloatOf(raw []byte) (float64, *Fault) {
+	switch raw[0] {
+	case 't':
+		return 1, nil
+	case 'f':
+		return 0, nil
+	case '"':
+		if v, ok := parseFloatString(decodeString(raw)); ok {
+			return v, nil
+		}
+		return 0, &Fault{Type: "float_parsing",
+			Msg: "Input should be a valid number, unable to parse string as a number"}
+	case 'n', '[', '{':
+		return 0, &Fault{Type: "float_type", Msg: "Input should be a valid number"}
+	}
+	v, _ := strconv.ParseFloat(string(raw), 64) // The scanner has rejected out-of-range numbers.
+	return v, nil
+}
+
+// parseFloatString parses a number as Python does, which allows white space around it and
+// underscores between digits.
+func parseFloatString(s string) (float64, bool) {
+	s = strings.TrimSpace(s)
+	if strings.ContainsAny(s, "xXpP") { // Go accepts hexadecimal floats, but Python does not.
+		return 0, false
+	}
+	for i, c := range []byte(s) {
+		if c == '_' && (i == 0 || i+1 == len(s) || !IsDigit(s[i-1]) || !IsDigit(s[i+1])) {
+			return 0, false
+		}
+	}
+	v, err := strconv.ParseFloat(strings.ReplaceAll(s, "_", ""), 64)
+	return v, err == nil || math.IsInf(v, 0)
 }

@@ -1,21 +1,20 @@
-// Package rest is what the REST servers of a replica have in common, whichever of LMCache's
-// control planes they serve. Both of LMCache's own are FastAPI applications, so both need the
-// same reading of bodies and the same answers to invalid ones.
+// Package rest is the HTTP server toolkit that both planes share. LMCache's controller and coordinator are FastAPI
+// applications, so both planes need FastAPI's request validation and error format.
 //
-//   - Server listens, limits connections and bodies, counts and times requests, sets the
-//     freshness headers, catches panics and drains (server.go, router.go, body.go).
-//   - Schema reads a body as pydantic does, and Query the parameters; both report all errors
-//     as Faults, which become FastAPI's 422 (schema.go, coerce.go, query.go).
-//   - Problem is any other error of a request, with a Code that says what has happened to it
-//     (answer.go).
-//   - Fresh waits for the freshness that a read asks for (query.go).
+//   - Server listens, limits connections and body sizes, records metrics, recovers from panics and shuts down
+//     gracefully (server.go, router.go, middleware.go, body.go).
+//   - Schema validates a JSON body as pydantic does, and QueryOf validates query parameters. Both report errors as
+//     Faults, which become FastAPI's 422 response (schema.go, coerce.go, query.go, faults.go).
+//   - Problem is any other request error. Its Code determines the HTTP status and whether a retry is safe
+//     (problem.go, codes.go).
+//   - Server.WaitForConsistency implements the read consistency options (consistency.go).
 //
 // Usage:
 //
 //	s := rest.New(rest.Options{Name: "REST", Addr: ":9000", Node: node, Applied: fsm.Applied}.WithDefaults())
 //	s.Handle(s.Router(mux.NewRouter(), endpoints))
 //	err := s.Listen(nil)
-//	err = s.Serve(ctx) // until ctx ends; then lets running requests finish
+//	err = s.Serve(ctx) // blocks until ctx is canceled and running requests have finished
 //
-// Callers: httpapi and coordinator/api, each with its routes.
+// Callers: httpapi and coordinator/api, through httpapi/replica. docs/glossary.md defines the terms.
 package rest

@@ -12,25 +12,26 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 )
 
-// Node is the cluster as a REST server needs it; *cluster.Node implements it.
+// baseNode is the part of the Raft node that a Server needs. *cluster.Node implements baseNode.
 type baseNode interface {
 	NodeID() string
-	// IsLeader and Leader must return at once, even without a quorum.
+	// IsLeader and Leader must not block, even without a quorum.
 	IsLeader() bool
 	Leader() (cluster.Leader, bool)
-	// Read waits for the requested freshness. Without conditions, it does not wait.
+	// Read waits until the state is as fresh as r requires. For the zero r, Read does not wait.
 	Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error)
 }
 
-// Options are the dependencies and limits of a REST server. Node and Applied are
-// required.
+// Options are the dependencies and limits of a REST server. Node and Applied are required. Defaults are in parentheses.
 type Options struct {
-	// Name is what the server is called in messages, and Rival what else may have its port.
-	Name, Rival string
-	Node        baseNode
-	// Applied is an index that the replicated state includes at least.
+	// Name identifies the server in log and error messages.
+	Name string
+	// Rival names the program that most likely holds the port if listening fails, for the error message.
+	Rival string
+	Node  baseNode
+	// Applied returns a lower bound of the log index that this replica has applied.
 	Applied func() uint64
-	// Explain converts an error to a problem (ProblemOf).
+	// Explain converts a handler's error to a Problem (ProblemOf).
 	Explain func(error) *Problem
 
 	// Addr is the address to listen on; with port 0, the system chooses one.
@@ -39,7 +40,8 @@ type Options struct {
 	// TLSClientCA, clients must present a certificate that this CA has signed.
 	TLSCert, TLSKey, TLSClientCA string
 
-	// PageNames are the host names with a dot under which pages may change something without a token.
+	// PageNames are the host names under which browsers may send write requests without an API token. See
+	// IsWriteFromUntrustedHost.
 	PageNames []string
 
 	// MaxBody is the largest size of a body in bytes (32 MiB); larger ones get 413.
@@ -59,7 +61,7 @@ type Options struct {
 	// timeout (10 s).
 	ReadWait time.Duration
 	// HeaderTimeout (10 s) and BodyTimeout (30 s) limit how long a client may take to send
-	// headers and body, WriteTimeout (30 s) how long it may take to receive the answer, and
+	// headers and body, WriteTimeout (30 s) how long it may take to receive the response, and
 	// IdleTimeout (120 s) the pause between two requests.
 	HeaderTimeout, BodyTimeout, WriteTimeout, IdleTimeout time.Duration
 	// DrainTimeout is how long running requests may take to finish after Serve's context
@@ -74,6 +76,7 @@ const (
 	DefaultMaxConns     = 8192
 )
 
+// WithDefaults returns a copy of o in which unset options have their default values.
 func (o Options) WithDefaults() Options {
 	SetDefault(&o.MaxBody, 32<<20)
 	SetDefault(&o.MaxBodies, max(256<<20, 2*o.MaxBody))
@@ -94,7 +97,7 @@ func (o Options) WithDefaults() Options {
 	return o
 }
 
-// SetDefault sets a field that has its zero value.
+// SetDefault sets *field to def if *field is the zero value.
 func SetDefault[T comparable](field *T, def T) {
 	var zero T
 	if *field == zero {
@@ -102,24 +105,25 @@ func SetDefault[T comparable](field *T, def T) {
 	}
 }
 
-// Validate reports all errors at once.
+// Validate checks the options after WithDefaults. The error lists every problem.
 func (o Options) Validate() error {
-	var faults []error
-	need := func(ok bool, format string, args ...any) {
+	var errs []error
+	require := func(ok bool, format string, args ...any) {
 		if !ok {
-			faults = append(faults, fmt.Errorf(format, args...))
+			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
 	_, _, err := net.SplitHostPort(o.Addr)
-	need(err == nil, "address %q: want host:port", o.Addr)
-	need((o.TLSCert == "") == (o.TLSKey == ""), "TLS certificate %q and key %q: want both or none", o.TLSCert, o.TLSKey)
-	need(o.TLSClientCA == "" || o.TLSCert != "", "TLS client CA %q requires a server certificate",
+	require(err == nil, "address %q: want host:port", o.Addr)
+	require((o.TLSCert == "") == (o.TLSKey == ""), "TLS certificate %q and key %q: want both or none",
+		o.TLSCert, o.TLSKey)
+	require(o.TLSClientCA == "" || o.TLSCert != "", "TLS client CA %q requires a server certificate",
 		o.TLSClientCA)
-	need(o.MaxBody >= 1024, "maximum body size %d bytes: want at least 1024", o.MaxBody)
-	need(o.MaxBodies >= o.MaxBody, "total size of all bodies %d: want at least the maximum body size, %d", o.MaxBodies,
-		o.MaxBody)
-	need(o.MaxConns > 0, "maximum number of connections %d: want at least 1", o.MaxConns)
-	need(o.MaxHeaderBytes >= 4096, "maximum header size %d bytes: want at least 4096", o.MaxHeaderBytes)
+	require(o.MaxBody >= 1024, "maximum body size %d bytes: want at least 1024", o.MaxBody)
+	require(o.MaxBodies >= o.MaxBody, "total size of all bodies %d: want at least the maximum body size, %d",
+		o.MaxBodies, o.MaxBody)
+	require(o.MaxConns > 0, "maximum number of connections %d: want at least 1", o.MaxConns)
+	require(o.MaxHeaderBytes >= 4096, "maximum header size %d bytes: want at least 4096", o.MaxHeaderBytes)
 	for _, d := range []struct {
 		name string
 		v    time.Duration
@@ -127,7 +131,7 @@ func (o Options) Validate() error {
 		{"read wait", o.ReadWait}, {"header timeout", o.HeaderTimeout}, {"body timeout", o.BodyTimeout},
 		{"write timeout", o.WriteTimeout}, {"idle timeout", o.IdleTimeout}, {"drain timeout", o.DrainTimeout},
 	} {
-		need(d.v > 0, "%s %v: want more than 0", d.name, d.v)
+		require(d.v > 0, "%s %v: want more than 0", d.name, d.v)
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }

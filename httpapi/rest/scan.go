@@ -20,8 +20,7 @@ const (
 	maxDigits = 4300
 )
 
-// syntaxError is returned for bodies that are not valid JSON. LMCache answers them with 422
-// and the position of the error.
+// syntaxError reports a body that is not valid JSON. As in LMCache, the response is 422 with the error's position.
 type syntaxError struct {
 	pos int    // in characters, as Python counts
 	msg string // as in Python's json module
@@ -29,47 +28,47 @@ type syntaxError struct {
 
 func (e *syntaxError) Error() string { return fmt.Sprintf("%s at character %d", e.msg, e.pos) }
 
-// SenselessError is returned for bodies that LMCache answers with 400, because JSON parsers
-// reject them although their grammar may be correct.
-type SenselessError struct{ Why string }
+// UnparsableBodyError reports a body that exceeds the parser's limits or has invalid text, such as invalid UTF-8 or
+// excessive nesting. As in LMCache, the response is 400. Why is the reason.
+type UnparsableBodyError struct{ Why string }
 
-func (e *SenselessError) Error() string { return e.Why }
+func (e *UnparsableBodyError) Error() string { return e.Why }
 
-// scanner scans JSON (RFC 8259) without building anything. Its errors have the messages and
-// positions of Python's json module, because LMCache returns those.
-//
-// After check has accepted the buffer, the other methods cannot find syntax errors.
+// scanner validates and skips JSON (RFC 8259) without allocating. Its errors have the messages and positions of
+// Python's json module, because LMCache returns those to clients.
 type scanner struct {
 	buf []byte
 	pos int
 	err error // the first error; scanning stops there
 }
 
-// check scans the whole buffer as one JSON value, and returns that without the white space around it. Like Python, it
-// skips a byte order mark.
-func check(body []byte) (value []byte, err error) {
+// validateJSON checks that body is exactly one JSON value, and returns the value without surrounding whitespace. As
+// in Python, a byte order mark is ignored.
+func validateJSON(body []byte) (value []byte, err error) {
 	if !utf8.Valid(body) {
-		return nil, &SenselessError{"the body is not valid UTF-8"}
+		return nil, &UnparsableBodyError{Why: "the body is not valid UTF-8"}
 	}
 	s := scanner{buf: bytes.TrimPrefix(body, []byte("\ufeff"))}
-	s.space()
-	s.value(0)
-	s.space()
+	s.skipSpace()
+	s.skipValue(0)
+	s.skipSpace()
 	if s.err == nil && s.pos < len(s.buf) {
-		s.fail("Extra data", s.pos)
+		s.syntaxErrorAt("Extra data", s.pos)
 	}
-	return bytes.Trim(s.buf, blanks), s.err
+	return bytes.Trim(s.buf, jsonWhitespace), s.err
 }
 
-func (s *scanner) fail(msg string, at int) {
+// syntaxErrorAt records a syntaxError at byte offset at, unless an error is already recorded.
+func (s *scanner) syntaxErrorAt(msg string, at int) {
 	if s.err == nil {
 		s.err = &syntaxError{pos: utf8.RuneCount(s.buf[:at]), msg: msg}
 	}
 }
 
-func (s *scanner) refuse(format string, args ...any) {
+// rejectf records an UnparsableBodyError, unless an error is already recorded.
+func (s *scanner) rejectf(format string, args ...any) {
 	if s.err == nil {
-		s.err = &SenselessError{fmt.Sprintf(format, args...)}
+		s.err = &UnparsableBodyError{Why: fmt.Sprintf(format, args...)}
 	}
 }
 
@@ -82,95 +81,96 @@ func (s *scanner) peek() byte {
 	return 0
 }
 
-func (s *scanner) space() {
+func (s *scanner) skipSpace() {
 	s.pos = Blanks(s.buf, s.pos)
 }
 
-// value skips one value. depth is the number of lists and objects around it.
-func (s *scanner) value(depth int) {
+// skipValue skips one JSON value. depth is the number of enclosing arrays and objects.
+func (s *scanner) skipValue(depth int) {
 	switch c := s.peek(); {
 	case c == '{' || c == '[':
 		if depth == MaxDepth {
-			s.refuse("more than %d nested arrays and objects", MaxDepth)
+			s.rejectf("more than %d nested arrays and objects", MaxDepth)
 			return
 		}
-		s.elements(c+2, depth+1) // ']' and '}' come two after '[' and '{'
+		s.skipElements(c+2, depth+1) // ']' and '}' come two after '[' and '{'
 	case c == '"':
-		s.str()
+		s.skipString()
 	case c == '-' || IsDigit(c):
-		s.number()
+		s.skipNumber()
 	case c == 't':
-		s.literal("true")
+		s.skipLiteral("true")
 	case c == 'f':
-		s.literal("false")
+		s.skipLiteral("false")
 	case c == 'n':
-		s.literal("null")
+		s.skipLiteral("null")
 	default:
-		s.fail("Expecting value", s.pos)
+		s.syntaxErrorAt("Expecting value", s.pos)
 	}
 }
 
-func (s *scanner) literal(word string) {
+func (s *scanner) skipLiteral(word string) {
 	if len(s.buf)-s.pos < len(word) || string(s.buf[s.pos:s.pos+len(word)]) != word {
-		s.fail("Expecting value", s.pos)
+		s.syntaxErrorAt("Expecting value", s.pos)
 		return
 	}
 	s.pos += len(word)
 }
 
-// elements skips the elements of a list, or the names and values of an object.
-func (s *scanner) elements(closing byte, depth int) {
+// skipElements skips a whole array or object, from its opening bracket through the closing byte.
+func (s *scanner) skipElements(closing byte, depth int) {
 	s.pos++
-	if s.space(); s.peek() == closing {
+	s.skipSpace()
+	if s.peek() == closing {
 		s.pos++
 		return
 	}
-	for more := true; more; more = s.more(closing) {
-		if closing == '}' && !s.name() {
+	for more := true; more; more = s.nextElement(closing) {
+		if closing == '}' && !s.skipName() {
 			return
 		}
-		s.value(depth)
-		s.space()
+		s.skipValue(depth)
+		s.skipSpace()
 	}
 }
 
-// name skips a name in an object, and the colon.
-func (s *scanner) name() bool {
+// skipName skips a field name and its colon, and reports whether they are valid.
+func (s *scanner) skipName() bool {
 	if s.peek() != '"' {
-		s.fail("Expecting property name enclosed in double quotes", s.pos)
+		s.syntaxErrorAt("Expecting property name enclosed in double quotes", s.pos)
 		return false
 	}
-	s.str()
-	if s.space(); s.peek() != ':' {
-		s.fail("Expecting ':' delimiter", s.pos) // unless the name was invalid already
+	s.skipString()
+	s.skipSpace()
+	if s.peek() != ':' {
+		s.syntaxErrorAt("Expecting ':' delimiter", s.pos) // unless the name was invalid already
 	}
 	s.pos++
-	s.space()
+	s.skipSpace()
 	return s.err == nil
 }
 
-// more is called after each element. At a comma, it moves to the next element and returns
-// true.
-func (s *scanner) more(closing byte) bool {
+// nextElement consumes the comma or the closing byte after an element, and reports whether another element follows.
+func (s *scanner) nextElement(closing byte) bool {
 	if s.err != nil {
 		return false
 	}
 	switch s.peek() {
 	case ',':
 		s.pos++
-		s.space()
+		s.skipSpace()
 		return true
 	case closing:
 		s.pos++
 	default:
-		s.fail("Expecting ',' delimiter", s.pos)
+		s.syntaxErrorAt("Expecting ',' delimiter", s.pos)
 	}
 	return false
 }
 
-// number skips a number. If a number is not valid JSON (01, 1., 1e), it skips the valid
-// part, and the caller fails at the rest, as in Python.
-func (s *scanner) number() {
+// skipNumber skips a number. For a malformed number such as 01, 1. or 1e, only the valid prefix is skipped, and the
+// caller fails at the rest, as in Python.
+func (s *scanner) skipNumber() {
 	start := s.pos
 	if s.peek() == '-' {
 		s.pos++
@@ -179,16 +179,16 @@ func (s *scanner) number() {
 	case s.peek() == '0':
 		s.pos++
 	case IsDigit(s.peek()):
-		s.digits()
+		s.skipDigits()
 	default:
-		s.fail("Expecting value", start)
+		s.syntaxErrorAt("Expecting value", start)
 		return
 	}
 	integer := true
 	if s.peek() == '.' && s.pos+1 < len(s.buf) && IsDigit(s.buf[s.pos+1]) {
 		integer = false
 		s.pos++
-		s.digits()
+		s.skipDigits()
 	}
 	if c := s.peek(); c == 'e' || c == 'E' {
 		end := s.pos
@@ -198,7 +198,7 @@ func (s *scanner) number() {
 		}
 		if IsDigit(s.peek()) {
 			integer = false
-			s.digits()
+			s.skipDigits()
 		} else {
 			s.pos = end
 		}
@@ -209,15 +209,15 @@ func (s *scanner) number() {
 	text := s.buf[start:s.pos]
 	switch {
 	case integer:
-		s.refuse("a number of more than %d digits", maxDigits)
-	case tooLarge(text):
-		s.refuse("a number outside the range of 64-bit floating point")
+		s.rejectf("a number of more than %d digits", maxDigits)
+	case overflowsFloat64(text):
+		s.rejectf("a number outside the range of 64-bit floating point")
 	}
 }
 
-// tooLarge reports whether a number is infinite as a float64. Short numbers without an
-// exponent never are, so hardly any number needs to be parsed.
-func tooLarge(text []byte) bool {
+// overflowsFloat64 reports whether a JSON number is too large for a float64. Only long numbers and numbers with an
+// exponent need to be parsed.
+func overflowsFloat64(text []byte) bool {
 	if len(text) < 300 && bytes.IndexByte(text, 'e') < 0 && bytes.IndexByte(text, 'E') < 0 {
 		return false
 	}
@@ -225,7 +225,7 @@ func tooLarge(text []byte) bool {
 	return err != nil
 }
 
-func (s *scanner) digits() {
+func (s *scanner) skipDigits() {
 	i, b := s.pos, s.buf
 	for i < len(b) && IsDigit(b[i]) {
 		i++
@@ -233,9 +233,9 @@ func (s *scanner) digits() {
 	s.pos = i
 }
 
-// str skips a string.
-func (s *scanner) str() {
-	open := s.pos
+// skipString skips a string, including its quotes.
+func (s *scanner) skipString() {
+	stringStart := s.pos
 	s.pos++
 	for s.pos < len(s.buf) {
 		switch c := s.buf[s.pos]; {
@@ -243,23 +243,24 @@ func (s *scanner) str() {
 			s.pos++
 			return
 		case c == '\\':
-			if !s.escape(open) {
+			if !s.skipEscape(stringStart) {
 				return
 			}
 		case c < 0x20:
-			s.fail("Invalid control character at", s.pos)
+			s.syntaxErrorAt("Invalid control character at", s.pos)
 			return
 		default:
 			s.pos++
 		}
 	}
-	s.fail("Unterminated string starting at", open)
+	s.syntaxErrorAt("Unterminated string starting at", stringStart)
 }
 
-// escape skips an escape sequence, or both escapes of a surrogate pair.
-func (s *scanner) escape(open int) bool {
+// skipEscape skips an escape sequence or a surrogate pair, and reports whether it is valid. stringStart is the
+// offset of the string's opening quote, for error messages.
+func (s *scanner) skipEscape(stringStart int) bool {
 	if s.pos+1 >= len(s.buf) {
-		s.fail("Unterminated string starting at", open)
+		s.syntaxErrorAt("Unterminated string starting at", stringStart)
 		return false
 	}
 	switch s.buf[s.pos+1] {
@@ -267,15 +268,15 @@ func (s *scanner) escape(open int) bool {
 		s.pos += 2
 		return true
 	case 'u':
-		r, ok := hex4(s.buf, s.pos+2)
+		r, ok := parseHex4(s.buf, s.pos+2)
 		if !ok {
-			s.fail("Invalid \\uXXXX escape", s.pos+1)
+			s.syntaxErrorAt("Invalid \\uXXXX escape", s.pos+1)
 			return false
 		}
 		if utf16.IsSurrogate(r) {
-			low, ok := lowHalf(s.buf, s.pos+6)
+			low, ok := parseLowSurrogate(s.buf, s.pos+6)
 			if !ok || utf16.DecodeRune(r, low) == utf8.RuneError {
-				s.refuse("a string with an unpaired surrogate")
+				s.rejectf("a string with an unpaired surrogate")
 				return false
 			}
 			s.pos += 6
@@ -283,18 +284,20 @@ func (s *scanner) escape(open int) bool {
 		s.pos += 6
 		return true
 	}
-	s.fail("Invalid \\escape", s.pos)
+	s.syntaxErrorAt("Invalid \\escape", s.pos)
 	return false
 }
 
-func lowHalf(b []byte, at int) (rune, bool) {
+// parseLowSurrogate parses the \uXXXX escape at b[at:] that must follow a high surrogate.
+func parseLowSurrogate(b []byte, at int) (rune, bool) {
 	if at+1 >= len(b) || b[at] != '\\' || b[at+1] != 'u' {
 		return 0, false
 	}
-	return hex4(b, at+2)
+	return parseHex4(b, at+2)
 }
 
-func hex4(b []byte, at int) (r rune, ok bool) {
+// parseHex4 parses the four hexadecimal digits at b[at:].
+func parseHex4(b []byte, at int) (r rune, ok bool) {
 	if at+4 > len(b) {
 		return 0, false
 	}
@@ -302,10 +305,11 @@ func hex4(b []byte, at int) (r rune, ok bool) {
 	return rune(v), err == nil
 }
 
+// IsDigit reports whether c is an ASCII digit.
 func IsDigit(c byte) bool { return c >= '0' && c <= '9' }
 
-// text decodes a string literal that check has accepted.
-func text(raw []byte) (s string) {
+// decodeString decodes a valid JSON string literal.
+func decodeString(raw []byte) (s string) {
 	if bytes.IndexByte(raw, '\\') < 0 {
 		return string(raw[1 : len(raw)-1])
 	}
@@ -313,4 +317,66 @@ func text(raw []byte) (s string) {
 		panic("bug: a string that the scanner has accepted: " + err.Error())
 	}
 	return s
+}
+
+// Text decodes raw if it is a JSON string, and returns false for any other valid JSON value.
+func Text(raw []byte) (string, bool) {
+	if raw[0] != '"' {
+		return "", false
+	}
+	return decodeString(raw), true
+}
+
+// Skip returns the offset after the JSON value at b[i:], or false if the value is invalid. depth is the number of
+// enclosing arrays and objects. Skip does not validate UTF-8.
+func Skip(b []byte, i, depth int) (next int, ok bool) {
+	s := scanner{buf: b, pos: i}
+	s.skipValue(depth)
+	return s.pos, s.err == nil
+}
+
+// eachField calls f with the quoted name and the value of each field of a valid JSON object.
+func eachField(object []byte, f func(rawName, value []byte)) {
+	s := scanner{buf: object, pos: 1}
+	for {
+		s.skipSpace()
+		switch s.peek() {
+		case '}':
+			return
+		case ',':
+			s.pos++
+			continue
+		}
+		start := s.pos
+		s.skipString()
+		name := s.buf[start:s.pos]
+		s.skipSpace()
+		s.pos++ // the colon
+		s.skipSpace()
+		start = s.pos
+		s.skipValue(0)
+		f(name, s.buf[start:s.pos])
+	}
+}
+
+// EachElement calls f with the index and the text of each element of a valid JSON array, until f returns false. n
+// is the number of calls that returned true.
+func EachElement(list []byte, f func(i int, raw []byte) bool) (n int) {
+	s := scanner{buf: list, pos: 1}
+	for {
+		s.skipSpace()
+		switch s.peek() {
+		case ']':
+			return n
+		case ',':
+			s.pos++
+			continue
+		}
+		start := s.pos
+		s.skipValue(0)
+		if !f(n, s.buf[start:s.pos]) {
+			return n
+		}
+		n++
+	}
 }

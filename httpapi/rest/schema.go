@@ -4,52 +4,56 @@ import (
 	"bytes"
 	"encoding/json"
 	"errors"
-	"fmt"
-	"maps"
-	"math"
 	"math/big"
 	"regexp"
 	"slices"
-	"strconv"
-	"strings"
 )
 
-// kind is the type of a field in a body. Values are converted as leniently as pydantic
-// does.
+// kind is the type of a field. Values are converted as leniently as pydantic does, so "1" and 1.0 are valid integers.
 type kind uint8
 
 const (
 	KindString kind = iota
 	KindBool
-	KindInt   // an integer, as the only one in ints
-	KindInts  // a list of integers
-	KindPair  // a list of two strings
-	KindAny   // any value, checked by the handler
-	KindTexts // an object of strings
-	KindFloat // a number, which is finite if it has bounds
+	// KindInt is an integer, which Value.Int returns.
+	KindInt
+	// KindInts is an array of integers, stored in Value.Ints.
+	KindInts
+	// KindPair is an array of two strings, stored in Value.Pair.
+	KindPair
+	// KindAny is any JSON value. The handler validates Value.Raw.
+	KindAny
+	// KindTexts is an object with string values, stored in Value.Texts.
+	KindTexts
+	// KindFloat is a number, stored in Value.Float. If the field has bounds, the number must be finite.
+	KindFloat
 )
 
-// Field is one field of a body: how it is read, what it may be, and what /openapi.json says of it.
+// Field describes one field of a JSON body: its type, its constraints and its OpenAPI documentation.
 type Field struct {
 	Name     string
 	Kind     kind
 	Required bool
-	Nullable bool
-	Trim     bool           // a string without the white space around it, of which something is left if it is required
-	MaxChars int            // of a string; 0 for no limit
-	MaxBytes int            // of a string, of each in a pair, or of all texts, as UTF-8; 0 for no limit
-	Words    []string       // all that a string may be; nil for any
-	Pattern  *regexp.Regexp // of a string; nil for any
-	Doc      string         // for /openapi.json, which leaves out a field without one
-	Shape    map[string]any // for /openapi.json: JSON Schema keywords that do not follow from the others
+	Nullable bool           // accept null as if the field were absent
+	Trim     bool           // strip whitespace around a string; a required string must then be non-empty
+	MaxChars int            // maximum characters of a string; 0 for no limit
+	MaxBytes int            // maximum bytes of a string, or of all names and values of KindTexts; 0 for no limit
+	Words    []string       // allowed values of a string; nil allows any
+	Pattern  *regexp.Regexp // pattern that a string must match; nil allows any
+	Doc      string         // OpenAPI description; a field without one is omitted from the document
+	Shape    map[string]any // additional JSON Schema keywords for the OpenAPI document
 
-	// Least and Most are the bounds of a number, or of each in a list. If both are 0, there are none.
+	// Least and Most are the minimum and maximum of a number, or of each number in an array. If both are 0, the
+	// number is unbounded.
 	Least, Most int64
-	// Check says what is wrong with a value that is as the others want it; nil for nothing.
+	// Check is an optional validator that runs if the value satisfies all other constraints.
 	Check func(Value) error
 }
 
-// Closed in a Schema says that other fields are refused: where a misspelt one could destroy something.
+// hasBounds reports whether the field has a minimum and a maximum.
+func (f *Field) hasBounds() bool { return f.Least != 0 || f.Most != 0 }
+
+// Closed is a Schema entry that rejects all unlisted fields. Use it where an ignored typo could destroy data.
 var Closed = Field{Name: "*"}
 
 // Misspelled returns a schema entry that rejects the unlisted fields whose names match a pattern, with a hint. It is
@@ -58,36 +62,37 @@ func Misspelled(names *regexp.Regexp, hint string) Field {
 	return Field{Name: misspelledEntry, Pattern: names, Check: func(Value) error { return errors.New(hint) }}
 }
 
+// misspelledEntry is the Field.Name of the schema entries that Misspelled returns.
 const misspelledEntry = "*misspelled"
 
-// Schema lists the fields of a body, in the order in which their errors are reported. Other
-// fields are ignored.
+// Schema lists the fields of a JSON object, in the order in which their errors are reported. Unlisted fields are
+// ignored, unless the schema contains Closed or a Misspelled entry.
 type Schema []Field
 
-// Values are a body's fields after conversion, by name. Fields that are absent have the zero
-// value.
+// Values holds the converted fields of a body by name. Indexing an absent field yields the zero Value.
 type Values map[string]Value
 
-// Value is one field. Present is false if the field is absent or null.
+// Value is the converted value of one field. The field's Kind determines which member is set.
 type Value struct {
-	Present bool
-	Null    bool
+	Present bool // false if the field is absent, or is Nullable and null
+	Null    bool // true if the field is Nullable and null
 	Boolean bool
 	Str     string
 	Ints    []int64
-	// Large has the integers that do not fit into an int64, by their index in ints. ints
-	// contains them reduced as in Python's hash (see Reduce).
+	// Large holds the exact values of the integers that overflow int64, by index in Ints. At those indexes, Ints
+	// has the result of Reduce.
 	Large map[int]*big.Int
 	Pair  [2]string
 	Texts map[string]string
 	Float float64
-	// Raw is the value as the body has it. Ownership: it is a part of the body.
+	// Raw is the value's JSON text. Ownership: Raw is a slice of the request body.
 	Raw []byte
 }
 
-func (v Value) Beyond() bool { return len(v.Large) > 0 }
+// OverflowsInt64 reports whether any of the value's integers is too large for an int64.
+func (v Value) OverflowsInt64() bool { return len(v.Large) > 0 }
 
-// Int returns an integer, or 0 if there is none.
+// Int returns the value of a KindInt field, or 0 if the field is absent.
 func (v Value) Int() int64 {
 	if len(v.Ints) == 0 {
 		return 0
@@ -95,59 +100,25 @@ func (v Value) Int() int64 {
 	return v.Ints[0]
 }
 
-// Fault is one error in the answer to an invalid request (422), in FastAPI's format.
-type Fault struct {
-	Type  string          `json:"type"`
-	Loc   []any           `json:"loc"`
-	Msg   string          `json:"msg"`
-	Input json.RawMessage `json:"input"`
-	Ctx   json.RawMessage `json:"ctx,omitempty"`
-}
-
-// Faults are the errors of an invalid body or query. They are returned with 422.
-type Faults []Fault
-
-func (f Faults) Error() string {
-	parts := make([]string, len(f))
-	for i, x := range f {
-		parts[i] = fmt.Sprintf("%v: %s", x.Loc, x.Msg)
-	}
-	return strings.Join(parts, "; ")
-}
-
-// Add adds an error, unless there are enough.
-func (f *Faults) Add(one Fault) {
-	if len(*f) < MaxFaults {
-		*f = append(*f, one)
-	}
-}
-
-const (
-	// MaxFaults is how many errors of one request are reported. LMCache reports all of
-	// them, which makes a million for a list of a million words.
-	MaxFaults = 64
-	// MaxInput is the size in bytes up to which an invalid input is included in the answer.
-	MaxInput = 2048
-)
-
-// Parse reads a body. The error is either faults or a *SenselessError.
+// Parse validates a body and returns its fields. An empty body is valid if no field is required. The error is
+// Faults or an *UnparsableBodyError.
 func (sc Schema) Parse(body []byte) (Values, error) {
 	if len(body) == 0 && !sc.Required() {
 		return nil, nil
 	}
-	whole, err := Document(body)
+	object, err := Document(body)
 	if err != nil {
 		return nil, err
 	}
-	found := sc.Find(whole)
+	found := sc.Find(object)
 	var faults Faults
-	sc.Read(found, whole, inBody, &faults)
+	sc.Read(found, object, bodyLoc, &faults)
 	if slices.ContainsFunc(sc, func(f Field) bool { return f.Name == Closed.Name }) {
-		sc.unknown(whole, &faults)
+		sc.rejectUnknown(object, &faults)
 	}
 	for i := range sc {
 		if sc[i].Name == misspelledEntry {
-			sc.rejectMisspelled(&sc[i], whole, &faults)
+			sc.rejectMisspelled(&sc[i], object, &faults)
 		}
 	}
 	if len(faults) > 0 {
@@ -162,11 +133,11 @@ func (sc Schema) Parse(body []byte) (Values, error) {
 	return vs, nil
 }
 
-// unknown adds a fault for each field that the schema does not list.
-func (sc Schema) unknown(object []byte, faults *Faults) {
+// rejectUnknown adds a fault for each field of object that the schema does not list.
+func (sc Schema) rejectUnknown(object []byte, faults *Faults) {
 	eachField(object, func(rawName, value []byte) {
-		if sc.index(rawName) < 0 {
-			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", text(rawName)},
+		if sc.fieldIndex(rawName) < 0 {
+			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", decodeString(rawName)},
 				Msg: "Extra inputs are not permitted", Input: value})
 		}
 	})
@@ -175,26 +146,21 @@ func (sc Schema) unknown(object []byte, faults *Faults) {
 // rejectMisspelled adds a fault for each unlisted field that matches an entry from Misspelled and is not null.
 func (sc Schema) rejectMisspelled(entry *Field, object []byte, faults *Faults) {
 	eachField(object, func(rawName, value []byte) {
-		name := text(rawName)
-		if sc.index(rawName) < 0 && value[0] != 'n' && entry.Pattern.MatchString(name) {
+		name := decodeString(rawName)
+		if sc.fieldIndex(rawName) < 0 && value[0] != 'n' && entry.Pattern.MatchString(name) {
 			faults.Add(Fault{Type: "extra_forbidden", Loc: []any{"body", name},
 				Msg: "Extra inputs are not permitted: " + entry.Check(Value{}).Error(), Input: value})
 		}
 	})
 }
 
-var inBody = []any{"body"}
-
-// NoBody are the faults of a request that lacks its body.
-var NoBody = Faults{{Type: "missing", Loc: []any{"body"}, Msg: "Field required"}}
-
-// Document checks that a body is valid JSON and an object, and returns that object. The error
-// is either Faults or a *SenselessError.
+// Document checks that body is a valid JSON object, and returns the object without surrounding whitespace. The
+// error is Faults or an *UnparsableBodyError.
 func Document(body []byte) ([]byte, error) {
 	if len(body) == 0 {
 		return nil, NoBody
 	}
-	value, err := check(body)
+	value, err := validateJSON(body)
 	if syntax, ok := errors.AsType[*syntaxError](err); ok {
 		return nil, Faults{{Type: "json_invalid", Loc: []any{"body", syntax.pos}, Msg: "JSON decode error",
 			Input: json.RawMessage("{}"), Ctx: CtxOf("error", syntax.msg)}}
@@ -215,30 +181,7 @@ func (sc Schema) Required() bool {
 	return slices.ContainsFunc(sc, func(f Field) bool { return f.Required })
 }
 
-// CtxOf returns the ctx of a fault, from alternating names and values.
-func CtxOf(pairs ...any) json.RawMessage {
-	b := []byte{'{'}
-	for i := 0; i < len(pairs); i += 2 {
-		if i > 0 {
-			b = append(b, ',')
-		}
-		b = append(AppendString(b, pairs[i].(string)), ':')
-		switch v := pairs[i+1].(type) {
-		case int:
-			b = strconv.AppendInt(b, int64(v), 10)
-		case string:
-			b = AppendString(b, v)
-		}
-	}
-	return append(b, '}')
-}
-
-func notAnObject(input json.RawMessage) Fault {
-	return Fault{Type: "model_attributes_type", Loc: []any{"body"},
-		Msg: "Input should be a valid dictionary or object to extract fields from", Input: input}
-}
-
-// Names returns the names of the fields, as ScanObject and ScanFields want them.
+// Names returns the field names in schema order, for ScanObject and ScanFields.
 func (sc Schema) Names() []string {
 	names := make([]string, len(sc))
 	for i := range sc {
@@ -247,22 +190,27 @@ func (sc Schema) Names() []string {
 	return names
 }
 
-// Find finds the fields of an object that Document has checked. Only their Raw is set, or nothing if they are
-// absent; if a name is repeated, the last one counts.
+// Find locates the schema's fields in a valid JSON object. The result has one Value per field, with only Raw set;
+// Raw is nil for an absent field. If a name is repeated, the last value wins.
+//
+// To validate nested objects, split the body with Document and EachElement, and call Find and Read for each object.
 func (sc Schema) Find(object []byte) []Value {
 	found := make([]Value, len(sc))
 	eachField(object, func(rawName, value []byte) {
-		if i := sc.index(rawName); i >= 0 {
+		if i := sc.fieldIndex(rawName); i >= 0 {
 			found[i].Raw = value
 		}
 	})
 	return found
 }
 
-// Read converts the fields that were found in an object. loc is where that is in the body.
+// Read converts the values that Find returned for object, in place, and adds any errors to faults. loc is the error
+// location of the object.
 func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
 	for i := range sc {
-		switch f, v := &sc[i], &found[i]; {
+		f := &sc[i]
+		v := &found[i]
+		switch {
 		case v.Raw == nil && f.Required:
 			faults.Add(Fault{Type: "missing", Loc: append(loc[:len(loc):len(loc)], f.Name),
 				Msg: "Field required", Input: object})
@@ -275,35 +223,11 @@ func (sc Schema) Read(found []Value, object []byte, loc []any, faults *Faults) {
 	}
 }
 
-// eachField calls f for each field of an object.
-func eachField(object []byte, f func(rawName, value []byte)) {
-	s := scanner{buf: object, pos: 1}
-	for {
-		s.space()
-		switch s.peek() {
-		case '}':
-			return
-		case ',':
-			s.pos++
-			continue
-		}
-		start := s.pos
-		s.str()
-		name := s.buf[start:s.pos]
-		s.space()
-		s.pos++ // the colon
-		s.space()
-		start = s.pos
-		s.value(0)
-		f(name, s.buf[start:s.pos])
-	}
-}
-
-// index returns which field a name in a body is, or -1.
-func (sc Schema) index(rawName []byte) int {
+// fieldIndex returns the index of the field with the given quoted JSON name, or -1.
+func (sc Schema) fieldIndex(rawName []byte) int {
 	name := rawName[1 : len(rawName)-1]
 	if bytes.IndexByte(name, '\\') >= 0 {
-		name = []byte(text(rawName))
+		name = []byte(decodeString(rawName))
 	}
 	for i := range sc {
 		if sc[i].Name == string(name) {
@@ -311,195 +235,4 @@ func (sc Schema) index(rawName []byte) int {
 		}
 	}
 	return -1
-}
-
-// Shapes of integers that have to fit into 64 bits, and of token ids, which have 32.
-var (
-	Int64  = map[string]any{"minimum": math.MinInt64, "maximum": math.MaxInt64}
-	Int64s = map[string]any{"items": map[string]any{"type": "integer", "minimum": math.MinInt64,
-		"maximum": math.MaxInt64}}
-	Uint32s = map[string]any{"items": map[string]any{"type": "integer", "minimum": 0, "maximum": math.MaxUint32}}
-)
-
-// JSONSchema returns the documented form of the body. coerce.go also accepts other forms
-// (numbers as strings, floats without a fraction) for old clients.
-func (sc Schema) JSONSchema() map[string]any {
-	props := map[string]any{}
-	required := []string{}
-	schema := map[string]any{"type": "object", "properties": props}
-	for _, f := range sc {
-		if f.Name == Closed.Name {
-			schema["additionalProperties"] = false
-		}
-		if f.Doc == "" {
-			continue
-		}
-		p := map[string]any{"description": f.Doc}
-		switch f.Kind {
-		case KindString:
-			p["type"] = "string"
-			if most := max(f.MaxChars, f.MaxBytes); most > 0 {
-				p["maxLength"] = most // a limit in bytes: the number of characters cannot be larger
-			}
-			switch {
-			case f.Pattern != nil:
-				p["pattern"] = f.Pattern.String()
-			case f.Trim && f.Required:
-				p["pattern"] = `\S`
-			case f.Words != nil:
-				p["enum"] = f.Words
-			}
-		case KindBool:
-			p["type"] = "boolean"
-		case KindInt:
-			p["type"] = "integer"
-			f.bounds(p)
-		case KindFloat:
-			p["type"] = "number"
-			f.bounds(p)
-		case KindInts:
-			item := map[string]any{"type": "integer"}
-			f.bounds(item)
-			p["type"], p["items"] = "array", item
-		case KindTexts:
-			p["type"] = "object"
-			p["additionalProperties"] = map[string]any{"type": "string"}
-		case KindPair:
-			p["type"] = "array"
-			item := map[string]any{"type": "string"}
-			if f.MaxBytes > 0 {
-				item["maxLength"] = f.MaxBytes
-			}
-			p["prefixItems"] = []any{item, item}
-			p["minItems"], p["maxItems"] = 2, 2
-		}
-		maps.Copy(p, f.Shape)
-		if typ, typed := p["type"].(string); typed && f.Nullable {
-			p["type"] = []string{typ, "null"}
-		}
-		if f.Required {
-			required = append(required, f.Name)
-		}
-		props[f.Name] = p
-	}
-	schema["required"] = required
-	return schema
-}
-
-func (f *Field) bounds(schema map[string]any) {
-	if f.Least|f.Most != 0 {
-		schema["minimum"], schema["maximum"] = f.Least, f.Most
-	}
-}
-
-// Whoever reads bodies whose objects contain other objects finds the parts with Document and EachElement, and reads
-// each object with a Schema (Find, Read), as leniently as pydantic does.
-
-// Fields finds the named fields of an object that Document has checked, and puts them into
-// values at the place of their name. Those that are absent become nil; if a name is repeated,
-// the last one counts.
-//
-// Deprecated: use Schema.Find.
-func Fields(object []byte, names []string, values [][]byte) {
-	fields := make(Schema, len(names))
-	for i, name := range names {
-		fields[i].Name = name
-	}
-	for i, found := range fields.Find(object) {
-		values[i] = found.Raw
-	}
-}
-
-// Skip returns the end of the JSON value at b[i:], or false if there is none that Document would
-// accept. depth is how many lists and objects are around it. Text may be invalid UTF-8.
-func Skip(b []byte, i, depth int) (next int, ok bool) {
-	s := scanner{buf: b, pos: i}
-	s.value(depth)
-	return s.pos, s.err == nil
-}
-
-// Text returns a string, or false for any other value.
-func Text(raw []byte) (string, bool) {
-	if raw[0] != '"' {
-		return "", false
-	}
-	return text(raw), true
-}
-
-// Texts returns an object of strings. The Loc of a fault is where in the object it is.
-func Texts(raw []byte) (all map[string]string, faults Faults) {
-	if raw[0] != '{' {
-		return nil, Faults{{Type: "dict_type", Msg: "Input should be a valid dictionary", Input: raw}}
-	}
-	all = map[string]string{}
-	eachField(raw, func(rawName, value []byte) {
-		s, ok := Text(value)
-		if !ok && len(faults) < MaxFaults {
-			faults = append(faults,
-				Fault{Type: "string_type", Loc: []any{text(rawName)}, Msg: "Input should be a valid string",
-					Input: value})
-		}
-		all[text(rawName)] = s
-	})
-	return all, faults
-}
-
-// IntOf returns an integer. One that does not fit into 64 bits is beyond: -1 or 1 says on which
-// side.
-//
-// Deprecated: use Field.Read.
-func IntOf(raw []byte) (v int64, beyond int, bad *Fault) {
-	v, large, bad := integer(raw)
-	if large != nil {
-		return 0, large.Sign(), nil
-	}
-	return v, 0, bad
-}
-
-// BoolOf returns a boolean.
-//
-// Deprecated: use Field.Read.
-func BoolOf(raw []byte) (bool, *Fault) {
-	var faults Faults
-	b := faults.boolean(raw)
-	if len(faults) > 0 {
-		return false, &faults[0]
-	}
-	return b, nil
-}
-
-// FloatOf returns a floating-point number, which may be infinite or none.
-func FloatOf(raw []byte) (float64, *Fault) {
-	switch raw[0] {
-	case 't':
-		return 1, nil
-	case 'f':
-		return 0, nil
-	case '"':
-		if v, ok := floatOfText(text(raw)); ok {
-			return v, nil
-		}
-		return 0, &Fault{Type: "float_parsing",
-			Msg: "Input should be a valid number, unable to parse string as a number"}
-	case 'n', '[', '{':
-		return 0, &Fault{Type: "float_type", Msg: "Input should be a valid number"}
-	}
-	v, _ := strconv.ParseFloat(string(raw), 64) // the scanner refuses what is out of range
-	return v, nil
-}
-
-// floatOfText parses a number as Python does, which allows white space around it and
-// underscores between digits.
-func floatOfText(s string) (float64, bool) {
-	s = strings.TrimSpace(s)
-	if strings.ContainsAny(s, "xXpP") { // Go's hexadecimal numbers
-		return 0, false
-	}
-	for i, c := range []byte(s) {
-		if c == '_' && (i == 0 || i+1 == len(s) || !IsDigit(s[i-1]) || !IsDigit(s[i+1])) {
-			return 0, false
-		}
-	}
-	v, err := strconv.ParseFloat(strings.ReplaceAll(s, "_", ""), 64)
-	return v, err == nil || math.IsInf(v, 0)
 }

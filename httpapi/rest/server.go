@@ -3,12 +3,10 @@ package rest
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"net"
 	"net/http"
-	"os"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -16,81 +14,86 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/internal/netutil/listenerr"
-	"github.com/kvctrl/kvctrl/internal/osutil/reload"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
 
-// Server is a REST server of a replica, whatever its routes. New creates it, Handle gives it
-// its routes, Listen starts listening, Serve answers requests until its context ends, and
-// Close stops it.
+// Server is the route-independent part of a replica's REST server. Call New, Handle, Listen and Serve, in that order.
 type Server struct {
 	Options
 	handler http.Handler // set by Handle
-	Counts  *Counts
+	Counts  *Counts      // request metrics
 
-	HTTP     *http.Server
-	listener net.Listener       // for HTTP; set by Listen
-	early    EarlyListener      // the same, or nil
-	secure   func() *tls.Config // set by listen; nil without TLS
+	HTTP       *http.Server
+	listener   net.Listener       // the listener that HTTP serves; set by Listen
+	fastPath   EarlyListener      // equal to listener if the fast path is enabled, otherwise nil
+	currentTLS func() *tls.Config // returns the most recently loaded TLS configuration; nil without TLS
 
-	// Serving ends when Close is called, and life when it cancels the requests that are
-	// still running.
-	Serving, Life       context.Context
-	endServing, endLife context.CancelFunc
+	// Serving is canceled when Close begins.
+	Serving context.Context
+	// Life is the parent of all request contexts. Close cancels it after the requests have finished or timed out.
+	Life                          context.Context
+	cancelServing, cancelRequests context.CancelFunc
 
 	Requests inflight.Gate // running handlers, for clients and for other replicas
-	Bodies   atomic.Int64  // bytes of all bodies being handled
-	Conns    connections
+	Bodies   atomic.Int64  // total bytes of the request bodies in progress
+	Conns    limitListener // counts and limits client connections
 
-	LastWords time.Duration // that of the constant, unless a test has more patience
+	// LastWords is the shutdown grace period of this server. New sets it to ShutdownGracePeriod; tests may raise it.
+	LastWords time.Duration
 	closeOnce sync.Once
 	closeErr  error
 }
 
-// EarlyListener answers some requests before net/http sees them. To net/http, it is a
-// listener on which the other connections arrive.
+// EarlyListener is a fast path that handles simple requests itself, before net/http sees them. Its Accept method
+// yields the connections that need net/http. Package quick implements EarlyListener.
 type EarlyListener interface {
 	net.Listener
-	// AcceptEarly answers requests until the listener is closed.
+	// AcceptEarly accepts connections and serves fast-path requests until the listener is closed.
 	AcceptEarly()
-	// Resume takes a connection back from net/http, after its request has been answered.
+	// Resume takes a connection back from net/http after the response to r has been written.
 	Resume(w http.ResponseWriter, r *http.Request)
-	// Drain accepts no more connections, and waits until ctx ends for those that are being
-	// answered. Until Close, they can still be passed to net/http.
+	// Drain stops accepting connections, and waits until the running requests have finished or ctx is canceled.
+	// Connections can still be passed to net/http until Close.
 	Drain(ctx context.Context)
 }
 
 // New returns a server that does not listen yet. The options must be valid, with their
 // defaults filled in.
 func New(o Options) *Server {
-	s := &Server{Options: o, Counts: newCounts(), Conns: connections{Max: int64(o.MaxConns)}, LastWords: LastWords}
-	s.Serving, s.endServing = context.WithCancel(context.Background())
-	s.Life, s.endLife = context.WithCancel(context.Background())
+	s := &Server{
+		Options:   o,
+		Counts:    newCounts(),
+		Conns:     limitListener{Max: int64(o.MaxConns)},
+		LastWords: ShutdownGracePeriod,
+	}
+	s.Serving, s.cancelServing = context.WithCancel(context.Background())
+	s.Life, s.cancelRequests = context.WithCancel(context.Background())
 	s.HTTP = &http.Server{
 		ReadHeaderTimeout: o.HeaderTimeout,
 		IdleTimeout:       o.IdleTimeout,
 		MaxHeaderBytes:    o.MaxHeaderBytes,
 		ErrorLog:          o.Logger.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Debug}),
 		BaseContext:       func(net.Listener) context.Context { return s.Life },
-		// net/http's own answer to "OPTIONS *" waits for the body without a deadline. Router
-		// gives the same one.
+		// net/http's handler for "OPTIONS *" reads the body without a deadline, so Router handles that request.
 		DisableGeneralOptionsHandler: true,
 	}
 	return s
 }
 
 // Handle sets the handler for all requests. Call it once, before Serve.
-func (s *Server) Handle(h http.Handler) { s.handler, s.HTTP.Handler = h, h }
+func (s *Server) Handle(h http.Handler) {
+	s.handler = h
+	s.HTTP.Handler = h
+}
 
 // Handler returns the handler for all requests, for tests and for embedding without a
 // listener.
 func (s *Server) Handler() http.Handler { return s.handler }
 
-// Listen starts listening. Connections wait until Serve is called. Without TLS, they first
-// go to what early returns, unless it is nil.
-func (s *Server) Listen(early func(net.Listener) EarlyListener) error {
-	secure, err := s.keepTLS()
+// Listen opens the listener. Connections are queued until Serve is called. If newFastPath is not nil and TLS is
+// off, connections first pass through the EarlyListener that it returns.
+func (s *Server) Listen(newFastPath func(net.Listener) EarlyListener) error {
+	tlsConfig, err := s.reloadingTLSConfig()
 	if err != nil {
 		return err
 	}
@@ -101,26 +104,26 @@ func (s *Server) Listen(early func(net.Listener) EarlyListener) error {
 	}
 	s.Conns.Listener = l
 	switch {
-	case secure != nil: // net/http needs a *tls.Conn for HTTP/2
-		s.listener = tls.NewListener(&s.Conns, secure)
-	case early != nil:
-		s.early = early(&s.Conns)
-		s.listener = s.early
+	case tlsConfig != nil: // net/http needs a *tls.Conn for HTTP/2
+		s.listener = tls.NewListener(&s.Conns, tlsConfig)
+	case newFastPath != nil:
+		s.fastPath = newFastPath(&s.Conns)
+		s.listener = s.fastPath
 	default:
 		s.listener = &s.Conns
 	}
 	return nil
 }
 
-// Resume is called after net/http has answered a request that the early listener could have
-// answered, as most of the same connection.
+// Resume hands the request's connection back to the fast path, if there is one. A handler calls Resume after it has
+// responded to a request of a fast-path route, because the connection's next request is likely to qualify.
 func (s *Server) Resume(w http.ResponseWriter, r *http.Request) {
-	if s.early != nil {
-		s.early.Resume(w, r)
+	if s.fastPath != nil {
+		s.fastPath.Resume(w, r)
 	}
 }
 
-// Addr returns the address that the server listens on, or "" before Open.
+// Addr returns the address that the server listens on, or "" before Listen.
 func (s *Server) Addr() string {
 	if s.listener == nil {
 		return ""
@@ -128,196 +131,73 @@ func (s *Server) Addr() string {
 	return s.listener.Addr().String()
 }
 
-// Serve answers requests until ctx ends. It then lets running requests finish for up to
-// DrainTimeout, and returns when none is left. It returns nil unless the listener failed.
+// Serve handles requests until ctx is canceled, and then calls Close with a timeout of DrainTimeout. The error is
+// nil unless the listener failed.
 func (s *Server) Serve(ctx context.Context) error {
 	if s.listener == nil {
 		return errors.New("bug: Serve before the server listens")
 	}
-	if s.secure != nil {
-		var telling sync.WaitGroup // Serve waits for it
-		untilEnd, end := context.WithCancel(ctx)
-		telling.Go(func() { s.tellDates(untilEnd) })
-		defer telling.Wait()
-		defer end()
+	if s.currentTLS != nil {
+		var wg sync.WaitGroup
+		warnCtx, stopWarning := context.WithCancel(ctx)
+		wg.Go(func() { s.warnAboutCertificateValidity(warnCtx) })
+		defer wg.Wait()
+		defer stopWarning()
 	}
-	failed := make(chan error, 1)
-	// Owner: Serve. They end when the listener closes. Close waits for the first, and the
-	// end of this function for the second.
-	if s.early != nil {
-		go s.early.AcceptEarly()
+	serveErr := make(chan error, 1)
+	// Both goroutines end when the listener closes. Close waits for the first, and Serve for the second.
+	if s.fastPath != nil {
+		go s.fastPath.AcceptEarly()
 	}
-	go func() { failed <- s.HTTP.Serve(s.listener) }()
+	go func() { serveErr <- s.HTTP.Serve(s.listener) }()
 	var err error
 	select {
-	case err = <-failed:
-		failed <- nil
+	case err = <-serveErr:
+		serveErr <- nil
 	case <-ctx.Done():
 	}
-	limit, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.DrainTimeout)
+	drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.DrainTimeout)
 	defer cancel()
-	closeErr := s.Close(limit)
-	<-failed
+	closeErr := s.Close(drainCtx)
+	<-serveErr
 	if err != nil && !errors.Is(err, http.ErrServerClosed) {
 		return fmt.Errorf("%s on %s: %w", s.Name, s.Addr(), err)
 	}
 	return closeErr
 }
 
-// LastWords is how long cancelled requests may take to send an answer that says so.
-const LastWords = time.Second
+// ShutdownGracePeriod is the time that Close gives canceled requests to send their error responses.
+const ShutdownGracePeriod = time.Second
 
 // Close stops listening, waits for running requests until ctx ends, and then cancels the
 // rest. It returns when no handler is running any more.
 func (s *Server) Close(ctx context.Context) error {
 	s.closeOnce.Do(func() {
-		s.endServing()
-		if s.early != nil {
+		s.cancelServing()
+		if s.fastPath != nil {
 			s.HTTP.SetKeepAlivesEnabled(false) // closes idle connections
-			s.early.Drain(ctx)                 // may still pass some to http
+			s.fastPath.Drain(ctx)              // may still pass connections to net/http
 		}
 		err := s.HTTP.Shutdown(ctx)
-		s.endLife()
-		if err != nil { // ctx ended first: the remaining requests are cancelled and say so in their answers
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.LastWords)
+		s.cancelRequests()
+		if err != nil { // Draining timed out. Let the canceled requests send their error responses.
+			graceCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), s.LastWords)
 			defer cancel()
-			if err = s.HTTP.Shutdown(last); err != nil {
+			if err = s.HTTP.Shutdown(graceCtx); err != nil {
 				err = s.HTTP.Close()
 			}
 		}
-		if s.listener != nil { // http does not know the listener if Serve never ran
+		if s.listener != nil { // If Serve never ran, Shutdown has not closed the listener.
 			if closeErr := s.listener.Close(); !errors.Is(closeErr, net.ErrClosed) {
 				err = errors.Join(err, closeErr)
 			}
 		}
-		if s.early != nil {
-			s.early.Drain(context.Background()) // their connections are closed
+		if s.fastPath != nil {
+			s.fastPath.Drain(context.Background()) // returns promptly: the connections are closed
 		}
 		s.Requests.Close()
-		s.Requests.Wait(context.Background()) // their contexts have ended
+		s.Requests.Wait(context.Background()) // returns promptly: the requests are canceled
 		s.closeErr = err
 	})
 	return s.closeErr
-}
-
-// connections is a listener that counts the clients' connections, and immediately closes
-// new ones above the limit. Even an idle connection takes a file descriptor. The log, the
-// snapshots and the workers' sockets need descriptors too, so clients must not be able to
-// use them all.
-type connections struct {
-	net.Listener
-	Max     int64
-	Open    atomic.Int64
-	Refused atomic.Uint64
-}
-
-func (l *connections) Accept() (net.Conn, error) {
-	for {
-		tcp, err := l.Listener.Accept()
-		if err != nil {
-			return nil, err
-		}
-		conn := &ClientConn{TCPConn: tcp.(*net.TCPConn), all: l}
-		if l.Open.Add(1) <= l.Max {
-			return conn, nil
-		}
-		l.Refused.Add(1)
-		conn.Close()
-	}
-}
-
-// ClientConn is a connection that counts until it is closed. What has been read from it can
-// be given back, to be read again.
-//
-// Concurrency: as for net.Conn, but only one goroutine may read at a time.
-type ClientConn struct {
-	*net.TCPConn
-	all    *connections
-	closed atomic.Bool
-
-	unread []byte
-	Failed error // follows unread, if nothing else can be read
-}
-
-func (c *ClientConn) Read(p []byte) (int, error) {
-	switch {
-	case len(c.unread) > 0:
-		n := copy(p, c.unread)
-		c.unread = c.unread[n:]
-		return n, nil
-	case c.Failed != nil:
-		return 0, c.Failed
-	}
-	c.unread = nil // releases the memory
-	return c.TCPConn.Read(p)
-}
-
-// GiveBack makes bytes the next that are read. The caller must not use them any more.
-func (c *ClientConn) GiveBack(read []byte) { c.unread = append(read, c.unread...) }
-
-func (c *ClientConn) Close() error {
-	if c.closed.CompareAndSwap(false, true) {
-		c.all.Open.Add(-1)
-	}
-	return c.TCPConn.Close()
-}
-
-// keepTLS returns a TLS configuration that reloads the certificate files when they change,
-// or nil if no certificate is configured.
-func (s *Server) keepTLS() (*tls.Config, error) {
-	o := s.Options
-	if o.TLSCert == "" {
-		return nil, nil
-	}
-	files, err := reload.New(o.loadTLS, func(err error) {
-		s.Logger.Warn("cannot reload the TLS files of the "+s.Name+" port; keeping the previous ones",
-			"error", err)
-	}, o.TLSCert, o.TLSKey, o.TLSClientCA)
-	s.secure = files.Get
-	return &tls.Config{
-		MinVersion:         tls.VersionTLS12,
-		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return s.secure(), nil },
-	}, err
-}
-
-// tellDates says once a minute until ctx ends that clients refuse the certificate, while it is outside its dates.
-func (s *Server) tellDates(ctx context.Context) {
-	for again := true; again; again = backoff.For(ctx, time.Minute) {
-		if c, now := s.secure().Certificates[0].Leaf, time.Now(); now.Before(c.NotBefore) || now.After(c.NotAfter) {
-			s.Logger.Warn("certificate of the "+s.Name+" port has expired or is not yet valid",
-				"file", s.TLSCert, "not_before", c.NotBefore, "not_after", c.NotAfter,
-				"clock", now.UTC().Format(time.RFC3339),
-				"hint", "replace the certificate files, or correct this machine's clock")
-		}
-	}
-}
-
-// CertificateEnd returns when the current certificate expires, or the zero time without
-// TLS.
-func (s *Server) CertificateEnd() time.Time {
-	if s.secure == nil {
-		return time.Time{}
-	}
-	return s.secure().Certificates[0].Leaf.NotAfter
-}
-
-func (o Options) loadTLS() (*tls.Config, error) {
-	cert, err := tls.LoadX509KeyPair(o.TLSCert, o.TLSKey)
-	if err != nil {
-		return nil, fmt.Errorf("%s certificate %s with key %s: %w", o.Name, o.TLSCert, o.TLSKey, err)
-	}
-	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12,
-		NextProtos: []string{"h2", "http/1.1"}}
-	if o.TLSClientCA != "" {
-		pem, err := os.ReadFile(o.TLSClientCA)
-		if err != nil {
-			return nil, fmt.Errorf("%s client CA: %w", o.Name, err)
-		}
-		config.ClientCAs = x509.NewCertPool()
-		if !config.ClientCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s client CA %s: the file contains no certificate", o.Name, o.TLSClientCA)
-		}
-		config.ClientAuth = tls.RequireAndVerifyClientCert
-	}
-	return config, nil
 }

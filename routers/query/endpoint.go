@@ -82,7 +82,7 @@ func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Han
 				return err
 			}
 			// Check freshness after reading the body, which may have taken long to arrive.
-			if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+			if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 				return err
 			}
 			err := e.find(q)

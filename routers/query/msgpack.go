@@ -21,7 +21,7 @@ const typeMsgpack = "application/msgpack"
 var inMsgpack = encoding{typeMsgpack, readMsgpack, appendMsgpack, failMsgpack}
 
 // codeBadMsgpack is the conductor's status for every invalid request.
-var codeBadMsgpack = rest.Define("invalid_msgpack", rest.KindOf{Status: http.StatusBadRequest})
+var codeBadMsgpack = rest.Define("invalid_msgpack", rest.ErrorClass{Status: http.StatusBadRequest})
 
 func readMsgpack(body []byte, into *request) error {
 	into.Question = routers.Question{Tokens: into.Tokens[:0]}
@@ -148,7 +148,7 @@ func appendField(b []byte, name string, v int) []byte {
 
 // failMsgpack answers with an error as the conductor does.
 func failMsgpack(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error {
-	status, detail := s.Refuse(w, r, &p)
+	status, detail := s.PrepareErrorResponse(w, r, &p)
 	b := msgpack.AppendStr(msgpack.AppendStr(msgpack.AppendMap(nil, 2), "error"), detail)
 	b = msgpack.AppendStr(msgpack.AppendStr(b, "reason"), string(p.Code))
 	s.Write(w, status, typeMsgpack, b)

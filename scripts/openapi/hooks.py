@@ -13,7 +13,7 @@ ADDRESSES = {
     "url": (re.compile(r"https?://[^\s/]"), "http://127.0.0.1:1"),
 }
 
-# The duration patterns of httpapi/replica/route.go.
+# The duration patterns of httpapi/replica/openapi.go.
 UP_TO_TEN_MINUTES = (
     r"([1-9][0-9]{0,4}|[1-5][0-9]{5}|600000)ms|"
     r"(0\.0{0,2}[1-9][0-9]{0,2}|([1-9][0-9]?|[1-5][0-9]{2})(\.[0-9]{1,3})?|600)s?|"

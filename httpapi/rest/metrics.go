@@ -13,9 +13,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
-// Counts are the metrics about the requests of a REST server. Routes are the patterns
-// from its table, or "other" for unknown paths. Unknown HTTP methods are counted as "other",
-// too.
+// Counts holds the request metrics of a server, and implements prometheus.Collector. The route label is the route's
+// pattern. Unknown paths and unknown methods are labeled "other".
 type Counts struct {
 	requests *prometheus.CounterVec
 	Panics   prometheus.Counter
@@ -29,9 +28,9 @@ type routeLatency struct {
 }
 
 var (
-	descSeconds = prometheus.NewDesc("kvctrl_http_request_seconds",
+	latencyDesc = prometheus.NewDesc("kvctrl_http_request_seconds",
 		"Time from receiving the request headers to sending the response, by route.", []string{"route"}, nil)
-	boundsSeconds = []float64{.00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}
+	latencyBuckets = []float64{.00025, .0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}
 )
 
 func newCounts() *Counts {
@@ -45,13 +44,14 @@ func newCounts() *Counts {
 	}
 }
 
-// Describe and Collect make the counts a prometheus.Collector.
+// Describe implements prometheus.Collector.
 func (m *Counts) Describe(ch chan<- *prometheus.Desc) {
 	m.requests.Describe(ch)
 	m.Panics.Describe(ch)
-	ch <- descSeconds
+	ch <- latencyDesc
 }
 
+// Collect implements prometheus.Collector.
 func (m *Counts) Collect(ch chan<- prometheus.Metric) {
 	m.requests.Collect(ch)
 	m.Panics.Collect(ch)
@@ -60,13 +60,13 @@ func (m *Counts) Collect(ch chan<- prometheus.Metric) {
 	m.latency.mu.Unlock()
 	for route, seconds := range routes {
 		h := seconds.Snapshot()
-		ch <- prometheus.MustNewConstHistogram(descSeconds, h.Count, h.Sum, h.Buckets, route)
+		ch <- prometheus.MustNewConstHistogram(latencyDesc, h.Count, h.Sum, h.Buckets, route)
 	}
 }
 
-// Seconds returns how long the requests of some routes have taken.
+// Seconds returns the combined request latency histogram of the given routes, in seconds.
 func (m *Counts) Seconds(routes ...string) histogram.Snapshot {
-	all := histogram.Snapshot{Buckets: map[float64]uint64{}}
+	merged := histogram.Snapshot{Buckets: map[float64]uint64{}}
 	m.latency.mu.Lock()
 	defer m.latency.mu.Unlock()
 	for _, route := range routes {
@@ -74,36 +74,40 @@ func (m *Counts) Seconds(routes ...string) histogram.Snapshot {
 			continue
 		}
 		h := m.latency.byRoute[route].Snapshot()
-		all.Count, all.Sum = all.Count+h.Count, all.Sum+h.Sum
+		merged.Count += h.Count
+		merged.Sum += h.Sum
 		for bound, n := range h.Buckets {
-			all.Buckets[bound] += n
+			merged.Buckets[bound] += n
 		}
 	}
-	return all
+	return merged
 }
 
-func (m *Counts) secondsOf(route string) *histogram.Histogram {
+// latencyOf returns a route's latency histogram, and creates it on first use.
+func (m *Counts) latencyOf(route string) *histogram.Histogram {
 	m.latency.mu.Lock()
 	defer m.latency.mu.Unlock()
 	if m.latency.byRoute[route] == nil {
-		m.latency.byRoute[route] = histogram.New(boundsSeconds...)
+		m.latency.byRoute[route] = histogram.New(latencyBuckets...)
 	}
 	return m.latency.byRoute[route]
 }
 
-var methods = []string{
+// knownMethods are the HTTP methods that may appear as metric labels.
+var knownMethods = []string{
 	http.MethodGet, http.MethodPost, http.MethodHead, http.MethodPut, http.MethodPatch, http.MethodDelete,
 	http.MethodOptions, http.MethodConnect, http.MethodTrace,
 }
 
-// Done counts a request. Each route has such a function.
-type Done func(method string, status int, took time.Duration)
+// RequestObserver records the metrics of one finished request.
+type RequestObserver func(method string, status int, took time.Duration)
 
-// OfRoute returns the function that counts a route's requests from clients.
-func (m *Counts) OfRoute(name string) Done {
-	requests, seconds := m.requests.MustCurryWith(prometheus.Labels{"route": name}), m.secondsOf(name)
+// OfRoute returns the observer for client requests to the named route.
+func (m *Counts) OfRoute(name string) RequestObserver {
+	requests := m.requests.MustCurryWith(prometheus.Labels{"route": name})
+	seconds := m.latencyOf(name)
 	return func(method string, status int, took time.Duration) {
-		if !slices.Contains(methods, method) {
+		if !slices.Contains(knownMethods, method) {
 			method = "other"
 		}
 		requests.WithLabelValues(method, strconv.Itoa(status)).Inc()

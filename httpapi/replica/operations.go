@@ -13,25 +13,24 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file returns the outcomes of commands. They are in the replicated state, so any
-// replica can answer, for all planes.
-
-// EventRoutes are the routes that show commands.
+// EventRoutes returns the routes that list and get operations. Operations are replicated, so any replica serves
+// them, for both planes.
 func (s *Server) EventRoutes() []Route {
 	return []Route{
-		{Method: "GET", Path: "/events", Handle: s.events, Summary: "List commands and their outcomes, newest first",
-			Params: append(slices.Clone(ReadParams), "kind", "status", "limit"),
-			Answer: "Events", Errors: []int{422, 503}},
-		{Method: "GET", Path: "/events/{id:.+}", Handle: s.event,
+		{Method: "GET", Path: "/events", Handle: s.handleListOperations,
+			Summary: "List commands and their outcomes, newest first",
+			Params:  append(slices.Clone(ReadParams), "kind", "status", "limit"),
+			Answer:  "Events", Errors: []int{422, 503}},
+		{Method: "GET", Path: "/events/{id:.+}", Handle: s.handleGetOperation,
 			Summary: "Get one command, with the outcome for each worker",
 			Params:  ReadParams, Answer: "Event", Errors: []int{404, 422, 503}},
 	}
 }
 
 var codeUnknownEvent = rest.Define("unknown_event",
-	rest.KindOf{Status: 404, Advice: "finished commands are kept for one day, up to the latest 10000"})
+	rest.ErrorClass{Status: 404, Advice: "finished commands are kept for one day, up to the latest 10000"})
 
-// WorkerPart is the outcome of a command on one worker.
+// WorkerPart is the JSON form of an operation's outcome on one worker.
 type WorkerPart struct {
 	Instance  string              `json:"instance_id"`
 	Worker    int64               `json:"worker_id"`
@@ -40,17 +39,23 @@ type WorkerPart struct {
 	Error     string              `json:"error"`
 }
 
-// PartsOf returns the outcomes as they are in answers.
+// PartsOf converts per-worker outcomes to their JSON form.
 func PartsOf(outcomes []registry.WorkerOutcome) []WorkerPart {
 	parts := make([]WorkerPart, len(outcomes))
 	for i, o := range outcomes {
-		parts[i] = WorkerPart{o.Instance, o.Worker, o.State, o.NumTokens, o.Error}
+		parts[i] = WorkerPart{
+			Instance:  o.Instance,
+			Worker:    o.Worker,
+			Status:    o.State,
+			NumTokens: o.NumTokens,
+			Error:     o.Error,
+		}
 	}
 	return parts
 }
 
-// FailedEvent adds a failed command that is in the log to the answer: its id, and its
-// workers' outcomes.
+// FailedEvent is a value for rest.Problem.More that adds an operation's ID, status and per-worker outcomes to an
+// error response.
 type FailedEvent registry.Event
 
 // MarshalJSON is part of json.Marshaler.
@@ -59,31 +64,30 @@ func (e FailedEvent) MarshalJSON() ([]byte, error) {
 		EventID string       `json:"event_id,omitempty"`
 		Status  string       `json:"status,omitempty"`
 		Workers []WorkerPart `json:"workers,omitempty"`
-	}{e.ID, string(e.State), PartsOf(e.Workers)})
+	}{EventID: e.ID, Status: string(e.State), Workers: PartsOf(e.Workers)})
 }
 
-// Commanded completes a mutation that is a command, and returns its event id: the one that the client gave, else the
-// one that the replica chose which was asked first, else fresh. With it, the command can be sent again at any time,
-// because the same id is never carried out twice.
-func (s *Server) Commanded(m *Mutation, t Terms, given, fresh string) (id string) {
-	if id = given; id == "" {
-		id = cmp.Or(t.EventID, fresh)
+// AssignOperationID makes m an idempotent operation and returns its ID. The ID is clientID if the client sent one,
+// otherwise the ID that the forwarding replica assigned, and otherwise newID. An operation ID is executed at most
+// once, so m can always be retried. Errors for an unknown outcome include the ID.
+func (s *Server) AssignOperationID(m *Mutation, opts RequestOptions, clientID, newID string) (id string) {
+	id = cmp.Or(clientID, opts.EventID, newID)
+	if clientID == "" {
 		m.EventID = id
 	}
 	m.Repeats = true
 	m.Open = func(code rest.Code, running bool, detail string) error {
-		ev := FailedEvent{ID: id, State: registry.EventRunning}
+		operation := FailedEvent{ID: id, State: registry.EventRunning}
 		if !running {
-			known, _ := s.Operation(id)
-			ev.State = known.State
+			recorded, _ := s.Operation(id)
+			operation.State = recorded.State
 		}
-		return &rest.Problem{Code: code, More: ev, Detail: detail}
+		return &rest.Problem{Code: code, More: operation, Detail: detail}
 	}
 	return id
 }
 
-// Event is a command in an answer. Times are in microseconds since 1970; finished_us is
-// 0 while the command is open. confirmed is omitted if there is nothing to confirm.
+// Event is the JSON form of an operation. Times are in Unix microseconds, and Finished is 0 until the operation ends.
 type Event struct {
 	ID          string               `json:"event_id"`
 	Kind        registry.CommandKind `json:"kind"`
@@ -98,7 +102,8 @@ type Event struct {
 	Workers     []WorkerPart         `json:"workers"`
 }
 
-func rowOf(e registry.Event) Event {
+// toEvent converts an operation's replicated record to its JSON form.
+func toEvent(e registry.Event) Event {
 	row := Event{
 		ID: e.ID, Kind: e.Kind, Status: e.State, Source: e.Source, NumTokens: e.NumTokens, Confirmed: e.Confirmed,
 		Detail: e.Detail, Created: e.Created, Finished: e.Finished, Workers: PartsOf(e.Workers),
@@ -109,14 +114,14 @@ func rowOf(e registry.Event) Event {
 	return row
 }
 
-// eventStates lists all states of a command.
+// eventStates lists the valid values of the status filter of GET /events.
 var eventStates = []registry.EventState{
 	registry.EventPending, registry.EventRunning, registry.EventDone, registry.EventPartial,
 	registry.EventFailed, registry.EventTimedOut, registry.EventInterrupted,
 }
 
-// texts converts a slice of string constants to plain strings.
-func texts[T ~string](words []T) []string {
+// toStrings converts a slice of string constants to plain strings.
+func toStrings[T ~string](words []T) []string {
 	out := make([]string, len(words))
 	for i, w := range words {
 		out[i] = string(w)
@@ -124,24 +129,26 @@ func texts[T ~string](words []T) []string {
 	return out
 }
 
+// The default and the maximum of the limit parameter of GET /events.
 const (
-	defaultEvents = 100
-	maxEvents     = 1000
+	defaultListLimit = 100
+	maxListLimit     = 1000
 )
 
-func (s *Server) events(w http.ResponseWriter, r *http.Request) error {
+// handleListOperations handles GET /events.
+func (s *Server) handleListOperations(w http.ResponseWriter, r *http.Request) error {
 	q := rest.QueryOf(r)
-	limit := q.Within("limit", defaultEvents, 1, maxEvents)
+	limit := q.Within("limit", defaultListLimit, 1, maxListLimit)
 	filter := registry.EventFilter{
-		Kind:  registry.CommandKind(q.Choice("kind", texts(registry.CommandKinds))),
-		State: registry.EventState(q.Choice("status", texts(eventStates))),
+		Kind:  registry.CommandKind(q.Choice("kind", toStrings(registry.CommandKinds))),
+		State: registry.EventState(q.Choice("status", toStrings(eventStates))),
 	}
-	if err := s.Fresh(w, r, q); err != nil {
+	if err := s.WaitForConsistency(w, r, q); err != nil {
 		return err
 	}
 	rows := []Event{}
 	for _, e := range s.operations(filter, int(limit)) {
-		rows = append(rows, rowOf(e))
+		rows = append(rows, toEvent(e))
 	}
 	return s.WriteJSON(w, http.StatusOK, map[string][]Event{"events": rows})
 }
@@ -165,8 +172,8 @@ func (s *Server) operations(filter registry.EventFilter, limit int) []registry.E
 // How long a request for an operation waits for this replica to catch up: to prove that there is no such
 // operation, and to get the latest progress of a running job.
 const (
-	eventWait    = 2 * time.Second
-	progressWait = 500 * time.Millisecond
+	notFoundCatchUpTimeout = 2 * time.Second
+	progressCatchUpTimeout = 500 * time.Millisecond
 )
 
 // EventOf returns an operation. It reports an operation as unknown only after this replica has caught up,
@@ -176,13 +183,13 @@ func (s *Server) EventOf(r *http.Request, id string) (e registry.Event, known bo
 	_, inRegistry := s.opts.State.Registry().Event(id)
 	switch {
 	case !known:
-		if err := s.UpToDate(r, eventWait); err != nil {
+		if err := s.UpToDate(r, notFoundCatchUpTimeout); err != nil {
 			return e, false, err
 		}
 	case !e.State.Final() && !inRegistry:
 		// A client that alternates between replicas must not see the progress of a job go backwards.
 		// Without a leader, the job makes no progress, so the local state will do.
-		_ = s.UpToDate(r, progressWait)
+		_ = s.UpToDate(r, progressCatchUpTimeout)
 	default:
 		return e, true, nil
 	}
@@ -190,8 +197,9 @@ func (s *Server) EventOf(r *http.Request, id string) (e registry.Event, known bo
 	return e, known, nil
 }
 
-func (s *Server) event(w http.ResponseWriter, r *http.Request) error {
-	if err := s.Fresh(w, r, rest.QueryOf(r)); err != nil {
+// handleGetOperation handles GET /events/{id}.
+func (s *Server) handleGetOperation(w http.ResponseWriter, r *http.Request) error {
+	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
 	id := mux.Vars(r)["id"]
@@ -202,9 +210,9 @@ func (s *Server) event(w http.ResponseWriter, r *http.Request) error {
 	if !known {
 		return rest.Problemf(codeUnknownEvent, "no event %q", id)
 	}
-	var answer any = rowOf(e)
+	var response any = toEvent(e)
 	if s.opts.Event != nil {
-		answer = s.opts.Event(r.Context(), &e, rowOf(e))
+		response = s.opts.Event(r.Context(), &e, toEvent(e))
 	}
-	return s.WriteJSON(w, http.StatusOK, answer)
+	return s.WriteJSON(w, http.StatusOK, response)
 }

@@ -1,0 +1,167 @@
+package replica
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"net"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/access"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+var (
+	codeUnauthorized = rest.Define("unauthorized", rest.ErrorClass{Status: http.StatusUnauthorized})
+	codeForbidden    = rest.Define("forbidden", rest.ErrorClass{Status: http.StatusForbidden})
+	codeRateLimited  = rest.Define("too_often", rest.ErrorClass{Status: http.StatusTooManyRequests})
+)
+
+// publicPaths are the paths that need no API token, for probes and Prometheus.
+var publicPaths = append(slices.Clone(probePaths), "/metrics")
+
+// requiredRole returns the role that a client needs for a route. Unless Route.Role is set, GET needs Read, other
+// methods below /admin/ need Admin, and all others need Operate.
+func requiredRole(rt Route) access.Role {
+	switch {
+	case slices.Contains(publicPaths, rt.Path):
+		return access.Open
+	case rt.Role != access.Open:
+		return rt.Role
+	case rt.Method == http.MethodGet:
+		return access.Read
+	case strings.HasPrefix(rt.Path, "/admin/"):
+		return access.Admin
+	}
+	return access.Operate
+}
+
+// isRateLimited reports whether requests to a route count toward the per-client limit on writes.
+func isRateLimited(rt Route) bool { return requiredRole(rt) >= access.Operate && !rt.Fleet }
+
+type callerKey struct{}
+
+// callerOf returns the authenticated client of a request. If authentication is disabled, every client is an unnamed
+// Admin.
+func callerOf(r *http.Request) access.Caller {
+	if caller, ok := r.Context().Value(callerKey{}).(access.Caller); ok {
+		return caller
+	}
+	return access.Caller{Role: access.Admin}
+}
+
+// authenticate is middleware that rejects cross-origin writes and, if authentication is enabled, requests to
+// non-public paths without a valid API token. The client's identity is stored for callerOf.
+func (s *Server) authenticate(h http.Handler) http.Handler {
+	rejectWith := func(p *rest.Problem) http.Handler {
+		return s.Wrap(rest.RequestInfo{Route: "other"}, s.Counts.OfRoute("other"),
+			func(w http.ResponseWriter, r *http.Request) error {
+				if p.Code == codeUnauthorized {
+					w.Header().Set("WWW-Authenticate", "Bearer")
+					if s.page != nil && r.URL.Path == "/" && strings.Contains(r.Header.Get("Accept"), "text/html") {
+						s.writePage(w, http.StatusUnauthorized) // The page shows its sign-in form.
+						return nil
+					}
+				}
+				return p
+			})
+	}
+	rejectUnauthorized := rejectWith(
+		&rest.Problem{Code: codeUnauthorized, Detail: "Invalid or missing API key", Plain: true})
+	rejectCrossOrigin := rejectWith(
+		&rest.Problem{Code: codeForbidden, Detail: "cross-origin write requests are not allowed"})
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if rest.IsCrossOriginWrite(r) {
+			rejectCrossOrigin.ServeHTTP(w, r)
+			return
+		}
+		if s.opts.Access != nil && !slices.Contains(publicPaths, r.URL.Path) {
+			caller, ok := s.opts.Access.Caller(r.Header)
+			if !ok {
+				rejectUnauthorized.ServeHTTP(w, r)
+				return
+			}
+			r = r.WithContext(context.WithValue(r.Context(), callerKey{}, caller))
+		}
+		h.ServeHTTP(w, r)
+	})
+}
+
+// authorize wraps a route's handler with the role check, the DNS rebinding check and the rate limit.
+func (s *Server) authorize(rt Route) rest.Handler {
+	role := requiredRole(rt)
+	rateLimited := isRateLimited(rt)
+	return func(w http.ResponseWriter, r *http.Request) error {
+		caller := callerOf(r)
+		if err := checkRole(caller, role); err != nil {
+			return err
+		}
+		// DNS rebinding is possible only without authentication and without TLS.
+		unprotected := s.opts.Access == nil && r.TLS == nil
+		if role > access.Read && unprotected && rest.IsWriteFromUntrustedHost(r, s.PageNames) {
+			return &rest.Problem{Code: codeForbidden, Detail: "without API tokens, the web UI can send write " +
+				"requests only from known host names; add this host name to --page-names"}
+		}
+		if rateLimited {
+			if wait := s.opts.Pace.Wait(clientName(caller, r), time.Now()); wait > 0 {
+				w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
+				return rest.Problemf(codeRateLimited,
+					"rate limit exceeded: more than %g write requests per second from one client", s.opts.Pace.Rate)
+			}
+		}
+		return rt.Handle(w, r)
+	}
+}
+
+// checkRole returns a 403 error unless the caller has at least the required role.
+func checkRole(caller access.Caller, required access.Role) error {
+	if caller.Role >= required {
+		return nil
+	}
+	name := "an API key"
+	if caller.Name != "" {
+		name = fmt.Sprintf("the token %q", caller.Name)
+	}
+	return rest.Problemf(codeForbidden, "this request requires the role %s, but %s has the role %s", required, name,
+		caller.Role)
+}
+
+// clientName identifies a client for rate limits and logs, by its token's name or else its IP address.
+func clientName(caller access.Caller, r *http.Request) string {
+	if caller.Name != "" {
+		return caller.Name
+	}
+	host, _, err := net.SplitHostPort(r.RemoteAddr)
+	if err != nil {
+		return r.RemoteAddr
+	}
+	return host
+}
+
+// headerCaller and headerRole carry the name and role of a forwarded request's authenticated client.
+const (
+	headerCaller = "Kvctrl-Caller"
+	headerRole   = "Kvctrl-Role"
+)
+
+// setCallerHeaders adds the name and role of r's client to the headers of a forwarded request.
+func setCallerHeaders(h http.Header, r *http.Request) {
+	caller := callerOf(r)
+	h.Set(headerCaller, strconv.QuoteToASCII(caller.Name))
+	h.Set(headerRole, caller.Role.String())
+}
+
+// authorizeForwarded repeats the role check for a forwarded request, because the forwarding replica may run a
+// release with different rules. Requests from older releases carry no role and are accepted.
+func authorizeForwarded(rt Route, r *http.Request) error {
+	role, ok := access.RoleOf(r.Header.Get(headerRole))
+	if !ok {
+		return nil
+	}
+	name, _ := strconv.Unquote(r.Header.Get(headerCaller))
+	return checkRole(access.Caller{Name: name, Role: role}, requiredRole(rt))
+}

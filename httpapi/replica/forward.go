@@ -1,0 +1,198 @@
+package replica
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strconv"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+const (
+	// maxForwardedResponseBytes limits the leader's response to a forwarded mutation. The limit allows for error
+	// messages from thousands of workers.
+	maxForwardedResponseBytes = 16 << 20
+	// forwardTimeoutSlack is how long the forwarding replica waits beyond the mutation's deadline, so that the
+	// leader times out first and can report the mutation's status.
+	forwardTimeoutSlack = 2 * time.Second
+)
+
+// errLeaderless cancels a forwarding attempt after the cluster has had no leader for too long. If a new leader is
+// elected instead, Node.LeaderTransport cancels the attempt.
+var errLeaderless = errors.New("the cluster lost its leader")
+
+// forward makes one attempt to have the leader execute the mutation, and counts its outcome. The verdict states
+// whether the attempt may have taken effect; with rest.Final, the response is the result for the client.
+func (call *mutationCall) forward(ctx context.Context) (*bufferedResponse, rest.Verdict, error) {
+	s := call.server
+	leader, known := s.opts.Node.Leader()
+	if !known || leader.NodeID == s.opts.Node.NodeID() {
+		if _, err := s.opts.Node.Read(ctx, cluster.Read{}); errors.Is(err, cluster.ErrStarting) {
+			return nil, rest.NotDone, err
+		}
+		return nil, rest.NotDone, cluster.ErrNoLeader
+	}
+	count := func(outcome string) { s.forwardMetrics.attempts.WithLabelValues(call.route.Path, outcome).Inc() }
+	start := time.Now()
+	remaining := time.Until(call.deadline)
+	if remaining <= 0 {
+		return nil, rest.NotDone, context.DeadlineExceeded
+	}
+	ctx, cancel := context.WithDeadline(ctx, call.deadline.Add(forwardTimeoutSlack))
+	defer cancel()
+	ctx, stopWatching := s.cancelWhenLeaderless(ctx, call.mutation.leaderWait)
+	defer stopWatching()
+	resp, body, err := call.send(ctx, remaining)
+	verdict := call.classify(err)
+	switch {
+	case err == nil:
+	case call.request.Context().Err() != nil:
+		count("cancelled")
+		return nil, rest.MaybeDone, context.Cause(ctx)
+	case verdict == rest.NotDone:
+		count("unsent")
+		return nil, rest.NotDone, err
+	default:
+		if cause := context.Cause(ctx); cause != nil {
+			err = cause
+		}
+		count("lost")
+		return nil, rest.MaybeDone, fmt.Errorf("replica %q: %w", leader.NodeID, err)
+	}
+	problem, handled := problemInResponse(resp, body)
+	verdict = call.classify(problem)
+	switch {
+	case !handled || problem.Code == rest.CodeBusy && verdict == rest.NotDone:
+		count("unsent")
+		return nil, verdict, problem
+	case verdict == rest.NotDone:
+		count("not_leader")
+		return nil, rest.NotDone, fmt.Errorf("replica %q: %w", leader.NodeID, problem)
+	case verdict == rest.MaybeDone:
+		count("lost")
+		return nil, rest.MaybeDone, fmt.Errorf("replica %q: %w", leader.NodeID, problem)
+	}
+	count("answered")
+	s.forwardMetrics.seconds.WithLabelValues(call.route.Path).Observe(time.Since(start).Seconds())
+	if success := call.earlierSuccess(problem.Code); success != nil {
+		return success, rest.Final, nil
+	}
+	return copyResponse(resp, body), rest.Final, nil
+}
+
+// send sends the client's request to the leader once, and returns the response and its whole body. remaining is the
+// time until the mutation's deadline.
+func (call *mutationCall) send(ctx context.Context, remaining time.Duration) (*http.Response, []byte, error) {
+	if !call.bodyCopied { // net/http may read the body after RoundTrip returns, when the pooled buffer is reused.
+		call.body = bytes.Clone(call.body)
+		call.bodyCopied = true
+	}
+	target := "http://leader" + peerPath(call.route)
+	if call.request.URL.RawQuery != "" {
+		target += "?" + call.request.URL.RawQuery
+	}
+	req, err := http.NewRequestWithContext(ctx, call.route.Method, target, bytes.NewReader(call.body))
+	if err != nil {
+		return nil, nil, err
+	}
+	if typ := call.request.Header.Get("Content-Type"); typ != "" {
+		req.Header.Set("Content-Type", typ)
+	}
+	if call.mutation.EventID != "" {
+		req.Header.Set(HeaderEventID, call.mutation.EventID)
+	}
+	if vars := pathVarsOf(call.request); vars != "" {
+		req.Header.Set(headerPathVars, vars)
+	}
+	setCallerHeaders(req.Header, call.request)
+	req.Header.Set(headerRemainingMs, strconv.FormatInt(max(remaining.Milliseconds(), 1), 10))
+	resp, err := call.server.opts.Node.LeaderTransport().RoundTrip(req)
+	switch {
+	case errors.Is(err, cluster.ErrUnreachable): // An unreachable leader is treated as no leader.
+		return nil, nil, &rest.Problem{Code: rest.CodeNoLeader, Detail: err.Error()}
+	case err != nil:
+		return nil, nil, err
+	}
+	defer resp.Body.Close()
+	body, err := io.ReadAll(io.LimitReader(resp.Body, maxForwardedResponseBytes+1))
+	if err == nil && len(body) > maxForwardedResponseBytes {
+		err = fmt.Errorf("the response is larger than %d bytes", maxForwardedResponseBytes)
+	}
+	return resp, body, err
+}
+
+// problemInResponse returns the error in the leader's response. The Code is empty if the response reports none.
+// handled is false if the peer port rejected the request before any handler saw it; the Code is then rest.CodeBusy
+// or rest.CodeNotLeader.
+func problemInResponse(resp *http.Response, body []byte) (p *rest.Problem, handled bool) {
+	p = &rest.Problem{Code: rest.Code(resp.Header.Get(rest.HeaderCode)), Detail: resp.Status}
+	handled = resp.Header.Get(rest.HeaderNode) != ""
+	if p.Code == "" && handled {
+		return p, true
+	}
+	parsed := parseProblem(body)
+	p.Detail = cmp.Or(parsed.Detail, p.Detail)
+	if !handled {
+		p.Code = parsed.Code
+		if p.Code != rest.CodeBusy {
+			p.Code = rest.CodeNotLeader
+		}
+	}
+	return p, handled
+}
+
+// parseProblem extracts the code and the detail from an error response body. Missing or invalid fields stay empty.
+func parseProblem(body []byte) *rest.Problem {
+	var parsed struct {
+		Code   rest.Code
+		Detail string
+	}
+	_ = json.Unmarshal(body, &parsed)
+	return &rest.Problem{Code: parsed.Code, Detail: parsed.Detail}
+}
+
+// copyResponse converts the leader's response to the response for the client. The index and staleness headers are
+// the leader's; the node, role and leader headers are omitted, because they describe the replica that the client
+// contacted.
+func copyResponse(resp *http.Response, body []byte) *bufferedResponse {
+	header := http.Header{}
+	for _, name := range []string{"Content-Type", "Retry-After", "Allow", rest.HeaderIndex, rest.HeaderStaleness} {
+		if v := resp.Header.Values(name); len(v) > 0 {
+			header[name] = v
+		}
+	}
+	return &bufferedResponse{status: resp.StatusCode, header: header, body: body}
+}
+
+// cancelWhenLeaderless returns a context that is canceled with errLeaderless once no leader has been known for
+// longer than timeout. Without it, a request to a frozen leader would hang on an open connection. The caller must
+// call stop.
+func (s *Server) cancelWhenLeaderless(ctx context.Context, timeout time.Duration) (_ context.Context, stop func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+	done := make(chan struct{})
+	// stop ends this goroutine and waits for it.
+	go func() {
+		defer close(done)
+		leaderLastSeen := time.Now()
+		for range backoff.Between(ctx, maxLeaderPoll, maxLeaderPoll) {
+			if _, known := s.opts.Node.Leader(); known {
+				leaderLastSeen = time.Now()
+			} else if time.Since(leaderLastSeen) > timeout {
+				cancel(errLeaderless)
+			}
+		}
+	}()
+	return ctx, func() {
+		cancel(nil)
+		<-done
+	}
+}

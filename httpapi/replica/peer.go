@@ -1,0 +1,96 @@
+package replica
+
+import (
+	"context"
+	"net/http"
+	"net/url"
+	"strconv"
+	"time"
+
+	"github.com/gorilla/mux"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// peerPrefix is the path prefix of mutations on the peer port.
+const peerPrefix = "/rest"
+
+// peerPath returns the path of a route on the peer port. Path variables appear by name; their values can contain
+// any character and are sent in headerPathVars.
+func peerPath(rt Route) string { return peerPrefix + PathVariable.ReplaceAllString(rt.Path, "$1") }
+
+// Headers of a forwarded mutation.
+const (
+	// HeaderEventID carries the operation ID, which is the same for every attempt and serves as the idempotency key.
+	HeaderEventID = "Kvctrl-Event-Id"
+	// headerPathVars carries the values of the path variables, encoded as a URL query.
+	headerPathVars = "Kvctrl-Path-Vars"
+	// headerRemainingMs carries the milliseconds until the mutation's deadline on the forwarding replica.
+	headerRemainingMs = "Kvctrl-Left-Ms"
+)
+
+// PeerHandler returns the peer port's handler for mutations that other replicas forward. A mutation is never
+// forwarded a second time: a follower responds with not_leader, and the sender retries.
+func (s *Server) PeerHandler() http.Handler {
+	m := http.NewServeMux()
+	for _, rt := range s.Routes {
+		if rt.Mutate != nil {
+			info := rest.RequestInfo{Route: rt.Path, Peer: true}
+			handler := s.Wrap(info, s.forwardMetrics.receivedObserver(rt.Path), s.forwardedMutationHandler(rt))
+			m.Handle(rt.Method+" "+peerPath(rt), handler)
+		}
+	}
+	// Any other path belongs to a route that only a newer release has.
+	m.Handle("/", s.Wrap(rest.RequestInfo{Route: "other", Peer: true}, s.forwardMetrics.receivedObserver("other"),
+		func(http.ResponseWriter, *http.Request) error {
+			return &rest.Problem{Code: rest.CodeNotFound,
+				Detail: "the leader runs an older version that does not support this request"}
+		}))
+	return m
+}
+
+// forwardedMutationHandler returns the handler that executes a route's mutations on behalf of other replicas.
+func (s *Server) forwardedMutationHandler(rt Route) rest.Handler {
+	return func(w http.ResponseWriter, r *http.Request) error {
+		if err := authorizeForwarded(rt, r); err != nil {
+			return err
+		}
+		// The peer port outlives this server, so cancel the request when the server closes.
+		ctx, cancel := context.WithCancel(r.Context())
+		defer cancel()
+		defer context.AfterFunc(s.Life, cancel)()
+		return s.readMutation(w, r, rt, r.Header.Get(HeaderEventID), func(m *Mutation, _ []byte) error {
+			if !s.opts.Node.IsLeader() || !s.mutations.Enter() {
+				return cluster.ErrNotLeader
+			}
+			defer s.mutations.Leave()
+			response, err := s.executeLocally(ctx, m, time.Now().Add(remainingTime(r, m.Longest)))
+			return s.writeMutationResponse(w, response, err)
+		})
+	}
+}
+
+// pathVarsOf returns a request's path variables, encoded as a URL query. For a forwarded request, they come from
+// headerPathVars.
+func pathVarsOf(r *http.Request) string {
+	vars := mux.Vars(r)
+	if len(vars) == 0 {
+		return r.Header.Get(headerPathVars)
+	}
+	q := url.Values{}
+	for name, value := range vars {
+		q.Set(name, value)
+	}
+	return q.Encode()
+}
+
+// remainingTime returns the time until a forwarded request's deadline, capped at limit. If the header is missing or
+// invalid, the result is limit.
+func remainingTime(r *http.Request, limit time.Duration) time.Duration {
+	ms, err := strconv.ParseInt(r.Header.Get(headerRemainingMs), 10, 64)
+	if err != nil || ms <= 0 || ms > int64(limit/time.Millisecond) {
+		return limit
+	}
+	return time.Duration(ms) * time.Millisecond
+}

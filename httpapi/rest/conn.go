@@ -1,0 +1,66 @@
+package rest
+
+import (
+	"net"
+	"sync/atomic"
+)
+
+// limitListener is a net.Listener that counts open connections and immediately closes new ones above the limit. The
+// limit keeps clients from using up the file descriptors that the Raft log, snapshots and workers need.
+type limitListener struct {
+	net.Listener
+	Max     int64         // limit of Open
+	Open    atomic.Int64  // connections currently open
+	Refused atomic.Uint64 // connections closed because of the limit
+}
+
+func (l *limitListener) Accept() (net.Conn, error) {
+	for {
+		tcp, err := l.Listener.Accept()
+		if err != nil {
+			return nil, err
+		}
+		conn := &ClientConn{TCPConn: tcp.(*net.TCPConn), listener: l}
+		if l.Open.Add(1) <= l.Max {
+			return conn, nil
+		}
+		l.Refused.Add(1)
+		conn.Close()
+	}
+}
+
+// ClientConn is a client connection that counts toward Options.MaxConns until it is closed. Bytes can be pushed
+// back into it, which lets the fast path hand a partly read request to net/http.
+//
+// Concurrency: as for net.Conn, but only one goroutine may read at a time.
+type ClientConn struct {
+	*net.TCPConn
+	listener *limitListener
+	closed   atomic.Bool
+
+	unread []byte // pushed-back bytes, which Read returns first
+	Failed error  // if not nil, Read returns this error after the pushed-back bytes
+}
+
+func (c *ClientConn) Read(p []byte) (int, error) {
+	switch {
+	case len(c.unread) > 0:
+		n := copy(p, c.unread)
+		c.unread = c.unread[n:]
+		return n, nil
+	case c.Failed != nil:
+		return 0, c.Failed
+	}
+	c.unread = nil // releases the memory
+	return c.TCPConn.Read(p)
+}
+
+// GiveBack pushes bytes back, so that Read returns them next. The connection takes ownership of the slice.
+func (c *ClientConn) GiveBack(read []byte) { c.unread = append(read, c.unread...) }
+
+func (c *ClientConn) Close() error {
+	if c.closed.CompareAndSwap(false, true) {
+		c.listener.Open.Add(-1)
+	}
+	return c.TCPConn.Close()
+}

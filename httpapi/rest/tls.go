@@ -1,0 +1,80 @@
+package rest
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// reloadingTLSConfig returns a TLS configuration that reloads the certificate files when they change,
+// or nil if no certificate is configured.
+func (s *Server) reloadingTLSConfig() (*tls.Config, error) {
+	o := s.Options
+	if o.TLSCert == "" {
+		return nil, nil
+	}
+	files, err := reload.New(o.loadTLS, func(err error) {
+		s.Logger.Warn("cannot reload the TLS files of the "+s.Name+" port; keeping the previous ones",
+			"error", err)
+	}, o.TLSCert, o.TLSKey, o.TLSClientCA)
+	s.currentTLS = files.Get
+	return &tls.Config{
+		MinVersion:         tls.VersionTLS12,
+		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) { return s.currentTLS(), nil },
+	}, err
+}
+
+// loadTLS reads the certificate, the key and the optional client CA into a server TLS configuration.
+func (o Options) loadTLS() (*tls.Config, error) {
+	cert, err := tls.LoadX509KeyPair(o.TLSCert, o.TLSKey)
+	if err != nil {
+		return nil, fmt.Errorf("%s certificate %s with key %s: %w", o.Name, o.TLSCert, o.TLSKey, err)
+	}
+	config := &tls.Config{Certificates: []tls.Certificate{cert}, MinVersion: tls.VersionTLS12,
+		NextProtos: []string{"h2", "http/1.1"}}
+	if o.TLSClientCA != "" {
+		pem, err := os.ReadFile(o.TLSClientCA)
+		if err != nil {
+			return nil, fmt.Errorf("%s client CA: %w", o.Name, err)
+		}
+		config.ClientCAs = x509.NewCertPool()
+		if !config.ClientCAs.AppendCertsFromPEM(pem) {
+			return nil, fmt.Errorf("%s client CA %s: the file contains no certificate", o.Name, o.TLSClientCA)
+		}
+		config.ClientAuth = tls.RequireAndVerifyClientCert
+	}
+	return config, nil
+}
+
+// warnAboutCertificateValidity logs a warning every minute while the server certificate is expired or not yet
+// valid. It returns when ctx is canceled.
+func (s *Server) warnAboutCertificateValidity(ctx context.Context) {
+	for {
+		cert := s.currentTLS().Certificates[0].Leaf
+		now := time.Now()
+		if now.Before(cert.NotBefore) || now.After(cert.NotAfter) {
+			s.Logger.Warn("certificate of the "+s.Name+" port has expired or is not yet valid",
+				"file", s.TLSCert, "not_before", cert.NotBefore, "not_after", cert.NotAfter,
+				"clock", now.UTC().Format(time.RFC3339),
+				"hint", "replace the certificate files, or correct this machine's clock")
+		}
+		if !backoff.For(ctx, time.Minute) {
+			return
+		}
+	}
+}
+
+// CertificateEnd returns when the current certificate expires, or the zero time without
+// TLS.
+func (s *Server) CertificateEnd() time.Time {
+	if s.currentTLS == nil {
+		return time.Time{}
+	}
+	return s.currentTLS().Certificates[0].Leaf.NotAfter
+}
