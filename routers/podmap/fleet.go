@@ -50,7 +50,13 @@ func selector(v yamlfile.Value) string {
 		return v.Text()
 	}
 	var labels []string
-	v.Each(func(v yamlfile.Value) { labels = append(labels, v.Name+"="+v.Text()) })
+	v.Each(func(v yamlfile.Value) {
+		if v.Name == "matchLabels" && !v.IsText() { // a selector copied from a Kubernetes object
+			labels = append(labels, selector(v))
+		} else {
+			labels = append(labels, v.Name+"="+v.Text())
+		}
+	})
 	return strings.Join(labels, ",")
 }
 

@@ -24,6 +24,16 @@ type pod struct {
 // at returns the address of one of its ports.
 func (p *pod) at(port int) string { return net.JoinHostPort(p.ips[0].String(), strconv.Itoa(port)) }
 
+// eventEndpoint returns the endpoint of one of the engine's ZeroMQ sockets. It prefers the pod's IPv4 address, because
+// vLLM binds tcp://*:PORT only for IPv4.
+func (p *pod) eventEndpoint(port int) string {
+	ip := p.ips[0]
+	if p.ips[1].Is4() {
+		ip = p.ips[1]
+	}
+	return "tcp://" + net.JoinHostPort(ip.String(), strconv.Itoa(port))
+}
+
 // sight is what Kubernetes has for one entry of the file, in the order of names.
 type sight struct {
 	kubernetes
@@ -31,15 +41,16 @@ type sight struct {
 }
 
 // place adds the servers whose pods Kubernetes knows to those that the file names. problems is
-// what the user wanted and does not get, and lost are the servers whose address is that of no
-// pod or node.
+// what the user wanted and does not get, and lost are the servers that get no engines because their address is that of
+// no pod or node, or because another server on their node gets the engines.
 //
 // A discovered pod belongs to one server at most. Only the file can declare a multi-node engine.
 func place(file *Map, sights []sight, registered []Registered) (m *Map, problems, lost []string) {
 	if len(sights) == 0 {
 		return file, nil, nil
 	}
-	p := placing{file: file, servers: maps.Clone(file.Servers), taken: map[string]bool{}, found: map[string]bool{}}
+	p := placing{file: file, servers: maps.Clone(file.Servers), taken: map[string]bool{}, found: map[string]bool{},
+		displacedBy: map[string]string{}}
 	for _, s := range file.Servers {
 		for _, pod := range s.Pods {
 			p.taken[pod.Address], p.taken[portOf(pod.Events)], p.taken[portOf(pod.Replay)] = true, true, true
@@ -49,7 +60,16 @@ func place(file *Map, sights []sight, registered []Registered) (m *Map, problems
 		p.add(s, registered)
 	}
 	for _, r := range registered {
-		if _, named := file.Servers[r.ID]; !named && !p.found[r.ID] {
+		if _, hasPods := p.servers[r.ID]; hasPods {
+			continue
+		}
+		winner, displaced := p.displacedBy[r.ID]
+		if displaced = displaced && len(p.servers[winner].Pods) > 0; displaced {
+			p.problems = append(p.problems, fmt.Sprintf("MP server %s has no pods, because %s runs on the same node "+
+				"and gets all of the node's engines; give each kubernetes entry of the pod map a servers selector",
+				r.ID, winner))
+		}
+		if displaced || !p.found[r.ID] {
 			lost = append(lost, r.ID)
 		}
 	}
@@ -62,6 +82,8 @@ type placing struct {
 	taken    map[string]bool // addresses of pods, and ports for routers
 	found    map[string]bool // servers whose address is known
 	problems []string
+	// displacedBy maps a server to another server on its node that registered later and got the node's engines.
+	displacedBy map[string]string
 }
 
 func (p *placing) add(s sight, registered []Registered) {
@@ -76,10 +98,10 @@ func (p *placing) add(s sight, registered []Registered) {
 		p.taken[address] = true
 		told := Pod{Address: address}
 		if s.VLLM != 0 {
-			told.VLLM = "tcp://" + e.at(s.VLLM)
+			told.VLLM = e.eventEndpoint(s.VLLM)
 		}
 		if s.VLLMReplay != 0 {
-			told.VLLMReplay = "tcp://" + e.at(s.VLLMReplay)
+			told.VLLMReplay = e.eventEndpoint(s.VLLMReplay)
 		}
 		if numbered {
 			told.Topic = s.Topic
@@ -93,8 +115,8 @@ func (p *placing) add(s sight, registered []Registered) {
 }
 
 // serving says which server each engine belongs to: the one in the same pod, or else the one on
-// its node that registered last. Those before it have ended, or are for other engines, which
-// only the file can tell.
+// its node that registered last. An earlier server with the same address and port has ended. An earlier server with
+// another address is recorded in p.displacedBy, because only the file can say which engines use it.
 func (p *placing) serving(s sight, registered []Registered) map[string]string {
 	nodes := map[netip.Addr]string{} // by the addresses of nodes, and of servers' pods
 	own := map[netip.Addr][]pod{}    // engines that have the address
@@ -112,7 +134,7 @@ func (p *placing) serving(s sight, registered []Registered) map[string]string {
 	delete(nodes, netip.Addr{})
 	delete(own, netip.Addr{})
 
-	onNode, inPod := map[string]string{}, map[string]string{}
+	onNode, inPod := map[string][]Registered{}, map[string]string{}
 	for _, r := range registered {
 		ip, err := netip.ParseAddr(r.IP)
 		if err != nil {
@@ -122,12 +144,20 @@ func (p *placing) serving(s sight, registered []Registered) map[string]string {
 		if pods := own[ip]; len(pods) == 1 && (r.Alone || !pods[0].hostNetwork) {
 			inPod[pods[0].name], p.found[r.ID] = r.ID, true
 		} else if node, ok := nodes[ip]; ok && !r.Alone {
-			onNode[node], p.found[r.ID] = r.ID, true
+			onNode[node], p.found[r.ID] = append(onNode[node], r), true
 		}
 	}
 	for _, e := range s.engines {
-		if id, ok := onNode[e.node]; ok && inPod[e.name] == "" {
-			inPod[e.name] = id
+		candidates := onNode[e.node]
+		if len(candidates) == 0 || inPod[e.name] != "" {
+			continue
+		}
+		newest := candidates[len(candidates)-1]
+		inPod[e.name] = newest.ID
+		for _, r := range candidates {
+			if r.IP != newest.IP || r.Port != newest.Port {
+				p.displacedBy[r.ID] = newest.ID
+			}
 		}
 	}
 	return inPod

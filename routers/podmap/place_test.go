@@ -41,7 +41,7 @@ func TestPlace_Servers(t *testing.T) {
 			map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000", "mp-3": "192.168.0.3:8000"}, ""},
 		{"in the pod of an engine", "servers: {}", []Registered{{ID: "beside", IP: "10.0.1.2"},
 			{ID: "mp", IP: "10.0.1.9"}}, map[string]string{"beside": "10.0.1.2:8000", "mp": "10.0.1.1:8000"}, ""},
-		{"registered again under another name", "servers: {}", []Registered{{ID: "old", IP: "192.168.0.1"},
+		{"registered again under another name", "servers: {}", []Registered{{ID: "old", IP: "10.0.1.9"},
 			{ID: "new", IP: "10.0.1.9"}}, map[string]string{"new": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
 		{"engines of the controller plane", "servers: {}", []Registered{{ID: "a", IP: "10.0.1.1", Alone: true},
 			{ID: "b", IP: "192.168.0.1", Alone: true}, {ID: "c", IP: "192.168.0.3", Alone: true}},
@@ -139,5 +139,57 @@ func TestPod_Ended(t *testing.T) {
 	o.Status.Phase = "Succeeded"
 	if p := o.pod(); p.ready || p.ips[0].IsValid() {
 		t.Errorf("%+v", p)
+	}
+}
+
+func TestPlace_ReportsServerThatLosesItsEnginesToAnotherOnTheNode(t *testing.T) {
+	file, err := Parse([]byte("servers: {}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	group := func(engineIP string, serverIPs ...string) sight {
+		e := engine(1, "vllm-"+engineIP, engineIP)
+		s := sight{kubernetes: kubernetes{Port: 8000}, engines: []pod{e.pod()}}
+		for _, ip := range serverIPs {
+			server := mpServer(1, ip)
+			s.servers = append(s.servers, server.pod())
+		}
+		return s
+	}
+	const ipA, ipB, nodeIP = "10.0.1.8", "10.0.1.9", "192.168.0.1"
+	inPods := []Registered{{ID: "mp-a", IP: ipA}, {ID: "mp-b", IP: ipB}}
+	for name, test := range map[string]struct {
+		sights     []sight
+		registered []Registered
+		wantLost   string
+	}{
+		"two server pods": {[]sight{group("10.0.1.1", ipA, ipB), group("10.0.1.2", ipA, ipB)}, inPods, "mp-a"},
+		"two ports on the host network": {[]sight{group("10.0.1.1")},
+			[]Registered{{ID: "mp-a", IP: nodeIP, Port: 8080}, {ID: "mp-b", IP: nodeIP, Port: 8081}}, "mp-a"},
+		"a servers selector per entry": {[]sight{group("10.0.1.1", ipA), group("10.0.1.2", ipB)}, inPods, ""},
+	} {
+		_, problems, lost := place(file, test.sights, test.registered)
+		advised := len(problems) == 1 && strings.Contains(problems[0], "mp-a has no pods, because mp-b")
+		if got := strings.Join(lost, " "); got != test.wantLost || advised != (test.wantLost != "") {
+			t.Errorf("%s: got unplaced servers %q and problems %q, want %q", name, got, problems, test.wantLost)
+		}
+	}
+}
+
+func TestPlace_SubscribesToIPv4AddressOfDualStackEngine(t *testing.T) {
+	file, err := Parse([]byte(`kubernetes: {selector: {matchLabels: {app: vllm}}, vllm_events_port: 5557}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := file.kubernetes[0].Selector; got != "app=vllm" {
+		t.Errorf("got selector %q from matchLabels, want app=vllm", got)
+	}
+	e := engine(2, "vllm-2", "fd00::21")
+	e.Status.PodIPs = []struct{ IP string }{{"fd00::21"}, {"10.0.2.1"}}
+	s := sight{kubernetes: file.kubernetes[0], engines: []pod{e.pod()}}
+	m, _, _ := place(file, []sight{s}, []Registered{{ID: "mp", IP: "192.168.0.2"}})
+	want := []Pod{{Address: "[fd00::21]:8000", VLLM: "tcp://10.0.2.1:5557"}}
+	if diff := cmp.Diff(want, m.Servers["mp"].Pods); diff != "" {
+		t.Errorf("pods (-want +got):\n%s", diff)
 	}
 }

@@ -20,9 +20,9 @@ type Status struct {
 	// are not followed. What was known before stays.
 	Fault      string `json:"fault,omitempty"`
 	Kubernetes string `json:"kubernetes_fault,omitempty"`
-	// Problems are pods that have no socket of their own for routers, although the file wants it.
+	// Problems describes the pods that get no event port, and the servers whose engines go to another server.
 	Problems []string `json:"problems,omitempty"`
-	// Unplaced counts the servers whose address is that of no pod or node; Examples are the first.
+	// Unplaced counts the servers that discovery cannot assign engines to; Examples are the first.
 	Unplaced int      `json:"unplaced_servers"`
 	Examples []string `json:"unplaced_examples,omitempty"`
 }
@@ -59,7 +59,8 @@ func (w *Watcher) Metrics() prometheus.Collector {
 		scrape.One("kvctrl_kv_events_map_pods", "Pods in the pod map (--kv-events-map).", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Pods) }),
 		scrape.One("kvctrl_kv_events_map_unplaced_servers",
-			"Number of registered cache servers whose address matches no Kubernetes pod or node.", scrape.Gauge,
+			"Number of registered cache servers whose address matches no Kubernetes pod or node, or whose node's "+
+				"engines are all assigned to another server.", scrape.Gauge,
 			func(s Status) float64 { return float64(s.Unplaced) }),
 		{Name: "kvctrl_kv_events_map_failing", Help: "1 while the pod map is stale, by source: " +
 			"the latest version of the file is invalid, or pods cannot be listed from Kubernetes.", Kind: scrape.Gauge,

@@ -34,6 +34,7 @@ type Options struct {
 // Registered is an engine or MP server.
 type Registered struct {
 	ID, IP string
+	Port   int  // HTTP port of an MP server
 	Alone  bool // it serves no other pod of its node: an engine of the controller plane
 }
 
@@ -206,7 +207,7 @@ func (w *Watcher) combine() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
-		w.opts.Logger.Warn("cannot assign a KV event port to some pods", "problems", problems)
+		w.opts.Logger.Warn("Kubernetes discovery cannot complete the pod map", "problems", problems)
 	}
 	w.problems, w.lost = problems, lost
 	if reflect.DeepEqual(m, w.current) {
