@@ -139,7 +139,8 @@ func (c *pinCodec) object(f *codec.Fields, o *directory.PinObject) {
 	}
 
 	hasSource := o.Source != nil
-	f.Flags(&hasSource)
+	f.Flags(&hasSource, &o.ExactTags)
+	f.Require(!o.ExactTags || o.Kind == directory.PinCounted, "pin %q has exact tags but is not counted", o.ID)
 	if !hasSource {
 		return
 	}

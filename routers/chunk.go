@@ -94,3 +94,22 @@ type LazySource interface {
 	// from disk, and may be called from any goroutine.
 	TokenIDs(id ChunkID) (Text, bool)
 }
+
+// Ancestor describes a chunk that precedes a cached chunk in a prompt, whether or not a server holds it.
+type Ancestor struct {
+	// Parent and NumTokens are as in Chunk.
+	Parent    string
+	NumTokens int
+	// ChunkHash holds the raw bytes of LMCache's hash. ChunkID.Hash may also include tags.
+	ChunkHash string
+	// InSharedPool is true if all of the given servers can load the chunk from a shared pool.
+	InSharedPool bool
+}
+
+// AncestorSource is a Source that can describe the chunks that are missing from the start of a server's prefixes.
+type AncestorSource interface {
+	Source
+	// Ancestor returns false if the chunk's token IDs or parent are unknown. It may be called from any goroutine, and
+	// does not read from disk.
+	Ancestor(id ChunkID, servers []string) (Ancestor, bool)
+}

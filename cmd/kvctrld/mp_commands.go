@@ -33,12 +33,12 @@ func (r *remote) aboutChunks() *remote {
 }
 
 // chunks returns a request about the prompt, as the coordinator wants it. more has its further fields.
-func (r *remote) chunks(more map[string]any) (map[string]any, error) {
+func (r *remote) chunks(rule variantRule, more map[string]any) (map[string]any, error) {
 	tokens, err := r.readPrompt()
 	if err != nil {
 		return nil, err
 	}
-	m, err := r.oneModel()
+	m, err := r.oneModel(rule)
 	body := m.prompt(tokens)
 	maps.Copy(body, more)
 	return body, err
@@ -46,7 +46,7 @@ func (r *remote) chunks(more map[string]any) (map[string]any, error) {
 
 // orderChunks sends an order for one MP server, and fails if the prompt has no chunk.
 func (r *remote) orderChunks(path string, more map[string]any) ([]byte, error) {
-	body, err := r.chunks(more)
+	body, err := r.chunks(exactVariant, more)
 	if err != nil {
 		return nil, err
 	}
@@ -159,8 +159,8 @@ func newPrefetch() *remote {
 func (r *remote) moveServers(from, to string, keep bool) error {
 	wait, _ := r.Flags().GetBool("wait")
 	id, _ := r.Flags().GetString("event-id")
-	body, err := r.chunks(map[string]any{"source_instance_id": from, "target_instance_id": to, "keep_source": keep,
-		"event_id": cmp.Or(id, r.newEventID())})
+	body, err := r.chunks(everyVariant, map[string]any{"source_instance_id": from, "target_instance_id": to,
+		"keep_source": keep, "event_id": cmp.Or(id, r.newEventID())})
 	if err != nil {
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 	"math"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -88,7 +89,7 @@ func (r *remote) pinOnServers(flags pinFlags) error {
 		fields["pin_id"] = flags.id
 		fields["event_id"] = r.newEventID() // so that a late copy of this request cannot undo an unpin
 	}
-	body, err := r.chunks(fields)
+	body, err := r.chunks(everyVariant, fields)
 	if err != nil {
 		return err
 	}
@@ -139,12 +140,12 @@ func (r *remote) changePin(q request) (raw []byte, response pinResponse, err err
 
 // isUncached reports whether a lookup succeeds and finds no chunk of the prompt.
 func (r *remote) isUncached(tokens []int64) bool {
-	model, err := r.oneModel()
+	model, err := r.oneModel(everyVariant)
 	if err != nil {
 		return false
 	}
-	_, hits, err := r.match(model, tokens, "")
-	return err == nil && len(hits) == 0
+	result, err := r.match(model, tokens, "")
+	return err == nil && !slices.ContainsFunc(result.holders, func(m mpMatch) bool { return m.Tokens > 0 })
 }
 
 func formatExpiry(unixSeconds float64) string {
@@ -180,12 +181,29 @@ func newUnpin() *remote {
 }
 
 func (r *remote) unpinPrompt() error {
-	body, err := r.chunks(nil)
+	tokens, err := r.readPrompt()
 	if err != nil {
 		return err
 	}
-	const path = "/cache/pins?must_be_pinned=true"
-	raw, pin, err := r.changePin(request{method: http.MethodDelete, path: path, body: body})
+	model, err := r.oneModel(everyVariant)
+	if err != nil {
+		return err
+	}
+	release := func(m mpModel) ([]byte, pinResponse, error) {
+		const path = "/cache/pins?must_be_pinned=true"
+		return r.changePin(request{method: http.MethodDelete, path: path, body: m.prompt(tokens)})
+	}
+	isNotPinned := func(err error) bool { return refusal(err).code == "not_pinned" }
+	raw, pin, err := release(model)
+	if isNotPinned(err) {
+		// The pin may name a variant. Before version 0.4, kvctrld pin always added the stored deployment tags.
+		selection, _ := r.selectModels()
+		for _, variant := range selection.selected {
+			if isNotPinned(err) && !variant.equal(model) && r.selector.anyVariant(variant).equal(model) {
+				raw, pin, err = release(variant)
+			}
+		}
+	}
 	if err == nil && pin.Chunks == 0 {
 		err = errNoChunk
 	}

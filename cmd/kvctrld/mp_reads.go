@@ -2,7 +2,6 @@ package main
 
 import (
 	"cmp"
-	"fmt"
 	"io"
 	"net"
 	"slices"
@@ -15,107 +14,6 @@ import (
 )
 
 // This file has the read-only commands for MP servers.
-
-// maxLookupModels is the number of stored models that one lookup command searches.
-const maxLookupModels = 20
-
-// mpMatch is how much of a prompt somebody has.
-type mpMatch struct {
-	Instance string `json:"instance_id"` // "" for a pool that several servers mount
-	IP       string `json:"ip"`
-	Port     int    `json:"http_port"`
-	Backend  string `json:"backend"`
-	Tokens   int    `json:"tokens"`
-	Tiers    struct{ L1, L2 int }
-	model    mpModel
-}
-
-// match returns the raw answer about a prompt of one model, and who has how much.
-func (r *remote) match(m mpModel, tokens []int64, instance string) (answer []byte, hits []mpMatch, err error) {
-	body := m.prompt(tokens)
-	if instance != "" {
-		body["instance_ids"] = []string{instance}
-	}
-	answer, err = r.ask(replica.Servers, "/directory/match"+r.freshness(), body)
-	v, err := into[struct{ Instances, Shared []mpMatch }](answer, err)
-	hits = append(v.Instances, v.Shared...)
-	for i := range hits {
-		hits[i].model = m
-	}
-	return answer, hits, err
-}
-
-// lookupServers prints the MP servers that have a prefix of the prompt.
-func (r *remote) lookupServers(tokens []int64, instance string) error {
-	models, excluded, err := r.models()
-	if err != nil {
-		return err
-	}
-	switch {
-	case len(models) == 0 && len(excluded) > 0:
-		warnf(r.Command, "no chunks are stored for %s; chunks exist for other values, such as %s",
-			r.selector, excluded[0])
-	case len(models) > maxLookupModels:
-		warnf(r.Command, "searching only %d of %d combinations of model and tenant; "+
-			"narrow the lookup with --model or --salt", maxLookupModels, len(models))
-	}
-	var hits []mpMatch
-	for _, m := range models[:min(len(models), maxLookupModels)] {
-		answer, found, err := r.match(m, tokens, instance)
-		if err != nil {
-			return err
-		}
-		if hits = append(hits, found...); r.json {
-			if err := printLines(r.OutOrStdout(), string(answer)); err != nil {
-				return err
-			}
-		}
-	}
-	if r.json {
-		return nil
-	}
-	slices.SortStableFunc(hits, func(a, b mpMatch) int { return cmp.Compare(b.Tokens, a.Tokens) })
-	return table(r.Command, func(w io.Writer) {
-		if len(hits) == 0 {
-			who := "no MP server holds"
-			if instance != "" {
-				who = fmt.Sprintf("MP server %q does not hold", instance)
-			}
-			row(w, who+" a prefix of this prompt; run kvctrld diagnose with the same prompt for the cause")
-			return
-		}
-		row(w, "MP SERVER", "ADDRESS", "TOKENS", "IN L1", "IN L2", "MODEL", "RANKS", "TENANT")
-		for _, h := range hits {
-			who := []any{h.Instance, net.JoinHostPort(h.IP, strconv.Itoa(h.Port)), h.Tokens, h.Tiers.L1, h.Tiers.L2}
-			if h.Instance == "" {
-				who = []any{"(shared pool)", h.Backend, h.Tokens, 0, h.Tokens}
-			}
-			row(w, append(who, h.model.Name+h.model.Tags.list(" "), h.model.World, cmp.Or(h.model.Salt, "-"))...)
-		}
-	})
-}
-
-// diagnoseServers prints the diagnosis of a prompt on MP servers.
-func (r *remote) diagnoseServers(tokens []int64, instance string) error {
-	body := r.selector.fields()
-	body["token_ids"] = tokens
-	if instance != "" {
-		body["instance_id"] = instance
-	}
-	answer, err := r.ask(replica.Servers, "/directory/diagnose"+r.freshness(), body)
-	return show(r, answer, err, func(w io.Writer, d api.Diagnosis) {
-		printReasons(w, d.Reasons)
-		if len(d.Holders) == 0 {
-			return
-		}
-		row(w)
-		row(w, "MP SERVER", "TOKENS", "MODEL", "RANKS", "TENANT")
-		for _, h := range d.Holders {
-			row(w, cmp.Or(h.Instance, "(shared pool) "+h.Backend), h.Tokens,
-				h.Model+tags(h.Tags.Map()).list(" "), h.World, cmp.Or(h.Salt, "-"))
-		}
-	})
-}
 
 // serverList is GET /instances.
 type serverList struct{ Instances []api.Instance }

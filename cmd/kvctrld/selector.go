@@ -4,10 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"slices"
 	"strings"
 
-	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/prompt/tokenids"
 )
 
@@ -33,7 +31,10 @@ func (m mpModel) String() string {
 
 // prompt returns the request body that identifies the chunks of a prompt.
 func (m mpModel) prompt(tokens []int64) map[string]any {
-	body := map[string]any{"model_name": m.Name, "cache_salt": m.Salt, "world_size": m.World, "token_ids": tokens}
+	body := map[string]any{"model_name": m.Name, "cache_salt": m.Salt, "token_ids": tokens}
+	if m.World != 0 {
+		body["world_size"] = m.World
+	}
 	if len(m.Tags) > 0 {
 		body["tags"] = m.Tags
 	}
@@ -88,20 +89,19 @@ type selector struct {
 // takesModel adds the flags that select a model, tenant, tags and world size.
 func (r *remote) takesModel() {
 	f, m := r.Flags(), &r.model
-	f.StringVar(&m.Name, "model", "",
-		"model name; applies only to MP servers (default: the value in the prompt file, otherwise all stored models)")
-	f.StringVar(&m.Salt, "salt", "", "cache_salt that identifies the tenant; applies only to MP servers (default: "+
-		"the value in the prompt file, otherwise all tenants)")
+	const inferred = "; applies only to MP servers (default: the value in the prompt file; otherwise a lookup " +
+		"searches all values, and a change applies to the only value under which the prompt is stored)"
+	f.StringVar(&m.Name, "model", "", "model name, in LMCache or in requests according to the pod map"+inferred)
+	f.StringVar(&m.Salt, "salt", "", "cache_salt that identifies the tenant"+inferred)
 	f.Var(&m.Tags, "tag", "tag in the chunks' cache keys, such as lora=5b0c; repeatable; applies only to MP servers "+
-		"(default: the tags in the prompt file, otherwise none, which selects the base model)")
-	f.IntVar(&m.World, "ranks", 0, "number of ranks (world_size) of the engine; applies only to MP servers (default: "+
-		"the value in the prompt file, otherwise all world sizes)")
+		"(default: the tags in the prompt file, otherwise the base model with any revision and kv_dtype)")
+	f.IntVar(&m.World, "ranks", 0, "number of ranks (world_size) of the engine"+inferred)
 }
 
 // flagSelector returns the selector that the flags alone specify.
 func (r *remote) flagSelector() selector {
 	changed := r.Flags().Changed
-	return selector{mpModel: r.model,
+	return selector{mpModel: r.model, anyDeployment: true,
 		hasName: changed("model"), hasSalt: changed("salt"), hasTags: changed("tag"), hasWorld: changed("ranks")}
 }
 
@@ -153,14 +153,23 @@ func (s selector) merge(file tokenids.Attributes) (selector, error) {
 
 // matches reports whether the selector includes a stored model.
 func (s selector) matches(m mpModel) bool {
-	stored := maps.Clone(m.Tags)
-	for _, name := range deploymentTags {
-		if _, named := s.Tags[name]; s.anyDeployment && !named {
-			delete(stored, name)
-		}
+	stored := m.Tags
+	if s.anyDeployment {
+		stored = s.anyVariant(m).Tags
 	}
 	return (!s.hasName || m.Name == s.Name) && (!s.hasSalt || m.Salt == s.Salt) &&
 		(!s.hasWorld || m.World == s.World) && (!s.hasTags || maps.Equal(stored, s.Tags))
+}
+
+// anyVariant returns m without the deployment tags that the selector does not name.
+func (s selector) anyVariant(m mpModel) mpModel {
+	m.Tags = maps.Clone(m.Tags)
+	for _, name := range deploymentTags {
+		if _, named := s.Tags[name]; !named {
+			delete(m.Tags, name)
+		}
+	}
+	return m
 }
 
 // fields returns the request fields that the selector specifies.
@@ -197,64 +206,4 @@ func (s selector) String() string {
 		parts = append(parts, "tags {"+s.Tags.join()+"}")
 	}
 	return strings.Join(parts, ", ")
-}
-
-// models returns the models that the flags and the prompt file select, and the stored models that they exclude. A
-// selector with a model name and a world size is complete, and is returned even if nothing is stored for it.
-func (r *remote) models() (selected, excluded []mpModel, err error) {
-	if _, err := r.readPrompt(); err != nil {
-		return nil, nil, err
-	}
-	s := r.selector
-	if s.hasName && s.hasWorld {
-		return []mpModel{s.mpModel}, nil, nil
-	}
-	v, err := into[struct{ Models []mpModel }](r.get(replica.Servers, "/directory/models"))
-	for _, m := range v.Models {
-		if s.matches(m) {
-			selected = append(selected, m)
-		} else {
-			excluded = append(excluded, m)
-		}
-	}
-	return selected, excluded, err
-}
-
-// oneModel returns the single model that a write applies to. Unless tags are specified, a base model takes precedence
-// over its adapters.
-func (r *remote) oneModel() (mpModel, error) {
-	selected, excluded, err := r.models()
-	if err != nil {
-		return mpModel{}, err
-	}
-	base := slices.DeleteFunc(slices.Clone(selected), func(m mpModel) bool { return len(m.Tags) > 0 })
-	if len(base) > 0 {
-		selected = base
-	}
-	switch {
-	case len(selected) == 1:
-		return selected[0], nil
-	case len(selected) > 1:
-		return mpModel{}, withModelList(selected,
-			"%d combinations of model and tenant have stored chunks; select one with these flags:", len(selected))
-	case len(excluded) > 0:
-		return mpModel{}, withModelList(excluded, "no chunks are stored for %s; "+
-			"pass both --model and --ranks to use it anyway. Chunks are stored for:", r.selector)
-	}
-	return mpModel{}, misuse("no chunks are stored yet, so the model cannot be inferred: pass --model and --ranks")
-}
-
-// maxListedModels is the number of models that an error message lists.
-const maxListedModels = 5
-
-// withModelList returns a usage error that lists models below its first line.
-func withModelList(models []mpModel, format string, args ...any) error {
-	lines := []error{misuse(format, args...)}
-	for _, m := range models[:min(len(models), maxListedModels)] {
-		lines = append(lines, fmt.Errorf("  %s", m))
-	}
-	if more := len(models) - maxListedModels; more > 0 {
-		lines = append(lines, fmt.Errorf("  and %d more", more))
-	}
-	return errors.Join(lines...)
 }

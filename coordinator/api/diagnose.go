@@ -57,6 +57,7 @@ type holding struct {
 
 	asked      bool // the question is about this engine
 	registered bool
+	needsGPU   bool // the prefix starts in the GPU memory of one of the server's engines
 }
 
 func (h holding) who() string {
@@ -74,17 +75,22 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err := s.WaitForConsistency(w, r, rest.QueryOf(r)); err != nil {
 		return err
 	}
-	x := explainer{s: s, q: q, instance: vs["instance_id"].Str, models: s.models()}
+	stored := s.storedSpace(q.Space())
+	q.Model, q.Tags = stored.Model, stored.Tags
+	x := explainer{s: s, q: q, instance: vs["instance_id"].Str, models: s.models(),
+		engines: map[engineRank]EngineMatch{}}
 	if err := s.prompts.Hash(q.Tokens, &x.Search); err != nil {
 		return err
 	}
 	x.asked = func(e engine) bool {
-		return e.Tags == q.Tags && (!vs["model_name"].Present || e.Model == q.Model) &&
+		return q.Tags.Selects(e.Tags) && (!vs["model_name"].Present || e.Model == q.Model) &&
 			(!vs["cache_salt"].Present || e.Salt == q.Salt) && (!vs["world_size"].Present || e.World == q.World)
 	}
 	x.explain()
-	return s.WriteJSON(w, http.StatusOK,
-		Diagnosis{x.Size, len(q.Tokens), s.prompts.Algorithm(), append([]holding{}, x.holders...), x.Reasons})
+	return s.WriteJSON(w, http.StatusOK, Diagnosis{
+		ChunkSize: x.Size, Tokens: len(q.Tokens), Algorithm: s.prompts.Algorithm(),
+		Holders: append([]holding{}, x.holders...), Reasons: x.Reasons, Engines: x.engineMatches(),
+	})
 }
 
 // Diagnosis is the answer.
@@ -94,6 +100,8 @@ type Diagnosis struct {
 	Algorithm string          `json:"hash_algorithm"`
 	Holders   []holding       `json:"holders"`
 	Reasons   replica.Reasons `json:"reasons"`
+	// Engines lists the usable prefixes of the engines whose KV events the replica reads, longest first.
+	Engines []EngineMatch `json:"engines,omitempty"`
 }
 
 // explainer collects the reasons for what a lookup finds.
@@ -109,14 +117,16 @@ type explainer struct {
 	holders  []holding // those of them that answer the question
 	// shortfalls lists the servers that hold more of the prompt than their multi-node engine can load.
 	shortfalls []directory.Shortfall
+	engines    map[engineRank]EngineMatch // the longest usable prefix of each engine in question
+	hasEngines bool                       // the replica reads the KV events of an engine that may run the model
 }
 
 // explain looks for one certain reason, and else lists all that are possible.
 func (x *explainer) explain() {
-	if x.short() || x.nobody() {
+	x.find()
+	if x.unknownInstance() || x.heldByEngine() || x.short() || x.noServers() {
 		return
 	}
-	x.find()
 	held := x.held()
 	if x.incompleteEngine(held) || held {
 		return
@@ -141,34 +151,53 @@ func (x *explainer) short() bool {
 	return x.Width == 0
 }
 
-func (x *explainer) nobody() bool {
+func (x *explainer) unknownInstance() bool {
 	_, registered := x.s.opts.Directory.Server(x.instance)
+	if x.instance == "" || registered || len(x.engines) > 0 || x.Width == 0 {
+		return false
+	}
+	x.Add("unknown_instance",
+		"Check the ID with kvctrld instances. A server's ID is its --instance-id, which is random by default.",
+		"no MP server %q is registered", x.instance)
+	return true
+}
+
+func (x *explainer) noServers() bool {
 	switch {
-	case x.instance != "" && !registered:
-		x.Add("unknown_instance",
-			"Check the ID with kvctrld instances. A server's ID is its --instance-id, which is random by default.",
-			"no MP server %q is registered", x.instance)
-	case len(x.models) == 0 && len(x.s.opts.Directory.State().Servers) == 0:
+	case len(x.models) > 0 || len(x.s.opts.Directory.State().Servers) > 0:
+		return false
+	case x.hasEngines:
+		x.notInEngines()
+	default:
 		x.Add("no_servers", "Start the MP servers with --coordinator-url URL --coordinator-event-reporting, where "+
 			"URL points to this port.", "no MP server is registered, and nothing is stored")
 	}
-	return len(x.Reasons) > 0
+	return true
 }
 
-// find finds who has the beginning of the prompt.
+// find matches the prompt for every stored model, and for the engines' own caches.
 func (x *explainer) find() {
+	x.match(x.q.Space(), x.q.World, true)
 	for _, m := range x.models {
-		prefixes := x.s.opts.Directory.Chunks().Usable(x.Prompt(m.space(), m.World), nil)
-		if x.asked(m.engine) {
-			var shortfalls []directory.Shortfall
-			prefixes, shortfalls = x.s.opts.Directory.LimitToEngines(prefixes)
-			x.shortfalls = append(x.shortfalls, shortfalls...)
+		asked := x.asked(m.engine)
+		x.match(m.space(), m.World, asked)
+		if asked {
+			x.shortfalls = append(x.shortfalls, x.Shortfalls...)
 		}
-		for _, p := range prefixes {
-			_, registered := x.s.opts.Directory.Server(p.Instance)
-			x.found = append(x.found, holding{p.Instance, p.Backend, m.engine, p.Chunks * x.Size, x.asked(m.engine),
-				registered || p.Instance == ""})
+		first := len(x.found)
+		for i := range x.Servers {
+			if server := &x.Servers[i]; server.Served > 0 {
+				x.found = append(x.found, holding{Instance: server.ID, engine: m.engine, Tokens: server.Served * x.Size,
+					asked: asked, registered: server.Registered, needsGPU: server.Served > server.Usable})
+			}
 		}
+		for _, pool := range x.Pools {
+			x.found = append(x.found, holding{Backend: pool.Backend, engine: m.engine, Tokens: pool.Chunks * x.Size,
+				asked: asked, registered: true})
+		}
+		slices.SortFunc(x.found[first:], func(a, b holding) int {
+			return cmp.Or(b.Tokens-a.Tokens, cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
+		})
 	}
 }
 
@@ -197,6 +226,11 @@ func (x *explainer) held() bool {
 			"rest was evicted: increase the servers' capacity (--l1-size-gb, --l2-adapter), or raise "+
 			"the tenant's quota.",
 			"%s has the first %d of %d tokens (%s)", h.who(), h.Tokens, len(x.q.Tokens), h.of())
+	}
+	if h.needsGPU {
+		x.Add("continues_gpu", "Route the prompt to an engine that has its start in GPU memory. Any other engine "+
+			"computes the missing chunks and stores them again.",
+			"%s lacks the first chunks: its prefix continues the GPU cache of an engine", h.who())
 	}
 	for _, id := range []string{x.instance, h.Instance} {
 		if mark := x.s.opts.Directory.Mark(id); mark.Drain {
@@ -259,9 +293,9 @@ func (x *explainer) otherModel() bool {
 	code, advice := "other_model", fmt.Sprintf(
 		"Look the prompt up with model_name %q, cache_salt %q and world_size %d: all three must match the engine.",
 		h.Model, h.Salt, h.World)
-	if h.Tags != x.q.Tags {
-		code, advice = "other_tags", fmt.Sprintf("Look the prompt up with \"tags\": %s. LoRA adapters and pinned "+
-			"model revisions have their own chunks, and a lookup without tags matches only the base model.",
+	if !x.q.Tags.Selects(h.Tags) {
+		code, advice = "other_tags", fmt.Sprintf("Look the prompt up with \"tags\": %s. Each set of tags has its "+
+			"own chunks. Only revision and kv_dtype match any value if a lookup leaves them out.",
 			wire.AppendTags(nil, h.Tags))
 	}
 	x.Add(code, advice, "%s has the first %d tokens, but for %s", h.who(), h.Tokens, h.of())
@@ -328,10 +362,8 @@ func (x *explainer) parts() bool {
 			case p.has == 0:
 				continue
 			case i > 0:
-				x.Add("hole", "The first chunk was evicted before the rest, or its store event was lost. "+
-					"Lookups will find the prompt after an engine stores it again.",
-					"MP server %q has chunk %d of the prompt, but nothing can be loaded without the first chunk",
-					p.who, i+1)
+				x.Add("hole", x.holeAdvice(),
+					"MP server %q has chunk %d of the prompt, but not the chunks before it", p.who, i+1)
 			case p.layers:
 				x.Add("layers_missing", "No action needed: sliding-window and recurrent (Mamba) layers are stored "+
 					"only at some positions of a prompt, usually its end. Prompts that share a longer "+
@@ -461,45 +493,4 @@ func (x *explainer) notStored() {
 	x.Add("not_stored", "If an engine has served this prompt, compare its token IDs with these, including the chat "+
 		"template and special tokens. Events can take a second or two to arrive.",
 		"no MP server has reported the first chunk of the prompt: it was never stored, or has been evicted")
-}
-
-// model is how much is stored of an engine. Keys and bytes count every copy of every rank's part.
-type model struct {
-	engine
-	Keys  int64 `json:"keys"`
-	Bytes int64 `json:"bytes"`
-
-	widths []int // of the hashes of its chunks
-}
-
-// maxModels is how many models are listed and searched, those with most keys.
-const maxModels = 1000
-
-// models returns whose chunks are stored, those with most keys first.
-func (s *Server) models() []model {
-	places := map[engine]int{}
-	all := []model{}
-	for _, f := range s.opts.Directory.Chunks().Families() {
-		e := engine{f.Model, f.Salt, f.Tags, max(int(f.Ranks>>24&0xff), 1)}
-		i, there := places[e]
-		if !there {
-			i, places[e] = len(all), len(all)
-			all = append(all, model{engine: e})
-		}
-		m := &all[i]
-		m.Keys += f.Keys
-		m.Bytes += f.Bytes
-		if !slices.Contains(m.widths, f.Width) {
-			m.widths = append(m.widths, f.Width)
-		}
-	}
-	slices.SortFunc(all, func(a, b model) int {
-		return cmp.Or(cmp.Compare(b.Keys, a.Keys), cmp.Compare(a.Model, b.Model), cmp.Compare(a.Salt, b.Salt),
-			cmp.Compare(a.World, b.World), cmp.Compare(a.Tags, b.Tags))
-	})
-	return all[:min(len(all), maxModels)]
-}
-
-func (s *Server) listModels(w http.ResponseWriter, r *http.Request) error {
-	return s.WriteJSON(w, http.StatusOK, map[string][]model{"models": s.models()})
 }

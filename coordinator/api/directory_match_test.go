@@ -57,7 +57,12 @@ func TestMatch_Engines(t *testing.T) {
 	}
 	const answer = `{"chunk_size":4,"num_tokens":12,"instances":[` +
 		`{"instance_id":"a","ip":"10.0.0.1","http_port":8080,"tokens":8,"tiers":{"gpu":6,"l1":8,"l2":0}},` +
-		`{"instance_id":"b","ip":"10.0.0.1","http_port":8080,"tokens":0,"tiers":{"gpu":4,"l1":0,"l2":0}}],"shared":[]}`
+		`{"instance_id":"b","ip":"10.0.0.1","http_port":8080,"tokens":0,"tiers":{"gpu":4,"l1":0,"l2":0}}],` +
+		`"shared":[],"engines":[{"address":"4","rank":0,"model_name":"","instance_id":"gone","tokens":9,"gpu":9,"cpu":9},` +
+		`{"address":"5","rank":0,"model_name":"","instance_id":"","tokens":9,"gpu":9,"cpu":9},` +
+		`{"address":"2","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":6,"cpu":8},` +
+		`{"address":"1","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":2,"cpu":8},` +
+		`{"address":"3","rank":0,"model_name":"","instance_id":"b","tokens":4,"gpu":4,"cpu":4}]}`
 	if w.Body.String() != answer {
 		t.Errorf("%s\nwant %s", w.Body, answer)
 	}

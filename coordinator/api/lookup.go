@@ -19,6 +19,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
+	"github.com/kvctrl/kvctrl/routers"
 )
 
 // directoryRoutes are the endpoints for where chunks are. Each replica answers from its own
@@ -42,6 +43,8 @@ type lookupMemory struct {
 	chunk    []*chunks.Chunk
 	results  wire.Results
 	tokens   []byte
+	engines  []routers.EnginePrefix
+	servers  []serverMatch
 	finder   blend.Finder
 	matches  []blend.Match
 	answer   []byte

@@ -108,6 +108,8 @@ func (s *Server) move(t replica.RequestOptions, vs rest.Values) (*replica.Mutati
 			return 0, nil, err
 		}
 		order.Chunks = hashed.search.Prompt(q.Space(), q.World)
+		// order.Prompt keeps the request's tags, so that a retry has the same fingerprint after the source is empty.
+		order.Chunks.Tags = s.prompts.ChooseVariant(order.Chunks, from, to)
 		order.Keys = keys
 		order.ChunkSize = int64(hashed.search.Size)
 		return http.StatusOK, answer, s.opts.Commander.Move(ctx, order)

@@ -21,6 +21,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/routers/podmap"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
@@ -74,6 +75,8 @@ type Options struct {
 	Pace   *access.Pace
 	// Engines knows what is in the GPU memory of engines, by MP server; nil if nobody does.
 	Engines routers.Finder
+	// PodMap returns the current pod map, or nil. It translates model names and assigns engines to servers. Optional.
+	PodMap func() *podmap.Map
 	// Planes are all REST servers of this process; nil if this is the only one.
 	Planes *replica.Planes
 	// Query answers routers; without it, there is no /query.
@@ -118,6 +121,9 @@ func (o Options) withDefaults() Options {
 	}
 	if o.Silence == nil {
 		o.Silence = func(context.Context) (map[uint64]time.Duration, error) { return nil, cluster.ErrNoLeader }
+	}
+	if o.PodMap == nil {
+		o.PodMap = func() *podmap.Map { return nil }
 	}
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()

@@ -14,6 +14,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prompts"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/fsm"
@@ -367,8 +368,12 @@ func (s *Server) keysOf(m *lookupMemory) (keys []chunks.Key, n int, err error) {
 	return keys, len(m.question.Tokens) / m.search.Size, nil
 }
 
-// prefetchPinned asks an MP server to prefetch a prompt that has just been pinned.
+// prefetchPinned asks an MP server to prefetch one variant of a prompt that has just been pinned.
 func (s *Server) prefetchPinned(r *http.Request, to string, q wire.Lookup) error {
+	var search prompts.Search
+	if s.prompts.Hash(q.Tokens, &search) == nil { // the pin has just used the same hasher
+		q.Tags = s.prompts.ChooseVariant(search.Prompt(q.Space(), max(q.World, 1)), "", to)
+	}
 	body, err := rest.PlainJSON(struct {
 		Server string `json:"instance_id"`
 		servers.Prompt

@@ -90,6 +90,9 @@ func (t *Table) store(f *familyInfo, keys, bytes int64) {
 	f.stored.bytes += bytes
 	f.layout.stored.keys += keys
 	f.layout.stored.bytes += bytes
+	if f.variant != nil {
+		f.variant.keys += keys
+	}
 }
 
 // account notes that a record has other ranks than before.

@@ -24,7 +24,8 @@ type Table struct {
 	sizes    numbers[int64, struct{}]
 	marks    []mark // of the holders
 	models   map[string]map[Family]*layout
-	tagged   int // what families with tags take
+	variants map[Space]map[Tags]*variant // by the space without deployment tags, and then by all tags
+	tagged   int                         // what families with tags take
 	// liveNameBytes is the length of the names of all families and holders that have placements.
 	liveNameBytes int
 	hidden        map[string]bool // instances
@@ -52,6 +53,8 @@ type familyInfo struct {
 	seed   uint64
 	ranks  uint16
 	layout *layout
+	// variant is nil if the family has no deployment tags.
+	variant *variant
 	// nameBytes is the length of the family's model, salt and tags.
 	nameBytes int
 	stored    total // by all holders, hidden or not
@@ -67,6 +70,7 @@ func New(o Options) *Table {
 		families: newNumbers[Family, familyInfo](), sizes: newNumbers[int64, struct{}](),
 		holders: newNumbers[Holder, held](), places: newNumbers[place, []uint32](), marks: make([]mark, 1),
 		models: map[string]map[Family]*layout{}, hidden: map[string]bool{},
+		variants: map[Space]map[Tags]*variant{},
 	}
 }
 
@@ -82,7 +86,7 @@ func (t *Table) family(f Family) uint32 {
 	n, created := t.families.number(f)
 	if created {
 		t.families.all[n].of = familyInfo{seed: f.seed(), ranks: f.ranks(), layout: t.join(&f),
-			nameBytes: f.nameBytes()}
+			variant: t.joinVariant(&f), nameBytes: f.nameBytes()}
 		t.noteTags(&f, 1)
 	}
 	return n
@@ -113,6 +117,7 @@ func (t *Table) freeIdle() {
 	t.families.freeIdle(func(n uint32) {
 		f := &t.families.all[n]
 		t.quit(&f.key, f.of.layout)
+		t.leaveVariant(&f.key, f.of.variant)
 		t.noteTags(&f.key, -1)
 	})
 	t.sizes.freeIdle(nil)

@@ -36,23 +36,17 @@ type Prefix struct {
 // Usable returns who has the beginning of a prompt: those who have most first, then by instance and backend.
 // A server's L1 and L2 may complement each other.
 func (t *Table) Usable(p Prompt, into []Prefix) []Prefix {
+	var c Coverage
 	into = into[:0]
-	t.mu.RLock()
-	for _, parts := range t.engines(p.Space) {
-		if parts[0].Width == p.Width && (p.World == 0 || parts[0].Ranks>>24 == int64(p.World)) {
-			into = t.prefixes(parts, p.Hashes, into)
-		}
-	}
-	t.mu.RUnlock()
+	t.Cover(p, 0, &c, func() { into = c.appendPrefixes(into) })
 	return longestFirst(into)
 }
 
 // Match is Usable for an engine that stores these parts of each chunk.
 func (t *Table) Match(world []Part, hashes []byte, into []Prefix) []Prefix {
-	t.mu.RLock()
-	into = t.prefixes(world, hashes, into[:0])
-	t.mu.RUnlock()
-	return longestFirst(into)
+	var c Coverage
+	t.cover(world, hashes, 0, &c)
+	return longestFirst(c.appendPrefixes(into[:0]))
 }
 
 // longestFirst keeps the best of each server and pool: another kind of engine can use other chunks.
@@ -75,36 +69,6 @@ func longestFirst(all []Prefix) []Prefix {
 	return all
 }
 
-// prefixes appends how far each owner has a sequence.
-func (t *Table) prefixes(parts []Part, hashes []byte, into []Prefix) []Prefix {
-	l := newLook(parts)
-	defer l.end()
-	n := 0
-	l.chunks(t, hashes, func() bool {
-		n++
-		more := false
-		for i := range l.all {
-			h := &l.all[i]
-			for tier := range h.whole {
-				if h.open[tier] &= h.whole[tier]; h.open[tier] != 0 {
-					if more = true; h.whole[tier] == l.groups {
-						h.chunks[tier] = n
-					}
-				}
-			}
-		}
-		l.closed = true // who has not begun has nothing of use
-		return more
-	})
-	for i := range l.all {
-		if h := &l.all[i]; h.chunks[0] > 0 {
-			owner := &t.places.all[h.owner].key
-			into = append(into, Prefix{owner.instance, owner.backend, h.chunks[0], h.chunks[L1], h.chunks[L2]})
-		}
-	}
-	return into
-}
-
 // Whole is which groups of a chunk a server or shared pool has, with all their ranks: a bit for each, in the
 // order of an engine's parts. The three are for any tier, L1 and L2.
 type Whole struct {
@@ -120,7 +84,7 @@ func (t *Table) Wholes(parts []Part, hashes []byte, lists [][]Whole) (groups uin
 	defer l.end()
 	for step := readAtOnce * parts[0].Width; len(hashes) > 0; hashes = hashes[min(step, len(hashes)):] {
 		t.mu.RLock()
-		l.chunks(t, hashes[:min(step, len(hashes))], func() bool {
+		l.chunks(t, hashes[:min(step, len(hashes))], func(bool) bool {
 			for i := range l.all {
 				if h := &l.all[i]; h.whole[0] != 0 {
 					o := &t.places.all[h.owner].key
@@ -154,23 +118,20 @@ type look struct {
 	rows   []*rows.Row
 	places []int32   // by owner: its place in all, plus 1
 	all    []holding // of the current chunk
-	closed bool      // no more owners count
 }
 
 // holding is what an owner has: in any tier, in L1, and in L2.
 type holding struct {
-	owner  uint32
-	ranks  [3]uint16 // of the current part
-	whole  [3]uint32 // groups of the current chunk
-	open   [3]uint32 // groups that it has from the first chunk on
-	chunks [3]int    // that can be used
+	owner uint32
+	ranks [3]uint16 // of the current part
+	whole [3]uint32 // groups of the current chunk
 }
 
 var looks = sync.Pool{New: func() any { return new(look) }}
 
 func newLook(parts []Part) *look {
 	l := looks.Get().(*look)
-	l.parts, l.groups, l.closed = parts, 0, false
+	l.parts, l.groups = parts, 0
 	for i := range parts {
 		if i == 0 || parts[i].Group != parts[i-1].Group {
 			l.groups = l.groups<<1 | 1
@@ -196,8 +157,9 @@ func (l *look) end() {
 // readAtOnce is how many chunks are read before they are judged.
 const readAtOnce = 32
 
-// chunks calls each after all has what there is of a chunk, until it returns false.
-func (l *look) chunks(t *Table, hashes []byte, each func() bool) {
+// chunks fills l.all for one chunk after another and calls visit, until visit returns false. changed is false if l.all
+// is the same as for the previous chunk.
+func (l *look) chunks(t *Table, hashes []byte, visit func(changed bool) bool) {
 	if len(l.parts) == 0 || l.parts[0].Width < 1 || l.parts[0].Width > MaxHash {
 		return
 	}
@@ -209,10 +171,11 @@ func (l *look) chunks(t *Table, hashes []byte, each func() bool) {
 			l.rows = t.rowsOf(l.parts[i].Family, hashes[:n*width], l.rows)
 		}
 		for i := range n {
-			if i == 0 || !l.likeLast(i, n) {
+			changed := i == 0 || !l.likeLast(i, n)
+			if changed {
 				l.chunk(t, i, n)
 			}
-			if !each() {
+			if !visit(changed) {
 				return
 			}
 		}
@@ -255,12 +218,9 @@ func (l *look) part(t *Table, r *rows.Row, all uint16, group, before uint32) {
 			}
 			at := l.places[m.owner]
 			if at == 0 {
-				if l.closed {
-					continue
-				}
 				some := l.groups &^ before
 				whole := [3]uint32{some, some, some}
-				l.all = append(l.all, holding{owner: m.owner, whole: whole, open: whole})
+				l.all = append(l.all, holding{owner: m.owner, whole: whole})
 				at = int32(len(l.all))
 				l.places[m.owner] = at
 			}

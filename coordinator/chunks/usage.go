@@ -103,11 +103,27 @@ const MaxWeight = 1 << 42
 
 // Weight returns how many bytes a rank's part of a chunk takes in L2, in all groups. Before it is there, that is what
 // one copy in L1 takes, or else the average of what anybody stores of that model.
-func (t *Table) Weight(k Key) (bytes int64) {
-	f, rank := k.Family()
+func (t *Table) Weight(k Key) (bytes int64) { return t.WeightOfVariants(k, []Tags{k.Tags}) }
+
+// WeightOfVariants is like Weight, but adds up the key's sizes under each of the given tags instead of its own.
+func (t *Table) WeightOfVariants(k Key, variants []Tags) (bytes int64) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	average := int64(0)
+	var average int64
+	for _, k.Tags = range variants {
+		stored, modelAverage := t.storedWeight(k)
+		bytes = heavier(bytes, stored)
+		average = max(average, modelAverage)
+	}
+	if bytes == 0 {
+		return average
+	}
+	return bytes
+}
+
+// storedWeight returns the size of a key in all groups, or 0 if the key is not stored, and the model's average.
+func (t *Table) storedWeight(k Key) (bytes, average int64) {
+	f, rank := k.Family()
 	for s, l := range t.models[f.Model] {
 		f.Group = s.Group
 		// What nobody stores any more may have a number here and none at another replica, and both must say the same.
@@ -119,10 +135,7 @@ func (t *Table) Weight(k Key) (bytes int64) {
 		}
 		bytes = heavier(bytes, t.weight(f, rank, k.Hash))
 	}
-	if bytes == 0 {
-		return average
-	}
-	return bytes
+	return bytes, average
 }
 
 func (t *Table) weight(f Family, rank int, hash []byte) (bytes int64) {

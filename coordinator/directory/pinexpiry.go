@@ -50,7 +50,7 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 
 // covers reports whether the keys of a family are in the scope.
 func (s *PinScope) covers(f *chunks.Family) bool {
-	if f.Space() != s.Space {
+	if f.Model != s.Model || f.Salt != s.Salt || !s.Tags.Selects(f.Tags) {
 		return false
 	}
 	for world := range worldsOf(f.Ranks) {

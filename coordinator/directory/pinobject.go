@@ -118,6 +118,9 @@ type PinObject struct {
 	// Counts holds the pin count of each chunk of a PinCounted object, and is nil for other kinds. The counts differ
 	// after a release through another prompt with the same prefix.
 	Counts []int64
+	// ExactTags is set for a PinCounted object if a key with exactly the scope's tags was stored at every request for
+	// the object. See Directory.Pinned.
+	ExactTags bool
 	// Source is set while the fleet has no chunk size, and nil afterwards.
 	Source *PinSource
 
@@ -169,4 +172,6 @@ type PinnedChunk struct {
 
 	pins   int64 // sum of the counts of the objects without a TTL that name the chunk
 	leases int64 // number of objects with a TTL that name the chunk
+	// exactPins is the part of pins that comes from objects with ExactTags.
+	exactPins int64
 }

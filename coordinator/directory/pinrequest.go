@@ -161,6 +161,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 		o = extended(o, r)
 	}
 	o.Updated = revision
+	o.ExactTags = o.Kind == PinCounted && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
 	if !t.fits(&o, old, d.pins.len()) {
 		return PinResult{Status: PinFull}
 	}
@@ -199,6 +200,19 @@ func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64)
 	return o
 }
 
+// storesAnyChunk reports whether any chunk of an object is stored with exactly the tags of the object's scope.
+func (d *Directory) storesAnyChunk(o *PinObject) bool {
+	key := chunks.Key{Model: o.Scope.Model, Salt: o.Scope.Salt, Tags: o.Scope.Tags}
+	key.Rank = chunks.KVRank(o.Scope.World, 0)
+	for i := range o.numChunks() {
+		key.Hash = o.hash(i)
+		if d.isStored(key) {
+			return true
+		}
+	}
+	return false
+}
+
 // withHashes returns an object with other hashes for the same prompt. A counted pin keeps its highest count.
 func withHashes(o PinObject, hashes []byte, width int) PinObject {
 	o.Hashes, o.Width = hashes, width
@@ -224,16 +238,18 @@ func extended(o PinObject, r *PinRequest) PinObject {
 	return o
 }
 
-// weighLease returns the current size of each chunk of a lease, and the tenant's leased bytes with these sizes. A key
-// that has a legacy lease is already counted, so it adds nothing.
+// weighLease returns the current size of each chunk of a lease, and the tenant's leased bytes with these sizes. A
+// chunk's size includes all variants that the lease covers. A key that has a legacy lease is already counted, so it
+// adds nothing.
 func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
 	t, table := &d.pinTable, d.Chunks()
 	leased = d.leasedBytes(o.Scope.Salt)
 	weights = make([]int64, o.numChunks())
+	variants := table.Variants(o.Scope.Space, nil)
 	for i := range weights {
 		for key := range o.Scope.Keys(o.hash(i)) {
 			if d.legacyPin(key).Until == 0 {
-				weights[i] += table.Weight(key)
+				weights[i] += table.WeightOfVariants(key, variants)
 			}
 		}
 		leased += weights[i]
@@ -263,17 +279,18 @@ func (d *Directory) leaseLimit(salt string, share float64) int64 {
 	return math.MaxInt64
 }
 
-// objectPins returns the pin count that objects give a key, and whether any object leases the key. The caller holds mu.
-func (t *pinTable) objectPins(k *chunks.Key) (count int64, leased bool) {
+// objectPins adds up the counters of the objects that name a key with exactly its tags. The caller holds mu.
+func (t *pinTable) objectPins(k *chunks.Key) (sum PinnedChunk) {
 	if t.numKeys == 0 {
-		return 0, false
+		return sum
 	}
 	for world := range worldsOf(k.Rank) {
-		scope := t.sharedScope(PinScope{k.Space(), world})
+		scope := t.sharedScope(PinScope{Space: k.Space(), World: world})
 		if chunk, ok := t.chunks.get(chunkRef{scope, string(k.Hash)}); ok {
-			count += chunk.pins
-			leased = leased || chunk.leases > 0
+			sum.pins += chunk.pins
+			sum.exactPins += chunk.exactPins
+			sum.leases += chunk.leases
 		}
 	}
-	return count, leased
+	return sum
 }

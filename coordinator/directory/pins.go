@@ -125,15 +125,38 @@ func pinOf(k chunks.Key) chunks.Name {
 // Pinned returns a key's pin count, or 0 if the key is not protected. All leases together count once. A pin covers the
 // key in every object group.
 //
+// A pin that leaves out a deployment tag covers every value of that tag (see chunks.Tags.Selects). The exception keeps
+// LMCache's behavior for its own counted pins: such a pin applies only to the key with exactly its tags, if that key
+// existed when the pin was made and still exists.
+//
 // Cost: a few map lookups.
-func (d *Directory) Pinned(k chunks.Key) int64 {
+func (d *Directory) Pinned(k chunks.Key) (count int64) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	legacy := d.legacyPin(k)
-	count, leased := d.pinTable.objectPins(&k)
-	count += legacy.Count
-	if leased || legacy.Until != 0 {
+	if d.pins.len() == 0 && d.pinTable.numKeys == 0 {
+		return 0
+	}
+	var buffer [4]chunks.Tags
+	selectors := k.Tags.AppendSelectors(buffer[:0])
+	leased := false
+	for i, tags := range selectors {
+		k.Tags = tags
+		legacy, objects := d.legacyPin(k), d.pinTable.objectPins(&k)
+		leased = leased || legacy.Until != 0 || objects.leases > 0
+		count += legacy.Count + objects.pins
+		if exact := legacy.Count + objects.exactPins; i > 0 && exact > 0 && d.isStored(k) {
+			count -= exact
+		}
+	}
+	if leased {
 		count++
 	}
 	return count
+}
+
+// isStored reports whether any server holds a key, in any object group.
+func (d *Directory) isStored(k chunks.Key) bool {
+	table := d.Chunks()
+	k.Group = 0
+	return table.Find(k, new(chunks.Entry)) || len(table.Groups(k)) > 0
 }

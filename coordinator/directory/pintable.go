@@ -140,6 +140,9 @@ func (t *pinTable) reference(o *PinObject, sign int64) {
 		} else {
 			chunk.pins += sign * o.count(i)
 		}
+		if o.ExactTags {
+			chunk.exactPins += sign * o.count(i)
+		}
 		if chunk.leases == 0 {
 			t.setLeasedBytes(chunk, 0)
 		}

@@ -37,8 +37,8 @@ type Feed struct {
 }
 
 var (
-	_ routers.Finder     = (*Feed)(nil)
-	_ routers.LazySource = (*Feed)(nil)
+	_ routers.PrefixExtender = (*Feed)(nil)
+	_ routers.LazySource     = (*Feed)(nil)
 )
 
 // New returns a Feed. If o.HashAlgorithm is set, New also configures the directory's prefix store with it.

@@ -13,49 +13,41 @@ var searchPool = sync.Pool{New: func() any { return new(prompts.Search) }}
 // Knows implements routers.Finder.
 func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(model) }
 
-// Find implements routers.Finder. It reports only registered servers. The query does not identify an engine,
-// so a prefix of any world size matches. A LoRA adapter's chunks are selected by q.Tags, not by q.LoRA.
+// Find implements routers.Finder. It reports only registered servers. The query does not identify an engine, so a
+// prefix of any world size and any variant matches. A LoRA adapter's chunks are selected by q.Tags, not by q.LoRA.
 func (f *Feed) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
+	return f.FindAndExtend(q, nil, into)
+}
+
+// FindAndExtend implements routers.PrefixExtender.
+func (f *Feed) FindAndExtend(q *routers.Question, engines []routers.EnginePrefix,
+	into []routers.Reach) []routers.Reach {
+	tokens := q.Tokens
 	if !f.Knows(q.Model) {
-		return into
+		if len(engines) == 0 {
+			return into
+		}
+		tokens = nil // no hashes are needed, but Match must still overrule the engines' connector events
 	}
 	search := searchPool.Get().(*prompts.Search)
+	if f.prompts.Hash(tokens, search) != nil {
+		return into
+	}
 	space := chunks.Space{Model: q.Model, Salt: q.Salt, Tags: chunks.NewTags(q.Tags)}
-	if f.prompts.Find(space, 0, q.Tokens, search) == nil {
-		into = f.appendMatches(into, search.Found, search.Size)
+	f.prompts.Match(prompts.Selector{Space: space}, engines, search)
+	for i := range search.Servers {
+		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
+			into = append(into, routers.Reach{
+				Holder: routers.Holder{Server: server.ID},
+				CPU:    server.L1 * search.Size,
+				Disk:   server.Usable * search.Size,
+				Shared: server.Shared * search.Size,
+				Quiet:  f.directory.Quiet(server.ID),
+			})
+		}
 	}
 	if search.Small() {
 		searchPool.Put(search)
 	}
 	return into
-}
-
-// appendMatches appends one match per server. A prefix in a shared pool counts for each server that mounts the pool.
-func (f *Feed) appendMatches(matches []routers.Reach, prefixes []chunks.Prefix, chunkSize int) []routers.Reach {
-	if len(prefixes) == 0 {
-		return matches
-	}
-	indexOf := map[string]int{} // server ID -> index in matches
-	add := func(server string, cpu, disk, shared int) {
-		i, found := indexOf[server]
-		if !found {
-			i = len(matches)
-			indexOf[server] = i
-			matches = append(matches,
-				routers.Reach{Holder: routers.Holder{Server: server}, Quiet: f.directory.Quiet(server)})
-		}
-		m := &matches[i]
-		m.CPU, m.Disk, m.Shared = max(m.CPU, cpu), max(m.Disk, disk), max(m.Shared, shared)
-	}
-	for _, p := range prefixes {
-		numTokens := p.Chunks * chunkSize
-		if p.Instance == "" {
-			for _, server := range f.directory.Members().Mounts[p.Backend] {
-				add(server, 0, numTokens, numTokens)
-			}
-		} else if _, registered := f.directory.Server(p.Instance); registered {
-			add(p.Instance, p.L1*chunkSize, numTokens, 0)
-		}
-	}
-	return matches
 }

@@ -21,8 +21,8 @@ func reach(server string, cpu, disk, shared int) routers.Reach {
 		Shared: shared * size}
 }
 
-// Find selects chunks by their exact tags. Follow reports a LoRA adapter's chunks under another model, and a
-// revision's chunks under the base model.
+// Find selects chunks by their tags, of any revision unless the request names one. Follow reports a LoRA
+// adapter's chunks under another model, and a revision's chunks under the base model.
 func TestFeed_SeparatesChunksByTags(t *testing.T) {
 	f := newFleet(t, size)
 	feed := f.feed()
@@ -36,7 +36,8 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 		tags map[string]string
 		want []routers.Reach
 	}{
-		{nil, []routers.Reach{reach("a", 1, 1, 0)}}, {lora, []routers.Reach{reach("b", 2, 2, 0)}},
+		{nil, []routers.Reach{reach("a", 1, 1, 0), reach("c", 3, 3, 0)}},
+		{lora, []routers.Reach{reach("b", 2, 2, 0)}},
 		{revision, []routers.Reach{reach("c", 3, 3, 0)}},
 		{map[string]string{"lora": "5b0c", "revision": "8a72"}, nil},
 	} {

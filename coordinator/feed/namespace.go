@@ -34,7 +34,7 @@ func newNamespace(space chunks.Space) *namespace {
 // a tag that a client chose would be offered to all clients.
 func hasOnlyKnownTags(tags chunks.Tags) bool {
 	for name := range tags.All() {
-		if name != routers.TagLoRA && name != "revision" && name != "kv_dtype" {
+		if name != routers.TagLoRA && !chunks.IsDeploymentTag(name) {
 			return false
 		}
 	}

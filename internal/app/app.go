@@ -27,6 +27,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/routers/podmap"
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
@@ -54,6 +55,7 @@ type process struct {
 	// What routers ask, and what hashes their prompts for the controller's plane.
 	query   *query.Endpoint
 	prompts *promptkeys.Finder
+	podMap  func() *podmap.Map     // nil without --kv-events-map
 	engines routers.Finder         // what is in GPU memory; nil if engines do not tell
 	metrics []prometheus.Collector // exported on both REST ports
 

@@ -124,13 +124,14 @@ func (p *process) addRouters() error {
 		if p.Routers.Engines != "" || pods.FindsEngines() {
 			p.engines = e
 		}
-		events.SpeaksFor = e.SpeaksFor
+		events.SpeaksFor, events.HasOnGPU = e.SpeaksFor, e.HasOnGPU
 		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
 	}
 	if pods == nil {
 		p.query = query.New(finders, nil)
 		return nil
 	}
+	p.podMap = pods.Current
 	p.query = query.New(finders, pods.Current)
 	events.Map = pods
 	if err := events.Validate(); err != nil {
@@ -181,7 +182,7 @@ func (p *process) registered() (all []podmap.Registered) {
 			continue // The address is from a backup, and may belong to another server by now.
 		}
 		at[s.ID] = s.At
-		all = append(all, podmap.Registered{ID: s.ID, IP: strings.Trim(s.IP, "[]")})
+		all = append(all, podmap.Registered{ID: s.ID, IP: strings.Trim(s.IP, "[]"), Port: int(s.HTTPPort)})
 	}
 	slices.SortStableFunc(all, func(a, b podmap.Registered) int { return cmp.Compare(at[a.ID], at[b.ID]) })
 	return all
@@ -320,7 +321,8 @@ func (p *process) addCoordinator() error {
 		Outbox: events, Kafka: source, BlendStride: c.BlendStride, Commander: commander, Servers: client,
 		LeaseShare: c.LeaseShare, NoEviction: c.NoEviction, NoPrefetch: c.NoPrefetch, Loops: loops,
 		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,
-		Query: p.query, Engines: p.engines, Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
+		Query: p.query, Engines: p.engines, PodMap: p.podMap,
+		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
 		Profiler: newProfiler(),
 	})

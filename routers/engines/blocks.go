@@ -49,6 +49,9 @@ func (x *index) put(b *block, c *cache, t tier, group uint8, hash uint64) {
 	}
 	if t == gpu {
 		x.take(c, doubted, hash)
+		if key, ok := b.chunkKey(); ok {
+			c.gpuChunks[key] = struct{}{}
+		}
 	}
 }
 
@@ -85,6 +88,10 @@ func (x *index) drop(b *block, c *cache, t tier, hash uint64) {
 		return o.hash == hash && o.cache == c.number && o.tier == t
 	})
 	x.copies += len(b.copies)
+	isOnGPU := func(o copyOf) bool { return o.cache == c.number && o.tier == gpu }
+	if key, ok := b.chunkKey(); ok && t == gpu && !slices.ContainsFunc(b.copies, isOnGPU) {
+		delete(c.gpuChunks, key)
+	}
 	x.release(b)
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/encoding/yamlfile"
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
+	"github.com/kvctrl/kvctrl/routers"
 )
 
 // Pod says where an engine publishes its events.
@@ -39,7 +40,13 @@ func parse(b []byte) (pods map[string]Pod, err error) {
 	err = yamlfile.ReadFirst(b, func(v yamlfile.Value) {
 		v.Keys(yamlfile.Keys{"pods": func(v yamlfile.Value) {
 			pods = map[string]Pod{}
-			v.Each(func(v yamlfile.Value) { pods[v.Name] = podOf(v) })
+			v.Each(func(v yamlfile.Value) {
+				address := routers.PodAddress(v.Name)
+				if _, listed := pods[address]; listed {
+					v.Fault("%s is listed twice: both keys name the engine %s", v.Name, address)
+				}
+				pods[address] = podOf(v)
+			})
 		}})
 		switch {
 		case pods == nil: // whoever writes the file anew empties it first

@@ -3,6 +3,7 @@ package engines
 import (
 	"context"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -10,7 +11,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 	"github.com/kvctrl/kvctrl/routers"
-	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
 // DefaultMemory is the default of Options.Memory.
@@ -50,6 +50,8 @@ type pod struct {
 	address string
 	streams []*stream
 	end     func() // ends the streams and waits for them
+
+	firstRank int // data-parallel rank of streams[0]
 
 	model string        // "" while it is unknown
 	tells routers.Tiers // where it has said that it stores whole blocks of the routers
@@ -170,15 +172,12 @@ func (e *Engines) begin(ctx context.Context, address string, config Pod) *pod {
 	return p
 }
 
-// hears notes that a pod tells routers itself of a tier. Beside the GPU, only LMCache's connector does: its blocks are
-// whole chunks, and of no kind of attention. vLLM's own offloading is beside LMCache, which still has copies to be
-// told.
-func (p *pod) hears(t tier, e *kvevents.Event, chunk int) {
-	if chunk == 0 {
-		chunk = 256 // LMCache's default
-	}
-	if t == gpu || e.BlockSize == chunk && e.Attention == "" {
-		p.tells |= 1 << t
+// noteRank learns the number of the pod's first rank from the rank in a batch. The first rank is not 0 if the ranks of
+// a data-parallel engine are spread over several pods.
+func (p *pod) noteRank(c *cache, rank int64) {
+	i := slices.IndexFunc(p.streams, func(s *stream) bool { return s.cache == c })
+	if i >= 0 && rank >= int64(i) {
+		p.firstRank = int(rank) - i
 	}
 }
 

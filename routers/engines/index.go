@@ -6,7 +6,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
@@ -28,8 +27,14 @@ type index struct {
 	oldest block             // the end of a ring of all blocks; newer is the one told first, older the last one
 
 	// Of the batch that is applied.
-	removed map[uint64]spot // by the engine's hash
-	chunk   int             // tokens in one of LMCache's chunks; 0 if its texts are not wanted
+	removed map[uint64]location // by the engine's hash
+	chunk   int                 // tokens in one of LMCache's chunks; 0 if its texts are not wanted
+
+	// hasTenants is set once any engine has stored a block with a cache salt or a LoRA adapter. From then on, an event
+	// that names neither no longer proves that the block belongs to the default tenant.
+	hasTenants bool
+	// connectorSize is the block size of the latest event from LMCache's connector, or 0 if there was none.
+	connectorSize int
 
 	counts Counts
 	cost   int64 // of a block, with its text
@@ -48,12 +53,14 @@ const (
 	doubted = tiers
 	// remote is storage that all engines with the same model can read.
 	remote = tiers + 1
-	places = tiers + 2
+	// connector has the L1 chunks that LMCache's connector publishes through the engine. Their tenant is unknown.
+	connector = tiers + 2
+	places    = tiers + 3
 )
 
 func tierOf(e *kvevents.Event) tier {
 	switch {
-	case e.Remote:
+	case e.Remote, e.Medium == "EXTERNAL": // EXTERNAL is SGLang's name for shared storage
 		return remote
 	case e.Medium == "", e.Medium == "GPU":
 		return gpu
@@ -65,10 +72,14 @@ func tierOf(e *kvevents.Event) tier {
 
 // cache is what one process of an engine keeps.
 type cache struct {
-	pod     *pod
-	number  uint32
-	blocks  [places]map[uint64]*block // by the engine's hash
-	windows uint64                    // groups of a hybrid model that keep only a part of each prompt
+	pod    *pod
+	number uint32
+	blocks [places]map[uint64]*block // by the engine's hash
+	// fullGroups has a bit for each layer group that keeps whole prompts, and windowGroups for each one that keeps only
+	// a part. A group is in neither until the engine has stored a readable block of it.
+	fullGroups, windowGroups uint64
+	// gpuChunks has the LMCache chunks whose last token is in a GPU block.
+	gpuChunks map[chunkKey]struct{}
 }
 
 // block is a part of a prompt. It stays while a cache has it, or a block after it.
@@ -82,10 +93,21 @@ type block struct {
 	older, newer *block
 }
 
-// spot is a place in a prompt: how many tokens come before it, and their hash.
+// spot is a position in a prompt.
 type spot struct {
-	prompt uint64
-	end    int
+	prompt uint64 // hash of the tokens before the position
+	scope  uint64 // hash of the LoRA adapter and the cache salt, or unknownScope
+	end    int    // number of tokens before the position
+}
+
+// unknownScope is the scope of the blocks in the connector tier.
+const unknownScope = 0
+
+// location is what the index knows about one of an engine's block hashes.
+type location struct {
+	spot
+	size  int
+	block *block // nil if the block was removed in the current batch
 }
 
 // copyOf says that a cache has a block. An engine has it several times if several requests computed it
@@ -113,7 +135,7 @@ const maxSizes = 16
 
 func newIndex(most int64, texts Texts) *index {
 	x := &index{seed: maphash.MakeSeed(), texts: texts, most: most, cost: blockCost, blocks: map[uint64]*block{},
-		removed: map[uint64]spot{}}
+		removed: map[uint64]location{}}
 	x.oldest.older, x.oldest.newer = &x.oldest, &x.oldest
 	if texts != nil {
 		x.cost += textCost
@@ -123,7 +145,7 @@ func newIndex(most int64, texts Texts) *index {
 
 // begin returns where a prompt begins.
 func (x *index) begin(lora, salt string) spot {
-	return spot{prompt: maphash.Comparable(x.seed, [2]string{lora, salt})}
+	return spot{prompt: maphash.String(x.seed, ""), scope: maphash.Comparable(x.seed, [2]string{lora, salt})}
 }
 
 // after returns the spot after more tokens.
@@ -142,7 +164,7 @@ func mix(prompt uint64, token uint32) uint64 {
 }
 
 // block names the block of a size that ends there.
-func (s spot) block(size int) uint64 { return s.prompt ^ uint64(size)*0x9e3779b97f4a7c15 }
+func (s spot) block(size int) uint64 { return s.prompt ^ s.scope ^ uint64(size)*0x9e3779b97f4a7c15 }
 
 // join adds an empty cache.
 func (x *index) join(p *pod) *cache {
@@ -153,7 +175,7 @@ func (x *index) join(p *pod) *cache {
 		n = len(x.caches)
 		x.caches = append(x.caches, nil)
 	}
-	c := &cache{pod: p, number: uint32(n)}
+	c := &cache{pod: p, number: uint32(n), gpuChunks: map[chunkKey]struct{}{}}
 	x.caches[n] = c
 	return c
 }
@@ -206,147 +228,4 @@ func (x *index) empty(c *cache, t tier) {
 		x.take(c, t, hash)
 	}
 	c.blocks[t] = nil
-}
-
-// cleared forgets what is gone when an engine says that it has cleared its cache. What LMCache has stays, but
-// routers forget that, too, and the engine never repeats it.
-func (x *index) cleared(c *cache) {
-	for t := range tiers {
-		if t == gpu || c.pod.tells&(1<<t) == 0 {
-			x.empty(c, t)
-		}
-	}
-	x.empty(c, doubted)
-	c.pod.cleared = true
-}
-
-// apply applies what a cache told. It reports whether the pod now tells of other tiers than before,
-// beside its GPU, or has cleared them.
-func (x *index) apply(c *cache, b *kvevents.Batch) (changed bool) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	told := c.pod.tells
-	x.chunk = 0
-	if x.texts != nil {
-		x.chunk = x.texts.ChunkSize()
-	}
-	x.counts.Senseless += uint64(b.Lost)
-	for i := range b.Events {
-		switch e := &b.Events[i]; e.Kind {
-		case kvevents.Stored:
-			x.stored(c, e)
-		case kvevents.Removed:
-			x.counts.Removed++
-			if c.windows&(1<<group(e)) == 0 {
-				x.remove(c, e)
-			}
-		case kvevents.Cleared:
-			x.counts.Cleared++
-			changed = true
-			x.cleared(c)
-		}
-	}
-	clear(x.removed)
-	return changed || (c.pod.tells^told)&^routers.GPU != 0
-}
-
-// group returns the group of layers that an event is about.
-func group(e *kvevents.Event) uint8 { return uint8(e.Group % 64) }
-
-func (x *index) stored(c *cache, e *kvevents.Event) {
-	x.counts.Stored++
-	switch e.Attention {
-	case "", "full_attention", "mla_attention", "sink_full_attention":
-		c.windows &^= 1 << group(e)
-	default:
-		c.windows |= 1 << group(e)
-		x.counts.Partial++
-		return
-	}
-	t := tierOf(e)
-	c.pod.hears(t, e, x.chunk)
-	if e.BlockSize == 0 || !x.admits(e.BlockSize) {
-		x.counts.Unplaced++
-		return
-	}
-	if len(e.Tokens) == 0 {
-		x.moved(c, t, e)
-		return
-	}
-	at, parent, known := x.begin(e.LoRA, e.Salt), (*block)(nil), true
-	if e.HasParent {
-		at, parent, known = x.locate(c, t, e.Parent)
-	}
-	if !known || at.end%e.BlockSize != 0 {
-		x.counts.Unplaced++
-		return
-	}
-	if t == gpu {
-		x.restore(c, parent)
-	}
-	hashes := e.Hashes[:len(e.Hashes)-min(e.Other, len(e.Hashes))]
-	for i, hash := range hashes {
-		tokens := e.Tokens[i*e.BlockSize : (i+1)*e.BlockSize]
-		at = at.after(tokens)
-		parent = x.at(at, e.BlockSize, parent)
-		x.name(parent, tokens)
-		x.put(parent, c, t, group(e), hash)
-	}
-	x.renew(parent, len(hashes))
-	x.shrink()
-}
-
-// moved notes blocks of which only the tier is told. They may be larger than in the other one,
-// and then have the name of the last part.
-func (x *index) moved(c *cache, t tier, e *kvevents.Event) {
-	for _, hash := range e.Hashes {
-		at, _, known := x.locate(c, t, hash)
-		if !known || at.end%e.BlockSize != 0 {
-			x.counts.Unplaced++
-			continue
-		}
-		b := x.at(at, e.BlockSize, nil)
-		x.put(b, c, t, group(e), hash)
-		x.renew(b, 1)
-	}
-	x.shrink()
-}
-
-// locate returns where the block ends that an engine calls so, and the block if it is still there.
-func (x *index) locate(c *cache, t tier, hash uint64) (spot, *block, bool) {
-	if b := c.blocks[t][hash]; b != nil {
-		return b.spot, b, true
-	}
-	for _, blocks := range c.blocks {
-		if b := blocks[hash]; b != nil {
-			return b.spot, b, true
-		}
-	}
-	s, known := x.removed[hash]
-	return s, nil, known
-}
-
-// restore ends the doubt about a block and those before it: an engine that continues a prompt has
-// all of it on its GPU.
-func (x *index) restore(c *cache, b *block) {
-	for ; b != nil; b = b.parent {
-		i := slices.IndexFunc(b.copies, func(one copyOf) bool { return one.cache == c.number && one.tier == doubted })
-		if i < 0 {
-			return
-		}
-		x.put(b, c, gpu, 0, b.copies[i].hash)
-	}
-}
-
-func (x *index) remove(c *cache, e *kvevents.Event) {
-	t := tierOf(e)
-	for _, hash := range e.Hashes {
-		if b := c.blocks[t][hash]; b != nil {
-			x.removed[hash] = b.spot
-		}
-		x.less(c, t, group(e), hash)
-		if t == gpu {
-			x.take(c, doubted, hash)
-		}
-	}
 }

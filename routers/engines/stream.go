@@ -42,6 +42,8 @@ type stream struct {
 	batch kvevents.Batch
 	named bool // the topic has named the model
 
+	warnedUnreadable, warnedLookahead bool
+
 	connected bool // guarded by index.mu
 }
 
@@ -180,8 +182,24 @@ func (s *stream) apply(number int64, payload []byte) {
 	if err != nil {
 		s.log.Warn("cannot decode a batch of KV events", "seq", number, "error", err)
 	}
+	s.warnOnce()
 	if len(payload) > largeBatch {
 		s.batch = kvevents.Batch{}
+	}
+}
+
+// warnOnce logs the first batch with unreadable events, and the first batch from an engine that runs EAGLE.
+func (s *stream) warnOnce() {
+	if s.batch.Lost > 0 && !s.warnedUnreadable {
+		s.warnedUnreadable = true
+		s.log.Warn("skipping KV events in an unsupported format; lookups will miss their blocks",
+			"hint", "sparse Mamba blocks and the token pairs of SGLang with EAGLE are not supported; "+
+				`kvctrl_engine_events_total{kind="unreadable"} counts the skipped events`)
+	}
+	if s.batch.HasLookahead() && !s.warnedLookahead {
+		s.warnedLookahead = true
+		s.log.Warn("the engine's block hashes cover lookahead tokens (EAGLE speculative decoding); " +
+			"lookups may overestimate its GPU prefix by one block, and vllm_hash in the pod map has no effect")
 	}
 }
 

@@ -19,6 +19,20 @@ type text struct {
 	rest  []uint32 // tokens of the block after that chunk
 }
 
+// chunkKey identifies an LMCache chunk of one tenant and adapter.
+type chunkKey struct {
+	scope uint64
+	hash  string
+}
+
+// chunkKey returns the last chunk that ends in the block, or false if none does or its hash is unknown.
+func (b *block) chunkKey() (chunkKey, bool) {
+	if b.text == nil || len(b.text.rest) >= b.size {
+		return chunkKey{}, false
+	}
+	return chunkKey{scope: b.scope, hash: b.text.chunk}, true
+}
+
 // name tells the chunks that end in a block whose text is new.
 func (x *index) name(b *block, tokens []uint32) {
 	if x.chunk == 0 || b.text != nil {

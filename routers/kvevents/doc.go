@@ -51,7 +51,12 @@ type Batch struct {
 	Rank   int64 // data parallel rank; -1 is not told
 	Lost   int   // events that made no sense
 
+	hasLookahead bool
+
 	// Memory of the events, which the next Read uses again.
 	hashes []uint64
 	tokens []uint32
 }
+
+// HasLookahead reports whether an event has lookahead_token_ids, which vLLM sends with EAGLE speculative decoding.
+func (b *Batch) HasLookahead() bool { return b.hasLookahead }

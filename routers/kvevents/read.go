@@ -138,6 +138,12 @@ func (b *Batch) field(e *Event, name string, r *msgpack.Reader) error {
 		return b.readTokens(e, r)
 	case "extra_keys":
 		return e.readExtraKeys(r)
+	case "lookahead_token_ids":
+		peek := *r
+		if v, err := peek.Next(); err == nil && v.Kind == msgpack.Array && v.N > 0 {
+			b.hasLookahead = true
+		}
+		return r.Skip()
 	case "type", "parent_block_hash", "block_size", "lora_id", "medium", "lora_name", "cache_salt",
 		"group_idx", "kv_cache_spec_kind", "locality":
 	default:

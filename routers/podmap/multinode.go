@@ -9,22 +9,14 @@ import (
 // LMCache numbers the ranks from 0 on each server, so the parts have the same keys, and the servers' events
 // cannot reveal such an engine. The user declares it by listing one pod under all of its servers.
 
-// multiNodePods returns the sorted server IDs of each pod address that several servers list, or nil if there is none.
-func multiNodePods(servers map[string]Server) map[string][]string {
-	serversByPod := map[string][]string{}
-	for id, server := range servers {
-		for _, pod := range server.Pods {
-			serversByPod[pod.Address] = append(serversByPod[pod.Address], id)
-		}
-	}
-	maps.DeleteFunc(serversByPod, func(_ string, ids []string) bool { return len(ids) < 2 })
-	if len(serversByPod) == 0 {
+// multiNodePods returns the entries of podServers that have several servers, or nil if there are none.
+func multiNodePods(podServers map[string][]string) map[string][]string {
+	multiNode := maps.Clone(podServers)
+	maps.DeleteFunc(multiNode, func(_ string, ids []string) bool { return len(ids) < 2 })
+	if len(multiNode) == 0 {
 		return nil
 	}
-	for _, ids := range serversByPod {
-		slices.Sort(ids)
-	}
-	return serversByPod
+	return multiNode
 }
 
 // HasMultiNode reports whether the map has a multi-node engine. The map may be nil.

@@ -261,7 +261,7 @@ func (p *parser) named(s Server) Server {
 // address returns host:port. A URL is taken, too, since that is what some routers are given.
 func address(v yamlfile.Value) string {
 	text := v.Text()
-	short := strings.TrimSuffix(strings.TrimPrefix(strings.TrimPrefix(text, "http://"), "https://"), "/")
+	short := routers.PodAddress(text)
 	host, port, err := net.SplitHostPort(short)
 	if err != nil || host == "" || !isPort(port) || strings.ContainsAny(short, "/@ ") {
 		if v.IsText() {

@@ -23,6 +23,7 @@ type Map struct {
 	rest       Server // what holds for servers that say nothing else of it, and for those not named
 	kubernetes []kubernetes
 	stored     map[string][]string // names in LMCache of the models in requests, where any server has another one
+	podServers map[string][]string // pod address -> sorted server IDs
 	multiNode  map[string][]string // pod address -> sorted server IDs, for pods that span several servers
 }
 
@@ -65,7 +66,8 @@ func (m *Map) Requested(server, model string) string {
 // With returns the map with other servers.
 func (m Map) With(servers map[string]Server) *Map {
 	m.Servers, m.stored = servers, map[string][]string{}
-	m.multiNode = multiNodePods(servers)
+	m.podServers = serversByPod(servers)
+	m.multiNode = multiNodePods(m.podServers)
 	add := func(s Server) {
 		for stored, requested := range s.Models {
 			if names := m.stored[requested]; !slices.Contains(names, stored) {
@@ -92,6 +94,21 @@ func (m *Map) Stored(model string) []string {
 		return []string{model}
 	}
 	return m.stored[model]
+}
+
+// RequestNames returns the sorted names by which requests refer to one of LMCache's models or adapters, if the map
+// renames it for any server. The map may be nil.
+func (m *Map) RequestNames(model string) (names []string) {
+	if m == nil {
+		return nil
+	}
+	for requested, stored := range m.stored {
+		if slices.Contains(stored[1:], model) {
+			names = append(names, requested)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 // Renamed returns the names in requests for which there is another one in LMCache, for any server.

@@ -32,8 +32,11 @@ type Options struct {
 	// Connect lists the routers to which the leader opens outbound connections, as tcp://host:port.
 	Connect []string
 	// SpeaksFor returns the tiers for which a pod publishes KV events itself. The Publisher omits these
-	// tiers. Call Publisher.Resync when the result changes. Default: no tiers.
+	// tiers on outbound connections. Call Publisher.Resync when the result changes. Default: no tiers.
 	SpeaksFor func(pod string) routers.Tiers
+	// HasOnGPU reports whether a pod has a chunk and its prefix in GPU memory. If Source is a routers.AncestorSource,
+	// the Publisher then publishes the cached chunks that follow the chunk. Default: always false.
+	HasOnGPU func(pod string, chunk routers.EngineChunk) bool
 	// Ready returns nil while this replica has a leader and is caught up. Default: always nil.
 	Ready func() error
 	// Logger receives log messages. Default: they are discarded.
@@ -60,6 +63,9 @@ func (o Options) Validate() error {
 func (o Options) withDefaults() Options {
 	if o.SpeaksFor == nil {
 		o.SpeaksFor = func(string) routers.Tiers { return 0 }
+	}
+	if o.HasOnGPU == nil {
+		o.HasOnGPU = func(string, routers.EngineChunk) bool { return false }
 	}
 	if o.Ready == nil {
 		o.Ready = func() error { return nil }

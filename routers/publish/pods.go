@@ -115,14 +115,17 @@ func (p *Publisher) applyMap(m *podmap.Map) {
 				current.resyncGeneration++
 			}
 			want := podGroup{
-				servers: servers, key: strings.Join(servers, "\x00"), tiers: p.publishedTiers(server, entry.Address),
+				servers: servers, key: strings.Join(servers, "\x00"), tiers: publishedTiers(server),
 				models: server.Models, form: form, blockSize: m.BlockSize,
 			}
-			if want.tiers != 0 && len(p.opts.Connect) > 0 {
-				current.outbound = groupFor(want, true)
-			}
+			// An inbound router gets all tiers. vllm-router has no other event source for the pod, and Dynamo discards
+			// the chunk-sized blocks that LMCache's connector publishes through the engine.
 			if want.tiers != 0 && entry.Events != "" {
 				current.inbound = groupFor(want, false)
+			}
+			want.tiers &^= p.opts.SpeaksFor(entry.Address)
+			if want.tiers != 0 && len(p.opts.Connect) > 0 {
+				current.outbound = groupFor(want, true)
 			}
 			p.pods[entry.Address] = current
 		}
@@ -155,11 +158,11 @@ func (p *Publisher) retireChangedPodsLocked(oldPods map[string]*pod) {
 	p.retiredPods = slices.Delete(p.retiredPods, 0, max(0, excess))
 }
 
-// publishedTiers returns the tiers of a server that are published for one of its pods.
-func (p *Publisher) publishedTiers(server podmap.Server, address string) routers.Tiers {
+// publishedTiers returns the tiers of a server that the pod map allows to be published.
+func publishedTiers(server podmap.Server) routers.Tiers {
 	tiers := routers.CPU | routers.Disk
 	if server.Tiers != 0 {
 		tiers &= server.Tiers
 	}
-	return tiers &^ p.opts.SpeaksFor(address)
+	return tiers
 }

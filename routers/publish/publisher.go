@@ -89,6 +89,9 @@ func (p *Publisher) Serve(ctx context.Context) error {
 	expiry, listenRetry := time.NewTicker(expiryInterval), time.NewTicker(listenRetryInterval)
 	defer expiry.Stop()
 	defer listenRetry.Stop()
+	ancestors, bridgesGaps := p.opts.Source.(routers.AncestorSource)
+	gapCheck := time.NewTicker(gapCheckInterval)
+	defer gapCheck.Stop()
 
 	applied, stopFollowing := &podmap.Map{}, func() {}
 	defer func() { stopFollowing() }()
@@ -121,6 +124,10 @@ func (p *Publisher) Serve(ctx context.Context) error {
 			}
 		case <-listenRetry.C:
 			p.listeners.listenAll(ctx)
+		case <-gapCheck.C:
+			if bridgesGaps {
+				p.bridgeGaps(ancestors)
+			}
 		case <-expiry.C:
 			p.expire()
 		}
@@ -150,6 +157,9 @@ func hasEventPorts(m *podmap.Map) bool {
 // that they published from the old tree.
 func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail context.CancelCauseFunc) (stop func()) {
 	t := tree.NewLazy(m.BlockSize, engineBlockHasher(m), p.loadTokens)
+	if _, bridgesGaps := p.opts.Source.(routers.AncestorSource); bridgesGaps {
+		t.TrackGaps()
+	}
 	p.mu.Lock()
 	p.tree, p.groups, p.catchUpUntil = t, nil, time.Now().Add(catchUpPeriod)
 	p.mu.Unlock()

@@ -37,7 +37,7 @@ func New(finders []routers.Finder, pods func() *podmap.Map) *Endpoint {
 type encoding struct {
 	contentType string
 	read        func(body []byte, into *request) error
-	append      func(b []byte, pods []routers.Reach) []byte
+	append      func(b []byte, q *request) []byte
 	fail        func(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error
 }
 
@@ -48,12 +48,18 @@ func encodingOf(contentType string) *encoding {
 	return &inJSON
 }
 
-// request is a question, and memory for the answer.
+// request holds a parsed query, its result, and scratch memory that is reused between queries.
 type request struct {
 	routers.Question
-	ids   []int64
-	found []routers.Reach
-	pods  []routers.Reach
+	pods  []routers.Reach // the result, in response order
+	ranks []rankPrefix    // the result by pod and rank, only for pods that have a rank other than 0
+
+	ids            []int64
+	stored         routers.Question // the query under one of LMCache's names for the model
+	found          []routers.Reach
+	allEngines     []routers.EnginePrefix
+	matchedEngines []routers.EnginePrefix
+	onlyRank       [1]rankPrefix
 }
 
 var requestPool = sync.Pool{New: func() any { return new(request) }}
@@ -88,7 +94,7 @@ func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Han
 			err := e.find(q)
 			e.counts.observe(hits, len(q.Tokens), q.pods) // a model with nothing cached gets 404 and counts as a miss
 			if err == nil {
-				s.Write(w, http.StatusOK, as.contentType, as.append(nil, q.pods))
+				s.Write(w, http.StatusOK, as.contentType, as.append(nil, q))
 				s.Resume(w, r)
 			}
 			return err
@@ -112,6 +118,6 @@ func (e *Endpoint) quick(hits *replica.HitCounter) func(string, []byte, []byte) 
 			return into, "", false
 		}
 		e.counts.observe(hits, len(q.Tokens), q.pods)
-		return as.append(into, q.pods), "", true
+		return as.append(into, q), "", true
 	}
 }

@@ -3,35 +3,40 @@ package query
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
+	"strings"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// find asks everybody who has something of the prompt, and merges the answers by pod. A tier that
-// continues what another one begins is found only by a finder that knows both.
+// find computes the usable prefix of each pod. It leaves the result in q.pods and q.ranks.
 func (e *Endpoint) find(q *request) error {
-	var m *podmap.Map // nil without one
+	var m *podmap.Map // nil without a pod map
 	if e.pods != nil {
 		m = e.pods()
 	}
-	q.pods = q.pods[:0]
-	known, asked := false, q.Question
-	for _, model := range m.Stored(q.Model) {
-		asked.Model, asked.LoRA, asked.Tags = model, q.LoRA, q.Tags
-		if base, adapter := routers.SplitAdapter(model); adapter != "" { // requests call it a model
-			asked.Model, asked.LoRA, asked.Tags = base, q.Model, map[string]string{routers.TagLoRA: adapter}
-		} else if len(q.Tags) == 0 {
-			asked.Tags = tagsOf(m, model, q.LoRA)
-		} else if tag := q.Tags[routers.TagLoRA]; q.LoRA == "" && tag != "" {
-			// If the map has no name for it, this is something that no engine has.
-			asked.LoRA = m.Requested("", routers.Adapter(model, tag))
+	q.pods, q.ranks, q.matchedEngines = q.pods[:0], q.ranks[:0], q.matchedEngines[:0]
+	known, enginesLoRA := false, ""
+	for i, model := range m.Stored(q.Model) {
+		q.stored = storedQuestion(m, &q.Question, model)
+		if i == 0 || q.stored.LoRA != enginesLoRA {
+			enginesLoRA = q.stored.LoRA
+			e.findEngines(q, m)
 		}
+		engines := q.selectEngines(m, model)
 		for _, f := range e.finders {
-			q.found = f.Find(&asked, q.found[:0])
-			known = known || len(q.found) > 0 || f.Knows(asked.Model)
+			q.found = q.found[:0]
+			switch f := f.(type) {
+			case routers.EngineIndex: // findEngines has called it
+			case routers.PrefixExtender:
+				q.found = f.FindAndExtend(&q.stored, engines, q.found)
+			default:
+				q.found = f.Find(&q.stored, q.found)
+			}
+			known = known || len(q.found) > 0 || f.Knows(q.stored.Model)
 			for _, r := range q.found {
 				q.pods = appendPods(q.pods, m, r, model, q.Model)
 			}
@@ -40,22 +45,93 @@ func (e *Endpoint) find(q *request) error {
 			}
 		}
 	}
-	if !known {
+	q.addEngines()
+	if !known && len(q.pods) == 0 {
 		return &rest.Problem{Code: rest.CodeNotFound, Plain: true,
 			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
 	q.pods = merge(q.pods, len(q.Tokens))
+	sortSuspectsLast(q.pods)
 	return nil
 }
 
-// tagsOf returns the tags of an adapter's chunks, if the map names it.
-func tagsOf(m *podmap.Map, model, adapter string) map[string]string {
+// storedQuestion translates a request into LMCache's terms. model is one of the results of Map.Stored. The result has
+// both the name and the tag of a LoRA adapter, as far as the pod map knows them.
+func storedQuestion(m *podmap.Map, q *routers.Question, model string) routers.Question {
+	stored := *q
+	base, tag := routers.SplitAdapter(model)
+	stored.Model = base
+	switch requestedTag := q.Tags[routers.TagLoRA]; {
+	case tag != "": // the request names the adapter as its model
+		stored.LoRA = q.Model
+	case q.LoRA == "":
+		stored.LoRA = m.AdapterName(model, requestedTag)
+	case requestedTag == "":
+		tag = adapterTag(m, model, q.LoRA)
+	}
+	if tag != "" {
+		stored.Tags = make(map[string]string, len(q.Tags)+1)
+		maps.Copy(stored.Tags, q.Tags)
+		stored.Tags[routers.TagLoRA] = tag
+	}
+	return stored
+}
+
+// adapterTag returns the tag of an adapter's chunks, or "" if the pod map does not name the adapter.
+func adapterTag(m *podmap.Map, model, adapter string) string {
 	for _, stored := range m.Stored(adapter) {
 		if base, tag := routers.SplitAdapter(stored); tag != "" && base == model {
-			return map[string]string{routers.TagLoRA: tag}
+			return tag
 		}
 	}
-	return nil
+	return ""
+}
+
+// findEngines fills q.allEngines with what each engine has in its own caches.
+func (e *Endpoint) findEngines(q *request, m *podmap.Map) {
+	q.allEngines = q.allEngines[:0]
+	for _, f := range e.finders {
+		if index, ok := f.(routers.EngineIndex); ok {
+			q.allEngines = index.FindEngines(&q.stored, q.allEngines)
+		}
+	}
+	m.AssignServers(q.allEngines)
+}
+
+// selectEngines appends to q.matchedEngines the engines that would store the request under the given model name, and
+// returns the appended elements.
+func (q *request) selectEngines(m *podmap.Map, model string) []routers.EnginePrefix {
+	first := len(q.matchedEngines)
+	for i := range q.allEngines {
+		engine := &q.allEngines[i]
+		matches := engine.Model == "" || engine.Model == model
+		if model != q.Model {
+			matches = m.Requested(engine.Server, model) == q.Model && m.Runs(engine, q.stored.Model)
+		}
+		if matches {
+			q.matchedEngines = append(q.matchedEngines, *engine)
+		}
+	}
+	return q.matchedEngines[first:]
+}
+
+// addEngines adds the prefixes of q.matchedEngines to q.pods and q.ranks.
+func (q *request) addEngines() {
+	for i := range q.matchedEngines {
+		if engine := &q.matchedEngines[i]; engine.NumRanks > 1 || engine.Rank != 0 {
+			q.ranks = append(q.ranks, rankPrefix{Reach: engine.Reach(), rank: engine.Rank})
+		}
+	}
+	if len(q.ranks) > 0 {
+		q.pods = merge(q.pods, len(q.Tokens))
+		q.ranks = mergeRanks(q.ranks, q.pods)
+	}
+	for i := range q.matchedEngines {
+		if r := q.matchedEngines[i].Reach(); r.Disk > 0 {
+			r.Server = ""
+			q.pods = append(q.pods, r)
+		}
+	}
 }
 
 // appendPods adds the pods that a holder stands for, or its server if no pod is known. It adds none if what the holder
@@ -132,9 +208,9 @@ func compareHolder(r routers.Reach, h routers.Holder) int {
 // nameOf returns how routers know a holder.
 func nameOf(r *routers.Reach) string { return cmp.Or(r.Pod, r.Server) }
 
-// merge sorts by name, those that may be gone last, and leaves the best of each tier. Nobody has more than the prompt.
+// merge sorts by name, and keeps the longest prefix per name and tier. No prefix is longer than the prompt.
 func merge(all []routers.Reach, tokens int) []routers.Reach {
-	slices.SortFunc(all, func(a, b routers.Reach) int { return cmp.Compare(nameOf(&a), nameOf(&b)) })
+	slices.SortFunc(all, func(a, b routers.Reach) int { return strings.Compare(nameOf(&a), nameOf(&b)) })
 	merged := all[:0]
 	for _, r := range all {
 		if n := len(merged); n == 0 || nameOf(&merged[n-1]) != nameOf(&r) {
@@ -146,7 +222,15 @@ func merge(all []routers.Reach, tokens int) []routers.Reach {
 		m.CPU = min(max(m.CPU, r.CPU, m.GPU), tokens)
 		m.Disk = min(max(m.Disk, r.Disk, m.CPU), tokens)
 	}
-	slices.SortStableFunc(merged, func(a, b routers.Reach) int {
+	return merged
+}
+
+// sortSuspectsLast moves the pods that may be gone to the end, and otherwise keeps the order.
+func sortSuspectsLast(pods []routers.Reach) {
+	if !slices.ContainsFunc(pods, func(r routers.Reach) bool { return r.Quiet }) {
+		return
+	}
+	slices.SortStableFunc(pods, func(a, b routers.Reach) int {
 		switch {
 		case a.Quiet == b.Quiet:
 			return 0
@@ -155,5 +239,4 @@ func merge(all []routers.Reach, tokens int) []routers.Reach {
 		}
 		return -1
 	})
-	return merged
 }

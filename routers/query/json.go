@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/routers"
 )
 
 var inJSON = encoding{"application/json", readJSON, appendJSON, failJSON}
@@ -34,7 +33,8 @@ var (
 		{Name: jsonFields[jsonLoRA], Kind: rest.KindString, Nullable: true,
 			Doc: "LoRA adapter name, matched against the KV events of engines. Default: none."},
 		{Name: jsonFields[jsonTags], Kind: rest.KindTexts, Nullable: true,
-			Doc: "Tags of the prompt's chunks on MP servers. Default: no tags, which matches the base model."},
+			Doc: "Tags of the prompt's chunks on MP servers. revision and kv_dtype match any value unless they are " +
+				"given. Default: no tags, which matches the base model."},
 	}
 )
 
@@ -88,35 +88,43 @@ func (q *request) parse(body []byte) error {
 	return nil
 }
 
-// appendJSON appends the answer. scores has what is in the GPU alone, by rank, for clients from
-// before there were other tiers.
-func appendJSON(b []byte, pods []routers.Reach) []byte {
+// appendJSON appends the response. scores repeats the GPU prefixes for clients that predate the other tiers.
+func appendJSON(b []byte, q *request) []byte {
 	b = append(b, `{"scores":{`...)
 	comma := ""
-	for i := range pods {
-		p := &pods[i]
-		if p.GPU > 0 {
+	for i := range q.pods {
+		if p := &q.pods[i]; p.GPU > 0 {
 			b = rest.AppendString(append(b, comma...), nameOf(p))
-			b = strconv.AppendInt(append(b, `:{"0":`...), int64(p.GPU), 10)
-			b = append(b, '}')
+			b = appendGPUByRank(append(b, ':'), q.ranksOf(p))
 			comma = ","
 		}
 	}
 	b = append(b, `},"frequencies":[],"instances":{`...)
-	for i := range pods {
-		p := &pods[i]
+	for i := range q.pods {
+		p := &q.pods[i]
 		if i > 0 {
 			b = append(b, ',')
 		}
 		b = rest.AppendString(b, nameOf(p))
 		b = strconv.AppendInt(append(b, `:{"longest_matched":`...), int64(p.Disk), 10)
 		b = strconv.AppendInt(append(b, `,"gpu":`...), int64(p.GPU), 10)
-		b = strconv.AppendInt(append(b, `,"dp":{"0":`...), int64(p.GPU), 10)
-		b = strconv.AppendInt(append(b, `},"cpu":`...), int64(p.CPU), 10)
+		b = appendGPUByRank(append(b, `,"dp":`...), q.ranksOf(p))
+		b = strconv.AppendInt(append(b, `,"cpu":`...), int64(p.CPU), 10)
 		b = strconv.AppendInt(append(b, `,"disk":`...), int64(p.Disk), 10)
 		b = append(b, '}')
 	}
 	return append(b, "}}"...)
+}
+
+// appendGPUByRank appends an object that maps each rank to its GPU prefix.
+func appendGPUByRank(b []byte, ranks []rankPrefix) []byte {
+	separator := byte('{')
+	for i := range ranks {
+		b = strconv.AppendInt(append(b, separator, '"'), int64(ranks[i].rank), 10)
+		b = strconv.AppendInt(append(b, '"', ':'), int64(ranks[i].GPU), 10)
+		separator = ','
+	}
+	return append(b, '}')
 }
 
 // failJSON has the error in the field of Dynamo's clients, too.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"strconv"
 	"unicode/utf8"
 
 	"github.com/kvctrl/kvctrl/httpapi/replica"
@@ -116,7 +117,8 @@ func (q *request) unpackTokens(r *msgpack.Reader) error {
 
 // appendMsgpack appends the answer. A pod has the name that vllm-router gives to a worker without one:
 // its URL. Nothing is known of memory that several pods share, so cpu_share adds nothing to cpu_local.
-func appendMsgpack(b []byte, pods []routers.Reach) []byte {
+func appendMsgpack(b []byte, q *request) []byte {
+	pods := q.pods
 	b = msgpack.AppendMap(msgpack.AppendStr(msgpack.AppendMap(b, 1), "instances"), len(pods))
 	for i := range pods {
 		p := &pods[i]
@@ -126,9 +128,16 @@ func appendMsgpack(b []byte, pods []routers.Reach) []byte {
 		}
 		b = msgpack.AppendMap(msgpack.AppendStr(b, name), 7)
 		b = appendField(b, "longest_matched", p.Disk)
-		b = appendField(msgpack.AppendMap(msgpack.AppendStr(b, "dp"), 1), "0", p.GPU)
-		b = msgpack.AppendMap(msgpack.AppendStr(b, "rank_matches"), 1)
-		b = appendTiers(msgpack.AppendMap(msgpack.AppendStr(b, "0"), 4), p)
+		ranks := q.ranksOf(p)
+		b = msgpack.AppendMap(msgpack.AppendStr(b, "dp"), len(ranks))
+		for j := range ranks {
+			b = appendField(b, strconv.Itoa(ranks[j].rank), ranks[j].GPU)
+		}
+		b = msgpack.AppendMap(msgpack.AppendStr(b, "rank_matches"), len(ranks))
+		for j := range ranks {
+			b = msgpack.AppendMap(msgpack.AppendStr(b, strconv.Itoa(ranks[j].rank)), 4)
+			b = appendTiers(b, &ranks[j].Reach)
+		}
 		b = appendTiers(b, p)
 	}
 	return b

@@ -59,7 +59,7 @@ func ask(e *Endpoint, as *encoding, body []byte) (answer []byte, err error) {
 	if err := e.find(&q); err != nil {
 		return nil, err
 	}
-	return as.append(nil, q.pods), nil
+	return as.append(nil, &q), nil
 }
 
 // adapted knows the chunks of one adapter, and what engines have of the model without any.
@@ -310,7 +310,7 @@ func FuzzMsgpack(f *testing.F) {
 			t.Fatalf("%d bytes became %d tokens", len(body), cap(q.Tokens))
 		}
 		if err == nil && e.find(&q) == nil {
-			asJSON(t, appendMsgpack(nil, q.pods))
+			asJSON(t, appendMsgpack(nil, &q))
 		}
 	})
 }

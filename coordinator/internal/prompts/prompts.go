@@ -1,5 +1,5 @@
-// Package prompts goes from the tokens of a prompt to who has it. Port 9300 and routers ask in the same way, so
-// they get the same answer.
+// Package prompts computes the usable prefix of a prompt for MP servers and their engines. POST /query,
+// /directory/match and /directory/diagnose all call Finder.Match, so their results agree.
 //
 // Callers: coordinator/api, coordinator/feed.
 package prompts
@@ -29,12 +29,19 @@ func New(d *directory.Directory, algorithm string, likely int) *Finder {
 // ChunkSize returns the fleet's, or the one that it will probably have.
 func (f *Finder) ChunkSize() int { return cmp.Or(int(f.directory.ChunkSize()), f.likely) }
 
-// Search is the memory of one search after another.
+// Search holds the chunk hashes of a prompt and the results of Finder.Match. It reuses its memory between prompts.
 type Search struct {
-	Size   int // tokens of a chunk
-	Width  int // of a hash; 0 if the prompt is shorter than a chunk
+	Size   int // tokens per chunk
+	Width  int // bytes per hash; 0 if the prompt is shorter than a chunk
 	Hashes []byte
-	Found  []chunks.Prefix
+
+	// Servers and Pools are the results of Match, in no particular order. Some servers may have only zeros.
+	Servers []ServerMatch
+	Pools   []PoolMatch
+	// Shortfalls lists the servers that hold a longer prefix than their multi-node engine can load.
+	Shortfalls []directory.Shortfall
+
+	scratch
 }
 
 // keepHashes is up to which size the memory of hashes is kept.
@@ -59,13 +66,4 @@ func (f *Finder) Hash(ids []uint32, s *Search) error {
 		s.Width = len(s.Hashes) / n
 	}
 	return nil
-}
-
-// Find finds who has the beginning of a prompt, as chunks.Table.Usable does.
-func (f *Finder) Find(space chunks.Space, world int, ids []uint32, s *Search) error {
-	err := f.Hash(ids, s)
-	if s.Found = s.Found[:0]; err == nil && s.Width > 0 {
-		s.Found = f.directory.Chunks().Usable(s.Prompt(space, world), s.Found)
-	}
-	return err
 }

@@ -70,7 +70,7 @@ var mayImport = map[string][]string{
 	// routers/publish/tree decides which chunks are published.
 	"routers/publish/tree": {"routers"},
 	// coordinator/internal/prompts is the way from a prompt to who has it, for port 9300 and for routers.
-	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens"},
+	"coordinator/internal/prompts": {"coordinator/chunks", "coordinator/directory", "coordinator/tokens", "routers"},
 	// coordinator/internal/prefixstore has the token IDs and parents of chunks, outside the replicated state.
 	"coordinator/internal/prefixstore": {"internal/encoding/codec", "coordinator/blend"},
 	// coordinator/chunks/internal/rows has the memory of the table of placements.
@@ -86,7 +86,7 @@ var mayImport = map[string][]string{
 	"coordinator/api": {"registry", "fsm", "cluster", "coordinator", "coordinator/blend", "coordinator/chunks",
 		"coordinator/directory", "coordinator/internal/prompts", "coordinator/kafka", "coordinator/outbox",
 		"coordinator/servers", "coordinator/tokens", "coordinator/wire", "executor/lifecycle", "httpapi/access",
-		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/query",
+		"httpapi/rest", "httpapi/replica", "httpapi/scrape", "routers", "routers/podmap", "routers/query",
 		"coordinator/internal/prefixstore"},
 	"coordinator/outbox": {"fsm", "cluster", "coordinator", "coordinator/directory"},
 	"coordinator/kafka":  {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},

@@ -2,7 +2,8 @@
 //
 // A router discards a block whose parent it does not know, and an engine can reuse a chunk only
 // together with its whole prefix. A chunk is therefore published for a server only while that server
-// holds the chunk and all of its ancestors, in any tier.
+// holds the chunk and all of its ancestors, in any tier. An ancestor that the engines can get elsewhere
+// is published as a bridge (see gaps.go).
 //
 // A Tree holds the prefix tree of the chunks that a routers.Source reports. A View is the part of the
 // tree that is published for one server. A reader consumes a View like a log, starting at a position:

@@ -16,7 +16,7 @@ type namespaceKey struct{ model, salt string }
 
 // node is one chunk of the prefix tree.
 //
-// A node without copies is either a placeholder for the missing parent of other chunks, or a removed
+// A node without copies is a placeholder for the missing parent of other chunks, a bridge (see gaps.go), or a removed
 // chunk that a view's change log still refers to.
 //
 // There is one node per cached chunk, so its size (96 bytes) dominates the publisher's memory. Fields
@@ -45,6 +45,7 @@ type nodeExtra struct {
 	tokens       routers.Text  // set only if the source provides token IDs with each update
 	blockHashes  []uint64      // computed by the tree's Namer when the chunk is first published
 	hashState    []byte        // the Namer's state after the last block
+	numBridges   int32         // number of views that have a bridge for the chunk
 }
 
 // publication records that a view publishes a chunk. The zero value means that it does not.
@@ -69,6 +70,16 @@ func (n *node) id() routers.ChunkID {
 }
 
 func (n *node) isCached() bool { return n.copies != nil }
+
+// isLinked reports whether the node's parent and size are valid. Other nodes are placeholders.
+func (n *node) isLinked() bool { return n.isCached() || n.extra != nil && n.extra.numBridges > 0 }
+
+// link attaches a placeholder to the chunk with the given hash, unless the hash is "".
+func (n *node) link(parentHash string) {
+	if parentHash != "" {
+		n.attach(n.namespace.getOrCreate(parentHash))
+	}
+}
 
 func (n *node) parentHash() string {
 	if n.parent == nil {

@@ -88,7 +88,7 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 		}
 		seen[c.node] = true
 		changed = append(changed, c)
-		if blocks := int(c.node.blocks); c.node.isCached() {
+		if blocks := int(c.node.blocks); c.node.isLinked() {
 			size += max(blocks*v.tree.blockSize, 1)
 		} else {
 			size += max(blocks, 1) // a removal has block hashes but no token IDs

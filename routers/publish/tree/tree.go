@@ -22,6 +22,10 @@ type Tree struct {
 	numChunks     int
 	numMisaligned int // chunks whose size is not a multiple of blockSize
 
+	tracksGaps bool
+	// Each gap of each open view is in one of these queues.
+	newGaps, checkedGaps []gap
+
 	epoch      uint32 // number of calls to Age
 	numChanges int    // total length of the change logs of all views
 	maxChanges int
@@ -105,8 +109,8 @@ func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
 	if n.blocks == 0 {
 		t.numMisaligned++
 	}
-	if c.Parent != "" {
-		n.attach(ns.getOrCreate(c.Parent))
+	if !n.isLinked() {
+		n.link(c.Parent)
 	}
 	return n
 }
@@ -122,6 +126,14 @@ func (t *Tree) remove(n *node) {
 	if n.extra != nil {
 		n.extra.tokens = routers.Text{} // a change log may keep the node for minutes
 	}
+	t.unlinkIfUnused(n)
+}
+
+// unlinkIfUnused turns a node without copies and bridges into a placeholder, or deletes it if it has no children.
+func (t *Tree) unlinkIfUnused(n *node) {
+	if n.isLinked() {
+		return
+	}
 	parent := n.parent
 	n.detach()
 	t.deleteIfUnused(n)
@@ -132,7 +144,7 @@ func (t *Tree) remove(n *node) {
 
 // deleteIfUnused deletes a placeholder that has no children.
 func (t *Tree) deleteIfUnused(n *node) {
-	if n.isCached() || n.firstChild != nil {
+	if n.isLinked() || n.firstChild != nil {
 		return
 	}
 	ns := n.namespace
@@ -233,7 +245,7 @@ type Counts struct {
 	Alone int
 }
 
-// Counts returns the tree's statistics, in time proportional to the number of servers.
+// Counts returns the tree's statistics, in time proportional to the number of servers and gaps.
 func (t *Tree) Counts() Counts {
 	c := Counts{Chunks: t.numChunks, Odd: t.numMisaligned}
 	for _, s := range t.servers {
@@ -241,8 +253,9 @@ func (t *Tree) Counts() Counts {
 			c.Alone += s.numCopies
 		}
 		for _, v := range s.views {
-			c.Told += v.Published()
-			c.Broken += s.numCopies - v.Published()
+			published := v.Published() - v.numPublishedBridges()
+			c.Told += published
+			c.Broken += s.numCopies - published
 		}
 	}
 	return c

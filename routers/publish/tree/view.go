@@ -31,6 +31,8 @@ type View struct {
 	entries       []entry // published chunks, by position
 	numTombstones int     // entries whose chunk was retracted
 
+	gaps map[*node]routers.Tiers // gap -> the tier of its bridge, or 0 if it has none
+
 	changes     []change // recent tier changes and retractions, by position
 	truncatedAt uint64   // position of the last change that was discarded
 }
@@ -83,12 +85,16 @@ func (t *Tree) Open(views ...*View) {
 	}
 	for _, ns := range t.namespaces {
 		for _, n := range ns.nodes {
-			if n.parent != nil {
+			if n.parent != nil && !t.tracksGaps {
 				continue
 			}
 			for _, c := range n.copies.list() {
 				for _, v := range toFill[c.Server] {
-					v.refresh(n)
+					if n.parent == nil {
+						v.refresh(n)
+					} else if v.heldTiers(n) != 0 {
+						v.noteGaps(n)
+					}
 				}
 			}
 		}
@@ -103,6 +109,12 @@ func (t *Tree) Close(v *View) {
 			e.node.clearPublication(v)
 		}
 	}
+	for n, bridgeTiers := range v.gaps {
+		if bridgeTiers != 0 {
+			t.releaseBridge(n)
+		}
+	}
+	v.gaps = nil
 	t.numChanges -= len(v.changes)
 	isClosed := func(other *View) bool { return other == v }
 	t.views = slices.DeleteFunc(t.views, isClosed)
@@ -116,6 +128,7 @@ func (t *Tree) Close(v *View) {
 
 // refresh brings the publication of a chunk up to date, and those of its descendants if they depend on it.
 func (v *View) refresh(n *node) {
+	v.noteGaps(n)
 	current, desired := n.publicationIn(v), v.desiredTiers(n)
 	switch {
 	case current.tiers == desired:
@@ -129,12 +142,18 @@ func (v *View) refresh(n *node) {
 	}
 }
 
+// heldTiers returns the view's tiers in which its servers hold a chunk.
+func (v *View) heldTiers(n *node) routers.Tiers { return n.copies.commonTiers(v.servers) & v.tiers }
+
 // desiredTiers returns the tiers in which the view should publish a chunk, or 0.
 func (v *View) desiredTiers(n *node) routers.Tiers {
 	if n.blocks == 0 || n.parent != nil && !n.parent.isPublishedIn(v) {
 		return 0
 	}
-	tiers := n.copies.commonTiers(v.servers) & v.tiers
+	tiers := v.heldTiers(n)
+	if tiers == 0 {
+		return v.gaps[n]
+	}
 	if v.bestTierOnly {
 		tiers &= -tiers // the lowest bit is the fastest tier
 	}

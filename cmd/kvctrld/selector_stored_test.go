@@ -1,0 +1,64 @@
+package main
+
+import (
+	"slices"
+	"strings"
+	"testing"
+)
+
+// variantModels has two revisions of a model that requests call "served", an adapter, and a second tenant.
+const variantModels = `{"deployment_tags":["revision","kv_dtype"],"models":[
+ {"model_name":"m","world_size":1,"tags":{"revision":"a"},"request_names":["served"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b"},"request_names":["served"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b","lora":"5b"},"request_names":["sql"]},
+ {"model_name":"m","world_size":1,"tags":{"revision":"b"},"cache_salt":"bob","request_names":["served"]}]}`
+
+func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
+	const untagged, revisionB = `"token_ids":[1]`, `"tags":{"revision":"b"},"token_ids":[1]`
+	for _, test := range []struct {
+		route string
+		flags []string
+		want  string
+	}{
+		{"POST /cache/pins", nil, untagged},
+		{"POST /cache/pins", []string{"--model", "served", "--ranks", "1"}, untagged},
+		{"POST /cache/pins", []string{"--tag", "revision=b"}, revisionB},
+		{"POST /cache/pins", []string{"--model", "sql"}, `"tags":{"lora":"5b"},"token_ids":[1]`},
+		{"DELETE /cache/pins", nil, untagged},
+		{"POST /cache/moves", nil, untagged},
+		{"POST /cache/delete", []string{"--model", "served"}, `"tags":{"revision":"b"}`},
+		{"POST /cache/prefetches", nil, revisionB},
+	} {
+		url, requests := startCoordinator(t, map[string]string{
+			"GET /directory/models":    variantModels,
+			"POST /directory/diagnose": `{"holders":[{"model_name":"m","world_size":1,"tags":{"revision":"b"}}]}`,
+			"GET /status":              `{"registry":{"seconds_since_heartbeat":{"a":1,"b":1}}}`,
+			test.route:                 `{"requested":1,"chunks":1,"status":"submitted"}`,
+		})
+		args := slices.Concat(promptCommands[test.route], test.flags, []string{"--tokens", "1", "--addr", url})
+		_, _, stderr := kvctrld(args...)
+		_, request, _ := strings.Cut(requests(), test.route)
+		request, _, _ = strings.Cut(request, "\n")
+		hasWanted := strings.Contains(request, test.want) && strings.Contains(request, `"model_name":"m"`) &&
+			strings.Contains(request, `"cache_salt":""`)
+		if !hasWanted || test.want == untagged && strings.Contains(request, `"tags"`) {
+			t.Errorf("%q: got request %q (%s), want the default tenant of model m with %s",
+				args, request, stderr, test.want)
+		}
+	}
+}
+
+func TestLookupAndDiagnoseListEnginesWithoutMPServers(t *testing.T) {
+	const engines = `{"engines":[{"address":"10.0.0.5:8000","rank":1,"model_name":"m","tokens":48,"gpu":32}]}`
+	url, _ := startCoordinator(t, map[string]string{
+		"GET /directory/models": `{"models":[],"engine_models":["","m"]}`,
+		"POST /directory/match": engines, "POST /directory/diagnose": engines,
+	})
+	for _, command := range []string{"lookup", "diagnose"} {
+		code, stdout, stderr := kvctrld(command, "--tokens", "0..63", "--salt", "", "--addr", url)
+		got := strings.Join(strings.Fields(stdout), " ")
+		if code != 0 || strings.Count(got, "10.0.0.5:8000 1 48 32") != 1 {
+			t.Errorf("%s: got exit code %d, %q and %q; want one row for the engine", command, code, stdout, stderr)
+		}
+	}
+}

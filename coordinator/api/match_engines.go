@@ -1,0 +1,107 @@
+package api
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/routers"
+)
+
+// This file connects /directory/match and /directory/diagnose to the engines' own caches and to the pod map.
+
+// EngineMatch is the usable prefix of one data-parallel rank of an engine, in tokens.
+type EngineMatch struct {
+	Address  string `json:"address"`
+	Rank     int    `json:"rank"`
+	Model    string `json:"model_name"`  // the name in requests, or "" if it is unknown
+	Instance string `json:"instance_id"` // the engine's MP server, or "" if it is unknown
+	// Tokens includes all tiers. CPU includes GPU, and the memory of the engine's MP server.
+	Tokens int `json:"tokens"`
+	GPU    int `json:"gpu"`
+	CPU    int `json:"cpu"`
+}
+
+func newEngineMatch(e *routers.EnginePrefix) EngineMatch {
+	usable := e.Reach()
+	return EngineMatch{Address: e.Pod, Rank: e.Rank, Model: e.Model, Instance: e.Server,
+		Tokens: usable.Disk, GPU: usable.GPU, CPU: usable.CPU}
+}
+
+// appendJSON appends the same object as json.Marshal, without allocating.
+func (e EngineMatch) appendJSON(b []byte) []byte {
+	b = rest.AppendString(append(b, `{"address":`...), e.Address)
+	b = strconv.AppendInt(append(b, `,"rank":`...), int64(e.Rank), 10)
+	b = rest.AppendString(append(b, `,"model_name":`...), e.Model)
+	b = rest.AppendString(append(b, `,"instance_id":`...), e.Instance)
+	b = strconv.AppendInt(append(b, `,"tokens":`...), int64(e.Tokens), 10)
+	b = strconv.AppendInt(append(b, `,"gpu":`...), int64(e.GPU), 10)
+	b = strconv.AppendInt(append(b, `,"cpu":`...), int64(e.CPU), 10)
+	return append(b, '}')
+}
+
+// findEngines appends what each engine that may run a model has in its own caches. space is in LMCache's terms. An
+// empty model name selects all engines.
+func (s *Server) findEngines(space chunks.Space, tokens []uint32, into []routers.EnginePrefix) []routers.EnginePrefix {
+	if s.opts.Engines == nil {
+		return into
+	}
+	pods := s.opts.PodMap()
+	tag, _ := space.Tags.Get(routers.TagLoRA)
+	q := routers.Question{Tokens: tokens, Model: space.Model, Salt: space.Salt}
+	q.LoRA = pods.AdapterName(space.Model, tag)
+	into = routers.FindEngines(s.opts.Engines, &q, into)
+	pods.AssignServers(into)
+	return slices.DeleteFunc(into, func(e routers.EnginePrefix) bool {
+		return space.Model != "" && !pods.Runs(&e, space.Model)
+	})
+}
+
+// longestEnginesFirst removes the engines without a usable prefix, and sorts the others.
+func longestEnginesFirst(engines []routers.EnginePrefix) []routers.EnginePrefix {
+	engines = slices.DeleteFunc(engines, func(e routers.EnginePrefix) bool { return e.Reach().Disk == 0 })
+	slices.SortFunc(engines, func(a, b routers.EnginePrefix) int {
+		return cmp.Or(cmp.Compare(b.Reach().Disk, a.Reach().Disk), cmp.Compare(b.GPU, a.GPU),
+			strings.Compare(a.Pod, b.Pod), cmp.Compare(a.Rank, b.Rank))
+	})
+	return engines
+}
+
+// storedSpace translates the name that requests use for a model or a LoRA adapter into LMCache's model name and tag,
+// according to the pod map. A name under which chunks are stored is not translated.
+func (s *Server) storedSpace(space chunks.Space) chunks.Space {
+	pods, table := s.opts.PodMap(), s.opts.Directory.Chunks()
+	if pods == nil || table.HasModel(space.Model) {
+		return space
+	}
+	names := pods.Stored(space.Model)[1:]
+	if len(names) == 0 {
+		return space
+	}
+	hasChunks := func(name string) bool {
+		model, _ := routers.SplitAdapter(name)
+		return table.HasModel(model)
+	}
+	var tag string
+	space.Model, tag = routers.SplitAdapter(names[max(slices.IndexFunc(names, hasChunks), 0)])
+	if tag != "" {
+		tags := space.Tags.Map()
+		tags[routers.TagLoRA] = tag
+		space.Tags = chunks.NewTags(tags)
+	}
+	return space
+}
+
+// engineModels returns the sorted model names of the engines whose KV events this replica reads. The name of an
+// unknown model is "".
+func (s *Server) engineModels() []string {
+	var names []string
+	for _, e := range s.findEngines(chunks.Space{}, nil, nil) {
+		names = append(names, e.Model)
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

@@ -1,0 +1,54 @@
+package feed
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/routers"
+)
+
+var _ routers.AncestorSource = (*Feed)(nil)
+
+// Ancestor implements routers.AncestorSource.
+func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor, bool) {
+	width := min(f.hashWidth, len(id.Hash))
+	hash, tags := id.Hash[:width], id.Hash[width:] // see namespace.chunkKey
+	info, found := f.directory.Prefixes().Lookup([]byte(hash))
+	if !found || !info.ParentKnown {
+		return routers.Ancestor{}, false
+	}
+	model, _ := routers.SplitAdapter(id.Model)
+	space := chunks.Space{Model: model, Salt: id.Salt, Tags: chunks.Tags(tags)}
+	ancestor := routers.Ancestor{
+		NumTokens: info.NumTokens, ChunkHash: hash, InSharedPool: f.isInSharedPool(space, []byte(hash), servers),
+	}
+	if len(info.Parent) > 0 {
+		ancestor.Parent = string(info.Parent) + tags
+	}
+	return ancestor, true
+}
+
+// isInSharedPool reports whether a pool that all of the servers mount holds a chunk.
+func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string) bool {
+	mounts, table := f.directory.Members().Mounts, f.directory.Chunks()
+	if len(mounts) == 0 {
+		return false
+	}
+	isCommonPool := func(holder chunks.Whole) bool {
+		return holder.Shared && !slices.ContainsFunc(servers, func(id string) bool {
+			_, mounted := slices.BinarySearch(mounts[holder.Name], id)
+			return !mounted
+		})
+	}
+	for _, parts := range table.EnginesIn(space) {
+		if parts[0].Width != len(hash) {
+			continue
+		}
+		var holders [1][]chunks.Whole
+		table.Wholes(parts, hash, holders[:])
+		if slices.ContainsFunc(holders[0], isCommonPool) {
+			return true
+		}
+	}
+	return false
+}

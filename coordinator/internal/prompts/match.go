@@ -1,0 +1,319 @@
+package prompts
+
+import (
+	"slices"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/routers"
+)
+
+// Selector selects the chunks that Match considers.
+type Selector struct {
+	chunks.Space
+	World int // world size of the engine; 0 matches any
+	// ExactTags turns off the matching of deployment tags that Space does not name (see chunks.Tags.Selects).
+	ExactTags bool
+}
+
+// ServerMatch is the prefix that the engines of one MP server can load. All lengths are in chunks.
+type ServerMatch struct {
+	ID         string
+	Registered bool
+
+	// Usable is the prefix for an engine with an empty GPU cache, from the server and the shared pools that it mounts.
+	Usable int
+	// Shared is the longest prefix in a single one of these pools.
+	Shared int
+	// L1 and L2 are the prefixes in one of the server's own tiers alone.
+	L1, L2 int
+	// Served is the longest prefix that ends in the server's own chunks or depends on them. The prefix may start in a
+	// shared pool or in the GPU memory of one of the server's engines. Tags are those of the variant with that prefix.
+	Served int
+	Tags   chunks.Tags
+
+	// The server's sources in the current coverage, as indexes in chunks.Coverage.Owners.
+	own   int // noOwner if the server holds nothing
+	pools []int
+	// current is the server's prefix in the current coverage, from all of its sources.
+	current chunks.Prefix
+}
+
+const noOwner = -1
+
+// PoolMatch is the prefix in one shared pool, in chunks.
+type PoolMatch struct {
+	Backend string
+	Chunks  int
+	Tags    chunks.Tags // of the variant with that prefix
+}
+
+// scratch is the memory that Match reuses.
+type scratch struct {
+	coverage    chunks.Coverage
+	variants    []chunks.Tags
+	serverIndex map[string]int // server ID -> index in Search.Servers
+	sources     []int
+	prefixes    []chunks.Prefix
+	longestL1   map[int]int // first chunk -> longest continuation in the L1 of any server
+}
+
+// matcher holds the inputs of one call to Match.
+type matcher struct {
+	*Search
+	directory *directory.Directory
+	members   *directory.Members
+	engines   []routers.EnginePrefix
+	tags      chunks.Tags // of the current coverage
+}
+
+// Match computes the usable prefix of the prompt that Hash has put into s. It fills s.Servers and s.Pools, and extends
+// the CPU and Disk prefixes of the engines by what each engine can load from its servers. The rules are:
+//
+//   - Tiers continue each other. LMCache starts its lookup at the chunk in which the engine's GPU prefix ends. Each
+//     later chunk may come from the server's L1, its L2, or a shared pool that it mounts.
+//   - A prefix consists of chunks of one variant and one world size.
+//   - A multi-node engine can load only what all of its servers hold, and nothing from an unregistered server.
+//   - The directory overrides what LMCache's connector has published through the engine.
+func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Search) {
+	s.Servers, s.Pools, s.Shortfalls = s.Servers[:0], s.Pools[:0], s.Shortfalls[:0]
+	if s.serverIndex == nil {
+		s.serverIndex, s.longestL1 = map[string]int{}, map[int]int{}
+	}
+	clear(s.serverIndex)
+	m := matcher{Search: s, directory: f.directory, members: f.directory.Members(), engines: engines}
+	m.distrustConnectors()
+	if s.Width == 0 {
+		return
+	}
+
+	maxStart := 0
+	for i := range engines {
+		maxStart = max(maxStart, engines[i].GPU/s.Size)
+	}
+	table := f.directory.Chunks()
+	if selector.ExactTags {
+		s.variants = append(s.variants[:0], selector.Tags)
+	} else {
+		s.variants = table.Variants(selector.Space, s.variants[:0])
+	}
+	for _, m.tags = range s.variants {
+		prompt := s.Prompt(selector.Space, selector.World)
+		prompt.Tags = m.tags
+		table.Cover(prompt, maxStart, &s.coverage, m.addCoverage)
+	}
+}
+
+// distrustConnectors clears TrustConnector wherever the directory knows better: for an engine whose server reports its
+// contents, and for an engine with an unknown server if any server does.
+func (m *matcher) distrustConnectors() {
+	checkedFleet, fleetReports := false, false
+	for i := range m.engines {
+		e := &m.engines[i]
+		switch {
+		case !e.TrustConnector:
+		case e.Server != "":
+			e.TrustConnector = m.directory.Incarnation(e.Server) < 0
+		default:
+			if !checkedFleet {
+				checkedFleet, fleetReports = true, m.anyServerReports()
+			}
+			e.TrustConnector = !fleetReports
+		}
+	}
+}
+
+func (m *matcher) anyServerReports() bool {
+	for id := range m.members.IDs {
+		if m.directory.Incarnation(id) >= 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// addCoverage merges the current coverage into the results.
+func (m *matcher) addCoverage() {
+	if len(m.coverage.Owners) == 0 {
+		return
+	}
+	m.assignSources()
+	for i := range m.Servers {
+		server := &m.Servers[i]
+		server.current = m.coverage.Extend(0, m.sourcesOf(server)...)
+	}
+	m.limitToMultiNodeEngines()
+	for i := range m.Servers {
+		m.addServer(&m.Servers[i])
+	}
+	clear(m.longestL1)
+	for i := range m.engines {
+		m.extendEngine(&m.engines[i])
+	}
+}
+
+// assignSources sets the sources of each server, and records the prefixes of the shared pools.
+func (m *matcher) assignSources() {
+	for i := range m.Servers {
+		m.Servers[i].own, m.Servers[i].pools = noOwner, m.Servers[i].pools[:0]
+	}
+	for i := range m.coverage.Owners {
+		owner := &m.coverage.Owners[i]
+		if owner.Instance != "" {
+			m.server(owner.Instance).own = i
+			continue
+		}
+		m.addPool(owner.Backend, m.coverage.Extend(0, i).Chunks)
+		for _, id := range m.members.Mounts[owner.Backend] {
+			server := m.server(id)
+			server.pools = append(server.pools, i)
+		}
+	}
+}
+
+// server returns the result for a server, and adds it if necessary. The pointer is valid until the next call.
+func (m *matcher) server(id string) *ServerMatch {
+	i, found := m.serverIndex[id]
+	if !found {
+		i = len(m.Servers)
+		m.serverIndex[id] = i
+		m.Servers = slices.Grow(m.Servers, 1)[:i+1]
+		m.Servers[i] = ServerMatch{ID: id, Registered: m.members.IDs[id], own: noOwner, pools: m.Servers[i].pools[:0]}
+	}
+	return &m.Servers[i]
+}
+
+func (m *matcher) addPool(backend string, numChunks int) {
+	pool := PoolMatch{Backend: backend, Chunks: numChunks, Tags: m.tags}
+	i := slices.IndexFunc(m.Pools, func(p PoolMatch) bool { return p.Backend == backend })
+	switch {
+	case i < 0 && numChunks > 0:
+		m.Pools = append(m.Pools, pool)
+	case i >= 0 && numChunks > m.Pools[i].Chunks:
+		m.Pools[i] = pool
+	}
+}
+
+// sourcesOf returns the owners from which a server can load. The slice is valid until the next call.
+func (m *matcher) sourcesOf(server *ServerMatch) []int {
+	m.sources = append(m.sources[:0], server.pools...)
+	if server.own != noOwner {
+		m.sources = append(m.sources, server.own)
+	}
+	return m.sources
+}
+
+// limitToMultiNodeEngines reduces the current prefix of each server of a multi-node engine to what all of the engine's
+// servers hold.
+func (m *matcher) limitToMultiNodeEngines() {
+	m.prefixes = m.prefixes[:0]
+	for i := range m.Servers {
+		if server := &m.Servers[i]; server.current.Chunks > 0 && m.directory.MultiNode(server.ID) {
+			server.current.Instance = server.ID
+			m.prefixes = append(m.prefixes, server.current)
+			server.current = chunks.Prefix{}
+		}
+	}
+	if len(m.prefixes) == 0 {
+		return
+	}
+	limited, shortfalls := m.directory.LimitToEngines(m.prefixes)
+	m.Shortfalls = append(m.Shortfalls, shortfalls...)
+	for _, prefix := range limited {
+		m.server(prefix.Instance).current = prefix
+	}
+}
+
+// addServer merges a server's current prefix into its result.
+func (m *matcher) addServer(server *ServerMatch) {
+	usable, own := server.current.Chunks, server.current
+	server.Usable = max(server.Usable, usable)
+	if len(server.pools) > 0 {
+		for _, pool := range server.pools {
+			server.Shared = max(server.Shared, min(m.coverage.Extend(0, pool).Chunks, usable))
+		}
+		if server.own == noOwner {
+			return
+		}
+		alone := m.coverage.Extend(0, server.own)
+		own = chunks.Prefix{Chunks: min(alone.Chunks, usable), L1: min(alone.L1, own.L1), L2: min(alone.L2, own.L2)}
+		if usable > m.coverage.Extend(0, server.pools...).Chunks {
+			own.Chunks = usable
+		}
+	}
+	server.L1, server.L2 = max(server.L1, own.L1), max(server.L2, own.L2)
+	m.addServed(server, own.Chunks)
+}
+
+func (m *matcher) addServed(server *ServerMatch, numChunks int) {
+	if numChunks > server.Served {
+		server.Served, server.Tags = numChunks, m.tags
+	}
+}
+
+// extendEngine continues an engine's GPU prefix with the current coverage.
+func (m *matcher) extendEngine(e *routers.EnginePrefix) {
+	start := e.GPU / m.Size
+	if e.Server == "" {
+		// The connector shows that the engine's server has the tokens, and the directory shows for which tenant.
+		if e.Connector > e.CPU && !e.TrustConnector {
+			e.CPU = max(e.CPU, min(e.Connector, m.longestInL1(start)*m.Size))
+			e.Disk = max(e.Disk, e.CPU)
+		}
+		return
+	}
+	server := m.registeredServer(e.Server)
+	if server == nil {
+		return
+	}
+	loadable := m.continuation(server, start)
+	for _, id := range e.OtherServers {
+		other := m.registeredServer(id)
+		if other == nil {
+			return
+		}
+		part := m.continuation(other, start)
+		loadable.Chunks, loadable.L1 = min(loadable.Chunks, part.Chunks), min(loadable.L1, part.L1)
+	}
+	if loadable.Chunks == start {
+		return
+	}
+	if e.Disk == 0 {
+		e.Suspect = m.directory.Quiet(e.Server) || slices.ContainsFunc(e.OtherServers, m.directory.Quiet)
+	}
+	e.CPU = max(e.CPU, loadable.L1*m.Size)
+	e.Disk = max(e.Disk, loadable.Chunks*m.Size)
+	if start > 0 && loadable.Chunks > m.coverage.Extend(start, server.pools...).Chunks {
+		m.addServed(server, loadable.Chunks)
+		for _, id := range e.OtherServers {
+			m.addServed(m.registeredServer(id), loadable.Chunks)
+		}
+	}
+}
+
+// registeredServer returns the result for a server, or nil if the server is not registered or has no sources.
+func (m *matcher) registeredServer(id string) *ServerMatch {
+	if i, found := m.serverIndex[id]; found && m.Servers[i].Registered {
+		return &m.Servers[i]
+	}
+	return nil
+}
+
+func (m *matcher) continuation(server *ServerMatch, start int) chunks.Prefix {
+	return m.coverage.Extend(start, m.sourcesOf(server)...)
+}
+
+// longestInL1 returns the end of the longest run of chunks from start on in the L1 of any registered server.
+func (m *matcher) longestInL1(start int) int {
+	longest, found := m.longestL1[start]
+	if found {
+		return longest
+	}
+	for i := range m.Servers {
+		if server := &m.Servers[i]; server.Registered {
+			longest = max(longest, m.continuation(server, start).L1)
+		}
+	}
+	m.longestL1[start] = longest
+	return longest
+}

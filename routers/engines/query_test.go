@@ -1,0 +1,233 @@
+package engines
+
+import (
+	"maps"
+	"strings"
+	"testing"
+
+	"github.com/vmihailenco/msgpack/v5"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/routers"
+	"github.com/kvctrl/kvctrl/routers/kvevents"
+	"github.com/kvctrl/kvctrl/routers/podmap"
+)
+
+// These tests use chunks of 8 tokens and GPU blocks of 2.
+const testChunk, testBlock = 8, 2
+
+// wantCredit checks the GPU and CPU prefixes of one pod.
+func (f *testFleet) wantCredit(when, address string, prompt []uint32, salt string, gpu, cpu int) {
+	f.Helper()
+	if got := f.query(prompt, salt)[address]; got.GPU != gpu || got.CPU != cpu {
+		f.Errorf("%s: got gpu %d and cpu %d for %s and tenant %q, want %d and %d",
+			when, got.GPU, got.CPU, address, salt, gpu, cpu)
+	}
+}
+
+func (f *testFleet) setPodMap(text string) {
+	var err error
+	if f.podMap, err = podmap.Parse([]byte(text)); err != nil {
+		f.Fatal(err)
+	}
+}
+
+// connectorEvent returns the event with which LMCache's connector publishes the first chunk of a prompt.
+func (f *testFleet) connectorEvent(prompt []uint32) kvevents.Event {
+	hash := connectorHash(f.hasher.Hashes(nil, prompt[:testChunk]))
+	return kvevents.Event{Kind: kvevents.Stored, Medium: "CPU", BlockSize: testChunk, Tokens: prompt[:testChunk],
+		Hashes: []uint64{hash}}
+}
+
+func TestQuery_ServerContinuesOnlyTheGPUPrefixOfItsOwnEngines(t *testing.T) {
+	for name, test := range map[string]struct{ server, podMap string }{
+		"server in the events file": {"mp", "servers: {}"},
+		"server in the pod map":     {"", "servers: {mp: {pods: [hot:1, short:1, cold:1]}}"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f, prompt := newTestFleet(t, testChunk), sequence(1, 3*testChunk+1)
+			f.setPodMap(test.podMap)
+			hot := f.addEngine("hot:1", test.server, 1)[0]
+			f.publish(hot, gpuBlocks(prompt[:10], testBlock, "", 1))
+			f.publish(f.addEngine("short:1", test.server, 1)[0], gpuBlocks(prompt[:6], testBlock, "", 1))
+			f.publish(f.addEngine("other:1", "other-mp", 1)[0], gpuBlocks(prompt[:8], testBlock, "", 1))
+			f.addEngine("cold:1", test.server, 1)
+			hashes := f.hasher.Hashes(nil, prompt)
+			f.report("mp", directory.Store, "", hashes[hashBytes:])
+
+			f.wantCredit("the GPU has the first chunk", "hot:1", prompt, "", 10, 24)
+			f.wantCredit("the GPU has less than a chunk", "short:1", prompt, "", 6, 6)
+			f.wantCredit("the GPU has nothing", "cold:1", prompt, "", 0, 0)
+			f.wantCredit("the engine uses another server", "other:1", prompt, "", 8, 8)
+			f.publish(hot, removal("GPU", 5, 4))
+			f.wantCredit("the GPU has evicted a part of the first chunk", "hot:1", prompt, "", 6, 6)
+			f.report("mp", directory.Store, "", hashes[:hashBytes])
+			f.wantCredit("the server has the whole prompt", "cold:1", prompt, "", 0, 24)
+		})
+	}
+}
+
+func TestQuery_MultiNodeEngineContinuesWithWhatAllServersHold(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, 3*testChunk)
+	f.setPodMap("servers: {a: {pods: [e:1]}, b: {pods: [e:1]}}")
+	f.directory.SetMultiNodeEngines(f.podMap.MultiNodeEngines())
+	f.publish(f.addEngine("e:1", "a", 1)[0], gpuBlocks(prompt[:8], testBlock, "", 1))
+	hashes := f.hasher.Hashes(nil, prompt)
+	f.report("a", directory.Store, "", hashes[hashBytes:])
+	f.wantCredit("one server holds nothing", "e:1", prompt, "", 8, 8)
+	f.report("b", directory.Store, "", hashes[hashBytes:2*hashBytes])
+	f.wantCredit("one server holds less", "e:1", prompt, "", 8, 16)
+}
+
+func TestQuery_DirectoryOverridesConnectorEvents(t *testing.T) {
+	for name, server := range map[string]string{"known server": "mp", "unknown server": ""} {
+		t.Run(name, func(t *testing.T) {
+			f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk+1)
+			engine, hash := f.addEngine("e:1", server, 1)[0], f.hasher.Hashes(nil, prompt)
+			f.report("mp", directory.Store, "alice", hash)
+			f.publish(engine, f.connectorEvent(prompt))
+			f.wantCredit("the tenant's chunk", "e:1", prompt, "alice", 0, 8)
+			f.wantCredit("another tenant's chunk", "e:1", prompt, "", 0, 0)
+			f.wantCredit("another tenant's chunk", "e:1", prompt, "bob", 0, 0)
+			f.report("mp", directory.Store, "", hash)
+			f.wantCredit("both tenants have the chunk", "e:1", prompt, "", 0, 8)
+			f.report("mp", directory.Delete, "", hash)
+			f.report("mp", directory.Delete, "alice", hash)
+			f.wantCredit("deleted while the engine is idle", "e:1", prompt, "", 0, 0)
+			f.wantCredit("deleted while the engine is idle", "e:1", prompt, "alice", 0, 0)
+		})
+	}
+}
+
+func TestQuery_ConnectorEventsCountWithoutReportsUntilTenantsAppear(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk)
+	engine, stored := f.addEngine("e:1", "silent-mp", 1)[0], f.connectorEvent(prompt)
+	f.publish(engine, stored, kvevents.Event{Kind: kvevents.Cleared})
+	f.wantCredit("no tenant is known", "e:1", prompt, "", 0, 8)
+	f.wantCredit("the event names no tenant", "e:1", prompt, "alice", 0, 0)
+	f.publish(engine, removal("CPU", stored.Hashes...))
+	f.wantCredit("the connector has removed the chunk", "e:1", prompt, "", 0, 0)
+	f.publish(engine, gpuBlocks(prompt, testBlock, "alice", 1), stored)
+	f.wantCredit("the chunk may be a tenant's", "e:1", prompt, "", 0, 0)
+}
+
+func TestQuery_OffloadedBlocksKeepTheTenantOfTheirGPUBlocks(t *testing.T) {
+	prompt := sequence(1, 2*testChunk)
+	for name, test := range map[string]struct {
+		blockSize int
+		offload   func(onGPU kvevents.Event) kvevents.Event
+	}{
+		"default events": {testBlock, func(e kvevents.Event) kvevents.Event {
+			return kvevents.Event{Kind: kvevents.Stored, Medium: "CPU", Hashes: e.Hashes}
+		}},
+		"self-describing events": {testBlock, func(e kvevents.Event) kvevents.Event {
+			e.Medium, e.Salt = "CPU", ""
+			return e
+		}},
+		"blocks of the chunk size": {testChunk, func(e kvevents.Event) kvevents.Event {
+			e.Medium, e.Salt = "CPU", ""
+			return e
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newTestFleet(t, testChunk)
+			f.report("mp", directory.Store, "", f.hasher.Hashes(nil, sequence(100, testChunk)))
+			engine, onGPU := f.addEngine("e:1", "mp", 1)[0], gpuBlocks(prompt, test.blockSize, "alice", 1)
+			f.publish(engine, onGPU)
+			f.publish(engine, test.offload(onGPU))
+			f.publish(engine, removal("GPU", onGPU.Hashes...))
+			f.wantCredit("after the GPU eviction", "e:1", prompt, "alice", 0, 16)
+			f.wantCredit("after the GPU eviction", "e:1", prompt, "", 0, 0)
+			f.publish(engine, removal("CPU", onGPU.Hashes[testChunk/test.blockSize:]...))
+			f.wantCredit("after a partial CPU eviction", "e:1", prompt, "alice", 0, 8)
+
+			unknown := gpuBlocks(sequence(50, testChunk), testBlock, "alice", 100)
+			f.publish(engine, test.offload(unknown))
+			f.wantCredit("the GPU blocks are unknown", "e:1", unknown.Tokens, "", 0, 0)
+			check(t, f.engines.index)
+		})
+	}
+}
+
+func TestQuery_OtherLayerGroupsDoNotAffectFullAttentionBlocks(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, 4)
+	engine, full := f.addEngine("e:1", "", 1)[0], gpuBlocks(prompt, testBlock, "", 1)
+	window := full
+	window.Group, window.Attention = 1, "sliding_window"
+	offloadedWindow := kvevents.Event{Kind: kvevents.Stored, Medium: "CPU", Hashes: full.Hashes, Group: 1}
+	f.publish(engine, full, window, offloadedWindow)
+	for _, group := range []int{1, 2} { // group 2 has sent only stores that could not be read
+		f.publish(engine, kvevents.Event{Kind: kvevents.Removed, Medium: "GPU", Hashes: full.Hashes, Group: group})
+	}
+	f.wantCredit("other groups have evicted the blocks", "e:1", prompt, "", 4, 4)
+	f.publish(engine, removal("GPU", full.Hashes...))
+	f.wantCredit("only the window group is offloaded", "e:1", prompt, "", 0, 0)
+}
+
+func TestQuery_ReportsEachDataParallelRank(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, 2*testChunk)
+	f.report("mp", directory.Store, "", f.hasher.Hashes(nil, prompt)[hashBytes:])
+	f.publish(f.addEngine("e:1", "mp", 2)[1], gpuBlocks(prompt[:8], testBlock, "", 1))
+	secondNode := f.addEngine("e:2", "", 2) // has ranks 2 and 3
+	f.engines.index.apply(secondNode[0],
+		&kvevents.Batch{Rank: 2, Events: []kvevents.Event{gpuBlocks(prompt[:4], testBlock, "", 1)}})
+	for address, want := range map[string]map[string]int{"e:1": {"0": 0, "1": 8}, "e:2": {"2": 4, "3": 0}} {
+		if got := f.query(prompt, "")[address].DP; !maps.Equal(got, want) {
+			t.Errorf("%s: got dp %v, want %v", address, got, want)
+		}
+	}
+
+	body, err := msgpack.Marshal(map[string]any{"model": "m", "token_ids": prompt})
+	if err != nil {
+		t.Fatal(err)
+	}
+	raw, _, _ := f.quick("application/msgpack", body, nil)
+	var response struct {
+		Instances map[string]struct {
+			DP    map[string]int            `msgpack:"dp"`
+			Ranks map[string]map[string]int `msgpack:"rank_matches"`
+		} `msgpack:"instances"`
+	}
+	err = msgpack.Unmarshal(raw, &response)
+	got := response.Instances["http://e:1"]
+	if err != nil || got.DP["1"] != 8 || got.Ranks["1"]["cpu_local"] != 16 || got.Ranks["0"]["cpu_local"] != 0 {
+		t.Errorf("got %+v and error %v, want the prefix on rank 1 only", got, err)
+	}
+}
+
+func TestHasOnGPU_FollowsTheLastBlockOfAChunk(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk+testBlock)
+	engine := f.addEngine("e:1", "", 1)[0]
+	chunk := routers.EngineChunk{Model: "m", Salt: "alice", Hash: string(f.hasher.Hashes(nil, prompt))}
+	otherTenant, otherModel := chunk, chunk
+	otherTenant.Salt, otherModel.Model = "", "other"
+	f.publish(engine, gpuBlocks(prompt, testBlock, "alice", 1), removal("GPU", 5))
+	if !f.engines.HasOnGPU("e:1", chunk) {
+		t.Error("got false for a chunk in GPU memory, want true")
+	}
+	if f.engines.HasOnGPU("e:1", otherTenant) || f.engines.HasOnGPU("e:1", otherModel) ||
+		f.engines.HasOnGPU("e:2", chunk) {
+		t.Error("got true for another tenant, model or pod, want false")
+	}
+	f.publish(engine, removal("GPU", 4))
+	if f.engines.HasOnGPU("e:1", chunk) {
+		t.Error("got true after the chunk's last block was evicted, want false")
+	}
+}
+
+func TestParse_SpellsAddressesAsThePodMapDoes(t *testing.T) {
+	for _, key := range []string{"10.0.0.5:8000", "http://10.0.0.5:8000", "https://h:1/", "[FD00:0::5]:8000"} {
+		pods, err := parse([]byte(`pods: {"` + key + `": {events: "tcp://h:5557"}}`))
+		m, mapErr := podmap.Parse([]byte(`servers: {mp: {pods: ["` + key + `"]}}`))
+		if err != nil || mapErr != nil {
+			t.Fatalf("%s: got errors %v and %v, want none", key, err, mapErr)
+		}
+		if want := m.Servers["mp"].Pods[0].Address; pods[want].Events == "" {
+			t.Errorf("%s: got pods %v, want the key %s", key, pods, want)
+		}
+	}
+	_, err := parse([]byte(`pods: {"h:1": {events: "tcp://h:2"}, "http://h:1": {events: "tcp://h:3"}}`))
+	if err == nil || !strings.Contains(err.Error(), "listed twice") {
+		t.Errorf("got error %v for two spellings of one engine, want \"listed twice\"", err)
+	}
+}
