@@ -26,7 +26,7 @@ import front
 import namespace
 import vllm_predictions
 import vllm_ttft
-from processes import CannotHave, GaveUp, end_all
+from processes import CannotHave, GaveUp
 from vllm_recipe import NODES, ROOT, Recipe, RecipeError
 from vllm_stack import CACHE_AWARE, ROUND_ROBIN, Programs, Stack
 
@@ -75,13 +75,13 @@ def main() -> int:
     setup = json.loads(os.environ[SETUP_VARIABLE])
     run_dir = tempfile.mkdtemp(prefix="kvctrl-vllm-")
     print(f"Testing with {setup['versions']} and {MODEL}. Logs are in {run_dir}.", flush=True)
+    stack = Stack(Programs(**setup["programs"]), Recipe(setup["model_path"]), run_dir)
     try:
-        stack = Stack(Programs(**setup["programs"]), Recipe(setup["model_path"]), run_dir)
         results, failures = run(stack, args.seed)
     except (GaveUp, RecipeError, OSError) as error:
         results, failures = {}, [str(error)]
     finally:
-        end_all()
+        stack.stop()
     if args.output and results:
         with open(args.output, "w") as output:
             json.dump({"model": MODEL, "versions": setup["versions"], **results}, output, indent=1)

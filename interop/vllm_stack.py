@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import glob
 import os
+import re
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,7 +12,7 @@ from typing import Any
 
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
-from processes import START, GaveUp, Process, wait_until
+from processes import START, GaveUp, Process, end_all, wait_until
 from routers import ask
 from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
 
@@ -116,7 +118,7 @@ class Replicas(Cluster):
 
 
 class Stack:
-    """Starts and restarts the processes of the recipe. processes.end_all stops them."""
+    """Starts, restarts and stops the processes of the recipe."""
 
     def __init__(self, programs: Programs, recipe: Recipe, run_dir: str) -> None:
         self._programs, self._recipe, self._run_dir = programs, recipe, run_dir
@@ -140,6 +142,14 @@ class Stack:
         for policy, port in ROUTER_PORTS.items():
             router = self._launch(f"router-{policy}", [self._programs.router, *self._recipe.router(policy, port)[1:]])
             self._wait_healthy(router, f"{router_url(policy)}/health")
+
+    def stop(self) -> None:
+        """Stops all processes, and removes the shared memory in which LMCache kept the KV cache of a CPU engine."""
+        end_all()
+        for engine in self._engines.values():
+            for pid in set(re.findall(r"EngineCore pid=(\d+)", engine.log())):
+                for path in glob.glob(f"/dev/shm/lmcache_kv_{pid}_*"):
+                    os.remove(path)
 
     def restart_servers(self, nodes: Sequence[Node], l1_gib: float, p2p: bool = False) -> None:
         """Kills MP servers with SIGKILL, starts them again, and waits until their engines have reconnected.
