@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -49,7 +50,7 @@ func pauseAfter(failures int) time.Duration {
 	if failures <= 0 {
 		return 0
 	}
-	return min(firstPause<<min(failures-1, 10), lastPause)
+	return backoff.Exponential{Initial: firstPause, Max: lastPause}.Delay(failures)
 }
 
 // syncSlots decides which of the workers that owe a full sync are asked for it now. A

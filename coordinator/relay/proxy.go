@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // maxReplayBytes is the size limit of a request body that is buffered, so that it can be sent to another replica.
@@ -91,7 +92,7 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 	bestFailure := attemptResult{err: fmt.Errorf("no replica responded within %s", proxyTimeout)}
 	attempts := int32(0)
 	nextAttempt := time.After(0)
-	roundDelay := hedgeDelay
+	roundDelay := backoff.Exponential{Initial: hedgeDelay, Max: maxBackoff}
 	var deadline <-chan time.Time
 	if idempotent {
 		deadline = time.After(proxyTimeout)
@@ -135,8 +136,7 @@ func (s *replicaSet) sendHedged(req *http.Request, body []byte, unbuffered io.Re
 			case !idempotent, len(running) == 0 && bestFailure.isNotWorthRetrying(req):
 				return bestFailure.resp, bestFailure.err
 			default:
-				nextAttempt = time.After(roundDelay)
-				roundDelay = min(2*roundDelay, maxBackoff)
+				nextAttempt = time.After(roundDelay.Next())
 			}
 		case <-deadline:
 			return bestFailure.resp, bestFailure.err

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 const (
@@ -21,12 +22,14 @@ const (
 
 // evictionBackoff suspends deletes after a failure. The delay doubles with each consecutive failure.
 type evictionBackoff struct {
-	delay time.Duration // 0 if the last attempt succeeded
-	until time.Time
+	failures int           // consecutive
+	delay    time.Duration // 0 if the last attempt succeeded
+	until    time.Time
 }
 
 func (b *evictionBackoff) recordFailure(now time.Time) {
-	b.delay = min(max(2*b.delay, minEvictionBackoff), maxEvictionBackoff)
+	b.failures++
+	b.delay = backoff.Exponential{Initial: minEvictionBackoff, Max: maxEvictionBackoff}.Delay(b.failures)
 	b.until = now.Add(b.delay)
 }
 

@@ -154,7 +154,7 @@ func (p *Port) warn(kind, msg string, pairs ...any) { p.limits.Log(p.Log.Warn, k
 
 // accept runs until the listener closes. Owner: Port; Close waits for it.
 func (p *Port) accept() {
-	var wait time.Duration
+	retry := backoff.Exponential{Initial: 5 * time.Millisecond, Max: time.Second}
 	for {
 		raw, err := p.listener.Accept()
 		if err != nil {
@@ -162,12 +162,11 @@ func (p *Port) accept() {
 				return
 			}
 			// Most likely there are no file descriptors left; some may become free soon.
-			wait = min(max(2*wait, 5*time.Millisecond), time.Second)
 			p.warn("accept", "cannot accept a peer connection", "error", err)
-			backoff.For(p.life, wait)
+			backoff.For(p.life, retry.Next())
 			continue
 		}
-		wait = 0
+		retry.Reset()
 		c, err := p.track(raw)
 		if err != nil { // closing
 			continue

@@ -129,12 +129,15 @@ func (s *Store) searchLoop(ctx context.Context) {
 
 func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	var lost uint64
-	interval, waited := minFetchInterval, time.Duration(0)
+	var waited time.Duration
+	intervals := backoff.Exponential{Initial: minFetchInterval, Max: maxFetchInterval}
+	interval := intervals.Next()
 	for backoff.For(ctx, minFetchInterval) {
 		stats := s.Stats()
 		if stats.Damaged+stats.Rejected != lost && s.hasRoom() {
 			lost = stats.Damaged + stats.Rejected
-			interval = minFetchInterval
+			intervals.Reset()
+			interval = intervals.Next()
 		}
 		if waited += minFetchInterval; waited < interval || !s.hasRoom() {
 			continue
@@ -144,9 +147,11 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 			continue
 		}
 		fetched, err := s.Fetch(ctx, o.Source.ChunksInUse(), peers)
-		waited, interval = 0, min(2*interval, maxFetchInterval)
+		waited = 0
+		interval = intervals.Next()
 		if fetched > 0 {
-			interval = minFetchInterval
+			intervals.Reset()
+			interval = intervals.Next()
 			o.Logger.Info("fetched missing token IDs from other replicas", "chunks", fetched)
 		}
 		if err != nil && ctx.Err() == nil {

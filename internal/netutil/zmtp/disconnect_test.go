@@ -47,3 +47,29 @@ func TestDisconnectPeers_StillReceivesWhatThePeerHasSent(t *testing.T) {
 		}
 	}
 }
+
+func TestDisconnectPeers_LibzmqReconnects(t *testing.T) {
+	t.Parallel()
+	socket := startSocket(t, Pull, pulse{interval, timeToLive})
+	push := startPush(t, socket.Port())
+	if _, err := push.Send("before", 0); err != nil {
+		t.Fatal(err)
+	}
+	oldPeer := take(t, socket).Peer
+
+	isNew := func(peer string) bool { return peer != oldPeer }
+	deadline := time.Now().Add(time.Minute)
+	for len(socket.connections(func(c *conn) bool { return isNew(c.peer) })) == 0 {
+		if time.Now().After(deadline) {
+			t.Fatal("got no new connection, want the peer to reconnect")
+		}
+		socket.DisconnectPeers(isNew)
+		time.Sleep(10 * time.Millisecond)
+	}
+	if _, err := push.Send("after", 0); err != nil {
+		t.Fatal(err)
+	}
+	if got := take(t, socket); string(got.Parts[0]) != "after" || !isNew(got.Peer) {
+		t.Errorf("got %q on connection %s, want \"after\" on a new connection", got.Parts[0], got.Peer)
+	}
+}

@@ -156,16 +156,16 @@ func (s *Socket) Close() {
 
 // accept is owned by Socket and ends with Stop.
 func (s *Socket) accept() {
-	for wait := minPause; ; {
+	retry := backoff.Exponential{Initial: minPause, Max: maxPause}
+	for {
 		accepted, err := s.listener.Accept()
 		if err != nil {
-			if !backoff.For(s.stopping, wait) {
+			if !backoff.For(s.stopping, retry.Next()) {
 				return
 			}
-			wait = min(2*wait, maxPause)
 			continue
 		}
-		wait = minPause
+		retry.Reset()
 		if c := s.add(accepted); c != nil {
 			s.reading.Add(1)
 			s.all.Go(func() { s.serve(c) })

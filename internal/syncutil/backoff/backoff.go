@@ -1,4 +1,4 @@
-// Package backoff waits for a while, unless a context ends before.
+// Package backoff provides exponential backoff, and a sleep that a context can interrupt.
 package backoff
 
 import (
@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// For waits for d, and reports whether ctx is still alive.
+// For sleeps for d or until ctx ends. It returns false if ctx has ended.
 func For(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():
@@ -18,13 +18,17 @@ func For(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Between yields the numbers of attempts, from 1, until ctx ends. The pauses between them double
-// from first to most. Each is half as long to one and a half times as long, since many may wait for
-// the same.
-func Between(ctx context.Context, first, most time.Duration) iter.Seq[int] {
+// Between yields attempt numbers, starting at 1, until ctx ends. It sleeps between attempts, with exponential backoff
+// from initial to limit, and with Jitter.
+func Between(ctx context.Context, initial, limit time.Duration) iter.Seq[int] {
 	return func(yield func(int) bool) {
-		for n, d := 1, first; ctx.Err() == nil && yield(n); n, d = n+1, min(2*d, most) {
-			For(ctx, d/2+rand.N(d))
+		delay := Exponential{Initial: initial, Max: limit}
+		for attempt := 1; ctx.Err() == nil && yield(attempt); attempt++ {
+			For(ctx, Jitter(delay.Next()))
 		}
 	}
 }
+
+// Jitter returns a random duration between 0.5 and 1.5 times d, so that clients that failed together do not retry
+// together. d must be positive.
+func Jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
