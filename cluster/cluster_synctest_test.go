@@ -114,17 +114,17 @@ func TestCluster_ThreeReplicasFollow(t *testing.T) {
 				t.Errorf("%s takes leadership: %v", n.NodeID(), err)
 			}
 		}
-		<-time.After(4 * retryTick) // until its clock is known, a leader proves a bound by a barrier
+		<-time.After(4 * reportRetryInterval) // until its clock is known, a leader proves a bound by a barrier
 		for _, n := range c.nodes {
 			f, err := n.Read(context.Background(), Read{Consistency: Bounded, MaxStaleness: time.Second})
-			if err != nil || f.Staleness > 4*retryTick {
+			if err != nil || f.Staleness > 4*reportRetryInterval {
 				t.Errorf("%s within a second: %+v, %v; want what the voters confirm", n.NodeID(), f, err)
 			}
 			f, err = n.Read(context.Background(), Read{Consistency: Bounded, MaxStaleness: time.Millisecond})
 			if err != nil || f.Staleness > time.Millisecond { // a proven 0, or the voters have just confirmed it
 				t.Errorf("%s within a bound tighter than that: %+v, %v", n.NodeID(), f, err)
 			}
-			if f, err := n.Read(context.Background(), Read{}); err != nil || f.Staleness > 4*retryTick {
+			if f, err := n.Read(context.Background(), Read{}); err != nil || f.Staleness > 4*reportRetryInterval {
 				t.Errorf("%s reads stale: %+v, %v", n.NodeID(), f, err)
 			}
 		}
@@ -242,7 +242,7 @@ func TestCluster_FollowerNotReadyYet(t *testing.T) {
 			t.Fatal(err)
 		}
 		await(t, "other leads", isTrue("does not", other.IsLeader))
-		<-time.After(2 * retryTick)
+		<-time.After(2 * reportRetryInterval)
 		want := fmt.Sprintf("applied index %d of ", f.machine.Applied())
 		if err := f.Ready(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("behind a new leader: ready says %v, want %q", err, want)
@@ -251,9 +251,9 @@ func TestCluster_FollowerNotReadyYet(t *testing.T) {
 		await(t, "ready again", f.Ready)
 
 		// One that has not been heard from says nothing of how far the state is.
-		f.fresh.mu.Lock()
-		f.fresh.term = 0
-		f.fresh.mu.Unlock()
+		f.freshness.mu.Lock()
+		f.freshness.leaderTerm = 0
+		f.freshness.mu.Unlock()
 		if err := f.Ready(); err == nil || !strings.Contains(err.Error(), "not known yet") {
 			t.Errorf("nothing heard: ready says %v", err)
 		}
@@ -339,7 +339,7 @@ func TestCluster_CutOffLeader(t *testing.T) {
 		c := startCluster(t, 3, nil)
 		old := c.mustLead()
 		mustPropose(t, old, "x:kept")
-		<-time.After(4 * retryTick) // until the voters have answered it knows of no age
+		<-time.After(4 * reportRetryInterval) // until the voters have answered it knows of no age
 		c.memory.cut(old)
 		if _, err := old.Propose(context.Background(), []byte("x:lost")); !errors.Is(err, ErrUnknownOutcome) ||
 			!errors.Is(err, raft.ErrLeadershipLost) {

@@ -41,7 +41,7 @@ func (n *Node) Connectivity() Connectivity {
 func (n *Node) newPartitionDetector() *partition.Detector {
 	return partition.NewDetector(partition.Config{
 		Cluster:     peerProber{n},
-		GracePeriod: 3*reportTick + 2*n.leaderWait(),
+		GracePeriod: 3*reportInterval + 2*n.leaderWait(),
 		ReadyDNS:    partition.ReadyDNS{Name: n.opts.ReadyDNSName, Resolver: net.DefaultResolver},
 		Logger:      n.log,
 	})

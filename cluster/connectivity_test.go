@@ -84,7 +84,7 @@ func TestSim_OnlyTheMinorityOfAPartitionIsPartitioned(t *testing.T) {
 			simulated(t, func(t *testing.T) {
 				c := startSim(t, simOptions{seed: 1, replicas: tt.replicas, delay: time.Millisecond})
 				c.settle()
-				c.wait(reportTick)
+				c.wait(reportInterval)
 				leader := c.mustLead().NodeID()
 				want := map[string]Connectivity{}
 				for _, id := range tt.fault(c, leader, c.others(leader)) {
@@ -106,7 +106,7 @@ func TestSim_OnlyTheMinorityOfAPartitionIsPartitioned(t *testing.T) {
 				c.refusedDials.Clear()
 				c.net.HealAll()
 				c.settle()
-				c.wait(2 * reportTick)
+				c.wait(2 * reportInterval)
 				c.wantConnectivity(nil)
 			})
 		})
@@ -156,7 +156,7 @@ func TestSim_RESTProbeDistinguishesPartitionFromQuorumLoss(t *testing.T) {
 		c = startSim(t, simOptions{seed: 1, delay: time.Millisecond, tune: tune})
 		close(clusterSet)
 		c.settle()
-		c.wait(2 * reportTick)
+		c.wait(2 * reportInterval)
 		follower := c.followers()[0].NodeID()
 		c.refuseAllDials(follower)
 		c.wait(detectionLimit)

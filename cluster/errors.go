@@ -18,7 +18,7 @@ var (
 	// ErrNoLeader is returned when there is no leader, after waiting for an election.
 	ErrNoLeader = peer.ErrNoLeader
 	// ErrStarting is returned while a replica that has just started does not know a leader
-	// yet, and for reads until its state is whole. It is also an ErrNoLeader.
+	// yet, and for reads until it has caught up. It is also an ErrNoLeader.
 	ErrStarting = peer.Errorf(ErrNoLeader, "this replica has just started and has not caught up with the cluster yet")
 	// ErrPartitioned is returned by Ready while the replica's Connectivity is Partitioned. It is also an ErrNoLeader.
 	ErrPartitioned = peer.Errorf(ErrNoLeader, "this replica is partitioned from the rest of the cluster")

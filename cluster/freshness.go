@@ -10,166 +10,201 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 )
 
-// freshness computes an upper bound for the age of the state. It notes a time together with what
-// was committed by then. Once the state has applied that, the state is no older than the noted
-// time.
-type freshness struct {
-	mu    sync.Mutex
-	asOf  time.Time // everything committed before this time is applied; zero if unknown
-	mark  time.Time // time of the pending note; zero if there is none
-	index uint64
-	led   time.Time // when a leader certainly led last; zero if unknown
+// freshnessTracker computes an upper bound for the age of the local state.
+//
+// Its input is a series of checkpoints. A checkpoint is a time and a log index, and states that the log up to the
+// index contains everything that was committed before the time. Once the index is applied, the local state is no
+// older than the time.
+//
+// A follower receives checkpoints as commit points, whose times are on the leader's clock. The tracker converts them
+// to local time with a clock sample, which the follower takes with each report to the leader.
+//
+// Concurrency: any goroutine may call the methods. mu guards all fields.
+type freshnessTracker struct {
+	mu sync.Mutex
 
-	// What is known of the leader of term. target is the first commit index that it has told; a
-	// follower that has applied it has caught up. At asked, its clock showed at most clock; 0 if
-	// that is not known yet.
-	term, target uint64
-	asked        time.Time
-	clock        time.Duration
+	// currentAsOf is the time before which all committed entries are applied. It is zero if unknown.
+	currentAsOf time.Time
+	// pending is the checkpoint whose index the state has not applied yet. Newer checkpoints are dropped while one is
+	// pending, so that a follower that is always slightly behind still makes progress.
+	pending checkpoint
+	// leadershipConfirmedAt is the latest time at which some replica was certainly the leader. It is zero if unknown.
+	leadershipConfirmedAt time.Time
+
+	// leaderTerm is the newest term whose leader has contacted this replica. The fields below belong to that term.
+	leaderTerm uint64
+	// catchUpIndex is the first commit index that the leader sent. A follower that has applied it has caught up.
+	catchUpIndex uint64
+	// clockSample relates the leader's clock to the local clock.
+	clockSample clockSample
 }
 
-// record stores the commit index at a time (or later) and the current applied index.
-func (f *freshness) record(at time.Time, committed, applied uint64) {
+// checkpoint states that the log up to index contains everything that was committed before at.
+type checkpoint struct {
+	at    time.Time // local time; zero for no checkpoint
+	index uint64
+}
+
+// clockSample states that the leader's clock showed at most leaderTime when the local clock showed localTime.
+type clockSample struct {
+	localTime  time.Time
+	leaderTime time.Duration // 0 if there is no sample; a leader's clock never shows 0
+}
+
+func (s clockSample) valid() bool { return s.leaderTime != 0 }
+
+// toLocalTime returns a lower bound for the local time at which the leader's clock showed leaderTime. It allows the
+// rates of the clocks to differ by a tenth, which can happen while NTP slews one of them.
+func (s clockSample) toLocalTime(leaderTime time.Duration) time.Time {
+	elapsed := leaderTime - s.leaderTime
+	return s.localTime.Add(elapsed - elapsed.Abs()/10)
+}
+
+// addCheckpoint records that the log up to commitIndex contains everything that was committed before at.
+// appliedIndex is the current applied index of the local state.
+func (f *freshnessTracker) addCheckpoint(at time.Time, commitIndex, appliedIndex uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.advance(applied)
-	if at.After(f.led) {
-		f.led = at
+	f.completePendingLocked(appliedIndex)
+	if at.After(f.leadershipConfirmedAt) {
+		f.leadershipConfirmedAt = at
 	}
-	if f.mark.IsZero() {
-		f.mark, f.index = at, committed
-		f.advance(applied)
+	if f.pending.at.IsZero() {
+		f.pending = checkpoint{at: at, index: commitIndex}
+		f.completePendingLocked(appliedIndex)
 	}
 }
 
-// advance updates asOf if the pending note is fulfilled. The caller holds mu.
-func (f *freshness) advance(applied uint64) {
-	if f.mark.IsZero() || applied < f.index {
+// completePendingLocked advances currentAsOf to the pending checkpoint if its index is applied.
+func (f *freshnessTracker) completePendingLocked(appliedIndex uint64) {
+	if f.pending.at.IsZero() || appliedIndex < f.pending.index {
 		return
 	}
-	if f.mark.After(f.asOf) {
-		f.asOf = f.mark
+	if f.pending.at.After(f.currentAsOf) {
+		f.currentAsOf = f.pending.at
 	}
-	f.mark = time.Time{}
+	f.pending = checkpoint{}
 }
 
-// heard takes a commit point of a leader. It returns its time on this node's clock, if that is known. now is
-// when it arrived.
-func (f *freshness) heard(p raftnet.CommitPoint, now time.Time) (at time.Time, ok bool) {
+// observeCommitPoint records a leader's commit point and converts its time to local time. ok is false if the commit
+// point is from a deposed leader, or if there is no valid sample of the leader's clock.
+func (f *freshnessTracker) observeCommitPoint(p raftnet.CommitPoint, receivedAt time.Time) (at time.Time, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.follows(p.Term, p.Index) || f.clock == 0 {
+	if !f.observeLeaderLocked(p.Term, p.Index) || !f.clockSample.valid() {
 		return time.Time{}, false
 	}
-	if at = f.shown(p.At); at.After(now) { // this machine was suspended, and its clock with it
-		f.clock = 0
+	at = f.clockSample.toLocalTime(p.At)
+	if at.After(receivedAt) {
+		// This machine was suspended together with its clock, so the sample is wrong.
+		f.clockSample = clockSample{}
 		return time.Time{}, false
 	}
 	return at, true
 }
 
-// shown returns when the leader's clock showed a time, or earlier. While one of the two clocks is corrected, they can
-// differ by a tenth of the time since the last report. The caller holds mu.
-func (f *freshness) shown(clock time.Duration) time.Time {
-	since := clock - f.clock
-	return f.asked.Add(since - since.Abs()/10)
-}
-
-// answered records what a leader's clock showed when it answered a question of that time. If the answer took long, the
-// one before may still say it better.
-func (f *freshness) answered(term, committed uint64, asked, now time.Time, clock time.Duration) {
+// observeReportResponse samples the leader's clock from the response to a report. The leader read leaderTime between
+// sentAt and receivedAt. After a slow response, the previous sample may give a tighter bound than sentAt.
+func (f *freshnessTracker) observeReportResponse(
+	term, commitIndex uint64, sentAt, receivedAt time.Time, leaderTime time.Duration,
+) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if !f.follows(term, committed) {
+	if !f.observeLeaderLocked(term, commitIndex) {
 		return
 	}
-	if f.clock != 0 {
-		if before := f.shown(clock); before.After(asked) && !before.After(now) {
-			asked = before
+	localTime := sentAt
+	if f.clockSample.valid() {
+		estimate := f.clockSample.toLocalTime(leaderTime)
+		if estimate.After(sentAt) && !estimate.After(receivedAt) {
+			localTime = estimate
 		}
 	}
-	f.asked, f.clock = asked, clock
+	f.clockSample = clockSample{localTime: localTime, leaderTime: leaderTime}
 }
 
-// follows takes what the leader of a term has told. It returns false if there is a newer leader. The
-// caller holds mu.
-func (f *freshness) follows(term, committed uint64) bool {
-	if term > f.term {
-		f.term, f.target, f.clock = term, committed, 0
+// observeLeaderLocked resets the per-term fields at the first message of a newer leader. It returns false if the
+// message is from an older term.
+func (f *freshnessTracker) observeLeaderLocked(term, commitIndex uint64) bool {
+	if term > f.leaderTerm {
+		f.leaderTerm = term
+		f.catchUpIndex = commitIndex
+		f.clockSample = clockSample{}
 	}
-	return term == f.term
+	return term == f.leaderTerm
 }
 
-// stampOf returns what the clock of the leader of a term showed last, or 0.
-func (f *freshness) stampOf(term uint64) int64 {
+// lastLeaderTime returns the latest sampled time of the clock of the given term's leader, or 0 if there is none.
+func (f *freshnessTracker) lastLeaderTime(term uint64) time.Duration {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.term != term {
+	if f.leaderTerm != term {
 		return 0
 	}
-	return int64(f.clock)
+	return f.clockSample.leaderTime
 }
 
-// reachedTarget reports whether the state has applied target, the first commit index that the leader of
-// the term has told. target is 0 if it has told none yet.
-func (f *freshness) reachedTarget(term, applied uint64) (target uint64, ok bool) {
+// catchUpProgress returns the first commit index that the given term's leader sent, and whether appliedIndex has
+// reached it. The target is 0 if that leader has sent none yet.
+func (f *freshnessTracker) catchUpProgress(term, appliedIndex uint64) (target uint64, reached bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.term != term {
+	if f.leaderTerm != term {
 		return 0, false
 	}
-	return f.target, applied >= f.target
+	return f.catchUpIndex, appliedIndex >= f.catchUpIndex
 }
 
-// since returns the time up to which the state includes everything committed, given its
-// applied index.
-func (f *freshness) since(applied uint64) time.Time {
+// asOf returns the time before which all committed entries are in a state with the given applied index. It returns
+// the zero time if that is unknown.
+func (f *freshnessTracker) asOf(appliedIndex uint64) time.Time {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.advance(applied)
-	return f.asOf
+	f.completePendingLocked(appliedIndex)
+	return f.currentAsOf
 }
 
-// lastLed returns when a leader certainly led last, as far as this node knows.
-func (f *freshness) lastLed() time.Time {
+// lastConfirmedLeadership returns the latest time at which some replica was certainly the leader.
+func (f *freshnessTracker) lastConfirmedLeadership() time.Time {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.led
+	return f.leadershipConfirmedAt
 }
 
-// commitPoint returns up to when this node knows everything that was committed, if it leads, and
-// notes it for its own state. now was read before, so that nothing is claimed about a later time.
+// commitPoint returns the leader's current commit point, and adds it as a checkpoint of the local state. ok is false
+// if this replica is not the leader, or if no majority has confirmed its leadership yet. The caller reads now before
+// the call, so that the commit point makes no claim about a later time.
 func (n *Node) commitPoint(now time.Time) (p raftnet.CommitPoint, ok bool) {
-	term, leads := n.leads()
-	if !leads {
+	term, isLeader := n.leads()
+	if !isLeader {
 		return p, false
 	}
-	at, ok := n.parts.transport.NobodyElseLed(now, term, raft.ServerID(n.id), n.configuration())
+	confirmedAt, ok := n.parts.transport.NobodyElseLed(now, term, raft.ServerID(n.id), n.configuration())
 	if !ok {
 		return p, false
 	}
-	p = raftnet.CommitPoint{Term: term, Index: n.raft.CommitIndex(), At: at.Sub(n.clock)}
-	n.fresh.record(at, p.Index, n.machine.Applied())
+	p = raftnet.CommitPoint{Term: term, Index: n.raft.CommitIndex(), At: confirmedAt.Sub(n.startedAt)}
+	n.freshness.addCheckpoint(confirmedAt, p.Index, n.machine.Applied())
 	return p, true
 }
 
-// heardCommitPoint takes the commit points that come with the leader's messages.
-func (n *Node) heardCommitPoint(p raftnet.CommitPoint) {
-	if at, ok := n.fresh.heard(p, time.Now()); ok {
-		n.fresh.record(at, p.Index, n.machine.Applied())
+// handleCommitPoint adds a commit point from a leader's message as a checkpoint.
+func (n *Node) handleCommitPoint(p raftnet.CommitPoint) {
+	if at, ok := n.freshness.observeCommitPoint(p, time.Now()); ok {
+		n.freshness.addCheckpoint(at, p.Index, n.machine.Applied())
 	}
 }
 
-// staleness returns an upper bound for the age of the state.
+// staleness returns an upper bound for the age of the local state, or StalenessUnknown.
 func (n *Node) staleness() time.Duration {
 	now := time.Now()
-	_, leads := n.commitPoint(now)
-	asOf := n.fresh.since(n.machine.Applied())
+	_, isLeader := n.commitPoint(now)
+	asOf := n.freshness.asOf(n.machine.Applied())
 	if asOf.IsZero() {
 		return StalenessUnknown
 	}
-	if leads && !asOf.Before(now) && members.SoleVoter(n.configuration(), n.id) {
-		return 0 // nobody else can commit anything
+	if isLeader && !asOf.Before(now) && members.SoleVoter(n.configuration(), n.id) {
+		return 0 // No other replica can commit entries.
 	}
 	return max(time.Since(asOf), 0)
 }

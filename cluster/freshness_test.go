@@ -2,90 +2,93 @@ package cluster
 
 import (
 	"context"
+	"math"
 	"testing"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/raftnet"
 )
 
-func TestFreshness(t *testing.T) {
-	var f freshness
-	t0 := time.Now()
-	at := func(ms int) time.Time { return t0.Add(time.Duration(ms) * time.Millisecond) }
-	for _, c := range []struct {
+func TestFreshnessTracker_AdvancesWhenTheCheckpointIsApplied(t *testing.T) {
+	var f freshnessTracker
+	start := time.Now()
+	at := func(ms int) time.Time { return start.Add(time.Duration(ms) * time.Millisecond) }
+	for _, step := range []struct {
 		ms                 int
 		committed, applied uint64
 		want               time.Time
 	}{
-		{0, 5, 3, time.Time{}}, // behind: nothing known
-		{10, 9, 4, time.Time{}},
-		{20, 12, 5, t0},  // has what was committed at 0
-		{30, 20, 11, t0}, // the note of 20 wants 12
-		{40, 30, 12, at(20)},
-		{50, 30, 30, at(50)}, // caught up
-		{60, 30, 30, at(60)},
+		{ms: 0, committed: 5, applied: 3}, // No checkpoint is applied yet.
+		{ms: 10, committed: 9, applied: 4},
+		{ms: 20, committed: 12, applied: 5, want: at(0)},
+		{ms: 30, committed: 20, applied: 11, want: at(0)}, // The checkpoint of 20 ms needs index 12.
+		{ms: 40, committed: 30, applied: 12, want: at(20)},
+		{ms: 50, committed: 30, applied: 30, want: at(50)},
+		{ms: 60, committed: 30, applied: 30, want: at(60)},
+		{ms: 40, committed: 30, applied: 30, want: at(60)}, // An older checkpoint changes nothing.
 	} {
-		f.record(at(c.ms), c.committed, c.applied)
-		if got := f.since(c.applied); !got.Equal(c.want) {
-			t.Errorf("at %d ms: as of %v, want %v", c.ms, got.Sub(t0), c.want.Sub(t0))
+		f.addCheckpoint(at(step.ms), step.committed, step.applied)
+		if got := f.asOf(step.applied); !got.Equal(step.want) {
+			t.Errorf("checkpoint of %d ms: got %v, want %v", step.ms, got.Sub(start), step.want.Sub(start))
 		}
-	}
-	f.record(at(40), 30, 30) // an earlier moment: what is known stays
-	if got := f.since(30); !got.Equal(at(60)) {
-		t.Errorf("an earlier note counted: as of %v", got.Sub(t0))
 	}
 }
 
-// The times of a leader are on its own clock, which a follower reads with each report.
-func TestFreshness_LeadersClock(t *testing.T) {
-	var f freshness
-	t0 := time.Now()
-	point := func(term, index uint64, at time.Duration) raftnet.CommitPoint {
-		return raftnet.CommitPoint{Term: term, Index: index, At: at}
+func TestFreshnessTracker_ConvertsLeaderTimeOnlyWithAValidClockSample(t *testing.T) {
+	var f freshnessTracker
+	start := time.Now()
+	const noConversion = time.Duration(math.MinInt64)
+	// wantConversion passes a commit point to f, and checks its local time. received and want are relative to start.
+	wantConversion := func(when string, term, index uint64, leaderTime, received, want time.Duration) {
+		t.Helper()
+		got := noConversion
+		point := raftnet.CommitPoint{Term: term, Index: index, At: leaderTime}
+		if at, ok := f.observeCommitPoint(point, start.Add(received)); ok {
+			got = at.Sub(start)
+		}
+		if got != want {
+			t.Errorf("%s: got %v, want %v", when, got, want)
+		}
 	}
-	if at, ok := f.heard(point(3, 70, time.Hour), t0); ok {
-		t.Errorf("a point of an unknown clock is of %v", at)
-	}
-	f.answered(3, 80, t0, t0, time.Hour)
-	for since, want := range map[time.Duration]time.Duration{
-		// the clocks may differ a little
-		0: 0, time.Second: 900 * time.Millisecond, -time.Second: -1100 * time.Millisecond,
+
+	wantConversion("without a sample", 3, 70, time.Hour, 0, noConversion)
+	f.observeReportResponse(3, 80, start, start, time.Hour)
+	wantConversion("at the sample", 3, 80, time.Hour, time.Second, 0)
+	wantConversion("after the sample", 3, 80, time.Hour+time.Second, time.Second, 900*time.Millisecond)
+	wantConversion("before the sample", 3, 80, time.Hour-time.Second, time.Second, -1100*time.Millisecond)
+
+	f.observeReportResponse(3, 80, start.Add(100*time.Millisecond), start.Add(time.Second), time.Hour+time.Second)
+	wantConversion("after a slow response", 3, 80, time.Hour+time.Second, time.Second, 900*time.Millisecond)
+	wantConversion("after a suspension of an hour", 3, 80, 2*time.Hour, 2*time.Second, noConversion)
+	wantConversion("before the next sample", 3, 80, 2*time.Hour, 2*time.Second, noConversion)
+	wantConversion("from a new leader", 4, 90, time.Hour, 0, noConversion)
+
+	f.observeReportResponse(3, 80, start, start, 2*time.Hour) // a late response from the deposed leader
+	for _, tt := range []struct {
+		term, applied, wantTarget uint64
+		wantReached               bool
+	}{
+		{term: 4, applied: 89, wantTarget: 90},
+		{term: 4, applied: 90, wantTarget: 90, wantReached: true},
+		{term: 3, applied: 99},
+		{term: 5, applied: 99},
 	} {
-		if at, ok := f.heard(point(3, 80, time.Hour+since), t0.Add(time.Second)); !ok || at.Sub(t0) != want {
-			t.Errorf("%v after the answer: %v (%v), want %v after the question", since, at.Sub(t0), ok, want)
+		target, reached := f.catchUpProgress(tt.term, tt.applied)
+		if target != tt.wantTarget || reached != tt.wantReached {
+			t.Errorf("catch-up in term %d at index %d: got %d and %t, want %d and %t",
+				tt.term, tt.applied, target, reached, tt.wantTarget, tt.wantReached)
 		}
 	}
-	f.answered(3, 80, t0.Add(100*time.Millisecond), t0.Add(time.Second), time.Hour+time.Second) // it took long
-	if at, ok := f.heard(point(3, 80, time.Hour+time.Second), t0.Add(time.Second)); !ok ||
-		at.Sub(t0) != 900*time.Millisecond {
-		t.Errorf("after an answer that took long: %v (%v)", at.Sub(t0), ok)
-	}
-	if at, ok := f.heard(point(3, 80, 2*time.Hour), t0.Add(2*time.Second)); ok {
-		t.Errorf("after this machine was suspended for an hour: %v", at.Sub(t0))
-	}
-	if _, ok := f.heard(point(3, 80, 2*time.Hour), t0.Add(2*time.Second)); ok {
-		t.Error("the clock is not known again yet")
-	}
-	if _, ok := f.heard(point(4, 90, time.Hour), t0); ok {
-		t.Error("the clock of a new leader is not known yet")
-	}
-	f.answered(3, 80, t0, t0, 2*time.Hour) // late
-	for _, c := range []struct {
-		term, applied, target uint64
-		ok                    bool
-	}{{4, 89, 90, false}, {4, 90, 90, true}, {3, 99, 0, false}, {5, 99, 0, false}} {
-		if target, ok := f.reachedTarget(c.term, c.applied); target != c.target || ok != c.ok {
-			t.Errorf("%+v: %d, %v", c, target, ok)
+	f.observeReportResponse(4, 95, start, start, time.Minute)
+	for term, want := range map[uint64]time.Duration{4: time.Minute, 3: 0} {
+		if got := f.lastLeaderTime(term); got != want {
+			t.Errorf("leader time of term %d: got %v, want %v", term, got, want)
 		}
-	}
-	f.answered(4, 95, t0, t0, time.Minute)
-	if this, other := f.stampOf(4), f.stampOf(3); this != int64(time.Minute) || other != 0 {
-		t.Errorf("stamps %d of the leader's term and %d of an earlier one", this, other)
 	}
 }
 
-// A staleness is close when all is well, and grows from the moment on that a leader hears
-// nobody any more, whatever raft still takes it for.
+// Staleness is small in a healthy cluster. It grows from the moment at which a leader is cut off, even while raft still
+// considers that replica the leader.
 func TestStaleness_IsConfirmed(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		c := startSim(t, simOptions{seed: 4, delay: time.Millisecond})
@@ -100,8 +103,8 @@ func TestStaleness_IsConfirmed(t *testing.T) {
 			return f.Staleness
 		}
 		for _, l := range c.up() {
-			if old := stale(l); old > 4*retryTick {
-				t.Errorf("%s (leads: %v), all is well: %v", l.NodeID(), l == leader, old)
+			if old := stale(l); old > 4*reportRetryInterval {
+				t.Errorf("staleness of %s: got %v, want at most %v", l.NodeID(), old, 4*reportRetryInterval)
 			}
 		}
 		c.isolate(leader.NodeID())
@@ -109,7 +112,7 @@ func TestStaleness_IsConfirmed(t *testing.T) {
 		for range 6 {
 			c.wait(leader.timeout / 10)
 			if old := stale(leader); old < time.Since(cut) {
-				t.Errorf("%v after it was cut off (leads: %v): %v", time.Since(cut), leader.IsLeader(), old)
+				t.Errorf("staleness of the isolated leader: got %v, want at least %v", old, time.Since(cut))
 			}
 		}
 	})

@@ -50,11 +50,11 @@ func (n *Node) raiseLevel(ctx context.Context) {
 		if string(s.ID) == n.id {
 			continue
 		}
-		heard, ok := n.lastReport(string(s.ID))
-		if !ok || now.Sub(heard.at) > n.contactLimit() {
+		latest, ok := n.followerReports.latest(string(s.ID))
+		if !ok || now.Sub(latest.receivedAt) > n.contactLimit() {
 			return
 		}
-		level = min(level, heard.Level)
+		level = min(level, latest.Level)
 	}
 	if level <= n.level() {
 		return

@@ -3,6 +3,8 @@ package cluster
 import (
 	"context"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
 	"github.com/kvctrl/kvctrl/cluster/internal/members"
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
@@ -59,33 +61,48 @@ func (n *Node) loadMembership() error {
 	n.membership, err = members.Load(members.Config{
 		NodeID: n.id, URL: o.URL, DataDir: o.DataDir,
 		JoinURLs: o.Join, Expect: o.BootstrapExpect, NoVote: o.NoVote, Alone: o.formsAlone(), Discover: o.Discover,
+		LeaderWait: n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(), Members: o.Members,
 		Port: n.port, Cluster: n.cluster, Files: files, Log: n.log,
 	})
 	return err
 }
 
-// forMembership returns what the membership needs of a node whose raft has started.
-func (n *Node) forMembership() members.Node {
-	return members.Node{
-		Raft: n.raft, LeaderWait: n.leaderWait(), LeaderlessLimit: n.leaderlessLimit(),
-		View: func() (leader string, leading bool, changed <-chan struct{}) {
-			s, changed := n.view.get()
-			return s.leader.ID, s.leading, changed
-		},
-		Leads: n.leads, NotLeading: n.notLeading,
-		Propose: func(ctx context.Context, entry []byte) error {
-			_, err := n.apply(ctx, entry)
-			return err
-		},
-		Barrier: func(ctx context.Context) error {
-			_, err := n.shareRound(ctx, &n.noop, n.proposeNoop)
-			return err
-		},
-		Await:      n.await,
-		HandOver:   func(ctx context.Context) error { return n.transferred(n.handTo(ctx, ""), "") },
-		RaiseLevel: n.raiseLevel,
-		Lag:        n.lag,
-		Applied:    n.machine.Applied, Level: n.level, Members: n.opts.Members,
-		Fail: n.fail, Failed: n.failed, Stopping: n.life.Done(),
-	}
+// membershipNode implements members.Node, whose comments describe the methods. It keeps them out of Node's API.
+type membershipNode struct{ node *Node }
+
+func (m membershipNode) Raft() *raft.Raft               { return m.node.raft }
+func (m membershipNode) Leads() (uint64, bool)          { return m.node.leads() }
+func (m membershipNode) NotLeading() error              { return m.node.notLeading() }
+func (m membershipNode) RaiseLevel(ctx context.Context) { m.node.raiseLevel(ctx) }
+func (m membershipNode) Applied() uint64                { return m.node.machine.Applied() }
+func (m membershipNode) Level() int                     { return m.node.level() }
+func (m membershipNode) Fail(err error)                 { m.node.fail(err) }
+func (m membershipNode) Failed() error                  { return m.node.failed() }
+func (m membershipNode) Stopping() <-chan struct{}      { return m.node.life.Done() }
+
+func (m membershipNode) View() (leaderID string, leading bool, changed <-chan struct{}) {
+	s, changed := m.node.view.get()
+	return s.leader.ID, s.leading, changed
+}
+
+func (m membershipNode) Propose(ctx context.Context, entry []byte) error {
+	_, err := m.node.apply(ctx, entry)
+	return err
+}
+
+func (m membershipNode) Barrier(ctx context.Context) error {
+	_, err := m.node.leaderReads.get(ctx)
+	return err
+}
+
+func (m membershipNode) Await(ctx context.Context, call func() error) error {
+	return m.node.await(ctx, call)
+}
+
+func (m membershipNode) HandOver(ctx context.Context) error {
+	return m.node.transferred(m.node.handTo(ctx, ""), "")
+}
+
+func (m membershipNode) Lag(nodeID string) (entries uint64, known bool) {
+	return m.node.followerReports.lag(nodeID, m.node.contactLimit())
 }

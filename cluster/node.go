@@ -37,21 +37,24 @@ type Node struct {
 	store   *disk.WatchedStore
 	machine StateMachine
 
-	recorded    disk.EntryID    // the newest entry known to be committed before the start
-	whole       context.Context // ends when reads may begin
-	becomeWhole context.CancelFunc
+	// startedAt is the time of the start, and the zero of the clock that this node's commit points refer to.
+	startedAt time.Time
+	// recoveredCommit is the newest entry that was known to be committed before the start.
+	recoveredCommit disk.EntryID
+	startup         *startupGate
 
 	view       view
-	leaderLost chan struct{} // a connection from the leader has ended
-	fresh      freshness
-	noop       sharedRounds               // shared by linearizable reads while this node leads
-	asks       sharedRounds               // the same while it follows: requests to the leader
-	clock      time.Time                  // zero of the clock that its commit points refer to
-	reports    sync.Map                   // heardReport by node id, while this node leads
-	leaderList atomic.Pointer[leaderList] // while it follows; nil if there is none
+	leaderLost chan struct{} // signals that a connection from the leader has ended
+	freshness  freshnessTracker
 
-	// leaderClock is the most recent reading of a leader's clock, or nil. It sets the expiry of forwarded requests.
-	leaderClock atomic.Pointer[leaderClock]
+	// State of the leader role.
+	leaderReads     readIndexBatcher // commits no-op entries
+	followerReports followerReports
+
+	// State of the follower role. Its batcher is separate, so that two replicas that each take the other for the leader
+	// cannot block each other.
+	followerReads readIndexBatcher // sends requests to the leader
+	leaderInfo    leaderInfo
 
 	cluster    *peer.Cluster
 	membership *members.Membership

@@ -56,12 +56,10 @@ func TestRead_LinearizableUnderLoad(t *testing.T) {
 	mustClose(t, n)
 }
 
-// Readers that wait share one entry: 200 readers, 3 entries (one under way, one
-// that the rest ride, one for who came between).
-func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
+// The first reader starts a fetch. The 199 readers that arrive during that fetch share the second one.
+func TestReadIndexBatcher_ConcurrentReadersShareOneFetch(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		var n Node
-		var s sharedRounds
 		var proposals, index uint64
 		propose := func(context.Context) (uint64, error) { // takes a second
 			proposals++
@@ -69,6 +67,7 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 			index++
 			return index, nil
 		}
+		batcher := readIndexBatcher{fetch: propose, goroutines: &n.futures}
 		var wg sync.WaitGroup
 		for i := range 200 {
 			wg.Add(1)
@@ -76,8 +75,8 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 				defer wg.Done()
 				time.Sleep(time.Duration(i) * time.Millisecond)
 				began := time.Now()
-				if _, err := n.shareRound(t.Context(), &s, propose); err != nil || time.Since(began) < time.Second {
-					t.Errorf("reader %d rode an entry that was proposed before it asked (%v)", i, err)
+				if _, err := batcher.get(t.Context()); err != nil || time.Since(began) < time.Second {
+					t.Errorf("reader %d: got an earlier fetch or error %v, want a new fetch", i, err)
 				}
 			}()
 		}
@@ -89,10 +88,10 @@ func TestSharedRounds_ManyRidersOneEntry(t *testing.T) {
 		if n.futures.Inside() > 0 {
 			t.Error("still running with nobody waiting")
 		}
-		// And again from rest.
-		if _, err := n.shareRound(t.Context(), &s,
-			func(context.Context) (uint64, error) { return 0, errDisk }); !errors.Is(err, errDisk) {
-			t.Errorf("error %v", err)
+		// An idle batcher starts a new fetch, and returns its error.
+		batcher.fetch = func(context.Context) (uint64, error) { return 0, errDisk }
+		if _, err := batcher.get(t.Context()); !errors.Is(err, errDisk) {
+			t.Errorf("got error %v, want %v", err, errDisk)
 		}
 		synctest.Wait()
 	})
@@ -128,9 +127,10 @@ func TestRead_MinIndex(t *testing.T) {
 			t.Errorf("bounded by nothing: %+v, %v", f, err)
 		}
 		// Except while the state is behind it, for however short a time.
-		n.fresh.mu.Lock()
-		n.fresh.asOf, n.fresh.mark, n.fresh.index = time.Now().Add(-time.Microsecond), time.Now(), a.Index+100
-		n.fresh.mu.Unlock()
+		n.freshness.mu.Lock()
+		n.freshness.currentAsOf = time.Now().Add(-time.Microsecond)
+		n.freshness.pending = checkpoint{at: time.Now(), index: a.Index + 100}
+		n.freshness.mu.Unlock()
 		if f, err := n.Read(context.Background(), Read{}); err != nil || f.Staleness < time.Microsecond {
 			t.Errorf("with a state that is behind: %+v, %v", f, err)
 		}

@@ -31,7 +31,7 @@ func TestRead_FollowersShareRounds(t *testing.T) {
 			}()
 		}
 		wg.Wait()
-		polls := 2 * uint64(1+time.Since(begin)/retryTick)
+		polls := 2 * uint64(1+time.Since(begin)/reportRetryInterval)
 		if got := leader.Counters().PeerRequests - asked; got > 3+polls {
 			t.Errorf("%d requests for 200 readers, want at most 3 and at most %d polls", got, polls)
 		}

@@ -3,13 +3,11 @@ package cluster
 import (
 	"errors"
 	"fmt"
-	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/kvctrl/kvctrl/cluster/internal/disk"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
@@ -151,63 +149,8 @@ func (n *Node) committedBefore() disk.EntryID {
 // No other replica can connect yet, so no leader is known that the request could replace. If
 // an election raises the term first, raft ignores it.
 func (n *Node) applyCommitted() {
-	if n.recorded.Index <= n.machine.Applied() {
+	if n.recoveredCommit.Index <= n.machine.Applied() {
 		return
 	}
-	n.parts.transport.Commit(n.raft.CurrentTerm(), n.recorded.Index)
+	n.parts.transport.Commit(n.raft.CurrentTerm(), n.recoveredCommit.Index)
 }
-
-// A replica that has just started answers no reads until its state is whole: an answer from
-// half a state looks as if nothing were stored, which costs a client more than an error.
-//
-// The state is whole when it includes everything that was committed when this replica started.
-// A leader can say so if a majority has followed it since then. If there is none for as long as
-// several elections take, the state is whole when it includes everything that this replica knew to
-// be committed before it restarted.
-
-// leaderlessLimit is how long a replica waits for a leader. Several elections fit into that time.
-func (n *Node) leaderlessLimit() time.Duration { return 6 * n.timeout }
-
-// startingTick is how often a starting replica checks whether its state is whole.
-const startingTick = 5 * time.Millisecond
-
-// awaitWhole lets reads begin. Owner: Node, until it stops or the state is whole.
-func (n *Node) awaitWhole() {
-	n.loops.Go(func() { n.membership.ContactOthers(n.life) })
-	began, limit := time.Now(), n.leaderlessLimit()
-	for !n.isWhole() && backoff.For(n.life, startingTick) {
-		applied := n.machine.Applied()
-		alone := time.Since(began) >= limit && time.Since(n.fresh.lastLed()) >= limit
-		if alone && n.recorded.Index > 0 && applied >= n.recorded.Index {
-			n.log.Warn("no leader found; serving lookups from the state before the restart",
-				"applied", applied)
-			n.becomeWhole()
-		}
-	}
-}
-
-// isWhole reports whether reads may begin. They do, for good, once the state includes everything that was committed
-// when this node started. That it follows a leader proves nothing: the others may have replaced that one.
-func (n *Node) isWhole() bool {
-	if n.whole.Err() == nil {
-		if s, _ := n.view.get(); s.leading || !n.fresh.since(n.machine.Applied()).Before(n.clock) {
-			n.becomeWhole()
-		}
-	}
-	return n.whole.Err() != nil
-}
-
-// starting returns an error until the state is whole.
-func (n *Node) starting() error {
-	if n.isWhole() {
-		return nil
-	}
-	if err := n.membership.Waiting(); err != nil {
-		return fmt.Errorf("%w: %w", ErrStarting, err)
-	}
-	return ErrStarting
-}
-
-// Whole returns a channel that closes when reads may begin: from then on, Read without
-// requirements does not return ErrStarting.
-func (n *Node) Whole() <-chan struct{} { return n.whole.Done() }

@@ -249,7 +249,7 @@ func TestSim_LoneReplicaThatKnowsNothing(t *testing.T) {
 				}
 				c.settle()
 				select {
-				case <-alone.now().Whole():
+				case <-alone.now().CaughtUp():
 				case <-time.After(time.Second):
 					t.Error("it does not answer, although there is a leader")
 				}

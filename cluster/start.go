@@ -19,8 +19,7 @@ import (
 // those that need the log or a leader return ErrStarting, the others say that nothing is
 // known yet. Other components can thus be created, and can answer, before the log is open.
 func New() *Node {
-	whole, becomeWhole := context.WithCancel(context.Background())
-	return &Node{whole: whole, becomeWhole: becomeWhole}
+	return &Node{startup: newStartupGate()}
 }
 
 // Open is New and Start in one call.
@@ -118,7 +117,13 @@ func (n *Node) start(o Options, p parts) error {
 		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
 	n.port, n.snapshots = p.port, newSnapshots()
-	n.clock = time.Now().Add(-1) // which never shows 0
+	n.startedAt = time.Now().Add(-time.Nanosecond) // so that the clock of the commit points never shows 0
+	n.startup.machine = n.machine
+	n.startup.view = &n.view
+	n.startup.freshness = &n.freshness
+	n.startup.startedAt = n.startedAt
+	n.leaderReads = readIndexBatcher{fetch: n.proposeNoop, goroutines: &n.futures}
+	n.followerReads = readIndexBatcher{fetch: n.requestReadIndex, goroutines: &n.futures}
 	n.partition = n.newPartitionDetector()
 	if err := n.loadMembership(); err != nil {
 		return err
@@ -131,7 +136,7 @@ func (n *Node) start(o Options, p parts) error {
 	n.store = &disk.WatchedStore{
 		Store: p.store, Path: p.storePath, Limit: o.StoreTimeout, Hook: o.Hooks.StoreCall, Fatal: n.fail,
 	}
-	p.transport.Serve(raftnet.Node{CommitPoint: n.commitPoint, Heard: n.heardCommitPoint})
+	p.transport.Serve(raftnet.Node{CommitPoint: n.commitPoint, Heard: n.handleCommitPoint})
 	cache, err := raft.NewLogCache(8, n.store) // 8 full batches take 3.5 MB
 	if err != nil {
 		return err
@@ -144,7 +149,7 @@ func (n *Node) start(o Options, p parts) error {
 		return errors.Join(err, n.raft.Shutdown().Error())
 	}
 	n.snapshots.index = n.snapshotIndex() // the store counts the log since then
-	n.membership.Node = n.forMembership()
+	n.membership.Node = membershipNode{n}
 	n.membership.WarnIgnored()
 	n.peerPaths()
 	n.store.Armed.Store(true)
@@ -204,7 +209,7 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 		// lead. At startup, raft's timeout has already passed.
 		n.checkLeader()
 	} else {
-		n.recorded = n.committedBefore()
+		n.recoveredCommit = n.committedBefore()
 	}
 	return formed, nil
 }
@@ -237,8 +242,8 @@ func (n *Node) run() {
 	join := func() { n.membership.Run(n.life) }
 	detectPartitions := func() { n.partition.Run(n.life) }
 	for _, loop := range []func(){
-		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.awaitWhole, n.takeDueSnapshots, n.watchDisk, join,
-		detectPartitions,
+		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
+		join, detectPartitions,
 	} {
 		n.loops.Go(loop)
 	}

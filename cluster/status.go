@@ -105,7 +105,7 @@ func (n *Node) Ready() error {
 	if s.leader.ID == n.id {
 		return fmt.Errorf("this replica has just become the leader and is still starting term %d", term)
 	}
-	switch target, ok := n.fresh.reachedTarget(term, applied); {
+	switch target, ok := n.freshness.catchUpProgress(term, applied); {
 	case target == 0:
 		return fmt.Errorf("catching up with leader %q: applied index %d, commit index of term %d not known yet",
 			s.leader.ID, applied, term)
@@ -115,7 +115,7 @@ func (n *Node) Ready() error {
 	if err := n.starting(); err != nil {
 		return err
 	}
-	if old := time.Since(n.fresh.since(applied)); old > readyLag {
+	if old := time.Since(n.freshness.asOf(applied)); old > readyLag {
 		return fmt.Errorf("catching up with leader %q: the state at applied index %d is %v old, or the leader has "+
 			"been silent since then", s.leader.ID, applied, old.Round(time.Millisecond))
 	}

@@ -115,7 +115,9 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 	for i, s := range others {
 		if errs[i] != nil {
 			silent = append(silent, errs[i].Error())
-		} else if lag, _ := n.lag(string(s.ID)); best.ID == "" || lag < least {
+			continue
+		}
+		if lag, _ := n.followerReports.lag(string(s.ID), n.contactLimit()); best.ID == "" || lag < least {
 			best, least = s, lag
 		}
 	}

@@ -117,8 +117,8 @@ func (n *Node) observe() {
 		case <-n.life.Done():
 			return
 		case o := <-ch:
-			n.reports.Clear()
-			n.leaderList.Store(nil)
+			n.followerReports.clear()
+			n.leaderInfo.members.Store(nil)
 			switch d := o.Data.(raft.LeaderObservation); string(d.LeaderID) {
 			case "":
 				n.parts.transport.ForgetContacts()

@@ -44,7 +44,7 @@ type Options struct {
 	// Leader gives access to the replica that leads. Default: this replica is alone.
 	Leader Leader
 	// Whole is closed when State can be read: after a restart, it lacks the newest entries at
-	// first (cluster.Node.Whole). Default: at once.
+	// first (cluster.Node.CaughtUp). Default: at once.
 	Whole <-chan struct{}
 	// Session identifies this run of the replica's batcher: random, and never used before.
 	Session registry.SessionID

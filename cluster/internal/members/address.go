@@ -16,7 +16,7 @@ import (
 // announce tells the cluster the current addresses of this member. It uses the same
 // request with which an empty replica joins.
 func (m *Membership) announce(ctx context.Context) {
-	_, leader := m.Raft.LeaderWithID()
+	_, leader := m.Raft().LeaderWithID()
 	if string(leader) == m.NodeID {
 		return // fixAddress does it
 	}

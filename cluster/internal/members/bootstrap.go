@@ -156,7 +156,7 @@ func (m *Membership) prepare(a *Attempt) error {
 
 // hasLog reports whether this replica has ever had a log, a vote or a term.
 func (m *Membership) hasLog() bool {
-	return m.Raft.LastIndex() > 0 || m.Raft.CurrentTerm() > 0
+	return m.Raft().LastIndex() > 0 || m.Raft().CurrentTerm() > 0
 }
 
 // release frees this replica from an attempt. It stays bound to any other,
@@ -312,7 +312,7 @@ func (m *Membership) commit(ctx context.Context, a *Attempt) error {
 			Suffrage: raft.Voter, ID: raft.ServerID(o.NodeID), Address: raft.ServerAddress(o.PeerAddr),
 		})
 	}
-	if err := m.Await(ctx, func() error { return m.Raft.BootstrapCluster(conf).Error() }); err != nil {
+	if err := m.Await(ctx, func() error { return m.Raft().BootstrapCluster(conf).Error() }); err != nil {
 		return fmt.Errorf("create the log of cluster %q: %w", a.Cluster, err)
 	}
 	m.Log.Info("cluster bootstrapped", "cluster", a.Cluster, "nodes", len(a.Nodes))

@@ -50,7 +50,7 @@ func (m *Membership) change(ctx context.Context, do func(context.Context) error)
 		case <-changed:
 		case <-ctx.Done():
 			return fmt.Errorf("%w: other membership changes are in progress: %w", peer.ErrBusy, ctx.Err())
-		case <-m.Stopping:
+		case <-m.Stopping():
 			return peer.ErrStopped
 		}
 	}
@@ -117,10 +117,10 @@ func (m *Membership) reconfigure(ctx context.Context, f func() raft.IndexFuture)
 
 // addNonvoter adds a member without a vote. For a known member, it only changes the address.
 func (m *Membership) addNonvoter(ctx context.Context, id raft.ServerID, addr raft.ServerAddress) error {
-	return m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft.AddNonvoter(id, addr, 0, m.LeaderWait) })
+	return m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft().AddNonvoter(id, addr, 0, m.LeaderWait) })
 }
 
 // addVoter makes a member a voter. For a voter, it only changes the address.
 func (m *Membership) addVoter(ctx context.Context, id raft.ServerID, addr raft.ServerAddress) error {
-	return m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft.AddVoter(id, addr, 0, m.LeaderWait) })
+	return m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft().AddVoter(id, addr, 0, m.LeaderWait) })
 }

@@ -59,7 +59,7 @@ func (m *Membership) removeServer(ctx context.Context, conf raft.Configuration, 
 	if err := m.quorumWithout(ctx, conf, s, force); err != nil {
 		return err
 	}
-	err := m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft.RemoveServer(s.ID, 0, m.LeaderWait) })
+	err := m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft().RemoveServer(s.ID, 0, m.LeaderWait) })
 	if err == nil {
 		m.Log.Info("member removed", "node", string(s.ID), "peer", string(s.Address))
 	}
@@ -130,7 +130,7 @@ func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
 		case <-again:
 		case <-ctx.Done():
 			return context.Cause(ctx)
-		case <-m.Stopping:
+		case <-m.Stopping():
 			return peer.Unknown(peer.ErrStopped)
 		}
 	}

@@ -107,7 +107,7 @@ func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ non
 	term, leads := m.Leads()
 	conf := m.configuration()
 	_, named := Find(conf, from.NodeID)
-	a := memberAnswer{Term: m.Raft.CurrentTerm(), Applied: m.Applied(), Member: named}
+	a := memberAnswer{Term: m.Raft().CurrentTerm(), Applied: m.Applied(), Member: named}
 	id, _, _ := m.View()
 	if leader, ok := Find(conf, id); ok {
 		a.LeaderID, a.LeaderAddr = string(leader.ID), string(leader.Address)

@@ -48,47 +48,57 @@ type Config struct {
 	Alone                bool // an empty replica becomes a cluster of one at once
 	Discover             func(ctx context.Context, url string) (peer.Identity, error)
 
+	// LeaderWait is how long raft may take to accept a membership change.
+	LeaderWait time.Duration
+	// LeaderlessLimit is how long a member waits for a leader before it checks whether it is still a member.
+	LeaderlessLimit time.Duration
+	// Members returns the members that are recorded in the state. It is nil if the state records none.
+	Members func() []registry.Member
+
 	Port    *peer.Port
 	Cluster *peer.Cluster
 	Files   Files
 	Log     hclog.Logger
 }
 
-// Node is what a Membership needs of the replica's Raft node.
-type Node struct {
-	Raft *raft.Raft
-	// LeaderWait is how long raft may take to accept a change. LeaderlessLimit is how long a member is
-	// without a leader before it asks the others whether it is still a member: several elections.
-	LeaderWait, LeaderlessLimit time.Duration
+// Node is the replica's Raft node, as far as a Membership uses it. Any goroutine may call its methods.
+type Node interface {
+	// Raft returns the running Raft instance.
+	Raft() *raft.Raft
+	// Await runs a blocking call into raft, and waits for it until ctx ends.
+	Await(ctx context.Context, call func() error) error
 
-	// View returns the leader's id, "" if unknown, whether this replica leads and its term has begun,
-	// and a channel that closes when that changes.
-	View func() (leader string, leading bool, changed <-chan struct{})
-	// Leads returns the term in which this replica leads. It also asks raft.
-	Leads func() (term uint64, ok bool)
-	// NotLeading returns an error that names the leader.
-	NotLeading func() error
-	// Propose commits an entry and applies it. It works only at the leader.
-	Propose func(ctx context.Context, entry []byte) error
-	// Barrier commits an entry that changes nothing. It works only at the leader.
-	Barrier func(ctx context.Context) error
-	// Await runs a call into raft until ctx ends.
-	Await func(ctx context.Context, f func() error) error
+	// View returns the leader's ID, which is empty if unknown, whether this replica is the leader and has begun its
+	// term, and a channel that is closed when either changes.
+	View() (leaderID string, leading bool, changed <-chan struct{})
+	// Leads returns the term in which this replica is the leader. Unlike View, it also checks raft's own state.
+	Leads() (term uint64, ok bool)
+	// NotLeading returns the error for a request that needs the leader. The error names the leader if it is known.
+	NotLeading() error
+
+	// Propose commits and applies an entry. It works only on the leader.
+	Propose(ctx context.Context, entry []byte) error
+	// Barrier commits an entry that changes nothing. It works only on the leader.
+	Barrier(ctx context.Context) error
 	// HandOver transfers leadership to another voter.
-	HandOver func(ctx context.Context) error
-	// RaiseLevel raises the format level if all members accept that.
-	RaiseLevel func(ctx context.Context)
+	HandOver(ctx context.Context) error
+	// RaiseLevel raises the format level to the highest one that all members accept.
+	RaiseLevel(ctx context.Context)
+	// Lag returns how many entries a follower was behind at its latest report to this leader. known is false if the
+	// follower has not reported recently.
+	Lag(nodeID string) (entries uint64, known bool)
 
-	// Lag returns how many entries a replica was behind when it last reported to this one, which leads.
-	// It is not known of a replica that has not reported lately.
-	Lag func(id string) (entries uint64, known bool)
+	// Applied returns the index of the last applied entry.
+	Applied() uint64
+	// Level returns the format level of the state.
+	Level() int
 
-	Applied  func() uint64
-	Level    func() int               // the format level of the state
-	Members  func() []registry.Member // recorded in the state; nil if nobody records them
-	Fail     func(error)              // this replica cannot continue
-	Failed   func() error
-	Stopping <-chan struct{}
+	// Fail stops the replica because of a fatal error.
+	Fail(error)
+	// Failed returns an error after a fatal error, and nil before.
+	Failed() error
+	// Stopping returns a channel that is closed when the replica begins to stop.
+	Stopping() <-chan struct{}
 }
 
 // Files are the small files of a data directory. A write or removal is on disk when
@@ -138,7 +148,7 @@ func (m *Membership) Identity() peer.Identity {
 
 // configuration returns the newest configuration in the log, committed or not.
 func (m *Membership) configuration() raft.Configuration {
-	return m.Raft.GetConfiguration().Configuration() // answered from a copy, no error, no wait
+	return m.Raft().GetConfiguration().Configuration() // answered from a copy, no error, no wait
 }
 
 // listed reports whether the newest configuration lists this replica.

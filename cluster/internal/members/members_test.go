@@ -113,17 +113,33 @@ func empty(t *testing.T, net *memnet.Network, id string) (*Membership, *memFiles
 		if err != nil {
 			t.Fatal(err)
 		}
-		m.Node = Node{
-			Raft:    r,
-			View:    func() (string, bool, <-chan struct{}) { return "", false, nil },
-			Leads:   func() (uint64, bool) { return 0, false },
-			Applied: func() uint64 { return 0 },
-		}
+		m.Node = leaderlessNode{raft: r}
 		return m.Handlers()
 	})
 	m.search.sees = []string{"n1", "n2", "n3"}
 	return m, files
 }
+
+// leaderlessNode is a Node without a leader or applied entries. Its other methods panic.
+type leaderlessNode struct {
+	Node
+	raft *raft.Raft
+}
+
+func (n leaderlessNode) Raft() *raft.Raft                    { return n.raft }
+func (leaderlessNode) View() (string, bool, <-chan struct{}) { return "", false, nil }
+func (leaderlessNode) Leads() (uint64, bool)                 { return 0, false }
+func (leaderlessNode) Applied() uint64                       { return 0 }
+
+// leaderNode replaces the methods of a Node that a leader uses to confirm its leadership.
+type leaderNode struct {
+	Node
+	leads   func() (uint64, bool)
+	barrier func(context.Context) error
+}
+
+func (n *leaderNode) Leads() (uint64, bool)             { return n.leads() }
+func (n *leaderNode) Barrier(ctx context.Context) error { return n.barrier(ctx) }
 
 // attempt is one of n1 to found a cluster with m and another.
 func attempt(cluster string, founder string, m *Membership) *Attempt {
@@ -245,18 +261,20 @@ func TestAnswerMember(t *testing.T) { virtually(t, testAnswerMember) }
 func testAnswerMember(t *testing.T, net *memnet.Network) {
 	m, _ := empty(t, net, "n2")
 	term, committed := uint64(3), error(nil)
-	m.Leads = func() (uint64, bool) { return term, true }
-	m.Barrier = func(context.Context) error { return committed }
+	node := &leaderNode{Node: m.Node}
+	m.Node = node
+	node.leads = func() (uint64, bool) { return term, true }
+	node.barrier = func(context.Context) error { return committed }
 	s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{})
 	if err != nil || !s.Leading || s.Member || s.Certain {
 		t.Errorf("of no member: %+v, %v", s, err)
 	}
-	m.Barrier = func(context.Context) error { term++; return nil }
+	node.barrier = func(context.Context) error { term++; return nil }
 	if s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{}); err != nil || s.Leading {
 		t.Errorf("the term has ended meanwhile: %+v, %v", s, err)
 	}
 	committed = peer.ErrNoLeader
-	m.Barrier = func(context.Context) error { return committed }
+	node.barrier = func(context.Context) error { return committed }
 	if s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{}); !errors.Is(err, committed) {
 		t.Errorf("without a quorum: %+v, %v", s, err)
 	}

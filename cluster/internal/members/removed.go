@@ -46,7 +46,7 @@ type removedCall struct {
 // notifyRemoved tells a replica that it was removed, if it can be reached. Otherwise it
 // will ask.
 func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
-	err := m.ask(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft.CurrentTerm()}, nil)
+	err := m.ask(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft().CurrentTerm()}, nil)
 	if err != nil {
 		m.Log.Debug("cannot notify a replica of its removal from the cluster; "+
 			"the replica will detect the removal by polling",
@@ -56,7 +56,7 @@ func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
 
 // answerRemoved accepts the message if the leader's term is no older than this replica's.
 func (m *Membership) answerRemoved(_ context.Context, from peer.Identity, c removedCall) (none, error) {
-	if term := m.Raft.CurrentTerm(); c.Term < term {
+	if term := m.Raft().CurrentTerm(); c.Term < term {
 		return none{}, conflict("the message is from term %d, and the current term is %d", c.Term, term)
 	}
 	m.stopRemoved(from.NodeID, c.Term)
@@ -95,7 +95,7 @@ func (m *Membership) mustJoin(ctx context.Context) bool {
 // This is needed because raft stops sending to a removed replica, which may never receive
 // the entry that removed it, or never learn that it was committed.
 func (m *Membership) askIfMember(ctx context.Context) (s memberAnswer, by string, ok bool) {
-	term := m.Raft.CurrentTerm()
+	term := m.Raft().CurrentTerm()
 	asked := map[peer.Target]bool{}
 	ask := m.others()
 	for i := 0; i < len(ask) && i < MaxJoin && ctx.Err() == nil; i++ {

@@ -46,7 +46,7 @@ type search struct {
 func (m *Membership) Run(ctx context.Context) {
 	led := time.Now() // when there was a leader
 	for m.Failed() == nil {
-		if _, leader := m.Raft.LeaderWithID(); leader != "" {
+		if _, leader := m.Raft().LeaderWithID(); leader != "" {
 			led = time.Now()
 		}
 		switch conf := m.configuration(); {
