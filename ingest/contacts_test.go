@@ -34,7 +34,7 @@ func TestNotes_StrangersMakeRoom(t *testing.T) {
 	r := start(t, nil)
 	r.register("i")
 	r.s.TakeHeard(t.Context())
-	for i := range int64(leaderrpc.Most) {
+	for i := range int64(leaderrpc.MaxKeys) {
 		r.s.heardFrom(registry.WorkerRef{Instance: "stranger", Worker: i}, 1, false)
 	}
 	r.s.heardFrom(ref("i"), 2, true)

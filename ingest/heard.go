@@ -29,11 +29,11 @@ func (s *Server) heardFrom(w registry.WorkerRef, at registry.Micros, heartbeat b
 }
 
 func (s *Server) addContact(h registry.Heard) {
-	if len(h.Instance) > fsm.MaxName || s.contacts.Note(h.WorkerRef, h) {
+	if len(h.Instance) > fsm.MaxName || s.contacts.Add(h.WorkerRef, h) {
 		return
 	}
 	s.PutBackHeard(s.takeRegistered())
-	s.contacts.Note(h.WorkerRef, h)
+	s.contacts.Add(h.WorkerRef, h)
 }
 
 // bothHeard is what two contacts with a worker say together, whichever was first. Any message counts as a sign of
@@ -52,7 +52,7 @@ func (s *Server) TakeHeard(context.Context) []registry.Heard {
 // PutBackHeard puts back what TakeHeard returned and did not get into the log.
 func (s *Server) PutBackHeard(heard []registry.Heard) {
 	for _, h := range heard {
-		s.contacts.Note(h.WorkerRef, h)
+		s.contacts.Add(h.WorkerRef, h)
 	}
 }
 
@@ -94,7 +94,7 @@ func (s *Server) everySecond(ctx context.Context) {
 		warned = s.warn(warned)
 		s.sendHeard(ctx)
 	}
-	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderrpc.Within)
+	last, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaderrpc.Timeout)
 	defer cancel()
 	s.sendHeard(last)
 }
@@ -111,7 +111,7 @@ func (s *Server) sendHeard(ctx context.Context) {
 	parts := leaseParts(registry.Lease{Heard: heard}, maxHeardPart)
 	for i, part := range parts {
 		part.At = micros(s.opts.Now())
-		if _, err := leaderrpc.Ask(ctx, s.opts.Leader, pathHeard, fsm.EncodeLease(part), s.takeHeardOf); err != nil {
+		if _, err := leaderrpc.Call(ctx, s.opts.Leader, pathHeard, fsm.EncodeLease(part), s.takeHeardOf); err != nil {
 			for _, late := range parts[i:] {
 				s.PutBackHeard(late.Heard) // sending one twice does no harm: it holds a time, not a count
 			}

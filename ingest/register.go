@@ -165,7 +165,7 @@ func (s *senders) change(w registry.WorkerRef, change func(*sender)) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.all == nil || len(s.all) >= leaderrpc.Most { // names are chosen by the senders
+	if s.all == nil || len(s.all) >= leaderrpc.MaxKeys { // names are chosen by the senders
 		s.all = make(map[registry.WorkerRef]sender)
 	}
 	x := s.all[w]

@@ -30,8 +30,8 @@ type Server struct {
 	stats *counters
 	queue *batcher
 
-	complaints loglimit.Limiter                                    // limits the warnings about each sender
-	contacts   leaderrpc.Notes[registry.WorkerRef, registry.Heard] // since the last lease
+	complaints loglimit.Limiter                                     // limits the warnings about each sender
+	contacts   leaderrpc.Buffer[registry.WorkerRef, registry.Heard] // since the last lease
 	senders    senders
 	peers      peerPorts
 	slots      syncSlots
@@ -62,7 +62,7 @@ func New(o Options) *Server {
 		complaints: loglimit.Limiter{Every: complaintPause, Max: maxSenders},
 		questions:  make(chan struct{}, maxSlotQuestions)}
 	s.life, s.end = context.WithCancel(context.Background())
-	s.contacts.Both = bothHeard
+	s.contacts.Merge = bothHeard
 	s.peers = peerPorts{opts: o, ports: make(map[peer]*peerPort)}
 	s.slots = syncSlots{max: o.MaxSyncs, stats: s.stats,
 		owes:    func(w registry.WorkerRef) (registry.Owed, bool) { return o.State.Registry().SyncWanted(w) },
@@ -249,7 +249,7 @@ const maxPeerBody = 64 << 10
 // "/ingest/".
 func (s *Server) PeerHandler() http.Handler {
 	mux, leads := http.NewServeMux(), s.opts.Leader.IsLeader
-	mux.Handle("POST "+pathHeard, leaderrpc.AtLeader(leads, maxPeerBody, s.takeHeardOf))
-	mux.Handle("POST "+pathSyncSlot, leaderrpc.AtLeader(leads, maxPeerBody, s.answerSlot))
+	mux.Handle("POST "+pathHeard, leaderrpc.Handler(leads, maxPeerBody, s.takeHeardOf))
+	mux.Handle("POST "+pathSyncSlot, leaderrpc.Handler(leads, maxPeerBody, s.answerSlot))
 	return mux
 }

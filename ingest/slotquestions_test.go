@@ -276,7 +276,7 @@ func TestSlots_ManyQuestionsAreBounded(t *testing.T) {
 		if waiting := cap(told) - len(told); waiting != maxSlotQuestions {
 			t.Errorf("%d of %d heartbeats wait, want %d", waiting, cap(told), maxSlotQuestions)
 		}
-		time.Sleep(leaderrpc.Within)
+		time.Sleep(leaderrpc.Timeout)
 		synctest.Wait()
 		if n := s.Stats().SlotsUnanswered; len(told) != cap(told) || n != maxSlotQuestions {
 			t.Errorf("%d are told, and %d unanswered questions counted", len(told), n)

@@ -155,7 +155,7 @@ func (s *Server) askSlot(ctx context.Context, w registry.WorkerRef) (slot slotAn
 	}
 	question, err := json.Marshal(slotQuestion{w.Instance, w.Worker})
 	if err == nil {
-		question, err = leaderrpc.Ask(ctx, s.opts.Leader, pathSyncSlot, question, s.answerSlot)
+		question, err = leaderrpc.Call(ctx, s.opts.Leader, pathSyncSlot, question, s.answerSlot)
 	}
 	if err == nil {
 		err = json.Unmarshal(question, &slot)

@@ -143,12 +143,12 @@ func (c *replicas) build(r *standing) {
 		CheckInterval: c.timing.CheckInterval, Logger: log})
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
-		Loops:       map[string]*loopstats.Loop{"health": &r.alive.Checks}, Silence: r.alive.Silence,
+		Loops:       map[string]*loopstats.Loop{"health": &r.alive.Checks}, Silence: r.alive.HeartbeatAges,
 		Heard: func(id string, lease uint64) {
 			if s, _ := r.dir.Server(id); s.Lease != lease {
 				c.t.Errorf("heard %q with lease %d, registered is %d", id, lease, s.Lease)
 			}
-			r.alive.Heard(id, lease)
+			r.alive.RecordHeartbeat(id, lease)
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			r.heard = append(r.heard, id)

@@ -1,27 +1,26 @@
-// Package liveness finds out which MP servers are gone: those that no replica has heard from
-// for as long as --instance-timeout.
+// Package liveness expires MP servers that have sent no heartbeat and no cache event to any replica for
+// --instance-timeout.
 //
-// Every replica notes the servers that it hears from, and reports them to the leader each
-// second. The leader keeps in memory when it heard of each, and proposes to expire those that
-// are silent. Nothing of this is in the log but the expiry, so ten thousand servers with a
-// heartbeat every few seconds cost it nothing.
+// Every replica buffers the heartbeats that it receives, and reports them to the leader once per second. The leader
+// keeps the last-seen time of each server in memory, and proposes a log entry when servers time out. Heartbeats are
+// never written to the log, so their cost does not depend on the disk.
 //
-// The leader answers a report with those that have missed heartbeats. Answers name them last, long
-// before they expire.
+// The response to a report lists the suspect servers, which have missed two heartbeats. Lookups rank suspect servers
+// last, long before the servers expire.
 //
-// A server is judged by its lease, the number of its registration: one that has registered
-// again meanwhile stays. Nobody is judged for a time in which the leader could not listen: a
-// new leader knows of no silence, and one that was paused does not count the pause.
+// Last-seen times belong to a registration ID (directory.Registration.Lease), so an expiry cannot remove a server that
+// has registered again. Time counts only while the leader is able to receive reports: a new leader restarts all
+// timeouts, and the clock stops while the leader's process is paused.
 //
-// Events are signs of life, too, also of a server that never registered: the leader sees in its
-// own state whose streams have moved. Those that stand still for the timeout are hidden, and
-// forgotten later.
+// Cache events also count as heartbeats, even for a server that never registered. The leader detects them from the
+// progress of the event streams in its own state. When the stream of an unregistered server stalls for the timeout,
+// the server's L1 chunks are hidden from lookups, and later removed.
 //
 // A replica that is cut off from the leader sends its servers to other replicas. A server that can reach no other
 // replica expires, and registers again after the partition.
 //
-// Below format level 4, the state cannot record that a registration was restored from a backup. The
-// leader therefore expires such registrations at once, and running servers register again.
+// Below format level 4, the state cannot record that a registration was restored from a backup. The leader therefore
+// expires such registrations at once, and running servers register again.
 //
-// Callers: internal/app runs a Tracker in every replica; coordinator/api tells it whom it hears.
+// Callers: internal/app runs a Tracker in every replica, and coordinator/api passes heartbeats to it.
 package liveness

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"net/http"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -18,19 +17,25 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
+// The requests on the peer port. All numbers in their bodies are little endian.
 const (
-	// PeerPath is the path of reports on the peer port, and silencePath that of the question who is silent.
-	PeerPath    = "/coordinator/heard"
-	silencePath = "/coordinator/silence"
+	// PeerPath receives heartbeat reports. The request lists the IDs of the registrations that sent a heartbeat, and
+	// the response lists the IDs of the suspect registrations.
+	PeerPath = "/coordinator/heard"
+	// heartbeatAgesPath responds with one record per registration: its ID and the ticks since its last heartbeat.
+	heartbeatAgesPath = "/coordinator/silence"
 
-	reportEvery = time.Second
-	leaseBytes  = 8
+	registrationIDBytes = 8
+	ageRecordBytes      = registrationIDBytes + 4
 )
 
-// Log puts entries into the replicated log if this replica leads: cluster.Node.Propose.
+// reportInterval is the time between two heartbeat reports, and the length of a tick.
+const reportInterval = time.Second
+
+// Log appends entries to the replicated log on the leader. *cluster.Node implements it.
 type Log = cluster.Log
 
-// Leader gives access to the replica that leads; *cluster.Node implements it.
+// Leader gives access to the cluster's leader. *cluster.Node implements it.
 type Leader = leaderrpc.Leader
 
 // Options configure a Tracker. Log, Leader and Directory are required.
@@ -38,103 +43,141 @@ type Options struct {
 	Log       Log
 	Leader    Leader
 	Directory *directory.Directory
-	// Timeout is the silence after which a server expires. Default 30s, as LMCache's
-	// --instance-timeout.
+	// Timeout is the time without a heartbeat or cache event after which a server expires. The default is 30 s, as
+	// for LMCache's --instance-timeout.
 	Timeout time.Duration
-	// CheckInterval is how often the leader looks for such servers. If it is not positive,
-	// none ever expires.
+	// CheckInterval is how often the leader checks for servers that have timed out. If it is not positive, servers
+	// never expire.
 	CheckInterval time.Duration
-	Logger        hclog.Logger // default: none
+	// Logger receives log messages. By default, they are discarded.
+	Logger hclog.Logger
 }
 
-// Tracker is the part of one replica. Any goroutine may call its methods.
+// Tracker reports one replica's heartbeats to the leader, and expires servers while the replica is the leader.
+//
+// Concurrency: any goroutine may call the methods.
 type Tracker struct {
-	opts Options
-	// Checks counts the leader's checks for servers that are silent.
+	// Checks counts the leader's checks for servers that have timed out.
 	Checks loopstats.Loop
-	heard  leaderrpc.Notes[string, uint64] // by server: the lease of its last registration
 
-	mu sync.Mutex
-	// seconds counts the reports. It is the clock by which silence is measured: it stands
-	// still while this process does.
-	seconds int
-	// At the leader: the second in which each lease was heard last, and since which second each
-	// server's events are where they are.
-	last  map[uint64]int
-	spoke map[directory.Speaker]int
+	opts Options
+	// unreported maps a server ID to the registration ID of the latest heartbeat that the leader has not received.
+	unreported leaderrpc.Buffer[string, uint64]
+	lastSeen   lastSeenTable
 }
 
-// New returns a Tracker. Serve must run for it to notice anything.
+// New returns a Tracker, which is idle until Serve is called.
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	return &Tracker{opts: o, last: map[uint64]int{}, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)},
-		heard: leaderrpc.Notes[string, uint64]{Both: func(_, next uint64) uint64 { return next }}}
+	t := &Tracker{opts: o, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)}}
+	t.unreported.Merge = func(_, newer uint64) uint64 { return newer }
+	t.lastSeen.reset()
+	return t
 }
 
-// Heard notes a sign of life of a registered server.
-func (t *Tracker) Heard(id string, of uint64) { t.heard.Note(id, of) }
+// RecordHeartbeat records that a registered server is alive. The leader receives the heartbeat with the next report.
+func (t *Tracker) RecordHeartbeat(serverID string, registrationID uint64) {
+	t.unreported.Add(serverID, registrationID)
+}
 
-// Serve reports to the leader each second until ctx ends.
+// Serve reports heartbeats to the leader once per second until ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
-	for backoff.For(ctx, reportEvery) {
-		t.report(ctx)
+	for backoff.For(ctx, reportInterval) {
+		t.lastSeen.advanceClock()
+		t.sendReport(ctx)
 	}
 	return nil
 }
 
-// report tells the leader whom this replica has heard from, and learns who is quiet. What did not
-// arrive is told again the next time: a server then seems to live for longer than it does, and never
-// for less.
-func (t *Tracker) report(ctx context.Context) {
-	t.mu.Lock()
-	t.seconds++
-	t.mu.Unlock()
-	heard := t.heard.Take()
-	var body []byte
-	for id, of := range heard {
-		if s, registered := t.opts.Directory.Server(id); registered && s.Lease == of {
-			body = binary.LittleEndian.AppendUint64(body, s.Lease)
+// sendReport sends the unreported heartbeats to the leader, and passes the suspect servers in the response to the
+// directory. After a failure, the heartbeats are part of the next report. A server can therefore expire late, but
+// never early.
+func (t *Tracker) sendReport(ctx context.Context) {
+	heartbeats := t.unreported.Take()
+	var registrationIDs []uint64
+	for serverID, registrationID := range heartbeats {
+		server, registered := t.opts.Directory.Server(serverID)
+		if registered && server.Lease == registrationID {
+			registrationIDs = append(registrationIDs, registrationID)
 		} else {
-			delete(heard, id)
+			delete(heartbeats, serverID)
 		}
 	}
-	quiet, err := leaderrpc.Ask(ctx, t.opts.Leader, PeerPath, body, t.hear)
-	if err == nil {
-		leases := map[uint64]bool{}
-		for ; len(quiet) >= leaseBytes; quiet = quiet[leaseBytes:] { // an older leader says nothing
-			leases[binary.LittleEndian.Uint64(quiet)] = true
+	response, err := leaderrpc.Call(ctx, t.opts.Leader, PeerPath, encodeRegistrationIDs(registrationIDs), t.serveReport)
+	if err != nil {
+		if len(heartbeats) > 0 {
+			t.opts.Logger.Debug("cannot send the liveness report to the leader; will retry",
+				"servers", len(heartbeats), "error", err)
+			t.unreported.Requeue(heartbeats)
 		}
-		t.opts.Directory.SetQuiet(leases)
-	} else if len(heard) > 0 {
-		t.opts.Logger.Debug("cannot send the liveness report to the leader; will retry",
-			"servers", len(heard), "error", err)
-		t.heard.PutBack(heard)
+		return
 	}
+	suspects := map[uint64]bool{}
+	for _, registrationID := range decodeRegistrationIDs(response) { // Leaders of older releases list none.
+		suspects[registrationID] = true
+	}
+	t.opts.Directory.SetQuiet(suspects)
 }
 
-// PeerHandler takes the reports of other replicas, and answers their questions, at
-// /coordinator/ on the peer port.
-func (t *Tracker) PeerHandler() http.Handler {
-	m := http.NewServeMux()
-	m.Handle(PeerPath, leaderrpc.AtLeader(t.opts.Leader.IsLeader, leaseBytes*directory.MaxServers, t.hear))
-	m.Handle(silencePath, leaderrpc.AtLeader(t.opts.Leader.IsLeader, 0, t.silences))
-	return m
+// serveReport handles a heartbeat report on the leader.
+func (t *Tracker) serveReport(request []byte) (response []byte, err error) {
+	if len(request)%registrationIDBytes != 0 {
+		return nil, fmt.Errorf("invalid liveness report: %d bytes is not a multiple of %d",
+			len(request), registrationIDBytes)
+	}
+	suspects := t.lastSeen.recordHeartbeats(decodeRegistrationIDs(request))
+	return encodeRegistrationIDs(suspects), nil
 }
 
-// Silence returns how long registered servers have been silent, by lease and to the second, as
-// the leader knows it. Those that it has neither heard nor judged yet are missing.
-func (t *Tracker) Silence(ctx context.Context) (map[uint64]time.Duration, error) {
-	b, err := leaderrpc.Ask(ctx, t.opts.Leader, silencePath, nil, t.silences)
+// HeartbeatAges requests from the leader the time since the last heartbeat of each registration, by registration ID
+// and in whole seconds. The result omits a registration that the leader has not checked or seen a heartbeat of yet.
+func (t *Tracker) HeartbeatAges(ctx context.Context) (map[uint64]time.Duration, error) {
+	response, err := leaderrpc.Call(ctx, t.opts.Leader, heartbeatAgesPath, nil, t.serveHeartbeatAges)
 	if err != nil {
 		return nil, err
 	}
-	if len(b)%(leaseBytes+4) != 0 {
-		return nil, fmt.Errorf("invalid last-seen response from the leader: %d bytes", len(b))
+	if len(response)%ageRecordBytes != 0 {
+		return nil, fmt.Errorf("invalid last-seen response from the leader: %d bytes", len(response))
 	}
-	out := make(map[uint64]time.Duration, len(b)/(leaseBytes+4))
-	for ; len(b) > 0; b = b[leaseBytes+4:] {
-		out[binary.LittleEndian.Uint64(b)] = time.Duration(binary.LittleEndian.Uint32(b[leaseBytes:])) * reportEvery
+	ages := make(map[uint64]time.Duration, len(response)/ageRecordBytes)
+	for ; len(response) > 0; response = response[ageRecordBytes:] {
+		registrationID := binary.LittleEndian.Uint64(response)
+		age := ticks(binary.LittleEndian.Uint32(response[registrationIDBytes:]))
+		ages[registrationID] = age.duration()
 	}
-	return out, nil
+	return ages, nil
+}
+
+// serveHeartbeatAges handles the request of HeartbeatAges on the leader.
+func (t *Tracker) serveHeartbeatAges([]byte) (response []byte, err error) {
+	for registrationID, age := range t.lastSeen.heartbeatAges() {
+		response = binary.LittleEndian.AppendUint64(response, registrationID)
+		response = binary.LittleEndian.AppendUint32(response, uint32(age))
+	}
+	return response, nil
+}
+
+// PeerHandler serves the requests of other replicas' Trackers, below /coordinator/ on the peer port.
+func (t *Tracker) PeerHandler() http.Handler {
+	isLeader := t.opts.Leader.IsLeader
+	mux := http.NewServeMux()
+	mux.Handle(PeerPath, leaderrpc.Handler(isLeader, registrationIDBytes*directory.MaxServers, t.serveReport))
+	mux.Handle(heartbeatAgesPath, leaderrpc.Handler(isLeader, 0, t.serveHeartbeatAges))
+	return mux
+}
+
+func encodeRegistrationIDs(ids []uint64) (encoded []byte) {
+	for _, id := range ids {
+		encoded = binary.LittleEndian.AppendUint64(encoded, id)
+	}
+	return encoded
+}
+
+// decodeRegistrationIDs reverses encodeRegistrationIDs. It ignores an incomplete ID at the end.
+func decodeRegistrationIDs(encoded []byte) (ids []uint64) {
+	for ; len(encoded) >= registrationIDBytes; encoded = encoded[registrationIDBytes:] {
+		ids = append(ids, binary.LittleEndian.Uint64(encoded))
+	}
+	return ids
 }

@@ -389,7 +389,7 @@ func (l *level3Jobs) askLeader(ctx context.Context, eventID string, into any) {
 	if l.leader == nil {
 		return
 	}
-	if report, err := leaderrpc.Ask(ctx, l.leader, MovesPath, []byte(eventID), l.report); err == nil {
+	if report, err := leaderrpc.Call(ctx, l.leader, MovesPath, []byte(eventID), l.report); err == nil {
 		_ = json.Unmarshal(report, into)
 	}
 }
@@ -407,5 +407,5 @@ func (l *level3Jobs) report(eventID []byte) ([]byte, error) {
 
 // PeerHandler serves MovesPath for the other replicas.
 func (c *Commander) PeerHandler() http.Handler {
-	return leaderrpc.AtLeader(c.opts.Leader.IsLeader, fsm.MaxName, c.level3.report)
+	return leaderrpc.Handler(c.opts.Leader.IsLeader, fsm.MaxName, c.level3.report)
 }

@@ -203,7 +203,7 @@ func (p *process) addController() error {
 	var session registry.SessionID
 	rand.Read(session[:])
 	options := ingest.Options{
-		Log: submitter{p.node}, Leader: p.node, State: p.state, Whole: p.node.Whole(), Session: session,
+		Log: submitter{p.node}, Leader: p.node, State: p.state, Whole: p.node.CaughtUp(), Session: session,
 		Host: p.Host, PullPorts: zmqPorts(p.PullPorts), ReplyPort: p.ReplyPort, HeartbeatPort: p.HeartbeatPort,
 		AdvertiseHost: p.AdvertiseHost, MaxSyncs: p.MaxSyncs, Logger: p.log.Named("ingest"),
 	}
@@ -317,7 +317,8 @@ func (p *process) addCoordinator() error {
 	}
 	rest, err := api.New(api.Options{
 		Addr: c.Addr, TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, PageNames: p.Access.PageNames,
-		Node: p.node, State: p.state, Directory: p.directory, Heard: alive.Heard, Silence: alive.Silence,
+		Node: p.node, State: p.state, Directory: p.directory,
+		Heard: alive.RecordHeartbeat, Silence: alive.HeartbeatAges,
 		Outbox: events, Kafka: source, BlendStride: c.BlendStride, Commander: commander, Servers: client,
 		LeaseShare: c.LeaseShare, NoEviction: c.NoEviction, NoPrefetch: c.NoPrefetch, Loops: loops,
 		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,

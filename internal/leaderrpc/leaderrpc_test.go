@@ -1,61 +1,75 @@
 package leaderrpc
 
 import (
-	"fmt"
+	"errors"
 	"maps"
 	"net/http/httptest"
 	"strings"
 	"testing"
 )
 
-// Notes that are put back are older than those that came meanwhile, and nobody can fill the memory.
-func TestNotes(t *testing.T) {
-	n := Notes[int, string]{Both: func(old, next string) string { return old + next }}
-	for _, w := range []string{"a", "b"} {
-		n.Note(1, w)
+func newConcatenatingBuffer() *Buffer[int, string] {
+	return &Buffer[int, string]{Merge: func(older, newer string) string { return older + newer }}
+}
+
+func TestBuffer_RequeuedUpdatesAreOlderThanNewOnes(t *testing.T) {
+	b := newConcatenatingBuffer()
+	b.Add(1, "a")
+	b.Add(1, "b")
+	b.Add(2, "x")
+	taken := b.Take()
+	b.Add(1, "c")
+	b.Requeue(taken)
+	if got, want := b.Take(), (map[int]string{1: "abc", 2: "x"}); !maps.Equal(got, want) {
+		t.Errorf("got %v, want %v", got, want)
 	}
-	n.Note(2, "x")
-	taken := n.Take()
-	n.Note(1, "c")
-	n.PutBack(taken)
-	if got := n.Take(); !maps.Equal(got, map[int]string{1: "abc", 2: "x"}) {
-		t.Errorf("got %v", got)
-	}
-	if len(n.Take()) != 0 {
-		t.Error("they were taken twice")
-	}
-	for i := range Most {
-		if !n.Note(i, "") {
-			t.Fatalf("no room for the %dth", i)
-		}
-	}
-	n.PutBack(map[int]string{Most: "late"})
-	if n.Note(Most, "") || !n.Note(0, "") || len(n.Take()) != Most {
-		t.Error("there is no limit, or one for those that are known")
+	if got := b.Take(); len(got) != 0 {
+		t.Errorf("second Take: got %v, want no updates", got)
 	}
 }
 
-func TestAtLeader(t *testing.T) {
-	for _, c := range []struct {
-		leads  bool
-		body   string
-		status int
-		answer string
+func TestBuffer_FullBufferDropsOnlyNewKeys(t *testing.T) {
+	b := newConcatenatingBuffer()
+	for key := range MaxKeys {
+		if !b.Add(key, "") {
+			t.Fatalf("got a full buffer with %d keys, want room for %d", key, MaxKeys)
+		}
+	}
+	b.Requeue(map[int]string{MaxKeys: "late"})
+	if b.Add(MaxKeys, "") {
+		t.Error("Add of a new key: got true, want false")
+	}
+	if !b.Add(0, "") {
+		t.Error("Add of an existing key: got false, want true")
+	}
+	if got := len(b.Take()); got != MaxKeys {
+		t.Errorf("got %d keys, want %d", got, MaxKeys)
+	}
+}
+
+func TestHandler_ServesOnlyValidRequestsOnTheLeader(t *testing.T) {
+	serve := func(request []byte) ([]byte, error) {
+		if len(request) == 0 {
+			return nil, errors.New("empty")
+		}
+		return append(request, '!'), nil
+	}
+	for _, tt := range []struct {
+		isLeader   bool
+		request    string
+		wantStatus int
+		wantBody   string
 	}{
-		{true, "ask", 200, "ask!"},
-		{true, "", 400, `{"code":"invalid","detail":"nothing"}`},
-		{true, "too long", 413, `"code":"body_too_large"`},
-		{false, "ask", 421, `"code":"not_leader"`},
+		{isLeader: true, request: "get", wantStatus: 200, wantBody: "get!"},
+		{isLeader: true, request: "", wantStatus: 400, wantBody: `{"code":"invalid","detail":"empty"}`},
+		{isLeader: true, request: "too long", wantStatus: 413, wantBody: `"code":"body_too_large"`},
+		{isLeader: false, request: "get", wantStatus: 421, wantBody: `"code":"not_leader"`},
 	} {
 		w := httptest.NewRecorder()
-		AtLeader(func() bool { return c.leads }, 3, func(body []byte) ([]byte, error) {
-			if len(body) == 0 {
-				return nil, fmt.Errorf("nothing")
-			}
-			return append(body, '!'), nil
-		}).ServeHTTP(w, httptest.NewRequest("POST", "/", strings.NewReader(c.body)))
-		if w.Code != c.status || !strings.Contains(w.Body.String(), c.answer) {
-			t.Errorf("%q: %d %s", c.body, w.Code, w.Body)
+		handler := Handler(func() bool { return tt.isLeader }, 3, serve)
+		handler.ServeHTTP(w, httptest.NewRequest("POST", "/", strings.NewReader(tt.request)))
+		if w.Code != tt.wantStatus || !strings.Contains(w.Body.String(), tt.wantBody) {
+			t.Errorf("request %q: got %d %s, want %d %s", tt.request, w.Code, w.Body, tt.wantStatus, tt.wantBody)
 		}
 	}
 }

@@ -10,9 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// quiet is how long a server may seem to live after its last events: a check first sees that
-// there were some.
-const quiet = longest + check
+// maxStallDelay is how long a server may count as alive after its last cache event. The leader notices the event only
+// at its next check.
+const maxStallDelay = maxExpiryDelay + check
 
 // report commits a batch of a server: one chunk in L1.
 func (f *fleet) report(id string, seq int64) {
@@ -37,9 +37,7 @@ func (f *fleet) wantHolders(when string, want int) {
 	}
 }
 
-// A server that reports events without being registered is hidden when it falls silent, shown
-// when it speaks again, and forgotten in the end.
-func TestTracker_NeverRegistered(t *testing.T) {
+func TestTracker_UnregisteredServerIsHiddenWhileItsEventsStall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
 		f.elect(f.nodes[0])
@@ -51,16 +49,16 @@ func TestTracker_NeverRegistered(t *testing.T) {
 		}
 		for seq := range int64(12) {
 			f.report("speaks", seq+13)
-			time.Sleep(quiet / 12)
+			time.Sleep(maxStallDelay / 12)
 		}
 		f.wantHolders("one is silent", 1)
 		f.report("silent", 2)
 		f.wantHolders("it speaks again", 2)
-		time.Sleep(quiet)
+		time.Sleep(maxStallDelay)
 		f.wantHolders("both are silent", 0)
-		before := f.written()
+		before := f.logLength()
 		time.Sleep(2 * time.Hour)
-		if n := f.written() - before; n != 2 && n != 1 {
+		if n := f.logLength() - before; n != 2 && n != 1 {
 			t.Errorf("%d entries in the log after that, want those that forget the two", n)
 		}
 		f.report("speaks", 25)
@@ -71,8 +69,7 @@ func TestTracker_NeverRegistered(t *testing.T) {
 	})
 }
 
-// Events are signs of life of a registered server, too.
-func TestTracker_EventsInsteadOfHeartbeats(t *testing.T) {
+func TestTracker_CacheEventsCountAsHeartbeats(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t)
 		f.elect(f.nodes[0])
@@ -81,8 +78,8 @@ func TestTracker_EventsInsteadOfHeartbeats(t *testing.T) {
 			f.report("a", seq+1)
 			time.Sleep(timeout / 2)
 		}
-		f.want("while it reports events", "a")
-		time.Sleep(quiet)
-		f.want("after that")
+		f.wantServers("while it reports events", "a")
+		time.Sleep(maxStallDelay)
+		f.wantServers("after that")
 	})
 }

@@ -1,0 +1,115 @@
+package liveness
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// trackOnlyInterval replaces Options.CheckInterval if servers never expire. It is LMCache's default check interval.
+const trackOnlyInterval = 10 * time.Second
+
+// LeaderTask returns the task that expires servers that have timed out.
+func (t *Tracker) LeaderTask() cluster.LeaderTask {
+	return cluster.LeaderTask{Name: "liveness", Run: t.runOnLeader}
+}
+
+// runOnLeader checks the servers periodically until ctx ends.
+func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
+	t.lastSeen.reset() // The table may hold entries from an earlier term.
+	if !t.expireRestored(ctx) {
+		return nil
+	}
+	if t.opts.CheckInterval <= 0 {
+		t.trackWithoutExpiry(ctx)
+		return nil
+	}
+	for {
+		err := t.expireTimedOut(ctx)
+		if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
+			return nil
+		}
+		t.Checks.Done(time.Now(), err)
+		if err != nil {
+			t.opts.Logger.Warn("cannot expire MP servers whose heartbeats timed out; will retry", "error", err)
+		}
+		if !backoff.For(ctx, t.opts.CheckInterval) {
+			return nil
+		}
+	}
+}
+
+// trackWithoutExpiry keeps the last-seen table in sync with the registrations until ctx ends, so that operators and
+// routers still learn which servers are suspect.
+func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
+	for {
+		t.checkTimeouts()
+		if !backoff.For(ctx, trackOnlyInterval) {
+			return
+		}
+	}
+}
+
+// checkTimeouts calls lastSeenTable.check with the current contents of the directory.
+func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStreams []directory.Speaker) {
+	return t.lastSeen.check(t.opts.Directory.State().Servers, t.opts.Directory.Speakers(), t.opts.Timeout)
+}
+
+// expireRestored removes the registrations that were restored below format level 4, where the state cannot record
+// that they are unverified. It retries until it succeeds, and returns false if ctx ends. The leader's tasks restart
+// after a restore, so one call per start is enough.
+func (t *Tracker) expireRestored(ctx context.Context) bool {
+	for {
+		registrationIDs := t.opts.Directory.RestoredBelowLevel4()
+		if len(registrationIDs) == 0 {
+			return true
+		}
+		entry := coordinator.EncodeExpire(registrationIDs, nil, registry.Micros(time.Now().UnixMicro()))
+		_, err := t.opts.Log.Propose(ctx, entry)
+		if err == nil {
+			t.opts.Logger.Info("removed the MP server registrations restored from a backup; running servers will "+
+				"register again",
+				"servers", len(registrationIDs))
+			return true
+		}
+		if ctx.Err() == nil {
+			t.opts.Logger.Warn("cannot remove the MP server registrations restored from a backup; will retry",
+				"error", err)
+		}
+		if !backoff.For(ctx, reportInterval) {
+			return false
+		}
+	}
+}
+
+// expireTimedOut proposes one log entry that removes the servers that have timed out. The same entry makes the
+// directory delete the data of servers that have been absent for long enough.
+func (t *Tracker) expireTimedOut(ctx context.Context) error {
+	now := registry.Micros(time.Now().UnixMicro())
+	expiredServers, stalledStreams := t.checkTimeouts()
+	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.opts.Directory.Forgotten(now) {
+		return nil
+	}
+	registrationIDs := make([]uint64, len(expiredServers)) // at most directory.MaxServers, which fit into one entry
+	for i, server := range expiredServers {
+		registrationIDs[i] = server.Lease
+	}
+	if _, err := t.opts.Log.Propose(ctx, coordinator.EncodeExpire(registrationIDs, stalledStreams, now)); err != nil {
+		return err
+	}
+	for _, server := range expiredServers {
+		t.opts.Logger.Warn("MP server expired: no heartbeat or cache event within the timeout",
+			"instance", server.ID, "ip", server.IP, "timeout", t.opts.Timeout)
+	}
+	for _, stream := range stalledStreams {
+		t.opts.Logger.Warn("unregistered MP server stopped sending cache events; excluding its L1 chunks from lookups",
+			"instance", stream.Instance, "timeout", t.opts.Timeout)
+	}
+	return nil
+}
