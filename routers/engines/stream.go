@@ -10,6 +10,7 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
@@ -49,14 +50,16 @@ type stream struct {
 
 func (s *stream) run(ctx context.Context) {
 	defer s.index.leave(s.cache)
-	lost, pause, said := time.Now(), minPause, false
+	lost, said := time.Now(), false
+	retry := backoff.Exponential{Initial: minPause, Max: maxPause}
 	for {
 		connected, err := s.follow(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		if connected {
-			lost, pause, said = time.Now(), minPause, false
+			lost, said = time.Now(), false
+			retry.Reset()
 		}
 		if !said {
 			s.log.Warn("cannot receive KV events from engine; will retry", "address", s.events, "error", err)
@@ -66,10 +69,7 @@ func (s *stream) run(ctx context.Context) {
 		if errors.Is(err, syscall.ECONNREFUSED) || time.Since(lost) > maxAway {
 			s.forget()
 		}
-		select {
-		case <-time.After(pause):
-			pause = min(2*pause, maxPause)
-		case <-ctx.Done():
+		if !backoff.For(ctx, retry.Next()) {
 			return
 		}
 	}

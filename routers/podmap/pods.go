@@ -65,13 +65,14 @@ func (l *podList) failing() error {
 // follow keeps the copy up to date until ctx ends. What is known stays while Kubernetes cannot be
 // asked.
 func (l *podList) follow(ctx context.Context) {
-	for wait := firstPause; ctx.Err() == nil; wait = min(2*wait, maxPause) {
+	retry := backoff.Exponential{Initial: firstPause, Max: maxPause}
+	for ctx.Err() == nil {
 		began := time.Now()
 		l.note(ctx, l.listAndWatch(ctx))
 		if time.Since(began) > maxPause { // it worked for a while
-			wait = firstPause
+			retry.Reset()
 		}
-		backoff.For(ctx, wait/2+rand.N(wait)) // replicas do not all come at once
+		backoff.For(ctx, backoff.Jitter(retry.Next()))
 	}
 }
 
