@@ -1,0 +1,100 @@
+{{/*
+kvctrl.overrides is .Values.config as JSON, with the keys spelled as flag names. kvctrld also
+accepts underscores and LMCache's names, which must replace the chart's defaults too.
+*/}}
+{{- define "kvctrl.overrides" -}}
+{{- $overrides := dict -}}
+{{- range $key, $value := .Values.config -}}
+  {{- $_ := set $overrides ($key | lower | replace "_" "-" | trimPrefix "controller-") $value -}}
+{{- end -}}
+{{- toJson $overrides -}}
+{{- end -}}
+
+{{/* kvctrl.scheme is the URL scheme of the REST ports. */}}
+{{- define "kvctrl.scheme" -}}
+{{- $overrides := include "kvctrl.overrides" . | fromJson -}}
+{{- if or .Values.tls.existingSecret (get $overrides "tls-cert") }}https{{ else }}http{{ end -}}
+{{- end -}}
+
+{{/* kvctrl.config is the content of the config file as JSON: the chart's defaults and the overrides. */}}
+{{- define "kvctrl.config" -}}
+{{- $name := include "kvctrl.fullname" . -}}
+{{- $overrides := include "kvctrl.overrides" . | fromJson -}}
+
+{{- /* The first three replicas bootstrap the cluster, so scaling between 3 and 5 restarts no pod. */ -}}
+{{- $bootstrapCount := min .Values.replicaCount 3 | int -}}
+{{- $restPort := get $overrides "port" | default 9000 | int -}}
+{{- $join := list -}}
+{{- range $ordinal := until $bootstrapCount -}}
+  {{- $host := printf "%s-%d.%s" $name $ordinal (include "kvctrl.peerDomain" $) -}}
+  {{- $join = append $join (printf "%s://%s:%d" (include "kvctrl.scheme" $) $host $restPort) -}}
+{{- end -}}
+
+{{- /* data-dir is a subdirectory of the volume, because root owns the mount point. */ -}}
+{{- $config := dict
+  "advertise-host" (include "kvctrl.serviceHost" .)
+  "bootstrap-expect" $bootstrapCount
+  "coordinator-port" 9300
+  "data-dir" "/data/kvctrl"
+  "health-check-interval" "60s"
+  "join" $join
+  "peer-addr" "0.0.0.0:9400"
+  "ready-dns-name" (printf "%s-ready.%s.svc" $name .Release.Namespace)
+-}}
+{{- if .Values.auth.existingSecret -}}
+  {{- $_ := set $config "auth-file" "/etc/kvctrl-tokens/tokens.yaml" -}}
+  {{- $_ := set $config "token-file" "/etc/kvctrl-tokens/replica.token" -}}
+{{- end -}}
+{{- if .Values.tls.existingSecret -}}
+  {{- $_ := set $config "tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
+  {{- $_ := set $config "tls-key" "/etc/kvctrl-tls/tls.key" -}}
+  {{- $_ := set $config "join-ca" "/etc/kvctrl-tls/ca.crt" -}}
+  {{- if .Values.tls.peer -}}
+    {{- $_ := set $config "peer-tls-cert" "/etc/kvctrl-tls/tls.crt" -}}
+    {{- $_ := set $config "peer-tls-key" "/etc/kvctrl-tls/tls.key" -}}
+    {{- $_ := set $config "peer-tls-ca" "/etc/kvctrl-tls/ca.crt" -}}
+  {{- end -}}
+{{- end -}}
+{{- if .Values.podMap -}}
+  {{- $_ := set $config "kv-events-map" "/etc/kvctrl/map.yaml" -}}
+{{- end -}}
+{{- if .Values.llmd.enabled -}}
+  {{- $routers := printf "tcp://%s-llm-d.%s.svc:%d" $name .Release.Namespace (int .Values.llmd.port) -}}
+  {{- $_ := set $config "kv-events-connect" (list $routers) -}}
+{{- end -}}
+
+{{- /* This loop replaces mergeOverwrite, which treats 0, false and "" as unset. */ -}}
+{{- range $key, $value := $overrides -}}
+  {{- if kindIs "invalid" $value -}}
+    {{- $_ := unset $config $key -}}
+  {{- else -}}
+    {{- $_ := set $config $key $value -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $config -}}
+{{- end -}}
+
+{{/* kvctrl.ports maps the name of each open port to its number, as JSON. The ports follow the config file. */}}
+{{- define "kvctrl.ports" -}}
+{{- $config := include "kvctrl.config" . | fromJson -}}
+{{- $ports := dict "pull" 8300 "reply" 8400 "heartbeat" 8082 "old-pull" 9001 -}}
+{{- with get $config "monitor-ports" -}}
+  {{- $ports = kindIs "string" . | ternary (toString . | fromJson) . -}}
+{{- end -}}
+{{- if hasKey $config "monitor-port" -}}
+  {{- $_ := set $ports "old-pull" (get $config "monitor-port") -}}
+{{- end -}}
+{{- $_ := set $ports "rest" (get $config "port" | default 9000) -}}
+{{- $_ := set $ports "coordinator" (get $config "coordinator-port") -}}
+{{- $_ := set $ports "peer" (get $config "peer-addr" | default ":9400" | splitList ":" | last) -}}
+{{- range .Values.service.kvEventPorts -}}
+  {{- $_ := set $ports (printf "events-%d" (int .)) . -}}
+{{- end -}}
+{{- $open := dict -}}
+{{- range $name, $port := $ports -}}
+  {{- if gt (int $port) 0 -}}
+    {{- $_ := set $open $name (int $port) -}}
+  {{- end -}}
+{{- end -}}
+{{- toJson $open -}}
+{{- end -}}

@@ -1,0 +1,99 @@
+{{/* kvctrl.goMemoryLimit is 90% of the container's memory limit in bytes, or empty if there is no limit. */}}
+{{- define "kvctrl.goMemoryLimit" -}}
+{{- with dig "limits" "memory" "" (.Values.resources | default dict) -}}
+  {{- $units := dict "" 1 "m" 0.001 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+  {{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
+  {{- $bytes := mulf (trimSuffix $unit (toString .)) (get $units $unit) 0.9 | int64 -}}
+  {{- if gt $bytes 0 }}{{ $bytes }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* kvctrl.env is the container's environment: per-pod settings, secrets, and settings of the CLI. */}}
+{{- define "kvctrl.env" -}}
+{{- $config := include "kvctrl.config" . | fromJson -}}
+{{- $overrides := include "kvctrl.overrides" . | fromJson -}}
+{{- $ports := include "kvctrl.ports" . | fromJson -}}
+{{- $scheme := include "kvctrl.scheme" . -}}
+{{- $podHost := printf "$(POD).%s" (include "kvctrl.peerDomain" .) -}}
+{{- $podURL := printf "%s://%s:%d" $scheme $podHost (int $ports.rest) -}}
+{{- $variables := dict "KVCTRL_CONFIG" (dict "value" "/etc/kvctrl/config.yaml") -}}
+
+{{- /* Variables take precedence over the config file, so a setting in .Values.config gets no variable. */ -}}
+{{- $perPod := dict "node-id" "$(POD)" "advertise-url" $podURL "peer-advertise" (printf "%s:%d" $podHost (int $ports.peer)) -}}
+{{- range $key, $value := $perPod -}}
+  {{- if not (hasKey $overrides $key) -}}
+    {{- $_ := set $variables (printf "KVCTRL_%s" ($key | upper | replace "-" "_")) (dict "value" $value) -}}
+  {{- end -}}
+{{- end -}}
+{{- with include "kvctrl.goMemoryLimit" . -}}
+  {{- $_ := set $variables "GOMEMLIMIT" (dict "value" .) -}}
+{{- end -}}
+
+{{- /* "kubectl exec ... kvctrld status" connects to KVCTRL_ADDR. With TLS, the host must match the certificate. */ -}}
+{{- $localURL := eq $scheme "https" | ternary $podURL (printf "http://127.0.0.1:%d" (int $ports.rest)) -}}
+{{- $_ := set $variables "KVCTRL_ADDR" (dict "value" $localURL) -}}
+{{- with get $config "join-ca" -}}
+  {{- $_ := set $variables "KVCTRL_CACERT" (dict "value" .) -}}
+{{- end -}}
+{{- if get $config "tls-ca" -}}
+  {{- $_ := set $variables "KVCTRL_CERT" (dict "value" (get $config "tls-cert")) -}}
+  {{- $_ := set $variables "KVCTRL_KEY" (dict "value" (get $config "tls-key")) -}}
+{{- end -}}
+{{- with .Values.auth.existingSecret -}}
+  {{- $token := dict "name" . "key" "replica.token" -}}
+  {{- $apiKey := dict "name" . "key" "api-key" "optional" true -}}
+  {{- $_ := set $variables "KVCTRL_TOKEN" (dict "valueFrom" (dict "secretKeyRef" $token)) -}}
+  {{- $_ := set $variables "LMCACHE_API_KEY" (dict "valueFrom" (dict "secretKeyRef" $apiKey)) -}}
+{{- end -}}
+
+{{- range .Values.extraEnv -}}
+  {{- $_ := unset $variables .name -}}
+{{- end -}}
+{{- $env := list (dict "name" "POD" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name"))) -}}
+{{- range $name, $source := $variables -}}
+  {{- $env = append $env (set $source "name" $name) -}}
+{{- end -}}
+{{- concat $env (.Values.extraEnv | default list) | toYaml -}}
+{{- end -}}
+
+{{/*
+kvctrl.probes are the container's probes. A replica receives traffic once it has replayed its log,
+and then for as long as it responds and is not partitioned from the leader. /readyz is not the
+readiness probe, because every election would remove all endpoints from the Service.
+*/}}
+{{- define "kvctrl.probes" -}}
+{{- $config := include "kvctrl.config" . | fromJson -}}
+{{- if get $config "tls-ca" -}}
+{{- /* The kubelet has no client certificate, so the probes run the CLI if the REST ports require one. */ -}}
+startupProbe:
+  exec: {command: [kvctrld, status]}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 1000000
+readinessProbe:
+  exec: {command: [kvctrld, alive]}
+  periodSeconds: 2
+  timeoutSeconds: 2
+  failureThreshold: 2
+livenessProbe:
+  exec: {command: [kvctrld, alive]}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+{{- else -}}
+{{- $port := (include "kvctrl.ports" . | fromJson).rest | int -}}
+{{- $scheme := include "kvctrl.scheme" . | upper -}}
+startupProbe:
+  httpGet: {path: /readyz, port: {{ $port }}, scheme: {{ $scheme }}}
+  periodSeconds: 1
+  failureThreshold: 1000000
+readinessProbe:
+  httpGet: {path: /servingz, port: {{ $port }}, scheme: {{ $scheme }}}
+  periodSeconds: 1
+  failureThreshold: 2
+livenessProbe:
+  httpGet: {path: /healthz, port: {{ $port }}, scheme: {{ $scheme }}}
+  periodSeconds: 10
+  failureThreshold: 6
+{{- end -}}
+{{- end -}}

@@ -1,0 +1,29 @@
+{{- if .Values.networkPolicy.enabled }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ include "kvctrl.fullname" . }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "kvctrl.selectorLabels" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    {{- $ports := include "kvctrl.ports" . | fromJson }}
+    # Replicas connect to each other's Raft port and REST port.
+    - from:
+        - podSelector:
+            matchLabels: {{- include "kvctrl.selectorLabels" . | nindent 14 }}
+      ports:
+        - {port: {{ $ports.peer }}}
+        - {port: {{ $ports.rest }}}
+    # Clients connect to all ports except the Raft port.
+    - ports:
+        {{- range $port := omit $ports "peer" }}
+        - {port: {{ $port }}}
+        {{- end }}
+      {{- with .Values.networkPolicy.clients }}
+      from: {{- toYaml . | nindent 8 }}
+      {{- end }}
+{{- end }}

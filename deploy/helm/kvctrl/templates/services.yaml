@@ -1,0 +1,54 @@
+{{- $name := include "kvctrl.fullname" . -}}
+{{- $ports := include "kvctrl.ports" . | fromJson -}}
+# The Service for MP servers, engines, routers and the CLI.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
+  # All connections of a worker or MP server should reach the same replica, so that its events stay in order.
+  sessionAffinity: ClientIP
+  sessionAffinityConfig: {clientIP: {timeoutSeconds: 86400}}
+  ports:
+    {{- range $portName, $port := omit $ports "peer" }}
+    - {name: {{ $portName }}, port: {{ $port }}}
+    {{- end }}
+---
+# This headless Service gives each replica a DNS name that resolves before the replica is ready.
+# Prometheus also discovers the replicas through this Service.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-peers
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "kvctrl.labels" . | nindent 4 }}
+    app.kubernetes.io/component: peers
+spec:
+  selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
+  clusterIP: None
+  publishNotReadyAddresses: true
+  ports:
+    {{- range $portName, $port := pick $ports "rest" "coordinator" "peer" }}
+    - {name: {{ $portName }}, port: {{ $port }}}
+    {{- end }}
+---
+# This headless Service resolves to the ready replicas only. A replica without a leader resolves the
+# name to find out whether it is partitioned or the whole cluster has lost its quorum.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-ready
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "kvctrl.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "kvctrl.selectorLabels" . | nindent 4 }}
+  clusterIP: None
+  ports:
+    - {name: rest, port: {{ $ports.rest }}}

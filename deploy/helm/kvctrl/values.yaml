@@ -1,0 +1,116 @@
+# Default values of the kvctrl chart. docs/kubernetes.md in the kvctrl repository has examples.
+
+# Three replicas tolerate one failure, and five tolerate two. Before you lower this value, remove
+# the surplus replicas from the Raft cluster with "kvctrld leave".
+replicaCount: 3
+
+image:
+  # Build the image from the repository's Dockerfile, and push it to a registry that the nodes can pull from.
+  repository: kvctrld
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The name of the StatefulSet and the client Service. The default is the release name, followed by
+# "-kvctrl" unless the release name contains "kvctrl".
+fullnameOverride: ""
+
+# Settings of "kvctrld serve", by YAML name. These settings override the chart's defaults, and a
+# null value removes a default. A change restarts the pods, one at a time.
+config: {}
+#  hash-algorithm: sha256_cbor
+#  log-format: json
+
+# GOMEMLIMIT is set to 90% of the memory limit. There is no CPU limit, because throttling would
+# delay lookups.
+resources:
+  requests: {cpu: "1", memory: 4Gi}
+  limits: {memory: 4Gi}
+
+# The volume of each replica. Kubernetes does not allow changes to these values after installation.
+persistence:
+  size: 20Gi
+  # The default is the cluster's default StorageClass.
+  storageClass: ""
+
+auth:
+  # Enables authentication with a Secret that has these keys:
+  #   tokens.yaml    the API tokens' hashes and roles
+  #   replica.token  an API token with the read role, for replicas and for "kubectl exec ... kvctrld status"
+  #   api-key        the MP servers' API key (optional)
+  existingSecret: ""
+
+tls:
+  # Enables HTTPS with a Secret that has the keys tls.crt, tls.key and ca.crt, as cert-manager writes
+  # them. The certificate must name NAME, NAME.NAMESPACE.svc and *.NAME-peers.NAMESPACE.svc.
+  existingSecret: ""
+  # Also uses the certificate for mutual TLS between replicas. After you turn peer TLS on or off,
+  # delete all kvctrl pods at once, because a rolling update cannot complete.
+  peer: true
+
+networkPolicy:
+  # Allows only the replicas to connect to the Raft port.
+  enabled: false
+  # NetworkPolicy peers that may connect to the other ports. An empty list allows all clients.
+  clients: []
+  #  - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: llm}}
+
+service:
+  annotations: {}
+  # The pod map's KV event ports and replay ports, for Dynamo and vllm-router.
+  kvEventPorts: []
+
+# The pod map, which assigns engine pods to MP servers. Replicas reload the pod map without a restart.
+podMap: {}
+#  kubernetes: {selector: app=vllm, port: 8000}
+
+llmd:
+  # Publishes KV events to the llm-d router pods in the release's namespace. Requires podMap.
+  enabled: false
+  # The labels of the router pods, such as {llm-d-router-gateway: RELEASE-epp}.
+  routerSelector: {}
+  port: 5557
+
+rbac:
+  # Lets the replicas list and watch pods in the release's namespace and in the pod map's namespaces.
+  create: true
+
+# The ServiceMonitor and the PrometheusRule require the Prometheus Operator. Set the labels that
+# your Prometheus selects, such as {release: prometheus}.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# The alerts and the dashboard cover all kvctrl clusters, so enable them in only one release.
+prometheusRule:
+  enabled: false
+  labels: {}
+
+grafanaDashboard:
+  # Creates a ConfigMap for Grafana's dashboard sidecar.
+  enabled: false
+  labels: {grafana_dashboard: "1"}
+
+openshift:
+  # Omits the pods' user and group IDs, so that OpenShift assigns them from the namespace's range.
+  enabled: false
+
+# Seconds for which a terminating pod keeps serving while the nodes remove it from the Service.
+# MP servers do not resend cache events, so a refused connection loses events.
+preStopDelaySeconds: 5
+
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+# Replaces the default affinity, which spreads the replicas over nodes and zones where possible.
+affinity: {}
+topologySpreadConstraints: []
+priorityClassName: ""
+
+# These variables replace the chart's variables of the same name.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
