@@ -1,0 +1,26 @@
+# Connects the MP servers of an LMCacheEngine to kvctrl. The patch restarts each server once.
+#
+#   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch.yaml
+#
+# A merge patch replaces lists. If your LMCacheEngine already has env or extraArgs, add its entries
+# to this file. If kvctrl runs in another namespace, replace kvctrl:9300 with kvctrl.NAMESPACE.svc:9300.
+spec:
+  coordinator:
+    # spec.coordinator accepts either ref, for the operator's own coordinator, or url.
+    ref: null
+    url: http://kvctrl:9300
+    # Despite its name, this field enables the cache events of all tiers.
+    l2EventReporting: true
+  env:
+    # The instance ID must survive a pod restart. If several LMCacheEngines share a node, give each
+    # a prefix: rename this variable to NODE_NAME, and add {name: KVCTRL_INSTANCE_ID, value: a-$(NODE_NAME)}.
+    - {name: KVCTRL_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+    - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+    # drain-hook.py reads this variable.
+    - {name: KVCTRL_ADDR, value: "http://kvctrl:9300"}
+  extraArgs:
+    - --instance-id=$(KVCTRL_INSTANCE_ID)
+    # kvctrl sends prefetch and delete requests to the HTTP port. network-policy.yaml protects the port.
+    - --http-host=0.0.0.0
+    # Moves and drains copy chunks between servers over P2P.
+    - --p2p-advertise-url=$(POD_IP):8500
