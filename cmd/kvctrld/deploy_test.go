@@ -33,7 +33,7 @@ func TestDeploy_SetsWhatThereIs(t *testing.T) {
 			t.Errorf("nothing found in %s", file)
 		}
 		for _, m := range names {
-			if m[1] == "NAME" { // of an example
+			if m[1] == "NAME" || m[1] == "TOKEN" { // a placeholder in an example, and the CLI's API token
 				continue
 			}
 			if serveCommand.findOption(m[1]) == nil {
@@ -112,6 +112,8 @@ func TestDeploy_Kubernetes(t *testing.T) {
 				"\n  serviceName: " + c.peers + "\n", "- name: PEERS\n          value: " + c.peers + "\n",
 				"- name: SET\n          value: " + c.service + "\n",
 				"- name: KVCTRL_ADVERTISE_HOST\n          value: " + c.service + "\n",
+				"- name: KVCTRL_READY_DNS_NAME\n          value: " +
+					strings.Replace(c.peers, "peers", "ready", 1) + "\n",
 			} {
 				if !strings.Contains(strings.ReplaceAll(text, "\n  namespace: llm", ""), want) {
 					t.Errorf("no %q", want)

@@ -13,13 +13,14 @@ resources:
   # - servicemonitor.yaml # requires the Prometheus Operator
 
 # components:
-#   - tokens    # enables authentication; see tokens/kustomization.yaml
-#   - openshift # lets OpenShift assign the pods' user ID
+#   - tokens         # enables authentication; see tokens/kustomization.yaml
+#   - network-policy # allows only the replicas to connect to the Raft port
+#   - openshift      # lets OpenShift assign the pods' user ID
 
-# To run several clusters in one namespace, give EVERY cluster its own prefix and label. The
-# selectors of a cluster without the label would also match the pods of the others.
+# To add a second cluster to a namespace, give the new cluster a name prefix and its own value of
+# the "app" label. With an additional label instead, the first cluster would select the new pods too.
 # namePrefix: test-
-# labels: [{pairs: {fleet: test}, includeSelectors: true}]
+# labels: [{pairs: {app: test-kvctrl}, includeSelectors: true}]
 configurations: [names.yaml]
 
 images:

@@ -36,6 +36,17 @@ spec:
     - {name: coordinator, port: 9300}
     - {name: peer, port: 9400}
 ---
+# This headless Service resolves to the ready replicas only. A replica without a leader resolves the
+# name to find out whether it is partitioned or the whole cluster has lost its quorum.
+apiVersion: v1
+kind: Service
+metadata: {name: kvctrl-ready, labels: {app: kvctrl}}
+spec:
+  selector: {app: kvctrl}
+  clusterIP: None
+  ports:
+    - {name: rest, port: 9000}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: kvctrl, labels: {app: kvctrl}}
@@ -46,10 +57,11 @@ spec:
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: kvctrl}}
   template:
-    metadata: {labels: {app: kvctrl}}
+    # lmcache-operator/network-policy.yaml selects the pods by app.kubernetes.io/name.
+    metadata: {labels: {app: kvctrl, app.kubernetes.io/name: kvctrl}}
     spec:
-      # A graceful shutdown takes at most 28 s.
-      terminationGracePeriodSeconds: 30
+      # A graceful shutdown starts after the preStop delay and takes at most 28 s.
+      terminationGracePeriodSeconds: 35
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -76,6 +88,7 @@ spec:
               export KVCTRL_JOIN="${KVCTRL_JOIN-http://$SET-0.$PEERS:9000,http://$SET-1.$PEERS:9000,http://$SET-2.$PEERS:9000}"
               export KVCTRL_PEER_ADVERTISE="${KVCTRL_PEER_ADVERTISE-$POD.$PEERS:9400}"
               export KVCTRL_ADVERTISE_URL="${KVCTRL_ADVERTISE_URL-http://$POD.$PEERS:9000}"
+              if [ -n "$MEMORY_LIMIT" ]; then export GOMEMLIMIT="${GOMEMLIMIT-$((MEMORY_LIMIT * 9 / 10))}"; fi
               exec kvctrld "$@"
             - kvctrld
           args: [serve]
@@ -98,24 +111,30 @@ spec:
             capabilities: {drop: [ALL]}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: MEMORY_LIMIT, valueFrom: {resourceFieldRef: {resource: limits.memory}}}
             # The names of the StatefulSet and its Services. names.yaml applies a namePrefix to them.
             - {name: SET, value: kvctrl}
             - {name: PEERS, value: kvctrl-peers}
             - {name: KVCTRL_ADVERTISE_HOST, value: kvctrl}
+            - {name: KVCTRL_READY_DNS_NAME, value: kvctrl-ready}
             - {name: KVCTRL_DATA_DIR, value: /data/kvctrl} # a subdirectory, because root owns the mount point
             - {name: KVCTRL_BOOTSTRAP_EXPECT, value: "3"}
             - {name: KVCTRL_PEER_ADDR, value: "0.0.0.0:9400"}
             - {name: KVCTRL_COORDINATOR_PORT, value: "9300"} # for MP servers
+            - {name: KVCTRL_HEALTH_CHECK_INTERVAL, value: 60s} # expires dead in-process engines
             # To publish KV events to routers, using the ConfigMap below:
             # - {name: KVCTRL_KV_EVENTS_MAP, value: /etc/kvctrl/map.yaml}
-            # - {name: KVCTRL_TOKEN_MEMORY, value: "1000000000"} # token IDs for 500,000 chunks (default: 32,000)
           # A replica receives traffic once it has replayed its log, and then for as long as it
-          # responds. Do not use /readyz for the readinessProbe: every election would remove all
-          # endpoints from the Service. The probe is fast because workers disconnect from a hung
-          # replica after 6 s, and must not reconnect to the same one.
+          # responds and is not partitioned from the leader. Do not use /readyz for the
+          # readinessProbe: every election would remove all endpoints from the Service. The probe
+          # is fast because workers disconnect from a hung replica after 6 s, and must not
+          # reconnect to the same one.
           startupProbe: {httpGet: {path: /readyz, port: 9000}, periodSeconds: 1, failureThreshold: 1000000}
-          readinessProbe: {httpGet: {path: /healthz, port: 9000}, periodSeconds: 1, failureThreshold: 2}
+          readinessProbe: {httpGet: {path: /servingz, port: 9000}, periodSeconds: 1, failureThreshold: 2}
           livenessProbe: {httpGet: {path: /healthz, port: 9000}, periodSeconds: 10, failureThreshold: 6}
+          # A terminating pod keeps serving while the nodes remove it from the Service. MP servers
+          # do not resend cache events, so a refused connection loses events.
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
           # Do not use subPath: the pod would not receive updates of the ConfigMap.
           volumeMounts: [{name: data, mountPath: /data}, {name: routers, mountPath: /etc/kvctrl}]
       volumes: [{name: routers, configMap: {name: kvctrl-routers}}]

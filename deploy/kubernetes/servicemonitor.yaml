@@ -6,12 +6,12 @@ kind: ServiceMonitor
 metadata: {name: kvctrl, labels: {app: kvctrl}}
 spec:
   selector: {matchLabels: {app: kvctrl, each: replica}}
-  jobLabel: app
   endpoints:
     - port: rest
       interval: 15s
       relabelings:
         - {sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_service_name], separator: /, targetLabel: kvctrl_cluster}
+        - {targetLabel: job, replacement: kvctrl}
     # Keeps only the metrics that are specific to this port. The others would be duplicates.
     - port: coordinator
       interval: 15s

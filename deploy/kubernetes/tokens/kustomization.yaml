@@ -1,10 +1,11 @@
 # Enables authentication with API tokens (docs/security.md). Create the Secret first:
 #
-#   kubectl create secret generic kvctrl-tokens --from-file=tokens.yaml --from-file=replica.token
+#   kubectl create secret generic kvctrl-tokens --from-file=tokens.yaml --from-file=replica.token --from-file=api-key
 #
 # tokens.yaml lists the clients and their roles. replica.token is the API token that replicas send
-# to each other. It needs only the read role. Changes to the Secret take effect within about two
-# minutes, without a restart.
+# to each other, and that "kubectl exec ... kvctrld status" uses. It needs only the read role.
+# api-key is the MP servers' API key, and is optional. Changes to tokens.yaml take effect within
+# about two minutes. Changes to the other keys require a restart.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:
@@ -20,5 +21,7 @@ patches:
                 env:
                   - {name: KVCTRL_AUTH_FILE, value: /etc/kvctrl-tokens/tokens.yaml}
                   - {name: KVCTRL_TOKEN_FILE, value: /etc/kvctrl-tokens/replica.token}
+                  - {name: KVCTRL_TOKEN, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: replica.token}}}
+                  - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
                 volumeMounts: [{name: tokens, mountPath: /etc/kvctrl-tokens, readOnly: true}]
             volumes: [{name: tokens, secret: {secretName: kvctrl-tokens, defaultMode: 0440}}]
