@@ -17,7 +17,7 @@ var (
 	prompted  = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`) // a command in a console block
 	inline    = regexp.MustCompile("`(?:bin/)?kvctrld ([^`]+)`")
 	variables = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
-	separator = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s2?>+\S+`)
+	separator = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s(?:2?>+|<)\S+`)
 	word      = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
 )
 

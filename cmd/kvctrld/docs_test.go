@@ -25,6 +25,9 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode") {
 		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
 	}
+	for _, name := range strings.Fields("short build-arg push set reuse-values type patch-file from-file") {
+		flags[name] = true // flags of git, docker buildx, helm and kubectl
+	}
 	for _, cmd := range below(newRoot()) {
 		commands[cmd.Name()] = true
 		cmd.InitDefaultHelpFlag()
