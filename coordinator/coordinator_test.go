@@ -51,7 +51,7 @@ var samples = []sample{
 		&expire{[]uint64{1, 0x1122334455667788}, sampleSpeakers, 9}},
 	{"bind-chunk-size", EncodeBindChunkSize(256), &bind{size: 256}},
 	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
-		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0, false}},
+		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0, false, false}},
 	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{"tenant-a", 1 << 30}},
 	{"default-quota", EncodeDefaultQuota(directory.None), &defaultQuota{directory.None}},
 	{"pins", EncodePins(0x1122334455667788, samplePins, 1),
@@ -71,8 +71,8 @@ func tagged() []sample {
 	w.Batches, r.Families, l.families = decoded[1:], slices.Clone(r.Families), slices.Clone(l.families)
 	r.Families[0].Tags, l.families[0].Tags = tags, tags
 	return []sample{
-		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000, false}),
-			&events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000, false}},
+		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000, false, false}),
+			&events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000, false, false}},
 		{"pins", EncodePins(0x1122334455667788, []chunks.Key{pinned}, 1),
 			&pins{0x1122334455667788, 1, l.families, l.runs}},
 		{"warm", EncodeWarm(w), &warm{w}},
@@ -291,6 +291,9 @@ func (r *replica) digest() registry.Digest { _, d := r.Digest(); return d }
 func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 	id := fmt.Sprintf("mp-%d", rnd.IntN(6))
 	at := registry.Micros(rnd.IntN(50)) * 3600e6 // hours
+	if len(speakers) > 0 && rnd.IntN(16) == 0 {
+		return anyStreamEntry(rnd, speakers)
+	}
 	switch rnd.IntN(24) {
 	case 20, 21, 22, 23:
 		return anyRepair(rnd)
@@ -334,7 +337,11 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 	for i := range batches {
 		batches[i] = anyBatch(rnd)
 	}
-	e := events{uint64(rnd.IntN(4)), []directory.Position{{Source: id, Next: int64(rnd.IntN(9))}}, batches, 0, false}
+	e := events{
+		generation: uint64(rnd.IntN(4)), positions: []directory.Position{{Source: id, Next: int64(rnd.IntN(9))}},
+		batches: batches,
+	}
+	e.ordered = rnd.IntN(4) == 0
 	if rnd.IntN(2) == 0 {
 		e.at = int64(30_000_000+rnd.IntN(200)) * 60
 	}

@@ -21,8 +21,11 @@ type events struct {
 	positions  []directory.Position
 	batches    []directory.Batch
 	at         int64 // since version2: when it was proposed, in Unix seconds; 0 if unknown
-	// withParents is true for version3, whose contents carry their parents and go only to the prefix store.
+	// withParents is true if the contents carry their parents and go only to the prefix store: in version3, and in
+	// version4 if a batch has contents.
 	withParents bool
+	// ordered is true for version4, whose batches are applied with directory.Directory.ApplyOrdered.
+	ordered bool
 }
 
 // EncodeEvents returns the entry that applies batches, in order. It must not become larger
@@ -34,6 +37,9 @@ func EncodeEvents(generation uint64, batches []directory.Batch, positions ...dir
 }
 
 func encodeEvents(e *events) []byte {
+	if e.ordered {
+		return encode(TypeEvents, version4, e)
+	}
 	if e.withParents {
 		return encode(TypeEvents, version3, e)
 	}
@@ -69,8 +75,7 @@ func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches
 		d.Prepare(&batches[i])
 	}
 	e := events{generation: generation, positions: positions, batches: batches}
-	hasContents := func(b directory.Batch) bool { return len(b.Contents) > 0 }
-	e.withParents = d.KnowsLevel4() && slices.ContainsFunc(batches, hasContents)
+	e.ordered = d.KnowsLevel4()
 	if d.KnowsLevel3() {
 		e.at = max(at.Add(time.Second-1).Unix(), 0)
 	}
@@ -78,13 +83,15 @@ func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches
 }
 
 func (e *events) fields(f *codec.Fields) {
-	e.withParents = f.Version >= version3
 	f.Uint(&e.generation)
 	if f.Version >= version2 {
 		f.Count("time", &e.at)
 	}
 	codec.List(f, "positions", 2, &e.positions, func(p *directory.Position) { position(f, p) })
 	batches(f, &e.batches)
+	hasContents := func(b directory.Batch) bool { return len(b.Contents) > 0 }
+	e.ordered = f.Version >= version4
+	e.withParents = f.Version == version3 || e.ordered && slices.ContainsFunc(e.batches, hasContents)
 }
 
 func position(f *codec.Fields, p *directory.Position) {
@@ -358,8 +365,12 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	}
 	d.Chunks().SetMinute(e.at / 60)
 	defer d.Chunks().SetMinute(0)
+	applyBatch := d.ApplyAt
+	if e.ordered {
+		applyBatch = d.ApplyOrdered
+	}
 	for i := range e.batches {
-		out[i] = byte(d.ApplyAt(&e.batches[i], e.at))
+		out[i] = byte(applyBatch(&e.batches[i], e.at))
 	}
 	return out
 }

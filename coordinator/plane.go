@@ -39,6 +39,8 @@ const (
 	TypeJobPrompt     = fsm.TypePlane + 22
 	TypeUpdateJob     = fsm.TypePlane + 23
 	TypeControlJob    = fsm.TypePlane + 24
+	TypeL1Repair      = fsm.TypePlane + 25
+	TypeAdoption      = fsm.TypePlane + 26
 )
 
 const (
@@ -48,6 +50,9 @@ const (
 	version2 = 2
 	// version3 is the version of entries and snapshot blocks that need format level 4.
 	version3 = 3
+	// version4 is the version of the events entries that are written at format level 4. They choose between the
+	// processes of a server without comparing clocks.
+	version4 = 4
 )
 
 // entry is a change of the state.
@@ -65,7 +70,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeDeregister:    {version, func() entry { return new(deregister) }},
 	TypeExpire:        {version, func() entry { return new(expire) }},
 	TypeBindChunkSize: {version2, func() entry { return new(bind) }},
-	TypeEvents:        {version3, func() entry { return new(events) }},
+	TypeEvents:        {version4, func() entry { return new(events) }},
 	TypeQuota:         {version, func() entry { return new(quota) }},
 	TypeDefaultQuota:  {version, func() entry { return new(defaultQuota) }},
 	TypePins:          {version2, func() entry { return new(pins) }},
@@ -85,6 +90,8 @@ var entryTypes = map[fsm.Type]struct {
 	TypePinUpload:     {version3, func() entry { return new(pinUpload) }},
 	TypeIssueTicket:   {version3, func() entry { return new(issueTicket) }},
 	TypeTicketed:      {version3, func() entry { return new(ticketed) }},
+	TypeL1Repair:      {version3, func() entry { return new(l1Repair) }},
+	TypeAdoption:      {version3, func() entry { return new(adoption) }},
 }
 
 func encode(t fsm.Type, version int, e entry) []byte {
@@ -114,7 +121,7 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 	switch v {
 	case version2:
 		return registry.Level3
-	case version3:
+	case version3, version4:
 		return registry.Level4
 	}
 	return fsm.PlaneLevel

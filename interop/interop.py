@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs real LMCache engines with kvctrld and with LMCache's own controller, and compares the answers. Then it runs them
 with an engine that is gone, and with a link that loses messages; MP servers with three coordinators of which some are
-killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; and engines with three replicas of kvctrld behind HAProxy
+killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; and engines with three replicas of kvctrld behind HAProxy
 of which some are killed, and again with all replicas running and the engines busy.
 """
 
@@ -24,6 +24,7 @@ import steps
 import steps_adapters
 import steps_cluster
 import steps_coordinator
+import steps_gaps
 import steps_gone
 import steps_jobs
 import steps_repair
@@ -36,6 +37,7 @@ from stand import Stand
 from stand_adapters import QUICK, AdaptersStand
 from stand_cluster import ClusterStand
 from stand_coordinator import Coordinator, Coordinators, CoordinatorStand, LMCacheCoordinator
+from stand_gaps import GapsStand
 from stand_jobs import JobsStand
 from stand_repair import RepairStand
 from stand_soak import SoakStand
@@ -44,11 +46,13 @@ ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 NOT_REACHED = "not reached"
 STEPS = {"kvctrld": steps.STEPS, "lmcache": steps.STEPS, "gone": steps_gone.STEPS, "repair": steps_repair.STEPS,
          "coordinator": steps_coordinator.STEPS, "lmcache-coordinator": steps_coordinator.STEPS,
-         "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
+         "adapters": steps_adapters.STEPS, "jobs": steps_jobs.STEPS, "gaps": steps_gaps.STEPS,
+         "cluster": steps_cluster.STEPS, "soak": steps_soak.STEPS}
 LMCACHES = {"lmcache", "lmcache-coordinator"}  # LMCache's own controllers are recorded, not judged
 # Shown side by side:
-TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("cluster",), ("soak",)]
-MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs"}
+TABLES = [("kvctrld", "lmcache"), ("gone",), ("repair",), ("coordinator", "lmcache-coordinator"), ("adapters",), ("jobs",), ("gaps",),
+          ("cluster",), ("soak",)]
+MP_SERVERS = {"coordinator", "lmcache-coordinator", "adapters", "jobs", "gaps"}
 BEHIND_THE_FRONT = {"cluster", "soak"}
 
 
@@ -74,7 +78,7 @@ def main():
         names = [name for name in names if name not in MP_SERVERS]
     elif MP_SERVERS & set(names):
         try:
-            if (MP_SERVERS - {"jobs"}) & set(names):
+            if (MP_SERVERS - {"jobs", "gaps"}) & set(names):
                 rclone = bucket.prepare(os.path.dirname(venv))
         except CannotHave as why:
             print(f"not tested: MP servers with a bucket: {why}")
@@ -118,6 +122,8 @@ def main():
             return AdaptersStand(replica, package, ports, shared)
         if name == "jobs":
             return JobsStand(Coordinator(binary, None, Endpoint.take(ports), home), package, ports)
+        if name == "gaps":
+            return GapsStand(Coordinators(binary, ports, home, flags=[]), package, ports, kills=10 if args.only else 3)
         if name == "lmcache":
             return Stand(LMCacheController(package, Endpoint.take(ports), home), package, ports)
         kind = RepairStand if name == "repair" else Stand
@@ -162,7 +168,7 @@ def arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", choices=list(STEPS), help="run one of the parts: one replica, LMCache's controller, one "
                         "replica and an engine that is gone, one replica with losses, MP servers with three coordinators, the same with "
-                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, "
+                        "LMCache's, MP servers that share storages, moves and drains and warm-ups, event gaps (with ten replica kills), "
                         "three replicas behind the front, or those with busy engines")
     parser.add_argument("--keep", action="store_true", help="keep the logs of a run without faults too")
     return parser.parse_args()

@@ -75,9 +75,11 @@ const muchOver = 1.5
 
 // repairs maps each way to repair an incomplete index to the advice for the operator.
 var repairs = map[string]string{
-	repairRestart: "usually no action is needed: lookups may be inaccurate for the affected chunks only. To reset " +
-		"the index, run kvctrld drain NAME and then restart the server (a restart discards its L1 cache). " +
-		"To prevent event loss, run kvctrld relay next to each server",
+	repairTurnover: "no action needed: the index is repaired automatically as the server's L1 turns over, and " +
+		"lookups may be inaccurate only for the affected chunks until then. To prevent event loss, run " +
+		"kvctrld relay next to each server",
+	repairRestart: "no action needed: automatic repair starts when all replicas run this release and the cluster " +
+		"has reached format level 4",
 	repairListing: "no action needed: the next L2 reconciliation will repair the index",
 	repairNone: "no action needed: this backend cannot be listed for reconciliation, but newly stored " +
 		"chunks are indexed",
@@ -163,19 +165,32 @@ type Incomplete struct {
 // lost reports whether events are certainly lost: else there may only be what a server had when it was started.
 func (i *Incomplete) lost() bool { return i.Tier == chunks.L1.String() || i.Batches+i.Events > 0 }
 
-// What can make a part complete again.
+// The values of Incomplete.Repair.
 const (
-	repairRestart = "restart" // of the server
-	repairListing = "listing" // by the leader, soon
-	repairNone    = "nothing" // LMCache cannot list it
+	repairTurnover = "turnover" // the leader repairs L1 as the server replaces its contents
+	repairRestart  = "restart"  // below format level 4, only a restart of the server repairs L1
+	repairListing  = "listing"  // the leader compares an L2 pool with a listing of its keys
+	repairNone     = "nothing"  // LMCache cannot list the L2 pool
 )
 
+// incompletes lists the L1 caches and L2 pools whose index may be wrong.
 func incompletes(d *directory.Directory) []Incomplete {
 	all := []Incomplete{}
+	l1Repair := repairTurnover
+	if !d.KnowsLevel4() {
+		l1Repair = repairRestart
+	}
 	for _, s := range d.Streams() {
 		if s.Gap {
-			all = append(all, Incomplete{&s.Instance, chunks.L1.String(), nil, at(s.GapSince), s.Missing, s.Dropped,
-				"events were lost", repairRestart})
+			all = append(all, Incomplete{
+				Instance: &s.Instance,
+				Tier:     chunks.L1.String(),
+				Since:    at(s.GapSince),
+				Batches:  s.Missing,
+				Events:   s.Dropped,
+				Why:      "events were lost",
+				Repair:   l1Repair,
+			})
 		}
 	}
 	for _, l := range d.Losses() {
@@ -210,21 +225,23 @@ func (s *Server) repairing() part {
 	return part{metrics: []family{
 		{Name: "kvctrl_coordinator_incomplete_holders", Kind: scrape.Gauge, Labels: []string{"tier", "repaired_by"},
 			Help: "Number of L1 caches and L2 storage pools whose index may be incomplete, by tier and repair " +
-				"method: an MP server restart, a key listing that the leader requests, or none.",
+				"method: turnover of L1, a key listing that the leader requests, an MP server restart (only below " +
+				"format level 4), or none.",
 			Values: func(s *sample, emit func(float64, ...string)) {
 				n := map[string]int{}
 				for _, one := range s.incomplete {
 					n[one.Repair]++
 				}
+				emit(float64(n[repairTurnover]), "l1", repairTurnover)
 				emit(float64(n[repairRestart]), "l1", repairRestart)
 				emit(float64(n[repairListing]), "l2", repairListing)
 				emit(float64(n[repairNone]), "l2", repairNone)
 			}},
 		counter("kvctrl_coordinator_repairs_total",
-			"Number of times that the index of an L2 storage pool was reconciled with the keys listed by an MP server.",
+			"Number of completed repairs of the index of an L1 cache or an L2 storage pool.",
 			func(s *sample) uint64 { return s.healed.Repairs }),
 		counters("kvctrl_coordinator_repaired_keys_total", "change",
-			"Number of keys added to or removed from the index to match the actual contents of L2 storage.",
+			"Number of keys added to or removed from the index to match the actual contents of L1 or L2.",
 			func(s *sample) map[string]uint64 {
 				return map[string]uint64{"added": s.healed.Added, "removed": s.healed.Removed}
 			}),

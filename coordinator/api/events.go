@@ -187,9 +187,10 @@ func (a *arrivals) disputed(id string, now time.Time) bool {
 	return !d.IsZero() && now.Sub(d) < movedFor
 }
 
-// of describes a stream. If its last batch came through another replica, its age is by the clock
-// of the server.
-func (a *arrivals) of(s directory.Stream, now time.Time) stream {
+// of describes a stream. If its last batch came through another replica, its age comes from the time of the log
+// entry. The server's own timestamp is the last resort, for a batch that this replica knows only from a snapshot.
+func (a *arrivals) of(d *directory.Directory, s directory.Stream, now time.Time) stream {
+	proposedAt, proposalKnown := d.LastBatchTime(s)
 	out := stream{Stream: s}
 	a.mu.Lock()
 	last := a.last[s.Instance]
@@ -200,6 +201,8 @@ func (a *arrivals) of(s directory.Stream, now time.Time) stream {
 		if last.sent != 0 {
 			out.Delay = new(last.at.Sub(time.UnixMicro(int64(last.sent))).Seconds())
 		}
+	case proposalKnown:
+		out.Age = new(max(now.Sub(proposedAt).Seconds(), 0))
 	case s.Sent != 0:
 		out.Age = new(max(now.Sub(time.UnixMicro(int64(s.Sent))).Seconds(), 0))
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator/liveness"
 	"github.com/kvctrl/kvctrl/fsm"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 // storing is the body of a batch that stores one chunk.
@@ -59,7 +60,15 @@ func TestHealing_ServersThatComeBack(t *testing.T) {
 // TestHealing_Shown: what is incomplete is in /status and in the metrics of every replica, with
 // what ends it.
 func TestHealing_Shown(t *testing.T) {
-	withReplicas(t, 3, func(t *testing.T, c *replicas) {
+	testHealingShown(t, registry.Level4, "turnover")
+}
+
+func TestHealing_L1NeedsARestartBelowLevel4(t *testing.T) {
+	testHealingShown(t, registry.Level3, "restart")
+}
+
+func testHealingShown(t *testing.T, level int, l1Repair string) {
+	withReplicasAt(t, 3, level, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		for i, body := range []string{
@@ -81,14 +90,14 @@ func TestHealing_Shown(t *testing.T) {
 				return map[string]any{"instance_id": "mp-1", "tier": tier, "backend": backend, "since": since,
 					"missing_batches": 2.0, "events_dropped": 7.0, "why": "events were lost", "repaired_by": by}
 			}
-			want := []map[string]any{part("l1", nil, 1004, "restart"), part("l2", "s3", 1001, "listing")}
+			want := []map[string]any{part("l1", nil, 1004, l1Repair), part("l2", "s3", 1001, "listing")}
 			if !reflect.DeepEqual(got.Healing.Incomplete, want) {
 				t.Errorf("%s: incomplete is %v, want %v", r.id, got.Healing.Incomplete, want)
 			}
 			metrics := r.send(t, "GET", "/metrics", "").Body.String()
 			for _, line := range []string{
 				`lmcache_coordinator_ingest_server_view_incomplete{instance_id="mp-1"} 1`,
-				`kvctrl_coordinator_incomplete_holders{repaired_by="restart",tier="l1"} 1`,
+				`kvctrl_coordinator_incomplete_holders{repaired_by="` + l1Repair + `",tier="l1"} 1`,
 				`kvctrl_coordinator_incomplete_holders{repaired_by="listing",tier="l2"} 1`,
 				`kvctrl_coordinator_incomplete_holders{repaired_by="nothing",tier="l2"} 0`,
 				`kvctrl_coordinator_repairs_total 0`,
@@ -99,7 +108,7 @@ func TestHealing_Shown(t *testing.T) {
 			}
 		}
 		want(t, r.send(t, "POST", "/events", storing(2, 1, "l1", "dram", 0)), 200, applied)
-		if w := r.send(t, "GET", "/status", ""); strings.Contains(w.Body.String(), `"repaired_by":"restart"`) {
+		if w := r.send(t, "GET", "/status", ""); strings.Contains(w.Body.String(), `"tier":"l1"`) {
 			t.Errorf("after a restart: %s", w.Body)
 		}
 	})

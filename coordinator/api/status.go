@@ -200,7 +200,7 @@ func (s *Server) sample() *sample {
 		out.fragments = d.FragmentCounts(false)
 	}
 	for _, st := range d.Streams() {
-		out.streams = append(out.streams, s.arrivals.of(st, s.opts.Now()))
+		out.streams = append(out.streams, s.arrivals.of(d, st, s.opts.Now()))
 	}
 	ctx, cancel := context.WithTimeout(s.Life, silenceWait)
 	defer cancel()

@@ -57,8 +57,8 @@ func (d *Directory) welcome(id string) {
 	if c.Silent {
 		d.Chunks().Show(id)
 	}
-	if c.Left && !c.Gap { // what it holds in L1 was forgotten
-		c.Gap, c.GapSince = true, c.Since
+	if c.Left { // The deregistration removed the server's L1 from the index.
+		c.markGap(c.Since)
 	}
 	c.Left, c.Silent, c.Since, c.Renewed = false, false, 0, true
 }
@@ -67,7 +67,7 @@ func (d *Directory) welcome(id string) {
 // stream also if it never reported anything: its first report may still be on the way.
 func (d *Directory) away(id string, left bool, at registry.Micros) {
 	if !d.streams.has(id) {
-		if !left || !d.room() {
+		if !left || !d.makeRoomForStream() {
 			return
 		}
 		d.streams.set(id, newCursor(id, -1))
@@ -105,7 +105,7 @@ func (d *Directory) forgotten(at registry.Micros) (ids []string) {
 // drop forgets a server's stream, and what it holds in L1.
 func (d *Directory) drop(id string) {
 	if c, ok := d.streams.get(id); ok {
-		d.abandon(c)
+		d.removePrivateLosses(c)
 	}
 	d.streams.remove(id)
 	d.joined.Add(1)
@@ -121,7 +121,7 @@ func (d *Directory) Forget(id string, at registry.Micros) {
 	d.Deregister(id, 0, at)
 	d.mu.Lock()
 	if c, ok := d.streams.get(id); ok {
-		d.abandon(c)
+		d.removePrivateLosses(c)
 		mine := func(m Mount) bool { return !m.Shared }
 		d.streams.change(id).Mounts = slices.DeleteFunc(slices.Clone(c.Mounts), mine)
 	}

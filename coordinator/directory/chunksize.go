@@ -67,12 +67,9 @@ func (d *Directory) markDroppedCachesIncomplete() {
 		if c.Incarnation < 0 {
 			continue
 		}
-		if !c.Gap {
-			c.Gap = true
-			c.GapSince = c.Sent
-		}
+		c.markGap(c.Sent)
 		for _, m := range c.Mounts {
-			d.lose(c.pool(m), true, c.Sent, 0, 0)
+			d.markPoolIncomplete(c.pool(m), true, c.Sent, 0, 0)
 		}
 	}
 }

@@ -205,7 +205,7 @@ func (d *Directory) IndexState(id string) IndexState {
 func (d *Directory) hasLostL2Events(stream *Cursor) bool {
 	for _, mount := range stream.Mounts {
 		loss, found := d.losses.get(stream.pool(mount))
-		if found && loss.Certain && !mount.Shared && mount.Backend != peers {
+		if found && loss.Certain && !mount.Shared && mount.Backend != p2pBackend {
 			return true
 		}
 	}

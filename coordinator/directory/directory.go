@@ -51,8 +51,10 @@ type Directory struct {
 	multiNode       atomic.Pointer[map[string]bool]       // see SetMultiNode
 	enginesByServer atomic.Pointer[map[string][][]string] // see SetMultiNodeEngines
 	deleteObservers atomic.Pointer[[]DeleteObserver]
-	tokenSenders    map[string]bool   // by server ID; guarded by mu
-	greeted         map[string]uint64 // server ID -> registration ID, see recordGreeting; guarded by mu
+	batchObserver   atomic.Pointer[BatchObserver]
+	lastBatches     map[string]lastBatch // by server ID; guarded by mu
+	tokenSenders    map[string]bool      // by server ID; guarded by mu
+	greeted         map[string]uint64    // server ID -> registration ID, see recordGreeting; guarded by mu
 }
 
 // state is all but the table of placements.

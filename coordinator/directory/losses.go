@@ -10,12 +10,19 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// maxLosses is how many pools can be known to be incomplete. It is part of the state's rules.
+// This file records which L2 pools have an incomplete index. A gap in L1 is recorded in its server's
+// Cursor instead, because L1 ends with the server's process.
+
+// maxLosses is the maximum number of pools that can be marked as incomplete. All replicas must use the
+// same value.
 const maxLosses = 2 * MaxStreams
 
-// Pool is where one server, or several together, keep chunks in L2.
+// p2pBackend is the backend of LMCache's adapters for the L1 of other servers. It stores nothing itself.
+const p2pBackend = "p2p"
+
+// Pool is an L2 storage that belongs to one server or is shared by several.
 type Pool struct {
-	Instance string // "" if it is shared
+	Instance string // "" for a shared pool
 	Backend  string
 }
 
@@ -25,15 +32,15 @@ type Mount struct {
 	Shared  bool
 }
 
-// PoolOf returns the pool in which a holder in L2 keeps what it has.
+// PoolOf returns the pool of an L2 holder.
 func PoolOf(h *chunks.Holder) Pool {
 	if h.Shared {
 		return Pool{Backend: h.Backend}
 	}
-	return Pool{h.Instance, h.Backend}
+	return Pool{Instance: h.Instance, Backend: h.Backend}
 }
 
-// Holder returns one that stands for all that a pool has.
+// Holder returns a holder that stands for the whole pool.
 func (p Pool) Holder() chunks.Holder {
 	return chunks.Holder{Instance: p.Instance, Tier: chunks.L2, Backend: p.Backend, Shared: p.Instance == ""}
 }
@@ -42,22 +49,24 @@ func (c *Cursor) pool(m Mount) Pool {
 	return PoolOf(&chunks.Holder{Instance: c.Instance, Backend: m.Backend, Shared: m.Shared})
 }
 
-// Loss says that events about a pool may be lost, so that chunks in it may be unknown, or known
-// and gone. What is lost of L1 is in its server's cursor: it ends with the process.
+// Loss marks the index of a pool as incomplete: it may lack chunks, or list chunks that are gone.
 type Loss struct {
 	Pool
-	Since registry.Micros // the first loss, by the clock of the server that had it; 0 if unknown
-	Last  uint64          // the number of the newest loss (Healing.Losses)
-	// Batches and Events are what its servers lost, about this pool or others.
+	// Since is the time of the first loss by the clock of the affected server, or 0 if unknown.
+	Since registry.Micros
+	// Last is the value of Healing.Losses after the newest loss.
+	Last uint64
+	// Batches and Events count what the pool's servers have lost, about this pool or any other holder.
 	Batches, Events int64
-	// Certain: events are lost. Else one of its servers is new, or has a new process: what was
-	// there before, and what the former process did last, is not reported. Or deletes were not.
-	Certain    bool
-	Unlistable bool // its server cannot list it
+	// Certain is true if events were lost. Otherwise a server has started without reporting the pool's
+	// existing contents, or has not reported deletes.
+	Certain bool
+	// Unlistable is true if the pool's servers cannot list its keys.
+	Unlistable bool
 }
 
-// lose notes that events about a pool are lost, or may be.
-func (d *Directory) lose(p Pool, certain bool, at registry.Micros, batches, events int64) {
+// markPoolIncomplete records that events about a pool are lost, or may be lost if certain is false.
+func (d *Directory) markPoolIncomplete(p Pool, certain bool, at registry.Micros, batches, events int64) {
 	d.healing.Losses++
 	if !d.losses.has(p) {
 		if d.losses.len() >= maxLosses {
@@ -65,41 +74,43 @@ func (d *Directory) lose(p Pool, certain bool, at registry.Micros, batches, even
 		}
 		d.losses.set(p, Loss{Pool: p, Since: at})
 	}
-	l := d.losses.change(p)
-	l.Last = d.healing.Losses
-	d.addLost(&l.Batches, batches)
-	d.addLost(&l.Events, events)
-	l.Certain = l.Certain || certain
+	loss := d.losses.change(p)
+	loss.Last = d.healing.Losses
+	d.addLost(&loss.Batches, batches)
+	d.addLost(&loss.Events, events)
+	loss.Certain = loss.Certain || certain
 }
 
-// mount notes that a server has a pool. If it has lost events before, they may have been about
-// this one.
-func (d *Directory) mount(c *Cursor, b *Batch) {
-	m := Mount{b.Backend, b.Shared}
+// recordMount records the pool of a batch if the server has not named it before. Events that the server
+// lost earlier may have been about this pool, even if the server's L1 has been repaired since.
+func (d *Directory) recordMount(c *Cursor, b *Batch) {
+	m := Mount{Backend: b.Backend, Shared: b.Shared}
 	if b.Tier != chunks.L2 || m.Backend == "" || slices.Contains(c.Mounts, m) || !d.newMountFits(c, m.Backend) {
 		return
 	}
 	c.Mounts = append(slices.Clone(c.Mounts), m)
 	d.joined.Add(1)
-	if c.Gap {
-		d.lose(c.pool(m), true, c.GapSince, c.Missing, c.Dropped)
+	if c.Gap || len(c.Holes) > 0 || c.Dropped > 0 {
+		d.markPoolIncomplete(c.pool(m), true, c.GapSince, c.Missing, c.Dropped)
 	} else {
-		d.lose(c.pool(m), false, b.Sent, 0, 0)
+		d.markPoolIncomplete(c.pool(m), false, b.Sent, 0, 0)
 	}
 }
 
-// restarted notes that a server has a new process, which may also be able to list.
-func (d *Directory) restarted(c *Cursor, at registry.Micros) {
+// markPoolsAfterRestart marks the pools of a server that has a new process. The previous process may not
+// have reported its last changes, and the new one may be able to list a pool that the previous could not.
+func (d *Directory) markPoolsAfterRestart(c *Cursor, at registry.Micros) {
 	for _, m := range c.Mounts {
 		p := c.pool(m)
-		if d.lose(p, false, at, 0, 0); d.losses.has(p) {
+		d.markPoolIncomplete(p, false, at, 0, 0)
+		if d.losses.has(p) {
 			d.losses.change(p).Unlistable = false
 		}
 	}
 }
 
-// abandon forgets the losses in pools that go with their server.
-func (d *Directory) abandon(c *Cursor) {
+// removePrivateLosses removes the marks of the pools that belong only to this server.
+func (d *Directory) removePrivateLosses(c *Cursor) {
 	for _, m := range c.Mounts {
 		if !m.Shared {
 			d.losses.remove(c.pool(m))
@@ -107,15 +118,15 @@ func (d *Directory) abandon(c *Cursor) {
 	}
 }
 
-// Lost removes copies that their holder in L2 does not seem to have. If its pool can be listed, that
-// shows whether this was right.
+// Lost removes placements that an L2 holder does not seem to have, and marks the pool as incomplete so
+// that a listing verifies the removal. Lost is idempotent.
 func (d *Directory) Lost(h chunks.Holder, families []chunks.Family, runs []chunks.Run) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.Chunks().Delete(h, families, runs)
 	p := PoolOf(&h)
-	if !d.losses.has(p) && d.losses.len() < maxLosses { // the same once more changes nothing
-		d.lose(p, false, 0, 0, 0)
+	if !d.losses.has(p) && d.losses.len() < maxLosses {
+		d.markPoolIncomplete(p, false, 0, 0, 0)
 	}
 }
 
@@ -138,28 +149,23 @@ func (d *Directory) DoubtAtLevel(level int) {
 	d.abandonJobs()
 	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
 		c := d.streams.change(instance)
-		if !c.Gap {
-			c.Gap, c.GapSince = true, c.Sent
-		}
+		c.markGap(c.Sent)
 		for _, m := range c.Mounts {
-			d.lose(c.pool(m), true, c.Sent, 0, 0)
+			d.markPoolIncomplete(c.pool(m), true, c.Sent, 0, 0)
 		}
 	}
 }
 
-// peers is the backend of LMCache's adapters for other servers' L1. They hold nothing themselves.
-const peers = "p2p"
-
-// Losses returns the pools that may be incomplete, by instance and backend.
+// Losses returns the pools that may be incomplete, sorted by instance and backend.
 func (d *Directory) Losses() []Loss {
-	all := slices.DeleteFunc(listed(d, &d.losses).all(), func(l Loss) bool { return l.Backend == peers })
+	all := slices.DeleteFunc(listed(d, &d.losses).all(), func(l Loss) bool { return l.Backend == p2pBackend })
 	slices.SortFunc(all, func(a, b Loss) int {
 		return cmp.Or(strings.Compare(a.Instance, b.Instance), strings.Compare(a.Backend, b.Backend))
 	})
 	return all
 }
 
-// Loss returns what may be lost of a pool.
+// Loss returns the mark of an incomplete pool, or false if the pool is complete.
 func (d *Directory) Loss(p Pool) (Loss, bool) { return find(d, &d.losses, p) }
 
 // Mounting returns the servers that can be sent requests for a pool, sorted by ID. See Mounts.
@@ -177,12 +183,13 @@ func (d *Directory) Mounting(p Pool) (all []Server) {
 }
 
 // Mounts returns a server if it is registered, is not unverified, and mounts the pool.
-func (d *Directory) Mounts(id string, p Pool) (s Server, has bool) {
+func (d *Directory) Mounts(id string, p Pool) (Server, bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	server, registered := d.servers.get(id)
-	if c, speaks := d.streams.get(id); !registered || server.Unverified() || !speaks || !c.mounts(p) {
-		return s, false
+	stream, reports := d.streams.get(id)
+	if !registered || server.Unverified() || !reports || !stream.mounts(p) {
+		return Server{}, false
 	}
 	return *server, true
 }
@@ -202,5 +209,5 @@ func (d *Directory) Away(p Pool) (n int) {
 
 func (c *Cursor) mounts(p Pool) bool {
 	return (p.Instance == "" || p.Instance == c.Instance) &&
-		slices.Contains(c.pools(), Mount{p.Backend, p.Instance == ""})
+		slices.Contains(c.pools(), Mount{Backend: p.Backend, Shared: p.Instance == ""})
 }

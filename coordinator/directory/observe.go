@@ -2,6 +2,7 @@ package directory
 
 import (
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
@@ -61,12 +62,35 @@ func (d *Directory) notifyDeletes(b *Batch) {
 	}
 }
 
+// BatchObserver is called after a batch was applied or rejected as stale. stream is the state of the
+// server's event stream after the batch. The batch is valid only during the call.
+//
+// Concurrency: the function is called while an entry is applied, so it must return quickly.
+type BatchObserver func(b *Batch, verdict Verdict, stream StreamState)
+
+// ObserveBatches replaces the batch observer, and returns the function that removes the new one.
+func (d *Directory) ObserveBatches(observer BatchObserver) (stop func()) {
+	d.batchObserver.Store(&observer)
+	return func() { d.batchObserver.CompareAndSwap(&observer, nil) }
+}
+
+// notifyBatch passes a batch to the batch observer.
+func (d *Directory) notifyBatch(b *Batch, verdict Verdict) {
+	observer := d.batchObserver.Load()
+	if observer == nil || verdict != Applied && verdict != Stale {
+		return
+	}
+	if stream, found := d.StreamState(b.Instance); found {
+		(*observer)(b, verdict, stream)
+	}
+}
+
 // recordGreeting handles a batch that a server sends right after it has registered: its capacities, or the
-// first batch of a new process. If the server's clock is a few seconds behind, the batch seems older than
-// the registration and leaves Cursor.Renewed set. The caller holds d.mu.
+// first batch of a new process. Below format level 4, such a batch leaves Cursor.Renewed set if the server's
+// clock is behind. The caller holds d.mu.
 func (d *Directory) recordGreeting(b *Batch) {
 	s, registered := d.servers.get(b.Instance)
-	if !registered || s.At-b.Sent > lately*1e6 {
+	if !registered {
 		return
 	}
 	if d.greeted == nil || len(d.greeted) >= MaxStreams {
@@ -84,6 +108,27 @@ func (d *Directory) awaitsReport(stream *Cursor) bool {
 	s, registered := d.servers.get(stream.Instance)
 	greetedAs, greeted := d.greeted[stream.Instance]
 	return !registered || !greeted || greetedAs != s.Lease
+}
+
+// lastBatch identifies the newest applied batch of a server, with the time of its entry in Unix seconds.
+type lastBatch struct{ incarnation, seq, proposedAt int64 }
+
+// recordLastBatch remembers when an applied batch was proposed. The caller holds d.mu.
+func (d *Directory) recordLastBatch(b *Batch, proposedAt int64) {
+	if d.lastBatches == nil || len(d.lastBatches) > MaxStreams {
+		d.lastBatches = map[string]lastBatch{}
+	}
+	d.lastBatches[b.Instance] = lastBatch{incarnation: b.Incarnation, seq: b.Seq, proposedAt: proposedAt}
+}
+
+// LastBatchTime returns when a replica proposed the newest batch of a stream, rounded up to a second. It returns
+// false if the entry has no time, or if this replica knows the batch only from a snapshot.
+func (d *Directory) LastBatchTime(s Stream) (time.Time, bool) {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	last := d.lastBatches[s.Instance]
+	known := last.proposedAt != 0 && last.incarnation == s.Incarnation && last.seq == s.Seq
+	return time.Unix(last.proposedAt, 0), known
 }
 
 // recordTokenSender remembers that a server has reported token IDs. The caller holds d.mu.

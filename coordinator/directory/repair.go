@@ -61,8 +61,8 @@ type Repaired struct {
 	Changed           int64 // as in Listing
 }
 
-// touch notes which chunks a batch changes, if their pool is being repaired.
-func (d *Directory) touch(b *Batch) {
+// recordChangedChunks adds the chunks that a batch stores or deletes to the filter, if their pool is being repaired.
+func (d *Directory) recordChangedChunks(b *Batch) {
 	l := &d.healing.Listing
 	if l.Filter == nil || !l.holds(&b.Holder) || b.Type != Store && b.Type != Delete {
 		return

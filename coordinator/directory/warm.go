@@ -48,7 +48,7 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 	}
 	d.positions.set(w.Source, Position{w.Source, next})
 	for _, c := range w.Cursors {
-		if !d.streams.has(c.Instance) && d.room() {
+		if !d.streams.has(c.Instance) && d.makeRoomForStream() {
 			d.streams.set(c.Instance, c)
 			d.joined.Add(1)
 		}
@@ -77,7 +77,7 @@ func (d *Directory) Warm(w *Warm) (next int64) {
 
 	for _, b := range taken {
 		d.storePrefixes(b.Contents)
-		b.change(d.Chunks())
+		b.applyTo(d.Chunks())
 	}
 	return next
 }

@@ -256,7 +256,7 @@ func (f *fleet) equal(when string, pools ...directory.Pool) {
 			f.report(f.servers[id], none)
 		}
 		f.mu.Unlock()
-		if time.Sleep(300 * time.Millisecond); second > 5*int(maxPause/time.Second) {
+		if time.Sleep(300 * time.Millisecond); second > 5*int(maxPoolBackoff/time.Second) {
 			f.t.Errorf("%s: still incomplete: %+v", when, f.dir.Losses())
 			return
 		}
@@ -566,7 +566,7 @@ func TestHealer_Deadlines(t *testing.T) {
 		defer cancel()
 		for _, id := range []string{"tells nothing", "lists nothing"} {
 			from, began := directory.Server{Registration: directory.Registration{ID: id}}, time.Now()
-			err := New(Options{Servers: endless{}}).repair(ctx, directory.Repair{}, from)
+			err := New(Options{Servers: endless{}}).repairPool(ctx, directory.Repair{}, from)
 			if took := time.Since(began); err == nil || took != servers.DefaultDeadline {
 				t.Errorf("%s: %v after %v", id, err, took)
 			}

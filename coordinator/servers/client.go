@@ -77,6 +77,7 @@ func (c *Client) Close() { c.http.CloseIdleConnections() }
 type response struct {
 	status int
 	body   []byte
+	date   string // the Date header
 }
 
 // ask sends a request, requires a 2xx status, and decodes the JSON response body into result.
@@ -128,7 +129,7 @@ func (c *Client) roundTrip(ctx context.Context, server directory.Server, method,
 	if len(content) > maxResponseBytes {
 		return response{}, errorf(BadAnswer, "the response exceeds the limit of %d bytes", maxResponseBytes)
 	}
-	return response{status: resp.StatusCode, body: content}, nil
+	return response{status: resp.StatusCode, body: content, date: resp.Header.Get("Date")}, nil
 }
 
 // checkAllowed returns an error if the request must not be sent.

@@ -59,12 +59,14 @@ type statusResponse struct {
 }
 
 type l1Status struct {
-	Objects         *int64 `json:"total_object_count"`
-	Staging         int64  `json:"staging_object_count"`
-	Temporary       *int64 `json:"temporary_count"`
-	UsedBytes       int64  `json:"memory_used_bytes"`
-	TotalBytes      int64  `json:"memory_total_bytes"`
-	ConfiguredBytes int64  `json:"memory_configured_bytes"`
+	Objects         *int64  `json:"total_object_count"`
+	Staging         int64   `json:"staging_object_count"`
+	Temporary       *int64  `json:"temporary_count"`
+	ReadLocked      int64   `json:"read_locked_count"`
+	ReadTTLSeconds  float64 `json:"read_ttl_seconds"`
+	UsedBytes       int64   `json:"memory_used_bytes"`
+	TotalBytes      int64   `json:"memory_total_bytes"`
+	ConfiguredBytes int64   `json:"memory_configured_bytes"`
 }
 
 type evictionStatus struct {

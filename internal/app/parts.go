@@ -297,8 +297,10 @@ func (p *process) addCoordinator() error {
 		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
 		Leader: p.node, Logger: p.log.Named("servers"),
 	})
-	healer := heal.New(heal.Options{Log: p.node, Directory: p.directory,
-		Servers: client, Logger: p.log.Named("healing")})
+	healer := heal.New(heal.Options{
+		Log: p.node, Directory: p.directory, Servers: client, L1Servers: client, NoPrefetch: c.NoPrefetch,
+		Logger: p.log.Named("healing"),
+	})
 	loops := map[string]*loopstats.Loop{"health": &alive.Checks, "healing": &healer.Passes}
 	if !c.NoEviction {
 		loops["eviction"] = &commander.Looks

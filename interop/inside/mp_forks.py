@@ -17,7 +17,7 @@ import socket
 import sys
 from typing import IO, Any
 
-import lmcache.v1.multiprocess.http_server  # noqa: F401
+import mp_held  # noqa: F401
 from lmcache.cli.main import main
 from lmcache.v1.distributed.config import add_storage_manager_args
 from mp_engine import Engine

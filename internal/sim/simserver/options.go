@@ -92,7 +92,7 @@ type Options struct {
 	Patience time.Duration
 	// Incarnation identifies the process. Default: the Unix time of its creation, as in LMCache.
 	Incarnation int64
-	// ClockSkew is added to the timestamps of event reports.
+	// ClockSkew is added to the timestamps of event reports and to the Date header of GET /status.
 	ClockSkew time.Duration
 	// Clock times reports, transfers, eviction and peer discovery. Default: real time.
 	Clock Clock

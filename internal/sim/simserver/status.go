@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"time"
 )
 
 // l1Tag is LMCache's name for the only L1 of a server.
@@ -41,6 +42,7 @@ func (s *Server) status(w http.ResponseWriter, _ *http.Request) {
 	status["active_sessions"] = s.activeRequests
 	status["storage_manager"] = s.storageStatus(len(peers))
 	s.mu.Unlock()
+	w.Header().Set("Date", time.Now().Add(s.opts.ClockSkew).UTC().Format(http.TimeFormat))
 	respond(w, 200, status)
 }
 

@@ -94,7 +94,7 @@ var mayImport = map[string][]string{
 		"coordinator/directory"},
 	"coordinator/liveness": {"registry", "cluster", "coordinator", "coordinator/directory"},
 	"coordinator/lmckpt":   {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
-	"coordinator/heal": {"internal/encoding/codec", "cluster", "coordinator", "coordinator/chunks",
+	"coordinator/heal": {"internal/encoding/codec", "registry", "cluster", "coordinator", "coordinator/chunks",
 		"coordinator/directory", "coordinator/servers"},
 	"coordinator/relay": {"httpapi/rest", "httpapi/scrape"},
 	"coordinator/feed": {"registry", "coordinator/chunks", "coordinator/directory", "coordinator/internal/prompts",

@@ -1,0 +1,150 @@
+package heal
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// process is one process of the MP server "mp-1".
+type process struct {
+	fleet            *fleet
+	incarnation, seq int64
+	clockSkew        time.Duration
+}
+
+// report commits the process's next batch, which stores one chunk unless edit changes it.
+func (p *process) report(edit ...func(*directory.Batch)) directory.Verdict {
+	p.seq++
+	b := directory.Batch{
+		Holder: chunks.Holder{Instance: "mp-1", Incarnation: p.incarnation, Tier: chunks.L1, Backend: "dram"},
+		Seq:    p.seq, Type: directory.Store, Sent: registry.Micros(time.Now().Add(p.clockSkew).UnixMicro()),
+		Families: []chunks.Family{modelFamily},
+		Runs:     []chunks.Run{{Ranks: 1, Size: 1, Hashes: modelKey(int(p.seq)).Hash}},
+	}
+	for _, change := range edit {
+		change(&b)
+	}
+	f := p.fleet
+	entry := coordinator.EncodeReportsAt(f.dir, time.Now(), 0, []directory.Batch{b})
+	verdicts, err := coordinator.DecodeVerdicts(f.log.Commit(f.t, entry))
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	return verdicts[0]
+}
+
+// withRegisteredServer runs a test with a leader and a registration of "mp-1".
+func withRegisteredServer(t *testing.T, test func(t *testing.T, f *fleet)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFleet(t, 1)
+		f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+		f.lead()
+		defer f.endTerm()
+		synctest.Wait()
+		test(t, f)
+	})
+}
+
+func TestAdoption_TheProcessThatKeepsReportingGetsTheStreamBack(t *testing.T) {
+	for _, skew := range []time.Duration{-24 * time.Hour, -10 * time.Second, 0, time.Hour} {
+		withRegisteredServer(t, func(t *testing.T, f *fleet) {
+			running := &process{fleet: f, incarnation: 1000, clockSkew: skew}
+			ended := &process{fleet: f, incarnation: 4600, clockSkew: time.Hour}
+			running.report()
+			ended.report()
+			rejected := 0
+			for running.report() == directory.Stale && rejected < 60 {
+				rejected++
+				time.Sleep(time.Second)
+			}
+			if rejected > 13 {
+				t.Fatalf("skew %v: got %d rejected reports at one per second, want at most 13", skew, rejected)
+			}
+			if got := ended.report(); got != directory.Stale {
+				t.Errorf("skew %v: another delayed report: got verdict %d, want Stale", skew, got)
+			}
+			if stream, _ := f.dir.StreamState("mp-1"); !stream.Gap {
+				t.Errorf("skew %v: got no gap, want one for the rejected reports", skew)
+			}
+		})
+	}
+}
+
+func TestAdoption_DelayedReportsDoNotTakeTheStream(t *testing.T) {
+	for name, disturb := range map[string]func(running, ended *process){
+		"a burst": func(_, ended *process) {
+			for range 100 {
+				ended.report()
+			}
+		},
+		"two bursts": func(_, ended *process) {
+			for range 2 {
+				ended.report()
+				ended.report()
+				time.Sleep(15 * time.Second)
+			}
+		},
+		"retries of one batch": func(_, ended *process) {
+			for range 30 {
+				ended.seq = 5
+				ended.report()
+				time.Sleep(time.Second)
+			}
+		},
+		"a relay's backlog": func(_, ended *process) {
+			for range 30 {
+				ended.clockSkew += time.Minute
+				ended.report()
+				time.Sleep(time.Second)
+			}
+		},
+		"both processes report": func(running, ended *process) {
+			for range 30 {
+				running.report()
+				ended.report()
+				time.Sleep(time.Second)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withRegisteredServer(t, func(t *testing.T, f *fleet) {
+				running := &process{fleet: f, incarnation: 1000, clockSkew: -10 * time.Second}
+				running.report()
+				disturb(running, &process{fleet: f, incarnation: 999})
+				time.Sleep(time.Minute)
+				if got := f.dir.Chunks().L1Keys("mp-1"); f.dir.Incarnation("mp-1") != 1000 || got != running.seq {
+					t.Errorf("got incarnation %d with %d keys, want 1000 with %d",
+						f.dir.Incarnation("mp-1"), got, running.seq)
+				}
+			})
+		})
+	}
+}
+
+func TestAdoption_ProgressReplacesAMissingDeclaration(t *testing.T) {
+	withRegisteredServer(t, func(t *testing.T, f *fleet) {
+		p := &process{fleet: f, incarnation: 1000}
+		p.report(func(b *directory.Batch) {
+			b.Type = directory.Config
+			b.Revision = 1
+		})
+		f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 2}, 0))
+		p.report()
+		if !f.dir.Unheard("mp-1") {
+			t.Fatal("a batch that may be older than the registration counted as a report of the registered process")
+		}
+		for range 12 {
+			time.Sleep(time.Second)
+			p.report()
+		}
+		if f.dir.Unheard("mp-1") {
+			t.Error("the server still counts as unheard after 12 s of reports")
+		}
+	})
+}

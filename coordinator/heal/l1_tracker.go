@@ -1,0 +1,189 @@
+package heal
+
+import (
+	"math"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// observedBatch is the leader's copy of an applied batch.
+type observedBatch struct {
+	// eventType is 0, and keys is empty, unless the batch is about the server's own L1.
+	eventType directory.EventType
+	keys      directory.KeySet
+	backend   string
+	sent      registry.Micros // by the server's clock
+	appliedAt time.Time       // by the leader's clock
+}
+
+// checkpoint relates a tick to the leader's clock.
+type checkpoint struct {
+	tick tick
+	at   time.Time
+}
+
+// l1Tracker combines the events and the counts of one server into a conclusion about its L1. It must
+// see every batch since its creation. It performs no I/O and reads no clock.
+type l1Tracker struct {
+	keys    *l1Keys
+	counter *l1Counter
+	// backend is the server's L1 backend, or "" before the first store or delete.
+	backend    string
+	conditions l1Conditions
+
+	// checkpoints holds the counts whose read locks may not have expired yet, oldest first.
+	checkpoints []checkpoint
+	// lockFreeBefore is the tick before which a key's last use must lie for its lock to have ended.
+	lockFreeBefore tick
+}
+
+func newL1Tracker() *l1Tracker { return &l1Tracker{keys: newL1Keys(), counter: newL1Counter()} }
+
+// addCensus handles a count, together with the batches that were applied before it was requested.
+func (t *l1Tracker) addCensus(sample census, earlier []observedBatch) {
+	previous := t.counter.latest
+	if previous == nil {
+		previous = &sample
+	}
+	t.conditions = l1Conditions{
+		residentKeys:   max(sample.ResidentKeys, previous.ResidentKeys),
+		lockedKeys:     max(sample.LockedKeys, previous.LockedKeys),
+		lru:            sample.LRU,
+		unlockedBefore: t.lockFreeBefore,
+	}
+	if t.conditions.lockedKeys == 0 {
+		t.conditions.unlockedBefore = math.MaxInt64
+	}
+	t.addBatches(earlier)
+	t.counter.addCensus(sample, t.keys.netStores)
+
+	// A request that locks a key also uses it. So a key that was last used before a count without locks,
+	// or longer ago than a lock lasts, has no lock.
+	t.checkpoints = append(t.checkpoints, checkpoint{tick: t.keys.now + 1, at: sample.requested})
+	for len(t.checkpoints) > 0 {
+		oldest := t.checkpoints[0]
+		if sample.LockedKeys > 0 && sample.requested.Sub(oldest.at) < sample.LockTTL {
+			break
+		}
+		t.lockFreeBefore = oldest.tick
+		t.checkpoints = t.checkpoints[1:]
+	}
+	t.conditions.unlockedBefore = t.lockFreeBefore
+}
+
+// hasCensus reports whether addCensus has been called. addBatches needs that.
+func (t *l1Tracker) hasCensus() bool { return t.counter.latest != nil }
+
+// addBatches handles the next batches of the stream.
+func (t *l1Tracker) addBatches(batches []observedBatch) {
+	for i := range batches {
+		b := &batches[i]
+		switch b.eventType {
+		case directory.Store:
+			t.backend = b.backend
+			t.keys.store(b.keys.Families, b.keys.Runs)
+		case directory.Delete:
+			t.backend = b.backend
+			t.keys.remove(b.keys.Families, b.keys.Runs, t.conditions)
+		case directory.Access:
+			t.keys.access(b.keys.Families, b.keys.Runs, t.conditions)
+		}
+		t.counter.addBatch(b, t.keys.netStores)
+	}
+}
+
+// l1Finding says how much is known about a server's L1.
+type l1Finding int
+
+const (
+	// findingNone means that the evidence allows no correction yet.
+	findingNone l1Finding = iota
+	// findingSuperset means that the stored keys and l1Conclusion.survivors very likely include all
+	// resident keys. Other keys may be removed from the index, but the gap remains.
+	findingSuperset
+	// findingExact means that the stored keys and l1Conclusion.survivors are the resident keys.
+	findingExact
+	// findingInconsistent means that the counts contradict the events. LMCache loses events without
+	// a trace when its own queue overflows.
+	findingInconsistent
+)
+
+// l1Conclusion is the result of l1Tracker.conclude.
+type l1Conclusion struct {
+	finding   l1Finding
+	survivors map[keyID]*candidate
+	// maxSurvivors is the upper bound on the number of survivors.
+	maxSurvivors int64
+	// idleCensus is the latest count if the conclusion assumes that an idle server has reported all of its
+	// events, and otherwise nil.
+	idleCensus *census
+}
+
+// conclude evaluates the evidence.
+func (t *l1Tracker) conclude() l1Conclusion {
+	t.keys.pruneCandidates()
+	conclusion := t.concludeFrom(t.counter.initialKeys, t.counter.syncedUntil)
+	idle := t.counter.idleCensus()
+	if idle == nil || conclusion.finding == findingExact || conclusion.finding == findingInconsistent {
+		return conclusion
+	}
+	initialKeys := idle.ResidentKeys - t.keys.netStores
+	exact := t.counter.initialKeys.intersect(countRange{min: initialKeys, max: initialKeys})
+	conclusion = t.concludeFrom(exact, idle.requested)
+	if conclusion.finding == findingInconsistent {
+		return l1Conclusion{} // The server's last report may be lost or late, which its next report will show.
+	}
+	conclusion.idleCensus = t.counter.latest
+	return conclusion
+}
+
+// concludeFrom evaluates the evidence for a range of initial keys. All events up to syncedUntil have arrived.
+func (t *l1Tracker) concludeFrom(initialKeys countRange, syncedUntil time.Time) l1Conclusion {
+	keys := t.keys
+	offset := keys.netStores - int64(len(keys.stored))
+	minSurvivors := max(initialKeys.min+offset, 0)
+	maxSurvivors := initialKeys.max + offset
+
+	// A candidate that a prefetch has found, and that the prefetch has not loaded, is a survivor.
+	verified := map[keyID]*candidate{}
+	recent := map[keyID]*candidate{}
+	if keys.evictedBefore > 0 {
+		for id, c := range keys.candidates {
+			isVerified := !c.foundAt.IsZero() && c.foundAt.Before(syncedUntil)
+			if isVerified {
+				verified[id] = c
+			}
+			if isVerified || c.lastUse >= keys.evictedBefore {
+				recent[id] = c
+			}
+		}
+	}
+
+	conclusion := l1Conclusion{maxSurvivors: maxSurvivors}
+	switch {
+	case maxSurvivors < max(minSurvivors, int64(len(verified))):
+		conclusion.finding = findingInconsistent
+	case maxSurvivors == int64(len(verified)):
+		conclusion.finding = findingExact
+		conclusion.survivors = verified
+	case keys.turnedOver() && minSurvivors > int64(len(keys.candidates)):
+		keys.restartTurnover() // Some survivors have escaped eviction.
+	case keys.turnedOver() && minSurvivors == int64(len(keys.candidates)):
+		conclusion.finding = findingExact
+		conclusion.survivors = keys.candidates
+	case keys.evictedBefore > 0 && minSurvivors <= int64(len(recent)):
+		conclusion.finding = findingSuperset
+		conclusion.survivors = recent
+	}
+	return conclusion
+}
+
+// keeps reports whether a key stays in the index under a conclusion.
+func (t *l1Tracker) keeps(conclusion l1Conclusion, key chunks.Key) bool {
+	id := t.keys.id(key)
+	_, stored := t.keys.stored[id]
+	return stored || conclusion.survivors[id] != nil
+}

@@ -1,0 +1,325 @@
+package heal
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"hash/maphash"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/internal/encoding/codec"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+const (
+	// pageSize is the largest page of a listing that LMCache returns.
+	pageSize = 5000
+	// maxListedKeys limits the memory of a listing, which takes 8 bytes per key.
+	maxListedKeys = 32 << 20
+)
+
+// errEnded means that the state no longer accepts this repair: a newer repair has begun, the pool needs
+// none any more, or too many keys have changed since the listing began.
+var errEnded = errors.New("the repair was aborted by a newer repair or by too many concurrent cache events")
+
+// poolRepair compares the index of one L2 pool with the listings of its servers.
+type poolRepair struct {
+	*Healer
+	// Repair identifies this repair in the log. Its Step and keys are not used.
+	directory.Repair
+	// lister is the server whose listing is being read.
+	lister directory.Server
+	// listedBy holds the servers whose listings are complete, with their registrations at that time.
+	listedBy []directory.Server
+
+	seed maphash.Seed
+	// listed holds a fingerprint of each listed key. It is sorted after each complete listing.
+	listed  []uint64
+	pending keyBatch // corrections for the next entry
+
+	correctedKeys int64
+	// keysInOtherPools counts listed keys that the index has only in another pool of the same backend.
+	keysInOtherPools int
+	// rejectedKeys counts listed keys whose tags the directory does not accept at present.
+	rejectedKeys int
+}
+
+// repairPool runs one repair, starting with the listing of the given server.
+func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister directory.Server) error {
+	r := &poolRepair{Healer: h, Repair: id, lister: lister, seed: maphash.MakeSeed()}
+	listable, err := r.isListable(ctx)
+	if err != nil {
+		return err
+	}
+	if !listable {
+		return r.commitStep(ctx, directory.Unlistable)
+	}
+
+	started := time.Now()
+	r.Bits = directory.FilterBits(h.opts.Directory.Chunks().Keys())
+	if err := r.commitStep(ctx, directory.Begin); err != nil {
+		return err
+	}
+	err = r.reconcile(ctx)
+	if err == nil && r.rejectedKeys > 0 {
+		err = fmt.Errorf("%d listed keys have tags that the directory cannot accept at present", r.rejectedKeys)
+	}
+	if err == nil && h.opts.Directory.Healing().Listing.Changed < 0 {
+		err = errEnded
+	}
+	if err != nil {
+		if abandonErr := r.commitStep(ctx, directory.Abandon); abandonErr != nil {
+			h.opts.Logger.Debug("cannot record that a repair of the index for an L2 pool was abandoned; "+
+				"the next repair will start over",
+				"error", abandonErr)
+		}
+		return err
+	}
+
+	finalSteps := []directory.Step{directory.Complete}
+	if r.keysInOtherPools > 0 { // The listing cannot show whether this server has its own copies of those keys.
+		finalSteps = []directory.Step{directory.Unlistable, directory.Abandon}
+	}
+	for _, step := range finalSteps {
+		if err := r.commitStep(ctx, step); err != nil {
+			return err
+		}
+	}
+	h.opts.Logger.Info("reconciled the index with the contents of an L2 storage pool",
+		"instance", r.Instance,
+		"backend", r.Backend,
+		"listed_by", r.listerIDs(),
+		"keys_listed", len(r.listed),
+		"keys_corrected", r.correctedKeys,
+		"keys_in_other_pools", r.keysInOtherPools,
+		"took", time.Since(started).Round(time.Millisecond))
+	return nil
+}
+
+// listerIDs returns the IDs of the servers whose listings are complete.
+func (r *poolRepair) listerIDs() []string {
+	ids := make([]string, len(r.listedBy))
+	for i, server := range r.listedBy {
+		ids[i] = server.ID
+	}
+	return ids
+}
+
+// confirmRemoval is the gate before placements are removed. It confirms that this replica is the leader,
+// and that every listing came from a registration that is still current. A server that has re-registered
+// since may have changed its storage, and its old address may have belonged to another server.
+//
+// A pause needs no check here, unlike before a request to a server: the removal is a log entry, which a
+// deposed leader cannot commit.
+func (r *poolRepair) confirmRemoval(ctx context.Context) error {
+	if err := r.barrier.Wait(ctx); err != nil {
+		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
+	}
+	for _, lister := range r.listedBy {
+		current, mounts := r.opts.Directory.Mounts(lister.ID, r.Pool)
+		if !mounts || current.Lease != lister.Lease {
+			return fmt.Errorf("MP server %q left or re-registered during the repair, so no keys are removed", lister.ID)
+		}
+	}
+	return nil
+}
+
+// commitStep commits a step, with the pending corrections if it adds or removes keys. It returns errEnded if the
+// repair cannot continue.
+func (r *poolRepair) commitStep(ctx context.Context, step directory.Step) error {
+	entry := r.Repair
+	entry.Step = step
+	corrects := step == directory.Add || step == directory.Remove
+	if corrects {
+		keys := r.pending.take()
+		entry.Families = keys.Families
+		entry.Runs = keys.Runs
+	}
+	result, err := r.commitPoolStep(ctx, entry)
+	r.correctedKeys += result.Corrected
+	if err == nil && !result.Active && (corrects || step == directory.Begin) {
+		return errEnded
+	}
+	return err
+}
+
+// isListable reports whether the server can list the whole pool.
+func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
+	requestCtx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
+	types, err := r.opts.Servers.Adapters(requestCtx, r.lister)
+	if err != nil && !servers.Refuses(err, "") { // Older servers do not have this endpoint.
+		return false, fmt.Errorf("cannot get the L2 adapters of MP server %q: %w", r.lister.ID, err)
+	}
+	adapters := 0
+	for _, adapterType := range types {
+		if adapterType == r.Backend {
+			adapters++
+		}
+	}
+	if adapters > 1 { // A listing covers only the first adapter of a type.
+		return false, nil
+	}
+	_, err = r.listPage(ctx, r.lister, "", 1) // This fails if the server no longer has the adapter.
+	if servers.Refuses(err, "does not support listing") {
+		return false, nil
+	}
+	return true, err
+}
+
+// listPage requests and validates one page of a server's listing.
+func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token string,
+	size int) (servers.Page, error) {
+	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
+	defer cancel()
+	p, err := r.opts.Servers.List(ctx, from, r.Backend, token, size)
+	switch {
+	case err != nil:
+		return p, fmt.Errorf("cannot list backend %q on MP server %q: %w", r.Backend, from.ID, err)
+	case p.Adapter != r.Backend || p.Shared != (r.Instance == ""):
+		return p, fmt.Errorf("MP server %q listed a different pool (adapter %.80q, shared %t)",
+			from.ID, p.Adapter, p.Shared)
+	case token != "" && p.Next == token:
+		return p, fmt.Errorf("MP server %q returned the same page token twice", from.ID)
+	}
+	for _, k := range p.Entries {
+		if len(k.Hash) < 1 || len(k.Hash) > chunks.MaxHash || max(len(k.Model), len(k.Salt)) > codec.MaxName ||
+			min(k.Size, k.Rank, k.Group) < 0 || !k.Tags.Valid() {
+			return p, fmt.Errorf("MP server %q listed an invalid key (hash %.16x, model %.80q, rank %d, %d bytes)",
+				from.ID, k.Hash, k.Model, k.Rank, k.Size)
+		}
+	}
+	return p, nil
+}
+
+// reconcile adds the listed keys to the index and removes all others. It reads the listing of one server, and
+// those of servers that use other buckets.
+func (r *poolRepair) reconcile(ctx context.Context) error {
+	for {
+		if err := r.addListedKeys(ctx); err != nil {
+			return err
+		}
+		next, err := r.findOtherBucket(ctx)
+		if err != nil {
+			return err
+		}
+		if next == nil {
+			break
+		}
+		r.lister = *next
+	}
+
+	var err error
+	r.forEachUnlisted(func(key chunks.Key) {
+		if err == nil {
+			key.Hash = bytes.Clone(key.Hash)
+			err = r.queueCorrection(ctx, directory.Remove, key, 0)
+		}
+	})
+	return errors.Join(err, r.flush(ctx, directory.Remove))
+}
+
+// addListedKeys reads the whole listing of r.lister and adds the keys that the index lacks.
+func (r *poolRepair) addListedKeys(ctx context.Context) error {
+	if r.Instance == "" {
+		r.Server = r.lister.ID
+	}
+	for token := ""; ; {
+		page, err := r.listPage(ctx, r.lister, token, pageSize)
+		if err != nil {
+			return err
+		}
+		if err := r.addPage(ctx, page); err != nil {
+			return err
+		}
+		if len(r.listed) > maxListedKeys {
+			return fmt.Errorf("the pool exceeds the repair limit of %d keys", maxListedKeys)
+		}
+		token = page.Next
+		if token == "" {
+			break
+		}
+		if !backoff.For(ctx, pageDelay) {
+			return ctx.Err()
+		}
+	}
+	r.listedBy = append(r.listedBy, r.lister)
+	slices.Sort(r.listed)
+	return r.flush(ctx, directory.Add)
+}
+
+// addPage records the keys of a page, and queues those that the index lacks.
+func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
+	table := r.opts.Directory.Chunks()
+	var indexed chunks.Entry
+	for _, object := range page.Entries {
+		r.listed = append(r.listed, r.fingerprint(object.Key))
+		if r.Has(table, object.Key, &indexed) {
+			continue
+		}
+		family, _ := object.Family()
+		switch {
+		case !r.opts.Directory.Takes(&family, 1):
+			r.rejectedKeys++
+		case r.Elsewhere(&indexed):
+			r.keysInOtherPools++
+		default:
+			if err := r.queueCorrection(ctx, directory.Add, object.Key, object.Size); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (r *poolRepair) fingerprint(key chunks.Key) uint64 {
+	return maphash.Comparable(r.seed, key.Name())
+}
+
+// isListed reports whether a complete listing has contained a key.
+func (r *poolRepair) isListed(key chunks.Key) bool {
+	_, found := slices.BinarySearch(r.listed, r.fingerprint(key))
+	return found
+}
+
+// forEachUnlisted calls visit for each indexed key of the pool that was neither listed nor changed by an event
+// during the repair. It returns the numbers of indexed and of visited keys. A key's hash is valid until visit returns.
+func (r *poolRepair) forEachUnlisted(visit func(chunks.Key)) (indexed, unlisted int) {
+	d := r.opts.Directory
+	d.Chunks().Walk(r.Holder(), func(key chunks.Key) {
+		indexed++
+		if !r.isListed(key) && !d.Changed(key.Hash) {
+			unlisted++
+			visit(key)
+		}
+	})
+	return indexed, unlisted
+}
+
+// queueCorrection adds a key to the next entry, and commits the entry when it is full.
+func (r *poolRepair) queueCorrection(ctx context.Context, step directory.Step, key chunks.Key, size int64) error {
+	r.pending.add(key, size)
+	if !r.pending.full() {
+		return nil
+	}
+	return r.flush(ctx, step)
+}
+
+// flush commits the pending corrections, if there are any.
+func (r *poolRepair) flush(ctx context.Context, step directory.Step) error {
+	if r.pending.empty() {
+		return nil
+	}
+	if step == directory.Remove {
+		if err := r.confirmRemoval(ctx); err != nil {
+			r.pending = keyBatch{}
+			return err
+		}
+	}
+	return r.commitStep(ctx, step)
+}

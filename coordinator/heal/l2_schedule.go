@@ -1,0 +1,116 @@
+package heal
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+const (
+	poolCheckInterval = 5 * time.Second
+	// minPoolBackoff delays the first repair of a pool, because losses come in bursts.
+	minPoolBackoff = 10 * time.Second
+	maxPoolBackoff = time.Hour
+	// pageDelay limits a listing to 20,000 keys per second, because S3 returns 1,000 keys per page.
+	pageDelay = 50 * time.Millisecond
+)
+
+// poolSchedule is the time of a pool's next repair. The backoff also grows after a success, so that a
+// server that keeps losing events is not listed continuously.
+type poolSchedule struct {
+	next    time.Time
+	backoff time.Duration // the delay that led to next
+}
+
+func (s *poolSchedule) postpone(delay time.Duration) {
+	s.backoff = delay
+	s.next = time.Now().Add(delay)
+}
+
+// repairPools repairs incomplete L2 pools, one at a time, until the term ends.
+func (h *Healer) repairPools(ctx context.Context, term uint64) {
+	d := h.opts.Directory
+	h.abandonPreviousRepair(ctx)
+	schedules := map[directory.Pool]*poolSchedule{}
+	number := uint64(1) // of the next repair in this term
+	for {
+		for _, loss := range d.Losses() {
+			if loss.Unlistable {
+				continue // A new process of one of the pool's servers resets this.
+			}
+			schedule := schedules[loss.Pool]
+			if schedule == nil {
+				schedule = &poolSchedule{}
+				schedule.postpone(minPoolBackoff)
+				schedules[loss.Pool] = schedule
+			}
+			if time.Now().Before(schedule.next) {
+				continue
+			}
+			// The list of losses may be outdated after the repairs of other pools.
+			listers := d.Mounting(loss.Pool)
+			if !h.needsListing(loss.Pool) || len(listers) == 0 {
+				continue
+			}
+
+			lister := listers[int(number)%len(listers)]
+			err := h.repairPool(ctx, directory.Repair{Term: term, Number: number, Pool: loss.Pool}, lister)
+			number++
+			schedule.postpone(min(2*schedule.backoff, maxPoolBackoff))
+			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
+				return
+			}
+			h.Passes.Done(time.Now(), err)
+			if err != nil {
+				h.warnings.Log(h.opts.Logger.Warn, "l2",
+					"cannot reconcile the index with the contents of an L2 storage pool; will retry",
+					"instance", loss.Instance, "backend", loss.Backend, "error", err, "retry_in", schedule.backoff)
+			}
+			if !backoff.For(ctx, pageDelay) {
+				return
+			}
+		}
+
+		// Reset the backoff of pools that have been complete for a while.
+		maps.DeleteFunc(schedules, func(pool directory.Pool, s *poolSchedule) bool {
+			return !h.needsListing(pool) && time.Since(s.next) > s.backoff
+		})
+		h.Passes.Done(time.Now(), nil)
+		if !backoff.For(ctx, poolCheckInterval) {
+			return
+		}
+	}
+}
+
+// needsListing reports whether a pool is incomplete and can be listed.
+func (h *Healer) needsListing(pool directory.Pool) bool {
+	loss, incomplete := h.opts.Directory.Loss(pool)
+	return incomplete && !loss.Unlistable
+}
+
+// abandonPreviousRepair ends a repair that an earlier leader has left running.
+func (h *Healer) abandonPreviousRepair(ctx context.Context) {
+	listing := h.opts.Directory.Healing().Listing
+	if listing.Changed < 0 {
+		return
+	}
+	// A failure does no harm, because the next repair also ends the previous one.
+	_, _ = h.commitPoolStep(ctx, directory.Repair{
+		Term: listing.Term, Number: listing.Number, Pool: listing.Pool, Step: directory.Abandon,
+	})
+}
+
+// commitPoolStep commits one step of a pool repair.
+func (h *Healer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.Repaired, error) {
+	result, err := h.commit(ctx, coordinator.EncodeRepair(step))
+	if err != nil {
+		return directory.Repaired{}, err
+	}
+	return coordinator.DecodeRepaired(result)
+}

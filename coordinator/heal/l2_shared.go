@@ -1,0 +1,72 @@
+package heal
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+const (
+	// maxEventDelay is how long the events about a listed chunk may take to be applied.
+	maxEventDelay = 10 * time.Second
+	// maxUnverifiedPercent is the share of a pool's keys that may be removed although some of the pool's
+	// servers could not be reached.
+	maxUnverifiedPercent = 10
+)
+
+// findOtherBucket returns a server of a shared pool that lists keys which no listing has had so far, or nil.
+// LMCache identifies a shared pool only by its adapter type, so servers with different buckets seem to share
+// one pool. It returns an error if too few servers can be reached to remove the unlisted keys.
+//
+// The first page of each server is enough. A new key there that no event has changed since the repair began is
+// in another bucket, or its events were lost.
+func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, error) {
+	if r.Instance != "" {
+		return nil, nil
+	}
+	type newKey struct {
+		server *directory.Server
+		hash   []byte
+	}
+	var newKeys []newKey
+	unreachable := r.opts.Directory.Away(r.Pool)
+	alreadyListed := r.listerIDs()
+	for _, server := range r.opts.Directory.Mounting(r.Pool) {
+		if slices.Contains(alreadyListed, server.ID) {
+			continue
+		}
+		page, err := r.listPage(ctx, server, "", pageSize)
+		if err != nil {
+			unreachable++
+			continue
+		}
+		for _, object := range page.Entries {
+			if !r.isListed(object.Key) {
+				newKeys = append(newKeys, newKey{server: &server, hash: object.Hash})
+			}
+		}
+		if !backoff.For(ctx, pageDelay) {
+			return nil, ctx.Err()
+		}
+	}
+
+	if len(newKeys) > 0 && !backoff.For(ctx, maxEventDelay) {
+		return nil, ctx.Err()
+	}
+	for _, key := range newKeys {
+		if !r.opts.Directory.Changed(key.hash) {
+			return key.server, nil
+		}
+	}
+	indexed, unlisted := r.forEachUnlisted(func(chunks.Key) {})
+	if unreachable > 0 && unlisted*100 > indexed*maxUnverifiedPercent {
+		return nil, fmt.Errorf("%d of %d indexed keys are missing from the listing, but %d unreachable servers "+
+			"may store them in another bucket, so no keys are removed", unlisted, indexed, unreachable)
+	}
+	return nil, nil
+}

@@ -1,0 +1,96 @@
+package servers
+
+import (
+	"context"
+	"maps"
+	"net/http"
+	"slices"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// LMCache cannot list L1. This file holds the two requests that reveal something about its contents.
+
+const (
+	// defaultReadTTL is LMCache's default for the lifetime of a read lock.
+	defaultReadTTL = 300 * time.Second
+	maxReadTTL     = 24 * time.Hour
+)
+
+// L1Census is what a server's GET /status says about its L1 at one moment.
+type L1Census struct {
+	// ResidentKeys counts the readable keys, including temporary copies.
+	ResidentKeys int64
+	// LockedKeys counts the keys that have a read lock and therefore cannot be evicted.
+	LockedKeys int64
+	// LockTTL is the time after which a read lock expires.
+	LockTTL time.Duration
+	// LRU is false if the server has an eviction policy other than LRU.
+	LRU bool
+	// ServerTime is the time of the response by the server's clock, or zero if unknown. It can be up to
+	// two seconds early, because the server truncates it and refreshes it once a second.
+	ServerTime time.Time
+}
+
+// CountL1 requests a server's GET /status. It fails unless the server has exactly one L1.
+func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	var body statusResponse
+	resp, err := c.ask(ctx, server, http.MethodGet, "/status", nil, nil, &body)
+	if err != nil {
+		return L1Census{}, err
+	}
+
+	storage := &body.StorageManager
+	managers := slices.Collect(maps.Values(storage.L1s))
+	if len(managers) == 0 && storage.L1 != nil {
+		managers = append(managers, *storage.L1)
+	}
+	if len(managers) != 1 {
+		return L1Census{}, errorf(BadAnswer, "the server's status lists %d L1 managers, want 1", len(managers))
+	}
+	l1 := managers[0]
+	const maxKeys = 1 << 40
+	if l1.Objects == nil || l1.Staging < 0 || *l1.Objects < l1.Staging || *l1.Objects > maxKeys {
+		return L1Census{}, errorf(BadAnswer, "the server's status has no valid count of L1 objects")
+	}
+
+	census := L1Census{
+		ResidentKeys: *l1.Objects - l1.Staging,
+		LockedKeys:   min(max(l1.ReadLocked, 0), *l1.Objects),
+		LockTTL:      defaultReadTTL,
+		LRU:          storage.Eviction == nil || storage.Eviction.isLRU(),
+	}
+	if l1.ReadTTLSeconds > 0 {
+		census.LockTTL = time.Duration(min(l1.ReadTTLSeconds, maxReadTTL.Seconds()) * float64(time.Second))
+	}
+	for _, eviction := range storage.Evictions {
+		census.LRU = census.LRU && eviction.isLRU()
+	}
+	if serverTime, err := http.ParseTime(resp.date); err == nil {
+		census.ServerTime = serverTime
+	}
+	return census, nil
+}
+
+func (s *evictionStatus) isLRU() bool { return s.Policy == "" || s.Policy == "LRU" }
+
+// ProbeL1 prefetches a prompt and reports whether the server then had all of its keys in L1. Like any
+// prefetch, it marks the keys as recently used and loads missing ones from L2 or a peer.
+func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt) (foundAll bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, DefaultDeadline)
+	defer cancel()
+	submitted, err := c.Prefetch(ctx, server, p)
+	if err != nil || submitted.ID == "" {
+		return false, err
+	}
+	for range backoff.Between(ctx, minPrefetchPoll, maxPrefetchPoll) {
+		if result, ended := c.pollPrefetch(ctx, server, submitted.ID); ended {
+			return result.foundAll() && result.totalKeys > 0, nil
+		}
+	}
+	return false, ctx.Err()
+}
