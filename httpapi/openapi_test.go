@@ -44,6 +44,23 @@ func TestOpenAPI_Answers(t *testing.T) {
 	}
 }
 
+func TestOpenAPI_DocumentsQueryErrorsInBothEncodings(t *testing.T) {
+	r := newRig(t)
+	doc := apidoc.Read(t, r.get("/openapi.json").Body.Bytes())
+	for contentType, body := range map[string]string{
+		"application/json":    `{"token_ids":[1],"model_name":"uncached"}`,
+		"application/msgpack": "\x80", // an empty map
+	} {
+		w := r.send("POST", "/query", body, "Content-Type", contentType)
+		if w.Code != http.StatusNotFound && w.Code != http.StatusBadRequest {
+			t.Fatalf("%s: got status %d (%s), want 400 or 404", contentType, w.Code, w.Body)
+		}
+		if err := doc.Answer("POST", "/query", w.Code, w.Header().Get("Content-Type"), w.Body.Bytes()); err != nil {
+			t.Errorf("%s: got an undocumented response: %v", contentType, err)
+		}
+	}
+}
+
 // TestOpenAPI_DurationPatternsMatchTheServersLimits: a client that validates its requests against the document can send
 // every common duration that the server accepts, and none that is over the limit.
 func TestOpenAPI_DurationPatternsMatchTheServersLimits(t *testing.T) {

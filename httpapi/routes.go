@@ -67,7 +67,8 @@ func (s *Server) routeTable() []replica.Route {
 		s.PageRoute(replica.NewPage("Engines", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.figures),
 
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object"},
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object",
+			Errors: []int{503}},
 		{Method: "GET", Path: "/instances", Handle: s.instances,
 			Summary: "List instances, workers and locations, with liveness and lost events",
 			Params:  replica.ReadParams, Answer: "Instances", Errors: []int{422, 503}},

@@ -108,7 +108,8 @@ func (s *Server) processRoutes() []replica.Route {
 	return slices.Concat([]replica.Route{
 		s.PageRoute(replica.NewPage("MP servers", pageScript, s.opts.Version)),
 		s.HistoryRoute(s.figures),
-		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object"},
+		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object",
+			Errors: []int{503}},
 		{Method: "GET", Path: "/status", Handle: s.status, Answer: "Object",
 			Summary: "Get the coordinator's status: event ingestion, incomplete indexes and background tasks"},
 	}, s.EventRoutes(), s.CommonRoutes())

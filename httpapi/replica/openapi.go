@@ -214,6 +214,10 @@ func responseDocs(rt Route) map[string]any {
 		}
 		out[strconv.Itoa(status)] = Response(http.StatusText(status), "application/json", SchemaRef(name))
 	}
+	if rt.Path == "/" { // A browser without an API token gets the web UI's sign-in form.
+		content := out["401"].(map[string]any)["content"].(map[string]any)
+		content["text/html"] = map[string]any{"schema": map[string]any{"type": "string"}}
+	}
 	return out
 }
 

@@ -43,4 +43,13 @@ func Amend(route string, operation map[string]any) {
 	}
 	put(operation["requestBody"], own.Request)
 	put(operation["responses"].(map[string]any)["200"], own.Answer)
+	text := map[string]any{"type": "string"}
+	msgpackError := map[string]any{typeMsgpack: map[string]any{
+		"type":       "object",
+		"properties": map[string]any{"error": text, "reason": text},
+		"required":   []string{"error", "reason"},
+	}}
+	for _, status := range []string{"400", "404", "413", "503"} {
+		put(operation["responses"].(map[string]any)[status], msgpackError)
+	}
 }
