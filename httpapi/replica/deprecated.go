@@ -1,8 +1,5 @@
 package replica
 
-// Deprecated: use RequestOptions.
-type Terms = RequestOptions
-
 // Deprecated: use AssignOperationID.
 func (s *Server) Commanded(m *Mutation, t Terms, given, fresh string) (id string) {
 	return s.AssignOperationID(m, t, given, fresh)

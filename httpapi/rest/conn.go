@@ -5,16 +5,16 @@ import (
 	"sync/atomic"
 )
 
-// limitListener is a net.Listener that counts open connections and immediately closes new ones above the limit. The
+// connections is a net.Listener that counts open connections and immediately closes new ones above the limit. The
 // limit keeps clients from using up the file descriptors that the Raft log, snapshots and workers need.
-type limitListener struct {
+type connections struct {
 	net.Listener
 	Max     int64         // limit of Open
 	Open    atomic.Int64  // connections currently open
 	Refused atomic.Uint64 // connections closed because of the limit
 }
 
-func (l *limitListener) Accept() (net.Conn, error) {
+func (l *connections) Accept() (net.Conn, error) {
 	for {
 		tcp, err := l.Listener.Accept()
 		if err != nil {
@@ -35,7 +35,7 @@ func (l *limitListener) Accept() (net.Conn, error) {
 // Concurrency: as for net.Conn, but only one goroutine may read at a time.
 type ClientConn struct {
 	*net.TCPConn
-	listener *limitListener
+	listener *connections
 	closed   atomic.Bool
 
 	unread []byte // pushed-back bytes, which Read returns first

@@ -2,6 +2,7 @@ package rest
 
 import (
 	"net/http"
+	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 )
@@ -9,11 +10,10 @@ import (
 // Deprecated: use ErrorClass.
 type KindOf = ErrorClass
 
+// Done is the released name of RequestObserver.
+//
 // Deprecated: use RequestObserver.
-type Done = RequestObserver
-
-// Deprecated: use RequestInfo.
-type Asked = RequestInfo
+type Done func(method string, status int, took time.Duration)
 
 // Deprecated: use UnparsableBodyError.
 type SenselessError = UnparsableBodyError
@@ -31,8 +31,14 @@ func (s *Server) FreshAs(w http.ResponseWriter, r *http.Request, q *query) (clus
 	return s.WaitForFreshness(w, r, q)
 }
 
+// whereabouts is the released result type of Whereabouts.
+type whereabouts replicaInfo
+
 // Deprecated: use ReplicaInfo.
-func (s *Server) Whereabouts() (replicaInfo, error) { return s.ReplicaInfo() }
+func (s *Server) Whereabouts() (whereabouts, error) {
+	info, err := s.ReplicaInfo()
+	return whereabouts(info), err
+}
 
 // Deprecated: use SetReplicaHeaders.
 func (s *Server) SetPlace(h http.Header) { s.SetReplicaHeaders(h) }

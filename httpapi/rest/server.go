@@ -36,7 +36,7 @@ type Server struct {
 
 	Requests inflight.Gate // running handlers, for clients and for other replicas
 	Bodies   atomic.Int64  // total bytes of the request bodies in progress
-	Conns    limitListener // counts and limits client connections
+	Conns    connections   // counts and limits client connections
 
 	// LastWords is the shutdown grace period of this server. New sets it to ShutdownGracePeriod; tests may raise it.
 	LastWords time.Duration
@@ -63,7 +63,7 @@ func New(o Options) *Server {
 	s := &Server{
 		Options:   o,
 		Counts:    newCounts(),
-		Conns:     limitListener{Max: int64(o.MaxConns)},
+		Conns:     connections{Max: int64(o.MaxConns)},
 		LastWords: ShutdownGracePeriod,
 	}
 	s.Serving, s.cancelServing = context.WithCancel(context.Background())
