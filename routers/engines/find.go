@@ -48,7 +48,7 @@ func (x *index) find(q *routers.Question, s *scratch) {
 			}
 		}
 		if first < 0 || next[first] > furthest {
-			return
+			break
 		}
 		size, begin := x.sizes[first].tokens, next[first]
 		end := begin + size
@@ -57,27 +57,37 @@ func (x *index) find(q *routers.Question, s *scratch) {
 		if b == nil {
 			continue
 		}
-		for _, c := range b.copies {
-			if c.tier == remote {
+		for i := range b.copies {
+			c := &b.copies[i]
+			switch reach := &s.reach[c.cache]; {
+			case c.tier == gpu && begin <= reach[gpu]:
+				// Most copies take this path. The slower tiers are raised to the GPU prefix after the loop.
+				reach[gpu] = max(reach[gpu], end)
+				furthest = max(furthest, end)
+			case c.tier == remote:
 				x.share(x.caches[c.cache].pod.model, begin, end, s.reach)
 				furthest = max(furthest, end)
-				continue
-			}
-			reach := &s.reach[c.cache]
-			for t := c.tier; t < tiers; t++ {
-				if begin <= reach[t] {
-					reach[t] = max(reach[t], end)
-					furthest = max(furthest, end)
+			default:
+				for t := c.tier; t < tiers; t++ {
+					if begin <= max(reach[t], reach[gpu]) {
+						reach[t] = max(reach[t], end)
+						furthest = max(furthest, end)
+					}
 				}
 			}
 		}
 	}
+	for i := range s.reach {
+		reach := &s.reach[i]
+		reach[cpu] = max(reach[cpu], reach[gpu])
+		reach[disk] = max(reach[disk], reach[gpu])
+	}
 }
 
-// share notes what all engines of a model can read from storage.
+// share extends the disk prefix of all engines of a model by a block in storage that all of them can read.
 func (x *index) share(model string, begin, end int, reach [][tiers]int) {
 	for i, c := range x.caches {
-		if c != nil && c.pod.model == model && begin <= reach[i][disk] {
+		if c != nil && c.pod.model == model && begin <= max(reach[i][disk], reach[i][gpu]) {
 			reach[i][disk] = max(reach[i][disk], end)
 		}
 	}
