@@ -213,24 +213,28 @@ func (x *explainer) held() bool {
 		x.holders = slices.DeleteFunc(x.holders, elsewhere)
 	}
 	h := slices.MaxFunc(x.holders, func(a, b holding) int { return a.Tokens - b.Tokens })
+	holder := h.who()
+	if h.needsGPU {
+		holder += ", together with the GPU cache of an engine,"
+	}
 	switch whole := len(x.q.Tokens) - len(x.q.Tokens)%x.Size; {
 	case !here:
 		x.Add("held_elsewhere", "Route this prompt to the server that has it. If it is in a shared pool that this "+
 			"server mounts, load it with kvctrld prefetch.",
-			"%s has the first %d tokens, but MP server %q has none", h.who(), h.Tokens, x.instance)
+			"%s has the first %d tokens, but MP server %q has none", holder, h.Tokens, x.instance)
 	case h.Tokens == whole:
 		x.Add("held", "No action needed: a lookup with this model, tenant and world size finds the prompt.",
-			"%s has the whole prompt (%s)", h.who(), h.of())
+			"%s has the whole prompt (%s)", holder, h.of())
 	default:
 		x.Add("held_partly", "No action needed if no engine has served the rest of the prompt yet. Otherwise the "+
 			"rest was evicted: increase the servers' capacity (--l1-size-gb, --l2-adapter), or raise "+
 			"the tenant's quota.",
-			"%s has the first %d of %d tokens (%s)", h.who(), h.Tokens, len(x.q.Tokens), h.of())
+			"%s has the first %d of %d tokens (%s)", holder, h.Tokens, len(x.q.Tokens), h.of())
 	}
 	if h.needsGPU {
 		x.Add("continues_gpu", "Route the prompt to an engine that has its start in GPU memory. Any other engine "+
 			"computes the missing chunks and stores them again.",
-			"%s lacks the first chunks: its prefix continues the GPU cache of an engine", h.who())
+			"%s lacks the first chunks, so only an engine that has them in GPU memory can load the rest", h.who())
 	}
 	for _, id := range []string{x.instance, h.Instance} {
 		if mark := x.s.opts.Directory.Mark(id); mark.Drain {

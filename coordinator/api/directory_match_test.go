@@ -58,7 +58,8 @@ func TestMatch_Engines(t *testing.T) {
 	const answer = `{"chunk_size":4,"num_tokens":12,"instances":[` +
 		`{"instance_id":"a","ip":"10.0.0.1","http_port":8080,"tokens":8,"tiers":{"gpu":6,"l1":8,"l2":0}},` +
 		`{"instance_id":"b","ip":"10.0.0.1","http_port":8080,"tokens":0,"tiers":{"gpu":4,"l1":0,"l2":0}}],` +
-		`"shared":[],"engines":[{"address":"4","rank":0,"model_name":"","instance_id":"gone","tokens":9,"gpu":9,"cpu":9},` +
+		`"shared":[],"engines":[` +
+		`{"address":"4","rank":0,"model_name":"","instance_id":"gone","tokens":9,"gpu":9,"cpu":9},` +
 		`{"address":"5","rank":0,"model_name":"","instance_id":"","tokens":9,"gpu":9,"cpu":9},` +
 		`{"address":"2","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":6,"cpu":8},` +
 		`{"address":"1","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":2,"cpu":8},` +
