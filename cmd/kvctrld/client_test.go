@@ -475,6 +475,7 @@ func TestCommandLine_Faults(t *testing.T) {
 		{[]string{"bench", "lookup", "--addr", "https://a:1"}, 2, "want http://host:port"},
 		{[]string{"bench", "trace", "x", "--drain"}, 2, "--drain and --warm need --restart-every"},
 		{[]string{"bench", "trace", "x", "--restart-every", "1m"}, 2, "--restart-every needs --memory-only"},
+		{[]string{"bench", "trace", "x", "--time-unit", "h"}, 2, `--time-unit is "h", want auto, s, ms`},
 		{[]string{"backup"}, 2, "missing argument FILE"},
 		{[]string{"nonsense"}, 2, "nonsense"},
 		{[]string{"clear", "i", "--wait", "no"}, 2, "as in --flag=false"},

@@ -6,74 +6,82 @@ import (
 	"time"
 )
 
-// Clock shows the time of a trace, which passes faster than real time, or as fast while Real says so. It is also the
-// clock of the simulated MP servers. All methods may be called from any goroutine.
+// Clock keeps the trace time, which usually passes faster than real time. The simulated MP servers use the same clock.
+//
+// Concurrency: all methods may be called from any goroutine.
 type Clock struct {
-	fast float64
+	replaySpeed float64 // as a multiple of real time
 
-	mu      sync.Mutex
-	speed   float64
-	at      time.Time // in the trace, at since; only differences mean something
-	since   time.Time
-	changed chan struct{} // closed with the speed
+	mu           sync.Mutex
+	speed        float64       // replaySpeed, or at most 1 in real time
+	speedChanged chan struct{} // closed and replaced when speed changes
+	// The trace time was baseTraceTime at the real time baseRealTime. Only differences of trace times are meaningful.
+	baseTraceTime, baseRealTime time.Time
 }
 
-// NewClock returns a clock that runs.
+// NewClock returns a running clock. speed is a multiple of real time.
 func NewClock(speed float64) *Clock {
-	return &Clock{fast: speed, speed: speed, since: time.Now(), changed: make(chan struct{})}
+	return &Clock{replaySpeed: speed, speed: speed, baseRealTime: time.Now(), speedChanged: make(chan struct{})}
 }
 
-// Real lets the trace pass in real time, or fast again.
-func (c *Clock) Real(on bool) {
+// SetRealTime slows the clock down to real time, or returns it to the replay speed.
+func (c *Clock) SetRealTime(on bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.at, c.since = c.now(), time.Now()
-	if c.speed = c.fast; on {
-		c.speed = min(1, c.fast)
+	c.setLocked(c.nowLocked())
+	c.speed = c.replaySpeed
+	if on {
+		c.speed = min(1, c.replaySpeed)
 	}
-	close(c.changed)
-	c.changed = make(chan struct{})
+	close(c.speedChanged)
+	c.speedChanged = make(chan struct{})
 }
 
-func (c *Clock) now() time.Time {
-	return c.at.Add(time.Duration(float64(time.Since(c.since)) * c.speed))
+func (c *Clock) setLocked(traceTime time.Time) {
+	c.baseTraceTime = traceTime
+	c.baseRealTime = time.Now()
 }
 
-// Now returns the trace's time.
+func (c *Clock) nowLocked() time.Time {
+	return c.baseTraceTime.Add(time.Duration(float64(time.Since(c.baseRealTime)) * c.speed))
+}
+
+// Now returns the trace time.
 func (c *Clock) Now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.now()
+	return c.nowLocked()
 }
 
-// For waits until so much of the trace has passed, and reports whether ctx is still alive.
+// For waits for a duration of trace time. It returns false if ctx has ended.
 func (c *Clock) For(ctx context.Context, d time.Duration) bool { return c.Until(ctx, c.Now().Add(d)) }
 
-// Reach is Until for those who play the trace: if they are late, so is the clock from then on. Else a drain on a busy
-// machine would have less time than it seems.
-func (c *Clock) Reach(ctx context.Context, at time.Time) bool {
+// WaitOrRewind is like Until, but sets the clock back if the time has already passed. The replay uses it, because on a
+// busy machine the clock would otherwise run ahead of the requests and leave a drain less time than intended.
+func (c *Clock) WaitOrRewind(ctx context.Context, traceTime time.Time) bool {
 	c.mu.Lock()
-	if c.now().After(at) {
-		c.at, c.since = at, time.Now()
+	if c.nowLocked().After(traceTime) {
+		c.setLocked(traceTime)
 	}
 	c.mu.Unlock()
-	return c.Until(ctx, at)
+	return c.Until(ctx, traceTime)
 }
 
-// Until waits for a time of the trace, and reports whether ctx is still alive.
-func (c *Clock) Until(ctx context.Context, at time.Time) bool {
+// Until waits for a trace time. It returns false if ctx has ended.
+func (c *Clock) Until(ctx context.Context, traceTime time.Time) bool {
 	for {
 		c.mu.Lock()
-		left, changed := time.Duration(float64(at.Sub(c.now()))/c.speed), c.changed
+		remaining := time.Duration(float64(traceTime.Sub(c.nowLocked())) / c.speed)
+		speedChanged := c.speedChanged
 		c.mu.Unlock()
-		if left <= 0 {
+		if remaining <= 0 {
 			return ctx.Err() == nil
 		}
 		select {
 		case <-ctx.Done():
 			return false
-		case <-changed:
-		case <-time.After(left):
+		case <-speedChanged:
+		case <-time.After(remaining):
 		}
 	}
 }

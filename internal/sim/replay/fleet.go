@@ -9,154 +9,187 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
 )
 
-// Fleet is a number of MP servers, with one engine each.
+// endOfTrace is later than any time of a trace.
+const endOfTrace = time.Duration(1 << 62)
+
+// Fleet is a set of simulated MP servers, with one engine each.
 type Fleet struct {
-	all     *simserver.Fleet
-	servers []*server
-	started bool
-	speed   float64 // tokens that an engine computes in a second
-	next    int     // the server that is asked first, so that equal ones take turns
+	simulated    *simserver.Fleet
+	servers      []*server
+	started      bool
+	prefillSpeed float64 // tokens per second of each engine
+	tieBreaker   int     // rotates the order in which equally good servers are chosen
 }
 
-// server computes one prompt after the other. Times are those of the trace.
+// server is an MP server whose engine prefills one prompt at a time. All times are trace times.
 type server struct {
 	*simserver.Server
-	away    bool // takes no requests
-	waiting []*job
-	now     *job          // what it computes
-	done    time.Duration // when that is stored, or was
-	expects time.Duration // when a router expects that all it has sent is done
+	unavailable bool // the server is restarting and receives no requests
+	queue       []*prefill
+	running     *prefill
+	finishTime  time.Duration // of the running prefill, or else of the last one
+	// expectedIdle is the router's estimate of when the server will have finished all requests sent to it.
+	expectedIdle time.Duration
 }
 
-type job struct {
-	at     time.Duration
-	prompt []int64
+// prefill is a request at a server.
+type prefill struct {
+	arrival time.Duration
+	prompt  []int64
 }
 
-// Result is what a way has led to.
+// Result holds the measurements of one policy.
 type Result struct {
-	Way      string
-	Requests int
-	Tokens   int             // of all prompts
-	Had      int             // of which the chosen server had them
-	Blind    int             // requests for which nobody could say who has what
-	Busiest  int             // tokens at the server with the most
-	Waits    []time.Duration // from each request until its prompt was computed, in order
+	Policy        string
+	Requests      int
+	PromptTokens  int
+	HitTokens     int // prompt tokens that the chosen server had cached
+	FailedQueries int // requests that were routed without cache information
+	BusiestTokens int // prompt tokens of the server that received the most
+	// Latencies holds the time from each request's arrival to the end of its prefill, in ascending order.
+	Latencies []time.Duration
 }
 
-// NewFleet returns a fleet whose servers report to replicas once they are started. capacity is that of L1 in chunks.
-func NewFleet(servers, capacity int, speed float64, o simserver.Options) (*Fleet, error) {
-	name := o.ID
+// NewFleet returns a fleet whose servers send cache events after Start. capacity is the size of each L1 in chunks, and
+// prefillSpeed is in tokens per second.
+func NewFleet(servers, capacity int, prefillSpeed float64, o simserver.Options) (*Fleet, error) {
 	o.Capacity = capacity
-	// A replay can run without a clock, so eviction must follow the stores. A hit is a prefix on the chosen server,
-	// because the replay measures routing and not P2P.
+	// A replay can run without a clock, so eviction must follow the stores.
 	o.EvictionInterval = -1
+	// A hit is a prefix on the chosen server, because the replay measures routing and not P2P.
 	o.LocalLookups = true
-	all, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Name: name, Server: o})
+	simulated, err := simserver.NewFleet(simserver.FleetOptions{Servers: servers, Name: o.ID, Server: o})
 	if err != nil {
 		return nil, err
 	}
-	f := &Fleet{all: all, speed: speed}
+	f := &Fleet{simulated: simulated, prefillSpeed: prefillSpeed}
 	for i := range servers {
-		f.servers = append(f.servers, &server{Server: all.Server(i)})
+		f.servers = append(f.servers, &server{Server: simulated.Server(i)})
 	}
 	return f, nil
 }
 
-// Start registers the servers at the replicas. After an error, none is running.
+// Start registers the servers with kvctrl. After an error, no server is running.
 func (f *Fleet) Start(ctx context.Context) error {
-	err := f.all.Start(ctx)
+	err := f.simulated.Start(ctx)
 	f.started = err == nil
 	return err
 }
 
-// Stop ends servers that were started.
-func (f *Fleet) Stop() error { return f.all.Stop() }
+// Stop stops the servers that were started.
+func (f *Fleet) Stop() error { return f.simulated.Stop() }
 
-// Play sends all requests where a way says. pace, which may be nil, is called before each request: it waits until it is
-// time, and may restart servers.
-func (f *Fleet) Play(
-	ctx context.Context, requests []Request, w Way, pace func(at time.Duration) error,
+// Replay routes all requests with a policy. beforeRequest, which may be nil, is called with each request's arrival
+// time. It can wait for that time and restart servers.
+func (f *Fleet) Replay(
+	ctx context.Context, requests []Request, policy Policy, beforeRequest func(arrival time.Duration) error,
 ) (*Result, error) {
-	r := &Result{Way: w.Name()}
-	load := make([]int, len(f.servers))
+	result := &Result{Policy: policy.Name()}
+	routedTokens := make([]int, len(f.servers))
 	for i := range requests {
-		at, prompt := requests[i].At, requests[i].Prompt()
-		if pace != nil {
-			if err := pace(at); err != nil {
+		request := &requests[i]
+		if beforeRequest != nil {
+			if err := beforeRequest(request.Arrival); err != nil {
 				return nil, err
 			}
 		}
-		for _, s := range f.servers {
-			f.advance(s, at, r)
-		}
-		to, blind, err := w.Choose(ctx, f, at, prompt)
+		f.advance(request.Arrival, result)
+		prompt := request.Prompt()
+		chosen, queryFailed, err := policy.Choose(ctx, f, request, prompt)
 		if err != nil {
 			return nil, err
 		}
-		if blind {
-			r.Blind++
+		if queryFailed {
+			result.FailedQueries++
 		}
-		load[to] += len(prompt)
-		f.servers[to].waiting = append(f.servers[to].waiting, &job{at, prompt})
+		routedTokens[chosen] += len(prompt)
+		f.servers[chosen].queue = append(f.servers[chosen].queue, &prefill{arrival: request.Arrival, prompt: prompt})
 	}
-	for _, s := range f.servers {
-		f.advance(s, 1<<62, r)
-	}
-	r.Busiest = slices.Max(load)
-	slices.Sort(r.Waits)
-	return r, nil
+	f.advance(endOfTrace, result)
+	result.BusiestTokens = slices.Max(routedTokens)
+	slices.Sort(result.Latencies)
+	return result, nil
 }
 
-// advance lets a server work until a time.
-func (f *Fleet) advance(s *server, until time.Duration, r *Result) {
+// advance runs all engines up to a trace time.
+func (f *Fleet) advance(until time.Duration, result *Result) {
+	for _, s := range f.servers {
+		f.advanceServer(s, until, result)
+	}
+}
+
+func (f *Fleet) advanceServer(s *server, until time.Duration, result *Result) {
 	for {
-		if s.now != nil {
-			if s.done > until {
+		if s.running != nil {
+			if s.finishTime > until {
 				return
 			}
-			s.Serve(s.now.prompt)
-			s.now = nil
+			s.Serve(s.running.prompt)
+			s.running = nil
 		}
-		if len(s.waiting) == 0 {
+		if len(s.queue) == 0 {
 			return
 		}
-		s.now, s.waiting = s.waiting[0], s.waiting[1:]
-		had := s.Holds(s.now.prompt)
-		s.done = max(s.done, s.now.at) + f.takes(len(s.now.prompt)-had)
-		r.Requests++
-		r.Tokens += len(s.now.prompt)
-		r.Had += had
-		r.Waits = append(r.Waits, s.done-s.now.at)
+		next := s.queue[0]
+		s.queue = s.queue[1:]
+		s.running = next
+		hitTokens := s.Holds(next.prompt)
+		s.finishTime = max(s.finishTime, next.arrival) + f.prefillTime(len(next.prompt)-hitTokens)
+
+		result.Requests++
+		result.PromptTokens += len(next.prompt)
+		result.HitTokens += hitTokens
+		result.Latencies = append(result.Latencies, s.finishTime-next.arrival)
 	}
 }
 
-// takes returns how long an engine computes so many tokens.
-func (f *Fleet) takes(tokens int) time.Duration {
-	return time.Duration(float64(tokens) / f.speed * float64(time.Second))
+func (f *Fleet) prefillTime(tokens int) time.Duration {
+	return time.Duration(float64(tokens) / f.prefillSpeed * float64(time.Second))
 }
 
-// soonest returns the server that would have computed a prompt first, if each has as much of it as known says. One that
-// takes no requests gets none, unless there is no other.
-func (f *Fleet) soonest(at time.Duration, length int, known func(i int) int) int {
-	f.next++
-	best, when := 0, time.Duration(math.MaxInt64)
+// chooseEarliestFinish returns the server that would finish a request first, given the number of tokens that each
+// server is believed to have cached. It chooses an unavailable server only if all are unavailable.
+func (f *Fleet) chooseEarliestFinish(request *Request, cachedTokens func(*server) int) int {
+	f.tieBreaker++
+	best, bestFinish := 0, time.Duration(math.MaxInt64)
 	for n := range f.servers {
-		i := (f.next + n) % len(f.servers)
-		if f.servers[i].away {
+		i := (f.tieBreaker + n) % len(f.servers)
+		s := f.servers[i]
+		if s.unavailable {
 			continue
 		}
-		if done := max(f.servers[i].expects, at) + f.takes(length-known(i)); done < when {
-			best, when = i, done
+		finish := max(s.expectedIdle, request.Arrival) + f.prefillTime(request.Length-cachedTokens(s))
+		if finish < bestFinish {
+			best, bestFinish = i, finish
 		}
 	}
-	f.servers[best].expects = when
+	f.servers[best].expectedIdle = bestFinish
 	return best
 }
 
-// forget makes a router's memory of what it has sent where empty, as after its restart.
-func (f *Fleet) forget() {
+// resetLoadEstimates clears the router's record of outstanding work, as a restart of the router does.
+func (f *Fleet) resetLoadEstimates() {
 	for _, s := range f.servers {
-		s.expects = 0
+		s.expectedIdle = 0
 	}
+}
+
+// stopServer stops a server, and replaces it with an empty one that has not started yet.
+func (f *Fleet) stopServer(i int) error {
+	if f.started {
+		if err := f.servers[i].Stop(); err != nil {
+			return err
+		}
+	}
+	replacement, err := f.simulated.Renew(i)
+	f.servers[i].Server = replacement
+	return err
+}
+
+// startServer starts the replacement that stopServer has created.
+func (f *Fleet) startServer(ctx context.Context, i int) error {
+	if !f.started {
+		return nil
+	}
+	return f.servers[i].Start(ctx)
 }

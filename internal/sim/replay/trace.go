@@ -1,75 +1,88 @@
-// Package replay sends the requests of a recorded trace to a fleet of simulated MP servers with limited memory, in
-// several ways, and says how much of each prompt the chosen server had.
-//
-// A Fleet computes prompts in the trace's own time: a request waits for those before it at its server, takes as long as
-// the tokens that are not stored there, and is stored when that is done. A Way chooses the server, and Restarts restart
-// one after the other.
-//
-// Callers: kvctrld bench trace.
 package replay
 
 import (
-	"bufio"
-	"encoding/json"
+	"cmp"
+	"errors"
 	"fmt"
 	"io"
+	"math"
+	"slices"
 	"time"
 )
 
-// blockTokens is how many tokens each number of a trace stands for.
-const blockTokens = 512
-
-// Request is one of a trace.
+// Request is one request of a trace.
 type Request struct {
-	At     time.Duration // since the beginning
-	Length int           // of the prompt, in tokens
-	Blocks []uint32      // equal numbers: equal prompts up to the end of that block
+	Arrival   time.Duration // since the first request
+	Length    int           // of the prompt, in tokens
+	BlockSize int           // tokens per block
+	// Blocks has one number for each block of the prompt. Equal numbers stand for equal tokens.
+	Blocks []uint32
 }
 
-// Prompt returns tokens that are equal where the numbers are.
+// Prompt returns synthetic token IDs for the request.
 func (r *Request) Prompt() []int64 {
 	prompt := make([]int64, r.Length)
 	for i := range prompt {
-		prompt[i] = int64(r.Blocks[i/blockTokens])*blockTokens + int64(i%blockTokens)
+		prompt[i] = int64(r.Blocks[i/r.BlockSize])*int64(r.BlockSize) + int64(i%r.BlockSize)
 	}
 	return prompt
 }
 
-// maxBlock is the largest number of a block whose tokens are still token ids.
-const maxBlock = 1<<32/blockTokens - 1
+// Format holds the properties that a trace file does not state. Read detects each field that is zero.
+type Format struct {
+	BlockSize int           // tokens per hash ID
+	TimeUnit  time.Duration // of numeric timestamps
+}
 
-// Read reads a trace in the form of Mooncake's: a JSON object for each request, in the order of their times.
-func Read(r io.Reader) ([]Request, error) {
-	var all []Request
-	lines := bufio.NewScanner(r)
-	lines.Buffer(nil, 16<<20)
-	for number := 1; lines.Scan(); number++ {
-		if len(lines.Bytes()) == 0 {
-			continue
-		}
-		var line struct {
-			Timestamp float64  `json:"timestamp"` // ms
-			Input     int      `json:"input_length"`
-			Blocks    []uint32 `json:"hash_ids"`
-		}
-		if err := json.Unmarshal(lines.Bytes(), &line); err != nil {
-			return nil, fmt.Errorf("line %d: %w", number, err)
-		}
-		at := time.Duration(line.Timestamp * float64(time.Millisecond))
-		switch {
-		case line.Input < 1 || line.Input > len(line.Blocks)*blockTokens:
-			return nil, fmt.Errorf("line %d: input_length is %d with %d hash_ids, want 1 to %d tokens per hash "+
-				"ID", number,
-				line.Input, len(line.Blocks), blockTokens)
-		case len(all) > 0 && at < all[len(all)-1].At:
-			return nil, fmt.Errorf("line %d: the timestamp is earlier than that of the previous line", number)
-		}
-		for _, b := range line.Blocks {
-			if b > maxBlock {
-				return nil, fmt.Errorf("line %d: hash_ids has %d, want at most %d", number, b, maxBlock)
-			}
-		}
-		all = append(all, Request{at, line.Input, line.Blocks})
+// Trace is a request trace.
+type Trace struct {
+	Format
+	Requests []Request // sorted by arrival; the first arrives at time 0
+}
+
+// Read reads a trace in Mooncake's format: one JSON object for each request, with the fields timestamp, input_length
+// and hash_ids. The objects may also be indented, or be the elements of an array. The text may be UTF-8 or UTF-16, and
+// may be compressed with gzip.
+//
+// Read returns an error that names the cause if the block size or the time unit is neither given nor evident.
+func Read(r io.Reader, format Format) (*Trace, error) {
+	rows, distinctBlocks, err := readRows(r)
+	if err != nil {
+		return nil, err
 	}
-	return all, lines.Err()
+	if len(rows) == 0 {
+		return nil, errors.New("the trace has no requests")
+	}
+	if format.BlockSize == 0 {
+		format.BlockSize, err = detectBlockSize(rows)
+	} else {
+		err = checkBlockSize(rows, format.BlockSize)
+	}
+	if err != nil {
+		return nil, err
+	}
+	slices.SortStableFunc(rows, func(a, b row) int { return cmp.Compare(a.timestamp, b.timestamp) })
+	if format.TimeUnit, err = resolveTimeUnit(rows, format.TimeUnit); err != nil {
+		return nil, err
+	}
+
+	trace := &Trace{Format: format, Requests: make([]Request, len(rows))}
+	for i, row := range rows {
+		if len(row.blocks)*format.BlockSize < row.length {
+			// The trace lists only full blocks, so the rest of the prompt matches no other request.
+			row.blocks = append(row.blocks, uint32(distinctBlocks))
+			distinctBlocks++
+		}
+		trace.Requests[i] = Request{
+			Arrival:   time.Duration(math.Round((row.timestamp - rows[0].timestamp) * float64(format.TimeUnit))),
+			Length:    row.length,
+			BlockSize: format.BlockSize,
+			Blocks:    row.blocks,
+		}
+	}
+	if limit := (math.MaxUint32 + 1) / format.BlockSize; distinctBlocks > limit {
+		return nil, fmt.Errorf("the trace has %d distinct blocks of %d tokens, and the limit is %d",
+			distinctBlocks, format.BlockSize, limit)
+	}
+	return trace, nil
 }
