@@ -242,14 +242,87 @@ groups:
           summary: "{{ $value }} cache events or event batches from MP servers were lost in the last 30 minutes"
           description: "No replica accepted the events in time, and MP servers do not resend them. The healing section of GET /status on port 9300 lists the incomplete indexes. To prevent such losses, run kvctrld relay next to each MP server."
       - alert: KvctrlCacheIncomplete
-        # Indexes that cannot be repaired are excluded, because the alert would never resolve.
-        expr: max by (kvctrl_cluster, tier) (kvctrl_coordinator_incomplete_holders{repaired_by="restart"} or kvctrl_coordinator_incomplete_holders{repaired_by="listing"}) > 0
+        # An L1 gap closes as the cache turns over, and storage that cannot be listed cannot be repaired. An operator
+        # can do nothing about either, so both are excluded.
+        expr: max by (kvctrl_cluster, tier) (kvctrl_coordinator_incomplete_holders{repaired_by="listing"}) > 0
         for: 3h
         labels: {severity: ticket}
         annotations:
           runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheIncomplete"
           summary: "{{ $value }} {{ $labels.tier }} indexes have been incomplete for three hours"
-          description: "Lookups may return false hits or misses for the affected MP servers, which the healing section of GET /status on port 9300 lists. To reset an L1 index, drain and restart the server. For L2, the leader's log shows why reconciliation fails."
+          description: "Lookups may return false hits or misses for the affected storage, which the healing section of GET /status on port 9300 lists. The leader's log shows why reconciliation fails."
+      - alert: KvctrlMPServerUnreachable
+        expr: max by (kvctrl_cluster) (kvctrl_coordinator_server_problems{code="http_port_unreachable"}) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerUnreachable"
+          summary: "The HTTP port of {{ $value }} MP servers is unreachable"
+          description: "Quotas, prefetches, moves and drains fail on these servers. LMCache listens only on 127.0.0.1 unless it is started with --http-host. Run kvctrld status to list the servers."
+      - alert: KvctrlMPServerMisconfigured
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_coordinator_server_problems{code="api_key_rejected"}
+            or kvctrl_coordinator_server_problems{code="hash_mismatch"}
+            or kvctrl_coordinator_server_problems{code="no_events"}
+            or kvctrl_coordinator_server_problems{code="no_token_ids"}
+          ) > 0
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlMPServerMisconfigured"
+          summary: "{{ $value }} MP servers have a wrong setting: {{ $labels.code }}"
+          description: "Lookups, KV events or commands do not work for these servers. Run kvctrld status to see the servers and the setting to change."
+
+  - name: kvctrl-routing
+    rules:
+      - alert: KvctrlRoutingConfigStale
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_routing_problems{code="pod_list_failed"}
+            or kvctrl_routing_problems{code="pod_map_invalid"}
+            or kvctrl_routing_problems{code="engine_file_invalid"}
+          ) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlRoutingConfigStale"
+          summary: "kvctrl cannot update its list of engines: {{ $labels.code }}"
+          description: "Kubernetes does not list the pods, or a changed file is invalid. Routers get no cache hits for new engines. Run kvctrld status to see the error."
+      - alert: KvctrlCacheNotRoutable
+        # An engine that loads its model is not ready for some minutes, and is not in the pod map meanwhile.
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_routing_problems{code="server_without_pods"}
+            or kvctrl_routing_problems{code="event_port_failed"}
+            or kvctrl_routing_problems{code="block_size_mismatch"}
+          ) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlCacheNotRoutable"
+          summary: "Routers are not informed of some cached chunks: {{ $labels.code }}"
+          description: "The pod map does not match the fleet, so routers send requests to engines that must recompute them. Run kvctrld status to see the cause."
+      - alert: KvctrlEngineEventsUnreadable
+        expr: max by (kvctrl_cluster) (kvctrl_routing_problems{code="engine_events_unreadable"}) > 0
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlEngineEventsUnreadable"
+          summary: "The KV events of {{ $value }} vLLM engines cannot be read"
+          description: "Lookups miss the GPU caches of these engines. Run kvctrld status to see the engines and the error."
+      - alert: KvctrlRouterDisconnected
+        expr: >-
+          max by (kvctrl_cluster, code) (
+            kvctrl_routing_problems{code="router_unreachable"}
+            or kvctrl_routing_problems{code="no_router"}
+          ) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          runbook_url: "https://github.com/kvctrl/kvctrl/blob/main/docs/runbook.md#alerts:~:text=KvctrlRouterDisconnected"
+          summary: "A router receives no KV events from kvctrl: {{ $labels.code }}"
+          description: "The router does not know which engines have a prompt in LMCache, so the cache hit rate falls. Check the router and its KV event addresses."
 
   - name: kvctrl-commands
     rules:

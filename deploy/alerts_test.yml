@@ -34,6 +34,13 @@ tests:
       - {series: 'lmcache_coordinator_ingest_events_dropped_by_servers_total{instance="a"}', values: 5x300}
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="listing"}', values: 0x60 1x20 0x220}
       - {series: 'kvctrl_coordinator_prefix_store_degraded{instance="a", condition="disk_slow"}', values: 0x60 1x5 0x235}
+      - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l1", repaired_by="turnover"}', values: 0x10 1x290}
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="http_port_unreachable"}', values: 0x60 1x2 0x238}
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="no_events"}', values: 0x300}
+      - {series: 'kvctrl_routing_problems{instance="a", code="pod_list_failed"}', values: 0x60 1x2 0x238}
+      - {series: 'kvctrl_routing_problems{instance="a", code="server_without_pods"}', values: 0x60 1x10 0x230}
+      - {series: 'kvctrl_routing_problems{instance="a", code="engine_events_unreadable"}', values: 0x60 1x10 0x230}
+      - {series: 'kvctrl_routing_problems{instance="a", code="no_router"}', values: 0x60 1x2 0x238}
       - {series: 'kvctrl_ingest_queue_bytes{instance="a"}', values: 0x60 2e6x2 1e5x240}
       - {series: 'kvctrl_ingest_queue_max_bytes{instance="a"}', values: 2097152x300}
       - {series: 'kvctrl_ingest_waiting_seconds{instance="a"}', values: 0x60 1.5x240}
@@ -313,8 +320,8 @@ tests:
       - {series: 'lmcache_coordinator_ingest_event_batches_missing_total{instance="a"}', values: 5x60 8x240}
       - {series: 'lmcache_coordinator_ingest_event_batches_missing_total{instance="b"}', values: _x50 0 5x9 8x240}
       - {series: 'lmcache_coordinator_ingest_events_dropped_by_servers_total{instance="a"}', values: 7x300}
-      - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l1", repaired_by="restart"}', values: 0x60 1x230 0x10}
-      - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="listing"}', values: 0x60 1x20 0x220}
+      - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l1", repaired_by="turnover"}', values: 0x60 1x240}
+      - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="listing"}', values: 0x60 1x230 0x10}
       - {series: 'kvctrl_coordinator_incomplete_holders{instance="a", tier="l2", repaired_by="nothing"}', values: 1x300}
     promql_expr_test:
       - {eval_time: 60m, expr: *firing}
@@ -326,6 +333,38 @@ tests:
         expr: *firing
         exp_samples: [{labels: '{alertname="KvctrlCacheIncomplete"}', value: 1}]
       - {eval_time: 295m, expr: *firing}
+
+  - name: MP servers with a closed HTTP port and a wrong hash algorithm
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="http_port_unreachable"}', values: 0x10 2x20}
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="api_key_rejected"}', values: 0x30}
+      - {series: 'kvctrl_coordinator_server_problems{instance="a", code="hash_mismatch"}', values: 0x10 1x20}
+    promql_expr_test:
+      - {eval_time: 14m, expr: *firing}
+      - eval_time: 25m
+        expr: *firing
+        exp_samples: [{labels: '{alertname="KvctrlMPServerUnreachable"}', value: 1}, {labels: '{alertname="KvctrlMPServerMisconfigured"}', value: 1}]
+
+  - name: the routing path breaks
+    interval: 1m
+    input_series:
+      - *leader
+      - {series: 'kvctrl_routing_problems{instance="a", code="pod_list_failed"}', values: 0x10 1x30}
+      - {series: 'kvctrl_routing_problems{instance="a", code="router_unreachable"}', values: 0x40}
+      - {series: 'kvctrl_routing_problems{instance="a", code="no_router"}', values: 0x10 1x30}
+      - {series: 'kvctrl_routing_problems{instance="a", code="server_without_pods"}', values: 0x10 3x30}
+      - {series: 'kvctrl_routing_problems{instance="a", code="engine_events_unreadable"}', values: 0x10 1x30}
+    promql_expr_test:
+      - {eval_time: 14m, expr: *firing}
+      - eval_time: 30m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="KvctrlRoutingConfigStale"}', value: 1}
+          - {labels: '{alertname="KvctrlRouterDisconnected"}', value: 1}
+          - {labels: '{alertname="KvctrlCacheNotRoutable"}', value: 1}
+          - {labels: '{alertname="KvctrlEngineEventsUnreadable"}', value: 1}
 
   - name: a handler panics, and clients leak connections
     interval: 1m

@@ -10,7 +10,7 @@ function engineProblems(engine) {
     "unresponsive": w => w.liveness !== "alive",
     "not registered": w => w.unregistered,
     "duplicate instance ID": w => w.rival,
-    "events lost": w => w.sync_state === "unrepaired" || w.locations.some(l => l.lossy),
+    "events lost": w => w.sync_state === "unrepaired",
     "full sync failing": w => w.sync_failures,
   };
   return Object.entries(checks).flatMap(([problem, isAffected]) => {
@@ -76,12 +76,14 @@ function promptActions(ids, source, location) {
 function engineRow(engine) {
   const {instance_id: id, workers} = engine;
   const problems = engineProblems(engine), alive = workers.filter(w => w.liveness === "alive").length;
+  const hasGap = workers.some(w => w.locations.some(l => l.lossy)); // a notice, because the index repairs itself
   const tiers = locationsOf(engine).flatMap((l, k) => [k > 0 && ", ", tierName(l) + " ", el("b", number(chunkCount(engine, l)))]);
   return row(id, {
     Engine: el("td.name", id, {title: list(workers.map(w => `worker ${w.worker_id} at ${w.ip}:${w.port}`))}),
     Workers: alive === workers.length ? number(alive) : `${alive} of ${workers.length}`,
     "Cached chunks": el("td.name", tiers.length ? tiers : "none"),
-    Status: el("td.name", problems.length ? problems.map(p => el("div", mark("bad", p))) : mark("good", "healthy")),
+    Status: el("td.name", problems.length ? problems.map(p => el("div", mark("bad", p))) : mark("good", hasGap ? "up" : "healthy"),
+      hasGap && el("div.dim", "index may be incomplete")),
     "": el("td.do", actionsButton(`engine ${id}`, () => openEngineActions(id))),
   });
 }

@@ -7,6 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/internal/diagnose"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/registry"
 )
 
 //go:embed page.js
@@ -23,12 +24,24 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	hash := s.opts.Finder.Stats(reg)
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
 	for _, engine := range reg.Instances() {
+		lostEvents := hasLostEvents(engine)
 		diagnose.Flaws(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {
-			if p.Urgent {
+			if p.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.
 				wrong.Of(kind, name, p)
 			}
 		})
 	}
+}
+
+func hasLostEvents(engine registry.InstanceInfo) bool {
+	for _, worker := range engine.Workers {
+		for _, location := range worker.Locations {
+			if location.Lossy {
+				return true
+			}
+		}
+	}
+	return false
 }
 
 // Diagnosis is the answer of /diagnose.

@@ -111,11 +111,18 @@ func count[N int | int64 | uint64](n N, noun string) string {
 func (r *remote) problems() []replica.Problem {
 	s := r.good[0]
 	all := slices.Clone(s.Problems)
+	listed := map[replica.Reason]bool{} // All replicas report a closed port or a failed pod list in the same words.
+	for _, p := range all {
+		listed[p.Reason] = true
+	}
 	for _, other := range r.good[1:] {
 		for _, p := range other.Problems {
-			if p.Node == other.NodeID && !slices.Contains(all, p) {
-				all = append(all, p)
+			if p.Node != other.NodeID || listed[p.Reason] {
+				continue
 			}
+			listed[p.Reason] = true
+			p.Detail += " (reported by " + other.addr + ")"
+			all = append(all, p)
 		}
 	}
 	for _, b := range r.bad {
@@ -205,10 +212,31 @@ func printStatus(w io.Writer, s replica.Status) {
 	}
 	rowf(w, "In-process engines: %s, %s", count(s.Workers, "worker"), count(s.Keys, "key"))
 	rowf(w, "MP servers: %d, %s", s.Servers, size)
+	if s.Ports.Servers != 0 && s.Servers == 0 && s.Workers == 0 && !hasVLLMEngines(s) {
+		row(w, "    to register an MP server, start it with --coordinator-url (LMCache operator: spec.coordinator.url)")
+	}
+	printRouting(w, s.Routing)
 	printPrefixStore(w, s)
 	rowf(w, "Raft log on %s: %s, last snapshot at index %d", s.NodeID, sizeText(s.LogBytes), s.LastSnapshotIndex)
 	printLevel(w, s.Status)
 	printHash(w, s)
+}
+
+// printRouting prints one line for each routing feature that is configured.
+func printRouting(w io.Writer, routing *replica.Routing) {
+	if routing == nil {
+		return
+	}
+	if e := routing.Engines; e != nil {
+		rowf(w, "vLLM engines: %d of %d connected for KV events, %s indexed",
+			e.Connected, e.Total, count(e.Blocks, "block"))
+	}
+	if m := routing.PodMap; m != nil {
+		rowf(w, "Pod map: %s, %s", count(m.Servers, "server"), count(m.Pods, "pod"))
+	}
+	if events := routing.KVEvents; events != nil {
+		rowf(w, "KV events for routers: %s", count(events.RouterConnections, "connection"))
+	}
 }
 
 // printPrefixStore prints the share of cached chunks that KV events and drains can use.

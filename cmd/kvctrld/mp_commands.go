@@ -274,8 +274,8 @@ func (r *remote) setQuota(tenant, text string) error {
 		return err
 	}
 	if over := now.excess(tenant, limit); over > 0 {
-		if err := r.confirm("the new quota will evict %.1f GiB stored by %s",
-			over, tenant); err != nil {
+		if err := r.confirm("the new quota will evict %s GiB stored by %s",
+			replica.GiB(over), tenant); err != nil {
 			return err
 		}
 	}
@@ -298,16 +298,16 @@ func (r *remote) showQuotas(tenant []string) error {
 		for _, x := range all.rows {
 			quota := "-"
 			if x.Exists {
-				quota = gibibytes(float64(x.Limit))
+				quota = replica.GiB(float64(x.Limit))
 			}
 			if len(tenant) == 0 || tenant[0] == tenantOf(x) {
-				row(w, tenantOf(x), gibibytes(float64(x.Usage)), quota)
+				row(w, tenantOf(x), replica.GiB(float64(x.Usage)), quota)
 			}
 		}
 		if len(tenant) == 0 || tenant[0] == "_others" {
 			quota := "none"
 			if all.others != nil {
-				quota = gibibytes(*all.others)
+				quota = replica.GiB(*all.others)
 			}
 			row(w, "_others", "", quota)
 		}

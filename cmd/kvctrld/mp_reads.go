@@ -27,7 +27,8 @@ type fleetStatus struct {
 		Registered int                `json:"servers_registered"`
 		Silence    map[string]float64 `json:"seconds_since_heartbeat"` // empty if the leader has not told
 	}
-	Healing struct{ Incomplete []api.Incomplete }
+	Healing     struct{ Incomplete []api.Incomplete }
+	VLLMEngines []replica.VLLMEngine `json:"vllm_engines"`
 }
 
 // reports says in a word or two what is known of a server's caches.
@@ -81,24 +82,22 @@ func (r *remote) printServers() error {
 	for _, w := range valued.Instances {
 		only[w.ID] = "unknown"
 		if w.Known() {
-			only[w.ID] = gibibytes(float64(w.Only)/(1<<30)) + " GiB"
+			only[w.ID] = replica.GiB(float64(w.Only)/(1<<30)) + " GiB"
 		}
 	}
-	used := map[[2]string]string{}
-	for _, i := range usage.Instances {
-		for _, m := range i.Modules {
-			text := gibibytes(float64(m.Used) / (1 << 30))
-			if m.Capacity > 0 {
-				text += " of " + gibibytes(float64(m.Capacity)/(1<<30))
-			}
-			if before := used[[2]string{i.ID, m.Tier}]; before != "" {
-				text = before + ", " + text
-			}
-			used[[2]string{i.ID, m.Tier}] = text
-		}
+	usageByID := map[string]api.Usage{}
+	for _, u := range usage.Instances {
+		usageByID[u.ID] = u
 	}
 	moving := slices.ContainsFunc(servers.Instances, func(s api.Instance) bool { return copyingFor(s) != "" })
 	return table(r.Command, func(w io.Writer) {
+		if len(known.VLLMEngines) > 0 {
+			printVLLMEngines(w, known.VLLMEngines)
+			if len(servers.Instances) == 0 {
+				return
+			}
+			row(w)
+		}
 		head := []any{"MP SERVER", "ADDRESS", "HEARTBEAT", "L1 (GIB)", "L2 (GIB)", "UNIQUE", "EVENTS"}
 		if moving {
 			head = append(head, "STATE")
@@ -106,9 +105,8 @@ func (r *remote) printServers() error {
 		row(w, head...)
 		for _, s := range servers.Instances {
 			address := net.JoinHostPort(s.IP, strconv.FormatInt(s.HTTPPort, 10))
-			l1, l2 := used[[2]string{s.ID, "l1"}], used[[2]string{s.ID, "l2"}]
 			cells := []any{
-				s.ID, address, known.heard(s.ID), cmp.Or(l1, "-"), cmp.Or(l2, "-"),
+				s.ID, address, known.heard(s.ID), usageCell(usageByID[s.ID], "l1"), usageCell(usageByID[s.ID], "l2"),
 				cmp.Or(only[s.ID], "-"), known.reports(s.ID),
 			}
 			if moving {
@@ -134,4 +132,38 @@ func copyingFor(s api.Instance) string {
 	return ""
 }
 
-func gibibytes(n float64) string { return strconv.FormatFloat(n, 'f', 1, 64) }
+// usageCell formats a server's usage of a tier in GiB. It names each backend, unless the tier is a single L1.
+func usageCell(usage api.Usage, tier string) string {
+	var amounts, labelled []string
+	for _, m := range usage.Modules {
+		// LMCache lists each P2P peer as an L2 adapter, although the adapter stores nothing.
+		if m.Tier != tier || m.Backend == "p2p" && m.Used == 0 {
+			continue
+		}
+		amount := replica.GiB(float64(m.Used) / (1 << 30))
+		if m.Capacity > 0 {
+			amount += " of " + replica.GiB(float64(m.Capacity)/(1<<30))
+		}
+		amounts = append(amounts, amount)
+		labelled = append(labelled, amount+" ("+m.Backend+")")
+	}
+	if tier == "l1" && len(amounts) == 1 {
+		return amounts[0]
+	}
+	return cmp.Or(strings.Join(labelled, ", "), "-")
+}
+
+// hasVLLMEngines reports whether the replica subscribes to the KV events of any vLLM engine.
+func hasVLLMEngines(s replica.Status) bool { return s.Routing != nil && s.Routing.Engines != nil }
+
+// printVLLMEngines lists the vLLM engines whose KV events the replica subscribes to.
+func printVLLMEngines(w io.Writer, engines []replica.VLLMEngine) {
+	row(w, "VLLM ENGINE", "MODEL", "MP SERVER", "KV EVENTS", "STATE")
+	for _, e := range engines {
+		state := "connecting"
+		if e.Connected {
+			state = "connected"
+		}
+		row(w, e.Pod, cmp.Or(e.Model, "-"), cmp.Or(e.Server, "-"), e.Endpoint, cmp.Or(e.Error, state))
+	}
+}

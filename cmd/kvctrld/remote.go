@@ -278,6 +278,7 @@ func (r *remote) both(engines, servers func() error) error {
 		return err
 	}
 	s := r.good[0]
+	usesMPPort := s.Servers > 0 || s.Ports.Servers != 0 && hasVLLMEngines(s.Status)
 	switch {
 	case s.Plane == "": // an older replica, or one that refuses to tell
 		if bytes.Contains(s.raw, []byte(`"servers":`)) {
@@ -287,9 +288,9 @@ func (r *remote) both(engines, servers func() error) error {
 			return err
 		}
 		return servers()
-	case r.json && s.Plane == replica.Servers, s.Ports.Engines == 0, !r.json && s.Workers == 0 && s.Servers > 0:
+	case r.json && s.Plane == replica.Servers, s.Ports.Engines == 0, !r.json && s.Workers == 0 && usesMPPort:
 		return servers()
-	case r.json || s.Ports.Servers == 0 || s.Servers == 0:
+	case r.json || s.Ports.Servers == 0 || !usesMPPort:
 		return engines()
 	}
 	if _, err := r.at(s, replica.Servers); err != nil {

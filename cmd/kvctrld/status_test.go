@@ -1,8 +1,11 @@
 package main
 
 import (
+	"encoding/json"
 	"strings"
 	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/api"
 )
 
 func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
@@ -30,6 +33,24 @@ func TestStatusStrictFailsOnProblemsButNotOnNotices(t *testing.T) {
 			if code, _, stderr := kvctrld("status", "--strict", format, "--addr", addr); code != tt.wantStrict {
 				t.Errorf("%+v --strict %s: got exit code %d (%s), want %d", tt, format, code, stderr, tt.wantStrict)
 			}
+		}
+	}
+}
+
+func TestUsageCell_LabelsBackendsAndShowsSmallAmounts(t *testing.T) {
+	var usage api.Usage
+	if err := json.Unmarshal([]byte(`{"modules":[
+		{"tier":"l1","backend":"dram","used_bytes":0,"capacity_bytes":402653184},
+		{"tier":"l2","backend":"fs","used_bytes":1048576},
+		{"tier":"l2","backend":"p2p"},
+		{"tier":"l2","backend":"s3","used_bytes":1073741823,"capacity_bytes":13421772800}]}`), &usage); err != nil {
+		t.Fatal(err)
+	}
+	for tier, want := range map[string]string{
+		"l1": "0.0 of 0.375", "l2": "0.000977 (fs), 1.0 of 12.5 (s3)", "l3": "-",
+	} {
+		if got := usageCell(usage, tier); got != want {
+			t.Errorf("%s: got %q, want %q", tier, got, want)
 		}
 	}
 }

@@ -36,7 +36,7 @@ func (s *Server) attention(now *sample) []concern {
 			all = append(all, concern{m.ID, "unreachable_address",
 				fmt.Sprintf("registered the loopback address %s from another machine (%s), so no replica can reach it",
 					m.Address(), m.Notes().From),
-				"start the server with --coordinator-advertise-ip"})
+				"start the server with --coordinator-advertise-ip (LMCache operator: spec.coordinator.advertiseIP)"})
 		}
 		moved := s.opts.Now().Sub(time.UnixMicro(int64(m.At))) < movedFor
 		if before := m.Notes().Before; before != "" && (moved || s.arrivals.disputed(m.ID, s.opts.Now())) {
@@ -61,7 +61,8 @@ func (s *Server) attention(now *sample) []concern {
 	}
 	for _, id := range slices.Sorted(maps.Keys(left)) {
 		all = append(all, concern{id, "gone",
-			fmt.Sprintf("left long ago, but %.1f GiB on its local disks are still indexed", float64(left[id])/gib),
+			fmt.Sprintf("left long ago, but %s GiB on its local disks are still indexed",
+				replica.GiB(float64(left[id])/gib)),
 			"if the disks are gone too, run kvctrld forget NAME --storage"})
 	}
 	return all
@@ -116,17 +117,15 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 			add(m.ID, true, "silent", "no heartbeat for "+replica.Ago(silent),
 				"check that the server is running; "+whatOfSilent)
 		}
-		if s.opts.Directory.Incarnation(m.ID) < 0 {
-			add(m.ID, false, "no_events", "no cache events received yet, so the cache contents are unknown",
-				"start the server with --coordinator-event-reporting")
-		}
 	}
+	s.describeRouting(now, st, wrong)
 	tenants, _ := s.tenants(chunks.L2.String())
 	for _, salt := range slices.Sorted(maps.Keys(tenants)) {
 		used, most := float64(tenants[salt].Usage), float64(s.opts.Directory.Limit(salt))/gib
 		if most >= 0 && used > muchOver*most {
 			add(cmp.Or(salt, "_default"), true, "tenant_over_quota",
-				fmt.Sprintf("uses %.1f GiB, over its quota of %.1f GiB%s", used, most, whatOfMore),
+				fmt.Sprintf("uses %s GiB, over its quota of %s GiB%s", replica.GiB(used), replica.GiB(most),
+					whatOfMore),
 				"if the quota is too low, raise it now: kvctrld quota NAME GIB")
 		}
 	}

@@ -65,7 +65,7 @@ func TestDrain(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		m.says("under way", "/events/1", `"kind":"drain","status":"running"`,
 			`"copied_bytes":0,"left_bytes":40,"unsaved":[],"saved_fraction":0}`)
-		m.says("under way", "/admin/status", "!drain")
+		m.says("under way", "/admin/status", `!"code":"drain`)
 
 		const prompt = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
 		for path, body := range map[string]string{
@@ -96,7 +96,7 @@ func TestDrain(t *testing.T) {
 			ask(r, "DELETE", "/instances/a/drain", "", 200, `{"instance_id":"a","status":"stopped"}`)
 		}
 		m.says("after its end", "/instances", `"instance_id":"a"`, "!draining")
-		m.says("after its end", "/admin/status", "!drain")
+		m.says("after its end", "/admin/status", `!"code":"drain`)
 		ask(0, "POST", "/cache/pins", `{"prefetch_to":"a",`+prompt+`}`, 200, "pinned")
 	})
 }

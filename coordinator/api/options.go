@@ -77,6 +77,10 @@ type Options struct {
 	Engines routers.Finder
 	// PodMap returns the current pod map, or nil. It translates model names and assigns engines to servers. Optional.
 	PodMap func() *podmap.Map
+	// Probe returns what is known about an MP server's HTTP port; nil if the ports are not probed.
+	Probe func(serverID string) servers.ProbeResult
+	// Routing returns the health of the path from the caches to the routers; nil if it is not checked.
+	Routing func() replica.RoutingReport
 	// Planes are all REST servers of this process; nil if this is the only one.
 	Planes *replica.Planes
 	// Query answers routers; without it, there is no /query.

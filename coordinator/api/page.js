@@ -3,12 +3,24 @@
 const heartbeatWarningSeconds = 20; // by default, the coordinator expires a server soon after this
 const maxJobsShown = 20;            // each job's progress costs one request per refresh
 const maxTenantsShown = 10;
+const maxEnginesShown = 20;
+
+// The short labels of the problems in the attention section of GET /status. The health banner gives the details.
+const problemLabels = {
+  http_port_unreachable: "HTTP port unreachable", api_key_rejected: "API key rejected", hash_mismatch: "wrong hash algorithm",
+  no_events: "no cache events", no_token_ids: "no token IDs", unreachable_address: "loopback address",
+  same_id: "duplicate instance ID", limit_reached: "cache events rejected",
+};
+
+// LMCache lists each P2P peer as an L2 adapter, although the adapter stores nothing.
+const isP2PAdapter = m => m.backend === "p2p" && !m.used_bytes;
 
 // usageMeters shows the used bytes of each backend in a tier, and its capacity if the server has declared one.
-const usageMeters = (modules, tier) => modules.filter(m => m.tier === tier).map(m => {
-  if (!m.capacity_bytes) return el("div", bytes(m.used_bytes), {title: m.backend});
+const usageMeters = (modules, tier) => modules.filter(m => m.tier === tier && !isP2PAdapter(m)).map((m, _, shown) => {
+  const label = shown.length > 1 && el("span.dim", " " + m.backend);
+  if (!m.capacity_bytes) return el("div", bytes(m.used_bytes), label, {title: m.backend});
   const text = `${bytes(m.used_bytes)} of ${bytes(m.capacity_bytes)}`.replace(/ (\w+) of (.*) \1$/, " of $2 $1"); // "3 of 8 GiB"
-  return el("div", meter(m.used_bytes / m.capacity_bytes, text), {title: m.backend});
+  return el("div", meter(m.used_bytes / m.capacity_bytes, text), label, {title: m.backend});
 });
 
 // jobState shows the state and the progress of a server's drain or warm-up.
@@ -119,18 +131,32 @@ function tenantRows(tenants) {
   return [...rows, row("", {"": el("td.dim", `${number(tenants.length - maxTenantsShown)} more not shown. Run kvctrld quota to list all.`, {colspan: 3})})];
 }
 
+// vllmEngineRows lists the vLLM engines whose KV events the replica subscribes to. Unreadable engines come first.
+function vllmEngineRows(engines) {
+  const state = e => e.error ? [mark("bad", "unreadable"), el("div.dim", e.error)] : e.connected ? mark("good", "connected") : mark("busy", "connecting");
+  const rows = [...engines].sort((a, b) => Boolean(b.error) - Boolean(a.error)).slice(0, maxEnginesShown).map(e => row(e.pod, {
+    "vLLM engine": el("td.name", e.pod),
+    Model: el("td.name", e.model_name || "–"),
+    "MP server": el("td.name", e.instance_id || "–"),
+    "KV events": el("td.name", state(e), {title: e.events}),
+  }));
+  if (engines.length <= maxEnginesShown) return rows;
+  return [...rows, row("", {"": el("td.dim", `${number(engines.length - maxEnginesShown)} more not shown. Run kvctrld instances to list all.`, {colspan: 4})})];
+}
+
 // serverStatus returns the status lines of a server. The health banner gives the remedies.
 // server is undefined if the server is no longer registered. report is the body of GET /status.
 function serverStatus(id, server, report, jobs) {
   const problems = [], notices = [];
+  const codes = report.attention.filter(a => a.instance_id === id).map(a => a.code);
   const heartbeatAge = report.registry.seconds_since_heartbeat[id];
   if (!server) notices.push("not registered; its stored chunks are still indexed");
   else if (heartbeatAge > heartbeatWarningSeconds) problems.push(`no heartbeat for ${duration(heartbeatAge)}`);
   if (server?.unverified) notices.push("restored from a backup; waiting for the server to register again");
-  if (server && !report.ingest.streams[id]) notices.push("no cache events received yet");
+  problems.push(...codes.flatMap(code => problemLabels[code] || []));
+  if (server && !report.ingest.streams[id] && !codes.includes("no_events")) notices.push("no cache events received yet");
   for (const gap of report.healing.incomplete.filter(gap => gap.instance_id === id)) {
-    const lostEvents = gap.missing_batches + gap.events_dropped > 0;
-    (lostEvents || gap.tier === "l1" ? problems : notices).push(`${gap.tier.toUpperCase()} index may be incomplete`);
+    notices.push(`${gap.tier.toUpperCase()} index may be incomplete`);
   }
   return [
     ...problems.map(p => el("div", mark("bad", p))),
@@ -149,7 +175,7 @@ const plane = {
   endpoints: ["/instances", "/instances/usage", "/status", "/quota?tier=l2", "/instances/worth"],
   jobIds: ([registered]) => registered.instances.flatMap(s => s.event_id || []).slice(0, maxJobsShown),
   columns: ["Server", "Memory (L1)", "Storage (L2)", "Unique data", "Status"],
-  emptyText: "No MP servers are registered. Start lmcache server with --coordinator-url set to this cluster.",
+  emptyText: "No MP servers are registered. To use LMCache, start lmcache server with --coordinator-url set to this cluster (LMCache operator: spec.coordinator.url).",
   listCommand: "instances",
   events: {title: "Event batches/s", label: "batches"},
 
@@ -171,7 +197,10 @@ const plane = {
       rows.push(row([m.tier, m.backend], {Server: `shared ${m.backend}`, "Memory (L1)": "", "Storage (L2)": el("td", usageMeters([m], m.tier)), "Unique data": "", Status: "", "": ""}));
     }
     const chunkSize = status.chunk_size ? `Chunk size: ${status.chunk_size} tokens.` : "The chunk size is set when the first engine starts.";
-    return {rows, tenants: tenantRows(quotas?.by_cache_salt || []), summary: `${plural(servers.size, "MP server")}. ${chunkSize}`};
+    return {
+      rows, tenants: tenantRows(quotas?.by_cache_salt || []), vllmEngines: vllmEngineRows(report.vllm_engines || []),
+      summary: `${plural(servers.size, "MP server")}. ${chunkSize}`,
+    };
   },
 
   async diagnose(ids) {

@@ -97,6 +97,7 @@ func (s *Server) parts() []part {
 		s.kafka(),
 		s.repairing(),
 		s.prefixStore(),
+		s.serverChecks(),
 	}
 }
 
@@ -111,7 +112,7 @@ func (s *Server) processRoutes() []replica.Route {
 		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object",
 			Errors: []int{503}},
 		{Method: "GET", Path: "/status", Handle: s.status, Answer: "Object",
-			Summary: "Get the coordinator's status: event ingestion, incomplete indexes and background tasks"},
+			Summary: "Get the coordinator's status: problems, event ingestion, index gaps and background tasks"},
 	}, s.EventRoutes(), s.CommonRoutes())
 }
 

@@ -68,19 +68,22 @@ func (s *Server) status(w http.ResponseWriter, r *http.Request) error {
 		in.Streams[st.Instance] = st
 	}
 	loops := mapped(now.loops, func(l *loopstats.Loop) loop { return describe(l, s.opts.Now()) })
-	node, _ := s.Status()
+	full := s.FullStatus(r.Context())
 	return s.WriteJSON(w, http.StatusOK, struct {
-		Source      source              `json:"event_source"`
-		Ingest      ingested            `json:"ingest"`
-		Consumers   map[string]consumer `json:"consumers"`
-		Registry    any                 `json:"registry"`
-		Controllers map[string]bool     `json:"controllers"`
-		Loops       map[string]loop     `json:"background_loops"`
-		EventLoop   map[string]float64  `json:"event_loop"`
-		Outbox      queued              `json:"outbox"`
-		Healing     healing             `json:"healing"`
-		Attention   []concern           `json:"attention"`
-		Raft        cluster.Status      `json:"raft"`
+		Source      source               `json:"event_source"`
+		Ingest      ingested             `json:"ingest"`
+		Consumers   map[string]consumer  `json:"consumers"`
+		Registry    any                  `json:"registry"`
+		Controllers map[string]bool      `json:"controllers"`
+		Loops       map[string]loop      `json:"background_loops"`
+		EventLoop   map[string]float64   `json:"event_loop"`
+		Outbox      queued               `json:"outbox"`
+		Healing     healing              `json:"healing"`
+		Attention   []concern            `json:"attention"`
+		Problems    []replica.Problem    `json:"problems"`
+		Routing     replica.Routing      `json:"routing"`
+		VLLMEngines []replica.VLLMEngine `json:"vllm_engines"`
+		Raft        cluster.Status       `json:"raft"`
 	}{
 		Source: sourceOf(now.kafka),
 		Ingest: in, Consumers: now.consumers(),
@@ -93,7 +96,9 @@ func (s *Server) status(w http.ResponseWriter, r *http.Request) error {
 		Outbox: queued{now.queue, now.queue.Waiting.Seconds()},
 		Healing: healing{now.incomplete, now.healed.Listing.Changed >= 0, now.healed.Repairs, now.healed.Added,
 			now.healed.Removed},
-		Attention: s.attention(now), Raft: node,
+		Attention: append(s.attention(now), now.serverProblems()...), Problems: full.Problems,
+		Routing: now.routing().Summary, VLLMEngines: append([]replica.VLLMEngine{}, now.routing().Engines...),
+		Raft: full.Status,
 	})
 }
 
@@ -146,6 +151,9 @@ type sample struct {
 	evicted     map[string]int64 // copies, by result
 	fragments   directory.FragmentCounts
 	prefixes    replica.PrefixStore
+	// routing and serverFindings are computed at their first call.
+	routing        func() replica.RoutingReport
+	serverFindings func() []replica.Finding
 }
 
 // stored is how much there is.
@@ -187,6 +195,8 @@ func (s *Server) sample() *sample {
 			"PrefetchManager": s.prefetching()},
 		evicted: map[string]int64{"confirmed": 0, "failed": 0},
 	}
+	out.routing = sync.OnceValue(s.routingReport)
+	out.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(out) })
 	older, crowded := d.LeftOut()
 	out.leftOut = map[string]uint64{"older_replicas": older, "too_many_tags": crowded}
 	if s.opts.Commander != nil {

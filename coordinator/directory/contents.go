@@ -111,6 +111,7 @@ func (d *Directory) learn(b *Batch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.recordTokenSender(b)
+	d.recordTokenless(b)
 	if d.prefixStoreOnly {
 		return
 	}

@@ -55,6 +55,7 @@ type Directory struct {
 	lastBatches     map[string]lastBatch // by server ID; guarded by mu
 	tokenSenders    map[string]bool      // by server ID; guarded by mu
 	greeted         map[string]uint64    // server ID -> registration ID, see recordGreeting; guarded by mu
+	tokenless       map[string][]byte    // server ID -> a chunk hash, see recordTokenless; guarded by mu
 }
 
 // state is all but the table of placements.

@@ -148,3 +148,33 @@ func (d *Directory) SentTokenIDs(server string) bool {
 	defer d.mu.RUnlock()
 	return d.tokenSenders[server]
 }
+
+// recordTokenless remembers a chunk that a server has stored in L1 without ever having sent token IDs. The caller holds
+// d.mu.
+func (d *Directory) recordTokenless(b *Batch) {
+	if b.Type != Store || b.Tier != chunks.L1 || len(b.Runs) == 0 || d.tokenSenders[b.Instance] {
+		return
+	}
+	run := b.Runs[0]
+	width := b.Families[run.Family].Width
+	if len(run.Hashes) < width {
+		return
+	}
+	if d.tokenless == nil || len(d.tokenless) >= MaxStreams {
+		d.tokenless = map[string][]byte{}
+	}
+	d.tokenless[b.Instance] = slices.Clone(run.Hashes[:width])
+}
+
+// OmitsTokenIDs reports whether a server has stored chunks, but has sent no token IDs since this replica started. The
+// log omits token IDs that are already known, so a chunk counts only if the prefix store lacks its token IDs.
+func (d *Directory) OmitsTokenIDs(server string) bool {
+	d.mu.RLock()
+	hash, sentTokenIDs := d.tokenless[server], d.tokenSenders[server]
+	d.mu.RUnlock()
+	if hash == nil || sentTokenIDs {
+		return false
+	}
+	_, known := d.Prefixes().Lookup(hash)
+	return !known
+}

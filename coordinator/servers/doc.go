@@ -5,6 +5,7 @@
 // The directory does not change when a request is sent, but when the server reports what it has done.
 //
 //   - client*.go: requests to one server
+//   - prober.go: background checks of the servers' HTTP ports, for kvctrld status
 //   - gate.go: the check before every delete
 //   - command*.go: deletes and prefetches, which are sent at most once
 //   - job*.go: what moves, drains and warm-ups share; they are replicated and survive leader changes

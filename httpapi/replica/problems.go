@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -51,7 +52,7 @@ func (p *Problems) Add(problem Problem) { p.groups = append(p.groups, problemGro
 func (p *Problems) Of(kind, name string, problem Problem) {
 	i := slices.IndexFunc(p.groups,
 		func(s problemGroup) bool {
-			return s.kind == kind && s.Code == problem.Code && s.Advice == problem.Advice
+			return s.kind == kind && s.Code == problem.Code && s.Advice == problem.Advice && s.Urgent == problem.Urgent
 		})
 	if i < 0 {
 		p.groups = append(p.groups, problemGroup{Problem: problem, kind: kind, names: []string{name}})
@@ -113,4 +114,18 @@ func List(names []string) string {
 		return strings.Join(names, ", ")
 	}
 	return fmt.Sprintf("%s and %d more", strings.Join(names[:maxListedNames], ", "), len(names)-maxListedNames)
+}
+
+// GiB formats an amount in GiB, without the unit. An amount below 1 has up to three significant digits, so that only
+// zero is shown as 0.0.
+func GiB(amount float64) string {
+	if amount <= 0 || amount >= 1 {
+		return strconv.FormatFloat(amount, 'f', 1, 64)
+	}
+	decimals := 2 - int(math.Floor(math.Log10(amount)))
+	text := strings.TrimRight(strconv.FormatFloat(amount, 'f', decimals, 64), "0")
+	if strings.HasSuffix(text, ".") {
+		return text + "0"
+	}
+	return text
 }

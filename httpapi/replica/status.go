@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"context"
 	"net"
 	"net/http"
 	"strconv"
@@ -23,6 +24,8 @@ type Status struct {
 	Problems []Problem         `json:"problems"`
 	// PrefixStore is nil if the replica is of an earlier release.
 	PrefixStore *PrefixStore `json:"prefix_store,omitempty"`
+	// Routing is nil without --kv-events-map and --vllm-events.
+	Routing *Routing `json:"routing,omitempty"`
 }
 
 // PrefixStore describes the token IDs and parents that one replica has for the chunks of MP servers.
@@ -105,10 +108,15 @@ func (s *Server) Status() (cluster.Status, Whoami) {
 
 // adminStatus handles GET /admin/status.
 func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
+	return s.WriteJSON(w, http.StatusOK, s.FullStatus(r.Context()))
+}
+
+// FullStatus returns the status of the cluster and of all planes, with the problems and notices.
+func (s *Server) FullStatus(ctx context.Context) Status {
 	clusterStatus, me := s.Status()
 	st := Status{Status: clusterStatus, Whoami: me, Plane: s.plane}
 	problems := &Problems{}
-	_, startingErr := s.opts.Node.Read(r.Context(), cluster.Read{})
+	_, startingErr := s.opts.Node.Read(ctx, cluster.Read{})
 	s.addClusterProblems(&st, problems)
 	for _, p := range s.opts.Planes.reporters {
 		to := problems
@@ -123,5 +131,5 @@ func (s *Server) adminStatus(w http.ResponseWriter, r *http.Request) error {
 		}
 	}
 	st.Problems = problems.List()
-	return s.WriteJSON(w, http.StatusOK, st)
+	return st
 }

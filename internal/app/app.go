@@ -19,12 +19,14 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi"
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
+	"github.com/kvctrl/kvctrl/internal/routehealth"
 	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -58,6 +60,11 @@ type process struct {
 	podMap  func() *podmap.Map     // nil without --kv-events-map
 	engines routers.Finder         // what is in GPU memory; nil if engines do not tell
 	metrics []prometheus.Collector // exported on both REST ports
+
+	// The checks behind kvctrld status.
+	prober       *servers.Prober
+	routing      routehealth.Options // the components that addRouters has created
+	routeMonitor *routehealth.Monitor
 
 	// What the planes add.
 	addr      string                        // the first address on which REST listens
@@ -116,7 +123,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	}
 	defer p.close()
 	for _, add := range []func() error{
-		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addController, p.addCoordinator,
+		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addProber, p.addRouteMonitor,
+		p.addController, p.addCoordinator,
 	} {
 		if err := add(); err != nil {
 			return err

@@ -125,6 +125,7 @@ func (p *process) addRouters() error {
 			p.engines = e
 		}
 		events.SpeaksFor, events.HasOnGPU = e.SpeaksFor, e.HasOnGPU
+		p.routing.Engines = e
 		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
 	}
 	if pods == nil {
@@ -139,6 +140,7 @@ func (p *process) addRouters() error {
 	}
 	publisher := publish.New(events)
 	p.disconnects = append(p.disconnects, publisher.DisconnectRouters)
+	p.routing.Pods, p.routing.Publisher = pods, publisher
 	resync = publisher.Resync // before any engine is followed
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.serve = append(p.serve, pods.Serve, publisher.Serve, tuneGC) // the publisher doubles the heap per chunk
@@ -326,6 +328,7 @@ func (p *process) addCoordinator() error {
 		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap,
 		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
+		Probe: p.prober.Result, Routing: p.routeMonitor.Report,
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
 		Profiler: newProfiler(),
 	})

@@ -42,6 +42,8 @@ type Engines struct {
 	changed func(pod string)
 	index   *index
 	pods    map[string]*pod // by address; guarded by index.mu
+
+	departing map[string]bool // addresses for Source.Departing; guarded by index.mu
 }
 
 // pod is an engine. Guarded by index.mu, but for what never changes.
@@ -99,15 +101,19 @@ func (e *Engines) Serve(ctx context.Context) error {
 	for {
 		// A pod that is not ready for a moment goes on with what it has.
 		now := time.Now()
-		for address, p := range e.found() {
+		discovered := e.found()
+		for address, p := range discovered {
 			found[address], seen[address] = p, now
 		}
 		maps.DeleteFunc(found, func(address string, _ Pod) bool { return now.Sub(seen[address]) > maxAway })
 		maps.DeleteFunc(seen, func(address string, at time.Time) bool { return now.Sub(at) > maxAway })
 		wanted := maps.Clone(found)
+		var listed map[string]Pod
 		if e.file != nil {
-			maps.Copy(wanted, e.file.Get())
+			listed = e.file.Get()
 		}
+		maps.Copy(wanted, listed)
+		e.setDeparting(wanted, discovered, listed)
 		e.follow(ctx, wanted)
 		select {
 		case <-tick.C:

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"math"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -46,6 +47,8 @@ type stream struct {
 	warnedUnreadable, warnedLookahead bool
 
 	connected bool // guarded by index.mu
+
+	lastError atomic.Pointer[error] // why the stream cannot be read; nil if it can
 }
 
 func (s *stream) run(ctx context.Context) {
@@ -57,6 +60,7 @@ func (s *stream) run(ctx context.Context) {
 		if ctx.Err() != nil {
 			return
 		}
+		s.setError(err)
 		if connected {
 			lost, said = time.Now(), false
 			retry.Reset()
@@ -82,6 +86,7 @@ func (s *stream) follow(ctx context.Context) (connected bool, err error) {
 		return false, err
 	}
 	defer live.Close()
+	s.clearConnectionError()
 	s.connects(true)
 	defer s.connects(false)
 	s.log.Info("reading KV events from engine", "address", s.events)
@@ -176,6 +181,7 @@ func (s *stream) apply(number int64, payload []byte) {
 	}
 	s.next = number + 1
 	err := s.batch.Read(payload)
+	s.setError(err)
 	if s.index.apply(s.cache, &s.batch) {
 		s.changed()
 	}

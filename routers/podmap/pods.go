@@ -55,6 +55,13 @@ func (l *podList) all() []pod {
 	return all
 }
 
+// isEmpty reports whether the pods have been listed, and there are none.
+func (l *podList) isEmpty() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.pods != nil && len(l.pods) == 0
+}
+
 // failing returns why the pods are not followed now.
 func (l *podList) failing() error {
 	l.mu.Lock()

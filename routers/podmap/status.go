@@ -25,6 +25,10 @@ type Status struct {
 	// Unplaced counts the servers that discovery cannot assign engines to; Examples are the first.
 	Unplaced int      `json:"unplaced_servers"`
 	Examples []string `json:"unplaced_examples,omitempty"`
+	// UsesKubernetes is true if the file has a kubernetes section.
+	UsesKubernetes bool `json:"uses_kubernetes,omitempty"`
+	// EmptySelectors are the selectors for engines that match no pod.
+	EmptySelectors []string `json:"empty_selectors,omitempty"`
 }
 
 // Status returns what is now.
@@ -33,7 +37,11 @@ func (w *Watcher) Status() Status {
 	defer w.mu.Unlock()
 	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.lost),
 		Examples: w.lost[:min(len(w.lost), maxNames)]}
+	s.UsesKubernetes = len(w.fleets) > 0
 	for _, f := range w.fleets {
+		if f.engines.isEmpty() {
+			s.EmptySelectors = append(s.EmptySelectors, f.Selector)
+		}
 		if err := cmp.Or(f.engines.failing(), f.servers.failing()); err != nil {
 			s.Kubernetes = err.Error()
 		}

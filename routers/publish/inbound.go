@@ -5,6 +5,7 @@ import (
 	"errors"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -49,7 +50,7 @@ func (p *Publisher) serveInbound(ctx context.Context, conn net.Conn, endpoints p
 		return // the pod map changed after the connection was accepted
 	}
 	start := time.Now()
-	err := p.runSession(ctx, conn, &pod.Pod)
+	err := p.runSession(ctx, conn, &pod.Pod, "")
 	p.opts.Logger.Debug("router disconnected", "pod", endpoints.pod,
 		"connected_for", time.Since(start).Round(time.Second), "error", err)
 }
@@ -67,6 +68,8 @@ type listeners struct {
 
 	sockets map[podEndpoints]*podSockets
 	wg      sync.WaitGroup
+	// errors is Health.ListenErrors. Any goroutine may load it.
+	errors atomic.Pointer[map[string]string]
 }
 
 // podSockets holds the listening sockets of one pod. A socket is nil until it has been bound.
@@ -99,13 +102,19 @@ func (l *listeners) reconcile(ctx context.Context, m *podmap.Map) {
 
 // listenAll binds the sockets that are not bound yet. It logs each pod's first failure.
 func (l *listeners) listenAll(ctx context.Context) {
+	failures := map[string]string{}
+	defer l.errors.Store(&failures)
 	for endpoints, sockets := range l.sockets {
 		if sockets.events != nil && (sockets.replay != nil || endpoints.replay == "") {
 			continue
 		}
-		if err := l.listen(ctx, endpoints, sockets); err == nil {
+		err := l.listen(ctx, endpoints, sockets)
+		if err == nil {
 			l.onListen(endpoints.pod, sockets.events.Addr(), sockets.replayPort())
-		} else if !sockets.errorLogged {
+			continue
+		}
+		failures[endpoints.pod] = err.Error()
+		if !sockets.errorLogged {
 			sockets.errorLogged = true
 			l.log.Error("cannot listen on a pod's KV event port", "pod", endpoints.pod, "error", err,
 				"hint", "change the pod's events or replay address in the pod map, "+

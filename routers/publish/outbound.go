@@ -33,6 +33,7 @@ func (p *Publisher) LeaderTask() cluster.LeaderTask {
 		}
 		<-ctx.Done()
 		wg.Wait()
+		p.routers.clearErrors()
 		return nil
 	}}
 }
@@ -59,6 +60,7 @@ func (p *Publisher) maintainEndpoint(ctx context.Context, endpoint string) {
 			p.opts.Logger.Warn("cannot resolve router host name; keeping the known addresses", "router", endpoint,
 				"error", err)
 		}
+		p.routers.recordError(endpoint, err)
 		errorLogged = err != nil
 		for _, ip := range ips {
 			if active[ip] {
@@ -124,11 +126,12 @@ func (p *Publisher) maintainConnection(ctx context.Context, endpoint, address st
 		if err == nil {
 			log.Info("connected to router")
 			errorLogged = false
-			err = p.runSession(ctx, conn, nil)
+			err = p.runSession(ctx, conn, nil, endpoint)
 		}
 		if ctx.Err() != nil {
 			return
 		}
+		p.routers.recordError(endpoint, err)
 		if !errorLogged {
 			errorLogged = true
 			log.Warn("router is unreachable and receives no KV events until the connection is restored", "error", err)

@@ -33,6 +33,7 @@ type Publisher struct {
 	loadTokens      tree.TokenLoader
 	listeners       listeners
 	stats           stats
+	routers         routerStates
 	resyncRequested chan struct{} // capacity 1; signals that pendingResyncs is not empty
 
 	mu           sync.Mutex

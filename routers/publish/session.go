@@ -58,8 +58,11 @@ type session struct {
 // staleVersion is a session.podsVersion that forces the streams to be reconciled.
 const staleVersion = -1
 
-// runSession serves a router until ctx ends or the connection fails. inboundPod is nil for an outbound connection.
-func (p *Publisher) runSession(ctx context.Context, conn io.ReadWriteCloser, inboundPod *podmap.Pod) error {
+// runSession serves a router until ctx ends or the connection fails. inboundPod is nil for an outbound connection,
+// and endpoint is empty for an inbound one.
+func (p *Publisher) runSession(
+	ctx context.Context, conn io.ReadWriteCloser, inboundPod *podmap.Pod, endpoint string,
+) error {
 	link, err := zmtp.Connect(ctx, conn, zmtp.Pub, zmtp.MaxTopic)
 	if err != nil {
 		return err
@@ -72,6 +75,9 @@ func (p *Publisher) runSession(ctx context.Context, conn io.ReadWriteCloser, inb
 	connections := &p.stats.outbound
 	if s.isInbound() {
 		connections = &p.stats.inbound
+	} else {
+		p.routers.addConnections(endpoint, 1)
+		defer p.routers.addConnections(endpoint, -1)
 	}
 	connections.Add(1)
 	defer connections.Add(-1)

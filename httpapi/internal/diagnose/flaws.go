@@ -30,9 +30,8 @@ func Flaws(engine registry.InstanceInfo, now time.Time, add func(kind, name stri
 	}
 }
 
-// flawOf returns what is wrong with a worker, and what ends it: the first thing to mend, which is often the cause of
-// others. If that is not urgent, it ends by itself, and only explains why a lookup finds nothing. Without a code, all
-// is well.
+// flawOf returns the first thing to fix about a worker, which often causes the others. A result that is not urgent is a
+// notice: it clears by itself. A result without a code means that the worker is healthy.
 func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	var lost []string
 	for _, l := range w.Locations {
@@ -69,12 +68,14 @@ func flawOf(w registry.WorkerInfo, now time.Time) replica.Problem {
 	case w.SyncState == registry.SyncWanted || w.SyncState == registry.SyncSyncing:
 		p := flaw("syncing", "a full sync is pending or in progress",
 			"no action needed: a full sync takes seconds, but may be queued behind other syncs")
-		p.Urgent = len(lost) > 0
+		p.Urgent = false
 		return p
 	case len(lost) > 0:
-		return flaw("stream_lossy", "a full sync cannot repair the index", "no action needed: the index is complete "+
+		p := flaw("stream_lossy", "a full sync cannot repair the index", "no action needed: the index is complete "+
 			"again once the engine has evicted everything in that location, or restarts. "+
 			"If new gaps appear, check the network and the engine's log")
+		p.Urgent = false
+		return p
 	}
 	return replica.Problem{}
 }

@@ -5,7 +5,7 @@
 //   emptyText         the text of an empty fleet table
 //   listCommand       the kvctrld command that lists the whole fleet
 //   events            the title and the line label of the events chart
-//   render(snapshot)  returns the fleet table's rows and summary, and the tenant rows
+//   render(snapshot)  returns the fleet table's rows and summary, the tenant rows and the vLLM engine rows
 //   diagnose(ids)     returns the holders of a prompt, and the reasons for a cache miss
 
 const refreshIntervalMs = 3000;
@@ -26,14 +26,21 @@ function replicaName(id) {
   try { return new URL(n.url).host; } catch { return id; }
 }
 
+// findingList lists problems or notices, each with its advice.
+function findingList(findings) {
+  const items = findings.slice(0, maxProblems).map(f => el("li", f.detail, el("div.dim", f.advice)));
+  if (findings.length > maxProblems) items.push(el("li.dim", `${findings.length - maxProblems} more not shown. Run kvctrld status to list all.`));
+  return items.length > 0 && el("ul", items);
+}
+
 // renderHealth shows the problems and notices of the cluster, the engines and the MP servers.
 function renderHealth(problems, summary) {
   const urgent = problems.filter(p => p.urgent).length;
   const headline = urgent ? plural(urgent, "problem") : "Healthy";
   document.title = `${urgent ? "⚠ " + headline : "✓"} · kvctrl`;
-  const items = problems.slice(0, maxProblems).map(p => el("li", p.urgent ? null : {class: "dim"}, p.detail, el("div.dim", p.advice)));
-  if (problems.length > maxProblems) items.push(el("li.dim", `${problems.length - maxProblems} more not shown. Run kvctrld status to list all.`));
-  const box = el("div", el("strong", headline), el("span", summary), items.length > 0 && el("ul", items));
+  const notices = problems.filter(p => !p.urgent);
+  const box = el("div", el("strong", headline), el("span", summary), findingList(problems.filter(p => p.urgent)),
+    notices.length > 0 && el("p.notices", plural(notices.length, "notice")), findingList(notices));
   if (!$("health").firstChild?.isEqualNode(box)) $("health").replaceChildren(box);
   $("health").className = "health " + (urgent ? "bad" : "good");
 }
@@ -148,11 +155,14 @@ async function fetchAndRender() {
   snapshot = {status, at: performance.now(), time, bodies, jobs};
 
   const fleet = plane.render(snapshot);
-  const counts = {"replica": status.nodes.length, "engine worker": status.workers, "MP server": status.servers};
+  const counts = {"replica": status.nodes.length, "engine worker": status.workers, "MP server": status.servers,
+    "vLLM engine": status.routing?.vllm_engines?.total, "router connection": status.routing?.kv_events?.router_connections};
   renderHealth(status.problems, Object.entries(counts).flatMap(([noun, n]) => n ? [plural(n, noun)] : []).join(", "));
   renderCluster(status);
   renderFleet(fleet.rows);
   $("fleet-sum").replaceChildren(fleet.summary, ...otherPlaneLink(status));
+  updateRows($("vllm-engines"), fleet.vllmEngines || []);
+  $("vllm-engines").parentElement.hidden = !fleet.vllmEngines?.length;
   updateRows($("tenants"), fleet.tenants || []);
   $("tenants").parentElement.hidden = !fleet.tenants?.length;
   renderOperations(operations.map(op => jobs.get(op.event_id) || op));

@@ -10,6 +10,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -33,6 +34,8 @@ type Value[T any] struct {
 	tried  version // that was loaded last
 	bad    bool    // that failed
 	value  T
+
+	lastError atomic.Pointer[error] // of the last reload
 }
 
 // version is what a look finds: a text that changes with the files, or why there is none.
@@ -93,12 +96,21 @@ func (v *Value[T]) Get() T {
 	}
 	value, err := v.load(now)
 	v.tried, v.bad = now, err != nil
+	v.lastError.Store(&err)
 	if err == nil {
 		v.value = value
 	} else if changed {
 		v.failed(err)
 	}
 	return v.value
+}
+
+// Err returns why the last reload failed, or nil if Get returns the value of the latest files. It does not block.
+func (v *Value[T]) Err() error {
+	if err := v.lastError.Load(); err != nil {
+		return *err
+	}
+	return nil
 }
 
 // stamp returns a string that identifies the current state of the files. Links are

@@ -5,7 +5,7 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"math"
+	"hash/crc32"
 	"math/rand/v2"
 	"net"
 	"net/http"
@@ -121,11 +121,13 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 	}
 	r := &reporter{Stores: s, connection: c, instance: s.Name + strconv.Itoa(number), row: rand.Uint64(),
 		phase: float64(number) / float64(max(s.Servers, 1))}
-	// Two loads beside each other need addresses of their own: the newest server has an address.
-	host := rand.Uint32()
+	// A registration replaces an older one with the same address, so each server gets its own loopback address. The
+	// replicas probe the registered port, so it must be one on which no service of their machine listens.
+	const unusedPort = 1
+	host := crc32.ChecksumIEEE([]byte(s.Name)) + uint32(number)
 	status, answer, err := c.send(http.MethodPost, "/instances", fmt.Appendf(nil,
 		`{"instance_id":%q,"ip":"127.%d.%d.%d","http_port":%d,"chunk_size":%d}`,
-		r.instance, byte(host>>16), byte(host>>8), byte(host), number%math.MaxUint16+1, chunkSize))
+		r.instance, byte(host>>16), byte(host>>8), byte(host), unusedPort, chunkSize))
 	if err == nil && status != http.StatusOK {
 		err = fmt.Errorf("registration failed with status %d: %.200s", status, answer)
 	}

@@ -274,6 +274,9 @@ func newBadServer(t *testing.T) *badServer {
 			s.led.Add(1)
 			return
 		}
+		if r.URL.Path == "/healthcheck" || r.URL.Path == "/status" { // background probes
+			return
+		}
 		s.asks.Add(1)
 		_, _ = io.Copy(io.Discard, r.Body) // only then the server sees that the client has gone
 		if say := s.say.Load(); say != nil {

@@ -18,12 +18,16 @@ import (
 type countingMPServer struct {
 	port     int
 	requests atomic.Int64
+	deletes  atomic.Int64
 }
 
 func startCountingMPServer(t *testing.T) *countingMPServer {
 	s := &countingMPServer{}
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		s.requests.Add(1)
+		if r.Method == http.MethodDelete {
+			s.deletes.Add(1)
+		}
 		fmt.Fprint(w, `{"deleted":1,"skipped":0,"ok":true}`)
 	}))
 	t.Cleanup(server.Close)
@@ -120,8 +124,8 @@ func TestRestore_SendsOnlyToServersThatRegisteredAgain(t *testing.T) {
 			register(restored, "moved", newAddress)
 			expect(restored, http.MethodPut, "/instances/moved/heartbeat", "", http.StatusOK)
 			Eventually(t, readyLimit, "an eviction at the new address", func() error {
-				if newAddress.requests.Load() == 0 {
-					return fmt.Errorf("got no request on port %d", newAddress.port)
+				if newAddress.deletes.Load() == 0 {
+					return fmt.Errorf("got no delete on port %d", newAddress.port)
 				}
 				return nil
 			})

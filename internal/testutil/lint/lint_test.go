@@ -101,7 +101,7 @@ var mayImport = map[string][]string{
 		"coordinator/internal/prefixstore", "coordinator/tokens", "routers"},
 	// internal/app connects the parts of a replica.
 	"internal/app": {"registry", "fsm", "cluster", "backup", "ingest", "executor", "httpapi", "httpapi/access",
-		"httpapi/rest",
+		"httpapi/rest", "internal/routehealth",
 		"httpapi/replica", "coordinator", "coordinator/api", "coordinator/chunks", "coordinator/directory",
 		"coordinator/feed", "coordinator/heal", "coordinator/kafka", "coordinator/liveness", "coordinator/lmckpt",
 		"coordinator/outbox", "coordinator/servers", "coordinator/tokens", "routers", "routers/engines",
@@ -110,6 +110,8 @@ var mayImport = map[string][]string{
 		"coordinator/api", "coordinator/directory", "coordinator/relay", "coordinator/servers", "coordinator/tokens",
 		"internal/app", "internal/sim"},
 
+	"internal/routehealth": {"httpapi/replica", "httpapi/scrape", "routers/engines", "routers/podmap",
+		"routers/publish"},
 	"internal/leaderrpc": {"registry", "cluster"},
 	"internal/encoding":  {},
 	"internal/netutil":   {},

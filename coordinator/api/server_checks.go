@@ -1,0 +1,271 @@
+package api
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/google/uuid"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// This file checks the settings of the registered MP servers. Each advice names the flag of lmcache server and the
+// field of the LMCacheEngine resource of LMCache's Kubernetes operator.
+
+// The codes of the findings. They appear in /admin/status and in metrics, so they must not change.
+const (
+	codePortUnreachable = "http_port_unreachable"
+	codeAPIKeyRejected  = "api_key_rejected"
+	codeHashMismatch    = "hash_mismatch"
+	codeNoEvents        = "no_events"
+	codeNoTokenIDs      = "no_token_ids"
+	codeNoEngines       = "no_engines"
+	codeRandomID        = "random_instance_id"
+	codeNoP2P           = "no_p2p"
+)
+
+// serverProblemCodes lists the codes that can be problems. The others are always notices.
+var serverProblemCodes = []string{
+	codePortUnreachable, codeAPIKeyRejected, codeHashMismatch, codeNoEvents, codeNoTokenIDs,
+}
+
+const kindServer = "MP server"
+
+// routingReport returns the health of the routing path. It is empty if no routing feature is configured.
+func (s *Server) routingReport() replica.RoutingReport {
+	if s.opts.Routing == nil {
+		return replica.RoutingReport{}
+	}
+	return s.opts.Routing()
+}
+
+// describeRouting adds the checks of the MP servers and of the routing path to the status of the replica.
+func (s *Server) describeRouting(now *sample, st *replica.Status, problems *replica.Problems) {
+	for _, f := range now.serverFindings() {
+		problems.AddFinding(f)
+	}
+	report := now.routing()
+	if report.Summary != (replica.Routing{}) {
+		st.Routing = &report.Summary
+	}
+	for _, f := range report.Findings {
+		f.Node = st.NodeID // Each replica has its own pod map and its own subscriptions.
+		problems.AddFinding(f)
+	}
+}
+
+// serverCheck is the input of the checks of one MP server.
+type serverCheck struct {
+	directory.Server
+	probe servers.ProbeResult
+	// silent is true if the server's heartbeats have stopped. That is reported separately, and explains a closed port.
+	silent bool
+	// reportsEvents is true if any cache event has arrived from the server.
+	reportsEvents bool
+	// omitsTokenIDs is true if the server's store events have carried no token IDs.
+	omitsTokenIDs bool
+	// routersNeedTokenIDs is true if KV events are published, and no engine's own events supply the token IDs.
+	routersNeedTokenIDs bool
+	hashAlgorithm       string // of this replica
+	nodeID              string // of this replica
+}
+
+// checkServers returns the problems and notices about the settings of all registered MP servers.
+func (s *Server) checkServers(now *sample) []replica.Finding {
+	report := now.routing()
+	hasEngineEvents := map[string]bool{}
+	for _, engine := range report.Engines {
+		hasEngineEvents[engine.Server] = hasEngineEvents[engine.Server] || engine.Connected
+	}
+	d := s.opts.Directory
+	var findings []replica.Finding
+	for _, server := range now.Servers {
+		check := serverCheck{
+			Server:              server,
+			silent:              now.silence[server.ID] > longSilent,
+			reportsEvents:       d.Incarnation(server.ID) >= 0,
+			omitsTokenIDs:       d.OmitsTokenIDs(server.ID),
+			routersNeedTokenIDs: report.Summary.KVEvents != nil && !hasEngineEvents[server.ID],
+			hashAlgorithm:       s.opts.HashAlgorithm,
+			nodeID:              s.opts.Node.NodeID(),
+		}
+		if s.opts.Probe != nil {
+			check.probe = s.opts.Probe(server.ID)
+		}
+		findings = append(findings, check.findings()...)
+	}
+	return append(findings, checkP2P(now.Servers, d.Members().Mounts)...)
+}
+
+func (c *serverCheck) findings() []replica.Finding {
+	var all []replica.Finding
+	for _, check := range []func() (replica.Problem, bool){
+		c.checkPort, c.checkAPIKey, c.checkHashAlgorithm, c.checkEvents, c.checkTokenIDs, c.checkEngines, c.checkID,
+	} {
+		if problem, found := check(); found {
+			all = append(all, replica.Finding{Problem: problem, Kind: kindServer, Name: c.ID})
+		}
+	}
+	return all
+}
+
+func (c *serverCheck) checkPort() (replica.Problem, bool) {
+	if c.probe.PortError == "" || c.silent {
+		return replica.Problem{}, false
+	}
+	advice := "start the server with --http-host 0.0.0.0 (LMCache operator: add --http-host=0.0.0.0 to " +
+		"spec.extraArgs), and allow only the replicas to reach the port in the firewall or NetworkPolicy"
+	if c.probe.WasReachable {
+		advice = "the port responded earlier: check that the server is running and not overloaded, and that no " +
+			"firewall or NetworkPolicy blocks the replicas"
+	}
+	return replica.Problem{Urgent: true, Node: c.nodeID, Reason: replica.Reason{
+		Code: codePortUnreachable,
+		Detail: fmt.Sprintf("HTTP port %s is unreachable (%s), so quotas, prefetches, moves and drains fail",
+			c.Address(), c.probe.PortError),
+		Advice: advice,
+	}}, true
+}
+
+func (c *serverCheck) checkAPIKey() (replica.Problem, bool) {
+	return replica.Problem{Urgent: true, Node: c.nodeID, Reason: replica.Reason{
+		Code:   codeAPIKeyRejected,
+		Detail: "the HTTP port rejects kvctrl's API key, so quotas, prefetches, moves and drains fail",
+		Advice: "give the replicas and the server the same key with --api-key-file (LMCache operator: " +
+			"LMCACHE_API_KEY in spec.env)",
+	}}, c.probe.KeyRejected
+}
+
+// checkHashAlgorithm compares only blake3 with the other algorithms. A server without vLLM reports the configured
+// name, but hashes with builtin for every name except blake3.
+func (c *serverCheck) checkHashAlgorithm() (replica.Problem, bool) {
+	theirs := c.probe.HashAlgorithm
+	if theirs == "" || (theirs == tokens.Blake3) == (c.hashAlgorithm == tokens.Blake3) {
+		return replica.Problem{}, false
+	}
+	return replica.Problem{Urgent: true, Node: c.nodeID, Reason: replica.Reason{
+		Code: codeHashMismatch,
+		Detail: fmt.Sprintf("chunks are hashed with %.40s, but kvctrl uses %s, so lookups find nothing",
+			theirs, c.hashAlgorithm),
+		Advice: "restart the replicas with the server's --hash-algorithm, or change the server's (LMCache operator: " +
+			"spec.server.hashAlgorithm): docs/coordinator.md#hash-algorithm",
+	}}, true
+}
+
+// checkEvents reports a problem only if the server is known to hold chunks. An idle server may have nothing to report.
+func (c *serverCheck) checkEvents() (replica.Problem, bool) {
+	const setting = "--coordinator-event-reporting (LMCache operator: spec.coordinator.l2EventReporting: true, " +
+		"which covers L1 too)"
+	reason := replica.Reason{
+		Code:   codeNoEvents,
+		Detail: "no cache events received yet, so the cache contents are unknown",
+		Advice: "check that the server runs with " + setting,
+	}
+	if c.probe.HasL1Keys {
+		reason.Detail = "no cache events received although L1 holds chunks, so lookups miss them and drains fail"
+		reason.Advice = "start the server with " + setting
+	}
+	return replica.Problem{Urgent: c.probe.HasL1Keys, Reason: reason}, !c.reportsEvents
+}
+
+// checkTokenIDs trusts the server's own status over its events, because prefetched chunks have no token IDs in any
+// transfer mode.
+func (c *serverCheck) checkTokenIDs() (replica.Problem, bool) {
+	effect := "drains and warm-ups cannot copy the chunks"
+	if c.routersNeedTokenIDs {
+		effect = "routers receive no KV events for the chunks, and drains cannot copy them"
+	}
+	return replica.Problem{Urgent: c.routersNeedTokenIDs, Reason: replica.Reason{
+		Code:   codeNoTokenIDs,
+		Detail: "no token IDs in the cache events, as in the transfer mode engine_driven: " + effect,
+		Advice: `set "lmcache.mp.mp_transfer_mode":"lmcache_driven" in the engines' kv_connector_extra_config; the ` +
+			"server's --supported-transfer-mode must be lmcache_driven or auto",
+	}}, c.probe.EngineDriven || c.omitsTokenIDs && !c.probe.LMCacheDriven && !c.probe.NoEngines
+}
+
+func (c *serverCheck) checkEngines() (replica.Problem, bool) {
+	return replica.Problem{Reason: replica.Reason{
+		Code:   codeNoEngines,
+		Detail: "no engine is connected, so nothing is cached or copied there",
+		Advice: "no action needed if the engines are starting, or none runs on that node; otherwise check " +
+			"lmcache.mp.host and lmcache.mp.port in the engines' --kv-transfer-config (LMCache operator: the pod " +
+			`label lmcache.ai/lmcache-inject: "true")`,
+	}}, c.probe.NoEngines
+}
+
+func (c *serverCheck) checkID() (replica.Problem, bool) {
+	// LMCache generates a UUID, and kvctrl generates mp- and the hex digits of a UUID.
+	id, err := uuid.Parse(strings.TrimPrefix(c.ID, "mp-"))
+	return replica.Problem{Reason: replica.Reason{
+		Code:   codeRandomID,
+		Detail: "the instance ID is random, so a restart changes it and leaves the local L2 chunks under the old ID",
+		Advice: "at the next restart, give each server a stable --instance-id (LMCache operator: add " +
+			"--instance-id=$(NODE) to spec.extraArgs, and set NODE from spec.nodeName in spec.env)",
+	}}, err == nil && id.Version() == 4
+}
+
+// checkP2P returns a notice for the servers that cannot exchange chunks with any other server. mounts maps each shared
+// L2 backend to the IDs of its servers.
+func checkP2P(all []directory.Server, mounts map[string][]string) []replica.Finding {
+	if len(all) < 2 {
+		return nil
+	}
+	hasSharedL2 := map[string]bool{}
+	for _, ids := range mounts {
+		for _, id := range ids {
+			hasSharedL2[id] = true
+		}
+	}
+	notice := replica.Problem{Reason: replica.Reason{
+		Code:   codeNoP2P,
+		Detail: "neither P2P nor a shared L2, so moves, drains and warm-ups cannot copy chunks",
+		Advice: "to use these operations, start the servers with --p2p-advertise-url HOST:PORT (LMCache operator: " +
+			"add --p2p-advertise-url=$(LMCACHE_COORDINATOR_ADVERTISE_IP):8500 to spec.extraArgs)",
+	}}
+	var findings []replica.Finding
+	for _, server := range all {
+		if server.P2PURL == "" && !hasSharedL2[server.ID] {
+			findings = append(findings, replica.Finding{Problem: notice, Kind: kindServer, Name: server.ID})
+		}
+	}
+	if len(findings) == len(all) {
+		notice.Detail = "the MP servers have " + notice.Detail
+		return []replica.Finding{{Problem: notice}}
+	}
+	return findings
+}
+
+// serverProblems returns the findings that are problems, as entries of the attention section of GET /status.
+func (s *sample) serverProblems() []concern {
+	var all []concern
+	for _, f := range s.serverFindings() {
+		if f.Urgent {
+			all = append(all, concern{ID: f.Name, Code: f.Code, Detail: f.Detail, Advice: f.Advice})
+		}
+	}
+	return all
+}
+
+// serverChecks has the metric of the checks.
+func (s *Server) serverChecks() part {
+	return part{metrics: []family{
+		gauges("kvctrl_coordinator_server_problems", "code",
+			"Number of MP servers with an unreachable HTTP port or a wrong setting, by the problem code that kvctrld "+
+				"status --json shows. Notices are not counted.",
+			func(s *sample) map[string]int {
+				counts := map[string]int{}
+				for _, code := range serverProblemCodes {
+					counts[code] = 0
+				}
+				for _, f := range s.serverFindings() {
+					if f.Urgent {
+						counts[f.Code]++
+					}
+				}
+				return counts
+			}),
+	}}
+}

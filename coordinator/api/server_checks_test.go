@@ -1,0 +1,152 @@
+package api
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// findingCodes returns the codes of the findings. A problem has the suffix "!".
+func findingCodes(findings []replica.Finding) string {
+	var codes []string
+	for _, f := range findings {
+		if f.Urgent {
+			f.Code += "!"
+		}
+		codes = append(codes, f.Code)
+	}
+	return strings.Join(codes, " ")
+}
+
+func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
+	type probe = servers.ProbeResult
+	for _, tt := range []struct {
+		name       string
+		change     func(*serverCheck)
+		want       string
+		wantAdvice []string
+	}{
+		{"healthy", func(c *serverCheck) { c.probe = probe{LMCacheDriven: true, HashAlgorithm: "blake3"} }, "", nil},
+		{"port never open", func(c *serverCheck) { c.probe.PortError = "connection refused" },
+			"http_port_unreachable!", []string{"--http-host 0.0.0.0", "spec.extraArgs"}},
+		{"port stopped responding", func(c *serverCheck) { c.probe = probe{PortError: "x", WasReachable: true} },
+			"http_port_unreachable!", []string{"responded earlier"}},
+		{"port of a crashed server", func(c *serverCheck) { c.probe.PortError, c.silent = "x", true }, "", nil},
+		{"wrong API key", func(c *serverCheck) { c.probe.KeyRejected = true },
+			"api_key_rejected!", []string{"--api-key-file", "spec.env"}},
+		{"wrong hash", func(c *serverCheck) { c.probe.HashAlgorithm = "builtin" },
+			"hash_mismatch!", []string{"--hash-algorithm", "spec.server.hashAlgorithm"}},
+		{"hash that falls back to builtin", func(c *serverCheck) {
+			c.probe.HashAlgorithm, c.hashAlgorithm = "sha256_cbor", "builtin"
+		}, "", nil},
+		{"no events from an idle server", func(c *serverCheck) { c.reportsEvents = false },
+			"no_events", []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"}},
+		{"no events from a server with chunks", func(c *serverCheck) {
+			c.reportsEvents, c.probe.HasL1Keys = false, true
+		}, "no_events!", []string{"--coordinator-event-reporting", "spec.coordinator.l2EventReporting"}},
+		{"engine_driven without routers", func(c *serverCheck) { c.probe.EngineDriven = true },
+			"no_token_ids", []string{"lmcache_driven"}},
+		{"no token IDs for routers", func(c *serverCheck) { c.omitsTokenIDs, c.routersNeedTokenIDs = true, true },
+			"no_token_ids!", []string{"lmcache_driven"}},
+		{"only prefetched chunks", func(c *serverCheck) { c.omitsTokenIDs, c.probe.LMCacheDriven = true, true },
+			"", nil},
+		{"no engines", func(c *serverCheck) { c.probe.NoEngines = true }, "no_engines", []string{"lmcache-inject"}},
+		{"ID from LMCache", func(c *serverCheck) { c.ID = "0b0e4b0a-9c5e-4d0b-8a3e-2f6f1c7d9e11" },
+			"random_instance_id", []string{"--instance-id", "spec.extraArgs"}},
+		{"ID from kvctrl", func(c *serverCheck) { c.ID = "mp-0b0e4b0a9c5e4d0b8a3e2f6f1c7d9e11" },
+			"random_instance_id", nil},
+	} {
+		check := serverCheck{reportsEvents: true, hashAlgorithm: "blake3"}
+		check.ID = "mp-1"
+		tt.change(&check)
+		findings := check.findings()
+		if got := findingCodes(findings); got != tt.want {
+			t.Errorf("%s: got %q, want %q", tt.name, got, tt.want)
+			continue
+		}
+		for _, f := range findings {
+			if f.Urgent && !slices.Contains(serverProblemCodes, f.Code) {
+				t.Errorf("%s: got the problem %s, want it in serverProblemCodes", tt.name, f.Code)
+			}
+		}
+		for _, want := range tt.wantAdvice {
+			if !strings.Contains(findings[0].Advice, want) {
+				t.Errorf("%s: got the advice %q, want %q in it", tt.name, findings[0].Advice, want)
+			}
+		}
+	}
+}
+
+func TestCheckP2P_NamesOnlyServersThatCannotExchangeChunks(t *testing.T) {
+	server := func(id, p2pURL string) directory.Server {
+		return directory.Server{Registration: directory.Registration{ID: id, P2PURL: p2pURL}}
+	}
+	a, b, withP2P := server("a", ""), server("b", ""), server("c", "c:8500")
+	for _, tt := range []struct {
+		servers []directory.Server
+		shared  []string
+		want    []string // the subjects; "" is the whole fleet
+	}{
+		{[]directory.Server{a}, nil, nil},
+		{[]directory.Server{a, b}, nil, []string{""}},
+		{[]directory.Server{a, b}, []string{"a", "b"}, nil},
+		{[]directory.Server{a, b, withP2P}, []string{"b"}, []string{"a"}},
+	} {
+		var got []string
+		for _, f := range checkP2P(tt.servers, map[string][]string{"s3": tt.shared}) {
+			got = append(got, f.Name)
+		}
+		if !slices.Equal(got, tt.want) {
+			t.Errorf("%+v: got %q, want %q", tt, got, tt.want)
+		}
+	}
+}
+
+func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
+	withFaults := func(o *Options) {
+		o.Probe = func(string) servers.ProbeResult { return servers.ProbeResult{PortError: "connection refused"} }
+		o.Routing = func() replica.RoutingReport {
+			return replica.RoutingReport{
+				Summary:  replica.Routing{KVEvents: &replica.KVEventsSummary{}},
+				Engines:  []replica.VLLMEngine{{Pod: "engine:8000"}},
+				Findings: []replica.Finding{{Problem: replica.Problem{Reason: replica.Reason{Code: "no_router"}}}},
+			}
+		}
+	}
+	withReplicas(t, 1, func(t *testing.T, c *replicas) {
+		r := c.all[0]
+		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
+		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
+			sequence(8), 4, 1, 1) // without token IDs
+		for _, path := range []string{"/status", "/admin/status"} {
+			var status struct {
+				Problems []replica.Finding
+				Routing  replica.Routing
+			}
+			if err := json.Unmarshal(r.send(t, "GET", path, "").Body.Bytes(), &status); err != nil {
+				t.Fatal(err)
+			}
+			const want = "http_port_unreachable! no_token_ids! few_replicas no_router"
+			if got := findingCodes(status.Problems); got != want || status.Routing.KVEvents == nil {
+				t.Errorf("%s: got %q and %+v, want %q and a summary of the KV events", path, got, status.Routing, want)
+			}
+		}
+		if got, _ := r.concerns(t); got != "mp-1 http_port_unreachable; mp-1 no_token_ids; " {
+			t.Errorf("attention: got %q, want the two problems of mp-1", got)
+		}
+		metrics := r.send(t, "GET", "/metrics", "").Body.String()
+		for code, count := range map[string]int{codePortUnreachable: 1, codeNoTokenIDs: 1, codeHashMismatch: 0} {
+			line := fmt.Sprintf("kvctrl_coordinator_server_problems{code=%q} %d\n", code, count)
+			if !strings.Contains(metrics, line) {
+				t.Errorf("got metrics without the line %q, want it", line)
+			}
+		}
+	}, withFaults)
+}

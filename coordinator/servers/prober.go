@@ -1,0 +1,270 @@
+package servers
+
+import (
+	"context"
+	"encoding/json"
+	"maps"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
+)
+
+// A port that stops responding is reported after at most healthInterval plus failureThreshold times the sum of
+// probeTimeout and probeRetryInterval, which is 44 s.
+const (
+	probeTick    = time.Second
+	probeTimeout = 5 * time.Second
+
+	// firstProbeDelay lets a new server open its port. LMCache registers before it listens.
+	firstProbeDelay    = 2 * time.Second
+	healthInterval     = 20 * time.Second
+	probeRetryInterval = 3 * time.Second
+	// failureThreshold is the number of consecutive failed health checks after which a port counts as unreachable.
+	failureThreshold = 3
+	// recheckInterval replaces the usual interval while a server is unreachable, rejects the API key or has no engine.
+	recheckInterval     = 10 * time.Second
+	statusProbeInterval = time.Minute
+
+	maxProbesInFlight      = 128
+	maxHealthChecksPerTick = 1000
+	// maxStatusRequestsPerTick is low because each status lists all P2P peers of the server. Requesting the status of
+	// all servers at a fixed interval would be quadratic in the fleet.
+	maxStatusRequestsPerTick = 4
+)
+
+// ProbeResult is what a Prober knows about the HTTP port of one MP server. The zero value means that nothing is known.
+type ProbeResult struct {
+	// PortError is the error of the last health check if the port is unreachable, and otherwise empty.
+	PortError string
+	// WasReachable is true if the port has responded since the server last registered.
+	WasReachable bool
+
+	// The remaining fields come from the server's GET /status.
+
+	// KeyRejected is true if the server rejects this replica's API key.
+	KeyRejected bool
+	// NoEngines is true if the server reports that no engine is connected to it.
+	NoEngines bool
+	// EngineDriven is true if an engine uses the transfer mode engine_driven, which reports no token IDs.
+	EngineDriven bool
+	// LMCacheDriven is true if an engine uses the transfer mode lmcache_driven, which reports token IDs.
+	LMCacheDriven bool
+	// HasL1Keys is true if the server reports that its L1 is not empty.
+	HasL1Keys     bool
+	HashAlgorithm string
+}
+
+// Prober checks the HTTP ports of the registered MP servers in the background, so that a closed port or a wrong
+// setting is known before a command fails. It sends only GET requests, and none to a server that Client would refuse.
+//
+// Concurrency: all methods may be called from any goroutine. Serve must be called only once.
+type Prober struct {
+	listServers func() []directory.Server
+	client      *Client
+
+	mu      sync.Mutex
+	targets map[string]*probeTarget // by server ID
+}
+
+// probeTarget is the probe state of one registration. Prober.mu guards all fields but server, which does not change.
+type probeTarget struct {
+	server   directory.Server
+	result   ProbeResult
+	failures int // consecutive failed health checks
+	inFlight bool
+
+	nextHealthCheck, nextStatusRequest time.Time
+}
+
+// NewProber returns a Prober for the servers that listServers returns. A nil transport selects the network.
+func NewProber(listServers func() []directory.Server, apiKey string, transport http.RoundTripper) *Prober {
+	if transport == nil {
+		// Probes are far apart, so an idle connection to each server would only use up file descriptors.
+		transport = &http.Transport{
+			DialContext:            (&net.Dialer{}).DialContext,
+			DisableKeepAlives:      true,
+			DisableCompression:     true,
+			MaxResponseHeaderBytes: 64 << 10,
+		}
+	}
+	return &Prober{listServers: listServers, client: NewClient(apiKey, transport), targets: map[string]*probeTarget{}}
+}
+
+// Result returns the latest probe result of a server.
+func (p *Prober) Result(serverID string) ProbeResult {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if target := p.targets[serverID]; target != nil {
+		return target.result
+	}
+	return ProbeResult{}
+}
+
+// Serve probes the servers until ctx ends.
+func (p *Prober) Serve(ctx context.Context) error {
+	var probes errgroup.Group
+	probes.SetLimit(maxProbesInFlight)
+	start := func(targets []*probeTarget, probe func(context.Context, *probeTarget)) {
+		for _, target := range targets {
+			probes.Go(func() error {
+				ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+				defer cancel()
+				probe(ctx, target)
+				return nil
+			})
+		}
+	}
+	ticker := time.NewTicker(probeTick)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return probes.Wait()
+		case <-ticker.C:
+		}
+		p.updateTargets(p.listServers())
+		start(p.claimDue(maxHealthChecksPerTick, (*probeTarget).healthCheckTime), p.checkHealth)
+		start(p.claimDue(maxStatusRequestsPerTick, (*probeTarget).statusRequestTime), p.requestStatus)
+	}
+}
+
+// updateTargets makes the targets match the registered servers.
+func (p *Prober) updateTargets(servers []directory.Server) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	registered := make(map[string]bool, len(servers))
+	for _, server := range servers {
+		if server.Unverified() || loopback.Astray(server.Notes().From, server.IP) {
+			continue
+		}
+		registered[server.ID] = true
+		previous := p.targets[server.ID]
+		if previous != nil && previous.server.Lease == server.Lease {
+			continue
+		}
+		target := &probeTarget{server: server, nextHealthCheck: time.Now().Add(firstProbeDelay)}
+		// A server registers again when its first engine starts. An unreachable port stays reported until it responds.
+		if previous != nil && previous.server.Address() == server.Address() {
+			target.failures = previous.failures
+			target.result.PortError = previous.result.PortError
+		}
+		p.targets[server.ID] = target
+	}
+	maps.DeleteFunc(p.targets, func(id string, _ *probeTarget) bool { return !registered[id] })
+}
+
+func (t *probeTarget) healthCheckTime() (at time.Time, wanted bool) { return t.nextHealthCheck, true }
+
+func (t *probeTarget) statusRequestTime() (at time.Time, wanted bool) {
+	return t.nextStatusRequest, t.result.WasReachable && t.failures == 0
+}
+
+// claimDue returns up to limit targets whose probe is due, the most overdue first, and marks them as in flight.
+func (p *Prober) claimDue(limit int, dueTime func(*probeTarget) (time.Time, bool)) []*probeTarget {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now := time.Now()
+	var due []*probeTarget
+	for _, target := range p.targets {
+		if at, wanted := dueTime(target); wanted && !target.inFlight && !at.After(now) {
+			due = append(due, target)
+		}
+	}
+	slices.SortFunc(due, func(a, b *probeTarget) int {
+		timeA, _ := dueTime(a)
+		timeB, _ := dueTime(b)
+		return timeA.Compare(timeB)
+	})
+	due = due[:min(len(due), limit)]
+	for _, target := range due {
+		target.inFlight = true
+	}
+	return due
+}
+
+// checkHealth requests GET /healthcheck, which needs no API key. A response with any status shows an open port.
+func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
+	_, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/healthcheck", nil, nil)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	target.inFlight = false
+	interval := healthInterval
+	switch {
+	case err == nil:
+		target.failures = 0
+		target.result.PortError = ""
+		target.result.WasReachable = true
+	case target.failures+1 < failureThreshold:
+		target.failures++
+		interval = probeRetryInterval
+	default:
+		target.failures = failureThreshold
+		target.result.PortError = describePortError(ctx, err)
+		interval = recheckInterval
+	}
+	target.nextHealthCheck = time.Now().Add(interval)
+}
+
+// describePortError returns the cause of a failed health check, without the address and the notes about commands.
+func describePortError(ctx context.Context, err error) string {
+	if ctx.Err() != nil {
+		return "timed out"
+	}
+	text := strings.TrimSuffix(err.Error(), "; the server may have executed the request")
+	if i := strings.LastIndex(text, ": "); i >= 0 {
+		return text[i+len(": "):]
+	}
+	return text
+}
+
+// requestStatus requests GET /status. A request without a response keeps the previous result.
+func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
+	resp, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/status", nil, nil)
+	result := parseProbeStatus(resp)
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	target.inFlight = false
+	if err == nil {
+		result.WasReachable = true
+		target.result = result
+	}
+	interval := statusProbeInterval
+	if target.result.KeyRejected || target.result.NoEngines {
+		interval = recheckInterval
+	}
+	target.nextStatusRequest = time.Now().Add(interval)
+}
+
+// parseProbeStatus returns the fields of a ProbeResult that come from a response to GET /status.
+func parseProbeStatus(resp response) ProbeResult {
+	if resp.status == http.StatusUnauthorized || resp.status == http.StatusForbidden {
+		return ProbeResult{KeyRejected: true}
+	}
+	// A server omits the list of a transfer mode that it does not support.
+	var body struct {
+		HashAlgorithm string            `json:"hash_algorithm"`
+		LMCacheDriven []json.RawMessage `json:"registered_gpu_ids"`
+		EngineDriven  []json.RawMessage `json:"registered_non_cuda_instance_ids"`
+	}
+	if resp.status != http.StatusOK || json.Unmarshal(resp.body, &body) != nil {
+		return ProbeResult{}
+	}
+	listsEngines := body.LMCacheDriven != nil || body.EngineDriven != nil
+	return ProbeResult{
+		NoEngines:     listsEngines && len(body.LMCacheDriven)+len(body.EngineDriven) == 0,
+		EngineDriven:  len(body.EngineDriven) > 0,
+		LMCacheDriven: len(body.LMCacheDriven) > 0,
+		HasL1Keys:     parseStatus(resp.body).residentKeys > 0,
+		HashAlgorithm: body.HashAlgorithm,
+	}
+}

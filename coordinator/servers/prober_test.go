@@ -1,0 +1,199 @@
+package servers
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// probedFleet is a directory and a transport whose responses a test can change.
+type probedFleet struct {
+	dir    *directory.Directory
+	prober *Prober
+
+	mu                    sync.Mutex
+	respond               func(*http.Request) (*http.Response, error)
+	requests              map[string]int // by path
+	inFlight, maxInFlight int
+}
+
+func (f *probedFleet) RoundTrip(r *http.Request) (*http.Response, error) {
+	f.mu.Lock()
+	respond := f.respond
+	f.requests[r.URL.Path]++
+	f.inFlight++
+	f.maxInFlight = max(f.maxInFlight, f.inFlight)
+	f.mu.Unlock()
+	defer func() {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.inFlight--
+	}()
+	return respond(r)
+}
+
+func (f *probedFleet) setResponder(respond func(*http.Request) (*http.Response, error)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.respond = respond
+}
+
+// counts returns the number of requests for a path, and the highest number of concurrent requests.
+func (f *probedFleet) counts(path string) (requests, maxInFlight int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.requests[path], f.maxInFlight
+}
+
+func (f *probedFleet) register(number int, lease uint64) {
+	f.dir.Register(directory.Registration{
+		ID: fmt.Sprint("mp-", number), IP: "127.0.0.1", HTTPPort: int64(number + 1), Lease: lease}, 0)
+}
+
+// withProbedFleet runs test in virtual time, with a Prober whose requests never reach the network.
+func withProbedFleet(t *testing.T, size int, test func(*testing.T, *probedFleet)) {
+	synctest.Test(t, func(t *testing.T) {
+		f := &probedFleet{dir: &directory.Directory{}, requests: map[string]int{}, respond: fixedResponse(200, "{}")}
+		for i := range size {
+			f.register(i, uint64(i+1))
+		}
+		f.prober = NewProber(func() []directory.Server { return f.dir.State().Servers }, "key", f)
+		ctx, cancel := context.WithCancel(t.Context())
+		var serving sync.WaitGroup
+		serving.Go(func() { _ = f.prober.Serve(ctx) })
+		defer serving.Wait()
+		defer cancel()
+		test(t, f)
+	})
+}
+
+func fixedResponse(status int, body string) func(*http.Request) (*http.Response, error) {
+	return func(*http.Request) (*http.Response, error) {
+		return &http.Response{StatusCode: status, Body: io.NopCloser(strings.NewReader(body))}, nil
+	}
+}
+
+func refuseConnection(*http.Request) (*http.Response, error) {
+	return nil, &net.OpError{Op: "dial", Net: "tcp", Err: syscall.ECONNREFUSED}
+}
+
+func neverRespond(r *http.Request) (*http.Response, error) {
+	<-r.Context().Done()
+	return nil, r.Context().Err()
+}
+
+func TestProber_ReportsAPortWithinAMinuteAndClearsIt(t *testing.T) {
+	for want, fail := range map[string]func(*http.Request) (*http.Response, error){
+		"connection refused": refuseConnection,
+		"timed out":          neverRespond,
+	} {
+		withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+			time.Sleep(5 * time.Second)
+			f.setResponder(fail)
+			time.Sleep(50 * time.Second)
+			if got := f.prober.Result("mp-0"); got.PortError != want || !got.WasReachable {
+				t.Errorf("got %+v, want the error %q of a port that was reachable", got, want)
+			}
+			f.register(0, 99)
+			time.Sleep(2 * probeTick)
+			if got := f.prober.Result("mp-0").PortError; got != want {
+				t.Errorf("after a new registration at the same address: got the error %q, want %q", got, want)
+			}
+			f.setResponder(fixedResponse(404, ""))
+			time.Sleep(20 * time.Second)
+			if got := f.prober.Result("mp-0").PortError; got != "" {
+				t.Errorf("after the port opened: got the error %q, want none", got)
+			}
+		})
+	}
+}
+
+func TestProber_IgnoresABriefOutage(t *testing.T) {
+	withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+		f.setResponder(refuseConnection)
+		time.AfterFunc(7*time.Second, func() { f.setResponder(fixedResponse(200, "{}")) })
+		for range 60 {
+			time.Sleep(time.Second)
+			if got := f.prober.Result("mp-0").PortError; got != "" {
+				t.Fatalf("got the error %q, want none", got)
+			}
+		}
+	})
+}
+
+func TestProber_SendsNothingToRestoredServersUntilTheyRegister(t *testing.T) {
+	withProbedFleet(t, 2, func(t *testing.T, f *probedFleet) {
+		f.dir.Doubt() // as after a restore
+		time.Sleep(5 * time.Minute)
+		if _, concurrent := f.counts(""); concurrent > 0 || f.prober.Result("mp-0") != (ProbeResult{}) {
+			t.Errorf("got requests or the result %+v, want neither", f.prober.Result("mp-0"))
+		}
+		f.register(0, 99)
+		time.Sleep(10 * time.Second)
+		if got, _ := f.counts("/healthcheck"); got != 1 {
+			t.Errorf("after one server registered: got %d health checks, want 1", got)
+		}
+	})
+}
+
+func TestProber_BoundsItsLoadInALargeFleet(t *testing.T) {
+	const size = 1500
+	withProbedFleet(t, size, func(t *testing.T, f *probedFleet) {
+		time.Sleep(30 * time.Second)
+		if got, _ := f.counts("/healthcheck"); got < size || got > 2*size {
+			t.Errorf("got %d health checks in 30 s, want one or two for each of %d servers", got, size)
+		}
+		if got, _ := f.counts("/status"); got == 0 || got > 30*maxStatusRequestsPerTick {
+			t.Errorf("got %d status requests in 30 s, want 1 to %d", got, 30*maxStatusRequestsPerTick)
+		}
+		f.setResponder(refuseConnection)
+		time.Sleep(45 * time.Second)
+		for i := range size {
+			if f.prober.Result(fmt.Sprint("mp-", i)).PortError == "" {
+				t.Fatalf("mp-%d: got no error after 45 s, want all closed ports reported", i)
+			}
+		}
+		f.setResponder(neverRespond)
+		time.Sleep(15 * time.Second)
+		if _, got := f.counts(""); got != maxProbesInFlight {
+			t.Errorf("got up to %d concurrent requests, want %d", got, maxProbesInFlight)
+		}
+	})
+}
+
+func TestProber_ReadsTheServersStatus(t *testing.T) {
+	for _, tt := range []struct {
+		status int
+		body   string
+		want   ProbeResult
+	}{
+		{401, `{"detail":"Unauthorized"}`, ProbeResult{KeyRejected: true}},
+		{503, `{"error":"engine not initialized"}`, ProbeResult{}},
+		{200, `<html>`, ProbeResult{}},
+		{200, `{}`, ProbeResult{}},
+		{200, `{"registered_gpu_ids":[],"hash_algorithm":"blake3"}`,
+			ProbeResult{NoEngines: true, HashAlgorithm: "blake3"}},
+		{200, `{"registered_gpu_ids":[],"registered_non_cuda_instance_ids":[7]}`, ProbeResult{EngineDriven: true}},
+		{200, `{"registered_gpu_ids":[7],"storage_manager":{"l1_manager":{"total_object_count":3}}}`,
+			ProbeResult{LMCacheDriven: true, HasL1Keys: true}},
+	} {
+		withProbedFleet(t, 1, func(t *testing.T, f *probedFleet) {
+			f.setResponder(fixedResponse(tt.status, tt.body))
+			time.Sleep(10 * time.Second)
+			tt.want.WasReachable = true
+			if got := f.prober.Result("mp-0"); got != tt.want {
+				t.Errorf("%d %s: got %+v, want %+v", tt.status, tt.body, got, tt.want)
+			}
+		})
+	}
+}

@@ -1,0 +1,129 @@
+package routehealth
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/routers/engines"
+	"github.com/kvctrl/kvctrl/routers/podmap"
+)
+
+// healthy returns a routing path with one server, one engine and one router.
+func healthy() *observation {
+	return &observation{
+		podStatus: &podmap.Status{Servers: 1, Pods: 1},
+		podMap:    &podmap.Map{Servers: map[string]podmap.Server{"mp-1": {Pods: []podmap.Pod{{Address: "e:8000"}}}}},
+		servers:   []Server{{ID: "mp-1", InUse: true}},
+		routers:   routerState{Publishes: true, HasEventPorts: true, Inbound: 1},
+		peers:     peerRouters{complete: true},
+		sources:   []engines.Source{{Address: "e:8000", Connected: true}},
+	}
+}
+
+// codes returns the codes of the findings. A problem has the suffix "!".
+func codes(findings []replica.Finding) string {
+	var all []string
+	for _, f := range findings {
+		if f.Urgent {
+			f.Code += "!"
+		}
+		all = append(all, f.Code)
+	}
+	return strings.Join(all, " ")
+}
+
+func TestConditions_BecomeProblemsOnlyIfTheyNeedAnOperator(t *testing.T) {
+	refused := map[string]string{"tcp://router:5557": "connection refused"}
+	for _, tt := range []struct {
+		name                 string
+		change               func(*observation)
+		wantFirst, wantLater string
+	}{
+		{"healthy", func(*observation) {}, "", ""},
+		{"nothing configured", func(o *observation) { *o = observation{} }, "", ""},
+		{"invalid pod map", func(o *observation) { o.podStatus.Fault = "x" }, "pod_map_invalid!", "pod_map_invalid!"},
+		{"pods never listed", func(o *observation) { o.podStatus.Kubernetes, o.podMap = "403", nil },
+			"pod_list_failed!", "pod_list_failed!"},
+		{"pod watch interrupted", func(o *observation) { o.podStatus.Kubernetes = "EOF" },
+			"pod_list_failed", "pod_list_failed!"},
+		{"selector matches nothing", func(o *observation) { o.podStatus.EmptySelectors = []string{"app=vlm"} },
+			"no_engine_pods", "no_engine_pods"},
+		{"events_port without a StatefulSet", func(o *observation) { o.podStatus.Problems = []string{"x"} },
+			"event_port_failed!", "event_port_failed!"},
+		{"used server without pods", func(o *observation) { o.servers[0].ID = "mp-2" },
+			"server_without_pods", "server_without_pods!"},
+		{"idle server without pods", func(o *observation) { o.servers[0] = Server{ID: "mp-2"} },
+			"server_without_pods", "server_without_pods"},
+		{"map that only renames models", func(o *observation) { o.podStatus.Pods, o.podMap.Servers = 0, nil }, "", ""},
+		{"invalid engine file", func(o *observation) { o.engineFileError = errors.New("x") },
+			"engine_file_invalid!", "engine_file_invalid!"},
+		{"engine disconnected", func(o *observation) { o.sources[0].Connected = false },
+			"engine_events_unreadable", "engine_events_unreadable!"},
+		{"engine sends garbage", func(o *observation) { o.sources[0].Error = "not msgpack" },
+			"engine_events_unreadable", "engine_events_unreadable!"},
+		{"engine pod deleted", func(o *observation) { o.sources[0] = engines.Source{Departing: true} }, "", ""},
+		{"event port in use", func(o *observation) { o.listenErrors = map[string]string{"e:8000": "in use"} },
+			"event_port_failed", "event_port_failed!"},
+		{"wrong block size", func(o *observation) { o.misalignedChunks = 1 },
+			"block_size_mismatch!", "block_size_mismatch!"},
+		{"router down, seen by the leader", func(o *observation) { o.routers.Errors = refused },
+			"router_unreachable", "router_unreachable!"},
+		{"router down, seen by a follower", func(o *observation) { o.peers.errors = refused },
+			"router_unreachable", "router_unreachable!"},
+		{"no router", func(o *observation) { o.routers.Inbound = 0 }, "no_router", "no_router!"},
+		{"router on another replica", func(o *observation) { o.routers.Inbound, o.peers.inbound = 0, 1 }, "", ""},
+		{"router perhaps on a replica that did not respond", func(o *observation) {
+			o.routers.Inbound, o.peers.complete = 0, false
+		}, "no_router", "no_router"},
+	} {
+		o := healthy()
+		tt.change(o)
+		m, start := New(Options{}), time.Unix(1, 0)
+		if got := codes(m.classify(o.conditions(), start)); got != tt.wantFirst {
+			t.Errorf("%s, at first: got %q, want %q", tt.name, got, tt.wantFirst)
+		}
+		later := m.classify(o.conditions(), start.Add(gracePeriod))
+		if got := codes(later); got != tt.wantLater {
+			t.Errorf("%s, after the grace period: got %q, want %q", tt.name, got, tt.wantLater)
+		}
+		for _, f := range later {
+			if f.Urgent && !slices.Contains(problemCodes, f.Code) {
+				t.Errorf("%s: got the problem %s, want it in problemCodes", tt.name, f.Code)
+			}
+		}
+
+		m.classify(healthy().conditions(), start.Add(2*gracePeriod))
+		if got := codes(m.classify(o.conditions(), start.Add(3*gracePeriod))); got != tt.wantFirst {
+			t.Errorf("%s, after a recovery: got %q, want %q with a new grace period", tt.name, got, tt.wantFirst)
+		}
+	}
+}
+
+// fakeCluster maps the ID of each other replica to its response. An empty response stands for an error.
+type fakeCluster map[string]string
+
+func (c fakeCluster) OtherMembers() []string { return slices.Collect(maps.Keys(c)) }
+
+func (c fakeCluster) AskMember(_ context.Context, id, _ string, _ []byte) ([]byte, error) {
+	if c[id] == "" {
+		return nil, errors.New("unreachable")
+	}
+	return []byte(c[id]), nil
+}
+
+func TestPollPeers_SumsTheConnectionsOfTheReplicasThatRespond(t *testing.T) {
+	cluster := fakeCluster{"n2": `{"inbound":2}`, "n3": `{"inbound":1,"outbound":1,"errors":{"tcp://r:1":"refused"}}`}
+	for _, wantComplete := range []bool{true, false} {
+		got := pollPeers(t.Context(), cluster)
+		if got.complete != wantComplete || got.inbound != 3 || got.outbound != 1 || len(got.errors) != 1 {
+			t.Errorf("got %+v, want 3 inbound, 1 outbound, 1 error and complete=%t", got, wantComplete)
+		}
+		cluster["n4"] = ""
+	}
+}
