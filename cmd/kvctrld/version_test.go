@@ -93,6 +93,7 @@ func TestAllComponentsHaveTheSameDevelopmentVersion(t *testing.T) {
 	for file, want := range map[string]string{
 		"scripts/version.sh":                    "\nnext=" + next + "\n",
 		"clients/python/src/kvctrl/__init__.py": `__version__ = "` + next + `.dev0"`,
+		"deploy/helm/kvctrl/Chart.yaml":         "\nversion: " + devVersion + "\nappVersion: \"" + devVersion + "\"\n",
 		"CHANGELOG.md":                          "\n## " + next,
 		"docs/releases.md":                      "| " + next + " |",
 	} {
