@@ -82,8 +82,8 @@ func (o *mpOperator) drain(s *mpServer) {
 	if o.drains++; was.Event != "" {
 		x = directory.Copying{}
 	}
-	noted, err := coordinator.DecodeCopying(o.f.submit(o.rand,
-		coordinator.EncodeCopying(s.id, known.Lease, was.Event, x)))
+	noted, err := coordinator.DecodeCopyMark(o.f.submit(o.rand,
+		coordinator.EncodeCopyMark(s.id, known.Lease, was.Event, x)))
 	if err != nil || noted && !registered {
 		o.f.c.h.failf("drain of %s: noted %v, registered %v, %v", s.id, noted, registered, err)
 	}

@@ -49,14 +49,14 @@ var samples = []sample{
 		&deregister{"mp-node-1", sampleServer.Lease, 9}},
 	{"expire", EncodeExpire([]uint64{1, 0x1122334455667788}, sampleSpeakers, 9),
 		&expire{[]uint64{1, 0x1122334455667788}, sampleSpeakers, 9}},
-	{"bind-chunk-size", EncodeBindChunkSize(256), &bind{size: 256}},
+	{"bind-chunk-size", EncodeBindChunkSize(256), &setChunkSize{size: 256}},
 	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
 		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0, false, false}},
 	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{"tenant-a", 1 << 30}},
 	{"default-quota", EncodeDefaultQuota(directory.None), &defaultQuota{directory.None}},
 	{"pins", EncodePins(0x1122334455667788, samplePins, 1),
-		&pins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
-	{"warm", EncodeWarm(sampleWarm()), &warm{sampleWarm()}},
+		&changeKeyPins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
+	{"warm", EncodeCheckpointImport(sampleWarm()), &checkpointImport{sampleWarm()}},
 	{"lost", EncodeLost(sampleBatches()[2].Holder, samplePins), &sampleLost},
 	{"repair", EncodeRepair(sampleRepair), &repair{sampleRepair}},
 	{"forget", EncodeForget("mp-node-1", 9), &forget{"mp-node-1", 9}},
@@ -74,17 +74,18 @@ func tagged() []sample {
 		{"events", encodeEvents(&events{1, []directory.Position{samplePosition}, batches, 1_760_000_000, false, false}),
 			&events{1, []directory.Position{samplePosition}, decoded, 1_760_000_000, false, false}},
 		{"pins", EncodePins(0x1122334455667788, []chunks.Key{pinned}, 1),
-			&pins{0x1122334455667788, 1, l.families, l.runs}},
-		{"warm", EncodeWarm(w), &warm{w}},
+			&changeKeyPins{0x1122334455667788, 1, l.families, l.runs}},
+		{"warm", EncodeCheckpointImport(w), &checkpointImport{w}},
 		{"lost", EncodeLost(l.holder, []chunks.Key{pinned}), &l},
 		{"repair", EncodeRepair(r), &repair{r}},
-		{"bind-chunk-size", EncodeChangeChunkSize(544, true), &bind{544, true, true}},
+		{"bind-chunk-size", EncodeChangeChunkSize(544, true), &setChunkSize{544, true, true}},
 		{"lease", EncodeLease(0x1122334455667788, samplePins, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1<<30),
-			&lease{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30, sampleLost.families,
+			&leaseKeys{0x1122334455667788, directory.Lease{Until: 1_760_000_600, Renew: 600}, 1 << 30,
+				sampleLost.families,
 				sampleLost.runs}},
-		{"copying", EncodeCopying("mp-node-1", 7, "Warm1", sampleCopying),
-			&copying{"mp-node-1", 7, "Warm1", sampleCopying}},
-		{"guarded", Guard(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)),
+		{"copying", EncodeCopyMark("mp-node-1", 7, "Warm1", sampleCopying),
+			&setCopyMark{"mp-node-1", 7, "Warm1", sampleCopying}},
+		{"guarded", WithIdempotencyKey(0x1122334455667788, EncodeQuota("tenant-a", 1<<30)),
 			&guarded{0x1122334455667788, TypeQuota, &quota{"tenant-a", 1 << 30}}},
 	}
 }
@@ -100,7 +101,7 @@ var (
 	samplePosition = directory.Position{Source: "lmcache-cache-events/3", Next: 1001}
 	sampleFamily   = chunks.Family{Model: "m", Ranks: 0x08000800, Width: 8}
 	samplePins     = []chunks.Key{{Hash: []byte("hash-001"), Model: "m", Salt: "tenant-a", Rank: 0x01000100}}
-	sampleLost     = lost{
+	sampleLost     = removeLostKeys{
 		chunks.Holder{Instance: "mp-node-1", Tier: chunks.L2, Backend: "fs", Shared: true},
 		[]chunks.Family{{Model: "m", Salt: "tenant-a", Ranks: 0x01000100, Width: 8}},
 		[]chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}},
@@ -236,10 +237,10 @@ func TestSection_Golden(t *testing.T) {
 	}
 	write := func(version int) []byte { // the first one leaves out minutes
 		f := codec.Fields{Version: version}
-		placements(&f, portion)
+		placementPageFields(&f, portion)
 		return f.Out
 	}
-	golden(t, "placements.v1", write(version))
+	golden(t, "placements.v1", write(version1))
 	portion.Families[0].Tags = chunks.NewTags(map[string]string{"lora": "5b0c"})
 	golden(t, "placements.v2", write(version2))
 }
@@ -314,7 +315,7 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 		return EncodeQuota(id, int64(rnd.IntN(3))-1)
 	case 5:
 		if rnd.IntN(2) == 0 {
-			return EncodeCopying(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)],
+			return EncodeCopyMark(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)],
 				directory.Copying{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
 		}
 		return EncodeDefaultQuota(int64(rnd.IntN(3)) - 1)
@@ -427,7 +428,7 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 			if rnd.IntN(5) == 0 {
 				entry = anyJobEntry(rnd, a.plane.Directory)
 			} else if rnd.IntN(2) == 0 {
-				entry = Guard(rnd.Uint64(), entry)
+				entry = WithIdempotencyKey(rnd.Uint64(), entry)
 			} else if NeedsTicket(entry) || rnd.IntN(8) == 0 {
 				entry = tickets.next(rnd, entry)
 			}
@@ -606,7 +607,8 @@ func decodeAnything(t *testing.T, written []byte) {
 	}
 	again := encode(fsm.Type(written[0]), int(written[1]), v)
 	switch v.(type) {
-	case *events, *pins, *lease, *warm, *lost, *repair: // names may come in another order
+	case *events, *changeKeyPins, *leaseKeys, *checkpointImport, *removeLostKeys, *repair:
+		// Encoding may reorder the dictionary of these entries.
 		if read, err := decoded(again); err != nil || fmt.Sprintf("%+v", read) != fmt.Sprintf("%+v", v) {
 			t.Errorf("%+v became %+v, %v", v, read, err)
 		}

@@ -11,8 +11,8 @@ import (
 // guardable maps the entry types that overwrite a value unconditionally to the version that can be guarded. All other
 // entries carry their own precondition or idempotency key: a registration ID, a stream position, a term or a nonce.
 var guardable = map[fsm.Type]uint8{
-	TypeRegister: version, TypeDeregister: version, TypeForget: version,
-	TypeQuota: version, TypeDefaultQuota: version, TypeBindChunkSize: version2,
+	TypeRegister: version1, TypeDeregister: version1, TypeForget: version1,
+	TypeQuota: version1, TypeDefaultQuota: version1, TypeBindChunkSize: version2,
 }
 
 // guarded wraps a guardable entry with an idempotency key.
@@ -22,10 +22,10 @@ type guarded struct {
 	inner     entry
 }
 
-// Guard wraps an entry with an idempotency key, which is a random number. The wrapped entry has the same effect
-// and result, but a delayed duplicate of it does not undo a newer write. An entry that needs no key is returned
-// unchanged. Guarded entries need format level 3.
-func Guard(key uint64, entry []byte) []byte {
+// WithIdempotencyKey wraps an entry with an idempotency key, which is a random number. The wrapped entry has the
+// same effect and result, but a delayed duplicate of it does not undo a newer write. An entry that needs no key is
+// returned unchanged. Wrapped entries need format level 3.
+func WithIdempotencyKey(key uint64, entry []byte) []byte {
 	t := fsm.Type(entry[0])
 	if guardable[t] != entry[1] {
 		return entry
@@ -67,7 +67,7 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 	switch e := g.inner.(type) {
 	case *register:
 		if d.After(e.ID, e.At) != e.At {
-			return result(directory.Registered{Late: true}, registered)
+			return encodeResult(directory.Registered{Late: true}, registeredFields)
 		}
 		return e.apply(d)
 	case *deregister:
@@ -81,7 +81,7 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 	}
 	out := g.inner.apply(d)
 	if _, isQuota := g.inner.(*quota); isQuota {
-		if _, err := readChanged(out); err != nil {
+		if _, err := decodeChanged(out); err != nil {
 			return out // the key is not stored, so that a duplicate also reports the limit
 		}
 	}
@@ -93,9 +93,9 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 func (g *guarded) duplicateResult(d *directory.Directory) fsm.PlaneResult {
 	switch g.inner.(type) {
 	case *quota:
-		return result(changed{}, changedFields)
-	case *bind:
-		return result(d.ChunkSize(), number)
+		return encodeResult(changed{}, changedFields)
+	case *setChunkSize:
+		return encodeResult(d.ChunkSize(), int64Fields)
 	}
 	return nil
 }

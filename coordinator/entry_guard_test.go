@@ -39,12 +39,12 @@ func TestGuard_DelayedDuplicateDoesNotUndoANewerWrite(t *testing.T) {
 		"unpin":         {EncodePins(7, samplePins, 0), [][]byte{EncodePins(8, samplePins, 1)}, false},
 	} {
 		for _, applied := range []bool{true, !c.never} {
-			r, old := newReplica(), Guard(1, c.old)
+			r, old := newReplica(), WithIdempotencyKey(1, c.old)
 			if applied {
 				r.apply(old)
 			}
 			for i, entry := range c.newer {
-				r.apply(Guard(uint64(2+i), entry))
+				r.apply(WithIdempotencyKey(uint64(2+i), entry))
 			}
 			before := r.digest()
 			if err, bad := r.apply(old).(error); bad || r.digest() != before {
@@ -60,7 +60,7 @@ func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 	d := r.plane.Directory
 	register := func(lease uint64, at registry.Micros, want directory.Registered) {
 		t.Helper()
-		got, err := DecodeRegistered(r.apply(Guard(lease, registerAt(lease, at))))
+		got, err := DecodeRegistered(r.apply(WithIdempotencyKey(lease, registerAt(lease, at))))
 		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.Lease == lease) == want.Late {
 			t.Errorf("registration %d: got %+v, error %v and current registration %d, want %+v", lease, got, err,
 				s.Lease, want)
@@ -83,13 +83,14 @@ func TestGuard_DuplicateReturnsAUsableResult(t *testing.T) {
 		r.plane.Directory.SetQuota(fmt.Sprint(i), 1)
 	}
 	for range 2 {
-		if _, err := DecodeQuota(r.apply(Guard(1, EncodeQuota("last", 1)))); err != nil {
+		if _, err := DecodeQuota(r.apply(WithIdempotencyKey(1, EncodeQuota("last", 1)))); err != nil {
 			t.Error(err)
 		}
-		if _, err := DecodeQuota(r.apply(Guard(2, EncodeQuota("one more", 1)))); !errors.Is(err, ErrFull) {
+		if _, err := DecodeQuota(r.apply(WithIdempotencyKey(2, EncodeQuota("one more", 1)))); !errors.Is(err, ErrFull) {
 			t.Errorf("got error %v, want %v", err, ErrFull)
 		}
-		if size, err := DecodeBound(r.apply(Guard(3, EncodeChangeChunkSize(64, false)))); size != 64 || err != nil {
+		size, err := DecodeBound(r.apply(WithIdempotencyKey(3, EncodeChangeChunkSize(64, false))))
+		if size != 64 || err != nil {
 			t.Errorf("got chunk size %d and error %v, want 64", size, err)
 		}
 	}

@@ -8,12 +8,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// warm is the entry for one step of importing a checkpoint of LMCache's coordinator.
-type warm struct{ directory.Warm }
+// checkpointImport is the entry for one step of importing a checkpoint of LMCache's coordinator.
+type checkpointImport struct{ directory.Warm }
 
-// EncodeWarm returns the entry for one step of a checkpoint import. The entry must not exceed fsm.MaxEntry. Use
-// EventsSize and CursorSize to estimate its size.
-func EncodeWarm(w directory.Warm) []byte { return encode(TypeWarm, versionOf(w.Batches...), &warm{w}) }
+// EncodeCheckpointImport returns the entry for one step of a checkpoint import. The entry must not exceed
+// fsm.MaxEntry. Use EventsSize and CursorSize to estimate its size.
+func EncodeCheckpointImport(w directory.Warm) []byte {
+	return encode(TypeWarm, oldestVersionFor(w.Batches...), &checkpointImport{w})
+}
 
 // CursorSize returns an upper bound for the encoded size of an event stream's cursor, in bytes.
 func CursorSize(c *directory.Cursor) int {
@@ -24,23 +26,27 @@ func CursorSize(c *directory.Cursor) int {
 	return n
 }
 
-func (w *warm) fields(f *codec.Fields) {
+func (w *checkpointImport) fields(f *codec.Fields) {
 	f.Name("source", &w.Source)
 	f.Count("step", &w.Step)
 	f.Flags(&w.Last)
 	f.Require(strings.HasPrefix(w.Source, directory.WarmSource),
 		"source %q, want one that begins with %q", w.Source, directory.WarmSource)
-	codec.List(f, "streams", 14, &w.Cursors, func(c *directory.Cursor) { cursor(f, c) })
+	codec.List(f, "streams", 14, &w.Cursors, func(c *directory.Cursor) { cursorFields(f, c) })
 	codec.List(f, "quotas", 2, &w.Quotas, func(q *directory.Quota) { (*quota)(q).fields(f) })
 	f.Count("default quota", &w.DefaultQuota)
-	batches(f, &w.Batches)
+	batchListFields(f, &w.Batches)
 	for i := range w.Batches {
 		t := w.Batches[i].Type
 		f.Require(t == directory.Store || t == directory.Access, "batch of type %d in a warm start", t)
 	}
 }
 
-func (w *warm) apply(d *directory.Directory) fsm.PlaneResult { return result(d.Warm(&w.Warm), number) }
+func (w *checkpointImport) apply(d *directory.Directory) fsm.PlaneResult {
+	return encodeResult(d.Warm(&w.Warm), int64Fields)
+}
 
-// DecodeWarm decodes the result of an entry from EncodeWarm: the number of the step that the state expects next.
-func DecodeWarm(result any) (next int64, err error) { return read(result, number) }
+// DecodeCheckpointImport decodes the result of an import step: the number of the step that the state expects next.
+func DecodeCheckpointImport(result any) (next int64, err error) {
+	return decodeResult(result, int64Fields)
+}

@@ -86,7 +86,7 @@ func moveSpecFields(f *codec.Fields, m *directory.MoveSpec) {
 	p := &m.Prompt
 	f.Name("model", &p.Model)
 	f.Name("salt", &p.Salt)
-	tags(f, &p.Tags)
+	tagsFields(f, &p.Tags)
 	boundedCount(f, "world size", maxKVRanks, &p.WorldSize)
 	codec.List(f, "ranks", 1, &p.KVRanks, func(rank *int64) { f.Int(rank) })
 	f.Require(len(p.KVRanks) <= maxKVRanks, "%d ranks, limit %d", len(p.KVRanks), maxKVRanks)
@@ -154,7 +154,7 @@ func jobVerdictFields(f *codec.Fields, v *directory.JobVerdict) { f.Byte((*uint8
 
 // DecodeJobVerdict reads the result of any entry about a job.
 func DecodeJobVerdict(result any) (directory.JobVerdict, error) {
-	return read(result, jobVerdictFields)
+	return decodeResult(result, jobVerdictFields)
 }
 
 type createJob struct{ job directory.Job }
@@ -171,7 +171,7 @@ func (e *createJob) fields(f *codec.Fields) {
 }
 
 func (e *createJob) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.CreateJob(e.job), jobVerdictFields)
+	return encodeResult(d.CreateJob(e.job), jobVerdictFields)
 }
 
 type jobPrompt struct{ part directory.PromptPart }
@@ -189,7 +189,7 @@ func (e *jobPrompt) fields(f *codec.Fields) {
 }
 
 func (e *jobPrompt) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.AppendJobPrompt(&e.part), jobVerdictFields)
+	return encodeResult(d.AppendJobPrompt(&e.part), jobVerdictFields)
 }
 
 type updateJob struct {
@@ -208,7 +208,7 @@ func (e *updateJob) fields(f *codec.Fields) {
 }
 
 func (e *updateJob) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.UpdateJob(e.id, e.status), jobVerdictFields)
+	return encodeResult(d.UpdateJob(e.id, e.status), jobVerdictFields)
 }
 
 // jobAction is what a controlJob entry does.
@@ -269,5 +269,5 @@ func (e *controlJob) apply(d *directory.Directory) fsm.PlaneResult {
 	case actionRebind:
 		verdict = d.RebindJob(e.id, e.registrationID)
 	}
-	return result(verdict, jobVerdictFields)
+	return encodeResult(verdict, jobVerdictFields)
 }

@@ -39,7 +39,7 @@ func SplitPinPayload(data []byte, now time.Time) (uploads [][]byte, payload dire
 }
 
 // DecodePinStatus reads the result of a release or of an entry from SplitPinPayload.
-func DecodePinStatus(result any) (directory.PinStatus, error) { return read(result, pinStatus) }
+func DecodePinStatus(result any) (directory.PinStatus, error) { return decodeResult(result, pinStatus) }
 
 type pinUpload struct {
 	part   directory.PinUpload
@@ -60,7 +60,7 @@ func uploadFields(f *codec.Fields, u *directory.PinUpload) {
 }
 
 func (u *pinUpload) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.UploadPinData(u.part, u.offset), pinStatus)
+	return encodeResult(d.UploadPinData(u.part, u.offset), pinStatus)
 }
 
 type pinRequest directory.PinRequest
@@ -69,7 +69,7 @@ type pinRequest directory.PinRequest
 func EncodePin(r directory.PinRequest) []byte { return encode(TypePin, version3, (*pinRequest)(&r)) }
 
 // DecodePinResult reads the result of an entry from EncodePin.
-func DecodePinResult(result any) (directory.PinResult, error) { return read(result, pinResult) }
+func DecodePinResult(result any) (directory.PinResult, error) { return decodeResult(result, pinResult) }
 
 func (r *pinRequest) fields(f *codec.Fields) {
 	requireVersion3(f)
@@ -97,7 +97,7 @@ func (r *pinRequest) fields(f *codec.Fields) {
 }
 
 func (r *pinRequest) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.ApplyPin((*directory.PinRequest)(r)), pinResult)
+	return encodeResult(d.ApplyPin((*directory.PinRequest)(r)), pinResult)
 }
 
 type releaseRequest directory.ReleaseRequest
@@ -124,7 +124,7 @@ func (r *releaseRequest) fields(f *codec.Fields) {
 }
 
 func (r *releaseRequest) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.ApplyRelease((*directory.ReleaseRequest)(r)), pinStatus)
+	return encodeResult(d.ApplyRelease((*directory.ReleaseRequest)(r)), pinStatus)
 }
 
 // requireVersion3 rejects an older version of a type that was introduced with version3. Such an entry would pass the
@@ -136,7 +136,7 @@ func requireVersion3(f *codec.Fields) {
 func pinScope(f *codec.Fields, s *directory.PinScope) {
 	f.Name("model", &s.Model)
 	f.Name("salt", &s.Salt)
-	tags(f, &s.Tags)
+	tagsFields(f, &s.Tags)
 	f.Small("world size", directory.MaxPinWorld, &s.World)
 }
 

@@ -17,8 +17,8 @@ const (
 	MaxLeased = 1_000
 )
 
-// pins is the entry that changes the pin counts of keys.
-type pins struct {
+// changeKeyPins is the entry that changes the pin counts of keys.
+type changeKeyPins struct {
 	idempotencyKey uint64
 	change         int64 // +1, -1, or 0 to remove all pins
 	families       []chunks.Family
@@ -29,32 +29,32 @@ type pins struct {
 // idempotencyKey is a random number that identifies duplicates of the entry. The object groups of the keys are ignored.
 // The entry must not exceed fsm.MaxEntry, which is enough for MaxPinned keys of one model and tenant.
 func EncodePins(idempotencyKey uint64, keys []chunks.Key, change int) []byte {
-	p := pins{idempotencyKey: idempotencyKey, change: int64(change)}
+	p := changeKeyPins{idempotencyKey: idempotencyKey, change: int64(change)}
 	p.families, p.runs = Runs(keys, make([]int64, len(keys)))
-	return encode(TypePins, versionOf(directory.Batch{Families: p.families}), &p)
+	return encode(TypePins, oldestVersionFor(directory.Batch{Families: p.families}), &p)
 }
 
 // DecodePins decodes the result of an entry from EncodePins. The error is ErrFull if the entry changed nothing because
 // it would exceed the limit on pinned keys.
 func DecodePins(result any) error {
-	_, err := readChanged(result)
+	_, err := decodeChanged(result)
 	return err
 }
 
-func (p *pins) fields(f *codec.Fields) {
+func (p *changeKeyPins) fields(f *codec.Fields) {
 	f.Fixed(&p.idempotencyKey)
 	f.Int(&p.change)
 	f.Require(-1 <= p.change && p.change <= 1, "pins changed by %d", p.change)
-	keys(f, directory.Delete, &p.families, &p.runs)
+	keysFields(f, directory.Delete, &p.families, &p.runs)
 }
 
-func (p *pins) apply(d *directory.Directory) fsm.PlaneResult {
+func (p *changeKeyPins) apply(d *directory.Directory) fsm.PlaneResult {
 	done := d.ChangePins(p.idempotencyKey, keysOf(p.families, p.runs), int(p.change))
-	return result(changed{full: !done}, changedFields)
+	return encodeResult(changed{full: !done}, changedFields)
 }
 
-// lease is the entry that pins keys with a TTL.
-type lease struct {
+// leaseKeys is the entry that pins keys with a TTL.
+type leaseKeys struct {
 	idempotencyKey uint64
 	directory.Lease
 	maxTenantBytes int64 // limit on the tenant's total leased bytes, or directory.None
@@ -66,28 +66,28 @@ type lease struct {
 // tenant's leases would then exceed maxTenantBytes, which may be directory.None. idempotencyKey is a random number that
 // identifies duplicates of the entry.
 func EncodeLease(idempotencyKey uint64, keys []chunks.Key, terms directory.Lease, maxTenantBytes int64) []byte {
-	l := lease{idempotencyKey: idempotencyKey, Lease: terms, maxTenantBytes: maxTenantBytes}
+	l := leaseKeys{idempotencyKey: idempotencyKey, Lease: terms, maxTenantBytes: maxTenantBytes}
 	l.families, l.runs = Runs(keys, make([]int64, len(keys)))
 	return encode(TypeLease, version2, &l)
 }
 
 // DecodeLeased decodes the result of an entry from EncodeLease.
-func DecodeLeased(result any) (directory.Leased, error) { return read(result, leased) }
+func DecodeLeased(result any) (directory.Leased, error) { return decodeResult(result, leasedFields) }
 
-func (l *lease) fields(f *codec.Fields) {
+func (l *leaseKeys) fields(f *codec.Fields) {
 	f.Fixed(&l.idempotencyKey)
 	f.Count("end", &l.Until)
 	f.Count("renewal", &l.Renew)
-	limit(f, &l.maxTenantBytes)
-	keys(f, directory.Delete, &l.families, &l.runs)
+	quotaBytesFields(f, &l.maxTenantBytes)
+	keysFields(f, directory.Delete, &l.families, &l.runs)
 }
 
-func (l *lease) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.Lease(l.idempotencyKey, keysOf(l.families, l.runs), l.Lease, l.maxTenantBytes), leased)
+func (l *leaseKeys) apply(d *directory.Directory) fsm.PlaneResult {
+	return encodeResult(d.Lease(l.idempotencyKey, keysOf(l.families, l.runs), l.Lease, l.maxTenantBytes), leasedFields)
 }
 
-// leased encodes or decodes the result of a lease entry.
-func leased(f *codec.Fields, l *directory.Leased) {
+// leasedFields encodes or decodes the result of a lease entry.
+func leasedFields(f *codec.Fields, l *directory.Leased) {
 	f.Bool(&l.Full)
 	f.Int(&l.Until, &l.Bytes)
 }

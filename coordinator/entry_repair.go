@@ -12,13 +12,13 @@ type repair struct{ directory.Repair }
 
 // EncodeRepair returns the entry for one step of an L2 pool repair. The entry must not exceed fsm.MaxEntry.
 func EncodeRepair(r directory.Repair) []byte {
-	return encode(TypeRepair, versionOf(directory.Batch{Families: r.Families, Runs: r.Runs}), &repair{r})
+	return encode(TypeRepair, oldestVersionFor(directory.Batch{Families: r.Families, Runs: r.Runs}), &repair{r})
 }
 
 func (r *repair) fields(f *codec.Fields) {
 	f.Byte((*uint8)(&r.Step))
 	f.Uint(&r.Term, &r.Number)
-	pool(f, &r.Pool)
+	poolFields(f, &r.Pool)
 	if f.In != nil && (r.Step < directory.Begin || r.Step > directory.Unlistable) {
 		f.In.FailNewer("step %d of a repair, this build knows 1 to 6", r.Step)
 	}
@@ -30,31 +30,33 @@ func (r *repair) fields(f *codec.Fields) {
 	switch r.Step { // Only added keys carry their sizes.
 	case directory.Add:
 		f.Name("server", &r.Server)
-		keys(f, directory.Store, &r.Families, &r.Runs)
+		keysFields(f, directory.Store, &r.Families, &r.Runs)
 	case directory.Remove:
 		f.Name("server", &r.Server)
-		keys(f, directory.Delete, &r.Families, &r.Runs)
+		keysFields(f, directory.Delete, &r.Families, &r.Runs)
 	}
 }
 
 func (r *repair) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.Repair(&r.Repair), repaired)
+	return encodeResult(d.Repair(&r.Repair), repairedFields)
 }
 
-// repaired encodes or decodes the result of a repair entry.
-func repaired(f *codec.Fields, r *directory.Repaired) {
+// repairedFields encodes or decodes the result of a repair entry.
+func repairedFields(f *codec.Fields, r *directory.Repaired) {
 	f.Bool(&r.Active)
 	f.Int(&r.Corrected, &r.Spared, &r.Changed)
 }
 
 // DecodeRepaired decodes the result of an entry from EncodeRepair.
-func DecodeRepaired(result any) (directory.Repaired, error) { return read(result, repaired) }
+func DecodeRepaired(result any) (directory.Repaired, error) {
+	return decodeResult(result, repairedFields)
+}
 
 // MaxLost is the maximum number of keys in an entry from EncodeLost.
 const MaxLost = 4_000
 
-// lost is the entry that removes L2 placements whose data does not exist.
-type lost struct {
+// removeLostKeys is the entry that removes L2 placements whose data does not exist.
+type removeLostKeys struct {
 	holder   chunks.Holder
 	families []chunks.Family
 	runs     []chunks.Run
@@ -64,22 +66,22 @@ type lost struct {
 // does not have, and for which it therefore never sends a delete event. The entry also schedules a repair of the
 // holder's pool, even if keys is empty.
 func EncodeLost(h chunks.Holder, keys []chunks.Key) []byte {
-	l := lost{holder: h}
+	l := removeLostKeys{holder: h}
 	l.families, l.runs = Runs(keys, make([]int64, len(keys)))
-	return encode(TypeLost, versionOf(directory.Batch{Families: l.families}), &l)
+	return encode(TypeLost, oldestVersionFor(directory.Batch{Families: l.families}), &l)
 }
 
-func (l *lost) fields(f *codec.Fields) {
+func (l *removeLostKeys) fields(f *codec.Fields) {
 	if f.In != nil {
 		l.holder.Tier = chunks.L2
 	}
 	f.Name("server", &l.holder.Instance)
 	f.Name("backend", &l.holder.Backend)
 	f.Bool(&l.holder.Shared)
-	keys(f, directory.Delete, &l.families, &l.runs)
+	keysFields(f, directory.Delete, &l.families, &l.runs)
 }
 
-func (l *lost) apply(d *directory.Directory) fsm.PlaneResult {
+func (l *removeLostKeys) apply(d *directory.Directory) fsm.PlaneResult {
 	d.Lost(l.holder, l.families, l.runs)
 	return nil
 }

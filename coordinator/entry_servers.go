@@ -28,41 +28,43 @@ type register struct {
 // EncodeRegister returns the entry that registers a server. chunkSize is the server's chunk size in tokens, or 0
 // if the server has none yet.
 func EncodeRegister(r directory.Registration, chunkSize int64) []byte {
-	return encode(TypeRegister, version, &register{Registration: r, chunkSize: chunkSize})
+	return encode(TypeRegister, version1, &register{Registration: r, chunkSize: chunkSize})
 }
 
 func (r *register) fields(f *codec.Fields) {
-	registration(f, &r.Registration)
+	registrationFields(f, &r.Registration)
 	f.Count("chunk size", &r.chunkSize)
 }
 
 func (r *register) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.Register(r.Registration, r.chunkSize), registered)
+	return encodeResult(d.Register(r.Registration, r.chunkSize), registeredFields)
 }
 
-// registered encodes or decodes the result of a register entry.
-func registered(f *codec.Fields, r *directory.Registered) {
+// registeredFields encodes or decodes the result of a register entry.
+func registeredFields(f *codec.Fields, r *directory.Registered) {
 	f.Flags(&r.Again, &r.Full, &r.Late)
 	f.Int(&r.Bound)
 }
 
 // DecodeRegistered decodes the result of an entry from EncodeRegister. result is cluster.Applied.Result.
-func DecodeRegistered(result any) (directory.Registered, error) { return read(result, registered) }
+func DecodeRegistered(result any) (directory.Registered, error) {
+	return decodeResult(result, registeredFields)
+}
 
-// registration encodes or decodes the addresses, metadata, ID and time of a server's registration.
-func registration(f *codec.Fields, r *directory.Registration) {
+// registrationFields encodes or decodes the addresses, metadata, ID and time of a server's registration.
+func registrationFields(f *codec.Fields, r *directory.Registration) {
 	f.Name("server", &r.ID)
 	f.Name("ip", &r.IP)
 	f.Int(&r.HTTPPort)
 	f.Name("p2p url", &r.P2PURL)
 	f.Int(&r.MQPort)
-	metadata(f, &r.Metadata)
+	metadataFields(f, &r.Metadata)
 	f.Fixed(&r.Lease)
 	codec.Ints(f, &r.At)
 }
 
-// metadata encodes or decodes a server's metadata as a list of pairs, sorted by name.
-func metadata(f *codec.Fields, values *map[string]string) {
+// metadataFields encodes or decodes a server's metadata as a list of pairs, sorted by name.
+func metadataFields(f *codec.Fields, values *map[string]string) {
 	names := slices.Sorted(maps.Keys(*values))
 	previousName, totalBytes := "", 0
 	codec.List(f, "metadata", 2, &names, func(name *string) {
@@ -93,7 +95,7 @@ type deregister struct {
 // EncodeDeregister returns the entry that deregisters the server id if its current registration has the ID
 // registrationID. A registrationID of 0 matches any registration.
 func EncodeDeregister(id string, registrationID uint64, at registry.Micros) []byte {
-	return encode(TypeDeregister, version, &deregister{id: id, registrationID: registrationID, at: at})
+	return encode(TypeDeregister, version1, &deregister{id: id, registrationID: registrationID, at: at})
 }
 
 func (e *deregister) fields(f *codec.Fields) {
@@ -118,7 +120,7 @@ type expire struct {
 // unregistered servers as silent because they stopped sending events. The entry also ends pin leases and removes
 // absent servers whose time has run out by the time at.
 func EncodeExpire(registrationIDs []uint64, silent []directory.Speaker, at registry.Micros) []byte {
-	return encode(TypeExpire, version, &expire{registrationIDs: registrationIDs, silent: silent, at: at})
+	return encode(TypeExpire, version1, &expire{registrationIDs: registrationIDs, silent: silent, at: at})
 }
 
 func (e *expire) fields(f *codec.Fields) {
@@ -144,7 +146,7 @@ type forget struct {
 // EncodeForget returns the entry that removes a server whose machine is permanently gone, including the placements
 // on its local disks. The entry has no effect if the server has registered after the time at.
 func EncodeForget(id string, at registry.Micros) []byte {
-	return encode(TypeForget, version, &forget{id: id, at: at})
+	return encode(TypeForget, version1, &forget{id: id, at: at})
 }
 
 func (e *forget) fields(f *codec.Fields) {
@@ -157,23 +159,23 @@ func (e *forget) apply(d *directory.Directory) fsm.PlaneResult {
 	return nil
 }
 
-// copying is the entry that sets or clears the mark of a drain or warm-up on a server. From format level 4 on, job
+// setCopyMark is the entry that sets or clears the mark of a drain or warm-up on a server. From format level 4 on, job
 // entries replace it.
-type copying struct {
+type setCopyMark struct {
 	id             string
 	registrationID uint64
 	expectedEvent  string // operation ID of the mark to replace; empty if the server must have no mark
 	directory.Copying
 }
 
-// EncodeCopying returns the entry that replaces a server's drain or warm-up mark. It is a compare-and-set: the
+// EncodeCopyMark returns the entry that replaces a server's drain or warm-up mark. It is a compare-and-set: the
 // server must have the given registration ID, and its current mark must have the operation ID expectedEvent.
-func EncodeCopying(id string, registrationID uint64, expectedEvent string, mark directory.Copying) []byte {
-	e := &copying{id: id, registrationID: registrationID, expectedEvent: expectedEvent, Copying: mark}
+func EncodeCopyMark(id string, registrationID uint64, expectedEvent string, mark directory.Copying) []byte {
+	e := &setCopyMark{id: id, registrationID: registrationID, expectedEvent: expectedEvent, Copying: mark}
 	return encode(TypeCopying, version2, e)
 }
 
-func (e *copying) fields(f *codec.Fields) {
+func (e *setCopyMark) fields(f *codec.Fields) {
 	f.Name("server", &e.id)
 	f.Fixed(&e.registrationID)
 	f.Name("event until now", &e.expectedEvent)
@@ -184,9 +186,11 @@ func (e *copying) fields(f *codec.Fields) {
 	f.Count("window", &e.Window)
 }
 
-func (e *copying) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.SetCopying(e.id, e.registrationID, e.expectedEvent, e.Copying), (*codec.Fields).Bool)
+func (e *setCopyMark) apply(d *directory.Directory) fsm.PlaneResult {
+	return encodeResult(d.SetCopying(e.id, e.registrationID, e.expectedEvent, e.Copying), (*codec.Fields).Bool)
 }
 
-// DecodeCopying decodes the result of an entry from EncodeCopying: whether the server now has the requested mark.
-func DecodeCopying(result any) (isSet bool, err error) { return read(result, (*codec.Fields).Bool) }
+// DecodeCopyMark decodes the result of an entry from EncodeCopyMark: whether the server now has the requested mark.
+func DecodeCopyMark(result any) (isSet bool, err error) {
+	return decodeResult(result, (*codec.Fields).Bool)
+}

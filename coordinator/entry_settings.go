@@ -20,17 +20,17 @@ type changed struct {
 
 func changedFields(f *codec.Fields, c *changed) { f.Flags(&c.was, &c.full) }
 
-// readChanged decodes a changed result. The error is ErrFull if the write was rejected.
-func readChanged(result any) (was bool, err error) {
-	c, err := read(result, changedFields)
+// decodeChanged decodes a changed result. The error is ErrFull if the write was rejected.
+func decodeChanged(result any) (was bool, err error) {
+	c, err := decodeResult(result, changedFields)
 	if err == nil && c.full {
 		err = ErrFull
 	}
 	return c.was, err
 }
 
-// bind is the entry that sets the fleet's chunk size.
-type bind struct {
+// setChunkSize is the entry that sets the fleet's chunk size.
+type setChunkSize struct {
 	size int64
 	// change allows the entry to replace an existing size while no server is registered. It is true in version2.
 	change bool
@@ -40,19 +40,19 @@ type bind struct {
 
 // EncodeBindChunkSize returns the entry that sets the fleet's chunk size if it has none yet.
 func EncodeBindChunkSize(size int64) []byte {
-	return encode(TypeBindChunkSize, version, &bind{size: size})
+	return encode(TypeBindChunkSize, version1, &setChunkSize{size: size})
 }
 
 // EncodeChangeChunkSize returns the entry that replaces the fleet's chunk size if no server is registered or force is
 // set. See directory.Directory.ChangeChunkSize.
 func EncodeChangeChunkSize(size int64, force bool) []byte {
-	return encode(TypeBindChunkSize, version2, &bind{size: size, change: true, force: force})
+	return encode(TypeBindChunkSize, version2, &setChunkSize{size: size, change: true, force: force})
 }
 
 // DecodeBound decodes the result of a chunk size entry, which is the fleet's chunk size after the entry.
-func DecodeBound(result any) (size int64, err error) { return read(result, number) }
+func DecodeBound(result any) (size int64, err error) { return decodeResult(result, int64Fields) }
 
-func (b *bind) fields(f *codec.Fields) {
+func (b *setChunkSize) fields(f *codec.Fields) {
 	f.Int(&b.size)
 	f.Require(b.size > 0, "chunk size %d", b.size)
 	if f.Version >= version2 {
@@ -61,11 +61,11 @@ func (b *bind) fields(f *codec.Fields) {
 	}
 }
 
-func (b *bind) apply(d *directory.Directory) fsm.PlaneResult {
+func (b *setChunkSize) apply(d *directory.Directory) fsm.PlaneResult {
 	if b.change {
-		return result(d.ChangeChunkSize(b.size, b.force), number)
+		return encodeResult(d.ChangeChunkSize(b.size, b.force), int64Fields)
 	}
-	return result(d.Bind(b.size), number)
+	return encodeResult(d.Bind(b.size), int64Fields)
 }
 
 // quota is the entry that sets or removes one tenant's quota.
@@ -73,25 +73,25 @@ type quota directory.Quota
 
 // EncodeQuota returns the entry that sets a tenant's quota, or removes it if bytes is directory.None.
 func EncodeQuota(salt string, bytes int64) []byte {
-	return encode(TypeQuota, version, &quota{Salt: salt, Bytes: bytes})
+	return encode(TypeQuota, version1, &quota{Salt: salt, Bytes: bytes})
 }
 
 // DecodeQuota decodes the result of a quota entry. was reports whether the tenant had a quota before. The error is
 // ErrFull if the state has no room for another quota.
-func DecodeQuota(result any) (was bool, err error) { return readChanged(result) }
+func DecodeQuota(result any) (was bool, err error) { return decodeChanged(result) }
 
 func (q *quota) fields(f *codec.Fields) {
 	f.Name("salt", &q.Salt)
-	limit(f, &q.Bytes)
+	quotaBytesFields(f, &q.Bytes)
 }
 
 func (q *quota) apply(d *directory.Directory) fsm.PlaneResult {
 	was, full := d.SetQuota(q.Salt, q.Bytes)
-	return result(changed{was: was, full: full}, changedFields)
+	return encodeResult(changed{was: was, full: full}, changedFields)
 }
 
-// limit encodes or decodes a quota, which is a number of bytes or directory.None.
-func limit(f *codec.Fields, bytes *int64) {
+// quotaBytesFields encodes or decodes a quota, which is a number of bytes or directory.None.
+func quotaBytesFields(f *codec.Fields, bytes *int64) {
 	f.Int(bytes)
 	f.Require(*bytes >= directory.None && *bytes < math.MaxInt64, "quota of %d bytes", *bytes)
 }
@@ -102,10 +102,10 @@ type defaultQuota struct{ bytes int64 }
 // EncodeDefaultQuota returns the entry that sets the quota of all tenants without their own quota, or removes it if
 // bytes is directory.None.
 func EncodeDefaultQuota(bytes int64) []byte {
-	return encode(TypeDefaultQuota, version, &defaultQuota{bytes: bytes})
+	return encode(TypeDefaultQuota, version1, &defaultQuota{bytes: bytes})
 }
 
-func (q *defaultQuota) fields(f *codec.Fields) { limit(f, &q.bytes) }
+func (q *defaultQuota) fields(f *codec.Fields) { quotaBytesFields(f, &q.bytes) }
 
 func (q *defaultQuota) apply(d *directory.Directory) fsm.PlaneResult {
 	d.SetDefaultQuota(q.bytes)

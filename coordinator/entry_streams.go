@@ -24,19 +24,19 @@ func (r *l1Repair) fields(f *codec.Fields) {
 	}
 	f.Count("resident keys", &r.ResidentKeys)
 	f.Name("backend", &r.Backend)
-	keys(f, directory.Delete, &r.Remove.Families, &r.Remove.Runs)
-	keys(f, directory.Store, &r.Add.Families, &r.Add.Runs)
+	keysFields(f, directory.Delete, &r.Remove.Families, &r.Remove.Runs)
+	keysFields(f, directory.Store, &r.Add.Families, &r.Add.Runs)
 }
 
 func (r *l1Repair) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.RepairL1(&r.L1Repair), l1RepairedFields)
+	return encodeResult(d.RepairL1(&r.L1Repair), l1RepairedFields)
 }
 
 func l1RepairedFields(f *codec.Fields, r *directory.L1Repaired) { f.Flags(&r.Applied, &r.Closed) }
 
 // DecodeL1Repaired decodes the result of an EncodeL1Repair entry.
 func DecodeL1Repaired(result any) (directory.L1Repaired, error) {
-	return read(result, l1RepairedFields)
+	return decodeResult(result, l1RepairedFields)
 }
 
 type adoption struct{ directory.Adoption }
@@ -49,22 +49,22 @@ func EncodeAdoption(a directory.Adoption) []byte {
 func (a *adoption) fields(f *codec.Fields) {
 	streamRefFields(f, &a.Stream)
 	f.Count("incarnation", &a.Incarnation)
-	place(f, &a.Next)
+	streamPositionFields(f, &a.Next)
 	codec.Ints(f, &a.Sent)
 }
 
 func (a *adoption) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.Adopt(&a.Adoption), adoptedFields)
+	return encodeResult(d.Adopt(&a.Adoption), adoptedFields)
 }
 
 func adoptedFields(f *codec.Fields, changed *bool) { f.Bool(changed) }
 
 // DecodeAdopted decodes the result of an EncodeAdoption entry: whether the entry changed the state.
-func DecodeAdopted(result any) (bool, error) { return read(result, adoptedFields) }
+func DecodeAdopted(result any) (bool, error) { return decodeResult(result, adoptedFields) }
 
 func streamRefFields(f *codec.Fields, s *directory.StreamRef) {
 	f.Name("server", &s.Instance)
 	f.Fixed(&s.RegistrationID)
 	f.Count("incarnation", &s.Incarnation)
-	place(f, &s.Next)
+	streamPositionFields(f, &s.Next)
 }

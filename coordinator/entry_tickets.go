@@ -38,7 +38,7 @@ type issueTicket struct{ id uint64 }
 func EncodeIssueTicket(id uint64) []byte { return encode(TypeIssueTicket, version3, &issueTicket{id}) }
 
 // DecodeTicketNumber decodes the result of an entry from EncodeIssueTicket.
-func DecodeTicketNumber(result any) (uint64, error) { return read(result, ticketNumber) }
+func DecodeTicketNumber(result any) (uint64, error) { return decodeResult(result, ticketNumber) }
 
 func ticketNumber(f *codec.Fields, number *uint64) { f.Uint(number) }
 
@@ -48,7 +48,7 @@ func (e *issueTicket) fields(f *codec.Fields) {
 }
 
 func (e *issueTicket) apply(d *directory.Directory) fsm.PlaneResult {
-	return result(d.IssueTicket(e.id), ticketNumber)
+	return encodeResult(d.IssueTicket(e.id), ticketNumber)
 }
 
 // ticketed wraps an overwrite with the ticket that was issued for it.
@@ -133,7 +133,7 @@ func (e *ticketed) execute(d *directory.Directory, ticket directory.Ticket) (dir
 	if d.Superseded(e.number+1, ticket.Target, ticket.Removal) {
 		return directory.WriteSuperseded, e.inner.supersededResult(d)
 	}
-	if _, isChunkSize := e.inner.(*bind); isChunkSize && ticket.ChunkSizeUnset && d.ChunkSize() != 0 {
+	if _, isChunkSize := e.inner.(*setChunkSize); isChunkSize && ticket.ChunkSizeUnset && d.ChunkSize() != 0 {
 		// The first engine binds the chunk size without a ticket, and has done so since this write began.
 		return directory.WriteConflict, nil
 	}
@@ -174,7 +174,7 @@ func (q *quota) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 
 func (q *quota) supersededResult(d *directory.Directory) fsm.PlaneResult {
 	_, exists := d.Quota(q.Salt)
-	return result(changed{was: exists}, changedFields)
+	return encodeResult(changed{was: exists}, changedFields)
 }
 
 func (*defaultQuota) target() directory.WriteTarget                         { return writeTarget(TypeDefaultQuota, "") }
@@ -185,22 +185,22 @@ func (q *defaultQuota) overwrite(d *directory.Directory) (fsm.PlaneResult, bool)
 	return q.apply(d), true
 }
 
-func (*bind) target() directory.WriteTarget { return writeTarget(TypeBindChunkSize, "") }
-func (*bind) removal() bool                 { return false }
+func (*setChunkSize) target() directory.WriteTarget { return writeTarget(TypeBindChunkSize, "") }
+func (*setChunkSize) removal() bool                 { return false }
 
 // overwrite counts an operator's write as applied even if it confirms the current size, because the operator may be
 // reverting a write that timed out. A server's request counts only if it changes the size.
-func (b *bind) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
+func (b *setChunkSize) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 	before := d.ChunkSize()
 	out := b.apply(d)
 	return out, d.ChunkSize() == b.size && (b.force || before != b.size)
 }
 
-func (b *bind) supersededResult(d *directory.Directory) fsm.PlaneResult {
+func (b *setChunkSize) supersededResult(d *directory.Directory) fsm.PlaneResult {
 	if b.force {
-		return result(b.size, number)
+		return encodeResult(b.size, int64Fields)
 	}
-	return result(d.ChunkSize(), number)
+	return encodeResult(d.ChunkSize(), int64Fields)
 }
 
 func (r *register) target() directory.WriteTarget { return writeTarget(TypeRegister, r.ID) }
@@ -214,9 +214,9 @@ func (r *register) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 
 func (r *register) supersededResult(d *directory.Directory) fsm.PlaneResult {
 	if size := d.ChunkSize(); r.chunkSize != 0 && size != 0 && size != r.chunkSize {
-		return result(directory.Registered{Bound: size}, registered)
+		return encodeResult(directory.Registered{Bound: size}, registeredFields)
 	}
-	return result(directory.Registered{Again: true}, registered)
+	return encodeResult(directory.Registered{Again: true}, registeredFields)
 }
 
 func (e *deregister) target() directory.WriteTarget                       { return writeTarget(TypeRegister, e.id) }

@@ -21,7 +21,7 @@ func ticketSamples() []sample {
 	return []sample{
 		{"issue-ticket", EncodeIssueTicket(id), &issueTicket{id}},
 		{"ticketed", WithTicket(id, 300, EncodeQuota("tenant-a", 1<<30)),
-			&ticketed{id, 300, TypeQuota, version, &quota{"tenant-a", 1 << 30}}},
+			&ticketed{id, 300, TypeQuota, version1, &quota{"tenant-a", 1 << 30}}},
 	}
 }
 
@@ -197,7 +197,7 @@ func TestTicket_WriteFromLevel3DoesNotUndoTicketedWrite(t *testing.T) {
 	r := newReplica()
 	r.finish(t, r.begin(t, EncodeQuota("a", 100)))
 	before := r.digest()
-	if got := r.apply(Guard(1, EncodeQuota("a", 0))); !TicketRequired(got) || r.digest() != before {
+	if got := r.apply(WithIdempotencyKey(1, EncodeQuota("a", 0))); !TicketRequired(got) || r.digest() != before {
 		t.Errorf("got result %v and quota %d, want a rejection and 100", got, r.plane.Directory.Limit("a"))
 	}
 }

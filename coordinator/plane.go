@@ -10,10 +10,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Number is the plane's number in entries and snapshots.
+// Number identifies this plane in log entries and snapshots.
 const Number = 1
 
-// The plane's entry types.
+// The plane's entry types. fsm/FORMATS.md specifies the body of each.
 const (
 	TypeRegister      = fsm.TypePlane + 0
 	TypeDeregister    = fsm.TypePlane + 1
@@ -44,9 +44,10 @@ const (
 )
 
 const (
-	version = 1
-	// version2 is that of an entry with anything of format level 3, such as tags, a store without a size, another chunk
-	// size, a lease or a drain. Without any, it is written as before.
+	// version1 is the version of entries and snapshot blocks that format level 2 can read.
+	version1 = 1
+	// version2 is the version of entries and snapshot blocks that use a feature of format level 3, such as tags, a
+	// store without a size, a chunk size change, a lease or a drain. All others are still written as version1.
 	version2 = 2
 	// version3 is the version of entries and snapshot blocks that need format level 4.
 	version3 = 3
@@ -55,31 +56,33 @@ const (
 	version4 = 4
 )
 
-// entry is a change of the state.
+// entry is the decoded body of a log entry.
 type entry interface {
+	// fields encodes or decodes the entry's body.
 	fields(f *codec.Fields)
+	// apply changes the state and returns the encoded result. It must be deterministic and idempotent.
 	apply(d *directory.Directory) fsm.PlaneResult
 }
 
-// entryTypes has all types, with the newest version of each.
+// entryTypes lists every entry type of the plane.
 var entryTypes = map[fsm.Type]struct {
-	newest uint8
-	empty  func() entry
+	newest uint8        // the newest version that this build can decode
+	empty  func() entry // returns a value to decode into
 }{
-	TypeRegister:      {version, func() entry { return new(register) }},
-	TypeDeregister:    {version, func() entry { return new(deregister) }},
-	TypeExpire:        {version, func() entry { return new(expire) }},
-	TypeBindChunkSize: {version2, func() entry { return new(bind) }},
+	TypeRegister:      {version1, func() entry { return new(register) }},
+	TypeDeregister:    {version1, func() entry { return new(deregister) }},
+	TypeExpire:        {version1, func() entry { return new(expire) }},
+	TypeBindChunkSize: {version2, func() entry { return new(setChunkSize) }},
 	TypeEvents:        {version4, func() entry { return new(events) }},
-	TypeQuota:         {version, func() entry { return new(quota) }},
-	TypeDefaultQuota:  {version, func() entry { return new(defaultQuota) }},
-	TypePins:          {version2, func() entry { return new(pins) }},
-	TypeWarm:          {version2, func() entry { return new(warm) }},
-	TypeLost:          {version2, func() entry { return new(lost) }},
+	TypeQuota:         {version1, func() entry { return new(quota) }},
+	TypeDefaultQuota:  {version1, func() entry { return new(defaultQuota) }},
+	TypePins:          {version2, func() entry { return new(changeKeyPins) }},
+	TypeWarm:          {version2, func() entry { return new(checkpointImport) }},
+	TypeLost:          {version2, func() entry { return new(removeLostKeys) }},
 	TypeRepair:        {version2, func() entry { return new(repair) }},
-	TypeForget:        {version, func() entry { return new(forget) }},
-	TypeLease:         {version2, func() entry { return new(lease) }},
-	TypeCopying:       {version2, func() entry { return new(copying) }},
+	TypeForget:        {version1, func() entry { return new(forget) }},
+	TypeLease:         {version2, func() entry { return new(leaseKeys) }},
+	TypeCopying:       {version2, func() entry { return new(setCopyMark) }},
 	TypeGuarded:       {version2, func() entry { return new(guarded) }},
 	TypeCreateJob:     {version3, func() entry { return new(createJob) }},
 	TypeJobPrompt:     {version3, func() entry { return new(jobPrompt) }},
@@ -94,6 +97,7 @@ var entryTypes = map[fsm.Type]struct {
 	TypeAdoption:      {version3, func() entry { return new(adoption) }},
 }
 
+// encode returns the complete log entry for a body, in the given version of its type.
 func encode(t fsm.Type, version int, e entry) []byte {
 	return fsm.EncodePlane(Number, t, uint8(version), func(b []byte) []byte {
 		f := codec.Fields{Out: b, Version: version}
@@ -102,7 +106,8 @@ func encode(t fsm.Type, version int, e entry) []byte {
 	})
 }
 
-// Plane applies the plane's entries to a directory, and keeps it in snapshots.
+// Plane implements fsm.Plane for MP servers. It applies log entries to a directory, and saves and loads its
+// snapshots.
 type Plane struct{ Directory *directory.Directory }
 
 var (
@@ -110,13 +115,13 @@ var (
 	_ fsm.Leveled = Plane{}
 )
 
-// Number is part of fsm.Plane.
+// Number implements fsm.Plane.
 func (Plane) Number() uint8 { return Number }
 
-// Newest is part of fsm.Plane.
+// Newest implements fsm.Plane. It returns the newest version of an entry type, or 0 for an unknown type.
 func (Plane) Newest(t fsm.Type) uint8 { return entryTypes[t].newest }
 
-// Since is part of fsm.Leveled.
+// Since implements fsm.Leveled. It returns the lowest format level at which an entry version may be written.
 func (Plane) Since(_ fsm.Type, v uint8) int {
 	switch v {
 	case version2:
@@ -127,14 +132,15 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 	return fsm.PlaneLevel
 }
 
-// Decode is part of fsm.Plane.
+// Decode implements fsm.Plane. It decodes the body of an entry, and reports errors through the reader.
 func (Plane) Decode(t fsm.Type, version uint8, c *codec.Reader) any {
 	e := entryTypes[t].empty()
 	e.fields(&codec.Fields{In: c, Version: int(version)})
 	return e
 }
 
-// Doubt is part of fsm.Plane.
+// Doubt implements fsm.Plane. It marks the state as restored from a backup: events may be missing, and all write
+// tickets are invalid.
 func (p Plane) Doubt() {
 	p.Directory.Doubt()
 	p.Directory.RevokeTickets()
@@ -147,12 +153,12 @@ func (p Plane) DoubtAtLevel(level int) {
 	p.Directory.RevokeTickets()
 }
 
-// sweepRows is how many rows each entry sweeps for what was dropped: that takes some ten
-// microseconds if there is any, else nothing. The number may change between builds, because a
-// sweep changes no answer and no digest.
+// sweepRows is the number of table rows that Apply scans for dropped placements after each entry. A scan takes
+// about 10 µs, and nothing if no placements were dropped. Builds may use different values, because a sweep changes
+// no response and no digest.
 const sweepRows = 4096
 
-// Apply is part of fsm.Plane.
+// Apply implements fsm.Plane. It applies an entry from Decode.
 func (p Plane) Apply(value any) fsm.PlaneResult {
 	result := value.(entry).apply(p.Directory)
 	p.Directory.Chunks().Sweep(sweepRows)
@@ -160,28 +166,31 @@ func (p Plane) Apply(value any) fsm.PlaneResult {
 	return result
 }
 
-// result writes what an entry returns.
-func result[T any](v T, fieldsOf func(f *codec.Fields, v *T)) fsm.PlaneResult {
+// encodeResult encodes the result of an entry.
+func encodeResult[T any](value T, fieldsOf func(f *codec.Fields, value *T)) fsm.PlaneResult {
 	f := codec.Fields{}
-	fieldsOf(&f, &v)
+	fieldsOf(&f, &value)
 	return f.Out
 }
 
-// read reads it.
-func read[T any](result any, fieldsOf func(f *codec.Fields, v *T)) (v T, err error) {
-	b, ok := result.(fsm.PlaneResult)
+// decodeResult decodes the result of an entry. If the state machine returned an error instead of a result, it returns
+// that error.
+func decodeResult[T any](result any, fieldsOf func(f *codec.Fields, value *T)) (value T, err error) {
+	encoded, ok := result.(fsm.PlaneResult)
 	if !ok {
-		if err, is := result.(error); is {
-			return v, err
+		if err, isError := result.(error); isError {
+			return value, err
 		}
-		return v, fmt.Errorf("bug: a result of type %T", result)
+		return value, fmt.Errorf("bug: a result of type %T", result)
 	}
-	c := codec.Reader{Data: b}
-	fieldsOf(&codec.Fields{In: &c}, &v)
-	if c.End(); c.Err != nil {
-		return v, errors.Join(errors.New("result of a change"), c.Err)
+	reader := codec.Reader{Data: encoded}
+	fieldsOf(&codec.Fields{In: &reader}, &value)
+	reader.End()
+	if reader.Err != nil {
+		return value, errors.Join(errors.New("cannot decode the result of a write"), reader.Err)
 	}
-	return v, nil
+	return value, nil
 }
 
-func number(f *codec.Fields, v *int64) { f.Int(v) }
+// int64Fields encodes or decodes a result that is a single integer.
+func int64Fields(f *codec.Fields, value *int64) { f.Int(value) }

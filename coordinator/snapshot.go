@@ -15,13 +15,13 @@ import (
 // The plane's snapshot section is a series of blocks. Each block has a kind, a length and a body. Blocks are sorted by
 // kind. These are the kinds up to format level 3; optionalSections lists the later ones.
 const (
-	blockFleet    = 1 // servers, event streams, quotas and repair state; exactly one block
-	blockRefused  = 2 // counts of batches that were not applied; exactly one block
-	blockPins     = 3 // pins and leases of individual keys
-	blockOld      = 4 // token IDs of the previous generation
-	blockYoung    = 5 // token IDs of the current generation
-	blockPlaced   = 6 // one page of the placement table; at least one block
-	blockKindsEnd = 7 // the first kind of an optional section
+	blockFleet           = 1 // servers, event streams, quotas and repair state; exactly one block
+	blockUnappliedCounts = 2 // counts of batches that were not applied; exactly one block
+	blockPins            = 3 // pins and leases of individual keys
+	blockPreviousTokens  = 4 // token IDs of the previous generation
+	blockCurrentTokens   = 5 // token IDs of the current generation
+	blockPlacements      = 6 // one page of the placement table; at least one block
+	blockKindsEnd        = 7 // the first kind of an optional section
 
 	blockTags = 0x80 // flag in the kind byte: the body is encoded as version2, which can hold tags
 )
@@ -70,14 +70,14 @@ func (s captured) Digest() registry.Digest { return digest(s.Whole(), s.Captured
 func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
 	h := sha256.New()
 	f := codec.Fields{}
-	fleet(&f, w)
+	fleetFields(&f, w)
 	h.Write(f.Out)
 	for block := range slices.Chunk(w.Pins, perBlock) {
 		f = codec.Fields{Out: f.Out[:0], Version: pinsVersion(block)}
 		if f.Version >= version2 {
 			f.Out = append(f.Out, blockTags)
 		}
-		pinned(&f, &block)
+		keyPinsFields(&f, &block)
 		h.Write(f.Out)
 	}
 	for _, generation := range [][]directory.Content{w.Old, w.Young} {
@@ -121,18 +121,18 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			stopped = !yield(codec.AppendUint([]byte{kind}, uint64(len(buffer)))) || !yield(buffer)
 		}
 		w := s.Whole()
-		emit(blockFleet, version, func(f *codec.Fields) { fleet(f, w) })
-		emit(blockRefused, version, func(f *codec.Fields) { refused(f, &w.Counts) })
+		emit(blockFleet, version1, func(f *codec.Fields) { fleetFields(f, w) })
+		emit(blockUnappliedCounts, version1, func(f *codec.Fields) { unappliedCountsFields(f, &w.Counts) })
 		for items := range slices.Chunk(w.Pins, perBlock) {
-			emit(blockPins, pinsVersion(items), func(f *codec.Fields) { pinned(f, &items) })
+			emit(blockPins, pinsVersion(items), func(f *codec.Fields) { keyPinsFields(f, &items) })
 		}
 		for i, generation := range [][]directory.Content{w.Old, w.Young} {
 			for items := range slices.Chunk(generation, perBlock) {
-				emit(blockOld+byte(i), version, func(f *codec.Fields) { contents(f, &items) })
+				emit(blockPreviousTokens+byte(i), version1, func(f *codec.Fields) { contentsFields(f, &items) })
 			}
 		}
 		for p := range s.Pages() {
-			emit(blockPlaced, pageVersion(p), func(f *codec.Fields) { placements(f, p) })
+			emit(blockPlacements, pageVersion(p), func(f *codec.Fields) { placementPageFields(f, p) })
 			if stopped {
 				return
 			}
@@ -158,7 +158,7 @@ func pinsVersion(all []directory.Pin) int {
 	if slices.ContainsFunc(all, func(p directory.Pin) bool { return p.Tags != "" || p.Until != 0 }) {
 		return version2
 	}
-	return version
+	return version1
 }
 
 // pageVersion returns the oldest block version that can encode a page of placements.
@@ -166,5 +166,5 @@ func pageVersion(p *chunks.Page) int {
 	if p.Since != 0 {
 		return version2
 	}
-	return versionOf(directory.Batch{Families: p.Families})
+	return oldestVersionFor(directory.Batch{Families: p.Families})
 }

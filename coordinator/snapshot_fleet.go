@@ -8,27 +8,27 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// fleet encodes or decodes the first snapshot block: the servers, event streams, quotas, source positions,
+// fleetFields encodes or decodes the first snapshot block: the servers, event streams, quotas, source positions,
 // idempotency keys and repair state.
-func fleet(f *codec.Fields, w *directory.Whole) {
+func fleetFields(f *codec.Fields, w *directory.Whole) {
 	f.Count("chunk size", &w.ChunkSize)
 	f.Uint(&w.Changes.Registered, &w.Changes.Again, &w.Changes.Deregistered, &w.Changes.Expired)
 	f.Uint(&w.Counts.Applied, &w.Counts.Missing, &w.Counts.Dropped)
 	codec.List(f, "servers", 16, &w.Servers, func(s *directory.Server) {
-		registration(f, &s.Registration)
+		registrationFields(f, &s.Registration)
 		f.Bool(&s.Again)
 	})
-	codec.List(f, "streams", 14, &w.Cursors, func(c *directory.Cursor) { cursor(f, c) })
+	codec.List(f, "streams", 14, &w.Cursors, func(c *directory.Cursor) { cursorFields(f, c) })
 	codec.List(f, "quotas", 2, &w.Quotas, func(q *directory.Quota) {
 		f.Name("salt", &q.Salt)
 		f.Count("quota", &q.Bytes)
 	})
-	limit(f, &w.DefaultQuota)
-	codec.List(f, "positions", 2, &w.Positions, func(p *directory.Position) { position(f, p) })
+	quotaBytesFields(f, &w.DefaultQuota)
+	codec.List(f, "positions", 2, &w.Positions, func(p *directory.Position) { sourcePositionFields(f, p) })
 	codec.List(f, "changes of pins", 8, &w.Once, f.Fixed)
 	f.Uint(&w.Generation)
 	codec.List(f, "losses", 7, &w.Losses, func(l *directory.Loss) {
-		pool(f, &l.Pool)
+		poolFields(f, &l.Pool)
 		codec.Ints(f, &l.Since)
 		f.Uint(&l.Last)
 		f.Int(&l.Batches, &l.Events)
@@ -36,7 +36,7 @@ func fleet(f *codec.Fields, w *directory.Whole) {
 	})
 	h, l := &w.Healing, &w.Healing.Listing
 	f.Uint(&h.Losses, &h.Repairs, &h.Added, &h.Removed, &l.Term, &l.Number, &l.Seen)
-	pool(f, &l.Pool)
+	poolFields(f, &l.Pool)
 	f.Int(&l.Changed)
 	f.Bytes("filter", math.MaxInt32, &l.Filter)
 	if f.In != nil && len(l.Filter) == 0 {
@@ -44,22 +44,22 @@ func fleet(f *codec.Fields, w *directory.Whole) {
 	}
 }
 
-// cursor encodes or decodes the state of one server's event stream.
-func cursor(f *codec.Fields, c *directory.Cursor) {
+// cursorFields encodes or decodes the state of one server's event stream.
+func cursorFields(f *codec.Fields, c *directory.Cursor) {
 	f.Name("server", &c.Instance)
 	f.Int(&c.Incarnation)
 	f.Flags(&c.Gap, &c.Left, &c.Silent, &c.Renewed)
-	place(f, &c.Next)
+	streamPositionFields(f, &c.Next)
 	f.Int(&c.Missing, &c.Dropped, &c.Reported)
 	codec.Ints(f, &c.Sent, &c.GapSince, &c.Since)
 	f.Int(&c.Revision)
 	codec.List(f, "holes", 4, &c.Holes, func(h *directory.Hole) {
-		place(f, &h.From)
-		place(f, &h.To)
+		streamPositionFields(f, &h.From)
+		streamPositionFields(f, &h.To)
 	})
 	codec.List(f, "incarnations", 1, &c.Ended, func(n *int64) { f.Int(n) })
 	codec.List(f, "capacities", 3, &c.Capacities, func(o *directory.Declared) {
-		holder(f, &o.Tier, &o.Shared, &o.Backend)
+		holderFields(f, &o.Tier, &o.Shared, &o.Backend)
 		f.Count("capacity", &o.Bytes)
 	})
 	codec.List(f, "pools", 2, &c.Mounts, func(m *directory.Mount) {
@@ -68,26 +68,26 @@ func cursor(f *codec.Fields, c *directory.Cursor) {
 	})
 }
 
-// place encodes or decodes a position in an event stream: a batch number and a part number.
-func place(f *codec.Fields, p *directory.Place) {
+// streamPositionFields encodes or decodes a position in an event stream: a batch number and a part number.
+func streamPositionFields(f *codec.Fields, p *directory.Place) {
 	f.Count("batch", &p.Seq)
 	f.Count("part", &p.Part)
 }
 
-// refused encodes or decodes the counts of batches that were not applied. The digest does not cover them.
-func refused(f *codec.Fields, n *directory.Counts) {
+// unappliedCountsFields encodes or decodes the counts of batches that were not applied. The digest does not cover them.
+func unappliedCountsFields(f *codec.Fields, n *directory.Counts) {
 	f.Uint(&n.Duplicate, &n.Late, &n.Stale, &n.Refused)
 }
 
-// pinned encodes or decodes pins and leases of individual keys. Pin objects are in snapshot_pins.go.
-func pinned(f *codec.Fields, all *[]directory.Pin) {
+// keyPinsFields encodes or decodes pins and leases of individual keys. Pin objects are in snapshot_pins.go.
+func keyPinsFields(f *codec.Fields, all *[]directory.Pin) {
 	codec.List(f, "pins", 5, all, func(p *directory.Pin) {
 		f.Bytes("hash", chunks.MaxHash, &p.Hash)
 		f.Name("model", &p.Model)
 		f.Name("salt", &p.Salt)
 		f.Int(&p.Rank, &p.Count)
 		if f.Version >= version2 {
-			tags(f, &p.Tags)
+			tagsFields(f, &p.Tags)
 			f.Count("end of a lease", &p.Until)
 			f.Count("renewal of a lease", &p.Renew)
 			f.Count("leased bytes", &p.Bytes)
@@ -95,8 +95,8 @@ func pinned(f *codec.Fields, all *[]directory.Pin) {
 	})
 }
 
-// tags encodes or decodes the tags of a key. Decoding rejects malformed tags.
-func tags(f *codec.Fields, v *chunks.Tags) {
+// tagsFields encodes or decodes the tags of a key. Decoding rejects malformed tags.
+func tagsFields(f *codec.Fields, v *chunks.Tags) {
 	codec.Field(f, v, func(c *codec.Reader) chunks.Tags {
 		t := chunks.Tags(c.RawString("tags", chunks.MaxTags))
 		if c.Err == nil && !t.Valid() {
@@ -106,20 +106,20 @@ func tags(f *codec.Fields, v *chunks.Tags) {
 	}, func(b []byte, t chunks.Tags) []byte { return codec.AppendString(b, string(t)) })
 }
 
-// family encodes or decodes a key family. nameField handles the model and the salt, so that an entry can replace
+// familyFields encodes or decodes a key family. nameField handles the model and the salt, so that an entry can replace
 // them with indexes into its dictionary.
-func family(f *codec.Fields, x *chunks.Family, nameField func(what string, v *string)) {
+func familyFields(f *codec.Fields, x *chunks.Family, nameField func(what string, v *string)) {
 	nameField("model", &x.Model)
 	nameField("salt", &x.Salt)
 	f.Int(&x.Group, &x.Ranks)
 	f.Small("bytes in a hash", chunks.MaxHash, &x.Width)
 	if f.Version >= version2 {
-		tags(f, &x.Tags)
+		tagsFields(f, &x.Tags)
 	}
 }
 
-// tier encodes or decodes a holder's tier, its shared flag and any extra flags as one byte.
-func tier(f *codec.Fields, t *chunks.Tier, shared *bool, extraFlags ...*bool) {
+// tierFields encodes or decodes a holder's tier, its shared flag and any extra flags as one byte.
+func tierFields(f *codec.Fields, t *chunks.Tier, shared *bool, extraFlags ...*bool) {
 	isL2 := *t == chunks.L2
 	f.Flags(append([]*bool{&isL2, shared}, extraFlags...)...)
 	if f.In == nil {
@@ -131,14 +131,14 @@ func tier(f *codec.Fields, t *chunks.Tier, shared *bool, extraFlags ...*bool) {
 	}
 }
 
-// holder encodes or decodes a storage location within a server: its tier, shared flag and backend.
-func holder(f *codec.Fields, t *chunks.Tier, shared *bool, backend *string) {
-	tier(f, t, shared)
+// holderFields encodes or decodes a storage location within a server: its tier, shared flag and backend.
+func holderFields(f *codec.Fields, t *chunks.Tier, shared *bool, backend *string) {
+	tierFields(f, t, shared)
 	f.Name("backend", backend)
 }
 
-// pool encodes or decodes the identity of an L2 pool.
-func pool(f *codec.Fields, p *directory.Pool) {
+// poolFields encodes or decodes the identity of an L2 pool.
+func poolFields(f *codec.Fields, p *directory.Pool) {
 	f.Name("server", &p.Instance)
 	f.Name("backend", &p.Backend)
 }

@@ -75,11 +75,11 @@ func (l *loader) Add(part []byte) error {
 
 // decodeBlock adds one block to the state. body is valid only during the call.
 func (l *loader) decodeBlock(kind byte, body []byte) error {
-	f := &codec.Fields{In: &codec.Reader{Data: body}, Version: version}
+	f := &codec.Fields{In: &codec.Reader{Data: body}, Version: version1}
 	if kind&blockTags != 0 {
 		f.Version = version2
 		kind &^= blockTags
-		if kind != blockPins && kind != blockPlaced {
+		if kind != blockPins && kind != blockPlacements {
 			return errors.New("this kind of block cannot have tags")
 		}
 	}
@@ -92,26 +92,26 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 	if kind == blockPrefixes {
 		return l.target.Prefixes().Import(body)
 	}
-	if kind != blockPlaced {
+	if kind != blockPlacements {
 		f.In.Data = bytes.Clone(body) // The decoded values point into the data.
 	}
 	switch kind {
 	case blockFleet:
-		fleet(f, &l.whole)
-	case blockRefused:
-		refused(f, &l.whole.Counts)
+		fleetFields(f, &l.whole)
+	case blockUnappliedCounts:
+		unappliedCountsFields(f, &l.whole.Counts)
 	case blockPins:
-		pinned(f, &l.whole.Pins)
-	case blockOld:
-		contents(f, &l.whole.Old)
-	case blockYoung:
-		contents(f, &l.whole.Young)
-	case blockPlaced:
+		keyPinsFields(f, &l.whole.Pins)
+	case blockPreviousTokens:
+		contentsFields(f, &l.whole.Old)
+	case blockCurrentTokens:
+		contentsFields(f, &l.whole.Young)
+	case blockPlacements:
 		if l.table == nil {
 			l.table = chunks.NewLoader(l.target.TableOptions())
 		}
 		l.page = chunks.Page{Rows: l.page.Rows[:0], Held: l.page.Held[:0], Accesses: l.page.Accesses[:0]}
-		placements(f, &l.page)
+		placementPageFields(f, &l.page)
 		if f.In.Err == nil && f.In.Left() == 0 {
 			return l.startInsert()
 		}
@@ -126,7 +126,7 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 // isInOrder reports whether a block of this kind may come next. A section starts with one blockFleet and one
 // blockRefused. The remaining blocks are sorted by kind.
 func (l *loader) isInOrder(kind byte) bool {
-	if l.lastKind < blockRefused {
+	if l.lastKind < blockUnappliedCounts {
 		return kind == l.lastKind+1
 	}
 	return kind >= max(l.lastKind, blockPins)

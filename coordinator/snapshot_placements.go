@@ -8,20 +8,20 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// placements encodes or decodes one page of the placement table. From version2 on, rows include the minute of
+// placementPageFields encodes or decodes one page of the placement table. From version2 on, rows include the minute of
 // their last use.
-func placements(f *codec.Fields, p *chunks.Page) {
+func placementPageFields(f *codec.Fields, p *chunks.Page) {
 	f.Uint(&p.Clock)
 	withMinutes := f.Version >= version2
 	if withMinutes {
 		f.Int(&p.Since)
 	}
 	codec.List(f, "hidden servers", 1, &p.Hidden, func(id *string) { f.Name("server", id) })
-	codec.List(f, "families", 5, &p.Families, func(x *chunks.Family) { family(f, x, f.Name) })
+	codec.List(f, "families", 5, &p.Families, func(x *chunks.Family) { familyFields(f, x, f.Name) })
 	codec.List(f, "holders", 4, &p.Holders, func(h *chunks.Holder) {
 		f.Name("server", &h.Instance)
 		f.Int(&h.Incarnation)
-		holder(f, &h.Tier, &h.Shared, &h.Backend)
+		holderFields(f, &h.Tier, &h.Shared, &h.Backend)
 	})
 	if f.In == nil {
 		f.Out = appendRows(f.Out, p, withMinutes)

@@ -84,7 +84,7 @@ func TestRestore_DropsDrainMarks(t *testing.T) {
 		r := replicaAtLevel(level)
 		d := r.plane.Directory
 		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 1}, 0))
-		r.apply(EncodeCopying("a", 1, "", directory.Copying{Event: "drain", Drain: true, Ended: true}))
+		r.apply(EncodeCopyMark("a", 1, "", directory.Copying{Event: "drain", Drain: true, Ended: true}))
 		if !d.Draining("a") {
 			t.Fatalf("level %d: got no drain before the restore, want one", level)
 		}

@@ -89,7 +89,7 @@ func (s *Server) commitOverwrite(ctx context.Context, entry []byte) (cluster.App
 	case level < registry.Level3:
 		return s.commitEntry(ctx, entry)
 	case level == registry.Level3:
-		applied, err := s.commitEntry(ctx, coordinator.Guard(rand.Uint64(), entry))
+		applied, err := s.commitEntry(ctx, coordinator.WithIdempotencyKey(rand.Uint64(), entry))
 		if err != nil || !coordinator.TicketRequired(applied.Result) {
 			return applied, err
 		}

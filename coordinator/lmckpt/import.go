@@ -185,7 +185,7 @@ func (imp *importer) commitStep(ctx context.Context, step directory.Warm) {
 	for i := range step.Batches {
 		imp.Directory.Prepare(&step.Batches[i])
 	}
-	next := commit(ctx, imp, coordinator.EncodeWarm(step), coordinator.DecodeWarm)
+	next := commit(ctx, imp, coordinator.EncodeCheckpointImport(step), coordinator.DecodeCheckpointImport)
 	if next < 0 {
 		imp.superseded = true
 	}

@@ -284,11 +284,11 @@ func (l *level3Jobs) proposeMark(ctx context.Context, server directory.Server, c
 	mark directory.Copying) (stored bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, logWait)
 	defer cancel()
-	applied, err := l.reconciler.log.Propose(ctx, coordinator.EncodeCopying(server.ID, server.Lease, currentID, mark))
+	applied, err := l.reconciler.log.Propose(ctx, coordinator.EncodeCopyMark(server.ID, server.Lease, currentID, mark))
 	if err != nil {
 		return false, err
 	}
-	return coordinator.DecodeCopying(applied.Result)
+	return coordinator.DecodeCopyMark(applied.Result)
 }
 
 // lead is a leader task. It runs the drains and warm-ups that level 3 marks describe, and restores the
