@@ -98,7 +98,7 @@ func (s *mpServer) step() {
 		if what < 10 {
 			s.begin()
 		}
-	case !s.heard: // or its late reports would look like those of a new process (coordinator/DESIGN.md, "Event streams")
+	case !s.heard: // Its late events would look like those of a new process (coordinator/DESIGN.md, "Event streams")
 		s.report()
 	case what < 4: // killed
 		s.f.count(func(c *fleetCounts) { c.restarts++ })
