@@ -232,4 +232,5 @@ func (c *Checkpoint) ChunkSize() int64 {
 	return int64(size)
 }
 
+// errTruncated is returned if a checkpoint or metadata file ends prematurely.
 var errTruncated = errors.New("the file is truncated: it was not written or copied completely")

@@ -48,6 +48,7 @@ type groupedChunk struct {
 	tokensChecked  bool   // true once wantTokens has been called for this chunk
 }
 
+// grouperPool holds idle chunkGroupers, so that their scratch buffers are reused.
 var grouperPool = sync.Pool{New: func() any { return &chunkGrouper{seed: maphash.MakeSeed()} }}
 
 // maxPooledChunks is the capacity above which a chunkGrouper is not returned to grouperPool.

@@ -43,6 +43,7 @@ func requiredRole(rt Route) access.Role {
 // isRateLimited reports whether requests to a route count toward the per-client limit on writes.
 func isRateLimited(rt Route) bool { return requiredRole(rt) >= access.Operate && !rt.Fleet }
 
+// callerKey is the context key of a request's authenticated access.Caller.
 type callerKey struct{}
 
 // callerOf returns the authenticated client of a request. If authentication is disabled, every client is an unnamed

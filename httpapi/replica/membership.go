@@ -107,6 +107,7 @@ func (s *Server) waitForNewLeader(ctx context.Context, targetID string) cluster.
 // nodeIDPattern matches the node ids that the cluster accepts (cluster.Options).
 var nodeIDPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
+// bodyJoin is the request body of POST /admin/join.
 var bodyJoin = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, Pattern: nodeIDPattern, Doc: "The replica's node id."},
 	{Name: "peer_addr", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
@@ -118,6 +119,7 @@ var bodyJoin = rest.Schema{
 		Doc: "Whether the replica becomes a voter once it has caught up. Default: true."},
 }
 
+// bodyLeave is the request body of POST /admin/leave.
 var bodyLeave = rest.Schema{
 	{Name: "node_id", Kind: rest.KindString, Required: true, MaxChars: 64, Doc: "The replica's node id."},
 	{Name: "force", Kind: rest.KindBool, Nullable: true,

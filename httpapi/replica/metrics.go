@@ -29,6 +29,7 @@ type metricsSample struct {
 	restCertExpiry time.Time // when the REST certificate expires
 }
 
+// family is a metric family whose values come from a metricsSample.
 type family = scrape.Family[*metricsSample]
 
 // initMetrics creates the server's own Prometheus registry and registers the shared metrics. Nothing is registered
@@ -49,6 +50,7 @@ func (s *Server) initMetrics() {
 		promhttp.HandlerOpts{DisableCompression: true, MaxRequestsInFlight: 8})
 }
 
+// takeSample reads the replica's current state for a Prometheus scrape.
 func (s *Server) takeSample() *metricsSample {
 	n := s.opts.Node
 	return &metricsSample{

@@ -80,6 +80,7 @@ type bufferedResponse struct {
 	body   []byte
 }
 
+// jsonResponse returns a response with the given status and body encoded as JSON.
 func jsonResponse(status int, body any) (*bufferedResponse, error) {
 	b, err := rest.PlainJSON(body)
 	return &bufferedResponse{status: status, header: http.Header{"Content-Type": {"application/json"}}, body: b}, err

@@ -122,6 +122,7 @@ func (s *Server) setReadDeadline(w http.ResponseWriter, t time.Time) {
 	_ = http.NewResponseController(w).SetReadDeadline(t)
 }
 
+// errBodyTooLarge returns the 413 error for a request body of more than maxBytes.
 func errBodyTooLarge(maxBytes int64) error {
 	return Problemf(codeTooLarge, "the body is larger than %d bytes (--max-body)", maxBytes)
 }

@@ -289,6 +289,7 @@ func parseIntValue(raw []byte) (v int64, large *big.Int, fault *Fault) {
 		Msg: "Unable to parse input string as an integer, exceeded maximum size"}
 }
 
+// msgIntParsing is pydantic's message for a string that is not an integer.
 const msgIntParsing = "Input should be a valid integer, unable to parse string as an integer"
 
 // parseDigits parses a valid decimal integer of any length. If the integer overflows int64, large is the exact

@@ -24,6 +24,7 @@ type Asked struct {
 	Peer  bool   // the request comes from another replica, through the peer port
 }
 
+// requestInfoKey is the context key of a request's RequestInfo.
 type requestInfoKey struct{}
 
 // requestInfoOf returns the RequestInfo in a request's context, or the zero value.

@@ -9,6 +9,7 @@ import (
 	"strings"
 )
 
+// sameOrigin detects cross-origin browser requests from their Sec-Fetch-Site and Origin headers.
 var sameOrigin = http.NewCrossOriginProtection()
 
 // IsCrossOriginWrite reports whether r may be a cross-site request forgery: a cross-origin POST that is not JSON.

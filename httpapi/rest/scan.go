@@ -109,6 +109,7 @@ func (s *scanner) skipValue(depth int) {
 	}
 }
 
+// skipLiteral skips word, which is true, false or null, or records a syntax error.
 func (s *scanner) skipLiteral(word string) {
 	if len(s.buf)-s.pos < len(word) || string(s.buf[s.pos:s.pos+len(word)]) != word {
 		s.syntaxErrorAt("Expecting value", s.pos)

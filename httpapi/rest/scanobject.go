@@ -62,6 +62,7 @@ func ScanFields(b []byte, i, depth int, names []string, values [][]byte, customF
 	return Expect(b, i, "}")
 }
 
+// indexOfName returns the index of name in names, or -1.
 func indexOfName(name []byte, names []string) int {
 	for i, n := range names {
 		if string(name) == n {

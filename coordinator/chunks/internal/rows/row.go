@@ -43,6 +43,7 @@ const overflowed = 3
 // inlineCount returns the number of records stored in the row itself, 0 to 2, or overflowed.
 func (r *Row) inlineCount() uint64 { return r.state & 3 }
 
+// setInlineCount sets the value that inlineCount returns.
 func (r *Row) setInlineCount(count uint64) { r.state = r.state&^3 | count }
 
 // MaxMinute is the largest value that Row.SetMinute can store.
