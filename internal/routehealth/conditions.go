@@ -155,7 +155,8 @@ func (o *observation) serverConditions() []condition {
 	if o.podStatus.UsesKubernetes {
 		advice = "if the server's node runs a ready engine, check selector, servers and namespace in the pod map, " +
 			"and that the server registers its pod's or node's IP address (--coordinator-advertise-ip; LMCache " +
-			"operator: spec.coordinator.advertiseIP)"
+			"operator: spec.coordinator.advertiseIP). If the node runs several MP servers, give each kubernetes " +
+			"entry its own servers selector"
 	}
 	var all []condition
 	for _, server := range o.servers {

@@ -59,22 +59,25 @@ func place(file *Map, sights []sight, registered []Registered) (m *Map, problems
 	for _, s := range sights {
 		p.add(s, registered)
 	}
+	m = file.With(p.servers)
 	for _, r := range registered {
 		if _, hasPods := p.servers[r.ID]; hasPods {
 			continue
 		}
 		winner, displaced := p.displacedBy[r.ID]
-		if displaced = displaced && len(p.servers[winner].Pods) > 0; displaced {
-			p.problems = append(p.problems, fmt.Sprintf("MP server %s has no pods, because %s runs on the same node "+
-				"and gets all of the node's engines; give each kubernetes entry of the pod map a servers selector",
-				r.ID, winner))
+		displaced = displaced && len(p.servers[winner].Pods) > 0
+		if displaced {
+			m.displaced = append(m.displaced, displacement{server: r.ID, by: winner})
 		}
 		if displaced || !p.found[r.ID] {
 			lost = append(lost, r.ID)
 		}
 	}
-	return file.With(p.servers), p.problems, lost
+	return m, p.problems, lost
 }
+
+// displacement records that an MP server has no pods, because another server on its node gets the node's engines.
+type displacement struct{ server, by string }
 
 type placing struct {
 	file     *Map

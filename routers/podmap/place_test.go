@@ -168,10 +168,10 @@ func TestPlace_ReportsServerThatLosesItsEnginesToAnotherOnTheNode(t *testing.T) 
 			[]Registered{{ID: "mp-a", IP: nodeIP, Port: 8080}, {ID: "mp-b", IP: nodeIP, Port: 8081}}, "mp-a"},
 		"a servers selector per entry": {[]sight{group("10.0.1.1", ipA), group("10.0.1.2", ipB)}, inPods, ""},
 	} {
-		_, problems, lost := place(file, test.sights, test.registered)
-		advised := len(problems) == 1 && strings.Contains(problems[0], "mp-a has no pods, because mp-b")
-		if got := strings.Join(lost, " "); got != test.wantLost || advised != (test.wantLost != "") {
-			t.Errorf("%s: got unplaced servers %q and problems %q, want %q", name, got, problems, test.wantLost)
+		m, _, lost := place(file, test.sights, test.registered)
+		isDisplaced := len(m.displaced) == 1 && m.displaced[0] == displacement{server: "mp-a", by: "mp-b"}
+		if got := strings.Join(lost, " "); got != test.wantLost || isDisplaced != (test.wantLost != "") {
+			t.Errorf("%s: got unplaced servers %q and displacements %v, want %q", name, got, m.displaced, test.wantLost)
 		}
 	}
 }

@@ -22,6 +22,7 @@ type Map struct {
 
 	rest       Server // what holds for servers that say nothing else of it, and for those not named
 	kubernetes []kubernetes
+	displaced  []displacement
 	stored     map[string][]string // names in LMCache of the models in requests, where any server has another one
 	podServers map[string][]string // pod address -> sorted server IDs
 	multiNode  map[string][]string // pod address -> sorted server IDs, for pods that span several servers

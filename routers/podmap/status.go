@@ -20,7 +20,7 @@ type Status struct {
 	// are not followed. What was known before stays.
 	Fault      string `json:"fault,omitempty"`
 	Kubernetes string `json:"kubernetes_fault,omitempty"`
-	// Problems describes the pods that get no event port, and the servers whose engines go to another server.
+	// Problems describes the pods that get no KV event port, although the file asks for one.
 	Problems []string `json:"problems,omitempty"`
 	// Unplaced counts the servers that discovery cannot assign engines to; Examples are the first.
 	Unplaced int      `json:"unplaced_servers"`

@@ -207,11 +207,18 @@ func (w *Watcher) combine() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
-		w.opts.Logger.Warn("Kubernetes discovery cannot complete the pod map", "problems", problems)
+		w.opts.Logger.Warn("cannot assign a KV event port to some pods", "problems", problems)
 	}
 	w.problems, w.lost = problems, lost
 	if reflect.DeepEqual(m, w.current) {
 		return
+	}
+	for _, d := range m.displaced {
+		if w.current == nil || !slices.Contains(w.current.displaced, d) {
+			w.opts.Logger.Warn("MP server has no pods, because another MP server on its node gets all engines",
+				"server", d.server, "other_server", d.by,
+				"hint", "give each kubernetes entry of the pod map a servers selector")
+		}
 	}
 	w.current = m
 	close(w.changed)
