@@ -56,6 +56,9 @@ type leaderStatus struct {
 	LeaderID string `json:"leader_id"`
 	// LeaderConnected is true if the replica is the leader, or the leader has an open connection to the replica.
 	LeaderConnected bool `json:"leader_connected"`
+	// LeaderServing is true if the leader has recently served a request of the replica. An elected leader serves no
+	// requests until it has applied the entries of earlier terms.
+	LeaderServing bool `json:"leader_serving"`
 }
 
 func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderStatus, error) {
@@ -65,6 +68,7 @@ func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderSta
 		Term:            n.raft.CurrentTerm(),
 		LeaderID:        leaderID,
 		LeaderConnected: leaderID == n.id || leaderID != "" && n.port.HasConnectionFrom(leaderID),
+		LeaderServing:   leaderID != "" && n.partition.HasRecentContact(),
 	}, nil
 }
 
@@ -126,7 +130,7 @@ func (p peerProber) probe(ctx context.Context, member raft.Server) partition.Pee
 	restProbe.Wait()
 
 	switch {
-	case peerResponded && status.LeaderID != "", restResponded && restReady:
+	case peerResponded && status.LeaderServing, !peerResponded && restResponded && restReady:
 		return partition.HasLeader
 	case peerResponded, restResponded:
 		return partition.HasNoLeader

@@ -15,7 +15,7 @@ type NodeStatus struct {
 	PeerAddr      string  `json:"peer_addr"`
 	URL           string  `json:"url"`
 	Voter         bool    `json:"voter"`
-	Joining       bool    `json:"joining,omitempty"` // it becomes a voter once it has caught up
+	Joining       bool    `json:"joining,omitempty"` // The replica becomes a voter once it has caught up.
 	Role          string  `json:"role,omitempty"`    // leader or follower; empty if unknown
 	Reachable     *bool   `json:"reachable"`
 	LastContactMS *int64  `json:"last_contact_ms"`

@@ -28,13 +28,8 @@ func (s State) String() string {
 	return [...]string{Connected: "connected", Leaderless: "leaderless", Partitioned: "partitioned"}[s]
 }
 
-const (
-	// checkInterval is the time between two checks. It is also the time that a follower needs to reach a new leader.
-	checkInterval = time.Second
-	// readyDNSHoldTime is how long the ready DNS name is not used after it listed too few replicas. Replicas that
-	// cannot reach each other would otherwise all become ready, see each other in DNS, and all become unready again.
-	readyDNSHoldTime = 5 * time.Minute
-)
+// checkInterval is the time between two checks. It is also the time that a follower needs to reach a new leader.
+const checkInterval = time.Second
 
 // Cluster gives a Detector access to the replica and its peers.
 type Cluster interface {
@@ -56,15 +51,18 @@ type Config struct {
 
 // Detector tracks the State of one replica.
 //
-// Concurrency: any goroutine may call State and RecordLeaderContact. Run is called once.
+// Concurrency: Run is called once. Any goroutine may call the other methods.
 type Detector struct {
 	config Config
 	state  atomic.Int32 // a State; written under mu, and read without it on the lookup path
 
 	mu          sync.Mutex
 	lastContact time.Time // last contact with a leader, or the start of the replica
-	// readyDNSHeldUntil is the end of the current readyDNSHoldTime. Contact with a leader clears it.
-	readyDNSHeldUntil time.Time
+	hadContact  bool      // false while lastContact is the start of the replica
+	// ignoreReadyDNS is set when the ready DNS name lists too few replicas, and cleared by contact with a leader.
+	// Replicas that cannot reach each other would otherwise all become ready, see each other in DNS, and all become
+	// unready again.
+	ignoreReadyDNS bool
 }
 
 // NewDetector returns a Detector whose grace period starts now.
@@ -81,10 +79,19 @@ func (d *Detector) RecordLeaderContact() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.lastContact = time.Now()
-	d.readyDNSHeldUntil = time.Time{}
+	d.hadContact = true
+	d.ignoreReadyDNS = false
 	if previous := State(d.state.Swap(int32(Connected))); previous == Partitioned {
 		d.config.Logger.Info("network partition ended; this replica accepts clients again")
 	}
+}
+
+// HasRecentContact reports whether RecordLeaderContact was called within half of the grace period. Replicas that lose
+// their leader at the same time therefore stop reporting contact before any of them probes the others.
+func (d *Detector) HasRecentContact() bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.hadContact && time.Since(d.lastContact) < d.config.GracePeriod/2
 }
 
 // Run updates the state until ctx ends.
@@ -152,9 +159,9 @@ func (d *Detector) checkReadyDNS(ctx context.Context, voters []Peer, quorum int)
 		return false, false
 	}
 	d.mu.Lock()
-	held := time.Now().Before(d.readyDNSHeldUntil)
+	ignore := d.ignoreReadyDNS
 	d.mu.Unlock()
-	if held {
+	if ignore {
 		return false, true
 	}
 	ready, err := d.config.ReadyDNS.countReady(ctx, voters)
@@ -164,7 +171,7 @@ func (d *Detector) checkReadyDNS(ctx context.Context, voters []Peer, quorum int)
 	}
 	if ready < quorum {
 		d.mu.Lock()
-		d.readyDNSHeldUntil = time.Now().Add(readyDNSHoldTime)
+		d.ignoreReadyDNS = true
 		d.mu.Unlock()
 	}
 	return ready >= quorum, true
@@ -175,7 +182,7 @@ func (d *Detector) setState(state State, reason string, lastContact time.Time) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.lastContact.After(lastContact) {
-		d.readyDNSHeldUntil = time.Time{}
+		d.ignoreReadyDNS = false
 		return
 	}
 	previous := State(d.state.Swap(int32(state)))

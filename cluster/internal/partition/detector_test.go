@@ -104,11 +104,32 @@ func TestClassify_MutuallyIsolatedReplicasStayReadyOnceNoneWas(t *testing.T) {
 		d.classify(t.Context())
 		dns.ready = []string{"a", "b"} // The peers have drawn the same conclusion.
 		if got, _ := d.classify(t.Context()); got != Leaderless {
-			t.Errorf("within the hold time: got %v, want %v", got, Leaderless)
+			t.Errorf("without contact with a leader: got %v, want %v", got, Leaderless)
 		}
-		time.Sleep(readyDNSHoldTime)
+		time.Sleep(24 * time.Hour)
+		if got, _ := d.classify(t.Context()); got != Leaderless {
+			t.Errorf("a day later: got %v, want %v", got, Leaderless)
+		}
+		d.RecordLeaderContact()
 		if got, _ := d.classify(t.Context()); got != Partitioned {
-			t.Errorf("after the hold time: got %v, want %v", got, Partitioned)
+			t.Errorf("in the next outage: got %v, want %v", got, Partitioned)
+		}
+	})
+}
+
+func TestHasRecentContact_EndsBeforeTheGracePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newDetector(voters(HasNoLeader, HasNoLeader), nil)
+		if d.HasRecentContact() {
+			t.Error("after the start: got recent contact, want none")
+		}
+		d.RecordLeaderContact()
+		if !d.HasRecentContact() {
+			t.Error("after contact with the leader: got no recent contact, want it")
+		}
+		time.Sleep(d.config.GracePeriod - checkInterval)
+		if d.HasRecentContact() {
+			t.Error("shortly before the peers probe this replica: got recent contact, want none")
 		}
 	})
 }

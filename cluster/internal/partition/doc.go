@@ -8,7 +8,7 @@
 // A Detector sends no messages while the replica is in contact with a leader. Without contact, it probes the other
 // replicas, and uses the first of these rules that applies:
 //
-//  1. Another replica has a leader: Partitioned.
+//  1. Another replica is in contact with a working leader: Partitioned.
 //  2. The voters that did not respond are too few to elect a leader: Leaderless.
 //  3. A DNS name that lists the ready replicas is configured and DNS responds: Partitioned if the name lists enough of
 //     the unresponsive voters to elect a leader, and otherwise Leaderless.
