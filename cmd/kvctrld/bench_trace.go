@@ -116,7 +116,8 @@ func describeTrace(trace *replay.Trace, speed float64) string {
 	duration := trace.Requests[len(trace.Requests)-1].Arrival
 	return fmt.Sprintf("replaying %s over %s of trace time (block size %d, time unit %s); this takes at least %s",
 		count(len(trace.Requests), "request"), duration.Round(time.Millisecond), trace.BlockSize,
-		strings.TrimPrefix(trace.TimeUnit.String(), "1"), time.Duration(float64(duration)/speed).Round(time.Second))
+		strings.TrimPrefix(trace.TimeUnit.String(), "1"),
+		time.Duration(float64(duration)/speed).Round(time.Millisecond))
 }
 
 // replayTrace replays the requests with each policy, and prints one row of results per policy.

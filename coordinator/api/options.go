@@ -79,6 +79,8 @@ type Options struct {
 	PodMap func() *podmap.Map
 	// Probe returns what is known about an MP server's HTTP port; nil if the ports are not probed.
 	Probe func(serverID string) servers.ProbeResult
+	// DiscardsTokenIDs is true if the replica drops the token IDs in cache events (--token-memory 0).
+	DiscardsTokenIDs bool
 	// Routing returns the health of the path from the caches to the routers; nil if it is not checked.
 	Routing func() replica.RoutingReport
 	// Planes are all REST servers of this process; nil if this is the only one.

@@ -67,6 +67,8 @@ type serverCheck struct {
 	reportsEvents bool
 	// omitsTokenIDs is true if the server's store events have carried no token IDs.
 	omitsTokenIDs bool
+	// discardsTokenIDs is true if this replica drops the token IDs of all servers.
+	discardsTokenIDs bool
 	// routersNeedTokenIDs is true if KV events are published, and no engine's own events supply the token IDs.
 	routersNeedTokenIDs bool
 	hashAlgorithm       string // of this replica
@@ -88,6 +90,7 @@ func (s *Server) checkServers(now *sample) []replica.Finding {
 			silent:              now.silence[server.ID] > longSilent,
 			reportsEvents:       d.Incarnation(server.ID) >= 0,
 			omitsTokenIDs:       d.OmitsTokenIDs(server.ID),
+			discardsTokenIDs:    s.opts.DiscardsTokenIDs,
 			routersNeedTokenIDs: report.Summary.KVEvents != nil && !hasEngineEvents[server.ID],
 			hashAlgorithm:       s.opts.HashAlgorithm,
 			nodeID:              s.opts.Node.NodeID(),
@@ -177,6 +180,13 @@ func (c *serverCheck) checkTokenIDs() (replica.Problem, bool) {
 	effect := "drains and warm-ups cannot copy the chunks"
 	if c.routersNeedTokenIDs {
 		effect = "routers receive no KV events for the chunks, and drains cannot copy them"
+	}
+	if c.discardsTokenIDs && c.omitsTokenIDs {
+		return replica.Problem{Urgent: c.routersNeedTokenIDs, Reason: replica.Reason{
+			Code:   codeNoTokenIDs,
+			Detail: "kvctrl discards the token IDs in the cache events: " + effect,
+			Advice: "to keep token IDs, restart the replicas without --token-memory 0",
+		}}, true
 	}
 	return replica.Problem{Urgent: c.routersNeedTokenIDs, Reason: replica.Reason{
 		Code:   codeNoTokenIDs,

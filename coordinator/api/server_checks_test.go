@@ -55,6 +55,9 @@ func TestServerCheck_SeparatesProblemsFromNotices(t *testing.T) {
 			"no_token_ids", []string{"lmcache_driven"}},
 		{"no token IDs for routers", func(c *serverCheck) { c.omitsTokenIDs, c.routersNeedTokenIDs = true, true },
 			"no_token_ids!", []string{"lmcache_driven"}},
+		{"token IDs discarded by kvctrl", func(c *serverCheck) {
+			c.omitsTokenIDs, c.discardsTokenIDs, c.probe.LMCacheDriven = true, true, true
+		}, "no_token_ids", []string{"--token-memory 0"}},
 		{"only prefetched chunks", func(c *serverCheck) { c.omitsTokenIDs, c.probe.LMCacheDriven = true, true },
 			"", nil},
 		{"no engines", func(c *serverCheck) { c.probe.NoEngines = true }, "no_engines", []string{"lmcache-inject"}},

@@ -328,7 +328,7 @@ func (p *process) addCoordinator() error {
 		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,
 		Query: p.query, Engines: p.engines, PodMap: p.podMap,
 		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
-		Probe: p.prober.Result, Routing: p.routeMonitor.Report,
+		Probe: p.prober.Result, Routing: p.routeMonitor.Report, DiscardsTokenIDs: c.TokenMemory <= 0,
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
 		Profiler: newProfiler(),
 	})

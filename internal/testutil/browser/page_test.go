@@ -318,6 +318,37 @@ func TestPage_ServersScreenshot(t *testing.T) {
 	screenshot(t, p, "page-servers.png")
 }
 
+func TestPage_SeparatesProblemsFromNoticesAndListsVLLMEngines(t *testing.T) {
+	t.Parallel()
+	b := Start(t)
+	closedPort := e2e.FreePorts(t, 1)
+	engineFile := filepath.Join(t.TempDir(), "engines.yaml")
+	engines := fmt.Appendf(nil, `pods: {vllm-0:8000: {events: "tcp://127.0.0.1:%d", model: m}}`, closedPort)
+	if err := os.WriteFile(engineFile, engines, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	r := e2e.Start(t, e2e.Options{Coordinator: true,
+		Args: []string{"--vllm-events", engineFile, "--instance-timeout", "600"}})
+	p := b.Open(r.URL("/"), 1440, 900)
+	p.Await(`snapshot`)
+	p.Do(fmt.Sprintf(`request("/instances",
+		{method: "POST", body: {instance_id: "mp-1", ip: "127.0.0.1", http_port: %d}})`, closedPort))
+	go func() { // Owner: the test's context.
+		url := r.URL("/instances/mp-1/heartbeat")
+		for t.Context().Err() == nil {
+			heartbeat, _ := http.NewRequestWithContext(t.Context(), http.MethodPut, url, nil)
+			if response, err := http.DefaultClient.Do(heartbeat); err == nil {
+				response.Body.Close()
+			}
+			time.Sleep(time.Second)
+		}
+	}()
+	p.Await(rows("vllm-engines") + `.some(r => /^vllm-0:8000 m .*unreadable.*connection refused/.test(r))`)
+	p.Await(rows("fleet") + `.some(r => /^mp-1 .*HTTP port unreachable/.test(r))`)
+	p.Await(`/^2 problems.*--http-host.*--kv-events-config.*2 notices.*l2EventReporting/s.test($("health").innerText)`)
+	checkAccessibility(t, p)
+}
+
 // TestPage_ShowsUnknownValuesAndOneJobStatus renders responses that a simulated fleet does not produce on demand.
 func TestPage_ShowsUnknownValuesAndOneJobStatus(t *testing.T) {
 	t.Parallel()
