@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Runs real LMCache engines with kvctrld and with LMCache's own controller, and compares the answers. Then it runs them
 with an engine that is gone, and with a link that loses messages; MP servers with three coordinators of which some are
-killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; and engines with three replicas of kvctrld behind HAProxy
-of which some are killed, and again with all replicas running and the engines busy.
+killed, and with LMCache's own; MP servers that share storages; moves, drains and warm-ups; event gaps; and engines with three replicas of
+kvctrld behind HAProxy of which some are killed, and again with all replicas running and the engines busy.
 """
 
 import argparse

@@ -89,9 +89,24 @@ func TestCoordinator_EventGapsCloseAfterReplicaKills(t *testing.T) {
 	stopLoad()
 	load.Wait()
 
-	serve(t.Context(), 2*capacityPrompts)
-	turnedOver := time.Now()
+	// A repair restarts after an election or another loss, and a busy machine can cause either. The two
+	// turnovers then count from there.
+	type disruptions struct {
+		term       uint64
+		lostEvents int
+	}
+	var before disruptions
+	var turnedOver time.Time
 	Eventually(t, readyLimit, "every replica's index equals the servers' contents, and no gap is left", func() error {
+		leader, err := c.Status(c.Leader())
+		if err != nil {
+			return err
+		}
+		if now := (disruptions{term: leader.Term, lostEvents: fleet.Stats().Lost}); now != before {
+			before = now
+			serve(t.Context(), 2*capacityPrompts)
+			turnedOver = time.Now()
+		}
 		for _, r := range c.Replicas() {
 			for i := range servers {
 				if err := indexEqualsL1(t, r, fleet.Server(i)); err != nil {
