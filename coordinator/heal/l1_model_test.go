@@ -293,7 +293,9 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 
 func TestL1Tracker_NeverConcludesWrongly(t *testing.T) {
 	decidableRuns, concludedRuns := 0, 0
-	seeds := []uint64{2448} // A locked key is skipped by evictions, and its lock ends before the next one.
+	// In these runs, an eviction skips a locked key, and the lock ends before the next eviction (2448) or
+	// before the report of the eviction arrives (6162).
+	seeds := []uint64{2448, 6162}
 	for seed := range uint64(*modelSeeds) {
 		seeds = append(seeds, seed)
 	}

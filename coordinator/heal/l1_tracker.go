@@ -1,7 +1,6 @@
 package heal
 
 import (
-	"math"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -19,12 +18,6 @@ type observedBatch struct {
 	appliedAt time.Time       // by the leader's clock
 }
 
-// checkpoint relates a tick to the leader's clock.
-type checkpoint struct {
-	tick tick
-	at   time.Time
-}
-
 // l1Tracker combines the events and the counts of one server into a conclusion about its L1. It must
 // see every batch since its creation. It performs no I/O and reads no clock.
 type l1Tracker struct {
@@ -33,11 +26,7 @@ type l1Tracker struct {
 	// backend is the server's L1 backend, or "" before the first store or delete.
 	backend    string
 	conditions l1Conditions
-
-	// checkpoints holds the counts whose read locks may not have expired yet, oldest first.
-	checkpoints []checkpoint
-	// lockFreeBefore is the tick before which a key's last use must lie for its lock to have ended.
-	lockFreeBefore tick
+	locks      lockHistory
 }
 
 func newL1Tracker() *l1Tracker { return &l1Tracker{keys: newL1Keys(), counter: newL1Counter()} }
@@ -49,29 +38,17 @@ func (t *l1Tracker) addCensus(sample census, earlier []observedBatch) {
 		previous = &sample
 	}
 	t.conditions = l1Conditions{
-		residentKeys:   max(sample.ResidentKeys, previous.ResidentKeys),
-		lockedKeys:     max(sample.LockedKeys, previous.LockedKeys),
-		lru:            sample.LRU,
-		unlockedBefore: t.lockFreeBefore,
+		residentKeys: max(sample.ResidentKeys, previous.ResidentKeys),
+		lockedKeys:   max(sample.LockedKeys, previous.LockedKeys),
+		lru:          sample.LRU,
 	}
-	if t.conditions.lockedKeys == 0 {
-		t.conditions.unlockedBefore = math.MaxInt64
-	}
+	t.locks.noteLocks(sample)
 	t.addBatches(earlier)
 	t.counter.addCensus(sample, t.keys.netStores)
-
-	// A request that locks a key also uses it. So a key that was last used before a count without locks,
-	// or longer ago than a lock lasts, has no lock.
-	t.checkpoints = append(t.checkpoints, checkpoint{tick: t.keys.now + 1, at: sample.requested})
-	for len(t.checkpoints) > 0 {
-		oldest := t.checkpoints[0]
-		if sample.LockedKeys > 0 && sample.requested.Sub(oldest.at) < sample.LockTTL {
-			break
-		}
-		t.lockFreeBefore = oldest.tick
-		t.checkpoints = t.checkpoints[1:]
+	t.locks.addCensus(sample, t.keys.now+1)
+	if idle := t.counter.idleCensus(); idle != nil {
+		t.locks.sync(idle.requested)
 	}
-	t.conditions.unlockedBefore = t.lockFreeBefore
 }
 
 // hasCensus reports whether addCensus has been called. addBatches needs that.
@@ -87,6 +64,8 @@ func (t *l1Tracker) addBatches(batches []observedBatch) {
 			t.keys.store(b.keys.Families, b.keys.Runs)
 		case directory.Delete:
 			t.backend = b.backend
+			t.locks.sync(t.counter.syncedUntil)
+			t.conditions.unlockedBefore = t.locks.unlockedBefore()
 			t.keys.remove(b.keys.Families, b.keys.Runs, t.conditions)
 		case directory.Access:
 			t.keys.access(b.keys.Families, b.keys.Runs, t.conditions)
@@ -134,7 +113,8 @@ func (t *l1Tracker) conclude() l1Conclusion {
 	exact := t.counter.initialKeys.intersect(countRange{min: initialKeys, max: initialKeys})
 	conclusion = t.concludeFrom(exact, idle.requested)
 	if conclusion.finding == findingInconsistent {
-		return l1Conclusion{} // The server's last report may be lost or late, which its next report will show.
+		// The server's last report may be lost or late, which its next report will show.
+		return l1Conclusion{finding: findingNone}
 	}
 	conclusion.idleCensus = t.counter.latest
 	return conclusion
