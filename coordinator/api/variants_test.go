@@ -3,6 +3,7 @@ package api
 import (
 	"encoding/json"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -267,4 +268,39 @@ func TestEngines_MatchAndDiagnoseContinueTheGPUPrefix(t *testing.T) {
 			t.Errorf("got model list %+v, want the served name, an engine model and the deployment tags", list)
 		}
 	}, func(o *Options) { o.Engines, o.PodMap = gpus, func() *podmap.Map { return pods } })
+}
+
+func TestVariants_ForcedDeleteReleasesPinsThatProtectNoOtherVariant(t *testing.T) {
+	const forcedDelete = `,"instance_id":"mp","force":true,"tags":{"revision":"a","kv_dtype":"bf16"}`
+	prompt, otherPrompt := sequence(4), []uint32{9, 9, 9, 9}
+	for name, test := range map[string]struct {
+		pinFields   string
+		otherTags   chunks.Tags // of a second stored chunk
+		otherPrompt []uint32
+		wantPinned  bool
+	}{
+		"counted pin":                   {"", adapterA, prompt, false},
+		"lease":                         {`,"ttl_seconds":600`, adapterA, prompt, false},
+		"revision of another prompt":    {`,"pin_id":"p"`, revisionB, otherPrompt, false},
+		"revision of the same prompt":   {`,"pin_id":"p"`, revisionB, prompt, true},
+		"untagged copy of the prompt":   {`,"pin_id":"p"`, "", prompt, true},
+		"revision that the pin ignores": {`,"pin_id":"p","tags":{"revision":"a"}`, revisionB, prompt, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+				rules := []*mpRule{{"DELETE", regexp.MustCompile("^/cache/objects$"),
+					[]mpReply{{Status: 200, Text: `{"deleted":2,"skipped":0,"ok":true}`}}}}
+				defer startServers(t, f.net, map[string]mpNode{"mp": {Port: 8080, Rules: rules}}).close()
+				mustBe(t, r, "POST", "/instances", `{"instance_id":"mp","ip":"127.0.0.1","http_port":8080}`)
+				f.report("mp", directory.Store, revisionA, prompt, 0)
+				f.report("mp", directory.Store, test.otherTags, test.otherPrompt, 0)
+				mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, test.pinFields))
+				mustBe(t, r, "POST", "/cache/delete", promptBody(prompt, forcedDelete))
+				key := chunks.Key{Hash: f.hashes(prompt), Model: "m", Tags: revisionA, Rank: chunks.KVRank(2, 1)}
+				if got := r.dir.Pinned(key) > 0; got != test.wantPinned {
+					t.Errorf("got pinned %t after the forced delete, want %t", got, test.wantPinned)
+				}
+			})
+		})
+	}
 }

@@ -14,7 +14,51 @@ import (
 
 // releasePins follows a forced delete of a prompt's keys. It releases the pins that the prompt owned at a pin revision,
 // and the counted pins of the keys. Leases and named pins of other prompts stay.
+//
+// A pin that omits a deployment tag of the keys also covers other variants. Such a pin is released only if none of
+// these variants stores a chunk of the prompt.
 func (c *Commander) releasePins(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
+	if len(keys) == 0 {
+		return nil
+	}
+	for _, selector := range keys[0].Tags.AppendSelectors(nil) {
+		if selector != keys[0].Tags && selectsOtherVariant(c.opts.Directory.Chunks(), selector, keys) {
+			continue
+		}
+		if err := c.releasePinsOfScope(ctx, prompt, withTags(keys, selector), revision); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// selectsOtherVariant reports whether any of the keys is stored under other tags that the selector covers. It also
+// returns true if the selector may cover more variants than the table lists.
+func selectsOtherVariant(table *chunks.Table, selector chunks.Tags, keys []chunks.Key) bool {
+	space := keys[0].Space()
+	space.Tags = selector
+	variants := table.Variants(space, nil)
+	if len(variants) == chunks.MaxVariants {
+		return true
+	}
+	var entry chunks.Entry
+	isStored := func(key chunks.Key) bool { return table.Find(key, &entry) }
+	return slices.ContainsFunc(variants, func(tags chunks.Tags) bool {
+		return tags != keys[0].Tags && slices.ContainsFunc(withTags(keys, tags), isStored)
+	})
+}
+
+// withTags returns a copy of keys in which every key has the given tags.
+func withTags(keys []chunks.Key, tags chunks.Tags) []chunks.Key {
+	keys = slices.Clone(keys)
+	for i := range keys {
+		keys[i].Tags = tags
+	}
+	return keys
+}
+
+// releasePinsOfScope does the work of releasePins for the pins that have exactly the tags of the keys.
+func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
 	pinned := func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) > 0 }
 	if !slices.ContainsFunc(keys, pinned) {
 		return nil
