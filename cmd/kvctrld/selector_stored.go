@@ -20,6 +20,9 @@ type storedModel struct {
 // modelSelection is the result of applying the flags and the prompt file to GET /directory/models.
 type modelSelection struct {
 	selected, excluded []mpModel
+	// storedVariants is set only for a complete selector. It lists the stored models that differ from the selected
+	// model at most in deployment tags that the selector does not name.
+	storedVariants []mpModel
 	// engineModels are the model names of the engines whose KV events the replica reads; "" is an unknown model.
 	engineModels []string
 	// matchesVariants is true if pins and moves may leave out the deployment tags.
@@ -41,6 +44,12 @@ func (r *remote) selectModels() (modelSelection, error) {
 	s := r.selector.translated(list.Models)
 	if s.hasName && s.hasWorld {
 		selection.selected = []mpModel{s.mpModel}
+		s.hasSalt, s.hasTags = true, true // a complete selector defaults to the default tenant and the base model
+		for _, m := range list.Models {
+			if s.matches(m.mpModel) {
+				selection.storedVariants = append(selection.storedVariants, m.mpModel)
+			}
+		}
 		return selection, nil // the list is optional here
 	}
 	for _, m := range list.Models {
@@ -86,6 +95,9 @@ func (r *remote) oneModel(rule variantRule) (mpModel, error) {
 	selection, err := r.selectModels()
 	if err != nil {
 		return mpModel{}, err
+	}
+	if rule == exactVariant && len(selection.storedVariants) > 0 {
+		selection.selected = selection.storedVariants
 	}
 	normalize := func(m mpModel) mpModel {
 		if rule == everyVariant && selection.matchesVariants {

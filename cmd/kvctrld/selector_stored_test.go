@@ -28,6 +28,10 @@ func TestChangesSelectTheModelThatHoldsThePrompt(t *testing.T) {
 		{"POST /cache/moves", nil, untagged},
 		{"POST /cache/delete", []string{"--model", "served"}, `"tags":{"revision":"b"}`},
 		{"POST /cache/prefetches", nil, revisionB},
+		{"POST /cache/delete", []string{"--model", "m", "--ranks", "1"}, `"tags":{"revision":"b"}`},
+		{"POST /cache/prefetches", []string{"--model", "served", "--ranks", "1"}, revisionB},
+		{"POST /cache/prefetches", []string{"--model", "sql", "--ranks", "1"}, `"tags":{"lora":"5b","revision":"b"}`},
+		{"POST /cache/prefetches", []string{"--model", "m", "--ranks", "2"}, untagged},
 	} {
 		url, requests := startCoordinator(t, map[string]string{
 			"GET /directory/models":    variantModels,
