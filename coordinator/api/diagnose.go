@@ -55,9 +55,9 @@ type holding struct {
 	engine
 	Tokens int `json:"tokens"`
 
-	asked      bool // the question is about this engine
-	registered bool
-	needsGPU   bool // the prefix starts in the GPU memory of one of the server's engines
+	isRequested bool // the request selects this engine
+	registered  bool
+	needsGPU    bool // the prefix starts in the GPU memory of one of the server's engines
 }
 
 func (h holding) who() string {
@@ -82,7 +82,7 @@ func (s *Server) diagnose(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err := s.prompts.Hash(q.Tokens, &x.Search); err != nil {
 		return err
 	}
-	x.asked = func(e engine) bool {
+	x.isRequested = func(e engine) bool {
 		return q.Tags.Selects(e.Tags) && (!vs["model_name"].Present || e.Model == q.Model) &&
 			(!vs["cache_salt"].Present || e.Salt == q.Salt) && (!vs["world_size"].Present || e.World == q.World)
 	}
@@ -108,13 +108,13 @@ type Diagnosis struct {
 type explainer struct {
 	replica.Reasons
 	prompts.Search
-	s        *Server
-	q        wire.Lookup
-	instance string            // "" for any
-	asked    func(engine) bool // whether the question is about an engine
-	models   []model
-	found    []holding // the beginning of the prompt, for all models
-	holders  []holding // those of them that answer the question
+	s           *Server
+	q           wire.Lookup
+	instance    string            // "" for any
+	isRequested func(engine) bool // reports whether the request selects an engine
+	models      []model
+	found       []holding // the beginning of the prompt, for all models
+	holders     []holding // those of them that answer the question
 	// shortfalls lists the servers that hold more of the prompt than their multi-node engine can load.
 	shortfalls []directory.Shortfall
 	engines    map[engineRank]EngineMatch // the longest usable prefix of each engine in question
@@ -179,21 +179,22 @@ func (x *explainer) noServers() bool {
 func (x *explainer) find() {
 	x.match(x.q.Space(), x.q.World, true)
 	for _, m := range x.models {
-		asked := x.asked(m.engine)
-		x.match(m.space(), m.World, asked)
-		if asked {
+		isRequested := x.isRequested(m.engine)
+		x.match(m.space(), m.World, isRequested)
+		if isRequested {
 			x.shortfalls = append(x.shortfalls, x.Shortfalls...)
 		}
 		first := len(x.found)
 		for i := range x.Servers {
 			if server := &x.Servers[i]; server.Served > 0 {
 				x.found = append(x.found, holding{Instance: server.ID, engine: m.engine, Tokens: server.Served * x.Size,
-					asked: asked, registered: server.Registered, needsGPU: server.Served > server.Usable})
+					isRequested: isRequested, registered: server.Registered,
+					needsGPU: server.Served > server.Usable})
 			}
 		}
 		for _, pool := range x.Pools {
 			x.found = append(x.found, holding{Backend: pool.Backend, engine: m.engine, Tokens: pool.Chunks * x.Size,
-				asked: asked, registered: true})
+				isRequested: isRequested, registered: true})
 		}
 		slices.SortFunc(x.found[first:], func(a, b holding) int {
 			return cmp.Or(b.Tokens-a.Tokens, cmp.Compare(a.Instance, b.Instance), cmp.Compare(a.Backend, b.Backend))
@@ -204,7 +205,9 @@ func (x *explainer) find() {
 // held: a lookup finds something.
 func (x *explainer) held() bool {
 	elsewhere := func(h holding) bool { return !x.about(h.Instance) }
-	x.holders = slices.DeleteFunc(slices.Clone(x.found), func(h holding) bool { return !h.asked || !h.registered })
+	x.holders = slices.DeleteFunc(slices.Clone(x.found), func(h holding) bool {
+		return !h.isRequested || !h.registered
+	})
 	if len(x.holders) == 0 {
 		return false
 	}
@@ -289,7 +292,7 @@ func (e engine) of() string {
 
 // otherModel: the prompt is stored under another name.
 func (x *explainer) otherModel() bool {
-	i := slices.IndexFunc(x.found, func(h holding) bool { return !h.asked })
+	i := slices.IndexFunc(x.found, func(h holding) bool { return !h.isRequested })
 	if i < 0 {
 		return false
 	}
@@ -428,7 +431,7 @@ func (x *explainer) otherHash() bool {
 		}
 	}
 	for _, m := range x.models {
-		if x.asked(m.engine) && !slices.Contains(m.widths, x.Width) {
+		if x.isRequested(m.engine) && !slices.Contains(m.widths, x.Width) {
 			x.Add("other_hash", "All MP servers and replicas need the same --hash-algorithm, and with vLLM's "+
 				"algorithms the same PYTHONHASHSEED.",
 				"the chunks of model %q have hashes of %d bytes, but %s produces %d bytes",

@@ -19,11 +19,11 @@ type engineRank struct {
 	rank    int
 }
 
-// match matches the prompt for the chunks with exactly these tags. If the request selects them (asked), the engines
-// take part, and x.engines keeps their longest prefixes.
-func (x *explainer) match(space chunks.Space, world int, asked bool) {
+// match matches the prompt for the chunks with exactly these tags. If isRequested is true, the engines take part,
+// and x.engines keeps their longest prefixes.
+func (x *explainer) match(space chunks.Space, world int, isRequested bool) {
 	var engines []routers.EnginePrefix
-	if asked {
+	if isRequested {
 		engines = x.s.findEngines(space, x.q.Tokens, nil)
 		x.hasEngines = x.hasEngines || len(engines) > 0
 	}
@@ -56,7 +56,7 @@ func (x *explainer) heldByEngine() bool {
 	}
 	best, served := engines[0], 0
 	for _, h := range x.found {
-		if h.asked && h.registered && (x.about(h.Instance) || h.Instance == best.Instance || h.Instance == "") {
+		if h.isRequested && h.registered && (x.about(h.Instance) || h.Instance == best.Instance || h.Instance == "") {
 			served = max(served, h.Tokens)
 		}
 	}

@@ -40,12 +40,12 @@ type sight struct {
 	engines, servers []pod
 }
 
-// place adds the servers whose pods Kubernetes knows to those that the file names. problems is
-// what the user wanted and does not get, and lost are the servers that get no engines because their address is that of
-// no pod or node, or because another server on their node gets the engines.
+// place adds the servers whose pods Kubernetes knows to those that the file names. problems describes the
+// settings that cannot be applied. unplaced lists the servers that get no engines, because their address matches no pod
+// or node, or because another server on their node gets the engines.
 //
 // A discovered pod belongs to one server at most. Only the file can declare a multi-node engine.
-func place(file *Map, sights []sight, registered []Registered) (m *Map, problems, lost []string) {
+func place(file *Map, sights []sight, registered []Registered) (m *Map, problems, unplaced []string) {
 	if len(sights) == 0 {
 		return file, nil, nil
 	}
@@ -64,16 +64,16 @@ func place(file *Map, sights []sight, registered []Registered) (m *Map, problems
 		if _, hasPods := p.servers[r.ID]; hasPods {
 			continue
 		}
-		winner, displaced := p.displacedBy[r.ID]
-		displaced = displaced && len(p.servers[winner].Pods) > 0
+		displacedBy, displaced := p.displacedBy[r.ID]
+		displaced = displaced && len(p.servers[displacedBy].Pods) > 0
 		if displaced {
-			m.displaced = append(m.displaced, displacement{server: r.ID, by: winner})
+			m.displaced = append(m.displaced, displacement{server: r.ID, by: displacedBy})
 		}
 		if displaced || !p.found[r.ID] {
-			lost = append(lost, r.ID)
+			unplaced = append(unplaced, r.ID)
 		}
 	}
-	return m, p.problems, lost
+	return m, p.problems, unplaced
 }
 
 // displacement records that an MP server has no pods, because another server on its node gets the node's engines.

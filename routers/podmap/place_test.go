@@ -30,7 +30,7 @@ func TestPlace_Servers(t *testing.T) {
 		file       string
 		registered []Registered
 		want       map[string]string
-		lost       string
+		unplaced   string
 	}{
 		{"by its pod", "servers: {}", []Registered{{ID: "mp", IP: "10.0.1.9"}},
 			map[string]string{"mp": "10.0.1.1:8000 10.0.1.2:8000"}, ""},
@@ -57,7 +57,7 @@ func TestPlace_Servers(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			m, problems, lost := place(file, []sight{fleetOfFour()}, tt.registered)
+			m, problems, unplaced := place(file, []sight{fleetOfFour()}, tt.registered)
 			got := map[string]string{}
 			for id, s := range m.Servers {
 				var addresses []string
@@ -69,8 +69,8 @@ func TestPlace_Servers(t *testing.T) {
 			if diff := cmp.Diff(tt.want, got); diff != "" {
 				t.Errorf("pods (-want +got):\n%s", diff)
 			}
-			if strings.Join(lost, " ") != tt.lost || problems != nil {
-				t.Errorf("lost %q, want %q; problems %q", lost, tt.lost, problems)
+			if strings.Join(unplaced, " ") != tt.unplaced || problems != nil {
+				t.Errorf("unplaced %q, want %q; problems %q", unplaced, tt.unplaced, problems)
 			}
 		})
 	}
@@ -159,19 +159,20 @@ func TestPlace_ReportsServerThatLosesItsEnginesToAnotherOnTheNode(t *testing.T) 
 	const ipA, ipB, nodeIP = "10.0.1.8", "10.0.1.9", "192.168.0.1"
 	inPods := []Registered{{ID: "mp-a", IP: ipA}, {ID: "mp-b", IP: ipB}}
 	for name, test := range map[string]struct {
-		sights     []sight
-		registered []Registered
-		wantLost   string
+		sights       []sight
+		registered   []Registered
+		wantUnplaced string
 	}{
 		"two server pods": {[]sight{group("10.0.1.1", ipA, ipB), group("10.0.1.2", ipA, ipB)}, inPods, "mp-a"},
 		"two ports on the host network": {[]sight{group("10.0.1.1")},
 			[]Registered{{ID: "mp-a", IP: nodeIP, Port: 8080}, {ID: "mp-b", IP: nodeIP, Port: 8081}}, "mp-a"},
 		"a servers selector per entry": {[]sight{group("10.0.1.1", ipA), group("10.0.1.2", ipB)}, inPods, ""},
 	} {
-		m, _, lost := place(file, test.sights, test.registered)
+		m, _, unplaced := place(file, test.sights, test.registered)
 		isDisplaced := len(m.displaced) == 1 && m.displaced[0] == displacement{server: "mp-a", by: "mp-b"}
-		if got := strings.Join(lost, " "); got != test.wantLost || isDisplaced != (test.wantLost != "") {
-			t.Errorf("%s: got unplaced servers %q and displacements %v, want %q", name, got, m.displaced, test.wantLost)
+		if got := strings.Join(unplaced, " "); got != test.wantUnplaced || isDisplaced != (test.wantUnplaced != "") {
+			t.Errorf("%s: got unplaced servers %q and displacements %v, want %q",
+				name, got, m.displaced, test.wantUnplaced)
 		}
 	}
 }

@@ -35,8 +35,8 @@ type Status struct {
 func (w *Watcher) Status() Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.lost),
-		Examples: w.lost[:min(len(w.lost), maxNames)]}
+	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.unplaced),
+		Examples: w.unplaced[:min(len(w.unplaced), maxNames)]}
 	s.UsesKubernetes = len(w.fleets) > 0
 	for _, f := range w.fleets {
 		if f.engines.isEmpty() {

@@ -55,7 +55,7 @@ type Watcher struct {
 	changed  chan struct{} // closed when current changes
 	fault    string        // why the newest version of the file is not used
 	problems []string
-	lost     []string // servers whose address is unknown
+	unplaced []string // servers that get no engines
 }
 
 // Open reads the file, so that a fault in it is known at the start.
@@ -203,13 +203,13 @@ func (w *Watcher) combine() {
 	if len(w.fleets) > 0 && w.opts.Servers != nil {
 		registered = w.opts.Servers()
 	}
-	m, problems, lost := place(w.says, sights, registered)
+	m, problems, unplaced := place(w.says, sights, registered)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if len(problems) > 0 && !slices.Equal(problems, w.problems) {
 		w.opts.Logger.Warn("cannot assign a KV event port to some pods", "problems", problems)
 	}
-	w.problems, w.lost = problems, lost
+	w.problems, w.unplaced = problems, unplaced
 	if reflect.DeepEqual(m, w.current) {
 		return
 	}
