@@ -9,7 +9,7 @@ type Coverage struct {
 	// Owners lists the servers and shared pools that hold any of the scanned chunks.
 	Owners []Owner
 
-	allGroups uint32 // one bit per object group of the layout
+	groupMask uint32 // one bit per object group of the layout
 	numChunks int    // number of scanned chunks
 }
 
@@ -43,7 +43,7 @@ func (o *Owner) groupsAt(chunk, numChunks int) (groups [3]uint32, next int) {
 // which are indexes in c.Owners. The result counts chunks from the beginning of the prompt, and is at least start.
 // Its Instance and Backend are empty.
 func (c *Coverage) Extend(start int, owners ...int) Prefix {
-	unbroken := [3]uint32{c.allGroups, c.allGroups, c.allGroups} // groups that are held from start on
+	unbroken := [3]uint32{c.groupMask, c.groupMask, c.groupMask} // groups that are held from start on
 	end := [3]int{start, start, start}
 	for chunk := start; chunk < c.numChunks && unbroken[0] != 0; {
 		var held [3]uint32
@@ -57,7 +57,7 @@ func (c *Coverage) Extend(start int, owners ...int) Prefix {
 		}
 		for tier := range held {
 			unbroken[tier] &= held[tier]
-			if unbroken[tier] != 0 && held[tier] == c.allGroups {
+			if unbroken[tier] != 0 && held[tier] == c.groupMask {
 				end[tier] = next
 			}
 		}
@@ -83,7 +83,7 @@ func (t *Table) Cover(p Prompt, maxStart int, c *Coverage, visit func()) {
 func (t *Table) cover(parts []Part, hashes []byte, maxStart int, c *Coverage) {
 	scan := newLook(parts)
 	defer scan.end()
-	c.Owners, c.allGroups, c.numChunks = c.Owners[:0], scan.groups, 0
+	c.Owners, c.groupMask, c.numChunks = c.Owners[:0], scan.groups, 0
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	isHeld := false

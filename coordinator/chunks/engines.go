@@ -20,6 +20,8 @@ type layout struct {
 	families int     // that have a number
 	stored   total   // by all of them, as in familyInfo
 	holders  [16]int // of each rank: how many holders have any of it, once for each family
+
+	adapterKeys int64 // the part of stored.keys that belongs to LoRA adapters
 }
 
 // noteRanks notes that more records of a holder name these ranks, or fewer.
@@ -65,6 +67,31 @@ func (t *Table) HasModel(model string) bool {
 	defer t.mu.RUnlock()
 	for _, l := range t.models[model] { // what is gone may have one until it is swept
 		if l.stored.keys > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// HasAdapterChunks reports whether any chunk of a model has the tag of a LoRA adapter.
+func (t *Table) HasAdapterChunks(model string) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for _, l := range t.models[model] {
+		if l.adapterKeys > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// HasSpace reports whether any chunk is stored with exactly the model, salt and tags of a space.
+func (t *Table) HasSpace(s Space) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	for f := range t.models[s.Model] {
+		f.Salt, f.Tags = s.Salt, s.Tags
+		if number := t.families.of[f]; number != 0 && t.families.all[number].of.stored.keys > 0 {
 			return true
 		}
 	}

@@ -90,6 +90,9 @@ func (t *Table) store(f *familyInfo, keys, bytes int64) {
 	f.stored.bytes += bytes
 	f.layout.stored.keys += keys
 	f.layout.stored.bytes += bytes
+	if f.isAdapter {
+		f.layout.adapterKeys += keys
+	}
 	if f.variant != nil {
 		f.variant.keys += keys
 	}

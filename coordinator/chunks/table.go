@@ -55,6 +55,8 @@ type familyInfo struct {
 	layout *layout
 	// variant is nil if the family has no deployment tags.
 	variant *variant
+	// isAdapter is true if the family has the tag of a LoRA adapter.
+	isAdapter bool
 	// nameBytes is the length of the family's model, salt and tags.
 	nameBytes int
 	stored    total // by all holders, hidden or not
@@ -85,8 +87,9 @@ func (t *Table) Bytes() int64 {
 func (t *Table) family(f Family) uint32 {
 	n, created := t.families.number(f)
 	if created {
+		_, isAdapter := f.Tags.Get(tagLoRA)
 		t.families.all[n].of = familyInfo{seed: f.seed(), ranks: f.ranks(), layout: t.join(&f),
-			variant: t.joinVariant(&f), nameBytes: f.nameBytes()}
+			variant: t.joinVariant(&f), isAdapter: isAdapter, nameBytes: f.nameBytes()}
 		t.noteTags(&f, 1)
 	}
 	return n

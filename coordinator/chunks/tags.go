@@ -13,6 +13,9 @@ import (
 // MaxTags is how many bytes the tags of a key may take, names and values with the lengths of each.
 const MaxTags = 8 << 10
 
+// tagLoRA is the tag that identifies a LoRA adapter.
+const tagLoRA = "lora"
+
 // Tags tell keys apart that are equal in everything else, such as those of two LoRA adapters: LMCache's
 // map of names to texts. Equal maps are the same Tags, and "" has none.
 type Tags string

@@ -14,6 +14,8 @@ const (
 
 // MaxVariants is the number of variants that Table.Variants returns. A client of an engine can set a deployment tag
 // that the engine leaves unset, so the number of stored variants has no useful bound.
+//
+// MaxVariants is a rule of Apply: the weight of a lease depends on it, so a change needs a new entry version.
 const MaxVariants = 16
 
 // IsDeploymentTag reports whether a tag name is TagRevision or TagKVDType.

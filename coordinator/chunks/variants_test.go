@@ -57,7 +57,14 @@ func TestVariants_ReturnsLargestStoredVariants(t *testing.T) {
 	if got := table.Variants(space, nil); !slices.Equal(got, want[:MaxVariants]) {
 		t.Errorf("got variants %q, want %q", got, want[:MaxVariants])
 	}
+	tagged := Space{Model: "m", Tags: want[1]}
+	if hasTagged, hasUntagged := table.HasSpace(tagged), table.HasSpace(space); !hasTagged || hasUntagged {
+		t.Errorf("got HasSpace %t with tags and %t without, want true and false", hasTagged, hasUntagged)
+	}
 	table.Drop("a")
+	if table.HasSpace(tagged) {
+		t.Error("got HasSpace true after the chunks were dropped, want false")
+	}
 	if got := table.Variants(space, nil); len(got) != 1 {
 		t.Errorf("got variants %q after the chunks were dropped, want only the request's tags", got)
 	}

@@ -19,11 +19,18 @@ func (f *Feed) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
 	return f.FindAndExtend(q, nil, into)
 }
 
+// lacksAdapterTag reports whether a query names a LoRA adapter without the tag that selects the adapter's chunks.
+// LMCache 0.5.7 has no tags, and stores the chunks of an adapter under the base model. Once a chunk of the model has
+// an adapter tag, the fleet runs a later version, and the chunks without that tag belong to the base model only.
+func (f *Feed) lacksAdapterTag(q *routers.Question) bool {
+	return q.LoRA != "" && q.Tags[routers.TagLoRA] == "" && f.directory.Chunks().HasAdapterChunks(q.Model)
+}
+
 // FindAndExtend implements routers.PrefixExtender.
 func (f *Feed) FindAndExtend(q *routers.Question, engines []routers.EnginePrefix,
 	into []routers.Reach) []routers.Reach {
 	tokens := q.Tokens
-	if !f.Knows(q.Model) {
+	if !f.Knows(q.Model) || f.lacksAdapterTag(q) {
 		if len(engines) == 0 {
 			return into
 		}

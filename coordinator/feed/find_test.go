@@ -192,3 +192,29 @@ func BenchmarkFind(b *testing.B) {
 	}
 	b.ReportMetric(float64(threadCPUTime()-start)/float64(b.N), "cpu-ns/hashing")
 }
+
+func TestFind_AdapterWithoutTagMatchesOnlyWhileNoChunkHasAnAdapterTag(t *testing.T) {
+	f := newFleet(t, size)
+	f.register("a")
+	ids, adapterIDs := prompt(1, 1), prompt(2, 1)
+	adapter := location{server: "a", model: "m", tags: map[string]string{"lora": "5b0c"}}
+	wantMatches := func(when string, q routers.Question, want int) {
+		t.Helper()
+		if got := f.feed().Find(&q, nil); len(got) != want {
+			t.Errorf("%s: got matches %+v, want %d", when, got, want)
+		}
+	}
+	withoutTag := routers.Question{Tokens: ids, Model: "m", LoRA: "chat"}
+
+	f.store(location{server: "a", model: "m"}, ids)
+	wantMatches("no chunk has a tag", withoutTag, 1)
+	f.store(adapter, adapterIDs)
+	wantMatches("a chunk has an adapter tag", withoutTag, 0)
+	wantMatches("the base model", routers.Question{Tokens: ids, Model: "m"}, 1)
+	withTag := routers.Question{Tokens: adapterIDs, Model: "m", LoRA: "sql", Tags: adapter.tags}
+	wantMatches("the tagged adapter", withTag, 1)
+	f.reload()
+	wantMatches("after a snapshot is loaded", withoutTag, 0)
+	f.delete(adapter, adapterIDs)
+	wantMatches("the tagged chunk is deleted", withoutTag, 1)
+}

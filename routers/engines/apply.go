@@ -16,7 +16,7 @@ const defaultChunkSize = 256
 func (x *index) apply(c *cache, b *kvevents.Batch) (needsResync bool) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	publishedBefore := c.pod.tells
+	publishedBefore := c.pod.publishedTiers
 	x.chunk = 0
 	if x.texts != nil {
 		x.chunk = x.texts.ChunkSize()
@@ -38,7 +38,7 @@ func (x *index) apply(c *cache, b *kvevents.Batch) (needsResync bool) {
 		}
 	}
 	clear(x.removed)
-	return needsResync || (c.pod.tells^publishedBefore)&^routers.GPU != 0
+	return needsResync || (c.pod.publishedTiers^publishedBefore)&^routers.GPU != 0
 }
 
 // group returns the layer group of an event.
@@ -47,8 +47,9 @@ func group(e *kvevents.Event) uint8 { return uint8(e.Group % 64) }
 func (x *index) applyStored(c *cache, e *kvevents.Event) {
 	t := tierOf(e)
 	x.hasTenants = x.hasTenants || e.Salt != "" || e.LoRA != ""
+	x.hasSalts = x.hasSalts || e.Salt != ""
 	if x.isFromConnector(c, t, e) {
-		c.pod.tells |= 1 << t
+		c.pod.publishedTiers |= 1 << t
 		if t == cpu && x.hasUnknownScope(c, e) {
 			t, x.connectorSize = connector, e.BlockSize
 		}
@@ -58,7 +59,7 @@ func (x *index) applyStored(c *cache, e *kvevents.Event) {
 		return
 	}
 	if t == gpu {
-		c.pod.tells |= routers.GPU
+		c.pod.publishedTiers |= routers.GPU
 	}
 	if len(e.Tokens) == 0 {
 		x.storeByHash(c, t, e)
@@ -147,7 +148,7 @@ func (x *index) startOf(c *cache, t tier, e *kvevents.Event) (location, bool) {
 		start.scope = original.scope
 		return start, true
 	}
-	return start, !x.hasTenants || e.LoRA != ""
+	return start, !x.hasTenants || e.LoRA != "" && !x.hasSalts
 }
 
 // storeByHash stores the blocks of an event without token IDs, which must be known from another tier. Such a block may
@@ -214,7 +215,7 @@ func (x *index) applyCleared(c *cache) {
 	x.empty(c, gpu)
 	x.empty(c, doubted)
 	x.empty(c, cpu)
-	if c.pod.tells&routers.Disk == 0 {
+	if c.pod.publishedTiers&routers.Disk == 0 {
 		x.empty(c, disk)
 	}
 	c.pod.cleared = true

@@ -55,8 +55,9 @@ type pod struct {
 
 	firstRank int // data-parallel rank of streams[0]
 
-	model string        // "" while it is unknown
-	tells routers.Tiers // where it has said that it stores whole blocks of the routers
+	model string // "" while it is unknown
+	// publishedTiers are the tiers for which the engine has published blocks that routers can use.
+	publishedTiers routers.Tiers
 	// cleared is set from when it has cleared its cache until its process ends. It tells what it stores outside of the
 	// GPU from then on, but not what was there before, and routers have forgotten that. To hear of a chunk twice does
 	// no harm.
@@ -195,9 +196,9 @@ func (e *Engines) SpeaksFor(pod string) routers.Tiers {
 	case p == nil:
 		return 0
 	case p.cleared:
-		return p.tells & routers.GPU
+		return p.publishedTiers & routers.GPU
 	default:
-		return p.tells
+		return p.publishedTiers
 	}
 }
 
@@ -206,7 +207,7 @@ func (e *Engines) Knows(model string) bool {
 	e.index.mu.RLock()
 	defer e.index.mu.RUnlock()
 	for _, p := range e.pods {
-		if p.tells != 0 && (p.model == model || p.model == "") {
+		if p.publishedTiers != 0 && (p.model == model || p.model == "") {
 			return true
 		}
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// scratch is the memory of a question.
+// scratch holds the buffers for one query. A pool reuses them between queries.
 type scratch struct {
 	spots []uint64 // hash of the prompt after each token
 	reach [][tiers]int

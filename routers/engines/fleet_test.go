@@ -86,7 +86,12 @@ type credit struct {
 
 // query returns the instances in the response of POST /query, or nil if the model is unknown.
 func (f *testFleet) query(prompt []uint32, salt string) map[string]credit {
-	body, err := json.Marshal(map[string]any{"model_name": "m", "token_ids": prompt, "cache_salt": salt})
+	return f.queryWith(map[string]any{"model_name": "m", "token_ids": prompt, "cache_salt": salt})
+}
+
+// queryWith is like query, but takes all fields of the request.
+func (f *testFleet) queryWith(fields map[string]any) map[string]credit {
+	body, err := json.Marshal(fields)
 	if err != nil {
 		f.Fatal(err)
 	}

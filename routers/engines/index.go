@@ -33,6 +33,9 @@ type index struct {
 	// hasTenants is set once any engine has stored a block with a cache salt or a LoRA adapter. From then on, an event
 	// that names neither no longer proves that the block belongs to the default tenant.
 	hasTenants bool
+	// hasSalts is set once any engine has stored a block with a cache salt. From then on, an offloading event that
+	// names only an adapter no longer proves that the block belongs to the default tenant.
+	hasSalts bool
 	// connectorSize is the block size of the latest event from LMCache's connector, or 0 if there was none.
 	connectorSize int
 

@@ -386,12 +386,12 @@ func TestWhoTellsOfMemory(t *testing.T) {
 	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: sequence(1, 256), BlockSize: 256,
 		Medium:    "CPU",
 		Attention: "full_attention"}
-	if f.tell(stored); f.c.pod.tells != 0 {
-		t.Errorf("with vLLM's offloading, it speaks for %b", f.c.pod.tells)
+	if f.tell(stored); f.c.pod.publishedTiers != 0 {
+		t.Errorf("with vLLM's offloading, it speaks for %b", f.c.pod.publishedTiers)
 	}
 	stored.Attention = ""
-	if f.tell(stored); f.c.pod.tells != routers.CPU {
-		t.Errorf("with LMCache's connector, it speaks for %b", f.c.pod.tells)
+	if f.tell(stored); f.c.pod.publishedTiers != routers.CPU {
+		t.Errorf("with LMCache's connector, it speaks for %b", f.c.pod.publishedTiers)
 	}
 }
 

@@ -4,10 +4,12 @@ import (
 	"maps"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/vmihailenco/msgpack/v5"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/registry"
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 	"github.com/kvctrl/kvctrl/routers/podmap"
@@ -229,5 +231,62 @@ func TestParse_SpellsAddressesAsThePodMapDoes(t *testing.T) {
 	_, err := parse([]byte(`pods: {"h:1": {events: "tcp://h:2"}, "http://h:1": {events: "tcp://h:3"}}`))
 	if err == nil || !strings.Contains(err.Error(), "listed twice") {
 		t.Errorf("got error %v for two spellings of one engine, want \"listed twice\"", err)
+	}
+}
+
+func TestQuery_AdapterDoesNotGetTheGPUBlocksOfItsBaseModel(t *testing.T) {
+	for name, model := range map[string]string{"known model": "m", "unknown model": ""} {
+		t.Run(name, func(t *testing.T) {
+			f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk)
+			f.setPodMap("adapters: {sql: {model: m, path: /adapters/sql}}\nservers: {mp: {pods: [e:1]}}")
+			engine := f.addEngine("e:1", "mp", 1)[0]
+			f.engines.pods["e:1"].model = model
+			adapterBlocks := gpuBlocks(prompt[:testBlock], testBlock, "", 100)
+			adapterBlocks.LoRA = "sql"
+			f.publish(engine, gpuBlocks(prompt, testBlock, "", 1), adapterBlocks)
+			for requested, want := range map[string]int{"m": testChunk, "sql": testBlock} {
+				got := f.queryWith(map[string]any{"model_name": requested, "token_ids": prompt})["e:1"].GPU
+				if got != want {
+					t.Errorf("model %s: got gpu %d, want %d", requested, got, want)
+				}
+			}
+		})
+	}
+}
+
+func TestQuery_ConnectorEventsOfRemovedServerDoNotCount(t *testing.T) {
+	const week = registry.Micros(7 * 24 * time.Hour / time.Microsecond)
+	for name, server := range map[string]string{"known server": "mp", "unknown server": ""} {
+		t.Run(name, func(t *testing.T) {
+			f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk)
+			f.report("mp", directory.Store, "", f.hasher.Hashes(nil, prompt))
+			f.publish(f.addEngine("e:1", server, 1)[0], f.connectorEvent(prompt))
+			f.wantCredit("the server is registered", "e:1", prompt, "", 0, 8)
+			f.directory.Forget("mp", 1)
+			f.wantCredit("the server is removed", "e:1", prompt, "", 0, 0)
+			f.directory.Expire(nil, nil, week)
+			f.wantCredit("the server's event stream has expired", "e:1", prompt, "", 0, 0)
+		})
+	}
+}
+
+func TestQuery_ConnectorEventsCountForRegisteredServerWithoutReports(t *testing.T) {
+	f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk)
+	f.report("mp", directory.Store, "", f.hasher.Hashes(nil, sequence(100, testChunk)))
+	f.directory.Register(directory.Registration{ID: "silent-mp", IP: "h", HTTPPort: 2, Lease: 99}, 0)
+	f.publish(f.addEngine("e:1", "silent-mp", 1)[0], f.connectorEvent(prompt))
+	f.wantCredit("only another server reports", "e:1", prompt, "", 0, 8)
+}
+
+func TestQuery_OffloadedAdapterBlocksOfUnknownTenantCountOnlyWithoutSalts(t *testing.T) {
+	for salt, want := range map[string]int{"": testChunk, "alice": 0} {
+		f, prompt := newTestFleet(t, testChunk), sequence(1, testChunk)
+		offloaded := gpuBlocks(prompt, testBlock, "", 1)
+		offloaded.Medium, offloaded.LoRA = "CPU", "sql"
+		f.publish(f.addEngine("e:1", "", 1)[0], gpuBlocks(sequence(50, testChunk), testBlock, salt, 100), offloaded)
+		got := f.queryWith(map[string]any{"model_name": "m", "lora_name": "sql", "token_ids": prompt})["e:1"].CPU
+		if got != want {
+			t.Errorf("after a GPU block with salt %q: got cpu %d for the default tenant, want %d", salt, got, want)
+		}
 	}
 }

@@ -102,9 +102,12 @@ func (e *Endpoint) findEngines(q *request, m *podmap.Map) {
 // returns the appended elements.
 func (q *request) selectEngines(m *podmap.Map, model string) []routers.EnginePrefix {
 	first := len(q.matchedEngines)
+	// If the request names an adapter as its model, an engine of unknown model matches only under the adapter's stored
+	// name. Under the requested name, the engine's prefix consists of the base model's blocks.
+	acceptsUnknownModel := model == q.Model && !isAdapterName(m, q.Model)
 	for i := range q.allEngines {
 		engine := &q.allEngines[i]
-		matches := engine.Model == "" || engine.Model == model
+		matches := engine.Model == model || engine.Model == "" && acceptsUnknownModel
 		if model != q.Model {
 			matches = m.Requested(engine.Server, model) == q.Model && m.Runs(engine, q.stored.Model)
 		}
@@ -113,6 +116,14 @@ func (q *request) selectEngines(m *podmap.Map, model string) []routers.EnginePre
 		}
 	}
 	return q.matchedEngines[first:]
+}
+
+// isAdapterName reports whether the pod map lists a requested model name as a LoRA adapter. The map may be nil.
+func isAdapterName(m *podmap.Map, requested string) bool {
+	return m != nil && slices.ContainsFunc(m.Stored(requested)[1:], func(stored string) bool {
+		_, tag := routers.SplitAdapter(stored)
+		return tag != ""
+	})
 }
 
 // addEngines adds the prefixes of q.matchedEngines to q.pods and q.ranks.

@@ -97,33 +97,41 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	} else {
 		s.variants = table.Variants(selector.Space, s.variants[:0])
 	}
-	for _, m.tags = range s.variants {
+	variants := s.variants
+	if len(variants) > 1 && !table.HasSpace(selector.Space) {
+		variants = variants[1:] // The first variant has the selector's own tags, and is listed even if it is empty.
+	}
+	for _, m.tags = range variants {
 		prompt := s.Prompt(selector.Space, selector.World)
 		prompt.Tags = m.tags
 		table.Cover(prompt, maxStart, &s.coverage, m.addCoverage)
 	}
 }
 
-// distrustConnectors clears TrustConnector wherever the directory knows better: for an engine whose server reports its
-// contents, and for an engine with an unknown server if any server does.
+// distrustConnectors clears TrustConnector wherever the directory is the authority. An engine's connector stays trusted
+// only if the engine's server is registered and has never reported, or if no server has ever reported.
 func (m *matcher) distrustConnectors() {
-	checkedFleet, fleetReports := false, false
+	checkedFleet, fleetHasReported := false, false
 	for i := range m.engines {
 		e := &m.engines[i]
 		switch {
 		case !e.TrustConnector:
-		case e.Server != "":
+		case m.members.IDs[e.Server]:
 			e.TrustConnector = m.directory.Incarnation(e.Server) < 0
 		default:
 			if !checkedFleet {
-				checkedFleet, fleetReports = true, m.anyServerReports()
+				checkedFleet, fleetHasReported = true, m.anyServerHasReported()
 			}
-			e.TrustConnector = !fleetReports
+			e.TrustConnector = !fleetHasReported
 		}
 	}
 }
 
-func (m *matcher) anyServerReports() bool {
+// anyServerHasReported reports whether any server has reported events, including servers that were removed since.
+func (m *matcher) anyServerHasReported() bool {
+	if m.directory.Counts().Applied > 0 {
+		return true
+	}
 	for id := range m.members.IDs {
 		if m.directory.Incarnation(id) >= 0 {
 			return true
