@@ -167,15 +167,16 @@ through each run, the leader is killed with `kill -9` while it publishes KV even
 
 A new engine is an engine that has served no earlier turn of the conversation. The displaced turns are the turns that round robin
 sent to a new engine, compared with the same turns under cache-aware routing. With two engines, round robin sends most follow-up
-turns to an engine that already has the conversation, so the median shows little of the difference. With N engines, round robin
-displaces (N-1)/N of all second turns.
+turns to an engine that already has the conversation. With N engines, round robin displaces (N-1)/N of all second turns, so the
+overall ratio should approach the ratio of the displaced turns in a larger fleet.
 
 - Each policy serves {turns} follow-up turns per run, two per conversation. A first turn has 550 to 950 tokens and goes directly to an
   engine, half of them to each. A follow-up turn adds 20 to 60 tokens. Six conversations at a time take turns in random order.
 - Both policies get the same prompt lengths in the same order, with different words. One request is in flight at a time, and the
   policies alternate, so that other load slows both alike. Each figure comes from a single run.
 - Each engine's own cache holds 2,048 tokens, so many hits come from LMCache. TTFT includes the router's tokenization request.
-- {notes} Prefill on a GPU is much faster than on a CPU, so expect different times and ratios.
+- {notes}
+- The times depend on the machine's load, so compare only the ratios. Prefill on a GPU is much faster, so expect different ratios there.
 
 The same benchmark compares `POST /query` with the `cached_tokens` that the engine reports, over {requests} chat requests with evictions,
 two tenants and a restarted MP server. The prediction was exact for {exact} requests. The other requests differed by the

@@ -12,13 +12,14 @@ from typing import Any
 
 from cluster import Cluster
 from controllers import Endpoint, Kvctrld
-from processes import START, GaveUp, Process, end_all, wait_until
+from processes import GaveUp, Process, end_all, wait_until
 from routers import ask
 from vllm_recipe import COORDINATOR_PORT, NODES, PEER_PORT, PROXY_HOST, REPLICA_HOSTS, Node, Recipe
 
 COORDINATOR_URL = f"http://{PROXY_HOST}:{COORDINATOR_PORT}"
 CACHE_AWARE, ROUND_ROBIN = "kv_aware", "round_robin"  # vllm-router's policies
 ROUTER_PORTS = {CACHE_AWARE: 30000, ROUND_ROBIN: 30010}
+START_TIMEOUT_SECONDS = 1800  # An engine takes six minutes to start on two busy cores.
 
 # LMCache's connector logs these lines when its heartbeat to the MP server fails, and when the heartbeat succeeds again.
 DISCONNECTED = "LMCache server is unhealthy"
@@ -216,4 +217,4 @@ class Stack:
 
     @staticmethod
     def _wait_healthy(process: Process, url: str) -> None:
-        wait_until(f"{process.name} is healthy", lambda: is_healthy(url), START, process)
+        wait_until(f"{process.name} is healthy", lambda: is_healthy(url), START_TIMEOUT_SECONDS, process)
