@@ -213,7 +213,8 @@ func (c *serverCheck) checkID() (replica.Problem, bool) {
 		Code:   codeRandomID,
 		Detail: "the instance ID is random, so a restart changes it and leaves the local L2 chunks under the old ID",
 		Advice: "at the next restart, give each server a stable --instance-id (LMCache operator: add " +
-			"--instance-id=$(NODE) to spec.extraArgs, and set NODE from spec.nodeName in spec.env)",
+			"--instance-id=$(KVCTRL_INSTANCE_ID) to spec.extraArgs, and set KVCTRL_INSTANCE_ID from " +
+			"spec.nodeName in spec.env)",
 	}}, err == nil && id.Version() == 4
 }
 

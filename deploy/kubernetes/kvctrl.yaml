@@ -17,7 +17,7 @@ spec:
   ports:
     - {name: rest, port: 9000}
     - {name: pull, port: 8300}
-    - {name: old-pull, port: 9001}
+    - {name: old-pull, port: 9001} # the event port for LMCache older than 0.3.12
     - {name: reply, port: 8400}
     - {name: heartbeat, port: 8082}
     - {name: coordinator, port: 9300}

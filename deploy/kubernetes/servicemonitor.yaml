@@ -9,12 +9,14 @@ spec:
   endpoints:
     - port: rest
       interval: 15s
+      scheme: http
       relabelings:
         - {sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_service_name], separator: /, targetLabel: kvctrl_cluster}
         - {targetLabel: job, replacement: kvctrl}
     # Keeps only the metrics that are specific to this port. The others would be duplicates.
     - port: coordinator
       interval: 15s
+      scheme: http
       relabelings:
         - {sourceLabels: [__meta_kubernetes_namespace, __meta_kubernetes_service_name], separator: /, targetLabel: kvctrl_cluster}
         - {targetLabel: job, replacement: kvctrl-coordinator}

@@ -7,7 +7,7 @@ replicaCount: 3
 image:
   # Build the image from the repository's Dockerfile, and push it to a registry that the nodes can pull from.
   repository: kvctrld
-  # The default is the chart's appVersion.
+  # The default is the chart's appVersion. Quote a numeric tag, or pass it with --set-string.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
@@ -19,7 +19,7 @@ fullnameOverride: ""
 # Settings of "kvctrld serve", by YAML name. These settings override the chart's defaults, and a
 # null value removes a default. A change restarts the pods, one at a time.
 config: {}
-#  hash-algorithm: sha256_cbor
+#  instance-timeout: 60s
 #  log-format: json
 
 # GOMEMLIMIT is set to 90% of the memory limit. There is no CPU limit, because throttling would

@@ -1,5 +1,6 @@
 # Adds the drain hook to new MP server pods of LMCache's operator, because LMCacheEngine has no field
-# for lifecycle hooks. The policy applies only to pods that have the variables of engine-patch.yaml.
+# for lifecycle hooks. The policy applies only to pods that have the variable KVCTRL_INSTANCE_ID, which
+# engine-patch.yaml sets. The policy needs Kubernetes 1.34 or later.
 #
 #   kubectl create configmap kvctrl-drain-hook --from-file=drain-hook.py   # in each LMCacheEngine's namespace
 #   kubectl apply -f drain-policy.yaml
@@ -34,9 +35,10 @@ spec:
     # The hook's timeout in seconds. To change the timeout, set KVCTRL_DRAIN_TIMEOUT in spec.env.
     - name: configuredTimeouts
       expression: >-
-        variables.server.env.filter(e, e.name == "KVCTRL_DRAIN_TIMEOUT" && has(e.value) && e.value.matches("^[0-9]{1,6}$"))
+        variables.server.env.filter(e, e.name == "KVCTRL_DRAIN_TIMEOUT" && has(e.value) && e.value.matches("^[0-9]{1,6}s?$"))
     - name: timeout
-      expression: "size(variables.configuredTimeouts) > 0 ? int(variables.configuredTimeouts[0].value) : 570"
+      expression: >-
+        size(variables.configuredTimeouts) > 0 ? int(variables.configuredTimeouts[0].value.replace("s", "")) : 570
   mutations:
     # JSON Patch can append only to lists and objects that exist.
     - patchType: JSONPatch

@@ -1,4 +1,5 @@
-# Use this patch instead of engine-patch.yaml if kvctrl has authentication and TLS enabled.
+# Use this patch instead of engine-patch.yaml if kvctrl has authentication or TLS enabled, or if a
+# replica's crash must not lose cache events.
 #
 #   kubectl patch lmcacheengine NAME --type merge --patch-file engine-patch-secure.yaml
 #
@@ -18,7 +19,7 @@ spec:
     - {name: KVCTRL_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
     - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
     - {name: KVCTRL_ADDR, value: "http://127.0.0.1:9300"}
-    - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key}}}
+    - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
   extraArgs:
     - --instance-id=$(KVCTRL_INSTANCE_ID)
     - --http-host=0.0.0.0
@@ -31,7 +32,7 @@ spec:
       command: [kvctrld]
       args: [relay, "--coordinator=https://kvctrl:9300", --data-dir=/data/relay]
       env:
-        - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key}}}
+        - {name: LMCACHE_API_KEY, valueFrom: {secretKeyRef: {name: kvctrl-tokens, key: api-key, optional: true}}}
         - {name: KVCTRL_CACERT, value: /etc/kvctrl-ca/ca.crt}
       resources:
         requests: {cpu: 50m, memory: 128Mi}

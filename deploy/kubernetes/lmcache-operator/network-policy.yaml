@@ -1,7 +1,8 @@
 # Allows only kvctrl to connect to the MP servers' HTTP port, which accepts delete requests from any
 # client unless the servers have an API key. Apply this file in the namespace of the LMCacheEngine.
 #
-# The ports are the operator's defaults. A NetworkPolicy has no effect on pods with hostNetwork.
+# If you have changed spec.server.httpPort, change port 8080 and the two ranges around it. A
+# NetworkPolicy has no effect on pods with hostNetwork.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: lmcache-servers}
@@ -18,10 +19,6 @@ spec:
         # MP servers also serve /metrics on the HTTP port. To let Prometheus scrape them:
         # - podSelector: {matchLabels: {app.kubernetes.io/name: prometheus}}
         #   namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
-    # The engines' port and the metrics port stay open to all clients.
-    - ports: [{port: 5555}, {port: 9090}] # spec.server.port, spec.prometheus.port
-    # P2P transfers use port 8500 and ephemeral ports.
-    - ports: [{port: 8500}, {port: 32768, endPort: 65535}]
-      from:
-        - podSelector:
-            matchLabels: {app.kubernetes.io/managed-by: lmcache-operator, app.kubernetes.io/component: cache-engine}
+    # All other ports stay open. 5555 is the default of spec.server.port, and is listed separately for
+    # network plugins that ignore endPort. With such a plugin, P2P transfers need another rule.
+    - ports: [{port: 1, endPort: 8079}, {port: 8081, endPort: 65535}, {port: 5555}]

@@ -23,9 +23,10 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
 
 {{- /* The first three replicas bootstrap the cluster, so scaling between 3 and 5 restarts no pod. */ -}}
 {{- $bootstrapCount := min .Values.replicaCount 3 | int -}}
+{{- $joinCount := get $overrides "bootstrap-expect" | int | max 3 | min .Values.replicaCount | int -}}
 {{- $restPort := get $overrides "port" | default 9000 | int -}}
 {{- $join := list -}}
-{{- range $ordinal := until $bootstrapCount -}}
+{{- range $ordinal := until $joinCount -}}
   {{- $host := printf "%s-%d.%s" $name $ordinal (include "kvctrl.peerDomain" $) -}}
   {{- $join = append $join (printf "%s://%s:%d" (include "kvctrl.scheme" $) $host $restPort) -}}
 {{- end -}}
@@ -37,10 +38,12 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
   "coordinator-port" 9300
   "data-dir" "/data/kvctrl"
   "health-check-interval" "60s"
-  "join" $join
   "peer-addr" "0.0.0.0:9400"
   "ready-dns-name" (printf "%s-ready.%s.svc" $name .Release.Namespace)
 -}}
+{{- if gt $joinCount 1 -}}
+  {{- $_ := set $config "join" $join -}}
+{{- end -}}
 {{- if .Values.auth.existingSecret -}}
   {{- $_ := set $config "auth-file" "/etc/kvctrl-tokens/tokens.yaml" -}}
   {{- $_ := set $config "token-file" "/etc/kvctrl-tokens/replica.token" -}}
@@ -74,12 +77,18 @@ accepts underscores and LMCache's names, which must replace the chart's defaults
 {{- toJson $config -}}
 {{- end -}}
 
-{{/* kvctrl.ports maps the name of each open port to its number, as JSON. The ports follow the config file. */}}
+{{/*
+kvctrl.ports maps the name of each open port to its number, as JSON. The ports follow the config file.
+"old-pull" is the event port of in-process engines with LMCache older than 0.3.12.
+*/}}
 {{- define "kvctrl.ports" -}}
 {{- $config := include "kvctrl.config" . | fromJson -}}
 {{- $ports := dict "pull" 8300 "reply" 8400 "heartbeat" 8082 "old-pull" 9001 -}}
 {{- with get $config "monitor-ports" -}}
   {{- $ports = kindIs "string" . | ternary (toString . | fromJson) . -}}
+  {{- if or (not (kindIs "map" $ports)) (hasKey $ports "Error") -}}
+    {{- fail "config.monitor-ports must be a map or a JSON object, such as {pull: 8300, reply: 8400, heartbeat: 8082}" -}}
+  {{- end -}}
 {{- end -}}
 {{- if hasKey $config "monitor-port" -}}
   {{- $_ := set $ports "old-pull" (get $config "monitor-port") -}}

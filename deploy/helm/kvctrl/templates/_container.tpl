@@ -64,7 +64,8 @@ readiness probe, because every election would remove all endpoints from the Serv
 {{- define "kvctrl.probes" -}}
 {{- $config := include "kvctrl.config" . | fromJson -}}
 {{- if get $config "tls-ca" -}}
-{{- /* The kubelet has no client certificate, so the probes run the CLI if the REST ports require one. */ -}}
+{{- /* The kubelet has no client certificate, so the probes run the CLI if the REST ports require one.
+The CLI cannot query /servingz, so a partitioned replica stays ready. */ -}}
 startupProbe:
   exec: {command: [kvctrld, status]}
   periodSeconds: 2

@@ -11,7 +11,11 @@ in a hash, so that the names of two releases stay distinct.
 {{- if gt (len $name) 52 -}}
   {{- $name = printf "%s-%s" (trunc 43 $name) (sha256sum $name | trunc 8) -}}
 {{- end -}}
-{{- .Values.fullnameOverride | default $name -}}
+{{- $name = .Values.fullnameOverride | default $name -}}
+{{- if not (regexMatch "^[a-z]" $name) -}}
+  {{- fail (printf "the Service name %q must start with a letter: change the release name, or set fullnameOverride" $name) -}}
+{{- end -}}
+{{- $name -}}
 {{- end -}}
 
 {{/* kvctrl.serviceHost is the DNS name of the client Service. It resolves from every namespace. */}}

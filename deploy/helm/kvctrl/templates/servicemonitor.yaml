@@ -20,14 +20,16 @@ spec:
     {{- if hasKey $ports $portName }}
     - port: {{ $portName }}
       interval: {{ $.Values.serviceMonitor.interval }}
-      {{- with $.Values.tls.existingSecret }}
-      scheme: https
+      scheme: {{ include "kvctrl.scheme" $ }}
+      {{- if eq (include "kvctrl.scheme" $) "https" }}
       tlsConfig:
         serverName: {{ include "kvctrl.serviceHost" $ }}
+        {{- with $.Values.tls.existingSecret }}
         ca: {secret: {name: {{ quote . }}, key: ca.crt}}
         {{- if $requiresClientCertificate }}
         cert: {secret: {name: {{ quote . }}, key: tls.crt}}
         keySecret: {name: {{ quote . }}, key: tls.key}
+        {{- end }}
         {{- end }}
       {{- end }}
       relabelings:
