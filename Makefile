@@ -26,7 +26,7 @@ COUNT       ?= 1
 GOTESTFLAGS ?=
 
 .DEFAULT_GOAL := help
-.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
+.PHONY: help run build docs test test-long lint lint-python format openapi vulncheck fuzz sim bench microbench e2e failover visibility idle demo interop interop-routers interop-kubernetes interop-llmd interop-vllm kafka soak release walkthrough clean page screenshots tools go libzmq haproxy promtool netns python chromium
 .PHONY: image chart wheel
 
 help: ## list the targets
@@ -140,6 +140,9 @@ interop: build ## test with real LMCache engines and MP servers; LMCACHE (0.5.7.
 
 interop-routers: build haproxy ## test with vllm-router and the NVIDIA Dynamo indexer while replicas fail
 	interop/run_routers.py
+
+interop-kubernetes: build netns ## test the Helm chart, the kustomize manifests and the operator recipe with a real Kubernetes API server
+	interop/run_kubernetes.py
 
 interop-llmd: build ## test with llm-d's KV event index (needs Go 1.27; the first build takes several minutes)
 	interop/llmd/run.sh

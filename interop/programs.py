@@ -12,13 +12,13 @@ INSTALL_SECONDS = 300
 
 
 def install(home: str, package: str, program: str) -> str:
-    """Installs a package into the directory home, unless it is there, and returns the path of its program."""
+    """Installs space-separated packages into the directory home, unless the program is there, and returns the program's path."""
     path = os.path.join(home, "bin", program)
     if os.path.exists(path):
         return path
     if not shutil.which("micromamba"):
         raise CannotHave(f"there is neither {program} nor micromamba, which could install it")
-    command = ["micromamba", "create", "--yes", "--quiet", "--prefix", home, "--channel", "conda-forge", package]
+    command = ["micromamba", "create", "--yes", "--quiet", "--prefix", home, "--channel", "conda-forge", *package.split()]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=INSTALL_SECONDS)
     except subprocess.TimeoutExpired:

@@ -4,12 +4,14 @@ Runs inside the virtual environment. Prints "ready" after its imports, and then 
 of JSON:
 
     ["start", NAME, LOG, [ARGUMENT, ...]]     the id of a new process, which runs `lmcache server ARGUMENT...`
+    ["start", NAME, LOG, [ARGUMENT, ...], POD]  the same, in the namespaces of process POD["pid"] and with the variables POD["env"]
     ["end", NAME, SIGNAL]                     the same id, once that process has ended
     ["engine", NAME, ADDRESS, KIB]            the chunk size that a new engine of this server gets
     [COMMAND, NAME, ARGUMENT, ...]            what mp_engine.py answers, for that engine
 """
 
 import argparse
+import ctypes
 import json
 import os
 import signal
@@ -41,12 +43,24 @@ def nurse(orders: IO[str]) -> None:
         orders.flush()
 
 
-def serve(log: str, arguments: list[str]) -> None:
+def enter_pod(pid: int, env: dict[str, str]) -> None:
+    """Moves this process into the network and mount namespaces of a pod, and sets the pod's variables."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    for kind in ("net", "mnt"):
+        with open(f"/proc/{pid}/ns/{kind}") as namespace:
+            if libc.setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace of process {pid}")
+    os.environ.update(env)
+
+
+def serve(log: str, arguments: list[str], pod: dict[str, Any] | None = None) -> None:
     output = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(output, 1)
     os.dup2(output, 2)
     try:
+        if pod:
+            enter_pod(**pod)
         main(["server", *arguments])
     finally:
         os._exit(1)

@@ -1,0 +1,225 @@
+"""Checks of the Helm chart and the kustomize manifests that need an API server, but no running pod."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+from typing import Any
+
+from kube_api import APIError, CommandError, ControlPlane, Resource
+from processes import wait_until
+
+CHART = "deploy/helm/kvctrl"
+KUSTOMIZE_BASE = "deploy/kubernetes"
+RECIPE = "deploy/kubernetes/lmcache-operator"
+RESTRICTED_NAMESPACE = "restricted"
+TIMEOUT_SECONDS = 120
+
+CUSTOM_RESOURCES = {"ServiceMonitor": "monitoring.coreos.com/v1", "PrometheusRule": "monitoring.coreos.com/v1",
+                    "LMCacheEngine": "lmcache.lmcache.ai/v1alpha1"}
+POD_MAP = {"kubernetes": {"selector": "app=vllm", "port": 8000}}
+
+# Each entry is rendered as a release of that name.
+OPTIONS: dict[str, dict[str, Any]] = {
+    "defaults": {},
+    "one-replica": {"replicaCount": 1},
+    "five-replicas": {"replicaCount": 5},
+    "five-bootstrap": {"replicaCount": 5, "config": {"bootstrap-expect": 5}},
+    "image": {"image": {"repository": "registry.example/kvctrld", "tag": "1.0"}, "imagePullSecrets": [{"name": "registry"}]},
+    "sizes": {"resources": {"requests": {"memory": "1.5G"}, "limits": {"memory": "1.5G"}}, "persistence": {"size": "1Ti", "storageClass": "ssd"}},
+    "no-limit": {"resources": {"limits": None}, "preStopDelaySeconds": 0},
+    "auth": {"auth": {"existingSecret": "tokens"}},
+    "tls": {"tls": {"existingSecret": "tls"}},
+    "mutual-tls": {"tls": {"existingSecret": "tls", "peer": False}, "config": {"tls-ca": "/etc/kvctrl-tls/ca.crt"},
+                   "serviceMonitor": {"enabled": True}},
+    "network-policy": {"networkPolicy": {"enabled": True}},
+    "network-clients": {"networkPolicy": {"enabled": True, "clients": [{"podSelector": {}}]}, "service": {"kvEventPorts": [5601]}},
+    "monitoring": {"serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}}, "prometheusRule": {"enabled": True},
+                   "grafanaDashboard": {"enabled": True}},
+    "llm-d": {"llmd": {"enabled": True, "routerSelector": {"llm-d-router-gateway": "llm-d-epp"}}, "podMap": POD_MAP},
+    "namespaces": {"podMap": {"kubernetes": [{**POD_MAP["kubernetes"], "namespace": namespace} for namespace in ("default", "*")]}},
+    "openshift": {"openshift": {"enabled": True}},
+    "config": {"networkPolicy": {"enabled": True}, "config": {
+        "controller_port": 9100, "coordinator-port": 0, "peer-addr": "0.0.0.0:9500", "monitor-ports": {"pull": 8301, "reply": 8401},
+        "health_check_interval": -1, "token-disk": 17179869184, "advertise-url": "http://kvctrl.example"}},
+    "scheduling": {
+        "nodeSelector": {"pool": "cpu"}, "tolerations": [{"operator": "Exists"}], "affinity": {"nodeAffinity": {}},
+        "topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "ScheduleAnyway", "labelSelector": {}}],
+        "podLabels": {"team": "llm"}, "podAnnotations": {"owner": "llm"}, "rbac": {"create": False},
+        "extraEnv": [{"name": "GOMEMLIMIT", "value": "1GiB"}], "extraVolumes": [{"name": "backups", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "backups", "mountPath": "/backups"}]},
+    "a-release-name-that-has-the-maximum-length-of-53-char": {},
+}
+
+
+class Manifests:
+    """Renders the chart and the kustomize manifests, and submits them to a namespace with the restricted Pod Security level."""
+
+    def __init__(self, api: ControlPlane, root: str, run_dir: str) -> None:
+        self._api = api
+        self._root = root
+        self._overlays = os.path.join(run_dir, "overlays")
+        self._releases: dict[str, list[Resource]] = {}
+
+    def prepare(self) -> None:
+        """Creates the restricted namespace, and definitions without a schema for the custom resources."""
+        labels = {"pod-security.kubernetes.io/enforce": "restricted", "pod-security.kubernetes.io/warn": "restricted"}
+        self._api.request("POST", "/api/v1/namespaces", {"metadata": {"name": RESTRICTED_NAMESPACE, "labels": labels}})
+        for kind, api_version in CUSTOM_RESOURCES.items():
+            group, version = api_version.split("/")
+            plural = kind.lower() + "s"
+            schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+            self._api.request("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", {
+                "metadata": {"name": f"{plural}.{group}"},
+                "spec": {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural},
+                         "versions": [{"name": version, "served": True, "storage": True, "schema": schema}]}})
+        self._api.run("kubectl", "wait", "--for=condition=Established", "crd", "--all", f"--timeout={TIMEOUT_SECONDS}s")
+        shutil.copytree(os.path.join(self._root, KUSTOMIZE_BASE), os.path.join(self._overlays, "kubernetes"))
+
+    def render(self, release: str, values: dict[str, Any]) -> str:
+        return self._api.run("helm", "template", release, CHART, "--namespace", RESTRICTED_NAMESPACE, "--values=-", stdin=json.dumps(values))
+
+    def render_error(self, values: dict[str, Any]) -> str:
+        """Returns Helm's error for the values, or an empty string."""
+        try:
+            self.render("kvctrl", values)
+        except CommandError as error:
+            return str(error)
+        return ""
+
+    def dry_run(self, manifests: str) -> list[Resource]:
+        """Returns the resources as the API server would store them. Unknown fields and Pod Security warnings are errors."""
+        output = self._api.run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--output=json",
+                               "--filename=-", stdin=manifests)
+        return [json.loads(text) for text in re.findall(r"(?ms)^\{$.*?^\}$", output)]
+
+    def submit_options(self) -> None:
+        """Submits a release for each entry of OPTIONS as a dry run."""
+        for resource in self.dry_run("".join(self.render(release, values) for release, values in OPTIONS.items())):
+            self._releases.setdefault(resource["metadata"]["labels"]["app.kubernetes.io/instance"], []).append(resource)
+
+    def option(self, release: str, kind: str, name_suffix: str = "kvctrl") -> Resource:
+        """Returns a resource of a release in OPTIONS."""
+        return find(self._releases[release], kind, name_suffix)
+
+    def pod_rejections(self) -> dict[str, str]:
+        """Creates each release's pod as a dry run, and returns the API server's errors by release."""
+        errors = {release: self.pod_rejection(find(resources, "StatefulSet", "")["spec"]["template"]["spec"])
+                  for release, resources in self._releases.items()}
+        return {release: error for release, error in errors.items() if error}
+
+    def pod_rejection(self, spec: Resource) -> str:
+        claim = {"name": "data", "persistentVolumeClaim": {"claimName": "data"}}
+        pod_spec = {**spec, "serviceAccountName": "default", "volumes": [*spec.get("volumes", []), claim]}
+        try:
+            self._api.request("POST", f"/api/v1/namespaces/{RESTRICTED_NAMESPACE}/pods?dryRun=All", {"metadata": {"name": "pod"}, "spec": pod_spec})
+        except APIError as error:
+            return str(error)
+        return ""
+
+    def kustomize(self, name: str, overlay: str) -> str:
+        """Renders an overlay, in which ../kubernetes is the base, with the optional ServiceMonitor and NetworkPolicy."""
+        directory = os.path.join(self._overlays, name)
+        os.makedirs(directory)
+        shutil.copy(os.path.join(self._root, KUSTOMIZE_BASE, "servicemonitor.yaml"), directory)
+        overlay = overlay.replace("[../kubernetes]", "[../kubernetes, servicemonitor.yaml]")
+        with open(os.path.join(directory, "kustomization.yaml"), "w") as file:
+            file.write(f"{overlay}\nnamespace: {RESTRICTED_NAMESPACE}\ncomponents: [../kubernetes/network-policy, ../kubernetes/tokens]\n")
+        return self._api.run("kubectl", "kustomize", directory)
+
+    def selector_errors(self, installations: list[str]) -> list[str]:
+        """Returns the selectors in the restricted namespace that match anything other than their own installation."""
+        def in_namespace(group: str, plural: str, labels: dict[str, str] | None = None) -> list[Resource]:
+            return self._api.list(f"{group}/namespaces/{RESTRICTED_NAMESPACE}/{plural}", labels)
+
+        def owner(resource: Resource) -> str:
+            return max((name for name in installations if resource["metadata"]["name"].startswith(name)), key=len)
+
+        wait_until("the StatefulSets have created their pods", lambda: len(in_namespace("/api/v1", "pods")) == 3 * len(installations),
+                   TIMEOUT_SECONDS)
+        errors = []
+        for group, plural in (("/api/v1", "services"), ("/apis/apps/v1", "statefulsets"), ("/apis/policy/v1", "poddisruptionbudgets"),
+                              ("/apis/networking.k8s.io/v1", "networkpolicies"), ("/apis/monitoring.coreos.com/v1", "servicemonitors")):
+            resources = in_namespace(group, plural)
+            if {owner(resource) for resource in resources} != set(installations):
+                errors.append(f"an installation has no {plural}")
+            for resource in resources:
+                target, suffixes = ("services", ["peers"]) if plural == "servicemonitors" else ("pods", ["0", "1", "2"])
+                want = [f"{owner(resource)}-{suffix}" for suffix in suffixes]
+                for labels in [resource["spec"]["selector"]] if plural == "services" else match_labels(resource["spec"]):
+                    got = sorted(match["metadata"]["name"] for match in in_namespace("/api/v1", target, labels))
+                    if got != want:
+                        errors.append(f"{plural}/{resource['metadata']['name']} selects {got}, want {want}")
+        return errors
+
+
+def find(resources: list[Resource], kind: str, name_suffix: str) -> Resource:
+    return next(resource for resource in resources if resource["kind"] == kind and resource["metadata"]["name"].endswith(name_suffix))
+
+
+def match_labels(value: Any) -> list[dict[str, str]]:
+    """Returns all matchLabels selectors in a value, at any depth."""
+    if isinstance(value, dict):
+        return [value["matchLabels"]] if "matchLabels" in value else match_labels(list(value.values()))
+    return [labels for item in value for labels in match_labels(item)] if isinstance(value, list) else []
+
+
+def config_of(config_map: Resource) -> dict[str, Any]:
+    """Parses the chart's config file, which has one JSON value per line."""
+    lines = (line.partition(": ") for line in config_map["data"]["config.yaml"].splitlines())
+    return {key: json.loads(value) for key, _, value in lines}
+
+
+def container_of(stateful_set: Resource) -> Resource:
+    container: Resource = stateful_set["spec"]["template"]["spec"]["containers"][0]
+    return container
+
+
+def normalize(resources: list[Resource]) -> dict[str, Any]:
+    """Returns the fields of an installation named kvctrl that must be the same with Helm and with kustomize, by path."""
+    fields: dict[str, Any] = {}
+
+    def add(path: str, value: Any) -> None:
+        if isinstance(value, dict) and value:
+            for key, item in value.items():
+                if key not in IGNORED_FIELDS:
+                    add(f"{path}.{key}", item)
+        elif isinstance(value, list) and value and isinstance(value[0], dict):
+            for index, item in enumerate(sorted(value, key=lambda item: item["port"]) if path.endswith(".ports") and "port" in value[0] else value):
+                add(f"{path}[{item.get('mountPath') or item.get('name') or index}]", item)
+        else:
+            fields[path] = value
+
+    for resource in resources:
+        if resource["kind"] != "ConfigMap":
+            add(f"{resource['kind']}/{resource['metadata']['name']}", resource)
+    stateful_set = find(resources, "StatefulSet", "kvctrl")
+    pod_spec = stateful_set["spec"]["template"]["spec"]
+    add("secretVolumes", [volume for volume in pod_spec["volumes"] if "secret" in volume])
+    add("mountPaths", sorted(mount["mountPath"] for mount in container_of(stateful_set)["volumeMounts"]))
+    add("settings", settings_of(resources))
+    return fields
+
+
+# The installations differ on purpose in their labels and image name, and in how they pass settings to kvctrld.
+IGNORED_FIELDS = {"metadata", "status", "selector", "matchLabels", "clusterIPs", "image", "imagePullPolicy", "command", "env",
+                  "enableServiceLinks", "volumes", "volumeMounts"}
+
+
+def settings_of(resources: list[Resource]) -> dict[str, Any]:
+    """Returns the kvctrld settings and secrets of an installation, with Service names reduced to their short form."""
+    container = container_of(find(resources, "StatefulSet", "kvctrl"))
+    variables = {variable["name"]: variable.get("value") or variable["valueFrom"] for variable in container["env"]}
+    settings: dict[str, Any] = {"preStop": container["lifecycle"]["preStop"]["exec"]["command"]}
+    if "KVCTRL_CONFIG" in variables:
+        config = config_of(find(resources, "ConfigMap", "-config"))
+        settings.update({key: ",".join(value) if isinstance(value, list) else str(value) for key, value in config.items()})
+    for name, default in re.findall(r'export (KVCTRL_\w+)="\$\{\w+-(.*)\}"', " ".join(container["command"])):
+        variables[name] = default.replace("$SET", variables["SET"]).replace("$PEERS", variables["PEERS"]).replace("$POD", "$(POD)")
+    for name, value in variables.items():
+        # Only the chart sets the node ID, because existing kustomize installations have generated IDs.
+        if name.startswith(("KVCTRL_", "LMCACHE_")) and name not in ("KVCTRL_CONFIG", "KVCTRL_ADDR", "KVCTRL_NODE_ID"):
+            settings[name.removeprefix("KVCTRL_").lower().replace("_", "-")] = value
+    return {key: value.replace(f".{RESTRICTED_NAMESPACE}.svc", "") if isinstance(value, str) else value for key, value in settings.items()}

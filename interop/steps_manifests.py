@@ -1,0 +1,177 @@
+"""The Helm chart, the kustomize manifests and the operator recipe, as a real API server sees them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from typing import Any
+
+from kube_api import Resource
+from kube_manifests import CHART, RECIPE, RESTRICTED_NAMESPACE, config_of, container_of, normalize
+from kube_node import NAMESPACE_PATH
+from kube_operator import build_daemon_set
+from script import Script
+from stand_kubernetes import KubernetesStand
+
+START = Script()
+STEPS = Script()
+step = STEPS.step
+
+HOOK = ["python3", "/etc/kvctrl-drain-hook/drain-hook.py"]
+
+
+@START.step("start", "the control plane starts: its major version", "1")
+def _(stand: KubernetesStand) -> Any:
+    stand.start()
+    version = stand.api.request("GET", "/version")
+    stand.remarks.append(f"Kubernetes {version['gitVersion']}, Helm {stand.api.run('helm', 'version', '--short').strip()}")
+    # The API server loads admission policies asynchronously, so the policy is applied long before its first use.
+    stand.shell(stand.documented("drain-policy.yaml"))
+    return version["major"]
+
+
+@step("options", "the chart with each option under the restricted Pod Security level", {"rejected": {}, "unrestricted pod rejected": True})
+def _(stand: KubernetesStand) -> Any:
+    stand.api.run("helm", "lint", "--strict", CHART)
+    stand.manifests.submit_options()
+    unrestricted = {"containers": [{"name": "root", "image": "kvctrld"}]}
+    return {"rejected": stand.manifests.pod_rejections(), "unrestricted pod rejected": "PodSecurity" in stand.manifests.pod_rejection(unrestricted)}
+
+
+@step("effects", "each option has its documented effect: the differences", [])
+def _(stand: KubernetesStand) -> Any:
+    option = stand.manifests.option
+
+    def env(release: str) -> dict[str, Any]:
+        return {variable["name"]: variable.get("value") for variable in container_of(option(release, "StatefulSet"))["env"]}
+
+    def config(release: str) -> dict[str, Any]:
+        return config_of(option(release, "ConfigMap", "-config"))
+
+    def template(release: str) -> Resource:
+        return dict(option(release, "StatefulSet")["spec"]["template"])
+
+    def ports(rules: list[Resource]) -> list[int]:
+        return sorted(port["port"] for rule in rules for port in rule["ports"])
+
+    def open_ports(release: str) -> list[int]:
+        return ports([rule for rule in option(release, "NetworkPolicy")["spec"]["ingress"] if "from" not in rule])
+
+    def checksum(values: dict[str, Any]) -> list[str]:
+        return re.findall("checksum/config: .*", stand.manifests.render("kvctrl", values))
+
+    with open(os.path.join(stand.root, "deploy", "alerts.yml")) as file:
+        alerts = re.findall(r"- alert: (\w+)", file.read())
+    with open(os.path.join(stand.root, "deploy", "grafana", "kvctrl.json")) as file:
+        dashboard = json.load(file)
+    rule_groups = option("monitoring", "PrometheusRule")["spec"]["groups"]
+    cases: dict[str, tuple[Any, Any]] = {
+        "GOMEMLIMIT": ([env(release).get("GOMEMLIMIT") for release in ("defaults", "sizes", "no-limit", "scheduling")],
+                       ["3865470566", "1350000000", None, "1GiB"]),
+        "bootstrap-expect": ([config(release)["bootstrap-expect"] for release in ("one-replica", "defaults", "five-replicas")], [1, 3, 3]),
+        "join URLs": ([len(config(release).get("join", [])) for release in ("one-replica", "five-replicas", "five-bootstrap")], [0, 3, 5]),
+        "image": (container_of(option("image", "StatefulSet"))["image"], "registry.example/kvctrld:1.0"),
+        "overridden default": (config("config")["health-check-interval"], -1),
+        "large number": (repr(config("config")["token-disk"]), "17179869184"),
+        "overridden variable": ("KVCTRL_ADVERTISE_URL" in env("config"), False),
+        "probe port": (container_of(option("config", "StatefulSet"))["readinessProbe"]["httpGet"]["port"], 9100),
+        "Service ports": (ports([option("config", "Service")["spec"]]), [8301, 8401, 9100]),
+        "open ports": (open_ports("network-policy"), [8082, 8300, 8400, 9000, 9001, 9300]),
+        "open ports with config": (open_ports("config"), [8301, 8401, 9100]),
+        "open ports with clients": (open_ports("network-clients"), []),
+        "OpenShift IDs": (sorted({"runAsUser", "runAsGroup", "fsGroup"} & template("openshift")["spec"]["securityContext"].keys()), []),
+        "alerts": ([rule["alert"] for group in rule_groups for rule in group["rules"] if "alert" in rule], alerts),
+        "dashboard": (json.loads(option("monitoring", "ConfigMap", "-dashboard")["data"]["kvctrl.json"]) == dashboard, True),
+        "discovery in all namespaces": (option("namespaces", "ClusterRole")["rules"], option("defaults", "Role")["rules"]),
+        "config restarts pods": (checksum({}) != checksum({"config": {"log-level": "debug"}}), True),
+        "scaling from 3 to 5 restarts no pod": (checksum({}) == checksum({"replicaCount": 5}), True),
+    }
+    return [f"{name}: got {got}, want {want}" for name, (got, want) in cases.items() if got != want]
+
+
+@step("schema", "invalid values are rejected with an error that names them: the exceptions", [])
+def _(stand: KubernetesStand) -> Any:
+    invalid: dict[str, dict[str, Any]] = {
+        "replicaCount": {"replicaCount": 0},
+        "replicas": {"replicas": 3},
+        "existingSecrets": {"auth": {"existingSecrets": "tokens"}},
+        "tag": {"image": {"tag": 1234567}},
+        "config.monitor-ports": {"config": {"monitor-ports": "8300"}},
+        "size": {"persistence": {"size": "20GB"}},
+        "llmd.routerSelector": {"llmd": {"enabled": True}},
+        "podMap": {"llmd": {"enabled": True, "routerSelector": {"app": "router"}}},
+    }
+    return [name for name, values in invalid.items() if name not in stand.manifests.render_error(values)]
+
+
+@step("drift", "the chart and the kustomize manifests describe the same installation: the differences", [])
+def _(stand: KubernetesStand) -> Any:
+    values = {"auth": {"existingSecret": "kvctrl-tokens"}, "networkPolicy": {"enabled": True}, "serviceMonitor": {"enabled": True}}
+    helm = normalize(stand.manifests.dry_run(stand.manifests.render("kvctrl", values)))
+    kustomize = normalize(stand.manifests.dry_run(stand.manifests.kustomize("drift", "resources: [../kubernetes]")))
+    stand.remarks.append(f"{len(helm)} fields")
+    paths = sorted(helm.keys() | kustomize.keys())
+    return [f"{path}: Helm has {helm.get(path)}, kustomize has {kustomize.get(path)}" for path in paths if helm.get(path) != kustomize.get(path)]
+
+
+@step("disjoint", "two kustomize installations and two Helm releases share a namespace", {"base selector": {"app": "kvctrl"}, "wrong selectors": []})
+def _(stand: KubernetesStand) -> Any:
+    for name, overlay in {"first": "resources: [../kubernetes]", "second": stand.documented("namePrefix")}.items():
+        stand.api.run("kubectl", "apply", "--filename=-", stdin=stand.manifests.kustomize(name, overlay))
+    for release in ("blue", "green"):
+        stand.api.run("helm", "install", release, CHART, "--namespace", RESTRICTED_NAMESPACE,
+                      "--set", "networkPolicy.enabled=true,serviceMonitor.enabled=true")
+    base = stand.api.request("GET", f"/apis/apps/v1/namespaces/{RESTRICTED_NAMESPACE}/statefulsets/kvctrl")
+    return {"base selector": base["spec"]["selector"]["matchLabels"],
+            "wrong selectors": stand.manifests.selector_errors(["kvctrl", "test-kvctrl", "blue-kvctrl", "green-kvctrl"])}
+
+
+@step("policy", "the admission policy adds the drain hook: each pod's hook, grace period and timeout", {
+    "patched": [HOOK, 600, ["570"]], "own timeout": [HOOK, 90, ["60s"]], "second container": [HOOK, 600, ["570"]],
+    "own hook": [["true"], 30, []], "not patched": [None, 30, []], "not the operator's": [None, 30, []]})
+def _(stand: KubernetesStand) -> Any:
+    def pod(*env: Resource, **fields: Any) -> Resource:
+        template = build_daemon_set({"metadata": {"name": "cache"}, "spec": {"l1": {"sizeGB": 1}, "env": list(env)}})["spec"]["template"]
+        template["spec"]["containers"][0].update(fields)
+        return dict(template)
+
+    def admit(template: Resource) -> Any:
+        body = {"metadata": {"name": "server", **template["metadata"]}, "spec": template["spec"]}
+        return describe_hook(stand.api.request("POST", f"{NAMESPACE_PATH}/pods?dryRun=All", body)["spec"])
+
+    instance_id = {"name": "KVCTRL_INSTANCE_ID", "value": "node-1"}
+    second = pod(instance_id, lifecycle={"postStart": {"exec": {"command": ["true"]}}})
+    second["spec"]["containers"].insert(0, {"name": "proxy", "image": "proxy"})
+    second["spec"]["automountServiceAccountToken"] = False  # leaves the pod without volumes
+    pods = {
+        "patched": pod(instance_id),
+        "own timeout": pod(instance_id, {"name": "KVCTRL_DRAIN_TIMEOUT", "value": "60s"}),
+        "second container": second,
+        "own hook": pod(instance_id, lifecycle={"preStop": {"exec": {"command": ["true"]}}}),
+        "not patched": pod(),
+        "not the operator's": {**pod(instance_id), "metadata": {}},
+    }
+    return lambda: {name: admit(template) for name, template in pods.items()}
+
+
+@step("daemonset", "the DaemonSet patch adds the drain hook: the hook, grace period and timeout", [HOOK, 600, ["570"]])
+def _(stand: KubernetesStand) -> Any:
+    daemon_set = build_daemon_set({"metadata": {"name": "own-servers"}, "spec": {"l1": {"sizeGB": 1}}})
+    daemon_set["spec"]["template"]["spec"]["nodeSelector"] = {"node": "none"}  # creates no pod
+    path = "/apis/apps/v1/namespaces/default/daemonsets"
+    stand.api.request("POST", path, daemon_set)
+    stand.shell(stand.documented(f"{RECIPE}/daemonset-patch.yaml"))
+    return describe_hook(stand.api.request("GET", f"{path}/own-servers")["spec"]["template"]["spec"])
+
+
+def describe_hook(pod_spec: Resource) -> list[Any]:
+    """Returns the MP server's preStop command, the pod's grace period and all values of KVCTRL_DRAIN_TIMEOUT."""
+    server = next(container for container in pod_spec["containers"] if container["name"] == "lmcache")
+    command = server.get("lifecycle", {}).get("preStop", {}).get("exec", {}).get("command")
+    if command == HOOK:
+        volumes = {volume["name"] for volume in pod_spec["volumes"] if volume.get("configMap", {}).get("name") == "kvctrl-drain-hook"}
+        if not any(mount["name"] in volumes and mount["mountPath"] == os.path.dirname(HOOK[1]) for mount in server["volumeMounts"]):
+            command = "the hook's ConfigMap is not mounted"
+    timeouts = [variable["value"] for variable in server["env"] if variable["name"] == "KVCTRL_DRAIN_TIMEOUT"]
+    return [command, pod_spec["terminationGracePeriodSeconds"], timeouts]
