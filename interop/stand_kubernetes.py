@@ -101,12 +101,18 @@ class KubernetesStand:
 
     def wait_for_voters(self, count: int) -> list[str]:
         """Waits until the StatefulSet's rollout is complete and the cluster has that many reachable voters. Returns their IDs."""
+        def is_rolled_out() -> bool:
+            stateful_set = self.api.request("GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/kvctrl")
+            status = stateful_set["status"]
+            is_current = status.get("observedGeneration") == stateful_set["metadata"]["generation"]
+            return is_current and all(status.get(field) == count for field in ("replicas", "updatedReplicas", "readyReplicas"))
+
         def voters() -> list[str]:
             nodes = self.status()["nodes"]
             healthy = sorted(node["node_id"] for node in nodes if node["voter"] and node.get("reachable"))
             return healthy if len(nodes) == len(healthy) == count else []
 
-        self.api.run("kubectl", "rollout", "status", "statefulset/kvctrl")
+        self.wait("the StatefulSet's rollout is complete", is_rolled_out)
         return self.wait(f"the cluster has {count} reachable voters", voters)
 
     def replicas_serving(self, client: Pod) -> list[Pod]:
