@@ -139,10 +139,20 @@ func sendLookups(t *testing.T, url, field string) {
 	}
 }
 
-// awaitHitRate waits until the hit rate chart has a value, and its caption shows the given percentage.
-func awaitHitRate(p *Page, want string) {
-	p.Await(`charts[0]?.plot.data[1].some(v => v > 0) && ` +
-		`charts[0].figure.querySelector(".summary b")?.textContent === "` + want + `"`)
+// awaitHitRate repeats a lookup until the hit rate chart has a value, and its caption shows the given percentage.
+// A single lookup is not enough, because the history drops a sample that a starved replica takes too late.
+func awaitHitRate(t *testing.T, p *Page, want string, sendLookup func()) {
+	t.Helper()
+	e2e.Eventually(t, awaitLimit, "the page shows a hit rate of "+want, func() error {
+		sendLookup()
+		var caption string
+		err := p.Eval(`charts[0]?.plot.data[1].some(v => v > 0) ? `+
+			`charts[0].figure.querySelector(".summary b")?.textContent ?? "" : ""`, &caption)
+		if err == nil && caption != want {
+			return fmt.Errorf("got the caption %q", caption)
+		}
+		return err
+	})
 }
 
 // TestPage_Engines checks every panel with a running fleet whose names contain markup. It then pins a prompt, and kills
@@ -193,8 +203,7 @@ func TestPage_Engines(t *testing.T) {
 	p.Do(`$("act-yes").click()`)
 	p.Await(`$("act-outcome").innerText.includes("` + name + `0, workers 0 and 1: done, 1,024 tokens")`)
 	p.Do(`$("act-no").click()`)
-	lookUp(t, all[0].URL("/lookup"), "tokens", 2048) // the first 1,024 tokens are pinned
-	awaitHitRate(p, "50%")
+	awaitHitRate(t, p, "50%", func() { lookUp(t, all[0].URL("/lookup"), "tokens", 2048) }) // 1,024 tokens are pinned.
 	p.Await(rows("operations") + `.some(r => r.includes("pin ` + name +
 		`0 LocalCPUBackend") && r.includes("0, workers 0 and 1: done, 1,024 tokens"))`)
 	checkAccessibility(t, p)
@@ -249,8 +258,7 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(rows("tenants") + `.some(r => r === "team-a 0 B 5.0 GiB")`)
 	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
 	p.Await(`$("found").innerText.includes("<b>mp</b>-0, model sim")`)
-	lookUp(t, r.URL("/directory/match"), "token_ids", 4096) // the first 1,024 tokens are cached
-	awaitHitRate(p, "25%")
+	awaitHitRate(t, p, "25%", func() { lookUp(t, r.URL("/directory/match"), "token_ids", 4096) }) // 1,024 are cached.
 	choose := func(button string, choice int) {
 		t.Helper()
 		p.Do(fmt.Sprintf(`%s.click(); $("act-choice").value = %d; $("act-choice").dispatchEvent(new Event("change"))`,
