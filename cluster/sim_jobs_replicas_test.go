@@ -80,7 +80,8 @@ func (r *replicaSet) buildCoordinator(p cluster.SimProcess, toServers http.Round
 	})
 	healer := heal.New(heal.Options{Log: p.Node, Directory: p.Directory, Servers: client, Logger: p.Logger})
 	server, err := api.New(api.Options{
-		Node: p.Node, State: p.State, Directory: p.Directory, Heard: tracker.Heard, Silence: tracker.Silence,
+		Node: p.Node, State: p.State, Directory: p.Directory,
+		Heard: tracker.RecordHeartbeat, Silence: tracker.HeartbeatAges,
 		Outbox: events, Commander: commander, Servers: client, Logger: p.Logger,
 	})
 	if err != nil {

@@ -23,6 +23,9 @@ const (
 	minProgressTime    = 10 * time.Second
 	minReportSpacing   = time.Second
 
+	// maxReportAge is how old the newest report of a running process can be when its claim is checked.
+	maxReportAge = 10 * time.Second
+
 	adoptionCheckInterval = time.Second
 	// claimTTL is how long a claim is kept without progress.
 	claimTTL  = time.Hour
@@ -108,11 +111,27 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 func (a *adopter) run(ctx context.Context) {
 	for backoff.For(ctx, adoptionCheckInterval) {
 		for _, adoption := range a.takeProven() {
-			if a.opts.Directory.KnowsLevel4() {
+			if a.opts.Directory.KnowsLevel4() && !a.isBacklog(ctx, adoption) {
 				a.adopt(ctx, adoption)
 			}
 		}
 	}
+}
+
+// isBacklog reports whether the newest batch of a rejected process is too old to come from the running process. That
+// reveals a relay's backlog that arrives at its original rate. Both times are from the server's clock. If the server
+// does not respond, the progress of the process is the only evidence, and isBacklog returns false.
+func (a *adopter) isBacklog(ctx context.Context, adoption directory.Adoption) bool {
+	server, registered := a.opts.Directory.Server(adoption.Stream.Instance)
+	ownsStream := adoption.Incarnation == adoption.Stream.Incarnation
+	if ownsStream || adoption.Sent == 0 || a.opts.L1Servers == nil || !registered || server.Unverified() {
+		return false
+	}
+	status, err := a.opts.L1Servers.CountL1(ctx, server)
+	if err != nil || status.ServerTime.IsZero() {
+		return false
+	}
+	return status.ServerTime.Sub(time.UnixMicro(int64(adoption.Sent))).Abs() > maxReportAge
 }
 
 // takeProven removes the claims that have lasted long enough, and returns those that prove progress.

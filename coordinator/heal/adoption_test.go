@@ -1,6 +1,7 @@
 package heal
 
 import (
+	"context"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
@@ -123,6 +125,41 @@ func TestAdoption_DelayedReportsDoNotTakeTheStream(t *testing.T) {
 						f.dir.Incarnation("mp-1"), got, running.seq)
 				}
 			})
+		})
+	}
+}
+
+// serverClock is an MP server whose status reports only its time, which is skew ahead of the replica's time.
+type serverClock struct {
+	L1Servers
+	skew time.Duration
+}
+
+func (s serverClock) CountL1(context.Context, directory.Server) (servers.L1Census, error) {
+	return servers.L1Census{ServerTime: time.Now().Add(s.skew)}, nil
+}
+
+func TestAdoption_ReportsThatAreOldByTheServersClockDoNotTakeTheStream(t *testing.T) {
+	const serverSkew = -time.Hour
+	for reportAge, wantIncarnation := range map[time.Duration]int64{0: 999, time.Minute: 1000} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFleet(t, 1)
+			f.healer.opts.L1Servers = serverClock{skew: serverSkew}
+			f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 1}, 0))
+			f.lead()
+			defer f.endTerm()
+			synctest.Wait()
+
+			idle := &process{fleet: f, incarnation: 1000, clockSkew: serverSkew}
+			idle.report()
+			other := &process{fleet: f, incarnation: 999, clockSkew: serverSkew - reportAge}
+			for range 30 {
+				other.report()
+				time.Sleep(time.Second)
+			}
+			if got := f.dir.Incarnation("mp-1"); got != wantIncarnation {
+				t.Errorf("reports that are %v old: got incarnation %d, want %d", reportAge, got, wantIncarnation)
+			}
 		})
 	}
 }

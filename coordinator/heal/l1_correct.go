@@ -3,10 +3,12 @@ package heal
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // This file turns the conclusions of an L1 repair into log entries.
@@ -133,9 +135,13 @@ func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *census)
 			return
 		}
 		entry := directory.L1Repair{Stream: r.stream.StreamRef, Change: directory.ReopenGap}
-		if _, err := r.commitCorrection(ctx, entry); err != nil {
-			r.opts.Logger.Warn("cannot mark the index of an MP server's L1 as incomplete after delayed cache events",
-				"server", r.id, "error", err)
+		for range backoff.Between(ctx, time.Second, time.Minute) { // The entry is idempotent.
+			_, err := r.commitCorrection(ctx, entry)
+			if err == nil || ctx.Err() != nil {
+				return
+			}
+			r.opts.Logger.Warn("cannot mark the index of an MP server's L1 as incomplete after delayed cache events; "+
+				"will retry", "server", r.id, "error", err)
 		}
 		return
 	}
