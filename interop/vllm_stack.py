@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import glob
+import contextlib
 import os
 import re
 import subprocess
@@ -76,6 +76,17 @@ def metric_sum(base_url: str, name: str) -> float:
     return sum(float(line.split()[-1]) for line in lines if line.startswith((name + "{", name + " ")))
 
 
+def shared_memory_paths(process_groups: set[int]) -> set[str]:
+    """Returns the vLLM and LMCache shared memory files that the processes of these process groups have mapped."""
+    paths: set[str] = set()
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError):  # The process has exited.
+            if os.getpgid(int(pid)) in process_groups:
+                with open(f"/proc/{pid}/maps") as maps:
+                    paths.update(re.findall(r"/dev/shm/(?:lmcache_kv|psm)_\w+$", maps.read(), re.MULTILINE))
+    return paths
+
+
 def router_url(policy: str) -> str:
     return f"http://{PROXY_HOST}:{ROUTER_PORTS[policy]}"
 
@@ -145,12 +156,12 @@ class Stack:
             self._wait_healthy(router, f"{router_url(policy)}/health")
 
     def stop(self) -> None:
-        """Stops all processes, and removes the shared memory in which LMCache kept the KV cache of a CPU engine."""
+        """Stops all processes, and removes the shared memory that the engines leave behind."""
+        paths = shared_memory_paths({engine.popen.pid for engine in self._engines.values()})
         end_all()
-        for engine in self._engines.values():
-            for pid in set(re.findall(r"EngineCore pid=(\d+)", engine.log())):
-                for path in glob.glob(f"/dev/shm/lmcache_kv_{pid}_*"):
-                    os.remove(path)
+        for path in paths:
+            with contextlib.suppress(FileNotFoundError):
+                os.remove(path)
 
     def restart_servers(self, nodes: Sequence[Node], l1_gib: float, p2p: bool = False) -> None:
         """Kills MP servers with SIGKILL, starts them again, and waits until their engines have reconnected.
