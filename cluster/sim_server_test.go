@@ -28,6 +28,11 @@ type mpServer struct {
 	heard            bool            // a report of it is in the log
 	absent           bool            // it was taken for silent since it began
 	facts            map[mpKey]mpFact
+
+	// highestIncarnation is that of the process with the latest start time by the server's clock.
+	highestIncarnation int64
+	// rejected is true if the batch that is being delivered was rejected because the clock was set back.
+	rejected bool
 }
 
 // mpPlaces are where servers keep chunks. Each has chunks of its own in the shared pool.
@@ -73,6 +78,7 @@ func (s *mpServer) begin() {
 		s.slow = registry.Micros(s.rand.Int64N(3600e6))
 	}
 	s.incarnation, s.seq, s.left, s.absent = int64(s.clock()), 0, false, false
+	s.highestIncarnation = max(s.highestIncarnation, s.incarnation)
 	for k := range s.facts {
 		if mpPlaces[k.place].Tier == chunks.L1 {
 			s.set(k, mpFact{incarnation: s.incarnation, sure: true})
@@ -227,8 +233,9 @@ func (s *mpServer) report() bool { return s.put(s.batch()) }
 
 // put delivers a batch, and reports whether the log has it for certain.
 func (s *mpServer) put(r mpReport) bool {
+	s.rejected = false
 	sure := s.send(r)
-	for began := time.Now(); s.relayed && !sure; sure = s.send(r) {
+	for began := time.Now(); s.relayed && !sure && !s.rejected; sure = s.send(r) {
 		if time.Since(began) > time.Minute {
 			s.f.c.h.failf("batch %d of %s was not applied for a minute", r.Seq, s.id)
 			return false
@@ -267,6 +274,10 @@ func (s *mpServer) send(r mpReport) bool {
 	case err != nil || l.isDead() || s.rand.IntN(20) == 0: // the answer is lost
 		return false
 	case !s.relayed && (v == directory.Late || v == directory.Stale && r.Incarnation != s.incarnation):
+		return false
+	case v == directory.Stale && r.Incarnation == s.incarnation && s.incarnation < s.highestIncarnation:
+		// The process looks older than its predecessor. The leader accepts it once it has reported for 10 s.
+		s.rejected = true
 		return false
 	case v != directory.Applied && v != directory.Duplicate:
 		s.f.c.h.failf("%s: batch %d of process %d of %s has verdict %d; process %d lives, the state has %+v",
