@@ -141,14 +141,17 @@ func sendLookups(t *testing.T, url, field string) {
 
 // awaitHitRate repeats a lookup until the hit rate chart has a value, and its caption shows the given percentage.
 // A single lookup is not enough, because the history drops a sample that a starved replica takes too late.
-func awaitHitRate(t *testing.T, p *Page, want string, sendLookup func()) {
+// The caption may be one point lower, because the page rounds down a ratio of rates that have four significant digits.
+func awaitHitRate(t *testing.T, p *Page, percent int, sendLookup func()) {
 	t.Helper()
+	want := fmt.Sprintf("%d%%", percent)
+	roundedDown := fmt.Sprintf("%d%%", percent-1)
 	e2e.Eventually(t, awaitLimit, "the page shows a hit rate of "+want, func() error {
 		sendLookup()
 		var caption string
 		err := p.Eval(`charts[0]?.plot.data[1].some(v => v > 0) ? `+
 			`charts[0].figure.querySelector(".summary b")?.textContent ?? "" : ""`, &caption)
-		if err == nil && caption != want {
+		if err == nil && caption != want && caption != roundedDown {
 			return fmt.Errorf("got the caption %q", caption)
 		}
 		return err
@@ -203,7 +206,7 @@ func TestPage_Engines(t *testing.T) {
 	p.Do(`$("act-yes").click()`)
 	p.Await(`$("act-outcome").innerText.includes("` + name + `0, workers 0 and 1: done, 1,024 tokens")`)
 	p.Do(`$("act-no").click()`)
-	awaitHitRate(t, p, "50%", func() { lookUp(t, all[0].URL("/lookup"), "tokens", 2048) }) // 1,024 tokens are pinned.
+	awaitHitRate(t, p, 50, func() { lookUp(t, all[0].URL("/lookup"), "tokens", 2048) }) // 1,024 tokens are pinned.
 	p.Await(rows("operations") + `.some(r => r.includes("pin ` + name +
 		`0 LocalCPUBackend") && r.includes("0, workers 0 and 1: done, 1,024 tokens"))`)
 	checkAccessibility(t, p)
@@ -258,7 +261,7 @@ func TestPage_Servers(t *testing.T) {
 	p.Await(rows("tenants") + `.some(r => r === "team-a 0 B 5.0 GiB")`)
 	p.Do(`$("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
 	p.Await(`$("found").innerText.includes("<b>mp</b>-0, model sim")`)
-	awaitHitRate(t, p, "25%", func() { lookUp(t, r.URL("/directory/match"), "token_ids", 4096) }) // 1,024 are cached.
+	awaitHitRate(t, p, 25, func() { lookUp(t, r.URL("/directory/match"), "token_ids", 4096) }) // 1,024 are cached.
 	choose := func(button string, choice int) {
 		t.Helper()
 		p.Do(fmt.Sprintf(`%s.click(); $("act-choice").value = %d; $("act-choice").dispatchEvent(new Event("change"))`,
