@@ -73,7 +73,7 @@ func (s *Schedule) withLock(update func()) {
 func (s *Schedule) Serve(ctx context.Context) error {
 	s.withLock(func() { s.startedAt = time.Now() })
 	wait := time.Second
-	for backoff.For(ctx, wait) {
+	for backoff.Sleep(ctx, wait) {
 		if s.Node.NodeID() == "" {
 			continue // The replica is still starting.
 		}

@@ -187,7 +187,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 	var last [16]byte
 	var bytes uint64
 	since := time.Now()
-	for backoff.For(ctx, replaceTick) {
+	for backoff.Sleep(ctx, replaceTick) {
 		if state.Replaced() != before {
 			return errReplaced
 		}

@@ -59,7 +59,7 @@ func TestSubmit_AtEveryReplica(t *testing.T) {
 		}
 	}
 	// What is no worker batch is not safe to propose twice.
-	lease := fsm.EncodeLease(registry.Lease{At: now()})
+	lease := fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})
 	if _, err := leader.Submit(ctxFor(t, patience), lease); err != nil {
 		t.Errorf("a lease at the leader: %v", err)
 	}
@@ -139,7 +139,7 @@ func TestSubmit_ThroughLeaderChanges(t *testing.T) {
 	close(stop)
 	wg.Wait()
 	leader, _ := c.leader()
-	a, err := leader.Propose(ctxFor(t, patience), fsm.EncodeLease(registry.Lease{At: now()}))
+	a, err := leader.Propose(ctxFor(t, patience), fsm.EncodeLivenessReport(registry.LivenessReport{At: now()}))
 	if err != nil {
 		t.Fatal(err)
 	}

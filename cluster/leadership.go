@@ -60,7 +60,7 @@ func (n *Node) keepLeading(ctx context.Context) {
 		default:
 			n.log.Warn("background task on the leader failed; transferring leadership", "error", err)
 			n.handOver(context.Background())
-			backoff.For(ctx, retryTerm)
+			backoff.Sleep(ctx, retryTerm)
 		}
 	}
 }

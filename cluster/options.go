@@ -290,12 +290,12 @@ func (o Options) Validate() error {
 	host, _, err := net.SplitHostPort(o.PeerAddr)
 	bad(err == nil, "peer address %q: want host:port", o.PeerAddr)
 	if o.PeerAdvertise == "" {
-		bad(err != nil || !loopback.Any(host),
+		bad(err != nil || !loopback.IsWildcard(host),
 			"other replicas cannot connect to peer address %q: also set the address to advertise (--peer-advertise)",
 			o.PeerAddr)
 	} else {
 		host, port, err := net.SplitHostPort(o.PeerAdvertise)
-		bad(err == nil && !loopback.Any(host) && port != "0",
+		bad(err == nil && !loopback.IsWildcard(host) && port != "0",
 			"advertised peer address %q: want a host:port that other replicas can dial", o.PeerAdvertise)
 	}
 	for i, task := range o.LeaderTasks {

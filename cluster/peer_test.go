@@ -59,7 +59,7 @@ func TestNode_Identity(t *testing.T) {
 	simulated(t, func(t *testing.T) {
 		c := startCluster(t, 2, nil)
 		c.mustLead()
-		got, err := c.nodes[0].membership.Look(context.Background(), peer.Target{ID: "n2", Addr: "peer2:9400"})
+		got, err := c.nodes[0].membership.Describe(context.Background(), peer.Target{ID: "n2", Addr: "peer2:9400"})
 		want := Identity{NodeID: "n2", PeerAddr: "peer2:9400", URL: "http://n2:9000", ClusterID: "in-memory"}
 		if err != nil || got.Identity != want || c.nodes[1].Identity() != want {
 			t.Errorf("identity %+v, %v, want %+v", got.Identity, err, want)

@@ -181,7 +181,7 @@ func Commit(
 	ctx context.Context, submit func(context.Context) (Applied, error), failed ...func(error),
 ) (Applied, error) {
 	unsure, last := false, error(nil)
-	for range backoff.Between(ctx, retryFirst, retryMost) {
+	for range backoff.Attempts(ctx, retryFirst, retryMost) {
 		attempt, cancel := context.WithTimeout(ctx, attemptWithin)
 		applied, err := submit(attempt)
 		cancel()

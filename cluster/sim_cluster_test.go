@@ -395,7 +395,7 @@ func (c *simCluster) mark() Applied {
 	for {
 		l := c.mustLead()
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-		a, err := l.Propose(ctx, fsm.EncodeLease(registry.Lease{At: now()}))
+		a, err := l.Propose(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()}))
 		cancel()
 		if err == nil {
 			return a

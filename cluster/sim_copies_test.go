@@ -172,7 +172,7 @@ func TestSim_CopyTooFarAway(t *testing.T) {
 		l, entries := c.mustLead(), 0
 		longest := c.h.watchGap()
 		for end := time.Now().Add(3 * time.Second); time.Now().Before(end); entries++ {
-			e := fsm.EncodeLease(registry.Lease{At: now()})
+			e := fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})
 			a, err := l.Propose(context.Background(), e)
 			if err != nil {
 				t.Fatal(err)

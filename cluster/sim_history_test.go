@@ -288,7 +288,7 @@ func (r *recorder) checkpoint(log *raft.Log) bool {
 		return false
 	}
 	t := fsm.Type(log.Data[0])
-	return t == fsm.TypeLease || t == fsm.TypeTermBegin || log.Index%r.digestInterval == 0
+	return t == fsm.TypeLivenessReport || t == fsm.TypeTermBegin || log.Index%r.digestInterval == 0
 }
 
 func (r *recorder) ApplyBatch(logs []*raft.Log) []any {

@@ -75,7 +75,7 @@ func wantCutOff(t *testing.T, c *simCluster, l *simLife) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 	defer cancel()
-	if a, err := l.Propose(ctx, fsm.EncodeLease(registry.Lease{At: now()})); err == nil {
+	if a, err := l.Propose(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})); err == nil {
 		t.Errorf("%s, cut off, acknowledges index %d", l.NodeID(), a.Index)
 	} else if !retryable(err) {
 		t.Errorf("%s, cut off: propose: %v", l.NodeID(), err)

@@ -28,7 +28,8 @@ func (c *simCluster) latencies(proposals int) []time.Duration {
 				begin := time.Now()
 				ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 				defer cancel()
-				if _, err := leader.Propose(ctx, fsm.EncodeLease(registry.Lease{At: now()})); err != nil {
+				entry := fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})
+				if _, err := leader.Propose(ctx, entry); err != nil {
 					c.t.Errorf("propose: %v", err)
 				}
 				took <- time.Since(begin)

@@ -36,7 +36,7 @@ func TestSim_HeartbeatsTakeTheMainLoop(t *testing.T) {
 				t.Fatalf("heartbeat: %+v, %v", answer, err)
 			}
 			ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
-			if _, err := leader.Propose(ctx, fsm.EncodeLease(registry.Lease{At: now()})); err == nil {
+			if _, err := leader.Propose(ctx, fsm.EncodeLivenessReport(registry.LivenessReport{At: now()})); err == nil {
 				t.Error("an entry was committed by who leads no more")
 			}
 			cancel()

@@ -134,7 +134,7 @@ func (n *Node) writeSnapshot() error {
 	// While a configuration change is on its way to the state machine, raft refuses to
 	// take a snapshot and says so only in the error text. This lasts a few milliseconds.
 	for try := 0; try < 10 && err != nil && strings.HasPrefix(err.Error(), "cannot take snapshot now"); try++ {
-		backoff.For(n.gone, 20*time.Millisecond)
+		backoff.Sleep(n.gone, 20*time.Millisecond)
 		err = n.raft.Snapshot().Error()
 	}
 	switch {
@@ -156,13 +156,13 @@ const watchTick = time.Second
 
 // takeDueSnapshots takes a snapshot whenever one is due. Owner: Node, until it stops.
 func (n *Node) takeDueSnapshots() {
-	for backoff.For(n.life, min(watchTick, n.opts.SnapshotInterval)) {
+	for backoff.Sleep(n.life, min(watchTick, n.opts.SnapshotInterval)) {
 		if !n.snapshotDue() {
 			continue
 		}
 		if err := n.takeSnapshot(n.life); err != nil && n.life.Err() == nil {
 			n.log.Warn("cannot take a snapshot to compact the log; will retry", "error", err)
-			backoff.For(n.life, n.opts.SnapshotInterval)
+			backoff.Sleep(n.life, n.opts.SnapshotInterval)
 		}
 	}
 }
@@ -170,7 +170,7 @@ func (n *Node) takeDueSnapshots() {
 // watchDisk stops the node when the disk is nearly full, while an orderly shutdown is still possible:
 // also while a snapshot is written, which may fill it. Owner: Node, until it stops.
 func (n *Node) watchDisk() {
-	for backoff.For(n.life, watchTick) {
+	for backoff.Sleep(n.life, watchTick) {
 		free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.parts.dir.FreeBytes)
 		n.freeBytes.Store(free)
 		if errors.Is(err, ErrDiskSpace) {

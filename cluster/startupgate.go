@@ -52,7 +52,7 @@ func (g *startupGate) isOpen() bool {
 // restart. If it is 0, only a leader can open the gate.
 func (g *startupGate) run(ctx context.Context, recoveredIndex uint64, leaderlessLimit time.Duration, log hclog.Logger) {
 	waitingSince := time.Now()
-	for !g.isOpen() && backoff.For(ctx, startupPollInterval) {
+	for !g.isOpen() && backoff.Sleep(ctx, startupPollInterval) {
 		applied := g.machine.Applied()
 		leaderless := time.Since(waitingSince) >= leaderlessLimit &&
 			time.Since(g.freshness.lastConfirmedLeadership()) >= leaderlessLimit

@@ -73,7 +73,8 @@ func TestMove_ConfirmedByItsDestination(t *testing.T) {
 		t.Errorf("waits for (-want +got):\n%s", diff)
 	}
 	arrive()
-	w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: registry.Micros(w.exec.opts.Now().UnixMicro()) + 1}))
+	at := registry.Micros(w.exec.opts.Now().UnixMicro()) + 1
+	w.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: at}))
 	if ev, _ := w.log.Registry().Event(ev.ID); ev.Confirmed != registry.MoveConfirmed ||
 		ev.State != registry.EventDone {
 		t.Errorf("once the destination has reported: %+v", ev)

@@ -59,13 +59,13 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	}
 	ev, err := e.commands.Do(ctx, c.job(), c.Detach, func() (lifecycle.Work, error) {
 		planned, err := plan(e.opts.Registry(), &c)
-		return func(t *lifecycle.Turn) (registry.EventFinish, error) { return e.carryOut(t, &c, planned) }, err
+		return func(t *lifecycle.Execution) (registry.EventFinish, error) { return e.carryOut(t, &c, planned) }, err
 	})
 	return ev, ours(err)
 }
 
 // carryOut does steps 3 to 5 of the package comment, and returns the end of the event.
-func (e *Executor) carryOut(turn *lifecycle.Turn, c *Command, planned []task) (f registry.EventFinish, err error) {
+func (e *Executor) carryOut(turn *lifecycle.Execution, c *Command, planned []task) (f registry.EventFinish, err error) {
 	leading := turn.Context()
 	tasks, release, err := e.hold(leading, c, planned)
 	if err != nil {

@@ -18,7 +18,7 @@ const maxProofAttempts = 10
 //
 // Concurrency: renew is called by the goroutines of all the command's workers.
 type leadershipProof struct {
-	turn    *lifecycle.Turn
+	turn    *lifecycle.Execution
 	workers []registry.WorkerRef
 	pauses  *fence.PauseDetector // started before Turn.Begin
 

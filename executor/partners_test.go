@@ -63,8 +63,9 @@ func TestMove_ToASuspect(t *testing.T) {
 	w.fleet("b", say(8))
 	b := registry.WorkerRef{Instance: "b"}
 	w.log.Commit(t,
-		fsm.EncodeLease(registry.Lease{At: 2, Heard: []registry.Heard{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
-	w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: 3_600_000_000}))
+		fsm.EncodeLivenessReport(registry.LivenessReport{At: 2,
+			Heard: []registry.Heard{{WorkerRef: b, Any: 2, Heartbeat: 2}}}))
+	w.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 3_600_000_000}))
 	if info, _ := w.log.Registry().Worker(b); info.Liveness != registry.Suspect {
 		t.Fatalf("the destination is %v", info.Liveness)
 	}

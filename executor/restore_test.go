@@ -29,9 +29,9 @@ func TestRestore_WorkerGetsNothingUntilItContactsTheCluster(t *testing.T) {
 			simulated(t, Options{}, func(t *testing.T, w *world) {
 				w.log.Commit(t, fsm.EncodeRaiseLevel(registry.NewestLevel))
 				worker := w.fleet("i", say(7))[0]
-				w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: 5, Heard: tt.before}))
+				w.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: tt.before}))
 				w.log.Commit(t, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: 5}))
-				w.log.Commit(t, fsm.EncodeLease(registry.Lease{At: 5, Heard: tt.after}))
+				w.log.Commit(t, fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: tt.after}))
 
 				_, err := w.exec.Do(t.Context(), clearOf("i"))
 				if tt.wantVerified {

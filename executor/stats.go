@@ -71,7 +71,7 @@ func (c *counters) ended(kind registry.CommandKind, ev registry.Event, err error
 // Stats returns the current counters.
 func (e *Executor) Stats() Stats {
 	c := e.stats
-	s := Stats{Open: e.commands.Open(), Answers: c.answers.Snapshot(),
+	s := Stats{Open: e.commands.InFlight(), Answers: c.answers.Snapshot(),
 		Commands: make(map[registry.CommandKind]histogram.Snapshot, len(c.commands))}
 	for kind, h := range c.commands {
 		s.Commands[kind] = h.Snapshot()

@@ -9,7 +9,7 @@ import (
 
 // Entry is a decoded log entry, for tests and for people who look at a log; the
 // FSM itself does not build one. Value is a WorkerBatch, registry.TermBegin,
-// registry.Lease, registry.EventCreate, registry.EventRun, registry.EventFinish,
+// registry.LivenessReport, registry.EventCreate, registry.EventRun, registry.EventFinish,
 // registry.Member, RemoveMember, RaiseLevel or Replace, and nil for an ignorable type that this
 // build does not know.
 type Entry struct {

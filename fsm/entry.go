@@ -15,17 +15,17 @@ type Type uint8
 
 // The entry types. fsm/FORMATS.md has the table with "since version".
 const (
-	typeInvalid      Type = 0 // an entry of zeros is not an entry
-	TypeWorkerBatch  Type = 1
-	TypeTermBegin    Type = 2
-	TypeLease        Type = 3
-	TypeCreateEvent  Type = 4
-	TypeRunEvent     Type = 5
-	TypeFinishEvent  Type = 6
-	TypeSetMember    Type = 7
-	TypeRemoveMember Type = 8
-	TypeRaiseLevel   Type = 9
-	TypeReplace      Type = 10
+	typeInvalid        Type = 0 // an entry of zeros is not an entry
+	TypeWorkerBatch    Type = 1
+	TypeTermBegin      Type = 2
+	TypeLivenessReport Type = 3
+	TypeCreateEvent    Type = 4
+	TypeRunEvent       Type = 5
+	TypeFinishEvent    Type = 6
+	TypeSetMember      Type = 7
+	TypeRemoveMember   Type = 8
+	TypeRaiseLevel     Type = 9
+	TypeReplace        Type = 10
 	// up to 63: core
 
 	// TypePlane is the first type of the planes' own entries (Plane). Several planes may use

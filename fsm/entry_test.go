@@ -101,7 +101,9 @@ func TestDecode_Refusals(t *testing.T) {
 		{"bitmap too wide", record(recOps|0x40, 0, 0, 1, 1, 2, 3, 4, 5, 6, 7, 8, 3), false, "beyond operation 1"},
 		{"records missing", record(recDeregister, 0, 0)[:len(record(recDeregister, 0, 0))-5], false, "checksum"},
 		{"truth value",
-			reseal(EncodeLease(registry.Lease{Heard: []registry.Heard{{WorkerRef: workerA}}}), func(b []byte) []byte {
+			reseal(EncodeLivenessReport(registry.LivenessReport{
+				Heard: []registry.Heard{{WorkerRef: workerA}},
+			}), func(b []byte) []byte {
 				b[len(b)-2] = 2
 				return b
 			}), false, "boolean 2"},
@@ -219,7 +221,8 @@ func TestEncode_EveryField(t *testing.T) {
 		entry func() []byte
 	}{
 		{filled[registry.TermBegin](), func() []byte { return EncodeTermBegin(filled[registry.TermBegin]()) }},
-		{filled[registry.Lease](), func() []byte { return EncodeLease(filled[registry.Lease]()) }},
+		{filled[registry.LivenessReport](),
+			func() []byte { return EncodeLivenessReport(filled[registry.LivenessReport]()) }},
 		{filled[registry.EventCreate](), func() []byte { return EncodeCreateEvent(filled[registry.EventCreate]()) }},
 		{filled[registry.EventRun](), func() []byte { return EncodeRunEvent(filled[registry.EventRun]()) }},
 		{filled[registry.EventFinish](), func() []byte { return EncodeFinishEvent(filled[registry.EventFinish]()) }},
@@ -263,11 +266,11 @@ func TestEncodeFinishEvent_CutsText(t *testing.T) {
 }
 
 func TestEncode_EmptyAndExtreme(t *testing.T) {
-	for _, l := range []registry.Lease{
+	for _, l := range []registry.LivenessReport{
 		{},
 		{At: -1 << 63, Heard: []registry.Heard{{Any: 1<<63 - 1, Heartbeat: -1 << 63}}, SyncTimeout: -1 << 63},
 	} {
-		dec, err := Decode(EncodeLease(l))
+		dec, err := Decode(EncodeLivenessReport(l))
 		if err != nil || !reflect.DeepEqual(dec.Value, l) {
 			t.Errorf("lease %+v came back as %+v, %v", l, dec.Value, err)
 		}

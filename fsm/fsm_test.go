@@ -98,7 +98,7 @@ func TestFSM_Results(t *testing.T) {
 		}},
 		{"finish of an interrupted",
 			EncodeFinishEvent(registry.EventFinish{ID: "e1", Term: 1, State: registry.EventDone}), isErr},
-		{"lease", EncodeLease(registry.Lease{At: sampleAt}), isNil},
+		{"lease", EncodeLivenessReport(registry.LivenessReport{At: sampleAt}), isNil},
 		{"member", EncodeSetMember(registry.Member{NodeID: "n"}), isNil},
 		{"no member", EncodeRemoveMember("n"), isNil},
 		{"ignorable", seal([]byte{200, 1, 0, 8}), isNil},

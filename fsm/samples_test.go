@@ -73,7 +73,7 @@ func encodeBatch(w WorkerBatch) []byte {
 func samples() []sample {
 	batch := WorkerBatch{Session: sampleSession, Number: 42, At: sampleAt + 50, Records: sampleRecords()}
 	term := registry.TermBegin{Term: 3, Node: "node-1", At: sampleAt}
-	lease := registry.Lease{
+	lease := registry.LivenessReport{
 		At: sampleAt,
 		Heard: []registry.Heard{{WorkerRef: workerA, Any: sampleAt - 5, Heartbeat: sampleAt - 900},
 			{WorkerRef: workerB, Any: sampleAt - 7}},
@@ -106,7 +106,7 @@ func samples() []sample {
 	return []sample{
 		{"worker-batch", TypeWorkerBatch, func() []byte { return encodeBatch(batch) }, batch, nil},
 		{"term-begin", TypeTermBegin, func() []byte { return EncodeTermBegin(term) }, term, nil},
-		{"lease", TypeLease, func() []byte { return EncodeLease(lease) }, lease, nil},
+		{"lease", TypeLivenessReport, func() []byte { return EncodeLivenessReport(lease) }, lease, nil},
 		{"create-event", TypeCreateEvent, func() []byte { return EncodeCreateEvent(create) }, create, nil},
 		{"run-event", TypeRunEvent, func() []byte { return EncodeRunEvent(run) }, run, nil},
 		{"finish-event", TypeFinishEvent, func() []byte { return EncodeFinishEvent(finish) }, finish, finishBefore},

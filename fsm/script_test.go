@@ -78,7 +78,7 @@ func (s *script) entry() []byte {
 	case 0:
 		return s.beginTerm()
 	case 1:
-		l := registry.Lease{At: s.now, SyncTimeout: 40_000_000}
+		l := registry.LivenessReport{At: s.now, SyncTimeout: 40_000_000}
 		for range s.rng.IntN(5) {
 			l.Heard = append(l.Heard,
 				registry.Heard{WorkerRef: s.worker(), Any: s.now, Heartbeat: s.now * registry.Micros(s.rng.IntN(2))})
@@ -86,7 +86,7 @@ func (s *script) entry() []byte {
 		if s.rng.IntN(4) == 0 {
 			l.Expired = append(l.Expired, s.worker())
 		}
-		return EncodeLease(l)
+		return EncodeLivenessReport(l)
 	case 2:
 		s.events++
 		return EncodeCreateEvent(registry.EventCreate{ID: id(), Kind: registry.CommandPin,

@@ -99,7 +99,7 @@ func TestAccess_Forwarded(t *testing.T) {
 // TestAccess_Limits: a client that changes too much has to wait, and pages of other sites
 // change nothing.
 func TestAccess_Limits(t *testing.T) {
-	r := newRig(t, func(o *Options) { o.Pace = &access.Pace{Rate: 0.001, Burst: 2} })
+	r := newRig(t, func(o *Options) { o.Pace = &access.RateLimiter{Rate: 0.001, Burst: 2} })
 	r.exec.do = func(_ context.Context, c executor.Command) (registry.Event, error) {
 		return registry.Event{ID: c.EventID, State: registry.EventDone}, nil
 	}

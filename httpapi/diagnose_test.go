@@ -88,7 +88,7 @@ func (r *rig) ops(instance string, worker, first int64, evict bool, keys ...lmca
 
 // expire makes the leader expire a worker, ten seconds after it registered.
 func (r *rig) expire(instance string, worker int64) {
-	r.state.Registry().Lease(registry.Lease{At: day + 10_000_000,
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 10_000_000,
 		Expired: []registry.WorkerRef{{Instance: instance, Worker: worker}}})
 }
 
@@ -132,9 +132,9 @@ func TestDiagnose_EachReason(t *testing.T) {
 		{name: "worker_suspect", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
-			r.state.Registry().Lease(registry.Lease{At: day,
+			r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day,
 				Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
-			r.state.Registry().Lease(registry.Lease{At: day + 2*60_000_000})
+			r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 2*60_000_000})
 		}, want: []string{"hit", "worker_suspect"}, words: "no heartbeat or event"},
 		{name: "stream_lossy: a hit", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
@@ -171,9 +171,9 @@ func TestDiagnose_EachReason(t *testing.T) {
 		{name: "worker_suspect: a longer hit is listed last", fleet: func(r *rig, keys []lmcache.Key) {
 			r.register("a", 0)
 			r.admit("a", 0, cpu, keys...)
-			r.state.Registry().Lease(registry.Lease{At: day,
+			r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day,
 				Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "a"}, Any: day, Heartbeat: day}}})
-			r.state.Registry().Lease(registry.Lease{At: day + 2*60_000_000})
+			r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 2*60_000_000})
 			r.register("b", 0)
 			r.admit("b", 0, cpu, keys[0])
 		}, want: []string{"hit", "worker_suspect"}, words: `instance "a" holds the first 600`},

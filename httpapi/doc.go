@@ -1,9 +1,12 @@
-// Package httpapi is the REST API of a replica: LMCache's endpoints, which answer as its
-// own controller does, field for field; kvctrl's own endpoints; metrics; and a web page. It
-// runs on every replica. DESIGN.md has the way of a request.
+// Package httpapi is the REST API of the controller plane (in-process mode): LMCache's controller endpoints, with
+// identical responses; kvctrl's own endpoints; metrics; and the web UI. It runs on every replica. DESIGN.md follows a
+// request through the package.
 //
-// The package never changes the state itself. Commands go to the leader's executor, and
-// changes of the cluster to the leader's node; everything else queries the local registry.
+// The subpackages (access, quick, replica, rest and scrape) serve both planes. The handlers of the coordinator plane
+// are in coordinator/api.
+//
+// The package never changes the state itself. Commands go to the leader's executor, and membership changes go to the
+// leader's node. All other requests query the local registry.
 //
 // Usage:
 //

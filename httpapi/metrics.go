@@ -46,8 +46,9 @@ func (s *Server) countLookup(took time.Duration, promptTokens int, hits []prompt
 }
 
 // figures are those of the history.
-func (s *Server) figures() replica.Figures {
-	return replica.Figures{Events: s.opts.State.Stats().Operations, Lookups: s.Counts.Seconds("/lookup", "/query"),
+func (s *Server) figures() replica.HistoryCounters {
+	return replica.HistoryCounters{Events: s.opts.State.Stats().Operations,
+		Lookups: s.Counts.Seconds("/lookup", "/query"),
 		Commits: s.opts.Ingest.Stats().CommitSeconds}
 }
 

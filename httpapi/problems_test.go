@@ -107,8 +107,8 @@ func TestProblems_OfManyEngines(t *testing.T) {
 		beats = append(beats,
 			registry.Heard{WorkerRef: registry.WorkerRef{Instance: fmt.Sprintf("e%02d", i)}, Any: day, Heartbeat: day})
 	}
-	r.state.Registry().Lease(registry.Lease{At: day, Heard: beats})
-	r.state.Registry().Lease(registry.Lease{At: day + 61_000_000})
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day, Heard: beats})
+	r.state.Registry().ApplyLivenessReport(registry.LivenessReport{At: day + 61_000_000})
 	got := r.problems()
 	if strings.Count(got, "no heartbeat or event for") != 1 || !strings.Contains(got,
 		"40 engines (e00, e01, e02 and 37 more): no heartbeat or event for ") ||

@@ -236,7 +236,7 @@ func TestEvents(t *testing.T) {
 		`"num_tokens":8,"confirmed":"awaited","detail":""`) {
 		t.Error(w.Body)
 	}
-	reg.Lease(registry.Lease{At: 30 + 31_000_000})
+	reg.ApplyLivenessReport(registry.LivenessReport{At: 30 + 31_000_000})
 	if w := r.get("/events/Move2"); !strings.Contains(w.Body.String(),
 		`"confirmed":"unconfirmed","detail":"instance \"b\" has not reported the moved chunks`) {
 		t.Error(w.Body)

@@ -55,8 +55,8 @@ type Options struct {
 	Forget func(ctx context.Context, instance string, worker *int64) ([]int64, error)
 
 	// Access knows the tokens of clients; nil if they need none. Pace limits what they change.
-	Access *access.Keeper
-	Pace   *access.Pace
+	Access *access.Authenticator
+	Pace   *access.RateLimiter
 	// Planes are all REST servers of this process; nil if this is the only one.
 	Planes *replica.Planes
 	// Query answers routers; without it, there is no /query.
@@ -162,8 +162,8 @@ type Server struct {
 	diagnosing chan struct{}
 }
 
-// LastWords is the shutdown grace period: the time that canceled requests get to send their error responses.
-const LastWords = rest.ShutdownGracePeriod
+// ShutdownGracePeriod is the shutdown grace period: the time that canceled requests get to send their error responses.
+const ShutdownGracePeriod = rest.ShutdownGracePeriod
 
 // New returns a server that does not listen yet.
 func New(o Options) (*Server, error) {

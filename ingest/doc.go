@@ -8,7 +8,7 @@
 // Messages that change the registry go into one batcher, in the order in which they
 // arrived. The batcher proposes them to the replicated log, one batch at a time. Messages
 // that only ask something are answered from the local registry. Heartbeats of known workers
-// are only noted in memory, and reported to the leader from there; the leader's LeaseTask
+// are only noted in memory, and reported to the leader from there; the leader's LivenessTask
 // turns these contacts into one log entry every few seconds.
 //
 // The package never executes a command, serves no public HTTP and does not interpret the
@@ -23,7 +23,7 @@
 //	err = s.Serve(ctx)  // until ctx ends; then drains what was accepted
 //	err = s.Close()
 //
-// Callers: internal/app (life cycle, LeaseTask), httpapi (Stats), cluster (PeerHandler, for
+// Callers: internal/app (life cycle, LivenessTask), httpapi (Stats), cluster (PeerHandler, for
 // the other replicas).
 //
 // Goroutines, all started by Serve, which waits for them before it returns: one per socket,

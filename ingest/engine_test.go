@@ -250,7 +250,8 @@ func (c *turned) turn(by time.Duration) { c.ahead.Add(int64(by)) }
 // lease commits a lease at the clock's time.
 func (r *rig) lease(t testing.TB, clock *turned) {
 	t.Helper()
-	o := LeaseOptions{Log: r.s.opts.Log, State: r.log, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone}
+	o := LivenessOptions{Log: r.s.opts.Log, State: r.log, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
+		Gone: r.s.Gone}
 	now := micros(clock.now())
 	if err := o.once(t.Context(), now, now); err != nil {
 		t.Fatal(err)

@@ -78,14 +78,14 @@ const (
 )
 
 // everySecond runs every HeardEvery. On a follower it reports to the leader which workers
-// this replica has heard from; on the leader these contacts wait for its LeaseTask, and
+// this replica has heard from; on the leader these contacts wait for its LivenessTask, and
 // everySecond checks which workers have started the sync that they were asked for, and warns
 // of those that only a person can help. Every replica tries again whether peers answer that did
 // not. everySecond is owned by Serve, ends with ctx after a last report, and blocks in requests
 // to the leader.
 func (s *Server) everySecond(ctx context.Context) {
 	var warned map[registry.WorkerRef]bool
-	for backoff.For(ctx, s.opts.HeardEvery) {
+	for backoff.Sleep(ctx, s.opts.HeardEvery) {
 		s.noteTerm()
 		if s.opts.Leader.IsLeader() {
 			s.slots.look(s.opts.Now())
@@ -108,10 +108,11 @@ func (s *Server) sendHeard(ctx context.Context) {
 	if len(heard) == 0 {
 		return
 	}
-	parts := leaseParts(registry.Lease{Heard: heard}, maxHeardPart)
+	parts := leaseParts(registry.LivenessReport{Heard: heard}, maxHeardPart)
 	for i, part := range parts {
 		part.At = micros(s.opts.Now())
-		if _, err := leaderrpc.Call(ctx, s.opts.Leader, pathHeard, fsm.EncodeLease(part), s.takeHeardOf); err != nil {
+		body := fsm.EncodeLivenessReport(part)
+		if _, err := leaderrpc.Call(ctx, s.opts.Leader, pathHeard, body, s.takeHeardOf); err != nil {
 			for _, late := range parts[i:] {
 				s.PutBackHeard(late.Heard) // sending one twice does no harm: it holds a time, not a count
 			}
@@ -137,7 +138,7 @@ func (s *Server) takeHeardOf(body []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	lease, ok := entry.Value.(registry.Lease)
+	lease, ok := entry.Value.(registry.LivenessReport)
 	if !ok || len(lease.Expired) > 0 {
 		return nil, fmt.Errorf("%s with %d expired workers: want a liveness report that lists only live workers",
 			entry.Type, len(lease.Expired))

@@ -152,7 +152,7 @@ func TestPeerHandler_Refusals(t *testing.T) {
 	c := newReplicas(t, 1, always)
 	c.serve(nil)
 	c.elect(0)
-	lease := fsm.EncodeLease(registry.Lease{At: 5, Heard: []registry.Heard{heard("a", 4, 0)}})
+	lease := fsm.EncodeLivenessReport(registry.LivenessReport{At: 5, Heard: []registry.Heard{heard("a", 4, 0)}})
 	for _, tt := range []struct {
 		name   string
 		node   int
@@ -166,7 +166,8 @@ func TestPeerHandler_Refusals(t *testing.T) {
 		{"noise", 0, pathHeard, []byte(strings.Repeat("x", 100)), http.StatusBadRequest, "checksum"},
 		{"another entry", 0, pathHeard, fsm.EncodeTermBegin(registry.TermBegin{Term: 7, Node: "n"}),
 			http.StatusBadRequest, "want a liveness report"},
-		{"expired workers", 0, pathHeard, fsm.EncodeLease(registry.Lease{Expired: []registry.WorkerRef{ref("a")}}),
+		{"expired workers", 0, pathHeard,
+			fsm.EncodeLivenessReport(registry.LivenessReport{Expired: []registry.WorkerRef{ref("a")}}),
 			http.StatusBadRequest, "1 expired"},
 		{"too large", 0, pathHeard, make([]byte, maxPeerBody+1), http.StatusRequestEntityTooLarge,
 			`"code":"body_too_large"`},
@@ -201,7 +202,8 @@ func TestHeard_KeepsWorkersAliveOverALeaderChange(t *testing.T) {
 		lead := func(id int) (stop func()) {
 			c.elect(id)
 			n := c.nodes[id]
-			task := LeaseTask(LeaseOptions{Log: n, State: n, Heard: n.server.TakeHeard, PutBack: n.server.PutBackHeard,
+			task := LivenessTask(LivenessOptions{Log: n, State: n, Heard: n.server.TakeHeard,
+				PutBack:             n.server.PutBackHeard,
 				Gone:                n.server.Gone,
 				HealthCheckInterval: 5 * time.Second, WorkerTimeout: 30 * time.Second})
 			term, end := context.WithCancel(ctx)

@@ -113,7 +113,7 @@ func (n *naive) apply(value any) {
 		for _, r := range v.Records {
 			n.record(r, v.Session)
 		}
-	case registry.Lease:
+	case registry.LivenessReport:
 		n.lease(v)
 	case fsm.RaiseLevel:
 		n.level = max(n.level, v.Level)
@@ -238,7 +238,7 @@ func (n *naive) tick(at registry.Micros) {
 	}
 }
 
-func (n *naive) lease(l registry.Lease) {
+func (n *naive) lease(l registry.LivenessReport) {
 	n.tick(l.At)
 	for _, h := range l.Heard {
 		if w := n.worker(h.WorkerRef); w != nil {

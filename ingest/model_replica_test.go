@@ -155,7 +155,7 @@ func (r *modelReplica) answers() {
 
 // lease runs the leader's lease task once.
 func (r *modelReplica) lease() {
-	o := LeaseOptions{Log: r, State: r, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone,
+	o := LivenessOptions{Log: r, State: r, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard, Gone: r.s.Gone,
 		Interval:      5 * time.Second,
 		WorkerTimeout: r.m.timeout, SyncTimeout: r.m.tooLong, Now: r.clock}
 	if r.m.timeout > 0 {

@@ -189,7 +189,7 @@ func TestLease_GoneWithoutHeartbeats(t *testing.T) {
 		r := newPortRig(t, "gone", "idle")
 		r.turn(answers)
 		log := r.s.opts.Log
-		o := LeaseOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
+		o := LivenessOptions{Log: log, State: r.s.opts.State, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
 			Gone:                r.s.Gone,
 			HealthCheckInterval: time.Minute, WorkerTimeout: 5 * time.Minute, Logger: r.s.opts.Logger}
 		began := micros(time.Now())
@@ -261,7 +261,7 @@ func TestLookup_GoneIsLast(t *testing.T) {
 		if gone := suspects(); !slices.Equal(gone, []string{"peer", "plain"}) {
 			t.Errorf("%q are last, want those that are gone", gone)
 		}
-		reg.Lease(registry.Lease{At: micros(time.Now()),
+		reg.ApplyLivenessReport(registry.LivenessReport{At: micros(time.Now()),
 			Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "plain"}, Any: micros(time.Now())}}})
 		time.Sleep(portAgain + time.Second)
 		if gone := suspects(); !slices.Equal(gone, []string{"peer"}) {
@@ -281,7 +281,7 @@ func TestLookup_HeardLastIsFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		reg := log.Registry()
-		o := LeaseOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}
+		o := LivenessOptions{Log: log, State: log, Heard: func(context.Context) []registry.Heard { return nil }}
 		began := micros(time.Now())
 		for _, instance := range []string{"old", "new"} {
 			w := registry.WorkerRef{Instance: instance}

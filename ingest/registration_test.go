@@ -23,7 +23,7 @@ import (
 
 // noQuorum is a log without one: it waits for a moment, as cluster does during an election, and refuses.
 func noQuorum(ctx context.Context, _ []byte) (apply bool, err error) {
-	if !backoff.For(ctx, 20*time.Millisecond) {
+	if !backoff.Sleep(ctx, 20*time.Millisecond) {
 		return false, context.Cause(ctx)
 	}
 	return false, cluster.ErrNoLeader

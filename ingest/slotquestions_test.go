@@ -200,7 +200,7 @@ func TestSlots_PausesOutliveTheLeader(t *testing.T) {
 		b.SyncStart(registry.SyncStart{Stream: stream, SyncID: fmt.Sprint(i), BatchCount: 1, At: micros(now)})
 		say(b.Encode(1, micros(now)))
 		now = now.Add(registrySyncTimeout + time.Second)
-		say(fsm.EncodeLease(registry.Lease{At: micros(now)}))
+		say(fsm.EncodeLivenessReport(registry.LivenessReport{At: micros(now)}))
 	}
 	failed := now
 	for _, leader := range []int{1, 2} {

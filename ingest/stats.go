@@ -202,7 +202,7 @@ func (s *Server) Stats() Stats {
 	return n
 }
 
-// CountExpired adds to Stats.ExpiredWorkers. It is the Expired callback of LeaseOptions.
+// CountExpired adds to Stats.ExpiredWorkers. It is the Expired callback of LivenessOptions.
 func (s *Server) CountExpired(workers int) {
 	s.stats.count(func(n *Stats) { n.ExpiredWorkers += uint64(workers) })
 }

@@ -107,7 +107,7 @@ func TestConcurrent_ReadersBesideTheWriter(t *testing.T) {
 			t.Fatal(err)
 		}
 		s := reg.Snapshot()
-		reg.Lease(Lease{At: at, Heard: []Heard{{WorkerRef: steady, Any: at, Heartbeat: at}}})
+		reg.ApplyLivenessReport(LivenessReport{At: at, Heard: []Heard{{WorkerRef: steady, Any: at, Heartbeat: at}}})
 		reg.Sweep(64)
 		s.Release()
 	}

@@ -1,15 +1,16 @@
-// Package registry holds the state of the cache controller: its workers, the chunks that
-// each of them holds, and the outcome of commands. It is plain data behind plain
-// functions. It does no I/O, reads no clock, starts no goroutine and logs nothing; the
-// time comes from the log entries.
+// Package registry holds the state of the cache controller: its workers, the chunks that each worker holds, and the
+// outcomes of commands. The package does no I/O, reads no clock, starts no goroutine and logs nothing; all times come
+// from the log entries.
+//
+// The package also defines the types that the controller plane and the coordinator plane share: timestamps (Micros),
+// operations (Event, CommandKind), cluster members (Member) and format levels. The coordinator plane's own state is in
+// coordinator/directory.
 //
 // # Callers
 //
-// One writer, the FSM, applies entries. Only the writer may call Register, Deregister,
-// ApplyOps, SyncStart, SyncBatch, SyncEnd, Lease, CreateEvent, RunEvent, FinishEvent,
-// BeginTerm, SetMember, RemoveMember, RaiseLevel, AcceptBatch, Sweep and Snapshot, one call
-// at a time.
-// Everything else may be called from any goroutine at the same time.
+// One writer, the FSM, applies entries. Only the writer may call Register, Deregister, ApplyOps, SyncStart, SyncBatch,
+// SyncEnd, ApplyLivenessReport, CreateEvent, RunEvent, FinishEvent, BeginTerm, SetMember, RemoveMember, RaiseLevel,
+// AcceptBatch, Sweep and Snapshot, one call at a time. All other methods are safe for concurrent use.
 //
 // Search and P2PLookup take no lock and allocate nothing for a key. The other queries
 // (lists, events, totals, digest) share a lock with the writer, which holds it for one

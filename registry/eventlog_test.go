@@ -82,7 +82,7 @@ func TestMove_StampedAhead(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	reg.Lease(Lease{At: second})
+	reg.ApplyLivenessReport(LivenessReport{At: second})
 	if e, _ := reg.Event("m"); e.Finished != second || e.Created > e.Finished {
 		t.Errorf("created %d, finished %d", e.Created, e.Finished)
 	}

@@ -52,7 +52,7 @@ func TestHints_Departed(t *testing.T) {
 	if got := reg.Departed(); len(got) != 0 {
 		t.Errorf("departed before anybody went: %v", got)
 	}
-	reg.Lease(Lease{At: 400 * second, Expired: []WorkerRef{a, {"unknown", 0}}})
+	reg.ApplyLivenessReport(LivenessReport{At: 400 * second, Expired: []WorkerRef{a, {"unknown", 0}}})
 	reg.Deregister(b, 500*second)
 	reg.Deregister(b, 501*second) // nobody
 	want := []Departed{{b, 500 * second, DepartedDeregistered, 0}, {a, 400 * second, DepartedExpired, 5}}

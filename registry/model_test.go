@@ -248,13 +248,13 @@ func (w *twins) event(t *rapid.T) {
 // cover that.
 func (w *twins) lease(t *rapid.T) {
 	w.now += rapid.SampledFrom([]Micros{1, second, 6 * second, 50 * second}).Draw(t, "time")
-	l := Lease{At: w.now, SuspectAfter: -1, SyncTimeout: -1,
+	l := LivenessReport{At: w.now, SuspectAfter: -1, SyncTimeout: -1,
 		Heard: []Heard{{WorkerRef: drawWorker.Draw(t, "worker"), Any: w.now}}}
 	if heard := w.naive.worker(l.Heard[0].WorkerRef); heard != nil {
 		heard.heard = w.now
 	}
-	w.reg.Lease(l)
-	w.other.Lease(l)
+	w.reg.ApplyLivenessReport(l)
+	w.other.ApplyLivenessReport(l)
 	w.naive.now = w.now
 }
 

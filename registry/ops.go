@@ -127,10 +127,10 @@ type SyncResult struct {
 	Complete bool
 }
 
-// Lease is the leader's periodic report on liveness: which workers any replica has heard
-// from since the last lease, and which workers have expired. It carries the leader's
-// periods, so that replicas with different settings reach the same result.
-type Lease struct {
+// LivenessReport is the leader's periodic log entry that lists the workers that any replica has received messages from
+// since the previous report, and the workers that have expired. The report carries the leader's timeouts, so that
+// replicas with different settings reach the same result.
+type LivenessReport struct {
 	At      Micros
 	Heard   []Heard
 	Expired []WorkerRef
@@ -142,12 +142,11 @@ type Lease struct {
 	SyncTimeout Micros
 }
 
-// Heard says when a worker last sent anything, and when it last sent a heartbeat (which
-// is LMCache's last_heartbeat_time).
+// Heard holds the times of a worker's last message and of its last heartbeat (LMCache's last_heartbeat_time).
 type Heard struct {
 	WorkerRef
-	Any       Micros
-	Heartbeat Micros // 0: none since the last lease
+	Any       Micros // time of the last message of any kind
+	Heartbeat Micros // time of the last heartbeat; 0 if there was none since the previous report
 }
 
 // TermBegin is the first entry of a leader's term. Commands that earlier leaders have not

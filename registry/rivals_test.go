@@ -19,7 +19,7 @@ var rivalRef = WorkerRef{"a", 0}
 func (s *rivalStory) register(port int64, byHeartbeat bool) {
 	s.now += second
 	s.reg.Register(Registration{WorkerRef: rivalRef, IP: "h", Port: port, At: s.now, ByHeartbeat: byHeartbeat})
-	s.reg.Lease(Lease{At: s.now})
+	s.reg.ApplyLivenessReport(LivenessReport{At: s.now})
 }
 
 func (s *rivalStory) stores(port int64, session byte) {
@@ -27,7 +27,7 @@ func (s *rivalStory) stores(port int64, session byte) {
 	s.reg.ApplyOps(Ops{Stream: StreamRef{rivalRef, CPULocation}, Session: SessionID{session}, Keys: []Key{Key(s.now)},
 		Numbered: true, First: s.next[port], At: s.now})
 	s.next[port]++
-	s.reg.Lease(Lease{At: s.now})
+	s.reg.ApplyLivenessReport(LivenessReport{At: s.now})
 }
 
 func (s *rivalStory) want(when, rival string) {
@@ -58,7 +58,7 @@ func TestRivals_ByTheirHeartbeats(t *testing.T) {
 	}
 	for range 5 { // one of them has ended, or has another name
 		s.now += 30 * second
-		s.reg.Lease(Lease{At: s.now})
+		s.reg.ApplyLivenessReport(LivenessReport{At: s.now})
 	}
 	s.want("one alone", "")
 	if _, wanted := s.reg.SyncWanted(rivalRef); !wanted {
@@ -141,7 +141,7 @@ func TestRivals_AddressOfIPv6(t *testing.T) {
 			s.now += second
 			s.reg.Register(Registration{WorkerRef: rivalRef, IP: ip, Port: int64(1 + i%2), At: s.now,
 				ByHeartbeat: i > 1})
-			s.reg.Lease(Lease{At: s.now})
+			s.reg.ApplyLivenessReport(LivenessReport{At: s.now})
 		}
 		s.want("registered as "+ip, "[::1]:1")
 	}

@@ -21,7 +21,7 @@ var commands = map[string]func(*player, *words) string{
 	"pass": func(p *player, w *words) string { // with a lease a minute
 		for left := Micros(w.int(w.next())) * second; left > 0; left -= MaxTick {
 			p.now += min(left, MaxTick)
-			p.reg.Lease(Lease{At: p.now})
+			p.reg.ApplyLivenessReport(LivenessReport{At: p.now})
 		}
 		return ""
 	},
@@ -56,7 +56,7 @@ var commands = map[string]func(*player, *words) string{
 		return ""
 	},
 	"lease": func(p *player, w *words) string {
-		l := Lease{At: p.now, Expired: w.workers("expired")}
+		l := LivenessReport{At: p.now, Expired: w.workers("expired")}
 		l.SuspectAfter = Micros(w.number("suspect-after", 0)) * second
 		l.SyncTimeout = Micros(w.number("sync-timeout", 0)) * second
 		for _, ref := range w.workers("heard") {
@@ -65,7 +65,7 @@ var commands = map[string]func(*player, *words) string{
 		for _, ref := range w.workers("beat") {
 			l.Heard = append(l.Heard, Heard{WorkerRef: ref, Any: p.now, Heartbeat: p.now})
 		}
-		p.reg.Lease(l)
+		p.reg.ApplyLivenessReport(l)
 		return ""
 	},
 

@@ -10,10 +10,10 @@ func TestSession_CatchingUpIsNotSilence(t *testing.T) {
 	const morning = 11 * hour
 	leases := func(from, to Micros) {
 		for at := from; at < to; at += 5 * second {
-			r.Lease(Lease{At: at})
+			r.ApplyLivenessReport(LivenessReport{At: at})
 		}
 	}
-	r.Lease(Lease{At: hour})
+	r.ApplyLivenessReport(LivenessReport{At: hour})
 	r.AcceptBatch(id, 1)
 	leases(morning, morning+hour/2)
 	if r.AcceptBatch(id, 1) {

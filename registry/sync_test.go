@@ -55,7 +55,7 @@ func TestSyncCounts(t *testing.T) {
 	start("late")
 	start("late") // said again
 	at = 1000 * second
-	r.Lease(Lease{At: at})
+	r.ApplyLivenessReport(LivenessReport{At: at})
 	start("clears")
 	r.ApplyOps(Ops{Stream: stream, Keys: []Key{1, 2, 3}, Evict: Bitmap{7}, At: at})
 	start("clears") // was given up

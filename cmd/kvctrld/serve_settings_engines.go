@@ -51,7 +51,7 @@ func engineSettings(c *config) optionGroup {
 			s.errorf("%w", err)
 		}
 		for _, host := range []string{c.Host, c.AdvertiseHost} {
-			if strings.Count(host, ":") > 1 && !loopback.Any(host) { // An IPv4 host:port has one colon.
+			if strings.Count(host, ":") > 1 && !loopback.IsWildcard(host) { // An IPv4 host:port has one colon.
 				s.warnf("LMCache workers cannot reach %s because they support only IPv4", host)
 			}
 		}

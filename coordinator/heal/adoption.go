@@ -109,7 +109,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 
 // run commits an adoption for each process that has proved to be running, until ctx ends.
 func (a *adopter) run(ctx context.Context) {
-	for backoff.For(ctx, adoptionCheckInterval) {
+	for backoff.Sleep(ctx, adoptionCheckInterval) {
 		for _, adoption := range a.takeProven() {
 			if a.opts.Directory.KnowsLevel4() && !a.isBacklog(ctx, adoption) {
 				a.adopt(ctx, adoption)

@@ -135,7 +135,7 @@ func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *census)
 			return
 		}
 		entry := directory.L1Repair{Stream: r.stream.StreamRef, Change: directory.ReopenGap}
-		for range backoff.Between(ctx, time.Second, time.Minute) { // The entry is idempotent.
+		for range backoff.Attempts(ctx, time.Second, time.Minute) { // The entry is idempotent.
 			_, err := r.commitCorrection(ctx, entry)
 			if err == nil || ctx.Err() != nil {
 				return

@@ -202,7 +202,7 @@ func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
 	if time.Now().Before(r.fastUntil) && r.failedCensuses < maxFailedCensuses {
 		interval = fastCensusInterval
 	}
-	if !backoff.For(ctx, interval) {
+	if !backoff.Sleep(ctx, interval) {
 		return false
 	}
 	select {
@@ -211,7 +211,7 @@ func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
 		return true
 	}
 	r.waitForBatch(ctx, maxReportWait)
-	return backoff.For(ctx, reportSettleTime)
+	return backoff.Sleep(ctx, reportSettleTime)
 }
 
 // waitForBatch waits until the feed signals a batch, the timeout has passed, or ctx has ended.

@@ -82,7 +82,7 @@ func (r *l1Repairs) run(ctx context.Context) {
 	defer tasks.Wait()
 	tasks.Go(func() { r.scanner.run(ctx) })
 	tasks.Go(func() {
-		for backoff.For(ctx, gapCheckInterval) {
+		for backoff.Sleep(ctx, gapCheckInterval) {
 			r.findIdleGaps()
 		}
 	})

@@ -64,7 +64,7 @@ func (s *l1Scanner) run(ctx context.Context) {
 		case first := <-s.requests:
 			started := time.Now()
 			s.scan(s.withWaiting(first))
-			if !backoff.For(ctx, scanIdleFactor*time.Since(started)) {
+			if !backoff.Sleep(ctx, scanIdleFactor*time.Since(started)) {
 				return
 			}
 		}

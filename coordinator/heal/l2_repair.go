@@ -244,7 +244,7 @@ func (r *poolRepair) addListedKeys(ctx context.Context) error {
 		if token == "" {
 			break
 		}
-		if !backoff.For(ctx, pageDelay) {
+		if !backoff.Sleep(ctx, pageDelay) {
 			return ctx.Err()
 		}
 	}

@@ -72,7 +72,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 					"cannot reconcile the index with the contents of an L2 storage pool; will retry",
 					"instance", loss.Instance, "backend", loss.Backend, "error", err, "retry_in", schedule.backoff)
 			}
-			if !backoff.For(ctx, pageDelay) {
+			if !backoff.Sleep(ctx, pageDelay) {
 				return
 			}
 		}
@@ -82,7 +82,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			return !h.needsListing(pool) && time.Since(s.next) > s.backoff
 		})
 		h.Passes.Done(time.Now(), nil)
-		if !backoff.For(ctx, poolCheckInterval) {
+		if !backoff.Sleep(ctx, poolCheckInterval) {
 			return
 		}
 	}

@@ -50,12 +50,12 @@ func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, er
 				newKeys = append(newKeys, newKey{server: &server, hash: object.Hash})
 			}
 		}
-		if !backoff.For(ctx, pageDelay) {
+		if !backoff.Sleep(ctx, pageDelay) {
 			return nil, ctx.Err()
 		}
 	}
 
-	if len(newKeys) > 0 && !backoff.For(ctx, maxEventDelay) {
+	if len(newKeys) > 0 && !backoff.Sleep(ctx, maxEventDelay) {
 		return nil, ctx.Err()
 	}
 	for _, key := range newKeys {

@@ -126,7 +126,7 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 		default:
 			c.said.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)
-			backoff.For(ctx, min(c.opts.Refresh, time.Second))
+			backoff.Sleep(ctx, min(c.opts.Refresh, time.Second))
 		}
 	}
 	return nil
@@ -198,9 +198,9 @@ type Counts struct {
 	Failed      uint64 `json:"records_failed"`      // that the log has refused
 }
 
-// Figures describe what is read at one moment. The maps are by partition, and empty unless this
+// Stats describe what is read at one moment. The maps are by partition, and empty unless this
 // replica leads.
-type Figures struct {
+type Stats struct {
 	Counts
 	Partitions int             `json:"partitions_assigned"`
 	Next       map[int32]int64 `json:"next_offsets"` // the record that comes next, once any was read
@@ -208,11 +208,11 @@ type Figures struct {
 	Lost       map[int32]int64 `json:"lost_records"` // that were deleted before they were read, ever
 }
 
-// Figures returns the current ones.
-func (c *Consumer) Figures() Figures {
+// Stats returns the current ones.
+func (c *Consumer) Stats() Stats {
 	t := c.now.Load()
 	c.mu.Lock()
-	f := Figures{Counts: c.counts, Next: map[int32]int64{}, Unread: map[int32]int64{}, Lost: map[int32]int64{}}
+	f := Stats{Counts: c.counts, Next: map[int32]int64{}, Unread: map[int32]int64{}, Lost: map[int32]int64{}}
 	c.mu.Unlock()
 	if t == nil {
 		return f

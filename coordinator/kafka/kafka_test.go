@@ -170,11 +170,11 @@ func TestConsumer_Terms(t *testing.T) {
 	for w.dir.Counts().Applied < servers*each {
 		c, stop := w.lead()
 		w.awaitApplied(min(servers*each, w.dir.Counts().Applied+500))
-		if f := c.Figures(); f.Partitions != 5 && f.Partitions != 0 {
+		if f := c.Stats(); f.Partitions != 5 && f.Partitions != 0 {
 			t.Errorf("%+v", f)
 		}
 		stop()
-		if f := c.Figures(); f.Partitions != 0 || len(f.Next) != 0 {
+		if f := c.Stats(); f.Partitions != 0 || len(f.Next) != 0 {
 			t.Errorf("after the term: %+v", f)
 		}
 	}
@@ -213,7 +213,7 @@ func TestConsumer_TopicChanges(t *testing.T) {
 	if _, err := w.admin.CreatePartitions(t.Context(), 3, topicName); err != nil {
 		t.Fatal(err)
 	}
-	w.await("partitions", func() bool { return c.Figures().Partitions == 4 })
+	w.await("partitions", func() bool { return c.Stats().Partitions == 4 })
 	sent := uint64(1)
 	w.await("records in the new ones", func() bool { // until the producer sees them, too
 		r := report(fmt.Sprint("s", sent), 1, 1, 0)
@@ -222,8 +222,8 @@ func TestConsumer_TopicChanges(t *testing.T) {
 		return r.Partition > 0
 	})
 	w.complete(sent, int64(sent))
-	w.await("the figures", func() bool { return c.Figures().Applied >= sent }) // they follow the state
-	if f := c.Figures(); f.Applied != sent || len(f.Next) < 2 {
+	w.await("the figures", func() bool { return c.Stats().Applied >= sent }) // they follow the state
+	if f := c.Stats(); f.Applied != sent || len(f.Next) < 2 {
 		t.Errorf("%+v after %d records", f, sent)
 	}
 	if _, err := w.admin.DeleteTopic(t.Context(), topicName); err != nil {
@@ -231,7 +231,7 @@ func TestConsumer_TopicChanges(t *testing.T) {
 	}
 	w.create(topicName, 2)
 	w.producer.PurgeTopicsFromClient(topicName)
-	w.await("the new topic", func() bool { return c.Figures().Partitions == 2 })
+	w.await("the new topic", func() bool { return c.Stats().Partitions == 2 })
 	w.produce(report("a", 2, 1, 0))
 	w.complete(sent+1, int64(sent)+1)
 	stop()
@@ -284,15 +284,15 @@ func TestConsumer_Retention(t *testing.T) {
 	w.deleteBefore(7)
 	c, stop := w.lead()
 	w.awaitApplied(5)
-	w.await("the position", func() bool { return c.Figures().Next[0] == 10 })
-	f, streams := c.Figures(), w.dir.Streams()
+	w.await("the position", func() bool { return c.Stats().Next[0] == 10 })
+	f, streams := c.Stats(), w.dir.Streams()
 	if f.Lost[0] != 5 || f.Next[0] != 10 || f.Unread[0] != 0 || !streams[0].Gap || streams[0].Missing != 5 {
 		t.Errorf("%+v, %+v", f, streams)
 	}
 	stop()
 	c, _ = w.lead() // it is still known
-	w.await("partitions", func() bool { return c.Figures().Partitions == 1 })
-	if f := c.Figures(); f.Lost[0] != 5 {
+	w.await("partitions", func() bool { return c.Stats().Partitions == 1 })
+	if f := c.Stats(); f.Lost[0] != 5 {
 		t.Errorf("%+v", f)
 	}
 }
@@ -314,13 +314,13 @@ func TestConsumer_Undecodable(t *testing.T) {
 	}
 	w.produce(report("a", 1, 1, 0), &kgo.Record{Topic: topicName})
 	c, stop := w.lead()
-	w.await("all records", func() bool { return c.Figures().Next[0] == 6 })
-	w.await("their counts", func() bool { return c.Figures().Counts == Counts{Applied: 1, Undecodable: 5} })
+	w.await("all records", func() bool { return c.Stats().Next[0] == 6 })
+	w.await("their counts", func() bool { return c.Stats().Counts == Counts{Applied: 1, Undecodable: 5} })
 	stop()
 	c, _ = w.lead()
 	w.produce(report("a", 2, 1, 0))
 	w.complete(2, 2)
-	w.await("the count", func() bool { return c.Figures().Counts == Counts{Applied: 1} })
+	w.await("the count", func() bool { return c.Stats().Counts == Counts{Applied: 1} })
 }
 
 // A record that takes several entries is applied whole when the leader changes in the middle,
@@ -343,7 +343,7 @@ func TestConsumer_LargeRecord(t *testing.T) {
 	stop()
 	w.SetFault(nil)
 	c, _ := w.lead()
-	w.await("both records", func() bool { return c.Figures().Next[0] == 2 && w.dir.Chunks().Keys() == 401 })
+	w.await("both records", func() bool { return c.Stats().Next[0] == 2 && w.dir.Chunks().Keys() == 401 })
 	if s := w.dir.Streams(); s[0].Gap || s[0].Seq != 2 {
 		t.Errorf("%+v", s)
 	}
@@ -392,8 +392,8 @@ func TestConsumer_Refused(t *testing.T) {
 	})
 	w.produce(report("a", 1, 1, 0), report("unfit", 1, 1, 0), report("b", 1, 1, 0))
 	c, _ := w.lead()
-	w.await("all records", func() bool { return c.Figures().Counts == Counts{Applied: 2, Failed: 1} })
-	if f := c.Figures(); f.Next[0] != 3 || w.dir.Counts().Applied != 2 {
+	w.await("all records", func() bool { return c.Stats().Counts == Counts{Applied: 2, Failed: 1} })
+	if f := c.Stats(); f.Next[0] != 3 || w.dir.Counts().Applied != 2 {
 		t.Errorf("%+v %+v", f, w.dir.Counts())
 	}
 }

@@ -98,7 +98,7 @@ func (s *session) caughtUp() bool {
 
 // watch notices when the topic changes, and begins the partitions that have to wait.
 func (s *session) watch(ctx context.Context, later map[int32]kgo.Offset) error {
-	for began := time.Now(); backoff.For(ctx, s.opts.Refresh); {
+	for began := time.Now(); backoff.Sleep(ctx, s.opts.Refresh); {
 		if len(later) > 0 && (s.caughtUp() || time.Since(began) > newcomerWait) {
 			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: later})
 			later = nil
@@ -184,7 +184,7 @@ func (s *session) feed(p *kgo.FetchPartition) error {
 				"hint", "increase the topic's retention.ms or retention.bytes")
 		}
 		at.next = r.Offset + 1
-		batches, unread := wire.ReadEvents(r.Value, s.queue.Wanted())
+		batches, unread := wire.ReadEvents(r.Value, s.queue.TokenIDFilter())
 		if unread != nil {
 			s.said.Log(s.opts.Logger.Warn, "undecodable",
 				"skipped a Kafka record that is not a cache event report",

@@ -39,7 +39,7 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 		if err != nil {
 			t.opts.Logger.Warn("cannot expire MP servers whose heartbeats timed out; will retry", "error", err)
 		}
-		if !backoff.For(ctx, t.opts.CheckInterval) {
+		if !backoff.Sleep(ctx, t.opts.CheckInterval) {
 			return nil
 		}
 	}
@@ -50,7 +50,7 @@ func (t *Tracker) runOnLeader(ctx context.Context, _ uint64) error {
 func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
 	for {
 		t.checkTimeouts()
-		if !backoff.For(ctx, trackOnlyInterval) {
+		if !backoff.Sleep(ctx, trackOnlyInterval) {
 			return
 		}
 	}
@@ -82,7 +82,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 			t.opts.Logger.Warn("cannot remove the MP server registrations restored from a backup; will retry",
 				"error", err)
 		}
-		if !backoff.For(ctx, reportInterval) {
+		if !backoff.Sleep(ctx, reportInterval) {
 			return false
 		}
 	}

@@ -83,7 +83,7 @@ func (t *Tracker) RecordHeartbeat(serverID string, registrationID uint64) {
 
 // Serve reports heartbeats to the leader once per second until ctx ends.
 func (t *Tracker) Serve(ctx context.Context) error {
-	for backoff.For(ctx, reportInterval) {
+	for backoff.Sleep(ctx, reportInterval) {
 		t.lastSeen.advanceClock()
 		t.sendReport(ctx)
 	}

@@ -62,7 +62,7 @@ func Start(ctx context.Context, o Options) error {
 		return nil
 	}
 	// Wait until this replica is up to date, so that the checks below see the cluster's state.
-	for range backoff.Between(ctx, 10*time.Millisecond, time.Second) {
+	for range backoff.Attempts(ctx, 10*time.Millisecond, time.Second) {
 		if _, err := o.Log.Read(ctx, cluster.Read{Consistency: cluster.Linearizable}); err == nil {
 			break
 		}

@@ -11,10 +11,10 @@ import (
 // than it has room for, the rest is left out: it would only drive out what nobody has asked for yet.
 const contentsStay = 5 * time.Second
 
-// Wanted returns what tells whether to read the content of a chunk out of a request's body. It is nil if none is
+// TokenIDFilter returns what tells whether to read the content of a chunk out of a request's body. It is nil if none is
 // wanted now: contents are useful but not needed, and many times as large as the rest, so events come first
 // when the queue grows.
-func (o *Outbox) Wanted() func(hash []byte) bool {
+func (o *Outbox) TokenIDFilter() func(hash []byte) bool {
 	d := o.opts.Directory
 	if o.opts.TokenMemory <= 0 || !o.hasRoomForContents() {
 		return nil
@@ -35,7 +35,7 @@ func (o *Outbox) Wanted() func(hash []byte) bool {
 
 // hasRoomForContents reports whether the queue and, below format level 4, the younger generation take more token IDs.
 func (o *Outbox) hasRoomForContents() bool {
-	queued := o.Figures().Bytes
+	queued := o.Stats().Bytes
 	if o.opts.Directory.KnowsLevel4() {
 		return queued <= o.opts.MaxBytes/2
 	}

@@ -48,7 +48,7 @@ func BenchmarkIngestWithTokenIDs(b *testing.B) {
 	b.ReportAllocs()
 	b.ResetTimer()
 	for _, body := range bodies {
-		batches, err := wire.ReadEvents(body, o.Wanted())
+		batches, err := wire.ReadEvents(body, o.TokenIDFilter())
 		if err == nil {
 			_, err = o.Put(ctx, batches)
 		}

@@ -91,15 +91,15 @@ type part struct {
 
 // request is one call of Put or Feed. Outbox.mu guards it.
 type request struct {
-	Answer
+	Result
 	left  int // parts that nothing is known of
 	err   error
 	ended func() // called when left is 0
 	again bool   // its sender will repeat it, so nothing is lost with it
 }
 
-// Answer says what became of batches.
-type Answer struct {
+// Result says what became of batches.
+type Result struct {
 	// Verdicts are in the order of the batches; 0 if it is not known yet.
 	Verdicts []directory.Verdict
 	// Index is that of the last entry with one of them.
@@ -118,26 +118,26 @@ func New(o Options) *Outbox {
 // missing then, it returns what is known, and ErrQueued.
 //
 // Ownership: the batches and what they refer to belong to the outbox.
-func (o *Outbox) Put(ctx context.Context, batches []directory.Batch) (Answer, error) {
+func (o *Outbox) Put(ctx context.Context, batches []directory.Batch) (Result, error) {
 	return o.put(ctx, batches, false)
 }
 
 // Try is Put for a sender that repeats batches until they are in the log. When ctx ends, it takes
 // those that wait out of the queue again, so that repeats do not fill it.
-func (o *Outbox) Try(ctx context.Context, batches []directory.Batch) (Answer, error) {
+func (o *Outbox) Try(ctx context.Context, batches []directory.Batch) (Result, error) {
 	return o.put(ctx, batches, true)
 }
 
-func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats bool) (Answer, error) {
+func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats bool) (Result, error) {
 	done := make(chan struct{})
 	r := &request{ended: func() { close(done) }}
 	o.opts.Directory.ResolveParents(batches)
 	parts := r.split(batches)
 	if len(parts) == 0 {
-		return r.Answer, nil
+		return r.Result, nil
 	}
 	if err := o.accept(parts, false); err != nil {
-		return Answer{}, err
+		return Result{}, err
 	}
 	select {
 	case <-done:
@@ -146,14 +146,14 @@ func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats boo
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if r.left == 0 {
-		return r.Answer, r.err
+		return r.Result, r.err
 	}
 	o.counts.Held++
 	if repeats {
 		r.again = true
 		o.withdraw(batches)
 	}
-	return Answer{slices.Clone(r.Verdicts), r.Index}, ErrQueued
+	return Result{slices.Clone(r.Verdicts), r.Index}, ErrQueued
 }
 
 // Feed accepts what was read from a source that can be read again, and how far that was: the
@@ -256,8 +256,8 @@ type Counts struct {
 	Retries uint64 `json:"retries"`         // attempts that failed and were repeated
 }
 
-// Figures describe the queue at one moment.
-type Figures struct {
+// Stats describe the queue at one moment.
+type Stats struct {
 	Counts
 	Bytes     int64         `json:"bytes"`
 	MaxBytes  int64         `json:"max_bytes"`
@@ -265,11 +265,11 @@ type Figures struct {
 	Waiting   time.Duration `json:"-"`       // since the first attempt at the oldest entry that is in flight
 }
 
-// Figures returns the current ones.
-func (o *Outbox) Figures() Figures {
+// Stats returns the current ones.
+func (o *Outbox) Stats() Stats {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	f := Figures{Counts: o.counts, Bytes: o.bytes, MaxBytes: o.opts.MaxBytes, Instances: len(o.streams)}
+	f := Stats{Counts: o.counts, Bytes: o.bytes, MaxBytes: o.opts.MaxBytes, Instances: len(o.streams)}
 	if len(o.flights) > 0 {
 		f.Waiting = time.Since(o.flights[0].began)
 	}

@@ -65,7 +65,7 @@ func with(t *testing.T, o Options, f func(t *testing.T, o *Outbox, l *leader)) {
 		if err := <-ended; err != nil {
 			t.Error(err)
 		}
-		if f := q.Figures(); f.Bytes != 0 || f.Instances != 0 || f.Waiting != 0 {
+		if f := q.Stats(); f.Bytes != 0 || f.Instances != 0 || f.Waiting != 0 {
 			t.Errorf("left in the queue: %+v", f)
 		}
 	})
@@ -126,7 +126,7 @@ func TestOutbox_Order(t *testing.T) {
 			})
 		}
 		clients.Wait()
-		for o.Figures().Bytes > 0 {
+		for o.Stats().Bytes > 0 {
 			time.Sleep(time.Second)
 		}
 		streams := l.dir.Streams()
@@ -142,7 +142,7 @@ func TestOutbox_Order(t *testing.T) {
 		if keys := l.dir.Chunks().Keys(); keys != instances*batches*5 {
 			t.Errorf("%d keys", keys)
 		}
-		if f := o.Figures(); f.Lost+f.Refused != 0 || f.Retries == 0 {
+		if f := o.Stats(); f.Lost+f.Refused != 0 || f.Retries == 0 {
 			t.Errorf("%+v", f)
 		}
 	})
@@ -183,7 +183,7 @@ func TestOutbox_Election(t *testing.T) {
 		if !errors.Is(err, ErrQueued) || a.Verdicts[0] != 0 || time.Since(began) != 1500*time.Millisecond {
 			t.Errorf("%v, %v after %v", a, err, time.Since(began))
 		}
-		if f := o.Figures(); f.Bytes == 0 || f.Instances != 1 || f.Waiting == 0 || f.Held != 1 {
+		if f := o.Stats(); f.Bytes == 0 || f.Instances != 1 || f.Waiting == 0 || f.Held != 1 {
 			t.Errorf("%+v", f)
 		}
 		a, err = o.Put(within(t, 5*time.Second), []directory.Batch{store("a", 2, 1)})
@@ -217,14 +217,14 @@ func TestOutbox_Repeats(t *testing.T) {
 			})
 		}
 		time.Sleep(4 * time.Second)
-		first := o.Figures().Bytes
+		first := o.Stats().Bytes
 		time.Sleep(20 * time.Second)
 		_, err := o.Put(within(t, time.Second), []directory.Batch{store("mp-0", 3, 1), store("mp-1", 3, 1)})
 		if !errors.Is(err, ErrQueued) {
 			t.Error(err)
 		}
 		time.Sleep(30 * time.Second)
-		if f := o.Figures(); f.Bytes > 2*first {
+		if f := o.Stats(); f.Bytes > 2*first {
 			t.Errorf("%d bytes after repeats, %d before", f.Bytes, first)
 		}
 		senders.Wait()
@@ -282,7 +282,7 @@ func TestOutbox_Full(t *testing.T) {
 			[]directory.Batch{store("b", 1, 1), store("b", 2, 1)}); !errors.Is(err, ErrFull) || time.Since(asked) > 0 {
 			t.Errorf("%v after %v", err, time.Since(asked))
 		}
-		if f := o.Figures(); f.Refused != 2 {
+		if f := o.Stats(); f.Refused != 2 {
 			t.Errorf("%+v", f)
 		}
 		time.Sleep(2 * time.Second)
@@ -319,7 +319,7 @@ func TestOutbox_Stop(t *testing.T) {
 			if <-ended != nil {
 				t.Error("Serve failed")
 			}
-			lost, took := o.Figures().Lost, time.Since(began)
+			lost, took := o.Stats().Lost, time.Since(began)
 			if away < time.Minute && (err != nil || lost != 0 || took > away+time.Second) {
 				t.Errorf("%v, %d lost after %v", err, lost, took)
 			}
@@ -347,7 +347,7 @@ func TestOutbox_Unfit(t *testing.T) {
 		if !errors.Is(err, cluster.ErrInvalid) || !slices.Equal(a.Verdicts, []directory.Verdict{0, directory.Applied}) {
 			t.Errorf("%v, %v", a, err)
 		}
-		if f := o.Figures(); f.Lost != 1 {
+		if f := o.Stats(); f.Lost != 1 {
 			t.Errorf("%+v", f)
 		}
 	})
@@ -412,7 +412,7 @@ func TestOutbox_Contents(t *testing.T) {
 		put := func(chunk int) {
 			seq += 2
 			l1, l2 := store("a", seq-1, 1), store("a", seq, 1)
-			wanted := o.Wanted()
+			wanted := o.TokenIDFilter()
 			for _, b := range []*directory.Batch{&l1, &l2} {
 				if wanted == nil || !wanted(fmt.Appendf(nil, "%032d", chunk)) {
 					continue
@@ -462,7 +462,7 @@ func TestOutbox_Wanted(t *testing.T) {
 				Contents: []directory.Content{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
 		}
 		wants := func(hash string) bool {
-			wanted := o.Wanted()
+			wanted := o.TokenIDFilter()
 			return wanted != nil && wanted([]byte(hash))
 		}
 		time.Sleep(contentsStay)
@@ -480,10 +480,10 @@ func TestOutbox_Wanted(t *testing.T) {
 		if time.Sleep(time.Nanosecond); !wants("third") || !wants("first") || wants("second") {
 			t.Error("the next generation does not begin")
 		}
-		if wanted := o.Wanted(); !wanted([]byte("third")) || wanted([]byte("third")) {
+		if wanted := o.TokenIDFilter(); !wanted([]byte("third")) || wanted([]byte("third")) {
 			t.Error("a content is not read once of a request")
 		}
-		if New(Options{Directory: d}).Wanted() != nil {
+		if New(Options{Directory: d}).TokenIDFilter() != nil {
 			t.Error("contents are wanted without memory")
 		}
 	})
@@ -527,7 +527,7 @@ func TestOutbox_Feed(t *testing.T) {
 						func(err error) { ended <- err }); err != nil {
 						t.Error(err)
 					}
-					if f := o.Figures(); f.Bytes > f.MaxBytes {
+					if f := o.Stats(); f.Bytes > f.MaxBytes {
 						t.Errorf("%+v", f)
 					}
 					at := l.dir.Position(source)

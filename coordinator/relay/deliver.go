@@ -48,7 +48,7 @@ func (r *Relay) deliverWithRetry(ctx context.Context, entry spoolEntry) bool {
 	timeout := minDeliveryTimeout + time.Duration(entry.bytes>>20)*time.Second
 	rejections := 0
 	outageLogged := false
-	for range backoff.Between(ctx, minBackoff, maxBackoff) {
+	for range backoff.Attempts(ctx, minBackoff, maxBackoff) {
 		var replica int32
 		var err error
 		for range r.replicas.urls {

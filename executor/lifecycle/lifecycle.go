@@ -38,10 +38,10 @@ type Runner struct {
 	running sync.WaitGroup // commands of this term
 
 	mu     sync.Mutex
-	ctx    context.Context  // ends when leadership is lost
-	term   uint64           // 0 while this replica does not lead
-	turns  map[string]*Turn // open commands of this term, by event id
-	tokens int64            // of turns
+	ctx    context.Context       // ends when leadership is lost
+	term   uint64                // 0 while this replica does not lead
+	turns  map[string]*Execution // open commands of this term, by event id
+	tokens int64                 // of turns
 }
 
 // Job is a command as the log knows it.
@@ -55,10 +55,10 @@ type Job struct {
 
 // Work carries out a command whose event is in the log, and returns how it ended: everything
 // in the entry but the id, the term and the time. After an error, nothing was sent.
-type Work func(t *Turn) (registry.EventFinish, error)
+type Work func(t *Execution) (registry.EventFinish, error)
 
 // New creates a runner. It runs commands once Lead is called.
-func New(o Options) *Runner { return &Runner{opts: o, turns: map[string]*Turn{}} }
+func New(o Options) *Runner { return &Runner{opts: o, turns: map[string]*Execution{}} }
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
@@ -83,8 +83,8 @@ func (x *Runner) Leading() uint64 {
 	return x.term
 }
 
-// Open returns how many commands are under way.
-func (x *Runner) Open() int {
+// InFlight returns the number of running commands.
+func (x *Runner) InFlight() int {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	return len(x.turns)
@@ -127,7 +127,7 @@ func (x *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, 
 
 // start begins a command, or returns the running one with its event id. If there is none and the event is
 // known, it returns that.
-func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.Event, err error) {
+func (x *Runner) start(j Job, plan func() (Work, error)) (t *Execution, ev registry.Event, err error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.term == 0 || x.ctx.Err() != nil {
@@ -154,7 +154,7 @@ func (x *Runner) start(j Job, plan func() (Work, error)) (t *Turn, ev registry.E
 			fmt.Errorf("commands in progress contain %d tokens, and %d more would exceed the limit of %d: %w",
 				x.tokens, j.Tokens, x.opts.MaxTokens, ErrBusy)
 	}
-	t = &Turn{of: x, ctx: x.ctx, term: x.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
+	t = &Execution{of: x, ctx: x.ctx, term: x.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
 	x.turns[j.ID] = t
 	x.tokens += j.Tokens
 	x.running.Go(func() { t.run(work) }) // ends with the last deadline of the command or with x.ctx

@@ -46,7 +46,7 @@ func TestDo(t *testing.T) {
 			got := make(chan outcome, 1)
 			go func() {
 				ev, err := x.Do(t.Context(), j, false, func() (Work, error) {
-					return func(turn *Turn) (f registry.EventFinish, err error) {
+					return func(turn *Execution) (f registry.EventFinish, err error) {
 						worked++
 						if err := turn.Begin(nil); err != nil {
 							return f, err
@@ -99,8 +99,8 @@ func TestDo(t *testing.T) {
 			t.Errorf("recorded: %+v, %v", ev, err)
 		}
 		end()
-		if worked != 2 || x.Open() != 0 || x.Leading() != 0 {
-			t.Errorf("%d carried out, %d open", worked, x.Open())
+		if worked != 2 || x.InFlight() != 0 || x.Leading() != 0 {
+			t.Errorf("%d carried out, %d open", worked, x.InFlight())
 		}
 	})
 }

@@ -64,8 +64,8 @@ type Options struct {
 	Unhashed func(name string)
 }
 
-// Keeper knows the tokens.
-type Keeper struct {
+// Authenticator knows the tokens.
+type Authenticator struct {
 	tokens   *reload.Value[map[sum]Caller]
 	unhashed *func(name string) // Options.Unhashed, or nil; a pointer keeps Keeper comparable
 }
@@ -74,7 +74,7 @@ type Keeper struct {
 const lookEvery = 100 * time.Millisecond
 
 // New returns a Keeper, or nil if there are no tokens to know.
-func New(o Options) (*Keeper, error) {
+func New(o Options) (*Authenticator, error) {
 	if o.File == "" && len(o.Keys) == 0 {
 		return nil, nil
 	}
@@ -83,7 +83,7 @@ func New(o Options) (*Keeper, error) {
 		return nil, err
 	}
 	tokens.Every = lookEvery
-	k := &Keeper{tokens: tokens}
+	k := &Authenticator{tokens: tokens}
 	if o.Unhashed != nil {
 		k.unhashed = &o.Unhashed
 	}
@@ -113,12 +113,12 @@ func (o Options) load() (map[sum]Caller, error) {
 //
 // Tokens are found by their SHA-256. How long that takes says nothing about a token that was
 // not shown.
-func (k *Keeper) Caller(h http.Header) (Caller, bool) {
-	return k.Shown(h.Get("Authorization"), h.Get(HeaderKey))
+func (k *Authenticator) Caller(h http.Header) (Caller, bool) {
+	return k.Authenticate(h.Get("Authorization"), h.Get(HeaderKey))
 }
 
-// Shown is Caller for the content of the two headers that have tokens, Authorization and HeaderKey.
-func (k *Keeper) Shown(authorization, key string) (Caller, bool) {
+// Authenticate is Caller for the content of the two headers that have tokens, Authorization and HeaderKey.
+func (k *Authenticator) Authenticate(authorization, key string) (Caller, bool) {
 	all := k.tokens.Get()
 	for _, shown := range [...]string{bearer(authorization), key} {
 		for _, end := range lineEnds {
@@ -200,8 +200,8 @@ func token(v yamlfile.Value) (of sum, who Caller) {
 	return of, who
 }
 
-// Pace limits how often each client may do something. The zero value has no limit.
-type Pace struct {
+// RateLimiter limits how often each client may do something. The zero value has no limit.
+type RateLimiter struct {
 	Rate  float64 // a second; 0 for no limit
 	Burst int     // how much may come at once (1)
 
@@ -213,7 +213,7 @@ type Pace struct {
 const maxPaced = 10_000
 
 // Wait returns how long a client has to wait, or 0 if it may go on now, which is counted.
-func (p *Pace) Wait(client string, now time.Time) time.Duration {
+func (p *RateLimiter) Wait(client string, now time.Time) time.Duration {
 	if p.Rate <= 0 {
 		return 0
 	}
@@ -238,7 +238,7 @@ func (p *Pace) Wait(client string, now time.Time) time.Duration {
 }
 
 // forget drops the clients that are back at their rate, or all if that is none.
-func (p *Pace) forget(now time.Time) {
+func (p *RateLimiter) forget(now time.Time) {
 	maps.DeleteFunc(p.next, func(_ string, next time.Time) bool { return !next.After(now) })
 	if len(p.next) >= maxPaced {
 		clear(p.next)

@@ -115,14 +115,14 @@ func TestKeeper_Hashes(t *testing.T) {
 	if len(told) > 0 {
 		t.Errorf("told of %q", told)
 	}
-	if who, ok := k.Shown("Bearer "+token, ""); ok || len(told) != 1 || told[0] != "plain" {
+	if who, ok := k.Authenticate("Bearer "+token, ""); ok || len(told) != 1 || told[0] != "plain" {
 		t.Errorf("the token itself: %+v, told of %q", who, told)
 	}
 }
 
 // TestPace: each client has its own rate, and memory for clients is bounded.
 func TestPace(t *testing.T) {
-	p, now := Pace{Rate: 10, Burst: 3}, time.Now()
+	p, now := RateLimiter{Rate: 10, Burst: 3}, time.Now()
 	asked := func(client string, want ...time.Duration) {
 		t.Helper()
 		for i, w := range want {
@@ -141,7 +141,7 @@ func TestPace(t *testing.T) {
 	if len(p.next) > maxPaced {
 		t.Errorf("%d clients are remembered", len(p.next))
 	}
-	if (&Pace{}).Wait("a", now) != 0 {
+	if (&RateLimiter{}).Wait("a", now) != 0 {
 		t.Error("a limit without a rate")
 	}
 }

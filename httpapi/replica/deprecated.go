@@ -4,3 +4,6 @@ package replica
 func (s *Server) Commanded(m *Mutation, t Terms, given, fresh string) (id string) {
 	return s.AssignOperationID(m, t, given, fresh)
 }
+
+// Deprecated: Use HistoryCounters.
+type Figures = HistoryCounters

@@ -183,7 +183,7 @@ func (s *Server) cancelWhenLeaderless(ctx context.Context, timeout time.Duration
 	go func() {
 		defer close(done)
 		leaderLastSeen := time.Now()
-		for range backoff.Between(ctx, maxLeaderPoll, maxLeaderPoll) {
+		for range backoff.Attempts(ctx, maxLeaderPoll, maxLeaderPoll) {
 			if _, known := s.opts.Node.Leader(); known {
 				leaderLastSeen = time.Now()
 			} else if time.Since(leaderLastSeen) > timeout {

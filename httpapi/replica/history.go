@@ -10,19 +10,19 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// Figures are the cumulative counters from which the history is sampled.
-type Figures = history.Figures
+// HistoryCounters are the cumulative counters from which the history is sampled.
+type HistoryCounters = history.Counters
 
 // activityHistory is this replica's activity in the last hour, for the charts of the web UI.
 type activityHistory struct {
-	history.Hour
-	readCounters func() Figures // returns the counters to sample; nil until HistoryRoute is called
+	history.Recorder
+	readCounters func() HistoryCounters // returns the counters to sample; nil until HistoryRoute is called
 }
 
 // HistoryRoute returns the route of the history, which Serve samples while it runs. count returns the plane's counters.
 // The server fills in the token counts from its HitCounters.
-func (s *Server) HistoryRoute(count func() Figures) Route {
-	s.history.readCounters = func() Figures {
+func (s *Server) HistoryRoute(count func() HistoryCounters) Route {
+	s.history.readCounters = func() HistoryCounters {
 		f := count()
 		f.PromptTokens, f.FoundTokens = s.hits.totals()
 		return f

@@ -95,7 +95,7 @@ func (s *Server) transferMutation(opts RequestOptions, vs rest.Values) (*Mutatio
 func (s *Server) waitForNewLeader(ctx context.Context, targetID string) cluster.Leader {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	for range backoff.Between(ctx, minLeaderPoll, minLeaderPoll) {
+	for range backoff.Attempts(ctx, minLeaderPoll, minLeaderPoll) {
 		l, known := s.opts.Node.Leader()
 		if known && (l.NodeID != s.opts.Node.NodeID() || l.NodeID == targetID) {
 			return l

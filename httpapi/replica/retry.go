@@ -44,7 +44,7 @@ func (s *Server) executeOnLeader(r *http.Request, rt Route, m *Mutation, body []
 		deadline: time.Now().Add(m.Longest),
 	}
 	leaderDeadline := time.Now().Add(m.leaderWait)
-	for range backoff.Between(r.Context(), minLeaderPoll, maxLeaderPoll) {
+	for range backoff.Attempts(r.Context(), minLeaderPoll, maxLeaderPoll) {
 		response, verdict, err := call.attempt(r.Context())
 		if verdict == rest.Final {
 			return response, err

@@ -71,9 +71,9 @@ type Options struct {
 	// the response.
 	Event func(ctx context.Context, e *registry.Event, row Event) any
 	// Access authenticates API tokens. If Access is nil, authentication is disabled.
-	Access *access.Keeper
+	Access *access.Authenticator
 	// Pace is the per-client rate limiter for writes, or nil for no limit.
-	Pace *access.Pace
+	Pace *access.RateLimiter
 	// Planes is shared by the servers of one process, so that each reports the status of all. It may be nil for a
 	// single server.
 	Planes *Planes
@@ -109,7 +109,7 @@ type Server struct {
 // New returns a server without routes.
 func New(o Options) *Server {
 	if o.Pace == nil {
-		o.Pace = &access.Pace{}
+		o.Pace = &access.RateLimiter{}
 	}
 	if o.Planes == nil {
 		o.Planes = &Planes{}
@@ -136,7 +136,7 @@ func (s *Server) Open() error {
 						if s.opts.Access == nil {
 							return true
 						}
-						caller, ok := s.opts.Access.Shown(authorization, key)
+						caller, ok := s.opts.Access.Authenticate(authorization, key)
 						return ok && caller.Role >= role
 					}})
 			}
@@ -179,7 +179,7 @@ func (s *Server) waitUntilIdle(ctx context.Context, timeout time.Duration) int {
 		if s.opts.Busy != nil {
 			n = max(n, s.opts.Busy())
 		}
-		if n == 0 || !backoff.For(ctx, idlePollInterval) {
+		if n == 0 || !backoff.Sleep(ctx, idlePollInterval) {
 			return n
 		}
 	}
@@ -192,7 +192,7 @@ func (s *Server) Serve(ctx context.Context) error {
 		var wg sync.WaitGroup
 		defer wg.Wait()
 		defer stopSampling()
-		wg.Go(func() { s.history.Keep(samplingCtx, s.history.readCounters) })
+		wg.Go(func() { s.history.Run(samplingCtx, s.history.readCounters) })
 	}
 	return s.Server.Serve(ctx)
 }

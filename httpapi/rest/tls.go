@@ -64,7 +64,7 @@ func (s *Server) warnAboutCertificateValidity(ctx context.Context) {
 				"clock", now.UTC().Format(time.RFC3339),
 				"hint", "replace the certificate files, or correct this machine's clock")
 		}
-		if !backoff.For(ctx, time.Minute) {
+		if !backoff.Sleep(ctx, time.Minute) {
 			return
 		}
 	}

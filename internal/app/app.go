@@ -34,7 +34,7 @@ import (
 )
 
 // StopWithin is how long a clean stop takes at most.
-const StopWithin = finishWithin + settle + transferWithin + httpapi.DefaultDrainTimeout + httpapi.LastWords +
+const StopWithin = finishWithin + settle + transferWithin + httpapi.DefaultDrainTimeout + httpapi.ShutdownGracePeriod +
 	closeWithin
 
 // closeWithin limits the last step of a clean stop, after leadership has been transferred,
@@ -50,8 +50,8 @@ type process struct {
 	node      *cluster.Node
 	state     *fsm.FSM
 	directory *directory.Directory
-	access    *access.Keeper // who may use the REST ports; nil: everybody
-	pace      *access.Pace
+	access    *access.Authenticator // who may use the REST ports; nil: everybody
+	pace      *access.RateLimiter
 	planes    replica.Planes // what the REST servers of both say together
 
 	// What routers ask, and what hashes their prompts for the controller's plane.
@@ -244,7 +244,7 @@ func advertisedURL(c Config, bound string) string {
 		return c.AdvertiseURL
 	}
 	host, _, _ := net.SplitHostPort(cmp.Or(c.PeerAdvertise, c.PeerAddr))
-	if loopback.Any(host) {
+	if loopback.IsWildcard(host) {
 		host = "127.0.0.1"
 	}
 	return c.URLOf(bound, host)
@@ -258,7 +258,7 @@ func (c Config) URLOf(addr, instead string) string {
 		scheme = "https"
 	}
 	host, port, _ := net.SplitHostPort(addr)
-	if loopback.Any(host) {
+	if loopback.IsWildcard(host) {
 		host = instead
 	}
 	return scheme + "://" + net.JoinHostPort(host, port)

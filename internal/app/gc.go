@@ -25,7 +25,7 @@ const (
 func tuneGC(ctx context.Context) error {
 	sample := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	current, enabled := defaultGCPercent, os.Getenv("GOGC") == ""
-	for backoff.For(ctx, gcTuneInterval) {
+	for backoff.Sleep(ctx, gcTuneInterval) {
 		metrics.Read(sample)
 		if percent := gcPercentFor(sample[0].Value.Uint64()); enabled && percent != current {
 			debug.SetGCPercent(percent)

@@ -28,7 +28,7 @@ const (
 func disconnectWhilePartitioned(ctx context.Context, connectivity func() cluster.Connectivity, disconnects []func()) {
 	delay := backoff.Exponential{Initial: firstDisconnectDelay, Max: maxDisconnectInterval}
 	var nextDisconnect time.Time // zero while the replica is not partitioned
-	for backoff.For(ctx, partitionPollInterval) {
+	for backoff.Sleep(ctx, partitionPollInterval) {
 		switch {
 		case connectivity() != cluster.Partitioned:
 			delay.Reset()

@@ -64,7 +64,7 @@ func (p *process) addAccess() (err error) {
 	if err != nil {
 		return Error{fmt.Errorf("auth-file: %w", err)}
 	}
-	p.pace = &access.Pace{Rate: p.Access.Changes, Burst: int(min(math.Ceil(p.Access.Changes), math.MaxInt32))}
+	p.pace = &access.RateLimiter{Rate: p.Access.Changes, Burst: int(min(math.Ceil(p.Access.Changes), math.MaxInt32))}
 	return nil
 }
 
@@ -242,7 +242,7 @@ func (p *process) addController() error {
 	p.rest = append(p.rest, rest.Server)
 	p.peers["/rest/"], p.peers["/ingest/"] = rest.PeerHandler(), workers.PeerHandler()
 	p.tasks = append(p.tasks, cluster.LeaderTask{Name: "executor", Run: exec.Lead},
-		ingest.LeaseTask(ingest.LeaseOptions{
+		ingest.LivenessTask(ingest.LivenessOptions{
 			Log: p.node, State: p.state, Heard: workers.TakeHeard, PutBack: workers.PutBackHeard, Gone: workers.Gone,
 			HealthCheckInterval: p.HealthCheckInterval, WorkerTimeout: p.WorkerTimeout, SyncTimeout: p.SyncTimeout,
 			Expired: workers.CountExpired, Logger: p.log.Named("lease"),

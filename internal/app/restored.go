@@ -22,7 +22,7 @@ func afterFirstContact(d *directory.Directory, log hclog.Logger, task cluster.Le
 			log.Info("not connecting to routers until an MP server registers with the restored cluster")
 		}
 		for d.AwaitingContact() {
-			if !backoff.For(ctx, contactPollInterval) {
+			if !backoff.Sleep(ctx, contactPollInterval) {
 				return nil
 			}
 		}

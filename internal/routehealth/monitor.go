@@ -63,7 +63,7 @@ func New(o Options) *Monitor { return &Monitor{opts: o} }
 
 // Serve checks the routing path periodically until ctx ends.
 func (m *Monitor) Serve(ctx context.Context) error {
-	for backoff.For(ctx, checkInterval) {
+	for backoff.Sleep(ctx, checkInterval) {
 		if m.opts.Publisher != nil && m.localRouters().Publishes {
 			peers := pollPeers(ctx, m.opts.Cluster)
 			m.mu.Lock()

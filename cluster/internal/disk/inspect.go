@@ -31,7 +31,7 @@ type StoppedDir struct {
 // be new, to its state: the newest snapshot that can be read, and the log up to the newest entry
 // that is known to be committed, or all of it.
 func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
-	release, err := dirlock.Look(path)
+	release, err := dirlock.AcquireShared(path)
 	if held, ok := errors.AsType[*dirlock.HeldError](err); ok {
 		return nil, DirError(path,
 			"in use by process %d: use kvctrld backup or kvctrld status, or stop that process", held.PID)

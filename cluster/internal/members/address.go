@@ -92,7 +92,7 @@ func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, b
 // movedAway returns an error if a member's old address still responds under its id, from
 // a process other than the one at the new address.
 func (m *Membership) movedAway(ctx context.Context, known raft.Server, run string) error {
-	there, err := m.Look(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
+	there, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
 	if err != nil || there.Run == run {
 		return nil
 	}

@@ -221,7 +221,7 @@ type attemptState struct {
 // it still binds this replica.
 func (m *Membership) askFounder(ctx context.Context, a *Attempt) *Attempt {
 	var state attemptState
-	err := m.ask(ctx, lookTimeout, a.Founder().Target(), pathAttempt, attemptCall{a.Cluster}, &state)
+	err := m.ask(ctx, describeTimeout, a.Founder().Target(), pathAttempt, attemptCall{a.Cluster}, &state)
 	if err != nil || !state.Aborted {
 		return a
 	}
@@ -293,7 +293,7 @@ func (m *Membership) abort(ctx context.Context, a *Attempt) error {
 		return err
 	}
 	m.Log.Info("bootstrap attempt cancelled", "cluster", a.Cluster)
-	if err := m.broadcast(ctx, a, pathAbort, attemptCall{a.Cluster}, lookTimeout); err != nil {
+	if err := m.broadcast(ctx, a, pathAbort, attemptCall{a.Cluster}, describeTimeout); err != nil {
 		m.Log.Debug("cannot notify all replicas of the cancelled bootstrap attempt; "+
 			"the replicas will detect the cancellation by polling",
 			"error", err)

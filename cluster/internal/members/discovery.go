@@ -45,7 +45,7 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 // discover asks the replica at one address who it is, first by REST, then, if it is in no cluster, over
 // the peer port.
 func (m *Membership) discover(ctx context.Context, url string) (Description, error) {
-	asking, cancel := context.WithTimeout(ctx, lookTimeout)
+	asking, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
 	who, err := m.Discover(asking, url)
 	switch {
@@ -61,7 +61,7 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 	case who.NodeID == m.NodeID || who.ClusterID != "":
 		return Description{Identity: who}, nil
 	}
-	there, err := m.Look(ctx, who.Target())
+	there, err := m.Describe(ctx, who.Target())
 	if err != nil {
 		return Description{}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
 			who.NodeID, who.PeerAddr, err)

@@ -69,7 +69,7 @@ func (r JoinRequest) check() error {
 		return conflict("node id %.80q: want 1 to 64 letters, digits, dots, dashes or underscores", r.NodeID)
 	}
 	host, port, err := net.SplitHostPort(r.PeerAddr)
-	if err != nil || loopback.Any(host) || port == "" || port == "0" || len(r.PeerAddr) > peer.MaxAddr {
+	if err != nil || loopback.IsWildcard(host) || port == "" || port == "0" || len(r.PeerAddr) > peer.MaxAddr {
 		return fmt.Errorf("%w: peer address %.80q of node %q: want a host:port that every replica can dial",
 			peer.ErrUnreachable, r.PeerAddr, r.NodeID)
 	}
@@ -132,7 +132,7 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		return m.joined(ctx, wish, changed)
 	}
 	at := peer.Target{ID: r.NodeID, Addr: r.PeerAddr}
-	there, err := m.Look(ctx, at)
+	there, err := m.Describe(ctx, at)
 	if err != nil {
 		if isMember && known.Address == addr {
 			return m.joined(ctx, wish, changed) // a member that does not respond now
@@ -236,7 +236,7 @@ func joinRefused(err error) error {
 const pathAdded = peer.PathFound + "admit"
 
 func (m *Membership) notifyAdded(ctx context.Context, to peer.Target) error {
-	return m.ask(ctx, lookTimeout, to, pathAdded, attemptCall{m.Cluster.ID()}, nil)
+	return m.ask(ctx, describeTimeout, to, pathAdded, attemptCall{m.Cluster.ID()}, nil)
 }
 
 // answerAdded accepts the leader of a cluster: the cluster that this replica has asked to

@@ -108,7 +108,7 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr string) {
 	to := raft.ServerAddress(addr)
 	if to != known.Address {
-		there, err := m.Look(ctx, peer.Target{ID: string(known.ID), Addr: addr})
+		there, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: addr})
 		if err != nil || m.movedAway(ctx, known, there.Run) != nil {
 			return
 		}

@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	// lookTimeout limits one request to one replica.
-	lookTimeout = 3 * time.Second
+	// describeTimeout limits one request to one replica.
+	describeTimeout = 3 * time.Second
 	// MaxJoin limits the number of addresses to ask.
 	MaxJoin = 64
 )
@@ -129,7 +129,7 @@ func Load(c Config) (*Membership, error) {
 // to replicas that are in no cluster.
 func (m *Membership) Handlers() map[string]peer.Handler {
 	return map[string]peer.Handler{
-		pathLook:      peer.Answer(m.answerLook),
+		pathDescribe:  peer.Answer(m.handleDescribe),
 		pathPrepare:   peer.Answer(m.answerPrepare),
 		pathAbort:     peer.Answer(m.answerAbort),
 		pathAttempt:   peer.Answer(m.answerAttempt),

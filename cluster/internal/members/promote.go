@@ -21,7 +21,7 @@ const (
 // promoteLearners makes members voters that are to vote and have caught up, until ctx ends.
 func (m *Membership) promoteLearners(ctx context.Context) {
 	near := map[raft.Server]time.Time{} // since when
-	for backoff.For(ctx, checkTick) {
+	for backoff.Sleep(ctx, checkTick) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
 			if s.Suffrage != raft.Voter && m.Record(string(s.ID)).Voter {
@@ -54,7 +54,7 @@ func (m *Membership) caughtUp(ctx context.Context, s raft.Server) bool {
 		return lag <= promoteLag
 	}
 	to := m.Target(s)
-	if there, err := m.Look(ctx, to); err == nil && there.ClusterID == "" {
+	if there, err := m.Describe(ctx, to); err == nil && there.ClusterID == "" {
 		if err := m.notifyAdded(ctx, to); err != nil {
 			m.Log.Debug("cannot notify a new member that it was added to the cluster; "+
 				"Raft log replication to the member is delayed",

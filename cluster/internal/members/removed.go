@@ -101,7 +101,7 @@ func (m *Membership) askIfMember(ctx context.Context) (s memberAnswer, by string
 	for i := 0; i < len(ask) && i < MaxJoin && ctx.Err() == nil; i++ {
 		asked[ask[i]] = true
 		var s memberAnswer
-		switch err := m.ask(ctx, lookTimeout, ask[i], pathMember, nil, &s); {
+		switch err := m.ask(ctx, describeTimeout, ask[i], pathMember, nil, &s); {
 		case err != nil:
 		case s.Leading && s.Term >= term:
 			return s, ask[i].ID, true
@@ -156,7 +156,7 @@ func (m *Membership) others() []peer.Target {
 // would try again within a quarter of a second or more. The answers do not matter.
 func (m *Membership) ContactOthers(ctx context.Context) {
 	AskAll(m.others(), func(to peer.Target) error {
-		_, err := m.Look(ctx, to)
+		_, err := m.Describe(ctx, to)
 		return err
 	})
 }

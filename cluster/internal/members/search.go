@@ -66,7 +66,7 @@ func (m *Membership) Run(ctx context.Context) {
 		case m.Cluster.ID() == "" || m.mustJoin(ctx):
 			m.findCluster(ctx)
 		}
-		if !backoff.For(ctx, searchTick*2/3+rand.N(searchTick*2/3)) {
+		if !backoff.Sleep(ctx, searchTick*2/3+rand.N(searchTick*2/3)) {
 			return
 		}
 	}

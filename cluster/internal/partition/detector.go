@@ -96,7 +96,7 @@ func (d *Detector) HasRecentContact() bool {
 
 // Run updates the state until ctx ends.
 func (d *Detector) Run(ctx context.Context) {
-	for backoff.For(ctx, checkInterval) {
+	for backoff.Sleep(ctx, checkInterval) {
 		if d.config.Cluster.IsLeader() {
 			d.RecordLeaderContact()
 			continue
@@ -110,7 +110,7 @@ func (d *Detector) Run(ctx context.Context) {
 		state, reason := d.classify(ctx)
 		if state == Partitioned && d.State() != Partitioned {
 			// The other replicas may have elected a leader a moment ago, or this process may have been paused.
-			backoff.For(ctx, checkInterval)
+			backoff.Sleep(ctx, checkInterval)
 		}
 		if ctx.Err() == nil {
 			d.setState(state, reason, lastContact)

@@ -163,7 +163,7 @@ func (p *Port) accept() {
 			}
 			// Most likely there are no file descriptors left; some may become free soon.
 			p.warn("accept", "cannot accept a peer connection", "error", err)
-			backoff.For(p.life, retry.Next())
+			backoff.Sleep(p.life, retry.Next())
 			continue
 		}
 		retry.Reset()
@@ -215,7 +215,7 @@ func (p *Port) Ended(ctx context.Context, replica Target) bool {
 		case !p.HasConnectionFrom(replica.ID):
 			return true
 		}
-		if !backoff.For(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
+		if !backoff.Sleep(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
 			return false
 		}
 	}

@@ -107,7 +107,7 @@ func (t TLS) Await(ctx context.Context, waits *atomic.Bool, log hclog.Logger) er
 			log.Warn("waiting for a valid peer certificate", "clock", now.UTC().Format(time.RFC3339), "error", err,
 				"hint", "replace the certificate files, or correct this machine's clock")
 		}
-		if !backoff.For(ctx, time.Second) {
+		if !backoff.Sleep(ctx, time.Second) {
 			return ctx.Err()
 		}
 	}

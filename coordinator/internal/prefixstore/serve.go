@@ -80,7 +80,7 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 
 func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 	logged := Healthy
-	for interval := minCollectInterval; backoff.For(ctx, interval); {
+	for interval := minCollectInterval; backoff.Sleep(ctx, interval); {
 		began := time.Now()
 		s.Collect(ctx, o.Source.ChunksInUse())
 		interval = min(max(collectDutyCycle*time.Since(began), minCollectInterval), maxCollectInterval)
@@ -114,7 +114,7 @@ func (s *Store) fragmentLoop(ctx context.Context) {
 }
 
 func (s *Store) searchLoop(ctx context.Context) {
-	for interval := minSearchInterval; backoff.For(ctx, interval); {
+	for interval := minSearchInterval; backoff.Sleep(ctx, interval); {
 		began := time.Now()
 		slice, cancel := context.WithTimeout(ctx, searchSlice)
 		s.ResolveOrphans(slice)
@@ -132,7 +132,7 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	var waited time.Duration
 	intervals := backoff.Exponential{Initial: minFetchInterval, Max: maxFetchInterval}
 	interval := intervals.Next()
-	for backoff.For(ctx, minFetchInterval) {
+	for backoff.Sleep(ctx, minFetchInterval) {
 		stats := s.Stats()
 		if stats.Damaged+stats.Rejected != lost && s.hasRoom() {
 			lost = stats.Damaged + stats.Rejected

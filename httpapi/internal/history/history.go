@@ -16,97 +16,104 @@ import (
 )
 
 const (
-	// Every is the time between two points, and Points how many are kept.
-	Every  = 5 * time.Second
-	Points = int(time.Hour / Every)
+	// SampleInterval is the time between two points.
+	SampleInterval = 5 * time.Second
+	// MaxPoints is the number of points that a Recorder retains.
+	MaxPoints = int(time.Hour / SampleInterval)
 
-	share = .99 // the quantile of the reported latencies
+	latencyQuantile = .99
 )
 
-// Figures are cumulative counters since the start of the process. The histograms are in seconds.
-type Figures struct {
-	Events           uint64
+// Counters are cumulative counters since the start of the process.
+type Counters struct {
+	// Events is the number of applied cache events.
+	Events uint64
+	// Lookups and Commits are the latencies of lookups and of Raft commits, in seconds.
 	Lookups, Commits histogram.Snapshot
-	// PromptTokens counts the tokens that clients looked up, and FoundTokens those of them that were cached.
+	// PromptTokens counts the tokens that clients looked up. FoundTokens counts the looked-up tokens that were cached.
 	PromptTokens, FoundTokens uint64
 }
 
-// Point is what happened between the point before it and a time. NaN means that it is not known,
-// or that there was nothing to measure.
+// Point holds the rates and latencies of one sampling interval. A value is NaN if it is unknown or if there was
+// nothing to measure.
 type Point struct {
-	At                 time.Time // whole milliseconds: clients name the last one they have by them
+	At                 time.Time // end of the interval, truncated to milliseconds because clients use it as a cursor
 	Events, Lookups    float64   // per second
 	LookupMs, CommitMs float64   // p99 latency in milliseconds
 	// PromptTokens and FoundTokens are per second. Their ratio is the cache hit rate.
 	PromptTokens, FoundTokens float64
 }
 
-// Hour is the last hour. The zero value is empty.
+// Recorder samples Counters and retains the points of the last hour. The zero value is ready for use.
 //
-// Concurrency: Keep by one goroutine, Since by any.
-type Hour struct {
-	last Figures
-	at   time.Time
+// Concurrency: one goroutine calls Run. Any goroutine may call Since.
+type Recorder struct {
+	previous   Counters // the most recent sample
+	previousAt time.Time
 
 	mu     sync.Mutex
-	points []Point // by time, at most Points
+	points []Point // oldest first; at most MaxPoints
 }
 
-// Keep adds a point now and then, until ctx ends.
-func (h *Hour) Keep(ctx context.Context, count func() Figures) {
-	for h.add(time.Now(), count()); backoff.For(ctx, Every); {
-		h.add(time.Now(), count())
+// Run adds a point immediately and then once per SampleInterval, until ctx ends.
+func (r *Recorder) Run(ctx context.Context, sample func() Counters) {
+	r.add(time.Now(), sample())
+	for backoff.Sleep(ctx, SampleInterval) {
+		r.add(time.Now(), sample())
 	}
 }
 
-// add adds a point. The first one has no values, and nor has one after a time in which this
-// process stood still.
-func (h *Hour) add(now time.Time, f Figures) {
-	none, took := math.NaN(), now.Sub(h.at)
-	p := Point{At: now.Truncate(time.Millisecond), Events: none, Lookups: none, LookupMs: none, CommitMs: none,
-		PromptTokens: none, FoundTokens: none}
-	if took > 0 && took < 3*Every {
-		p.Events = float64(f.Events-h.last.Events) / took.Seconds()
-		p.Lookups = float64(f.Lookups.Count-h.last.Lookups.Count) / took.Seconds()
-		p.PromptTokens = float64(f.PromptTokens-h.last.PromptTokens) / took.Seconds()
-		p.FoundTokens = float64(f.FoundTokens-h.last.FoundTokens) / took.Seconds()
-		p.LookupMs, p.CommitMs = within(f.Lookups, h.last.Lookups), within(f.Commits, h.last.Commits)
+// add appends the point for the interval since the previous sample. All values are NaN in the first point, and in the
+// first point after a process pause.
+func (r *Recorder) add(now time.Time, c Counters) {
+	nan := math.NaN()
+	p := Point{At: now.Truncate(time.Millisecond), Events: nan, Lookups: nan, LookupMs: nan, CommitMs: nan,
+		PromptTokens: nan, FoundTokens: nan}
+	if elapsed := now.Sub(r.previousAt); elapsed > 0 && elapsed < 3*SampleInterval {
+		p.Events = float64(c.Events-r.previous.Events) / elapsed.Seconds()
+		p.Lookups = float64(c.Lookups.Count-r.previous.Lookups.Count) / elapsed.Seconds()
+		p.PromptTokens = float64(c.PromptTokens-r.previous.PromptTokens) / elapsed.Seconds()
+		p.FoundTokens = float64(c.FoundTokens-r.previous.FoundTokens) / elapsed.Seconds()
+		p.LookupMs = p99Millis(c.Lookups, r.previous.Lookups)
+		p.CommitMs = p99Millis(c.Commits, r.previous.Commits)
 	}
-	h.last, h.at = f, now
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if len(h.points) == Points {
-		h.points = slices.Delete(h.points, 0, 1)
+	r.previous = c
+	r.previousAt = now
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.points) == MaxPoints {
+		r.points = slices.Delete(r.points, 0, 1)
 	}
-	h.points = append(h.points, p)
+	r.points = append(r.points, p)
 }
 
-// within returns the time in milliseconds that the given share of new observations took at most:
-// the upper end of their bucket, or the highest one.
-func within(now, before histogram.Snapshot) float64 {
-	fresh := float64(now.Count - before.Count)
-	if fresh == 0 {
+// p99Millis returns the p99 of the observations between two snapshots, in milliseconds. The result is the upper bound
+// of the bucket that contains the p99, or the highest bound if the p99 exceeds all bounds.
+func p99Millis(current, previous histogram.Snapshot) float64 {
+	observations := float64(current.Count - previous.Count)
+	if observations == 0 {
 		return math.NaN()
 	}
-	least, most := math.Inf(1), 0.0
-	for bound, n := range now.Buckets {
-		if float64(n-before.Buckets[bound]) >= share*fresh {
-			least = min(least, bound)
+	quantileBound := math.Inf(1)
+	highestBound := 0.0
+	for bound, n := range current.Buckets {
+		if float64(n-previous.Buckets[bound]) >= latencyQuantile*observations {
+			quantileBound = min(quantileBound, bound)
 		}
-		most = max(most, bound)
+		highestBound = max(highestBound, bound)
 	}
-	return 1000 * min(least, most)
+	return 1000 * min(quantileBound, highestBound)
 }
 
-// Since returns the points after a time. The caller owns them.
-func (h *Hour) Since(after time.Time) []Point {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	i, _ := slices.BinarySearchFunc(h.points, after, func(p Point, t time.Time) int {
+// Since returns a copy of the points that are newer than after.
+func (r *Recorder) Since(after time.Time) []Point {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	i, _ := slices.BinarySearchFunc(r.points, after, func(p Point, t time.Time) int {
 		if p.At.After(t) {
 			return 1
 		}
 		return -1
 	})
-	return slices.Clone(h.points[i:])
+	return slices.Clone(r.points[i:])
 }

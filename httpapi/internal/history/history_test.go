@@ -17,8 +17,8 @@ func told(p Point) string {
 
 func TestHour(t *testing.T) {
 	var (
-		h       Hour
-		f       Figures
+		h       Recorder
+		f       Counters
 		lookups = histogram.New(.001, .01, .1)
 		now     = time.Unix(1e9, 0)
 	)
@@ -29,8 +29,8 @@ func TestHour(t *testing.T) {
 		want  string
 	}{
 		{"the first one only counts", 0, func() { f.Events = 7 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
-		{"nothing was measured", Every, func() { f.Events += 50 }, "10 events, 0 lookups, NaN ms, NaN ms"},
-		{"one of a hundred is slow", Every, func() {
+		{"nothing was measured", SampleInterval, func() { f.Events += 50 }, "10 events, 0 lookups, NaN ms, NaN ms"},
+		{"one of a hundred is slow", SampleInterval, func() {
 			for range 99 {
 				lookups.Observe(.005)
 			}
@@ -43,7 +43,8 @@ func TestHour(t *testing.T) {
 			lookups.Observe(.05)
 			lookups.Observe(.05)
 		}, "0 events, 10 lookups, 100 ms, NaN ms"},
-		{"slower than all bounds", Every, func() { lookups.Observe(7) }, "0 events, 0.2 lookups, 100 ms, NaN ms"},
+		{"slower than all bounds", SampleInterval, func() { lookups.Observe(7) },
+			"0 events, 0.2 lookups, 100 ms, NaN ms"},
 		{"it stood still", time.Minute, func() { f.Events += 1000 }, "NaN events, NaN lookups, NaN ms, NaN ms"},
 	} {
 		tt.does()
@@ -62,10 +63,10 @@ func TestHour(t *testing.T) {
 }
 
 func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
-	var h Hour
+	var h Recorder
 	start := time.Unix(1e9, 0)
-	h.add(start, Figures{PromptTokens: 9000, FoundTokens: 9000})
-	h.add(start.Add(Every), Figures{PromptTokens: 10000, FoundTokens: 9250})
+	h.add(start, Counters{PromptTokens: 9000, FoundTokens: 9000})
+	h.add(start.Add(SampleInterval), Counters{PromptTokens: 10000, FoundTokens: 9250})
 	points := h.Since(time.Time{})
 	if p := points[0]; !math.IsNaN(p.PromptTokens) || !math.IsNaN(p.FoundTokens) {
 		t.Errorf("first point: got %g of %g tokens/s, want NaN for both", p.FoundTokens, p.PromptTokens)
@@ -78,14 +79,15 @@ func TestHour_TokenRatesCoverOnlyTheLastInterval(t *testing.T) {
 func TestHour_Keep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var (
-			h Hour
-			f Figures
+			h Recorder
+			f Counters
 		)
 		began := time.Now()
-		go h.Keep(t.Context(), func() Figures { f.Events += 10; return f })
+		go h.Run(t.Context(), func() Counters { f.Events += 10; return f })
 		time.Sleep(2*time.Hour + time.Second)
 		all := h.Since(time.Time{})
-		if len(all) != Points || all[0].At.Sub(began) != time.Hour+Every || all[Points-1].At.Sub(began) != 2*time.Hour {
+		if len(all) != MaxPoints || all[0].At.Sub(began) != time.Hour+SampleInterval ||
+			all[MaxPoints-1].At.Sub(began) != 2*time.Hour {
 			t.Fatalf("%d points from %s to %s", len(all), all[0].At.Sub(began), all[len(all)-1].At.Sub(began))
 		}
 		for _, p := range all {
@@ -93,8 +95,8 @@ func TestHour_Keep(t *testing.T) {
 				t.Fatalf("%+v", p)
 			}
 		}
-		rest := h.Since(all[Points-3].At)
-		if len(rest) != 2 || rest[0] != all[Points-2] && told(rest[0]) != told(all[Points-2]) {
+		rest := h.Since(all[MaxPoints-3].At)
+		if len(rest) != 2 || rest[0] != all[MaxPoints-2] && told(rest[0]) != told(all[MaxPoints-2]) {
 			t.Errorf("%+v", rest)
 		}
 	})

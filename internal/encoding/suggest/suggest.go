@@ -1,17 +1,18 @@
-// Package suggest finds what somebody has probably meant by a name that does not exist.
-//
-// Callers: cmd/kvctrld and internal/encoding/yamlfile, for keys of files, flags and variables.
+// Package suggest finds the valid name that is closest to a misspelled name, for "did you mean" hints in errors about
+// unknown flags, environment variables and configuration keys.
 package suggest
 
-// Name returns the most similar of the names, unless more than a third of the letters differ.
+// Name returns the element of names with the smallest edit distance to word. ok is false if that distance exceeds
+// both 2 and a third of the length of word.
 func Name(word string, names []string) (best string, ok bool) {
-	least := 1 << 30
+	bestDistance := 1 << 30
 	for _, name := range names {
-		if d := distance(word, name); d < least {
-			best, least = name, d
+		if d := distance(word, name); d < bestDistance {
+			best = name
+			bestDistance = d
 		}
 	}
-	return best, least <= max(len(word)/3, 2)
+	return best, bestDistance <= max(len(word)/3, 2)
 }
 
 // distance returns the Levenshtein distance in bytes.

@@ -1,7 +1,5 @@
-// Package loopback tells whom an address like 127.0.0.1 leads to: every machine, and every container
-// with a network of its own, has another one behind it.
-//
-// Callers: cmd, coordinator/api, coordinator/servers, ingest, internal/netutil/p2pport.
+// Package loopback classifies loopback and wildcard addresses. A loopback address such as 127.0.0.1 is only meaningful
+// in the network namespace of the process that advertised it, so the package also identifies that namespace.
 package loopback
 
 import (
@@ -13,7 +11,7 @@ import (
 	"sync"
 )
 
-// Is reports whether a host leads to whoever asks, as 127.0.0.1, localhost and 0.0.0.0 do.
+// Is reports whether a connection to host stays on the local machine, as with 127.0.0.1, localhost and 0.0.0.0.
 func Is(host string) bool {
 	host = strings.TrimSuffix(strings.ToLower(host), ".")
 	if a, err := netip.ParseAddr(strings.Trim(host, "[]")); err == nil {
@@ -22,24 +20,29 @@ func Is(host string) bool {
 	return host == "localhost" || strings.HasSuffix(host, ".localhost")
 }
 
-// Astray reports whether a host leads to this machine, though whoever named it is on another one: from is what Here was
-// there, or an address; "" if it is unknown.
-func Astray(from, host string) bool { return from != "" && from != Here() && Is(host) }
+// IsRemote reports whether host is a loopback address of another machine or container, which this process cannot
+// reach. origin identifies the machine that advertised host, by its HostID or its IP address. If origin is empty
+// (unknown), IsRemote returns false.
+func IsRemote(origin, host string) bool { return origin != "" && origin != HostID() && Is(host) }
 
-// Here names the machine or container whose loopback addresses this process has.
-var Here = sync.OnceValue(func() string {
-	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	network, unknown := os.Readlink("/proc/self/ns/net")
-	if err != nil || unknown != nil { // not Linux
+// HostID returns an identifier of this process's machine and network namespace. Processes with the same HostID reach
+// each other on loopback addresses.
+func HostID() string { return cachedHostID() }
+
+var cachedHostID = sync.OnceValue(func() string {
+	bootID, bootErr := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	namespace, namespaceErr := os.Readlink("/proc/self/ns/net")
+	if bootErr != nil || namespaceErr != nil { // not Linux
 		name, _ := os.Hostname()
 		return "host-" + name
 	}
-	sum := sha256.Sum256(append(boot, network...))
+	sum := sha256.Sum256(append(bootID, namespace...))
 	return "host-" + hex.EncodeToString(sum[:8])
 })
 
-// Any reports whether a host stands for all addresses of a machine. Others cannot reach it there.
-func Any(host string) bool {
+// IsWildcard reports whether host means "all interfaces", as 0.0.0.0, "*" and "" do. A process can listen on a
+// wildcard address, but cannot advertise it to other machines.
+func IsWildcard(host string) bool {
 	ip, err := netip.ParseAddr(host)
 	return host == "" || host == "*" || err == nil && ip.IsUnspecified()
 }

@@ -12,7 +12,7 @@ func TestIs(t *testing.T) {
 			t.Errorf("%q: %t", host, !want)
 		}
 	}
-	if Here() == "" {
+	if HostID() == "" {
 		t.Error("this machine has no name")
 	}
 }

@@ -160,7 +160,7 @@ func (s *Socket) accept() {
 	for {
 		accepted, err := s.listener.Accept()
 		if err != nil {
-			if !backoff.For(s.stopping, retry.Next()) {
+			if !backoff.Sleep(s.stopping, retry.Next()) {
 				return
 			}
 			continue
@@ -175,7 +175,7 @@ func (s *Socket) accept() {
 
 // beat is owned by Socket and ends with Stop.
 func (s *Socket) beat() {
-	for backoff.For(s.stopping, s.pulse.interval) {
+	for backoff.Sleep(s.stopping, s.pulse.interval) {
 		for _, c := range s.connections(func(c *conn) bool { return c.welcome }) {
 			if !c.beat() {
 				c.Close() // serve notices

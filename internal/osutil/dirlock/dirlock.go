@@ -54,9 +54,9 @@ func Acquire(dir string) (*Lock, error) {
 	return &Lock{f}, nil
 }
 
-// Look keeps everybody from acquiring dir until the returned function is called, and changes
-// nothing in it. If somebody has it, it returns a *HeldError.
-func Look(dir string) (release func(), err error) {
+// AcquireShared takes a shared lock on dir for read-only access, and writes nothing to dir. No process can acquire dir
+// until release is called. If a process already holds dir, AcquireShared returns a *HeldError.
+func AcquireShared(dir string) (release func(), err error) {
 	f, err := open(dir, os.O_RDONLY, unix.LOCK_SH)
 	if errors.Is(err, os.ErrNotExist) {
 		return func() {}, nil

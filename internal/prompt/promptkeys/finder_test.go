@@ -209,7 +209,7 @@ func TestFind_SuspectsComeLast(t *testing.T) {
 	reg.store("silent", "builtin@0", 256, tokens, 2)
 	reg.store("fresh", "builtin@seed=0", 256, tokens, 1)
 	beat := []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "silent"}, Any: at, Heartbeat: at}}
-	reg.Lease(registry.Lease{At: at + 1_000_000_000, SuspectAfter: 1_000_000, Heard: beat})
+	reg.ApplyLivenessReport(registry.LivenessReport{At: at + 1_000_000_000, SuspectAfter: 1_000_000, Heard: beat})
 	r := f.Find(reg.Registry, Prompt{Tokens: tokens})
 	if len(r.Hits) != 2 || r.Hits[0].Instance != "fresh" || !r.Hits[1].Suspect {
 		t.Errorf("found %+v", r.Hits)

@@ -39,11 +39,11 @@ type Events struct {
 	Keep       bool // leave the workers and their chunks registered
 	// Taken, if set, is called when everything is applied, while the workers' command port
 	// is still open: LMCache's controller keeps trying to connect to it.
-	Taken func(*EventFigures)
+	Taken func(*EventStats)
 }
 
-// EventFigures are the results of a load of events.
-type EventFigures struct {
+// EventStats are the results of a load of events.
+type EventStats struct {
 	Operations  uint64        // applied by every replica
 	Keys        uint64        // held by the workers at the end
 	Registering time.Duration // time to register all workers
@@ -53,7 +53,7 @@ type EventFigures struct {
 
 // Run registers the workers, sends the operations, waits until the controller shows all of
 // them, and deregisters the workers.
-func (e *Events) Run(ctx context.Context) (*EventFigures, error) {
+func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 	zctx, err := zmq.NewContext()
 	if err != nil {
 		return nil, err
@@ -71,7 +71,7 @@ func (e *Events) Run(ctx context.Context) (*EventFigures, error) {
 	if err != nil {
 		return nil, err
 	}
-	f := &EventFigures{Registering: time.Since(began)}
+	f := &EventStats{Registering: time.Since(began)}
 
 	began = time.Now()
 	sending, sendCtx := errgroup.WithContext(ctx)
@@ -199,7 +199,7 @@ func (s *sender) run(ctx context.Context) error {
 		}
 		if s.rate > 0 {
 			due := s.began.Add(time.Duration(float64(n*s.Batch) / s.rate * float64(time.Second)))
-			if !backoff.For(ctx, time.Until(due)) {
+			if !backoff.Sleep(ctx, time.Until(due)) {
 				return ctx.Err()
 			}
 		}

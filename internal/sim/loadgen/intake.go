@@ -69,7 +69,7 @@ func awaitHeld(ctx context.Context, url, prefix string, want uint64) error {
 				url, keys, patience, want)
 		}
 		// The request takes CPU time from the controller: use at most a tenth for it.
-		if !backoff.For(ctx, max(10*time.Millisecond, 9*time.Since(asked))) {
+		if !backoff.Sleep(ctx, max(10*time.Millisecond, 9*time.Since(asked))) {
 			return ctx.Err()
 		}
 	}

@@ -28,8 +28,8 @@ type Lookups struct {
 	Duration time.Duration
 }
 
-// LookupFigures are the results of a load of lookups.
-type LookupFigures struct {
+// LookupStats are the results of a load of lookups.
+type LookupStats struct {
 	Latencies  Latencies
 	Unanswered uint64 // without an answer when grace was over. That time counts as their latency
 	Elapsed    time.Duration
@@ -64,7 +64,7 @@ func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Durat
 				if time.Now().Add(time.Second).After(c.until) {
 					return fmt.Errorf("%w (for %s)", err, limit)
 				}
-				if !backoff.For(ctx, 20*time.Millisecond) {
+				if !backoff.Sleep(ctx, 20*time.Millisecond) {
 					return ctx.Err()
 				}
 			}
@@ -74,10 +74,10 @@ func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Durat
 }
 
 // Run looks up the prompts in turn. Learn must have been called with them first.
-func (l *Lookups) Run(ctx context.Context, prompts []*Prompt) (*LookupFigures, error) {
+func (l *Lookups) Run(ctx context.Context, prompts []*Prompt) (*LookupStats, error) {
 	start := time.Now()
 	r := &lookupRun{Lookups: l, prompts: prompts, start: start, end: start.Add(l.Duration)}
-	figures := make([]LookupFigures, l.Connections)
+	figures := make([]LookupStats, l.Connections)
 	group, ctx := errgroup.WithContext(ctx)
 	for i := range figures {
 		group.Go(func() error { // until the end, plus grace at most
@@ -93,7 +93,7 @@ func (l *Lookups) Run(ctx context.Context, prompts []*Prompt) (*LookupFigures, e
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
-	sum := &LookupFigures{Elapsed: time.Since(start)}
+	sum := &LookupStats{Elapsed: time.Since(start)}
 	for i := range figures {
 		sum.Latencies.Add(&figures[i].Latencies)
 		sum.Unanswered += figures[i].Unanswered
@@ -109,7 +109,7 @@ type lookupRun struct {
 }
 
 // connection sends each lookup when it is due, until none is due before the end.
-func (r *lookupRun) connection(c *connection, f *LookupFigures) error {
+func (r *lookupRun) connection(c *connection, f *LookupStats) error {
 	timer, err := newTimer()
 	if err != nil {
 		return err

@@ -41,8 +41,8 @@ type Stores struct {
 	Beats float64
 }
 
-// StoreFigures are the results of a load of stores.
-type StoreFigures struct {
+// StoreStats are the results of a load of stores.
+type StoreStats struct {
 	Placements uint64 // one for each entry
 	Chunks     uint64 // distinct chunk hashes
 	Queued     uint64 // batches that were not in the log yet when they were answered
@@ -52,7 +52,7 @@ type StoreFigures struct {
 }
 
 // Run registers the servers and sends their reports. They stay registered.
-func (s *Stores) Run(ctx context.Context) (*StoreFigures, error) {
+func (s *Stores) Run(ctx context.Context) (*StoreStats, error) {
 	reporters := make([]*reporter, s.Servers)
 	for i := range reporters {
 		r, err := s.reporter(ctx, i)
@@ -79,7 +79,7 @@ func (s *Stores) Run(ctx context.Context) (*StoreFigures, error) {
 		reports.Go(func() error { return r.run(began, &sent) })
 	}
 	err := reports.Wait()
-	f := &StoreFigures{Elapsed: time.Since(began)}
+	f := &StoreStats{Elapsed: time.Since(began)}
 	close(ended)
 	if broken := beating.Wait(); err == nil {
 		err = broken

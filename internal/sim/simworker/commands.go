@@ -46,7 +46,7 @@ func (w *Worker) answer(ctx context.Context, frame []byte) ([]byte, bool) {
 	}
 	script, _ := w.script(m.Type())
 	switch {
-	case !backoff.For(ctx, script.Delay), script.Silent:
+	case !backoff.Sleep(ctx, script.Delay), script.Silent:
 		return nil, false
 	case script.Message != nil:
 		return lmcache.Append(nil, script.Message), true

@@ -178,7 +178,7 @@ func (f *Fleet) Run(ctx context.Context, perSecond float64) {
 		f.Step()
 		n++
 		if perSecond > 0 {
-			backoff.For(ctx, time.Until(began.Add(time.Duration(float64(n)/perSecond*float64(time.Second)))))
+			backoff.Sleep(ctx, time.Until(began.Add(time.Duration(float64(n)/perSecond*float64(time.Second)))))
 		}
 	}
 }

@@ -37,7 +37,7 @@ func (w *Worker) beginSync(ctx context.Context) {
 // ends with ctx at the latest.
 func (w *Worker) fullSync(ctx context.Context) bool {
 	o := w.opts.Sync
-	if !backoff.For(ctx, w.draw(o.Delay)) {
+	if !backoff.Sleep(ctx, w.draw(o.Delay)) {
 		return false
 	}
 	w.freeze(true)
@@ -55,7 +55,7 @@ func (w *Worker) fullSync(ctx context.Context) bool {
 		if o.Lose == nil || !o.Lose(i) {
 			w.sendBatch(id, int64(i), batches)
 		}
-		if !backoff.For(ctx, o.Pause) {
+		if !backoff.Sleep(ctx, o.Pause) {
 			return false
 		}
 	}
@@ -76,7 +76,7 @@ func (w *Worker) Outdated() bool {
 // startSync sends the start request until the controller accepts it.
 func (w *Worker) startSync(ctx context.Context, id string, keys, batches int) bool {
 	for attempt := range w.opts.Sync.Starts {
-		if attempt > 0 && !backoff.For(ctx, w.opts.Sync.Retry) {
+		if attempt > 0 && !backoff.Sleep(ctx, w.opts.Sync.Retry) {
 			return false
 		}
 		m, err := w.asks.ask(ctx, &lmcache.FullSyncStartMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
@@ -94,7 +94,7 @@ func (w *Worker) startSync(ctx context.Context, id string, keys, batches int) bo
 func (w *Worker) awaitThaw(ctx context.Context, id string, batches [][]lmcache.Key, keys int) bool {
 	resends := 0
 	for range w.opts.Sync.Polls {
-		if !backoff.For(ctx, w.opts.Sync.Poll) {
+		if !backoff.Sleep(ctx, w.opts.Sync.Poll) {
 			return false
 		}
 		m, err := w.asks.ask(ctx,

@@ -179,7 +179,7 @@ func (w *Worker) register(ctx context.Context) error {
 func (w *Worker) beat(ctx context.Context) error {
 	asks := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.AnswerTimeout}
 	defer asks.close()
-	for wait := w.opts.HeartbeatDelay; backoff.For(ctx, wait); wait = w.opts.HeartbeatEvery {
+	for wait := w.opts.HeartbeatDelay; backoff.Sleep(ctx, wait); wait = w.opts.HeartbeatEvery {
 		m, err := asks.ask(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
 		if err != nil {

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// For sleeps for d or until ctx ends. It returns false if ctx has ended.
-func For(ctx context.Context, d time.Duration) bool {
+// Sleep sleeps for d or until ctx ends. It returns false if ctx has ended.
+func Sleep(ctx context.Context, d time.Duration) bool {
 	select {
 	case <-ctx.Done():
 		return false
@@ -18,13 +18,13 @@ func For(ctx context.Context, d time.Duration) bool {
 	}
 }
 
-// Between yields attempt numbers, starting at 1, until ctx ends. It sleeps between attempts, with exponential backoff
+// Attempts yields attempt numbers, starting at 1, until ctx ends. It sleeps between attempts, with exponential backoff
 // from initial to limit, and with Jitter.
-func Between(ctx context.Context, initial, limit time.Duration) iter.Seq[int] {
+func Attempts(ctx context.Context, initial, limit time.Duration) iter.Seq[int] {
 	return func(yield func(int) bool) {
 		delay := Exponential{Initial: initial, Max: limit}
 		for attempt := 1; ctx.Err() == nil && yield(attempt); attempt++ {
-			For(ctx, Jitter(delay.Next()))
+			Sleep(ctx, Jitter(delay.Next()))
 		}
 	}
 }

@@ -1,7 +1,5 @@
-// Package indexwait lets goroutines wait until an index has been reached.
-//
-// It knows nothing of logs: a Mark is a number that one goroutine publishes, the goroutines that
-// wait for it to reach a value, and an error that ends all waiting.
+// Package indexwait lets goroutines wait until a published index, such as the applied index of a Raft log, reaches a
+// given value.
 package indexwait
 
 import (
@@ -11,84 +9,85 @@ import (
 	"sync/atomic"
 )
 
-// Mark is the highest index reached. The zero value is at 0.
+// Mark is a watermark: it holds the most recently published index and wakes the goroutines that wait for that index.
+// The zero value is at index 0.
 //
-// Concurrency: Publish and Fail from one goroutine at a time, everything else from any.
+// Concurrency: only one goroutine at a time may call Publish and Fail. Any goroutine may call the other methods.
 type Mark struct {
-	reached atomic.Uint64 // written under mu, read without it
+	reached atomic.Uint64 // the published index; written under mu, read without mu
 
 	mu      sync.Mutex
 	waiters []waiter
-	failure error
+	failure error // the error of the first call of Fail
 }
 
+// waiter is a blocked call of Wait.
 type waiter struct {
-	index uint64
-	told  chan error // has room for the answer
+	index  uint64     // the index that the caller waits for
+	result chan error // receives the result of Wait; buffered, so a send never blocks
 }
 
-// Reached returns the index published last.
+// Reached returns the most recently published index.
 func (m *Mark) Reached() uint64 { return m.reached.Load() }
 
-// Publish announces that the index has been reached. Everything that its caller wrote
-// before is visible to callers of Reached and Wait that learn of the index. An index may
-// also go back (when a state is replaced by an older one); those who were notified before
-// were told correctly at that time.
+// Publish sets the index and wakes the waiters whose index has been reached. The caller's earlier writes are visible
+// to every caller of Reached or Wait that observes the index. The index may decrease, for example when a restore
+// replaces the state with an older state.
 //
-// Cost: one lock, a look at each waiter, and a wake-up for those whose index is reached.
+// Cost: linear in the number of waiters.
 func (m *Mark) Publish(index uint64) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.reached.Store(index)
-	m.tell(nil, func(w waiter) bool { return w.index <= index })
+	m.wake(nil, func(w waiter) bool { return w.index <= index })
 }
 
-// Fail ends all waiting, now and later, for indexes that have not been reached. Only the
-// first error is kept.
+// Fail makes every current and future call of Wait return err, unless the call's index has already been reached.
+// Only the first call of Fail has an effect.
 func (m *Mark) Fail(err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.failure == nil {
 		m.failure = err
-		m.tell(err, func(waiter) bool { return true })
+		m.wake(err, func(waiter) bool { return true })
 	}
 }
 
-// tell answers some of the waiters. The caller holds mu.
-func (m *Mark) tell(answer error, whom func(waiter) bool) {
+// wake sends result to the waiters for which match returns true, and removes those waiters. The caller holds m.mu.
+func (m *Mark) wake(result error, match func(waiter) bool) {
 	m.waiters = slices.DeleteFunc(m.waiters, func(w waiter) bool {
-		if !whom(w) {
+		if !match(w) {
 			return false
 		}
-		w.told <- answer
+		w.result <- result
 		return true
 	})
 }
 
-// Wait returns nil once the index has been reached, the error of Fail, or the
-// cause of the context's end, whichever comes first.
+// Wait blocks until the published index is at least index, and then returns nil. If Fail is called or ctx ends first,
+// Wait returns the error that was passed to Fail, or the context's cause.
 func (m *Mark) Wait(ctx context.Context, index uint64) error {
 	if m.reached.Load() >= index {
 		return nil
 	}
-	told := make(chan error, 1)
+	result := make(chan error, 1)
 	m.mu.Lock()
 	switch {
 	case m.reached.Load() >= index:
-		told <- nil
+		result <- nil
 	case m.failure != nil:
-		told <- m.failure
+		result <- m.failure
 	case ctx.Err() == nil:
-		m.waiters = append(m.waiters, waiter{index, told})
+		m.waiters = append(m.waiters, waiter{index: index, result: result})
 	}
 	m.mu.Unlock()
 	select {
-	case err := <-told:
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.tell(nil, func(w waiter) bool { return w.told == told })
+		m.wake(nil, func(w waiter) bool { return w.result == result })
 		return context.Cause(ctx)
 	}
 }

@@ -1,7 +1,5 @@
-// Package inflight counts operations in progress, and can be closed: then no new ones begin,
-// and a caller can wait for the last one to end.
-//
-// Callers: cluster, httpapi.
+// Package inflight tracks in-flight operations for a graceful shutdown: a server stops admitting new operations and
+// waits for the running operations to finish.
 package inflight
 
 import (
@@ -9,69 +7,71 @@ import (
 	"sync"
 )
 
-// Gate lets operations in until it is closed. The zero value is open. (A sync.WaitGroup
-// does not do, because it must not be added to while someone waits for it to become zero.)
+// Gate counts in-flight operations, and admits new operations until it is closed. The zero value is open. Unlike with
+// a sync.WaitGroup, operations may start while another goroutine calls Wait.
 //
-// Concurrency: any goroutine.
+// Concurrency: safe for concurrent use.
 type Gate struct {
 	mu     sync.Mutex
-	inside int
-	shut   bool
-	empty  chan struct{} // created by Wait, closed when nobody is inside
+	active int // number of in-flight operations
+	closed bool
+	idle   chan struct{} // created by Wait; closed when active drops to 0
 }
 
-// Enter reports whether the caller may continue. If so, it must call Leave when it is done.
+// Enter starts an operation. It returns false if the gate is closed. If Enter returns true, the caller must call Leave
+// when the operation ends.
 func (g *Gate) Enter() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.shut {
+	if g.closed {
 		return false
 	}
-	g.inside++
+	g.active++
 	return true
 }
 
-// Leave ends what Enter began.
+// Leave ends an operation that Enter admitted.
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.inside--; g.inside == 0 && g.empty != nil {
-		close(g.empty)
-		g.empty = nil
+	g.active--
+	if g.active == 0 && g.idle != nil {
+		close(g.idle)
+		g.idle = nil
 	}
 }
 
-// Close closes the gate. Operations that are inside continue until they leave.
+// Close makes all later calls of Enter return false. In-flight operations continue.
 func (g *Gate) Close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.shut = true
+	g.closed = true
 }
 
-// Wait waits until nobody is inside and returns 0. If ctx ends first, it returns how many
-// are still inside. Unless the gate is closed, others may enter meanwhile.
+// Wait blocks until no operation is in flight, and returns 0. If ctx ends first, Wait returns the number of in-flight
+// operations. New operations can start during the wait unless the gate is closed.
 func (g *Gate) Wait(ctx context.Context) int {
 	g.mu.Lock()
-	if g.inside == 0 {
+	if g.active == 0 {
 		g.mu.Unlock()
 		return 0
 	}
-	if g.empty == nil {
-		g.empty = make(chan struct{})
+	if g.idle == nil {
+		g.idle = make(chan struct{})
 	}
-	empty := g.empty
+	idle := g.idle
 	g.mu.Unlock()
 	select {
-	case <-empty:
+	case <-idle:
 		return 0
 	case <-ctx.Done():
 		return g.Inside()
 	}
 }
 
-// Inside returns how many have entered and not left.
+// Inside returns the number of in-flight operations.
 func (g *Gate) Inside() int {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.inside
+	return g.active
 }

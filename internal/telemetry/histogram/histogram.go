@@ -1,8 +1,7 @@
-// Package histogram counts values by size: latencies, bytes.
+// Package histogram provides a lock-free histogram with fixed buckets, for latencies and sizes. It does not depend on a
+// metrics library; httpapi exports the snapshots in Prometheus format.
 //
-// It knows nothing of metrics: a Histogram is a row of counts with fixed bounds, and the
-// sum of the observed values. The packages that measure use it, and httpapi exports their
-// snapshots.
+// Example:
 //
 //	seconds := histogram.New(.001, .01, .1)
 //	seconds.Observe(took.Seconds())
@@ -16,18 +15,17 @@ import (
 	"sync/atomic"
 )
 
-// Histogram counts observations; New creates one.
+// Histogram counts observations in buckets with fixed upper bounds. Create a Histogram with New.
 //
-// Concurrency: any goroutine may call any method. Cost: Observe takes a binary search and
-// two atomic writes, and does not allocate.
+// Concurrency: safe for concurrent use. Cost: Observe needs a binary search and two atomic writes, and does not
+// allocate.
 type Histogram struct {
 	bounds []float64       // ascending, never written after New
-	counts []atomic.Uint64 // per bucket, not cumulative; the last is above all bounds
-	sum    atomic.Uint64   // the bits of a float64
+	counts []atomic.Uint64 // per bucket, not cumulative; the last element counts values above all bounds
+	sum    atomic.Uint64   // sum of all observations, as the bits of a float64
 }
 
-// New creates a histogram with these upper bounds, which must ascend. A value equal to a
-// bound counts as below it.
+// New returns a histogram with the given inclusive upper bounds. It panics unless the bounds are finite and ascending.
 func New(bounds ...float64) *Histogram {
 	for i, b := range bounds {
 		if math.IsNaN(b) || math.IsInf(b, 0) || i > 0 && b <= bounds[i-1] {
@@ -48,15 +46,15 @@ func (h *Histogram) Observe(v float64) {
 	}
 }
 
-// Snapshot is what a histogram has counted so far, in the form that Prometheus uses.
+// Snapshot is a copy of a histogram's counts, with cumulative buckets as in Prometheus.
 type Snapshot struct {
-	Buckets map[float64]uint64 // observations up to and including each bound; those above all bounds are only in Count
+	Buckets map[float64]uint64 // upper bound -> number of observations that are at most the bound
 	Count   uint64
 	Sum     float64
 }
 
-// Snapshot returns the counts. Count is never less than a bucket's; Sum may include a few
-// observations more or fewer. The caller owns the result.
+// Snapshot returns a copy of the current counts. Count is at least the count of every bucket. During concurrent calls
+// of Observe, Sum may cover slightly more or fewer observations than Count.
 func (h *Histogram) Snapshot() Snapshot {
 	s := Snapshot{Buckets: make(map[float64]uint64, len(h.bounds)), Sum: math.Float64frombits(h.sum.Load())}
 	for i := range h.counts {

@@ -1,6 +1,4 @@
-// Package loglimit keeps logs readable: it limits how often a repeated event is logged.
-//
-// Only Log logs, and reads a clock.
+// Package loglimit rate-limits repeated log messages.
 package loglimit
 
 import (
@@ -8,59 +6,65 @@ import (
 	"time"
 )
 
-// Limiter decides when to log an event about a subject again.
+// Limiter allows at most one log message per subject and interval, and counts the suppressed messages. A subject is
+// any string that the caller chooses, such as an error class or a client address.
+//
+// Concurrency: safe for concurrent use.
 type Limiter struct {
-	Every time.Duration // minimum time between two messages about a subject
-	// Max limits the number of remembered subjects, because strangers may choose their
-	// names. All subjects beyond it share one entry.
+	// Every is the minimum interval between two messages about the same subject.
+	Every time.Duration
+	// Max limits the number of tracked subjects, because untrusted clients can influence the subjects. All further
+	// subjects share one rate limit.
 	Max int
 
-	mu   sync.Mutex
-	said map[string]*said
+	mu       sync.Mutex
+	subjects map[string]*subjectState
 }
 
-type said struct {
-	at         time.Time
-	suppressed int
+// subjectState is the rate limit state of one subject.
+type subjectState struct {
+	lastLogged time.Time
+	suppressed int // number of messages suppressed since lastLogged
 }
 
-// others is the shared subject for those beyond Max.
-const others = "others"
+// overflowSubject stands in for every subject that exceeds Limiter.Max.
+const overflowSubject = "others"
 
-// Due reports whether to log about subject now, and how many messages were suppressed since
-// the last time.
+// Due reports whether a message about subject may be logged at time now. If so, Due records the message and returns
+// the number of messages that were suppressed since the previous one.
 func (l *Limiter) Due(subject string, now time.Time) (suppressed int, ok bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	s := l.said[subject]
-	if s == nil && len(l.said) >= l.Max {
-		for name, old := range l.said {
-			if now.Sub(old.at) >= l.Every {
-				delete(l.said, name)
+	s := l.subjects[subject]
+	if s == nil && len(l.subjects) >= l.Max {
+		for name, old := range l.subjects {
+			if now.Sub(old.lastLogged) >= l.Every {
+				delete(l.subjects, name)
 			}
 		}
-		if len(l.said) >= l.Max {
-			subject = others
-			s = l.said[subject]
+		if len(l.subjects) >= l.Max {
+			subject = overflowSubject
+			s = l.subjects[subject]
 		}
 	}
 	switch {
 	case s == nil:
-		if l.said == nil {
-			l.said = map[string]*said{}
+		if l.subjects == nil {
+			l.subjects = map[string]*subjectState{}
 		}
-		l.said[subject] = &said{at: now}
+		l.subjects[subject] = &subjectState{lastLogged: now}
 		return 0, true
-	case now.Sub(s.at) < l.Every:
+	case now.Sub(s.lastLogged) < l.Every:
 		s.suppressed++
 		return 0, false
 	}
 	suppressed = s.suppressed
-	s.at, s.suppressed = now, 0
+	*s = subjectState{lastLogged: now}
 	return suppressed, true
 }
 
-// Log logs a message about subject now if that is due, with how many were suppressed, if any.
+// Log passes msg and args to log, unless the subject is rate-limited. If earlier messages were suppressed, Log appends
+// their number under the key "suppressed".
 func (l *Limiter) Log(log func(msg string, args ...any), subject, msg string, args ...any) {
 	suppressed, ok := l.Due(subject, time.Now())
 	if suppressed > 0 {

@@ -25,8 +25,8 @@ func TestLimiter(t *testing.T) {
 	for i := range 2 * l.Max {
 		l.Due(fmt.Sprint(i), t0)
 	}
-	if len(l.said) > l.Max+1 {
-		t.Errorf("%d subjects are remembered, want at most %d and the others' place", len(l.said), l.Max)
+	if len(l.subjects) > l.Max+1 {
+		t.Errorf("%d subjects are remembered, want at most %d and the others' place", len(l.subjects), l.Max)
 	}
 	say("new", 0, false, 0) // shares a place with all others beyond the bound
 	say("new", 2*time.Minute, true, 0)

@@ -1,7 +1,5 @@
-// Package loopstats counts the passes of a loop that runs at intervals, so that operators see
-// whether it does.
-//
-// Callers: the loops count; coordinator/api shows.
+// Package loopstats records the successes and failures of a periodic background loop, so that operators can see whether
+// the loop is healthy. coordinator/api reports the statistics.
 package loopstats
 
 import (
@@ -9,23 +7,23 @@ import (
 	"time"
 )
 
-// Loop counts the passes of one loop. Any goroutine may call its methods.
+// Loop records the outcomes of the iterations of one periodic loop. It is safe for concurrent use.
 type Loop struct {
-	Interval time.Duration
+	Interval time.Duration // the configured time between two iterations
 
 	mu    sync.Mutex
 	stats Stats
 }
 
-// Stats are what has happened since the start. Times are zero if there was no such pass.
+// Stats describes the iterations of a loop since the process started. A time is zero if no such iteration has occurred.
 type Stats struct {
-	OK, Failed uint64
+	OK, Failed uint64 // numbers of successful and failed iterations
 	LastOK     time.Time
 	LastFailed time.Time
 	LastError  string
 }
 
-// Done counts a pass that has ended now.
+// Done records an iteration that ended at time now. The iteration failed if err is not nil.
 func (l *Loop) Done(now time.Time, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -38,7 +36,7 @@ func (l *Loop) Done(now time.Time, err error) {
 	l.stats.LastOK = now
 }
 
-// Stats returns the current ones.
+// Stats returns a copy of the loop's statistics.
 func (l *Loop) Stats() Stats {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -144,7 +144,7 @@ func leaseRig(t *testing.T) (*memlog.Log, *Server) {
 // lead runs a lease task with an interval of a second and a worker timeout of 5 s until the
 // test ends. Call it in a synctest bubble.
 func lead(t *testing.T, log *memlog.Log, heard *Server, now func() time.Time) {
-	task := LeaseTask(LeaseOptions{
+	task := LivenessTask(LivenessOptions{
 		Log: log, State: log, PutBack: heard.PutBackHeard,
 		Heard: heard.TakeHeard, Expired: heard.CountExpired,
 		Interval: time.Second, HealthCheckInterval: time.Hour, WorkerTimeout: 5 * time.Second, Now: now,
@@ -217,7 +217,7 @@ func TestLease_EventsGrowOldInAQuietFleet(t *testing.T) {
 		must(t, err)
 	}
 	entries := log.Len()
-	o := LeaseOptions{Log: log, State: log, PutBack: heard.PutBackHeard,
+	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard,
 		Heard: heard.TakeHeard}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
 		must(t, o.once(t.Context(), now, day))
@@ -233,7 +233,7 @@ func TestLease_EventsGrowOldInAQuietFleet(t *testing.T) {
 func TestLeaseTask_PutsBackWhatIsNotCommitted(t *testing.T) {
 	log, heard := leaseRig(t)
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
-	o := LeaseOptions{Log: log, State: log, PutBack: heard.PutBackHeard, Now: time.Now,
+	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard, Now: time.Now,
 		Heard: heard.TakeHeard}
 	heard.heardFrom(ref("i"), 7, true)
 	if err := o.once(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
@@ -264,7 +264,7 @@ func TestNotes_LaterTimesWin(t *testing.T) {
 // every part of a lease, and no worker may expire before all that were heard from are
 // named.
 func TestLeaseParts_FitTheLog(t *testing.T) {
-	lease := registry.Lease{At: 5, SuspectAfter: 6, SyncTimeout: 7}
+	lease := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i := range 3000 {
 		w := registry.WorkerRef{Instance: fmt.Sprintf("%s-%d", strings.Repeat("n", fsm.MaxName-5), i), Worker: int64(i)}
 		lease.Heard = append(lease.Heard, registry.Heard{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
@@ -274,9 +274,9 @@ func TestLeaseParts_FitTheLog(t *testing.T) {
 	if len(parts) < 2 {
 		t.Fatalf("%d parts", len(parts))
 	}
-	whole := registry.Lease{At: 5, SuspectAfter: 6, SyncTimeout: 7}
+	whole := registry.LivenessReport{At: 5, SuspectAfter: 6, SyncTimeout: 7}
 	for i, p := range parts {
-		if err := fsm.Check(fsm.EncodeLease(p)); err != nil {
+		if err := fsm.Check(fsm.EncodeLivenessReport(p)); err != nil {
 			t.Errorf("part %d: %v", i, err)
 		}
 		if p.At != lease.At || p.SuspectAfter != lease.SuspectAfter || p.SyncTimeout != lease.SyncTimeout {
@@ -291,7 +291,7 @@ func TestLeaseParts_FitTheLog(t *testing.T) {
 	if diff := cmp.Diff(lease, whole); diff != "" {
 		t.Errorf("parts (-lease +together):\n%s", diff)
 	}
-	if n := len(leaseParts(registry.Lease{At: 5}, maxLeaseBytes)); n != 1 {
+	if n := len(leaseParts(registry.LivenessReport{At: 5}, maxLeaseBytes)); n != 1 {
 		t.Errorf("an empty lease has %d parts, want the one", n)
 	}
 }

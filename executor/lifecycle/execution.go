@@ -12,8 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Turn is a command that is being carried out.
-type Turn struct {
+// Execution is a command that is being carried out.
+type Execution struct {
 	of   *Runner
 	ctx  context.Context
 	term uint64
@@ -26,10 +26,10 @@ type Turn struct {
 }
 
 // Context ends when leadership is lost. The command must then end, too.
-func (t *Turn) Context() context.Context { return t.ctx }
+func (t *Execution) Context() context.Context { return t.ctx }
 
 // run carries the command out, on a goroutine that Lead waits for.
-func (t *Turn) run(work Work) {
+func (t *Execution) run(work Work) {
 	x, began := t.of, t.of.opts.Now()
 	event, err := t.carryOut(work)
 	t.event = &event
@@ -53,7 +53,7 @@ func (t *Turn) run(work Work) {
 }
 
 // carryOut does steps 2 to 4 of the package comment.
-func (t *Turn) carryOut(work Work) (registry.Event, error) {
+func (t *Execution) carryOut(work Work) (registry.Event, error) {
 	j := t.job
 	blank := registry.Event{ID: j.ID, Kind: j.Kind}
 	result, err := t.propose(fsm.EncodeCreateEvent(registry.EventCreate{
@@ -98,7 +98,7 @@ const pauseLimit = time.Second
 // command from now on, and this replica was the leader a moment ago. If the process was
 // paused meanwhile, it may have been deposed without knowing it yet, so it proposes the
 // entry again before anything is sent.
-func (t *Turn) Begin(workers []registry.WorkerRef) error {
+func (t *Execution) Begin(workers []registry.WorkerRef) error {
 	entry := fsm.EncodeRunEvent(registry.EventRun{ID: t.job.ID, Term: t.term, Workers: workers, At: t.now()})
 	for {
 		began := t.of.opts.Now()
@@ -118,7 +118,7 @@ func (t *Turn) Begin(workers []registry.WorkerRef) error {
 }
 
 // abandon closes an event whose command was not sent to any worker.
-func (t *Turn) abandon(why error) (registry.Event, error) {
+func (t *Execution) abandon(why error) (registry.Event, error) {
 	why = fmt.Errorf("event %q: nothing was sent: %w", t.job.ID, why)
 	ev, err := t.finish(registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()})
 	if err != nil {
@@ -132,7 +132,7 @@ func (t *Turn) abandon(why error) (registry.Event, error) {
 // rest of the term. It returns a *CommandError if the event has already ended
 // differently: another leader has interrupted it, and this replica leads again and has
 // not noticed.
-func (t *Turn) finish(f registry.EventFinish) (registry.Event, error) {
+func (t *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 	f.ID, f.Term, f.At = t.job.ID, t.term, t.now()
 	ev := registry.Event{ID: t.job.ID, Kind: t.job.Kind, Source: t.job.Source, Dest: t.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
@@ -173,7 +173,7 @@ func shorten(f *registry.EventFinish) bool {
 }
 
 // attempt proposes an entry once.
-func (t *Turn) attempt(ctx context.Context, entry []byte) (cluster.Applied, error) {
+func (t *Execution) attempt(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	ctx, cancel := context.WithTimeout(ctx, t.of.opts.LogWait)
 	defer cancel()
 	return t.of.opts.Log.Propose(ctx, entry)
@@ -181,7 +181,7 @@ func (t *Turn) attempt(ctx context.Context, entry []byte) (cluster.Applied, erro
 
 // propose commits an entry of this leadership. If it returns an error, the entry may be
 // in the log only if the error is ErrOutcomeUnknown.
-func (t *Turn) propose(entry []byte) (any, error) {
+func (t *Execution) propose(entry []byte) (any, error) {
 	applied, err := t.attempt(t.ctx, entry)
 	is := func(targets ...error) bool {
 		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
@@ -202,4 +202,4 @@ func (t *Turn) propose(entry []byte) (any, error) {
 	}
 }
 
-func (t *Turn) now() registry.Micros { return registry.Micros(t.of.opts.Now().UnixMicro()) }
+func (t *Execution) now() registry.Micros { return registry.Micros(t.of.opts.Now().UnixMicro()) }

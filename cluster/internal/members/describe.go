@@ -13,8 +13,8 @@ import (
 
 // What replicas ask each other: who a replica is, and whether the one that asks is a member.
 const (
-	pathLook   = peer.PathFound + "look"
-	pathMember = "/cluster/member"
+	pathDescribe = peer.PathFound + "look"
+	pathMember   = "/cluster/member"
 )
 
 // none is an empty question or answer.
@@ -54,9 +54,9 @@ type Description struct {
 	Reads int `json:"reads,omitempty"`
 }
 
-// Look asks a replica for its description.
-func (m *Membership) Look(ctx context.Context, at peer.Target) (r Description, err error) {
-	err = m.ask(ctx, lookTimeout, at, pathLook, nil, &r)
+// Describe asks a replica for its description.
+func (m *Membership) Describe(ctx context.Context, at peer.Target) (r Description, err error) {
+	err = m.ask(ctx, describeTimeout, at, pathDescribe, nil, &r)
 	return r, err
 }
 
@@ -65,7 +65,7 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 	if string(s.ID) == m.NodeID {
 		return nil
 	}
-	there, err := m.Look(ctx, m.Target(s))
+	there, err := m.Describe(ctx, m.Target(s))
 	switch {
 	case err != nil:
 		return fmt.Errorf("node %q at %s (%w)", s.ID, s.Address, err)
@@ -75,7 +75,7 @@ func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 	return nil
 }
 
-func (m *Membership) answerLook(context.Context, peer.Identity, none) (Description, error) {
+func (m *Membership) handleDescribe(context.Context, peer.Identity, none) (Description, error) {
 	r := Description{
 		Identity: m.Identity(), Run: m.run, WasMember: m.wasMember.Load(), NoVote: m.NoVote,
 		Reads: registry.NewestLevel,

@@ -23,8 +23,8 @@ const (
 	leaseBytesPerWorker = 40 // the rank and two times as varints, and the length of the name
 )
 
-// LeaseOptions configures LeaseTask.
-type LeaseOptions struct {
+// LivenessOptions configures LivenessTask.
+type LivenessOptions struct {
 	Log   Log
 	State State
 	// Heard removes and returns the workers heard from since the last call, by this replica
@@ -56,9 +56,9 @@ type LeaseOptions struct {
 	Logger hclog.Logger
 }
 
-// LeaseTask returns the leader's task that commits which workers were heard from and which
+// LivenessTask returns the leader's task that commits which workers were heard from and which
 // have expired. When a term ends, contacts that were taken and not committed are put back.
-func LeaseTask(o LeaseOptions) cluster.LeaderTask {
+func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 	o.Interval = cmp.Or(o.Interval, 5*time.Second)
 	o.WorkerTimeout = cmp.Or(o.WorkerTimeout, 300*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
@@ -71,12 +71,12 @@ func LeaseTask(o LeaseOptions) cluster.LeaderTask {
 	return cluster.LeaderTask{Name: "lease", Run: o.run}
 }
 
-func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
+func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
 	// Times from before this term mean little: without a leader, the workers may have had
 	// nobody to talk to.
 	since := micros(o.Now())
 	looked := since
-	for backoff.For(ctx, o.Interval) {
+	for backoff.Sleep(ctx, o.Interval) {
 		now := micros(o.Now())
 		if away := time.Duration(now-looked) * time.Microsecond; away > 2*o.Interval {
 			// This process was stopped, its machine was suspended or the clock was set.
@@ -98,7 +98,7 @@ func (o LeaseOptions) run(ctx context.Context, _ uint64) error {
 }
 
 // once commits one lease, split into several entries if many workers were heard from.
-func (o LeaseOptions) once(ctx context.Context, now, since registry.Micros) error {
+func (o LivenessOptions) once(ctx context.Context, now, since registry.Micros) error {
 	timeout := registry.Micros(0)
 	if o.HealthCheckInterval > 0 {
 		timeout = registry.Micros(o.WorkerTimeout.Microseconds())
@@ -128,7 +128,7 @@ func (o LeaseOptions) once(ctx context.Context, now, since registry.Micros) erro
 	}
 	parts := leaseParts(lease, maxLeaseBytes)
 	for i, part := range parts {
-		if _, err := o.Log.Propose(ctx, fsm.EncodeLease(part)); err != nil {
+		if _, err := o.Log.Propose(ctx, fsm.EncodeLivenessReport(part)); err != nil {
 			late := 0
 			for _, p := range parts[i:] {
 				o.PutBack(p.Heard) // committing a note twice does no harm: it holds a time, not a count
@@ -150,11 +150,11 @@ func (o LeaseOptions) once(ctx context.Context, now, since registry.Micros) erro
 // leaseParts splits a lease into entries of about most bytes. The workers heard from come
 // first and the expired ones last, so that none expires before everything else is
 // committed.
-func leaseParts(l registry.Lease, most int) []registry.Lease {
+func leaseParts(l registry.LivenessReport, most int) []registry.LivenessReport {
 	blank := l
 	blank.Heard, blank.Expired = nil, nil
-	parts, room := []registry.Lease{blank}, most
-	with := func(w registry.WorkerRef) *registry.Lease {
+	parts, room := []registry.LivenessReport{blank}, most
+	with := func(w registry.WorkerRef) *registry.LivenessReport {
 		cost := len(w.Instance) + leaseBytesPerWorker
 		if cost > room {
 			parts, room = append(parts, blank), most
@@ -178,8 +178,8 @@ type leasePlan struct {
 	Now          registry.Micros
 	Since        registry.Micros // start of the leader's term, or of its return after a pause
 	Timeout      registry.Micros // 0: nobody expires
-	SuspectAfter registry.Micros // as in registry.Lease
-	SyncTimeout  registry.Micros // as in registry.Lease
+	SuspectAfter registry.Micros // as in registry.LivenessReport
+	SyncTimeout  registry.Micros // as in registry.LivenessReport
 	Workers      []registry.WorkerInfo
 	Heard        []registry.Heard
 	Gone         map[registry.WorkerRef]bool // of silent
@@ -216,7 +216,7 @@ func (p leasePlan) overdue(last registry.Micros) bool {
 // forget finished events. So there is a lease, even an empty one, when a worker has been
 // silent for too long, at every interval while a sync is running, and at least once a minute
 // while there are finished events.
-func (p leasePlan) lease() (registry.Lease, bool) {
+func (p leasePlan) lease() (registry.LivenessReport, bool) {
 	heard := make(map[registry.WorkerRef]registry.Heard, len(p.Heard))
 	for _, h := range p.Heard {
 		heard[h.WorkerRef] = h
@@ -225,7 +225,7 @@ func (p leasePlan) lease() (registry.Lease, bool) {
 	if silence == 0 {
 		silence = registry.DefaultSuspectAfter
 	}
-	lease := registry.Lease{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
+	lease := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
 	if p.Now-p.Since <= silence { // the workers may have had nobody to talk to before
 		silence, lease.SuspectAfter = -1, -1
 	}

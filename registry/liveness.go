@@ -2,15 +2,14 @@ package registry
 
 import "cmp"
 
-// expiryGrace spares a worker that registered again after the leader had found it
-// expired, but before the lease was applied. It is the shortest worker timeout there is,
-// so it spares nobody else.
+// expiryGrace protects a worker that registered again after the leader decided to expire it, but before that report was
+// applied. It equals the shortest possible worker timeout, so it protects no other worker.
 const expiryGrace = second
 
-// Lease applies the leader's report on liveness, in this order: signs of life, which
-// workers are suspect, full syncs that have taken too long, expired workers, and moves
-// that wait to be confirmed. Then it drops finished events and sessions that are too old.
-func (r *Registry) Lease(l Lease) {
+// ApplyLivenessReport applies a liveness report. In this order, it updates the workers' last-seen times, marks suspect
+// workers, aborts full syncs that have timed out, removes expired workers, and settles moves that await confirmation.
+// It then deletes finished operations and sessions that are past their retention.
+func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.tick(l.At)
@@ -39,9 +38,8 @@ func (r *Registry) Lease(l Lease) {
 	r.forgetSessions()
 }
 
-// markSuspects marks the workers that have been silent for too long. A worker that
-// never sent a heartbeat may be silent for as long as it likes: LMCache's workers
-// send none by default, and nothing else when there is nothing to say.
+// markSuspects marks the workers that have sent no message for longer than silence. A worker that has never sent a
+// heartbeat is exempt: by default, LMCache's workers send no heartbeats, so an idle worker sends nothing.
 func (r *Registry) markSuspects(at, silence Micros) {
 	for w := range r.fleet("") {
 		w.LastHeard.store(notAhead(w.LastHeard.load(), at))
@@ -55,9 +53,8 @@ func (r *Registry) markSuspects(at, silence Micros) {
 	}
 }
 
-// notAhead returns t, or the lease's time if t is ahead of it by more than expiryGrace.
-// Such a time comes from a wrong clock, and would otherwise count until the right clocks
-// reach it.
+// notAhead returns t, or the report time at if t is more than expiryGrace ahead of at. Such a t comes from a wrong
+// clock, and would otherwise stay in effect until the correct clocks reach it.
 func notAhead(t, at Micros) Micros {
 	if t-at > expiryGrace {
 		return at

@@ -1,0 +1,4 @@
+package httpapi
+
+// Deprecated: Use ShutdownGracePeriod.
+const LastWords = ShutdownGracePeriod
