@@ -76,12 +76,15 @@ type upgrade struct {
 	urls     []string
 	hasher   *tokens.Hasher
 	stopLoad func()
+	// oldBinary is the path of the old release's binary.
+	oldBinary string
 	// drainID is the id of the finished drain, or "" while the drain is running.
 	drainID string
 
 	// mu guards the fields below. The client holds it for each round of writes, so holding it pauses the load.
 	mu         sync.Mutex
 	nextPrompt int
+	upgraded   map[string]bool // replica URL -> whether the replica runs this build
 	pinned     []int           // prompts with an acknowledged counted pin
 	unpinned   []int           // prompts with an acknowledged pin and an acknowledged unpin
 	leased     map[int]float64 // prompt -> acknowledged end of its lease, in Unix seconds
@@ -101,7 +104,8 @@ func startUpgrade(t *testing.T, binary string) *upgrade {
 	args := []string{"--instance-timeout", "600"}
 	c := StartCluster(t, 3, ClusterOptions{Binary: binary, Coordinator: true, Args: args})
 	c.awaitLevel(registry.Level3)
-	u := &upgrade{t: t, cluster: c, nextPrompt: drainBacklog, leased: map[int]float64{}, quotas: map[string]int{}}
+	u := &upgrade{t: t, cluster: c, oldBinary: binary, nextPrompt: drainBacklog,
+		upgraded: map[string]bool{}, leased: map[int]float64{}, quotas: map[string]int{}}
 	for _, r := range c.Replicas() {
 		u.urls = append(u.urls, r.URL(""))
 	}
@@ -185,34 +189,53 @@ func promptRequest(n int) map[string]any {
 func (u *upgrade) writeRound() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	succeeds := func(method, path string, request, response any) bool {
-		return u.call(u.urls[rand.IntN(len(u.urls))], method, path, request, response) == nil
-	}
 	pin, lease := u.nextPrompt, u.nextPrompt+1
 	u.nextPrompt += 2
 	u.fleet.Server(1 + rand.IntN(2)).Store(upgradePrompt(pin))
 
-	switch {
-	case !succeeds(http.MethodPost, "/cache/pins", promptRequest(pin), nil):
-	case pin%3 != 0:
-		u.pinned = append(u.pinned, pin)
-	case succeeds(http.MethodDelete, "/cache/pins", promptRequest(pin), nil):
-		u.unpinned = append(u.unpinned, pin)
+	if _, ok := u.changePins(http.MethodPost, promptRequest(pin)); ok {
+		if pin%3 != 0 {
+			u.pinned = append(u.pinned, pin)
+		} else if _, ok := u.changePins(http.MethodDelete, promptRequest(pin)); ok {
+			u.unpinned = append(u.unpinned, pin)
+		}
 	}
 
 	request := promptRequest(lease)
 	request["ttl_seconds"] = 3600
-	var response struct {
-		ExpiresAt float64 `json:"expires_at"`
-	}
-	if succeeds(http.MethodPost, "/cache/pins", request, &response) {
+	if response, ok := u.changePins(http.MethodPost, request); ok {
 		u.leased[lease] = response.ExpiresAt
 	}
 
 	tenant := fmt.Sprint("tenant-", pin)
-	if succeeds(http.MethodPut, "/quota/"+tenant, map[string]any{"limit_gb": pin}, nil) {
+	if u.call(u.randomURL(), http.MethodPut, "/quota/"+tenant, map[string]any{"limit_gb": pin}, nil) == nil {
 		u.quotas[tenant] = pin
 	}
+}
+
+func (u *upgrade) randomURL() string { return u.urls[rand.IntN(len(u.urls))] }
+
+// pinsResponse is the response to POST and DELETE /cache/pins.
+type pinsResponse struct {
+	Chunks    int     `json:"requested"`
+	ExpiresAt float64 `json:"expires_at"`
+}
+
+// changePins sends a pin or an unpin to a random replica, and reports whether the replica acknowledged the change for
+// the whole prompt. The caller holds mu.
+//
+// Release 0.3.0 has a bug: until a restarted replica has loaded the fleet's chunk size, it acknowledges such a request
+// for zero chunks. That response is tolerated from the old release only.
+func (u *upgrade) changePins(method string, request map[string]any) (response pinsResponse, acknowledged bool) {
+	base := u.randomURL()
+	if u.call(base, method, "/cache/pins", request, &response) != nil {
+		return response, false
+	}
+	if response.Chunks != upgradePromptChunks && u.upgraded[base] {
+		u.t.Errorf("%s /cache/pins at %s: got 200 for %d chunks, want %d chunks",
+			method, base, response.Chunks, upgradePromptChunks)
+	}
+	return response, response.Chunks == upgradePromptChunks
 }
 
 // restartAll restarts the followers and then the leader.
@@ -232,6 +255,9 @@ func (u *upgrade) restart(r *Replica, binary string, level int) {
 	if code := r.Terminate(); code != 0 {
 		u.t.Fatalf("SIGTERM ended the replica on %s with exit code %d, want 0", r.PeerAddr(), code)
 	}
+	u.mu.Lock()
+	u.upgraded[r.URL("")] = binary != u.oldBinary
+	u.mu.Unlock()
 	r.Use(binary)
 	r.Restart(append(slices.Clone(u.cluster.o.Args), "--format-level", strconv.Itoa(level))...)
 	u.cluster.Await()
