@@ -54,6 +54,9 @@ var grouperPool = sync.Pool{New: func() any { return &chunkGrouper{seed: maphash
 // maxPooledChunks is the capacity above which a chunkGrouper is not returned to grouperPool.
 const maxPooledChunks = 1 << 17
 
+// maxArenaBytes is the size up to which the successive arenas of a batch double.
+const maxArenaBytes = 32 << 10
+
 // newChunkGrouper returns an empty grouper from the pool, for a batch of the given type. finish releases it.
 func newChunkGrouper(event directory.EventType, wantTokens func([]byte) bool) *chunkGrouper {
 	g := grouperPool.Get().(*chunkGrouper)
@@ -104,7 +107,9 @@ func (g *chunkGrouper) shouldKeepTokens(c *groupedChunk, hash []byte) bool {
 func (g *chunkGrouper) addTokens(hash []byte, offset int64, tokens []uint32) {
 	c := directory.Content{Offset: offset}
 	if need := len(hash) + 4*len(tokens) + 4; cap(g.arena)-len(g.arena) < need {
-		g.arena = make([]byte, 0, max(64<<10, need))
+		// Most reports have only a few new chunks, so the first arena is small.
+		size := min(max(2*cap(g.arena), 2*need), maxArenaBytes)
+		g.arena = make([]byte, 0, max(size, need))
 	}
 	start := len(g.arena)
 	g.arena = append(g.arena, hash...)
