@@ -153,11 +153,13 @@ func (b *batch) encodeMessage(items []tree.Item) {
 			items[i].Names, items[i].ParentNames = nil, nil
 		}
 	}
+	builder := eventBuilderPool.Get().(*eventBuilder)
+	defer eventBuilderPool.Put(builder)
 	var events []kvevents.Event
 	if b.mode == modeRetract {
-		events = retractionEvents(items)
+		events = builder.retractionEvents(items)
 	} else {
-		events = updateEvents(items, b.group.blockSize)
+		events = builder.updateEvents(items, b.group.blockSize)
 	}
 	if len(events) == 0 {
 		return

@@ -42,7 +42,7 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		tr.Update([]routers.Chunk{second, first})
 		items, position := v.Read(0, true, 1000, nil)
 		var got []uint64
-		for _, e := range updateEvents(items, m.BlockSize) {
+		for _, e := range new(eventBuilder).updateEvents(items, m.BlockSize) {
 			if e.Kind != kvevents.Stored {
 				continue
 			}
@@ -58,7 +58,7 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		tr.Update([]routers.Chunk{first})
 		items, _ = v.Read(position, false, 1000, nil)
 		got = nil
-		for _, e := range updateEvents(items, m.BlockSize) {
+		for _, e := range new(eventBuilder).updateEvents(items, m.BlockSize) {
 			got = append(got, e.Hashes...)
 		}
 		slices.Sort(got)

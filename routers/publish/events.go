@@ -2,6 +2,7 @@ package publish
 
 import (
 	"slices"
+	"sync"
 
 	"github.com/kvctrl/kvctrl/routers"
 	"github.com/kvctrl/kvctrl/routers/kvevents"
@@ -14,64 +15,80 @@ var media = []struct {
 	name string
 }{{routers.CPU, "CPU"}, {routers.Disk, "STORAGE"}}
 
+// eventBuilder converts items to events. The events refer to the builder's buffers, so they are valid until the
+// builder's next call. A chunk's events take several kilobytes, which would otherwise dominate garbage collection.
+type eventBuilder struct {
+	events []kvevents.Event
+	tokens []uint32 // backing memory of the events' token IDs
+	hashes []uint64 // backing memory of the events' block hashes
+}
+
+var eventBuilderPool = sync.Pool{New: func() any { return new(eventBuilder) }}
+
+func (b *eventBuilder) reset() {
+	b.events = b.events[:0]
+	b.tokens = b.tokens[:0]
+	b.hashes = b.hashes[:0]
+}
+
 // retractionEvents returns the events that remove the items from every tier in which a router may have them.
-func retractionEvents(items []tree.Item) []kvevents.Event {
-	return appendRemovals(nil, items, func(item *tree.Item) routers.Tiers {
-		return item.First | item.Stored | item.Last
-	})
+func (b *eventBuilder) retractionEvents(items []tree.Item) []kvevents.Event {
+	b.reset()
+	b.addRemovals(items, func(item *tree.Item) routers.Tiers { return item.First | item.Stored | item.Last })
+	return b.events
 }
 
 // updateEvents returns the events that bring a router's state of the items up to date.
-func updateEvents(items []tree.Item, blockSize int) []kvevents.Event {
-	events := appendRemovals(nil, items, func(item *tree.Item) routers.Tiers {
+func (b *eventBuilder) updateEvents(items []tree.Item, blockSize int) []kvevents.Event {
+	b.reset()
+	b.addRemovals(items, func(item *tree.Item) routers.Tiers {
 		if item.Stored != 0 {
 			return 0 // removed below
 		}
 		return item.First
 	})
-	numTokens := 0
 	for i := range items {
-		numTokens += items[i].Text.Len()
-	}
-	// All store events share these two buffers.
-	tokens, hashes := make([]uint32, 0, numTokens), make([]uint64, 0, numTokens/blockSize)
-	for i := range items {
-		item := &items[i]
-		if item.Stored == 0 {
+		if items[i].Stored == 0 {
 			continue
 		}
-		firstToken, firstHash := len(tokens), len(hashes)
-		tokens, hashes = item.Text.Append(tokens), appendBlockHashes(hashes, item)
-		stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
-			Tokens: slices.Clip(tokens[firstToken:]), Hashes: slices.Clip(hashes[firstHash:])}
-		if item.Parent != "" {
-			stored.Parent, stored.HasParent = parentBlockHash(item), true
-		}
 		// Routers apply events one by one. Removing a chunk right before storing it keeps its absence short.
-		events = appendRemovals(events, items[i:i+1], func(item *tree.Item) routers.Tiers { return item.First })
-		for _, medium := range media {
-			if item.Stored&medium.tier != 0 {
-				stored.Medium = medium.name
-				events = append(events, stored)
-			}
-		}
+		b.addRemovals(items[i:i+1], func(item *tree.Item) routers.Tiers { return item.First })
+		b.addStores(&items[i], blockSize)
 	}
-	return appendRemovals(events, items, func(item *tree.Item) routers.Tiers { return item.Last })
+	b.addRemovals(items, func(item *tree.Item) routers.Tiers { return item.Last })
+	return b.events
 }
 
-// appendRemovals appends one BlockRemoved event per tier. tiersOf selects the tiers to remove an item from.
-func appendRemovals(events []kvevents.Event, items []tree.Item,
-	tiersOf func(*tree.Item) routers.Tiers) []kvevents.Event {
+// addStores adds one BlockStored event for each tier in item.Stored.
+func (b *eventBuilder) addStores(item *tree.Item, blockSize int) {
+	firstToken, firstHash := len(b.tokens), len(b.hashes)
+	b.tokens = item.Text.Append(b.tokens)
+	b.hashes = appendBlockHashes(b.hashes, item)
+	stored := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Salt: item.Salt,
+		Tokens: slices.Clip(b.tokens[firstToken:]), Hashes: slices.Clip(b.hashes[firstHash:])}
+	if item.Parent != "" {
+		stored.Parent = parentBlockHash(item)
+		stored.HasParent = true
+	}
 	for _, medium := range media {
-		var hashes []uint64
-		for i := range items {
-			if tiersOf(&items[i])&medium.tier != 0 {
-				hashes = appendBlockHashes(hashes, &items[i])
-			}
-		}
-		if len(hashes) > 0 {
-			events = append(events, kvevents.Event{Kind: kvevents.Removed, Hashes: hashes, Medium: medium.name})
+		if item.Stored&medium.tier != 0 {
+			stored.Medium = medium.name
+			b.events = append(b.events, stored)
 		}
 	}
-	return events
+}
+
+// addRemovals adds one BlockRemoved event per tier. tiersOf selects the tiers to remove an item from.
+func (b *eventBuilder) addRemovals(items []tree.Item, tiersOf func(*tree.Item) routers.Tiers) {
+	for _, medium := range media {
+		firstHash := len(b.hashes)
+		for i := range items {
+			if tiersOf(&items[i])&medium.tier != 0 {
+				b.hashes = appendBlockHashes(b.hashes, &items[i])
+			}
+		}
+		if hashes := slices.Clip(b.hashes[firstHash:]); len(hashes) > 0 {
+			b.events = append(b.events, kvevents.Event{Kind: kvevents.Removed, Hashes: hashes, Medium: medium.name})
+		}
+	}
 }
