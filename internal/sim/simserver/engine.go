@@ -35,6 +35,11 @@ func (s *Server) Lookup(prompt []int64) *Request { return s.engines[0].Lookup(pr
 // Evict calls Engine.Evict on the default engine.
 func (s *Server) Evict(prompt []int64) { s.engines[0].Evict(prompt) }
 
+// EvictSuffix calls Engine.EvictSuffix on the default engine.
+func (s *Server) EvictSuffix(prompt []int64, keepTokens int) {
+	s.engines[0].EvictSuffix(prompt, keepTokens)
+}
+
 // chunk is a complete chunk of a prompt.
 type chunk struct {
 	hash   string
@@ -103,14 +108,17 @@ func (e *Engine) Store(prompt []int64) (stored int) {
 }
 
 // Evict removes the unlocked objects of a prompt from L1, as the eviction loop would.
-func (e *Engine) Evict(prompt []int64) {
+func (e *Engine) Evict(prompt []int64) { e.EvictSuffix(prompt, 0) }
+
+// EvictSuffix is like Evict, but keeps the chunks that begin within the first keepTokens tokens.
+func (e *Engine) EvictSuffix(prompt []int64, keepTokens int) {
 	parts := e.partsOf(prompt)
 	s := e.server
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.advance()
 	for _, p := range parts {
-		if !s.isLocked(p.object) && s.remove(s.l1, p.object) {
+		if p.chunk.offset >= keepTokens && !s.isLocked(p.object) && s.remove(s.l1, p.object) {
 			s.stats.Evicted++
 		}
 	}

@@ -138,8 +138,8 @@ func (f *chatFleet) evict(server, capacity int) {
 		f.cached[server] = f.cached[server][1:]
 		oldest.gone = true
 		f.chunks[server] -= oldest.chunks
-		f.Server(server).Evict(oldest.prompt())
-		f.Server(server).Serve(new(conversation).prompt()) // The system prompt is too hot to be evicted.
+		// The system prompt is too hot to be evicted.
+		f.Server(server).EvictSuffix(oldest.prompt(), systemChunks*tokensPerChunk)
 	}
 }
 
