@@ -7,7 +7,7 @@ import (
 
 // EnginePrefix is the prefix of a prompt that one data-parallel rank of an engine can reuse. All lengths are in tokens.
 type EnginePrefix struct {
-	Pod   string // the engine's address
+	Pod   string // the engine's address, as HOST:PORT
 	Model string // the model name in requests, or "" if it is unknown
 
 	// Server is the ID of the engine's MP server, or "" if it is unknown. OtherServers lists the remaining servers of a
@@ -22,44 +22,50 @@ type EnginePrefix struct {
 	// engine's own caches, and a PrefixExtender adds what the engine can load from LMCache.
 	GPU, CPU, Disk int
 
-	// Connector is the end of the LMCache chunks that continue the GPU prefix, according to the events that LMCache's
-	// connector adds to the engine's stream. These events name no tenant or adapter, and are late while the engine is
-	// idle, so they count only where the directory has no better information.
+	// Connector is the length of the GPU prefix extended by LMCache's chunks, or 0 if no chunk extends it. The value
+	// comes from the events that LMCache's connector adds to the engine's stream. These events name no tenant or
+	// adapter, and are delayed while the engine is idle, so they count only if the directory has no better information.
 	Connector int
 	// TrustConnector is true if Connector counts as the CPU tier. An EngineIndex sets it if no other tenant or adapter
 	// can own the chunks. A PrefixExtender clears it if MP servers report their own contents.
 	TrustConnector bool
 
-	// Suspect is true if the whole prefix depends on a server that may be gone.
+	// Suspect is true if the whole prefix depends on a server that has missed heartbeats or is draining.
 	Suspect bool
 }
 
-// Reach returns the usable prefix of the engine.
-func (e *EnginePrefix) Reach() Reach {
-	r := Reach{Holder: Holder{Server: e.Server, Pod: e.Pod}, GPU: e.GPU, CPU: max(e.GPU, e.CPU), Quiet: e.Suspect}
-	if e.TrustConnector {
-		r.CPU = max(r.CPU, e.Connector)
+// UsablePrefix returns the longest prefix that the engine can reuse in each tier. The connector's chunks count as the
+// CPU tier if e.TrustConnector is set.
+func (e *EnginePrefix) UsablePrefix() PrefixMatch {
+	match := PrefixMatch{
+		Holder: Holder{Server: e.Server, Pod: e.Pod},
+		GPU:    e.GPU,
+		CPU:    max(e.GPU, e.CPU),
+		Quiet:  e.Suspect,
 	}
-	r.Disk = max(r.CPU, e.Disk)
-	return r
+	if e.TrustConnector {
+		match.CPU = max(match.CPU, e.Connector)
+	}
+	match.Disk = max(match.CPU, e.Disk)
+	return match
 }
 
-// EngineChunk identifies an LMCache chunk in the terms of an engine.
+// EngineChunk identifies an LMCache chunk by the model and LoRA adapter names that engines use, instead of LMCache's.
 type EngineChunk struct {
 	Model string // the base model's name in requests
-	LoRA  string // the adapter's name in requests, or ""
-	Salt  string
+	LoRA  string // the LoRA adapter's name in requests, or ""
+	Salt  string // the tenant's cache_salt
 	Hash  string // the raw bytes of LMCache's chunk hash
 }
 
-// EngineIndex is a Finder that knows the caches of engines by data-parallel rank.
+// EngineIndex is a Finder that indexes the engines' own caches, separately for each data-parallel rank.
 //
 // Concurrency: all methods may be called from any goroutine.
 type EngineIndex interface {
 	Finder
-	// FindEngines appends an element for each rank of each engine, even if the rank has nothing of the prompt. It
-	// ignores q.Model and q.Tags. The ranks of one engine are adjacent.
-	FindEngines(q *Question, into []EnginePrefix) []EnginePrefix
+	// FindEngines appends an element for each rank of each engine, even if the rank's prefix is empty.
+	// FindEngines ignores q.Model and q.Tags. The ranks of one engine are adjacent.
+	FindEngines(q *Query, into []EnginePrefix) []EnginePrefix
 }
 
 // PrefixExtender is a Finder whose servers can continue a prefix that an engine has in GPU memory.
@@ -68,20 +74,22 @@ type EngineIndex interface {
 type PrefixExtender interface {
 	Finder
 	// FindAndExtend is like Find, and also extends each engine's prefix by what the engine can load from its servers.
-	FindAndExtend(q *Question, engines []EnginePrefix, into []Reach) []Reach
+	FindAndExtend(q *Query, engines []EnginePrefix, into []PrefixMatch) []PrefixMatch
 }
 
 // FindEngines calls f.FindEngines if f is an EngineIndex. Otherwise it converts the pods that f.Find returns into
 // engines with one rank.
-func FindEngines(f Finder, q *Question, into []EnginePrefix) []EnginePrefix {
+func FindEngines(f Finder, q *Query, into []EnginePrefix) []EnginePrefix {
 	if index, ok := f.(EngineIndex); ok {
 		return index.FindEngines(q, into)
 	}
-	for _, r := range f.Find(q, nil) {
-		if r.Pod != "" {
-			into = append(into,
-				EnginePrefix{Pod: r.Pod, Server: r.Server, NumRanks: 1, GPU: r.GPU, CPU: r.CPU, Disk: r.Disk})
+	for _, match := range f.Find(q, nil) {
+		if match.Pod == "" {
+			continue
 		}
+		into = append(into, EnginePrefix{
+			Pod: match.Pod, Server: match.Server, NumRanks: 1, GPU: match.GPU, CPU: match.CPU, Disk: match.Disk,
+		})
 	}
 	return into
 }
@@ -89,7 +97,9 @@ func FindEngines(f Finder, q *Question, into []EnginePrefix) []EnginePrefix {
 // PodAddress returns the canonical spelling of an engine's address, so that all configuration files name an engine in
 // the same way. It removes the scheme and the final slash of a URL, and normalizes an IPv6 address.
 func PodAddress(text string) string {
-	address := strings.TrimSuffix(strings.TrimPrefix(strings.TrimPrefix(text, "http://"), "https://"), "/")
+	address := strings.TrimPrefix(text, "http://")
+	address = strings.TrimPrefix(address, "https://")
+	address = strings.TrimSuffix(address, "/")
 	if parsed, err := netip.ParseAddrPort(address); err == nil {
 		return parsed.String()
 	}

@@ -58,7 +58,7 @@ var mayImport = map[string][]string{
 	// httpapi is one layer above the packages whose errors and counts it presents.
 	"httpapi": {"lmcache", "registry", "fsm", "cluster", "ingest", "executor", "httpapi/access", "httpapi/rest",
 		"httpapi/replica", "httpapi/scrape", "routers", "routers/query"},
-	// routers has the words of both planes for what routers ask and hear.
+	// routers defines the types and interfaces through which both planes serve routers.
 	"routers":          {},
 	"routers/kvevents": {"internal/encoding/msgpack", "routers"},
 	"routers/podmap":   {"lmcache", "httpapi/scrape", "routers"},

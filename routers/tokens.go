@@ -1,0 +1,42 @@
+package routers
+
+import (
+	"encoding/binary"
+	"slices"
+)
+
+// PackedTokens holds the token IDs of a chunk in a compact form. The zero value holds no tokens. A PackedTokens is
+// immutable, so goroutines can share it.
+type PackedTokens struct {
+	// Packed holds the token IDs as consecutive little-endian integers.
+	Packed []byte
+	// Width is the size of one token ID in bytes, from 1 to 4.
+	Width int
+}
+
+// Len returns the number of tokens.
+func (t PackedTokens) Len() int {
+	if t.Width == 0 {
+		return 0
+	}
+	return len(t.Packed) / t.Width
+}
+
+// Append unpacks the token IDs, appends them to dst, and returns the extended slice.
+func (t PackedTokens) Append(dst []uint32) []uint32 {
+	dst = slices.Grow(dst, t.Len())
+	remaining := t.Packed
+	mask := uint32(1<<(8*t.Width) - 1)
+	for ; len(remaining) >= max(4, t.Width); remaining = remaining[t.Width:] {
+		dst = append(dst, binary.LittleEndian.Uint32(remaining)&mask)
+	}
+	// The last few IDs are too close to the end for a 4-byte load.
+	for ; len(remaining) > 0; remaining = remaining[t.Width:] {
+		var token uint32
+		for i, b := range remaining[:t.Width] {
+			token |= uint32(b) << (8 * i)
+		}
+		dst = append(dst, token)
+	}
+	return dst
+}
