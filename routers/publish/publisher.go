@@ -17,7 +17,7 @@ const (
 	// resyncDebounce is how long a Resync call waits for further calls. Engines tend to be discovered at
 	// the same time, and applying the pod map may scan all chunks.
 	resyncDebounce = 200 * time.Millisecond
-	// expiryInterval is the interval between calls to tree.Age. The tree keeps a removal for five intervals.
+	// expiryInterval is the interval between calls to Tree.AdvanceEpoch. A removal is kept for five intervals.
 	expiryInterval = time.Minute
 	// catchUpPeriod is how long this replica may lag behind another replica that has served the same
 	// router. During this period the router may already know chunks that are new to this replica.

@@ -12,6 +12,7 @@ import (
 // the same copies usually share one copySet. A nil *copySet is empty.
 type copySet struct{ copies []routers.Copy }
 
+// list returns the copies, sorted by server. The caller must not modify the result.
 func (s *copySet) list() []routers.Copy {
 	if s == nil {
 		return nil
@@ -51,11 +52,12 @@ func (s *copySet) commonTiers(servers []string) routers.Tiers {
 // maxInternedBytes bounds the total size of the keys of a copyInterner.
 const maxInternedBytes = 1 << 20
 
-// copyInterner deduplicates copy sets. It is only a cache, and is cleared when it is full.
+// copyInterner deduplicates copy sets, so that chunks with the same copies share memory. The interner is only a cache,
+// and is cleared when it is full.
 type copyInterner struct {
 	sets     map[string]*copySet // encoded copies -> set
-	keyBytes int
-	key      []byte // scratch buffer
+	keyBytes int                 // total length of the keys of sets
+	key      []byte              // reused buffer for encoding a key
 }
 
 // intern returns the set of the given copies, or nil if none of them has a tier. It does not retain the slice.
@@ -63,14 +65,16 @@ func (in *copyInterner) intern(copies []routers.Copy) *copySet {
 	in.key = in.key[:0]
 	for _, c := range copies {
 		in.key = binary.AppendUvarint(in.key, uint64(len(c.Server)))
-		in.key = append(append(in.key, c.Server...), byte(c.Tiers))
+		in.key = append(in.key, c.Server...)
+		in.key = append(in.key, byte(c.Tiers))
 	}
 	set, found := in.sets[string(in.key)]
 	if found {
 		return set
 	}
 	if in.sets == nil || in.keyBytes > maxInternedBytes {
-		in.sets, in.keyBytes = map[string]*copySet{}, 0
+		in.sets = map[string]*copySet{}
+		in.keyBytes = 0
 	}
 	set = newCopySet(copies)
 	in.sets[string(in.key)] = set
@@ -78,6 +82,8 @@ func (in *copyInterner) intern(copies []routers.Copy) *copySet {
 	return set
 }
 
+// newCopySet sorts the copies, merges those of the same server, and drops those without a tier. It returns nil if no
+// copy remains.
 func newCopySet(copies []routers.Copy) *copySet {
 	sorted := slices.Clone(copies)
 	slices.SortFunc(sorted, func(a, b routers.Copy) int { return strings.Compare(a.Server, b.Server) })
@@ -92,5 +98,5 @@ func newCopySet(copies []routers.Copy) *copySet {
 	if len(merged) == 0 {
 		return nil
 	}
-	return &copySet{merged}
+	return &copySet{copies: merged}
 }

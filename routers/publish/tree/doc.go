@@ -6,7 +6,8 @@
 // is published as a bridge (see gaps.go).
 //
 // A Tree holds the prefix tree of the chunks that a routers.Source reports. A View is the part of the
-// tree that is published for one server. A reader consumes a View like a log, starting at a position:
+// tree that is published for one server. A reader consumes a View like a log. A position is
+// the sequence number of a change in the view:
 //
 //	t := tree.New(16, nil)
 //	v := tree.NewView("mp-node-1", routers.CPU|routers.Disk, false)
@@ -16,6 +17,9 @@
 //
 // A View stores only the published chunks, in publication order, and the recent changes. It keeps no
 // state per reader. A reader that is slow, or that starts at position 0, receives the current state.
+//
+// A chunk is published when it enters a view, and retracted when it leaves the view. Routers index blocks,
+// which are smaller than chunks, so the reader sends each chunk as several blocks.
 //
 // The package has no goroutines, locks or clock. Its caller, routers/publish, serializes all calls.
 // docs/glossary.md defines the terms.

@@ -9,6 +9,7 @@ import "github.com/kvctrl/kvctrl/routers"
 // gapCheckCost is the cost of resolving one gap, in units of visiting one child.
 const gapCheckCost = 10
 
+// gap identifies a chunk that is missing from one view.
 type gap struct {
 	view *View
 	node *node
@@ -16,8 +17,8 @@ type gap struct {
 
 // Bridge describes how a view publishes a gap. The zero value means that the engines cannot get the chunk.
 type Bridge struct {
-	Parent    string // hash of the preceding chunk, or "" for the first chunk of a prompt
-	NumTokens int
+	Parent    string        // hash of the preceding chunk, or "" for the first chunk of a prompt
+	NumTokens int           // number of tokens in the missing chunk
 	Tiers     routers.Tiers // the view publishes the fastest of these tiers that it includes
 }
 
@@ -31,8 +32,8 @@ func (t *Tree) TrackGaps() { t.tracksGaps = true }
 // HasGaps reports whether any gap is recorded.
 func (t *Tree) HasGaps() bool { return len(t.newGaps)+len(t.checkedGaps) > 0 }
 
-// BridgeNewGaps resolves the gaps that have not been checked yet, until it has spent its budget. A gap costs about ten
-// units. BridgeNewGaps reports whether any are left.
+// BridgeNewGaps calls resolve for the gaps that have not been checked yet, and publishes the resulting bridges. budget
+// limits the work of one call; a gap costs about gapCheckCost. BridgeNewGaps reports whether unchecked gaps remain.
 func (t *Tree) BridgeNewGaps(resolve GapResolver, budget int) (more bool) {
 	for len(t.newGaps) > 0 && budget > 0 {
 		budget -= t.checkGap(popGap(&t.newGaps), resolve)
@@ -40,13 +41,15 @@ func (t *Tree) BridgeNewGaps(resolve GapResolver, budget int) (more bool) {
 	return len(t.newGaps) > 0
 }
 
-// RecheckGaps resolves the other gaps again, least recently checked first, until it has spent its budget.
+// RecheckGaps calls resolve again for the gaps that were checked before, least recently checked first, and updates
+// their bridges. budget limits the work of one call, as in BridgeNewGaps.
 func (t *Tree) RecheckGaps(resolve GapResolver, budget int) {
 	for remaining := len(t.checkedGaps); remaining > 0 && budget > 0; remaining-- {
 		budget -= t.checkGap(popGap(&t.checkedGaps), resolve)
 	}
 }
 
+// popGap removes and returns the first gap of a non-empty queue.
 func popGap(queue *[]gap) gap {
 	first := (*queue)[0]
 	(*queue)[0] = gap{}
@@ -54,9 +57,11 @@ func popGap(queue *[]gap) gap {
 	return first
 }
 
-// checkGap adds, changes or removes the bridge of a gap, and returns the cost. It forgets a gap that has closed.
+// checkGap adds, changes or removes the bridge of a gap, and returns the cost in budget units. A gap is deleted if the
+// view holds the chunk again, or if no child needs the chunk any more.
 func (t *Tree) checkGap(g gap, resolve GapResolver) (cost int) {
-	v, n := g.view, g.node
+	v := g.view
+	n := g.node
 	if _, recorded := v.gaps[n]; !recorded { // the view was closed
 		return 1
 	}
@@ -72,15 +77,14 @@ func (t *Tree) checkGap(g gap, resolve GapResolver) (cost int) {
 		delete(v.gaps, n)
 		return cost + 1
 	}
-	v.setBridge(n, resolve(v, n.id(), n.copies.commonTiers(v.servers)))
+	v.setBridge(n, resolve(v, n.chunkID(), n.copies.commonTiers(v.servers)))
 	t.checkedGaps = append(t.checkedGaps, g)
 	return cost + gapCheckCost
 }
 
-// setBridge replaces the bridge of a recorded gap.
+// setBridge replaces the bridge of a recorded gap, and updates the view. The zero Bridge removes the bridge.
 func (v *View) setBridge(n *node, b Bridge) {
-	tiers := b.Tiers & v.tiers
-	tiers &= -tiers // the lowest bit is the fastest tier
+	tiers := fastestTier(b.Tiers & v.tiers)
 	if b.NumTokens == 0 || b.NumTokens%v.tree.blockSize != 0 {
 		tiers = 0
 	}
@@ -90,7 +94,7 @@ func (v *View) setBridge(n *node, b Bridge) {
 	}
 	if previous == 0 {
 		if !n.isLinked() {
-			n.blocks = int32(b.NumTokens / v.tree.blockSize)
+			n.numBlocks = int32(b.NumTokens / v.tree.blockSize)
 			n.link(b.Parent)
 		}
 		n.ensureExtra().numBridges++
@@ -102,24 +106,26 @@ func (v *View) setBridge(n *node, b Bridge) {
 	}
 }
 
+// releaseBridge drops one view's reference to a bridge. The last reference unlinks the node, unless it has copies.
 func (t *Tree) releaseBridge(n *node) {
 	n.extra.numBridges--
 	t.unlinkIfUnused(n)
 }
 
-// noteGaps records a chunk, or its parent, if it may have become a gap.
-func (v *View) noteGaps(n *node) {
+// recordGapsAround records n as a gap if the view lacks n. Otherwise it records n's parent, if that is missing.
+func (v *View) recordGapsAround(n *node) {
 	if !v.tree.tracksGaps {
 		return
 	}
 	if v.heldTiers(n) == 0 && v.gaps[n] == 0 {
-		v.noteGap(n)
+		v.recordGap(n)
 	} else if parent := n.parent; parent != nil && v.heldTiers(parent) == 0 {
-		v.noteGap(parent)
+		v.recordGap(parent)
 	}
 }
 
-func (v *View) noteGap(n *node) {
+// recordGap queues a missing chunk for BridgeNewGaps, unless the chunk is already recorded or has no children.
+func (v *View) recordGap(n *node) {
 	if _, recorded := v.gaps[n]; recorded || n.firstChild == nil {
 		return
 	}

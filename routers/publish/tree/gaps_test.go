@@ -16,7 +16,7 @@ func TestBridges_AgreeWithReferenceModel(t *testing.T) {
 	servers := []string{"a", "b"}
 	for seed := range uint64(60) {
 		rnd := rand.New(rand.NewPCG(seed, 2))
-		f, tree := newFleet(rnd, numChunks), New(blockSize, nil)
+		f, tree := newFleetModel(rnd, numChunks), New(blockSize, nil)
 		tree.TrackGaps()
 		onGPU := map[string]map[string]bool{"a": {}, "b": {}}
 		resolve := func(v *View, id routers.ChunkID, _ routers.Tiers) Bridge {
@@ -25,9 +25,9 @@ func TestBridges_AgreeWithReferenceModel(t *testing.T) {
 			}
 			return Bridge{Parent: f.parents[id.Hash], NumTokens: blockSize, Tiers: allTiers}
 		}
-		views, readers := map[string]*View{}, map[string]*router{}
+		views, readers := map[string]*View{}, map[string]*fakeRouter{}
 		open := func(server string) {
-			views[server], readers[server] = NewView(server, allTiers, server == "b"), newRouter(t)
+			views[server], readers[server] = NewView(server, allTiers, server == "b"), newFakeRouter(t)
 			readers[server].countsReferences = server == "b"
 			tree.Open(views[server])
 		}
@@ -77,15 +77,15 @@ func TestBridges_AgreeWithReferenceModel(t *testing.T) {
 			setCopy(hash, "b", 0)
 		}
 		settle()
-		if len(tree.namespaces) > 0 || tree.HasGaps() || tree.Counts() != (Counts{}) {
-			t.Fatalf("seed %d: got %d namespaces and counts %+v without any copies, want an empty tree",
-				seed, len(tree.namespaces), tree.Counts())
+		if len(tree.namespaces) > 0 || tree.HasGaps() || tree.Stats() != (Stats{}) {
+			t.Fatalf("seed %d: got %d namespaces and stats %+v without any copies, want an empty tree",
+				seed, len(tree.namespaces), tree.Stats())
 		}
 	}
 }
 
 // bridgedContents returns what a router should know of a server. Each copy must be in a single tier.
-func (f *fleet) bridgedContents(server string, onGPU map[string]bool) map[string]routers.Tiers {
+func (f *fleetModel) bridgedContents(server string, onGPU map[string]bool) map[string]routers.Tiers {
 	want := map[string]routers.Tiers{}
 	for last := range f.parents {
 		prefix, isUsable := map[string]routers.Tiers{}, f.copies[last][server] != 0

@@ -9,27 +9,33 @@ import (
 
 // Item describes the events that a reader must send for one chunk.
 type Item struct {
+	// Model, Salt and Hash identify the chunk, as in routers.ChunkID.
 	Model, Salt string
 	Hash        string
 	// Blocks is the number of router blocks in the chunk.
 	Blocks int
-	// Names are the block hashes that the tree's Namer computed, or nil.
+	// Names holds the block hashes that the tree's BlockHasher computed, or is nil.
 	Names []uint64
 
-	// The reader first removes the chunk from the tiers in First, and then stores it in the tiers in
-	// Stored. After storing all items, it removes the chunk from the tiers in Last.
-	First, Stored, Last routers.Tiers
+	// First is the set of tiers from which the reader must remove the chunk before storing it.
+	First routers.Tiers
+	// Stored is the set of tiers in which the reader must store the chunk.
+	Stored routers.Tiers
+	// Last is the set of tiers from which the reader must remove the chunk after it has stored all items of the batch.
+	Last routers.Tiers
 
 	// The remaining fields are set only if Stored is not 0.
 
 	// Parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
-	Parent       string
+	Parent string
+	// ParentBlocks is the number of router blocks in the parent.
 	ParentBlocks int
-	ParentNames  []uint64
-	// Text holds the token IDs. It is empty if the chunk's update carried none; the reader then loads them.
-	Text routers.Text
+	// ParentNames holds the block hashes that the tree's BlockHasher computed for the parent, or is nil.
+	ParentNames []uint64
+	// Text holds the chunk's token IDs. If the chunk's update carried none, Text is empty and the reader loads them.
+	Text routers.PackedTokens
 
-	publishedAt uint64 // 0 if the chunk is not published
+	publishedAt uint64 // position of the publication, by which Read sorts items; 0 if the chunk is not published
 }
 
 // Read appends an Item for each chunk that changed after position from, and returns the reader's next
@@ -62,23 +68,26 @@ type changedChunk struct {
 	readerTiers routers.Tiers // the tiers in which the chunk was published at the reader's position
 }
 
-// changedSince merges the entries and changes after a position, and lists each chunk once. It returns the
-// last position that it consumed.
+// changedSince returns the chunks that were published, changed or retracted after position from, each chunk once. It
+// stops after about maxTokens tokens, and also returns the last position that it consumed.
 func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk, next uint64) {
-	entries, changes := v.entries[v.searchEntries(from+1):], v.changes[v.searchChanges(from+1):]
+	entries := v.entries[v.searchEntries(from+1):]
+	changes := v.changes[v.searchChanges(from+1):]
 	seen := map[*node]bool{}
 	next = from
 	for size := 0; size < maxTokens; {
 		var c changedChunk
 		switch {
 		case len(changes) > 0 && (len(entries) == 0 || changes[0].position < entries[0].position):
-			next, c.node = changes[0].position, changes[0].node
+			next = changes[0].position
+			c.node = changes[0].node
 			if changes[0].publishedAt <= from {
 				c.readerTiers = changes[0].previousTiers
 			}
 			changes = changes[1:]
 		case len(entries) > 0:
-			next, c.node = entries[0].position, entries[0].node
+			next = entries[0].position
+			c.node = entries[0].node
 			entries = entries[1:]
 		default:
 			return changed, v.end
@@ -88,7 +97,7 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 		}
 		seen[c.node] = true
 		changed = append(changed, c)
-		if blocks := int(c.node.blocks); c.node.isLinked() {
+		if blocks := int(c.node.numBlocks); c.node.isLinked() {
 			size += max(blocks*v.tree.blockSize, 1)
 		} else {
 			size += max(blocks, 1) // a removal has block hashes but no token IDs
@@ -101,29 +110,38 @@ func (v *View) changedSince(from uint64, maxTokens int) (changed []changedChunk,
 func (v *View) itemFor(c changedChunk, resync bool, next uint64) Item {
 	n := c.node
 	current := n.publicationIn(v)
-	if current.since > next {
+	if current.publishedAt > next {
 		current = publication{} // the chunk was published again later; a later Read stores it
 	}
 	item := Item{
-		Model: n.namespace.model, Salt: n.namespace.salt, Hash: n.hash, Blocks: int(n.blocks), Names: n.blockHashes(),
-		publishedAt: current.since,
+		Model:       n.namespace.model,
+		Salt:        n.namespace.salt,
+		Hash:        n.hash,
+		Blocks:      int(n.numBlocks),
+		Names:       n.blockHashes(),
+		publishedAt: current.publishedAt,
 	}
 	// Where possible, stores precede removals, so that the router never loses a chunk that changes tiers.
 	switch {
 	case resync && (v.bestTierOnly || current.tiers == 0):
-		item.First, item.Stored = v.tiers, current.tiers
+		item.First = v.tiers
+		item.Stored = current.tiers
 	case resync:
-		item.Stored, item.Last = current.tiers, v.tiers&^current.tiers
+		item.Stored = current.tiers
+		item.Last = v.tiers &^ current.tiers
 	case current.tiers == 0:
 		// The removal goes first because a newer node of the same chunk may be stored in this batch.
 		item.First = c.readerTiers
 	default:
-		item.Stored, item.Last = current.tiers&^c.readerTiers, c.readerTiers&^current.tiers
+		item.Stored = current.tiers &^ c.readerTiers
+		item.Last = c.readerTiers &^ current.tiers
 	}
 	if item.Stored != 0 {
 		item.Text = n.tokens()
-		if p := n.parent; p != nil {
-			item.Parent, item.ParentBlocks, item.ParentNames = p.hash, int(p.blocks), p.blockHashes()
+		if parent := n.parent; parent != nil {
+			item.Parent = parent.hash
+			item.ParentBlocks = int(parent.numBlocks)
+			item.ParentNames = parent.blockHashes()
 		}
 	}
 	return item

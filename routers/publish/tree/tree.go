@@ -10,49 +10,55 @@ import (
 //
 // Concurrency: a Tree and its views must be used by one goroutine at a time.
 type Tree struct {
-	blockSize  int
-	namer      Namer
-	loadTokens TokenLoader
+	blockSize  int         // tokens per router block
+	hasher     BlockHasher // nil if block hashes do not have to match vLLM's
+	loadTokens TokenLoader // nil if updates carry their token IDs
 
-	namespaces map[namespaceKey]*namespace
-	servers    map[string]*server // servers that have copies or views, by ID
-	views      []*View            // all open views
+	namespaces map[namespaceKey]*namespace // all chunks, by model and tenant
+	servers    map[string]*server          // servers that have copies or views, by ID
+	views      []*View                     // all open views
 	interner   copyInterner
 
-	numChunks     int
+	numChunks     int // chunks that have at least one copy
 	numMisaligned int // chunks whose size is not a multiple of blockSize
 
-	tracksGaps bool
-	// Each gap of each open view is in one of these queues.
-	newGaps, checkedGaps []gap
+	// Each gap of each open view is in one of the two queues. See gaps.go.
+	tracksGaps  bool  // set by TrackGaps
+	newGaps     []gap // gaps that have never been resolved, oldest first
+	checkedGaps []gap // gaps that have been resolved, least recently resolved first
 
-	epoch      uint32 // number of calls to Age
+	epoch      uint32 // number of calls to AdvanceEpoch
 	numChanges int    // total length of the change logs of all views
-	maxChanges int
+	maxChanges int    // limit for numChanges, above which the older half of each log is discarded
 }
 
+// server is the tree's state for one MP server.
 type server struct {
-	views     []*View
-	numCopies int
+	views     []*View // open views that include the server
+	numCopies int     // number of chunks that the server holds
 }
 
-// Namer computes the block hashes of a chunk. parentState is the state that the Namer returned for the
-// chunk's parent, or nil for the first chunk of a prompt.
-type Namer func(parentState []byte, tokens routers.Text) (blockHashes []uint64, state []byte)
+// BlockHasher computes vLLM's chained hashes for the blocks of one chunk. parentState is the state that the
+// BlockHasher returned for the chunk's parent, or nil for the first chunk of a prompt.
+type BlockHasher func(parentState []byte, tokens routers.PackedTokens) (blockHashes []uint64, state []byte)
 
 // TokenLoader returns the token IDs of a chunk, or false if they are not available.
-type TokenLoader func(routers.ChunkID) (routers.Text, bool)
+type TokenLoader func(routers.ChunkID) (routers.PackedTokens, bool)
 
-// New returns an empty tree for routers whose blocks have blockSize tokens. namer is nil if block
+// New returns an empty tree for routers whose blocks have blockSize tokens. hasher is nil if block
 // hashes do not have to be derived from token IDs.
-func New(blockSize int, namer Namer) *Tree { return NewLazy(blockSize, namer, nil) }
+func New(blockSize int, hasher BlockHasher) *Tree { return NewLazy(blockSize, hasher, nil) }
 
 // NewLazy is like New, for updates that carry no token IDs (see routers.LazySource). The tree calls load
-// only to run the namer, and does not retain the result.
-func NewLazy(blockSize int, namer Namer, load TokenLoader) *Tree {
+// only to run the hasher, and does not retain the result.
+func NewLazy(blockSize int, hasher BlockHasher, load TokenLoader) *Tree {
 	return &Tree{
-		blockSize: blockSize, namer: namer, loadTokens: load, maxChanges: defaultMaxChanges,
-		namespaces: map[namespaceKey]*namespace{}, servers: map[string]*server{},
+		blockSize:  blockSize,
+		hasher:     hasher,
+		loadTokens: load,
+		namespaces: map[namespaceKey]*namespace{},
+		servers:    map[string]*server{},
+		maxChanges: defaultMaxChanges,
 	}
 }
 
@@ -62,7 +68,7 @@ func (t *Tree) BlockSize() int { return t.blockSize }
 // Update records the current state of the given chunks and updates all open views.
 func (t *Tree) Update(chunks []routers.Chunk) {
 	for i := range chunks {
-		t.update(&chunks[i])
+		t.updateChunk(&chunks[i])
 	}
 	if t.numChanges > t.maxChanges {
 		// Keep the newer half, which even fast readers may not have consumed yet.
@@ -70,8 +76,9 @@ func (t *Tree) Update(chunks []routers.Chunk) {
 	}
 }
 
-func (t *Tree) update(c *routers.Chunk) {
-	key := namespaceKey{c.Model, c.Salt}
+// updateChunk inserts, changes or removes one chunk, according to its copies.
+func (t *Tree) updateChunk(c *routers.Chunk) {
+	key := namespaceKey{model: c.Model, salt: c.Salt}
 	copies := t.interner.intern(c.Copies)
 	var n *node
 	if ns := t.namespaces[key]; ns != nil {
@@ -97,16 +104,16 @@ func (t *Tree) update(c *routers.Chunk) {
 func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
 	ns := t.namespaces[key]
 	if ns == nil {
-		ns = &namespace{key, map[string]*node{}}
+		ns = &namespace{namespaceKey: key, nodes: map[string]*node{}}
 		t.namespaces[key] = ns
 	}
 	n := ns.getOrCreate(c.Hash)
-	n.blocks = 0
+	n.numBlocks = 0
 	if numTokens := cmp.Or(c.Text.Len(), c.NumTokens); numTokens%t.blockSize == 0 {
-		n.blocks = int32(numTokens / t.blockSize)
+		n.numBlocks = int32(numTokens / t.blockSize)
 	}
 	t.numChunks++
-	if n.blocks == 0 {
+	if n.numBlocks == 0 {
 		t.numMisaligned++
 	}
 	if !n.isLinked() {
@@ -120,11 +127,11 @@ func (t *Tree) insert(key namespaceKey, c *routers.Chunk) *node {
 func (t *Tree) remove(n *node) {
 	t.setCopies(n, nil)
 	t.numChunks--
-	if n.blocks == 0 {
+	if n.numBlocks == 0 {
 		t.numMisaligned--
 	}
 	if n.extra != nil {
-		n.extra.tokens = routers.Text{} // a change log may keep the node for minutes
+		n.extra.tokens = routers.PackedTokens{} // a change log may keep the node for minutes
 	}
 	t.unlinkIfUnused(n)
 }
@@ -182,12 +189,14 @@ func (t *Tree) setCopies(n *node, copies *copySet) {
 	}
 }
 
+// refresh updates the publication of a chunk in all views of the server.
 func (s *server) refresh(n *node) {
 	for _, v := range s.views {
 		v.refresh(n)
 	}
 }
 
+// getOrCreateServer returns the state of the server with the given ID, and creates the state if necessary.
 func (t *Tree) getOrCreateServer(id string) *server {
 	s := t.servers[id]
 	if s == nil {
@@ -197,25 +206,26 @@ func (t *Tree) getOrCreateServer(id string) *server {
 	return s
 }
 
+// deleteServerIfUnused deletes the state of a server that has neither copies nor views.
 func (t *Tree) deleteServerIfUnused(id string) {
 	if s := t.servers[id]; s != nil && s.numCopies == 0 && len(s.views) == 0 {
 		delete(t.servers, id)
 	}
 }
 
-// computeBlockHashes runs the Namer for a chunk whose parent is published, unless it has already run. It
+// computeBlockHashes runs the BlockHasher for a chunk whose parent is published, unless it has already run. It
 // returns false if the chunk's token IDs are not available.
 func (t *Tree) computeBlockHashes(n *node) bool {
-	if t.namer == nil || n.blockHashes() != nil {
+	if t.hasher == nil || n.blockHashes() != nil {
 		return true
 	}
-	// vLLM also hashes the salt and the LoRA adapter, so the Namer's result would not match the engine's.
-	if _, adapter := routers.SplitAdapter(n.namespace.model); adapter != "" || n.namespace.salt != "" {
+	// vLLM also hashes the salt and the LoRA adapter, so the BlockHasher's result would not match the engine's.
+	if _, adapter := routers.SplitLoRATag(n.namespace.model); adapter != "" || n.namespace.salt != "" {
 		return true
 	}
 	tokens := n.tokens()
 	if tokens.Len() == 0 && t.loadTokens != nil {
-		tokens, _ = t.loadTokens(n.id())
+		tokens, _ = t.loadTokens(n.chunkID())
 	}
 	if tokens.Len() == 0 {
 		return false
@@ -225,38 +235,6 @@ func (t *Tree) computeBlockHashes(n *node) bool {
 		parentState = n.parent.extra.hashState
 	}
 	extra := n.ensureExtra()
-	extra.blockHashes, extra.hashState = t.namer(parentState, tokens)
+	extra.blockHashes, extra.hashState = t.hasher(parentState, tokens)
 	return true
-}
-
-// Counts are the statistics of a Tree. A copy on a server with several views counts once per view.
-type Counts struct {
-	// Chunks is the number of chunks that have at least one copy.
-	Chunks int
-	// Odd is the number of misaligned chunks, whose size is not a multiple of the block size.
-	Odd int
-	// Told is the number of published copies.
-	Told int
-	// Broken is the number of copies that are not published because the server lacks a part of their
-	// prefix, because another server of a multi-node engine lacks the chunk, or because the view excludes
-	// their tiers.
-	Broken int
-	// Alone is the number of copies on servers that have no view.
-	Alone int
-}
-
-// Counts returns the tree's statistics, in time proportional to the number of servers and gaps.
-func (t *Tree) Counts() Counts {
-	c := Counts{Chunks: t.numChunks, Odd: t.numMisaligned}
-	for _, s := range t.servers {
-		if len(s.views) == 0 {
-			c.Alone += s.numCopies
-		}
-		for _, v := range s.views {
-			published := v.Published() - v.numPublishedBridges()
-			c.Told += published
-			c.Broken += s.numCopies - published
-		}
-	}
-	return c
 }

@@ -14,57 +14,59 @@ import (
 
 const allTiers = routers.CPU | routers.Disk
 
-// router is a minimal index that fails the test if a chunk arrives before its parent.
-type router struct {
+// fakeRouter is a minimal index that fails the test if a chunk arrives before its parent.
+type fakeRouter struct {
 	t                *testing.T
 	blocks           map[string]*[2]int // chunk hash -> references in CPU and on Disk
-	position         uint64
-	resync           bool
-	countsReferences bool // as llm-d does
+	position         uint64             // position in the view after the last read
+	resync           bool               // true until a read has reached the end of the view
+	countsReferences bool               // like llm-d; a second store without a removal fails the test
 }
 
-func newRouter(t *testing.T) *router {
-	return &router{t: t, blocks: map[string]*[2]int{}, resync: true}
+func newFakeRouter(t *testing.T) *fakeRouter {
+	return &fakeRouter{t: t, blocks: map[string]*[2]int{}, resync: true}
 }
 
 // read applies one batch of a view, and reports whether the router has reached the end.
-func (r *router) read(v *View, maxTokens int) bool {
-	items, to := v.Read(r.position, r.resync, maxTokens, nil)
-	for _, i := range items {
-		r.remove(i.Hash, i.First)
+func (r *fakeRouter) read(v *View, maxTokens int) bool {
+	items, next := v.Read(r.position, r.resync, maxTokens, nil)
+	for _, item := range items {
+		r.remove(item.Hash, item.First)
 	}
-	for _, i := range items {
-		if i.Stored != 0 {
-			r.store(i)
+	for _, item := range items {
+		if item.Stored != 0 {
+			r.store(item)
 		}
 	}
-	for _, i := range items {
-		r.remove(i.Hash, i.Last)
+	for _, item := range items {
+		r.remove(item.Hash, item.Last)
 	}
-	r.position, r.resync = to, to != v.End()
+	r.position = next
+	r.resync = next != v.End()
 	return !r.resync
 }
 
-func (r *router) store(i Item) {
-	if i.Parent != "" && r.blocks[i.Parent] == nil {
-		r.t.Fatalf("got chunk %q before its parent %q", i.Hash, i.Parent)
+func (r *fakeRouter) store(item Item) {
+	if item.Parent != "" && r.blocks[item.Parent] == nil {
+		r.t.Fatalf("got chunk %q before its parent %q", item.Hash, item.Parent)
 	}
-	b := r.blocks[i.Hash]
+	b := r.blocks[item.Hash]
 	if b == nil {
 		b = new([2]int)
-		r.blocks[i.Hash] = b
+		r.blocks[item.Hash] = b
 	}
 	for tier := range b {
-		if i.Stored&(routers.CPU<<tier) != 0 {
-			if b[tier]++; b[tier] > 1 && r.countsReferences {
-				r.t.Fatalf("got chunk %q twice in one tier without a removal", i.Hash)
+		if item.Stored&(routers.CPU<<tier) != 0 {
+			b[tier]++
+			if b[tier] > 1 && r.countsReferences {
+				r.t.Fatalf("got chunk %q twice in one tier without a removal", item.Hash)
 			}
 			b[tier] = 1
 		}
 	}
 }
 
-func (r *router) remove(hash string, tiers routers.Tiers) {
+func (r *fakeRouter) remove(hash string, tiers routers.Tiers) {
 	b := r.blocks[hash]
 	for tier := range 2 {
 		if b != nil && tiers&(routers.CPU<<tier) != 0 && b[tier] > 0 {
@@ -76,7 +78,8 @@ func (r *router) remove(hash string, tiers routers.Tiers) {
 	}
 }
 
-func (r *router) contents() map[string]routers.Tiers {
+// contents returns the tiers in which the router believes each chunk to be, by chunk hash.
+func (r *fakeRouter) contents() map[string]routers.Tiers {
 	known := map[string]routers.Tiers{}
 	for hash, b := range r.blocks {
 		for tier := range b {
@@ -88,15 +91,15 @@ func (r *router) contents() map[string]routers.Tiers {
 	return known
 }
 
-// fleet is the reference model. It maps each chunk hash to its parent, and to its tiers on each server.
-type fleet struct {
+// fleetModel is the reference model. It maps each chunk hash to its parent, and to its tiers on each server.
+type fleetModel struct {
 	parents map[string]string
 	copies  map[string]map[string]routers.Tiers
 }
 
-// newFleet returns a fleet with random prompts that share prefixes. No chunk is cached yet.
-func newFleet(r *rand.Rand, chunks int) *fleet {
-	f := &fleet{parents: map[string]string{}, copies: map[string]map[string]routers.Tiers{}}
+// newFleetModel returns a fleet with random prompts that share prefixes. No chunk is cached yet.
+func newFleetModel(r *rand.Rand, chunks int) *fleetModel {
+	f := &fleetModel{parents: map[string]string{}, copies: map[string]map[string]routers.Tiers{}}
 	for i := range chunks {
 		parent := ""
 		if i > 2 && r.IntN(8) > 0 {
@@ -108,18 +111,22 @@ func newFleet(r *rand.Rand, chunks int) *fleet {
 	return f
 }
 
-func (f *fleet) chunk(hash string) routers.Chunk {
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash], Text: tokenIDs(32)}
+// chunk returns the update that describes a chunk's current state.
+func (f *fleetModel) chunk(hash string) routers.Chunk {
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: f.parents[hash], Text: zeroTokens(32)}
 	for server, tiers := range f.copies[hash] {
 		c.Copies = append(c.Copies, routers.Copy{Server: server, Tiers: tiers})
 	}
 	return c
 }
 
-func tokenIDs(tokens int) routers.Text { return routers.Text{Packed: make([]byte, tokens), Width: 1} }
+// zeroTokens returns n tokens with the ID 0.
+func zeroTokens(n int) routers.PackedTokens {
+	return routers.PackedTokens{Packed: make([]byte, n), Width: 1}
+}
 
 // tiersOn returns the tiers from which an engine that spans the servers can load a chunk.
-func (f *fleet) tiersOn(servers []string, hash string) routers.Tiers {
+func (f *fleetModel) tiersOn(servers []string, hash string) routers.Tiers {
 	inCPU, onDisk := 0, 0
 	for _, server := range servers {
 		tiers := f.copies[hash][server]
@@ -143,12 +150,12 @@ func (f *fleet) tiersOn(servers []string, hash string) routers.Tiers {
 }
 
 // visible returns the chunks whose entire prefix is on all of the servers.
-func (f *fleet) visible(servers []string, tiers routers.Tiers) map[string]routers.Tiers {
+func (f *fleetModel) visible(servers []string, tiers routers.Tiers) map[string]routers.Tiers {
 	seen := map[string]routers.Tiers{}
 	for hash := range f.copies {
 		complete := true
-		for at := hash; at != "" && complete; at = f.parents[at] {
-			complete = f.tiersOn(servers, at)&tiers != 0
+		for ancestor := hash; ancestor != "" && complete; ancestor = f.parents[ancestor] {
+			complete = f.tiersOn(servers, ancestor)&tiers != 0
 		}
 		if complete {
 			seen[hash] = f.tiersOn(servers, hash) & tiers
@@ -162,7 +169,7 @@ func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 	for seed := range uint64(300) {
 		t.Run(strconv.FormatUint(seed, 10), func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 14))
-			f := newFleet(r, 3+r.IntN(40))
+			f := newFleetModel(r, 3+r.IntN(40))
 			hashes := slices.Sorted(maps.Keys(f.parents))
 			servers := []string{"a", "b", "c"}
 			tree := New(16, nil)
@@ -172,9 +179,9 @@ func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 				NewView("b", allTiers, false), NewMultiNodeView(servers[1:], allTiers, false), // These two open later.
 			}
 			tree.Open(views[:3]...)
-			readers := make([]*router, 2*len(views))
+			readers := make([]*fakeRouter, 2*len(views))
 			for i := range readers {
-				readers[i] = newRouter(t)
+				readers[i] = newFakeRouter(t)
 				readers[i].countsReferences = views[i%len(views)].bestTierOnly
 			}
 			for step := range 400 {
@@ -235,43 +242,43 @@ func TestView_ReaderConvergesToChunksWithCompletePrefix(t *testing.T) {
 	}
 }
 
-func TestCounts_ClassifiesUnpublishedCopies(t *testing.T) {
+func TestStats_ClassifiesUnpublishedCopies(t *testing.T) {
 	tree := New(16, nil)
 	tree.Open(NewView("a", routers.CPU, false))
-	on := func(server string, tiers routers.Tiers) []routers.Copy {
+	copyOn := func(server string, tiers routers.Tiers) []routers.Copy {
 		return []routers.Copy{{Server: server, Tiers: tiers}}
 	}
 	id := func(hash string) routers.ChunkID { return routers.ChunkID{Model: "m", Hash: hash} }
 	tree.Update([]routers.Chunk{
-		{ChunkID: id("1"), Text: tokenIDs(32), Copies: on("a", allTiers)},
-		{ChunkID: id("2"), Text: tokenIDs(32), Parent: "1", Copies: on("a", routers.CPU)},
-		{ChunkID: id("4"), Text: tokenIDs(32), Parent: "3", Copies: on("a", routers.CPU)},
-		{ChunkID: id("5"), Text: tokenIDs(32), Copies: on("b", routers.CPU)},
-		{ChunkID: id("6"), Text: tokenIDs(33), Copies: on("a", routers.CPU)},
+		{ChunkID: id("1"), Text: zeroTokens(32), Copies: copyOn("a", allTiers)},
+		{ChunkID: id("2"), Text: zeroTokens(32), Parent: "1", Copies: copyOn("a", routers.CPU)},
+		{ChunkID: id("4"), Text: zeroTokens(32), Parent: "3", Copies: copyOn("a", routers.CPU)},
+		{ChunkID: id("5"), Text: zeroTokens(32), Copies: copyOn("b", routers.CPU)},
+		{ChunkID: id("6"), Text: zeroTokens(33), Copies: copyOn("a", routers.CPU)},
 	})
-	if got, want := tree.Counts(), (Counts{Chunks: 5, Odd: 1, Told: 2, Broken: 2, Alone: 1}); got != want {
+	if got, want := tree.Stats(), (Stats{Chunks: 5, Odd: 1, Told: 2, Broken: 2, Alone: 1}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 
-func TestAge_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
+func TestAdvanceEpoch_DiscardsOldRemovalsAndReportsTheLoss(t *testing.T) {
 	tree := New(16, nil)
 	v := NewView("a", allTiers, false)
 	tree.Open(v)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: tokenIDs(32),
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "1"}, Text: zeroTokens(32),
 		Copies: []routers.Copy{{Server: "a", Tiers: allTiers}}}
 	tree.Update([]routers.Chunk{c})
 	c.Copies = nil
 	tree.Update([]routers.Chunk{c})
 	for range retainedEpochs {
-		tree.Age()
+		tree.AdvanceEpoch()
 	}
 	if items, _ := v.Read(0, true, 100, nil); len(items) != 1 || items[0].First != allTiers || items[0].Stored != 0 {
 		t.Errorf("got %+v before expiry, want one removal", items)
 	}
-	tree.Age()
-	if items, _ := v.Read(0, true, 100, nil); len(items) != 0 || v.Lost() != v.End() {
-		t.Errorf("got %+v after expiry, want no items and Lost equal to End", items)
+	tree.AdvanceEpoch()
+	if items, _ := v.Read(0, true, 100, nil); len(items) != 0 || v.TruncatedAt() != v.End() {
+		t.Errorf("got %+v after expiry, want no items and TruncatedAt equal to End", items)
 	}
 }
 
@@ -283,16 +290,16 @@ func BenchmarkUpdate(b *testing.B) {
 			tree.Open(v)
 			chunk := func(i int) routers.Chunk { // prompts of 32 chunks
 				c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
-					Text: routers.Text{Packed: packed, Width: 2}}
+					Text: routers.PackedTokens{Packed: benchmarkTokens, Width: 2}}
 				if i%32 > 0 {
 					c.Parent = strconv.Itoa(i - 1)
 				}
 				return c
 			}
-			at := []routers.Copy{{Server: "a", Tiers: routers.CPU}}
+			copies := []routers.Copy{{Server: "a", Tiers: routers.CPU}}
 			for i := range size {
 				c := chunk(i)
-				c.Copies = at
+				c.Copies = copies
 				tree.Update([]routers.Chunk{c})
 			}
 			var items []Item
@@ -300,9 +307,10 @@ func BenchmarkUpdate(b *testing.B) {
 			i := 0
 			for b.Loop() { // stores one chunk, and evicts the last chunk of the oldest prompt
 				c, old := chunk(size+i), chunk(i/32*32+31-i%32)
-				c.Copies = at
+				c.Copies = copies
 				tree.Update([]routers.Chunk{c, old})
-				if i++; i%20 == 0 {
+				i++
+				if i%20 == 0 {
 					items, position = v.Read(position, false, 1<<20, items[:0])
 				}
 			}
@@ -311,54 +319,55 @@ func BenchmarkUpdate(b *testing.B) {
 	}
 }
 
-var packed = make([]byte, 512)
+// benchmarkTokens holds 256 token IDs of two bytes each.
+var benchmarkTokens = make([]byte, 512)
 
 func TestUpdate_ReplacesRetainedTokenIDs(t *testing.T) {
-	tr := New(16, nil)
-	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: tokenIDs(16),
+	tree := New(16, nil)
+	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "a"}, Text: zeroTokens(16),
 		Copies: []routers.Copy{{Server: "s", Tiers: allTiers}}}
-	tr.Update([]routers.Chunk{c})
-	c.Text = tokenIDs(16)
-	tr.Update([]routers.Chunk{c})
-	if kept := tr.namespaces[namespaceKey{"m", ""}].nodes["a"].tokens(); &kept.Packed[0] != &c.Text.Packed[0] {
+	tree.Update([]routers.Chunk{c})
+	c.Text = zeroTokens(16)
+	tree.Update([]routers.Chunk{c})
+	if kept := tree.namespaces[namespaceKey{model: "m"}].nodes["a"].tokens(); &kept.Packed[0] != &c.Text.Packed[0] {
 		t.Error("got the token IDs of the first update, want those of the second")
 	}
 }
 
 func TestUpdate_DiscardsOnlyOldestChangesAtTheLimit(t *testing.T) {
-	tr, v, r := New(16, nil), NewView("s", allTiers, false), newRouter(t)
-	tr.maxChanges = 1000
-	tr.Open(v)
+	tree, v, r := New(16, nil), NewView("s", allTiers, false), newFakeRouter(t)
+	tree.maxChanges = 1000
+	tree.Open(v)
 	update := func(hash string, tiers routers.Tiers) {
-		tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: tokenIDs(16),
+		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Text: zeroTokens(16),
 			Copies: []routers.Copy{{Server: "s", Tiers: tiers}}}})
 	}
 	update("a", allTiers)
-	for i := range tr.maxChanges {
+	for i := range tree.maxChanges {
 		update("b", routers.CPU<<(i%2))
 	}
 	r.read(v, 1<<20)
 	update("a", 0)
 	update("b", 0)
 	r.read(v, 1<<20)
-	if known := r.contents(); len(known) > 0 || tr.numChanges > tr.maxChanges {
-		t.Errorf("got chunks %v and %d changes, want no chunks and at most %d", known, tr.numChanges, tr.maxChanges)
+	if known := r.contents(); len(known) > 0 || tree.numChanges > tree.maxChanges {
+		t.Errorf("got chunks %v and %d changes, want no chunks and at most %d", known, tree.numChanges, tree.maxChanges)
 	}
 }
 
 func TestRead_RemovalsCountTowardBatchSize(t *testing.T) {
-	tr, v := New(16, nil), NewView("s", allTiers, false)
-	tr.Open(v)
+	tree, v := New(16, nil), NewView("s", allTiers, false)
+	tree.Open(v)
 	update := func(copies ...routers.Copy) {
 		for i := range 1000 {
-			tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)}, Text: tokenIDs(256),
-				Copies: copies}})
+			tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: strconv.Itoa(i)},
+				Text: zeroTokens(256), Copies: copies}})
 		}
 	}
 	update(routers.Copy{Server: "s", Tiers: allTiers})
-	at := v.End()
+	position := v.End()
 	update()
-	if items, _ := v.Read(at, false, 1600, nil); len(items) != 100 {
+	if items, _ := v.Read(position, false, 1600, nil); len(items) != 100 {
 		t.Errorf("got %d removals of 16 blocks in a batch of size 1600, want 100", len(items))
 	}
 }
@@ -373,15 +382,15 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 		return int64(stats.HeapAlloc)
 	}
 	before := liveHeap()
-	tr, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
-	tr.Open(v)
+	tree, v := NewLazy(16, nil, nil), NewView("s", allTiers, false)
+	tree.Open(v)
 	for i := range numChunks {
 		c := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: fmt.Sprintf("%032d", i)}, NumTokens: 256,
 			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}
 		if i%32 > 0 {
 			c.Parent = fmt.Sprintf("%032d", i-1)
 		}
-		tr.Update([]routers.Chunk{c})
+		tree.Update([]routers.Chunk{c})
 	}
 	if got := (liveHeap() - before) / numChunks; got > maxBytesPerChunk {
 		t.Errorf("got %d bytes per chunk, want at most %d", got, maxBytesPerChunk)
@@ -391,19 +400,19 @@ func TestUpdate_UsesBoundedMemoryPerChunk(t *testing.T) {
 	}
 }
 
-func TestUpdate_WithholdsSubtreeIfNamerLacksTokenIDs(t *testing.T) {
-	namer := func([]byte, routers.Text) ([]uint64, []byte) { return []uint64{1}, []byte{1} }
-	tr := NewLazy(16, namer, func(id routers.ChunkID) (routers.Text, bool) {
+func TestUpdate_WithholdsSubtreeIfHasherLacksTokenIDs(t *testing.T) {
+	hasher := func([]byte, routers.PackedTokens) ([]uint64, []byte) { return []uint64{1}, []byte{1} }
+	tree := NewLazy(16, hasher, func(id routers.ChunkID) (routers.PackedTokens, bool) {
 		if id.Hash == "2" {
-			return routers.Text{}, false
+			return routers.PackedTokens{}, false
 		}
-		return tokenIDs(16), true
+		return zeroTokens(16), true
 	})
 	v := NewView("s", allTiers, false)
-	tr.Open(v)
+	tree.Open(v)
 	parent := ""
 	for _, hash := range []string{"1", "2", "3"} {
-		tr.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: parent, NumTokens: 16,
+		tree.Update([]routers.Chunk{{ChunkID: routers.ChunkID{Model: "m", Hash: hash}, Parent: parent, NumTokens: 16,
 			Copies: []routers.Copy{{Server: "s", Tiers: routers.CPU}}}})
 		parent = hash
 	}

@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	// retainedEpochs is the number of calls to Age that a change survives.
+	// retainedEpochs is the number of calls to AdvanceEpoch that a change survives.
 	retainedEpochs = 5
 	// defaultMaxChanges bounds the change logs of all views together. A change takes 32 bytes, and keeps
 	// the node of a removed chunk alive.
@@ -22,11 +22,11 @@ const (
 // Every publication, tier change and retraction gets the next position. A chunk is published after its
 // parent, so position order is also prefix order.
 type View struct {
-	servers      []string // IDs; more than one for a multi-node engine
-	tiers        routers.Tiers
-	bestTierOnly bool
-	tree         *Tree  // nil until Tree.Open
-	end          uint64 // the last position that was assigned
+	servers      []string      // server IDs; more than one for a multi-node engine
+	tiers        routers.Tiers // the tiers that the view includes
+	bestTierOnly bool          // publish only the fastest tier of each chunk; see NewView
+	tree         *Tree         // nil until Tree.Open
+	end          uint64        // the last position that was assigned
 
 	entries       []entry // published chunks, by position
 	numTombstones int     // entries whose chunk was retracted
@@ -45,11 +45,11 @@ type entry struct {
 
 // change records that a published chunk changed its tiers or was retracted.
 type change struct {
-	position      uint64
+	position      uint64 // position of the change itself
 	node          *node
-	publishedAt   uint64 // position of the publication that changed
-	previousTiers routers.Tiers
-	epoch         uint32
+	publishedAt   uint64        // position of the publication that changed
+	previousTiers routers.Tiers // the tiers in which the chunk was published before the change
+	epoch         uint32        // Tree.epoch at the time of the change
 }
 
 // NewView returns a view of a server's copies in the given tiers. The view is empty until Tree.Open.
@@ -66,7 +66,8 @@ func NewMultiNodeView(servers []string, tiers routers.Tiers, bestTierOnly bool) 
 	return &View{servers: servers, tiers: tiers, bestTierOnly: bestTierOnly}
 }
 
-// Open fills the views and keeps them up to date from now on. It scans all chunks once.
+// Open attaches views to the tree, fills them with the current chunks, and keeps them up to date until Close. One call
+// scans all chunks once, so callers should open many views together.
 func (t *Tree) Open(views ...*View) {
 	toFill := map[string][]*View{} // server ID -> new views
 	for _, v := range views {
@@ -93,7 +94,7 @@ func (t *Tree) Open(views ...*View) {
 					if n.parent == nil {
 						v.refresh(n)
 					} else if v.heldTiers(n) != 0 {
-						v.noteGaps(n)
+						v.recordGapsAround(n)
 					}
 				}
 			}
@@ -126,19 +127,22 @@ func (t *Tree) Close(v *View) {
 	}
 }
 
-// refresh brings the publication of a chunk up to date, and those of its descendants if they depend on it.
+// refresh publishes, retracts or changes a chunk so that the view matches the chunk's current copies. Publishing or
+// retracting a chunk also publishes or retracts its descendants.
 func (v *View) refresh(n *node) {
-	v.noteGaps(n)
-	current, desired := n.publicationIn(v), v.desiredTiers(n)
+	v.recordGapsAround(n)
+	current := n.publicationIn(v)
+	desired := v.desiredTiers(n)
 	switch {
 	case current.tiers == desired:
+		// The publication is up to date.
 	case current.tiers == 0:
 		v.publishSubtree(n)
 	case desired == 0:
 		v.retractSubtree(n)
 	default:
 		v.logChange(n)
-		n.setPublication(publication{v, current.since, desired})
+		n.setPublication(publication{view: v, publishedAt: current.publishedAt, tiers: desired})
 	}
 }
 
@@ -147,7 +151,7 @@ func (v *View) heldTiers(n *node) routers.Tiers { return n.copies.commonTiers(v.
 
 // desiredTiers returns the tiers in which the view should publish a chunk, or 0.
 func (v *View) desiredTiers(n *node) routers.Tiers {
-	if n.blocks == 0 || n.parent != nil && !n.parent.isPublishedIn(v) {
+	if n.numBlocks == 0 || n.parent != nil && !n.parent.isPublishedIn(v) {
 		return 0
 	}
 	tiers := v.heldTiers(n)
@@ -155,10 +159,13 @@ func (v *View) desiredTiers(n *node) routers.Tiers {
 		return v.gaps[n]
 	}
 	if v.bestTierOnly {
-		tiers &= -tiers // the lowest bit is the fastest tier
+		return fastestTier(tiers)
 	}
 	return tiers
 }
+
+// fastestTier returns the fastest tier of a set, which is the lowest bit, or 0 for the empty set.
+func fastestTier(tiers routers.Tiers) routers.Tiers { return tiers & -tiers }
 
 // publishSubtree publishes root and the descendants that were waiting for it, parents first.
 func (v *View) publishSubtree(root *node) {
@@ -170,8 +177,8 @@ func (v *View) publishSubtree(root *node) {
 			continue
 		}
 		v.end++
-		v.entries = append(v.entries, entry{v.end, n})
-		n.setPublication(publication{v, v.end, tiers})
+		v.entries = append(v.entries, entry{position: v.end, node: n})
+		n.setPublication(publication{view: v, publishedAt: v.end, tiers: tiers})
 		for child := n.firstChild; child != nil; child = child.nextSibling {
 			stack = append(stack, child)
 		}
@@ -190,7 +197,7 @@ func (v *View) retractSubtree(root *node) {
 	}
 	for _, n := range slices.Backward(subtree) {
 		v.logChange(n)
-		v.entries[v.searchEntries(n.publicationIn(v).since)].node = nil
+		v.entries[v.searchEntries(n.publicationIn(v).publishedAt)].node = nil
 		v.numTombstones++
 		n.clearPublication(v)
 	}
@@ -216,18 +223,23 @@ func (v *View) searchChanges(position uint64) int {
 	return i
 }
 
-// logChange records the publication of a chunk before it is modified.
+// logChange appends a chunk's current publication to the change log. Call it before the publication is modified.
 func (v *View) logChange(n *node) {
 	p := n.publicationIn(v)
 	v.end++
-	v.changes = append(v.changes,
-		change{position: v.end, node: n, publishedAt: p.since, previousTiers: p.tiers, epoch: v.tree.epoch})
+	v.changes = append(v.changes, change{
+		position:      v.end,
+		node:          n,
+		publishedAt:   p.publishedAt,
+		previousTiers: p.tiers,
+		epoch:         v.tree.epoch,
+	})
 	v.tree.numChanges++
 }
 
-// Age starts a new epoch and discards the changes that are more than five epochs old. A reader that has
+// AdvanceEpoch starts a new epoch and discards the changes that are more than five epochs old. A reader that has
 // not consumed a discarded change never receives its removal.
-func (t *Tree) Age() {
+func (t *Tree) AdvanceEpoch() {
 	t.epoch++
 	t.truncateChanges(func(changes []change) int {
 		firstKept := slices.IndexFunc(changes, func(c change) bool { return c.epoch+retainedEpochs >= t.epoch })
@@ -252,8 +264,9 @@ func (t *Tree) truncateChanges(count func([]change) int) {
 // Published returns the number of published chunks.
 func (v *View) Published() int { return len(v.entries) - v.numTombstones }
 
-// End returns the view's latest position.
+// End returns the view's latest position. A reader at this position is caught up.
 func (v *View) End() uint64 { return v.end }
 
-// Lost returns the position of the last discarded change. A reader at an earlier position has missed it.
-func (v *View) Lost() uint64 { return v.truncatedAt }
+// TruncatedAt returns the position of the last change that was discarded from the change log. A reader at an earlier
+// position has missed that change.
+func (v *View) TruncatedAt() uint64 { return v.truncatedAt }
