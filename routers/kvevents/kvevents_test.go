@@ -10,7 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
-func sample() []Event {
+// sampleEvents returns one event of each kind, with values at the size boundaries of MessagePack integers.
+func sampleEvents() []Event {
 	return []Event{
 		{Kind: Stored, Hashes: []uint64{1, math.MaxUint64},
 			Tokens: []uint32{1, 127, 128, 255, 256, 65535, 65536, math.MaxUint32}, BlockSize: 4, Medium: "CPU"},
@@ -21,14 +22,17 @@ func sample() []Event {
 	}
 }
 
-func TestReadsWhatItWrites(t *testing.T) {
+func TestRead_DecodesOutputOfAppendBatch(t *testing.T) {
 	salted := []Event{
 		{Kind: Stored, Hashes: []uint64{1, 2}, Tokens: []uint32{1, 2}, BlockSize: 1, Medium: "CPU", LoRA: "a",
 			Salt: "tenant"},
 		{Kind: Stored, Hashes: []uint64{3}, Parent: 2, HasParent: true, Tokens: []uint32{3}, BlockSize: 1,
 			Medium: "CPU", LoRA: "a", Salt: "tenant"},
 	}
-	for form, events := range map[Form][]Event{Maps: append(sample(), salted...), Arrays: append(sample(), salted[0])} {
+	for form, events := range map[Form][]Event{
+		Maps:   append(sampleEvents(), salted...),
+		Arrays: append(sampleEvents(), salted[0]),
+	} {
 		var b Batch
 		if err := b.Read(AppendBatch(nil, 1.5, events, form)); err != nil {
 			t.Fatal(err)
@@ -40,8 +44,8 @@ func TestReadsWhatItWrites(t *testing.T) {
 	}
 }
 
-// build writes a value in msgpack: nil, int, string, []any, or dictionary.
-func build(dst []byte, v any) []byte {
+// appendValue appends v as MessagePack. v is nil, an int, a string, a []any or an orderedMap.
+func appendValue(dst []byte, v any) []byte {
 	switch v := v.(type) {
 	case nil:
 		return msgpack.AppendNil(dst)
@@ -52,58 +56,58 @@ func build(dst []byte, v any) []byte {
 	case []any:
 		dst = msgpack.AppendArray(dst, len(v))
 		for _, x := range v {
-			dst = build(dst, x)
+			dst = appendValue(dst, x)
 		}
 		return dst
-	case dictionary:
+	case orderedMap:
 		dst = msgpack.AppendMap(dst, len(v)/2)
 		for _, x := range v {
-			dst = build(dst, x)
+			dst = appendValue(dst, x)
 		}
 		return dst
 	}
 	panic(v)
 }
 
-// dictionary is names and values, in turn.
-type dictionary []any
+// orderedMap is a MessagePack map, as alternating keys and values.
+type orderedMap []any
 
-func TestOneBadEventIsLostAlone(t *testing.T) {
+func TestRead_SkipsOnlyTheMalformedEvent(t *testing.T) {
 	hashes := []any{7}
 	good := []any{"BlockRemoved", hashes, "GPU"}
-	for name, c := range map[string]struct {
-		bad  any
-		lost int
+	for name, test := range map[string]struct {
+		bad      any
+		wantLost int
 	}{
-		"unknown tag":              {[]any{"BlockMoved", hashes, dictionary{"to", "GPU"}}, 0},
-		"unknown tag of a map":     {dictionary{"type", "BlockMoved", "block_hashes", "none"}, 1},
-		"no event":                 {5, 1},
+		"unknown tag":              {[]any{"BlockMoved", hashes, orderedMap{"to", "GPU"}}, 0},
+		"unknown tag of a map":     {orderedMap{"type", "BlockMoved", "block_hashes", "none"}, 1},
+		"scalar instead of event":  {5, 1},
 		"no tag":                   {[]any{}, 1},
-		"hashes of a wrong kind":   {[]any{"BlockRemoved", []any{hashes}}, 1},
+		"hashes of the wrong type": {[]any{"BlockRemoved", []any{hashes}}, 1},
 		"no hashes":                {[]any{"BlockRemoved", nil}, 1},
-		"tokens that do not fit":   {[]any{"BlockStored", hashes, nil, []any{1, 2, 3}, 2}, 1},
-		"a token beyond 32 bits":   {[]any{"BlockStored", hashes, nil, []any{1 << 32}, 1}, 1},
-		"a block size beyond that": {[]any{"BlockStored", hashes, nil, []any{1}, 1 << 40}, 1},
+		"wrong number of tokens":   {[]any{"BlockStored", hashes, nil, []any{1, 2, 3}, 2}, 1},
+		"token above 32 bits":      {[]any{"BlockStored", hashes, nil, []any{1 << 32}, 1}, 1},
+		"block size above 32 bits": {[]any{"BlockStored", hashes, nil, []any{1}, 1 << 40}, 1},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var b Batch
-			if err := b.Read(build(nil, []any{1, []any{good, c.bad, good}, 3, "more"})); err != nil {
+			if err := b.Read(appendValue(nil, []any{1, []any{good, test.bad, good}, 3, "more"})); err != nil {
 				t.Fatal(err)
 			}
-			if len(b.Events) != 2 || b.Lost != c.lost || b.Rank != 3 {
-				t.Errorf("%d events, %d lost, rank %d", len(b.Events), b.Lost, b.Rank)
+			if len(b.Events) != 2 || b.Lost != test.wantLost || b.Rank != 3 {
+				t.Errorf("got %d events, %d lost and rank %d, want 2, %d and 3",
+					len(b.Events), b.Lost, b.Rank, test.wantLost)
 			}
 		})
 	}
 }
 
-// TestExtraKeys: what else than tokens a block depends on.
-func TestExtraKeys(t *testing.T) {
-	for name, c := range map[string]struct {
-		parent any
-		keys   []any
-		salt   string
-		other  int
+func TestRead_ExtraKeysYieldSaltAndMultimodalBlocks(t *testing.T) {
+	for name, test := range map[string]struct {
+		parent    any
+		keys      []any
+		wantSalt  string
+		wantOther int
 	}{
 		"none":                     {nil, []any{nil, nil, nil}, "", 0},
 		"adapter":                  {nil, []any{[]any{"a"}, []any{"a"}, []any{"a"}}, "", 0},
@@ -112,51 +116,54 @@ func TestExtraKeys(t *testing.T) {
 		"image after a salt":       {nil, []any{[]any{"s"}, []any{"image"}, nil}, "s", 2},
 		"image in a later event":   {6, []any{[]any{"image"}, nil, nil}, "", 3},
 		"image and salt in first":  {nil, []any{[]any{"image", "s"}, nil, nil}, "image", 3},
-		"something else than text": {nil, []any{nil, nil, []any{dictionary{"a", 1}}}, "", 1},
+		"key that is not a string": {nil, []any{nil, nil, []any{orderedMap{"a", 1}}}, "", 1},
 	} {
 		t.Run(name, func(t *testing.T) {
-			stored := []any{"BlockStored", []any{1, 2, 3}, c.parent, []any{1, 2, 3}, 1, nil, "GPU", "a", c.keys, 2,
-				"mamba", 0, "REMOTE", "x", "y", []any{}}
+			stored := []any{"BlockStored", []any{1, 2, 3}, test.parent, []any{1, 2, 3}, 1, nil, "GPU", "a",
+				test.keys, 2, "mamba", 0, "REMOTE", "x", "y", []any{}}
 			var b Batch
-			if err := b.Read(build(nil, []any{1, []any{stored}})); err != nil || len(b.Events) != 1 {
-				t.Fatalf("%v, %d events", err, len(b.Events))
+			if err := b.Read(appendValue(nil, []any{1, []any{stored}})); err != nil || len(b.Events) != 1 {
+				t.Fatalf("got error %v and %d events, want one event", err, len(b.Events))
 			}
 			e := b.Events[0]
-			if e.Salt != c.salt || e.Other != c.other || e.Group != 2 || e.Attention != "mamba" || !e.Remote {
-				t.Errorf("%+v", e)
+			if e.Salt != test.wantSalt || e.Other != test.wantOther {
+				t.Errorf("got Salt %q and Other %d, want %q and %d", e.Salt, e.Other, test.wantSalt, test.wantOther)
+			}
+			if e.Group != 2 || e.Attention != "mamba" || !e.Remote {
+				t.Errorf("got %+v, want a remote event of the mamba group 2", e)
 			}
 		})
 	}
 }
 
-// FuzzRead: no panic, no memory beyond what the input is worth, and what was read can be written
-// and read again.
+// FuzzRead checks that no payload causes a panic or allocates out of proportion to its size, and that decoded events
+// survive a round trip.
 func FuzzRead(f *testing.F) {
-	for _, r := range rows(f) {
+	for _, r := range readRecordings(f) {
 		if r.Kind == "live" {
-			f.Add(frames(f, r.Frames)[2])
+			f.Add(decodeFrames(f, r.Frames)[2])
 		}
 	}
 	f.Add([]byte{0x92, 0, 0xdd, 0xff, 0xff, 0xff, 0xff, 0x92})
 	f.Fuzz(func(t *testing.T, payload []byte) {
-		var b, again Batch
+		var b, reread Batch
 		err := b.Read(payload)
-		if most := 4*len(payload) + 64; cap(b.hashes) > most || cap(b.tokens) > most || cap(b.Events) > most {
-			t.Fatalf("%d bytes became %d hashes, %d tokens, %d events", len(payload), cap(b.hashes), cap(b.tokens),
-				cap(b.Events))
+		if limit := 4*len(payload) + 64; cap(b.hashes) > limit || cap(b.tokens) > limit || cap(b.Events) > limit {
+			t.Fatalf("got capacity for %d hashes, %d tokens and %d events, want at most %d of each",
+				cap(b.hashes), cap(b.tokens), cap(b.Events), limit)
 		}
 		if err != nil {
 			return
 		}
-		if err := again.Read(AppendBatch(nil, b.Time, b.Events, Maps)); err != nil ||
-			len(again.Events) != len(b.Events) {
-			t.Fatalf("%d events became %d: %v", len(b.Events), len(again.Events), err)
+		if err := reread.Read(AppendBatch(nil, b.Time, b.Events, Maps)); err != nil ||
+			len(reread.Events) != len(b.Events) {
+			t.Fatalf("got %d events and error %v after a round trip, want %d", len(reread.Events), err, len(b.Events))
 		}
 	})
 }
 
-// large is a batch of 512 blocks, as vLLM writes one for a long prompt.
-func large() []byte {
+// largePayload returns a batch of 512 blocks, as vLLM writes one for a long prompt.
+func largePayload() []byte {
 	e := Event{Kind: Stored, Hashes: make([]uint64, 512), Tokens: make([]uint32, 8192), BlockSize: 16, Medium: "GPU"}
 	for i := range e.Hashes {
 		e.Hashes[i] = uint64(i+1) * 0x9e3779b97f4a7c15
@@ -167,16 +174,16 @@ func large() []byte {
 	return AppendBatch(nil, 1, []Event{e}, Maps)
 }
 
-func TestReadingAgainAllocatesNothing(t *testing.T) {
-	payload := large()
+func TestRead_ReusedBatchDoesNotAllocate(t *testing.T) {
+	payload := largePayload()
 	var b Batch
 	if n := testing.AllocsPerRun(10, func() { _ = b.Read(payload) }); n > 0 {
-		t.Errorf("%v allocations", n)
+		t.Errorf("got %v allocations, want 0", n)
 	}
 }
 
 func BenchmarkRead512Blocks(b *testing.B) {
-	payload := large()
+	payload := largePayload()
 	b.SetBytes(int64(len(payload)))
 	b.ReportAllocs()
 	var batch Batch
@@ -189,7 +196,7 @@ func BenchmarkRead512Blocks(b *testing.B) {
 
 func BenchmarkAppend512Blocks(b *testing.B) {
 	var batch Batch
-	if err := batch.Read(large()); err != nil {
+	if err := batch.Read(largePayload()); err != nil {
 		b.Fatal(err)
 	}
 	b.ReportAllocs()

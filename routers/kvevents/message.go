@@ -2,32 +2,33 @@ package kvevents
 
 import "encoding/binary"
 
-// End is the number of the message that ends the answer to a replay request.
-const End = -1
+// EndOfReplay is the sequence number of the marker message that ends the response to a replay request.
+const EndOfReplay = -1
 
-const numberSize = 8
+// sequenceFrameBytes is the size of the frame that holds a message's big-endian sequence number.
+const sequenceFrameBytes = 8
 
-// Message returns the frames of a message. Each publisher counts its messages from 0, whatever
-// their topic.
-func Message(topic string, number int64, payload []byte) [][]byte {
-	return [][]byte{[]byte(topic), Number(number), payload}
+// Message returns the ZeroMQ frames of a message: the topic, the sequence number and the payload. An engine numbers its
+// messages from 0, across all topics.
+func Message(topic string, seq int64, payload []byte) [][]byte {
+	return [][]byte{[]byte(topic), SequenceFrame(seq), payload}
 }
 
-// Number returns the frame with a message's number. After an empty frame, it asks a publisher
-// for everything that it still has from there on.
-func Number(number int64) []byte {
-	return binary.BigEndian.AppendUint64(nil, uint64(number))
+// SequenceFrame encodes a sequence number as a ZeroMQ frame. A replay request consists of an empty frame and this
+// frame, and asks the publisher to resend all buffered messages from seq on.
+func SequenceFrame(seq int64) []byte {
+	return binary.BigEndian.AppendUint64(nil, uint64(seq))
 }
 
-// Split returns what is in the frames of a message, live or replayed. Before these two frames
-// there is a topic, unless vLLM up to 0.24 replays it.
-func Split(frames [][]byte) (number int64, payload []byte, ok bool) {
+// Split returns the sequence number and the payload of a live or replayed message, or false if the frames are not such
+// a message. Split uses only the last two frames, because vLLM up to 0.24 omits the topic from replayed messages.
+func Split(frames [][]byte) (seq int64, payload []byte, ok bool) {
 	if len(frames) < 2 {
 		return 0, nil, false
 	}
-	n, payload := frames[len(frames)-2], frames[len(frames)-1]
-	if len(n) != numberSize {
+	seqFrame := frames[len(frames)-2]
+	if len(seqFrame) != sequenceFrameBytes {
 		return 0, nil, false
 	}
-	return int64(binary.BigEndian.Uint64(n)), payload, true
+	return int64(binary.BigEndian.Uint64(seqFrame)), frames[len(frames)-1], true
 }

@@ -10,56 +10,65 @@ import (
 )
 
 var (
-	errBatch = errors.New("not a batch of KV events")
-	errValue = errors.New("invalid field value")
+	errNotBatch     = errors.New("not a batch of KV events")
+	errInvalidValue = errors.New("invalid field value")
 )
 
-// Read reads a batch. Fields, tags and elements that it does not know are skipped; an event that
-// makes no sense is counted in Lost. After an error, the events before it are there. They use
-// the batch's memory, until the next Read.
+// hashBytes is the size of a block hash in an Event. Longer hashes are truncated to their last bytes.
+const hashBytes = 8
+
+// Read decodes a MessagePack payload into b, and replaces b's previous content. It skips unknown fields and event
+// types. It also skips each malformed event, and counts it in b.Lost. After an error, b.Events holds the events that
+// precede the error.
+//
+// Ownership: the events point into buffers of b, and are valid until the next call to Read.
 func (b *Batch) Read(payload []byte) error {
 	*b = Batch{Events: b.Events[:0], Rank: -1, hashes: b.hashes[:0], tokens: b.tokens[:0]}
 	r := msgpack.Reader{Data: payload}
-	whole, err := r.Next()
-	if err != nil || whole.Kind != msgpack.Array || whole.N < 2 {
-		return errBatch
+	header, err := r.Next()
+	if err != nil || header.Kind != msgpack.Array || header.N < 2 {
+		return errNotBatch
 	}
-	at, err := r.Next()
+	timestamp, err := r.Next()
 	if err != nil {
 		return err
 	}
-	if at.Kind != msgpack.Float && at.Kind != msgpack.Int {
-		return errBatch
+	if timestamp.Kind != msgpack.Float && timestamp.Kind != msgpack.Int {
+		return errNotBatch
 	}
-	b.Time = at.Float()
+	b.Time = timestamp.Float()
 	events, err := r.Next()
 	if err != nil || events.Kind != msgpack.Array {
-		return errBatch
+		return errNotBatch
 	}
 	for range events.N {
-		if err := b.read(&r); err != nil {
+		if err := b.readEvent(&r); err != nil {
 			return err
 		}
 	}
-	if whole.N > 2 {
-		if rank, err := r.Next(); err == nil && isCount(rank) {
+	if header.N > 2 {
+		if rank, err := r.Next(); err == nil && isSmallUint(rank) {
 			b.Rank = int64(rank.N)
 		}
 	}
 	return nil
 }
 
-// read reads an event. It fails only if the batch cannot be read on.
-func (b *Batch) read(r *msgpack.Reader) error {
-	start, hashes, tokens := r.At, len(b.hashes), len(b.tokens)
+// readEvent decodes the next event and appends it to b.Events. It skips a malformed event, and returns an error only if
+// the rest of the payload cannot be decoded.
+func (b *Batch) readEvent(r *msgpack.Reader) error {
+	start := r.At
+	numHashes := len(b.hashes)
+	numTokens := len(b.tokens)
 	var e Event
-	err := b.event(&e, r)
+	err := b.decodeEvent(&e, r)
 	if err == nil {
-		err = e.check()
+		err = e.validate()
 	}
 	if err != nil {
 		b.Lost++
-		b.hashes, b.tokens = b.hashes[:hashes], b.tokens[:tokens]
+		b.hashes = b.hashes[:numHashes]
+		b.tokens = b.tokens[:numTokens]
 		r.At = start
 		return r.Skip()
 	}
@@ -69,43 +78,43 @@ func (b *Batch) read(r *msgpack.Reader) error {
 	return nil
 }
 
-// check refuses an event whose blocks cannot be told apart.
-func (e *Event) check() error {
+// validate rejects a Stored event whose token IDs do not divide into one block per hash.
+func (e *Event) validate() error {
 	if e.Kind == Stored && len(e.Tokens) > 0 && len(e.Tokens) != len(e.Hashes)*e.BlockSize {
-		return errValue
+		return errInvalidValue
 	}
 	return nil
 }
 
-// The fields in arrays, after the tag.
+// storedFields and removedFields list the fields of an array-encoded event in order, after the type tag.
 var (
 	storedFields = []string{"block_hashes", "parent_block_hash", "token_ids", "block_size", "lora_id", "medium",
 		"lora_name", "extra_keys", "group_idx", "kv_cache_spec_kind", "kv_cache_spec_sliding_window", "locality"}
 	removedFields = []string{"block_hashes", "medium", "group_idx", "locality"}
 )
 
-// event reads an event. Its kind stays 0 if the tag is unknown.
-func (b *Batch) event(e *Event, r *msgpack.Reader) error {
-	whole, err := r.Next()
+// decodeEvent decodes one map-encoded or array-encoded event into e. e.Kind stays 0 if the type tag is unknown.
+func (b *Batch) decodeEvent(e *Event, r *msgpack.Reader) error {
+	header, err := r.Next()
 	if err != nil {
 		return err
 	}
 	switch {
-	case whole.Kind == msgpack.Map:
-		for range whole.N {
+	case header.Kind == msgpack.Map:
+		for range header.N {
 			name, err := r.Next()
 			if err != nil {
 				return err
 			}
-			if err := b.field(e, string(r.Bytes(name)), r); err != nil {
+			if err := b.decodeField(e, string(r.Bytes(name)), r); err != nil {
 				return err
 			}
 		}
 		return nil
-	case whole.Kind != msgpack.Array || whole.N == 0:
-		return errValue
+	case header.Kind != msgpack.Array || header.N == 0:
+		return errInvalidValue
 	}
-	if err := b.field(e, "type", r); err != nil {
+	if err := b.decodeField(e, "type", r); err != nil {
 		return err
 	}
 	var fields []string
@@ -115,13 +124,13 @@ func (b *Batch) event(e *Event, r *msgpack.Reader) error {
 	case Removed:
 		fields = removedFields
 	}
-	known := min(whole.N-1, uint64(len(fields)))
-	for _, name := range fields[:known] {
-		if err := b.field(e, name, r); err != nil {
+	numKnown := min(header.N-1, uint64(len(fields)))
+	for _, name := range fields[:numKnown] {
+		if err := b.decodeField(e, name, r); err != nil {
 			return err
 		}
 	}
-	for range whole.N - 1 - known {
+	for range header.N - 1 - numKnown {
 		if err := r.Skip(); err != nil {
 			return err
 		}
@@ -129,8 +138,8 @@ func (b *Batch) event(e *Event, r *msgpack.Reader) error {
 	return nil
 }
 
-// field reads the value of a field.
-func (b *Batch) field(e *Event, name string, r *msgpack.Reader) error {
+// decodeField decodes the value of the named field into e. It skips the value of an unknown field.
+func (b *Batch) decodeField(e *Event, name string, r *msgpack.Reader) error {
 	switch name {
 	case "block_hashes":
 		return b.readHashes(e, r)
@@ -146,6 +155,7 @@ func (b *Batch) field(e *Event, name string, r *msgpack.Reader) error {
 		return r.Skip()
 	case "type", "parent_block_hash", "block_size", "lora_id", "medium", "lora_name", "cache_salt",
 		"group_idx", "kv_cache_spec_kind", "locality":
+		// These fields are scalars, and are decoded below.
 	default:
 		return r.Skip()
 	}
@@ -153,43 +163,48 @@ func (b *Batch) field(e *Event, name string, r *msgpack.Reader) error {
 	if err != nil || v.Kind == msgpack.Nil {
 		return err
 	}
-	fits := v.IsText()
+	isValid := v.IsText()
 	switch name {
 	case "type":
-		e.Kind = kinds[string(r.Bytes(v))]
+		e.Kind = kindByTag[string(r.Bytes(v))]
 	case "medium":
-		e.Medium = word(r.Bytes(v))
+		e.Medium = internString(r.Bytes(v))
 	case "lora_name":
 		e.LoRA = string(r.Bytes(v))
 	case "cache_salt":
 		e.Salt = string(r.Bytes(v))
 	case "kv_cache_spec_kind":
-		e.Attention = word(r.Bytes(v))
+		e.Attention = internString(r.Bytes(v))
 	case "locality":
 		e.Remote = string(r.Bytes(v)) == "REMOTE"
 	case "parent_block_hash":
-		e.HasParent, fits = true, true
-		e.Parent, err = hashOf(v, r)
+		e.HasParent = true
+		isValid = true // decodeHash checks the type
+		e.Parent, err = decodeHash(v, r)
 	case "block_size":
-		e.BlockSize, fits = int(v.N), isCount(v)
+		e.BlockSize = int(v.N)
+		isValid = isSmallUint(v)
 	case "group_idx":
-		e.Group, fits = int(v.N), isCount(v)
+		e.Group = int(v.N)
+		isValid = isSmallUint(v)
 	case "lora_id":
-		e.LoRA, fits = strconv.FormatUint(v.N, 10), isCount(v)
+		e.LoRA = strconv.FormatUint(v.N, 10)
+		isValid = isSmallUint(v)
 	}
-	if !fits {
-		return errValue
+	if !isValid {
+		return errInvalidValue
 	}
 	return err
 }
 
-// isCount reports whether a number can be a size or an index.
-func isCount(v msgpack.Value) bool { return v.Kind == msgpack.Int && v.N <= math.MaxInt32 }
+// isSmallUint reports whether v is an integer from 0 to math.MaxInt32, and thus valid as a size or an index.
+func isSmallUint(v msgpack.Value) bool { return v.Kind == msgpack.Int && v.N <= math.MaxInt32 }
 
-var kinds = map[string]Kind{"BlockStored": Stored, "BlockRemoved": Removed, "AllBlocksCleared": Cleared}
+// kindByTag maps vLLM's event type names to kinds.
+var kindByTag = map[string]Kind{"BlockStored": Stored, "BlockRemoved": Removed, "AllBlocksCleared": Cleared}
 
-// word returns a string, without a copy if it is one of those that most events have.
-func word(b []byte) string {
+// internString converts b to a string. It does not allocate for the values that occur in most events.
+func internString(b []byte) string {
 	switch string(b) {
 	case "GPU":
 		return "GPU"
@@ -201,13 +216,14 @@ func word(b []byte) string {
 	return string(b)
 }
 
+// readHashes decodes the block_hashes array into e.Hashes, which points into b.hashes.
 func (b *Batch) readHashes(e *Event, r *msgpack.Reader) error {
 	list, err := r.Next()
 	if err != nil {
 		return err
 	}
 	if list.Kind != msgpack.Array {
-		return errValue
+		return errInvalidValue
 	}
 	start := len(b.hashes)
 	b.hashes = slices.Grow(b.hashes, int(list.N))
@@ -216,7 +232,7 @@ func (b *Batch) readHashes(e *Event, r *msgpack.Reader) error {
 		if err != nil {
 			return err
 		}
-		h, err := hashOf(v, r)
+		h, err := decodeHash(v, r)
 		if err != nil {
 			return err
 		}
@@ -226,48 +242,53 @@ func (b *Batch) readHashes(e *Event, r *msgpack.Reader) error {
 	return nil
 }
 
-// hashOf returns a block's name: a number, or the end of a longer hash, which is the same number.
-func hashOf(v msgpack.Value, r *msgpack.Reader) (uint64, error) {
+// decodeHash returns a block hash as an integer. vLLM sends either an integer or the full digest. The integer equals
+// the last 8 bytes of the digest, in big-endian order.
+func decodeHash(v msgpack.Value, r *msgpack.Reader) (uint64, error) {
 	switch v.Kind {
 	case msgpack.Int:
 		return v.N, nil
 	case msgpack.Str, msgpack.Bin:
-		long, n := r.Bytes(v), uint64(0)
-		for _, x := range long[max(0, len(long)-numberSize):] {
-			n = n<<8 | uint64(x)
+		digest := r.Bytes(v)
+		var hash uint64
+		for _, octet := range digest[max(0, len(digest)-hashBytes):] {
+			hash = hash<<8 | uint64(octet)
 		}
-		return n, nil
+		return hash, nil
 	}
-	return 0, errValue
+	return 0, errInvalidValue
 }
 
+// readTokens decodes the token_ids array into e.Tokens, which points into b.tokens.
 func (b *Batch) readTokens(e *Event, r *msgpack.Reader) error {
 	list, err := r.Next()
 	if err != nil {
 		return err
 	}
 	if list.Kind != msgpack.Array {
-		return errValue
+		return errInvalidValue
 	}
 	start := len(b.tokens)
 	b.tokens = slices.Grow(b.tokens, int(list.N))
-	all, ok := r.AppendTokens(b.tokens, list.N)
+	tokens, ok := r.AppendTokens(b.tokens, list.N)
 	if !ok {
-		return errValue
+		return errInvalidValue
 	}
-	b.tokens, e.Tokens = all, all[start:len(all):len(all)]
+	b.tokens = tokens
+	e.Tokens = tokens[start:len(tokens):len(tokens)]
 	return nil
 }
 
-// readExtraKeys reads, for each block, what it depends on beside its tokens: the adapter, images,
-// and with the first block of a prompt the salt.
+// readExtraKeys decodes extra_keys, which lists the inputs of each block's hash other than its tokens: the LoRA
+// adapter, multimodal inputs, and the salt in the first block of a prompt. It sets e.Salt, and sets e.Other from the
+// first block that has any other input.
 func (e *Event) readExtraKeys(r *msgpack.Reader) error {
 	blocks, err := r.Next()
 	if err != nil || blocks.Kind == msgpack.Nil {
 		return err
 	}
 	if blocks.Kind != msgpack.Array {
-		return errValue
+		return errInvalidValue
 	}
 	for i := range blocks.N {
 		keys, err := r.Next()
@@ -278,7 +299,7 @@ func (e *Event) readExtraKeys(r *msgpack.Reader) error {
 			continue
 		}
 		if keys.Kind != msgpack.Array {
-			return errValue
+			return errInvalidValue
 		}
 		for range keys.N {
 			start := r.At
