@@ -19,34 +19,41 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
-// apiServer has the pods of a cluster, and answers as Kubernetes' API concepts say: lists in
-// pages, watches from a resourceVersion, bookmarks each minute, 410 for what is forgotten.
-type apiServer struct {
+// fakeAPIServer imitates the pod endpoints of the Kubernetes API, as "Kubernetes API Concepts" describes them:
+// paginated lists, watches from a resourceVersion, one bookmark per minute, and 410 Gone for a compacted version.
+type fakeAPIServer struct {
 	url  string
-	dial dialFunc
+	dial dialFunc // connects to the server through an in-memory network
 
-	mu      sync.Mutex
-	pods    map[string]podObject
-	version int
-	oldest  int           // watches from before are refused
-	log     []change      // since then
-	changed chan struct{} // closed with each change
-	token   string        // "" if none is asked for
-	refuse  int           // the answer to all requests, if not 0
-	asked   map[string]int
+	mu            sync.Mutex
+	pods          map[string]podObject // by NAMESPACE/NAME
+	version       int                  // the current resourceVersion
+	oldestVersion int                  // a watch from an earlier version gets 410 Gone
+	history       []podChange          // the changes after oldestVersion
+	changed       chan struct{}        // closed and replaced on each change
+	token         string               // the required bearer token, or "" for none
+	failWith      int                  // if not 0, the HTTP status of every response
+	requests      map[string]int       // "list SELECTOR" or "watch SELECTOR" -> number of requests
 }
 
-type change struct {
-	version     int
-	name        string
-	before, now podObject // an empty one if there was or is none
+// podChange is the creation, update or deletion of a pod.
+type podChange struct {
+	version       int
+	before, after podObject // the zero value if the pod did not exist, or no longer exists
 }
 
-// startAPI starts a server in virtual time.
-func startAPI(t *testing.T, certs ...string) *apiServer {
+// startFakeAPIServer starts a server on an in-memory network, which works in virtual time. With a certificate file and
+// a key file, the server uses TLS.
+func startFakeAPIServer(t *testing.T, certs ...string) *fakeAPIServer {
 	t.Helper()
-	s := &apiServer{url: "http://api:443", version: 100, oldest: 100, pods: map[string]podObject{},
-		changed: make(chan struct{}), asked: map[string]int{}}
+	s := &fakeAPIServer{
+		url:           "http://api:443",
+		version:       100,
+		oldestVersion: 100,
+		pods:          map[string]podObject{},
+		changed:       make(chan struct{}),
+		requests:      map[string]int{},
+	}
 	n := memnet.New(1)
 	s.dial = func(ctx context.Context, _, addr string) (net.Conn, error) { return n.Host("kvctrl").Dial(ctx, addr) }
 	l, err := n.Host("api").Listen(t.Context(), ":443")
@@ -71,89 +78,96 @@ func startAPI(t *testing.T, certs ...string) *apiServer {
 	return s
 }
 
-// with changes the server while it answers nothing.
-func (s *apiServer) with(f func()) {
+// withLock calls f while holding the server's lock, so that f can access the server's fields.
+func (s *fakeAPIServer) withLock(f func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f()
 }
 
-// set creates, changes or, without an address, deletes pods.
-func (s *apiServer) set(pods ...podObject) {
+// setPods creates or updates pods. It deletes each pod that has no IP address; see deleted.
+func (s *fakeAPIServer) setPods(pods ...podObject) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, p := range pods {
 		s.version++
 		p.Metadata.ResourceVersion = strconv.Itoa(s.version)
 		name := p.Metadata.Namespace + "/" + p.Metadata.Name
-		c := change{version: s.version, name: name, before: s.pods[name]}
+		c := podChange{version: s.version, before: s.pods[name]}
 		if p.Status.PodIP == "" {
 			delete(s.pods, name)
 		} else {
-			s.pods[name], c.now = p, p
+			s.pods[name] = p
+			c.after = p
 		}
-		s.log = append(s.log, c)
+		s.history = append(s.history, c)
 	}
 	close(s.changed)
 	s.changed = make(chan struct{})
 }
 
-// forget ends the history, as etcd does every five minutes.
-func (s *apiServer) forget() {
-	s.with(func() { s.oldest, s.log = s.version, nil })
+// compact discards the history of changes, as etcd does every five minutes.
+func (s *fakeAPIServer) compact() {
+	s.withLock(func() {
+		s.oldestVersion = s.version
+		s.history = nil
+	})
 }
 
-// outrun lets so much happen to other pods that watches are too old.
-func (s *apiServer) outrun() {
-	s.with(func() { s.version += 10 })
-	s.forget()
+// expireWatches advances the version and compacts the history, so that every open watch gets 410 Gone.
+func (s *fakeAPIServer) expireWatches() {
+	s.withLock(func() { s.version += 10 })
+	s.compact()
 }
 
-func (s *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (s *fakeAPIServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	q := r.URL.Query()
 	kind := "list"
 	if q.Get("watch") == "true" {
 		kind = "watch"
 	}
 	s.mu.Lock()
-	s.asked[kind+" "+q.Get("labelSelector")]++
-	code := s.refuse
+	s.requests[kind+" "+q.Get("labelSelector")]++
+	code := s.failWith
 	if code == 0 && s.token != "" && r.Header.Get("Authorization") != "Bearer "+s.token {
 		code = http.StatusUnauthorized
 	}
 	s.mu.Unlock()
 	namespace, ok := strings.CutPrefix(strings.TrimSuffix(r.URL.Path, "/pods"), "/api/v1/namespaces/")
 	if !ok {
-		if namespace = ""; r.URL.Path != "/api/v1/pods" {
+		namespace = ""
+		if r.URL.Path != "/api/v1/pods" {
 			code = http.StatusNotFound
 		}
 	}
 	switch {
 	case code != 0:
 		w.WriteHeader(code)
-		fmt.Fprint(w, failure(code, "no: "+http.StatusText(code)))
+		fmt.Fprint(w, statusJSON(code, "rejected: "+http.StatusText(code)))
 	case kind == "list":
 		s.list(w, namespace, q.Get("labelSelector"), q.Get("limit"), q.Get("continue"))
 	default:
-		at, err := strconv.Atoi(q.Get("resourceVersion"))
+		fromVersion, err := strconv.Atoi(q.Get("resourceVersion"))
 		seconds, err2 := strconv.Atoi(q.Get("timeoutSeconds"))
 		if err != nil || err2 != nil || q.Get("allowWatchBookmarks") != "true" {
 			w.WriteHeader(http.StatusBadRequest)
 			return
 		}
 		s.watch(w, r, func(p podObject) bool {
-			return selected(p, namespace, q.Get("labelSelector"))
-		}, at, time.Duration(seconds)*time.Second)
+			return matchesSelector(p, namespace, q.Get("labelSelector"))
+		}, fromVersion, time.Duration(seconds)*time.Second)
 	}
 }
 
-func failure(code int, message string) string {
+// statusJSON returns the Kubernetes Status object of an error.
+func statusJSON(code int, message string) string {
 	return fmt.Sprintf(
 		`{"kind":"Status","apiVersion":"v1","metadata":{},"status":"Failure","message":%q,"reason":"x","code":%d}`,
 		message, code)
 }
 
-func selected(p podObject, namespace, selector string) bool {
+// matchesSelector reports whether a pod exists, is in the namespace ("" for all), and has all labels of the selector.
+func matchesSelector(p podObject, namespace, selector string) bool {
 	if p.Metadata.Name == "" || namespace != "" && namespace != p.Metadata.Namespace {
 		return false
 	}
@@ -165,10 +179,11 @@ func selected(p podObject, namespace, selector string) bool {
 	return true
 }
 
-func (s *apiServer) list(w http.ResponseWriter, namespace, selector, limit, from string) {
+// list writes one page of a pod list. The continue token is the name of the last pod on the previous page.
+func (s *fakeAPIServer) list(w http.ResponseWriter, namespace, selector, limit, continueToken string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var answer struct {
+	var response struct {
 		Kind     string `json:"kind"`
 		Metadata struct {
 			ResourceVersion string `json:"resourceVersion"`
@@ -176,73 +191,78 @@ func (s *apiServer) list(w http.ResponseWriter, namespace, selector, limit, from
 		} `json:"metadata"`
 		Items []any `json:"items"`
 	}
-	answer.Kind, answer.Metadata.ResourceVersion = "PodList", strconv.Itoa(s.version)
+	response.Kind = "PodList"
+	response.Metadata.ResourceVersion = strconv.Itoa(s.version)
 	for _, name := range slices.Sorted(maps.Keys(s.pods)) {
-		if p := s.pods[name]; name > from && selected(p, namespace, selector) {
-			if strconv.Itoa(len(answer.Items)) == limit {
+		if p := s.pods[name]; name > continueToken && matchesSelector(p, namespace, selector) {
+			if strconv.Itoa(len(response.Items)) == limit {
 				break
 			}
-			answer.Items, answer.Metadata.Continue = append(answer.Items, asJSON(p)), name
+			response.Items = append(response.Items, podJSON(p))
+			response.Metadata.Continue = name
 		}
 	}
-	if strconv.Itoa(len(answer.Items)) != limit {
-		answer.Metadata.Continue = ""
+	if strconv.Itoa(len(response.Items)) != limit {
+		response.Metadata.Continue = ""
 	}
-	_ = json.NewEncoder(w).Encode(answer)
+	_ = json.NewEncoder(w).Encode(response)
 }
 
-func (s *apiServer) watch(w http.ResponseWriter, r *http.Request, selects func(podObject) bool, at int,
-	most time.Duration) {
+// watch streams the changes to the matching pods after fromVersion, until the timeout or until the client disconnects.
+func (s *fakeAPIServer) watch(
+	w http.ResponseWriter, r *http.Request, matches func(podObject) bool, fromVersion int, timeout time.Duration,
+) {
 	send := func(kind string, object any) {
 		_ = json.NewEncoder(w).Encode(map[string]any{"type": kind, "object": object})
 		_ = http.NewResponseController(w).Flush()
 	}
 	w.WriteHeader(http.StatusOK)
 	_ = http.NewResponseController(w).Flush()
-	end, bookmark := time.After(most), time.NewTicker(time.Minute)
+	deadline := time.After(timeout)
+	bookmark := time.NewTicker(time.Minute)
 	defer bookmark.Stop()
 	for {
 		s.mu.Lock()
 		changed, version := s.changed, s.version
-		var news []change
-		for _, c := range s.log {
-			if c.version > at {
-				news = append(news, c)
+		var pending []podChange
+		for _, c := range s.history {
+			if c.version > fromVersion {
+				pending = append(pending, c)
 			}
 		}
-		tooOld := at < s.oldest
+		tooOld := fromVersion < s.oldestVersion
 		s.mu.Unlock()
 		if tooOld {
-			send("ERROR", json.RawMessage(failure(http.StatusGone, "too old resource version")))
+			send("ERROR", json.RawMessage(statusJSON(http.StatusGone, "too old resource version")))
 			return
 		}
-		for _, c := range news {
-			switch before, now := selects(c.before), selects(c.now); {
-			case before && now:
-				send("MODIFIED", asJSON(c.now))
-			case now:
-				send("ADDED", asJSON(c.now))
+		for _, c := range pending {
+			switch before, after := matches(c.before), matches(c.after); {
+			case before && after:
+				send("MODIFIED", podJSON(c.after))
+			case after:
+				send("ADDED", podJSON(c.after))
 			case before:
 				c.before.Metadata.ResourceVersion = strconv.Itoa(c.version)
-				send("DELETED", asJSON(c.before))
+				send("DELETED", podJSON(c.before))
 			}
 		}
-		at = version
+		fromVersion = version
 		select {
 		case <-r.Context().Done():
 			return
-		case <-end:
+		case <-deadline:
 			return
 		case <-changed:
 		case <-bookmark.C:
 			send("BOOKMARK", json.RawMessage(fmt.Sprintf(`{"kind":"Pod","apiVersion":"v1",`+
-				`"metadata":{"resourceVersion":"%d"},"spec":{"containers":null},"status":{}}`, at)))
+				`"metadata":{"resourceVersion":"%d"},"spec":{"containers":null},"status":{}}`, fromVersion)))
 		}
 	}
 }
 
-// asJSON writes a pod with the names that Kubernetes gives its fields.
-func asJSON(p podObject) any {
+// podJSON converts a pod into a value that marshals with the field names of the Kubernetes API.
+func podJSON(p podObject) any {
 	type object = map[string]any
 	ips := func(all []struct{ IP string }) (list []object) {
 		for _, ip := range all {
@@ -267,30 +287,38 @@ func asJSON(p podObject) any {
 			"conditions": conditions}}
 }
 
-// onNode returns a pod that runs on a node, whose address follows from the number of the node.
-func onNode(node int, name, ip string, labels map[string]string) podObject {
+// runningPod returns a ready pod in the namespace llm. Node n has the name node-n and the address 192.168.0.n.
+func runningPod(node int, name, ip string, labels map[string]string) podObject {
 	var p podObject
-	p.Metadata.Name, p.Metadata.Namespace, p.Metadata.Labels = name, "llm", labels
+	p.Metadata.Name = name
+	p.Metadata.Namespace = "llm"
+	p.Metadata.Labels = labels
 	p.Spec.NodeName = fmt.Sprint("node-", node)
-	p.Status.Phase, p.Status.PodIP, p.Status.HostIP = "Running", ip, fmt.Sprint("192.168.0.", node)
+	p.Status.Phase = "Running"
+	p.Status.PodIP = ip
+	p.Status.HostIP = fmt.Sprint("192.168.0.", node)
 	p.Status.Conditions = []struct{ Type, Status string }{{"PodScheduled", "True"}, {"Ready", "True"}}
 	return p
 }
 
-func engine(node int, name, ip string) podObject {
-	return onNode(node, name, ip, map[string]string{"app": "vllm"})
+// enginePod returns a ready pod that matches the selector app=vllm.
+func enginePod(node int, name, ip string) podObject {
+	return runningPod(node, name, ip, map[string]string{"app": "vllm"})
 }
 
-func mpServer(node int, ip string) podObject {
-	return onNode(node, fmt.Sprint("lmcache-", node), ip, map[string]string{"app.kubernetes.io/name": "lmcache"})
+// serverPod returns a ready pod that matches defaultServerSelector.
+func serverPod(node int, ip string) podObject {
+	return runningPod(node, fmt.Sprint("lmcache-", node), ip, map[string]string{"app.kubernetes.io/name": "lmcache"})
 }
 
+// unready returns p with its Ready condition set to False.
 func unready(p podObject) podObject {
 	p.Status.Conditions = []struct{ Type, Status string }{{"Ready", "False"}}
 	return p
 }
 
-func gone(p podObject) podObject {
+// deleted returns a version of p that makes setPods delete the pod.
+func deleted(p podObject) podObject {
 	p.Status.PodIP = ""
 	return p
 }

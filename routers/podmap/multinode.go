@@ -27,15 +27,15 @@ func (m *Map) HasMultiNode() bool { return m != nil && len(m.multiNode) > 0 }
 // Ownership: the caller must not modify the result.
 func (m *Map) MultiNodeServers(address string) []string { return m.multiNode[address] }
 
-// MultiNodeEngines returns the sorted server IDs of each multi-node engine. If one of these servers also has an engine
-// of its own, the result includes that engine as a list of one ID. Engines with the same servers appear once.
+// MultiNodeEngines returns the sorted server IDs of each multi-node engine. If one of these servers also serves a
+// single-node engine, the result includes that engine as a list of one ID. Engines with the same servers appear once.
 func (m *Map) MultiNodeEngines() [][]string {
 	var engines [][]string
-	hasOwnEngine := func(pod Pod) bool { return m.multiNode[pod.Address] == nil }
+	isSingleNode := func(pod Pod) bool { return m.multiNode[pod.Address] == nil }
 	for _, ids := range m.multiNode {
 		engines = append(engines, ids)
 		for _, id := range ids {
-			if slices.ContainsFunc(m.Servers[id].Pods, hasOwnEngine) {
+			if slices.ContainsFunc(m.Servers[id].Pods, isSingleNode) {
 				engines = append(engines, []string{id})
 			}
 		}

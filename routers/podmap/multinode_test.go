@@ -57,10 +57,10 @@ const twoNodeEngine = "servers: {a: {pods: [h:1]}, b: {pods: [h:1]}}\n"
 
 func TestWatcher_ReportsMultiNodeEnginesOnEachValidReload(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "map.yaml")
-	write(t, file, twoNodeEngine)
+	writeFile(t, file, twoNodeEngine)
 	synctest.Test(t, func(t *testing.T) {
 		var reported atomic.Pointer[[][]string]
-		w := watch(t, Options{File: file, OnMultiNode: func(engines [][]string) { reported.Store(&engines) }})
+		w := startWatcher(t, Options{File: file, OnMultiNode: func(engines [][]string) { reported.Store(&engines) }})
 		check := func(when string, want [][]string) {
 			t.Helper()
 			if diff := cmp.Diff(&want, reported.Load()); diff != "" {
@@ -75,12 +75,12 @@ func TestWatcher_ReportsMultiNodeEnginesOnEachValidReload(t *testing.T) {
 			t.Errorf("got log %q, want a line about the multi-node engine", w.log)
 		}
 
-		write(t, file, "servers: [\n")
-		w.after(settled)
+		writeFile(t, file, "servers: [\n")
+		w.advance(settleTime)
 		check("after an invalid file", [][]string{{"a", "b"}})
 
-		write(t, file, server("a"))
-		w.after(settled)
+		writeFile(t, file, fileWithServer("a"))
+		w.advance(settleTime)
 		check("after the second server is removed", nil)
 	})
 }
@@ -88,7 +88,7 @@ func TestWatcher_ReportsMultiNodeEnginesOnEachValidReload(t *testing.T) {
 // Moves and drains must know the multi-node engines even while the Kubernetes API is unavailable.
 func TestOpen_ReportsMultiNodeEnginesBeforePodsAreDiscovered(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "map.yaml")
-	write(t, file, twoNodeEngine+`kubernetes: {selector: app=vllm, namespace: n, api_server: "http://127.0.0.1:1"}`)
+	writeFile(t, file, twoNodeEngine+`kubernetes: {selector: app=vllm, namespace: n, api_server: "http://127.0.0.1:1"}`)
 	var got [][]string
 	w, err := Open(Options{File: file, OnMultiNode: func(engines [][]string) { got = engines }})
 	if err != nil {

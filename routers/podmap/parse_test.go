@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-const example = `# pods of two nodes
+const exampleFile = `# pods of two nodes
 block_size: 32
 models: {llama: meta-llama/Llama-3.1}
 servers:
@@ -27,9 +27,10 @@ servers:
   mp-node-3: {pods: []}
 `
 
+// exampleMap returns the map that exampleFile describes, without its indexes.
 func exampleMap() *Map {
 	llama := map[string]string{"llama": "meta-llama/Llama-3.1"}
-	return &Map{BlockSize: 32, rest: Server{Models: llama}, Servers: map[string]Server{
+	return &Map{BlockSize: 32, defaults: Server{Models: llama}, Servers: map[string]Server{
 		"mp-node-1": {Models: map[string]string{"qwen": "Qwen/Qwen3"}, Tiers: routers.Disk, Pods: []Pod{
 			{Address: "10.0.0.5:8000"},
 			{Address: "vllm-1.vllm:8000", Events: "tcp://*:5601", Replay: "tcp://*:5602", Topic: "kv"},
@@ -39,15 +40,15 @@ func exampleMap() *Map {
 	}}
 }
 
-func compare(t *testing.T, want, got *Map) {
+// wantMap builds the indexes of want, and compares the result with got.
+func wantMap(t *testing.T, want, got *Map) {
 	t.Helper()
-	if diff := cmp.Diff(want.With(want.Servers), got, cmp.AllowUnexported(Map{})); diff != "" {
-		t.Errorf("the map (-want +got):\n%s", diff)
+	if diff := cmp.Diff(want.WithServers(want.Servers), got, cmp.AllowUnexported(Map{})); diff != "" {
+		t.Errorf("map (-want +got):\n%s", diff)
 	}
 }
 
-// A file means the same however it was saved.
-func TestParse_AsPeopleSaveIt(t *testing.T) {
+func TestParse_AcceptsEquivalentEncodingsAndYAMLStyles(t *testing.T) {
 	utf16 := func(e unicode.Endianness) func(string) string {
 		return func(s string) string {
 			s, err := unicode.UTF16(e, unicode.UseBOM).NewEncoder().String(s)
@@ -58,73 +59,76 @@ func TestParse_AsPeopleSaveIt(t *testing.T) {
 		}
 	}
 	crlf := func(s string) string { return strings.ReplaceAll(s, "\n", "\r\n") }
-	for name, save := range map[string]func(string) string{
-		"as it is":        func(s string) string { return s },
-		"byte-order mark": func(s string) string { return "\ufeff" + s },
-		"CRLF":            crlf,
-		"CR":              func(s string) string { return strings.ReplaceAll(s, "\n", "\r") },
-		"UTF-16, little":  utf16(unicode.LittleEndian),
-		"UTF-16, big":     utf16(unicode.BigEndian),
-		"UTF-16 and CRLF": func(s string) string { return utf16(unicode.LittleEndian)(crlf(s)) },
-		"no last newline": strings.TrimSpace,
-		"dashes in keys":  func(s string) string { return strings.Replace(s, "block_size", "Block-Size", 1) },
-		"document marks":  func(s string) string { return "---\n" + s + "...\n" },
+	for name, encode := range map[string]func(string) string{
+		"unchanged":        func(s string) string { return s },
+		"byte-order mark":  func(s string) string { return "\ufeff" + s },
+		"CRLF":             crlf,
+		"CR":               func(s string) string { return strings.ReplaceAll(s, "\n", "\r") },
+		"UTF-16LE":         utf16(unicode.LittleEndian),
+		"UTF-16BE":         utf16(unicode.BigEndian),
+		"UTF-16 and CRLF":  func(s string) string { return utf16(unicode.LittleEndian)(crlf(s)) },
+		"no final newline": strings.TrimSpace,
+		"dashes in keys":   func(s string) string { return strings.Replace(s, "block_size", "Block-Size", 1) },
+		"document markers": func(s string) string { return "---\n" + s + "...\n" },
 		"anchors": func(s string) string {
 			s = strings.Replace(s, "models: {llama", "models: &all {llama", 1)
 			return strings.Replace(s, "mp-node-3: {", "mp-node-3: {models: {<<: *all}, ", 1)
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			got, err := Parse([]byte(save(example)))
+			got, err := Parse([]byte(encode(exampleFile)))
 			if err != nil {
 				t.Fatal(err)
 			}
-			compare(t, exampleMap(), got)
+			wantMap(t, exampleMap(), got)
 		})
 	}
 }
 
-func TestParse_Forms(t *testing.T) {
+func TestParse_AcceptsJSONAndEmptyValues(t *testing.T) {
 	for text, want := range map[string]*Map{
 		`{"servers": {"a": {"pods": ["h:1"]}}}`: {BlockSize: 16,
 			Servers: map[string]Server{"a": {Pods: []Pod{{Address: "h:1"}}}}},
 		"form: arrays\ntiers: [L1, l2]\nservers:": {BlockSize: 16, Arrays: true,
-			rest: Server{Tiers: routers.CPU | routers.Disk}, Servers: map[string]Server{}},
+			defaults: Server{Tiers: routers.CPU | routers.Disk}, Servers: map[string]Server{}},
 		"form: maps\nblock_size:": {BlockSize: 16, Servers: map[string]Server{}},
 	} {
 		got, err := Parse([]byte(text))
 		if err != nil {
-			t.Errorf("%s: %v", text, err)
+			t.Errorf("%s: got error %v, want none", text, err)
 			continue
 		}
-		compare(t, want, got)
+		wantMap(t, want, got)
 	}
 }
 
-// Adapters are found by the tag that LMCache 0.5.8 stores for them.
-func TestParse_Adapters(t *testing.T) {
+// The expected tag is the one that LMCache 0.5.8 stores for the adapter.
+func TestParse_NamesLoRAAdaptersByTagOnAllServers(t *testing.T) {
 	m, err := Parse([]byte(
 		"adapters: {sql: {model: llama, path: /adapters/sql}}\nservers: {a: {models: {llama: meta/llama}, pods: []}}"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	// blake2b("sql\0/adapters/sql", digest_size=16) in Python
-	stored := routers.Adapter("llama", "f1e373e435c011e6d47be051d306fe17")
+	stored := routers.JoinLoRATag("llama", "f1e373e435c011e6d47be051d306fe17")
 	for _, server := range []string{"a", "another"} {
-		if name := m.Requested(server, stored); name != "sql" {
-			t.Errorf("at %s, it is called %q", server, name)
+		if name := m.RequestName(server, stored); name != "sql" {
+			t.Errorf("server %s: got request name %q for the adapter, want sql", server, name)
 		}
 	}
-	if m.Requested("a", "llama") != "meta/llama" || !slices.Contains(m.Stored("sql"), stored) {
-		t.Errorf("%+v", m)
+	if got := m.RequestName("a", "llama"); got != "meta/llama" {
+		t.Errorf("got request name %q for the base model, want meta/llama", got)
+	}
+	if got := m.StoredNames("sql"); !slices.Contains(got, stored) {
+		t.Errorf("got stored names %q for the adapter, want them to include %q", got, stored)
 	}
 }
 
-// Each file of testdata/faults begins with its error, in comments.
-func TestParse_Faults(t *testing.T) {
-	names, err := filepath.Glob("testdata/faults/*.yaml")
+// Each file in testdata/invalid begins with its expected error, in comment lines that start with "#! ".
+func TestParse_ReportsEachInvalidValueWithItsLine(t *testing.T) {
+	names, err := filepath.Glob("testdata/invalid/*.yaml")
 	if err != nil || len(names) == 0 {
-		t.Fatal(names, err)
+		t.Fatalf("got %d files and error %v, want at least one file", len(names), err)
 	}
 	for _, name := range names {
 		t.Run(strings.TrimSuffix(filepath.Base(name), ".yaml"), func(t *testing.T) {
@@ -142,7 +146,7 @@ func TestParse_Faults(t *testing.T) {
 			}
 			_, err = Parse(b)
 			if err == nil {
-				t.Fatal("it was taken")
+				t.Fatalf("got no error, want %q", want)
 			}
 			if diff := cmp.Diff(want, strings.Split(err.Error(), "\n")); diff != "" {
 				t.Errorf("errors (-want +got):\n%s", diff)
@@ -151,7 +155,7 @@ func TestParse_Faults(t *testing.T) {
 	}
 }
 
-func TestParse_NoText(t *testing.T) {
+func TestParse_RejectsContentThatIsNotAYAMLMapping(t *testing.T) {
 	for text, want := range map[string]string{
 		"":                        "the file is empty",
 		"# nothing yet\n":         "the file is empty",
@@ -165,23 +169,23 @@ func TestParse_NoText(t *testing.T) {
 		"servers: {a: {pods: []}": "line 1: did not find expected ',' or '}'",
 	} {
 		if _, err := Parse([]byte(text)); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%.20q: error %v, want %q", text, err, want)
+			t.Errorf("%.20q: got error %v, want %q", text, err, want)
 		}
 	}
 }
 
-func TestMap_Names(t *testing.T) {
+func TestMap_TranslatesBetweenStoredAndRequestNames(t *testing.T) {
 	m := exampleMap()
-	m = m.With(m.Servers)
-	for _, tt := range []struct{ server, stored, requested string }{
-		{"mp-node-1", "qwen", "Qwen/Qwen3"},
-		{"mp-node-1", "llama", "llama"},
-		{"mp-node-2", "llama", "meta-llama/Llama-3.1"},
-		{"a new one", "llama", "meta-llama/Llama-3.1"},
-		{"mp-node-2", "other", "other"},
+	m = m.WithServers(m.Servers)
+	for _, test := range []struct{ server, stored, requested string }{
+		{server: "mp-node-1", stored: "qwen", requested: "Qwen/Qwen3"},
+		{server: "mp-node-1", stored: "llama", requested: "llama"},
+		{server: "mp-node-2", stored: "llama", requested: "meta-llama/Llama-3.1"},
+		{server: "unlisted", stored: "llama", requested: "meta-llama/Llama-3.1"},
+		{server: "mp-node-2", stored: "other", requested: "other"},
 	} {
-		if got := m.Requested(tt.server, tt.stored); got != tt.requested {
-			t.Errorf("%s calls %s %q, want %q", tt.server, tt.stored, got, tt.requested)
+		if got := m.RequestName(test.server, test.stored); got != test.requested {
+			t.Errorf("server %s: got request name %q for %s, want %q", test.server, got, test.stored, test.requested)
 		}
 	}
 	for requested, want := range map[string][]string{
@@ -189,29 +193,28 @@ func TestMap_Names(t *testing.T) {
 		"Qwen/Qwen3":           {"Qwen/Qwen3", "qwen"},
 		"other":                {"other"},
 	} {
-		if diff := cmp.Diff(want, m.Stored(requested)); diff != "" {
-			t.Errorf("%s (-want +got):\n%s", requested, diff)
+		if diff := cmp.Diff(want, m.StoredNames(requested)); diff != "" {
+			t.Errorf("stored names of %s (-want +got):\n%s", requested, diff)
 		}
 	}
 }
 
 func FuzzParse(f *testing.F) {
-	f.Add([]byte(example))
+	f.Add([]byte(exampleFile))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		m, err := Parse(b)
 		if (m == nil) == (err == nil) {
-			t.Errorf("map %v, error %v", m, err)
+			t.Errorf("got map %v and error %v, want exactly one of them", m, err)
 		}
 	})
 }
 
-// TestRenamed: names of models count for servers that the file does not name, too.
-func TestRenamed(t *testing.T) {
+func TestRenamed_IncludesDefaultAndPerServerModels(t *testing.T) {
 	m, err := Parse([]byte("models: {llama: meta/llama}\nservers: {a: {models: {q: Qwen}, pods: []}}"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if all := m.Renamed(); !all["meta/llama"] || !all["Qwen"] || len(all) != 2 {
-		t.Errorf("renamed are %v", all)
+		t.Errorf("got %v, want meta/llama and Qwen", all)
 	}
 }

@@ -1,135 +1,86 @@
-// Package podmap says which pods an engine or MP server serves, as routers address them. That is
-// in a YAML file, which is read again when it changes, or follows from the pods that Kubernetes
-// runs on the server's node.
-//
-// Callers: routers/publish, routers/engines, routers/query, cmd.
 package podmap
 
-import (
-	"slices"
+import "github.com/kvctrl/kvctrl/routers"
 
-	"github.com/kvctrl/kvctrl/routers"
-)
-
-// Map is one state of the file and of Kubernetes. It never changes.
+// Map is an immutable snapshot of the pod map: the content of the file, plus the pods that were discovered in
+// Kubernetes. Use Parse or WithServers to build a Map, because they compute its indexes.
 type Map struct {
-	BlockSize int  // tokens in each block of the routers
-	Arrays    bool // events are arrays, for routers from before June 2026, and not maps
-	// EngineHash is the profile with which vLLM's engines name their blocks; "" if routers may know
-	// them by other names.
+	// BlockSize is the number of tokens per block in the KV events that are published to routers.
+	BlockSize int
+	// Arrays is true if KV events are encoded as MessagePack arrays instead of maps. Routers from before June 2026 need
+	// arrays.
+	Arrays bool
+	// EngineHash is the hash profile (see lmcache.ParseProfile) with which the engines compute their block hashes. If
+	// it is set, published blocks get the same hashes. If it is empty, their hashes are derived from the chunk hash.
 	EngineHash string
-	Servers    map[string]Server
+	// Servers holds the settings and pods of each instance, by instance ID.
+	Servers map[string]Server
 
-	rest       Server // what holds for servers that say nothing else of it, and for those not named
-	kubernetes []kubernetes
-	displaced  []displacement
-	stored     map[string][]string // names in LMCache of the models in requests, where any server has another one
-	podServers map[string][]string // pod address -> sorted server IDs
-	multiNode  map[string][]string // pod address -> sorted server IDs, for pods that span several servers
+	// defaults holds the file's top-level models and tiers. They apply to the servers that do not set their own, and to
+	// the servers that the map does not list.
+	defaults Server
+	// discovery holds the entries of the file's kubernetes section.
+	discovery []discoveryConfig
+	// displaced lists the servers that got no discovered pods because another server on their node got them.
+	displaced []displacement
+
+	// WithServers computes the following indexes.
+	storedNames map[string][]string // name in requests -> result of StoredNames, only for renamed models
+	podServers  map[string][]string // pod address -> sorted server IDs
+	multiNode   map[string][]string // pod address -> sorted server IDs, only for pods that span several servers
 }
 
-// Server is an MP server, or an engine of the controller plane.
+// Server holds the pods and the settings of one instance, which is an MP server or an in-process engine.
 type Server struct {
-	// Models have LMCache's name, or that of routers.Adapter, with the name in requests. Models that are left out have
-	// the same in both.
+	// Models maps LMCache's name for a model to the model's name in inference requests. The key of a LoRA adapter is
+	// the result of routers.JoinLoRATag. A model that is not listed has the same name in both.
 	Models map[string]string
-	Pods   []Pod         // the pod of a multi-node engine is listed, with equal fields, under each of its servers
-	Tiers  routers.Tiers // what may be told of its copies; 0 for all
+	// Pods lists the engines that the instance serves. The pod of a multi-node engine is listed, with equal fields,
+	// under each of its servers.
+	Pods []Pod
+	// Tiers is the set of the instance's tiers whose contents are published to routers. The value 0 means all tiers.
+	Tiers routers.Tiers
 }
 
-// Pod is an engine as a router knows it.
-type Pod struct {
-	Address string // host:port
-	// Events and Replay are for routers that dial one socket for each worker: where to listen for
-	// them, as tcp://HOST:PORT, with * for all addresses. "" for none.
-	Events, Replay string
-	Topic          string // of what Events sends
-	// VLLM is where the engine publishes its own events, and VLLMReplay where it repeats them. "" if only the file of
-	// --vllm-events can say it.
-	VLLM, VLLMReplay string
-}
-
-// Requested returns the name that requests have for a server's model: the same if there is no map.
-func (m *Map) Requested(server, model string) string {
-	if m == nil {
-		return model
-	}
-	s, known := m.Servers[server]
-	if !known {
-		s = m.rest
-	}
-	if name, ok := s.Models[model]; ok {
-		return name
-	}
-	return model
-}
-
-// With returns the map with other servers.
-func (m Map) With(servers map[string]Server) *Map {
-	m.Servers, m.stored = servers, map[string][]string{}
-	m.podServers = serversByPod(servers)
-	m.multiNode = multiNodePods(m.podServers)
-	add := func(s Server) {
-		for stored, requested := range s.Models {
-			if names := m.stored[requested]; !slices.Contains(names, stored) {
-				m.stored[requested] = append(names, stored)
-			}
-		}
-	}
-	add(m.rest)
-	for _, s := range servers {
-		add(s)
-	}
-	for requested, names := range m.stored {
-		slices.Sort(names)
-		own := func(name string) bool { return name == requested }
-		m.stored[requested] = append([]string{requested}, slices.DeleteFunc(names, own)...)
-	}
-	return &m
-}
-
-// Stored returns all names that LMCache may have for a requested model: its own first, and then
-// those that any server has for it. Nobody changes them.
-func (m *Map) Stored(model string) []string {
-	if m == nil || m.stored[model] == nil {
-		return []string{model}
-	}
-	return m.stored[model]
-}
-
-// RequestNames returns the sorted names by which requests refer to one of LMCache's models or adapters, if the map
-// renames it for any server. The map may be nil.
-func (m *Map) RequestNames(model string) (names []string) {
-	if m == nil {
-		return nil
-	}
-	for requested, stored := range m.stored {
-		if slices.Contains(stored[1:], model) {
-			names = append(names, requested)
-		}
-	}
-	slices.Sort(names)
-	return names
-}
-
-// Renamed returns the names in requests for which there is another one in LMCache, for any server.
-//
-// Deprecated: ask Stored.
-func (m *Map) Renamed() map[string]bool {
-	names := map[string]bool{}
-	for requested := range m.stored {
-		names[requested] = true
-	}
-	return names
-}
-
-// filled returns s with what s says nothing of.
-func (rest Server) filled(s Server) Server {
+// withDefaults returns s with the Models and Tiers of defaults where s does not set its own.
+func (s Server) withDefaults(defaults Server) Server {
 	if s.Models == nil {
-		s.Models = rest.Models
+		s.Models = defaults.Models
 	}
 	if s.Tiers == 0 {
-		s.Tiers = rest.Tiers
+		s.Tiers = defaults.Tiers
 	}
 	return s
+}
+
+// Pod describes one engine: its address, and the ZeroMQ endpoints of its KV events.
+type Pod struct {
+	// Address is the HOST:PORT by which routers identify the engine.
+	Address string
+
+	// Events is the endpoint at which kvctrl listens for routers that open one connection per pod, such as Dynamo and
+	// vllm-router. Its form is tcp://HOST:PORT, where the host * means all interfaces. If Events is empty, kvctrl opens
+	// no port for the pod.
+	Events string
+	// Replay is the endpoint at which kvctrl listens for the replay requests of those routers, or "" for none.
+	Replay string
+	// Topic is the ZeroMQ topic of the messages that kvctrl publishes at Events.
+	Topic string
+
+	// VLLM is the endpoint at which the engine publishes its own KV events. Only Kubernetes discovery sets it; for
+	// other pods, the endpoint comes from the --vllm-events file.
+	VLLM string
+	// VLLMReplay is the endpoint of the engine's own replay socket. Like VLLM, it is set only by discovery.
+	VLLMReplay string
+}
+
+// WithServers returns a copy of the map that has the given servers instead of m.Servers, with its indexes rebuilt.
+//
+// Ownership: the result retains servers, so the caller must not modify it afterwards.
+func (m Map) WithServers(servers map[string]Server) *Map {
+	m.Servers = servers
+	m.storedNames = indexStoredNames(m.defaults, servers)
+	m.podServers = serversByPod(servers)
+	m.multiNode = multiNodePods(m.podServers)
+	return &m
 }

@@ -8,57 +8,66 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/scrape"
 )
 
-// maxNames is how many servers a Status names.
-const maxNames = 10
+// maxExamples is the maximum length of Status.Examples.
+const maxExamples = 10
 
-// Status is what operators see of the map.
+// Status summarizes the size of the current map and the errors of its sources, for health checks and metrics.
 type Status struct {
-	File    string `json:"file"`
-	Servers int    `json:"servers"` // in use
-	Pods    int    `json:"pods"`
-	// Fault says why the newest version of the file is not in use, and Kubernetes why its pods
-	// are not followed. What was known before stays.
-	Fault      string `json:"fault,omitempty"`
+	// File is the path of the pod map file.
+	File string `json:"file"`
+	// Servers is the number of instances in the current map.
+	Servers int `json:"servers"`
+	// Pods is the number of distinct pods in the current map.
+	Pods int `json:"pods"`
+	// Fault is the error that made the latest version of the file invalid, or "". The last valid version stays in use.
+	Fault string `json:"fault,omitempty"`
+	// Kubernetes is the error of a failing pod list or watch, or "". The last known pods stay in use.
 	Kubernetes string `json:"kubernetes_fault,omitempty"`
-	// Problems describes the pods that get no KV event port, although the file asks for one.
+	// Problems describes the pods that get no KV event port, although the file configures one.
 	Problems []string `json:"problems,omitempty"`
-	// Unplaced counts the servers that discovery cannot assign engines to; Examples are the first.
-	Unplaced int      `json:"unplaced_servers"`
+	// Unplaced is the number of registered instances to which discovery cannot assign engines.
+	Unplaced int `json:"unplaced_servers"`
+	// Examples holds the IDs of the first ten instances that Unplaced counts.
 	Examples []string `json:"unplaced_examples,omitempty"`
 	// UsesKubernetes is true if the file has a kubernetes section.
 	UsesKubernetes bool `json:"uses_kubernetes,omitempty"`
-	// EmptySelectors are the selectors for engines that match no pod.
+	// EmptySelectors lists the engine label selectors that match no pod.
 	EmptySelectors []string `json:"empty_selectors,omitempty"`
 }
 
-// Status returns what is now.
+// Status returns the size of the current map, and the current errors of the file and of Kubernetes discovery.
 func (w *Watcher) Status() Status {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	s := Status{File: w.opts.File, Fault: w.fault, Problems: w.problems, Unplaced: len(w.unplaced),
-		Examples: w.unplaced[:min(len(w.unplaced), maxNames)]}
-	s.UsesKubernetes = len(w.fleets) > 0
-	for _, f := range w.fleets {
-		if f.engines.isEmpty() {
-			s.EmptySelectors = append(s.EmptySelectors, f.Selector)
+	status := Status{
+		File:           w.opts.File,
+		Fault:          w.fileError,
+		Problems:       w.problems,
+		Unplaced:       len(w.unassigned),
+		Examples:       w.unassigned[:min(len(w.unassigned), maxExamples)],
+		UsesKubernetes: len(w.discoverers) > 0,
+	}
+	for _, d := range w.discoverers {
+		if d.engines.isEmpty() {
+			status.EmptySelectors = append(status.EmptySelectors, d.config.engineSelector)
 		}
-		if err := cmp.Or(f.engines.failing(), f.servers.failing()); err != nil {
-			s.Kubernetes = err.Error()
+		if err := cmp.Or(d.engines.syncError(), d.servers.syncError()); err != nil {
+			status.Kubernetes = err.Error()
 		}
 	}
 	if w.current != nil {
-		s.Servers = len(w.current.Servers)
+		status.Servers = len(w.current.Servers)
 		for _, server := range w.current.Servers {
-			s.Pods += len(server.Pods)
+			status.Pods += len(server.Pods)
 		}
 		for _, servers := range w.current.multiNode {
-			s.Pods -= len(servers) - 1 // Count the pod of a multi-node engine once.
+			status.Pods -= len(servers) - 1 // Count the pod of a multi-node engine once.
 		}
 	}
-	return s
+	return status
 }
 
-// Metrics returns the metrics of the map.
+// Metrics returns a Prometheus collector that exports Status as the kvctrl_kv_events_map_* metrics.
 func (w *Watcher) Metrics() prometheus.Collector {
 	return scrape.New(w.Status, []scrape.Family[Status]{
 		scrape.One("kvctrl_kv_events_map_servers",

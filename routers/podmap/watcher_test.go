@@ -15,34 +15,35 @@ import (
 	"github.com/prometheus/client_golang/prometheus/testutil"
 )
 
-// watching is a Watcher that runs until the end of the test, in virtual time.
-type watching struct {
+// testWatcher is a Watcher that runs until the end of the test, in virtual time.
+type testWatcher struct {
 	*Watcher
 	t   *testing.T
-	log *logged
+	log *logBuffer
 }
 
-// logged is a log that can be read while it is written.
-type logged struct {
+// logBuffer collects log output, and can be read concurrently with writes.
+type logBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder
 }
 
-func (l *logged) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.Write(b)
 }
 
-func (l *logged) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.text.String()
 }
 
-func watch(t *testing.T, o Options) *watching {
+// startWatcher opens a Watcher, and runs it until the test ends.
+func startWatcher(t *testing.T, o Options) *testWatcher {
 	t.Helper()
-	log := &logged{}
+	log := &logBuffer{}
 	o.Logger = hclog.New(&hclog.LoggerOptions{Output: log, Level: hclog.Info})
 	w, err := Open(o)
 	if err != nil {
@@ -57,116 +58,122 @@ func watch(t *testing.T, o Options) *watching {
 			t.Error(err)
 		}
 	})
-	return &watching{w, t, log}
+	return &testWatcher{Watcher: w, t: t, log: log}
 }
 
-// after lets time pass.
-func (w *watching) after(d time.Duration) *watching {
+// advance advances virtual time, and waits until the Watcher is idle.
+func (w *testWatcher) advance(d time.Duration) *testWatcher {
 	time.Sleep(d)
 	synctest.Wait()
 	return w
 }
 
-// want compares the addresses of each server's pods.
-func (w *watching) want(pods map[string]string) {
+// wantPods checks the current map. want maps each server ID to the space-separated addresses of its pods.
+func (w *testWatcher) wantPods(want map[string]string) {
 	w.t.Helper()
-	got := map[string]string{}
-	if m := w.Current(); m != nil {
-		for id, s := range m.Servers {
-			var addresses []string
-			for _, p := range s.Pods {
-				addresses = append(addresses, p.Address)
-			}
-			got[id] = strings.Join(addresses, " ")
-		}
-	}
-	if diff := cmp.Diff(pods, got); diff != "" {
-		w.t.Errorf("pods after %s (-want +got):\n%s\n%s", time.Since(time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)),
-			diff, w.log)
+	if diff := cmp.Diff(want, podAddresses(w.Current())); diff != "" {
+		w.t.Errorf("pods at %s (-want +got):\n%s\nlog:\n%s", time.Now().Format(time.TimeOnly), diff, w.log)
 	}
 }
 
-func write(t *testing.T, name, text string) {
+// podAddresses maps each server ID of m to the space-separated addresses of the server's pods. m may be nil.
+func podAddresses(m *Map) map[string]string {
+	addressesByServer := map[string]string{}
+	if m == nil {
+		return addressesByServer
+	}
+	for id, server := range m.Servers {
+		var addresses []string
+		for _, pod := range server.Pods {
+			addresses = append(addresses, pod.Address)
+		}
+		addressesByServer[id] = strings.Join(addresses, " ")
+	}
+	return addressesByServer
+}
+
+func writeFile(t *testing.T, name, text string) {
 	t.Helper()
 	if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// server returns a file with one server.
-func server(id string) string { return "servers: {" + id + ": {pods: [h:1]}}\n" }
+// fileWithServer returns the content of a pod map file with one server, whose pod is h:1.
+func fileWithServer(id string) string { return "servers: {" + id + ": {pods: [h:1]}}\n" }
 
-// settled is how long a change takes to count: it is seen, and is still the same.
-const settled = 2*lookEvery + time.Millisecond
+// settleTime is the time until a change takes effect. The file must have the same content in two consecutive polls.
+const settleTime = 2*pollInterval + time.Millisecond
 
-func TestWatcher_File(t *testing.T) {
+func TestWatcher_AdoptsOnlyCompleteAndValidVersionsOfTheFile(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "map.yaml")
-	write(t, file, server("a"))
+	writeFile(t, file, fileWithServer("a"))
 	synctest.Test(t, func(t *testing.T) {
-		w := watch(t, Options{File: file})
-		w.want(map[string]string{"a": "h:1"})
+		w := startWatcher(t, Options{File: file})
+		w.wantPods(map[string]string{"a": "h:1"})
 		first, changed := w.Current(), w.Changed()
 
-		write(t, file, "") // somebody copies another file over it
-		w.after(lookEvery + time.Millisecond)
-		write(t, file, server("b")[:12])
-		w.after(lookEvery)
-		write(t, file, server("b"))
-		w.after(lookEvery)
+		// Copying over the file truncates it, and then writes it in parts.
+		writeFile(t, file, "")
+		w.advance(pollInterval + time.Millisecond)
+		writeFile(t, file, fileWithServer("b")[:12])
+		w.advance(pollInterval)
+		writeFile(t, file, fileWithServer("b"))
+		w.advance(pollInterval)
 		if w.Current() != first || w.Status().Fault != "" {
-			t.Errorf("half of a file counted: %+v", w.Status())
+			t.Errorf("got status %+v during the copy, want the first map and no error", w.Status())
 		}
-		w.after(lookEvery).want(map[string]string{"b": "h:1"})
+		w.advance(pollInterval).wantPods(map[string]string{"b": "h:1"})
 		select {
 		case <-changed:
 		default:
-			t.Error("the change was not told")
+			t.Error("got an open Changed channel after the map changed, want it closed")
 		}
 
-		// By rename, with an older date and the same size.
-		write(t, file+".new", server("c"))
+		// A rename replaces the file with one that has the same size and an older modification time.
+		writeFile(t, file+".new", fileWithServer("c"))
 		if err := os.Chtimes(file+".new", time.Time{}, time.Unix(1, 0)); err != nil {
 			t.Fatal(err)
 		}
 		if err := os.Rename(file+".new", file); err != nil {
 			t.Fatal(err)
 		}
-		w.after(settled).want(map[string]string{"c": "h:1"})
+		w.advance(settleTime).wantPods(map[string]string{"c": "h:1"})
 
-		// Broken, gone and whole again.
-		same := w.Changed()
-		write(t, file, "severs: {}\n")
-		w.after(time.Minute).want(map[string]string{"c": "h:1"})
+		// The file becomes invalid, is deleted, and is then restored with equivalent content.
+		unchanged := w.Changed()
+		writeFile(t, file, "severs: {}\n")
+		w.advance(time.Minute).wantPods(map[string]string{"c": "h:1"})
 		if s := w.Status(); !strings.Contains(s.Fault,
 			`map.yaml: line 1: unknown key "severs"; did you mean "servers"?`) {
-			t.Errorf("status %+v", s)
+			t.Errorf("got file error %q, want one about the unknown key", s.Fault)
 		}
 		if n := strings.Count(w.log.String(), "[ERROR]"); n != 1 {
-			t.Errorf("%d errors in the log:\n%s", n, w.log)
+			t.Errorf("got %d errors in the log, want 1:\n%s", n, w.log)
 		}
 		if err := os.Remove(file); err != nil {
 			t.Fatal(err)
 		}
-		w.after(settled).want(map[string]string{"c": "h:1"})
+		w.advance(settleTime).wantPods(map[string]string{"c": "h:1"})
 		if s := w.Status(); !strings.Contains(s.Fault, "no such file") {
-			t.Errorf("status %+v", s)
+			t.Errorf("got file error %q, want one about the missing file", s.Fault)
 		}
-		write(t, file, "# the same\n"+server("c"))
-		w.after(settled).want(map[string]string{"c": "h:1"})
+		writeFile(t, file, "# the same\n"+fileWithServer("c"))
+		w.advance(settleTime).wantPods(map[string]string{"c": "h:1"})
 		if s := w.Status(); s.Fault != "" || s.Servers != 1 || s.Pods != 1 {
-			t.Errorf("status %+v", s)
+			t.Errorf("got status %+v, want no error, one server and one pod", s)
 		}
 		select {
-		case <-same:
-			t.Error("a change was told, and there was none")
+		case <-unchanged:
+			t.Error("got a closed Changed channel although the map is the same, want it open")
 		default:
 		}
 	})
 }
 
-// Kubernetes mounts a ConfigMap as links to links, and replaces the one in the middle.
-func TestWatcher_ConfigMap(t *testing.T) {
+// Kubernetes mounts a ConfigMap as a chain of symbolic links, and updates it by replacing the middle link.
+func TestWatcher_FollowsConfigMapUpdates(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "map.yaml")
 	mount := func(version, text string) {
@@ -174,7 +181,7 @@ func TestWatcher_ConfigMap(t *testing.T) {
 		if err := os.Mkdir(filepath.Join(dir, version), 0o700); err != nil {
 			t.Fatal(err)
 		}
-		write(t, filepath.Join(dir, version, "map.yaml"), text)
+		writeFile(t, filepath.Join(dir, version, "map.yaml"), text)
 		if err := os.Symlink(version, filepath.Join(dir, "..data_tmp")); err != nil {
 			t.Fatal(err)
 		}
@@ -182,25 +189,25 @@ func TestWatcher_ConfigMap(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	mount("..1", server("a"))
+	mount("..1", fileWithServer("a"))
 	if err := os.Symlink("..data/map.yaml", file); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		w := watch(t, Options{File: file})
-		w.want(map[string]string{"a": "h:1"})
-		mount("..2", server("b"))
+		w := startWatcher(t, Options{File: file})
+		w.wantPods(map[string]string{"a": "h:1"})
+		mount("..2", fileWithServer("b"))
 		if err := os.RemoveAll(filepath.Join(dir, "..1")); err != nil {
 			t.Fatal(err)
 		}
-		w.after(settled).want(map[string]string{"b": "h:1"})
+		w.advance(settleTime).wantPods(map[string]string{"b": "h:1"})
 	})
 }
 
-func TestOpen_Refuses(t *testing.T) {
+func TestOpen_RejectsMissingFileAndUnusableSettings(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "map.yaml")
 	if _, err := Open(Options{File: file}); err == nil {
-		t.Error("a file that is not there was taken")
+		t.Error("got no error for a missing file, want one")
 	}
 	t.Setenv("KUBERNETES_SERVICE_HOST", "")
 	for text, want := range map[string]string{
@@ -208,17 +215,17 @@ func TestOpen_Refuses(t *testing.T) {
 		"kubernetes: {selector: app=vllm}": "not running in a pod",
 		"kubernetes: {selector: app=vllm, api_server: 'http://api:1'}": "no namespace is set",
 	} {
-		write(t, file, text)
-		_, err := Open(Options{File: file, account: t.TempDir() + "/"})
+		writeFile(t, file, text)
+		_, err := Open(Options{File: file, serviceAccountDir: t.TempDir() + "/"})
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: error %v, want %q", text, err, want)
+			t.Errorf("%s: got error %v, want %q", text, err, want)
 		}
 	}
 }
 
-func TestWatcher_Metrics(t *testing.T) {
+func TestMetrics_ExportPodCountAndFailingSources(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "map.yaml")
-	write(t, file, "servers: {a: {pods: [h:1, h:2]}, b: {pods: []}}")
+	writeFile(t, file, "servers: {a: {pods: [h:1, h:2]}, b: {pods: []}}")
 	w, err := Open(Options{File: file})
 	if err != nil {
 		t.Fatal(err)
