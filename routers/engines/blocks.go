@@ -1,149 +1,163 @@
 package engines
 
-import "slices"
+import (
+	"math"
+	"slices"
+)
 
-// admits reports whether blocks of a size can be stored.
-func (x *index) admits(tokens int) bool {
-	return len(x.sizes) < maxSizes || slices.ContainsFunc(x.sizes, func(s size) bool { return s.tokens == tokens })
+// maxBlockSizes limits the number of distinct block sizes in the index. A lookup probes the index once per size.
+const maxBlockSizes = 16
+
+// block is one KV cache block, shared by all engines that hold it. A block stays in the index while it has a copy or a
+// child.
+type block struct {
+	end           promptPosition // the position after the block's last token
+	size          int            // number of tokens
+	parent        *block         // the preceding block; nil if there is none, or if it was not in the index
+	numChildren   int            // number of blocks whose parent is this block
+	copies        []blockCopy
+	chunkProgress *chunkProgress // nil if the LMCache chunk hashes up to this block are unknown
+	older, newer  *block         // neighbors in the index.lru list
 }
 
-// at returns the block of a size that ends there.
-func (x *index) at(end spot, tokens int, parent *block) *block {
-	key := end.block(tokens)
-	b := x.blocks[key]
+// blockCopy records that one rank holds a block in one tier, for one layer group.
+type blockCopy struct {
+	engineHash uint64 // the hash by which the engine's events refer to the block
+	cacheID    uint32 // rankCache.id
+	tier       tier
+	layerGroup uint8 // KV cache group of a hybrid model; see layerGroupOf
+	// refCount is the number of stores minus the number of removals. It exceeds 1 if concurrent requests have computed
+	// the same block, because the engine then publishes each duplicate and its removal.
+	refCount uint16
+}
+
+// blockSizeCount counts the blocks of one size in the index.
+type blockSizeCount struct {
+	size      int // tokens per block
+	numBlocks int
+}
+
+// acceptsBlockSize reports whether blocks of the given size can be stored without exceeding maxBlockSizes.
+func (idx *index) acceptsBlockSize(size int) bool {
+	return len(idx.blockSizes) < maxBlockSizes || idx.blockSizeIndex(size) >= 0
+}
+
+// blockSizeIndex returns the position of a block size in idx.blockSizes, or -1.
+func (idx *index) blockSizeIndex(size int) int {
+	return slices.IndexFunc(idx.blockSizes, func(s blockSizeCount) bool { return s.size == size })
+}
+
+// getOrCreateBlock returns the block that has size tokens and ends at end. A new block gets the given parent, which may
+// be nil, and has no copies yet.
+func (idx *index) getOrCreateBlock(end promptPosition, size int, parent *block) *block {
+	key := end.blockKey(size)
+	b := idx.blocks[key]
 	if b != nil {
 		return b
 	}
-	b = &block{spot: end, size: tokens, parent: parent}
-	x.blocks[key] = b
-	x.link(b)
+	b = &block{end: end, size: size, parent: parent}
+	idx.blocks[key] = b
+	idx.lruAppend(b)
 	if parent != nil {
-		parent.children++
+		parent.numChildren++
 	}
-	i := slices.IndexFunc(x.sizes, func(s size) bool { return s.tokens == tokens })
+	i := idx.blockSizeIndex(size)
 	if i < 0 {
-		i = len(x.sizes)
-		x.sizes = append(x.sizes, size{tokens: tokens})
+		i = len(idx.blockSizes)
+		idx.blockSizes = append(idx.blockSizes, blockSizeCount{size: size})
 	}
-	x.sizes[i].blocks++
+	idx.blockSizes[i].numBlocks++
 	return b
 }
 
-// put notes that a cache has a block once more, which the engine calls so.
-func (x *index) put(b *block, c *cache, t tier, group uint8, hash uint64) {
-	old := c.blocks[t][hash]
-	if old == b {
-		if i := b.find(hash, c, t, group); i >= 0 {
-			b.copies[i].times = max(b.copies[i].times, b.copies[i].times+1)
+// addCopy records that cache c has stored block b in tier t under engineHash. If the copy already exists, addCopy
+// increments its reference count. If engineHash referred to another block in that tier, b replaces that block.
+func (idx *index) addCopy(b *block, c *rankCache, t tier, layerGroup uint8, engineHash uint64) {
+	previous := c.blocks[t][engineHash]
+	if previous == b {
+		if i := b.copyIndex(c, t, layerGroup, engineHash); i >= 0 {
+			if b.copies[i].refCount < math.MaxUint16 {
+				b.copies[i].refCount++
+			}
 			return
 		}
 	}
 	if c.blocks[t] == nil {
 		c.blocks[t] = map[uint64]*block{}
 	}
-	c.blocks[t][hash] = b
-	b.copies = append(b.copies, copyOf{hash, c.number, t, group, 1})
-	x.copies++
-	if old != nil && old != b {
-		x.drop(old, c, t, hash)
+	c.blocks[t][engineHash] = b
+	b.copies = append(b.copies, blockCopy{
+		engineHash: engineHash, cacheID: c.id, tier: t, layerGroup: layerGroup, refCount: 1,
+	})
+	idx.numCopies++
+	if previous != nil && previous != b {
+		idx.deleteCopies(previous, c, t, engineHash)
 	}
-	if t == gpu {
-		x.take(c, doubted, hash)
-		if key, ok := b.chunkKey(); ok {
+	if t == tierGPU {
+		idx.removeFromTier(c, tierUnconfirmed, engineHash)
+		if key, ok := b.lastChunkKey(); ok {
 			c.gpuChunks[key] = struct{}{}
 		}
 	}
 }
 
-// find returns the index of a copy, or -1.
-func (b *block) find(hash uint64, c *cache, t tier, group uint8) int {
-	return slices.IndexFunc(b.copies, func(o copyOf) bool {
-		return o.hash == hash && o.cache == c.number && o.tier == t && o.group == group
+// copyIndex returns the position in b.copies of the copy with the given cache, tier, layer group and hash, or -1.
+func (b *block) copyIndex(c *rankCache, t tier, layerGroup uint8, engineHash uint64) int {
+	return slices.IndexFunc(b.copies, func(bc blockCopy) bool {
+		return bc.engineHash == engineHash && bc.cacheID == c.id && bc.tier == t && bc.layerGroup == layerGroup
 	})
 }
 
-// less notes that a tier has a block once less. Without it in one group of layers, the others are of no use.
-func (x *index) less(c *cache, t tier, group uint8, hash uint64) {
-	if b := c.blocks[t][hash]; b != nil {
-		if i := b.find(hash, c, t, group); i >= 0 && b.copies[i].times > 1 {
-			b.copies[i].times--
+// releaseCopy decrements the reference count of a copy. When the count reaches 0, releaseCopy removes the block from
+// the tier for all layer groups, because an engine can reuse a block only if every group has it.
+func (idx *index) releaseCopy(c *rankCache, t tier, layerGroup uint8, engineHash uint64) {
+	if b := c.blocks[t][engineHash]; b != nil {
+		if i := b.copyIndex(c, t, layerGroup, engineHash); i >= 0 && b.copies[i].refCount > 1 {
+			b.copies[i].refCount--
 			return
 		}
 	}
-	x.take(c, t, hash)
+	idx.removeFromTier(c, t, engineHash)
 }
 
-// take removes what an engine calls so from a tier, if it is there.
-func (x *index) take(c *cache, t tier, hash uint64) {
-	if b := c.blocks[t][hash]; b != nil {
-		delete(c.blocks[t], hash)
-		x.drop(b, c, t, hash)
+// removeFromTier removes the block with the given engine hash from one tier of a cache, regardless of reference counts
+// and layer groups. It does nothing if the tier does not have the hash.
+func (idx *index) removeFromTier(c *rankCache, t tier, engineHash uint64) {
+	if b := c.blocks[t][engineHash]; b != nil {
+		delete(c.blocks[t], engineHash)
+		idx.deleteCopies(b, c, t, engineHash)
 	}
 }
 
-// drop removes the copies that their cache no longer names so.
-func (x *index) drop(b *block, c *cache, t tier, hash uint64) {
-	x.copies -= len(b.copies)
-	b.copies = slices.DeleteFunc(b.copies, func(o copyOf) bool {
-		return o.hash == hash && o.cache == c.number && o.tier == t
+// deleteCopies deletes the entries of b.copies for one cache, tier and engine hash, and deletes b if it is then unused.
+// The caller must already have deleted or replaced the hash in c.blocks.
+func (idx *index) deleteCopies(b *block, c *rankCache, t tier, engineHash uint64) {
+	numBefore := len(b.copies)
+	b.copies = slices.DeleteFunc(b.copies, func(bc blockCopy) bool {
+		return bc.engineHash == engineHash && bc.cacheID == c.id && bc.tier == t
 	})
-	x.copies += len(b.copies)
-	isOnGPU := func(o copyOf) bool { return o.cache == c.number && o.tier == gpu }
-	if key, ok := b.chunkKey(); ok && t == gpu && !slices.ContainsFunc(b.copies, isOnGPU) {
+	idx.numCopies -= numBefore - len(b.copies)
+
+	isOnGPU := func(bc blockCopy) bool { return bc.cacheID == c.id && bc.tier == tierGPU }
+	if key, ok := b.lastChunkKey(); ok && t == tierGPU && !slices.ContainsFunc(b.copies, isOnGPU) {
 		delete(c.gpuChunks, key)
 	}
-	x.release(b)
+	idx.deleteIfUnused(b)
 }
 
-// release removes a block that nobody needs, and then those before it.
-func (x *index) release(b *block) {
-	for b != nil && len(b.copies) == 0 && b.children == 0 {
-		delete(x.blocks, b.block(b.size))
-		x.unlink(b)
-		i := slices.IndexFunc(x.sizes, func(s size) bool { return s.tokens == b.size })
-		if x.sizes[i].blocks--; x.sizes[i].blocks == 0 {
-			x.sizes = slices.Delete(x.sizes, i, i+1)
+// deleteIfUnused deletes a block that has neither copies nor children, and then each ancestor that becomes unused.
+func (idx *index) deleteIfUnused(b *block) {
+	for b != nil && len(b.copies) == 0 && b.numChildren == 0 {
+		delete(idx.blocks, b.end.blockKey(b.size))
+		idx.lruRemove(b)
+		i := idx.blockSizeIndex(b.size)
+		idx.blockSizes[i].numBlocks--
+		if idx.blockSizes[i].numBlocks == 0 {
+			idx.blockSizes = slices.Delete(idx.blockSizes, i, i+1)
 		}
-		if b = b.parent; b != nil {
-			b.children--
-		}
-	}
-}
-
-// shrink forgets the oldest blocks, beginning with the ends of prompts: without its beginning,
-// nothing of a prompt is of use.
-func (x *index) shrink() {
-	for x.bytes() > x.most {
-		b := x.oldest.newer
-		if b.children > 0 {
-			x.unlink(b)
-			x.link(b)
-			continue
-		}
-		x.counts.Forgotten++
-		for len(b.copies) > 0 {
-			c := b.copies[0]
-			x.take(x.caches[c.cache], c.tier, c.hash)
-		}
-	}
-}
-
-// bytes returns what all blocks and copies take, about.
-func (x *index) bytes() int64 { return int64(len(x.blocks))*x.cost + int64(x.copies)*copyCost }
-
-// renew makes the last n blocks of a prompt the newest, the end of it before its beginning.
-func (x *index) renew(b *block, n int) {
-	for ; n > 0 && b != nil; n-- {
-		x.unlink(b)
-		x.link(b)
 		b = b.parent
+		if b != nil {
+			b.numChildren--
+		}
 	}
 }
-
-// link makes a block the newest.
-func (x *index) link(b *block) {
-	b.older, b.newer = x.oldest.older, &x.oldest
-	b.older.newer, x.oldest.older = b, b
-}
-
-func (x *index) unlink(b *block) { b.older.newer, b.newer.older = b.newer, b.older }

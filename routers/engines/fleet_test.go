@@ -17,6 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
+// hashBytes is the size of an LMCache chunk hash.
 const hashBytes = 32
 
 // testFleet connects an engine index and a directory to POST /query, as a replica does. All engines run model "m".
@@ -26,8 +27,8 @@ type testFleet struct {
 	directory *directory.Directory
 	hasher    *chunkhash.Hasher
 	podMap    *podmap.Map
-	seqs      map[string]int64 // server ID -> number of its last report
-	quick     func(contentType string, body, into []byte) ([]byte, string, bool)
+	seqs      map[string]int64 // server ID -> sequence number of its last report
+	fastPath  func(contentType string, body, into []byte) ([]byte, string, bool)
 }
 
 func newTestFleet(t testing.TB, chunkSize int) *testFleet {
@@ -42,23 +43,24 @@ func newTestFleet(t testing.TB, chunkSize int) *testFleet {
 	}
 	f.engines = &Engines{index: newIndex(1<<30, servers), pods: map[string]*pod{}}
 	endpoint := query.New([]routers.Finder{servers, f.engines}, func() *podmap.Map { return f.podMap })
-	f.quick = endpoint.Routes(replica.New(replica.Options{REST: rest.Options{}.WithDefaults()}))[0].Quick
+	f.fastPath = endpoint.Routes(replica.New(replica.Options{REST: rest.Options{}.WithDefaults()}))[0].Quick
 	return f
 }
 
 // addEngine adds an engine, and returns the cache of each of its ranks.
-func (f *testFleet) addEngine(address, server string, ranks int) (caches []*cache) {
+func (f *testFleet) addEngine(address, server string, ranks int) (caches []*rankCache) {
 	p := &pod{Pod: Pod{Server: server}, address: address, model: "m"}
 	for range ranks {
-		caches = append(caches, f.engines.index.join(p))
+		caches = append(caches, f.engines.index.addCache(p))
 		p.streams = append(p.streams, &stream{cache: caches[len(caches)-1]})
 	}
 	f.engines.pods[address] = p
 	return caches
 }
 
-func (f *testFleet) publish(c *cache, events ...kvevents.Event) {
-	f.engines.index.apply(c, &kvevents.Batch{Events: events, Rank: -1})
+// publish applies one batch of KV events to the cache of an engine rank.
+func (f *testFleet) publish(c *rankCache, events ...kvevents.Event) {
+	f.engines.index.applyBatch(c, &kvevents.Batch{Events: events, Rank: -1})
 }
 
 // report applies an MP server's event about L1. The server is registered before its first report.
@@ -74,29 +76,29 @@ func (f *testFleet) report(server string, eventType directory.EventType, salt st
 		Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes}},
 	}
 	if verdict := f.directory.Apply(&batch); verdict != directory.Applied {
-		f.Fatalf("got verdict %d for a report of %s, want Applied", verdict, server)
+		f.Fatalf("got result %d for a report of %s, want Applied", verdict, server)
 	}
 }
 
-// credit is one instance in a response of POST /query.
-type credit struct {
+// instanceResult is the entry of one pod in a response of POST /query.
+type instanceResult struct {
 	GPU, CPU, Disk int
 	DP             map[string]int
 }
 
 // query returns the instances in the response of POST /query, or nil if the model is unknown.
-func (f *testFleet) query(prompt []uint32, salt string) map[string]credit {
+func (f *testFleet) query(prompt []uint32, salt string) map[string]instanceResult {
 	return f.queryWith(map[string]any{"model_name": "m", "token_ids": prompt, "cache_salt": salt})
 }
 
 // queryWith is like query, but takes all fields of the request.
-func (f *testFleet) queryWith(fields map[string]any) map[string]credit {
+func (f *testFleet) queryWith(fields map[string]any) map[string]instanceResult {
 	body, err := json.Marshal(fields)
 	if err != nil {
 		f.Fatal(err)
 	}
-	var response struct{ Instances map[string]credit }
-	if raw, _, ok := f.quick("application/json", body, nil); ok {
+	var response struct{ Instances map[string]instanceResult }
+	if raw, _, ok := f.fastPath("application/json", body, nil); ok {
 		if err := json.Unmarshal(raw, &response); err != nil {
 			f.Fatalf("got response %s: %v", raw, err)
 		}
@@ -116,6 +118,7 @@ func gpuBlocks(prompt []uint32, blockSize int, salt string, firstHash uint64) kv
 	return e
 }
 
+// removal returns the event that removes blocks from a tier.
 func removal(medium string, hashes ...uint64) kvevents.Event {
 	return kvevents.Event{Kind: kvevents.Removed, Medium: medium, Hashes: hashes}
 }

@@ -1,11 +1,8 @@
 package engines
 
 import (
-	"cmp"
-	"encoding/binary"
 	"fmt"
 	"maps"
-	"math/rand/v2"
 	"slices"
 	"testing"
 
@@ -13,476 +10,232 @@ import (
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
-// fake is an engine that tells an index what it does, and keeps for itself what it has.
-type fake struct {
-	x     *index
-	c     *cache
-	size  int               // of its blocks
-	names map[string]uint64 // of all blocks that it ever had, by the prompt up to their end
-	has   [tiers]map[string]held
+// ampleMemory is an index size limit in bytes that these tests never reach.
+const ampleMemory = 1 << 20
+
+// tokenRange returns n consecutive token IDs, starting at first.
+func tokenRange(first, n int) []uint32 {
+	tokens := make([]uint32, n)
+	for i := range tokens {
+		tokens[i] = uint32(first + i)
+	}
+	return tokens
 }
 
-// held is a block that several requests may have computed, each for itself.
-type held struct{ size, times int }
-
-func (h held) again(size int) held {
-	if h.size != size {
-		return held{size, 1}
-	}
-	return held{size, h.times + 1}
-}
-
-func newFake(x *index, address string, size int) *fake {
-	f := &fake{x: x, c: x.join(&pod{address: address}), size: size, names: map[string]uint64{}}
-	for t := range f.has {
-		f.has[t] = map[string]held{}
-	}
-	return f
-}
-
-func (f *fake) tell(events ...kvevents.Event) { f.x.apply(f.c, &kvevents.Batch{Events: events}) }
-
-// key makes a prompt comparable.
-func key(prompt []uint32) string {
-	b := make([]byte, 0, 64)
-	for _, t := range prompt {
-		b = binary.LittleEndian.AppendUint32(b, t)
-	}
-	return string(b)
-}
-
-// name returns what the engine calls the block that ends a prompt.
-func (f *fake) name(prompt []uint32) uint64 {
-	key := key(prompt)
-	if f.names[key] == 0 {
-		f.names[key] = uint64(len(f.names)+1) * 1000003
-	}
-	return f.names[key]
-}
-
-var media = [tiers]string{"GPU", "CPU", "DISK"}
-
-// store stores the blocks of a prompt that the GPU does not have, in one event.
-func (f *fake) store(prompt []uint32) {
-	begin := 0
-	for begin+f.size <= len(prompt) && f.has[gpu][key(prompt[:begin+f.size])].times > 0 {
-		begin += f.size
-	}
-	f.compute(prompt, begin)
-}
-
-// compute stores the blocks of a prompt from a place on, though they may be there: for a request that came before they
-// were.
-func (f *fake) compute(prompt []uint32, begin int) {
-	end := len(prompt) / f.size * f.size
-	if begin >= end {
-		return
-	}
-	e := kvevents.Event{Kind: kvevents.Stored, BlockSize: f.size, Tokens: prompt[begin:end], Medium: "GPU"}
-	if begin > 0 {
-		e.Parent, e.HasParent = f.name(prompt[:begin]), true
-	}
-	for at := begin + f.size; at <= end; at += f.size {
-		e.Hashes = append(e.Hashes, f.name(prompt[:at]))
-		f.has[gpu][key(prompt[:at])] = f.has[gpu][key(prompt[:at])].again(f.size)
-	}
-	f.tell(e)
-}
-
-// move copies a block to another tier, where blocks may be larger.
-func (f *fake) move(prompt []uint32, t tier, size int) {
-	if key := key(prompt); f.has[gpu][key].times > 0 && len(prompt)%size == 0 {
-		f.has[t][key] = f.has[t][key].again(size)
-		f.tell(kvevents.Event{Kind: kvevents.Stored, BlockSize: size, Hashes: []uint64{f.name(prompt)},
-			Medium: media[t]})
-	}
-}
-
-func (f *fake) remove(prompt []uint32, t tier) {
-	if h := f.has[t][key(prompt)]; h.times > 1 {
-		f.has[t][key(prompt)] = held{h.size, h.times - 1}
-	} else {
-		delete(f.has[t], key(prompt))
-	}
-	f.tell(kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{f.name(prompt)}, Medium: media[t]})
-}
-
-// reach looks at all blocks until none continues the prompt.
-func (f *fake) reach(prompt []uint32) (reach [tiers]int) {
-	for t := range reach {
-		for more := true; more; {
-			more = false
-			for _, has := range f.has[:t+1] {
-				for end := 1; end <= len(prompt); end++ {
-					if size := has[key(prompt[:end])].size; size > 0 && end > reach[t] && end-size <= reach[t] {
-						reach[t], more = end, true
-					}
-				}
-			}
-		}
-	}
-	return reach
-}
-
-// TestIndexAgreesWithTheEngines lets engines with blocks of several sizes do anything at random,
-// and compares every answer with what they have.
-func TestIndexAgreesWithTheEngines(t *testing.T) {
-	for seed := range uint64(20) {
-		r := rand.New(rand.NewPCG(seed, 1))
-		x := newIndex(1<<30, nil)
-		fakes := []*fake{newFake(x, "a", 2), newFake(x, "b", 2), newFake(x, "c", 4), newFake(x, "d", 3)}
-		prompt := func() []uint32 {
-			p := make([]uint32, r.IntN(25))
-			for i := range p {
-				p[i] = uint32(i * r.IntN(2) * r.IntN(2)) // often the same beginning
-			}
-			return p
-		}
-		for step := range 300 {
-			f, p := fakes[r.IntN(len(fakes))], prompt()
-			part := p[:len(p)/f.size*f.size]
-			switch r.IntN(9) {
-			default:
-				f.store(p)
-			case 8:
-				f.compute(p, 0)
-			case 4:
-				f.move(part, cpu, f.size*(1+r.IntN(2)))
-			case 5:
-				f.move(part, disk, f.size)
-			case 6:
-				f.remove(part, tier(r.IntN(int(tiers))))
-			case 7:
-				if r.IntN(10) == 0 {
-					f.tell(kvevents.Event{Kind: kvevents.Cleared})
-					for t := range f.has {
-						clear(f.has[t])
-					}
-				}
-			}
-			s, q := new(scratch), &routers.Question{Tokens: prompt()}
-			x.find(q, s)
-			for _, f := range fakes {
-				if want, got := f.reach(q.Tokens), s.reach[f.c.number]; got != want {
-					t.Fatalf("seed %d: %s has %v of %v, not %v", seed, f.c.pod.address, want, q.Tokens, got)
-				}
-			}
-			if step%20 == 0 {
-				check(t, x)
-			}
-		}
-		for _, f := range fakes {
-			x.leave(f.c)
-		}
-		if len(x.blocks)+x.copies+len(x.sizes) > 0 || x.oldest.newer != &x.oldest {
-			t.Fatalf("%d blocks and %d copies are left", len(x.blocks), x.copies)
-		}
-	}
-}
-
-// check compares what the index has noted twice.
-func check(t *testing.T, x *index) {
+// wantPrefix checks the prefix length that the index has for a prompt of the default tenant, in one tier of an engine.
+func wantPrefix(t *testing.T, when string, engine *modelEngine, prompt []uint32, inTier tier, want int) {
 	t.Helper()
-	copies, children, sizes := 0, map[*block]int{}, map[int]int{}
-	ring := 0
-	for b := x.oldest.newer; b != &x.oldest; b = b.newer {
-		ring++
-		if x.blocks[b.block(b.size)] != b {
-			t.Fatal("a block of the ring is not in the map")
-		}
-		if b.parent != nil {
-			children[b.parent]++
-		}
-		sizes[b.size]++
-		copies += len(b.copies)
-		for _, c := range b.copies {
-			if x.caches[c.cache].blocks[c.tier][c.hash] != b {
-				t.Fatal("a cache does not know its copy")
-			}
-		}
-	}
-	for _, b := range x.blocks {
-		if b.children != children[b] || b.children+len(b.copies) == 0 {
-			t.Fatalf("%d children, not %d, and %d copies", b.children, children[b], len(b.copies))
-		}
-	}
-	names := 0
-	for _, c := range x.caches {
-		if c != nil {
-			for _, blocks := range c.blocks {
-				names += len(blocks)
-			}
-		}
-	}
-	counted := map[int]int{}
-	for _, s := range x.sizes {
-		counted[s.tokens] = s.blocks
-	}
-	if ring != len(x.blocks) || copies != x.copies || names != copies || !maps.Equal(sizes, counted) {
-		t.Fatalf("%d blocks of %d; %d copies, %d names of %d; sizes %v of %v", ring, len(x.blocks), copies, names,
-			x.copies, counted, sizes)
+	if got := engine.indexedPrefixes(routers.Query{Tokens: prompt})[inTier]; got != want {
+		t.Errorf("%s: got a %s prefix of %d tokens, want %d", when, mediumOfTier[inTier], got, want)
 	}
 }
 
-func sequence(first, n int) []uint32 {
-	s := make([]uint32, n)
-	for i := range s {
-		s[i] = uint32(first + i)
+func TestIndex_MatchesOnlyTheSameLoRAAdapterAndSalt(t *testing.T) {
+	engine := newModelEngine(newIndex(ampleMemory, nil), "a", 4)
+	prompt := tokenRange(1, 8)
+	first := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: prompt[:4], BlockSize: 4, LoRA: "l", Salt: "s",
 	}
-	return s
-}
-
-func reach(x *index, c *cache, q routers.Question) [tiers]int {
-	s := new(scratch)
-	x.find(&q, s)
-	return s.reach[c.number]
-}
-
-func TestAdapterAndSaltAreParts(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 4)
-	tokens := sequence(1, 8)
-	f.tell(kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: tokens[:4], BlockSize: 4,
-		LoRA: "l", Salt: "s"},
-		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{2}, Parent: 1, HasParent: true, Tokens: tokens[4:],
-			BlockSize: 4, LoRA: "l"})
-	for _, c := range []struct {
+	// Only the first block of a prompt carries the salt.
+	second := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{2}, Tokens: prompt[4:], BlockSize: 4, LoRA: "l",
+		Parent: 1, HasParent: true,
+	}
+	engine.publish(first, second)
+	for _, test := range []struct {
 		lora, salt string
 		want       int
-	}{{"l", "s", 8}, {"l", "", 0}, {"", "s", 0}, {"", "", 0}, {"s", "l", 0}} {
-		if got := reach(x, f.c, routers.Question{Tokens: tokens, LoRA: c.lora, Salt: c.salt}); got[gpu] != c.want {
-			t.Errorf("%q, %q: %v", c.lora, c.salt, got)
+	}{
+		{lora: "l", salt: "s", want: 8},
+		{lora: "l"},
+		{salt: "s"},
+		{},
+		{lora: "s", salt: "l"},
+	} {
+		got := engine.indexedPrefixes(routers.Query{Tokens: prompt, LoRA: test.lora, Salt: test.salt})[tierGPU]
+		if got != test.want {
+			t.Errorf("adapter %q and salt %q: got %d tokens, want %d", test.lora, test.salt, got, test.want)
 		}
 	}
 }
 
-func TestWhatDependsOnImagesIsLeftOut(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 2)
-	tokens := sequence(1, 8)
-	f.tell(kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2, 3}, Tokens: tokens[:6], BlockSize: 2, Other: 2},
-		kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{4}, Parent: 3, HasParent: true, Tokens: tokens[6:],
-			BlockSize: 2})
-	if got := reach(x, f.c, routers.Question{Tokens: tokens}); got[gpu] != 2 {
-		t.Error(got)
+func TestIndex_IgnoresBlocksFromTheFirstImageOn(t *testing.T) {
+	engine := newModelEngine(newIndex(ampleMemory, nil), "a", 2)
+	prompt := tokenRange(1, 8)
+	withImage := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{1, 2, 3}, Tokens: prompt[:6], BlockSize: 2, Other: 2,
 	}
+	afterImage := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{4}, Tokens: prompt[6:], BlockSize: 2, Parent: 3, HasParent: true,
+	}
+	engine.publish(withImage, afterImage)
+	wantPrefix(t, "with an image in the second block", engine, prompt, tierGPU, 2)
 }
 
-// TestWindows: groups that keep only the end of each prompt say nothing about its beginning.
-func TestWindows(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 2)
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2,
-		Attention: "full_attention"}
-	window := stored
-	window.Group, window.Attention = 1, "sliding_window"
-	f.tell(stored, window, kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{1}, Group: 1})
-	if got := reach(x, f.c, routers.Question{Tokens: sequence(1, 4)}); got[gpu] != 4 {
-		t.Error(got)
+func TestIndex_IgnoresRemovalsOfSlidingWindowGroup(t *testing.T) {
+	engine := newModelEngine(newIndex(ampleMemory, nil), "a", 2)
+	prompt := tokenRange(1, 4)
+	full := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: prompt, BlockSize: 2, Attention: "full_attention",
 	}
+	window := full
+	window.Group = 1
+	window.Attention = "sliding_window"
+	engine.publish(full, window, kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{1}, Group: 1})
+	wantPrefix(t, "after the window has moved past the first block", engine, prompt, tierGPU, 4)
 }
 
-// TestLayersTogether: without a block in one group of layers, those in the others are of no use.
-func TestLayersTogether(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 2)
-	for _, kind := range []string{"full_attention", "mla_attention", "sink_full_attention"} {
-		one := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: sequence(1, 4), BlockSize: 2,
-			Attention: kind}
-		other := one
-		other.Group = 1
-		gone := kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{2}, Group: 1}
-		f.tell(one, other, one, other)
-		for i, want := range []int{4, 4, 2} {
-			if i > 0 {
-				f.tell(gone)
-			}
-			if got := reach(x, f.c, routers.Question{Tokens: sequence(1, 4)}); got[gpu] != want {
-				t.Errorf("%s, %d removed: %v, want %d", kind, i, got, want)
-			}
+func TestIndex_RemovesBlockWhenOneFullGroupLosesItsLastReference(t *testing.T) {
+	idx := newIndex(ampleMemory, nil)
+	engine := newModelEngine(idx, "a", 2)
+	prompt := tokenRange(1, 4)
+	for _, attention := range []string{"full_attention", "mla_attention", "sink_full_attention"} {
+		group0 := kvevents.Event{
+			Kind: kvevents.Stored, Hashes: []uint64{1, 2}, Tokens: prompt, BlockSize: 2, Attention: attention,
 		}
-		x.forget(f.c)
-		check(t, x)
+		group1 := group0
+		group1.Group = 1
+		removeFromGroup1 := kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{2}, Group: 1}
+
+		engine.publish(group0, group1, group0, group1)
+		wantPrefix(t, attention+", stored twice", engine, prompt, tierGPU, 4)
+		engine.publish(removeFromGroup1)
+		wantPrefix(t, attention+", removed once", engine, prompt, tierGPU, 4)
+		engine.publish(removeFromGroup1)
+		wantPrefix(t, attention+", removed twice", engine, prompt, tierGPU, 2)
+
+		idx.clearAllTiers(engine.cache)
+		checkInvariants(t, idx)
 	}
 }
 
-// TestRemoteStorage: what lies in storage that others read, too, is as near to all engines with the same model.
-func TestRemoteStorage(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	a, b, other := newFake(x, "a", 2), newFake(x, "b", 2), newFake(x, "c", 2)
-	other.c.pod.model = "other"
-	prompt := sequence(1, 6)
-	b.store(prompt[:2])
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{7, 8, 9}, Tokens: prompt, BlockSize: 2,
-		Medium: "STORAGE", Remote: true}
-	a.tell(stored)
-	for _, c := range []struct {
-		f    *fake
-		want [tiers]int
-	}{{a, [tiers]int{0, 0, 6}}, {b, [tiers]int{2, 2, 6}}, {other, [tiers]int{}}} {
-		if got := reach(x, c.f.c, routers.Question{Tokens: prompt}); got != c.want {
-			t.Errorf("%s has %v, want %v", c.f.c.pod.address, got, c.want)
+func TestIndex_RemoteBlocksCountForAllEnginesOfTheModel(t *testing.T) {
+	idx := newIndex(ampleMemory, nil)
+	publisher := newModelEngine(idx, "publisher", 2)
+	peer := newModelEngine(idx, "peer", 2)
+	otherModel := newModelEngine(idx, "other-model", 2)
+	otherModel.cache.pod.model = "other"
+	prompt := tokenRange(1, 6)
+	peer.store(prompt[:2])
+	publisher.publish(kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{7, 8, 9}, Tokens: prompt, BlockSize: 2, Medium: "STORAGE", Remote: true,
+	})
+	for engine, want := range map[*modelEngine]tierPrefixes{
+		publisher:  {tierDisk: 6},
+		peer:       {tierGPU: 2, tierCPU: 2, tierDisk: 6},
+		otherModel: {},
+	} {
+		if got := engine.indexedPrefixes(routers.Query{Tokens: prompt}); got != want {
+			t.Errorf("%s: got prefixes %v, want %v", engine.cache.pod.address, got, want)
 		}
 	}
-	a.tell(kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{8}, Medium: "STORAGE", Remote: true})
-	if got := reach(x, b.c, routers.Question{Tokens: prompt}); got[disk] != 2 {
-		t.Errorf("after the storage has lost its middle: %v", got)
-	}
-	check(t, x)
+	publisher.publish(kvevents.Event{Kind: kvevents.Removed, Hashes: []uint64{8}, Medium: "STORAGE", Remote: true})
+	wantPrefix(t, "after the storage has removed the second block", peer, prompt, tierDisk, 2)
+	checkInvariants(t, idx)
 }
 
-// TestDoubt: after a loss, nothing is on the GPU until the engine continues a prompt.
-func TestDoubt(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 2)
-	system, other := sequence(1, 8), sequence(100, 6)
-	f.store(system)
-	f.store(other)
-	f.move(other, cpu, 2)
-	x.miss(f.c)
-	check(t, x)
-	if got := reach(x, f.c, routers.Question{Tokens: system}); got != [tiers]int{} {
-		t.Errorf("after the loss: %v", got)
+func TestIndex_GPUBlocksCountAfterEventGapOnlyOncePromptIsContinued(t *testing.T) {
+	idx := newIndex(ampleMemory, nil)
+	engine := newModelEngine(idx, "a", 2)
+	systemPrompt := tokenRange(1, 8)
+	otherPrompt := tokenRange(100, 6)
+	engine.store(systemPrompt)
+	engine.store(otherPrompt)
+	engine.offload(otherPrompt, tierCPU, 2) // only the last block
+
+	idx.handleEventGap(engine.cache)
+	checkInvariants(t, idx)
+	if got := engine.indexedPrefixes(routers.Query{Tokens: systemPrompt}); got != (tierPrefixes{}) {
+		t.Errorf("after the gap: got prefixes %v, want none", got)
 	}
-	question := append(slices.Clone(system), 9, 9)
-	f.store(question)
-	check(t, x)
-	if got := reach(x, f.c, routers.Question{Tokens: question}); got[gpu] != 10 {
-		t.Errorf("the engine has gone on, but has %v", got)
-	}
-	if got := reach(x, f.c, routers.Question{Tokens: other}); got[disk] != 0 {
-		t.Errorf("of another prompt: %v", got) // only the last block is in CPU
-	}
-	f.remove(other, gpu)
-	f.remove(question[:2], gpu)
-	check(t, x)
+
+	continued := append(slices.Clone(systemPrompt), 9, 9)
+	engine.store(continued)
+	checkInvariants(t, idx)
+	wantPrefix(t, "the continued prompt", engine, continued, tierGPU, 10)
+	wantPrefix(t, "a prompt that was not continued", engine, otherPrompt, tierDisk, 0)
+
+	engine.remove(otherPrompt, tierGPU)
+	engine.remove(continued[:2], tierGPU)
+	checkInvariants(t, idx)
 }
 
-// TestBound: what is told beyond the memory pushes out the oldest, ends before beginnings.
-func TestBound(t *testing.T) {
-	const room = 100 // blocks with one copy
-	x := newIndex(room*(blockCost+copyCost), nil)
-	f := newFake(x, "a", 2)
-	system := sequence(1, 20)
+func TestIndex_EvictsOldSuffixesBeforeSharedPrefixAtMemoryLimit(t *testing.T) {
+	const capacity = 100 // blocks with one copy each
+	idx := newIndex(capacity*(blockBytes+copyBytes), nil)
+	engine := newModelEngine(idx, "a", 2)
+	systemPrompt := tokenRange(1, 20)
 	for i := range 200 {
-		f.store(append(slices.Clone(system), sequence(1000*(i+1), 40)...))
-		check(t, x)
-		if x.bytes() > x.most {
-			t.Fatalf("%d bytes of %d", x.bytes(), x.most)
+		engine.store(slices.Concat(systemPrompt, tokenRange(1000*(i+1), 40)))
+		checkInvariants(t, idx)
+		if got := idx.estimatedBytes(); got > idx.maxBytes {
+			t.Fatalf("got %d bytes, want at most %d", got, idx.maxBytes)
 		}
 	}
-	if got := reach(x, f.c, routers.Question{Tokens: system}); got[gpu] != 20 {
-		t.Errorf("of the common beginning: %v", got)
-	}
-	if len(x.blocks) < room*9/10 || x.counts.Forgotten == 0 {
-		t.Errorf("%d blocks, %d forgotten", len(x.blocks), x.counts.Forgotten)
-	}
-}
-
-// TestWhoTellsOfMemory: vLLM's own offloading may have blocks as large as LMCache's chunks, but names their attention.
-func TestWhoTellsOfMemory(t *testing.T) {
-	x := newIndex(1<<20, nil)
-	f := newFake(x, "a", 256)
-	stored := kvevents.Event{Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: sequence(1, 256), BlockSize: 256,
-		Medium:    "CPU",
-		Attention: "full_attention"}
-	if f.tell(stored); f.c.pod.publishedTiers != 0 {
-		t.Errorf("with vLLM's offloading, it speaks for %b", f.c.pod.publishedTiers)
-	}
-	stored.Attention = ""
-	if f.tell(stored); f.c.pod.publishedTiers != routers.CPU {
-		t.Errorf("with LMCache's connector, it speaks for %b", f.c.pod.publishedTiers)
+	wantPrefix(t, "the shared prefix", engine, systemPrompt, tierGPU, 20)
+	if len(idx.blocks) < capacity*9/10 || idx.counts.Forgotten == 0 {
+		t.Errorf("got %d blocks and %d evictions, want at least %d blocks and some evictions",
+			len(idx.blocks), idx.counts.Forgotten, capacity*9/10)
 	}
 }
 
-// learner notes the texts of chunks; a chunk's hash is its whole prompt.
-type learner struct {
-	size    int
-	learned []string
+// vLLM's own offloading can use blocks of LMCache's chunk size, but only vLLM's events have an attention type.
+func TestIndex_DistinguishesConnectorFromOffloadingByAttentionType(t *testing.T) {
+	engine := newModelEngine(newIndex(ampleMemory, nil), "a", defaultChunkSize)
+	event := kvevents.Event{
+		Kind: kvevents.Stored, Hashes: []uint64{1}, Tokens: tokenRange(1, defaultChunkSize),
+		BlockSize: defaultChunkSize, Medium: "CPU", Attention: "full_attention",
+	}
+	engine.publish(event)
+	if got := engine.cache.pod.publishedTiers; got != 0 {
+		t.Errorf("after an offloading event: got published tiers %b, want none", got)
+	}
+	event.Attention = ""
+	engine.publish(event)
+	if got := engine.cache.pod.publishedTiers; got != routers.CPU {
+		t.Errorf("after a connector event: got published tiers %b, want %b", got, routers.CPU)
+	}
 }
 
-func (l *learner) ChunkSize() int { return l.size }
+// fakePrefixStore records the chunks that it receives. The hash of a chunk is a printout of its whole prefix.
+type fakePrefixStore struct {
+	chunkSize int
+	hashes    []string // one per call to Learn
+}
 
-func (l *learner) Learn(parent string, tokens []uint32) string {
+func (s *fakePrefixStore) ChunkSize() int { return s.chunkSize }
+
+func (s *fakePrefixStore) Learn(parent string, tokens []uint32) string {
 	hash := parent + fmt.Sprint(tokens)
-	l.learned = append(l.learned, hash)
+	s.hashes = append(s.hashes, hash)
 	return hash
 }
 
-// TestTexts: every whole chunk is told once, with the one before it, whatever the blocks are.
-func TestTexts(t *testing.T) {
-	prompt := sequence(1, 40)
-	fork := append(slices.Clone(prompt[:20]), sequence(500, 20)...)
-	for _, size := range []int{1, 2, 4, 8, 10, 16} {
-		l := &learner{size: 8}
-		x := newIndex(1<<20, l)
-		f := newFake(x, "a", size)
-		f.store(prompt[:size])
-		f.store(prompt[:20])
-		f.store(prompt)
-		f.store(fork)
-		newFake(x, "b", size).store(prompt)
-		want := map[string]bool{}
-		for _, p := range [][]uint32{prompt, fork} {
+func TestIndex_PassesEachCompleteChunkToPrefixStoreOnce(t *testing.T) {
+	const chunkSize = 8
+	prompt := tokenRange(1, 40)
+	fork := slices.Concat(prompt[:20], tokenRange(500, 20))
+	for _, blockSize := range []int{1, 2, 4, 8, 10, 16} {
+		store := &fakePrefixStore{chunkSize: chunkSize}
+		idx := newIndex(ampleMemory, store)
+		engine := newModelEngine(idx, "a", blockSize)
+		engine.store(prompt[:blockSize])
+		engine.store(prompt[:20])
+		engine.store(prompt)
+		engine.store(fork)
+		newModelEngine(idx, "b", blockSize).store(prompt)
+
+		wantHashes := map[string]bool{}
+		for _, tokens := range [][]uint32{prompt, fork} {
 			hash := ""
-			for end := 8; end <= len(p)/size*size; end += 8 {
-				hash += fmt.Sprint(p[end-8 : end])
-				want[hash] = true
+			for end := chunkSize; end <= len(tokens)/blockSize*blockSize; end += chunkSize {
+				hash += fmt.Sprint(tokens[end-chunkSize : end])
+				wantHashes[hash] = true
 			}
 		}
-		slices.SortFunc(l.learned, cmp.Compare)
-		if !slices.Equal(l.learned, slices.Sorted(maps.Keys(want))) {
-			t.Errorf("blocks of %d: %d chunks, want %d:\n%q", size, len(l.learned), len(want), l.learned)
+		slices.Sort(store.hashes)
+		if want := slices.Sorted(maps.Keys(wantHashes)); !slices.Equal(store.hashes, want) {
+			t.Errorf("block size %d: got chunks\n%q\nwant\n%q", blockSize, store.hashes, want)
 		}
-	}
-}
-
-// BenchmarkFind asks for 8 192 tokens, of which all of 100 pods have a part.
-func BenchmarkFind(b *testing.B) {
-	x := newIndex(1<<40, nil)
-	e := &Engines{index: x, pods: map[string]*pod{}}
-	name := uint64(0)
-	store := func(f *fake, tokens []uint32) {
-		hashes := make([]uint64, len(tokens)/16)
-		for i := range hashes {
-			name++
-			hashes[i] = name * 0x9e3779b97f4a7c15
-		}
-		f.tell(kvevents.Event{Kind: kvevents.Stored, BlockSize: 16, Tokens: tokens[:16*len(hashes)], Hashes: hashes})
-	}
-	prompt := sequence(1, 8192)
-	for i := range 100 {
-		f := newFake(x, fmt.Sprint(i), 16)
-		f.c.pod.streams = []*stream{{cache: f.c}}
-		e.pods[fmt.Sprint(i)] = f.c.pod
-		store(f, prompt[:8192*(i+1)/100])
-		for j := range 20 {
-			store(f, sequence(100000*i+5000*j, 4096))
-		}
-	}
-	var into []routers.Reach
-	b.ReportAllocs()
-	for b.Loop() {
-		into = e.Find(&routers.Question{Tokens: prompt}, into[:0])
-	}
-	if len(into) != 100 {
-		b.Fatal(len(into))
-	}
-}
-
-// BenchmarkApply applies batches of 512 blocks; the memory is that of one block with one copy.
-func BenchmarkApply(b *testing.B) {
-	x := newIndex(1<<40, nil)
-	f := newFake(x, "a", 16)
-	e := kvevents.Event{Kind: kvevents.Stored, BlockSize: 16, Tokens: make([]uint32, 8192), Hashes: make([]uint64, 512)}
-	n := uint64(0)
-	b.ReportAllocs()
-	for b.Loop() {
-		e.Tokens[0]++
-		for i := range e.Hashes {
-			n++
-			e.Hashes[i] = n * 0x9e3779b97f4a7c15
-		}
-		f.tell(e)
 	}
 }

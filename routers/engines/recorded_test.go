@@ -94,16 +94,26 @@ func TestRecordings_QueryPredictsCachedTokens(t *testing.T) {
 		unpublishedReset = "an idle vLLM publishes a cache reset only with the next request"
 		notInL1          = "the chunks came from the peer server or from L2, which the recording does not show"
 	)
+	invisibleHit := difference{predicted: 0, cause: notInL1}
 	for name, test := range map[string]struct {
 		numRequests int
 		differences map[int]difference // by request number, from 1
 	}{
-		"prefix-cache":       {10, map[int]difference{10: {288, unpublishedReset}}},
-		"offloading-default": {10, nil},
-		"lmcache-0.5.7-engine1": {21,
-			map[int]difference{7: {0, notInL1}, 8: {0, notInL1}, 9: {0, notInL1}}},
-		"lmcache-0.5.7-engine2": {13,
-			map[int]difference{7: {32, unpublishedReset}, 11: {0, notInL1}, 12: {0, notInL1}}},
+		"prefix-cache": {
+			numRequests: 10,
+			differences: map[int]difference{10: {predicted: 288, cause: unpublishedReset}},
+		},
+		"offloading-default": {numRequests: 10},
+		"lmcache-0.5.7-engine1": {
+			numRequests: 21,
+			differences: map[int]difference{7: invisibleHit, 8: invisibleHit, 9: invisibleHit},
+		},
+		"lmcache-0.5.7-engine2": {
+			numRequests: 13,
+			differences: map[int]difference{
+				7: {predicted: 32, cause: unpublishedReset}, 11: invisibleHit, 12: invisibleHit,
+			},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f, lines := newTestFleet(t, 256), readRecording(t, name)
@@ -114,7 +124,7 @@ func TestRecordings_QueryPredictsCachedTokens(t *testing.T) {
 				line := &lines[i]
 				if line.Kind != "request" {
 					server.report(&line.batch)
-					f.engines.index.apply(engine, &line.batch)
+					f.engines.index.applyBatch(engine, &line.batch)
 					continue
 				}
 				number++

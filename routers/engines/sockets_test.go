@@ -1,7 +1,6 @@
 package engines
 
 import (
-	"context"
 	"testing"
 	"time"
 
@@ -11,61 +10,56 @@ import (
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
-// TestRealSockets reads from libzmq's PUB and ROUTER sockets, which vLLM has, over a restart.
-func TestRealSockets(t *testing.T) {
-	p := bindEngine(t, "tcp://127.0.0.1:*", "tcp://127.0.0.1:*")
-	e, err := New(Options{File: file(t, map[string]Pod{"a:1": {Events: p.events, Replay: p.replay}})})
+// vLLM publishes through libzmq's PUB and ROUTER sockets, so this test uses them instead of the fake transport.
+func TestServe_ReceivesFromLibzmqAcrossEngineRestart(t *testing.T) {
+	engine := startZMQEngine(t, "tcp://127.0.0.1:*", "tcp://127.0.0.1:*")
+	pods := map[string]Pod{"a:1": {Events: engine.events, Replay: engine.replay}}
+	e, err := New(Options{File: writeEnginesFile(t, pods)})
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan error)
-	go func() { done <- e.Serve(ctx) }()
-	defer func() {
-		cancel()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
-	}()
-	has := func(prompt, tokens int) {
+	stop := startServing(t, e)
+	defer stop()
+	waitForGPUPrefix := func(prompt, tokens int) {
 		t.Helper()
 		got := 0
 		for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(10 * time.Millisecond) {
 			got = 0
-			for _, r := range e.Find(&routers.Question{Tokens: sequence(prompt*10000, 40)}, nil) {
+			for _, r := range e.Find(&routers.Query{Tokens: promptTokens(prompt)}, nil) {
 				got = r.GPU
 			}
 			if got == tokens {
 				return
 			}
 		}
-		t.Fatalf("%d tokens of prompt %d, want %d; %+v", got, prompt, tokens, e.Stats())
+		t.Fatalf("got %d tokens of prompt %d, want %d; stats: %+v", got, prompt, tokens, e.Stats())
 	}
-	p.publish(stored(1, 0)) // before or after the subscription: the replay has it
+	engine.publish(storedBlock(1, 0)) // if this precedes the subscription, the replay delivers it
 	for e.Stats().Connected == 0 {
 		time.Sleep(time.Millisecond)
 	}
-	p.publish(stored(1, 1))
-	has(1, 8)
-	p.close()
-	has(1, 0) // nobody listens any more
-	p = bindEngine(t, p.events, p.replay)
-	defer p.close()
-	p.publish(stored(2, 0))
-	has(2, 4)
+	engine.publish(storedBlock(1, 1))
+	waitForGPUPrefix(1, 8)
+	engine.close()
+	waitForGPUPrefix(1, 0) // the refused connection shows that the engine has exited
+	engine = startZMQEngine(t, engine.events, engine.replay)
+	defer engine.close()
+	engine.publish(storedBlock(2, 0))
+	waitForGPUPrefix(2, 4)
 }
 
-// engine has the two sockets of an engine, each in a goroutine of its own.
-type engine struct {
-	events, replay string
+// zmqEngine imitates vLLM's event publisher with libzmq sockets on loopback.
+type zmqEngine struct {
+	events, replay string // endpoints of the PUB and ROUTER sockets
 	batches        chan []kvevents.Event
 	done           chan struct{}
 }
 
-func bindEngine(t *testing.T, events, replay string) *engine {
+// startZMQEngine binds the two sockets, and serves them until close is called. The port * selects a free port.
+func startZMQEngine(t *testing.T, events, replay string) *zmqEngine {
 	t.Helper()
-	bind := func(kind zmq.Type, endpoint string) (*zmq.Socket, string) {
-		s, err := zmq.NewSocket(kind)
+	bind := func(socketType zmq.Type, endpoint string) (*zmq.Socket, string) {
+		s, err := zmq.NewSocket(socketType)
 		if err == nil {
 			err = s.SetLinger(0)
 		}
@@ -80,26 +74,26 @@ func bindEngine(t *testing.T, events, replay string) *engine {
 		}
 		return s, endpoint
 	}
-	e := &engine{batches: make(chan []kvevents.Event), done: make(chan struct{})}
+	e := &zmqEngine{batches: make(chan []kvevents.Event), done: make(chan struct{})}
 	var pub, router *zmq.Socket
 	pub, e.events = bind(zmq.PUB, events)
 	router, e.replay = bind(zmq.ROUTER, replay)
-	go func() { // as vLLM's publisher thread, which serves both
+	go func() { // like vLLM's publisher thread, one goroutine serves both sockets
 		defer close(e.done)
 		defer pub.Close()
 		defer router.Close()
 		var sent [][]byte
 		publish := func(events []kvevents.Event) {
 			payload := kvevents.AppendBatch(nil, 1, events, kvevents.Maps)
-			_, _ = pub.SendMessage("", kvevents.Number(int64(len(sent))), payload)
+			_, _ = pub.SendMessage("", kvevents.SequenceFrame(int64(len(sent))), payload)
 			sent = append(sent, payload)
 		}
-		tick := time.NewTicker(time.Millisecond)
-		defer tick.Stop()
-		// libzmq takes a new subscription up to a millisecond late. What is published then is lost,
-		// which shows with the next batch.
-		next := time.NewTicker(20 * time.Millisecond)
-		defer next.Stop()
+		replayPoll := time.NewTicker(time.Millisecond)
+		defer replayPoll.Stop()
+		// libzmq activates a new subscription up to a millisecond late, and drops the batches in between. The
+		// periodic empty batch reveals such a gap to the subscriber.
+		heartbeat := time.NewTicker(20 * time.Millisecond)
+		defer heartbeat.Stop()
 		for {
 			select {
 			case events, ok := <-e.batches:
@@ -107,27 +101,27 @@ func bindEngine(t *testing.T, events, replay string) *engine {
 					return
 				}
 				publish(events)
-			case <-next.C:
+			case <-heartbeat.C:
 				publish(nil)
-			case <-tick.C:
-				ask, err := router.RecvMessageBytes(zmq.DONTWAIT)
-				if err != nil || len(ask) != 3 {
+			case <-replayPoll.C:
+				request, err := router.RecvMessageBytes(zmq.DONTWAIT)
+				if err != nil || len(request) != 3 {
 					continue
 				}
-				from, _, _ := kvevents.Split(append(ask[2:], nil))
+				from, _, _ := kvevents.Split(append(request[2:], nil))
 				for n := int(from); n < len(sent); n++ {
-					_, _ = router.SendMessage(ask[0], "", "", kvevents.Number(int64(n)), sent[n])
+					_, _ = router.SendMessage(request[0], "", "", kvevents.SequenceFrame(int64(n)), sent[n])
 				}
-				_, _ = router.SendMessage(ask[0], "", "", kvevents.Number(kvevents.End), "")
+				_, _ = router.SendMessage(request[0], "", "", kvevents.SequenceFrame(kvevents.EndOfReplay), "")
 			}
 		}
 	}()
 	return e
 }
 
-func (e *engine) publish(events ...kvevents.Event) { e.batches <- events }
+func (e *zmqEngine) publish(events ...kvevents.Event) { e.batches <- events }
 
-func (e *engine) close() {
+func (e *zmqEngine) close() {
 	close(e.batches)
 	<-e.done
 }

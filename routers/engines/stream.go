@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"math"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -16,62 +15,68 @@ import (
 )
 
 const (
-	// The pause after a connection has failed.
-	minPause, maxPause = 250 * time.Millisecond, 5 * time.Second
-	// maxAway is how long what is known of an engine outlives the connection.
-	maxAway = time.Minute
-	// replayLimit is how long replays may take on a busy machine. Meanwhile, new events wait at the engine.
-	replayLimit = 2 * time.Minute
-	// A replay may say nothing for this long before it begins, and then.
-	firstSilence, maxSilence = 20 * time.Second, time.Second
-	// largeBatch is a payload after which the memory for batches is given back.
-	largeBatch = 1 << 20
+	// minReconnectDelay and maxReconnectDelay bound the exponential backoff between connection attempts.
+	minReconnectDelay = 250 * time.Millisecond
+	maxReconnectDelay = 5 * time.Second
+	// absenceTimeout is how long an engine's blocks stay in the index while the engine is unreachable, or while service
+	// discovery no longer reports it.
+	absenceTimeout = time.Minute
+	// maxRetainedBatchBytes is the payload size above which a stream releases its decoding buffers after the batch.
+	maxRetainedBatchBytes = 1 << 20
 )
 
-var errNoEvents = errors.New("the stream does not contain KV events")
+// errNotKVEvents is returned if a socket sends a message without a valid sequence number frame.
+var errNotKVEvents = errors.New("the stream does not contain KV events")
 
-// stream follows the events of one process of an engine. It is owned by run.
+// stream receives the KV events of one data-parallel rank of an engine, and applies them to the index.
+//
+// Concurrency: the goroutine that calls run owns all mutable fields, except connected and lastError.
 type stream struct {
-	network network
-	index   *index
-	log     hclog.Logger
-	cache   *cache
-	changed func() // what routers know of the pod
-	events  string // where it publishes
-	replay  string // where it repeats; "" if it does not
+	transport     transport
+	index         *index
+	log           hclog.Logger
+	cache         *rankCache // this rank's part of the index
+	requestResync func()     // calls Options.Changed for the pod
+	eventsAddress string     // HOST:PORT of the PUB socket
+	replayAddress string     // HOST:PORT of the replay socket, or "" if the engine has none
 
-	next  int64 // number of the message after the last one that was applied; 0 if nothing is known
-	batch kvevents.Batch
-	named bool // the topic has named the model
+	nextSeq       int64          // sequence number of the next expected batch; 0 until a batch has been applied
+	batch         kvevents.Batch // decoding buffer, reused for each batch
+	sawTopicModel bool           // a topic has supplied a model name, so later topics need no parsing
 
-	warnedUnreadable, warnedLookahead bool
+	// Each of the two warnings of warnAboutUnsupportedEvents is logged only once.
+	warnedUnreadable bool
+	warnedLookahead  bool
 
-	connected bool // guarded by index.mu
-
-	lastError atomic.Pointer[error] // why the stream cannot be read; nil if it can
+	connected bool                  // true while the PUB socket is connected; guarded by index.mu
+	lastError atomic.Pointer[error] // the reason why the stream cannot be read or decoded, or nil
 }
 
+// run receives events, and reconnects with backoff after each failure, until ctx ends. It then removes the stream's
+// cache from the index.
 func (s *stream) run(ctx context.Context) {
-	defer s.index.leave(s.cache)
-	lost, said := time.Now(), false
-	retry := backoff.Exponential{Initial: minPause, Max: maxPause}
+	defer s.index.removeCache(s.cache)
+	disconnectedAt := time.Now()
+	loggedOutage := false
+	retry := backoff.Exponential{Initial: minReconnectDelay, Max: maxReconnectDelay}
 	for {
-		connected, err := s.follow(ctx)
+		wasConnected, err := s.connectAndReceive(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		s.setError(err)
-		if connected {
-			lost, said = time.Now(), false
+		if wasConnected {
+			disconnectedAt = time.Now()
+			loggedOutage = false
 			retry.Reset()
 		}
-		if !said {
-			s.log.Warn("cannot receive KV events from engine; will retry", "address", s.events, "error", err)
-			said = true
+		if !loggedOutage {
+			s.log.Warn("cannot receive KV events from engine; will retry", "address", s.eventsAddress, "error", err)
+			loggedOutage = true
 		}
-		// Where nobody listens, the process has ended, and its cache with it.
-		if errors.Is(err, syscall.ECONNREFUSED) || time.Since(lost) > maxAway {
-			s.forget()
+		// A refused connection means that the engine's process has exited, so its cache is gone.
+		if errors.Is(err, syscall.ECONNREFUSED) || time.Since(disconnectedAt) > absenceTimeout {
+			s.reset()
 		}
 		if !backoff.For(ctx, retry.Next()) {
 			return
@@ -79,123 +84,75 @@ func (s *stream) run(ctx context.Context) {
 	}
 }
 
-// follow applies what the engine tells, until the connection ends.
-func (s *stream) follow(ctx context.Context) (connected bool, err error) {
-	live, err := s.network.Subscribe(ctx, s.events)
+// connectAndReceive subscribes to the engine, replays the missed batches, and then applies live batches until the
+// connection fails or ctx ends. wasConnected is false if the subscription could not be established.
+func (s *stream) connectAndReceive(ctx context.Context) (wasConnected bool, err error) {
+	conn, err := s.transport.Subscribe(ctx, s.eventsAddress)
 	if err != nil {
 		return false, err
 	}
-	defer live.Close()
+	defer conn.Close()
 	s.clearConnectionError()
-	s.connects(true)
-	defer s.connects(false)
-	s.log.Info("reading KV events from engine", "address", s.events)
+	s.setConnected(true)
+	defer s.setConnected(false)
+	s.log.Info("reading KV events from engine", "address", s.eventsAddress)
 
-	before := s.next
-	s.catchUp(ctx, math.MaxInt64)
+	nextSeqAtConnect := s.nextSeq
+	s.replayUntil(ctx, endOfBuffer)
 	for {
-		frames, err := live.Receive()
+		frames, err := conn.Receive()
 		if err != nil {
 			return true, err
 		}
-		number, payload, ok := kvevents.Split(frames)
-		if !ok || number < 0 {
-			return true, errNoEvents
+		seq, payload, ok := kvevents.Split(frames)
+		if !ok || seq < 0 {
+			return true, errNotKVEvents
 		}
-		s.topic(frames)
+		s.readModelFromTopic(frames)
 		switch {
-		case number < before: // a new process, which counts from 0
-			s.forget()
-			before = 0
-		case number < s.next: // the replay had it
+		case seq < nextSeqAtConnect:
+			// The engine has restarted, and its new process counts from 0.
+			s.reset()
+			nextSeqAtConnect = 0
+		case seq < s.nextSeq:
+			// A replay has already delivered this batch.
 			continue
 		}
-		s.catchUp(ctx, number)
-		s.apply(number, payload)
+		s.replayUntil(ctx, seq)
+		s.applyBatch(seq, payload)
 	}
 }
 
-// catchUp applies what was missed before a message, as far as the engine still has it. vLLM up to 0.32 leaves out what
-// its replay socket does not take at once, often the end mark, too. So it is asked again from there.
-func (s *stream) catchUp(ctx context.Context, number int64) {
-	if s.replay == "" {
-		return
+// applyBatch decodes the batch with sequence number seq, and applies it to the index.
+//
+// If earlier batches are missing, they may have removed blocks. GPU contents change quickly, so all GPU blocks become
+// unconfirmed. The larger tiers keep their blocks for longer, and stay as they are.
+func (s *stream) applyBatch(seq int64, payload []byte) {
+	if s.nextSeq > 0 && seq > s.nextSeq {
+		s.log.Warn("KV events lost; the engine's GPU cache contents are unknown", "batches", seq-s.nextSeq)
+		s.index.handleEventGap(s.cache)
 	}
-	ctx, cancel := context.WithTimeout(ctx, replayLimit)
-	defer cancel()
-	for s.next < number {
-		from := s.next
-		whole, err := s.ask(ctx, number)
-		if whole {
-			return
-		}
-		if s.next == from || ctx.Err() != nil {
-			s.log.Warn("cannot replay missed KV events", "address", s.replay, "error", err)
-			return
-		}
-	}
-}
+	s.nextSeq = seq + 1
 
-// ask applies a replay up to a message, and reports whether nothing is left out of it. What comes before its beginning,
-// the engine no longer has.
-func (s *stream) ask(ctx context.Context, number int64) (whole bool, err error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	missed, err := s.network.Replay(ctx, s.replay, s.next)
-	if err != nil {
-		return false, err
-	}
-	defer missed.Close()
-	silence := time.AfterFunc(firstSilence, cancel)
-	defer silence.Stop()
-	for begun := false; s.next < number; begun = true {
-		frames, err := missed.Receive()
-		if err != nil {
-			return false, err
-		}
-		silence.Reset(maxSilence)
-		n, payload, ok := kvevents.Split(frames)
-		switch {
-		case !ok:
-			return false, errNoEvents
-		case n == kvevents.End:
-			return number == math.MaxInt64, nil
-		case n > s.next && begun:
-			return false, nil
-		case n >= number:
-			return true, nil
-		case n >= s.next:
-			s.topic(frames)
-			s.apply(n, payload)
-		}
-	}
-	return true, nil
-}
-
-// apply applies a batch. If others before it are lost, blocks may have gone with them. The GPU
-// changes all the time, so everything there is forgotten; larger tiers keep what they have longer.
-func (s *stream) apply(number int64, payload []byte) {
-	if s.next > 0 && number > s.next {
-		s.log.Warn("KV events lost; the engine's GPU cache contents are unknown", "batches", number-s.next)
-		s.index.miss(s.cache)
-	}
-	s.next = number + 1
+	// After a decoding error, the batch still holds the events that precede the error.
 	err := s.batch.Read(payload)
 	s.setError(err)
-	if s.index.apply(s.cache, &s.batch) {
-		s.changed()
+	needsResync := s.index.applyBatch(s.cache, &s.batch)
+	if needsResync {
+		s.requestResync()
 	}
 	if err != nil {
-		s.log.Warn("cannot decode a batch of KV events", "seq", number, "error", err)
+		s.log.Warn("cannot decode a batch of KV events", "seq", seq, "error", err)
 	}
-	s.warnOnce()
-	if len(payload) > largeBatch {
+	s.warnAboutUnsupportedEvents()
+	if len(payload) > maxRetainedBatchBytes {
 		s.batch = kvevents.Batch{}
 	}
 }
 
-// warnOnce logs the first batch with unreadable events, and the first batch from an engine that runs EAGLE.
-func (s *stream) warnOnce() {
+// warnAboutUnsupportedEvents logs a warning for the stream's first batch with unreadable events, and another one for
+// its first batch that shows that the engine uses EAGLE speculative decoding.
+func (s *stream) warnAboutUnsupportedEvents() {
 	if s.batch.Lost > 0 && !s.warnedUnreadable {
 		s.warnedUnreadable = true
 		s.log.Warn("skipping KV events in an unsupported format; lookups will miss their blocks",
@@ -209,29 +166,52 @@ func (s *stream) warnOnce() {
 	}
 }
 
-// forget forgets the engine's process and all that it had.
-func (s *stream) forget() {
-	if s.next > 0 {
-		s.next = 0
-		s.index.restart(s.cache)
-		s.changed()
+// reset removes all blocks of the stream from the index and restarts the sequence, because the engine's process has
+// exited or has been unreachable for too long. reset is idempotent.
+func (s *stream) reset() {
+	if s.nextSeq > 0 {
+		s.nextSeq = 0
+		s.index.handleRestart(s.cache)
+		s.requestResync()
 	}
 }
 
-// topic takes the model's name from a topic of the form that llm-d wants, kv@ADDRESS@MODEL.
-func (s *stream) topic(frames [][]byte) {
-	if s.named || len(frames) < 3 {
+// readModelFromTopic sets the pod's model name from a message whose topic has llm-d's form, kv@ADDRESS@MODEL. A
+// configured name takes precedence.
+func (s *stream) readModelFromTopic(frames [][]byte) {
+	const numFramesWithTopic = 3 // topic, sequence number, payload
+	if s.sawTopicModel || len(frames) < numFramesWithTopic {
 		return
 	}
-	address, isOne := bytes.CutPrefix(frames[len(frames)-3], []byte("kv@"))
-	if _, model, found := bytes.Cut(address, []byte("@")); isOne && found {
-		s.named = true
-		s.index.model(s.cache.pod, model)
+	topic := frames[len(frames)-numFramesWithTopic]
+	addressAndModel, hasPrefix := bytes.CutPrefix(topic, []byte("kv@"))
+	_, model, hasModel := bytes.Cut(addressAndModel, []byte("@"))
+	if hasPrefix && hasModel {
+		s.sawTopicModel = true
+		s.index.setModelIfUnknown(s.cache.pod, string(model))
 	}
 }
 
-func (s *stream) connects(now bool) {
+// setConnected records whether the PUB socket is connected, for Stats and Sources.
+func (s *stream) setConnected(connected bool) {
 	s.index.mu.Lock()
 	defer s.index.mu.Unlock()
-	s.connected = now
+	s.connected = connected
+}
+
+// setError records the reason why the stream cannot be read or decoded, for Sources. A nil error clears the record.
+func (s *stream) setError(err error) {
+	if err == nil {
+		s.lastError.Store(nil)
+		return
+	}
+	s.lastError.Store(new(err))
+}
+
+// clearConnectionError clears the recorded error after a successful connect. It keeps errNotKVEvents, so that a socket
+// that sent something other than KV events stays reported until it delivers a valid batch.
+func (s *stream) clearConnectionError() {
+	if err := s.lastError.Load(); err != nil && !errors.Is(*err, errNotKVEvents) {
+		s.setError(nil)
+	}
 }
