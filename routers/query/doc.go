@@ -1,9 +1,10 @@
-// Package query answers POST /query: how much of a prompt each pod has, in which tier. Routers
-// ask it for every request that they place.
+// Package query serves POST /query, which returns the length of a prompt's cached prefix for each pod and tier. A
+// router calls the endpoint once per inference request, to choose the pod with the longest prefix.
 //
-// Dynamo's clients ask in JSON, as they ask its standalone indexer, and vllm-router in msgpack, as it
-// asks Mooncake's conductor. Both planes serve the same Endpoint, and any replica answers from its own
-// state.
+// The endpoint speaks two protocols. Dynamo's clients send JSON, as they do to Dynamo's standalone indexer. vllm-router
+// sends MessagePack, as it does to Mooncake's conductor. Both planes serve the same Endpoint, and every replica
+// responds from its own state.
 //
-// Callers: httpapi, coordinator/api, cmd.
+// Callers: internal/app creates the Endpoint, and httpapi and coordinator/api mount it. docs/glossary.md defines the
+// terms.
 package query

@@ -15,76 +15,91 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// Endpoint answers POST /query.
+// Endpoint implements POST /query on top of a set of Finders. It is also the Prometheus collector of the kvctrl_query_*
+// metrics.
 //
-// Concurrency: any number of servers and goroutines.
+// Concurrency: several HTTP servers may share one Endpoint, and call it from any goroutine.
 type Endpoint struct {
 	prometheus.Collector
-	finders []routers.Finder
-	pods    func() *podmap.Map // nil if there is none
-	counts  counts
+	finders  []routers.Finder
+	podMap   func() *podmap.Map // returns the current pod map; nil if none is configured
+	counters tokenCounters
 }
 
-// New returns an endpoint that asks all finders. pods says which pods a server has, as routers
-// address them; without a map, servers are named by their ids.
-func New(finders []routers.Finder, pods func() *podmap.Map) *Endpoint {
-	e := &Endpoint{finders: finders, pods: pods}
-	e.Collector = e.counts.metrics()
+// New returns an Endpoint that merges the results of all finders. podMap returns the current pod map, which translates
+// servers into the pod addresses that routers use. If podMap is nil or returns nil, responses list servers by ID.
+func New(finders []routers.Finder, podMap func() *podmap.Map) *Endpoint {
+	e := &Endpoint{finders: finders, podMap: podMap}
+	e.Collector = e.counters.collector()
 	return e
 }
 
-// encoding is how a client asks and wants to be answered.
+// encoding is one of the endpoint's two wire protocols, JSON or MessagePack.
 type encoding struct {
+	// contentType is the Content-Type of responses.
 	contentType string
-	read        func(body []byte, into *request) error
-	append      func(b []byte, q *request) []byte
-	fail        func(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error
+	// decode parses a request body into the Query of a request.
+	decode func(body []byte, into *request) error
+	// appendResponse appends the response body for a request whose results have been computed.
+	appendResponse func(b []byte, q *request) []byte
+	// handleError either writes the error response itself and returns nil, or returns an error for the server to write.
+	handleError func(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error
 }
 
-func encodingOf(contentType string) *encoding {
-	if media, _, _ := mime.ParseMediaType(contentType); media == typeMsgpack || media == "application/x-msgpack" {
-		return &inMsgpack
+// encodingFor returns the encoding for a request's Content-Type header. Every type other than MessagePack means JSON.
+func encodingFor(contentType string) *encoding {
+	mediaType, _, _ := mime.ParseMediaType(contentType)
+	if mediaType == contentTypeMsgpack || mediaType == "application/x-msgpack" {
+		return &msgpackEncoding
 	}
-	return &inJSON
+	return &jsonEncoding
 }
 
-// request holds a parsed query, its result, and scratch memory that is reused between queries.
+// request holds a parsed query, its result, and buffers that requestPool reuses between queries.
 type request struct {
-	routers.Question
-	pods  []routers.Reach // the result, in response order
-	ranks []rankPrefix    // the result by pod and rank, only for pods that have a rank other than 0
+	routers.Query
 
-	ids            []int64
-	stored         routers.Question // the query under one of LMCache's names for the model
-	found          []routers.Reach
-	allEngines     []routers.EnginePrefix
-	matchedEngines []routers.EnginePrefix
-	onlyRank       [1]rankPrefix
+	// Endpoint.find computes the result.
+	results []routers.PrefixMatch // one per pod, or per server without known pods; in response order
+	ranks   []rankPrefix          // sorted by pod and rank; only for pods that have a rank other than 0
+
+	// The remaining fields are temporary buffers.
+	rawTokenIDs    []int64                // token_ids of a JSON request, before the range check
+	storedQuery    routers.Query          // the query under one of LMCache's names for the model
+	finderMatches  []routers.PrefixMatch  // the result of one finder
+	allEngines     []routers.EnginePrefix // the prefixes of all engine ranks, whatever their model
+	matchedEngines []routers.EnginePrefix // the elements of allEngines that run the requested model
+	singleRank     [1]rankPrefix          // backs the result of ranksOf for a pod without known ranks
 }
 
+// requestPool reuses requests and their buffers between queries.
 var requestPool = sync.Pool{New: func() any { return new(request) }}
 
-// keepTokens is the length of prompts up to which the memory of a request is kept.
-const keepTokens = 1 << 18
+// maxPooledTokens is the prompt length above which a request is not returned to requestPool, so that one huge prompt
+// does not pin its memory.
+const maxPooledTokens = 1 << 18
 
+// release returns the request to requestPool, unless its buffers are too large. The caller must not use it afterwards.
 func (q *request) release() {
-	if cap(q.Tokens) <= keepTokens && cap(q.ids) <= keepTokens {
+	if cap(q.Tokens) <= maxPooledTokens && cap(q.rawTokenIDs) <= maxPooledTokens {
 		requestPool.Put(q)
 	}
 }
 
+// handler returns the general HTTP handler of POST /query, which supports consistency parameters and reports errors in
+// the client's encoding. hits is the hit rate counter of the server's port.
 func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Handler {
 	return func(w http.ResponseWriter, r *http.Request) error {
-		as := encodingOf(r.Header.Get("Content-Type"))
+		enc := encodingFor(r.Header.Get("Content-Type"))
 		err := s.WithBody(w, r, func(body []byte) error {
-			if as == &inJSON {
+			if enc == &jsonEncoding {
 				if err := rest.ContentType(r, body); err != nil {
 					return err
 				}
 			}
 			q := requestPool.Get().(*request)
 			defer q.release()
-			if err := as.read(body, q); err != nil {
+			if err := enc.decode(body, q); err != nil {
 				return err
 			}
 			// Check freshness after reading the body, which may have taken long to arrive.
@@ -92,32 +107,33 @@ func (e *Endpoint) handler(s *replica.Server, hits *replica.HitCounter) rest.Han
 				return err
 			}
 			err := e.find(q)
-			e.counts.observe(hits, len(q.Tokens), q.pods) // a model with nothing cached gets 404 and counts as a miss
+			// A model with nothing cached gets 404, and counts as a miss.
+			e.counters.observe(hits, len(q.Tokens), q.results)
 			if err == nil {
-				s.Write(w, http.StatusOK, as.contentType, as.append(nil, q))
+				s.Write(w, http.StatusOK, enc.contentType, enc.appendResponse(nil, q))
 				s.Resume(w, r)
 			}
 			return err
 		})
-		var faults rest.Faults
-		if err == nil || errors.As(err, &faults) || errors.Is(err, context.Canceled) {
+		var validationErrs rest.Faults
+		if err == nil || errors.As(err, &validationErrs) || errors.Is(err, context.Canceled) {
 			return err
 		}
-		return as.fail(s, w, r, *s.Explain(err))
+		return enc.handleError(s, w, r, *s.Explain(err))
 	}
 }
 
-// quick returns the fast path for plain requests. The fast path leaves every failed request to the handler, so it
-// counts only the requests that succeed.
-func (e *Endpoint) quick(hits *replica.HitCounter) func(string, []byte, []byte) ([]byte, string, bool) {
+// fastPath returns the handler for the HTTP fast path (httpapi/quick). It leaves every failed request to the general
+// handler, so it counts only the requests that succeed.
+func (e *Endpoint) fastPath(hits *replica.HitCounter) func(string, []byte, []byte) ([]byte, string, bool) {
 	return func(contentType string, body, into []byte) (response []byte, miss string, ok bool) {
-		as := encodingOf(contentType)
+		enc := encodingFor(contentType)
 		q := requestPool.Get().(*request)
 		defer q.release()
-		if as.read(body, q) != nil || e.find(q) != nil {
+		if enc.decode(body, q) != nil || e.find(q) != nil {
 			return into, "", false
 		}
-		e.counts.observe(hits, len(q.Tokens), q.pods)
-		return as.append(into, q), "", true
+		e.counters.observe(hits, len(q.Tokens), q.results)
+		return enc.appendResponse(into, q), "", true
 	}
 }

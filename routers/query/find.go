@@ -12,104 +12,110 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// find computes the usable prefix of each pod. It leaves the result in q.pods and q.ranks.
+// find computes the usable prefix of each pod, and stores the result in q.results and q.ranks. LMCache may store the
+// requested model under several names, so find queries every finder under each name and merges the matches. It returns
+// a not-found error if no finder knows the model.
 func (e *Endpoint) find(q *request) error {
 	var m *podmap.Map // nil without a pod map
-	if e.pods != nil {
-		m = e.pods()
+	if e.podMap != nil {
+		m = e.podMap()
 	}
-	q.pods, q.ranks, q.matchedEngines = q.pods[:0], q.ranks[:0], q.matchedEngines[:0]
-	known, enginesLoRA := false, ""
-	for i, model := range m.Stored(q.Model) {
-		q.stored = storedQuestion(m, &q.Question, model)
-		if i == 0 || q.stored.LoRA != enginesLoRA {
-			enginesLoRA = q.stored.LoRA
+	q.results = q.results[:0]
+	q.ranks = q.ranks[:0]
+	q.matchedEngines = q.matchedEngines[:0]
+	isKnownModel := false
+	lastLoRA := "" // the LoRA adapter for which q.allEngines was computed
+	for i, storedName := range m.StoredNames(q.Model) {
+		q.storedQuery = toStoredQuery(m, &q.Query, storedName)
+		if i == 0 || q.storedQuery.LoRA != lastLoRA {
+			lastLoRA = q.storedQuery.LoRA
 			e.findEngines(q, m)
 		}
-		engines := q.selectEngines(m, model)
+		engines := q.selectEngines(m, storedName)
 		for _, f := range e.finders {
-			q.found = q.found[:0]
+			q.finderMatches = q.finderMatches[:0]
 			switch f := f.(type) {
-			case routers.EngineIndex: // findEngines has called it
+			case routers.EngineIndex: // findEngines has already queried the index
 			case routers.PrefixExtender:
-				q.found = f.FindAndExtend(&q.stored, engines, q.found)
+				q.finderMatches = f.FindAndExtend(&q.storedQuery, engines, q.finderMatches)
 			default:
-				q.found = f.Find(&q.stored, q.found)
+				q.finderMatches = f.Find(&q.storedQuery, q.finderMatches)
 			}
-			known = known || len(q.found) > 0 || f.Knows(q.stored.Model)
-			for _, r := range q.found {
-				q.pods = appendPods(q.pods, m, r, model, q.Model)
+			isKnownModel = isKnownModel || len(q.finderMatches) > 0 || f.Knows(q.storedQuery.Model)
+			for _, match := range q.finderMatches {
+				q.results = appendPods(q.results, m, match, storedName, q.Model)
 			}
 			if m.HasMultiNode() {
-				q.pods = appendMultiNodePods(q.pods, m, q.found, model, q.Model)
+				q.results = appendMultiNodePods(q.results, m, q.finderMatches, storedName, q.Model)
 			}
 		}
 	}
 	q.addEngines()
-	if !known && len(q.pods) == 0 {
+	if !isKnownModel && len(q.results) == 0 {
 		return &rest.Problem{Code: rest.CodeNotFound, Plain: true,
 			Detail: fmt.Sprintf("nothing is stored for the model %.200q", q.Model)}
 	}
-	q.pods = merge(q.pods, len(q.Tokens))
-	sortSuspectsLast(q.pods)
+	q.results = mergeByHolder(q.results, len(q.Tokens))
+	sortSuspectsLast(q.results)
 	return nil
 }
 
-// storedQuestion translates a request into LMCache's terms. model is one of the results of Map.Stored. The result has
-// both the name and the tag of a LoRA adapter, as far as the pod map knows them.
-func storedQuestion(m *podmap.Map, q *routers.Question, model string) routers.Question {
-	stored := *q
-	base, tag := routers.SplitAdapter(model)
-	stored.Model = base
+// toStoredQuery translates a router's query into a query for storedName, which is one of the results of
+// Map.StoredNames. The result has both the name and the tag of a LoRA adapter, as far as the pod map knows them.
+func toStoredQuery(m *podmap.Map, q *routers.Query, storedName string) routers.Query {
+	storedQuery := *q
+	base, tag := routers.SplitLoRATag(storedName)
+	storedQuery.Model = base
 	switch requestedTag := q.Tags[routers.TagLoRA]; {
 	case tag != "": // the request names the adapter as its model
-		stored.LoRA = q.Model
+		storedQuery.LoRA = q.Model
 	case q.LoRA == "":
-		stored.LoRA = m.AdapterName(model, requestedTag)
+		storedQuery.LoRA = m.AdapterName(storedName, requestedTag)
 	case requestedTag == "":
-		tag = adapterTag(m, model, q.LoRA)
+		tag = adapterTag(m, storedName, q.LoRA)
 	}
 	if tag != "" {
-		stored.Tags = make(map[string]string, len(q.Tags)+1)
-		maps.Copy(stored.Tags, q.Tags)
-		stored.Tags[routers.TagLoRA] = tag
+		storedQuery.Tags = make(map[string]string, len(q.Tags)+1)
+		maps.Copy(storedQuery.Tags, q.Tags)
+		storedQuery.Tags[routers.TagLoRA] = tag
 	}
-	return stored
+	return storedQuery
 }
 
-// adapterTag returns the tag of an adapter's chunks, or "" if the pod map does not name the adapter.
-func adapterTag(m *podmap.Map, model, adapter string) string {
-	for _, stored := range m.Stored(adapter) {
-		if base, tag := routers.SplitAdapter(stored); tag != "" && base == model {
+// adapterTag returns the routers.TagLoRA value of the chunks of a base model's LoRA adapter, or "" if the pod map does
+// not name the adapter.
+func adapterTag(m *podmap.Map, baseModel, adapter string) string {
+	for _, storedName := range m.StoredNames(adapter) {
+		if base, tag := routers.SplitLoRATag(storedName); tag != "" && base == baseModel {
 			return tag
 		}
 	}
 	return ""
 }
 
-// findEngines fills q.allEngines with what each engine has in its own caches.
+// findEngines fills q.allEngines with the prefix that each engine rank has in its own caches.
 func (e *Endpoint) findEngines(q *request, m *podmap.Map) {
 	q.allEngines = q.allEngines[:0]
 	for _, f := range e.finders {
 		if index, ok := f.(routers.EngineIndex); ok {
-			q.allEngines = index.FindEngines(&q.stored, q.allEngines)
+			q.allEngines = index.FindEngines(&q.storedQuery, q.allEngines)
 		}
 	}
 	m.AssignServers(q.allEngines)
 }
 
-// selectEngines appends to q.matchedEngines the engines that would store the request under the given model name, and
+// selectEngines appends to q.matchedEngines the engines that would store the request under storedName, and
 // returns the appended elements.
-func (q *request) selectEngines(m *podmap.Map, model string) []routers.EnginePrefix {
+func (q *request) selectEngines(m *podmap.Map, storedName string) []routers.EnginePrefix {
 	first := len(q.matchedEngines)
 	// If the request names an adapter as its model, an engine of unknown model matches only under the adapter's stored
 	// name. Under the requested name, the engine's prefix consists of the base model's blocks.
-	acceptsUnknownModel := model == q.Model && !isAdapterName(m, q.Model)
+	acceptsUnknownModel := storedName == q.Model && !isAdapterName(m, q.Model)
 	for i := range q.allEngines {
 		engine := &q.allEngines[i]
-		matches := engine.Model == model || engine.Model == "" && acceptsUnknownModel
-		if model != q.Model {
-			matches = m.Requested(engine.Server, model) == q.Model && m.Runs(engine, q.stored.Model)
+		matches := engine.Model == storedName || engine.Model == "" && acceptsUnknownModel
+		if storedName != q.Model {
+			matches = m.RequestName(engine.Server, storedName) == q.Model && m.MayRunModel(engine, q.storedQuery.Model)
 		}
 		if matches {
 			q.matchedEngines = append(q.matchedEngines, *engine)
@@ -119,73 +125,78 @@ func (q *request) selectEngines(m *podmap.Map, model string) []routers.EnginePre
 }
 
 // isAdapterName reports whether the pod map lists a requested model name as a LoRA adapter. The map may be nil.
-func isAdapterName(m *podmap.Map, requested string) bool {
-	return m != nil && slices.ContainsFunc(m.Stored(requested)[1:], func(stored string) bool {
-		_, tag := routers.SplitAdapter(stored)
+func isAdapterName(m *podmap.Map, requestName string) bool {
+	return m != nil && slices.ContainsFunc(m.StoredNames(requestName)[1:], func(storedName string) bool {
+		_, tag := routers.SplitLoRATag(storedName)
 		return tag != ""
 	})
 }
 
-// addEngines adds the prefixes of q.matchedEngines to q.pods and q.ranks.
+// addEngines adds the prefixes of q.matchedEngines to q.results and q.ranks.
 func (q *request) addEngines() {
 	for i := range q.matchedEngines {
-		if engine := &q.matchedEngines[i]; engine.NumRanks > 1 || engine.Rank != 0 {
-			q.ranks = append(q.ranks, rankPrefix{Reach: engine.Reach(), rank: engine.Rank})
+		engine := &q.matchedEngines[i]
+		if engine.NumRanks > 1 || engine.Rank != 0 {
+			q.ranks = append(q.ranks, rankPrefix{PrefixMatch: engine.UsablePrefix(), rank: engine.Rank})
 		}
 	}
 	if len(q.ranks) > 0 {
-		q.pods = merge(q.pods, len(q.Tokens))
-		q.ranks = mergeRanks(q.ranks, q.pods)
+		// At this point, q.results holds only the prefixes from servers, which all ranks of a pod can load.
+		q.results = mergeByHolder(q.results, len(q.Tokens))
+		q.ranks = mergeRanks(q.ranks, q.results)
 	}
 	for i := range q.matchedEngines {
-		if r := q.matchedEngines[i].Reach(); r.Disk > 0 {
-			r.Server = ""
-			q.pods = append(q.pods, r)
+		if match := q.matchedEngines[i].UsablePrefix(); match.Disk > 0 {
+			match.Server = ""
+			q.results = append(q.results, match)
 		}
 	}
 }
 
-// appendPods adds the pods that a holder stands for, or its server if no pod is known. It adds none if what the holder
-// calls model is not what requests call requested. It leaves the pods of multi-node engines to appendMultiNodePods.
-func appendPods(into []routers.Reach, m *podmap.Map, r routers.Reach, model, requested string) []routers.Reach {
-	if r.Pod != "" { // an engine, which calls models as requests do
-		if _, adapter := routers.SplitAdapter(model); model == requested || adapter != "" {
-			r.Server = ""
-			into = append(into, r)
+// appendPods expands one match of a finder into one match per pod of the match's server, and appends them. If the
+// server has no known pods, it appends the match itself. It appends nothing if the holder does not serve storedName
+// under requestName. It leaves the pods of multi-node engines to appendMultiNodePods.
+func appendPods(
+	into []routers.PrefixMatch, m *podmap.Map, match routers.PrefixMatch, storedName, requestName string,
+) []routers.PrefixMatch {
+	if match.Pod != "" { // the holder is an engine, and engines use request names
+		if _, adapter := routers.SplitLoRATag(storedName); storedName == requestName || adapter != "" {
+			match.Server = ""
+			into = append(into, match)
 		}
 		return into
 	}
-	if m.Requested(r.Server, model) != requested {
+	if m.RequestName(match.Server, storedName) != requestName {
 		return into
 	}
-	if m == nil || len(m.Servers[r.Server].Pods) == 0 {
-		return append(into, r)
+	if m == nil || len(m.Servers[match.Server].Pods) == 0 {
+		return append(into, match)
 	}
-	for _, pod := range m.Servers[r.Server].Pods {
+	for _, pod := range m.Servers[match.Server].Pods {
 		if m.MultiNodeServers(pod.Address) == nil {
-			r.Holder = routers.Holder{Pod: pod.Address}
-			into = append(into, r)
+			match.Holder = routers.Holder{Pod: pod.Address}
+			into = append(into, match)
 		}
 	}
 	return into
 }
 
-// appendMultiNodePods adds each multi-node engine with the prefix that all of its servers hold. found is the result
-// of one finder, and is reordered.
+// appendMultiNodePods appends a match for each multi-node engine, with the prefix that all of the engine's servers
+// hold. found is the result of one finder; appendMultiNodePods sorts it in place.
 func appendMultiNodePods(
-	into []routers.Reach, m *podmap.Map, found []routers.Reach, model, requested string,
-) []routers.Reach {
-	slices.SortFunc(found, func(a, b routers.Reach) int { return compareHolder(a, b.Holder) })
-	for _, r := range found {
-		if r.Pod != "" || m.Requested(r.Server, model) != requested {
+	into []routers.PrefixMatch, m *podmap.Map, found []routers.PrefixMatch, storedName, requestName string,
+) []routers.PrefixMatch {
+	slices.SortFunc(found, func(a, b routers.PrefixMatch) int { return compareHolder(a, b.Holder) })
+	for _, match := range found {
+		if match.Pod != "" || m.RequestName(match.Server, storedName) != requestName {
 			continue
 		}
-		for _, pod := range m.Servers[r.Server].Pods {
+		for _, pod := range m.Servers[match.Server].Pods {
 			servers := m.MultiNodeServers(pod.Address)
-			if servers == nil || servers[0] != r.Server { // Add each engine once, at its first server.
+			if servers == nil || servers[0] != match.Server { // Add each engine once, at its first server.
 				continue
 			}
-			if common, ok := commonReach(r, servers[1:], found); ok {
+			if common, ok := intersectMatches(match, servers[1:], found); ok {
 				common.Holder = routers.Holder{Pod: pod.Address}
 				into = append(into, common)
 			}
@@ -194,13 +205,15 @@ func appendMultiNodePods(
 	return into
 }
 
-// commonReach limits a server's reach, per tier, to the reach of the other servers. It returns false if one of them
-// is not in found, which is sorted by compareHolder.
-func commonReach(common routers.Reach, others []string, found []routers.Reach) (routers.Reach, bool) {
+// intersectMatches limits one server's match, in each tier, to the prefix that the other servers also hold. It returns
+// false if one of the other servers has no match in found, which must be sorted by compareHolder.
+func intersectMatches(
+	common routers.PrefixMatch, others []string, found []routers.PrefixMatch,
+) (routers.PrefixMatch, bool) {
 	for _, server := range others {
 		i, ok := slices.BinarySearchFunc(found, routers.Holder{Server: server}, compareHolder)
 		if !ok {
-			return routers.Reach{}, false
+			return routers.PrefixMatch{}, false
 		}
 		other := &found[i]
 		common.GPU = min(common.GPU, other.GPU)
@@ -212,36 +225,40 @@ func commonReach(common routers.Reach, others []string, found []routers.Reach) (
 	return common, true
 }
 
-func compareHolder(r routers.Reach, h routers.Holder) int {
-	return cmp.Or(cmp.Compare(r.Server, h.Server), cmp.Compare(r.Pod, h.Pod))
+// compareHolder orders a match relative to a holder, by server ID and then by pod address.
+func compareHolder(match routers.PrefixMatch, h routers.Holder) int {
+	return cmp.Or(cmp.Compare(match.Server, h.Server), cmp.Compare(match.Pod, h.Pod))
 }
 
-// nameOf returns how routers know a holder.
-func nameOf(r *routers.Reach) string { return cmp.Or(r.Pod, r.Server) }
+// holderName returns the key of a match in the response: the pod's address, or the server's ID if the pod is unknown.
+func holderName(match *routers.PrefixMatch) string { return cmp.Or(match.Pod, match.Server) }
 
-// merge sorts by name, and keeps the longest prefix per name and tier. No prefix is longer than the prompt.
-func merge(all []routers.Reach, tokens int) []routers.Reach {
-	slices.SortFunc(all, func(a, b routers.Reach) int { return strings.Compare(nameOf(&a), nameOf(&b)) })
-	merged := all[:0]
-	for _, r := range all {
-		if n := len(merged); n == 0 || nameOf(&merged[n-1]) != nameOf(&r) {
-			merged = append(merged, routers.Reach{Holder: r.Holder, Quiet: true})
+// mergeByHolder sorts matches by holderName and merges those with the same name, in place. A merged match has the
+// longest prefix in each tier, limited to promptTokens. It is suspect only if all of its inputs are.
+func mergeByHolder(matches []routers.PrefixMatch, promptTokens int) []routers.PrefixMatch {
+	slices.SortFunc(matches, func(a, b routers.PrefixMatch) int {
+		return strings.Compare(holderName(&a), holderName(&b))
+	})
+	merged := matches[:0]
+	for _, match := range matches {
+		if n := len(merged); n == 0 || holderName(&merged[n-1]) != holderName(&match) {
+			merged = append(merged, routers.PrefixMatch{Holder: match.Holder, Quiet: true})
 		}
-		m := &merged[len(merged)-1]
-		m.Quiet = m.Quiet && r.Quiet
-		m.GPU = min(max(m.GPU, r.GPU), tokens)
-		m.CPU = min(max(m.CPU, r.CPU, m.GPU), tokens)
-		m.Disk = min(max(m.Disk, r.Disk, m.CPU), tokens)
+		last := &merged[len(merged)-1]
+		last.Quiet = last.Quiet && match.Quiet
+		last.GPU = min(max(last.GPU, match.GPU), promptTokens)
+		last.CPU = min(max(last.CPU, match.CPU, last.GPU), promptTokens)
+		last.Disk = min(max(last.Disk, match.Disk, last.CPU), promptTokens)
 	}
 	return merged
 }
 
-// sortSuspectsLast moves the pods that may be gone to the end, and otherwise keeps the order.
-func sortSuspectsLast(pods []routers.Reach) {
-	if !slices.ContainsFunc(pods, func(r routers.Reach) bool { return r.Quiet }) {
+// sortSuspectsLast moves the matches of suspect and draining holders to the end, and otherwise keeps the order.
+func sortSuspectsLast(pods []routers.PrefixMatch) {
+	if !slices.ContainsFunc(pods, func(match routers.PrefixMatch) bool { return match.Quiet }) {
 		return
 	}
-	slices.SortStableFunc(pods, func(a, b routers.Reach) int {
+	slices.SortStableFunc(pods, func(a, b routers.PrefixMatch) int {
 		switch {
 		case a.Quiet == b.Quiet:
 			return 0

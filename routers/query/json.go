@@ -9,21 +9,30 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-var inJSON = encoding{"application/json", readJSON, appendJSON, failJSON}
+// This file implements the JSON protocol of Dynamo's standalone indexer. The indexer's routing groups are ignored.
 
-// This file speaks as Dynamo's standalone indexer does. That one also has routing groups, which
-// are ignored here.
+// jsonEncoding is the protocol for every request that is not MessagePack.
+var jsonEncoding = encoding{
+	contentType:    "application/json",
+	decode:         decodeJSON,
+	appendResponse: appendJSONResponse,
+	handleError:    handleJSONError,
+}
 
+// The position of each request field in jsonFields.
 const (
 	jsonTokens = iota
 	jsonModel
 	jsonSalt
 	jsonLoRA
 	jsonTags
+	numJSONFields
 )
 
 var (
+	// jsonFields holds the names of the request fields.
 	jsonFields = []string{"token_ids", "model_name", "cache_salt", "lora_name", "tags"}
+	// jsonSchema validates a request body, and describes it in the OpenAPI document.
 	jsonSchema = rest.Schema{
 		{Name: jsonFields[jsonTokens], Kind: rest.KindInts, Required: true, Most: math.MaxUint32,
 			Doc: "Token IDs of the whole prompt, starting with its first token."},
@@ -38,74 +47,89 @@ var (
 	}
 )
 
-// readJSON reads the usual form in one pass, and anything else with the general parser. Both read
-// whatever the first one accepts in the same way.
-func readJSON(body []byte, into *request) error {
-	if !into.scan(body) {
-		if err := into.parse(body); err != nil {
+// decodeJSON parses a JSON request body. It tries the single-pass scanner first, and falls back to the general parser.
+// Both produce the same result for every body that the scanner accepts.
+func decodeJSON(body []byte, into *request) error {
+	if !into.decodeJSONFast(body) {
+		if err := into.decodeJSONWithSchema(body); err != nil {
 			return err
 		}
 	}
-	var odd int
-	if into.Tokens, odd = rest.TokenIDs(into.ids, into.Tokens[:0]); odd >= 0 {
-		return rest.Faults{rest.OddTokenID([]any{"body", jsonFields[jsonTokens], odd}, into.ids[odd])}
+	var invalidIndex int
+	into.Tokens, invalidIndex = rest.TokenIDs(into.rawTokenIDs, into.Tokens[:0])
+	if invalidIndex >= 0 {
+		location := []any{"body", jsonFields[jsonTokens], invalidIndex}
+		return rest.Faults{rest.OddTokenID(location, into.rawTokenIDs[invalidIndex])}
 	}
 	return nil
 }
 
-// scan returns false for anything unusual.
-func (q *request) scan(body []byte) (usual bool) {
-	var values [5][]byte
-	q.ids, usual = rest.ScanObject(body, jsonFields, jsonTokens, values[:], q.ids[:0])
-	if !usual || values[jsonTokens] == nil || values[jsonModel] == nil {
+// decodeJSONFast parses a valid request in its common form in one pass. It returns false for any other body, which then
+// needs decodeJSONWithSchema. It leaves the token IDs in q.rawTokenIDs.
+func (q *request) decodeJSONFast(body []byte) (ok bool) {
+	var rawValues [numJSONFields][]byte // nil for a missing field
+	q.rawTokenIDs, ok = rest.ScanObject(body, jsonFields, jsonTokens, rawValues[:], q.rawTokenIDs[:0])
+	if !ok || rawValues[jsonTokens] == nil || rawValues[jsonModel] == nil {
 		return false
 	}
-	var texts [4]string
+	isNull := func(raw []byte) bool { return raw[0] == 'n' }
+	var stringValues [numJSONFields]string
 	for field := jsonModel; field <= jsonLoRA; field++ {
-		if raw := values[field]; raw != nil && (field == jsonModel || raw[0] != 'n') {
-			if texts[field], usual = rest.Text(raw); !usual {
-				return false
-			}
+		raw := rawValues[field]
+		if raw == nil || field != jsonModel && isNull(raw) {
+			continue
+		}
+		stringValues[field], ok = rest.Text(raw)
+		if !ok {
+			return false
 		}
 	}
-	q.Model, q.Salt, q.LoRA, q.Tags = texts[jsonModel], texts[jsonSalt], texts[jsonLoRA], nil
-	if raw := values[jsonTags]; raw != nil && raw[0] != 'n' {
-		var faults rest.Faults
-		q.Tags, faults = rest.Texts(raw)
-		return len(faults) == 0
+	q.Model = stringValues[jsonModel]
+	q.Salt = stringValues[jsonSalt]
+	q.LoRA = stringValues[jsonLoRA]
+	q.Tags = nil
+	if raw := rawValues[jsonTags]; raw != nil && !isNull(raw) {
+		var validationErrs rest.Faults
+		q.Tags, validationErrs = rest.Texts(raw)
+		return len(validationErrs) == 0
 	}
 	return true
 }
 
-func (q *request) parse(body []byte) error {
-	vs, err := jsonSchema.Parse(body)
+// decodeJSONWithSchema parses any request body with jsonSchema, and returns the validation errors of an invalid one. It
+// leaves the token IDs in q.rawTokenIDs.
+func (q *request) decodeJSONWithSchema(body []byte) error {
+	values, err := jsonSchema.Parse(body)
 	if err != nil {
 		return err
 	}
-	text := func(field int) string { return vs[jsonFields[field]].Str }
-	q.Model, q.Salt, q.LoRA, q.Tags = text(jsonModel), text(jsonSalt), text(jsonLoRA), vs[jsonFields[jsonTags]].Texts
-	q.ids = append(q.ids[:0], vs[jsonFields[jsonTokens]].Ints...)
+	q.Model = values[jsonFields[jsonModel]].Str
+	q.Salt = values[jsonFields[jsonSalt]].Str
+	q.LoRA = values[jsonFields[jsonLoRA]].Str
+	q.Tags = values[jsonFields[jsonTags]].Texts
+	q.rawTokenIDs = append(q.rawTokenIDs[:0], values[jsonFields[jsonTokens]].Ints...)
 	return nil
 }
 
-// appendJSON appends the response. scores repeats the GPU prefixes for clients that predate the other tiers.
-func appendJSON(b []byte, q *request) []byte {
+// appendJSONResponse appends the JSON response for q.results. The scores field repeats the GPU prefixes, for clients
+// that predate the other tiers.
+func appendJSONResponse(b []byte, q *request) []byte {
 	b = append(b, `{"scores":{`...)
 	comma := ""
-	for i := range q.pods {
-		if p := &q.pods[i]; p.GPU > 0 {
-			b = rest.AppendString(append(b, comma...), nameOf(p))
+	for i := range q.results {
+		if p := &q.results[i]; p.GPU > 0 {
+			b = rest.AppendString(append(b, comma...), holderName(p))
 			b = appendGPUByRank(append(b, ':'), q.ranksOf(p))
 			comma = ","
 		}
 	}
 	b = append(b, `},"frequencies":[],"instances":{`...)
-	for i := range q.pods {
-		p := &q.pods[i]
+	for i := range q.results {
+		p := &q.results[i]
 		if i > 0 {
 			b = append(b, ',')
 		}
-		b = rest.AppendString(b, nameOf(p))
+		b = rest.AppendString(b, holderName(p))
 		b = strconv.AppendInt(append(b, `:{"longest_matched":`...), int64(p.Disk), 10)
 		b = strconv.AppendInt(append(b, `,"gpu":`...), int64(p.GPU), 10)
 		b = appendGPUByRank(append(b, `,"dp":`...), q.ranksOf(p))
@@ -127,14 +151,17 @@ func appendGPUByRank(b []byte, ranks []rankPrefix) []byte {
 	return append(b, '}')
 }
 
-// failJSON has the error in the field of Dynamo's clients, too.
-func failJSON(_ *replica.Server, _ http.ResponseWriter, _ *http.Request, p rest.Problem) error {
+// handleJSONError adds the error field that Dynamo's clients read to a problem, and returns the problem for the server
+// to write.
+func handleJSONError(_ *replica.Server, _ http.ResponseWriter, _ *http.Request, p rest.Problem) error {
 	p.More = errorField(p.Detail)
 	return &p
 }
 
+// errorField is an error message that marshals as the JSON object {"error": message}.
 type errorField string
 
+// MarshalJSON implements json.Marshaler.
 func (e errorField) MarshalJSON() ([]byte, error) {
 	return append(rest.AppendString([]byte(`{"error":`), string(e)), '}'), nil
 }

@@ -14,46 +14,60 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// This file speaks as Mooncake's conductor does, which vllm-router asks. Fields that mean nothing
-// here are skipped: block_size, because the answer is in tokens, and tenant_id.
+// This file implements the MessagePack protocol of Mooncake's conductor, which vllm-router uses. Two request fields are
+// ignored: tenant_id, and block_size, because the response is in tokens.
 
-const typeMsgpack = "application/msgpack"
+const (
+	// contentTypeMsgpack is the media type of MessagePack requests and responses.
+	contentTypeMsgpack = "application/msgpack"
+	// uint32Marker is the MessagePack type byte of a 32-bit unsigned integer.
+	uint32Marker = 0xce
+)
 
-var inMsgpack = encoding{typeMsgpack, readMsgpack, appendMsgpack, failMsgpack}
+// msgpackEncoding is the protocol for requests with a MessagePack content type.
+var msgpackEncoding = encoding{
+	contentType:    contentTypeMsgpack,
+	decode:         decodeMsgpack,
+	appendResponse: appendMsgpackResponse,
+	handleError:    handleMsgpackError,
+}
 
-// codeBadMsgpack is the conductor's status for every invalid request.
-var codeBadMsgpack = rest.Define("invalid_msgpack", rest.ErrorClass{Status: http.StatusBadRequest})
+// codeInvalidMsgpack is the error code for every invalid MessagePack request. As in the conductor, its status is 400.
+var codeInvalidMsgpack = rest.Define("invalid_msgpack", rest.ErrorClass{Status: http.StatusBadRequest})
 
-func readMsgpack(body []byte, into *request) error {
-	into.Question = routers.Question{Tokens: into.Tokens[:0]}
-	if err := into.unpack(&msgpack.Reader{Data: body}); err != nil {
-		return &rest.Problem{Code: codeBadMsgpack, Plain: true, Detail: err.Error()}
+// decodeMsgpack parses a MessagePack request body. For an invalid body, the error has codeInvalidMsgpack.
+func decodeMsgpack(body []byte, into *request) error {
+	into.Query = routers.Query{Tokens: into.Tokens[:0]}
+	if err := into.decodeMsgpackFields(&msgpack.Reader{Data: body}); err != nil {
+		return &rest.Problem{Code: codeInvalidMsgpack, Plain: true, Detail: err.Error()}
 	}
 	return nil
 }
 
-func (q *request) unpack(r *msgpack.Reader) error {
-	whole, err := r.Next()
-	if err != nil || whole.Kind != msgpack.Map {
+// decodeMsgpackFields reads the request's map into q.Query. It skips unknown fields, and requires model and token_ids.
+func (q *request) decodeMsgpackFields(r *msgpack.Reader) error {
+	header, err := r.Next()
+	if err != nil || header.Kind != msgpack.Map {
 		return errors.New("the body must be a map")
 	}
-	tokens := false
-	for range whole.N {
+	hasTokens := false
+	for range header.N {
 		name, err := r.Next()
 		if err != nil || !name.IsText() {
 			return errors.New("field names must be strings")
 		}
 		switch string(r.Bytes(name)) {
 		case "model":
-			q.Model, err = textOf(r)
+			q.Model, err = readString(r)
 		case "cache_salt":
-			q.Salt, err = textOf(r)
+			q.Salt, err = readString(r)
 		case "lora_name":
-			q.LoRA, err = textOf(r)
+			q.LoRA, err = readString(r)
 		case "tags":
-			q.Tags, err = textsOf(r)
+			q.Tags, err = readStringMap(r)
 		case "token_ids":
-			tokens, err = true, q.unpackTokens(r)
+			hasTokens = true
+			err = q.decodeMsgpackTokens(r)
 		default:
 			err = r.Skip()
 		}
@@ -64,14 +78,14 @@ func (q *request) unpack(r *msgpack.Reader) error {
 	switch {
 	case q.Model == "":
 		return errors.New("model is required")
-	case !tokens:
+	case !hasTokens:
 		return errors.New("token_ids is required")
 	}
 	return nil
 }
 
-// textOf reads a string, or "" for nil.
-func textOf(r *msgpack.Reader) (string, error) {
+// readString reads the next value, which must be a UTF-8 string or nil. It returns "" for nil.
+func readString(r *msgpack.Reader) (string, error) {
 	v, err := r.Next()
 	if err != nil || v.Kind != msgpack.Nil && !v.IsText() || !utf8.Valid(r.Bytes(v)) {
 		return "", errors.New("want a string")
@@ -79,26 +93,29 @@ func textOf(r *msgpack.Reader) (string, error) {
 	return string(r.Bytes(v)), nil
 }
 
-// textsOf reads a map of strings, or nil.
-func textsOf(r *msgpack.Reader) (map[string]string, error) {
+// readStringMap reads the next value, which must be a map of strings or nil. It returns an empty map for nil.
+func readStringMap(r *msgpack.Reader) (map[string]string, error) {
 	v, err := r.Next()
 	if err != nil || v.Kind != msgpack.Nil && v.Kind != msgpack.Map {
 		return nil, errors.New("want a map of strings")
 	}
-	all := map[string]string{}
+	values := map[string]string{}
 	for range v.N {
-		name, err := textOf(r)
+		name, err := readString(r)
 		if err != nil {
 			return nil, err
 		}
-		if all[name], err = textOf(r); err != nil {
+		values[name], err = readString(r)
+		if err != nil {
 			return nil, err
 		}
 	}
-	return all, nil
+	return values, nil
 }
 
-func (q *request) unpackTokens(r *msgpack.Reader) error {
+// decodeMsgpackTokens reads the value of token_ids into q.Tokens. The value is either binary data with little-endian
+// 32-bit integers, or an array of integers.
+func (q *request) decodeMsgpackTokens(r *msgpack.Reader) error {
 	v, err := r.Next()
 	q.Tokens = q.Tokens[:0]
 	ok := err == nil && v.Kind == msgpack.Bin && v.N%4 == 0
@@ -115,51 +132,62 @@ func (q *request) unpackTokens(r *msgpack.Reader) error {
 	return nil
 }
 
-// appendMsgpack appends the answer. A pod has the name that vllm-router gives to a worker without one:
-// its URL. Nothing is known of memory that several pods share, so cpu_share adds nothing to cpu_local.
-func appendMsgpack(b []byte, q *request) []byte {
-	pods := q.pods
-	b = msgpack.AppendMap(msgpack.AppendStr(msgpack.AppendMap(b, 1), "instances"), len(pods))
+// appendMsgpackResponse appends the MessagePack response for q.results. Pods are keyed by URL, which is vllm-router's
+// default name for a worker.
+func appendMsgpackResponse(b []byte, q *request) []byte {
+	pods := q.results
+	b = msgpack.AppendMap(b, 1)
+	b = appendMapField(b, "instances", len(pods))
 	for i := range pods {
 		p := &pods[i]
-		name := nameOf(p)
+		name := holderName(p)
 		if p.Pod != "" {
 			name = "http://" + name
 		}
-		b = msgpack.AppendMap(msgpack.AppendStr(b, name), 7)
-		b = appendField(b, "longest_matched", p.Disk)
+		b = appendMapField(b, name, 7)
+		b = appendUintField(b, "longest_matched", p.Disk)
 		ranks := q.ranksOf(p)
-		b = msgpack.AppendMap(msgpack.AppendStr(b, "dp"), len(ranks))
+		b = appendMapField(b, "dp", len(ranks))
 		for j := range ranks {
-			b = appendField(b, strconv.Itoa(ranks[j].rank), ranks[j].GPU)
+			b = appendUintField(b, strconv.Itoa(ranks[j].rank), ranks[j].GPU)
 		}
-		b = msgpack.AppendMap(msgpack.AppendStr(b, "rank_matches"), len(ranks))
+		b = appendMapField(b, "rank_matches", len(ranks))
 		for j := range ranks {
-			b = msgpack.AppendMap(msgpack.AppendStr(b, strconv.Itoa(ranks[j].rank)), 4)
-			b = appendTiers(b, &ranks[j].Reach)
+			b = appendMapField(b, strconv.Itoa(ranks[j].rank), 4)
+			b = appendTiers(b, &ranks[j].PrefixMatch)
 		}
 		b = appendTiers(b, p)
 	}
 	return b
 }
 
-func appendTiers(b []byte, p *routers.Reach) []byte {
-	b = appendField(b, "device", p.GPU)
-	b = appendField(b, "cpu_local", p.CPU)
-	b = appendField(b, "cpu_share", p.CPU)
-	return appendField(b, "disk", p.Disk)
+// appendMapField appends a map key, and the header of a nested map with numFields fields as its value.
+func appendMapField(b []byte, name string, numFields int) []byte {
+	return msgpack.AppendMap(msgpack.AppendStr(b, name), numFields)
 }
 
-// appendField writes all numbers with 32 bits, because `kvctrld bench` looks for them.
-func appendField(b []byte, name string, v int) []byte {
-	return binary.BigEndian.AppendUint32(append(msgpack.AppendStr(b, name), 0xce), uint32(v))
+// appendTiers appends four map fields with the prefix length of each of the conductor's tiers. kvctrl does not track
+// memory that several pods share, so cpu_share equals cpu_local.
+func appendTiers(b []byte, p *routers.PrefixMatch) []byte {
+	b = appendUintField(b, "device", p.GPU)
+	b = appendUintField(b, "cpu_local", p.CPU)
+	b = appendUintField(b, "cpu_share", p.CPU)
+	return appendUintField(b, "disk", p.Disk)
 }
 
-// failMsgpack answers with an error as the conductor does.
-func failMsgpack(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error {
+// appendUintField appends a map key and an integer value. The value always takes 32 bits, because `kvctrld bench`
+// searches responses for that byte pattern.
+func appendUintField(b []byte, name string, v int) []byte {
+	return binary.BigEndian.AppendUint32(append(msgpack.AppendStr(b, name), uint32Marker), uint32(v))
+}
+
+// handleMsgpackError writes a problem in the conductor's error format, a map with the fields error and reason. It
+// returns nil, because the response is then complete.
+func handleMsgpackError(s *replica.Server, w http.ResponseWriter, r *http.Request, p rest.Problem) error {
 	status, detail := s.PrepareErrorResponse(w, r, &p)
-	b := msgpack.AppendStr(msgpack.AppendStr(msgpack.AppendMap(nil, 2), "error"), detail)
+	b := msgpack.AppendMap(nil, 2)
+	b = msgpack.AppendStr(msgpack.AppendStr(b, "error"), detail)
 	b = msgpack.AppendStr(msgpack.AppendStr(b, "reason"), string(p.Code))
-	s.Write(w, status, typeMsgpack, b)
+	s.Write(w, status, contentTypeMsgpack, b)
 	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -14,117 +15,125 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// plane knows what holders have of prompts that begin with 1.
-type plane struct {
+// fakeFinder returns fixed matches for the prompts of one model and tenant that begin with token 1.
+type fakeFinder struct {
 	model, salt string
-	has         []routers.Reach
+	matches     []routers.PrefixMatch
 }
 
-func (p *plane) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
+func (p *fakeFinder) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	if q.Model != p.model || q.Salt != p.salt || len(q.Tokens) == 0 || q.Tokens[0] != 1 {
 		return into
 	}
-	return append(into, p.has...)
+	return append(into, p.matches...)
 }
 
-func (p *plane) Knows(model string) bool { return model == p.model }
+func (p *fakeFinder) Knows(model string) bool { return model == p.model }
 
-func on(server, pod string, gpu, cpu, disk int) routers.Reach {
-	return routers.Reach{Holder: routers.Holder{Server: server, Pod: pod}, GPU: gpu, CPU: cpu, Disk: disk}
+// match returns a PrefixMatch for a server, a pod, or both.
+func match(server, pod string, gpu, cpu, disk int) routers.PrefixMatch {
+	return routers.PrefixMatch{Holder: routers.Holder{Server: server, Pod: pod}, GPU: gpu, CPU: cpu, Disk: disk}
 }
 
-var pods = podmap.Map{}.With(map[string]podmap.Server{
+// testPodMap has one server that renames a model, one that does not, and one without pods.
+var testPodMap = podmap.Map{}.WithServers(map[string]podmap.Server{
 	"mp-1": {Models: map[string]string{"llama": "meta/llama"},
 		Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}, {Address: "10.0.0.6:8000"}}},
 	"mp-2": {Pods: []podmap.Pod{{Address: "10.0.0.7:8000"}}},
 	"mp-3": {},
 })
 
-func fleet(m *podmap.Map) *Endpoint {
+// newTestEndpoint returns an endpoint with finders for the models llama, meta/llama and salted. m may be nil.
+func newTestEndpoint(m *podmap.Map) *Endpoint {
 	return New([]routers.Finder{
-		&plane{model: "llama",
-			has: []routers.Reach{on("mp-1", "", 0, 4, 6), on("mp-2", "", 0, 2, 2), on("mp-3", "", 0, 0, 1)}},
-		&plane{model: "meta/llama", has: []routers.Reach{on("mp-2", "", 0, 3, 3), on("", "10.0.0.6:8000", 5, 5, 5),
-			on("", "10.0.0.8:8000", 2, 2, 2)}},
-		&plane{model: "salted", salt: "s", has: []routers.Reach{on("mp-3", "", 0, 9, 9)}},
+		&fakeFinder{model: "llama", matches: []routers.PrefixMatch{
+			match("mp-1", "", 0, 4, 6), match("mp-2", "", 0, 2, 2), match("mp-3", "", 0, 0, 1),
+		}},
+		&fakeFinder{model: "meta/llama", matches: []routers.PrefixMatch{
+			match("mp-2", "", 0, 3, 3), match("", "10.0.0.6:8000", 5, 5, 5), match("", "10.0.0.8:8000", 2, 2, 2),
+		}},
+		&fakeFinder{model: "salted", salt: "s", matches: []routers.PrefixMatch{match("mp-3", "", 0, 9, 9)}},
 	}, func() *podmap.Map { return m })
 }
 
-// ask has a body read, answered and written.
-func ask(e *Endpoint, as *encoding, body []byte) (answer []byte, err error) {
+// runQuery decodes a request body, runs the lookup, and returns the encoded response.
+func runQuery(e *Endpoint, enc *encoding, body []byte) (response []byte, err error) {
 	var q request
-	if err := as.read(body, &q); err != nil {
+	if err := enc.decode(body, &q); err != nil {
 		return nil, err
 	}
 	if err := e.find(&q); err != nil {
 		return nil, err
 	}
-	return as.append(nil, &q), nil
+	return enc.appendResponse(nil, &q), nil
 }
 
-// adapted knows the chunks of one adapter, and what engines have of the model without any.
-type adapted struct{ model, tag string }
+// fakeLoRAFinder has the chunks of one LoRA adapter on the server mp-1, and the base model's blocks in the pod "base".
+type fakeLoRAFinder struct{ model, tag string }
 
-func (a adapted) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
+func (a fakeLoRAFinder) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	if q.Model == a.model && q.LoRA == "" {
-		into = append(into, on("", "base", 3, 3, 3))
+		into = append(into, match("", "base", 3, 3, 3))
 	}
 	if q.Model != a.model || q.Tags[routers.TagLoRA] != a.tag {
 		return into
 	}
-	return append(into, on("mp-1", "", 0, 3, 3))
+	return append(into, match("mp-1", "", 0, 3, 3))
 }
 
-func (a adapted) Knows(model string) bool { return model == a.model }
+func (a fakeLoRAFinder) Knows(model string) bool { return model == a.model }
 
-// TestAdapters: requests name an adapter as a model, or beside its model.
-func TestAdapters(t *testing.T) {
-	m := podmap.Map{}.With(map[string]podmap.Server{"mp-1": {
-		Models: map[string]string{"llama": "meta/llama", routers.Adapter("llama", "5b0c"): "sql"},
+// A request can name a LoRA adapter as its model, in lora_name, or by its tag.
+func TestFind_MatchesOnlyChunksOfRequestedLoRAAdapter(t *testing.T) {
+	m := podmap.Map{}.WithServers(map[string]podmap.Server{"mp-1": {
+		Models: map[string]string{"llama": "meta/llama", routers.JoinLoRATag("llama", "5b0c"): "sql"},
 		Pods:   []podmap.Pod{{Address: "10.0.0.5:8000"}},
 	}})
 	for _, pods := range []func() *podmap.Map{func() *podmap.Map { return m }, nil} {
-		e := New([]routers.Finder{adapted{"llama", "5b0c"}}, pods)
-		at, model := "10.0.0.5:8000", "meta/llama"
+		e := New([]routers.Finder{fakeLoRAFinder{model: "llama", tag: "5b0c"}}, pods)
+		holder, model := "10.0.0.5:8000", "meta/llama"
 		if pods == nil {
-			at, model = "mp-1", "llama"
+			holder, model = "mp-1", "llama"
 		}
-		for question, want := range map[string]int{
+		for fields, want := range map[string]int{
 			`"model_name":"sql"`: 1, `"model_name":"MODEL","lora_name":"sql"`: 1,
 			`"model_name":"MODEL","tags":{"lora":"5b0c"}`: 1,
 			`"model_name":"MODEL","tags":{"lora":"77aa"}`: 0, `"model_name":"MODEL","lora_name":"chat"`: 0,
 		} {
-			if pods == nil && strings.Contains(question, "sql") {
+			if pods == nil && strings.Contains(fields, "sql") {
 				continue
 			}
-			got, err := ask(e, &inJSON,
-				[]byte(`{"token_ids":[1,2,3],`+strings.Replace(question, "MODEL", model, 1)+`}`))
-			if err != nil || strings.Count(string(got), at) != want || strings.Contains(string(got), "base") {
-				t.Errorf("%s: %v %s", question, err, got)
+			got, err := runQuery(e, &jsonEncoding,
+				[]byte(`{"token_ids":[1,2,3],`+strings.Replace(fields, "MODEL", model, 1)+`}`))
+			if err != nil || strings.Count(string(got), holder) != want || strings.Contains(string(got), "base") {
+				t.Errorf("%s: got response %s and error %v, want %d matches for %s and none for the base model",
+					fields, got, err, want, holder)
 			}
 		}
 	}
 }
 
-// TestGolden has what the clients send, and what they understand. The requests in msgpack are those of
-// vllm-router's encode_query.
-func TestGolden(t *testing.T) {
+// The MessagePack requests are the output of vllm-router's encode_query.
+func TestQuery_ResponsesMatchGoldenInBothEncodings(t *testing.T) {
 	for name, c := range map[string]struct {
-		pods         *podmap.Map
-		json, packed string
-		answer       string // in JSON
-		other        string // the one in msgpack, as JSON
+		podMap         *podmap.Map
+		jsonRequest    string
+		msgpackRequest string // in hexadecimal
+		wantJSON       string
+		wantMsgpack    string // converted to JSON
 	}{
-		"pods by their addresses": {pods,
-			`{"token_ids": [1, 2, 3, 4, 5, 6, 7, 8], "model_name": "meta/llama"}`,
-			"83a56d6f64656caa6d6574612f6c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c42001000000020000000300" +
+		"pods are listed by address": {
+			podMap:      testPodMap,
+			jsonRequest: `{"token_ids": [1, 2, 3, 4, 5, 6, 7, 8], "model_name": "meta/llama"}`,
+			msgpackRequest: "83a56d6f64656caa6d6574612f6c6c616d61aa626c6f636b5f73697a6510a974" +
+				"6f6b656e5f696473c42001000000020000000300" +
 				"00000400000005000000060000000700000008000000",
-			`{"scores":{"10.0.0.6:8000":{"0":5},"10.0.0.8:8000":{"0":2}},"frequencies":[],"instances":{` +
+			wantJSON: `{"scores":{"10.0.0.6:8000":{"0":5},"10.0.0.8:8000":{"0":2}},"frequencies":[],"instances":{` +
 				`"10.0.0.5:8000":{"longest_matched":6,"gpu":0,"dp":{"0":0},"cpu":4,"disk":6},` +
 				`"10.0.0.6:8000":{"longest_matched":6,"gpu":5,"dp":{"0":5},"cpu":5,"disk":6},` +
 				`"10.0.0.7:8000":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,"disk":3},` +
 				`"10.0.0.8:8000":{"longest_matched":2,"gpu":2,"dp":{"0":2},"cpu":2,"disk":2}}}`,
-			`{"instances":{` +
+			wantMsgpack: `{"instances":{` +
 				`"http://10.0.0.5:8000":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6,"dp":{"0":0},` +
 				`"longest_matched":6,"rank_matches":{"0":{"cpu_local":4,"cpu_share":4,"device":0,"disk":6}}},` +
 				`"http://10.0.0.6:8000":{"cpu_local":5,"cpu_share":5,"device":5,"disk":6,"dp":{"0":5},` +
@@ -132,61 +141,74 @@ func TestGolden(t *testing.T) {
 				`"http://10.0.0.7:8000":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},` +
 				`"longest_matched":3,"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
 				`"http://10.0.0.8:8000":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2,"dp":{"0":2},` +
-				`"longest_matched":2,"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2}}}}}`},
-		"servers by their ids, and no more than the prompt": {nil,
-			`{"token_ids":[1,2,3],"model_name":"llama","lora_name":null}`,
-			"83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c40c010000000200000003000000",
-			`{"scores":{},"frequencies":[],"instances":{"mp-1":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,` +
+				`"longest_matched":2,"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":2,"disk":2}}}}}`,
+		},
+		"without a pod map, servers are listed by ID and limited to the prompt": {
+			jsonRequest: `{"token_ids":[1,2,3],"model_name":"llama","lora_name":null}`,
+			msgpackRequest: "83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f" +
+				"696473c40c010000000200000003000000",
+			wantJSON: `{"scores":{},"frequencies":[],"instances":{` +
+				`"mp-1":{"longest_matched":3,"gpu":0,"dp":{"0":0},"cpu":3,` +
 				`"disk":3},` +
 				`"mp-2":{"longest_matched":2,"gpu":0,"dp":{"0":0},"cpu":2,"disk":2},"mp-3":{"longest_matched":1,` +
 				`"gpu":0,"dp":{"0":0},"cpu":0,"disk":1}}}`,
-			`{"instances":{"mp-1":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},"longest_matched":3,` +
+			wantMsgpack: `{"instances":{` +
+				`"mp-1":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3,"dp":{"0":0},"longest_matched":3,` +
 				`"rank_matches":{"0":{"cpu_local":3,"cpu_share":3,"device":0,"disk":3}}},` +
 				`"mp-2":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2,"dp":{"0":0},"longest_matched":2,` +
 				`"rank_matches":{"0":{"cpu_local":2,"cpu_share":2,"device":0,"disk":2}}},` +
 				`"mp-3":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1,"dp":{"0":0},"longest_matched":1,` +
-				`"rank_matches":{"0":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1}}}}}`},
-		"a tenant of a server without pods": {pods,
-			`{"cache_salt":"s","model_name":"salted","routing_group":"default","token_ids":[1,2,3,4,5,6,7,8,9]}`,
-			"84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e5f69647399010203040506070809aa6361636865" +
+				`"rank_matches":{"0":{"cpu_local":0,"cpu_share":0,"device":0,"disk":1}}}}}`,
+		},
+		"tenant on a server without pods": {
+			podMap: testPodMap,
+			jsonRequest: `{"cache_salt":"s","model_name":"salted","routing_group":"default",` +
+				`"token_ids":[1,2,3,4,5,6,7,8,9]}`,
+			msgpackRequest: "84a56d6f64656ca673616c746564aa626c6f636b5f73697a6510a9746f6b656e" +
+				"5f69647399010203040506070809aa6361636865" +
 				"5f73616c74a173",
-			`{"scores":{},"frequencies":[],"instances":{"mp-3":{"longest_matched":9,"gpu":0,"dp":{"0":0},"cpu":9,` +
+			wantJSON: `{"scores":{},"frequencies":[],"instances":{` +
+				`"mp-3":{"longest_matched":9,"gpu":0,"dp":{"0":0},"cpu":9,` +
 				`"disk":9}}}`,
-			`{"instances":{"mp-3":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9,"dp":{"0":0},"longest_matched":9,` +
-				`"rank_matches":{"0":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9}}}}}`},
-		"nobody has it": {pods,
-			`{"token_ids":[],"model_name":"salted"}`,
-			"82a56d6f64656ca673616c746564a9746f6b656e5f69647390",
-			`{"scores":{},"frequencies":[],"instances":{}}`,
-			`{"instances":{}}`},
+			wantMsgpack: `{"instances":{` +
+				`"mp-3":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9,"dp":{"0":0},"longest_matched":9,` +
+				`"rank_matches":{"0":{"cpu_local":9,"cpu_share":9,"device":0,"disk":9}}}}}`,
+		},
+		"cache miss": {
+			podMap:         testPodMap,
+			jsonRequest:    `{"token_ids":[],"model_name":"salted"}`,
+			msgpackRequest: "82a56d6f64656ca673616c746564a9746f6b656e5f69647390",
+			wantJSON:       `{"scores":{},"frequencies":[],"instances":{}}`,
+			wantMsgpack:    `{"instances":{}}`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			e := fleet(c.pods)
-			got, err := ask(e, &inJSON, []byte(c.json))
-			if err != nil || string(got) != c.answer {
-				t.Errorf("%v %s\nwant %s", err, got, c.answer)
+			e := newTestEndpoint(c.podMap)
+			got, err := runQuery(e, &jsonEncoding, []byte(c.jsonRequest))
+			if err != nil || string(got) != c.wantJSON {
+				t.Errorf("JSON: got error %v and response\n%s\nwant\n%s", err, got, c.wantJSON)
 			}
-			body, err := hex.DecodeString(c.packed)
+			body, err := hex.DecodeString(c.msgpackRequest)
 			if err != nil {
 				t.Fatal(err)
 			}
-			packed, err := ask(e, &inMsgpack, body)
+			packed, err := runQuery(e, &msgpackEncoding, body)
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got := asJSON(t, packed); got != c.other {
-				t.Errorf("%s\nwant %s", got, c.other)
+			if got := msgpackToJSON(t, packed); got != c.wantMsgpack {
+				t.Errorf("MessagePack: got\n%s\nwant\n%s", got, c.wantMsgpack)
 			}
 		})
 	}
 }
 
-// asJSON reads one value in msgpack, which has to be all.
-func asJSON(t testing.TB, packed []byte) string {
+// msgpackToJSON converts a MessagePack value to JSON with sorted keys.
+func msgpackToJSON(t testing.TB, packed []byte) string {
 	t.Helper()
 	var v any
 	if err := msgpack.Unmarshal(packed, &v); err != nil {
-		t.Fatalf("%x: %v", packed, err)
+		t.Fatalf("cannot decode MessagePack %x: %v", packed, err)
 	}
 	b, err := json.Marshal(v)
 	if err != nil {
@@ -195,9 +217,9 @@ func asJSON(t testing.TB, packed []byte) string {
 	return string(b)
 }
 
-// TestUnusualJSON: valid JSON in another form has the same answer.
-func TestUnusualJSON(t *testing.T) {
-	want, err := ask(fleet(pods), &inJSON, []byte(`{"token_ids":[1,2,300,4],"model_name":"llama","cache_salt":""}`))
+func TestQuery_EquivalentJSONFormsGetTheSameResponse(t *testing.T) {
+	e := newTestEndpoint(testPodMap)
+	want, err := runQuery(e, &jsonEncoding, []byte(`{"token_ids":[1,2,300,4],"model_name":"llama","cache_salt":""}`))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -209,14 +231,14 @@ func TestUnusualJSON(t *testing.T) {
 		`{"x":[[{"token_ids":[9]}],null],"token_ids":[1,2,300,4],"model_name":"llama","cache_salt":null,` +
 			`"lora_name":null}`,
 	} {
-		if got, err := ask(fleet(pods), &inJSON, []byte(body)); err != nil || string(got) != string(want) {
-			t.Errorf("%s: %v %s\nwant %s", body, err, got, want)
+		if got, err := runQuery(e, &jsonEncoding, []byte(body)); err != nil || string(got) != string(want) {
+			t.Errorf("%s: got error %v and response\n%s\nwant\n%s", body, err, got, want)
 		}
 	}
 }
 
-func TestRefused(t *testing.T) {
-	for body, why := range map[string]string{
+func TestQuery_RejectsInvalidJSON(t *testing.T) {
+	for body, wantMessage := range map[string]string{
 		`{"token_ids":[1]}`:                                         "model_name",
 		`{"model_name":"llama"}`:                                    "token_ids",
 		`{"model_name":"llama","token_ids":[1,-2]}`:                 "greater than or equal to 0",
@@ -226,13 +248,17 @@ func TestRefused(t *testing.T) {
 		`{"model_name":"llama","token_ids":[1],"cache_salt":[]}`:    "valid string",
 		`{"model_name":"llama","token_ids":[1]`:                     "delimiter",
 	} {
-		var faults rest.Faults
-		_, err := ask(fleet(nil), &inJSON, []byte(body))
-		if !errors.As(err, &faults) || !strings.Contains(err.Error()+string(faults[0].Ctx), why) {
-			t.Errorf("%s: %v, want %s", body, err, why)
+		var validationErrs rest.Faults
+		_, err := runQuery(newTestEndpoint(nil), &jsonEncoding, []byte(body))
+		if !errors.As(err, &validationErrs) ||
+			!strings.Contains(err.Error()+string(validationErrs[0].Ctx), wantMessage) {
+			t.Errorf("%s: got error %v, want a validation error with %q", body, err, wantMessage)
 		}
 	}
-	for body, why := range map[string]string{
+}
+
+func TestQuery_RejectsInvalidMsgpack(t *testing.T) {
+	for body, wantMessage := range map[string]string{
 		"":                                    "map",
 		"\xc0":                                "map",
 		"\x91\x01":                            "map",
@@ -247,23 +273,27 @@ func TestRefused(t *testing.T) {
 		"\x81\xa1x\xdd\xff\xff\xff\xff\x01":                   `"x": `,
 	} {
 		var p *rest.Problem
-		_, err := ask(fleet(nil), &inMsgpack, []byte(body))
-		if !errors.As(err, &p) || p.Code != codeBadMsgpack || !strings.Contains(p.Detail, why) {
-			t.Errorf("%q: %v, want %s", body, err, why)
-		}
-	}
-	for as, body := range map[*encoding]string{
-		&inJSON: `{"model_name":"other","token_ids":[1]}`, &inMsgpack: "\x82\xa5model\xa5other\xa9token_ids\x91\x01",
-	} {
-		var p *rest.Problem
-		_, err := ask(fleet(pods), as, []byte(body))
-		if !errors.As(err, &p) || p.Code != rest.CodeNotFound || !strings.Contains(p.Detail, `"other"`) {
-			t.Errorf("%s: %v", as.contentType, err)
+		_, err := runQuery(newTestEndpoint(nil), &msgpackEncoding, []byte(body))
+		if !errors.As(err, &p) || p.Code != codeInvalidMsgpack || !strings.Contains(p.Detail, wantMessage) {
+			t.Errorf("%q: got error %v, want invalid_msgpack with %q", body, err, wantMessage)
 		}
 	}
 }
 
-// FuzzJSON: what is read in one pass is read in the same way by the general parser.
+func TestQuery_UnknownModelIsNotFound(t *testing.T) {
+	for enc, body := range map[*encoding]string{
+		&jsonEncoding:    `{"model_name":"other","token_ids":[1]}`,
+		&msgpackEncoding: "\x82\xa5model\xa5other\xa9token_ids\x91\x01",
+	} {
+		var p *rest.Problem
+		_, err := runQuery(newTestEndpoint(testPodMap), enc, []byte(body))
+		if !errors.As(err, &p) || p.Code != rest.CodeNotFound || !strings.Contains(p.Detail, `"other"`) {
+			t.Errorf("%s: got error %v, want a not-found error that names the model", enc.contentType, err)
+		}
+	}
+}
+
+// FuzzJSON checks that the general parser agrees with the fast scanner on every body that the scanner accepts.
 func FuzzJSON(f *testing.F) {
 	for _, body := range []string{`{"token_ids":[1,2],"model_name":"m"}`,
 		`{"model_name":"é","token_ids":[0],"cache_salt":null,"lora_name":"a","x":{}}`,
@@ -272,22 +302,24 @@ func FuzzJSON(f *testing.F) {
 		f.Add([]byte(body))
 	}
 	f.Fuzz(func(t *testing.T, body []byte) {
-		var one, other request
-		if !one.scan(body) {
+		var scanned, parsed request
+		if !scanned.decodeJSONFast(body) {
 			return
 		}
-		if err := other.parse(body); err != nil {
-			t.Fatalf("%q is read in one pass, and refused otherwise: %v", body, err)
+		if err := parsed.decodeJSONWithSchema(body); err != nil {
+			t.Fatalf("%q: the scanner accepts the body, but the general parser returns %v", body, err)
 		}
-		a, err := json.Marshal([]any{one.ids, one.Model, one.Salt, one.LoRA})
-		b, err2 := json.Marshal([]any{append([]int64{}, other.ids...), other.Model, other.Salt, other.LoRA})
-		if string(a) != string(b) && !(len(one.ids) == 0 && len(other.ids) == 0) || err != nil || err2 != nil {
-			t.Fatalf("%q is %s in one pass, and %s otherwise", body, a, b)
+		describe := func(q *request) string {
+			return fmt.Sprintf("%d %q %q %q", q.rawTokenIDs, q.Model, q.Salt, q.LoRA)
+		}
+		if got, want := describe(&scanned), describe(&parsed); got != want {
+			t.Fatalf("%q: got %s from the scanner, want %s as from the general parser", body, got, want)
 		}
 	})
 }
 
-// FuzzMsgpack: no panic, no memory beyond what the request is worth, and every answer can be read.
+// FuzzMsgpack checks that no request causes a panic or allocates out of proportion to its size, and that every response
+// is valid MessagePack.
 func FuzzMsgpack(f *testing.F) {
 	for _, body := range []string{
 		"83a56d6f64656ca56c6c616d61aa626c6f636b5f73697a6510a9746f6b656e5f696473c40c010000000200000003000000",
@@ -302,15 +334,15 @@ func FuzzMsgpack(f *testing.F) {
 		f.Add(b)
 	}
 	f.Add([]byte("\x81\xa1x" + strings.Repeat("\x91", 5000)))
-	e := fleet(pods)
+	e := newTestEndpoint(testPodMap)
 	f.Fuzz(func(t *testing.T, body []byte) {
 		var q request
-		err := readMsgpack(body, &q)
+		err := decodeMsgpack(body, &q)
 		if cap(q.Tokens) > 4*len(body)+64 {
-			t.Fatalf("%d bytes became %d tokens", len(body), cap(q.Tokens))
+			t.Fatalf("got capacity for %d tokens from %d bytes, want at most 4 per byte", cap(q.Tokens), len(body))
 		}
 		if err == nil && e.find(&q) == nil {
-			asJSON(t, appendMsgpack(nil, &q))
+			msgpackToJSON(t, appendMsgpackResponse(nil, &q))
 		}
 	})
 }

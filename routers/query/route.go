@@ -8,48 +8,65 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// Routes returns the endpoint for a server's table of routes, or nothing if there is none.
+// routePath is the URL path of the endpoint.
+const routePath = "/query"
+
+// Routes registers the endpoint's metrics with s, and returns the route of POST /query for the route table of s. A nil
+// Endpoint has no routes.
 func (e *Endpoint) Routes(s *replica.Server) []replica.Route {
 	if e == nil {
 		return nil
 	}
 	s.Metrics.MustRegister(e)
-	hits := s.HitCounter(path)
+	hits := s.HitCounter(routePath)
 	return []replica.Route{{
-		Method: "POST", Path: path, Role: access.Read, Handle: e.handler(s, hits), Quick: e.quick(hits),
+		Method:  "POST",
+		Path:    routePath,
+		Role:    access.Read,
+		Handle:  e.handler(s, hits),
+		Quick:   e.fastPath(hits),
 		Summary: "Get the cached prefix length of a prompt for each pod and tier (for routers)",
-		Body:    jsonSchema, Params: replica.ReadParams, Answer: "Object", Errors: []int{400, 404, 413, 422, 503},
+		Body:    jsonSchema,
+		Params:  replica.ReadParams,
+		Answer:  "Object",
+		Errors:  []int{400, 404, 413, 422, 503},
 	}}
 }
 
-const path = "/query"
-
+// openAPISchemas holds the schemas of the MessagePack request and of both responses, by content type.
+//
 //go:embed openapi.json
-var schemas []byte
+var openAPISchemas []byte
 
-// Amend adds to /openapi.json what a table of routes cannot say: the answer, and the other encoding.
-func Amend(route string, operation map[string]any) {
-	if route != path {
+// AmendOpenAPI adds the schemas that the route table cannot express to the OpenAPI operation of POST /query: the
+// response bodies, and the MessagePack request and errors. It does nothing for any other route.
+func AmendOpenAPI(route string, operation map[string]any) {
+	if route != routePath {
 		return
 	}
-	var own struct{ Request, Answer map[string]any }
-	if err := json.Unmarshal(schemas, &own); err != nil {
+	var schemas struct{ Request, Response map[string]any }
+	if err := json.Unmarshal(openAPISchemas, &schemas); err != nil {
 		panic("bug: openapi.json: " + err.Error())
 	}
-	put := func(to any, content map[string]any) {
-		for typ, schema := range content {
-			to.(map[string]any)["content"].(map[string]any)[typ] = map[string]any{"schema": schema}
-		}
-	}
-	put(operation["requestBody"], own.Request)
-	put(operation["responses"].(map[string]any)["200"], own.Answer)
-	text := map[string]any{"type": "string"}
-	msgpackError := map[string]any{typeMsgpack: map[string]any{
+	responses := operation["responses"].(map[string]any)
+	setContent(operation["requestBody"], schemas.Request)
+	setContent(responses["200"], schemas.Response)
+
+	stringSchema := map[string]any{"type": "string"}
+	msgpackError := map[string]any{contentTypeMsgpack: map[string]any{
 		"type":       "object",
-		"properties": map[string]any{"error": text, "reason": text},
+		"properties": map[string]any{"error": stringSchema, "reason": stringSchema},
 		"required":   []string{"error", "reason"},
 	}}
 	for _, status := range []string{"400", "404", "413", "503"} {
-		put(operation["responses"].(map[string]any)[status], msgpackError)
+		setContent(responses[status], msgpackError)
+	}
+}
+
+// setContent adds schemas, keyed by content type, to an OpenAPI request body or response object.
+func setContent(object any, schemas map[string]any) {
+	content := object.(map[string]any)["content"].(map[string]any)
+	for contentType, schema := range schemas {
+		content[contentType] = map[string]any{"schema": schema}
 	}
 }
