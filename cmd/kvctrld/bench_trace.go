@@ -13,20 +13,23 @@ import (
 	"github.com/kvctrl/kvctrl/internal/sim/replay"
 )
 
+// This file has the command bench trace.
+
 // timeUnits are the values of --time-unit. The unit 0 lets the reader detect the unit.
 var timeUnits = map[string]time.Duration{
 	"auto": 0, "s": time.Second, "ms": time.Millisecond, "us": time.Microsecond, "ns": time.Nanosecond,
 }
 
-// traceFlags say how to read a trace file.
+// traceFlags are the flags of bench trace that control how the trace file is read.
 type traceFlags struct {
-	blockSize   int
-	timeUnit    string
-	maxRequests int // 0 for all
+	blockSize   int    // --block-size: tokens per hash ID; 0 derives the size from the trace
+	timeUnit    string // --time-unit: a key of timeUnits
+	maxRequests int    // --requests; 0 for all
 }
 
+// newBenchTrace returns the command bench trace, which compares the cache hit rates of routing policies on a trace.
 func newBenchTrace() *cobra.Command {
-	var b benched
+	var b benchOptions
 	var benchmark replay.Benchmark
 	var input traceFlags
 	cmd := &cobra.Command{
@@ -45,18 +48,18 @@ func newBenchTrace() *cobra.Command {
 			"and --warm drain each server before its restart and warm it afterwards. The trace runs in real time " +
 			"during drains and warm-ups.",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := configError(b.rest(), benchmark.Validate()); err != nil {
+			if err := configError(b.normalizeAddrs(), benchmark.Validate()); err != nil {
 				return err
 			}
 			trace, err := input.read(args[0])
 			if err != nil {
 				return configError(err)
 			}
-			if !b.json {
+			if !b.jsonOutput {
 				fmt.Fprintln(cmd.ErrOrStderr(), describeTrace(trace, benchmark.ReplaySpeed))
 			}
 			benchmark.Addrs = b.addrs
-			benchmark.Name = unusedName()
+			benchmark.Name = randomNamePrefix()
 			benchmark.APIKey, _ = ownToken("")
 			return b.replayTrace(cmd, &benchmark, trace.Requests)
 		},
@@ -67,7 +70,7 @@ func newBenchTrace() *cobra.Command {
 	f.IntSliceVar(&b.pids, "pid", nil,
 		"comma-separated process IDs of local replicas; the output includes the CPU time that these processes use "+
 			"per request")
-	f.BoolVar(&b.json, "json", false, "print the results as JSON")
+	f.BoolVar(&b.jsonOutput, "json", false, "print the results as JSON")
 	f.IntVar(&input.blockSize, "block-size", 0,
 		"number of tokens that each hash ID of the trace stands for; 0 to derive it from the trace")
 	f.StringVar(&input.timeUnit, "time-unit", "auto", "unit of the trace's timestamps: auto, s, ms, us or ns")
@@ -111,67 +114,83 @@ func (f traceFlags) read(path string) (*replay.Trace, error) {
 	return trace, nil
 }
 
-// describeTrace says how a trace was interpreted, and how long its replay takes.
+// describeTrace returns a line for the user with the size, block size and time unit of a trace, and the minimum
+// duration of a replay at the given speed.
 func describeTrace(trace *replay.Trace, speed float64) string {
 	duration := trace.Requests[len(trace.Requests)-1].Arrival
 	return fmt.Sprintf("replaying %s over %s of trace time (block size %d, time unit %s); this takes at least %s",
-		count(len(trace.Requests), "request"), duration.Round(time.Millisecond), trace.BlockSize,
+		formatCount(len(trace.Requests), "request"), duration.Round(time.Millisecond), trace.BlockSize,
 		strings.TrimPrefix(trace.TimeUnit.String(), "1"),
 		time.Duration(float64(duration)/speed).Round(time.Millisecond))
 }
 
-// replayTrace replays the requests with each policy, and prints one row of results per policy.
-func (b *benched) replayTrace(cmd *cobra.Command, benchmark *replay.Benchmark, requests []replay.Request) (err error) {
+// replayTrace replays the requests with each routing policy, and prints one row of results per policy. With a rolling
+// restart, only the policy that uses POST /query runs.
+func (b *benchOptions) replayTrace(cmd *cobra.Command, benchmark *replay.Benchmark, requests []replay.Request) error {
 	rollout := &benchmark.Rollout
 	var baselines []*replay.Result
 	if rollout.Interval == 0 {
-		if baselines, err = benchmark.RunBaselines(cmd.Context(), requests); err != nil {
+		var err error
+		baselines, err = benchmark.RunBaselines(cmd.Context(), requests)
+		if err != nil {
 			return err
 		}
 	}
-	if err := b.begin(); err != nil {
+	if err := b.startMeasurement(); err != nil {
 		return err
 	}
-	queried, slowestQuery, err := benchmark.RunQuery(cmd.Context(), requests)
+	queryResult, slowestQuery, err := benchmark.RunQuery(cmd.Context(), requests)
 	if err != nil {
 		return err
 	}
-	cpu, err := b.cpu(uint64(len(requests)))
+	cpuMicros, err := b.cpuMicrosPerOperation(uint64(len(requests)))
 	if err != nil {
-		cpu = 0 // A replica was killed during the replay.
+		cpuMicros = 0 // A replica was killed during the replay.
 	}
-	var rows []figures
-	for _, r := range append([]*replay.Result{queried}, baselines...) {
-		percentile := func(p int) float64 { return r.Latencies[len(r.Latencies)*p/100].Seconds() }
+	var rows []benchRow
+	for _, result := range append([]*replay.Result{queryResult}, baselines...) {
+		percentile := func(p int) float64 { return result.Latencies[len(result.Latencies)*p/100].Seconds() }
 		var ofOracle any
 		if len(baselines) > 0 {
-			ofOracle = share(r.HitTokens, baselines[0].HitTokens)
+			ofOracle = percentOf(result.HitTokens, baselines[0].HitTokens)
 		}
-		columns := figures{
-			{"way", "POLICY", "%s", r.Policy},
-			{"had_percent", "HIT RATE %", "%.1f", share(r.HitTokens, r.PromptTokens)},
-			{"perfect_percent", "OF PERFECT %", "%.1f", ofOracle},
-			{"blind", "FAILED QUERIES", "%d", r.FailedQueries},
-			{"busiest_percent", "BUSIEST %", "%.0f", share(r.BusiestTokens, r.PromptTokens)},
-			{"wait_p50_s", "WAIT P50 S", "%.2f", percentile(50)},
-			{"wait_p90_s", "P90 S", "%.2f", percentile(90)},
+		columns := benchRow{
+			{jsonKey: "way", heading: "POLICY", format: "%s", value: result.Policy},
+			{
+				jsonKey: "had_percent",
+				heading: "HIT RATE %",
+				format:  "%.1f",
+				value:   percentOf(result.HitTokens, result.PromptTokens),
+			},
+			{jsonKey: "perfect_percent", heading: "OF PERFECT %", format: "%.1f", value: ofOracle},
+			{jsonKey: "blind", heading: "FAILED QUERIES", format: "%d", value: result.FailedQueries},
+			{
+				jsonKey: "busiest_percent",
+				heading: "BUSIEST %",
+				format:  "%.0f",
+				value:   percentOf(result.BusiestTokens, result.PromptTokens),
+			},
+			{jsonKey: "wait_p50_s", heading: "WAIT P50 S", format: "%.2f", value: percentile(50)},
+			{jsonKey: "wait_p90_s", heading: "P90 S", format: "%.2f", value: percentile(90)},
 		}
-		if r == queried { // The CPU time includes the ingestion of the servers' cache events.
+		if result == queryResult { // The CPU time includes the ingestion of the servers' cache events.
 			columns = append(columns,
-				figure{"slowest_answer_ms", "", "", millis(slowestQuery)},
-				figure{"controller_cpu_us", "", "", known(cpu)})
+				benchColumn{jsonKey: "slowest_answer_ms", value: milliseconds(slowestQuery)},
+				benchColumn{jsonKey: "controller_cpu_us", value: nilIfZero(cpuMicros)})
 		}
 		if rollout.Interval > 0 {
 			columns = append(columns,
-				figure{"restarted", "RESTARTED", "%d", rollout.Restarted},
-				figure{"copied_bytes", "COPIED", "%d", rollout.CopiedBytes},
-				figure{"longest_copying_s", "LONGEST S", "%.0f", rollout.LongestJob.Seconds()},
-				figure{"failed_jobs", "FAILED JOBS", "%d", rollout.FailedJobs})
+				benchColumn{jsonKey: "restarted", heading: "RESTARTED", format: "%d", value: rollout.Restarted},
+				benchColumn{jsonKey: "copied_bytes", heading: "COPIED", format: "%d", value: rollout.CopiedBytes},
+				benchColumn{
+					jsonKey: "longest_copying_s",
+					heading: "LONGEST S",
+					format:  "%.0f",
+					value:   rollout.LongestJob.Seconds(),
+				},
+				benchColumn{jsonKey: "failed_jobs", heading: "FAILED JOBS", format: "%d", value: rollout.FailedJobs})
 		}
 		rows = append(rows, columns)
 	}
-	return b.print(cmd, rows, rows...)
+	return b.printResults(cmd, rows)
 }
-
-// share returns part as a percentage of total.
-func share(part, total int) float64 { return 100 * float64(part) / float64(max(total, 1)) }

@@ -12,18 +12,18 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
-// This file makes all commands understand flags and arguments as people type them, and say
-// what is wrong with the others.
+// This file adapts cobra's parsing for all commands: flags accept the lenient syntax of values.go, and errors name the
+// flag or argument at fault and suggest a correction.
 
-// prepare completes a command: its flags take every form of a value, and its errors
-// name the argument or flag that is meant.
-func prepare(cmd *cobra.Command) {
+// configureParsing wraps each flag of cmd in a lenientValue, and validates its arguments with checkArguments unless the
+// command has its own validator.
+func configureParsing(cmd *cobra.Command) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if _, ok := f.Value.(*option); ok {
 			return
 		}
-		f.Value = typedFlag{f.Value}
-		if f.DefValue == "0s" || f.DefValue == "[]" { // pflag would print these defaults now
+		f.Value = lenientValue{f.Value}
+		if f.DefValue == "0s" || f.DefValue == "[]" { // pflag recognizes zero defaults only for its own types.
 			f.DefValue = ""
 		}
 	})
@@ -32,64 +32,83 @@ func prepare(cmd *cobra.Command) {
 	}
 }
 
-// typedFlag converts what was typed to the form that pflag's value reads.
-type typedFlag struct{ pflag.Value }
+// lenientValue wraps a pflag.Value so that the flag accepts the syntax of valueTypes, such as "500MB" for a size or
+// "yes" for a boolean.
+type lenientValue struct{ pflag.Value }
 
-// Type also has the word for the value in the help text. All int64 are numbers of bytes.
-func (f typedFlag) Type() string {
-	if is := f.Value.Type(); is != "int64" {
-		return is
+// Type returns the type name for the help text and for valueTypes. Every int64 flag is a number of bytes, and has the
+// type "size".
+func (v lenientValue) Type() string {
+	if v.Value.Type() == "int64" {
+		return "size"
 	}
-	return "size"
+	return v.Value.Type()
 }
 
-func (f typedFlag) Set(text string) error {
-	if k, known := kinds[f.Type()]; known {
-		if v, ok := k.read(text); ok {
-			text = fmt.Sprint(v)
+// Set converts text to pflag's syntax and stores it. Text that does not parse is passed on unchanged, so that pflag
+// reports the error.
+func (v lenientValue) Set(text string) error {
+	if valueType, known := valueTypes[v.Type()]; known {
+		if parsed, ok := valueType.parse(text); ok {
+			text = fmt.Sprint(parsed)
 		}
 	}
-	return f.Value.Set(text)
+	return v.Value.Set(text)
 }
 
-// flagError rewrites a flag parsing error, and suggests the flag that was probably meant.
+// commandLineError converts an error from cobra's parser to a usage error on one line.
+func commandLineError(cmd *cobra.Command, err error) error {
+	text, suggestions, ok := strings.Cut(err.Error(), "\n\nDid you mean this?\n")
+	if ok {
+		text += " (did you mean " + strings.Join(strings.Fields(suggestions), " or ") + "?)"
+	}
+	return usageErrorf("%s; see %s --help", strings.TrimSpace(text), cmd.CommandPath())
+}
+
+// flagError rewrites an error from pflag. For an invalid value, it states the expected form. For an unknown flag, it
+// suggests the flag that was probably meant.
 func flagError(cmd *cobra.Command, err error) error {
-	var invalid *pflag.InvalidValueError
-	var unknown *pflag.NotExistError
-	switch {
-	case errors.As(err, &invalid) && kinds[invalid.GetFlag().Value.Type()].want != "":
-		return fmt.Errorf("--%s is %q, want %s", invalid.GetFlag().Name, invalid.GetValue(),
-			kinds[invalid.GetFlag().Value.Type()].want)
-	case !errors.As(err, &unknown):
-		return err
-	}
-	if word := unknown.GetSpecifiedShortnames(); word != "" { // -port 9000
-		name, _, _ := strings.Cut(word, "=")
-		if cmd.Flags().Lookup(name) != nil && len(name) > 1 {
-			return fmt.Errorf("%w (did you mean --%s?)", err, name)
-		}
-		return err
-	}
-	name := unknown.GetSpecifiedName()
-	var names, longer []string
-	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		names = append(names, f.Name)
-		if strings.HasPrefix(f.Name, name) {
-			longer = append(longer, "--"+f.Name)
-		}
-	})
-	if len(longer) > 0 {
-		return fmt.Errorf("%w (did you mean %s?)", err, strings.Join(longer, " or "))
-	}
-	if !cmd.HasParent() { // kvctrld --port 9000
-		if serveCommand.findOption(name) != nil {
-			return fmt.Errorf("%w (did you mean kvctrld serve --%s?)", err, name)
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok {
+		flag := invalid.GetFlag()
+		if expected := valueTypes[flag.Value.Type()].expected; expected != "" {
+			return fmt.Errorf("--%s is %q, want %s", flag.Name, invalid.GetValue(), expected)
 		}
 	}
-	if near, ok := suggest.Name(name, names); ok {
-		return fmt.Errorf("%w (did you mean --%s?)", err, near)
+	if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok {
+		if suggestion := suggestFlag(cmd, unknown); suggestion != "" {
+			return fmt.Errorf("%w (did you mean %s?)", err, suggestion)
+		}
 	}
 	return err
+}
+
+// suggestFlag returns the likely correction of an unknown flag, such as "--addr" for "--adr", or "" if there is none.
+func suggestFlag(cmd *cobra.Command, unknown *pflag.NotExistError) string {
+	if shorthands := unknown.GetSpecifiedShortnames(); shorthands != "" { // A long flag with one dash: -port 9000.
+		name, _, _ := strings.Cut(shorthands, "=")
+		if cmd.Flags().Lookup(name) != nil && len(name) > 1 {
+			return "--" + name
+		}
+		return ""
+	}
+	name := unknown.GetSpecifiedName()
+	var flagNames, completions []string
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		flagNames = append(flagNames, f.Name)
+		if strings.HasPrefix(f.Name, name) {
+			completions = append(completions, "--"+f.Name)
+		}
+	})
+	if len(completions) > 0 {
+		return strings.Join(completions, " or ")
+	}
+	if !cmd.HasParent() && serveCommand.findOption(name) != nil { // The subcommand is missing: kvctrld --port 9000.
+		return "kvctrld serve --" + name
+	}
+	if closest, ok := suggest.Name(name, flagNames); ok {
+		return "--" + closest
+	}
+	return ""
 }
 
 // warnIgnored warns about flags that are set but have no effect in this form of the command. They are not errors,
@@ -102,38 +121,44 @@ func warnIgnored(cmd *cobra.Command, why string, flags ...string) {
 	}
 }
 
-// checkArguments checks how many arguments there are. They are the words of the usage line before the first flag, such
-// as "move FROM[/LOCATION] TO[/LOCATION] --tokens ..."; those in brackets may be left out.
+// checkArguments validates positional arguments against the command's usage line. It rejects missing, extra and empty
+// arguments.
 func checkArguments(cmd *cobra.Command, args []string) error {
-	var names []string
-	least := 0
-	for _, word := range strings.Fields(cmd.Use)[1:] {
-		if strings.HasPrefix(word, "-") || word == "|" { // what follows | stands for the same argument
-			break
-		}
-		if names = append(names, word); !strings.HasPrefix(word, "[") {
-			least = len(names)
-		}
-	}
+	names, required := argumentNames(cmd.Use)
 	switch {
-	case len(args) < least:
-		return fmt.Errorf("missing argument %s; usage: %s "+
-			"%s", names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
+	case len(args) < required:
+		return fmt.Errorf("missing argument %s; usage: %s %s",
+			names[len(args)], cmd.CommandPath(), strings.Join(names, " "))
 	case len(args) > len(names):
 		return fmt.Errorf("unexpected argument %q%s", args[len(names)], argumentHint(args[len(names)]))
-	case slices.Contains(args, "") && cmd.Name() != "transfer": // for which that is any node
+	case slices.Contains(args, "") && cmd.Name() != "transfer": // For transfer, an empty NODE means any voter.
 		name, _, _ := strings.Cut(strings.Trim(names[slices.Index(args, "")], "[]"), "[")
 		return fmt.Errorf("argument %s is empty (is a shell variable unset?)", name)
 	}
 	return nil
 }
 
+// argumentNames returns the positional arguments in a usage line such as "move FROM TO --tokens ...", and how many of
+// them are required. Arguments in brackets are optional. The list ends at the first flag or alternative ("|").
+func argumentNames(usageLine string) (names []string, required int) {
+	for _, word := range strings.Fields(usageLine)[1:] {
+		if strings.HasPrefix(word, "-") || word == "|" {
+			break
+		}
+		names = append(names, word)
+		if !strings.HasPrefix(word, "[") {
+			required = len(names)
+		}
+	}
+	return names, required
+}
+
 // argumentHint returns a suggestion for an unexpected argument, or "".
 func argumentHint(arg string) string {
-	if _, ok := yesOrNo(arg); ok { // --wait no
+	if _, ok := parseBool(arg); ok { // The user wrote "--wait no".
 		return "; a boolean flag takes its value after =, as in --flag=false"
 	}
-	if name := strings.TrimLeft(arg, "–—"); name != arg { // word processors turn -- into these
+	if name := strings.TrimLeft(arg, "–—"); name != arg { // Word processors turn "--" into a dash.
 		return "; write --" + strings.TrimLeft(name, "-")
 	}
 	return ""

@@ -10,16 +10,13 @@ import (
 	"testing"
 	"time"
 
-	"go.yaml.in/yaml/v3"
-
 	"github.com/spf13/pflag"
+	"go.yaml.in/yaml/v3"
 
 	"github.com/kvctrl/kvctrl/internal/app"
 )
 
-// TestDeploy_SetsWhatThereIs: every KVCTRL_ variable in the deployment files is a setting
-// of serve, and the flags of the simulated fleet are flags of simulate.
-func TestDeploy_SetsWhatThereIs(t *testing.T) {
+func TestDeploy_UsesOnlyExistingSettingsAndFlags(t *testing.T) {
 	for _, file := range []string{"../../docker-compose.yml", "../../Dockerfile", "../../deploy/kvctrld.service",
 		"../../deploy/kubernetes/kvctrl.yaml",
 		"../../deploy/kubernetes/tokens/kustomization.yaml", "../../deploy/debian/kvctrld.default",
@@ -30,14 +27,14 @@ func TestDeploy_SetsWhatThereIs(t *testing.T) {
 		}
 		names := regexp.MustCompile(`\bKVCTRL_([A-Z_]+)[:=,]`).FindAllStringSubmatch(string(text), -1)
 		if len(names) == 0 {
-			t.Errorf("nothing found in %s", file)
+			t.Errorf("%s: got no KVCTRL_ variable, want at least one", file)
 		}
 		for _, m := range names {
 			if m[1] == "NAME" || m[1] == "TOKEN" { // a placeholder in an example, and the CLI's API token
 				continue
 			}
 			if serveCommand.findOption(m[1]) == nil {
-				t.Errorf("%s sets KVCTRL_%s, which is no setting", file, m[1])
+				t.Errorf("%s sets KVCTRL_%s, which is not a setting of kvctrld serve", file, m[1])
 			}
 		}
 	}
@@ -61,26 +58,26 @@ func TestDeploy_SetsWhatThereIs(t *testing.T) {
 		for _, w := range words {
 			args = append(args, w.(string))
 		}
-		cmd, flags, err := newRoot().Find(args)
+		cmd, flags, err := newRootCommand().Find(args)
 		if err == nil {
 			err = cmd.ParseFlags(flags)
 		}
 		if err != nil || cmd.Name() != "simulate" {
-			t.Errorf("service %s runs kvctrld %q: %v", name, args, err)
+			t.Errorf("service %s: got kvctrld %q and error %v, want a valid simulate command", name, args, err)
 		}
 	}
 	if fleets == 0 {
-		t.Error("no fleet found in docker-compose.yml")
+		t.Error("got no simulated fleet in docker-compose.yml, want at least one")
 	}
 }
 
-// TestDeploy_Kubernetes: whatever an overlay calls the Services, the replicas are told their names;
-// and OpenShift's component leaves no user in any pod.
-func TestDeploy_Kubernetes(t *testing.T) {
+// The replicas must get the Service names that an overlay produces. The OpenShift component must remove every fixed
+// user and group ID.
+func TestDeploy_KustomizeOverlaysProduceConsistentManifests(t *testing.T) {
 	build := []string{"kubectl", "kustomize"}
 	if _, err := exec.LookPath("kubectl"); err != nil {
 		if _, err := exec.LookPath("kustomize"); err != nil {
-			t.Skip("there is neither kubectl nor kustomize")
+			t.Skip("requires kubectl or kustomize")
 		}
 		build = []string{"kustomize", "build"}
 	}
@@ -89,11 +86,22 @@ func TestDeploy_Kubernetes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, c := range map[string]struct{ overlay, service, peers string }{
-		"as it is": {"resources: [../base]", "kvctrl", "kvctrl-peers"},
-		"prefix":   {"resources: [../base]\nnamePrefix: prod-", "prod-kvctrl", "prod-kvctrl-peers"},
-		"suffix":   {"resources: [../base]\nnameSuffix: -blue\nnamespace: llm", "kvctrl-blue", "kvctrl-peers-blue"},
-		"openshift": {"resources: [../base]\nnamePrefix: a-\ncomponents: [../base/tokens, ../base/openshift]",
-			"a-kvctrl", "a-kvctrl-peers"},
+		"no overlay": {overlay: "resources: [../base]", service: "kvctrl", peers: "kvctrl-peers"},
+		"prefix": {
+			overlay: "resources: [../base]\nnamePrefix: prod-",
+			service: "prod-kvctrl",
+			peers:   "prod-kvctrl-peers",
+		},
+		"suffix": {
+			overlay: "resources: [../base]\nnameSuffix: -blue\nnamespace: llm",
+			service: "kvctrl-blue",
+			peers:   "kvctrl-peers-blue",
+		},
+		"openshift": {
+			overlay: "resources: [../base]\nnamePrefix: a-\ncomponents: [../base/tokens, ../base/openshift]",
+			service: "a-kvctrl",
+			peers:   "a-kvctrl-peers",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			overlay := dir + "/" + strings.ReplaceAll(name, " ", "-")
@@ -116,56 +124,57 @@ func TestDeploy_Kubernetes(t *testing.T) {
 					strings.Replace(c.peers, "peers", "ready", 1) + "\n",
 			} {
 				if !strings.Contains(strings.ReplaceAll(text, "\n  namespace: llm", ""), want) {
-					t.Errorf("no %q", want)
+					t.Errorf("got manifests without %q, want it in them", want)
 				}
 			}
 			users := regexp.MustCompile(`(runAsUser|runAsGroup|fsGroup): `).MatchString(text)
 			if users == (name == "openshift") {
-				t.Errorf("the pods name a user: %t", users)
+				t.Errorf("got a fixed user or group ID in the pods: %t, want %t", users, !users)
 			}
 		})
 	}
 }
 
-// TestDeploy_SettingsBeforeTheFirstStart: whoever follows the steps for three machines in their
-// order gets one cluster of three, not three clusters.
-func TestDeploy_SettingsBeforeTheFirstStart(t *testing.T) {
+// Following the documented steps in order must give one cluster of three replicas, not three clusters.
+func TestDeploy_ClusterSettingsComeBeforeTheFirstStart(t *testing.T) {
 	for file, steps := range map[string]struct{ from, setting, start string }{
-		"../../docs/install.md": {"### Three nodes", `(?m)^(KVCTRL_.*)$`, "\napt install"},
-		"../../deploy/debian/kvctrld.default": {"THREE MACHINES: write this file", `(?m)^#   (KVCTRL_.*)$`,
-			"\n# A machine"},
+		"../../docs/install.md": {from: "### Three nodes", setting: `(?m)^(KVCTRL_.*)$`, start: "\napt install"},
+		"../../deploy/debian/kvctrld.default": {
+			from:    "THREE MACHINES: write this file",
+			setting: `(?m)^#   (KVCTRL_.*)$`,
+			start:   "\n# A machine",
+		},
 	} {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		_, rest, _ := strings.Cut(string(text), steps.from)
-		before, _, found := strings.Cut(rest, steps.start)
+		_, section, _ := strings.Cut(string(text), steps.from)
+		before, _, found := strings.Cut(section, steps.start)
 		var environ []string
 		for _, m := range regexp.MustCompile(steps.setting).FindAllStringSubmatch(before, -1) {
 			environ = append(environ, m[1])
 		}
 		if !found || len(environ) == 0 {
-			t.Errorf("%s: the settings do not come before the first start:\n%s", file, rest)
+			t.Errorf("%s: the settings do not come before the first start:\n%s", file, section)
 			continue
 		}
 		c, err := serveCommand.parse(nil, environ)
 		if err != nil || len(c.Join) != 3 || c.BootstrapExpect != 3 {
-			t.Errorf("%s: settings %q: join %q, bootstrap-expect %d, %v", file, environ, c.Join, c.BootstrapExpect, err)
+			t.Errorf("%s: settings %q: got join %q, bootstrap-expect %d and error %v, want three replicas",
+				file, environ, c.Join, c.BootstrapExpect, err)
 		}
 	}
 }
 
-// TestDeploy_FrontAsksItself: the health check of the proxy's container finds the proxy
-// wherever FRONT_STATS lets it listen.
-func TestDeploy_FrontAsksItself(t *testing.T) {
+func TestDeploy_LoadBalancerHealthCheckFollowsItsStatsAddress(t *testing.T) {
 	text, err := os.ReadFile("../../Dockerfile")
 	if err != nil {
 		t.Fatal(err)
 	}
 	m := regexp.MustCompile(`(?m)^HEALTHCHECK .* CMD \["sh", "-c", "(.*)"\]$`).FindSubmatch(text)
 	if m == nil {
-		t.Fatal("no health check in a shell found")
+		t.Fatal("got no HEALTHCHECK with sh -c in the Dockerfile, want one")
 	}
 	for stats, want := range map[string]string{
 		"":                  "http://127.0.0.1:8404/alive",
@@ -178,14 +187,12 @@ func TestDeploy_FrontAsksItself(t *testing.T) {
 		cmd := exec.Command("sh", "-c", `kvctrld() { echo "$*"; }; `+string(m[1]))
 		cmd.Env = []string{"FRONT_STATS=" + stats}
 		if got, err := cmd.CombinedOutput(); err != nil || string(got) != "alive "+want+"\n" {
-			t.Errorf("FRONT_STATS=%s: %v, %q; want %s", stats, err, got, want)
+			t.Errorf("FRONT_STATS=%s: got error %v and %q, want a check of %s", stats, err, got, want)
 		}
 	}
 }
 
-// TestDeploy_AlertsAreExplained: whoever is woken by an alert finds its name in the
-// operating guide.
-func TestDeploy_AlertsAreExplained(t *testing.T) {
+func TestDeploy_EveryAlertHasARunbookEntry(t *testing.T) {
 	alerts, err := os.ReadFile("../../deploy/alerts.yml")
 	if err != nil {
 		t.Fatal(err)
@@ -200,16 +207,14 @@ func TestDeploy_AlertsAreExplained(t *testing.T) {
 	}
 	for _, m := range names {
 		if !strings.Contains(string(guide), "`"+m[1]+"`") {
-			t.Errorf("docs/runbook.md does not say what to do about %s", m[1])
+			t.Errorf("docs/runbook.md has no entry for the alert %s", m[1])
 		}
 	}
 }
 
-// TestDeploy_StopTakesLess: the deployment files allow a stop more time than the limits of
-// all its steps add up to, and no less than the time that their comments state.
-func TestDeploy_StopTakesLess(t *testing.T) {
-	const most = app.StopWithin
-	for file, granted := range map[string]string{
+func TestDeploy_GracePeriodsExceedTheShutdownTimeout(t *testing.T) {
+	const shutdownTimeout = app.StopWithin
+	for file, gracePattern := range map[string]string{
 		"../../docker-compose.yml":            `stop_grace_period: (\d+)s`,
 		"../../deploy/kvctrld.service":        `TimeoutStopSec=(\d+)`,
 		"../../deploy/kubernetes/kvctrl.yaml": `terminationGracePeriodSeconds: (\d+)`,
@@ -218,10 +223,10 @@ func TestDeploy_StopTakesLess(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for what, pattern := range map[string]string{"grants": granted, "names": `(\d+) s( at most|\.\n)`} {
+		for source, pattern := range map[string]string{"setting": gracePattern, "comment": `(\d+) s( at most|\.\n)`} {
 			m := regexp.MustCompile(pattern).FindStringSubmatch(string(text))
 			if m == nil {
-				t.Errorf("%s %s no time for a stop (%s)", file, what, pattern)
+				t.Errorf("%s: got no %s with the shutdown time, want a match for %s", file, source, pattern)
 				continue
 			}
 			seconds, err := strconv.Atoi(m[1])
@@ -229,23 +234,21 @@ func TestDeploy_StopTakesLess(t *testing.T) {
 				t.Fatal(err)
 			}
 			limit := time.Duration(seconds) * time.Second
-			if limit < most || what == "grants" && limit < most+time.Second {
-				t.Errorf("%s %s %s for a stop, whose steps may take %s", file, what, limit, most)
+			if limit < shutdownTimeout || source == "setting" && limit < shutdownTimeout+time.Second {
+				t.Errorf("%s: the %s allows %s, but a shutdown may take %s", file, source, limit, shutdownTimeout)
 			}
 		}
 	}
 }
 
-// TestDeploy_PackageHasItsParts: the files that the Debian package takes from here exist, and the
-// manual has a page for each command, with all of its flags.
-func TestDeploy_PackageHasItsParts(t *testing.T) {
+func TestDeploy_DebianPackageHasItsFilesAndCompleteManPages(t *testing.T) {
 	text, err := os.ReadFile("../../deploy/debian/nfpm.yaml")
 	if err != nil {
 		t.Fatal(err)
 	}
 	parts := regexp.MustCompile(`\bdeploy/[a-z/.]+`).FindAllString(string(text), -1)
 	if len(parts) < 5 {
-		t.Errorf("the package takes only %q from deploy", parts)
+		t.Errorf("got the files %q from deploy/ in the package, want at least 5", parts)
 	}
 	for _, part := range parts {
 		if _, err := os.Stat("../../" + part); err != nil {
@@ -254,10 +257,10 @@ func TestDeploy_PackageHasItsParts(t *testing.T) {
 	}
 
 	dir := t.TempDir()
-	if code, out, errs := kvctrld("man", dir); code != 0 {
-		t.Fatalf("exit %d: %s%s", code, out, errs)
+	if code, stdout, stderr := kvctrld("man", dir); code != 0 {
+		t.Fatalf("kvctrld man: got exit code %d and %s%s, want 0", code, stdout, stderr)
 	}
-	for _, cmd := range newRoot().Commands() {
+	for _, cmd := range newRootCommand().Commands() {
 		if cmd.Hidden {
 			continue
 		}
@@ -269,7 +272,7 @@ func TestDeploy_PackageHasItsParts(t *testing.T) {
 		cmd.Flags().VisitAll(func(f *pflag.Flag) {
 			if !f.Hidden && !strings.Contains(string(page), `\-\-`+strings.ReplaceAll(f.Name, "-", `\-`)) &&
 				!strings.Contains(string(page), "--"+f.Name) {
-				t.Errorf("the page of %s lacks --%s", cmd.Name(), f.Name)
+				t.Errorf("the man page of %s lacks --%s", cmd.Name(), f.Name)
 			}
 		})
 	}

@@ -8,46 +8,44 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 )
 
 var (
-	blocks    = regexp.MustCompile("(?ms)^```(sh|console)\n(.*?)^```")
-	prompted  = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`) // a command in a console block
-	inline    = regexp.MustCompile("`(?:bin/)?kvctrld ([^`]+)`")
-	variables = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
-	separator = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s(?:2?>+|<)\S+`)
-	word      = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
+	shellBlockPattern     = regexp.MustCompile("(?ms)^```(sh|console)\n(.*?)^```")
+	consoleCommandPattern = regexp.MustCompile(`(?m)^\$ ((?:.*\\\n)*.*\n)`) // a command in a console block
+	inlineCommandPattern  = regexp.MustCompile("`(?:bin/)?kvctrld ([^`]+)`")
+	shellVariablePattern  = regexp.MustCompile(`\$\{?\w+\}?|\$\(\w+\)`)
+	shellSeparatorPattern = regexp.MustCompile(`\s(?:\|\|?|&&?|;)(?:\s|$)|;\s|\s#\s.*|\s(?:2?>+|<)\S+`)
+	shellWordPattern      = regexp.MustCompile(`(?:[^\s'"]|'[^']*'|"[^"]*")+`)
 )
 
-// TestDocs_Commands: every kvctrld command in the manual is understood by the command line.
-func TestDocs_Commands(t *testing.T) {
-	whole, named := 0, 0
+func TestDocs_EveryCommandLineParses(t *testing.T) {
+	blockCommands, inlineCommands := 0, 0
 	for _, file := range manualPages(t) {
 		b, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range blocks.FindAllStringSubmatch(string(b), -1) {
+		for _, m := range shellBlockPattern.FindAllStringSubmatch(string(b), -1) {
 			shell := m[2]
 			if m[1] == "console" { // skip the sample output
 				shell = ""
-				for _, command := range prompted.FindAllStringSubmatch(m[2], -1) {
+				for _, command := range consoleCommandPattern.FindAllStringSubmatch(m[2], -1) {
 					shell += command[1]
 				}
 			}
-			for _, args := range commandsIn(shell) {
-				whole++
-				if err := understood(args); err != nil {
+			for _, args := range kvctrldCommandsIn(shell) {
+				blockCommands++
+				if err := validateCommandLine(args); err != nil {
 					t.Errorf("%s: kvctrld %s: %v", file, strings.Join(args, " "), err)
 				}
 			}
 		}
-		for _, m := range inline.FindAllStringSubmatch(string(b), -1) {
-			named++
+		for _, m := range inlineCommandPattern.FindAllStringSubmatch(string(b), -1) {
+			inlineCommands++
 			words := strings.Fields(m[1])
-			root := newRoot()
+			root := newRootCommand()
 			root.InitDefaultCompletionCmd()
 			cmd, _, err := root.Find(words)
 			if err != nil {
@@ -63,17 +61,18 @@ func TestDocs_Commands(t *testing.T) {
 			}
 		}
 	}
-	if whole < 60 || named < 60 {
-		t.Errorf("only %d commands in blocks and %d in the text", whole, named)
+	if blockCommands < 60 || inlineCommands < 60 {
+		t.Errorf("got %d commands in code blocks and %d inline, want at least 60 of each", blockCommands,
+			inlineCommands)
 	}
 }
 
-// commandsIn returns the arguments of each kvctrld in a piece of shell.
-func commandsIn(shell string) (all [][]string) {
+// kvctrldCommandsIn returns the arguments of each kvctrld invocation in a shell script.
+func kvctrldCommandsIn(shell string) (all [][]string) {
 	shell = strings.ReplaceAll(shell, "\\\n", " ")
 	for _, line := range strings.Split(shell, "\n") {
-		for _, part := range separator.Split(line+" ", -1) {
-			words := word.FindAllString(variables.ReplaceAllString(part, "1"), -1)
+		for _, part := range shellSeparatorPattern.Split(line+" ", -1) {
+			words := shellWordPattern.FindAllString(shellVariablePattern.ReplaceAllString(part, "1"), -1)
 			for i, w := range words {
 				if w != "kvctrld" && w != "bin/kvctrld" || i > 0 && !oneOf(words[0], "docker", "kubectl", "until") &&
 					!strings.Contains(words[0], "=") {
@@ -93,26 +92,24 @@ func commandsIn(shell string) (all [][]string) {
 	return all
 }
 
-// understood parses a command line like the command itself, and does no more.
-func understood(args []string) error {
-	root := newRoot()
-	cmd, rest, err := root.Find(args)
+// validateCommandLine parses and validates the arguments of kvctrld without running the command.
+func validateCommandLine(args []string) error {
+	root := newRootCommand()
+	cmd, flagArgs, err := root.Find(args)
 	if err != nil || cmd == root {
 		return err
 	}
-	if err := cmd.ParseFlags(rest); err != nil && !errors.Is(err, pflag.ErrHelp) {
+	if err := cmd.ParseFlags(flagArgs); err != nil && !errors.Is(err, pflag.ErrHelp) {
 		return err
 	}
-	for _, l := range []serverCommand{serveCommand, coordinatorCommand} {
-		if l.name == cmd.Name() {
-			_, err := l.parse(rest, nil)
-			if errors.Is(err, fs.ErrNotExist) { // a file that the reader has
+	for _, sc := range []serverCommand{serveCommand, coordinatorCommand} {
+		if sc.name == cmd.Name() {
+			_, err := sc.parse(flagArgs, nil)
+			if errors.Is(err, fs.ErrNotExist) { // The example names a file that exists only on the user's machine.
 				err = nil
 			}
 			return err
 		}
 	}
-	return errors.Join(cmd.ValidateRequiredFlags(), arguments(cmd))
+	return errors.Join(cmd.ValidateRequiredFlags(), cmd.ValidateArgs(cmd.Flags().Args()))
 }
-
-func arguments(cmd *cobra.Command) error { return cmd.ValidateArgs(cmd.Flags().Args()) }

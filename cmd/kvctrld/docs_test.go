@@ -14,26 +14,27 @@ import (
 	"github.com/kvctrl/kvctrl/routers/podmap"
 )
 
-// TestDocs_NameWhatThereIs: every flag, command and metric that the documents name exists.
-func TestDocs_NameWhatThereIs(t *testing.T) {
-	flags, commands := map[string]bool{"version": true}, map[string]bool{"completion": true} // cobra's
-	for _, others := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host " +
+func TestDocs_MentionOnlyExistingFlagsCommandsAndMetrics(t *testing.T) {
+	// cobra adds this flag and this command itself.
+	flags := map[string]bool{"version": true}
+	commands := map[string]bool{"completion": true}
+	for _, name := range strings.Fields("l1-size-gb eviction-policy l2-adapter instance-id http-host " +
 		"coordinator-url coordinator-event-reporting coordinator-event-flush-interval kv-transfer-config json " +
 		"block-size coordinator-advertise-ip revision lora-modules prefix-caching-hash-algo policy kv-event-model " +
 		"kv-event-block-size kv-event-source worker-urls routing-logic system home-dir no-create-home shell now " +
 		"profile latency p2p-advertise-url kv-events-config enable-scale-out separate-object-groups " +
 		"l2-prefetch-policy served-model-name enable-prompt-tokens-details supported-transfer-mode") {
-		flags[others] = true // of lmcache server, vllm serve, curl, routers, useradd, systemctl, docker compose and wrk
+		flags[name] = true // flags of LMCache, vLLM, curl, routers, useradd, systemctl, docker compose and wrk
 	}
 	for _, name := range strings.Fields("short build-arg push set reuse-values type patch-file from-file") {
 		flags[name] = true // flags of git, docker buildx, helm and kubectl
 	}
-	for _, cmd := range below(newRoot()) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
 		commands[cmd.Name()] = true
 		cmd.InitDefaultHelpFlag()
 		cmd.Flags().VisitAll(func(f *pflag.Flag) { flags[f.Name] = true })
 	}
-	source := sourceText(t)
+	source := allGoSource(t)
 	metricList, err := os.ReadFile("../../docs/reference/metrics.md")
 	if err != nil {
 		t.Fatal(err)
@@ -46,12 +47,12 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 		text := string(b)
 		for _, m := range regexp.MustCompile("(?:^|[ `])--([a-z][a-z0-9-]*[a-z])").FindAllStringSubmatch(text, -1) {
 			if !flags[m[1]] {
-				t.Errorf("%s names --%s, which is no flag", file, m[1])
+				t.Errorf("%s mentions the unknown flag --%s", file, m[1])
 			}
 		}
 		for _, m := range regexp.MustCompile("(?:`|bin/|\\$ )kvctrld ([a-z][a-z-]*)").FindAllStringSubmatch(text, -1) {
 			if !commands[m[1]] {
-				t.Errorf("%s names kvctrld %s, which is no command", file, m[1])
+				t.Errorf("%s mentions the unknown command kvctrld %s", file, m[1])
 			}
 		}
 		// Metric names that the code builds from parts appear whole in the generated reference, or in tests.
@@ -60,7 +61,7 @@ func TestDocs_NameWhatThereIs(t *testing.T) {
 			name = strings.TrimSuffix(name, "_bucket")
 			if !strings.Contains(source, `"`+name+`"`) && !strings.Contains(source, "`"+name+"{") &&
 				!strings.Contains(string(metricList), "`"+name+"`") {
-				t.Errorf("%s names %s, which is no metric", file, name)
+				t.Errorf("%s mentions the unknown metric %s", file, name)
 			}
 		}
 	}
@@ -75,8 +76,7 @@ func manualPages(t *testing.T) []string {
 	return append(pages, "../../README.md", "../../docs/reference/limits.md", "../../docs/reference/pod-map.md")
 }
 
-// TestDocs_ExampleConfig checks that the example file in docs/configuration.md configures a three-node cluster.
-func TestDocs_ExampleConfig(t *testing.T) {
+func TestDocs_ExampleConfigFormsAThreeNodeCluster(t *testing.T) {
 	page, err := os.ReadFile("../../docs/configuration.md")
 	if err != nil {
 		t.Fatal(err)
@@ -98,8 +98,8 @@ func TestDocs_ExampleConfig(t *testing.T) {
 	}
 }
 
-// sourceText returns all Go files.
-func sourceText(t *testing.T) string {
+// allGoSource returns the concatenated text of all Go files in the repository.
+func allGoSource(t *testing.T) string {
 	var all strings.Builder
 	err := filepath.WalkDir("../..", func(path string, entry fs.DirEntry, err error) error {
 		if err != nil || filepath.Ext(path) != ".go" {
@@ -115,8 +115,7 @@ func sourceText(t *testing.T) string {
 	return all.String()
 }
 
-// TestDocs_RoutersMaps: what docs/routers.md has for --kv-events-map and --vllm-events is taken.
-func TestDocs_RoutersMaps(t *testing.T) {
+func TestDocs_ExamplePodMapsAndEngineListsParse(t *testing.T) {
 	b, err := os.ReadFile("../../docs/routers.md")
 	if err != nil {
 		t.Fatal(err)
@@ -137,10 +136,10 @@ func TestDocs_RoutersMaps(t *testing.T) {
 			_, err = engines.Load(name)
 		}
 		if err != nil {
-			t.Errorf("%s%v", text, err)
+			t.Errorf("got error %v, want none for the example\n%s", err, text)
 		}
 	}
 	if maps != 3 || files != 1 {
-		t.Errorf("found %d maps and %d files with engines", maps, files)
+		t.Errorf("got %d pod maps and %d engine lists, want 3 and 1", maps, files)
 	}
 }

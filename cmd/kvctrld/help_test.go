@@ -8,74 +8,71 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// TestHelp_FitsAScreen: so do the texts that people read first, and they name all there is.
-func TestHelp_FitsAScreen(t *testing.T) {
-	root := newRoot()
-	for _, verb := range []string{"", "serve", "coordinator"} {
-		code, out, errs := kvctrld(strings.Fields(verb + " --help")...)
-		if code != 0 || errs != "" {
-			t.Fatalf("%s --help: %d, %s", verb, code, errs)
+func TestHelp_MainPagesFitOneScreenAndNameEveryCommandAndFlag(t *testing.T) {
+	root := newRootCommand()
+	for _, command := range []string{"", "serve", "coordinator"} {
+		code, stdout, stderr := kvctrld(strings.Fields(command + " --help")...)
+		if code != 0 || stderr != "" {
+			t.Fatalf("%s --help: got exit code %d and stderr %q, want 0 and no errors", command, code, stderr)
 		}
-		lines := strings.Split(strings.TrimSpace(out), "\n")
+		lines := strings.Split(strings.TrimSpace(stdout), "\n")
 		if len(lines) < 24 || len(lines) > 40 {
-			t.Errorf("%s --help has %d lines", verb, len(lines))
+			t.Errorf("%s --help: got %d lines, want 24 to 40", command, len(lines))
 		}
 		for _, line := range lines {
 			if len(line) > 100 {
-				t.Errorf("%s --help has a line of %d characters: %s", verb, len(line), line)
+				t.Errorf("%s --help: got a line of %d characters, want at most 100: %s", command, len(line), line)
 			}
 		}
-		named := func(name string) {
-			if !regexp.MustCompile(` ` + name + `(,|\s)`).MatchString(out) {
-				t.Errorf("%s --help does not name %s", verb, name)
+		checkMentioned := func(name string) {
+			if !regexp.MustCompile(` ` + name + `(,|\s)`).MatchString(stdout) {
+				t.Errorf("%s --help does not name %s", command, name)
 			}
 		}
-		if verb == "" {
+		if command == "" {
 			for _, cmd := range root.Commands() {
 				if !cmd.Hidden {
-					named(cmd.Name())
+					checkMentioned(cmd.Name())
 				}
 			}
 			continue
 		}
-		cmd, _, _ := root.Find([]string{verb})
-		cmd.Flags().VisitAll(func(f *pflag.Flag) { named("--" + f.Name) })
+		cmd, _, _ := root.Find([]string{command})
+		cmd.Flags().VisitAll(func(f *pflag.Flag) { checkMentioned("--" + f.Name) })
 	}
 }
 
-// TestHelp_Lines: no text is wider than a terminal.
-func TestHelp_Lines(t *testing.T) {
-	for _, cmd := range below(newRoot()) {
-		_, out, _ := kvctrld(append(strings.Fields(cmd.CommandPath())[1:], "--help")...)
-		for line := range strings.Lines(out) {
+func TestHelp_NoLineIsWiderThan100Columns(t *testing.T) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
+		_, stdout, _ := kvctrld(append(strings.Fields(cmd.CommandPath())[1:], "--help")...)
+		for line := range strings.Lines(stdout) {
 			if len(line) > 101 {
-				t.Errorf("%s --help: %s", cmd.CommandPath(), line)
+				t.Errorf("%s --help: got a line of more than 100 characters: %s", cmd.CommandPath(), line)
 			}
 		}
 	}
 }
 
-// TestHelp_All explains every flag.
-func TestHelp_All(t *testing.T) {
-	_, out, _ := kvctrld("serve", "--help-all")
+func TestHelpAll_DescribesEveryFlag(t *testing.T) {
+	_, stdout, _ := kvctrld("serve", "--help-all")
 	for _, o := range serveCommand.options {
-		if !strings.Contains(out, "\n      --"+o.name+" ") {
-			t.Errorf("--%s is missing", o.name)
+		if !strings.Contains(stdout, "\n      --"+o.name+" ") {
+			t.Errorf("serve --help-all does not describe --%s", o.name)
 		}
 	}
 }
 
 func TestEveryCommandHasExamplesThatParse(t *testing.T) {
-	for _, cmd := range below(newRoot()) {
+	for _, cmd := range allSubcommands(newRootCommand()) {
 		if cmd.Hidden || cmd.HasSubCommands() || cmd.Name() == "version" {
 			continue
 		}
-		lines := commandsIn(cmd.Example)
+		lines := kvctrldCommandsIn(cmd.Example)
 		if len(lines) == 0 {
 			t.Errorf("%s has no example", cmd.CommandPath())
 		}
 		for _, args := range lines {
-			if err := understood(args); err != nil {
+			if err := validateCommandLine(args); err != nil {
 				t.Errorf("example kvctrld %s: %v", strings.Join(args, " "), err)
 			}
 		}
@@ -83,18 +80,18 @@ func TestEveryCommandHasExamplesThatParse(t *testing.T) {
 }
 
 func TestServerHelpShowsValueTypesAndOnlyRealDefaults(t *testing.T) {
-	_, out, _ := kvctrld("serve", "--help")
+	_, stdout, _ := kvctrld("serve", "--help")
 	for _, want := range []string{
 		`--data-dir string .*\(default kvctrl-data\)\n`, `--coordinator-port int .*\(default: off\)\n`,
 	} {
-		if !regexp.MustCompile(want).MatchString(out) {
-			t.Errorf("got no match for %s in\n%s", want, out)
+		if !regexp.MustCompile(want).MatchString(stdout) {
+			t.Errorf("got no match for %s in\n%s", want, stdout)
 		}
 	}
 }
 
 func TestServerErrorsNameCommandsInsteadOfRoutes(t *testing.T) {
-	r := startReplica(t, 404, map[string]string{
+	r := startFakeReplica(t, 404, map[string]string{
 		"/clear": `{"detail":"no such instance: GET /instances lists them; see GET /instances/usage","code":"x"}`})
 	const want = "kvctrld instances lists them; see GET /instances/usage"
 	if _, _, stderr := kvctrld("clear", "a", "--addr", r.URL); !strings.Contains(stderr, want) {

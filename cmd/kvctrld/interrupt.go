@@ -15,15 +15,15 @@ import (
 const (
 	// signalGrace is the time that every command has to return after a signal.
 	signalGrace = 2 * time.Second
-	// gracefulShutdownGrace is the additional time after stopInOrder. It exceeds the shutdown timeouts of
-	// the commands themselves.
+	// gracefulShutdownGrace is the additional time for a command that has called enableGracefulShutdown. It exceeds the
+	// shutdown timeouts of the commands themselves.
 	gracefulShutdownGrace = time.Minute
 )
 
 // Signal handling is global to the process.
 var (
 	interrupts       = make(chan os.Signal, 1)
-	gracefulShutdown atomic.Bool
+	gracefulShutdown atomic.Bool // set by enableGracefulShutdown
 )
 
 // signalContext returns a context that SIGINT or SIGTERM cancels. Call it once.
@@ -42,9 +42,9 @@ func signalContext() context.Context {
 	return ctx
 }
 
-// stopInOrder extends the grace period after a signal, so that a command can transfer leadership or deregister its
-// simulated servers. A command calls it after reading its input files, which could block forever.
-func stopInOrder() { gracefulShutdown.Store(true) }
+// enableGracefulShutdown extends the grace period after a signal, so that a command can transfer leadership or
+// deregister its simulated servers. A command calls it after reading its input files, which could block forever.
+func enableGracefulShutdown() { gracefulShutdown.Store(true) }
 
 // stopOnHangup prevents SIGHUP and SIGPIPE from killing a long-running command.
 //

@@ -39,7 +39,7 @@ type cancelableWriter struct {
 	ctx     context.Context
 	timeout time.Duration
 	name    string // path of the file, or a description for error messages
-	to      io.Writer
+	dest    io.Writer
 }
 
 // open opens the file w.name for writing. For a named pipe, that blocks until there is a reader.
@@ -53,9 +53,11 @@ func (w cancelableWriter) Write(p []byte) (int, error) {
 	ctx, cancel := w.contextWithTimeout()
 	defer cancel()
 	data := bytes.Clone(p) // An abandoned write must not read from p.
-	return runCancelable(ctx, func() (int, error) { return w.to.Write(data) })
+	return runCancelable(ctx, func() (int, error) { return w.dest.Write(data) })
 }
 
+// contextWithTimeout returns the context for one write or open. Its timeout error is an *os.PathError, so that callers
+// treat the timeout as a local failure and do not blame the replica.
 func (w cancelableWriter) contextWithTimeout() (context.Context, context.CancelFunc) {
 	cause := &os.PathError{
 		Op:   "write",

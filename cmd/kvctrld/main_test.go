@@ -1,40 +1,37 @@
 package main
 
 import (
-	"errors"
-	"fmt"
-	"net"
-	"syscall"
+	"bytes"
+	"context"
+	"strings"
 	"testing"
-
-	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/fsm"
 )
 
-func TestExitOf(t *testing.T) {
-	_, listenErr := net.Listen("tcp", "203.0.113.1:1")
-	for _, c := range []struct {
-		name string
-		err  error
-		want int
-	}{
-		{"anything", errors.New("out of luck"), exitFailed},
-		{"configuration", configError(errors.New("port is -1")), exitConfig},
-		{"options of the log", fmt.Errorf("%w: node id", cluster.ErrOptions), exitConfig},
-		{"data directory", fmt.Errorf("%w: held", cluster.ErrDataDir), exitDataDir},
-		{"data directory on a full disk", fmt.Errorf("%w: %w", cluster.ErrDataDir, syscall.ENOSPC), exitStorage},
-		{"REST or peer address of another host", fmt.Errorf("peer port: %w", listenErr), exitAddress},
-		{"disk", fmt.Errorf("%w: hangs", cluster.ErrStore), exitStorage},
-		{"removed, while it ran", fmt.Errorf("node n3: %w", cluster.ErrRemoved), exitRemoved},
-		{"removed, at the next start", fmt.Errorf("%w: %w", cluster.ErrDataDir, cluster.ErrRemoved), exitRemoved},
-		{"entry", fmt.Errorf("stopped: %w", &fsm.RefusedError{Index: 7}), exitEntry},
-	} {
-		var exit *exitError
-		if err := exitOf(c.err); !errors.As(err, &exit) || exit.code != c.want {
-			t.Errorf("%s: %v, want exit code %d", c.name, err, c.want)
-		}
+// This file has the helpers that run a command line in the test process.
+
+// kvctrld runs a command line and returns its exit code and output.
+func kvctrld(args ...string) (code int, stdout, stderr string) {
+	var outBuf, errBuf bytes.Buffer
+	code = runCommandLine(context.Background(), args, &outBuf, &errBuf)
+	return code, outBuf.String(), errBuf.String()
+}
+
+// checkSuccess runs a command line, and fails the test unless the exit code is 0 and stdout contains wantStdout.
+func checkSuccess(t *testing.T, wantStdout string, args ...string) {
+	t.Helper()
+	code, stdout, stderr := kvctrld(args...)
+	if code != 0 || !strings.Contains(stdout, wantStdout) {
+		t.Errorf("kvctrld %q: got exit code %d, stdout %q and stderr %q; want 0 and %q in stdout",
+			args, code, stdout, stderr, wantStdout)
 	}
-	if err := exitOf(nil); err != nil {
-		t.Errorf("no error became %v", err)
+}
+
+// checkExit runs a command line, and fails the test unless the exit code is wantCode and stderr contains wantStderr.
+func checkExit(t *testing.T, wantCode int, wantStderr string, args ...string) {
+	t.Helper()
+	code, _, stderr := kvctrld(args...)
+	if code != wantCode || !strings.Contains(stderr, wantStderr) {
+		t.Errorf("kvctrld %q: got exit code %d and stderr %q; want %d and %q in stderr",
+			args, code, stderr, wantCode, wantStderr)
 	}
 }

@@ -16,8 +16,8 @@ import (
 )
 
 // This file has all terminal output of the client commands. Servers, tenants and API clients choose instance IDs, model
-// names and error messages freely, so any of them can contain terminal escape sequences or line breaks. runWith puts an
-// escapingWriter in front of stdout and stderr, and no command has to escape anything itself.
+// names and error messages freely, so any of them can contain terminal escape sequences or line breaks. runCommandLine
+// puts an escapingWriter in front of stdout and stderr, so no command has to escape anything itself.
 
 // escapingWriter escapes control characters. Each Write is at most one line: a trailing newline is kept, and any other
 // newline is escaped, so that a value cannot forge a line of output. Use printLines for text with several lines.
@@ -115,18 +115,20 @@ func errorLines(err error) []string {
 			continue
 		}
 		if i > 0 && before == "\n" { // the separator of errors.Join
-			lines, before = append(lines, ""), ""
+			lines = append(lines, "")
+			before = ""
 		}
 		inner := errorLines(cause)
 		lines[len(lines)-1] += before + inner[0]
-		lines, text = append(lines, inner[1:]...), after
+		lines = append(lines, inner[1:]...)
+		text = after
 	}
 	lines[len(lines)-1] += text
 	return lines
 }
 
-// terminal reports whether a stream is a terminal.
-func terminal(stream any) bool {
+// isTerminal reports whether a stream is a terminal.
+func isTerminal(stream any) bool {
 	if w, ok := stream.(io.Writer); ok {
 		stream = unescaped(w)
 	}
@@ -134,8 +136,8 @@ func terminal(stream any) bool {
 	return ok && isatty.IsTerminal(f.Fd())
 }
 
-// table aligns the rows that print writes with row and rowf, and prints them to stdout.
-func table(cmd *cobra.Command, print func(w io.Writer)) error {
+// printTable calls print, which writes rows with row and rowf, and prints those rows to stdout in aligned columns.
+func printTable(cmd *cobra.Command, print func(w io.Writer)) error {
 	var aligned strings.Builder
 	w := tabwriter.NewWriter(&aligned, 2, 8, 2, ' ', 0)
 	print(w)

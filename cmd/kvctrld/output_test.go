@@ -49,7 +49,7 @@ func TestEveryClientCommandEscapesItsOutput(t *testing.T) {
 				_, _ = io.WriteString(w, strings.ReplaceAll(body, "PLANE", plane))
 			}))
 			t.Cleanup(server.Close)
-			for _, cmd := range newRoot().Commands() {
+			for _, cmd := range newRootCommand().Commands() {
 				if cmd.Flags().Lookup("token-file") == nil || cmd.Flags().Lookup("json") == nil {
 					continue // not a client command
 				}
@@ -103,7 +103,8 @@ func TestEscapingKeepsTheValueOfJSON(t *testing.T) {
 }
 
 func TestOnlyJoinedErrorsStartNewLines(t *testing.T) {
-	err := misuse("config: %w; see the log", errors.Join(errors.New("a\nb"), fmt.Errorf("c\n: %w", errors.New("d"))))
+	err := usageErrorf("config: %w; see the log",
+		errors.Join(errors.New("a\nb"), fmt.Errorf("c\n: %w", errors.New("d"))))
 	want := []string{"config: a\nb", "c\n: d; see the log"}
 	if got := errorLines(err); !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)

@@ -10,22 +10,22 @@ import (
 	"strings"
 )
 
-// schema is as much of a JSON Schema as the page shows.
+// schema has the fields of a JSON Schema that the REST reference shows.
 type schema struct {
-	Ref         string `json:"$ref"`
-	Type        any
-	Description string
-	Properties  map[string]schema
-	Required    []string
-	Items       *schema
-	PrefixItems []schema
-	Enum        []any
-	OneOf       []schema
-	Default     any
-	More        any `json:"additionalProperties"`
+	Ref                  string `json:"$ref"`
+	Type                 any
+	Description          string
+	Properties           map[string]schema
+	Required             []string
+	Items                *schema
+	PrefixItems          []schema
+	Enum                 []any
+	OneOf                []schema
+	Default              any
+	AdditionalProperties any `json:"additionalProperties"`
 }
 
-// UnmarshalJSON also takes true, the schema of any value.
+// UnmarshalJSON also accepts true, which is the schema of any value.
 func (s *schema) UnmarshalJSON(b []byte) error {
 	type plain schema
 	if string(b) == "true" {
@@ -34,66 +34,70 @@ func (s *schema) UnmarshalJSON(b []byte) error {
 	return json.Unmarshal(b, (*plain)(s))
 }
 
-type parameter struct {
+// parameterSpec is an OpenAPI parameter object.
+type parameterSpec struct {
 	Name, In, Description string
 	Required              bool
 	Schema                schema
 }
 
-type body struct {
+// bodySpec is an OpenAPI request body or response object.
+type bodySpec struct {
 	Content map[string]struct{ Schema schema }
 }
 
-type operation struct {
+// operationSpec is an OpenAPI operation object: one method of one path.
+type operationSpec struct {
 	Summary, Description string
-	Parameters           []parameter
-	RequestBody          body
-	Responses            map[string]body
+	Parameters           []parameterSpec
+	RequestBody          bodySpec
+	Responses            map[string]bodySpec
 }
 
+// openAPI has the parts of an OpenAPI document that the REST reference shows.
 type openAPI struct {
 	Info       struct{ Description string }
-	Paths      map[string]map[string]operation
+	Paths      map[string]map[string]operationSpec
 	Components struct{ Schemas map[string]schema }
 }
 
-// everyRead are the parameters that all reads have.
-var everyRead = []string{"consistency", "max_staleness", "min_index", "timeout"}
+// commonReadParameters are the query parameters that every read endpoint accepts.
+var commonReadParameters = []string{"consistency", "max_staleness", "min_index", "timeout"}
 
-var role = regexp.MustCompile(`role (\w+)`)
+var rolePattern = regexp.MustCompile(`role (\w+)`)
 
-// restPage is /openapi.json for people.
-func restPage(title, other string, document []byte) string {
-	api := decode[openAPI](document)
-	var p page
+// restPage generates the REST reference of one port from its OpenAPI document. otherPage is the other port's page.
+func restPage(title, otherPage string, document []byte) string {
+	api := mustDecode[openAPI](document)
+	var p markdownPage
 	fmt.Fprintf(&p, "# %s\n\n"+
 		"%s `GET /openapi.json` returns the full OpenAPI document. See also the [API of the other "+
 		"port](%s).\n\n", title,
-		api.Info.Description, other)
+		api.Info.Description, otherPage)
 	type route struct {
 		method, path string
-		operation
+		operationSpec
 	}
 	var routes []route
 	for path, methods := range api.Paths {
 		for method, op := range methods {
-			routes = append(routes, route{strings.ToUpper(method), path, op})
+			routes = append(routes, route{method: strings.ToUpper(method), path: path, operationSpec: op})
 		}
 	}
 	slices.SortFunc(routes, func(a, b route) int {
 		return cmp.Or(cmp.Compare(a.path, b.path), cmp.Compare(a.method, b.method))
 	})
-	p.head("Endpoint", "Description", "Role")
-	reads := map[string]parameter{}
+	p.header("Endpoint", "Description", "Role")
+	reads := map[string]parameterSpec{}
 	for _, r := range routes {
-		needs := "none"
-		if m := role.FindStringSubmatch(r.Description); m != nil {
-			needs = m[1]
+		requiredRole := "none"
+		if m := rolePattern.FindStringSubmatch(r.Description); m != nil {
+			requiredRole = m[1]
 		}
-		p.row(fmt.Sprintf("[%s %s](#%s)", r.method, r.path, anchorOf(r.method+" "+r.path)), r.Summary, needs)
-		for _, q := range r.Parameters {
-			if slices.Contains(everyRead, q.Name) {
-				reads[q.Name] = q
+		p.row(fmt.Sprintf("[%s %s](#%s)", r.method, r.path, anchorOf(r.method+" "+r.path)), r.Summary, requiredRole)
+		for _, param := range r.Parameters {
+			if slices.Contains(commonReadParameters, param.Name) {
+				reads[param.Name] = param
 			}
 		}
 	}
@@ -101,15 +105,15 @@ func restPage(title, other string, document []byte) string {
 		"Roles apply only if [authentication](../security.md) is enabled.\n\n" +
 		"## Reads\n" +
 		"Endpoints marked *Read* accept these query parameters:\n\n")
-	p.head("Parameter", "Type", "Description")
-	for _, name := range everyRead {
-		p.row(code(name), api.typeOf(reads[name].Schema), reads[name].Description)
+	p.header("Parameter", "Type", "Description")
+	for _, name := range commonReadParameters {
+		p.row(inlineCode(name), api.typeOf(reads[name].Schema), reads[name].Description)
 	}
 	p.WriteString("\n" +
 		"## Errors\n" +
 		"An error response has the form `{\"detail\": \"human-readable message\", \"code\": \"stable_error_code\"}`. " +
 		"For status 422, `detail` is a list of validation errors, as in FastAPI.\n\n")
-	p.head("Status", "Meaning")
+	p.header("Status", "Meaning")
 	for _, e := range [][2]string{
 		{"400, 413, 422", "Malformed request, body too large, or invalid field"},
 		{"401, 403", "Missing or invalid API token, or insufficient role"}, {"404", "The resource does not exist"},
@@ -124,21 +128,21 @@ func restPage(title, other string, document []byte) string {
 		fmt.Fprintf(&p, "\n## %s %s\n%s.", r.method, r.path, strings.TrimSuffix(r.Summary, "."))
 		var rows [][]string
 		shared := 0
-		for _, q := range r.Parameters {
-			if slices.Contains(everyRead, q.Name) {
+		for _, param := range r.Parameters {
+			if slices.Contains(commonReadParameters, param.Name) {
 				shared++
 			}
 		}
-		if shared == len(everyRead) {
+		if shared == len(commonReadParameters) {
 			p.WriteString(" *Read.*")
 		}
-		for _, q := range r.Parameters {
-			if shared < len(everyRead) || !slices.Contains(everyRead, q.Name) {
-				text := q.Description
-				if q.Name == "timeout" {
+		for _, param := range r.Parameters {
+			if shared < len(commonReadParameters) || !slices.Contains(commonReadParameters, param.Name) {
+				text := param.Description
+				if param.Name == "timeout" {
 					text = "See [Reads](#reads)"
 				}
-				rows = append(rows, []string{code(q.Name), q.In, api.typeOf(q.Schema), text})
+				rows = append(rows, []string{inlineCode(param.Name), param.In, api.typeOf(param.Schema), text})
 			}
 		}
 		for _, media := range slices.Sorted(maps.Keys(r.RequestBody.Content)) {
@@ -152,23 +156,23 @@ func restPage(title, other string, document []byte) string {
 				if slices.Contains(content.Schema.Required, name) {
 					kind += ", required"
 				}
-				rows = append(rows, []string{code(name), in, kind, fields[name].Description})
+				rows = append(rows, []string{inlineCode(name), in, kind, fields[name].Description})
 			}
 		}
 		p.WriteString("\n")
 		if len(rows) > 0 {
 			p.WriteString("\n")
-			p.head("Field", "In", "Type", "Description")
+			p.header("Field", "In", "Type", "Description")
 			for _, row := range rows {
 				p.row(row...)
 			}
 		}
-		done, ends := r.Responses["200"]
-		if !ends { // it goes on after its answer
-			done = r.Responses["202"]
+		success, isSynchronous := r.Responses["200"]
+		if !isSynchronous { // The operation continues after the response.
+			success = r.Responses["202"]
 		}
-		for _, kind := range slices.Sorted(maps.Keys(done.Content)) {
-			s := done.Content[kind].Schema
+		for _, kind := range slices.Sorted(maps.Keys(success.Content)) {
+			s := success.Content[kind].Schema
 			if shape := api.shape(s, "", 0); kind == "application/json" && !oneOf(shape, "{}", "string", "null") {
 				fmt.Fprintf(&p, "\n```\n%s\n```\n", shape)
 			}
@@ -177,12 +181,14 @@ func restPage(title, other string, document []byte) string {
 	return p.String()
 }
 
-var punctuation = regexp.MustCompile(`[^\w -]+`)
+var punctuationPattern = regexp.MustCompile(`[^\w -]+`)
 
+// anchorOf returns the URL fragment that GitHub generates for a Markdown heading.
 func anchorOf(heading string) string {
-	return strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(heading), ""), " ", "-")
+	return strings.ReplaceAll(punctuationPattern.ReplaceAllString(strings.ToLower(heading), ""), " ", "-")
 }
 
+// requiredFirst compares two property names, so that required properties sort first, and then by name.
 func (s schema) requiredFirst(a, b string) int {
 	if x, y := slices.Contains(s.Required, a), slices.Contains(s.Required, b); x != y {
 		if x {
@@ -193,6 +199,7 @@ func (s schema) requiredFirst(a, b string) int {
 	return cmp.Compare(a, b)
 }
 
+// resolve returns the schema that s refers to with $ref, or s itself.
 func (api openAPI) resolve(s schema) schema {
 	if s.Ref != "" {
 		return api.Components.Schemas[s.Ref[strings.LastIndexByte(s.Ref, '/')+1:]]
@@ -200,19 +207,19 @@ func (api openAPI) resolve(s schema) schema {
 	return s
 }
 
-// typeOf is the type of a field in a few words.
+// typeOf returns a short description of a schema's type, such as "list of integers".
 func (api openAPI) typeOf(s schema) string {
 	s = api.resolve(s)
 	if len(s.Enum) > 0 {
 		words := make([]string, len(s.Enum))
 		for i, e := range s.Enum {
-			words[i] = code(fmt.Sprint(e))
+			words[i] = inlineCode(fmt.Sprint(e))
 		}
 		return strings.Join(words, ", ")
 	}
 	name, _ := s.Type.(string)
 	if several, ok := s.Type.([]any); ok {
-		name = fmt.Sprint(several[0]) // the other is null
+		name = fmt.Sprint(several[0]) // The second type is "null".
 	}
 	switch {
 	case len(s.PrefixItems) > 0:
@@ -223,7 +230,7 @@ func (api openAPI) typeOf(s schema) string {
 	return name
 }
 
-// shape shows a JSON value with the types of its fields.
+// shape returns a JSON-like outline of a schema, with type names in place of values.
 func (api openAPI) shape(s schema, indent string, depth int) string {
 	s = api.resolve(s)
 	if len(s.OneOf) > 0 {
@@ -238,7 +245,10 @@ func (api openAPI) shape(s schema, indent string, depth int) string {
 	case s.Items != nil && strings.HasPrefix(name, "list"):
 		return "[" + api.shape(*s.Items, indent, depth+1) + ", …]"
 	case len(s.Properties) == 0:
-		return map[string]string{"object": "{}"}[name] + strings.TrimPrefix(name, "object")
+		if name == "object" {
+			return "{}"
+		}
+		return name
 	}
 	var fields []string
 	for _, key := range slices.SortedFunc(maps.Keys(s.Properties), s.requiredFirst) {
@@ -255,7 +265,7 @@ func (api openAPI) shape(s schema, indent string, depth int) string {
 	return "{" + wrapFields(fields, 110-len(indent), ",\n"+indent+" ") + "}"
 }
 
-// wrapFields joins fields into lines; one that has several lines stands on its own.
+// wrapFields joins fields into lines of at most width bytes. A multi-line field gets lines of its own.
 func wrapFields(fields []string, width int, newline string) string {
 	var lines []string
 	for _, f := range fields {

@@ -22,7 +22,7 @@ func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
 	c.Version, c.Commit = build.version, build.commit
-	return app.Run(ctx, c.Config, c.discover, stopInOrder, log)
+	return app.Run(ctx, c.Config, c.discover, enableGracefulShutdown, log)
 }
 
 // newLogger returns the log of a long-running command: level as in --log-level, and format text

@@ -100,7 +100,7 @@ func (sc serverCommand) attachTo(cmd *cobra.Command) *cobra.Command {
 			return configError(err)
 		}
 		stopOnHangup()
-		return exitOf(runReplica(cmd.Context(), *c, cmd.ErrOrStderr()))
+		return withExitCode(runReplica(cmd.Context(), *c, cmd.ErrOrStderr()))
 	}
 	return cmd
 }

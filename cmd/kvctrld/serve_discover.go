@@ -21,14 +21,15 @@ import (
 	"github.com/kvctrl/kvctrl/cluster"
 )
 
-// discover is cluster.Options.Discover: it asks which replica answers at a REST address. Any goroutine may call it.
+// discover implements cluster.Options.Discover: it returns the identity of the replica at a REST URL. It is safe for
+// concurrent use.
 func (c config) discover(ctx context.Context, url string) (cluster.Identity, error) {
 	client, err := c.client()
 	if err != nil {
 		return cluster.Identity{}, err
 	}
 	defer client.http.CloseIdleConnections()
-	s := client.statusOf(ctx, url)
+	s := client.probe(ctx, url)
 	if s.err == nil && s.NodeID == "" {
 		s.err = errors.New("the replica is still opening its log and has no node ID yet")
 	}
@@ -42,11 +43,11 @@ func (c config) discover(ctx context.Context, url string) (cluster.Identity, err
 	return cluster.Identity{NodeID: s.NodeID, PeerAddr: s.PeerAddr, URL: s.URL, ClusterID: s.ClusterID}, nil
 }
 
-// client returns what asks other replicas. It presents this replica's own certificate and token, and accepts
-// certificates that are signed by join-ca, tls-ca or a CA of the system. The files are read each time, because they
-// are replaced.
-func (c config) client() (*client, error) {
-	security, err := tlsFiles{cert: c.TLSCert, key: c.TLSKey}.config()
+// client returns the REST client with which this replica calls other replicas. The client presents this replica's own
+// certificate and token, and trusts --join-ca, --tls-ca and the system CAs. The files are read on every call, because
+// they can be rotated.
+func (c config) client() (*restClient, error) {
+	tlsConfig, err := tlsFiles{certFile: c.TLSCert, keyFile: c.TLSKey}.loadConfig()
 	if err != nil {
 		return nil, err
 	}
@@ -54,18 +55,19 @@ func (c config) client() (*client, error) {
 		if file == "" {
 			continue
 		}
-		if security.RootCAs == nil {
-			if security.RootCAs, err = x509.SystemCertPool(); err != nil {
+		if tlsConfig.RootCAs == nil {
+			if tlsConfig.RootCAs, err = x509.SystemCertPool(); err != nil {
 				return nil, fmt.Errorf("cannot load the system CAs: %w", err)
 			}
 		}
-		if err := addAuthority(security.RootCAs, file); err != nil {
+		if err := addCAFile(tlsConfig.RootCAs, file); err != nil {
 			return nil, err
 		}
 	}
-	key, err := ownToken(c.TokenFile, c.Coordinator.Keys...) // the others may ask for one, although this one does not
-	inside := &http.Transport{TLSClientConfig: security}     // without HTTP_PROXY, which is for the world outside
-	return &client{http: &http.Client{Transport: inside}, key: key, patience: 3 * time.Second}, err
+	// The other replicas may require a token, even if this one does not.
+	token, err := ownToken(c.TokenFile, c.Coordinator.Keys...)
+	transport := &http.Transport{TLSClientConfig: tlsConfig} // Traffic within the cluster ignores HTTP_PROXY.
+	return &restClient{http: &http.Client{Transport: transport}, token: token, idleTimeout: 3 * time.Second}, err
 }
 
 // replicaHTTPClient implements app.Config.ReplicaClient.
@@ -77,15 +79,15 @@ func (c config) replicaHTTPClient() (*http.Client, error) {
 	return client.http, nil
 }
 
-// newAlive is the health check of containers. Whoever restarts unhealthy ones must not
-// restart a replica for lack of a leader: it still answers lookups.
+// newAlive returns the alive command, the liveness check for containers. It succeeds without a leader: such a replica
+// still serves lookups, and must not be restarted.
 func newAlive() *cobra.Command {
 	var timeout time.Duration
 	cmd := &cobra.Command{
 		Use:   "alive [URL]",
 		Short: "liveness check: exit with code 0 if the local replica responds, even without a leader",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			var own tlsFiles // replicas with a tls-ca ask for it
+			var own tlsFiles // A replica with --tls-ca requires a client certificate.
 			if len(args) == 0 {
 				// In a container, this is the replica, or a small init that has the replica's command line at its end.
 				first, _ := os.ReadFile("/proc/1/cmdline")
@@ -93,17 +95,17 @@ func newAlive() *cobra.Command {
 				if err != nil {
 					return configError(err)
 				}
-				own, args = tlsFiles{cert: c.TLSCert, key: c.TLSKey}, []string{c.ownURL() + "/healthz"}
+				own, args = tlsFiles{certFile: c.TLSCert, keyFile: c.TLSKey}, []string{c.ownURL() + "/healthz"}
 			}
-			security, err := own.config()
+			tlsConfig, err := own.loadConfig()
 			if err != nil {
 				return configError(err)
 			}
 			// The certificate is for the name that others use, and nothing secret is sent.
-			security.InsecureSkipVerify = true
-			c := client{http: &http.Client{Transport: &http.Transport{TLSClientConfig: security}},
-				patience: cmp.Or(timeout, math.MaxInt64)}
-			if _, err = c.send(cmd.Context(), args[0], request{method: http.MethodGet}); err != nil {
+			tlsConfig.InsecureSkipVerify = true
+			c := restClient{http: &http.Client{Transport: &http.Transport{TLSClientConfig: tlsConfig}},
+				idleTimeout: cmp.Or(timeout, math.MaxInt64)}
+			if _, err = c.send(cmd.Context(), args[0], restRequest{method: http.MethodGet}); err != nil {
 				return fmt.Errorf("%s: %w", args[0], err)
 			}
 			return nil
@@ -134,7 +136,8 @@ func (c config) ownURL() string {
 	return c.URLOf(addr, "localhost")
 }
 
-// ownToken returns the token to show: that in a file, or else the one in the environment or an API key.
+// ownToken returns the credential that this process sends to replicas: the content of file if that is set, and
+// otherwise the first of KVCTRL_TOKEN, keys and LMCACHE_API_KEY that is not empty.
 func ownToken(file string, keys ...string) (string, error) {
 	if file == "" {
 		variable := func(name string) []string { return []string{strings.TrimSpace(os.Getenv(name))} }
@@ -147,7 +150,7 @@ func ownToken(file string, keys ...string) (string, error) {
 	return token, nil
 }
 
-// secretIn reads a file with one line.
+// secretIn reads a token or key from a file that has a single line.
 func secretIn(file string) (string, error) {
 	text, err := readInput("@"+file, nil, 4096)
 	secret := strings.TrimSpace(text)

@@ -25,7 +25,7 @@ func TestDiscovery(t *testing.T) {
 		t.Error("requests to other replicas may go through a proxy")
 	}
 	got, err := config{}.discover(context.Background(),
-		startReplica(t, 200, map[string]string{"/admin/status": me}).URL)
+		startFakeReplica(t, 200, map[string]string{"/admin/status": me}).URL)
 	want := (cluster.Identity{NodeID: "n2", ClusterID: "c1", PeerAddr: "10.0.0.2:9400", URL: "http://10.0.0.2:9000"})
 	if err != nil || got != want {
 		t.Errorf("%+v, %v", got, err)
@@ -33,15 +33,15 @@ func TestDiscovery(t *testing.T) {
 	for _, tt := range []struct {
 		url, has string
 	}{
-		{startReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL,
+		{startFakeReplica(t, 200, map[string]string{"/admin/status": `{"node_id":""}`}).URL,
 			"has no node ID yet"},
-		{startReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "not from a kvctrl replica"},
-		{startReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL,
+		{startFakeReplica(t, 200, map[string]string{"/admin/status": `<html>`}).URL, "not from a kvctrl replica"},
+		{startFakeReplica(t, 404, map[string]string{"/admin/status": `{"detail":"Not Found","code":"not_found"}`}).URL,
 			"404"},
-		{startReplica(t, 401,
+		{startFakeReplica(t, 401,
 			map[string]string{"/admin/status": `{"detail":"Invalid or missing API key","code":"unauthorized"}`}).URL,
 			"--token-file"},
-		{deadAddr(t), "connection refused"},
+		{closedPortURL(t), "connection refused"},
 	} {
 		got, err := (config{}).discover(context.Background(), tt.url)
 		if err == nil || !strings.Contains(err.Error(), tt.has) || !strings.Contains(err.Error(), tt.url) ||
@@ -82,16 +82,19 @@ func TestDiscovery_SendsThisReplicasAPIKey(t *testing.T) {
 }
 
 func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
-	url, files := startTLS(t, `{"node_id":"n2"}`)
+	url, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
 	for _, tt := range []struct {
 		c  config
 		ok bool
-	}{{config{Config: app.Config{TLSCert: files.cert, TLSKey: files.key, TLSCA: files.ca}}, true}, {config{}, false}} {
+	}{
+		{config{Config: app.Config{TLSCert: files.certFile, TLSKey: files.keyFile, TLSCA: files.caFile}}, true},
+		{config{}, false},
+	} {
 		if got, err := tt.c.discover(context.Background(), url); (err == nil) != tt.ok || tt.ok && got.NodeID != "n2" {
 			t.Errorf("%+v: %+v, %v", tt.c, got, err)
 		}
 	}
-	_, err := (config{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.key}}).client()
+	_, err := (config{Config: app.Config{TLSCert: "/nonexistent", TLSKey: files.keyFile}}).client()
 	if err == nil || !strings.Contains(err.Error(), "/nonexistent") {
 		t.Errorf("without its certificate: %v", err)
 	}
@@ -100,7 +103,7 @@ func TestDiscovery_PresentsThisReplicasCertificate(t *testing.T) {
 func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) {
 	ca := testcert.New(t, "test")
 	cert, key := ca.Leaf()
-	own, err := tlsFiles{cert: cert, key: key}.config()
+	own, err := tlsFiles{certFile: cert, keyFile: key}.loadConfig()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -111,8 +114,8 @@ func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) 
 	there.Config.ErrorLog = log.New(io.Discard, "", 0)
 	there.StartTLS()
 	defer there.Close()
-	strict, files := startTLS(t, `{"node_id":"n2"}`)
-	plain := startReplica(t, 200, nil).URL
+	strict, files := startMutualTLSServer(t, `{"node_id":"n2"}`)
+	plain := startFakeReplica(t, 200, nil).URL
 	for _, tt := range []struct {
 		what, url string
 		c         config
@@ -120,8 +123,8 @@ func TestDiscovery_TrustsJoinCAWithoutRequiringClientCertificates(t *testing.T) 
 	}{
 		{"join-ca", there.URL, config{JoinCA: ca.File}, ""},
 		{"no CA", there.URL, config{}, "--join-ca"},
-		{"another CA", there.URL, config{JoinCA: files.ca}, "--join-ca"},
-		{"client certificate", strict, config{JoinCA: files.ca}, "--tls-cert"},
+		{"another CA", there.URL, config{JoinCA: files.caFile}, "--join-ca"},
+		{"client certificate", strict, config{JoinCA: files.caFile}, "--tls-cert"},
 		{"http for https", strings.Replace(there.URL, "https", "http", 1), config{}, "https://"},
 		{"https for http", strings.Replace(plain, "http", "https", 1), config{}, "http://"},
 	} {

@@ -22,7 +22,7 @@ func startServer(t *testing.T, args string) {
 	exitCode := make(chan int)
 	var log strings.Builder
 	go func() {
-		exitCode <- runWith(ctx, append(strings.Fields(args), "--data-dir", dataDir), io.Discard, &log)
+		exitCode <- runCommandLine(ctx, append(strings.Fields(args), "--data-dir", dataDir), io.Discard, &log)
 	}()
 	t.Cleanup(func() {
 		stop()
@@ -60,5 +60,5 @@ func TestServeWithoutCoordinatorPortConsumesKafkaForItsCluster(t *testing.T) {
 		port, port+1, kafka))
 	startServer(t, fmt.Sprintf("coordinator --port %d --peer-addr 127.0.0.1:%d --no-vote --bootstrap-expect 0 "+
 		"--join 127.0.0.1:%d %s", port+2, port+3, port, kafka))
-	await(t, fmt.Sprintf("http://127.0.0.1:%d/directory/keys", port+2), "mp-from-kafka")
+	pollUntilContains(t, fmt.Sprintf("http://127.0.0.1:%d/directory/keys", port+2), "mp-from-kafka")
 }

@@ -142,7 +142,7 @@ func (sc serverCommand) configFile(flags *pflag.FlagSet, environ map[string]stri
 		return path, "--config"
 	}
 	for _, name := range sc.configFileVariables {
-		if path := unquoted(environ[name]); path != "" {
+		if path := unquote(environ[name]); path != "" {
 			return path, name
 		}
 	}
@@ -221,7 +221,7 @@ func (sc serverCommand) loadEnvironment(s *loadState) {
 			source := "environment " + name + ": "
 			o := sc.findOption(key)
 			switch {
-			case o == nil || unquoted(value) != "":
+			case o == nil || unquote(value) != "":
 				sc.set(s, strings.ToLower(key), []string{value}, source)
 			case o.kind == "[]string" || o.defaultValue == "":
 				// An empty variable, such as ${JOIN:-} in a Compose file, resets a setting whose default is empty.

@@ -21,7 +21,7 @@ import (
 type option struct {
 	name         string
 	defaultValue any
-	kind         string   // type of the value: a key of kinds, or "[]string"
+	kind         string   // type of the value: a key of valueTypes, or "[]string"
 	lmcacheKey   string   // LMCache's name for the setting, accepted as an alias; empty if there is none
 	usage        string   // help text
 	flagValues   []string // text of each occurrence of the flag
@@ -122,7 +122,7 @@ func parseInto[T any](target *T, kind string, texts []string) error {
 		*target = nil
 		for _, text := range texts {
 			withoutComment := trailingComment.Split(text, 2)[0]
-			*target = append(*target, listOf(withoutComment)...)
+			*target = append(*target, parseList(withoutComment)...)
 		}
 		return nil
 	case *string:
@@ -136,9 +136,9 @@ func parseInto[T any](target *T, kind string, texts []string) error {
 	if i := slices.IndexFunc(texts, trailingComment.MatchString); i >= 0 {
 		return fmt.Errorf("%q, which ends with a comment: move the comment to its own line", texts[i])
 	}
-	value, ok := kinds[kind].read(unquoted(last))
+	value, ok := valueTypes[kind].parse(unquote(last))
 	if !ok {
-		return fmt.Errorf("%q, want %s", unquoted(last), kinds[kind].want)
+		return fmt.Errorf("%q, want %s", unquote(last), valueTypes[kind].expected)
 	}
 	*target = value.(T)
 	return nil

@@ -31,7 +31,7 @@ func newRelay() *cobra.Command {
 			"available replica. It forwards all other requests to a replica.",
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			var err error
-			if o.Replicas, err = each(restURL)(replicas); err != nil {
+			if o.Replicas, err = each(parseRESTURL)(replicas); err != nil {
 				return configError(fmt.Errorf("coordinator: %w", err))
 			}
 			if level, err = logLevel(level); err != nil {
@@ -45,7 +45,7 @@ func newRelay() *cobra.Command {
 				return configError(err)
 			}
 			o.Key = cmp.Or(keys...)
-			if o.TLS, err = security.config(); err != nil {
+			if o.TLS, err = security.loadConfig(); err != nil {
 				return configError(err)
 			}
 			o.Logger = newLogger(level, format, cmd.ErrOrStderr())
@@ -59,7 +59,7 @@ func newRelay() *cobra.Command {
 			}
 			o.Logger.Info("relay started", "listen", r.Addr(),
 				"coordinator", strings.Join(o.Replicas, ","), "data_dir", o.DataDir)
-			stopInOrder()
+			enableGracefulShutdown()
 			return relayExit(r.Serve(cmd.Context()))
 		},
 	}
@@ -75,7 +75,7 @@ func newRelay() *cobra.Command {
 			"the MP server counts them as dropped")
 	f.StringSliceVar(&keyFiles, "api-key-file", nil, "file with the API key that the relay uses to deliver events "+
 		"until it receives a key from the MP server (or set LMCACHE_API_KEY_FILE or LMCACHE_API_KEY)")
-	security.flags(f)
+	security.addFlags(f)
 	f.StringVar(&level, "log-level", "info", "log level: trace, debug, info, warn or error")
 	f.StringVar(&format, "log-format", "text", "log format: text or json")
 	return cmd
@@ -86,5 +86,5 @@ func relayExit(err error) error {
 	if errors.As(err, new(*dirlock.HeldError)) || errors.Is(err, os.ErrPermission) && !app.CannotListen(err) {
 		return &exitError{code: exitDataDir, err: err}
 	}
-	return exitOf(err)
+	return withExitCode(err)
 }

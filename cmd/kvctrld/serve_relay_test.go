@@ -33,7 +33,7 @@ func TestRelay_SaysWhatIsWrong(t *testing.T) {
 			exitConfig},
 	} {
 		var stderr bytes.Buffer
-		code := runWith(ctx, append([]string{"relay"}, c.args...), &stderr, &stderr)
+		code := runCommandLine(ctx, append([]string{"relay"}, c.args...), &stderr, &stderr)
 		if code != c.code || !strings.Contains(stderr.String(), text) {
 			t.Errorf("%q: exit code %d, want %d with %q\n%s", c.args, code, c.code, text, stderr.String())
 		}
@@ -44,7 +44,7 @@ func TestRelay_EndsCleanly(t *testing.T) {
 	ctx, end := context.WithCancel(t.Context())
 	end()
 	var stderr bytes.Buffer
-	if code := runWith(ctx,
+	if code := runCommandLine(ctx,
 		[]string{"relay", "--coordinator", "127.0.0.1:1", "--listen", "127.0.0.1:0", "--data-dir", t.TempDir(),
 			"--log-level", "INFO", "--log-format", "JSON"}, // as a replica takes them
 		&stderr, &stderr); code != 0 || !strings.Contains(stderr.String(), `"relay started"`) {

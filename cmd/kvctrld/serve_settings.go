@@ -55,15 +55,15 @@ func clusterSettings(c *config) optionGroup {
 			"generated on first start and stored in the data directory)"),
 		setting(&c.DataDir, "data-dir", "kvctrl-data", "", "directory for the Raft log and snapshots"),
 		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "",
-			"listen address for Raft traffic", hostPort),
+			"listen address for Raft traffic", parseHostPort),
 		setting(&c.PeerAdvertise, "peer-advertise", "", "",
 			"address that other replicas use for Raft traffic to this replica (default: --peer-addr)",
-			hostPort),
+			parseHostPort),
 		setting(&c.AdvertiseURL, "advertise-url", "", "",
 			"REST URL at which clients and other replicas reach this replica (default: derived from --host and "+
-				"--port)", restURL),
+				"--port)", parseRESTURL),
 		setting(&c.Join, "join", nil, "", "comma-separated REST URLs of the cluster's replicas; all replicas can use "+
-			"the same list, which may include the replica itself", each(restURL)),
+			"the same list, which may include the replica itself", each(parseRESTURL)),
 		setting(&c.JoinCA, "join-ca", "", "", "CA file for verifying the REST certificates of the --join replicas, "+
 			"in addition to the system CAs and --tls-ca. This flag does not enable client certificate checks"),
 		setting(&c.BootstrapExpect, "bootstrap-expect", 1, "", "number of replicas needed to bootstrap a new "+
@@ -73,7 +73,7 @@ func clusterSettings(c *config) optionGroup {
 			"next to a router) but never votes or becomes the leader"),
 		setting(&c.ReadyDNSName, "ready-dns-name", "", "", "DNS name that resolves to the replicas that pass "+
 			"their readiness probe, such as a headless Kubernetes Service. A replica that cannot reach the other "+
-			"replicas uses the name to distinguish a network partition from quorum loss", hostOf),
+			"replicas uses the name to distinguish a network partition from quorum loss", parseHost),
 		setting(&c.LogStore, "log-store", "bolt", "",
 			"storage engine for the Raft log: bolt, or wal (faster, but its authors consider it experimental)",
 			choice("bolt", "wal")),
@@ -91,7 +91,7 @@ func clusterSettings(c *config) optionGroup {
 			s.warnf("data-dir %q is used literally: ~ and variables are not expanded", c.DataDir)
 		}
 		for _, url := range c.Join {
-			if hint := portHint(url); hint != "" {
+			if hint := missingPortHint(url); hint != "" {
 				s.warnf("join: %s%s", url, hint)
 			}
 		}
@@ -144,7 +144,7 @@ func accessSettings(c *config) optionGroup {
 				"address", satisfies("0 or more", func(v float64) bool { return v >= 0 })),
 		setting(&a.PageNames, "page-names", nil, "", "comma-separated additional host names, such as a proxy's, from "+
 			"which the web UI may send write requests when authentication is off. Names without a dot and the hosts "+
-			"in --join, --advertise-url and --advertise-host are always allowed", each(hostOf)),
+			"in --join, --advertise-url and --advertise-host are always allowed", each(parseHost)),
 	}}
 }
 

@@ -23,7 +23,7 @@ func engineSettings(c *config) optionGroup {
 	var legacyPort int
 	return optionGroup{title: "engines", serveOnly: true, options: []*option{
 		setting(&c.Host, "host", "0.0.0.0", "controller_host",
-			"address that the REST ports and the worker sockets listen on", listenHost),
+			"address that the REST ports and the worker sockets listen on", parseListenHost),
 		setting(&c.Port, "port", 9000, "controller_port",
 			"port of the REST API and the web UI for in-process engines", portNumber),
 		setting(&monitorPorts, "monitor-ports", `{"pull":8300,"reply":8400,"heartbeat":8082}`,
@@ -42,7 +42,7 @@ func engineSettings(c *config) optionGroup {
 		setting(&c.AdvertiseHost, "advertise-host", "", "controller_advertise_host",
 			"host or host:port that workers send heartbeats to. Set this flag when replicas are behind a load "+
 				"balancer or a Kubernetes Service (default: --host, or this machine's primary "+
-				"address)", heartbeatHost),
+				"address)", parseHeartbeatHost),
 	}, finish: func(s *loadState) {
 		if s.isSet("monitor-ports") && !s.isSet("monitor-port") {
 			legacyPort = 0 // An explicit list of ports is complete.
@@ -71,11 +71,11 @@ func (c *config) setWorkerPorts(ports string, legacyPort int) error {
 		return nil
 	}
 	portByName := map[string]int{}
-	normalized := portSeparator.ReplaceAllString(straight.Replace(ports), ":")
-	for _, item := range listOf(strings.Trim(normalized, "{}")) {
+	normalized := portSeparator.ReplaceAllString(curlyQuoteReplacer.Replace(ports), ":")
+	for _, item := range parseList(strings.Trim(normalized, "{}")) {
 		name, text, ok := strings.Cut(item, ":")
-		name, text = strings.ToLower(unquoted(name)), unquoted(text)
-		port, isNumber := wholeNumber(text)
+		name, text = strings.ToLower(unquote(name)), unquote(text)
+		port, isNumber := parseInteger(text)
 		switch {
 		case !ok:
 			return fmt.Errorf(`monitor-ports is %q, want JSON such as {"pull":8300,"reply":8400,"heartbeat":8082}`,
@@ -119,12 +119,12 @@ func hashingSettings(c *config) optionGroup {
 			"auto to try; kvctrld's own PYTHONHASHSEED is always tried"),
 	}, finish: func(s *loadState) {
 		// Try this process's seed first. It often equals the engines' seed.
-		if seed := unquoted(s.environ["PYTHONHASHSEED"]); seed != "" {
+		if seed := unquote(s.environ["PYTHONHASHSEED"]); seed != "" {
 			c.HashSeeds = append([]string{seed}, c.HashSeeds...)
 		}
 		c.ChunkSizes = []int{chunkSize}
 		for _, text := range extraSizes {
-			n, ok := wholeNumber(text)
+			n, ok := parseInteger(text)
 			if !ok {
 				s.errorf("chunk-sizes names %q, want numbers of tokens such as 256,512", text)
 			} else if !slices.Contains(c.ChunkSizes, n) {
@@ -150,9 +150,10 @@ func hashProfile(text string) (string, error) {
 func workerSettings(c *config) optionGroup {
 	return optionGroup{title: "workers", serveOnly: true, options: []*option{
 		setting(&c.SyncThreshold, "full-sync-completion-threshold", 0.8, "full_sync_completion_threshold",
-			"fraction of concurrently syncing workers that must finish resending their cache keys (full sync) before "+
-				"a worker with an incomplete sync may store chunks again. The threshold applies after 30s. After "+
-				"60s, the worker may store chunks even if the threshold is not reached",
+			"fraction of workers that must finish a full sync before the slower workers resume caching. "+
+				"In a full sync, a worker resends all of its keys and stores no new chunks. A worker that is still "+
+				"syncing after 30s resumes once this fraction of the workers that sync at the same time has "+
+				"finished. After 60s, the worker resumes in any case",
 			satisfies("above 0 and at most 1", func(v float64) bool { return v > 0 && v <= 1 })),
 		setting(&c.SyncTimeout, "full-sync-timeout", 300*time.Second, "full_sync_timeout_s",
 			"timeout for a worker to resend all its cache keys (full sync)", atLeast(time.Second)),

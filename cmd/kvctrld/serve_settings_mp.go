@@ -62,7 +62,7 @@ func mpSettings(c *config) optionGroup {
 		}
 	} else {
 		listener = []*option{
-			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", listenHost),
+			setting(&host, "host", "0.0.0.0", "", "address that the REST API listens on", parseListenHost),
 			setting(&port, "port", 9300, "", "port of the REST API and the web UI", portNumber),
 		}
 	}
@@ -220,7 +220,7 @@ func prefixStoreSettings(c *config) optionGroup {
 
 // kafkaBrokers returns the host:port addresses in the value of --kafka-bootstrap-servers.
 func kafkaBrokers(s *loadState, list string) []string {
-	brokers, err := each(kafkaBroker)(listOf(list))
+	brokers, err := each(kafkaBroker)(parseList(list))
 	if err != nil {
 		s.errorf("kafka-bootstrap-servers has %w", err)
 	} else if brokers == nil {
@@ -239,10 +239,10 @@ func kafkaBroker(text string) (string, error) {
 		}
 		addr = rest
 	}
-	if host, err := hostOf(addr); err == nil {
+	if host, err := parseHost(addr); err == nil {
 		addr = net.JoinHostPort(host, "9092")
 	}
-	return hostPort(addr)
+	return parseHostPort(addr)
 }
 
 // seededHashAlgorithm returns the name of a hash algorithm as tokens.New expects it. The algorithms that MP servers
@@ -252,7 +252,7 @@ func seededHashAlgorithm(name string, env map[string]string) string {
 	if !set || strings.Contains(name, "@") || oneOf(name, tokens.Blake3, "builtin") {
 		return name
 	}
-	return name + "@seed=" + unquoted(seed)
+	return name + "@seed=" + unquote(seed)
 }
 
 // applyExtraConfig disables the features that the JSON value of --extra-config lists. It returns one error for each

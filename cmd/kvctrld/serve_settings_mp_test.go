@@ -135,8 +135,9 @@ func TestCoordinator_DamagedCheckpointPreventsTheFirstStart(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	var stderr bytes.Buffer
-	code := runWith(ctx, []string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0",
-		"--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
+	code := runCommandLine(ctx,
+		[]string{"coordinator", "--host", "127.0.0.1", "--port", "0", "--peer-addr", "127.0.0.1:0",
+			"--data-dir", dir, "--checkpoint-path", file}, &stderr, &stderr)
 	_, err := os.Stat(dir)
 	if code != exitConfig || !strings.Contains(stderr.String(), file+" cannot be read: the file is truncated") ||
 		err == nil {

@@ -20,6 +20,7 @@ const devVersion = "0.4.0-dev"
 // go build or go install.
 var version, commit string
 
+// newVersion returns the version command.
 func newVersion() *cobra.Command {
 	return &cobra.Command{
 		Use:   "version",
@@ -28,6 +29,7 @@ func newVersion() *cobra.Command {
 	}
 }
 
+// versionText returns the output of kvctrld version: the build, and the supported protocols and format levels.
 func versionText() string {
 	build := currentBuild()
 	return fmt.Sprintf("kvctrld %s (%s) %s\nLMCache worker protocol 0.3.3 to 0.5.7\nformat levels %d to %d\n",

@@ -11,9 +11,7 @@ import (
 	"time"
 )
 
-// TestPackageVersion: apt takes the package of each commit for newer than those before it, and releases
-// have their tag's name.
-func TestPackageVersion(t *testing.T) {
+func TestPackageVersion_IncreasesWithEveryCommitAndMatchesTags(t *testing.T) {
 	for _, tool := range []string{"dpkg", "git"} {
 		if _, err := exec.LookPath(tool); err != nil {
 			t.Skip(err)
@@ -28,12 +26,13 @@ func TestPackageVersion(t *testing.T) {
 	if err := errors.Join(os.Mkdir(filepath.Dir(file), 0o700), os.WriteFile(file, script, 0o700)); err != nil {
 		t.Fatal(err)
 	}
-	at := time.Date(2026, 2, 3, 23, 59, 59, 0, time.UTC)
+	commitTime := time.Date(2026, 2, 3, 23, 59, 59, 0, time.UTC)
 	run := func(name string, args ...string) string {
 		t.Helper()
 		cmd := exec.Command(name, args...)
 		cmd.Dir = dir
-		cmd.Env = append(os.Environ(), "GIT_CONFIG_GLOBAL=/dev/null", "GIT_COMMITTER_DATE="+at.Format(time.RFC3339),
+		cmd.Env = append(os.Environ(), "GIT_CONFIG_GLOBAL=/dev/null",
+			"GIT_COMMITTER_DATE="+commitTime.Format(time.RFC3339),
 			"GIT_AUTHOR_NAME=a", "GIT_AUTHOR_EMAIL=a@localhost", "GIT_COMMITTER_NAME=a",
 			"GIT_COMMITTER_EMAIL=a@localhost")
 		out, err := cmd.CombinedOutput()
@@ -44,25 +43,25 @@ func TestPackageVersion(t *testing.T) {
 	}
 	run("git", "init", "-q")
 	run("git", "add", ".")
-	before := "0.1.0~dev" // the version of the oldest packages
+	previous := "0.1.0~dev" // the version of the oldest packages
 	for _, tag := range []string{"v0.3.0", "", "", "v0.4.0-rc1", "", "v0.4.0", "", "", "v0.5.0"} {
 		run("git", "commit", "-q", "--allow-empty", "-m", "next")
-		at = at.Add(time.Second)
+		commitTime = commitTime.Add(time.Second)
 		if tag != "" {
 			run("git", "tag", tag)
 		}
-		is := run("scripts/version.sh")
-		if tag != "" && "v"+is != tag {
-			t.Errorf("at the tag %s: %s", tag, is)
+		current := run("scripts/version.sh")
+		if tag != "" && "v"+current != tag {
+			t.Errorf("got version %s, want that of the tag %s", current, tag)
 		}
-		is = strings.Replace(is, "-", "~", 1) // as nfpm writes it
-		run("dpkg", "--compare-versions", is, "gt", before)
-		before = is
+		current = strings.Replace(current, "-", "~", 1) // as nfpm writes it
+		run("dpkg", "--compare-versions", current, "gt", previous)
+		previous = current
 	}
 	if err := os.WriteFile(file, append(script, '\n'), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	run("dpkg", "--compare-versions", run("scripts/version.sh"), "gt", before) // with what is not committed
+	run("dpkg", "--compare-versions", run("scripts/version.sh"), "gt", previous) // Uncommitted changes count too.
 }
 
 func TestBuildWithoutLinkerFlagsReportsItsTagOrTheDevelopmentVersion(t *testing.T) {
@@ -71,12 +70,16 @@ func TestBuildWithoutLinkerFlagsReportsItsTagOrTheDevelopmentVersion(t *testing.
 		moduleVersion, revision string
 		want                    buildID
 	}{
-		{"v0.0.0-20261217215742-075946ad2b73", "", buildID{devVersion, "075946ad2b73"}},
-		{"v0.3.1-0.20261217215742-075946ad2b73+dirty", revision, buildID{devVersion, "075946ad2b73"}},
-		{"v1.2.3", "", buildID{"1.2.3", "unknown"}},
-		{"v1.2.3-rc.1", revision, buildID{"1.2.3-rc.1", "075946ad2b73"}},
-		{"(devel)", revision, buildID{devVersion, "075946ad2b73"}},
-		{"", "", buildID{devVersion, "unknown"}},
+		{moduleVersion: "v0.0.0-20261217215742-075946ad2b73", want: buildID{devVersion, "075946ad2b73"}},
+		{
+			moduleVersion: "v0.3.1-0.20261217215742-075946ad2b73+dirty",
+			revision:      revision,
+			want:          buildID{devVersion, "075946ad2b73"},
+		},
+		{moduleVersion: "v1.2.3", want: buildID{"1.2.3", "unknown"}},
+		{moduleVersion: "v1.2.3-rc.1", revision: revision, want: buildID{"1.2.3-rc.1", "075946ad2b73"}},
+		{moduleVersion: "(devel)", revision: revision, want: buildID{devVersion, "075946ad2b73"}},
+		{moduleVersion: "", want: buildID{devVersion, "unknown"}},
 	} {
 		info := &debug.BuildInfo{Main: debug.Module{Version: tt.moduleVersion}}
 		if tt.revision != "" {
