@@ -26,13 +26,12 @@ type Backup struct {
 	Version     string // of this build
 }
 
-// backupFresh is how long a backup waits for what the leader has. Without a leader, there is one of
-// what this replica knows: that may be all that is left.
-const backupFresh = 5 * time.Second
+// backupFreshnessTimeout is how long a backup waits for this replica to catch up with the leader. Without a leader, the
+// backup contains this replica's local state, which may be all that is left.
+const backupFreshnessTimeout = 5 * time.Second
 
-// Backup returns the state of this replica, with everything that was committed before the call. It
-// takes a snapshot and returns that file, so that a slow reader costs disk space, but neither memory
-// nor time of anybody else.
+// Backup returns a snapshot of the state that includes everything committed before the call. The result reads from a
+// snapshot file, so a slow reader costs disk space but no memory, and delays no other request.
 func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if err := n.enter(); err != nil {
 		return nil, err
@@ -41,7 +40,7 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	if err := n.starting(); err != nil {
 		return nil, err
 	}
-	fresh, cancel := context.WithTimeout(ctx, backupFresh)
+	fresh, cancel := context.WithTimeout(ctx, backupFreshnessTimeout)
 	defer cancel()
 	if err := n.barrier(fresh); err != nil {
 		n.log.Warn("no leader confirmed the commit index; backing up this replica's local state",
@@ -52,14 +51,15 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 	}
 	for try := 0; ; try++ {
 		b, err := n.newestSnapshot()
-		if err == nil || !errors.Is(err, fs.ErrNotExist) || try == 3 { // two newer ones have replaced it meanwhile
+		// Retry if newer snapshots have replaced the file.
+		if err == nil || !errors.Is(err, fs.ErrNotExist) || try == 3 {
 			return b, err
 		}
 	}
 }
 
 func (n *Node) newestSnapshot() (*Backup, error) {
-	list, err := n.parts.snapshots.List()
+	list, err := n.resources.snapshots.List()
 	if err != nil {
 		return nil, fmt.Errorf("list snapshots: %w", err)
 	}
@@ -68,7 +68,7 @@ func (n *Node) newestSnapshot() (*Backup, error) {
 	}
 	var meta *raft.SnapshotMeta
 	b := &Backup{ClusterID: n.cluster.ID(), NodeID: n.id, Version: n.opts.Version}
-	if meta, b.ReadCloser, err = n.parts.snapshots.Open(list[0].ID); err != nil {
+	if meta, b.ReadCloser, err = n.resources.snapshots.Open(list[0].ID); err != nil {
 		return nil, fmt.Errorf("open snapshot %s: %w", list[0].ID, err)
 	}
 	b.Index, b.Term, b.Size = meta.Index, meta.Term, meta.Size
@@ -79,35 +79,35 @@ func (n *Node) newestSnapshot() (*Backup, error) {
 // the state through the log").
 
 const (
-	// replaceIdle is how long a backup may stand still before the leader gives it up: whoever
-	// sends it is gone. Until then, no replica takes a snapshot.
-	replaceIdle = time.Minute
-	// replaceTick is how often the leader looks.
-	replaceTick = 100 * time.Millisecond
-	// stepPatience is how long one step may take, through elections.
-	stepPatience = 30 * time.Second
-	stepBytes    = 256 << 10
+	// replaceIdleTimeout is how long a restore may make no progress before the leader aborts it. No replica takes a
+	// snapshot during a restore.
+	replaceIdleTimeout = time.Minute
+	// replacePollInterval is how often the leader checks the progress of a restore.
+	replacePollInterval = 100 * time.Millisecond
+	// replaceStepTimeout limits one step of a restore, including retries across elections.
+	replaceStepTimeout = 30 * time.Second
+	replaceStepBytes   = 256 << 10
 )
 
-// ErrBackup says that a backup cannot replace the state, which stays as it was.
+// ErrBackup means that a backup cannot be restored. The state is unchanged.
 var ErrBackup = errors.New("the backup cannot be restored")
 
-// errReplaced ends the leader tasks, which remember things of the state before.
+// errReplaced restarts the leader tasks after a restore, because they cache data from the previous state.
 var errReplaced = errors.New("a backup has replaced the state")
 
-// replaceable is the state machine if a backup can replace its state. Only tests have others.
+// replaceable is implemented by state machines that support restoring a backup. Only test state machines do not.
 type replaceable interface {
 	Replacing() (id [16]byte, received uint64, ok bool)
 	Replaced() uint64
 	AbortReplace()
 }
 
-// ReplaceState replaces the state of the whole cluster with that of a snapshot, as Backup returns
-// it. Any replica can do it. It returns the index at which all replicas change over. The members,
-// the cluster's id and its format level stay.
+// ReplaceState replaces the state of the whole cluster with a snapshot that Backup has produced. It works on any
+// replica, and returns the log index at which all replicas switch to the new state. The members, the cluster ID and the
+// format level do not change.
 //
-// Errors: ErrBackup; ErrUnknownOutcome, if the change-over may have happened; any other means that
-// it has not.
+// Errors: after ErrUnknownOutcome, the state may have been replaced. After any other error, such as ErrBackup, the
+// state is unchanged.
 func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint64, err error) {
 	if !n.started.Load() {
 		return 0, ErrStarting
@@ -125,13 +125,13 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Second)
 		defer cancel()
 		r.Step, r.Data = fsm.ReplaceAbort, nil
-		_, _ = n.replaceStep(ctx, r) // else the leader does it
+		_, _ = n.replaceStep(ctx, r) // If the abort fails, the leader aborts after replaceIdleTimeout.
 	}()
 	if _, err := n.replaceStep(ctx, r); err != nil {
 		return 0, notReplaced(err)
 	}
 	r.Step = fsm.ReplaceData
-	for buf := make([]byte, stepBytes); ; {
+	for buf := make([]byte, replaceStepBytes); ; {
 		size, err := io.ReadFull(snapshot, buf)
 		if size > 0 {
 			r.Data = buf[:size]
@@ -151,7 +151,7 @@ func (n *Node) ReplaceState(ctx context.Context, snapshot io.Reader) (index uint
 	return n.replaceStep(ctx, r)
 }
 
-// notReplaced returns the error of a step before the last one: it has certainly not replaced the state.
+// notReplaced converts the error of a step before the last one, after which the state is certainly unchanged.
 func notReplaced(err error) error {
 	if errors.Is(err, ErrUnknownOutcome) {
 		return fmt.Errorf("%w: the state was not replaced (%v)", ErrNoLeader, err)
@@ -159,9 +159,9 @@ func notReplaced(err error) error {
 	return err
 }
 
-// replaceStep has the leader propose a step.
+// replaceStep commits one step of a restore through the leader.
 func (n *Node) replaceStep(ctx context.Context, r fsm.Replace) (index uint64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, stepPatience)
+	ctx, cancel := context.WithTimeout(ctx, replaceStepTimeout)
 	defer cancel()
 	r.At = now()
 	entry := fsm.EncodeReplace(r)
@@ -170,14 +170,14 @@ func (n *Node) replaceStep(ctx context.Context, r fsm.Replace) (index uint64, er
 	switch {
 	case !ok:
 		return applied.Index, err
-	case applied.Repeated: // perhaps because it is done
+	case applied.Repeated: // An earlier attempt may have applied the step.
 		return 0, fmt.Errorf("%w: %w", ErrUnknownOutcome, refused)
 	}
 	return 0, fmt.Errorf("%w: %w", ErrBackup, refused)
 }
 
-// watchReplace is the leader task that gives up a backup which stands still, and begins all leader
-// tasks anew after one has replaced the state.
+// watchReplace is the leader task that aborts a stalled restore, and restarts all leader tasks after a completed
+// restore.
 func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 	state, ok := n.opts.FSM.(replaceable)
 	if !ok {
@@ -187,7 +187,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 	var last [16]byte
 	var bytes uint64
 	since := time.Now()
-	for backoff.Sleep(ctx, replaceTick) {
+	for backoff.Sleep(ctx, replacePollInterval) {
 		if state.Replaced() != before {
 			return errReplaced
 		}
@@ -196,7 +196,7 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 			last, bytes, since = id, received, time.Now()
 			continue
 		}
-		if time.Since(since) < replaceIdle {
+		if time.Since(since) < replaceIdleTimeout {
 			continue
 		}
 		since = time.Now()
@@ -206,15 +206,15 @@ func (n *Node) watchReplace(ctx context.Context, _ uint64) error {
 			continue
 		}
 		n.log.Warn("aborted a restore because the backup upload stalled",
-			"bytes", received, "waited", replaceIdle)
+			"bytes", received, "waited", replaceIdleTimeout)
 	}
 	return nil
 }
 
-// StoppedDir is what is in the data directory of a replica that does not run.
+// StoppedDir describes the data directory of a stopped replica.
 type StoppedDir = disk.StoppedDir
 
-// NewDir is a data directory that begins with a backup.
+// NewDir describes a data directory to create from a backup.
 type NewDir = disk.NewDir
 
 // ReadDir reads a data directory without changing it, and brings the state machine, which has to
@@ -222,10 +222,10 @@ type NewDir = disk.NewDir
 // that is known to be committed, or all of it.
 func ReadDir(path string, state StateMachine) (*StoppedDir, error) { return disk.ReadDir(path, state) }
 
-// markBackupLossy marks the state of a cluster that has begun with a backup: events may have been lost
-// since that was made. The first leader does it before anybody can join.
+// markBackupLossy marks the state of a cluster that was created from a backup as incomplete, because the cache events
+// since the backup are missing. The first leader does this before any replica can join.
 func (n *Node) markBackupLossy(ctx context.Context) error {
-	if at, err := n.parts.dir.Read(disk.RestoredFile); err != nil || at == "" {
+	if at, err := n.resources.dir.Read(disk.RestoredFile); err != nil || at == "" {
 		return err
 	}
 	if level := n.level(); level < fsm.PlaneLevel {
@@ -237,5 +237,5 @@ func (n *Node) markBackupLossy(ctx context.Context) error {
 	if _, err := n.apply(ctx, fsm.EncodeReplace(fsm.Replace{Step: fsm.ReplaceDoubt, At: now()})); err != nil {
 		return fmt.Errorf("mark the restored state as incomplete: %w", err)
 	}
-	return n.parts.dir.Remove(disk.RestoredFile)
+	return n.resources.dir.Remove(disk.RestoredFile)
 }

@@ -90,7 +90,7 @@ func TestReplaceState(t *testing.T) {
 			t.Fatal(err)
 		}
 		backup, err := io.ReadAll(b)
-		if err != nil || int64(len(backup)) != b.Size || b.Size < 3*stepBytes {
+		if err != nil || int64(len(backup)) != b.Size || b.Size < 3*replaceStepBytes {
 			t.Fatalf("%d bytes of %d, %v", len(backup), b.Size, err)
 		}
 		submit(n1, stored("new", 5, 0, 10))
@@ -135,7 +135,7 @@ func TestReplaceState(t *testing.T) {
 			}
 		}
 		_, err = from.node.ReplaceState(ctx,
-			&slowly{Reader: bytes.NewReader(backup), piece: stepBytes, between: func(n int) {
+			&slowly{Reader: bytes.NewReader(backup), piece: replaceStepBytes, between: func(n int) {
 				switch n {
 				case 1:
 					third.kill()
@@ -162,7 +162,7 @@ func TestReplaceState(t *testing.T) {
 		if _, err := from.node.ReplaceState(ctx, bytes.NewReader(backup)); !errors.Is(err, ErrBackup) {
 			t.Errorf("two at a time: %v", err)
 		}
-		wait(replaceIdle + time.Second)
+		wait(replaceIdleTimeout + time.Second)
 		if _, _, on := states[from].Replacing(); on {
 			t.Error("it is not given up")
 		}

@@ -10,13 +10,13 @@ import (
 // How long each step of Close may take. With a working disk, a step takes milliseconds.
 //
 // A store that hangs blocks raft's goroutines for ever. Each step then gets only
-// brokenLimit, so that the process ends within about a second of OnFatal.
+// failedStepTimeout, so that the process ends within about a second of OnFatal.
 const (
-	brokenLimit   = 200 * time.Millisecond
-	tasksLimit    = 10 * time.Second // for leader tasks, whose ctx has been cancelled
-	drainLimit    = time.Second      // for outstanding proposals; without a quorum they get no answer
-	shutdownLimit = 5 * time.Second  // for raft's goroutines
-	storeLimit    = 3 * time.Second  // for the store
+	failedStepTimeout    = 200 * time.Millisecond
+	tasksStopTimeout     = 10 * time.Second // for leader tasks, whose ctx has been cancelled
+	proposalDrainTimeout = time.Second      // for outstanding proposals; without a quorum they get no answer
+	raftShutdownTimeout  = 5 * time.Second  // for raft's goroutines
+	storeCloseTimeout    = 3 * time.Second  // for the store
 )
 
 // Close stops the replica: it stops being ready, the leader tasks end, outstanding
@@ -57,7 +57,7 @@ func (n *Node) close(ctx context.Context) error {
 	broken := errors.Is(n.failed(), ErrStore)
 	step := func(what string, limit time.Duration, f func(context.Context) error) {
 		if broken {
-			limit = min(limit, brokenLimit)
+			limit = min(limit, failedStepTimeout)
 		}
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
@@ -67,48 +67,52 @@ func (n *Node) close(ctx context.Context) error {
 	}
 	n.calls.Close()
 	n.stop()
-	step("leader tasks", tasksLimit, func(ctx context.Context) error {
-		return within(ctx, func() error { n.loops.Wait(); return nil })
+	step("leader tasks", tasksStopTimeout, func(ctx context.Context) error {
+		return runUntil(ctx, func() error { n.loops.Wait(); return nil })
 	})
 	if !broken {
-		step("proposals", drainLimit, func(ctx context.Context) error { n.calls.Wait(ctx); return nil })
+		step("proposals", proposalDrainTimeout, func(ctx context.Context) error { n.calls.Wait(ctx); return nil })
 		n.handOver(ctx)
 		// raft never answers proposals that are committed but not applied when it stops.
-		step("proposals", drainLimit, func(ctx context.Context) error { n.futures.Wait(ctx); return nil })
+		step("proposals", proposalDrainTimeout, func(ctx context.Context) error { n.futures.Wait(ctx); return nil })
 	}
 	shutdown := n.raft.Shutdown()
-	n.giveUp(ErrStopped)
+	n.abandon(ErrStopped)
 	// Before waiting for raft, because a stalled peer would block its goroutines.
-	step("peer port", shutdownLimit, func(ctx context.Context) error {
-		err := within(ctx, n.parts.transport.Close)
+	step("peer port", raftShutdownTimeout, func(ctx context.Context) error {
+		err := runUntil(ctx, n.resources.transport.Close)
 		return errors.Join(err, n.port.Shutdown(ctx))
 	})
 	stopped := false
-	step("raft", shutdownLimit, func(ctx context.Context) error {
-		err := within(ctx, shutdown.Error)
+	step("raft", raftShutdownTimeout, func(ctx context.Context) error {
+		err := runUntil(ctx, shutdown.Error)
 		stopped = err == nil
 		return err
 	})
 	n.futures.Close()
-	step("unfinished proposals", drainLimit, func(ctx context.Context) error {
+	step("unfinished proposals", proposalDrainTimeout, func(ctx context.Context) error {
 		if left := n.futures.Wait(ctx); left > 0 {
 			return fmt.Errorf("%d", left)
 		}
 		return nil
 	})
 	if stopped || !broken {
-		step("log", storeLimit, func(ctx context.Context) error { return within(ctx, n.store.Close) })
-		step("committed", storeLimit, func(ctx context.Context) error { return within(ctx, n.parts.committed.Close) })
+		step("log", storeCloseTimeout, func(ctx context.Context) error { return runUntil(ctx, n.store.Close) })
+		step("committed", storeCloseTimeout, func(ctx context.Context) error {
+			return runUntil(ctx, n.resources.committed.Close)
+		})
 	}
-	step("data directory", storeLimit, func(ctx context.Context) error { return within(ctx, n.parts.dir.Release) })
+	step("data directory", storeCloseTimeout, func(ctx context.Context) error {
+		return runUntil(ctx, n.resources.dir.Release)
+	})
 	err := errors.Join(errs...)
 	n.log.Info("replica stopped", "node", n.id, "took", time.Since(start).Round(time.Millisecond))
 	return err
 }
 
-// within runs f and waits for it until ctx ends. If f has not returned by then, it is
-// abandoned; the process is about to end.
-func within(ctx context.Context, f func() error) error {
+// runUntil runs f and waits for it until ctx ends. If f has not returned by then, its goroutine is abandoned, because
+// the process is about to exit.
+func runUntil(ctx context.Context, f func() error) error {
 	done := make(chan error, 1)
 	go func() { done <- f() }()
 	select {

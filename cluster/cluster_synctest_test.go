@@ -232,7 +232,7 @@ func TestCluster_FollowerNotReadyYet(t *testing.T) {
 		if err := f.Ready(); err != nil {
 			t.Errorf("a second behind: %v; it should not come and go under load", err)
 		}
-		<-time.After(readyLag)
+		<-time.After(maxReadyStaleness)
 		if err := f.Ready(); err == nil || !strings.Contains(err.Error(), " is 6") {
 			t.Errorf("far behind: ready says %v", err)
 		}
@@ -476,7 +476,7 @@ func TestCluster_TransferToVotersOnly(t *testing.T) {
 			t.Errorf("transfer to a non-voter: %v", err)
 		}
 		if err := leader.await(context.Background(), func() error {
-			return leader.raft.AddVoter(raft.ServerID(target.NodeID()), target.parts.transport.LocalAddr(), 0,
+			return leader.raft.AddVoter(raft.ServerID(target.NodeID()), target.resources.transport.LocalAddr(), 0,
 				time.Second).Error()
 		}); err != nil {
 			t.Fatal(err)
@@ -570,7 +570,7 @@ func TestTransferred(t *testing.T) {
 		{unknown(context.DeadlineExceeded), ErrUnknownOutcome},
 	} {
 		for _, to := range []string{"", "n2"} {
-			err := n.transferred(c.err, to)
+			err := n.transferError(c.err, to)
 			if !errors.Is(err, c.is) || c.is != ErrConflict && errors.Is(err, ErrConflict) {
 				t.Errorf("%v, to %q: %v, want %v", c.err, to, err, c.is)
 			}

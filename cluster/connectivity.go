@@ -75,7 +75,7 @@ func (n *Node) serveLeaderStatus(context.Context, Identity, struct{}) (leaderSta
 // requestLeaderStatus requests another member's view of the leader. Releases before 0.4 respond with an error.
 func (n *Node) requestLeaderStatus(ctx context.Context, member raft.Server) (leaderStatus, error) {
 	var status leaderStatus
-	err := n.port.Ask(ctx, n.membership.Target(member), pathLeaderStatus, nil, &status)
+	err := n.port.CallJSON(ctx, n.membership.Target(member), pathLeaderStatus, nil, &status)
 	return status, err
 }
 
@@ -94,7 +94,7 @@ func (p peerProber) ProbePeers(ctx context.Context) (peers []partition.Peer, quo
 			others = append(others, member)
 		}
 	}
-	peers = members.AskAll(others, func(member raft.Server) partition.Peer {
+	peers = members.MapConcurrently(others, func(member raft.Server) partition.Peer {
 		return partition.Peer{
 			ID:     string(member.ID),
 			Addr:   p.membership.Address(member),

@@ -23,18 +23,18 @@ import (
 // election are raft's. Owner: Node, until it stops.
 func (n *Node) watchLeader() {
 	timeout := n.timeout
-	var looked time.Time // the last contact for which raft was made to check
+	var checkedContact time.Time // the last contact for which raft was made to check
 	late := false
 	for {
 		last := n.raft.LastContact()
-		silent := n.raft.State() == raft.Follower && !last.IsZero() && !last.Equal(looked)
+		silent := n.raft.State() == raft.Follower && !last.IsZero() && !last.Equal(checkedContact)
 		wait := timeout / 4
 		if silent && !late {
 			wait = max(0, time.Until(last)+timeout+time.Duration(n.electionRank())*timeout/8+rand.N(timeout/32))
 		}
 		due := time.Now().Add(wait)
 		select {
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			return
 		case <-n.leaderLost:
 			n.replaceEndedLeader()
@@ -44,14 +44,14 @@ func (n *Node) watchLeader() {
 		// If this node itself is late, heartbeats may be waiting to be read.
 		late = time.Since(due) > timeout/10
 		if silent && !late && n.raft.LastContact().Equal(last) {
-			looked = last
+			checkedContact = last
 			n.checkLeader()
 		}
 	}
 }
 
-// lostConnection is told that another replica has ended a connection. It does not block.
-func (n *Node) lostConnection(id string) {
+// onConnectionLost is called when another replica closes a connection. It does not block.
+func (n *Node) onConnectionLost(id string) {
 	if s, _ := n.view.get(); s.leader.ID == id {
 		select {
 		case n.leaderLost <- struct{}{}:
@@ -73,9 +73,9 @@ func (n *Node) replaceEndedLeader() {
 	}
 	timeout := n.timeout
 	delay := timeout/10 + time.Duration(n.electionRank())*timeout/4 + rand.N(timeout/32)
-	ctx, cancel := context.WithTimeout(n.life, timeout)
+	ctx, cancel := context.WithTimeout(n.lifetime, timeout)
 	defer cancel()
-	for n.port.Ended(ctx, leader) {
+	for n.port.HasExited(ctx, leader) {
 		lastContact, term := n.raft.LastContact(), n.raft.CurrentTerm()
 		select {
 		case <-time.After(delay):
@@ -91,7 +91,7 @@ func (n *Node) replaceEndedLeader() {
 		}
 		// If raft is busy with its disk, a late election would collide with that of the next voter.
 		electCtx, cancelElect := context.WithTimeout(ctx, timeout/16)
-		started := n.parts.transport.Elect(electCtx)
+		started := n.resources.transport.Elect(electCtx)
 		cancelElect()
 		if started {
 			return

@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// Submitter takes entries at any replica; *Node implements it.
+// Submitter commits entries from any replica, by forwarding them to the leader. *Node implements Submitter.
 type Submitter interface {
 	Submit(ctx context.Context, entry []byte) (Applied, error)
 }
@@ -23,10 +23,9 @@ const pathPropose = "/cluster/propose"
 // store that takes longer counts as dead (Options.StoreTimeout).
 const submitTimeout = 15 * time.Second
 
-// Submit is Propose for any replica: if this one does not lead, it sends the entry to the
-// leader over the peer port. The leader accepts only worker batches and the entries of
-// planes from other replicas. After ErrUnknownOutcome they can be retried, at this leader or
-// the next: a second time changes nothing. The errors are those of Propose, except
+// Submit is like Propose, but works on any replica: a follower forwards the entry to the leader over the peer port. The
+// leader accepts only worker batches and plane entries from other replicas. These entries are idempotent, so they can
+// be retried after ErrUnknownOutcome, at the same leader or the next. The errors are those of Propose, except
 // ErrNotLeader.
 //
 // Submit returns when the leader has applied the entry. This replica may apply it some
@@ -38,7 +37,7 @@ func (n *Node) Submit(ctx context.Context, entry []byte) (Applied, error) {
 }
 
 // submitTo proposes an entry at another replica.
-func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (applied Applied, again bool, err error) {
+func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (applied Applied, retry bool, err error) {
 	start := time.Now()
 	defer func() { n.forwards.count(err, time.Since(start)) }()
 	ctx, release := n.view.whileLeading(ctx, to)
@@ -48,11 +47,11 @@ func (n *Node) submitTo(ctx context.Context, to peer.Target, entry []byte) (appl
 	defer cancel()
 	b, err := n.port.Call(ctx, to, pathPropose, entry)
 	if err != nil {
-		again, known := peer.NotHandled(err)
+		retry, known := peer.NotHandled(err)
 		if !known {
 			return Applied{}, false, unknown(err)
 		}
-		return Applied{}, again, err
+		return Applied{}, retry, err
 	}
 	n.partition.RecordLeaderContact()
 	if applied, err = decodeApplied(b); err != nil {
@@ -103,10 +102,10 @@ func (n *Node) AskLeader(ctx context.Context, path string, body []byte) ([]byte,
 		return nil, err
 	}
 	defer n.calls.Leave()
-	return n.ask(ctx, path, body)
+	return n.callLeader(ctx, path, body)
 }
 
-func (n *Node) ask(ctx context.Context, path string, body []byte) ([]byte, error) {
+func (n *Node) callLeader(ctx context.Context, path string, body []byte) ([]byte, error) {
 	to, err := n.leaderTarget()
 	if err != nil {
 		return nil, err
@@ -116,10 +115,9 @@ func (n *Node) ask(ctx context.Context, path string, body []byte) ([]byte, error
 	return n.port.Call(ctx, to, path, body)
 }
 
-// LeaderTransport returns a RoundTripper that sends each request over the peer port to
-// the PeerHandlers of the replica that leads at that time. It uses only the path and the
-// query of the URL. It does not wait for a leader. It returns an error if a leader is found
-// anew before the response has arrived: another replica, or the same one after it was lost.
+// LeaderTransport returns a RoundTripper that sends each request over the peer port to the PeerHandlers of the current
+// leader. It uses only the path and the query of the URL, and does not wait for a leader. A request fails if the leader
+// changes, or is lost and found again, before the response arrives.
 //
 // Errors: as AskLeader, except that every response is returned, whatever its status.
 func (n *Node) LeaderTransport() http.RoundTripper { return leaderTransport{n} }

@@ -179,7 +179,7 @@ func (n *Node) commitPoint(now time.Time) (p raftnet.CommitPoint, ok bool) {
 	if !isLeader {
 		return p, false
 	}
-	confirmedAt, ok := n.parts.transport.NobodyElseLed(now, term, raft.ServerID(n.id), n.configuration())
+	confirmedAt, ok := n.resources.transport.LeadershipConfirmedAt(now, term, raft.ServerID(n.id), n.configuration())
 	if !ok {
 		return p, false
 	}

@@ -16,13 +16,12 @@ import (
 )
 
 var (
-	errLost   = errors.New("leadership lost")
-	errClosed = errors.New("replica is closing")
+	errLeadershipLost = errors.New("leadership lost")
+	errClosed         = errors.New("replica is closing")
 )
 
-// retryTerm is how long a leader whose leader tasks failed waits before it starts them
-// again.
-const retryTerm = 2 * time.Second
+// taskRestartDelay is how long a leader waits before it restarts its failed leader tasks.
+const taskRestartDelay = 2 * time.Second
 
 // lead is the leadership loop (I4). raft's channel keeps only the newest value, so
 // "gained" after "gained" means lost and gained again: stop, then start. Owner: Node,
@@ -31,11 +30,11 @@ func (n *Node) lead() {
 	stop := func(cause error) {} // cancels the leader's work, and waits until all of it has ended
 	for {
 		select {
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			stop(errClosed)
 			return
 		case gained := <-n.raft.LeaderCh():
-			stop(errLost)
+			stop(errLeadershipLost)
 			if !gained {
 				continue
 			}
@@ -50,7 +49,7 @@ func (n *Node) lead() {
 	}
 }
 
-// keepLeading does the leader's work, and begins it anew if it ends while this node still leads.
+// keepLeading runs the leader's work, and restarts the work if it ends while this node is still the leader.
 func (n *Node) keepLeading(ctx context.Context) {
 	for ctx.Err() == nil && n.raft.State() == raft.Leader {
 		switch err := n.runTerm(ctx); {
@@ -60,14 +59,14 @@ func (n *Node) keepLeading(ctx context.Context) {
 		default:
 			n.log.Warn("background task on the leader failed; transferring leadership", "error", err)
 			n.handOver(context.Background())
-			backoff.Sleep(ctx, retryTerm)
+			backoff.Sleep(ctx, taskRestartDelay)
 		}
 	}
 }
 
-// termBegin is the first entry of a term in which this node leads. Once it is applied, everything
-// committed before is applied too, and our applied index has reached the commit index. raft's own
-// no-op does not provide that. Further ones change nothing, because a term begins only once.
+// termBegin returns the first entry of a leader's term. Once that entry is applied, all earlier committed entries are
+// applied too, and the applied index has reached the commit index. Raft's own no-op entry does not guarantee this. The
+// entry is idempotent, so it also serves as a no-op.
 func (n *Node) termBegin(term uint64) []byte {
 	return fsm.EncodeTermBegin(registry.TermBegin{Term: term, Node: n.id, At: now()})
 }

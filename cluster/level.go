@@ -23,9 +23,9 @@ func (n *Node) level() int {
 	return n.opts.Level()
 }
 
-// levelError returns the error of an entry. It is ErrLevel if the entry was refused while the cluster wrote
-// a lower format level than the entry needs. level is that from before the attempt, since it may rise
-// meanwhile. The leader may be of an older release, which cannot say this.
+// levelError returns ErrLevel if err is the rejection of an entry that needs a higher format level than level.
+// Otherwise it returns err. level must have been read before the attempt, because it can rise in the meantime. The
+// follower classifies the error because a leader of an older release does not.
 func (n *Node) levelError(entry []byte, level int, err error) error {
 	state, ok := n.opts.FSM.(interface{ Since(entry []byte) int })
 	if ok && errors.Is(err, ErrInvalid) && level < state.Since(entry) {
@@ -34,13 +34,12 @@ func (n *Node) levelError(entry []byte, level int, err error) error {
 	return err
 }
 
-// raiseLevel raises the format level to the newest one that every member accepts. What a
-// member does not say counts as no: an older build cannot say it, and would stop at what it
-// does not know. So does a member that has been silent, because it may be replaced by an
-// older build just now.
+// raiseLevel raises the format level to the newest level that every member accepts. A member that reports no level
+// blocks the raise, because older builds do not report one and would stop at an unknown entry. A member without a
+// recent report also blocks the raise, because it may be restarting with an older build.
 //
-// Raising and adding members both happen on the goroutine that makes membership changes, so
-// each sees the other's result. (In a cluster of one, the level is raised before that.)
+// Raising the level and adding members both run on the goroutine that serializes membership changes, so each sees the
+// result of the other. A single-node cluster raises its level before that goroutine starts.
 func (n *Node) raiseLevel(ctx context.Context) {
 	if n.opts.Level == nil || n.opts.FormatLevel <= n.level() {
 		return
@@ -51,7 +50,7 @@ func (n *Node) raiseLevel(ctx context.Context) {
 			continue
 		}
 		latest, ok := n.followerReports.latest(string(s.ID))
-		if !ok || now.Sub(latest.receivedAt) > n.contactLimit() {
+		if !ok || now.Sub(latest.receivedAt) > n.reachableWindow() {
 			return
 		}
 		level = min(level, latest.Level)
@@ -68,19 +67,19 @@ func (n *Node) raiseLevel(ctx context.Context) {
 	n.log.Info("data format level raised; releases that do not support this level can no longer join", "level", level)
 }
 
-// keepLevel records the state's format level in the data directory. A build that does not
-// know the level then refuses the directory at its start, and says why. It is called before
-// each snapshot, because such a build takes a snapshot that it cannot read for damaged.
-func (n *Node) keepLevel() error {
-	n.levelKept.Lock()
-	defer n.levelKept.Unlock()
+// persistLevel records the state's format level in the data directory, so that a build that does not know the level
+// rejects the directory with a clear error. It is called before each snapshot, because such a build would otherwise
+// report the snapshot as damaged.
+func (n *Node) persistLevel() error {
+	n.persistedLevel.Lock()
+	defer n.persistedLevel.Unlock()
 	level := n.level()
-	if level == registry.Level1 || n.levelKept.level >= level {
+	if level == registry.Level1 || n.persistedLevel.level >= level {
 		return nil
 	}
-	if err := n.parts.dir.Write(disk.VersionFile, strconv.Itoa(disk.Version+level-registry.Level1)); err != nil {
+	if err := n.resources.dir.Write(disk.VersionFile, strconv.Itoa(disk.Version+level-registry.Level1)); err != nil {
 		return err
 	}
-	n.levelKept.level = level
+	n.persistedLevel.level = level
 	return nil
 }

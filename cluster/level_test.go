@@ -59,7 +59,7 @@ func TestSim_FormatLevel(t *testing.T) {
 		stays("n3 is down")
 		n3.start()
 		await(t, "raised", func() error { return levels(registry.NewestLevel) })
-		c.wait(2 * watchTick)
+		c.wait(2 * diskCheckInterval)
 		for _, r := range c.all() {
 			if got := r.disk.file(disk.VersionFile); got != strconv.Itoa(disk.NewestVersion) {
 				t.Errorf("the data directory of %s has format %q, so that an older build takes it for its own",

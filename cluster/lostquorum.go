@@ -17,7 +17,7 @@ import (
 // recoverQuorum applies the configuration in peers.json to this node: everything in its log
 // counts as committed and goes into a snapshot, and the log starts anew.
 func (n *Node) recoverQuorum(conf *raft.Config) error {
-	p := n.parts
+	p := n.resources
 	peers, err := p.dir.ReadPeers()
 	if peers == nil {
 		return err

@@ -324,7 +324,7 @@ func (m *memory) join(n *Node) {
 }
 
 // parts of the i-th node, counted from 1.
-func (m *memory) parts(i int) parts {
+func (m *memory) parts(i int) resources {
 	m.t.Helper()
 	s := m.conf.Servers[i-1]
 	log := testLogger(m.t)
@@ -333,7 +333,7 @@ func (m *memory) parts(i int) parts {
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	return parts{
+	return resources{
 		nodeID: string(s.ID), port: port, transport: raftnet.New(port, log),
 		store: &memStore{InmemStore: raft.NewInmemStore()}, storePath: "memory",
 		snapshots: raft.NewInmemSnapshotStore(), bootstrap: m.conf, committed: &memCommitted{},
@@ -431,7 +431,7 @@ func (s *memStore) SetUint64(k []byte, v uint64) error {
 	return s.InmemStore.SetUint64(k, v)
 }
 
-func mustStart(t testing.TB, o Options, p parts) *Node {
+func mustStart(t testing.TB, o Options, p resources) *Node {
 	t.Helper()
 	n, err := start(o.withDefaults(), p)
 	if err != nil {
@@ -441,7 +441,7 @@ func mustStart(t testing.TB, o Options, p parts) *Node {
 }
 
 // start runs a node on its parts.
-func start(o Options, p parts) (*Node, error) {
+func start(o Options, p resources) (*Node, error) {
 	n := New()
 	if err := n.start(o, p); err != nil {
 		return nil, err

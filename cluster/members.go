@@ -14,13 +14,12 @@ import (
 // member gets the addresses given here.
 type JoinRequest = members.JoinRequest
 
-// JoinResult describes the member after the request. If it is to vote and does not yet,
-// it becomes a voter once it has caught up.
+// JoinResult describes the member after a join request. A new voter starts as a non-voter, and is promoted once it has
+// caught up.
 type JoinResult = members.JoinResult
 
-// Join adds a replica as a member without a vote, and makes it a voter once it has caught
-// up, if requested. Repeating the call changes nothing. Join never takes a vote away;
-// Leave does.
+// Join adds a replica as a non-voter and, if requested, promotes it once it has caught up. Join is idempotent, and
+// never demotes a voter.
 //
 // Only the leader can do it; other replicas return a *NotLeaderError. Other errors:
 // ErrUnreachable (no node with this id responds at the peer address), ErrConflict (the id
@@ -50,9 +49,9 @@ func (n *Node) Leave(ctx context.Context, nodeID string, force bool) error {
 	return n.membership.Leave(ctx, nodeID, force)
 }
 
-// loadMembership finds out which cluster this replica belongs to, or is about to.
+// loadMembership restores this replica's cluster ID and bootstrap state from the data directory.
 func (n *Node) loadMembership() error {
-	o, files := n.opts, n.parts.dir
+	o, files := n.opts, n.resources.dir
 	id, err := files.Read(disk.ClusterIDFile)
 	if err != nil {
 		return err
@@ -78,7 +77,7 @@ func (m membershipNode) Applied() uint64                { return m.node.machine.
 func (m membershipNode) Level() int                     { return m.node.level() }
 func (m membershipNode) Fail(err error)                 { m.node.fail(err) }
 func (m membershipNode) Failed() error                  { return m.node.failed() }
-func (m membershipNode) Stopping() <-chan struct{}      { return m.node.life.Done() }
+func (m membershipNode) Stopping() <-chan struct{}      { return m.node.lifetime.Done() }
 
 func (m membershipNode) View() (leaderID string, leading bool, changed <-chan struct{}) {
 	s, changed := m.node.view.get()
@@ -100,9 +99,9 @@ func (m membershipNode) Await(ctx context.Context, call func() error) error {
 }
 
 func (m membershipNode) HandOver(ctx context.Context) error {
-	return m.node.transferred(m.node.handTo(ctx, ""), "")
+	return m.node.transferError(m.node.transferTo(ctx, ""), "")
 }
 
 func (m membershipNode) Lag(nodeID string) (entries uint64, known bool) {
-	return m.node.followerReports.lag(nodeID, m.node.contactLimit())
+	return m.node.followerReports.lag(nodeID, m.node.reachableWindow())
 }

@@ -20,11 +20,12 @@ type NodeStatus struct {
 	Reachable     *bool   `json:"reachable"`
 	LastContactMS *int64  `json:"last_contact_ms"`
 	AppliedIndex  *uint64 `json:"applied_index"`
-	// Lag is how many entries were committed when the replica reported, and not applied there when
-	// it reported again, a second later. It is unknown for one that does not answer.
-	Lag         *uint64 `json:"lag"`
-	Version     string  `json:"version,omitempty"`      // empty if unknown, as for the first release
-	FormatLevel int     `json:"format_level,omitempty"` // the newest that it lets the cluster write; 0 if unknown
+	// Lag is the number of entries that were committed at one report of the replica and still not applied at its next
+	// report, a second later. It is nil for an unreachable replica.
+	Lag     *uint64 `json:"lag"`
+	Version string  `json:"version,omitempty"` // empty if unknown, as for the first release
+	// FormatLevel is the newest format level that the replica accepts, or 0 if unknown.
+	FormatLevel int `json:"format_level,omitempty"`
 }
 
 // memberStatuses returns the members for a status: the leader's list if there is one, and
@@ -33,7 +34,7 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 	leading, now := n.IsLeader(), time.Now()
 	list := n.leaderInfo.members.Load()
 	if !leading && s.Leader.NodeID != "" && list != nil && len(list.nodes) > 0 {
-		return n.aged(list.nodes, s.Leader.NodeID, now.Sub(list.receivedAt))
+		return n.addAge(list.nodes, s.Leader.NodeID, now.Sub(list.receivedAt))
 	}
 	var out []NodeStatus
 	for _, server := range n.configuration().Servers {
@@ -56,24 +57,24 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 			node.Reachable, node.LastContactMS, node.AppliedIndex = new(true), new(int64(0)), new(s.AppliedIndex)
 			node.Version, node.FormatLevel = n.opts.Version, n.opts.FormatLevel
 			if leading {
-				node.Lag = new(uint64(0)) // it applies what it commits
+				node.Lag = new(uint64(0)) // The leader applies entries as it commits them.
 			}
-		case leading, s.Leader.NodeID == "": // it asks the others for their votes
-			if last, answers, known := n.parts.transport.LastContact(server.ID); known {
+		case leading, s.Leader.NodeID == "": // This node contacts the others itself, as the leader or as a candidate.
+			if last, answers, known := n.resources.transport.LastContact(server.ID); known {
 				ago := now.Sub(last)
-				node.Reachable, node.LastContactMS = new(answers && ago <= n.contactLimit()), new(ago.Milliseconds())
+				node.Reachable, node.LastContactMS = new(answers && ago <= n.reachableWindow()), new(ago.Milliseconds())
 			}
 			if r, ok := n.followerReports.latest(id); ok {
 				node.AppliedIndex, node.Lag = new(r.Applied), new(r.sustainedLag)
 				node.Version, node.FormatLevel = r.Version, r.Level
 			}
-		case id == s.Leader.NodeID: // its list has not come yet
+		case id == s.Leader.NodeID: // The leader's list has not arrived yet.
 			if last := n.raft.LastContact(); !last.IsZero() {
 				node.Reachable, node.LastContactMS = new(true), new(now.Sub(last).Milliseconds())
 			}
 		}
 		if node.Reachable != nil && !*node.Reachable {
-			node.Lag = nil // its last report says nothing about now
+			node.Lag = nil // The replica's last report is outdated.
 		} else if node.AppliedIndex != nil && node.Lag == nil {
 			node.Lag = new(s.CommitIndex - min(*node.AppliedIndex, s.CommitIndex))
 		}
@@ -82,12 +83,12 @@ func (n *Node) memberStatuses(s Status) []NodeStatus {
 	return out
 }
 
-// contactLimit is how long ago a replica may have been heard and still count as
-// reachable. It allows for some late requests and responses.
-func (n *Node) contactLimit() time.Duration { return max(2*time.Second, 2*n.leaderWait()) }
+// reachableWindow is the maximum age of the last contact for a replica to count as reachable. It tolerates a few late
+// requests and responses.
+func (n *Node) reachableWindow() time.Duration { return max(2*time.Second, 2*n.leaderWait()) }
 
-// aged returns the leader's list with the time since it arrived added.
-func (n *Node) aged(list []NodeStatus, leader string, age time.Duration) []NodeStatus {
+// addAge returns the leader's member list with age, the time since the list arrived, added to the contact times.
+func (n *Node) addAge(list []NodeStatus, leader string, age time.Duration) []NodeStatus {
 	out := slices.Clone(list)
 	for i := range out {
 		s := &out[i]
@@ -95,9 +96,9 @@ func (n *Node) aged(list []NodeStatus, leader string, age time.Duration) []NodeS
 			s.LastContactMS = new(*s.LastContactMS + age.Milliseconds())
 		}
 		if s.NodeID == leader {
-			s.Reachable = new(age <= reportInterval+n.contactLimit())
+			s.Reachable = new(age <= reportInterval+n.reachableWindow())
 		}
-		if s.Reachable != nil && !*s.Reachable { // a leader of the second release still says 0
+		if s.Reachable != nil && !*s.Reachable { // A leader of release 0.2 reports a lag of 0 in this case.
 			s.Lag = nil
 		}
 	}

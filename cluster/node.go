@@ -24,14 +24,14 @@ import (
 type Node struct {
 	// started is set when all fields that Start fills in can be read.
 	started atomic.Bool
-	// waits is set while Start waits for the certificate to be valid.
-	waits atomic.Bool
+	// awaitingCertificate is true while Start waits for the peer certificate to become valid.
+	awaitingCertificate atomic.Bool
 
-	opts    Options
-	timeout time.Duration // Options.timeout
-	id      string
-	log     hclog.Logger
-	parts   parts
+	opts      Options
+	timeout   time.Duration // Options.timeout
+	id        string
+	log       hclog.Logger
+	resources resources
 
 	raft    *raft.Raft
 	store   *disk.WatchedStore
@@ -56,14 +56,14 @@ type Node struct {
 	followerReads readIndexBatcher // sends requests to the leader
 	leaderInfo    leaderInfo
 
-	cluster    *peer.Cluster
-	membership *members.Membership
-	partition  *partition.Detector
-	port       *peer.Port
-	snapshots  *snapshots
-	freeBytes  atomic.Int64 // on the disk, when watchDisk last looked; 0 before
-	reloading  sync.Mutex   // held by reload
-	levelKept  struct {     // the format level that keepLevel has recorded since the start
+	cluster        *peer.Cluster
+	membership     *members.Membership
+	partition      *partition.Detector
+	port           *peer.Port
+	snapshots      *snapshotTracker
+	freeBytes      atomic.Int64 // free disk space at watchDisk's last check; 0 before the first check
+	reloading      sync.Mutex   // serializes calls of reload
+	persistedLevel struct {     // the format level that persistLevel has recorded since the start
 		sync.Mutex // held while it is written
 		level      int
 	}
@@ -73,27 +73,27 @@ type Node struct {
 	futures inflight.Gate  // goroutines that wait for raft's answers
 	loops   sync.WaitGroup // the node's own goroutines
 
-	life    context.Context // ends when Close begins
-	stop    context.CancelFunc
-	gone    context.Context // ends when nobody waits for raft's answers any more: in Close, or with a dead disk
-	giveUp  context.CancelCauseFunc
-	closing atomic.Bool           // Close has been called
-	failure atomic.Pointer[error] // the error passed to OnFatal
+	lifetime  context.Context // ends when Close begins
+	stop      context.CancelFunc
+	abandoned context.Context // ends when Raft's futures are abandoned: in Close, or after a disk failure
+	abandon   context.CancelCauseFunc
+	closing   atomic.Bool           // Close has been called
+	failure   atomic.Pointer[error] // the error passed to OnFatal
 
-	transferRefused struct { // since when raft has refused everything because of a transfer
+	transferRefused struct { // the time since which Raft has rejected all entries because of a transfer
 		sync.Mutex
 		since time.Time
 	}
-	proposals *counters
-	forwards  *counters // attempts of Submit to propose at another replica
+	proposals *proposalCounters
+	forwards  *proposalCounters // attempts of Submit to propose at another replica
 
 	closed   chan struct{} // closed when Close has returned
 	closeErr error         // set before closed is closed
 }
 
-// parts are the resources that a node runs on: from disk and network, or in tests from
-// memory. The node owns them and closes them.
-type parts struct {
+// resources are the storage and network that a node runs on. Tests use in-memory implementations. The node owns and
+// closes them.
+type resources struct {
 	nodeID    string
 	port      *peer.Port
 	transport *raftnet.Transport
@@ -129,7 +129,7 @@ func (n *Node) fail(err error) {
 		return
 	}
 	if errors.Is(err, ErrStore) {
-		n.giveUp(n.failed()) // waiting for a dead disk would delay the end of the process
+		n.abandon(n.failed()) // waiting for a dead disk would delay the end of the process
 	}
 	n.log.Error("fatal error: this replica cannot continue", "error", err)
 	if n.opts.OnFatal != nil {
@@ -233,9 +233,9 @@ func (n *Node) Identity() Identity {
 	return n.membership.Identity()
 }
 
-// fixClusterID gives the cluster of a sole voter an id, if it has none: it was formed
-// just now, or before clusters had ids.
-func (n *Node) fixClusterID() error {
+// ensureClusterID generates a cluster ID if this replica is the sole voter of a cluster without one. Such a cluster is
+// new, or was created by a release without cluster IDs.
+func (n *Node) ensureClusterID() error {
 	if n.cluster.ID() != "" {
 		return nil
 	}
@@ -250,15 +250,15 @@ func (n *Node) fixClusterID() error {
 	return nil
 }
 
-// peerPaths registers all requests that this node handles for other replicas.
-func (n *Node) peerPaths() {
+// registerPeerHandlers registers all requests that this node handles for other replicas.
+func (n *Node) registerPeerHandlers() {
 	for prefix, h := range n.opts.PeerHandlers {
 		n.port.HandleBelow(prefix, n.rejectExpired(h))
 	}
 	n.handlePeer(pathPropose, n.opts.MaxEntry, n.servePropose)
 	n.handlePeer(pathReadIndex, peer.MaxBody, n.serveReadIndex)
-	n.handlePeer(pathReport, peer.MaxBody, peer.Answer(n.serveReport))
-	n.handlePeer(pathLeaderStatus, peer.MaxBody, peer.Answer(n.serveLeaderStatus))
+	n.handlePeer(pathReport, peer.MaxBody, peer.JSONHandler(n.serveReport))
+	n.handlePeer(pathLeaderStatus, peer.MaxBody, peer.JSONHandler(n.serveLeaderStatus))
 	for path, h := range n.membership.Handlers() {
 		n.handlePeer(path, peer.MaxBody, h)
 	}

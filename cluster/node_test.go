@@ -93,7 +93,7 @@ func TestNode_SnapshotAndRestartFromIt(t *testing.T) {
 		}
 	}
 	var at uint64
-	// If the first 40 entries take longer than watchTick, all of them are kept behind the
+	// If the first 40 entries take longer than diskCheckInterval, all of them are kept behind the
 	// first snapshot. Some are always deleted after the second.
 	for range 2 {
 		propose(40)
@@ -105,7 +105,7 @@ func TestNode_SnapshotAndRestartFromIt(t *testing.T) {
 			t.Fatalf("snapshot at %d, applied %d", at, n.Status().AppliedIndex)
 		}
 	}
-	first, err := n.parts.store.FirstIndex()
+	first, err := n.resources.store.FirstIndex()
 	if err != nil || first < 2 {
 		t.Errorf("the log begins at %d, %v after two snapshots: nothing was deleted", first, err)
 	}
@@ -316,7 +316,7 @@ func TestClose_Again(t *testing.T) {
 	await(t, "ready", n.Ready)
 	first := make(chan error, 1)
 	go func() { first <- n.Close(ctxFor(t, patience)) }()
-	<-n.life.Done()
+	<-n.lifetime.Done()
 	if err := n.Close(ended); !errors.Is(err, context.Canceled) {
 		t.Errorf("beside the first: %v, want its own ctx's error", err)
 	}
@@ -415,7 +415,7 @@ func TestJudge(t *testing.T) {
 		{"store error, no position", storeErr, 0, "unknown"},
 		{"something new", errors.New("what raft may say one day"), 0, "unknown"},
 	} {
-		if got := newCounters().count(proposalError(c.err, c.index), 0); got != c.want {
+		if got := newProposalCounters().count(proposalError(c.err, c.index), 0); got != c.want {
 			t.Errorf("%s: %v, want %v", c.name, got, c.want)
 		}
 	}

@@ -198,7 +198,7 @@ func (o Options) withDefaults() Options {
 	o.MinFreeBytes = cmp.Or(o.MinFreeBytes, 128<<20)
 	o.StoreTimeout = cmp.Or(o.StoreTimeout, 10*time.Second)
 	o.FormatLevel = cmp.Or(o.FormatLevel, registry.NewestLevel)
-	o.Join = distinct(o.Join)
+	o.Join = distinctURLs(o.Join)
 	if o.Network == nil {
 		o.Network = peer.TCP{}
 	}
@@ -208,29 +208,30 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// distinct drops URLs that name the same replica as an earlier one.
-func distinct(urls []string) []string {
+// distinctURLs removes the URLs that refer to the same replica as an earlier URL.
+func distinctURLs(urls []string) []string {
 	var out []string
 	seen := map[string]bool{}
 	for _, u := range urls {
-		if !seen[plainURL(u)] {
-			seen[plainURL(u)] = true
+		if !seen[normalizeURL(u)] {
+			seen[normalizeURL(u)] = true
 			out = append(out, u)
 		}
 	}
 	return out
 }
 
-// faults are what is wrong with options.
-type faults []error
+// optionErrors collects the validation errors of Options.
+type optionErrors []error
 
-func (f *faults) check(ok bool, format string, args ...any) {
+func (f *optionErrors) check(ok bool, format string, args ...any) {
 	if !ok {
 		*f = append(*f, fmt.Errorf(format, args...))
 	}
 }
 
-// InCluster reports whether a data directory belongs to a cluster. Its replica then founds and joins none.
+// InCluster reports whether a data directory already belongs to a cluster. If so, its replica neither bootstraps nor
+// joins.
 func InCluster(dataDir string) bool {
 	_, err := os.Stat(filepath.Join(dataDir, disk.ClusterIDFile))
 	return err == nil
@@ -240,7 +241,7 @@ func InCluster(dataDir string) bool {
 // NoVote need not fit together if DataDir belongs to a cluster.
 func (o Options) Validate() error {
 	o = o.withDefaults()
-	var all faults
+	var all optionErrors
 	bad := all.check
 	bad(o.FSM != nil, "no state machine given")
 	bad(o.NodeID == "" || disk.IDPattern.MatchString(o.NodeID),
@@ -268,7 +269,7 @@ func (o Options) Validate() error {
 	bad(o.BootstrapExpect >= 0,
 		"bootstrap expect %d: want the number of replicas that form a cluster, or 0 to form none", o.BootstrapExpect)
 	if !InCluster(o.DataDir) {
-		all = append(all, o.firstStartFaults()...)
+		all = append(all, o.validateFirstStart()...)
 	}
 	bad(o.FormatLevel >= registry.Level1 && o.FormatLevel <= registry.NewestLevel,
 		"format level %d: this build supports %d to %d", o.FormatLevel, registry.Level1, registry.NewestLevel)
@@ -307,8 +308,9 @@ func (o Options) Validate() error {
 	return fmt.Errorf("%w: %w", ErrOptions, errors.Join(all...))
 }
 
-// firstStartFaults returns what keeps a replica without data from joining or founding a cluster.
-func (o Options) firstStartFaults() (all faults) {
+// validateFirstStart returns the option errors that prevent a replica without data from joining or bootstrapping a
+// cluster.
+func (o Options) validateFirstStart() (all optionErrors) {
 	bad, named := all.check, len(o.Join)
 	bad(!o.NoVote || len(o.Join) > 0,
 		"--no-vote without replicas to join: list the replicas of the cluster in --join")
@@ -332,11 +334,11 @@ func (o Options) firstStartFaults() (all faults) {
 // formsAlone reports whether an empty node becomes a cluster of one at once.
 func (o Options) formsAlone() bool {
 	return o.BootstrapExpect == 1 && !o.NoVote && !slices.ContainsFunc(o.Join,
-		func(u string) bool { return plainURL(u) != plainURL(o.URL) })
+		func(u string) bool { return normalizeURL(u) != normalizeURL(o.URL) })
 }
 
-// plainURL reduces a URL to the part that identifies a replica.
-func plainURL(u string) string {
+// normalizeURL reduces a URL to the part that identifies a replica.
+func normalizeURL(u string) string {
 	p, err := url.Parse(u)
 	if err != nil {
 		return u
@@ -362,7 +364,7 @@ func (o Options) raftConfig(nodeID string) *raft.Config {
 	c.BatchApplyCh = false // with true, raft's enqueue timeout proves nothing
 	c.ShutdownOnRemove = false
 	c.TrailingLogs = o.TrailingLogs
-	c.SnapshotThreshold = math.MaxUint64 // see worthSnapshot
+	c.SnapshotThreshold = math.MaxUint64 // see shouldSnapshot
 	c.NoLegacyTelemetry = true
 	c.Logger = raftnet.QuietLogger(o.Logger.Named("raft"))
 	return c

@@ -12,7 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// Log takes entries if this replica leads; *Node implements it.
+// Log commits entries if this replica is the leader. *Node implements Log.
 type Log interface {
 	Propose(ctx context.Context, entry []byte) (Applied, error)
 }
@@ -21,7 +21,7 @@ type Log interface {
 type Applied struct {
 	Index  uint64
 	Result any // from the state machine; may be an error value
-	// Repeated: an earlier attempt of Commit may have been applied before.
+	// Repeated is true if an earlier attempt of Commit may have applied the entry already.
 	Repeated bool
 }
 
@@ -38,7 +38,7 @@ func (n *Node) Propose(ctx context.Context, entry []byte) (Applied, error) {
 	return n.submit(ctx, entry, false)
 }
 
-// submit takes an entry of a caller. With forward, another replica may lead.
+// submit implements Propose and Submit. If forward is set, a follower forwards the entry to the leader.
 func (n *Node) submit(ctx context.Context, entry []byte, forward bool) (Applied, error) {
 	if err := n.enter(); err != nil { // first, because the limits are not known before the start
 		return Applied{}, err
@@ -66,34 +66,34 @@ func (n *Node) enter() error {
 	return nil
 }
 
-// propose waits for a leader and proposes an entry there. Without forward, that has to be this node.
+// propose waits for a leader and proposes the entry there. Unless forward is set, the leader must be this node.
 func (n *Node) propose(ctx context.Context, entry []byte, forward bool) (applied Applied, err error) {
-	err = n.atLeader(ctx, func(s viewState) (again bool, err error) {
+	err = n.withLeader(ctx, func(s viewState) (retry bool, err error) {
 		switch {
 		case s.leading:
-			applied, again, err = n.proposeHere(ctx, entry)
+			applied, retry, err = n.proposeLocal(ctx, entry)
 		case forward:
-			applied, again, err = n.submitTo(ctx, s.leader, entry)
+			applied, retry, err = n.submitTo(ctx, s.leader, entry)
 		default:
 			err = &NotLeaderError{Leader: Leader{NodeID: s.leader.ID, URL: n.urlOf(s.leader.ID)}}
 		}
-		return again, err
+		return retry, err
 	})
 	return applied, err
 }
 
-// proposeHere proposes an entry at this node, which leads. again reports that raft refused it
-// for a passing reason.
-func (n *Node) proposeHere(ctx context.Context, entry []byte) (applied Applied, again bool, err error) {
+// proposeLocal proposes an entry on this node, which is the leader. retry is true if Raft rejected the entry for a
+// transient reason.
+func (n *Node) proposeLocal(ctx context.Context, entry []byte) (applied Applied, retry bool, err error) {
 	start := time.Now()
 	applied, err = n.apply(ctx, entry)
 	outcome := n.proposals.count(err, time.Since(start))
 	if n.opts.Hooks.Proposed != nil {
 		n.opts.Hooks.Proposed(outcome, time.Since(start))
 	}
-	again = !errors.Is(err, ErrUnknownOutcome) &&
+	retry = !errors.Is(err, ErrUnknownOutcome) &&
 		(errors.Is(err, raft.ErrNotLeader) || errors.Is(err, raft.ErrLeadershipTransferInProgress))
-	return applied, again, err
+	return applied, retry, err
 }
 
 // maxEnqueue is how long raft's main loop may take to accept an entry. It accepts
@@ -110,8 +110,8 @@ func (n *Node) apply(ctx context.Context, entry []byte) (Applied, error) {
 	case n.slots <- struct{}{}:
 	case <-ctx.Done():
 		return Applied{}, context.Cause(ctx)
-	case <-n.gone.Done():
-		return Applied{}, context.Cause(n.gone)
+	case <-n.abandoned.Done():
+		return Applied{}, context.Cause(n.abandoned)
 	}
 	timeout := maxEnqueue
 	if deadline, ok := ctx.Deadline(); ok {
@@ -161,28 +161,27 @@ func proposalError(err error, index uint64) error {
 }
 
 const (
-	// attemptWithin limits one attempt. It is longer than submitTimeout.
-	attemptWithin = 20 * time.Second
-	// What users see of a failover is how long a change waits after there is a leader again, so
-	// the pauses between attempts stay short. Each attempt waits for a leader itself.
-	retryFirst = 10 * time.Millisecond
-	retryMost  = 100 * time.Millisecond
+	// commitAttemptTimeout limits one attempt of Commit. It is longer than submitTimeout.
+	commitAttemptTimeout = 20 * time.Second
+	// The backoff between attempts is short, because it adds directly to the failover time that clients see. Each
+	// attempt already waits for a leader.
+	commitInitialBackoff = 10 * time.Millisecond
+	commitMaxBackoff     = 100 * time.Millisecond
 )
 
-// Commit brings a change into the log, whatever happens to leaders meanwhile: it calls submit,
-// which submits or proposes an entry, until that is applied or refused for good, or ctx ends. The
-// change must be one that a second time alters nothing, because what an attempt did may be unknown.
+// Commit retries a proposal across leader changes. It calls submit, which submits or proposes an entry, until the entry
+// is applied, the entry is rejected permanently, or ctx ends. The entry must be idempotent, because the outcome of an
+// attempt can be unknown. The failed callbacks receive each error that is followed by a retry.
 //
-// failed is told of each failure after which there is another attempt.
-//
-// Errors: ErrUnknownOutcome if the entry may be in the log, now or later. After any other, it is
-// not, and never will be: ErrTooLarge, ErrInvalid and ErrStopped at once, the others when ctx ends.
+// Errors: after ErrUnknownOutcome, the entry may be in the log, now or later. After any other error, the entry is not
+// in the log and never will be. ErrTooLarge, ErrInvalid and ErrStopped are returned immediately, and other errors when
+// ctx ends.
 func Commit(
 	ctx context.Context, submit func(context.Context) (Applied, error), failed ...func(error),
 ) (Applied, error) {
 	unsure, last := false, error(nil)
-	for range backoff.Attempts(ctx, retryFirst, retryMost) {
-		attempt, cancel := context.WithTimeout(ctx, attemptWithin)
+	for range backoff.Attempts(ctx, commitInitialBackoff, commitMaxBackoff) {
+		attempt, cancel := context.WithTimeout(ctx, commitAttemptTimeout)
 		applied, err := submit(attempt)
 		cancel()
 		if err == nil {
@@ -193,7 +192,7 @@ func Commit(
 		if last == nil || ctx.Err() == nil { // the end of ctx says nothing about the cause
 			last = err
 		}
-		if final(err) || ctx.Err() != nil {
+		if isPermanent(err) || ctx.Err() != nil {
 			break
 		}
 		for _, tell := range failed {
@@ -209,8 +208,8 @@ func Commit(
 	return Applied{}, last
 }
 
-// final reports whether another attempt would fail in the same way.
-func final(err error) bool {
+// isPermanent reports whether a retry would fail with the same error.
+func isPermanent(err error) bool {
 	if errors.Is(err, ErrUnknownOutcome) || errors.Is(err, ErrLevel) {
 		return false
 	}
@@ -242,7 +241,7 @@ func (n *Node) await(ctx context.Context, f func() error) error {
 		default:
 			return context.Cause(ctx)
 		}
-	case <-n.gone.Done():
-		return context.Cause(n.gone)
+	case <-n.abandoned.Done():
+		return context.Cause(n.abandoned)
 	}
 }

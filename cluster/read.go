@@ -76,7 +76,7 @@ func (n *Node) Read(ctx context.Context, r Read) (Freshness, error) {
 			select {
 			case <-n.CaughtUp():
 			case <-ctx.Done():
-			case <-n.life.Done():
+			case <-n.lifetime.Done():
 			}
 		}
 		if err := n.starting(); err != nil {
@@ -109,7 +109,7 @@ func (n *Node) waitFresh(ctx context.Context, bound time.Duration) (time.Duratio
 		case <-ctx.Done():
 			return 0, fmt.Errorf("%w: there is no leader, and the state may be older than %v: %w",
 				ErrStale, bound, context.Cause(ctx))
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			return 0, ErrStopped
 		}
 	}
@@ -120,7 +120,7 @@ func (n *Node) waitFresh(ctx context.Context, bound time.Duration) (time.Duratio
 // follower, all calls that arrive while it is asking the leader share the next request.
 func (n *Node) barrier(ctx context.Context) error {
 	var index uint64
-	err := n.atLeader(ctx, func(s viewState) (again bool, err error) {
+	err := n.withLeader(ctx, func(s viewState) (retry bool, err error) {
 		if s.leading {
 			index, err = n.leaderReads.get(ctx)
 		} else {

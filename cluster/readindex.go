@@ -99,7 +99,7 @@ func (n *Node) proposeNoop(ctx context.Context) (uint64, error) {
 
 // requestReadIndex requests a read index from the leader.
 func (n *Node) requestReadIndex(ctx context.Context) (uint64, error) {
-	response, err := n.ask(ctx, pathReadIndex, nil)
+	response, err := n.callLeader(ctx, pathReadIndex, nil)
 	if err != nil {
 		return 0, err
 	}

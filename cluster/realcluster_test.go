@@ -24,7 +24,7 @@ type realCluster struct {
 func openCluster(t testing.TB, size int, tune func(i int, o *Options)) *realCluster {
 	t.Helper()
 	c := &realCluster{t: t}
-	var all []parts
+	var all []resources
 	var opts []Options
 	var conf raft.Configuration
 	for i := range size {
@@ -39,7 +39,7 @@ func openCluster(t testing.TB, size int, tune func(i int, o *Options)) *realClus
 			tune(i, &o)
 		}
 		o = o.withDefaults()
-		p, err := diskParts(context.Background(), o)
+		p, err := openResources(context.Background(), o)
 		if err == nil {
 			err = p.dir.Write(disk.ClusterIDFile, "real")
 		}

@@ -139,7 +139,7 @@ func (n *Node) reportToLeader() {
 			delay = n.sendReport()
 		}
 		select {
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			return
 		case <-time.After(delay):
 		case <-changed: // A new leader gets a report at once.
@@ -149,7 +149,7 @@ func (n *Node) reportToLeader() {
 
 // sendReport sends one report to the leader, and returns the delay until the next one.
 func (n *Node) sendReport() time.Duration {
-	ctx, cancel := context.WithTimeout(n.life, reportTimeout)
+	ctx, cancel := context.WithTimeout(n.lifetime, reportTimeout)
 	defer cancel()
 	leader, err := n.leaderTarget()
 	if err != nil {
@@ -168,7 +168,7 @@ func (n *Node) sendReport() time.Duration {
 	}
 	r.Stamp = int64(n.freshness.lastLeaderTime(r.Term))
 	var response reportResponse
-	if err := n.port.Ask(ctx, leader, pathReport, r, &response); err != nil {
+	if err := n.port.CallJSON(ctx, leader, pathReport, r, &response); err != nil {
 		if ctx.Err() == nil && !errors.Is(err, ErrNotLeader) {
 			n.log.Debug("cannot send this replica's status report to the leader",
 				"node", leader.ID, "peer", leader.Addr, "error", err)

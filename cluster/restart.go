@@ -17,15 +17,15 @@ var (
 	raftVoteKey = []byte("LastVoteTerm")
 )
 
-// checkState returns an error if something is gone of what an earlier run has left: a store whose
-// files are empty or missing starts anew without an error. It also makes raft begin in two cases in
-// which it would not, or not well: a log whose creation was cut short, and a backup.
+// checkState returns an error if data from a previous run is missing, because a store with empty or missing files would
+// silently start empty. It also prepares Raft's term in two special cases: a log whose creation was interrupted, and a
+// data directory created from a backup.
 func (n *Node) checkState() error {
-	p := n.parts
+	p := n.resources
 	last, lastErr := n.store.LastIndex()
 	list, listErr := p.snapshots.List()
-	term, termErr := n.stored(raftTermKey)
-	vote, voteErr := n.stored(raftVoteKey)
+	term, termErr := n.readStable(raftTermKey)
+	vote, voteErr := n.readStable(raftVoteKey)
 	hadLog, hadErr := p.dir.Read(disk.LogStoreFile)
 	if err := errors.Join(lastErr, listErr, termErr, voteErr, hadErr); err != nil {
 		return err
@@ -60,7 +60,7 @@ func (n *Node) checkState() error {
 				e.Index, newest.Index)
 		}
 	}
-	if term < newest.Term { // it does not know how it has voted, unless it has not run yet
+	if term < newest.Term { // The node's vote is lost, unless the node has never run.
 		backup, err := p.dir.Read(disk.RestoredFile)
 		switch {
 		case err != nil:
@@ -68,7 +68,7 @@ func (n *Node) checkState() error {
 		case backup == "" || last > 0:
 			return fmt.Errorf("its last entry is of term %d, but the vote is of term %d", newest.Term, term)
 		}
-		// raft itself would begin with term 1, and repeat those in the state.
+		// Raft would start at term 1, and reuse terms that the state already contains.
 		if err := n.store.SetUint64(raftTermKey, newest.Term); err != nil {
 			return err
 		}
@@ -76,8 +76,8 @@ func (n *Node) checkState() error {
 	return n.store.RecordEntries() // for the next start; the store records new ones
 }
 
-// stored returns one of raft's numbers, 0 if there is none.
-func (n *Node) stored(key []byte) (uint64, error) {
+// readStable returns a number from Raft's stable store, or 0 if the key is absent.
+func (n *Node) readStable(key []byte) (uint64, error) {
 	number, err := n.store.GetUint64(key)
 	if err != nil && disk.NotFound(err) {
 		return 0, nil
@@ -118,10 +118,10 @@ func (m *committedMachine) ApplyBatch(logs []*raft.Log) []any {
 	return m.StateMachine.ApplyBatch(logs)
 }
 
-// committedBefore returns the entry that was recorded before the restart, or the zero value
-// if nothing is known about the log.
-func (n *Node) committedBefore() disk.EntryID {
-	e, err := n.parts.committed.Load()
+// loadCommitIndex returns the newest committed entry that was recorded before the restart, or the zero value if there
+// is no usable record.
+func (n *Node) loadCommitIndex() disk.EntryID {
+	e, err := n.resources.committed.Load()
 	switch applied := n.machine.Applied(); {
 	case err != nil:
 	case e.Index > applied:
@@ -152,5 +152,5 @@ func (n *Node) applyCommitted() {
 	if n.recoveredCommit.Index <= n.machine.Applied() {
 		return
 	}
-	n.parts.transport.Commit(n.raft.CurrentTerm(), n.recoveredCommit.Index)
+	n.resources.transport.Commit(n.raft.CurrentTerm(), n.recoveredCommit.Index)
 }

@@ -230,15 +230,15 @@ func (r *simReplica) tryStart() error {
 }
 
 // parts are what a life of the replica stands on.
-func (r *simReplica) parts(l *simLife, log hclog.Logger) (p parts, err error) {
+func (r *simReplica) parts(l *simLife, log hclog.Logger) (p resources, err error) {
 	store := r.disk.open()
 	files := simFiles{store: store}
-	p = parts{
+	p = resources{
 		nodeID: r.id, store: store, storePath: "memory of " + r.id, snapshots: simSnapshots{r.disk, store},
 		committed: simCommitted{store}, dir: files,
 	}
-	if err := members.NotRemoved(files, p.storePath, r.id); err != nil {
-		return parts{}, err
+	if err := members.CheckNotRemoved(files, p.storePath, r.id); err != nil {
+		return resources{}, err
 	}
 	if r.c.opts.app != nil {
 		p.commitTimeout = simAppCommitTimeout
@@ -248,7 +248,7 @@ func (r *simReplica) parts(l *simLife, log hclog.Logger) (p parts, err error) {
 	}
 	p.port, err = peer.Listen(context.Background(), peer.Config{Network: simNetwork{l}, Listen: r.addr(), Log: log})
 	if err != nil {
-		return parts{}, err
+		return resources{}, err
 	}
 	p.transport = raftnet.New(p.port, log)
 	return p, nil

@@ -36,7 +36,7 @@ func TestSim_RefusedLeaderStays(t *testing.T) {
 			}
 			l.port.Network = refusing{l.port.Network, leader.replica.addr()}
 			c.net.Delay(leader.NodeID(), l.NodeID(), 300*time.Millisecond, 0)
-			l.lostConnection(leader.NodeID()) // one of several
+			l.onConnectionLost(leader.NodeID()) // one of several
 		}
 		c.wait(2 * time.Second)
 		if now := c.mustLead(); now != leader || now.raft.CurrentTerm() != term {

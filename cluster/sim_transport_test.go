@@ -26,8 +26,8 @@ func TestSim_HeartbeatsTakeTheMainLoop(t *testing.T) {
 			leader, other := c.mustLead(), c.followers()[0]
 			term := leader.Term() + 7 // nobody will ever be elected for it
 			var answer raft.AppendEntriesResponse
-			err := other.parts.transport.AppendEntries(raft.ServerID(leader.NodeID()),
-				leader.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
+			err := other.resources.transport.AppendEntries(raft.ServerID(leader.NodeID()),
+				leader.resources.transport.LocalAddr(), &raft.AppendEntriesRequest{
 					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(other.NodeID()),
 						Addr: []byte(other.PeerAddr())},
 					Term: term,
@@ -57,8 +57,8 @@ func TestSim_HeartbeatsWaitForTheMainLoop(t *testing.T) {
 		c := startSim(t, simOptions{seed: 1})
 		leader, follower := c.mustLead(), c.followers()[0]
 		beat := func() (answer raft.AppendEntriesResponse, err error) {
-			err = leader.parts.transport.AppendEntries(raft.ServerID(follower.NodeID()),
-				follower.parts.transport.LocalAddr(), &raft.AppendEntriesRequest{
+			err = leader.resources.transport.AppendEntries(raft.ServerID(follower.NodeID()),
+				follower.resources.transport.LocalAddr(), &raft.AppendEntriesRequest{
 					RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
 						Addr: []byte(leader.PeerAddr())},
 					Term: leader.Term(),
@@ -134,8 +134,8 @@ func lateSnapshot(t *testing.T, wal bool) {
 	}
 
 	var answer raft.InstallSnapshotResponse
-	err := leader.parts.transport.InstallSnapshot(raft.ServerID(follower.NodeID()),
-		follower.parts.transport.LocalAddr(), &raft.InstallSnapshotRequest{
+	err := leader.resources.transport.InstallSnapshot(raft.ServerID(follower.NodeID()),
+		follower.resources.transport.LocalAddr(), &raft.InstallSnapshotRequest{
 			RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax, ID: []byte(leader.NodeID()),
 				Addr: []byte(leader.PeerAddr())},
 			SnapshotVersion: snap.meta.Version, Term: leader.Term(),

@@ -17,38 +17,36 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/histogram"
 )
 
-// worthSnapshot reports whether a log of so many entries and bytes since the last snapshot
-// is worth a new one. This is the only rule: raft's own, by entries alone, is switched off.
+// shouldSnapshot reports whether the log since the last snapshot, with the given entries and bytes, justifies a new
+// snapshot. This rule replaces Raft's own threshold, which counts only entries.
 //
-// What is written for snapshots must stay in proportion to the log, whatever the size of
-// the state and of the entries. So the log must be half as large as the state. Beyond that,
-// it must be long enough to delay a restart, by its entries or by its bytes.
-func worthSnapshot(o Options, entries uint64, bytes, state int64) bool {
+// To bound write amplification, the log must be at least half as large as the state. The log must also be long enough
+// to slow down a restart, by its entries or by its bytes.
+func shouldSnapshot(o Options, entries uint64, bytes, state int64) bool {
 	return 2*bytes >= state && (entries >= o.SnapshotThreshold || bytes >= o.SnapshotBytes)
 }
 
-// snapshotDue applies the rule to the log. The state is as large as its last snapshot.
+// snapshotDue applies shouldSnapshot to the current log. The size of the last snapshot approximates the state's size.
 func (n *Node) snapshotDue() bool {
-	entries, bytes := n.logSince()
-	if !worthSnapshot(n.opts, entries, bytes, 0) {
+	entries, bytes := n.logSinceSnapshot()
+	if !shouldSnapshot(n.opts, entries, bytes, 0) {
 		return false
 	}
-	list, err := n.parts.snapshots.List()
-	return err != nil || len(list) == 0 || worthSnapshot(n.opts, entries, bytes, list[0].Size)
+	list, err := n.resources.snapshots.List()
+	return err != nil || len(list) == 0 || shouldSnapshot(n.opts, entries, bytes, list[0].Size)
 }
 
 // minTrailing is for a log with a few very large entries: raft does not work well if none
 // are kept.
 const minTrailing = 64
 
-// trailing returns how many entries to keep behind the next snapshot, given the log since the
-// last one. raft counts entries, but what matters is bytes: enough for followers that are
-// slightly behind, and not so many that the disk fills up. So these are TrailingLogs, or fewer
-// if they are large: about 1.75 times SnapshotBytes.
+// trailingEntries returns the number of log entries to retain behind the next snapshot, given the entries and bytes
+// since the last snapshot. Retention must cover followers that are slightly behind without filling the disk. The result
+// is therefore TrailingLogs, or fewer entries if they would exceed about 1.75 times SnapshotBytes.
 //
-// Whatever their size, the entries since the last snapshot stay: if the next one is damaged,
-// raft starts from the last one. Half as many again may come while the next one is written.
-func trailing(o Options, entries uint64, bytes int64) uint64 {
+// The entries since the last snapshot are always retained, because Raft falls back to that snapshot if the next one is
+// damaged. The result allows for 50% more entries while the next snapshot is written.
+func trailingEntries(o Options, entries uint64, bytes int64) uint64 {
 	keep := o.TrailingLogs
 	if entries > 0 {
 		mean := max(uint64(bytes)/entries, 1)
@@ -57,30 +55,30 @@ func trailing(o Options, entries uint64, bytes int64) uint64 {
 	return max(keep, entries+(entries+1)/2, min(o.TrailingLogs, minTrailing))
 }
 
-// snapshots are those that this replica takes of its state, due and requested ones.
-type snapshots struct {
-	writing  sync.Mutex           // held while one is taken
-	seconds  *histogram.Histogram // how long they took
+// snapshotTracker serializes this replica's snapshots, and records their metrics and log position.
+type snapshotTracker struct {
+	writing  sync.Mutex           // held while a snapshot is written
+	seconds  *histogram.Histogram // snapshot durations
 	failures atomic.Uint64
 
 	mu    sync.Mutex
-	index uint64 // of the newest one
-	bytes uint64 // how much log there was when it was begun
+	index uint64 // log index of the newest snapshot
+	bytes uint64 // bytes written to the log when the newest snapshot started
 }
 
-// newSnapshots uses buckets from an empty state, which takes a few fsyncs, to hundreds of millions
+// newSnapshotTracker uses buckets from an empty state, which takes a few fsyncs, to hundreds of millions
 // of keys, which take a minute or more.
-func newSnapshots() *snapshots {
-	return &snapshots{seconds: histogram.New(.005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300)}
+func newSnapshotTracker() *snapshotTracker {
+	return &snapshotTracker{seconds: histogram.New(.005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120, 300)}
 }
 
-// logSince returns how much log there is since the newest snapshot.
-func (n *Node) logSince() (entries uint64, bytes int64) {
+// logSinceSnapshot returns the number and size of the log entries after the newest snapshot.
+func (n *Node) logSinceSnapshot() (entries uint64, bytes int64) {
 	s := n.snapshots
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	written := n.store.Bytes.Load()
-	if index := n.snapshotIndex(); index != s.index { // a leader has sent it
+	if index := n.snapshotIndex(); index != s.index { // The snapshot was installed by a leader.
 		s.index, s.bytes = index, written
 	}
 	return n.raft.LastIndex() - s.index, int64(written - s.bytes)
@@ -103,7 +101,7 @@ func (n *Node) takeSnapshot(ctx context.Context) error {
 			return fmt.Errorf("%w: %w", ErrBusy, fsm.ErrReplacing)
 		}
 	}
-	if err := n.keepLevel(); err != nil {
+	if err := n.persistLevel(); err != nil {
 		return err
 	}
 	err := n.await(ctx, n.writeSnapshot)
@@ -125,8 +123,8 @@ func (n *Node) writeSnapshot() error {
 	s.writing.Lock()
 	defer s.writing.Unlock()
 	start, written := time.Now(), n.store.Bytes.Load()
-	entries, bytes := n.logSince()
-	keep := trailing(n.opts, entries, bytes)
+	entries, bytes := n.logSinceSnapshot()
+	keep := trailingEntries(n.opts, entries, bytes)
 	if err := n.reload(func(rc *raft.ReloadableConfig) { rc.TrailingLogs = keep }); err != nil {
 		return err
 	}
@@ -134,7 +132,7 @@ func (n *Node) writeSnapshot() error {
 	// While a configuration change is on its way to the state machine, raft refuses to
 	// take a snapshot and says so only in the error text. This lasts a few milliseconds.
 	for try := 0; try < 10 && err != nil && strings.HasPrefix(err.Error(), "cannot take snapshot now"); try++ {
-		backoff.Sleep(n.gone, 20*time.Millisecond)
+		backoff.Sleep(n.abandoned, 20*time.Millisecond)
 		err = n.raft.Snapshot().Error()
 	}
 	switch {
@@ -149,20 +147,20 @@ func (n *Node) writeSnapshot() error {
 	return err
 }
 
-// watchTick is how often the size of the log and the free disk space are checked. Even with 100 MB/s
+// diskCheckInterval is how often the size of the log and the free disk space are checked. Even with 100 MB/s
 // of log, which is more than a single disk can sustain when every byte is written twice, a snapshot
 // begins only 100 MB late.
-const watchTick = time.Second
+const diskCheckInterval = time.Second
 
 // takeDueSnapshots takes a snapshot whenever one is due. Owner: Node, until it stops.
 func (n *Node) takeDueSnapshots() {
-	for backoff.Sleep(n.life, min(watchTick, n.opts.SnapshotInterval)) {
+	for backoff.Sleep(n.lifetime, min(diskCheckInterval, n.opts.SnapshotInterval)) {
 		if !n.snapshotDue() {
 			continue
 		}
-		if err := n.takeSnapshot(n.life); err != nil && n.life.Err() == nil {
+		if err := n.takeSnapshot(n.lifetime); err != nil && n.lifetime.Err() == nil {
 			n.log.Warn("cannot take a snapshot to compact the log; will retry", "error", err)
-			backoff.Sleep(n.life, n.opts.SnapshotInterval)
+			backoff.Sleep(n.lifetime, n.opts.SnapshotInterval)
 		}
 	}
 }
@@ -170,13 +168,13 @@ func (n *Node) takeDueSnapshots() {
 // watchDisk stops the node when the disk is nearly full, while an orderly shutdown is still possible:
 // also while a snapshot is written, which may fill it. Owner: Node, until it stops.
 func (n *Node) watchDisk() {
-	for backoff.Sleep(n.life, watchTick) {
-		free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.parts.dir.FreeBytes)
+	for backoff.Sleep(n.lifetime, diskCheckInterval) {
+		free, err := disk.CheckSpace(n.opts.MinFreeBytes, n.opts.DataDir, n.resources.dir.FreeBytes)
 		n.freeBytes.Store(free)
 		if errors.Is(err, ErrDiskSpace) {
 			n.fail(err)
 		}
-		if err := n.keepLevel(); err != nil {
+		if err := n.persistLevel(); err != nil {
 			n.log.Warn("cannot write the data format level to the data directory; will retry", "error", err)
 		}
 	}

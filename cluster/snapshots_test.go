@@ -160,7 +160,7 @@ func TestTrailing(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := Options{TrailingLogs: c.limit, SnapshotBytes: c.snapshotBytes}
-			if got := trailing(o, c.entries, int64(c.entries)*c.size); got != c.want {
+			if got := trailingEntries(o, c.entries, int64(c.entries)*c.size); got != c.want {
 				t.Errorf("keeps %d, want %d", got, c.want)
 			}
 		})
@@ -183,7 +183,7 @@ func TestNode_LogIsBoundedInBytes(t *testing.T) {
 			if i%10 != 9 {
 				continue
 			}
-			wait(2 * watchTick)
+			wait(2 * diskCheckInterval)
 			if s := n1.node.snapshotIndex(); s != snapshot {
 				snapshot, before = s, snapshot
 			}

@@ -45,15 +45,15 @@ func (n *Node) Start(ctx context.Context, o Options) error {
 	if err := o.Validate(); err != nil {
 		return err
 	}
-	if err := errors.Join(o.firstStartFaults()...); err != nil {
+	if err := errors.Join(o.validateFirstStart()...); err != nil {
 		o.Logger.Named("cluster").Warn("invalid settings ignored because this replica is already in a cluster",
 			"error", err,
 			"hint", "with an empty --data-dir, these settings would prevent startup")
 	}
-	if err := o.PeerTLS.Await(ctx, &n.waits, o.Logger.Named("cluster")); err != nil {
+	if err := o.PeerTLS.Await(ctx, &n.awaitingCertificate, o.Logger.Named("cluster")); err != nil {
 		return err
 	}
-	p, err := diskParts(ctx, o)
+	p, err := openResources(ctx, o)
 	if err == nil {
 		err = n.start(o, p)
 	}
@@ -65,8 +65,8 @@ func (n *Node) Start(ctx context.Context, o Options) error {
 	return err
 }
 
-// diskParts opens the parts of a real node. After an error, it returns those that are open.
-func diskParts(ctx context.Context, o Options) (p parts, err error) {
+// openResources opens the parts of a real node. After an error, it returns those that are open.
+func openResources(ctx context.Context, o Options) (p resources, err error) {
 	log := o.Logger.Named("cluster")
 	dir, err := disk.Open(o.DataDir, o.NodeID, o.LogStore, log)
 	if err != nil {
@@ -74,7 +74,7 @@ func diskParts(ctx context.Context, o Options) (p parts, err error) {
 	}
 	p.nodeID, p.dir = dir.NodeID, dir
 	p.undo = append(p.undo, dir.Release)
-	if err := members.NotRemoved(dir, dir.Path, dir.NodeID); err != nil {
+	if err := members.CheckNotRemoved(dir, dir.Path, dir.NodeID); err != nil {
 		return p, err
 	}
 	if _, err := disk.CheckSpace(o.MinFreeBytes, dir.Path, dir.FreeBytes); err != nil {
@@ -106,17 +106,17 @@ func diskParts(ctx context.Context, o Options) (p parts, err error) {
 
 // start runs a node on its parts. If it returns an error, the caller still owns the
 // parts.
-func (n *Node) start(o Options, p parts) error {
-	n.opts, n.timeout, n.id, n.log, n.parts = o, o.timeout(), p.nodeID, o.Logger.Named("cluster"), p
+func (n *Node) start(o Options, p resources) error {
+	n.opts, n.timeout, n.id, n.log, n.resources = o, o.timeout(), p.nodeID, o.Logger.Named("cluster"), p
 	n.slots = make(chan struct{}, o.MaxInFlight)
-	n.life, n.stop = context.WithCancel(context.Background())
-	n.gone, n.giveUp = context.WithCancelCause(context.Background())
+	n.lifetime, n.stop = context.WithCancel(context.Background())
+	n.abandoned, n.abandon = context.WithCancelCause(context.Background())
 	n.closed, n.leaderLost = make(chan struct{}), make(chan struct{}, 1)
-	n.proposals, n.forwards = newCounters(), newCounters()
+	n.proposals, n.forwards = newProposalCounters(), newProposalCounters()
 	n.machine = &committedMachine{
 		StateMachine: o.FSM, store: p.committed, log: n.log, warnings: loglimit.Limiter{Every: time.Minute, Max: 1},
 	}
-	n.port, n.snapshots = p.port, newSnapshots()
+	n.port, n.snapshots = p.port, newSnapshotTracker()
 	n.startedAt = time.Now().Add(-time.Nanosecond) // so that the clock of the commit points never shows 0
 	n.startup.machine = n.machine
 	n.startup.view = &n.view
@@ -129,7 +129,7 @@ func (n *Node) start(o Options, p parts) error {
 		return err
 	}
 	if n.membership.FormsAlone() {
-		n.parts.bootstrap = raft.Configuration{Servers: []raft.Server{{
+		n.resources.bootstrap = raft.Configuration{Servers: []raft.Server{{
 			Suffrage: raft.Voter, ID: raft.ServerID(n.id), Address: p.transport.LocalAddr(),
 		}}}
 	}
@@ -145,20 +145,20 @@ func (n *Node) start(o Options, p parts) error {
 	if err != nil {
 		return err
 	}
-	if err := n.fixClusterID(); err != nil {
+	if err := n.ensureClusterID(); err != nil {
 		return errors.Join(err, n.raft.Shutdown().Error())
 	}
 	n.snapshots.index = n.snapshotIndex() // the store counts the log since then
 	n.membership.Node = membershipNode{n}
 	n.membership.WarnIgnored()
-	n.peerPaths()
+	n.registerPeerHandlers()
 	n.store.Armed.Store(true)
 	n.applyCommitted()
 	n.started.Store(true)
 	n.port.Start(peer.Hooks{
 		Cluster: n.cluster, Address: n.membership.Address,
 		Connected: func(id string) { p.transport.PeerConnected(raft.ServerID(id)) },
-		Lost:      n.lostConnection,
+		Lost:      n.onConnectionLost,
 	})
 	n.run()
 	n.log.Info("replica started",
@@ -171,7 +171,7 @@ func (n *Node) start(o Options, p parts) error {
 // on damaged files, startRaft returns an error: no goroutine of raft runs yet at that
 // time.
 func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
-	p := n.parts
+	p := n.resources
 	conf := n.opts.raftConfig(n.id)
 	if p.commitTimeout != 0 {
 		conf.CommitTimeout = p.commitTimeout
@@ -209,14 +209,14 @@ func (n *Node) startRaft(cache *raft.LogCache) (formed bool, err error) {
 		// lead. At startup, raft's timeout has already passed.
 		n.checkLeader()
 	} else {
-		n.recoveredCommit = n.committedBefore()
+		n.recoveredCommit = n.loadCommitIndex()
 	}
 	return formed, nil
 }
 
 // startError says what raft could not read: the log, a snapshot, or the entries between
 // them.
-func startError(dir string, p parts, cause error) error {
+func startError(dir string, p resources, cause error) error {
 	if errors.Is(cause, ErrDataDir) {
 		return cause
 	}
@@ -239,8 +239,8 @@ func startError(dir string, p parts, cause error) error {
 
 // run starts the node's goroutines. Close ends them and waits for them.
 func (n *Node) run() {
-	join := func() { n.membership.Run(n.life) }
-	detectPartitions := func() { n.partition.Run(n.life) }
+	join := func() { n.membership.Run(n.lifetime) }
+	detectPartitions := func() { n.partition.Run(n.lifetime) }
 	for _, loop := range []func(){
 		n.lead, n.observe, n.watchLeader, n.reportToLeader, n.runStartupGate, n.takeDueSnapshots, n.watchDisk,
 		join, detectPartitions,

@@ -69,8 +69,8 @@ func (n *Node) leaderlessLimit() time.Duration { return 6 * n.timeout }
 
 // runStartupGate opens the startup gate. Owner: Node, until it stops or the gate is open.
 func (n *Node) runStartupGate() {
-	n.loops.Go(func() { n.membership.ContactOthers(n.life) })
-	n.startup.run(n.life, n.recoveredCommit.Index, n.leaderlessLimit(), n.log)
+	n.loops.Go(func() { n.membership.ContactOthers(n.lifetime) })
+	n.startup.run(n.lifetime, n.recoveredCommit.Index, n.leaderlessLimit(), n.log)
 }
 
 // starting returns ErrStarting until the startup gate is open.

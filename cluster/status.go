@@ -16,11 +16,12 @@ import (
 // Status is the state of the node as shown to operators. The JSON names are those of GET
 // /admin/status.
 type Status struct {
-	NodeID            string       `json:"node_id"`
-	Role              string       `json:"role"` // leader, follower, candidate, stopped
-	Term              uint64       `json:"term"`
-	Leader            Leader       `json:"leader"`
-	LeaderKnownMs     int64        `json:"leader_known_ms,omitempty"` // without a break
+	NodeID string `json:"node_id"`
+	Role   string `json:"role"` // leader, follower, candidate, stopped
+	Term   uint64 `json:"term"`
+	Leader Leader `json:"leader"`
+	// LeaderKnownMs is how long the current leader has been known without interruption.
+	LeaderKnownMs     int64        `json:"leader_known_ms,omitempty"`
 	CommitIndex       uint64       `json:"commit_index"`
 	AppliedIndex      uint64       `json:"applied_index"`
 	LastSnapshotIndex uint64       `json:"last_snapshot_index"`
@@ -60,22 +61,21 @@ func (n *Node) Status() Status {
 		FormatLevel:       n.level(),
 	}
 	s.Leader, _ = n.Leader()
-	s.LeaderKnownMs = n.view.known().Milliseconds()
-	s.LogBytes = n.parts.dir.LogBytes()
+	s.LeaderKnownMs = n.view.leaderKnownFor().Milliseconds()
+	s.LogBytes = n.resources.dir.LogBytes()
 	s.Nodes = n.memberStatuses(s)
 	return s
 }
 
-// readyLag is how old a follower's state may become before it counts as having fallen
-// behind again. It is far above the delay under load (tens of milliseconds), so that a
-// replica does not keep changing between ready and not ready.
-const readyLag = 5 * time.Second
+// maxReadyStaleness is the staleness at which a follower stops being ready. It is far above the normal delay under load
+// (tens of milliseconds), so that readiness does not flap.
+const maxReadyStaleness = 5 * time.Second
 
 // Ready returns nil if this replica has a leader and has caught up with it: the state
 // includes everything that the leader of this term had committed at first contact, and
 // has not fallen far behind since. Otherwise the error says what is missing.
 func (n *Node) Ready() error {
-	if n.waits.Load() {
+	if n.awaitingCertificate.Load() {
 		return fmt.Errorf("%w: its peer certificate has expired or is not yet valid; replace the files, or correct "+
 			"the machine's clock", ErrStarting)
 	}
@@ -115,7 +115,7 @@ func (n *Node) Ready() error {
 	if err := n.starting(); err != nil {
 		return err
 	}
-	if old := time.Since(n.freshness.asOf(applied)); old > readyLag {
+	if old := time.Since(n.freshness.asOf(applied)); old > maxReadyStaleness {
 		return fmt.Errorf("catching up with leader %q: the state at applied index %d is %v old, or the leader has "+
 			"been silent since then", s.leader.ID, applied, old.Round(time.Millisecond))
 	}
@@ -147,7 +147,7 @@ type Counters struct {
 	PeerCertificateEnd        time.Time          // when the certificate in use expires; zero without TLS
 	PeerConnectionsRefused    uint64             // accepted on the peer port and closed before they were used
 	PeerDialsRefused          uint64             // dials of this replica that other replicas refused
-	PeerRequests, PeerBusy    uint64             // requests of other replicas, and connections that were too many
+	PeerRequests, PeerBusy    uint64             // requests from other replicas; connections rejected at the limit
 }
 
 // Forwarded counts the attempts of Submit to propose at another replica.
@@ -156,19 +156,22 @@ type Forwarded struct {
 	Seconds                   histogram.Snapshot // for applied entries
 }
 
-type counters struct {
+// proposalCounters counts proposals by outcome.
+type proposalCounters struct {
 	refused, unknown atomic.Uint64
 	seconds          *histogram.Histogram // for applied entries
 }
 
-// newCounters uses buckets from an fsync on a fast disk to calls that wait for an
+// newProposalCounters uses buckets from an fsync on a fast disk to calls that wait for an
 // election.
-func newCounters() *counters {
-	return &counters{seconds: histogram.New(.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10)}
+func newProposalCounters() *proposalCounters {
+	return &proposalCounters{
+		seconds: histogram.New(.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10),
+	}
 }
 
-// count counts a proposal by its error, and returns what is known of it.
-func (c *counters) count(err error, took time.Duration) (outcome string) {
+// count records a proposal's outcome, and returns "applied", "refused" or "unknown".
+func (c *proposalCounters) count(err error, took time.Duration) (outcome string) {
 	switch {
 	case err == nil:
 		c.seconds.Observe(took.Seconds())
@@ -181,7 +184,7 @@ func (c *counters) count(err error, took time.Duration) (outcome string) {
 	return "refused"
 }
 
-func (c *counters) snapshot() Forwarded {
+func (c *proposalCounters) snapshot() Forwarded {
 	s := c.seconds.Snapshot()
 	return Forwarded{Applied: s.Count, Refused: c.refused.Load(), Unknown: c.unknown.Load(), Seconds: s}
 }
@@ -191,7 +194,7 @@ func (n *Node) Counters() Counters {
 	if !n.started.Load() {
 		return Counters{}
 	}
-	_, bytes := n.logSince()
+	_, bytes := n.logSinceSnapshot()
 	here := n.proposals.snapshot()
 	return Counters{
 		Applied: here.Applied, Refused: here.Refused, Unknown: here.Unknown, CommitSeconds: here.Seconds,

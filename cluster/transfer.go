@@ -37,10 +37,10 @@ func (n *Node) Transfer(ctx context.Context, nodeID string) error {
 	if nodeID == n.id {
 		return nil
 	}
-	return n.transferred(n.handTo(ctx, nodeID), nodeID)
+	return n.transferError(n.transferTo(ctx, nodeID), nodeID)
 }
 
-func (n *Node) transferred(err error, to string) error {
+func (n *Node) transferError(err error, to string) error {
 	switch {
 	case err == nil:
 		return nil
@@ -78,23 +78,22 @@ func (n *Node) watchTransfer(err error) {
 	}
 }
 
-// handTo transfers leadership to a voter, or if id is empty, to the most up-to-date one among those
-// that respond.
+// transferTo transfers leadership to the voter with the given ID or, if id is empty, to the most up-to-date responsive
+// voter.
 //
-// raft does not check that. If it chooses by itself, it takes the voter that was most up to date when
-// it was last heard. If that one is dead by now, it refuses every entry until its request has timed
-// out.
-func (n *Node) handTo(ctx context.Context, id string) error {
-	next, err := n.successor(ctx, id)
+// Raft's own choice ignores whether a voter responds. If Raft chose a dead voter, it would reject every entry until the
+// transfer timed out.
+func (n *Node) transferTo(ctx context.Context, id string) error {
+	next, err := n.chooseSuccessor(ctx, id)
 	if err != nil {
 		return err
 	}
 	return n.await(ctx, func() error { return n.raft.LeadershipTransferToServer(next.ID, next.Address).Error() })
 }
 
-// successor contacts all other voters at the same time, or only that with an id, and returns the one
-// to hand over to. Once one has responded, it does not wait long for the others.
-func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
+// chooseSuccessor pings the other voters concurrently, or only the voter with the given ID, and returns the transfer
+// target. After the first response, it waits only briefly for the other voters.
+func (n *Node) chooseSuccessor(ctx context.Context, id string) (raft.Server, error) {
 	others := slices.DeleteFunc(members.OtherVoters(n.configuration(), n.id),
 		func(s raft.Server) bool { return id != "" && string(s.ID) != id })
 	if len(others) == 0 {
@@ -102,7 +101,7 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 	}
 	asking, cancel := context.WithCancel(ctx)
 	defer cancel()
-	errs := members.AskAll(others, func(s raft.Server) error {
+	errs := members.MapConcurrently(others, func(s raft.Server) error {
 		err := n.membership.Ping(asking, s)
 		if err == nil {
 			time.AfterFunc(n.timeout/10, cancel)
@@ -117,7 +116,7 @@ func (n *Node) successor(ctx context.Context, id string) (raft.Server, error) {
 			silent = append(silent, errs[i].Error())
 			continue
 		}
-		if lag, _ := n.followerReports.lag(string(s.ID), n.contactLimit()); best.ID == "" || lag < least {
+		if lag, _ := n.followerReports.lag(string(s.ID), n.reachableWindow()); best.ID == "" || lag < least {
 			best, least = s, lag
 		}
 	}
@@ -138,7 +137,7 @@ func (n *Node) handOver(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*n.leaderWait())
 	defer cancel()
-	if err := n.handTo(ctx, ""); err != nil {
+	if err := n.transferTo(ctx, ""); err != nil {
 		n.log.Warn("leadership transfer failed", "error", err)
 	}
 }

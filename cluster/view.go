@@ -69,8 +69,8 @@ func (v *view) update(f func(*viewState)) {
 	}
 }
 
-// known returns how long the present leader has been known without a break, 0 without one.
-func (v *view) known() time.Duration {
+// leaderKnownFor returns how long the current leader has been known without interruption, or 0 if there is no leader.
+func (v *view) leaderKnownFor() time.Duration {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.state.leader.ID == "" {
@@ -114,14 +114,14 @@ func (n *Node) observe() {
 		addr, id := n.raft.LeaderWithID()
 		n.view.update(func(s *viewState) { s.leader = peer.Target{ID: string(id), Addr: string(addr)} })
 		select {
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			return
 		case o := <-ch:
 			n.followerReports.clear()
 			n.leaderInfo.members.Store(nil)
 			switch d := o.Data.(raft.LeaderObservation); string(d.LeaderID) {
 			case "":
-				n.parts.transport.ForgetContacts()
+				n.resources.transport.ResetContacts()
 				n.log.Warn("no leader: cache commands and worker events are delayed until a leader is elected",
 					"term", n.raft.CurrentTerm())
 			case n.id:
@@ -140,12 +140,10 @@ func (n *Node) leaderWait() time.Duration { return 2 * n.timeout }
 // maxWaits limits how long a call waits while leaders keep changing, in units of leaderWait.
 const maxWaits = 5
 
-// atLeader calls do, which does what only a leader can, once this node leads or knows who does.
-// Afterwards, again reports that it was not done because of a change of leader, and may succeed
-// if it is tried again soon. While there is no leader, or the known one does not accept the
-// operation, atLeader waits, up to two election timeouts for each new leader, and then returns
-// ErrNoLeader. ErrNoLeader means that nothing was done.
-func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err error)) error {
+// withLeader waits until a leader is known, which may be this node, and calls do. If do returns retry, a leader change
+// prevented the operation, and withLeader calls do again. It waits up to two election timeouts for each new leader, and
+// then returns ErrNoLeader. After ErrNoLeader, the operation has not been executed.
+func (n *Node) withLeader(ctx context.Context, do func(viewState) (retry bool, err error)) error {
 	begin := time.Now()
 	deadline := begin.Add(n.leaderWait())
 	var last string // the last known leader
@@ -159,11 +157,11 @@ func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err
 				deadline = time.Now().Add(n.leaderWait())
 			}
 		}
-		again, err := true, error(nil)
+		retry, err := true, error(nil)
 		if s.leading || s.leader.ID != "" && s.leader.ID != n.id {
-			again, err = do(s)
+			retry, err = do(s)
 		}
-		if !again {
+		if !retry {
 			return err
 		}
 		if now, _ := n.view.get(); now != s && (now.leading || now.leader.ID != "") {
@@ -182,7 +180,7 @@ func (n *Node) atLeader(ctx context.Context, do func(viewState) (again bool, err
 		select {
 		case <-changed:
 		case <-time.After(wait):
-		case <-n.life.Done():
+		case <-n.lifetime.Done():
 			return ErrStopped
 		case <-ctx.Done():
 		}
@@ -200,8 +198,7 @@ func (n *Node) notLeading() error {
 // noLeader returns the error for calls that need a leader while none is known.
 func (n *Node) noLeader() error { return cmp.Or(n.starting(), ErrNoLeader) }
 
-// leaderTarget returns the replica that leads, if it is another one, or an error that
-// says why there is nobody to ask.
+// leaderTarget returns the address of the leader. It returns an error if this replica is the leader or knows no leader.
 func (n *Node) leaderTarget() (peer.Target, error) {
 	switch s, _ := n.view.get(); {
 	case s.leader.ID == n.id: // whether or not its term has begun

@@ -130,20 +130,20 @@ func (h *virtualReplica) discover(_ context.Context, url string) (Identity, erro
 }
 
 // parts are the node's, on its disk.
-func (h *virtualReplica) parts() (p parts, err error) {
+func (h *virtualReplica) parts() (p resources, err error) {
 	log := testLogger(h.virtualCluster.t).With("at", h.id)
 	d := h.disk
-	p = parts{
+	p = resources{
 		nodeID: h.id, store: d.store, storePath: "memory", snapshots: d.snapshots,
 		dir: &d.files, committed: &d.committed,
 	}
-	if err := members.NotRemoved(p.dir, "memory", h.id); err != nil {
-		return parts{}, err
+	if err := members.CheckNotRemoved(p.dir, "memory", h.id); err != nil {
+		return resources{}, err
 	}
 	p.port, err = peer.Listen(context.Background(),
 		peer.Config{Network: h.virtualCluster.net.Host(h.host), Listen: h.addr(), Log: log})
 	if err != nil {
-		return parts{}, err
+		return resources{}, err
 	}
 	p.transport = raftnet.New(p.port, log)
 	return p, nil

@@ -150,7 +150,7 @@ func TestWorthSnapshot(t *testing.T) {
 		{"next to nothing", 3, 192, 4 * mib, false},
 		{"a quiet year", 6_000_000, 200_000 * kib, 1000 * mib, false},
 	} {
-		if got := worthSnapshot(o, c.entries, c.bytes, c.state); got != c.want {
+		if got := shouldSnapshot(o, c.entries, c.bytes, c.state); got != c.want {
 			t.Errorf("%s: %v, want %v", c.name, got, c.want)
 		}
 	}
@@ -175,7 +175,7 @@ func TestClose_WhileWatchTakesSnapshot(t *testing.T) {
 		}
 		<-begun
 		go func() { // ends in Close
-			<-n.gone.Done()
+			<-n.abandoned.Done()
 			close(told)
 		}()
 		start := time.Now()

@@ -35,8 +35,8 @@ type Command struct {
 	Detach bool
 }
 
-// prefixes are the texts that LMCache puts before the UUID of an event id.
-var prefixes = map[registry.CommandKind]string{
+// eventIDPrefixes are the strings that LMCache puts before the UUID of an event ID.
+var eventIDPrefixes = map[registry.CommandKind]string{
 	registry.CommandClear:      "Clear",
 	registry.CommandPin:        "Pin",
 	registry.CommandCompress:   "Compress",
@@ -46,11 +46,11 @@ var prefixes = map[registry.CommandKind]string{
 
 // NewEventID generates an event id as LMCache does: the name of the command and a version
 // 4 UUID.
-func NewEventID(kind registry.CommandKind) string { return prefixes[kind] + uuid.NewString() }
+func NewEventID(kind registry.CommandKind) string { return eventIDPrefixes[kind] + uuid.NewString() }
 
 // validate refuses commands that no worker could carry out.
 func (c *Command) validate() error {
-	if _, ok := prefixes[c.Kind]; !ok {
+	if _, ok := eventIDPrefixes[c.Kind]; !ok {
 		return fmt.Errorf("command %q is not one of clear, pin, compress, decompress, move", c.Kind)
 	}
 	if n := utf8.RuneCountInString(c.EventID); n > MaxEventID {
@@ -69,7 +69,7 @@ func (c *Command) tokens() []lmcache.Token {
 	return *c.Tokens
 }
 
-// job returns the command as the log knows it.
+// job returns the command's description for package lifecycle.
 func (c *Command) job() lifecycle.Job {
 	return lifecycle.Job{ID: c.EventID, Kind: c.Kind, Source: c.Source, Dest: c.Dest, Fingerprint: c.Fingerprint(),
 		Tokens: int64(len(c.tokens()))}

@@ -33,14 +33,14 @@ var errUnreachable = errors.New("no connection")
 func unreachable(cause error) error { return fmt.Errorf("%w: %w", errUnreachable, cause) }
 
 const (
-	// connectWait limits the wait for a connection. A worker that is alive but busy still
+	// connectTimeout limits the wait for a connection. A worker that is alive but busy still
 	// accepts one, because libzmq handles its socket on a separate thread.
-	connectWait = 5 * time.Second
+	connectTimeout = 5 * time.Second
 	// maxReply limits a worker's answer, which is a few numbers or an error text.
 	maxReply = 1 << 20
-	// checkEvery is how often a waiting Ask checks its context, because libzmq cannot
-	// wait for both. Answers are received without that delay.
-	checkEvery = 50 * time.Millisecond
+	// contextPollInterval is how often a blocked Ask checks its context, because libzmq cannot wait for a socket and a
+	// context together. Responses are received without that delay.
+	contextPollInterval = 50 * time.Millisecond
 )
 
 // zmqDialer sends requests from a REQ socket to a worker's REP socket, with a new socket
@@ -70,7 +70,7 @@ func (d *zmqDialer) Ask(ctx context.Context, addr string, request []byte) (reply
 	case <-ctx.Done():
 		return nil, unreachable(fmt.Errorf("%d other requests were in progress until the deadline", cap(d.sockets)))
 	}
-	connecting, cancel := context.WithTimeout(ctx, connectWait)
+	connecting, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	endpoint, err := probe(connecting, addr)
 	if err != nil {
@@ -132,14 +132,14 @@ func configure(s *zmq.Socket) error {
 	return errors.Join(
 		s.SetLinger(0),
 		s.SetImmediate(true),
-		s.SetSndtimeo(checkEvery),
-		s.SetRcvtimeo(checkEvery),
+		s.SetSndtimeo(contextPollInterval),
+		s.SetRcvtimeo(contextPollInterval),
 		s.SetMaxmsgsize(maxReply),
 		s.SetIpv6(true),
 	)
 }
 
-// poll repeats a socket call that times out after checkEvery, until it succeeds or ctx
+// poll repeats a socket call that times out after contextPollInterval, until it succeeds or ctx
 // ends. It compares the deadline with the clock, because in a process that was paused,
 // the deadline's timer may not have fired yet.
 func poll(ctx context.Context, call func() error) error {

@@ -32,7 +32,7 @@ type PlanError struct {
 
 func (e *PlanError) Error() string { return e.Detail }
 
-func impossible(code, format string, args ...any) error {
+func planErrorf(code, format string, args ...any) error {
 	return &PlanError{Code: code, Detail: fmt.Sprintf(format, args...)}
 }
 
@@ -62,8 +62,8 @@ type CommandError struct {
 
 func (e *CommandError) Error() string { return e.Event.Detail }
 
-// ours gives the error of a command that did not succeed its type here.
-func ours(err error) error {
+// convertError converts a *lifecycle.CommandError to this package's *CommandError, and returns other errors unchanged.
+func convertError(err error) error {
 	var failed *lifecycle.CommandError
 	if errors.As(err, &failed) {
 		return &CommandError{Event: failed.Event, Cause: Cause(failed.Event.Cause)}

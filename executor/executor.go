@@ -23,7 +23,7 @@ type Log = cluster.Log
 type Executor struct {
 	opts     Options
 	commands *lifecycle.Runner
-	lines    lines
+	queues   workerQueues
 	stats    *counters
 }
 
@@ -33,10 +33,10 @@ func New(o Options) (*Executor, error) {
 		return nil, fmt.Errorf("executor: %w", err)
 	}
 	o = o.withDefaults()
-	e := &Executor{opts: o, lines: lines{of: map[process][]place{}}, stats: newCounters()}
+	e := &Executor{opts: o, queues: workerQueues{byWorker: map[process][]ticket{}}, stats: newCounters()}
 	e.commands = lifecycle.New(lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, LogWait: o.LogWait, MaxOpen: o.MaxOpen,
-		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.ended,
+		MaxTokens: int64(o.MaxTokens), Now: o.Now, Ended: e.stats.recordFinished,
 	})
 	return e, nil
 }
@@ -59,26 +59,27 @@ func (e *Executor) Do(ctx context.Context, c Command) (registry.Event, error) {
 	}
 	ev, err := e.commands.Do(ctx, c.job(), c.Detach, func() (lifecycle.Work, error) {
 		planned, err := plan(e.opts.Registry(), &c)
-		return func(t *lifecycle.Execution) (registry.EventFinish, error) { return e.carryOut(t, &c, planned) }, err
+		return func(t *lifecycle.Execution) (registry.EventFinish, error) { return e.execute(t, &c, planned) }, err
 	})
-	return ev, ours(err)
+	return ev, convertError(err)
 }
 
-// carryOut does steps 3 to 5 of the package comment, and returns the end of the event.
-func (e *Executor) carryOut(turn *lifecycle.Execution, c *Command, planned []task) (f registry.EventFinish, err error) {
-	leading := turn.Context()
-	tasks, release, err := e.hold(leading, c, planned)
+// execute runs steps 3 to 5 of the package comment, and returns the entry that finishes the operation.
+func (e *Executor) execute(execution *lifecycle.Execution, c *Command, planned []task) (f registry.EventFinish,
+	err error) {
+	termCtx := execution.Context()
+	tasks, release, err := e.acquireWorkers(termCtx, c, planned)
 	if err != nil {
 		return f, err
 	}
 	defer release()
-	if gone := e.partnersGone(leading, c, tasks); gone != "" {
+	if gone := e.checkPartners(termCtx, c, tasks); gone != "" {
 		return registry.EventFinish{State: registry.EventFailed, Cause: string(CauseUnreachable), Detail: gone}, nil
 	}
-	confirm := e.expect(c, tasks)
-	proof := &leadershipProof{turn: turn, workers: refsOf(tasks), pauses: fence.DetectPauses(e.opts.Now)}
+	confirm := e.prepareConfirmation(c, tasks)
+	proof := &leadershipProof{execution: execution, workers: refsOf(tasks), pauses: fence.DetectPauses(e.opts.Now)}
 	defer proof.pauses.Stop()
-	if err := turn.Begin(proof.workers); err != nil {
+	if err := execution.Begin(proof.workers); err != nil {
 		return f, err
 	}
 	if err := proof.renew(); err != nil {
@@ -88,8 +89,8 @@ func (e *Executor) carryOut(turn *lifecycle.Execution, c *Command, planned []tas
 	if _, err := plan(e.opts.Registry(), c); err != nil {
 		return f, err
 	}
-	leading = context.WithValue(leading, proofKey{}, proof)
-	f = finishOf(c, together(tasks, func(t task) answer { return e.ask(leading, c.Deadline, t) }))
+	termCtx = context.WithValue(termCtx, proofKey{}, proof)
+	f = finishOf(c, mapConcurrently(tasks, func(t task) workerResult { return e.send(termCtx, c.Deadline, t) }))
 	e.checkLocation(c, &f)
 	confirm(&f)
 	return f, nil
@@ -100,7 +101,7 @@ func (e *Executor) carryOut(turn *lifecycle.Execution, c *Command, planned []tas
 // such event or it has not ended.
 func Recorded(reg *registry.Registry, c Command) (ev registry.Event, known bool, err error) {
 	ev, known, err = lifecycle.Recorded(reg, c.job())
-	return ev, known, ours(err)
+	return ev, known, convertError(err)
 }
 
 // DefaultDeadline is the longest wait for a worker's answer. It is longer than LMCache's own

@@ -13,14 +13,12 @@ import (
 // maxProofAttempts limits how often a command confirms the leadership again before one request.
 const maxProofAttempts = 10
 
-// leadershipProof keeps the proof of leadership from Turn.Begin valid until a command's requests are
-// sent. Seconds can pass in between, while the dialer waits for a socket and connects.
-//
-// Concurrency: renew is called by the goroutines of all the command's workers.
+// leadershipProof keeps the proof of leadership from Execution.Begin valid until a command's requests are sent. Seconds
+// can pass in between, while the dialer waits for a socket and connects.
 type leadershipProof struct {
-	turn    *lifecycle.Execution
-	workers []registry.WorkerRef
-	pauses  *fence.PauseDetector // started before Turn.Begin
+	execution *lifecycle.Execution
+	workers   []registry.WorkerRef
+	pauses    *fence.PauseDetector // started before Execution.Begin
 
 	mu  sync.Mutex
 	err error // set once the leadership could not be confirmed
@@ -37,7 +35,7 @@ func (p *leadershipProof) renew() error {
 			break
 		}
 		p.pauses.Reset()
-		p.err = p.turn.Begin(p.workers)
+		p.err = p.execution.Begin(p.workers)
 	}
 	return p.err
 }

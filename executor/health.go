@@ -44,7 +44,7 @@ func (e *Executor) Health(ctx context.Context, instance string, deadline time.Du
 	ctx, cancel := context.WithTimeout(ctx, deadline)
 	defer cancel()
 	check := func(w registry.WorkerInfo) WorkerHealth { return WorkerHealth{w.WorkerRef, e.healthOf(ctx, w)} }
-	return together(ws, check), nil
+	return mapConcurrently(ws, check), nil
 }
 
 func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
@@ -52,7 +52,7 @@ func (e *Executor) healthOf(ctx context.Context, w registry.WorkerInfo) int64 {
 		return CodeNotReached
 	}
 	asked := []process{processOf(w)}
-	release, free := e.lines.acquire(ctx, asked, func() bool { return true })
+	release, free := e.queues.acquire(ctx, asked, func() bool { return true })
 	defer release()
 	if !free {
 		return CodeNotAsked

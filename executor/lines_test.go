@@ -67,7 +67,7 @@ func TestDo_NextProcessDoesNotWaitForTheLast(t *testing.T) {
 // Whoever came earlier goes first, even if it has to wait for another worker. Who gives up keeps nobody waiting.
 func TestLines_InOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := lines{of: map[process][]place{}}
+		s := workerQueues{byWorker: map[process][]ticket{}}
 		a, b := process{addr: "a"}, process{addr: "b"}
 		var running sync.WaitGroup
 		order := make(chan string, 4)
@@ -95,8 +95,8 @@ func TestLines_InOrder(t *testing.T) {
 		if want := []string{"hung true", "impatient false", "both true", "last true"}; !slices.Equal(got, want) {
 			t.Errorf("%q, want %q", got, want)
 		}
-		if len(s.of) != 0 {
-			t.Errorf("left over: %v", s.of)
+		if len(s.byWorker) != 0 {
+			t.Errorf("left over: %v", s.byWorker)
 		}
 	})
 }

@@ -9,20 +9,19 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// partnersGone checks that every worker that a move goes to answers at its peer_init_url. If
-// one does not, it returns why, and the source must not be sent anything: it
-// would wait for its partner without limit, on the loop that sends its heartbeats and events,
-// and be silent until its engine restarts. Whether the registry suspects the partner does not
-// matter.
+// checkPartners probes the peer_init_url of every destination worker of a move. It returns "" if all respond, and
+// otherwise the reason. The move must then not be sent: the source would wait for its partner forever, on the loop that
+// sends its heartbeats and events, and stay silent until its engine restarts. The probe does not depend on whether the
+// registry suspects the partner.
 //
 // A move within one instance needs no partner.
-func (e *Executor) partnersGone(ctx context.Context, c *Command, tasks []task) string {
+func (e *Executor) checkPartners(ctx context.Context, c *Command, tasks []task) string {
 	if c.Kind != registry.CommandMove || c.Source.Instance == c.Dest.Instance {
 		return ""
 	}
-	ctx, cancel := context.WithTimeout(ctx, connectWait)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
-	faults := together(tasks, func(t task) string {
+	faults := mapConcurrently(tasks, func(t task) string {
 		p := t.partner
 		if err := e.opts.PeerAnswers(ctx, *p.PeerInitURL, p.Address()); err != nil {
 			return fmt.Sprintf("worker %q/%d is unreachable on its P2P port %s: %v",
@@ -45,14 +44,14 @@ func (e *Executor) partnersGone(ctx context.Context, c *Command, tasks []task) s
 // start of the prompt under any known profile.
 type KeysOf func(r *registry.Registry, instance string, tokens []int64) (last func(n int) (registry.Key, bool), ok bool)
 
-// expect determines, before a move is sent, which key would show that the chunks have
-// arrived. Afterwards the source may already have evicted them. It returns what adds that
-// to the end of the move, if there is such a key.
+// prepareConfirmation computes the key whose admit at the destination will confirm a move. It must run before the move
+// is sent, because the source may evict the chunks afterwards. The returned function adds the key, if there is one, to
+// the entry that finishes the operation.
 //
 // The expected ranks are the partners of those source ranks that hold something at the
 // source's location. If only one rank of a model keeps everything (MLA), that is one
 // rank.
-func (e *Executor) expect(c *Command, tasks []task) (confirm func(*registry.EventFinish)) {
+func (e *Executor) prepareConfirmation(c *Command, tasks []task) (confirm func(*registry.EventFinish)) {
 	nothing := func(*registry.EventFinish) {}
 	if c.Kind != registry.CommandMove || e.opts.KeysOf == nil || len(c.tokens()) == 0 {
 		return nothing

@@ -12,8 +12,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// process is a worker as it runs now. Another process may take over its name, at another
-// address or at the same one.
+// process identifies one run of a worker. A restarted worker has the same name but is another process, at the same
+// address or a new one.
 type process struct {
 	registry.WorkerRef
 	addr       string // host:port of its command socket
@@ -28,10 +28,10 @@ func processOf(w registry.WorkerInfo) process {
 type task struct {
 	worker process
 	msg    lmcache.Message
-	stores bool // it has held chunks since it registered
+	stores bool // the worker has held chunks since it registered
 
-	// For a move: the worker that it goes to, and whether this worker holds anything at the
-	// source's location.
+	// For a move: partner is the destination worker, and holds is true if this worker has chunks at the source
+	// location.
 	partner registry.WorkerInfo
 	holds   bool
 }
@@ -65,11 +65,11 @@ func plan(r *registry.Registry, c *Command) ([]task, error) {
 	}
 	for _, w := range append(slices.Clone(source), dest...) {
 		if w.Unregistered {
-			return nil, impossible("unregistered", "worker %d of instance %q sends events but is not registered, so "+
+			return nil, planErrorf("unregistered", "worker %d of instance %q sends events but is not registered, so "+
 				"its address is unknown: restart its engine", w.Worker, w.Instance)
 		}
 		if w.Unverified {
-			return nil, impossible("unverified", "worker %d of instance %q was restored from a backup and has not "+
+			return nil, planErrorf("unverified", "worker %d of instance %q was restored from a backup and has not "+
 				"contacted this cluster: retry after its next heartbeat or cache event", w.Worker, w.Instance)
 		}
 	}
@@ -112,17 +112,17 @@ func destinations(r *registry.Registry, c *Command, source []registry.WorkerInfo
 		return nil, err
 	}
 	if c.Source == c.Dest {
-		return nil, impossible("same_place", "source and destination are both %q of instance %q: "+
+		return nil, planErrorf("same_place", "source and destination are both %q of instance %q: "+
 			"the move would delete the only copy; choose another destination",
 			c.Source.Location, c.Source.Instance)
 	}
 	if len(source) != len(dest) {
-		return nil, impossible("ranks", "instance %q has %d workers and %q has %d: "+
+		return nil, planErrorf("ranks", "instance %q has %d workers and %q has %d: "+
 			"a move needs the same number on both sides", c.Source.Instance, len(source), c.Dest.Instance, len(dest))
 	}
 	for i, w := range dest {
 		if w.PeerInitURL == nil && !w.Unregistered {
-			return nil, impossible("no_p2p", "worker %d of instance %q has no destination: "+
+			return nil, planErrorf("no_p2p", "worker %d of instance %q has no destination: "+
 				"worker %d of instance %q registered without a peer_init_url; enable P2P there",
 				source[i].Worker, c.Source.Instance, w.Worker, c.Dest.Instance)
 		}

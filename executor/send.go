@@ -13,8 +13,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// together calls do for all items at the same time, and returns the results in their order. do ends with a context.
-func together[T, R any](items []T, do func(T) R) []R {
+// mapConcurrently calls do concurrently for all items, and returns the results in input order. do must enforce its own
+// deadline.
+func mapConcurrently[T, R any](items []T, do func(T) R) []R {
 	results := make([]R, len(items))
 	var wg sync.WaitGroup
 	for i, item := range items {
@@ -24,16 +25,16 @@ func together[T, R any](items []T, do func(T) R) []R {
 	return results
 }
 
-// ask sends a task to its worker, and waits for the answer until the deadline or until leadership is lost.
-func (e *Executor) ask(leading context.Context, deadline time.Duration, t task) answer {
-	ctx, cancel := context.WithTimeout(leading, deadline)
+// send sends a task to its worker, and waits for the response until the deadline or until leadership is lost.
+func (e *Executor) send(termCtx context.Context, deadline time.Duration, t task) workerResult {
+	ctx, cancel := context.WithTimeout(termCtx, deadline)
 	defer cancel()
 	began := e.opts.Now()
 	reply, err := e.opts.Dialer.Ask(ctx, t.worker.addr, lmcache.Append(nil, t.msg))
 	e.stats.answers.Observe(e.opts.Now().Sub(began).Seconds())
-	a := answer{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.stores}
+	a := workerResult{WorkerOutcome: registry.WorkerOutcome{WorkerRef: t.worker.WorkerRef}, stores: t.stores}
 	if err == nil {
-		a.read(t.msg, reply)
+		a.parseReply(t.msg, reply)
 		return a
 	}
 	a.cause = CauseTimeout
@@ -53,15 +54,16 @@ func (e *Executor) ask(leading context.Context, deadline time.Duration, t task) 
 	return a
 }
 
-// answer is the outcome of one worker. Its Error says why the worker did not carry the command out.
-type answer struct {
+// workerResult is the outcome of a command on one worker. Its Error is the reason why the worker did not execute the
+// command.
+type workerResult struct {
 	registry.WorkerOutcome
-	stores bool  // it has held chunks since it registered
-	cause  Cause // "" if the worker carried it out
+	stores bool  // the worker has held chunks since it registered
+	cause  Cause // "" if the worker executed the command
 }
 
-// finishOf derives the end of the event from the workers' answers.
-func finishOf(c *Command, answers []answer) (f registry.EventFinish) {
+// finishOf combines the workers' results into the entry that finishes the operation.
+func finishOf(c *Command, answers []workerResult) (f registry.EventFinish) {
 	var worst Cause
 	var faults []string
 	var counts []int64
@@ -74,8 +76,8 @@ func finishOf(c *Command, answers []answer) (f registry.EventFinish) {
 			if slices.Index(severity, a.cause) > slices.Index(severity, worst) {
 				worst = a.cause
 			}
-		// One that never stores anything has nothing to do: in an engine with an MLA model, rank 0 stores for all
-		// (LMCache's save_only_first_rank), and the others answer 0.
+		// A worker that never stores chunks has nothing to do. With an MLA model, rank 0 stores for all ranks
+		// (LMCache's save_only_first_rank), and the other ranks report 0.
 		case a.NumTokens != 0 || a.stores:
 			f.NumTokens = a.NumTokens
 			counts = append(counts, a.NumTokens)
@@ -97,8 +99,8 @@ func finishOf(c *Command, answers []answer) (f registry.EventFinish) {
 	return f
 }
 
-// severity orders causes, the gravest last. After a timeout the worker may still act, so that
-// outweighs causes that are certain failures.
+// severity orders the causes, with the most severe last. A timeout outranks definite failures, because the worker may
+// still execute the command.
 var severity = []Cause{CauseWorkerError, CauseBadAnswer, CauseUnreachable, CauseTimeout}
 
 func stateOf(c Cause) registry.EventState {
@@ -111,7 +113,7 @@ func stateOf(c Cause) registry.EventState {
 	return registry.EventFailed
 }
 
-func reports(answers []answer) string {
+func reports(answers []workerResult) string {
 	parts := make([]string, len(answers))
 	for i, a := range answers {
 		parts[i] = fmt.Sprintf("worker %d reports %d tokens", a.Worker, a.NumTokens)
@@ -119,9 +121,9 @@ func reports(answers []answer) string {
 	return strings.Join(parts, ", ")
 }
 
-// read interprets a worker's reply to msg. Only the reply type that belongs to the
-// command counts; LMCache accepts any reply with a num_tokens.
-func (a *answer) read(msg lmcache.Message, reply []byte) {
+// parseReply interprets a worker's reply to msg. Only the reply type that belongs to the command is accepted, whereas
+// LMCache accepts any reply with a num_tokens.
+func (a *workerResult) parseReply(msg lmcache.Message, reply []byte) {
 	m, err := lmcache.Decode(reply)
 	if err != nil {
 		a.cause, a.Error = CauseBadAnswer, fmt.Sprintf("sent a response that cannot be decoded: %v", err)
@@ -159,8 +161,8 @@ func (a *answer) read(msg lmcache.Message, reply []byte) {
 // has the location. LMCache's workers answer 0 for a name that they do not know, so a
 // misspelled location looks like an empty one.
 //
-// The workers are asked all the same: some backends report no chunks, so only a worker knows
-// all of its locations. And nothing can be said of an instance that has reported none yet.
+// The command is still sent to the workers: some backends report no chunks, so only a worker knows all of its
+// locations. An instance that has reported no location yet is not checked.
 func (e *Executor) checkLocation(c *Command, f *registry.EventFinish) {
 	if f.State != registry.EventDone || f.NumTokens != 0 {
 		return

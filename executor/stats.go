@@ -12,7 +12,7 @@ import (
 
 // Stats are the executor's counters, for metrics.
 type Stats struct {
-	Open     int               // commands under way
+	Open     int               // number of running commands
 	Finished map[Outcome]int64 // by kind and outcome
 	// Commands are the seconds from the creation of a command to its end in the log, for
 	// commands that were created and ended here.
@@ -42,7 +42,7 @@ func newCounters() *counters {
 		commands: map[registry.CommandKind]*histogram.Histogram{},
 		finishes: map[Outcome]int64{},
 	}
-	for kind := range prefixes {
+	for kind := range eventIDPrefixes {
 		// From a worker's answer and three commits to the default deadline twice: once
 		// waiting for the workers and once for their answers.
 		c.commands[kind] = histogram.New(.0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60, 120)
@@ -50,8 +50,9 @@ func newCounters() *counters {
 	return c
 }
 
-// ended counts a command. took is 0 if it was not created here, or has not ended in the log.
-func (c *counters) ended(kind registry.CommandKind, ev registry.Event, err error, took time.Duration) {
+// recordFinished counts a finished command. took is 0 unless this replica committed both the command's creation and its
+// end.
+func (c *counters) recordFinished(kind registry.CommandKind, ev registry.Event, err error, took time.Duration) {
 	if took > 0 {
 		c.commands[kind].Observe(took.Seconds())
 	}

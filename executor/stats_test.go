@@ -43,7 +43,7 @@ func TestStats_Latencies(t *testing.T) {
 	w.log.SetFault(nil)
 
 	s := w.exec.Stats()
-	for kind := range prefixes {
+	for kind := range eventIDPrefixes {
 		want := uint64(0)
 		if kind == registry.CommandClear {
 			want = 2

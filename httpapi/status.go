@@ -25,7 +25,7 @@ func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	st.Workers, st.Keys, st.Hash = totals.Workers, totals.Keys, &hash
 	for _, engine := range reg.Instances() {
 		lostEvents := hasLostEvents(engine)
-		diagnose.Flaws(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {
+		diagnose.ReportProblems(engine, s.opts.Now(), func(kind, name string, p replica.Problem) {
 			if p.Urgent || lostEvents { // The routine full sync of a new worker is not worth a notice.
 				wrong.Of(kind, name, p)
 			}

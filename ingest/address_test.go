@@ -86,9 +86,9 @@ func TestAddress_BelongsToOneProcess(t *testing.T) {
 				clock.turn(p.after)
 				reg := registration(&lmcache.RegisterMsg{InstanceID: p.instance, WorkerID: p.worker, IP: p.ip,
 					Port: p.port}, micros(clock.now()))
-				r.s.replace(reg, p.sender)
-				r.s.senders.change(reg.WorkerRef, func(x *sender) { x.address = p.sender })
-				must(t, r.s.queue.add(asRegistration, 0, func(b *fsm.Batch) int { return b.Register(reg) }, nil))
+				r.s.removeReplaced(reg, p.sender)
+				r.s.senders.update(reg.WorkerRef, func(x *sender) { x.address = p.sender })
+				must(t, r.s.queue.add(priorityRegistration, 0, func(b *fsm.Batch) int { return b.Register(reg) }, nil))
 				r.settled()
 			}
 			var left []string

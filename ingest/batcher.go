@@ -11,9 +11,9 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// maxMaxBatch leaves room in an entry for the record that fills the batch. Most records
-// take a few KiB; one that does not fit begins the next batch.
-const maxMaxBatch = fsm.MaxEntry - 64<<10
+// maxBatchLimit is the highest valid Options.MaxBatch. It leaves room in an entry for the record that fills the batch.
+// Most records take a few KiB, and a record that does not fit starts the next batch.
+const maxBatchLimit = fsm.MaxEntry - 64<<10
 
 // Reasons why a record was not accepted.
 var (
@@ -22,41 +22,37 @@ var (
 	errTooLarge  = errors.New("does not fit into a log entry")
 )
 
-// outcome is what became of a record.
+// outcome is the result of committing one record.
 type outcome struct {
-	// Err is why the record was not applied, and never will be.
+	// Err is the reason why the record was not applied and never will be.
 	Err error
-	// Duplicate means that an earlier attempt was applied and its answer lost; Result is
-	// empty.
+	// Duplicate is true if an earlier attempt was applied but its response was lost. Result is then empty.
 	Duplicate bool
 	Result    fsm.RecordResult
 }
 
-// batcher collects records into batches and puts the batches into the log: in order, each
-// exactly once, one at a time (I1, I2). The log may be this replica's own or the leader's,
-// and the leader may change between two attempts. The bytes, the session and the number
-// stay the same, so the result does too.
+// batcher collects records into batches and commits the batches in order, exactly once, and one at a time (I1, I2). The
+// leader may change between two attempts. A retry has the same bytes, session and batch number, so it is idempotent.
 //
 // A batch is proposed as soon as the previous one is acknowledged, with everything that has
 // arrived since. So an idle system proposes immediately, and in a busy one the batches grow
 // with the latency of the log.
 //
-// Concurrency: add, barrier, close and figures may be called from any goroutine, run from
-// one.
+// Concurrency: any goroutine may call add, barrier, close and queueStats. One goroutine calls run.
 type batcher struct {
 	opts  Options
 	stats *counters
 
-	mu      sync.Mutex
-	changed sync.Cond  // on mu: there is work or space, or the end has come
-	records *fsm.Batch // the records of open
-	open    *batch     // collects records; may be empty
-	sealed  []*batch   // full, oldest first; once it has begun, the first one is being proposed
-	acked   uint64     // index of the batch acknowledged last
-	bytes   int        // total weight of sealed, and of all waiters that are not told yet
-	number  uint64     // number of the batch sealed last
-	closed  bool
-	telling sync.WaitGroup
+	mu        sync.Mutex
+	changed   sync.Cond  // signaled when the queue gains work or capacity, and when it closes
+	records   *fsm.Batch // the records of the open batch
+	open      *batch     // collects records; may be empty
+	sealed    []*batch   // encoded batches, oldest first; only the first can be in flight
+	acked     uint64     // log index of the most recently acknowledged batch
+	bytes     int        // total weight of the sealed batches and of the waiters not yet notified
+	number    uint64     // number of the most recently sealed batch
+	closed    bool
+	notifiers sync.WaitGroup // tracks the goroutines that notify waiters
 }
 
 // batch is a batch of records, with what ingest has to remember about each record.
@@ -68,22 +64,23 @@ type batch struct {
 	waiters []waiter
 	began   time.Time // when its first attempt started
 
-	// What became of it, for finish and tell.
+	// The outcome of the commit, for finish and notifyWaiters.
 	err    error
 	index  uint64 // its position in the log; for a duplicate, the position of the repeat
 	result fsm.BatchResult
 }
 
+// waiter is a callback for the outcome of a record or of a whole batch.
 type waiter struct {
-	record int // -1: the whole batch
-	tell   func(outcome)
+	record int // index of the record in its batch; -1 for the whole batch
+	notify func(outcome)
 }
 
-// waiterBytes is the approximate memory held by a waiter: the struct, its function and the
-// message that it will answer. A registration, of 20 bytes in the log, has one.
+// waiterBytes is the approximate memory of a waiter, including its callback and the pending request. It dominates the
+// size of a registration, which takes only 20 bytes in the log.
 const waiterBytes = 256
 
-// weight is how much of the queue a batch of this encoded size takes, without its waiters.
+// weight returns the queue capacity in bytes that a batch of the given encoded size uses, excluding its waiters.
 func (b *batch) weight(encoded int) int { return encoded + 8*len(b.ops) }
 
 func newBatcher(o Options, stats *counters) *batcher {
@@ -92,25 +89,24 @@ func newBatcher(o Options, stats *counters) *batcher {
 	return q
 }
 
-// add appends the record that put creates. ops is its number of operations. If tell is not
-// nil and add returns no error, tell is called once with the outcome, from another
-// goroutine; it must not block.
+// add appends the record that put writes. ops is the record's number of operations. If add succeeds and notify is not
+// nil, notify is called once with the outcome, from another goroutine, and must not block.
 //
-// When the queue is full, add blocks for an event. Requests and registrations have a
-// reserve; when that is used up too, add returns errQueueFull.
-func (q *batcher) add(as claim, ops int, put func(*fsm.Batch) int, tell func(outcome)) error {
+// When the queue is full, add blocks for a cache event. Requests and registrations use a reserve instead, and get
+// errQueueFull when the reserve is exhausted.
+func (q *batcher) add(prio priority, ops int, put func(*fsm.Batch) int, notify func(outcome)) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if as == asEvent && q.full(as) && !q.closed {
+	if prio == priorityEvent && q.full(prio) && !q.closed {
 		q.stats.count(func(n *Stats) { n.Blocked++ })
-		for q.full(as) && !q.closed {
+		for q.full(prio) && !q.closed {
 			q.changed.Wait()
 		}
 	}
 	switch {
 	case q.closed:
 		return errClosed
-	case q.full(as):
+	case q.full(prio):
 		return errQueueFull
 	}
 	record := put(q.records)
@@ -122,8 +118,8 @@ func (q *batcher) add(as claim, ops int, put func(*fsm.Batch) int, tell func(out
 		return errTooLarge
 	}
 	q.open.ops = append(q.open.ops, ops)
-	if tell != nil {
-		q.open.waiters = append(q.open.waiters, waiter{record, tell})
+	if notify != nil {
+		q.open.waiters = append(q.open.waiters, waiter{record, notify})
 		q.bytes += waiterBytes
 	}
 	if q.records.Len() >= q.opts.MaxBatch {
@@ -133,16 +129,15 @@ func (q *batcher) add(as claim, ops int, put func(*fsm.Batch) int, tell func(out
 	return nil
 }
 
-// barrier calls tell when everything accepted so far is in the log and, unless that takes
-// too long, applied by this replica. If the queue is full, it calls tell immediately,
-// because nothing more may wait.
-func (q *batcher) barrier(tell func(outcome)) {
+// barrier calls notify when all records accepted so far are committed and, within localApplyTimeout, applied by this
+// replica. If the queue is full, barrier calls notify immediately.
+func (q *batcher) barrier(notify func(outcome)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	w := waiter{-1, tell}
+	w := waiter{-1, notify}
 	switch n := len(q.sealed); {
-	case q.full(asRequest), q.closed && n == 0 && q.records.Records() == 0:
-		tell(outcome{})
+	case q.full(priorityRequest), q.closed && n == 0 && q.records.Records() == 0:
+		notify(outcome{})
 		return
 	case q.records.Records() > 0:
 		q.open.waiters = append(q.open.waiters, w)
@@ -150,7 +145,7 @@ func (q *batcher) barrier(tell func(outcome)) {
 		q.sealed[n-1].waiters = append(q.sealed[n-1].waiters, w)
 	default: // everything is acknowledged
 		empty := &batch{waiters: []waiter{w}, index: q.acked}
-		q.telling.Go(func() { q.tell(empty) })
+		q.notifiers.Go(func() { q.notifyWaiters(empty) })
 	}
 	q.bytes += waiterBytes
 }
@@ -174,32 +169,32 @@ func (q *batcher) queued() int {
 	return n
 }
 
-// claim says how much of the queue a record may use.
-type claim uint8
+// priority determines how much of the queue's capacity a record may use.
+type priority uint8
 
 const (
-	asEvent        claim = iota // up to maxQueue
-	asRequest                   // 1/16 more: the sender will ask again
-	asRegistration              // and, on top of that, space for maxPending registrations
+	priorityEvent        priority = iota // may fill the queue up to Options.MaxQueue
+	priorityRequest                      // may use another 1/16; a rejected sender retries
+	priorityRegistration                 // may also use a reserve for Options.MaxPending registrations
 )
 
 // registrationBytes is the approximate weight of a registration.
 const registrationBytes = waiterBytes + 128
 
-// full reports whether there is no room for such a record. The caller holds mu.
-func (q *batcher) full(as claim) bool {
+// full reports whether the queue has no capacity for a record of the given priority. The caller holds mu.
+func (q *batcher) full(prio priority) bool {
 	bound := q.opts.MaxQueue
-	if as >= asRequest {
+	if prio >= priorityRequest {
 		bound += q.opts.MaxQueue / 16
 	}
-	if as >= asRegistration {
+	if prio >= priorityRegistration {
 		bound += q.opts.MaxPending * registrationBytes
 	}
 	return q.queued() >= bound
 }
 
-// figures returns what Stats shows about the queue; waiting is the time since the first attempt to propose a batch.
-func (q *batcher) figures() (bytes, outstanding int, waiting time.Duration) {
+// queueStats returns the queue's size, the number of in-flight batches, and the age of the in-flight batch.
+func (q *batcher) queueStats() (bytes, outstanding int, waiting time.Duration) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if len(q.sealed) > 0 && !q.sealed[0].began.IsZero() {
@@ -208,8 +203,8 @@ func (q *batcher) figures() (bytes, outstanding int, waiting time.Duration) {
 	return q.queued(), outstanding, waiting
 }
 
-// seal numbers and encodes the open batch, so that a waiting batch takes no more memory
-// than it counts for, and opens another. The caller holds mu.
+// seal numbers and encodes the open batch, and opens a new batch. Encoding early keeps a waiting batch's memory equal
+// to its weight. The caller holds mu.
 func (q *batcher) seal() {
 	b := q.open
 	q.number++
@@ -220,20 +215,19 @@ func (q *batcher) seal() {
 	q.open = &batch{}
 }
 
-// run proposes batches until the batcher is closed and empty, or ctx ends; then it notifies
-// the waiters of the remaining batches that these were given up. It runs on a goroutine of
-// the server.
+// run commits batches until the batcher is closed and empty, or until ctx ends. It then fails the waiters of the
+// remaining batches. Server.Serve owns the goroutine.
 func (q *batcher) run(ctx context.Context) {
 	stop := context.AfterFunc(ctx, q.close)
 	defer stop()
-	for b := q.take(); b != nil; b = q.take() {
+	for b := q.nextBatch(); b != nil; b = q.nextBatch() {
 		q.commit(ctx, b)
 		q.finish(b)
 		if errors.Is(b.err, cluster.ErrStopped) {
-			q.awaitClose() // the queue fills, and the rest stays with the workers
+			q.awaitClose() // The queue fills up, and further messages stay buffered at the workers.
 		}
 	}
-	q.telling.Wait()
+	q.notifiers.Wait()
 }
 
 // awaitClose waits until close has been called.
@@ -245,8 +239,9 @@ func (q *batcher) awaitClose() {
 	}
 }
 
-// take waits for a batch to propose, and returns the oldest. It returns nil when there will be no more.
-func (q *batcher) take() *batch {
+// nextBatch blocks until there is a batch to propose, and returns the oldest. It returns nil when the batcher is closed
+// and empty.
+func (q *batcher) nextBatch() *batch {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for len(q.sealed) == 0 && q.records.Records() == 0 {
@@ -262,7 +257,7 @@ func (q *batcher) take() *batch {
 	return q.sealed[0]
 }
 
-// commit has one batch applied, again and again with the same bytes until its outcome is known.
+// commit proposes a batch, and retries with identical bytes until the outcome is known.
 func (q *batcher) commit(ctx context.Context, b *batch) {
 	term, forwarded, failures := q.opts.Leader.Term(), false, 0
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
@@ -292,11 +287,11 @@ func (q *batcher) commit(ctx context.Context, b *batch) {
 		q.opts.Logger.Info("batch of worker events committed after retries", "batch", b.number, "attempts", failures+1,
 			"bytes", len(b.entry), "index", applied.Index, "took", time.Since(b.began))
 	}
-	b.applied(applied)
+	b.setResult(applied)
 }
 
-// applied notes the state machine's result for the batch.
-func (b *batch) applied(a cluster.Applied) {
+// setResult stores the state machine's result in the batch.
+func (b *batch) setResult(a cluster.Applied) {
 	switch r := a.Result.(type) {
 	case fsm.BatchResult:
 		b.index, b.result = a.Index, r
@@ -333,7 +328,7 @@ func (q *batcher) finish(b *batch) {
 	default:
 		q.stats.count(func(n *Stats) {
 			for i, r := range b.result.Records[:min(len(b.result.Records), len(b.ops))] {
-				n.applied(b.ops[i], r)
+				n.countApplied(b.ops[i], r)
 			}
 		})
 	}
@@ -344,30 +339,30 @@ func (q *batcher) finish(b *batch) {
 	q.sealed = q.sealed[1:]
 	q.acked = max(q.acked, b.index)
 	q.bytes -= b.weight(len(b.entry))
-	b.entry, b.ops = nil, nil // which no longer count, while tell may keep the batch for a while
+	b.entry, b.ops = nil, nil // Release the memory: it no longer counts, but notifyWaiters may retain the batch.
 	if len(b.waiters) > 0 {
-		q.telling.Go(func() { q.tell(b) })
+		q.notifiers.Go(func() { q.notifyWaiters(b) })
 	}
 	q.changed.Broadcast()
 }
 
-// localWait limits how long an acknowledged batch waits for this replica to apply it before
-// its waiters are told: a worker may follow up an answer immediately with a request to
-// this replica. A follower learns of a commit 5 to 10 ms after the leader's answer.
-const localWait = 250 * time.Millisecond
+// localApplyTimeout limits the wait for this replica to apply a committed batch before the batch's waiters are
+// notified. The wait lets a worker read its own write from this replica. A follower learns of a commit 5 to 10 ms after
+// the leader's response.
+const localApplyTimeout = 250 * time.Millisecond
 
-// tell tells waiters the outcome of their batch, on a goroutine that run waits for. Their weight stays in
-// the queue until then.
-func (q *batcher) tell(b *batch) {
-	ctx, cancel := context.WithTimeout(context.Background(), localWait)
+// notifyWaiters passes the batch's outcome to its waiters, on a goroutine that run waits for. The waiters' weight
+// counts toward the queue's size until then.
+func (q *batcher) notifyWaiters(b *batch) {
+	ctx, cancel := context.WithTimeout(context.Background(), localApplyTimeout)
 	defer cancel()
-	_ = q.opts.State.WaitApplied(ctx, b.index) // they are told in any case
+	_ = q.opts.State.WaitApplied(ctx, b.index) // The waiters are notified even after a timeout.
 	for _, w := range b.waiters {
 		o := outcome{Err: b.err, Duplicate: b.result.Duplicate}
 		if w.record >= 0 && w.record < len(b.result.Records) {
 			o.Result = b.result.Records[w.record]
 		}
-		w.tell(o)
+		w.notify(o)
 	}
 	q.mu.Lock()
 	defer q.mu.Unlock()

@@ -56,7 +56,7 @@ func opOf(location string, seq int64) func(*fsm.Batch) int {
 func await(t testing.TB, q *batcher, put func(*fsm.Batch) int) outcome {
 	t.Helper()
 	told := make(chan outcome, 1)
-	if err := q.add(asEvent, 1, put, func(o outcome) { told <- o }); err != nil {
+	if err := q.add(priorityEvent, 1, put, func(o outcome) { told <- o }); err != nil {
 		t.Fatal(err)
 	}
 	select {
@@ -86,10 +86,10 @@ func TestBatcher_CollectsWhileTheLogWorks(t *testing.T) {
 	log := memlog.New()
 	waiting, resume := log.Hold()
 	q := runBatcher(t, log, nil)
-	must(t, q.add(asEvent, 0, register, nil))
+	must(t, q.add(priorityEvent, 0, register, nil))
 	<-waiting // the first batch is on its way
 	for seq := range int64(100) {
-		must(t, q.add(asEvent, 1, op(seq), nil))
+		must(t, q.add(priorityEvent, 1, op(seq), nil))
 	}
 	told := make(chan outcome, 1)
 	q.barrier(func(o outcome) { told <- o })
@@ -111,16 +111,16 @@ func TestBatcher_FlushOnSize(t *testing.T) {
 	waiting, resume := log.Hold()
 	const limit = 4 << 10
 	q := runBatcher(t, log, func(o *Options) { o.MaxBatch = limit })
-	must(t, q.add(asEvent, 0, register, nil))
+	must(t, q.add(priorityEvent, 0, register, nil))
 	<-waiting
 	for i := range int64(50) {
-		must(t, q.add(asEvent, 100, func(b *fsm.Batch) int {
+		must(t, q.add(priorityEvent, 100, func(b *fsm.Batch) int {
 			return b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: ref("i"), Location: "L"},
 				Keys: make([]registry.Key, 100), First: 100 * i, Numbered: true, At: 1})
 		}, nil))
 	}
 	resume()
-	eventually(t, "queue is empty", func() bool { n, _, _ := q.figures(); return n == 0 })
+	eventually(t, "queue is empty", func() bool { n, _, _ := q.queueStats(); return n == 0 })
 	if len(log.Entries()) < 10 {
 		t.Errorf("%d entries for 40 KB, want about ten", len(log.Entries()))
 	}
@@ -135,14 +135,14 @@ func TestBatcher_WaitsAtTheBound(t *testing.T) {
 	log := memlog.New()
 	waiting, resume := log.Hold()
 	q := runBatcher(t, log, func(o *Options) { o.MaxBatch, o.MaxQueue = 4<<10, 16<<10 })
-	must(t, q.add(asEvent, 0, register, nil))
+	must(t, q.add(priorityEvent, 0, register, nil))
 	<-waiting
 
 	var taken atomic.Int64
 	var adding sync.WaitGroup
 	adding.Go(func() {
 		for seq := range int64(2000) {
-			if err := q.add(asEvent, 1, op(seq), nil); err != nil {
+			if err := q.add(priorityEvent, 1, op(seq), nil); err != nil {
 				t.Errorf("add %d: %v", seq, err)
 				return
 			}
@@ -150,7 +150,7 @@ func TestBatcher_WaitsAtTheBound(t *testing.T) {
 		}
 	})
 	eventually(t, "add waits", func() bool { return q.stats.get().Blocked > 0 })
-	if n, outstanding, _ := q.figures(); n < 16<<10 || n > 17<<10 || outstanding != 1 {
+	if n, outstanding, _ := q.queueStats(); n < 16<<10 || n > 17<<10 || outstanding != 1 {
 		t.Errorf("%d bytes queued, %d outstanding, want about %d and 1", n, outstanding, 16<<10)
 	}
 	if taken.Load() == 2000 {
@@ -158,7 +158,7 @@ func TestBatcher_WaitsAtTheBound(t *testing.T) {
 	}
 	var err error
 	for i := 0; i < 1000 && err == nil; i++ { // requests have a reserve
-		err = q.add(asRequest, 0, register, nil)
+		err = q.add(priorityRequest, 0, register, nil)
 		if err != nil && i == 0 {
 			t.Error("no reserve for requests")
 		}
@@ -168,7 +168,7 @@ func TestBatcher_WaitsAtTheBound(t *testing.T) {
 	}
 	resume()
 	adding.Wait()
-	eventually(t, "queue is empty", func() bool { n, _, _ := q.figures(); return n == 0 })
+	eventually(t, "queue is empty", func() bool { n, _, _ := q.queueStats(); return n == 0 })
 }
 
 // TestBatcher_CountsWhatItKeeps checks that the queue's size includes memory for answers: a
@@ -178,7 +178,7 @@ func TestBatcher_CountsWhatItKeeps(t *testing.T) {
 	const bound, most = 64 << 10, (64<<10 + 4<<10) / waiterBytes
 	for name, fill := range map[string]func(*batcher) int{
 		"registrations": func(q *batcher) (kept int) {
-			for q.add(asRequest, 0, register, func(outcome) {}) == nil {
+			for q.add(priorityRequest, 0, register, func(outcome) {}) == nil {
 				kept++
 			}
 			return kept
@@ -195,16 +195,16 @@ func TestBatcher_CountsWhatItKeeps(t *testing.T) {
 			log := memlog.New()
 			waiting, resume := log.Hold()
 			q := runBatcher(t, log, func(o *Options) { o.MaxBatch, o.MaxQueue = 4<<10, bound })
-			must(t, q.add(asRequest, 0, register, nil))
+			must(t, q.add(priorityRequest, 0, register, nil))
 			<-waiting
 			if kept := fill(q); kept == 0 || kept > most {
 				t.Errorf("%d wait in a queue of %d bytes, want 1 to %d", kept, bound, most)
 			}
-			if n, _, _ := q.figures(); n < bound || n > waiterBytes*(most+2) {
+			if n, _, _ := q.queueStats(); n < bound || n > waiterBytes*(most+2) {
 				t.Errorf("%d bytes counted, want about %d", n, waiterBytes*most)
 			}
 			resume()
-			eventually(t, "queue is empty", func() bool { n, _, _ := q.figures(); return n == 0 })
+			eventually(t, "queue is empty", func() bool { n, _, _ := q.queueStats(); return n == 0 })
 		})
 	}
 }
@@ -231,7 +231,7 @@ func TestBatcher_GivesUpWhatCanNeverBeApplied(t *testing.T) {
 func TestBatcher_RefusesWhatNoEntryHolds(t *testing.T) {
 	q := runBatcher(t, memlog.New(), nil)
 	name := strings.Repeat("x", fsm.MaxName+1)
-	if err := q.add(asEvent, 1, opOf(name, 0), nil); !errors.Is(err, errTooLarge) {
+	if err := q.add(priorityEvent, 1, opOf(name, 0), nil); !errors.Is(err, errTooLarge) {
 		t.Fatalf("a name of %d bytes: %v, want %v", len(name), err, errTooLarge)
 	}
 	if o := await(t, q, register); o.Err != nil {
@@ -290,11 +290,11 @@ func TestBatcher_CloseDrains_CancelGivesUp(t *testing.T) {
 	defer cancel()
 	ended := make(chan struct{})
 	go func() { defer close(ended); q.run(ctx) }()
-	must(t, q.add(asEvent, 0, register, nil))
+	must(t, q.add(priorityEvent, 0, register, nil))
 	<-waiting
-	must(t, q.add(asEvent, 1, op(0), nil))
+	must(t, q.add(priorityEvent, 1, op(0), nil))
 	q.close()
-	if err := q.add(asEvent, 1, op(1), nil); !errors.Is(err, errClosed) {
+	if err := q.add(priorityEvent, 1, op(1), nil); !errors.Is(err, errClosed) {
 		t.Errorf("add after close: %v, want %v", err, errClosed)
 	}
 	resume()
@@ -306,12 +306,12 @@ func TestBatcher_CloseDrains_CancelGivesUp(t *testing.T) {
 	q = newBatcher(o, newCounters())
 	waiting, _ = log.Hold()
 	told := make(chan outcome, 2)
-	must(t, q.add(asEvent, 1, op(1), func(o outcome) { told <- o }))
+	must(t, q.add(priorityEvent, 1, op(1), func(o outcome) { told <- o }))
 	ctx, cancel = context.WithCancel(context.Background())
 	ended = make(chan struct{})
 	go func() { defer close(ended); q.run(ctx) }()
 	<-waiting
-	must(t, q.add(asEvent, 1, op(2), func(o outcome) { told <- o }))
+	must(t, q.add(priorityEvent, 1, op(2), func(o outcome) { told <- o }))
 	cancel()
 	<-ended
 	for range 2 {
@@ -349,7 +349,7 @@ func TestBatcher_ExactlyOnceInOrder(t *testing.T) {
 		ended := make(chan struct{})
 		go func() { defer close(ended); q.run(context.Background()) }()
 
-		if err := q.add(asEvent, 0, register, nil); err != nil {
+		if err := q.add(priorityEvent, 0, register, nil); err != nil {
 			t.Fatal(err)
 		}
 		per := rapid.IntRange(1, 150).Draw(t, "operations")
@@ -358,9 +358,9 @@ func TestBatcher_ExactlyOnceInOrder(t *testing.T) {
 		for stream := range 3 {
 			adding.Go(func() {
 				for seq := range int64(per) {
-					as := asEvent // waits for room
+					as := priorityEvent // waits for room
 					if seq%3 == 0 {
-						as = asRegistration // has room
+						as = priorityRegistration // has room
 					}
 					if err := q.add(as, 1, opOf(fmt.Sprint(stream), seq), func(outcome) { told.Add(1) }); err != nil {
 						t.Errorf("stream %d operation %d: %v", stream, seq, err)
@@ -380,7 +380,7 @@ func TestBatcher_ExactlyOnceInOrder(t *testing.T) {
 				t.Fatalf("stream %+v, want %d operations without a gap", l, per)
 			}
 		}
-		if n, _, _ := q.figures(); n != 0 {
+		if n, _, _ := q.queueStats(); n != 0 {
 			t.Fatalf("%d bytes are left in the queue", n)
 		}
 	})

@@ -35,9 +35,9 @@ func TestNotes_StrangersMakeRoom(t *testing.T) {
 	r.register("i")
 	r.s.TakeHeard(t.Context())
 	for i := range int64(leaderrpc.MaxKeys) {
-		r.s.heardFrom(registry.WorkerRef{Instance: "stranger", Worker: i}, 1, false)
+		r.s.recordContact(registry.WorkerRef{Instance: "stranger", Worker: i}, 1, false)
 	}
-	r.s.heardFrom(ref("i"), 2, true)
+	r.s.recordContact(ref("i"), 2, true)
 	heard := r.s.TakeHeard(context.Background())
 	if len(heard) != 1 || heard[0] != (registry.Heard{WorkerRef: ref("i"), Any: 2, Heartbeat: 2}) {
 		t.Errorf("%d were heard, want the worker alone", len(heard))

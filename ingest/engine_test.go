@@ -253,7 +253,7 @@ func (r *rig) lease(t testing.TB, clock *turned) {
 	o := LivenessOptions{Log: r.s.opts.Log, State: r.log, Heard: r.s.TakeHeard, PutBack: r.s.PutBackHeard,
 		Gone: r.s.Gone}
 	now := micros(clock.now())
-	if err := o.once(t.Context(), now, now); err != nil {
+	if err := o.commitReport(t.Context(), now, now); err != nil {
 		t.Fatal(err)
 	}
 }

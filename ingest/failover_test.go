@@ -42,7 +42,7 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 				queues = append(queues, q)
 				running.Go(func() { q.run(context.Background()) })
 				w := registry.WorkerRef{Instance: fmt.Sprint(n.id), Worker: 1}
-				must(t, q.add(asRequest, 0, func(b *fsm.Batch) int {
+				must(t, q.add(priorityRequest, 0, func(b *fsm.Batch) int {
 					return b.Register(registry.Registration{WorkerRef: w, IP: "10.0.0.1", Port: 1, At: 1})
 				}, nil))
 				for _, location := range []string{"L", "M"} {
@@ -51,7 +51,7 @@ func TestBatcher_ExactlyOnceInOrderOverLeaderChanges(t *testing.T) {
 							if seq%50 == 49 {
 								time.Sleep(200 * time.Millisecond)
 							}
-							err := q.add(asEvent, 1, func(b *fsm.Batch) int {
+							err := q.add(priorityEvent, 1, func(b *fsm.Batch) int {
 								return b.Ops(registry.Ops{Stream: registry.StreamRef{WorkerRef: w, Location: location},
 									Keys: []registry.Key{registry.Key(seq + 1)}, First: seq, Numbered: true, At: 1})
 							}, func(o outcome) {
@@ -147,7 +147,7 @@ func TestBatcher_PromptWithTheNextLeader(t *testing.T) {
 			var running sync.WaitGroup
 			running.Go(func() { q.run(ctx) })
 			told := make(chan time.Time, 1)
-			must(t, q.add(asRequest, 0, register, func(outcome) { told <- time.Now() }))
+			must(t, q.add(priorityRequest, 0, register, func(outcome) { told <- time.Now() }))
 			time.Sleep(3333 * time.Millisecond)
 			since := time.Now()
 			c.elect(0)
@@ -197,7 +197,7 @@ func TestBatcher_TellsAfterTheLocalApply(t *testing.T) {
 		after, told time.Duration // the state catches up; the waiters are told
 	}{
 		"soon":          {20 * time.Millisecond, 20 * time.Millisecond},
-		"not soon":      {time.Hour, localWait},
+		"not soon":      {time.Hour, localApplyTimeout},
 		"was there all": {0, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -213,11 +213,11 @@ func TestBatcher_TellsAfterTheLocalApply(t *testing.T) {
 					}
 					told <- time.Since(began)
 				}
-				must(t, q.add(asRequest, 0, register, tell))
+				must(t, q.add(priorityRequest, 0, register, tell))
 				synctest.Wait()
-				must(t, q.add(asEvent, 1, op(0), nil))
+				must(t, q.add(priorityEvent, 1, op(0), nil))
 				synctest.Wait()
-				must(t, q.add(asEvent, 1, op(1), tell))
+				must(t, q.add(priorityEvent, 1, op(1), tell))
 				synctest.Wait()
 				if n := log.Len(); n != 3 {
 					t.Errorf("%d batches are in the log, want all three at once", n)
@@ -237,7 +237,7 @@ func TestBatcher_TellsAfterTheLocalApply(t *testing.T) {
 					}
 				}
 				synctest.Wait()
-				if n, _, _ := q.figures(); n != 0 {
+				if n, _, _ := q.queueStats(); n != 0 {
 					t.Errorf("%d bytes are left in the queue", n)
 				}
 			})

@@ -30,12 +30,12 @@ func TestHeard_ReachesTheLeader(t *testing.T) {
 	c.register("a", "b")
 	follower, leader := c.nodes[2].server, c.nodes[0].server
 	at := micros(now.Add(2 * time.Hour))
-	follower.heardFrom(ref("a"), at-3*sec, true)
-	follower.heardFrom(ref("a"), at-2*sec, false)
-	follower.heardFrom(ref("b"), at+9*sec, false) // of a moment that is not yet
-	follower.heardFrom(ref("stranger"), at, true)
-	leader.heardFrom(ref("b"), micros(now)-50*sec, true)
-	follower.sendHeard(context.Background())
+	follower.recordContact(ref("a"), at-3*sec, true)
+	follower.recordContact(ref("a"), at-2*sec, false)
+	follower.recordContact(ref("b"), at+9*sec, false) // of a moment that is not yet
+	follower.recordContact(ref("stranger"), at, true)
+	leader.recordContact(ref("b"), micros(now)-50*sec, true)
+	follower.sendContacts(context.Background())
 
 	want := []registry.Heard{heard("a", micros(now)-2*sec, micros(now)-3*sec),
 		heard("b", micros(now), micros(now)-50*sec)}
@@ -48,8 +48,8 @@ func TestHeard_ReachesTheLeader(t *testing.T) {
 	if sent, taken := follower.Stats().HeardSent, leader.Stats().HeardTaken; sent != 2 || taken != 2 {
 		t.Errorf("counted %d as sent and %d as taken, want 2", sent, taken)
 	}
-	leader.heardFrom(ref("a"), 5, true)
-	leader.sendHeard(context.Background()) // the leader keeps its own
+	leader.recordContact(ref("a"), 5, true)
+	leader.sendContacts(context.Background()) // the leader keeps its own
 	if got := leader.TakeHeard(t.Context()); len(got) != 1 {
 		t.Errorf("the leader's own contacts are %v", got)
 	}
@@ -82,8 +82,8 @@ func TestHeard_KeptUntilAcknowledged(t *testing.T) {
 			}
 			c.cut = func(string, []byte) (bool, error) { return tt.arrives, tt.err }
 			follower := c.nodes[2].server
-			follower.heardFrom(ref("a"), micros(time.Now()), true)
-			follower.sendHeard(context.Background())
+			follower.recordContact(ref("a"), micros(time.Now()), true)
+			follower.sendContacts(context.Background())
 			count := func(s *Server) int {
 				n := s.TakeHeard(t.Context())
 				s.PutBackHeard(n)
@@ -98,7 +98,7 @@ func TestHeard_KeptUntilAcknowledged(t *testing.T) {
 			}
 			c.cut = nil
 			c.elect(0)
-			follower.sendHeard(context.Background())
+			follower.sendContacts(context.Background())
 			if n, left := count(c.nodes[0].server), count(follower); n != tt.thenAccepted || left != 0 {
 				t.Errorf("later: %d contacts at the leader, %d left at the follower, want %d and 0", n, left,
 					tt.thenAccepted)
@@ -121,7 +121,7 @@ func TestHeard_InParts(t *testing.T) {
 	}
 	follower, leader := c.nodes[1].server, c.nodes[0].server
 	for i := range workers {
-		follower.heardFrom(ref(fmt.Sprintf("%s-%d", long, i)), micros(time.Now()), true)
+		follower.recordContact(ref(fmt.Sprintf("%s-%d", long, i)), micros(time.Now()), true)
 	}
 	requests, largest := 0, 0
 	c.cut = func(_ string, body []byte) (bool, error) {
@@ -132,19 +132,19 @@ func TestHeard_InParts(t *testing.T) {
 		}
 		return true, nil
 	}
-	follower.sendHeard(context.Background())
+	follower.sendContacts(context.Background())
 	first := len(leader.TakeHeard(t.Context()))
 	left := follower.TakeHeard(t.Context())
 	if first == 0 || len(left) == 0 || first+len(left) != workers || requests != 5 {
 		t.Errorf("%d of %d arrived in %d requests, %d are left", first, workers, requests-1, len(left))
 	}
 	follower.PutBackHeard(left)
-	follower.sendHeard(context.Background())
+	follower.sendContacts(context.Background())
 	if n := len(leader.TakeHeard(t.Context())); n != len(left) {
 		t.Errorf("%d arrived the second time, want the other %d", n, len(left))
 	}
-	if largest > maxPeerBody || largest < maxHeardPart/2 {
-		t.Errorf("the largest of %d requests has %d bytes, want about %d", requests, largest, maxHeardPart)
+	if largest > maxPeerBody || largest < maxContactReportBytes/2 {
+		t.Errorf("the largest of %d requests has %d bytes, want about %d", requests, largest, maxContactReportBytes)
 	}
 }
 
@@ -197,7 +197,7 @@ func TestHeard_KeepsWorkersAliveOverALeaderChange(t *testing.T) {
 		defer running.Wait()
 		defer cancel()
 		for _, n := range c.nodes {
-			running.Go(func() { n.server.everySecond(ctx) })
+			running.Go(func() { n.server.runPeriodicTasks(ctx) })
 		}
 		lead := func(id int) (stop func()) {
 			c.elect(id)
@@ -220,10 +220,10 @@ func TestHeard_KeepsWorkersAliveOverALeaderChange(t *testing.T) {
 		}
 		stop := lead(0)
 		c.register("beats", "silent")
-		c.nodes[2].server.heardFrom(ref("silent"), micros(time.Now()), true)
+		c.nodes[2].server.recordContact(ref("silent"), micros(time.Now()), true)
 		beat := func(seconds int) {
 			for range seconds / 5 {
-				c.nodes[2].server.heardFrom(ref("beats"), micros(time.Now()), true)
+				c.nodes[2].server.recordContact(ref("beats"), micros(time.Now()), true)
 				time.Sleep(5 * time.Second)
 			}
 		}

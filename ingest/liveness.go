@@ -16,32 +16,33 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Leases are split into entries of about maxLeaseBytes, a quarter of the largest entry:
-// names are chosen by the workers and can be up to a kilobyte each.
+// Liveness reports are split into entries of about maxReportBytes, a quarter of the largest entry. Workers choose their
+// own names, which can be a kilobyte each.
 const (
-	maxLeaseBytes       = 128 << 10
-	leaseBytesPerWorker = 40 // the rank and two times as varints, and the length of the name
+	maxReportBytes       = 128 << 10
+	reportBytesPerWorker = 40 // the rank and two times as varints, and the length of the name
 )
 
 // LivenessOptions configures LivenessTask.
 type LivenessOptions struct {
 	Log   Log
 	State State
-	// Heard removes and returns the workers heard from since the last call, by this replica
-	// and by the others: Server.TakeHeard. PutBack returns those that did not get into the log.
+	// Heard removes and returns the last-seen times that all replicas have recorded since the previous call
+	// (Server.TakeHeard). PutBack requeues the times that could not be committed.
 	Heard   func(context.Context) []registry.Heard
 	PutBack func([]registry.Heard)
-	// Gone says which of the silent workers are gone: Server.Gone. Without it, none is.
+	// Gone returns the silent workers whose processes have exited (Server.Gone). If Gone is nil, workers without
+	// heartbeats never expire.
 	Gone func(silent []registry.WorkerInfo) map[registry.WorkerRef]bool
 	// Expired, if not nil, is called with the number of workers in each committed expiry: Server.CountExpired.
 	Expired func(workers int)
 
-	// Interval between leases. Default 5s: 3 bytes per second and worker in the log.
+	// Interval is the time between two liveness reports. The default is 5 s, which adds 3 bytes per second and worker
+	// to the log.
 	Interval time.Duration
-	// HealthCheckInterval is LMCache's health_check_interval. If it is not positive, no
-	// worker ever expires, however long it is silent. If it is shorter than Interval, it
-	// replaces it. Workers that have never sent a heartbeat expire only if they do not answer
-	// at their ports either.
+	// HealthCheckInterval is LMCache's health_check_interval. If it is not positive, no worker ever expires. If it is
+	// shorter than Interval, it replaces Interval. A worker that has never sent a heartbeat expires only if its ports
+	// do not respond either.
 	HealthCheckInterval time.Duration
 	// WorkerTimeout is LMCache's lmcache_worker_timeout. Default 300s. Unlike in LMCache,
 	// it counts from the last message of any kind.
@@ -56,8 +57,8 @@ type LivenessOptions struct {
 	Logger hclog.Logger
 }
 
-// LivenessTask returns the leader's task that commits which workers were heard from and which
-// have expired. When a term ends, contacts that were taken and not committed are put back.
+// LivenessTask returns the leader task that periodically commits a registry.LivenessReport, with the workers' last-seen
+// times and the expired workers. Uncommitted last-seen times are requeued when the term ends.
 func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 	o.Interval = cmp.Or(o.Interval, 5*time.Second)
 	o.WorkerTimeout = cmp.Or(o.WorkerTimeout, 300*time.Second)
@@ -72,21 +73,20 @@ func LivenessTask(o LivenessOptions) cluster.LeaderTask {
 }
 
 func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
-	// Times from before this term mean little: without a leader, the workers may have had
-	// nobody to talk to.
+	// Silence before this term does not count, because the workers may have had no replica to report to.
 	since := micros(o.Now())
-	looked := since
+	lastPass := since
 	for backoff.Sleep(ctx, o.Interval) {
 		now := micros(o.Now())
-		if away := time.Duration(now-looked) * time.Microsecond; away > 2*o.Interval {
-			// This process was stopped, its machine was suspended or the clock was set.
-			// What the workers sent meanwhile has yet to be read.
+		if elapsed := time.Duration(now-lastPass) * time.Microsecond; elapsed > 2*o.Interval {
+			// The process was paused, the machine was suspended, or the clock jumped. The workers' messages from that
+			// period have not been read yet.
 			o.Logger.Warn("detected a process pause or clock jump; resetting the liveness timeouts of all workers",
-				"paused_for", away)
+				"paused_for", elapsed)
 			since = now
 		}
-		err := o.once(ctx, now, since)
-		looked = micros(o.Now())
+		err := o.commitReport(ctx, now, since)
+		lastPass = micros(o.Now())
 		if err != nil {
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return nil
@@ -97,41 +97,41 @@ func (o LivenessOptions) run(ctx context.Context, _ uint64) error {
 	return nil
 }
 
-// once commits one lease, split into several entries if many workers were heard from.
-func (o LivenessOptions) once(ctx context.Context, now, since registry.Micros) error {
+// commitReport commits one liveness report, in several entries if it is large. Silence before since does not count.
+func (o LivenessOptions) commitReport(ctx context.Context, now, since registry.Micros) error {
 	timeout := registry.Micros(0)
 	if o.HealthCheckInterval > 0 {
 		timeout = registry.Micros(o.WorkerTimeout.Microseconds())
 	}
 	reg := o.State.Registry()
 	totals := reg.Totals()
-	ages := totals.Events > totals.OpenEvents && now-totals.Time >= registry.MaxTick
+	retentionDue := totals.Events > totals.OpenEvents && now-totals.Time >= registry.MaxTick
 	workers := reg.Workers("")
-	// Lookups name those last that were quiet at the time of the last entry.
-	falls := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
+	// Lookups rank a worker last if it was suspect at the time of the last entry, so that time must advance.
+	becomesSuspect := slices.ContainsFunc(workers, func(w registry.WorkerInfo) bool {
 		return now-w.LastHeard > registry.DefaultSuspectAfter && totals.Time-w.LastHeard <= registry.DefaultSuspectAfter
 	})
-	plan := leasePlan{
+	plan := reportInputs{
 		Now: now, Since: since, Timeout: timeout,
 		SuspectAfter: registry.Micros(o.SuspectAfter.Microseconds()),
 		SyncTimeout:  registry.Micros(o.SyncTimeout.Microseconds()),
-		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || ages || falls,
+		Waits:        totals.SyncingWorkers > 0 || totals.AwaitedMoves > 0 || retentionDue || becomesSuspect,
 		Workers:      workers,
 	}
 	plan.Heard = o.Heard(ctx)
 	if o.Gone != nil {
 		plan.Gone = o.Gone(plan.silent())
 	}
-	lease, ok := plan.lease()
+	report, ok := plan.buildReport()
 	if !ok {
 		return nil
 	}
-	parts := leaseParts(lease, maxLeaseBytes)
+	parts := splitReport(report, maxReportBytes)
 	for i, part := range parts {
 		if _, err := o.Log.Propose(ctx, fsm.EncodeLivenessReport(part)); err != nil {
 			late := 0
 			for _, p := range parts[i:] {
-				o.PutBack(p.Heard) // committing a note twice does no harm: it holds a time, not a count
+				o.PutBack(p.Heard) // A duplicate is harmless: the record holds a time, not a count.
 				late += len(p.Heard)
 			}
 			return fmt.Errorf("commit liveness of %d workers: %w", late, err)
@@ -147,17 +147,16 @@ func (o LivenessOptions) once(ctx context.Context, now, since registry.Micros) e
 	return nil
 }
 
-// leaseParts splits a lease into entries of about most bytes. The workers heard from come
-// first and the expired ones last, so that none expires before everything else is
-// committed.
-func leaseParts(l registry.LivenessReport, most int) []registry.LivenessReport {
+// splitReport splits a liveness report into entries of about maxBytes. The last-seen times come first and the expiries
+// last, so that no worker expires before all last-seen times are committed.
+func splitReport(l registry.LivenessReport, maxBytes int) []registry.LivenessReport {
 	blank := l
 	blank.Heard, blank.Expired = nil, nil
-	parts, room := []registry.LivenessReport{blank}, most
+	parts, room := []registry.LivenessReport{blank}, maxBytes
 	with := func(w registry.WorkerRef) *registry.LivenessReport {
-		cost := len(w.Instance) + leaseBytesPerWorker
+		cost := len(w.Instance) + reportBytesPerWorker
 		if cost > room {
-			parts, room = append(parts, blank), most
+			parts, room = append(parts, blank), maxBytes
 		}
 		room -= cost
 		return &parts[len(parts)-1]
@@ -173,24 +172,24 @@ func leaseParts(l registry.LivenessReport, most int) []registry.LivenessReport {
 	return parts
 }
 
-// leasePlan is everything a lease depends on.
-type leasePlan struct {
+// reportInputs holds everything from which a liveness report is computed.
+type reportInputs struct {
 	Now          registry.Micros
-	Since        registry.Micros // start of the leader's term, or of its return after a pause
-	Timeout      registry.Micros // 0: nobody expires
+	Since        registry.Micros // start of the leader's term, or end of its last process pause
+	Timeout      registry.Micros // 0 disables expiry
 	SuspectAfter registry.Micros // as in registry.LivenessReport
 	SyncTimeout  registry.Micros // as in registry.LivenessReport
 	Workers      []registry.WorkerInfo
 	Heard        []registry.Heard
-	Gone         map[registry.WorkerRef]bool // of silent
-	// Waits means that a full sync is running, a move waits for its destination's report, events grow old, or a
-	// worker falls quiet.
+	Gone         map[registry.WorkerRef]bool // the workers from silent whose processes have exited
+	// Waits is true if something in the registry waits for its time to advance: a running full sync, a move that awaits
+	// confirmation, the retention of finished operations, or a worker that is about to become suspect.
 	Waits bool
 }
 
-// silent returns the workers whose silence is too long and says nothing. LMCache's workers send
-// no heartbeats by default, and nothing else when they have nothing to say.
-func (p leasePlan) silent() (silent []registry.WorkerInfo) {
+// silent returns the overdue workers that send no heartbeats. Their silence alone proves nothing, because LMCache's
+// workers send no heartbeats by default and no other messages while idle.
+func (p reportInputs) silent() (silent []registry.WorkerInfo) {
 	for _, w := range p.Workers {
 		if !w.Beats && p.overdue(max(w.Registered, w.LastHeard)) {
 			silent = append(silent, w)
@@ -199,24 +198,21 @@ func (p leasePlan) silent() (silent []registry.WorkerInfo) {
 	return silent
 }
 
-// overdue reports whether a worker last heard from at a time has been silent for too long.
-func (p leasePlan) overdue(last registry.Micros) bool {
+// overdue reports whether a worker with the given last-seen time has exceeded the timeout.
+func (p reportInputs) overdue(last registry.Micros) bool {
 	return p.Timeout > 0 && p.Now-max(last, p.Since) > p.Timeout
 }
 
-// lease decides which workers are named as heard from and which expire. It returns false if
-// no entry is needed.
+// buildReport computes the liveness report. It returns false if no entry is needed.
 //
-// Only registered workers are named as heard from. If there is a timeout, a worker expires
-// when it has not been heard from for longer than that: according to the registry, to the
-// contacts for this lease, and since the term began. One that never sent heartbeats must also
-// be gone. No worker becomes suspect before the term is as old as the silence that this takes.
+// The report lists last-seen times only for registered workers. A worker expires if the timeout has passed since its
+// last-seen time in the registry, its last-seen time in Heard, and the start of the term. A worker that never sent
+// heartbeats must also be in Gone. No worker becomes suspect until the term is older than SuspectAfter.
 //
-// The registry also uses the lease's time to mark silent workers, to give up syncs and to
-// forget finished events. So there is a lease, even an empty one, when a worker has been
-// silent for too long, at every interval while a sync is running, and at least once a minute
-// while there are finished events.
-func (p leasePlan) lease() (registry.LivenessReport, bool) {
+// The registry uses the report's time to mark suspect workers, abort syncs and delete finished operations. Even an
+// empty report is therefore needed when a worker becomes suspect, at every interval during a sync, and at least once a
+// minute while finished operations are retained.
+func (p reportInputs) buildReport() (registry.LivenessReport, bool) {
 	heard := make(map[registry.WorkerRef]registry.Heard, len(p.Heard))
 	for _, h := range p.Heard {
 		heard[h.WorkerRef] = h
@@ -225,25 +221,25 @@ func (p leasePlan) lease() (registry.LivenessReport, bool) {
 	if silence == 0 {
 		silence = registry.DefaultSuspectAfter
 	}
-	lease := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
-	if p.Now-p.Since <= silence { // the workers may have had nobody to talk to before
-		silence, lease.SuspectAfter = -1, -1
+	report := registry.LivenessReport{At: p.Now, SuspectAfter: p.SuspectAfter, SyncTimeout: p.SyncTimeout}
+	if p.Now-p.Since <= silence { // The workers may have had no replica to report to before this term.
+		silence, report.SuspectAfter = -1, -1
 	}
 	due := p.Waits
 	for _, w := range p.Workers {
 		h, wasHeard := heard[w.WorkerRef]
 		if wasHeard {
-			lease.Heard = append(lease.Heard, h)
+			report.Heard = append(report.Heard, h)
 		}
 		last := max(w.Registered, w.LastHeard, w.LastHeartbeat, h.Any, h.Heartbeat)
 		if p.overdue(last) && (w.Beats || p.Gone[w.WorkerRef]) {
-			lease.Expired = append(lease.Expired, w.WorkerRef)
+			report.Expired = append(report.Expired, w.WorkerRef)
 		}
 		if silence > 0 && w.Beats && w.Liveness == registry.Alive && p.Now-last > silence {
 			due = true
 		}
 	}
-	slices.SortFunc(lease.Heard, func(a, b registry.Heard) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
-	slices.SortFunc(lease.Expired, compareWorkers)
-	return lease, due || len(lease.Heard)+len(lease.Expired) > 0
+	slices.SortFunc(report.Heard, func(a, b registry.Heard) int { return compareWorkers(a.WorkerRef, b.WorkerRef) })
+	slices.SortFunc(report.Expired, compareWorkers)
+	return report, due || len(report.Heard)+len(report.Expired) > 0
 }

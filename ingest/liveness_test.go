@@ -36,83 +36,84 @@ func TestLeasePlan(t *testing.T) {
 	type workers = []registry.WorkerInfo
 	for _, tt := range []struct {
 		name    string
-		plan    leasePlan
+		plan    reportInputs
 		heard   []registry.Heard
 		expired []registry.WorkerRef
 		none    bool
 		spared  bool // nobody becomes suspect by this lease
 	}{
 		{name: "nothing heard, nothing expires: no entry", none: true,
-			plan: leasePlan{Now: 1000 * sec, Workers: workers{info("a", 0, 0)}}},
+			plan: reportInputs{Now: 1000 * sec, Workers: workers{info("a", 0, 0)}}},
 		{name: "heard is what the log has not seen yet, sorted",
-			plan: leasePlan{Now: 100 * sec, Workers: workers{info("b", 0, 0), info("a", 0, 0)},
+			plan: reportInputs{Now: 100 * sec, Workers: workers{info("b", 0, 0), info("a", 0, 0)},
 				Heard: []registry.Heard{heard("b", 99*sec, 0), heard("a", 98*sec, 97*sec)}},
 			heard: []registry.Heard{heard("a", 98*sec, 97*sec), heard("b", 99*sec, 0)}},
 		{name: "who is not registered is not named", none: true,
-			plan: leasePlan{Now: 100 * sec, Workers: workers{info("a", 0, 0)},
+			plan: reportInputs{Now: 100 * sec, Workers: workers{info("a", 0, 0)},
 				Heard: []registry.Heard{heard("stranger", 99*sec, 99*sec)}}},
 		{name: "without a timeout nobody expires, however silent", none: true,
-			plan: leasePlan{Now: 1e9 * sec, Workers: workers{info("a", 0, 0)}}},
+			plan: reportInputs{Now: 1e9 * sec, Workers: workers{info("a", 0, 0)}}},
 		{name: "silent for longer than the timeout",
-			plan:    leasePlan{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 99*sec))}},
+			plan:    reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 99*sec))}},
 			expired: []registry.WorkerRef{ref("a")}},
 		{name: "silent for exactly the timeout", none: true,
-			plan: leasePlan{Now: 400 * sec, Timeout: 300 * sec,
+			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
 				Workers: workers{suspect(beats(info("a", 0, 100*sec)))}}},
 		{name: "any message is life: heard without a heartbeat",
-			plan: leasePlan{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
+			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
 				Heard: []registry.Heard{heard("a", 399*sec, 0)}},
 			heard: []registry.Heard{heard("a", 399*sec, 0)}},
 		{name: "heard, but long ago: noted and expired",
-			plan: leasePlan{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
+			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec, Workers: workers{beats(info("a", 0, 0))},
 				Heard: []registry.Heard{heard("a", 50*sec, 0)}},
 			heard:   []registry.Heard{heard("a", 50*sec, 0)},
 			expired: []registry.WorkerRef{ref("a")}},
 		{name: "never said anything: counts from its registration",
-			plan: leasePlan{Now: 400 * sec, Timeout: 300 * sec,
+			plan: reportInputs{Now: 400 * sec, Timeout: 300 * sec,
 				Workers: workers{beats(info("new", 200*sec, 0)), beats(info("old", 50*sec, 0))}},
 			expired: []registry.WorkerRef{ref("old")}},
 		{name: "a new leader gives everybody a fresh period", none: true,
-			plan: leasePlan{Now: 1000 * sec, Since: 800 * sec, Timeout: 300 * sec,
+			plan: reportInputs{Now: 1000 * sec, Since: 800 * sec, Timeout: 300 * sec,
 				Workers: workers{suspect(beats(info("a", 0, 0)))}}},
 		{name: "and no more than that",
-			plan: leasePlan{Now: 1101 * sec, Since: 800 * sec, Timeout: 300 * sec,
+			plan: reportInputs{Now: 1101 * sec, Since: 800 * sec, Timeout: 300 * sec,
 				Workers: workers{beats(info("a", 0, 0))}},
 			expired: []registry.WorkerRef{ref("a")}},
 		{name: "several expire, sorted",
-			plan: leasePlan{Now: 1000 * sec, Timeout: 300 * sec,
+			plan: reportInputs{Now: 1000 * sec, Timeout: 300 * sec,
 				Workers: workers{beats(info("b", 0, 0)), beats(info("a", 0, 0))}},
 			expired: []registry.WorkerRef{ref("a"), ref("b")}},
 		{name: "never sent a heartbeat: may be idle for as long as it likes", none: true,
-			plan: leasePlan{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)}}},
+			plan: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)}}},
 		{name: "unless its ports say that it is gone",
-			plan: leasePlan{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)},
+			plan: reportInputs{Now: 1e6 * sec, Timeout: 300 * sec, Workers: workers{info("a", 0, 99*sec)},
 				Gone: map[registry.WorkerRef]bool{ref("a"): true}},
 			expired: []registry.WorkerRef{ref("a")}},
 		{name: "a running sync or an awaited move needs the clock",
-			plan: leasePlan{Now: 1000 * sec, Waits: true, Workers: workers{info("a", 0, 0)}}},
+			plan: reportInputs{Now: 1000 * sec, Waits: true, Workers: workers{info("a", 0, 0)}}},
 		{name: "so does a worker whose heartbeats stopped",
-			plan: leasePlan{Now: 100 * sec, Workers: workers{beats(info("a", 0, 39*sec))}}},
-		{name: "not yet", none: true, plan: leasePlan{Now: 100 * sec, Workers: workers{beats(info("a", 0, 40*sec))}}},
+			plan: reportInputs{Now: 100 * sec, Workers: workers{beats(info("a", 0, 39*sec))}}},
+		{name: "not yet", none: true, plan: reportInputs{Now: 100 * sec,
+			Workers: workers{beats(info("a", 0, 40*sec))}}},
 		{name: "not again", none: true,
-			plan: leasePlan{Now: 100 * sec, Workers: workers{suspect(beats(info("a", 0, 0)))}}},
+			plan: reportInputs{Now: 100 * sec, Workers: workers{suspect(beats(info("a", 0, 0)))}}},
 		{name: "not by heartbeats it never sent", none: true,
-			plan: leasePlan{Now: 100 * sec, Workers: workers{info("a", 0, 0)}}},
+			plan: reportInputs{Now: 100 * sec, Workers: workers{info("a", 0, 0)}}},
 		{name: "the period can be set",
-			plan: leasePlan{Now: 100 * sec, SuspectAfter: 10 * sec, Workers: workers{beats(info("a", 0, 89*sec))}}},
+			plan: reportInputs{Now: 100 * sec, SuspectAfter: 10 * sec, Workers: workers{beats(info("a", 0, 89*sec))}}},
 		{name: "nobody is suspect while the term is younger than that", none: true, spared: true,
-			plan: leasePlan{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
+			plan: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
 		{name: "not by a lease that is for others either", spared: true,
-			plan: leasePlan{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0)),
+			plan: reportInputs{Now: 1000 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0)),
 				info("b", 0, 0)}, Heard: []registry.Heard{heard("b", 999*sec, 0)}},
 			heard: []registry.Heard{heard("b", 999*sec, 0)}},
 		{name: "and then by its silence",
-			plan: leasePlan{Now: 1001 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
+			plan: reportInputs{Now: 1001 * sec, Since: 940 * sec, Workers: workers{beats(info("a", 0, 0))}}},
 		{name: "or switched off", none: true,
-			plan: leasePlan{Now: 1e6 * sec, SuspectAfter: -1, Workers: workers{beats(info("a", 0, 0))}}},
+			plan: reportInputs{Now: 1e6 * sec, SuspectAfter: -1, Workers: workers{beats(info("a", 0, 0))}}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			lease, ok := tt.plan.lease()
+			lease, ok := tt.plan.buildReport()
 			if ok == tt.none {
 				t.Fatalf("something to say: %v, want %v", ok, !tt.none)
 			}
@@ -163,7 +164,7 @@ func TestLeaseTask_CommitsAndExpires(t *testing.T) {
 		log, heard := leaseRig(t)
 		lead(t, log, heard, time.Now)
 		at := micros(time.Now())
-		heard.heardFrom(ref("i"), at, true)
+		heard.recordContact(ref("i"), at, true)
 		time.Sleep(1500 * time.Millisecond)
 		if w, _ := log.Registry().Worker(ref("i")); w.LastHeartbeat != at || w.LastHeard != at {
 			t.Errorf("the heartbeat of %d is not in the registry: %+v", at, w)
@@ -189,7 +190,7 @@ func TestLeaseTask_ItsOwnPauseExpiresNobody(t *testing.T) {
 		log, heard := leaseRig(t)
 		var ahead atomic.Int64
 		lead(t, log, heard, func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) })
-		heard.heardFrom(ref("i"), micros(time.Now()), true)
+		heard.recordContact(ref("i"), micros(time.Now()), true)
 		time.Sleep(1500 * time.Millisecond)
 		ahead.Store(int64(time.Hour))
 		time.Sleep(4500 * time.Millisecond)
@@ -220,7 +221,7 @@ func TestLease_EventsGrowOldInAQuietFleet(t *testing.T) {
 	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard,
 		Heard: heard.TakeHeard}
 	for now := day; now <= 2*day+3600*sec; now += 20 * sec {
-		must(t, o.once(t.Context(), now, day))
+		must(t, o.commitReport(t.Context(), now, day))
 		if _, known := log.Registry().Event("e"); known != (now < 2*day+60*sec) {
 			t.Fatalf("%d s after its end the event is known: %v", (now-day)/sec, known)
 		}
@@ -235,8 +236,8 @@ func TestLeaseTask_PutsBackWhatIsNotCommitted(t *testing.T) {
 	log.SetFault(memlog.Refuse(cluster.ErrNoLeader))
 	o := LivenessOptions{Log: log, State: log, PutBack: heard.PutBackHeard, Now: time.Now,
 		Heard: heard.TakeHeard}
-	heard.heardFrom(ref("i"), 7, true)
-	if err := o.once(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
+	heard.recordContact(ref("i"), 7, true)
+	if err := o.commitReport(context.Background(), 1, 0); !errors.Is(err, cluster.ErrNoLeader) {
 		t.Fatalf("lease without a leader: %v", err)
 	}
 	want := []registry.Heard{{WorkerRef: ref("i"), Any: 7, Heartbeat: 7}}
@@ -247,9 +248,9 @@ func TestLeaseTask_PutsBackWhatIsNotCommitted(t *testing.T) {
 
 func TestNotes_LaterTimesWin(t *testing.T) {
 	s := New(Options{})
-	s.heardFrom(ref("b"), 10, true)
-	s.heardFrom(ref("b"), 12, false)
-	s.heardFrom(ref("a"), 11, false)
+	s.recordContact(ref("b"), 10, true)
+	s.recordContact(ref("b"), 12, false)
+	s.recordContact(ref("a"), 11, false)
 	s.PutBackHeard([]registry.Heard{{WorkerRef: ref("b"), Any: 5, Heartbeat: 11}})
 	want := []registry.Heard{{WorkerRef: ref("a"), Any: 11}, {WorkerRef: ref("b"), Any: 12, Heartbeat: 11}}
 	if got := s.TakeHeard(t.Context()); !reflect.DeepEqual(got, want) {
@@ -270,7 +271,7 @@ func TestLeaseParts_FitTheLog(t *testing.T) {
 		lease.Heard = append(lease.Heard, registry.Heard{WorkerRef: w, Any: 1 << 50, Heartbeat: 1 << 50})
 		lease.Expired = append(lease.Expired, w)
 	}
-	parts := leaseParts(lease, maxLeaseBytes)
+	parts := splitReport(lease, maxReportBytes)
 	if len(parts) < 2 {
 		t.Fatalf("%d parts", len(parts))
 	}
@@ -291,7 +292,7 @@ func TestLeaseParts_FitTheLog(t *testing.T) {
 	if diff := cmp.Diff(lease, whole); diff != "" {
 		t.Errorf("parts (-lease +together):\n%s", diff)
 	}
-	if n := len(leaseParts(registry.LivenessReport{At: 5}, maxLeaseBytes)); n != 1 {
+	if n := len(splitReport(registry.LivenessReport{At: 5}, maxReportBytes)); n != 1 {
 		t.Errorf("an empty lease has %d parts, want the one", n)
 	}
 }

@@ -86,7 +86,7 @@ func (m *model) actions() (all []func()) {
 		if r := replica(); rarely(m.t, "forget", 4) {
 			m.t.Logf("# %v is removed", e.ref)
 			// unless the queue is full
-			_ = r.s.queue.add(asRequest, 0, func(b *fsm.Batch) int {
+			_ = r.s.queue.add(priorityRequest, 0, func(b *fsm.Batch) int {
 				return b.Deregister(e.ref, micros(r.clock()))
 			}, nil)
 		}

@@ -45,8 +45,8 @@ func (r *modelReplica) boot() {
 	s.ports.Heartbeat = 1
 	r.s, r.flying, r.said = s, nil, new(modelAnswers)
 	r.pull = &puller{s: s, name: "pull"}
-	r.reply, r.beat = s.newRouter("reply", &s.stats.all.Reply, s.reply),
-		s.newRouter("heartbeat", &s.stats.all.Heartbeat, s.heartbeatOnly)
+	r.reply, r.beat = s.newRouter("reply", &s.stats.all.Reply, s.handleReplySocket),
+		s.newRouter("heartbeat", &s.stats.all.Heartbeat, s.handleHeartbeatSocket)
 	r.reply.send, r.beat.send = r.said.add, r.said.add
 }
 
@@ -90,9 +90,9 @@ func (r *modelReplica) AskLeader(_ context.Context, path string, body []byte) ([
 	case r.cut || leader.cut:
 		return nil, cluster.ErrUnknownOutcome
 	case path == pathHeard:
-		return leader.s.takeHeardOf(body)
+		return leader.s.handleContacts(body)
 	default:
-		return leader.s.answerSlot(body)
+		return leader.s.handleSlotRequest(body)
 	}
 }
 
@@ -121,14 +121,14 @@ func (r *modelReplica) propose(f modelFate) bool {
 		if len(q.sealed) == 0 && q.records.Records() == 0 {
 			return false
 		}
-		r.flying = q.take()
+		r.flying = q.nextBatch()
 	}
 	if r.m.leader == nil || r.cut && r.m.leader != r || r.m.leader.cut {
 		return false
 	}
 	switch f {
 	case modelApplied:
-		r.flying.applied(r.m.commit(r.flying.entry))
+		r.flying.setResult(r.m.commit(r.flying.entry))
 		q.finish(r.flying)
 		r.flying = nil
 		synctest.Wait() // whom it tells may add a record at once
@@ -166,7 +166,7 @@ func (r *modelReplica) lease() {
 	if now-r.looked > 2*5*second {
 		r.since = now
 	}
-	_ = o.once(context.Background(), now, r.since) // what it could not commit is put back
+	_ = o.commitReport(context.Background(), now, r.since) // what it could not commit is put back
 	r.looked = now
 }
 
@@ -237,7 +237,7 @@ func (m *model) elect(r *modelReplica) {
 	m.leader, r.cut = r, false
 	m.term++
 	r.since, r.looked = micros(r.clock()), micros(r.clock())
-	r.s.noteTerm()
+	r.s.updateSlotTerm()
 	r.catchUp(uint64(len(m.log)))
 	m.commit(fsm.EncodeTermBegin(registry.TermBegin{Term: m.term, Node: "n" + string(rune('0'+r.id)),
 		At: micros(r.clock())}))

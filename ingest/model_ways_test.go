@@ -51,7 +51,7 @@ func (p *modelPipe) deliver() {
 		e.haunted = e.haunted || e.ref == p.owner.ref && e != p.owner
 	}
 	p.frames = p.frames[1:]
-	p.to.pull.part(frame, origin{"model", "pull"})
+	p.to.pull.handleMessage(frame, origin{"model", "pull"})
 }
 
 // question delivers a request to a replica.
@@ -68,7 +68,7 @@ func (m *model) question() {
 func (e *modelEngine) put(d *modelDealer, to *modelReplica, at *router) {
 	if d.question != nil && !d.sent {
 		d.sent = true
-		at.one(context.Background(),
+		at.handleRequest(context.Background(),
 			zmtp.Message{Peer: d.identity, Parts: [][]byte{nil, lmcache.Append(nil, d.question)}, From: "model"})
 		synctest.Wait() // what it can do by itself is done before the next step
 	}
@@ -104,7 +104,7 @@ func (m *model) crash(r *modelReplica) {
 }
 
 // heard makes a follower report to the leader which workers it has heard from.
-func (m *model) heard(r *modelReplica) { r.s.sendHeard(context.Background()) }
+func (m *model) heard(r *modelReplica) { r.s.sendContacts(context.Background()) }
 
 // settle does everything that happens without faults.
 func (m *model) settle() {

@@ -14,14 +14,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Log puts entries into the replicated log, from any replica: cluster.Node.Submit.
+// Log commits entries from any replica, as cluster.Node.Submit does.
 //
-// Errors: those of cluster.Node.Submit. A batch is given up after cluster.ErrTooLarge, ErrInvalid and
-// ErrStopped, which says that this replica has stopped. After any other error the same entry is proposed
-// again, because one that may have been accepted must not be given up.
+// Errors: those of cluster.Node.Submit. A batch is abandoned after cluster.ErrTooLarge, ErrInvalid and ErrStopped.
+// After any other error, the same entry is retried, because the entry may have been accepted.
 //
-// Order: an attempt ends with ErrUnknownOutcome as soon as a leader is known other than the
-// one it was sent to; ProposeTimeout covers failures that nobody detects.
+// An attempt ends with ErrUnknownOutcome as soon as a different leader is known. ProposeTimeout covers undetected
+// failures.
 type Log = cluster.Log
 
 // State is this replica's copy of the replicated state.
@@ -43,8 +42,8 @@ type Options struct {
 	State State
 	// Leader gives access to the replica that leads. Default: this replica is alone.
 	Leader Leader
-	// Whole is closed when State can be read: after a restart, it lacks the newest entries at
-	// first (cluster.Node.CaughtUp). Default: at once.
+	// Whole is closed when State has caught up after a restart (cluster.Node.CaughtUp). If Whole is nil, State is
+	// readable immediately.
 	Whole <-chan struct{}
 	// Session identifies this run of the replica's batcher: random, and never used before.
 	Session registry.SessionID
@@ -62,31 +61,30 @@ type Options struct {
 	// see heartbeatURL.
 	AdvertiseHost string
 
-	// PeerAnswers returns nil if an engine's process answers. url is its peer_init_url, and
-	// command the host:port for commands. Default: p2pport.Alive.
+	// PeerAnswers probes an engine's process, and returns nil if the process responds. url is the engine's
+	// peer_init_url, and command is the host:port of its command socket. Default: p2pport.Alive.
 	PeerAnswers func(ctx context.Context, url, command string) error
 
 	// MaxSyncs is how many workers in the cluster may run a full sync at the same time; a
 	// syncing engine stores nothing for five seconds or more. The leader's value applies.
 	// Workers are asked one at a time, 5s / MaxSyncs apart. Default 4.
 	MaxSyncs int
-	// LogPatience is how long a worker's request waits for the log before it is answered
-	// without it. LMCache's workers give up after 30 s, and a worker whose registration is
-	// not answered sends nothing more until its engine restarts. Default 20s.
+	// LogPatience is how long a worker's request waits for its commit before the server responds anyway. LMCache's
+	// workers time out after 30 s, and a worker whose registration gets no response sends nothing more until its engine
+	// restarts. Default 20s.
 	LogPatience time.Duration
 	// DrainTimeout limits how long Serve continues to propose accepted records after its
 	// context has ended. Default 2s.
 	DrainTimeout time.Duration
 	// ProposeTimeout limits one attempt to propose a batch. Default 10s.
 	ProposeTimeout time.Duration
-	// HeardEvery is how often a follower reports to the leader which workers it has heard
-	// from, and how often the leader checks which workers have started a sync. It is also
-	// the precision with which a worker's silence is known. Default 1s.
+	// HeardEvery is the interval at which a follower reports last-seen times to the leader, and at which the leader
+	// checks which workers have started a sync. It is also the precision of the last-seen times. Default 1s.
 	HeardEvery time.Duration
 
 	// MaxFrame is the size in bytes of the largest frame on PULL; the socket drops the
 	// connection of a sender that exceeds it. Default 64 MiB: 1.6 million operations, which
-	// a worker sends when a large cache is cleared. See also maxQuestion.
+	// a worker sends when a large cache is cleared. See also maxRequestBytes.
 	MaxFrame int64
 	// MaxQueue is the size in bytes of everything accepted but not yet applied, as encoded
 	// for the log and including what is kept for answers. When it is reached, PULL sockets
@@ -168,8 +166,8 @@ func (o Options) Validate() error {
 	port("reply", o.ReplyPort, true)
 	port("heartbeat", o.HeartbeatPort, true)
 	// The largest record (a sync batch) must fit into an entry of its own.
-	if o.MaxBatch < 4<<10 || o.MaxBatch > maxMaxBatch {
-		fault("ingest: max batch %d bytes, want %d to %d", o.MaxBatch, 4<<10, maxMaxBatch)
+	if o.MaxBatch < 4<<10 || o.MaxBatch > maxBatchLimit {
+		fault("ingest: max batch %d bytes, want %d to %d", o.MaxBatch, 4<<10, maxBatchLimit)
 	}
 	if o.MaxQueue < 4*o.MaxBatch {
 		fault("ingest: max queue %d bytes, want at least four batches of %d", o.MaxQueue, o.MaxBatch)

@@ -238,7 +238,7 @@ func TestComplaints_NameThePeer(t *testing.T) {
 	}
 	r.push().raw([]byte{0xc1}, []byte{0xc1})
 	eventually(t, "all are counted", func() bool { return r.badFrames() == 5 })
-	suppressed, ok := r.s.complaints.Due("127.0.0.1", time.Now().Add(complaintPause))
+	suppressed, ok := r.s.warnLimit.Due("127.0.0.1", time.Now().Add(senderWarningInterval))
 	if !ok || suppressed != 4 {
 		t.Errorf("%d complaints suppressed about 127.0.0.1 (%v), want all of the 5 but the first", suppressed, ok)
 	}

@@ -14,16 +14,16 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// peerWait is how long a peer lookup waits to learn whether a holder answers. Ports that refuse
-// say so within a round trip.
-const peerWait = 200 * time.Millisecond
+// probeWaitTimeout limits how long a peer lookup waits for the probe of a holder. A closed port refuses the connection
+// within one round trip.
+const probeWaitTimeout = 200 * time.Millisecond
 
-// lookup answers from which peer the worker should fetch the hashes, from the local state.
-func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) answer {
+// lookup handles a P2P lookup from the local state: it tells the worker from which peer to fetch the chunks.
+func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) responder {
 	asker, keys := worker(m.InstanceID, m.WorkerID), toKeys(nil, m.Hashes)
-	s.heardFrom(asker, micros(s.opts.Now()), false)
+	s.recordContact(asker, micros(s.opts.Now()), false)
 	return func(context.Context) lmcache.Message {
-		until := time.Now().Add(peerWait)
+		until := time.Now().Add(probeWaitTimeout)
 		layout := s.bestPeer(until, asker, keys)
 		if !time.Now().Before(until) {
 			s.stats.count(func(n *Stats) { n.LateAnswers++ })
@@ -32,17 +32,18 @@ func (s *Server) lookup(m *lmcache.BatchedP2PLookupMsg) answer {
 	}
 }
 
-// bestPeer returns the best holder that answers, or an empty layout if there is none, or none is found in time.
+// bestPeer returns the best responsive holder of the keys. It returns an empty layout if it finds none by the deadline.
 //
-// It never names a peer that is gone, as its ports say: the worker would wait for it
-// without limit, and could not contact any other new peer until its engine restarts.
-func (s *Server) bestPeer(until time.Time, asker registry.WorkerRef, keys []registry.Key) (none lmcache.P2PLayout) {
+// It never returns a peer whose ports are closed: the worker would wait for that peer forever, and could contact no
+// other new peer until its engine restarts.
+func (s *Server) bestPeer(deadline time.Time, requester registry.WorkerRef,
+	keys []registry.Key) (none lmcache.P2PLayout) {
 	for len(keys) > 0 {
-		hit, ok := s.opts.State.Registry().P2PLookup(asker, keys)
+		hit, ok := s.opts.State.Registry().P2PLookup(requester, keys)
 		if !ok {
 			break
 		}
-		answers, tried := s.peers.ask(until, peer{hit.Instance, hit.PeerInitURL})
+		answers, tried := s.peers.check(deadline, peer{hit.Instance, hit.PeerInitURL})
 		if answers {
 			return lmcache.P2PLayout{InstanceID: hit.Instance, Location: hit.Location, HitChunks: int64(hit.Chunks),
 				PeerInitURL: hit.PeerInitURL}
@@ -55,144 +56,144 @@ func (s *Server) bestPeer(until time.Time, asker registry.WorkerRef, keys []regi
 }
 
 const (
-	portFresh = 2 * time.Second // a port that answered is not tried again for this long
-	portAgain = 5 * time.Second // how often ports that did not answer are tried
-	portVague = time.Minute     // how long a peer of which nothing can be known is named
-	portGone  = time.Minute     // how long a silent worker's ports have to be tried in vain before it expires
-	portTime  = 2 * time.Second // the longest attempt; the second SYN is sent after 1 s
+	responsiveTTL      = 2 * time.Second // a responsive port is not probed again for this long
+	reprobeInterval    = 5 * time.Second // interval between probes of an unresponsive port
+	inconclusiveTTL    = time.Minute     // how long a peer is offered after an inconclusive probe
+	unresponsiveExpiry = time.Minute     // how long a silent worker's probes must fail before it expires
+	probeTimeout       = 2 * time.Second // limits one probe; the second SYN is sent after 1 s
 
-	maxPortTries = 64  // at the same time
-	maxIdleTries = 32  // of them, those that no lookup waits for
-	maxPortWaits = 256 // lookups that wait for an attempt; each keeps its hashes, 1 MB at most
+	maxProbes           = 64  // concurrent probes
+	maxBackgroundProbes = 32  // concurrent probes that no lookup waits for
+	maxProbeWaiters     = 256 // lookups that wait for a probe; each holds up to 1 MB of hashes
 )
 
-// peer is an engine's P2P port, or with url "" the engine whose workers have none. The address
-// alone may mean another machine for each engine.
+// peer identifies an engine's P2P port, or the engine itself if url is "". The URL alone is ambiguous, because engines
+// on different machines can advertise the same address.
 type peer struct{ instance, url string }
 
-// peerPorts knows which peers answer, at their P2P ports or those for commands. It tries the
-// ports of an engine when a peer lookup would name it, when it may expire, and once a minute
-// while it is quiet. Those that do not answer are marked in the registry, which then names others
-// first, and tried again until they do.
+// peerPorts tracks which engines respond at their P2P or command ports. It probes an engine when a peer lookup would
+// return it, when it is about to expire, and once a minute while it is silent. An unresponsive engine is marked in the
+// registry, which then ranks it last, and is probed until it responds.
 //
 // Concurrency: any goroutine. mu is not held while the registry is called.
 type peerPorts struct {
-	opts  Options
-	tries sync.WaitGroup // the attempts, owned by Server.Serve, which ends them through ctx
+	opts   Options
+	probes sync.WaitGroup // running probes; Server.Serve owns them and cancels them through ctx
 
-	// reached is set once any peer has answered. Until then, silence says nothing: a firewall
-	// may keep this replica from all engines.
-	reached atomic.Bool
+	// anyReached is set once any peer has responded. Until then, a failed probe proves nothing, because a firewall may
+	// separate this replica from all engines.
+	anyReached atomic.Bool
 
-	mu      sync.Mutex
-	ctx     context.Context // of the attempts; nil before serve
-	ports   map[peer]*peerPort
-	trying  int
-	waiting int
+	mu         sync.Mutex
+	ctx        context.Context // context of the probes; nil before serve is called
+	ports      map[peer]*peerPort
+	numProbes  int // number of running probes
+	numWaiters int // number of lookups that wait for a probe
 
-	looked time.Time // when look last did something; belongs to everySecond
+	lastReprobe time.Time // last pass of reprobe; used only by runPeriodicTasks
 }
 
+// peerPort is the probe state of one peer.
 type peerPort struct {
-	until  time.Time     // until then, the port counts as one that answers
-	gone   bool          // written by the attempt that runs, under mu
-	since  time.Time     // if gone: since when
-	trying chan struct{} // closed when the attempt that runs has ended; nil if none does
+	responsiveUntil   time.Time     // the peer counts as responsive until this time
+	unresponsive      bool          // the last probe failed; written by the running probe, under mu
+	unresponsiveSince time.Time     // start of the current series of failed probes
+	probeDone         chan struct{} // closed when the running probe ends; nil if no probe is running
 }
 
-// ask reports whether a peer that the registry offers can be named. If that has to be found out, ask waits
-// until it has been tried, and then the registry knows. It is neither if too much is going on, or that takes
-// too long.
-func (p *peerPorts) ask(until time.Time, which peer) (answers, tried bool) {
+// check reports whether a peer is known to be responsive. Otherwise it waits for a probe and returns probed; the
+// registry then has the result, and the caller repeats its query. Both results are false if a limit is reached or the
+// deadline passes.
+func (p *peerPorts) check(deadline time.Time, target peer) (responsive, probed bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	port := p.ports[which]
+	port := p.ports[target]
 	if port == nil {
 		port = &peerPort{}
-		p.ports[which] = port
+		p.ports[target] = port
 	}
-	// The registry does not offer a peer that is gone, unless it has registered anew.
-	if !port.gone && p.opts.Now().Before(port.until) {
+	// The registry offers an unresponsive peer only after the peer has registered again.
+	if !port.unresponsive && p.opts.Now().Before(port.responsiveUntil) {
 		return true, false
 	}
-	if p.waiting >= maxPortWaits || port.trying == nil && !p.try(which, port, maxPortTries) {
+	if p.numWaiters >= maxProbeWaiters || port.probeDone == nil && !p.startProbe(target, port, maxProbes) {
 		return false, false
 	}
-	trying := port.trying
-	p.waiting++
+	trying := port.probeDone
+	p.numWaiters++
 	p.mu.Unlock()
 	select {
 	case <-trying:
-		tried = true
-	case <-time.After(time.Until(until)):
+		probed = true
+	case <-time.After(time.Until(deadline)):
 	}
 	p.mu.Lock()
-	p.waiting--
-	return false, tried
+	p.numWaiters--
+	return false, probed
 }
 
-// look tries those engines again that did not answer, because the registry no longer offers them, and those that
-// have been quiet for long. It forgets those that nobody has asked for in a while. It is called all the time.
-func (p *peerPorts) look() {
+// reprobe probes the engines that no lookup will probe: unresponsive engines, which the registry no longer offers, and
+// engines that have been silent for a long time. It also discards unused probe state. It is called on every periodic
+// pass.
+func (p *peerPorts) reprobe() {
 	now := p.opts.Now()
-	if now.Sub(p.looked) < portAgain {
+	if now.Sub(p.lastReprobe) < reprobeInterval {
 		return
 	}
-	p.looked = now
+	p.lastReprobe = now
 	p.mu.Lock()
-	for which, port := range p.ports {
+	for target, port := range p.ports {
 		switch {
-		case port.trying != nil:
-		case port.gone:
-			p.try(which, port, maxIdleTries)
-		case now.Sub(port.until) > portVague:
-			delete(p.ports, which)
+		case port.probeDone != nil:
+		case port.unresponsive:
+			p.startProbe(target, port, maxBackgroundProbes)
+		case now.Sub(port.responsiveUntil) > inconclusiveTTL:
+			delete(p.ports, target)
 		}
 	}
 	p.mu.Unlock()
 	quiet := micros(now) - registry.DefaultSuspectAfter
 	speaks := func(w registry.WorkerInfo) bool { return w.LastHeard > quiet }
-	p.gone(slices.DeleteFunc(p.opts.State.Registry().Workers(""), speaks))
+	p.exitedWorkers(slices.DeleteFunc(p.opts.State.Registry().Workers(""), speaks))
 }
 
-// gone returns those of the workers whose ports have not answered for long, and has those of
-// others tried, a few at a time. A worker that has only one port is never returned, because a
-// firewall may refuse connections to it.
-func (p *peerPorts) gone(workers []registry.WorkerInfo) map[registry.WorkerRef]bool {
+// exitedWorkers returns the workers whose probes have failed for unresponsiveExpiry, and starts probes for a few of the
+// other workers. It never returns a worker with only one port, because a firewall may refuse connections to that port.
+func (p *peerPorts) exitedWorkers(workers []registry.WorkerInfo) map[registry.WorkerRef]bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	gone := make(map[registry.WorkerRef]bool)
-	for _, i := range rand.Perm(len(workers)) { // everybody's turn comes
+	for _, i := range rand.Perm(len(workers)) { // The random order gives every worker a turn.
 		w := workers[i]
-		which := peer{w.Instance, peerURL(w)}
-		switch port := p.ports[which]; {
-		case which.url == "" && (w.Port <= 0 || onManyMachines(w.IP)): // it says nothing
+		target := peer{w.Instance, peerURL(w)}
+		switch port := p.ports[target]; {
+		case target.url == "" && (w.Port <= 0 || isAmbiguousHost(w.IP)): // A probe would prove nothing.
 		case port == nil:
-			if port = new(peerPort); p.try(which, port, maxIdleTries) {
-				p.ports[which] = port
+			if port = new(peerPort); p.startProbe(target, port, maxBackgroundProbes) {
+				p.ports[target] = port
 			}
-		case port.gone && which.url != "" && p.opts.Now().Sub(port.since) >= portGone:
+		case port.unresponsive && target.url != "" && p.opts.Now().Sub(port.unresponsiveSince) >= unresponsiveExpiry:
 			gone[w.WorkerRef] = true
 		}
 	}
 	return gone
 }
 
-// try begins an attempt, unless there are as many as most. The caller holds mu.
-func (p *peerPorts) try(which peer, port *peerPort, most int) bool {
-	if p.trying >= most || p.ctx == nil || p.ctx.Err() != nil {
+// startProbe starts a probe, unless limit probes are already running. The caller holds mu.
+func (p *peerPorts) startProbe(target peer, port *peerPort, limit int) bool {
+	if p.numProbes >= limit || p.ctx == nil || p.ctx.Err() != nil {
 		return false
 	}
-	p.trying++
-	port.trying = make(chan struct{})
-	p.tries.Go(func() { // ends after portTime, or with p.ctx
-		ctx, cancel := context.WithTimeout(p.ctx, portTime)
+	p.numProbes++
+	port.probeDone = make(chan struct{})
+	p.probes.Go(func() { // ends after probeTimeout, or with p.ctx
+		ctx, cancel := context.WithTimeout(p.ctx, probeTimeout)
 		defer cancel()
-		err := p.knock(ctx, which)
+		err := p.probe(ctx, target)
 		if p.ctx.Err() != nil {
 			err = errNoEvidence
 		}
-		p.tried(which, port, err)
+		p.finishProbe(target, port, err)
 	})
 	return true
 }
@@ -208,63 +209,63 @@ func peerURL(w registry.WorkerInfo) string {
 	return *w.PeerInitURL
 }
 
-func (p *peerPorts) knock(ctx context.Context, which peer) error {
-	for _, w := range p.opts.State.Registry().Workers(which.instance) {
-		if peerURL(w) != which.url || w.Unverified {
+func (p *peerPorts) probe(ctx context.Context, target peer) error {
+	for _, w := range p.opts.State.Registry().Workers(target.instance) {
+		if peerURL(w) != target.url || w.Unverified {
 			continue
 		}
-		err := p.opts.PeerAnswers(ctx, which.url, w.Address())
-		if err != nil && which.url == "" && micros(p.opts.Now())-w.LastHeard <= registry.DefaultSuspectAfter {
-			return errNoEvidence // it speaks: only its port is closed
+		err := p.opts.PeerAnswers(ctx, target.url, w.Address())
+		if err != nil && target.url == "" && micros(p.opts.Now())-w.LastHeard <= registry.DefaultSuspectAfter {
+			return errNoEvidence // The engine still sends messages; only its port is closed.
 		}
 		return err
 	}
 	return errNoEvidence
 }
 
-// tried records the result of an attempt, and tells those who wait for it.
-func (p *peerPorts) tried(which peer, port *peerPort, err error) {
+// finishProbe records the result of a probe, and wakes the lookups that wait for it.
+func (p *peerPorts) finishProbe(target peer, port *peerPort, err error) {
 	if err == nil {
-		p.reached.Store(true)
+		p.anyReached.Store(true)
 	}
-	gone := errors.Is(err, syscall.ECONNREFUSED) || err != nil && err != errNoEvidence && p.reached.Load()
-	if gone || port.gone {
-		p.opts.State.Registry().SetPeerRefuses(which.instance, which.url, gone)
+	gone := errors.Is(err, syscall.ECONNREFUSED) || err != nil && err != errNoEvidence && p.anyReached.Load()
+	if gone || port.unresponsive {
+		p.opts.State.Registry().SetPeerRefuses(target.instance, target.url, gone)
 	}
-	if gone && !port.gone {
+	if gone && !port.unresponsive {
 		p.opts.Logger.Info(
 			"engine is unreachable on its P2P port; ranking the engine last in lookups and excluding it from P2P "+
 				"transfers",
-			"instance", which.instance, "peer_init_url", which.url, "error", err)
+			"instance", target.instance, "peer_init_url", target.url, "error", err)
 	}
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if gone && !port.gone {
-		port.since = p.opts.Now()
+	if gone && !port.unresponsive {
+		port.unresponsiveSince = p.opts.Now()
 	}
-	port.gone = gone
+	port.unresponsive = gone
 	switch {
 	case err == nil:
-		port.until = p.opts.Now().Add(portFresh)
+		port.responsiveUntil = p.opts.Now().Add(responsiveTTL)
 	case err == errNoEvidence:
-		delete(p.ports, which)
+		delete(p.ports, target)
 	case !gone:
-		port.until = p.opts.Now().Add(portVague)
+		port.responsiveUntil = p.opts.Now().Add(inconclusiveTTL)
 	}
-	close(port.trying)
-	port.trying = nil
-	p.trying--
+	close(port.probeDone)
+	port.probeDone = nil
+	p.numProbes--
 }
 
-// serve allows attempts until ctx ends.
+// serve enables probes until ctx ends.
 func (p *peerPorts) serve(ctx context.Context) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.ctx = ctx
 }
 
-// Gone returns those of the silent workers that are gone, as far as it is known by now.
+// Gone returns the workers among silent whose processes are known to have exited, judging by probes of their ports.
 func (s *Server) Gone(silent []registry.WorkerInfo) map[registry.WorkerRef]bool {
-	return s.peers.gone(silent)
+	return s.peers.exitedWorkers(silent)
 }

@@ -71,7 +71,7 @@ func TestP2PLookup_PortSaysNothing(t *testing.T) {
 	r.register("i")
 	r.push().parts(opsMsg("i", "L", 0, 1))
 	eventually(t, "keys", func() bool { return r.keys("i") == 1 })
-	// The attempt lasts as long as the server, or portTime. The answer does not.
+	// The attempt lasts as long as the server, or probeTimeout. The answer does not.
 	ret := r.dealer().ask(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1},
 		InstanceID: "j"}).(*lmcache.BatchedP2PLookupRetMsg)
 	if ret.LayoutInfo[0] != (lmcache.P2PLayout{}) || r.s.Stats().LateAnswers != 1 {
@@ -107,10 +107,10 @@ func newPortRig(t *testing.T, holders ...string) *portRig {
 		r.register(h)
 	}
 	r.s.peers.serve(t.Context())
-	t.Cleanup(r.s.peers.tries.Wait)
+	t.Cleanup(r.s.peers.probes.Wait)
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan struct{})
-	go func() { defer close(ended); r.s.everySecond(ctx) }()
+	go func() { defer close(ended); r.s.runPeriodicTasks(ctx) }()
 	t.Cleanup(func() { stop(); <-ended })
 	return r
 }
@@ -158,12 +158,12 @@ func TestPeerPorts_RememberedForSeconds(t *testing.T) {
 			t.Errorf("%d attempts in an hour while nobody asks", n)
 		}
 		r.register("a") // heard from
-		time.Sleep(portFresh)
+		time.Sleep(responsiveTTL)
 		r.turn(refuses)
 		r.want("an hour later, when it is gone", "", 1)
 		r.want("and the next", "", 0)
 		r.turn(answers)
-		time.Sleep(portAgain + time.Second)
+		time.Sleep(reprobeInterval + time.Second)
 		if w, _ := r.s.opts.State.Registry().Worker(registry.WorkerRef{Instance: "a"}); w.Liveness != registry.Alive {
 			t.Errorf("it is back, nobody asks, and it is %s", w.Liveness)
 		}
@@ -195,7 +195,7 @@ func TestLease_GoneWithoutHeartbeats(t *testing.T) {
 		began := micros(time.Now())
 		pass := func(d time.Duration) (left []string) {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(5 * time.Second) {
-				must(t, o.once(t.Context(), micros(time.Now()), began))
+				must(t, o.commitReport(t.Context(), micros(time.Now()), began))
 			}
 			for _, w := range r.s.opts.State.Registry().Workers("") {
 				left = append(left, w.Instance)
@@ -206,7 +206,7 @@ func TestLease_GoneWithoutHeartbeats(t *testing.T) {
 			t.Errorf("after an hour without a word: %q", left)
 		}
 		r.turn(refuses)
-		pass(portGone / 2)
+		pass(unresponsiveExpiry / 2)
 		r.turn(answers)
 		if left := pass(time.Hour); len(left) != 2 {
 			t.Errorf("after a short failure: %q", left)
@@ -263,12 +263,12 @@ func TestLookup_GoneIsLast(t *testing.T) {
 		}
 		reg.ApplyLivenessReport(registry.LivenessReport{At: micros(time.Now()),
 			Heard: []registry.Heard{{WorkerRef: registry.WorkerRef{Instance: "plain"}, Any: micros(time.Now())}}})
-		time.Sleep(portAgain + time.Second)
+		time.Sleep(reprobeInterval + time.Second)
 		if gone := suspects(); !slices.Equal(gone, []string{"peer"}) {
 			t.Errorf("%q are last, and one of them speaks", gone)
 		}
 		r.turn(answers)
-		time.Sleep(portAgain + time.Second)
+		time.Sleep(reprobeInterval + time.Second)
 		if gone := suspects(); len(gone) > 0 {
 			t.Errorf("%q are last, and all are back", gone)
 		}
@@ -292,7 +292,7 @@ func TestLookup_HeardLastIsFirst(t *testing.T) {
 		}
 		for range 12 {
 			time.Sleep(5 * time.Second)
-			must(t, o.once(t.Context(), micros(time.Now()), began))
+			must(t, o.commitReport(t.Context(), micros(time.Now()), began))
 		}
 		s := reg.NewSearch("")
 		defer s.Close()
@@ -327,10 +327,10 @@ func TestPeerPorts_Silence(t *testing.T) {
 		r.turn(silent)
 		r.want("no port has ever answered", "a", 1)
 		r.want("and for a while", "a", 0)
-		time.Sleep(portVague)
+		time.Sleep(inconclusiveTTL)
 		r.turn(answers)
 		r.want("it answers", "a", 1)
-		time.Sleep(portFresh + time.Second)
+		time.Sleep(responsiveTTL + time.Second)
 		r.turn(silent)
 		r.want("and no longer", "", 1)
 	})
@@ -343,32 +343,32 @@ func TestPeerPorts_Bounds(t *testing.T) {
 		r.turn(silent)
 		ask := func(which peer, told chan<- bool) {
 			go func() {
-				_, tried := r.s.peers.ask(time.Now().Add(time.Hour), which)
+				_, tried := r.s.peers.check(time.Now().Add(time.Hour), which)
 				told <- tried
 			}()
 			synctest.Wait()
 		}
-		for i := range 2 * maxPortTries {
+		for i := range 2 * maxProbes {
 			ask(peer{"a", fmt.Sprint(i)}, make(chan bool, 1)) // not registered: costs no attempt
 			r.register(fmt.Sprint(i))
 		}
-		lookups := make(chan bool, 2*(maxPortTries+maxPortWaits))
-		for i := range 2 * maxPortTries {
+		lookups := make(chan bool, 2*(maxProbes+maxProbeWaiters))
+		for i := range 2 * maxProbes {
 			ask(peer{fmt.Sprint(i), fmt.Sprint(i, ":1")}, lookups)
 		}
-		if len(lookups) != maxPortTries {
-			t.Errorf("%d of %d lookups do not wait", len(lookups), 2*maxPortTries)
+		if len(lookups) != maxProbes {
+			t.Errorf("%d of %d lookups do not wait", len(lookups), 2*maxProbes)
 		}
-		for range 2 * maxPortWaits {
+		for range 2 * maxProbeWaiters {
 			ask(peer{"0", "0:1"}, lookups)
 		}
-		if waiting := cap(lookups) - len(lookups); waiting != maxPortWaits {
-			t.Errorf("%d lookups wait, want %d", waiting, maxPortWaits)
+		if waiting := cap(lookups) - len(lookups); waiting != maxProbeWaiters {
+			t.Errorf("%d lookups wait, want %d", waiting, maxProbeWaiters)
 		}
-		time.Sleep(portTime)
+		time.Sleep(probeTimeout)
 		synctest.Wait()
-		if p := &r.s.peers; p.trying != 0 || p.waiting != 0 {
-			t.Errorf("at the end %d attempts run and %d lookups wait", p.trying, p.waiting)
+		if p := &r.s.peers; p.numProbes != 0 || p.numWaiters != 0 {
+			t.Errorf("at the end %d attempts run and %d lookups wait", p.numProbes, p.numWaiters)
 		}
 		told := 0
 		for range cap(lookups) {
@@ -376,8 +376,8 @@ func TestPeerPorts_Bounds(t *testing.T) {
 				told++
 			}
 		}
-		if told != maxPortWaits {
-			t.Errorf("%d lookups were told, %d waited", told, maxPortWaits)
+		if told != maxProbeWaiters {
+			t.Errorf("%d lookups were told, %d waited", told, maxProbeWaiters)
 		}
 	})
 }

@@ -17,7 +17,7 @@ type puller struct {
 	sock *zmtp.Socket
 	name string
 
-	runs runs
+	runs runSplitter
 	keys []registry.Key
 }
 
@@ -31,52 +31,52 @@ func (p *puller) run() {
 			n.Pull.Active++
 			n.Pull.Pending = len(p.sock.Messages()) > 0
 		})
-		p.part(m.Parts[0], origin{m.From, p.name})
+		p.handleMessage(m.Parts[0], origin{m.From, p.name})
 		count(func(n *Stats) { n.Pull.Active-- })
 	}
 	count(func(n *Stats) { n.Pull.Pending = false })
 }
 
-// part handles one message.
-func (p *puller) part(frame []byte, from origin) {
+// handleMessage handles one part of a multipart message.
+func (p *puller) handleMessage(frame []byte, from origin) {
 	s := p.s
 	m, err := lmcache.Decode(frame)
 	if err != nil {
-		s.bad(lmcache.ReasonOf(err), from, err)
+		s.rejectBadFrame(lmcache.ReasonOf(err), from, err)
 		return
 	}
 	at := micros(s.opts.Now())
 	switch m := m.(type) {
 	case *lmcache.BatchedKVOperationMsg:
-		err = p.operations(stream(m.InstanceID, m.WorkerID, m.Location), m.Operations, true, at)
-	case *lmcache.KVAdmitMsg: // from LMCache up to 0.3.10, as the next one: without a number
+		err = p.enqueueOps(stream(m.InstanceID, m.WorkerID, m.Location), m.Operations, true, at)
+	case *lmcache.KVAdmitMsg: // LMCache up to 0.3.10 sends this and the next type without a sequence number.
 		op := []lmcache.KVOp{{Kind: lmcache.Admit, Key: m.Key}}
-		err = p.operations(stream(m.InstanceID, m.WorkerID, m.Location), op, false, at)
+		err = p.enqueueOps(stream(m.InstanceID, m.WorkerID, m.Location), op, false, at)
 	case *lmcache.KVEvictMsg:
 		op := []lmcache.KVOp{{Kind: lmcache.Evict, Key: m.Key}}
-		err = p.operations(stream(m.InstanceID, m.WorkerID, m.Location), op, false, at)
+		err = p.enqueueOps(stream(m.InstanceID, m.WorkerID, m.Location), op, false, at)
 	case *lmcache.FullSyncBatchMsg:
 		from := stream(m.InstanceID, m.WorkerID, m.Location)
-		s.heardFrom(from.WorkerRef, at, false)
+		s.recordContact(from.WorkerRef, at, false)
 		err = p.syncBatch(registry.SyncBatch{Stream: from, SyncID: m.SyncID, BatchID: m.BatchID, At: at}, m.Keys)
 	case *lmcache.FullSyncEndMsg:
 		from := stream(m.InstanceID, m.WorkerID, m.Location)
-		s.heardFrom(from.WorkerRef, at, false)
+		s.recordContact(from.WorkerRef, at, false)
 		end := registry.SyncEnd{Stream: from, SyncID: m.SyncID, TotalKeys: m.ActualTotalKeys, At: at}
-		err = s.queue.add(asEvent, 0, func(b *fsm.Batch) int { return b.SyncEnd(end) }, nil)
+		err = s.queue.add(priorityEvent, 0, func(b *fsm.Batch) int { return b.SyncEnd(end) }, nil)
 	case *lmcache.DeRegisterMsg:
 		w := worker(m.InstanceID, m.WorkerID)
-		err = s.deregister(w, at, asEvent, func(o outcome) {
+		err = s.deregister(w, at, priorityEvent, func(o outcome) {
 			if o.Result.Deregistered {
-				s.about(w).Info("Deregistered instance-worker")
+				s.workerLogger(w).Info("Deregistered instance-worker")
 			}
 		})
-	case *lmcache.RegisterMsg: // from LMCache up to 0.3.11: there is no answer
-		err = s.newProcess(registration(m, at), from, asEvent, func(outcome) {})
-	case *lmcache.HeartbeatMsg: // also from these releases
-		_, err = s.heartbeat(m, asEvent, from)
+	case *lmcache.RegisterMsg: // LMCache up to 0.3.11 registers here and expects no response.
+		err = s.registerNewProcess(registration(m, at), from, priorityEvent, func(outcome) {})
+	case *lmcache.HeartbeatMsg: // The same releases send their heartbeats here.
+		_, err = s.heartbeat(m, priorityEvent, from)
 	default:
-		s.refuse(m, from)
+		s.rejectMessage(m, from)
 		return
 	}
 	if err != nil {
@@ -84,16 +84,16 @@ func (p *puller) part(frame []byte, from origin) {
 	}
 }
 
-// operations adds operations of a worker, as runs.
-func (p *puller) operations(of registry.StreamRef, ops []lmcache.KVOp, numbered bool, at registry.Micros) error {
-	p.s.heardFrom(of.WorkerRef, at, false)
-	return p.runs.cut(of, ops, at, func(o registry.Ops, evicts int) error {
+// enqueueOps enqueues a worker's admits and evicts, as runs of consecutive sequence numbers.
+func (p *puller) enqueueOps(of registry.StreamRef, ops []lmcache.KVOp, numbered bool, at registry.Micros) error {
+	p.s.recordContact(of.WorkerRef, at, false)
+	return p.runs.split(of, ops, at, func(o registry.Ops, evicts int) error {
 		o.Numbered = numbered
 		p.s.stats.count(func(n *Stats) {
 			n.Admits += uint64(len(o.Keys) - evicts)
 			n.Evicts += uint64(evicts)
 		})
-		return p.s.queue.add(asEvent, len(o.Keys), func(b *fsm.Batch) int { return b.Ops(o) }, nil)
+		return p.s.queue.add(priorityEvent, len(o.Keys), func(b *fsm.Batch) int { return b.Ops(o) }, nil)
 	})
 }
 
@@ -109,7 +109,7 @@ func (p *puller) syncBatch(b registry.SyncBatch, keys []lmcache.Key) error {
 		}
 		p.keys = toKeys(p.keys[:0], keys[:min(len(keys), maxSyncRun)])
 		b.Keys = p.keys
-		err := p.s.queue.add(asEvent, 0, func(e *fsm.Batch) int { return e.SyncBatch(b) }, nil)
+		err := p.s.queue.add(priorityEvent, 0, func(e *fsm.Batch) int { return e.SyncBatch(b) }, nil)
 		if err != nil || last {
 			return err
 		}
@@ -128,17 +128,17 @@ const (
 	notAnnounced = -1
 )
 
-// runs splits the operations of a message into records. It reuses its memory, so it serves
-// one goroutine, and emit must not keep its argument.
-type runs struct {
+// runSplitter splits the operations of a message into records. It reuses its buffers, so only one goroutine may use it,
+// and emit must not retain its argument.
+type runSplitter struct {
 	keys  []registry.Key
 	evict registry.Bitmap
 }
 
-// cut emits the operations in order, as runs of consecutive sequence numbers, with the number of evicts
-// among them. A jump in the numbers or the size limit begins a new run, which is marked as a continuation of the same
-// message. cut stops at the first error.
-func (c *runs) cut(stream registry.StreamRef, ops []lmcache.KVOp, at registry.Micros,
+// split emits the operations in order, as runs of consecutive sequence numbers, each with its number of evicts. A jump
+// in the numbers or the size limit starts a new run, which is marked as a continuation of the same message. split stops
+// at the first error.
+func (c *runSplitter) split(stream registry.StreamRef, ops []lmcache.KVOp, at registry.Micros,
 	emit func(o registry.Ops, evicts int) error) error {
 	for from := 0; from < len(ops); {
 		end := from + 1

@@ -120,7 +120,7 @@ func BenchmarkRouter_P2PLookup(b *testing.B) {
 		keys[i] = lmcache.Key(uint64(i+1) * 0x9e3779b97f4a7c15)
 	}
 	p := &puller{s: s, name: "benchmark"}
-	p.part(lmcache.Append(nil, opsMsg("i", "L", 0, keys...)), origin{})
+	p.handleMessage(lmcache.Append(nil, opsMsg("i", "L", 0, keys...)), origin{})
 	question := lmcache.Append(nil, &lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: "j"})
 	look := time.NewTicker(time.Millisecond)
 	defer look.Stop()

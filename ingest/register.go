@@ -14,13 +14,13 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// register answers once the registration is applied, so that the events that follow find
-// their worker registered. A worker that gets no answer within 30 s sends nothing more
-// until its engine restarts, so it always gets one: the record stays in the queue ahead of
-// the worker's events, and if it is lost as well, the first heartbeat registers the worker.
-func (s *Server) register(m *lmcache.RegisterMsg, from origin) answer {
+// register handles a registration, and responds once it is applied, so that the worker's following events find the
+// worker registered. A worker that gets no response within 30 s sends nothing more until its engine restarts, so
+// register responds even without a commit. The record then stays queued ahead of the worker's events. If the record is
+// lost, the first heartbeat registers the worker.
+func (s *Server) register(m *lmcache.RegisterMsg, from origin) responder {
 	applied := s.await(s.opts.LogPatience)
-	err := s.newProcess(registration(m, micros(s.opts.Now())), from, asRegistration, applied.tell)
+	err := s.registerNewProcess(registration(m, micros(s.opts.Now())), from, priorityRegistration, applied.notify)
 	ret := &lmcache.RegisterRetMsg{}
 	if port := s.ports.Heartbeat; port != 0 {
 		url := heartbeatURL(s.opts.AdvertiseHost, s.opts.Host, s.ownIP, m.IP, port)
@@ -29,9 +29,9 @@ func (s *Server) register(m *lmcache.RegisterMsg, from origin) answer {
 	if err != nil {
 		s.notQueued(m, from, err)
 		if errors.Is(err, errTooLarge) {
-			return atOnce(&lmcache.ErrorMsg{Error: "RegisterMsg: instance_id, ip or peer_init_url is too long"})
+			return respondWith(&lmcache.ErrorMsg{Error: "RegisterMsg: instance_id, ip or peer_init_url is too long"})
 		}
-		return atOnce(ret)
+		return respondWith(ret)
 	}
 	return func(context.Context) lmcache.Message {
 		if o, _ := applied.wait(); o.Result.Register.Refused != "" {
@@ -42,22 +42,24 @@ func (s *Server) register(m *lmcache.RegisterMsg, from origin) answer {
 	}
 }
 
-// newProcess handles the registration of a process that begins.
-func (s *Server) newProcess(reg registry.Registration, from origin, as claim, tell func(outcome)) error {
-	s.heardFrom(reg.WorkerRef, reg.At, false)
-	s.replace(reg, from.address)
-	s.senders.change(reg.WorkerRef, func(x *sender) { x.address = from.address })
-	return s.enter(reg, as, tell)
+// registerNewProcess enqueues the registration of a newly started process, and removes the workers that the process
+// replaces.
+func (s *Server) registerNewProcess(reg registry.Registration, from origin, prio priority, notify func(outcome)) error {
+	s.recordContact(reg.WorkerRef, reg.At, false)
+	s.removeReplaced(reg, from.address)
+	s.senders.update(reg.WorkerRef, func(x *sender) { x.address = from.address })
+	return s.enqueueRegistration(reg, prio, notify)
 }
 
-// enter puts a registration into the log, and logs what becomes of it.
-func (s *Server) enter(reg registry.Registration, as claim, tell func(outcome)) error {
-	return s.queue.add(as, 0, func(b *fsm.Batch) int { return b.Register(reg) }, func(o outcome) {
-		log, at := s.about(reg.WorkerRef), []any{"ip", reg.IP, "port", reg.Port}
+// enqueueRegistration enqueues a registration for the log, and logs its outcome.
+func (s *Server) enqueueRegistration(reg registry.Registration, prio priority, notify func(outcome)) error {
+	return s.queue.add(prio, 0, func(b *fsm.Batch) int { return b.Register(reg) }, func(o outcome) {
+		log, at := s.workerLogger(reg.WorkerRef), []any{"ip", reg.IP, "port", reg.Port}
 		switch r := o.Result.Register; {
 		case o.Err != nil || o.Duplicate || r.Known && reg.ByHeartbeat:
 		case r.Refused != "":
-			s.complain(reg.Instance, "worker registration rejected", "instance", reg.Instance, "worker", reg.Worker,
+			s.warnAboutSender(reg.Instance, "worker registration rejected", "instance", reg.Instance, "worker",
+				reg.Worker,
 				"error", r.Refused)
 		case reg.ByHeartbeat:
 			log.Info("Registered instance-worker by its heartbeat because the worker was not in the registry", at...)
@@ -67,38 +69,37 @@ func (s *Server) enter(reg registry.Registration, as claim, tell func(outcome)) 
 		default:
 			log.Info("Registered instance-worker", at...)
 		}
-		tell(o)
+		notify(o)
 	})
 }
 
-// beat answers a heartbeat on a ROUTER socket.
-func (s *Server) beat(m *lmcache.HeartbeatMsg, from origin) answer {
-	registered, err := s.heartbeat(m, asRequest, from)
+// handleHeartbeat handles a heartbeat on a ROUTER socket.
+func (s *Server) handleHeartbeat(m *lmcache.HeartbeatMsg, from origin) responder {
+	registered, err := s.heartbeat(m, priorityRequest, from)
 	if err != nil {
 		s.notQueued(m, from, err)
-		return atOnce(&lmcache.HeartbeatRetMsg{})
+		return respondWith(&lmcache.HeartbeatRetMsg{})
 	}
 	return func(ctx context.Context) lmcache.Message {
 		ret := &lmcache.HeartbeatRetMsg{}
 		if registered() {
-			ret.Commands = s.command(ctx, worker(m.InstanceID, m.WorkerID))
+			ret.Commands = s.heartbeatCommands(ctx, worker(m.InstanceID, m.WorkerID))
 		}
 		return ret
 	}
 }
 
-// heartbeat notes that a worker is alive. For a known worker that is all. An unknown worker
-// is registered, and if a worker's address has changed, the new one goes into the log.
-// registered reports whether the worker is known, and waits for its registration if necessary.
+// heartbeat records that a worker is alive. It also registers an unknown worker, and commits a changed address. The
+// returned function reports whether the worker is registered, and waits for a pending registration.
 //
-// While a registration is in progress, further heartbeats with the same address do not create
-// another one. Otherwise every second without a log would add one. The last address wins.
-func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, as claim, from origin) (registered func() bool, err error) {
+// While a registration is pending, further heartbeats with the same address do not enqueue another one. Otherwise the
+// queue would grow every second while there is no leader. The last address wins.
+func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, prio priority, from origin) (registered func() bool, err error) {
 	reg := registration((*lmcache.RegisterMsg)(m), micros(s.opts.Now()))
 	reg.ByHeartbeat = true
-	s.heardFrom(reg.WorkerRef, reg.At, true)
-	var pending *registry.Registration // read before the state is: it is there until the state has it
-	s.senders.change(reg.WorkerRef, func(x *sender) { x.address, pending = from.address, x.registering })
+	s.recordContact(reg.WorkerRef, reg.At, true)
+	var pending *registry.Registration // Read before the state: it stays set until the state has it.
+	s.senders.update(reg.WorkerRef, func(x *sender) { x.address, pending = from.address, x.registering })
 	info, known := s.opts.State.Registry().Worker(reg.WorkerRef)
 	if pending != nil {
 		info.IP, info.Port, info.PeerInitURL = pending.IP, pending.Port, pending.PeerInitURL
@@ -107,13 +108,13 @@ func (s *Server) heartbeat(m *lmcache.HeartbeatMsg, as claim, from origin) (regi
 		return func() bool { return known }, nil
 	}
 	applied := s.await(s.opts.LogPatience)
-	s.senders.change(reg.WorkerRef, func(x *sender) { x.registering = &reg })
-	err = s.enter(reg, as, func(o outcome) {
-		s.senders.end(&reg)
-		applied.tell(o)
+	s.senders.update(reg.WorkerRef, func(x *sender) { x.registering = &reg })
+	err = s.enqueueRegistration(reg, prio, func(o outcome) {
+		s.senders.clearPending(&reg)
+		applied.notify(o)
 	})
 	if err != nil {
-		s.senders.end(&reg)
+		s.senders.clearPending(&reg)
 		return nil, err
 	}
 	return func() bool {
@@ -132,34 +133,35 @@ func sameAddress(w registry.WorkerInfo, r registry.Registration) bool {
 		(r.PeerInitURL == nil || w.PeerInitURL != nil && *w.PeerInitURL == *r.PeerInitURL)
 }
 
-// senders are the workers that this replica has heard from, with what the registry does not know of them.
-// Concurrency: any goroutine.
+// senders holds the per-worker data that is local to this replica and not in the registry. It is safe for concurrent
+// use.
 type senders struct {
 	mu  sync.Mutex
 	all map[registry.WorkerRef]sender
 }
 
+// sender is this replica's local data about one worker.
 type sender struct {
-	address     string                 // that its last registration or heartbeat came from
-	registering *registry.Registration // by its last heartbeat, until it is applied
+	address     string                 // source address of the last registration or heartbeat
+	registering *registry.Registration // registration from a heartbeat that is not yet applied
 }
 
-func (s *senders) of(w registry.WorkerRef) sender {
+func (s *senders) get(w registry.WorkerRef) sender {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.all[w]
 }
 
-// end forgets a registration, unless there is a later one.
-func (s *senders) end(r *registry.Registration) {
-	s.change(r.WorkerRef, func(x *sender) {
+// clearPending clears a worker's pending registration, unless a newer registration has replaced r.
+func (s *senders) clearPending(r *registry.Registration) {
+	s.update(r.WorkerRef, func(x *sender) {
 		if x.registering == r {
 			x.registering = nil
 		}
 	})
 }
 
-func (s *senders) change(w registry.WorkerRef, change func(*sender)) {
+func (s *senders) update(w registry.WorkerRef, change func(*sender)) {
 	if len(w.Instance) > fsm.MaxName {
 		return
 	}

@@ -66,10 +66,10 @@ func TestRegistration_HeldWithoutAQuorum(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		s := New(Options{Log: log, State: log, Session: session()}) // and nobody brings its records into the log
-		r := s.newRouter("reply", &s.stats.all.Reply, s.reply)
+		r := s.newRouter("reply", &s.stats.all.Reply, s.handleReplySocket)
 		var said modelAnswers
 		r.send = said.add
-		r.one(t.Context(), zmtp.Message{Parts: [][]byte{nil, lmcache.Append(nil, registerMsg("i"))}})
+		r.handleRequest(t.Context(), zmtp.Message{Parts: [][]byte{nil, lmcache.Append(nil, registerMsg("i"))}})
 		time.Sleep(20*time.Second - time.Millisecond)
 		if len(said.take()) != 0 {
 			t.Fatal("answered before 20 s, want held")
@@ -202,7 +202,7 @@ func TestRegistration_QueueIsFull(t *testing.T) {
 		t.Errorf("%d registrations were refused", n)
 	}
 	for range 10 * room { // until that is full too
-		if r.s.queue.add(asRegistration, 0, register, func(outcome) {}) != nil {
+		if r.s.queue.add(priorityRegistration, 0, register, func(outcome) {}) != nil {
 			break
 		}
 	}

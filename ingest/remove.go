@@ -15,35 +15,35 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// deregister puts into the log that a worker is gone.
-func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, as claim, tell func(outcome)) error {
-	return s.queue.add(as, 0, func(b *fsm.Batch) int { return b.Deregister(w, at) }, tell)
+// deregister enqueues a worker's removal for the log.
+func (s *Server) deregister(w registry.WorkerRef, at registry.Micros, prio priority, notify func(outcome)) error {
+	return s.queue.add(prio, 0, func(b *fsm.Batch) int { return b.Deregister(w, at) }, notify)
 }
 
-// An address belongs to one process. When a worker registers an address that another one
-// has, that one is gone, with what it held: LMCache's workers practically never deregister,
-// and an engine without a fixed instance id has another name after each restart.
+// An address belongs to one process. When a worker registers another worker's address, the other worker has exited, and
+// is removed with its keys. This is needed because LMCache's workers almost never deregister, and an engine without a
+// fixed instance ID gets a new name at each restart.
 //
-// The registry of this replica may lag behind, and then the old worker stays, as if its
-// address had not been used again. If it is not gone after all, its next message brings it
-// back.
+// If this replica's registry lags, the old worker stays registered. If a removed worker is in fact alive, its next
+// message registers it again.
 
-// ranksStart is how much time may pass between the registrations of an engine's ranks. They
-// also end together.
-const ranksStart = registry.Micros(time.Minute / time.Microsecond)
+// rankStartWindow is the longest time between the registrations of the ranks of one engine. The ranks also exit
+// together.
+const rankStartWindow = registry.Micros(time.Minute / time.Microsecond)
 
-// replace removes the workers that a new process has replaced at its address.
-func (s *Server) replace(reg registry.Registration, from string) {
+// removeReplaced removes the workers that a new process has replaced at its address.
+func (s *Server) removeReplaced(reg registry.Registration, from string) {
 	for _, old := range s.replacedBy(reg, from) {
 		w := old.WorkerRef
-		err := s.deregister(w, reg.At, asRegistration, func(o outcome) {
+		err := s.deregister(w, reg.At, priorityRegistration, func(o outcome) {
 			if o.Result.Deregistered {
-				s.about(w).Info("Removed instance-worker: another worker registered at its address",
+				s.workerLogger(w).Info("Removed instance-worker: another worker registered at its address",
 					"ip", reg.IP, "port", reg.Port, "new_instance", reg.Instance)
 			}
 		})
-		if err != nil { // it stays, like an engine that is gone without a successor
-			s.about(w).Warn("cannot remove a worker whose address was taken over by another worker", "error", err)
+		if err != nil { // The worker stays registered, like an engine that exited without a successor.
+			s.workerLogger(w).Warn("cannot remove a worker whose address was taken over by another worker", "error",
+				err)
 		}
 	}
 }
@@ -56,7 +56,7 @@ func (s *Server) replacedBy(reg registry.Registration, from string) (gone []regi
 	}
 	state := s.opts.State.Registry()
 	for _, old := range state.WorkersAt(reg.IP, reg.Port) {
-		if old.WorkerRef == reg.WorkerRef || !oneMachine(reg.IP, s.senders.of(old.WorkerRef).address, from) {
+		if old.WorkerRef == reg.WorkerRef || !sameMachine(reg.IP, s.senders.get(old.WorkerRef).address, from) {
 			continue
 		}
 		if old.Instance == reg.Instance {
@@ -64,7 +64,7 @@ func (s *Server) replacedBy(reg registry.Registration, from string) (gone []regi
 			continue
 		}
 		for _, rank := range state.Workers(old.Instance) {
-			if apart := rank.Registered - old.Registered; apart <= ranksStart && apart >= -ranksStart {
+			if apart := rank.Registered - old.Registered; apart <= rankStartWindow && apart >= -rankStartWindow {
 				gone = append(gone, rank)
 			}
 		}
@@ -72,7 +72,7 @@ func (s *Server) replacedBy(reg registry.Registration, from string) (gone []regi
 	return gone
 }
 
-// oneMachine reports whether two workers that registered the same IP are on one machine. a
+// sameMachine reports whether two workers that registered the same IP are on one machine. a
 // and b are the addresses that their messages came from, "" if unknown: those of the
 // workers, or of a proxy or router in between.
 //
@@ -80,9 +80,9 @@ func (s *Server) replacedBy(reg registry.Registration, from string) (gone []regi
 // workers directly: from that address, or over loopback. Otherwise they may be on two hosts,
 // behind one proxy. Any other address can only belong to two machines if they are behind
 // address translation, and then their messages usually come from different addresses.
-func oneMachine(registered, a, b string) bool {
+func sameMachine(registered, a, b string) bool {
 	registered = strings.Trim(registered, "[]")
-	if onManyMachines(registered) {
+	if isAmbiguousHost(registered) {
 		return a != "" && a == b && (a == registered || loopback.Is(a))
 	}
 	return a == "" || b == "" || a == b
@@ -101,9 +101,9 @@ var containerNetworks = []netip.Prefix{
 	netip.MustParsePrefix("10.88.0.0/15"),
 }
 
-// onManyMachines reports whether an address often means another machine elsewhere. A worker
+// isAmbiguousHost reports whether an address often means another machine elsewhere. A worker
 // without a route to the internet registers 127.0.0.1.
-func onManyMachines(host string) bool {
+func isAmbiguousHost(host string) bool {
 	ip, err := netip.ParseAddr(host)
 	if err != nil {
 		return host == "" || host == "localhost"
@@ -113,12 +113,12 @@ func onManyMachines(host string) bool {
 	return !ip.IsGlobalUnicast() || slices.ContainsFunc(containerNetworks, within)
 }
 
-// Forget removes a worker, or every worker of an instance if worker is nil, as if they had
-// deregistered, with what they held. It returns those removed: none if nobody of that name
-// is registered. An engine that still runs comes back with its next message.
+// Forget removes a worker and its keys, or every worker of an instance if worker is nil, as if the workers had
+// deregistered. It returns the IDs of the removed workers, which is empty if none was registered. A running engine
+// registers again with its next message.
 //
-// Errors: after cluster.ErrBusy and ErrStopped nothing was done, after ErrUnknownOutcome it
-// may have been. It may always be repeated.
+// Errors: after cluster.ErrBusy and ErrStopped, nothing was removed. After ErrUnknownOutcome, the workers may have been
+// removed. Forget is idempotent.
 func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (forgotten []int64, err error) {
 	workers := s.opts.State.Registry().Workers(instance)
 	workers = slices.DeleteFunc(workers, func(w registry.WorkerInfo) bool {
@@ -129,7 +129,7 @@ func (s *Server) Forget(ctx context.Context, instance string, worker *int64) (fo
 		outcomes[i] = make(chan outcome, 1)
 		// A clock that was ahead at the registration must not make this seem older.
 		at := max(micros(s.opts.Now()), w.Registered)
-		err := s.deregister(w.WorkerRef, at, asRequest, func(o outcome) { outcomes[i] <- o })
+		err := s.deregister(w.WorkerRef, at, priorityRequest, func(o outcome) { outcomes[i] <- o })
 		switch {
 		case err != nil && i > 0:
 			return nil, fmt.Errorf("%w: %w", cluster.ErrUnknownOutcome, err)

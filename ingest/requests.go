@@ -10,20 +10,19 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// maxQuestion is the size in bytes of the largest frame on a ROUTER. The largest request is a peer
-// lookup: 116 000 hashes, a prompt of 30 million tokens.
-const maxQuestion = 1 << 20
+// maxRequestBytes limits a frame on a ROUTER socket. The largest request is a peer lookup with 116,000 hashes, which is
+// a prompt of 30 million tokens.
+const maxRequestBytes = 1 << 20
 
-// roomBytes of a request take the room of another one: what it says is kept until it is answered.
-const roomBytes = 512
+// bytesPerSlot is the request size that one slot of router.slots covers. A large request takes several slots, because
+// its contents stay in memory until its response is sent.
+const bytesPerSlot = 512
 
-// router owns one ROUTER socket. A request is [delimiter][payload]; the content of the
-// delimiter and any frames after the payload are ignored. The answer is [empty][payload],
-// which suits both REQ and DEALER.
+// router owns one ROUTER socket. A request is [delimiter][payload]; the content of the delimiter and any frames after
+// the payload are ignored. The response is [empty][payload], which suits both REQ and DEALER.
 //
-// LMCache's workers match answers to requests by order alone. So each connection gets its answers in the
-// order of its requests, whichever is ready first. Connections do not wait for each other (I3). Every
-// request gets exactly one answer (I4).
+// LMCache's workers match responses to requests by order alone, so each connection gets its responses in request order.
+// Connections do not block each other (I3). Every request gets exactly one response (I4).
 type router struct {
 	s      *Server
 	sock   *zmtp.Socket
@@ -32,73 +31,75 @@ type router struct {
 	counts *SocketStats // in s.stats
 	handle handler
 
-	room      chan struct{} // has an element for each unanswered request, and more for a large one
-	answering sync.WaitGroup
+	slots      chan struct{} // semaphore with one element per pending request, more for a large one
+	responders sync.WaitGroup
 
 	mu   sync.Mutex
-	last map[string]chan struct{} // by connection: closed when its last request is answered
+	last map[string]chan struct{} // connection -> closed when its latest request has its response
 }
 
-// handler does what a request says, and returns what makes its answer. It must not wait.
-type handler func(m lmcache.Message, from origin) answer
+// handler starts to process a request, and returns the function that produces the response. It must not block.
+type handler func(m lmcache.Message, from origin) responder
 
-// answer returns the answer to a request. It has a goroutine of its own and may wait, but not for long
-// after ctx has ended.
-type answer func(ctx context.Context) lmcache.Message
+// responder produces the response to a request. It runs on its own goroutine and may block, but must return soon after
+// ctx ends.
+type responder func(ctx context.Context) lmcache.Message
 
-// atOnce is an answer that is known.
-func atOnce(m lmcache.Message) answer { return func(context.Context) lmcache.Message { return m } }
+// respondWith returns a responder for a response that is already known.
+func respondWith(m lmcache.Message) responder {
+	return func(context.Context) lmcache.Message { return m }
+}
 
 func (s *Server) newRouter(name string, counts *SocketStats, handle handler) *router {
-	return &router{s: s, name: name, counts: counts, handle: handle, room: make(chan struct{}, s.opts.MaxPending),
+	return &router{s: s, name: name, counts: counts, handle: handle, slots: make(chan struct{}, s.opts.MaxPending),
 		last: make(map[string]chan struct{})}
 }
 
-// run is owned by Server.Serve. It ends after sock.Stop, when every request is answered: a worker whose
-// registration is not answered goes silent for good. It blocks while the socket has no requests, and while
-// there are too many without an answer.
+// run serves the socket until sock.Stop is called and every request has its response, because a worker whose
+// registration gets no response never sends again. It blocks while the socket is idle, and while too many requests are
+// pending. Server.Serve owns the goroutine.
 func (r *router) run(ctx context.Context) {
 	for m := range r.sock.Messages() {
 		more := len(r.sock.Messages()) > 0
 		r.s.stats.count(func(*Stats) { r.counts.Pending = more })
-		r.one(ctx, m)
+		r.handleRequest(ctx, m)
 	}
-	r.answering.Wait()
-	r.sock.Close() // what it was given is still sent
+	r.responders.Wait()
+	r.sock.Close() // Queued responses are still sent.
 }
 
 var errLayout = errors.New("one frame, want an empty delimiter and the payload: " +
 	"a DEALER must send the delimiter itself")
 
-// one handles one request.
-func (r *router) one(ctx context.Context, m zmtp.Message) {
+// handleRequest dispatches one request, and starts the goroutine that sends its response.
+func (r *router) handleRequest(ctx context.Context, m zmtp.Message) {
 	from := origin{m.From, r.name}
 	if len(m.Parts) < 2 {
 		r.s.stats.count(func(*Stats) { r.counts.Messages++ })
-		r.s.bad(reasonLayout, from, errLayout)
+		r.s.rejectBadFrame(reasonLayout, from, errLayout)
 		return
 	}
-	size := min(cap(r.room), 1+len(m.Parts[1])/roomBytes)
+	size := min(cap(r.slots), 1+len(m.Parts[1])/bytesPerSlot)
 	for range size {
-		r.room <- struct{}{}
+		r.slots <- struct{}{}
 	}
 	r.s.stats.count(func(*Stats) {
 		r.counts.Messages++
 		r.counts.Active++
 	})
-	said, peer := r.read(m.Parts[1], from), m.Peer // and the frame is not kept
+	respond, peer := r.dispatch(m.Parts[1], from), m.Peer // The frame is not retained.
 
 	done := make(chan struct{})
 	r.mu.Lock()
 	before := r.last[peer]
 	r.last[peer] = done
 	r.mu.Unlock()
-	r.answering.Go(func() { // ends with the answer
-		out := lmcache.Append(nil, said(ctx))
+	r.responders.Go(func() { // ends when the response is sent
+		out := lmcache.Append(nil, respond(ctx))
 		if before != nil {
 			<-before
 		}
-		if err := r.send(peer, nil, out); err != nil { // the worker is gone, or has a thousand answers to read
+		if err := r.send(peer, nil, out); err != nil { // The worker is gone, or has 1,000 unread responses.
 			r.s.stats.count(func(n *Stats) { n.UndeliveredReplies++ })
 		}
 		r.mu.Lock()
@@ -109,29 +110,28 @@ func (r *router) one(ctx context.Context, m zmtp.Message) {
 		close(done)
 		r.s.stats.count(func(*Stats) { r.counts.Active-- })
 		for range size {
-			<-r.room
+			<-r.slots
 		}
 	})
 }
 
-// read does what a request says, as far as that does not have to wait: requests take effect in the order
-// in which they arrive.
-func (r *router) read(frame []byte, from origin) answer {
+// dispatch decodes a request and runs its non-blocking part, so that requests take effect in arrival order.
+func (r *router) dispatch(frame []byte, from origin) responder {
 	request, err := lmcache.Decode(frame)
 	if err != nil {
-		r.s.bad(lmcache.ReasonOf(err), from, err)
-		return atOnce(&lmcache.ErrorMsg{Error: err.Error()})
+		r.s.rejectBadFrame(lmcache.ReasonOf(err), from, err)
+		return respondWith(&lmcache.ErrorMsg{Error: err.Error()})
 	}
 	return r.handle(request, from)
 }
 
-// reply handles a message on the reply socket.
-func (s *Server) reply(m lmcache.Message, from origin) answer {
+// handleReplySocket handles a message on the reply socket.
+func (s *Server) handleReplySocket(m lmcache.Message, from origin) responder {
 	switch m := m.(type) {
 	case *lmcache.RegisterMsg:
 		return s.register(m, from)
 	case *lmcache.HeartbeatMsg:
-		return s.beat(m, from)
+		return s.handleHeartbeat(m, from)
 	case *lmcache.BatchedP2PLookupMsg:
 		return s.lookup(m)
 	case *lmcache.FullSyncStartMsg:
@@ -139,38 +139,38 @@ func (s *Server) reply(m lmcache.Message, from origin) answer {
 	case *lmcache.FullSyncStatusMsg:
 		return s.syncStatus(m)
 	}
-	s.refuse(m, from)
-	return atOnce(&lmcache.ErrorMsg{Error: "Unknown message type: " + m.Type()})
+	s.rejectMessage(m, from)
+	return respondWith(&lmcache.ErrorMsg{Error: "Unknown message type: " + m.Type()})
 }
 
-// heartbeatOnly handles a message on the heartbeat socket.
-func (s *Server) heartbeatOnly(m lmcache.Message, from origin) answer {
+// handleHeartbeatSocket handles a message on the heartbeat socket.
+func (s *Server) handleHeartbeatSocket(m lmcache.Message, from origin) responder {
 	if m, ok := m.(*lmcache.HeartbeatMsg); ok {
-		return s.beat(m, from)
+		return s.handleHeartbeat(m, from)
 	}
-	s.refuse(m, from)
-	return atOnce(&lmcache.ErrorMsg{Error: "Expected HeartbeatMsg, got " + m.Type()})
+	s.rejectMessage(m, from)
+	return respondWith(&lmcache.ErrorMsg{Error: "Expected HeartbeatMsg, got " + m.Type()})
 }
 
-// awaited is the outcome of a record, which an answer waits for until it is late.
-type awaited struct {
-	told  chan outcome
-	late  <-chan time.Time
-	stats *counters
+// outcomeFuture lets a responder wait for the outcomes of its records, with a timeout.
+type outcomeFuture struct {
+	outcomes chan outcome
+	timeout  <-chan time.Time
+	stats    *counters
 }
 
-func (s *Server) await(limit time.Duration) awaited {
-	return awaited{make(chan outcome, 2), time.After(limit), s.stats} // a status request has two records
+func (s *Server) await(limit time.Duration) outcomeFuture {
+	return outcomeFuture{make(chan outcome, 2), time.After(limit), s.stats} // a status request has two records
 }
 
-func (a awaited) tell(o outcome) { a.told <- o }
+func (a outcomeFuture) notify(o outcome) { a.outcomes <- o }
 
-// wait returns the next outcome, or false if that takes too long.
-func (a awaited) wait() (outcome, bool) {
+// wait returns the next outcome, or false after the timeout.
+func (a outcomeFuture) wait() (outcome, bool) {
 	select {
-	case o := <-a.told:
+	case o := <-a.outcomes:
 		return o, true
-	case <-a.late:
+	case <-a.timeout:
 		a.stats.count(func(n *Stats) { n.LateAnswers++ })
 		return outcome{}, false
 	}

@@ -22,7 +22,7 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 	log := memlog.New()
 	s := New(Options{Log: log, State: log, Session: session()})
 	checkInBubbles(t, func(t *rapid.T) {
-		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) answer {
+		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
 			return func(context.Context) lmcache.Message {
 				time.Sleep(time.Duration(m.(*lmcache.DeRegisterMsg).Port) * time.Second)
 				return m
@@ -53,7 +53,8 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 			}
 			want[peer] = append(want[peer], said{fmt.Sprint(i), ready})
 			m := &lmcache.DeRegisterMsg{InstanceID: fmt.Sprint(i), Port: takes}
-			r.one(context.Background(), zmtp.Message{Peer: peer, Parts: [][]byte{nil, lmcache.Append(nil, m)}})
+			r.handleRequest(context.Background(),
+				zmtp.Message{Peer: peer, Parts: [][]byte{nil, lmcache.Append(nil, m)}})
 		}
 		time.Sleep(9 * time.Second)
 		synctest.Wait()
@@ -62,8 +63,8 @@ func TestRouter_EveryAnswerOnceAndInOrder(t *testing.T) {
 				t.Fatalf("connection %s got %v, want %v", peer, got[peer], want)
 			}
 		}
-		if len(r.last) != 0 || len(r.room) != 0 || r.counts.Active != 0 {
-			t.Fatalf("left over: %d connections, %d requests, %d counted", len(r.last), len(r.room), r.counts.Active)
+		if len(r.last) != 0 || len(r.slots) != 0 || r.counts.Active != 0 {
+			t.Fatalf("left over: %d connections, %d requests, %d counted", len(r.last), len(r.slots), r.counts.Active)
 		}
 	})
 }
@@ -73,18 +74,18 @@ func TestRouter_Full(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		log := memlog.New()
 		s := New(Options{Log: log, State: log, Session: session(), MaxPending: 2})
-		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) answer {
+		r := s.newRouter("test", new(SocketStats), func(m lmcache.Message, _ origin) responder {
 			return func(context.Context) lmcache.Message { time.Sleep(time.Second); return m }
 		})
 		r.send = func(string, ...[]byte) error { return nil }
 		began := time.Now()
 		for i := range 5 {
-			r.one(t.Context(),
+			r.handleRequest(t.Context(),
 				zmtp.Message{Peer: fmt.Sprint(i), Parts: [][]byte{nil, lmcache.Append(nil, heartbeatMsg("i"))}})
 		}
 		if took := time.Since(began); took != 2*time.Second {
 			t.Errorf("the fifth request was read after %v, want 2s", took)
 		}
-		r.answering.Wait()
+		r.responders.Wait()
 	})
 }

@@ -21,31 +21,30 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Server is the worker-facing side of a replica. Life cycle: New, Open, Serve, Close, each
-// once and in this order; Close also after a failed Open, or without Serve. Without Open, it
-// only does the leader's part for replicas that have workers. Stats,
-// TakeHeard and PutBackHeard may be called at any time.
+// Server is the worker-facing side of a replica. Call New, Open, Serve and Close, each once and in this order. Close is
+// also needed after a failed Open, or without Serve. Without Open, the Server only handles the requests that other
+// replicas send to the leader. Stats, TakeHeard and PutBackHeard may be called at any time.
 type Server struct {
 	opts  Options
 	stats *counters
 	queue *batcher
 
-	complaints loglimit.Limiter                                     // limits the warnings about each sender
-	contacts   leaderrpc.Buffer[registry.WorkerRef, registry.Heard] // since the last lease
-	senders    senders
-	peers      peerPorts
-	slots      syncSlots
-	questions  chan struct{} // has an element for each request to the leader for a slot
+	warnLimit    loglimit.Limiter                                     // rate-limits the warnings about each sender
+	contacts     leaderrpc.Buffer[registry.WorkerRef, registry.Heard] // last-seen times not yet reported
+	senders      senders
+	peers        peerPorts
+	slots        syncSlots
+	slotRequests chan struct{} // semaphore for the sync slot requests to the leader
 
 	pullers []*puller
 	routers []*router
 	ports   Ports // fixed after Open
 	ownIP   string
 
-	served  atomic.Bool
-	serving inflight.Gate
-	life    context.Context // ends with Close
-	end     context.CancelFunc
+	served   atomic.Bool
+	serving  inflight.Gate
+	lifetime context.Context // ends with Close
+	cancel   context.CancelFunc
 }
 
 // Ports are the ports that a Server is bound to. 0 means that there is no such socket.
@@ -59,14 +58,14 @@ type Ports struct {
 func New(o Options) *Server {
 	o = o.withDefaults()
 	s := &Server{opts: o, stats: newCounters(),
-		complaints: loglimit.Limiter{Every: complaintPause, Max: maxSenders},
-		questions:  make(chan struct{}, maxSlotQuestions)}
-	s.life, s.end = context.WithCancel(context.Background())
-	s.contacts.Merge = bothHeard
+		warnLimit:    loglimit.Limiter{Every: senderWarningInterval, Max: maxSenders},
+		slotRequests: make(chan struct{}, maxSlotRequests)}
+	s.lifetime, s.cancel = context.WithCancel(context.Background())
+	s.contacts.Merge = mergeContacts
 	s.peers = peerPorts{opts: o, ports: make(map[peer]*peerPort)}
 	s.slots = syncSlots{max: o.MaxSyncs, stats: s.stats,
-		owes:    func(w registry.WorkerRef) (registry.Owed, bool) { return o.State.Registry().SyncWanted(w) },
-		syncing: func() int { return o.State.Registry().Totals().SyncingWorkers }}
+		pendingSync: func(w registry.WorkerRef) (registry.Owed, bool) { return o.State.Registry().SyncWanted(w) },
+		syncing:     func() int { return o.State.Registry().Totals().SyncingWorkers }}
 	s.queue = newBatcher(o, s.stats)
 	return s
 }
@@ -91,10 +90,10 @@ func (s *Server) Open() error {
 	}
 	var err error
 	o := s.opts
-	if s.ports.Reply, err = s.openRouter(o.ReplyPort, "reply", &s.stats.all.Reply, s.reply); err != nil {
+	if s.ports.Reply, err = s.openRouter(o.ReplyPort, "reply", &s.stats.all.Reply, s.handleReplySocket); err != nil {
 		return err
 	}
-	s.ports.Heartbeat, err = s.openRouter(o.HeartbeatPort, "heartbeat", &s.stats.all.Heartbeat, s.heartbeatOnly)
+	s.ports.Heartbeat, err = s.openRouter(o.HeartbeatPort, "heartbeat", &s.stats.all.Heartbeat, s.handleHeartbeatSocket)
 	return err
 }
 
@@ -102,7 +101,7 @@ func (s *Server) openRouter(port int, name string, counts *SocketStats, handle h
 	if port == 0 {
 		return 0, nil
 	}
-	sock, err := listen(zmtp.Router, s.opts.Host, port, maxQuestion, fmt.Sprintf("--monitor-ports %q", name))
+	sock, err := listen(zmtp.Router, s.opts.Host, port, maxRequestBytes, fmt.Sprintf("--monitor-ports %q", name))
 	if err != nil {
 		return 0, err
 	}
@@ -124,7 +123,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	defer s.serving.Leave()
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	defer context.AfterFunc(s.life, stop)()
+	defer context.AfterFunc(s.lifetime, stop)()
 
 	if len(s.pullers) > 0 {
 		s.opts.Logger.Info("listening for workers", "host", s.opts.Host, "pull", s.ports.Pull,
@@ -136,9 +135,9 @@ func (s *Server) Serve(ctx context.Context) error {
 		}
 	}
 
-	// After ctx has ended, what was accepted is still brought into the log, and requests are answered.
+	// After ctx has ended, accepted records are still committed, and pending requests still get responses.
 	logCtx, stopLog := context.WithCancelCause(context.WithoutCancel(ctx))
-	defer s.peers.tries.Wait()
+	defer s.peers.probes.Wait()
 	defer stopLog(nil)
 	s.peers.serve(logCtx)
 	var pulling, proposing, others sync.WaitGroup
@@ -152,11 +151,11 @@ func (s *Server) Serve(ctx context.Context) error {
 	}
 	for _, r := range s.routers {
 		others.Go(func() {
-			s.awaitWhole(ctx)
+			s.awaitCaughtUp(ctx)
 			r.run(logCtx)
 		})
 	}
-	others.Go(func() { s.everySecond(ctx) })
+	others.Go(func() { s.runPeriodicTasks(ctx) })
 	proposing.Go(func() { s.queue.run(logCtx) }) // ends when the queue is closed and empty, or with logCtx
 
 	<-ctx.Done()
@@ -168,26 +167,27 @@ func (s *Server) Serve(ctx context.Context) error {
 	pulling.Wait() // a puller blocked on the queue continues when there is room, or when the log is given up
 	s.queue.close()
 	proposing.Wait()
-	for _, r := range s.routers { // until now: no later process receives what their workers ask
+	// Stop the routers last, because no later process would receive their pending requests.
+	for _, r := range s.routers {
 		r.sock.Stop()
 	}
 	others.Wait()
 	return nil
 }
 
-// wholeWait limits how long workers' requests wait for the whole state. Together with
-// LogPatience, it is shorter than the 30 s after which a worker gives up its registration.
-const wholeWait = 5 * time.Second
+// catchUpTimeout limits how long workers' requests wait for the state to catch up. Together with LogPatience, it is
+// shorter than the 30 s after which a worker abandons its registration.
+const catchUpTimeout = 5 * time.Second
 
-// awaitWhole lets requests wait in their sockets until the state is whole. From a part of
-// it, a peer lookup would find nothing, and a heartbeat would register a known worker again.
-func (s *Server) awaitWhole(ctx context.Context) {
+// awaitCaughtUp leaves requests in their sockets until the state has caught up after a restart. With a partial state, a
+// peer lookup would find nothing, and a heartbeat would register a known worker again.
+func (s *Server) awaitCaughtUp(ctx context.Context) {
 	if s.opts.Whole == nil {
 		return
 	}
 	select {
 	case <-s.opts.Whole:
-	case <-time.After(wholeWait):
+	case <-time.After(catchUpTimeout):
 	case <-ctx.Done():
 	}
 }
@@ -195,7 +195,7 @@ func (s *Server) awaitWhole(ctx context.Context) {
 // Close ends Serve, waits for it and closes the sockets. Further calls do nothing.
 func (s *Server) Close() error {
 	s.serving.Close()
-	s.end()
+	s.cancel()
 	s.serving.Wait(context.Background())
 	s.queue.close()
 	for _, p := range s.pullers {
@@ -227,13 +227,13 @@ func listen(kind zmtp.Type, host string, port int, maxFrame int64, flag string) 
 
 // Leader gives access to the replica that leads; *cluster.Node implements it.
 type Leader interface {
-	// IsLeader, and AskLeader: after its error, the leader may have processed the request all the same.
+	// After an error from AskLeader, the leader may still have processed the request.
 	leaderrpc.Leader
 	// Term is the newest term that this replica knows of.
 	Term() uint64
 }
 
-// onlyReplica is the Leader of a replica without others. It decides for the cluster.
+// onlyReplica implements Leader for a single-node cluster, in which this replica is always the leader.
 type onlyReplica struct{}
 
 func (onlyReplica) IsLeader() bool { return true }
@@ -249,7 +249,7 @@ const maxPeerBody = 64 << 10
 // "/ingest/".
 func (s *Server) PeerHandler() http.Handler {
 	mux, leads := http.NewServeMux(), s.opts.Leader.IsLeader
-	mux.Handle("POST "+pathHeard, leaderrpc.Handler(leads, maxPeerBody, s.takeHeardOf))
-	mux.Handle("POST "+pathSyncSlot, leaderrpc.Handler(leads, maxPeerBody, s.answerSlot))
+	mux.Handle("POST "+pathHeard, leaderrpc.Handler(leads, maxPeerBody, s.handleContacts))
+	mux.Handle("POST "+pathSyncSlot, leaderrpc.Handler(leads, maxPeerBody, s.handleSlotRequest))
 	return mux
 }

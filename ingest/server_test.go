@@ -175,7 +175,7 @@ func TestServer_AtMostMaxSyncsAtOnce(t *testing.T) {
 	hb := r.heartbeat()
 	asked := 0
 	for i := range 5 {
-		clock.turn(syncTime / 2)
+		clock.turn(minSyncDuration / 2)
 		asked += len(hb.ask(heartbeatMsg(fmt.Sprint(i))).(*lmcache.HeartbeatRetMsg).Commands)
 	}
 	if asked != 2 || r.s.Stats().SyncsAsked != 2 {

@@ -31,7 +31,7 @@ func (l elsewhere) AskLeader(ctx context.Context, path string, body []byte) ([]b
 	return l.ask(ctx, path, body)
 }
 
-func answered(a slotAnswer) ([]byte, error) { return json.Marshal(a) }
+func answered(a slotResponse) ([]byte, error) { return json.Marshal(a) }
 
 // owing tells the replicas of three members, and of workers that owe a full sync.
 func (c *replicas) owing(names ...string) {
@@ -67,10 +67,10 @@ func TestSlots_HoldOverTheWholeCluster(t *testing.T) {
 			ctx, cancel := context.WithCancel(context.Background())
 			var running sync.WaitGroup
 			for _, n := range c.nodes {
-				running.Go(func() { n.server.everySecond(ctx) })
+				running.Go(func() { n.server.runPeriodicTasks(ctx) })
 			}
 			begin := func(rng *rand.Rand, name string) (told bool) {
-				return len(c.nodes[rng.IntN(3)].server.command(ctx, ref(name))) > 0
+				return len(c.nodes[rng.IntN(3)].server.heartbeatCommands(ctx, ref(name))) > 0
 			}
 			number := uint64(1)
 			say := func(put func(*fsm.Batch)) {
@@ -164,18 +164,18 @@ func TestSlots_ANewLeaderWaits(t *testing.T) {
 	c.elect(1)
 	c.owing("a", "b")
 	leader := c.nodes[1].server
-	if a := leader.grant(ref("a")); a.Granted {
+	if a := leader.grantSlot(ref("a")); a.Granted {
 		t.Errorf("at once: %+v, want to be asked later", a)
 	}
-	now = now.Add(termHold)
-	if a := leader.grant(ref("a")); !a.Granted || a.Reason != registry.ReasonReRegistered {
-		t.Errorf("after %v: %+v, want granted", termHold, a)
+	now = now.Add(newTermDelay)
+	if a := leader.grantSlot(ref("a")); !a.Granted || a.Reason != registry.ReasonReRegistered {
+		t.Errorf("after %v: %+v, want granted", newTermDelay, a)
 	}
 	c.elect(1) // again
-	if a := leader.grant(ref("b")); a.Granted {
+	if a := leader.grantSlot(ref("b")); a.Granted {
 		t.Error("granted at once in its next term")
 	}
-	if a := leader.grant(ref("a")); !a.Granted {
+	if a := leader.grantSlot(ref("a")); !a.Granted {
 		t.Error("whom it has asked itself is not asked again")
 	}
 }
@@ -206,21 +206,21 @@ func TestSlots_PausesOutliveTheLeader(t *testing.T) {
 	for _, leader := range []int{1, 2} {
 		c.elect(leader)
 		s := c.nodes[leader].server
-		s.grant(ref("a")) // it sees its term
-		now = now.Add(termHold)
-		if a := s.grant(ref("a")); a.Granted {
+		s.grantSlot(ref("a")) // it sees its term
+		now = now.Add(newTermDelay)
+		if a := s.grantSlot(ref("a")); a.Granted {
 			t.Errorf("leader %d after %v: %+v, want a pause for this worker alone", leader, now.Sub(failed), a)
 		}
 	}
-	if a := c.nodes[2].server.grant(ref("b")); !a.Granted {
+	if a := c.nodes[2].server.grantSlot(ref("b")); !a.Granted {
 		t.Errorf("the other worker waits too: %+v", a)
 	}
-	now = failed.Add(pauseAfter(3) - time.Millisecond)
-	if a := c.nodes[2].server.grant(ref("a")); a.Granted {
-		t.Errorf("before the pause of %v is over: %+v", pauseAfter(3), a)
+	now = failed.Add(syncBackoff(3) - time.Millisecond)
+	if a := c.nodes[2].server.grantSlot(ref("a")); a.Granted {
+		t.Errorf("before the pause of %v is over: %+v", syncBackoff(3), a)
 	}
-	now = failed.Add(pauseAfter(3))
-	if a := c.nodes[2].server.grant(ref("a")); !a.Granted || a.Reason != registry.ReasonSyncFailed {
+	now = failed.Add(syncBackoff(3))
+	if a := c.nodes[2].server.grantSlot(ref("a")); !a.Granted || a.Reason != registry.ReasonSyncFailed {
 		t.Errorf("after it: %+v, want granted", a)
 	}
 }
@@ -234,9 +234,9 @@ func TestSlots_AFollowerAsks(t *testing.T) {
 	}{
 		"silent":   {func() ([]byte, error) { return nil, context.DeadlineExceeded }, false, 1},
 		"nonsense": {func() ([]byte, error) { return []byte("x"), nil }, false, 1},
-		"no":       {func() ([]byte, error) { return answered(slotAnswer{}) }, false, 0},
+		"no":       {func() ([]byte, error) { return answered(slotResponse{}) }, false, 0},
 		"released": {func() ([]byte, error) { return []byte(`{"granted":false,"full":true}`), nil }, false, 0},
-		"yes":      {func() ([]byte, error) { return answered(slotAnswer{Granted: true, Reason: "r"}) }, true, 0},
+		"yes":      {func() ([]byte, error) { return answered(slotResponse{Granted: true, Reason: "r"}) }, true, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newReplicas(t, 1, always)
@@ -245,7 +245,7 @@ func TestSlots_AFollowerAsks(t *testing.T) {
 			})
 			c.owing("a")
 			s := c.nodes[2].server
-			commands := s.command(t.Context(), ref("a"))
+			commands := s.heartbeatCommands(t.Context(), ref("a"))
 			if len(commands) == 1 != tt.granted || tt.granted && *commands[0].Reason != "r" {
 				t.Errorf("told %+v, want granted: %v", commands, tt.granted)
 			}
@@ -270,15 +270,15 @@ func TestSlots_ManyQuestionsAreBounded(t *testing.T) {
 		s := c.nodes[2].server
 		told := make(chan struct{}, 1000)
 		for range cap(told) {
-			go func() { s.command(t.Context(), ref("a")); told <- struct{}{} }()
+			go func() { s.heartbeatCommands(t.Context(), ref("a")); told <- struct{}{} }()
 		}
 		synctest.Wait()
-		if waiting := cap(told) - len(told); waiting != maxSlotQuestions {
-			t.Errorf("%d of %d heartbeats wait, want %d", waiting, cap(told), maxSlotQuestions)
+		if waiting := cap(told) - len(told); waiting != maxSlotRequests {
+			t.Errorf("%d of %d heartbeats wait, want %d", waiting, cap(told), maxSlotRequests)
 		}
 		time.Sleep(leaderrpc.Timeout)
 		synctest.Wait()
-		if n := s.Stats().SlotsUnanswered; len(told) != cap(told) || n != maxSlotQuestions {
+		if n := s.Stats().SlotsUnanswered; len(told) != cap(told) || n != maxSlotRequests {
 			t.Errorf("%d are told, and %d unanswered questions counted", len(told), n)
 		}
 	})
@@ -324,13 +324,13 @@ func TestPeerHandler_SyncSlot(t *testing.T) {
 // heartbeat of a worker that owes a sync waits for the leader's answer and keeps its place
 // among the answers of its connection, while other connections do not wait.
 func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
-	asked, word := make(chan slotQuestion, 1), make(chan error)
+	asked, word := make(chan slotRequest, 1), make(chan error)
 	r := start(t, func(o *Options) {
 		o.Leader = elsewhere{func(ctx context.Context, path string, body []byte) ([]byte, error) {
 			if path != pathSyncSlot {
 				return nil, nil
 			}
-			var q slotQuestion
+			var q slotRequest
 			if err := json.Unmarshal(body, &q); err != nil {
 				return nil, err
 			}
@@ -340,7 +340,7 @@ func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
 				if err != nil {
 					return nil, err
 				}
-				return answered(slotAnswer{Granted: true, Reason: "because"})
+				return answered(slotResponse{Granted: true, Reason: "because"})
 			case <-ctx.Done():
 				return nil, ctx.Err()
 			}
@@ -350,7 +350,7 @@ func TestRouter_HeartbeatWaitsForTheLeader(t *testing.T) {
 	for round, err := range []error{nil, errors.New("connection reset")} {
 		d.request(heartbeatMsg("i"))
 		d.request(&lmcache.BatchedP2PLookupMsg{Hashes: []lmcache.Key{1}})
-		if q := <-asked; q != (slotQuestion{"i", 1}) {
+		if q := <-asked; q != (slotRequest{"i", 1}) {
 			t.Fatalf("the leader was asked for %+v", q)
 		}
 		other := r.dealer()

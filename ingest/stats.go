@@ -109,7 +109,7 @@ type Stats struct {
 	LateAnswers        uint64 // requests answered without the log or a peer's port, because it took too long
 	UndeliveredReplies uint64 // the worker was gone or did not read them
 	SyncsAsked         uint64 // full_sync commands sent
-	SyncsNotStarted    uint64 // workers that were asked and did not start within slotTime; only on the leader
+	SyncsNotStarted    uint64 // workers that were asked and did not start within slotTTL; only on the leader
 	SlotsUnanswered    uint64 // requests for a sync slot that the leader did not answer
 
 	// Reports to the leader about workers heard from. HeardSent and HeardTaken count
@@ -127,7 +127,7 @@ type counters struct {
 	batchBytes, commitSeconds, forwardSeconds *histogram.Histogram
 
 	mu  sync.Mutex
-	all Stats // what is not above, and not the state of the queue
+	all Stats // all other counters; excludes the queue's state
 }
 
 func newCounters() *counters {
@@ -138,12 +138,13 @@ func newCounters() *counters {
 		// entry.
 		batchBytes:    histogram.New(64, 256, 1<<10, 4<<10, 16<<10, 64<<10, 128<<10, 256<<10, fsm.MaxEntry),
 		commitSeconds: histogram.New(commits...), forwardSeconds: histogram.New(commits...),
-		all: Stats{BadFrames: zeros(BadReasons()), Refused: zeros(Refusals()), Retries: zeros(RetryCauses())},
+		all: Stats{BadFrames: zeroCounts(BadReasons()), Refused: zeroCounts(Refusals()),
+			Retries: zeroCounts(RetryCauses())},
 	}
 }
 
-// zeros has a count for every reason.
-func zeros[Reason comparable](reasons []Reason) map[Reason]uint64 {
+// zeroCounts returns a map with a zero count for every reason.
+func zeroCounts[Reason comparable](reasons []Reason) map[Reason]uint64 {
 	counts := make(map[Reason]uint64, len(reasons))
 	for _, r := range reasons {
 		counts[r] = 0
@@ -151,7 +152,7 @@ func zeros[Reason comparable](reasons []Reason) map[Reason]uint64 {
 	return counts
 }
 
-// get returns the counts.
+// get returns a copy of the counters.
 func (c *counters) get() (n Stats) {
 	c.count(func(all *Stats) {
 		n = *all
@@ -160,11 +161,11 @@ func (c *counters) get() (n Stats) {
 	return n
 }
 
-// count counts something that has happened. Any goroutine.
-func (c *counters) count(it func(n *Stats)) {
+// count calls update with the counters locked. It is safe for concurrent use.
+func (c *counters) count(update func(n *Stats)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	it(&c.all)
+	update(&c.all)
 }
 
 func (c *counters) committed(bytes int, took time.Duration, forwarded bool) {
@@ -175,8 +176,8 @@ func (c *counters) committed(bytes int, took time.Duration, forwarded bool) {
 	}
 }
 
-// applied counts what became of a record with so many operations.
-func (n *Stats) applied(ops int, r fsm.RecordResult) {
+// countApplied counts the outcome of a record with ops operations.
+func (n *Stats) countApplied(ops int, r fsm.RecordResult) {
 	if r.Ops.Gap {
 		n.Gaps++
 	}
@@ -197,7 +198,7 @@ func (s *Server) Stats() Stats {
 	n := c.get()
 	n.BatchBytes, n.CommitSeconds = c.batchBytes.Snapshot(), c.commitSeconds.Snapshot()
 	n.ForwardSeconds = c.forwardSeconds.Snapshot()
-	n.QueueBytes, n.Outstanding, n.Waiting = s.queue.figures()
+	n.QueueBytes, n.Outstanding, n.Waiting = s.queue.queueStats()
 	n.QueueMaxBytes, n.PendingMax = s.opts.MaxQueue, s.opts.MaxPending
 	return n
 }

@@ -12,25 +12,25 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// statusWait is how long a sync status request waits for what the worker sent before it
-// on PUSH. If the log does not answer in time, the local state does; the worker asks again
-// in 5 s.
-const statusWait = 2 * time.Second
+// statusWaitTimeout limits how long a sync status request waits for the worker's earlier PUSH messages to be committed.
+// After the timeout, the response uses the local state, and the worker polls again in 5 s.
+const statusWaitTimeout = 2 * time.Second
 
-// syncStart answers once the log says whether the sync may begin.
-func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) answer {
+// syncStart handles a request to start a full sync. It responds once the committed entry has accepted or rejected the
+// sync.
+func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) responder {
 	start := registry.SyncStart{Stream: stream(m.InstanceID, m.WorkerID, m.Location),
 		SyncID: m.SyncID, TotalKeys: m.TotalKeys, BatchCount: m.BatchCount, At: micros(s.opts.Now())}
-	s.heardFrom(start.Stream.WorkerRef, start.At, false)
+	s.recordContact(start.Stream.WorkerRef, start.At, false)
 	refused := func(why string) lmcache.Message {
 		why = "Failed to start sync: " + why
 		return &lmcache.FullSyncStartRetMsg{SyncID: m.SyncID, ErrorMsg: &why}
 	}
 	applied := s.await(s.opts.LogPatience)
-	err := s.queue.add(asRequest, 0, func(b *fsm.Batch) int { return b.SyncStart(start) }, applied.tell)
+	err := s.queue.add(priorityRequest, 0, func(b *fsm.Batch) int { return b.SyncStart(start) }, applied.notify)
 	if err != nil {
 		s.notQueued(m, from, err)
-		return atOnce(refused(err.Error()))
+		return respondWith(refused(err.Error()))
 	}
 	return func(context.Context) lmcache.Message {
 		o, known := applied.wait()
@@ -39,7 +39,7 @@ func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) answer {
 			return refused("it was not committed to the replicated log within " + s.opts.LogPatience.String())
 		case o.Err != nil:
 			return refused(o.Err.Error())
-		// The first attempt was applied and its answer lost; the state shows which it was.
+		// The first attempt was applied but its response was lost, so read the result from the state.
 		case o.Duplicate && !s.opts.State.Registry().SyncAccepted(start.Stream, start.SyncID):
 			return refused("the sync was rejected or aborted")
 		case !o.Duplicate && !r.Accepted:
@@ -49,25 +49,25 @@ func (s *Server) syncStart(m *lmcache.FullSyncStartMsg, from origin) answer {
 	}
 }
 
-// syncStatus answers from the local state once that includes what is in the queue. The
-// worker asks after it has sent its batches and the end message, and its engine stays
-// frozen until it learns that they have arrived.
+// syncStatus handles a request for the status of a full sync. It responds from the local state once that state includes
+// the queued records. The worker polls after it has sent its batches and the end message, and its engine stays frozen
+// until they are confirmed.
 //
-// The request also stands in for an end message that was lost: if only that is missing, the
-// worker never repeats it, because it does so only together with batches that are reported
-// missing.
-func (s *Server) syncStatus(m *lmcache.FullSyncStatusMsg) answer {
+// The request also replaces a lost end message. The worker repeats that message only together with batches that are
+// reported missing.
+func (s *Server) syncStatus(m *lmcache.FullSyncStatusMsg) responder {
 	w := worker(m.InstanceID, m.WorkerID)
 	at := micros(s.opts.Now())
-	s.heardFrom(w, at, false)
-	applied := s.await(statusWait)
-	s.queue.barrier(applied.tell)
+	s.recordContact(w, at, false)
+	applied := s.await(statusWaitTimeout)
+	s.queue.barrier(applied.notify)
 	return func(context.Context) lmcache.Message {
 		_, known := applied.wait()
-		if end, missing := s.opts.State.Registry().SyncAwaitsEnd(w, m.SyncID); missing { // one more does no harm
+		// A duplicate end record is harmless.
+		if end, missing := s.opts.State.Registry().SyncAwaitsEnd(w, m.SyncID); missing {
 			end.At = at
 			put := func(b *fsm.Batch) int { return b.SyncEnd(end) }
-			if s.queue.add(asRequest, 0, put, applied.tell) == nil && known {
+			if s.queue.add(priorityRequest, 0, put, applied.notify) == nil && known {
 				applied.wait()
 			}
 		}
@@ -80,31 +80,31 @@ func (s *Server) syncStatus(m *lmcache.FullSyncStatusMsg) answer {
 const (
 	pathSyncSlot = "/ingest/sync-slot"
 
-	// maxSlotQuestions is how many heartbeats may wait for the leader's answer. Any other is answered
-	// without a command, and the worker's next one tries again. They share connections with what is on its way
-	// into the log.
-	maxSlotQuestions = 2
+	// maxSlotRequests limits the heartbeats that wait for a sync slot response from the leader, because these requests
+	// share connections with log entries. Any further heartbeat gets a response without a command, and the worker's
+	// next heartbeat tries again.
+	maxSlotRequests = 2
 )
 
-// slotQuestion is what a follower asks the leader on behalf of a worker that owes a full
-// sync, and slotAnswer is the answer.
-type slotQuestion struct {
+// slotRequest is a follower's request to the leader for a full sync slot, on behalf of a worker that needs a sync.
+type slotRequest struct {
 	Instance string `json:"instance"`
 	Worker   int64  `json:"worker"`
 }
 
-type slotAnswer struct {
+// slotResponse is the leader's response to a slotRequest.
+type slotResponse struct {
 	Granted bool   `json:"granted"`
 	Reason  string `json:"reason,omitempty"` // if granted: the reason to give to the worker
 }
 
-// command returns the commands for the answer to a worker's heartbeat: a full sync, if the worker owes one
-// and the leader has a slot for it.
-func (s *Server) command(ctx context.Context, w registry.WorkerRef) []lmcache.HeartbeatCommand {
+// heartbeatCommands returns the commands for the response to a worker's heartbeat: a full sync, if the worker needs one
+// and the leader grants a slot.
+func (s *Server) heartbeatCommands(ctx context.Context, w registry.WorkerRef) []lmcache.HeartbeatCommand {
 	if _, wanted := s.opts.State.Registry().SyncWanted(w); !wanted {
 		return nil
 	}
-	slot := s.askSlot(ctx, w)
+	slot := s.requestSlot(ctx, w)
 	if !slot.Granted {
 		return nil
 	}
@@ -112,26 +112,27 @@ func (s *Server) command(ctx context.Context, w registry.WorkerRef) []lmcache.He
 	return []lmcache.HeartbeatCommand{{CommandType: "full_sync", Reason: &slot.Reason}}
 }
 
-// grant decides for the whole cluster whether a worker may sync now. Only on the leader.
-func (s *Server) grant(w registry.WorkerRef) slotAnswer {
-	s.noteTerm()
-	owed, wanted := s.slots.owes(w)
-	if !wanted || !s.slots.ask(w, owed, s.opts.Now()) { // it owes none if the follower that asks has an older state
-		return slotAnswer{}
+// grantSlot decides for the whole cluster whether a worker may start a full sync now. It runs only on the leader.
+func (s *Server) grantSlot(w registry.WorkerRef) slotResponse {
+	s.updateSlotTerm()
+	owed, wanted := s.slots.pendingSync(w)
+	// A follower with a stale state can request a slot for a worker that needs no sync.
+	if !wanted || !s.slots.tryGrant(w, owed, s.opts.Now()) {
+		return slotResponse{}
 	}
-	return slotAnswer{Granted: true, Reason: owed.Reason}
+	return slotResponse{Granted: true, Reason: owed.Reason}
 }
 
-// noteTerm tells the slots when a term has begun in which this replica leads.
-func (s *Server) noteTerm() {
+// updateSlotTerm informs the sync slots of a new term in which this replica is the leader.
+func (s *Server) updateSlotTerm() {
 	if s.opts.Leader.IsLeader() && len(s.opts.State.Registry().Members()) > 1 {
-		s.slots.begin(s.opts.Leader.Term(), s.opts.Now())
+		s.slots.beginTerm(s.opts.Leader.Term(), s.opts.Now())
 	}
 }
 
-// answerSlot answers another replica's request for a slot. Only on the leader.
-func (s *Server) answerSlot(body []byte) ([]byte, error) {
-	var q slotQuestion
+// handleSlotRequest handles another replica's slotRequest on the leader.
+func (s *Server) handleSlotRequest(body []byte) ([]byte, error) {
+	var q slotRequest
 	if err := json.Unmarshal(body, &q); err != nil {
 		return nil, fmt.Errorf("request for a sync slot: %w", err)
 	}
@@ -139,33 +140,34 @@ func (s *Server) answerSlot(body []byte) ([]byte, error) {
 		return nil, fmt.Errorf("request for a sync slot for an instance whose name has %d bytes: want 1 to %d",
 			len(q.Instance), fsm.MaxName)
 	}
-	return json.Marshal(s.grant(worker(q.Instance, q.Worker)))
+	return json.Marshal(s.grantSlot(worker(q.Instance, q.Worker)))
 }
 
-// askSlot asks the leader for a slot, which may be this replica. There is none if it does not answer.
-func (s *Server) askSlot(ctx context.Context, w registry.WorkerRef) (slot slotAnswer) {
+// requestSlot requests a sync slot from the leader, which may be this replica. If the leader does not respond, no slot
+// is granted.
+func (s *Server) requestSlot(ctx context.Context, w registry.WorkerRef) (slot slotResponse) {
 	if s.opts.Leader.IsLeader() {
-		return s.grant(w)
+		return s.grantSlot(w)
 	}
 	select {
-	case s.questions <- struct{}{}:
-		defer func() { <-s.questions }()
+	case s.slotRequests <- struct{}{}:
+		defer func() { <-s.slotRequests }()
 	default:
 		return slot
 	}
-	question, err := json.Marshal(slotQuestion{w.Instance, w.Worker})
+	question, err := json.Marshal(slotRequest{w.Instance, w.Worker})
 	if err == nil {
-		question, err = leaderrpc.Call(ctx, s.opts.Leader, pathSyncSlot, question, s.answerSlot)
+		question, err = leaderrpc.Call(ctx, s.opts.Leader, pathSyncSlot, question, s.handleSlotRequest)
 	}
 	if err == nil {
 		err = json.Unmarshal(question, &slot)
 	}
 	if err != nil {
 		s.stats.count(func(n *Stats) { n.SlotsUnanswered++ })
-		s.about(w).Debug("cannot request a sync slot from the leader; "+
+		s.workerLogger(w).Debug("cannot request a sync slot from the leader; "+
 			"the full sync of the worker's cache keys is delayed",
 			"error", err)
-		return slotAnswer{}
+		return slotResponse{}
 	}
 	return slot
 }

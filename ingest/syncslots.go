@@ -10,163 +10,158 @@ import (
 )
 
 const (
-	// slotTime is how long a worker that was asked has to start its sync. LMCache's workers
-	// wait for up to 5 s first. If the command was lost, the next heartbeat in this time
-	// gets it again.
-	slotTime = 30 * time.Second
+	// slotTTL is how long a worker has to start its sync after it was granted a slot. LMCache's workers first wait for
+	// up to 5 s. If the command was lost, the next heartbeat within the TTL gets the command again.
+	slotTTL = 30 * time.Second
 
-	// syncTime is the least time that a full sync takes: LMCache waits for 5 s before it
-	// asks whether everything has arrived. Slots are spread evenly over it, however many
-	// are free; with the default of 4, one every 1.25 s. So the engines send their lists of
-	// keys (2000 every 5 ms) one after the other. This delays no worker, because no slot
-	// becomes free again sooner.
-	syncTime = 5 * time.Second
+	// minSyncDuration is the shortest possible full sync: LMCache waits 5 s before it polls for completion. Grants are
+	// spread evenly over this time (one every 1.25 s with the default of 4 slots), so that engines send their key lists
+	// one after another. The spacing delays no worker, because no slot can become free sooner.
+	minSyncDuration = 5 * time.Second
 
-	// fullTime is how long slots are not checked again after all of them were taken: a
-	// check goes through all workers, and after a loss of state each of them asks with
-	// every heartbeat.
-	fullTime = time.Second
+	// slotsFullDelay is the time before the slots are checked again after all of them were in use. A check scans all
+	// workers, and after a loss of state every heartbeat requests a slot.
+	slotsFullDelay = time.Second
 
-	// termHold is how long a new leader grants no slots. It cannot know which workers its
-	// predecessor has asked until they start, which they do within 5 s of their last
-	// heartbeat.
-	termHold = 10 * time.Second
+	// newTermDelay is how long a new leader grants no slots. The leader learns of its predecessor's grants only when
+	// those workers start, which they do within 5 s of their last heartbeat.
+	newTermDelay = 10 * time.Second
 
-	// A worker whose sync was given up, or that was asked and did not start one, is not
-	// asked again for firstPause. The pause doubles each time, up to lastPause.
-	firstPause = 30 * time.Second
-	lastPause  = 10 * time.Minute
+	// A worker whose sync was aborted, or that did not use its slot, gets no new slot for initialSyncBackoff. The
+	// backoff doubles with each failure, up to maxSyncBackoff.
+	initialSyncBackoff = 30 * time.Second
+	maxSyncBackoff     = 10 * time.Minute
 
-	// freeSyncs is how many full syncs a worker that keeps losing events is asked for
-	// without a pause; then the same pauses begin. Otherwise a link that drops one message
-	// in a hundred would keep its engine frozen half of the time. The count starts again
-	// after calmTime without a slot.
-	freeSyncs = 5
-	calmTime  = 2 * lastPause
+	// syncsBeforeBackoff is the number of full syncs that a worker that keeps losing events gets before the same
+	// backoff applies. Otherwise a link with 1% message loss would freeze its engine half of the time. The count resets
+	// after backoffResetTime without a slot.
+	syncsBeforeBackoff = 5
+	backoffResetTime   = 2 * maxSyncBackoff
 )
 
-// pauseAfter is how long a worker is not asked after this many failures in a row.
-func pauseAfter(failures int) time.Duration {
+// syncBackoff returns the time for which a worker gets no slot after the given number of consecutive failures.
+func syncBackoff(failures int) time.Duration {
 	if failures <= 0 {
 		return 0
 	}
-	return backoff.Exponential{Initial: firstPause, Max: lastPause}.Delay(failures)
+	return backoff.Exponential{Initial: initialSyncBackoff, Max: maxSyncBackoff}.Delay(failures)
 }
 
-// syncSlots decides which of the workers that owe a full sync are asked for it now. A
-// syncing engine stores nothing for seconds, so at most max workers sync at the same time.
-// The leader's syncSlots decide for all replicas.
+// syncSlots limits the number of concurrent full syncs in the cluster, because a syncing engine stores nothing for
+// seconds. Only the leader's syncSlots is used.
 //
-// The workers counted are those that are syncing according to the registry, and those that
-// this leader has asked and that have not started yet. The registry, and so every leader,
-// knows whose syncs fail. Only the leader that asked knows which workers do not even start.
+// A slot is in use by each worker that is syncing according to the registry, and by each worker that this leader has
+// granted a slot and that has not started yet. Failed syncs are recorded in the registry, so every leader knows of
+// them. Unused grants are known only to the leader that made them.
 //
-// Concurrency: any goroutine.
+// Concurrency: safe for concurrent use.
 type syncSlots struct {
-	max     int
-	stats   *counters
-	owes    func(registry.WorkerRef) (registry.Owed, bool) // a full sync that has not begun: Registry.SyncWanted
-	syncing func() int                                     // how many workers sync now
+	max         int
+	stats       *counters
+	pendingSync func(registry.WorkerRef) (registry.Owed, bool) // returns a worker's pending sync (Registry.SyncWanted)
+	syncing     func() int                                     // returns the number of running syncs
 
-	mu    sync.Mutex
-	past  map[registry.WorkerRef]*asked // workers that had a slot in the last calmTime, or owe a sync since then
-	asked map[registry.WorkerRef]*asked // of them, those asked in the last slotTime and not started yet: at most max
-	next  time.Time                     // no slot is granted before this time
-	term  uint64                        // the term in which this replica leads, or last led
+	mu sync.Mutex
+	// history holds the workers that had a grant in the last backoffResetTime, or that still need a sync.
+	history map[registry.WorkerRef]*slotHistory
+	granted map[registry.WorkerRef]*slotHistory // subset of history whose grant is unused and not expired; at most max
+	next    time.Time                           // no slot is granted before this time
+	term    uint64                              // the term in which this replica leads, or last led
 }
 
-// asked is what this leader remembers about a worker that it has asked.
-type asked struct {
-	at      time.Time // when it got its last slot
-	started uint64    // registry.Owed.Started at that time: another number means that it has begun since
-	last    time.Time // when its last slot ended
-	starts  int       // syncs started, without a calmTime in between
-	vain    int       // slots in a row without a started sync
-	until   time.Time // not asked again before this time
+// slotHistory is this leader's record of the slots that it has granted to one worker.
+type slotHistory struct {
+	grantedAt    time.Time // time of the latest grant
+	started      uint64    // registry.Owed.Started at the grant; a change means that the sync has started
+	endedAt      time.Time // time at which the latest slot ended
+	starts       int       // syncs started since the last backoff reset
+	unusedGrants int       // consecutive grants without a started sync
+	backoffUntil time.Time // the worker gets no slot before this time
 }
 
-// begin records the term in which this replica leads.
-func (s *syncSlots) begin(term uint64, now time.Time) {
+// beginTerm records the term in which this replica is the leader.
+func (s *syncSlots) beginTerm(term uint64, now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.term != term {
-		s.term, s.next = term, now.Add(termHold)
+		s.term, s.next = term, now.Add(newTermDelay)
 	}
 }
 
-// ask reports whether to ask w now, which owes a sync.
-func (s *syncSlots) ask(w registry.WorkerRef, owed registry.Owed, now time.Time) bool {
+// tryGrant grants a slot to a worker that needs a sync, if possible, and reports whether the worker holds a slot.
+func (s *syncSlots) tryGrant(w registry.WorkerRef, owed registry.Owed, now time.Time) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if slot := s.asked[w]; slot != nil && now.Sub(slot.at) < slotTime && slot.started == owed.Started {
-		return true // repeat the answer while the slot lasts: it may have been lost
+	if slot := s.granted[w]; slot != nil && now.Sub(slot.grantedAt) < slotTTL && slot.started == owed.Started {
+		return true // Repeat the grant until it expires, because the response may have been lost.
 	}
-	past := cmp.Or(s.past[w], new(asked))
+	past := cmp.Or(s.history[w], new(slotHistory))
 	failed := time.UnixMicro(int64(owed.FailedAt))
-	if now.Before(s.next) || now.Before(past.until) || now.Before(failed.Add(pauseAfter(owed.Failures))) {
+	if now.Before(s.next) || now.Before(past.backoffUntil) || now.Before(failed.Add(syncBackoff(owed.Failures))) {
 		return false
 	}
 	s.endSlots(now)
-	if now.Before(past.until) || past.vain > 0 && s.askedAgain() >= (s.max+1)/2 {
+	if now.Before(past.backoffUntil) || past.unusedGrants > 0 && s.countRepeatGrants() >= (s.max+1)/2 {
 		return false
 	}
-	if s.syncing()+len(s.asked) >= s.max {
-		s.next = now.Add(fullTime)
+	if s.syncing()+len(s.granted) >= s.max {
+		s.next = now.Add(slotsFullDelay)
 		return false
 	}
-	if s.asked == nil {
-		s.asked, s.past = make(map[registry.WorkerRef]*asked), make(map[registry.WorkerRef]*asked)
+	if s.granted == nil {
+		s.granted, s.history = make(map[registry.WorkerRef]*slotHistory), make(map[registry.WorkerRef]*slotHistory)
 	}
-	if now.Sub(past.last) >= calmTime || owed.Failures > 0 { // failures have pauses of their own
+	if now.Sub(past.endedAt) >= backoffResetTime || owed.Failures > 0 { // Failed syncs have their own backoff.
 		past.starts = 0
 	}
-	past.at, past.started = now, owed.Started
-	s.asked[w], s.past[w] = past, past
-	s.next = now.Add(syncTime / time.Duration(s.max))
+	past.grantedAt, past.started = now, owed.Started
+	s.granted[w], s.history[w] = past, past
+	s.next = now.Add(minSyncDuration / time.Duration(s.max))
 	return true
 }
 
-// askedAgain counts the workers that have a slot and did not start a sync with an earlier
-// one. They get at most half of the slots, so that workers that cannot sync (they have no
-// CPU backend, and do not report it) do not keep the others from syncing. The caller holds
-// mu.
-func (s *syncSlots) askedAgain() (n int) {
-	for _, slot := range s.asked {
-		if slot.vain > 0 {
+// countRepeatGrants returns the number of workers that hold a slot and left an earlier slot unused. Such workers get at
+// most half of the slots, so that workers that cannot sync (they have no CPU backend, and do not report that) do not
+// starve the others. The caller holds mu.
+func (s *syncSlots) countRepeatGrants() (n int) {
+	for _, slot := range s.granted {
+		if slot.unusedGrants > 0 {
 			n++
 		}
 	}
 	return n
 }
 
-// look ends slots, and forgets workers that owe nothing and have had no slot for long.
-func (s *syncSlots) look(now time.Time) {
+// expire ends finished slots, and discards the history of workers that need no sync and have had no slot for a long
+// time.
+func (s *syncSlots) expire(now time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.endSlots(now)
-	for w, past := range s.past {
-		if _, wanted := s.owes(w); !wanted && now.Sub(past.last) >= calmTime {
-			delete(s.past, w)
+	for w, past := range s.history {
+		if _, wanted := s.pendingSync(w); !wanted && now.Sub(past.endedAt) >= backoffResetTime {
+			delete(s.history, w)
 		}
 	}
 }
 
 // endSlots ends the slots of workers that have started, or did not start in time. The caller holds mu.
 func (s *syncSlots) endSlots(now time.Time) {
-	for w, slot := range s.asked {
-		owed, wanted := s.owes(w)
+	for w, slot := range s.granted {
+		owed, wanted := s.pendingSync(w)
 		switch {
-		case !wanted || owed.Started != slot.started: // it has begun, and may owe another one already; or it is gone
-			slot.starts, slot.vain = slot.starts+1, 0
-			slot.until = now.Add(pauseAfter(slot.starts - freeSyncs + 1))
-		case now.Sub(slot.at) >= slotTime:
-			slot.vain++
-			slot.until = slot.at.Add(slotTime + pauseAfter(slot.vain))
+		// The sync has started (another may already be pending), or the worker is gone.
+		case !wanted || owed.Started != slot.started:
+			slot.starts, slot.unusedGrants = slot.starts+1, 0
+			slot.backoffUntil = now.Add(syncBackoff(slot.starts - syncsBeforeBackoff + 1))
+		case now.Sub(slot.grantedAt) >= slotTTL:
+			slot.unusedGrants++
+			slot.backoffUntil = slot.grantedAt.Add(slotTTL + syncBackoff(slot.unusedGrants))
 			s.stats.count(func(n *Stats) { n.SyncsNotStarted++ })
 		default:
 			continue
 		}
-		slot.last = now
-		delete(s.asked, w)
+		slot.endedAt = now
+		delete(s.granted, w)
 	}
 }

@@ -22,7 +22,7 @@ type desk struct {
 
 func newDesk(t *testing.T, slots int, names ...string) *desk {
 	d := &desk{T: t, owed: make(map[string]registry.Owed), t0: time.Unix(100_000, 0)}
-	d.slots = syncSlots{max: slots, stats: newCounters(), owes: d.wants,
+	d.slots = syncSlots{max: slots, stats: newCounters(), pendingSync: d.wants,
 		syncing: func() int { d.looks++; return d.syncing }}
 	for _, name := range names {
 		d.owed[name] = registry.Owed{Reason: "r"}
@@ -38,7 +38,7 @@ func (d *desk) wants(w registry.WorkerRef) (registry.Owed, bool) {
 // ask checks whether a worker is asked to sync at a given time after the start.
 func (d *desk) ask(name string, after time.Duration, want bool) {
 	d.Helper()
-	if got := d.slots.ask(ref(name), d.owed[name], d.t0.Add(after)); got != want {
+	if got := d.slots.tryGrant(ref(name), d.owed[name], d.t0.Add(after)); got != want {
 		d.Errorf("%s is told to sync after %v: %v, want %v", name, after, got, want)
 	}
 }
@@ -53,7 +53,7 @@ func TestSyncSlots_AtMostSoManyAtOnce(t *testing.T) {
 	d.syncing = 2
 	d.ask("a", 0, false)
 	for range 100 { // and nobody counts them again for a second
-		d.ask("a", fullTime-1, false)
+		d.ask("a", slotsFullDelay-1, false)
 	}
 	if d.looks != 1 {
 		t.Errorf("the syncing workers were counted %d times, want once", d.looks)
@@ -78,10 +78,10 @@ func TestSyncSlots_Spaced(t *testing.T) {
 	} {
 		d := newDesk(t, slots, names("w", slots+1)...)
 		given := 0
-		for after := time.Duration(0); after < syncTime; after += time.Millisecond {
+		for after := time.Duration(0); after < minSyncDuration; after += time.Millisecond {
 			name := fmt.Sprint("w", given)
 			last := given
-			if d.slots.ask(ref(name), d.owed[name], d.t0.Add(after)) {
+			if d.slots.tryGrant(ref(name), d.owed[name], d.t0.Add(after)) {
 				given++
 			}
 			if at := time.Duration(last) * want; (given > last) != (after == at) {
@@ -89,7 +89,7 @@ func TestSyncSlots_Spaced(t *testing.T) {
 			}
 		}
 		if given != slots {
-			t.Errorf("%d of %d slots are given within %v", given, slots, syncTime)
+			t.Errorf("%d of %d slots are given within %v", given, slots, minSyncDuration)
 		}
 	}
 }
@@ -104,8 +104,8 @@ func TestSyncSlots_InVain(t *testing.T) {
 		10 * time.Minute,
 	} {
 		d.ask("a", at, true)
-		d.ask("a", at+slotTime-1, true)
-		at += slotTime
+		d.ask("a", at+slotTTL-1, true)
+		at += slotTTL
 		d.ask("a", at, false)
 		d.ask("a", at+pause-1, false)
 		at += pause
@@ -115,15 +115,15 @@ func TestSyncSlots_InVain(t *testing.T) {
 	}
 	d.ask("a", at, true)
 	d.starts("a")
-	d.slots.look(d.t0.Add(at + time.Second))
+	d.slots.expire(d.t0.Add(at + time.Second))
 	d.ends("a")
 	d.owed["a"] = registry.Owed{} // again
 	at += 10 * time.Second
 	d.ask("a", at, true)
-	at += slotTime
-	d.slots.look(d.t0.Add(at))
-	d.ask("a", at+firstPause-1, false)
-	d.ask("a", at+firstPause, true)
+	at += slotTTL
+	d.slots.expire(d.t0.Add(at))
+	d.ask("a", at+initialSyncBackoff-1, false)
+	d.ask("a", at+initialSyncBackoff, true)
 }
 
 // TestSyncSlots_PastIsForgotten checks that a worker is forgotten after a calm time if it
@@ -133,14 +133,14 @@ func TestSyncSlots_PastIsForgotten(t *testing.T) {
 	for i := range 50 {
 		d.ask(fmt.Sprint("w", i), time.Duration(i)*time.Second/10, true)
 	}
-	d.slots.look(d.t0.Add(5 * time.Minute))
-	d.slots.look(d.t0.Add(time.Hour))
-	if n := len(d.slots.past); n != 50 || len(d.slots.asked) != 0 {
-		t.Fatalf("%d are remembered, %d have slots, want 50 and none", n, len(d.slots.asked))
+	d.slots.expire(d.t0.Add(5 * time.Minute))
+	d.slots.expire(d.t0.Add(time.Hour))
+	if n := len(d.slots.history); n != 50 || len(d.slots.granted) != 0 {
+		t.Fatalf("%d are remembered, %d have slots, want 50 and none", n, len(d.slots.granted))
 	}
 	clear(d.owed)
-	d.slots.look(d.t0.Add(time.Hour + time.Second))
-	if n := len(d.slots.past); n != 0 {
+	d.slots.expire(d.t0.Add(time.Hour + time.Second))
+	if n := len(d.slots.history); n != 0 {
 		t.Errorf("%d are remembered that owe nothing", n)
 	}
 }
@@ -150,15 +150,15 @@ func TestSyncSlots_PastIsForgotten(t *testing.T) {
 func TestSyncSlots_BetweenTwoLooks(t *testing.T) {
 	d := newDesk(t, 4, "a")
 	at := time.Duration(0)
-	for started := range uint64(freeSyncs) {
+	for started := range uint64(syncsBeforeBackoff) {
 		d.owed["a"] = registry.Owed{Started: started}
 		d.ask("a", at, true)
 		d.ask("a", at+time.Second, true) // the answer was lost
 		at += 2 * time.Second
 	}
-	d.owed["a"] = registry.Owed{Started: freeSyncs}
+	d.owed["a"] = registry.Owed{Started: syncsBeforeBackoff}
 	d.ask("a", at, false)
-	d.ask("a", at+firstPause, true)
+	d.ask("a", at+initialSyncBackoff, true)
 }
 
 // TestSyncSlots_AgainAndAgain covers a worker whose connection keeps losing events. At
@@ -176,11 +176,11 @@ func TestSyncSlots_AgainAndAgain(t *testing.T) {
 		d.ask("a", at, true)
 		at += time.Second
 		d.starts("a")
-		d.slots.look(d.t0.Add(at))
+		d.slots.expire(d.t0.Add(at))
 		d.ends("a")
 		at += 8 * time.Second
 	}
-	for range freeSyncs {
+	for range syncsBeforeBackoff {
 		round(0)
 	}
 	for _, pause := range []time.Duration{
@@ -189,8 +189,8 @@ func TestSyncSlots_AgainAndAgain(t *testing.T) {
 	} {
 		round(pause - 8*time.Second) // from when it was seen to have started
 	}
-	at += calmTime
-	for range freeSyncs {
+	at += backoffResetTime
+	for range syncsBeforeBackoff {
 		round(0)
 	}
 }
@@ -202,14 +202,15 @@ func TestSyncSlots_WhoCannotSync(t *testing.T) {
 	d.owed["good"] = registry.Owed{}
 	after := time.Duration(0)
 	for ; after < time.Hour; after += 100 * time.Millisecond { // all the deaf have been asked once, and again
-		d.slots.ask(ref(fmt.Sprint("deaf", int(after/(100*time.Millisecond))%200)), registry.Owed{}, d.t0.Add(after))
-		if asked, again := len(d.slots.asked), d.slots.askedAgain(); asked > 4 || again > 2 {
+		d.slots.tryGrant(ref(fmt.Sprint("deaf", int(after/(100*time.Millisecond))%200)), registry.Owed{},
+			d.t0.Add(after))
+		if asked, again := len(d.slots.granted), d.slots.countRepeatGrants(); asked > 4 || again > 2 {
 			t.Fatalf("after %v %d slots are given, %d of them to workers that did not start before",
 				after, asked, again)
 		}
 	}
 	begun := after
-	for ; !d.slots.ask(ref("good"), registry.Owed{}, d.t0.Add(after)); after += time.Second {
+	for ; !d.slots.tryGrant(ref("good"), registry.Owed{}, d.t0.Add(after)); after += time.Second {
 		if after > begun+time.Minute {
 			t.Fatal("a worker that can sync is not asked within a minute")
 		}
@@ -288,7 +289,7 @@ func TestSync_GrowingPauses(t *testing.T) {
 		t.Fatal("the sync does not end")
 	}
 	e.holds("after a sync at last")
-	clock.turn(syncTime)
+	clock.turn(minSyncDuration)
 	loss()
 	if waited := wait(); waited != 0 {
 		t.Errorf("after a good sync and a new loss asked after %v, want at once", waited)
@@ -317,7 +318,7 @@ func TestSync_Unrepaired(t *testing.T) {
 	if polls := other.sync(); polls != 1 {
 		t.Errorf("the other's sync ends at poll %d, want the first", polls)
 	}
-	clock.turn(syncTime) // until the next slot
+	clock.turn(minSyncDuration) // until the next slot
 	eventually(t, "it is asked with its first heartbeat", e.beat)
 	if polls := e.sync(); polls != 1 {
 		t.Errorf("its sync ends at poll %d, want the first", polls)

@@ -45,7 +45,7 @@ func TestSync_Stuck(t *testing.T) {
 				t.Fatalf("state %s with %d keys, want syncing with the 8 known by events: 2 to 9",
 					info.SyncState, info.Keys)
 			}
-			clock.turn(syncTime)
+			clock.turn(minSyncDuration)
 			if !other.beat() || other.sync() != 1 {
 				t.Error("the other engine does not get its sync")
 			}

@@ -64,8 +64,8 @@ func TestRuns_Cut(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			var got []string
-			var c runs
-			err := c.cut(registry.StreamRef{}, tt.ops, 1, func(o registry.Ops, _ int) error {
+			var c runSplitter
+			err := c.split(registry.StreamRef{}, tt.ops, 1, func(o registry.Ops, _ int) error {
 				s := fmt.Sprintf("%d+%d", o.First, len(o.Keys))
 				if o.Continues {
 					s += "c"
@@ -98,8 +98,8 @@ func TestRuns_LoseNothing(t *testing.T) {
 			}
 			in = append(in, lmcache.KVOp{Kind: lmcache.OpKind(i / 3 % 2), Key: lmcache.Key(i), Seq: seq})
 		}
-		var c runs
-		err := c.cut(registry.StreamRef{}, in, 1, func(o registry.Ops, evicts int) error {
+		var c runSplitter
+		err := c.split(registry.StreamRef{}, in, 1, func(o registry.Ops, evicts int) error {
 			if len(o.Keys) > maxRun || len(o.Evict) != (len(o.Keys)+7)/8 || o.Continues != (len(out) > 0) {
 				t.Fatalf("run of %d keys, %d bytes of bitmap, continues %v", len(o.Keys), len(o.Evict), o.Continues)
 			}

@@ -8,10 +8,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// captured is a state that was copied under the lock. complete does the rest without it.
+// captured is a copy of the state that was taken under the lock. Its method complete finishes the expensive parts
+// without the lock.
 type captured struct {
 	state   State
-	events  []*EventEntry            // of the state; nil once they are there
+	events  []*EventEntry            // pending copy into state; nil once complete has run
 	holders []*index.Holder[*stream] // by number
 }
 
@@ -32,7 +33,7 @@ func (r *Registry) capture() *captured {
 	}
 	c.events = make([]*EventEntry, 0, len(r.events.byID))
 	for _, e := range r.events.created {
-		if !e.State.Final() || e.Confirmed == MoveAwaited { // it may change, but not the slice in it
+		if !e.State.Final() || e.Confirmed == MoveAwaited { // The event may still change, but its slice does not.
 			e = new(*e)
 		}
 		c.events = append(c.events, e)

@@ -196,7 +196,7 @@ func TestSearch_SeatChangesHands(t *testing.T) {
 	first := reg.workers[a].stream(CPULocation)
 	moved := false
 	reg.probe(1, reg.idx.Holders(1), func(st *stream) {
-		s.open(st)
+		s.addFirstChunkHolder(st)
 		if !moved {
 			moved = true
 			reg.Deregister(a, 0)
@@ -204,8 +204,8 @@ func TestSearch_SeatChangesHands(t *testing.T) {
 			reg.Deregister(c, 0)
 		}
 	})
-	if next := reg.workers[b].stream(CPULocation); next.seat != first.seat {
-		t.Fatalf("stream seats %d and %d: the test wants one seat for both", first.seat, next.seat)
+	if next := reg.workers[b].stream(CPULocation); next.slot != first.slot {
+		t.Fatalf("stream seats %d and %d: the test wants one seat for both", first.slot, next.slot)
 	}
 	s.ends = append(s.ends, 1) // the rest of Next
 	for i := range s.candidates {

@@ -7,15 +7,15 @@ import (
 	"strings"
 )
 
-// Reasons why RunEvent and FinishEvent refuse an event.
+// Errors with which RunEvent and FinishEvent reject an operation.
 var (
 	ErrEventUnknown = errors.New("no such event")
 	ErrEventTerm    = errors.New("event of another term")
 	ErrEventState   = errors.New("event in another state")
 )
 
-// eventLog holds the open events and the latest finished ones. Guarded by
-// Registry.mu.
+// eventLog holds the records of the running operations and of the most recently finished operations. Registry.mu guards
+// it.
 type eventLog struct {
 	byID     map[string]*EventEntry
 	created  []*EventEntry // in order of creation
@@ -23,8 +23,8 @@ type eventLog struct {
 	awaited  []*EventEntry // moves to be confirmed, in order of finish
 }
 
-// CreateEvent opens an event. If its id exists already, it opens nothing: it returns the
-// existing event, and whether that is the same command.
+// CreateEvent creates the record of an operation. It is idempotent: if the ID exists, it returns the existing record,
+// and reports whether that record belongs to a different command.
 func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -59,8 +59,8 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	return EventCreateResult{Event: e.clone()}
 }
 
-// RunEvent marks an event as about to be sent. Its workers are running until
-// FinishEvent says more. An error means that nothing may be sent.
+// RunEvent marks an operation as running, just before the command is sent. The workers' outcomes stay EventRunning
+// until FinishEvent. After an error, the command must not be sent.
 func (r *Registry) RunEvent(e EventRun) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -80,8 +80,7 @@ func (r *Registry) RunEvent(e EventRun) error {
 	return nil
 }
 
-// FinishEvent closes an event, running or (a command that could not be sent)
-// pending.
+// FinishEvent records the outcome of a running operation, or of a pending operation whose command could not be sent.
 func (r *Registry) FinishEvent(e EventFinish) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -98,7 +97,7 @@ func (r *Registry) FinishEvent(e EventFinish) error {
 		ev.Workers = slices.Clone(e.Workers)
 	}
 	r.events.finish(ev, e.State, e.At, r.opts)
-	r.await(ev, e.Confirm)
+	r.awaitConfirmation(ev, e.Confirm)
 	return nil
 }
 
@@ -116,7 +115,7 @@ func (r *Registry) openEvent(id string, term uint64) (*EventEntry, error) {
 	return ev, nil
 }
 
-// Event returns an event by id, open or among the latest finished.
+// Event returns the running or recently finished operation with the given ID.
 func (r *Registry) Event(id string) (Event, bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -143,7 +142,7 @@ func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, opts Optio
 	}
 }
 
-// interrupt closes all open events of earlier terms.
+// interrupt marks all unfinished operations of earlier terms as interrupted, and returns their IDs.
 func (l *eventLog) interrupt(term uint64, at Micros, opts Options) (ids []string) {
 	var open []*EventEntry // finish may drop some
 	for _, e := range l.created {
@@ -175,8 +174,8 @@ func (l *eventLog) interrupt(term uint64, at Micros, opts Options) (ids []string
 	return ids
 }
 
-// expire drops the finished events that are too old, in order of finish. An event whose
-// finish was stamped by a clock ahead therefore keeps later ones for as long as itself.
+// expire deletes the finished operations that are past their retention, in order of finish. An operation whose finish
+// time came from a fast clock therefore also delays the deletion of later operations.
 func (l *eventLog) expire(now Micros, opts Options) {
 	for len(l.finished) > 0 && now-l.finished[0].Finished > opts.EventMaxAge {
 		l.dropOldest()
@@ -190,7 +189,7 @@ func (l *eventLog) dropOldest() {
 		switch i := slices.Index(*list, e); i {
 		case -1:
 		case 0: // nearly always
-			(*list)[0] = nil // the place stays until the slice grows
+			(*list)[0] = nil // Release the pointer; the backing array lives until the slice grows.
 			*list = (*list)[1:]
 		default:
 			*list = slices.Delete(*list, i, i+1)
@@ -210,7 +209,7 @@ type EventFilter struct {
 	State EventState
 }
 
-func (f EventFilter) takes(e *Event) bool {
+func (f EventFilter) matches(e *Event) bool {
 	return (f.Kind == "" || f.Kind == e.Kind) && (f.State == "" || f.State == e.State)
 }
 
@@ -230,19 +229,19 @@ func (r *Registry) Events(f EventFilter, limit int) []Event {
 		if len(out) == limit {
 			break
 		}
-		if f.takes(&e.Event) {
+		if f.matches(&e.Event) {
 			out = append(out, e.clone())
 		}
 	}
 	return out
 }
 
-// The workers answer a move before the destination's events report what has arrived, and
-// the registry relies on events alone. So a finished move waits to be confirmed by them.
-// This is checked when it finishes and at every lease.
+// Workers respond to a move before the destination's cache events report the moved chunks, and the registry trusts only
+// cache events. A finished move therefore awaits confirmation, which is checked when the move finishes and at every
+// liveness report.
 
-// await starts waiting for the report of a move's destination, if one is expected.
-func (r *Registry) await(e *EventEntry, c *Confirmation) {
+// awaitConfirmation starts to wait for the destination of a move to report the chunks, unless c is nil.
+func (r *Registry) awaitConfirmation(e *EventEntry, c *Confirmation) {
 	if c == nil || len(c.Ranks) == 0 {
 		return
 	}
@@ -256,7 +255,7 @@ func (r *Registry) await(e *EventEntry, c *Confirmation) {
 // confirm reports whether the destination of an awaited move has reported the chunks, and
 // marks the move as confirmed if so.
 func (r *Registry) confirm(e *EventEntry) bool {
-	if len(r.unreported(e)) > 0 {
+	if len(r.unreportedRanks(e)) > 0 {
 		return false
 	}
 	e.Confirmed, e.Confirm = MoveConfirmed, nil
@@ -278,14 +277,14 @@ func (r *Registry) confirmMoves(at Micros) {
 		if e.Detail != "" {
 			e.Detail += "; "
 		}
-		e.Detail += r.unconfirmed(e)
+		e.Detail += r.unconfirmedDetail(e)
 		e.Confirmed, e.Confirm = MoveUnconfirmed, nil
 		return true
 	})
 }
 
-// unreported returns the ranks that should hold the moved chunk but do not.
-func (r *Registry) unreported(e *EventEntry) []int64 {
+// unreportedRanks returns the ranks that should hold the moved chunk but do not.
+func (r *Registry) unreportedRanks(e *EventEntry) []int64 {
 	missing := slices.Clone(e.Confirm.Ranks)
 	for _, h := range r.idx.Holders(uint64(e.Confirm.Key)) {
 		st, at := h.V, e.Dest
@@ -296,10 +295,10 @@ func (r *Registry) unreported(e *EventEntry) []int64 {
 	return missing
 }
 
-// unconfirmed describes what has not been reported.
-func (r *Registry) unconfirmed(e *EventEntry) string {
+// unconfirmedDetail returns the Detail text of a move whose destination has not reported the chunks.
+func (r *Registry) unconfirmedDetail(e *EventEntry) string {
 	const listed = 8
-	missing := r.unreported(e)
+	missing := r.unreportedRanks(e)
 	ranks := make([]string, 0, listed)
 	for _, rank := range missing[:min(len(missing), listed)] {
 		ranks = append(ranks, fmt.Sprint(rank))

@@ -5,8 +5,7 @@ import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 // CommandKind names an operator's command.
 type CommandKind string
 
-// The commands that become events. Health is answered without the log: it
-// changes nothing.
+// The commands that are recorded as operations. A health check changes nothing, so it is not recorded.
 const (
 	CommandClear      CommandKind = "clear"
 	CommandPin        CommandKind = "pin"
@@ -14,7 +13,7 @@ const (
 	CommandDecompress CommandKind = "decompress"
 	CommandMove       CommandKind = "move"
 
-	// To MP servers. Their counts are keys or chunks, not tokens.
+	// Commands to MP servers. Their counts are keys or chunks, not tokens.
 	CommandDelete   CommandKind = "delete"
 	CommandPrefetch CommandKind = "prefetch"
 	CommandEvict    CommandKind = "evict"
@@ -22,29 +21,28 @@ const (
 	CommandWarm     CommandKind = "warm"
 )
 
-// CommandKinds are all of them, in the order of their numbers in entries: only append to it.
-// Whoever proposes a new one asks for the format level first.
+// CommandKinds lists all kinds. A kind's index is its encoding in log entries, so the list is append-only. Check the
+// format level before proposing an entry with a newer kind.
 var CommandKinds = []CommandKind{
 	CommandClear, CommandPin, CommandCompress, CommandDecompress, CommandMove,
 	CommandDelete, CommandPrefetch, CommandEvict, // since Level2
 	CommandDrain, CommandWarm, // since Level3
 }
 
-// EventState is the state of an event. Pending and Running are open, the others are
-// final.
+// EventState is the state of an operation. EventPending and EventRunning are open states, and all others are final.
 type EventState string
 
 const (
 	EventPending     EventState = "pending"     // in the log, nothing sent yet
 	EventRunning     EventState = "running"     // may have been sent to its workers
-	EventDone        EventState = "done"        // every worker did it
-	EventPartial     EventState = "partial"     // some workers did it
-	EventFailed      EventState = "failed"      // no worker did it
-	EventTimedOut    EventState = "timed_out"   // a worker did not answer in time
-	EventInterrupted EventState = "interrupted" // its leader was lost before the end
+	EventDone        EventState = "done"        // every worker succeeded
+	EventPartial     EventState = "partial"     // some workers succeeded
+	EventFailed      EventState = "failed"      // no worker succeeded
+	EventTimedOut    EventState = "timed_out"   // a worker did not respond in time
+	EventInterrupted EventState = "interrupted" // the leader was lost before the operation finished
 )
 
-// EventStates are all of them, in the order of their numbers in entries, like CommandKinds.
+// EventStates lists all states. A state's index is its encoding in log entries, so the list is append-only.
 var EventStates = []EventState{
 	EventPending, EventRunning, EventDone, EventPartial, EventFailed, EventTimedOut, EventInterrupted,
 }
@@ -52,7 +50,7 @@ var EventStates = []EventState{
 // Final reports whether the state can no longer change.
 func (s EventState) Final() bool { return s != EventPending && s != EventRunning }
 
-// Target is a place that a command names.
+// Target is the source or destination of a command: an instance and one of its storage locations.
 type Target struct {
 	Instance string `json:"instance_id"`
 	Location string `json:"location"`
@@ -63,21 +61,21 @@ func targetFields(f *codec.Fields, t *Target) {
 	f.Name("location", &t.Location)
 }
 
-// EventCreate opens an event: the command is in the log, nothing has been sent.
+// EventCreate is the log entry that creates an operation. Nothing has been sent at that point.
 type EventCreate struct {
 	ID     string
 	Kind   CommandKind
 	Source Target
 	Dest   Target // of a move
-	// Fingerprint tells whether a second request with the same id is the same
-	// command (tokens and all); the command's tokens are not kept.
+	// Fingerprint is a hash of the whole command, including its tokens, which are not stored. It shows whether a second
+	// request with the same ID is the same command.
 	Fingerprint [16]byte
-	Tokens      int64 // how many tokens the command names
+	Tokens      int64 // number of tokens in the command
 	Term        uint64
 	At          Micros
 }
 
-// Fields goes through the fields of an entry.
+// Fields encodes or decodes the entry.
 func (e *EventCreate) Fields(f *codec.Fields) {
 	f.Name("event id", &e.ID)
 	codec.Enum(f, "command kind", CommandKinds, &e.Kind)
@@ -89,9 +87,9 @@ func (e *EventCreate) Fields(f *codec.Fields) {
 	codec.Ints(f, &e.At)
 }
 
-// EventCreateResult carries the event of that id. Existing is set when it was
-// there before; Conflict when that one was a different command. Refused says why
-// nothing was opened, and is empty otherwise.
+// EventCreateResult is the result of an EventCreate. Event is the operation with the requested ID. Existing is true if
+// that operation already existed, and Conflict is true if it belongs to a different command. Refused is the reason why
+// no operation was created, or "".
 type EventCreateResult struct {
 	Event    Event
 	Existing bool
@@ -99,8 +97,8 @@ type EventCreateResult struct {
 	Refused  string
 }
 
-// EventRun marks an event as about to be sent. Only the term that created it may
-// run it.
+// EventRun is the log entry that marks an operation as running. It is valid only in the term that created the
+// operation.
 type EventRun struct {
 	ID      string
 	Term    uint64
@@ -108,7 +106,7 @@ type EventRun struct {
 	At      Micros
 }
 
-// Fields goes through the fields of an entry.
+// Fields encodes or decodes the entry.
 func (e *EventRun) Fields(f *codec.Fields) {
 	f.Name("event id", &e.ID)
 	f.Uint(&e.Term)
@@ -116,15 +114,14 @@ func (e *EventRun) Fields(f *codec.Fields) {
 	codec.Ints(f, &e.At)
 }
 
-// EventFinish closes an event.
+// EventFinish is the log entry that records an operation's outcome.
 type EventFinish struct {
 	ID        string
 	Term      uint64
 	State     EventState
-	NumTokens int64 // the ranks' common answer, when State is done
-	// Cause is the executor's code for why the event is not done. A request that repeats
-	// the event id gets the same answer because of it. Detail explains the cause to
-	// users.
+	NumTokens int64 // the count that all ranks reported, if State is EventDone
+	// Cause is the executor's code for why the operation did not succeed. It is stored so that a request that repeats
+	// the ID gets the same response. Detail explains the cause to users.
 	Cause   string
 	Detail  string
 	Workers []WorkerOutcome
@@ -134,7 +131,7 @@ type EventFinish struct {
 	At      Micros
 }
 
-// Fields goes through the fields of an entry. It cuts long texts.
+// Fields encodes or decodes the entry. Encoding truncates long texts.
 func (e *EventFinish) Fields(f *codec.Fields) {
 	f.Name("event id", &e.ID)
 	f.Uint(&e.Term)
@@ -154,14 +151,14 @@ func (e *EventFinish) Fields(f *codec.Fields) {
 	}
 }
 
-// Confirmation says when a move has arrived: when the destination's own events, not the
-// answers to the command, report that it holds the last chunk moved.
+// Confirmation describes the cache events that confirm a move: the destination must report that it holds the last moved
+// chunk.
 type Confirmation struct {
-	Key   Key     // of that chunk
-	Ranks []int64 // of the destination, all of which should hold it at the destination's location
+	Key   Key     // key of the last moved chunk
+	Ranks []int64 // the destination's ranks that must all hold the chunk at the destination location
 }
 
-// confirmFields has ranks, and the key if there are any: without them there is nothing to confirm.
+// confirmFields encodes or decodes an optional Confirmation: the ranks, and the key if there are any ranks.
 func confirmFields(f *codec.Fields, of **Confirmation) {
 	var c Confirmation
 	if *of != nil {
@@ -193,7 +190,7 @@ type WorkerOutcome struct {
 	Error     string // the worker's own message, or why there is none
 }
 
-// Event is a command and its outcome.
+// Event is the record of an operation: an operator's command and its outcome. It is unrelated to cache events.
 type Event struct {
 	ID          string
 	Kind        CommandKind
@@ -213,7 +210,8 @@ type Event struct {
 	Confirm     *Confirmation // what is awaited; nil when nothing is. Read-only
 }
 
-// fields has words for kinds and states: everything that the registry held must come back.
+// fields encodes or decodes the record for a snapshot. Kinds and states are stored as strings, so that any value
+// survives a round trip.
 func (e *Event) fields(f *codec.Fields) {
 	f.Name("event id", &e.ID)
 	f.Name("command kind", (*string)(&e.Kind))

@@ -10,18 +10,18 @@ import (
 // its peers are served.
 const CPULocation = "LocalCPUBackend"
 
-// Reasons why a worker owes a full sync, as sent in the answer to its heartbeat.
+// Reasons why a worker needs a full sync, as sent in the response to its heartbeat.
 const (
-	ReasonReRegistered = "worker_re_registered" // known by a heartbeat alone: what it holds is unknown
+	ReasonReRegistered = "worker_re_registered" // registered by a heartbeat, so its keys are unknown
 	ReasonEventsLost   = "events_lost"          // a gap in the events of its CPU cache
 	ReasonSyncFailed   = "sync_failed_retry"    // its last full sync was given up
 )
 
-// instance is an engine: one or more workers (ranks). What readers without the
-// lock use is immutable or atomic.
+// instance is an engine with one or more workers (ranks). The fields that lock-free readers use are immutable or
+// atomic.
 type instance struct {
 	InstanceState
-	seat uint32
+	slot uint32
 
 	workers []*worker // by number; guarded by Registry.mu
 
@@ -33,8 +33,8 @@ type instance struct {
 // worker is one rank.
 type worker struct {
 	instance *instance
-	seat     uint32
-	refuses  atomic.Bool // no state: see SetPeerRefuses
+	slot     uint32
+	refuses  atomic.Bool // local hint, not replicated; see SetPeerRefuses
 	restored atomic.Bool // WorkerState.Unverified for readers without the lock; also set below Level4
 
 	// Published by the writer.
@@ -42,17 +42,17 @@ type worker struct {
 	LastHeard   atomicMicros
 	PeerInitURL atomic.Pointer[string]
 
-	// Guarded by Registry.mu, but for the name and the number, which never change.
+	// Guarded by Registry.mu, except for the name and the number, which never change.
 	WorkerState
 	Streams []*stream
 
-	// No state, see hints.go.
+	// Local hints, not replicated; see hints.go.
 	syncsStarted uint64
-	rivals       rivals
+	duplicates   duplicateDetector
 }
 
-// begin resets a worker's state at its registration.
-func (w *worker) begin(at Micros) {
+// resetForRegistration resets a worker's state when a new process registers.
+func (w *worker) resetForRegistration(at Micros) {
 	w.Registered, w.LastHeartbeat = at, at
 	w.LastHeard.store(at)
 	w.Beats, w.Adopted, w.Wanted = false, false, ""
@@ -60,26 +60,26 @@ func (w *worker) begin(at Micros) {
 	w.Suspect.Store(false)
 }
 
-// registeredAfter reports whether the worker did so after the given time, by more than two
-// replicas' clocks may differ.
+// registeredAfter reports whether the worker registered after the given time, by more than the clock skew allowed
+// between replicas.
 func (w *worker) registeredAfter(at Micros) bool { return at+lateGrace < w.Registered }
 
 // registrationWait is how long a worker waits for the answer to its registration
 // (LMCache's own 30 s). A repeated registration arrives within that time.
 const registrationWait = 30 * second
 
-// repeats reports whether a registration repeats the known one: it comes from the same
-// address soon after it, and its worker has sent no events in between. If it is another
-// process after all, the first one left nothing to drop.
-func (w *worker) repeats(g Registration) bool {
+// isRepeatedRegistration reports whether g is a retry of the known registration: it comes from the same address soon
+// afterwards, and the worker has sent no events in between. If g is from a new process after all, the old process left
+// no keys to drop.
+func (w *worker) isRepeatedRegistration(g Registration) bool {
 	url := w.PeerInitURL.Load()
 	return !g.ByHeartbeat && !w.Adopted && len(w.Streams) == 0 && g.At-w.Registered <= registrationWait &&
 		w.IP == g.IP && w.Port == g.Port &&
 		(url == nil) == (g.PeerInitURL == nil) && (url == nil || *url == *g.PeerInitURL)
 }
 
-// hear records signs of life; heartbeat is 0 when none of them was a heartbeat.
-func (w *worker) hear(any, heartbeat Micros) {
+// recordContact updates the worker's last-seen times. heartbeat is 0 if none of the messages was a heartbeat.
+func (w *worker) recordContact(any, heartbeat Micros) {
 	if heartbeat > 0 {
 		w.Beats = true
 		w.LastHeartbeat = max(w.LastHeartbeat, heartbeat)
@@ -87,8 +87,7 @@ func (w *worker) hear(any, heartbeat Micros) {
 	w.LastHeard.store(max(w.LastHeard.load(), any, heartbeat))
 }
 
-// quietSince returns when the worker was last heard if that was long before the given time,
-// otherwise 0.
+// quietSince returns the worker's last-seen time if it is long before now, and otherwise 0.
 func (w *worker) quietSince(now Micros) Micros {
 	if heard := w.LastHeard.load(); now-heard > DefaultSuspectAfter {
 		return heard
@@ -104,7 +103,7 @@ func (a *atomicMicros) store(t Micros) { a.v.Store(int64(t)) }
 
 func (w *worker) setPeer(url *string) {
 	w.refuses.Store(false)
-	w.PeerInitURL.Store(copied(url))
+	w.PeerInitURL.Store(cloneString(url))
 }
 
 func (w *worker) stream(location string) *stream {
@@ -153,41 +152,40 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	defer r.mu.Unlock()
 
 	w, known := r.workers[g.WorkerRef]
-	overtaken := known && w.overtaken(g)
+	overtaken := known && w.eventsOvertook(g)
 	if !known {
-		if refused := r.whyFull(g.Instance); refused != "" {
+		if refused := r.exceededLimit(g.Instance); refused != "" {
 			return RegisterResult{Refused: refused}
 		}
 		w = r.addWorker(g.WorkerRef)
 	} else if w.registeredAfter(g.At) && !overtaken {
 		return RegisterResult{Known: true}
-	} else if w.repeats(g) {
-		w.hear(g.At, 0)
+	} else if w.isRepeatedRegistration(g) {
+		w.recordContact(g.At, 0)
 		w.markVerified()
 		return RegisterResult{Known: true}
 	}
 	w.markVerified()
 	if from, to := addressOf(w.IP, w.Port), addressOf(g.IP, g.Port); known && from != to {
-		w.rivals.moved(from, to, g.ByHeartbeat, g.At)
+		w.duplicates.recordAddressChange(from, to, g.ByHeartbeat, g.At)
 	}
 	w.IP, w.Port = g.IP, g.Port
-	// A heartbeat repeats what the worker registered with. One that names no peer
-	// address is no news that there is none.
+	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
 		w.setPeer(g.PeerInitURL)
 	}
 	switch {
 	case g.ByHeartbeat && known:
-		w.hear(g.At, g.At)
+		w.recordContact(g.At, g.At)
 	case overtaken:
 		w.Registered, w.Adopted = g.At, false
 	case g.ByHeartbeat:
-		w.begin(g.At)
+		w.resetForRegistration(g.At)
 		w.Beats, w.Adopted = true, true
 		w.Wanted = ReasonReRegistered
 	default:
 		r.dropStreams(w)
-		w.begin(g.At)
+		w.resetForRegistration(g.At)
 	}
 	return RegisterResult{Known: known}
 }
@@ -207,24 +205,24 @@ func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
 }
 
 func (r *Registry) deregister(w *worker, at Micros, why string) {
-	r.depart(w, at, why)
+	r.recordDeparture(w, at, why)
 	r.dropStreams(w)
 	delete(r.workers, w.WorkerRef)
 	inst := w.instance
 	i := slices.Index(inst.workers, w)
 	inst.workers = slices.Delete(inst.workers, i, i+1)
-	r.workerSeats.free(w.seat)
+	r.workerSlots.free(w.slot)
 	if len(inst.workers) == 0 {
 		delete(r.byID, inst.ID)
 		r.names.Delete(inst.ID)
 		i := slices.Index(r.instances, inst)
 		r.instances = slices.Delete(r.instances, i, i+1)
-		r.instanceSeats.free(inst.seat)
+		r.instanceSlots.free(inst.slot)
 	}
 }
 
-// whyFull says why an instance can take no further worker; it is empty if it can.
-func (r *Registry) whyFull(instance string) (refused string) {
+// exceededLimit describes the limit that prevents an instance from getting another worker, or returns "".
+func (r *Registry) exceededLimit(instance string) (refused string) {
 	if n := len(r.workers); n >= r.opts.MaxWorkers {
 		return fmt.Sprintf("%d workers are registered, which is the limit: deregister some, or lower the worker "+
 			"timeout", n)
@@ -245,7 +243,7 @@ func (r *Registry) addWorker(ref WorkerRef) *worker {
 }
 
 func (r *Registry) newInstance(s InstanceState) *instance {
-	inst := &instance{InstanceState: s, seat: r.instanceSeats.take()}
+	inst := &instance{InstanceState: s, slot: r.instanceSlots.allocate()}
 	inst.storing.Store(new([]*worker))
 	r.byID[s.ID] = inst
 	r.names.Store(s.ID, nil)
@@ -254,26 +252,25 @@ func (r *Registry) newInstance(s InstanceState) *instance {
 }
 
 func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
-	w := &worker{instance: inst, seat: r.workerSeats.take(), WorkerState: s}
+	w := &worker{instance: inst, slot: r.workerSlots.allocate(), WorkerState: s}
 	inst.workers = append(inst.workers, w)
 	r.workers[w.WorkerRef] = w
 	return w
 }
 
-// An engine whose events arrive is alive, also if nobody knows it: because the controller
-// was replaced, or because the engine expired or was removed by mistake. LMCache's workers
-// register once, when they start, and most send no heartbeats. So from Level2 on, their
-// events make them known. What they store from then on is found. What they stored before is
-// not, and they have no address for commands and peers until they register again.
+// An engine whose cache events arrive is alive even if it is not registered, for example because the controller was
+// replaced or the engine expired by mistake. LMCache's workers register only at startup, and most send no heartbeats.
+// From Level2 on, cache events therefore register their worker implicitly. Lookups then find what the worker stores
+// afterwards, but not what it stored before. The worker has no address for commands or peers until it registers again.
 
 // adopt registers a worker by its events. It returns nil if it cannot, or if the events are
 // old: then they come from a replica that was cut off, and their worker may have left since.
 func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
-	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.whyFull(ref.Instance) != "" {
+	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.exceededLimit(ref.Instance) != "" {
 		return nil
 	}
 	w := r.addWorker(ref)
-	w.begin(at)
+	w.resetForRegistration(at)
 	w.Adopted = true
 	w.Wanted = ReasonReRegistered
 	return w
@@ -282,8 +279,8 @@ func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
 // unregistered reports whether a worker is known by its events alone.
 func (w *worker) unregistered() bool { return w.Adopted && !w.Beats }
 
-// overtaken reports whether a worker's own events have overtaken its registration. Its
-// process is then the one that is known, and nothing is dropped.
-func (w *worker) overtaken(g Registration) bool {
+// eventsOvertook reports whether a worker's cache events were applied before its registration g. The known worker is
+// then the same process, so its keys are kept.
+func (w *worker) eventsOvertook(g Registration) bool {
 	return w.unregistered() && !g.ByHeartbeat && g.At <= w.Registered
 }

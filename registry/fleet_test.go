@@ -17,7 +17,7 @@ func TestSeats_AreUsedAgain(t *testing.T) {
 		admit(reg, ref, CPULocation, keyRange(1, 3))
 		reg.Deregister(ref, 0)
 	}
-	if i, w, s := reg.instanceSeats.next, reg.workerSeats.next, reg.streamSeats.next; i != 1 || w != 1 || s != 2 {
+	if i, w, s := reg.instanceSlots.next, reg.workerSlots.next, reg.streamSlots.next; i != 1 || w != 1 || s != 2 {
 		t.Errorf("%d instance, %d worker and %d stream seats for one worker with two streams", i, w, s)
 	}
 }

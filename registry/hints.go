@@ -6,24 +6,24 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// This file keeps hints: what a replica has noticed of chunks and workers, to explain a miss or to avoid one. They
-// are not state: they are in no digest or snapshot, may differ between replicas, and are empty after a restore.
-// All are bounded.
+// This file holds hints: local observations about chunks and workers that help to explain or avoid a miss. Hints are
+// not replicated. They are in no digest or snapshot, may differ between replicas, and are empty after a restore. All
+// hints are bounded.
 
 const maxDeparted = 64
 
-// Why a worker is among the departed.
+// Values of Departed.Why.
 const (
 	DepartedExpired      = "expired"      // silent for too long
 	DepartedDeregistered = "deregistered" // by itself, or by an operator
 )
 
-// Departed is a worker that is no longer registered.
+// Departed describes a worker that was recently removed.
 type Departed struct {
 	WorkerRef
 	At   Micros
 	Why  string // "expired" or "deregistered"
-	Keys int64  // (chunk, location) pairs it held
+	Keys int64  // (chunk, location) pairs that the worker held
 }
 
 // WasEvicted reports whether a chunk recently lost its last holder by an evict and has
@@ -34,7 +34,7 @@ type Departed struct {
 // proves nothing.
 func (r *Registry) WasEvicted(k Key) bool { return r.idx.Evicted(index.Key(k)) }
 
-// Deprecated: FirstKeys returns nothing; nobody remembers which keys a worker stored first.
+// Deprecated: FirstKeys returns nothing, because the registry no longer records a worker's first keys.
 func (r *Registry) FirstKeys(WorkerRef) (before, now []Key) { return nil, nil }
 
 // Deprecated: SampleKeys returns nothing.
@@ -50,8 +50,8 @@ func (r *Registry) Departed() []Departed {
 	return out
 }
 
-// depart notes a worker that goes.
-func (r *Registry) depart(w *worker, at Micros, why string) {
+// recordDeparture adds a removed worker to the list that Departed returns.
+func (r *Registry) recordDeparture(w *worker, at Micros, why string) {
 	gone := Departed{WorkerRef: w.WorkerRef, At: at, Why: why}
 	for _, st := range w.Streams {
 		gone.Keys += st.Holder.Count()
@@ -62,14 +62,12 @@ func (r *Registry) depart(w *worker, at Micros, why string) {
 	r.departed = append(r.departed, gone)
 }
 
-// SetPeerRefuses notes whether a worker's ports refuse connections, as whoever tried
-// them last has found. Peer lookups do not name such a worker, because the engine that asks
-// would wait for it, and everything else treats it as suspect. instance and url are those of
-// a P2PHit; the url alone may be a loopback address, which engines on many machines have. ""
-// means the instance's workers without one.
+// SetPeerRefuses records the result of the latest probe of a worker's ports: whether they refuse connections. Peer
+// lookups never return such a worker, because the requesting engine would hang, and all other queries treat it as
+// suspect. instance and url are those of a P2PHit; the URL alone is ambiguous if it has a loopback address. An empty
+// url selects the instance's workers without a P2P port.
 //
-// This is no state: it is in no digest or snapshot, and each replica finds out for itself.
-// The worker's next registration, or a restore, forgets it.
+// The result is a local hint: each replica probes for itself. The worker's next registration, or a restore, clears it.
 //
 // Concurrency: any goroutine.
 func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
@@ -86,51 +84,48 @@ func (r *Registry) SetPeerRefuses(instance, url string, refuses bool) {
 	}
 }
 
-// doubtful reports whether a worker is probably gone: it sent heartbeats and has stopped,
-// or its ports refuse connections.
-func (w *worker) doubtful() bool { return w.Suspect.Load() || w.refuses.Load() }
+// isSuspect reports whether a worker has probably exited: its heartbeats have stopped, or its ports refuse connections.
+func (w *worker) isSuspect() bool { return w.Suspect.Load() || w.refuses.Load() }
 
-// Two engines sometimes have the same instance id: a Deployment with two replicas, or a
-// copied configuration. To the registry they are one worker that restarts all the time: its
-// address and its numbers go to and fro. A process never changes its address, and never goes
-// back to numbers that it has left. So when that happens several times in a row, there are
-// two processes.
+// Two engines sometimes have the same instance ID, for example in a Deployment with two replicas. To the registry they
+// look like one worker whose address and sequence numbers alternate. A single process never changes its address and
+// never returns to earlier sequence numbers, so several such returns in a row indicate two processes.
 //
-// This hint keeps such engines from being asked for full syncs: each
-// would drop what the other has announced, and freeze its engine for that.
+// This hint prevents full syncs for such engines: each sync would drop the other engine's keys, and freeze its own
+// engine to do so.
 
 const (
-	// rivalReturns is how often the other process must come back. A replica that was paused
-	// may read old messages of a process that is gone, which look like one return or two.
-	rivalReturns = 3
-	// rivalSilence is the time without a return after which there is one process again. It
-	// is several times the usual period of heartbeats.
-	rivalSilence = 120 * second
+	// duplicateThreshold is the number of returns that indicates two processes. A paused replica may read old messages
+	// of an exited process, which can look like one or two returns.
+	duplicateThreshold = 3
+	// duplicateTTL is the time without a return after which the worker counts as one process again. It is several times
+	// the usual heartbeat interval.
+	duplicateTTL = 120 * second
 )
 
-// rivals is what points to a second process of a worker's name.
-type rivals struct {
-	other   string // the address before the present one
-	returns int    // how often the other process came back, in a row
-	last    Micros // when it did, or when the address changed
+// duplicateDetector collects the evidence that two processes use one worker's name.
+type duplicateDetector struct {
+	other   string // the address before the current address
+	returns int    // consecutive returns of the other process
+	last    Micros // time of the latest return or address change
 }
 
-// moved notes that a worker's address has changed. A new process may have any address, but
-// only a second one sends heartbeats from the address that was left.
-func (v *rivals) moved(from, to string, byHeartbeat bool, at Micros) {
+// recordAddressChange records that a worker's address has changed. A restarted process may have any address, but only a
+// second process sends heartbeats from the previous address.
+func (v *duplicateDetector) recordAddressChange(from, to string, byHeartbeat bool, at Micros) {
 	if byHeartbeat && to == v.other {
-		v.back(at)
+		v.recordReturn(at)
 	} else {
 		v.returns, v.last = 0, at
 	}
 	v.other = from
 }
 
-// back notes that the other process came back. What follows within a second does not count:
-// messages of one process that arrive over two connections may come in turn, too.
-func (v *rivals) back(at Micros) {
+// recordReturn records that the other process has reappeared. Further returns within a second do not count, because
+// messages of one process can also interleave when they arrive over two connections.
+func (v *duplicateDetector) recordReturn(at Micros) {
 	switch {
-	case at-v.last > rivalSilence:
+	case at-v.last > duplicateTTL:
 		v.returns = 0
 	case v.returns > 0 && at-v.last < second:
 		return
@@ -139,17 +134,17 @@ func (v *rivals) back(at Micros) {
 	v.last = at
 }
 
-func (v *rivals) active(now Micros) bool {
-	return v.returns >= rivalReturns && now-v.last <= rivalSilence
+func (v *duplicateDetector) active(now Micros) bool {
+	return v.returns >= duplicateThreshold && now-v.last <= duplicateTTL
 }
 
-// rival returns the address of the other engine that uses a worker's name, or "".
-func (w *worker) rival(now Micros) string {
+// duplicateAddress returns the address of another engine that uses this worker's name, or "".
+func (w *worker) duplicateAddress(now Micros) string {
 	switch {
-	case !w.rivals.active(now):
+	case !w.duplicates.active(now):
 		return ""
-	case w.rivals.other == "":
+	case w.duplicates.other == "":
 		return "an unknown address"
 	}
-	return w.rivals.other
+	return w.duplicates.other
 }

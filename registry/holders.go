@@ -7,23 +7,23 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// This file has the lookups that take no lock, but for that of a prompt, which is in search.go.
+// This file has the lock-free lookups, except for the prefix search in search.go.
 
-// Hit is an instance that holds the beginning of a prompt.
+// Hit is an instance that holds a prefix of a prompt.
 type Hit struct {
 	Instance string
 	Location string
 	Chunks   int  // contiguous from chunk 0, held by every rank that stores anything
-	InMemory int  // the same in CPULocation alone
+	InMemory int  // like Chunks, but in CPULocation alone
 	Suspect  bool // a rank of the instance has been silent for too long
 	Lossy    bool // on some rank, a chunk is known only from streams that have lost events
-	// QuietSince is when the engine last said anything, if that was more than a minute ago,
-	// and 0 otherwise. Without heartbeats, nobody knows whether such an engine is idle or gone.
+	// QuietSince is the engine's last-seen time if that is more than a minute ago, and otherwise 0. Without heartbeats,
+	// such an engine may be idle or gone.
 	QuietSince Micros
-	Order      uint64 // its instance's place in the order of registration, larger for a later one
+	Order      uint64 // the instance's position in registration order; larger is later
 }
 
-// P2PHit is the best answer to a peer's lookup.
+// P2PHit is the result of P2PLookup: the best peer and the length of its prefix.
 type P2PHit struct {
 	Instance    string
 	Location    string
@@ -46,7 +46,7 @@ func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found boo
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
-		if s.add(k); s.going == 0 {
+		if s.add(k); s.liveStreams == 0 {
 			break
 		}
 	}
@@ -56,7 +56,7 @@ func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found boo
 		run := &s.runs[i]
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
-		if w.Instance == asker.Instance || w.doubtful() || w.restored.Load() || url == nil || *url == "" ||
+		if w.Instance == asker.Instance || w.isSuspect() || w.restored.Load() || url == nil || *url == "" ||
 			best != nil && comparePeers(run, best, asker.Worker, now) >= 0 {
 			continue
 		}
@@ -89,8 +89,7 @@ func compareStreams(a, b *stream) int {
 	)
 }
 
-// Held reports whether anybody holds a chunk. That alone does not make it a hit: see
-// Search.
+// Held reports whether any worker holds a chunk. That alone does not make a lookup hit; see Search.
 //
 // Cost: one probe, no lock, no allocation.
 func (r *Registry) Held(k Key) bool {
@@ -114,12 +113,11 @@ func (r *Registry) Registered(instance string) bool {
 	return known
 }
 
-// Empty reports whether nobody holds anything. It takes no lock, and may be late by what was removed
-// a moment ago.
+// Empty reports whether the index has no keys. It takes no lock, and may still count keys that were just removed.
 func (r *Registry) Empty() bool { return r.idx.Len() == 0 }
 
-// Holders returns who holds a chunk, in order of registration, then of first use of the
-// location. It is for users and tests; Search is faster.
+// Holders returns the streams that hold a chunk, in order of registration and then of first use of the location. It is
+// meant for diagnostics and tests; Search is faster.
 func (r *Registry) Holders(k Key) []StreamRef {
 	var streams []*stream
 	r.probe(k, r.idx.Holders(index.Key(k)), func(st *stream) { streams = append(streams, st) })
@@ -159,7 +157,7 @@ func (r *Registry) probe(k Key, holders []*index.Holder[*stream], visit func(*st
 			break
 		}
 		again := r.idx.Holders(index.Key(k))
-		if same(again, holders) {
+		if sameHolderSet(again, holders) {
 			break
 		}
 		holders = again
@@ -167,59 +165,58 @@ func (r *Registry) probe(k Key, holders []*index.Holder[*stream], visit func(*st
 	return holders
 }
 
-// same reports whether two slices are the same set of holders; sets are never modified.
-func same(a, b []*index.Holder[*stream]) bool {
+// sameHolderSet reports whether two slices are the same holder set. Holder sets are immutable.
+func sameHolderSet(a, b []*index.Holder[*stream]) bool {
 	return len(a) == len(b) && (len(a) == 0 || &a[0] == &b[0])
 }
 
-// seats hands out small numbers, each to one owner at a time, so that a search can keep
-// its notes in arrays. They mean nothing outside this process, and are in no digest or
-// snapshot.
-type seats struct {
+// slotAllocator assigns small, reusable integers to instances, workers or streams, so that a search can keep its
+// per-object data in arrays. Slots are local to the process, and are in no digest or snapshot.
+type slotAllocator struct {
 	next     uint32
 	released []uint32
 }
 
-func (s *seats) take() uint32 {
+func (s *slotAllocator) allocate() uint32 {
 	if n := len(s.released); n > 0 {
-		seat := s.released[n-1]
+		slot := s.released[n-1]
 		s.released = s.released[:n-1]
-		return seat
+		return slot
 	}
 	s.next++
 	return s.next - 1
 }
 
-func (s *seats) free(seat uint32) { s.released = append(s.released, seat) }
+func (s *slotAllocator) free(slot uint32) { s.released = append(s.released, slot) }
 
-// seatTable maps the seat of an instance, worker or stream to a search's note about it.
-// The time to clear it depends on the seats used, not on its size. A seat may have a new
-// owner since the note was made; the note shows that.
-type seatTable struct {
-	at   []int32 // position of the note plus one; 0 for none
+// slotTable maps the slot of an instance, worker or stream to the position of a search's data about that object.
+// Resetting the table takes time proportional to the slots used. A slot may have been reassigned during the search, so
+// callers must check the owner in the data.
+type slotTable struct {
+	at   []int32 // slot -> position plus one; 0 for none
 	used []uint32
 }
 
-// get returns the position noted for a seat, or -1.
-func (t *seatTable) get(seat uint32) int32 {
-	if int(seat) >= len(t.at) {
+// get returns the position stored for a slot, or -1.
+func (t *slotTable) get(slot uint32) int32 {
+	if int(slot) >= len(t.at) {
 		return -1
 	}
-	return t.at[seat] - 1
+	return t.at[slot] - 1
 }
 
-// set records a position for a seat, and replaces the one of the seat's previous owner.
-func (t *seatTable) set(seat uint32, pos int) {
-	if int(seat) >= len(t.at) {
-		t.at = append(t.at, make([]int32, int(seat)+1-len(t.at))...)
+// set stores the position for a slot, replacing the position of the slot's previous owner.
+func (t *slotTable) set(slot uint32, pos int) {
+	if int(slot) >= len(t.at) {
+		t.at = append(t.at, make([]int32, int(slot)+1-len(t.at))...)
 	}
-	t.at[seat] = int32(pos) + 1
-	t.used = append(t.used, seat)
+	t.at[slot] = int32(pos) + 1
+	t.used = append(t.used, slot)
 }
 
-func (t *seatTable) reset() {
-	for _, seat := range t.used {
-		t.at[seat] = 0
+func (t *slotTable) reset() {
+	for _, slot := range t.used {
+		t.at[slot] = 0
 	}
 	t.used = t.used[:0]
 }

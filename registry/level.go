@@ -1,13 +1,12 @@
 package registry
 
-// Format levels. The level of the state says what the cluster writes: which fields its
-// snapshots and entries have, and which effect an entry has. What a build can read is
-// another thing: everything up to NewestLevel. So builds of two releases run side by side
-// as long as the level is one that both know. cluster raises it once every replica can
-// read the next one; it never goes down.
+// Format levels. The state's level determines what the cluster writes: the fields of snapshots and entries, and the
+// effect of an entry. A build can read every level up to NewestLevel, so builds of two releases can run side by side
+// while the level is one that both know. Package cluster raises the level once every replica supports the next one. The
+// level never decreases.
 //
-// Whatever a level adds is guarded by it: `if r.state.Level >= Level2` in what changes the
-// state, and State.Level where the state is encoded or hashed.
+// Every feature of a level must be guarded by that level: `if r.state.Level >= Level2` in code that changes the state,
+// and State.Level in code that encodes or hashes the state.
 const (
 	Level1 = 1 // the first release
 	Level2 = 2 // the state has its level; events register their worker

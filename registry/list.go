@@ -9,7 +9,7 @@ import (
 
 // This file describes the fleet, in copies that callers may keep.
 
-// Liveness is a worker's state according to the last lease.
+// Liveness is a worker's state according to the last liveness report.
 type Liveness string
 
 const (
@@ -26,22 +26,22 @@ type WorkerInfo struct {
 	Registered    Micros
 	LastHeartbeat Micros // starts as Registered
 	LastHeard     Micros
-	Beats         bool // it has sent heartbeats since it was registered
-	// Unregistered: it is known by its events alone. What it stores is found, but it gets no
+	Beats         bool // the worker has sent heartbeats since it registered
+	// Unregistered is true if the worker is known only from its cache events. Lookups find its chunks, but it gets no
 	// commands and serves no peers until its engine restarts.
 	Unregistered bool
 	// Unverified is true if the worker was restored from a backup and has not contacted this cluster
 	// since. Nothing may be sent to its addresses.
 	Unverified bool
-	// Rival is the address of another engine that uses the same name, or "". Both write to
-	// this worker's keys, so these are of little use until one of the two gets its own name.
+	// Rival is the address of another engine that uses the same instance ID, or "". Both engines overwrite this
+	// worker's keys, so the keys are unreliable until one engine is renamed.
 	Rival        string
 	Liveness     Liveness
 	Keys         int64  // (chunk, location) pairs held
-	Stores       bool   // it has held chunks since it registered: lookups find only what it holds too
+	Stores       bool   // the worker has held chunks since it registered, so a hit requires this rank too
 	SyncState    string // "none", "wanted", "unrepaired", "syncing", "completed"
-	SyncFailures int    // full syncs given up since the last that completed
-	SyncFailed   Micros // when the last of them was; 0 for never
+	SyncFailures int    // full syncs aborted since the last completed sync
+	SyncFailed   Micros // time of the last aborted sync; 0 for never
 	Locations    []LocationInfo
 }
 
@@ -59,7 +59,7 @@ func addressOf(ip string, port int64) string {
 	return ip + ":" + strconv.FormatInt(port, 10)
 }
 
-// bareIP returns an address without brackets, with which engines may register one of IPv6.
+// bareIP removes the brackets with which an engine may have registered an IPv6 address.
 func bareIP(ip string) string { return strings.Trim(ip, "[]") }
 
 // LocationInfo is one stream of a worker, with the names that users see.
@@ -81,7 +81,7 @@ type InstanceInfo struct {
 
 // Totals are the registry's counts.
 type Totals struct {
-	Time           Micros // by which finished events and sessions are forgotten
+	Time           Micros // the registry's clock, which drives the retention of operations and sessions
 	Instances      int
 	Workers        int
 	Keys           int64 // per (chunk, holder), exact
@@ -94,9 +94,9 @@ type Totals struct {
 	// UnregisteredWorkers and RivalWorkers are those with WorkerInfo.Unregistered and Rival.
 	UnregisteredWorkers, RivalWorkers int
 	LossyStreams                      int
-	WantedWorkers                     int // workers that owe a full sync
-	// UnrepairedWorkers are the WantedWorkers that have sent no heartbeat since they
-	// registered: only the answer to a heartbeat can ask for a full sync.
+	WantedWorkers                     int // workers that need a full sync
+	// UnrepairedWorkers counts the WantedWorkers that have sent no heartbeat since they registered. A full sync can be
+	// requested only in the response to a heartbeat.
 	UnrepairedWorkers int
 	SyncingWorkers    int
 	SyncedWorkers     int
@@ -115,7 +115,7 @@ type Totals struct {
 const (
 	SyncNone       = "none"
 	SyncWanted     = "wanted"
-	SyncUnrepaired = "unrepaired" // owes one and has sent no heartbeat: it cannot be asked
+	SyncUnrepaired = "unrepaired" // needs a sync, which cannot be requested without a heartbeat
 	SyncSyncing    = "syncing"
 	SyncCompleted  = "completed"
 )
@@ -135,7 +135,7 @@ func (r *Registry) Worker(ref WorkerRef) (WorkerInfo, bool) {
 func (r *Registry) Workers(instance string) []WorkerInfo {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.list(instance, everyone)
+	return r.list(instance, anyWorker)
 }
 
 // TryWorkers does the same as Workers, but returns false instead of waiting for the writer.
@@ -144,7 +144,7 @@ func (r *Registry) TryWorkers(instance string) ([]WorkerInfo, bool) {
 		return nil, false
 	}
 	defer r.mu.RUnlock()
-	return r.list(instance, everyone), true
+	return r.list(instance, anyWorker), true
 }
 
 // WorkersAt returns the workers that registered with an address, in order of registration.
@@ -154,17 +154,17 @@ func (r *Registry) WorkersAt(ip string, port int64) []WorkerInfo {
 	return r.list("", func(w *worker) bool { return w.Port == port && bareIP(w.IP) == bareIP(ip) })
 }
 
-// Attention returns the workers that only a person can help, in order of registration: those
-// that are Unregistered, and those with a Rival.
+// Attention returns the workers that need an operator, in order of registration: workers that are Unregistered or have
+// a Rival.
 func (r *Registry) Attention() []WorkerInfo {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	return r.list("", func(w *worker) bool { return w.unregistered() || w.rivals.active(r.state.Time) })
+	return r.list("", func(w *worker) bool { return w.unregistered() || w.duplicates.active(r.state.Time) })
 }
 
 // list describes the workers of an instance, or of all, that are wanted. The caller holds mu.
 func (r *Registry) list(instance string, wanted func(*worker) bool) (out []WorkerInfo) {
-	for w := range r.fleet(instance) {
+	for w := range r.workersOf(instance) {
 		if wanted(w) {
 			out = append(out, w.info(r.state.Time))
 		}
@@ -172,11 +172,11 @@ func (r *Registry) list(instance string, wanted func(*worker) bool) (out []Worke
 	return out
 }
 
-func everyone(*worker) bool { return true }
+func anyWorker(*worker) bool { return true }
 
-// fleet goes through the workers of an instance, or of all when only is "": by instance, then in
-// order of registration. The caller holds mu.
-func (r *Registry) fleet(only string) iter.Seq[*worker] {
+// workersOf iterates over the workers of the instance named only, or of all instances if only is "". The order is by
+// instance, then by registration. The caller holds mu.
+func (r *Registry) workersOf(only string) iter.Seq[*worker] {
 	instances := r.instances
 	if only != "" {
 		instances = nil
@@ -216,7 +216,7 @@ func (r *Registry) Instances() []InstanceInfo {
 func (r *Registry) InstanceByIP(ip string) (string, bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
-	for w := range r.fleet("") {
+	for w := range r.workersOf("") {
 		if bareIP(w.IP) == bareIP(ip) {
 			return w.Instance, true
 		}
@@ -229,21 +229,21 @@ func (w *worker) info(now Micros) WorkerInfo {
 		WorkerRef:     w.WorkerRef,
 		IP:            w.IP,
 		Port:          w.Port,
-		PeerInitURL:   copied(w.PeerInitURL.Load()),
+		PeerInitURL:   cloneString(w.PeerInitURL.Load()),
 		Registered:    w.Registered,
 		LastHeartbeat: w.LastHeartbeat,
 		LastHeard:     w.LastHeard.load(),
 		Beats:         w.Beats,
 		Unregistered:  w.unregistered(),
 		Unverified:    w.restored.Load(),
-		Rival:         w.rival(now),
+		Rival:         w.duplicateAddress(now),
 		Liveness:      Alive,
 		Stores:        w.stores(),
 		SyncState:     w.syncState(),
 		SyncFailures:  w.SyncFailures,
 		SyncFailed:    w.SyncFailed,
 	}
-	if w.doubtful() {
+	if w.isSuspect() {
 		info.Liveness = Suspect
 	}
 	for _, st := range w.Streams {
@@ -260,7 +260,7 @@ func (w *worker) info(now Micros) WorkerInfo {
 	return info
 }
 
-func copied(s *string) *string {
+func cloneString(s *string) *string {
 	if s == nil {
 		return nil
 	}
@@ -313,13 +313,13 @@ func (r *Registry) Totals() Totals {
 		case SyncCompleted:
 			t.SyncedWorkers++
 		}
-		if w.doubtful() {
+		if w.isSuspect() {
 			t.SuspectWorkers++
 		}
 		if w.unregistered() {
 			t.UnregisteredWorkers++
 		}
-		if w.rivals.active(r.state.Time) {
+		if w.duplicates.active(r.state.Time) {
 			t.RivalWorkers++
 		}
 		for _, st := range w.Streams {

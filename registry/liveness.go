@@ -12,7 +12,7 @@ const expiryGrace = second
 func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tick(l.At)
+	r.advanceTime(l.At)
 
 	for _, h := range l.Heard {
 		if w := r.workers[h.WorkerRef]; w != nil {
@@ -21,7 +21,7 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 			if h.Heartbeat > 0 || !w.Beats {
 				w.markVerified()
 			}
-			w.hear(h.Any, h.Heartbeat)
+			w.recordContact(h.Any, h.Heartbeat)
 		}
 	}
 	r.markSuspects(l.At, cmp.Or(l.SuspectAfter, DefaultSuspectAfter))
@@ -35,13 +35,13 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 	}
 	r.confirmMoves(l.At)
 	r.events.expire(r.state.Time, r.opts)
-	r.forgetSessions()
+	r.expireSessions()
 }
 
 // markSuspects marks the workers that have sent no message for longer than silence. A worker that has never sent a
 // heartbeat is exempt: by default, LMCache's workers send no heartbeats, so an idle worker sends nothing.
 func (r *Registry) markSuspects(at, silence Micros) {
-	for w := range r.fleet("") {
+	for w := range r.workersOf("") {
 		w.LastHeard.store(notAhead(w.LastHeard.load(), at))
 		w.LastHeartbeat = notAhead(w.LastHeartbeat, at)
 		w.Registered, w.SyncFailed = notAhead(w.Registered, at), notAhead(w.SyncFailed, at)

@@ -16,18 +16,17 @@ func damaged(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrDamaged, fmt.Sprintf(format, args...))
 }
 
-// Loader rebuilds a registry from a State and the contents of its index. It refuses what it
-// cannot follow, and what a registry never has: two replicas could go on differently from there.
-// Whatever else is wrong changes the digest of the registry: only if that is the State's, every
-// field and every key has come back.
+// Loader rebuilds a registry from a State and the contents of its index. It rejects inconsistent input, from which two
+// replicas could diverge. Any other corruption changes the registry's digest, so the caller must compare that digest
+// with the State's digest.
 //
 // Concurrency: one goroutine. The registry it builds has no readers before Finish.
 type Loader struct {
-	reg     *Registry
-	given   map[uint64]bool          // the numbers so far: each belongs to one thing
-	holders []*index.Holder[*stream] // by number
-	put     []*index.Holder[*stream] // scratch of Add
-	err     error                    // the first thing that is wrong with the state
+	reg         *Registry
+	usedNumbers map[uint64]bool          // object numbers seen so far, which must be unique
+	holders     []*index.Holder[*stream] // by number
+	put         []*index.Holder[*stream] // scratch of Add
+	err         error                    // the first inconsistency found
 }
 
 func (l *Loader) fail(format string, args ...any) {
@@ -36,13 +35,14 @@ func (l *Loader) fail(format string, args ...any) {
 	}
 }
 
-// take notes a number, and returns it. Things of one kind stand in the order of theirs: before is that of the last one.
-func (l *Loader) take(what string, number, before uint64) uint64 {
-	if last := l.reg.state.LastNumber; number <= before || number > last || l.given[number] {
+// claimNumber validates and returns an object's number. The number must be unique, and greater than before, which is
+// the number of the previous object of the same kind.
+func (l *Loader) claimNumber(what string, number, before uint64) uint64 {
+	if last := l.reg.state.LastNumber; number <= before || number > last || l.usedNumbers[number] {
 		l.fail("%s has number %d after %d, of %d: it belongs to another, or is out of order",
 			what, number, before, last)
 	}
-	l.given[number] = true
+	l.usedNumbers[number] = true
 	return number
 }
 
@@ -51,7 +51,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, fmt.Errorf("registry options: %w", err)
 	}
-	l := &Loader{reg: New(opts), given: map[uint64]bool{}}
+	l := &Loader{reg: New(opts), usedNumbers: map[uint64]bool{}}
 	r := l.reg
 	r.state = st
 	r.state.Level = max(st.Level, Level1)
@@ -63,7 +63,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 		if r.byID[inst.ID] != nil {
 			l.fail("instance %q appears twice", inst.ID)
 		}
-		before = l.take("an instance", inst.Number, before)
+		before = l.claimNumber("an instance", inst.Number, before)
 		r.newInstance(inst)
 	}
 	for i := range st.Workers {
@@ -95,7 +95,7 @@ func (l *Loader) loadWorker(ws *WorkerState) {
 	if n := len(inst.workers); n > 0 {
 		before = inst.workers[n-1].Number
 	}
-	l.take("a worker", ws.Number, before)
+	l.claimNumber("a worker", ws.Number, before)
 	w := l.reg.newWorker(inst, *ws)
 	w.WorkerState.Streams = nil
 	w.Suspect.Store(ws.Suspect)
@@ -104,7 +104,7 @@ func (l *Loader) loadWorker(ws *WorkerState) {
 	w.setPeer(ws.PeerInitURL)
 	before = 0
 	for i := range ws.Streams {
-		before = l.take("a stream", ws.Streams[i].Number, before)
+		before = l.claimNumber("a stream", ws.Streams[i].Number, before)
 		l.loadStream(w, &ws.Streams[i])
 	}
 }
@@ -122,7 +122,7 @@ func (l *Loader) loadStream(w *worker, ss *StreamState) {
 	y.SyncState.Received, y.SyncState.Evicted = nil, nil
 	y.Evicted = make(map[Key]struct{}, len(ss.Sync.Evicted))
 	for _, id := range ss.Sync.Received {
-		y.take(id)
+		y.markReceived(id)
 	}
 	for _, k := range ss.Sync.Evicted {
 		y.Evicted[k] = struct{}{}
@@ -136,7 +136,7 @@ func (l *Loader) loadEvents(st *State) {
 	events, finished, before := &l.reg.events, make(map[uint64]*EventEntry), uint64(0)
 	for _, entry := range st.Events {
 		e := &EventEntry{entry.Number, entry.clone()}
-		before = l.take("an event", e.Number, before)
+		before = l.claimNumber("an event", e.Number, before)
 		awaited := e.Confirm != nil && len(e.Confirm.Ranks) > 0
 		if events.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) ||
 			e.Confirmed != "" && !e.State.Final() {
@@ -189,10 +189,9 @@ func (l *Loader) Finish() (*Registry, error) {
 	return r, nil
 }
 
-// Succeed makes a registry that was read from a backup the successor of the current one. Of
-// that it takes what is about the replicas: the time, the leader, the members, the batches that
-// have been received, and the format level. Commands that were open when the backup was made
-// are interrupted: they are not sent again.
+// Succeed prepares a registry that was loaded from a backup to replace the registry old. It copies the data about the
+// running cluster from old: the time, the leader, the members, the batch sessions and the format level. Operations that
+// were running at the time of the backup are marked as interrupted, and are not sent again.
 func (r *Registry) Succeed(old *Registry, at Micros) {
 	old.mu.RLock()
 	defer old.mu.RUnlock()
@@ -206,20 +205,20 @@ func (r *Registry) Succeed(old *Registry, at Micros) {
 	r.events.interrupt(math.MaxUint64, at, r.opts)
 }
 
-// MarkAllLossy notes that every worker may have sent events that this registry lacks, because it comes
-// from a backup. Any number may follow in a stream, and every worker owes a full sync. Nobody's
-// silence began before now. Every worker is unverified until it contacts this cluster.
+// MarkAllLossy marks the index of every worker as incomplete, after a restore from a backup. Each stream then accepts
+// any sequence number, and each worker needs a full sync. Last-seen times are reset to at. Every worker is unverified
+// until it contacts this cluster.
 func (r *Registry) MarkAllLossy(at Micros) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for w := range r.fleet("") {
-		w.want(ReasonEventsLost)
-		w.hear(at, 0)
+	for w := range r.workersOf("") {
+		w.requireSync(ReasonEventsLost)
+		w.recordContact(at, 0)
 		w.markUnverified(r.state.Level)
 		for _, st := range w.Streams {
 			r.endSync(st)
 			st.Sequence = SequenceState{}
-			r.lose(st)
+			r.markLossy(st)
 		}
 	}
 }

@@ -10,8 +10,7 @@ import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 // chunk hash.
 type Key uint64
 
-// Micros is a time in microseconds since the Unix epoch, stamped by whoever
-// proposed the entry.
+// Micros is a time in microseconds since the Unix epoch, by the clock of the replica that proposed the entry.
 type Micros int64
 
 // WorkerRef names a worker: an instance and a rank in it.
@@ -47,7 +46,7 @@ type Registration struct {
 	ByHeartbeat bool
 }
 
-// RegisterResult says what a Registration found.
+// RegisterResult is the result of applying a Registration.
 type RegisterResult struct {
 	Known   bool   // the worker was registered before
 	Refused string // why the worker is not registered now; empty when it is
@@ -79,7 +78,7 @@ type Bitmap []byte
 // Has reports whether i is in the set; beyond the end it is not.
 func (b Bitmap) Has(i int) bool { return i>>3 < len(b) && b[i>>3]&(1<<(i&7)) != 0 }
 
-// OpsResult says what became of an Ops.
+// OpsResult is the result of applying an Ops.
 type OpsResult struct {
 	Unknown bool   // the worker is not registered: everything was dropped
 	Gap     bool   // the numbers did not follow the stream's last one
@@ -97,7 +96,7 @@ type SyncStart struct {
 	At         Micros
 }
 
-// SyncStartResult is the answer to a SyncStart; Reason says why it was refused.
+// SyncStartResult is the result of applying a SyncStart. Reason explains a rejection.
 type SyncStartResult struct {
 	Accepted bool
 	Reason   string
@@ -157,7 +156,7 @@ type TermBegin struct {
 	At   Micros
 }
 
-// Fields goes through the fields of an entry.
+// Fields encodes or decodes the entry.
 func (t *TermBegin) Fields(f *codec.Fields) {
 	f.Uint(&t.Term)
 	f.Name("node", &t.Node)
@@ -174,7 +173,7 @@ type Member struct {
 	Voter bool
 }
 
-// Fields goes through the fields of an entry, or of a state.
+// Fields encodes or decodes the member, in an entry or a snapshot.
 func (m *Member) Fields(f *codec.Fields) {
 	f.Name("node", &m.NodeID)
 	f.Name("peer address", &m.PeerAddr)

@@ -26,13 +26,13 @@ func TestFullSync_Missing(t *testing.T) {
 	announced := func(n int64) *fullSync { return &fullSync{SyncState: SyncState{BatchCount: n}} }
 	y := announced(MaxSyncBatches)
 	for _, id := range []int64{-1, MaxSyncBatches, 1 << 62, -1 << 63} {
-		y.take(id)
+		y.markReceived(id)
 	}
 	if y.missing() != MaxSyncBatches {
 		t.Fatalf("%d missing of all", y.missing())
 	}
 	for _, id := range []int64{0, 63, 64, 64, MaxSyncBatches - 1} {
-		y.take(id)
+		y.markReceived(id)
 	}
 	if y.missing() != MaxSyncBatches-4 || len(y.Received.words) != 3 {
 		t.Errorf("%d missing in %d words", y.missing(), len(y.Received.words))
@@ -42,12 +42,12 @@ func TestFullSync_Missing(t *testing.T) {
 		t.Errorf("%d listed: %v", len(list), list[:64])
 	}
 	small := announced(3)
-	small.take(1)
+	small.markReceived(1)
 	if got := small.firstMissing(10); len(got) != 2 || got[0] != 0 || got[1] != 2 {
 		t.Errorf("missing %v, want [0 2]", got)
 	}
-	small.take(0)
-	small.take(2)
+	small.markReceived(0)
+	small.markReceived(2)
 	if got := small.firstMissing(10); len(got) != 0 {
 		t.Errorf("missing %v, want none", got)
 	}

@@ -19,24 +19,24 @@ type Registry struct {
 	// Search, P2PLookup and Registered never take it.
 	mu sync.RWMutex
 
-	// state has all but the lists, which are here. Its time is by the leaders' clocks, see tick.
-	// Its last number counts instances, workers, streams and events in the order in which they
-	// appeared; a number is never given twice.
+	// state holds the scalar fields of the State; the lists are in the fields below. Its Time follows the leaders'
+	// clocks (see advanceTime). Its LastNumber numbers instances, workers, streams and operations in order of creation,
+	// and numbers are never reused.
 	state     State
-	clock     atomicMicros // its time, for readers without the lock
+	clock     atomicMicros // copy of state.Time, for lock-free readers
 	instances []*instance  // by number
 	byID      map[string]*instance
 	names     sync.Map // the keys of byID, for readers without the lock
 	workers   map[WorkerRef]*worker
 
 	events   eventLog
-	members  atomic.Pointer[[]Member] // by node id; replaced whole: no answer waits to name the leader's URL
+	members  atomic.Pointer[[]Member] // sorted by node ID; copy-on-write, so readers never wait
 	sessions map[SessionID]SessionState
 	departed []Departed // oldest first
 
-	instanceSeats, workerSeats, streamSeats seats
+	instanceSlots, workerSlots, streamSlots slotAllocator
 
-	syncs SyncCounts // no state
+	syncs SyncCounts // local, not replicated
 
 	searches sync.Pool
 }
@@ -64,16 +64,14 @@ func New(opts Options) *Registry {
 	return r
 }
 
-// tick sets the registry's time, which decides when finished events and sessions are
-// forgotten, from a leader's clock. It follows the clock back at once, but forward only in
-// small steps: if a clock jumps ahead, because it is wrong or because a machine was
-// suspended for days, recent events must not seem old. Leases that make up for such a jump,
-// or for hours without a lease, follow each other faster than the time they add, so that
-// time does not count as silence of a session.
-func (r *Registry) tick(at Micros) {
+// advanceTime sets the registry's time, which drives the retention of operations and sessions, from a leader's clock.
+// It follows the clock backward immediately, but forward only in steps of MaxTick. A wrong clock or a long suspension
+// thus does not make recent operations look old. While the time catches up, it advances faster than real time, so these
+// steps do not count toward the age of a session.
+func (r *Registry) advanceTime(at Micros) {
 	if limit := r.state.Time + MaxTick; r.state.Time != 0 && at > limit {
 		if at > limit+MaxTick {
-			r.keepSessions(MaxTick)
+			r.shiftSessions(MaxTick)
 		}
 		at = limit
 	}
@@ -86,8 +84,8 @@ func (r *Registry) nextNumber() uint64 {
 	return r.state.LastNumber
 }
 
-// Sweep removes what dropped holders left behind, from up to the given number of index
-// slots. It changes no answer and no digest.
+// Sweep removes the stale index entries of dropped holders from up to the given number of index slots. It changes no
+// query result and no digest.
 func (r *Registry) Sweep(slots int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -108,8 +106,8 @@ const (
 	// batches again and asks again, so a longer list would save nothing.
 	MaxMissingListed = 1024
 
-	// MaxTick is how far one lease carries the registry's time (see tick). Leases come every
-	// 5 s at most, so a clock that is a day ahead takes two hours to make a day pass.
+	// MaxTick is the most that one liveness report advances the registry's time. With a report every 5 s, a clock that
+	// is a day ahead needs two hours to advance the time by a day.
 	MaxTick = 60 * second
 
 	second Micros = 1_000_000

@@ -7,8 +7,8 @@ import (
 	"slices"
 )
 
-// This file has what the state knows of the replicas: who leads, who is a member, and which of their batches
-// have been applied.
+// This file has the replicated state about the replicas: the leader, the members, and the batches that have been
+// applied.
 
 // BeginTerm records a new leader and interrupts the events that earlier leaders left
 // open: nobody else may send those commands, and their outcome is unknown. It returns the
@@ -17,7 +17,7 @@ import (
 func (r *Registry) BeginTerm(t TermBegin) (interrupted []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.tick(t.At)
+	r.advanceTime(t.At)
 	if t.Term <= r.state.Term {
 		return nil
 	}
@@ -38,7 +38,7 @@ func (r *Registry) SetMember(m Member) { r.replaceMember(m.NodeID, m) }
 // RemoveMember removes a replica.
 func (r *Registry) RemoveMember(nodeID string) { r.replaceMember(nodeID) }
 
-// replaceMember puts a member, or none, in the place of that with a node id.
+// replaceMember removes the member with the given node ID, and inserts the replacement if there is one.
 func (r *Registry) replaceMember(nodeID string, with ...Member) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -52,8 +52,8 @@ func (r *Registry) replaceMember(nodeID string, with ...Member) {
 // what it returns.
 func (r *Registry) Members() []Member { return *r.members.Load() }
 
-// AcceptBatch reports whether the batch of this number is new, and remembers it. One that
-// is not new has already been applied and must not be applied again.
+// AcceptBatch deduplicates worker batches. It reports whether the session's batch with this number is new, and records
+// the number. A batch that is not new must not be applied again.
 func (r *Registry) AcceptBatch(id SessionID, number uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -63,7 +63,7 @@ func (r *Registry) AcceptBatch(id SessionID, number uint64) bool {
 		return false
 	}
 	if !known && len(r.sessions) >= r.opts.MaxSessions {
-		r.forgetSessions()
+		r.expireSessions()
 		if len(r.sessions) >= r.opts.MaxSessions {
 			delete(r.sessions, r.sessionList()[0].ID)
 		}
@@ -72,9 +72,9 @@ func (r *Registry) AcceptBatch(id SessionID, number uint64) bool {
 	return true
 }
 
-// forgetSessions drops the sessions that have been silent for too long. Their
-// batchers are gone, or will not repeat a batch of that age.
-func (r *Registry) forgetSessions() {
+// expireSessions deletes the sessions that have been idle for longer than Options.SessionMaxAge. Their batchers have
+// exited, or will not retry a batch of that age.
+func (r *Registry) expireSessions() {
 	for id, s := range r.sessions {
 		if r.state.Time-s.Seen > r.opts.SessionMaxAge {
 			delete(r.sessions, id)
@@ -82,9 +82,9 @@ func (r *Registry) forgetSessions() {
 	}
 }
 
-// keepSessions keeps every session as recent as it is while the registry's time moves on by
-// step.
-func (r *Registry) keepSessions(step Micros) {
+// shiftSessions advances every session's last-seen time by step, so that its age stays the same when the registry's
+// time jumps.
+func (r *Registry) shiftSessions(step Micros) {
 	for id, s := range r.sessions {
 		s.Seen += step
 		r.sessions[id] = s

@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// Search finds the instances that hold the beginning of a prompt, chunk by chunk.
+// Search finds the instances that hold a prefix of a prompt, chunk by chunk.
 //
 //	s := reg.NewSearch("")
 //	defer s.Close()
@@ -34,14 +34,14 @@ type Search struct {
 	ends []int
 	prev []*index.Holder[*stream]
 
-	instances, workers, streams seatTable
+	instances, workers, streams slotTable
 
-	candidates []candidate
-	ranks      []rankRun
-	runs       []streamRun
-	live       []int32 // candidates that hold all chunks so far
-	going      int     // streams that do
-	locations  []locationRun
+	candidates  []candidate
+	ranks       []rankRun
+	runs        []streamRun
+	live        []int32 // candidates that hold all chunks so far
+	liveStreams int     // number of streams that hold all chunks so far
+	locations   []locationRun
 }
 
 // candidate is an instance that holds the first chunk on some rank.
@@ -56,10 +56,10 @@ type candidate struct {
 
 // rankRun is a storing rank of a candidate that holds the first chunk.
 type rankRun struct {
-	worker    *worker
-	candidate int32
-	steps     int // steps held, in any location
-	sound     int // of them, consecutive from the first, held in a location that has lost no events
+	worker       *worker
+	candidate    int32
+	steps        int // steps held, in any location
+	gapFreeSteps int // leading steps held in a location without event gaps
 }
 
 // streamRun is one location of a rank that holds the first chunk.
@@ -87,11 +87,11 @@ func (s *Search) Next(k Key) bool {
 	return len(s.live) > 0
 }
 
-// add notes who holds the next chunk.
+// add records the holders of the next chunk.
 func (s *Search) add(k Key) {
 	holders := s.reg.idx.Holders(index.Key(k))
 	step := len(s.ends)
-	if step > 0 && same(holders, s.prev) {
+	if step > 0 && sameHolderSet(holders, s.prev) {
 		s.ends[step-1]++
 		return
 	}
@@ -99,10 +99,10 @@ func (s *Search) add(k Key) {
 	if step > 0 {
 		chunks += s.ends[step-1]
 	}
-	s.ends, s.going = append(s.ends, chunks), 0
+	s.ends, s.liveStreams = append(s.ends, chunks), 0
 	s.prev = s.reg.probe(k, holders, func(st *stream) {
 		if step == 0 {
-			s.open(st)
+			s.addFirstChunkHolder(st)
 		} else {
 			s.extend(st, step)
 		}
@@ -119,20 +119,20 @@ func (s *Search) add(k Key) {
 	s.live = live
 }
 
-// open notes a holder of the first chunk.
-func (s *Search) open(st *stream) {
+// addFirstChunkHolder records a holder of the first chunk.
+func (s *Search) addFirstChunkHolder(st *stream) {
 	w := st.worker
 	if s.filtered && w.instance.ID != s.only {
 		return
 	}
-	ci := s.instances.get(w.instance.seat)
+	ci := s.instances.get(w.instance.slot)
 	if ci < 0 {
 		storing := *w.instance.storing.Load()
 		if !slices.Contains(storing, w) {
 			return // not yet published, or gone since
 		}
 		ci = int32(len(s.candidates))
-		s.instances.set(w.instance.seat, int(ci))
+		s.instances.set(w.instance.slot, int(ci))
 		s.candidates = append(s.candidates, candidate{
 			instance: w.instance,
 			storing:  storing,
@@ -141,31 +141,31 @@ func (s *Search) open(st *stream) {
 		s.live = append(s.live, ci)
 	}
 	c := &s.candidates[ci]
-	ri := s.workers.get(w.seat)
+	ri := s.workers.get(w.slot)
 	if ri < 0 {
 		if c.instance != w.instance || !slices.Contains(c.storing, w) {
-			return // the seat has a new owner, or the worker began to store, since the search began
+			return // The slot was reassigned, or the worker began to store, during the search.
 		}
 		ri = int32(len(s.ranks))
-		s.workers.set(w.seat, len(s.ranks))
+		s.workers.set(w.slot, len(s.ranks))
 		s.ranks = append(s.ranks, rankRun{worker: w, candidate: ci, steps: 1})
 		c.covered++
 	} else if s.ranks[ri].worker != w {
 		return
 	}
-	s.ranks[ri].vouch(st, 0)
-	// The note at this seat may be about a stream that ended during the search.
-	if i := s.streams.get(st.seat); i < 0 || s.runs[i].stream != st {
-		s.streams.set(st.seat, len(s.runs))
+	s.ranks[ri].markGapFree(st, 0)
+	// The data at this slot may belong to a stream that was dropped during the search.
+	if i := s.streams.get(st.slot); i < 0 || s.runs[i].stream != st {
+		s.streams.set(st.slot, len(s.runs))
 		s.runs = append(s.runs, streamRun{stream: st, next: c.runs, steps: 1})
 		c.runs = int32(len(s.runs) - 1)
-		s.going++
+		s.liveStreams++
 	}
 }
 
-// extend notes a holder of a later chunk.
+// extend records a holder of a later chunk.
 func (s *Search) extend(st *stream, step int) {
-	ri := s.workers.get(st.worker.seat)
+	ri := s.workers.get(st.worker.slot)
 	if ri < 0 {
 		return
 	}
@@ -177,18 +177,17 @@ func (s *Search) extend(st *stream, step int) {
 		rank.steps++
 		s.candidates[rank.candidate].covered++
 	}
-	rank.vouch(st, step)
-	if i := s.streams.get(st.seat); i >= 0 && s.runs[i].stream == st && s.runs[i].steps == step {
+	rank.markGapFree(st, step)
+	if i := s.streams.get(st.slot); i >= 0 && s.runs[i].stream == st && s.runs[i].steps == step {
 		s.runs[i].steps++
-		s.going++
+		s.liveStreams++
 	}
 }
 
-// vouch records that a stream holds a step. It counts only if the stream has lost no
-// events.
-func (r *rankRun) vouch(st *stream, step int) {
-	if r.sound == step && !st.Lossy.Load() {
-		r.sound++
+// markGapFree records that a stream holds a step, unless the stream has lost events.
+func (r *rankRun) markGapFree(st *stream, step int) {
+	if r.gapFreeSteps == step && !st.Lossy.Load() {
+		r.gapFreeSteps++
 	}
 }
 
@@ -200,7 +199,7 @@ func (r *rankRun) vouch(st *stream, step int) {
 func (s *Search) Hits() []Hit {
 	for i := range s.ranks {
 		rank := &s.ranks[i]
-		if c := &s.candidates[rank.candidate]; rank.sound < c.steps {
+		if c := &s.candidates[rank.candidate]; rank.gapFreeSteps < c.steps {
 			c.lossy = true
 		}
 	}
@@ -217,7 +216,7 @@ func (s *Search) Hits() []Hit {
 			Location:   location,
 			Chunks:     s.ends[c.steps-1],
 			InMemory:   inMemory,
-			Suspect:    slices.ContainsFunc(c.storing, (*worker).doubtful),
+			Suspect:    slices.ContainsFunc(c.storing, (*worker).isSuspect),
 			Lossy:      c.lossy,
 			QuietSince: c.quietSince(now),
 			Order:      c.instance.Number,
@@ -234,7 +233,7 @@ func (s *Search) Hits() []Hit {
 	return hits
 }
 
-// quietSince is Hit.QuietSince: an engine is as quiet as the rank that was heard last.
+// quietSince computes Hit.QuietSince from the rank with the most recent last-seen time.
 func (c *candidate) quietSince(now Micros) Micros {
 	var last Micros
 	for _, w := range c.storing {
@@ -247,8 +246,8 @@ func (c *candidate) quietSince(now Micros) Micros {
 	return last
 }
 
-// CompareQuiet orders engines by their QuietSince: first those heard recently, then the one
-// heard last.
+// CompareQuiet orders engines by their QuietSince values: recently seen engines (0) first, and then by descending
+// last-seen time.
 func CompareQuiet(a, b Micros) int {
 	if a == 0 || b == 0 {
 		return cmp.Compare(a, b)

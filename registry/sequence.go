@@ -6,17 +6,17 @@ import "slices"
 // process lives. Some releases send 0 in every message of a backend that does not number its
 // operations.
 
-// findings are what the numbers of a run reveal.
-type findings struct {
-	late  int  // number of late operations at its start, which must not be applied
-	lossy bool // the rest does not follow the last number, or the late ones may not be late
-	gap   bool // lossy, and there was a number before: LMCache counts this as a gap
+// sequenceCheck is the result of checking the sequence numbers of a run.
+type sequenceCheck struct {
+	late  int  // number of leading operations that are late and must not be applied
+	lossy bool // events may be missing: the numbers jump, or a late operation may be valid
+	gap   bool // lossy after an earlier number; LMCache counts this as a gap
 }
 
 // check checks the numbers of a run. A gap, a step back or a repeat does not follow the
 // stream's last number. Any first number is accepted, unless the worker's process registered
 // itself, so that it counts from 0: then a higher one means that its first operations are missing.
-func (q *SequenceState) check(o Ops, w *worker) (v findings) {
+func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	if !o.Continues {
 		q.Counted = false
 	}
@@ -24,7 +24,7 @@ func (q *SequenceState) check(o Ops, w *worker) (v findings) {
 		return v
 	}
 	first, length := o.First, len(o.Keys)
-	if q.Unnumbered || q.zeroAgain(o) {
+	if q.Unnumbered || q.isRepeatedZero(o) {
 		return q.unnumberedRun(o)
 	}
 	// Numbers in order may still come from an earlier process, if the run was taken
@@ -37,7 +37,7 @@ func (q *SequenceState) check(o Ops, w *worker) (v findings) {
 		v.lossy = early
 	default:
 		if o.Session != q.Writer {
-			if v.late, v.lossy = q.late(o, w); v.late == length {
+			if v.late, v.lossy = q.countLate(o, w); v.late == length {
 				return v
 			}
 		}
@@ -46,7 +46,7 @@ func (q *SequenceState) check(o Ops, w *worker) (v findings) {
 			break
 		}
 		v.lossy, v.gap = true, q.Begun
-		q.jump(first, o.At)
+		q.recordJump(first, o.At)
 	}
 	q.LoneZero = !q.Begun && first == 0 && length == 1
 	q.Begun, q.Writer = true, o.Session
@@ -56,41 +56,38 @@ func (q *SequenceState) check(o Ops, w *worker) (v findings) {
 	return v
 }
 
-// zeroAgain reports whether a run begins with 0 on a stream that has sent nothing but
-// zeros. That operation is checked apart from those after it: it means that the stream
-// does not number its operations, and they mean that it does.
-func (q *SequenceState) zeroAgain(o Ops) bool {
+// isRepeatedZero reports whether a run starts with 0 on a stream that has sent only zeros. That first operation is
+// checked separately: it suggests that the stream is unnumbered, whereas the following operations show that it is
+// numbered.
+func (q *SequenceState) isRepeatedZero(o Ops) bool {
 	return o.Numbered && o.First == 0 && (q.Unnumbered || q.LoneZero)
 }
 
 // unnumberedRun checks a run of a stream that has sent several numbers, all 0. Any other
 // number shows that the stream counts after all: the 0 came from two processes or arrived
 // twice, and a loss in the meantime went unnoticed.
-func (q *SequenceState) unnumberedRun(o Ops) (v findings) {
+func (q *SequenceState) unnumberedRun(o Ops) (v sequenceCheck) {
 	if o.First == 0 {
 		*q = SequenceState{Begun: true, Unnumbered: true}
 		return v
 	}
 	*q = SequenceState{Begun: true, Next: o.First + int64(len(o.Keys)), Writer: o.Session, Counted: q.Counted}
-	return findings{lossy: true, gap: true}
+	return sequenceCheck{lossy: true, gap: true}
 }
 
-// A worker talks to one replica at a time. When it moves to another, operations that the
-// first replica still has in its queue or sockets may reach the log after those that the
-// second one took: they are late. Applying them would bring back keys that have been
-// evicted since. They can be recognized, because each number is used once: late numbers
-// were skipped before, and they come from another batcher than the one that now writes to
-// the stream.
+// A worker is connected to one replica at a time. When it switches replicas, operations still queued at the old replica
+// may reach the log after newer operations from the new replica. Such operations are late, and applying them would
+// restore keys that have been evicted since. They can be recognized because each sequence number is used once: a late
+// number was skipped earlier, and comes from a session other than the stream's current writer.
 
 const (
-	// lateGrace is how far two replicas' clocks may differ when time decides the order of
-	// two things that they took. Time decides only where numbers do not.
+	// lateGrace is the clock skew allowed between two replicas when timestamps decide the order of two messages.
+	// Timestamps are used only where sequence numbers cannot decide.
 	lateGrace = second
 
-	// lateWait is how long skipped numbers are waited for. What a replica took while
-	// it could not reach the others is stamped before the hole that it left. What it
-	// reads after a pause, it reads within seconds, once. A worker that goes on sending
-	// for longer is not late but alive: another process caused the hole.
+	// lateWait is how long skipped sequence numbers are still expected. A partitioned replica's messages have
+	// timestamps from before the hole, and a paused replica reads its backlog within seconds. A worker that keeps
+	// sending skipped numbers for longer is a live process, and another process caused the hole.
 	lateWait = 10 * second
 
 	// maxHoles bounds the holes remembered per stream. Each move to another replica makes
@@ -100,20 +97,19 @@ const (
 
 func (h *HoleState) has(n int64) bool { return h.From <= n && n < h.To }
 
-// jump notes that the numbers go on with first instead of next. A step back means that
-// the process has restarted, and the numbers that the old one left out are no longer
-// waited for.
-func (q *SequenceState) jump(first int64, at Micros) {
+// recordJump records that the stream continues at the number first instead of the expected number. A step back means
+// that the process has restarted, so the old process's holes are discarded.
+func (q *SequenceState) recordJump(first int64, at Micros) {
 	if first <= q.Next {
 		q.Holes = nil
 		return
 	}
 	q.Holes = append(q.Holes, HoleState{From: q.Next, To: first, Until: at + lateWait})
-	q.forgetHoles()
+	q.trimHoles()
 }
 
-// notAhead shortens the wait for skipped numbers if the clock that started it was ahead
-// of a lease's time.
+// notAhead shortens the wait for skipped numbers if the clock that started the wait was ahead of the liveness report's
+// time.
 func (q *SequenceState) notAhead(at Micros) {
 	for i := range q.Holes {
 		h := &q.Holes[i]
@@ -121,11 +117,10 @@ func (q *SequenceState) notAhead(at Micros) {
 	}
 }
 
-// late returns how many operations at the start of a run are late. The run does not
-// follow the stream's last number and is of another session. Dropping them makes the stream
-// lossy if they may not be late after all: they were taken no earlier than the operations
-// that overtook them.
-func (q *SequenceState) late(o Ops, w *worker) (n int, lossy bool) {
+// countLate returns the number of late operations at the start of a run. The run must be from another session and must
+// not follow the stream's last number. lossy is true if the operations may be valid after all, because they were
+// received no earlier than the operations that overtook them.
+func (q *SequenceState) countLate(o Ops, w *worker) (n int, lossy bool) {
 	length := uint64(len(o.Keys))
 	if w.registeredAfter(o.At) { // from the previous process
 		if o.First < q.Next { // the result must not depend on where runs are cut
@@ -142,18 +137,17 @@ func (q *SequenceState) late(o Ops, w *worker) (n int, lossy bool) {
 		if h.Extended {
 			return 0, false
 		}
-		q.extend(h.Until, o.At)
+		q.extendHoles(h.Until, o.At)
 	}
 	lossy = h.Extended || o.At >= h.Until-lateWait
 	n = int(min(length, distance(o.First, h.To)))
-	q.fill(i, o.First, o.First+int64(n))
+	q.fillHole(i, o.First, o.First+int64(n))
 	return n, lossy
 }
 
-// extend prolongs the wait for the skipped numbers that were waited for until then. If some
-// of them have arrived, what is left of one jump is several holes, and they share the single
-// extension.
-func (q *SequenceState) extend(then, at Micros) {
+// extendHoles extends the wait for all holes whose deadline is then. Partial arrivals can split one jump into several
+// holes, which share a single extension.
+func (q *SequenceState) extendHoles(then, at Micros) {
 	for i := range q.Holes {
 		if h := &q.Holes[i]; h.Until == then && !h.Extended {
 			h.Until, h.Extended = at+lateWait, true
@@ -164,8 +158,8 @@ func (q *SequenceState) extend(then, at Micros) {
 // distance is to - from, for from <= to. It may be too large for a signed number.
 func distance(from, to int64) uint64 { return uint64(to) - uint64(from) }
 
-// fill takes a range out of a hole, because each number comes only once.
-func (q *SequenceState) fill(i int, from, to int64) {
+// fillHole removes a range of numbers from hole i, because each number arrives only once.
+func (q *SequenceState) fillHole(i int, from, to int64) {
 	h := q.Holes[i]
 	var rest []HoleState
 	if h.From < from {
@@ -175,11 +169,11 @@ func (q *SequenceState) fill(i int, from, to int64) {
 		rest = append(rest, HoleState{to, h.To, h.Until, h.Extended})
 	}
 	q.Holes = slices.Replace(q.Holes, i, i+1, rest...)
-	q.forgetHoles()
+	q.trimHoles()
 }
 
-// forgetHoles forgets the lowest beyond maxHoles.
-func (q *SequenceState) forgetHoles() {
+// trimHoles discards the lowest holes that exceed maxHoles.
+func (q *SequenceState) trimHoles() {
 	q.Holes = slices.Delete(q.Holes, 0, max(0, len(q.Holes)-maxHoles))
 }
 

@@ -64,14 +64,14 @@ func (s *Snapshot) Digest() Digest { return s.complete().Digest() }
 // afterwards.
 func (s *Snapshot) Release() { s.frozen.Release() }
 
-// DigestVersion is the version of the digest at Level1. It counts on with the level.
+// DigestVersion is the version of the digest at Level1. The version increases with the format level.
 const DigestVersion = 3
 
 // Digest is an order-independent hash of the logical state: equal on every
 // replica at equal index, whatever the history of tables, sweeps and snapshots.
 type Digest [16]byte
 
-// String returns the digest as people compare it.
+// String returns the digest in hexadecimal.
 func (d Digest) String() string { return hex.EncodeToString(d[:]) }
 
 // State returns the current state except the index.

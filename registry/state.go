@@ -6,19 +6,19 @@ import "github.com/kvctrl/kvctrl/internal/encoding/codec"
 // before the shards, and a Loader starts from it. Its order is determined by the state
 // itself, so equal states are equal field by field.
 //
-// The registry works with structs that embed these. Where one of theirs has the same name as a
-// field here, it stands for it until the state is captured. Each struct has one list of its
-// fields, which writes, reads and hashes them.
+// The registry's working structs embed the structs of this file. A field of a working struct shadows the embedded field
+// of the same name until the state is captured. Each struct has one method that lists its fields, for encoding,
+// decoding and hashing.
 //
 // Ownership: it must not be changed; its events share their workers with the registry.
 type State struct {
 	Level      int // format level
 	Time       Micros
 	Term       uint64
-	Leader     string // node of the term
+	Leader     string // node ID of the term's leader
 	Gaps       int64
 	Late       int64
-	LastNumber uint64 // the largest number given to anything
+	LastNumber uint64 // the highest object number assigned so far
 	Holders    uint32 // holders in the index, numbered from 0
 
 	Instances []InstanceState // by number
@@ -26,10 +26,10 @@ type State struct {
 	Events    []EventEntry    // by number
 	Finished  []uint64        // numbers of the final events, in order of finish
 	Members   []Member        // by node id
-	Sessions  []SessionState  // the longest silent first
+	Sessions  []SessionState  // least recently seen first
 }
 
-// Fields has all but the level, which is the version.
+// Fields encodes, decodes or hashes the state. It omits Level, which is stored as the format version.
 func (s *State) Fields(f *codec.Fields) {
 	codec.Ints(f, &s.Time)
 	f.Uint(&s.Term)
@@ -55,7 +55,7 @@ func (s *State) Fields(f *codec.Fields) {
 	})
 }
 
-// InstanceState is an instance and its place in the order of registration.
+// InstanceState is an instance and its position in registration order.
 type InstanceState struct {
 	ID     string
 	Number uint64
@@ -70,13 +70,13 @@ type WorkerState struct {
 	PeerInitURL   *string
 	Registered    Micros
 	LastHeartbeat Micros
-	LastHeard     Micros // the last sign of life
+	LastHeard     Micros // time of the last message of any kind
 	Beats         bool   // has sent a heartbeat since it was registered
-	Adopted       bool   // was registered by a heartbeat: it may hold keys that we never heard of
-	Suspect       bool   // by the last lease
-	Wanted        string // reason of the full sync it owes; "" for none
-	SyncFailures  int    // full syncs given up since the last that completed
-	SyncFailed    Micros // when the last of them was
+	Adopted       bool   // registered implicitly, so it may hold keys that were never reported
+	Suspect       bool   // as of the last liveness report
+	Wanted        string // reason why the worker needs a full sync; "" for none
+	SyncFailures  int    // full syncs aborted since the last completed sync
+	SyncFailed    Micros // time of the last aborted sync
 	Streams       []StreamState
 
 	// Unverified is true for a worker from a backup that has not contacted this cluster. From Level4 on.
@@ -153,7 +153,7 @@ func (s *StreamState) fields(f *codec.Fields) {
 	}
 }
 
-// HolderState says what the index must hold under a number.
+// HolderState is a holder's number in a snapshot, with the count and checksum of its keys.
 type HolderState struct {
 	Holder uint32
 	Count  int64
@@ -166,7 +166,7 @@ func (h *HolderState) fields(f *codec.Fields) {
 	f.Fixed(&h.Sum)
 }
 
-// SequenceState is what is known of a stream's numbers.
+// SequenceState tracks the sequence numbers of a stream.
 type SequenceState struct {
 	Begun      bool      // a number has been seen
 	Unnumbered bool      // there were several numbers, all 0: they are not checked
@@ -180,11 +180,11 @@ type SequenceState struct {
 // HoleState is a range of skipped numbers, From <= n < To. A sequence's are ascending.
 type HoleState struct {
 	From, To int64
-	Until    Micros // operations taken later are not late, once it has been extended
-	Extended bool   // a late run taken after Until has moved it
+	Until    Micros // operations received after this time are not late, once Extended is set
+	Extended bool   // a late run has already extended Until
 }
 
-// SyncState is a full sync that runs.
+// SyncState is the state of a running full sync.
 type SyncState struct {
 	ID         string
 	Started    Micros
@@ -208,7 +208,7 @@ func (s *SyncState) fields(f *codec.Fields) {
 		f.Flags(&s.Ended, &s.Tainted)
 	}
 	s.Shadow.fields(f)
-	last := int64(0) // but for hashes, each is written as the difference from it
+	last := int64(0) // Except for hashing, the IDs are delta-encoded.
 	codec.List(f, "received batches", 1, &s.Received, func(id *int64) {
 		more := *id - last
 		if f.Int(&more); f.Hash == nil {
@@ -221,13 +221,13 @@ func (s *SyncState) fields(f *codec.Fields) {
 	codec.List(f, "evicted keys", 8, &s.Evicted, func(k *Key) { f.Fixed((*uint64)(k)) })
 }
 
-// EventEntry is an event and its place in the order of creation.
+// EventEntry is an operation's record and its position in creation order.
 type EventEntry struct {
 	Number uint64
 	Event
 }
 
-// SessionState is one run of a replica's batcher: its last batch, and when that was.
+// SessionState is the number and time of the last batch from one run of a replica's batcher.
 type SessionState struct {
 	ID   SessionID
 	Last uint64

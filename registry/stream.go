@@ -11,10 +11,10 @@ import (
 // stream is one location of one worker: its numbered events, and the state that they
 // result in.
 type stream struct {
-	worker *worker
-	seat   uint32
-	Lossy  atomic.Bool // published by the writer
-	left   int64       // the number that would have followed before the last gap; no state, see rivals
+	worker        *worker
+	slot          uint32
+	Lossy         atomic.Bool // published by the writer
+	nextBeforeGap int64       // expected sequence number before the last gap; a local hint for duplicateDetector
 
 	// Guarded by Registry.mu, but for the location and the number, which never change. The
 	// index has its own rules: readers reach a holder through it, never through this field.
@@ -47,7 +47,7 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 	if st == nil {
 		return OpsResult{Refused: refused}
 	}
-	if st.Sequence.zeroAgain(o) && len(o.Keys) > 1 {
+	if st.Sequence.isRepeatedZero(o) && len(o.Keys) > 1 {
 		zero := o
 		zero.Keys = o.Keys[:1]
 		r.applyOne(st, zero)
@@ -63,7 +63,7 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 	v := st.Sequence.check(o, w)
 	res := OpsResult{Gap: v.gap, Late: v.late}
 	if v.lossy {
-		r.lose(st)
+		r.markLossy(st)
 	}
 	if v.late > 0 {
 		r.state.Late += int64(v.late)
@@ -72,10 +72,10 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 		}
 	}
 	if v.gap {
-		if o.First == st.left && st.left != 0 {
-			w.rivals.back(o.At)
+		if o.First == st.nextBeforeGap && st.nextBeforeGap != 0 {
+			w.duplicates.recordReturn(o.At)
 		}
-		st.left = next
+		st.nextBeforeGap = next
 		if !st.Sequence.Counted { // the first gap of its message
 			st.Sequence.Counted = true
 			st.Gaps++
@@ -143,7 +143,7 @@ func (r *Registry) openStream(w *worker, location string) (st *stream, refused s
 }
 
 func (r *Registry) newStream(w *worker, s StreamState) *stream {
-	st := &stream{worker: w, seat: r.streamSeats.take(), StreamState: s}
+	st := &stream{worker: w, slot: r.streamSlots.allocate(), StreamState: s}
 	st.Holder = r.idx.NewHolder(st)
 	w.Streams = append(w.Streams, st)
 	return st
@@ -159,27 +159,27 @@ func (r *Registry) dropStreams(w *worker) {
 			r.syncs.Dropped++
 		}
 		r.idx.Drop(st.Holder)
-		r.streamSeats.free(st.seat)
+		r.streamSlots.free(st.slot)
 	}
 	w.Streams = nil
 	w.instance.publishStoring()
 }
 
-// lose notes that events of a stream were lost. During a full sync, nothing shows whether
-// the sync still covers them, so the stream will stay lossy after it. Otherwise the
-// worker owes a sync if the stream is its CPU cache, the only location that has syncs.
-func (r *Registry) lose(st *stream) {
+// markLossy records that a stream has lost events. A running full sync may not cover the lost events, so the stream
+// stays lossy after that sync. Otherwise the worker needs a full sync if the stream is its CPU cache, the only location
+// that supports one.
+func (r *Registry) markLossy(st *stream) {
 	st.Lossy.Store(true)
 	switch {
 	case st.Sync != nil:
 		st.Sync.Tainted = true
 	case st.Location == CPULocation:
-		st.worker.want(ReasonEventsLost)
+		st.worker.requireSync(ReasonEventsLost)
 	}
 }
 
-// want notes that a worker owes a full sync; the first reason stays.
-func (w *worker) want(reason string) {
+// requireSync records that a worker needs a full sync. The first reason is kept.
+func (w *worker) requireSync(reason string) {
 	if w.Wanted == "" {
 		w.Wanted = reason
 	}

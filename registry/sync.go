@@ -20,12 +20,11 @@ type fullSync struct {
 	SyncState
 }
 
-// SyncStart opens a full sync of one stream. If a sync with another id is running there,
-// its worker gave it up, and it ends without effect.
+// SyncStart starts a full sync of one stream. A running sync with another ID was abandoned by its worker, and ends
+// without effect.
 //
-// A repeated start, sent because the answer was late or lost, changes nothing: the worker
-// listed its keys only once, and what happened since the first start counts. A late
-// start, of a sync that its worker has given up, is refused.
+// SyncStart is idempotent: the worker lists its keys only once, so the events since the first start must still count. A
+// late start of an abandoned sync is rejected.
 func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -43,7 +42,7 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d has registered since", ref.Instance, ref.Worker)}
 	}
 	if st := w.stream(s.Stream.Location); st != nil {
-		if res, said := st.startAgain(s); said {
+		if res, said := st.handleRepeatedStart(s); said {
 			return res
 		}
 	}
@@ -66,10 +65,10 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 	return SyncStartResult{Accepted: true}
 }
 
-// startAgain answers a start that is repeated or late. said reports whether this is one.
-func (st *stream) startAgain(s SyncStart) (res SyncStartResult, said bool) {
+// handleRepeatedStart returns the result for a repeated or late start. handled is false for a new sync.
+func (st *stream) handleRepeatedStart(s SyncStart) (res SyncStartResult, handled bool) {
 	switch y := st.Sync; {
-	case st.runs(s.SyncID):
+	case st.isSyncing(s.SyncID):
 		if y.BatchCount != s.BatchCount { // no worker does this, so its list is not to be trusted
 			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, batchSet{}, false, true
 		}
@@ -96,7 +95,7 @@ func (r *Registry) SyncBatch(b SyncBatch) SyncResult {
 	defer r.mu.Unlock()
 
 	st := r.streamOf(b.Stream)
-	if !st.runs(b.SyncID) {
+	if !st.isSyncing(b.SyncID) {
 		return SyncResult{Ignored: true}
 	}
 	s := st.Sync
@@ -106,7 +105,7 @@ func (r *Registry) SyncBatch(b SyncBatch) SyncResult {
 	}
 	index.Apply(r.idx, s.Shadow, keys, nil)
 	r.markStoring(st, len(b.Keys) > 0)
-	s.take(b.BatchID)
+	s.markReceived(b.BatchID)
 	return SyncResult{Complete: r.completeSync(st, b.At)}
 }
 
@@ -117,7 +116,7 @@ func (r *Registry) SyncEnd(e SyncEnd) SyncResult {
 	defer r.mu.Unlock()
 
 	st := r.streamOf(e.Stream)
-	if !st.runs(e.SyncID) {
+	if !st.isSyncing(e.SyncID) {
 		repeated := st.completed(e.SyncID)
 		return SyncResult{Complete: repeated, Ignored: !repeated}
 	}
@@ -135,7 +134,7 @@ func (r *Registry) SyncAwaitsEnd(ref WorkerRef, syncID string) (end SyncEnd, awa
 		return SyncEnd{}, false
 	}
 	for _, st := range w.Streams {
-		if s := st.Sync; st.runs(syncID) && !s.Ended && s.BatchCount > 0 && s.missing() == 0 {
+		if s := st.Sync; st.isSyncing(syncID) && !s.Ended && s.BatchCount > 0 && s.missing() == 0 {
 			return SyncEnd{Stream: st.ref(), SyncID: s.ID, TotalKeys: s.TotalKeys}, true
 		}
 	}
@@ -162,7 +161,7 @@ func (r *Registry) completeSync(st *stream, at Micros) bool {
 	case !s.Tainted:
 		st.Lossy.Store(false)
 	case st.Location == CPULocation:
-		st.worker.want(ReasonEventsLost)
+		st.worker.requireSync(ReasonEventsLost)
 	}
 	return true
 }
@@ -178,15 +177,14 @@ func (r *Registry) endSync(st *stream) bool {
 	return true
 }
 
-// failSync gives up a running sync. The worker owes another one; whoever asks for it
-// waits longer after each failure.
+// failSync aborts a running sync. The worker then needs another sync, which the leader requests with backoff.
 func (r *Registry) failSync(st *stream, at Micros) {
 	st.LastSync, st.Synced, st.SyncedAt = st.Sync.ID, false, at
 	r.endSync(st)
 	r.syncs.Failed++
 	st.worker.SyncFailures++
 	st.worker.SyncFailed = at
-	st.worker.want(ReasonSyncFailed)
+	st.worker.requireSync(ReasonSyncFailed)
 }
 
 // applySyncing applies a run to the hidden holder of a running sync as well.
@@ -210,7 +208,7 @@ func (r *Registry) applySyncing(st *stream, o Ops) {
 
 // expireSyncs gives up the syncs that began more than timeout before at.
 func (r *Registry) expireSyncs(at, timeout Micros) {
-	for w := range r.fleet("") {
+	for w := range r.workersOf("") {
 		for _, st := range w.Streams {
 			if st.Sync == nil {
 				continue
@@ -230,8 +228,8 @@ func (r *Registry) streamOf(ref StreamRef) *stream {
 	return nil
 }
 
-// runs reports whether a stream, which may be nil, is in the sync with this id.
-func (st *stream) runs(id string) bool { return st != nil && st.Sync != nil && st.Sync.ID == id }
+// isSyncing reports whether a stream, which may be nil, is running the sync with this ID.
+func (st *stream) isSyncing(id string) bool { return st != nil && st.Sync != nil && st.Sync.ID == id }
 
 // completed reports whether the last sync that has ended there has this id, and was not given up.
 func (st *stream) completed(id string) bool { return st != nil && st.Synced && st.LastSync == id }
@@ -243,8 +241,8 @@ type batchSet struct {
 	words map[int64]uint64 // id/64 -> bits
 }
 
-// take records a batch; it ignores one beyond the announced count.
-func (y *fullSync) take(id int64) {
+// markReceived records a batch. It ignores an ID beyond the announced count.
+func (y *fullSync) markReceived(id int64) {
 	b, word, bit := &y.Received, id/64, uint64(1)<<(id&63)
 	if id < 0 || id >= y.BatchCount || b.words[word]&bit != 0 {
 		return
@@ -259,7 +257,7 @@ func (y *fullSync) take(id int64) {
 // missing returns how many batches have not been received.
 func (y *fullSync) missing() int64 { return y.BatchCount - y.Received.count }
 
-// firstMissing returns the ids of the first of them, ascending.
+// firstMissing returns the lowest IDs of the missing batches, up to limit.
 func (y *fullSync) firstMissing(limit int) []int64 {
 	limit = min(limit, int(max(0, y.missing())))
 	out := make([]int64, 0, limit+63)

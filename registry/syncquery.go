@@ -10,18 +10,18 @@ import (
 // first three polls, 5 s apart, and stops repairing when it is let out.
 const stragglerWait = 30 * second
 
-// repairWait is how long it waits regardless of the other workers. By then the three
-// polls are over, even if one of them got no answer for 30 s. What is still missing will
-// not come, and the worker would stay frozen until it gives up after five minutes.
+// repairWait is how long a worker stays frozen at most, regardless of other workers. By then its three resend polls are
+// over, even if one poll timed out after 30 s. Missing batches will no longer arrive, and the worker would otherwise
+// stay frozen until its own timeout of five minutes.
 const repairWait = 60 * second
 
-// SyncWanted reports whether a worker owes a full sync, and why. A worker that is in
-// one owes none, and neither does one with a rival: a sync would not help.
+// SyncWanted reports whether a worker needs a full sync, and why. It returns false during a sync, and for a worker with
+// a duplicate instance ID, which a sync would not help.
 func (r *Registry) SyncWanted(ref WorkerRef) (owed Owed, wanted bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	w := r.workers[ref]
-	if w == nil || w.Wanted == "" || w.syncing() || w.rivals.active(r.state.Time) {
+	if w == nil || w.Wanted == "" || w.syncing() || w.duplicates.active(r.state.Time) {
 		return Owed{}, false
 	}
 	return Owed{Reason: w.Wanted, Failures: w.SyncFailures, FailedAt: w.SyncFailed, Started: w.syncsStarted}, true
@@ -33,7 +33,7 @@ func (r *Registry) SyncAccepted(ref StreamRef, syncID string) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	st := r.streamOf(ref)
-	return st.runs(syncID) || st.completed(syncID) && st.Sync == nil
+	return st.isSyncing(syncID) || st.completed(syncID) && st.Sync == nil
 }
 
 // SyncStatus returns the state of a worker's full sync at the given time. The worker may
@@ -52,7 +52,7 @@ func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStat
 	}
 	for _, st := range w.Streams {
 		switch {
-		case st.runs(syncID):
+		case st.isSyncing(syncID):
 			s.MissingBatches = st.Sync.firstMissing(MaxMissingListed)
 			s.Complete = false
 			age := now - st.Sync.Started
@@ -99,17 +99,17 @@ func (r *Registry) syncProgress() float64 {
 	return float64(completed) / float64(completed+syncing)
 }
 
-// Owed says why a worker owes a full sync, and how its last ones went.
+// Owed describes a worker's pending full sync: the reason, and the outcome of its previous syncs.
 type Owed struct {
 	Reason   string
-	Failures int    // full syncs given up since the last that completed
-	FailedAt Micros // when the last of them was; 0 for never
-	// Started counts the full syncs that this replica has seen it start. It is no state:
-	// only a change of it means something.
+	Failures int    // full syncs aborted since the last completed sync
+	FailedAt Micros // time of the last aborted sync; 0 for never
+	// Started counts the worker's sync starts that this replica has applied. The count is not replicated, so only a
+	// change in it is meaningful.
 	Started uint64
 }
 
-// SyncStatus answers a worker's FullSyncStatusMsg.
+// SyncStatus is the response to a worker's FullSyncStatusMsg.
 type SyncStatus struct {
 	Complete       bool
 	Progress       float64 // see Totals.SyncProgress

@@ -213,7 +213,7 @@ func TestDeploy_EveryAlertHasARunbookEntry(t *testing.T) {
 }
 
 func TestDeploy_GracePeriodsExceedTheShutdownTimeout(t *testing.T) {
-	const shutdownTimeout = app.StopWithin
+	const shutdownTimeout = app.MaxShutdownTime
 	for file, gracePattern := range map[string]string{
 		"../../docker-compose.yml":            `stop_grace_period: (\d+)s`,
 		"../../deploy/kvctrld.service":        `TimeoutStopSec=(\d+)`,

@@ -26,11 +26,11 @@ func TestFingerprint(t *testing.T) {
 	}
 	for size := 1; size <= len(prompt); size++ {
 		for _, step := range []int{1, 3} {
-			for r := newRoller(prompt, size); ; r.move(step) {
-				if want := fingerprint(prompt[r.at : r.at+size]); r.print != want {
-					t.Fatalf("%d tokens from %d: %d, want %d", size, r.at, r.print, want)
+			for r := newRollingHash(prompt, size); ; r.advance(step) {
+				if want := fingerprint(prompt[r.start : r.start+size]); r.fingerprint != want {
+					t.Fatalf("%d tokens from %d: %d, want %d", size, r.start, r.fingerprint, want)
 				}
-				if r.left() < step {
+				if r.remaining() < step {
 					break
 				}
 			}
@@ -94,7 +94,7 @@ func TestFind_AsNaive(t *testing.T) {
 		odd := func(c *Chunk) bool { return c.Offset%3 != int64(seed%4) }
 		prompt, stride := random(rnd.IntN(200)), 1+rnd.IntN(3)
 		if seed%100 == 0 { // over more than one lock
-			prompt = random(3 * atOnce)
+			prompt = random(3 * lookupBatchSize)
 		}
 		got, want := f.Find(in, prompt, size, stride, odd, nil), naive(stored, prompt, size, stride, odd)
 		same := slices.EqualFunc(got, want, func(a, b Match) bool { return a.Hash == b.Hash && a.At == b.At })
@@ -134,7 +134,7 @@ func TestFind_EqualFingerprints(t *testing.T) {
 
 func TestFind_WhileChunksCome(t *testing.T) {
 	x, done := &Index{}, make(chan struct{})
-	prompt := make([]uint32, 4*atOnce)
+	prompt := make([]uint32, 4*lookupBatchSize)
 	for i := range prompt {
 		prompt[i] = uint32(i % 5000)
 	}

@@ -1,9 +1,9 @@
-// Package blend finds stored chunks anywhere in a prompt, not only at its beginning. LMCache's
-// CacheBlend asks for that (POST /directory/blend-lookup).
+// Package blend finds stored chunks at any position in a prompt, not only in its prefix. It implements the lookup for
+// LMCache's CacheBlend (POST /directory/blend-lookup).
 //
-// An Index leads from the fingerprint of a chunk's tokens to the chunks that consist of them. A
-// Finder computes the fingerprint at each position of a prompt from the one before, and compares
-// the tokens wherever the index has the fingerprint. So a match is never wrong, only found early.
+// The search is Rabin-Karp. An Index maps the fingerprint of a token sequence to the chunks with that sequence. A
+// Finder computes a rolling fingerprint at each position of a prompt, and compares the tokens wherever the index has
+// the fingerprint. A fingerprint collision therefore never causes a false match.
 //
 // Usage:
 //
@@ -11,6 +11,5 @@
 //	x.Add(&blend.Chunk{Hash: hash, Tokens: packed, Width: width})
 //	matches := finder.Find([]*blend.Index{x}, prompt, chunkSize, 1, usable, nil)
 //
-// Callers: coordinator/directory keeps an index beside what it knows of chunks, and
-// coordinator/api asks it.
+// Callers: coordinator/directory maintains the indexes, and coordinator/api queries them.
 package blend

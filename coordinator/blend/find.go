@@ -2,61 +2,63 @@ package blend
 
 import "slices"
 
-// Match is a chunk that is somewhere in a prompt.
+// Match is an occurrence of a chunk in a prompt.
 type Match struct {
 	*Chunk
-	At int // of its first token in the prompt
+	At int // position of the chunk's first token in the prompt
 }
 
-// Finder finds chunks in prompts. It has the memory that one search after another uses. The zero
-// value is ready for use.
+// Finder searches prompts for indexed chunks, and reuses its buffers between searches. The zero value is ready for use.
+// A Finder is not safe for concurrent use.
 type Finder struct {
-	sums  [atOnce]uint64
-	found []candidate
-	ids   []uint32
-	tried map[*Chunk]int // by the first chunk of a text: how many of its chunks are done with
-	taken map[string]bool
+	sums       [lookupBatchSize]uint64 // mixed fingerprints of the current batch of positions
+	candidates []candidate
+	ids        []uint32        // buffer for unpacked token IDs
+	considered map[*Chunk]int  // a sequence's first chunk -> number of the sequence's chunks already considered
+	matched    map[string]bool // hashes of the chunks that the current search has matched
 }
 
-// atOnce is how many positions are looked up under one lock.
-const atOnce = 1024
+// lookupBatchSize is the number of prompt positions that are looked up under one lock.
+const lookupBatchSize = 1024
 
-// Find appends the chunks of size tokens that are in the prompt and usable, in the order of the
-// prompt: each once, and at most one at a position. It tries each position that is a multiple
-// of stride. Where several chunks consist of the same tokens, those of the first index come
-// first, and of one index, the one that came first.
-func (f *Finder) Find(in []*Index, prompt []uint32, size, stride int, usable func(*Chunk) bool, into []Match) []Match {
+// Find appends to into the indexed chunks of size tokens that occur in the prompt and for which usable returns true. It
+// checks every position that is a multiple of stride. The matches are in prompt order. Each chunk matches at most once,
+// and each position has at most one match. Among chunks with the same tokens, Find prefers the earlier index, and then
+// the chunk that was added first.
+func (f *Finder) Find(indexes []*Index, prompt []uint32, size, stride int, usable func(*Chunk) bool,
+	into []Match) []Match {
 	if size < 1 || len(prompt) < size {
 		return into
 	}
-	if f.tried == nil {
-		f.tried, f.taken = map[*Chunk]int{}, map[string]bool{}
+	if f.considered == nil {
+		f.considered, f.matched = map[*Chunk]int{}, map[string]bool{}
 	}
 	defer f.reset()
-	for r, more := newRoller(prompt, size), true; more; {
-		n, from := 0, r.at
+	for r, more := newRollingHash(prompt, size), true; more; {
+		n, from := 0, r.start
 		for n < len(f.sums) && more {
-			f.sums[n] = spread(r.print)
+			f.sums[n] = mix(r.fingerprint)
 			n++
-			if more = r.left() >= stride; more {
-				r.move(stride)
+			more = r.remaining() >= stride
+			if more {
+				r.advance(stride)
 			}
 		}
-		f.found = f.found[:0]
-		for _, x := range in {
-			f.found = x.lookup(f.sums[:n], from, stride, f.found)
+		f.candidates = f.candidates[:0]
+		for _, x := range indexes {
+			f.candidates = x.lookup(f.sums[:n], from, stride, f.candidates)
 		}
-		if len(in) > 1 {
-			slices.SortStableFunc(f.found, func(a, b candidate) int { return a.at - b.at })
+		if len(indexes) > 1 {
+			slices.SortStableFunc(f.candidates, func(a, b candidate) int { return a.at - b.at })
 		}
-		matched := -1
-		for i := range f.found {
-			c := &f.found[i]
-			if c.at == matched {
+		lastMatchAt := -1
+		for i := range f.candidates {
+			c := &f.candidates[i]
+			if c.at == lastMatchAt {
 				continue
 			}
-			if chunk := f.choose(&c.text, prompt[c.at:c.at+size], usable); chunk != nil {
-				matched = c.at
+			if chunk := f.nextUsableChunk(&c.sequence, prompt[c.at:c.at+size], usable); chunk != nil {
+				lastMatchAt = c.at
 				into = append(into, Match{chunk, c.at})
 			}
 		}
@@ -64,39 +66,40 @@ func (f *Finder) Find(in []*Index, prompt []uint32, size, stride int, usable fun
 	return into
 }
 
-// choose returns the next usable chunk of a text, if that is what the window has, or nil. It looks
-// at each chunk once in a search, however often the text is in the prompt.
-func (f *Finder) choose(t *text, window []uint32, usable func(*Chunk) bool) *Chunk {
-	next := f.tried[t.first]
-	if next == t.len() {
+// nextUsableChunk returns the next usable, unmatched chunk of the sequence. It returns nil if there is none, or if the
+// sequence's tokens differ from window. A search considers each chunk once, even if the sequence recurs in the prompt.
+func (f *Finder) nextUsableChunk(seq *sequence, window []uint32, usable func(*Chunk) bool) *Chunk {
+	next := f.considered[seq.first]
+	if next == seq.len() {
 		return nil
 	}
-	if f.ids = t.first.Append(f.ids[:0]); !slices.Equal(f.ids, window) {
+	f.ids = seq.first.Append(f.ids[:0])
+	if !slices.Equal(f.ids, window) {
 		return nil
 	}
-	defer func() { f.tried[t.first] = next }()
-	for next < t.len() {
-		c := t.chunk(next)
+	defer func() { f.considered[seq.first] = next }()
+	for next < seq.len() {
+		c := seq.chunk(next)
 		next++
-		if !f.taken[c.Hash] && usable(c) {
-			f.taken[c.Hash] = true
+		if !f.matched[c.Hash] && usable(c) {
+			f.matched[c.Hash] = true
 			return c
 		}
 	}
 	return nil
 }
 
-// keepFound is for how many candidates and texts a Finder keeps its memory.
-const keepFound = 1 << 14
+// maxRetainedEntries limits the size of the buffers that a Finder keeps between searches.
+const maxRetainedEntries = 1 << 14
 
 func (f *Finder) reset() {
-	if cap(f.found) > keepFound {
-		f.found = nil
+	if cap(f.candidates) > maxRetainedEntries {
+		f.candidates = nil
 	}
-	if len(f.tried) > keepFound {
-		f.tried, f.taken = nil, nil
+	if len(f.considered) > maxRetainedEntries {
+		f.considered, f.matched = nil, nil
 		return
 	}
-	clear(f.tried)
-	clear(f.taken)
+	clear(f.considered)
+	clear(f.matched)
 }

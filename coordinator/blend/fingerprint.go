@@ -1,6 +1,6 @@
 package blend
 
-// base is LMCache's base of the polynomial.
+// base is the base of the polynomial hash. It is the same as in LMCache.
 const base = 0x9E3779B97F4A7C15
 
 // fingerprint returns the sum of tokens[i] * base^(len-1-i), modulo 2^64.
@@ -15,38 +15,38 @@ func fingerprint(tokens []uint32) (h uint64) {
 	return h
 }
 
-// roller moves a window over a prompt, and has the fingerprint of what is in it.
-type roller struct {
-	prompt []uint32
-	size   int    // of the window
-	power  uint64 // base^size
-	at     int
-	print  uint64
+// rollingHash holds the fingerprint of a window that slides over a prompt.
+type rollingHash struct {
+	prompt      []uint32
+	size        int    // length of the window, in tokens
+	power       uint64 // base^size
+	start       int    // position of the window's first token
+	fingerprint uint64
 }
 
-func newRoller(prompt []uint32, size int) roller {
-	r := roller{prompt: prompt, size: size, power: 1, print: fingerprint(prompt[:size])}
+func newRollingHash(prompt []uint32, size int) rollingHash {
+	r := rollingHash{prompt: prompt, size: size, power: 1, fingerprint: fingerprint(prompt[:size])}
 	for range size {
 		r.power *= base
 	}
 	return r
 }
 
-// left is how many positions the window can still move.
-func (r *roller) left() int { return len(r.prompt) - r.size - r.at }
+// remaining returns the number of positions by which the window can still advance.
+func (r *rollingHash) remaining() int { return len(r.prompt) - r.size - r.start }
 
-// move moves the window by n positions, at most left.
-func (r *roller) move(n int) {
-	first, next, h := r.prompt[r.at:r.at+n], r.prompt[r.at+r.size:][:n], r.print
+// advance slides the window forward by n positions. n must not exceed remaining.
+func (r *rollingHash) advance(n int) {
+	first, next, h := r.prompt[r.start:r.start+n], r.prompt[r.start+r.size:][:n], r.fingerprint
 	for i, t := range first {
 		h = h*base + uint64(next[i]) - uint64(t)*r.power
 	}
-	r.at, r.print = r.at+n, h
+	r.start, r.fingerprint = r.start+n, h
 }
 
-// spread makes the upper bits depend on all tokens. Of a polynomial, the last ones change only
-// the lower bits.
-func spread(print uint64) uint64 {
-	print ^= print >> 32
-	return print * 0xd6e8feb86659fd93
+// mix makes the upper bits of a fingerprint depend on all tokens. In the plain polynomial hash, the last tokens affect
+// only the lower bits.
+func mix(h uint64) uint64 {
+	h ^= h >> 32
+	return h * 0xd6e8feb86659fd93
 }

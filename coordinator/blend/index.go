@@ -5,103 +5,107 @@ import (
 	"sync"
 )
 
-// Index leads from fingerprints to chunks. Nothing is ever removed from it. The zero value is
-// empty and ready for use.
+// Index maps fingerprints of token sequences to chunks. It is append-only. The zero value is an empty index.
 //
-// Concurrency: one writer, any number of readers. The lock is held for microseconds.
+// Concurrency: one writer and any number of readers. The lock is held for microseconds.
 type Index struct {
-	mu     sync.RWMutex
-	shards [256]shard
-	texts  int
-	ids    []uint32 // scratch of the writer
+	mu           sync.RWMutex
+	shards       [256]shard
+	numSequences int      // number of distinct token sequences
+	ids          []uint32 // the writer's buffer for unpacked token IDs
 }
 
-// shard is a table with open addressing and linear probing. A slot is {tag 32, text 32}, and 0
-// if free; texts count from 1. The tag is a part of the spread fingerprint, and says where the
-// slot would be best. Each shard grows for itself, so none of it takes long.
+// shard is a hash table with open addressing and linear probing. A slot holds a tag in its upper 32 bits and a 1-based
+// index into sequences in its lower 32 bits; 0 marks a free slot. The tag is 32 bits of the mixed fingerprint, and
+// determines the home slot. Shards grow independently, which keeps each resize short.
 //
-// The filter has a bit for each eighth of the tags that a slot is best for. It is small enough for
-// the processor's cache, and nearly all positions of a prompt end there.
+// filter is a one-hash Bloom filter over the tags, with 8 bits per slot. It fits into the CPU cache and rejects nearly
+// all positions of a prompt.
 type shard struct {
-	slots  []uint64
-	filter []uint8 // as long as slots
-	texts  []text
+	slots     []uint64
+	filter    []uint8 // one byte per slot
+	sequences []sequence
 }
 
-// text is a sequence of tokens: the chunks that consist of it, in the order in which they came.
-// It is the same one after different beginnings.
-type text struct {
-	first *Chunk
-	more  []*Chunk
+// sequence lists the chunks that have identical tokens, in insertion order. Such chunks have different hashes because
+// they follow different prefixes.
+type sequence struct {
+	first  *Chunk
+	others []*Chunk
 }
 
-func (t *text) len() int { return 1 + len(t.more) }
+func (t *sequence) len() int { return 1 + len(t.others) }
 
-func (t *text) chunk(i int) *Chunk {
+func (t *sequence) chunk(i int) *Chunk {
 	if i == 0 {
 		return t.first
 	}
-	return t.more[i-1]
+	return t.others[i-1]
 }
 
+// tagOf returns the 32 bits of a mixed fingerprint that are stored in a slot.
 func tagOf(sum uint64) uint64 { return sum >> 24 & 0xffffffff }
 
-func (s *shard) home(tag uint64) int { return int(tag * uint64(len(s.slots)) >> 32) }
+// homeSlot returns the slot at which probing for a tag starts.
+func (s *shard) homeSlot(tag uint64) int { return int(tag * uint64(len(s.slots)) >> 32) }
 
-func (s *shard) bit(tag uint64) uint64 { return tag * uint64(len(s.filter)) >> 29 }
+// filterBit returns the position of a tag's bit in the filter.
+func (s *shard) filterBit(tag uint64) uint64 { return tag * uint64(len(s.filter)) >> 29 }
 
-func (s *shard) next(i int) int {
-	if i++; i == len(s.slots) {
+// nextSlot returns the slot that is probed after slot i.
+func (s *shard) nextSlot(i int) int {
+	i++
+	if i == len(s.slots) {
 		return 0
 	}
 	return i
 }
 
-// Add adds a chunk that is not there. It reports whether no other one consists of the same tokens.
+// Add inserts a chunk, which must not be in the index yet. It reports whether c is the first chunk with its tokens.
 func (x *Index) Add(c *Chunk) (first bool) {
 	x.ids = c.Append(x.ids[:0])
-	sum := spread(fingerprint(x.ids))
+	sum := mix(fingerprint(x.ids))
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	s := &x.shards[sum>>56]
-	if t := s.find(sum, c); t != nil {
-		t.more = append(t.more, c)
+	if seq := s.find(sum, c); seq != nil {
+		seq.others = append(seq.others, c)
 		return false
 	}
-	if x.texts == 0 {
+	if x.numSequences == 0 {
 		for i := range x.shards {
 			x.shards[i].resize(minSlots)
 		}
 	}
-	if len(s.texts) >= len(s.slots)/3*2 {
+	if len(s.sequences) >= len(s.slots)/3*2 {
 		s.resize(len(s.slots) * 3 / 2)
 	}
-	s.texts = append(s.texts, text{first: c})
-	s.place(tagOf(sum)<<32 | uint64(len(s.texts)))
-	x.texts++
+	s.sequences = append(s.sequences, sequence{first: c})
+	s.insert(tagOf(sum)<<32 | uint64(len(s.sequences)))
+	x.numSequences++
 	return true
 }
 
-// Has reports whether some chunk consists of the same tokens as c. Only the writer may call it.
+// Has reports whether the index has a chunk with the same tokens as c. Only the writer may call Has.
 func (x *Index) Has(c *Chunk) bool {
 	x.ids = c.Append(x.ids[:0])
-	sum := spread(fingerprint(x.ids))
+	sum := mix(fingerprint(x.ids))
 	return x.shards[sum>>56].find(sum, c) != nil
 }
 
-// find returns the text of which c consists, or nil.
-func (s *shard) find(sum uint64, c *Chunk) *text {
+// find returns the sequence with the same tokens as c, or nil. sum is the mixed fingerprint of c.
+func (s *shard) find(sum uint64, c *Chunk) *sequence {
 	if len(s.slots) == 0 {
 		return nil
 	}
 	tag := tagOf(sum)
-	for i := s.home(tag); s.slots[i] != 0; i = s.next(i) {
+	for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
 		if s.slots[i]>>32 != tag {
 			continue
 		}
-		t := &s.texts[uint32(s.slots[i])-1]
-		if t.first.Width == c.Width && bytes.Equal(t.first.Tokens, c.Tokens) {
-			return t
+		seq := &s.sequences[uint32(s.slots[i])-1]
+		if seq.first.Width == c.Width && bytes.Equal(seq.first.Tokens, c.Tokens) {
+			return seq
 		}
 	}
 	return nil
@@ -114,73 +118,73 @@ func (s *shard) resize(slots int) {
 	s.slots, s.filter = make([]uint64, slots), make([]uint8, slots)
 	for _, slot := range old {
 		if slot != 0 {
-			s.place(slot)
+			s.insert(slot)
 		}
 	}
 }
 
-func (s *shard) place(slot uint64) {
-	bit := s.bit(slot >> 32)
+// insert stores a slot value in the first free slot from its home slot on, and sets its filter bit.
+func (s *shard) insert(slot uint64) {
+	bit := s.filterBit(slot >> 32)
 	s.filter[bit>>3] |= 1 << (bit & 7)
-	i := s.home(slot >> 32)
+	i := s.homeSlot(slot >> 32)
 	for s.slots[i] != 0 {
-		i = s.next(i)
+		i = s.nextSlot(i)
 	}
 	s.slots[i] = slot
 }
 
-// Size returns how many different texts there are, and how many slots for them.
-func (x *Index) Size() (texts, slots int) {
+// Size returns the number of distinct token sequences, and the number of hash table slots.
+func (x *Index) Size() (sequences, slots int) {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
 	for i := range x.shards {
 		slots += len(x.shards[i].slots)
 	}
-	return x.texts, slots
+	return x.numSequences, slots
 }
 
-// candidate is a text whose fingerprint was found at a position, most likely with the text.
+// candidate is a sequence whose tag matches the fingerprint at a prompt position. Its tokens are not yet compared.
 type candidate struct {
 	at int
-	text
+	sequence
 }
 
-// lookup appends the texts whose fingerprints are those of the windows that begin at from, and
-// then each step further on.
+// lookup appends the candidates for a batch of mixed fingerprints. sums[i] belongs to prompt position from+i*step.
 func (x *Index) lookup(sums []uint64, from, step int, into []candidate) []candidate {
 	x.mu.RLock()
 	defer x.mu.RUnlock()
-	if x.texts == 0 {
+	if x.numSequences == 0 {
 		return into
 	}
-	var hits [atOnce]uint16
+	var hits [lookupBatchSize]uint16
 	n := 0
-	for i, sum := range sums { // without a branch, so that the waits for memory overlap
+	for i, sum := range sums { // The loop is branch-free, so that cache misses overlap.
 		s := &x.shards[sum>>56]
-		bit := s.bit(tagOf(sum))
+		bit := s.filterBit(tagOf(sum))
 		hits[n] = uint16(i)
 		n += int(s.filter[bit>>3] >> (bit & 7) & 1)
 	}
-	x.readAhead(sums, hits[:n])
+	x.prefetchSlots(sums, hits[:n])
 	for _, hit := range hits[:n] {
 		sum := sums[hit]
 		s, tag := &x.shards[sum>>56], tagOf(sum)
-		for i := s.home(tag); s.slots[i] != 0; i = s.next(i) {
+		for i := s.homeSlot(tag); s.slots[i] != 0; i = s.nextSlot(i) {
 			if s.slots[i]>>32 == tag {
-				into = append(into, candidate{from + int(hit)*step, s.texts[uint32(s.slots[i])-1]})
+				into = append(into, candidate{from + int(hit)*step, s.sequences[uint32(s.slots[i])-1]})
 			}
 		}
 	}
 	return into
 }
 
-// readAhead reads where the probes will begin, for the same reason.
+// prefetchSlots loads the home slots of the filter hits into the CPU cache, so that their cache misses overlap.
 //
 //go:noinline
-func (x *Index) readAhead(sums []uint64, hits []uint16) (touched uint64) {
+func (x *Index) prefetchSlots(sums []uint64, hits []uint16) (touched uint64) {
 	for _, hit := range hits {
 		s := &x.shards[sums[hit]>>56]
-		touched += s.slots[s.home(tagOf(sums[hit]))]
+		touched += s.slots[s.homeSlot(tagOf(sums[hit]))]
 	}
-	return touched // else the compiler would leave the reads out
+	return touched // Without a result, the compiler would remove the loads.
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// A delayed report of an ended process can take a server's event stream from the running process, whose
-// batches are then rejected as stale. Only progress tells the two apart: the running process keeps sending
-// new batches, and the ended one does not. This file detects that and commits a directory.Adoption.
+// A delayed report of an exited process can take over a server's event stream, so that the batches of the running
+// process are rejected as stale. Only progress distinguishes the two processes: the running process keeps sending new
+// batches. This file detects that progress and commits a directory.Adoption.
 
 const (
 	// A process counts as running after minProgressReports reports that span minProgressTime. Reports

@@ -86,7 +86,7 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 	defer cancel()
 
 	adopter := newAdopter(h)
-	l1 := newL1Repairs(h)
+	l1 := newL1Supervisor(h)
 	stopObserving := h.opts.Directory.ObserveBatches(
 		func(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 			adopter.observe(b, verdict, stream)

@@ -114,9 +114,9 @@ func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repai
 	return coordinator.DecodeL1Repaired(result)
 }
 
-// reopenIfReportsWereDelayed checks the assumption that an idle server had reported all of its events.
-// It waits for the server's next batch, and marks the gap again if that batch is older than the count.
-func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *census) {
+// reopenIfReportsWereDelayed checks the assumption that an idle server had reported all of its events. It waits for the
+// server's next batch, and reopens the gap if that batch was sent before the status sample was taken.
+func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *statusSample) {
 	if idle == nil || idle.ServerTime.IsZero() {
 		return
 	}
@@ -127,7 +127,7 @@ func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *census)
 			return
 		}
 		if len(update.batches) == 0 {
-			r.waitForBatch(ctx, slowCensusInterval)
+			r.waitForBatch(ctx, slowSampleInterval)
 			continue
 		}
 		sent := update.batches[0].sent

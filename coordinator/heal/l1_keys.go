@@ -16,8 +16,8 @@ import (
 // other resident key has been resident all along, and is called a survivor. The repair must find out
 // which keys the survivors are.
 
-// tick numbers the batches since tracking began, starting at 1.
-type tick int64
+// batchNumber is a logical clock that counts the L1 batches since tracking began, starting at 1.
+type batchNumber int64
 
 // keyID is a 64-bit fingerprint of a key.
 type keyID uint64
@@ -26,25 +26,25 @@ type keyID uint64
 // does not prove residency, because LMCache also reports accesses to keys that L1 lacks.
 type candidate struct {
 	key     chunks.Key
-	lastUse tick
+	lastUse batchNumber
 	// probed is true after a prefetch was sent for the key. foundAt is the time at which that prefetch
 	// was seen to have found the key, or zero.
 	probed  bool
 	foundAt time.Time
 }
 
-// useCount is the number of stored keys that were last used at one tick.
+// useCount is the number of stored keys whose last use was in one batch.
 type useCount struct {
-	tick tick
-	keys int64
+	batch batchNumber
+	keys  int64
 }
 
 // eviction is a delete that followed LRU order.
 type eviction struct {
-	lastUse tick
+	lastUse batchNumber
 	// unlockedBefore is l1Conditions.unlockedBefore at the time of the delete. An eviction skips locked
 	// keys, so it says nothing about keys whose locks ended later.
-	unlockedBefore tick
+	unlockedBefore batchNumber
 }
 
 // minEvictionEvidence is the least number of evictions that can prove a turnover.
@@ -52,11 +52,11 @@ const minEvictionEvidence = 4
 
 // l1Keys holds the classification of one server's keys. It performs no I/O and reads no clock.
 type l1Keys struct {
-	seed maphash.Seed
-	now  tick
+	seed    maphash.Seed
+	current batchNumber // the batch that was handled last
 
 	// stored maps each key that is resident because of a store event to its last use.
-	stored map[keyID]tick
+	stored map[keyID]batchNumber
 	// storedByUse counts the keys in stored by their last use, in ascending order.
 	storedByUse []useCount
 	// deleted holds keys that are absent because of a delete event, so that an access does not make
@@ -66,27 +66,27 @@ type l1Keys struct {
 	// netStores is the number of store events minus the number of delete events.
 	netStores int64
 
-	// candidatesSince is the tick after which every access has been considered for candidates.
-	candidatesSince tick
+	// candidatesSince is the batch after which every accessed key has been considered as a candidate.
+	candidatesSince batchNumber
 	// evictions holds the most recent evictions, oldest first.
 	evictions []eviction
 	// Keys last used before evictedBefore have been evicted, unless they were locked. Keys last used
 	// before goneBefore have been evicted in any case. Both are 0 until the first turnover.
-	evictedBefore, goneBefore tick
+	evictedBefore, goneBefore batchNumber
 }
 
 // l1Conditions is what a server's status says about the period in which a batch was sent.
 type l1Conditions struct {
 	residentKeys, lockedKeys int64
 	lru                      bool
-	// unlockedBefore is the tick before which a key's last use must lie for the key to have no lock.
-	unlockedBefore tick
+	// unlockedBefore is a batch number. Keys that were last used before that batch have no read lock.
+	unlockedBefore batchNumber
 }
 
 func newL1Keys() *l1Keys {
 	return &l1Keys{
 		seed:       maphash.MakeSeed(),
-		stored:     map[keyID]tick{},
+		stored:     map[keyID]batchNumber{},
 		deleted:    map[keyID]struct{}{},
 		candidates: map[keyID]*candidate{},
 	}
@@ -102,7 +102,7 @@ func (k *l1Keys) turnedOver() bool { return k.goneBefore > 0 }
 
 // store handles a batch of store events.
 func (k *l1Keys) store(families []chunks.Family, runs []chunks.Run) {
-	k.now++
+	k.current++
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		if _, resident := k.stored[id]; !resident {
@@ -116,7 +116,7 @@ func (k *l1Keys) store(families []chunks.Family, runs []chunks.Run) {
 
 // access handles a batch of access events.
 func (k *l1Keys) access(families []chunks.Family, runs []chunks.Run, conditions l1Conditions) {
-	k.now++
+	k.current++
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		_, resident := k.stored[id]
@@ -128,10 +128,10 @@ func (k *l1Keys) access(families []chunks.Family, runs []chunks.Run, conditions 
 		case c != nil && c.lastUse < k.goneBefore:
 			delete(k.candidates, id)
 		case c != nil:
-			c.lastUse = k.now
+			c.lastUse = k.current
 		case !absent && !k.turnedOver():
 			key.Hash = bytes.Clone(key.Hash)
-			k.candidates[id] = &candidate{key: key, lastUse: k.now}
+			k.candidates[id] = &candidate{key: key, lastUse: k.current}
 		}
 	}
 	if int64(len(k.candidates)) > maxAbsentKeys(conditions) {
@@ -145,8 +145,8 @@ func maxAbsentKeys(conditions l1Conditions) int64 { return 4*conditions.resident
 
 // remove handles a batch of delete events.
 func (k *l1Keys) remove(families []chunks.Family, runs []chunks.Run, conditions l1Conditions) {
-	k.now++
-	var lastUses []tick
+	k.current++
+	var lastUses []batchNumber
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		if _, absent := k.deleted[id]; absent {
@@ -179,7 +179,7 @@ func (k *l1Keys) remove(families []chunks.Family, runs []chunks.Run, conditions 
 // Events do not say why a key was deleted. The end of a temporary copy or an explicit delete proves
 // nothing about older keys. A delete therefore counts as an eviction only if it took the least recently
 // used keys of a well-filled cache, and a conclusion needs an eighth of the cache to have gone that way.
-func (k *l1Keys) inferEvictions(lastUses []tick, conditions l1Conditions) {
+func (k *l1Keys) inferEvictions(lastUses []batchNumber, conditions l1Conditions) {
 	needed := max(conditions.residentKeys/8, minEvictionEvidence)
 	newerStored := int64(len(k.stored)) - conditions.lockedKeys
 	wellFilled := newerStored >= needed && newerStored+int64(len(k.candidates)) >= conditions.residentKeys/2
@@ -201,7 +201,7 @@ func (k *l1Keys) inferEvictions(lastUses []tick, conditions l1Conditions) {
 	k.evictions = slices.Delete(k.evictions, 0, int(surplus))
 
 	// Any one of these deletes may be the only true eviction, so conclude only what each of them proves.
-	evicted, gone := k.now, k.now
+	evicted, gone := k.current, k.current
 	for _, e := range k.evictions {
 		evicted = min(evicted, e.lastUse)
 		gone = min(gone, e.lastUse, e.unlockedBefore)
@@ -217,7 +217,7 @@ func (k *l1Keys) inferEvictions(lastUses []tick, conditions l1Conditions) {
 
 // restartTurnover discards the conclusions from the eviction order, and admits candidates again.
 func (k *l1Keys) restartTurnover() {
-	k.candidatesSince = k.now
+	k.candidatesSince = k.current
 	k.evictions = nil
 	k.evictedBefore = 0
 	k.goneBefore = 0
@@ -235,20 +235,20 @@ func (k *l1Keys) useStored(id keyID) {
 	if lastUse, resident := k.stored[id]; resident {
 		k.uncountUse(lastUse)
 	}
-	k.stored[id] = k.now
-	if n := len(k.storedByUse); n == 0 || k.storedByUse[n-1].tick != k.now {
+	k.stored[id] = k.current
+	if n := len(k.storedByUse); n == 0 || k.storedByUse[n-1].batch != k.current {
 		if n > 2*len(k.stored) {
 			k.storedByUse = slices.DeleteFunc(k.storedByUse, func(u useCount) bool { return u.keys == 0 })
 		}
-		k.storedByUse = append(k.storedByUse, useCount{tick: k.now})
+		k.storedByUse = append(k.storedByUse, useCount{batch: k.current})
 	}
 	k.storedByUse[len(k.storedByUse)-1].keys++
 }
 
 // uncountUse removes one key from storedByUse.
-func (k *l1Keys) uncountUse(lastUse tick) {
-	i, _ := slices.BinarySearchFunc(k.storedByUse, lastUse, func(u useCount, t tick) int {
-		return cmp.Compare(u.tick, t)
+func (k *l1Keys) uncountUse(lastUse batchNumber) {
+	i, _ := slices.BinarySearchFunc(k.storedByUse, lastUse, func(u useCount, t batchNumber) int {
+		return cmp.Compare(u.batch, t)
 	})
 	k.storedByUse[i].keys--
 	for len(k.storedByUse) > 0 && k.storedByUse[0].keys == 0 {
@@ -257,12 +257,12 @@ func (k *l1Keys) uncountUse(lastUse tick) {
 }
 
 // oldestUse returns the last use of the least recently used stored key, ignoring the oldest skip keys.
-func (k *l1Keys) oldestUse(skip int64) tick {
+func (k *l1Keys) oldestUse(skip int64) batchNumber {
 	for _, use := range k.storedByUse {
 		skip -= use.keys
 		if skip < 0 {
-			return use.tick
+			return use.batch
 		}
 	}
-	return k.now
+	return k.current
 }

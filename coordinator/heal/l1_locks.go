@@ -5,50 +5,51 @@ import (
 	"time"
 )
 
-// An eviction skips keys with a read lock, so it proves nothing about them. A request that locks a key
-// also uses it. A key therefore has no lock if it was last used before a count without locks, or longer
-// ago than a lock lasts. That holds only for evictions after the count, and reports arrive late.
+// An eviction skips keys with a read lock, so it proves nothing about locked keys. A request that locks a key also
+// reports an access to the key. A key therefore has no lock if it was last used before a status sample that shows no
+// locks, or if its last use is older than the lock TTL. This inference applies only to evictions after the sample, so
+// it must wait until all earlier reports have arrived.
 
-// checkpoint relates a tick to the leader's clock.
+// checkpoint relates a batch number to a time on the leader's clock.
 type checkpoint struct {
-	tick tick
-	at   time.Time
+	batch batchNumber
+	at    time.Time
 }
 
-// lockHistory derives from the counts of one server which keys an eviction cannot have skipped.
+// lockHistory derives from one server's status samples which keys an eviction cannot have skipped.
 type lockHistory struct {
-	// mayBeLocked holds the counts whose locks may not have ended yet, oldest first.
+	// mayBeLocked holds the samples whose locks may not have ended yet, oldest first.
 	mayBeLocked []checkpoint
-	// unsynced holds conclusions that wait for earlier events, oldest first. In each, keys that were last
-	// used before the tick had no lock at the time.
+	// unsynced holds conclusions that wait for earlier events, oldest first. Each states that keys last used before its
+	// batch had no lock at its time.
 	unsynced []checkpoint
 	// synced is the newest conclusion that applies to all further batches.
 	synced checkpoint
-	// lockSeenAt is the time of the latest count with locks, or zero.
+	// lockSeenAt is the time of the latest sample that showed locks, or zero.
 	lockSeenAt time.Time
 }
 
-// noteLocks records whether a count has found locks. It must precede the batches from before the count.
-func (h *lockHistory) noteLocks(sample census) {
+// recordLocks records whether a sample shows locks. Call it before handling the batches that precede the sample.
+func (h *lockHistory) recordLocks(sample statusSample) {
 	if sample.LockedKeys > 0 {
 		h.lockSeenAt = sample.requested
 	}
 }
 
-// addCensus records a count. All batches before the tick next were applied before its request.
-func (h *lockHistory) addCensus(sample census, next tick) {
-	h.mayBeLocked = append(h.mayBeLocked, checkpoint{tick: next, at: sample.requested})
-	unlockedBefore := tick(0)
+// addSample records a status sample. All batches before next were applied before the sample was requested.
+func (h *lockHistory) addSample(sample statusSample, next batchNumber) {
+	h.mayBeLocked = append(h.mayBeLocked, checkpoint{batch: next, at: sample.requested})
+	unlockedBefore := batchNumber(0)
 	for len(h.mayBeLocked) > 0 {
 		oldest := h.mayBeLocked[0]
 		if sample.LockedKeys > 0 && sample.requested.Sub(oldest.at) < sample.LockTTL {
 			break
 		}
-		unlockedBefore = oldest.tick
+		unlockedBefore = oldest.batch
 		h.mayBeLocked = h.mayBeLocked[1:]
 	}
 	if unlockedBefore > 0 && len(h.unsynced) < maxOpenWindows {
-		h.unsynced = append(h.unsynced, checkpoint{tick: unlockedBefore, at: sample.requested})
+		h.unsynced = append(h.unsynced, checkpoint{batch: unlockedBefore, at: sample.requested})
 	}
 }
 
@@ -60,11 +61,11 @@ func (h *lockHistory) sync(until time.Time) {
 	}
 }
 
-// unlockedBefore returns the tick before which a key's last use must lie for the key to have had no lock
-// when the next batch was sent. While the counts find no locks, that is assumed of all keys.
-func (h *lockHistory) unlockedBefore() tick {
+// unlockedBefore returns a batch number such that keys last used before it had no lock when the next batch was sent.
+// While the samples show no locks, all keys count as unlocked.
+func (h *lockHistory) unlockedBefore() batchNumber {
 	if h.lockSeenAt.IsZero() || h.synced.at.After(h.lockSeenAt) {
 		return math.MaxInt64
 	}
-	return h.synced.tick
+	return h.synced.batch
 }

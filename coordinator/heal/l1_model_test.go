@@ -209,12 +209,12 @@ func (m *lruModel) step(busy bool) {
 	m.pending = nil
 }
 
-func (m *lruModel) census() census {
+func (m *lruModel) sample() statusSample {
 	locked := map[int]bool{}
 	for _, request := range m.requests {
 		locked[request.key] = true
 	}
-	return census{requested: m.now, received: m.now, L1Census: servers.L1Census{
+	return statusSample{requested: m.now, received: m.now, L1Census: servers.L1Census{
 		ResidentKeys: int64(len(m.order)),
 		LockedKeys:   int64(len(locked)),
 		LockTTL:      modelLockTTL,
@@ -257,7 +257,7 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 		if m.rnd.IntN(3) != 0 {
 			continue
 		}
-		tracker.addCensus(m.census(), arrived)
+		tracker.addSample(m.sample(), arrived)
 		arrived = nil
 
 		conclusion := tracker.conclude()

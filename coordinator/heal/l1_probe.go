@@ -11,9 +11,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 )
 
-// Some prompts are accessed all the time and never stored or deleted. A resident system prompt looks like
-// that, and so does one that only the GPU holds. If the count cannot tell which of them are resident, a
-// prefetch can: it finds a resident prompt without loading anything.
+// Some prompts are accessed constantly but never stored or deleted. Both a resident system prompt and a prompt that
+// only the GPU holds produce this pattern. If the key count cannot distinguish them, a prefetch can: it finds a
+// resident prompt without loading anything.
 
 const (
 	maxProbesPerStep = 8

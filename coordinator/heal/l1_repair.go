@@ -10,29 +10,29 @@ import (
 )
 
 const (
-	// A repair counts the server's keys every fastCensusInterval for fastCensusPeriod after it has started
-	// or seen the first turnover, and otherwise every slowCensusInterval. To count, the server visits all
-	// of its keys while it holds the lock of its L1.
-	fastCensusInterval = time.Second
-	slowCensusInterval = 5 * time.Second
-	fastCensusPeriod   = time.Minute
-	// A count is most useful right after a report, when few events are under way. A repair waits up to
-	// maxReportWait for the first batch of a report, and reportSettleTime for the other batches.
+	// A repair samples the server's status every fastSampleInterval for fastSamplePeriod after it has started or seen
+	// the first turnover, and otherwise every slowSampleInterval. Samples are expensive: the server visits all of its
+	// keys while it holds the lock of its L1.
+	fastSampleInterval = time.Second
+	slowSampleInterval = 5 * time.Second
+	fastSamplePeriod   = time.Minute
+	// A sample is most useful right after a report, when few events are in flight. A repair waits up to maxReportWait
+	// for the first batch of a report, and reportSettleTime for the other batches.
 	maxReportWait    = time.Second
 	reportSettleTime = 5 * time.Millisecond
 
 	// maxTrackedKeys limits the memory of all trackers together. A repair that finds the limit exceeded
 	// discards its tracker, and waits until half of the limit is free.
 	maxTrackedKeys = 8 << 20
-	// maxFailedCensuses is how often the first count may fail before the waiting batches are discarded.
-	maxFailedCensuses = 3
+	// maxFailedSamples is how often the first status request may fail before the waiting batches are discarded.
+	maxFailedSamples = 3
 )
 
 // l1Repair repairs the L1 index of one server.
 //
 // Concurrency: the goroutine that calls run owns all fields.
 type l1Repair struct {
-	*l1Repairs
+	*l1Supervisor
 	id   string
 	feed *l1Feed
 
@@ -43,9 +43,9 @@ type l1Repair struct {
 	// accountedKeys is the tracker's share of l1Repairs.trackedKeys.
 	accountedKeys int64
 
-	fastUntil      time.Time
-	sawTurnover    bool
-	failedCensuses int
+	fastUntil     time.Time
+	sawTurnover   bool
+	failedSamples int
 }
 
 // run works until the gap is closed, the server is gone, or ctx ends.
@@ -65,7 +65,7 @@ func (r *l1Repair) run(ctx context.Context) {
 				"keys", r.opts.Directory.Chunks().L1Keys(r.id),
 				"took", time.Since(started).Round(time.Second))
 			r.discardTracker()
-			r.reopenIfReportsWereDelayed(ctx, conclusion.idleCensus)
+			r.reopenIfReportsWereDelayed(ctx, conclusion.idleSample)
 			started = time.Now()
 			continue // The server may have a new gap already.
 		}
@@ -92,14 +92,14 @@ func (r *l1Repair) step(ctx context.Context, server directory.Server) (c l1Concl
 		}
 		r.restartTracker()
 	}
-	if err := r.takeCensus(ctx, server); err != nil {
+	if err := r.sampleStatus(ctx, server); err != nil {
 		return c, false, fmt.Errorf("cannot get the server's status: %w", err)
 	}
 
 	c = r.conclude()
 	if !r.sawTurnover && r.tracker.keys.evictedBefore > 0 {
 		r.sawTurnover = true
-		r.fastUntil = time.Now().Add(fastCensusPeriod)
+		r.fastUntil = time.Now().Add(fastSamplePeriod)
 	}
 	if c.finding != findingSuperset && c.finding != findingExact {
 		return c, false, nil
@@ -111,10 +111,10 @@ func (r *l1Repair) step(ctx context.Context, server directory.Server) (c l1Concl
 	return c, closed, err
 }
 
-// takeCensus counts the server's keys, and passes the count and all earlier batches to the tracker.
-func (r *l1Repair) takeCensus(ctx context.Context, server directory.Server) error {
+// sampleStatus requests the server's status, and passes the sample and the waiting batches to the tracker.
+func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) error {
 	r.feed.refresh(r.opts.Directory, r.id)
-	var sample census
+	var sample statusSample
 	err := r.withRequestSlot(ctx, func() (err error) {
 		sample.requested = time.Now()
 		sample.L1Census, err = r.opts.L1Servers.CountL1(ctx, server)
@@ -122,28 +122,28 @@ func (r *l1Repair) takeCensus(ctx context.Context, server directory.Server) erro
 		return err
 	})
 	if err != nil {
-		r.failedCensuses++
-		if r.tracker.hasCensus() || r.failedCensuses >= maxFailedCensuses {
+		r.failedSamples++
+		if r.tracker.hasSample() || r.failedSamples >= maxFailedSamples {
 			r.catchUp()
 		}
 		return err
 	}
-	r.failedCensuses = 0
+	r.failedSamples = 0
 
 	update, ok := r.feed.takeUnlessInterruptedSince(sample.requested)
 	if !ok {
-		return nil // The count may be from before the loss.
+		return nil // The sample may predate the lost events.
 	}
 	r.beginUpdate(update)
 	if update.stream.RegistrationID != server.Lease {
-		r.restartTracker() // The count may be from another server at the previous address.
+		r.restartTracker() // The sample may be from another server at the previous address.
 		return nil
 	}
 	earlier := 0
 	for earlier < len(update.batches) && !update.batches[earlier].appliedAt.After(sample.requested) {
 		earlier++
 	}
-	r.tracker.addCensus(sample, update.batches[:earlier])
+	r.tracker.addSample(sample, update.batches[:earlier])
 	r.tracker.addBatches(update.batches[earlier:])
 	return nil
 }
@@ -156,11 +156,11 @@ func (r *l1Repair) beginUpdate(update feedUpdate) {
 	r.stream = update.stream
 }
 
-// catchUp passes the waiting batches to the tracker. A tracker without a count starts after them.
+// catchUp passes the waiting batches to the tracker. A tracker without a status sample skips them.
 func (r *l1Repair) catchUp() {
 	update := r.feed.take()
 	r.beginUpdate(update)
-	if r.tracker.hasCensus() {
+	if r.tracker.hasSample() {
 		r.tracker.addBatches(update.batches)
 	}
 	r.accountKeys(r.tracker.keys.size())
@@ -182,7 +182,7 @@ func (r *l1Repair) restartTracker() {
 	r.tracker = newL1Tracker()
 	r.accountKeys(0)
 	r.sawTurnover = false
-	r.fastUntil = time.Now().Add(fastCensusPeriod)
+	r.fastUntil = time.Now().Add(fastSamplePeriod)
 }
 
 func (r *l1Repair) discardTracker() {
@@ -196,11 +196,11 @@ func (r *l1Repair) accountKeys(keys int64) {
 	r.accountedKeys = keys
 }
 
-// waitForNextStep waits for the census interval, and then briefly for a report. It returns false if ctx ended.
+// waitForNextStep waits for the sampling interval, and then briefly for a report. It returns false if ctx ended.
 func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
-	interval := slowCensusInterval
-	if time.Now().Before(r.fastUntil) && r.failedCensuses < maxFailedCensuses {
-		interval = fastCensusInterval
+	interval := slowSampleInterval
+	if time.Now().Before(r.fastUntil) && r.failedSamples < maxFailedSamples {
+		interval = fastSampleInterval
 	}
 	if !backoff.Sleep(ctx, interval) {
 		return false

@@ -18,8 +18,8 @@ type observedBatch struct {
 	appliedAt time.Time       // by the leader's clock
 }
 
-// l1Tracker combines the events and the counts of one server into a conclusion about its L1. It must
-// see every batch since its creation. It performs no I/O and reads no clock.
+// l1Tracker combines one server's cache events and status samples into a conclusion about the server's L1. It must see
+// every batch since its creation. It performs no I/O and reads no clock.
 type l1Tracker struct {
 	keys    *l1Keys
 	counter *l1Counter
@@ -31,8 +31,8 @@ type l1Tracker struct {
 
 func newL1Tracker() *l1Tracker { return &l1Tracker{keys: newL1Keys(), counter: newL1Counter()} }
 
-// addCensus handles a count, together with the batches that were applied before it was requested.
-func (t *l1Tracker) addCensus(sample census, earlier []observedBatch) {
+// addSample handles a status sample, together with the batches that were applied before the sample was requested.
+func (t *l1Tracker) addSample(sample statusSample, earlier []observedBatch) {
 	previous := t.counter.latest
 	if previous == nil {
 		previous = &sample
@@ -42,17 +42,17 @@ func (t *l1Tracker) addCensus(sample census, earlier []observedBatch) {
 		lockedKeys:   max(sample.LockedKeys, previous.LockedKeys),
 		lru:          sample.LRU,
 	}
-	t.locks.noteLocks(sample)
+	t.locks.recordLocks(sample)
 	t.addBatches(earlier)
-	t.counter.addCensus(sample, t.keys.netStores)
-	t.locks.addCensus(sample, t.keys.now+1)
-	if idle := t.counter.idleCensus(); idle != nil {
+	t.counter.addSample(sample, t.keys.netStores)
+	t.locks.addSample(sample, t.keys.current+1)
+	if idle := t.counter.idleSample(); idle != nil {
 		t.locks.sync(idle.requested)
 	}
 }
 
-// hasCensus reports whether addCensus has been called. addBatches needs that.
-func (t *l1Tracker) hasCensus() bool { return t.counter.latest != nil }
+// hasSample reports whether addSample has been called, which is a precondition of addBatches.
+func (t *l1Tracker) hasSample() bool { return t.counter.latest != nil }
 
 // addBatches handles the next batches of the stream.
 func (t *l1Tracker) addBatches(batches []observedBatch) {
@@ -85,8 +85,8 @@ const (
 	findingSuperset
 	// findingExact means that the stored keys and l1Conclusion.survivors are the resident keys.
 	findingExact
-	// findingInconsistent means that the counts contradict the events. LMCache loses events without
-	// a trace when its own queue overflows.
+	// findingInconsistent means that the key counts contradict the events. LMCache drops events without a sequence gap
+	// when its own queue overflows.
 	findingInconsistent
 )
 
@@ -96,16 +96,16 @@ type l1Conclusion struct {
 	survivors map[keyID]*candidate
 	// maxSurvivors is the upper bound on the number of survivors.
 	maxSurvivors int64
-	// idleCensus is the latest count if the conclusion assumes that an idle server has reported all of its
+	// idleSample is the latest status sample if the conclusion assumes that an idle server has reported all of its
 	// events, and otherwise nil.
-	idleCensus *census
+	idleSample *statusSample
 }
 
 // conclude evaluates the evidence.
 func (t *l1Tracker) conclude() l1Conclusion {
 	t.keys.pruneCandidates()
 	conclusion := t.concludeFrom(t.counter.initialKeys, t.counter.syncedUntil)
-	idle := t.counter.idleCensus()
+	idle := t.counter.idleSample()
 	if idle == nil || conclusion.finding == findingExact || conclusion.finding == findingInconsistent {
 		return conclusion
 	}
@@ -116,7 +116,7 @@ func (t *l1Tracker) conclude() l1Conclusion {
 		// The server's last report may be lost or late, which its next report will show.
 		return l1Conclusion{finding: findingNone}
 	}
-	conclusion.idleCensus = t.counter.latest
+	conclusion.idleSample = t.counter.latest
 	return conclusion
 }
 

@@ -21,16 +21,22 @@ const (
 	pageDelay = 50 * time.Millisecond
 )
 
-// poolSchedule is the time of a pool's next repair. The backoff also grows after a success, so that a
+// poolBackoff determines the delays between the repairs of one pool. The delay also grows after a success, so that a
 // server that keeps losing events is not listed continuously.
+var poolBackoff = backoff.Exponential{Initial: minPoolBackoff, Max: maxPoolBackoff}
+
+// poolSchedule holds the time of a pool's next repair.
 type poolSchedule struct {
-	next    time.Time
-	backoff time.Duration // the delay that led to next
+	next          time.Time
+	delay         time.Duration // the delay that led to next
+	postponements int
 }
 
-func (s *poolSchedule) postpone(delay time.Duration) {
-	s.backoff = delay
-	s.next = time.Now().Add(delay)
+// postpone schedules the next repair after the next longer delay.
+func (s *poolSchedule) postpone() {
+	s.postponements++
+	s.delay = poolBackoff.Delay(s.postponements)
+	s.next = time.Now().Add(s.delay)
 }
 
 // repairPools repairs incomplete L2 pools, one at a time, until the term ends.
@@ -47,7 +53,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			schedule := schedules[loss.Pool]
 			if schedule == nil {
 				schedule = &poolSchedule{}
-				schedule.postpone(minPoolBackoff)
+				schedule.postpone()
 				schedules[loss.Pool] = schedule
 			}
 			if time.Now().Before(schedule.next) {
@@ -62,7 +68,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			lister := listers[int(number)%len(listers)]
 			err := h.repairPool(ctx, directory.Repair{Term: term, Number: number, Pool: loss.Pool}, lister)
 			number++
-			schedule.postpone(min(2*schedule.backoff, maxPoolBackoff))
+			schedule.postpone()
 			if errors.Is(err, cluster.ErrStopped) || ctx.Err() != nil {
 				return
 			}
@@ -70,7 +76,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 			if err != nil {
 				h.warnings.Log(h.opts.Logger.Warn, "l2",
 					"cannot reconcile the index with the contents of an L2 storage pool; will retry",
-					"instance", loss.Instance, "backend", loss.Backend, "error", err, "retry_in", schedule.backoff)
+					"instance", loss.Instance, "backend", loss.Backend, "error", err, "retry_in", schedule.delay)
 			}
 			if !backoff.Sleep(ctx, pageDelay) {
 				return
@@ -79,7 +85,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 
 		// Reset the backoff of pools that have been complete for a while.
 		maps.DeleteFunc(schedules, func(pool directory.Pool, s *poolSchedule) bool {
-			return !h.needsListing(pool) && time.Since(s.next) > s.backoff
+			return !h.needsListing(pool) && time.Since(s.next) > s.delay
 		})
 		h.Passes.Done(time.Now(), nil)
 		if !backoff.Sleep(ctx, poolCheckInterval) {

@@ -21,25 +21,24 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
-// Log takes entries of the leader only; *cluster.Node implements it.
+// Log commits entries only while this replica is the leader. *cluster.Node implements Log.
 type Log = cluster.Log
 
 // Options configure a Consumer. Servers, Topic, Log and Directory are required.
 type Options struct {
-	Servers []string // addresses of some brokers
+	Servers []string // addresses of the bootstrap brokers
 	Topic   string
-	// Name is what the brokers know this fleet's coordinator by: in their logs, metrics and
-	// quotas.
+	// Name is the Kafka client ID, which appears in the brokers' logs, metrics and quotas.
 	Name      string
 	Log       Log
 	Directory *directory.Directory
-	// Deprecated: Level is not needed: the log itself says what it does not take yet.
+	// Deprecated: Level is ignored. The log rejects entries that the cluster's format level does not support.
 	Level func() int
-	// TokenMemory is how many bytes of token ids the state may keep; 0 for none.
+	// TokenMemory has the same meaning as outbox.Options.TokenMemory.
 	TokenMemory int64
-	// After is closed when reading may begin; nil if it may at once.
+	// After delays consumption until the channel is closed. With nil, consumption starts immediately.
 	After <-chan struct{}
-	// Refresh is the time between two looks for new partitions (5 s).
+	// Refresh is the interval between two checks for new partitions. The default is 5 s.
 	Refresh time.Duration
 	Logger  hclog.Logger
 }
@@ -55,57 +54,58 @@ func (o Options) validate() error {
 	if o.Topic == "" || len(o.Topic) > 249 {
 		return errors.New("want a topic name of 1 to 249 bytes")
 	}
-	if err := kgo.ValidateOpts(o.client()...); err != nil {
+	if err := kgo.ValidateOpts(o.clientOptions()...); err != nil {
 		return fmt.Errorf("bootstrap servers: %w", err)
 	}
 	return nil
 }
 
 const (
-	// fetchBytes is what a broker sends at a time. The client has up to two such answers of
-	// each broker in memory, and asks for no more until they are read.
-	fetchBytes = 4 << 20
-	// askWithin limits a question to the brokers.
-	askWithin = 10 * time.Second
+	// maxFetchBytes limits the size of a fetch response. The client buffers up to two responses per broker, and fetches
+	// no more until they are consumed.
+	maxFetchBytes = 4 << 20
+	// metadataTimeout limits one refresh of the topic's metadata and offsets.
+	metadataTimeout = 10 * time.Second
 )
 
-// client returns what a connection to the brokers needs.
-func (o Options) client() []kgo.Opt {
+// clientOptions returns the configuration of the Kafka client.
+func (o Options) clientOptions() []kgo.Opt {
 	return []kgo.Opt{
 		kgo.SeedBrokers(o.Servers...), kgo.ClientID(o.Name),
-		kgo.FetchMaxBytes(fetchBytes), kgo.FetchMaxWait(500 * time.Millisecond), // so long new partitions wait
+		// FetchMaxWait also delays the first fetch of newly added partitions.
+		kgo.FetchMaxBytes(maxFetchBytes), kgo.FetchMaxWait(500 * time.Millisecond),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
-		kgo.MetadataMinAge(o.Refresh / 5), // how long its answers about topics are kept
+		kgo.MetadataMinAge(o.Refresh / 5), // how long the client caches topic metadata
 	}
 }
 
-// Consumer reads the topic while this replica leads. Any goroutine may call its methods.
+// Consumer consumes the topic while this replica is the leader. It is safe for concurrent use.
 type Consumer struct {
-	opts Options
-	said loglimit.Limiter
-	now  atomic.Pointer[topic] // what is being read; nil while this replica does not lead
+	opts     Options
+	logLimit loglimit.Limiter
+	metadata atomic.Pointer[topicMetadata] // the latest topic metadata; nil while this replica is not the leader
 
 	mu     sync.Mutex
 	counts Counts
 }
 
-// New returns a Consumer. It reads while its LeaderTask runs.
+// New validates the options and returns a Consumer, which consumes only while its LeaderTask runs.
 func New(o Options) (*Consumer, error) {
 	o = o.withDefaults()
 	if err := o.validate(); err != nil {
 		return nil, fmt.Errorf("kafka: %w", err)
 	}
-	return &Consumer{opts: o, said: loglimit.Limiter{Every: time.Minute, Max: 64}}, nil
+	return &Consumer{opts: o, logLimit: loglimit.Limiter{Every: time.Minute, Max: 64}}, nil
 }
 
-// LeaderTask reads the topic.
+// LeaderTask returns the task that consumes the topic on the leader.
 func (c *Consumer) LeaderTask() cluster.LeaderTask {
 	return cluster.LeaderTask{Name: "kafka", Run: c.lead}
 }
 
-// errChanged ends a session whose topic has other partitions now.
-var errChanged = errors.New("the topic has changed")
+// errTopicChanged ends a session because partitions were added or the topic was recreated.
+var errTopicChanged = errors.New("the topic has changed")
 
 func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 	if c.opts.After != nil {
@@ -115,16 +115,16 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 			return nil
 		}
 	}
-	defer c.now.Store(nil)
+	defer c.metadata.Store(nil)
 	for ctx.Err() == nil {
 		s := &session{Consumer: c}
 		switch err := s.run(ctx); {
 		case ctx.Err() != nil:
-		case errors.Is(err, errChanged):
+		case errors.Is(err, errTopicChanged):
 			c.opts.Logger.Info("Kafka topic changed; reading its new partitions",
 				"topic", c.opts.Topic)
 		default:
-			c.said.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
+			c.logLimit.Log(c.opts.Logger.Warn, "read", "cannot read cache events from Kafka; will retry",
 				"topic", c.opts.Topic, "error", err)
 			backoff.Sleep(ctx, min(c.opts.Refresh, time.Second))
 		}
@@ -132,16 +132,16 @@ func (c *Consumer) lead(ctx context.Context, _ uint64) error {
 	return nil
 }
 
-// topic is the topic as it was when the brokers were asked. It does not change.
-type topic struct {
-	partitions map[int32]string // their names in the state, which have the topic's id
-	starts     map[int32]int64  // the oldest records
-	ends       map[int32]int64
+// topicMetadata is an immutable snapshot of a topic's partitions and offsets.
+type topicMetadata struct {
+	partitions   map[int32]string // partition number -> source name (see sourceName)
+	startOffsets map[int32]int64  // partition number -> offset of the oldest record
+	endOffsets   map[int32]int64  // partition number -> offset after the newest record
 }
 
-// find asks for the topic, and where its partitions end.
-func (s *session) find(ctx context.Context) (*topic, error) {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+// fetchMetadata requests the topic's partitions, and their start and end offsets, from the brokers.
+func (s *session) fetchMetadata(ctx context.Context) (*topicMetadata, error) {
+	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
 	defer cancel()
 	brokers := kadm.NewClient(s.client)
 	all, err := brokers.ListTopics(ctx, s.opts.Topic)
@@ -152,24 +152,25 @@ func (s *session) find(ctx context.Context) (*topic, error) {
 	if found.Err != nil {
 		return nil, found.Err
 	}
-	t := &topic{partitions: map[int32]string{}}
+	t := &topicMetadata{partitions: map[int32]string{}}
 	for n := range found.Partitions {
-		t.partitions[n] = source(s.opts.Topic, found.ID, n)
+		t.partitions[n] = sourceName(s.opts.Topic, found.ID, n)
 	}
 	if len(t.partitions) == 0 {
 		return nil, errors.New("the topic has no partitions")
 	}
-	if t.starts, err = offsets(brokers.ListStartOffsets(ctx, s.opts.Topic)); err != nil {
+	if t.startOffsets, err = offsetsByPartition(brokers.ListStartOffsets(ctx, s.opts.Topic)); err != nil {
 		return nil, err
 	}
-	if t.ends, err = offsets(brokers.ListEndOffsets(ctx, s.opts.Topic)); err != nil {
+	if t.endOffsets, err = offsetsByPartition(brokers.ListEndOffsets(ctx, s.opts.Topic)); err != nil {
 		return nil, err
 	}
 	return t, nil
 }
 
-// offsets returns those of partitions that have a leader.
-func offsets(listed kadm.ListedOffsets, err error) (map[int32]int64, error) {
+// offsetsByPartition converts a ListOffsets response to a map. It omits partitions with an error, such as partitions
+// without a leader.
+func offsetsByPartition(listed kadm.ListedOffsets, err error) (map[int32]int64, error) {
 	all := map[int32]int64{}
 	listed.Each(func(o kadm.ListedOffset) {
 		if o.Err == nil {
@@ -179,54 +180,55 @@ func offsets(listed kadm.ListedOffsets, err error) (map[int32]int64, error) {
 	return all, err
 }
 
-// source names a partition in the state. A topic that is deleted and created anew has another
-// id, and so has the same name at other brokers: both are read from their beginning.
-func source(topic string, id kadm.TopicID, partition int32) string {
-	if id != (kadm.TopicID{}) { // brokers before 2.8 have none
+// sourceName returns the name under which the replicated state stores a partition's offset. The name includes the topic
+// ID, so a recreated topic, or a topic of the same name in another Kafka cluster, is consumed from the beginning.
+func sourceName(topic string, id kadm.TopicID, partition int32) string {
+	if id != (kadm.TopicID{}) { // Brokers before Kafka 2.8 have no topic IDs.
 		topic += "@" + base64.RawURLEncoding.EncodeToString(id[:])
 	}
 	return topic + "/" + strconv.Itoa(int(partition))
 }
 
-// lostOf names the count of a partition's records that were deleted before they were read.
-func lostOf(source string) string { return source + "/lost" }
+// lostCounterName returns the name under which the replicated state counts the records of a partition that Kafka
+// deleted before they were consumed.
+func lostCounterName(source string) string { return source + "/lost" }
 
-// Counts are what this replica has read since it started.
+// Counts holds the numbers of records that this replica has consumed since it started, by outcome.
 type Counts struct {
-	Applied     uint64 `json:"records_applied"`     // that are in the log
-	Undecodable uint64 `json:"records_undecodable"` // that are no reports of MP servers
-	Failed      uint64 `json:"records_failed"`      // that the log has refused
+	Applied     uint64 `json:"records_applied"`     // committed to the Raft log
+	Undecodable uint64 `json:"records_undecodable"` // not a valid cache event report
+	Failed      uint64 `json:"records_failed"`      // permanently rejected by the Raft log
 }
 
-// Stats describe what is read at one moment. The maps are by partition, and empty unless this
-// replica leads.
+// Stats holds the consumer's counters and its current progress. The maps are keyed by partition number, and are empty
+// unless this replica is the leader.
 type Stats struct {
 	Counts
 	Partitions int             `json:"partitions_assigned"`
-	Next       map[int32]int64 `json:"next_offsets"` // the record that comes next, once any was read
-	Unread     map[int32]int64 `json:"unread_records"`
-	Lost       map[int32]int64 `json:"lost_records"` // that were deleted before they were read, ever
+	Next       map[int32]int64 `json:"next_offsets"`   // next offset; absent until a record has been consumed
+	Unread     map[int32]int64 `json:"unread_records"` // consumer lag, in records
+	Lost       map[int32]int64 `json:"lost_records"`   // total of records deleted before they were consumed
 }
 
-// Stats returns the current ones.
+// Stats returns the consumer's current statistics.
 func (c *Consumer) Stats() Stats {
-	t := c.now.Load()
+	t := c.metadata.Load()
 	c.mu.Lock()
-	f := Stats{Counts: c.counts, Next: map[int32]int64{}, Unread: map[int32]int64{}, Lost: map[int32]int64{}}
+	stats := Stats{Counts: c.counts, Next: map[int32]int64{}, Unread: map[int32]int64{}, Lost: map[int32]int64{}}
 	c.mu.Unlock()
 	if t == nil {
-		return f
+		return stats
 	}
-	f.Partitions = len(t.partitions)
+	stats.Partitions = len(t.partitions)
 	for n, source := range t.partitions {
 		next := c.opts.Directory.Position(source)
 		if next > 0 {
-			f.Next[n] = next
+			stats.Next[n] = next
 		}
-		if end, known := t.ends[n]; known {
-			f.Unread[n] = max(end-max(next, t.starts[n]), 0)
+		if end, known := t.endOffsets[n]; known {
+			stats.Unread[n] = max(end-max(next, t.startOffsets[n]), 0)
 		}
-		f.Lost[n] = c.opts.Directory.Position(lostOf(source))
+		stats.Lost[n] = c.opts.Directory.Position(lostCounterName(source))
 	}
-	return f
+	return stats
 }

@@ -1,20 +1,20 @@
-// Package kafka reads the events of MP servers from a Kafka topic into the log.
+// Package kafka consumes the cache events of MP servers from a Kafka topic and commits them to the Raft log.
 //
-// The leader alone reads, as one of its tasks. How far it has read each partition is in the same
-// log entry as the batches that it read, so the next leader goes on exactly there: no record is
-// left out, and none is applied twice. Nothing is committed to Kafka.
+// Only the leader consumes. Each partition's offset is committed in the same log entry as the batches that were read up
+// to that offset. The next leader resumes exactly there, so every record is applied exactly once. No offsets are
+// committed to Kafka.
 //
-// The consumer assigns all partitions to itself. There is no group, because there is never
-// more than one reader that counts: an entry of a replica that has ceased to lead is refused.
+// The consumer assigns all partitions to itself and joins no consumer group. Raft already ensures a single effective
+// consumer, because it rejects the entries of a deposed leader.
 //
 // Usage:
 //
 //	c, err := kafka.New(kafka.Options{Servers: brokers, Topic: topic, Log: node, Directory: dir})
 //	tasks = append(tasks, c.LeaderTask())
 //
-// Callers: internal/app; coordinator/api shows the figures.
+// Callers: internal/app runs the task, and coordinator/api reports the statistics.
 //
-// Goroutines: the task starts a fixed number for each session, and waits for them. One asks for
-// the topic and one for records, which up to four decode, each those of one partition. An outbox
-// brings them into the log. When that is slow or has no quorum, the outbox is full, and reading stops.
+// Goroutines: each session starts a bounded number of goroutines and waits for them. One refreshes the topic metadata,
+// one polls for records, and up to four decode one partition each. An outbox commits the decoded batches. If the log is
+// slow or has no quorum, the outbox fills up and polling pauses.
 package kafka

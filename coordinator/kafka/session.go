@@ -16,153 +16,154 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// session reads the partitions that a topic had when it began.
+// session consumes a fixed set of partitions. It ends when the topic's partitions change.
 type session struct {
 	*Consumer
-	topic      *topic
+	topic      *topicMetadata
 	client     *kgo.Client
 	partitions map[int32]*partition
 	queue      *outbox.Outbox
 }
 
-// newcomerWait is how long new partitions wait for the others at most.
-const newcomerWait = time.Minute
+// maxNewPartitionDelay limits how long new partitions are deferred while the existing partitions catch up.
+const maxNewPartitionDelay = time.Minute
 
-// run reads until the topic changes or fails, or ctx ends.
+// run consumes until the topic's partitions change, a fetch fails, or ctx ends.
 func (s *session) run(ctx context.Context) (err error) {
-	if s.client, err = kgo.NewClient(s.opts.client()...); err != nil {
+	if s.client, err = kgo.NewClient(s.opts.clientOptions()...); err != nil {
 		return err
 	}
 	defer s.client.Close()
-	if s.topic, err = s.find(ctx); err != nil {
+	if s.topic, err = s.fetchMetadata(ctx); err != nil {
 		return err
 	}
-	s.now.Store(s.topic)
-	first, later := s.begin()
-	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: first})
-	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(first),
-		"deferred_partitions", len(later))
+	s.metadata.Store(s.topic)
+	immediate, deferred := s.startOffsets()
+	s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: immediate})
+	s.opts.Logger.Info("reading cache events from Kafka", "topic", s.opts.Topic, "partitions", len(immediate),
+		"deferred_partitions", len(deferred))
 
 	s.queue = outbox.New(outbox.Options{Log: leaderLog{s.opts.Log}, Directory: s.opts.Directory,
-		TokenMemory: s.opts.TokenMemory, MaxBytes: maxQueued, Logger: s.opts.Logger})
+		TokenMemory: s.opts.TokenMemory, MaxBytes: maxQueuedBytes, Logger: s.opts.Logger})
 	reading, stop := context.WithCancel(ctx)
 	var all errgroup.Group
 	all.Go(func() error {
 		defer stop()
-		return s.watch(reading, later)
+		return s.watchMetadata(reading, deferred)
 	})
 	all.Go(func() error {
 		defer stop()
 		return s.poll(reading)
 	})
-	s.queue.Run(reading, ctx) // what was read gets into the log even if the topic changes
+	s.queue.Run(reading, ctx) // Records that were already consumed are committed even if the topic changes.
 	return all.Wait()
 }
 
-// begin returns where to start each partition. Those that were never read wait if others have
-// records left: when partitions are added, Kafka moves servers to them, and the older events of
-// a server must come first.
-func (s *session) begin() (first, later map[int32]kgo.Offset) {
-	first, later, s.partitions = map[int32]kgo.Offset{}, map[int32]kgo.Offset{}, map[int32]*partition{}
+// startOffsets initializes s.partitions and returns the offset at which to start each partition. Partitions that were
+// never consumed are deferred while other partitions have unconsumed records: adding partitions moves some MP servers
+// to the new partitions, and a server's older events must be applied first.
+func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
+	immediate, deferred, s.partitions = map[int32]kgo.Offset{}, map[int32]kgo.Offset{}, map[int32]*partition{}
 	for n, source := range s.topic.partitions {
 		next := s.opts.Directory.Position(source)
-		s.partitions[n] = &partition{source, next, s.opts.Directory.Position(lostOf(source))}
-		switch end, known := s.topic.ends[n]; {
+		s.partitions[n] = &partition{source: source, next: next,
+			lost: s.opts.Directory.Position(lostCounterName(source))}
+		switch end, known := s.topic.endOffsets[n]; {
 		case next == 0:
-			later[n] = kgo.NewOffset().AtStart()
+			deferred[n] = kgo.NewOffset().AtStart()
 		case known && next > end:
 			s.opts.Logger.Error("Kafka partition lost records; reading it again from the beginning",
 				"source", source, "read_up_to", next, "end", end)
-			first[n] = kgo.NewOffset().AtStart()
+			immediate[n] = kgo.NewOffset().AtStart()
 		default:
-			first[n] = kgo.NewOffset().At(next)
+			immediate[n] = kgo.NewOffset().At(next)
 		}
 	}
-	if len(first) == 0 || s.caughtUp() {
-		maps.Copy(first, later)
-		return first, nil
+	if len(immediate) == 0 || s.caughtUp() {
+		maps.Copy(immediate, deferred)
+		return immediate, nil
 	}
-	return first, later
+	return immediate, deferred
 }
 
-// caughtUp reports whether the partitions that were ever read are read up to where they ended
-// when the session began.
+// caughtUp reports whether every previously consumed partition has reached the end offset that it had when the session
+// started.
 func (s *session) caughtUp() bool {
 	for n, source := range s.topic.partitions {
-		if next := s.opts.Directory.Position(source); next > 0 && next < s.topic.ends[n] {
+		if next := s.opts.Directory.Position(source); next > 0 && next < s.topic.endOffsets[n] {
 			return false
 		}
 	}
 	return true
 }
 
-// watch notices when the topic changes, and begins the partitions that have to wait.
-func (s *session) watch(ctx context.Context, later map[int32]kgo.Offset) error {
+// watchMetadata refreshes the topic metadata periodically, and returns errTopicChanged if the partitions change. It
+// also starts the deferred partitions when they are due.
+func (s *session) watchMetadata(ctx context.Context, deferred map[int32]kgo.Offset) error {
 	for began := time.Now(); backoff.Sleep(ctx, s.opts.Refresh); {
-		if len(later) > 0 && (s.caughtUp() || time.Since(began) > newcomerWait) {
-			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: later})
-			later = nil
+		if len(deferred) > 0 && (s.caughtUp() || time.Since(began) > maxNewPartitionDelay) {
+			s.client.AddConsumePartitions(map[string]map[int32]kgo.Offset{s.opts.Topic: deferred})
+			deferred = nil
 		}
-		t, err := s.find(ctx)
+		t, err := s.fetchMetadata(ctx)
 		switch {
 		case ctx.Err() != nil:
 		case err != nil:
-			s.said.Log(s.opts.Logger.Warn, "watch", "cannot fetch Kafka topic metadata; will retry",
+			s.logLimit.Log(s.opts.Logger.Warn, "watch", "cannot fetch Kafka topic metadata; will retry",
 				"topic", s.opts.Topic, "error", err)
 		case !maps.Equal(t.partitions, s.topic.partitions):
-			return errChanged
+			return errTopicChanged
 		default:
-			s.now.Store(t)
+			s.metadata.Store(t)
 		}
 	}
 	return nil
 }
 
 const (
-	// maxQueued bounds what was read and is not in the log: some entries for each that is in flight.
-	maxQueued = 4 << 20
-	// decoders is how many partitions are decoded at a time.
-	decoders = 4
+	// maxQueuedBytes limits the consumed but uncommitted records. It allows a few entries per in-flight proposal.
+	maxQueuedBytes = 4 << 20
+	// maxDecoders is the number of partitions that are decoded concurrently.
+	maxDecoders = 4
 )
 
-// partition is one that is read. One goroutine at a time has it.
+// partition is the consumption state of one partition. Only one goroutine at a time uses a partition.
 type partition struct {
-	source string // its name in the state
-	next   int64  // the record that comes next; 0 if none was ever read
-	lost   int64  // records that were deleted before they were read
+	source string // name in the replicated state (see sourceName)
+	next   int64  // offset of the next record; 0 if no record was ever consumed
+	lost   int64  // number of records that Kafka deleted before they were consumed
 }
 
-// leaderLog is the log as long as this replica leads: what it proposes later is refused.
+// leaderLog adapts Log to outbox.Log without forwarding to the leader, so a deposed leader's entries are rejected.
 type leaderLog struct{ Log }
 
 func (l leaderLog) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	return l.Propose(ctx, entry)
 }
 
-// poll asks for records until ctx ends, and feeds the queue with them. While that is full, it asks for
-// no more.
+// poll fetches records and enqueues their batches until ctx ends or a fetch fails. It pauses while the queue is full.
 func (s *session) poll(ctx context.Context) error {
 	for {
 		fetches := s.client.PollFetches(ctx)
 		if ctx.Err() != nil {
 			return nil
 		}
-		var failed error
+		var fetchErr error
 		fetches.EachError(func(_ string, partition int32, err error) {
 			if lost := (*kgo.ErrDataLoss)(nil); errors.As(err, &lost) {
 				s.opts.Logger.Error("Kafka partition lost records", "topic", s.opts.Topic, "partition", partition,
 					"error", err)
 			} else {
-				failed = err
+				fetchErr = err
 			}
 		})
-		if failed != nil {
-			return failed
+		if fetchErr != nil {
+			return fetchErr
 		}
 		var all errgroup.Group
-		all.SetLimit(decoders)
+		all.SetLimit(maxDecoders)
 		fetches.EachPartition(func(p kgo.FetchTopicPartition) {
-			all.Go(func() error { return s.feed(&p.FetchPartition) })
+			all.Go(func() error { return s.enqueueRecords(&p.FetchPartition) })
 		})
 		if all.Wait() != nil { // the queue is closed
 			return nil
@@ -170,42 +171,43 @@ func (s *session) poll(ctx context.Context) error {
 	}
 }
 
-// feed queues the records that came of one partition.
-func (s *session) feed(p *kgo.FetchPartition) error {
-	at := s.partitions[p.Partition]
+// enqueueRecords decodes the fetched records of one partition and enqueues their batches.
+func (s *session) enqueueRecords(p *kgo.FetchPartition) error {
+	state := s.partitions[p.Partition]
 	for _, r := range p.Records {
-		read := []directory.Position{{Source: at.source, Next: r.Offset + 1}}
-		// The servers that deleted records were from show a gap as soon as their next batch comes.
-		if deleted := min(r.Offset, p.LogStartOffset) - at.next; at.next > 0 && deleted > 0 {
-			at.lost += deleted
-			read = append(read, directory.Position{Source: lostOf(at.source), Next: at.lost})
+		positions := []directory.Position{{Source: state.source, Next: r.Offset + 1}}
+		// The MP servers whose records were deleted show an event gap when their next batch arrives.
+		if deleted := min(r.Offset, p.LogStartOffset) - state.next; state.next > 0 && deleted > 0 {
+			state.lost += deleted
+			positions = append(positions, directory.Position{Source: lostCounterName(state.source), Next: state.lost})
 			s.opts.Logger.Error("Kafka deleted cache events before they were read; continuing from the oldest record",
 				"topic", s.opts.Topic, "partition", p.Partition, "records", deleted,
 				"hint", "increase the topic's retention.ms or retention.bytes")
 		}
-		at.next = r.Offset + 1
-		batches, unread := wire.ReadEvents(r.Value, s.queue.TokenIDFilter())
-		if unread != nil {
-			s.said.Log(s.opts.Logger.Warn, "undecodable",
+		state.next = r.Offset + 1
+		batches, decodeErr := wire.ReadEvents(r.Value, s.queue.TokenIDFilter())
+		if decodeErr != nil {
+			s.logLimit.Log(s.opts.Logger.Warn, "undecodable",
 				"skipped a Kafka record that is not a cache event report",
-				"source", at.source, "offset", r.Offset, "error", unread)
+				"source", state.source, "offset", r.Offset, "error", decodeErr)
 		}
-		if err := s.queue.Feed(at.source, read, batches, func(err error) { s.count(unread, err) }); err != nil {
+		onDone := func(err error) { s.countRecord(decodeErr, err) }
+		if err := s.queue.Feed(state.source, positions, batches, onDone); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// count counts a record that the log has, or refuses for good.
-func (c *Consumer) count(unread, refused error) {
+// countRecord updates the counters with the final outcome of one record.
+func (c *Consumer) countRecord(decodeErr, commitErr error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case errors.Is(refused, outbox.ErrClosed): // the next leader reads it again
-	case refused != nil:
+	case errors.Is(commitErr, outbox.ErrClosed): // The next leader consumes the record again.
+	case commitErr != nil:
 		c.counts.Failed++
-	case unread != nil:
+	case decodeErr != nil:
 		c.counts.Undecodable++
 	default:
 		c.counts.Applied++

@@ -1,24 +1,22 @@
-// Package outbox is the way of events from an MP server into the log. It holds what this
-// replica has accepted and the log does not have yet.
+// Package outbox queues the cache events that this replica has accepted from MP servers, until they are committed to
+// the Raft log.
 //
-// LMCache's servers never repeat a batch, and give up on one after 2 s. So a replica does not
-// refuse them while there is no leader: it keeps them here and commits them as soon as there is
-// one. They are in memory only, and lost if the process is killed meanwhile.
+// LMCache's MP servers never retry a batch, and time out after 2 s. A replica therefore accepts batches even when the
+// cluster has no leader, and commits them once a leader is elected. The queue is in memory, so queued batches are lost
+// if the process is killed.
 //
-// The batches of one instance are applied in the order in which they came: only one entry with
-// batches of it is in flight at a time. Instances do not wait for each other. An entry takes
-// whatever waits, so entries grow when the log is slow. After an unknown outcome the same batches
-// are proposed again, because the directory recognizes those that it has.
+// The batches of one instance are applied in arrival order, because each instance has at most one proposal in flight.
+// Instances do not block each other. A proposal takes all waiting batches that fit, so entries grow when the log is
+// slow. A proposal with an unknown outcome is retried, which is safe because the directory deduplicates batches.
 //
 // Usage:
 //
 //	o := outbox.New(outbox.Options{Log: node, Directory: dir})
-//	err := o.Serve(ctx)               // until ctx ends; then empties the queue
-//	answer, err := o.Put(ctx, batches) // ErrQueued: not in the log yet, but safe here
+//	err := o.Serve(ctx)                // runs until ctx ends, then drains the queue
+//	result, err := o.Put(ctx, batches) // ErrQueued: accepted, but not yet committed
 //
-// Callers: coordinator/api puts batches, and internal/app runs it; coordinator/kafka has one of its own
-// for what it reads.
+// Callers: coordinator/api enqueues batches, and internal/app runs Serve. coordinator/kafka has its own Outbox.
 //
-// Goroutines: Serve starts a fixed number and waits for them. One mutex guards the queue, and is
-// not held while anything waits.
+// Goroutines: Serve starts maxInFlight goroutines and waits for them. One mutex guards the queue, and is never held
+// during I/O.
 package outbox

@@ -16,21 +16,22 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
-// Log has entries applied by the leader, whichever replica that is; *cluster.Node implements it.
+// Log submits entries to the leader from any replica. *cluster.Node implements Log.
 type Log = cluster.Submitter
 
 // Options configure an Outbox. Log and Directory are required.
 type Options struct {
 	Log       Log
 	Directory *directory.Directory
-	// Deprecated: Level is not needed: the log itself says what it does not take yet.
+	// Deprecated: Level is ignored. The log rejects entries that the cluster's format level does not support.
 	Level func() int
-	// MaxBytes bounds the queue (256 MiB). One request may exceed it if the queue is empty.
+	// MaxBytes limits the size of the queue. The default is 256 MiB. A single request may exceed the limit if the queue
+	// is empty.
 	MaxBytes int64
 	// TokenMemory is how many bytes of token IDs the state may keep below format level 4. With 0, the outbox
 	// proposes no token IDs at any level.
 	TokenMemory int64
-	// DrainTimeout is how long Serve goes on after its context has ended (5 s).
+	// DrainTimeout is how long Serve keeps committing after its context has ended. The default is 5 s.
 	DrainTimeout time.Duration
 	Logger       hclog.Logger
 }
@@ -42,101 +43,101 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Put returns these errors.
+// Errors returned by Put, Try and Feed.
 var (
-	// ErrQueued is returned if some batches are not in the log yet. After Put they will be,
-	// unless the process is killed before, or a later batch of the same server gets there
-	// first through another replica; after Try they may be.
+	// ErrQueued means that some batches were not committed before the context ended. After Put, the outbox commits them
+	// later, unless the process is killed or a later batch of the same server overtakes them through another replica.
+	// After Try, the batches may or may not be committed.
 	ErrQueued = errors.New("the events are not committed yet")
-	// ErrFull is returned if there is no room. None of the batches was accepted.
+	// ErrFull means that the queue is at Options.MaxBytes. None of the batches was accepted.
 	ErrFull = errors.New("the event queue is full")
-	// ErrClosed is returned after Serve has ended, and for batches that it had to give up.
+	// ErrClosed means that the outbox is shutting down, and has rejected or abandoned the batches.
 	ErrClosed = errors.New("this replica is stopping")
 )
 
-// Outbox is the queue. Any goroutine may call its methods.
+// Outbox queues batches of cache events and commits them to the Raft log. It is safe for concurrent use.
 type Outbox struct {
-	opts Options
-	said loglimit.Limiter
+	opts     Options
+	logLimit loglimit.Limiter
 
-	mu      sync.Mutex
-	changed sync.Cond          // on mu: there is work or room, or the end has come
-	streams map[string]*stream // by name: those with a part that is waiting or in flight
-	ready   []*stream          // those that nothing is in flight of, in the order in which they became so
-	bytes   int64
-	flights []*flight
-	closed  bool
-	counts  Counts
+	mu          sync.Mutex
+	changed     sync.Cond          // signaled when parts are queued or committed, and when the outbox closes
+	streams     map[string]*stream // stream name -> stream with waiting or in-flight parts
+	ready       []*stream          // FIFO of streams with waiting parts and no in-flight proposal
+	queuedBytes int64              // total size of the waiting and in-flight parts
+	inFlight    []*proposal        // oldest first
+	closed      bool
+	counts      Counts
 
-	generation uint64    // of contents
-	began      time.Time // when that was seen first
+	generation      uint64    // the directory's current generation of token IDs
+	generationStart time.Time // when the outbox first observed that generation
 }
 
-// stream is what waits of one instance, or of one source that is read, oldest first.
+// stream is the FIFO queue of one instance (Put, Try) or one source (Feed).
 type stream struct {
-	name    string
-	waiting []part
-	flying  bool
+	name     string
+	waiting  []part
+	inFlight bool // true while a proposal contains parts of this stream
 }
 
-// part is a batch, or as much of it as fits into an entry.
+// part is a batch, or a fragment of a batch that is too large for one entry.
 type part struct {
 	directory.Batch
-	stream string
-	size   int64 // in an entry, and about the same here
-	of     *request
-	nth    int                  // batch of the request
-	read   []directory.Position // how far its source was read, once this is applied
+	stream     string
+	size       int64 // encoded size in bytes, which approximates the size in memory
+	request    *request
+	batchIndex int                  // index of the batch in its request
+	positions  []directory.Position // source positions that are committed together with this part
 }
 
-// request is one call of Put or Feed. Outbox.mu guards it.
+// request tracks one call of Put, Try or Feed. Outbox.mu guards its fields.
 type request struct {
 	Result
-	left  int // parts that nothing is known of
-	err   error
-	ended func() // called when left is 0
-	again bool   // its sender will repeat it, so nothing is lost with it
+	pendingParts  int // number of parts without an outcome
+	err           error
+	onDone        func() // called when pendingParts drops to 0
+	senderRetries bool   // the sender resends uncommitted batches, so a failure loses nothing
 }
 
-// Result says what became of batches.
+// Result is the outcome of the batches of one request.
 type Result struct {
-	// Verdicts are in the order of the batches; 0 if it is not known yet.
+	// Verdicts has one element per batch, in request order. An element is 0 while its batch is not committed.
 	Verdicts []directory.Verdict
-	// Index is that of the last entry with one of them.
+	// Index is the highest log index of the entries that contain the batches.
 	Index uint64
 }
 
-// New returns an Outbox. Serve must run for anything to get into the log.
+// New returns an Outbox. It commits nothing until Serve or Run is called.
 func New(o Options) *Outbox {
-	q := &Outbox{opts: o.withDefaults(), began: time.Now(), streams: map[string]*stream{},
-		said: loglimit.Limiter{Every: time.Minute, Max: 16}}
+	q := &Outbox{opts: o.withDefaults(), generationStart: time.Now(), streams: map[string]*stream{},
+		logLimit: loglimit.Limiter{Every: time.Minute, Max: 16}}
 	q.changed.L = &q.mu
 	return q
 }
 
-// Put accepts all batches or none, and waits for their verdicts until ctx ends. If some are
-// missing then, it returns what is known, and ErrQueued.
+// Put enqueues all batches or none, and waits for their verdicts. If ctx ends first, Put returns the verdicts so far
+// and ErrQueued, and the remaining batches stay in the queue.
 //
-// Ownership: the batches and what they refer to belong to the outbox.
+// Ownership: the outbox takes ownership of the batches and of the memory that they refer to.
 func (o *Outbox) Put(ctx context.Context, batches []directory.Batch) (Result, error) {
 	return o.put(ctx, batches, false)
 }
 
-// Try is Put for a sender that repeats batches until they are in the log. When ctx ends, it takes
-// those that wait out of the queue again, so that repeats do not fill it.
+// Try is like Put, but for a sender that retries until its batches are committed. If ctx ends first, Try removes the
+// waiting batches from the queue, so that retries do not fill the queue.
 func (o *Outbox) Try(ctx context.Context, batches []directory.Batch) (Result, error) {
 	return o.put(ctx, batches, true)
 }
 
-func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats bool) (Result, error) {
+func (o *Outbox) put(ctx context.Context, batches []directory.Batch, senderRetries bool) (Result, error) {
 	done := make(chan struct{})
-	r := &request{ended: func() { close(done) }}
+	r := &request{onDone: func() { close(done) }}
 	o.opts.Directory.ResolveParents(batches)
 	parts := r.split(batches)
 	if len(parts) == 0 {
 		return r.Result, nil
 	}
-	if err := o.accept(parts, false); err != nil {
+	if err := o.enqueue(parts, false); err != nil {
 		return Result{}, err
 	}
 	select {
@@ -145,25 +146,25 @@ func (o *Outbox) put(ctx context.Context, batches []directory.Batch, repeats boo
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if r.left == 0 {
+	if r.pendingParts == 0 {
 		return r.Result, r.err
 	}
 	o.counts.Held++
-	if repeats {
-		r.again = true
+	if senderRetries {
+		r.senderRetries = true
 		o.withdraw(batches)
 	}
-	return Result{slices.Clone(r.Verdicts), r.Index}, ErrQueued
+	return Result{Verdicts: slices.Clone(r.Verdicts), Index: r.Index}, ErrQueued
 }
 
-// Feed accepts what was read from a source that can be read again, and how far that was: the
-// positions get into the log with the last of the batches. What is fed of one source is applied in
-// order. Feed waits for room, and not for the log; ended is told what became of the batches, and must
-// return at once.
-func (o *Outbox) Feed(source string, read []directory.Position, batches []directory.Batch, ended func(error)) error {
-	r := &request{again: true}
-	r.ended = func() { ended(r.err) }
-	if len(batches) == 0 { // one that says nothing takes the positions along
+// Feed enqueues batches from a replayable source, such as a Kafka partition. The positions are committed in the same
+// entry as the last batch. The batches of one source are applied in order. Feed blocks while the queue is full, but
+// does not wait for the commit. onDone receives the outcome and must not block.
+func (o *Outbox) Feed(source string, positions []directory.Position, batches []directory.Batch,
+	onDone func(error)) error {
+	r := &request{senderRetries: true}
+	r.onDone = func() { onDone(r.err) }
+	if len(batches) == 0 { // An empty batch carries the positions.
 		batches = []directory.Batch{{Type: directory.Store}}
 	}
 	o.opts.Directory.ResolveParents(batches)
@@ -172,37 +173,39 @@ func (o *Outbox) Feed(source string, read []directory.Position, batches []direct
 		parts[i].stream = source
 	}
 	last := &parts[len(parts)-1]
-	last.read, last.size = read, last.size+int64(len(read)*(len(source)+16))
-	return o.accept(parts, true)
+	last.positions = positions
+	last.size += int64(len(positions) * (len(source) + 16))
+	return o.enqueue(parts, true)
 }
 
-// split makes parts of the batches of a new request.
+// split divides the batches into parts that fit into an entry, and initializes r to track these parts.
 func (r *request) split(batches []directory.Batch) (parts []part) {
 	r.Verdicts = make([]directory.Verdict, len(batches))
 	for i, b := range batches {
 		for _, b := range coordinator.SplitBatch(b, coordinator.PartSize) {
 			size := int64(coordinator.EventsSize(&b))
-			parts = append(parts, part{Batch: b, stream: b.Instance, size: size, of: r, nth: i})
+			parts = append(parts, part{Batch: b, stream: b.Instance, size: size, request: r, batchIndex: i})
 		}
 	}
-	r.left = len(parts)
+	r.pendingParts = len(parts)
 	return parts
 }
 
-// accept queues the parts of a request. If there is no room, it waits or refuses all of them.
-func (o *Outbox) accept(parts []part, wait bool) error {
+// enqueue adds all parts of a request to the queue. If the queue is full, enqueue blocks if wait is set, and otherwise
+// returns ErrFull.
+func (o *Outbox) enqueue(parts []part, wait bool) error {
 	size := int64(0)
 	for i := range parts {
 		size += parts[i].size
 	}
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	for !o.closed && o.bytes > 0 && o.bytes+size > o.opts.MaxBytes {
+	for !o.closed && o.queuedBytes > 0 && o.queuedBytes+size > o.opts.MaxBytes {
 		if !wait {
-			o.counts.Refused += uint64(len(parts[0].of.Verdicts))
-			o.said.Log(o.opts.Logger.Error, "full",
+			o.counts.Refused += uint64(len(parts[0].request.Verdicts))
+			o.logLimit.Log(o.opts.Logger.Error, "full",
 				"cache events dropped: the event queue is full",
-				"bytes", o.bytes, "limit", o.opts.MaxBytes)
+				"bytes", o.queuedBytes, "limit", o.opts.MaxBytes)
 			return ErrFull
 		}
 		o.changed.Wait()
@@ -210,14 +213,14 @@ func (o *Outbox) accept(parts []part, wait bool) error {
 	if o.closed {
 		return ErrClosed
 	}
-	o.bytes += size
+	o.queuedBytes += size
 	for _, p := range parts {
 		s := o.streams[p.stream]
 		if s == nil {
 			s = &stream{name: p.stream}
 			o.streams[s.name] = s
 		}
-		if len(s.waiting) == 0 && !s.flying {
+		if len(s.waiting) == 0 && !s.inFlight {
 			o.ready = append(o.ready, s)
 		}
 		s.waiting = append(s.waiting, p)
@@ -226,9 +229,9 @@ func (o *Outbox) accept(parts []part, wait bool) error {
 	return nil
 }
 
-// withdraw takes parts out of the queue whose senders will repeat them. Those that another one
-// waits behind stay, since it would be applied before the repeat, which would then come too
-// late. The caller holds Outbox.mu.
+// withdraw removes the trailing parts that their senders will retry from the streams of the given batches. A part that
+// precedes a non-retried part stays queued: otherwise the later part would be applied first, and the directory would
+// reject the retry as late. The caller holds Outbox.mu.
 func (o *Outbox) withdraw(batches []directory.Batch) {
 	for i := range batches {
 		s := o.streams[batches[i].Instance]
@@ -236,11 +239,12 @@ func (o *Outbox) withdraw(batches []directory.Batch) {
 			continue
 		}
 		n := len(s.waiting)
-		for ; n > 0 && s.waiting[n-1].of.again; n-- {
-			o.bytes -= s.waiting[n-1].size
+		for ; n > 0 && s.waiting[n-1].request.senderRetries; n-- {
+			o.queuedBytes -= s.waiting[n-1].size
 		}
 		clear(s.waiting[n:])
-		if s.waiting = s.waiting[:n]; n == 0 && !s.flying {
+		s.waiting = s.waiting[:n]
+		if n == 0 && !s.inFlight {
 			delete(o.streams, s.name)
 			o.ready = slices.DeleteFunc(o.ready, func(other *stream) bool { return other == s })
 		}
@@ -248,30 +252,30 @@ func (o *Outbox) withdraw(batches []directory.Batch) {
 	o.changed.Broadcast()
 }
 
-// Counts are what has happened to batches since the start.
+// Counts holds the outbox's cumulative counters.
 type Counts struct {
-	Refused uint64 `json:"batches_refused"` // because the queue was full
-	Lost    uint64 `json:"batches_lost"`    // that were accepted, and given up
-	Held    uint64 `json:"requests_held"`   // that were answered while the log did not have all of their batches
-	Retries uint64 `json:"retries"`         // attempts that failed and were repeated
+	Refused uint64 `json:"batches_refused"` // batches rejected because the queue was full
+	Lost    uint64 `json:"batches_lost"`    // batches that were accepted but never committed
+	Held    uint64 `json:"requests_held"`   // requests that returned ErrQueued
+	Retries uint64 `json:"retries"`         // failed proposals that were retried
 }
 
-// Stats describe the queue at one moment.
+// Stats holds the outbox's counters and the current state of its queue.
 type Stats struct {
 	Counts
-	Bytes     int64         `json:"bytes"`
+	Bytes     int64         `json:"bytes"` // current size of the queue
 	MaxBytes  int64         `json:"max_bytes"`
-	Instances int           `json:"servers"` // with batches in the queue
-	Waiting   time.Duration `json:"-"`       // since the first attempt at the oldest entry that is in flight
+	Instances int           `json:"servers"` // number of instances with queued batches
+	Waiting   time.Duration `json:"-"`       // age of the oldest in-flight proposal
 }
 
-// Stats returns the current ones.
+// Stats returns the outbox's current statistics.
 func (o *Outbox) Stats() Stats {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	f := Stats{Counts: o.counts, Bytes: o.bytes, MaxBytes: o.opts.MaxBytes, Instances: len(o.streams)}
-	if len(o.flights) > 0 {
-		f.Waiting = time.Since(o.flights[0].began)
+	f := Stats{Counts: o.counts, Bytes: o.queuedBytes, MaxBytes: o.opts.MaxBytes, Instances: len(o.streams)}
+	if len(o.inFlight) > 0 {
+		f.Waiting = time.Since(o.inFlight[0].started)
 	}
 	return f
 }

@@ -162,7 +162,7 @@ func TestOutbox_Packs(t *testing.T) {
 			})
 		}
 		clients.Wait()
-		if l.attempts.Load() > 2*lanes {
+		if l.attempts.Load() > 2*maxInFlight {
 			t.Errorf("%d entries for what fits into one", l.attempts.Load())
 		}
 	})
@@ -465,7 +465,7 @@ func TestOutbox_Wanted(t *testing.T) {
 			wanted := o.TokenIDFilter()
 			return wanted != nil && wanted([]byte(hash))
 		}
-		time.Sleep(contentsStay)
+		time.Sleep(minGenerationAge)
 		report(0, "first")
 		if wants("first") || !wants("second") {
 			t.Error("a generation that is full for long does not take what is new, or takes what it has")
@@ -474,7 +474,7 @@ func TestOutbox_Wanted(t *testing.T) {
 		if wants("third") {
 			t.Error("a young generation takes more than it has room for")
 		}
-		if time.Sleep(contentsStay - 1); wants("third") {
+		if time.Sleep(minGenerationAge - 1); wants("third") {
 			t.Error("a young generation takes more than it has room for")
 		}
 		if time.Sleep(time.Nanosecond); !wants("third") || !wants("first") || wants("second") {

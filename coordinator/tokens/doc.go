@@ -1,7 +1,5 @@
-// Package tokens makes the chunk hashes of a sequence of token ids, as LMCache's MP servers do.
-// These hashes are the first part of their keys.
+// Package tokens computes the chunk hashes of a prompt from its token IDs, exactly as LMCache's MP servers do. The
+// package does no I/O. Package lmcache has the hashes of in-process mode, and the emulation of Python's hash.
 //
-// It only computes, like lmcache, which has the hashes of the other plane and knows Python's.
-//
-// Callers: coordinator/internal/prompts, which coordinator/api and coordinator/feed ask.
+// Callers: coordinator/internal/prompts and internal/app.
 package tokens

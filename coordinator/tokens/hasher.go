@@ -14,29 +14,24 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// Blake3 is LMCache's default algorithm.
+// Blake3 is the name of LMCache's default hash algorithm.
 const Blake3 = "blake3"
 
-// DefaultChunkSize is LMCache's default, in tokens.
+// DefaultChunkSize is LMCache's default chunk size, in tokens.
 const DefaultChunkSize = lmcache.DefaultChunkSize
 
-// Hasher hashes sequences with one algorithm and chunk size.
-//
-// Concurrency: any number of goroutines.
+// Hasher computes chunk hashes with one algorithm and chunk size. It is safe for concurrent use.
 type Hasher struct {
 	chunkSize int
 	blake3    bool
-	profile   lmcache.Profile // unless it is blake3
+	profile   lmcache.Profile // used for all algorithms other than blake3
 }
 
-// New returns a Hasher. Algorithms are blake3, and those that servers only have with or only
-// without vLLM:
-//
-//   - builtin: Python's own hash. Servers without vLLM use it for any other name, too.
-//   - builtin@seed=N, and sha256, sha256_cbor, xxhash or xxhash_cbor @seed=TEXT: with vLLM, and
-//     PYTHONHASHSEED set to that.
-//
-// Errors: what cannot be reproduced, with the reason.
+// New returns a Hasher. It returns an error for an algorithm whose hashes cannot be reproduced. The algorithms are:
+//   - blake3.
+//   - builtin: Python's hash function, on servers without vLLM. Such servers also use it for every other name.
+//   - builtin@seed=N, or sha256, sha256_cbor, xxhash or xxhash_cbor followed by @seed=TEXT: on servers with vLLM, where
+//     the seed is the value of PYTHONHASHSEED.
 func New(algorithm string, chunkSize int) (*Hasher, error) {
 	h := &Hasher{chunkSize: chunkSize}
 	if chunkSize < 1 {
@@ -51,7 +46,7 @@ func New(algorithm string, chunkSize int) (*Hasher, error) {
 	case "builtin":
 		name = "builtin-none"
 		if !seeded {
-			root = zeros
+			root = builtinRootHash
 		}
 	case "sha256_cbor_64bit": // vLLM's old name
 		name = "sha256_cbor-bytes-none"
@@ -75,36 +70,40 @@ func New(algorithm string, chunkSize int) (*Hasher, error) {
 	return h, nil
 }
 
-// zeros is what the first chunk continues without vLLM: Python's hash of (0, (0,), None).
-const zeros = "int=-2674670255092364915"
+// builtinRootHash is the parent hash of a first chunk on servers without vLLM: Python's hash of (0, (0,), None).
+const builtinRootHash = "int=-2674670255092364915"
 
 // ChunkSize returns the number of tokens in a chunk.
 func (h *Hasher) ChunkSize() int { return h.chunkSize }
 
-// Hashes appends the hashes of all whole chunks. They are equally long.
-func (h *Hasher) Hashes(dst []byte, ids []uint32) []byte { return h.after(dst, nil, ids, h.chunkSize) }
-
-// Next appends the hash of one chunk, however long it is, given that of the chunk before it: nil
-// for the first of a sequence.
-func (h *Hasher) Next(dst, before []byte, ids []uint32) []byte {
-	return h.after(dst, before, ids, len(ids))
+// Hashes appends the hashes of all complete chunks of ids to dst. All hashes have the same length.
+func (h *Hasher) Hashes(dst []byte, ids []uint32) []byte {
+	return h.appendChain(dst, nil, ids, h.chunkSize)
 }
 
-func (h *Hasher) after(dst, before []byte, ids []uint32, chunkSize int) []byte {
-	if len(ids) < chunkSize { // the buffer below has the size of a chunk, which only the prompt's length bounds
+// Next appends the hash of a single chunk of any length to dst. parent is the hash of the preceding chunk, or nil for
+// the first chunk of a prompt.
+func (h *Hasher) Next(dst, parent []byte, ids []uint32) []byte {
+	return h.appendChain(dst, parent, ids, len(ids))
+}
+
+// appendChain appends the chained hashes of the complete chunks of ids. The chain starts at parent, or at the root hash
+// if parent is empty.
+func (h *Hasher) appendChain(dst, parent []byte, ids []uint32, chunkSize int) []byte {
+	if len(ids) < chunkSize { // This check also bounds the buffer below by the length of the prompt.
 		return dst
 	}
 	if !h.blake3 {
-		return h.python(dst, before, ids, chunkSize)
+		return h.appendPythonChain(dst, parent, ids, chunkSize)
 	}
 	memory := buffers.Get().(*[]byte)
 	defer buffers.Put(memory)
-	hash := beginning
-	if len(before) > 0 {
+	hash := blake3RootHash
+	if len(parent) > 0 {
 		hash = [blake3Size]byte{}
-		copy(hash[:], before)
+		copy(hash[:], parent)
 	}
-	*memory = slices.Grow((*memory)[:0], max(inPlace, blake3Size+4*chunkSize))
+	*memory = slices.Grow((*memory)[:0], max(minBufferBytes, blake3Size+4*chunkSize))
 	b := (*memory)[:blake3Size+4*chunkSize]
 	dst = slices.Grow(dst, len(ids)/max(chunkSize, 1)*blake3Size)
 	for ; len(ids) >= chunkSize && chunkSize > 0; ids = ids[chunkSize:] {
@@ -121,30 +120,30 @@ func (h *Hasher) after(dst, before []byte, ids []uint32, chunkSize int) []byte {
 }
 
 const (
-	blake3Size = 32
-	inPlace    = 16 << 10
+	blake3Size     = 32
+	minBufferBytes = 16 << 10
 )
 
-// buffers have what blake3 hashes: the previous hash and the tokens of a chunk. With a capacity of inPlace, the library
-// reads it in place.
+// buffers holds the input buffers for blake3: a parent hash followed by a chunk's token IDs. The library avoids a copy
+// if a buffer's capacity is at least minBufferBytes.
 var buffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// beginning is what the first chunk of a sequence continues: the hash of (0, (0,)), 8 bytes and 4.
-var beginning = blake3.Sum256(make([]byte, 12))
+// blake3RootHash is the parent hash of a first chunk: the hash of (0, (0,)), encoded as 8 and 4 zero bytes.
+var blake3RootHash = blake3.Sum256(make([]byte, 12))
 
-// python hashes with the functions that need Python's forms of numbers and tuples.
-func (h *Hasher) python(dst, before []byte, ids []uint32, chunkSize int) []byte {
+// appendPythonChain is appendChain for the algorithms that hash Python's representation of numbers and tuples.
+func (h *Hasher) appendPythonChain(dst, parent []byte, ids []uint32, chunkSize int) []byte {
 	chain, err := h.profile.NewHasher(chunkSize)
 	if err != nil {
-		return dst // no server has chunks that are so long
+		return dst // No server supports this chunk size.
 	}
 	wide := make([]int64, len(ids))
 	for i, id := range ids {
 		wide[i] = int64(id)
 	}
 	chain.Start(wide, false)
-	if len(before) > 0 {
-		chain.Continue(before)
+	if len(parent) > 0 {
+		chain.Continue(parent)
 	}
 	for key, _, ok := chain.Next(); ok; key, _, ok = chain.Next() {
 		if d := chain.Digest(); len(d) > 0 {
@@ -156,29 +155,27 @@ func (h *Hasher) python(dst, before []byte, ids []uint32, chunkSize int) []byte 
 	return dst
 }
 
-// Sized has the Hasher of a fleet, whose chunk size is bound late, and then stays.
-//
-// Concurrency: any number of goroutines.
+// Sized caches the Hasher for a fleet whose chunk size is not known at startup. It is safe for concurrent use.
 type Sized struct {
 	algorithm string
-	now       atomic.Pointer[Hasher]
+	cached    atomic.Pointer[Hasher] // the most recently requested Hasher
 }
 
-// NewSized takes an algorithm as New does.
+// NewSized returns a Sized for an algorithm. See New for the names of the algorithms.
 func NewSized(algorithm string) *Sized { return &Sized{algorithm: algorithm} }
 
-// Algorithm returns the name that New got.
+// Algorithm returns the name that was passed to NewSized.
 func (s *Sized) Algorithm() string { return s.algorithm }
 
 // For returns the Hasher for a chunk size.
 func (s *Sized) For(chunkSize int) (*Hasher, error) {
-	if h := s.now.Load(); h != nil && h.ChunkSize() == chunkSize {
+	if h := s.cached.Load(); h != nil && h.ChunkSize() == chunkSize {
 		return h, nil
 	}
 	h, err := New(s.algorithm, chunkSize)
 	if err != nil {
 		return nil, fmt.Errorf("hash chunks: %w", err)
 	}
-	s.now.Store(h)
+	s.cached.Store(h)
 	return h, nil
 }

@@ -1,7 +1,7 @@
-// Package lifecycle makes a command an event in the log, whoever carries it out. Only the
-// leader runs commands. Do takes these steps:
+// Package lifecycle records the execution of a cache command in the Raft log, as an operation (a registry.Event). Both
+// planes use it. Only the leader runs commands. Runner.Do takes these steps:
 //
-//  1. Have the command planned. An impossible one is refused here, and nothing is logged.
+//  1. Plan the command. An impossible command is rejected here, and nothing is logged.
 //  2. Commit the entry "event created". From now on, the event id stands for this command: a
 //     second request with the same id gets the same outcome.
 //  3. Call the command's Work. Before it sends anything, it calls Begin, which commits the

@@ -12,12 +12,12 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Execution is a command that is being carried out.
+// Execution is a running command.
 type Execution struct {
-	of   *Runner
-	ctx  context.Context
-	term uint64
-	job  Job
+	runner *Runner
+	ctx    context.Context
+	term   uint64
+	job    Job
 
 	created chan struct{} // closed once the event is in the log; may stay open if the command fails
 	done    chan struct{}
@@ -26,43 +26,43 @@ type Execution struct {
 }
 
 // Context ends when leadership is lost. The command must then end, too.
-func (t *Execution) Context() context.Context { return t.ctx }
+func (e *Execution) Context() context.Context { return e.ctx }
 
-// run carries the command out, on a goroutine that Lead waits for.
-func (t *Execution) run(work Work) {
-	x, began := t.of, t.of.opts.Now()
-	event, err := t.carryOut(work)
-	t.event = &event
-	t.err = err
+// run executes the command, on a goroutine that Lead waits for.
+func (e *Execution) run(work Work) {
+	r, began := e.runner, e.runner.opts.Now()
+	event, err := e.execute(work)
+	e.event = &event
+	e.err = err
 	took := time.Duration(0)
 	select {
-	case <-t.created:
-		if t.event.State.Final() {
-			took = x.opts.Now().Sub(began)
+	case <-e.created:
+		if e.event.State.Final() {
+			took = r.opts.Now().Sub(began)
 		}
 	default:
 	}
-	x.mu.Lock()
-	delete(x.turns, t.job.ID)
-	x.tokens -= t.job.Tokens
-	x.mu.Unlock()
-	if x.opts.Ended != nil {
-		x.opts.Ended(t.job.Kind, event, err, took)
+	r.mu.Lock()
+	delete(r.executions, e.job.ID)
+	r.tokens -= e.job.Tokens
+	r.mu.Unlock()
+	if r.opts.Ended != nil {
+		r.opts.Ended(e.job.Kind, event, err, took)
 	}
-	close(t.done)
+	close(e.done)
 }
 
-// carryOut does steps 2 to 4 of the package comment.
-func (t *Execution) carryOut(work Work) (registry.Event, error) {
-	j := t.job
+// execute runs steps 2 to 4 of the package comment.
+func (e *Execution) execute(work Work) (registry.Event, error) {
+	j := e.job
 	blank := registry.Event{ID: j.ID, Kind: j.Kind}
-	result, err := t.propose(fsm.EncodeCreateEvent(registry.EventCreate{
+	result, err := e.propose(fsm.EncodeCreateEvent(registry.EventCreate{
 		ID: j.ID, Kind: j.Kind, Source: j.Source, Dest: j.Dest,
-		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: t.term, At: t.now(),
+		Fingerprint: j.Fingerprint, Tokens: j.Tokens, Term: e.term, At: e.now(),
 	}))
 	switch {
 	case errors.Is(err, ErrOutcomeUnknown):
-		return t.abandon(err)
+		return e.abandon(err)
 	case err != nil: // the event was not created
 		return blank, err
 	}
@@ -74,15 +74,15 @@ func (t *Execution) carryOut(work Work) (registry.Event, error) {
 	case created.Existing:
 		return created.Event, errorOf(j, created.Event)
 	}
-	close(t.created)
+	close(e.created)
 
-	finish, err := work(t)
+	finish, err := work(e)
 	if err != nil {
-		return t.abandon(err)
+		return e.abandon(err)
 	}
-	ev, err := t.finish(finish)
+	ev, err := e.finish(finish)
 	if err == nil && finish.Cause != "" {
-		t.of.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
+		e.runner.opts.Logger.Info("cache command did not succeed", "event_id", ev.ID, "state", string(ev.State),
 			"instance", j.Source.Instance, "detail", ev.Detail)
 		err = &CommandError{ev}
 	}
@@ -98,29 +98,29 @@ const pauseLimit = time.Second
 // command from now on, and this replica was the leader a moment ago. If the process was
 // paused meanwhile, it may have been deposed without knowing it yet, so it proposes the
 // entry again before anything is sent.
-func (t *Execution) Begin(workers []registry.WorkerRef) error {
-	entry := fsm.EncodeRunEvent(registry.EventRun{ID: t.job.ID, Term: t.term, Workers: workers, At: t.now()})
+func (e *Execution) Begin(workers []registry.WorkerRef) error {
+	entry := fsm.EncodeRunEvent(registry.EventRun{ID: e.job.ID, Term: e.term, Workers: workers, At: e.now()})
 	for {
-		began := t.of.opts.Now()
-		if _, err := t.propose(entry); err != nil {
+		began := e.runner.opts.Now()
+		if _, err := e.propose(entry); err != nil {
 			return err
 		}
 		// The state machine refuses the entry if the event is running already, which does no harm, or if
 		// the next leader has interrupted it.
-		ev, ok := t.of.opts.Registry().Event(t.job.ID)
-		if !ok || ev.State != registry.EventRunning || ev.Term != t.term {
+		ev, ok := e.runner.opts.Registry().Event(e.job.ID)
+		if !ok || ev.State != registry.EventRunning || ev.Term != e.term {
 			return fmt.Errorf("the event is now %q in term %d: %w", ev.State, ev.Term, ErrNotLeading)
 		}
-		if t.of.opts.Now().Sub(began) <= pauseLimit {
+		if e.runner.opts.Now().Sub(began) <= pauseLimit {
 			return nil
 		}
 	}
 }
 
-// abandon closes an event whose command was not sent to any worker.
-func (t *Execution) abandon(why error) (registry.Event, error) {
-	why = fmt.Errorf("event %q: nothing was sent: %w", t.job.ID, why)
-	ev, err := t.finish(registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()})
+// abandon finishes an operation as failed before anything was sent to a worker.
+func (e *Execution) abandon(why error) (registry.Event, error) {
+	why = fmt.Errorf("event %q: nothing was sent: %w", e.job.ID, why)
+	ev, err := e.finish(registry.EventFinish{State: registry.EventFailed, Cause: CauseUnsent, Detail: why.Error()})
 	if err != nil {
 		return ev, err
 	}
@@ -132,24 +132,24 @@ func (t *Execution) abandon(why error) (registry.Event, error) {
 // rest of the term. It returns a *CommandError if the event has already ended
 // differently: another leader has interrupted it, and this replica leads again and has
 // not noticed.
-func (t *Execution) finish(f registry.EventFinish) (registry.Event, error) {
-	f.ID, f.Term, f.At = t.job.ID, t.term, t.now()
-	ev := registry.Event{ID: t.job.ID, Kind: t.job.Kind, Source: t.job.Source, Dest: t.job.Dest,
+func (e *Execution) finish(f registry.EventFinish) (registry.Event, error) {
+	f.ID, f.Term, f.At = e.job.ID, e.term, e.now()
+	ev := registry.Event{ID: e.job.ID, Kind: e.job.Kind, Source: e.job.Source, Dest: e.job.Dest,
 		State: registry.EventRunning, Workers: f.Workers}
 	for {
 		// A refusal by the state means that an earlier attempt was committed after all, or that the
 		// event was never created. In both cases there is nothing left to write.
-		_, err := cluster.Commit(t.ctx, func(ctx context.Context) (cluster.Applied, error) {
-			return t.attempt(ctx, fsm.EncodeFinishEvent(f))
+		_, err := cluster.Commit(e.ctx, func(ctx context.Context) (cluster.Applied, error) {
+			return e.proposeOnce(ctx, fsm.EncodeFinishEvent(f))
 		})
 		if err == nil {
 			break
 		}
-		if !errors.Is(err, cluster.ErrTooLarge) || !shorten(&f) {
-			return ev, fmt.Errorf("event %q: %w", t.job.ID, ErrOutcomeUnknown)
+		if !errors.Is(err, cluster.ErrTooLarge) || !shrinkEntry(&f) {
+			return ev, fmt.Errorf("event %q: %w", e.job.ID, ErrOutcomeUnknown)
 		}
 	}
-	if logged, ok := t.of.opts.Registry().Event(t.job.ID); !ok {
+	if logged, ok := e.runner.opts.Registry().Event(e.job.ID); !ok {
 		ev.State, ev.NumTokens, ev.Cause, ev.Detail, ev.Workers = f.State, f.NumTokens, f.Cause, f.Detail, f.Workers
 	} else if ev = logged; ev.State != f.State {
 		return ev, &CommandError{ev}
@@ -157,10 +157,9 @@ func (t *Execution) finish(f registry.EventFinish) (registry.Event, error) {
 	return ev, nil
 }
 
-// shorten makes the end of a command with very many workers fit into an entry. It removes
-// first the workers' error texts, then their outcomes, and reports whether there was
-// anything to remove.
-func shorten(f *registry.EventFinish) bool {
+// shrinkEntry makes the final entry of a command with very many workers smaller. It removes the workers' error texts
+// or, if there are none, their outcomes. It reports whether it removed anything.
+func shrinkEntry(f *registry.EventFinish) bool {
 	if slices.ContainsFunc(f.Workers, func(w registry.WorkerOutcome) bool { return w.Error != "" }) {
 		for i := range f.Workers {
 			f.Workers[i].Error = ""
@@ -172,17 +171,17 @@ func shorten(f *registry.EventFinish) bool {
 	return some
 }
 
-// attempt proposes an entry once.
-func (t *Execution) attempt(ctx context.Context, entry []byte) (cluster.Applied, error) {
-	ctx, cancel := context.WithTimeout(ctx, t.of.opts.LogWait)
+// proposeOnce proposes an entry without retries, and waits for at most Options.LogWait.
+func (e *Execution) proposeOnce(ctx context.Context, entry []byte) (cluster.Applied, error) {
+	ctx, cancel := context.WithTimeout(ctx, e.runner.opts.LogWait)
 	defer cancel()
-	return t.of.opts.Log.Propose(ctx, entry)
+	return e.runner.opts.Log.Propose(ctx, entry)
 }
 
 // propose commits an entry of this leadership. If it returns an error, the entry may be
 // in the log only if the error is ErrOutcomeUnknown.
-func (t *Execution) propose(entry []byte) (any, error) {
-	applied, err := t.attempt(t.ctx, entry)
+func (e *Execution) propose(entry []byte) (any, error) {
+	applied, err := e.proposeOnce(e.ctx, entry)
 	is := func(targets ...error) bool {
 		return slices.ContainsFunc(targets, func(target error) bool { return errors.Is(err, target) })
 	}
@@ -193,7 +192,7 @@ func (t *Execution) propose(entry []byte) (any, error) {
 		return nil, fmt.Errorf("%w: %w", ErrOutcomeUnknown, err)
 	case is(cluster.ErrTooLarge, cluster.ErrInvalid):
 		return nil, err
-	case is(cluster.ErrNotLeader, cluster.ErrNoLeader, cluster.ErrStopped, context.Cause(t.ctx)):
+	case is(cluster.ErrNotLeader, cluster.ErrNoLeader, cluster.ErrStopped, context.Cause(e.ctx)):
 		return nil, fmt.Errorf("%w: %w", ErrNotLeading, err)
 	case is(cluster.ErrBusy, context.DeadlineExceeded):
 		return nil, fmt.Errorf("%w: %w", ErrBusy, err)
@@ -202,4 +201,4 @@ func (t *Execution) propose(entry []byte) (any, error) {
 	}
 }
 
-func (t *Execution) now() registry.Micros { return registry.Micros(t.of.opts.Now().UnixMicro()) }
+func (e *Execution) now() registry.Micros { return registry.Micros(e.runner.opts.Now().UnixMicro()) }

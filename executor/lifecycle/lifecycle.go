@@ -16,78 +16,78 @@ import (
 // Log commits the entries of commands; *cluster.Node implements it.
 type Log = cluster.Log
 
-// Options are the dependencies and limits of a Runner. All are required but Ended.
+// Options are the dependencies and limits of a Runner. All fields except Ended are required.
 type Options struct {
 	Log      Log
 	Registry func() *registry.Registry // called for each command
 	Logger   hclog.Logger
 	LogWait  time.Duration // the longest wait for an entry to be committed
-	MaxOpen  int           // open commands; more are refused with ErrBusy
+	MaxOpen  int           // limit of running commands; more are rejected with ErrBusy
 	// MaxTokens limits the tokens of open commands; more are refused with ErrBusy. A single
 	// command may exceed the limit if no other open command has tokens.
 	MaxTokens int64
 	Now       func() time.Time
-	// Ended is told of each command's end, with the time from its creation to its end in the
-	// log, or 0 if it was not created here or has not ended there.
+	// Ended is called when a command ends. took is the time from the command's creation to its final entry, or 0 unless
+	// this replica committed both.
 	Ended func(kind registry.CommandKind, ev registry.Event, err error, took time.Duration)
 }
 
 // Runner runs commands while this replica leads.
 type Runner struct {
 	opts    Options
-	running sync.WaitGroup // commands of this term
+	running sync.WaitGroup // goroutines of this term's commands
 
-	mu     sync.Mutex
-	ctx    context.Context       // ends when leadership is lost
-	term   uint64                // 0 while this replica does not lead
-	turns  map[string]*Execution // open commands of this term, by event id
-	tokens int64                 // of turns
+	mu         sync.Mutex
+	ctx        context.Context       // ends when leadership is lost
+	term       uint64                // 0 while this replica does not lead
+	executions map[string]*Execution // event ID -> running command of this term
+	tokens     int64                 // total tokens of the running commands
 }
 
-// Job is a command as the log knows it.
+// Job describes a command with the fields that are recorded in the log.
 type Job struct {
 	ID           string
 	Kind         registry.CommandKind
 	Source, Dest registry.Target
-	Fingerprint  [16]byte // differs for another command with the same id
-	Tokens       int64    // how many the command names
+	Fingerprint  [16]byte // hash of the command; detects the reuse of an ID for another command
+	Tokens       int64    // number of tokens in the command
 }
 
-// Work carries out a command whose event is in the log, and returns how it ended: everything
-// in the entry but the id, the term and the time. After an error, nothing was sent.
+// Work executes a command whose operation has been created in the log, and returns the entry that finishes the
+// operation. The Runner fills in the entry's ID, term and time. An error means that nothing was sent.
 type Work func(t *Execution) (registry.EventFinish, error)
 
 // New creates a runner. It runs commands once Lead is called.
-func New(o Options) *Runner { return &Runner{opts: o, turns: map[string]*Execution{}} }
+func New(o Options) *Runner { return &Runner{opts: o, executions: map[string]*Execution{}} }
 
 // Lead allows commands to run until ctx ends, and returns when all running commands have
 // ended. It is a cluster.LeaderTask, so terms do not overlap.
-func (x *Runner) Lead(ctx context.Context, term uint64) error {
-	x.lead(ctx, term)
+func (r *Runner) Lead(ctx context.Context, term uint64) error {
+	r.setTerm(ctx, term)
 	<-ctx.Done()
-	x.lead(ctx, 0)
-	x.running.Wait()
+	r.setTerm(ctx, 0)
+	r.running.Wait()
 	return nil
 }
 
-func (x *Runner) lead(ctx context.Context, term uint64) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	x.ctx, x.term = ctx, term
+func (r *Runner) setTerm(ctx context.Context, term uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.ctx, r.term = ctx, term
 }
 
 // Leading returns the term in which this replica runs commands, or 0.
-func (x *Runner) Leading() uint64 {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return x.term
+func (r *Runner) Leading() uint64 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.term
 }
 
 // InFlight returns the number of running commands.
-func (x *Runner) InFlight() int {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	return len(x.turns)
+func (r *Runner) InFlight() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.executions)
 }
 
 // Do runs a command and returns its event. plan is called unless the event id is known; its
@@ -103,20 +103,20 @@ func (x *Runner) InFlight() int {
 // with ErrOutcomeUnknown otherwise. The same command with the same id returns the outcome
 // at the next leader. A command that this leader had begun returns a *CommandError with
 // an interrupted event there. A command that never got into the log is carried out.
-func (x *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, error)) (registry.Event, error) {
-	t, ev, err := x.start(j, plan)
-	if t == nil {
+func (r *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, error)) (registry.Event, error) {
+	e, ev, err := r.start(j, plan)
+	if e == nil {
 		return ev, err
 	}
 	var created chan struct{}
 	if detach {
-		created = t.created
+		created = e.created
 	}
 	select {
-	case <-t.done:
-		return *t.event, t.err
+	case <-e.done:
+		return *e.event, e.err
 	case <-created:
-		if ev, ok := x.opts.Registry().Event(j.ID); ok {
+		if ev, ok := r.opts.Registry().Event(j.ID); ok {
 			return ev, nil
 		}
 		return registry.Event{ID: j.ID, Kind: j.Kind, State: registry.EventPending}, nil
@@ -125,40 +125,40 @@ func (x *Runner) Do(ctx context.Context, j Job, detach bool, plan func() (Work, 
 	}
 }
 
-// start begins a command, or returns the running one with its event id. If there is none and the event is
-// known, it returns that.
-func (x *Runner) start(j Job, plan func() (Work, error)) (t *Execution, ev registry.Event, err error) {
-	x.mu.Lock()
-	defer x.mu.Unlock()
-	if x.term == 0 || x.ctx.Err() != nil {
+// start starts a command, or returns the running execution with the same event ID. If the ID belongs to a recorded
+// operation that is not running, start returns that operation and a nil execution.
+func (r *Runner) start(j Job, plan func() (Work, error)) (e *Execution, ev registry.Event, err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.term == 0 || r.ctx.Err() != nil {
 		return nil, ev, ErrNotLeading
 	}
-	if t := x.turns[j.ID]; t != nil {
-		if t.job.Fingerprint != j.Fingerprint {
+	if e := r.executions[j.ID]; e != nil {
+		if e.job.Fingerprint != j.Fingerprint {
 			return nil, ev, &ConflictError{Event: registry.Event{ID: j.ID, Kind: j.Kind, Source: j.Source}}
 		}
-		return t, ev, nil
+		return e, ev, nil
 	}
-	if ev, known := x.opts.Registry().Event(j.ID); known {
+	if ev, known := r.opts.Registry().Event(j.ID); known {
 		return nil, ev, errorOf(j, ev)
 	}
 	work, err := plan()
 	if err != nil {
 		return nil, ev, err
 	}
-	if len(x.turns) >= x.opts.MaxOpen {
-		return nil, ev, fmt.Errorf("%d commands are in progress, which is the limit: %w", len(x.turns), ErrBusy)
+	if len(r.executions) >= r.opts.MaxOpen {
+		return nil, ev, fmt.Errorf("%d commands are in progress, which is the limit: %w", len(r.executions), ErrBusy)
 	}
-	if x.tokens > 0 && x.tokens+j.Tokens > x.opts.MaxTokens {
+	if r.tokens > 0 && r.tokens+j.Tokens > r.opts.MaxTokens {
 		return nil, ev,
 			fmt.Errorf("commands in progress contain %d tokens, and %d more would exceed the limit of %d: %w",
-				x.tokens, j.Tokens, x.opts.MaxTokens, ErrBusy)
+				r.tokens, j.Tokens, r.opts.MaxTokens, ErrBusy)
 	}
-	t = &Execution{of: x, ctx: x.ctx, term: x.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
-	x.turns[j.ID] = t
-	x.tokens += j.Tokens
-	x.running.Go(func() { t.run(work) }) // ends with the last deadline of the command or with x.ctx
-	return t, ev, nil
+	e = &Execution{runner: r, ctx: r.ctx, term: r.term, job: j, created: make(chan struct{}), done: make(chan struct{})}
+	r.executions[j.ID] = e
+	r.tokens += j.Tokens
+	r.running.Go(func() { e.run(work) }) // ends with the last deadline of the command or with x.ctx
+	return e, ev, nil
 }
 
 // errorOf returns the error of a command whose event is in the log and not running here.

@@ -1,9 +1,7 @@
-// Package access says who may do what: the roles of the REST API, the file with the tokens of
-// its clients (--auth-file), and how often a client may change something.
+// Package access implements authentication and rate limiting for the REST API: the roles, the API tokens of
+// --auth-file, and a per-client rate limiter. Everything in the package is safe for concurrent use.
 //
-// Callers: httpapi/replica, which asks for every request, and cmd.
-//
-// Concurrency: any number of goroutines may use everything here.
+// Callers: httpapi/replica, for every request; internal/app and cmd/kvctrld, for the configuration.
 package access
 
 import (
@@ -22,10 +20,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/reload"
 )
 
-// Role is what a client may do. Each one includes those before it.
+// Role is a permission level. A higher role includes the permissions of all lower roles.
 type Role uint8
 
-// The roles. Open is what every client may do, also without a token.
+// The roles, in ascending order. Open needs no token.
 const (
 	Open Role = iota
 	Read
@@ -35,45 +33,46 @@ const (
 
 var roles = []string{"open", "read", "operate", "admin"}
 
-// String returns the role's name in the file and in messages.
+// String returns the role's name, as used in the auth file and in messages.
 func (r Role) String() string { return roles[r] }
 
-// RoleOf returns the role with a name.
+// RoleOf parses the name of a role that a token can have. It returns false for unknown names and for "open".
 func RoleOf(name string) (Role, bool) {
 	i := slices.Index(roles, name)
 	return Role(max(i, 0)), i > 0
 }
 
-// Caller is a client that has shown a token.
+// Caller is an authenticated client.
 type Caller struct {
-	Name string // from the file; "" with an API key
+	Name string // the token's name in the auth file; "" for an API key
 	Role Role
 }
 
-// HeaderKey is LMCache's own header for a key. Authorization: Bearer works, too.
+// HeaderKey is the header in which LMCache sends its API key. It is an alternative to "Authorization: Bearer".
 const HeaderKey = "X-LMCache-API-Key"
 
-// Options say which tokens there are. With neither, nobody needs one.
+// Options configure an Authenticator. Without File and Keys, authentication is disabled.
 type Options struct {
-	File string   // of --auth-file; read again when it changes
-	Keys []string // LMCache's API keys; their role is Operate
-	// Failed is told when a changed file cannot be used. The former one stays in use.
+	File string   // path of the auth file, which is reloaded when it changes
+	Keys []string // LMCache's API keys, which have the role Operate
+	// Failed is called when the changed file cannot be loaded. The previous tokens stay in effect.
 	Failed func(error)
-	// Unhashed is told the name of a token when a client shows what the file has as its sha256, which is then
-	// probably the token itself; nil if nobody wants to know.
+	// Unhashed, if not nil, is called with a token's name when a client presents that token's sha256 value as its
+	// credential. This usually means that the file contains the plaintext token instead of its hash.
 	Unhashed func(name string)
 }
 
-// Authenticator knows the tokens.
+// Authenticator maps API tokens and API keys to callers. It stores only their SHA-256 hashes.
 type Authenticator struct {
-	tokens   *reload.Value[map[sum]Caller]
-	unhashed *func(name string) // Options.Unhashed, or nil; a pointer keeps Keeper comparable
+	tokens   *reload.Value[map[tokenHash]Caller]
+	unhashed *func(name string) // Options.Unhashed, or nil; a pointer keeps the type comparable
 }
 
-// lookEvery is how often the file is looked at, at most. That takes a fifth of the time of a lookup.
-const lookEvery = 100 * time.Millisecond
+// reloadCheckInterval is the minimum time between two checks of the auth file. Checking on every request would add a
+// fifth to the latency of a lookup.
+const reloadCheckInterval = 100 * time.Millisecond
 
-// New returns a Keeper, or nil if there are no tokens to know.
+// New loads the tokens and returns an Authenticator. It returns nil if authentication is disabled.
 func New(o Options) (*Authenticator, error) {
 	if o.File == "" && len(o.Keys) == 0 {
 		return nil, nil
@@ -82,65 +81,64 @@ func New(o Options) (*Authenticator, error) {
 	if err != nil {
 		return nil, err
 	}
-	tokens.Every = lookEvery
-	k := &Authenticator{tokens: tokens}
+	tokens.Every = reloadCheckInterval
+	a := &Authenticator{tokens: tokens}
 	if o.Unhashed != nil {
-		k.unhashed = &o.Unhashed
+		a.unhashed = &o.Unhashed
 	}
-	return k, nil
+	return a, nil
 }
 
-func (o Options) load() (map[sum]Caller, error) {
-	all := map[sum]Caller{}
+func (o Options) load() (map[tokenHash]Caller, error) {
+	callers := map[tokenHash]Caller{}
 	if o.File != "" {
 		b, err := os.ReadFile(o.File)
 		if err != nil {
 			return nil, err
 		}
-		if all, err = Parse(b); err != nil {
+		if callers, err = Parse(b); err != nil {
 			return nil, fmt.Errorf("%s: %w", o.File, err)
 		}
 	}
 	for _, k := range o.Keys {
-		if of := sha256.Sum256([]byte(k)); all[of].Name == "" {
-			all[of] = Caller{Role: Operate}
+		if hash := sha256.Sum256([]byte(k)); callers[hash].Name == "" {
+			callers[hash] = Caller{Role: Operate}
 		}
 	}
-	return all, nil
+	return callers, nil
 }
 
-// Caller returns who has sent a request, or false if it has no known token.
+// Caller authenticates a request by its headers. It returns false if the request has no valid token.
 //
-// Tokens are found by their SHA-256. How long that takes says nothing about a token that was
-// not shown.
-func (k *Authenticator) Caller(h http.Header) (Caller, bool) {
-	return k.Authenticate(h.Get("Authorization"), h.Get(HeaderKey))
+// Tokens are looked up by their SHA-256 hash, so the timing reveals nothing about valid tokens.
+func (a *Authenticator) Caller(h http.Header) (Caller, bool) {
+	return a.Authenticate(h.Get("Authorization"), h.Get(HeaderKey))
 }
 
-// Authenticate is Caller for the content of the two headers that have tokens, Authorization and HeaderKey.
-func (k *Authenticator) Authenticate(authorization, key string) (Caller, bool) {
-	all := k.tokens.Get()
-	for _, shown := range [...]string{bearer(authorization), key} {
+// Authenticate is like Caller, but takes the values of the Authorization and HeaderKey headers.
+func (a *Authenticator) Authenticate(authorization, apiKey string) (Caller, bool) {
+	callers := a.tokens.Get()
+	for _, credential := range [...]string{bearerToken(authorization), apiKey} {
 		for _, end := range lineEnds {
-			if who, ok := all[sha256.Sum256([]byte(shown+end))]; ok && shown != "" {
-				return who, true
+			if caller, ok := callers[sha256.Sum256([]byte(credential+end))]; ok && credential != "" {
+				return caller, true
 			}
 		}
-		if b, err := hex.DecodeString(shown); err == nil && len(b) == sha256.Size && k.unhashed != nil {
-			if who, ok := all[sum(b)]; ok {
-				(*k.unhashed)(who.Name)
+		if b, err := hex.DecodeString(credential); err == nil && len(b) == sha256.Size && a.unhashed != nil {
+			if caller, ok := callers[tokenHash(b)]; ok {
+				(*a.unhashed)(caller.Name)
 			}
 		}
 	}
 	return Caller{}, false
 }
 
-// lineEnds may have been hashed together with a token, as `sha256sum FILE` does.
+// lineEnds are the suffixes that may have been hashed together with a token, as `sha256sum FILE` does.
 var lineEnds = [...]string{"", "\n", "\r\n"}
 
-// bearer returns the token in the header Authorization: the scheme in any case, and exactly one
-// space.
-func bearer(authorization string) string {
+// bearerToken returns the token of an Authorization header, or "". The scheme is case-insensitive and must be followed
+// by exactly one space.
+func bearerToken(authorization string) string {
 	scheme, token, _ := strings.Cut(authorization, " ")
 	if !strings.EqualFold(scheme, "bearer") {
 		return ""
@@ -148,24 +146,24 @@ func bearer(authorization string) string {
 	return token
 }
 
-// sum is what is known of a token.
-type sum = [sha256.Size]byte
+// tokenHash is the SHA-256 hash of a token.
+type tokenHash = [sha256.Size]byte
 
-// Parse reads the file of --auth-file. Its error has a line for each fault.
+// Parse parses an auth file and returns its callers by token hash. The error has one line per problem.
 func Parse(b []byte) (map[[sha256.Size]byte]Caller, error) {
-	tokens, names := map[sum]Caller{}, map[string]bool{}
+	tokens, names := map[tokenHash]Caller{}, map[string]bool{}
 	err := yamlfile.Read(b, func(v yamlfile.Value) {
 		v.Keys(yamlfile.Keys{"tokens": func(v yamlfile.Value) {
 			for _, item := range v.List() {
-				of, who := token(item)
+				hash, caller := parseToken(item)
 				switch {
-				case who.Name == "" || who.Role == Open: // the fault is noted
-				case names[who.Name]:
-					item.Fault("duplicate token name %s", who.Name)
-				case tokens[of].Name != "":
-					item.Fault("%s and %s have the same token", tokens[of].Name, who.Name)
+				case caller.Name == "" || caller.Role == Open: // parseToken has reported the error.
+				case names[caller.Name]:
+					item.Fault("duplicate token name %s", caller.Name)
+				case tokens[hash].Name != "":
+					item.Fault("%s and %s have the same token", tokens[hash].Name, caller.Name)
 				default:
-					tokens[of], names[who.Name] = who, true
+					tokens[hash], names[caller.Name] = caller, true
 				}
 			}
 		}})
@@ -173,74 +171,77 @@ func Parse(b []byte) (map[[sha256.Size]byte]Caller, error) {
 	return tokens, err
 }
 
-func token(v yamlfile.Value) (of sum, who Caller) {
-	known := false
+// parseToken parses one element of the file's token list, and reports validation errors through v.
+func parseToken(v yamlfile.Value) (hash tokenHash, caller Caller) {
+	hasHash := false
 	v.Keys(yamlfile.Keys{
-		"name": yamlfile.Text(&who.Name),
-		"role": func(v yamlfile.Value) { who.Role = Role(1 + v.Choice(roles[1:]...)) },
+		"name": yamlfile.Text(&caller.Name),
+		"role": func(v yamlfile.Value) { caller.Role = Role(1 + v.Choice(roles[1:]...)) },
 		"sha256": func(v yamlfile.Value) {
 			b, err := hex.DecodeString(v.Text())
-			if err != nil || len(b) != len(of) {
+			if err != nil || len(b) != len(hash) {
 				v.Fault("sha256 must be the %d hexadecimal digits that `printf %%s \"$TOKEN\" | sha256sum` prints",
-					2*len(of))
+					2*len(hash))
 				return
 			}
-			of, known = sum(b), true
+			hash, hasHash = tokenHash(b), true
 		},
 	})
-	if who.Name == "" {
+	if caller.Name == "" {
 		v.Fault("a token needs a name")
 	}
-	if who.Role == Open {
+	if caller.Role == Open {
 		v.Fault("a token needs a role: read, operate or admin")
 	}
-	if !known {
+	if !hasHash {
 		v.Fault("a token needs its sha256")
 	}
-	return of, who
+	return hash, caller
 }
 
-// RateLimiter limits how often each client may do something. The zero value has no limit.
+// RateLimiter limits the request rate of each client, with the generic cell rate algorithm (a token bucket). The zero
+// value has no limit.
 type RateLimiter struct {
-	Rate  float64 // a second; 0 for no limit
-	Burst int     // how much may come at once (1)
+	Rate  float64 // requests per second and client; 0 for no limit
+	Burst int     // number of requests allowed at once; at least 1
 
-	mu   sync.Mutex
-	next map[string]time.Time // when each client would be back at its rate
+	mu     sync.Mutex
+	fullAt map[string]time.Time // client -> time at which the client's bucket is full again
 }
 
-// maxPaced is how many clients are remembered. Whoever is forgotten may begin anew.
-const maxPaced = 10_000
+// maxTrackedClients limits the memory of a RateLimiter. A client that is evicted gets a full bucket.
+const maxTrackedClients = 10_000
 
-// Wait returns how long a client has to wait, or 0 if it may go on now, which is counted.
-func (p *RateLimiter) Wait(client string, now time.Time) time.Duration {
-	if p.Rate <= 0 {
+// Wait does not block. It returns 0 and counts the request if the client is within its limit. Otherwise it returns the
+// time until the client may retry.
+func (l *RateLimiter) Wait(client string, now time.Time) time.Duration {
+	if l.Rate <= 0 {
 		return 0
 	}
-	each := time.Duration(float64(time.Second) / p.Rate)
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.next == nil {
-		p.next = map[string]time.Time{}
+	interval := time.Duration(float64(time.Second) / l.Rate)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.fullAt == nil {
+		l.fullAt = map[string]time.Time{}
 	}
-	next := p.next[client]
+	next := l.fullAt[client]
 	if next.Before(now) {
 		next = now
 	}
-	if early := next.Sub(now) - time.Duration(max(p.Burst, 1)-1)*each; early > 0 {
+	if early := next.Sub(now) - time.Duration(max(l.Burst, 1)-1)*interval; early > 0 {
 		return early
 	}
-	if len(p.next) >= maxPaced {
-		p.forget(now)
+	if len(l.fullAt) >= maxTrackedClients {
+		l.evictIdle(now)
 	}
-	p.next[client] = next.Add(each)
+	l.fullAt[client] = next.Add(interval)
 	return 0
 }
 
-// forget drops the clients that are back at their rate, or all if that is none.
-func (p *RateLimiter) forget(now time.Time) {
-	maps.DeleteFunc(p.next, func(_ string, next time.Time) bool { return !next.After(now) })
-	if len(p.next) >= maxPaced {
-		clear(p.next)
+// evictIdle removes the clients whose buckets are full. If that frees no capacity, it removes all clients.
+func (l *RateLimiter) evictIdle(now time.Time) {
+	maps.DeleteFunc(l.fullAt, func(_ string, next time.Time) bool { return !next.After(now) })
+	if len(l.fullAt) >= maxTrackedClients {
+		clear(l.fullAt)
 	}
 }

@@ -33,8 +33,8 @@ func TestParse_Faults(t *testing.T) {
 	}
 }
 
-// TestKeeper: tokens of the file and API keys, in either header, and the file as it changes.
-func TestKeeper(t *testing.T) {
+// TestAuthenticator: tokens of the file and API keys, in either header, and the file as it changes.
+func TestAuthenticator(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "tokens")
 	clock := time.Now()
 	write := func(text string) {
@@ -56,7 +56,7 @@ func TestKeeper(t *testing.T) {
 	}
 	want := func(who Caller, header, value string) {
 		t.Helper()
-		k.tokens.Every = 0 // as after lookEvery
+		k.tokens.Every = 0 // as after reloadCheckInterval
 		got, ok := k.Caller(http.Header{header: {value}})
 		if got != who || ok != (who.Role != Open) {
 			t.Errorf("%s: %s is %+v, want %+v", header, value, got, who)
@@ -87,9 +87,9 @@ func TestKeeper(t *testing.T) {
 	}
 }
 
-// TestKeeper_Hashes: a hash that was made with the line break works, in the file and in both headers. A token that
+// TestAuthenticator_Hashes: a hash that was made with the line break works, in the file and in both headers. A token that
 // stands there itself does not, because then every hash would be a token; who is meant is named.
-func TestKeeper_Hashes(t *testing.T) {
+func TestAuthenticator_Hashes(t *testing.T) {
 	token := strings.Repeat("0123456789abcdef", 4)
 	file := filepath.Join(t.TempDir(), "tokens")
 	text := "tokens:\n" + entry("unix", "read", "a\n") + entry("windows", "read", "b\r\n") +
@@ -120,8 +120,8 @@ func TestKeeper_Hashes(t *testing.T) {
 	}
 }
 
-// TestPace: each client has its own rate, and memory for clients is bounded.
-func TestPace(t *testing.T) {
+// TestRateLimiter: each client has its own rate, and memory for clients is bounded.
+func TestRateLimiter(t *testing.T) {
 	p, now := RateLimiter{Rate: 10, Burst: 3}, time.Now()
 	asked := func(client string, want ...time.Duration) {
 		t.Helper()
@@ -135,11 +135,11 @@ func TestPace(t *testing.T) {
 	asked("b", 0)
 	now = now.Add(150 * time.Millisecond)
 	asked("a", 0, 50*time.Millisecond)
-	for i := range 3 * maxPaced {
+	for i := range 3 * maxTrackedClients {
 		p.Wait(fmt.Sprint(i), now)
 	}
-	if len(p.next) > maxPaced {
-		t.Errorf("%d clients are remembered", len(p.next))
+	if len(p.fullAt) > maxTrackedClients {
+		t.Errorf("%d clients are remembered", len(p.fullAt))
 	}
 	if (&RateLimiter{}).Wait("a", now) != 0 {
 		t.Error("a limit without a rate")

@@ -7,6 +7,6 @@ type Keeper = Authenticator
 type Pace = RateLimiter
 
 // Deprecated: Use Authenticate.
-func (k *Authenticator) Shown(authorization, apiKey string) (Caller, bool) {
-	return k.Authenticate(authorization, apiKey)
+func (a *Authenticator) Shown(authorization, apiKey string) (Caller, bool) {
+	return a.Authenticate(authorization, apiKey)
 }

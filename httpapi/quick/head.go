@@ -8,65 +8,66 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// head is what the headers of an ordinary request say.
-type head struct {
-	route        int
-	size, length int // of the headers, and of the body
-	contentType  string
-	// What shows a token: Authorization, and LMCache's own header. They are parts of what was read.
-	authorization, key []byte
+// requestHead holds the parsed request line and headers of a fast-path request.
+type requestHead struct {
+	route                int // index in Listener.routes
+	headBytes, bodyBytes int
+	contentType          string
+	// authorization and apiKey are the values of the Authorization and access.HeaderKey headers. They point into the
+	// read buffer.
+	authorization, apiKey []byte
 }
 
-// types are those that bodies may have. Without any, it is the first.
-var types = []string{"application/json", "application/msgpack"}
+// contentTypes are the content types that the fast path accepts. The first is the default.
+var contentTypes = []string{"application/json", "application/msgpack"}
 
-// readHead parses the headers of an ordinary request. It returns false for any other. A request is
-// ordinary if net/http and a handler would accept it without special treatment: one host, a body of
-// known length and type, a connection that is kept alive, and no page of another site that asks. All
-// other headers are irrelevant for these routes.
-func readHead(b []byte, lines []string) (h head, ok bool) {
-	h.route = slices.IndexFunc(lines, func(line string) bool { return bytes.HasPrefix(b, []byte(line)) })
+// parseHead parses the request line and the headers, and reports whether the request is eligible for the fast path. An
+// eligible request starts with one of requestLines and needs no special handling: it has one Host header, a body of
+// known length and type, a keep-alive connection, and no cross-origin headers. Other headers are ignored.
+func parseHead(b []byte, requestLines []string) (h requestHead, ok bool) {
+	h.route = slices.IndexFunc(requestLines, func(line string) bool { return bytes.HasPrefix(b, []byte(line)) })
 	if h.route < 0 {
 		return h, false
 	}
-	h.contentType = types[0]
-	var host, typ bool
-	for h.size = len(lines[h.route]); ; {
-		end := bytes.IndexByte(b[h.size:], '\n')
-		if end < 1 || b[h.size+end-1] != '\r' {
+	h.contentType = contentTypes[0]
+	var hasHost, hasType bool
+	for h.headBytes = len(requestLines[h.route]); ; {
+		end := bytes.IndexByte(b[h.headBytes:], '\n')
+		if end < 1 || b[h.headBytes+end-1] != '\r' {
 			return h, false
 		}
-		line := b[h.size : h.size+end-1]
-		h.size += end + 1
+		line := b[h.headBytes : h.headBytes+end-1]
+		h.headBytes += end + 1
 		if len(line) == 0 {
-			return h, host && h.length > 0
+			return h, hasHost && h.bodyBytes > 0
 		}
-		name, value, ok := readHeader(line)
+		name, value, ok := parseHeaderLine(line)
 		if !ok {
 			return h, false
 		}
 		switch {
-		case is(name, "host"):
-			ok = !host && plainHost(value)
-			host = true
-		case is(name, "content-length"):
-			first := h.length == 0
-			h.length = plainLength(value)
-			ok = first && h.length > 0 // an invalid length must not be accepted because a valid one follows
-		case is(name, "content-type"):
-			i := slices.Index(types, string(value))
-			if ok = !typ && i >= 0; ok {
-				typ, h.contentType = true, types[i]
+		case equalFold(name, "host"):
+			ok = !hasHost && isSimpleHost(value)
+			hasHost = true
+		case equalFold(name, "content-length"):
+			first := h.bodyBytes == 0
+			h.bodyBytes = parseContentLength(value)
+			ok = first && h.bodyBytes > 0 // an invalid length must not be accepted because a valid one follows
+		case equalFold(name, "content-type"):
+			i := slices.Index(contentTypes, string(value))
+			if ok = !hasType && i >= 0; ok {
+				hasType, h.contentType = true, contentTypes[i]
 			}
-		case is(name, "authorization"):
+		case equalFold(name, "authorization"):
 			ok = h.authorization == nil && len(value) > 0
 			h.authorization = value
-		case is(name, access.HeaderKey):
-			ok = h.key == nil && len(value) > 0
-			h.key = value
-		case is(name, "connection"):
-			ok = is(value, "keep-alive")
-		case is(name, "transfer-encoding"), is(name, "expect"), is(name, "origin"), is(name, "sec-fetch-site"):
+		case equalFold(name, access.HeaderKey):
+			ok = h.apiKey == nil && len(value) > 0
+			h.apiKey = value
+		case equalFold(name, "connection"):
+			ok = equalFold(value, "keep-alive")
+		case equalFold(name, "transfer-encoding"), equalFold(name, "expect"), equalFold(name, "origin"),
+			equalFold(name, "sec-fetch-site"):
 			ok = false
 		}
 		if !ok {
@@ -75,21 +76,19 @@ func readHead(b []byte, lines []string) (h head, ok bool) {
 	}
 }
 
-// partialHead reports whether b may be the beginning of an ordinary request whose headers
-// have not all arrived.
-func partialHead(b []byte, lines []string) bool {
+// isPartialHead reports whether b may be the start of an eligible request whose headers are still incomplete.
+func isPartialHead(b []byte, requestLines []string) bool {
 	begins := func(line string) bool {
 		n := min(len(b), len(line))
 		return string(b[:n]) == line[:n]
 	}
 	// net/http accepts both ends of the headers, also after a bare \n.
-	return slices.ContainsFunc(lines, begins) && len(b) < Buffer &&
+	return slices.ContainsFunc(requestLines, begins) && len(b) < Buffer &&
 		!bytes.Contains(b, []byte("\n\r\n")) && !bytes.Contains(b, []byte("\n\n"))
 }
 
-// readHeader splits a header into name and value. It rejects whatever net/http might
-// reject.
-func readHeader(line []byte) (name, value []byte, ok bool) {
+// parseHeaderLine splits a header line into name and value. It rejects every line that net/http might reject.
+func parseHeaderLine(line []byte) (name, value []byte, ok bool) {
 	colon := bytes.IndexByte(line, ':')
 	if colon < 1 {
 		return nil, nil, false
@@ -110,10 +109,11 @@ func readHeader(line []byte) (name, value []byte, ok bool) {
 
 func isLetter(c byte) bool { return c|0x20 >= 'a' && c|0x20 <= 'z' }
 
-// is compares ignoring case.
-func is(name []byte, word string) bool { return bytes.EqualFold(name, []byte(word)) }
+// equalFold reports whether name equals word, ignoring case.
+func equalFold(name []byte, word string) bool { return bytes.EqualFold(name, []byte(word)) }
 
-func plainHost(host []byte) bool {
+// isSimpleHost reports whether host is not empty and consists only of letters, digits, dots, colons and hyphens.
+func isSimpleHost(host []byte) bool {
 	for _, c := range host {
 		if !isLetter(c) && !rest.IsDigit(c) && c != '.' && c != ':' && c != '-' {
 			return false
@@ -122,8 +122,8 @@ func plainHost(host []byte) bool {
 	return len(host) > 0
 }
 
-// plainLength parses a Content-Length. It returns 0 if it is invalid or too large.
-func plainLength(text []byte) (n int) {
+// parseContentLength parses the value of a Content-Length header. It returns 0 if the value is invalid or too large.
+func parseContentLength(text []byte) (n int) {
 	for _, c := range text {
 		if !rest.IsDigit(c) || n > rest.KeepBody {
 			return 0

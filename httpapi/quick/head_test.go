@@ -10,7 +10,7 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 )
 
-// FuzzHead compares readHead with net/http: if readHead accepts a request, net/http must parse it in
+// FuzzHead compares parseHead with net/http: if parseHead accepts a request, net/http must parse it in
 // the same way and find nothing unusual in it. What is answered is compared in package httpapi.
 func FuzzHead(f *testing.F) {
 	lines := []string{"POST /lookup HTTP/1.1\r\n", "POST /query HTTP/1.1\r\n"}
@@ -25,7 +25,7 @@ func FuzzHead(f *testing.F) {
 		f.Add([]byte(lines[i%2] + "Host: x:9000\r\n" + headers + "\r\n" + `{"tokens":[7]}`))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
-		h, ok := readHead(b, lines)
+		h, ok := parseHead(b, lines)
 		if !ok {
 			return
 		}
@@ -37,12 +37,12 @@ func FuzzHead(f *testing.F) {
 		}
 		typ := r.Header.Get("Content-Type")
 		if r.Method != "POST" || "POST "+r.URL.String()+" HTTP/1.1\r\n" != lines[h.route] ||
-			r.ContentLength != int64(h.length) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
+			r.ContentLength != int64(h.bodyBytes) || len(r.TransferEncoding) > 0 || r.Close || r.Host == "" ||
 			r.Header.Get("Expect") != "" || r.Header.Get("Origin") != "" ||
 			r.Header.Get("Authorization") != string(h.authorization) ||
-			r.Header.Get(access.HeaderKey) != string(h.key) || typ != "" && typ != h.contentType ||
-			!slices.Contains(types, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.size {
-			t.Fatalf("%q is %+v, its body of %d bytes at %d", b, r, h.length, h.size)
+			r.Header.Get(access.HeaderKey) != string(h.apiKey) || typ != "" && typ != h.contentType ||
+			!slices.Contains(contentTypes, h.contentType) || buffered.Buffered()+in.Len() != len(b)-h.headBytes {
+			t.Fatalf("%q is %+v, its body of %d bytes at %d", b, r, h.bodyBytes, h.headBytes)
 		}
 	})
 }

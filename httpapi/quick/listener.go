@@ -1,6 +1,6 @@
-// Package quick answers what routers ask for every prompt before net/http sees it, which takes longer
-// for a request than such a lookup does. With the first request that is anything else, the connection
-// goes to net/http, together with what has been read of it. See the DESIGN.md of httpapi.
+// Package quick is the HTTP fast path for the lookups that routers send for every prompt. It bypasses net/http, whose
+// overhead per request exceeds the cost of a lookup. At the first request that is not eligible for the fast path, the
+// connection is handed to net/http, together with the bytes already read. See httpapi/DESIGN.md.
 //
 // Callers: httpapi/replica.
 package quick
@@ -20,47 +20,49 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/inflight"
 )
 
-// Route is a POST route whose ordinary requests are answered here.
+// Route is a POST route that the fast path serves.
 type Route struct {
 	Path string
-	// Answer appends the answer to a body, which has the same content type, or returns false if the
-	// route's handler has to answer. miss is for the header rest.HeaderMiss; "" for none.
+	// Answer appends the response body for a request body to into. The response has the request's content type. miss is
+	// the value of the rest.HeaderMiss header, or "". If ok is false, the request falls back to net/http.
 	Answer func(contentType string, body, into []byte) (answer []byte, miss string, ok bool)
-	// May reports whether whoever shows these headers may ask; the route's handler answers all others.
+	// May reports whether a request with these credentials is authorized. Other requests fall back to net/http.
 	May func(authorization, key string) bool
 }
 
-// Listener is where all client connections without TLS begin, each as an earlyConn. To net/http,
-// it is a listener on which those connections arrive that ask for something else.
+// Listener accepts all plaintext client connections and starts each on the fast path. To net/http, it is a net.Listener
+// that returns the connections that have left the fast path.
 type Listener struct {
-	net.Listener // the clients' connections
-	s            *rest.Server
+	net.Listener // the underlying TCP listener
+	server       *rest.Server
 	routes       []Route
-	lines        []string               // the first lines of requests to them
-	counts       []rest.RequestObserver // of requests, by route
-	conns        inflight.Gate          // earlyConns, and accept
+	requestLines []string               // the HTTP request line of each route
+	observers    []rest.RequestObserver // the request metrics of each route
+	conns        inflight.Gate          // tracks the accept loop and all fastConns
 
-	others chan arrival // to net/http
-	closed chan struct{}
-	once   sync.Once
+	handoffs  chan acceptResult // connections and errors for net/http
+	closed    chan struct{}
+	closeOnce sync.Once
 }
 
-// arrival is what Accept returns.
-type arrival struct {
+// acceptResult is one result of Listener.Accept.
+type acceptResult struct {
 	conn net.Conn
 	err  error
 }
 
-// New returns a listener for a server's connections.
+// New returns a Listener that serves routes on the connections of l.
 func New(l net.Listener, s *rest.Server, routes []Route) *Listener {
-	q := &Listener{Listener: l, s: s, routes: routes, others: make(chan arrival), closed: make(chan struct{})}
+	q := &Listener{Listener: l, server: s, routes: routes, handoffs: make(chan acceptResult),
+		closed: make(chan struct{})}
 	for _, r := range routes {
-		q.lines, q.counts = append(q.lines, "POST "+r.Path+" HTTP/1.1\r\n"), append(q.counts, s.Counts.OfRoute(r.Path))
+		q.requestLines = append(q.requestLines, "POST "+r.Path+" HTTP/1.1\r\n")
+		q.observers = append(q.observers, s.Counts.OfRoute(r.Path))
 	}
 	return q
 }
 
-// AcceptEarly begins to answer requests on new connections, until the listener is closed.
+// AcceptEarly accepts connections and serves them on the fast path, until the listener is closed.
 func (l *Listener) AcceptEarly() {
 	if !l.conns.Enter() {
 		return
@@ -72,43 +74,44 @@ func (l *Listener) AcceptEarly() {
 		case errors.Is(err, net.ErrClosed):
 			return
 		case err != nil:
-			l.pass(nil, err) // net/http pauses after an error before it accepts again, and so do we
+			l.handOff(nil, err) // net/http backs off after an error, which also throttles this loop.
 		default:
-			l.begin(conn.(*rest.ClientConn), l.s.HeaderTimeout, 0)
+			l.startConn(conn.(*rest.ClientConn), l.server.HeaderTimeout, 0)
 		}
 	}
 }
 
-// begin answers requests on a connection. limit and blank are for the first one, see
-// earlyConn.request.
-func (l *Listener) begin(conn *rest.ClientConn, limit time.Duration, blank int) {
+// startConn starts a goroutine that serves a connection on the fast path. timeout and blank apply to the first request;
+// see fastConn.awaitRequest.
+func (l *Listener) startConn(conn *rest.ClientConn, timeout time.Duration, blank int) {
 	if !l.conns.Enter() {
 		conn.Close()
 		return
 	}
-	// Owner: Drain, which waits for it. It ends with the connection, or passes it on.
+	// Owner: Drain, which waits for the goroutine. The goroutine ends when the connection is closed or handed off.
 	go func() {
 		defer l.conns.Leave()
 		defer func() {
 			if p := recover(); p != nil { // ends the connection, not the process, as in net/http
 				conn.Close()
-				l.s.Panicked("connection", p)
+				l.server.Panicked("connection", p)
 			}
 		}()
-		c := &earlyConn{ClientConn: conn, l: l, s: l.s, in: bufio.NewReaderSize(conn, Buffer)}
-		if c.serve(limit, blank) {
-			l.pass(conn, nil)
+		c := &fastConn{ClientConn: conn, listener: l, server: l.server, in: bufio.NewReaderSize(conn, Buffer)}
+		if c.serve(timeout, blank) {
+			l.handOff(conn, nil)
 		} else {
 			conn.Close()
 		}
 	}()
 }
 
-// Resume takes a connection back from net/http after a request that could have been answered here.
-// This way, connections that are used for everything do not stay slow.
+// Resume moves a connection from net/http back to the fast path, after a request for a fast-path route. A connection
+// that carries mixed requests therefore does not stay on the slow path.
 func (l *Listener) Resume(w http.ResponseWriter, r *http.Request) {
-	other := func(connection string) bool { return !strings.EqualFold(connection, "keep-alive") }
-	if !r.ProtoAtLeast(1, 1) || slices.ContainsFunc(r.Header["Connection"], other) || l.s.Serving.Err() != nil {
+	isNotKeepAlive := func(connection string) bool { return !strings.EqualFold(connection, "keep-alive") }
+	if !r.ProtoAtLeast(1, 1) || slices.ContainsFunc(r.Header["Connection"], isNotKeepAlive) ||
+		l.server.Serving.Err() != nil {
 		return // r.Close is not enough: for "keep-alive close", it is false, and net/http closes
 	}
 	if w.Header().Get("Connection") == "close" {
@@ -122,14 +125,14 @@ func (l *Listener) Resume(w http.ResponseWriter, r *http.Request) {
 		conn := conn.(*rest.ClientConn)
 		read, _ := in.Reader.Peek(in.Reader.Buffered())
 		conn.GiveBack(read)
-		l.begin(conn, l.s.IdleTimeout, maxBlank)
+		l.startConn(conn, l.server.IdleTimeout, maxBlankBytes)
 	}
 }
 
-// pass passes a connection or an error to net/http.
-func (l *Listener) pass(conn net.Conn, err error) {
+// handOff delivers a connection or an accept error to net/http.
+func (l *Listener) handOff(conn net.Conn, err error) {
 	select {
-	case l.others <- arrival{conn, err}:
+	case l.handoffs <- acceptResult{conn, err}:
 	case <-l.closed:
 		if conn != nil {
 			conn.Close()
@@ -140,23 +143,23 @@ func (l *Listener) pass(conn net.Conn, err error) {
 // Accept returns the next connection for net/http.
 func (l *Listener) Accept() (net.Conn, error) {
 	select {
-	case a := <-l.others:
+	case a := <-l.handoffs:
 		return a.conn, a.err
 	case <-l.closed:
 		return nil, net.ErrClosed
 	}
 }
 
-// Drain accepts no more connections, and waits until ctx ends for those that are answering a
-// request. Until Close, they can still be passed to net/http.
+// Drain stops accepting connections, and waits until the fast-path requests in progress have finished or ctx ends.
+// Until Close is called, connections can still be handed to net/http.
 func (l *Listener) Drain(ctx context.Context) {
 	_ = l.Listener.Close()
 	l.conns.Close()
 	l.conns.Wait(ctx)
 }
 
-// Close closes the listener for net/http, too.
+// Close closes the underlying listener, and makes Accept return net.ErrClosed.
 func (l *Listener) Close() error {
-	l.once.Do(func() { close(l.closed) })
+	l.closeOnce.Do(func() { close(l.closed) })
 	return l.Listener.Close()
 }

@@ -33,32 +33,31 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// StopWithin is how long a clean stop takes at most.
-const StopWithin = finishWithin + settle + transferWithin + httpapi.DefaultDrainTimeout + httpapi.ShutdownGracePeriod +
-	closeWithin
+// MaxShutdownTime is the longest time that a graceful shutdown takes.
+const MaxShutdownTime = commandDrainTimeout + commandHoldTime + transferTimeout +
+	httpapi.DefaultDrainTimeout + httpapi.ShutdownGracePeriod + nodeCloseTimeout
 
-// closeWithin limits the last step of a clean stop, after leadership has been transferred,
-// clients have been answered and workers' events are in the log.
-const closeWithin = 15 * time.Second
+// nodeCloseTimeout limits the last step of a graceful shutdown, which closes the Raft node after the leadership
+// transfer and after the servers have stopped.
+const nodeCloseTimeout = 15 * time.Second
 
-// process is a replica with all its parts. It always has both control planes, because it
-// keeps the state of both and may lead for replicas that listen for either. The configuration
-// says for which it listens itself.
+// process holds the components of one replica. It always runs both planes, because it replicates the state of both and
+// may become the leader of replicas that serve either. The configuration selects the planes whose ports it opens.
 type process struct {
 	Config
-	log       hclog.Logger
-	node      *cluster.Node
-	state     *fsm.FSM
-	directory *directory.Directory
-	access    *access.Authenticator // who may use the REST ports; nil: everybody
-	pace      *access.RateLimiter
-	planes    replica.Planes // what the REST servers of both say together
+	log         hclog.Logger
+	node        *cluster.Node
+	state       *fsm.FSM
+	directory   *directory.Directory
+	access      *access.Authenticator // nil if authentication is disabled
+	rateLimiter *access.RateLimiter
+	planes      replica.Planes // lets each REST server report on both planes
 
-	// What routers ask, and what hashes their prompts for the controller's plane.
-	query   *query.Endpoint
-	prompts *promptkeys.Finder
+	// Components that serve routers.
+	query   *query.Endpoint        // handles POST /query
+	prompts *promptkeys.Finder     // hashes prompts for the controller plane
 	podMap  func() *podmap.Map     // nil without --kv-events-map
-	engines routers.Finder         // what is in GPU memory; nil if engines do not tell
+	engines routers.Finder         // finds prefixes in GPU memory; nil without KV events from engines
 	metrics []prometheus.Collector // exported on both REST ports
 
 	// The checks behind kvctrld status.
@@ -66,41 +65,42 @@ type process struct {
 	routing      routehealth.Options // the components that addRouters has created
 	routeMonitor *routehealth.Monitor
 
-	// What the planes add.
+	// The add methods fill in the following fields, and Run uses them.
 	addr      string                        // the first address on which REST listens
-	listeners []any                         // all of them, as the log names them
-	serve     []func(context.Context) error // until their context ends, or one of them fails
-	rest      []*replica.Server             // each plane has one
-	peers     map[string]http.Handler
-	tasks     []cluster.LeaderTask
+	listeners []any                         // address of the first REST listener
+	serve     []func(context.Context) error // alternating names and addresses, for the startup log message
+	rest      []*replica.Server             // run until their context ends or one of them fails
+	peers     map[string]http.Handler       // one REST server per plane
+	tasks     []cluster.LeaderTask          // handlers of the peer port, by path prefix
 	closers   []func()
 	// disconnects close the long-lived connections of workers and routers while the replica is partitioned.
 	disconnects []func()
 }
 
-// Run runs a replica until ctx ends or a part of it fails. discover asks which replica answers at a REST address.
-// begun is called before the data directory is opened. Until then, it may wait for a file of its settings in a way
-// that no context ends, and has nothing to close.
+// Run runs a replica until ctx ends or a component fails. discover returns the identity of the replica at a REST
+// address. Run calls onConfigured just before it opens the data directory. Until that call, Run may block on a
+// configuration file regardless of ctx, and the process can exit without cleanup.
 //
-// The order of the steps matters. Addresses are bound before the data directory is opened,
-// so that a port in use changes nothing. REST answers while a long log is read, and while a
-// cluster forms, because replicas query each other's REST for that. Workers that connect
-// early have to wait. A stop begins with a transfer of leadership while everything still
-// works, so that the cluster is without a leader only briefly (handOver). Then clients and
-// workers are disconnected, whose last messages go to the new leader, and finally the log
-// is closed.
+// The order of the steps matters. Ports are bound before the data directory is opened, so that a port conflict leaves
+// the directory unchanged. The REST servers run during log replay and bootstrap, because replicas discover each other
+// over REST. Workers that connect early must wait.
+//
+// A shutdown starts with a leadership transfer while all components still work, so that the cluster is leaderless only
+// briefly. Run then disconnects clients and workers, forwards their last messages to the new leader, and closes the
+// log.
 func Run(ctx context.Context, c Config, discover func(context.Context, string) (cluster.Identity, error),
-	begun func(), log hclog.Logger) error {
+	onConfigured func(), log hclog.Logger) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	c.spareProcessors()
+	c.raiseGOMAXPROCS()
 
 	p := &process{
 		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
 		peers:   map[string]http.Handler{},
 		metrics: []prometheus.Collector{newBuildInfoMetric(c.Version, c.Commit)},
 	}
-	p.directory.Level, p.directory.OnLeftOut = func() int { return p.state.Registry().Level() }, leftOut(log)
+	p.directory.Level = func() int { return p.state.Registry().Level() }
+	p.directory.OnLeftOut = unindexedChunkLogger(log)
 	p.state = fsm.New(fsm.Options{
 		Registry: registry.Options{SyncThreshold: c.SyncThreshold},
 		Planes:   []fsm.Plane{coordinator.Plane{Directory: p.directory}},
@@ -118,7 +118,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
 		Logger: log, OnFatal: fail,
 	}
-	if err := options.Validate(); err != nil { // before a port in use hides it
+	if err := options.Validate(); err != nil { // Report invalid options before a port conflict can hide them.
 		return err
 	}
 	defer p.close()
@@ -144,7 +144,7 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		return nil
 	})
 
-	begun()
+	onConfigured()
 	started := time.Now()
 	opening, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -153,7 +153,8 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	err := p.node.Start(opening, options)
 	if err != nil {
 		endServers()
-		if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.Canceled) { // told to stop
+		// Cancellation by a shutdown request is not an error.
+		if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.Canceled) {
 			err = nil
 		}
 		return errors.Join(err, servers.Wait())
@@ -164,25 +165,25 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 			"took", time.Since(started).Round(time.Millisecond)})...)
 
 	select {
-	case <-ctx.Done(): // told to stop, or the node cannot continue
+	case <-ctx.Done(): // A shutdown was requested, or the node has failed.
 	case <-serversCtx.Done(): // a server has failed
 	}
 	log.Info("stopping")
-	broken := context.Cause(ctx)
-	if errors.Is(broken, context.Canceled) {
-		broken = nil
+	fatalErr := context.Cause(ctx)
+	if errors.Is(fatalErr, context.Canceled) {
+		fatalErr = nil
 	}
 	stop := func() error {
-		limit, cancel := context.WithTimeout(context.Background(), closeWithin)
+		limit, cancel := context.WithTimeout(context.Background(), nodeCloseTimeout)
 		defer cancel()
 		return p.node.Close(limit)
 	}
-	if broken != nil { // the node first: the other replicas wait until it is gone
+	if fatalErr != nil { // Close the node first, because the other replicas wait until it is gone.
 		err = stop()
 		endServers()
-		return errors.Join(broken, servers.Wait(), err)
+		return errors.Join(fatalErr, servers.Wait(), err)
 	}
-	handOver(p.node, p.rest, log)
+	transferLeadership(p.node, p.rest, log)
 	endServers()
 	if err = errors.Join(servers.Wait(), stop()); err == nil {
 		log.Info("stopped")
@@ -190,29 +191,28 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 	return err
 }
 
-// spareProcessors gives Go two processors more than there are cores. It looks for what comes over connections
-// when one of them has nothing to do, and else only every 10 ms. On two cores, both have a lot to do while large
-// reports of MP servers are read and applied, and heartbeats waited for that. Idle processors look for work, which
-// costs a lookup an eighth to a quarter more processor time, so a replica for engines alone has none to spare. Nor has
-// one in a container that may not use all cores of its machine, or with GOMAXPROCS.
-func (c Config) spareProcessors() {
+// raiseGOMAXPROCS sets GOMAXPROCS to the number of cores plus two, on a replica that serves MP servers. The Go runtime
+// polls the network when a P is idle, and otherwise only every 10 ms. On two cores, large event reports keep both Ps
+// busy, which delays heartbeats. Idle Ps spin and add 12 to 25% to the CPU time of a lookup, so a replica that serves
+// only the controller plane keeps the default. An explicit GOMAXPROCS or a container CPU limit is also respected.
+func (c Config) raiseGOMAXPROCS() {
 	cores := runtime.NumCPU()
 	if c.Coordinator.Addr != "" && runtime.GOMAXPROCS(0) == cores && os.Getenv("GOMAXPROCS") == "" {
 		runtime.GOMAXPROCS(cores + 2)
 	}
 }
 
-// close ends what the planes have opened, the last first.
+// close releases the components' resources in reverse order of creation.
 func (p *process) close() {
 	for _, end := range slices.Backward(p.closers) {
 		end()
 	}
 }
 
-// listen opens a REST server, which serve then runs.
+// listen binds a REST server's port, and registers serve to run the server.
 func (p *process) listen(s *replica.Server, name string, serve func(context.Context) error) error {
 	if err := s.Open(); err != nil {
-		if !CannotListen(err) { // then the certificate is invalid
+		if !CannotListen(err) { // Any other error is an invalid certificate.
 			err = Error{err}
 		}
 		return err
@@ -223,8 +223,8 @@ func (p *process) listen(s *replica.Server, name string, serve func(context.Cont
 	return nil
 }
 
-// maxConns returns the limit for the connections of each REST server. Together, they leave at
-// least half of the files that the process may open to the log, the snapshots and the workers.
+// maxConns returns the connection limit of each REST server. The servers together use at most half of the process's
+// file descriptors, which leaves the other half for the log, the snapshots and the workers.
 func (c Config) maxConns() int {
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
@@ -237,8 +237,8 @@ func (c Config) maxConns() int {
 	return int(max(min(files.Cur/2/servers, httpapi.DefaultMaxConns), 1))
 }
 
-// advertisedURL returns the REST URL at which others reach this replica. If REST listens on
-// all addresses, it uses the host that other replicas dial.
+// advertisedURL returns the REST URL that this replica advertises. If the REST server listens on a wildcard address,
+// the URL has the host of the peer address.
 func advertisedURL(c Config, bound string) string {
 	if c.AdvertiseURL != "" {
 		return c.AdvertiseURL
@@ -250,35 +250,36 @@ func advertisedURL(c Config, bound string) string {
 	return c.URLOf(bound, host)
 }
 
-// URLOf returns the URL of this replica's REST server at an address. If that stands for all addresses, it has another
-// host instead.
-func (c Config) URLOf(addr, instead string) string {
+// URLOf returns the URL of a REST server of this replica that listens on addr. If addr has a wildcard host, the URL has
+// fallbackHost instead.
+func (c Config) URLOf(addr, fallbackHost string) string {
 	scheme := "http"
 	if c.TLSCert != "" {
 		scheme = "https"
 	}
 	host, port, _ := net.SplitHostPort(addr)
 	if loopback.IsWildcard(host) {
-		host = instead
+		host = fallbackHost
 	}
 	return scheme + "://" + net.JoinHostPort(host, port)
 }
 
-// Limits for a leader that is told to stop, until it has transferred leadership. Until then
-// it leads and answers as usual, but during settle it holds new commands for the next
-// leader.
+// Time limits for a leader's shutdown, up to the leadership transfer. The leader serves requests as usual during that
+// time.
 const (
-	// finishWithin is how long to wait for running commands, because a transfer interrupts
-	// them. A worker that hangs delays the stop for no longer than this.
-	finishWithin = 2 * time.Second
-	settle       = 100 * time.Millisecond
-	// transferWithin limits the transfer itself, which usually takes milliseconds.
-	transferWithin = 3 * time.Second
+	// commandDrainTimeout limits the wait for running commands, which a transfer would interrupt. An unresponsive
+	// worker delays the shutdown by at most this time.
+	commandDrainTimeout = 2 * time.Second
+	// commandHoldTime limits a second wait for running commands, during which the leader holds new commands for the
+	// next leader.
+	commandHoldTime = 100 * time.Millisecond
+	// transferTimeout limits the transfer itself, which usually takes milliseconds.
+	transferTimeout = 3 * time.Second
 )
 
-// handOver transfers leadership while this replica is still fully working, so that the
-// cluster is without a leader only briefly.
-func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
+// transferLeadership marks this replica as not ready. On the leader, it then waits for running commands and transfers
+// leadership, so that the shutdown leaves the cluster leaderless only briefly.
+func transferLeadership(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 	for _, a := range rest {
 		a.StopReady()
 	}
@@ -286,11 +287,11 @@ func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 	if !node.IsLeader() || !slices.ContainsFunc(node.Status().Nodes, other) {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), finishWithin+settle+transferWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), commandDrainTimeout+commandHoldTime+transferTimeout)
 	defer cancel()
 	var acting errgroup.Group
 	for _, a := range rest {
-		acting.Go(func() error { return a.StopActing(ctx, finishWithin, settle) })
+		acting.Go(func() error { return a.StopActing(ctx, commandDrainTimeout, commandHoldTime) })
 	}
 	if err := acting.Wait(); err != nil {
 		log.Warn("transferring leadership while cache commands are still running; the commands will be interrupted",
@@ -304,8 +305,7 @@ func handOver(node *cluster.Node, rest []*replica.Server, log hclog.Logger) {
 	log.Info("leadership transferred", "took", time.Since(began).Round(time.Millisecond))
 }
 
-// CannotListen reports whether an address cannot be listened on, because it is in use or does not belong to this
-// machine.
+// CannotListen reports whether err is a failure to bind an address, for example because the port is in use.
 func CannotListen(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == "listen"

@@ -19,12 +19,12 @@ func TestSpareProcessors(t *testing.T) {
 	cores := runtime.NumCPU()
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(cores))
 	var c Config
-	if c.spareProcessors(); runtime.GOMAXPROCS(0) != cores {
+	if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != cores {
 		t.Errorf("without MP servers: %d processors for %d cores", runtime.GOMAXPROCS(0), cores)
 	}
 	c.Coordinator.Addr = ":9300"
 	for range 2 { // a second replica in this process adds none
-		if c.spareProcessors(); runtime.GOMAXPROCS(0) != cores+2 {
+		if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != cores+2 {
 			t.Errorf("%d processors for %d cores", runtime.GOMAXPROCS(0), cores)
 		}
 	}
@@ -34,7 +34,7 @@ func TestSpareProcessors(t *testing.T) {
 	} {
 		limited()
 		before := runtime.GOMAXPROCS(0)
-		if c.spareProcessors(); runtime.GOMAXPROCS(0) != before {
+		if c.raiseGOMAXPROCS(); runtime.GOMAXPROCS(0) != before {
 			t.Errorf("%d processors, and there may be %d", runtime.GOMAXPROCS(0), before)
 		}
 	}
@@ -77,7 +77,7 @@ func TestCoordinator_FilesNotFound(t *testing.T) {
 				p := process{Config: Config{DataDir: filepath.Join(empty, "data"), Join: join},
 					log: hclog.New(&hclog.LoggerOptions{Output: &log})}
 				p.Coordinator.Files = files
-				_, err := p.warmStart()
+				_, err := p.prepareCheckpointImport()
 				refused := alone && join == nil
 				if (err != nil) != refused || refused && !strings.Contains(err.Error(), path) ||
 					strings.Contains(log.String(), path) != (alone && join != nil) {

@@ -12,10 +12,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/prompt/promptkeys"
 )
 
-// Config is what a replica consists of. The settings of kvctrld serve and kvctrld coordinator say what each field means
-// and have its default; nothing is checked or completed here.
+// Config is the configuration of a replica. The flags of kvctrld serve and kvctrld coordinator document the fields and
+// supply their defaults. This package adds no defaults.
 type Config struct {
-	// Controller: it listens for engines with in-process LMCache, on Host and these ports.
+	// Controller enables the listeners of the controller plane (in-process mode), on Host and the following ports.
 	Controller    bool
 	Host          string
 	Port          int
@@ -47,8 +47,8 @@ type Config struct {
 	FormatLevel      int
 
 	Hash       string
-	HashSeeds  []string // the one in this process's environment first
-	ChunkSizes []int    // chunk-size first
+	HashSeeds  []string // candidate values of PYTHONHASHSEED; this process's own value is first
+	ChunkSizes []int    // candidate chunk sizes; the value of --chunk-size is first
 
 	SyncThreshold  float64
 	SyncTimeout    time.Duration
@@ -68,62 +68,62 @@ type Config struct {
 	Commit  string // Git commit of this build
 }
 
-// Routers says who is told which chunks lie where, and who tells us.
+// Routers configures the KV events that kvctrl publishes to routers, and those that it consumes from engines.
 type Routers struct {
-	Connect []string // routers that wait for publishers, as llm-d does: tcp://host:port
-	Map     string   // file with the pods of each server; "" for none
-	Engines string   // file with the engines whose own events are read; "" for none
+	Connect []string // tcp://host:port of routers that accept publishers, such as llm-d
+	Map     string   // path of the pod map, which lists the pods of each server; "" for none
+	Engines string   // path of the list of engines whose KV events are consumed; "" for none
 }
 
-// Access says who may use the REST ports.
+// Access configures authentication and rate limiting on the REST ports.
 type Access struct {
 	AuthFile  string
-	Changes   float64  // a second, of one client; 0 for no limit
-	PageNames []string // under which browsers open the page
+	Changes   float64  // write requests per second and client; 0 for no limit
+	PageNames []string // trusted host names of the web UI
 }
 
-// Backup says which backups are made by themselves.
+// Backup configures scheduled backups.
 type Backup struct {
-	Dir   string // "" for none
-	Every time.Duration
-	Keep  int
+	Dir   string        // "" disables scheduled backups
+	Every time.Duration // interval between backups
+	Keep  int           // number of backups to retain
 }
 
-// Coordinator is how a replica serves LMCache's MP servers.
+// Coordinator configures the coordinator plane, which serves LMCache's MP servers.
 type Coordinator struct {
-	Addr          string // "" to listen for none
-	Timeout       time.Duration
+	Addr          string        // listen address; "" disables the listener
+	Timeout       time.Duration // time without a heartbeat after which an MP server expires
 	CheckInterval time.Duration // MP servers never expire if 0
-	ChunkSize     int64         // the least that may be bound; 0 for any
-	Keys          []string      // API keys: accepted if Addr is set, and the first one is shown to MP servers
-	HashAlgorithm string        // as tokens.New takes it; "" for LMCache's default
-	TokenMemory   int64         // bytes for the token ids of chunks; 0 for none
+	ChunkSize     int64         // minimum chunk size that the fleet may use; 0 for any
+	Keys          []string      // API keys: accepted if Addr is set; the first is sent to MP servers
+	HashAlgorithm string        // see tokens.New; "" for LMCache's default
+	TokenMemory   int64         // memory budget for token IDs, in bytes; 0 discards token IDs
 	TokenDisk     int64         // disk budget of the prefix store, in bytes; 0 for the default
-	Blend         bool          // find fragments of prompts, too
+	Blend         bool          // enables CacheBlend lookups
 	BlendStride   int
 	Eviction      servers.Eviction
 	LeaseShare    float64
-	NoEviction    bool // neither quotas nor pins nor deletes
+	NoEviction    bool // disables quotas, pins and deletes
 	NoPrefetch    bool
 	Kafka         Kafka
-	Files         lmckpt.Paths  // of LMCache's own coordinator, for a new cluster
+	Files         lmckpt.Paths  // checkpoint of LMCache's coordinator to import into a new cluster
 	KeepAlive     time.Duration // idle connections stay open for at least this long
 }
 
-// Kafka is where events come from, unless it is zero.
+// Kafka configures the topic from which cache events are consumed. The zero value disables the consumer.
 type Kafka struct {
 	Servers     []string
 	Topic, Name string
 }
 
-// Finder returns the finder that hashes prompts as the workers do.
+// Finder returns a promptkeys.Finder for the configured hash profile, seeds and chunk sizes.
 func (c Config) Finder(log hclog.Logger) (*promptkeys.Finder, error) {
 	return promptkeys.New(promptkeys.Options{Profile: c.Hash, Seeds: c.HashSeeds,
 		ChunkSizes: c.ChunkSizes, Logger: log})
 }
 
-// Error is an error in the configuration.
+// Error marks an error as caused by invalid configuration.
 type Error struct{ error }
 
-// Unwrap returns what is wrong.
+// Unwrap returns the underlying error.
 func (e Error) Unwrap() error { return e.error }

@@ -1,11 +1,11 @@
-// Package app is a whole replica: its parts in the order of their start (app.go, parts.go), and what they are told
-// (config.go). It reads no flags, files of settings or variables; cmd/kvctrld does.
+// Package app creates the components of a replica, connects them, and runs them (app.go, parts.go). cmd/kvctrld reads
+// the flags, files and environment variables, and passes the result as a Config.
 //
 // Usage:
 //
-//	err := app.Run(ctx, config, discover, begun, log) // until ctx ends, or a part fails
+//	err := app.Run(ctx, config, discover, onConfigured, log) // runs until ctx ends or a component fails
 //
-// Callers: cmd/kvctrld. Tests may start one without a process, too.
+// Callers: cmd/kvctrld, and tests that run a replica in their own process.
 //
-// Goroutines: those of the parts. Run returns when all have ended.
+// Goroutines: the components start their own. Run returns when all of them have ended.
 package app

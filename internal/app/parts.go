@@ -43,19 +43,19 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// This file has what a replica consists of beside the log, in the order in which Run adds it.
+// This file creates the components of a replica other than the Raft node, in the order in which Run adds them.
 
-// addAccess reads who may use the REST ports.
+// addAccess creates the authenticator and the rate limiter of the REST ports.
 func (p *process) addAccess() (err error) {
 	log, keys := p.log.Named("access"), p.Coordinator.Keys
-	if p.Coordinator.Addr == "" { // LMCache's controller asks for no key, whatever is in the environment
+	if p.Coordinator.Addr == "" { // LMCache's controller requires no API key, even if the environment has one.
 		keys = nil
 	}
-	said := &loglimit.Limiter{Every: time.Minute, Max: 4}
+	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
 	p.access, err = access.New(access.Options{File: p.Access.AuthFile, Keys: keys, Failed: func(err error) {
 		log.Error("cannot reload the API tokens; keeping the previous ones", "error", err)
 	}, Unhashed: func(name string) {
-		if _, due := said.Due(name, time.Now()); due {
+		if _, due := logLimit.Due(name, time.Now()); due {
 			log.Warn("rejected a request: the bearer token equals a value that --auth-file lists as a SHA-256 hash",
 				"name", name,
 				"hint", "clients must send the plaintext token; --auth-file must contain the token's SHA-256 hash")
@@ -64,12 +64,13 @@ func (p *process) addAccess() (err error) {
 	if err != nil {
 		return Error{fmt.Errorf("auth-file: %w", err)}
 	}
-	p.pace = &access.RateLimiter{Rate: p.Access.Changes, Burst: int(min(math.Ceil(p.Access.Changes), math.MaxInt32))}
+	p.rateLimiter = &access.RateLimiter{Rate: p.Access.Changes,
+		Burst: int(min(math.Ceil(p.Access.Changes), math.MaxInt32))}
 	return nil
 }
 
-// addBackups adds scheduled backups. Every replica writes its own, so that one is left whichever
-// machine is lost. The metrics are always there, because an alert needs them.
+// addBackups adds scheduled backups. Every replica writes its own backups, so that the loss of one machine never loses
+// all of them. The metrics are exported even without a schedule, because an alert depends on them.
 func (p *process) addBackups() error {
 	b := p.Backup
 	s := &backup.Schedule{Dir: b.Dir, Every: b.Every, Keep: b.Keep, Node: p.node, Logger: p.log.Named("backup")}
@@ -82,10 +83,9 @@ func (p *process) addBackups() error {
 	return nil
 }
 
-// addRouters adds what tells routers which chunks lie where: KV events, and the answers to
-// POST /query. The parts of package routers know neither plane; they meet here.
-//
-// It comes before the planes, whose REST servers have some of these parts.
+// addRouters adds the components that serve routers: the KV event publisher and POST /query. It connects the routers
+// packages, which import neither plane, to both planes. It must run before the planes are added, because their REST
+// servers use these components.
 func (p *process) addRouters() error {
 	var err error
 	if p.prompts, err = p.Finder(p.log.Named("hash")); err != nil {
@@ -105,7 +105,7 @@ func (p *process) addRouters() error {
 	var pods *podmap.Watcher
 	if p.Routers.Map != "" {
 		pods, err = podmap.Open(podmap.Options{
-			File: p.Routers.Map, Servers: p.registered, OnMultiNode: p.directory.SetMultiNodeEngines,
+			File: p.Routers.Map, Servers: p.registeredInstances, OnMultiNode: p.directory.SetMultiNodeEngines,
 			Logger: p.log.Named("pods"),
 		})
 		if err != nil {
@@ -141,14 +141,15 @@ func (p *process) addRouters() error {
 	publisher := publish.New(events)
 	p.disconnects = append(p.disconnects, publisher.DisconnectRouters)
 	p.routing.Pods, p.routing.Publisher = pods, publisher
-	resync = publisher.Resync // before any engine is followed
+	resync = publisher.Resync // Assigned before any engine's stream is consumed.
 	p.metrics = append(p.metrics, pods.Metrics(), publisher.Metrics())
 	p.serve = append(p.serve, pods.Serve, publisher.Serve, tuneGC) // the publisher doubles the heap per chunk
 	p.tasks = append(p.tasks, afterFirstContact(p.directory, events.Logger, publisher.LeaderTask()))
 	return nil
 }
 
-// enginesOf returns the engines of pods that Kubernetes runs, if the map says where these publish their events.
+// enginesOf returns a function that lists the pods in the pod map that have a KV event endpoint, by pod address. It
+// returns nil if there is no pod map.
 func enginesOf(pods *podmap.Watcher) func() map[string]engines.Pod {
 	if pods == nil {
 		return nil
@@ -170,12 +171,12 @@ func enginesOf(pods *podmap.Watcher) func() map[string]engines.Pod {
 	}
 }
 
-// registered returns the engines and MP servers whose pods may have to be found, the newest last.
-func (p *process) registered() (all []podmap.Registered) {
-	at := map[string]registry.Micros{}
+// registeredInstances returns the verified engines and MP servers for the pod map, oldest registration first.
+func (p *process) registeredInstances() (all []podmap.Registered) {
+	registeredAt := map[string]registry.Micros{}
 	for _, w := range p.state.Registry().Workers("") {
-		if _, known := at[w.Instance]; !known && !w.Unverified {
-			at[w.Instance] = w.Registered
+		if _, known := registeredAt[w.Instance]; !known && !w.Unverified {
+			registeredAt[w.Instance] = w.Registered
 			all = append(all, podmap.Registered{ID: w.Instance, IP: strings.Trim(w.IP, "[]"), Alone: true})
 		}
 	}
@@ -183,14 +184,16 @@ func (p *process) registered() (all []podmap.Registered) {
 		if s.Unverified() {
 			continue // The address is from a backup, and may belong to another server by now.
 		}
-		at[s.ID] = s.At
+		registeredAt[s.ID] = s.At
 		all = append(all, podmap.Registered{ID: s.ID, IP: strings.Trim(s.IP, "[]"), Port: int(s.HTTPPort)})
 	}
-	slices.SortStableFunc(all, func(a, b podmap.Registered) int { return cmp.Compare(at[a.ID], at[b.ID]) })
+	slices.SortStableFunc(all, func(a, b podmap.Registered) int {
+		return cmp.Compare(registeredAt[a.ID], registeredAt[b.ID])
+	})
 	return all
 }
 
-// addController adds the plane of engines with in-process LMCache.
+// addController adds the controller plane, which serves engines with in-process LMCache.
 func (p *process) addController() error {
 	exec, err := executor.New(executor.Options{
 		Log: p.node, Registry: p.state.Registry, Deadline: p.WorkerDeadline, Logger: p.log.Named("executor"),
@@ -219,7 +222,7 @@ func (p *process) addController() error {
 		TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA,
 		PageNames: p.Access.PageNames, Node: p.node, State: p.state, Executor: exec, Ingest: workers,
 		Finder: p.prompts, Query: p.query, Metrics: p.metrics, Forget: workers.Forget,
-		Access: p.access, Pace: p.pace, Planes: &p.planes, Profiler: newProfiler(),
+		Access: p.access, Pace: p.rateLimiter, Planes: &p.planes, Profiler: newProfiler(),
 		MaxBody: p.MaxBody, MaxConns: p.maxConns(), WorkerDeadline: p.WorkerDeadline, Environ: os.Environ(),
 		Version: p.Version, Logger: p.log.Named("http"),
 	})
@@ -250,8 +253,7 @@ func (p *process) addController() error {
 	return nil
 }
 
-// submitter is the log for ingest. It sends proposals to the leader, whichever replica that
-// is.
+// submitter implements ingest.Log. It forwards proposals to the current leader.
 type submitter struct{ node *cluster.Node }
 
 func (s submitter) Propose(ctx context.Context, entry []byte) (cluster.Applied, error) {
@@ -273,21 +275,21 @@ func NewDirectory(c Coordinator) *directory.Directory {
 	return &directory.Directory{Blend: c.Blend, BlendSize: int(c.ChunkSize), Table: table}
 }
 
-// leftOut returns what logs, once a minute, that chunks with tags are left out of the directory.
-func leftOut(log hclog.Logger) func(*chunks.Family, string) {
-	said := &loglimit.Limiter{Every: time.Minute, Max: 4}
+// unindexedChunkLogger returns a rate-limited function that logs that the directory has not indexed chunks with tags.
+func unindexedChunkLogger(log hclog.Logger) func(*chunks.Family, string) {
+	logLimit := &loglimit.Limiter{Every: time.Minute, Max: 4}
 	return func(f *chunks.Family, why string) {
-		if more, due := said.Due(why, time.Now()); due {
+		if more, due := logLimit.Due(why, time.Now()); due {
 			log.Warn("cannot index chunks whose cache keys have tags; lookups will miss these chunks", "reason", why,
 				"model", f.Model, "tenant", f.Salt, "tags", f.Tags.Map(), "suppressed", more)
 		}
 	}
 }
 
-// addCoordinator adds the plane of LMCache's MP servers.
+// addCoordinator adds the coordinator plane, which serves LMCache's MP servers.
 func (p *process) addCoordinator() error {
 	c := p.Coordinator
-	alive := liveness.New(liveness.Options{
+	tracker := liveness.New(liveness.Options{
 		Log: p.node, Leader: p.node, Directory: p.directory, Timeout: c.Timeout, CheckInterval: c.CheckInterval,
 		Logger: p.log.Named("liveness"),
 	})
@@ -303,17 +305,17 @@ func (p *process) addCoordinator() error {
 		Log: p.node, Directory: p.directory, Servers: client, L1Servers: client, NoPrefetch: c.NoPrefetch,
 		Logger: p.log.Named("healing"),
 	})
-	loops := map[string]*loopstats.Loop{"health": &alive.Checks, "healing": &healer.Passes}
+	loops := map[string]*loopstats.Loop{"health": &tracker.Checks, "healing": &healer.Passes}
 	if !c.NoEviction {
 		loops["eviction"] = &commander.Looks
 	}
-	warmed := make(chan struct{})
+	imported := make(chan struct{})
 	var source *kafka.Consumer
 	if k := c.Kafka; k.Servers != nil {
 		var err error
 		if source, err = kafka.New(kafka.Options{
 			Servers: k.Servers, Topic: k.Topic, Name: k.Name, Log: p.node, Directory: p.directory,
-			TokenMemory: c.TokenMemory, After: warmed, Logger: p.log.Named("kafka"),
+			TokenMemory: c.TokenMemory, After: imported, Logger: p.log.Named("kafka"),
 		}); err != nil {
 			return Error{err}
 		}
@@ -322,11 +324,12 @@ func (p *process) addCoordinator() error {
 	rest, err := api.New(api.Options{
 		Addr: c.Addr, TLSCert: p.TLSCert, TLSKey: p.TLSKey, TLSClientCA: p.TLSCA, PageNames: p.Access.PageNames,
 		Node: p.node, State: p.state, Directory: p.directory,
-		Heard: alive.RecordHeartbeat, Silence: alive.HeartbeatAges,
+		Heard: tracker.RecordHeartbeat, Silence: tracker.HeartbeatAges,
 		Outbox: events, Kafka: source, BlendStride: c.BlendStride, Commander: commander, Servers: client,
 		LeaseShare: c.LeaseShare, NoEviction: c.NoEviction, NoPrefetch: c.NoPrefetch, Loops: loops,
-		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.pace, Planes: &p.planes,
-		Query: p.query, Engines: p.engines, PodMap: p.podMap,
+		ChunkSize: c.ChunkSize, HashAlgorithm: c.HashAlgorithm, Access: p.access, Pace: p.rateLimiter,
+		Planes: &p.planes,
+		Query:  p.query, Engines: p.engines, PodMap: p.podMap,
 		Metrics: p.metrics, MaxBody: p.MaxBody, MaxConns: p.maxConns(),
 		Probe: p.prober.Result, Routing: p.routeMonitor.Report, DiscardsTokenIDs: c.TokenMemory <= 0,
 		IdleTimeout: max(c.KeepAlive, 2*time.Minute), Version: p.Version, Logger: p.log.Named("coordinator"),
@@ -337,20 +340,20 @@ func (p *process) addCoordinator() error {
 	}
 	p.closers = append(p.closers, client.Close, func() { rest.Close(context.Background()) })
 	if c.Addr != "" {
-		warm, err := p.warmStart()
+		importCheckpoint, err := p.prepareCheckpointImport()
 		if err != nil {
 			return err
 		}
-		// The outbox starts when the state has what LMCache's coordinator knew: events are newer. It ends after the
-		// server, whose requests fill it, and still gets its last events into the log of the next leader.
+		// The outbox starts after the checkpoint import, because cache events are newer than the checkpoint. It stops
+		// after the REST server, so that it can commit the last events through the next leader.
 		serve := func(ctx context.Context) error {
-			emptying, end := context.WithCancel(context.WithoutCancel(ctx))
+			outboxCtx, end := context.WithCancel(context.WithoutCancel(ctx))
 			defer end()
 			var both errgroup.Group
 			both.Go(func() error {
-				warm(ctx)
-				close(warmed)
-				return events.Serve(emptying)
+				importCheckpoint(ctx)
+				close(imported)
+				return events.Serve(outboxCtx)
 			})
 			both.Go(func() error {
 				defer end()
@@ -362,25 +365,25 @@ func (p *process) addCoordinator() error {
 			return err
 		}
 	} else {
-		close(warmed) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
+		close(imported) // There is no checkpoint to import, so the Kafka consumer can start when this replica leads.
 	}
-	p.rest = append(p.rest, rest.Server) // also if it does not listen: it may lead for those that do
-	p.serve = append(p.serve, alive.Serve)
-	// Of what the REST server forwards, the controller's has all but the commands to MP servers.
-	p.peers["/coordinator/"], p.peers["/rest/cache/"] = alive.PeerHandler(), rest.PeerHandler()
+	p.rest = append(p.rest, rest.Server) // Even without a listener, this replica may lead replicas that have one.
+	p.serve = append(p.serve, tracker.Serve)
+	// The controller's REST server handles all forwarded requests except the commands for MP servers.
+	p.peers["/coordinator/"], p.peers["/rest/cache/"] = tracker.PeerHandler(), rest.PeerHandler()
 	p.peers["/rest/instances/"], p.peers[servers.MovesPath] = rest.PeerHandler(), commander.PeerHandler()
-	p.tasks = append(append(p.tasks, alive.LeaderTask(), healer.LeaderTask()), commander.LeaderTasks()...)
+	p.tasks = append(append(p.tasks, tracker.LeaderTask(), healer.LeaderTask()), commander.LeaderTasks()...)
 	return nil
 }
 
-// warmStart returns what brings the files of LMCache's own coordinator into a new cluster. If
-// one of them cannot be used, a new replica does not start. Nor does one that is alone if one is not
-// there; of several, one needs to have them.
-func (p *process) warmStart() (func(ctx context.Context), error) {
-	there, err := os.ReadDir(p.DataDir)
+// prepareCheckpointImport returns a function that imports the checkpoint of LMCache's coordinator into a new cluster.
+// On a new replica, an invalid file is an error. A missing file is an error only on a single replica, because one
+// replica of a cluster is enough to provide the files.
+func (p *process) prepareCheckpointImport() (func(ctx context.Context), error) {
+	entries, err := os.ReadDir(p.DataDir)
 	o := lmckpt.Options{
 		Log: p.node, Directory: p.directory,
-		Paths: p.Coordinator.Files, New: err != nil || len(there) == 0,
+		Paths: p.Coordinator.Files, New: err != nil || len(entries) == 0,
 		ChunkSize: p.Coordinator.ChunkSize, TokenMemory: p.Coordinator.TokenMemory, Logger: p.log.Named("warm-start"),
 	}
 	if err := o.CheckMissing(); o.New && err != nil {
@@ -396,9 +399,9 @@ func (p *process) warmStart() (func(ctx context.Context), error) {
 		}
 	}
 	return func(ctx context.Context) {
-		if err := lmckpt.Start(ctx, o); err != nil { // the cluster may be in use by now
+		if err := lmckpt.Start(ctx, o); err != nil { // The cluster may already be in use.
 			o.Logger.Error("LMCache checkpoint import failed; continuing without it", "error", err)
 		}
-		o.Files = nil // they are large
+		o.Files = nil // Release the memory.
 	}, nil
 }

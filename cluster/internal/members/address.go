@@ -13,12 +13,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// announce tells the cluster the current addresses of this member. It uses the same
-// request with which an empty replica joins.
+// announce sends this member's current addresses to the cluster, as a join request.
 func (m *Membership) announce(ctx context.Context) {
 	_, leader := m.Raft().LeaderWithID()
 	if string(leader) == m.NodeID {
-		return // fixAddress does it
+		return // The leader records its own address in recordOwnAddress.
 	}
 	conf, self := m.configuration(), m.Identity()
 	listed, _ := Find(conf, m.NodeID)
@@ -27,10 +26,9 @@ func (m *Membership) announce(ctx context.Context) {
 		NodeID: m.NodeID, PeerAddr: self.PeerAddr, URL: m.URL, Voter: known.Voter || listed.Suffrage == raft.Voter,
 	}
 	if string(listed.Address) == want.PeerAddr && (m.Members == nil || known == want || leader == "") {
-		return // also if a new member waits for the entry that names it
+		return // A new member may still be waiting for the entry that lists it.
 	}
-	// KeepVote: the entry that says whether this node is to vote may not be applied here
-	// yet.
+	// KeepVote is set because the entry that decides whether this node votes may not be applied here yet.
 	call := joinCall{JoinRequest: JoinRequest{m.NodeID, want.PeerAddr, want.URL, want.Voter}, KeepVote: true}
 	// If no leader is known, ask all members: there may be one that cannot reach this
 	// node at its old address.
@@ -42,15 +40,15 @@ func (m *Membership) announce(ctx context.Context) {
 	}
 	rand.Shuffle(len(targets), func(i, j int) { targets[i], targets[j] = targets[j], targets[i] })
 	if err := m.requestJoin(ctx, targets, call); err != nil {
-		m.limits.Log(m.Log.Warn, "announce", "cannot announce this replica's addresses to the cluster; will retry",
+		m.logLimit.Log(m.Log.Warn, "announce", "cannot announce this replica's addresses to the cluster; will retry",
 			"node", m.NodeID, "peer", want.PeerAddr, "known_peer", string(listed.Address),
 			"url", want.URL, "known_url", known.URL, "error", err)
 	}
 }
 
-// fixAddress records the current address of this replica, which leads, in raft's
-// configuration, and its address and URL in the state.
-func (m *Membership) fixAddress(ctx context.Context) error {
+// recordOwnAddress runs on the leader. It writes the leader's current peer address to the Raft configuration, and its
+// address and URL to the replicated state.
+func (m *Membership) recordOwnAddress(ctx context.Context) error {
 	addr := raft.ServerAddress(m.Port.Addr().String())
 	if s, ok := Find(m.configuration(), m.NodeID); ok && s.Address != addr {
 		m.Log.Info("member address changed", "node", m.NodeID, "from", string(s.Address), "to", string(addr))
@@ -71,29 +69,27 @@ func (m *Membership) fixAddress(ctx context.Context) error {
 	return nil
 }
 
-// movedPort is the port of a member whose address belongs to another member now. It
-// cannot be dialled.
+// movedPort is the placeholder port of a member whose address another member has taken over. It cannot be dialed.
 const movedPort = "moved"
 
-// freeAddress gives the member that the configuration has at an address another one, which
-// cannot be dialled, because this address belongs to another member now. It returns nil if
-// nobody is in the way. The member gets its own address back, or a new one, when it
-// announces it.
-func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, by string) error {
+// freeAddress makes addr available to the member with the ID newOwner. If the configuration assigns addr to a different
+// member, freeAddress gives that member a placeholder address with movedPort. The displaced member gets a real address
+// again when it announces one.
+func (m *Membership) freeAddress(ctx context.Context, addr raft.ServerAddress, newOwner string) error {
 	old, ok := findAt(m.configuration(), string(addr))
-	if !ok || string(old.ID) == by {
+	if !ok || string(old.ID) == newOwner {
 		return nil
 	}
 	m.Log.Info("member address taken over by another member",
-		"node", string(old.ID), "peer", string(addr), "new_node", by)
+		"node", string(old.ID), "peer", string(addr), "new_node", newOwner)
 	return m.addNonvoter(ctx, old.ID, raft.ServerAddress(net.JoinHostPort(string(old.ID), movedPort)))
 }
 
-// movedAway returns an error if a member's old address still responds under its id, from
-// a process other than the one at the new address.
-func (m *Membership) movedAway(ctx context.Context, known raft.Server, run string) error {
-	there, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
-	if err != nil || there.Run == run {
+// checkOldAddressUnused returns an error if a second process responds with the member's ID at the member's old address.
+// run is the Description.Run of the process at the new address.
+func (m *Membership) checkOldAddressUnused(ctx context.Context, known raft.Server, run string) error {
+	description, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: string(known.Address)})
+	if err != nil || description.Run == run {
 		return nil
 	}
 	return conflict(

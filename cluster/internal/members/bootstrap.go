@@ -15,21 +15,21 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// Founding: several empty replicas form one cluster, exactly once, by a two-phase commit.
+// Bootstrap: several empty replicas form one cluster, exactly once, by a two-phase commit.
 //
-// The replica with the smallest id is the founder. It generates the id of the future
-// cluster, which also names the attempt, writes it to disk, and asks the others to prepare.
-// Each of them writes the attempt to disk before it agrees. From then on it
-// refuses every other founder, until its own founder says that it has aborted the
-// attempt. When all are prepared, the founder writes the cluster id, which is the
-// commit, and then the first log entry. A founder that restarts and finds its own
-// attempt without that commit aborts it.
+// The replica with the smallest ID coordinates the commit, and is called the founder. The founder generates the ID of
+// the future cluster, which also identifies the attempt, writes the attempt to disk, and asks the other replicas to
+// prepare. Each replica writes the attempt to disk before it agrees. From then on it rejects every other founder, until
+// its own founder reports that the attempt was aborted. When all replicas are prepared, the founder writes the cluster
+// ID, which is the commit point, and then the first log entry. A founder that restarts and finds its own uncommitted
+// attempt aborts that attempt.
 //
-// So each replica is bound to at most one attempt at a time, and an attempt succeeds only
-// with all its replicas. A single write on a single disk decides it.
+// Each replica is therefore bound to at most one attempt at a time, and an attempt succeeds only with all of its
+// replicas. A single write on a single disk decides the outcome.
 
 const (
-	// AttemptFile stores an attempt while it binds the replica.
+	// AttemptFile is the file in the data directory that stores the bootstrap attempt for which the replica is
+	// prepared.
 	AttemptFile = "founding"
 	// prepareTimeout limits the founder's request to one replica.
 	prepareTimeout = 5 * time.Second
@@ -39,19 +39,19 @@ const (
 	pathAttempt = peer.PathFound + "attempt"
 )
 
-// Attempt is an attempt to found a cluster.
+// Attempt is one attempt to bootstrap a cluster.
 type Attempt struct {
-	// Cluster is the id of the future cluster. It also names the attempt.
+	// Cluster is the ID of the future cluster. It also identifies the attempt.
 	Cluster string `json:"cluster"`
-	// Nodes are the founding members, sorted by node id. The first is the founder.
+	// Nodes are the initial members, sorted by node ID. The first is the founder.
 	Nodes []peer.Identity `json:"nodes"`
 }
 
-// Founder is the replica that commits the attempt or aborts it.
+// Founder returns the replica that coordinates the attempt, and decides whether to commit or abort it.
 func (a *Attempt) Founder() peer.Identity { return a.Nodes[0] }
 
-// hint says what an operator can do if the founder never returns.
-func (a *Attempt) hint(dir string) string {
+// recoveryHint returns the instructions for an operator in case the founder never comes back.
+func (a *Attempt) recoveryHint(dir string) string {
 	return fmt.Sprintf("start node %q again; if it is permanently lost, empty this replica's data directory %q, "+
 		"which holds no data yet, and restart this replica", a.Founder().NodeID, dir)
 }
@@ -75,7 +75,7 @@ func (a *Attempt) check() error {
 	return nil
 }
 
-// loadAttempt binds this replica to the attempt that an earlier run was bound to, if there is one.
+// loadAttempt restores the attempt for which this replica was prepared before its restart, if there is one.
 func (m *Membership) loadAttempt() error {
 	text, err := m.Files.Read(AttemptFile)
 	if err != nil || text == "" {
@@ -95,17 +95,19 @@ func (m *Membership) loadAttempt() error {
 	return nil
 }
 
-// FormsAlone reports whether this replica is to become a cluster of one at once. One that already belongs to a
-// cluster waits for its entries, and so does one that is bound to an attempt.
-func (m *Membership) FormsAlone() bool { return m.Alone && m.Cluster.ID() == "" && m.bound() == nil }
+// FormsAlone reports whether this replica should immediately bootstrap a single-node cluster. It returns false for a
+// replica that already belongs to a cluster or is prepared for an attempt.
+func (m *Membership) FormsAlone() bool {
+	return m.Alone && m.Cluster.ID() == "" && m.preparedAttempt() == nil
+}
 
-// HasCommitted reports whether this replica has committed an attempt of its own, and is to create the log.
+// HasCommitted reports whether this replica is the founder of a committed attempt, and must therefore create the log.
 func (m *Membership) HasCommitted() bool {
-	a := m.bound()
+	a := m.preparedAttempt()
 	return a != nil && a.Founder().NodeID == m.NodeID && a.Cluster == m.Cluster.ID()
 }
 
-// prepare binds this replica to an attempt. A second time changes nothing.
+// prepare durably binds this replica to an attempt. It is idempotent.
 func (m *Membership) prepare(a *Attempt) error {
 	if err := a.check(); err != nil {
 		return conflict("invalid bootstrap request: %w", err)
@@ -131,7 +133,7 @@ func (m *Membership) prepare(a *Attempt) error {
 		return conflict("node %q at %s is not one of the nodes that bootstrap the cluster", m.NodeID, self.PeerAddr)
 	}
 	for _, o := range a.Nodes {
-		if o.NodeID != m.NodeID && !slices.Contains(s.sees, o.NodeID) {
+		if o.NodeID != m.NodeID && !slices.Contains(s.emptyPeers, o.NodeID) {
 			return fmt.Errorf("%w: node %q does not see node %q yet", peer.ErrForming, m.NodeID, o.NodeID)
 		}
 	}
@@ -139,8 +141,8 @@ func (m *Membership) prepare(a *Attempt) error {
 	if err != nil {
 		return err
 	}
-	// Before the attempt is written, so that no cluster that this replica has asked to join
-	// adds it meanwhile.
+	// Do this before the attempt is written, so that an earlier join request cannot add this replica to another cluster
+	// in the meantime.
 	if !m.Cluster.Expect(a.Cluster) {
 		return conflict("node %q is now in cluster %q: join that cluster", m.NodeID, m.Cluster.ID())
 	}
@@ -159,8 +161,8 @@ func (m *Membership) hasLog() bool {
 	return m.Raft().LastIndex() > 0 || m.Raft().CurrentTerm() > 0
 }
 
-// release frees this replica from an attempt. It stays bound to any other,
-// because a message about an attempt may have been delayed for a long time.
+// release unbinds this replica from the attempt a. It has no effect on any other attempt, because a message about an
+// old attempt can arrive late.
 func (m *Membership) release(a *Attempt) error {
 	s := &m.search
 	s.mu.Lock()
@@ -176,38 +178,38 @@ func (m *Membership) release(a *Attempt) error {
 	return nil
 }
 
-// bound returns the attempt that binds this replica, nil if there is none.
-func (m *Membership) bound() *Attempt {
+// preparedAttempt returns the attempt to which this replica is bound, or nil.
+func (m *Membership) preparedAttempt() *Attempt {
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.attempt
 }
 
-// continueAttempt returns the attempt that still binds this replica, or nil. It returns false if
-// there is nothing else to do in this step.
+// continueAttempt resumes the attempt to which this replica is bound. It returns the attempt if the replica is still
+// bound, and otherwise nil. The bool is false if the caller should end its current step.
 func (m *Membership) continueAttempt(ctx context.Context) (*Attempt, bool) {
-	a := m.bound()
+	a := m.preparedAttempt()
 	switch {
 	case a == nil:
 		return nil, true
 	case a.Founder().NodeID != m.NodeID:
-		return m.askFounder(ctx, a), true
-	case m.HasCommitted(): // in an earlier run, which stopped before it wrote the first entry
+		return m.pollFounder(ctx, a), true
+	case m.HasCommitted(): // The previous process stopped before it wrote the first entry.
 		if err := m.commit(ctx, a); err != nil {
-			m.waitFor("all nodes agreed to bootstrap the cluster, but the log cannot be created: %v", err)
+			m.setWaitReason("all nodes agreed to bootstrap the cluster, but the log cannot be created: %v", err)
 		}
 		return nil, false
 	}
-	// An earlier run was stopped while it asked the others.
+	// The previous process stopped during the prepare phase.
 	if err := m.abort(ctx, a); err != nil {
-		m.waitFor("cannot cancel the bootstrap attempt: %v", err)
+		m.setWaitReason("cannot cancel the bootstrap attempt: %v", err)
 		return nil, false
 	}
 	return nil, true
 }
 
-// attemptCall names an attempt.
+// attemptCall is a peer request that refers to a cluster or bootstrap attempt by its ID.
 type attemptCall struct {
 	Cluster string `json:"cluster"`
 }
@@ -217,11 +219,11 @@ type attemptState struct {
 	Aborted bool `json:"given_up"`
 }
 
-// askFounder asks the founder whether the attempt continues, and returns the attempt if
-// it still binds this replica.
-func (m *Membership) askFounder(ctx context.Context, a *Attempt) *Attempt {
+// pollFounder asks the founder whether the attempt was aborted. It returns the attempt to which this replica is bound
+// afterwards, or nil.
+func (m *Membership) pollFounder(ctx context.Context, a *Attempt) *Attempt {
 	var state attemptState
-	err := m.ask(ctx, describeTimeout, a.Founder().Target(), pathAttempt, attemptCall{a.Cluster}, &state)
+	err := m.call(ctx, describeTimeout, a.Founder().Target(), pathAttempt, attemptCall{a.Cluster}, &state)
 	if err != nil || !state.Aborted {
 		return a
 	}
@@ -231,18 +233,18 @@ func (m *Membership) askFounder(ctx context.Context, a *Attempt) *Attempt {
 	}
 	m.Log.Info("cluster bootstrap attempt cancelled by the initiating replica",
 		"bootstrap_node", a.Founder().NodeID, "cluster", a.Cluster)
-	return m.bound() // a new attempt may have started meanwhile
+	return m.preparedAttempt() // a new attempt may have started meanwhile
 }
 
-// answerAttempt says whether an attempt of this replica continues. An attempt that it
-// does not know has ended, because the attempt is on disk before any other replica is asked.
-func (m *Membership) answerAttempt(_ context.Context, _ peer.Identity, c attemptCall) (attemptState, error) {
-	a := m.bound() // read before the cluster id, because commit writes that first and releases last
+// handleAttemptStatus reports whether an attempt of this founder was aborted. An unknown attempt has ended, because the
+// founder writes an attempt to disk before it contacts any other replica.
+func (m *Membership) handleAttemptStatus(_ context.Context, _ peer.Identity, c attemptCall) (attemptState, error) {
+	a := m.preparedAttempt() // read before the cluster id, because commit writes that first and releases last
 	on := a != nil && a.Cluster == c.Cluster || m.Cluster.ID() == c.Cluster
 	return attemptState{Aborted: !on}, nil
 }
 
-func (m *Membership) answerPrepare(_ context.Context, from peer.Identity, a Attempt) (none, error) {
+func (m *Membership) handlePrepare(_ context.Context, from peer.Identity, a Attempt) (none, error) {
 	if len(a.Nodes) > 0 && a.Founder().NodeID != from.NodeID {
 		return none{}, conflict("node %q sent a bootstrap request on behalf of node %q: "+
 			"only the node that starts the bootstrap may send it",
@@ -251,18 +253,18 @@ func (m *Membership) answerPrepare(_ context.Context, from peer.Identity, a Atte
 	return none{}, m.prepare(&a)
 }
 
-// answerAbort releases this replica when its founder aborts the attempt.
-func (m *Membership) answerAbort(_ context.Context, from peer.Identity, c attemptCall) (none, error) {
-	a := m.bound()
+// handleAbort releases this replica when its founder aborts the attempt.
+func (m *Membership) handleAbort(_ context.Context, from peer.Identity, c attemptCall) (none, error) {
+	a := m.preparedAttempt()
 	if a == nil || a.Cluster != c.Cluster || a.Founder().NodeID != from.NodeID || m.Cluster.ID() != "" {
 		return none{}, nil
 	}
 	return none{}, m.release(a)
 }
 
-// found asks every replica in set to prepare, and founds the cluster when all have.
-// This replica is the first in set.
-func (m *Membership) found(ctx context.Context, set []peer.Identity) error {
+// bootstrap asks every replica in set to prepare, and commits the new cluster if all agree. This replica must be the
+// first in set.
+func (m *Membership) bootstrap(ctx context.Context, set []peer.Identity) error {
 	a := &Attempt{Cluster: uuid.NewString(), Nodes: set}
 	if err := m.prepare(a); err != nil {
 		return err
@@ -274,20 +276,20 @@ func (m *Membership) found(ctx context.Context, set []peer.Identity) error {
 }
 
 // broadcast sends a message to the other replicas of an attempt.
-func (m *Membership) broadcast(ctx context.Context, a *Attempt, path string, message any, limit time.Duration) error {
-	return errors.Join(AskAll(a.Nodes, func(o peer.Identity) error {
+func (m *Membership) broadcast(ctx context.Context, a *Attempt, path string, message any, timeout time.Duration) error {
+	return errors.Join(MapConcurrently(a.Nodes, func(o peer.Identity) error {
 		if o.NodeID == m.NodeID {
 			return nil
 		}
-		if err := m.ask(ctx, limit, o.Target(), path, message, nil); err != nil {
+		if err := m.call(ctx, timeout, o.Target(), path, message, nil); err != nil {
 			return fmt.Errorf("node %q at %s: %w", o.NodeID, o.PeerAddr, err)
 		}
 		return nil
 	})...)
 }
 
-// abort ends an attempt of this replica that is not committed, and tells the replicas that may be
-// prepared. A replica that does not get the message will ask.
+// abort ends an uncommitted attempt of this founder, and notifies the replicas that may be prepared. A replica that
+// misses the notification learns the outcome by polling.
 func (m *Membership) abort(ctx context.Context, a *Attempt) error {
 	if err := m.release(a); err != nil {
 		return err
@@ -301,7 +303,7 @@ func (m *Membership) abort(ctx context.Context, a *Attempt) error {
 	return nil
 }
 
-// commit founds the cluster, after all replicas have prepared.
+// commit creates the cluster, after all replicas have prepared.
 func (m *Membership) commit(ctx context.Context, a *Attempt) error {
 	if err := m.Cluster.Enter(a.Cluster); err != nil {
 		return err

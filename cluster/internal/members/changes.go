@@ -15,23 +15,22 @@ import (
 const (
 	// changeTimeout limits one membership change, and the wait for earlier ones.
 	changeTimeout = 20 * time.Second
-	// checkTick is how often the leader checks on members that are to become voters, and on those
-	// whose removal was interrupted. levelTick is how often it checks whether it can raise the format
-	// level.
-	checkTick = time.Second
-	levelTick = 100 * time.Millisecond
+	// memberCheckInterval is how often the leader looks for non-voters to promote and for interrupted removals.
+	// levelCheckInterval is how often the leader tries to raise the format level.
+	memberCheckInterval = time.Second
+	levelCheckInterval  = 100 * time.Millisecond
 )
 
-// change is one membership change, for the leader's goroutine that makes them.
+// change is a membership change that is queued for the leader's goroutine (see Membership.Lead).
 type change struct {
 	do   func(context.Context) error
-	done chan error // has room for the answer
+	done chan error // receives the result; buffered
 }
 
-// change runs do on the goroutine that makes membership changes, one at a time. A change that has
-// begun is made to its end, even if the caller gives up.
-func (m *Membership) change(ctx context.Context, do func(context.Context) error) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, changeTimeout, errSlow)
+// runChange runs do on the goroutine that serializes membership changes. A change that has started runs to completion,
+// even if the caller's context ends.
+func (m *Membership) runChange(ctx context.Context, do func(context.Context) error) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, changeTimeout, errChangeTimeout)
 	defer cancel()
 	c := change{do, make(chan error, 1)}
 	for {
@@ -57,21 +56,21 @@ func (m *Membership) change(ctx context.Context, do func(context.Context) error)
 }
 
 var (
-	errSlow = fmt.Errorf("%w: the membership change did not finish within %v: send the request again",
+	errChangeTimeout = fmt.Errorf("%w: the membership change did not finish within %v: send the request again",
 		peer.ErrUnknownOutcome, changeTimeout)
 	errTermEnded = fmt.Errorf("%w: the leader changed: send the request again", peer.ErrUnknownOutcome)
 )
 
-// Lead makes all membership changes of a term in which this replica leads, until ctx ends.
+// Lead executes the membership changes of one leader term, one at a time, until ctx ends.
 func (m *Membership) Lead(ctx context.Context, _ uint64) error {
-	if err := m.fixAddress(ctx); err != nil {
+	if err := m.recordOwnAddress(ctx); err != nil {
 		return err
 	}
 	m.markMember()
 	var learners sync.WaitGroup
 	defer learners.Wait()
 	learners.Go(func() { m.promoteLearners(ctx) })
-	tick, levels := time.NewTicker(checkTick), time.NewTicker(levelTick)
+	tick, levels := time.NewTicker(memberCheckInterval), time.NewTicker(levelCheckInterval)
 	defer tick.Stop()
 	defer levels.Stop()
 	for {
@@ -83,19 +82,19 @@ func (m *Membership) Lead(ctx context.Context, _ uint64) error {
 		case <-levels.C:
 			m.RaiseLevel(ctx)
 		case <-tick.C:
-			if err := m.makeChange(ctx, m.forgetRemoved); err != nil {
+			if err := m.makeChange(ctx, m.finishInterruptedRemovals); err != nil {
 				m.Log.Warn("cannot delete the metadata of a replica that left the cluster; will retry", "error", err)
 			}
 		}
 	}
 }
 
-// makeChange makes a change. It ends with the term, or at the time limit.
+// makeChange calls do with a context that ends with the term or after changeTimeout.
 func (m *Membership) makeChange(term context.Context, do func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(context.WithoutCancel(term))
 	defer cancel(nil)
 	defer context.AfterFunc(term, func() { cancel(errTermEnded) })()
-	ctx, stop := context.WithTimeoutCause(ctx, changeTimeout, errSlow)
+	ctx, stop := context.WithTimeoutCause(ctx, changeTimeout, errChangeTimeout)
 	defer stop()
 	return do(ctx)
 }

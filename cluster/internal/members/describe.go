@@ -11,66 +11,63 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// What replicas ask each other: who a replica is, and whether the one that asks is a member.
+// Peer routes that return a replica's Description, and the membership status of the sender.
 const (
 	pathDescribe = peer.PathFound + "look"
 	pathMember   = "/cluster/member"
 )
 
-// none is an empty question or answer.
+// none is an empty request or response.
 type none = struct{}
 
-// ask asks a replica something, for at most limit.
-func (m *Membership) ask(
-	ctx context.Context, limit time.Duration, to peer.Target, path string, question, answer any,
+// call sends a JSON request to a replica and decodes the response, within the given timeout.
+func (m *Membership) call(
+	ctx context.Context, timeout time.Duration, to peer.Target, path string, request, response any,
 ) error {
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	return m.Port.Ask(ctx, to, path, question, answer)
+	return m.Port.CallJSON(ctx, to, path, request, response)
 }
 
-// conflict returns an ErrConflict in its own words.
+// conflict returns an error with the given message that matches peer.ErrConflict.
 func conflict(format string, args ...any) error {
 	return peer.Errorf(peer.ErrConflict, format, args...)
 }
 
-// Description is what a replica says about itself, also if it is in no cluster.
+// Description is the identity and bootstrap state that a replica reports to its peers, even before it is in a cluster.
 type Description struct {
 	peer.Identity
-	// Run is a random id of this run of the process: two addresses with the same Run lead
-	// to the same replica.
+	// Run is a random ID that changes with every process start. Two addresses with the same Run belong to one replica.
 	Run string `json:"run"`
-	// Expect is the number of replicas with which it wants to form a cluster; 0 if it
-	// forms none.
+	// Expect is the replica's --bootstrap-expect, or 0 if the replica does not bootstrap a cluster.
 	Expect int `json:"expect"`
-	// WasMember reports whether it has certainly been a member of its cluster.
+	// WasMember is true if the replica's membership in its cluster was confirmed at some time.
 	WasMember bool `json:"was_member"`
-	// NoVote reports that it joins as a non-voter. Replicas that found a cluster do not
-	// count it.
+	// NoVote is true if the replica joins as a non-voter. Such a replica does not count toward a bootstrap.
 	NoVote bool `json:"no_vote,omitempty"`
-	// Sees lists the empty replicas that its last discovery found.
+	// Sees lists the node IDs of the empty replicas that the replica's last discovery found.
 	Sees []string `json:"sees"`
-	// Reads is the newest format level that it can read. The first release does not say it.
+	// Reads is the newest format level that the replica can read. Release 0.1 omits the field.
 	Reads int `json:"reads,omitempty"`
 }
 
-// Describe asks a replica for its description.
+// Describe requests a replica's Description.
 func (m *Membership) Describe(ctx context.Context, at peer.Target) (r Description, err error) {
-	err = m.ask(ctx, describeTimeout, at, pathDescribe, nil, &r)
+	err = m.call(ctx, describeTimeout, at, pathDescribe, nil, &r)
 	return r, err
 }
 
-// Ping returns an error that names a member, unless it responds now and is in this cluster.
+// Ping checks that a member responds and belongs to this cluster. The error names the member.
 func (m *Membership) Ping(ctx context.Context, s raft.Server) error {
 	if string(s.ID) == m.NodeID {
 		return nil
 	}
-	there, err := m.Describe(ctx, m.Target(s))
+	description, err := m.Describe(ctx, m.Target(s))
 	switch {
 	case err != nil:
 		return fmt.Errorf("node %q at %s (%w)", s.ID, s.Address, err)
-	case there.ClusterID != m.Cluster.ID():
-		return fmt.Errorf("node %q at %s (it is in cluster %q)", s.ID, s.Address, there.ClusterID)
+	case description.ClusterID != m.Cluster.ID():
+		return fmt.Errorf("node %q at %s (it is in cluster %q)", s.ID, s.Address, description.ClusterID)
 	}
 	return nil
 }
@@ -85,29 +82,29 @@ func (m *Membership) handleDescribe(context.Context, peer.Identity, none) (Descr
 	}
 	m.search.mu.Lock()
 	defer m.search.mu.Unlock()
-	r.Sees = m.search.sees
+	r.Sees = m.search.emptyPeers
 	return r, nil
 }
 
-// memberAnswer says how far a replica is, and whether the one that asks is a member.
-type memberAnswer struct {
+// membershipStatus is a replica's response to pathMember: its log position, and whether the sender is a member.
+type membershipStatus struct {
 	Term    uint64 `json:"term"`
 	Applied uint64 `json:"applied"`
-	Leading bool   `json:"leading"` // it leads and its term has begun
-	// Member reports that the sender is a member, or may be one once a pending change is
-	// decided. Certain reports that it certainly is one.
+	Leading bool   `json:"leading"` // the responder is the leader and has applied the first entry of its term
+	// Member is true if the responder's newest configuration, which may be uncommitted, lists the sender. Certain is
+	// true if that configuration is committed.
 	Member  bool `json:"member"`
 	Certain bool `json:"settled"`
-	// LeaderID and LeaderAddr name the leader to ask instead; empty if none is known.
+	// LeaderID and LeaderAddr identify the current leader. They are empty if the responder knows no leader.
 	LeaderID   string `json:"leader_id"`
 	LeaderAddr string `json:"leader_addr"`
 }
 
-func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ none) (memberAnswer, error) {
+func (m *Membership) handleMembershipStatus(ctx context.Context, from peer.Identity, _ none) (membershipStatus, error) {
 	term, leads := m.Leads()
 	conf := m.configuration()
 	_, named := Find(conf, from.NodeID)
-	a := memberAnswer{Term: m.Raft().CurrentTerm(), Applied: m.Applied(), Member: named}
+	a := membershipStatus{Term: m.Raft().CurrentTerm(), Applied: m.Applied(), Member: named}
 	id, _, _ := m.View()
 	if leader, ok := Find(conf, id); ok {
 		a.LeaderID, a.LeaderAddr = string(leader.ID), string(leader.Address)
@@ -115,9 +112,9 @@ func (m *Membership) answerMember(ctx context.Context, from peer.Identity, _ non
 	if !leads {
 		return a, nil
 	}
-	// The configuration may not be committed. It is once a later entry of the same term is.
+	// The configuration may be uncommitted. Committing a later entry of the same term commits it too.
 	if err := m.Barrier(ctx); err != nil {
-		return memberAnswer{}, err
+		return membershipStatus{}, err
 	}
 	if now, still := m.Leads(); still && now == term {
 		a.Term, a.Leading, a.Certain = term, true, a.Member

@@ -10,24 +10,23 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// discovery is the result of asking all addresses of --join. Two addresses may lead to one replica.
+// discovery is the result of querying all addresses of --join. Two addresses may belong to one replica.
 type discovery struct {
-	empty   map[string]Description   // replicas in no cluster, by node id
-	members map[string]peer.Identity // replicas in one, by node id
-	missing []string                 // the other addresses, with the reason
+	empty   map[string]Description   // node ID -> replica that is in no cluster
+	members map[string]peer.Identity // node ID -> replica that is in a cluster
+	missing []string                 // addresses without a usable response, each with the reason
 }
 
-// discoverAll asks all addresses of --join at the same time. The result does not include this
-// replica.
+// discoverAll queries all addresses of --join concurrently. The result excludes this replica.
 func (m *Membership) discoverAll(ctx context.Context) discovery {
 	type answer struct {
 		Description
 		err error
 	}
 	d := discovery{empty: map[string]Description{}, members: map[string]peer.Identity{}}
-	for i, a := range AskAll(m.JoinURLs, func(url string) answer {
-		there, err := m.discover(ctx, url)
-		return answer{there, err}
+	for i, a := range MapConcurrently(m.JoinURLs, func(url string) answer {
+		description, err := m.discover(ctx, url)
+		return answer{description, err}
 	}) {
 		switch url := m.JoinURLs[i]; {
 		case a.err != nil: // REST errors already begin with the URL
@@ -42,8 +41,8 @@ func (m *Membership) discoverAll(ctx context.Context) discovery {
 	return d
 }
 
-// discover asks the replica at one address who it is, first by REST, then, if it is in no cluster, over
-// the peer port.
+// discover identifies the replica at a REST URL. If that replica is in no cluster, discover also requests its
+// Description over the peer port.
 func (m *Membership) discover(ctx context.Context, url string) (Description, error) {
 	asking, cancel := context.WithTimeout(ctx, describeTimeout)
 	defer cancel()
@@ -61,18 +60,18 @@ func (m *Membership) discover(ctx context.Context, url string) (Description, err
 	case who.NodeID == m.NodeID || who.ClusterID != "":
 		return Description{Identity: who}, nil
 	}
-	there, err := m.Describe(ctx, who.Target())
+	description, err := m.Describe(ctx, who.Target())
 	if err != nil {
 		return Description{}, fmt.Errorf("node %q is unreachable on its peer port %s: %w",
 			who.NodeID, who.PeerAddr, err)
 	}
-	return there, nil
+	return description, nil
 }
 
 // severalClusters is used instead of a cluster id if there is more than one.
 const severalClusters = "*"
 
-// clusterID returns the cluster that was found, "" if there is none.
+// clusterID returns the ID of the discovered cluster, "" if there is none, or severalClusters.
 func (d discovery) clusterID() string {
 	id := ""
 	for _, i := range d.members {
@@ -93,9 +92,9 @@ func (d discovery) clusters() string {
 	return strings.Join(out, ", ")
 }
 
-// ready returns an error if the replicas in set do not all expect the same number of
+// checkReady returns an error if the replicas in set do not all expect the same number of
 // replicas, or do not all see each other.
-func (d discovery) ready(set []peer.Identity, expect int) error {
+func (d discovery) checkReady(set []peer.Identity, expect int) error {
 	var errs []error
 	for _, i := range set {
 		r, other := d.empty[i.NodeID]
@@ -115,8 +114,8 @@ func (d discovery) ready(set []peer.Identity, expect int) error {
 	return errors.Join(errs...)
 }
 
-// text lists the replicas that were found and those that are missing.
-func (d discovery) text(seen []peer.Identity) string {
+// summary formats the discovered and the missing replicas for a log message.
+func (d discovery) summary(seen []peer.Identity) string {
 	var out []string
 	for _, i := range seen {
 		out = append(out, fmt.Sprintf("%q at %s", i.NodeID, i.URL))

@@ -25,26 +25,25 @@ type JoinRequest struct {
 	Voter    bool   `json:"voter"`
 }
 
-// JoinResult describes the member after the request. If it is to vote and does not yet,
-// it becomes a voter once it has caught up.
+// JoinResult describes the member after a join request. A new voter starts as a non-voter, and is promoted once it has
+// caught up.
 type JoinResult struct {
 	NodeID   string `json:"node_id"`
 	PeerAddr string `json:"peer_addr"`
 	URL      string `json:"url"`
-	Voter    bool   `json:"voter"`   // now
+	Voter    bool   `json:"voter"`   // whether the member votes at present
 	Changed  bool   `json:"changed"` // whether this request changed anything
 }
 
 // joinCall is a join request between replicas.
 type joinCall struct {
 	JoinRequest
-	// KeepVote leaves unchanged whether the member is to vote: the member only announces
-	// its addresses.
+	// KeepVote makes the request update only the member's addresses, not its voter status.
 	KeepVote bool `json:"keep_vote"`
-	Passed   bool `json:"passed"` // already forwarded once, by a replica that believed this one to be the leader
+	Passed   bool `json:"passed"` // already forwarded once; must not be forwarded again
 }
 
-// Join is cluster.Node's.
+// Join implements cluster.Node.Join, which documents the behavior.
 func (m *Membership) Join(ctx context.Context, r JoinRequest) (JoinResult, error) {
 	return m.joinAs(ctx, joinCall{JoinRequest: r})
 }
@@ -54,7 +53,7 @@ func (m *Membership) joinAs(ctx context.Context, r joinCall) (JoinResult, error)
 		return JoinResult{}, fmt.Errorf("join: %w", err)
 	}
 	var result JoinResult // written when change returns nil; if the caller gives up, perhaps later
-	err := m.change(ctx, func(ctx context.Context) (err error) {
+	err := m.runChange(ctx, func(ctx context.Context) (err error) {
 		result, err = m.join(ctx, r)
 		return err
 	})
@@ -84,7 +83,7 @@ func (r JoinRequest) check() error {
 func (m *Membership) requestJoin(ctx context.Context, through []peer.Target, r joinCall) error {
 	var errs []error
 	for _, to := range through {
-		err := m.ask(ctx, changeTimeout, to, peer.PathJoin, r, nil)
+		err := m.call(ctx, changeTimeout, to, peer.PathJoin, r, nil)
 		if err == nil {
 			return nil
 		}
@@ -93,9 +92,8 @@ func (m *Membership) requestJoin(ctx context.Context, through []peer.Target, r j
 	return errors.Join(errs...)
 }
 
-// answerJoin handles a request of another replica. If another replica leads, it forwards
-// the request once.
-func (m *Membership) answerJoin(ctx context.Context, _ peer.Identity, c joinCall) (JoinResult, error) {
+// handleJoin handles another replica's join request. A follower forwards the request to the leader, at most once.
+func (m *Membership) handleJoin(ctx context.Context, _ peer.Identity, c joinCall) (JoinResult, error) {
 	if m.Cluster.ID() == "" {
 		return JoinResult{}, m.Waiting()
 	}
@@ -103,23 +101,23 @@ func (m *Membership) answerJoin(ctx context.Context, _ peer.Identity, c joinCall
 	if other, ok := errors.AsType[*peer.NotLeaderError](err); ok && !c.Passed {
 		if s, ok := Find(m.configuration(), other.Leader.NodeID); ok {
 			c.Passed = true
-			err = m.Port.Ask(ctx, m.Target(s), peer.PathJoin, c, &result)
+			err = m.Port.CallJSON(ctx, m.Target(s), peer.PathJoin, c, &result)
 		}
 	}
 	return result, err
 }
 
-// join adds a replica or changes its addresses, on the goroutine that makes changes.
+// join adds a replica or updates its addresses. It runs on the goroutine that serializes membership changes.
 func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 	conf := m.configuration()
 	known, isMember := Find(conf, r.NodeID)
 	id, addr := raft.ServerID(r.NodeID), raft.ServerAddress(r.PeerAddr)
-	wish := m.Record(r.NodeID)
+	desired := m.Record(r.NodeID)
 	if r.KeepVote {
-		r.Voter = wish.Voter
+		r.Voter = desired.Voter
 	}
-	wish = registry.Member{
-		NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: cmp.Or(r.URL, wish.URL),
+	desired = registry.Member{
+		NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: cmp.Or(r.URL, desired.URL),
 		Voter: r.Voter || IsVoter(conf, r.NodeID),
 	}
 	changed := false
@@ -129,32 +127,32 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 			return JoinResult{}, conflict("that node is the leader and its peer address is %s; "+
 				"to change the address, restart that node with a different --peer-advertise", self.PeerAddr)
 		}
-		return m.joined(ctx, wish, changed)
+		return m.recordMember(ctx, desired, changed)
 	}
 	at := peer.Target{ID: r.NodeID, Addr: r.PeerAddr}
-	there, err := m.Describe(ctx, at)
+	description, err := m.Describe(ctx, at)
 	if err != nil {
 		if isMember && known.Address == addr {
-			return m.joined(ctx, wish, changed) // a member that does not respond now
+			return m.recordMember(ctx, desired, changed) // a member that does not respond now
 		}
-		return JoinResult{}, joinRefused(err)
+		return JoinResult{}, explainJoinError(err)
 	}
-	if reads, level := max(there.Reads, registry.Level1), m.Level(); reads < level {
+	if reads, level := max(description.Reads, registry.Level1), m.Level(); reads < level {
 		return JoinResult{}, conflict("the node supports format levels up to %d, and this cluster writes level %d: "+
 			"start it with the release that this cluster runs", reads, level)
 	}
-	wish.URL = cmp.Or(there.URL, wish.URL)
-	empty := there.ClusterID == ""
+	desired.URL = cmp.Or(description.URL, desired.URL)
+	empty := description.ClusterID == ""
 	switch {
-	case !empty && there.ClusterID != m.Cluster.ID():
+	case !empty && description.ClusterID != m.Cluster.ID():
 		return JoinResult{},
 			conflict("the node is in cluster %q, and this is cluster %q; start it with an empty --data-dir",
-				there.ClusterID, m.Cluster.ID())
-	case !isMember && there.WasMember:
+				description.ClusterID, m.Cluster.ID())
+	case !isMember && description.WasMember:
 		return JoinResult{}, fmt.Errorf("%w and still has its old data: start it with an empty --data-dir",
 			peer.ErrRemoved)
 	case isMember && known.Address != addr:
-		if err := m.movedAway(ctx, known, there.Run); err != nil {
+		if err := m.checkOldAddressUnused(ctx, known, description.Run); err != nil {
 			return JoinResult{}, err
 		}
 	}
@@ -173,36 +171,35 @@ func (m *Membership) join(ctx context.Context, r joinCall) (JoinResult, error) {
 		conf, changed = m.configuration(), true
 	}
 	if empty && isMember && known.Suffrage == raft.Voter {
-		// It has lost its vote and its entries, and must not count before it has caught
-		// up.
+		// The replica has lost its vote and its log, so it must not count toward the quorum until it has caught up.
 		m.Log.Warn("voter restarted with an empty data directory; removing and re-adding the member",
 			"node", r.NodeID)
 		if err := m.removeServer(ctx, conf, known, false); err != nil {
 			return JoinResult{}, fmt.Errorf("the node has lost its data and must be removed first: %w", err)
 		}
 		isMember, changed = false, true
-		wish.Voter = true
+		desired.Voter = true
 	}
 	if empty {
 		if err := m.notifyAdded(ctx, at); err != nil {
-			return JoinResult{}, joinRefused(err)
+			return JoinResult{}, explainJoinError(err)
 		}
 	}
-	// The state first, so that every member in the configuration has a record of whether
-	// it is to vote, whoever leads then.
-	result, err := m.joined(ctx, wish, changed)
+	// Write the state first, so that any leader can look up the intended voter status of every member in the
+	// configuration.
+	result, err := m.recordMember(ctx, desired, changed)
 	if err != nil || isMember && known.Address == addr {
 		return result, err
 	}
 	if err := m.addNonvoter(ctx, id, addr); err != nil {
 		return JoinResult{}, err
 	}
-	m.Log.Info("member added or updated", "node", r.NodeID, "peer", r.PeerAddr, "url", wish.URL)
-	return m.joined(ctx, wish, true)
+	m.Log.Info("member added or updated", "node", r.NodeID, "peer", r.PeerAddr, "url", desired.URL)
+	return m.recordMember(ctx, desired, true)
 }
 
-// joined records the member in the state and returns how it stands now.
-func (m *Membership) joined(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
+// recordMember writes the member to the replicated state, and returns the member's current status.
+func (m *Membership) recordMember(ctx context.Context, r registry.Member, changed bool) (JoinResult, error) {
 	if m.Members != nil && m.Record(r.NodeID) != r {
 		if err := m.Propose(ctx, fsm.EncodeSetMember(r)); err != nil {
 			return JoinResult{}, fmt.Errorf("record the node's addresses: %w", err)
@@ -213,9 +210,8 @@ func (m *Membership) joined(ctx context.Context, r registry.Member, changed bool
 	return JoinResult{NodeID: r.NodeID, PeerAddr: r.PeerAddr, URL: r.URL, Voter: votes, Changed: changed}, nil
 }
 
-// joinRefused turns an error from contacting the joining replica into one that says what
-// to do.
-func joinRefused(err error) error {
+// explainJoinError adds a remedy to an error from contacting the joining replica.
+func explainJoinError(err error) error {
 	refused, ok := errors.AsType[*peer.Refusal](err)
 	switch {
 	case ok && refused.Code == peer.WrongCluster:
@@ -231,18 +227,18 @@ func joinRefused(err error) error {
 		err)
 }
 
-// pathAdded tells an empty replica that the cluster has added it. From then on it accepts
+// pathAdded is the peer route that notifies an empty replica that the cluster has added it. The replica then accepts
 // the leader's entries.
 const pathAdded = peer.PathFound + "admit"
 
 func (m *Membership) notifyAdded(ctx context.Context, to peer.Target) error {
-	return m.ask(ctx, describeTimeout, to, pathAdded, attemptCall{m.Cluster.ID()}, nil)
+	return m.call(ctx, describeTimeout, to, pathAdded, attemptCall{m.Cluster.ID()}, nil)
 }
 
-// answerAdded accepts the leader of a cluster: the cluster that this replica has asked to
-// join, or any cluster if it was started without --join. An empty replica with the id of
-// a voter must not take part before the leader has removed its old vote.
-func (m *Membership) answerAdded(_ context.Context, from peer.Identity, c attemptCall) (none, error) {
+// handleAdded makes this replica accept a cluster's leader. The cluster must be the one that this replica asked to
+// join, or any cluster if the replica was started without --join. An empty replica with a voter's ID must not
+// participate until the leader has removed its old vote.
+func (m *Membership) handleAdded(_ context.Context, from peer.Identity, c attemptCall) (none, error) {
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -254,7 +250,7 @@ func (m *Membership) answerAdded(_ context.Context, from peer.Identity, c attemp
 	case s.attempt != nil && s.attempt.Cluster != c.Cluster:
 		return none{},
 			conflict("this node has already agreed to bootstrap a cluster with node %q", s.attempt.Founder().NodeID)
-	case len(m.JoinURLs) > 0 && s.asked != c.Cluster:
+	case len(m.JoinURLs) > 0 && s.requestedCluster != c.Cluster:
 		return none{}, conflict("this node was started with --join and has not requested to join cluster %q; "+
 			"start it without --join, or list replicas of that cluster in --join", c.Cluster)
 	case !m.Cluster.Expect(c.Cluster):

@@ -13,33 +13,33 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// A member no longer needs --join to find its cluster, but still asks the replicas named
-// there: while there is no leader, because all members may have new addresses, and now and
-// then, because one may belong to another cluster by mistake.
+// A member does not need --join to find its cluster, but it still queries the replicas in that list. It does so while
+// there is no leader, because all members may have new addresses. It also does so periodically, because a listed
+// replica may belong to another cluster by mistake.
 
-// joinListEvery is how often a member with a leader asks the replicas in --join.
-const joinListEvery = 30 * time.Second
+// joinListInterval is how often a member that has a leader queries the replicas in --join.
+const joinListInterval = 30 * time.Second
 
-// joinList is what a member has learned from the replicas in --join. Any goroutine.
+// joinList holds what a member has learned from the replicas in --join. It is safe for concurrent use.
 type joinList struct {
-	asked   time.Time // only Run's
-	mu      sync.Mutex
-	moved   map[raft.ServerID]movedMember
-	foreign []peer.Identity
+	lastRefresh time.Time // used only by Membership.Run
+	mu          sync.Mutex
+	moved       map[raft.ServerID]movedMember
+	foreign     []peer.Identity // listed replicas that belong to another cluster
 }
 
-// movedMember is a member that answers elsewhere than where the configuration says. It
-// counts until the configuration has another address for it.
+// movedMember records that a member responds at an address other than its configured address. The record applies until
+// the member's address in the configuration changes.
 type movedMember struct{ from, to raft.ServerAddress }
 
-// Target returns where to reach a member.
+// Target returns a member's ID and current address.
 func (m *Membership) Target(s raft.Server) peer.Target {
 	return peer.Target{ID: string(s.ID), Addr: m.Address(s)}
 }
 
-// Address returns where a member is, as far as this replica knows. s is from the configuration:
-// if that has a new address, what was found before is forgotten, because the member may
-// return to its old one.
+// Address returns a member's current address: the address at which it was discovered, or else its configured address. s
+// must come from the Raft configuration. If the configured address has changed, Address discards the discovered
+// address, because the member may return to its old address.
 func (m *Membership) Address(s raft.Server) string {
 	l := &m.list
 	l.mu.Lock()
@@ -59,15 +59,15 @@ func (m *Membership) Foreign() []peer.Identity {
 	return m.list.foreign
 }
 
-// askJoinList asks the replicas in --join, for a member.
-func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
+// refreshJoinList queries the replicas in --join, and records moved members and replicas of other clusters.
+func (m *Membership) refreshJoinList(ctx context.Context, leaderless bool) {
 	for _, s := range m.configuration().Servers {
-		m.Address(s) // forgets old addresses also of members that this replica does not contact
+		m.Address(s) // Discard outdated addresses, also of members that this replica never contacts.
 	}
-	if len(m.JoinURLs) == 0 || !leaderless && time.Since(m.list.asked) < joinListEvery {
+	if len(m.JoinURLs) == 0 || !leaderless && time.Since(m.list.lastRefresh) < joinListInterval {
 		return
 	}
-	m.list.asked = time.Now()
+	m.list.lastRefresh = time.Now()
 	d := m.discoverAll(ctx)
 	own, conf := m.Cluster.ID(), m.configuration()
 	var foreign, members []peer.Identity
@@ -80,7 +80,7 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 			members = append(members, i)
 		}
 	}
-	AskAll(members, func(i peer.Identity) none {
+	MapConcurrently(members, func(i peer.Identity) none {
 		known, _ := Find(conf, i.NodeID)
 		m.recordMoved(ctx, known, i.PeerAddr)
 		return none{}
@@ -89,7 +89,7 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 	m.list.foreign = foreign
 	m.list.mu.Unlock()
 	for _, i := range foreign {
-		m.limits.Log(m.Log.Error, "foreign "+i.NodeID, "replica in --join belongs to another cluster",
+		m.logLimit.Log(m.Log.Error, "foreign "+i.NodeID, "replica in --join belongs to another cluster",
 			"other_node", i.NodeID, "url", i.URL, "other_cluster", i.ClusterID,
 			"node", m.NodeID, "cluster", own,
 			"hint", "the two clusters share no state, and each knows only some of the workers. Keep the data of one "+
@@ -97,19 +97,19 @@ func (m *Membership) askJoinList(ctx context.Context, leaderless bool) {
 				"that it joins")
 	}
 	if leaderless && len(d.missing) > 0 {
-		m.limits.Log(m.Log.Warn, "leaderless", "no leader, and replicas in --join are unreachable",
+		m.logLimit.Log(m.Log.Warn, "leaderless", "no leader, and replicas in --join are unreachable",
 			"missing", strings.Join(d.missing, ", "))
 	}
 }
 
-// recordMoved records a member's new address, unless another process answers under its id at
-// the old one. The vote and the entries that it then gets are safe wherever it is: every
-// connection begins with the cluster's and the node's id.
+// recordMoved records a member's new address, unless another process responds with the member's ID at the old address.
+// Sending votes and entries to the new address is safe, because every handshake verifies the cluster ID and the node
+// ID.
 func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr string) {
 	to := raft.ServerAddress(addr)
 	if to != known.Address {
-		there, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: addr})
-		if err != nil || m.movedAway(ctx, known, there.Run) != nil {
+		description, err := m.Describe(ctx, peer.Target{ID: string(known.ID), Addr: addr})
+		if err != nil || m.checkOldAddressUnused(ctx, known, description.Run) != nil {
 			return
 		}
 	}
@@ -126,8 +126,8 @@ func (m *Membership) recordMoved(ctx context.Context, known raft.Server, addr st
 	}
 }
 
-// WarnIgnored says that --join and --bootstrap-expect have no effect, if the replica is
-// alone although they name others.
+// WarnIgnored logs that --join and --bootstrap-expect have no effect, if they name other replicas but this replica is
+// already a single-node cluster.
 func (m *Membership) WarnIgnored() {
 	if !SoleVoter(m.configuration(), m.NodeID) || m.Alone || len(m.JoinURLs) == 0 {
 		return

@@ -12,14 +12,13 @@ import (
 	"github.com/kvctrl/kvctrl/cluster/internal/peer"
 )
 
-// pathLeave asks the new leader to remove the member that has just handed over
-// leadership.
+// pathLeave is the peer route by which a former leader asks its successor to remove it.
 const pathLeave = "/cluster/leave"
 
-// Leave is cluster.Node's.
+// Leave implements cluster.Node.Leave, which documents the behavior.
 func (m *Membership) Leave(ctx context.Context, nodeID string, force bool) (err error) {
 	if _, leads := m.Leads(); nodeID == m.NodeID && leads {
-		err = m.leaveLeading(ctx, force)
+		err = m.removeSelf(ctx, force)
 	} else {
 		var gone raft.Server
 		if gone, err = m.leave(ctx, nodeID, force); err == nil {
@@ -35,7 +34,7 @@ func (m *Membership) Leave(ctx context.Context, nodeID string, force bool) (err 
 // leave removes a member other than this replica.
 func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft.Server, error) {
 	gone, _ := Find(m.configuration(), nodeID)
-	return gone, m.change(ctx, func(ctx context.Context) error {
+	return gone, m.runChange(ctx, func(ctx context.Context) error {
 		conf := m.configuration()
 		s, ok := Find(conf, nodeID)
 		switch {
@@ -47,7 +46,7 @@ func (m *Membership) leave(ctx context.Context, nodeID string, force bool) (raft
 		if err := m.removeServer(ctx, conf, s, force); err != nil {
 			return err
 		}
-		return m.forget(ctx, nodeID)
+		return m.deleteRecord(ctx, nodeID)
 	})
 }
 
@@ -56,7 +55,7 @@ func (m *Membership) removeServer(ctx context.Context, conf raft.Configuration, 
 	if string(s.ID) == m.NodeID {
 		return conflict("node %q is the leader", m.NodeID)
 	}
-	if err := m.quorumWithout(ctx, conf, s, force); err != nil {
+	if err := m.checkQuorumWithout(ctx, conf, s, force); err != nil {
 		return err
 	}
 	err := m.reconfigure(ctx, func() raft.IndexFuture { return m.Raft().RemoveServer(s.ID, 0, m.LeaderWait) })
@@ -66,9 +65,9 @@ func (m *Membership) removeServer(ctx context.Context, conf raft.Configuration, 
 	return err
 }
 
-// quorumWithout returns ErrQuorum if the voters that respond would not be a majority of
+// checkQuorumWithout returns ErrQuorum if the voters that respond would not be a majority of
 // the voters that remain without s.
-func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration, s raft.Server, force bool) error {
+func (m *Membership) checkQuorumWithout(ctx context.Context, conf raft.Configuration, s raft.Server, force bool) error {
 	if s.Suffrage != raft.Voter {
 		return nil
 	}
@@ -80,7 +79,7 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 		return nil
 	}
 	var silent []string
-	for i, err := range AskAll(rest, func(o raft.Server) error { return m.Ping(ctx, o) }) {
+	for i, err := range MapConcurrently(rest, func(o raft.Server) error { return m.Ping(ctx, o) }) {
 		if err != nil {
 			silent = append(silent, fmt.Sprintf("%q at %s", rest[i].ID, rest[i].Address))
 		}
@@ -93,9 +92,9 @@ func (m *Membership) quorumWithout(ctx context.Context, conf raft.Configuration,
 	return nil
 }
 
-// leaveLeading removes this replica, which leads: it hands over leadership and asks the next
-// leader to remove it.
-func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
+// removeSelf removes the leader from the cluster. It transfers leadership, and asks the new leader to remove this
+// replica.
+func (m *Membership) removeSelf(ctx context.Context, force bool) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, changeTimeout,
 		fmt.Errorf("%w: the node was not removed within %v: send the request again", peer.ErrUnknownOutcome,
 			changeTimeout))
@@ -105,7 +104,7 @@ func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
 	if !ok {
 		return peer.ErrUnknownNode
 	}
-	if err := m.quorumWithout(ctx, conf, self, force); err != nil {
+	if err := m.checkQuorumWithout(ctx, conf, self, force); err != nil {
 		return err
 	}
 	if err := m.HandOver(ctx); err != nil {
@@ -116,7 +115,7 @@ func (m *Membership) leaveLeading(ctx context.Context, force bool) error {
 		leader, ok := Find(m.configuration(), id)
 		var again <-chan time.Time
 		if ok && id != m.NodeID {
-			err := m.Port.Ask(ctx, m.Target(leader), pathLeave, leaveCall{m.NodeID, force}, nil)
+			err := m.Port.CallJSON(ctx, m.Target(leader), pathLeave, leaveCall{m.NodeID, force}, nil)
 			switch {
 			case err == nil, errors.Is(err, peer.ErrUnknownNode): // removed by an earlier request
 				return nil
@@ -142,7 +141,7 @@ type leaveCall struct {
 	Force  bool   `json:"force"`
 }
 
-func (m *Membership) answerLeave(ctx context.Context, _ peer.Identity, c leaveCall) (none, error) {
+func (m *Membership) handleLeave(ctx context.Context, _ peer.Identity, c leaveCall) (none, error) {
 	if _, err := m.leave(ctx, c.NodeID, c.Force); err != nil {
 		return none{}, fmt.Errorf("leave of node %.80q: %w", c.NodeID, err)
 	}

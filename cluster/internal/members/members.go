@@ -21,31 +21,31 @@ import (
 const (
 	// describeTimeout limits one request to one replica.
 	describeTimeout = 3 * time.Second
-	// MaxJoin limits the number of addresses to ask.
+	// MaxJoin limits the number of addresses in --join.
 	MaxJoin = 64
 )
 
-// Membership is a replica's place in its cluster: how it gets one, and, while the replica leads, who
-// else is a member. Any goroutine.
+// Membership manages a replica's membership: bootstrap, joining and removal. On the leader, it also executes the
+// cluster's membership changes. It is safe for concurrent use.
 type Membership struct {
 	Config
 	Node
-	run       string // random id of this run of the process
+	run       string // see Description.Run
 	changes   chan change
 	wasMember atomic.Bool      // this replica has certainly been a member; also recorded in the data directory
-	limits    loglimit.Limiter // for warnings, by kind
-	search    search
+	logLimit  loglimit.Limiter // rate-limits warnings, by kind
+	search    joinState
 	list      joinList
 }
 
-// Config says who a replica is and what it is to join. cluster.Options describes the fields that have
-// the same names there.
+// Config holds a replica's identity and its bootstrap settings. cluster.Options describes the fields that have the same
+// names there.
 type Config struct {
 	NodeID, URL, DataDir string
 	JoinURLs             []string // Options.Join
 	Expect               int      // Options.BootstrapExpect
 	NoVote               bool
-	Alone                bool // an empty replica becomes a cluster of one at once
+	Alone                bool // an empty replica immediately bootstraps a single-node cluster
 	Discover             func(ctx context.Context, url string) (peer.Identity, error)
 
 	// LeaderWait is how long raft may take to accept a membership change.
@@ -101,21 +101,21 @@ type Node interface {
 	Stopping() <-chan struct{}
 }
 
-// Files are the small files of a data directory. A write or removal is on disk when
-// it returns. Read returns "" for a file that does not exist.
+// Files stores small text files in the data directory. Writes and removals are durable when they return. Read returns
+// "" for a file that does not exist.
 type Files interface {
 	Read(name string) (string, error)
 	Write(name, text string) error
 	Remove(name string) error
 }
 
-// Load returns the membership of a replica, as an earlier run has left it. Once raft has started and Node is set,
-// Run, Lead and what Handlers returns do the work.
+// Load restores a replica's membership state from the data directory. After Raft has started, the caller sets Node,
+// registers Handlers, and runs Run and Lead.
 func Load(c Config) (*Membership, error) {
 	m := &Membership{
 		Config: c, run: uuid.NewString(), changes: make(chan change),
-		limits: loglimit.Limiter{Every: time.Minute, Max: 64},
-		list:   joinList{moved: map[raft.ServerID]movedMember{}},
+		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},
+		list:     joinList{moved: map[raft.ServerID]movedMember{}},
 	}
 	member, err := c.Files.Read(MemberFile)
 	if err != nil {
@@ -125,19 +125,19 @@ func Load(c Config) (*Membership, error) {
 	return m, m.loadAttempt()
 }
 
-// Handlers are the requests about clusters and their members. Those below peer.PathFound are also open
-// to replicas that are in no cluster.
+// Handlers returns the package's peer handlers by path. Replicas that are in no cluster may call only peer.PathJoin and
+// the paths below peer.PathFound.
 func (m *Membership) Handlers() map[string]peer.Handler {
 	return map[string]peer.Handler{
-		pathDescribe:  peer.Answer(m.handleDescribe),
-		pathPrepare:   peer.Answer(m.answerPrepare),
-		pathAbort:     peer.Answer(m.answerAbort),
-		pathAttempt:   peer.Answer(m.answerAttempt),
-		pathAdded:     peer.Answer(m.answerAdded),
-		peer.PathJoin: peer.Answer(m.answerJoin),
-		pathLeave:     peer.Answer(m.answerLeave),
-		pathRemoved:   peer.Answer(m.answerRemoved),
-		pathMember:    peer.Answer(m.answerMember),
+		pathDescribe:  peer.JSONHandler(m.handleDescribe),
+		pathPrepare:   peer.JSONHandler(m.handlePrepare),
+		pathAbort:     peer.JSONHandler(m.handleAbort),
+		pathAttempt:   peer.JSONHandler(m.handleAttemptStatus),
+		pathAdded:     peer.JSONHandler(m.handleAdded),
+		peer.PathJoin: peer.JSONHandler(m.handleJoin),
+		pathLeave:     peer.JSONHandler(m.handleLeave),
+		pathRemoved:   peer.JSONHandler(m.handleRemoved),
+		pathMember:    peer.JSONHandler(m.handleMembershipStatus),
 	}
 }
 
@@ -151,8 +151,8 @@ func (m *Membership) configuration() raft.Configuration {
 	return m.Raft().GetConfiguration().Configuration() // answered from a copy, no error, no wait
 }
 
-// listed reports whether the newest configuration lists this replica.
-func (m *Membership) listed() bool {
+// inConfiguration reports whether the newest Raft configuration lists this replica.
+func (m *Membership) inConfiguration() bool {
 	_, ok := Find(m.configuration(), m.NodeID)
 	return ok
 }
@@ -175,7 +175,7 @@ func find(c raft.Configuration, is func(raft.Server) bool) (raft.Server, bool) {
 	return c.Servers[i], true
 }
 
-// IsVoter reports whether there is a member with that id, and it votes.
+// IsVoter reports whether the configuration has a voter with the given ID.
 func IsVoter(c raft.Configuration, id string) bool {
 	s, ok := Find(c, id)
 	return ok && s.Suffrage == raft.Voter
@@ -196,7 +196,7 @@ func SoleVoter(c raft.Configuration, id string) bool {
 	return IsVoter(c, id) && len(OtherVoters(c, id)) == 0
 }
 
-// IDs lists the members, for people.
+// IDs formats the members' IDs for a message.
 func IDs(c raft.Configuration) string {
 	var ids []string
 	for _, s := range c.Servers {
@@ -206,7 +206,7 @@ func IDs(c raft.Configuration) string {
 	return strings.Join(ids, ", ")
 }
 
-func (m *Membership) recorded() []registry.Member {
+func (m *Membership) recordedMembers() []registry.Member {
 	if m.Members == nil {
 		return nil
 	}
@@ -215,7 +215,7 @@ func (m *Membership) recorded() []registry.Member {
 
 // Record returns the state's record of a replica, or the zero value.
 func (m *Membership) Record(id string) registry.Member {
-	for _, r := range m.recorded() {
+	for _, r := range m.recordedMembers() {
 		if r.NodeID == id {
 			return r
 		}
@@ -223,9 +223,9 @@ func (m *Membership) Record(id string) registry.Member {
 	return registry.Member{}
 }
 
-// AskAll calls f for all of them at the same time, and returns the results in the same order. f has a
-// time limit.
-func AskAll[T, R any](all []T, f func(T) R) []R {
+// MapConcurrently calls f concurrently for each element, and returns the results in input order. f must enforce its own
+// timeout.
+func MapConcurrently[T, R any](all []T, f func(T) R) []R {
 	results := make([]R, len(all))
 	var wg sync.WaitGroup
 	for i, one := range all {

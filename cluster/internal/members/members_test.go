@@ -116,7 +116,7 @@ func empty(t *testing.T, net *memnet.Network, id string) (*Membership, *memFiles
 		m.Node = leaderlessNode{raft: r}
 		return m.Handlers()
 	})
-	m.search.sees = []string{"n1", "n2", "n3"}
+	m.search.emptyPeers = []string{"n1", "n2", "n3"}
 	return m, files
 }
 
@@ -166,9 +166,9 @@ func testPrepare_BindsToOne(t *testing.T, net *memnet.Network) {
 		from, cluster string
 		bound         bool
 	}{{"n3", "c1", true}, {"n1", "c2", true}, {"n1", "c1", false}} {
-		_, err := m.answerAbort(t.Context(), peer.Identity{NodeID: c.from}, attemptCall{c.cluster})
-		if err != nil || (m.bound() != nil) != c.bound {
-			t.Errorf("%s aborts %s: %v, bound to %+v", c.from, c.cluster, err, m.bound())
+		_, err := m.handleAbort(t.Context(), peer.Identity{NodeID: c.from}, attemptCall{c.cluster})
+		if err != nil || (m.preparedAttempt() != nil) != c.bound {
+			t.Errorf("%s aborts %s: %v, bound to %+v", c.from, c.cluster, err, m.preparedAttempt())
 		}
 	}
 }
@@ -205,12 +205,12 @@ func testAskFounder_LateAnswer(t *testing.T, net *memnet.Network) {
 	founder := listen(t, net, "n1", peer.NewCluster("n1", "", nil), func(*peer.Port) map[string]peer.Handler {
 		answer := func(context.Context, peer.Identity, attemptCall) (attemptState, error) {
 			// While this answer is under way the abort arrives, and then the next attempt.
-			if err := m.release(m.bound()); err != nil {
+			if err := m.release(m.preparedAttempt()); err != nil {
 				return attemptState{}, err
 			}
 			return attemptState{Aborted: true}, m.prepare(second)
 		}
-		return map[string]peer.Handler{pathAttempt: peer.Answer(answer)}
+		return map[string]peer.Handler{pathAttempt: peer.JSONHandler(answer)}
 	})
 	at := founder.Addr().String()
 	first := attempt("c1", at, m)
@@ -218,10 +218,10 @@ func testAskFounder_LateAnswer(t *testing.T, net *memnet.Network) {
 	if err := m.prepare(first); err != nil {
 		t.Fatal(err)
 	}
-	if got := m.askFounder(t.Context(), first); got != second {
+	if got := m.pollFounder(t.Context(), first); got != second {
 		t.Errorf("bound to %+v, want %+v", got, second)
 	}
-	if text, _ := files.Read(AttemptFile); !strings.Contains(text, "c2") || m.bound() != second {
+	if text, _ := files.Read(AttemptFile); !strings.Contains(text, "c2") || m.preparedAttempt() != second {
 		t.Errorf("released from %+v (the file says %q) by a message about another attempt", second, text)
 	}
 }
@@ -233,10 +233,10 @@ func testMovedAway(t *testing.T, net *memnet.Network) {
 	m, _ := empty(t, net, "n2")
 	old, _ := empty(t, net, "n3")
 	known := raft.Server{ID: "n3", Address: raft.ServerAddress(old.Port.Addr().String())}
-	if err := m.movedAway(t.Context(), known, old.run); err != nil {
+	if err := m.checkOldAddressUnused(t.Context(), known, old.run); err != nil {
 		t.Errorf("the same run: %v", err)
 	}
-	err := m.movedAway(t.Context(), known, "another")
+	err := m.checkOldAddressUnused(t.Context(), known, "another")
 	if !errors.Is(err, peer.ErrConflict) {
 		t.Errorf("another run: %v", err)
 	}
@@ -265,17 +265,18 @@ func testAnswerMember(t *testing.T, net *memnet.Network) {
 	m.Node = node
 	node.leads = func() (uint64, bool) { return term, true }
 	node.barrier = func(context.Context) error { return committed }
-	s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{})
+	s, err := m.handleMembershipStatus(t.Context(), peer.Identity{NodeID: "n9"}, none{})
 	if err != nil || !s.Leading || s.Member || s.Certain {
 		t.Errorf("of no member: %+v, %v", s, err)
 	}
 	node.barrier = func(context.Context) error { term++; return nil }
-	if s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{}); err != nil || s.Leading {
+	sender := peer.Identity{NodeID: "n9"}
+	if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); err != nil || s.Leading {
 		t.Errorf("the term has ended meanwhile: %+v, %v", s, err)
 	}
 	committed = peer.ErrNoLeader
 	node.barrier = func(context.Context) error { return committed }
-	if s, err := m.answerMember(t.Context(), peer.Identity{NodeID: "n9"}, none{}); !errors.Is(err, committed) {
+	if s, err := m.handleMembershipStatus(t.Context(), sender, none{}); !errors.Is(err, committed) {
 		t.Errorf("without a quorum: %+v, %v", s, err)
 	}
 }

@@ -18,28 +18,28 @@ const (
 	promoteAfter = 3 * time.Second
 )
 
-// promoteLearners makes members voters that are to vote and have caught up, until ctx ends.
+// promoteLearners promotes the non-voters that joined as voters and have caught up, until ctx ends.
 func (m *Membership) promoteLearners(ctx context.Context) {
-	near := map[raft.Server]time.Time{} // since when
-	for backoff.Sleep(ctx, checkTick) {
+	caughtUpSince := map[raft.Server]time.Time{} // member -> time since which it has been caught up
+	for backoff.Sleep(ctx, memberCheckInterval) {
 		var learners []raft.Server
 		for _, s := range m.configuration().Servers {
 			if s.Suffrage != raft.Voter && m.Record(string(s.ID)).Voter {
 				learners = append(learners, s)
 			}
 		}
-		before, now := near, time.Now()
-		near = map[raft.Server]time.Time{}
-		for i, caughtUp := range AskAll(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
+		before, now := caughtUpSince, time.Now()
+		caughtUpSince = map[raft.Server]time.Time{}
+		for i, caughtUp := range MapConcurrently(learners, func(s raft.Server) bool { return m.caughtUp(ctx, s) }) {
 			if !caughtUp {
 				continue
 			}
 			s := learners[i]
-			near[s] = cmp.Or(before[s], now)
-			if now.Sub(near[s]) < promoteAfter {
+			caughtUpSince[s] = cmp.Or(before[s], now)
+			if now.Sub(caughtUpSince[s]) < promoteAfter {
 				continue
 			}
-			if err := m.change(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
+			if err := m.runChange(ctx, func(ctx context.Context) error { return m.promote(ctx, s) }); err != nil {
 				m.Log.Warn("cannot promote member to voter; will retry",
 					"node", string(s.ID), "error", err)
 			}
@@ -47,14 +47,14 @@ func (m *Membership) promoteLearners(ctx context.Context) {
 	}
 }
 
-// caughtUp reports whether a member has nearly caught up. A member that does not know yet
-// that it was added is told again.
+// caughtUp reports whether a member is within promoteLag entries of the leader. If the member does not know yet that it
+// was added, caughtUp repeats the notification.
 func (m *Membership) caughtUp(ctx context.Context, s raft.Server) bool {
 	if lag, known := m.Lag(string(s.ID)); known {
 		return lag <= promoteLag
 	}
 	to := m.Target(s)
-	if there, err := m.Describe(ctx, to); err == nil && there.ClusterID == "" {
+	if description, err := m.Describe(ctx, to); err == nil && description.ClusterID == "" {
 		if err := m.notifyAdded(ctx, to); err != nil {
 			m.Log.Debug("cannot notify a new member that it was added to the cluster; "+
 				"Raft log replication to the member is delayed",
@@ -77,23 +77,22 @@ func (m *Membership) promote(ctx context.Context, s raft.Server) error {
 	return nil
 }
 
-// forgetRemoved removes members from the state that are not in the configuration,
-// because their removal was interrupted.
-func (m *Membership) forgetRemoved(ctx context.Context) error {
+// finishInterruptedRemovals deletes the state's records of members that are no longer in the Raft configuration.
+func (m *Membership) finishInterruptedRemovals(ctx context.Context) error {
 	conf := m.configuration()
-	for _, r := range m.recorded() {
+	for _, r := range m.recordedMembers() {
 		if _, ok := Find(conf, r.NodeID); ok {
 			continue
 		}
-		if err := m.forget(ctx, r.NodeID); err != nil {
+		if err := m.deleteRecord(ctx, r.NodeID); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// forget removes a member from the state.
-func (m *Membership) forget(ctx context.Context, nodeID string) error {
+// deleteRecord deletes a member's record from the replicated state.
+func (m *Membership) deleteRecord(ctx context.Context, nodeID string) error {
 	if m.Members != nil && m.Record(nodeID).NodeID == "" {
 		return nil
 	}

@@ -14,10 +14,9 @@ import (
 const (
 	// removedFile marks the data directory of a replica that was removed from its cluster.
 	removedFile = "removed"
-	// MemberFile marks the data directory of a replica that has certainly been a member. A
-	// replica may have been about to become one by an entry that was lost with its leader.
-	// If the next leader does not know that replica, it was not removed, and asks to join
-	// again.
+	// MemberFile marks the data directory of a replica whose membership was confirmed. Without the marker, the entry
+	// that added the replica may have been lost with its leader. A replica that the next leader does not know has then
+	// not been removed, and requests to join again.
 	MemberFile = "member"
 )
 
@@ -27,8 +26,8 @@ func removedError(dir, node, mark string) error {
 		"and start with an empty --data-dir and --join", peer.ErrRemoved, node, dir, mark)
 }
 
-// NotRemoved returns an error for the data directory of a removed replica.
-func NotRemoved(files Files, dir, node string) error {
+// CheckNotRemoved returns an error if the data directory belongs to a removed replica.
+func CheckNotRemoved(files Files, dir, node string) error {
 	mark, err := files.Read(removedFile)
 	if err != nil || mark == "" {
 		return err
@@ -36,17 +35,17 @@ func NotRemoved(files Files, dir, node string) error {
 	return removedError(dir, node, mark)
 }
 
-// pathRemoved tells a replica that it was removed.
+// pathRemoved is the peer route that notifies a replica of its removal.
 const pathRemoved = "/cluster/removed"
 
 type removedCall struct {
-	Term uint64 `json:"term"` // of the leader that sends this
+	Term uint64 `json:"term"` // the sending leader's term
 }
 
-// notifyRemoved tells a replica that it was removed, if it can be reached. Otherwise it
-// will ask.
+// notifyRemoved notifies a replica of its removal, on a best-effort basis. A replica that misses the notification
+// learns of the removal through queryMembership.
 func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
-	err := m.ask(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft().CurrentTerm()}, nil)
+	err := m.call(ctx, time.Second, m.Target(gone), pathRemoved, removedCall{m.Raft().CurrentTerm()}, nil)
 	if err != nil {
 		m.Log.Debug("cannot notify a replica of its removal from the cluster; "+
 			"the replica will detect the removal by polling",
@@ -54,8 +53,8 @@ func (m *Membership) notifyRemoved(ctx context.Context, gone raft.Server) {
 	}
 }
 
-// answerRemoved accepts the message if the leader's term is no older than this replica's.
-func (m *Membership) answerRemoved(_ context.Context, from peer.Identity, c removedCall) (none, error) {
+// handleRemoved stops this replica, unless the sending leader's term is older than this replica's term.
+func (m *Membership) handleRemoved(_ context.Context, from peer.Identity, c removedCall) (none, error) {
 	if term := m.Raft().CurrentTerm(); c.Term < term {
 		return none{}, conflict("the message is from term %d, and the current term is %d", c.Term, term)
 	}
@@ -70,10 +69,10 @@ func (m *Membership) stopRemoved(by string, term uint64) {
 	m.Fail(errors.Join(removedError(m.DataDir, m.NodeID, mark), m.Files.Write(removedFile, mark)))
 }
 
-// mustJoin asks the leader whether this replica is a member, and reports whether it has to ask to
-// join (again). If it was a member and is no longer one, it stops.
-func (m *Membership) mustJoin(ctx context.Context) bool {
-	s, by, ok := m.askIfMember(ctx)
+// needsJoin queries the leader for this replica's membership, and reports whether the replica must send a join request.
+// If the replica was a member and has been removed, needsJoin stops the replica.
+func (m *Membership) needsJoin(ctx context.Context) bool {
+	s, by, ok := m.queryMembership(ctx)
 	switch {
 	case !ok:
 		return len(m.configuration().Servers) == 0
@@ -87,21 +86,20 @@ func (m *Membership) mustJoin(ctx context.Context) bool {
 	return false
 }
 
-// askIfMember asks the other replicas whether this one is a member. It returns the first
-// answer from a leader whose term has begun and is no older than this replica's, because
-// that leader's configuration includes everything committed before. It returns false if
-// there is no such answer.
+// queryMembership asks the other replicas whether this replica is a member. It returns the first response from an
+// established leader whose term is at least this replica's term, because such a leader's configuration includes
+// everything committed earlier. ok is false if there is no such response.
 //
-// This is needed because raft stops sending to a removed replica, which may never receive
-// the entry that removed it, or never learn that it was committed.
-func (m *Membership) askIfMember(ctx context.Context) (s memberAnswer, by string, ok bool) {
+// The query is needed because Raft stops sending to a removed replica. The replica may never receive the entry that
+// removed it, or never learn that the entry was committed.
+func (m *Membership) queryMembership(ctx context.Context) (s membershipStatus, by string, ok bool) {
 	term := m.Raft().CurrentTerm()
 	asked := map[peer.Target]bool{}
-	ask := m.others()
+	ask := m.knownPeers()
 	for i := 0; i < len(ask) && i < MaxJoin && ctx.Err() == nil; i++ {
 		asked[ask[i]] = true
-		var s memberAnswer
-		switch err := m.ask(ctx, describeTimeout, ask[i], pathMember, nil, &s); {
+		var s membershipStatus
+		switch err := m.call(ctx, describeTimeout, ask[i], pathMember, nil, &s); {
 		case err != nil:
 		case s.Leading && s.Term >= term:
 			return s, ask[i].ID, true
@@ -111,7 +109,7 @@ func (m *Membership) askIfMember(ctx context.Context) (s memberAnswer, by string
 			}
 		}
 	}
-	return memberAnswer{}, "", false
+	return membershipStatus{}, "", false
 }
 
 // markMember records that this replica is certainly a member.
@@ -128,8 +126,8 @@ func (m *Membership) markMember() {
 	m.wasMember.Store(true)
 }
 
-// others returns the replicas that this one can ask.
-func (m *Membership) others() []peer.Target {
+// knownPeers returns the other replicas whose addresses this replica knows.
+func (m *Membership) knownPeers() []peer.Target {
 	var out []peer.Target
 	seen := map[string]bool{m.NodeID: true}
 	add := func(t peer.Target) {
@@ -141,10 +139,10 @@ func (m *Membership) others() []peer.Target {
 	for _, s := range m.configuration().Servers {
 		add(m.Target(s))
 	}
-	for _, r := range m.recorded() {
+	for _, r := range m.recordedMembers() {
 		add(peer.Target{ID: r.NodeID, Addr: r.PeerAddr})
 	}
-	if a := m.bound(); a != nil {
+	if a := m.preparedAttempt(); a != nil {
 		for _, o := range a.Nodes {
 			add(o.Target())
 		}
@@ -152,10 +150,10 @@ func (m *Membership) others() []peer.Target {
 	return out
 }
 
-// ContactOthers connects to the other replicas. The leader then sends entries at once; by itself, it
-// would try again within a quarter of a second or more. The answers do not matter.
+// ContactOthers connects to the other replicas and ignores their responses. The connection makes the leader resume
+// replication immediately instead of after its retry delay of at least 250 ms.
 func (m *Membership) ContactOthers(ctx context.Context) {
-	AskAll(m.others(), func(to peer.Target) error {
+	MapConcurrently(m.knownPeers(), func(to peer.Target) error {
 		_, err := m.Describe(ctx, to)
 		return err
 	})

@@ -16,71 +16,70 @@ import (
 )
 
 const (
-	// searchTick is how often a replica checks its place in a cluster, plus or minus a third,
-	// so that replicas started together do not keep running in step.
-	searchTick = time.Second
-	// logEvery is how often an unchanged message is logged again.
-	logEvery = 30 * time.Second
-	// foundedWait is how long a founding member waits to hear from the leader. After that
-	// it asks to join. Because it is an empty voter, it then loses its vote until it has
-	// caught up.
-	foundedWait = 15 * time.Second
+	// searchInterval is how often a replica checks its membership. A jitter of one third keeps replicas that start
+	// together from running in lockstep.
+	searchInterval = time.Second
+	// waitLogInterval is how often an unchanged status message is logged again.
+	waitLogInterval = 30 * time.Second
+	// bootstrapLeaderTimeout is how long an initial member waits for contact from the leader before it sends a join
+	// request. As an empty voter, the member then loses its vote until it has caught up.
+	bootstrapLeaderTimeout = 15 * time.Second
 )
 
-// search is what a replica knows about its own way into a cluster. Any goroutine.
-type search struct {
-	mu      sync.Mutex
-	attempt *Attempt // to found a cluster, to which it is bound; also in the data directory
-	asked   string   // the cluster that it has asked to join, "" if none
-	sees    []string // the ids of the empty replicas found by the last discovery
-	cluster string   // the cluster found by the last discovery, "" if none
-	waits   string   // what the replica waits for
-	logged  time.Time
+// joinState is a replica's progress toward joining or bootstrapping a cluster. It is safe for concurrent use.
+type joinState struct {
+	mu               sync.Mutex
+	attempt          *Attempt  // the bootstrap attempt to which the replica is bound; also stored on disk
+	requestedCluster string    // ID of the cluster that the replica has asked to join, or ""
+	emptyPeers       []string  // the ids of the empty replicas found by the last discovery
+	cluster          string    // the cluster found by the last discovery, "" if none
+	waitReason       string    // description of what the replica waits for
+	waitLoggedAt     time.Time // when waitReason was last logged
 
-	founded time.Time // when the cluster that it is to found was first seen; only Run's
+	clusterSeenAt time.Time // when the cluster of the replica's attempt was first discovered; used only by Run
 }
 
 // Run gets this replica into a cluster, announces its current addresses to
 // the cluster, and notices when the cluster has removed it, until ctx ends or the replica
 // fails. It blocks on requests to other replicas, each of which has a timeout.
 func (m *Membership) Run(ctx context.Context) {
-	led := time.Now() // when there was a leader
+	lastLeaderAt := time.Now() // the last time at which a leader was known
 	for m.Failed() == nil {
 		if _, leader := m.Raft().LeaderWithID(); leader != "" {
-			led = time.Now()
+			lastLeaderAt = time.Now()
 		}
 		switch conf := m.configuration(); {
-		case m.listed():
-			m.entered()
+		case m.inConfiguration():
+			m.recordJoined()
 			m.announce(ctx)
-			m.askJoinList(ctx, time.Since(led) >= searchTick)
-			if (time.Since(led) >= m.LeaderlessLimit || !m.wasMember.Load()) && m.mustJoin(ctx) {
+			m.refreshJoinList(ctx, time.Since(lastLeaderAt) >= searchInterval)
+			if (time.Since(lastLeaderAt) >= m.LeaderlessLimit || !m.wasMember.Load()) && m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
 		case len(conf.Servers) > 0:
-			m.waitFor("the local log of cluster %q does not list this node as a member, but may be incomplete; "+
+			m.setWaitReason("the local log of cluster %q does not list this node as a member, but may be incomplete; "+
 				"checking with the other replicas", m.Cluster.ID())
-			if m.mustJoin(ctx) {
+			if m.needsJoin(ctx) {
 				m.findCluster(ctx)
 			}
-		case m.Cluster.ID() == "" || m.mustJoin(ctx):
+		case m.Cluster.ID() == "" || m.needsJoin(ctx):
 			m.findCluster(ctx)
 		}
-		if !backoff.Sleep(ctx, searchTick*2/3+rand.N(searchTick*2/3)) {
+		if !backoff.Sleep(ctx, searchInterval*2/3+rand.N(searchInterval*2/3)) {
 			return
 		}
 	}
 }
 
-// waitFor records what this replica waits for. The text is logged when it changes, and again
-// from time to time.
-func (m *Membership) waitFor(format string, args ...any) {
+// setWaitReason records what this replica is waiting for. It logs the reason when the reason changes, and repeats it
+// every waitLogInterval.
+func (m *Membership) setWaitReason(format string, args ...any) {
 	s := &m.search
 	text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", "; ") // of errors that are joined
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if text != s.waits || time.Since(s.logged) >= logEvery {
-		s.waits, s.logged = text, time.Now()
+	if text != s.waitReason || time.Since(s.waitLoggedAt) >= waitLogInterval {
+		s.waitReason, s.waitLoggedAt = text, time.Now()
 		m.Log.Info("not in a cluster yet", "node", m.NodeID, "reason", text)
 	}
 }
@@ -88,22 +87,22 @@ func (m *Membership) waitFor(format string, args ...any) {
 // Waiting returns an error that says what a replica without a cluster waits for, or nil if
 // the replica is in one.
 func (m *Membership) Waiting() error {
-	if m.listed() {
+	if m.inConfiguration() {
 		return nil
 	}
 	s := &m.search
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waits, "starting up"))
+	return fmt.Errorf("%w: %s", peer.ErrForming, cmp.Or(s.waitReason, "starting up"))
 }
 
-// entered records that this replica is a member.
-func (m *Membership) entered() {
+// recordJoined records that this replica has become a member.
+func (m *Membership) recordJoined() {
 	s := &m.search
 	s.mu.Lock()
-	s.waits, s.asked, s.sees, s.cluster = "", "", nil, ""
+	s.waitReason, s.requestedCluster, s.emptyPeers, s.cluster = "", "", nil, ""
 	s.mu.Unlock()
-	if leftover := m.bound(); leftover != nil {
+	if leftover := m.preparedAttempt(); leftover != nil {
 		if err := m.release(leftover); err != nil {
 			m.Log.Warn("joined the cluster, but cannot delete the file that records the bootstrap attempt",
 				"error", err)
@@ -111,8 +110,8 @@ func (m *Membership) entered() {
 	}
 }
 
-// findCluster takes one step of a replica without a log: either towards joining an existing
-// cluster, which always takes precedence, or towards founding one with other empty replicas.
+// findCluster runs one step for a replica without a log. It joins an existing cluster if there is one, and otherwise
+// tries to bootstrap a cluster with other empty replicas.
 func (m *Membership) findCluster(ctx context.Context) {
 	bound, ok := m.continueAttempt(ctx)
 	if !ok {
@@ -121,49 +120,50 @@ func (m *Membership) findCluster(ctx context.Context) {
 	d := m.discoverAll(ctx)
 	id := d.clusterID()
 	m.search.mu.Lock()
-	m.search.cluster, m.search.sees = id, slices.Sorted(maps.Keys(d.empty))
+	m.search.cluster, m.search.emptyPeers = id, slices.Sorted(maps.Keys(d.empty))
 	m.search.mu.Unlock()
 	switch own := m.Cluster.ID(); {
 	case id == severalClusters:
-		m.waitFor("the replicas in --join belong to different clusters (%s): list replicas of one cluster only",
+		m.setWaitReason("the replicas in --join belong to different clusters (%s): list replicas of one cluster only",
 			d.clusters())
 	case own != "" && id != "" && own != id:
-		m.waitFor("this node belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
+		m.setWaitReason("this node belongs to cluster %q, but the replicas in --join belong to cluster %q: "+
 			"start it with an empty --data-dir, or correct --join", own, id)
 	case bound != nil && id != "" && id != bound.Cluster:
-		m.waitFor("discovered cluster %q, but already agreed to bootstrap another cluster with node %q: %s",
-			id, bound.Founder().NodeID, bound.hint(m.DataDir))
+		m.setWaitReason("discovered cluster %q, but already agreed to bootstrap another cluster with node %q: %s",
+			id, bound.Founder().NodeID, bound.recoveryHint(m.DataDir))
 	case bound != nil && id != "" && m.expectsLeader():
-		m.waitFor("cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
+		m.setWaitReason("cluster %q has been bootstrapped; waiting for the leader to contact this node", id)
 	case id != "":
 		m.askToJoin(ctx, id, d.members)
 	case bound != nil:
-		m.waitFor("waiting for node %q at %s to finish bootstrapping cluster %q: %s",
-			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster, bound.hint(m.DataDir))
+		m.setWaitReason("waiting for node %q at %s to finish bootstrapping cluster %q: %s",
+			bound.Founder().NodeID, bound.Founder().PeerAddr, bound.Cluster, bound.recoveryHint(m.DataDir))
 	case own != "":
-		m.waitFor("added to cluster %q and waiting for the leader; %s", own, d.missingText())
+		m.setWaitReason("added to cluster %q and waiting for the leader; %s", own, d.missingText())
 	case len(m.JoinURLs) == 0:
-		m.waitFor(
+		m.setWaitReason(
 			"waiting to be added: send POST /admin/join with node_id %q and peer_addr %q to a replica of the cluster",
 			m.NodeID, m.Identity().PeerAddr)
 	default:
-		m.tryToFound(ctx, d)
+		m.tryBootstrap(ctx, d)
 	}
 }
 
-// expectsLeader reports whether to wait for the leader of a cluster that this replica was to found.
+// expectsLeader reports whether this replica should keep waiting for the leader of the cluster that it helped to
+// bootstrap.
 func (m *Membership) expectsLeader() bool {
-	if m.search.founded.IsZero() {
-		m.search.founded = time.Now()
+	if m.search.clusterSeenAt.IsZero() {
+		m.search.clusterSeenAt = time.Now()
 	}
-	return time.Since(m.search.founded) < foundedWait
+	return time.Since(m.search.clusterSeenAt) < bootstrapLeaderTimeout
 }
 
-// askToJoin asks members to add this replica.
+// askToJoin sends this replica's join request to the given members.
 func (m *Membership) askToJoin(ctx context.Context, cluster string, members map[string]peer.Identity) {
 	s := &m.search
 	s.mu.Lock()
-	s.asked = cluster
+	s.requestedCluster = cluster
 	s.mu.Unlock()
 	self := m.Identity()
 	call := joinCall{JoinRequest: JoinRequest{self.NodeID, self.PeerAddr, self.URL, !m.NoVote}}
@@ -172,14 +172,14 @@ func (m *Membership) askToJoin(ctx context.Context, cluster string, members map[
 		through = append(through, o.Target())
 	}
 	if err := m.requestJoin(ctx, through, call); err != nil {
-		m.waitFor("trying to join cluster %q: %v", cluster, err)
+		m.setWaitReason("trying to join cluster %q: %v", cluster, err)
 		return
 	}
-	m.waitFor("added to cluster %q; waiting for the leader to contact this node", cluster)
+	m.setWaitReason("added to cluster %q; waiting for the leader to contact this node", cluster)
 }
 
-// tryToFound founds a cluster if that is this replica's task.
-func (m *Membership) tryToFound(ctx context.Context, d discovery) {
+// tryBootstrap bootstraps a cluster if this replica is the founder and enough empty replicas are ready.
+func (m *Membership) tryBootstrap(ctx context.Context, d discovery) {
 	total := 1 + len(d.empty) + len(d.missing) // none of these is in a cluster
 	candidates := []peer.Identity{m.Identity()}
 	for _, e := range d.empty {
@@ -188,26 +188,29 @@ func (m *Membership) tryToFound(ctx context.Context, d discovery) {
 	slices.SortFunc(candidates, func(a, b peer.Identity) int { return cmp.Compare(a.NodeID, b.NodeID) })
 	switch {
 	case m.NoVote:
-		m.waitFor("a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
-			"in a cluster yet; %s", d.text(candidates))
+		m.setWaitReason(
+			"a non-voter (--no-vote) can only join an existing cluster, and none of the replicas in --join is "+
+				"in a cluster yet; %s", d.summary(candidates))
 	case m.Expect <= 1 && !m.Alone:
-		m.waitFor("this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+
-			"--join is in one; %s; to form a cluster together, start all of them with --bootstrap-expect; "+
-			"to form a single-node cluster, start this replica without --join", m.Expect, d.text(candidates))
+		m.setWaitReason(
+			"this node can only join an existing cluster (--bootstrap-expect=%d), and none of the replicas in "+
+				"--join is in one; %s; to form a cluster together, start all of them with --bootstrap-expect; "+
+				"to form a single-node cluster, start this replica without --join", m.Expect, d.summary(candidates))
 	case 2*m.Expect <= total:
-		m.waitFor("--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
+		m.setWaitReason(
+			"--bootstrap-expect=%d with %d replicas could form two clusters: set it to more than half of them",
 			m.Expect, total)
 	case len(candidates) < m.Expect:
-		m.waitFor("waiting until %d replicas can form a cluster; %s", m.Expect, d.text(candidates))
+		m.setWaitReason("waiting until %d replicas can form a cluster; %s", m.Expect, d.summary(candidates))
 	case candidates[0].NodeID != m.NodeID:
-		m.waitFor("waiting for node %q to form the cluster, because that node has the smallest id; %s",
-			candidates[0].NodeID, d.text(candidates))
+		m.setWaitReason("waiting for node %q to form the cluster, because that node has the smallest id; %s",
+			candidates[0].NodeID, d.summary(candidates))
 	default:
 		set := candidates[:m.Expect]
-		if err := d.ready(set, m.Expect); err != nil {
-			m.waitFor("about to form a cluster of %d: %v", m.Expect, err)
-		} else if err := m.found(ctx, set); err != nil {
-			m.waitFor("failed to form a cluster of %d and will retry: %v", m.Expect, err)
+		if err := d.checkReady(set, m.Expect); err != nil {
+			m.setWaitReason("about to form a cluster of %d: %v", m.Expect, err)
+		} else if err := m.bootstrap(ctx, set); err != nil {
+			m.setWaitReason("failed to form a cluster of %d and will retry: %v", m.Expect, err)
 		}
 	}
 }

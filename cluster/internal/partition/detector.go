@@ -192,6 +192,7 @@ func (d *Detector) setState(state State, reason string, lastContact time.Time) {
 		d.config.Logger.Warn("this replica is partitioned from the cluster; sending clients to other replicas",
 			"reason", reason, "last_leader_contact", time.Since(lastContact).Round(time.Second))
 	case previous == Partitioned:
-		d.config.Logger.Warn("the cluster has no leader; this replica accepts clients again", "reason", reason)
+		d.config.Logger.Warn("this replica no longer counts as partitioned, because the other replicas appear to "+
+			"have no leader either; accepting clients again", "reason", reason)
 	}
 }

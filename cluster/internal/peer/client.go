@@ -18,17 +18,16 @@ import (
 )
 
 const (
-	// The largest number of connections to one other replica: for the node's own requests, and
-	// for forwarded ones, which take as long as a worker does. So an operator's commands never delay
-	// the log, or the reports of who is alive. Further requests wait for a connection until their ctx
-	// ends.
+	// maxCallConns and maxForwardConns limit the connections to one replica: for the node's own requests, and for
+	// forwarded client requests, which can take as long as a worker does. The separate pools keep an operator's
+	// commands from delaying log entries and liveness reports. Further requests wait for a connection until their
+	// context ends.
 	maxCallConns    = 8
 	maxForwardConns = 32
 	// callTimeout applies to calls whose ctx has no deadline.
 	callTimeout = 10 * time.Second
-	// maxAnswer limits the response to a call. The largest is the result of a worker
-	// batch.
-	maxAnswer = 4 << 20
+	// maxResponseBytes limits the response to a call. The largest response is the result of a worker batch.
+	maxResponseBytes = 4 << 20
 )
 
 // Target is a replica to contact: an address, and the node id that is expected there.
@@ -54,8 +53,8 @@ func targetOf(host string) Target {
 	return Target{parts[1], parts[2]}
 }
 
-// pool returns a client for requests over the port, which keeps a connection for so long without any.
-func (p *Port) pool(conns int, idle time.Duration) *http.Transport {
+// newPool returns an HTTP transport over the peer port, with the given connection limit and idle timeout.
+func (p *Port) newPool(conns int, idle time.Duration) *http.Transport {
 	return &http.Transport{
 		DialContext: func(ctx context.Context, _, hostport string) (net.Conn, error) {
 			host, _, _ := strings.Cut(hostport, ":")
@@ -115,8 +114,8 @@ func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([
 		Method: http.MethodPost, URL: &url.URL{Path: path},
 		Header: http.Header{
 			"Content-Type": {"application/octet-stream"},
-			// Not sent: it allows net/http to retry when an idle connection turns out to
-			// be closed. All requests sent in this way are safe to repeat.
+			// The header is not sent. It lets net/http retry when an idle connection turns out to be closed. All
+			// requests that use Call are idempotent.
 			"Idempotency-Key": nil,
 		},
 		Body: io.NopCloser(bytes.NewReader(body)), ContentLength: int64(len(body)),
@@ -127,29 +126,29 @@ func (p *Port) Call(ctx context.Context, to Target, path string, body []byte) ([
 		return nil, err
 	}
 	defer response.Body.Close()
-	answer, err := io.ReadAll(io.LimitReader(response.Body, maxAnswer+1))
+	answer, err := io.ReadAll(io.LimitReader(response.Body, maxResponseBytes+1))
 	switch {
 	case err != nil:
 		return nil, fmt.Errorf("response from %v: %w", to, cause(ctx, err))
-	case len(answer) > maxAnswer:
-		return nil, fmt.Errorf("response from %v: more than %d bytes", to, maxAnswer)
+	case len(answer) > maxResponseBytes:
+		return nil, fmt.Errorf("response from %v: more than %d bytes", to, maxResponseBytes)
 	case response.StatusCode != http.StatusOK:
 		return nil, decodeError(response.StatusCode, answer)
 	}
 	return answer, nil
 }
 
-// Ask is Call with a question and an answer in JSON. Both may be nil.
-func (p *Port) Ask(ctx context.Context, to Target, path string, question, answer any) error {
+// CallJSON is like Call, but encodes the request and decodes the response as JSON. Either may be nil.
+func (p *Port) CallJSON(ctx context.Context, to Target, path string, request, response any) error {
 	var body []byte
-	if question != nil {
-		body = marshal(question)
+	if request != nil {
+		body = marshal(request)
 	}
 	got, err := p.Call(ctx, to, path, body)
-	if err != nil || answer == nil {
+	if err != nil || response == nil {
 		return err
 	}
-	if err := json.Unmarshal(got, answer); err != nil {
+	if err := json.Unmarshal(got, response); err != nil {
 		return fmt.Errorf("response from %v to %s: %w", to, path, err)
 	}
 	return nil

@@ -16,21 +16,21 @@ type Identity struct {
 // Target returns where to reach the replica.
 func (i Identity) Target() Target { return Target{i.NodeID, i.PeerAddr} }
 
-// Cluster is the cluster that a replica belongs to. A replica never leaves its cluster for another
-// one. The id is on disk before any other replica learns of it. Any goroutine.
+// Cluster holds the ID of the cluster that a replica belongs to. The ID never changes once it is set, and is written to
+// disk before any other replica learns of it. Cluster is safe for concurrent use.
 type Cluster struct {
-	node string
-	keep func(id string) error
+	node    string
+	persist func(id string) error
 
 	mu       sync.Mutex
 	id       string // "" if none yet
-	expected string // the cluster that the replica has agreed to found or join
+	expected string // the cluster that the replica has agreed to bootstrap or join
 }
 
-// NewCluster returns the cluster of a replica; id is "" if there is none yet. keep writes an id to
-// disk; nil if there is no disk.
-func NewCluster(node, id string, keep func(id string) error) *Cluster {
-	return &Cluster{node: node, id: id, keep: keep}
+// NewCluster returns the Cluster of a replica. id is "" if the replica is in no cluster yet. persist writes the cluster
+// ID to disk, and may be nil.
+func NewCluster(node, id string, persist func(id string) error) *Cluster {
+	return &Cluster{node: node, id: id, persist: persist}
 }
 
 // ID returns the cluster's id, "" if there is none yet.
@@ -40,8 +40,8 @@ func (c *Cluster) ID() string {
 	return c.id
 }
 
-// Expect allows raft traffic of that cluster, and of no other, once it arrives; ""
-// withdraws that. It returns false if the replica already belongs to another cluster.
+// Expect allows Raft connections from the cluster with the given ID, and from no other cluster. An empty ID withdraws
+// the permission. Expect returns false if the replica already belongs to another cluster.
 func (c *Cluster) Expect(id string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -66,8 +66,8 @@ func (c *Cluster) enterLocked(id string) error {
 	case c.id != "":
 		return fmt.Errorf("this node is in cluster %q and cannot join cluster %q", c.id, id)
 	}
-	if c.keep != nil {
-		if err := c.keep(id); err != nil {
+	if c.persist != nil {
+		if err := c.persist(id); err != nil {
 			return err
 		}
 	}
@@ -75,8 +75,8 @@ func (c *Cluster) enterLocked(id string) error {
 	return nil
 }
 
-// check decides about a dialer (see DESIGN.md, "The peer port"). If it accepts a raft connection
-// while the replica is in no cluster, the replica then belongs to the dialer's cluster.
+// check accepts or rejects a dialer's hello (see DESIGN.md, "The peer port"). If check accepts a Raft connection while
+// the replica is in no cluster, the replica enters the dialer's cluster.
 func (c *Cluster) check(kind byte, h hello) *Refusal {
 	c.mu.Lock()
 	defer c.mu.Unlock()

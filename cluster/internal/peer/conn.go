@@ -26,13 +26,13 @@ type conn struct {
 	once sync.Once
 }
 
-// connKind says which limit a connection counts for.
+// connKind selects the connection limit that applies to a connection.
 type connKind uint8
 
 const (
-	dialled    connKind = iota // none
-	unverified                 // accepted; the other side has not said hello, or is in no cluster
-	member                     // accepted, from a replica in a cluster
+	dialled    connKind = iota // outbound; no limit
+	unverified                 // inbound; before the hello, or from a replica in no cluster
+	member                     // inbound, from a replica in a cluster
 )
 
 // secure does the TLS handshake and uses TLS from then on.
@@ -84,13 +84,12 @@ type queue struct {
 	port  *Port
 }
 
-// pass returns true when the consumer has accepted the connection, or false if the port
-// closes first.
-func (q queue) pass(c net.Conn) bool {
+// deliver hands a connection to the consumer. It returns false if the port closes before the consumer accepts it.
+func (q queue) deliver(c net.Conn) bool {
 	select {
 	case q.conns <- c:
 		return true
-	case <-q.port.life.Done():
+	case <-q.port.lifetime.Done():
 		return false
 	}
 }
@@ -100,7 +99,7 @@ func (q queue) Accept() (net.Conn, error) {
 	select {
 	case c := <-q.conns:
 		return c, nil
-	case <-q.port.life.Done():
+	case <-q.port.lifetime.Done():
 		return nil, net.ErrClosed
 	}
 }

@@ -28,7 +28,7 @@ var (
 	ErrRemoved        = wireError(410, "removed", "this node was removed from its cluster")
 )
 
-// ErrOptions is returned for files that cannot be used.
+// ErrOptions marks an invalid option, such as an unusable TLS file.
 var ErrOptions = errors.New("cluster options")
 
 // codedError is an error that another replica recognizes by its code.
@@ -49,16 +49,17 @@ func wireError(status int, code, text string) error {
 // Errorf returns an error that matches the sentinel is but has its own text, for cases
 // in which the sentinel's general text would mislead.
 func Errorf(is error, format string, args ...any) error {
-	return &wordedError{is: is, words: fmt.Errorf(format, args...)}
+	return &messageError{sentinel: is, message: fmt.Errorf(format, args...)}
 }
 
-type wordedError struct{ is, words error }
+// messageError is the error of Errorf. It has the text of message and matches sentinel.
+type messageError struct{ sentinel, message error }
 
-func (e *wordedError) Error() string { return e.words.Error() }
+func (e *messageError) Error() string { return e.message.Error() }
 
-func (e *wordedError) Unwrap() []error { return []error{e.is, e.words} }
+func (e *messageError) Unwrap() []error { return []error{e.sentinel, e.message} }
 
-// Unknown returns an ErrUnknownOutcome with its cause.
+// Unknown wraps cause in an ErrUnknownOutcome.
 func Unknown(cause error) error {
 	if errors.Is(cause, ErrUnknownOutcome) {
 		return cause
@@ -66,7 +67,7 @@ func Unknown(cause error) error {
 	return fmt.Errorf("%w: %w", ErrUnknownOutcome, cause)
 }
 
-// Codes of the port's own refusals.
+// Error codes that the port itself sends, as opposed to its handlers.
 const (
 	codeStopping  = "stopping"
 	codeDeadline  = "deadline"
@@ -101,8 +102,8 @@ func (e *NotLeaderError) Is(target error) bool { return target == ErrNotLeader }
 // says nothing about this one.
 type Error struct {
 	Status int    // HTTP status
-	Code   string // for programs
-	Detail string // for people
+	Code   string // machine-readable error code
+	Detail string // human-readable message
 
 	cause error // the sentinel, or *NotLeaderError; nil if the code is unknown here
 }
@@ -164,10 +165,10 @@ func decodeError(status int, body []byte) *Error {
 	return e
 }
 
-// NotHandled reports whether an error of a call proves that the other replica did not do what it
-// was asked to (known). If so, it also reports whether the cause was a change of leader or the
-// connection, so that another attempt may succeed (again).
-func NotHandled(err error) (again, known bool) {
+// NotHandled classifies the error of a call. known is true if the error proves that the other replica did not execute
+// the request. retryable is true if, in addition, the cause was a leader change or a connection failure, so that
+// another attempt may succeed.
+func NotHandled(err error) (retryable, known bool) {
 	if errors.Is(err, ErrUnknownOutcome) {
 		return false, false
 	}

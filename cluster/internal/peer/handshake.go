@@ -23,7 +23,7 @@ const helloTimeout = 5 * time.Second
 // receive passes an accepted connection to its consumer. It ends within helloTimeout,
 // when the consumer accepts the connection, or at Close.
 func (p *Port) receive(c *conn) {
-	kind, err := p.welcome(c)
+	kind, err := p.acceptHandshake(c)
 	if err != nil {
 		p.Refused.Add(1)
 		if refused, ok := errors.AsType[*Refusal](err); ok {
@@ -41,18 +41,18 @@ func (p *Port) receive(c *conn) {
 	if kind == streamHTTP {
 		to, c.writeLimit = p.toHTTP, writeTimeout
 	}
-	if !to.pass(c) {
+	if !to.deliver(c) {
 		c.abort()
 	}
 }
 
-// welcome reads the hello and responds.
-func (p *Port) welcome(c *conn) (kind byte, err error) {
+// acceptHandshake reads the dialer's hello and sends the response. It returns the stream kind.
+func (p *Port) acceptHandshake(c *conn) (kind byte, err error) {
 	if err := c.SetDeadline(time.Now().Add(helloTimeout)); err != nil {
 		return 0, err
 	}
 	if p.tls != nil {
-		if err := c.secure(p.life, tls.Server(c.raw, p.tls().config(""))); err != nil {
+		if err := c.secure(p.lifetime, tls.Server(c.raw, p.tls().config(""))); err != nil {
 			return 0, fmt.Errorf("TLS: %w", err)
 		}
 	}
@@ -70,13 +70,13 @@ func (p *Port) welcome(c *conn) (kind byte, err error) {
 	}
 	refused := refuse(malformed, "%v", err)
 	if err == nil {
-		refused = p.letIn(c, kind, frame)
+		refused = p.admit(c, kind, frame)
 	}
 	self := p.self()
-	answer := welcome{NodeID: self.NodeID, ClusterID: self.ClusterID}
+	answer := helloResponse{NodeID: self.NodeID, ClusterID: self.ClusterID}
 	if refused != nil {
 		answer.Code, answer.Reason = refused.Code, refused.Reason
-		refused.welcome = answer
+		refused.helloResponse = answer
 	}
 	if _, err := c.Write(answer.frame()); err != nil {
 		return 0, err
@@ -87,8 +87,8 @@ func (p *Port) welcome(c *conn) (kind byte, err error) {
 	return kind, c.SetDeadline(time.Time{})
 }
 
-// letIn decides about a dialer by its hello.
-func (p *Port) letIn(c *conn, kind byte, frame []byte) *Refusal {
+// admit validates a dialer's hello. It returns nil if the connection is accepted.
+func (p *Port) admit(c *conn, kind byte, frame []byte) *Refusal {
 	h, refused := parseHello(frame)
 	if refused != nil {
 		return refused
@@ -98,8 +98,8 @@ func (p *Port) letIn(c *conn, kind byte, frame []byte) *Refusal {
 	}
 	c.from = h.Identity
 	if h.ClusterID != "" {
-		if n, _ := p.count(c, member); n > maxConns {
-			p.count(c, unverified) // so that it takes nobody's place
+		if n, _ := p.setKind(c, member); n > maxConns {
+			p.setKind(c, unverified) // A rejected connection must not use up a member's slot.
 			p.Full.Add(1)
 			return refuse(tooMany, "too many connections are open, the limit is %d", maxConns)
 		}
@@ -114,7 +114,7 @@ func (p *Port) dial(ctx context.Context, kind byte, to Target) (net.Conn, error)
 	ctx, cancel := context.WithTimeoutCause(ctx, helloTimeout,
 		fmt.Errorf("no response within %v: %w", helloTimeout, context.DeadlineExceeded))
 	defer cancel()
-	defer context.AfterFunc(p.life, cancel)()
+	defer context.AfterFunc(p.lifetime, cancel)()
 	raw, err := p.Network.Dial(ctx, to.Addr)
 	if err != nil {
 		return nil, err
@@ -125,7 +125,7 @@ func (p *Port) dial(ctx context.Context, kind byte, to Target) (net.Conn, error)
 	}
 	// When ctx ends, by its deadline or otherwise, the connection is closed.
 	unhook := context.AfterFunc(ctx, c.abort)
-	err = p.introduce(ctx, c, kind, to)
+	err = p.dialHandshake(ctx, c, kind, to)
 	if !unhook() && err == nil {
 		err = ctx.Err()
 	}
@@ -142,8 +142,8 @@ func (p *Port) dial(ctx context.Context, kind byte, to Target) (net.Conn, error)
 	return c, nil
 }
 
-// introduce sends the hello and reads the response.
-func (p *Port) introduce(ctx context.Context, c *conn, kind byte, to Target) error {
+// dialHandshake sends the hello and reads the acceptor's response.
+func (p *Port) dialHandshake(ctx context.Context, c *conn, kind byte, to Target) error {
 	if p.tls != nil {
 		if err := c.secure(ctx, tls.Client(c.raw, p.tls().config(to.Addr))); err != nil {
 			p.warn("tls "+to.Addr, "TLS handshake with another replica failed", "peer", to.Addr, "error", err)
@@ -157,7 +157,7 @@ func (p *Port) introduce(ctx context.Context, c *conn, kind byte, to Target) err
 	if err != nil {
 		return fmt.Errorf("no response to the handshake: %w", err)
 	}
-	w, err := parseWelcome(frame)
+	w, err := parseHelloResponse(frame)
 	if err != nil {
 		return err
 	}

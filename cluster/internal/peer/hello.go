@@ -34,15 +34,15 @@ type hello struct {
 	Wanted   string // the expected node id, "" for any
 }
 
-// welcome is the acceptor's response.
-type welcome struct {
-	Code      string // of a refusal, "" = ok
+// helloResponse is the acceptor's response to a hello.
+type helloResponse struct {
+	Code      string // rejection code; "" if the connection is accepted
 	NodeID    string
 	ClusterID string
-	Reason    string // of a refusal
+	Reason    string // message that explains a rejection
 }
 
-// Codes of refusals.
+// Codes with which an acceptor rejects a hello.
 const (
 	malformed    = "malformed"     // not a valid hello
 	otherVersion = "version"       // a version that this build does not know
@@ -54,8 +54,8 @@ const (
 	tooMany      = "full"          // too many connections
 )
 
-// Refusal is an acceptor's refusal, on either side.
-type Refusal struct{ welcome }
+// Refusal is the error for a rejected handshake. Both the dialer and the acceptor use it.
+type Refusal struct{ helloResponse }
 
 func (e *Refusal) Error() string {
 	return fmt.Sprintf("rejected by node %q: %s", e.NodeID, e.Reason)
@@ -63,7 +63,7 @@ func (e *Refusal) Error() string {
 
 func refuse(code, format string, args ...any) *Refusal {
 	reason := fmt.Sprintf(format, args...)
-	return &Refusal{welcome{Code: code, Reason: reason[:min(len(reason), maxReason)]}}
+	return &Refusal{helloResponse{Code: code, Reason: reason[:min(len(reason), maxReason)]}}
 }
 
 func appendHelloFrame(fields ...string) []byte {
@@ -78,7 +78,9 @@ func appendHelloFrame(fields ...string) []byte {
 
 func (h hello) frame() []byte { return appendHelloFrame(h.ClusterID, h.NodeID, h.PeerAddr, h.Wanted) }
 
-func (w welcome) frame() []byte { return appendHelloFrame(w.Code, w.NodeID, w.ClusterID, w.Reason) }
+func (w helloResponse) frame() []byte {
+	return appendHelloFrame(w.Code, w.NodeID, w.ClusterID, w.Reason)
+}
 
 var errHelloSize = fmt.Errorf("the handshake message is empty or larger than %d bytes", maxHello)
 
@@ -99,7 +101,7 @@ func readHelloFrame(r io.Reader) ([]byte, error) {
 	return b, nil
 }
 
-var errHelloCut = errors.New("the handshake message is truncated")
+var errHelloTruncated = errors.New("the handshake message is truncated")
 
 // helloFields splits a frame into n fields.
 func helloFields(frame []byte, n int) ([]string, error) {
@@ -107,11 +109,11 @@ func helloFields(frame []byte, n int) ([]string, error) {
 	fields := make([]string, n)
 	for i := range fields {
 		if len(frame) < 2 {
-			return nil, errHelloCut
+			return nil, errHelloTruncated
 		}
 		size := int(binary.BigEndian.Uint16(frame))
 		if frame = frame[2:]; len(frame) < size {
-			return nil, errHelloCut
+			return nil, errHelloTruncated
 		}
 		fields[i], frame = string(frame[:size]), frame[size:]
 	}
@@ -143,17 +145,18 @@ func parseHello(frame []byte) (hello, *Refusal) {
 	return h, nil
 }
 
-// parseWelcome decodes an acceptor's response.
-func parseWelcome(frame []byte) (welcome, error) {
+// parseHelloResponse decodes an acceptor's response.
+func parseHelloResponse(frame []byte) (helloResponse, error) {
 	// The version is not checked: these four fields never change, so that a refusal
 	// because of the version can be read.
 	f, err := helloFields(frame, 4)
 	if err != nil {
-		return welcome{}, err
+		return helloResponse{}, err
 	}
-	w := welcome{Code: f[0], NodeID: f[1], ClusterID: f[2], Reason: f[3]}
+	w := helloResponse{Code: f[0], NodeID: f[1], ClusterID: f[2], Reason: f[3]}
 	if !disk.IDPattern.MatchString(w.NodeID) || w.ClusterID != "" && !disk.IDPattern.MatchString(w.ClusterID) {
-		return welcome{}, fmt.Errorf("response from node %.64q of cluster %.64q: want valid ids", w.NodeID, w.ClusterID)
+		return helloResponse{}, fmt.Errorf("response from node %.64q of cluster %.64q: want valid ids", w.NodeID,
+			w.ClusterID)
 	}
 	return w, nil
 }

@@ -22,7 +22,8 @@ func TestHello_Formats(t *testing.T) {
 	want := map[string][]byte{
 		"hello": append([]byte{streamRaft},
 			hello{Identity{ClusterID: "c1", NodeID: "n1", PeerAddr: "host1:9400"}, "n2"}.frame()...),
-		"answer": welcome{Code: wrongNode, NodeID: "n3", ClusterID: "c1", Reason: `this is node "n3", not`}.frame(),
+		"answer": helloResponse{Code: wrongNode, NodeID: "n3", ClusterID: "c1",
+			Reason: `this is node "n3", not`}.frame(),
 	}
 	for _, m := range peerBlock.FindAllSubmatch(text, -1) {
 		var digits strings.Builder
@@ -54,7 +55,7 @@ func TestHello_Formats(t *testing.T) {
 // No bytes from a stranger do more than be refused.
 func FuzzHello(f *testing.F) {
 	f.Add(hello{Identity{ClusterID: "c", NodeID: "n1", PeerAddr: "a:1"}, "n2"}.frame())
-	f.Add(welcome{Code: tooMany, NodeID: "n1", Reason: "no"}.frame())
+	f.Add(helloResponse{Code: tooMany, NodeID: "n1", Reason: "no"}.frame())
 	f.Add([]byte{0, 1, 1})
 	f.Add([]byte{4, 0, 1, 0xff, 0xff})
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -73,8 +74,8 @@ func FuzzHello(f *testing.F) {
 		} else if refused.Code == "" || refused.Reason == "" {
 			t.Errorf("refused without a word: %+v", refused)
 		}
-		if w, err := parseWelcome(frame); err == nil {
-			if again, err := parseWelcome(w.frame()[2:]); err != nil || again != w {
+		if w, err := parseHelloResponse(frame); err == nil {
+			if again, err := parseHelloResponse(w.frame()[2:]); err != nil || again != w {
 				t.Errorf("%+v is read back as %+v, %v", w, again, err)
 			}
 		}

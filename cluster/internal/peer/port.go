@@ -23,10 +23,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
-// maxConns limits the accepted connections of replicas in a cluster, which are refused beyond it, and
-// apart from them all others. When there are more of those, the oldest is closed: a replica needs only
-// a round trip or two to say who it is. Each other replica has up to six for raft, and those of its
-// two pools (client.go).
+// maxConns limits two groups of inbound connections separately. Connections from cluster members are rejected above the
+// limit. Among all other connections, the oldest is closed, because a real replica needs only one or two round trips to
+// identify itself. Each other replica opens up to six connections for Raft, plus those of its two pools (client.go).
 const maxConns = 256
 
 // Port is the single port for traffic between replicas. The first byte of a
@@ -48,9 +47,9 @@ type Port struct {
 	toRaft  queue
 	toHTTP  queue
 
-	life context.Context // ends with Close, and ends all dials
-	stop context.CancelFunc
-	wg   sync.WaitGroup // the accept loop, connections whose hello is not complete, and the server's loop
+	lifetime context.Context // ends with Close, and ends all dials
+	stop     context.CancelFunc
+	wg       sync.WaitGroup // the accept loop, connections whose hello is not complete, and the server's loop
 
 	routes   *http.ServeMux
 	server   *http.Server
@@ -58,17 +57,17 @@ type Port struct {
 	forwards *http.Transport // requests that may take as long as a worker does
 
 	Refused      atomic.Uint64 // accepted connections that were closed before they were used
-	Full         atomic.Uint64 // those of them for which there were too many
+	Full         atomic.Uint64 // subset of Refused that exceeded maxConns
 	DialsRefused atomic.Uint64 // dials that the other side refused
 	Requests     atomic.Uint64 // from other replicas
 
-	limits loglimit.Limiter // for warnings, by kind
+	logLimit loglimit.Limiter // rate-limits warnings, by kind
 
 	mu    sync.Mutex
-	conns map[*conn]struct{} // all connections, accepted and dialled; no new ones when life has ended
+	conns map[*conn]struct{} // all inbound and outbound connections; none is added after Close
 }
 
-// Config says where the port is.
+// Config holds the port's addresses and TLS settings.
 type Config struct {
 	Network   Network
 	Listen    string
@@ -80,10 +79,10 @@ type Config struct {
 // Hooks connect the port to the node that it belongs to.
 type Hooks struct {
 	Cluster *Cluster
-	// Connected is told which replica has connected. Lost is told when the other side has ended such a
-	// connection; it must not block.
+	// Connected is called when a replica has connected. Lost is called when the remote side closes such a connection,
+	// and must not block.
 	Connected, Lost func(id string)
-	// Address returns where a member is, if not at its address.
+	// Address returns a member's current address, which may differ from its configured address.
 	Address func(raft.Server) string
 }
 
@@ -101,7 +100,7 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	c.Log = c.Log.Named("peer")
 	p := &Port{
 		Config: c, started: make(chan struct{}), conns: map[*conn]struct{}{},
-		limits: loglimit.Limiter{Every: time.Minute, Max: 64},
+		logLimit: loglimit.Limiter{Every: time.Minute, Max: 64},
 	}
 	var err error
 	if p.tls, err = c.TLS.load(c.Log); err != nil {
@@ -114,21 +113,21 @@ func Listen(ctx context.Context, c Config) (*Port, error) {
 	if p.addr = p.listener.Addr(); c.Advertise != "" {
 		p.addr = advertised(c.Advertise)
 	}
-	p.life, p.stop = context.WithCancel(context.Background())
+	p.lifetime, p.stop = context.WithCancel(context.Background())
 	p.toRaft, p.toHTTP = queue{make(chan net.Conn), p}, queue{make(chan net.Conn), p}
-	p.calls = p.pool(maxCallConns, idleLimit/2)
-	// net/http also keeps connections that it has dialled and not needed, which the server closes after helloTimeout.
-	// A call that meets this is repeated, but of a forwarded command nobody would know whether it was taken.
-	p.forwards = p.pool(maxForwardConns, helloTimeout/2)
+	p.calls = p.newPool(maxCallConns, idleTimeout/2)
+	// net/http also pools connections that it dialed but never used, which the server closes after helloTimeout. A call
+	// on such a connection is retried, but a forwarded command would have an unknown outcome.
+	p.forwards = p.newPool(maxForwardConns, helloTimeout/2)
 	p.routes, p.server = p.newServer()
 	if !c.TLS.Set() {
-		p.warnOpen()
+		p.warnIfUnprotected()
 	}
 	return p, nil
 }
 
-// warnOpen says that the port has no TLS, unless only this machine can reach it.
-func (p *Port) warnOpen() {
+// warnIfUnprotected logs a warning if the port has no TLS and is reachable from other machines.
+func (p *Port) warnIfUnprotected() {
 	at := p.listener.Addr().String()
 	host, _, err := net.SplitHostPort(at)
 	if ip := net.ParseIP(host); err == nil && ip != nil && !ip.IsLoopback() {
@@ -150,7 +149,7 @@ func (p *Port) self() Identity {
 }
 
 // warn logs a warning of this kind, at most once a minute.
-func (p *Port) warn(kind, msg string, pairs ...any) { p.limits.Log(p.Log.Warn, kind, msg, pairs...) }
+func (p *Port) warn(kind, msg string, pairs ...any) { p.logLimit.Log(p.Log.Warn, kind, msg, pairs...) }
 
 // accept runs until the listener closes. Owner: Port; Close waits for it.
 func (p *Port) accept() {
@@ -158,12 +157,12 @@ func (p *Port) accept() {
 	for {
 		raw, err := p.listener.Accept()
 		if err != nil {
-			if errors.Is(err, net.ErrClosed) || p.life.Err() != nil {
+			if errors.Is(err, net.ErrClosed) || p.lifetime.Err() != nil {
 				return
 			}
 			// Most likely there are no file descriptors left; some may become free soon.
 			p.warn("accept", "cannot accept a peer connection", "error", err)
-			backoff.Sleep(p.life, retry.Next())
+			backoff.Sleep(p.lifetime, retry.Next())
 			continue
 		}
 		retry.Reset()
@@ -171,7 +170,7 @@ func (p *Port) accept() {
 		if err != nil { // closing
 			continue
 		}
-		if n, oldest := p.count(c, unverified); n > maxConns {
+		if n, oldest := p.setKind(c, unverified); n > maxConns {
 			oldest.abort()
 			p.warn("unverified", "too many peer connections from outside the cluster; closed the oldest",
 				"peer", oldest.RemoteAddr().String(), "limit", maxConns,
@@ -186,7 +185,7 @@ func (p *Port) Accept() (net.Conn, error) { return p.toRaft.Accept() }
 
 // Dial opens a raft connection to another replica.
 func (p *Port) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(p.life, timeout)
+	ctx, cancel := context.WithTimeout(p.lifetime, timeout)
 	defer cancel()
 	select {
 	case <-p.started:
@@ -197,14 +196,15 @@ func (p *Port) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, e
 	return p.dial(ctx, streamRaft, Target{string(to.ID), p.hooks.Address(to)})
 }
 
-// Ended reports whether the process of a replica has ended: its machine says that nobody listens there any more, and it
-// has closed all its connections to here. A living one waits for a hello; a firewall may refuse for it.
-func (p *Port) Ended(ctx context.Context, replica Target) bool {
+// HasExited reports whether a replica's process has certainly exited: its machine refuses connections, and the process
+// has closed all of its connections to this port. Both are required, because a firewall can refuse connections to a
+// live process.
+func (p *Port) HasExited(ctx context.Context, replica Target) bool {
 	for {
 		c, err := p.Network.Dial(ctx, replica.Addr)
 		switch {
 		case err == nil:
-			_ = c.SetReadDeadline(time.Now().Add(endedWait))
+			_ = c.SetReadDeadline(time.Now().Add(exitWait))
 			_, err = c.Read(make([]byte, 1))
 			c.Close()
 			if err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
@@ -215,7 +215,7 @@ func (p *Port) Ended(ctx context.Context, replica Target) bool {
 		case !p.HasConnectionFrom(replica.ID):
 			return true
 		}
-		if !backoff.Sleep(ctx, endedWait/5) { // it is ending, or a proxy accepts for it
+		if !backoff.Sleep(ctx, exitWait/5) { // The process is still exiting, or a proxy accepts connections for it.
 			return false
 		}
 	}
@@ -233,8 +233,8 @@ func (p *Port) HasConnectionFrom(id string) bool {
 	return false
 }
 
-// endedWait is long enough for the end of a process that is closing its connections and its port.
-const endedWait = 50 * time.Millisecond
+// exitWait is long enough for an exiting process to close its connections and its listener.
+const exitWait = 50 * time.Millisecond
 
 // Addr returns the address that other replicas dial.
 func (p *Port) Addr() net.Addr { return p.addr }
@@ -243,7 +243,7 @@ func (p *Port) Addr() net.Addr { return p.addr }
 // goroutines. It may be called more than once.
 func (p *Port) Close() error {
 	p.mu.Lock()
-	first := p.life.Err() == nil
+	first := p.lifetime.Err() == nil
 	p.stop()
 	conns := slices.Collect(maps.Keys(p.conns))
 	p.mu.Unlock()
@@ -263,7 +263,7 @@ func (p *Port) track(raw net.Conn) (*conn, error) {
 	c := &conn{Conn: raw, raw: raw, port: p, began: time.Now()}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.life.Err() != nil {
+	if p.lifetime.Err() != nil {
 		raw.Close()
 		return nil, net.ErrClosed
 	}
@@ -271,8 +271,8 @@ func (p *Port) track(raw net.Conn) (*conn, error) {
 	return c, nil
 }
 
-// count makes a connection one of a kind, and returns how many of them there are, and the oldest.
-func (p *Port) count(c *conn, kind connKind) (n int, oldest *conn) {
+// setKind assigns a connection to a kind. It returns the number of connections of that kind, and the oldest of them.
+func (p *Port) setKind(c *conn, kind connKind) (n int, oldest *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	c.kind = kind

@@ -152,7 +152,7 @@ func TestPort_Hello(t *testing.T) {
 			prepare: func(k *Cluster) { k.Expect("c"); k.Expect("") }},
 		{name: "raft, the id cannot be kept", kind: raftOf, frame: good.frame(), code: notExpected,
 			words:   errDisk.Error(),
-			prepare: func(k *Cluster) { k.Expect("c"); k.keep = func(string) error { return errDisk } }},
+			prepare: func(k *Cluster) { k.Expect("c"); k.persist = func(string) error { return errDisk } }},
 		{name: "no node id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.NodeID = "" }), code: malformed},
 		{name: "bad cluster id", kind: httpOf, own: "c", frame: with(func(h *hello) { h.ClusterID = "a b" }),
 			code: malformed},
@@ -175,7 +175,7 @@ func TestPort_Hello(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			p := testPort{listen(t, Config{}), NewCluster("n1", c.own, nil)}
 			kept := ""
-			p.cluster.keep = func(id string) error { kept = id; return nil }
+			p.cluster.persist = func(id string) error { kept = id; return nil }
 			if c.prepare != nil {
 				c.prepare(p.cluster)
 			}
@@ -188,7 +188,7 @@ func TestPort_Hello(t *testing.T) {
 			if err != nil {
 				t.Fatalf("no answer: %v", err)
 			}
-			w, err := parseWelcome(frame)
+			w, err := parseHelloResponse(frame)
 			if err != nil {
 				t.Fatal(err)
 			}

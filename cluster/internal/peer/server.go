@@ -21,13 +21,13 @@ const (
 	// long one write of a response may take.
 	bodyTimeout  = 10 * time.Second
 	writeTimeout = 10 * time.Second
-	// handlerLimit is how long a Handler may take. The client's own
+	// handlerTimeout is how long a Handler may take. The client's own
 	// deadline is earlier; when the client gives up, its connection closes, and handling
 	// ends.
-	handlerLimit = 30 * time.Second
-	// idleLimit is how long the server keeps an idle connection. The client closes it
+	handlerTimeout = 30 * time.Second
+	// idleTimeout is how long the server keeps an idle connection. The client closes it
 	// earlier, so that it never writes to a connection that is being closed.
-	idleLimit = 2 * time.Minute
+	idleTimeout = 2 * time.Minute
 )
 
 // Paths that are also open to replicas in no cluster.
@@ -42,12 +42,12 @@ type Handler func(ctx context.Context, from Identity, body []byte) ([]byte, erro
 
 // Handle registers the handler of a path, before Start.
 func (p *Port) Handle(path string, maxBody int, h Handler) {
-	p.routes.HandleFunc("POST "+path, func(w http.ResponseWriter, r *http.Request) { answer(w, r, maxBody, h) })
+	p.routes.HandleFunc("POST "+path, func(w http.ResponseWriter, r *http.Request) { serveHandler(w, r, maxBody, h) })
 }
 
-// Answer makes a Handler of a function whose question and answer are sent in JSON. Nothing is sent of
-// struct{}.
-func Answer[Q, A any](f func(ctx context.Context, from Identity, question Q) (A, error)) Handler {
+// JSONHandler adapts a function to a Handler that decodes the request and encodes the response as JSON. The type
+// struct{} stands for an empty body.
+func JSONHandler[Q, A any](f func(ctx context.Context, from Identity, request Q) (A, error)) Handler {
 	return func(ctx context.Context, from Identity, body []byte) ([]byte, error) {
 		var q Q
 		if any(q) != any(struct{}{}) {
@@ -63,8 +63,8 @@ func Answer[Q, A any](f func(ctx context.Context, from Identity, question Q) (A,
 	}
 }
 
-// HandleBelow registers a handler of whole HTTP requests below a path like "/rest/", before Start.
-// Sender says who sent a request. The handler must limit the size of bodies itself.
+// HandleBelow registers an HTTP handler for a path prefix such as "/rest/". It must be called before Start. The handler
+// can identify the caller with Sender, and must limit the size of request bodies itself.
 func (p *Port) HandleBelow(path string, h http.Handler) { p.routes.Handle(path, h) }
 
 type senderKey struct{}
@@ -87,10 +87,10 @@ func (p *Port) newServer() (*http.ServeMux, *http.Server) {
 		Handler:           http.HandlerFunc(p.serve),
 		ReadHeaderTimeout: helloTimeout,
 		ReadTimeout:       bodyTimeout, // net/http lifts it at the end of the body
-		IdleTimeout:       idleLimit,
+		IdleTimeout:       idleTimeout,
 		MaxHeaderBytes:    16 << 10,
 		ErrorLog:          p.Log.StandardLogger(&hclog.StandardLoggerOptions{ForceLevel: hclog.Warn}),
-		BaseContext:       func(net.Listener) context.Context { return p.life },
+		BaseContext:       func(net.Listener) context.Context { return p.lifetime },
 		ConnContext: func(ctx context.Context, c net.Conn) context.Context {
 			return context.WithValue(ctx, senderKey{}, c.(*conn).from)
 		},
@@ -127,7 +127,7 @@ func (p *Port) serve(w http.ResponseWriter, r *http.Request) {
 	p.routes.ServeHTTP(w, r)
 }
 
-func answer(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {
+func serveHandler(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {
 	body, err := readBody(http.MaxBytesReader(w, r.Body, int64(maxBody)), r.ContentLength, maxBody)
 	if err != nil {
 		e := &Error{Status: http.StatusBadRequest, Code: codeBody}
@@ -139,7 +139,7 @@ func answer(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {
 		writeError(w, e)
 		return
 	}
-	ctx, cancel := context.WithTimeout(r.Context(), handlerLimit)
+	ctx, cancel := context.WithTimeout(r.Context(), handlerTimeout)
 	defer cancel()
 	from, _ := Sender(ctx)
 	response, err := h(ctx, from, body)
@@ -153,8 +153,8 @@ func answer(w http.ResponseWriter, r *http.Request, maxBody int, h Handler) {
 
 // readBody reads a body. If its size is known, the slice has exactly that size, because
 // raft keeps the slice of an entry.
-func readBody(r io.Reader, size int64, most int) ([]byte, error) {
-	if size < 0 || size > int64(most) {
+func readBody(r io.Reader, size int64, maxBytes int) ([]byte, error) {
+	if size < 0 || size > int64(maxBytes) {
 		return io.ReadAll(r)
 	}
 	b := make([]byte, size)

@@ -237,7 +237,7 @@ func TestPort_WorkOutlastsTheBodyTimeout(t *testing.T) {
 			return nil, ctx.Err()
 		}
 		p := startPort(t, Config{Network: net.Host("a"), Listen: "a:1"}, "n1", "c", at("/x", work),
-			below("/rest/", func(w http.ResponseWriter, r *http.Request) { answer(w, r, MaxBody, work) }))
+			below("/rest/", func(w http.ResponseWriter, r *http.Request) { serveHandler(w, r, MaxBody, work) }))
 		q := startPort(t, Config{Network: net.Host("b"), Listen: "b:1"}, "n2", "c")
 		for _, path := range []string{"/x", "/rest/x"} {
 			for _, size := range []int{0, 1, MaxBody} {

@@ -28,7 +28,7 @@ type TLS struct {
 	Cert, Key, CA string
 }
 
-// Set reports whether files are named.
+// Set reports whether any TLS file is configured.
 func (t TLS) Set() bool { return t != TLS{} }
 
 // certificates is the content of these files.
@@ -72,9 +72,10 @@ func (t TLS) read() (*certificates, error) {
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q: %w", ErrOptions, t.Cert, err)
 	}
 	if err := c.verify(chain, time.Now()); err != nil {
-		// Dates are looked at first: what else is wrong would show when it was issued. The CA's own may be newer.
-		if then := c.verify(chain, chain[0].NotBefore); outsideDates(err) && (then == nil || outsideDates(then)) {
-			err = errors.Join(errDates, err)
+		// Check the validity period first, because it can cause other verification errors. The CA's certificate may be
+		// newer.
+		if then := c.verify(chain, chain[0].NotBefore); isValidityError(err) && (then == nil || isValidityError(then)) {
+			err = errors.Join(errNotValidNow, err)
 		}
 		return nil, fmt.Errorf("%w: peer TLS: certificate %q would be rejected by the other replicas: %w",
 			ErrOptions, t.Cert, err)
@@ -82,26 +83,25 @@ func (t TLS) read() (*certificates, error) {
 	return c, nil
 }
 
-// errDates says that the clock is all that is wrong with a certificate.
-var errDates = errors.New("the certificate has expired or is not yet valid")
+// errNotValidNow means that a certificate's only problem is its validity period.
+var errNotValidNow = errors.New("the certificate has expired or is not yet valid")
 
-// outsideDates reports whether an error of x509 is about the dates of a certificate.
-func outsideDates(err error) bool {
+// isValidityError reports whether an x509 error is about a certificate's validity period.
+func isValidityError(err error) bool {
 	invalid, ok := errors.AsType[x509.CertificateInvalidError](err)
 	return ok && invalid.Reason == x509.Expired
 }
 
-// Await waits for better files, or for the clock, if the certificate is outside its dates: machines may
-// start before their clocks are set, and whoever renews a certificate late should not have to start
-// replicas, too. waits is set meanwhile.
-func (t TLS) Await(ctx context.Context, waits *atomic.Bool, log hclog.Logger) error {
-	defer waits.Store(false)
+// Await blocks while the certificate has expired or is not yet valid, until the clock or the files change. Machines can
+// start before their clocks are set, and a late renewal should not require a restart. waiting is true during the wait.
+func (t TLS) Await(ctx context.Context, waiting *atomic.Bool, log hclog.Logger) error {
+	defer waiting.Store(false)
 	for said := (time.Time{}); t.Set(); {
 		_, err := t.read()
-		if err == nil || !errors.Is(err, errDates) && !waits.Load() { // later, a pair may be half written
+		if err == nil || !errors.Is(err, errNotValidNow) && !waiting.Load() { // later, a pair may be half written
 			return err
 		}
-		waits.Store(true)
+		waiting.Store(true)
 		if now := time.Now(); now.Sub(said) >= time.Minute {
 			said = now
 			log.Warn("waiting for a valid peer certificate", "clock", now.UTC().Format(time.RFC3339), "error", err,
@@ -134,8 +134,8 @@ func (t *certificates) verify(chain []*x509.Certificate, at time.Time) error {
 	return nil
 }
 
-// config returns the configuration for both ends of a connection. The certificate of the one that is
-// dialled must contain the host of its address.
+// config returns the TLS configuration for both ends of a connection. The server's certificate must be valid for the
+// host of the dialed address.
 func (t *certificates) config(dialled string) *tls.Config {
 	host, _, _ := net.SplitHostPort(dialled)
 	return &tls.Config{

@@ -2,30 +2,15 @@ package raftnet
 
 import "github.com/hashicorp/raft"
 
-// commitFirst passes requests of other replicas on to raft. If a request contains new
-// entries, commitFirst first sends raft the same request without them, so that the
-// entries that it declares committed are applied at once. raft itself looks at the commit
-// index only after it has written the new entries to disk, so the state would wait for an
-// unrelated write.
-//
-// The leader could have sent that first request itself.
-//
-// The commit index is limited to the entries that the request covers, by its check of the
-// log and by its own entries. Entries that a follower has beyond these may come from
-// another leader. raft itself does not apply this limit, and its leaders do send higher
-// commit indexes (TestSim_DeposedLeaderDropsItsEntries).
-//
-// heard is told of the commit points that the leader sends along.
-//
-// Owner: the transport; it ends when done is closed.
-func commitFirst(from <-chan raft.RPC, to chan<- raft.RPC, done <-chan struct{}, heard func(CommitPoint)) {
+// onCommitPoint is called with each commit point that the leader attaches to a request.
+func commitFirst(from <-chan raft.RPC, to chan<- raft.RPC, done <-chan struct{}, onCommitPoint func(CommitPoint)) {
 	for {
 		var requests []raft.RPC
 		select {
 		case rpc := <-from:
 			if r, ok := rpc.Command.(*raft.AppendEntriesRequest); ok {
-				if p, ok := pointIn(r); ok {
-					heard(p)
+				if p, ok := decodeCommitPoint(r); ok {
+					onCommitPoint(p)
 				}
 				r.LeaderCommitIndex = min(r.LeaderCommitIndex, r.PrevLogEntry+uint64(len(r.Entries)))
 				if len(r.Entries) > 0 && r.PrevLogEntry > 0 && r.LeaderCommitIndex > 0 {

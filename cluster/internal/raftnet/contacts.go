@@ -9,25 +9,25 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// contacts records how other replicas answer what raft sends: entries and heartbeats of a leader,
-// and requests for votes of who wants to become one.
-//
-// Concurrency: any goroutine.
+// contacts tracks whether each peer responds to Raft RPCs: a leader's entries and heartbeats, and a candidate's vote
+// requests. It is safe for concurrent use.
 type contacts struct {
 	mu    sync.Mutex
 	peers map[raft.ServerID]*contact
 }
 
+// contact is the RPC history of one peer.
 type contact struct {
-	last time.Time     // when the latest request that was answered was sent; without one, the first
-	back chan struct{} // closed when the peer answers again; nil unless a later request failed
-	// inTerm is when the latest request was sent that the peer answered while it was in term, the
-	// term of this node as the leader.
-	term   uint64
-	inTerm time.Time
+	last      time.Time     // send time of the latest successful request, or of the first request if none succeeded
+	recovered chan struct{} // non-nil while the peer is unresponsive; closed when the peer recovers
+	// termConfirmedAt is the send time of the latest request that the peer acknowledged while it was in term, which is
+	// the term in which this node is the leader.
+	term            uint64
+	termConfirmedAt time.Time
 }
 
-// record stores the outcome of a request. term is that of the leader if the peer was in it, too.
+// record stores the outcome of a request. term is this leader's term if the peer responded in that term, and otherwise
+// 0.
 func (c *contacts) record(id raft.ServerID, sent time.Time, term uint64, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -40,35 +40,35 @@ func (c *contacts) record(id raft.ServerID, sent time.Time, term uint64, err err
 		c.peers[id] = p
 	}
 	if err != nil {
-		if p.back == nil && !sent.Before(p.last) {
-			p.back = make(chan struct{})
+		if p.recovered == nil && !sent.Before(p.last) {
+			p.recovered = make(chan struct{})
 		}
 		return
 	}
-	p.returned()
+	p.markRecovered()
 	if sent.After(p.last) {
 		p.last = sent
 	}
-	if term > p.term || term == p.term && sent.After(p.inTerm) {
-		p.term, p.inTerm = term, sent
+	if term > p.term || term == p.term && sent.After(p.termConfirmedAt) {
+		p.term, p.termConfirmedAt = term, sent
 	}
 }
 
-// returned notes that the peer answers, or at least connects to this node. The caller holds the lock.
-func (p *contact) returned() {
-	if p.back != nil {
-		close(p.back)
-		p.back = nil
+// markRecovered wakes the senders that wait for the peer, after it has responded or connected. The caller holds the
+// lock.
+func (p *contact) markRecovered() {
+	if p.recovered != nil {
+		close(p.recovered)
+		p.recovered = nil
 	}
 }
 
-// PeerConnected says that a peer has connected to this node, so it may answer again. If it does not,
-// the next request shows it.
+// PeerConnected records that a peer has connected to this node, which resumes replication to that peer.
 func (t *Transport) PeerConnected(id raft.ServerID) {
 	t.contacts.mu.Lock()
 	defer t.contacts.mu.Unlock()
 	if p := t.contacts.peers[id]; p != nil {
-		p.returned()
+		p.markRecovered()
 	}
 }
 
@@ -77,18 +77,18 @@ func (t *Transport) PeerConnected(id raft.ServerID) {
 // an earlier leadership.
 const maxBackoff = time.Minute
 
-// awaitPeer returns when a peer is not known to be silent, or after maxBackoff; the next request then
-// shows what is wrong. It returns an error only if the transport has been closed.
+// awaitPeer blocks while a peer is known to be unresponsive, for at most maxBackoff. It returns an error only if the
+// transport has been closed.
 //
-// Entries and snapshots wait here until a silent peer answers a heartbeat or connects to this node.
-// raft alone keeps retrying, doubles its pause each time, up to 10.24 s, and does not shorten it when
-// the peer is back. A replica that had been away for some seconds would then get no entries for as
-// long again, and the cluster would stop if it lost another replica meanwhile.
+// Entries and snapshots wait here until the peer responds to a heartbeat or connects to this node. This bypasses Raft's
+// own retry backoff, which doubles up to 10.24 s and is not reset when the peer returns. With that backoff, a replica
+// would get no entries for seconds after an outage, and the cluster would stall if it lost another replica in that
+// time.
 func (t *Transport) awaitPeer(id raft.ServerID) error {
 	t.contacts.mu.Lock()
 	var back chan struct{}
 	if p := t.contacts.peers[id]; p != nil {
-		back = p.back
+		back = p.recovered
 	}
 	t.contacts.mu.Unlock()
 	if back == nil {
@@ -97,15 +97,15 @@ func (t *Transport) awaitPeer(id raft.ServerID) error {
 	select {
 	case <-back:
 	case <-time.After(maxBackoff):
-	case <-t.life.Done():
+	case <-t.lifetime.Done():
 		return fmt.Errorf("peer %q: %w", id, raft.ErrTransportShutdown)
 	}
 	return nil
 }
 
-// LastContact returns when a peer last answered raft, and whether it answers now. known is false for
-// a peer that nothing was sent to.
-func (t *Transport) LastContact(id raft.ServerID) (last time.Time, answers, known bool) {
+// LastContact returns the time of a peer's last successful Raft RPC, and whether the peer is responsive at present.
+// known is false if no RPC was sent to the peer.
+func (t *Transport) LastContact(id raft.ServerID) (last time.Time, responsive, known bool) {
 	c := &t.contacts
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -113,24 +113,23 @@ func (t *Transport) LastContact(id raft.ServerID) (last time.Time, answers, know
 	if p == nil {
 		return time.Time{}, false, false
 	}
-	return p.last, p.back == nil, true
+	return p.last, p.recovered == nil, true
 }
 
-// ForgetContacts begins anew. Without a leader, a peer is contacted only for its vote, and what it
-// answered to the last time says nothing any more.
-func (t *Transport) ForgetContacts() {
+// ResetContacts discards the history of all peers. Without a leader, peers receive only vote requests, so their earlier
+// responses are outdated.
+func (t *Transport) ResetContacts() {
 	t.contacts.mu.Lock()
 	defer t.contacts.mu.Unlock()
 	for id, p := range t.contacts.peers {
-		p.returned()
+		p.markRecovered()
 		delete(t.contacts.peers, id)
 	}
 }
 
-// NobodyElseLed returns the latest time, not after now, at which certainly no other node led than
-// this one, the leader of a term. A leader that was paused does not know that another one may lead
-// by now: raft checks its lease only when its loop runs again, and until then this node believes
-// that it leads.
+// LeadershipConfirmedAt returns the latest time, not after now, at which this node was certainly the only leader. A
+// leader that was paused cannot rely on Raft's state: Raft checks the leader lease only when its loop runs again, and
+// until then the node believes that it is the leader.
 //
 // A peer that answers a request of the leader from the same term was in no later term when the
 // request was sent, and had voted in none. If that is true for a majority of the voters, there was
@@ -141,7 +140,7 @@ func (t *Transport) ForgetContacts() {
 // not change the term. Members change one at a time, and each change is committed before the next.
 // So the first leader of a later term needs a majority either of this leader's members or of a set
 // that differs by one member. Any such majority includes a voter that has answered.
-func (t *Transport) NobodyElseLed(
+func (t *Transport) LeadershipConfirmedAt(
 	now time.Time, term uint64, self raft.ServerID, members raft.Configuration,
 ) (time.Time, bool) {
 	c := &t.contacts
@@ -156,7 +155,7 @@ func (t *Transport) NobodyElseLed(
 		if s.ID == self {
 			at = now
 		} else if p := c.peers[s.ID]; p != nil && p.term == term {
-			at = p.inTerm
+			at = p.termConfirmedAt
 		}
 		times = append(times, at)
 	}

@@ -54,7 +54,7 @@ func TestNobodyElseLed(t *testing.T) {
 			for _, a := range c.answers {
 				n.contacts.record(a.node, at(a.sent), a.term, nil)
 			}
-			until, ok := n.NobodyElseLed(at(1000), 7, "a", c.members)
+			until, ok := n.LeadershipConfirmedAt(at(1000), 7, "a", c.members)
 			if ok != (c.want >= 0) || ok && !until.Equal(at(c.want)) {
 				t.Errorf("sure until %v (%v), want %d ms", until.Sub(t0), ok, c.want)
 			}
@@ -89,7 +89,7 @@ func TestLastContact(t *testing.T) {
 			t.Errorf("%s: last contact at %v, answers: %v", step.what, last.Sub(t0), answers)
 		}
 	}
-	n.ForgetContacts()
+	n.ResetContacts()
 	if _, _, known := n.LastContact("b"); known {
 		t.Error("it is not forgotten")
 	}
@@ -98,13 +98,13 @@ func TestLastContact(t *testing.T) {
 func TestCommitPoint_Encoding(t *testing.T) {
 	want := CommitPoint{Term: 7, Index: 1 << 40, At: time.Hour}
 	r := &raft.AppendEntriesRequest{Term: 7}
-	want.putInto(r)
-	if got, ok := pointIn(r); !ok || got != want {
+	want.encodeInto(r)
+	if got, ok := decodeCommitPoint(r); !ok || got != want {
 		t.Errorf("%+v, %v, want %+v", got, ok, want)
 	}
 	for _, address := range []string{"", "n1:9400", "peer-with-17b:400"} { // as releases before send it
 		*pointField(r) = []byte(address)
-		if got, ok := pointIn(r); ok {
+		if got, ok := decodeCommitPoint(r); ok {
 			t.Errorf("%q is read as %+v", address, got)
 		}
 	}
@@ -113,7 +113,7 @@ func TestCommitPoint_Encoding(t *testing.T) {
 func TestAwaitPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p Transport
-		p.life, p.stop = context.WithCancel(t.Context())
+		p.lifetime, p.stop = context.WithCancel(t.Context())
 		record := func(id raft.ServerID, err error) { p.contacts.record(id, time.Now(), 0, err) }
 		returned := func(id raft.ServerID) <-chan error {
 			ch := make(chan error, 1)

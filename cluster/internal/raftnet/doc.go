@@ -1,19 +1,16 @@
-// Package raftnet carries raft's messages between replicas. It is hashicorp/raft's network
-// transport with what that lacks:
-//
-//   - Heartbeats go through raft's main loop like every other request (invariant I1 in
-//     cluster/DESIGN.md). raft's own fast path handles them on the connection's goroutine, at
-//     the same time as the leader loop, and can store an entry under a term that this node
-//     does not lead (hashicorp/raft #695).
-//   - Committed entries are applied before new ones are written, and the leader's commit index
-//     counts only as far as its request goes (commitfirst.go).
-//   - Entries for a peer that is away wait until it responds to heartbeats (contacts.go).
-//   - After a large message to a peer has failed, the next ones are small (messagelimit.go).
-//   - Connections are pooled by node and address. raft pools them by address, and when members
-//     change places, it would take one's answer for the other's.
-//   - The leader's messages say up to when everything that was committed is known (commitpoint.go).
-//   - It knows who answers, and until when nobody else can have led (contacts.go).
-//   - What raft says of absent peers is logged once in a while (quiet.go).
+// Package raftnet is the Raft transport between replicas. It extends hashicorp/raft's NetworkTransport:
+//   - Heartbeats go through Raft's main loop like every other request (invariant I1 in cluster/DESIGN.md). Raft's
+//     heartbeat fast path runs concurrently with the leader loop, and can store an entry under a term in which this
+//     node is not the leader (hashicorp/raft #695).
+//   - Committed entries are applied before new entries are written, and the leader's commit index is capped at the
+//     entries that its request covers (commitfirst.go).
+//   - Entries for an unresponsive peer wait until the peer responds to heartbeats (contacts.go).
+//   - After a large message to a peer has failed, the following messages are small (messagelimit.go).
+//   - Connections are pooled by node ID and address. Raft pools by address alone, which confuses the responses of
+//     members that swap addresses.
+//   - The leader's messages carry a timestamped commit index (commitpoint.go).
+//   - The transport tracks which peers respond, and when a majority last confirmed the leader (contacts.go).
+//   - Raft's repetitive log messages about unreachable peers are rate-limited (quiet.go).
 //
 // Package cluster creates the transport over its peer port, and hands it to raft.
 package raftnet

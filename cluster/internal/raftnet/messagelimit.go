@@ -6,9 +6,9 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// smallMessage is the most bytes of entries in a small message, unless it has a single
-// entry. A link of 12 Mbit/s carries it within the transport's timeout of 3 s.
-const smallMessage = 4 << 20
+// smallMessageBytes limits the entries in a small message, unless the message has a single entry. A 12 Mbit/s link
+// carries that size within the transport's timeout of 3 s.
+const smallMessageBytes = 4 << 20
 
 // messageLimit limits the size of messages to a peer after a large one has failed, until the
 // peer has caught up. raft counts entries, not bytes, and 64 full entries are 29 MB. If a
@@ -17,14 +17,14 @@ const smallMessage = 4 << 20
 // Other messages stay large, because raft reads 64 entries from the log for each message.
 //
 // Concurrency: any goroutine.
-type messageLimit struct{ small sync.Map } // of raft.ServerID
+type messageLimit struct{ small sync.Map } // keyed by raft.ServerID
 
 // next returns the entries to send to the peer now: all of them, or the first ones.
 func (p *messageLimit) next(id raft.ServerID, entries []*raft.Log) []*raft.Log {
 	if _, small := p.small.Load(id); !small {
 		return entries
 	}
-	fit := fitting(entries)
+	fit := countFitting(entries)
 	if fit == len(entries) {
 		p.small.Delete(id)
 	}
@@ -33,16 +33,16 @@ func (p *messageLimit) next(id raft.ServerID, entries []*raft.Log) []*raft.Log {
 
 // failed records that a message with these entries was not acknowledged.
 func (p *messageLimit) failed(id raft.ServerID, entries []*raft.Log) {
-	if fitting(entries) < len(entries) {
+	if countFitting(entries) < len(entries) {
 		p.small.Store(id, nil)
 	}
 }
 
-// fitting returns how many of the entries fit into a small message.
-func fitting(entries []*raft.Log) int {
+// countFitting returns the number of leading entries that fit into a small message.
+func countFitting(entries []*raft.Log) int {
 	size := 0
 	for i, e := range entries {
-		if size += len(e.Data); size > smallMessage && i > 0 {
+		if size += len(e.Data); size > smallMessageBytes && i > 0 {
 			return i
 		}
 	}

@@ -14,9 +14,9 @@ import (
 )
 
 const (
-	// quietFor is how long repetitions of a raft message are suppressed. The status and the
-	// metrics show how long a peer has been away, and that there is no leader.
-	quietFor = 30 * time.Second
+	// suppressInterval is how long repetitions of a Raft log message are suppressed. The status and the metrics show
+	// ongoing outages.
+	suppressInterval = 30 * time.Second
 	// maxSubjects limits how many messages, peers and terms are remembered.
 	maxSubjects = 64
 )
@@ -39,10 +39,10 @@ type quietLogger struct {
 	limits loglimit.Limiter // by message, peer and term
 }
 
-// QuietLogger returns a logger for raft that does not repeat itself while peers are away, and takes no stop for an
-// error.
+// QuietLogger returns a logger for Raft that rate-limits repeated messages about unreachable peers, and does not report
+// connections closed during a shutdown as errors.
 func QuietLogger(l hclog.Logger) hclog.Logger {
-	return &quietLogger{Logger: l, limits: loglimit.Limiter{Every: quietFor, Max: maxSubjects}}
+	return &quietLogger{Logger: l, limits: loglimit.Limiter{Every: suppressInterval, Max: maxSubjects}}
 }
 
 func (l *quietLogger) Error(msg string, args ...any) { l.log(l.Logger.Error, msg, args) }
@@ -54,15 +54,15 @@ func (l *quietLogger) log(log func(string, ...any), msg string, args []any) {
 	switch {
 	case repetitive[msg]:
 		l.limits.Log(log, msg+subject(args), msg, args...)
-	case msg == "failed to decode incoming command" && slices.ContainsFunc(args, closedHere):
+	case msg == "failed to decode incoming command" && slices.ContainsFunc(args, isClosedLocally):
 		l.Debug(msg, args...)
 	default:
 		log(msg, args...)
 	}
 }
 
-// closedHere reports whether an argument says that this replica has closed a connection itself, as every stop does.
-func closedHere(arg any) bool {
+// isClosedLocally reports whether a log argument is the error of a connection that this replica closed itself.
+func isClosedLocally(arg any) bool {
 	err, _ := arg.(error)
 	return errors.Is(err, net.ErrClosed) || errors.Is(err, raft.ErrTransportShutdown)
 }

@@ -16,20 +16,20 @@ import (
 // Concurrency: any goroutine.
 type Transport struct {
 	*raft.NetworkTransport
-	limit    messageLimit
-	contacts contacts
-	requests chan raft.RPC   // from other replicas, for raft
-	life     context.Context // ends with Close
-	stop     context.CancelFunc
-	passing  sync.WaitGroup // while requests are passed on
-	node     Node
+	limit     messageLimit
+	contacts  contacts
+	requests  chan raft.RPC   // from other replicas, for raft
+	lifetime  context.Context // ends with Close
+	stop      context.CancelFunc
+	forwarder sync.WaitGroup // tracks the goroutine that runs commitFirst
+	node      Node
 }
 
-// Node is what the transport asks and tells its node, on the way of every message.
+// Node holds the callbacks that the transport invokes for every AppendEntries message.
 type Node struct {
-	// CommitPoint returns one if this node leads.
+	// CommitPoint returns the commit point to attach to a message. The bool is false unless this node is the leader.
 	CommitPoint func(now time.Time) (CommitPoint, bool)
-	// Heard takes those that come from leaders.
+	// Heard is called with each commit point that arrives from a leader.
 	Heard func(CommitPoint)
 }
 
@@ -67,9 +67,10 @@ func New(streams raft.StreamLayer, log hclog.Logger) *Transport {
 			MsgpackUseNewTimeFormat: true,
 		}),
 	}
-	t.life, t.stop = context.WithCancel(context.Background())
-	t.passing.Go(func() {
-		commitFirst(t.NetworkTransport.Consumer(), t.requests, t.life.Done(), func(p CommitPoint) { t.node.Heard(p) })
+	t.lifetime, t.stop = context.WithCancel(context.Background())
+	t.forwarder.Go(func() {
+		commitFirst(t.NetworkTransport.Consumer(), t.requests, t.lifetime.Done(),
+			func(p CommitPoint) { t.node.Heard(p) })
 	})
 	return t
 }
@@ -77,7 +78,7 @@ func New(streams raft.StreamLayer, log hclog.Logger) *Transport {
 // Close closes the listener, every accepted connection and the pooled ones. raft calls it too.
 func (t *Transport) Close() error {
 	t.stop()
-	t.passing.Wait()
+	t.forwarder.Wait()
 	err := t.NetworkTransport.Close()
 	t.CloseStreams()
 	return err
@@ -92,24 +93,25 @@ func (*Transport) SetHeartbeatHandler(func(raft.RPC)) {}
 // Commit tells raft that the log is committed up to an entry, as a leader of the term would: by
 // a request without entries. raft ignores it if its term is newer by then.
 func (t *Transport) Commit(term, index uint64) {
-	t.pass(context.Background(), &raft.AppendEntriesRequest{RPCHeader: newest, Term: term, LeaderCommitIndex: index})
+	t.inject(context.Background(), &raft.AppendEntriesRequest{RPCHeader: currentHeader, Term: term,
+		LeaderCommitIndex: index})
 }
 
-// Elect makes raft hold an election at once, as a leader does that hands over. The others vote although they may not
-// have missed their leader yet. It returns false if raft is not ready for it before ctx ends.
+// Elect makes Raft start an election immediately, as in a leadership transfer. The other voters grant their votes even
+// if they still have a leader. Elect returns false if Raft does not accept the request before ctx ends.
 func (t *Transport) Elect(ctx context.Context) bool {
-	return t.pass(ctx, &raft.TimeoutNowRequest{RPCHeader: newest})
+	return t.inject(ctx, &raft.TimeoutNowRequest{RPCHeader: currentHeader})
 }
 
-var newest = raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
+var currentHeader = raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}
 
-// pass gives raft a request as another replica would. Nobody reads the answer.
-func (t *Transport) pass(ctx context.Context, request any) bool {
+// inject delivers a request to the local Raft instance as if a peer had sent it, and discards the response.
+func (t *Transport) inject(ctx context.Context, request any) bool {
 	select {
 	case t.requests <- raft.RPC{Command: request, RespChan: make(chan raft.RPCResponse, 1)}:
 		return true
 	case <-ctx.Done():
-	case <-t.life.Done():
+	case <-t.lifetime.Done():
 	}
 	return false
 }
@@ -122,16 +124,16 @@ func (t *Transport) AppendEntries(
 		if err := t.awaitPeer(id); err != nil {
 			return err
 		}
-		args.Entries = t.limit.next(id, args.Entries) // raft goes on behind the last of them
+		args.Entries = t.limit.next(id, args.Entries) // Raft continues after the last entry that was sent.
 	}
 	sent := time.Now()
 	if p, ok := t.node.CommitPoint(sent); ok && p.Term == args.Term {
-		p.putInto(args)
+		p.encodeInto(args)
 	}
 	err := t.NetworkTransport.AppendEntries(id, addressOf(id, addr), args, resp)
 	term := args.Term
 	if resp.Term != term {
-		term = 0 // the peer is in a later one
+		term = 0 // The peer is in a later term.
 	}
 	t.contacts.record(id, sent, term, err)
 	if err != nil {
@@ -158,24 +160,27 @@ func (t *Transport) InstallSnapshot(
 func (t *Transport) RequestVote(
 	id raft.ServerID, addr raft.ServerAddress, args *raft.RequestVoteRequest, resp *raft.RequestVoteResponse,
 ) error {
-	return t.vote(id, func() error { return t.NetworkTransport.RequestVote(id, addressOf(id, addr), args, resp) })
+	return t.voteWithRetry(id, func() error {
+		return t.NetworkTransport.RequestVote(id, addressOf(id, addr), args, resp)
+	})
 }
 
 // RequestPreVote asks a peer whether it would vote for this node.
 func (t *Transport) RequestPreVote(
 	id raft.ServerID, addr raft.ServerAddress, args *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
 ) error {
-	return t.vote(id, func() error { return t.NetworkTransport.RequestPreVote(id, addressOf(id, addr), args, resp) })
+	return t.voteWithRetry(id, func() error {
+		return t.NetworkTransport.RequestPreVote(id, addressOf(id, addr), args, resp)
+	})
 }
 
-// vote asks for a vote, and again if that fails at once: raft's idle connections may be from before the
-// peer's last start, and raft itself would wait for the next election. A vote counts once, however often
-// it is asked for.
-func (t *Transport) vote(id raft.ServerID, ask func() error) error {
+// voteWithRetry sends a vote request, and retries if the request fails immediately. Pooled connections may predate the
+// peer's restart, and Raft itself would wait for the next election. Vote requests are idempotent.
+func (t *Transport) voteWithRetry(id raft.ServerID, send func() error) error {
 	sent := time.Now()
-	err := ask()
+	err := send()
 	for n := 0; n < maxPool && err != nil && time.Since(sent) < 100*time.Millisecond; n++ {
-		err = ask()
+		err = send()
 	}
 	t.contacts.record(id, sent, 0, err)
 	return err

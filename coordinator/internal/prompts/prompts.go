@@ -12,22 +12,21 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
-// Finder finds prompts in a directory.
-//
-// Concurrency: any number of goroutines.
+// Finder hashes prompts and looks up their chunks in a directory. It is safe for concurrent use.
 type Finder struct {
 	*tokens.Sized
-	directory *directory.Directory
-	likely    int
+	directory        *directory.Directory
+	defaultChunkSize int
 }
 
-// New returns a Finder. likely is the chunk size until the fleet has bound its own; 0 for LMCache's default.
-func New(d *directory.Directory, algorithm string, likely int) *Finder {
-	return &Finder{Sized: tokens.NewSized(algorithm), directory: d, likely: cmp.Or(likely, tokens.DefaultChunkSize)}
+// New returns a Finder. defaultChunkSize applies until the fleet's chunk size is known; 0 selects LMCache's default.
+func New(d *directory.Directory, algorithm string, defaultChunkSize int) *Finder {
+	return &Finder{Sized: tokens.NewSized(algorithm), directory: d,
+		defaultChunkSize: cmp.Or(defaultChunkSize, tokens.DefaultChunkSize)}
 }
 
-// ChunkSize returns the fleet's, or the one that it will probably have.
-func (f *Finder) ChunkSize() int { return cmp.Or(int(f.directory.ChunkSize()), f.likely) }
+// ChunkSize returns the fleet's chunk size, or the Finder's default if the fleet's chunk size is not known yet.
+func (f *Finder) ChunkSize() int { return cmp.Or(int(f.directory.ChunkSize()), f.defaultChunkSize) }
 
 // Search holds the chunk hashes of a prompt and the results of Finder.Match. It reuses its memory between prompts.
 type Search struct {
@@ -44,18 +43,18 @@ type Search struct {
 	scratch
 }
 
-// keepHashes is up to which size the memory of hashes is kept.
-const keepHashes = 1 << 20
+// maxPooledHashBytes is the largest hash buffer with which a Search is reused.
+const maxPooledHashBytes = 1 << 20
 
-// Small reports whether the memory is worth keeping.
-func (s *Search) Small() bool { return cap(s.Hashes) <= keepHashes }
+// Small reports whether the Search's buffers are small enough to return it to a pool.
+func (s *Search) Small() bool { return cap(s.Hashes) <= maxPooledHashBytes }
 
-// Prompt returns the chunks that were hashed, as those of some engine.
+// Prompt returns the hashed chunks as a prompt in the given namespace and world size.
 func (s *Search) Prompt(space chunks.Space, world int) chunks.Prompt {
 	return chunks.Prompt{Space: space, World: world, Width: s.Width, Hashes: s.Hashes}
 }
 
-// Hash hashes the whole chunks of a prompt.
+// Hash stores the hashes of a prompt's complete chunks in s.
 func (f *Finder) Hash(ids []uint32, s *Search) error {
 	h, err := f.For(f.ChunkSize())
 	if err != nil {

@@ -11,11 +11,12 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has one method for each possible cause of a miss. A method that returns a bool reports whether its cause
-// is certain, so that no other explanation is needed.
+// This file has one method for each possible cause of a miss. Each method adds a reason to the diagnosis if its cause
+// applies. A bool result reports whether the cause applies with certainty, so that no other explanation is needed.
 
-// short: most engines store nothing of a prompt that is shorter than every chunk size.
-func (x *explainer) short() bool {
+// checkShortPrompt detects a prompt that is shorter than every chunk size. Most engines store nothing for such a
+// prompt.
+func (x *explainer) checkShortPrompt() bool {
 	smallest := x.finder.SmallestChunk()
 	if x.Tokens < smallest {
 		x.Reasons.Add("short_prompt", "No action needed for short prompts: engines store only complete chunks, "+
@@ -26,11 +27,12 @@ func (x *explainer) short() bool {
 	return x.Tokens < smallest
 }
 
-// staleAfter is much longer than the interval of the leader's heartbeats.
+// staleAfter is the staleness above which the replica's state is reported as a possible cause. It is much longer than
+// the interval of the leader's heartbeats.
 const staleAfter = 5 * time.Second
 
-// stale: the state of this replica may be out of date.
-func (x *explainer) stale() {
+// checkStaleReplica detects that this replica's state may be out of date.
+func (x *explainer) checkStaleReplica() {
 	what := fmt.Sprintf("this replica's state is up to %s old", x.staleness.Round(time.Second))
 	if x.staleness == cluster.StalenessUnknown {
 		what = "this replica has had no contact with a leader since it started, so its state may be arbitrarily stale"
@@ -41,8 +43,8 @@ func (x *explainer) stale() {
 		"this replica may be partitioned from the leader.", "%s", what)
 }
 
-// nobody: the requested instance is not registered, or no worker at all.
-func (x *explainer) nobody() {
+// addNoWorkers reports that the requested instance is not registered, or that no worker is registered at all.
+func (x *explainer) addNoWorkers() {
 	if x.instance != "" {
 		x.Reasons.Add("unknown_instance", "Check the name with kvctrld instances. "+
 			"A lookup for an unregistered instance returns results for all instances.",
@@ -55,29 +57,29 @@ func (x *explainer) nobody() {
 		"no worker is registered")
 }
 
-// mismatch: another profile, which lookups do not try, finds more of the prompt than they do.
-func (x *explainer) mismatch(held int) bool {
-	by, hit := x.best(false)
-	if hit.Tokens <= held {
+// checkProfileMismatch detects that a hash profile that lookups do not try finds more than foundTokens tokens.
+func (x *explainer) checkProfileMismatch(foundTokens int) bool {
+	profile, hit := x.longestHit(false)
+	if hit.Tokens <= foundTokens {
 		return false
 	}
-	setting, tried := fmt.Sprintf("--chunk-sizes %d", by.ChunkSize), "the profiles that lookups try"
+	setting, tried := fmt.Sprintf("--chunk-sizes %d", profile.ChunkSize), "the profiles that lookups try"
 	if x.finder.Stats(x.reg).Mode != promptkeys.Auto {
-		setting = fmt.Sprintf("--hash %s --chunk-size %d", by.Profile, by.ChunkSize)
+		setting = fmt.Sprintf("--hash %s --chunk-size %d", profile.Profile, profile.ChunkSize)
 		tried = x.Profiles[0].Profile + ", which lookups use"
 	}
 	x.Reasons.Add("profile_mismatch", fmt.Sprintf("Restart every replica with %s, or restart the engine with the same "+
 		"hash settings as the rest of the fleet.", setting),
 		"instance %q holds the first %d of %d tokens under %s, not under %s",
-		hit.Instance, hit.Tokens, x.Tokens, profileAt(by), tried)
+		hit.Instance, hit.Tokens, x.Tokens, describeProfile(profile), tried)
 	return true
 }
 
-// incomplete: some ranks of an instance hold more than others.
-func (x *explainer) incomplete() (found bool) {
+// checkIncompleteRanks detects instances in which some ranks hold more of the prompt than other ranks.
+func (x *explainer) checkIncompleteRanks() (found bool) {
 	for _, engine := range x.engines {
 		for i := range x.Profiles {
-			held, with, without := ranks(engine, &x.Profiles[i])
+			held, with, without := compareRanks(engine, &x.Profiles[i])
 			if !x.Profiles[i].Tried || len(with) == 0 || len(without) == 0 {
 				continue
 			}
@@ -93,13 +95,13 @@ func (x *explainer) incomplete() (found bool) {
 	return found
 }
 
-// ranks returns how many chunks of the prompt an engine holds, its ranks that hold more, and those that do not although
-// they store chunks.
-func ranks(engine registry.InstanceInfo, by *promptkeys.Finding) (held int, with, without []string) {
-	if len(by.Holders) == 0 {
+// compareRanks returns the number of the prompt's chunks that all storing ranks of an engine hold. It also lists the
+// ranks that hold the next chunk, and the ranks that store chunks but lack the next chunk.
+func compareRanks(engine registry.InstanceInfo, profile *promptkeys.Finding) (held int, with, without []string) {
+	if len(profile.Holders) == 0 {
 		return 0, nil, nil
 	}
-	for _, h := range by.Instances {
+	for _, h := range profile.Instances {
 		if h.Instance == engine.Instance {
 			held = h.Chunks
 		}
@@ -108,7 +110,7 @@ func ranks(engine registry.InstanceInfo, by *promptkeys.Finding) (held int, with
 		more := func(h promptkeys.Holder) bool {
 			return h.Instance == w.Instance && h.Worker == w.Worker && h.Prefix > held
 		}
-		if slices.ContainsFunc(by.Holders, more) {
+		if slices.ContainsFunc(profile.Holders, more) {
 			with = append(with, fmt.Sprint(w.Worker))
 		} else if w.Stores {
 			without = append(without, fmt.Sprint(w.Worker))
@@ -117,8 +119,8 @@ func ranks(engine registry.InstanceInfo, by *promptkeys.Finding) (held int, with
 	return held, with, without
 }
 
-// elsewhere: another instance holds the prompt, not the requested one.
-func (x *explainer) elsewhere() bool {
+// checkOtherInstance detects that an instance other than the requested one holds the prompt.
+func (x *explainer) checkOtherInstance() bool {
 	var names []string
 	for _, h := range x.Holders {
 		name := fmt.Sprintf("%q", h.Instance)
@@ -135,8 +137,8 @@ func (x *explainer) elsewhere() bool {
 	return len(names) > 0
 }
 
-// evicted: the prompt was stored, and has been evicted since.
-func (x *explainer) evicted() bool {
+// checkEvicted detects that the prompt was stored and has been evicted since.
+func (x *explainer) checkEvicted() bool {
 	i := slices.IndexFunc(x.Profiles, func(p promptkeys.Finding) bool { return p.Evicted })
 	if i < 0 {
 		return false
@@ -145,12 +147,13 @@ func (x *explainer) evicted() bool {
 		"(max_local_cpu_size, a disk or remote backend), or route such prompts to the same engine so that they stay "+
 		"in use. kvctrld pin protects chunks for five minutes up to LMCache 0.5.6 (pin_timeout_sec). "+
 		"From 0.5.7, pinned chunks stay until the engine restarts and cannot be unpinned.",
-		"the prompt's first chunk was stored (under %s), but its last holder has evicted it", profileAt(&x.Profiles[i]))
+		"the prompt's first chunk was stored (under %s), but its last holder has evicted it",
+		describeProfile(&x.Profiles[i]))
 	return true
 }
 
-// hole: only later chunks are held, which are useless without the first one.
-func (x *explainer) hole() bool {
+// checkMissingFirstChunk detects that only later chunks are cached, which engines cannot use without the first chunk.
+func (x *explainer) checkMissingFirstChunk() bool {
 	for i := range x.Profiles {
 		p := &x.Profiles[i]
 		if len(p.Holders) == 0 ||
@@ -162,20 +165,20 @@ func (x *explainer) hole() bool {
 			"lost (kvctrld instances shows gaps). Lookups will find the prompt after an engine stores it again.",
 			"worker %q/%d holds %s of the prompt in %s (under %s), "+
 				"from chunk %d on, but nothing can be loaded without the first chunk",
-			h.Instance, h.Worker, count(h.Chunks, "chunk"), h.Location, profileAt(p), h.First+1)
+			h.Instance, h.Worker, pluralize(h.Chunks, "chunk"), h.Location, describeProfile(p), h.First+1)
 		return true
 	}
 	return false
 }
 
-// maxTold is how many workers that are gone are listed, of each kind.
-const maxTold = 3
+// maxListedWorkers limits the number of removed workers that a diagnosis lists for each kind of removal.
+const maxListedWorkers = 3
 
-// gone: workers that held chunks have left, or have come back empty.
-func (x *explainer) gone() {
+// checkRemovedWorkers detects workers that held chunks and were removed, or that registered again with an empty cache.
+func (x *explainer) checkRemovedWorkers() {
 	told := map[string]int{}
 	for _, d := range x.departed {
-		if told[d.Why] == maxTold || d.Keys == 0 || x.instance != "" && d.Instance != x.instance {
+		if told[d.Why] == maxListedWorkers || d.Keys == 0 || x.instance != "" && d.Instance != x.instance {
 			continue
 		}
 		told[d.Why]++
@@ -191,16 +194,16 @@ func (x *explainer) gone() {
 			now = fmt.Sprintf("now holds %d after registering again", w.Keys)
 		}
 		x.Reasons.Add(code, advice, "worker %q/%d "+how+"; it held %s and %s", d.Instance, d.Worker,
-			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), count(d.Keys, "chunk"), now)
+			time.UnixMicro(int64(d.At)).UTC().Format("2006-01-02T15:04:05Z"), pluralize(d.Keys, "chunk"), now)
 	}
 }
 
-// unsettled: the index may be incomplete for some workers, of one instance or of all.
-func (x *explainer) unsettled(instance string) {
+// checkIncompleteIndex detects workers whose index may be incomplete. It checks one instance, or all if instance is "".
+func (x *explainer) checkIncompleteIndex(instance string) {
 	var wrong replica.Problems
 	for _, engine := range x.engines {
 		if instance == "" || engine.Instance == instance {
-			Flaws(engine, x.now, wrong.Of)
+			ReportProblems(engine, x.now, wrong.Of)
 		}
 	}
 	for _, p := range wrong.List() {
@@ -208,8 +211,8 @@ func (x *explainer) unsettled(instance string) {
 	}
 }
 
-// neverFound: no lookup has ever found anything at some instances.
-func (x *explainer) neverFound() {
+// checkNeverHit detects instances on which no lookup has ever found a chunk.
+func (x *explainer) checkNeverHit() {
 	var names []string
 	keys := int64(0)
 	for _, engine := range x.engines {
@@ -227,20 +230,20 @@ func (x *explainer) neverFound() {
 		"Without it, each vLLM process picks a random seed, and kvctrl cannot compute its keys.",
 		"lookups on this replica have not found any prompt at %s yet (%s): either no lookup was for a prompt stored "+
 			"there, or the engine's hash profile is not among the %s tried",
-		replica.List(names), count(keys, "chunk"), count(x.finder.Stats(x.reg).Candidates, "profile"))
+		replica.List(names), pluralize(keys, "chunk"), pluralize(x.finder.Stats(x.reg).Candidates, "profile"))
 }
 
-// notStored: the remaining explanation.
-func (x *explainer) notStored() {
+// addNotStored adds the default explanation: no engine has stored the prompt.
+func (x *explainer) addNotStored() {
 	keys, workers := int64(0), 0
 	for _, engine := range x.engines {
 		keys, workers = keys+engine.Keys, workers+len(engine.Workers)
 	}
 	what := fmt.Sprintf("no worker has reported the prompt's first chunk: it was never stored, was lost in an engine "+
 		"restart, or was evicted too long ago to be tracked; other prompts take up %s on %s",
-		count(keys, "chunk"), count(workers, "worker"))
+		pluralize(keys, "chunk"), pluralize(workers, "worker"))
 	if keys == 0 {
-		what = fmt.Sprintf("nothing is stored at all (%s registered)", count(workers, "worker"))
+		what = fmt.Sprintf("nothing is stored at all (%s registered)", pluralize(workers, "worker"))
 	}
 	x.Reasons.Add("not_stored",
 		"Compare the tokens with those that the engine received, starting with the first one: chat template, "+

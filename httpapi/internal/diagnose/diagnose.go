@@ -1,6 +1,6 @@
-// Package diagnose says why a lookup finds an engine's chunks, or does not, and what is wrong with engines: for POST
-// /diagnose, for the reason in an empty answer to a lookup, and for the status of a replica. What the reasons mean to
-// users is in docs/cache-misses.md.
+// Package diagnose explains cache misses and unhealthy workers in the controller plane. It provides the response of
+// POST /diagnose, the miss reason of an empty lookup response, and the problems in a replica's status.
+// docs/cache-misses.md describes the reason codes.
 //
 // Callers: httpapi.
 package diagnose
@@ -16,7 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Diagnosis is the answer of /diagnose.
+// Diagnosis is the response of POST /diagnose.
 type Diagnosis struct {
 	Tokens   int                  `json:"tokens"`
 	Profiles []promptkeys.Finding `json:"profiles"`
@@ -24,13 +24,14 @@ type Diagnosis struct {
 	Reasons  replica.Reasons      `json:"reasons"`
 }
 
-// maxHolders is how many holders are in one answer: those with the longest prefixes.
+// maxHolders limits the holders in a response. The holders with the longest prefixes are kept.
 const maxHolders = 256
 
-// Explain says what a lookup for a prompt finds, and why not more. The state may be as old as staleness.
+// Explain reports what a lookup finds for a prompt, and why the lookup does not find more. staleness is the maximum age
+// of the state in reg.
 //
-// Cost: some milliseconds (BenchmarkDiagnose). For each profile that finds something, also the time to hash the prompt
-// and to query each chunk.
+// Cost: a few milliseconds (BenchmarkDiagnose). Each profile with a hit adds the time to hash the prompt and to query
+// each chunk.
 func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, staleness time.Duration,
 	now time.Time) Diagnosis {
 	x := explainer{finder: f, reg: reg, instance: p.Instance, staleness: staleness, now: now, departed: reg.Departed()}
@@ -41,8 +42,8 @@ func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, 
 	for _, found := range x.Profiles {
 		x.Holders = append(x.Holders, found.Holders...)
 	}
-	if !x.found() {
-		x.missed()
+	if !x.explainHit() {
+		x.explainMiss()
 	}
 	slices.SortStableFunc(x.Holders, func(a, b promptkeys.Holder) int {
 		return cmp.Compare(b.Prefix*b.ChunkSize, a.Prefix*a.ChunkSize)
@@ -51,40 +52,42 @@ func Explain(f *promptkeys.Finder, reg *registry.Registry, p promptkeys.Prompt, 
 	return x.Diagnosis
 }
 
-// explainer collects the reasons, the most likely one first. There is always at least one.
+// explainer builds a Diagnosis. It adds at least one reason, and adds the most likely reason first.
 type explainer struct {
 	Diagnosis
 	finder    *promptkeys.Finder
 	reg       *registry.Registry
-	instance  string // the one asked for; "" for any
+	instance  string // the requested instance; "" for all instances
 	staleness time.Duration
 	now       time.Time
 	departed  []registry.Departed
-	engines   []registry.InstanceInfo // those asked for, listed after departed: none that leaves in between seems back
+	// engines are the requested instances. They are read after departed, so that a worker that is removed between the
+	// two reads does not appear to have registered again.
+	engines []registry.InstanceInfo
 }
 
-// best returns the longest hit of the profiles that lookups try, or of the others. That need not be the first one,
-// because lookups list suspect and lossy holders last, whatever their length.
-func (x *explainer) best(tried bool) (by *promptkeys.Finding, hit promptkeys.Instance) {
+// longestHit returns the longest hit, and its profile, among the profiles whose Tried field equals tried. The longest
+// hit is not always the first, because lookups rank suspect and lossy holders last.
+func (x *explainer) longestHit(tried bool) (profile *promptkeys.Finding, hit promptkeys.Instance) {
 	for i := range x.Profiles {
 		for _, h := range x.Profiles[i].Instances {
 			if x.Profiles[i].Tried == tried && h.Tokens > hit.Tokens {
-				by, hit = &x.Profiles[i], h
+				profile, hit = &x.Profiles[i], h
 			}
 		}
 	}
-	return by, hit
+	return profile, hit
 }
 
-// found explains a hit, and why it is not longer. It returns false if a lookup finds nothing.
-func (x *explainer) found() bool {
-	by, hit := x.best(true)
-	if by == nil {
+// explainHit adds the reasons for a hit, including why the hit is not longer. It returns false if the lookup misses.
+func (x *explainer) explainHit() bool {
+	profile, hit := x.longestHit(true)
+	if profile == nil {
 		return false
 	}
 	x.Reasons.Add("hit", "No action needed: a lookup finds the prompt.",
 		"instance %q holds the first %d of %d tokens in %s, found by %s",
-		hit.Instance, hit.Tokens, x.Tokens, hit.Location, profileAt(by))
+		hit.Instance, hit.Tokens, x.Tokens, hit.Location, describeProfile(profile))
 	if hit.Suspect {
 		x.Reasons.Add("worker_suspect", "Check that the engine is running and can reach the controller. "+
 			"Its chunks are ranked normally again as soon as it sends a message.",
@@ -93,25 +96,26 @@ func (x *explainer) found() bool {
 	}
 	switch {
 	case hit.Tokens == x.Tokens:
-	case hit.Chunks >= by.FullChunks:
+	case hit.Chunks >= profile.FullChunks:
 		x.Reasons.Add("tail_missing", "No action needed: since LMCache 0.3.11, engines store only complete chunks.",
-			"only the last %d tokens are missing, fewer than the chunk size of %d", x.Tokens-hit.Tokens, by.ChunkSize)
+			"only the last %d tokens are missing, fewer than the chunk size of %d", x.Tokens-hit.Tokens,
+			profile.ChunkSize)
 	default:
 		x.Reasons.Add("prefix_only", "No action needed if prompts differ from that point on. "+
 			"Otherwise see any reasons below, and check that the engine's cache is large enough.",
 			"instance %q does not hold chunk %d of %d (tokens %d to %d): not stored yet, or evicted",
-			hit.Instance, hit.Chunks+1, by.FullChunks, hit.Tokens, min(hit.Tokens+by.ChunkSize, x.Tokens)-1)
-		x.incomplete()
-		x.mismatch(hit.Tokens)
+			hit.Instance, hit.Chunks+1, profile.FullChunks, hit.Tokens, min(hit.Tokens+profile.ChunkSize, x.Tokens)-1)
+		x.checkIncompleteRanks()
+		x.checkProfileMismatch(hit.Tokens)
 	}
-	if hit.Lossy || hit.Chunks < by.FullChunks {
-		x.unsettled(hit.Instance)
+	if hit.Lossy || hit.Chunks < profile.FullChunks {
+		x.checkIncompleteIndex(hit.Instance)
 	}
 	var hitting []string
 	for i := range x.Profiles {
 		// A prompt shorter than a chunk has the same key for all chunk sizes, and proves nothing.
 		if p := &x.Profiles[i]; p.Tried && p.HitChunks > 0 && p.FullChunks > 0 {
-			hitting = append(hitting, profileAt(p))
+			hitting = append(hitting, describeProfile(p))
 		}
 	}
 	if len(hitting) > 1 {
@@ -123,35 +127,35 @@ func (x *explainer) found() bool {
 	return true
 }
 
-// missed explains why a lookup finds nothing. Certain reasons come first, then likely ones based on the state of the
-// workers, then what remains.
-func (x *explainer) missed() {
-	short := x.short()
-	x.stale()
+// explainMiss adds the reasons for a miss: first the certain causes, then the likely causes from the workers' state,
+// and last the default explanations.
+func (x *explainer) explainMiss() {
+	short := x.checkShortPrompt()
+	x.checkStaleReplica()
 	switch {
 	case len(x.engines) == 0:
-		x.gone()
-		x.nobody()
+		x.checkRemovedWorkers()
+		x.addNoWorkers()
 		return
 	case short:
-		x.mismatch(0)
+		x.checkProfileMismatch(0)
 		return
 	}
-	certain := x.mismatch(0)
-	certain = x.incomplete() || certain
-	certain = x.elsewhere() || certain
-	certain = x.evicted() || certain
-	certain = x.hole() || certain
-	x.gone()
-	x.unsettled("")
+	certain := x.checkProfileMismatch(0)
+	certain = x.checkIncompleteRanks() || certain
+	certain = x.checkOtherInstance() || certain
+	certain = x.checkEvicted() || certain
+	certain = x.checkMissingFirstChunk() || certain
+	x.checkRemovedWorkers()
+	x.checkIncompleteIndex("")
 	switch {
 	case certain:
 	case x.hashIsConfirmed():
-		x.notStored()
-		x.neverFound()
+		x.addNotStored()
+		x.checkNeverHit()
 	default:
-		x.neverFound()
-		x.notStored()
+		x.checkNeverHit()
+		x.addNotStored()
 	}
 }
 
@@ -161,12 +165,13 @@ func (x *explainer) hashIsConfirmed() bool {
 	return slices.ContainsFunc(x.engines, func(e registry.InstanceInfo) bool { return x.finder.HasFoundAt(e.Instance) })
 }
 
-// profileAt names a profile and its chunk size.
-func profileAt(p *promptkeys.Finding) string {
+// describeProfile formats a hash profile and its chunk size for a message.
+func describeProfile(p *promptkeys.Finding) string {
 	return fmt.Sprintf("%s with chunks of %d", p.Profile, p.ChunkSize)
 }
 
-func count[N int | int64](n N, what string) string {
+// pluralize formats a count with its noun, such as "1 chunk" or "2 chunks".
+func pluralize[N int | int64](n N, what string) string {
 	if n == 1 {
 		return "1 " + what
 	}

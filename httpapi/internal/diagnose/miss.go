@@ -11,72 +11,74 @@ import (
 )
 
 const (
-	// fleetAge is how long a summary of the fleet is reused for later misses.
-	fleetAge = time.Second
-	// recently is how long an expired worker is considered a likely reason for a miss.
-	recently = 10 * time.Minute
+	// fleetReasonTTL is how long the fleet-wide miss reason is cached.
+	fleetReasonTTL = time.Second
+	// recentExpiryWindow is how long an expired worker counts as a likely reason for a miss.
+	recentExpiryWindow = 10 * time.Minute
 )
 
-// Misses finds the most likely reason of a miss from what is available at once: it hashes nothing and tries no profile.
-// Explain gives better answers.
+// Misses estimates the reason for a miss cheaply enough for the lookup path: it hashes nothing and tries no other
+// profiles. Explain is slower and more accurate.
 //
-// Concurrency: any goroutine.
+// Concurrency: safe for concurrent use.
 type Misses struct {
-	Finder  *promptkeys.Finder
-	fleet   atomic.Pointer[summary]
-	looking atomic.Bool // a goroutine is replacing fleet
+	Finder     *promptkeys.Finder
+	fleet      atomic.Pointer[cachedReason]
+	refreshing atomic.Bool // true while a goroutine refreshes the cached reason
 }
 
-// summary says what was wrong with the fleet; "" if nothing was.
-type summary struct {
-	at  time.Time
-	why string
+// cachedReason is a fleet-wide miss reason and the time at which it was computed. The code is "" for a healthy fleet.
+type cachedReason struct {
+	computedAt time.Time
+	code       string
 }
 
-// Why returns the most likely reason of a miss. first is the key of the prompt's first chunk.
+// Why returns the code of the most likely reason for a miss. first is the key of the prompt's first chunk.
 //
-// Cost: a third of a microsecond. Once per second, one lookup also counts the fleet. A lookup for a single instance
-// lists that instance every time.
+// Cost: about 0.3 microseconds. Once per second, one call also computes the fleet's totals. A lookup for a single
+// instance lists that instance's workers on every call.
 func (m *Misses) Why(reg *registry.Registry, p promptkeys.Prompt, first registry.Key, now time.Time) string {
 	if len(p.Tokens) < m.Finder.SmallestChunk() {
 		return "short_prompt"
 	}
-	why := m.whyAt(reg, p.Instance, now)
+	why := m.healthReason(reg, p.Instance, now)
 	if why != "no_workers" && reg.WasEvicted(first) && !reg.Held(first) {
 		return "all_evicted"
 	}
 	return cmp.Or(why, "not_stored")
 }
 
-// whyAt returns what is wrong with an instance, or was with the whole fleet at most a second ago.
-func (m *Misses) whyAt(reg *registry.Registry, instance string, now time.Time) string {
+// healthReason returns the code of an instance's problem, or "". If instance is "", it returns the cached fleet-wide
+// reason.
+func (m *Misses) healthReason(reg *registry.Registry, instance string, now time.Time) string {
 	if instance != "" {
-		workers, free := reg.TryWorkers(instance) // no lookup waits for a change of the state
-		if free && len(workers) == 0 {
+		workers, locked := reg.TryWorkers(instance) // A lookup must not wait for the writer's lock.
+		if locked && len(workers) == 0 {
 			return "no_workers"
 		}
 		for _, w := range workers {
-			if flaw := flawOf(w, now); flaw.Code != "" {
-				return flaw.Code
+			if problem := workerProblem(w, now); problem.Code != "" {
+				return problem.Code
 			}
 		}
 		return ""
 	}
 	old := m.fleet.Load()
-	if old != nil && now.Sub(old.at) < fleetAge || !m.looking.CompareAndSwap(false, true) && old != nil {
-		return old.why
+	if old != nil && now.Sub(old.computedAt) < fleetReasonTTL || !m.refreshing.CompareAndSwap(false, true) &&
+		old != nil {
+		return old.code
 	}
-	look := &summary{now, m.whyAnywhere(reg, now)}
-	m.fleet.Store(look)
-	m.looking.Store(false)
-	return look.why
+	fresh := &cachedReason{now, m.fleetReason(reg, now)}
+	m.fleet.Store(fresh)
+	m.refreshing.Store(false)
+	return fresh.code
 }
 
-// whyAnywhere returns what is wrong with the fleet, with the most likely reason first.
-func (m *Misses) whyAnywhere(reg *registry.Registry, now time.Time) string {
+// fleetReason returns the code of the fleet's problem that most likely causes misses, or "".
+func (m *Misses) fleetReason(reg *registry.Registry, now time.Time) string {
 	t := reg.Totals()
 	switch {
-	case expired(reg, now):
+	case hasRecentExpiry(reg, now):
 		return "worker_expired"
 	case t.Workers == 0:
 		return "no_workers"
@@ -96,9 +98,9 @@ func (m *Misses) whyAnywhere(reg *registry.Registry, now time.Time) string {
 	return ""
 }
 
-// expired reports whether a worker that held chunks has recently expired and is not back.
-func expired(reg *registry.Registry, now time.Time) bool {
-	since := registry.Micros(now.Add(-recently).UnixMicro())
+// hasRecentExpiry reports whether a worker that held chunks has expired recently and has not registered again.
+func hasRecentExpiry(reg *registry.Registry, now time.Time) bool {
+	since := registry.Micros(now.Add(-recentExpiryWindow).UnixMicro())
 	return slices.ContainsFunc(reg.Departed(), func(d registry.Departed) bool {
 		_, back := reg.Worker(d.WorkerRef)
 		return d.Why == registry.DepartedExpired && d.Keys > 0 && d.At >= since && !back

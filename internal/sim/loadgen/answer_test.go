@@ -25,7 +25,7 @@ func TestAnswers(t *testing.T) {
 		{"no HTTP", "SSH-2.0-OpenSSH\r\n\r\n", 0, 0, "want an HTTP/1.1"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			r := answers{r: strings.NewReader(c.text)}
+			r := responseReader{r: strings.NewReader(c.text)}
 			if c.err == "" { // in single bytes, which must make no difference
 				r.r = iotest.OneByteReader(r.r)
 			}

@@ -5,8 +5,7 @@ import (
 	"strings"
 )
 
-// authorization returns the line of a request's head that shows the token in KVCTRL_TOKEN, or
-// nothing without one.
+// authorization returns the Authorization header line for the token in KVCTRL_TOKEN, or "" if there is no token.
 func authorization() string {
 	token := strings.TrimSpace(os.Getenv("KVCTRL_TOKEN"))
 	if token == "" {

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// tick is the unit of the CPU times in /proc, on every Linux in use.
-const tick = 10 * time.Millisecond
+// clockTick is the unit of the CPU times in /proc, on every Linux in use.
+const clockTick = 10 * time.Millisecond
 
 // CPUTime returns the CPU time that processes on this machine have used so far. On a
 // machine with other work, CPU time per operation says more than elapsed time.
@@ -28,7 +28,7 @@ func CPUTime(pids []int) (time.Duration, error) {
 			if err != nil {
 				return 0, fmt.Errorf("read CPU time of process %d: %w", pid, err)
 			}
-			sum += time.Duration(ticks) * tick
+			sum += time.Duration(ticks) * clockTick
 		}
 	}
 	return sum, nil

@@ -1,15 +1,13 @@
-// Package loadgen puts a controller under load and measures it from outside. It works with
-// LMCache's own controller and with kvctrld, because it only uses REST and LMCache's
-// protocol.
+// Package loadgen generates load on a controller or coordinator, and measures its throughput and latency from outside.
+// It uses only REST and LMCache's protocol, so it works with both LMCache and kvctrld.
 //
-// Lookups sends prepared requests over a few keep-alive connections, either one after the
-// other or at a given rate. Events simulates workers that admit and evict in numbered
-// batches; only operations that the controller shows as applied count.
+// Lookups sends prepared requests over a few keep-alive connections, in a closed loop or at a fixed rate. Events
+// simulates workers that send admits and evicts, and counts only the operations that the controller has applied. Stores
+// simulates the reports of MP servers.
 //
-// The package shares the machine with the controller that it measures, so it is as light as
-// possible, and only as faithful as a controller can notice: its workers share connections,
-// and have no cache, no heartbeat and no answers to commands. Package simworker has
-// faithful ones.
+// The generator shares a machine with the system under test, so it simulates only what a controller can observe: its
+// workers share connections, and have no cache, no heartbeats and no command handling. Package simworker has complete
+// workers.
 //
 // Callers: kvctrld bench, and a benchmark in e2e that needs load in the background.
 package loadgen

@@ -42,7 +42,7 @@ type Events struct {
 	Taken func(*EventStats)
 }
 
-// EventStats are the results of a load of events.
+// EventStats are the results of Events.Run.
 type EventStats struct {
 	Operations  uint64        // applied by every replica
 	Keys        uint64        // held by the workers at the end
@@ -105,7 +105,7 @@ func (e *Events) Run(ctx context.Context) (*EventStats, error) {
 		f.Keys += s.held()
 	}
 	for _, url := range e.URLs {
-		if err := awaitHeld(ctx, url, e.Name, f.Keys); err != nil {
+		if err := awaitKeyCount(ctx, url, e.Name, f.Keys); err != nil {
 			return nil, err
 		}
 	}

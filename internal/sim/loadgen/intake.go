@@ -11,9 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// held asks a controller how many keys are held by the instances whose names begin with
-// prefix: the keys it has applied.
-func held(ctx context.Context, url, prefix string) (keys uint64, err error) {
+// countKeys requests from a controller the number of keys held by the instances whose names start with prefix.
+func countKeys(ctx context.Context, url, prefix string) (keys uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 60*time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url+"/controller/key-stats", nil)
@@ -48,13 +47,13 @@ func held(ctx context.Context, url, prefix string) (keys uint64, err error) {
 	return keys, nil
 }
 
-// awaitHeld waits until a controller shows that many keys, as long as it makes progress.
-func awaitHeld(ctx context.Context, url, prefix string, want uint64) error {
+// awaitKeyCount waits until a controller reports want keys. It fails if the count stops making progress.
+func awaitKeyCount(ctx context.Context, url, prefix string, want uint64) error {
 	const patience = 30 * time.Second
 	seen, since := uint64(0), time.Now()
 	for {
 		asked := time.Now()
-		keys, err := held(ctx, url, prefix)
+		keys, err := countKeys(ctx, url, prefix)
 		if err != nil {
 			return err
 		}

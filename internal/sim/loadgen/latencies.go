@@ -5,15 +5,15 @@ import (
 	"time"
 )
 
-// steps is the number of buckets per power of two: a percentile is at most 1/steps too
+// bucketsPerOctave is the number of buckets per power of two: a percentile is at most 1/steps too
 // high, and never too low.
-const steps = 128
+const bucketsPerOctave = 128
 
-// Latencies counts durations by size. The zero value is empty.
+// Latencies is a log-linear histogram of durations. The zero value is empty.
 //
 // Concurrency: one goroutine. Each connection has its own Latencies, and Add combines them.
 type Latencies struct {
-	counts [(64 - 7 + 1) * steps]uint64
+	counts [(64 - 7 + 1) * bucketsPerOctave]uint64
 	n      uint64
 	max    time.Duration
 }
@@ -30,13 +30,13 @@ func (l *Latencies) Record(d time.Duration) {
 // then the width doubles every steps buckets.
 func bucket(v uint64) int {
 	shift := max(bits.Len64(v)-8, 0)
-	return shift*steps + int(v>>shift)
+	return shift*bucketsPerOctave + int(v>>shift)
 }
 
-// highest returns the largest value of a bucket.
-func highest(b int) uint64 {
-	shift := max(b/steps-1, 0)
-	return uint64(b-shift*steps+1)<<shift - 1
+// bucketUpperBound returns the largest value of a bucket.
+func bucketUpperBound(b int) uint64 {
+	shift := max(b/bucketsPerOctave-1, 0)
+	return uint64(b-shift*bucketsPerOctave+1)<<shift - 1
 }
 
 // Add adds everything that other has counted.
@@ -54,13 +54,13 @@ func (l *Latencies) Count() uint64 { return l.n }
 // Max returns the longest duration, or 0 if there is none.
 func (l *Latencies) Max() time.Duration { return l.max }
 
-// Percentile returns the duration that p percent do not exceed, or 0 if there is none.
+// Percentile returns the p-th percentile (p from 0 to 100), or 0 if no duration was recorded.
 func (l *Latencies) Percentile(p float64) time.Duration {
 	want := max(uint64(p/100*float64(l.n)+0.999999), 1)
 	seen := uint64(0)
 	for b, n := range l.counts {
 		if seen += n; seen >= want {
-			return min(time.Duration(highest(b)), l.max)
+			return min(time.Duration(bucketUpperBound(b)), l.max)
 		}
 	}
 	return l.max

@@ -14,38 +14,36 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// grace is how long to wait for answers after the end.
-const grace = 5 * time.Second
+// responseGracePeriod is how long a run waits for outstanding responses after its end.
+const responseGracePeriod = 5 * time.Second
 
 // Lookups generates a load of lookups.
 type Lookups struct {
 	Addrs       []string // host:port of REST; the connections are spread over them
 	Connections int
-	// Rate is the number of lookups per second. Latency is then measured from the time at
-	// which a lookup was due, so that waiting behind a slow answer counts. With 0, each
-	// connection sends the next lookup as soon as it has an answer.
+	// Rate is the number of lookups per second. Latency is then measured from a lookup's scheduled time, which avoids
+	// coordinated omission. With 0, each connection sends its next lookup as soon as it has a response.
 	Rate     float64
 	Duration time.Duration
 }
 
-// LookupStats are the results of a load of lookups.
+// LookupStats are the results of Lookups.Run.
 type LookupStats struct {
 	Latencies  Latencies
-	Unanswered uint64 // without an answer when grace was over. That time counts as their latency
+	Unanswered uint64 // no response within the grace period; the wait counts as their latency
 	Elapsed    time.Duration
 }
 
-// Learn looks up every prompt once. If the answer does not match what was stored, it
-// repeats the lookup until limit. The match is a hit at instance, or no hit at all if
-// instance is empty.
+// Learn looks up every prompt and stores the response, against which Run verifies later responses. It retries for up to
+// limit until the response is a hit at instance or, if instance is empty, a miss.
 func (l *Lookups) Learn(ctx context.Context, prompts []*Prompt, instance string, limit time.Duration) error {
-	return l.learn(ctx, prompts, limit, func(p *Prompt, status int, answer []byte) error {
-		return p.learn(status, answer, instance)
+	return l.learn(ctx, prompts, limit, func(p *Prompt, status int, response []byte) error {
+		return p.learn(status, response, instance)
 	})
 }
 
 func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Duration,
-	learn func(p *Prompt, status int, answer []byte) error) error {
+	learn func(p *Prompt, status int, response []byte) error) error {
 	for _, addr := range l.Addrs {
 		c, err := dial(ctx, addr, time.Now().Add(limit))
 		if err != nil {
@@ -54,14 +52,14 @@ func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Durat
 		defer c.conn.Close()
 		for _, p := range prompts {
 			for {
-				status, answer, err := c.ask(p)
+				status, response, err := c.lookup(p)
 				if err != nil {
 					return err
 				}
-				if err = learn(p, status, answer); err == nil {
+				if err = learn(p, status, response); err == nil {
 					break
 				}
-				if time.Now().Add(time.Second).After(c.until) {
+				if time.Now().Add(time.Second).After(c.deadline) {
 					return fmt.Errorf("%w (for %s)", err, limit)
 				}
 				if !backoff.Sleep(ctx, 20*time.Millisecond) {
@@ -77,26 +75,26 @@ func (l *Lookups) learn(ctx context.Context, prompts []*Prompt, limit time.Durat
 func (l *Lookups) Run(ctx context.Context, prompts []*Prompt) (*LookupStats, error) {
 	start := time.Now()
 	r := &lookupRun{Lookups: l, prompts: prompts, start: start, end: start.Add(l.Duration)}
-	figures := make([]LookupStats, l.Connections)
+	stats := make([]LookupStats, l.Connections)
 	group, ctx := errgroup.WithContext(ctx)
-	for i := range figures {
+	for i := range stats {
 		group.Go(func() error { // until the end, plus grace at most
-			c, err := dial(ctx, l.Addrs[i%len(l.Addrs)], r.end.Add(grace))
+			c, err := dial(ctx, l.Addrs[i%len(l.Addrs)], r.end.Add(responseGracePeriod))
 			if err != nil {
 				return err
 			}
 			defer c.conn.Close()
 			defer context.AfterFunc(ctx, func() { c.conn.Close() })()
-			return r.connection(c, &figures[i])
+			return r.runConnection(c, &stats[i])
 		})
 	}
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
 	sum := &LookupStats{Elapsed: time.Since(start)}
-	for i := range figures {
-		sum.Latencies.Add(&figures[i].Latencies)
-		sum.Unanswered += figures[i].Unanswered
+	for i := range stats {
+		sum.Latencies.Add(&stats[i].Latencies)
+		sum.Unanswered += stats[i].Unanswered
 	}
 	return sum, nil
 }
@@ -108,8 +106,8 @@ type lookupRun struct {
 	next       atomic.Int64 // the number of the next lookup
 }
 
-// connection sends each lookup when it is due, until none is due before the end.
-func (r *lookupRun) connection(c *connection, f *LookupStats) error {
+// runConnection sends lookups at their scheduled times on one connection, until the run ends.
+func (r *lookupRun) runConnection(c *connection, f *LookupStats) error {
 	timer, err := newTimer()
 	if err != nil {
 		return err
@@ -128,14 +126,14 @@ func (r *lookupRun) connection(c *connection, f *LookupStats) error {
 			return err
 		}
 		p := r.prompts[int(n)%len(r.prompts)]
-		status, answer, err := c.ask(p)
+		status, response, err := c.lookup(p)
 		f.Latencies.Record(time.Since(due))
 		if errors.Is(err, os.ErrDeadlineExceeded) {
-			f.Unanswered++ // and so is everything that is still due: the connection's time is over
+			f.Unanswered++ // The connection's deadline has passed, so all remaining lookups fail too.
 			continue
 		}
 		if err == nil {
-			err = p.check(status, answer)
+			err = p.check(status, response)
 		}
 		if err != nil {
 			return err
@@ -143,11 +141,11 @@ func (r *lookupRun) connection(c *connection, f *LookupStats) error {
 	}
 }
 
-// connection is one to a controller's REST port.
+// connection is a keep-alive connection to a REST port.
 type connection struct {
-	conn    net.Conn
-	answers answers
-	until   time.Time
+	conn      net.Conn
+	responses responseReader
+	deadline  time.Time
 }
 
 func dial(ctx context.Context, addr string, until time.Time) (*connection, error) {
@@ -159,12 +157,12 @@ func dial(ctx context.Context, addr string, until time.Time) (*connection, error
 		conn.Close()
 		return nil, err
 	}
-	return &connection{conn: conn, answers: answers{r: conn}, until: until}, nil
+	return &connection{conn: conn, responses: responseReader{r: conn}, deadline: until}, nil
 }
 
-func (c *connection) ask(p *Prompt) (status int, answer []byte, err error) {
+func (c *connection) lookup(p *Prompt) (status int, response []byte, err error) {
 	if _, err := c.conn.Write(p.request); err != nil {
 		return 0, nil, err
 	}
-	return c.answers.next()
+	return c.responses.next()
 }

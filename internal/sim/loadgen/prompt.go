@@ -13,11 +13,12 @@ import (
 // average.
 const vocabulary = 152_064
 
-// Prompt is a lookup that is ready to be sent, with its answer once that is known.
+// Prompt is an encoded lookup request and, after Lookups.Learn, its expected response.
 type Prompt struct {
 	Tokens  []int64
 	request []byte
-	// what the answer says of the prompt; its event id changes each time, and so can the reason for a miss
+	// layout is the stable part of the expected response. It excludes the event ID and the miss reason, which can
+	// change.
 	layout []byte
 }
 
@@ -50,39 +51,38 @@ func request(path, contentType string, body []byte) []byte {
 		authorization(), contentType, len(body), body)
 }
 
-// learn compares the first answer with what was stored: instance holds all tokens, or
-// nobody holds any if instance is empty. Later answers must end in the same bytes as this
-// one.
-func (p *Prompt) learn(status int, answer []byte, instance string) error {
+// learn verifies the first response and stores it as the expected response. The response must show that instance holds
+// all tokens or, if instance is empty, that no instance holds any.
+func (p *Prompt) learn(status int, response []byte, instance string) error {
 	var a struct {
 		Layout map[string][2]any `json:"layout_info"`
 	}
 	if status != http.StatusOK {
-		return fmt.Errorf("lookup failed with status %d: %.200s", status, answer)
+		return fmt.Errorf("lookup failed with status %d: %.200s", status, response)
 	}
-	if err := json.Unmarshal(answer, &a); err != nil {
+	if err := json.Unmarshal(response, &a); err != nil {
 		return fmt.Errorf("invalid lookup response: %w", err)
 	}
 	if instance == "" && len(a.Layout) > 0 {
-		return fmt.Errorf("a lookup found a prompt that was never stored: %.200s", answer)
+		return fmt.Errorf("a lookup found a prompt that was never stored: %.200s", response)
 	}
 	if found := a.Layout[instance]; instance != "" && found[1] != float64(len(p.Tokens)) {
-		return fmt.Errorf("a lookup did not find all of a stored prompt of %d tokens: %.200s", len(p.Tokens), answer)
+		return fmt.Errorf("a lookup did not find all of a stored prompt of %d tokens: %.200s", len(p.Tokens), response)
 	}
-	at := bytes.Index(answer, []byte(`"layout_info"`))
+	at := bytes.Index(response, []byte(`"layout_info"`))
 	if at < 0 {
-		return fmt.Errorf("the lookup response has no layout_info: %.200s", answer)
+		return fmt.Errorf("the lookup response has no layout_info: %.200s", response)
 	}
-	layout, _, _ := bytes.Cut(answer[at:], []byte(`,"miss"`))
+	layout, _, _ := bytes.Cut(response[at:], []byte(`,"miss"`))
 	p.layout = bytes.Clone(layout)
 	return nil
 }
 
-// check compares an answer with the first one.
-func (p *Prompt) check(status int, answer []byte) error {
-	if status == http.StatusOK && bytes.Contains(answer, p.layout) {
+// check compares a response with the expected response.
+func (p *Prompt) check(status int, response []byte) error {
+	if status == http.StatusOK && bytes.Contains(response, p.layout) {
 		return nil
 	}
 	return fmt.Errorf("a lookup of %d tokens returned status %d and %.200s, but the first response was %.200s",
-		len(p.Tokens), status, answer, p.layout)
+		len(p.Tokens), status, response, p.layout)
 }

@@ -11,13 +11,13 @@ import (
 	"github.com/kvctrl/kvctrl/routers/kvevents"
 )
 
-// block is how many tokens the blocks of a router's index have.
-const block = 16
+// blockSize is the number of tokens per block in a router's index.
+const blockSize = 16
 
-// PublishPrompts tells a router's index that a GPU has the prompts, which are for POST /query. It
-// binds addr, and waits until the index subscribes there.
+// PublishPrompts creates prompts for POST /query, and publishes KV events that store them on a GPU. It binds addr, and
+// waits until a router's index subscribes there.
 func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size int) (*StoredPrompts, error) {
-	all := askedPrompts(seed, prompts, size, pathQuery, 1)
+	all := newStoredPrompts(seed, prompts, size, pathQuery, 1)
 	zctx, err := zmq.NewContext()
 	if err != nil {
 		return nil, err
@@ -35,11 +35,11 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 	if _, err := sock.RecvBytes(0); err != nil {
 		return nil, fmt.Errorf("no subscriber connected to %s: %w", addr, err)
 	}
-	began, hash := time.Now(), uint64(0) // an index drops what has lower numbers than before
+	began, hash := time.Now(), uint64(0) // An index drops messages whose sequence numbers go backward.
 	for i, p := range all.Prompts {
-		e := kvevents.Event{Kind: kvevents.Stored, BlockSize: block, Medium: "GPU"}
-		for at, token := range p.Tokens[:len(p.Tokens)/block*block] {
-			if e.Tokens = append(e.Tokens, uint32(token)); at%block == 0 {
+		e := kvevents.Event{Kind: kvevents.Stored, BlockSize: blockSize, Medium: "GPU"}
+		for at, token := range p.Tokens[:len(p.Tokens)/blockSize*blockSize] {
+			if e.Tokens = append(e.Tokens, uint32(token)); at%blockSize == 0 {
 				hash++
 				e.Hashes = append(e.Hashes, hash)
 			}

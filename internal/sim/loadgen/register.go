@@ -11,8 +11,8 @@ import (
 	"github.com/kvctrl/kvctrl/lmcache"
 )
 
-// registerAhead is how many registrations may be unanswered at the same time.
-const registerAhead = 64
+// maxPendingRegistrations limits the registrations that await a response.
+const maxPendingRegistrations = 64
 
 // register registers workers at a controller's ROUTER, over one socket: answers arrive in
 // the order of the requests.
@@ -27,7 +27,7 @@ func register(ctx context.Context, zctx *zmq.Context, reply string, workers []*l
 	}
 	asked := 0
 	for answered, w := range workers {
-		for ; asked < min(len(workers), answered+registerAhead); asked++ {
+		for ; asked < min(len(workers), answered+maxPendingRegistrations); asked++ {
 			if _, err := sock.SendMessage("", lmcache.AppendWith(nil, workers[asked], lmcache.Options{})); err != nil {
 				return fmt.Errorf("register %s at %s: %w", workers[asked].InstanceID, reply, err)
 			}

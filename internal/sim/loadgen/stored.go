@@ -23,8 +23,8 @@ type StoredPrompts struct {
 	ranks   int
 }
 
-// askedPrompts are for POST path.
-func askedPrompts(seed uint64, prompts, size int, path string, ranks int) *StoredPrompts {
+// newStoredPrompts creates prompts whose lookup requests go to path.
+func newStoredPrompts(seed uint64, prompts, size int, path string, ranks int) *StoredPrompts {
 	after := fmt.Sprintf(`],"model_name":%q`, model)
 	if path != pathQuery {
 		after += fmt.Sprintf(`,"world_size":%d`, ranks)
@@ -32,17 +32,17 @@ func askedPrompts(seed uint64, prompts, size int, path string, ranks int) *Store
 	return &StoredPrompts{newPrompts(seed, prompts, size, path, `{"token_ids":[`, after+"}"), path, ranks}
 }
 
-// pathQuery is what routers ask.
+// pathQuery is the route that routers query.
 const pathQuery = "/query"
 
-// Pack has the prompts asked for in msgpack, as vllm-router does. They must be for POST /query.
+// Pack re-encodes the requests in MessagePack, as vllm-router sends them. The prompts must be for POST /query.
 func (all *StoredPrompts) Pack() {
 	for _, p := range all.Prompts {
 		var ids []byte
 		for _, t := range p.Tokens {
 			ids = binary.LittleEndian.AppendUint32(ids, uint32(t))
 		}
-		body, err := msgpack.Marshal(map[string]any{"model": model, "block_size": block, "token_ids": ids})
+		body, err := msgpack.Marshal(map[string]any{"model": model, "block_size": blockSize, "token_ids": ids})
 		if err != nil {
 			panic("bug: msgpack: " + err.Error())
 		}
@@ -54,7 +54,7 @@ func (all *StoredPrompts) Pack() {
 // path: /directory/lookup, /directory/match or /query.
 func StorePrompts(ctx context.Context, addr, name, path string, seed uint64,
 	prompts, size, ranks int) (*StoredPrompts, error) {
-	all := askedPrompts(seed, prompts, size, path, ranks)
+	all := newStoredPrompts(seed, prompts, size, path, ranks)
 	hasher, err := tokens.New(tokens.Blake3, chunkSize)
 	if err != nil {
 		return nil, err
@@ -88,10 +88,10 @@ func StorePrompts(ctx context.Context, addr, name, path string, seed uint64,
 
 // LearnStored is Learn for prompts of MP servers.
 func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit time.Duration) error {
-	return l.learn(ctx, all.Prompts, limit, func(p *Prompt, status int, answer []byte) error {
-		p.layout = bytes.Clone(answer)
-		if all.path != pathQuery && status == http.StatusOK && answer[0] != '{' { // it came in chunks
-			answer, _ = io.ReadAll(httputil.NewChunkedReader(bytes.NewReader(answer)))
+	return l.learn(ctx, all.Prompts, limit, func(p *Prompt, status int, response []byte) error {
+		p.layout = bytes.Clone(response)
+		if all.path != pathQuery && status == http.StatusOK && response[0] != '{' { // The response is chunked.
+			response, _ = io.ReadAll(httputil.NewChunkedReader(bytes.NewReader(response)))
 		}
 		n, found := len(p.Tokens)/chunkSize, 0
 		whole := fmt.Appendf(nil, `"tiers":{"l1":%d,"l2":%d}`, n*chunkSize, n*chunkSize)
@@ -100,14 +100,14 @@ func (l *Lookups) LearnStored(ctx context.Context, all *StoredPrompts, limit tim
 		}
 		switch {
 		case all.path == "/directory/lookup":
-			found = bytes.Count(answer, []byte(`"tier":"l2"`)) / all.ranks
-		case bytes.Contains(answer, whole),
-			bytes.Contains(answer, binary.BigEndian.AppendUint32([]byte("longest_matched\xce"), uint32(n*chunkSize))):
+			found = bytes.Count(response, []byte(`"tier":"l2"`)) / all.ranks
+		case bytes.Contains(response, whole),
+			bytes.Contains(response, binary.BigEndian.AppendUint32([]byte("longest_matched\xce"), uint32(n*chunkSize))):
 			found = n
 		}
 		if status != http.StatusOK || found != n {
 			return fmt.Errorf("a lookup of a stored prompt of %d chunks returned status %d and %d chunks: %.200s",
-				n, status, found, answer)
+				n, status, found, response)
 		}
 		return nil
 	})

@@ -21,31 +21,31 @@ import (
 
 const chunkSize = tokens.DefaultChunkSize
 
-// Stores generates what LMCache's MP servers report to a coordinator: new chunks.
+// Stores generates the load of MP servers that report new chunks to a coordinator.
 type Stores struct {
 	Addrs   []string // host:port of the coordinator's replicas; the servers are spread over them
 	Name    string   // prefix of the instance names; a number follows
 	Servers int      // each sends one request at a time, over a connection of its own
-	Entries int      // of a request: a half for L1, and the same chunks again for L2
-	Ranks   int      // of the engine: rank after rank, each lists all chunks
+	Entries int      // entries per request: half for L1, and the same chunks again for L2
+	Ranks   int      // world size of the engine; each rank reports all chunks
 	// TokenIDs is the number of token IDs per chunk, which every rank and tier repeats. If it is the chunk size,
 	// each request stores one new prompt with correctly chained BLAKE3 hashes. Otherwise the hashes are random.
 	TokenIDs int
 
 	Placements uint64        // limit for the total. 0: no limit
 	Duration   time.Duration // 0: until all Placements are sent
-	Rate       float64       // requests a second of each server. 0: the next one follows an answer at once
+	Rate       float64       // requests per second and server; 0 for a closed loop
 
-	// Beats is how many heartbeats a second come beside them. Their latency is measured from
-	// the time at which one was due.
+	// Beats is the number of heartbeats per second that are sent alongside the reports. Their latency is measured from
+	// their scheduled time.
 	Beats float64
 }
 
-// StoreStats are the results of a load of stores.
+// StoreStats are the results of Stores.Run.
 type StoreStats struct {
 	Placements uint64 // one for each entry
 	Chunks     uint64 // distinct chunk hashes
-	Queued     uint64 // batches that were not in the log yet when they were answered
+	Queued     uint64 // batches that were accepted but not yet committed at the time of the response
 	Elapsed    time.Duration
 	Requests   Latencies
 	Beats      Latencies
@@ -71,7 +71,7 @@ func (s *Stores) Run(ctx context.Context) (*StoreStats, error) {
 	beats := Latencies{}
 	var beating errgroup.Group
 	if s.Beats > 0 {
-		beating.Go(func() error { return s.beat(ctx, &beats, ended) }) // until the reports have ended
+		beating.Go(func() error { return s.sendHeartbeats(ctx, &beats, ended) }) // until the reports have ended
 	}
 	reports, whole := errgroup.WithContext(ctx)
 	for _, r := range reporters {
@@ -104,7 +104,7 @@ type reporter struct {
 	*connection
 	instance string
 	entries  []byte
-	hashes   []int32 // where they begin in entries: for each chunk, those of all ranks
+	hashes   []int32 // offsets of the hashes in entries, by chunk and then by rank
 	row      uint64  // selects the hashes
 	seq      int
 	chain    *chainedPrompt // nil if the hashes are random
@@ -125,11 +125,11 @@ func (s *Stores) reporter(ctx context.Context, number int) (*reporter, error) {
 	// replicas probe the registered port, so it must be one on which no service of their machine listens.
 	const unusedPort = 1
 	host := crc32.ChecksumIEEE([]byte(s.Name)) + uint32(number)
-	status, answer, err := c.send(http.MethodPost, "/instances", fmt.Appendf(nil,
+	status, response, err := c.send(http.MethodPost, "/instances", fmt.Appendf(nil,
 		`{"instance_id":%q,"ip":"127.%d.%d.%d","http_port":%d,"chunk_size":%d}`,
 		r.instance, byte(host>>16), byte(host>>8), byte(host), unusedPort, chunkSize))
 	if err == nil && status != http.StatusOK {
-		err = fmt.Errorf("registration failed with status %d: %.200s", status, answer)
+		err = fmt.Errorf("registration failed with status %d: %.200s", status, response)
 	}
 	if err != nil {
 		c.conn.Close()
@@ -168,7 +168,7 @@ func (r *reporter) buildEntries(numChunks int) (err error) {
 	return nil
 }
 
-// model is what the servers' engines run.
+// model is the model name in all generated keys.
 const model = "meta-llama/Llama-3.1-8B-Instruct"
 
 const entryStart = `{"key":{"chunk_hash_hex":"`
@@ -261,21 +261,21 @@ func (r *reporter) report() error {
 	}
 	end := fmt.Appendf(nil, `],"shared":false,"ts":%d.25,"capacity_bytes":0,"capacity_revision":0,"dropped_events":0}`,
 		time.Now().Unix())
-	status, answer, err := r.send(http.MethodPost, "/events", []byte(`{"batches":[`), batch("l1", "dram"), r.entries,
+	status, response, err := r.send(http.MethodPost, "/events", []byte(`{"batches":[`), batch("l1", "dram"), r.entries,
 		end, []byte(","), batch("l2", "fs"), r.entries, end, []byte("]}"))
 	switch {
 	case err != nil:
 		return err
-	case bytes.Contains(answer, []byte(`"queued":`)):
+	case bytes.Contains(response, []byte(`"queued":`)):
 		r.queued++
-	case status != http.StatusOK || !bytes.Contains(answer, []byte(`"applied":2`)):
-		return fmt.Errorf("POST /events failed with status %d: %.200s", status, answer)
+	case status != http.StatusOK || !bytes.Contains(response, []byte(`"applied":2`)):
+		return fmt.Errorf("POST /events failed with status %d: %.200s", status, response)
 	}
 	return nil
 }
 
-// beat sends heartbeats of the first server until the reports have ended.
-func (s *Stores) beat(ctx context.Context, taken *Latencies, ended chan struct{}) error {
+// sendHeartbeats sends heartbeats of the first server until ended is closed, and records their latencies.
+func (s *Stores) sendHeartbeats(ctx context.Context, latencies *Latencies, ended chan struct{}) error {
 	c, err := dial(ctx, s.Addrs[0], time.Time{})
 	if err != nil {
 		return err
@@ -298,19 +298,19 @@ func (s *Stores) beat(ctx context.Context, taken *Latencies, ended chan struct{}
 			return nil
 		default:
 		}
-		status, answer, err := c.send(http.MethodPut, "/instances/"+s.Name+"0/heartbeat")
+		status, response, err := c.send(http.MethodPut, "/instances/"+s.Name+"0/heartbeat")
 		if err == nil && status != http.StatusOK {
-			err = fmt.Errorf("heartbeat failed with status %d: %.200s", status, answer)
+			err = fmt.Errorf("heartbeat failed with status %d: %.200s", status, response)
 		}
 		if err != nil {
 			return err
 		}
-		taken.Record(time.Since(due))
+		latencies.Record(time.Since(due))
 	}
 }
 
 // send sends a request whose body is in parts.
-func (c *connection) send(method, path string, body ...[]byte) (status int, answer []byte, err error) {
+func (c *connection) send(method, path string, body ...[]byte) (status int, response []byte, err error) {
 	size := 0
 	for _, part := range body {
 		size += len(part)
@@ -322,5 +322,5 @@ func (c *connection) send(method, path string, body ...[]byte) (status int, answ
 	if _, err := all.WriteTo(c.conn); err != nil {
 		return 0, nil, err
 	}
-	return c.answers.next()
+	return c.responses.next()
 }

@@ -28,15 +28,15 @@ func (w *Worker) serveCommands(ctx context.Context) error {
 		if len(m.Parts) < 2 {
 			continue // a REP drops messages without a delimiter
 		}
-		if answer, ok := w.answer(ctx, m.Parts[1]); ok {
+		if answer, ok := w.respond(ctx, m.Parts[1]); ok {
 			_ = w.commands.Send(m.Peer, nil, answer) // the controller may be gone
 		}
 	}
 	return nil
 }
 
-// answer executes a command; false means that there is no answer.
-func (w *Worker) answer(ctx context.Context, frame []byte) ([]byte, bool) {
+// respond executes a command and returns the encoded response. It returns false if no response is to be sent.
+func (w *Worker) respond(ctx context.Context, frame []byte) ([]byte, bool) {
 	m, err := lmcache.Decode(frame)
 	w.mu.Lock()
 	w.received = append(w.received, Command{time.Now(), m, frame})
@@ -68,7 +68,8 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 		}
 		return &lmcache.ClearWorkerRetMsg{NumTokens: w.tokens(n)}
 	case *lmcache.PinWorkerMsg:
-		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(w.store.prefix(m.Location, w.Chunks(ids(m.Tokens)), true))}
+		pinned := w.store.prefix(m.Location, w.Chunks(toTokenIDs(m.Tokens)), true)
+		return &lmcache.PinWorkerRetMsg{NumTokens: w.tokens(pinned)}
 	case *lmcache.CompressWorkerMsg:
 		n, bad := w.compress(m.Method, m.Location, m.Tokens)
 		if bad != nil {
@@ -88,8 +89,8 @@ func (w *Worker) execute(m lmcache.Message) lmcache.Message {
 	}
 }
 
-// ids converts tokens to the type that the hash needs. No workload has ids above 2^63-1.
-func ids(tokens []lmcache.Token) []int64 {
+// toTokenIDs converts tokens to the type that the hash needs. No workload has ids above 2^63-1.
+func toTokenIDs(tokens []lmcache.Token) []int64 {
 	out := make([]int64, len(tokens))
 	for i, t := range tokens {
 		out[i], _ = t.Int64()
@@ -107,7 +108,7 @@ func (w *Worker) compress(method, location string, tokens *[]lmcache.Token) (int
 	if method != "cachegen" {
 		return 0, nil
 	}
-	keys := w.Chunks(ids(*tokens))
+	keys := w.Chunks(toTokenIDs(*tokens))
 	n := w.store.prefix(location, keys, false)
 	w.store.replace(location, keys[:n])
 	return n, nil
@@ -124,7 +125,7 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 	case w.opts.Peers == nil:
 		return &lmcache.ErrorMsg{Error: "Worker error: 'P2PBackend'"}
 	}
-	keys := w.Chunks(ids(*m.Tokens))
+	keys := w.Chunks(toTokenIDs(*m.Tokens))
 	keys = keys[:w.store.prefix(m.OldPosition, keys, false)]
 	if len(keys) == 0 {
 		return &lmcache.MoveWorkerRetMsg{}
@@ -140,8 +141,7 @@ func (w *Worker) move(m *lmcache.MoveWorkerMsg) lmcache.Message {
 	return &lmcache.MoveWorkerRetMsg{NumTokens: w.tokens(n)}
 }
 
-// Peers are workers that can reach each other. The zero value has none.
-// Concurrency: any goroutine.
+// Peers is a set of workers that can move chunks to each other. The zero value is empty. It is safe for concurrent use.
 type Peers struct {
 	mu    sync.Mutex
 	byURL map[string]*Worker

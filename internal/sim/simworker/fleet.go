@@ -52,10 +52,10 @@ type Fleet struct {
 
 // NewFleet creates a fleet.
 func NewFleet(o FleetOptions) (*Fleet, error) {
-	def(&o.Instances, 1)
-	def(&o.Ranks, 1)
-	def(&o.Name, "sim-")
-	def(&o.Parallel, 1)
+	setDefault(&o.Instances, 1)
+	setDefault(&o.Ranks, 1)
+	setDefault(&o.Name, "sim-")
+	setDefault(&o.Parallel, 1)
 	o.Worker = o.Worker.withDefaults()
 	if len(o.Endpoints) == 0 {
 		return nil, errors.New("simulated fleet: no endpoint to send to")

@@ -29,11 +29,10 @@ type Options struct {
 	IP string
 	// Port is the command port. 0 selects a free one.
 	Port int
-	// Deaf means that nothing listens on the registered port, which must then be set.
+	// Deaf makes the worker register a command port on which nothing listens. Port must then be set.
 	Deaf bool
-	// PeerInitURL is the address under which peers know the worker. If it is nil and Peers
-	// is set, it is that of the command port, where something listens, as at an engine's P2P
-	// port; if both are nil, there is no P2P.
+	// PeerInitURL is the P2P address that the worker registers. If it is nil and Peers is set, the worker registers its
+	// command port, so that probes succeed. If both are nil, P2P is disabled.
 	PeerInitURL *string
 	// Peers are the workers to which chunks can be moved.
 	Peers *Peers
@@ -44,8 +43,8 @@ type Options struct {
 
 	// Capacity is how many chunks each location holds. 0: no limit.
 	Capacity int
-	// Keep are prompts whose chunks are not evicted to make room, as far as Capacity allows. Commands
-	// remove them like any others.
+	// Keep lists prompts whose chunks are exempt from eviction, as far as Capacity allows. Commands can still remove
+	// them.
 	Keep [][]int64
 	// ChunkSize, in tokens, and Profile determine the chunk hashes. Default 256 and
 	// builtin@0.
@@ -90,7 +89,7 @@ type SyncOptions struct {
 	LoseEnd bool
 }
 
-// Scripted is an answer that replaces the simulated one.
+// Scripted is a response to a command that replaces the simulated response.
 type Scripted struct {
 	Delay   time.Duration
 	Message lmcache.Message // nil: use Raw
@@ -99,29 +98,29 @@ type Scripted struct {
 }
 
 func (o Options) withDefaults() Options {
-	def(&o.IP, "127.0.0.1")
-	def(&o.ChunkSize, lmcache.DefaultChunkSize)
-	def(&o.Profile, "builtin@0")
-	def(&o.BatchOps, 50)
-	def(&o.BatchDelay, 10*time.Millisecond)
-	def(&o.MaxQueued, 1_000_000)
-	def(&o.AnswerTimeout, 30*time.Second)
-	def(&o.HeartbeatDelay, o.HeartbeatEvery)
-	def(&o.Sync.Delay, 5*time.Second)
-	def(&o.Sync.Poll, 5*time.Second)
-	def(&o.Sync.Pause, 5*time.Millisecond)
-	def(&o.Sync.Retry, time.Second)
-	def(&o.Sync.BatchKeys, 2000)
-	def(&o.Sync.Starts, 3)
-	def(&o.Sync.Polls, 60)
-	def(&o.Sync.Resends, 3)
+	setDefault(&o.IP, "127.0.0.1")
+	setDefault(&o.ChunkSize, lmcache.DefaultChunkSize)
+	setDefault(&o.Profile, "builtin@0")
+	setDefault(&o.BatchOps, 50)
+	setDefault(&o.BatchDelay, 10*time.Millisecond)
+	setDefault(&o.MaxQueued, 1_000_000)
+	setDefault(&o.AnswerTimeout, 30*time.Second)
+	setDefault(&o.HeartbeatDelay, o.HeartbeatEvery)
+	setDefault(&o.Sync.Delay, 5*time.Second)
+	setDefault(&o.Sync.Poll, 5*time.Second)
+	setDefault(&o.Sync.Pause, 5*time.Millisecond)
+	setDefault(&o.Sync.Retry, time.Second)
+	setDefault(&o.Sync.BatchKeys, 2000)
+	setDefault(&o.Sync.Starts, 3)
+	setDefault(&o.Sync.Polls, 60)
+	setDefault(&o.Sync.Resends, 3)
 	if o.Logger == nil {
 		o.Logger = hclog.NewNullLogger()
 	}
 	return o
 }
 
-func def[T comparable](p *T, v T) {
+func setDefault[T comparable](p *T, v T) {
 	var zero T
 	if *p == zero {
 		*p = v

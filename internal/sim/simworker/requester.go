@@ -26,13 +26,13 @@ type requester struct {
 	sock *zmq.Socket
 }
 
-// ask sends m and waits for the answer. Any goroutine.
-func (r *requester) ask(ctx context.Context, m lmcache.Message) (lmcache.Message, error) {
+// call sends m and waits for the response. It is safe for concurrent use.
+func (r *requester) call(ctx context.Context, m lmcache.Message) (lmcache.Message, error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	answer, err := r.exchange(ctx, m)
 	if err != nil {
-		r.hangUp()
+		r.closeSocket()
 		return nil, fmt.Errorf("ask %s for an answer to %s: %w", r.url, m.Type(), err)
 	}
 	return lmcache.Decode(answer)
@@ -55,7 +55,7 @@ func (r *requester) exchange(ctx context.Context, m lmcache.Message) (answer []b
 		switch {
 		case err == nil:
 			return frames[len(frames)-1], nil // LMCache's worker reads the last frame
-		case !again(err):
+		case !isRetryable(err):
 			return nil, err
 		case ctx.Err() != nil:
 			return nil, ctx.Err()
@@ -67,18 +67,19 @@ func (r *requester) exchange(ctx context.Context, m lmcache.Message) (answer []b
 	}
 }
 
-// hangUp closes the socket, so that a late answer is not taken for the answer to the next request. The caller holds mu.
-func (r *requester) hangUp() {
+// closeSocket closes the socket, so that a late response is not mistaken for the response to the next request. The
+// caller holds mu.
+func (r *requester) closeSocket() {
 	if r.sock != nil {
 		r.sock.Close()
 		r.sock = nil
 	}
 }
 
-// close ends all requests, now and later.
+// close fails all current and future requests.
 func (r *requester) close() {
 	r.ended.Store(true)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.hangUp()
+	r.closeSocket()
 }

@@ -41,7 +41,7 @@ type sender struct {
 	next map[string]int64
 }
 
-// queued is a message if that is set, otherwise an operation.
+// queued is an element of the send queue: a complete message if message is not nil, and otherwise one operation.
 type queued struct {
 	location string
 	op       lmcache.KVOp
@@ -88,8 +88,8 @@ func (s *sender) kick() {
 	}
 }
 
-// room waits until fewer than max operations are queued.
-func (s *sender) room() {
+// awaitCapacity blocks until fewer than max operations are queued.
+func (s *sender) awaitCapacity() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for s.ops >= s.max && !s.closed {

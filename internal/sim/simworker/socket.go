@@ -9,8 +9,8 @@ import (
 	zmq "github.com/pebbe/zmq4"
 )
 
-// glance is how long a socket waits for an answer before its owner looks whether it is to end.
-const glance = 50 * time.Millisecond
+// receivePollInterval is how long a receive blocks before its caller checks for cancellation.
+const receivePollInterval = 50 * time.Millisecond
 
 // dial creates a socket that is connected to host:port, with LMCache's options: all
 // defaults, and unsent messages are lost when the socket is closed.
@@ -28,7 +28,7 @@ func dial(zctx *zmq.Context, kind zmq.Type, url string) (*zmq.Socket, error) {
 		err = sock.SetReconnectIvl(50 * time.Millisecond)
 	}
 	if err == nil {
-		err = sock.SetRcvtimeo(glance)
+		err = sock.SetRcvtimeo(receivePollInterval)
 	}
 	if err == nil {
 		err = sock.Connect(url)
@@ -40,9 +40,8 @@ func dial(zctx *zmq.Context, kind zmq.Type, url string) (*zmq.Socket, error) {
 	return sock, nil
 }
 
-// again reports whether an error only means that there is nothing to receive, or that a
-// signal arrived.
-func again(err error) bool {
+// isRetryable reports whether a socket error only means that there is nothing to receive yet, or that a signal arrived.
+func isRetryable(err error) bool {
 	switch zmq.AsErrno(err) {
 	case zmq.Errno(syscall.EAGAIN), zmq.Errno(syscall.EINTR):
 		return true

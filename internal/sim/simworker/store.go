@@ -19,13 +19,13 @@ type store struct {
 	emit     func(location string, kind lmcache.OpKind, key lmcache.Key)
 
 	mu        sync.Mutex
-	locations map[string]*shelf
+	locations map[string]*lruCache
 }
 
-// shelf holds the chunks of one location.
-type shelf struct {
+// lruCache holds the chunks of one location.
+type lruCache struct {
 	chunks map[lmcache.Key]*list.Element // of *chunk
-	used   *list.List                    // latest first
+	used   *list.List                    // most recently used first
 }
 
 type chunk struct {
@@ -34,7 +34,7 @@ type chunk struct {
 }
 
 func newStore(capacity int, keep []lmcache.Key, emit func(string, lmcache.OpKind, lmcache.Key)) *store {
-	s := &store{capacity: capacity, keep: make(map[lmcache.Key]bool), emit: emit, locations: make(map[string]*shelf)}
+	s := &store{capacity: capacity, keep: make(map[lmcache.Key]bool), emit: emit, locations: make(map[string]*lruCache)}
 	for _, k := range keep {
 		if capacity == 0 || len(s.keep) < capacity {
 			s.keep[k] = true
@@ -43,11 +43,11 @@ func newStore(capacity int, keep []lmcache.Key, emit func(string, lmcache.OpKind
 	return s
 }
 
-// shelf returns the shelf of a location, and creates it if necessary. The caller holds mu.
-func (s *store) shelf(location string) *shelf {
+// cacheOf returns the cache of a location, and creates it if necessary. The caller holds mu.
+func (s *store) cacheOf(location string) *lruCache {
 	sh := s.locations[location]
 	if sh == nil {
-		sh = &shelf{chunks: make(map[lmcache.Key]*list.Element), used: list.New()}
+		sh = &lruCache{chunks: make(map[lmcache.Key]*list.Element), used: list.New()}
 		s.locations[location] = sh
 	}
 	return sh
@@ -59,7 +59,7 @@ func (s *store) shelf(location string) *shelf {
 func (s *store) put(location string, keys []lmcache.Key) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh, n := s.shelf(location), 0
+	sh, n := s.cacheOf(location), 0
 	for _, k := range keys {
 		if e := sh.chunks[k]; e != nil {
 			sh.used.MoveToFront(e)
@@ -77,7 +77,7 @@ func (s *store) put(location string, keys []lmcache.Key) int {
 }
 
 // evictOne makes room for a chunk. The caller holds mu.
-func (s *store) evictOne(location string, sh *shelf) bool {
+func (s *store) evictOne(location string, sh *lruCache) bool {
 	for e := sh.used.Back(); e != nil; e = e.Prev() {
 		if c := e.Value.(*chunk); !c.pinned && !s.keep[c.key] {
 			s.drop(location, sh, e)
@@ -88,7 +88,7 @@ func (s *store) evictOne(location string, sh *shelf) bool {
 }
 
 // drop removes one chunk. The caller holds mu.
-func (s *store) drop(location string, sh *shelf, e *list.Element) {
+func (s *store) drop(location string, sh *lruCache, e *list.Element) {
 	k := e.Value.(*chunk).key
 	sh.used.Remove(e)
 	delete(sh.chunks, k)
@@ -99,7 +99,7 @@ func (s *store) drop(location string, sh *shelf, e *list.Element) {
 func (s *store) remove(location string, keys []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.shelf(location)
+	sh := s.cacheOf(location)
 	for _, k := range keys {
 		if e := sh.chunks[k]; e != nil {
 			s.drop(location, sh, e)
@@ -111,7 +111,7 @@ func (s *store) remove(location string, keys []lmcache.Key) {
 func (s *store) replace(location string, keys []lmcache.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.shelf(location)
+	sh := s.cacheOf(location)
 	for _, k := range keys {
 		if e := sh.chunks[k]; e != nil {
 			pinned := e.Value.(*chunk).pinned
@@ -126,7 +126,7 @@ func (s *store) replace(location string, keys []lmcache.Key) {
 func (s *store) clear(location string) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh, n := s.shelf(location), 0
+	sh, n := s.cacheOf(location), 0
 	for e := sh.used.Back(); e != nil; {
 		prev := e.Prev()
 		if !e.Value.(*chunk).pinned {
@@ -142,7 +142,7 @@ func (s *store) clear(location string) int {
 func (s *store) prefix(location string, keys []lmcache.Key, pin bool) int {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sh := s.shelf(location)
+	sh := s.cacheOf(location)
 	for i, k := range keys {
 		e := sh.chunks[k]
 		if e == nil {
@@ -159,7 +159,7 @@ func (s *store) prefix(location string, keys []lmcache.Key, pin bool) int {
 func (s *store) keys(location string) []lmcache.Key {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.Sorted(maps.Keys(s.shelf(location).chunks))
+	return slices.Sorted(maps.Keys(s.cacheOf(location).chunks))
 }
 
 // names returns the locations that have been used, ascending.

@@ -37,13 +37,13 @@ func (w *Worker) beginSync(ctx context.Context) {
 // ends with ctx at the latest.
 func (w *Worker) fullSync(ctx context.Context) bool {
 	o := w.opts.Sync
-	if !backoff.Sleep(ctx, w.draw(o.Delay)) {
+	if !backoff.Sleep(ctx, w.randomDelay(o.Delay)) {
 		return false
 	}
 	w.freeze(true)
 	defer w.freeze(false)
 	keys := w.store.keys(LocalCPU)
-	batches := cut(keys, o.BatchKeys)
+	batches := splitBatches(keys, o.BatchKeys)
 	id := w.syncID()
 	if !w.startSync(ctx, id, len(keys), len(batches)) {
 		return false
@@ -62,11 +62,11 @@ func (w *Worker) fullSync(ctx context.Context) bool {
 	if !o.LoseEnd {
 		w.sendEnd(id, len(keys))
 	}
-	return w.awaitThaw(ctx, id, batches, len(keys))
+	return w.awaitUnfreeze(ctx, id, batches, len(keys))
 }
 
-// Outdated reports whether the cache has changed between the listing for the last full sync and its start. If the
-// events of such a change are lost, nothing on the wire shows it, and the replicas have it wrong until the next sync.
+// Outdated reports whether the cache changed between the key listing and the start of the last full sync. The loss of
+// such a change's events is undetectable, so the index can be wrong until the next sync.
 func (w *Worker) Outdated() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -79,7 +79,7 @@ func (w *Worker) startSync(ctx context.Context, id string, keys, batches int) bo
 		if attempt > 0 && !backoff.Sleep(ctx, w.opts.Sync.Retry) {
 			return false
 		}
-		m, err := w.asks.ask(ctx, &lmcache.FullSyncStartMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
+		m, err := w.requester.call(ctx, &lmcache.FullSyncStartMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 			Location: LocalCPU, SyncID: id, TotalKeys: int64(keys), BatchCount: int64(batches)})
 		if ret, ok := m.(*lmcache.FullSyncStartRetMsg); ok && err == nil && ret.Accepted {
 			return true
@@ -89,15 +89,14 @@ func (w *Worker) startSync(ctx context.Context, id string, keys, batches int) bo
 	return false
 }
 
-// awaitThaw requests the status until the controller lets the worker unfreeze, and sends
-// missing batches again.
-func (w *Worker) awaitThaw(ctx context.Context, id string, batches [][]lmcache.Key, keys int) bool {
+// awaitUnfreeze polls the sync status until the controller lets the worker unfreeze, and resends missing batches.
+func (w *Worker) awaitUnfreeze(ctx context.Context, id string, batches [][]lmcache.Key, keys int) bool {
 	resends := 0
 	for range w.opts.Sync.Polls {
 		if !backoff.Sleep(ctx, w.opts.Sync.Poll) {
 			return false
 		}
-		m, err := w.asks.ask(ctx,
+		m, err := w.requester.call(ctx,
 			&lmcache.FullSyncStatusMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank, SyncID: id})
 		ret, ok := m.(*lmcache.FullSyncStatusRetMsg)
 		switch {
@@ -143,8 +142,8 @@ func (w *Worker) syncID() string {
 	return fmt.Sprintf("%s_%d_%08x", w.opts.Instance, w.opts.Rank, w.rng.Uint32())
 }
 
-// draw returns a random duration below limit.
-func (w *Worker) draw(limit time.Duration) time.Duration {
+// randomDelay returns a random duration below limit.
+func (w *Worker) randomDelay(limit time.Duration) time.Duration {
 	if limit <= 0 {
 		return 0
 	}
@@ -153,8 +152,8 @@ func (w *Worker) draw(limit time.Duration) time.Duration {
 	return time.Duration(w.rng.Int64N(int64(limit)))
 }
 
-// cut splits keys into batches of up to size keys; without keys, there is one empty batch.
-func cut(keys []lmcache.Key, size int) [][]lmcache.Key {
+// splitBatches splits keys into batches of up to size keys; without keys, there is one empty batch.
+func splitBatches(keys []lmcache.Key, size int) [][]lmcache.Key {
 	var batches [][]lmcache.Key
 	for len(keys) > size {
 		batches = append(batches, keys[:size])

@@ -35,7 +35,7 @@ type Worker struct {
 
 	ownContext bool
 	zctx       *zmq.Context
-	asks       *requester
+	requester  *requester
 	commands   *zmtp.Socket // nil when deaf
 	port       int
 	peerURL    *string
@@ -130,7 +130,7 @@ func (w *Worker) open() error {
 		keep = append(keep, w.Chunks(prompt)...)
 	}
 	w.store = newStore(w.opts.Capacity, keep, w.send.operation)
-	w.asks = &requester{zctx: w.zctx, url: w.opts.Reply, timeout: w.opts.AnswerTimeout}
+	w.requester = &requester{zctx: w.zctx, url: w.opts.Reply, timeout: w.opts.AnswerTimeout}
 	if !w.opts.Deaf {
 		w.commands, err = zmtp.Listen(zmtp.Router, "tcp", net.JoinHostPort(w.opts.IP, strconv.Itoa(w.port)), maxCommand)
 		if err != nil {
@@ -149,7 +149,7 @@ func (w *Worker) open() error {
 // register sends the registration, and starts heartbeats if the answer has an address for
 // them.
 func (w *Worker) register(ctx context.Context) error {
-	m, err := w.asks.ask(ctx, &lmcache.RegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
+	m, err := w.requester.call(ctx, &lmcache.RegisterMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 		IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
 	if err != nil {
 		return err
@@ -170,17 +170,16 @@ func (w *Worker) register(ctx context.Context) error {
 	if w.HeartbeatURL() == "" || w.opts.HeartbeatEvery <= 0 {
 		return nil
 	}
-	w.group.Go(func() error { return w.beat(w.ctx) })
+	w.group.Go(func() error { return w.sendHeartbeats(w.ctx) })
 	return nil
 }
 
-// beat is owned by the Worker and ends with ctx. It blocks between heartbeats and while it
-// waits for their answers.
-func (w *Worker) beat(ctx context.Context) error {
+// sendHeartbeats sends heartbeats until ctx ends. The Worker owns the goroutine.
+func (w *Worker) sendHeartbeats(ctx context.Context) error {
 	asks := &requester{zctx: w.zctx, url: w.HeartbeatURL(), timeout: w.opts.AnswerTimeout}
 	defer asks.close()
 	for wait := w.opts.HeartbeatDelay; backoff.Sleep(ctx, wait); wait = w.opts.HeartbeatEvery {
-		m, err := asks.ask(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
+		m, err := asks.call(ctx, &lmcache.HeartbeatMsg{InstanceID: w.opts.Instance, WorkerID: w.opts.Rank,
 			IP: w.opts.IP, Port: int64(w.port), PeerInitURL: w.peerURL})
 		if err != nil {
 			if ctx.Err() == nil {
@@ -239,8 +238,8 @@ func (w *Worker) close() error {
 	if w.commands != nil {
 		w.commands.Close()
 	}
-	if w.asks != nil {
-		w.asks.close()
+	if w.requester != nil {
+		w.requester.close()
 	}
 	if w.pushSock != nil {
 		faults = append(faults, w.pushSock.SetLinger(time.Duration(w.linger.Load())), w.pushSock.Close())
@@ -275,7 +274,7 @@ func (w *Worker) StoreKeys(location string, keys []lmcache.Key) int {
 	if w.Frozen() {
 		return 0
 	}
-	w.send.room()
+	w.send.awaitCapacity()
 	return w.store.put(location, keys)
 }
 
@@ -290,7 +289,7 @@ func (w *Worker) Locations() []string { return w.store.names() }
 
 // Lookup asks the controller which peer holds the keys.
 func (w *Worker) Lookup(ctx context.Context, keys []lmcache.Key) (lmcache.P2PLayout, error) {
-	m, err := w.asks.ask(ctx,
+	m, err := w.requester.call(ctx,
 		&lmcache.BatchedP2PLookupMsg{Hashes: keys, InstanceID: w.opts.Instance, WorkerID: w.opts.Rank})
 	if err != nil {
 		return lmcache.P2PLayout{}, err

@@ -16,12 +16,12 @@ type WorkloadOptions struct {
 }
 
 func (o WorkloadOptions) withDefaults() WorkloadOptions {
-	def(&o.Conversations, 64)
-	def(&o.Prefixes, 8)
-	def(&o.PrefixChunks, 4)
-	def(&o.TurnChunks, 2)
-	def(&o.MaxTurns, 16)
-	def(&o.Stray, 20)
+	setDefault(&o.Conversations, 64)
+	setDefault(&o.Prefixes, 8)
+	setDefault(&o.PrefixChunks, 4)
+	setDefault(&o.TurnChunks, 2)
+	setDefault(&o.MaxTurns, 16)
+	setDefault(&o.Stray, 20)
 	return o
 }
 
@@ -34,16 +34,16 @@ type Step struct {
 // Workload generates steps. The same seed and options give the same steps. Concurrency: one
 // goroutine.
 type Workload struct {
-	o         WorkloadOptions
-	seed      uint64
-	chunk     int
-	instances int
-	rng       *rand.Rand
-	talks     []talk
-	started   uint64 // conversations begun so far
+	o             WorkloadOptions
+	seed          uint64
+	chunk         int
+	instances     int
+	rng           *rand.Rand
+	conversations []conversation
+	started       uint64 // conversations begun so far
 }
 
-type talk struct {
+type conversation struct {
 	id    uint64
 	home  int
 	turns int
@@ -54,22 +54,22 @@ type talk struct {
 func NewWorkload(seed uint64, instances, chunkSize int, o WorkloadOptions) *Workload {
 	o = o.withDefaults()
 	w := &Workload{o: o, seed: seed, chunk: chunkSize, instances: instances, rng: rand.New(rand.NewPCG(seed, 0x6b76))}
-	w.talks = make([]talk, o.Conversations)
-	for i := range w.talks {
-		w.talks[i] = w.begin()
+	w.conversations = make([]conversation, o.Conversations)
+	for i := range w.conversations {
+		w.conversations[i] = w.begin()
 	}
 	return w
 }
 
-func (w *Workload) begin() talk {
+func (w *Workload) begin() conversation {
 	w.started++
-	return talk{id: w.started, home: w.rng.IntN(w.instances)}
+	return conversation{id: w.started, home: w.rng.IntN(w.instances)}
 }
 
 // Next returns the next step.
 func (w *Workload) Next() Step {
-	i := w.rng.IntN(len(w.talks))
-	t := &w.talks[i]
+	i := w.rng.IntN(len(w.conversations))
+	t := &w.conversations[i]
 	if t.turns >= w.o.MaxTurns {
 		*t = w.begin()
 	}
@@ -81,7 +81,7 @@ func (w *Workload) Next() Step {
 }
 
 // prompt returns the shared prefix followed by the conversation's own turns.
-func (w *Workload) prompt(t talk) []int64 {
+func (w *Workload) prompt(t conversation) []int64 {
 	prefix, own := w.o.PrefixChunks*w.chunk, t.turns*w.o.TurnChunks*w.chunk
 	tokens := make([]int64, 0, prefix+own)
 	shared := t.id % uint64(w.o.Prefixes)
@@ -94,10 +94,9 @@ func (w *Workload) prompt(t talk) []int64 {
 	return tokens
 }
 
-// token returns the token at a position of a text: an arbitrary function of the three
-// arguments, in the range of a usual vocabulary (splitmix64).
-func token(seed, text uint64, place int) int64 {
-	z := seed + text*0x9e3779b97f4a7c15 + uint64(place)*0xbf58476d1ce4e5b9
+// token returns a deterministic pseudo-random token ID (splitmix64) for a position in the sequence with the given ID.
+func token(seed, sequenceID uint64, position int) int64 {
+	z := seed + sequenceID*0x9e3779b97f4a7c15 + uint64(position)*0xbf58476d1ce4e5b9
 	z = (z ^ z>>30) * 0xbf58476d1ce4e5b9
 	z = (z ^ z>>27) * 0x94d049bb133111eb
 	return int64((z ^ z>>31) % 128_000)

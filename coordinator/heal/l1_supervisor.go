@@ -17,10 +17,10 @@ const (
 	maxConcurrentRequests = 32
 )
 
-// l1Repairs runs one l1Repair for each MP server with an event gap, during one term.
+// l1Supervisor runs one l1Repair for each MP server with an event gap, during one term.
 //
 // Concurrency: observe and run may be called concurrently.
-type l1Repairs struct {
+type l1Supervisor struct {
 	*Healer
 	scanner      *l1Scanner
 	requestSlots chan struct{}
@@ -34,8 +34,8 @@ type l1Repairs struct {
 	unstarted []string           // IDs of the servers whose feed has no repair yet
 }
 
-func newL1Repairs(h *Healer) *l1Repairs {
-	return &l1Repairs{
+func newL1Supervisor(h *Healer) *l1Supervisor {
+	return &l1Supervisor{
 		Healer:       h,
 		scanner:      newL1Scanner(h.opts.Directory),
 		requestSlots: make(chan struct{}, maxConcurrentRequests),
@@ -45,10 +45,12 @@ func newL1Repairs(h *Healer) *l1Repairs {
 }
 
 // enabled reports whether L1 gaps can be repaired. The entries of a repair need format level 4.
-func (r *l1Repairs) enabled() bool { return r.opts.L1Servers != nil && r.opts.Directory.KnowsLevel4() }
+func (r *l1Supervisor) enabled() bool {
+	return r.opts.L1Servers != nil && r.opts.Directory.KnowsLevel4()
+}
 
 // observe passes an applied batch to the repair of its server, and starts one if the server has a gap.
-func (r *l1Repairs) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
+func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 	if verdict != directory.Applied {
 		return
 	}
@@ -61,7 +63,7 @@ func (r *l1Repairs) observe(b *directory.Batch, verdict directory.Verdict, strea
 
 // feedOf returns a server's feed, or nil. It creates one for a registered server with a gap. The caller
 // holds mu.
-func (r *l1Repairs) feedOf(stream directory.StreamState) *l1Feed {
+func (r *l1Supervisor) feedOf(stream directory.StreamState) *l1Feed {
 	feed := r.feeds[stream.Instance]
 	if feed != nil || !stream.Gap || stream.RegistrationID == 0 || !r.enabled() {
 		return feed
@@ -77,7 +79,7 @@ func (r *l1Repairs) feedOf(stream directory.StreamState) *l1Feed {
 }
 
 // run starts repairs until ctx ends, and then waits for them.
-func (r *l1Repairs) run(ctx context.Context) {
+func (r *l1Supervisor) run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	tasks.Go(func() { r.scanner.run(ctx) })
@@ -94,7 +96,7 @@ func (r *l1Repairs) run(ctx context.Context) {
 		}
 		r.mu.Lock()
 		for _, id := range r.unstarted {
-			repair := &l1Repair{l1Repairs: r, id: id, feed: r.feeds[id]}
+			repair := &l1Repair{l1Supervisor: r, id: id, feed: r.feeds[id]}
 			tasks.Go(func() {
 				repair.run(ctx)
 				r.removeFeed(id)
@@ -106,7 +108,7 @@ func (r *l1Repairs) run(ctx context.Context) {
 }
 
 // findIdleGaps creates feeds for the servers that have a gap but have sent nothing in this term.
-func (r *l1Repairs) findIdleGaps() {
+func (r *l1Supervisor) findIdleGaps() {
 	d := r.opts.Directory
 	for _, summary := range d.Streams() {
 		if !summary.Gap {
@@ -120,7 +122,7 @@ func (r *l1Repairs) findIdleGaps() {
 	}
 }
 
-func (r *l1Repairs) removeFeed(id string) {
+func (r *l1Supervisor) removeFeed(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.feeds[id].take() // This releases the queue's share of queuedBytes.
@@ -128,7 +130,7 @@ func (r *l1Repairs) removeFeed(id string) {
 }
 
 // withRequestSlot calls send once fewer than maxConcurrentRequests requests are running.
-func (r *l1Repairs) withRequestSlot(ctx context.Context, send func() error) error {
+func (r *l1Supervisor) withRequestSlot(ctx context.Context, send func() error) error {
 	select {
 	case r.requestSlots <- struct{}{}:
 		defer func() { <-r.requestSlots }()

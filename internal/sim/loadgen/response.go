@@ -8,23 +8,22 @@ import (
 	"strconv"
 )
 
-// maxAnswer limits the size of an answer: a lookup's has a few hundred bytes, and a few
-// thousand in a large fleet.
-const maxAnswer = 16 << 20
+// maxResponseBytes limits a response. A lookup's response has a few hundred bytes, or a few thousand in a large fleet.
+const maxResponseBytes = 16 << 20
 
-// answers reads HTTP/1.1 answers from a connection with one request at a time. It supports
-// only as much HTTP as controllers use for a lookup: a status, and a Content-Length or chunks.
-type answers struct {
+// responseReader reads HTTP/1.1 responses from a connection with one request at a time. It supports only what
+// controllers use for a lookup: a status, and either a Content-Length or chunked encoding.
+type responseReader struct {
 	r   io.Reader
 	buf []byte
 }
 
-// lastChunk ends an answer in chunks, and cannot be inside one of JSON.
+// lastChunk terminates a chunked response. It cannot occur inside JSON.
 var lastChunk = []byte("\r\n0\r\n\r\n")
 
-// next reads one answer. body is valid until the next call. If it came in chunks, it still has
-// their sizes, and begins with one.
-func (a *answers) next() (status int, body []byte, err error) {
+// next reads one response. body is valid until the next call. A chunked body is not decoded, so it starts with a chunk
+// size.
+func (a *responseReader) next() (status int, body []byte, err error) {
 	if a.buf == nil {
 		a.buf = make([]byte, 4096)
 	}
@@ -67,8 +66,8 @@ func (a *answers) next() (status int, body []byte, err error) {
 	return status, a.buf[head:n], nil
 }
 
-// readHead extracts the status and the Content-Length from "HTTP/1.1 200 OK" and the header
-// lines. The length is -1 if the answer comes in chunks.
+// readHead extracts the status and the Content-Length from the status line and the headers. The length is -1 for a
+// chunked response.
 func readHead(head []byte) (status, length int, err error) {
 	first, rest, _ := bytes.Cut(head, []byte("\r\n"))
 	if len(first) < 12 || !bytes.HasPrefix(first, []byte("HTTP/1.1 ")) {
@@ -89,8 +88,8 @@ func readHead(head []byte) (status, length int, err error) {
 			continue
 		}
 		length, err = strconv.Atoi(string(bytes.TrimSpace(value)))
-		if err != nil || length < 0 || length > maxAnswer {
-			return 0, 0, fmt.Errorf("the response's Content-Length is %.40q, want 0 to %d", value, maxAnswer)
+		if err != nil || length < 0 || length > maxResponseBytes {
+			return 0, 0, fmt.Errorf("the response's Content-Length is %.40q, want 0 to %d", value, maxResponseBytes)
 		}
 		return status, length, nil
 	}

@@ -1,0 +1,180 @@
+package outbox
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/fsm"
+)
+
+const (
+	// maxEntryBytes limits the total size of the parts in one entry.
+	maxEntryBytes = fsm.MaxEntry - 64<<10
+	// maxParts limits the number of parts in one entry, so that their verdicts fit into the entry's result.
+	maxParts = 512
+
+	// maxInFlight limits concurrent proposals. Pipelining lets one entry travel to the leader while another is written
+	// to disk. A higher limit would only make the entries smaller.
+	maxInFlight = 4
+)
+
+// proposal is one in-flight log entry.
+type proposal struct {
+	parts   []part
+	streams []*stream // the streams that the parts belong to
+	started time.Time
+}
+
+// Serve commits queued batches until ctx ends. It then rejects new batches, and returns when the queue is empty or
+// Options.DrainTimeout has passed. Batches that are still queued at the timeout are lost.
+func (o *Outbox) Serve(ctx context.Context) error {
+	commitCtx, cancelCommits := context.WithCancel(context.WithoutCancel(ctx)) // Commits outlive ctx.
+	defer cancelCommits()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(o.opts.DrainTimeout, cancelCommits) })()
+	o.Run(ctx, commitCtx)
+	return nil
+}
+
+// Run is like Serve, but the caller controls both phases of the shutdown. The outbox accepts batches until acceptCtx
+// ends, and commits batches until the queue is empty or commitCtx ends.
+func (o *Outbox) Run(acceptCtx, commitCtx context.Context) {
+	var workers sync.WaitGroup
+	for range maxInFlight {
+		workers.Go(func() { // ends when the queue is closed and empty
+			for p := o.nextProposal(); p != nil; p = o.nextProposal() {
+				o.commit(commitCtx, p.parts)
+				o.finishProposal(p)
+			}
+		})
+	}
+	<-acceptCtx.Done()
+	o.mu.Lock()
+	o.closed = true
+	o.changed.Broadcast()
+	o.mu.Unlock()
+	workers.Wait()
+}
+
+// nextProposal blocks until a stream is ready, and dequeues as many parts of the ready streams as fit into one entry.
+// It returns nil when the outbox is closed and empty.
+func (o *Outbox) nextProposal() *proposal {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for len(o.ready) == 0 {
+		if o.closed && len(o.streams) == 0 {
+			return nil
+		}
+		o.changed.Wait()
+	}
+	p := &proposal{started: time.Now()}
+	for size := int64(0); len(o.ready) > 0; o.ready = o.ready[1:] {
+		s, n := o.ready[0], 0
+		for n < len(s.waiting) && len(p.parts) < maxParts && (size == 0 || size+s.waiting[n].size <= maxEntryBytes) {
+			p.parts = append(p.parts, s.waiting[n])
+			size += s.waiting[n].size
+			n++
+		}
+		if n == 0 {
+			break
+		}
+		p.streams = append(p.streams, s)
+		clear(s.waiting[:n])
+		s.waiting = s.waiting[n:]
+		s.inFlight = true
+	}
+	o.inFlight = append(o.inFlight, p)
+	return p
+}
+
+// finishProposal removes a completed proposal, and makes its streams ready again if they have waiting parts.
+func (o *Outbox) finishProposal(p *proposal) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	o.inFlight = slices.DeleteFunc(o.inFlight, func(other *proposal) bool { return other == p })
+	for _, s := range p.streams {
+		s.inFlight = false
+		if len(s.waiting) > 0 {
+			o.ready = append(o.ready, s)
+		} else {
+			delete(o.streams, s.name)
+		}
+	}
+	o.changed.Broadcast()
+}
+
+// commit proposes the parts as one entry, and records the verdicts in the parts' requests. If the log rejects the entry
+// permanently, commit proposes each part separately, so that one invalid part does not fail the others.
+func (o *Outbox) commit(ctx context.Context, parts []part) {
+	var entry []byte
+	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {
+		if entry == nil {
+			entry = o.encode(parts)
+		}
+		return o.opts.Log.Submit(ctx, entry)
+	}, func(err error) {
+		if errors.Is(err, cluster.ErrLevel) { // Encode again, for the cluster's current format level.
+			entry = nil
+		}
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		o.counts.Retries++
+		o.logLimit.Log(o.opts.Logger.Warn, "retry", "cannot commit cache events; will retry",
+			"batches", len(parts), "error", err)
+	})
+	verdicts := make([]directory.Verdict, len(parts))
+	if err == nil {
+		var all []directory.Verdict
+		if all, err = coordinator.DecodeVerdicts(applied.Result); err == nil && copy(verdicts, all) != len(parts) {
+			err = errors.New("bug: the number of results differs from the number of batches")
+		}
+	}
+	switch {
+	case err == nil:
+	case ctx.Err() != nil:
+		err = ErrClosed
+	case len(parts) > 1 && !errors.Is(err, cluster.ErrStopped):
+		for i := range parts {
+			o.commit(ctx, parts[i:i+1])
+		}
+		return
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for i, p := range parts {
+		verdict := verdicts[i]
+		switch {
+		case err != nil:
+			p.request.err = err
+			if !p.request.senderRetries {
+				o.counts.Lost++
+				o.logLimit.Log(o.opts.Logger.Error, "lost", "cache events lost",
+					"instance", p.Instance, "seq", p.Seq, "error", err)
+			}
+		case verdict == directory.Refused:
+			o.logLimit.Log(o.opts.Logger.Error, "refused",
+				"cache events dropped: a limit of the replicated state was reached", "instance", p.Instance,
+				"seq", p.Seq, "limit", o.opts.Directory.ExceededLimit(p.Instance))
+		case verdict == directory.Duplicate && applied.Repeated: // An earlier attempt applied the batch.
+			verdict = directory.Applied
+		}
+		o.queuedBytes -= p.size
+		r := p.request
+		// A batch is rejected if any part is. Otherwise its verdict is that of its last part with a stream position.
+		previous := r.Verdicts[p.batchIndex]
+		if verdict == directory.Refused ||
+			!p.More && (previous == 0 || verdict == directory.Applied && previous != directory.Refused) {
+			r.Verdicts[p.batchIndex] = verdict
+		}
+		r.Index = max(r.Index, applied.Index)
+		r.pendingParts--
+		if r.pendingParts == 0 {
+			r.onDone()
+		}
+	}
+}
