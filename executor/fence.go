@@ -15,6 +15,8 @@ const maxProofAttempts = 10
 
 // leadershipProof keeps the proof of leadership from Execution.Begin valid until a command's requests are sent. Seconds
 // can pass in between, while the dialer waits for a socket and connects.
+//
+// Concurrency: renew is called by the goroutines of all the command's workers.
 type leadershipProof struct {
 	execution *lifecycle.Execution
 	workers   []registry.WorkerRef

@@ -15,8 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// This file has the commands of LMCache's controller. Each one becomes an event in the log,
-// and the executor's result is the answer.
+// This file handles the commands of LMCache's controller. Each command is recorded as an operation in the log, and the
+// executor's result becomes the response.
 
 // commandOf makes a command from the fields of its body.
 func commandOf(kind registry.CommandKind, vs rest.Values) (c executor.Command, err error) {
@@ -67,25 +67,25 @@ func (s *Server) command(kind registry.CommandKind) replica.Mutator {
 			Longest: s.commandWait(c)}
 		c.EventID = s.AssignOperationID(m, t, c.EventID, executor.NewEventID(c.Kind))
 		m.Act = func(ctx context.Context) (int, any, error) {
-			ev, err := s.opts.Executor.Do(ctx, located(s.opts.State.Registry(), c))
-			return answerOf(c, ev, err)
+			ev, err := s.opts.Executor.Do(ctx, resolveLocations(s.opts.State.Registry(), c))
+			return responseOf(c, ev, err)
 		}
 		m.Recorded = func() (status int, body any, known bool, err error) {
 			reg := s.opts.State.Registry()
-			ev, known, err := executor.Recorded(reg, located(reg, c))
+			ev, known, err := executor.Recorded(reg, resolveLocations(reg, c))
 			if !known {
 				return 0, nil, false, nil
 			}
-			status, body, err = answerOf(c, ev, err)
+			status, body, err = responseOf(c, ev, err)
 			return status, body, true, err
 		}
 		return m, nil
 	}
 }
 
-// answerOf converts the executor's result for a command to an answer. One that the client does not wait for is accepted
-// as soon as it is in the log. It may have failed already, if it is a repeated one; the event shows that.
-func answerOf(c executor.Command, ev registry.Event, err error) (status int, body any, _ error) {
+// responseOf converts the executor's result for a command to a response. A detached command is accepted as soon as it
+// is in the log. A repeated detached command may already have failed, which its operation shows.
+func responseOf(c executor.Command, ev registry.Event, err error) (status int, body any, _ error) {
 	var failed *executor.CommandError
 	if c.Detach && errors.As(err, &failed) {
 		ev, err = failed.Event, nil
@@ -99,7 +99,7 @@ func answerOf(c executor.Command, ev registry.Event, err error) (status int, bod
 	return http.StatusOK, outcome{EventID: ev.ID, NumTokens: ev.NumTokens}, nil
 }
 
-// outcome is LMCache's answer to a command.
+// outcome returns the response to a command in LMCache's format.
 type outcome struct {
 	EventID   string `json:"event_id"`
 	NumTokens int64  `json:"num_tokens"`
@@ -123,8 +123,8 @@ var aliases = map[string]string{
 	"p2p":        "P2PBackend",
 }
 
-// located returns a command with its location aliases resolved.
-func located(reg *registry.Registry, c executor.Command) executor.Command {
+// resolveLocations returns a command with its location aliases resolved.
+func resolveLocations(reg *registry.Registry, c executor.Command) executor.Command {
 	c.Source.Location = locationOf(reg, c.Source)
 	c.Dest.Location = locationOf(reg, c.Dest)
 	return c
@@ -146,8 +146,7 @@ func locationOf(reg *registry.Registry, t registry.Target) string {
 	return backend
 }
 
-// eventUnknown is the answer of /check_finish for an id that is not, or no longer, in the
-// state.
+// eventUnknown is the status that /check_finish returns for an ID that is not, or no longer, in the state.
 const eventUnknown = "unknown"
 
 func (s *Server) checkFinish(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
@@ -161,14 +160,14 @@ func (s *Server) checkFinish(w http.ResponseWriter, r *http.Request, vs rest.Val
 	return s.WriteJSON(w, http.StatusOK, map[string]string{"status": status})
 }
 
-// forgotten is the answer to forget.
+// forgotten is the response of /admin/forget.
 type forgotten struct {
 	Instance string  `json:"instance_id"`
 	Workers  []int64 `json:"workers"`
 }
 
-// forget removes an engine that is gone, or one of its workers. It may be repeated: if
-// there is no such engine then, the first attempt has removed it.
+// forget removes an engine, or one of its workers. It is idempotent: if a retry finds no such engine, the first attempt
+// has removed it.
 func (s *Server) forget(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
 	if s.opts.Forget == nil {
 		return nil, &rest.Problem{Code: rest.CodeNotFound, Detail: "this replica does not serve in-process engines"}

@@ -409,7 +409,7 @@ func TestDiagnose_EachReason(t *testing.T) {
 		})
 	}
 	var schemas struct{ Why struct{ Enum []string } }
-	if err := json.Unmarshal(answerSchemas, &schemas); err != nil {
+	if err := json.Unmarshal(responseSchemas, &schemas); err != nil {
 		t.Fatal(err)
 	}
 	page, err := os.ReadFile("../docs/cache-misses.md")

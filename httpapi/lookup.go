@@ -19,13 +19,13 @@ var tokenPool = sync.Pool{New: func() any { return new([]int64) }}
 
 const keepTokens = 1 << 18
 
-// lookup returns the instances that hold the beginning of a prompt.
+// lookup handles POST /lookup: it returns the instances that hold a prefix of a prompt.
 func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
 	return s.WithBody(w, r, func(body []byte) error {
 		if err := rest.ContentType(r, body); err != nil {
 			return err
 		}
-		answer, miss, err := s.answer(body, make([]byte, 0, 512),
+		answer, miss, err := s.appendLookupResponse(body, make([]byte, 0, 512),
 			func() error { return s.WaitForConsistency(w, r, rest.QueryOf(r)) })
 		if err != nil {
 			return err
@@ -39,18 +39,18 @@ func (s *Server) lookup(w http.ResponseWriter, r *http.Request) error {
 	})
 }
 
-// quickLookup answers ordinary lookups, as lookup does.
+// quickLookup is the fast-path version of lookup (see package quick).
 func (s *Server) quickLookup(contentType string, body, into []byte) (answer []byte, miss string, ok bool) {
 	if contentType != "application/json" {
 		return into, "", false
 	}
-	answer, miss, err := s.answer(body, into, func() error { return nil })
+	answer, miss, err := s.appendLookupResponse(body, into, func() error { return nil })
 	return answer, miss, err == nil
 }
 
-// answer reads a lookup, and appends its answer to into. It asks for fresh state in between, because the body may have
-// taken long to arrive.
-func (s *Server) answer(body, into []byte, fresh func() error) (answer []byte, miss string, err error) {
+// appendLookupResponse parses a lookup request, and appends the response to into. It waits for the requested
+// consistency after parsing, because the body may have taken a long time to arrive.
+func (s *Server) appendLookupResponse(body, into []byte, fresh func() error) (answer []byte, miss string, err error) {
 	slice := tokenPool.Get().(*[]int64)
 	defer putTokens(slice)
 	p, err := lookupPrompt(body, slice)
@@ -70,8 +70,8 @@ func putTokens(slice *[]int64) {
 	}
 }
 
-// find searches for a prompt. If nobody holds its beginning, miss is the most likely
-// reason, and why is miss or that the instance does not exist.
+// find searches for a prompt. If no instance holds a prefix, miss is the most likely reason. why equals miss, or
+// reports that the requested instance does not exist.
 //
 // instance_id is ignored unless that instance is registered. LMCache does not know the field,
 // but its clients send it, as does the example in its documentation. An unknown instance must
@@ -155,9 +155,8 @@ func scanLookup(b []byte, into []int64) (tokens []int64, instance string, ok boo
 	return tokens, instance, ok
 }
 
-// Engines answers what routers ask about the engines of this plane, as /lookup does. What an
-// engine reports says nothing of models, salts and adapters, and it does not tell them apart
-// itself; so these decide nothing here either.
+// Engines implements routers.Finder for the in-process engines, with the same results as /lookup. It ignores the model,
+// salt and LoRA adapter of a query, because these engines neither report nor distinguish them.
 type Engines struct {
 	State   State
 	Prompts *promptkeys.Finder
@@ -191,5 +190,5 @@ func (e *Engines) Find(q *routers.Question, into []routers.Reach) []routers.Reac
 // diskLocation is an engine's own disk. Further locations are remote, and shared.
 const diskLocation = "LocalDiskBackend"
 
-// Knows implements routers.Finder. Engines do not say what model a chunk is of.
+// Knows implements routers.Finder. In-process engines do not report the model of a chunk.
 func (e *Engines) Knows(string) bool { return !e.State.Registry().Empty() }

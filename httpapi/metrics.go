@@ -15,9 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// keepMetrics adds the metrics of this plane. It counts lookups itself; other packages are
-// queried at each scrape (sample).
-func (s *Server) keepMetrics() {
+// registerMetrics registers the metrics of this plane. The server counts lookups itself, and queries the other packages
+// at each scrape (see sample).
+func (s *Server) registerMetrics() {
 	s.lookupSeconds = histogram.New(.000005, .00001, .000025, .00005, .0001, .00025,
 		.0005, .001, .0025, .005, .01, .025, .1)
 	s.lookupChunks = histogram.New(0, 1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
@@ -45,8 +45,8 @@ func (s *Server) countLookup(took time.Duration, promptTokens int, hits []prompt
 	s.lookupHits.Observe(promptTokens, bestTokens)
 }
 
-// figures are those of the history.
-func (s *Server) figures() replica.HistoryCounters {
+// historyCounters returns the counters from which the activity history is sampled.
+func (s *Server) historyCounters() replica.HistoryCounters {
 	return replica.HistoryCounters{Events: s.opts.State.Stats().Operations,
 		Lookups: s.Counts.Seconds("/lookup", "/query"),
 		Commits: s.opts.Ingest.Stats().CommitSeconds}

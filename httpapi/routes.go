@@ -65,7 +65,7 @@ func (s *Server) routeTable() []replica.Route {
 		{Method: "GET", Path: "/periodic-threads-health", Handle: s.periodicThreadsHealth,
 			Summary: "Get the health of LMCache's periodic threads (always healthy)", Answer: "Object"},
 		s.PageRoute(replica.NewPage("Engines", pageScript, s.opts.Version)),
-		s.HistoryRoute(s.figures),
+		s.HistoryRoute(s.historyCounters),
 
 		{Method: "GET", Path: "/healthz", Handle: s.healthz, Summary: "Liveness probe", Answer: "Object",
 			Errors: []int{503}},
@@ -179,10 +179,10 @@ var bodyForget = rest.Schema{
 		Doc: "Remove only this worker. Default: all workers of the instance.", Shape: rest.Int64},
 }
 
-// answerSchemas are the JSON Schemas of the answers, by name.
+// responseSchemas are the JSON Schemas of the answers, by name.
 //
 //go:embed openapi_schemas.json
-var answerSchemas []byte
+var responseSchemas []byte
 
 // paramDocs describe the query parameters that routes name.
 var paramDocs = replica.WithParams(map[string]map[string]any{
@@ -206,11 +206,11 @@ func (s *Server) document() replica.Document {
 		Title: "kvctrl controller API", Version: s.opts.Version,
 		Description: "Replicated cache controller for LMCache in in-process mode. It serves LMCache's controller " +
 			"endpoints, plus endpoints for operating the cluster. Any replica accepts any request.",
-		Params: paramDocs, Schemas: answerSchemas, Amend: amend,
+		Params: paramDocs, Schemas: responseSchemas, Amend: amend,
 	}
 }
 
-// amend describes the answers that are not like those of other routes.
+// amend adjusts the OpenAPI description of routes whose responses differ from the usual form.
 func amend(path string, operation map[string]any) {
 	query.Amend(path, operation)
 	out := operation["responses"].(map[string]any)

@@ -54,12 +54,12 @@ type Options struct {
 	// those that it has removed; ingest.Server.Forget. Without it, /admin/forget is refused.
 	Forget func(ctx context.Context, instance string, worker *int64) ([]int64, error)
 
-	// Access knows the tokens of clients; nil if they need none. Pace limits what they change.
+	// Access authenticates clients; nil disables authentication. Pace limits the rate of their write requests.
 	Access *access.Authenticator
 	Pace   *access.RateLimiter
 	// Planes are all REST servers of this process; nil if this is the only one.
 	Planes *replica.Planes
-	// Query answers routers; without it, there is no /query.
+	// Query handles POST /query for routers. If it is nil, the route does not exist.
 	Query *query.Endpoint
 	// Metrics are those of parts that both planes share.
 	Metrics []prometheus.Collector
@@ -162,7 +162,7 @@ type Server struct {
 	diagnosing chan struct{}
 }
 
-// ShutdownGracePeriod is the shutdown grace period: the time that canceled requests get to send their error responses.
+// ShutdownGracePeriod is the time that canceled requests get to send their error responses during a shutdown.
 const ShutdownGracePeriod = rest.ShutdownGracePeriod
 
 // New returns a server that does not listen yet.
@@ -176,7 +176,7 @@ func New(o Options) (*Server, error) {
 		Busy: func() int { return o.Executor.Stats().Open }}
 	s := &Server{Server: replica.New(base), opts: o}
 	s.misses.Finder, s.diagnosing = o.Finder, make(chan struct{}, maxDiagnoses)
-	s.keepMetrics()
+	s.registerMetrics()
 	s.Describe(replica.Engines, s.describe)
 	s.Handle(s.Routed(s.routeTable(), s.document()))
 	return s, nil

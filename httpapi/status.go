@@ -17,7 +17,7 @@ func (s *Server) healthz(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, map[string]string{"status": "alive"})
 }
 
-// describe adds the engines to what all ports show.
+// describe adds the controller plane's engines to the status that all REST ports report.
 func (s *Server) describe(st *replica.Status, wrong *replica.Problems) {
 	reg := s.opts.State.Registry()
 	totals := reg.Totals()
@@ -44,7 +44,7 @@ func hasLostEvents(engine registry.InstanceInfo) bool {
 	return false
 }
 
-// Diagnosis is the answer of /diagnose.
+// Diagnosis is the response of POST /diagnose.
 type Diagnosis = diagnose.Diagnosis
 
 const maxDiagnoses = 2 // at the same time

@@ -46,7 +46,7 @@ func counted(w registry.WorkerInfo) countedWorker {
 	return countedWorker{infoOf(w), w.Keys, w.Unregistered, w.Rival}
 }
 
-// Workers is the answer of /controller/workers.
+// Workers is the response of GET /controller/workers.
 type Workers struct {
 	Workers []countedWorker `json:"workers"`
 	Total   int             `json:"total_count"`
@@ -181,7 +181,7 @@ func (s *Server) keyStats(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, answer)
 }
 
-// Instances is the answer of /instances.
+// Instances is the response of GET /instances.
 type Instances struct {
 	Instances []listedInstance `json:"instances"`
 }
@@ -238,7 +238,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 		return err
 	}
 	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
-		return err // a part of the state may lack the instance
+		return err // A state that has not caught up may lack the instance.
 	}
 	instance := vs["instance_id"].Str
 	all, err := s.opts.Executor.Health(r.Context(), instance, deadline)
@@ -249,7 +249,7 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 		return err
 	}
 	slices.SortFunc(all, func(a, b executor.WorkerHealth) int { return cmp.Compare(a.Worker, b.Worker) })
-	if p := silent(instance, all); p != nil {
+	if p := unresponsiveProblem(instance, all); p != nil {
 		return p
 	}
 	return s.WriteJSON(w, http.StatusOK, struct {
@@ -258,9 +258,8 @@ func (s *Server) health(w http.ResponseWriter, r *http.Request, vs rest.Values) 
 	}{"health" + uuid.NewString(), all})
 }
 
-// silent returns a problem that names the workers without an answer, or nil if all have
-// answered.
-func silent(instance string, all []executor.WorkerHealth) *rest.Problem {
+// unresponsiveProblem returns a problem that names the workers that did not respond, or nil if all responded.
+func unresponsiveProblem(instance string, all []executor.WorkerHealth) *rest.Problem {
 	var faults []string
 	worst := codeUnreachable
 	for _, h := range all {

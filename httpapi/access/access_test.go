@@ -87,8 +87,8 @@ func TestAuthenticator(t *testing.T) {
 	}
 }
 
-// TestAuthenticator_Hashes: a hash that was made with the line break works, in the file and in both headers. A token that
-// stands there itself does not, because then every hash would be a token; who is meant is named.
+// TestAuthenticator_Hashes: a hash that was made with the line break works, in the file and in both headers. A token
+// that stands there itself does not, because then every hash would be a token; who is meant is named.
 func TestAuthenticator_Hashes(t *testing.T) {
 	token := strings.Repeat("0123456789abcdef", 4)
 	file := filepath.Join(t.TempDir(), "tokens")

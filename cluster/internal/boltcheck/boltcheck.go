@@ -1,9 +1,8 @@
 // Package boltcheck checks a bbolt file before bbolt opens it for writing.
 //
-// bbolt trusts its file. When it opens one for writing, it looks at every page, and what it does
-// not like there ends the process: it panics on a goroutine of its own. Check demands the same of
-// the pages on the caller's goroutine, and returns an error. It checks the tree and the keys but
-// not the values, because bbolt has no checksum for those.
+// bbolt trusts its file. When it opens a file for writing, it visits every page, and panics on its own goroutine if a
+// page is corrupt, which ends the process. Check applies the same conditions on the caller's goroutine and returns an
+// error instead. It checks the tree and the keys but not the values, for which bbolt has no checksum.
 package boltcheck
 
 import (
@@ -39,7 +38,7 @@ func Check(path string) (err error) {
 			err = fmt.Errorf("%w: page %d: %v", ErrDamaged, f.at, r)
 		}
 	}()
-	// Opened for reading, bbolt looks at nothing but the two pages that say where the tree begins.
+	// In read-only mode, bbolt reads only the two meta pages.
 	db, err := bbolt.Open(path, 0o600, &bbolt.Options{ReadOnly: true, Timeout: 2 * time.Second})
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrDamaged, err)

@@ -19,13 +19,13 @@ const (
 
 var num = binary.LittleEndian
 
-// pages are those of a file. Its methods panic at what is wrong with them, be it by an index out
-// of range: Check recovers from that.
+// pages gives access to the pages of a bbolt file. Its methods panic on corruption, possibly with an index out of
+// range, and Check recovers.
 type pages struct {
 	data []byte
 	size uint64          // of a page
-	seen map[uint64]bool // those that something refers to
-	at   uint64          // the page that is looked at
+	seen map[uint64]bool // IDs of the pages that are already referenced
+	at   uint64          // ID of the page being checked
 }
 
 func demand(ok bool, format string, args ...any) {
@@ -34,7 +34,7 @@ func demand(ok bool, format string, args ...any) {
 	}
 }
 
-// page returns a page and those into which it runs on. Nothing else may refer to them.
+// page returns a page together with its overflow pages, and verifies that no other page refers to them.
 func (f *pages) page(id uint64) []byte {
 	f.at = id
 	demand(id < uint64(len(f.data))/f.size, "the page is past the end of the file")

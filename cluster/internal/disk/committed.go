@@ -17,8 +17,8 @@ const CommittedFile = "committed"
 // leader had, if it has an entry with this index and term.
 type EntryID struct{ Index, Term uint64 }
 
-// Committed keeps the newest committed entry in a data directory. It is not synced at each
-// write, because the entries are: this would take as long again.
+// Committed stores the ID of the newest committed entry in a data directory. Writes are not synced, because an fsync
+// here would double the cost of the log's own fsync.
 type Committed struct {
 	file *os.File
 	text []byte
@@ -33,7 +33,7 @@ func (d *Dir) OpenCommitted() (*Committed, error) {
 	return &Committed{file: f}, nil
 }
 
-// Load returns the zero value if there is none.
+// Load returns the stored entry ID, or the zero value if there is none.
 func (c *Committed) Load() (EntryID, error) { return readCommitted(c.file.Name()) }
 
 func readCommitted(path string) (e EntryID, err error) {
@@ -53,7 +53,7 @@ func (e EntryID) appendText(b []byte) []byte {
 	return fmt.Appendf(b, " %08x\n", crc32.ChecksumIEEE(b))
 }
 
-// Save replaces what was recorded.
+// Save replaces the stored entry ID.
 func (c *Committed) Save(e EntryID) error {
 	c.text = e.appendText(c.text[:0])
 	_, err := c.file.WriteAt(c.text, 0)

@@ -67,8 +67,8 @@ type Dir struct {
 // IDPattern is what the ids of nodes and clusters look like.
 var IDPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
 
-// Open creates or opens the directory, locks it, and determines the node id. The node id that is
-// wanted may be "": then it is the directory's, or a new one. logStore is Bolt or WAL.
+// Open creates or opens the data directory, locks it, and determines the node ID. If the requested node ID is "", Open
+// uses the stored ID or generates one. logStore is Bolt or WAL.
 func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error) {
 	path, err := filepath.Abs(dataDir)
 	if err != nil {
@@ -117,7 +117,7 @@ func Open(dataDir, nodeID, logStore string, log hclog.Logger) (_ *Dir, err error
 	if err := d.readLogStore(logStore); err != nil {
 		return nil, err
 	}
-	if err := d.fixNodeID(nodeID); err != nil {
+	if err := d.ensureNodeID(nodeID); err != nil {
 		return nil, err
 	}
 	if err := d.checkClusterID(); err != nil {
@@ -164,7 +164,7 @@ func (d *Dir) Write(name, text string) error {
 			err = errors.Join(err, os.Remove(tmp))
 		}
 	}
-	return d.changed(err, "cannot write %s", name)
+	return d.syncChange(err, "cannot write %s", name)
 }
 
 // Remove deletes a small file. It is no error if the file does not exist.
@@ -173,12 +173,12 @@ func (d *Dir) Remove(name string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	return d.changed(err, "cannot remove %s", name)
+	return d.syncChange(err, "cannot remove %s", name)
 }
 
-// changed ends a change of the directory's files: it is on disk when changed returns. err is what the
-// change has returned, and failure says what it means.
-func (d *Dir) changed(err error, failure, name string) error {
+// syncChange makes a change to the directory's files durable. err is the result of the change, and failure describes
+// the change for an error message.
+func (d *Dir) syncChange(err error, failure, name string) error {
 	if err == nil {
 		err = syncDir(d.Path)
 	}
@@ -258,8 +258,8 @@ func (d *Dir) readLogStore(want string) error {
 	return nil
 }
 
-// fixNodeID takes the node id from the directory, or writes it there.
-func (d *Dir) fixNodeID(want string) error {
+// ensureNodeID reads the node ID from the directory, or stores it there.
+func (d *Dir) ensureNodeID(want string) error {
 	have, err := d.Read(NodeIDFile)
 	if err != nil {
 		return err

@@ -1,8 +1,8 @@
-// Package disk keeps what a replica must not lose: its data directory with the ids of the node and
-// its cluster, raft's log and vote, the snapshots, and which entry was the newest committed one.
+// Package disk implements a replica's durable storage: the data directory with the node and cluster IDs, Raft's log and
+// vote, the snapshots, and the ID of the newest committed entry.
 //
-// A file is replaced atomically and is on disk when a call returns. What cannot be read is an error
-// that names the file and says what to do, never a panic, and never a directory that begins anew.
+// Files are replaced atomically, and are durable when a call returns. Unreadable data causes an error that names the
+// file and gives a remedy. It never causes a panic, and the replica never silently starts empty.
 //
 //   - datadir.go: the directory, and what is in it
 //   - logstore.go: raft's log, in bbolt or raft-wal; watchedstore.go reports a disk that fails or hangs

@@ -16,14 +16,14 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/dirlock"
 )
 
-// StoppedDir is what is in the data directory of a replica that does not run.
+// StoppedDir describes the data directory of a stopped replica.
 type StoppedDir struct {
 	NodeID, ClusterID string
 	LogStore          string // "" if it has had no entries
 	LogBytes          int64
 	Snapshots         []*raft.SnapshotMeta // the newest first
 	FirstLog, LastLog uint64               // 0: none
-	Committed         uint64               // the newest entry that is known to be; 0: unknown
+	Committed         uint64               // index of the newest entry known to be committed; 0 if unknown
 	Servers           []raft.Server        // members, as far as this replica knows
 }
 
@@ -53,7 +53,7 @@ func ReadDir(path string, state raft.BatchingFSM) (d *StoppedDir, err error) {
 		}
 	}
 	d.LogBytes = files.LogBytes()
-	committed, _ := readCommitted(files.File(CommittedFile)) // a replica believes nothing of a damaged one, either
+	committed, _ := readCommitted(files.File(CommittedFile)) // Ignore a damaged file, as a replica does.
 	d.Committed = committed.Index
 	from, err := d.readSnapshot(files, state)
 	if err != nil {
@@ -149,8 +149,8 @@ func (d *StoppedDir) readLog(files *Dir, from uint64, state raft.BatchingFSM) (e
 	})
 }
 
-// openToRead opens a log without changing it. raft-wal can only be opened for writing, so a copy is. It keeps all its
-// files open, so they lose their names at once: nothing is left if the process is ended while it reads.
+// openToRead opens a log without changing it. raft-wal can only be opened for writing, so openToRead opens a copy. The
+// copy's files are unlinked as soon as they are open, so nothing is left behind if the process is killed.
 func openToRead(files *Dir, kind string) (LogStore, error) {
 	from := Dir{Path: files.Path, LogStore: kind}
 	if kind == WAL {

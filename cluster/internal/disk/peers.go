@@ -38,5 +38,5 @@ func (d *Dir) ReadPeers() (*raft.Configuration, error) {
 // MarkPeersUsed renames peers.json after the recovery.
 func (d *Dir) MarkPeersUsed() error {
 	err := os.Rename(d.File(PeersFile), d.File(UsedPeersFile))
-	return d.changed(err, "file %s was applied but cannot be renamed", PeersFile)
+	return d.syncChange(err, "file %s was applied but cannot be renamed", PeersFile)
 }

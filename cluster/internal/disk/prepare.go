@@ -17,10 +17,11 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// RestoredFile says that the state comes from a backup, and that the log does not say so yet.
+// RestoredFile marks a data directory whose state comes from a backup, until a leader has recorded that fact in the
+// log.
 const RestoredFile = "restored"
 
-// NewDir is a data directory that begins with a backup.
+// NewDir describes a data directory to create from a backup.
 type NewDir struct {
 	Path        string
 	NodeID      string // "" for a new one

@@ -9,9 +9,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// snapshotFiles is raft's store of snapshots in files, without what is left of those that failed.
-// raft leaves them there if they cannot be written to their end, so each new attempt would take
-// more of a disk that is full.
+// snapshotFiles is Raft's file snapshot store, extended to delete the partial files of failed snapshots. Raft leaves
+// those files behind, so on a full disk each attempt would use up more space.
 type snapshotFiles struct {
 	raft.SnapshotStore
 	dir string

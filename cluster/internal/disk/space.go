@@ -6,8 +6,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/diskspace"
 )
 
-// CheckSpace returns how much is free, and ErrDiskSpace if that is less than floor. With a floor below 0, it does
-// not look.
+// CheckSpace returns the free disk space in bytes, and ErrDiskSpace if that is less than floor. A negative floor
+// disables the check.
 func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) (free int64, err error) {
 	if floor < 0 {
 		return 0, nil
@@ -22,5 +22,5 @@ func CheckSpace(floor int64, path string, freeBytes func() (int64, error)) (free
 	return free, err
 }
 
-// FreeBytes returns how much space there is on the directory's disk.
+// FreeBytes returns the free space on the directory's disk.
 func (d *Dir) FreeBytes() (int64, error) { return diskspace.Free(d.Path) }

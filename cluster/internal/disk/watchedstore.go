@@ -104,38 +104,38 @@ func (w *WatchedStore) call(name string, f func() error) error {
 	return err
 }
 
-// hangLooks is how often a call that does not return is checked within the time limit.
-const hangLooks = 8
+// hangChecks is the number of times that a blocked call is checked within the time limit.
+const hangChecks = 8
 
 // hangWatch calls onHang when a call has not returned although this process was running for
 // the whole time limit. Elapsed time alone proves nothing: after the process or the
 // machine was paused, a call looks as old as the pause although the disk is fine.
-// hangWatch therefore needs hangLooks checks, each an eighth of the limit after the
+// hangWatch therefore needs hangChecks checks, each an eighth of the limit after the
 // previous one. A pause counts as one check at most.
 type hangWatch struct {
 	every  time.Duration
 	onHang func()
 
-	mu    sync.Mutex
-	timer *time.Timer
-	looks int // checks so far; hangLooks once the call has returned
+	mu     sync.Mutex
+	timer  *time.Timer
+	checks int // checks so far; hangChecks once the call has returned
 }
 
 func watchHang(limit time.Duration, onHang func()) *hangWatch {
-	h := &hangWatch{every: limit / hangLooks, onHang: onHang}
+	h := &hangWatch{every: limit / hangChecks, onHang: onHang}
 	h.mu.Lock()
-	h.timer = time.AfterFunc(h.every, h.look)
+	h.timer = time.AfterFunc(h.every, h.check)
 	h.mu.Unlock()
 	return h
 }
 
-// look runs when the timer fires.
-func (h *hangWatch) look() {
+// check runs when the timer fires.
+func (h *hangWatch) check() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.looks++; h.looks < hangLooks {
+	if h.checks++; h.checks < hangChecks {
 		h.timer.Reset(h.every)
-	} else if h.looks == hangLooks {
+	} else if h.checks == hangChecks {
 		h.onHang()
 	}
 }
@@ -144,7 +144,7 @@ func (h *hangWatch) stop() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.timer.Stop()
-	h.looks = hangLooks
+	h.checks = hangChecks
 }
 
 // callOrEnd is for calls whose errors make raft panic. After OnFatal has been called, it

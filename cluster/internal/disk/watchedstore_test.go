@@ -243,17 +243,17 @@ func TestWatchedStore_NotesTheFirstEntry(t *testing.T) {
 func TestWatchedStore_PauseIsNoHang(t *testing.T) {
 	told := 0
 	h := watchHang(time.Hour, func() { told++ })
-	for i := range hangLooks {
+	for i := range hangChecks {
 		if told != 0 {
-			t.Fatalf("told after %d looks, want %d", i, hangLooks)
+			t.Fatalf("told after %d looks, want %d", i, hangChecks)
 		}
-		h.look()
+		h.check()
 	}
 	if told != 1 {
-		t.Errorf("told %d times after %d looks, want once", told, hangLooks)
+		t.Errorf("told %d times after %d looks, want once", told, hangChecks)
 	}
 	h.stop()
-	h.look() // a timer that fired as the call returned
+	h.check() // a timer that fired as the call returned
 	if told != 1 {
 		t.Error("told of a call that has returned")
 	}

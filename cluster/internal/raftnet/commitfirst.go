@@ -2,7 +2,22 @@ package raftnet
 
 import "github.com/hashicorp/raft"
 
+// commitFirst passes requests of other replicas on to raft. If a request contains new
+// entries, commitFirst first sends raft the same request without them, so that the
+// entries that it declares committed are applied at once. raft itself looks at the commit
+// index only after it has written the new entries to disk, so the state would wait for an
+// unrelated write.
+//
+// The leader could have sent that first request itself.
+//
+// The commit index is limited to the entries that the request covers, by its check of the
+// log and by its own entries. Entries that a follower has beyond these may come from
+// another leader. raft itself does not apply this limit, and its leaders do send higher
+// commit indexes (TestSim_DeposedLeaderDropsItsEntries).
+//
 // onCommitPoint is called with each commit point that the leader attaches to a request.
+//
+// Owner: the transport; it ends when done is closed.
 func commitFirst(from <-chan raft.RPC, to chan<- raft.RPC, done <-chan struct{}, onCommitPoint func(CommitPoint)) {
 	for {
 		var requests []raft.RPC

@@ -1,5 +1,5 @@
-// Package quicktest compares a server whose connections begin in package quick with one that has
-// net/http only. Both must answer the same bytes with the same bytes.
+// Package quicktest is a differential test of the HTTP fast path (package quick) against plain net/http. Both must send
+// identical responses to identical request bytes.
 //
 // Callers: tests of httpapi and coordinator/api.
 package quicktest
@@ -13,7 +13,7 @@ import (
 	"time"
 )
 
-// changing matches what differs between two answers.
+// changing matches the parts that may differ between two responses.
 var changing = regexp.MustCompile(`Lookup[0-9a-f-]{36}|Date: [^\r]*`)
 
 // Converse sends the parts to a server, with a pause between them, and returns everything
@@ -45,7 +45,8 @@ func Converse(t testing.TB, addr string, pause time.Duration, parts ...string) s
 	return changing.ReplaceAllString(string(<-answers), "…")
 }
 
-// Compare sends requests for the paths of which any piece may be unusual, the same ones each time.
+// Compare sends a deterministic series of requests for the paths, each with randomly chosen unusual parts, and compares
+// the responses of both servers.
 func Compare(t *testing.T, quick, plain string, rounds int, paths ...string) {
 	for round := range rounds {
 		g := grammar{rand.New(rand.NewPCG(0, uint64(round))), paths}

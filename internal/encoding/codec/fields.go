@@ -8,15 +8,16 @@ import (
 	"slices"
 )
 
-// Fields goes through the fields of a value in their order, and writes them, or reads them into it. So one list of them
-// serves entries, results, snapshots and digests. It changes nothing that it writes.
+// Fields is a bidirectional codec. Each method either encodes the value that its argument points to, or decodes into
+// that value. A type therefore lists its fields once, for entries, results, snapshots and digests. Encoding never
+// modifies a value.
 type Fields struct {
 	In      *Reader // nil to write
 	Out     []byte
 	Version int // of what is written or read
-	Longest int // name that may be read; 0 stands for MaxName
+	Longest int // length limit of a decoded name; 0 means MaxName
 
-	// Hash takes what is written, if it is set. A number, a length and flags then have eight bytes.
+	// Hash, if set, receives the encoded bytes. Numbers, lengths and flags then take eight bytes each.
 	Hash hash.Hash
 }
 
@@ -31,7 +32,7 @@ func (f *Fields) flush() {
 	f.Out = f.Out[:0]
 }
 
-// number is one that is not signed, or a length.
+// number encodes an unsigned number or a length.
 func (f *Fields) number(v uint64) {
 	if f.Hash != nil {
 		f.Out = binary.LittleEndian.AppendUint64(f.Out, v)
@@ -57,14 +58,14 @@ func text[T ~string | ~[]byte](f *Fields, what string, limit int, v *T) {
 	}
 }
 
-// Require notes what is wrong with something that was read.
+// Require records a decoding error unless a condition holds.
 func (f *Fields) Require(ok bool, format string, args ...any) {
 	if f.In != nil && !ok {
 		f.In.Fail(format, args...)
 	}
 }
 
-// Field is one with functions of its own.
+// Field encodes or decodes a value with custom functions.
 func Field[T any](f *Fields, v *T, read func(*Reader) T, write func([]byte, T) []byte) {
 	if f.In != nil {
 		*v = read(f.In)
@@ -73,10 +74,10 @@ func Field[T any](f *Fields, v *T, read func(*Reader) T, write func([]byte, T) [
 	}
 }
 
-// Int has signed numbers.
+// Int encodes or decodes signed numbers.
 func (f *Fields) Int(all ...*int64) { Ints(f, all...) }
 
-// Ints has numbers of another type, such as times.
+// Ints encodes or decodes signed numbers of a named type, such as timestamps.
 func Ints[T ~int | ~int64](f *Fields, all ...*T) {
 	for _, v := range all {
 		if f.In != nil {
@@ -89,19 +90,19 @@ func Ints[T ~int | ~int64](f *Fields, all ...*T) {
 	}
 }
 
-// Uint has numbers without a sign.
+// Uint encodes or decodes unsigned numbers.
 func (f *Fields) Uint(all ...*uint64) {
 	for _, v := range all {
 		number(f, v, (*Reader).Uint)
 	}
 }
 
-// Fixed is a random number, which would take more bytes as a varint.
+// Fixed encodes or decodes a number in eight bytes. It suits random numbers, whose varints would be longer.
 func (f *Fields) Fixed(v *uint64) {
 	Field(f, v, (*Reader).Fixed64, binary.LittleEndian.AppendUint64)
 }
 
-// Array16 is an id or a hash.
+// Array16 encodes or decodes a 16-byte ID or hash.
 func (f *Fields) Array16(v *[16]byte) {
 	if f.Hash != nil {
 		f.number(uint64(len(v)))
@@ -113,14 +114,14 @@ func (f *Fields) Array16(v *[16]byte) {
 	}
 }
 
-// Count is a signed number that is not negative.
+// Count encodes or decodes a non-negative number of a signed type.
 func (f *Fields) Count(what string, v *int64) {
 	if f.Int(v); f.In != nil && *v < 0 {
 		f.In.Fail("%s %d", what, *v)
 	}
 }
 
-// Small is a number from 1 to a limit.
+// Small encodes or decodes a number between 1 and a limit.
 func (f *Fields) Small(what string, most int, v *int) {
 	number(f, v, func(c *Reader) int {
 		n := c.Uint()
@@ -132,17 +133,17 @@ func (f *Fields) Small(what string, most int, v *int) {
 	})
 }
 
-// Uint32 is a number of up to 32 bits.
+// Uint32 encodes or decodes a number of up to 32 bits.
 func (f *Fields) Uint32(what string, v *uint32) {
 	number(f, v, func(c *Reader) uint32 { return c.Uint32(what) })
 }
 
-// Byte is a number of 8 bits.
+// Byte encodes or decodes one byte.
 func (f *Fields) Byte(v *uint8) {
 	Field(f, v, (*Reader).Byte, func(b []byte, v byte) []byte { return append(b, v) })
 }
 
-// Bool takes a byte for itself.
+// Bool encodes or decodes a boolean in one byte.
 func (f *Fields) Bool(v *bool) {
 	if f.In == nil {
 		f.Out = append(f.Out, byte(Pack(v)))
@@ -152,7 +153,7 @@ func (f *Fields) Bool(v *bool) {
 	}
 }
 
-// Flags are the bits of one byte, the lowest first.
+// Flags encodes or decodes booleans as the bits of one byte, lowest bit first.
 func (f *Fields) Flags(all ...*bool) {
 	switch {
 	case f.Hash != nil:
@@ -185,8 +186,8 @@ func Unpack(bits uint64, all ...*bool) bool {
 	return bits == 0
 }
 
-// Enum is the place of a word in a closed list, from 1 on: a build that does not know one stops instead of guessing.
-// A word that is not in the list becomes 0, which is not read.
+// Enum encodes or decodes a string as its 1-based index in a fixed list. Decoding an unknown index is an error, so an
+// older build stops instead of guessing. A string that is not in the list is encoded as 0, which cannot be decoded.
 func Enum[T ~string](f *Fields, what string, list []T, v *T) {
 	Field(f, v, func(c *Reader) (word T) {
 		n := int(c.Byte())
@@ -205,10 +206,10 @@ func Enum[T ~string](f *Fields, what string, list []T, v *T) {
 	}, func(b []byte, v T) []byte { return append(b, byte(slices.Index(list, v)+1)) })
 }
 
-// Name is an identifier.
+// Name encodes or decodes an identifier.
 func (f *Fields) Name(what string, v *string) { text(f, what, cmp.Or(f.Longest, MaxName), v) }
 
-// NameIf is an identifier that is only there if has says so.
+// NameIf encodes or decodes an optional identifier, which is present only if has is true.
 func (f *Fields) NameIf(has bool, what string, v **string) {
 	if !has {
 		return
@@ -219,12 +220,12 @@ func (f *Fields) NameIf(has bool, what string, v **string) {
 	f.Name(what, *v)
 }
 
-// String is a text with a limit.
+// String encodes or decodes a string with a length limit.
 func (f *Fields) String(what string, limit int, v *string) {
 	text(f, what, limit, v)
 }
 
-// Text is free text, and cut when it is written.
+// Text encodes or decodes free text. Encoding truncates the text to MaxText.
 func (f *Fields) Text(what string, v *string) {
 	if f.In == nil {
 		cut := CutText(*v)
@@ -233,19 +234,20 @@ func (f *Fields) Text(what string, v *string) {
 	text(f, what, MaxText, v)
 }
 
-// Bytes share the memory of what they are read from.
+// Bytes encodes or decodes a byte slice. A decoded slice shares the memory of the input.
 func (f *Fields) Bytes(what string, limit int, v *[]byte) {
 	text(f, what, limit, v)
 }
 
-// yieldAfter is after how many items a writer gives way. Go would let it run for 10 ms while somebody waits for a
-// processor, and the longest lists are written beside the state machine.
+// yieldAfter is the number of list items after which an encoder yields the CPU. Go would otherwise preempt it only
+// after 10 ms, and the longest lists are encoded concurrently with the state machine.
 const yieldAfter = 256
 
-// mostAhead is for how many items there is memory before they are read: a length may be wrong.
-const mostAhead = 1 << 10
+// maxPrealloc limits the list items that are allocated before they are decoded, because the length may be corrupt.
+const maxPrealloc = 1 << 10
 
-// List has things that take at least so many bytes each. What is read is added to what is there.
+// List encodes or decodes a slice whose items each take at least the given number of bytes. Decoding appends to the
+// slice.
 func List[T any](f *Fields, what string, least int, all *[]T, one func(v *T)) {
 	if f.In == nil {
 		f.number(uint64(len(*all)))
@@ -260,7 +262,7 @@ func List[T any](f *Fields, what string, least int, all *[]T, one func(v *T)) {
 		return
 	}
 	n := f.In.Count(what, least)
-	*all = slices.Grow(*all, min(n, mostAhead))
+	*all = slices.Grow(*all, min(n, maxPrealloc))
 	for range n {
 		*all = append(*all, *new(T))
 		if one(&(*all)[len(*all)-1]); f.In.Err != nil {

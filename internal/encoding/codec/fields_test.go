@@ -60,7 +60,7 @@ func TestList_WrongCount(t *testing.T) {
 	var all [][100]uint64
 	c := &Reader{Data: append(AppendUint(nil, 1<<20), make([]byte, 1<<20)...)}
 	List(&Fields{In: c}, "items", 1, &all, func(*[100]uint64) {
-		if cap(all) > 2*mostAhead {
+		if cap(all) > 2*maxPrealloc {
 			t.Fatalf("room for %d", cap(all))
 		}
 		c.Fail("enough")

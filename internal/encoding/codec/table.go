@@ -4,7 +4,7 @@ package codec
 type Table[T comparable] struct {
 	All    []T
 	places map[T]uint64
-	last   T // nearly always the next one, too
+	last   T // caches the previous value, which usually repeats
 	at     uint64
 }
 
@@ -12,7 +12,7 @@ type Table[T comparable] struct {
 // one for every small entry is slow.
 const maxKept = 1 << 12
 
-// Place returns the place of a value, and whether it is new.
+// Place returns the index of a value, adding the value if necessary, and reports whether the value is new.
 func (t *Table[T]) Place(v T) (at uint64, isNew bool) {
 	if len(t.All) > 0 && v == t.last {
 		return t.at, false
@@ -29,7 +29,7 @@ func (t *Table[T]) Place(v T) (at uint64, isNew bool) {
 	return at, !known
 }
 
-// Ref is a value by its place in a table. It reports whether the value was written, and is new there.
+// Ref encodes or decodes a value as its index in a table. It reports whether encoding added the value to the table.
 func Ref[T comparable](f *Fields, what string, t *Table[T], v *T) (isNew bool) {
 	if f.In == nil {
 		at, isNew := t.Place(*v)

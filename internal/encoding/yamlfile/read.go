@@ -1,6 +1,5 @@
-// Package yamlfile reads YAML files that people write, so that an error names the line and the
-// cause, and an unknown key the one that was probably meant. Files may be in UTF-16 or begin
-// with a byte-order mark, as Windows saves them.
+// Package yamlfile reads handwritten YAML files, with errors that name the line and the cause, and that suggest a
+// correction for an unknown key. Files may be in UTF-16 or start with a byte-order mark, as on Windows.
 //
 // Callers: packages with a file of their own. The settings of kvctrld are read in cmd.
 package yamlfile
@@ -20,12 +19,12 @@ import (
 )
 
 const (
-	maxFaults = 10      // are told. Beyond that, it is another kind of file
-	maxValues = 5 << 20 // in a file, with each alias replaced by what it stands for
+	maxFaults = 10      // limit of reported errors; more suggest the wrong kind of file
+	maxValues = 5 << 20 // limit of values in a file, with aliases expanded
 	maxDepth  = 50
 )
 
-// file collects what is wrong with a file.
+// file collects the errors found in a file.
 type file struct {
 	faults []error
 	more   int
@@ -47,7 +46,7 @@ func (f *file) value(name string, n *yaml.Node) Value {
 	return Value{Name: name, Line: line, node: n, file: f}
 }
 
-// Read calls read with the whole content of a file, and returns all faults that it has noted.
+// Read parses a file and calls read with its root value. It returns all errors that read has reported.
 func Read(b []byte, read func(Value)) error {
 	rest, err := first(b, read)
 	if err != nil {
@@ -107,7 +106,7 @@ func first(b []byte, read func(Value)) (rest *yaml.Decoder, err error) {
 	return rest, errors.Join(f.faults...)
 }
 
-// bounded reports whether a value ends. Aliases can make a short file endless.
+// bounded reports whether a value has a limited size once its aliases are expanded.
 func bounded(n *yaml.Node, depth int, visits *int) bool {
 	if *visits--; depth == 0 || *visits < 0 {
 		return false
@@ -141,7 +140,7 @@ var (
 	pasted = regexp.MustCompile(`(?m)^[^#\n]*\x{a0}`)
 )
 
-// syntax says in fewer words what is wrong with the file as YAML.
+// syntax shortens the YAML library's syntax error for users.
 func syntax(b []byte, err error) error {
 	line := func(at []int) int { return 1 + bytes.Count(b[:at[0]], []byte("\n")) }
 	if at := tabbed.FindIndex(b); at != nil {

@@ -13,21 +13,21 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
 
-// Value is something in a file. Its methods note what is wrong with it, and then return nothing,
-// so that all faults of a file are found at once.
+// Value is a node of a YAML file. Its methods record validation errors and return zero values, so that one pass reports
+// all errors in the file.
 type Value struct {
-	Name string // the key that has it, or what messages call it
+	Name string // the node's key, or its description in error messages
 	Line int
 	node *yaml.Node
 	file *file
 }
 
-// Fault notes that the value cannot be used.
+// Fault records a validation error at the value's line.
 func (v Value) Fault(format string, args ...any) {
 	v.file.fault(v.Line, fmt.Sprintf(format, args...))
 }
 
-// Keys says how to read the keys that a value may have.
+// Keys maps each allowed key of a mapping to the function that reads its value.
 type Keys = map[string]func(Value)
 
 // Keys reads the keys that v has. They may be written with dashes or capitals, and those without a value are skipped.
@@ -43,10 +43,10 @@ func (v Value) Keys(known Keys) {
 	}
 }
 
-// Text reads a key into a string.
+// Text returns a function for Keys that stores a scalar in a string.
 func Text(into *string) func(Value) { return func(v Value) { *into = v.Text() } }
 
-// Whole reads a key into a whole number.
+// Whole returns a function for Keys that stores an integer.
 func Whole(into *int, least, most int) func(Value) {
 	return func(v Value) { *into = v.Whole(least, most) }
 }
@@ -90,7 +90,7 @@ func (v Value) Text() string {
 	return v.node.Value
 }
 
-// Whole returns a whole number. 8.0 and 0x8 are 8.
+// Whole returns the value as an integer. It also accepts forms such as 8.0 and 0x8.
 func (v Value) Whole(least, most int) int {
 	text := v.Text()
 	n, err := strconv.Atoi(text)
@@ -104,7 +104,7 @@ func (v Value) Whole(least, most int) int {
 	return n
 }
 
-// Choice returns which of some words v is, or -1 if it is none of them.
+// Choice returns the index of v among the given words, or -1 if v is none of them.
 func (v Value) Choice(words ...string) int {
 	i := slices.Index(words, strings.ToLower(v.Text()))
 	if last := len(words) - 1; i < 0 && v.IsText() {
@@ -116,10 +116,10 @@ func (v Value) Choice(words ...string) int {
 // Empty reports whether there is nothing after the key. Templates write "" for that.
 func (v Value) Empty() bool { return v.IsText() && (v.node.Tag == "!!null" || v.node.Value == "") }
 
-// IsText reports whether v is a single value, and neither a list nor one with keys.
+// IsText reports whether v is a scalar, as opposed to a list or a mapping.
 func (v Value) IsText() bool { return v.node.Kind == yaml.ScalarNode }
 
-// entries returns what a mapping has, with what it takes over by "<<".
+// entries returns the entries of a mapping, including those merged with "<<".
 func (v Value) entries() []Value {
 	if v.node.Kind != yaml.MappingNode {
 		v.Fault("%s is %s, want a mapping", v.Name, kind(v.node))

@@ -1,5 +1,4 @@
-// Package listenerr says what to do about an address that cannot be listened on. It is for the
-// listeners of replicas and relays, whose addresses people choose.
+// Package listenerr adds remedies to the errors of net.Listen, for addresses that users configure.
 package listenerr
 
 import (
@@ -9,7 +8,7 @@ import (
 	"syscall"
 )
 
-// Explain adds advice to the error of a net.Listen. taken is the one for a port that is in use.
+// Explain adds a remedy to an error of net.Listen. taken is the remedy for a port that is in use.
 func Explain(err error, taken string) error {
 	switch {
 	case errors.Is(err, syscall.EADDRINUSE):

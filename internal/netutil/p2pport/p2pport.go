@@ -1,9 +1,8 @@
-// Package p2pport tells whether the port at which an engine serves its peers answers.
+// Package p2pport probes whether an engine's P2P port responds.
 //
-// LMCache waits without limit for the first answer of a peer (REQ without a timeout), on the
-// loop that also sends the engine's heartbeats and events. So nobody may be sent to a peer
-// that is gone, and only the port itself says that: most workers send no heartbeats, and none
-// deregisters.
+// LMCache waits forever for a peer's first response (a REQ socket without a timeout), on the loop that also sends the
+// engine's heartbeats and events. An engine must therefore never be sent to a peer that has exited. Only a probe can
+// detect that, because most workers send no heartbeats and none deregisters.
 package p2pport
 
 import (
@@ -19,10 +18,10 @@ import (
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
-// Check connects to an engine's P2P port and returns nil if it was greeted before ctx ended.
+// Check connects to an engine's P2P port, and returns nil if the port sends a ZeroMQ greeting before ctx ends.
 //
-// The port is a ZeroMQ socket, and libzmq greets whoever connects at once. A port that only
-// accepts belongs to a process that is frozen, or to a proxy in front of one that is gone.
+// libzmq greets every new connection immediately. A port that accepts but does not greet belongs to a frozen process,
+// or to a proxy in front of an exited process.
 //
 // url is the peer_init_url that the engine registered. command is the host:port at which its
 // worker takes commands. That port stands in for a P2P port on loopback, the default in

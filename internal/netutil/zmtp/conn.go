@@ -10,15 +10,13 @@ import (
 )
 
 const (
-	// interval is the time between two PINGs, and timeToLive how long a peer waits for the
-	// next one before it gives up the connection. A part of what it has sent meanwhile may be
-	// lost, so a short pause of this process must not be enough. And whatever is in front of the
-	// replicas should have noticed first: a peer that is sent to the frozen one again waits
-	// for 30 s.
+	// interval is the time between two PINGs, and timeToLive is how long a peer waits for the next PING before it drops
+	// the connection. Dropping can lose messages, so the TTL must outlast a short pause of this process. It must also
+	// outlast a load balancer's health check, because a peer that reconnects to the frozen replica waits for 30 s.
 	interval   = time.Second
 	timeToLive = 6 * time.Second
-	// maxSilence is how many PINGs in a row a peer may leave unanswered: its machine is gone.
-	// Waiting for a full queue here does not count.
+	// maxSilence is the number of consecutive PINGs without a response after which a peer's machine counts as down.
+	// Time in which this side is not reading because of a full queue does not count.
 	maxSilence = 60
 	// maxUnsent is how many messages may wait for a peer that does not read.
 	maxUnsent = 1000
@@ -27,7 +25,7 @@ const (
 // pulse is the interval between PINGs and their time to live.
 type pulse struct{ interval, timeToLive time.Duration }
 
-// lapse is the time without a word after which a peer is about to leave.
+// lapse returns the time without outgoing traffic after which a peer is about to drop the connection.
 func (p pulse) lapse() time.Duration { return p.timeToLive * 5 / 6 }
 
 // ping returns the frame of a PING. Its time to live is in tenths of a second.
@@ -38,28 +36,28 @@ func (p pulse) ping() []byte {
 // conn is a connection from a peer.
 type conn struct {
 	net.Conn
-	peer    string       // its name
-	welcome bool         // the handshake is finished; guarded by Socket.mu
-	ping    []byte       // empty if the peer knows no PINGs; fixed after the handshake
-	silence atomic.Int32 // PINGs since something was heard
-	busy    atomic.Bool  // a message waits to be taken, so nothing is read
+	peer        string       // its name
+	established bool         // the handshake is complete; guarded by Socket.mu
+	ping        []byte       // empty if the peer does not support PINGs; immutable after the handshake
+	silence     atomic.Int32 // PINGs sent since the last received data
+	busy        atomic.Bool  // a message waits to be taken, so nothing is read
 
-	lapse time.Duration // of silence here, after which the peer gives the connection up
+	lapse time.Duration // time without outgoing traffic after which the peer drops the connection
 	gone  chan struct{} // closed when everything is read
 
-	mu      sync.Mutex
-	unsent  [][]byte
-	spoke   time.Time     // when something was last sent
-	writing chan struct{} // while flush runs; closed at its end
-	ended   bool          // nothing more is sent
+	mu       sync.Mutex
+	unsent   [][]byte
+	lastSent time.Time     // time of the last send
+	writing  chan struct{} // while flush runs; closed at its end
+	ended    bool          // nothing more is sent
 }
 
 func (c *conn) heard() { c.silence.Store(0) }
 
-// answer answers a PING. Other commands mean nothing here.
-func (c *conn) answer(cmd []byte) {
+// handleCommand responds to a PING, and ignores all other commands.
+func (c *conn) handleCommand(cmd []byte) {
 	if pong := pongTo(cmd); pong != nil {
-		_ = c.send(pong) // whoever does not listen any more may still have sent events
+		_ = c.send(pong) // A peer that no longer reads may still have sent events.
 	}
 }
 
@@ -84,7 +82,7 @@ func (c *conn) send(frames []byte) error {
 	if len(c.unsent) == maxUnsent {
 		return ErrUnread
 	}
-	c.unsent, c.spoke = append(c.unsent, append(frames, c.ping...)), time.Now()
+	c.unsent, c.lastSent = append(c.unsent, append(frames, c.ping...)), time.Now()
 	if c.writing == nil {
 		c.writing = make(chan struct{})
 		go c.flush(c.writing) // finish waits for it
@@ -92,10 +90,10 @@ func (c *conn) send(frames []byte) error {
 	return nil
 }
 
-// lapsed reports whether the peer has given the connection up, because this process was frozen. What
-// it sent before is still to be read. Sending something would destroy what is left of that in the
-// peer's kernel. The caller holds conn.mu.
-func (c *conn) lapsed() bool { return len(c.ping) > 0 && time.Since(c.spoke) > c.lapse }
+// lapsed reports whether the peer has dropped the connection because this process was paused. The peer's earlier
+// messages must still be read. Sending anything would make the peer's kernel discard its undelivered data. The caller
+// holds conn.mu.
+func (c *conn) lapsed() bool { return len(c.ping) > 0 && time.Since(c.lastSent) > c.lapse }
 
 // flush writes until nothing is left to be sent, or the connection ends.
 func (c *conn) flush(done chan struct{}) {
@@ -132,8 +130,8 @@ func (c *conn) finish() {
 	}
 }
 
-// beat sends a PING, and reports whether the peer still seems to be there.
-func (c *conn) beat() bool {
+// sendPing sends a PING, and reports whether the peer still appears to be alive.
+func (c *conn) sendPing() bool {
 	if len(c.ping) == 0 {
 		return true
 	}

@@ -15,10 +15,10 @@ import (
 var (
 	// Sub receives what a publisher sends, from its subscription on.
 	Sub = Type{name: "SUB", peers: []string{"PUB", "XPUB"}, buffer: 64 << 10}
-	// Pub is what a PUB socket is for one of its peers. But nothing is ever dropped: who sends sees whether the
-	// peer reads.
+	// Pub is the publisher's side of a connection to one subscriber. Unlike a PUB socket, it never drops messages: Send
+	// blocks while the peer does not read.
 	Pub = Type{name: "PUB", peers: []string{"SUB", "XSUB"}, buffer: 512}
-	// Dealer asks a Router, whose answers may be many.
+	// Dealer sends requests to a Router, and may receive several responses to each.
 	Dealer = Type{name: "DEALER", peers: []string{"ROUTER"}, buffer: 64 << 10}
 )
 
@@ -39,7 +39,7 @@ type Link struct {
 // connectLimit is how long it may take until a connection is of use.
 const connectLimit = 5 * time.Second
 
-// An idle socket says nothing, and neither does a host that is gone.
+// Without keep-alives, an idle peer cannot be distinguished from a host that is down.
 var dialer = net.Dialer{KeepAliveConfig: net.KeepAliveConfig{
 	Enable: true, Idle: 15 * time.Second, Interval: 5 * time.Second, Count: 3}}
 
@@ -58,13 +58,14 @@ func Dial(ctx context.Context, kind Type, address string, most int64) (*Link, er
 	return l, err
 }
 
-// Connect shakes hands over a new connection. It closes the connection if that fails, or if ctx ends before.
+// Connect performs the handshake on a new connection. It closes the connection if the handshake fails or ctx ends
+// first.
 func Connect(ctx context.Context, conn io.ReadWriteCloser, kind Type, most int64) (*Link, error) {
 	l := &Link{conn: conn, r: bufio.NewReaderSize(conn, kind.buffer), most: most, unbind: func() bool { return true }}
 	ctx, cancel := context.WithTimeout(ctx, handshakeLimit)
 	defer cancel()
 	unbind := context.AfterFunc(ctx, func() { conn.Close() })
-	_, err := shakeHands(conn, l.r, kind)
+	_, err := handshake(conn, l.r, kind)
 	if !unbind() {
 		err = context.Cause(ctx)
 	}
@@ -75,7 +76,7 @@ func Connect(ctx context.Context, conn io.ReadWriteCloser, kind Type, most int64
 	return l, nil
 }
 
-// Close closes the connection, which ends what waits.
+// Close closes the connection, and unblocks all pending calls.
 func (l *Link) Close() {
 	l.unbind()
 	l.conn.Close()
@@ -135,7 +136,7 @@ func (l *Link) Receive() ([][]byte, error) {
 	}
 }
 
-// Next returns the next beginning of topics that the peer of a Pub subscribes to, or no longer does.
+// Next returns the next topic prefix that the peer of a Pub subscribes to or unsubscribes from.
 func (l *Link) Next() (topic string, subscribed bool, err error) {
 	for {
 		f, err := l.frame(l.most)

@@ -8,7 +8,7 @@ import "net"
 // Only the sending side of each connection is closed, so messages that the peer has already sent are still received.
 // A connection with unsent data is skipped, because its peer is waiting for that data.
 func (s *Socket) DisconnectPeers(keep func(peer string) bool) {
-	for _, c := range s.connections(func(c *conn) bool { return c.welcome }) {
+	for _, c := range s.connections(func(c *conn) bool { return c.established }) {
 		if keep == nil || !keep(c.peer) {
 			c.closeWriteIfIdle()
 		}

@@ -48,11 +48,11 @@ func readFrame(r *bufio.Reader, limit int64) (frame, error) {
 	return frame{flags, body}, err
 }
 
-// maxAhead is how much memory is taken for a body on the sender's word alone.
-const maxAhead = 1 << 20
+// maxPrealloc limits the memory that is allocated for a frame body before its bytes have arrived.
+const maxPrealloc = 1 << 20
 
 func readBody(r io.Reader, size int) ([]byte, error) {
-	body := make([]byte, min(size, maxAhead))
+	body := make([]byte, min(size, maxPrealloc))
 	for read := 0; ; {
 		n, err := io.ReadFull(r, body[read:])
 		if read += n; err != nil || read == size {

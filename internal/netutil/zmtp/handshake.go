@@ -21,9 +21,9 @@ const (
 // maxCommand is the size in bytes of the largest command that is read.
 const maxCommand = 4096
 
-// shakeHands is one side's half of the handshake, as a socket of a type. It reports whether the other side
-// understands heartbeats.
-func shakeHands(c io.Writer, r *bufio.Reader, kind Type) (heartbeats bool, err error) {
+// handshake performs this side of the ZMTP handshake for the given socket type. It reports whether the peer supports
+// heartbeats.
+func handshake(c io.Writer, r *bufio.Reader, kind Type) (heartbeats bool, err error) {
 	if _, err := c.Write(append(greeting(), ready(kind.name)...)); err != nil {
 		return false, err
 	}
@@ -50,7 +50,7 @@ func greeting() []byte {
 // understand heartbeats.
 func readGreeting(r io.Reader) (heartbeats bool, err error) {
 	var g [greetingSize]byte
-	// What is not ZeroMQ may send less than a greeting, and wait.
+	// A client that does not speak ZMTP may send less than a greeting and then wait.
 	if _, err := io.ReadFull(r, g[:versionAt+1]); err != nil {
 		return false, err
 	}

@@ -37,18 +37,18 @@ type Message struct {
 }
 
 const (
-	// handshakeLimit is how long a connection may take to become useful.
+	// handshakeLimit limits the duration of a connection's handshake.
 	handshakeLimit = 30 * time.Second
-	// lastWords is how long Stop continues to read what peers have sent, and linger how long
-	// Close continues to send what Send was given.
-	lastWords = 50 * time.Millisecond
-	linger    = 500 * time.Millisecond
+	// stopGracePeriod is how long Stop continues to read what peers have sent. linger is how long Close continues to
+	// send queued messages.
+	stopGracePeriod = 50 * time.Millisecond
+	linger          = 500 * time.Millisecond
 	// overtakeLimit is less than the 30 s for which a peer waits for the handshake: it may have
 	// begun to wait while this process was frozen.
 	overtakeLimit = 10 * time.Second
-	// waiting is how many messages of all connections together are read ahead. They are lost
-	// with the process; those that wait at their senders are not.
-	waiting = 16
+	// readAhead is the total number of messages that are buffered across all connections. Buffered messages are lost if
+	// the process exits, unlike messages that are still queued at their senders.
+	readAhead = 16
 	// maxParts is how many parts of a Router's message are kept; the others are ignored.
 	maxParts = 8
 	// The pause after a failed accept, which usually means that there are too many files.
@@ -89,11 +89,11 @@ func listen(kind Type, network, address string, maxFrame int64, pulse pulse) (*S
 		return nil, err
 	}
 	s := &Socket{kind: kind, listener: l, maxFrame: maxFrame, pulse: pulse, ping: pulse.ping(),
-		messages: make(chan Message, waiting), conns: map[string]*conn{}}
+		messages: make(chan Message, readAhead), conns: map[string]*conn{}}
 	s.stopping, s.stop = context.WithCancel(context.Background())
 	s.closing, s.close = context.WithCancel(context.Background())
 	s.reading.Go(s.accept)
-	s.all.Go(s.beat)
+	s.all.Go(s.sendPings)
 	s.all.Go(func() { // ends after Stop
 		s.reading.Wait()
 		close(s.messages)
@@ -126,10 +126,10 @@ func (s *Socket) Send(peer string, parts ...[]byte) error {
 	return c.send(append(head, last...))
 }
 
-// Stop closes the port and reads only what has arrived. Somebody must continue to take the
-// messages, or call Close. Peers of a Pull are disconnected, so that what they send from now
-// on waits there. Those of a Router can still be answered, until Close.
-func (s *Socket) Stop() { s.end(lastWords) }
+// Stop closes the listener, and reads only the data that has already arrived. The caller must keep consuming messages,
+// or call Close. A Pull socket disconnects its peers, so that their further messages stay queued at the peers. A Router
+// can still send responses until Close.
+func (s *Socket) Stop() { s.end(stopGracePeriod) }
 
 // end makes all goroutines end, those that read messages after a last moment. Whoever has not
 // finished the handshake has sent none.
@@ -139,7 +139,7 @@ func (s *Socket) end(moment time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, c := range s.conns {
-		if !c.welcome {
+		if !c.established {
 			c.Close()
 		}
 		_ = c.SetReadDeadline(time.Now().Add(moment)) // it fails only if the connection is closed
@@ -173,11 +173,11 @@ func (s *Socket) accept() {
 	}
 }
 
-// beat is owned by Socket and ends with Stop.
-func (s *Socket) beat() {
+// sendPings sends heartbeats on all connections until Stop. The Socket owns the goroutine.
+func (s *Socket) sendPings() {
 	for backoff.Sleep(s.stopping, s.pulse.interval) {
-		for _, c := range s.connections(func(c *conn) bool { return c.welcome }) {
-			if !c.beat() {
+		for _, c := range s.connections(func(c *conn) bool { return c.established }) {
+			if !c.sendPing() {
 				c.Close() // serve notices
 			}
 		}
@@ -202,7 +202,7 @@ func (s *Socket) read(c *conn) error {
 		return err
 	}
 	r := bufio.NewReaderSize(c, s.kind.buffer)
-	if err := s.shakeHands(c, r); err != nil {
+	if err := s.handshake(c, r); err != nil {
 		return err
 	}
 	var parts [][]byte
@@ -214,7 +214,7 @@ func (s *Socket) read(c *conn) error {
 		}
 		c.heard()
 		if f.command() {
-			c.answer(f.body)
+			c.handleCommand(f.body)
 			continue
 		}
 		if len(parts) < maxParts {
@@ -235,28 +235,28 @@ func (s *Socket) read(c *conn) error {
 	}
 }
 
-// shakeHands makes a connection useful. If that fails, the peer tries again.
-func (s *Socket) shakeHands(c *conn, r *bufio.Reader) error {
+// handshake performs a connection's handshake. If the handshake fails, the peer reconnects.
+func (s *Socket) handshake(c *conn, r *bufio.Reader) error {
 	if err := c.SetReadDeadline(time.Now().Add(handshakeLimit)); err != nil {
 		return err
 	}
 	if !s.kind.whole {
 		s.awaitLapsed()
 	}
-	beats, err := shakeHands(c.Conn, r, s.kind)
+	beats, err := handshake(c.Conn, r, s.kind)
 	if err != nil {
 		return fmt.Errorf("handshake: %v", err) // not a deadline of Stop
 	}
 	if beats {
 		c.mu.Lock()
-		c.ping, c.spoke = s.ping, time.Now()
+		c.ping, c.lastSent = s.ping, time.Now()
 		c.mu.Unlock()
 	}
-	if !s.welcome(c) {
+	if !s.markEstablished(c) {
 		return net.ErrClosed
 	}
 	// The first PING at once: this process may freeze before the next tick.
-	if !c.beat() {
+	if !c.sendPing() {
 		return net.ErrClosed
 	}
 	return nil
@@ -280,7 +280,7 @@ func (s *Socket) awaitLapsed() {
 	}
 }
 
-// connections returns those that are wanted, which is asked under mu.
+// connections returns the connections that match a predicate. The predicate runs under mu.
 func (s *Socket) connections(wanted func(*conn) bool) (all []*conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -306,12 +306,12 @@ func (s *Socket) add(accepted net.Conn) *conn {
 	return c
 }
 
-// welcome removes the limit of a connection's handshake, unless Stop has been called.
-func (s *Socket) welcome(c *conn) bool {
+// markEstablished clears a connection's handshake deadline, unless Stop has been called.
+func (s *Socket) markEstablished(c *conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.welcome = s.stopping.Err() == nil && c.SetReadDeadline(time.Time{}) == nil
-	return c.welcome
+	c.established = s.stopping.Err() == nil && c.SetReadDeadline(time.Time{}) == nil
+	return c.established
 }
 
 func (s *Socket) forget(c *conn) {

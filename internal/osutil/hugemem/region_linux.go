@@ -85,9 +85,9 @@ func (r *Region) Alloc(size int) []byte {
 	return mem
 }
 
-// Prepare has the kernel provide the memory of the next two blocks, if they are as large as the last one: a large page
-// with each call, which takes up to some milliseconds. Whoever calls it between two tasks does not wait for several
-// pages in the middle of one.
+// Prepare pre-faults the memory of the next two blocks, assuming that they are as large as the last block. Each call
+// faults in one huge page, which takes up to a few milliseconds. Calling Prepare between tasks avoids several page
+// faults in the middle of one task.
 func (r *Region) Prepare() {
 	r.mu.Lock()
 	var part []byte

@@ -85,8 +85,8 @@ func TestFile_WrittenWhileLoaded(t *testing.T) {
 	}
 	write("two")
 	f.Get()
-	look := f.look
-	f.look = func() version {
+	look := f.readVersion
+	f.readVersion = func() version {
 		defer write("thr")
 		return look()
 	}

@@ -21,41 +21,42 @@ import (
 //
 // Concurrency: any goroutine.
 type Value[T any] struct {
-	Every time.Duration // look at the files so often, at most; 0: whenever the value is asked for
+	Every time.Duration // minimum interval between two checks of the files; 0 checks on every Get
 
-	look    func() version
-	load    func(version) (T, error)
-	failed  func(error)
-	patient bool // see File
+	readVersion func() version
+	load        func(version) (T, error)
+	failed      func(error)
+	debounce    bool // a change must be seen twice before it is loaded; see File
 
 	mu     sync.Mutex
 	looked time.Time
-	seen   version // at the last look
-	tried  version // that was loaded last
-	bad    bool    // that failed
+	seen   version // version at the last check
+	tried  version // version of the last load attempt
+	bad    bool    // the last load attempt failed
 	value  T
 
 	lastError atomic.Pointer[error] // of the last reload
 }
 
-// version is what a look finds: a text that changes with the files, or why there is none.
+// version identifies a state of the files: a string that changes with the files, or the error that prevented reading
+// them.
 type version struct{ text, fault string }
 
-// New loads the value for the first time. If the files cannot be loaded later, failed is
-// called, once for each version of the files. The previous value then stays in use, because a
-// pair of files may be half written. They are tried again at each look: some faults pass by themselves.
-// A look costs one stat per file.
+// New loads the value for the first time. If a later reload fails, the previous value stays in use, because a pair of
+// files may be half written. failed is then called once per version of the files. The reload is retried at each check,
+// because some errors are transient. A check costs one stat per file.
 func New[T any](load func() (T, error), failed func(error), files ...string) (*Value[T], error) {
 	v := &Value[T]{failed: failed, load: func(version) (T, error) { return load() }}
-	v.look = func() version { return version{text: stamp(files)} }
+	v.readVersion = func() version { return version{text: stamp(files)} }
 	return v, v.open()
 }
 
-// File is New for a file that people write, half of which may be valid. A look reads all of it, and a change counts
-// only if the next look finds the same. That very text is parsed, since the file may be written again by then.
+// File is like New, but for a handwritten file, of which a partially written version may be valid. Each check reads the
+// whole file, and a change takes effect only if the next check reads the same content. That content is then parsed,
+// without reading the file again.
 func File[T any](name string, parse func([]byte) (T, error), failed func(error)) (*Value[T], error) {
-	v := &Value[T]{failed: failed, patient: true}
-	v.look = func() version {
+	v := &Value[T]{failed: failed, debounce: true}
+	v.readVersion = func() version {
 		text, err := os.ReadFile(name)
 		if err != nil {
 			return version{fault: err.Error()}
@@ -75,7 +76,7 @@ func File[T any](name string, parse func([]byte) (T, error), failed func(error))
 }
 
 func (v *Value[T]) open() (err error) {
-	v.tried = v.look() // before loading, so that later changes are loaded too
+	v.tried = v.readVersion() // before loading, so that later changes are loaded too
 	v.seen = v.tried
 	v.value, err = v.load(v.tried)
 	return err
@@ -88,10 +89,10 @@ func (v *Value[T]) Get() T {
 	if v.Every > 0 && time.Since(v.looked) < v.Every {
 		return v.value
 	}
-	now, before := v.look(), v.seen
+	now, before := v.readVersion(), v.seen
 	v.seen, v.looked = now, time.Now()
 	changed := now != v.tried
-	if !changed && !v.bad || v.patient && now != before {
+	if !changed && !v.bad || v.debounce && now != before {
 		return v.value
 	}
 	value, err := v.load(now)
@@ -113,10 +114,9 @@ func (v *Value[T]) Err() error {
 	return nil
 }
 
-// stamp returns a string that identifies the current state of the files. Links are
-// followed, because Kubernetes changes a mounted secret through links. Time and size of the content are
-// not enough: NixOS, rsync -a and cp -p give new content the old time. What the system notes of the file
-// itself (Ctim) nobody can set.
+// stamp returns a string that identifies the current state of the files. It follows symbolic links, because Kubernetes
+// updates a mounted secret through links. It includes the inode change time (Ctim), because NixOS, rsync -a and cp -p
+// give new content the old modification time.
 func stamp(files []string) string {
 	var b strings.Builder
 	for _, name := range files {

@@ -48,8 +48,8 @@ func candidatesOf(profiles []lmcache.Profile, sizes []int) []*candidate {
 	return list
 }
 
-// takes reports whether the profile can hash the prompt.
-func (c *candidate) takes(p Prompt) bool { return !p.Beyond || c.builtin }
+// canHash reports whether the profile can hash the prompt.
+func (c *candidate) canHash(p Prompt) bool { return !p.Beyond || c.builtin }
 
 // search hashes one chunk at a time and looks it up before it hashes the next. It also
 // returns the first chunk's key.
@@ -122,18 +122,18 @@ func (l *lookup) search(c *candidate) registry.Key {
 	return first
 }
 
-// follow searches with those candidates in list that may be tried and whose first chunk somebody holds, until
-// most profiles have been found.
+// follow searches with the eligible candidates in list whose first chunk is in the index, until most profiles have
+// matched.
 func (l *lookup) follow(list []*candidate, most int, may func(*candidate) bool) {
 	for _, c := range list {
-		if len(l.found) < most && may(c) && c.takes(l.prompt) && l.reg.Held(l.key(c)) {
+		if len(l.found) < most && may(c) && c.canHash(l.prompt) && l.reg.Held(l.key(c)) {
 			l.search(c)
 		}
 	}
 }
 
-// probe follows the candidates that are not in use: at the chunk sizes that the prompt fills, and
-// if these find nothing, at one that it does not. It has the same key for all of those.
+// probe follows the candidates that are not in use. It first tries the chunk sizes that the prompt fills. If these find
+// nothing, it tries one larger size, because the prompt has the same key at all larger sizes.
 func (f *Finder) probe(l *lookup, rest []*candidate) {
 	before, tokens := len(l.found), len(l.prompt.Tokens)
 	l.follow(rest, before+maxInUse, func(c *candidate) bool { return tokens >= c.size })

@@ -15,11 +15,11 @@ const (
 	// maxFollowed is the number of chunks whose holders are listed, under a profile that finds any. A prompt of a
 	// million tokens has about that many.
 	maxFollowed = 4096
-	// maxStrayed is the same as long as nobody holds any.
+	// maxStrayed replaces maxFollowed while no holder of any chunk has been found.
 	maxStrayed = 16
 )
 
-// Finding is what one candidate finds of a prompt. The names of its fields are those in the answer of /diagnose.
+// Finding is the result of looking up a prompt with one candidate. Its JSON names are those of the /diagnose response.
 type Finding struct {
 	Profile    string `json:"profile"`
 	ChunkSize  int    `json:"chunk_size"`
@@ -32,11 +32,11 @@ type Finding struct {
 	InUse     bool       `json:"in_use"`
 	Instances []Instance `json:"instances"` // the requested one, or all, in the order of a lookup
 
-	Evicted bool     `json:"-"` // nobody holds the first chunk, but somebody did: see registry.WasEvicted
+	Evicted bool     `json:"-"` // the first chunk was cached but has been evicted; see registry.WasEvicted
 	Holders []Holder `json:"-"` // of any of the chunks, in all instances
 }
 
-// Instance is one that holds the beginning of the prompt.
+// Instance is an instance that holds a prefix of the prompt.
 type Instance struct {
 	Instance string `json:"instance_id"`
 	Location string `json:"location"`
@@ -104,7 +104,7 @@ func (f *Finder) Diagnose(reg *registry.Registry, p Prompt) []Finding {
 
 func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 	found := Finding{Profile: c.name, ChunkSize: c.size, FullChunks: len(p.Tokens) / c.size, Instances: []Instance{}}
-	if len(p.Tokens) == 0 || !c.takes(p) {
+	if len(p.Tokens) == 0 || !c.canHash(p) {
 		return found
 	}
 	first, hits := c.search(reg, p)
@@ -119,7 +119,7 @@ func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
 }
 
 func (c *candidate) holders(reg *registry.Registry, p Prompt) (all []Holder) {
-	if !c.takes(p) {
+	if !c.canHash(p) {
 		return nil
 	}
 	h := c.hasher(p.Tokens)

@@ -53,7 +53,7 @@ type Options struct {
 	Now func() time.Time
 }
 
-// Finder finds the instances that hold the beginning of a prompt.
+// Finder finds the instances that hold a prefix of a prompt.
 //
 // Concurrency: any goroutine.
 type Finder struct {
@@ -78,7 +78,8 @@ type Finder struct {
 	lookups   sync.Pool // *lookup
 }
 
-// known divides the candidates. A fixed profile is always in use, others are once they have hit.
+// known partitions the candidates by whether they are in use. A fixed profile is always in use, and other candidates
+// are in use after their first hit.
 type known struct{ use, rest []*candidate }
 
 // New creates a finder that has found nothing yet. Its errors say what to write instead.
@@ -149,17 +150,17 @@ func (f *Finder) SmallestChunk() int { return slices.Min(f.sizes) }
 // Prompt is what a lookup searches for.
 type Prompt struct {
 	Tokens []int64 // read until the call returns
-	// Beyond is set if a token does not fit into 64 bits and is present in reduced form:
-	// only Python's hash can compute its key.
+	// Beyond is true if a token overflows 64 bits and is stored in reduced form. Only Python's built-in hash can
+	// compute the keys of such a prompt.
 	Beyond   bool
 	Instance string // "" for all
 }
 
-// Hit is an instance that holds the beginning of a prompt.
+// Hit is an instance that holds a prefix of a prompt.
 type Hit struct {
 	registry.Hit
-	Tokens   int // of the prompt that it holds
-	InMemory int // of these, those from the beginning on that are in its memory
+	Tokens   int // length of the prefix
+	InMemory int // length of the prefix that is in the instance's CPU memory
 }
 
 // Result is the result of a lookup.
@@ -192,11 +193,11 @@ func (f *Finder) Find(reg *registry.Registry, p Prompt) (r Result) {
 	}
 	switch {
 	case len(k.use) != 1:
-		if first.takes(p) {
+		if first.canHash(p) {
 			r.First = l.key(first)
 		}
 		l.follow(k.use, maxInUse, func(*candidate) bool { return true })
-	case first.takes(p):
+	case first.canHash(p):
 		r.First = l.search(first)
 	}
 	if len(k.rest) > 0 && (len(l.found) == 0 || f.probeDue()) {
@@ -209,9 +210,8 @@ func (f *Finder) Find(reg *registry.Registry, p Prompt) (r Result) {
 	return r
 }
 
-// probeDue returns true for one in sixteen lookups that have hit. These are scattered,
-// because with every 16th, prompts that are asked for in turn would always or never be
-// chosen.
+// probeDue returns true for one in sixteen lookups that hit. The choice is pseudo-random, because with every 16th
+// lookup, prompts that repeat in a cycle would be chosen always or never.
 func (f *Finder) probeDue() bool {
 	n := f.hits.Add(1) * 0x9e3779b97f4a7c15 // Fibonacci hashing, mixed once more
 	n = (n ^ n>>32) * 0xd6e8feb86659fd93

@@ -18,7 +18,7 @@ func (f *Finder) learn(reg *registry.Registry, p Prompt, found []match) {
 	for _, hit := range found {
 		c := hit.by
 		if len(p.Tokens) < c.size {
-			continue // it says nothing about the chunk size
+			continue // This hit does not reveal the chunk size.
 		}
 		if !slices.Contains(f.known.Load().use, c) {
 			f.take(c, hit.hits[0].Instance)
@@ -114,8 +114,8 @@ func (s *instances) candidate(instance string) *candidate {
 // maxListed limits the instances that are listed for one profile.
 const maxListed = 64
 
-// Stats are what a finder has found since the process began. The names are those of /admin/status. Each replica finds
-// out for itself.
+// Stats describes the profiles that a Finder has detected since the process started. Each replica detects profiles
+// independently. The JSON names are those of /admin/status.
 type Stats struct {
 	Mode       string         `json:"mode"` // auto or fixed
 	ChunkSize  int            `json:"chunk_size"`
@@ -136,7 +136,7 @@ type ProfileStats struct {
 	Hits      uint64   `json:"hits"`           // lookups that found something with it
 	LastHit   int64    `json:"last_hit_us"`    // 0: never
 	Instances []string `json:"instances"`      // registered ones that were last found with it, by name: the first 64
-	Count     int      `json:"instance_count"` // of all of them
+	Count     int      `json:"instance_count"` // total number of such instances
 }
 
 // Stats returns the statistics. It forgets instances that are no longer registered.
@@ -170,7 +170,7 @@ func (f *Finder) HasFound() bool {
 	return slices.ContainsFunc(f.candidates, func(c *candidate) bool { return c.hits.Load() > 0 })
 }
 
-// HasFoundAt reports whether any has found anything at an instance, which is still registered.
+// HasFoundAt reports whether any lookup has hit at the given instance, and the instance is still registered.
 func (f *Finder) HasFoundAt(instance string) bool { return f.instances.candidate(instance) != nil }
 
 // names returns the registered instances by candidate.
