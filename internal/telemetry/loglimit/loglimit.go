@@ -1,4 +1,4 @@
-// Package loglimit rate-limits repeated log messages.
+// Package loglimit rate-limits repeated log messages, so that a recurring error does not flood the log.
 package loglimit
 
 import (
