@@ -10,7 +10,9 @@ import (
 )
 
 var (
-	errNotBatch     = errors.New("not a batch of KV events")
+	// errNotBatch is returned for a payload that is not an array of a timestamp and a list of events.
+	errNotBatch = errors.New("not a batch of KV events")
+	// errInvalidValue marks a malformed event, which Read skips.
 	errInvalidValue = errors.New("invalid field value")
 )
 
