@@ -57,7 +57,7 @@ func newBenchEvents() *cobra.Command {
 			}
 			var printErr error
 			// The load generator calls Taken after the measurement, while the workers' ports are still open.
-			load.Taken = func(stats *loadgen.EventFigures) {
+			load.Taken = func(stats *loadgen.EventStats) {
 				printErr = b.printEventResults(cmd, stats)
 				if hold && printErr == nil {
 					<-cmd.Context().Done()
@@ -90,7 +90,7 @@ func newBenchEvents() *cobra.Command {
 }
 
 // printEventResults prints the throughput, the durations and the CPU cost that bench events measured.
-func (b *benchOptions) printEventResults(cmd *cobra.Command, stats *loadgen.EventFigures) error {
+func (b *benchOptions) printEventResults(cmd *cobra.Command, stats *loadgen.EventStats) error {
 	cpuMicros, err := b.cpuMicrosPerOperation(stats.Operations)
 	if err != nil {
 		return err
@@ -178,7 +178,7 @@ func newBenchMPEvents() *cobra.Command {
 
 // printMPEventResults prints the throughput, the request and heartbeat latencies, and the CPU cost that bench mp-events
 // measured.
-func (b *benchOptions) printMPEventResults(cmd *cobra.Command, stats *loadgen.StoreFigures) error {
+func (b *benchOptions) printMPEventResults(cmd *cobra.Command, stats *loadgen.StoreStats) error {
 	cpuMicros, err := b.cpuMicrosPerOperation(stats.Placements)
 	if err != nil {
 		return err

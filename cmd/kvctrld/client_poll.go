@@ -41,7 +41,7 @@ func (c *clientCommand) pollUntilDone(interval time.Duration, poll func() (done 
 		case !isTransientError(err) || time.Since(lastSuccess) > c.client.idleTimeout:
 			return err
 		}
-		if !backoff.For(ctx, interval) {
+		if !backoff.Sleep(ctx, interval) {
 			return ctx.Err()
 		}
 	}

@@ -15,7 +15,7 @@ import (
 
 // hostOfURL returns the host name of a URL. It returns "" for an invalid URL, or for a wildcard host such as 0.0.0.0.
 func hostOfURL(text string) string {
-	if u, err := url.Parse(text); err == nil && !loopback.Any(u.Hostname()) {
+	if u, err := url.Parse(text); err == nil && !loopback.IsWildcard(u.Hostname()) {
 		return u.Hostname()
 	}
 	return ""
@@ -76,11 +76,11 @@ func parseHost(text string) (string, error) {
 func parseHeartbeatHost(text string) (string, error) {
 	text = strings.TrimPrefix(text, "tcp://") // LMCache's settings allow this prefix.
 	host, _, _ := net.SplitHostPort(text)
-	if _, err := parseHostPort(text); err == nil && !loopback.Any(host) {
+	if _, err := parseHostPort(text); err == nil && !loopback.IsWildcard(host) {
 		return text, nil
 	}
 	host, err := parseHost(text)
-	if loopback.Any(host) {
+	if loopback.IsWildcard(host) {
 		host = ""
 	}
 	return host, err
