@@ -44,6 +44,7 @@ func (d *Directory) applyBatch(b *Batch, now int64, rule incarnationRule) Verdic
 		b.applyTo(d.Chunks()) // The table has its own lock, which it releases between groups of chunks.
 		d.renew(b, now)
 		d.renewPinObjects(b, now)
+		d.notifyStreamObservers(b)
 	}
 	d.notifyBatch(b, verdict)
 	return verdict

@@ -143,6 +143,7 @@ func (d *Directory) RepairL1(r *L1Repair) L1Repaired {
 	table.Delete(holder, r.Remove.Families, r.Remove.Runs)
 	afterRemoval := table.L1Keys(id)
 	if len(r.Add.Runs) > 0 {
+		d.notifyRepairObservers(id, r.Add)
 		table.Store(holder, r.Add.Families, r.Add.Runs)
 	}
 	after := table.L1Keys(id)

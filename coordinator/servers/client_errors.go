@@ -41,6 +41,12 @@ func Refuses(err error, substring string) bool {
 	return ok && requestErr.Failure == Refused && strings.Contains(requestErr.Why, substring)
 }
 
+// failedWith reports whether err is an *Error with the given Failure.
+func failedWith(err error, failure Failure) bool {
+	requestErr, ok := errors.AsType[*Error](err)
+	return ok && requestErr.Failure == failure
+}
+
 // transportError classifies the error of a request that got no complete response.
 func transportError(ctx context.Context, err error) error {
 	if urlErr, ok := errors.AsType[*url.Error](err); ok {

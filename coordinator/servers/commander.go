@@ -48,6 +48,7 @@ type Commander struct {
 
 	opts     Options
 	gate     *gate // sends every delete
+	cleaner  *prefetchCleaner
 	commands *lifecycle.Runner
 	jobs     *jobReconciler
 	level3   *level3Jobs
@@ -75,22 +76,25 @@ func NewCommander(o Options) *Commander {
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
 	c.gate = newGate(o.Log, o.Directory, o.Client, o.Now)
+	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	deps := &jobDeps{
 		directory: o.Directory,
+		log:       o.Log,
 		client:    o.Client,
 		gate:      c.gate,
+		cleaner:   c.cleaner,
 		tokens:    &tokenSource{open: o.Texts},
 		logger:    o.Logger,
 	}
-	c.jobs = newJobReconciler(deps, o.Log)
+	c.jobs = newJobReconciler(deps)
 	c.level3 = newLevel3Jobs(c.jobs, commands, o.Leader)
 	deps.jobsInMemory = c.level3.jobsInMemory
 	return c
 }
 
-// LeaderTasks returns the tasks that the leader must run: commands, jobs, eviction, lease expiry and the
-// listing of shared pools.
+// LeaderTasks returns the tasks that the leader must run: commands, jobs, eviction, the cleanup of prefetches,
+// lease expiry and the listing of shared pools.
 func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 	return []cluster.LeaderTask{
 		{Name: "commands to MP servers", Run: c.commands.Lead},
@@ -99,6 +103,7 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 		{Name: "level 3 moves", Run: c.level3.moves.Lead},
 		{Name: "level 3 drains and warm-ups", Run: c.level3.copies.Lead},
 		{Name: "level 3 marks", Run: c.level3.lead},
+		{Name: "prefetch cleanup", Run: c.cleaner.lead},
 		{Name: "leases", Run: c.endLeases},
 		{Name: "shared pools", Run: c.compareShared},
 	}

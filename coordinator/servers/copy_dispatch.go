@@ -63,6 +63,7 @@ func (c *copier) loadQueue(ctx context.Context) error {
 			c.handleFinished(l)
 		case <-ticker.C:
 			c.checkReports()
+			c.startIndexRepairs(loadCtx, &running)
 			if err := c.refresh(ctx); err != nil {
 				c.summarize()
 				return err
@@ -193,7 +194,7 @@ func (c *copier) handleFinished(l *load) {
 		w.copy.evidence.NewCopy = l.absentBefore[w]
 		w.unique = w.unique || l.absentBefore[w]
 	}
-	l.reportDeadline = time.Now().Add(reportedWithin)
+	l.finishedAt = time.Now()
 	c.unreported = append(c.unreported, l)
 }
 
@@ -207,7 +208,7 @@ func (c *copier) checkReports() {
 			l.target.assignedBytes -= l.transferBytes
 		case !slices.ContainsFunc(l.wanted, func(w *wantedChunk) bool { return !c.inL1At(l.target.ID, w) }):
 			c.handleReported(l)
-		case time.Now().After(l.reportDeadline):
+		case time.Since(l.finishedAt) > reportedWithin:
 			for _, w := range l.wanted {
 				w.dropCopy()
 			}
@@ -216,8 +217,37 @@ func (c *copier) checkReports() {
 		default:
 			return false
 		}
+		if l.cancelRepair != nil {
+			l.cancelRepair()
+			c.activeRepairs--
+		}
 		return true
 	})
+}
+
+// startIndexRepairs starts an index repair for each finished load whose store events are overdue. A repair ends when
+// checkReports settles its load, or when ctx ends.
+func (c *copier) startIndexRepairs(ctx context.Context, running *sync.WaitGroup) {
+	if !c.directory.KnowsLevel4() {
+		return
+	}
+	for _, l := range c.unreported { // the oldest first
+		if c.activeRepairs == maxIndexRepairs || time.Since(l.finishedAt) < indexRepairDelay {
+			return
+		}
+		if l.cancelRepair != nil {
+			continue
+		}
+		var known bool
+		if l.tokens, known = c.tokens.tokenIDs(l.hashes); !known {
+			continue
+		}
+		target, prompt, request := l.target.Server, l.prompt(), l.request(len(l.hashes))
+		repairCtx, cancel := context.WithCancel(ctx)
+		l.cancelRepair = cancel
+		c.activeRepairs++
+		running.Go(func() { c.repairIndex(repairCtx, target, prompt, request) })
+	}
 }
 
 // handleReported handles a load whose chunks are all in the directory.

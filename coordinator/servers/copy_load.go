@@ -3,13 +3,11 @@ package servers
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strings"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // This file is the part of a load that runs on its own goroutine.
@@ -58,7 +56,10 @@ type load struct {
 	modelProbed      bool
 	modelUnsupported bool
 
-	reportDeadline time.Time
+	// finishedAt is the time at which the load began to wait for the target's report.
+	finishedAt time.Time
+	// cancelRepair ends the load's index repair. It is nil unless a repair has been started.
+	cancelRepair context.CancelFunc
 }
 
 func (l *load) prompt() chunks.Prompt {
@@ -140,24 +141,5 @@ func prefetchTimeout(bytes int64, impatient bool) time.Duration {
 // prefetch sends one prefetch request to a server and waits for its end.
 func (c *copier) prefetch(ctx context.Context, server directory.Server, request Prompt,
 	timeout time.Duration) (prefetchResult, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errPrefetchTimeout)
-	defer cancel()
-	submitted, err := c.client.Prefetch(ctx, server, request)
-	switch {
-	case ctx.Err() != nil:
-		return prefetchResult{}, context.Cause(ctx)
-	case err != nil:
-		return prefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), err)
-	case submitted.ID == "":
-		return prefetchResult{forgotten: true}, nil
-	}
-	for began := time.Now(); backoff.For(ctx, prefetchPollDelay(time.Since(began), c.inFlight.Load())); {
-		if current, registered := c.directory.Server(server.ID); !registered || current.Lease != server.Lease {
-			return prefetchResult{}, errTargetLeft
-		}
-		if result, ended := c.client.pollPrefetch(ctx, server, submitted.ID); ended {
-			return result, nil
-		}
-	}
-	return prefetchResult{}, context.Cause(ctx)
+	return c.awaitPrefetch(ctx, server, request, timeout, c.inFlight.Load)
 }

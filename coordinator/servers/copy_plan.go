@@ -88,16 +88,17 @@ type copier struct {
 	convergedAt    int
 
 	// State of the current pass.
-	scanned      []*wantedChunk // the most used first
-	omittedBytes int64          // size of the chunks beyond maxCandidates
-	targets      []*target
-	queue        []*prefix                  // prefixes that are not requested yet
-	unreported   []*load                    // finished loads that no cache event has confirmed yet
-	assignedTo   map[chunkRef]*target       // chunk -> target that is receiving it
-	usedBytes    map[int64]map[string]int64 // window in seconds -> server ID -> L1 bytes in use
-	startedLoads int
-	hasDeferred  bool // some prefixes must wait for a target to become ready
-	targetFull   bool // the warmed server has no room left
+	scanned       []*wantedChunk // the most used first
+	omittedBytes  int64          // size of the chunks beyond maxCandidates
+	targets       []*target
+	queue         []*prefix                  // prefixes that are not requested yet
+	unreported    []*load                    // finished loads that no cache event has confirmed yet
+	assignedTo    map[chunkRef]*target       // chunk -> target that is receiving it
+	usedBytes     map[int64]map[string]int64 // window in seconds -> server ID -> L1 bytes in use
+	startedLoads  int
+	activeRepairs int  // number of unreported loads that have an index repair
+	hasDeferred   bool // some prefixes must wait for a target to become ready
+	targetFull    bool // the warmed server has no room left
 
 	history
 }

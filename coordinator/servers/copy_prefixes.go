@@ -147,8 +147,12 @@ type chunkRef struct {
 }
 
 func refOf(c *chunks.Candidate) chunkRef {
-	kind := engineKind{Space: c.Family.Space(), worldSize: int(c.Family.Ranks >> 24 & 0xff)}
-	return chunkRef{engineKind: kind, hash: c.Hash}
+	return chunkRef{engineKind: kindOfFamily(&c.Family), hash: c.Hash}
+}
+
+// kindOfFamily returns the kind of the engines that use the keys of a family.
+func kindOfFamily(family *chunks.Family) engineKind {
+	return engineKind{Space: family.Space(), worldSize: int(family.Ranks >> 24 & 0xff)}
 }
 
 // prefix is a prompt prefix that one prefetch request loads.

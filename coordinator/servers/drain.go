@@ -233,6 +233,10 @@ func (d *drainRun) confirmCopy(w *wantedChunk, now time.Time) {
 		w.dropCopy()
 		return
 	}
+	name := chunkName{space: w.Family.Space(), hash: w.Hash}
+	if d.deletes.wasRepaired(serverChunk{server: w.copy.server, chunkName: name}) {
+		w.copy.evidence.NewCopy = false
+	}
 	switch w.copy.confirm(holder.standing, d.samples[w.copy.server], now) {
 	case directory.CopyConfirmed, directory.CopyPresumed:
 		w.reported = true

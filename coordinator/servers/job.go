@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"golang.org/x/sync/semaphore"
 
+	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
@@ -58,8 +60,10 @@ func jobErrorf(cause, format string, args ...any) error {
 // jobDeps are the dependencies of running jobs.
 type jobDeps struct {
 	directory *directory.Directory
+	log       cluster.Log
 	client    *Client
 	gate      *gate
+	cleaner   *prefetchCleaner
 	tokens    *tokenSource
 	logger    hclog.Logger
 	// jobsInMemory returns the jobs that run below format level 4. They are not in the directory.
@@ -77,12 +81,15 @@ type jobRecord interface {
 
 // jobRun is the work of one leader on one job.
 //
-// Concurrency: the goroutine that calls execute owns all fields.
+// Concurrency: the goroutine that calls execute owns all fields. Index repairs use only repairPrefetches and the
+// dependencies.
 type jobRun struct {
 	*jobDeps
 	record jobRecord
 	// job is the working copy. The run changes its status, and refresh updates everything else.
 	job directory.Job
+	// repairPrefetches limits the prefetch requests of the job's index repairs.
+	repairPrefetches *semaphore.Weighted
 
 	saved       directory.JobStatus // the status that was last stored
 	savedAt     time.Time
@@ -97,7 +104,13 @@ func (deps *jobDeps) execute(ctx context.Context, record jobRecord) directory.Jo
 		job.Result = resultOf(errJobEnded, &job)
 		return job
 	}
-	run := &jobRun{jobDeps: deps, record: record, job: job, saved: job.JobStatus}
+	run := &jobRun{
+		jobDeps:          deps,
+		record:           record,
+		job:              job,
+		repairPrefetches: semaphore.NewWeighted(maxRepairPrefetches),
+		saved:            job.JobStatus,
+	}
 	var err error
 	switch job.Kind {
 	case registry.CommandMove:

@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"maps"
 	"sync"
 	"time"
 
@@ -83,7 +84,8 @@ type serverChunk struct {
 }
 
 // deleteLog records which of some chunks were deleted from L1. Polling the directory would miss a
-// temporary copy that is deleted and fetched again between two polls.
+// temporary copy that is deleted and fetched again between two polls. It also records which of the chunks
+// were added by an index repair.
 //
 // Concurrency: all methods may be called from any goroutine.
 type deleteLog struct {
@@ -93,12 +95,19 @@ type deleteLog struct {
 	mu      sync.Mutex
 	watched map[chunkName]bool
 	deleted map[serverChunk]bool
+	// repaired lists the copies that were indexed without a store event.
+	repaired map[serverChunk]bool
 }
 
-var _ directory.DeleteObserver = (*deleteLog)(nil)
+var _ directory.RepairObserver = (*deleteLog)(nil)
 
 func newDeleteLog(onlyServer string) *deleteLog {
-	return &deleteLog{onlyServer: onlyServer, watched: map[chunkName]bool{}, deleted: map[serverChunk]bool{}}
+	return &deleteLog{
+		onlyServer: onlyServer,
+		watched:    map[chunkName]bool{},
+		deleted:    map[serverChunk]bool{},
+		repaired:   map[serverChunk]bool{},
+	}
 }
 
 // watch replaces the set of chunks whose deletes are recorded. The log takes ownership of the map.
@@ -106,6 +115,7 @@ func (l *deleteLog) watch(watched map[chunkName]bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.watched = watched
+	maps.DeleteFunc(l.repaired, func(chunk serverChunk, _ bool) bool { return !watched[chunk.chunkName] })
 }
 
 // Observes is part of directory.DeleteObserver.
@@ -118,6 +128,23 @@ func (l *deleteLog) Deleted(server string, space chunks.Space, hash []byte) {
 	if l.watched[chunkName{space: space, hash: string(hash)}] {
 		l.deleted[serverChunk{server: server, chunkName: chunkName{space: space, hash: string(hash)}}] = true
 	}
+}
+
+// Repaired is part of directory.RepairObserver.
+func (l *deleteLog) Repaired(server string, space chunks.Space, hash []byte) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if name := (chunkName{space: space, hash: string(hash)}); l.watched[name] {
+		l.repaired[serverChunk{server: server, chunkName: name}] = true
+	}
+}
+
+// wasRepaired reports whether an index repair has added a copy. Such a copy may be older than the job's prefetch, and
+// may therefore be temporary although the directory did not list it before.
+func (l *deleteLog) wasRepaired(chunk serverChunk) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.repaired[chunk]
 }
 
 // take returns the deletes since the previous call.

@@ -3,10 +3,12 @@ package servers
 import (
 	"context"
 	"encoding/json"
+	"fmt"
 	"net/http"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // Limits of how often a job polls a server for the end of a prefetch.
@@ -50,6 +52,33 @@ func (c *Client) pollPrefetch(ctx context.Context, server directory.Server, id s
 		return r, false
 	}
 	return prefetchResult{foundKeys: response.FoundKeys, totalKeys: response.TotalKeys}, true
+}
+
+// awaitPrefetch sends one prefetch request to a server and waits for its end. inFlight returns the number of
+// prefetches that share the job's budget of polls.
+func (deps *jobDeps) awaitPrefetch(ctx context.Context, server directory.Server, request Prompt,
+	timeout time.Duration, inFlight func() int64) (prefetchResult, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errPrefetchTimeout)
+	defer cancel()
+	submitted, err := deps.client.Prefetch(ctx, server, request)
+	switch {
+	case ctx.Err() != nil:
+		return prefetchResult{}, context.Cause(ctx)
+	case err != nil:
+		return prefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), err)
+	case submitted.ID == "":
+		return prefetchResult{forgotten: true}, nil
+	}
+	for began := time.Now(); backoff.For(ctx, prefetchPollDelay(time.Since(began), inFlight())); {
+		if current, registered := deps.directory.Server(server.ID); !registered || current.Lease != server.Lease {
+			return prefetchResult{}, errTargetLeft
+		}
+		if result, ended := deps.client.pollPrefetch(ctx, server, submitted.ID); ended {
+			return result, nil
+		}
+	}
+	deps.cleaner.add(server.ID, submitted.ID)
+	return prefetchResult{}, context.Cause(ctx)
 }
 
 // prefetchPollDelay returns the delay before the next poll of a prefetch. It grows with the age of the

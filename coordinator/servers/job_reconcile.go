@@ -18,15 +18,14 @@ import (
 // Concurrency: all methods may be called from any goroutine.
 type jobReconciler struct {
 	*jobDeps
-	log cluster.Log
 
 	leading atomic.Bool
 	wakeup  chan struct{} // signals a new job; holds at most one signal
 	workers sync.Map      // IDs of the jobs that a goroutine of this term works on
 }
 
-func newJobReconciler(deps *jobDeps, log cluster.Log) *jobReconciler {
-	return &jobReconciler{jobDeps: deps, log: log, wakeup: make(chan struct{}, 1)}
+func newJobReconciler(deps *jobDeps) *jobReconciler {
+	return &jobReconciler{jobDeps: deps, wakeup: make(chan struct{}, 1)}
 }
 
 // lead is a leader task. It starts a worker for every running job, and keeps the marks of drains and

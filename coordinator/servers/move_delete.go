@@ -68,7 +68,7 @@ func (m *moveRun) deleteFromSource(ctx context.Context) error {
 	source, _ := m.directory.Server(m.source)
 	deletedBefore, deleted := m.progress.DeletedKeys, int64(0)
 	for retries := 0; ; retries++ {
-		result, err := m.gate.delete(ctx, source, plan)
+		result, err := m.deleteWithRetries(ctx, source, plan)
 		deleted = min(deleted+result.Deleted, planned)
 		m.progress.DeletedKeys = deletedBefore + deleted
 		m.progress.SkippedKeys = kept + result.Skipped
@@ -81,6 +81,20 @@ func (m *moveRun) deleteFromSource(ctx context.Context) error {
 		}
 		if err := m.sleep(ctx, lockedRetryInterval); err != nil {
 			return err
+		}
+	}
+}
+
+// deleteWithRetries calls gate.delete, and repeats the call if the request was not sent. A delete without a response
+// is not repeated: the source may still execute it, and the move's failure is what makes later moves wait for that.
+func (m *moveRun) deleteWithRetries(ctx context.Context, source directory.Server,
+	plan func() (Deletion, error)) (Deleted, error) {
+	var deleted int64
+	for retries := newRequestRetries(time.Now()); ; {
+		result, err := m.gate.delete(ctx, source, plan)
+		deleted += result.Deleted
+		if !failedWith(err, Unreachable) || errors.Is(err, errGateClosed) || !retries.wait(ctx) {
+			return Deleted{Deleted: deleted, Skipped: result.Skipped}, err
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
@@ -207,6 +208,9 @@ func bufferOnlyError(id string) error {
 // survey records which chunks the target has before the prefetch, and how many temporary copies.
 func (m *moveRun) survey(ctx context.Context) error {
 	status := m.client.status(ctx, m.target)
+	for retries := newRequestRetries(status.requested); !status.reachable && retries.wait(ctx); {
+		status = m.client.status(ctx, m.target)
+	}
 	if status.bufferOnly {
 		return bufferOnlyError(m.target.ID)
 	}
@@ -276,7 +280,11 @@ func (m *moveRun) incompleteLoadError(result prefetchResult) error {
 
 // prefetch submits one prefetch to the target and waits for its end.
 func (m *moveRun) prefetch(ctx context.Context) (prefetchResult, error) {
+	retries := newRequestRetries(time.Now())
 	submitted, err := m.client.Prefetch(ctx, m.target, m.request)
+	for (failedWith(err, Unreachable) || failedWith(err, NoAnswer)) && retries.wait(ctx) {
+		submitted, err = m.client.Prefetch(ctx, m.target, m.request) // A prefetch is idempotent.
+	}
 	if err != nil {
 		return prefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(m.target.ID), err)
 	}
@@ -291,6 +299,7 @@ func (m *moveRun) prefetch(ctx context.Context) (prefetchResult, error) {
 	m.waitingFor = Quote(m.target.ID) + " has not finished its prefetch"
 	for began := time.Now(); ; {
 		if err := m.wait(ctx, prefetchPollDelay(time.Since(began), 16)); err != nil {
+			m.cleaner.add(m.target.ID, submitted.ID)
 			return prefetchResult{}, err
 		}
 		if result, ended := m.client.pollPrefetch(ctx, m.target, submitted.ID); ended {
@@ -303,6 +312,12 @@ func (m *moveRun) prefetch(ctx context.Context) (prefetchResult, error) {
 // inherited chunks it waits only a limited time; the source keeps those that remain unconfirmed. The
 // move fails if all chunks may be temporary.
 func (m *moveRun) awaitConfirmation(ctx context.Context) error {
+	var repair sync.WaitGroup
+	defer repair.Wait()
+	repairCtx, cancelRepair := context.WithCancel(ctx)
+	defer cancelRepair()
+	repairStarted := false
+
 	var sampled time.Time
 	for {
 		if time.Since(sampled) >= statusInterval && m.newCopy.evidence.FewestTemporary != 0 {
@@ -310,6 +325,8 @@ func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 			m.samples = m.samples.add(&status)
 			sampled = time.Now()
 		}
+		// Read the directory first, so that confirm knows of every repair that has contributed to the result.
+		reportedAll := m.targetReportedAll()
 		newState, inheritedState, err := m.confirm()
 		if err != nil {
 			return err
@@ -320,11 +337,17 @@ func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 			inheritedState == directory.CopyMaybeTemporary && (observed >= directory.BusyObservation || lastChance)
 
 		switch {
-		case !m.targetReportedAll():
+		case !reportedAll:
 			m.waitingFor = Quote(m.target.ID) + " has not reported all chunks"
 			if observed > 2*reportedWithin {
 				return fmt.Errorf("%s finished its prefetch but did not report all chunks, so %s keeps the prompt",
 					Quote(m.target.ID), Quote(m.source))
+			}
+			if !repairStarted && observed >= indexRepairDelay && m.directory.KnowsLevel4() {
+				repairStarted = true
+				if err := m.startRepair(repairCtx, &repair); err != nil {
+					return err
+				}
 			}
 		case slices.Contains(m.inherited, false) && newState != directory.CopyConfirmed:
 			m.waitingFor = m.describeDoubt(newState)
@@ -345,10 +368,23 @@ func (m *moveRun) awaitConfirmation(ctx context.Context) error {
 	}
 }
 
+// startRepair starts an index repair for the prompt on the target. The repair runs until it is complete or ctx ends.
+func (m *moveRun) startRepair(ctx context.Context, running *sync.WaitGroup) error {
+	// The next leader cannot tell which chunks the repair has added, so it must treat all chunks as inherited.
+	m.progress.InheritedChunks = int64(len(m.hashes))
+	if _, err := m.save(ctx); err != nil {
+		return err
+	}
+	target := m.target
+	running.Go(func() { m.repairIndex(ctx, target, m.prompt, m.request) })
+	return nil
+}
+
 // confirm returns the states of the target's copies of the new and of the inherited chunks.
 //
 // Errors: errEvidenceLost.
 func (m *moveRun) confirm() (newState, inheritedState directory.CopyState, err error) {
+	m.inheritRepairedChunks()
 	if deleted := m.deletes.take(); deleted != nil {
 		for i, hash := range m.hashes {
 			if deleted[m.onTarget(hash)] {
@@ -365,6 +401,16 @@ func (m *moveRun) confirm() (newState, inheritedState directory.CopyState, err e
 		return 0, 0, errEvidenceLost // The target has lost events since the prefetch.
 	}
 	return newState, inheritedState, nil
+}
+
+// inheritRepairedChunks treats the chunks that an index repair has added as if the target had them before the move.
+func (m *moveRun) inheritRepairedChunks() {
+	for i, hash := range m.hashes {
+		if m.deletes.wasRepaired(m.onTarget(hash)) {
+			m.inherited[i] = true
+			m.progress.InheritedChunks = max(m.progress.InheritedChunks, int64(i+1))
+		}
+	}
 }
 
 func (m *moveRun) describeDoubt(state directory.CopyState) string {
@@ -424,8 +470,7 @@ func (m *moveRun) keysInL1(server string, chunk int) (keys []chunks.Key) {
 	for _, kvRank := range m.job.Move.Prompt.KVRanks {
 		key := m.key(chunk, kvRank)
 		for _, key.Group = range append([]int64{0}, table.Groups(key)...) {
-			family, rank := key.Family()
-			if table.RanksAt(server, chunks.L1, family, key.Hash)&(1<<rank) != 0 {
+			if listedInL1(table, server, key) {
 				keys = append(keys, key)
 			}
 		}
