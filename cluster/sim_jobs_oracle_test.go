@@ -46,6 +46,8 @@ type copyHistory struct {
 	lastPlausible time.Time
 	// unreported is true from the removal of the copy until the coordinator can know of the removal.
 	unreported bool
+	// evictedFromL2 is when a quota eviction last deleted the chunk from the server's L2.
+	evictedFromL2 time.Time
 }
 
 func newCacheOracle(s *jobScenario) *cacheOracle {
@@ -180,6 +182,9 @@ func (o *cacheOracle) observeCommand(slot *serverSlot, req *http.Request) (*http
 	o.s.tracef("%s deletes %v from L1 and %v from L2", slot.id, o.s.fleet.namesOf(fromL1), o.s.fleet.namesOf(fromL2))
 	// Only jobs delete from L1, and only quota eviction deletes from L2.
 	o.checkJobDelete(slot, fromL1, after)
+	for _, id := range fromL2 {
+		o.servers[slot.index].copies[id].evictedFromL2 = time.Now()
+	}
 	o.s.pins.checkEviction(slot, fromL2)
 	return resp, err
 }
@@ -193,8 +198,15 @@ func (o *cacheOracle) checkJobDelete(slot *serverSlot, deleted []simserver.Chunk
 		if remaining[id].L2 {
 			continue
 		}
+		history := o.servers[slot.index].copies[id]
+		// A drain stages chunks from L2 in L1, and deletes the staged copies afterwards. If the quota has just evicted
+		// the original, the chunk is lost to the quota, as it would be without the drain.
+		originalEvicted := slot.draining.Load() && time.Since(history.evictedFromL2) <= raceWindow
 		// A delete by a job is no excuse for a later one, as with two moves in opposite directions.
-		*o.servers[slot.index].copies[id] = copyHistory{}
+		*history = copyHistory{}
+		if originalEvicted {
+			continue
+		}
 		if !o.elsewhere(slot, id, func(c *copyHistory) bool { return time.Since(c.lastHeld) <= raceWindow }) {
 			lost = append(lost, id)
 		}
