@@ -29,7 +29,11 @@ func (e *UnknownServerError) Error() string {
 
 // Registered returns a registered server, or an *UnknownServerError.
 func Registered(d *directory.Directory, id string) (directory.Server, error) {
-	server, registered := d.Server(id)
+	return findRegistered(d, id)
+}
+
+func findRegistered(servers serverFinder, id string) (directory.Server, error) {
+	server, registered := servers.Server(id)
 	if !registered {
 		return server, &UnknownServerError{id}
 	}

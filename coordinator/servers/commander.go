@@ -88,7 +88,7 @@ func NewCommander(o Options) *Commander {
 		logger:    o.Logger,
 	}
 	c.jobs = newJobReconciler(deps)
-	c.level3 = newLevel3Jobs(c.jobs, commands, o.Leader)
+	c.level3 = newLevel3Jobs(o.Directory, c.jobs, commands, o.Leader)
 	deps.jobsInMemory = c.level3.jobsInMemory
 	return c
 }

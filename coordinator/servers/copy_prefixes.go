@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
 // A server computes the keys of a prefetch from token IDs, starting at the beginning of the prompt.
@@ -29,7 +28,7 @@ type Texts interface {
 const maxParentSearch = 20 * time.Second
 
 // storedTexts reads the replica's prefix store.
-type storedTexts struct{ directory *directory.Directory }
+type storedTexts struct{ directory tokenView }
 
 func (t storedTexts) Read(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, maxParentSearch)

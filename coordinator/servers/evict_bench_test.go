@@ -44,7 +44,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
 		b.Run("quota="+name, func(b *testing.B) {
 			e := evictorWithLocalDisks(directory.MaxServers)
-			d := e.directory
+			d := e.directory.(*directory.Directory)
 			d.SetDefaultQuota(quota)
 			ctx, stop := context.WithCancel(b.Context())
 			longest := make(chan time.Duration)
@@ -86,7 +86,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
 	e := evictorWithLocalDisks(3000)
 	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
-		e.directory.SetDefaultQuota(quota)
+		e.directory.(*directory.Directory).SetDefaultQuota(quota)
 		began := processorTime(t)
 		if round := e.planRound(t.Context(), time.Now()); len(round.requests) > 0 != (name == "exceeded") {
 			t.Errorf("quota %s: got requests for %d servers, want some only if exceeded", name, len(round.requests))

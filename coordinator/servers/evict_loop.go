@@ -9,7 +9,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
@@ -38,7 +37,7 @@ type Eviction struct {
 // goroutines that send them until the round's sent channel is closed.
 type evictor struct {
 	config     Eviction
-	directory  *directory.Directory
+	directory  evictionView
 	registry   func() *registry.Registry
 	operations *lifecycle.Runner
 	gate       *gate

@@ -34,9 +34,9 @@ var (
 //
 // Concurrency: delete may be called from any goroutine. Concurrent calls share their barriers.
 type gate struct {
-	barrier   *fence.Barrier
-	directory *directory.Directory
-	now       func() time.Time
+	barrier *fence.Barrier
+	servers serverFinder
+	now     func() time.Time
 
 	// shared is the Commander's client, which rejects deletes. The gate takes its request slots.
 	shared *Client
@@ -45,8 +45,8 @@ type gate struct {
 }
 
 // newGate returns a gate, and makes client reject every delete that does not pass through the gate.
-func newGate(log cluster.Log, d *directory.Directory, client *Client, now func() time.Time) *gate {
-	g := &gate{directory: d, now: now, shared: client}
+func newGate(log cluster.Log, servers serverFinder, client *Client, now func() time.Time) *gate {
+	g := &gate{servers: servers, now: now, shared: client}
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
 		ctx, cancel := context.WithTimeout(ctx, logWait)
 		defer cancel()
@@ -179,7 +179,7 @@ func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deleti
 	if err != nil || len(deletion.Keys) == 0 {
 		return Deleted{}, err
 	}
-	server, registered := g.directory.Server(serverID)
+	server, registered := g.servers.Server(serverID)
 	if !registered {
 		return Deleted{}, fmt.Errorf("%w: the server is no longer registered", errGateClosed)
 	}

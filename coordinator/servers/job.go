@@ -59,7 +59,7 @@ func jobErrorf(cause, format string, args ...any) error {
 
 // jobDeps are the dependencies of running jobs.
 type jobDeps struct {
-	directory *directory.Directory
+	directory jobView
 	log       cluster.Log
 	client    *Client
 	gate      *gate

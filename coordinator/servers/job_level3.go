@@ -38,8 +38,8 @@ const maxMarkAttempts = 4
 //
 // Concurrency: all methods may be called from any goroutine.
 type level3Jobs struct {
-	*jobDeps
-	reconciler *jobReconciler // takes the jobs over at level 4
+	directory  level3View
+	reconciler *jobReconciler // executes the jobs, and takes them over at level 4
 	registry   func() *registry.Registry
 	leader     leaderrpc.Leader
 
@@ -53,9 +53,10 @@ type level3Jobs struct {
 	running map[string]directory.Job // by event ID
 }
 
-func newLevel3Jobs(reconciler *jobReconciler, options lifecycle.Options, leader leaderrpc.Leader) *level3Jobs {
+func newLevel3Jobs(view level3View, reconciler *jobReconciler, options lifecycle.Options,
+	leader leaderrpc.Leader) *level3Jobs {
 	l := &level3Jobs{
-		jobDeps:       reconciler.jobDeps,
+		directory:     view,
 		reconciler:    reconciler,
 		registry:      options.Registry,
 		leader:        leader,
@@ -143,9 +144,9 @@ func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 		l.running[job.ID] = job
 		l.mu.Unlock()
 
-		finished := l.execute(turn.Context(), &memoryJob{jobs: l, id: job.ID, accepted: accepted})
+		finished := l.reconciler.execute(turn.Context(), &memoryJob{jobs: l, id: job.ID, accepted: accepted})
 		if _, adopted := l.directory.Job(job.ID); !adopted && turn.Context().Err() == nil {
-			l.logResult(&finished)
+			l.reconciler.logResult(&finished)
 		}
 		// The report must fit into the event's detail, also after JSON has escaped the message.
 		for len(jobview.Report(&finished)) > fsm.MaxText && finished.Result.Message != "" {
@@ -230,7 +231,7 @@ func (l *level3Jobs) startCopy(ctx context.Context, r *CopyRequest) (eventID str
 
 // stopCopy removes a server's level 3 mark of a drain, or else of a warm-up.
 func (l *level3Jobs) stopCopy(ctx context.Context, id string, drain bool) error {
-	server, err := Registered(l.directory, id)
+	server, err := findRegistered(l.directory, id)
 	if err != nil {
 		return err
 	}
@@ -252,7 +253,7 @@ func (l *level3Jobs) stopCopy(ctx context.Context, id string, drain bool) error 
 func (l *level3Jobs) changeMark(ctx context.Context, id string,
 	decide func(current directory.Copying) (directory.Copying, error)) error {
 	for range maxMarkAttempts {
-		server, err := Registered(l.directory, id)
+		server, err := findRegistered(l.directory, id)
 		if err != nil {
 			return err
 		}
@@ -341,7 +342,7 @@ func (l *level3Jobs) reconcileServer(ctx context.Context, id string) {
 		err = l.replaceMark(ctx, id, mark, next)
 	}
 	if err != nil && ctx.Err() == nil && !errors.Is(err, lifecycle.ErrNotLeading) {
-		l.logger.Warn("cannot resume the drain or warm-up of an MP server; will retry",
+		l.reconciler.logger.Warn("cannot resume the drain or warm-up of an MP server; will retry",
 			"instance", id, "event_id", mark.Event, "error", err)
 	}
 }

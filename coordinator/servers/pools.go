@@ -29,17 +29,17 @@ var nativeBackends = map[string]bool{
 
 // deletesWithoutReport reports whether a server sends no cache event when it deletes the copy. Its HTTP
 // response is then the only confirmation.
-func deletesWithoutReport(d *directory.Directory, serverID string, placement *chunks.Placement) bool {
+func deletesWithoutReport(pools poolView, serverID string, placement *chunks.Placement) bool {
 	if !nativeBackends[placement.Backend] {
 		return false
 	}
-	return placement.Instance != serverID || placement.Incarnation != d.Incarnation(serverID)
+	return placement.Instance != serverID || placement.Incarnation != pools.Incarnation(serverID)
 }
 
 // adapterParameter returns the adapter name for a request to a server's backend. It is empty if the server
 // has only one adapter, so that the request equals that of LMCache's coordinator.
-func adapterParameter(d *directory.Directory, serverID, backend string) string {
-	if len(d.Adapters(serverID)) > 1 {
+func adapterParameter(pools poolView, serverID, backend string) string {
+	if len(pools.Adapters(serverID)) > 1 {
 		return backend
 	}
 	return ""

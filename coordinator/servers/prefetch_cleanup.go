@@ -8,7 +8,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -33,11 +32,6 @@ type prefetchCleaner struct {
 
 	mu    sync.Mutex
 	queue []unpolledPrefetch
-}
-
-// serverFinder looks up the registration of an MP server. *directory.Directory implements it.
-type serverFinder interface {
-	Server(id string) (server directory.Server, registered bool)
 }
 
 type unpolledPrefetch struct {
