@@ -1,173 +1,166 @@
 package chunks
 
 import (
+	"cmp"
 	"math/bits"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
 
-// Scope selects the chunks of a scan, and says which copies count as confirmed.
-type Scope struct {
-	// Servers lists the servers that exist. Copies on any other server are ignored.
-	Servers map[string]Trust
-	// DoubtfulPools lists, by backend, the shared pools whose copies are not confirmed.
-	DoubtfulPools map[string]bool
-	// The scan covers the chunks that were used at most WindowMinutes before NowMinute, which counts
-	// from 1970.
-	NowMinute, WindowMinutes int64
-}
-
-// Trust says which copies of a server count as confirmed.
-type Trust struct {
-	L1, L2 bool
-	// Shard is true if the server holds one part of a multi-node engine's KV cache. Its chunks differ
-	// from all others with the same keys, so they are no copies and have none.
-	Shard bool
-	// Preference orders the servers for Candidate.Holder. The highest value wins.
-	Preference int
-}
-
-// Selection says which chunks of a server Candidates returns.
+// Selection determines which chunks Table.Candidates returns for a server.
 type Selection uint8
 
 const (
-	// WithoutDurableCopy selects the server's chunks that have no confirmed copy in another server's L2
-	// or in a shared pool. A copy in another server's L1 may be temporary, so it does not count.
+	// WithoutDurableCopy selects the server's chunks that have no confirmed copy in another server's L2 or in a shared
+	// pool. A copy in another server's L1 may be temporary, so it does not count.
 	WithoutDurableCopy Selection = iota
-	// MissingInL1 selects the chunks that the server's L1 lacks, and that it can load from its own L2,
-	// from a shared pool or from another server's L1.
+	// MissingInL1 selects the chunks that the server's L1 lacks, and that the server can load from its own L2, from a
+	// shared pool or from another server's L1.
 	MissingInL1
 	// PresentInL1 selects the chunks in the server's L1.
 	PresentInL1
 )
 
-// Candidate is up to 16 ranks of one chunk that a drain or warm-up may have to copy.
+// Candidate is a chunk that a drain or warm-up may have to copy, limited to the selected ranks of one key family.
 type Candidate struct {
 	Family       Family
-	Hash         string
-	Ranks        uint16 // as in Run
+	Hash         string // raw bytes of the chunk hash
+	Ranks        uint16 // mask of the selected ranks, as in Run.Ranks
 	BytesPerRank int64
 	IdleMinutes  int64 // time since any server stored or read the chunk
-	// InL1 and InL2 say whether the selected server holds all of the ranks in that tier.
+	// InL1 and InL2 are true if the queried server holds all of the selected ranks in that tier.
 	InL1, InL2 bool
-	// Holder is another server that holds all of the ranks in L1, or empty. It is set for
-	// WithoutDurableCopy only.
+	// Holder is the ID of another server that holds all of the selected ranks in L1, or "". It is set only for the
+	// selection WithoutDurableCopy.
 	Holder string
 
-	order Rank
+	position Cursor // sort key
 }
 
-// Keys returns the number of keys in the candidate.
+// Keys returns the number of keys in the candidate, which is one per selected rank.
 func (c *Candidate) Keys() int64 { return int64(bits.OnesCount16(c.Ranks)) }
 
-// Bytes returns the size of the candidate.
+// Bytes returns the total size of the candidate's keys.
 func (c *Candidate) Bytes() int64 { return c.Keys() * c.BytesPerRank }
 
-// Candidates returns at most limit selected chunks of a server: the most used first, and of equally
-// used chunks the most recently used first. omittedBytes is the size of the chunks beyond the limit.
+// Cursor is a position in the sort order of copy candidates: the most often read first, and among those the most
+// recently used first. The zero value is the start of the order. A Cursor is valid only for the table that returned it.
+type Cursor struct {
+	invertedAccesses uint32 // bitwise complement of the access count, so that higher counts sort first
+	idleMinutes      int64
+	rowNum           uint32 // breaks ties
+}
+
+// compare orders positions from the first copy candidate to the last.
+func (c Cursor) compare(other Cursor) int {
+	return cmp.Or(
+		cmp.Compare(c.invertedAccesses, other.invertedAccesses),
+		cmp.Compare(c.idleMinutes, other.idleMinutes),
+		cmp.Compare(c.rowNum, other.rowNum),
+	)
+}
+
+// Candidates returns the chunks in a scope that a selection picks for a server: the most often read first, and among
+// those the most recently used first. It returns at most limit chunks, and limit must be positive. omittedBytes is the
+// total size of the selected chunks beyond the limit.
 //
-// Cost: it reads all rows, without blocking the writer for long.
-func (t *Table) Candidates(server string, selection Selection, scope Scope,
-	limit int) (found []Candidate, omittedBytes int64) {
-	best := smallest[Candidate]{n: limit, compare: func(a, b Candidate) int { return a.order.compare(b.order) }}
-	t.appraise(scope, func(a *appraisal, n uint32, r *rows.Row) {
-		c := a.candidate(server, selection)
+// Cost: Candidates reads all rows, without blocking the writer for long.
+func (t *Table) Candidates(
+	server string, selection Selection, scope Scope, limit int,
+) (candidates []Candidate, omittedBytes int64) {
+	byPosition := func(a, b Candidate) int { return a.position.compare(b.position) }
+	best := smallestN[Candidate]{limit: limit, compare: byPosition}
+	var selectedBytes int64
+	t.scanOwners(scope, func(scan *ownerScan, rowNum uint32, row *rows.Row) {
+		c := scan.selectCandidate(server, selection)
 		if c.Ranks == 0 {
 			return
 		}
-		omittedBytes += c.Bytes()
-		c.IdleMinutes = t.age(r, scope.NowMinute)
-		c.order = Rank{accesses: ^r.Accesses, age: c.IdleMinutes, row: n}
-		if best.admits(c) {
-			c.Family = t.families.all[r.Family].key
-			c.Hash = string(t.appendHash(nil, r, t.long[n]))
+		selectedBytes += c.Bytes()
+		c.IdleMinutes = t.idleMinutes(row, scope.NowMinute)
+		c.position = Cursor{invertedAccesses: ^row.Accesses, idleMinutes: c.IdleMinutes, rowNum: rowNum}
+		if best.accepts(c) { // Allocate the hash only for a candidate that is kept.
+			c.Family = t.families.entries[row.Family].key
+			c.Hash = string(t.appendHash(nil, row, t.longHashes[rowNum]))
 			best.add(c)
 		}
 	})
-	found = best.sorted()
-	for i := range found {
-		omittedBytes -= found[i].Bytes()
+	candidates = best.sorted()
+	omittedBytes = selectedBytes
+	for i := range candidates {
+		omittedBytes -= candidates[i].Bytes()
 	}
-	return found, omittedBytes
+	return candidates, omittedBytes
 }
 
-// candidate returns the selected ranks of the current row. There are none if the row is not selected.
-func (a *appraisal) candidate(server string, selection Selection) (c Candidate) {
-	own := &owner{}
-	for _, n := range a.having {
-		if o := &a.owners[n]; o.instance == server {
-			own = o
+// selectCandidate applies a selection for a server to the current row. The result has no ranks if the row is not
+// selected. The caller fills in the family, the hash and the idle time.
+func (s *ownerScan) selectCandidate(server string, selection Selection) (c Candidate) {
+	self := &ownerState{} // The server may hold nothing of the row.
+	for _, ownerID := range s.rowOwners {
+		if owner := &s.owners[ownerID]; owner.instance == server {
+			self = owner
 		}
 	}
 	switch selection {
 	case WithoutDurableCopy:
-		c = a.withoutDurableCopy(own)
+		c = s.selectWithoutDurableCopy(self)
 	case MissingInL1:
-		c = a.missingInL1(own)
+		c = s.selectMissingInL1(self)
 	case PresentInL1:
-		c = Candidate{Ranks: own.ranks[L1], BytesPerRank: own.size[L1]}
+		c = Candidate{Ranks: self.ranks[L1], BytesPerRank: self.bytesPerRank[L1]}
 	}
-	c.InL1 = c.Ranks&^own.ranks[L1] == 0
-	c.InL2 = c.Ranks&^own.ranks[L2] == 0
+	c.InL1 = c.Ranks&^self.ranks[L1] == 0
+	c.InL2 = c.Ranks&^self.ranks[L2] == 0
 	return c
 }
 
-func (a *appraisal) withoutDurableCopy(own *owner) Candidate {
-	c := Candidate{Ranks: own.ranks[0], BytesPerRank: own.size[0]}
-	if c.Ranks == 0 || own.trust.Shard {
+// selectWithoutDurableCopy returns the ranks of the current row that the server self holds, and that have no confirmed
+// copy in another server's L2 or in a shared pool. It sets Candidate.Holder to the most preferred other server that
+// holds all of those ranks in L1.
+func (s *ownerScan) selectWithoutDurableCopy(self *ownerState) Candidate {
+	c := Candidate{Ranks: self.ranks[anyTier], BytesPerRank: self.bytesPerRank[anyTier]}
+	if c.Ranks == 0 || self.trust.Shard {
 		return c
 	}
-	for _, n := range a.having {
-		switch o := &a.owners[n]; {
-		case o == own:
-		case o.isPool():
-			c.Ranks &^= o.confirmedRanks()
-		case o.trust.L2:
-			c.Ranks &^= o.ranks[L2]
-		}
-	}
-	var holder *owner
-	for _, n := range a.having {
-		o := &a.owners[n]
-		if o == own || o.isPool() || o.trust.Shard || c.Ranks&^o.ranks[L1] != 0 {
+	for _, ownerID := range s.rowOwners {
+		other := &s.owners[ownerID]
+		if other == self {
 			continue
 		}
-		if holder == nil || o.trust.Preference > holder.trust.Preference {
-			holder = o
-			c.Holder = o.instance
+		if other.isPool() {
+			c.Ranks &^= other.confirmedRanks()
+		} else if other.trust.L2 {
+			c.Ranks &^= other.ranks[L2]
+		}
+	}
+	var preferred *ownerState
+	for _, ownerID := range s.rowOwners {
+		other := &s.owners[ownerID]
+		if other == self || other.isPool() || other.trust.Shard || c.Ranks&^other.ranks[L1] != 0 {
+			continue
+		}
+		if preferred == nil || other.trust.Preference > preferred.trust.Preference {
+			preferred = other
+			c.Holder = other.instance
 		}
 	}
 	return c
 }
 
-func (a *appraisal) missingInL1(own *owner) (c Candidate) {
-	for _, n := range a.having {
-		o := &a.owners[n]
-		loadable := o.ranks[L1] // Peers serve only their L1.
-		if o == own || o.isPool() {
-			loadable = o.ranks[0]
+// selectMissingInL1 returns the ranks of the current row that the server self lacks in L1, and that it can load from
+// its own L2, from a shared pool or from another server's L1.
+func (s *ownerScan) selectMissingInL1(self *ownerState) (c Candidate) {
+	for _, ownerID := range s.rowOwners {
+		source := &s.owners[ownerID]
+		loadable := source.ranks[L1] // Peers serve only their L1.
+		if source == self || source.isPool() {
+			loadable = source.ranks[anyTier]
 		}
-		if loadable != 0 && !o.trust.Shard {
-			c.Ranks |= loadable &^ own.ranks[L1]
-			c.BytesPerRank = max(c.BytesPerRank, o.size[0])
+		if loadable != 0 && !source.trust.Shard {
+			c.Ranks |= loadable &^ self.ranks[L1]
+			c.BytesPerRank = max(c.BytesPerRank, source.bytesPerRank[anyTier])
 		}
 	}
 	return c
-}
-
-// RanksAt returns the ranks of a chunk that a server holds in a tier of its own.
-func (t *Table) RanksAt(server string, tier Tier, family Family, hash []byte) (ranks uint16) {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	r := t.rowOf(family, hash)
-	if r == nil {
-		return 0
-	}
-	for _, record := range t.rows.Records(r) {
-		h := t.holders.all[record.Holder()].of.Holder
-		if h.Instance == server && h.Tier == tier && !h.Shared && t.visible(record.Holder()) {
-			ranks |= record.Ranks()
-		}
-	}
-	return ranks
 }

@@ -8,34 +8,41 @@ import (
 	"github.com/kvctrl/kvctrl/internal/osutil/hugemem"
 )
 
-// TestTable_ReadersBesideTheWriter makes all reads beside all changes. What is stored before they
-// begin, and never touched, must always be there.
-func TestTable_ReadersBesideTheWriter(t *testing.T) {
+// The server "stable" stores its chunks first and never changes them. Every query must keep finding all of them while
+// the writer stores, hides, deletes, drops and sweeps the chunks of other servers.
+func TestTable_ReadersSeeUntouchedChunksDuringWrites(t *testing.T) {
+	const (
+		chunksPerRun = 2000
+		keysPerRun   = 2 * chunksPerRun
+		keyBytes     = 5
+		bothRanks    = 0b11
+	)
 	table := New(Options{Memory: hugemem.New()})
-	world := World(Family{Model: "m", Width: 8}, 2)
-	families := []Family{world[0].Family}
-	run := func(from int) []Run {
-		r := Run{Ranks: 3, Size: 5, Times: 1}
-		for i := range 2000 {
-			r.Hashes = fmt.Appendf(r.Hashes, "%08d", from+i)
+	layout := SingleNodeLayout(Family{Model: "m", Width: 8}, 2)
+	families := []Family{layout[0].Family}
+	runsFrom := func(firstChunk int) []Run {
+		run := Run{Ranks: bothRanks, Size: keyBytes, Times: 1}
+		for i := range chunksPerRun {
+			run.Hashes = fmt.Appendf(run.Hashes, "%08d", firstChunk+i)
 		}
-		return []Run{r}
+		return []Run{run}
 	}
-	stable := run(0)
-	keeper := Holder{Instance: "keeper", Tier: L2}
-	table.Store(keeper, families, stable)
+	stableRuns := runsFrom(0)
+	stableHashes := stableRuns[0].Hashes
+	table.Store(Holder{Instance: "stable", Tier: L2}, families, stableRuns)
 
-	done := make(chan struct{})
+	writerDone := make(chan struct{})
 	var readers sync.WaitGroup
-	read := func(f func() error) {
+	// startReader repeats check in a new goroutine, at least once, until check fails or the writer is done.
+	startReader := func(check func() error) {
 		readers.Go(func() {
 			for {
-				if err := f(); err != nil {
+				if err := check(); err != nil {
 					t.Error(err)
 					return
 				}
 				select {
-				case <-done:
+				case <-writerDone:
 					return
 				default:
 				}
@@ -43,73 +50,78 @@ func TestTable_ReadersBesideTheWriter(t *testing.T) {
 		})
 	}
 	var found Found
-	read(func() error {
-		table.Lookup(world[0].Family, stable[0].Hashes, &found)
+	startReader(func() error {
+		table.Lookup(families[0], stableHashes, &found)
 		for i, c := range found.Chunks {
-			if len(c.Copies) != 1 || c.Copies[0].Ranks != 3 || c.Copies[0].Instance != "keeper" {
-				return fmt.Errorf("chunk %d: %+v", i, c)
+			if len(c.Copies) != 1 || c.Copies[0].Ranks != bothRanks || c.Copies[0].Instance != "stable" {
+				return fmt.Errorf("got Lookup result %+v for chunk %d, want both ranks on the stable server only", c, i)
 			}
 		}
 		return nil
 	})
-	read(func() error {
-		if p := table.Match(world, stable[0].Hashes, nil); len(p) != 1 || p[0].Chunks != 2000 {
-			return fmt.Errorf("match: %+v", p)
+	startReader(func() error {
+		if got := table.Match(layout, stableHashes, nil); len(got) != 1 || got[0].Chunks != chunksPerRun {
+			return fmt.Errorf("got Match result %+v, want one prefix of %d chunks", got, chunksPerRun)
 		}
 		return nil
 	})
-	read(func() error {
-		total, page := table.List(Filter{Instance: "keeper"}, 100, 10)
-		if total != 4000 || len(page) != 10 || string(page[0].Hash) != "00000050" {
-			return fmt.Errorf("list: %d, %+v", total, page)
+	startReader(func() error {
+		total, page := table.List(Filter{Instance: "stable"}, 100, 10)
+		if total != keysPerRun || len(page) != 10 || string(page[0].Hash) != "00000050" {
+			return fmt.Errorf("got List total %d and page %+v, want %d and 10 keys from chunk 50",
+				total, page, keysPerRun)
 		}
-		if n := table.Keys(); n < 4000 {
-			return fmt.Errorf("%d keys", n)
+		if got := table.Keys(); got < keysPerRun {
+			return fmt.Errorf("got %d keys, want at least %d", got, keysPerRun)
 		}
-		table.Usage()
+		table.Usage() // These two calls are for the race detector.
 		table.Digest()
 		return nil
 	})
-	read(func() error {
-		n := 0
-		for e := range oldest(table, "") {
-			if n++; e.Placements[0].Instance != "keeper" || n == 4000 {
+	startReader(func() error {
+		numStable := 0
+		for entry := range oldestOfTenant(table, "") {
+			if entry.Placements[0].Instance != "stable" {
 				break
 			}
+			numStable++
+			if numStable == keysPerRun {
+				return nil
+			}
 		}
-		if n != 4000 {
-			return fmt.Errorf("%d old keys", n)
+		return fmt.Errorf("got %d keys of the stable server at the start of Oldest, want %d", numStable, keysPerRun)
+	})
+	startReader(func() error {
+		inL2 := TierFootprint{Used: keysPerRun * keyBytes, Only: keysPerRun * keyBytes}
+		want := Footprint{anyTier: inL2, L2: inL2}
+		if got := table.Footprints(map[string]bool{"stable": true}, startMinute, MaxWindow)["stable"]; got != want {
+			return fmt.Errorf("got footprint %+v, want %+v", got, want)
 		}
 		return nil
 	})
-	const began = 29_000_000
-	read(func() error {
-		w := table.Worth(map[string]bool{"keeper": true}, began, MaxWindow)["keeper"]
-		if w[0] != (Share{20_000, 20_000}) || w[L2] != w[0] {
-			return fmt.Errorf("worth: %+v", w)
-		}
-		return nil
-	})
-	rounds := 30
+
+	numRounds := 30
 	if testing.Short() {
-		rounds = 10
+		numRounds = 10
 	}
-	for n := range rounds {
-		h := Holder{Instance: fmt.Sprint(n % 5), Incarnation: int64(n), Tier: Tier(1 + n%2)}
+	const numServers = 5
+	for round := range numRounds {
+		holder := Holder{Instance: fmt.Sprint(round % numServers), Incarnation: int64(round), Tier: Tier(1 + round%2)}
 		snapshot := table.Snapshot()
-		var reader sync.WaitGroup
-		reader.Go(func() { loaded(t, snapshot) })
-		runs := run(2000 + n*500)
-		table.SetMinute(began + int64(n)*day)
-		table.Store(h, families, runs)
+		var snapshotReader sync.WaitGroup
+		snapshotReader.Go(func() { restore(t, snapshot) })
+		firstChunk := chunksPerRun + round*500
+		runs := runsFrom(firstChunk)
+		table.SetMinute(startMinute + int64(round)*minutesPerDay)
+		table.Store(holder, families, runs)
 		table.Access(L1, families, runs)
-		table.Hide(h.Instance)
-		table.Show(h.Instance)
-		table.Delete(h, families, run(2000+n*500-700))
-		reader.Wait()
-		table.Drop(fmt.Sprint((n + 1) % 5))
+		table.Hide(holder.Instance)
+		table.Show(holder.Instance)
+		table.Delete(holder, families, runsFrom(firstChunk-700))
+		snapshotReader.Wait()
+		table.Drop(fmt.Sprint((round + 1) % numServers))
 		table.Sweep(3000)
 	}
-	close(done)
+	close(writerDone)
 	readers.Wait()
 }

@@ -4,49 +4,53 @@ import "slices"
 
 // Coverage records which chunks of a prompt each server and shared pool holds, for one set of tags and one engine
 // layout. Unlike a Prefix, a Coverage includes chunks that follow a missing chunk, so that a caller can continue a
-// prefix from another cache. A Coverage reuses its memory between scans.
+// prefix from another cache. Table.Cover fills a Coverage, and reuses its memory between scans.
 type Coverage struct {
 	// Owners lists the servers and shared pools that hold any of the scanned chunks.
 	Owners []Owner
 
-	groupMask uint32 // one bit per object group of the layout
+	allGroups uint32 // mask of all object groups in the engine layout
 	numChunks int    // number of scanned chunks
 }
 
-// Owner is a server or a shared pool in a Coverage.
+// Owner is a server or a shared pool in a Coverage, with the chunks of the prompt that it holds.
 type Owner struct {
-	Instance string // "" for a shared pool
+	Instance string // server ID, or "" for a shared pool
 	Backend  string // set only for a shared pool
 
-	spans []span // sorted by start; the owner holds nothing before the first span
+	spans []coverageSpan // sorted by start; the owner holds nothing before the first span
 }
 
-// span is a run of chunks of which an owner holds the same object groups. It ends where the next span starts.
-type span struct {
-	start  int
-	groups [3]uint32 // complete groups in any tier, in L1 and in L2
+// coverageSpan is a range of a prompt's chunks for which an owner holds the same complete object groups. The range ends
+// where the owner's next span starts.
+type coverageSpan struct {
+	start  int                  // index of the first chunk
+	groups [numTierSlots]uint32 // masks of the complete groups, indexed by anyTier, L1 and L2
 }
 
-// groupsAt returns the groups that the owner holds of a chunk, and the index of the next chunk at which they change.
-func (o *Owner) groupsAt(chunk, numChunks int) (groups [3]uint32, next int) {
-	i, _ := slices.BinarySearchFunc(o.spans, chunk+1, func(s span, start int) int { return s.start - start })
-	if i > 0 {
-		groups = o.spans[i-1].groups
+// groupsAt returns the masks of the object groups that the owner holds completely for the chunk at an index of the
+// prompt. next is the index of the next chunk at which the masks change, or numChunks if they do not.
+func (o *Owner) groupsAt(chunk, numChunks int) (groups [numTierSlots]uint32, next int) {
+	compareStart := func(span coverageSpan, start int) int { return span.start - start }
+	nextSpan, _ := slices.BinarySearchFunc(o.spans, chunk+1, compareStart)
+	if nextSpan > 0 {
+		groups = o.spans[nextSpan-1].groups
 	}
-	if i < len(o.spans) {
-		return groups, o.spans[i].start
+	if nextSpan < len(o.spans) {
+		return groups, o.spans[nextSpan].start
 	}
 	return groups, numChunks
 }
 
-// Extend returns how far an engine gets that already has the first start chunks and can load from the given owners,
-// which are indexes in c.Owners. The result counts chunks from the beginning of the prompt, and is at least start.
-// Its Instance and Backend are empty.
+// Extend returns the usable prefix (see Table.Usable) of an engine that already has the prompt's first start chunks and
+// can load more from the given owners, which are indexes in c.Owners. The lengths count from the beginning of the
+// prompt, so each is at least start. The result's Instance and Backend are empty.
 func (c *Coverage) Extend(start int, owners ...int) Prefix {
-	unbroken := [3]uint32{c.groupMask, c.groupMask, c.groupMask} // groups that are held from start on
-	end := [3]int{start, start, start}
-	for chunk := start; chunk < c.numChunks && unbroken[0] != 0; {
-		var held [3]uint32
+	// For each tier, unbroken has the groups that are complete in every chunk from start on.
+	unbroken := [numTierSlots]uint32{c.allGroups, c.allGroups, c.allGroups}
+	length := [numTierSlots]int{start, start, start}
+	for chunk := start; chunk < c.numChunks && unbroken[anyTier] != 0; {
+		var held [numTierSlots]uint32
 		next := c.numChunks
 		for _, i := range owners {
 			groups, changesAt := c.Owners[i].groupsAt(chunk, c.numChunks)
@@ -57,70 +61,75 @@ func (c *Coverage) Extend(start int, owners ...int) Prefix {
 		}
 		for tier := range held {
 			unbroken[tier] &= held[tier]
-			if unbroken[tier] != 0 && held[tier] == c.groupMask {
-				end[tier] = next
+			if unbroken[tier] != 0 && held[tier] == c.allGroups {
+				length[tier] = next
 			}
 		}
 		chunk = next
 	}
-	return Prefix{Chunks: end[0], L1: end[L1], L2: end[L2]}
+	return Prefix{Chunks: length[anyTier], L1: length[L1], L2: length[L2]}
 }
 
-// Cover scans a prompt once for each engine layout that fits p, and calls visit with each result. The tags of p must
-// match exactly. maxStart is the largest start that the caller passes to Coverage.Extend. visit runs without the
-// table's lock.
+// Cover scans a prompt once for each engine layout that matches the prompt's world size and hash width. After each
+// scan, c holds the result and Cover calls visit, without the table's lock. The tags of p must match exactly. maxStart
+// is the largest start that the caller will pass to Coverage.Extend.
 func (t *Table) Cover(p Prompt, maxStart int, c *Coverage, visit func()) {
-	for _, parts := range t.EnginesIn(p.Space) {
-		world := int(parts[0].Ranks >> 24)
-		if parts[0].Width == p.Width && (p.World == 0 || world == p.World) {
-			t.cover(parts, p.Hashes, maxStart, c)
+	for _, layout := range t.EnginesIn(p.Space) {
+		worldSize := int(layout[0].worldSize())
+		if layout[0].Width == p.Width && (p.World == 0 || worldSize == p.World) {
+			t.fillCoverage(c, layout, p.Hashes, maxStart)
 			visit()
 		}
 	}
 }
 
-// cover fills c. The scan ends at the first chunk from maxStart on that no owner holds.
-func (t *Table) cover(parts []Part, hashes []byte, maxStart int, c *Coverage) {
-	scan := newLook(parts)
-	defer scan.end()
-	c.Owners, c.groupMask, c.numChunks = c.Owners[:0], scan.groups, 0
+// fillCoverage overwrites c with the coverage of the concatenated chunk hashes for one engine layout. The scan ends at
+// the first chunk with an index of at least maxStart for which no owner holds a complete object group.
+func (t *Table) fillCoverage(c *Coverage, layout []RankSet, hashes []byte, maxStart int) {
+	scanner := acquireGroupScanner(layout)
+	defer scanner.release()
+	c.Owners = c.Owners[:0]
+	c.allGroups = scanner.allGroups
+	c.numChunks = 0
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	isHeld := false
-	scan.chunks(t, hashes, func(changed bool) bool {
+	scanner.scan(t, hashes, func(changed bool) bool {
 		if changed {
-			isHeld = c.record(t, scan.all)
+			isHeld = c.recordChunk(t, scanner.owners)
 		}
 		c.numChunks++
 		return isHeld || c.numChunks <= maxStart
 	})
 }
 
-// record adds the holdings of the next chunk, and reports whether any owner holds a complete group of the chunk.
-func (c *Coverage) record(t *Table, holdings []holding) (isHeld bool) {
-	for i := range holdings {
-		h := &holdings[i]
-		if i == len(c.Owners) {
-			key := &t.places.all[h.owner].key
+// recordChunk adds a groupScanner's results for the chunk at index c.numChunks, and starts a new span for each owner
+// whose complete groups have changed. It reports whether any owner holds a complete object group of the chunk.
+func (c *Coverage) recordChunk(t *Table, results []ownerGroups) (isHeld bool) {
+	for i := range results {
+		result := &results[i]
+		if i == len(c.Owners) { // The owner is new. Reuse the spans' memory from an earlier scan, if there is any.
+			key := &t.storages.entries[result.ownerID].key
 			c.Owners = slices.Grow(c.Owners, 1)[:i+1]
 			c.Owners[i] = Owner{Instance: key.instance, Backend: key.backend, spans: c.Owners[i].spans[:0]}
 		}
 		owner := &c.Owners[i]
-		if n := len(owner.spans); n == 0 || owner.spans[n-1].groups != h.whole {
-			owner.spans = append(owner.spans, span{start: c.numChunks, groups: h.whole})
+		if n := len(owner.spans); n == 0 || owner.spans[n-1].groups != result.complete {
+			owner.spans = append(owner.spans, coverageSpan{start: c.numChunks, groups: result.complete})
 		}
-		isHeld = isHeld || h.whole[0] != 0
+		isHeld = isHeld || result.complete[anyTier] != 0
 	}
 	return isHeld
 }
 
-// appendPrefixes appends the prefix that each owner holds by itself.
-func (c *Coverage) appendPrefixes(into []Prefix) []Prefix {
+// appendPrefixes appends to dst the usable prefix that each owner holds by itself. Empty prefixes are omitted.
+func (c *Coverage) appendPrefixes(dst []Prefix) []Prefix {
 	for i := range c.Owners {
-		if p := c.Extend(0, i); p.Chunks > 0 {
-			p.Instance, p.Backend = c.Owners[i].Instance, c.Owners[i].Backend
-			into = append(into, p)
+		if prefix := c.Extend(0, i); prefix.Chunks > 0 {
+			prefix.Instance = c.Owners[i].Instance
+			prefix.Backend = c.Owners[i].Backend
+			dst = append(dst, prefix)
 		}
 	}
-	return into
+	return dst
 }

@@ -1,128 +1,135 @@
 package chunks
 
-// Limits of a table. They are part of the state's rules, so they cannot differ between replicas.
-// What was dropped does not count, whether it has been swept or not.
+// Capacity limits of a table. They decide whether a Raft entry takes effect, so they must be the same on all replicas.
+// Dropped placements do not count toward the limits, whether or not they have been swept.
 const (
-	MaxHolders  = 1_000_000     // incarnations of holders with placements
-	MaxFamilies = 1_000_000     // families with placements
-	MaxSizes    = 20_000_000    // different sizes of placements
+	MaxHolders  = 1_000_000     // holders with placements; each incarnation of a server counts separately
+	MaxFamilies = 1_000_000     // key families with placements
+	MaxSizes    = 20_000_000    // distinct sizes of placements
 	MaxKeys     = 1_400_000_000 // placements
 )
 
-// maxTagged bounds what families with tags take: 256 bytes for each, and its tags. That is room for
-// 200 000 with a tag as LMCache gives to LoRA adapters. Whoever proposes a Store asks Admits, so it
-// is no part of the state's rules.
+// resourceCounts has one number for each resource that a table limits. It holds either the usage or the limits.
+type resourceCounts struct {
+	holders  int   // holders with placements
+	families int   // key families with placements
+	sizes    int   // distinct sizes of placements
+	keys     int64 // placements
+}
+
+// defaultLimits are the capacity limits of every table, except in tests.
+var defaultLimits = resourceCounts{holders: MaxHolders, families: MaxFamilies, sizes: MaxSizes, keys: MaxKeys}
+
+// HasCapacity reports whether a Store with the same arguments would stay within the table's limits. The result is the
+// same on all replicas. MaxSizes and MaxKeys are checked only against the current contents, so one Store may exceed
+// them, after which HasCapacity returns false.
+func (t *Table) HasCapacity(h Holder, families []Family, runs []Run) bool {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	limits := &t.limits
+	holdersAfter := t.live.holders
+	if len(t.holders.entries[t.holders.ids[h]].value.usage) == 0 {
+		holdersAfter++
+	}
+	if holdersAfter > limits.holders || t.live.keys >= limits.keys {
+		return false
+	}
+	// The number of interned sizes is a cheap upper bound of the number of live sizes.
+	if len(t.sizes.ids) >= limits.sizes && t.countLiveSizes() >= limits.sizes {
+		return false
+	}
+	if t.live.families+len(families) <= limits.families {
+		return true // In the common case, the families fit even if all of them are new.
+	}
+	newFamilies := map[Family]bool{}
+	for _, run := range runs {
+		if f := families[run.Family]; t.families.entries[t.families.ids[f]].value.stored.keys == 0 {
+			newFamilies[f] = true
+		}
+	}
+	return t.live.families+len(newFamilies) <= limits.families
+}
+
+// countLiveSizes returns the number of distinct sizes among the placements that have not been dropped. It reads all
+// rows if any interned size might be unused. The caller must hold t.mu.
+func (t *Table) countLiveSizes() (count int) {
+	if t.deadRecords == 0 && len(t.sizes.reclaimable) == 0 {
+		return len(t.sizes.ids)
+	}
+	seen := make([]bool, len(t.sizes.entries))
+	for rowNum := uint32(1); rowNum < t.rows.End(); rowNum++ {
+		for _, record := range t.rows.Records(t.rows.At(rowNum)) {
+			if sizeID := record.Size(); !t.holderAttrs[record.Holder()].dropped && !seen[sizeID] {
+				seen[sizeID] = true
+				count++
+			}
+		}
+	}
+	return count
+}
+
+// MaxNameBytes limits the total length of the strings in all key families and holders that have placements. From format
+// level 4 on, the limit decides whether a Raft entry takes effect, so it must be the same on all replicas.
+const MaxNameBytes = 256 << 20
+
+// nameBytes returns the total length of the family's strings, which counts toward MaxNameBytes.
+func (f *Family) nameBytes() int { return len(f.Model) + len(f.Salt) + len(f.Tags) }
+
+// nameBytes returns the total length of the holder's strings, which counts toward MaxNameBytes.
+func (h *Holder) nameBytes() int { return len(h.Instance) + len(h.Backend) }
+
+// HasNameCapacity reports whether a Store with the same arguments would stay within MaxNameBytes. The result is always
+// true for a Store that adds neither a key family nor a holder.
+func (t *Table) HasNameCapacity(h Holder, families []Family, runs []Run) bool {
+	maxGrowth := h.nameBytes()
+	for i := range families {
+		maxGrowth += families[i].nameBytes()
+	}
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if t.liveNameBytes+maxGrowth <= MaxNameBytes {
+		return true
+	}
+	growth := 0
+	if len(t.holders.entries[t.holders.ids[h]].value.usage) == 0 {
+		growth = h.nameBytes()
+	}
+	counted := make([]bool, len(families))
+	for _, run := range runs {
+		f := &families[run.Family]
+		if !counted[run.Family] && t.families.entries[t.families.ids[*f]].value.stored.keys == 0 {
+			growth += f.nameBytes()
+		}
+		counted[run.Family] = true
+	}
+	return growth == 0 || t.liveNameBytes+growth <= MaxNameBytes
+}
+
 const (
-	maxTagged  = 64 << 20
-	taggedCost = 256
+	// maxTaggedFamilyBytes is the memory budget for key families that have tags. It fits 200,000 families with
+	// LMCache's tag for a LoRA adapter.
+	maxTaggedFamilyBytes = 64 << 20
+	// taggedFamilyOverheadBytes is the amount that each such family counts toward the budget, besides its tags.
+	taggedFamilyOverheadBytes = 256
 )
 
-// Admits reports whether chunks of a family may be stored: it has no tags, has chunks already, or there
-// is room for other tags.
+// Admits reports whether a store into a key family fits the memory budget for families with tags. A family without
+// tags, or one that the table already knows, is always admitted.
+//
+// The result may differ between replicas. Call Admits before proposing a Raft entry, and never while applying one.
 func (t *Table) Admits(f *Family) bool {
 	if f.Tags == "" {
 		return true
 	}
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.tagged < maxTagged || t.families.of[*f] != 0
+	return t.taggedFamilyBytes < maxTaggedFamilyBytes || t.families.ids[*f] != 0
 }
 
-// noteTags counts a family that comes (more is 1) or goes (-1).
-func (t *Table) noteTags(f *Family, more int) {
+// accountTaggedFamily updates the memory estimate that Admits checks. delta is 1 when a family is interned, and -1 when
+// its ID is reclaimed. Families without tags are not counted.
+func (t *Table) accountTaggedFamily(f *Family, delta int) {
 	if f.Tags != "" {
-		t.tagged += more * (taggedCost + len(f.Tags))
+		t.taggedFamilyBytes += delta * (taggedFamilyOverheadBytes + len(f.Tags))
 	}
-}
-
-// counts are what there is of each.
-type counts struct {
-	holders, families, sizes int
-	keys                     int64
-}
-
-var limits = counts{MaxHolders, MaxFamilies, MaxSizes, MaxKeys}
-
-// Room reports whether a Store would stay within the limits. One Store may exceed those of sizes
-// and keys, but none that comes after it.
-func (t *Table) Room(h Holder, families []Family, runs []Run) bool {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	most, holders := &t.limits, t.live.holders
-	if len(t.holders.all[t.holders.of[h]].of.usage) == 0 {
-		holders++
-	}
-	if holders > most.holders || t.live.keys >= most.keys ||
-		len(t.sizes.of) >= most.sizes && t.liveSizes() >= most.sizes {
-		return false
-	}
-	if t.live.families+len(families) <= most.families {
-		return true // without a closer look, as nearly always
-	}
-	more := map[Family]bool{}
-	for _, r := range runs {
-		if f := families[r.Family]; t.families.all[t.families.of[f]].of.stored.keys == 0 {
-			more[f] = true
-		}
-	}
-	return t.live.families+len(more) <= most.families
-}
-
-// MaxNameBytes limits the names of all families and holders that have placements. It is part of the state's rules from
-// format level 4 on.
-const MaxNameBytes = 256 << 20
-
-func (f *Family) nameBytes() int { return len(f.Model) + len(f.Salt) + len(f.Tags) }
-
-func (h *Holder) nameBytes() int { return len(h.Instance) + len(h.Backend) }
-
-// RoomForNames reports whether a Store would stay within MaxNameBytes. A Store that adds no family and no holder always
-// has room.
-func (t *Table) RoomForNames(h Holder, families []Family, runs []Run) bool {
-	upperBound := h.nameBytes()
-	for i := range families {
-		upperBound += families[i].nameBytes()
-	}
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	if t.liveNameBytes+upperBound <= MaxNameBytes {
-		return true
-	}
-	growth := 0
-	if len(t.holders.all[t.holders.of[h]].of.usage) == 0 {
-		growth = h.nameBytes()
-	}
-	counted := make([]bool, len(families))
-	for _, r := range runs {
-		f := &families[r.Family]
-		if !counted[r.Family] && t.families.all[t.families.of[*f]].of.stored.keys == 0 {
-			growth += f.nameBytes()
-		}
-		counted[r.Family] = true
-	}
-	return growth == 0 || t.liveNameBytes+growth <= MaxNameBytes
-}
-
-// liveSizes returns how many sizes placements have.
-func (t *Table) liveSizes() (n int) {
-	if t.dead == 0 && len(t.sizes.idle) == 0 { // else some may have no placement any more
-		return len(t.sizes.of)
-	}
-	seen := make([]bool, len(t.sizes.all))
-	for i := uint32(1); i < t.rows.End(); i++ {
-		for _, x := range t.rows.Records(t.rows.At(i)) {
-			if size := x.Size(); !t.marks[x.Holder()].dropped && !seen[size] {
-				seen[size] = true
-				n++
-			}
-		}
-	}
-	return n
-}
-
-// crowded reports whether what was dropped takes so many numbers that they could run out. There
-// are at least three times as many as may be in use.
-func (t *Table) crowded() bool {
-	most := &t.limits
-	return t.holders.taken() > 3*most.holders || t.sizes.taken() > 3*most.sizes || int64(t.rows.Len()) > 3*most.keys
 }

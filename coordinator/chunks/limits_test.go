@@ -6,104 +6,108 @@ import (
 	"testing"
 )
 
-// Room is the same before and after a sweep, and while a snapshot prevents it.
-func TestTable_Room(t *testing.T) {
+// Replicas sweep at different times, so dropped placements must stop counting toward the limits at once.
+func TestHasCapacity_IgnoresDroppedPlacementsBeforeAndAfterSweep(t *testing.T) {
 	table := New(Options{})
 	family := func(i int) []Family { return []Family{{Model: fmt.Sprint(i), Ranks: KVRank(1, 0), Width: 1}} }
 	holder := func(i int) Holder { return Holder{Instance: fmt.Sprint(i), Tier: L1, Backend: "dram"} }
 	runs := func(size int) []Run { return []Run{{Ranks: 1, Size: int64(size), Hashes: []byte{1}}} }
-	for i := range 4 {
+	for i := range 4 { // The table gets four holders, families, sizes and keys.
 		table.Store(holder(i), family(i), runs(i))
 	}
-	check := func(when string, want ...bool) {
+
+	const known, unknown = 1, 9
+	tests := []struct {
+		name           string
+		holder, family int
+		limits         resourceCounts
+		fitsBeforeDrop bool // After one server is dropped, every store fits.
+	}{
+		{
+			name: "new holder at the holder limit", holder: unknown, family: known,
+			limits: resourceCounts{holders: 4, families: 9, sizes: 9, keys: 9},
+		},
+		{
+			name: "known holder and family at their limits", holder: known, family: known,
+			limits: resourceCounts{holders: 4, families: 4, sizes: 9, keys: 9}, fitsBeforeDrop: true,
+		},
+		{
+			name: "new family at the family limit", holder: known, family: unknown,
+			limits: resourceCounts{holders: 9, families: 4, sizes: 9, keys: 9},
+		},
+		{
+			name: "new holder and family below all limits", holder: unknown, family: unknown,
+			limits: resourceCounts{holders: 5, families: 5, sizes: 5, keys: 5}, fitsBeforeDrop: true,
+		},
+		{
+			name: "at the size limit", holder: known, family: known,
+			limits: resourceCounts{holders: 9, families: 9, sizes: 4, keys: 9},
+		},
+		{
+			name: "at the key limit", holder: known, family: known,
+			limits: resourceCounts{holders: 9, families: 9, sizes: 9, keys: 4},
+		},
+	}
+	dropped := false
+	checkAll := func(phase string) {
 		t.Helper()
-		for i, c := range []struct {
-			holder, family int
-			limits         counts
-		}{
-			// holders and families
-			{9, 1, counts{4, 9, 9, 9}}, {1, 1, counts{4, 4, 9, 9}}, {1, 9, counts{9, 4, 9, 9}},
-			{9, 9, counts{5, 5, 5, 5}},
-			{1, 1, counts{9, 9, 4, 9}}, {1, 1, counts{9, 9, 9, 4}}, // sizes, keys
-		} {
-			if table.limits = c.limits; table.Room(holder(c.holder), family(c.family), runs(1)) != want[i] {
-				t.Errorf("%s, case %d: %t", when, i, !want[i])
+		for _, test := range tests {
+			table.limits = test.limits
+			got := table.HasCapacity(holder(test.holder), family(test.family), runs(1))
+			if want := test.fitsBeforeDrop || dropped; got != want {
+				t.Errorf("%s, %s: got HasCapacity %t, want %t", phase, test.name, got, want)
 			}
 		}
-		table.limits = limits
+		table.limits = defaultLimits
 	}
-	check("full", false, true, false, true, false, false)
+	checkAll("before the drop")
+
 	snapshot := table.Snapshot()
 	table.Drop("3")
-	table.Sweep(1 << 20)
-	check("one dropped, but not swept", true, true, true, true, true, true)
+	dropped = true
+	table.Sweep(allRows)
+	checkAll("while a snapshot prevents the sweep")
 	snapshot.Release()
-	check("released", true, true, true, true, true, true)
-	table.limits = counts{1, 1, 1, 1} // crowded
-	if table.Sweep(1); table.dead != 0 {
-		t.Errorf("%d records are left when numbers run out", table.dead)
+	checkAll("after the snapshot's release")
+
+	// With these limits the table is low on IDs, so a sweep of one row must cover all rows.
+	table.limits = resourceCounts{holders: 1, families: 1, sizes: 1, keys: 1}
+	table.Sweep(1)
+	if table.deadRecords != 0 {
+		t.Errorf("got %d dead records after a sweep that is low on IDs, want 0", table.deadRecords)
 	}
-	check("swept", true, true, true, true, true, true)
+	checkAll("after the sweep")
 }
 
-// recount counts anew what the table counts all the time.
-func (t *Table) recount() (n counts) {
-	families := map[uint32]bool{}
-	for i := range t.holders.all {
-		usage := t.holders.all[i].of.usage
-		n.holders += min(len(usage), 1)
-		for f, u := range usage {
-			families[f] = true
-			n.keys += u.keys
-		}
-	}
-	n.families = len(families)
-	return n
-}
-
-func TestTable_RoomForNamesCountsOnlyLiveNames(t *testing.T) {
+func TestHasNameCapacity_CountsOnlyNamesWithPlacements(t *testing.T) {
+	const familiesThatFit = 64
 	table := New(Options{})
-	long := strings.Repeat("n", MaxNameBytes/64-1)
-	family := func(i int) []Family { return []Family{{Model: long, Group: int64(i), Ranks: KVRank(1, 0), Width: 1}} }
-	holder, runs := Holder{Instance: "a", Tier: L1}, []Run{{Ranks: 1, Hashes: []byte{1}}}
-	stored := 0
-	for stored < 100 && table.RoomForNames(holder, family(stored), runs) {
-		table.Store(holder, family(stored), runs)
-		stored++
+	longName := strings.Repeat("n", MaxNameBytes/familiesThatFit-1)
+	family := func(i int) []Family {
+		return []Family{{Model: longName, Group: int64(i), Ranks: KVRank(1, 0), Width: 1}}
 	}
-	if stored != 64 {
-		t.Fatalf("got room for %d families, want 64", stored)
+	holder := Holder{Instance: "a", Tier: L1}
+	runs := []Run{{Ranks: 1, Hashes: []byte{1}}}
+	numStored := 0
+	for numStored < 100 && table.HasNameCapacity(holder, family(numStored), runs) {
+		table.Store(holder, family(numStored), runs)
+		numStored++
 	}
-	if !table.RoomForNames(holder, family(0), runs) {
-		t.Error("a full table has no room for a known family and holder")
+	if numStored != familiesThatFit {
+		t.Fatalf("got capacity for %d families, want %d", numStored, familiesThatFit)
 	}
-	if table.RoomForNames(Holder{Instance: long, Tier: L1}, family(0), runs) {
-		t.Error("a full table has room for another holder")
+	if !table.HasNameCapacity(holder, family(0), runs) {
+		t.Error("got HasNameCapacity false for a known family and holder in a full table, want true")
+	}
+	if table.HasNameCapacity(Holder{Instance: longName, Tier: L1}, family(0), runs) {
+		t.Error("got HasNameCapacity true for a new holder in a full table, want false")
 	}
 	table.Delete(holder, family(0), runs)
-	if !table.RoomForNames(holder, family(stored), runs) {
-		t.Error("deleting a family's last key did not free its name")
+	if !table.HasNameCapacity(holder, family(numStored), runs) {
+		t.Error("got HasNameCapacity false for a new family after another family was deleted, want true")
 	}
 	table.Drop("a")
 	if table.liveNameBytes != 0 {
 		t.Errorf("got %d bytes of names after dropping everything, want 0", table.liveNameBytes)
 	}
-}
-
-// recountNameBytes recomputes liveNameBytes.
-func (t *Table) recountNameBytes() (n int) {
-	families := map[uint32]bool{}
-	for i := range t.holders.all {
-		h := &t.holders.all[i].of
-		if len(h.usage) > 0 {
-			n += h.Holder.nameBytes()
-		}
-		for f := range h.usage {
-			families[f] = true
-		}
-	}
-	for f := range families {
-		n += t.families.all[f].key.nameBytes()
-	}
-	return n
 }

@@ -9,113 +9,99 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
 
-// Found is what Lookup finds. Its memory is used again by the next one.
+// Found is the result of Table.Lookup. Passing the same Found to another Lookup reuses its memory, and invalidates the
+// previous result.
 type Found struct {
-	Chunks []Chunk // one for each hash
-	copies []Copy
+	Chunks []Chunk // one element for each requested hash, in request order
+	copies []Copy  // backing array of all Chunk.Copies
 }
 
-// Chunk is what is known of up to 16 ranks of a chunk.
+// Chunk is the result of a lookup for one chunk in one key family.
 type Chunk struct {
-	Copies   []Copy     // sorted by instance, tier and backend; a rank's are those that have its bit
-	Accesses [16]uint64 // of each rank that has a copy
+	// Copies lists the visible copies, sorted by instance, tier and backend. It is empty if the chunk is not stored.
+	Copies []Copy
+	// Accesses has, for each rank index, the number of reads of the chunk, or 0 if that rank has no copy.
+	Accesses [ranksPerFamily]uint64
 }
 
-// Copy is what a holder keeps of a chunk: equal parts of some of its ranks.
+// Copy describes the placements that one holder has of one chunk, for one or more ranks with the same size.
 type Copy struct {
-	*Holder        // never changes
-	Size    int64  // of each part
-	Ranks   uint16 // as in a Run
+	*Holder        // shared with the table; must not be modified
+	Size    int64  // bytes per rank
+	Ranks   uint16 // rank mask, as in Run.Ranks
 }
 
-// A lookup reads so many chunks, or little more than so many copies, under one lock. The writer
-// waits for as long.
+// Lookup releases the read lock when it reaches either of these counts, which bounds how long the writer waits.
 const (
-	chunksAtOnce = 256
-	copiesAtOnce = 4096
+	lookupChunksPerLock = 256
+	lookupCopiesPerLock = 4096 // checked after each chunk, so it can be exceeded by the copies of one chunk
 )
 
-// Lookup finds chunks of a family, all its ranks at once. See World for engines with more.
-func (t *Table) Lookup(f Family, hashes []byte, into *Found) {
-	into.Chunks, into.copies = into.Chunks[:0], into.copies[:0]
+// Lookup finds the visible copies of the given chunks, for all ranks of a key family, and stores them in result. hashes
+// is a concatenation of chunk hashes of f.Width bytes each. An engine with more than 16 ranks needs one Lookup for each
+// family of its layout; see SingleNodeLayout.
+//
+// Cost: Lookup does not allocate once result has grown to the required size.
+func (t *Table) Lookup(f Family, hashes []byte, result *Found) {
+	result.Chunks = result.Chunks[:0]
+	result.copies = result.copies[:0]
 	if f.Width < 1 || f.Width > MaxHash {
 		return
 	}
 	for len(hashes) >= f.Width {
-		first, most := len(into.Chunks), len(into.copies)+copiesAtOnce
-		var found [chunksAtOnce]*rows.Row
+		batchStart := len(result.Chunks)
+		copiesLimit := len(result.copies) + lookupCopiesPerLock
+		var rowBuf [lookupChunksPerLock]*rows.Row
+		batchLen := min(len(hashes)/f.Width, len(rowBuf))
+
 		t.mu.RLock()
-		for _, r := range t.rowsOf(f, hashes[:min(len(hashes)/f.Width, len(found))*f.Width], found[:0]) {
-			if t.describe(r, into); len(into.copies) >= most {
+		for _, row := range t.appendRows(rowBuf[:0], f, hashes[:batchLen*f.Width]) {
+			t.appendChunkResult(result, row)
+			if len(result.copies) >= copiesLimit {
 				break
 			}
 		}
 		t.mu.RUnlock()
-		for _, c := range into.Chunks[first:] {
-			if len(c.Copies) > 1 {
-				slices.SortFunc(c.Copies, Copy.compare)
+
+		for _, chunk := range result.Chunks[batchStart:] {
+			if len(chunk.Copies) > 1 {
+				slices.SortFunc(chunk.Copies, Copy.compare)
 			}
 		}
-		hashes = hashes[(len(into.Chunks)-first)*f.Width:]
+		numDone := len(result.Chunks) - batchStart
+		hashes = hashes[numDone*f.Width:]
 	}
 }
 
-// rowsOf appends the row of each chunk, or nil. The waits for memory overlap.
-func (t *Table) rowsOf(f Family, hashes []byte, into []*rows.Row) []*rows.Row {
-	number := t.families.of[f]
-	if number == 0 {
-		return append(into, make([]*rows.Row, len(hashes)/f.Width)...)
-	}
-	seed := t.families.all[number].of.seed
-	var group [32]rows.Chunk
-	for len(hashes) > 0 {
-		n := 0
-		for ; n < len(group) && len(hashes) > 0; n++ {
-			name(&group[n], hashes[:f.Width], number, seed)
-			hashes = hashes[f.Width:]
-		}
-		t.rows.Prefetch(group[:n])
-		for i := range n {
-			var r *rows.Row
-			if at := t.rows.Find(&group[i]); at != 0 {
-				r = t.rows.At(at)
-			}
-			into = append(into, r)
-		}
-	}
-	return into
-}
-
-// rowOf returns the row of a chunk, or nil.
-func (t *Table) rowOf(f Family, hash []byte) *rows.Row {
-	if f.Width != len(hash) || len(hash) == 0 {
-		return nil
-	}
-	var one [1]*rows.Row
-	return t.rowsOf(f, hash, one[:0])[0]
-}
-
-// describe appends what is visible of a row, in no order.
-func (t *Table) describe(r *rows.Row, into *Found) {
-	from, ranks := len(into.copies), uint16(0)
-	if r != nil {
-		for _, x := range t.rows.Records(r) {
-			if t.visible(x.Holder()) {
-				holder, size := t.holders.all[x.Holder()].of.Holder, t.sizes.all[x.Size()].key
-				into.copies = append(into.copies, Copy{holder, size, x.Ranks()})
-				ranks |= x.Ranks()
+// appendChunkResult appends one Chunk to result, with the unsorted visible copies and the access count of a row. If row
+// is nil, the Chunk is empty. The caller must hold t.mu.
+func (t *Table) appendChunkResult(result *Found, row *rows.Row) {
+	start := len(result.copies)
+	var ranks uint16
+	if row != nil {
+		for _, record := range t.rows.Records(row) {
+			if t.isVisible(record.Holder()) {
+				result.copies = append(result.copies, Copy{
+					Holder: t.holders.entries[record.Holder()].value.Holder,
+					Size:   t.sizes.entries[record.Size()].key,
+					Ranks:  record.Ranks(),
+				})
+				ranks |= record.Ranks()
 			}
 		}
 	}
-	into.Chunks = append(into.Chunks, Chunk{Copies: into.copies[from:len(into.copies):len(into.copies)]})
-	if r == nil || r.Accesses == 0 {
+	end := len(result.copies)
+	result.Chunks = append(result.Chunks, Chunk{Copies: result.copies[start:end:end]})
+	if row == nil || row.Accesses == 0 {
 		return
 	}
-	for found := &into.Chunks[len(into.Chunks)-1]; ranks != 0; ranks &= ranks - 1 {
-		found.Accesses[bits.TrailingZeros16(ranks)] = uint64(r.Accesses)
+	chunk := &result.Chunks[len(result.Chunks)-1]
+	for ; ranks != 0; ranks &= ranks - 1 {
+		chunk.Accesses[bits.TrailingZeros16(ranks)] = uint64(row.Accesses)
 	}
 }
 
+// compare orders the copies of a chunk by holder, and then by rank mask.
 func (c Copy) compare(other Copy) int {
 	if order := c.Holder.compare(other.Holder); order != 0 {
 		return order
@@ -123,8 +109,7 @@ func (c Copy) compare(other Copy) int {
 	return cmp.Compare(c.Ranks, other.Ranks)
 }
 
-// compare gives the order of a key's placements. Where instance, tier and backend are equal, one
-// is in a shared pool.
+// compare orders holders by instance, tier and backend, then private before shared, and then by incarnation.
 func (h *Holder) compare(other *Holder) int {
 	if order := strings.Compare(h.Instance, other.Instance); order != 0 {
 		return order
@@ -144,114 +129,112 @@ func (h *Holder) compare(other *Holder) int {
 	return cmp.Compare(h.Incarnation, other.Incarnation)
 }
 
-// Find returns a key's placements. The entry's memory is used again.
-func (t *Table) Find(k Key, into *Entry) bool {
+// Find sets entry to a key with its visible placements, and reports whether there are any. Find reuses the memory of
+// entry.Placements.
+func (t *Table) Find(k Key, entry *Entry) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.entry(k, Filter{}, into)
+	return t.findEntry(k, Filter{}, entry)
 }
 
-// entry fills in the selected placements of a key, and reports whether there are any.
-func (t *Table) entry(k Key, f Filter, into *Entry) (found bool) {
-	into.Key, into.Placements, into.Accesses = k, into.Placements[:0], 0
-	family, rank := k.Family()
-	if r := t.rowOf(family, k.Hash); r != nil {
-		t.fill(r, rank, f, into)
+// findEntry sets entry to a key with those of its visible placements that match the filter, and reports whether there
+// are any. The caller must hold t.mu.
+func (t *Table) findEntry(k Key, filter Filter, entry *Entry) (found bool) {
+	entry.Key = k
+	entry.Placements = entry.Placements[:0]
+	entry.Accesses = 0
+	family, rankIndex := k.Family()
+	if row := t.findRow(family, k.Hash); row != nil {
+		t.fillEntry(entry, row, rankIndex, filter)
 	}
-	return len(into.Placements) > 0
+	return len(entry.Placements) > 0
 }
 
-// fill adds what a row has of a rank.
-func (t *Table) fill(r *rows.Row, rank int, f Filter, into *Entry) {
-	for _, x := range t.rows.Records(r) {
-		if h := t.holders.all[x.Holder()].of.Holder; x.Ranks()&(1<<rank) != 0 && t.visible(x.Holder()) && f.has(h) {
-			into.Placements = append(into.Placements, Placement{*h, t.sizes.all[x.Size()].key})
+// fillEntry adds to entry the visible placements of one rank of a row that match the filter, in sorted order. If there
+// are any, it also sets the access count. The caller must hold t.mu.
+func (t *Table) fillEntry(entry *Entry, row *rows.Row, rankIndex int, filter Filter) {
+	for _, record := range t.rows.Records(row) {
+		holder := t.holders.entries[record.Holder()].value.Holder
+		if record.Ranks()&(1<<rankIndex) != 0 && t.isVisible(record.Holder()) && filter.matches(holder) {
+			size := t.sizes.entries[record.Size()].key
+			entry.Placements = append(entry.Placements, Placement{Holder: *holder, Size: size})
 		}
 	}
-	if len(into.Placements) > 0 {
-		slices.SortFunc(into.Placements, func(a, b Placement) int { return a.Holder.compare(&b.Holder) })
-		into.Accesses = uint64(r.Accesses)
+	if len(entry.Placements) > 0 {
+		slices.SortFunc(entry.Placements, func(a, b Placement) int { return a.Holder.compare(&b.Holder) })
+		entry.Accesses = uint64(row.Accesses)
 	}
 }
 
-// selects returns what a scan takes.
-func (f *Filter) selects() func(*Holder) bool {
-	if *f == (Filter{}) {
-		return nil
-	}
-	return f.has
-}
-
-func (f *Filter) has(h *Holder) bool {
-	return (f.Tier == 0 || h.Tier == f.Tier) &&
-		(f.Instance == "" || h.Instance == f.Instance) && (f.Backend == "" || h.Backend == f.Backend)
-}
-
-// Groups returns the groups, besides 0, in which a rank's part of a chunk is stored, ascending.
+// Groups returns the object groups, other than 0, in which the key's chunk and rank have a visible placement. The
+// groups are in ascending order. k.Group is ignored.
 func (t *Table) Groups(k Key) (groups []int64) {
-	f, _ := k.Family()
-	var e Entry
-	for _, k.Group = range t.GroupsOf(f) {
-		if t.Find(k, &e) {
-			groups = append(groups, k.Group)
+	family, _ := k.Family()
+	var entry Entry
+	for _, group := range t.GroupsOf(family) {
+		k.Group = group
+		if t.Find(k, &entry) {
+			groups = append(groups, group)
 		}
 	}
 	return groups
 }
 
-// Clock returns when the last chunk was stored or needed in L2. It counts those times.
-func (t *Table) Clock() uint64 {
+// RanksAt returns the mask of a chunk's ranks that a server holds visibly in one tier. Shared pools do not count.
+func (t *Table) RanksAt(server string, tier Tier, family Family, hash []byte) (ranks uint16) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return t.clock
-}
-
-// Used returns when any rank of a key's chunk was last stored or needed in L2, by the Clock. 0: the
-// chunk is unknown.
-func (t *Table) Used(k Key) uint64 {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	family, _ := k.Family()
-	if r := t.rowOf(family, k.Hash); r != nil {
-		return r.LastUsed()
+	row := t.findRow(family, hash)
+	if row == nil {
+		return 0
 	}
-	return 0
+	for _, record := range t.rows.Records(row) {
+		holder := t.holders.entries[record.Holder()].value.Holder
+		if holder.Instance == server && holder.Tier == tier && !holder.Shared && t.isVisible(record.Holder()) {
+			ranks |= record.Ranks()
+		}
+	}
+	return ranks
 }
 
-// Has reports whether somebody has any part of a chunk.
+// Has reports whether any rank of a chunk has a visible placement in any of the given key families.
 func (t *Table) Has(families []Family, hash []byte) bool {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	return slices.ContainsFunc(families, func(f Family) bool { return t.has(f, hash) })
+	return slices.ContainsFunc(families, func(f Family) bool { return t.hasVisibleCopy(f, hash) })
 }
 
-func (t *Table) has(f Family, hash []byte) bool {
-	r := t.rowOf(f, hash)
-	return r != nil && slices.ContainsFunc(t.rows.Records(r), func(x rows.Record) bool { return t.visible(x.Holder()) })
+// hasVisibleCopy reports whether any rank of a chunk has a visible placement in a key family. The caller must hold
+// t.mu.
+func (t *Table) hasVisibleCopy(f Family, hash []byte) bool {
+	row := t.findRow(f, hash)
+	isVisible := func(record rows.Record) bool { return t.isVisible(record.Holder()) }
+	return row != nil && slices.ContainsFunc(t.rows.Records(row), isVisible)
 }
 
-// maxAsked is in how many families Held and FamiliesWith look for a chunk.
-const maxAsked = 1000
+// maxSearchedFamilies is the largest number of key families for which FamiliesWith and MayContain search by hash alone.
+// Such a search costs one index lookup per family.
+const maxSearchedFamilies = 1000
 
-// Held reports whether somebody has any part of a chunk, in whichever family. If there are too
-// many families to look in all, it says so.
-func (t *Table) Held(hash []byte) bool {
-	all, few := t.FamiliesWith(hash, nil)
-	return len(all) > 0 || !few
+// MayContain reports whether a chunk may have a visible placement in any key family. The result is exact if the table
+// has at most 1,000 families. With more, MayContain does not search and always returns true.
+func (t *Table) MayContain(hash []byte) bool {
+	families, searched := t.FamiliesWith(hash, nil)
+	return len(families) > 0 || !searched
 }
 
-// FamiliesWith appends the families in which somebody has a chunk. If there are too many families to
-// look in all, it says so.
-func (t *Table) FamiliesWith(hash []byte, into []Family) (all []Family, few bool) {
+// FamiliesWith appends to dst the key families in which a chunk has a visible placement, in no particular order. If the
+// table has more than 1,000 families, FamiliesWith does not search, and returns dst and false.
+func (t *Table) FamiliesWith(hash []byte, dst []Family) (families []Family, searched bool) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	if t.live.families > maxAsked {
-		return into, false
+	if t.live.families > maxSearchedFamilies {
+		return dst, false
 	}
-	for f := range t.families.of {
-		if t.has(f, hash) {
-			into = append(into, f)
+	for f := range t.families.ids {
+		if t.hasVisibleCopy(f, hash) {
+			dst = append(dst, f)
 		}
 	}
-	return into, true
+	return dst, true
 }

@@ -3,8 +3,7 @@ package chunks
 import (
 	"bytes"
 	"fmt"
-	"iter"
-	"maps"
+	"math"
 	"math/rand/v2"
 	"reflect"
 	"slices"
@@ -12,267 +11,353 @@ import (
 	"testing"
 )
 
-// player makes random changes to tables and to their model.
-type player struct {
-	*rand.Rand
-	*testing.T
-	tables []*Table // the same changes, but with sweeps and snapshots at other times
-	model  *naive
-	known  []Family // few, so that changes meet
-	last   string
-	now    int64 // in minutes
+// Two tables receive the same random writes as a referenceTable, but sweep and take snapshots at different times, as
+// replicas do. Their digests must stay equal, and all queries and restored snapshots must match the reference.
+func TestTable_MatchesReferenceUnderRandomWrites(t *testing.T) {
+	const numSteps = 150
+	numSeeds := 12
+	if testing.Short() {
+		numSeeds = 5
+	}
+	type openSnapshot struct {
+		snapshot *Snapshot
+		want     *referenceTable // the reference at the time of the snapshot
+	}
+	for seed := range numSeeds {
+		m := newModelTest(t, seed)
+		var snapshots []openSnapshot
+		for step := range numSteps {
+			m.advanceClock()
+			m.applyRandomWrite()
+			table := pickOne(m.rand, m.replicas)
+			if m.oneIn(3) {
+				table.Sweep(m.rand.IntN(500))
+			}
+			if m.oneIn(30) {
+				snapshots = append(snapshots, openSnapshot{snapshot: table.Snapshot(), want: m.reference.clone()})
+			}
+			if len(snapshots) > 0 && m.oneIn(20) {
+				m.checkFullScans(restore(t, snapshots[0].snapshot), snapshots[0].want)
+				snapshots = snapshots[1:]
+			}
+			m.requireEqual("Digest of the second replica", m.replicas[1].Digest(), m.replicas[0].Digest())
+			m.checkRandomQueries(table)
+			if step%50 == 0 {
+				m.checkFullScans(table, m.reference)
+			}
+		}
+		for _, open := range snapshots {
+			m.checkFullScans(restore(t, open.snapshot), open.want)
+		}
+		for _, table := range m.replicas {
+			m.checkFullScans(table, m.reference)
+			for _, instance := range modelInstances {
+				table.Drop(instance)
+			}
+			table.Sweep(allRows)
+			if table.deadRecords != 0 {
+				t.Errorf("seed %d: got %d dead records after a full sweep, want 0", seed, table.deadRecords)
+			}
+		}
+	}
 }
 
+// modelTest applies the same random writes to several tables and to a referenceTable, and compares their results.
+type modelTest struct {
+	t         *testing.T
+	seed      int
+	rand      *rand.Rand
+	replicas  []*Table
+	reference *referenceTable
+	families  []Family // the key families in use; there are few, so that writes often hit the same rows
+	lastWrite string   // description of the latest write, for failure messages
+	nowMinute int64    // current Unix minute
+}
+
+// The values from which a modelTest draws its holders, key families and engine layouts.
 var (
-	instances = []string{"a", "b", "c", "d", "e"}
-	backends  = []string{"", "fs", "nixl"}
-	widths    = []int{1, 8, 20, 32, 33, 64}
+	modelInstances  = []string{"a", "b", "c", "d", "e"}
+	modelBackends   = []string{"", "fs", "nixl"}
+	modelHashWidths = []int{1, 8, 20, 32, 33, 64}
+	modelWorldSizes = []int{1, 2, 8, 20}
 )
 
-func pick[T any](p *player, of []T) T { return of[p.IntN(len(of))] }
-
-func (p *player) holder() Holder {
-	return Holder{pick(p, instances), int64(p.IntN(2)), pick(p, []Tier{L1, L2}), pick(p, backends), p.IntN(4) == 0}
-}
-
-func (p *player) family() Family {
-	if len(p.known) < 5 {
-		p.known = append(p.known, p.newFamily())
+// newModelTest returns a test with two empty replicas, whose random choices are determined by the seed.
+func newModelTest(t *testing.T, seed int) *modelTest {
+	return &modelTest{
+		t:         t,
+		seed:      seed,
+		rand:      rand.New(rand.NewPCG(uint64(seed), 1)),
+		replicas:  []*Table{New(Options{}), New(Options{})},
+		reference: newReferenceTable(),
+		nowMinute: startMinute,
 	}
-	return pick(p, p.known)
 }
 
-func (p *player) newFamily() Family {
-	ranks := KVRank(pick(p, []int{1, 2, 8, 20}), 0)
-	switch p.IntN(12) {
+// pickOne returns a random element of choices.
+func pickOne[T any](r *rand.Rand, choices []T) T { return choices[r.IntN(len(choices))] }
+
+// oneIn returns true with a probability of 1/n.
+func (m *modelTest) oneIn(n int) bool { return m.rand.IntN(n) == 0 }
+
+// randomHolder returns a private or shared holder on one of modelInstances.
+func (m *modelTest) randomHolder() Holder {
+	return Holder{
+		Instance:    pickOne(m.rand, modelInstances),
+		Incarnation: int64(m.rand.IntN(2)),
+		Tier:        pickOne(m.rand, []Tier{L1, L2}),
+		Backend:     pickOne(m.rand, modelBackends),
+		Shared:      m.oneIn(4),
+	}
+}
+
+// randomFamily returns one of five key families, which it generates during its first five calls.
+func (m *modelTest) randomFamily() Family {
+	if len(m.families) < 5 {
+		m.families = append(m.families, m.generateFamily())
+	}
+	return pickOne(m.rand, m.families)
+}
+
+// generateFamily returns a new random key family, which occasionally has an unusual or invalid first rank.
+func (m *modelTest) generateFamily() Family {
+	firstRank := KVRank(pickOne(m.rand, modelWorldSizes), 0)
+	switch m.rand.IntN(12) {
 	case 0:
-		ranks = KVRank(20, 16)
+		firstRank = KVRank(20, 16) // the second block of ranks
 	case 1:
-		ranks = KVRank(8, 3) // not settled
+		firstRank = KVRank(8, 3) // not the first rank of a block, so the family cannot have keys
 	case 2:
-		ranks = pick(p, []int64{-1, 7, 1 << 40})
+		firstRank = pickOne(m.rand, []int64{-1, 7, 1 << 40}) // not in LMCache's packing
 	}
-	return Family{pick(p, []string{"m", "n"}), pick(p, []string{"", "t"}), int64(max(0, p.IntN(8)-5)), ranks,
-		pick(p, widths), pick(p, []Tags{"", "", "", NewTags(map[string]string{"lora": "a"})})}
+	return Family{
+		Model: pickOne(m.rand, []string{"m", "n"}),
+		Salt:  pickOne(m.rand, []string{"", "t"}),
+		Group: int64(max(0, m.rand.IntN(8)-5)), // usually 0
+		Ranks: firstRank,
+		Width: pickOne(m.rand, modelHashWidths),
+		Tags:  pickOne(m.rand, []Tags{"", "", "", NewTags(map[string]string{"lora": "a"})}),
+	}
 }
 
-// hash returns one of few hashes.
-func (p *player) hash(width int) []byte {
-	h := bytes.Repeat([]byte{byte(p.IntN(3)), 7}, width)[:width]
-	h[width-1] = byte(p.IntN(6))
-	return h
+// randomHash returns one of at most 18 chunk hashes of the given width.
+func (m *modelTest) randomHash(width int) []byte {
+	hash := bytes.Repeat([]byte{byte(m.rand.IntN(3)), 7}, width)[:width]
+	hash[width-1] = byte(m.rand.IntN(6))
+	return hash
 }
 
-func (p *player) runs() (families []Family, runs []Run) {
-	for range 1 + p.IntN(3) {
-		families = append(families, p.family())
+// randomRuns returns the keys for one Store, Delete or Access.
+func (m *modelTest) randomRuns() (families []Family, runs []Run) {
+	for range 1 + m.rand.IntN(3) {
+		families = append(families, m.randomFamily())
 	}
-	for range 1 + p.IntN(4) {
-		r := Run{Family: p.IntN(len(families)),
-			Ranks: pick(p, []uint16{1, 2, 3, 0xff, 0xffff, uint16(p.IntN(1 << 16))}),
-			Size:  pick(p, []int64{0, 100, 7, 1 << 50, 0, 100, 7, 8, 9, 1 << 50, SizeKept}),
-			Times: pick(p, []uint32{1, 1, 2, 3e9})}
-		for range p.IntN(50) {
-			r.Hashes = append(r.Hashes, p.hash(families[r.Family].Width)...)
+	for range 1 + m.rand.IntN(4) {
+		run := Run{
+			Family: m.rand.IntN(len(families)),
+			Ranks:  pickOne(m.rand, []uint16{1, 2, 3, 0xff, 0xffff, uint16(m.rand.IntN(1 << 16))}),
+			Size:   pickOne(m.rand, []int64{0, 100, 7, 1 << 50, 0, 100, 7, 8, 9, 1 << 50, SizeKept}),
+			Times:  pickOne(m.rand, []uint32{1, 1, 2, 3e9}),
 		}
-		runs = append(runs, r)
+		for range m.rand.IntN(50) {
+			run.Hashes = append(run.Hashes, m.randomHash(families[run.Family].Width)...)
+		}
+		runs = append(runs, run)
 	}
 	return families, runs
 }
 
-// pass lets some time go by, of which the next change may know nothing.
-func (p *player) pass() {
-	p.now += pick(p, []int64{0, 0, 0, 1, 9, 100})
-	now := p.now * int64(min(1, p.IntN(5)))
-	p.model.SetMinute(now)
-	for _, t := range p.tables {
-		t.SetMinute(now)
+// tableWriter has the write methods that Table and referenceTable have in common.
+type tableWriter interface {
+	SetMinute(now int64)
+	Store(h Holder, families []Family, runs []Run)
+	Delete(h Holder, families []Family, runs []Run)
+	Access(tier Tier, families []Family, runs []Run)
+	Hide(instance string)
+	Show(instance string)
+	Drop(instance string)
+	Forget(instance string)
+}
+
+// applyToAll runs a write on the reference and on each replica, and keeps its description for failure messages.
+func (m *modelTest) applyToAll(description string, write func(tableWriter)) {
+	m.lastWrite = description
+	write(m.reference)
+	for _, table := range m.replicas {
+		write(table)
 	}
 }
 
-func (p *player) step() {
-	p.pass()
-	switch n := p.IntN(100); {
-	case n < 45:
-		h := p.holder()
-		families, runs := p.runs()
-		p.last = fmt.Sprintf("store %+v", h)
-		p.model.Store(h, families, runs)
-		for _, t := range p.tables {
-			t.Store(h, families, runs)
-		}
-	case n < 70:
-		h := p.holder()
-		families, runs := p.runs()
-		p.last = fmt.Sprintf("delete %+v", h)
-		p.model.Delete(h, families, runs)
-		for _, t := range p.tables {
-			t.Delete(h, families, runs)
-		}
-	case n < 88:
-		tier := pick(p, []Tier{L1, L2})
-		families, runs := p.runs()
-		p.last = fmt.Sprintf("access %v", tier)
-		p.model.Access(tier, families, runs)
-		for _, t := range p.tables {
-			t.Access(tier, families, runs)
-		}
-	case n < 92:
-		p.all("hide", pick(p, instances), (*naive).Hide, (*Table).Hide)
-	case n < 96:
-		p.all("show", pick(p, instances), (*naive).Show, (*Table).Show)
-	case n < 97:
-		p.all("forget", pick(p, instances), (*naive).Forget, (*Table).Forget)
+// advanceClock moves the wall clock forward by a random amount. One time in five, it tells the tables that the time of
+// the next write is unknown.
+func (m *modelTest) advanceClock() {
+	m.nowMinute += pickOne(m.rand, []int64{0, 0, 0, 1, 9, 100})
+	reported := m.nowMinute
+	if m.oneIn(5) {
+		reported = 0
+	}
+	m.applyToAll("SetMinute", func(w tableWriter) { w.SetMinute(reported) })
+}
+
+// applyRandomWrite runs one random write on the reference and on each replica.
+func (m *modelTest) applyRandomWrite() {
+	switch percentile := m.rand.IntN(100); {
+	case percentile < 45:
+		h := m.randomHolder()
+		families, runs := m.randomRuns()
+		m.applyToAll(fmt.Sprintf("Store(%+v)", h), func(w tableWriter) { w.Store(h, families, runs) })
+	case percentile < 70:
+		h := m.randomHolder()
+		families, runs := m.randomRuns()
+		m.applyToAll(fmt.Sprintf("Delete(%+v)", h), func(w tableWriter) { w.Delete(h, families, runs) })
+	case percentile < 88:
+		tier := pickOne(m.rand, []Tier{L1, L2})
+		families, runs := m.randomRuns()
+		m.applyToAll(fmt.Sprintf("Access(%v)", tier), func(w tableWriter) { w.Access(tier, families, runs) })
+	case percentile < 92:
+		m.applyToRandomServer("Hide", tableWriter.Hide)
+	case percentile < 96:
+		m.applyToRandomServer("Show", tableWriter.Show)
+	case percentile < 97:
+		m.applyToRandomServer("Forget", tableWriter.Forget)
 	default:
-		p.all("drop", pick(p, instances), (*naive).Drop, (*Table).Drop)
+		m.applyToRandomServer("Drop", tableWriter.Drop)
 	}
 }
 
-func (p *player) all(what, instance string, model func(*naive, string), table func(*Table, string)) {
-	p.last = what + " " + instance
-	model(p.model, instance)
-	for _, t := range p.tables {
-		table(t, instance)
-	}
+// applyToRandomServer picks a server, and calls the named method for it on the reference and on each replica.
+func (m *modelTest) applyToRandomServer(name string, method func(w tableWriter, instance string)) {
+	instance := pickOne(m.rand, modelInstances)
+	m.applyToAll(fmt.Sprintf("%s(%q)", name, instance), func(w tableWriter) { method(w, instance) })
 }
 
-func (p *player) same(what string, got, want any) {
-	p.Helper()
+// requireEqual ends the test if the results of the named query differ. Nil and empty slices count as equal.
+func (m *modelTest) requireEqual(query string, got, want any) {
+	m.t.Helper()
 	if reflect.DeepEqual(got, want) {
 		return
 	}
-	if a, b := fmt.Sprintf("%+v", got), fmt.Sprintf("%+v", want); a != b { // nil and empty are alike
-		p.Fatalf("after %s: %s\n%.3000s\nwant\n%.3000s", p.last, what, a, b)
+	gotText := fmt.Sprintf("%+v", got)
+	wantText := fmt.Sprintf("%+v", want)
+	if gotText != wantText {
+		m.t.Fatalf("seed %d, after %s: %s:\ngot  %.3000s\nwant %.3000s", m.seed, m.lastWrite, query, gotText, wantText)
 	}
 }
 
-// look compares some answers.
-func (p *player) look(t *Table, m *naive) {
-	p.Helper()
-	f := p.family()
-	hashes := slices.Concat(p.hash(f.Width), p.hash(f.Width), p.hash(f.Width))
-	var found, wanted Found
-	t.Lookup(f, hashes, &found)
-	m.Lookup(f, hashes, &wanted)
-	p.same("lookup", plain(found), plain(wanted))
+// checkRandomQueries compares a replica with the reference on queries for a few random keys, and checks the replica's
+// running totals.
+func (m *modelTest) checkRandomQueries(table *Table) {
+	m.t.Helper()
+	family := m.randomFamily()
+	hashes := slices.Concat(m.randomHash(family.Width), m.randomHash(family.Width), m.randomHash(family.Width))
+	var gotFound, wantFound Found
+	table.Lookup(family, hashes, &gotFound)
+	m.reference.Lookup(family, hashes, &wantFound)
+	m.requireEqual("Lookup", formatFound(gotFound), formatFound(wantFound))
 
-	world := World(f, pick(p, []int{1, 2, 8, 20}))
-	p.same("match", t.Match(world, hashes, nil), m.Match(world, hashes, nil))
+	layout := SingleNodeLayout(family, pickOne(m.rand, modelWorldSizes))
+	m.requireEqual("Match", table.Match(layout, hashes, nil), m.reference.Match(layout, hashes))
 
-	k := f.Key(p.hash(f.Width), JoinRank(f.Ranks, p.IntN(3)))
-	var got, want Entry
-	if a, b := t.Find(k, &got), m.Find(k, &want); a != b || a && !reflect.DeepEqual(got, want) {
-		p.Fatalf("after %s: find %+v: %t, %+v, want %t, %+v", p.last, k, a, got, b, want)
+	key := family.Key(m.randomHash(family.Width), JoinRank(family.Ranks, m.rand.IntN(3)))
+	var gotEntry, wantEntry Entry
+	exists := m.reference.Find(key, &wantEntry)
+	m.requireEqual(fmt.Sprintf("Find(%+v)", key), table.Find(key, &gotEntry), exists)
+	if exists {
+		m.requireEqual("entry of Find", gotEntry, wantEntry)
 	}
-	p.same("counts", t.live, t.recount())
-	p.same("name bytes", t.liveNameBytes, t.recountNameBytes())
-	p.same("held", t.Held(k.Hash), m.Held(k.Hash))
-	p.same("groups", t.Groups(k), m.Groups(k))
-	for _, g := range m.Groups(k) {
-		if f.Ranks, _ = SplitRank(k.Rank); !slices.Contains(t.GroupsOf(f), g) {
-			p.Fatalf("after %s: no group %d of %+v in %v", p.last, g, f, t.GroupsOf(f))
+	m.requireEqual("MayContain", table.MayContain(key.Hash), m.reference.MayContain(key.Hash))
+
+	wantGroups := m.reference.Groups(key)
+	m.requireEqual("Groups", table.Groups(key), wantGroups)
+	family.Ranks, _ = SplitRank(key.Rank)
+	for _, group := range wantGroups {
+		if got := table.GroupsOf(family); !slices.Contains(got, group) {
+			m.t.Fatalf("seed %d, after %s: got GroupsOf(%+v) = %v, want it to contain %d",
+				m.seed, m.lastWrite, family, got, group)
 		}
 	}
 
-	if p.IntN(10) > 0 {
-		return
+	wantLive, wantNameBytes := recountLiveTotals(table)
+	m.requireEqual("live counts", table.live, wantLive)
+	m.requireEqual("live name bytes", table.liveNameBytes, wantNameBytes)
+
+	if m.oneIn(10) {
+		filter := Filter{
+			Tier:     pickOne(m.rand, []Tier{0, 0, L1, L2}),
+			Instance: pickOne(m.rand, []string{"", "", "a"}),
+			Backend:  pickOne(m.rand, []string{"", "", "fs"}),
+		}
+		m.checkList(table, m.reference, filter, m.rand.IntN(300), m.rand.IntN(50))
 	}
-	filter := Filter{pick(p, []Tier{0, 0, L1, L2}), pick(p, []string{"", "", "a"}), pick(p, []string{"", "", "fs"})}
-	offset, limit := p.IntN(300), p.IntN(50)
-	total, page := t.List(filter, offset, limit)
-	wantTotal, wantPage := m.List(filter, offset, limit)
-	p.same("total", total, wantTotal)
-	p.same("page", page, wantPage)
 }
 
-func plain(f Found) (lines []string) {
-	for _, c := range f.Chunks {
-		line := fmt.Sprint(c.Accesses)
-		for _, x := range c.Copies {
-			line += fmt.Sprintf(" %+v %d %x", *x.Holder, x.Size, x.Ranks)
+// checkList compares one page of List between a table and a reference.
+func (m *modelTest) checkList(table *Table, reference *referenceTable, filter Filter, offset, limit int) {
+	m.t.Helper()
+	gotTotal, gotPage := table.List(filter, offset, limit)
+	wantTotal, wantPage := reference.List(filter, offset, limit)
+	m.requireEqual("total of List", gotTotal, wantTotal)
+	m.requireEqual("page of List", gotPage, wantPage)
+}
+
+// checkFullScans compares a table with a reference on the queries that cover all of its contents.
+func (m *modelTest) checkFullScans(table *Table, reference *referenceTable) {
+	m.t.Helper()
+	m.checkList(table, reference, Filter{}, 0, math.MaxInt32)
+	m.requireEqual("Keys", table.Keys(), reference.Keys())
+	for _, salt := range []string{"", "t"} {
+		m.requireEqual("Oldest", slices.Collect(oldestOfTenant(table, salt)), reference.Oldest(salt))
+	}
+	m.requireEqual("Usage", formatUsage(table.Usage()), formatUsage(reference.Usage()))
+	servers := map[string]bool{"a": true, "b": true, "without-chunks": true}
+	if m.oneIn(2) {
+		servers["c"] = true
+	}
+	for _, window := range []int64{0, 60, minutesPerDay} {
+		got := table.Footprints(servers, m.nowMinute, window)
+		m.requireEqual("Footprints", got, reference.Footprints(servers, m.nowMinute, window))
+	}
+}
+
+// recountLiveTotals recomputes Table.live and Table.liveNameBytes from the usage of each holder.
+func recountLiveTotals(table *Table) (live resourceCounts, nameBytes int) {
+	familyIDs := map[uint32]bool{}
+	for id := range table.holders.entries {
+		holder := &table.holders.entries[id].value
+		if len(holder.usage) > 0 {
+			live.holders++
+			nameBytes += holder.Holder.nameBytes()
+		}
+		for familyID, usage := range holder.usage {
+			familyIDs[familyID] = true
+			live.keys += usage.keys
+		}
+	}
+	live.families = len(familyIDs)
+	for familyID := range familyIDs {
+		nameBytes += table.families.entries[familyID].key.nameBytes()
+	}
+	return live, nameBytes
+}
+
+// formatFound returns one line for each chunk of a lookup result, with holders as values instead of pointers.
+func formatFound(found Found) (lines []string) {
+	for _, chunk := range found.Chunks {
+		line := fmt.Sprint(chunk.Accesses)
+		for _, c := range chunk.Copies {
+			line += fmt.Sprintf(" %+v %d %x", *c.Holder, c.Size, c.Ranks)
 		}
 		lines = append(lines, line)
 	}
 	return lines
 }
 
-func oldest(t *Table, salt string) iter.Seq[Entry] {
-	return t.Oldest(map[string]bool{salt: true}, func() bool { return true })
-}
-
-// compare compares everything that is there.
-func (p *player) compare(t *Table, m *naive) {
-	p.Helper()
-	total, all := t.List(Filter{}, 0, 1<<30)
-	wantTotal, want := m.List(Filter{}, 0, 1<<30)
-	p.same("total", total, wantTotal)
-	p.same("list", all, want)
-	p.same("keys", t.Keys(), m.Keys())
-	for _, salt := range []string{"", "t"} {
-		p.same("oldest", slices.Collect(oldest(t, salt)), slices.Collect(m.Oldest(salt)))
+// formatUsage returns the usage entries as sorted lines.
+func formatUsage(usage []Usage) string {
+	lines := make([]string, len(usage))
+	for i, u := range usage {
+		lines[i] = fmt.Sprintf("%+v", u)
 	}
-	usage := func(all []Usage) string {
-		lines := make([]string, len(all))
-		for i, u := range all {
-			lines[i] = fmt.Sprintf("%+v", u)
-		}
-		slices.Sort(lines)
-		return strings.Join(lines, "\n")
-	}
-	p.same("usage", usage(t.Usage()), usage(m.Usage()))
-	servers := map[string]bool{"a": true, "b": true, "c": p.IntN(2) == 0, "nobody": true}
-	maps.DeleteFunc(servers, func(_ string, there bool) bool { return !there })
-	for _, window := range []int64{0, 60, day} {
-		p.same("worth", t.Worth(servers, p.now, window), m.Worth(servers, p.now, window))
-	}
-}
-
-// old is a snapshot with what it must contain.
-type old struct {
-	*Snapshot
-	model *naive
-}
-
-func TestTable_IsLikeItsModel(t *testing.T) {
-	rounds, steps := 12, 150
-	if testing.Short() {
-		rounds = 5
-	}
-	for seed := range rounds {
-		p := &player{Rand: rand.New(rand.NewPCG(uint64(seed), 1)), T: t, now: 29_000_000,
-			tables: []*Table{New(Options{}), New(Options{})}, model: newNaive()}
-		var snapshots []old
-		for n := range steps {
-			p.step()
-			one := pick(p, p.tables)
-			if p.IntN(3) == 0 {
-				one.Sweep(p.IntN(500))
-			}
-			if p.IntN(30) == 0 {
-				snapshots = append(snapshots, old{one.Snapshot(), p.model.clone()})
-			}
-			if len(snapshots) > 0 && p.IntN(20) == 0 {
-				p.compare(loaded(p, snapshots[0].Snapshot), snapshots[0].model)
-				snapshots = snapshots[1:]
-			}
-			p.same("digest", p.tables[0].Digest(), p.tables[1].Digest())
-			p.look(one, p.model)
-			if n%50 == 0 {
-				p.compare(one, p.model)
-			}
-		}
-		for _, s := range snapshots {
-			p.compare(loaded(p, s.Snapshot), s.model)
-		}
-		for _, table := range p.tables {
-			p.compare(table, p.model)
-			for _, i := range instances {
-				table.Drop(i)
-			}
-			table.Sweep(1 << 20)
-			if table.dead != 0 {
-				t.Errorf("seed %d: %d dead records after a whole sweep", seed, table.dead)
-			}
-		}
-	}
+	slices.Sort(lines)
+	return strings.Join(lines, "\n")
 }

@@ -7,180 +7,229 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
 
-// Page is a part of what a table holds, in columns. A table has at least one, and they must be
-// loaded in their order: rows name families and holders of earlier pages, too.
+// Page is one part of a table's snapshot, in columnar form. A snapshot has at least one page. Pages must be loaded in
+// order, because a row may refer to a family or holder that an earlier page introduced.
 type Page struct {
-	Clock    uint64   // of the whole table
-	Since    int64    // likewise: the first minute that was known, or 0
-	Hidden   []string // the hidden instances, sorted; in the first page only
-	Families []Family // those that no earlier page has
-	Holders  []Holder // the same
+	Clock    uint64   // the table's LRU clock; the same in every page
+	Since    int64    // the first Unix minute that the table knew (see Table.SetMinute), or 0; the same in every page
+	Hidden   []string // sorted IDs of the hidden servers; set only in the first page
+	Families []Family // key families that this page introduces
+	Holders  []Holder // holders that this page introduces
 	Rows     []Row
-	Hashes   []byte   // of the rows, as many bytes for each as its family says
-	Held     []Held   // of the rows
-	Accesses []uint64 // of the rows' ranks, where they are not 0
+
+	// The following columns hold the variable-length data of Rows, concatenated in row order.
+	Hashes   []byte       // one chunk hash per row, of its family's Width
+	Held     []PageRecord // Row.Held records per row
+	Accesses []uint64     // one access count for each rank in Row.Counted
 }
 
-// Row is one chunk of one family. Its hash, holders and accesses follow those of the row before.
+// Row is the fixed-size part of one chunk of one key family in a snapshot Page. The chunk's hash, records and access
+// counts are in the page's columns, directly after those of the previous row.
 type Row struct {
-	Family  uint32 // its place among the families of all pages
-	Held    uint32 // how many of the page's Held are this row's
-	Counted uint16 // the ranks that have been accessed
-	Used    uint64 // when it was needed last, by the table's clock; less than 1<<48
-	Minute  uint16 // when it was stored or read last; 0 if unknown
+	Family  uint32 // index in the concatenated Families of all pages
+	Held    uint32 // number of the row's records in Page.Held; at least 1
+	Counted uint16 // mask of the ranks that have an access count in Page.Accesses; 0 if the chunk was never read
+	Used    uint64 // LRU clock value at the chunk's last use in L2; less than 1<<48
+	Minute  uint16 // cyclic wall-clock minute of the chunk's last store or read, or 0 if unknown
 }
 
-// Held is what one holder keeps of a row.
-type Held struct {
-	Holder uint32 // its place among the holders of all pages
-	Ranks  uint16
-	Size   int64
+// PageRecord states, in a snapshot Page, that one holder stores some ranks of a row's chunk, all with the same size.
+type PageRecord struct {
+	Holder uint32 // index in the concatenated Holders of all pages
+	Ranks  uint16 // rank mask, as in Run.Ranks
+	Size   int64  // bytes per rank
 }
 
-// Snapshot is a table as it was at one time. One goroutine can read it while the table changes:
-// the writer puts a row aside before it first changes it.
+// Snapshot is a point-in-time view of a table. One goroutine can read the snapshot while the writer keeps changing the
+// table, because the writer copies each unread row before it first modifies the row (copy-on-write).
 type Snapshot struct {
-	table   *Table
-	digest  digest
-	marks   []mark
-	since   int64
-	at, end uint32            // the rows that are still to be read
-	aside   map[uint32]*aside // of these, as they were
+	table *Table
 
-	// The numbers that families and holders have in the pages, by those that they have in the
-	// table, plus 1.
-	families, holders   []uint32
-	nFamilies, nHolders uint32
+	// Copies of the table's state at the time of the snapshot.
+	digestInput digestInput
+	holderAttrs []holderAttrs
+	firstMinute int64
+
+	// Read progress, guarded by table.mu.
+	nextRow, endRow uint32               // the row numbers from nextRow up to, but excluding, endRow are unread
+	savedRows       map[uint32]*savedRow // row number -> original of an unread row that has changed; nil after Release
+
+	// Pages number families and holders densely, in order of first appearance. See assignPageIndex.
+	familyIndexes, holderIndexes []uint32 // ID in the table -> index in the pages plus 1, or 0 if not yet written
+	numFamilies, numHolders      uint32   // number of indexes assigned so far
 }
 
-// aside is a row with what is elsewhere in the table.
-type aside struct {
+// savedRow is a copy of a row for a snapshot, together with the row's data that is stored outside of the row.
+type savedRow struct {
 	rows.Row
-	list []rows.Record // if there are more than a row has
-	long string
+	overflowRecords []rows.Record // copy of all records, if there are more than inlineRecords; otherwise nil
+	longHash        string        // the row's entry in Table.longHashes, or ""
 }
 
-// Snapshot returns the table as it is now. Only the writer may call it. Release it early: until
-// then, the first change of each chunk costs more, and nothing is swept.
+// inlineRecords is the number of records that fit in a rows.Row itself.
+const inlineRecords = 2
+
+// Snapshot returns a point-in-time view of the table. Only the writer may call Snapshot.
+//
+// The caller must call Release, and should do so soon. While a snapshot is open, the first change to each row is more
+// expensive, and no garbage is collected.
+//
+// Cost: linear in the number of holders. No rows are read.
 func (t *Table) Snapshot() *Snapshot {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s := &Snapshot{table: t, digest: t.digest(), marks: slices.Clone(t.marks), since: t.since,
-		at: 1, end: t.rows.End(), aside: map[uint32]*aside{}}
+	s := &Snapshot{
+		table:       t,
+		digestInput: t.captureDigestInput(),
+		holderAttrs: slices.Clone(t.holderAttrs),
+		firstMinute: t.firstMinute,
+		nextRow:     1,
+		endRow:      t.rows.End(),
+		savedRows:   map[uint32]*savedRow{},
+	}
 	t.snapshots = append(t.snapshots, s)
 	return s
 }
 
-// Release ends a snapshot. A second call does nothing.
+// Release closes the snapshot and frees its copies of rows. Release is idempotent.
 func (s *Snapshot) Release() {
 	s.table.mu.Lock()
 	defer s.table.mu.Unlock()
 	s.table.snapshots = slices.DeleteFunc(s.table.snapshots, func(other *Snapshot) bool { return other == s })
-	s.at, s.end, s.aside, s.marks = 0, 0, nil, nil
+	s.nextRow = 0
+	s.endRow = 0
+	s.savedRows = nil
+	s.holderAttrs = nil
 }
 
-// Digest returns the digest of what the table held. It is known without reading it.
-func (s *Snapshot) Digest() Digest { return s.digest.sum() }
+// Digest returns the table's digest at the time of the snapshot. It does not require reading the pages.
+func (s *Snapshot) Digest() Digest { return s.digestInput.compute() }
 
-// save puts a row aside for the snapshots that have not read it, before it changes.
-func (t *Table) save(n uint32) {
+// copyOnWrite saves a copy of a row for each open snapshot that has neither read nor saved the row yet. The writer must
+// call copyOnWrite before it modifies a row, with t.mu held for writing.
+func (t *Table) copyOnWrite(rowNum uint32) {
 	for _, s := range t.snapshots {
-		if n < s.at || n >= s.end {
+		if rowNum < s.nextRow || rowNum >= s.endRow {
 			continue
 		}
-		if s.aside[n] == nil {
-			r := &aside{Row: *t.rows.At(n), long: t.long[n]}
-			if all := t.rows.Records(&r.Row); len(all) > 2 {
-				r.list = slices.Clone(all)
+		if s.savedRows[rowNum] == nil {
+			saved := &savedRow{Row: *t.rows.At(rowNum), longHash: t.longHashes[rowNum]}
+			if records := t.rows.Records(&saved.Row); len(records) > inlineRecords {
+				saved.overflowRecords = slices.Clone(records)
 			}
-			s.aside[n] = r
+			s.savedRows[rowNum] = saved
 		}
 	}
 }
 
-// Pages yields all that the table held. A page is valid until the next. Call it once, before
-// Release.
+const (
+	// A page is complete as soon as it has at least pageTargetRows rows or pageTargetRecords records.
+	pageTargetRows    = 4096
+	pageTargetRecords = 16384
+	// snapshotRowsPerLock is the number of rows that a snapshot reads before it releases the lock for the writer.
+	snapshotRowsPerLock = 512
+)
+
+// Pages yields the snapshot's contents, page by page. A page is valid until the next iteration. The pages can be read
+// only once, and only before Release.
 func (s *Snapshot) Pages() iter.Seq[*Page] {
 	return func(yield func(*Page) bool) {
-		p := &Page{Clock: s.digest.clock, Since: s.since, Hidden: s.digest.hidden}
+		page := &Page{Clock: s.digestInput.lruClock, Since: s.firstMinute, Hidden: s.digestInput.hidden}
 		for more := true; more; {
-			for more = s.read(p); more && len(p.Rows) < 4096 && len(p.Held) < 16384; {
-				more = s.read(p)
+			more = s.readBatch(page)
+			for more && len(page.Rows) < pageTargetRows && len(page.Held) < pageTargetRecords {
+				more = s.readBatch(page)
 			}
-			if !yield(p) {
+			if !yield(page) {
 				return
 			}
-			*p = Page{
-				Clock: s.digest.clock, Since: s.since, Families: p.Families[:0], Holders: p.Holders[:0],
-				Rows: p.Rows[:0], Hashes: p.Hashes[:0], Held: p.Held[:0], Accesses: p.Accesses[:0],
+			*page = Page{
+				Clock:    s.digestInput.lruClock,
+				Since:    s.firstMinute,
+				Families: page.Families[:0],
+				Holders:  page.Holders[:0],
+				Rows:     page.Rows[:0],
+				Hashes:   page.Hashes[:0],
+				Held:     page.Held[:0],
+				Accesses: page.Accesses[:0],
 			}
 		}
 	}
 }
 
-// read appends some rows to a page, and reports whether there are more. They are few, so that the
-// writer does not wait long.
-func (s *Snapshot) read(p *Page) (more bool) {
+// readBatch appends the next snapshotRowsPerLock rows to a page, under the read lock, and reports whether unread rows
+// remain.
+func (s *Snapshot) readBatch(page *Page) (more bool) {
 	t := s.table
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	if s.aside == nil {
+	if s.savedRows == nil {
 		panic("bug: a snapshot is read after its release")
 	}
-	for to := min(s.end, s.at+512); s.at < to; s.at++ {
-		r := s.aside[s.at]
-		if r == nil {
-			r = &aside{Row: *t.rows.At(s.at), long: t.long[s.at]}
+	for batchEnd := min(s.endRow, s.nextRow+snapshotRowsPerLock); s.nextRow < batchEnd; s.nextRow++ {
+		row := s.savedRows[s.nextRow]
+		if row == nil { // The row is unchanged since the snapshot was taken.
+			row = &savedRow{Row: *t.rows.At(s.nextRow), longHash: t.longHashes[s.nextRow]}
 		}
-		s.add(p, r)
-		delete(s.aside, s.at)
+		s.appendRow(page, row)
+		delete(s.savedRows, s.nextRow)
 	}
-	return s.at < s.end
+	return s.nextRow < s.endRow
 }
 
-func (s *Snapshot) add(p *Page, r *aside) {
-	t, x, ranks, records := s.table, Row{Used: r.LastUsed(), Minute: r.Minute()}, uint16(0), r.list
+// appendRow appends a row to a page, along with its family and holders if they have not appeared before. It omits the
+// records of holders that were dropped before the snapshot, and omits the row if no record remains.
+func (s *Snapshot) appendRow(page *Page, row *savedRow) {
+	t := s.table
+	pageRow := Row{Used: row.LastUsed(), Minute: row.Minute()}
+	records := row.overflowRecords
 	if records == nil {
-		records = s.table.rows.Records(&r.Row)
+		records = t.rows.Records(&row.Row)
 	}
-	for _, y := range records {
-		if s.marks[y.Holder()].dropped {
+	var ranks uint16
+	for _, record := range records {
+		if s.holderAttrs[record.Holder()].dropped {
 			continue
 		}
-		holder, isNew := numberIn(&s.holders, &s.nHolders, y.Holder())
+		holderIndex, isNew := assignPageIndex(&s.holderIndexes, &s.numHolders, record.Holder())
 		if isNew {
-			p.Holders = append(p.Holders, t.holders.all[y.Holder()].key)
+			page.Holders = append(page.Holders, t.holders.entries[record.Holder()].key)
 		}
-		p.Held = append(p.Held, Held{holder, y.Ranks(), t.sizes.all[y.Size()].key})
-		x.Held++
-		ranks |= y.Ranks()
+		size := t.sizes.entries[record.Size()].key
+		page.Held = append(page.Held, PageRecord{Holder: holderIndex, Ranks: record.Ranks(), Size: size})
+		pageRow.Held++
+		ranks |= record.Ranks()
 	}
-	if x.Held == 0 {
+	if pageRow.Held == 0 {
 		return
 	}
-	n, isNew := numberIn(&s.families, &s.nFamilies, r.Family)
-	if x.Family = n; isNew {
-		p.Families = append(p.Families, t.families.all[r.Family].key)
+	familyIndex, isNew := assignPageIndex(&s.familyIndexes, &s.numFamilies, row.Family)
+	pageRow.Family = familyIndex
+	if isNew {
+		page.Families = append(page.Families, t.families.entries[row.Family].key)
 	}
-	p.Hashes = t.appendHash(p.Hashes, &r.Row, r.long)
-	if r.Accesses != 0 {
-		x.Counted = ranks
+	page.Hashes = t.appendHash(page.Hashes, &row.Row, row.longHash)
+	if row.Accesses != 0 { // The format has a count per rank, but the table has one per row.
+		pageRow.Counted = ranks
 		for ; ranks != 0; ranks &= ranks - 1 {
-			p.Accesses = append(p.Accesses, uint64(r.Accesses))
+			page.Accesses = append(page.Accesses, uint64(row.Accesses))
 		}
 	}
-	p.Rows = append(p.Rows, x)
+	page.Rows = append(page.Rows, pageRow)
 }
 
-// numberIn returns the number in pages of what has the given one in the table.
-func numberIn(numbers *[]uint32, next *uint32, n uint32) (number uint32, isNew bool) {
-	for int(n) >= len(*numbers) {
-		*numbers = append(*numbers, 0)
+// assignPageIndex translates a family ID or holder ID of the table into the dense index by which snapshot pages refer
+// to it. On the first call for an ID, it assigns the next index and reports isNew. *indexes maps each ID to its index
+// plus 1, and *numAssigned counts the assigned indexes.
+func assignPageIndex(indexes *[]uint32, numAssigned *uint32, id uint32) (index uint32, isNew bool) {
+	for int(id) >= len(*indexes) {
+		*indexes = append(*indexes, 0)
 	}
-	at := &(*numbers)[n]
-	if isNew = *at == 0; isNew {
-		*next++
-		*at = *next
+	slot := &(*indexes)[id]
+	isNew = *slot == 0
+	if isNew {
+		*numAssigned++
+		*slot = *numAssigned
 	}
-	return *at - 1, isNew
+	return *slot - 1, isNew
 }

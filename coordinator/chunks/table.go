@@ -8,58 +8,71 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks/internal/rows"
 )
 
-// Table holds the placements. Create it with New.
-//
-// Concurrency: one writer, any number of readers. A reader may see a part of what one call
-// changes, but each chunk as a whole.
-type Table struct {
-	mu    sync.RWMutex
-	watch *atomic.Pointer[Watch]
-	rows  *rows.Rows
-	long  map[uint32]string // by row: the hashes of more than 32 bytes
-
-	families numbers[Family, familyInfo]
-	holders  numbers[Holder, held]
-	places   numbers[place, []uint32] // and owners, with the holders that an instance has for itself
-	sizes    numbers[int64, struct{}]
-	marks    []mark // of the holders
-	models   map[string]map[Family]*layout
-	variants map[Space]map[Tags]*variant // by the space without deployment tags, and then by all tags
-	tagged   int                         // what families with tags take
-	// liveNameBytes is the length of the names of all families and holders that have placements.
-	liveNameBytes int
-	hidden        map[string]bool // instances
-
-	live   counts // without what was dropped, and without sizes
-	limits counts
-
-	clock     uint64 // counts what makes chunks young
-	dimmed    uint64 // see Dimmed
-	dead      int64  // records of dropped holders
-	swept     uint32 // the last row that Sweep has visited
-	minute    uint16 // now, as rows have it; 0 if unknown
-	since     int64  // the first minute that was known
-	agedAt    int64  // when Sweep began to clear old minutes last
-	toAge     uint32 // in how many rows it still has to
-	snapshots []*Snapshot
-
-	batch [32]rows.Chunk // scratch of each
-	steps [32]step
-	known []uint32
+// Options configure a Table. The zero value is valid.
+type Options struct {
+	// Memory allocates the rows and the hash index outside the Go heap. If it is nil, the table uses the Go heap.
+	Memory rows.Memory
+	// Watch points to the Watch that the table notifies of stores and deletes. The caller may replace the Watch at any
+	// time. If either pointer is nil, the table sends no notifications.
+	Watch *atomic.Pointer[Watch]
 }
 
-// familyInfo is what is computed from a family, and what there is of it.
-type familyInfo struct {
-	seed   uint64
-	ranks  uint16
-	layout *layout
-	// variant is nil if the family has no deployment tags.
-	variant *variant
-	// isAdapter is true if the family has the tag of a LoRA adapter.
-	isAdapter bool
-	// nameBytes is the length of the family's model, salt and tags.
-	nameBytes int
-	stored    total // by all holders, hidden or not
+// Table is an index from KV cache keys to the servers and shared pools that hold them. Create a Table with New.
+//
+// Concurrency: one goroutine, the writer, calls the methods that change the table. Any number of goroutines may read at
+// the same time. A reader may see a write call partly applied, but the change to each row is atomic.
+type Table struct {
+	mu         sync.RWMutex           // guards all fields, except those that only the writer uses
+	watch      *atomic.Pointer[Watch] // Options.Watch; never nil
+	rows       *rows.Rows             // one row per chunk and key family
+	longHashes map[uint32]string      // row number -> chunk hash, for hashes longer than inlineHashBytes
+
+	// Rows refer to families, holders and sizes by small integer IDs, which differ between replicas.
+	families interner[Family, familyState] // referenced by rows
+	holders  interner[Holder, holderState] // referenced by records
+	// storages interns the storage and the owner of each holder. The value for a server's owner key lists the IDs of
+	// the server's private holders.
+	storages    interner[storageKey, []uint32]
+	sizes       interner[int64, struct{}] // placement sizes in bytes, referenced by records
+	holderAttrs []holderAttrs             // indexed by holder ID
+
+	shapesByModel     map[string]map[Family]*shapeStats // model -> Family.shape -> totals of all tenants and tags
+	variants          map[Space]map[Tags]*variantStats  // namespace without deployment tags -> full tags -> totals
+	taggedFamilyBytes int                               // estimated memory of the interned families that have tags
+	liveNameBytes     int                               // length of the names of families and holders with placements
+	hidden            map[string]bool                   // IDs of the servers whose L1 is hidden
+
+	live   resourceCounts // current usage, excluding dropped holders; live.sizes is unused (see countLiveSizes)
+	limits resourceCounts // defaultLimits, except in tests
+
+	lruClock          uint64 // logical clock that ticks once for each chunk stored in or read from L2
+	visibilityVersion uint64 // see VisibilityVersion
+	deadRecords       int64  // number of records of dropped holders that are still in rows
+	sweepCursor       uint32 // number of the last row that Sweep visited
+
+	// Wall-clock time, which only the writer changes. See SetMinute.
+	minuteStamp uint16 // current minute in the cyclic form of rows.Row.Minute, or 0 if unknown
+	firstMinute int64  // Unix minute of the first SetMinute call with a known time, or 0
+	agingMinute int64  // Unix minute at which the latest aging pass began, in which Sweep clears old minute stamps
+	rowsToAge   uint32 // number of rows that the aging pass has yet to visit
+
+	snapshots []*Snapshot // open snapshots; while there are any, Sweep does nothing and no ID is reused
+
+	// Scratch space of forEachChunk, which only the writer uses.
+	batchKeys [prefetchBatchSize]rows.Chunk // lookup keys of the pending chunks
+	batchOps  [prefetchBatchSize]chunkOp    // batchOps[i] is the operation on batchKeys[i]
+	familyIDs []uint32                      // Run.Family -> family ID, or 0 if not resolved
+}
+
+// familyState holds the precomputed properties and the running totals of an interned key family.
+type familyState struct {
+	seed       uint64        // cached Family.seed
+	validRanks uint16        // cached Family.validRanks
+	shape      *shapeStats   // totals shared with the families that differ only in tenant and tags
+	variant    *variantStats // totals of the family's namespace; nil if the family has no deployment tags
+	isAdapter  bool          // true if the family has the tag of a LoRA adapter
+	nameBytes  int           // length of the family's model, salt and tags
+	stored     totals        // placements of all holders, including hidden ones
 }
 
 // New returns an empty table.
@@ -68,134 +81,75 @@ func New(o Options) *Table {
 		o.Watch = new(atomic.Pointer[Watch])
 	}
 	return &Table{
-		watch: o.Watch, rows: rows.New(o.Memory), long: map[uint32]string{}, limits: limits,
-		families: newNumbers[Family, familyInfo](), sizes: newNumbers[int64, struct{}](),
-		holders: newNumbers[Holder, held](), places: newNumbers[place, []uint32](), marks: make([]mark, 1),
-		models: map[string]map[Family]*layout{}, hidden: map[string]bool{},
-		variants: map[Space]map[Tags]*variant{},
+		watch:         o.Watch,
+		rows:          rows.New(o.Memory),
+		longHashes:    map[uint32]string{},
+		families:      newInterner[Family, familyState](),
+		holders:       newInterner[Holder, holderState](),
+		storages:      newInterner[storageKey, []uint32](),
+		sizes:         newInterner[int64, struct{}](),
+		holderAttrs:   make([]holderAttrs, 1), // ID 0 is never assigned.
+		shapesByModel: map[string]map[Family]*shapeStats{},
+		variants:      map[Space]map[Tags]*variantStats{},
+		hidden:        map[string]bool{},
+		limits:        defaultLimits,
 	}
 }
 
-// Bytes returns how much memory the rows take, with all that leads to them.
+// Bytes returns the memory that the table's rows and hash index occupy. It is not the size of the cached data.
 func (t *Table) Bytes() int64 {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return t.rows.Bytes()
 }
 
-// family returns a family's number.
-func (t *Table) family(f Family) uint32 {
-	n, created := t.families.number(f)
+// internFamily returns the ID of a key family, and initializes the family's state if the family is new.
+func (t *Table) internFamily(f Family) uint32 {
+	id, created := t.families.intern(f)
 	if created {
 		_, isAdapter := f.Tags.Get(tagLoRA)
-		t.families.all[n].of = familyInfo{seed: f.seed(), ranks: f.ranks(), layout: t.join(&f),
-			variant: t.joinVariant(&f), isAdapter: isAdapter, nameBytes: f.nameBytes()}
-		t.noteTags(&f, 1)
+		t.families.entries[id].value = familyState{
+			seed:       f.seed(),
+			validRanks: f.validRanks(),
+			shape:      t.acquireShape(&f),
+			variant:    t.acquireVariant(&f),
+			isAdapter:  isAdapter,
+			nameBytes:  f.nameBytes(),
+		}
+		t.accountTaggedFamily(&f, 1)
 	}
-	return n
+	return id
 }
 
-func (t *Table) size(size int64) uint32 {
-	n, _ := t.sizes.number(size)
-	if n >= rows.MaxSizes {
+// internSize returns the ID by which records refer to a placement size in bytes.
+func (t *Table) internSize(size int64) uint32 {
+	id, _ := t.sizes.intern(size)
+	if id >= rows.MaxSizes {
 		panic("bug: placements have more than 67 million sizes")
 	}
-	return n
+	return id
 }
 
-// freeIdle frees the numbers that nothing uses any more, unless a snapshot may read what they stand for.
-func (t *Table) freeIdle() {
+// reclaimIDs frees the holder, storage, family and size IDs that have no references. It does nothing while a snapshot
+// is open, because the snapshot may still have to resolve those IDs.
+func (t *Table) reclaimIDs() {
 	if len(t.snapshots) > 0 {
 		return
 	}
-	t.holders.freeIdle(func(n uint32) {
-		m := t.marks[n]
-		own := &t.places.all[m.owner].of
-		*own = slices.DeleteFunc(*own, func(other uint32) bool { return other == n })
-		t.places.leave(m.place)
-		t.places.leave(m.owner)
-		t.marks[n] = mark{}
+	t.holders.reclaim(func(holderID uint32) {
+		attrs := t.holderAttrs[holderID]
+		owned := &t.storages.entries[attrs.ownerID].value
+		*owned = slices.DeleteFunc(*owned, func(other uint32) bool { return other == holderID })
+		t.storages.release(attrs.storageID)
+		t.storages.release(attrs.ownerID)
+		t.holderAttrs[holderID] = holderAttrs{}
 	})
-	t.places.freeIdle(nil)
-	t.families.freeIdle(func(n uint32) {
-		f := &t.families.all[n]
-		t.quit(&f.key, f.of.layout)
-		t.leaveVariant(&f.key, f.of.variant)
-		t.noteTags(&f.key, -1)
+	t.storages.reclaim(nil)
+	t.families.reclaim(func(familyID uint32) {
+		family := &t.families.entries[familyID]
+		t.releaseShape(&family.key, family.value.shape)
+		t.releaseVariant(&family.key, family.value.variant)
+		t.accountTaggedFamily(&family.key, -1)
 	})
-	t.sizes.freeIdle(nil)
-}
-
-// change returns a chunk's row, or 0, for a change: it is saved for snapshots, and without dead
-// records.
-func (t *Table) change(c *rows.Chunk) uint32 {
-	n := t.rows.Find(c)
-	if n == 0 {
-		return 0
-	}
-	t.save(n)
-	if t.dead > 0 && !t.clean(n) {
-		return 0
-	}
-	return n
-}
-
-// newRow returns a row to which no slot leads yet.
-func (t *Table) newRow(c *rows.Chunk, hash []byte) uint32 {
-	n := t.rows.Alloc()
-	t.save(n) // as the free row that it was
-	*t.rows.At(n) = rows.Row{Hash: c.Hash, Family: c.Family}
-	t.families.all[c.Family].users++
-	if len(hash) > 32 {
-		t.long[n] = string(hash)
-	}
-	return n
-}
-
-// remove frees a row without records.
-func (t *Table) remove(n uint32, sum uint64) {
-	t.families.leave(t.rows.At(n).Family)
-	if len(t.long) > 0 {
-		delete(t.long, n)
-	}
-	t.rows.Free(n, sum)
-}
-
-// clean removes the records of dropped holders, and reports whether any is left. Else the row is free.
-func (t *Table) clean(n uint32) bool {
-	r := t.rows.At(n)
-	for i := 0; i < len(t.rows.Records(r)); {
-		if x := t.rows.Records(r)[i]; t.marks[x.Holder()].dropped {
-			t.discard(r, i)
-			t.dead--
-		} else {
-			i++
-		}
-	}
-	if !r.Empty() {
-		return true
-	}
-	seed := t.families.all[r.Family].of.seed
-	if hash := t.long[n]; hash != "" {
-		t.remove(n, sumLong([]byte(hash), seed))
-	} else {
-		t.remove(n, sum(&r.Hash, seed))
-	}
-	return false
-}
-
-// discard removes a record that counts no more.
-func (t *Table) discard(r *rows.Row, i int) {
-	x := t.rows.Records(r)[i]
-	t.rows.Remove(r, i)
-	t.holders.leave(x.Holder())
-	t.sizes.leave(x.Size())
-}
-
-// appendHash appends a row's hash as it came. long is what Table.long has of it.
-func (t *Table) appendHash(dst []byte, r *rows.Row, long string) []byte {
-	if long != "" {
-		return append(dst, long...)
-	}
-	return r.Hash.Append(dst)[:len(dst)+t.families.all[r.Family].key.Width]
+	t.sizes.reclaim(nil)
 }

@@ -10,72 +10,103 @@ import (
 	"strings"
 )
 
-// MaxTags is how many bytes the tags of a key may take, names and values with the lengths of each.
+// MaxTags is the maximum length of a key's encoded Tags in bytes, including the length prefixes.
 const MaxTags = 8 << 10
 
-// tagLoRA is the tag that identifies a LoRA adapter.
+// tagLoRA is the name of the tag that identifies a LoRA adapter.
 const tagLoRA = "lora"
 
-// Tags tell keys apart that are equal in everything else, such as those of two LoRA adapters: LMCache's
-// map of names to texts. Equal maps are the same Tags, and "" has none.
+// Tags is a comparable encoding of LMCache's map from tag names to values. Tags distinguish keys that are otherwise
+// equal, such as the keys of two LoRA adapters. The zero value has no tags.
+//
+// The encoding is canonical, so equal maps give equal Tags: the pairs are sorted by name, and each name and each value
+// is preceded by its length as a uvarint.
 type Tags string
 
-// NewTags returns the tags in a map. A name must not be empty.
-func NewTags(all map[string]string) Tags {
-	if len(all) == 0 {
+// NewTags encodes a map from tag names to values. Names must not be empty.
+func NewTags(valueByName map[string]string) Tags {
+	if len(valueByName) == 0 {
 		return ""
 	}
-	var b []byte
-	for _, name := range slices.Sorted(maps.Keys(all)) {
-		for _, text := range []string{name, all[name]} {
-			b = append(binary.AppendUvarint(b, uint64(len(text))), text...)
+	var encoded []byte
+	for _, name := range slices.Sorted(maps.Keys(valueByName)) {
+		for _, field := range []string{name, valueByName[name]} {
+			encoded = binary.AppendUvarint(encoded, uint64(len(field)))
+			encoded = append(encoded, field...)
 		}
 	}
-	return Tags(b)
+	return Tags(encoded)
 }
 
-// All yields names and values, by name.
+// All yields the name and the value of each tag, sorted by name.
 func (t Tags) All() iter.Seq2[string, string] {
 	return func(yield func(string, string) bool) {
 		for rest := string(t); rest != ""; {
 			var name, value string
-			if name, rest = cutText(rest); name == "" {
+			name, rest = cutTagField(rest)
+			if name == "" { // The encoding is malformed.
 				return
 			}
-			if value, rest = cutText(rest); !yield(name, value) {
+			value, rest = cutTagField(rest)
+			if !yield(name, value) {
 				return
 			}
 		}
 	}
 }
 
-// cutText returns the first text of tags, and what follows it.
-func cutText(s string) (text, rest string) {
-	n, size := binary.Uvarint([]byte(s[:min(len(s), binary.MaxVarintLen64)]))
-	if size <= 0 || n > uint64(len(s)-size) {
+// cutTagField splits encoded tags after their first length-prefixed name or value. Both results are empty if the
+// encoding is malformed.
+func cutTagField(encoded string) (field, rest string) {
+	fieldLen, prefixLen := binary.Uvarint([]byte(encoded[:min(len(encoded), binary.MaxVarintLen64)]))
+	if prefixLen <= 0 || fieldLen > uint64(len(encoded)-prefixLen) {
 		return "", ""
 	}
-	return s[size:][:n], s[size:][n:]
+	return encoded[prefixLen:][:fieldLen], encoded[prefixLen:][fieldLen:]
 }
 
-// Map returns the tags as a map that is never nil.
+// Get returns the value of the named tag, and whether the tag is present.
+func (t Tags) Get(name string) (value string, found bool) {
+	for tagName, tagValue := range t.All() {
+		if tagName == name {
+			return tagValue, true
+		}
+	}
+	return "", false
+}
+
+// without returns the tags without the named tag. It allocates only if that tag is between two others.
+func (t Tags) without(name string) Tags {
+	for rest := string(t); rest != ""; {
+		currentName, afterName := cutTagField(rest)
+		_, afterValue := cutTagField(afterName)
+		if currentName == name {
+			return t[:len(t)-len(rest)] + Tags(afterValue)
+		}
+		rest = afterValue
+	}
+	return t
+}
+
+// Map decodes the tags into a new map from name to value. The map is never nil.
 func (t Tags) Map() map[string]string { return maps.Collect(t.All()) }
 
-// MarshalJSON writes the tags as an object.
+// MarshalJSON encodes the tags as a JSON object from name to value.
 func (t Tags) MarshalJSON() ([]byte, error) { return json.Marshal(t.Map()) }
 
-// UnmarshalJSON reads what MarshalJSON writes.
-func (t *Tags) UnmarshalJSON(b []byte) error {
-	var all map[string]string
-	err := json.Unmarshal(b, &all)
-	*t = NewTags(all)
+// UnmarshalJSON decodes tags from a JSON object whose values are strings.
+func (t *Tags) UnmarshalJSON(data []byte) error {
+	var valueByName map[string]string
+	err := json.Unmarshal(data, &valueByName)
+	*t = NewTags(valueByName)
 	return err
 }
 
-// Valid reports whether a text that was stored as tags is what NewTags returns.
+// Valid reports whether t is a canonical encoding, as NewTags returns, of at most MaxTags bytes. Use Valid to check
+// tags that were read from a Raft entry or a snapshot.
 func (t Tags) Valid() bool { return len(t) <= MaxTags && NewTags(t.Map()) == t }
 
-// compare gives the order of tags: the shorter ones first.
+// compare orders tags by the length of their encoding, and then bytewise.
 func (t Tags) compare(other Tags) int {
 	return cmp.Or(cmp.Compare(len(t), len(other)), strings.Compare(string(t), string(other)))
 }

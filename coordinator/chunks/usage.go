@@ -1,163 +1,98 @@
 package chunks
 
-// usages calls do, under the lock, for what each holder keeps of each family that is visible. After
-// some thousand it lets changes in, for which heartbeats may have to wait.
-func (t *Table) usages(do func(*Holder, *Family, total)) {
-	for i, all := 0, 1; i < all; {
-		t.mu.RLock()
-		all = len(t.holders.all)
-		for read := 0; i < all && read < 4096; i++ {
-			h := &t.holders.all[i].of
-			read += 1 + len(h.usage)
-			if !t.visible(uint32(i)) {
-				continue
-			}
-			for family, u := range h.usage {
-				do(h.Holder, &t.families.all[family].key, u.total)
-			}
-		}
-		t.mu.RUnlock()
-	}
+// Usage is the amount of data that one tenant has in one storage: a tier and backend of a server, or a shared pool.
+type Usage struct {
+	Holder        // identifies the storage; Incarnation is always 0, and Instance is "" for a shared pool
+	Salt   string // the tenant's cache_salt
+	Keys   int64  // number of placements
+	Bytes  int64  // total size of the placements
 }
 
-// Usage returns what each holder keeps for each tenant, in no particular order.
+// Usage returns the visible placements and bytes of each tenant in each storage, in no particular order.
+//
+// Cost: linear in the number of (holder, key family) pairs. No rows are read.
 func (t *Table) Usage() []Usage {
-	type row struct {
-		place
+	type storageAndTenant struct {
+		storageKey
 		salt string
 	}
 	t.mu.RLock()
-	holders := len(t.holders.all)
+	numHolders := len(t.holders.entries)
 	t.mu.RUnlock()
-	all, rows := make([]Usage, 0, holders), make(map[row]int, holders)
-	t.usages(func(h *Holder, f *Family, more total) {
-		r := row{h.place(), f.Salt}
-		i, known := rows[r]
-		if !known {
-			i, rows[r] = len(all), len(all)
-			all = append(all, Usage{Holder: Holder{r.instance, 0, r.tier, r.backend, r.shared}, Salt: r.salt})
+	result := make([]Usage, 0, numHolders)
+	indexOf := make(map[storageAndTenant]int, numHolders)
+	t.forEachUsage(func(h *Holder, f *Family, usage totals) {
+		key := storageAndTenant{storageKey: h.storageKey(), salt: f.Salt}
+		i, seen := indexOf[key]
+		if !seen {
+			i = len(result)
+			indexOf[key] = i
+			storage := Holder{Instance: key.instance, Tier: key.tier, Backend: key.backend, Shared: key.shared}
+			result = append(result, Usage{Holder: storage, Salt: key.salt})
 		}
-		all[i].Keys += more.keys
-		all[i].Bytes += more.bytes
+		result[i].Keys += usage.keys
+		result[i].Bytes += usage.bytes
 	})
-	return all
+	return result
 }
 
-// FamilyUsage is what all holders keep of a family.
+// FamilyUsage is the amount of data that all holders together store in one key family.
 type FamilyUsage struct {
 	Family
-	Keys, Bytes int64 // a key counts once for each of its placements
+	Keys, Bytes int64 // number and total size of the placements; a key with several copies counts several times
 }
 
-// Families returns the families of which somebody has something, in no particular order.
+// Families returns the usage of each key family that has a visible placement, in no particular order.
 func (t *Table) Families() []FamilyUsage {
-	sums := map[Family]total{}
-	t.usages(func(_ *Holder, f *Family, more total) {
-		s := sums[*f]
-		sums[*f] = total{s.keys + more.keys, s.bytes + more.bytes}
+	byFamily := map[Family]totals{}
+	t.forEachUsage(func(_ *Holder, f *Family, usage totals) {
+		sum := byFamily[*f]
+		byFamily[*f] = totals{keys: sum.keys + usage.keys, bytes: sum.bytes + usage.bytes}
 	})
-	all := make([]FamilyUsage, 0, len(sums))
-	for f, u := range sums {
-		all = append(all, FamilyUsage{f, u.keys, u.bytes})
+	result := make([]FamilyUsage, 0, len(byFamily))
+	for f, sum := range byFamily {
+		result = append(result, FamilyUsage{Family: f, Keys: sum.keys, Bytes: sum.bytes})
 	}
-	return all
+	return result
 }
 
-// world returns how many ranks the engines have whose chunks these are.
-func (f *Family) world() int64 { return f.Ranks >> 24 & 0xff }
-
-// FamiliesIn returns the families of all chunks that an engine with this many ranks can use: any
-// of its ranks, on however many machines they are, and any group.
-func (t *Table) FamiliesIn(s Space, world int) (all []Family) {
+// L1Keys returns the number of placements in a server's private L1, including hidden ones.
+func (t *Table) L1Keys(instance string) (keys int64) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	for f := range t.models[s.Model] {
-		f.Salt, f.Tags = s.Salt, s.Tags
-		if f.world() == int64(world) && t.families.all[t.families.of[f]].of.stored.keys > 0 {
-			all = append(all, f)
-		}
-	}
-	return all
-}
-
-// Spaces returns how many combinations of a space and a number of ranks have chunks.
-func (t *Table) Spaces() int {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	type engines struct {
-		Space
-		world int64
-	}
-	all := map[engines]bool{}
-	for i := range t.families.all {
-		if f := &t.families.all[i]; f.of.stored.keys > 0 {
-			all[engines{f.key.Space(), f.key.world()}] = true
-		}
-	}
-	return len(all)
-}
-
-// MaxWeight is the most that Weight returns, 4 TiB: servers can report absurd sizes, and the weights of all pins have
-// to fit into one number.
-const MaxWeight = 1 << 42
-
-// Weight returns how many bytes a rank's part of a chunk takes in L2, in all groups. Before it is there, that is what
-// one copy in L1 takes, or else the average of what anybody stores of that model.
-func (t *Table) Weight(k Key) (bytes int64) { return t.WeightOfVariants(k, []Tags{k.Tags}) }
-
-// WeightOfVariants is like Weight, but adds up the key's sizes under each of the given tags instead of its own.
-func (t *Table) WeightOfVariants(k Key, variants []Tags) (bytes int64) {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	var average int64
-	for _, k.Tags = range variants {
-		stored, modelAverage := t.storedWeight(k)
-		bytes = heavier(bytes, stored)
-		average = max(average, modelAverage)
-	}
-	if bytes == 0 {
-		return average
-	}
-	return bytes
-}
-
-// storedWeight returns the size of a key in all groups, or 0 if the key is not stored, and the model's average.
-func (t *Table) storedWeight(k Key) (bytes, average int64) {
-	f, rank := k.Family()
-	for s, l := range t.models[f.Model] {
-		f.Group = s.Group
-		// What nobody stores any more may have a number here and none at another replica, and both must say the same.
-		if n := t.families.of[f]; s != f.shape() || s.Group != 0 && t.families.all[n].of.stored.keys == 0 {
+	for _, holderID := range t.privateHolders(instance) {
+		if t.holderAttrs[holderID].tier != L1 {
 			continue
 		}
-		if l.stored.keys > 0 {
-			average = heavier(average, l.stored.bytes/l.stored.keys)
+		for _, usage := range t.holders.entries[holderID].value.usage {
+			keys += usage.keys
 		}
-		bytes = heavier(bytes, t.weight(f, rank, k.Hash))
 	}
-	return bytes, average
+	return keys
 }
 
-func (t *Table) weight(f Family, rank int, hash []byte) (bytes int64) {
-	r, anywhere := t.rowOf(f, hash), int64(0)
-	if r == nil {
-		return 0
-	}
-	for _, x := range t.rows.Records(r) {
-		if x.Ranks()&(1<<rank) == 0 || t.marks[x.Holder()].dropped {
-			continue
-		}
-		size := t.sizes.all[x.Size()].key
-		if t.marks[x.Holder()].tier == L2 {
-			bytes = heavier(bytes, size)
-		}
-		anywhere = max(anywhere, heavier(0, size))
-	}
-	if bytes == 0 {
-		return anywhere
-	}
-	return bytes
-}
+// usageEntriesPerLock is the approximate number of totals that forEachUsage reads before it releases the lock. A
+// blocked writer would delay all later Raft entries, and with them the heartbeats of MP servers.
+const usageEntriesPerLock = 4096
 
-// heavier adds to a weight. The sums of absurd sizes may have become negative.
-func heavier(weight, more int64) int64 { return min(weight+min(max(more, 0), MaxWeight), MaxWeight) }
+// forEachUsage calls visit with the totals of each visible holder in each of its key families. visit runs under the
+// read lock, which forEachUsage releases periodically, so the totals are not a consistent snapshot.
+func (t *Table) forEachUsage(visit func(*Holder, *Family, totals)) {
+	holderID := 0
+	for more := true; more; {
+		t.mu.RLock()
+		numHolders := len(t.holders.entries)
+		for numRead := 0; holderID < numHolders && numRead < usageEntriesPerLock; holderID++ {
+			holder := &t.holders.entries[holderID].value
+			numRead += 1 + len(holder.usage)
+			if !t.isVisible(uint32(holderID)) {
+				continue
+			}
+			for familyID, usage := range holder.usage {
+				visit(holder.Holder, &t.families.entries[familyID].key, usage.totals)
+			}
+		}
+		t.mu.RUnlock()
+		more = holderID < numHolders
+	}
+}

@@ -6,48 +6,26 @@ import (
 )
 
 // Deployment tags describe how an engine was started, so clients do not know them. The chunks of one model, tenant and
-// adapter that differ only in their deployment tags are variants. An engine can use the chunks of only one variant.
+// LoRA adapter that differ only in their deployment tags are variants. An engine can use the chunks of only one
+// variant.
 const (
-	TagRevision = "revision"
-	TagKVDType  = "kv_dtype"
+	TagRevision = "revision" // revision of the model's weights
+	TagKVDType  = "kv_dtype" // data type of the KV cache
 )
 
-// MaxVariants is the number of variants that Table.Variants returns. A client of an engine can set a deployment tag
-// that the engine leaves unset, so the number of stored variants has no useful bound.
+// MaxVariants is the maximum number of variants that Table.Variants returns. A client of an engine can set a deployment
+// tag that the engine leaves unset, so the number of stored variants has no useful bound.
 //
-// MaxVariants is a rule of Apply: the weight of a lease depends on it, so a change needs a new entry version.
+// The bytes that a lease is charged depend on MaxVariants, so changing it requires a new version of the Raft entry.
 const MaxVariants = 16
 
 // IsDeploymentTag reports whether a tag name is TagRevision or TagKVDType.
 func IsDeploymentTag(name string) bool { return name == TagRevision || name == TagKVDType }
 
-// Get returns the value of a tag, and whether the tag is present.
-func (t Tags) Get(name string) (value string, found bool) {
-	for n, v := range t.All() {
-		if n == name {
-			return v, true
-		}
-	}
-	return "", false
-}
-
-// without returns the tags without the named tag. It allocates only if the tag is between two others.
-func (t Tags) without(name string) Tags {
-	for rest := string(t); rest != ""; {
-		current, afterName := cutText(rest)
-		_, after := cutText(afterName)
-		if current == name {
-			return t[:len(t)-len(rest)] + Tags(after)
-		}
-		rest = after
-	}
-	return t
-}
-
-// WithoutDeployment returns the tags that all variants have in common.
+// WithoutDeployment returns the tags without TagRevision and TagKVDType, that is, the tags that all variants share.
 func (t Tags) WithoutDeployment() Tags { return t.without(TagRevision).without(TagKVDType) }
 
-// Selects reports whether a request with these tags refers to chunks with the stored tags. A deployment tag that the
+// Selects reports whether a request with the tags t refers to chunks with the stored tags. A deployment tag that the
 // request does not name matches any value. All other tags must be equal.
 func (t Tags) Selects(stored Tags) bool {
 	for _, name := range [...]string{TagRevision, TagKVDType} {
@@ -58,13 +36,14 @@ func (t Tags) Selects(stored Tags) bool {
 	return t == stored
 }
 
-// AppendSelectors appends the tags of every request that selects chunks with these tags, starting with t itself.
+// AppendSelectors appends to dst every set of request tags that selects chunks stored with the tags t: first t itself,
+// and then t with each combination of its deployment tags removed.
 func (t Tags) AppendSelectors(dst []Tags) []Tags {
-	first := len(dst)
+	start := len(dst)
 	dst = append(dst, t)
 	for _, name := range [...]string{TagRevision, TagKVDType} {
 		if _, present := t.Get(name); present {
-			for _, selector := range dst[first:] {
+			for _, selector := range dst[start:] {
 				dst = append(dst, selector.without(name))
 			}
 		}
@@ -72,67 +51,70 @@ func (t Tags) AppendSelectors(dst []Tags) []Tags {
 	return dst
 }
 
-// variant counts what is stored for one space that has deployment tags.
-type variant struct {
-	families int   // families that have a number
-	keys     int64 // placements of these families
+// variantStats holds the totals of one variant, that is, of one namespace that has deployment tags.
+type variantStats struct {
+	families int   // number of interned key families in the namespace; serves as the reference count
+	keys     int64 // number of placements in those families
 }
 
-// joinVariant adds a new family to its variant. It returns nil if the family has no deployment tags.
-func (t *Table) joinVariant(f *Family) *variant {
-	common := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
-	if common.Tags == f.Tags {
+// acquireVariant returns the totals of a newly interned family's variant, creates them if necessary, and increments
+// their reference count. It returns nil if the family has no deployment tags.
+func (t *Table) acquireVariant(f *Family) *variantStats {
+	base := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
+	if base.Tags == f.Tags {
 		return nil
 	}
-	if t.variants[common] == nil {
-		t.variants[common] = map[Tags]*variant{}
+	if t.variants[base] == nil {
+		t.variants[base] = map[Tags]*variantStats{}
 	}
-	v := t.variants[common][f.Tags]
-	if v == nil {
-		v = &variant{}
-		t.variants[common][f.Tags] = v
+	variant := t.variants[base][f.Tags]
+	if variant == nil {
+		variant = &variantStats{}
+		t.variants[base][f.Tags] = variant
 	}
-	v.families++
-	return v
+	variant.families++
+	return variant
 }
 
-// leaveVariant is the reverse of joinVariant.
-func (t *Table) leaveVariant(f *Family, v *variant) {
-	if v == nil {
+// releaseVariant releases a family's reference from acquireVariant, and deletes the variant with its last reference.
+// variant may be nil.
+func (t *Table) releaseVariant(f *Family, variant *variantStats) {
+	if variant == nil {
 		return
 	}
-	v.families--
-	if v.families > 0 {
+	variant.families--
+	if variant.families > 0 {
 		return
 	}
-	common := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
-	delete(t.variants[common], f.Tags)
-	if len(t.variants[common]) == 0 {
-		delete(t.variants, common)
+	base := Space{Model: f.Model, Salt: f.Salt, Tags: f.Tags.WithoutDeployment()}
+	delete(t.variants[base], f.Tags)
+	if len(t.variants[base]) == 0 {
+		delete(t.variants, base)
 	}
 }
 
-// Variants appends s.Tags, and then the tags of the other stored variants that s.Tags selects, those with the most
-// keys first. It appends at most MaxVariants elements. The result is the same on all replicas.
-func (t *Table) Variants(s Space, into []Tags) []Tags {
-	into = append(into, s.Tags)
-	first := len(into)
+// Variants appends to dst the tags under which a request for the namespace s may find chunks: first s.Tags, and then
+// the tags of the other stored variants that s.Tags selects, by descending number of keys. It appends at most
+// MaxVariants elements. The result is the same on all replicas.
+func (t *Table) Variants(s Space, dst []Tags) []Tags {
+	dst = append(dst, s.Tags)
+	start := len(dst)
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	stored := t.variants[Space{Model: s.Model, Salt: s.Salt, Tags: s.Tags.WithoutDeployment()}]
 	largestFirst := func(a, b Tags) int { return cmp.Or(cmp.Compare(stored[b].keys, stored[a].keys), a.compare(b)) }
-	for tags, v := range stored {
-		if v.keys > 0 && tags != s.Tags && s.Tags.Selects(tags) {
-			i, _ := slices.BinarySearchFunc(into[first:], tags, largestFirst)
-			into = slices.Insert(into, first+i, tags)
-			into = into[:min(len(into), first+MaxVariants-1)]
+	for tags, variant := range stored {
+		if variant.keys > 0 && tags != s.Tags && s.Tags.Selects(tags) {
+			i, _ := slices.BinarySearchFunc(dst[start:], tags, largestFirst)
+			dst = slices.Insert(dst, start+i, tags)
+			dst = dst[:min(len(dst), start+MaxVariants-1)]
 		}
 	}
-	return into
+	return dst
 }
 
-// RunsVariant reports whether a server holds any chunk of a model with the same deployment tags as s, for any tenant
-// or adapter. That is the only evidence of how the server's engines were started.
+// RunsVariant reports whether a server holds any chunk with the same model and deployment tags as s, for any tenant or
+// LoRA adapter. Such a chunk is the only evidence of how the server's engines were started.
 //
 // Cost: linear in the number of the server's key families.
 func (t *Table) RunsVariant(instance string, s Space) bool {
@@ -140,9 +122,9 @@ func (t *Table) RunsVariant(instance string, s Space) bool {
 	dtype, _ := s.Tags.Get(TagKVDType)
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	for _, holder := range t.ownedBy(instance) {
-		for number := range t.holders.all[holder].of.usage {
-			f := &t.families.all[number].key
+	for _, holderID := range t.privateHolders(instance) {
+		for familyID := range t.holders.entries[holderID].value.usage {
+			f := &t.families.entries[familyID].key
 			heldRevision, _ := f.Tags.Get(TagRevision)
 			heldDType, _ := f.Tags.Get(TagKVDType)
 			if f.Model == s.Model && heldRevision == revision && heldDType == dtype {

@@ -7,14 +7,14 @@ import (
 	"testing"
 )
 
-// tagsOf parses tags in the form "name=value name=value".
-func tagsOf(text string) Tags {
-	all := map[string]string{}
+// parseTags parses tags in the form "name=value name=value".
+func parseTags(text string) Tags {
+	valueByName := map[string]string{}
 	for pair := range strings.FieldsSeq(text) {
 		name, value, _ := strings.Cut(pair, "=")
-		all[name] = value
+		valueByName[name] = value
 	}
-	return NewTags(all)
+	return NewTags(valueByName)
 }
 
 func TestTags_OnlyUnnamedDeploymentTagsMatchAnyValue(t *testing.T) {
@@ -22,18 +22,20 @@ func TestTags_OnlyUnnamedDeploymentTagsMatchAnyValue(t *testing.T) {
 		request, stored string
 		want            bool
 	}{
-		{"", "", true},
-		{"", "revision=a kv_dtype=f16", true},
-		{"revision=a", "revision=a kv_dtype=f16", true},
-		{"lora=x user=u", "kv_dtype=f16 lora=x revision=a user=u", true},
-		{"revision=a", "revision=b", false},
-		{"revision=a", "", false},
-		{"", "lora=x revision=a", false},
-		{"", "user=u", false},
-		{"lora=x", "revision=a", false},
+		{request: "", stored: "", want: true},
+		{request: "", stored: "revision=a kv_dtype=f16", want: true},
+		{request: "revision=a", stored: "revision=a kv_dtype=f16", want: true},
+		{request: "lora=x user=u", stored: "kv_dtype=f16 lora=x revision=a user=u", want: true},
+		{request: "revision=a", stored: "revision=b", want: false},
+		{request: "revision=a", stored: "", want: false},
+		{request: "", stored: "lora=x revision=a", want: false},
+		{request: "", stored: "user=u", want: false},
+		{request: "lora=x", stored: "revision=a", want: false},
 	} {
-		request, stored := tagsOf(test.request), tagsOf(test.stored)
-		selects, listed := request.Selects(stored), slices.Contains(stored.AppendSelectors(nil), request)
+		request := parseTags(test.request)
+		stored := parseTags(test.stored)
+		selects := request.Selects(stored)
+		listed := slices.Contains(stored.AppendSelectors(nil), request)
 		if selects != test.want || listed != test.want {
 			t.Errorf("request {%s}, stored {%s}: got Selects %t and AppendSelectors %t, want %t",
 				test.request, test.stored, selects, listed, test.want)
@@ -42,15 +44,16 @@ func TestTags_OnlyUnnamedDeploymentTagsMatchAnyValue(t *testing.T) {
 }
 
 func TestVariants_ReturnsLargestStoredVariants(t *testing.T) {
-	table, space := New(Options{}), Space{Model: "m"}
+	table := New(Options{})
+	space := Space{Model: "m"}
 	want := []Tags{""}
 	for n := 2 * MaxVariants; n > 0; n-- {
-		tags := tagsOf(fmt.Sprint("revision=", n))
+		tags := parseTags(fmt.Sprint("revision=", n))
 		var hashes []byte
 		for i := range n {
 			hashes = append(hashes, byte(i))
 		}
-		family := World(Family{Model: "m", Tags: tags, Width: 1}, 1)[0].Family
+		family := SingleNodeLayout(Family{Model: "m", Tags: tags, Width: 1}, 1)[0].Family
 		table.Store(Holder{Instance: "a", Tier: L1}, []Family{family}, []Run{{Ranks: 1, Size: 1, Hashes: hashes}})
 		want = append(want, tags)
 	}
@@ -68,7 +71,7 @@ func TestVariants_ReturnsLargestStoredVariants(t *testing.T) {
 	if got := table.Variants(space, nil); len(got) != 1 {
 		t.Errorf("got variants %q after the chunks were dropped, want only the request's tags", got)
 	}
-	table.Sweep(1 << 20)
+	table.Sweep(allRows)
 	if len(table.variants) != 0 {
 		t.Errorf("got %d entries in the variant index of an empty table, want 0", len(table.variants))
 	}

@@ -5,40 +5,42 @@ import (
 	"sync"
 )
 
-// Watch notes which chunks are stored and deleted, for one who looks them up again. It tells
-// nothing else of a change, so it does not matter how many there were, or in which order.
+// Watch collects the hashes of the chunks that a table stores or deletes, so that a subscriber can look them up again.
+// It is a dirty set, not an event log: it records neither the kind of a change nor the holder. Create a Watch with
+// NewWatch, and attach it through Options.Watch.
 //
-// Concurrency: tables write, and one goroutine reads. None waits for the other for long.
+// Concurrency: the table's writer adds to the Watch, and one goroutine calls Take. Neither blocks the other for long.
 type Watch struct {
-	changed chan struct{}
+	changed chan struct{} // holds at most one pending signal from Wake
 
 	mu      sync.Mutex
-	touched Touched
+	touched Touched // changes since the last Take; guarded by mu
 }
 
-// NewWatch returns a Watch that has noted nothing.
+// NewWatch returns a Watch without any recorded changes.
 func NewWatch() *Watch { return &Watch{changed: make(chan struct{}, 1)} }
 
-// Touched are chunks that were stored or deleted.
+// Touched lists the chunks that were stored or deleted between two calls of Watch.Take. It may contain duplicates.
 type Touched struct {
-	All    bool // there were too many to note: any may be
-	runs   []touchedRun
-	hashes []byte
+	All    bool         // true if the list overflowed, so that the subscriber must assume that every chunk changed
+	runs   []touchedRun // divides hashes by key family
+	hashes []byte       // concatenated chunk hashes
 }
 
-// touchedRun has hashes up to an end, from that of the run before.
+// touchedRun assigns a range of Touched.hashes to a key family. The range starts where the previous run ends.
 type touchedRun struct {
 	Family
-	end int
+	end int // exclusive end offset in Touched.hashes
 }
 
-// mostTouched is how many bytes of hashes are noted, and mostRuns for how many runs.
+// Limits of a Touched list. When a change would exceed either limit, the Watch sets Touched.All instead.
 const (
-	mostTouched = 4 << 20
-	mostRuns    = 1 << 14
+	maxTouchedHashBytes = 4 << 20
+	maxTouchedRuns      = 1 << 14
 )
 
-// Wake makes Changed ready.
+// Wake signals the channel that Changed returns, without blocking. Pending signals are coalesced. The table never calls
+// Wake; its owner does, after it has applied a Raft entry or restored a snapshot.
 func (w *Watch) Wake() {
 	select {
 	case w.changed <- struct{}{}:
@@ -46,47 +48,62 @@ func (w *Watch) Wake() {
 	}
 }
 
-// Changed is ready when there may be something new.
+// Changed returns a channel that receives a value after Wake. The subscriber should then call Take, which may return no
+// changes.
 func (w *Watch) Changed() <-chan struct{} { return w.changed }
 
-// Take replaces into by what was touched since the last Take. Its memory is used again.
-func (w *Watch) Take(into *Touched) {
-	into.All, into.runs, into.hashes = false, into.runs[:0], into.hashes[:0]
+// Take moves the changes since the previous Take into dst, and resets the Watch. The Watch reuses the buffers that dst
+// held before the call.
+func (w *Watch) Take(dst *Touched) {
+	dst.All = false
+	dst.runs = dst.runs[:0]
+	dst.hashes = dst.hashes[:0]
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.touched, *into = *into, w.touched
+	w.touched, *dst = *dst, w.touched
 }
 
-func (w *Watch) note(families []Family, runs []Run) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	t, last := &w.touched, -1
-	for i := range runs {
-		r := &runs[i]
-		switch f := &families[r.Family]; {
-		case t.All:
-			return
-		case len(t.runs) >= mostRuns || len(t.hashes)+len(r.Hashes) > mostTouched:
-			t.All = true
-			return
-		case r.Family != last:
-			last = r.Family
-			t.runs = append(t.runs, touchedRun{*f, 0})
-		}
-		t.hashes = append(t.hashes, r.Hashes...)
-		t.runs[len(t.runs)-1].end = len(t.hashes)
+// notifyWatch records the chunks of the runs as changed in the table's Watch, if there is one.
+func (t *Table) notifyWatch(families []Family, runs []Run) {
+	if w := t.watch.Load(); w != nil {
+		w.record(families, runs)
 	}
 }
 
-// Each yields the hashes of chunks by their families.
+// record adds the chunks of the runs to the pending changes, or sets Touched.All if they do not fit.
+func (w *Watch) record(families []Family, runs []Run) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	touched := &w.touched
+	if touched.All {
+		return
+	}
+	previousFamily := -1
+	for i := range runs {
+		run := &runs[i]
+		if len(touched.runs) >= maxTouchedRuns || len(touched.hashes)+len(run.Hashes) > maxTouchedHashBytes {
+			touched.All = true
+			return
+		}
+		if run.Family != previousFamily { // Consecutive runs of one family are merged.
+			previousFamily = run.Family
+			touched.runs = append(touched.runs, touchedRun{Family: families[run.Family]})
+		}
+		touched.hashes = append(touched.hashes, run.Hashes...)
+		touched.runs[len(touched.runs)-1].end = len(touched.hashes)
+	}
+}
+
+// Each yields key families with the concatenated hashes of their changed chunks. A family may be yielded more than
+// once. The list is incomplete if t.All is true.
 func (t *Touched) Each() iter.Seq2[Family, []byte] {
 	return func(yield func(Family, []byte) bool) {
-		at := 0
-		for _, r := range t.runs {
-			if !yield(r.Family, t.hashes[at:r.end]) {
+		start := 0
+		for _, run := range t.runs {
+			if !yield(run.Family, t.hashes[start:run.end]) {
 				return
 			}
-			at = r.end
+			start = run.end
 		}
 	}
 }

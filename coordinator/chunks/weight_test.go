@@ -2,33 +2,32 @@ package chunks
 
 import "testing"
 
-// TestWeight_WhatIsGone: a replica that writes a snapshot keeps what is gone for longer than others. A lease weighs the
-// same there.
-func TestWeight_WhatIsGone(t *testing.T) {
-	var weights []int64
-	for _, writes := range []bool{true, false} {
+// A replica with an open snapshot cannot sweep, so it keeps the IDs of dropped families longer than other replicas do.
+// Those families must affect neither the bytes that a lease is charged nor the set of known models.
+func TestWeight_IgnoresDroppedFamiliesThatAreNotSwept(t *testing.T) {
+	for _, hasOpenSnapshot := range []bool{true, false} {
 		table := New(Options{})
 		store := func(server, tenant string, group, size int64) {
-			f := Family{Model: "m", Salt: tenant, Group: group, Ranks: KVRank(1, 0), Width: 2}
-			table.Store(Holder{Instance: server, Tier: L1}, []Family{f},
-				[]Run{{Ranks: 1, Size: size, Hashes: []byte("aabb")}})
+			families := []Family{{Model: "m", Salt: tenant, Group: group, Ranks: KVRank(1, 0), Width: 2}}
+			runs := []Run{{Ranks: 1, Size: size, Hashes: []byte("aabb")}}
+			table.Store(Holder{Instance: server, Tier: L1}, families, runs)
 		}
-		store("1", "a", 0, 100)
-		store("1", "b", 1, 1000)
-		store("2", "a", 1, 1000)
-		if writes {
+		store("server-1", "tenant-a", 0, 100)
+		store("server-1", "tenant-b", 1, 1000)
+		store("server-2", "tenant-a", 1, 1000)
+		if hasOpenSnapshot {
 			defer table.Snapshot().Release()
 		}
-		table.Drop("2")
-		for range 4 {
-			table.Sweep(256)
+		table.Drop("server-2") // Now tenant-a has chunks only in object group 0.
+		table.Sweep(allRows)
+
+		unstored := Key{Hash: []byte("cc"), Model: "m", Salt: "tenant-a", Rank: KVRank(1, 0)}
+		if got := table.Weight(unstored); got != 100 {
+			t.Errorf("open snapshot %t: got weight %d, want 100, the average of group 0", hasOpenSnapshot, got)
 		}
-		weights = append(weights, table.Weight(Key{Hash: []byte("cc"), Model: "m", Salt: "a", Rank: KVRank(1, 0)}))
-		if table.Drop("1"); table.HasModel("m") {
-			t.Error("a model is known of which there is nothing")
+		table.Drop("server-1")
+		if table.HasModel("m") {
+			t.Errorf("open snapshot %t: got HasModel true after all servers were dropped, want false", hasOpenSnapshot)
 		}
-	}
-	if weights[0] != weights[1] || weights[0] != 100 {
-		t.Errorf("a chunk weighs %d bytes during a snapshot, and %d bytes else, want 100", weights[0], weights[1])
 	}
 }

@@ -1,0 +1,78 @@
+package chunks
+
+import (
+	"fmt"
+	"maps"
+	"testing"
+)
+
+func TestLastUsed_AdvancesOnlyWithStoresAndReadsInL2(t *testing.T) {
+	table := New(Options{})
+	families := []Family{{Model: "m", Ranks: KVRank(1, 0), Width: 2}}
+	runs := []Run{{Ranks: 1, Size: 1, Times: 1, Hashes: []byte("0a")}}
+	key := Key{Hash: []byte("0a"), Model: "m", Rank: KVRank(1, 0)}
+	l1 := Holder{Instance: "a", Tier: L1}
+	l2 := Holder{Instance: "a", Tier: L2}
+	for _, step := range []struct {
+		name  string
+		write func()
+		want  uint64
+	}{
+		{name: "no write", write: func() {}, want: 0},
+		{name: "a store in L2", write: func() { table.Store(l2, families, runs) }, want: 1},
+		{name: "a store in L1", write: func() { table.Store(l1, families, runs) }, want: 1},
+		{name: "a read from L2", write: func() { table.Access(L2, families, runs) }, want: 2},
+		{name: "a delete from L2", write: func() { table.Delete(l2, families, runs) }, want: 2},
+		{name: "a second store in L2", write: func() { table.Store(l2, families, runs) }, want: 3},
+	} {
+		step.write()
+		if table.LastUsed(key) != step.want || table.Clock() != step.want {
+			t.Errorf("after %s: got LastUsed %d and Clock %d, want %d for both",
+				step.name, table.LastUsed(key), table.Clock(), step.want)
+		}
+	}
+}
+
+// storeNumberedChunks stores a tenant's chunks "00000000", "00000001" and so on in L2, in that order.
+func storeNumberedChunks(table *Table, salt string, count int) {
+	holder := Holder{Instance: "a", Tier: L2, Backend: "fs"}
+	families := []Family{{Model: "m", Salt: salt, Ranks: KVRank(1, 0), Width: 8}}
+	for i := range count {
+		table.Store(holder, families, []Run{{Ranks: 1, Size: 1, Hashes: fmt.Appendf(nil, "%08d", i)}})
+	}
+}
+
+// The tenant "large" needs several passes. The caller removes the tenant "satisfied" after five keys.
+func TestOldest_YieldsEachRequestedTenantsKeysOnceInLRUOrder(t *testing.T) {
+	table := New(Options{})
+	for salt, count := range map[string]int{"large": 60_000, "small": 10, "unrequested": 30_000, "satisfied": 50_000} {
+		storeNumberedChunks(table, salt, count)
+	}
+	salts := map[string]bool{"large": true, "small": true, "satisfied": true, "empty": true}
+	numYielded := map[string]int{}
+	for entry := range table.Oldest(salts, alwaysContinue) {
+		if want := fmt.Sprintf("%08d", numYielded[entry.Salt]); string(entry.Hash) != want {
+			t.Fatalf("tenant %q: got chunk %s, want %s", entry.Salt, entry.Hash, want)
+		}
+		numYielded[entry.Salt]++
+		if entry.Salt == "satisfied" && numYielded[entry.Salt] == 5 {
+			delete(salts, entry.Salt)
+		}
+	}
+	if want := map[string]int{"large": 60_000, "small": 10, "satisfied": 5}; !maps.Equal(numYielded, want) {
+		t.Errorf("got keys per tenant %v, want %v", numYielded, want)
+	}
+}
+
+func TestOldest_YieldsNothingIfCanceledDuringScan(t *testing.T) {
+	table := New(Options{})
+	storeNumberedChunks(table, "tenant", 5*scanRowsPerLock)
+	numCalls := 0
+	cancelAtThirdCall := func() bool {
+		numCalls++
+		return numCalls < 3
+	}
+	for entry := range table.Oldest(map[string]bool{"tenant": true}, cancelAtThirdCall) {
+		t.Fatalf("got chunk %s after the scan was canceled, want none", entry.Hash)
+	}
+}
