@@ -149,7 +149,7 @@ func (p Plane) Doubt() {
 // DoubtAtLevel is called by the state machine instead of Doubt. The effect depends on the format level,
 // and a directory that replays a log offline has no other way to learn it.
 func (p Plane) DoubtAtLevel(level int) {
-	p.Directory.DoubtAtLevel(level)
+	p.Directory.MarkRestoredAtLevel(level)
 	p.Directory.RevokeTickets()
 }
 

@@ -1,147 +1,180 @@
 package directory
 
-import (
-	"slices"
+import "github.com/kvctrl/kvctrl/registry"
 
-	"github.com/kvctrl/kvctrl/registry"
+// This file tracks whether a server is present or absent. A server is absent after it has expired or deregistered. An
+// expired server may only be partitioned, so its L1 placements are hidden until it returns. A deregistered server is
+// shutting down, so its L1 placements are removed. In both cases the stream is kept for a retention period.
+
+const (
+	// expiredRetention is how long the stream and the hidden L1 placements of an expired server are kept.
+	expiredRetention registry.Micros = 3600e6
+	// deregisteredRetention is how long the stream of a deregistered server is kept to reject its delayed batches.
+	deregisteredRetention registry.Micros = 24 * 3600e6
 )
 
-// Speaker is a server that reports events, at one place of its stream.
-type Speaker struct {
-	Instance    string
-	Incarnation int64
-	Next        Place
+// Reporter is a server process that reports cache events, with the position that its stream has reached. The leader
+// compares Reporters over time to expire unregistered servers, which send no heartbeats.
+type Reporter struct {
+	Instance    string         // server ID
+	Incarnation int64          // the process that owns the stream
+	Next        StreamPosition // position of the next expected batch
 }
 
-func (c *Cursor) speaker() Speaker { return Speaker{c.Instance, c.Incarnation, c.Next} }
+// reporter returns the stream's process and position.
+func (c *Cursor) reporter() Reporter {
+	return Reporter{Instance: c.Instance, Incarnation: c.Incarnation, Next: c.Next}
+}
 
-// Speakers returns the servers that are not silent, registered or not. One that has not
-// moved between two calls has reported nothing.
-func (d *Directory) Speakers() (all []Speaker) {
-	for c := range listed(d, &d.streams).each() {
-		if !c.Silent && c.Incarnation >= 0 {
-			all = append(all, c.speaker())
+// ActiveReporters returns the servers that have reported events and are not absent, whether registered or not. If two
+// calls return an equal Reporter, that server has reported nothing in between.
+func (d *Directory) ActiveReporters() []Reporter {
+	var reporters []Reporter
+	for stream := range captureMap(d, &d.streams).each() {
+		if !stream.Silent && stream.Incarnation >= 0 {
+			reporters = append(reporters, stream.reporter())
 		}
 	}
-	return all
+	return reporters
 }
 
-// Known reports whether a server is registered, or reports events without being so.
-func (d *Directory) Known(id string) bool {
+// IsActive reports whether a server is registered, or reports events without being registered.
+func (d *Directory) IsActive(id string) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.servers.has(id) || d.speaks(id)
+	return d.servers.has(id) || d.hasActiveStream(id)
 }
 
-// Unheard reports whether a server has registered and reported nothing since. What is known of its L1 may be that of
-// the process before.
-func (d *Directory) Unheard(id string) bool {
-	c, ok := find(d, &d.streams, id)
-	return ok && c.Renewed
+// IsTracked reports whether the directory has a registration or a stream of a server. Unlike IsActive, IsTracked stays
+// true for an hour after the server has expired, and for a day after the server has deregistered.
+func (d *Directory) IsTracked(id string) bool {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return d.servers.has(id) || d.streams.has(id)
 }
 
-func (d *Directory) speaks(id string) bool {
-	c, ok := d.streams.get(id)
-	return ok && !c.Silent
+// AwaitsReport reports whether a server that has reported before has registered again, and no batch is known to have
+// been sent since. The server's L1 placements may then belong to its previous process.
+func (d *Directory) AwaitsReport(id string) bool {
+	stream, found := lookup(d, &d.streams, id)
+	return found && stream.Renewed
 }
 
-// welcome ends the absence of a server that registers.
-func (d *Directory) welcome(id string) {
-	if c, ok := d.streams.get(id); !ok {
+// hasActiveStream reports whether a server has a stream and is not absent. The caller holds d.mu.
+func (d *Directory) hasActiveStream(id string) bool {
+	stream, found := d.streams.get(id)
+	return found && !stream.Silent
+}
+
+// markPresent updates the stream of a server that has just registered: hidden L1 placements become visible again, and
+// the stream awaits the server's next report. The caller holds d.mu.
+func (d *Directory) markPresent(id string) {
+	current, found := d.streams.get(id)
+	if !found {
 		return
-	} else if c.Incarnation < 0 {
+	}
+	if current.Incarnation < 0 { // The stream only served to reject a delayed first batch.
 		d.streams.remove(id)
 		return
 	}
-	c := d.streams.change(id)
-	if c.Silent {
+	stream := d.streams.edit(id)
+	if stream.Silent {
 		d.Chunks().Show(id)
 	}
-	if c.Left { // The deregistration removed the server's L1 from the index.
-		c.markGap(c.Since)
+	if stream.Left { // The deregistration removed the server's L1 placements.
+		stream.markGap(stream.Since)
 	}
-	c.Left, c.Silent, c.Since, c.Renewed = false, false, 0, true
+	stream.Left = false
+	stream.Silent = false
+	stream.Since = 0
+	stream.Renewed = true
 }
 
-// away hides what a silent server holds in L1, or forgets it if the server has deregistered. Such a one gets a
-// stream also if it never reported anything: its first report may still be on the way.
-func (d *Directory) away(id string, left bool, at registry.Micros) {
+// markExpired marks the stream of a server that has timed out as absent, and hides the server's L1 placements. The
+// caller holds d.mu.
+func (d *Directory) markExpired(id string, at registry.Micros) {
 	if !d.streams.has(id) {
-		if !left || !d.makeRoomForStream() {
+		return
+	}
+	d.streams.edit(id).markAbsent(at)
+	d.Chunks().Hide(id)
+}
+
+// markDeregistered marks the stream of a server that has deregistered as absent, and removes the server's L1
+// placements. A server that has never reported gets a stream too, because its first batch may still be in flight. The
+// caller holds d.mu.
+func (d *Directory) markDeregistered(id string, at registry.Micros) {
+	if !d.streams.has(id) {
+		if !d.makeRoomForStream() {
 			return
 		}
-		d.streams.set(id, newCursor(id, -1))
+		d.streams.set(id, newCursor(id, noIncarnation))
 	}
-	c := d.streams.change(id)
-	c.Silent, c.Since, c.Capacities, c.Revision = true, at, nil, -1
-	if left {
-		c.Left, c.Renewed = true, false
-		d.Chunks().Drop(id)
-	} else {
-		d.Chunks().Hide(id)
-	}
+	stream := d.streams.edit(id)
+	stream.markAbsent(at)
+	stream.Left = true
+	stream.Renewed = false
+	d.Chunks().Drop(id)
 }
 
-// Forgotten reports whether someone has been away for so long that Expire would forget it.
-func (d *Directory) Forgotten(at registry.Micros) bool {
+// markAbsent records that the server expired or deregistered at the time at, and clears its declared capacities.
+func (c *Cursor) markAbsent(at registry.Micros) {
+	c.Silent = true
+	c.Since = at
+	c.Capacities = nil
+	c.Revision = noRevision
+}
+
+// HasExpiredStreams reports whether the retention period of any absent server has ended by the time at, so that Expire
+// would remove its stream.
+func (d *Directory) HasExpiredStreams(at registry.Micros) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return len(d.forgotten(at)) > 0
+	return len(d.expiredStreams(at)) > 0
 }
 
-func (d *Directory) forgotten(at registry.Micros) (ids []string) {
-	for c := range d.streams.each() {
-		keep := silentFor
-		if c.Left {
-			keep = leftFor
+// expiredStreams returns the IDs of the absent servers whose retention period has ended by the time at. The caller
+// holds d.mu.
+func (d *Directory) expiredStreams(at registry.Micros) (ids []string) {
+	for stream := range d.streams.each() {
+		retention := expiredRetention
+		if stream.Left {
+			retention = deregisteredRetention
 		}
-		if c.Silent && at-c.Since >= keep {
-			ids = append(ids, c.Instance)
+		if stream.Silent && at-stream.Since >= retention {
+			ids = append(ids, stream.Instance)
 		}
 	}
 	return ids
 }
 
-// drop forgets a server's stream, and what it holds in L1.
-func (d *Directory) drop(id string) {
-	if c, ok := d.streams.get(id); ok {
-		d.removePrivateLosses(c)
+// removeStream removes a server's stream, its L1 placements, and the incomplete marks of its private L2 pools. The
+// caller holds d.mu.
+func (d *Directory) removeStream(id string) {
+	if stream, found := d.streams.get(id); found {
+		d.unmarkPrivatePools(stream)
 	}
 	d.streams.remove(id)
-	d.joined.Add(1)
+	d.membersVersion.Add(1)
 	d.Chunks().Drop(id)
 }
 
-// Forget removes a server that is gone together with its machine: its registration, and what it
-// held in L1 and in L2 of its own. If it has registered since, it stays.
-func (d *Directory) Forget(id string, at registry.Micros) {
-	if s, ok := d.Server(id); ok && s.At > at {
-		return
-	}
-	d.Deregister(id, 0, at)
-	d.mu.Lock()
-	if c, ok := d.streams.get(id); ok {
-		d.removePrivateLosses(c)
-		mine := func(m Mount) bool { return !m.Shared }
-		d.streams.change(id).Mounts = slices.DeleteFunc(slices.Clone(c.Mounts), mine)
-	}
-	d.mu.Unlock()
-	d.Chunks().Forget(id)
-}
+// SetSuspects replaces the set of registration IDs whose servers have missed heartbeats, according to the leader. The
+// set is local to this replica and not part of the replicated state.
+//
+// Ownership: the map must not be modified afterwards.
+func (d *Directory) SetSuspects(registrationIDs map[uint64]bool) { d.suspects.Store(&registrationIDs) }
 
-// SetQuiet tells which servers have missed heartbeats, by lease, as the leader has heard it. They are no
-// part of the state: they may expire soon, or speak again.
-func (d *Directory) SetQuiet(leases map[uint64]bool) { d.quiet.Store(&leases) }
-
-// Quiet reports whether a server may be gone or is to leave, so that others come first in answers.
-func (d *Directory) Quiet(id string) bool {
+// SuspectOrDraining reports whether a server has missed heartbeats, is being drained or has been drained. Lookups list
+// such servers last.
+func (d *Directory) SuspectOrDraining(id string) bool {
 	if d.Draining(id) {
 		return true
 	}
-	leases := d.quiet.Load()
-	if leases == nil || len(*leases) == 0 {
+	suspects := d.suspects.Load()
+	if suspects == nil || len(*suspects) == 0 {
 		return false
 	}
-	s, registered := d.Server(id)
-	return registered && (*leases)[s.Lease]
+	server, registered := d.Server(id)
+	return registered && (*suspects)[server.Lease]
 }

@@ -5,105 +5,88 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// EventType is what a batch reports.
+// EventType is the type of the cache events in a Batch.
 type EventType uint8
 
-// LMCache's types of events.
+// LMCache's event types. The numbers are stored in log entries.
 const (
-	Store  EventType = 1
-	Delete EventType = 2
-	Access EventType = 3
-	Config EventType = 4 // the capacity of one holder
+	Store  EventType = 1 // the holder has stored keys
+	Delete EventType = 2 // the holder has deleted keys
+	Access EventType = 3 // an engine has read keys
+	Config EventType = 4 // the server declares the holder's capacity
 )
 
-// Batch is what an MP server reports of one of its holders. A large one comes in parts, since
-// an entry has a limit. No name in it may be longer than codec.MaxName bytes, and no number
-// negative but Content.Offset.
-type Batch struct {
-	chunks.Holder       // of an access: the backend may be ""
-	Seq           int64 // counts the batches of an incarnation, from 1; 0 without runs: only contents
-	Part          int64 // from 0
-	More          bool  // another part follows
-	Type          EventType
-	Sent          registry.Micros // by the server's clock; 0 if unknown
-	// Dropped is how many events this incarnation has lost so far before they were sent.
-	Dropped int64
-	// Capacity is in bytes, and declared together with all others that have its revision.
-	// Only for Config.
-	Capacity, Revision int64
-	Families           []chunks.Family
-	Runs               []chunks.Run
-	Contents           []Content
-}
-
-// Content is what a chunk consists of.
-type Content struct {
-	Hash   []byte
-	Offset int64 // of its first token in the sequence it was stored for; -1 if unknown
-	Tokens []uint32
-	// Packed are the tokens as an entry has them: 1 to 4 bytes each, little endian. If it is
-	// set, Tokens is not.
-	Packed []byte
-	Width  int // bytes of a token in Packed
-	// Parent is the hash of the preceding chunk, or empty for the first chunk of a prompt. Unless ParentKnown is true,
-	// it is only the server's claim, which Directory.ResolveParents verifies and the log does not carry.
-	Parent      []byte
-	ParentKnown bool
-}
-
-// MaxSeq is the highest number that a batch or a part can have, so that it can be counted on.
+// MaxSeq is the largest valid Batch.Seq and Batch.Part. It leaves room to increment both without overflow.
 const MaxSeq = 1<<62 - 1
 
-// Verdict is what became of a batch.
+// Batch holds cache events of one type that an MP server reports about one of its holders. A batch that exceeds the
+// size of a log entry is split into parts, each of which is a Batch.
+//
+// No name may be longer than codec.MaxName bytes, and no number may be negative except ChunkTokens.Offset.
+type Batch struct {
+	// Holder names the server process, the tier and the backend. The backend may be empty in an Access batch.
+	chunks.Holder
+	// Seq is the batch's number within its incarnation, starting at 1. A batch with Seq 0 and no Runs only carries
+	// token IDs, and has no position in the stream.
+	Seq int64
+	// Part is the index of this part within the batch, starting at 0.
+	Part int64
+	// More is true if another part of the batch follows.
+	More bool
+	Type EventType
+	// Sent is the time at which the server sent the batch, by the server's clock, or 0 if unknown.
+	Sent registry.Micros
+	// Dropped is the cumulative number of events that the server's process has discarded without sending them.
+	Dropped int64
+	// Capacity is the holder's capacity in bytes, in a Config batch.
+	Capacity int64
+	// Revision numbers a server's declarations of capacities. All Config batches with one revision form a declaration.
+	Revision int64
+	// Families and Runs name the keys of the events. Each run lists chunk hashes and refers to a family by its index.
+	Families []chunks.Family
+	Runs     []chunks.Run
+	// Contents holds the token IDs of some or all of the batch's chunks.
+	Contents []ChunkTokens
+}
+
+// Position returns the position of the batch in its stream.
+func (b *Batch) Position() StreamPosition { return StreamPosition{Seq: b.Seq, Part: b.Part} }
+
+// NextPosition returns the position that follows the batch in its stream.
+func (b *Batch) NextPosition() StreamPosition {
+	if b.More {
+		return StreamPosition{Seq: b.Seq, Part: b.Part + 1}
+	}
+	return StreamPosition{Seq: b.Seq + 1}
+}
+
+// applyTo applies the stores, deletes or accesses of a batch to a table of placements.
+func (b *Batch) applyTo(table *chunks.Table) {
+	switch b.Type {
+	case Store:
+		table.Store(b.Holder, b.Families, b.Runs)
+	case Delete:
+		table.Delete(b.Holder, b.Families, b.Runs)
+	case Access:
+		table.Access(b.Tier, b.Families, b.Runs)
+	}
+}
+
+// Verdict is the result of applying a Batch.
 type Verdict uint8
 
+// The verdicts. The numbers are stored in the results of log entries.
 const (
-	Applied   Verdict = 1
-	Duplicate Verdict = 2 // it was applied before
-	Late      Verdict = 3 // never applied, but a later one was; clients see a duplicate
-	Stale     Verdict = 4 // from a process that has ended or deregistered
-	Refused   Verdict = 5 // a limit is reached, such as MaxStreams
-	Learned   Verdict = 6 // it has only contents, and no place in the stream
+	// Applied means that the batch's events took effect.
+	Applied Verdict = 1
+	// Duplicate means that the stream had already received the batch.
+	Duplicate Verdict = 2
+	// Late means that the batch was ignored because a later batch arrived first. The sender sees a duplicate.
+	Late Verdict = 3
+	// Stale means that the batch was ignored because its process has ended or deregistered.
+	Stale Verdict = 4
+	// Refused means that the batch was rejected because of a limit, such as MaxStreams.
+	Refused Verdict = 5
+	// Learned means that the batch carried only token IDs, which were recorded.
+	Learned Verdict = 6
 )
-
-// MaxPositions is how many sources of events can be read. It is part of the state's rules.
-const MaxPositions = 10_000
-
-// Position is how far a source of events was read, such as a partition of a topic.
-type Position struct {
-	Source string
-	Next   int64
-}
-
-// Advance notes how far sources were read. A position never goes back. It reports false, and
-// notes nothing, if there would be more than MaxPositions or MaxPositionBytes.
-func (d *Directory) Advance(positions []Position) bool {
-	if len(positions) == 0 {
-		return true
-	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	added, addedBytes := map[string]bool{}, 0
-	for _, p := range positions {
-		if !d.positions.has(p.Source) && !added[p.Source] {
-			added[p.Source] = true
-			addedBytes += p.nameBytes()
-		}
-	}
-	if len(added) > 0 && d.positions.len()+len(added) > MaxPositions ||
-		d.exceedsByteLimit(d.positions.nameBytes(), addedBytes, MaxPositionBytes) {
-		return false
-	}
-	for _, p := range positions {
-		if old, ok := d.positions.get(p.Source); !ok || old.Next < p.Next {
-			d.positions.set(p.Source, p)
-		}
-	}
-	return true
-}
-
-// Position returns how far a source was read, or 0.
-func (d *Directory) Position(source string) int64 {
-	p, _ := find(d, &d.positions, source)
-	return p.Next
-}

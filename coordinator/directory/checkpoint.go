@@ -8,98 +8,119 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// Warm is one step of what another coordinator knew of the fleet before this cluster began.
-// There is at most one such source: the first one counts.
-type Warm struct {
-	Source string // what Position calls it: WarmSource and a name
-	Step   int64  // from 0
-	Last   bool
-	// Cursors are of servers that have not reported anything here yet. They come first.
+// This file applies a checkpoint import, which seeds a new cluster with the state files of LMCache's coordinator.
+
+// CheckpointImport is one step of a checkpoint import, small enough for one log entry. A cluster imports at most one
+// checkpoint: the first one of which a step is applied.
+type CheckpointImport struct {
+	// Source names the checkpoint, and begins with ImportSourcePrefix. Its Position stores the progress.
+	Source string
+	// Step is the number of this step, starting at 0.
+	Step int64
+	// Last is true for the final step.
+	Last bool
+	// Cursors are event streams. They are added before the batches, and only for servers that have no stream yet.
 	Cursors []Cursor
-	// Quotas and DefaultQuota (one more than it is, 0 for none) are taken where there is none yet.
-	Quotas       []Quota
+	// Quotas are added for the tenants that have no quota of their own yet.
+	Quotas []Quota
+	// DefaultQuota is the default quota in bytes plus 1, or 0 for none. It applies if no default quota is set yet.
 	DefaultQuota int64
-	// Batches store placements and count accesses, whatever has come of their streams. What
-	// they say of a place in its stream is ignored.
+	// Batches are Store and Access batches. They bypass the event streams, so their Seq and Part are ignored.
 	Batches []Batch
 }
 
-// WarmSource begins the names of sources of Warm, and WarmDone is their position at the end.
 const (
-	WarmSource = "warm start "
-	WarmDone   = math.MaxInt64
+	// ImportSourcePrefix begins every CheckpointImport.Source. It is stored in log entries and snapshots.
+	ImportSourcePrefix = "warm start "
+	// ImportDone is the position of a checkpoint import after its last step.
+	ImportDone = math.MaxInt64
+
+	// importRejected is the result of ImportCheckpoint if the checkpoint cannot be imported.
+	importRejected = -1
 )
 
-// Warm applies a step if it is the next one of the first source, and returns which one is next
-// then: WarmDone after the last one, or -1 if there was another source.
-func (d *Directory) Warm(w *Warm) (next int64) {
-	d.mu.Lock()
-	first, known := d.warm()
-	switch {
-	case known && first.Source != w.Source, !known && d.positions.len() >= MaxPositions:
-		d.mu.Unlock()
-		return -1
-	case first.Next != w.Step: // it was applied before, or comes too early
-		d.mu.Unlock()
-		return first.Next
-	}
-	if next = w.Step + 1; w.Last {
-		next = WarmDone
-	}
-	d.positions.set(w.Source, Position{w.Source, next})
-	for _, c := range w.Cursors {
-		if !d.streams.has(c.Instance) && d.makeRoomForStream() {
-			d.streams.set(c.Instance, c)
-			d.joined.Add(1)
-		}
-	}
-	for _, q := range w.Quotas {
-		if !d.quotas.has(q.Salt) && d.newQuotaFits(q.Salt) {
-			d.quotas.set(q.Salt, q)
-		}
-	}
-	d.defaultQuota = cmp.Or(d.defaultQuota, w.DefaultQuota)
-	var taken []*Batch
-	for i := range w.Batches {
-		b := &w.Batches[i]
-		if b.Type == Access || b.Tier == chunks.L2 || b.Shared || d.lives(b.Instance, b.Incarnation) {
-			if b.Type == Store && d.storeLimit(b.Holder, b.Families, b.Runs) != "" {
-				d.counts.Refused++
-				continue
-			}
-			taken = append(taken, b)
-			if !d.prefixStoreOnly {
-				d.contents.put(b.Contents, d.indexed(d.chunkSize))
-			}
-		}
-	}
-	d.mu.Unlock()
-
-	for _, b := range taken {
+// ImportCheckpoint applies a step of a checkpoint import if it is the step that the state expects, so it is idempotent.
+// It returns the number of the step that the state expects next, or ImportDone after the last step. It returns -1 if
+// the import of another checkpoint has begun, or if MaxPositions leaves no room to track the import.
+func (d *Directory) ImportCheckpoint(step *CheckpointImport) (next int64) {
+	next, batches := d.admitImportStep(step)
+	for _, b := range batches {
 		d.storePrefixes(b.Contents)
 		b.applyTo(d.Chunks())
 	}
 	return next
 }
 
-// lives reports whether a process of a server is the newest that is known, and has not left.
-// Otherwise, its memory is gone.
-func (d *Directory) lives(instance string, incarnation int64) bool {
-	c, ok := d.streams.get(instance)
-	return ok && c.Incarnation == incarnation && !c.Left
+// admitImportStep applies the part of an import step that needs d.mu. It returns the result of ImportCheckpoint, and
+// the batches that the caller must apply to the table of placements and the prefix store.
+func (d *Directory) admitImportStep(step *CheckpointImport) (next int64, admitted []*Batch) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	progress, started := d.importPositionLocked()
+	switch {
+	case started && progress.Source != step.Source, !started && d.positions.len() >= MaxPositions:
+		return importRejected, nil
+	case progress.Next != step.Step: // The step is a duplicate, or an earlier step is missing.
+		return progress.Next, nil
+	}
+
+	next = step.Step + 1
+	if step.Last {
+		next = ImportDone
+	}
+	d.positions.set(step.Source, Position{Source: step.Source, Next: next})
+
+	for _, stream := range step.Cursors {
+		if !d.streams.has(stream.Instance) && d.makeRoomForStream() {
+			d.streams.set(stream.Instance, stream)
+			d.membersVersion.Add(1)
+		}
+	}
+	for _, quota := range step.Quotas {
+		if !d.quotas.has(quota.Salt) && d.newQuotaFits(quota.Salt) {
+			d.quotas.set(quota.Salt, quota)
+		}
+	}
+	d.defaultQuotaPlusOne = cmp.Or(d.defaultQuotaPlusOne, step.DefaultQuota)
+
+	for i := range step.Batches {
+		b := &step.Batches[i]
+		outlivesProcess := b.Type == Access || b.Tier == chunks.L2 || b.Shared
+		if !outlivesProcess && !d.isCurrentProcess(b.Instance, b.Incarnation) {
+			continue // The process has ended, and its L1 with it.
+		}
+		if b.Type == Store && d.storeLimit(b.Holder, b.Families, b.Runs) != "" {
+			d.batchStats.Refused++
+			continue
+		}
+		admitted = append(admitted, b)
+		if !d.prefixStoreOnly {
+			d.generations.addMissing(b.Contents, d.fragmentFilter(d.chunkSize))
+		}
+	}
+	return next, admitted
 }
 
-// WarmPosition returns how far a warm start has come, or false if none has begun.
-func (d *Directory) WarmPosition() (Position, bool) {
+// isCurrentProcess reports whether an incarnation owns a server's stream and has not deregistered. The caller holds
+// d.mu.
+func (d *Directory) isCurrentProcess(instance string, incarnation int64) bool {
+	stream, found := d.streams.get(instance)
+	return found && stream.Incarnation == incarnation && !stream.Left
+}
+
+// ImportPosition returns the source and the next step of the checkpoint import, or false if no import has begun.
+func (d *Directory) ImportPosition() (Position, bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.warm()
+	return d.importPositionLocked()
 }
 
-func (d *Directory) warm() (Position, bool) {
-	for p := range d.positions.each() {
-		if strings.HasPrefix(p.Source, WarmSource) {
-			return *p, true
+// importPositionLocked returns the position of the checkpoint import, or false if no import has begun. The caller holds
+// d.mu.
+func (d *Directory) importPositionLocked() (Position, bool) {
+	for position := range d.positions.each() {
+		if strings.HasPrefix(position.Source, ImportSourcePrefix) {
+			return *position, true
 		}
 	}
 	return Position{}, false

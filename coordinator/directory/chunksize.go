@@ -7,9 +7,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// Bind sets the fleet's chunk size if it has none yet, and returns the fleet's chunk size. From format level 4 on, a
-// size above MaxChunkSize is not set.
-func (d *Directory) Bind(size int64) int64 {
+// BindChunkSize sets the fleet's chunk size, in tokens, if the fleet has none yet. It returns the fleet's chunk size.
+// From format level 4 on, a size above MaxChunkSize is not set.
+func (d *Directory) BindChunkSize(size int64) int64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.chunkSize == 0 && d.chunkSizeAllowed(size) {
@@ -18,63 +18,61 @@ func (d *Directory) Bind(size int64) int64 {
 	return d.chunkSize
 }
 
-// setChunkSize sets the fleet's chunk size, and reindexes the token IDs that arrived before it. The caller holds mu.
+// setChunkSize sets the fleet's chunk size, and adapts the pins and the CacheBlend index to it. The caller holds d.mu.
 func (d *Directory) setChunkSize(size int64) {
 	d.resizePins(size)
-	if index := d.indexed(size); index != d.indexed(d.chunkSize) {
-		d.contents = d.contents.reindexed(index)
+	if filter := d.fragmentFilter(size); filter != d.fragmentFilter(d.chunkSize) {
+		d.generations = d.generations.reindexed(filter)
 	}
 	d.chunkSize = size
 	d.indexPrefixFragments(size)
 }
 
-// ChangeChunkSize is like Bind, but also replaces an existing chunk size if no server is registered or force is set. It
-// returns the fleet's chunk size.
+// ChangeChunkSize is like BindChunkSize, but also replaces an existing chunk size if no server is registered or force
+// is set. It returns the fleet's chunk size.
 //
 // Hashes that were computed for another size match no prompt, so a change drops all placements and token IDs. Quotas
-// stay. The servers may still hold the dropped chunks, so from format level 4 on their caches are marked as incomplete.
-// For pins, see resizePins.
+// stay. For pins, see resizePins.
 func (d *Directory) ChangeChunkSize(size int64, force bool) int64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.chunkSize == size || d.chunkSize != 0 && !force && d.servers.len() > 0 || !d.chunkSizeAllowed(size) {
+	inUse := d.chunkSize != 0 && d.servers.len() > 0
+	if d.chunkSize == size || inUse && !force || !d.chunkSizeAllowed(size) {
 		return d.chunkSize
 	}
 	if d.chunkSize != 0 {
-		d.contents = contents{generation: d.contents.generation + 1}
-		d.Prefixes().Reset()
-		d.loads++
-		table := chunks.New(d.TableOptions())
-		for c := range d.streams.each() {
-			if c.Silent && !c.Left {
-				table.Hide(c.Instance)
-			}
-		}
-		d.table.Store(table)
-		if d.KnowsLevel4() {
-			d.markDroppedCachesIncomplete()
-		}
+		d.dropAllChunks()
 	}
 	d.setChunkSize(size)
 	return size
 }
 
-// markDroppedCachesIncomplete marks the L1 and the L2 pools of every server that has reported events as incomplete. The
-// caller holds mu.
-func (d *Directory) markDroppedCachesIncomplete() {
-	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
-		c := d.streams.change(instance)
-		if c.Incarnation < 0 {
-			continue
+// dropAllChunks removes all placements and token IDs. The servers may still hold the chunks, so from format level 4 on
+// the caches of every server that has reported events are marked as incomplete. The caller holds d.mu.
+func (d *Directory) dropAllChunks() {
+	d.generations = tokenGenerations{number: d.generations.number + 1}
+	d.Prefixes().Reset()
+	d.tableVersion++
+	table := chunks.New(d.TableOptions())
+	for stream := range d.streams.each() {
+		if stream.Silent && !stream.Left {
+			table.Hide(stream.Instance)
 		}
-		c.markGap(c.Sent)
-		for _, m := range c.Mounts {
-			d.markPoolIncomplete(c.pool(m), true, c.Sent, 0, 0)
+	}
+	d.table.Store(table)
+
+	if !d.KnowsLevel4() {
+		return
+	}
+	for _, id := range slices.Sorted(maps.Keys(d.streams.indexOf)) {
+		stream := d.streams.edit(id)
+		if stream.Incarnation >= 0 {
+			d.markCachesIncomplete(stream)
 		}
 	}
 }
 
-// ChunkSize returns the fleet's chunk size, or 0 if it has none yet.
+// ChunkSize returns the fleet's chunk size in tokens, or 0 if the fleet has none yet.
 func (d *Directory) ChunkSize() int64 {
 	d.mu.RLock()
 	defer d.mu.RUnlock()

@@ -4,7 +4,7 @@ import "time"
 
 // This file decides whether a copy of a chunk is confirmed. The directory is built from reports that
 // can be late, lost or about temporary copies. That is good enough for routing, but not for deleting
-// data or for telling an operator that a server can stop. Moves, drains and Worth all decide here.
+// data or for telling an operator that a server can stop. Moves, drains and Footprints all decide here.
 
 // CopyState says whether a copy is confirmed, or why it is not.
 type CopyState uint8
@@ -45,23 +45,24 @@ const (
 	BlindObservation = 15 * time.Second
 )
 
-// Standing is what the directory knows about the reliability of one server's L1 copies.
+// Standing summarizes whether one server's reports about its L1 can be trusted, and how far its event stream has come.
+// Its method Confirm decides about individual copies.
 type Standing struct {
-	// State is CopyConfirmed if nothing speaks against the server's reports.
+	// State is CopyConfirmed if the server's reports can be trusted, and otherwise the reason why they cannot.
 	State CopyState
 	// Epoch changes whenever the server restarts or loses events.
 	Epoch StreamEpoch
 	// Position advances with every report of the server.
-	Position Place
+	Position StreamPosition
 }
 
 // StreamEpoch identifies a stretch of a server's event stream without restarts and losses.
 type StreamEpoch struct {
-	RegistrationID   uint64
-	Incarnation      int64
-	LostBatches      int64
-	LostEvents       int64
-	FirstReportFound bool // false until the server has reported
+	RegistrationID   uint64 // 0 if the server is not registered
+	Incarnation      int64  // the process that owns the stream
+	LostBatches      int64  // Cursor.Missing
+	LostEvents       int64  // Cursor.Dropped
+	FirstReportFound bool   // false until the server has reported
 }
 
 // Continues reports whether nothing was lost between an earlier epoch and this one.
@@ -79,7 +80,8 @@ type Evidence struct {
 	Age time.Duration
 	// Prefetched is true if a prefetch has found the copy on the server during Epoch.
 	Prefetched bool
-	Epoch      StreamEpoch
+	// Epoch is the server's epoch at the time of that prefetch.
+	Epoch StreamEpoch
 	// NewCopy is true if the server lacked the chunk shortly before that prefetch. Baseline is then
 	// the number of temporary copies that the server had before the prefetch, or UnknownCount.
 	NewCopy  bool
@@ -116,7 +118,7 @@ func (s Standing) Confirm(e Evidence) CopyState {
 	return CopyMaybeTemporary
 }
 
-// Standing returns the reliability of a server's L1 copies.
+// Standing returns whether a server's reports about its L1 can be trusted, with the epoch and position of its stream.
 func (d *Directory) Standing(id string) Standing {
 	draining := d.Draining(id)
 
@@ -127,8 +129,8 @@ func (d *Directory) Standing(id string) Standing {
 	if registered {
 		standing.Epoch.RegistrationID = server.Lease
 	}
-	stream, reports := d.streams.get(id)
-	if reports {
+	stream, hasStream := d.streams.get(id)
+	if hasStream {
 		standing.Position = stream.Next
 		standing.Epoch.Incarnation = stream.Incarnation
 		standing.Epoch.LostBatches = stream.Missing
@@ -136,7 +138,7 @@ func (d *Directory) Standing(id string) Standing {
 		standing.Epoch.FirstReportFound = true
 	}
 	switch {
-	case registered && server.Unverified(), !registered && (!reports || stream.Silent || stream.Left):
+	case registered && server.Unverified(), !registered && (!hasStream || stream.Silent || stream.Left):
 		standing.State = CopyAbsent
 	case d.MultiNode(id):
 		standing.State = CopyShard
@@ -144,15 +146,15 @@ func (d *Directory) Standing(id string) Standing {
 		standing.State = CopyDraining
 	case registered && d.missedHeartbeats(server.Lease):
 		standing.State = CopySuspect
-	case reports && (stream.Gap || d.awaitsReport(stream)):
+	case hasStream && (stream.Gap || d.streamMayBeOutdated(stream)):
 		standing.State = CopyUnproven
 	}
 	return standing
 }
 
-// missedHeartbeats reports whether the leader has missed heartbeats of a registration.
+// missedHeartbeats reports whether a registration is in the set that SetSuspects has stored.
 func (d *Directory) missedHeartbeats(registrationID uint64) bool {
-	suspects := d.quiet.Load()
+	suspects := d.suspects.Load()
 	return suspects != nil && (*suspects)[registrationID]
 }
 
@@ -162,7 +164,7 @@ func (d *Directory) missedHeartbeats(registrationID uint64) bool {
 // Ownership: the map must not be modified afterwards.
 func (d *Directory) SetMultiNode(servers map[string]bool) {
 	d.multiNode.Store(&servers)
-	d.noted.Add(1)
+	d.marksVersion.Add(1)
 }
 
 // MultiNode reports whether a server holds one part of a multi-node engine's KV cache.
@@ -171,7 +173,7 @@ func (d *Directory) MultiNode(id string) bool {
 	return servers != nil && (*servers)[id]
 }
 
-// IndexState says how well the directory knows what a server holds.
+// IndexState says whether the directory's record of one server's keys is complete.
 type IndexState uint8
 
 const (
@@ -183,16 +185,16 @@ const (
 	IndexUnknown
 )
 
-// IndexState returns how well the directory knows what a server holds.
+// IndexState returns whether the index of a server's L1 and private L2 pools is complete, incomplete or unknown.
 func (d *Directory) IndexState(id string) IndexState {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	server, registered := d.servers.get(id)
-	stream, reports := d.streams.get(id)
+	stream, hasStream := d.streams.get(id)
 	switch {
-	case !reports || stream.Incarnation < 0 || registered && server.Unverified():
+	case !hasStream || stream.Incarnation < 0 || registered && server.Unverified():
 		return IndexUnknown
-	case registered && d.awaitsReport(stream):
+	case registered && d.streamMayBeOutdated(stream):
 		return IndexUnknown
 	case stream.Gap || d.hasLostL2Events(stream):
 		return IndexIncomplete
@@ -204,8 +206,8 @@ func (d *Directory) IndexState(id string) IndexState {
 // caller holds d.mu.
 func (d *Directory) hasLostL2Events(stream *Cursor) bool {
 	for _, mount := range stream.Mounts {
-		loss, found := d.losses.get(stream.pool(mount))
-		if found && loss.Certain && !mount.Shared && mount.Backend != p2pBackend {
+		mark, found := d.incompletePools.get(stream.pool(mount))
+		if found && mark.Certain && !mount.Shared && mount.Backend != p2pBackend {
 			return true
 		}
 	}

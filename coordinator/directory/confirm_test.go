@@ -9,9 +9,11 @@ func TestConfirm_NeedsProofOfPresenceAndPermanence(t *testing.T) {
 	epoch := StreamEpoch{RegistrationID: 1, Incarnation: 1, LostBatches: 2, FirstReportFound: true}
 	earlier := epoch
 	earlier.LostBatches = 1
+	// seen returns the evidence for a copy that the job has only seen reported.
 	seen := func(age time.Duration, baseline, fewest int64) Evidence {
 		return Evidence{Age: age, Baseline: baseline, FewestTemporary: fewest}
 	}
+	// loaded adds the evidence that the job's own prefetch has loaded the copy during an epoch.
 	loaded := func(e Evidence, in StreamEpoch) Evidence {
 		e.Prefetched = true
 		e.NewCopy = true
@@ -20,7 +22,7 @@ func TestConfirm_NeedsProofOfPresenceAndPermanence(t *testing.T) {
 	}
 	proof := loaded(seen(time.Hour, 0, 0), epoch)
 
-	for _, c := range []struct {
+	for _, test := range []struct {
 		name     string
 		server   CopyState
 		evidence Evidence
@@ -44,8 +46,8 @@ func TestConfirm_NeedsProofOfPresenceAndPermanence(t *testing.T) {
 		{"multi-node engine", CopyShard, proof, CopyShard},
 		{"restored", CopyAbsent, proof, CopyAbsent},
 	} {
-		if got := (Standing{State: c.server, Epoch: epoch}).Confirm(c.evidence); got != c.want {
-			t.Errorf("%s: got the state %d, want %d", c.name, got, c.want)
+		if got := (Standing{State: test.server, Epoch: epoch}).Confirm(test.evidence); got != test.want {
+			t.Errorf("%s: got the state %d, want %d", test.name, got, test.want)
 		}
 	}
 }

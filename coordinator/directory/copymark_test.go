@@ -4,105 +4,96 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// TestCopying follows a server that is drained: that belongs to its registration.
-func TestCopying(t *testing.T) {
-	var d Directory
-	register := func(id string, lease uint64) {
-		d.Register(Registration{ID: id, IP: "h", HTTPPort: 1, Lease: lease, Metadata: map[string]string{"rack": "7"}},
-			0)
+func TestSetCopyMark_IsACompareAndSetWithinOneRegistration(t *testing.T) {
+	d := &Directory{}
+	clientMetadata := map[string]string{"rack": "7"}
+	register := func(id string, registrationID uint64) {
+		r := newRegistration(id, registrationID)
+		r.Metadata = map[string]string{"rack": "7"}
+		d.Register(r, 0)
 	}
+	expectDraining := func(when string, want ...string) {
+		t.Helper()
+		expectEqual(t, when+": marked servers", d.MarkedServers(), want)
+		for _, id := range []string{"a", "b"} {
+			server, registered := d.Server(id)
+			draining := slices.Contains(want, id)
+			subject := when + ", server " + id
+			expectEqual(t, subject+": Draining", d.Draining(id), draining)
+			expectEqual(t, subject+": SuspectOrDraining", d.SuspectOrDraining(id), draining)
+			expectEqual(t, subject+": CopyMark.Drain", server.CopyMark().Drain, draining)
+			if registered {
+				expectEqual(t, subject+": ClientMetadata", server.ClientMetadata(), clientMetadata)
+			}
+		}
+	}
+	drain := CopyMark{Event: "e", Drain: true, Requests: 4, Window: 3600}
 	register("a", 1)
 	register("b", 2)
-	want := func(what string, draining ...string) {
-		t.Helper()
-		if got := d.AllCopying(); !slices.Equal(got, draining) {
-			t.Errorf("%s: copying for %q, want %q", what, got, draining)
-		}
-		for _, id := range []string{"a", "b"} {
-			s, _ := d.Server(id)
-			is := slices.Contains(draining, id)
-			if d.Draining(id) != is || d.Quiet(id) != is || s.Copying().Drain != is {
-				t.Errorf("%s: %s is drained: %v, comes last: %v, says %+v", what, id, d.Draining(id),
-					d.Quiet(id), s.Copying())
-			}
-			if told := s.Told(); s.ID != "" && (len(told) != 1 || told["rack"] != "7") {
-				t.Errorf("%s: %s tells %v", what, id, told)
-			}
-		}
-	}
-	drain := Copying{Event: "e", Drain: true, Requests: 4, Window: 3600}
-	set := func(what string, id string, lease uint64, was string, x Copying, noted bool) {
-		t.Helper()
-		if got := d.SetCopying(id, lease, was, x); got != noted {
-			t.Errorf("%s: %v, want %v", what, got, noted)
-		}
-	}
-	want("at first")
-	set("another registration", "a", 3, "", drain, false)
-	set("nobody", "c", 1, "", drain, false)
-	set("after something else", "a", 1, "another", drain, false)
-	set("a drain", "a", 1, "", drain, true)
-	set("the same again", "a", 1, "", drain, true)
-	set("another one at the same time", "a", 1, "", Copying{Event: "f", Drain: true}, false)
-	want("after that", "a")
-	set("the end of another", "a", 1, "f", Copying{}, false)
-	set("its end", "a", 1, "e", Copying{}, true)
-	want("after its end")
+	expectDraining("initially")
 
-	set("a drain", "a", 1, "", drain, true)
-	set("another drain", "b", 2, "", drain, true)
-	c := d.Capture()
-	defer c.Release()
-	var restored Directory
-	install, err := restored.Load(c.Whole(), restored.Chunks())
-	if err != nil {
-		t.Fatal(err)
-	}
-	install()
-	if got := restored.AllCopying(); len(got) != 2 || !restored.Draining("a") {
-		t.Errorf("a snapshot restores %q", got)
-	}
+	expectEqual(t, "mark with another registration ID", d.SetCopyMark("a", 3, "", drain), false)
+	expectEqual(t, "mark of an unregistered server", d.SetCopyMark("c", 1, "", drain), false)
+	expectEqual(t, "mark that expects another operation", d.SetCopyMark("a", 1, "other", drain), false)
+	expectEqual(t, "first mark", d.SetCopyMark("a", 1, "", drain), true)
+	expectEqual(t, "duplicate of the mark", d.SetCopyMark("a", 1, "", drain), true)
+	expectEqual(t, "concurrent mark", d.SetCopyMark("a", 1, "", CopyMark{Event: "f", Drain: true}), false)
+	expectDraining("after the mark", "a")
+
+	expectEqual(t, "removal of another operation's mark", d.SetCopyMark("a", 1, "f", CopyMark{}), false)
+	expectEqual(t, "removal of the mark", d.SetCopyMark("a", 1, "e", CopyMark{}), true)
+	expectDraining("after the removal")
+
+	expectEqual(t, "new mark of a", d.SetCopyMark("a", 1, "", drain), true)
+	expectEqual(t, "new mark of b", d.SetCopyMark("b", 2, "", drain), true)
+	loaded := &Directory{}
+	loadSnapshot(t, loaded, d)
+	expectEqual(t, "marked servers in a snapshot", loaded.MarkedServers(), []string{"a", "b"})
+	expectEqual(t, "Draining in a snapshot", loaded.Draining("a"), true)
+
 	register("a", 4)
-	want("after a restart", "b")
+	expectDraining("after a registers again", "b")
 	d.Deregister("b", 2, 1)
-	want("after the other has left")
+	expectDraining("after b deregisters")
 
 	d.Register(Registration{ID: "a", Lease: 5, Metadata: map[string]string{"n": strings.Repeat("v", MaxMetadata-1)}}, 0)
-	set("without room", "a", 5, "", drain, false)
+	expectEqual(t, "mark beyond MaxMetadata", d.SetCopyMark("a", 5, "", drain), false)
 }
 
-// TestCutOff: what was copied for a server is offered again if the same process is back, and is not kept for ever.
-func TestCutOff(t *testing.T) {
-	drain := Copying{Event: "e", Drain: true}
-	report := func(d *Directory, incarnation, seq int64) {
-		d.Apply(&Batch{Holder: chunks.Holder{Instance: "a", Incarnation: incarnation, Tier: chunks.L1, Backend: "x"},
-			Seq: seq, Type: Store})
-	}
-	back := func(d *Directory) { d.Register(Registration{ID: "a", Lease: 2, At: 2}, 0) }
-	for name, c := range map[string]struct {
-		then          func(d *Directory)
-		offered, kept int
+func TestResumableCopyMarks_RequireTheSameProcessToReturn(t *testing.T) {
+	drain := CopyMark{Event: "e", Drain: true}
+	register := func(d *Directory) { d.Register(newRegistration("i1", 2), 0) }
+	reportFromSameProcess := func(d *Directory) { d.Apply(newBatch(1, 2)) }
+	reportFromNewProcess := func(d *Directory) { d.Apply(newBatch(2, 1)) }
+	markAgain := func(d *Directory) { d.SetCopyMark("i1", 2, "", drain) }
+	exceedRetention := func(d *Directory) { d.Expire(nil, nil, 2*expiredRetention) }
+
+	type steps []func(*Directory)
+	for name, test := range map[string]struct {
+		afterExpiry                 steps
+		wantResumable, wantDetached int
 	}{
-		"away":        {func(*Directory) {}, 0, 1},
-		"unheard":     {back, 0, 1},
-		"the same":    {func(d *Directory) { back(d); report(d, 1, 2) }, 1, 1},
-		"restarted":   {func(d *Directory) { back(d); report(d, 2, 1) }, 0, 0},
-		"noted again": {func(d *Directory) { back(d); report(d, 1, 2); d.SetCopying("a", 2, "", drain) }, 0, 0},
-		"forgotten":   {func(d *Directory) { d.Expire(nil, nil, 2*silentFor) }, 0, 0},
-		"other state": {func(d *Directory) { d.Reset(); back(d); report(d, 1, 2) }, 0, 0},
+		"the server stays absent":     {wantDetached: 1},
+		"the server has not reported": {afterExpiry: steps{register}, wantDetached: 1},
+		"the same process reports": {
+			afterExpiry: steps{register, reportFromSameProcess}, wantResumable: 1, wantDetached: 1,
+		},
+		"the server has restarted":       {afterExpiry: steps{register, reportFromNewProcess}},
+		"the mark has been set again":    {afterExpiry: steps{register, reportFromSameProcess, markAgain}},
+		"the retention period has ended": {afterExpiry: steps{exceedRetention}},
+		"the state has been replaced":    {afterExpiry: steps{(*Directory).Reset, register, reportFromSameProcess}},
 	} {
 		d := &Directory{}
-		d.Register(Registration{ID: "a", Lease: 1}, 0)
-		report(d, 1, 1)
-		d.SetCopying("a", 1, "", drain)
+		d.Register(newRegistration("i1", 1), 0)
+		d.Apply(newBatch(1, 1))
+		d.SetCopyMark("i1", 1, "", drain)
 		d.Expire([]uint64{1}, nil, 1)
-		c.then(d)
-		if got := d.CutOff(); len(got) != c.offered || len(d.dropped) != c.kept {
-			t.Errorf("%s: %v, and %d are kept", name, got, len(d.dropped))
+		for _, step := range test.afterExpiry {
+			step(d)
 		}
+		expectEqual(t, name+": resumable marks", len(d.ResumableCopyMarks()), test.wantResumable)
+		expectEqual(t, name+": detached marks", len(d.detachedMarks), test.wantDetached)
 	}
 }

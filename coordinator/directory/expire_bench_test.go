@@ -7,22 +7,23 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// BenchmarkExpire removes all servers of the largest fleet in one entry, as after a split network.
+// BenchmarkExpire removes all servers of the largest fleet in one entry, as after a network partition.
 func BenchmarkExpire(b *testing.B) {
 	for b.Loop() {
 		b.StopTimer()
-		d, leases := &Directory{}, make([]uint64, MaxServers)
-		for i := range leases {
+		d := &Directory{}
+		registrationIDs := make([]uint64, MaxServers)
+		for i := range registrationIDs {
 			id := fmt.Sprint("mp-", i)
-			leases[i] = uint64(i + 1)
-			d.Register(server(id, leases[i]), 256)
+			registrationIDs[i] = uint64(i + 1)
+			d.Register(newRegistration(id, registrationIDs[i]), 256)
 			for tier := chunks.L1; tier <= chunks.L2; tier++ {
-				stored := batch(1, int64(tier))
-				stored.Instance, stored.Tier = id, tier
+				stored := newBatch(1, int64(tier), fromServer(id))
+				stored.Tier = tier
 				d.Apply(stored)
 			}
 		}
 		b.StartTimer()
-		d.Expire(leases, nil, 1)
+		d.Expire(registrationIDs, nil, 1)
 	}
 }

@@ -8,74 +8,63 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// MaxWindow is the longest window of Worth.
+// MaxWindow is the longest time window that Footprints and Scope support.
 const MaxWindow = chunks.MaxWindow * time.Minute
 
-// Worth returns, by server ID, how many bytes each server holds of the chunks that were stored or read
-// within a window, and how many of those have no confirmed copy elsewhere. It covers the servers that
-// are registered or report events. See IndexState for how reliable each result is.
+// Footprints returns, by server ID, how many bytes each server holds of the chunks that were stored or read within the
+// window before now, and how many of those bytes have no confirmed copy elsewhere. It covers the servers that are
+// registered or report events. See IndexState for how reliable each result is.
 //
-// Worth reads only the directory, so it cannot tell temporary copies from permanent ones.
-func (d *Directory) Worth(now registry.Micros, window time.Duration) map[string]chunks.Worth {
+// Footprints reads only the directory, so it cannot distinguish temporary copies from permanent ones.
+func (d *Directory) Footprints(now registry.Micros, window time.Duration) map[string]chunks.Worth {
 	return d.Chunks().WorthIn(d.Scope(now, window))
 }
 
-// Scope returns the scope of a scan for the chunks that were used within a window, with the trust that
-// each server and shared pool deserves.
+// Scope returns the parameters for a scan of the table of placements: the time window in which chunks must have been
+// used, and for each server and shared pool whether its copies count as confirmed.
 //
 // Ownership: the caller may modify the result.
 func (d *Directory) Scope(now registry.Micros, window time.Duration) chunks.Scope {
 	scope := chunks.Scope{Servers: map[string]chunks.Trust{}, DoubtfulPools: map[string]bool{}}
-	scope.NowMinute, scope.WindowMinutes = minutes(now, min(window, MaxWindow))
+	scope.NowMinute, scope.WindowMinutes = windowInMinutes(now, min(window, MaxWindow))
 
-	lostL2Events := map[string]bool{} // by server ID
-	for _, loss := range d.Losses() {
-		switch {
-		case !loss.Certain:
-		case loss.Instance == "":
-			scope.DoubtfulPools[loss.Backend] = true
-		default:
-			lostL2Events[loss.Instance] = true
+	lostL2Events := map[string]bool{} // IDs of the servers that have lost events about a private pool
+	for _, pool := range d.IncompletePools() {
+		if !pool.Certain {
+			continue
+		}
+		if pool.isShared() {
+			scope.DoubtfulPools[pool.Backend] = true
+		} else {
+			lostL2Events[pool.Instance] = true
 		}
 	}
 	for id := range d.presentServers() {
-		state := d.Standing(id).State
+		copyState := d.Standing(id).State
 		scope.Servers[id] = chunks.Trust{
-			L1:    state == CopyConfirmed,
-			L2:    (state == CopyConfirmed || state == CopyUnproven) && !lostL2Events[id],
-			Shard: state == CopyShard,
+			L1:    copyState == CopyConfirmed,
+			L2:    (copyState == CopyConfirmed || copyState == CopyUnproven) && !lostL2Events[id],
+			Shard: copyState == CopyShard,
 		}
 	}
 	return scope
 }
 
-// Wanted returns, if leaves is set, the chunks that only a server holds, and otherwise the chunks that
-// its L1 lacks. It returns at most a number of rows that were used within a window, from a cursor on.
-//
-// Deprecated: Wanted counts copies that are not confirmed. Use Scope and chunks.Table.Candidates.
-func (d *Directory) Wanted(server string, leaves bool, now registry.Micros, window time.Duration, from chunks.Rank,
-	most int) chunks.Shortage {
-	servers := d.presentServers()
-	maps.DeleteFunc(servers, func(id string, _ bool) bool {
-		return leaves && id != server && (d.Draining(id) || d.Unheard(id))
-	})
-	minute, within := minutes(now, window)
-	return d.Chunks().Wanted(server, leaves,
-		chunks.Look{Servers: servers, Now: minute, Window: within, From: from, Most: most})
+// windowInMinutes converts a time window that ends at now to the resolution of the table of placements: the Unix minute
+// of now, and the number of minute boundaries within the window.
+func windowInMinutes(now registry.Micros, window time.Duration) (nowMinute, windowMinutes int64) {
+	const microsPerMinute = 60e6
+	nowMinute = int64(now) / microsPerMinute
+	startMinute := (int64(now) - window.Microseconds()) / microsPerMinute
+	return nowMinute, nowMinute - startMinute
 }
 
-// minutes converts the end and the length of a window to the whole minutes that rows record.
-func minutes(now registry.Micros, window time.Duration) (minute, within int64) {
-	minute = int64(now) / 60e6
-	return minute, minute - (int64(now)-window.Microseconds())/60e6
-}
-
-// presentServers returns the IDs of the servers that are registered or report events.
+// presentServers returns a new set with the IDs of the servers that are registered or report events.
 func (d *Directory) presentServers() map[string]bool {
 	servers := maps.Clone(d.Members().IDs)
-	for c := range listed(d, &d.streams).each() {
-		if !c.Silent && !c.Left { // A server that has deregistered may still report its last writes.
-			servers[c.Instance] = true
+	for stream := range captureMap(d, &d.streams).each() {
+		if !stream.Silent && !stream.Left { // A server that has deregistered may still report its last writes.
+			servers[stream.Instance] = true
 		}
 	}
 	return servers

@@ -10,10 +10,10 @@ import (
 
 // StreamRef identifies one position in the event stream of one server process.
 type StreamRef struct {
-	Instance       string
-	RegistrationID uint64 // 0 if the server is not registered
-	Incarnation    int64
-	Next           Place // position of the next expected batch
+	Instance       string         // server ID
+	RegistrationID uint64         // 0 if the server is not registered
+	Incarnation    int64          // the process that owns the stream
+	Next           StreamPosition // position of the next expected batch
 }
 
 // StreamState describes a server's event stream at one moment.
@@ -24,8 +24,9 @@ type StreamState struct {
 	// AwaitsReport is true if no batch is known to have been sent after the server's registration.
 	AwaitsReport bool
 
-	lostBatches, lostEvents int64
-	tableVersion            uint64
+	lostBatches  int64  // Cursor.Missing
+	lostEvents   int64  // Cursor.Dropped
+	tableVersion uint64 // Directory.tableVersion
 }
 
 // Continues reports whether the index has received every event of the server, and has lost none of the
@@ -55,7 +56,7 @@ func (d *Directory) StreamState(id string) (StreamState, bool) {
 		AwaitsReport: stream.Renewed,
 		lostBatches:  stream.Missing,
 		lostEvents:   stream.Dropped,
-		tableVersion: d.loads,
+		tableVersion: d.tableVersion,
 	}, true
 }
 
@@ -67,7 +68,7 @@ func (d *Directory) registrationID(id string) uint64 {
 	return 0
 }
 
-// markGap marks the server's L1 index as incomplete. An existing mark keeps its time.
+// markGap marks the server's L1 index as incomplete from the time since. An existing mark keeps its time.
 func (c *Cursor) markGap(since registry.Micros) {
 	if !c.Gap {
 		c.Gap = true
@@ -99,9 +100,11 @@ type L1Repair struct {
 	// correction can never undo a newer event. ReopenGap applies at any position of the same process.
 	Stream StreamRef
 	// Backend is the server's L1 backend.
-	Backend     string
+	Backend string
+	// Remove holds the indexed keys that the server lacks, and Add the server's keys that the index lacks.
 	Remove, Add KeySet
-	Change      GapChange
+	// Change says what happens to the server's gap mark.
+	Change GapChange
 	// ResidentKeys is the number of keys that the server's L1 holds. Only CloseGap uses it.
 	ResidentKeys int64
 }
@@ -114,7 +117,8 @@ type L1Repaired struct {
 	Closed bool
 }
 
-// RepairL1 applies an L1Repair.
+// RepairL1 removes and adds the keys of an L1Repair in a server's L1 index, and clears or sets the server's gap mark as
+// the repair requests. It has no effect if the stream or the registration has changed since the leader's decision.
 func (d *Directory) RepairL1(r *L1Repair) L1Repaired {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -124,7 +128,7 @@ func (d *Directory) RepairL1(r *L1Repair) L1Repaired {
 		return L1Repaired{}
 	}
 	if r.Change == ReopenGap {
-		d.streams.change(id).markGap(stream.Sent)
+		d.streams.edit(id).markGap(stream.Sent)
 		return L1Repaired{Applied: true}
 	}
 
@@ -139,23 +143,23 @@ func (d *Directory) RepairL1(r *L1Repair) L1Repaired {
 	}
 
 	table := d.Chunks()
-	before := table.L1Keys(id)
+	keysBefore := table.L1Keys(id)
 	table.Delete(holder, r.Remove.Families, r.Remove.Runs)
-	afterRemoval := table.L1Keys(id)
+	keysAfterRemoval := table.L1Keys(id)
 	if len(r.Add.Runs) > 0 {
 		d.notifyRepairObservers(id, r.Add)
 		table.Store(holder, r.Add.Families, r.Add.Runs)
 	}
-	after := table.L1Keys(id)
-	d.healing.Removed += uint64(before - afterRemoval)
-	d.healing.Added += uint64(after - afterRemoval)
+	keysAfter := table.L1Keys(id)
+	d.repairs.Removed += uint64(keysBefore - keysAfterRemoval)
+	d.repairs.Added += uint64(keysAfter - keysAfterRemoval)
 
-	if r.Change != CloseGap || after != r.ResidentKeys {
+	if r.Change != CloseGap || keysAfter != r.ResidentKeys {
 		return L1Repaired{Applied: true}
 	}
-	repaired := d.streams.change(id)
+	repaired := d.streams.edit(id)
 	repaired.Gap = false
 	repaired.GapSince = 0
-	d.healing.Repairs++
+	d.repairs.Repairs++
 	return L1Repaired{Applied: true, Closed: true}
 }

@@ -2,47 +2,52 @@ package directory
 
 import "testing"
 
-// withGap returns a directory in which "i1" holds the chunks 1 and 3 and has a gap, and the repair that replaces
-// chunk 1 with chunk 2 and closes the gap.
-func withGap() (*Directory, L1Repair) {
+// newDirectoryWithGap returns a directory in which "i1" holds the chunks 1 and 3 and has a gap, and the repair that
+// replaces chunk 1 with chunk 2 and closes the gap.
+func newDirectoryWithGap() (*Directory, L1Repair) {
 	d := &Directory{}
-	d.Register(server("i1", 1), 4)
-	d.ApplyOrdered(batch(100, 1), 0)
-	d.ApplyOrdered(batch(100, 3), 0)
+	d.Register(newRegistration("i1", 1), 4)
+	d.ApplyOrdered(newBatch(100, 1), 0)
+	d.ApplyOrdered(newBatch(100, 3), 0)
 	stream, _ := d.StreamState("i1")
 	keysOf := func(b *Batch) KeySet { return KeySet{Families: b.Families, Runs: b.Runs} }
 	return d, L1Repair{
-		Stream: stream.StreamRef, Backend: "dram", Change: CloseGap, ResidentKeys: 2,
-		Remove: keysOf(batch(100, 1)), Add: keysOf(batch(100, 2)),
+		Stream:       stream.StreamRef,
+		Backend:      "dram",
+		Change:       CloseGap,
+		ResidentKeys: 2,
+		Remove:       keysOf(newBatch(100, 1)),
+		Add:          keysOf(newBatch(100, 2)),
 	}
 }
 
 func TestRepairL1_CorrectsTheIndexAndClosesTheGap(t *testing.T) {
-	d, repair := withGap()
-	expect(t, "result", d.RepairL1(&repair), L1Repaired{Applied: true, Closed: true})
-	expect(t, "result of a duplicate", d.RepairL1(&repair), L1Repaired{})
-	expect(t, "index", held(d), "2 l1 i1, 3 l1 i1")
-	expect(t, "index state", d.IndexState("i1"), IndexComplete)
+	d, repair := newDirectoryWithGap()
+	expectEqual(t, "result", d.RepairL1(&repair), L1Repaired{Applied: true, Closed: true})
+	expectEqual(t, "result of a duplicate", d.RepairL1(&repair), L1Repaired{})
+	expectEqual(t, "index", placements(d), "2 l1 i1, 3 l1 i1")
+	expectEqual(t, "index state", d.IndexState("i1"), IndexComplete)
 
-	d.ApplyOrdered(batch(100, 4, inL2), 0)
-	loss, _ := d.Loss(Pool{Instance: "i1", Backend: "fs"})
-	expect(t, "the lost batch may be about a pool that is named only now", loss.Certain, true)
+	d.ApplyOrdered(newBatch(100, 4, inL2), 0)
+	// The lost batch may have been about a pool that the server names only after the repair.
+	mark, _ := d.IncompletePool(Pool{Instance: "i1", Backend: "fs"})
+	expectEqual(t, "certain loss in the new pool", mark.Certain, true)
 }
 
 func TestRepairL1_KeepsTheGapIfAnythingHasChanged(t *testing.T) {
 	for name, change := range map[string]func(*Directory, *L1Repair){
-		"a newer batch":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(batch(100, 4), 0) },
-		"a new process":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(batch(200, 3), 0) },
-		"a new registration": func(d *Directory, _ *L1Repair) { d.Register(server("i1", 2), 0) },
+		"a newer batch":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(newBatch(100, 4), 0) },
+		"a new process":      func(d *Directory, _ *L1Repair) { d.ApplyOrdered(newBatch(200, 3), 0) },
+		"a new registration": func(d *Directory, _ *L1Repair) { d.Register(newRegistration("i1", 2), 0) },
 		"a deregistration":   func(d *Directory, _ *L1Repair) { d.Deregister("i1", 0, 0) },
-		"a restore":          func(d *Directory, _ *L1Repair) { d.Doubt() },
+		"a restore":          func(d *Directory, _ *L1Repair) { d.MarkRestored() },
 		"a new chunk size":   func(d *Directory, _ *L1Repair) { d.ChangeChunkSize(8, true) },
 		"another key count":  func(_ *Directory, r *L1Repair) { r.ResidentKeys++ },
 	} {
-		d, repair := withGap()
+		d, repair := newDirectoryWithGap()
 		change(d, &repair)
-		expect(t, name+": closed", d.RepairL1(&repair).Closed, false)
+		expectEqual(t, name+": closed", d.RepairL1(&repair).Closed, false)
 		stream, _ := d.StreamState("i1")
-		expect(t, name+": gap", stream.Gap, true)
+		expectEqual(t, name+": gap", stream.Gap, true)
 	}
 }

@@ -2,303 +2,181 @@ package directory
 
 import (
 	"bytes"
-	"cmp"
 
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 )
 
-// contents holds the token IDs of the replicated state below format level 4, in two generations. A proposer starts the
-// next generation when the younger one has grown enough, which drops the older one. It is empty after DropGenerations,
-// and the methods of this file then read the prefix store.
-type contents struct {
-	generation uint64
-	young, old generation
-	bytes      int64 // of the younger
-	// twice are the indexed chunks, and the different texts of them, that are in both generations.
-	twice struct{ chunks, texts int }
+// This file holds the token IDs that are part of the replicated state below format level 4. From level 4 on, only the
+// prefix store has token IDs; see DropGenerations.
+
+// tokenGenerations is a replicated two-generation cache of the token IDs of chunks. New and recently read chunks enter
+// the current generation. When that has grown large enough, a proposer starts the next generation, which drops the
+// previous one.
+type tokenGenerations struct {
+	number            uint64 // number of the current generation
+	current, previous generation
+	currentBytes      int64 // estimated memory use of the current generation
+
+	// The CacheBlend indexes of both generations can contain the same item. These counters let FragmentCounts count
+	// such an item once.
+	chunksInBoth    int // indexed chunks that are in both generations
+	sequencesInBoth int // distinct token sequences that are in both indexes
 }
 
-// contentCost is what a content takes besides its tokens, about.
-const contentCost = 256
-
-// indexed says which contents are indexed: those of so many tokens, 0 for any, or -1 for none. The last
-// chunk of a prompt can have fewer than the others, and nobody looks for it.
-type indexed int
-
-func (i indexed) has(tokens int) bool { return i == 0 || int(i) == tokens }
-
-// indexed returns which contents are indexed in a fleet with a chunk size.
-func (d *Directory) indexed(chunkSize int64) indexed {
-	if !d.Blend {
-		return -1
-	}
-	return indexed(cmp.Or(int(chunkSize), d.BlendSize))
-}
-
-// generation only grows, so whoever has its pages can read them without a lock.
+// generation is an append-only set of chunks with their token IDs. A reader that has copied the list of pages can
+// therefore read the pages without a lock.
 type generation struct {
-	places  map[string]*blend.Chunk
-	pages   texts
-	index   *blend.Index // of those with an offset; nil if nobody asks for fragments
-	indexed int
+	pages      chunkPages
+	byHash     map[string]*blend.Chunk // chunk hash -> element of pages
+	index      *blend.Index            // CacheBlend index; nil until a chunk is indexed
+	numIndexed int                     // number of chunks in index
 }
 
-// texts are full pages, but for the last one.
-type texts [][]blend.Chunk
+// chunkPages stores chunks in pages that never move in memory. Each page except the last has chunksPerPage elements.
+type chunkPages [][]blend.Chunk
 
-const textPage = 1024
+const (
+	// chunksPerPage is the capacity of one page of chunkPages.
+	chunksPerPage = 1024
+	// chunkOverheadBytes estimates the memory that a chunk uses in a generation, in addition to its token IDs.
+	chunkOverheadBytes = 256
+)
 
-func (c *contents) turn(generation uint64) {
-	if generation > c.generation {
-		*c = contents{generation: generation, old: c.young}
+// rotate starts the generation with the given number: the current generation becomes the previous one, which is
+// dropped. rotate has no effect unless number is higher than the current generation's.
+func (g *tokenGenerations) rotate(number uint64) {
+	if number > g.number {
+		*g = tokenGenerations{number: number, previous: g.current}
 	}
 }
 
-// PackTokens appends tokens in the form that Content.Packed has.
-func PackTokens(dst []byte, tokens []uint32) (packed []byte, width int) {
-	return blend.Pack(dst, tokens)
-}
-
-// put adds contents that are not in the younger generation yet. Those of so many tokens are indexed.
-func (c *contents) put(all []Content, index indexed) {
-	for _, one := range all {
-		if c.young.places[string(one.Hash)] != nil {
+// addMissing copies into the current generation the chunks that it lacks. filter selects the chunks to index.
+func (g *tokenGenerations) addMissing(chunks []ChunkTokens, filter fragmentFilter) {
+	for _, chunk := range chunks {
+		if g.current.byHash[string(chunk.Hash)] != nil {
 			continue
 		}
-		if one.Packed == nil {
-			one.Packed, one.Width = blend.Pack(nil, one.Tokens)
+		if chunk.Packed == nil {
+			chunk.Packed, chunk.Width = blend.Pack(nil, chunk.Tokens)
 		}
-		packed := bytes.Clone(one.Packed)
-		c.add(blend.Chunk{Hash: string(one.Hash), Offset: one.Offset, Tokens: packed, Width: one.Width}, index)
+		g.add(blend.Chunk{
+			Hash:   string(chunk.Hash),
+			Offset: chunk.Offset,
+			Tokens: bytes.Clone(chunk.Packed),
+			Width:  chunk.Width,
+		}, filter)
 	}
 }
 
-func (c *contents) add(one blend.Chunk, index indexed) {
-	g := &c.young
-	if g.places == nil {
-		g.places = map[string]*blend.Chunk{}
+// add appends a chunk that the current generation lacks. It also adds the chunk to the CacheBlend index if the chunk's
+// offset is known and filter accepts its length.
+func (g *tokenGenerations) add(chunk blend.Chunk, filter fragmentFilter) {
+	current := &g.current
+	if current.byHash == nil {
+		current.byHash = map[string]*blend.Chunk{}
 	}
-	if len(g.places)%textPage == 0 {
-		g.pages = append(g.pages, make([]blend.Chunk, 0, textPage))
+	if len(current.byHash)%chunksPerPage == 0 {
+		current.pages = append(current.pages, make([]blend.Chunk, 0, chunksPerPage))
 	}
-	last := &g.pages[len(g.pages)-1]
-	*last = append(*last, one)
-	added := &(*last)[len(*last)-1]
-	g.places[one.Hash] = added
-	c.bytes += int64(len(one.Tokens)) + contentCost
-	if one.Offset < 0 || len(one.Tokens) == 0 || !index.has(one.Len()) {
+	lastPage := &current.pages[len(current.pages)-1]
+	*lastPage = append(*lastPage, chunk)
+	stored := &(*lastPage)[len(*lastPage)-1]
+	current.byHash[chunk.Hash] = stored
+	g.currentBytes += int64(len(chunk.Tokens)) + chunkOverheadBytes
+
+	if chunk.Offset < 0 || len(chunk.Tokens) == 0 || !filter.accepts(chunk.Len()) {
 		return
 	}
-	if g.index == nil {
-		g.index = &blend.Index{}
+	if current.index == nil {
+		current.index = &blend.Index{}
 	}
-	g.indexed++
-	if first := g.index.Add(added); c.old.index != nil {
-		if first && c.old.index.Has(added) {
-			c.twice.texts++
-		}
-		if c.old.places[one.Hash] != nil {
-			c.twice.chunks++
-		}
-	}
-}
-
-// learn puts what a batch says of contents, and takes over from the older generation what was read.
-// Only whoever changes the directory may call it.
-func (d *Directory) learn(b *Batch) {
-	d.storePrefixes(d.contentsInGenerations(b))
-	d.storePrefixes(b.Contents)
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.recordTokenSender(b)
-	d.recordTokenless(b)
-	if d.prefixStoreOnly {
+	current.numIndexed++
+	isNewSequence := current.index.Add(stored)
+	if g.previous.index == nil {
 		return
 	}
-	c, steps, index := &d.contents, 0, d.indexed(d.chunkSize)
-	step := func() { steps++; d.letReadersIn(steps) }
-	for i := range b.Contents {
-		c.put(b.Contents[i:i+1], index)
-		step()
+	if isNewSequence && g.previous.index.Has(stored) {
+		g.sequencesInBoth++
 	}
-	if b.Type != Access || len(c.old.places) == 0 {
-		return
+	if g.previous.byHash[chunk.Hash] != nil {
+		g.chunksInBoth++
 	}
-	for _, r := range b.Runs {
-		width := b.Families[r.Family].Width
-		for h := r.Hashes; len(h) >= width; h = h[width:] {
-			if one := c.old.places[string(h[:width])]; one != nil && c.young.places[one.Hash] == nil {
-				c.add(*one, index)
-			}
-			step()
+}
+
+// promote copies a chunk from the previous generation into the current one, so that the chunk survives the next
+// rotation. It has no effect if the previous generation lacks the chunk or the current generation has it.
+func (g *tokenGenerations) promote(hash []byte, filter fragmentFilter) {
+	chunk := g.previous.byHash[string(hash)]
+	if chunk != nil && g.current.byHash[chunk.Hash] == nil {
+		g.add(*chunk, filter)
+	}
+}
+
+// find returns the chunk with a hash from either generation, or nil.
+func (g *tokenGenerations) find(hash []byte) *blend.Chunk {
+	if chunk := g.current.byHash[string(hash)]; chunk != nil {
+		return chunk
+	}
+	return g.previous.byHash[string(hash)]
+}
+
+// reindexed returns generations with the same chunks, whose CacheBlend indexes are rebuilt with another filter.
+func (g *tokenGenerations) reindexed(filter fragmentFilter) tokenGenerations {
+	var refill tokenGenerations
+	refill.addPages(g.previous.pages, filter)
+	rebuilt := tokenGenerations{number: g.number, previous: refill.current}
+	rebuilt.addPages(g.current.pages, filter)
+	return rebuilt
+}
+
+// addPages adds all chunks of pages to the current generation, which must lack them.
+func (g *tokenGenerations) addPages(pages chunkPages, filter fragmentFilter) {
+	for _, page := range pages {
+		for _, chunk := range page {
+			g.add(chunk, filter)
 		}
 	}
 }
 
-// contentsInGenerations returns the contents that the generations hold for the chunks of a Store batch. Below format
-// level 4, a proposer omits those token IDs, although the prefix store may have collected them after an eviction.
-func (d *Directory) contentsInGenerations(b *Batch) (known []Content) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if b.Type != Store || len(d.contents.young.places)+len(d.contents.old.places) == 0 {
-		return nil
-	}
-	for _, r := range b.Runs {
-		width := b.Families[r.Family].Width
-		for h := r.Hashes; len(h) >= width; h = h[width:] {
-			if c := d.contents.find(h[:width]); c != nil {
-				known = append(known, Content{Hash: h[:width], Offset: c.Offset, Packed: c.Tokens, Width: c.Width})
-			}
+// export returns the chunks in insertion order, with packed token IDs that share memory with the pages.
+func (pages chunkPages) export() []ChunkTokens {
+	var exported []ChunkTokens
+	for _, page := range pages {
+		for _, chunk := range page {
+			exported = append(exported, ChunkTokens{
+				Hash:   []byte(chunk.Hash),
+				Offset: chunk.Offset,
+				Packed: chunk.Tokens,
+				Width:  chunk.Width,
+			})
 		}
 	}
-	return known
+	return exported
 }
 
-// reindexed returns the same contents with another index.
-func (c *contents) reindexed(index indexed) contents {
-	all := contents{generation: c.generation}
-	for _, g := range []*generation{&c.old, &c.young} {
-		all.old, all.young, all.bytes = all.young, generation{}, 0
-		for _, page := range g.pages {
-			for _, one := range page {
-				all.add(one, index)
-			}
-		}
-	}
-	return all
-}
-
-func (c *contents) find(hash []byte) *blend.Chunk {
-	if one := c.young.places[string(hash)]; one != nil {
-		return one
-	}
-	return c.old.places[string(hash)]
-}
-
-func (t texts) public() (out []Content) {
-	for _, page := range t {
-		for _, c := range page {
-			out = append(out, Content{Hash: []byte(c.Hash), Offset: c.Offset, Packed: c.Tokens, Width: c.Width})
-		}
-	}
-	return out
-}
-
-// Content returns what a chunk consists of, if that is known.
-func (d *Directory) Content(hash []byte) (Content, bool) {
-	if d.usesPrefixStore() {
-		info, _ := d.Prefixes().Lookup(hash)
-		ids, known := d.Prefixes().AppendTokens(make([]uint32, 0, info.NumTokens), hash)
-		if !known {
-			return Content{}, false
-		}
-		return Content{Hash: hash, Offset: info.Offset, Tokens: ids}, true
-	}
-	d.mu.RLock()
-	c := d.contents.find(hash)
-	d.mu.RUnlock()
-	if c == nil {
-		return Content{}, false
-	}
-	return Content{Hash: hash, Offset: c.Offset, Tokens: c.Append(make([]uint32, 0, c.Len()))}, true
-}
-
-// ContentLen returns how many tokens a chunk has, if its content is known.
-func (d *Directory) ContentLen(hash []byte) (tokens int, ok bool) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if d.prefixStoreOnly {
-		info, known := d.Prefixes().Lookup(hash)
-		return info.NumTokens, known
-	}
-	if c := d.contents.find(hash); c != nil {
-		return c.Len(), true
-	}
-	return 0, false
-}
-
-// Young reports whether a chunk's content is known and in the younger generation, so that it
-// need not be sent to the log again.
-func (d *Directory) Young(hash []byte) bool {
+// InCurrentGeneration reports whether the current generation has a chunk's token IDs, so that a proposer can omit them
+// from the log. After DropGenerations, it reports whether the prefix store has the token IDs and will keep them.
+func (d *Directory) InCurrentGeneration(hash []byte) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	if d.prefixStoreOnly {
 		return !d.Prefixes().Needs(hash)
 	}
-	return d.contents.young.places[string(hash)] != nil
+	return d.generations.current.byHash[string(hash)] != nil
 }
 
-// ContentSpace returns the younger generation's number, and its size. Whoever proposes events
-// when that is large names the next one.
-func (d *Directory) ContentSpace() (generation uint64, bytes int64) {
+// CurrentGeneration returns the number and the estimated size of the current generation of token IDs. A proposer that
+// finds the generation too large puts the next number into its entry; see RotateGenerations.
+func (d *Directory) CurrentGeneration() (number uint64, sizeBytes int64) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.contents.generation, d.contents.bytes
+	return d.generations.number, d.generations.currentBytes
 }
 
-// Turn begins a generation of contents, unless there is one with this number or a later one.
-func (d *Directory) Turn(generation uint64) {
+// RotateGenerations starts the generation of token IDs with the given number, and drops the older of the two existing
+// generations. It has no effect unless number is higher than the current generation's, so it is idempotent.
+func (d *Directory) RotateGenerations(number uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.contents.turn(generation)
-}
-
-// Fragments returns the indexes in which to look for parts of a prompt, if there are any
-// (Directory.Blend).
-func (d *Directory) Fragments() (in []*blend.Index) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if d.prefixStoreOnly {
-		return d.Prefixes().Fragments()
-	}
-	for _, g := range []*generation{&d.contents.old, &d.contents.young} {
-		if g.index != nil {
-			in = append(in, g.index)
-		}
-	}
-	return in
-}
-
-// FragmentCounts describe what can be found.
-type FragmentCounts struct {
-	Texts  int `json:"num_contents"` // equal ones stand after different beginnings, in different chunks
-	Chunks int `json:"num_chunks"`
-	Claims int `json:"num_claims"`     // the chunks of each space
-	Spaces int `json:"num_namespaces"` // models, tenants and numbers of ranks that have chunks
-	Slots  int `json:"table_size"`     // of the tables that lead to texts
-}
-
-// FragmentCounts returns the counts. With claims, it reads the whole table of placements.
-func (d *Directory) FragmentCounts(claims bool) (n FragmentCounts) {
-	d.mu.RLock()
-	c := &d.contents
-	n.Chunks, n.Texts = c.old.indexed+c.young.indexed-c.twice.chunks, -c.twice.texts
-	d.mu.RUnlock()
-	for _, x := range d.Fragments() {
-		texts, slots := x.Size()
-		n.Texts, n.Slots = n.Texts+texts, n.Slots+slots
-	}
-	if d.usesPrefixStore() {
-		n.Chunks, n.Texts, n.Slots = d.Prefixes().FragmentSize()
-	}
-	n.Spaces = d.Chunks().Spaces()
-	if claims {
-		for hash := range d.Chunks().Claims() {
-			if d.fragment(hash) {
-				n.Claims++
-			}
-		}
-	}
-	return n
-}
-
-// fragment reports whether a chunk has a text that can be found.
-func (d *Directory) fragment(hash []byte) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if d.prefixStoreOnly {
-		return d.Prefixes().IsFragment(hash)
-	}
-	c := d.contents.find(hash)
-	return c != nil && c.Offset >= 0 && d.indexed(d.chunkSize).has(c.Len())
+	d.generations.rotate(number)
 }

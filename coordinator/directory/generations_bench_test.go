@@ -6,63 +6,75 @@ import (
 	"math/rand/v2"
 	"runtime"
 	"testing"
-
-	"github.com/kvctrl/kvctrl/coordinator/blend"
 )
 
-// BenchmarkContents applies 100 000 stores of chunks with 256 tokens each, with and without an
-// index for fragments, and then reads of them from the older generation, or while there is none.
-func BenchmarkContents(b *testing.B) {
-	const chunks, size = 100_000, 256
+// randomStoresAndReads returns batches that store numChunks random chunks with their token IDs, and batches that read
+// the same chunks.
+func randomStoresAndReads(numChunks int64) (stores, reads []*Batch) {
+	const chunksPerBatch, tokensPerChunk, hashBytes, vocabularySize = 1000, 256, 32, 128_256
 	rnd := rand.New(rand.NewPCG(1, 1))
-	var stores, reads []*Batch
-	for seq := range int64(chunks / 1000) {
-		s := batch(1, 1+seq)
-		s.Families[0].Width, s.Runs[0].Hashes = 32, nil
-		for range 1000 {
-			hash, tokens := make([]byte, 32), make([]uint32, size)
-			for i := 0; i < len(hash); i += 8 {
-				binary.LittleEndian.PutUint64(hash[i:], rnd.Uint64())
+	for i := range numChunks / chunksPerBatch {
+		store := newBatch(1, 1+i)
+		store.Families[0].Width = hashBytes
+		store.Runs[0].Hashes = nil
+		for range chunksPerBatch {
+			hash := make([]byte, 0, hashBytes)
+			for len(hash) < hashBytes {
+				hash = binary.LittleEndian.AppendUint64(hash, rnd.Uint64())
 			}
-			for i := range tokens {
-				tokens[i] = rnd.Uint32N(128_256)
+			tokens := make([]uint32, tokensPerChunk)
+			for j := range tokens {
+				tokens[j] = rnd.Uint32N(vocabularySize)
 			}
-			packed, width := blend.Pack(nil, tokens)
-			s.Runs[0].Hashes = append(s.Runs[0].Hashes, hash...)
-			s.Contents = append(s.Contents, Content{Hash: hash, Packed: packed, Width: width})
+			packed, width := PackTokens(nil, tokens)
+			store.Runs[0].Hashes = append(store.Runs[0].Hashes, hash...)
+			store.Contents = append(store.Contents, ChunkTokens{Hash: hash, Packed: packed, Width: width})
 		}
-		r := *s
-		r.Type, r.Contents, r.Seq = Access, nil, chunks+seq
-		stores, reads = append(stores, s), append(reads, &r)
+		read := *store
+		read.Type = Access
+		read.Contents = nil
+		read.Seq = numChunks + i
+		stores = append(stores, store)
+		reads = append(reads, &read)
 	}
-	heap := func() int64 {
-		var m runtime.MemStats
-		runtime.GC()
-		runtime.ReadMemStats(&m)
-		return int64(m.HeapAlloc)
-	}
-	for _, index := range []bool{false, true} {
-		for _, turn := range []uint64{0, 1} {
-			b.Run(fmt.Sprintf("index=%v/generations=%d", index, turn+1), func(b *testing.B) {
-				var stored, read, bytes int64
-				for range b.N {
-					before, d := heap(), &Directory{Blend: index}
-					began := b.Elapsed()
-					for _, s := range stores {
-						d.Apply(s)
+	return stores, reads
+}
+
+// liveHeapBytes returns the size of the heap after a garbage collection.
+func liveHeapBytes() int64 {
+	var stats runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&stats)
+	return int64(stats.HeapAlloc)
+}
+
+// BenchmarkGenerations stores 100,000 chunks with their token IDs, and then reads them. It runs with and without the
+// CacheBlend index. With two generations, each read promotes its chunk from the previous generation.
+func BenchmarkGenerations(b *testing.B) {
+	const numChunks = 100_000
+	stores, reads := randomStoresAndReads(numChunks)
+	for _, blendIndex := range []bool{false, true} {
+		for _, generations := range []uint64{1, 2} {
+			b.Run(fmt.Sprintf("index=%v/generations=%d", blendIndex, generations), func(b *testing.B) {
+				applyAll := func(d *Directory, batches []*Batch) (nanos int64) {
+					start := b.Elapsed()
+					for _, batch := range batches {
+						d.Apply(batch)
 					}
-					stored += (b.Elapsed() - began).Nanoseconds()
-					bytes = heap() - before
-					d.Turn(turn)
-					began = b.Elapsed()
-					for _, r := range reads {
-						d.Apply(r)
-					}
-					read += (b.Elapsed() - began).Nanoseconds()
+					return (b.Elapsed() - start).Nanoseconds()
 				}
-				b.ReportMetric(float64(stored)/float64(b.N)/chunks, "ns/store")
-				b.ReportMetric(float64(read)/float64(b.N)/chunks, "ns/read")
-				b.ReportMetric(float64(bytes)/chunks, "B/chunk")
+				var storeNanos, readNanos, heapBytes int64
+				for range b.N {
+					heapBefore := liveHeapBytes()
+					d := &Directory{Blend: blendIndex}
+					storeNanos += applyAll(d, stores)
+					heapBytes = liveHeapBytes() - heapBefore
+					d.RotateGenerations(generations - 1)
+					readNanos += applyAll(d, reads)
+				}
+				b.ReportMetric(float64(storeNanos)/float64(b.N)/numChunks, "ns/store")
+				b.ReportMetric(float64(readNanos)/float64(b.N)/numChunks, "ns/read")
+				b.ReportMetric(float64(heapBytes)/numChunks, "B/chunk")
 			})
 		}
 	}

@@ -19,7 +19,7 @@ type incarnationRule interface {
 	followsRegistration(before *Cursor, b *Batch) bool
 }
 
-// orderRule is the rule from format level 4 on. It uses only the order of the log.
+// orderRule is the incarnationRule from format level 4 on. It uses only the order of the log.
 type orderRule struct{}
 
 // startsProcess accepts a higher incarnation, as LMCache's coordinator does. A lower incarnation means
@@ -36,7 +36,7 @@ func (orderRule) startsProcess(stream *Cursor, b *Batch) bool {
 // other batch of the same process may have been delayed since before a restart.
 func (orderRule) followsRegistration(before *Cursor, b *Batch) bool {
 	neverDeclared := before.Revision < 0
-	declarationMayBeLost := before.Next.before(Place{Seq: b.Seq, Part: b.Part})
+	declarationMayBeLost := before.Next.before(StreamPosition{Seq: b.Seq, Part: b.Part})
 	return announcesProcess(before, b) || neverDeclared || declarationMayBeLost
 }
 
@@ -46,7 +46,7 @@ func announcesProcess(before *Cursor, b *Batch) bool {
 	return b.Incarnation != before.Incarnation || b.Type == Config && b.Revision > before.Revision
 }
 
-// clockRule is the rule of entries below format level 4. It compares the server's clock with the
+// clockRule is the incarnationRule of entries below format level 4. It compares the server's clock with the
 // clocks of replicas, and exists only so that those entries keep their effect.
 type clockRule struct {
 	directory *Directory
@@ -54,9 +54,11 @@ type clockRule struct {
 	proposedAt int64
 }
 
-// recentSeconds is how long clockRule takes a batch as a sign that its process is running.
+// recentSeconds is the maximum age of a batch that clockRule accepts as evidence that its process is running.
 const recentSeconds = 30
 
+// startsProcess accepts an incarnation that has not ended and is either higher or follows a registration. It also
+// accepts any other incarnation if the timestamps show that it has outlived the stream's owner.
 func (r clockRule) startsProcess(stream *Cursor, b *Batch) bool {
 	ended := slices.Contains(stream.Ended, b.Incarnation) || b.Incarnation < stream.Incarnation && !stream.Renewed
 	return !ended || r.outlives(b, stream)
@@ -74,11 +76,13 @@ func (r clockRule) outlives(b *Batch, stream *Cursor) bool {
 	return senderIsActive && ownerIsInactive
 }
 
+// isRecent reports whether a batch's timestamp is within recentSeconds of the entry's time, in either direction.
 func (r clockRule) isRecent(sent registry.Micros) bool {
 	ageSeconds := r.proposedAt - int64(sent/1e6)
 	return max(ageSeconds, -ageSeconds) <= recentSeconds
 }
 
+// followsRegistration accepts a batch whose timestamp is later than the registration's, or that cannot be compared.
 func (r clockRule) followsRegistration(_ *Cursor, b *Batch) bool {
 	server, registered := r.directory.servers.get(b.Instance)
 	return !registered || b.Sent == 0 || b.Sent > server.At
@@ -90,7 +94,7 @@ type Adoption struct {
 	Stream StreamRef
 	// Incarnation is the running process, and Next is the position after its newest batch.
 	Incarnation int64
-	Next        Place
+	Next        StreamPosition
 	// Sent is the time of that batch by the server's clock.
 	Sent registry.Micros
 }
@@ -111,7 +115,7 @@ func (d *Directory) Adopt(a *Adoption) bool {
 	}
 	if a.Incarnation == stream.Incarnation {
 		wasRenewed := stream.Renewed
-		d.streams.change(id).Renewed = false
+		d.streams.edit(id).Renewed = false
 		return wasRenewed
 	}
 	if stream.Next != a.Stream.Next {
@@ -122,13 +126,10 @@ func (d *Directory) Adopt(a *Adoption) bool {
 	adopted.Ended = slices.DeleteFunc(adopted.Ended, func(ended int64) bool { return ended == a.Incarnation })
 	adopted.Holes = []Hole{{From: adopted.Next, To: a.Next}}
 	adopted.Next = a.Next
-	adopted.Reported = -1
+	adopted.Reported = UnknownCount
 	adopted.Sent = a.Sent
-	adopted.markGap(a.Sent)
 	d.markPoolsAfterRestart(&adopted, a.Sent)
-	for _, mount := range adopted.Mounts {
-		d.markPoolIncomplete(adopted.pool(mount), true, a.Sent, 0, 0)
-	}
+	d.markCachesIncomplete(&adopted)
 	d.Chunks().Drop(id)
 	d.streams.set(id, adopted)
 	return true

@@ -15,7 +15,7 @@ func TestApplyOrdered_IgnoresClocks(t *testing.T) {
 		incarnation, seq int64
 		revision         int64 // if not 0, the batch declares a capacity
 		want             Verdict
-		wantUnheard      bool
+		wantAwaitsReport bool
 	}
 	first := step{register: true, incarnation: 100, seq: 1, revision: 1, want: Applied}
 	for name, steps := range map[string][]step{
@@ -34,12 +34,12 @@ func TestApplyOrdered_IgnoresClocks(t *testing.T) {
 		},
 		"a delayed report of the previous process does not use up the registration": {
 			first,
-			{register: true, incarnation: 100, seq: 2, want: Applied, wantUnheard: true},
+			{register: true, incarnation: 100, seq: 2, want: Applied, wantAwaitsReport: true},
 			{incarnation: 50, seq: 1, revision: 1, want: Applied},
 		},
 		"a new declaration shows that the same process has registered again": {
 			first,
-			{register: true, incarnation: 99, seq: 7, want: Stale, wantUnheard: true},
+			{register: true, incarnation: 99, seq: 7, want: Stale, wantAwaitsReport: true},
 			{incarnation: 100, seq: 2, revision: 2, want: Applied},
 			{incarnation: 99, seq: 1, want: Stale},
 		},
@@ -47,7 +47,7 @@ func TestApplyOrdered_IgnoresClocks(t *testing.T) {
 			first,
 			{register: true, incarnation: 100, seq: 3, want: Applied},
 		},
-		"a server that declares nothing is heard with any batch": {
+		"any batch confirms the registration of a server that declares nothing": {
 			{register: true, incarnation: 100, seq: 1, want: Applied},
 			{register: true, incarnation: 100, seq: 2, want: Applied},
 		},
@@ -59,38 +59,38 @@ func TestApplyOrdered_IgnoresClocks(t *testing.T) {
 				if s.register {
 					registerAt(d, now)
 				}
-				b := batch(s.incarnation, s.seq)
+				b := newBatch(s.incarnation, s.seq)
 				b.Sent = registry.Micros((now + skewSeconds) * 1e6)
 				if s.revision != 0 {
-					capacity(1000, s.revision)(b)
+					declaresCapacity(1000, s.revision)(b)
 				}
-				about := fmt.Sprintf("%s, skew %d s, step %d", name, skewSeconds, i)
-				expect(t, about+": verdict", d.ApplyOrdered(b, now), s.want)
-				expect(t, about+": unheard", d.Unheard("i1"), s.wantUnheard)
+				subject := fmt.Sprintf("%s, skew %d s, step %d", name, skewSeconds, i)
+				expectEqual(t, subject+": verdict", d.ApplyOrdered(b, now), s.want)
+				expectEqual(t, subject+": AwaitsReport", d.AwaitsReport("i1"), s.wantAwaitsReport)
 			}
 		}
 	}
 }
 
 func TestAdopt_NeedsTheStateThatTheLeaderSaw(t *testing.T) {
-	for name, c := range map[string]struct {
+	for name, test := range map[string]struct {
 		meanwhile func(*Directory)
 		want      bool
 	}{
-		"nothing has changed":       {func(*Directory) {}, true},
-		"the owner has reported":    {func(d *Directory) { d.ApplyOrdered(batch(200, 2), 0) }, false},
-		"the server has registered": {func(d *Directory) { registerAt(d, 2) }, false},
-		"the server has left":       {func(d *Directory) { d.Deregister("i1", 0, 0) }, false},
+		"nothing has changed":         {meanwhile: func(*Directory) {}, want: true},
+		"the owner has reported":      {meanwhile: func(d *Directory) { d.ApplyOrdered(newBatch(200, 2), 0) }},
+		"the server has registered":   {meanwhile: func(d *Directory) { registerAt(d, 2) }},
+		"the server has deregistered": {meanwhile: func(d *Directory) { d.Deregister("i1", 0, 0) }},
 	} {
 		d := &Directory{}
 		registerAt(d, 1)
-		d.ApplyOrdered(batch(100, 1), 0)
-		d.ApplyOrdered(batch(200, 1), 0)
+		d.ApplyOrdered(newBatch(100, 1), 0)
+		d.ApplyOrdered(newBatch(200, 1), 0)
 		stream, _ := d.StreamState("i1")
-		adoption := Adoption{Stream: stream.StreamRef, Incarnation: 100, Next: Place{Seq: 9}}
-		c.meanwhile(d)
-		expect(t, name, d.Adopt(&adoption), c.want)
-		expect(t, name+", repeated", d.Adopt(&adoption), false)
-		expect(t, name+", next batch applied", d.ApplyOrdered(batch(100, 9), 0) == Applied, c.want)
+		adoption := Adoption{Stream: stream.StreamRef, Incarnation: 100, Next: StreamPosition{Seq: 9}}
+		test.meanwhile(d)
+		expectEqual(t, name, d.Adopt(&adoption), test.want)
+		expectEqual(t, name+", repeated", d.Adopt(&adoption), false)
+		expectEqual(t, name+", next batch applied", d.ApplyOrdered(newBatch(100, 9), 0) == Applied, test.want)
 	}
 }

@@ -12,7 +12,7 @@ import (
 //
 // Ownership: the slices of a Job are shared with the state and must not be modified.
 type Job struct {
-	ID   string
+	ID   string               // operation ID
 	Kind registry.CommandKind // CommandMove, CommandDrain or CommandWarm
 	// Fingerprint identifies the request, which distinguishes a retry from a reused ID.
 	Fingerprint [16]byte
@@ -32,16 +32,19 @@ type Job struct {
 
 // ServerProcess identifies one process of an MP server.
 type ServerProcess struct {
-	ID             string
+	ID             string // server ID
 	RegistrationID uint64 // Registration.Lease
 	// Incarnation is the number in the process's event reports, or -1 if it has not reported yet.
 	Incarnation int64
 }
 
-// MoveSpec describes a move.
+// MoveSpec describes a move, which copies a prompt's chunks to a target server and then deletes them on the source.
 type MoveSpec struct {
-	Target         ServerProcess
-	KeepSource     bool
+	// Target is the server process that receives the chunks.
+	Target ServerProcess
+	// KeepSource is true if the move only copies, and deletes nothing on the source.
+	KeepSource bool
+	// TimeoutSeconds limits the duration of the move.
 	TimeoutSeconds int64
 	// ChunkSize is the number of tokens per chunk with which the prompt was hashed.
 	ChunkSize int64
@@ -55,11 +58,11 @@ type MoveSpec struct {
 // and hashes are added in several entries (AppendJobPrompt).
 type MovePrompt struct {
 	chunks.Space
-	WorldSize int64
-	KVRanks   []int64 // the kv_rank of each key of a chunk
-	HashBytes int64   // the length of one chunk hash
-	Tokens    []uint32
-	Hashes    []byte
+	WorldSize int64    // number of ranks of the engine
+	KVRanks   []int64  // the kv_rank of each key of a chunk
+	HashBytes int64    // the length of one chunk hash
+	Tokens    []uint32 // token IDs
+	Hashes    []byte   // concatenated hashes of the complete chunks
 }
 
 // Chunks returns the number of complete chunks in the prompt.
@@ -92,9 +95,9 @@ type CopySpec struct {
 type JobStatus struct {
 	// Sequence counts the updates. An update with a lower or equal number is ignored.
 	Sequence     int64
-	MoveProgress MoveProgress
-	CopyProgress CopyProgress
-	Result       JobResult
+	MoveProgress MoveProgress // only for a move
+	CopyProgress CopyProgress // only for a drain or warm-up
+	Result       JobResult    // the zero value while the job runs
 }
 
 // MoveProgress is the progress of a move.
@@ -135,18 +138,19 @@ type CopyProgress struct {
 	SavedBytes int64
 	// ReportedBytes is SavedBytes plus the amount whose copies are reported but not confirmed yet.
 	ReportedBytes int64
-	// LeftBytes is the amount that is neither copied nor given up.
+	// LeftBytes is the amount that is neither copied nor skipped.
 	LeftBytes int64
-	Unsaved   []UnsavedChunks
+	// Unsaved lists the amounts that the job has skipped, by reason.
+	Unsaved []UnsavedChunks
 }
 
-// UnsavedChunks is the amount that a job has given up for one reason.
+// UnsavedChunks counts the keys and bytes that a drain or warm-up has skipped for one reason.
 type UnsavedChunks struct {
 	Reason      string
 	Keys, Bytes int64
 }
 
-// AtRiskBytes returns the amount that is not confirmed elsewhere.
+// AtRiskBytes returns the bytes that would be lost if the drained server stopped now: those left and those skipped.
 func (p *CopyProgress) AtRiskBytes() int64 {
 	total := p.LeftBytes
 	for _, u := range p.Unsaved {
@@ -195,9 +199,9 @@ func (j *Job) ConflictsWith(other *Job) bool {
 		other.Move.Prompt.sharesChunks(&j.Move.Prompt)
 }
 
-// copying returns the mark that the job puts on its server.
-func (j *Job) copying() Copying {
-	return Copying{
+// copyMark returns the CopyMark that a drain or warm-up puts on its server.
+func (j *Job) copyMark() CopyMark {
+	return CopyMark{
 		Event:    j.ID,
 		Drain:    j.Kind == registry.CommandDrain,
 		Ended:    !j.Running(),

@@ -7,10 +7,12 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Limits of jobs. They are part of the state's rules.
+// Limits of jobs. All replicas must use the same values.
 const (
-	MaxRunningMoves  = 256
-	MaxRunningCopies = 64 // drains and warm-ups together
+	// MaxRunningMoves is the maximum number of running moves.
+	MaxRunningMoves = 256
+	// MaxRunningCopies is the maximum number of running drains and warm-ups together.
+	MaxRunningCopies = 64
 	// MaxMoveTokens limits the total length of the prompts of all running moves.
 	MaxMoveTokens = 16 << 20
 	// MaxMoveHashBytes limits the total size of the chunk hashes of all running moves.
@@ -20,24 +22,25 @@ const (
 	maxFinishedJobs                 = 10_000
 	jobRetention    registry.Micros = 24 * 3600e6
 
+	// maxJobs is an upper bound on the number of jobs in a valid snapshot.
 	maxJobs = maxFinishedJobs + 2*(MaxRunningMoves+MaxRunningCopies+MaxStreams)
 )
 
 // jobTable holds the jobs in order of creation.
 type jobTable struct {
-	all list[string, Job]
-	// active and marks are derived from all.
+	byID orderedMap[string, Job]
+	// active and marks are indexes that are derived from byID.
 	active map[string]bool   // IDs of the jobs that are running or mark a server
 	marks  map[string]string // server ID -> ID of the job that marks the server
 }
 
-// put adds or replaces a job.
+// put adds or replaces a job, and updates the indexes.
 func (t *jobTable) put(j Job) {
 	if t.active == nil {
 		t.active = map[string]bool{}
 		t.marks = map[string]string{}
 	}
-	t.all.set(j.ID, j)
+	t.byID.set(j.ID, j)
 	if j.MarksServer {
 		t.marks[j.Server.ID] = j.ID
 	} else if t.marks[j.Server.ID] == j.ID {
@@ -50,33 +53,33 @@ func (t *jobTable) put(j Job) {
 	}
 }
 
-// marking returns the job that marks a server, or nil.
-func (t *jobTable) marking(server string) *Job {
+// markingJob returns the drain or warm-up that marks a server, or nil.
+func (t *jobTable) markingJob(server string) *Job {
 	id, marked := t.marks[server]
 	if !marked {
 		return nil
 	}
-	j, _ := t.all.get(id)
+	j, _ := t.byID.get(id)
 	return j
 }
 
-// prune removes the inactive jobs that are too old or too many.
+// prune removes the inactive jobs that are older than jobRetention, and the oldest ones beyond maxFinishedJobs.
 func (t *jobTable) prune(now registry.Micros) {
-	excess := t.all.len() - len(t.active) - maxFinishedJobs
+	excess := t.byID.len() - len(t.active) - maxFinishedJobs
 	var expired []string
-	for j := range t.all.each() {
+	for j := range t.byID.each() {
 		if !t.active[j.ID] && (len(expired) < excess || now-j.Result.Finished > jobRetention) {
 			expired = append(expired, j.ID)
 		}
 	}
 	for _, id := range expired {
-		t.all.remove(id)
+		t.byID.remove(id)
 	}
 }
 
 // load fills an empty table from a snapshot.
 func (t *jobTable) load(jobs []Job) error {
-	if err := t.all.load("job", jobs, maxJobs, func(j *Job) string { return j.ID }); err != nil {
+	if err := t.byID.load("job", jobs, maxJobs, func(j *Job) string { return j.ID }); err != nil {
 		return err
 	}
 	for _, j := range jobs {
@@ -90,6 +93,7 @@ type JobVerdict uint8
 
 // A change has no effect unless its verdict is JobApplied.
 const (
+	// JobApplied means that the change took effect.
 	JobApplied JobVerdict = iota
 	// JobExists means that a job with the ID exists already.
 	JobExists
@@ -120,30 +124,33 @@ func (d *Directory) CreateJob(j Job) JobVerdict {
 	j.MoveProgress = MoveProgress{}
 	j.MarksServer = j.Kind != registry.CommandMove
 	if j.MarksServer {
-		if previous := d.jobs.marking(j.Server.ID); previous != nil {
+		if previous := d.jobs.markingJob(j.Server.ID); previous != nil {
 			d.cancelJob(*previous, CauseCancelled, j.Created)
 		}
 		d.removeLevel3Mark(j.Server.ID)
-		d.marksChanged()
+		d.invalidateCopyMarks()
 	}
 	d.jobs.prune(j.Created)
 	d.jobs.put(j)
 	return JobApplied
 }
 
-// admitJob checks the assumptions of the proposer of a new job. The caller holds d.mu.
+// admitJob returns JobApplied if a new job may be created, and otherwise the reason why not. It checks that the
+// proposer's view of the servers and the chunk size still holds, and that the job fits the limits. The caller holds
+// d.mu.
 func (d *Directory) admitJob(j *Job) JobVerdict {
 	isMove := j.Kind == registry.CommandMove
 	switch {
-	case d.jobs.all.has(j.ID):
+	case d.jobs.byID.has(j.ID):
 		return JobExists
 	case !d.isRegistered(j.Server), isMove && !d.isRegistered(j.Move.Target):
 		return JobStale
 	case isMove && d.chunkSize != 0 && d.chunkSize != j.Move.ChunkSize:
 		return JobChunkSize
-	case isMove && d.markOf(j.Move.Target.ID).Drain, j.Kind == registry.CommandWarm && d.markOf(j.Server.ID).Drain:
+	case isMove && d.replicatedCopyMark(j.Move.Target.ID).Drain,
+		j.Kind == registry.CommandWarm && d.replicatedCopyMark(j.Server.ID).Drain:
 		return JobDraining
-	case !isMove && !d.jobs.all.has(d.jobs.marks[j.Server.ID]) && len(d.jobs.marks) >= MaxStreams:
+	case !isMove && !d.jobs.byID.has(d.jobs.marks[j.Server.ID]) && len(d.jobs.marks) >= MaxStreams:
 		return JobLimit
 	}
 
@@ -151,7 +158,8 @@ func (d *Directory) admitJob(j *Job) JobVerdict {
 	tokens := j.Move.TokenCount
 	hashBytes := j.Move.Chunks() * j.Move.Prompt.HashBytes
 	for id := range d.jobs.active {
-		switch other, _ := d.jobs.all.get(id); {
+		other, _ := d.jobs.byID.get(id)
+		switch {
 		case !other.Running():
 		case other.Kind == registry.CommandMove:
 			moves++
@@ -170,13 +178,13 @@ func (d *Directory) admitJob(j *Job) JobVerdict {
 	return JobApplied
 }
 
-// isRegistered reports whether a server still has the registration. The caller holds d.mu.
+// isRegistered reports whether a process's registration is still its server's current one. The caller holds d.mu.
 func (d *Directory) isRegistered(p ServerProcess) bool {
-	s, registered := d.servers.get(p.ID)
-	return registered && s.Lease == p.RegistrationID
+	server, registered := d.servers.get(p.ID)
+	return registered && server.Lease == p.RegistrationID
 }
 
-// PromptPart is a piece of the prompt of a move.
+// PromptPart is a piece of a move's prompt that fits into one log entry. See AppendJobPrompt.
 type PromptPart struct {
 	JobID string
 	// TokenOffset and HashOffset are the lengths that the prompt must have for the part to continue it.
@@ -241,11 +249,11 @@ func (d *Directory) UpdateJob(id string, status JobStatus) JobVerdict {
 
 // admitClaim decides whether a move may begin to delete from its source. The caller holds d.mu.
 func (d *Directory) admitClaim(j *Job) JobVerdict {
-	if d.markOf(j.Move.Target.ID).Drain {
+	if d.replicatedCopyMark(j.Move.Target.ID).Drain {
 		return JobDraining
 	}
 	for id := range d.jobs.active {
-		if other, _ := d.jobs.all.get(id); j.ConflictsWith(other) {
+		if other, _ := d.jobs.byID.get(id); j.ConflictsWith(other) {
 			return JobConflict
 		}
 	}
@@ -262,7 +270,7 @@ func (d *Directory) SetJobLimits(id string, limits CopySpec) JobVerdict {
 	}
 	j.Copy = limits
 	d.jobs.put(j)
-	d.marksChanged()
+	d.invalidateCopyMarks()
 	return JobApplied
 }
 
@@ -273,7 +281,7 @@ func (d *Directory) CancelJob(id string, at registry.Micros) JobVerdict {
 	if !d.jobs.active[id] {
 		return JobGone
 	}
-	j, _ := d.jobs.all.get(id)
+	j, _ := d.jobs.byID.get(id)
 	d.cancelJob(*j, CauseCancelled, at)
 	return JobApplied
 }
@@ -283,18 +291,18 @@ func (d *Directory) CancelJob(id string, at registry.Micros) JobVerdict {
 func (d *Directory) RebindJob(id string, registrationID uint64) JobVerdict {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	current, known := d.jobs.all.get(id)
+	current, known := d.jobs.byID.get(id)
 	if !known || !current.MarksServer {
 		return JobGone
 	}
 	j := *current
 	j.Server.RegistrationID = registrationID
-	stream, reports := d.streams.get(j.Server.ID)
-	if !d.isRegistered(j.Server) || !reports || stream.Incarnation != j.Server.Incarnation {
+	stream, hasStream := d.streams.get(j.Server.ID)
+	if !d.isRegistered(j.Server) || !hasStream || stream.Incarnation != j.Server.Incarnation {
 		return JobStale
 	}
 	d.jobs.put(j)
-	d.marksChanged()
+	d.invalidateCopyMarks()
 	return JobApplied
 }
 
@@ -307,13 +315,13 @@ func (d *Directory) cancelJob(j Job, cause string, at registry.Micros) {
 	d.storeFinished(j)
 }
 
-// storeFinished stores a job that has a result. The caller holds d.mu.
+// storeFinished stores a job that has a result, without its prompt, which is no longer needed. The caller holds d.mu.
 func (d *Directory) storeFinished(j Job) {
 	j.Result.Finished = max(j.Result.Finished, j.Created, 1)
 	j.Move.Prompt = MovePrompt{}
 	d.jobs.put(j)
 	if j.Kind != registry.CommandMove {
-		d.marksChanged()
+		d.invalidateCopyMarks()
 	}
 }
 
@@ -321,28 +329,28 @@ func (d *Directory) storeFinished(j Job) {
 // The caller holds d.mu.
 func (d *Directory) abandonJobs() {
 	for _, id := range slices.Sorted(maps.Keys(d.jobs.active)) {
-		j, _ := d.jobs.all.get(id)
+		j, _ := d.jobs.byID.get(id)
 		d.cancelJob(*j, CauseRestored, j.Created)
 	}
 }
 
 // runningJob returns a copy of a job if the job is running. The caller holds d.mu.
 func (d *Directory) runningJob(id string) (Job, bool) {
-	j, known := d.jobs.all.get(id)
+	j, known := d.jobs.byID.get(id)
 	if !known || !j.Running() {
 		return Job{}, false
 	}
 	return *j, true
 }
 
-// Job returns the job with an ID.
-func (d *Directory) Job(id string) (Job, bool) { return find(d, &d.jobs.all, id) }
+// Job returns the running or retained job with an ID, or false if there is none.
+func (d *Directory) Job(id string) (Job, bool) { return lookup(d, &d.jobs.byID, id) }
 
 // MarkingJob returns the job that marks a server, even while the server is not registered.
 func (d *Directory) MarkingJob(server string) (Job, bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if j := d.jobs.marking(server); j != nil {
+	if j := d.jobs.markingJob(server); j != nil {
 		return *j, true
 	}
 	return Job{}, false
@@ -354,7 +362,7 @@ func (d *Directory) ActiveJobs() []Job {
 	defer d.mu.RUnlock()
 	var active []Job
 	for id := range d.jobs.active {
-		j, _ := d.jobs.all.get(id)
+		j, _ := d.jobs.byID.get(id)
 		active = append(active, *j)
 	}
 	return active
@@ -364,7 +372,7 @@ func (d *Directory) ActiveJobs() []Job {
 // all of them.
 func (d *Directory) NewestJobs(match func(*Job) bool, limit int) []Job {
 	var found []Job
-	for _, j := range slices.Backward(listed(d, &d.jobs.all).values) {
+	for _, j := range slices.Backward(captureMap(d, &d.jobs.byID).slots) {
 		if limit > 0 && len(found) == limit {
 			break
 		}

@@ -16,9 +16,12 @@ func atLevel(level *int) *Directory { return &Directory{Level: func() int { retu
 // padded returns a distinct name of the given length.
 func padded(i, length int) string { return fmt.Sprintf("%06d", i) + strings.Repeat("x", length-6) }
 
+// storeBatch returns a batch in which the server "a" stores one key of the given size in its private L2 pool.
 func storeBatch(seq int64, size int64) *Batch {
 	return &Batch{
-		Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, Seq: seq, Type: Store,
+		Holder:   chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"},
+		Seq:      seq,
+		Type:     Store,
 		Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 1}},
 		Runs:     []chunks.Run{{Ranks: 1, Size: size, Hashes: []byte{byte(seq)}}},
 	}
@@ -27,9 +30,9 @@ func storeBatch(seq int64, size int64) *Batch {
 // Level 3 must accept what the previous release accepts. A snapshot of such a state loads, and cannot grow at level 4.
 func TestLimits_CountBytesFromLevel4(t *testing.T) {
 	metadata := map[string]string{"": strings.Repeat("v", MaxMetadata-6)}
-	for name, c := range map[string]struct {
-		fit int
-		add func(d *Directory, i int) (accepted bool)
+	for name, test := range map[string]struct {
+		wantAccepted int
+		add          func(d *Directory, i int) (accepted bool)
 	}{
 		"registrations": {MaxRegistrationBytes / MaxMetadata, func(d *Directory, i int) bool {
 			return !d.Register(Registration{ID: padded(i, 6), Metadata: metadata, Lease: uint64(i)}, 0).Full
@@ -39,7 +42,7 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 			return !full
 		}},
 		"positions": {MaxPositionBytes / 1024, func(d *Directory, i int) bool {
-			return d.Advance([]Position{{Source: padded(i, 1024), Next: 1}})
+			return d.AdvancePositions([]Position{{Source: padded(i, 1024), Next: 1}})
 		}},
 		"capacities": {MaxBackendBytes / 1024, func(d *Directory, i int) bool {
 			h := chunks.Holder{Instance: "a", Tier: chunks.L1, Backend: padded(i, 1024)}
@@ -49,25 +52,22 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 		level := registry.Level4
 		d := atLevel(&level)
 		accepted := 0
-		for accepted <= c.fit && c.add(d, accepted) {
+		for accepted <= test.wantAccepted && test.add(d, accepted) {
 			accepted++
 		}
-		if accepted != c.fit {
-			t.Errorf("%s: level 4 accepted %d, want %d", name, accepted, c.fit)
+		if accepted != test.wantAccepted {
+			t.Errorf("%s: level 4 accepted %d, want %d", name, accepted, test.wantAccepted)
 		}
 		level = registry.Level3
-		if !c.add(d, c.fit) {
-			t.Errorf("%s: level 3 enforces the byte limit", name)
+		if !test.add(d, test.wantAccepted) {
+			t.Errorf("%s: level 3 rejected an item beyond the byte limit, want it accepted", name)
 		}
 		level = registry.Level4
-		captured, loaded := d.Capture(), atLevel(&level)
-		install, err := loaded.Load(captured.Whole(), chunks.New(chunks.Options{}))
-		captured.Release()
-		if err != nil {
-			t.Fatalf("%s: cannot load a state above the limit: %v", name, err)
-		}
-		install()
-		if existing, added := c.add(loaded, 0), c.add(loaded, c.fit+1); !existing || added {
+		loaded := atLevel(&level)
+		loadSnapshot(t, loaded, d)
+		existing := test.add(loaded, 0)
+		added := test.add(loaded, test.wantAccepted+1)
+		if !existing || added {
 			t.Errorf("%s above the limit: accepted an existing item %t and a new item %t, want true and false",
 				name, existing, added)
 		}
@@ -76,15 +76,15 @@ func TestLimits_CountBytesFromLevel4(t *testing.T) {
 
 func TestLimits_RemovalFreesBytes(t *testing.T) {
 	d := &Directory{}
-	for lease, value := range []string{"long value", "short"} {
-		d.Register(Registration{ID: "a", Metadata: map[string]string{"k": value}, Lease: uint64(lease + 1)}, 0)
+	for i, value := range []string{"long value", "short"} {
+		d.Register(Registration{ID: "a", Metadata: map[string]string{"k": value}, Lease: uint64(i + 1)}, 0)
 	}
 	d.Register(Registration{ID: "b", IP: "host", Lease: 9}, 0)
 	d.Deregister("b", 0, 1)
 	if got, want := d.servers.nameBytes(), len("a"+"k"+"short"); got != want {
 		t.Errorf("got %d bytes, want %d", got, want)
 	}
-	d.servers.change("a").IP = "host"
+	d.servers.edit("a").IP = "host"
 	if got, want := d.servers.nameBytes(), len("a"+"k"+"short"+"host"); got != want {
 		t.Errorf("after a change in place: got %d bytes, want %d", got, want)
 	}
@@ -93,7 +93,7 @@ func TestLimits_RemovalFreesBytes(t *testing.T) {
 func TestLimits_BoundNumbersFromLevel4(t *testing.T) {
 	const tooLarge = MaxChunkSize + 1
 	for name, accepts := range map[string]func(d *Directory) bool{
-		"first chunk size":   func(d *Directory) bool { return d.Bind(tooLarge) != 0 },
+		"first chunk size":   func(d *Directory) bool { return d.BindChunkSize(tooLarge) != 0 },
 		"changed chunk size": func(d *Directory) bool { return d.ChangeChunkSize(tooLarge, true) != 0 },
 		"chunk size in a registration": func(d *Directory) bool {
 			d.Register(Registration{ID: "a"}, tooLarge)
@@ -110,7 +110,7 @@ func TestLimits_BoundNumbersFromLevel4(t *testing.T) {
 				b.Dropped = dropped
 				d.Apply(b)
 			}
-			return d.Streams()[0].Dropped < 0 || d.Losses()[0].Events < 0
+			return d.Streams()[0].Dropped < 0 || d.IncompletePools()[0].Events < 0
 		},
 	} {
 		for _, level := range []int{registry.Level3, registry.Level4} {
@@ -124,17 +124,18 @@ func TestLimits_BoundNumbersFromLevel4(t *testing.T) {
 func TestChangeChunkSize_MarksCachesIncompleteFromLevel4(t *testing.T) {
 	for _, level := range []int{registry.Level3, registry.Level4} {
 		d := atLevel(&level)
-		d.Bind(256)
+		d.BindChunkSize(256)
 		d.Apply(storeBatch(1, 1))
-		d.Repair(&Repair{Step: Unlistable, Pool: Pool{"a", "fs"}}) // clears the mark that every new pool has
+		// Clear the mark that every new pool has.
+		d.Repair(&Repair{Step: Unlistable, Pool: Pool{Instance: "a", Backend: "fs"}})
 		d.ChangeChunkSize(256, true)
-		if d.Streams()[0].Gap || len(d.Losses()) > 0 {
+		if d.Streams()[0].Gap || len(d.IncompletePools()) > 0 {
 			t.Fatalf("level %d: confirming the chunk size marked a cache as incomplete", level)
 		}
 		d.ChangeChunkSize(512, true)
 		d.ChangeChunkSize(256, true)
 		want := level == registry.Level4
-		if l1, l2 := d.Streams()[0].Gap, len(d.Losses()) == 1; l1 != want || l2 != want {
+		if l1, l2 := d.Streams()[0].Gap, len(d.IncompletePools()) == 1; l1 != want || l2 != want {
 			t.Errorf("level %d: got L1 incomplete %t, L2 incomplete %t, want %t", level, l1, l2, want)
 		}
 	}

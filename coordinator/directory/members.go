@@ -3,123 +3,116 @@ package directory
 import (
 	"maps"
 	"slices"
-	"strconv"
-	"strings"
 )
 
-// Members are the registered servers, and which of them mount each shared pool. They never
-// change: whoever has them asks again.
-type Members struct {
-	IDs    map[string]bool
-	Mounts map[string][]string // by backend, sorted
-	Stored int                 // how many of them have reported anything of L2, in whatever pool
-	// Unverified holds the IDs of the members that have not registered since a restore.
-	Unverified map[string]bool
-	// Drained lists the servers whose drain has succeeded. Routers should forget their chunks.
-	Drained map[string]bool
+// This file has the queries about the registered servers.
 
-	number uint64 // Directory.joined at the time of the capture
+// Server returns the registered server with an ID, or false if the server is not registered.
+func (d *Directory) Server(id string) (Server, bool) { return lookup(d, &d.servers, id) }
+
+// ServersAt returns the registered servers with an IP address and HTTP port. Port 0 matches any port.
+func (d *Directory) ServersAt(ip string, port int64) []Server {
+	var found []Server
+	for server := range captureMap(d, &d.servers).each() {
+		if server.IP == ip && (port == 0 || server.HTTPPort == port) {
+			found = append(found, *server)
+		}
+	}
+	return found
 }
 
-// Members returns who is there now: the same pointer as before if that has not changed.
+// State describes the fleet: its chunk size and its registered servers.
+type State struct {
+	ChunkSize int64    // tokens per chunk; 0 until the size is bound
+	Changes   Changes  // counters of registrations and removals
+	Servers   []Server // in order of first registration
+}
+
+// State returns a copy of the fleet's chunk size, counters and registered servers.
+func (d *Directory) State() State {
+	d.mu.RLock()
+	fleet := State{ChunkSize: d.chunkSize, Changes: d.changes}
+	servers := d.servers.capture()
+	d.mu.RUnlock()
+	fleet.Servers = servers.toSlice()
+	return fleet
+}
+
+// Version is a comparable value that changes whenever a registration or a copy mark changes. Callers use it to
+// invalidate values that they have derived from the fleet.
+type Version struct {
+	Changes
+	marksVersion uint64
+}
+
+// Version returns the current version of the fleet's registrations and copy marks.
+func (d *Directory) Version() Version {
+	d.mu.RLock()
+	defer d.mu.RUnlock()
+	return Version{Changes: d.changes, marksVersion: d.marksVersion.Load()}
+}
+
+// Members is an immutable summary of the registered servers and of the shared L2 pools that they mount.
+type Members struct {
+	// IDs is the set of the IDs of all registered servers.
+	IDs map[string]bool
+	// Mounts maps the backend of each shared pool to the sorted IDs of the registered servers that mount the pool.
+	Mounts map[string][]string
+	// Stored is the number of registered servers that have reported any L2 pool, private or shared.
+	Stored int
+	// Unverified is the set of the IDs of the servers that have not registered since a restore.
+	Unverified map[string]bool
+	// Drained is the set of the IDs of the servers whose drain has succeeded. Routers should drop their chunks.
+	Drained map[string]bool
+
+	version uint64 // Directory.membersVersion when the summary was built
+}
+
+// Members returns a summary of the registered servers. It returns the same pointer until the summary changes.
 func (d *Directory) Members() *Members {
-	if m := d.members.Load(); m != nil && m.number == d.joined.Load() {
-		return m
+	if cached := d.members.Load(); cached != nil && cached.version == d.membersVersion.Load() {
+		return cached
 	}
 	d.mu.RLock()
-	m := &Members{IDs: map[string]bool{}, Mounts: map[string][]string{}, number: d.joined.Load()}
-	m.Unverified = map[string]bool{}
-	m.Drained = map[string]bool{}
-	servers, streams := d.servers.capture(), d.streams.capture()
+	version := d.membersVersion.Load()
+	servers := d.servers.capture()
+	streams := d.streams.capture()
 	d.mu.RUnlock()
-	for s := range servers.each() {
-		m.IDs[s.ID] = true
-		if s.Unverified() {
-			m.Unverified[s.ID] = true
+
+	members := &Members{
+		IDs:        map[string]bool{},
+		Mounts:     map[string][]string{},
+		Unverified: map[string]bool{},
+		Drained:    map[string]bool{},
+		version:    version,
+	}
+	for server := range servers.each() {
+		members.IDs[server.ID] = true
+		if server.Unverified() {
+			members.Unverified[server.ID] = true
 		}
 	}
-	for id, mark := range d.copyings() {
+	for id, mark := range d.copyMarksByServer() {
 		if mark.Drain && mark.Ended && !mark.Failed {
-			m.Drained[id] = true
+			members.Drained[id] = true
 		}
 	}
-	for c := range streams.each() {
-		if !m.IDs[c.Instance] {
+	for stream := range streams.each() {
+		if !members.IDs[stream.Instance] {
 			continue
 		}
-		if len(c.Mounts) > 0 {
-			m.Stored++
+		if len(stream.Mounts) > 0 {
+			members.Stored++
 		}
-		for _, at := range c.pools() {
-			if at.Shared {
-				m.Mounts[at.Backend] = append(m.Mounts[at.Backend], c.Instance)
+		for _, mount := range stream.currentMounts() {
+			if mount.Shared {
+				members.Mounts[mount.Backend] = append(members.Mounts[mount.Backend], stream.Instance)
 			}
 		}
 	}
-	for all := range maps.Values(m.Mounts) {
-		slices.Sort(all)
+	for ids := range maps.Values(members.Mounts) {
+		slices.Sort(ids)
 	}
-	d.members.Store(m)
-	return m
-}
-
-// Notes are what the replica that took a registration knows of the server. They are in its metadata,
-// because the log has no other place for them.
-type Notes struct {
-	From   string // the address that the request came from, or what loopback.Here was there
-	Before string // the address that the id was registered with until then
-}
-
-const (
-	noted        = "kvctrl."
-	notedFrom    = noted + "registered_from"
-	notedBefore  = noted + "address_before"
-	notedCopying = noted + "copying"
-)
-
-// Note adds notes, and removes what only looks like some.
-func (r *Registration) Note(n Notes) {
-	r.Metadata = r.Told()
-	r.Metadata[notedFrom] = n.From
-	if n.Before != "" {
-		r.Metadata[notedBefore] = n.Before
-	}
-}
-
-// Notes returns the notes; they are empty if the replica was older.
-func (r *Registration) Notes() Notes { return Notes{r.Metadata[notedFrom], r.Metadata[notedBefore]} }
-
-// Told returns the metadata without the notes.
-func (r *Registration) Told() map[string]string {
-	told := map[string]string{}
-	maps.Copy(told, r.Metadata)
-	maps.DeleteFunc(told, func(name, _ string) bool { return strings.HasPrefix(name, noted) })
-	return told
-}
-
-// Address returns where the server's HTTP port is.
-func (r *Registration) Address() string {
-	host := strings.Trim(r.IP, "[]")
-	if strings.Contains(host, ":") {
-		host = "[" + host + "]"
-	}
-	return host + ":" + strconv.FormatInt(r.HTTPPort, 10)
-}
-
-// At returns the registered servers with an address; with port 0, all of a host.
-func (d *Directory) At(ip string, port int64) (all []Server) {
-	for s := range listed(d, &d.servers).each() {
-		if s.IP == ip && (port == 0 || s.HTTPPort == port) {
-			all = append(all, *s)
-		}
-	}
-	return all
-}
-
-// Remembers reports whether a server is registered, or was heard of within the last hour, or day if it
-// has deregistered.
-func (d *Directory) Remembers(id string) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	return d.servers.has(id) || d.streams.has(id)
+	d.members.Store(members)
+	return members
 }

@@ -64,11 +64,13 @@ func (d *Directory) LimitToEngines(found []chunks.Prefix) ([]chunks.Prefix, []Sh
 		if _, applies := held[own.Instance]; !applies {
 			continue
 		}
-		best, bestLimiter := chunks.Prefix{Instance: own.Instance}, ""
+		best := chunks.Prefix{Instance: own.Instance}
+		bestLimiter := ""
 		for _, servers := range enginesByServer[own.Instance] {
 			common, limiter := commonPrefix(held, servers)
 			if bestLimiter == "" || common.Chunks > best.Chunks {
-				best.Chunks, bestLimiter = common.Chunks, limiter
+				best.Chunks = common.Chunks
+				bestLimiter = limiter
 			}
 			best.L1 = max(best.L1, common.L1)
 			best.L2 = max(best.L2, common.L2)
@@ -89,11 +91,13 @@ func (d *Directory) LimitToEngines(found []chunks.Prefix) ([]chunks.Prefix, []Sh
 
 // commonPrefix returns the prefix that all servers hold, per tier, and the server with the shortest prefix.
 func commonPrefix(held map[string]chunks.Prefix, servers []string) (common chunks.Prefix, limiter string) {
-	common, limiter = held[servers[0]], servers[0]
+	limiter = servers[0]
+	common = held[limiter]
 	for _, id := range servers[1:] {
 		prefix := held[id]
 		if prefix.Chunks < common.Chunks {
-			common.Chunks, limiter = prefix.Chunks, id
+			common.Chunks = prefix.Chunks
+			limiter = id
 		}
 		common.L1 = min(common.L1, prefix.L1)
 		common.L2 = min(common.L2, prefix.L2)

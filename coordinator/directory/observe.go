@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// This file holds what a replica observes while it applies events. None of it is part of the state.
+// This file holds what a replica observes while it applies events. None of it is replicated state.
 
 // DeleteObserver is notified of chunks that servers delete from L1.
 //
@@ -20,26 +20,29 @@ type DeleteObserver interface {
 	Deleted(server string, space chunks.Space, hash []byte)
 }
 
-// ObserveDeletes adds an observer, and returns the function that removes it.
+// ObserveDeletes adds an observer of L1 deletes, and returns the function that removes the observer.
 func (d *Directory) ObserveDeletes(observer DeleteObserver) (stop func()) {
-	change := func(edit func([]DeleteObserver) []DeleteObserver) {
-		for {
-			current := d.deleteObservers.Load()
-			var next []DeleteObserver
-			if current != nil {
-				next = slices.Clone(*current)
-			}
-			next = edit(next)
-			if d.deleteObservers.CompareAndSwap(current, &next) {
-				return
-			}
-		}
-	}
-	change(func(all []DeleteObserver) []DeleteObserver { return append(all, observer) })
+	d.updateDeleteObservers(func(observers []DeleteObserver) []DeleteObserver { return append(observers, observer) })
 	return func() {
-		change(func(all []DeleteObserver) []DeleteObserver {
-			return slices.DeleteFunc(all, func(o DeleteObserver) bool { return o == observer })
+		d.updateDeleteObservers(func(observers []DeleteObserver) []DeleteObserver {
+			return slices.DeleteFunc(observers, func(other DeleteObserver) bool { return other == observer })
 		})
+	}
+}
+
+// updateDeleteObservers atomically replaces the list of delete observers with the result of edit, which receives a
+// copy of the list and may be called more than once.
+func (d *Directory) updateDeleteObservers(edit func([]DeleteObserver) []DeleteObserver) {
+	for {
+		current := d.deleteObservers.Load()
+		var next []DeleteObserver
+		if current != nil {
+			next = slices.Clone(*current)
+		}
+		next = edit(next)
+		if d.deleteObservers.CompareAndSwap(current, &next) {
+			return
+		}
 	}
 }
 
@@ -85,35 +88,39 @@ func (d *Directory) notifyBatch(b *Batch, verdict Verdict) {
 	}
 }
 
-// recordGreeting handles a batch that a server sends right after it has registered: its capacities, or the
-// first batch of a new process. Below format level 4, such a batch leaves Cursor.Renewed set if the server's
-// clock is behind. The caller holds d.mu.
-func (d *Directory) recordGreeting(b *Batch) {
-	s, registered := d.servers.get(b.Instance)
+// recordAnnouncement records that the process behind a server's current registration has reported. b is a batch that a
+// server sends right after registering: its capacities, or the first batch of a new process. The record is needed below
+// format level 4, where such a batch leaves Cursor.Renewed set if the server's clock is behind. The caller holds d.mu.
+func (d *Directory) recordAnnouncement(b *Batch) {
+	server, registered := d.servers.get(b.Instance)
 	if !registered {
 		return
 	}
-	if d.greeted == nil || len(d.greeted) >= MaxStreams {
-		d.greeted = map[string]uint64{}
+	if d.announcements == nil || len(d.announcements) >= MaxStreams {
+		d.announcements = map[string]uint64{}
 	}
-	d.greeted[b.Instance] = s.Lease
+	d.announcements[b.Instance] = server.Lease
 }
 
-// awaitsReport reports whether a server has registered and sent nothing since, so that its stream may
-// describe an earlier process. Code that applies an entry must not call it. The caller holds d.mu.
-func (d *Directory) awaitsReport(stream *Cursor) bool {
+// streamMayBeOutdated reports whether a server has registered and sent nothing since, so that its stream may describe
+// an earlier process. The result depends on local observations, so code that applies an entry must not use it. The
+// caller holds d.mu.
+func (d *Directory) streamMayBeOutdated(stream *Cursor) bool {
 	if !stream.Renewed {
 		return false
 	}
-	s, registered := d.servers.get(stream.Instance)
-	greetedAs, greeted := d.greeted[stream.Instance]
-	return !registered || !greeted || greetedAs != s.Lease
+	server, registered := d.servers.get(stream.Instance)
+	announcedID, announced := d.announcements[stream.Instance]
+	return !registered || !announced || announcedID != server.Lease
 }
 
-// lastBatch identifies the newest applied batch of a server, with the time of its entry in Unix seconds.
-type lastBatch struct{ incarnation, seq, proposedAt int64 }
+// lastBatch identifies the newest applied batch of a server.
+type lastBatch struct {
+	incarnation, seq int64
+	proposedAt       int64 // time of the batch's entry in Unix seconds; 0 if unknown
+}
 
-// recordLastBatch remembers when an applied batch was proposed. The caller holds d.mu.
+// recordLastBatch records when an applied batch was proposed. The caller holds d.mu.
 func (d *Directory) recordLastBatch(b *Batch, proposedAt int64) {
 	if d.lastBatches == nil || len(d.lastBatches) > MaxStreams {
 		d.lastBatches = map[string]lastBatch{}
@@ -131,7 +138,7 @@ func (d *Directory) LastBatchTime(s Stream) (time.Time, bool) {
 	return time.Unix(last.proposedAt, 0), known
 }
 
-// recordTokenSender remembers that a server has reported token IDs. The caller holds d.mu.
+// recordTokenSender records that a server has reported token IDs. The caller holds d.mu.
 func (d *Directory) recordTokenSender(b *Batch) {
 	if len(b.Contents) == 0 || d.tokenSenders[b.Instance] {
 		return
@@ -149,9 +156,9 @@ func (d *Directory) SentTokenIDs(server string) bool {
 	return d.tokenSenders[server]
 }
 
-// recordTokenless remembers a chunk that a server has stored in L1 without ever having sent token IDs. The caller holds
-// d.mu.
-func (d *Directory) recordTokenless(b *Batch) {
+// recordTokenlessChunk records one chunk of an L1 Store batch whose server has never sent token IDs. OmitsTokenIDs uses
+// that chunk as a sample. The caller holds d.mu.
+func (d *Directory) recordTokenlessChunk(b *Batch) {
 	if b.Type != Store || b.Tier != chunks.L1 || len(b.Runs) == 0 || d.tokenSenders[b.Instance] {
 		return
 	}
@@ -160,17 +167,18 @@ func (d *Directory) recordTokenless(b *Batch) {
 	if len(run.Hashes) < width {
 		return
 	}
-	if d.tokenless == nil || len(d.tokenless) >= MaxStreams {
-		d.tokenless = map[string][]byte{}
+	if d.tokenlessChunks == nil || len(d.tokenlessChunks) >= MaxStreams {
+		d.tokenlessChunks = map[string][]byte{}
 	}
-	d.tokenless[b.Instance] = slices.Clone(run.Hashes[:width])
+	d.tokenlessChunks[b.Instance] = slices.Clone(run.Hashes[:width])
 }
 
 // OmitsTokenIDs reports whether a server has stored chunks, but has sent no token IDs since this replica started. The
 // log omits token IDs that are already known, so a chunk counts only if the prefix store lacks its token IDs.
 func (d *Directory) OmitsTokenIDs(server string) bool {
 	d.mu.RLock()
-	hash, sentTokenIDs := d.tokenless[server], d.tokenSenders[server]
+	hash := d.tokenlessChunks[server]
+	sentTokenIDs := d.tokenSenders[server]
 	d.mu.RUnlock()
 	if hash == nil || sentTokenIDs {
 		return false

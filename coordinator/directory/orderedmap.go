@@ -6,138 +6,155 @@ import (
 	"slices"
 )
 
-// list holds values by key, in the order in which they came. A value never changes: another one takes its place. So a
-// capture has the pointers alone.
-type list[K comparable, V any] struct {
-	places map[K]int
-	values []*V // nil: removed
+// orderedMap is a map that iterates in insertion order, which is the same on all replicas. Its values are
+// copy-on-write: an update stores a new pointer, so capture has to copy only pointers. The zero value is empty.
+//
+// Concurrency: Directory.mu guards the map.
+type orderedMap[K comparable, V any] struct {
+	indexOf map[K]int // key -> index in slots
+	slots   []*V      // values in insertion order; nil where a value was removed
 
-	// bytes is the sum of nameBytes over the values, if V implements named. It is valid unless bytesStale is set.
-	bytes      int
-	bytesStale bool
+	// cachedNameBytes is the sum of nameBytes over the values. It is valid unless nameBytesStale is set.
+	cachedNameBytes int
+	nameBytesStale  bool
 }
 
-// named is a value whose strings count toward a byte limit.
-type named interface{ nameBytes() int }
+// nameSizer is implemented by values whose strings count toward a byte limit.
+type nameSizer interface {
+	// nameBytes returns the total length of the value's strings.
+	nameBytes() int
+}
 
-// nameBytesOf returns the bytes that a value counts toward a byte limit, or 0 for nil.
-func nameBytesOf[V any](v *V) int {
-	if n, ok := any(v).(named); ok && v != nil {
-		return n.nameBytes()
+// nameBytesOf returns the bytes that a value counts toward a byte limit: 0 if it is nil or not a nameSizer.
+func nameBytesOf[V any](value *V) int {
+	if sizer, ok := any(value).(nameSizer); ok && value != nil {
+		return sizer.nameBytes()
 	}
 	return 0
 }
 
-// nameBytes returns the sum of nameBytes over the values. The caller holds the directory's lock for writing.
-func (l *list[K, V]) nameBytes() int {
-	if l.bytesStale {
-		l.bytes = 0
-		for v := range l.each() {
-			l.bytes += nameBytesOf(v)
+// nameBytes returns the total length of the strings in all values. The caller holds Directory.mu for writing.
+func (m *orderedMap[K, V]) nameBytes() int {
+	if m.nameBytesStale {
+		m.cachedNameBytes = 0
+		for value := range m.each() {
+			m.cachedNameBytes += nameBytesOf(value)
 		}
-		l.bytesStale = false
+		m.nameBytesStale = false
 	}
-	return l.bytes
+	return m.cachedNameBytes
 }
 
-func (l *list[K, V]) len() int { return len(l.places) }
+// len returns the number of keys.
+func (m *orderedMap[K, V]) len() int { return len(m.indexOf) }
 
-func (l *list[K, V]) has(k K) bool { _, ok := l.places[k]; return ok }
+// has reports whether the map contains a key.
+func (m *orderedMap[K, V]) has(key K) bool {
+	_, found := m.indexOf[key]
+	return found
+}
 
-// get returns a value to be read only.
-func (l *list[K, V]) get(k K) (*V, bool) {
-	if i, ok := l.places[k]; ok {
-		return l.values[i], true
+// get returns the value for a key. The caller must not modify the value; see edit.
+func (m *orderedMap[K, V]) get(key K) (*V, bool) {
+	if i, found := m.indexOf[key]; found {
+		return m.slots[i], true
 	}
 	return nil, false
 }
 
-// change returns a new value for a key that is there, to be changed as long as the caller has the lock.
-func (l *list[K, V]) change(k K) *V {
-	value := &l.values[l.places[k]]
-	changed := **value
-	*value = &changed
-	l.bytesStale = true
-	return &changed
+// edit replaces the value of an existing key with a shallow copy and returns the copy. The caller may modify the copy
+// until it releases Directory.mu.
+func (m *orderedMap[K, V]) edit(key K) *V {
+	i := m.indexOf[key]
+	edited := *m.slots[i]
+	m.slots[i] = &edited
+	m.nameBytesStale = true
+	return &edited
 }
 
-// set adds a key, or changes its value.
-func (l *list[K, V]) set(k K, v V) {
-	i, known := l.places[k]
-	if !known {
-		if l.places == nil {
-			l.places = map[K]int{}
+// set appends a new key, or replaces the value of an existing key without changing its position.
+func (m *orderedMap[K, V]) set(key K, value V) {
+	i, found := m.indexOf[key]
+	if !found {
+		if m.indexOf == nil {
+			m.indexOf = map[K]int{}
 		}
-		i = len(l.values)
-		l.places[k], l.values = i, append(l.values, nil)
+		i = len(m.slots)
+		m.indexOf[key] = i
+		m.slots = append(m.slots, nil)
 	}
-	l.bytes += nameBytesOf(&v) - nameBytesOf(l.values[i])
-	l.values[i] = &v
+	m.cachedNameBytes += nameBytesOf(&value) - nameBytesOf(m.slots[i])
+	m.slots[i] = &value
 }
 
-func (l *list[K, V]) remove(k K) {
-	i, known := l.places[k]
-	if !known {
+// remove removes a key if the map contains it. Removing the current key during each is safe.
+func (m *orderedMap[K, V]) remove(key K) {
+	i, found := m.indexOf[key]
+	if !found {
 		return
 	}
-	l.bytes -= nameBytesOf(l.values[i])
-	l.values[i] = nil
-	if delete(l.places, k); len(l.values) > 2*len(l.places) {
-		left, places := make([]*V, 0, len(l.places)), make([]int, len(l.values))
-		for i, v := range l.values {
-			if places[i] = len(left); v != nil {
-				left = append(left, v)
-			}
-		}
-		for k, i := range l.places {
-			l.places[k] = places[i]
-		}
-		l.values = left
+	m.cachedNameBytes -= nameBytesOf(m.slots[i])
+	m.slots[i] = nil
+	delete(m.indexOf, key)
+	if len(m.slots) > 2*len(m.indexOf) {
+		m.compact()
 	}
 }
 
-// capture returns the values as they are now, without their keys. Any goroutine may read them.
-func (l *list[K, V]) capture() list[K, V] { return list[K, V]{values: slices.Clone(l.values)} }
-
-// listed captures a list of the directory. Whoever reads all of it does so without the lock, for
-// which heartbeats would have to wait.
-func listed[K comparable, V any](d *Directory, l *list[K, V]) *list[K, V] {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	c := l.capture()
-	return &c
+// compact moves the values into a new slice without empty slots.
+func (m *orderedMap[K, V]) compact() {
+	compacted := make([]*V, 0, len(m.indexOf))
+	newIndex := make([]int, len(m.slots))
+	for i, value := range m.slots {
+		newIndex[i] = len(compacted)
+		if value != nil {
+			compacted = append(compacted, value)
+		}
+	}
+	for key, i := range m.indexOf {
+		m.indexOf[key] = newIndex[i]
+	}
+	m.slots = compacted
 }
 
-// each yields the values, to be read only.
-func (l *list[K, V]) each() iter.Seq[*V] {
+// capture returns a point-in-time view of the values, which any goroutine may read without a lock. The view has no
+// keys, so it supports only each and toSlice.
+func (m *orderedMap[K, V]) capture() orderedMap[K, V] {
+	return orderedMap[K, V]{slots: slices.Clone(m.slots)}
+}
+
+// each yields the values in insertion order. The caller must not modify them.
+func (m *orderedMap[K, V]) each() iter.Seq[*V] {
 	return func(yield func(*V) bool) {
-		for _, v := range l.values {
-			if v != nil && !yield(v) {
+		for _, value := range m.slots {
+			if value != nil && !yield(value) {
 				return
 			}
 		}
 	}
 }
 
-func (l *list[K, V]) all() []V {
-	all := make([]V, 0, len(l.values))
-	for v := range l.each() {
-		all = append(all, *v)
+// toSlice returns shallow copies of the values in insertion order.
+func (m *orderedMap[K, V]) toSlice() []V {
+	values := make([]V, 0, len(m.slots))
+	for value := range m.each() {
+		values = append(values, *value)
 	}
-	return all
+	return values
 }
 
-// load adds values to an empty list.
-func (l *list[K, V]) load(what string, all []V, most int, key func(*V) K) error {
-	if len(all) > most {
-		return fmt.Errorf("%d times a %s, limit %d", len(all), what, most)
+// load fills an empty map with the values of a snapshot. It returns an error if there are more than limit values, or
+// if two values have the same key. kind names the values in that error.
+func (m *orderedMap[K, V]) load(kind string, values []V, limit int, keyOf func(*V) K) error {
+	if len(values) > limit {
+		return fmt.Errorf("%d %s records exceed the limit of %d", len(values), kind, limit)
 	}
-	for i := range all {
-		k := key(&all[i])
-		if l.has(k) {
-			return fmt.Errorf("%s %v twice", what, k)
+	for i := range values {
+		key := keyOf(&values[i])
+		if m.has(key) {
+			return fmt.Errorf("%s %v is listed twice", kind, key)
 		}
-		l.set(k, all[i])
+		m.set(key, values[i])
 	}
 	return nil
 }

@@ -8,16 +8,17 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// renewal is a read of a chunk that has been applied to the leases ending with that chunk. An equal read cannot change
-// these leases, so skipping it keeps a hot prompt with many leases cheap, and does not affect the replicated state.
+// renewal records the latest read of a chunk that has renewed the leases ending with that chunk. An equal read cannot
+// extend those leases further, so it is skipped, which keeps a hot prompt with many leases cheap. The record does not
+// affect the replicated state.
 type renewal struct {
 	at     int64 // Unix seconds
 	family chunks.Family
 }
 
-// renewPinObjects restarts the TTL of each renewable lease whose last chunk an access batch names. Reads of earlier
+// renewPinObjects restarts the TTL of each renewable lease whose last chunk an Access batch names. Reads of earlier
 // chunks do not count: other prompts with the same prefix would keep an abandoned lease alive. at is the time of the
-// entry in Unix seconds, or 0 if it is unknown. Only the goroutine that applies entries may call it.
+// entry in Unix seconds, or 0 if it is unknown. The caller is the writer and must not hold d.mu.
 func (d *Directory) renewPinObjects(b *Batch, at int64) {
 	t := &d.pinTable
 	if at == 0 || b.Type != Access || len(t.renewable) == 0 {
@@ -33,7 +34,7 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 			if len(ids) == 0 {
 				continue
 			}
-			read := renewal{at, *family}
+			read := renewal{at: at, family: *family}
 			if t.lastRenewal[string(hash)] == read {
 				continue
 			}
@@ -48,7 +49,7 @@ func (d *Directory) renewPinObjects(b *Batch, at int64) {
 	}
 }
 
-// covers reports whether the keys of a family are in the scope.
+// covers reports whether the keys of a family have the scope's model, tenant, tags and world size.
 func (s *PinScope) covers(f *chunks.Family) bool {
 	if f.Model != s.Model || f.Salt != s.Salt || !s.Tags.Selects(f.Tags) {
 		return false
@@ -61,24 +62,25 @@ func (s *PinScope) covers(f *chunks.Family) bool {
 	return false
 }
 
+// extendLease moves the expiry of the pin object with an ID to until, in Unix seconds. The caller must not hold d.mu.
 func (d *Directory) extendLease(id string, until int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.pinTable
-	o := t.objects.change(id)
+	o := t.objects.edit(id)
 	t.cancelExpiry(id, o.Until)
 	o.Until = until
 	t.scheduleExpiry(id, until)
 }
 
-// expiryDue reports whether any object or upload may have expired.
+// expiryDue reports whether any pin object or upload may have expired by now, in Unix seconds.
 func (t *pinTable) expiryDue(now int64) bool {
 	return len(t.expiries) > 0 && t.nextExpiry <= now ||
 		slices.ContainsFunc(t.uploads, func(u PinUpload) bool { return u.Until <= now })
 }
 
-// expirePinObjects removes the objects and uploads that have expired. Only the goroutine that applies entries may call
-// it.
+// expirePinObjects removes the pin objects and uploads that have expired by now, in Unix seconds. The caller is the
+// writer and must not hold d.mu.
 func (d *Directory) expirePinObjects(now int64) {
 	t := &d.pinTable
 	if !t.expiryDue(now) {

@@ -5,13 +5,13 @@ import (
 	"fmt"
 )
 
-// MaxPinHistory is the number of pin records that the state keeps. It is part of the state machine's rules.
+// MaxPinHistory is the number of pin records that the state keeps. All replicas must use the same value.
 const MaxPinHistory = 50_000
 
-// PinRecord remembers a recent request, release or expiry, so that a duplicate or delayed entry has no effect.
+// PinRecord records a recent pin request, release or expiry, so that a duplicate or delayed entry has no effect.
 type PinRecord struct {
-	Key    [16]byte // see requestKey, idKey, leaseKey and expiryKey
-	Status PinStatus
+	Key    [16]byte  // hash that identifies the subject; see requestKey, idKey, leaseKey and expiryKey
+	Status PinStatus // outcome
 }
 
 // pinHistory is a bounded queue of records. Each record increments the pin revision, which orders all pin changes
@@ -22,7 +22,7 @@ type pinHistory struct {
 	latest   map[[16]byte]uint64 // key -> revision of its newest record
 }
 
-// add appends a record and returns its revision.
+// add appends a record and returns its revision. At MaxPinHistory, it discards the oldest record.
 func (h *pinHistory) add(key [16]byte, status PinStatus) uint64 {
 	if h.latest == nil {
 		h.latest = map[[16]byte]uint64{}
@@ -43,7 +43,7 @@ func (h *pinHistory) add(key [16]byte, status PinStatus) uint64 {
 // compacted returns the revision of the newest record that has been discarded.
 func (h *pinHistory) compacted() uint64 { return h.revision - uint64(len(h.records)) }
 
-// find returns the newest record with a key. The revision is 0 if there is none.
+// find returns the status and the revision of the newest record with a key. Both are 0 if there is none.
 func (h *pinHistory) find(key [16]byte) (status PinStatus, revision uint64) {
 	revision = h.latest[key]
 	if revision == 0 {
@@ -58,23 +58,26 @@ func (h *pinHistory) covers(revision uint64) bool {
 	return h.compacted() <= revision && revision <= h.revision
 }
 
-// requestKey is the key of the record with a request's outcome.
+// requestKey returns the history key under which the outcome of a pin or release request is recorded.
 func requestKey(request uint64) [16]byte { return recordKey("request %d", request) }
 
-// idKey is the key of the record of an ID's release.
+// idKey returns the history key under which the release of a pin ID is recorded.
 func idKey(id string) [16]byte { return recordKey("id %s", id) }
 
-// leaseKey is the key of the record of the release of a prompt's PinLease object.
+// leaseKey returns the history key under which the release of a prompt's PinLease object is recorded.
 func leaseKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("lease", s, prompt) }
 
-// expiryKey is the key of the record of a prompt's expired lease. The status is PinOK until a release of the prompt has
-// been matched to the expiry, and PinNotFound afterwards.
+// expiryKey returns the history key under which the expiry of a prompt's lease is recorded. The record's status is
+// PinOK until a release of the prompt has been matched to the expiry, and PinNotFound afterwards.
 func expiryKey(s *PinScope, prompt PromptDigest) [16]byte { return promptKey("expiry", s, prompt) }
 
+// promptKey returns the history key for one kind of record about a prompt in a scope.
 func promptKey(kind string, s *PinScope, prompt PromptDigest) [16]byte {
 	return recordKey("%s %x %x %x %d %x", kind, s.Model, s.Salt, string(s.Tags), s.World, prompt[:])
 }
 
+// recordKey returns the truncated SHA-256 hash of a formatted string. The keys are replicated state, so the format
+// strings of its callers must not change.
 func recordKey(format string, args ...any) [16]byte {
 	sum := sha256.Sum256(fmt.Appendf(nil, format, args...))
 	return [16]byte(sum[:16])

@@ -7,156 +7,118 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// MaxPins is how many keys can be pinned. It is part of the state's rules.
-const MaxPins = 1_000_000
+// This file holds legacy pins, which are stored per key. Entries below format level 4 and the import of LMCache's
+// metadata create them. From level 4 on, a request creates a PinObject instead.
 
-// maxOnce is how many changes of pins and settings are remembered, so that a repeat is told apart from a
-// second change.
-const maxOnce = 10_000
-
-// Pin is the protection of one key in all object groups: a count and a lease. Below format level 4, pins are stored in
-// this form. From level 4 on, requests create a PinObject, and the pins that are stored per key are called legacy pins.
+// Pin protects one key from eviction, in all object groups. The key is protected while it has a count or a lease.
 type Pin struct {
 	chunks.Key
+	// Count is the number of pins without a TTL that have not been released.
 	Count int64
 	Lease
 }
 
-// ChangePins changes the legacy pins of keys. A change of +1 adds a count. A change of -1 ends a key's lease if it has
-// one, and otherwise removes a count. A change of 0 removes all counts and the lease. A duplicate with the same random
-// number once has no effect. ChangePins reports false, and changes nothing, if the result would exceed MaxPins.
-func (d *Directory) ChangePins(once uint64, keys []chunks.Key, change int) bool {
+// ChangePins changes the legacy pins of keys:
+//
+//   - A change of +1 increments each key's count.
+//   - A change of -1 ends a key's lease if it has one, and otherwise decrements its count.
+//   - A change of 0 clears each key's count and lease.
+//
+// A duplicate with the same idempotency key has no effect. ChangePins returns false, and changes nothing, if the result
+// would exceed MaxPins.
+func (d *Directory) ChangePins(idempotencyKey uint64, keys []chunks.Key, change int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if slices.Contains(d.once, once) {
+	if slices.Contains(d.idempotencyKeys, idempotencyKey) {
 		return true
 	}
-	if change > 0 && !d.roomForPins(keys) {
+	if change > 0 && !d.legacyPinsFit(keys) {
 		return false
 	}
-	d.remember(once)
-	for _, k := range keys {
-		p := d.pin(k)
+	d.appendIdempotencyKey(idempotencyKey)
+	for _, key := range keys {
+		pin := d.legacyPinOrNew(key)
 		switch {
 		case change == 0:
-			p.Count, p.Lease = 0, Lease{}
-		case change < 0 && p.Until != 0:
-			p.Lease = Lease{}
+			pin.Count = 0
+			pin.Lease = Lease{}
+		case change < 0 && pin.Until != 0:
+			pin.Lease = Lease{}
 		default:
-			p.Count = max(p.Count+int64(change), 0)
+			pin.Count = max(pin.Count+int64(change), 0)
 		}
-		d.setPin(p)
+		d.setLegacyPin(pin)
 	}
 	return true
 }
 
-// Done reports whether the change with this random number was applied lately.
-func (d *Directory) Done(once uint64) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	return slices.Contains(d.once, once)
-}
-
-// SetDone notes that it is.
-func (d *Directory) SetDone(once uint64) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.remember(once)
-}
-
-func (d *Directory) remember(once uint64) {
-	d.once = append(d.once[max(0, len(d.once)+1-maxOnce):], once)
-}
-
-// HasRoomForPins reports whether legacy pins for these keys would stay within MaxPins.
+// HasRoomForPins reports whether legacy pins for these keys would stay within MaxPins. A proposer calls it before it
+// splits a request into several entries.
 func (d *Directory) HasRoomForPins(keys []chunks.Key) bool {
-	used, _ := d.PinUsage()
-	if used+len(keys) <= MaxPins {
+	pinnedKeys, _ := d.PinUsage()
+	if pinnedKeys+len(keys) <= MaxPins {
 		return true
 	}
-	for _, k := range keys {
-		if _, pinned := find(d, &d.pins, pinOf(k)); !pinned {
-			used++
+	for _, key := range keys {
+		if _, pinned := lookup(d, &d.legacyPins, legacyPinName(key)); !pinned {
+			pinnedKeys++
 		}
 	}
-	return used <= MaxPins
+	return pinnedKeys <= MaxPins
 }
 
-// roomForPins is HasRoomForPins for a caller that holds mu. A repeated key counts once.
-func (d *Directory) roomForPins(keys []chunks.Key) bool {
-	more := map[chunks.Name]bool{}
-	for _, k := range keys {
-		if p := pinOf(k); !d.pins.has(p) {
-			more[p] = true
+// legacyPinsFit reports whether legacy pins for these keys would stay within MaxPins. A repeated key counts once. The
+// caller holds d.mu.
+func (d *Directory) legacyPinsFit(keys []chunks.Key) bool {
+	newPins := map[chunks.Name]bool{}
+	for _, key := range keys {
+		if name := legacyPinName(key); !d.legacyPins.has(name) {
+			newPins[name] = true
 		}
 	}
-	return d.pins.len()+d.pinTable.numKeys+len(more) <= MaxPins
+	return d.legacyPins.len()+d.pinTable.numKeys+len(newPins) <= MaxPins
 }
 
-// pin returns the pin of a key, which may keep nothing yet.
-func (d *Directory) pin(k chunks.Key) Pin {
-	if p, ok := d.pins.get(pinOf(k)); ok {
-		return *p
+// legacyPin returns a copy of a key's legacy pin, or the zero value if the key has none. The caller holds d.mu.
+func (d *Directory) legacyPin(key chunks.Key) Pin {
+	if d.legacyPins.len() == 0 {
+		return Pin{}
 	}
-	k.Hash, k.Group = bytes.Clone(k.Hash), 0
-	return Pin{Key: k}
+	if pin, found := d.legacyPins.get(legacyPinName(key)); found {
+		return *pin
+	}
+	return Pin{}
 }
 
-// setPin changes what a pin keeps. One that keeps nothing any more is removed.
-func (d *Directory) setPin(p Pin) {
-	name := pinOf(p.Key)
-	if old, ok := d.pins.get(name); ok {
-		d.leases.remove(name, old.Lease)
+// legacyPinOrNew returns a copy of a key's legacy pin, or a new pin for the key without a count or lease. The result
+// can be passed to setLegacyPin. The caller holds d.mu.
+func (d *Directory) legacyPinOrNew(key chunks.Key) Pin {
+	if pin, found := d.legacyPins.get(legacyPinName(key)); found {
+		return *pin
 	}
-	if p.Count == 0 && p.Until == 0 {
-		d.pins.remove(name)
+	key.Hash = bytes.Clone(key.Hash)
+	key.Group = 0
+	return Pin{Key: key}
+}
+
+// setLegacyPin stores a legacy pin and updates the lease index. A pin with neither a count nor a lease is removed. The
+// caller holds d.mu.
+func (d *Directory) setLegacyPin(pin Pin) {
+	name := legacyPinName(pin.Key)
+	if previous, found := d.legacyPins.get(name); found {
+		d.legacyLeases.remove(name, previous.Lease)
+	}
+	if pin.Count == 0 && pin.Until == 0 {
+		d.legacyPins.remove(name)
 		return
 	}
-	d.pins.set(name, p)
-	d.leases.add(name, p.Lease)
+	d.legacyPins.set(name, pin)
+	d.legacyLeases.add(name, pin.Lease)
 }
 
-// pinOf returns the name of a pin, which holds in all groups.
-func pinOf(k chunks.Key) chunks.Name {
-	k.Group = 0
-	return k.Name()
-}
-
-// Pinned returns a key's pin count, or 0 if the key is not protected. All leases together count once. A pin covers the
-// key in every object group.
-//
-// A pin that leaves out a deployment tag covers every value of that tag (see chunks.Tags.Selects). The exception keeps
-// LMCache's behavior for its own counted pins: such a pin applies only to the key with exactly its tags, if that key
-// existed when the pin was made and still exists.
-//
-// Cost: a few map lookups.
-func (d *Directory) Pinned(k chunks.Key) (count int64) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	if d.pins.len() == 0 && d.pinTable.numKeys == 0 {
-		return 0
-	}
-	var buffer [4]chunks.Tags
-	selectors := k.Tags.AppendSelectors(buffer[:0])
-	leased := false
-	for i, tags := range selectors {
-		k.Tags = tags
-		legacy, objects := d.legacyPin(k), d.pinTable.objectPins(&k)
-		leased = leased || legacy.Until != 0 || objects.leases > 0
-		count += legacy.Count + objects.pins
-		if exact := legacy.Count + objects.exactPins; i > 0 && exact > 0 && d.isStored(k) {
-			count -= exact
-		}
-	}
-	if leased {
-		count++
-	}
-	return count
-}
-
-// isStored reports whether any server holds a key, in any object group.
-func (d *Directory) isStored(k chunks.Key) bool {
-	table := d.Chunks()
-	k.Group = 0
-	return table.Find(k, new(chunks.Entry)) || len(table.Groups(k)) > 0
+// legacyPinName returns the map key of a key's legacy pin. It ignores the object group, because a pin covers all
+// groups.
+func legacyPinName(key chunks.Key) chunks.Name {
+	key.Group = 0
+	return key.Name()
 }

@@ -13,33 +13,25 @@ import (
 // levels and the import of LMCache's metadata create. Their owner prompts are unknown, so they stay per key. The pins
 // of one space form a group with an ID, by which they can be listed and released.
 
+// legacyPrefix begins the ID of every group of legacy pins.
 const legacyPrefix = "legacy-"
 
+// legacyID returns the ID of the group that consists of all legacy pins in a space.
 func legacyID(s chunks.Space) string {
 	key := recordKey("legacy %x %x %x", s.Model, s.Salt, string(s.Tags))
 	return fmt.Sprintf("%s%x", legacyPrefix, key[:8])
 }
 
-// legacyPin returns a key's legacy pin, or the zero value. The caller holds mu.
-func (d *Directory) legacyPin(k chunks.Key) Pin {
-	if d.pins.len() == 0 {
-		return Pin{}
-	}
-	if p, ok := d.pins.get(pinOf(k)); ok {
-		return *p
-	}
-	return Pin{}
-}
-
-// reduceLegacyCounts lowers the counts of a chunk's legacy pins, and reports whether any had a count.
+// reduceLegacyCounts replaces each positive count among a chunk's legacy pins, one per rank of the scope, with the
+// result of reduce. It reports whether there was such a count. The caller holds d.mu.
 func (d *Directory) reduceLegacyCounts(scope *PinScope, hash []byte, reduce func(count int64) int64) (changed bool) {
-	if d.pins.len() == 0 {
+	if d.legacyPins.len() == 0 {
 		return false
 	}
 	for key := range scope.Keys(hash) {
-		if p := d.legacyPin(key); p.Count > 0 {
-			p.Count = reduce(p.Count)
-			d.setPin(p)
+		if pin := d.legacyPin(key); pin.Count > 0 {
+			pin.Count = reduce(pin.Count)
+			d.setLegacyPin(pin)
 			changed = true
 		}
 	}
@@ -50,7 +42,7 @@ func (d *Directory) reduceLegacyCounts(scope *PinScope, hash []byte, reduce func
 // chunk is. Keys that other prompts' leases need keep their leases: the first sharedChunks chunks, and any key that
 // expires later than the last chunk.
 func (d *Directory) endLegacyLease(scope *PinScope, hashes [][]byte, sharedChunks int64) bool {
-	if len(d.leases.ends) == 0 || sharedChunks >= int64(len(hashes)) {
+	if len(d.legacyLeases.byExpiry) == 0 || sharedChunks >= int64(len(hashes)) {
 		return false
 	}
 	var until int64
@@ -62,9 +54,9 @@ func (d *Directory) endLegacyLease(scope *PinScope, hashes [][]byte, sharedChunk
 	}
 	for _, hash := range hashes[sharedChunks:] {
 		for key := range scope.Keys(hash) {
-			if p := d.legacyPin(key); p.Until != 0 && p.Until <= until {
-				p.Lease = Lease{}
-				d.setPin(p)
+			if pin := d.legacyPin(key); pin.Until != 0 && pin.Until <= until {
+				pin.Lease = Lease{}
+				d.setLegacyPin(pin)
 			}
 		}
 	}
@@ -73,31 +65,34 @@ func (d *Directory) endLegacyLease(scope *PinScope, hashes [][]byte, sharedChunk
 
 // SharedLegacyChunks returns how many leading chunks of a prompt the legacy leases of other prompts depend on, for
 // ReleaseRequest.SharedChunks. Another leased chunk depends on the prompt if its token IDs, hashed after one of the
-// prompt's chunks, give its hash. next computes that hash, as tokens.Hasher.Next does. A chunk whose token IDs are not
-// known is not detected.
+// prompt's chunks, give its hash. hashAfter computes that hash, as tokens.Hasher.Next does. A chunk whose token IDs are
+// not known is not detected.
 //
 // Cost: linear in the number of legacy pins, if the prompt's last chunk has a legacy lease.
 func (d *Directory) SharedLegacyChunks(scope PinScope, hashes []byte, width int,
-	next func(dst, parent []byte, ids []uint32) []byte) (shared int64) {
+	hashAfter func(dst, parent []byte, ids []uint32) []byte) (shared int64) {
 	rank := chunks.KVRank(scope.World, 0)
 	last := chunks.Name{Space: scope.Space, Hash: string(hashes[len(hashes)-width:]), Rank: rank}
-	if p, _ := find(d, &d.pins, last); p.Until == 0 {
+	if pin, _ := lookup(d, &d.legacyPins, last); pin.Until == 0 {
 		return 0
 	}
-	own := slices.Collect(slices.Chunk(hashes, width))
-	for p := range listed(d, &d.pins).each() {
-		if p.Until == 0 || p.Rank != rank || p.Space() != scope.Space {
+	promptHashes := slices.Collect(slices.Chunk(hashes, width))
+	for pin := range captureMap(d, &d.legacyPins).each() {
+		if pin.Until == 0 || pin.Rank != rank || pin.Space() != scope.Space {
 			continue
 		}
-		content, known := d.Content(p.Hash)
-		if !known || len(content.Tokens) == 0 {
+		chunk, known := d.ChunkTokens(pin.Hash)
+		if !known || len(chunk.Tokens) == 0 {
 			continue
 		}
-		depth := content.Offset / int64(len(content.Tokens)) // number of chunks before this one
-		if depth <= shared || depth > int64(len(own)) || depth < int64(len(own)) && bytes.Equal(own[depth], p.Hash) {
+		depth := chunk.Offset / int64(len(chunk.Tokens)) // number of chunks before this one
+		if depth <= shared || depth > int64(len(promptHashes)) {
 			continue
 		}
-		if bytes.Equal(next(nil, own[depth-1], content.Tokens), p.Hash) {
+		if depth < int64(len(promptHashes)) && bytes.Equal(promptHashes[depth], pin.Hash) {
+			continue // The chunk belongs to the prompt itself.
+		}
+		if bytes.Equal(hashAfter(nil, promptHashes[depth-1], chunk.Tokens), pin.Hash) {
 			shared = depth
 		}
 	}
@@ -111,24 +106,24 @@ func (d *Directory) releaseLegacyGroup(id string) bool {
 	}
 	var group []chunks.Key
 	matches := map[chunks.Space]bool{}
-	for p := range d.pins.each() {
-		match, seen := matches[p.Space()]
+	for pin := range d.legacyPins.each() {
+		match, seen := matches[pin.Space()]
 		if !seen {
-			match = legacyID(p.Space()) == id
-			matches[p.Space()] = match
+			match = legacyID(pin.Space()) == id
+			matches[pin.Space()] = match
 		}
 		if match {
-			group = append(group, p.Key)
+			group = append(group, pin.Key)
 		}
 	}
 	for _, key := range group {
-		d.setPin(Pin{Key: key})
+		d.setLegacyPin(Pin{Key: key})
 	}
 	return len(group) > 0
 }
 
 // legacyGroups summarizes legacy pins by space, in the order in which the spaces were first pinned.
-func legacyGroups(pins *list[chunks.Name, Pin]) []PinInfo {
+func legacyGroups(pins *orderedMap[chunks.Name, Pin]) []PinInfo {
 	type groupChunk struct {
 		group int
 		hash  string
@@ -136,27 +131,29 @@ func legacyGroups(pins *list[chunks.Name, Pin]) []PinInfo {
 	var groups []PinInfo
 	groupOf := map[chunks.Space]int{}
 	seen := map[groupChunk]bool{}
-	for p := range pins.each() {
-		i, ok := groupOf[p.Space()]
+	for pin := range pins.each() {
+		i, ok := groupOf[pin.Space()]
 		if !ok {
 			i = len(groups)
-			groupOf[p.Space()] = i
-			scope := PinScope{Space: p.Space()}
+			groupOf[pin.Space()] = i
+			scope := PinScope{Space: pin.Space()}
 			groups = append(groups, PinInfo{ID: legacyID(scope.Space), Kind: PinLegacy, Scope: scope})
 		}
 		group := &groups[i]
-		if chunk := (groupChunk{i, string(p.Hash)}); !seen[chunk] {
+		chunk := groupChunk{group: i, hash: string(pin.Hash)}
+		if !seen[chunk] {
 			seen[chunk] = true
 			group.Chunks++
 		}
 		group.Keys++
-		group.Count = max(group.Count, p.Count)
-		group.Until = max(group.Until, p.Until)
-		group.Renew = max(group.Renew, p.Renew)
+		group.Count = max(group.Count, pin.Count)
+		group.Until = max(group.Until, pin.Until)
+		group.Renew = max(group.Renew, pin.Renew)
 	}
 	for i := range groups {
 		if groups[i].Count > 0 { // some keys never expire
-			groups[i].Until, groups[i].Renew = 0, 0
+			groups[i].Until = 0
+			groups[i].Renew = 0
 		}
 	}
 	return groups

@@ -8,197 +8,216 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// Lease says until when a key must stay.
+// This file holds the leases of legacy pins, and the totals of leased bytes per tenant.
+
+// Lease protects a key from eviction until an expiry time. It is the part of a legacy Pin that has a TTL.
 type Lease struct {
-	Until int64 // Unix seconds; 0: there is no lease
-	Renew int64 // each use moves the end to so many seconds later; 0: none does
-	Bytes int64 // what the key took when it was leased: chunks.Table.Weight
+	// Until is the expiry in Unix seconds, or 0 if there is no lease.
+	Until int64
+	// Renew is a TTL in seconds that restarts whenever the key is read, or 0 if reads do not renew the lease.
+	Renew int64
+	// Bytes is the key's size when it was leased (chunks.Table.Weight). It counts toward the tenant's lease limit.
+	Bytes int64
 }
 
-// leases is what follows from the pins that have one.
-type leases struct {
-	ends    map[int64]map[chunks.Name]bool // by Until
-	first   int64                          // of the ends, or earlier
-	bytes   map[string]int64               // by tenant
-	renewed map[string]int                 // by tenant: how many each use renews
+// leaseIndex indexes the leases of legacy pins by expiry and by tenant. It is derived from the pins.
+type leaseIndex struct {
+	byExpiry          map[int64]map[chunks.Name]bool // Unix seconds -> pins whose leases expire then
+	nextExpiry        int64                          // no key of byExpiry is smaller
+	bytesByTenant     map[string]int64               // salt -> sum of Lease.Bytes
+	renewableByTenant map[string]int                 // salt -> number of leases that a read renews
 }
 
-func (l *leases) add(name chunks.Name, x Lease) {
-	if x.Until == 0 {
+// add indexes the lease of a pin. It ignores the zero Lease.
+func (x *leaseIndex) add(name chunks.Name, lease Lease) {
+	if lease.Until == 0 {
 		return
 	}
-	if l.ends == nil {
-		l.ends, l.bytes, l.renewed = map[int64]map[chunks.Name]bool{}, map[string]int64{}, map[string]int{}
+	if x.byExpiry == nil {
+		x.byExpiry = map[int64]map[chunks.Name]bool{}
+		x.bytesByTenant = map[string]int64{}
+		x.renewableByTenant = map[string]int{}
 	}
-	if len(l.ends) == 0 || x.Until < l.first {
-		l.first = x.Until
+	if len(x.byExpiry) == 0 || lease.Until < x.nextExpiry {
+		x.nextExpiry = lease.Until
 	}
-	if l.ends[x.Until] == nil {
-		l.ends[x.Until] = map[chunks.Name]bool{}
+	if x.byExpiry[lease.Until] == nil {
+		x.byExpiry[lease.Until] = map[chunks.Name]bool{}
 	}
-	l.ends[x.Until][name] = true
-	l.bytes[name.Salt] += x.Bytes
-	if x.Renew > 0 {
-		l.renewed[name.Salt]++
+	x.byExpiry[lease.Until][name] = true
+	x.bytesByTenant[name.Salt] += lease.Bytes
+	if lease.Renew > 0 {
+		x.renewableByTenant[name.Salt]++
 	}
 }
 
-func (l *leases) remove(name chunks.Name, x Lease) {
-	if x.Until == 0 {
+// remove removes the lease of a pin from the index. It ignores the zero Lease.
+func (x *leaseIndex) remove(name chunks.Name, lease Lease) {
+	if lease.Until == 0 {
 		return
 	}
-	if delete(l.ends[x.Until], name); len(l.ends[x.Until]) == 0 {
-		delete(l.ends, x.Until)
+	delete(x.byExpiry[lease.Until], name)
+	if len(x.byExpiry[lease.Until]) == 0 {
+		delete(x.byExpiry, lease.Until)
 	}
-	if l.bytes[name.Salt] -= x.Bytes; l.bytes[name.Salt] == 0 {
-		delete(l.bytes, name.Salt)
-	}
-	if x.Renew > 0 {
-		if l.renewed[name.Salt]--; l.renewed[name.Salt] == 0 {
-			delete(l.renewed, name.Salt)
-		}
+	addCount(x.bytesByTenant, name.Salt, -lease.Bytes)
+	if lease.Renew > 0 {
+		addCount(x.renewableByTenant, name.Salt, -1)
 	}
 }
 
-// Leased is the result of a lease.
-type Leased struct {
-	Until int64 // the end of the first of the keys that ends; 0: it was refused
-	Full  bool  // there would be more than MaxPins keys
-	Bytes int64 // what the tenant would have leased, which is more than it may
+// LeaseResult is the result of Directory.Lease.
+type LeaseResult struct {
+	// Until is the earliest expiry among the keys, in Unix seconds, or 0 if the request was rejected.
+	Until int64
+	// Full is true if the request was rejected because of MaxPins.
+	Full bool
+	// Bytes is the total that the tenant would have leased if the request was rejected for exceeding the tenant's
+	// limit, and 0 otherwise.
+	Bytes int64
 }
 
-// Lease keeps the keys of one tenant until a time, and renews that with each use if x.Renew is set. Of two
-// leases, the later end and the longer renewal count. most is how much the tenant may have leased, or None. If
-// that is not enough, nothing changes. The same once again changes nothing, either.
-func (d *Directory) Lease(once uint64, keys []chunks.Key, x Lease, most int64) Leased {
+// Lease gives each key a legacy lease with the expiry and renewal of lease. All keys must belong to one tenant. A key
+// that already has a lease keeps the later expiry and the longer renewal.
+//
+// limitBytes is the total that the tenant may have leased, or NoQuota. A request that exceeds limitBytes or MaxPins has
+// no effect, and neither has a duplicate with the same idempotency key.
+func (d *Directory) Lease(idempotencyKey uint64, keys []chunks.Key, lease Lease, limitBytes int64) LeaseResult {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if len(keys) == 0 || slices.Contains(d.once, once) {
-		return Leased{Until: d.leasedUntil(keys)}
+	if len(keys) == 0 || slices.Contains(d.idempotencyKeys, idempotencyKey) {
+		return LeaseResult{Until: d.earliestLegacyExpiry(keys)}
 	}
-	if !d.roomForPins(keys) {
-		return Leased{Full: true}
+	if !d.legacyPinsFit(keys) {
+		return LeaseResult{Full: true}
 	}
-	all, more := d.leased(keys)
-	if bytes := d.leasedBytes(keys[0].Salt) + more; most != None && bytes > most {
-		return Leased{Bytes: bytes}
+	pins, addedBytes := d.weighLegacyPins(keys)
+	totalBytes := d.leasedBytes(keys[0].Salt) + addedBytes
+	if limitBytes != NoQuota && totalBytes > limitBytes {
+		return LeaseResult{Bytes: totalBytes}
 	}
-	d.remember(once)
-	for _, p := range all {
-		p.Until, p.Renew = max(p.Until, x.Until), max(p.Renew, x.Renew)
-		d.setPin(p)
+
+	d.appendIdempotencyKey(idempotencyKey)
+	for _, pin := range pins {
+		pin.Until = max(pin.Until, lease.Until)
+		pin.Renew = max(pin.Renew, lease.Renew)
+		d.setLegacyPin(pin)
 	}
-	return Leased{Until: d.leasedUntil(keys)}
+	return LeaseResult{Until: d.earliestLegacyExpiry(keys)}
 }
 
-func (d *Directory) leasedUntil(keys []chunks.Key) (until int64) {
-	for i, k := range keys {
-		if p := d.pin(k); i == 0 || p.Until < until {
-			until = p.Until
+// earliestLegacyExpiry returns the earliest expiry among the legacy leases of keys, in Unix seconds, or 0 if any key
+// has no lease. The caller holds d.mu.
+func (d *Directory) earliestLegacyExpiry(keys []chunks.Key) (until int64) {
+	for i, key := range keys {
+		if pin := d.legacyPin(key); i == 0 || pin.Until < until {
+			until = pin.Until
 		}
 	}
 	return until
 }
 
-// leased returns the pins of keys with what they take now, and how much more that is than what is leased of them.
-func (d *Directory) leased(keys []chunks.Key) (all []Pin, more int64) {
+// weighLegacyPins returns the legacy pins that leasing the keys would store, with Bytes set to each key's current size.
+// addedBytes is the resulting change of the tenant's leased bytes. The caller holds d.mu.
+func (d *Directory) weighLegacyPins(keys []chunks.Key) (pins []Pin, addedBytes int64) {
 	table := d.Chunks()
-	for _, k := range keys {
-		p := d.pin(k)
-		more -= p.Bytes
-		p.Bytes = table.Weight(k)
-		more += p.Bytes
-		all = append(all, p)
+	for _, key := range keys {
+		pin := d.legacyPinOrNew(key)
+		sizeBytes := table.Weight(key)
+		addedBytes += sizeBytes - pin.Bytes
+		pin.Bytes = sizeBytes
+		pins = append(pins, pin)
 	}
-	return all, more
+	return pins, addedBytes
 }
 
-// Leases returns the leased bytes of each tenant.
-func (d *Directory) Leases() map[string]int64 {
+// LeasedBytesByTenant returns the bytes that each tenant has leased with pin objects and legacy pins, by salt.
+func (d *Directory) LeasedBytesByTenant() map[string]int64 {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	total := make(map[string]int64)
-	maps.Copy(total, d.leases.bytes)
+	maps.Copy(total, d.legacyLeases.bytesByTenant)
 	for salt, bytes := range d.pinTable.leasedBytes {
 		total[salt] += bytes
 	}
 	return total
 }
 
-// leasedBytes returns the leased bytes of one tenant. The caller holds mu.
+// leasedBytes returns the bytes that one tenant has leased with pin objects and legacy pins. The caller holds d.mu.
 func (d *Directory) leasedBytes(salt string) int64 {
-	return d.leases.bytes[salt] + d.pinTable.leasedBytes[salt]
+	return d.legacyLeases.bytesByTenant[salt] + d.pinTable.leasedBytes[salt]
 }
 
-// WouldLease returns how much a tenant would have leased with these keys.
-func (d *Directory) WouldLease(salt string, keys []chunks.Key) int64 {
+// LeasedBytesWith returns the total bytes that a tenant would have leased after also taking legacy leases on keys.
+func (d *Directory) LeasedBytesWith(salt string, keys []chunks.Key) int64 {
+	const keysPerLock = 1000 // The lock is released in between, so that the writer does not wait for a long prompt.
+
 	d.mu.RLock()
-	bytes := d.leasedBytes(salt)
+	totalBytes := d.leasedBytes(salt)
 	d.mu.RUnlock()
-	for some := range slices.Chunk(keys, 1000) { // changes do not wait for all of them
+	for group := range slices.Chunk(keys, keysPerLock) {
 		d.mu.RLock()
-		_, more := d.leased(some)
+		_, addedBytes := d.weighLegacyPins(group)
 		d.mu.RUnlock()
-		bytes += more
+		totalBytes += addedBytes
 	}
-	return bytes
+	return totalBytes
 }
 
-// renew moves the end of the leases that each use renews, if a batch has read their keys at a known time. Only whoever
-// changes the directory may call it.
-func (d *Directory) renew(b *Batch, at int64) {
-	renews := func(f chunks.Family) bool { return d.leases.renewed[f.Salt] > 0 }
-	if at == 0 || b.Type != Access || len(d.leases.renewed) == 0 || !slices.ContainsFunc(b.Families, renews) {
+// renewLegacyLeases restarts the TTL of each renewable legacy lease whose key an Access batch names. now is the time of
+// the entry in Unix seconds; nothing is renewed if it is 0. The caller is the writer and must not hold d.mu.
+func (d *Directory) renewLegacyLeases(b *Batch, now int64) {
+	if now == 0 || b.Type != Access || len(d.legacyLeases.renewableByTenant) == 0 {
 		return
 	}
+	hasRenewableLeases := func(f chunks.Family) bool { return d.legacyLeases.renewableByTenant[f.Salt] > 0 }
+	if !slices.ContainsFunc(b.Families, hasRenewableLeases) {
+		return
+	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	n := 0
-	for k := range chunks.Keys(b.Families, b.Runs) {
-		if p, ok := d.pins.get(pinOf(k)); ok && p.Renew > 0 && at+p.Renew > p.Until {
-			renewed := *p
-			renewed.Until = at + p.Renew
-			d.setPin(renewed)
+	steps := 0
+	for key := range chunks.Keys(b.Families, b.Runs) {
+		pin, found := d.legacyPins.get(legacyPinName(key))
+		if found && pin.Renew > 0 && now+pin.Renew > pin.Until {
+			renewed := *pin
+			renewed.Until = now + pin.Renew
+			d.setLegacyPin(renewed)
 		}
-		n++
-		d.letReadersIn(n)
+		steps++
+		d.yieldLock(steps)
 	}
 }
 
-// LeasesEnded reports whether any lease or pin upload may have expired.
-func (d *Directory) LeasesEnded(now int64) bool {
+// HasExpiredLeases reports whether any lease or pin upload may have expired by now, in Unix seconds. If so, the leader
+// proposes an entry that calls Expire.
+func (d *Directory) HasExpiredLeases(now int64) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return len(d.leases.ends) > 0 && d.leases.first <= now || d.pinTable.expiryDue(now)
+	legacyDue := len(d.legacyLeases.byExpiry) > 0 && d.legacyLeases.nextExpiry <= now
+	return legacyDue || d.pinTable.expiryDue(now)
 }
 
-// endLeases ends those whose time is over.
-func (d *Directory) endLeases(now int64) {
+// expireLegacyLeases ends the legacy leases that have expired by now, in Unix seconds. The caller is the writer and
+// must not hold d.mu.
+func (d *Directory) expireLegacyLeases(now int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	n := 0
-	d.leases.first = math.MaxInt64
-	for until, names := range d.leases.ends {
+	steps := 0
+	d.legacyLeases.nextExpiry = math.MaxInt64
+	for until, names := range d.legacyLeases.byExpiry {
 		if until > now {
-			d.leases.first = min(d.leases.first, until)
+			d.legacyLeases.nextExpiry = min(d.legacyLeases.nextExpiry, until)
 			continue
 		}
 		for name := range names {
-			p, _ := d.pins.get(name)
-			ended := *p
-			ended.Lease = Lease{}
-			d.setPin(ended)
-			n++
-			d.letReadersIn(n)
+			pin, _ := d.legacyPins.get(name)
+			withoutLease := *pin
+			withoutLease.Lease = Lease{}
+			d.setLegacyPin(withoutLease)
+			steps++
+			d.yieldLock(steps)
 		}
-	}
-}
-
-// letReadersIn gives the lock away for a moment, now and then in a long change. Only whoever changes the directory may
-// call it.
-func (d *Directory) letReadersIn(n int) {
-	if n%64 == 63 {
-		d.mu.Unlock()
-		d.mu.Lock()
 	}
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// Limits of pin objects. They are part of the state machine's rules, so they cannot differ between replicas.
+// Limits of pin objects. All replicas must use the same values.
 const (
 	// MaxPinID is the maximum length of a pin ID in bytes.
 	MaxPinID = 128
@@ -41,6 +41,7 @@ func (s *PinScope) Keys(hash []byte) iter.Seq[chunks.Key] {
 	}
 }
 
+// sizeBytes returns how much of MaxPinBytes the scope uses.
 func (s *PinScope) sizeBytes() int64 {
 	return int64(pinOverheadBytes + len(s.Model) + len(s.Salt) + len(s.Tags))
 }
@@ -49,13 +50,14 @@ func (s *PinScope) sizeBytes() int64 {
 // engines, the fields of LMCache's kv_rank overlap: the top two bits of a rank fall on the low two bits of the size.
 func worldsOf(kvRank int64) iter.Seq[int] {
 	return func(yield func(int) bool) {
-		top, low := int(kvRank>>24), int(kvRank&0xff)
-		first, last := top, top
-		if top > 0xff {
-			first = top &^ 3
+		maxWorld := int(kvRank >> 24)
+		minWorld := maxWorld
+		if maxWorld > 0xff {
+			minWorld = maxWorld &^ 3
 		}
-		for world := max(first, 1); world <= min(last, MaxPinWorld); world++ {
-			for rank := low; rank < world; rank += 0x100 {
+		rankLowByte := int(kvRank & 0xff)
+		for world := max(minWorld, 1); world <= min(maxWorld, MaxPinWorld); world++ {
+			for rank := rankLowByte; rank < world; rank += 0x100 {
 				if chunks.KVRank(world, rank) != kvRank {
 					continue
 				}
@@ -108,7 +110,7 @@ func (k PinKind) String() string {
 //
 // Ownership: an object in the directory is immutable, including its slices. A change replaces the object.
 type PinObject struct {
-	ID     string
+	ID     string // chosen by the client, or generated from the kind and the request number
 	Kind   PinKind
 	Scope  *PinScope    // shared by all objects and chunks of an equal scope
 	Prompt PromptDigest // the prompt that owns the pin
@@ -139,10 +141,13 @@ type PinSource struct {
 	Tokens    []byte // 4 bytes per token ID, little endian
 }
 
+// numChunks returns the number of chunks in the pinned prompt.
 func (o *PinObject) numChunks() int { return len(o.Hashes) / o.Width }
 
+// hash returns the hash of the prompt's i-th chunk.
 func (o *PinObject) hash(i int) []byte { return o.Hashes[i*o.Width : (i+1)*o.Width] }
 
+// lastHash returns the hash of the prompt's last chunk.
 func (o *PinObject) lastHash() []byte { return o.Hashes[len(o.Hashes)-o.Width:] }
 
 // count returns how many times the object pins its i-th chunk.
@@ -162,7 +167,7 @@ func (o *PinObject) sizeBytes() int64 {
 	return int64(size)
 }
 
-// PinnedChunk is a chunk that at least one pin object names.
+// PinnedChunk holds the reference counts of a chunk that at least one pin object names.
 type PinnedChunk struct {
 	Scope *PinScope
 	Hash  string

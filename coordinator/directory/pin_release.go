@@ -20,7 +20,8 @@ const (
 	ReleaseForced ReleaseMode = 4
 )
 
-// ReleaseRequest releases pins. It affects only what existed at Revision, so a delayed entry cannot end a newer pin.
+// ReleaseRequest is the log entry that releases pins. It affects only the pins that existed at Revision, so a delayed
+// entry cannot end a newer pin.
 type ReleaseRequest struct {
 	Request  uint64 // number that identifies duplicates of the entry, and retries with the same idempotency key
 	Revision uint64 // the proposer's PinRevision, after a linearizable read
@@ -31,10 +32,10 @@ type ReleaseRequest struct {
 
 	// The following fields are used by ReleaseKeys and ReleaseForced.
 	Scope     PinScope
-	Prompt    PromptDigest
-	ChunkSize int64      // the chunk size with which the proposer hashed the prompt; 0 to skip the check
-	Width     int        // bytes per hash
-	Payload   PinPayload // the chunk hashes
+	Prompt    PromptDigest // the prompt whose pins are released
+	ChunkSize int64        // the chunk size with which the proposer hashed the prompt; 0 to skip the check
+	Width     int          // bytes per hash
+	Payload   PinPayload   // the chunk hashes
 
 	// SharedChunks is the number of leading chunks that the prompt shares with legacy leases of other prompts. These
 	// chunks keep their legacy leases.
@@ -47,13 +48,14 @@ func (d *Directory) FindReleaseTarget(scope PinScope, prompt PromptDigest) (id s
 	d.mu.RLock()
 	defer d.mu.RUnlock()
 	t := &d.pinTable
-	if owned := t.ownedBy(pinOwner{t.sharedScope(scope), prompt}, 1); len(owned) > 0 {
+	if owned := t.ownedBy(pinOwner{scope: t.sharedScope(scope), prompt: prompt}, 1); len(owned) > 0 {
 		id = owned[0].ID
 	}
 	return id, t.history.revision
 }
 
-// ownedBy returns a prompt's objects in the order of FindReleaseTarget, with at most maxNamed named pins.
+// ownedBy returns the pin objects that a prompt owns: its unnamed lease, its counted pin, and then at most maxNamed of
+// its named pins, newest first.
 func (t *pinTable) ownedBy(owner pinOwner, maxNamed int) (owned []*PinObject) {
 	for _, kind := range []PinKind{PinLease, PinCounted} {
 		if o := t.unnamedObject(owner, kind); o != nil {
@@ -99,6 +101,8 @@ func (d *Directory) ApplyRelease(r *ReleaseRequest) PinStatus {
 	return status
 }
 
+// releaseByID applies a ReleaseByID request: it releases the pin object or the legacy group with r.ID. The caller holds
+// d.mu.
 func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {
 	t := &d.pinTable
 	o, exists := t.objects.get(r.ID)
@@ -120,6 +124,8 @@ func (d *Directory) releaseByID(r *ReleaseRequest) PinStatus {
 	return PinNotFound
 }
 
+// releaseTarget applies a ReleaseTarget request: it releases the pin object with r.ID, or one count of a counted pin.
+// It returns PinStale if the object that the proposer chose no longer exists. The caller holds d.mu.
 func (d *Directory) releaseTarget(r *ReleaseRequest) PinStatus {
 	t := &d.pinTable
 	o, exists := t.objects.get(r.ID)
@@ -139,6 +145,8 @@ func (d *Directory) releaseTarget(r *ReleaseRequest) PinStatus {
 	return PinOK
 }
 
+// releaseKeys applies a ReleaseKeys request to the prompt with the given chunk hashes: it ends the prompt's legacy
+// lease, or else takes one count from each chunk. The caller holds d.mu.
 func (d *Directory) releaseKeys(r *ReleaseRequest, hashes [][]byte) PinStatus {
 	t := &d.pinTable
 	if d.endLegacyLease(&r.Scope, hashes, r.SharedChunks) {
@@ -156,9 +164,11 @@ func (d *Directory) releaseKeys(r *ReleaseRequest, hashes [][]byte) PinStatus {
 	return PinNotFound
 }
 
+// releaseForced applies a ReleaseForced request to the prompt with the given chunk hashes: it releases the prompt's pin
+// objects and its legacy lease, and clears all counts of its chunks. The caller holds d.mu.
 func (d *Directory) releaseForced(r *ReleaseRequest, hashes [][]byte) PinStatus {
 	t := &d.pinTable
-	for _, o := range t.ownedBy(pinOwner{t.sharedScope(r.Scope), r.Prompt}, t.objects.len()) {
+	for _, o := range t.ownedBy(pinOwner{scope: t.sharedScope(r.Scope), prompt: r.Prompt}, t.objects.len()) {
 		if o.Kind != PinCounted {
 			t.release(o, r.Revision)
 		}
@@ -193,13 +203,15 @@ func (t *pinTable) release(o *PinObject, revision uint64) {
 // the prompt's counted pin, or nil.
 func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinObject, revision uint64) (changed bool) {
 	t := &d.pinTable
-	done := make([]bool, len(hashes))
+	decremented := make([]bool, len(hashes))
 	takeFrom := func(o *PinObject) {
-		counts, taken := slices.Clone(o.Counts), false
+		counts := slices.Clone(o.Counts)
+		taken := false
 		for i := range commonChunks(o, hashes) {
-			if !done[i] && counts[i] > 0 {
+			if !decremented[i] && counts[i] > 0 {
 				counts[i]--
-				done[i], taken = true, true
+				decremented[i] = true
+				taken = true
 			}
 		}
 		if taken {
@@ -210,14 +222,14 @@ func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinOb
 	if own != nil {
 		takeFrom(own)
 	}
-	if !slices.Contains(done, false) {
+	if !slices.Contains(decremented, false) {
 		return changed
 	}
 	for _, o := range slices.Backward(t.countedWithPrefix(scope, hashes, revision)) {
 		takeFrom(o)
 	}
 	for i, hash := range hashes {
-		if !done[i] && d.reduceLegacyCounts(scope, hash, func(count int64) int64 { return count - 1 }) {
+		if !decremented[i] && d.reduceLegacyCounts(scope, hash, func(count int64) int64 { return count - 1 }) {
 			changed = true
 		}
 	}
@@ -231,7 +243,7 @@ func (d *Directory) decrementCounts(scope *PinScope, hashes [][]byte, own *PinOb
 func (t *pinTable) countedWithPrefix(scope *PinScope, hashes [][]byte, revision uint64) (found []*PinObject) {
 	shared := t.sharedScope(*scope)
 	hasPins := func(hash []byte) bool {
-		chunk, ok := t.chunks.get(chunkRef{shared, string(hash)})
+		chunk, ok := t.chunks.get(chunkRef{scope: shared, hash: string(hash)})
 		return ok && chunk.pins > 0
 	}
 	if !slices.ContainsFunc(hashes, hasPins) {

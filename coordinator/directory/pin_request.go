@@ -30,7 +30,7 @@ const (
 	PinNotFound PinStatus = 7
 )
 
-// PinRequest creates a pin object, or extends the existing one.
+// PinRequest is the log entry that creates a prompt's pin object, or extends the existing one.
 type PinRequest struct {
 	Request  uint64 // random number that identifies duplicates of the entry
 	Revision uint64 // the proposer's PinRevision
@@ -51,8 +51,8 @@ type PinRequest struct {
 	TokenBytes int64
 	Algorithm  string
 
-	Until      int64   // see PinObject
-	Renew      int64   // see PinObject
+	Until      int64   // expiry in Unix seconds; 0 for a pin without a TTL
+	Renew      int64   // TTL in seconds that restarts when the last chunk is read; 0 for no renewal
 	LeaseShare float64 // fraction of the tenant's quota that its leases may use
 }
 
@@ -61,14 +61,14 @@ type PinRequest struct {
 type PinResult struct {
 	Status PinStatus
 	ID     string // empty unless the request succeeded and the object exists
-	Until  int64  // the object's expiry
+	Until  int64  // the object's expiry in Unix seconds; 0 for a pin without a TTL
 
 	// With PinOverShare, LeasedBytes is what the tenant's leases would use and LimitBytes is what they may use. Both
 	// are 0 for a duplicate.
 	LeasedBytes, LimitBytes int64
 }
 
-// ApplyPin applies a pin request. It is atomic and idempotent.
+// ApplyPin creates or extends the pin object that a request describes. It is atomic and idempotent.
 func (d *Directory) ApplyPin(r *PinRequest) PinResult {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -84,11 +84,13 @@ func (d *Directory) ApplyPin(r *PinRequest) PinResult {
 		t.history.add(requestKey(r.Request), result.Status)
 	}
 	if o := t.objectFor(r); o != nil && result.Status == PinOK {
-		result.ID, result.Until = o.ID, o.Until
+		result.ID = o.ID
+		result.Until = o.Until
 	}
 	return result
 }
 
+// kind returns the kind of pin object that the request is for, which depends on whether it has an ID or a TTL.
 func (r *PinRequest) kind() PinKind {
 	switch {
 	case r.ID != "":
@@ -110,7 +112,7 @@ func (r *PinRequest) hashes(payload []byte) []byte {
 // objectFor returns the existing object that a request refers to, or nil.
 func (t *pinTable) objectFor(r *PinRequest) *PinObject {
 	if r.ID == "" {
-		return t.unnamedObject(pinOwner{t.sharedScope(r.Scope), r.Prompt}, r.kind())
+		return t.unnamedObject(pinOwner{scope: t.sharedScope(r.Scope), prompt: r.Prompt}, r.kind())
 	}
 	o, _ := t.objects.get(r.ID)
 	return o
@@ -135,8 +137,8 @@ func (d *Directory) isStalePin(r *PinRequest) bool {
 	return r.ChunkSize != d.chunkSize
 }
 
-// pinPrompt checks a current request against the limits and applies it. The caller holds mu, and adds the request's
-// record to the history next.
+// pinPrompt creates or extends the pin object of a request that is neither stale nor a duplicate, if the limits allow
+// it. The caller holds d.mu, and must add the request's record to the history next.
 func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 	t := &d.pinTable
 	revision := t.history.revision + 1
@@ -162,7 +164,7 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 	}
 	o.Updated = revision
 	o.ExactTags = o.Kind == PinCounted && (old == nil || old.ExactTags) && d.storesAnyChunk(&o)
-	if !t.fits(&o, old, d.pins.len()) {
+	if !t.fits(&o, old, d.legacyPins.len()) {
 		return PinResult{Status: PinFull}
 	}
 	if o.Until == 0 {
@@ -179,11 +181,20 @@ func (d *Directory) pinPrompt(r *PinRequest, payload []byte) PinResult {
 	return PinResult{Status: PinOK}
 }
 
+// newPinObject builds the pin object for a request that has none yet, without adding it to the table. The caller holds
+// d.mu.
 func (d *Directory) newPinObject(r *PinRequest, payload []byte, revision uint64) PinObject {
 	hashes := r.hashes(payload)
 	o := PinObject{
-		ID: r.ID, Kind: r.kind(), Scope: d.pinTable.sharedScope(r.Scope), Prompt: r.Prompt,
-		Width: r.Width, Hashes: hashes, Until: r.Until, Renew: r.Renew, Created: revision,
+		ID:      r.ID,
+		Kind:    r.kind(),
+		Scope:   d.pinTable.sharedScope(r.Scope),
+		Prompt:  r.Prompt,
+		Width:   r.Width,
+		Hashes:  hashes,
+		Until:   r.Until,
+		Renew:   r.Renew,
+		Created: revision,
 	}
 	if o.Scope == nil {
 		o.Scope = new(r.Scope)
@@ -215,14 +226,16 @@ func (d *Directory) storesAnyChunk(o *PinObject) bool {
 
 // withHashes returns an object with other hashes for the same prompt. A counted pin keeps its highest count.
 func withHashes(o PinObject, hashes []byte, width int) PinObject {
-	o.Hashes, o.Width = hashes, width
+	o.Hashes = hashes
+	o.Width = width
 	if o.Kind == PinCounted {
 		o.Counts = slices.Repeat([]int64{slices.Max(o.Counts)}, o.numChunks())
 	}
 	return o
 }
 
-// extended returns an object after another request for it. A request never shortens the protection.
+// extended returns a pin object after a repeated request for it: a counted pin gains a count, and any other pin keeps
+// the longer protection.
 func extended(o PinObject, r *PinRequest) PinObject {
 	switch {
 	case o.Kind == PinCounted:
@@ -231,9 +244,12 @@ func extended(o PinObject, r *PinRequest) PinObject {
 			o.Counts[i]++
 		}
 	case o.Until == 0 || r.Until == 0:
-		o.Kind, o.Until, o.Renew = PinNamed, 0, 0
+		o.Kind = PinNamed
+		o.Until = 0
+		o.Renew = 0
 	default:
-		o.Until, o.Renew = max(o.Until, r.Until), max(o.Renew, r.Renew)
+		o.Until = max(o.Until, r.Until)
+		o.Renew = max(o.Renew, r.Renew)
 	}
 	return o
 }
@@ -242,7 +258,8 @@ func extended(o PinObject, r *PinRequest) PinObject {
 // chunk's size includes all variants that the lease covers. A key that has a legacy lease is already counted, so it
 // adds nothing.
 func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
-	t, table := &d.pinTable, d.Chunks()
+	t := &d.pinTable
+	table := d.Chunks()
 	leased = d.leasedBytes(o.Scope.Salt)
 	weights = make([]int64, o.numChunks())
 	variants := table.Variants(o.Scope.Space, nil)
@@ -253,44 +270,27 @@ func (d *Directory) weighLease(o *PinObject) (weights []int64, leased int64) {
 			}
 		}
 		leased += weights[i]
-		if chunk, ok := t.chunks.get(chunkRef{o.Scope, string(o.hash(i))}); ok {
+		if chunk, ok := t.chunks.get(chunkRef{scope: o.Scope, hash: string(o.hash(i))}); ok {
 			leased -= chunk.LeasedBytes
 		}
 	}
 	return weights, leased
 }
 
-// setWeights records the result of weighLease for a lease that is in the table.
+// setWeights stores the sizes that weighLease has returned as the leased bytes of the lease's chunks. The lease must be
+// in the table.
 func (t *pinTable) setWeights(o *PinObject, weights []int64) {
 	for i, weight := range weights {
-		t.setLeasedBytes(t.chunks.change(chunkRef{o.Scope, string(o.hash(i))}), weight)
+		t.setLeasedBytes(t.chunks.edit(chunkRef{scope: o.Scope, hash: string(o.hash(i))}), weight)
 	}
 }
 
-// leaseLimit returns how many bytes a tenant's leases may use. The caller holds mu.
+// leaseLimit returns how many bytes a tenant's leases may use: the given share of its quota, or math.MaxInt64 if no
+// quota applies. The caller holds d.mu.
 func (d *Directory) leaseLimit(salt string, share float64) int64 {
-	quota := d.defaultQuota - 1
-	if own, ok := d.quotas.get(salt); ok {
-		quota = own.Bytes
-	}
-	if limit := share * float64(quota); quota != None && limit < math.MaxInt64 {
+	quota := d.effectiveQuotaLocked(salt)
+	if limit := share * float64(quota); quota != NoQuota && limit < math.MaxInt64 {
 		return int64(limit)
 	}
 	return math.MaxInt64
-}
-
-// objectPins adds up the counters of the objects that name a key with exactly its tags. The caller holds mu.
-func (t *pinTable) objectPins(k *chunks.Key) (sum PinnedChunk) {
-	if t.numKeys == 0 {
-		return sum
-	}
-	for world := range worldsOf(k.Rank) {
-		scope := t.sharedScope(PinScope{Space: k.Space(), World: world})
-		if chunk, ok := t.chunks.get(chunkRef{scope, string(k.Hash)}); ok {
-			sum.pins += chunk.pins
-			sum.exactPins += chunk.exactPins
-			sum.leases += chunk.leases
-		}
-	}
-	return sum
 }

@@ -9,18 +9,19 @@ import (
 )
 
 // resizePins adapts the pins to a new chunk size, before the size is set. The first binding rehashes the objects. A
-// later change releases all pins, because their hashes match no chunk any more. The caller holds mu.
+// later change releases all pins, because their hashes match no chunk any more. The caller holds d.mu.
 func (d *Directory) resizePins(size int64) {
 	t := &d.pinTable
 	if d.chunkSize == 0 {
-		for _, o := range t.objects.all() {
+		for _, o := range t.objects.toSlice() {
 			d.rehashPin(o, size)
 		}
 		return
 	}
 	*t = pinTable{history: t.history, uploads: t.uploads}
-	if d.pins.len() > 0 && d.KnowsLevel4() { // below level 4, the change must keep its old effect
-		d.pins, d.leases = list[chunks.Name, Pin]{}, leases{}
+	if d.legacyPins.len() > 0 && d.KnowsLevel4() { // below level 4, the change must keep its old effect
+		d.legacyPins = orderedMap[chunks.Name, Pin]{}
+		d.legacyLeases = leaseIndex{}
 	}
 }
 
@@ -44,7 +45,7 @@ func (d *Directory) rehashPin(old PinObject, size int64) {
 		}
 	}
 	unpinned := len(o.Hashes) == 0 || o.Kind == PinCounted && slices.Max(o.Counts) == 0
-	if unpinned || !t.fits(&o, &old, d.pins.len()) {
+	if unpinned || !t.fits(&o, &old, d.legacyPins.len()) {
 		t.remove(&old)
 		return
 	}
@@ -55,7 +56,8 @@ func (d *Directory) rehashPin(old PinObject, size int64) {
 	}
 }
 
-// hashes returns the hashes of the prompt's full chunks, and the number of bytes per hash.
+// hashes hashes the stored token IDs with a chunk size. It returns the concatenated hashes of the full chunks, and the
+// number of bytes per hash.
 func (s *PinSource) hashes(chunkSize int64) (hashes []byte, width int) {
 	ids := make([]uint32, len(s.Tokens)/4)
 	numChunks := int(int64(len(ids)) / chunkSize)

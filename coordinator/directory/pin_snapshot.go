@@ -8,9 +8,9 @@ import (
 
 // PinState is the replicated state of the pin objects, as snapshots store it.
 type PinState struct {
-	Revision uint64
-	History  []PinRecord // oldest first; the last record has Revision
-	Uploads  []PinUpload
+	Revision uint64        // number of history records that were ever added
+	History  []PinRecord   // oldest first; the last record has Revision
+	Uploads  []PinUpload   // pending uploads, oldest first
 	Scopes   []*PinScope   // the scopes that Objects and Chunks point to, in order of first use by an object
 	Objects  []PinObject   // in order of creation
 	Chunks   []PinnedChunk // in the order in which they were first pinned
@@ -26,12 +26,17 @@ func (t *pinTable) capture() pinTable {
 	}
 }
 
-func (t *pinTable) untouched() bool { return t.history.revision == 0 && len(t.uploads) == 0 }
+// isInitial reports whether the table has never applied a request and has no pending upload.
+func (t *pinTable) isInitial() bool { return t.history.revision == 0 && len(t.uploads) == 0 }
 
+// export returns the table's replicated state in the form that snapshots store.
 func (t *pinTable) export() PinState {
 	s := PinState{
-		Revision: t.history.revision, History: t.history.records, Uploads: t.uploads,
-		Objects: t.objects.all(), Chunks: t.chunks.all(),
+		Revision: t.history.revision,
+		History:  t.history.records,
+		Uploads:  t.uploads,
+		Objects:  t.objects.toSlice(),
+		Chunks:   t.chunks.toSlice(),
 	}
 	seen := map[*PinScope]bool{}
 	for o := range t.objects.each() {
@@ -59,7 +64,7 @@ func (t *pinTable) load(s *PinState) error {
 	}
 
 	err := t.chunks.load("pinned chunk", s.Chunks, MaxPins, func(c *PinnedChunk) chunkRef {
-		return chunkRef{c.Scope, c.Hash}
+		return chunkRef{scope: c.Scope, hash: c.Hash}
 	})
 	if err != nil {
 		return err
@@ -74,7 +79,8 @@ func (t *pinTable) load(s *PinState) error {
 		if shared == nil {
 			scopes = append(scopes, o.Scope)
 		}
-		duplicate := t.objects.has(o.ID) || t.unnamedObject(pinOwner{o.Scope, o.Prompt}, o.Kind) != nil
+		owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
+		duplicate := t.objects.has(o.ID) || t.unnamedObject(owner, o.Kind) != nil
 		if duplicate || shared != nil && shared != o.Scope || o.Created == 0 || o.Created > s.Revision {
 			return fmt.Errorf("pin %q has a duplicate ID, prompt or scope, or an impossible revision", o.ID)
 		}
@@ -84,7 +90,7 @@ func (t *pinTable) load(s *PinState) error {
 		return errors.New("the pin objects do not match the list of scopes or the list of pinned chunks")
 	}
 	for _, saved := range s.Chunks {
-		c := t.chunks.change(chunkRef{saved.Scope, saved.Hash})
+		c := t.chunks.edit(chunkRef{scope: saved.Scope, hash: saved.Hash})
 		if c.leases == 0 && (c.pins == 0 || saved.LeasedBytes != 0) {
 			return fmt.Errorf("no pin object accounts for pinned chunk %x", saved.Hash)
 		}

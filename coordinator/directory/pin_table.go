@@ -7,14 +7,14 @@ import (
 
 // pinTable holds the pin objects of format level 4 and the indexes derived from them. The zero value is empty.
 //
-// Concurrency: Directory.mu guards the table. The goroutine that applies entries may read it without the lock.
+// Concurrency: Directory.mu guards the table. The writer may read it without the lock.
 type pinTable struct {
-	objects list[string, PinObject]     // by ID, in order of creation
-	chunks  list[chunkRef, PinnedChunk] // in the order in which they were first pinned
-	history pinHistory
-	uploads []PinUpload // oldest first; replaced on every change
+	objects orderedMap[string, PinObject]     // by ID, in order of creation
+	chunks  orderedMap[chunkRef, PinnedChunk] // in the order in which they were first pinned
+	history pinHistory                        // recent requests, releases and expiries
+	uploads []PinUpload                       // oldest first; replaced on every change
 
-	scopes    map[PinScope]*scopeUse
+	scopes    map[PinScope]*scopeUse    // the interned scopes
 	unnamed   map[ownerKind]string      // ID of a prompt's PinCounted or PinLease object
 	named     map[pinOwner][]string     // IDs of a prompt's PinNamed objects, oldest first
 	expiries  map[int64]map[string]bool // Unix seconds -> IDs of the objects that expire then
@@ -28,28 +28,31 @@ type pinTable struct {
 	sizeBytes        int64              // usage of MaxPinBytes
 }
 
-// scopeUse is the shared copy of a scope, with the number of objects that use it.
+// scopeUse is the interned copy of a scope, with the number of pin objects that use it.
 type scopeUse struct {
 	scope   *PinScope
 	objects int
 }
 
+// chunkRef identifies a pinned chunk by its interned scope and its hash.
 type chunkRef struct {
 	scope *PinScope
 	hash  string
 }
 
-// pinOwner identifies a prompt.
+// pinOwner identifies the prompt that owns pin objects, by its interned scope and the digest of its token IDs.
 type pinOwner struct {
 	scope  *PinScope
 	prompt PromptDigest
 }
 
+// ownerKind identifies a prompt's only pin object of the kind PinCounted or PinLease.
 type ownerKind struct {
 	pinOwner
 	kind PinKind
 }
 
+// init allocates the table's indexes on first use.
 func (t *pinTable) init() {
 	if t.scopes != nil {
 		return
@@ -65,7 +68,7 @@ func (t *pinTable) init() {
 	t.nextExpiry = math.MaxInt64
 }
 
-// sharedScope returns the shared copy of a scope, or nil if no object uses the scope.
+// sharedScope returns the interned copy of a scope, or nil if no pin object uses the scope.
 func (t *pinTable) sharedScope(s PinScope) *PinScope {
 	if use := t.scopes[s]; use != nil {
 		return use.scope
@@ -75,7 +78,7 @@ func (t *pinTable) sharedScope(s PinScope) *PinScope {
 
 // unnamedObject returns a prompt's object of kind PinCounted or PinLease, or nil.
 func (t *pinTable) unnamedObject(owner pinOwner, kind PinKind) *PinObject {
-	id, ok := t.unnamed[ownerKind{owner, kind}]
+	id, ok := t.unnamed[ownerKind{pinOwner: owner, kind: kind}]
 	if !ok {
 		return nil
 	}
@@ -83,7 +86,7 @@ func (t *pinTable) unnamedObject(owner pinOwner, kind PinKind) *PinObject {
 	return o
 }
 
-// put adds an object, or replaces the object with the same ID. o.Scope must be the shared copy if there is one.
+// put adds an object, or replaces the object with the same ID. o.Scope must be the interned copy if there is one.
 func (t *pinTable) put(o PinObject) {
 	t.init()
 	old, replaces := t.objects.get(o.ID)
@@ -103,6 +106,7 @@ func (t *pinTable) put(o PinObject) {
 	t.objects.set(o.ID, o)
 }
 
+// remove removes a pin object from the table and from all indexes.
 func (t *pinTable) remove(o *PinObject) {
 	t.unindexExpiry(o)
 	t.unindexOwner(o)
@@ -129,12 +133,12 @@ func (t *pinTable) reference(o *PinObject, sign int64) {
 		if o.count(i) == 0 {
 			continue
 		}
-		ref := chunkRef{o.Scope, string(o.hash(i))}
+		ref := chunkRef{scope: o.Scope, hash: string(o.hash(i))}
 		if !t.chunks.has(ref) {
 			t.chunks.set(ref, PinnedChunk{Scope: ref.scope, Hash: ref.hash})
 			t.numKeys += o.Scope.World
 		}
-		chunk := t.chunks.change(ref)
+		chunk := t.chunks.edit(ref)
 		if o.Until != 0 {
 			chunk.leases += sign
 		} else {
@@ -153,7 +157,7 @@ func (t *pinTable) reference(o *PinObject, sign int64) {
 	}
 }
 
-// setLeasedBytes updates a chunk that list.change has returned, and its tenant's total.
+// setLeasedBytes sets a chunk's LeasedBytes and updates its tenant's total. chunk must come from orderedMap.edit.
 func (t *pinTable) setLeasedBytes(chunk *PinnedChunk, bytes int64) {
 	if bytes != chunk.LeasedBytes {
 		addCount(t.leasedBytes, chunk.Scope.Salt, bytes-chunk.LeasedBytes)
@@ -161,10 +165,11 @@ func (t *pinTable) setLeasedBytes(chunk *PinnedChunk, bytes int64) {
 	}
 }
 
+// indexOwner adds a pin object to the index of its prompt's objects.
 func (t *pinTable) indexOwner(o *PinObject) {
-	owner := pinOwner{o.Scope, o.Prompt}
+	owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
 	if o.Kind != PinNamed {
-		t.unnamed[ownerKind{owner, o.Kind}] = o.ID
+		t.unnamed[ownerKind{pinOwner: owner, kind: o.Kind}] = o.ID
 		return
 	}
 	// A lease that becomes a named pin may be older than the prompt's other named pins.
@@ -178,15 +183,17 @@ func (t *pinTable) indexOwner(o *PinObject) {
 	t.named[owner] = slices.Insert(ids, at, o.ID)
 }
 
+// unindexOwner removes a pin object from the index of its prompt's objects.
 func (t *pinTable) unindexOwner(o *PinObject) {
-	owner := pinOwner{o.Scope, o.Prompt}
+	owner := pinOwner{scope: o.Scope, prompt: o.Prompt}
 	if o.Kind == PinNamed {
 		removeID(t.named, owner, o.ID)
 	} else {
-		delete(t.unnamed, ownerKind{owner, o.Kind})
+		delete(t.unnamed, ownerKind{pinOwner: owner, kind: o.Kind})
 	}
 }
 
+// indexExpiry adds a lease to the index of expiry times and, if reads renew it, to the index of renewable leases.
 func (t *pinTable) indexExpiry(o *PinObject) {
 	if o.Until != 0 {
 		t.scheduleExpiry(o.ID, o.Until)
@@ -199,6 +206,7 @@ func (t *pinTable) indexExpiry(o *PinObject) {
 	}
 }
 
+// unindexExpiry removes a lease from the index of expiry times and from the index of renewable leases.
 func (t *pinTable) unindexExpiry(o *PinObject) {
 	if o.Until != 0 {
 		t.cancelExpiry(o.ID, o.Until)
@@ -211,6 +219,7 @@ func (t *pinTable) unindexExpiry(o *PinObject) {
 	}
 }
 
+// scheduleExpiry records that the pin object with an ID expires at until, in Unix seconds.
 func (t *pinTable) scheduleExpiry(id string, until int64) {
 	if t.expiries[until] == nil {
 		t.expiries[until] = map[string]bool{}
@@ -219,6 +228,7 @@ func (t *pinTable) scheduleExpiry(id string, until int64) {
 	t.nextExpiry = min(t.nextExpiry, until)
 }
 
+// cancelExpiry removes the expiry that scheduleExpiry has recorded for an ID at the time until.
 func (t *pinTable) cancelExpiry(id string, until int64) {
 	delete(t.expiries[until], id)
 	if len(t.expiries[until]) == 0 {
@@ -229,7 +239,8 @@ func (t *pinTable) cancelExpiry(id string, until int64) {
 // fits reports whether the table stays within MaxPins and MaxPinBytes if o replaces old, which may be nil. legacyKeys
 // is the number of per-key pins, which count towards MaxPins too.
 func (t *pinTable) fits(o, old *PinObject, legacyKeys int) bool {
-	size, keys := t.sizeBytes+o.sizeBytes(), t.numKeys
+	size := t.sizeBytes + o.sizeBytes()
+	keys := t.numKeys
 	if old != nil {
 		size -= old.sizeBytes()
 	}
@@ -237,7 +248,7 @@ func (t *pinTable) fits(o, old *PinObject, legacyKeys int) bool {
 		size += o.Scope.sizeBytes()
 	}
 	for i := range o.numChunks() {
-		if !t.chunks.has(chunkRef{o.Scope, string(o.hash(i))}) {
+		if !t.chunks.has(chunkRef{scope: o.Scope, hash: string(o.hash(i))}) {
 			keys += o.Scope.World
 		}
 	}

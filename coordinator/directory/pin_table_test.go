@@ -13,12 +13,12 @@ func TestPinTable_ByteLimitCountsHashesAndTags(t *testing.T) {
 		hashBytes, tagBytes int
 		want                PinStatus
 	}{
-		"small pin":   {64, 10, PinOK},
-		"many hashes": {freeBytes, 10, PinFull},
-		"long tags":   {64, freeBytes, PinFull},
+		"small pin":   {hashBytes: 64, tagBytes: 10, want: PinOK},
+		"many hashes": {hashBytes: freeBytes, tagBytes: 10, want: PinFull},
+		"long tags":   {hashBytes: 64, tagBytes: freeBytes, want: PinFull},
 	} {
 		d := &Directory{}
-		d.Bind(1)
+		d.BindChunkSize(1)
 		d.pinTable.sizeBytes = MaxPinBytes - freeBytes
 		tags := chunks.NewTags(map[string]string{"a": strings.Repeat("x", test.tagBytes)})
 		got := d.ApplyPin(&PinRequest{ID: "x", Scope: PinScope{Space: chunks.Space{Tags: tags}, World: 1},

@@ -2,16 +2,18 @@ package directory
 
 import "slices"
 
-// Limits of pending uploads. They are part of the state machine's rules.
+// Limits of pending uploads. All replicas must use the same values.
 const (
-	MaxPinUploads     = 64
-	MaxPinUploadBytes = 64 << 20 // of all pending uploads together
+	// MaxPinUploads is the maximum number of pending uploads.
+	MaxPinUploads = 64
+	// MaxPinUploadBytes limits the total size of all pending uploads.
+	MaxPinUploadBytes = 64 << 20
 )
 
 // PinUpload collects the hashes of a request that is too large for one log entry. An upload protects nothing: only the
 // request's final entry takes effect, which keeps the request atomic.
 type PinUpload struct {
-	ID    uint64
+	ID    uint64 // number by which PinPayload.Upload refers to the upload
 	Until int64  // Unix seconds at which an abandoned upload is discarded
 	Data  []byte // only appended to, so a capture can share the array
 }
@@ -20,7 +22,7 @@ type PinUpload struct {
 type PinPayload struct {
 	Upload   uint64 // ID of the upload
 	Uploaded int64  // length of the upload's data; 0 if the request has no upload
-	Inline   []byte
+	Inline   []byte // the rest of the payload, which the request's own entry carries
 }
 
 // UploadPinData appends part.Data to the upload with part.ID, which must have exactly offset bytes so far. A part that
@@ -29,19 +31,21 @@ func (d *Directory) UploadPinData(part PinUpload, offset int64) PinStatus {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	t := &d.pinTable
-	upload, total := PinUpload{ID: part.ID, Until: part.Until}, len(part.Data)
+	upload := PinUpload{ID: part.ID, Until: part.Until}
+	totalBytes := len(part.Data)
 	for _, u := range t.uploads {
-		total += len(u.Data)
+		totalBytes += len(u.Data)
 		if u.ID == part.ID {
 			upload = u
 		}
 	}
-	switch have := int64(len(upload.Data)); {
-	case offset < have:
+	received := int64(len(upload.Data))
+	switch {
+	case offset < received:
 		return PinOK
-	case offset > have:
+	case offset > received:
 		return PinStale
-	case total > MaxPinUploadBytes, have == 0 && len(t.uploads) >= MaxPinUploads:
+	case totalBytes > MaxPinUploadBytes, received == 0 && len(t.uploads) >= MaxPinUploads:
 		return PinFull
 	}
 	upload.Data = append(upload.Data, part.Data...)
@@ -66,6 +70,7 @@ func (t *pinTable) takePayload(p PinPayload) (data []byte, ok bool) {
 	return slices.Concat(uploaded, p.Inline), int64(len(uploaded)) == p.Uploaded
 }
 
+// dropUploads removes the pending uploads for which drop returns true. It copies the list, which a capture may share.
 func (t *pinTable) dropUploads(drop func(PinUpload) bool) {
 	t.uploads = slices.DeleteFunc(slices.Clone(t.uploads), drop)
 }

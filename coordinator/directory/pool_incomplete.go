@@ -2,7 +2,6 @@ package directory
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"strings"
 
@@ -13,201 +12,125 @@ import (
 // This file records which L2 pools have an incomplete index. A gap in L1 is recorded in its server's
 // Cursor instead, because L1 ends with the server's process.
 
-// maxLosses is the maximum number of pools that can be marked as incomplete. All replicas must use the
+// maxIncompletePools is the maximum number of pools that can be marked as incomplete. All replicas must use the
 // same value.
-const maxLosses = 2 * MaxStreams
+const maxIncompletePools = 2 * MaxStreams
 
-// p2pBackend is the backend of LMCache's adapters for the L1 of other servers. It stores nothing itself.
-const p2pBackend = "p2p"
-
-// Pool is an L2 storage that belongs to one server or is shared by several.
-type Pool struct {
-	Instance string // "" for a shared pool
-	Backend  string
-}
-
-// Mount is a pool as one of its servers reports it.
-type Mount struct {
-	Backend string
-	Shared  bool
-}
-
-// PoolOf returns the pool of an L2 holder.
-func PoolOf(h *chunks.Holder) Pool {
-	if h.Shared {
-		return Pool{Backend: h.Backend}
-	}
-	return Pool{Instance: h.Instance, Backend: h.Backend}
-}
-
-// Holder returns a holder that stands for the whole pool.
-func (p Pool) Holder() chunks.Holder {
-	return chunks.Holder{Instance: p.Instance, Tier: chunks.L2, Backend: p.Backend, Shared: p.Instance == ""}
-}
-
-func (c *Cursor) pool(m Mount) Pool {
-	return PoolOf(&chunks.Holder{Instance: c.Instance, Backend: m.Backend, Shared: m.Shared})
-}
-
-// Loss marks the index of a pool as incomplete: it may lack chunks, or list chunks that are gone.
-type Loss struct {
+// IncompletePool marks an L2 pool whose index may lack keys, or may list keys that are gone. A repair clears the mark.
+type IncompletePool struct {
 	Pool
-	// Since is the time of the first loss by the clock of the affected server, or 0 if unknown.
+	// Since is the time of the first loss, by the clock of the affected server, or 0 if unknown.
 	Since registry.Micros
-	// Last is the value of Healing.Losses after the newest loss.
+	// Last is the value of RepairState.Losses after the pool's newest loss. A repair that began earlier does not clear
+	// the mark.
 	Last uint64
 	// Batches and Events count what the pool's servers have lost, about this pool or any other holder.
 	Batches, Events int64
 	// Certain is true if events were lost. Otherwise a server has started without reporting the pool's
 	// existing contents, or has not reported deletes.
 	Certain bool
-	// Unlistable is true if the pool's servers cannot list its keys.
+	// Unlistable is true if the pool's servers cannot list its keys, so that the pool cannot be repaired.
 	Unlistable bool
 }
 
-// markPoolIncomplete records that events about a pool are lost, or may be lost if certain is false.
-func (d *Directory) markPoolIncomplete(p Pool, certain bool, at registry.Micros, batches, events int64) {
-	d.healing.Losses++
-	if !d.losses.has(p) {
-		if d.losses.len() >= maxLosses {
+// poolLoss describes one occurrence that makes the index of a pool incomplete.
+type poolLoss struct {
+	certain         bool            // true if events were lost, and false if changes may only have gone unreported
+	at              registry.Micros // time of the loss by the server's clock; 0 if unknown
+	batches, events int64           // numbers of lost batches and events, as far as they are known
+}
+
+// markPoolIncomplete adds a loss to the mark of a pool, and creates the mark if necessary. The caller holds d.mu.
+func (d *Directory) markPoolIncomplete(p Pool, loss poolLoss) {
+	d.repairs.Losses++
+	if !d.incompletePools.has(p) {
+		if d.incompletePools.len() >= maxIncompletePools {
 			return
 		}
-		d.losses.set(p, Loss{Pool: p, Since: at})
+		d.incompletePools.set(p, IncompletePool{Pool: p, Since: loss.at})
 	}
-	loss := d.losses.change(p)
-	loss.Last = d.healing.Losses
-	d.addLost(&loss.Batches, batches)
-	d.addLost(&loss.Events, events)
-	loss.Certain = loss.Certain || certain
+	mark := d.incompletePools.edit(p)
+	mark.Last = d.repairs.Losses
+	d.addLost(&mark.Batches, loss.batches)
+	d.addLost(&mark.Events, loss.events)
+	mark.Certain = mark.Certain || loss.certain
 }
 
-// recordMount records the pool of a batch if the server has not named it before. Events that the server
-// lost earlier may have been about this pool, even if the server's L1 has been repaired since.
-func (d *Directory) recordMount(c *Cursor, b *Batch) {
-	m := Mount{Backend: b.Backend, Shared: b.Shared}
-	if b.Tier != chunks.L2 || m.Backend == "" || slices.Contains(c.Mounts, m) || !d.newMountFits(c, m.Backend) {
+// markCachesIncomplete records that an unknown number of a server's events were lost: the server gets an L1 gap, and
+// all its L2 pools are marked as incomplete. The caller holds d.mu and may modify stream.
+func (d *Directory) markCachesIncomplete(stream *Cursor) {
+	stream.markGap(stream.Sent)
+	for _, mount := range stream.Mounts {
+		d.markPoolIncomplete(stream.pool(mount), poolLoss{certain: true, at: stream.Sent})
+	}
+}
+
+// recordMount adds the L2 pool of a batch to the server's mounts if the server has not named the pool before. A new
+// pool is incomplete, because its existing keys were never reported. Events that the server lost earlier may also have
+// been about this pool, even if the server's L1 has been repaired since. The caller holds d.mu.
+func (d *Directory) recordMount(stream *Cursor, b *Batch) {
+	mount := Mount{Backend: b.Backend, Shared: b.Shared}
+	if b.Tier != chunks.L2 || mount.Backend == "" || slices.Contains(stream.Mounts, mount) {
 		return
 	}
-	c.Mounts = append(slices.Clone(c.Mounts), m)
-	d.joined.Add(1)
-	if c.Gap || len(c.Holes) > 0 || c.Dropped > 0 {
-		d.markPoolIncomplete(c.pool(m), true, c.GapSince, c.Missing, c.Dropped)
-	} else {
-		d.markPoolIncomplete(c.pool(m), false, b.Sent, 0, 0)
+	if !d.newMountFits(stream, mount.Backend) {
+		return
 	}
+	stream.Mounts = append(slices.Clone(stream.Mounts), mount)
+	d.membersVersion.Add(1)
+
+	loss := poolLoss{at: b.Sent}
+	if stream.Gap || len(stream.Holes) > 0 || stream.Dropped > 0 {
+		loss = poolLoss{certain: true, at: stream.GapSince, batches: stream.Missing, events: stream.Dropped}
+	}
+	d.markPoolIncomplete(stream.pool(mount), loss)
 }
 
-// markPoolsAfterRestart marks the pools of a server that has a new process. The previous process may not
-// have reported its last changes, and the new one may be able to list a pool that the previous could not.
-func (d *Directory) markPoolsAfterRestart(c *Cursor, at registry.Micros) {
-	for _, m := range c.Mounts {
-		p := c.pool(m)
-		d.markPoolIncomplete(p, false, at, 0, 0)
-		if d.losses.has(p) {
-			d.losses.change(p).Unlistable = false
+// markPoolsAfterRestart marks the pools of a server that has a new process as possibly incomplete, because the previous
+// process may not have reported its last changes. It also clears Unlistable, because the new process may be able to
+// list the pools. The caller holds d.mu.
+func (d *Directory) markPoolsAfterRestart(stream *Cursor, at registry.Micros) {
+	for _, mount := range stream.Mounts {
+		pool := stream.pool(mount)
+		d.markPoolIncomplete(pool, poolLoss{at: at})
+		if d.incompletePools.has(pool) {
+			d.incompletePools.edit(pool).Unlistable = false
 		}
 	}
 }
 
-// removePrivateLosses removes the marks of the pools that belong only to this server.
-func (d *Directory) removePrivateLosses(c *Cursor) {
-	for _, m := range c.Mounts {
-		if !m.Shared {
-			d.losses.remove(c.pool(m))
+// unmarkPrivatePools removes the incomplete marks of a server's private pools. The caller holds d.mu.
+func (d *Directory) unmarkPrivatePools(stream *Cursor) {
+	for _, mount := range stream.Mounts {
+		if !mount.Shared {
+			d.incompletePools.remove(stream.pool(mount))
 		}
 	}
 }
 
-// Lost removes placements that an L2 holder does not seem to have, and marks the pool as incomplete so
-// that a listing verifies the removal. Lost is idempotent.
-func (d *Directory) Lost(h chunks.Holder, families []chunks.Family, runs []chunks.Run) {
+// RemoveLostPlacements removes placements that an L2 holder does not seem to have, and marks the holder's pool as
+// incomplete so that a repair verifies the removal. It is idempotent.
+func (d *Directory) RemoveLostPlacements(holder chunks.Holder, families []chunks.Family, runs []chunks.Run) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.Chunks().Delete(h, families, runs)
-	p := PoolOf(&h)
-	if !d.losses.has(p) && d.losses.len() < maxLosses {
-		d.markPoolIncomplete(p, false, 0, 0, 0)
+	d.Chunks().Delete(holder, families, runs)
+	pool := PoolOf(&holder)
+	if !d.incompletePools.has(pool) && d.incompletePools.len() < maxIncompletePools {
+		d.markPoolIncomplete(pool, poolLoss{})
 	}
 }
 
-// Doubt marks the state as restored from a backup. Every server becomes unverified and gets an event
-// gap, every L2 pool needs a repair, and the next repair may have any number.
-func (d *Directory) Doubt() {
-	level := registry.NewestLevel
-	if d.Level != nil {
-		level = d.Level()
-	}
-	d.DoubtAtLevel(level)
-}
-
-// DoubtAtLevel is Doubt with the effect that it has at the given format level.
-func (d *Directory) DoubtAtLevel(level int) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.markRestored(level)
-	d.healing.Listing = Listing{}
-	d.abandonJobs()
-	for _, instance := range slices.Sorted(maps.Keys(d.streams.places)) {
-		c := d.streams.change(instance)
-		c.markGap(c.Sent)
-		for _, m := range c.Mounts {
-			d.markPoolIncomplete(c.pool(m), true, c.Sent, 0, 0)
-		}
-	}
-}
-
-// Losses returns the pools that may be incomplete, sorted by instance and backend.
-func (d *Directory) Losses() []Loss {
-	all := slices.DeleteFunc(listed(d, &d.losses).all(), func(l Loss) bool { return l.Backend == p2pBackend })
-	slices.SortFunc(all, func(a, b Loss) int {
+// IncompletePools returns the L2 pools whose index may be incomplete, sorted by server ID and backend.
+func (d *Directory) IncompletePools() []IncompletePool {
+	pools := captureMap(d, &d.incompletePools).toSlice()
+	pools = slices.DeleteFunc(pools, func(p IncompletePool) bool { return p.Backend == p2pBackend })
+	slices.SortFunc(pools, func(a, b IncompletePool) int {
 		return cmp.Or(strings.Compare(a.Instance, b.Instance), strings.Compare(a.Backend, b.Backend))
 	})
-	return all
+	return pools
 }
 
-// Loss returns the mark of an incomplete pool, or false if the pool is complete.
-func (d *Directory) Loss(p Pool) (Loss, bool) { return find(d, &d.losses, p) }
-
-// Mounting returns the servers that can be sent requests for a pool, sorted by ID. See Mounts.
-func (d *Directory) Mounting(p Pool) (all []Server) {
-	ids := []string{p.Instance}
-	if p.Instance == "" {
-		ids = d.Members().Mounts[p.Backend]
-	}
-	for _, id := range ids {
-		if s, has := d.Mounts(id, p); has {
-			all = append(all, s)
-		}
-	}
-	return all
-}
-
-// Mounts returns a server if it is registered, is not unverified, and mounts the pool.
-func (d *Directory) Mounts(id string, p Pool) (Server, bool) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	server, registered := d.servers.get(id)
-	stream, reports := d.streams.get(id)
-	if !registered || server.Unverified() || !reports || !stream.mounts(p) {
-		return Server{}, false
-	}
-	return *server, true
-}
-
-// Away returns how many servers have mounted a pool recently, but are now unregistered or unverified.
-func (d *Directory) Away(p Pool) (n int) {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	for c := range d.streams.each() {
-		server, registered := d.servers.get(c.Instance)
-		if c.mounts(p) && (!registered || server.Unverified()) {
-			n++
-		}
-	}
-	return n
-}
-
-func (c *Cursor) mounts(p Pool) bool {
-	return (p.Instance == "" || p.Instance == c.Instance) &&
-		slices.Contains(c.pools(), Mount{Backend: p.Backend, Shared: p.Instance == ""})
+// IncompletePool returns the mark of an incomplete pool, or false if the pool's index is complete.
+func (d *Directory) IncompletePool(p Pool) (IncompletePool, bool) {
+	return lookup(d, &d.incompletePools, p)
 }

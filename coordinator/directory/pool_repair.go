@@ -2,254 +2,211 @@ package directory
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
-	"math/bits"
 	"reflect"
-	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// Listing is a repair: the leader compares a pool with what a server lists.
+// This file applies the entries that repair an incomplete L2 pool. The leader (package heal) has a server list the
+// pool's keys, compares the list with the index, and commits the differences. One pool is repaired at a time.
+
+// RepairState holds the counters of losses and repairs since the cluster was created, and the current pool repair.
+type RepairState struct {
+	// Losses counts how often a pool has been marked as incomplete. It also orders losses relative to repairs.
+	Losses uint64
+	// Repairs counts the completed repairs of L1 caches and L2 pools.
+	Repairs uint64
+	// Added and Removed count the keys that repairs have added to the index and removed from it.
+	Added, Removed uint64
+	// Listing is the pool repair that is in progress, or else the most recent one.
+	Listing Listing
+}
+
+// isInitial reports whether no loss or repair has ever been recorded.
+func (s *RepairState) isInitial() bool { return reflect.ValueOf(*s).IsZero() }
+
+// Listing is the replicated state of one pool repair, during which a server lists the pool's keys.
 type Listing struct {
-	// Term is the leader's, and Number counts its repairs. A newer one ends an older one.
+	// Term and Number identify the repair: the Raft term of its leader, and that leader's count of repairs.
+	// A repair with a higher pair replaces this one.
 	Term, Number uint64
 	Pool
-	Seen    uint64 // the newest loss as it began
-	Changed int64  // how many chunks events have changed since
-	Filter  []byte // those chunks, and a few others; nil if the repair has ended
+	// Seen is the value of RepairState.Losses when the repair began. The repair does not cover later losses.
+	Seen uint64
+	// Changed is the number of distinct chunks in the pool that events have stored or deleted since the repair began.
+	Changed int64
+	// Filter is a Bloom filter of the hashes of the changed chunks. It is nil once the repair has ended.
+	Filter []byte
 }
 
-// Healing is what is known of losses in L2, and what was done about them.
-type Healing struct {
-	Losses                  uint64 // so far
-	Repairs, Added, Removed uint64 // repairs that were completed, and the keys that all have changed
-	Listing                 Listing
-}
+// inProgress reports whether the repair has begun and has not ended.
+func (l *Listing) inProgress() bool { return l.Filter != nil }
 
-// Step is what an entry of a repair does.
-type Step uint8
+// RepairStep selects the effect of a Repair entry.
+type RepairStep uint8
 
+// The steps of a pool repair. The numbers are stored in log entries.
 const (
-	Begin      Step = 1
-	Add        Step = 2 // keys that are listed and unknown
-	Remove     Step = 3 // keys that are known and not listed
-	Complete   Step = 4 // everything was compared
-	Abandon    Step = 5
-	Unlistable Step = 6 // the pool cannot be listed; needs no repair to have begun
+	// Begin starts the repair of an incomplete pool, and ends any older repair.
+	Begin RepairStep = 1
+	// Add indexes keys that the server has listed and the index lacks.
+	Add RepairStep = 2
+	// Remove removes indexed keys that the server has not listed.
+	Remove RepairStep = 3
+	// Complete ends the repair after all keys were compared, and clears the pool's mark unless there was a newer loss.
+	Complete RepairStep = 4
+	// Abandon ends the repair and leaves the pool marked as incomplete.
+	Abandon RepairStep = 5
+	// Unlistable records that the pool's servers cannot list its keys. It needs no preceding Begin.
+	Unlistable RepairStep = 6
 )
 
-// Repair is an entry of a repair.
+// Repair is the log entry for one step of a pool repair.
 type Repair struct {
+	// Term and Number identify the repair to which the step belongs. See Listing.
 	Term, Number uint64
 	Pool
-	Step Step
-	Bits uint8 // to Begin: the Filter has 2 to the power of so many bits, see FilterBits
-	// To Add and Remove: which server lists the pool, if it is shared, and keys.
-	Server   string
+	Step RepairStep
+	// Bits is the base-2 logarithm of the size of Listing.Filter in bits; see FilterBits. Only Begin uses it.
+	Bits uint8
+	// Server is the ID of the server that lists a shared pool. Only Add and Remove use it.
+	Server string
+	// Families and Runs name the keys to add or remove.
 	Families []chunks.Family
 	Runs     []chunks.Run
 }
 
-// Repaired is the result of a Repair.
-type Repaired struct {
-	Active bool // the repair goes on; else a newer one has begun, or it has ended
-	// Corrected are keys that were added or removed, and Spared those that were left alone,
-	// because events have changed their chunks since the repair began, or may have.
-	Corrected, Spared int64
-	Changed           int64 // as in Listing
-}
-
-// recordChangedChunks adds the chunks that a batch stores or deletes to the filter, if their pool is being repaired.
-func (d *Directory) recordChangedChunks(b *Batch) {
-	l := &d.healing.Listing
-	if l.Filter == nil || !l.holds(&b.Holder) || b.Type != Store && b.Type != Delete {
-		return
-	}
-	for i := range b.Runs {
-		r := &b.Runs[i]
-		width := b.Families[r.Family].Width
-		for hashes := r.Hashes; len(hashes) >= max(width, 1); hashes = hashes[width:] {
-			if l.changed(hashes[:width]) {
-				continue
-			}
-			for _, bit := range l.bits(hashes[:width]) {
-				l.Filter[bit/8] |= 1 << (bit % 8)
-			}
-			l.Changed++
-		}
-	}
-	if l.Changed > int64(len(l.Filter))*8/bitsEach {
-		l.Filter = nil // it tells too little by now
-	}
-}
-
-const (
-	minFilter, maxFilter = 21, 27 // 256 KiB, 16 MiB
-	// bitsEach is how many bits of a filter there must be for each changed chunk. With fewer, it
-	// takes more than one chunk of a thousand for changed that is not.
-	bitsEach = 20
-)
-
-// FilterBits returns the Bits for a pool in a table with so many keys. Listing more takes longer,
-// and more changes meanwhile: the filter has room for most keys.
-func FilterBits(keys int64) uint8 {
-	return uint8(min(max(bits.Len64(uint64(keys)*bitsEach), minFilter), maxFilter))
-}
-
-// Check reports whether a Repair can be applied.
+// Check returns an error if the entry is a Begin step with an unsupported filter size.
 func (r *Repair) Check() error {
-	if r.Step == Begin && (r.Bits < minFilter || r.Bits > maxFilter) {
-		return fmt.Errorf("a filter of 2^%d bits, want %d to %d", r.Bits, minFilter, maxFilter)
+	if r.Step == Begin && (r.Bits < minFilterLog2 || r.Bits > maxFilterLog2) {
+		return fmt.Errorf("a filter of 2^%d bits, want %d to %d", r.Bits, minFilterLog2, maxFilterLog2)
 	}
 	return nil
 }
 
-// bits returns the places of a chunk in the filter. They differ between repairs, so that a chunk
-// that was taken for another one is not taken for it again.
-func (l *Listing) bits(hash []byte) (at [4]uint32) {
-	sum := l.Term<<32 ^ l.Number
-	for len(hash) > 0 {
-		var word [8]byte
-		hash = hash[copy(word[:], hash):]
-		hi, lo := bits.Mul64(sum^binary.LittleEndian.Uint64(word[:])^0xa0761d6478bd642f, 0xe7037ed1a0b428db)
-		sum = hi ^ lo
-	}
-	for i := range at {
-		at[i] = (uint32(sum) + uint32(i)*uint32(sum>>32|1)) & uint32(len(l.Filter)*8-1)
-	}
-	return at
+// RepairResult is the result of a Repair entry.
+type RepairResult struct {
+	// Active is true if the repair is still in progress, and false if it has ended or a newer repair has replaced it.
+	Active bool
+	// Corrected is the number of keys that the entry added or removed.
+	Corrected int64
+	// Spared is the number of keys that the entry skipped, because events may have changed their chunks since the
+	// repair began.
+	Spared int64
+	// Changed is the value of Listing.Changed after the entry.
+	Changed int64
 }
 
-func (l *Listing) changed(hash []byte) bool {
-	for _, bit := range l.bits(hash) {
-		if l.Filter[bit/8]&(1<<(bit%8)) == 0 {
-			return false
-		}
-	}
-	return true
-}
-
-// Repair applies an entry of a repair.
-func (d *Directory) Repair(r *Repair) (out Repaired) {
+// Repair applies one step of a pool repair. A step of a repair that is not in progress has no effect.
+func (d *Directory) Repair(r *Repair) RepairResult {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	l := &d.healing.Listing
-	loss, lost := d.losses.get(r.Pool)
 	if r.Step == Unlistable {
-		switch {
-		case !lost:
-		case loss.Certain:
-			d.losses.change(r.Pool).Unlistable = true
-		default:
-			d.losses.remove(r.Pool)
+		d.markUnlistable(r.Pool)
+		return RepairResult{}
+	}
+
+	listing := &d.repairs.Listing
+	mark, incomplete := d.incompletePools.get(r.Pool)
+	isNewer := r.Term > listing.Term || r.Term == listing.Term && r.Number > listing.Number
+	if r.Step == Begin && isNewer && incomplete {
+		*listing = Listing{
+			Term:   r.Term,
+			Number: r.Number,
+			Pool:   r.Pool,
+			Seen:   d.repairs.Losses,
+			Filter: make([]byte, 1<<r.Bits/8),
 		}
-		return out
 	}
-	newer := r.Term > l.Term || r.Term == l.Term && r.Number > l.Number
-	if r.Step == Begin && newer && lost {
-		*l = Listing{Term: r.Term, Number: r.Number, Pool: r.Pool, Seen: d.healing.Losses,
-			Filter: make([]byte, 1<<r.Bits/8)}
+	isCurrent := listing.Term == r.Term && listing.Number == r.Number && listing.Pool == r.Pool
+	if !isCurrent || !listing.inProgress() {
+		return RepairResult{}
 	}
-	if l.Filter == nil || l.Term != r.Term || l.Number != r.Number || l.Pool != r.Pool {
-		return out
-	}
+
+	var result RepairResult
 	switch r.Step {
 	case Add, Remove:
-		out = d.correct(r)
+		result = d.applyCorrections(r)
 	case Complete:
-		d.healing.Repairs++
-		if lost && loss.Last <= l.Seen {
-			d.losses.remove(r.Pool)
+		d.repairs.Repairs++
+		if incomplete && mark.Last <= listing.Seen {
+			d.incompletePools.remove(r.Pool)
 		}
-		l.Filter = nil
+		listing.Filter = nil
 	case Abandon:
-		l.Filter = nil
+		listing.Filter = nil
 	}
-	out.Active, out.Changed = l.Filter != nil, l.Changed
-	return out
+	result.Active = listing.inProgress()
+	result.Changed = listing.Changed
+	return result
 }
 
-// correct adds or removes keys, except for those whose chunks events have changed.
-func (d *Directory) correct(r *Repair) (out Repaired) {
-	var found chunks.Entry
-	var wrong []chunks.Run // one key in each
-	for key, alone := range chunks.Keys(r.Families, r.Runs) {
-		switch known := r.Has(d.Chunks(), key, &found); {
-		case known == (r.Step == Add), r.Step == Add && r.Elsewhere(&found):
-		case d.healing.Listing.changed(key.Hash):
-			out.Spared++
-		default:
-			wrong = append(wrong, alone)
+// markUnlistable handles an incomplete pool whose servers cannot list it. The pool stays marked only if events were
+// certainly lost: otherwise every such pool would be reported as incomplete forever. The caller holds d.mu.
+func (d *Directory) markUnlistable(p Pool) {
+	mark, incomplete := d.incompletePools.get(p)
+	if !incomplete {
+		return
+	}
+	if mark.Certain {
+		d.incompletePools.edit(p).Unlistable = true
+	} else {
+		d.incompletePools.remove(p)
+	}
+}
+
+// applyCorrections adds or removes the keys of an Add or Remove step, except for keys whose chunks events have changed
+// since the repair began. If the added keys would exceed a limit, it ends the repair instead. The caller holds d.mu.
+func (d *Directory) applyCorrections(r *Repair) RepairResult {
+	var result RepairResult
+	var entry chunks.Entry
+	var corrections []chunks.Run // one key per run
+	for key, run := range chunks.Keys(r.Families, r.Runs) {
+		indexed := r.Has(d.Chunks(), key, &entry)
+		needsCorrection := indexed
+		if r.Step == Add {
+			needsCorrection = !indexed && !r.IndexedElsewhere(&entry)
+		}
+		if !needsCorrection {
+			continue
+		}
+		if d.repairs.Listing.mayHaveChanged(key.Hash) {
+			result.Spared++
+		} else {
+			corrections = append(corrections, run)
 		}
 	}
-	n, h := len(wrong), r.Holder()
-	h.Instance = cmp.Or(r.Instance, r.Server)
-	if c, ok := d.streams.get(h.Instance); ok {
-		h.Incarnation = max(c.Incarnation, 0)
+
+	holder := r.Holder()
+	holder.Instance = cmp.Or(r.Instance, r.Server)
+	if stream, found := d.streams.get(holder.Instance); found {
+		holder.Incarnation = max(stream.Incarnation, 0)
 	}
 	switch {
 	case r.Step == Remove:
-		d.Chunks().Delete(h, r.Families, wrong)
-		d.healing.Removed += uint64(n)
-	case d.storeLimit(h, r.Families, wrong) != "":
-		d.healing.Listing.Filter = nil // it cannot be completed
-		return out
+		d.Chunks().Delete(holder, r.Families, corrections)
+		d.repairs.Removed += uint64(len(corrections))
+	case d.storeLimit(holder, r.Families, corrections) != "":
+		d.repairs.Listing.Filter = nil
+		return result
 	default:
-		d.Chunks().Store(h, r.Families, wrong)
-		d.healing.Added += uint64(n)
+		d.Chunks().Store(holder, r.Families, corrections)
+		d.repairs.Added += uint64(len(corrections))
 	}
-	out.Corrected = int64(n)
-	return out
+	result.Corrected = int64(len(corrections))
+	return result
 }
 
-// Has reports whether a key is known in the pool. It fills in the key's entry.
-func (p Pool) Has(t *chunks.Table, k chunks.Key, into *chunks.Entry) bool {
-	there := func(at chunks.Placement) bool { return p.holds(&at.Holder) }
-	return t.Find(k, into) && slices.ContainsFunc(into.Placements, there)
-}
-
-func (p Pool) holds(h *chunks.Holder) bool {
-	return h.Tier == chunks.L2 && h.Shared == (p.Instance == "") && PoolOf(h) == p
-}
-
-// Elsewhere reports whether a key that is listed in a private pool is known in another one of the
-// backend. Then it is not added: servers that were not told that they share a bucket list all of
-// it, and each copy would count for the quota.
-func (p Pool) Elsewhere(e *chunks.Entry) bool {
-	return p.Instance != "" && slices.ContainsFunc(e.Placements, func(h chunks.Placement) bool {
-		return h.Tier == chunks.L2 && h.Backend == p.Backend && (h.Shared || h.Instance != p.Instance)
-	})
-}
-
-// Healing returns what was done about losses. The listing has no Filter, but Changed is more
-// than -1 only while it goes on.
-func (d *Directory) Healing() Healing {
+// RepairState returns the repair counters and the current pool repair. In the result, Listing.Filter is always nil, and
+// Listing.Changed is -1 if no pool repair is in progress.
+func (d *Directory) RepairState() RepairState {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	h := d.healing
-	if h.Listing.Filter == nil {
-		h.Listing.Changed = -1
+	repairs := d.repairs
+	if !repairs.Listing.inProgress() {
+		repairs.Listing.Changed = -1
 	}
-	h.Listing.Filter = nil
-	return h
-}
-
-// Changed reports whether events have changed a chunk since the repair began that goes on, or may have.
-func (d *Directory) Changed(hash []byte) bool {
-	d.mu.RLock()
-	defer d.mu.RUnlock()
-	l := &d.healing.Listing
-	return l.Filter != nil && l.changed(hash)
-}
-
-func (h *Healing) untouched() bool { return reflect.ValueOf(*h).IsZero() }
-
-func (h *Healing) check() error {
-	n := len(h.Listing.Filter)
-	if n != 0 && (bits.OnesCount(uint(n)) != 1 || n < 1<<minFilter/8 || n > 1<<maxFilter/8) {
-		return fmt.Errorf("a repair with a filter of %d bytes", n)
-	}
-	return nil
+	repairs.Listing.Filter = nil
+	return repairs
 }

@@ -8,7 +8,7 @@ import (
 )
 
 // The prefix store receives the token IDs of every applied batch, at every format level. It is local to the replica, so
-// no result of Apply may depend on it. Below level 4, the state also keeps token IDs in two generations (contents.go).
+// no result of Apply may depend on it. Below level 4, the state also keeps token IDs in generations (generations.go).
 
 // PrefixStoreOptions configure the prefix store of a Directory.
 type PrefixStoreOptions = prefixstore.Options
@@ -26,10 +26,11 @@ const DefaultPrefixStoreBudget = prefixstore.DefaultBudget
 // store when the directory is no longer used.
 func (d *Directory) OpenPrefixStore(o PrefixStoreOptions) { d.prefixes.Store(prefixstore.New(o)) }
 
-// Prefixes returns the prefix store. It is the same for the life of the directory.
+// Prefixes returns the prefix store, which holds the token IDs and the parent of each chunk on this replica. The store
+// is the same for the life of the directory.
 func (d *Directory) Prefixes() *prefixstore.Store {
-	if s := d.prefixes.Load(); s != nil {
-		return s
+	if store := d.prefixes.Load(); store != nil {
+		return store
 	}
 	hasher, _ := tokens.New(tokens.Blake3, tokens.DefaultChunkSize) // These arguments are valid.
 	d.prefixes.CompareAndSwap(nil, prefixstore.New(prefixstore.Options{Hash: hasher.Next}))
@@ -45,8 +46,8 @@ func (d *Directory) DropGenerations() {
 		return
 	}
 	d.prefixStoreOnly = true
-	d.contents = contents{generation: d.contents.generation}
-	d.loads++
+	d.generations = tokenGenerations{number: d.generations.number}
+	d.tableVersion++
 	d.indexPrefixFragments(d.chunkSize)
 }
 
@@ -58,38 +59,45 @@ func (d *Directory) usesPrefixStore() bool {
 }
 
 // indexPrefixFragments enables the prefix store's fragment index if CacheBlend is enabled and the generations have been
-// dropped. The caller holds mu.
+// dropped. The caller holds d.mu.
 func (d *Directory) indexPrefixFragments(chunkSize int64) {
 	if d.Blend && d.prefixStoreOnly {
-		d.Prefixes().IndexFragments(int(d.indexed(chunkSize)))
+		d.Prefixes().IndexFragments(int(d.fragmentFilter(chunkSize)))
 	}
 }
 
-// prefixChunk returns the content in the form of the prefix store.
-func (c *Content) prefixChunk() prefixstore.Chunk {
-	chunk := prefixstore.Chunk{Hash: c.Hash, Offset: c.Offset, Packed: c.Packed, Width: c.Width,
-		Parent: c.Parent, ParentKnown: c.ParentKnown}
+// prefixChunk converts the chunk to the prefix store's type, and packs its token IDs if necessary.
+func (c *ChunkTokens) prefixChunk() prefixstore.Chunk {
+	chunk := prefixstore.Chunk{
+		Hash:        c.Hash,
+		Offset:      c.Offset,
+		Packed:      c.Packed,
+		Width:       c.Width,
+		Parent:      c.Parent,
+		ParentKnown: c.ParentKnown,
+	}
 	if chunk.Packed == nil {
 		chunk.Packed, chunk.Width = PackTokens(nil, c.Tokens)
 	}
 	return chunk
 }
 
-// storePrefixes adds contents to the prefix store. The caller must not hold mu.
-func (d *Directory) storePrefixes(all []Content) {
-	if len(all) == 0 {
+// storePrefixes adds the token IDs of chunks to the prefix store. The caller must not hold d.mu.
+func (d *Directory) storePrefixes(chunks []ChunkTokens) {
+	if len(chunks) == 0 {
 		return
 	}
 	store := d.Prefixes()
 	store.CollectIfUnattended(d)
-	for i := range all {
-		chunk := all[i].prefixChunk()
+	for i := range chunks {
+		chunk := chunks[i].prefixChunk()
 		store.Put(&chunk)
 	}
 }
 
-// ResolveParents sets the verified parents in the contents of batches that this replica is about to propose. The
-// batches must be in the order in which their servers sent them. Below format level 4, the log carries no parents.
+// ResolveParents finds and verifies the parent of each chunk in Batch.Contents, for batches that this replica is about
+// to propose. The batches must be in the order in which their servers sent them. Below format level 4, the log carries
+// no parents, so ResolveParents clears them.
 func (d *Directory) ResolveParents(batches []Batch) {
 	if !d.KnowsLevel4() {
 		for i := range batches {
@@ -108,8 +116,8 @@ func (d *Directory) ResolveParents(batches []Batch) {
 	for i := range batches {
 		b := &batches[i]
 		if b.Type == Access || b.Type == Store {
-			for _, r := range b.Runs {
-				resolver.Used(b.Instance, r.Hashes, b.Families[r.Family].Width)
+			for _, run := range b.Runs {
+				resolver.Used(b.Instance, run.Hashes, b.Families[run.Family].Width)
 			}
 		}
 		chunks = chunks[:0]
@@ -117,13 +125,15 @@ func (d *Directory) ResolveParents(batches []Batch) {
 			chunks = append(chunks, b.Contents[j].prefixChunk())
 		}
 		resolver.Resolve(b.Instance, chunks)
-		for j, c := range chunks {
-			b.Contents[j].Parent, b.Contents[j].ParentKnown = c.Parent, c.ParentKnown
+		for j, resolved := range chunks {
+			b.Contents[j].Parent = resolved.Parent
+			b.Contents[j].ParentKnown = resolved.ParentKnown
 		}
 	}
 }
 
-// CachedChunks yields the hash of each chunk that lookups find, once for each family. A hash is valid until the next.
+// CachedChunks yields the hash of each chunk that lookups find, once for each family. A hash is valid only until the
+// next iteration.
 func (d *Directory) CachedChunks() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for _, hash := range d.Chunks().Rows() {
@@ -134,8 +144,9 @@ func (d *Directory) CachedChunks() iter.Seq[[]byte] {
 	}
 }
 
-// ChunksInUse yields the hashes of the chunks whose token IDs the prefix store must keep: those that are cached, also
-// by a silent server, and those that are pinned. A hash may come more than once, and is valid until the next.
+// ChunksInUse yields the hashes of the chunks whose token IDs the prefix store must keep: those that are cached, even
+// by an expired server, and those that are pinned. A hash may be yielded more than once, and is valid only until the
+// next iteration.
 func (d *Directory) ChunksInUse() iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
 		for hash := range d.Chunks().HashesIncludingHidden() {
@@ -143,12 +154,12 @@ func (d *Directory) ChunksInUse() iter.Seq[[]byte] {
 				return
 			}
 		}
-		for pinned := range listed(d, &d.pinTable.chunks).each() {
+		for pinned := range captureMap(d, &d.pinTable.chunks).each() {
 			if !yield([]byte(pinned.Hash)) {
 				return
 			}
 		}
-		for pin := range listed(d, &d.pins).each() {
+		for pin := range captureMap(d, &d.legacyPins).each() {
 			if !yield(pin.Hash) {
 				return
 			}

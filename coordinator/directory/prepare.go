@@ -4,79 +4,102 @@ import (
 	"slices"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
-// LeftOut returns how many keys with tags Prepare and Takes have kept out of the log: because some
-// replicas are of an older release, and because there were too many spaces.
-func (d *Directory) LeftOut() (older, crowded uint64) {
-	return d.left.older.Load(), d.left.crowded.Load()
+// This file adapts batches before this replica proposes them. Nothing here runs while an entry is applied.
+
+// OmittedKeys returns the numbers of tagged keys that this replica has kept out of the log, by reason: some replicas
+// run a release without tags, or the table has reached its limit of distinct tags.
+func (d *Directory) OmittedKeys() (forOldReplicas, forTagLimit uint64) {
+	return d.omittedForOldReplicas.Load(), d.omittedForTagLimit.Load()
 }
 
-// Takes reports whether the log takes keys of a family now, and counts it if not. Older replicas know no
-// tags, and clients of engines can invent any number of them.
-func (d *Directory) Takes(f *chunks.Family, keys int) bool {
-	if f.Tags == "" {
+// AdmitFamily reports whether keys of a family may be written to the log now. A family with tags is not admitted below
+// format level 3, or if its tags are new and the table has reached its limit of distinct tags, which clients can choose
+// freely. In those cases AdmitFamily adds numKeys to OmittedKeys and calls OnLeftOut.
+func (d *Directory) AdmitFamily(family *chunks.Family, numKeys int) bool {
+	var reason string
+	switch {
+	case family.Tags == "":
+		return true
+	case !d.KnowsLevel3():
+		reason = "some replicas run a release that does not support tags"
+		d.omittedForOldReplicas.Add(uint64(numKeys))
+	case !d.Chunks().Admits(family):
+		reason = "there are too many different tags"
+		d.omittedForTagLimit.Add(uint64(numKeys))
+	default:
 		return true
 	}
-	why, count := "some replicas are of a release that does not know tags", &d.left.older
-	if d.KnowsLevel3() {
-		if d.Chunks().Admits(f) {
-			return true
-		}
-		why, count = "there are too many different tags", &d.left.crowded
-	}
-	count.Add(uint64(keys))
 	if d.OnLeftOut != nil {
-		d.OnLeftOut(f, why)
+		d.OnLeftOut(family, reason)
 	}
 	return false
 }
 
-// KnowsLevel3 reports whether all replicas know that format level. Before level 2, the log takes nothing anyway.
-func (d *Directory) KnowsLevel3() bool { return d.Level == nil || d.Level() != registry.Level2 }
-
-// KnowsLevel4 reports whether the cluster has reached format level 4, so that all replicas read its entries.
-func (d *Directory) KnowsLevel4() bool { return d.Level == nil || d.Level() >= registry.Level4 }
-
-// Prepare makes a batch what the log takes now: without keys that it does not take. While some replicas are older,
-// these count as events that the server has lost, so that its caches are known to be incomplete.
-//
-// A store in L2 of 0 bytes does not say a size: some of LMCache's adapters tell it for the first store of a key alone.
+// Prepare adapts a batch to what the log accepts at the current format level. It removes the keys whose families
+// AdmitFamily rejects, and from level 3 on marks L2 stores of 0 bytes as having an unknown size. Prepare replaces the
+// batch's slices instead of modifying their elements.
 func (d *Directory) Prepare(b *Batch) {
-	known := d.KnowsLevel3()
-	noSize := func(r chunks.Run) bool { return r.Size == 0 }
-	if known && b.Type == Store && b.Tier == chunks.L2 && slices.ContainsFunc(b.Runs, noSize) {
-		b.Runs = slices.Clone(b.Runs)
-		for i := range b.Runs {
-			if b.Runs[i].Size == 0 {
-				b.Runs[i].Size = chunks.SizeKept
-			}
+	supportsTags := d.KnowsLevel3()
+	if supportsTags && b.Type == Store && b.Tier == chunks.L2 {
+		b.markUnknownSizes()
+	}
+	if supportsTags && b.Type != Store {
+		return // Only a store can add tags to the table.
+	}
+	if !slices.ContainsFunc(b.Families, func(f chunks.Family) bool { return f.Tags != "" }) {
+		return
+	}
+	omittedKeys := d.removeRejectedFamilies(b)
+	if !supportsTags && b.Type != Access {
+		b.Dropped += omittedKeys // The loss marks the server's caches as incomplete, so that they are repaired.
+	}
+}
+
+// markUnknownSizes replaces each size of 0 bytes with chunks.SizeKept. Some of LMCache's L2 adapters report a key's
+// size only for its first store.
+func (b *Batch) markUnknownSizes() {
+	if !slices.ContainsFunc(b.Runs, func(run chunks.Run) bool { return run.Size == 0 }) {
+		return
+	}
+	b.Runs = slices.Clone(b.Runs)
+	for i := range b.Runs {
+		if b.Runs[i].Size == 0 {
+			b.Runs[i].Size = chunks.SizeKept
 		}
 	}
-	tagged := func(f chunks.Family) bool { return f.Tags != "" }
-	if known && b.Type != Store || !slices.ContainsFunc(b.Families, tagged) {
-		return // nothing new comes
+}
+
+// removeRejectedFamilies removes from a batch the families that have no keys or that AdmitFamily rejects, together with
+// their runs, because an entry must not even name a rejected family. It returns the number of removed keys.
+func (d *Directory) removeRejectedFamilies(b *Batch) (removedKeys int64) {
+	keysByFamily := make([]int, len(b.Families))
+	for _, run := range b.Runs {
+		keysByFamily[run.Family] += len(run.Hashes) / b.Families[run.Family].Width
 	}
-	keys, places := make([]int, len(b.Families)), make([]int, len(b.Families))
-	for _, r := range b.Runs {
-		keys[r.Family] += len(r.Hashes) / b.Families[r.Family].Width
-	}
-	var taken []chunks.Family // an entry must not even name the others
-	for i, n := range keys {
-		if places[i] = len(taken); n > 0 && d.Takes(&b.Families[i], n) {
-			taken = append(taken, b.Families[i])
-			continue
-		}
-		if places[i] = -1; !known && b.Type != Access {
-			b.Dropped += int64(n)
-		}
-	}
-	runs := b.Runs
-	b.Families, b.Runs = taken, nil
-	for _, r := range runs {
-		if r.Family = places[r.Family]; r.Family >= 0 {
-			b.Runs = append(b.Runs, r)
+
+	const removed = -1
+	newIndex := make([]int, len(b.Families)) // index in b.Families -> index in keptFamilies, or removed
+	var keptFamilies []chunks.Family
+	for i, numKeys := range keysByFamily {
+		if numKeys > 0 && d.AdmitFamily(&b.Families[i], numKeys) {
+			newIndex[i] = len(keptFamilies)
+			keptFamilies = append(keptFamilies, b.Families[i])
+		} else {
+			newIndex[i] = removed
+			removedKeys += int64(numKeys)
 		}
 	}
+
+	var keptRuns []chunks.Run
+	for _, run := range b.Runs {
+		run.Family = newIndex[run.Family]
+		if run.Family != removed {
+			keptRuns = append(keptRuns, run)
+		}
+	}
+	b.Families = keptFamilies
+	b.Runs = keptRuns
+	return removedKeys
 }

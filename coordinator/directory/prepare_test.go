@@ -9,106 +9,124 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func taggedStore(tags ...string) Batch {
-	b := Batch{Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: 1,
-		Type: Store, Dropped: 2}
-	for i, value := range tags {
-		f := chunks.Family{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 2}
-		if value != "" {
-			f.Tags = chunks.NewTags(map[string]string{"lora": value})
+// droppedBefore is Batch.Dropped of the batches that taggedStore returns.
+const droppedBefore int64 = 2
+
+// taggedStore returns a Store batch with one family of two keys for each LoRA adapter. "" means no tags.
+func taggedStore(loraAdapters ...string) *Batch {
+	b := &Batch{
+		Holder:  chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"},
+		Seq:     1,
+		Type:    Store,
+		Dropped: droppedBefore,
+	}
+	for i, adapter := range loraAdapters {
+		family := chunks.Family{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 2}
+		if adapter != "" {
+			family.Tags = chunks.NewTags(map[string]string{"lora": adapter})
 		}
-		b.Families = append(b.Families, f)
+		b.Families = append(b.Families, family)
 		b.Runs = append(b.Runs, chunks.Run{Family: i, Ranks: 1, Size: 1, Hashes: []byte("aabb")})
 	}
 	return b
 }
 
-// While some replicas are older, keys with tags are lost like events that never came: the caches are known to be
-// incomplete, and the base model's chunks are neither mixed with them nor lost.
-func TestPrepare_OlderReplicas(t *testing.T) {
-	level := registry.Level2
-	d := &Directory{Level: func() int { return level }}
-	b := taggedStore("", "x", "", "y")
-	before := b.Runs
-	d.Prepare(&b)
-	if len(b.Runs) != 2 || b.Runs[0].Family != 0 || b.Runs[1].Family != 1 || len(b.Families) != 2 || b.Dropped != 2+4 ||
-		len(before) != 4 || before[1].Family != 1 {
-		t.Errorf("%+v", b)
+// familyIndexes returns the index of each run's family.
+func familyIndexes(runs []chunks.Run) (indexes []int) {
+	for _, run := range runs {
+		indexes = append(indexes, run.Family)
 	}
-	d.Apply(&b)
-	if s := d.Streams()[0]; !s.Gap || s.Dropped == 0 && s.Missing == 0 {
-		t.Errorf("nothing says that keys are missing: %+v", s)
-	}
-	read := taggedStore("x")
-	read.Type = Access
-	if d.Prepare(&read); len(read.Runs) != 0 || read.Dropped != 2 {
-		t.Errorf("an access: %+v", read)
-	}
-	level = registry.Level3
-	b = taggedStore("", "x")
-	if d.Prepare(&b); len(b.Runs) != 2 || b.Dropped != 2 {
-		t.Errorf("with all replicas upgraded: %+v", b)
-	}
-	if older, crowded := d.LeftOut(); older != 6 || crowded != 0 {
-		t.Errorf("%d, %d left out", older, crowded)
-	}
+	return indexes
 }
 
-// Clients cannot fill the memory with tags that they invent. What has chunks already goes on.
-func TestPrepare_TooManyTags(t *testing.T) {
+// An older replica would attribute tagged keys to the base model, so they must not reach the log.
+func TestPrepare_CountsTaggedKeysAsLostBelowLevel3(t *testing.T) {
+	level := registry.Level2
+	d := atLevel(&level)
+	store := taggedStore("", "x", "", "y")
+	originalRuns := store.Runs
+	d.Prepare(store)
+	expectEqual(t, "number of remaining families", len(store.Families), 2)
+	expectEqual(t, "families of the remaining runs", familyIndexes(store.Runs), []int{0, 1})
+	expectEqual(t, "families of the caller's runs", familyIndexes(originalRuns), []int{0, 1, 2, 3})
+	expectEqual(t, "lost events of the store", store.Dropped, droppedBefore+4)
+	d.Apply(store)
+	if got := d.Streams()[0]; !got.Gap || got.Dropped == 0 && got.Missing == 0 {
+		t.Errorf("got stream %+v, want a gap with lost events", got)
+	}
+
+	access := taggedStore("x")
+	access.Type = Access
+	d.Prepare(access)
+	expectEqual(t, "runs of the access", len(access.Runs), 0)
+	expectEqual(t, "lost events of the access", access.Dropped, droppedBefore)
+
+	level = registry.Level3
+	store = taggedStore("", "x")
+	d.Prepare(store)
+	expectEqual(t, "runs at level 3", len(store.Runs), 2)
+	expectEqual(t, "lost events at level 3", store.Dropped, droppedBefore)
+
+	forOldReplicas, forTagLimit := d.OmittedKeys()
+	expectEqual(t, "keys omitted for old replicas", forOldReplicas, uint64(6))
+	expectEqual(t, "keys omitted for the tag limit", forTagLimit, uint64(0))
+}
+
+func TestPrepare_OmitsOnlyNewTagsAtTheTagLimit(t *testing.T) {
+	const maxBatches = 10_000
 	d := &Directory{}
-	long := strings.Repeat("x", chunks.MaxTags-100)
-	var crowded uint64
-	for i := int64(1); crowded == 0; i++ {
-		b := taggedStore(fmt.Sprint(i, long))
-		b.Seq = i
-		d.Prepare(&b)
-		d.Apply(&b)
-		if _, crowded = d.LeftOut(); i > 10_000 {
-			t.Fatal("no end")
+	padding := strings.Repeat("x", chunks.MaxTags-100)
+	var omitted uint64
+	for seq := int64(1); omitted == 0; seq++ {
+		if seq > maxBatches {
+			t.Fatalf("got no omitted keys after %d different tags, want the tag limit to apply", maxBatches)
 		}
+		b := taggedStore(fmt.Sprint(seq, padding))
+		b.Seq = seq
+		d.Prepare(b)
+		d.Apply(b)
+		_, omitted = d.OmittedKeys()
 	}
-	b := taggedStore("", fmt.Sprint(1, long), "new")
-	if d.Prepare(&b); len(b.Runs) != 2 || b.Dropped != 2 {
-		t.Errorf("%+v", b.Runs)
-	}
+
+	b := taggedStore("", fmt.Sprint(1, padding), "new")
+	d.Prepare(b)
+	expectEqual(t, "runs without tags or with existing tags", len(b.Runs), 2)
+	expectEqual(t, "lost events at the tag limit", b.Dropped, droppedBefore)
+
 	d.Chunks().Drop("a")
 	d.Chunks().Sweep(1 << 20)
 	b = taggedStore("new")
-	if d.Prepare(&b); len(b.Runs) != 1 {
-		t.Error("there is no room after all chunks have gone")
-	}
+	d.Prepare(b)
+	expectEqual(t, "runs with new tags after all chunks are gone", len(b.Runs), 1)
 }
 
-// Some adapters say 0 bytes for a key that they have stored before, even if it was deleted since. Its size stays what
-// it was, or is that of the same chunk in L1, or of others like it.
-func TestPrepare_SizeOnce(t *testing.T) {
+// Some L2 adapters report 0 bytes for a key that they have stored before, even if the key was deleted in between.
+func TestPrepare_InfersTheSizeOfZeroByteL2StoresFromLevel3(t *testing.T) {
 	level := registry.Level3
-	d := &Directory{Level: func() int { return level }}
+	d := atLevel(&level)
 	seq := int64(0)
-	store := func(tier chunks.Tier, size int64, hashes string, want int64) {
+	store := func(tier chunks.Tier, hash string, size int64) (l2Bytes int64) {
 		t.Helper()
 		seq++
 		b := taggedStore("")
-		b.Tier, b.Seq, b.Runs[0].Size, b.Runs[0].Hashes = tier, seq, size, []byte(hashes)
-		if d.Prepare(&b); d.Apply(&b) != Applied {
-			t.Fatal("refused")
-		}
-		got := int64(0)
-		for _, u := range d.Chunks().Usage() {
-			if u.Tier == chunks.L2 {
-				got = u.Bytes
+		b.Tier = tier
+		b.Seq = seq
+		b.Runs[0].Size = size
+		b.Runs[0].Hashes = []byte(hash)
+		d.Prepare(b)
+		expectEqual(t, "verdict", d.Apply(b), Applied)
+		for _, usage := range d.Chunks().Usage() {
+			if usage.Tier == chunks.L2 {
+				l2Bytes = usage.Bytes
 			}
 		}
-		if got != want {
-			t.Errorf("store %s of %d bytes: %d in L2, want %d", hashes, size, got, want)
-		}
+		return l2Bytes
 	}
-	store(chunks.L2, 100, "aa", 100)
-	store(chunks.L2, 0, "aa", 100)
-	store(chunks.L2, 0, "bb", 200)
-	store(chunks.L1, 40, "cc", 200)
-	store(chunks.L2, 0, "cc", 240)
-	level = registry.Level2 // as older replicas do
-	store(chunks.L2, 0, "aa", 140)
+	expectEqual(t, "L2 bytes after a store with a size", store(chunks.L2, "aa", 100), int64(100))
+	expectEqual(t, "L2 bytes with the key's previous size", store(chunks.L2, "aa", 0), int64(100))
+	expectEqual(t, "L2 bytes with the family's average size", store(chunks.L2, "bb", 0), int64(200))
+	expectEqual(t, "L2 bytes after an L1 store", store(chunks.L1, "cc", 40), int64(200))
+	expectEqual(t, "L2 bytes with the size of the L1 copy", store(chunks.L2, "cc", 0), int64(240))
+	level = registry.Level2
+	expectEqual(t, "L2 bytes at level 2, which takes 0 literally", store(chunks.L2, "aa", 0), int64(140))
 }

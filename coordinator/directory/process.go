@@ -15,36 +15,37 @@ const (
 	ProcessEnded
 )
 
-// Process returns the current process of a registered server.
-func (d *Directory) Process(id string) (p ServerProcess, registered bool) {
+// Process returns the identity of a registered server's current process, which a job stores to detect a restart.
+func (d *Directory) Process(id string) (process ServerProcess, registered bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	s, registered := d.servers.get(id)
+	server, registered := d.servers.get(id)
 	if !registered {
-		return p, false
+		return process, false
 	}
-	p = ServerProcess{ID: id, RegistrationID: s.Lease, Incarnation: -1}
-	if c, reports := d.streams.get(id); reports && !d.awaitsReport(c) {
-		p.Incarnation = c.Incarnation
+	process = ServerProcess{ID: id, RegistrationID: server.Lease, Incarnation: noIncarnation}
+	if stream, hasStream := d.streams.get(id); hasStream && !d.streamMayBeOutdated(stream) {
+		process.Incarnation = stream.Incarnation
 	}
-	return p, true
+	return process, true
 }
 
-// ProcessState returns what has become of a process, and the server's current registration ID.
-func (d *Directory) ProcessState(p ServerProcess) (state ProcessState, registrationID uint64) {
+// ProcessState returns whether a process is still running, has registered again or has ended. registrationID is the ID
+// of the server's current registration, or 0 if the server is not registered.
+func (d *Directory) ProcessState(process ServerProcess) (state ProcessState, registrationID uint64) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	s, registered := d.servers.get(p.ID)
+	server, registered := d.servers.get(process.ID)
 	if registered {
-		registrationID = s.Lease
+		registrationID = server.Lease
 	}
-	c, reports := d.streams.get(p.ID)
+	stream, hasStream := d.streams.get(process.ID)
 	switch {
-	case registered && registrationID == p.RegistrationID:
+	case registered && registrationID == process.RegistrationID:
 		return ProcessRunning, registrationID
-	case !reports || c.Left || c.Incarnation != p.Incarnation:
+	case !hasStream || stream.Left || stream.Incarnation != process.Incarnation:
 		return ProcessEnded, registrationID
-	case !registered || d.awaitsReport(c):
+	case !registered || d.streamMayBeOutdated(stream):
 		return ProcessUnknown, registrationID
 	}
 	return ProcessReregistered, registrationID

@@ -5,79 +5,84 @@ import (
 	"strings"
 )
 
-// MaxQuotas is how many tenants can have a quota of their own. It is part of the state's rules.
+// MaxQuotas is the maximum number of tenants with their own quota. All replicas must use the same value.
 const MaxQuotas = 100_000
 
-// Quota is how much a tenant may keep in L2.
+// NoQuota is used in place of a number of bytes to mean that no quota is set.
+const NoQuota = -1
+
+// Quota limits the bytes that one tenant may store in L2.
 type Quota struct {
-	Salt  string
+	Salt  string // the tenant's cache_salt
 	Bytes int64
 }
 
-// None stands for no quota.
-const None = -1
-
-// SetQuota sets a tenant's quota, or removes it if bytes is None. was reports whether the tenant had a quota. full
-// reports that nothing changed because of MaxQuotas or MaxQuotaBytes.
-func (d *Directory) SetQuota(salt string, bytes int64) (was, full bool) {
+// SetQuota sets a tenant's own quota, or removes it if bytes is NoQuota. existed reports whether the tenant had its own
+// quota before. full reports that nothing changed because of MaxQuotas or MaxQuotaBytes.
+func (d *Directory) SetQuota(salt string, bytes int64) (existed, full bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	was = d.quotas.has(salt)
+	existed = d.quotas.has(salt)
 	switch {
-	case bytes == None:
+	case bytes == NoQuota:
 		d.quotas.remove(salt)
-	case !was && !d.newQuotaFits(salt):
+	case !existed && !d.newQuotaFits(salt):
 		return false, true
 	default:
-		d.quotas.set(salt, Quota{salt, bytes})
+		d.quotas.set(salt, Quota{Salt: salt, Bytes: bytes})
 	}
-	return was, false
+	return existed, false
 }
 
-// SetDefaultQuota sets the quota of all tenants without one of their own, or removes it with
-// None.
+// SetDefaultQuota sets the quota of all tenants that have none of their own, or removes it if bytes is NoQuota.
 func (d *Directory) SetDefaultQuota(bytes int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.defaultQuota = bytes + 1
+	d.defaultQuotaPlusOne = bytes + 1
 }
 
-// Quota returns a tenant's own quota.
+// Quota returns a tenant's own quota, or false if the tenant has none. It ignores the default quota.
 func (d *Directory) Quota(salt string) (bytes int64, ok bool) {
-	q, ok := find(d, &d.quotas, salt)
-	return q.Bytes, ok
+	quota, ok := lookup(d, &d.quotas, salt)
+	return quota.Bytes, ok
 }
 
-// Quotas returns the tenants' own quotas, by salt.
+// Quotas returns the quotas of all tenants that have their own, sorted by salt.
 func (d *Directory) Quotas() []Quota {
-	return bySalt(listed(d, &d.quotas).all())
+	return sortBySalt(captureMap(d, &d.quotas).toSlice())
 }
 
-// DefaultQuota returns the quota of tenants without one of their own.
+// DefaultQuota returns the quota of the tenants that have none of their own, or NoQuota and false if it is not set.
 func (d *Directory) DefaultQuota() (bytes int64, ok bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.defaultQuota - 1, d.defaultQuota > 0
+	return d.defaultQuotaPlusOne - 1, d.defaultQuotaPlusOne > 0
 }
 
-// Limit returns the quota that applies to a tenant, or None.
-func (d *Directory) Limit(salt string) int64 {
+// EffectiveQuota returns the quota in bytes that applies to a tenant: its own, else the default quota, else NoQuota.
+func (d *Directory) EffectiveQuota(salt string) int64 {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	if q, ok := d.quotas.get(salt); ok {
-		return q.Bytes
-	}
-	return d.defaultQuota - 1
+	return d.effectiveQuotaLocked(salt)
 }
 
-// HasQuotas reports whether any tenant has a quota.
+// effectiveQuotaLocked returns a tenant's own quota, else the default quota, else NoQuota. The caller holds d.mu.
+func (d *Directory) effectiveQuotaLocked(salt string) int64 {
+	if quota, found := d.quotas.get(salt); found {
+		return quota.Bytes
+	}
+	return d.defaultQuotaPlusOne - 1
+}
+
+// HasQuotas reports whether the default quota or any tenant's own quota is set.
 func (d *Directory) HasQuotas() bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.defaultQuota > 0 || d.quotas.len() > 0
+	return d.defaultQuotaPlusOne > 0 || d.quotas.len() > 0
 }
 
-func bySalt(all []Quota) []Quota {
-	slices.SortFunc(all, func(a, b Quota) int { return strings.Compare(a.Salt, b.Salt) })
-	return all
+// sortBySalt sorts quotas in place by salt, and returns them.
+func sortBySalt(quotas []Quota) []Quota {
+	slices.SortFunc(quotas, func(a, b Quota) int { return strings.Compare(a.Salt, b.Salt) })
+	return quotas
 }

@@ -3,6 +3,7 @@ package directory
 import (
 	"fmt"
 	"maps"
+	"slices"
 
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -11,10 +12,11 @@ import (
 // backup was taken from. A restored registration is therefore unverified until its server registers
 // with this cluster. The server does so because its next heartbeat gets 404.
 
-// restoreMark says whether a fact was restored from a backup, and where that knowledge is kept.
+// restoreMark says whether a registration was restored from a backup, and whether that mark is replicated.
 type restoreMark uint8
 
 const (
+	// notRestored is the mark of a server that has registered with this cluster.
 	notRestored restoreMark = iota
 	// restoredReplicated is part of the replicated state. It needs format level 4.
 	restoredReplicated
@@ -23,12 +25,36 @@ const (
 	restoredLocal
 )
 
-// Restored is the replicated part of what a restore has left unconfirmed.
+// Restored lists what a restore from a backup has left unverified, in the form that snapshots store.
 type Restored struct {
 	// AwaitingContact is true if no server has registered since the restore.
 	AwaitingContact bool
 	// Unverified holds the registration IDs of the unverified servers, in order of registration.
 	Unverified []uint64
+}
+
+// MarkRestored marks the state as restored from a backup, at the cluster's current format level. See
+// MarkRestoredAtLevel.
+func (d *Directory) MarkRestored() {
+	level := registry.NewestLevel
+	if d.Level != nil {
+		level = d.Level()
+	}
+	d.MarkRestoredAtLevel(level)
+}
+
+// MarkRestoredAtLevel marks the state as restored from a backup, with the effect of the given format level. Every
+// server becomes unverified, every L1 cache and L2 pool is marked as incomplete, and all running jobs fail. The current
+// pool repair is discarded, so that the next repair may have any term and number.
+func (d *Directory) MarkRestoredAtLevel(level int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.markUnverified(level)
+	d.repairs.Listing = Listing{}
+	d.abandonJobs()
+	for _, id := range slices.Sorted(maps.Keys(d.streams.indexOf)) {
+		d.markCachesIncomplete(d.streams.edit(id))
+	}
 }
 
 // Unverified reports whether the registration came from a restored backup. No request may be sent to
@@ -37,12 +63,13 @@ type Restored struct {
 // Below format level 4 the mark is not replicated, so code that applies an entry must not depend on it.
 func (s *Server) Unverified() bool { return s.restored != notRestored }
 
-// Copying returns the server's drain or warm-up. An unverified server has none, whatever the backup said.
-func (s *Server) Copying() Copying {
+// CopyMark returns the server's level 3 mark of a drain or warm-up. An unverified server has no mark, even if the
+// backup contained one.
+func (s *Server) CopyMark() CopyMark {
 	if s.Unverified() {
-		return Copying{}
+		return CopyMark{}
 	}
-	return s.Registration.Copying()
+	return s.Registration.CopyMark()
 }
 
 // Unverified reports whether a server's registration came from a restored backup, and the server has
@@ -50,8 +77,8 @@ func (s *Server) Copying() Copying {
 func (d *Directory) Unverified(id string) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	s, registered := d.servers.get(id)
-	return registered && s.Unverified()
+	server, registered := d.servers.get(id)
+	return registered && server.Unverified()
 }
 
 // AwaitingContact reports whether the state came from a backup with MP servers, and no server has
@@ -66,37 +93,37 @@ func (d *Directory) AwaitingContact() bool {
 // replicated. The leader must expire them, or a replica that starts from a snapshot would trust them.
 func (d *Directory) RestoredBelowLevel4() []uint64 {
 	var registrationIDs []uint64
-	for s := range listed(d, &d.servers).each() {
-		if s.restored == restoredLocal {
-			registrationIDs = append(registrationIDs, s.Lease)
+	for server := range captureMap(d, &d.servers).each() {
+		if server.restored == restoredLocal {
+			registrationIDs = append(registrationIDs, server.Lease)
 		}
 	}
 	return registrationIDs
 }
 
-// markRestored marks every registration as unverified. From format level 4 on, it also removes the
-// drain and warm-up notes. The caller holds d.mu.
-func (d *Directory) markRestored(level int) {
+// markUnverified marks every registration as unverified. From format level 4 on, it also removes the
+// level 3 copy marks. The caller holds d.mu.
+func (d *Directory) markUnverified(level int) {
 	mark := restoredLocal
 	if level >= registry.Level4 {
 		mark = restoredReplicated
 	}
-	for _, s := range d.servers.all() {
-		s.restored = mark
-		if _, hasNote := s.Metadata[notedCopying]; hasNote && mark == restoredReplicated {
-			s.Metadata = maps.Clone(s.Metadata)
-			delete(s.Metadata, notedCopying)
+	for _, server := range d.servers.toSlice() {
+		server.restored = mark
+		if _, hasCopyMark := server.Metadata[annotationCopyMark]; hasCopyMark && mark == restoredReplicated {
+			server.Metadata = maps.Clone(server.Metadata)
+			delete(server.Metadata, annotationCopyMark)
 		}
-		d.servers.set(s.ID, s)
+		d.servers.set(server.ID, server)
 		d.awaitingContact = mark
 	}
-	d.dropped = nil
-	d.joined.Add(1)
-	d.noted.Add(1)
+	d.detachedMarks = nil
+	d.membersVersion.Add(1)
+	d.marksVersion.Add(1)
 }
 
-// replicatedMarks returns the marks that belong into a snapshot.
-func (s *state) replicatedMarks() Restored {
+// replicatedRestoreMarks returns the restore marks that a snapshot must contain. It omits the restoredLocal marks.
+func (s *state) replicatedRestoreMarks() Restored {
 	marks := Restored{AwaitingContact: s.awaitingContact == restoredReplicated}
 	for server := range s.servers.each() {
 		if server.restored == restoredReplicated {
@@ -106,15 +133,15 @@ func (s *state) replicatedMarks() Restored {
 	return marks
 }
 
-// loadMarks applies the marks of a snapshot to the servers that have been loaded from it.
-func (s *state) loadMarks(marks Restored) error {
+// loadRestoreMarks marks the servers that a snapshot lists as unverified. The servers must have been loaded already.
+func (s *state) loadRestoreMarks(marks Restored) error {
 	if marks.AwaitingContact {
 		s.awaitingContact = restoredReplicated
 	}
 	remaining := marks.Unverified
-	for _, server := range s.servers.all() {
+	for _, server := range s.servers.toSlice() {
 		if len(remaining) > 0 && remaining[0] == server.Lease {
-			s.servers.change(server.ID).restored = restoredReplicated
+			s.servers.edit(server.ID).restored = restoredReplicated
 			remaining = remaining[1:]
 		}
 	}

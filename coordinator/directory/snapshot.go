@@ -6,172 +6,175 @@ import (
 	"strings"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/registry"
 )
 
-// State is the fleet: its chunk size and its members.
-type State struct {
-	ChunkSize int64 // 0 until it is bound
-	Changes   Changes
-	Servers   []Server // in the order in which they came
-}
+// This file exports the state for snapshots and digests, and loads it from snapshots. Package coordinator encodes it.
 
-// Server is a registered MP server.
-type Server struct {
-	Registration
-	// Again: it was registered already when it registered last.
-	Again bool
-
-	restored restoreMark // see Unverified
-}
-
-// Registration is what an MP server says of itself.
-type Registration struct {
-	ID       string
-	IP       string
-	HTTPPort int64
-	Metadata map[string]string
-	P2PURL   string // "" for none
-	MQPort   int64  // 0 for none
-	// Lease names this registration: whoever proposes it draws a random number. What is
-	// judged later, such as a silence, is judged about a lease, so that a server which has
-	// registered again meanwhile is left alone.
-	Lease uint64
-	At    registry.Micros
-}
-
-// Changes count what has happened to the members since the cluster began.
-type Changes struct {
-	Registered, Again, Deregistered, Expired uint64
-}
-
-// Whole is everything in a Directory but the table of placements.
-type Whole struct {
-	State
-	Counts       Counts
-	Cursors      []Cursor   // by instance
-	Quotas       []Quota    // by salt
-	DefaultQuota int64      // or None
-	Positions    []Position // by source
-	Pins         []Pin      // legacy pins, in the order in which they were first pinned
-	Once         []uint64   // the changes of pins that are remembered
-	Generation   uint64
-	Old, Young   []Content // packed, in the order in which they came
-	Losses       []Loss    // in the order in which they came
-	Healing      Healing
-	Jobs         []Job // in order of creation
-	Tickets      Tickets
-	PinObjects   PinState
-	Restored     Restored
+// FullState is the entire replicated state except for the table of placements, in the form that snapshots store.
+type FullState struct {
+	State                         // chunk size and registered servers
+	Counts       BatchStats       // counters of event ingest
+	Cursors      []Cursor         // event streams, sorted by server ID
+	Quotas       []Quota          // sorted by salt
+	DefaultQuota int64            // in bytes, or NoQuota
+	Positions    []Position       // read offsets, sorted by source
+	Pins         []Pin            // legacy pins, in the order in which they were first pinned
+	Once         []uint64         // the most recent idempotency keys, oldest first
+	Generation   uint64           // number of the current generation of token IDs
+	Old          []ChunkTokens    // previous generation, with packed token IDs, in insertion order
+	Young        []ChunkTokens    // current generation, with packed token IDs, in insertion order
+	Losses       []IncompletePool // in the order in which the pools were marked
+	Healing      RepairState      // repair counters, and the current pool repair
+	Jobs         []Job            // in order of creation
+	Tickets      Tickets          // the most recent write tickets
+	PinObjects   PinState         // pins and leases from format level 4 on
+	Restored     Restored         // what a restore from a backup has left unverified
 	// PrefixStoreOnly is true after Directory.DropGenerations. Old and Young are then empty.
 	PrefixStoreOnly bool
 }
 
-// Captured is a Directory between two changes, to be read beside later ones.
+// Captured is an immutable point-in-time view of a Directory. Any goroutine may read it while the directory changes.
 type Captured struct {
-	*chunks.Frozen // the table of placements; the field keeps its name
+	// Frozen is the snapshot of the table of placements. The field keeps its released name.
+	*chunks.Frozen
 	state
 }
 
-// Capture returns what is there now, or nil if nothing has ever changed it. It takes little
-// time. Only whoever changes the directory may call it, and has to call Release.
+// Capture returns a view of the current state, or nil if the directory is still in its initial state. It copies
+// pointers instead of values, so it is fast. Only the writer may call Capture, and Release must be called on the view.
 func (d *Directory) Capture() *Captured {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.untouched() {
+	if d.isInitial() {
 		return nil
 	}
-	c := &Captured{d.Chunks().Snapshot(), d.state}
-	c.servers, c.streams, c.quotas = d.servers.capture(), d.streams.capture(), d.quotas.capture()
-	c.positions, c.pins, c.losses = d.positions.capture(), d.pins.capture(), d.losses.capture()
-	c.jobs = jobTable{all: d.jobs.all.capture()}
-	c.pinTable = d.pinTable.capture()
-	c.contents.old.pages = slices.Clone(d.contents.old.pages)
-	c.contents.young.pages = slices.Clone(d.contents.young.pages)
-	c.tickets.Recent = slices.Clone(d.tickets.Recent)
-	c.healing.Listing.Filter = slices.Clone(d.healing.Listing.Filter)
-	return c
+	view := &Captured{Frozen: d.Chunks().Snapshot(), state: d.state}
+
+	// Replace everything that later changes would modify in place.
+	view.servers = d.servers.capture()
+	view.streams = d.streams.capture()
+	view.quotas = d.quotas.capture()
+	view.positions = d.positions.capture()
+	view.legacyPins = d.legacyPins.capture()
+	view.incompletePools = d.incompletePools.capture()
+	view.jobs = jobTable{byID: d.jobs.byID.capture()}
+	view.pinTable = d.pinTable.capture()
+	view.generations.previous.pages = slices.Clone(d.generations.previous.pages)
+	view.generations.current.pages = slices.Clone(d.generations.current.pages)
+	view.tickets.Recent = slices.Clone(d.tickets.Recent)
+	view.repairs.Listing.Filter = slices.Clone(d.repairs.Listing.Filter)
+	return view
 }
 
-func (d *Directory) untouched() bool {
-	if len(d.tickets.Recent) > 0 || d.prefixStoreOnly {
-		return false
+// isInitial reports whether the state equals that of a new Directory, so that a snapshot can omit it. The caller holds
+// d.mu.
+func (d *Directory) isInitial() bool {
+	return d.chunkSize == 0 &&
+		d.changes == Changes{} &&
+		d.streams.len() == 0 &&
+		d.positions.len() == 0 &&
+		d.batchStats == BatchStats{} &&
+		d.incompletePools.len() == 0 &&
+		d.repairs.isInitial() &&
+		d.generations.number == 0 &&
+		!d.prefixStoreOnly &&
+		d.quotas.len() == 0 &&
+		d.defaultQuotaPlusOne == 0 &&
+		d.pinTable.isInitial() &&
+		len(d.idempotencyKeys) == 0 &&
+		len(d.tickets.Recent) == 0
+}
+
+// FullState returns the captured state except for the table of placements, in the same order on all replicas.
+func (c *Captured) FullState() *FullState {
+	full := &FullState{
+		State:           State{ChunkSize: c.chunkSize, Changes: c.changes, Servers: c.servers.toSlice()},
+		Counts:          c.batchStats,
+		Cursors:         c.streams.toSlice(),
+		Quotas:          sortBySalt(c.quotas.toSlice()),
+		DefaultQuota:    c.defaultQuotaPlusOne - 1,
+		Positions:       c.positions.toSlice(),
+		Pins:            c.legacyPins.toSlice(),
+		Once:            c.idempotencyKeys,
+		Generation:      c.generations.number,
+		Old:             c.generations.previous.pages.export(),
+		Young:           c.generations.current.pages.export(),
+		Losses:          c.incompletePools.toSlice(),
+		Healing:         c.repairs,
+		Jobs:            c.jobs.byID.toSlice(),
+		Tickets:         c.tickets,
+		PinObjects:      c.pinTable.export(),
+		Restored:        c.replicatedRestoreMarks(),
+		PrefixStoreOnly: c.prefixStoreOnly,
 	}
-	return d.chunkSize == 0 && d.changes == (Changes{}) && d.counts == (Counts{}) && d.defaultQuota == 0 &&
-		len(d.once) == 0 && d.contents.generation == 0 && d.healing.untouched() && d.pinTable.untouched() &&
-		d.streams.len()+d.quotas.len()+d.positions.len()+d.losses.len() == 0
+	slices.SortFunc(full.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
+	slices.SortFunc(full.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
+	return full
 }
 
-// Whole returns everything but the table of placements.
-func (c *Captured) Whole() *Whole {
-	w := &Whole{
-		State:  State{ChunkSize: c.chunkSize, Changes: c.changes, Servers: c.servers.all()},
-		Counts: c.counts, Cursors: c.streams.all(), Quotas: bySalt(c.quotas.all()), DefaultQuota: c.defaultQuota - 1,
-		Positions: c.positions.all(), Pins: c.pins.all(), Once: c.once, Losses: c.losses.all(), Healing: c.healing,
-		Generation: c.contents.generation, Old: c.contents.old.pages.public(), Young: c.contents.young.pages.public(),
-		PinObjects: c.pinTable.export(),
-	}
-	w.Tickets = c.tickets
-	w.PrefixStoreOnly = c.prefixStoreOnly
-	w.Restored = c.replicatedMarks()
-	w.Jobs = c.jobs.all.all()
-	slices.SortFunc(w.Cursors, func(a, b Cursor) int { return strings.Compare(a.Instance, b.Instance) })
-	slices.SortFunc(w.Positions, func(a, b Position) int { return strings.Compare(a.Source, b.Source) })
-	return w
-}
-
-// Load checks what Whole has returned, and returns what makes it and the table the state.
-func (d *Directory) Load(w *Whole, table *chunks.Table) (install func(), err error) {
-	s := state{
-		chunkSize: w.ChunkSize, changes: w.Changes, counts: w.Counts, defaultQuota: w.DefaultQuota + 1, once: w.Once,
-		healing: w.Healing,
+// Load validates the state and the table of placements from a snapshot, and builds their indexes without changing the
+// directory. Calling install then replaces the directory's state with them.
+func (d *Directory) Load(full *FullState, table *chunks.Table) (install func(), err error) {
+	loaded := state{
+		chunkSize:           full.ChunkSize,
+		changes:             full.Changes,
+		batchStats:          full.Counts,
+		repairs:             full.Healing,
+		prefixStoreOnly:     full.PrefixStoreOnly,
+		defaultQuotaPlusOne: full.DefaultQuota + 1,
+		idempotencyKeys:     full.Once,
+		tickets:             full.Tickets,
 	}
 	err = errors.Join(
-		s.servers.load("server", w.Servers, MaxServers, func(s *Server) string { return s.ID }),
-		s.streams.load("stream", w.Cursors, MaxStreams, func(c *Cursor) string { return c.Instance }),
-		s.quotas.load("quota", w.Quotas, MaxQuotas, func(q *Quota) string { return q.Salt }),
-		s.positions.load("position", w.Positions, MaxPositions, func(p *Position) string { return p.Source }),
-		s.losses.load("loss", w.Losses, maxLosses, func(l *Loss) Pool { return l.Pool }),
-		w.Healing.check(),
-		s.jobs.load(w.Jobs),
-		s.pinTable.load(&w.PinObjects),
-		s.loadMarks(w.Restored),
-		s.pins.load("pin", w.Pins, MaxPins, func(p *Pin) chunks.Name { return pinOf(p.Key) }),
+		loaded.servers.load("server", full.Servers, MaxServers, func(s *Server) string { return s.ID }),
+		loaded.streams.load("stream", full.Cursors, MaxStreams, func(c *Cursor) string { return c.Instance }),
+		loaded.quotas.load("quota", full.Quotas, MaxQuotas, func(q *Quota) string { return q.Salt }),
+		loaded.positions.load("position", full.Positions, MaxPositions, func(p *Position) string { return p.Source }),
+		loaded.incompletePools.load("incomplete pool", full.Losses, maxIncompletePools,
+			func(p *IncompletePool) Pool { return p.Pool }),
+		full.Healing.Listing.checkFilterSize(),
+		loaded.jobs.load(full.Jobs),
+		loaded.pinTable.load(&full.PinObjects),
+		loaded.loadRestoreMarks(full.Restored),
+		loaded.legacyPins.load("pin", full.Pins, MaxPins, func(p *Pin) chunks.Name { return legacyPinName(p.Key) }),
 	)
 	if err != nil {
 		return nil, err
 	}
-	for p := range s.pins.each() {
-		s.leases.add(pinOf(p.Key), p.Lease)
+
+	for pin := range loaded.legacyPins.each() {
+		loaded.legacyLeases.add(legacyPinName(pin.Key), pin.Lease)
 	}
-	s.tickets = w.Tickets
-	s.prefixStoreOnly = w.PrefixStoreOnly
-	index := d.indexed(w.ChunkSize)
-	s.contents.put(w.Old, index)
-	s.contents.turn(w.Generation)
-	s.contents.put(w.Young, index)
+	filter := d.fragmentFilter(full.ChunkSize)
+	loaded.generations.addMissing(full.Old, filter)
+	loaded.generations.rotate(full.Generation)
+	loaded.generations.addMissing(full.Young, filter)
+
 	return func() {
-		d.replace(s, table)
+		d.replaceState(loaded, table)
 		d.Prefixes().ImportDone()
-		d.storePrefixes(w.Old)
-		d.storePrefixes(w.Young)
+		d.storePrefixes(full.Old)
+		d.storePrefixes(full.Young)
 	}, nil
 }
 
-// Reset makes the state that of a new Directory.
+// Reset discards the entire state and empties the prefix store, as if the directory were new.
 func (d *Directory) Reset() {
-	d.replace(state{}, nil)
+	d.replaceState(state{}, nil)
 	d.Prefixes().Reset()
 }
 
-func (d *Directory) replace(s state, table *chunks.Table) {
+// replaceState installs a new state and table of placements, invalidates all caches, and wakes the watcher. A nil table
+// means an empty one.
+func (d *Directory) replaceState(s state, table *chunks.Table) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.state, d.dropped = s, nil
-	d.joined.Add(1)
-	d.noted.Add(1)
-	d.loads++
+	d.state = s
+	d.detachedMarks = nil
+	d.membersVersion.Add(1)
+	d.marksVersion.Add(1)
+	d.tableVersion++
 	d.table.Store(table)
 	d.indexPrefixFragments(d.chunkSize)
-	d.Applied()
+	d.NotifyWatcher()
 }

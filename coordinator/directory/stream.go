@@ -9,7 +9,7 @@ import (
 
 // Limits of the state that is kept for event streams. All replicas must use the same values.
 const (
-	// MaxStreams is the maximum number of event streams, including those of servers that have left.
+	// MaxStreams is the maximum number of event streams, including those of absent servers.
 	MaxStreams = 2 * MaxServers
 	// MaxCapacities is the maximum number of holders for which a server can declare a capacity.
 	MaxCapacities = 64
@@ -17,41 +17,44 @@ const (
 	// maxHoles and maxEnded limit Cursor.Holes and Cursor.Ended. The oldest element is dropped first.
 	maxHoles = 16
 	maxEnded = 8
+)
 
-	// silentFor is how long the L1 index of an expired server is kept in case the server returns.
-	silentFor registry.Micros = 3600e6
-	// leftFor is how long the stream of a deregistered server is kept.
-	leftFor registry.Micros = 24 * 3600e6
+// Placeholders for the numbers of a Cursor that are not known yet.
+const (
+	noIncarnation = -1 // Cursor.Incarnation before the server's first batch
+	noRevision    = -1 // Cursor.Revision before the next declaration of capacities
 )
 
 // Cursor is the replicated state of one server's event stream.
 type Cursor struct {
+	// Instance is the ID of the server.
 	Instance string
 	// Incarnation identifies the process that owns the stream. It is -1 if the server deregistered
 	// before its first batch.
 	Incarnation int64
 	// Next is the position of the next expected batch.
-	Next Place
-	// Gap is true while the server's L1 index may be wrong because events were lost. GapSince is the
-	// time of the first such loss by the server's clock, or 0 if unknown.
-	Gap      bool
+	Next StreamPosition
+	// Gap is true while the server's L1 index may be wrong because events were lost.
+	Gap bool
+	// GapSince is the time of the loss that set Gap, by the server's clock, or 0 if unknown.
 	GapSince registry.Micros
 	// Missing counts the batches that never arrived, and Dropped the events that the server reported
 	// as lost. Both cover the whole incarnation, including gaps that have been repaired.
 	Missing, Dropped int64
-	// Reported is the server's own latest count of lost events, or -1 if it is not known yet.
+	// Reported is the server's own latest count of lost events (Batch.Dropped), or -1 if it is not known yet.
 	Reported int64
 	// Sent is the latest timestamp of a batch, by the server's clock.
 	Sent registry.Micros
 	// Holes lists the skipped positions in ascending order.
 	Holes []Hole
-	// Ended lists earlier incarnations, oldest first.
+	// Ended lists the incarnations of the server's earlier processes, oldest first.
 	Ended []int64
 
 	// Left is true if the server has deregistered. Its L1 events and capacities are rejected until it
 	// registers again or a new process reports.
 	Left bool
-	// Silent is true if the server has deregistered or expired. Its L1 is hidden meanwhile.
+	// Silent is true while the server is absent: it has deregistered or expired, and has not reported since.
+	// Lookups do not return its L1 placements meanwhile.
 	Silent bool
 	// Since is the time at which the server deregistered or expired.
 	Since registry.Micros
@@ -60,31 +63,41 @@ type Cursor struct {
 	Renewed bool
 
 	// Revision is the revision of Capacities, or -1 if any declaration replaces them.
-	Revision   int64
-	Capacities []Declared
+	Revision int64
+	// Capacities is the server's latest declaration of the capacities of its holders.
+	Capacities []DeclaredCapacity
 	// Mounts lists the L2 pools that the server has named in any batch.
 	Mounts []Mount
 }
 
-// Place is a position in an event stream: a batch number, and a part number within that batch.
-type Place struct{ Seq, Part int64 }
+// StreamPosition is a position in an event stream: a batch number, and a part number within that batch.
+type StreamPosition struct{ Seq, Part int64 }
 
-func (p Place) before(q Place) bool { return p.Seq < q.Seq || p.Seq == q.Seq && p.Part < q.Part }
-
-// Hole is a range of skipped positions. It includes From and excludes To.
-type Hole struct{ From, To Place }
-
-// Counts holds the numbers of batches by result, and of lost batches and events, since the cluster began.
-type Counts struct {
-	Applied, Duplicate, Late, Stale, Refused uint64
-	Missing, Dropped                         uint64
+// before reports whether p comes earlier in the stream than other.
+func (p StreamPosition) before(other StreamPosition) bool {
+	return p.Seq < other.Seq || p.Seq == other.Seq && p.Part < other.Part
 }
 
-// counter returns the field that counts the batches with a result.
-func (n *Counts) counter(v Verdict) *uint64 {
+// Hole is a range of stream positions whose batches never arrived in order. It includes From and excludes To.
+type Hole struct{ From, To StreamPosition }
+
+// BatchStats holds the counters of event ingest since the cluster was created.
+type BatchStats struct {
+	// Applied, Duplicate, Late, Stale and Refused count the batches with the Verdict of the same name.
+	Applied, Duplicate, Late, Stale, Refused uint64
+	// Missing counts the batches that never arrived, and Dropped the events that servers reported as lost.
+	Missing, Dropped uint64
+}
+
+// counter returns the field that counts the batches with a verdict.
+func (s *BatchStats) counter(verdict Verdict) *uint64 {
 	return [...]*uint64{
-		Applied: &n.Applied, Duplicate: &n.Duplicate, Late: &n.Late, Stale: &n.Stale, Refused: &n.Refused,
-	}[v]
+		Applied:   &s.Applied,
+		Duplicate: &s.Duplicate,
+		Late:      &s.Late,
+		Stale:     &s.Stale,
+		Refused:   &s.Refused,
+	}[verdict]
 }
 
 // Stream summarizes the event stream of an active server. See Cursor for the meaning of its fields.
@@ -99,8 +112,15 @@ type Stream struct {
 	GapSince    registry.Micros `json:"-"`
 }
 
+// newCursor returns the cursor of a stream that expects batch 1 of a process.
 func newCursor(instance string, incarnation int64) Cursor {
-	return Cursor{Instance: instance, Incarnation: incarnation, Next: Place{Seq: 1}, Reported: -1, Revision: -1}
+	return Cursor{
+		Instance:    instance,
+		Incarnation: incarnation,
+		Next:        StreamPosition{Seq: 1},
+		Reported:    UnknownCount,
+		Revision:    noRevision,
+	}
 }
 
 // forNewProcess returns the cursor with which another process of the same server starts.
@@ -115,52 +135,54 @@ func (c *Cursor) forNewProcess(incarnation int64) Cursor {
 }
 
 // skipped reports whether a position lies in one of the stream's holes.
-func (c *Cursor) skipped(at Place) bool {
-	return slices.ContainsFunc(c.Holes, func(h Hole) bool { return !at.before(h.From) && at.before(h.To) })
+func (c *Cursor) skipped(position StreamPosition) bool {
+	return slices.ContainsFunc(c.Holes, func(hole Hole) bool {
+		return !position.before(hole.From) && position.before(hole.To)
+	})
 }
 
-// cursors returns all streams, sorted by instance. The caller must not modify them.
-func (d *Directory) cursors() []*Cursor {
+// sortedCursors returns the cursors of all streams, sorted by server ID. The caller must not modify them.
+func (d *Directory) sortedCursors() []*Cursor {
 	byInstance := func(a, b *Cursor) int { return strings.Compare(a.Instance, b.Instance) }
-	return slices.SortedFunc(listed(d, &d.streams).each(), byInstance)
+	return slices.SortedFunc(captureMap(d, &d.streams).each(), byInstance)
 }
 
-// Streams returns the streams of all servers that have neither expired nor left, sorted by instance.
+// Streams returns the streams of all servers that have neither expired nor deregistered, sorted by server ID.
 func (d *Directory) Streams() []Stream {
 	var streams []Stream
-	for _, c := range d.cursors() {
-		if c.Silent || c.Incarnation < 0 {
+	for _, cursor := range d.sortedCursors() {
+		if cursor.Silent || cursor.Incarnation < 0 {
 			continue
 		}
-		newestSeq := c.Next.Seq
-		if c.Next.Part == 0 {
+		newestSeq := cursor.Next.Seq
+		if cursor.Next.Part == 0 {
 			newestSeq--
 		}
 		streams = append(streams, Stream{
-			Instance:    c.Instance,
-			Incarnation: c.Incarnation,
+			Instance:    cursor.Instance,
+			Incarnation: cursor.Incarnation,
 			Seq:         newestSeq,
-			Gap:         c.Gap,
-			Missing:     c.Missing,
-			Dropped:     c.Dropped,
-			Sent:        c.Sent,
-			GapSince:    c.GapSince,
+			Gap:         cursor.Gap,
+			Missing:     cursor.Missing,
+			Dropped:     cursor.Dropped,
+			Sent:        cursor.Sent,
+			GapSince:    cursor.GapSince,
 		})
 	}
 	return streams
 }
 
-// Counts returns the cluster's batch counters.
-func (d *Directory) Counts() Counts {
+// BatchStats returns the cluster's counters of batches and of lost events.
+func (d *Directory) BatchStats() BatchStats {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	return d.counts
+	return d.batchStats
 }
 
 // Incarnation returns the incarnation that owns a server's stream, or -1 if the server has not reported.
 func (d *Directory) Incarnation(instance string) int64 {
-	if c, ok := find(d, &d.streams, instance); ok {
-		return c.Incarnation
+	if stream, found := lookup(d, &d.streams, instance); found {
+		return stream.Incarnation
 	}
-	return -1
+	return noIncarnation
 }

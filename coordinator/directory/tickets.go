@@ -8,8 +8,8 @@ import "slices"
 // numbers increase in log order, so a write that starts after another write has timed out has the higher number. A
 // write has no effect if a write with a higher number has already changed the same value.
 
-// MaxTickets is the number of tickets that the state keeps. Issuing one more ticket expires the oldest. The limit is
-// part of the state's rules.
+// MaxTickets is the number of tickets that the state keeps. Issuing one more ticket expires the oldest. All
+// replicas must use the same value.
 const MaxTickets = 8192
 
 // WriteTarget identifies the value that a write replaces. It is a hash, so that all tickets have the same size.
@@ -49,7 +49,7 @@ type Ticket struct {
 	Result string
 }
 
-// Tickets are the most recently issued write tickets.
+// Tickets holds the most recently issued write tickets, which order writes like fencing tokens.
 type Tickets struct {
 	// Expired is the number of expired tickets. Recent[i] has the ticket number Expired+i.
 	Expired uint64
@@ -62,32 +62,36 @@ type Tickets struct {
 func (d *Directory) IssueTicket(id uint64) (number uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	t := &d.tickets
-	for i := range t.Recent {
-		if t.Recent[i].ID == id {
-			return t.Expired + uint64(i)
+	tickets := &d.tickets
+	for i := range tickets.Recent {
+		if tickets.Recent[i].ID == id {
+			return tickets.Expired + uint64(i)
 		}
 	}
-	if len(t.Recent) >= MaxTickets {
-		t.Recent = t.Recent[1:]
-		t.Expired++
+	if len(tickets.Recent) >= MaxTickets {
+		tickets.Recent = tickets.Recent[1:]
+		tickets.Expired++
 	}
-	t.Recent = append(t.Recent, Ticket{ID: id, ChunkSizeUnset: d.chunkSize == 0})
-	return t.Expired + uint64(len(t.Recent)-1)
+	tickets.Recent = append(tickets.Recent, Ticket{ID: id, ChunkSizeUnset: d.chunkSize == 0})
+	return tickets.Expired + uint64(len(tickets.Recent)-1)
 }
 
-// Ticket returns the ticket with this number and id. ok is false if the ticket has expired or was revoked by a restore.
+// Ticket returns the ticket with this number and ID. ok is false if the ticket has expired or was revoked by a restore.
 func (d *Directory) Ticket(number, id uint64) (ticket Ticket, ok bool) {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	t := &d.tickets
-	if number < t.Expired || number-t.Expired >= uint64(len(t.Recent)) || t.Recent[number-t.Expired].ID != id {
+	if number < d.tickets.Expired {
 		return Ticket{}, false
 	}
-	return t.Recent[number-t.Expired], true
+	i := number - d.tickets.Expired
+	if i >= uint64(len(d.tickets.Recent)) || d.tickets.Recent[i].ID != id {
+		return Ticket{}, false
+	}
+	return d.tickets.Recent[i], true
 }
 
-// UseTicket records the outcome of a write. Ticket must have found the ticket with this number.
+// UseTicket replaces the ticket with this number by used, which holds the outcome of a write. The ticket must exist, as
+// checked by Directory.Ticket.
 func (d *Directory) UseTicket(number uint64, used Ticket) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -99,9 +103,9 @@ func (d *Directory) UseTicket(number uint64, used Ticket) {
 func (d *Directory) Superseded(from uint64, target WriteTarget, removal bool) bool {
 	d.mu.RLock()
 	defer d.mu.RUnlock()
-	t := &d.tickets
-	first := min(max(from, t.Expired)-t.Expired, uint64(len(t.Recent)))
-	return slices.ContainsFunc(t.Recent[first:], func(newer Ticket) bool {
+	tickets := &d.tickets
+	first := min(max(from, tickets.Expired)-tickets.Expired, uint64(len(tickets.Recent)))
+	return slices.ContainsFunc(tickets.Recent[first:], func(newer Ticket) bool {
 		return newer.Outcome == WriteApplied && newer.Target == target && !(removal && newer.Removal)
 	})
 }

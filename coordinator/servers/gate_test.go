@@ -252,7 +252,7 @@ func TestRestore_NothingIsSentUntilTheServerRegisters(t *testing.T) {
 				received.Add(1)
 				return false
 			}
-			f.dir.DoubtAtLevel(level)
+			f.dir.MarkRestoredAtLevel(level)
 			defer f.lead()()
 
 			ctx := t.Context()
