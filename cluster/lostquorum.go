@@ -10,12 +10,11 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// Recovery of a cluster that has lost its quorum for good: an operator lists the
-// remaining members in peers.json, puts that file into the data directory of each of
-// them, and starts them.
+// Recovery of a cluster that has permanently lost its quorum: an operator lists the remaining members in peers.json,
+// puts that file into each member's data directory, and starts the members.
 
-// recoverQuorum applies the configuration in peers.json to this node: everything in its log
-// counts as committed and goes into a snapshot, and the log starts anew.
+// recoverQuorum applies the configuration in peers.json to this node. Every entry in the node's log counts as committed
+// and goes into a snapshot, and the log is emptied.
 func (n *Node) recoverQuorum(conf *raft.Config) error {
 	p := n.resources
 	peers, err := p.dir.ReadPeers()

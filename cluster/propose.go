@@ -32,8 +32,8 @@ type Applied struct {
 // and then returns ErrNoLeader. The errors' comments say whether the entry may be in the
 // log.
 //
-// Ownership: from now on, nobody may change the entry's bytes, even after an error. Cost:
-// blocks for a commit, which is an fsync on a majority.
+// Ownership: the entry's bytes must not be modified after the call, even after an error. Cost: blocks for a commit,
+// which is an fsync on a majority.
 func (n *Node) Propose(ctx context.Context, entry []byte) (Applied, error) {
 	return n.submit(ctx, entry, false)
 }

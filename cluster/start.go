@@ -15,9 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loglimit"
 )
 
-// New returns a replica that has not been started. Every method may be called already:
-// those that need the log or a leader return ErrStarting, the others say that nothing is
-// known yet. Other components can thus be created, and can answer, before the log is open.
+// New returns a replica that has not been started. Every method may already be called: methods that need the log or a
+// leader return ErrStarting, and the others return zero values. Other components can therefore be created, and can
+// serve requests, before the log is open.
 func New() *Node {
 	return &Node{startup: newStartupGate()}
 }
@@ -31,11 +31,10 @@ func Open(ctx context.Context, o Options) (*Node, error) {
 	return n, nil
 }
 
-// Start starts a replica: it locks the data directory, opens the log and the snapshots,
-// listens on the peer port and starts raft. With an empty directory, BootstrapExpect 1
-// and nobody to join, the node forms a cluster of one at once. Otherwise it joins a
-// cluster, or founds one with others, after Start has returned. ctx applies only to Start
-// itself. Start is called once. If it fails, there is nothing to close.
+// Start starts a replica: it locks the data directory, opens the log and the snapshots, listens on the peer port and
+// starts Raft. With an empty directory, BootstrapExpect 1 and no other replica to join, the node bootstraps a
+// single-node cluster immediately. Otherwise it joins or bootstraps a cluster after Start has returned. ctx applies
+// only to Start itself. Start may be called only once. If it fails, there is nothing to close.
 //
 // When Start returns, the state is that of the newest snapshot. The entries that were known
 // to be committed follow at once, later ones when there is a leader. Read returns
@@ -65,7 +64,8 @@ func (n *Node) Start(ctx context.Context, o Options) error {
 	return err
 }
 
-// openResources opens the parts of a real node. After an error, it returns those that are open.
+// openResources opens the storage and the peer port of a real node. After an error, it returns the resources that are
+// already open.
 func openResources(ctx context.Context, o Options) (p resources, err error) {
 	log := o.Logger.Named("cluster")
 	dir, err := disk.Open(o.DataDir, o.NodeID, o.LogStore, log)

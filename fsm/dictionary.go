@@ -57,7 +57,7 @@ func (d *dictionary) fields(f *codec.Fields, streams bool) {
 	}
 }
 
-// items are all of a table, each of which takes at least so many bytes.
+// items encodes or decodes all items of a table. Each item takes at least the given number of bytes.
 func items[K comparable](f *codec.Fields, t *table[K], what string, least int, read func(*K)) {
 	if f.In == nil {
 		f.Out = append(codec.AppendUint(f.Out, uint64(len(t.All))), t.items.Out...)

@@ -93,8 +93,8 @@ func envelopeOf(entry []byte) envelope {
 	return envelope{typ: Type(entry[0]), version: entry[1], plane: entry[2]}
 }
 
-// Repeatable reports whether an entry may be proposed again when its outcome is unknown,
-// because a second time changes nothing. Worker batches have a session and a number for that.
+// Repeatable reports whether an entry is idempotent, so that it may be proposed again after an unknown outcome. Worker
+// batches are deduplicated by their session and number.
 func Repeatable(entry []byte) bool {
 	env := envelopeOf(entry)
 	return env.typ == TypeWorkerBatch || env.typ == TypeReplace || env.ofPlane()

@@ -149,7 +149,7 @@ func (f *FSM) ApplyBatch(logs []*raft.Log) []any {
 	return results
 }
 
-// stop says that the FSM has stopped for good.
+// stop reports that the FSM has stopped permanently: it fails all waiters and logs the error.
 func (f *FSM) stop() {
 	f.applied.Fail(f.failure)
 	f.logger.Error("state machine stopped: this replica no longer applies log entries", "error", f.failure)

@@ -10,8 +10,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// PlaneLevel is the format level from which on entries of planes may be in the log, and
-// sections of them in a snapshot.
+// PlaneLevel is the lowest format level at which the log may contain plane entries, and a snapshot may contain plane
+// sections.
 const PlaneLevel = registry.Level2
 
 // Plane is a control plane that keeps a part of the replicated state of its own: with its own
@@ -27,8 +27,8 @@ type Plane interface {
 	Newest(t Type) uint8
 	// Decode reads the body of an entry. What is wrong with it becomes the reader's error.
 	Decode(t Type, version uint8, body *codec.Reader) any
-	// Apply applies what Decode has returned. The result is for whoever proposed the entry.
-	// The same entry once more must change nothing (Repeatable).
+	// Apply applies a value that Decode has returned. The result goes to the entry's proposer. Every entry must be
+	// idempotent (see Repeatable).
 	Apply(value any) PlaneResult
 	// Capture returns the state between two entries, or nil if it is as it was in the
 	// beginning. Then it has no section and no part in the digest.

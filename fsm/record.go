@@ -44,8 +44,8 @@ func (x *records) head(f *codec.Fields, b *WorkerBatch, count int) int {
 	return count
 }
 
-// next reads a record. It is one of those of a WorkerBatch, but a *registry.Ops: these are so many that their memory
-// is used again, as that of all keys is.
+// next decodes the next record. The types are those of a WorkerBatch, except that operations are returned as a
+// *registry.Ops. That value and all key slices are reused by the next call.
 func (x *records) next() any {
 	switch first := x.f.In.Byte(); first & 0x0f {
 	case recOps:

@@ -1,9 +1,9 @@
 // Package ingest receives what LMCache's workers send. It runs on every replica and owns
 // the ZeroMQ sockets that the workers connect to:
 //
-//	PULL             admits, evicts, full-sync batches, deregistrations; no responses
-//	reply   ROUTER: registration, peer lookups, full-sync start and status
-//	beat   ROUTER:   heartbeats, whose responses carry commands
+//	PULL              admits, evicts, full-sync batches, deregistrations; no responses
+//	reply ROUTER      registration, peer lookups, full-sync start and status
+//	heartbeat ROUTER  heartbeats, whose responses carry commands
 //
 // Messages that change the registry go into one batcher, in arrival order. The batcher commits them to the replicated
 // log, one batch at a time. Queries are served from the local registry. Heartbeats of known workers only update an

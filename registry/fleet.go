@@ -14,7 +14,7 @@ const CPULocation = "LocalCPUBackend"
 const (
 	ReasonReRegistered = "worker_re_registered" // registered by a heartbeat, so its keys are unknown
 	ReasonEventsLost   = "events_lost"          // a gap in the events of its CPU cache
-	ReasonSyncFailed   = "sync_failed_retry"    // its last full sync was given up
+	ReasonSyncFailed   = "sync_failed_retry"    // the worker's last full sync was aborted
 )
 
 // instance is an engine with one or more workers (ranks). The fields that lock-free readers use are immutable or
@@ -141,12 +141,11 @@ func (inst *instance) publishStoring() {
 
 // Register adds a worker, or updates a known one.
 //
-// RegisterMsg means that the worker's process is new: everything that an earlier process
-// of this name held is dropped, with its streams and syncs, in O(1) for any number of
-// keys. (If the process's own events came first, they stay.) A heartbeat means that the
-// process goes on: an unknown worker owes a full sync, and a known one loses nothing. A
-// registration older than the known one came late from another replica and changes nothing.
-// One that repeats the known one counts only as a sign of life.
+// A RegisterMsg means that the worker's process is new: the keys, streams and syncs of an earlier process with this
+// name are dropped, in O(1) for any number of keys. If the new process's events were applied first, they are kept. A
+// heartbeat means that the process is still running: an unknown worker needs a full sync, and a known worker keeps its
+// keys. A registration that is older than the known one arrived late through another replica, and is ignored. A retry
+// of the known registration only updates the last-seen time.
 func (r *Registry) Register(g Registration) RegisterResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -10,10 +10,9 @@ import (
 // This file has the replicated state about the replicas: the leader, the members, and the batches that have been
 // applied.
 
-// BeginTerm records a new leader and interrupts the events that earlier leaders left
-// open: nobody else may send those commands, and their outcome is unknown. It returns the
-// ids of the interrupted events, oldest first. A term that is not newer than the current
-// one changes nothing.
+// BeginTerm records a new leader, and marks the unfinished operations of earlier leaders as interrupted: their outcome
+// is unknown, and the new leader must not resend them. It returns the IDs of the interrupted operations, oldest first.
+// A term that is not newer than the current term has no effect.
 func (r *Registry) BeginTerm(t TermBegin) (interrupted []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

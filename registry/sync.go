@@ -206,7 +206,7 @@ func (r *Registry) applySyncing(st *stream, o Ops) {
 	}
 }
 
-// expireSyncs gives up the syncs that began more than timeout before at.
+// expireSyncs aborts the syncs that started more than timeout before at.
 func (r *Registry) expireSyncs(at, timeout Micros) {
 	for w := range r.workersOf("") {
 		for _, st := range w.Streams {
@@ -231,7 +231,7 @@ func (r *Registry) streamOf(ref StreamRef) *stream {
 // isSyncing reports whether a stream, which may be nil, is running the sync with this ID.
 func (st *stream) isSyncing(id string) bool { return st != nil && st.Sync != nil && st.Sync.ID == id }
 
-// completed reports whether the last sync that has ended there has this id, and was not given up.
+// completed reports whether the stream's last finished sync has this ID and succeeded.
 func (st *stream) completed(id string) bool { return st != nil && st.Synced && st.LastSync == id }
 
 // batchSet is the set of batches received, as bits: a million of them are searched for gaps under the lock. Its memory

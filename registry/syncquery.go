@@ -27,8 +27,8 @@ func (r *Registry) SyncWanted(ref WorkerRef) (owed Owed, wanted bool) {
 	return Owed{Reason: w.Wanted, Failures: w.SyncFailures, FailedAt: w.SyncFailed, Started: w.syncsStarted}, true
 }
 
-// SyncAccepted reports whether a full sync is running or complete. If it was started and is
-// neither, it was refused or has been given up.
+// SyncAccepted reports whether a full sync is running or complete. It returns false for a sync that was rejected or
+// aborted.
 func (r *Registry) SyncAccepted(ref StreamRef, syncID string) bool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -36,12 +36,10 @@ func (r *Registry) SyncAccepted(ref StreamRef, syncID string) bool {
 	return st.isSyncing(syncID) || st.completed(syncID) && st.Sync == nil
 }
 
-// SyncStatus returns the state of a worker's full sync at the given time. The worker may
-// exit its freeze when its own data is complete. Failing that, it may exit after
-// stragglerWait if enough of the workers that sync with it are done
-// (Options.SyncThreshold), and after repairWait regardless. A worker that owes a full
-// sync and is in none may exit too: the one it asks about was given up. An unknown worker
-// or sync is not complete.
+// SyncStatus returns the state of a worker's full sync at the given time. The worker may unfreeze when its own data is
+// complete. Otherwise it may unfreeze after stragglerWait if enough of the concurrently syncing workers are done
+// (Options.SyncThreshold), and after repairWait in any case. A worker that needs a full sync but has none running may
+// also unfreeze, because the requested sync was aborted. An unknown worker or sync is not complete.
 func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStatus {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -122,8 +120,8 @@ type SyncStatus struct {
 type SyncCounts struct {
 	Started   uint64
 	Completed uint64
-	Failed    uint64 // given up by timeout, or for too many evicts meanwhile
-	Replaced  uint64 // by a new start of the same worker, which had given up
+	Failed    uint64 // aborted after a timeout or too many concurrent evicts
+	Replaced  uint64 // abandoned by the worker, which started another sync
 	Dropped   uint64 // with their worker, which left or restarted
 }
 

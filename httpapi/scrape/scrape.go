@@ -1,6 +1,5 @@
-// Package scrape exports metrics whose values are asked for at each scrape: a Family says
-// how its series come from a sample, and New makes a prometheus.Collector of many of them,
-// which takes one sample per scrape.
+// Package scrape exports metrics whose values are computed at scrape time. A Family describes how to derive its series
+// from a sample. New combines families into a prometheus.Collector that takes one sample per scrape.
 //
 // Callers: httpapi/replica, and the REST servers on top of it.
 package scrape

@@ -66,12 +66,12 @@ type process struct {
 	routeMonitor *routehealth.Monitor
 
 	// The add methods fill in the following fields, and Run uses them.
-	addr      string                        // the first address on which REST listens
-	listeners []any                         // address of the first REST listener
-	serve     []func(context.Context) error // alternating names and addresses, for the startup log message
-	rest      []*replica.Server             // run until their context ends or one of them fails
-	peers     map[string]http.Handler       // one REST server per plane
-	tasks     []cluster.LeaderTask          // handlers of the peer port, by path prefix
+	addr      string                        // address of the first REST listener
+	listeners []any                         // alternating names and addresses, for the startup log message
+	serve     []func(context.Context) error // run until their context ends or one of them fails
+	rest      []*replica.Server             // one REST server per plane
+	peers     map[string]http.Handler       // handlers of the peer port, by path prefix
+	tasks     []cluster.LeaderTask
 	closers   []func()
 	// disconnects close the long-lived connections of workers and routers while the replica is partitioned.
 	disconnects []func()

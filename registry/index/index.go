@@ -127,8 +127,8 @@ func (x *Index[V]) Drop(h *Holder[V]) {
 	x.publish()
 }
 
-// Holders returns who holds a key, in order of NewHolder; nil if nobody does. Hidden
-// and dead holders may be among them.
+// Holders returns the holders of a key in order of their creation, or nil if there are none. The result may include
+// hidden and dead holders.
 //
 // Concurrency: any goroutine. Ownership: the slice is immutable and may be kept.
 // Cost: no lock, no allocation, one cache miss as a rule.

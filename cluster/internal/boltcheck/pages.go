@@ -13,7 +13,7 @@ const (
 
 	bucketItem     = 1          // a flag of an item whose value is a bucket
 	freelistAt     = 32         // in the head of the file, behind the page's header
-	noFreelist     = ^uint64(0) // it is made anew when the file is opened
+	noFreelist     = ^uint64(0) // the freelist is rebuilt when the file is opened
 	countIsFirstID = 0xffff     // a freelist whose length does not fit into the page's header
 )
 

@@ -33,8 +33,8 @@ type WatchedStore struct {
 	// Afterwards they are reported through OnFatal.
 	Armed atomic.Bool
 
-	// Replaying is true while NewRaft reads the log. What it reads counts as written, and
-	// what anybody else reads does not.
+	// Replaying is true while NewRaft reads the log. The entries that NewRaft reads count toward Bytes and Entries;
+	// other reads do not.
 	Replaying atomic.Bool
 	replayed  uint64 // last index that NewRaft has read; used only by its goroutine
 

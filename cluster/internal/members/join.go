@@ -52,7 +52,7 @@ func (m *Membership) joinAs(ctx context.Context, r joinCall) (JoinResult, error)
 	if err := r.check(); err != nil {
 		return JoinResult{}, fmt.Errorf("join: %w", err)
 	}
-	var result JoinResult // written when change returns nil; if the caller gives up, perhaps later
+	var result JoinResult // valid only if runChange returns nil; may be written later otherwise
 	err := m.runChange(ctx, func(ctx context.Context) (err error) {
 		result, err = m.join(ctx, r)
 		return err

@@ -131,8 +131,8 @@ func (s *Socket) Send(peer string, parts ...[]byte) error {
 // can still send responses until Close.
 func (s *Socket) Stop() { s.end(stopGracePeriod) }
 
-// end makes all goroutines end, those that read messages after a last moment. Whoever has not
-// finished the handshake has sent none.
+// end stops all goroutines. Established connections are still read for the given grace period. A connection in its
+// handshake has sent no messages, so it gets no grace period.
 func (s *Socket) end(moment time.Duration) {
 	s.stop()
 	s.listener.Close()
