@@ -26,7 +26,7 @@ type Options struct {
 //
 // Concurrency: all methods may be called from any goroutine.
 type Feed struct {
-	directory    *directory.Directory
+	directory    chunkDirectory
 	prompts      *prompts.Finder
 	hashWidth    int // bytes in a chunk hash
 	learnEnabled bool
@@ -88,7 +88,7 @@ func (f *Feed) TokenIDs(id routers.ChunkID) (routers.Text, bool) {
 	packed, width, ok := f.directory.Prefixes().AppendPacked(nil, []byte(hash))
 	if !ok {
 		f.tokenIDsLost.Store(true)
-		f.directory.Applied() // wakes the subscription
+		f.directory.NotifyWatcher() // wakes the subscription
 		return routers.Text{}, false
 	}
 	return routers.Text{Packed: packed, Width: width}, true

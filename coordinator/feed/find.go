@@ -49,7 +49,7 @@ func (f *Feed) FindAndExtend(q *routers.Question, engines []routers.EnginePrefix
 				CPU:    server.L1 * search.Size,
 				Disk:   server.Usable * search.Size,
 				Shared: server.Shared * search.Size,
-				Quiet:  f.directory.Quiet(server.ID),
+				Quiet:  f.directory.SuspectOrDraining(server.ID),
 			})
 		}
 	}

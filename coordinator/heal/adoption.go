@@ -65,12 +65,14 @@ func (c *claim) isReplay() bool {
 // Concurrency: observe and run may be called concurrently.
 type adopter struct {
 	*Healer
+	streams streamDirectory
+
 	mu     sync.Mutex
 	claims map[processID]*claim
 }
 
 func newAdopter(h *Healer) *adopter {
-	return &adopter{Healer: h, claims: map[processID]*claim{}}
+	return &adopter{Healer: h, streams: h.opts.Directory, claims: map[processID]*claim{}}
 }
 
 // observe records a batch that was rejected because of its incarnation. It also records the batches of a
@@ -111,7 +113,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 func (a *adopter) run(ctx context.Context) {
 	for backoff.Sleep(ctx, adoptionCheckInterval) {
 		for _, adoption := range a.takeProven() {
-			if a.opts.Directory.KnowsLevel4() && !a.isBacklog(ctx, adoption) {
+			if a.streams.KnowsLevel4() && !a.isBacklog(ctx, adoption) {
 				a.adopt(ctx, adoption)
 			}
 		}
@@ -122,7 +124,7 @@ func (a *adopter) run(ctx context.Context) {
 // reveals a relay's backlog that arrives at its original rate. Both times are from the server's clock. If the server
 // does not respond, the progress of the process is the only evidence, and isBacklog returns false.
 func (a *adopter) isBacklog(ctx context.Context, adoption directory.Adoption) bool {
-	server, registered := a.opts.Directory.Server(adoption.Stream.Instance)
+	server, registered := a.streams.Server(adoption.Stream.Instance)
 	ownsStream := adoption.Incarnation == adoption.Stream.Incarnation
 	if ownsStream || adoption.Sent == 0 || a.opts.L1Servers == nil || !registered || server.Unverified() {
 		return false

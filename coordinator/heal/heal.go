@@ -49,7 +49,8 @@ type Options struct {
 
 // Healer repairs the index while its replica is the leader.
 type Healer struct {
-	opts Options
+	opts  Options
+	pools poolDirectory
 	// Passes counts the checks for incomplete L2 pools. A pass fails if its repair fails.
 	Passes loopstats.Loop
 	// warnings limits the log messages about failed repairs.
@@ -63,6 +64,7 @@ func New(o Options) *Healer {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	h := &Healer{
 		opts:     o,
+		pools:    o.Directory,
 		Passes:   loopstats.Loop{Interval: poolCheckInterval},
 		warnings: &loglimit.Limiter{Every: time.Minute, Max: 2},
 	}

@@ -52,7 +52,7 @@ func (r *l1Repair) correctIndex(ctx context.Context, c l1Conclusion) (_ l1Conclu
 // findStaleKeys returns keys that the index lists and the conclusion excludes.
 func (r *l1Repair) findStaleKeys(ctx context.Context, c l1Conclusion) ([]indexedKey, error) {
 	indexed, _ := r.splitSurvivors(c)
-	if r.opts.Directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
+	if r.directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
 		return nil, nil
 	}
 	return r.scanner.find(ctx, r.id, func(key chunks.Key) bool { return !r.tracker.keeps(c, key) })
@@ -60,7 +60,7 @@ func (r *l1Repair) findStaleKeys(ctx context.Context, c l1Conclusion) ([]indexed
 
 // splitSurvivors divides the survivors of a conclusion by whether the index lists them in the server's L1.
 func (r *l1Repair) splitSurvivors(c l1Conclusion) (indexed, missing []*candidate) {
-	table := r.opts.Directory.Chunks()
+	table := r.directory.Chunks()
 	inOwnL1 := func(p chunks.Placement) bool { return p.Instance == r.id && p.Tier == chunks.L1 && !p.Shared }
 	var entry chunks.Entry
 	for _, survivor := range c.survivors {
@@ -94,7 +94,7 @@ func (r *l1Repair) nextCorrection(c l1Conclusion, stale []indexedKey) (entry dir
 	_, missing := r.splitSurvivors(c)
 	for _, survivor := range missing {
 		family, _ := survivor.key.Family()
-		if !keys.full() && r.opts.Directory.Takes(&family, 1) {
+		if !keys.full() && r.directory.AdmitFamily(&family, 1) {
 			keys.add(survivor.key, chunks.SizeKept)
 		}
 	}
@@ -121,7 +121,7 @@ func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *statusS
 		return
 	}
 	for ctx.Err() == nil {
-		r.feed.refresh(r.opts.Directory, r.id)
+		r.feed.refresh(r.directory, r.id)
 		update, ok := r.feed.takeUnlessInterruptedSince(idle.requested)
 		if !ok {
 			return

@@ -66,7 +66,7 @@ func (f *l1Feed) push(b *directory.Batch, stream directory.StreamState) {
 }
 
 // refresh notices changes of the stream that come without a batch, such as a new registration.
-func (f *l1Feed) refresh(d *directory.Directory, id string) {
+func (f *l1Feed) refresh(d l1Directory, id string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if current, _ := d.StreamState(id); !current.Continues(f.stream) {

@@ -87,7 +87,7 @@ func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, 
 func (r *l1Repair) lastChunks(all map[chunkRef][]*candidate) (last []chunkRef) {
 	isParent := map[chunkRef]bool{}
 	for chunk := range all {
-		info, _ := r.opts.Directory.Prefixes().Lookup([]byte(chunk.hash))
+		info, _ := r.directory.Prefixes().Lookup([]byte(chunk.hash))
 		chunk.hash = string(info.Parent)
 		isParent[chunk] = true
 	}
@@ -102,8 +102,8 @@ func (r *l1Repair) lastChunks(all map[chunkRef][]*candidate) (last []chunkRef) {
 // promptEndingIn returns the prompt whose last chunk is given, and all of its chunks. known is false if the
 // prefix store lacks any of their token IDs.
 func (r *l1Repair) promptEndingIn(last chunkRef) (prompt servers.Prompt, chain []chunkRef, known bool) {
-	store := r.opts.Directory.Prefixes()
-	chunkSize := r.opts.Directory.ChunkSize()
+	store := r.directory.Prefixes()
+	chunkSize := r.directory.ChunkSize()
 	for chunk := last; chunk.hash != ""; {
 		info, _ := store.Lookup([]byte(chunk.hash))
 		complete := chunkSize > 0 && int64(info.NumTokens) == chunkSize

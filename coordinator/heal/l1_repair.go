@@ -53,8 +53,8 @@ func (r *l1Repair) run(ctx context.Context) {
 	defer r.discardTracker()
 	started := time.Now()
 	for ctx.Err() == nil {
-		server, registered := r.opts.Directory.Server(r.id)
-		stream, _ := r.opts.Directory.StreamState(r.id)
+		server, registered := r.directory.Server(r.id)
+		stream, _ := r.directory.StreamState(r.id)
 		if !registered || !stream.Gap {
 			return
 		}
@@ -62,7 +62,7 @@ func (r *l1Repair) run(ctx context.Context) {
 		if closed {
 			r.opts.Logger.Info("repaired the index of an MP server's L1 after an event gap",
 				"server", r.id,
-				"keys", r.opts.Directory.Chunks().L1Keys(r.id),
+				"keys", r.directory.Chunks().L1Keys(r.id),
 				"took", time.Since(started).Round(time.Second))
 			r.discardTracker()
 			r.reopenIfReportsWereDelayed(ctx, conclusion.idleSample)
@@ -113,7 +113,7 @@ func (r *l1Repair) step(ctx context.Context, server directory.Server) (c l1Concl
 
 // sampleStatus requests the server's status, and passes the sample and the waiting batches to the tracker.
 func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) error {
-	r.feed.refresh(r.opts.Directory, r.id)
+	r.feed.refresh(r.directory, r.id)
 	var sample statusSample
 	err := r.withRequestSlot(ctx, func() (err error) {
 		sample.requested = time.Now()

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -22,7 +21,7 @@ const (
 //
 // Concurrency: find may be called from any goroutine, but only once at a time for each server.
 type l1Scanner struct {
-	directory *directory.Directory
+	directory l1Directory
 	requests  chan *scanRequest
 }
 
@@ -39,7 +38,7 @@ type scanRequest struct {
 	done    chan struct{}
 }
 
-func newL1Scanner(d *directory.Directory) *l1Scanner {
+func newL1Scanner(d l1Directory) *l1Scanner {
 	return &l1Scanner{directory: d, requests: make(chan *scanRequest)}
 }
 

@@ -22,6 +22,7 @@ const (
 // Concurrency: observe and run may be called concurrently.
 type l1Supervisor struct {
 	*Healer
+	directory    l1Directory
 	scanner      *l1Scanner
 	requestSlots chan struct{}
 	// queuedBytes is the size of all feeds, and trackedKeys the size of all trackers.
@@ -37,6 +38,7 @@ type l1Supervisor struct {
 func newL1Supervisor(h *Healer) *l1Supervisor {
 	return &l1Supervisor{
 		Healer:       h,
+		directory:    h.opts.Directory,
 		scanner:      newL1Scanner(h.opts.Directory),
 		requestSlots: make(chan struct{}, maxConcurrentRequests),
 		added:        make(chan struct{}, 1),
@@ -46,7 +48,7 @@ func newL1Supervisor(h *Healer) *l1Supervisor {
 
 // enabled reports whether L1 gaps can be repaired. The entries of a repair need format level 4.
 func (r *l1Supervisor) enabled() bool {
-	return r.opts.L1Servers != nil && r.opts.Directory.KnowsLevel4()
+	return r.opts.L1Servers != nil && r.directory.KnowsLevel4()
 }
 
 // observe passes an applied batch to the repair of its server, and starts one if the server has a gap.
@@ -109,13 +111,12 @@ func (r *l1Supervisor) run(ctx context.Context) {
 
 // findIdleGaps creates feeds for the servers that have a gap but have sent nothing in this term.
 func (r *l1Supervisor) findIdleGaps() {
-	d := r.opts.Directory
-	for _, summary := range d.Streams() {
+	for _, summary := range r.directory.Streams() {
 		if !summary.Gap {
 			continue
 		}
 		r.mu.Lock()
-		if stream, found := d.StreamState(summary.Instance); found {
+		if stream, found := r.directory.StreamState(summary.Instance); found {
 			r.feedOf(stream)
 		}
 		r.mu.Unlock()

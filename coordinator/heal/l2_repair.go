@@ -61,7 +61,7 @@ func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister dir
 	}
 
 	started := time.Now()
-	r.Bits = directory.FilterBits(h.opts.Directory.Chunks().Keys())
+	r.Bits = directory.FilterBits(h.pools.Chunks().Keys())
 	if err := r.commitStep(ctx, directory.Begin); err != nil {
 		return err
 	}
@@ -69,7 +69,7 @@ func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister dir
 	if err == nil && r.rejectedKeys > 0 {
 		err = fmt.Errorf("%d listed keys have tags that the directory cannot accept at present", r.rejectedKeys)
 	}
-	if err == nil && h.opts.Directory.Healing().Listing.Changed < 0 {
+	if err == nil && h.pools.RepairState().Listing.Changed < 0 {
 		err = errEnded
 	}
 	if err != nil {
@@ -121,7 +121,7 @@ func (r *poolRepair) confirmRemoval(ctx context.Context) error {
 		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
 	}
 	for _, lister := range r.listedBy {
-		current, mounts := r.opts.Directory.Mounts(lister.ID, r.Pool)
+		current, mounts := r.pools.MountingServer(lister.ID, r.Pool)
 		if !mounts || current.Lease != lister.Lease {
 			return fmt.Errorf("MP server %q left or re-registered during the repair, so no keys are removed", lister.ID)
 		}
@@ -255,7 +255,7 @@ func (r *poolRepair) addListedKeys(ctx context.Context) error {
 
 // addPage records the keys of a page, and queues those that the index lacks.
 func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
-	table := r.opts.Directory.Chunks()
+	table := r.pools.Chunks()
 	var indexed chunks.Entry
 	for _, object := range page.Entries {
 		r.listed = append(r.listed, r.fingerprint(object.Key))
@@ -264,7 +264,7 @@ func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 		}
 		family, _ := object.Family()
 		switch {
-		case !r.opts.Directory.Takes(&family, 1):
+		case !r.pools.AdmitFamily(&family, 1):
 			r.rejectedKeys++
 		case r.Elsewhere(&indexed):
 			r.keysInOtherPools++
@@ -290,10 +290,9 @@ func (r *poolRepair) isListed(key chunks.Key) bool {
 // forEachUnlisted calls visit for each indexed key of the pool that was neither listed nor changed by an event
 // during the repair. It returns the numbers of indexed and of visited keys. A key's hash is valid until visit returns.
 func (r *poolRepair) forEachUnlisted(visit func(chunks.Key)) (indexed, unlisted int) {
-	d := r.opts.Directory
-	d.Chunks().Walk(r.Holder(), func(key chunks.Key) {
+	r.pools.Chunks().Walk(r.Holder(), func(key chunks.Key) {
 		indexed++
-		if !r.isListed(key) && !d.Changed(key.Hash) {
+		if !r.isListed(key) && !r.pools.ChangedDuringRepair(key.Hash) {
 			unlisted++
 			visit(key)
 		}

@@ -41,12 +41,11 @@ func (s *poolSchedule) postpone() {
 
 // repairPools repairs incomplete L2 pools, one at a time, until the term ends.
 func (h *Healer) repairPools(ctx context.Context, term uint64) {
-	d := h.opts.Directory
 	h.abandonPreviousRepair(ctx)
 	schedules := map[directory.Pool]*poolSchedule{}
 	number := uint64(1) // of the next repair in this term
 	for {
-		for _, loss := range d.Losses() {
+		for _, loss := range h.pools.IncompletePools() {
 			if loss.Unlistable {
 				continue // A new process of one of the pool's servers resets this.
 			}
@@ -60,7 +59,7 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 				continue
 			}
 			// The list of losses may be outdated after the repairs of other pools.
-			listers := d.Mounting(loss.Pool)
+			listers := h.pools.MountingServers(loss.Pool)
 			if !h.needsListing(loss.Pool) || len(listers) == 0 {
 				continue
 			}
@@ -96,13 +95,13 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 
 // needsListing reports whether a pool is incomplete and can be listed.
 func (h *Healer) needsListing(pool directory.Pool) bool {
-	loss, incomplete := h.opts.Directory.Loss(pool)
+	loss, incomplete := h.pools.IncompletePool(pool)
 	return incomplete && !loss.Unlistable
 }
 
 // abandonPreviousRepair ends a repair that an earlier leader has left running.
 func (h *Healer) abandonPreviousRepair(ctx context.Context) {
-	listing := h.opts.Directory.Healing().Listing
+	listing := h.pools.RepairState().Listing
 	if listing.Changed < 0 {
 		return
 	}

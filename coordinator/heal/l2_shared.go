@@ -34,9 +34,9 @@ func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, er
 		hash   []byte
 	}
 	var newKeys []newKey
-	unreachable := r.opts.Directory.Away(r.Pool)
+	unreachable := r.pools.CountUnreachableServers(r.Pool)
 	alreadyListed := r.listerIDs()
-	for _, server := range r.opts.Directory.Mounting(r.Pool) {
+	for _, server := range r.pools.MountingServers(r.Pool) {
 		if slices.Contains(alreadyListed, server.ID) {
 			continue
 		}
@@ -59,7 +59,7 @@ func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, er
 		return nil, ctx.Err()
 	}
 	for _, key := range newKeys {
-		if !r.opts.Directory.Changed(key.hash) {
+		if !r.pools.ChangedDuringRepair(key.hash) {
 			return key.server, nil
 		}
 	}

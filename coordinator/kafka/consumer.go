@@ -83,6 +83,7 @@ func (o Options) clientOptions() []kgo.Opt {
 // Consumer consumes the topic while this replica is the leader. It is safe for concurrent use.
 type Consumer struct {
 	opts     Options
+	offsets  offsetStore
 	logLimit loglimit.Limiter
 	metadata atomic.Pointer[topicMetadata] // the latest topic metadata; nil while this replica is not the leader
 
@@ -96,7 +97,7 @@ func New(o Options) (*Consumer, error) {
 	if err := o.validate(); err != nil {
 		return nil, fmt.Errorf("kafka: %w", err)
 	}
-	return &Consumer{opts: o, logLimit: loglimit.Limiter{Every: time.Minute, Max: 64}}, nil
+	return &Consumer{opts: o, offsets: o.Directory, logLimit: loglimit.Limiter{Every: time.Minute, Max: 64}}, nil
 }
 
 // LeaderTask returns the task that consumes the topic on the leader.
@@ -221,14 +222,14 @@ func (c *Consumer) Stats() Stats {
 	}
 	stats.Partitions = len(t.partitions)
 	for n, source := range t.partitions {
-		next := c.opts.Directory.Position(source)
+		next := c.offsets.Position(source)
 		if next > 0 {
 			stats.Next[n] = next
 		}
 		if end, known := t.endOffsets[n]; known {
 			stats.Unread[n] = max(end-max(next, t.startOffsets[n]), 0)
 		}
-		stats.Lost[n] = c.opts.Directory.Position(lostCounterName(source))
+		stats.Lost[n] = c.offsets.Position(lostCounterName(source))
 	}
 	return stats
 }

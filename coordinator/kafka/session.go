@@ -65,9 +65,9 @@ func (s *session) run(ctx context.Context) (err error) {
 func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 	immediate, deferred, s.partitions = map[int32]kgo.Offset{}, map[int32]kgo.Offset{}, map[int32]*partition{}
 	for n, source := range s.topic.partitions {
-		next := s.opts.Directory.Position(source)
+		next := s.offsets.Position(source)
 		s.partitions[n] = &partition{source: source, next: next,
-			lost: s.opts.Directory.Position(lostCounterName(source))}
+			lost: s.offsets.Position(lostCounterName(source))}
 		switch end, known := s.topic.endOffsets[n]; {
 		case next == 0:
 			deferred[n] = kgo.NewOffset().AtStart()
@@ -90,7 +90,7 @@ func (s *session) startOffsets() (immediate, deferred map[int32]kgo.Offset) {
 // started.
 func (s *session) caughtUp() bool {
 	for n, source := range s.topic.partitions {
-		if next := s.opts.Directory.Position(source); next > 0 && next < s.topic.endOffsets[n] {
+		if next := s.offsets.Position(source); next > 0 && next < s.topic.endOffsets[n] {
 			return false
 		}
 	}

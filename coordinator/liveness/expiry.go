@@ -58,7 +58,7 @@ func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
 
 // checkTimeouts calls lastSeenTable.check with the current contents of the directory.
 func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStreams []directory.Speaker) {
-	return t.lastSeen.check(t.opts.Directory.State().Servers, t.opts.Directory.Speakers(), t.opts.Timeout)
+	return t.lastSeen.check(t.directory.State().Servers, t.directory.ActiveReporters(), t.opts.Timeout)
 }
 
 // expireRestored removes the registrations that were restored below format level 4, where the state cannot record
@@ -66,7 +66,7 @@ func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStr
 // after a restore, so one call per start is enough.
 func (t *Tracker) expireRestored(ctx context.Context) bool {
 	for {
-		registrationIDs := t.opts.Directory.RestoredBelowLevel4()
+		registrationIDs := t.directory.RestoredBelowLevel4()
 		if len(registrationIDs) == 0 {
 			return true
 		}
@@ -93,7 +93,7 @@ func (t *Tracker) expireRestored(ctx context.Context) bool {
 func (t *Tracker) expireTimedOut(ctx context.Context) error {
 	now := registry.Micros(time.Now().UnixMicro())
 	expiredServers, stalledStreams := t.checkTimeouts()
-	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.opts.Directory.Forgotten(now) {
+	if len(expiredServers) == 0 && len(stalledStreams) == 0 && !t.directory.HasExpiredStreams(now) {
 		return nil
 	}
 	registrationIDs := make([]uint64, len(expiredServers)) // at most directory.MaxServers, which fit into one entry

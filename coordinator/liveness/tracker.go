@@ -60,7 +60,8 @@ type Tracker struct {
 	// Checks counts the leader's checks for servers that have timed out.
 	Checks loopstats.Loop
 
-	opts Options
+	opts      Options
+	directory serverDirectory
 	// unreported maps a server ID to the registration ID of the latest heartbeat that the leader has not received.
 	unreported leaderrpc.Buffer[string, uint64]
 	lastSeen   lastSeenTable
@@ -70,7 +71,7 @@ type Tracker struct {
 func New(o Options) *Tracker {
 	o.Timeout = cmp.Or(o.Timeout, 30*time.Second)
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
-	t := &Tracker{opts: o, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)}}
+	t := &Tracker{opts: o, directory: o.Directory, Checks: loopstats.Loop{Interval: max(o.CheckInterval, 0)}}
 	t.unreported.Merge = func(_, newer uint64) uint64 { return newer }
 	t.lastSeen.reset()
 	return t
@@ -97,7 +98,7 @@ func (t *Tracker) sendReport(ctx context.Context) {
 	heartbeats := t.unreported.Take()
 	var registrationIDs []uint64
 	for serverID, registrationID := range heartbeats {
-		server, registered := t.opts.Directory.Server(serverID)
+		server, registered := t.directory.Server(serverID)
 		if registered && server.Lease == registrationID {
 			registrationIDs = append(registrationIDs, registrationID)
 		} else {
@@ -117,7 +118,7 @@ func (t *Tracker) sendReport(ctx context.Context) {
 	for _, registrationID := range decodeRegistrationIDs(response) { // Leaders of older releases list none.
 		suspects[registrationID] = true
 	}
-	t.opts.Directory.SetQuiet(suspects)
+	t.directory.SetSuspects(suspects)
 }
 
 // serveReport handles a heartbeat report on the leader.

@@ -71,11 +71,11 @@ func Start(ctx context.Context, o Options) error {
 		return nil
 	}
 	log := o.Logger.With("checkpoint", o.Checkpoint, "metadata", o.Metadata)
-	position, started := o.Directory.WarmPosition()
+	position, started := o.Directory.ImportPosition()
 	switch {
 	case position.Next == directory.WarmDone:
 		return nil
-	case !started && !o.clusterIsUnused():
+	case !started && !clusterIsUnused(o.Directory, o.New):
 		log.Info("LMCache checkpoint import skipped: the cluster already has state")
 		return nil
 	}
@@ -88,6 +88,7 @@ func Start(ctx context.Context, o Options) error {
 	}
 	imp := &importer{
 		Options:      o,
+		directory:    o.Directory,
 		checkpoint:   o.Files.checkpoint,
 		log:          log,
 		source:       directory.WarmSource + hex.EncodeToString(o.Files.digest[:8]),
@@ -115,18 +116,18 @@ func Start(ctx context.Context, o Options) error {
 
 // clusterIsUnused reports whether an import may begin. The cluster must have no quotas, no pins and no event
 // streams. For a new replica, the first few event batches are tolerated.
-func (o *Options) clusterIsUnused() bool {
-	d := o.Directory
+func clusterIsUnused(d importDirectory, isNewReplica bool) bool {
 	pins, _ := d.Pins("", "", 0, 0)
 	if pins > 0 || d.HasQuotas() {
 		return false
 	}
-	return len(d.Streams()) == 0 || o.New && d.Counts().Applied < maxBatchesInNewCluster
+	return len(d.Streams()) == 0 || isNewReplica && d.BatchStats().Applied < maxBatchesInNewCluster
 }
 
 // importer holds the state of one run of a checkpoint import.
 type importer struct {
 	Options
+	directory    importDirectory
 	checkpoint   *Checkpoint // replaced by an empty checkpoint if its chunk size differs from the cluster's
 	log          hclog.Logger
 	source       string // identifies this import in the replicated state; derived from Files.digest
@@ -169,7 +170,7 @@ func (imp *importer) stopped() bool { return imp.err != nil || imp.superseded }
 
 // appliedSteps returns the number of steps that this replica has applied, or directory.WarmDone after the last step.
 func (imp *importer) appliedSteps() int64 {
-	position, _ := imp.Directory.WarmPosition()
+	position, _ := imp.directory.ImportPosition()
 	return position.Next
 }
 
@@ -183,7 +184,7 @@ func (imp *importer) commitStep(ctx context.Context, step directory.Warm) {
 	}
 	// Prepare depends on this replica's state. It runs after the split into steps, which must be the same everywhere.
 	for i := range step.Batches {
-		imp.Directory.Prepare(&step.Batches[i])
+		imp.directory.Prepare(&step.Batches[i])
 	}
 	next := commit(ctx, imp, coordinator.EncodeCheckpointImport(step), coordinator.DecodeCheckpointImport)
 	if next < 0 {
@@ -215,7 +216,7 @@ func (imp *importer) bindChunkSize(ctx context.Context) {
 func (imp *importer) commitPins(ctx context.Context, pins []directory.Pin) {
 	var keys []chunks.Key
 	for _, p := range pins {
-		if family, _ := p.Family(); imp.Directory.Takes(&family, 1) {
+		if family, _ := p.Family(); imp.directory.AdmitFamily(&family, 1) {
 			keys = append(keys, slices.Repeat([]chunks.Key{p.Key}, int(min(p.Count, maxPinCount)))...)
 		}
 	}

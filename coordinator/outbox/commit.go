@@ -159,7 +159,7 @@ func (o *Outbox) commit(ctx context.Context, parts []part) {
 		case verdict == directory.Refused:
 			o.logLimit.Log(o.opts.Logger.Error, "refused",
 				"cache events dropped: a limit of the replicated state was reached", "instance", p.Instance,
-				"seq", p.Seq, "limit", o.opts.Directory.ExceededLimit(p.Instance))
+				"seq", p.Seq, "limit", o.directory.ExceededLimit(p.Instance))
 		case verdict == directory.Duplicate && applied.Repeated: // An earlier attempt applied the batch.
 			verdict = directory.Applied
 		}

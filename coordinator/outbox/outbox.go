@@ -57,8 +57,9 @@ var (
 
 // Outbox queues batches of cache events and commits them to the Raft log. It is safe for concurrent use.
 type Outbox struct {
-	opts     Options
-	logLimit loglimit.Limiter
+	opts      Options
+	directory eventDirectory
+	logLimit  loglimit.Limiter
 
 	mu          sync.Mutex
 	changed     sync.Cond          // signaled when parts are queued or committed, and when the outbox closes
@@ -109,7 +110,8 @@ type Result struct {
 
 // New returns an Outbox. It commits nothing until Serve or Run is called.
 func New(o Options) *Outbox {
-	q := &Outbox{opts: o.withDefaults(), generationStart: time.Now(), streams: map[string]*stream{},
+	q := &Outbox{opts: o.withDefaults(), directory: o.Directory, generationStart: time.Now(),
+		streams:  map[string]*stream{},
 		logLimit: loglimit.Limiter{Every: time.Minute, Max: 16}}
 	q.changed.L = &q.mu
 	return q
@@ -132,7 +134,7 @@ func (o *Outbox) Try(ctx context.Context, batches []directory.Batch) (Result, er
 func (o *Outbox) put(ctx context.Context, batches []directory.Batch, senderRetries bool) (Result, error) {
 	done := make(chan struct{})
 	r := &request{onDone: func() { close(done) }}
-	o.opts.Directory.ResolveParents(batches)
+	o.directory.ResolveParents(batches)
 	parts := r.split(batches)
 	if len(parts) == 0 {
 		return r.Result, nil
@@ -167,7 +169,7 @@ func (o *Outbox) Feed(source string, positions []directory.Position, batches []d
 	if len(batches) == 0 { // An empty batch carries the positions.
 		batches = []directory.Batch{{Type: directory.Store}}
 	}
-	o.opts.Directory.ResolveParents(batches)
+	o.directory.ResolveParents(batches)
 	parts := r.split(batches)
 	for i := range parts {
 		parts[i].stream = source

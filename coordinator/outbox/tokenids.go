@@ -16,13 +16,12 @@ const minGenerationAge = 5 * time.Second
 // nil if no token IDs should be decoded at present. Token IDs are optional and much larger than their cache events, so
 // the outbox sheds them first when the queue grows.
 func (o *Outbox) TokenIDFilter() func(hash []byte) bool {
-	d := o.opts.Directory
 	if o.opts.TokenMemory <= 0 || !o.hasRoomForTokenIDs() {
 		return nil
 	}
-	needed := func(hash []byte) bool { return !d.Young(hash) }
-	if d.KnowsLevel4() {
-		needed = d.Prefixes().Needs
+	needed := func(hash []byte) bool { return !o.directory.InCurrentGeneration(hash) }
+	if o.directory.KnowsLevel4() {
+		needed = o.directory.Prefixes().Needs
 	}
 	seen := map[string]bool{} // An MP server reports a chunk once per tier.
 	return func(hash []byte) bool {
@@ -38,16 +37,16 @@ func (o *Outbox) TokenIDFilter() func(hash []byte) bool {
 // current generation must have capacity too.
 func (o *Outbox) hasRoomForTokenIDs() bool {
 	queued := o.Stats().Bytes
-	if o.opts.Directory.KnowsLevel4() {
+	if o.directory.KnowsLevel4() {
 		return queued <= o.opts.MaxBytes/2
 	}
-	_, bytes := o.opts.Directory.ContentSpace()
+	_, bytes := o.directory.CurrentGeneration()
 	return queued <= o.opts.MaxBytes/8 && (!o.tooEarlyToRotate() || bytes+queued < o.opts.TokenMemory/2)
 }
 
 // tooEarlyToRotate reports whether the current generation of token IDs is younger than minGenerationAge.
 func (o *Outbox) tooEarlyToRotate() bool {
-	generation, _ := o.opts.Directory.ContentSpace()
+	generation, _ := o.directory.CurrentGeneration()
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if generation != o.generation {

@@ -7,16 +7,20 @@ import (
 	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
 // contactPollInterval is how often a restored cluster checks whether an MP server has registered.
 const contactPollInterval = 100 * time.Millisecond
 
+// restoreState is the part of *directory.Directory that afterFirstContact uses.
+type restoreState interface {
+	AwaitingContact() bool
+}
+
 // afterFirstContact delays the task that connects to routers until an MP server has registered with a
 // restored cluster. A trial copy with the production settings thus never publishes to production routers.
-func afterFirstContact(d *directory.Directory, log hclog.Logger, task cluster.LeaderTask) cluster.LeaderTask {
+func afterFirstContact(d restoreState, log hclog.Logger, task cluster.LeaderTask) cluster.LeaderTask {
 	return cluster.LeaderTask{Name: task.Name, Run: func(ctx context.Context, term uint64) error {
 		if d.AwaitingContact() {
 			log.Info("not connecting to routers until an MP server registers with the restored cluster")

@@ -61,7 +61,7 @@ type scratch struct {
 // matcher holds the inputs of one call to Match.
 type matcher struct {
 	*Search
-	directory *directory.Directory
+	directory Directory
 	members   *directory.Members
 	engines   []routers.EnginePrefix
 	tags      chunks.Tags // of the current coverage
@@ -129,7 +129,7 @@ func (m *matcher) distrustConnectors() {
 
 // anyServerHasReported reports whether any server has reported events, including servers that were removed since.
 func (m *matcher) anyServerHasReported() bool {
-	if m.directory.Counts().Applied > 0 {
+	if m.directory.BatchStats().Applied > 0 {
 		return true
 	}
 	for id := range m.members.IDs {
@@ -287,7 +287,8 @@ func (m *matcher) extendEngine(e *routers.EnginePrefix) {
 		return
 	}
 	if e.Disk == 0 {
-		e.Suspect = m.directory.Quiet(e.Server) || slices.ContainsFunc(e.OtherServers, m.directory.Quiet)
+		e.Suspect = m.directory.SuspectOrDraining(e.Server) ||
+			slices.ContainsFunc(e.OtherServers, m.directory.SuspectOrDraining)
 	}
 	e.CPU = max(e.CPU, loadable.L1*m.Size)
 	e.Disk = max(e.Disk, loadable.Chunks*m.Size)

@@ -15,12 +15,12 @@ import (
 // Finder hashes prompts and looks up their chunks in a directory. It is safe for concurrent use.
 type Finder struct {
 	*tokens.Sized
-	directory        *directory.Directory
+	directory        Directory
 	defaultChunkSize int
 }
 
 // New returns a Finder. defaultChunkSize applies until the fleet's chunk size is known; 0 selects LMCache's default.
-func New(d *directory.Directory, algorithm string, defaultChunkSize int) *Finder {
+func New(d Directory, algorithm string, defaultChunkSize int) *Finder {
 	return &Finder{Sized: tokens.NewSized(algorithm), directory: d,
 		defaultChunkSize: cmp.Or(defaultChunkSize, tokens.DefaultChunkSize)}
 }

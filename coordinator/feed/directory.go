@@ -1,0 +1,19 @@
+package feed
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/prefixstore"
+)
+
+// chunkDirectory is the part of *directory.Directory that a Feed uses.
+type chunkDirectory interface {
+	ChunkSize() int64
+	Chunks() *chunks.Table
+	Members() *directory.Members
+	NotifyWatcher()
+	Prefixes() *prefixstore.Store
+	SuspectOrDraining(id string) bool
+	Unwatch()
+	Watch(w *chunks.Watch) bool
+}

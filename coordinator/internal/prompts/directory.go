@@ -1,0 +1,18 @@
+package prompts
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// Directory is the part of *directory.Directory that a Finder uses.
+type Directory interface {
+	BatchStats() directory.BatchStats
+	ChunkSize() int64
+	Chunks() *chunks.Table
+	Incarnation(instance string) int64
+	LimitToEngines(found []chunks.Prefix) ([]chunks.Prefix, []directory.Shortfall)
+	Members() *directory.Members
+	MultiNode(id string) bool
+	SuspectOrDraining(id string) bool
+}
