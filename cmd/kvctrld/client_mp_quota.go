@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"math"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -88,7 +89,7 @@ func (q quotaTable) excessGiB(name string, limitGiB *float64) float64 {
 // quota would evict data.
 func (c *clientCommand) setQuota(tenant, limitArg string) error {
 	gib, isNumber := parseNumber(limitArg)
-	if !isNumber && !strings.EqualFold(limitArg, "none") || gib < 0 {
+	if !isNumber && !strings.EqualFold(limitArg, "none") || gib < 0 || math.IsInf(gib, 1) {
 		return usageErrorf("invalid quota %q: want a number of GiB, or none", limitArg)
 	}
 	var limitGiB *float64 // nil removes the quota

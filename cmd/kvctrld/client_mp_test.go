@@ -304,6 +304,7 @@ func TestMPCommands_RejectInvalidArguments(t *testing.T) {
 			code:       2,
 			wantStderr: "no chunks are stored for model \"x\"",
 		},
+		{args: []string{"quota", "t", "inf"}, code: 2, wantStderr: "want a number of GiB"},
 		{args: []string{"quota", "t", "much"}, code: 2, wantStderr: "want a number of GiB"},
 		{args: []string{"clear", "a"}, code: 1, wantStderr: "serves MP servers only"},
 		{args: []string{"pin", "a", "--tokens", "1", "--for", "1m"}, code: 2, wantStderr: "for MP servers"},

@@ -155,7 +155,7 @@ func (s *simulation) runEngines(ctx context.Context, out io.Writer) error {
 	opts := s.engines
 	err := configError(s.workerPorts.normalize())
 	if err == nil && opts.Worker.IP == "" {
-		opts.Worker.IP, err = localIPFor(s.pull[0])
+		opts.Worker.IP, err = defaultAdvertisedIP(s.pull[0])
 	}
 	if err != nil {
 		return err
@@ -207,7 +207,7 @@ func (s *simulation) runServers(ctx context.Context, out io.Writer) error {
 	opts.EvictionInterval = -1 // At a high --rate, periodic eviction would drop most stores.
 	if opts.IP == "" && len(opts.Coordinators) > 0 {
 		const anyPort = "9" // Only the host determines the route.
-		opts.IP, err = localIPFor(net.JoinHostPort(hostOfURL(opts.Coordinators[0]), anyPort))
+		opts.IP, err = defaultAdvertisedIP(net.JoinHostPort(hostOfURL(opts.Coordinators[0]), anyPort))
 		if err != nil {
 			return err
 		}

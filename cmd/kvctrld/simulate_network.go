@@ -50,10 +50,18 @@ func (p *workerPorts) normalize() error {
 func localIPFor(remoteAddr string) (string, error) {
 	conn, err := net.Dial("udp", remoteAddr)
 	if err != nil {
-		return "", fmt.Errorf("cannot determine the local address on the route to %s (set it with --ip): %w",
-			remoteAddr, err)
+		return "", fmt.Errorf("cannot determine the local address on the route to %s: %w", remoteAddr, err)
 	}
 	defer conn.Close()
 	host, _, err := net.SplitHostPort(conn.LocalAddr().String())
 	return host, err
+}
+
+// defaultAdvertisedIP returns the default of --ip, which is the local address on the route to remoteAddr.
+func defaultAdvertisedIP(remoteAddr string) (string, error) {
+	ip, err := localIPFor(remoteAddr)
+	if err != nil {
+		return "", fmt.Errorf("%w; set the address with --ip", err)
+	}
+	return ip, nil
 }
