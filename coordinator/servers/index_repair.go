@@ -34,6 +34,9 @@ const (
 // or ctx ends. It may be called from any goroutine, and only at format level 4.
 func (r *jobRun) repairIndex(ctx context.Context, target directory.Server, prompt chunks.Prompt, request Prompt) {
 	for done := false; !done && ctx.Err() == nil; {
+		if current, registered := r.directory.Server(target.ID); !registered || current.Lease != target.Lease {
+			return // The target has left or registered again.
+		}
 		repair := r.startIndexRepair(target.ID, prompt)
 		done = r.runIndexRepair(ctx, repair, target, request)
 		repair.stop()
@@ -191,7 +194,7 @@ func (r *indexRepair) commit(ctx context.Context) (done bool) {
 	}
 	backend, known := r.deps.soleL1Backend(r.server)
 	if !known {
-		return false
+		return true // Further attempts cannot succeed either.
 	}
 	table := r.deps.directory.Chunks()
 	missing := slices.DeleteFunc(keys, func(key chunks.Key) bool { return listedInL1(table, r.server, key) })
@@ -227,8 +230,10 @@ func (deps *jobDeps) proposeL1Repair(ctx context.Context, entry directory.L1Repa
 // name no backend, and a delete event would not remove a key that is indexed under the wrong backend.
 func (deps *jobDeps) soleL1Backend(server string) (backend string, known bool) {
 	backends := map[string]bool{}
+	shared := false
 	add := func(holder chunks.Holder) {
 		if holder.Instance == server && holder.Tier == chunks.L1 {
+			shared = shared || holder.Shared
 			backend = holder.Backend
 			backends[backend] = true
 		}
@@ -239,7 +244,7 @@ func (deps *jobDeps) soleL1Backend(server string) (backend string, known bool) {
 	for _, usage := range deps.directory.Chunks().Usage() {
 		add(usage.Holder)
 	}
-	return backend, len(backends) == 1
+	return backend, len(backends) == 1 && !shared
 }
 
 // listedInL1 reports whether the table lists a key in a server's L1.

@@ -141,6 +141,47 @@ func TestJob_NeverReliesOnTemporaryCopyWhoseStoreEventWasLost(t *testing.T) {
 	}
 }
 
+func TestMove_NextLeaderDistrustsChunksThatAnIndexRepairMayHaveAdded(t *testing.T) {
+	withJobFleet(t, 2, nil, func(f *jobFleet) {
+		f.store(0, 1, 1)
+		var request *simserver.Request
+		f.loseReports(1, true, func(s *simserver.Server) { request = s.Lookup(testPrompt(1)) })
+		prefetching := make(chan struct{})
+		signal := sync.OnceFunc(func() { close(prefetching) })
+		f.setIntercept(func(_ string, _ *http.Request, prefetch *Prompt) (*http.Response, error) {
+			if prefetch != nil {
+				signal()
+			}
+			return nil, nil
+		})
+		id := f.move(0, 1, testPrompt(1))
+		<-prefetching
+
+		// A repair indexes the temporary copy, and the leader changes before the move has recorded that.
+		holder := chunks.Holder{Instance: serverID(1), Tier: chunks.L1, Backend: f.l1Backend(1)}
+		for _, key := range f.newMove("", 0, 1, testPrompt(1)).Keys {
+			family, rank := key.Family()
+			run := chunks.Run{Ranks: 1 << rank, Size: chunkBytes, Hashes: key.Hash}
+			f.dir.Chunks().Store(holder, []chunks.Family{family}, []chunks.Run{run})
+		}
+		f.elect()
+
+		f.wantResult(id, "failed incomplete, deleted 0, skipped 0, unconfirmed 4")
+		request.Abort()
+		f.wantHolders(testPrompt(1), 0)
+	})
+}
+
+// l1Backend returns the backend of a server's L1.
+func (f *jobFleet) l1Backend(server int) string {
+	f.t.Helper()
+	backend, known := f.jobs.soleL1Backend(serverID(server))
+	if !known {
+		f.t.Fatalf("got no L1 backend of server %d, want exactly one", server)
+	}
+	return backend
+}
+
 func TestJob_DoesNotIndexCopiesThatTheTargetHasEvicted(t *testing.T) {
 	for name, job := range jobsToServer1 {
 		for evictAfter := time.Second; evictAfter < 9*time.Second; evictAfter += 700 * time.Millisecond {

@@ -63,6 +63,7 @@ func (deps *jobDeps) awaitPrefetch(ctx context.Context, server directory.Server,
 	submitted, err := deps.client.Prefetch(ctx, server, request)
 	switch {
 	case ctx.Err() != nil:
+		deps.cleaner.add(server.ID, submitted.ID)
 		return prefetchResult{}, context.Cause(ctx)
 	case err != nil:
 		return prefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), err)
@@ -71,6 +72,7 @@ func (deps *jobDeps) awaitPrefetch(ctx context.Context, server directory.Server,
 	}
 	for began := time.Now(); backoff.For(ctx, prefetchPollDelay(time.Since(began), inFlight())); {
 		if current, registered := deps.directory.Server(server.ID); !registered || current.Lease != server.Lease {
+			deps.cleaner.add(server.ID, submitted.ID)
 			return prefetchResult{}, errTargetLeft
 		}
 		if result, ended := deps.client.pollPrefetch(ctx, server, submitted.ID); ended {

@@ -106,6 +106,10 @@ func newMoveRun(run *jobRun) *moveRun {
 	for _, token := range stored.Tokens {
 		m.request.Tokens = append(m.request.Tokens, int64(token))
 	}
+	if m.progress.Surveyed && m.directory.IndexState(spec.Target.ID) == directory.IndexIncomplete {
+		// An index repair under the previous leader may have added chunks that the target had before the move.
+		m.progress.InheritedChunks = int64(len(stored.Hashes) / max(m.prompt.Width, 1))
+	}
 	watched := map[chunkName]bool{}
 	for hash := range slices.Chunk(stored.Hashes, max(m.prompt.Width, 1)) {
 		m.inherited = append(m.inherited, int64(len(m.hashes)) < m.progress.InheritedChunks || !m.progress.Surveyed)
@@ -227,7 +231,8 @@ func (m *moveRun) survey(ctx context.Context) error {
 	for i, hash := range m.hashes {
 		present := len(m.keysInL1(m.target.ID, i)) > 0
 		storedAgain := deleted[m.onTarget(hash)]
-		m.inherited[i] = present && (m.inherited[i] || storedAgain || countHasRisen)
+		repaired := m.deletes.wasRepaired(m.onTarget(hash))
+		m.inherited[i] = present && (m.inherited[i] || storedAgain || repaired || countHasRisen)
 		if m.inherited[i] {
 			m.progress.InheritedChunks = int64(i + 1)
 		}
@@ -291,6 +296,7 @@ func (m *moveRun) prefetch(ctx context.Context) (prefetchResult, error) {
 	m.progress.Accepted = true
 	m.countTargetKeys()
 	if _, err := m.save(ctx); err != nil {
+		m.cleaner.add(m.target.ID, submitted.ID)
 		return prefetchResult{}, err
 	}
 	if submitted.ID == "" {

@@ -42,6 +42,9 @@ type unpolledPrefetch struct {
 
 // add schedules the cleanup of a prefetch that a server has accepted.
 func (c *prefetchCleaner) add(serverID, requestID string) {
+	if requestID == "" {
+		return // The server has created no record.
+	}
 	c.enqueue(unpolledPrefetch{serverID: serverID, requestID: requestID, expires: time.Now().Add(cleanupTTL)})
 }
 
