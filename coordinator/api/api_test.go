@@ -123,7 +123,7 @@ func TestInstances_LargeFleet(t *testing.T) {
 	}
 	list := func() string {
 		w := httptest.NewRecorder()
-		if err := s.instances(w, httptest.NewRequest("GET", "/instances", nil)); err != nil {
+		if err := s.handleListInstances(w, httptest.NewRequest("GET", "/instances", nil)); err != nil {
 			t.Fatal(err)
 		}
 		return w.Body.String()

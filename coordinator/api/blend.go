@@ -8,71 +8,84 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/blend"
 	"github.com/kvctrl/kvctrl/coordinator/wire"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// blending is what LMCache has with --enable-blend-lookup: CacheBlend's questions for fragments.
-func (s *Server) blending() part {
-	p := part{routes: []replica.Route{
-		ask("/directory/blend-lookup", s.question(wire.ReadBlend, s.blend), bodyBlend, "Blend",
-			"Find stored chunks at any position in a prompt (requires --enable-blend-lookup)"),
+// blendFeature returns the CacheBlend lookup route, which finds cached chunks at any position in a prompt. The feature
+// has metrics only with --enable-blend-lookup.
+func (s *Server) blendFeature() feature {
+	blendLookup := feature{routes: []replica.Route{
+		postReadRoute("/directory/blend-lookup", s.lookupHandler(wire.ReadBlend, s.serveBlendLookup),
+			bodyBlend, "Blend", "Find stored chunks at any position in a prompt (requires --enable-blend-lookup)"),
 	}}
 	if s.opts.Directory.Blend {
-		const name = "lmcache_coordinator_blend_index_"
-		p.metrics = []family{
-			gauge(name+"chunks_indexed",
+		const prefix = "lmcache_coordinator_blend_index_"
+		blendLookup.metrics = []metricFamily{
+			gauge(prefix+"chunks_indexed",
 				"Number of chunks in the CacheBlend index, which finds chunks at any position in a prompt. Reported "+
 					"only with --enable-blend-lookup.",
-				func(s *sample) int { return s.fragments.Chunks }),
-			gauge(name+"unique_chunk_contents",
+				func(sample *planeSample) int { return sample.blendIndex.Chunks }),
+			gauge(prefix+"unique_chunk_contents",
 				"Number of distinct token sequences in the CacheBlend index. A value below the number of indexed "+
 					"chunks means that some sequences are stored more than once.",
-				func(s *sample) int { return s.fragments.Texts }),
-			gauge(name+"namespaces", "Number of namespaces (combinations of model, cache salt and world size) that "+
+				func(sample *planeSample) int { return sample.blendIndex.Texts }),
+			gauge(prefix+"namespaces", "Number of namespaces (combinations of model, cache salt and world size) that "+
 				"have chunks in the CacheBlend index.",
-				func(s *sample) int { return s.fragments.Spaces }),
+				func(sample *planeSample) int { return sample.blendIndex.Spaces }),
 		}
 	}
-	return p
+	return blendLookup
 }
 
-// blend finds stored chunks anywhere in a prompt: where they are in it, and where they were in
-// the sequence for which they were stored.
-func (s *Server) blend(w http.ResponseWriter, m *lookupMemory) error {
-	q := &m.question
-	if err := checkPrompt(q); len(q.Tokens) > 0 && err != nil {
+// bodyBlend documents the body of POST /directory/blend-lookup. wire.ReadBlend parses and validates the body.
+var bodyBlend = rest.Schema{
+	wire.FieldTokens, wire.FieldPacked, wire.FieldModel, wire.FieldWorld, wire.FieldSalt, wire.FieldTags,
+}
+
+// serveBlendLookup writes the response of POST /directory/blend-lookup. It lists the cached chunks whose token IDs
+// occur anywhere in the prompt. Each match has the chunk's token offset in this prompt (cur_st) and in the prompt for
+// which the chunk was stored (old_st).
+func (s *Server) serveBlendLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
+	prompt := &bufs.request
+	if err := validatePrompt(prompt); len(prompt.Tokens) > 0 && err != nil {
 		return err
 	}
-	size := s.prompts.ChunkSize()
-	m.matches = m.matches[:0]
+	chunkSize := s.prompts.ChunkSize()
+	bufs.blendMatches = bufs.blendMatches[:0]
 	table := s.opts.Directory.Chunks()
-	if families := table.FamiliesIn(q.Space(), q.World); len(families) > 0 {
+	if keyGroups := table.FamiliesIn(prompt.Space(), prompt.World); len(keyGroups) > 0 {
 		var hash []byte
-		usable := func(c *blend.Chunk) bool {
-			hash = append(hash[:0], c.Hash...)
-			return table.Has(families, hash)
+		isCached := func(chunk *blend.Chunk) bool {
+			hash = append(hash[:0], chunk.Hash...)
+			return table.Has(keyGroups, hash)
 		}
-		m.matches = m.finder.Find(s.opts.Directory.Fragments(), q.Tokens, size, s.opts.BlendStride, usable, m.matches)
+		bufs.blendMatches = bufs.blendFinder.Find(s.opts.Directory.Fragments(), prompt.Tokens, chunkSize,
+			s.opts.BlendStride, isCached, bufs.blendMatches)
 	}
-	foundTokens := covered(m.matches, size)
-	s.lookups[byFragments].count(len(q.Tokens)/size, foundTokens/size)
-	s.hits.blend.Observe(len(q.Tokens), foundTokens)
-	out := answer{s: s, w: w, b: append(m.answer[:0], `{"matches":[`...)}
-	for _, c := range m.matches {
-		out.b = append(hex.AppendEncode(append(out.b, `{"chunk_hash":"`...), []byte(c.Hash)), `","old_st":`...)
-		out.b = append(strconv.AppendInt(out.b, c.Offset, 10), `,"cur_st":`...)
-		out.b = append(strconv.AppendInt(out.b, int64(c.At), 10), `},`...)
-		out.flush()
+	matchedTokens := countMatchedTokens(bufs.blendMatches, chunkSize)
+	s.lookupCounters[lookupTypeBlend].observe(len(prompt.Tokens)/chunkSize, matchedTokens/chunkSize)
+	s.hitCounters.blend.Observe(len(prompt.Tokens), matchedTokens)
+
+	out := listWriter{server: s, w: w, buf: append(bufs.response[:0], `{"matches":[`...)}
+	for _, match := range bufs.blendMatches {
+		out.buf = hex.AppendEncode(append(out.buf, `{"chunk_hash":"`...), []byte(match.Hash))
+		out.buf = strconv.AppendInt(append(out.buf, `","old_st":`...), match.Offset, 10)
+		out.buf = strconv.AppendInt(append(out.buf, `,"cur_st":`...), int64(match.At), 10)
+		out.buf = append(out.buf, `},`...)
+		out.flushIfFull()
 	}
-	m.answer = out.end()
+	bufs.response = out.finish()
 	return nil
 }
 
-// covered returns how many tokens of a prompt are in a match.
-func covered(matches []blend.Match, size int) (n int) {
-	end := 0
-	for _, m := range matches {
-		n += m.At + size - max(m.At, end)
-		end = m.At + size
+// countMatchedTokens returns the number of prompt tokens that lie in at least one match. The matches must be sorted by
+// their position in the prompt, and may overlap.
+func countMatchedTokens(matches []blend.Match, chunkSize int) (matchedTokens int) {
+	previousEnd := 0
+	for _, match := range matches {
+		end := match.At + chunkSize
+		matchedTokens += end - max(match.At, previousEnd)
+		previousEnd = end
 	}
-	return n
+	return matchedTokens
 }

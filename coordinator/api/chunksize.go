@@ -19,43 +19,60 @@ import (
 // waits up to 10 s. The first size becomes the fleet's chunk size. Another size replaces it if no server is registered,
 // or if an administrator sets it.
 
-// sizeErrors are the error statuses of requests that contain a chunk size.
-var sizeErrors = []int{400, 409, 413, 422, 503}
+// chunkSizeErrorStatuses are the documented error statuses of the routes whose body contains a chunk size.
+var chunkSizeErrorStatuses = []int{400, 409, 413, 422, 503}
 
-// sizeRoutes returns the endpoints for the fleet's chunk size.
-func (s *Server) sizeRoutes() []replica.Route {
+// chunkSizeRoutes returns the routes that confirm, read and change the fleet's chunk size.
+func (s *Server) chunkSizeRoutes() []replica.Route {
 	return []replica.Route{
-		{Method: "PUT", Path: "/config/chunk-size", Fleet: true, Fields: s.bindChunkSize, Body: bodyChunkSize,
-			Answer: "ChunkSize", Errors: sizeErrors,
-			Summary: "Set the fleet's chunk size if it has none, or confirm that it matches"},
-		s.read("/admin/chunk-size", s.getChunkSize, "ChunkSize",
+		{
+			Method:  "PUT",
+			Path:    "/config/chunk-size",
+			Fleet:   true,
+			Fields:  s.handleBindChunkSize,
+			Body:    bodyChunkSize,
+			Answer:  "ChunkSize",
+			Errors:  chunkSizeErrorStatuses,
+			Summary: "Set the fleet's chunk size if it has none, or confirm that it matches",
+		},
+		s.readRoute("/admin/chunk-size", s.handleGetChunkSize, "ChunkSize",
 			"Get the fleet's chunk size, which is 0 until the first engine starts"),
-		{Method: "POST", Path: "/admin/chunk-size", Fields: s.setChunkSize, Body: bodyChunkSize, Answer: "ChunkSize",
-			Errors:  sizeErrors,
-			Summary: "Change the fleet's chunk size. This empties the index, releases all pins and keeps the quotas"},
+		{
+			Method:  "POST",
+			Path:    "/admin/chunk-size",
+			Fields:  s.handleSetChunkSize,
+			Body:    bodyChunkSize,
+			Answer:  "ChunkSize",
+			Errors:  chunkSizeErrorStatuses,
+			Summary: "Change the fleet's chunk size. This empties the index, releases all pins and keeps the quotas",
+		},
 	}
 }
 
-// bindTimeout is how long a write of the chunk size waits for a leader. It outlasts a failover on a busy machine,
-// because an error here prevents an engine from starting. The MP server is blocked meanwhile, but no engine can use it
-// before it has a chunk size anyway.
-const bindTimeout = 5 * time.Second
+// chunkSizeWriteTimeout is how long a write of the chunk size waits for a leader. The timeout outlasts a failover on a
+// busy machine, because an error prevents an engine from starting. The MP server is blocked meanwhile, but no engine
+// can use that server before it has a chunk size anyway.
+const chunkSizeWriteTimeout = 5 * time.Second
 
+// bodyChunkSize is the body of PUT /config/chunk-size and POST /admin/chunk-size.
 var bodyChunkSize = rest.Schema{
 	{Name: "chunk_size", Kind: rest.KindInt, Required: true, Least: 1, Most: directory.MaxChunkSize,
 		Doc: "Tokens per chunk."},
 }
 
-// bindChunkSize handles the request that an MP server sends when an engine attaches. If the fleet has a chunk size, the
-// response comes from this replica's state and needs no leader. A lagging replica may therefore confirm the previous
-// size shortly after a change. The server's next registration is then rejected.
-func (s *Server) bindChunkSize(w http.ResponseWriter, r *http.Request, vs rest.Values) (err error) {
-	size, fleetSize := vs["chunk_size"].Int(), s.opts.Directory.ChunkSize()
+// handleBindChunkSize handles PUT /config/chunk-size, which an MP server sends when an engine attaches. The first
+// request sets the fleet's chunk size, and later requests confirm it or get 409.
+//
+// A confirmation comes from this replica's state and needs no leader. A lagging replica may therefore confirm the
+// previous size shortly after a change. The server's next registration is then rejected.
+func (s *Server) handleBindChunkSize(w http.ResponseWriter, r *http.Request, body rest.Values) (err error) {
+	size := body["chunk_size"].Int()
+	fleetSize := s.opts.Directory.ChunkSize()
 	if fleetSize == 0 {
 		if err := s.checkMinChunkSize(r, "", size); err != nil {
 			return err
 		}
-		fleetSize, err = propose(s, w, r, bindTimeout, fmt.Sprintf("setting the chunk size to %d", size),
+		fleetSize, err = propose(s, w, r, chunkSizeWriteTimeout, fmt.Sprintf("setting the chunk size to %d", size),
 			coordinator.EncodeBindChunkSize(size), coordinator.DecodeBound)
 		fleetSize = cmp.Or(fleetSize, s.opts.Directory.ChunkSize()) // another server may have set it meanwhile
 		if fleetSize == 0 {
@@ -90,22 +107,25 @@ func (s *Server) reconcileChunkSize(w http.ResponseWriter, r *http.Request, id s
 	return nil
 }
 
-func (s *Server) getChunkSize(w http.ResponseWriter, r *http.Request) error {
+// handleGetChunkSize handles GET /admin/chunk-size. The chunk size is 0 until the first engine starts.
+func (s *Server) handleGetChunkSize(w http.ResponseWriter, r *http.Request) error {
 	return s.writeChunkSize(w, s.opts.Directory.ChunkSize())
 }
 
-// setChunkSize changes the fleet's chunk size for an administrator, even while servers are registered.
-func (s *Server) setChunkSize(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
+// handleSetChunkSize handles POST /admin/chunk-size. It changes the fleet's chunk size even while MP servers are
+// registered, which empties the index.
+func (s *Server) handleSetChunkSize(w http.ResponseWriter, r *http.Request, body rest.Values) error {
 	if err := s.requireCaughtUp(w, r, "the change of the chunk size"); err != nil {
 		return err
 	}
-	result, err := s.changeChunkSize(w, r, vs["chunk_size"].Int(), true)
+	result, err := s.changeChunkSize(w, r, body["chunk_size"].Int(), true)
 	if err != nil {
 		return err
 	}
 	return s.WriteJSON(w, http.StatusOK, result)
 }
 
+// writeChunkSize writes a 200 response that contains a chunk size.
 func (s *Server) writeChunkSize(w http.ResponseWriter, size int64) error {
 	return s.WriteJSON(w, http.StatusOK, map[string]int64{"chunk_size": size})
 }
@@ -123,14 +143,14 @@ func (s *Server) changeChunkSize(w http.ResponseWriter, r *http.Request, size in
 	force bool) (chunkSizeChange, error) {
 	previous := s.opts.Directory.ChunkSize()
 	pins, _ := s.opts.Directory.PinObjects("", "", 0, 0)
-	current, err := propose(s, w, r, bindTimeout, fmt.Sprintf("the change of the chunk size to %d", size),
+	current, err := propose(s, w, r, chunkSizeWriteTimeout, fmt.Sprintf("the change of the chunk size to %d", size),
 		coordinator.EncodeChangeChunkSize(size, force), coordinator.DecodeBound)
 	result := chunkSizeChange{Size: current}
 	if err != nil || current != size || previous == size {
 		return result, err
 	}
 	switch {
-	case previous == 0: // the first binding keeps the pins
+	case previous == 0: // Setting the first chunk size keeps the pins.
 	case s.opts.Directory.KnowsLevel4():
 		result.PinsReleased = pins
 	default:
@@ -148,7 +168,7 @@ func (s *Server) checkMinChunkSize(r *http.Request, id string, size int64) error
 	if size >= s.opts.ChunkSize || s.opts.Directory.ChunkSize() != 0 {
 		return nil
 	}
-	if err := s.UpToDate(r, bindTimeout); err != nil {
+	if err := s.UpToDate(r, chunkSizeWriteTimeout); err != nil {
 		return err
 	}
 	if s.opts.Directory.ChunkSize() != 0 {

@@ -19,51 +19,53 @@ type engineRank struct {
 	rank    int
 }
 
-// match matches the prompt for the chunks with exactly these tags. If isRequested is true, the engines take part,
-// and x.engines keeps their longest prefixes.
-func (x *explainer) match(space chunks.Space, world int, isRequested bool) {
+// matchPrompt matches the prompt against the chunks with exactly the given namespace and world size, and leaves the
+// results in d.Search. If isRequested is true, it also searches the engines' own caches and updates d.engines.
+func (d *diagnoser) matchPrompt(space chunks.Space, worldSize int, isRequested bool) {
 	var engines []routers.EnginePrefix
 	if isRequested {
-		engines = x.s.findEngines(space, x.q.Tokens, nil)
-		x.hasEngines = x.hasEngines || len(engines) > 0
+		engines = d.server.findEngines(space, d.request.Tokens, nil)
+		d.hasEngines = d.hasEngines || len(engines) > 0
 	}
-	x.s.prompts.Match(prompts.Selector{Space: space, World: world, ExactTags: true}, engines, &x.Search)
+	d.server.prompts.Match(prompts.Selector{Space: space, World: worldSize, ExactTags: true}, engines, &d.Search)
 	for i := range engines {
 		e := &engines[i]
-		if !x.about(e.Pod) && !x.about(e.Server) && !slices.ContainsFunc(e.OtherServers, x.about) {
+		if !d.inScope(e.Pod) && !d.inScope(e.Server) && !slices.ContainsFunc(e.OtherServers, d.inScope) {
 			continue
 		}
 		key, match := engineRank{address: e.Pod, rank: e.Rank}, newEngineMatch(e)
-		if best := x.engines[key]; cmp.Or(match.Tokens-best.Tokens, match.CPU-best.CPU) > 0 {
-			x.engines[key] = match
+		if best := d.engines[key]; cmp.Or(match.Tokens-best.Tokens, match.CPU-best.CPU) > 0 {
+			d.engines[key] = match
 		}
 	}
 }
 
 // engineMatches returns the engines that have a usable prefix, longest first.
-func (x *explainer) engineMatches() []EngineMatch {
-	return slices.SortedFunc(maps.Values(x.engines), func(a, b EngineMatch) int {
+func (d *diagnoser) engineMatches() []EngineMatch {
+	return slices.SortedFunc(maps.Values(d.engines), func(a, b EngineMatch) int {
 		return cmp.Or(b.Tokens-a.Tokens, b.GPU-a.GPU, cmp.Compare(a.Address, b.Address), a.Rank-b.Rank)
 	})
 }
 
-// heldByEngine adds a reason if an engine has a prefix in its own caches that no MP server in question can serve. It
-// returns false if a server holds a prefix too, because the diagnosis then goes on to explain that prefix.
-func (x *explainer) heldByEngine() bool {
-	engines := x.engineMatches()
+// explainHeldByEngine adds a reason if an engine's own caches hold a longer prefix than the MP servers in scope. It
+// returns true if that reason completes the diagnosis, and false if an MP server's prefix remains to be explained.
+func (d *diagnoser) explainHeldByEngine() bool {
+	engines := d.engineMatches()
 	if len(engines) == 0 {
 		return false
 	}
-	best, served := engines[0], 0
-	for _, h := range x.found {
-		if h.isRequested && h.registered && (x.about(h.Instance) || h.Instance == best.Instance || h.Instance == "") {
-			served = max(served, h.Tokens)
+	best := engines[0]
+	served := 0 // the longest prefix, in tokens, that an MP server or a shared pool can supply
+	for _, holder := range d.allHolders {
+		isRelevant := d.inScope(holder.Instance) || holder.Instance == best.Instance || holder.Instance == ""
+		if holder.isRequested && holder.registered && isRelevant {
+			served = max(served, holder.Tokens)
 		}
 	}
 	// LMCache never stores the last, partial chunk, so a difference of less than a chunk needs no explanation.
-	if served > 0 && best.Tokens < served+x.Size {
-		if x.instance == best.Address {
-			x.instance = best.Instance
+	if served > 0 && best.Tokens < served+d.Size {
+		if d.instance == best.Address {
+			d.instance = best.Instance
 		}
 		return false
 	}
@@ -71,24 +73,25 @@ func (x *explainer) heldByEngine() bool {
 	if best.Rank != 0 {
 		name = fmt.Sprintf("%s (rank %d)", name, best.Rank)
 	}
-	x.Add("held_by_engine", "Route the prompt to this engine. Other engines cannot load the part that no MP server "+
+	d.Add("held_by_engine", "Route the prompt to this engine. Other engines cannot load the part that no MP server "+
 		"holds, and that part is lost when the engine evicts it.",
 		"engine %s can reuse the first %d of %d tokens, and has %d of them in GPU memory",
-		name, best.Tokens, len(x.q.Tokens), best.GPU)
-	return served == 0 || x.instance == best.Address
+		name, best.Tokens, len(d.request.Tokens), best.GPU)
+	return served == 0 || d.instance == best.Address
 }
 
-// notInEngines explains a miss in a fleet of engines without MP servers.
-func (x *explainer) notInEngines() {
-	x.Add("not_stored", "If an engine has served this prompt, compare its token IDs, model and cache_salt with these. "+
+// explainNotInEngines adds the reason for a miss in a fleet that has engines but no MP servers.
+func (d *diagnoser) explainNotInEngines() {
+	d.Add("not_stored", "If an engine has served this prompt, compare its token IDs, model and cache_salt with these. "+
 		"Without a replay endpoint in --vllm-events, this replica knows only the blocks stored since it started.",
 		"no engine has reported the first block of the prompt: it was never computed, or has been evicted")
 }
 
-// holeAdvice is the advice for a prompt whose first chunks are missing from the MP servers.
-func (x *explainer) holeAdvice() string {
+// holeAdvice returns the advice for a prompt whose first chunks are missing from the MP servers while later chunks are
+// cached.
+func (d *diagnoser) holeAdvice() string {
 	const cause = "The first chunks were evicted before the rest, or their store events were lost. "
-	if x.hasEngines {
+	if d.hasEngines {
 		return cause + "No engine has them in GPU memory either, so the next request computes and stores them again."
 	}
 	return cause + "An engine that still has them in GPU memory can load the rest, but does not store them again. " +

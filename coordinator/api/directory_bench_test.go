@@ -24,9 +24,12 @@ import (
 // lone is a node without a cluster.
 type lone struct{ *cluster.Node }
 
-func (lone) NodeID() string                 { return "n1" }
-func (lone) IsLeader() bool                 { return true }
+func (lone) NodeID() string { return "n1" }
+
+func (lone) IsLeader() bool { return true }
+
 func (lone) Leader() (cluster.Leader, bool) { return cluster.Leader{NodeID: "n1"}, true }
+
 func (lone) Read(context.Context, cluster.Read) (cluster.Freshness, error) {
 	return cluster.Freshness{}, nil
 }

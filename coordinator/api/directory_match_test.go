@@ -21,6 +21,7 @@ type engines []routers.Reach
 func (e engines) Find(_ *routers.Question, into []routers.Reach) []routers.Reach {
 	return append(into, e...)
 }
+
 func (engines) Knows(string) bool { return true }
 
 // TestMatch_Engines: what engines have in GPU memory counts for the server that they use.
@@ -52,7 +53,7 @@ func TestMatch_Engines(t *testing.T) {
 	w := httptest.NewRecorder()
 	r := httptest.NewRequest("POST", "/directory/match",
 		strings.NewReader(`{"token_ids":`+tokensJSON(sequence(12))+`,"model_name":"m"}`))
-	if err := s.question(wire.ReadMatch, s.match)(w, r); err != nil {
+	if err := s.lookupHandler(wire.ReadMatch, s.serveMatch)(w, r); err != nil {
 		t.Fatal(err)
 	}
 	const answer = `{"chunk_size":4,"num_tokens":12,"instances":[` +

@@ -121,7 +121,7 @@ func TestLookup_Long(t *testing.T) {
 		if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil {
 			t.Fatal(err)
 		}
-		if got.Chunks != 2000 || len(got.Results) != 16000 || w.Body.Len() < 2*answerBlock {
+		if got.Chunks != 2000 || len(got.Results) != 16000 || w.Body.Len() < 2*listFlushBytes {
 			t.Fatal(got.Chunks, len(got.Results), w.Body.Len())
 		}
 		h, _ := tokens.New(tokens.Blake3, 2)

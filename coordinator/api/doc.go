@@ -1,31 +1,31 @@
-// Package api is the HTTP API of LMCache's MP coordinator, as every replica of the cluster
-// serves it: the endpoints that MP servers use, which answer as LMCache's own coordinator
-// does, and those about the cluster that the other plane's REST server has, too.
+// Package api is the HTTP API of the coordinator plane. Every replica serves it. The API is compatible with LMCache's
+// MP coordinator, and adds routes for routers and for operating the cluster.
 //
-// MP servers register (/instances), have their chunk size confirmed (/config/chunk-size) and
-// report what they store (/events). Routers and operators ask where chunks are (/directory), how
-// much there is (usage), and what is missing (/status, /metrics).
-// Operators limit tenants (/quota) and have MP servers delete or load chunks (/cache).
+// MP servers register (/instances), confirm their chunk size (/config/chunk-size) and report cache events (/events).
+// Routers and operators look up where chunks are cached (/directory, /query). Operators set tenant quotas (/quota),
+// pin, prefetch, move and delete prompts (/cache), drain servers, and monitor the fleet (/status, /metrics).
 //
 // Usage:
 //
 //	s, err := api.New(api.Options{Addr: ":9300", Node: node, State: fsm, Directory: dir, Outbox: outbox})
 //	err = s.Open()     // starts listening; Addr returns the address
-//	err = s.Serve(ctx) // until ctx ends; then lets running requests finish
+//	err = s.Serve(ctx) // serves until ctx ends, then lets running requests finish
 //	cluster.Options{PeerHandlers: map[string]http.Handler{"/rest/": s.PeerHandler()}}
 //
-// Changes of the directory are log entries (package coordinator). Any replica may propose
-// them, because the node sends them to the leader (Submit). Changes of the cluster are
-// requests that httpapi/replica forwards to the leader, under the same paths as those of
-// httpapi. So a process that serves both planes mounts httpapi's PeerHandler alone.
+// A request takes one of four paths:
+//   - A read is served from this replica's state (routes.go, lookup.go).
+//   - A write that only changes the directory, such as a registration, a quota or a pin, is a log entry. Any replica
+//     proposes the entry, and Node.Submit delivers it to the leader (propose.go).
+//   - Cache events are queued in this replica's outbox, which commits them to the log (events.go).
+//   - A command to an MP server, or a change of the Raft cluster, is a replica.Mutation, which is forwarded to the
+//     leader and executed there (commands.go). Both planes forward changes of the cluster under the same paths, so
+//     a process that serves both planes mounts only httpapi's PeerHandler.
 //
-// What is on this port stands in Server.parts, by concern: endpoints with their metrics. Each feature that
-// LMCache's coordinator lacks, or has only if it is asked to, is one of them: quotas and
-// pins, CacheBlend, questions of routers, diagnoses, Kafka, repairs. A body's fields are described once, by a
-// rest.Schema, which reads, checks and documents them.
+// Server.features lists all routes and metrics. Each request body is defined once, as a rest.Schema that parses,
+// validates and documents its fields. docs/glossary.md defines the terms, and DESIGN.md explains the decisions.
 //
-// Callers: internal/app.
+// Callers: internal/app runs the server. cmd/kvctrld decodes responses into the exported types.
 //
-// Goroutines: those of rest.Server and replica.Server. Handlers share only atomics, the
-// directory and the metrics.
+// Concurrency: the package starts no goroutines beyond those of rest.Server and replica.Server. Handlers run
+// concurrently, and share only values that are safe for concurrent use.
 package api

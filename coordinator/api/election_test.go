@@ -29,7 +29,7 @@ func TestElection_EnginesStart(t *testing.T) {
 			w := r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)
 			want(t, w, 503, "")
 			took := time.Since(began)
-			if took < bindTimeout || took > bindTimeout+500*time.Millisecond ||
+			if took < chunkSizeWriteTimeout || took > chunkSizeWriteTimeout+500*time.Millisecond ||
 				w.Header().Get("Retry-After") != "1" {
 				t.Errorf("answered after %v with %v", took, w.Header())
 			}

@@ -41,7 +41,7 @@ func TestEvents_WithoutALeader(t *testing.T) {
 			began := time.Now()
 			want(t, r.send(t, "POST", "/events", report("a", seq)), 200,
 				`{"applied":0,"duplicates":0,"stale":0,"queued":1}`)
-			if took := time.Since(began); seq == 2 && took != eventsHold || seq > 2 && took > 0 {
+			if took := time.Since(began); seq == 2 && took != eventsCommitTimeout || seq > 2 && took > 0 {
 				t.Errorf("number %d is answered after %v", seq, took)
 			}
 		}
@@ -199,7 +199,7 @@ func TestEvents_AtAReplicaThatIsBehind(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		began := time.Now()
 		want(t, c.all[0].send(t, "POST", "/events", report("a", 1)), 200, `{"applied":1,"duplicates":0,"stale":0}`)
-		if took := time.Since(began); took > 2*eventsSeen {
+		if took := time.Since(began); took > 2*eventsApplyTimeout {
 			t.Errorf("answered after %v", took)
 		}
 	}, func(o *Options) { o.Node = behind{o.Node} })
@@ -210,16 +210,16 @@ func TestEvents_AtAReplicaThatIsBehind(t *testing.T) {
 func TestEvents_LateTurn(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		for range cap(r.api.large) {
-			r.api.large <- struct{}{}
+		for range cap(r.api.largeDecodeSlots) {
+			r.api.largeDecodeSlots <- struct{}{}
 		}
 		time.AfterFunc(2*replica.DefaultHold, func() {
-			for range cap(r.api.large) {
-				<-r.api.large
+			for range cap(r.api.largeDecodeSlots) {
+				<-r.api.largeDecodeSlots
 			}
 		})
 		large := strings.Replace(report("a", 1), `"entries"`,
-			`"new":"`+strings.Repeat("x", largeEvents)+`","entries"`, 1)
+			`"new":"`+strings.Repeat("x", largeEventsBodyBytes)+`","entries"`, 1)
 		want(t, r.send(t, "POST", "/events", large, rest.HeaderCommit, "1"), 200,
 			`{"applied":1,"duplicates":0,"stale":0}`)
 	})

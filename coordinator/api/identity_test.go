@@ -115,7 +115,7 @@ func TestRegister_OneAddressTwice(t *testing.T) {
 // concerns returns what a replica says that needs attention, as "id code".
 func (r *standing) concerns(t *testing.T) (all string, detail string) {
 	t.Helper()
-	var status struct{ Attention []concern }
+	var status struct{ Attention []serverProblem }
 	if err := json.Unmarshal(r.send(t, "GET", "/status", "").Body.Bytes(), &status); err != nil {
 		t.Fatal(err)
 	}
@@ -149,12 +149,12 @@ func TestAttention_TwoServersOneID(t *testing.T) {
 			second := strings.Replace(report("node", i+1), `"incarnation":1`, `"incarnation":2`, 1)
 			want(t, other.send(t, "POST", "/events", second), 200, "")
 			want(t, other.send(t, "POST", "/events", report("node", i+1)), 200, "")
-			later += movedFor / 2
+			later += duplicateIDWindow / 2
 		}
 		if all, _ := other.concerns(t); all != "node same_id; " {
 			t.Errorf("while both report: %q", all)
 		}
-		later += movedFor
+		later += duplicateIDWindow
 		if all, _ := other.concerns(t); all != "" {
 			t.Errorf("long after the last report of the first: %q", all)
 		}
@@ -251,7 +251,7 @@ func TestOrigin(t *testing.T) {
 		for _, hop := range hops {
 			r.Header.Add("X-Forwarded-For", hop)
 		}
-		return origin(r)
+		return requestOrigin(r)
 	}
 	here := loopback.Here()
 	for _, c := range []struct{ got, want string }{

@@ -3,15 +3,10 @@ package api
 import (
 	"cmp"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"math"
 	"math/rand/v2"
-	"net"
 	"net/http"
-	"net/netip"
-	"regexp"
-	"strings"
 	"time"
 
 	"github.com/google/uuid"
@@ -24,11 +19,13 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/access"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
-	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The id of a server may contain anything, slashes and newlines included.
+// This file has the handlers with which MP servers join and leave the fleet.
+
+// The path patterns of the routes for one MP server. An instance ID may contain any character, including slashes and
+// newlines.
 const (
 	pathInstance  = "/instances/{instance_id:(?s:.+)}"
 	pathHeartbeat = pathInstance + "/heartbeat"
@@ -36,238 +33,58 @@ const (
 	pathWarm      = pathInstance + "/warm"
 )
 
-// memberRoutes are the endpoints with which MP servers join, and those about them.
-func (s *Server) memberRoutes() []replica.Route {
+// instanceRoutes returns the routes that register, list and remove MP servers, and the heartbeat route.
+func (s *Server) instanceRoutes() []replica.Route {
 	return []replica.Route{
-		{Method: "POST", Path: "/instances", Fleet: true, Fields: s.register, Body: bodyRegister, Answer: "Registered",
-			Errors: sizeErrors, Summary: "Register an MP server, or replace its registration"},
-		s.read("/instances", s.instances, "Instances",
+		{
+			Method:  "POST",
+			Path:    "/instances",
+			Fleet:   true,
+			Fields:  s.handleRegister,
+			Body:    bodyRegister,
+			Answer:  "Registered",
+			Errors:  chunkSizeErrorStatuses,
+			Summary: "Register an MP server, or replace its registration",
+		},
+		s.readRoute("/instances", s.handleListInstances, "Instances",
 			"List the registered MP servers, in order of their first registration"),
-		{Method: "PUT", Path: pathHeartbeat, Fleet: true, Handle: s.heartbeat, Answer: "Heartbeat",
-			Errors: []int{404, 503}, Summary: "Send an MP server's heartbeat"},
-		{Method: "DELETE", Path: pathInstance, Fleet: true, Handle: s.deregister, Answer: "Object", Errors: []int{503},
-			Summary: "Deregister an MP server"},
-		{Method: "POST", Path: "/admin/forget", Role: access.Operate, Fields: s.forget, Body: bodyForget,
-			Answer: "Forgotten", Params: replica.AdminParams, Errors: replica.AdminErrors,
-			Summary: "Remove a stopped MP server; a running server registers again after its next heartbeat"},
+		{
+			Method:  "PUT",
+			Path:    pathHeartbeat,
+			Fleet:   true,
+			Handle:  s.handleHeartbeat,
+			Answer:  "Heartbeat",
+			Errors:  []int{404, 503},
+			Summary: "Send an MP server's heartbeat",
+		},
+		{
+			Method:  "DELETE",
+			Path:    pathInstance,
+			Fleet:   true,
+			Handle:  s.handleDeregister,
+			Answer:  "Object",
+			Errors:  []int{503},
+			Summary: "Deregister an MP server",
+		},
+		{
+			Method:  "POST",
+			Path:    "/admin/forget",
+			Role:    access.Operate,
+			Fields:  s.handleForget,
+			Body:    bodyForget,
+			Answer:  "Forgotten",
+			Params:  replica.AdminParams,
+			Errors:  replica.AdminErrors,
+			Summary: "Remove a stopped MP server; a running server registers again after its next heartbeat",
+		},
 	}
 }
 
-// heartbeatWait is how long a heartbeat waits for proof that its server is not registered.
-// LMCache's client gives up after 10 s.
-const heartbeatWait = 5 * time.Second
-
-// register adds a server or replaces its registration.
-func (s *Server) register(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	server, size := registrationOf(vs), vs["chunk_size"].Int()
-	if server.ID == "" {
-		id := uuid.New()
-		server.ID = "mp-" + hex.EncodeToString(id[:])
-	}
-	if size != 0 {
-		if err := s.checkMinChunkSize(r, server.ID, size); err != nil {
-			return err
-		}
-		if bound := s.opts.Directory.ChunkSize(); bound != 0 {
-			if err := s.reconcileChunkSize(w, r, server.ID, bound, size); err != nil {
-				return err // servers ask again every 5 s
-			}
-		}
-	}
-	isNew := !s.opts.Directory.Remembers(server.ID)
-	s.identify(r, &server)
-	server.Lease = rand.Uint64()
-	server.At = s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
-	got, err := propose(s, w, r, replica.DefaultHold, fmt.Sprintf("registration of %q", server.ID),
-		coordinator.EncodeRegister(server, size), coordinator.DecodeRegistered)
-	switch {
-	case err != nil:
-		return err
-	case got.Bound != 0:
-		return s.rejectChunkSize(r, server.ID, chunkSizeMismatch(got.Bound, size))
-	case got.Full:
-		return errRegistrationLimit(server.ID)
-	case got.Late:
-		return rest.Problemf(rest.CodeBusy,
-			"a newer registration or deregistration of MP server %q superseded this request; retry", server.ID)
-	}
-	s.opts.Heard(server.ID, server.Lease)
-	if isNew {
-		s.takeOver(w, r, server)
-	}
-	s.Logger.Info("MP server registered", "server", server.ID, "ip", server.IP, "http_port", server.HTTPPort,
-		"re_registered", got.Again)
-	return s.WriteJSON(w, http.StatusOK, struct {
-		ID    string `json:"instance_id"`
-		Again bool   `json:"re_registered"`
-	}{server.ID, got.Again})
-}
-
-// heartbeat records that a server is alive. A 404 makes the server register again, and is the response
-// for an unknown or unverified server. This replica may lag, so it catches up before it responds with 404.
-//
-// A partitioned replica responds with 503, so that a relay or a proxy retries at a replica that reaches the leader.
-func (s *Server) heartbeat(w http.ResponseWriter, r *http.Request) error {
-	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
-		return err // a part of the state may lack the server, or have one that has left
-	}
-	id := mux.Vars(r)["instance_id"]
-	server, known := s.opts.Directory.Server(id)
-	if err := s.CheckNotPartitioned(); err != nil {
-		if known && !server.Unverified() {
-			s.opts.Heard(id, server.Lease) // The leader receives this heartbeat if the partition ends in time.
-		}
-		return err
-	}
-	if !known || server.Unverified() {
-		if err := s.UpToDate(r, heartbeatWait); err != nil {
-			return err
-		}
-		server, known = s.opts.Directory.Server(id)
-	}
-	if !known || server.Unverified() {
-		s.strangers.Add(1)
-		return s.WriteJSON(w, http.StatusNotFound,
-			map[string]string{"error": fmt.Sprintf("unknown instance %s; re-register", id)})
-	}
-	s.opts.Heard(id, server.Lease)
-	return s.WriteJSON(w, http.StatusOK, map[string]string{"instance_id": id})
-}
-
-// leaseWait is how long a removal waits to learn which registration there is. After that it
-// is one of any, while LMCache's client still waits for the answer.
-const leaseWait = 2 * time.Second
-
-// deregister removes a server. It does not matter whether there is one.
-func (s *Server) deregister(w http.ResponseWriter, r *http.Request) error {
-	id := mux.Vars(r)["instance_id"]
-	lease, there := uint64(0), len(id) <= fsm.MaxName // nobody can have registered under a longer one
-	if there && s.UpToDate(r, leaseWait) == nil {
-		s.SetReplicaHeaders(w.Header())
-		server, _ := s.opts.Directory.Server(id)
-		lease, there = server.Lease, s.opts.Directory.Known(id)
-	}
-	if there {
-		if err := s.remove(w, r, replica.DefaultHold, id, lease, false); err != nil {
-			return err
-		}
-		s.Logger.Info("MP server deregistered", "server", id)
-	}
-	w.WriteHeader(http.StatusNoContent)
-	return nil
-}
-
-// remove ends one registration of a server, or any with lease 0. All attempts name the same
-// one: the server may register again between them. With storage, what it had on its own disks is forgotten, too.
-func (s *Server) remove(w http.ResponseWriter, r *http.Request, wait time.Duration, id string, lease uint64,
-	storage bool) error {
-	at := s.opts.Directory.After(id, registry.Micros(s.opts.Now().UnixMicro()))
-	entry := coordinator.EncodeDeregister(id, lease, at)
-	if storage {
-		entry = coordinator.EncodeForget(id, at)
-	}
-	_, err := propose(s, w, r, wait, fmt.Sprintf("removal of %q", id), entry, noResult)
-	return err
-}
-
-var bodyForget = rest.Schema{
-	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "ID of the MP server to remove."},
-	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only; MP servers have none."},
-	{Name: "storage", Kind: rest.KindBool, Nullable: true,
-		Doc: "Also remove the chunks on the server's local L2 storage from the directory."},
-}
-
-// forget removes a server that is gone, as deregister does, but says if there is none. The
-// body and the answer are those of the other plane, whose instances have workers.
-func (s *Server) forget(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	q := rest.QueryOf(r)
-	wait := cmp.Or(q.Timeout(), replica.DefaultHold)
-	if err := q.Err(); err != nil {
-		return err
-	}
-	if err := s.UpToDate(r, wait); err != nil {
-		return err
-	}
-	id, storage := vs["instance_id"].Str, vs["storage"].Boolean
-	server, _ := s.opts.Directory.Server(id)
-	known := s.opts.Directory.Known(id)
-	stores := !known && s.opts.Directory.Chunks().Owns(id)
-	switch {
-	case vs["worker_id"].Present || !known && !stores:
-		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)
-	case stores && !storage:
-		return rest.Problemf(codeUnknownServer, "MP server %q is already removed; to also remove the chunks on its "+
-			"local disks from the directory, set storage (kvctrld forget --storage)", id)
-	}
-	if err := s.remove(w, r, wait, id, server.Lease, storage); err != nil {
-		return err
-	}
-	s.Logger.Info("MP server removed by an operator", "server", id)
-	return s.WriteJSON(w, http.StatusOK, struct {
-		ID      string  `json:"instance_id"`
-		Workers []int64 `json:"workers"`
-	}{id, []int64{}})
-}
-
-// Instance is a server in LMCache's format.
-type Instance struct {
-	ID         string            `json:"instance_id"`
-	IP         string            `json:"ip"`
-	HTTPPort   int64             `json:"http_port"`
-	Registered rest.Seconds      `json:"registration_time"`
-	Metadata   map[string]string `json:"metadata"`
-	P2PURL     string            `json:"p2p_advertised_url"`
-	MQPort     int64             `json:"mq_port"`
-	// What LMCache does not have is there only while something is copied for the server.
-	Draining    bool   `json:"draining,omitempty"`
-	Drained     bool   `json:"drained,omitempty"`
-	DrainFailed bool   `json:"drain_failed,omitempty"`
-	Warming     bool   `json:"warming,omitempty"`
-	EventID     string `json:"event_id,omitempty"`
-	// Unverified is true if the registration is from a backup and the server has not registered since.
-	Unverified bool `json:"unverified,omitempty"`
-}
-
-// listing is an answer with all servers. With P2P, each of them asks for it every 5 s.
-type listing struct {
-	of   directory.Version
-	body []byte
-}
-
-// instances lists the servers in order of their first registration.
-func (s *Server) instances(w http.ResponseWriter, r *http.Request) error {
-	now := s.opts.Directory.Version() // before the servers are read, which may change meanwhile
-	if last := s.listing.Load(); last != nil && last.of == now {
-		s.Write(w, http.StatusOK, "application/json", last.body)
-		return nil
-	}
-	all := []Instance{}
-	for _, m := range s.opts.Directory.State().Servers {
-		x := s.opts.Directory.Mark(m.ID)
-		all = append(all, Instance{
-			ID: m.ID, IP: m.IP, HTTPPort: m.HTTPPort, Registered: rest.Seconds(m.At), Metadata: m.Told(),
-			P2PURL: m.P2PURL, MQPort: m.MQPort,
-			Draining: x.Drain, Drained: x.Ended && !x.Failed, DrainFailed: x.Failed,
-			Warming: x.Event != "" && !x.Drain, EventID: x.Event, Unverified: m.Unverified(),
-		})
-	}
-	body, err := rest.PlainJSON(map[string][]Instance{"instances": all})
-	if err != nil {
-		return err
-	}
-	s.listing.Store(&listing{now, body})
-	s.Write(w, http.StatusOK, "application/json", body)
-	return nil
-}
-
-// Who an MP server is: its id, at the address that it registered last. Ids are random unless
-// somebody chooses them, so a server that crashes is back under a new one.
-
-// bodyRegister is what a server says of itself. All of it has to fit into the log.
+// bodyRegister is the body of POST /instances. Its size limits ensure that a registration fits into one log entry.
 var bodyRegister = rest.Schema{
 	{Name: "instance_id", Kind: rest.KindString, Trim: true, MaxBytes: fsm.MaxName,
 		Doc: "The server's id. Default: generated."},
-	{Name: "ip", Kind: rest.KindString, Trim: true, Required: true, MaxBytes: fsm.MaxName, Check: isHost,
+	{Name: "ip", Kind: rest.KindString, Trim: true, Required: true, MaxBytes: fsm.MaxName, Check: validateHost,
 		Doc: "Host of the server's HTTP port."},
 	{Name: "http_port", Kind: rest.KindInt, Required: true, Least: 1, Most: math.MaxUint16,
 		Doc: "The server's HTTP port."},
@@ -281,100 +98,190 @@ var bodyRegister = rest.Schema{
 		Doc: "Port of the server's message queue, used by peers. Default: none."},
 }
 
-// registrationOf may return one without an id.
-func registrationOf(vs rest.Values) directory.Registration {
+// registrationFromBody converts a validated body of POST /instances. The ID is empty if the body has none.
+func registrationFromBody(body rest.Values) directory.Registration {
 	return directory.Registration{
-		ID: vs["instance_id"].Str, IP: vs["ip"].Str, HTTPPort: vs["http_port"].Int(),
-		Metadata: vs["metadata"].Texts, P2PURL: vs["p2p_advertised_url"].Str, MQPort: vs["mq_port"].Int(),
+		ID:       body["instance_id"].Str,
+		IP:       body["ip"].Str,
+		HTTPPort: body["http_port"].Int(),
+		Metadata: body["metadata"].Texts,
+		P2PURL:   body["p2p_advertised_url"].Str,
+		MQPort:   body["mq_port"].Int(),
 	}
 }
 
-// hostName is LMCache's rule for DNS names, which also takes underscores here: Docker Compose has them.
-var hostName = regexp.MustCompile(`^` + hostLabel + `(\.` + hostLabel + `)*\.?$`)
-
-const hostLabel = `[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?`
-
-// isHost wants an address, with or without brackets, or a DNS name.
-func isHost(v rest.Value) error {
-	bare := v.Str
-	if strings.HasPrefix(bare, "[") && strings.HasSuffix(bare, "]") && strings.Contains(bare, ":") {
-		bare = bare[1 : len(bare)-1]
-	}
-	if _, err := netip.ParseAddr(bare); err == nil || len(v.Str) <= 253 && hostName.MatchString(v.Str) {
-		return nil
-	}
-	return errors.New("ip must be a bare IPv4 address, IPv6 address, or DNS hostname")
+// registerResponse is the response of POST /instances.
+type registerResponse struct {
+	ID           string `json:"instance_id"`
+	ReRegistered bool   `json:"re_registered"` // true if the request replaced an existing registration
 }
 
-// origin returns the addresses that a request comes from and through, or "" if they are unknown: containers on two
-// machines can have the same one, and their proxies then tell them apart. For one of this machine, it is loopback.Here:
-// whichever address it has used, it leads to nobody else.
-func origin(r *http.Request) string {
-	own := ""
-	if at, ok := r.Context().Value(http.LocalAddrContextKey).(net.Addr); ok {
-		own, _, _ = net.SplitHostPort(at.String())
+// handleRegister handles POST /instances. It adds an MP server to the fleet or replaces the server's registration. A
+// server without an instance ID gets a random one. A chunk size that conflicts with the fleet's is rejected with 409.
+func (s *Server) handleRegister(w http.ResponseWriter, r *http.Request, body rest.Values) error {
+	server := registrationFromBody(body)
+	if server.ID == "" {
+		id := uuid.New()
+		server.ID = "mp-" + hex.EncodeToString(id[:])
 	}
-	last, _, err := net.SplitHostPort(r.RemoteAddr)
-	if err != nil {
-		return ""
-	}
-	var hops []string
-	elsewhere := false
-	for _, hop := range append(strings.Split(strings.Join(r.Header.Values("X-Forwarded-For"), ","), ","), last) {
-		if a, err := netip.ParseAddr(strings.TrimSpace(hop)); err == nil && !loopback.Is(a.String()) {
-			hops, elsewhere = append(hops, a.Unmap().String()), elsewhere || a.String() != own
+	chunkSize := body["chunk_size"].Int() // 0 until the server's first engine has started
+	if chunkSize != 0 {
+		if err := s.checkMinChunkSize(r, server.ID, chunkSize); err != nil {
+			return err
+		}
+		if fleetSize := s.opts.Directory.ChunkSize(); fleetSize != 0 {
+			if err := s.reconcileChunkSize(w, r, server.ID, fleetSize, chunkSize); err != nil {
+				return err // The server retries every 5 s.
+			}
 		}
 	}
-	if !elsewhere {
-		return loopback.Here()
+
+	isNewID := !s.opts.Directory.Remembers(server.ID)
+	s.annotateRegistration(r, &server)
+	server.Lease = rand.Uint64() // the registration ID
+	server.At = s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
+	result, err := propose(s, w, r, replica.DefaultHold, fmt.Sprintf("registration of %q", server.ID),
+		coordinator.EncodeRegister(server, chunkSize), coordinator.DecodeRegistered)
+	switch {
+	case err != nil:
+		return err
+	case result.Bound != 0: // Another chunk size was set in the meantime.
+		return s.rejectChunkSize(r, server.ID, chunkSizeMismatch(result.Bound, chunkSize))
+	case result.Full:
+		return errRegistrationLimit(server.ID)
+	case result.Late:
+		return rest.Problemf(rest.CodeBusy,
+			"a newer registration or deregistration of MP server %q superseded this request; retry", server.ID)
 	}
-	return strings.Join(hops[max(0, len(hops)-maxHops):], ",")
+
+	s.opts.Heard(server.ID, server.Lease)
+	if isNewID {
+		s.deregisterPredecessors(w, r, server)
+	}
+	s.Logger.Info("MP server registered", "server", server.ID, "ip", server.IP, "http_port", server.HTTPPort,
+		"re_registered", result.Again)
+	return s.WriteJSON(w, http.StatusOK, registerResponse{ID: server.ID, ReRegistered: result.Again})
 }
 
-// maxHops is how many addresses of an origin are kept: the last ones, which clients cannot make up.
-const maxHops = 4
+// heartbeatCatchUpTimeout is how long the heartbeat of an unknown MP server waits for this replica to catch up with
+// the leader. LMCache's client gives up after 10 s.
+const heartbeatCatchUpTimeout = 5 * time.Second
 
-// identify notes where a registration comes from, and warns if its id or its address may be another
-// server's. One that had missed its heartbeats, or was drained, is expected back: as a pod, at another address.
-func (s *Server) identify(r *http.Request, server *directory.Registration) {
-	notes := directory.Notes{From: origin(r)}
-	old, known := s.opts.Directory.Server(server.ID)
-	if known && !old.Unverified() && old.Address() != server.Address() && !s.opts.Directory.Quiet(server.ID) {
-		notes.Before = old.Address()
-		s.Logger.Warn("MP server registered with the ID of a live server at another address; "+
-			"if both are running, give each a unique --instance-id",
-			"server", server.ID, "address", server.Address(), "previous_address", notes.Before)
+// handleHeartbeat handles PUT /instances/{id}/heartbeat, and records that the MP server is alive. An unknown or
+// unverified server gets 404, which makes it register again. This replica may lag, so it catches up before it responds
+// with 404.
+//
+// A partitioned replica responds with 503, so that a relay or a proxy retries at a replica that reaches the leader.
+func (s *Server) handleHeartbeat(w http.ResponseWriter, r *http.Request) error {
+	if _, err := s.opts.Node.Read(r.Context(), cluster.Read{}); err != nil {
+		return err // The replica is still replaying its log, so its list of servers may be outdated.
 	}
-	size := 256 // of the names and addresses
-	for name, value := range server.Metadata {
-		size += len(name) + len(value)
+	id := mux.Vars(r)["instance_id"]
+	server, known := s.opts.Directory.Server(id)
+	if err := s.CheckNotPartitioned(); err != nil {
+		if known && !server.Unverified() {
+			s.opts.Heard(id, server.Lease) // The leader receives this heartbeat if the partition ends in time.
+		}
+		return err
 	}
-	if size > coordinator.MaxMetadata {
-		return
+	if !known || server.Unverified() {
+		if err := s.UpToDate(r, heartbeatCatchUpTimeout); err != nil {
+			return err
+		}
+		server, known = s.opts.Directory.Server(id)
 	}
-	if server.Note(notes); loopback.Astray(notes.From, server.IP) {
-		s.Logger.Warn("remote MP server registered a loopback address and cannot receive requests; "+
-			"start the server with --coordinator-advertise-ip",
-			"server", server.ID, "address", server.Address(), "from", notes.From)
+	if !known || server.Unverified() {
+		s.unknownHeartbeats.Add(1)
+		return s.WriteJSON(w, http.StatusNotFound,
+			map[string]string{"error": fmt.Sprintf("unknown instance %s; re-register", id)})
 	}
+	s.opts.Heard(id, server.Lease)
+	return s.WriteJSON(w, http.StatusOK, map[string]string{"instance_id": id})
 }
 
-// takeOver ends the registrations that a server's address had before: their processes have ended, and
-// what they held would count twice. Only a server that is new does so. One that was ended though it
-// lives registers again, and then both stay: their address is that of their containers, on two machines.
-func (s *Server) takeOver(w http.ResponseWriter, r *http.Request, server directory.Registration) {
-	from := server.Notes().From
-	for _, old := range s.opts.Directory.At(server.IP, server.HTTPPort) {
-		if old.ID == server.ID || from == "" || old.Notes().From != from {
-			continue
-		}
-		if err := s.remove(w, r, replica.DefaultHold, old.ID, old.Lease, false); err != nil {
-			s.Logger.Warn("cannot deregister an MP server whose address was reused; the old registration remains "+
-				"until it expires",
-				"server", old.ID, "error", err)
-			continue
-		}
-		s.Logger.Info("MP server deregistered because a new server registered at its address",
-			"server", old.ID, "address", old.Address(), "new_server", server.ID)
+// deregisterCatchUpTimeout is how long a deregistration waits for this replica to catch up and learn the current
+// registration ID. It leaves enough of the 10 s timeout of LMCache's client to commit the removal.
+const deregisterCatchUpTimeout = 2 * time.Second
+
+// anyRegistration is the registration ID that makes a removal apply to whichever registration an MP server has.
+const anyRegistration uint64 = 0
+
+// handleDeregister handles DELETE /instances/{id}. It is idempotent: the response is 204 even for an unknown MP
+// server. If this replica cannot catch up in time, the handler removes whichever registration the server has.
+func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error {
+	id := mux.Vars(r)["instance_id"]
+	registrationID := anyRegistration
+	mayExist := len(id) <= fsm.MaxName // A longer ID cannot have been registered.
+	if mayExist && s.UpToDate(r, deregisterCatchUpTimeout) == nil {
+		s.SetReplicaHeaders(w.Header())
+		server, _ := s.opts.Directory.Server(id)
+		registrationID = server.Lease
+		mayExist = s.opts.Directory.Known(id)
 	}
+	if mayExist {
+		if err := s.commitRemoval(w, r, replica.DefaultHold, id, registrationID, false); err != nil {
+			return err
+		}
+		s.Logger.Info("MP server deregistered", "server", id)
+	}
+	w.WriteHeader(http.StatusNoContent)
+	return nil
+}
+
+// commitRemoval commits the removal of an MP server's registration. The entry names the registration ID, so that a
+// retry cannot remove a newer registration of the same server. If forgetStorage is true, the entry instead removes the
+// server regardless of its registration ID, together with the index of its local L2 storage.
+func (s *Server) commitRemoval(w http.ResponseWriter, r *http.Request, timeout time.Duration, id string,
+	registrationID uint64, forgetStorage bool) error {
+	removedAt := s.opts.Directory.After(id, registry.Micros(s.opts.Now().UnixMicro()))
+	entry := coordinator.EncodeDeregister(id, registrationID, removedAt)
+	if forgetStorage {
+		entry = coordinator.EncodeForget(id, removedAt)
+	}
+	_, err := propose(s, w, r, timeout, fmt.Sprintf("removal of %q", id), entry, noResult)
+	return err
+}
+
+// bodyForget is the body of POST /admin/forget. It accepts the same fields as the controller plane's route.
+var bodyForget = rest.Schema{
+	{Name: "instance_id", Kind: rest.KindString, Required: true, Doc: "ID of the MP server to remove."},
+	{Name: "worker_id", Kind: rest.KindInt, Nullable: true, Doc: "In-process engines only; MP servers have none."},
+	{Name: "storage", Kind: rest.KindBool, Nullable: true,
+		Doc: "Also remove the chunks on the server's local L2 storage from the directory."},
+}
+
+// forgetResponse is the response of POST /admin/forget, in the same format as the controller plane's.
+type forgetResponse struct {
+	ID      string  `json:"instance_id"`
+	Workers []int64 `json:"workers"` // always empty, because MP servers have no workers
+}
+
+// handleForget handles POST /admin/forget, with which an operator removes a stopped MP server and, optionally, the
+// index of its local L2 storage. Unlike handleDeregister, it responds with 404 if there is nothing to remove.
+func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.Values) error {
+	params := rest.QueryOf(r)
+	timeout := cmp.Or(params.Timeout(), replica.DefaultHold)
+	if err := params.Err(); err != nil {
+		return err
+	}
+	if err := s.UpToDate(r, timeout); err != nil {
+		return err
+	}
+	id := body["instance_id"].Str
+	forgetStorage := body["storage"].Boolean
+	server, _ := s.opts.Directory.Server(id)
+	known := s.opts.Directory.Known(id)
+	onlyStorageRemains := !known && s.opts.Directory.Chunks().Owns(id)
+	switch {
+	case body["worker_id"].Present || !known && !onlyStorageRemains:
+		return rest.Problemf(codeUnknownServer, "no such MP server: %q", id)
+	case onlyStorageRemains && !forgetStorage:
+		return rest.Problemf(codeUnknownServer, "MP server %q is already removed; to also remove the chunks on its "+
+			"local disks from the directory, set storage (kvctrld forget --storage)", id)
+	}
+	if err := s.commitRemoval(w, r, timeout, id, server.Lease, forgetStorage); err != nil {
+		return err
+	}
+	s.Logger.Info("MP server removed by an operator", "server", id)
+	return s.WriteJSON(w, http.StatusOK, forgetResponse{ID: id, Workers: []int64{}})
 }

@@ -9,17 +9,17 @@ import (
 
 // This file reports the limits of the replicated state to the senders of rejected requests and to operators.
 
-// rejectionVisibleFor is how long a rejected batch is listed as a problem.
+// rejectionVisibleFor is how long a rejected event batch is listed as a problem.
 const rejectionVisibleFor = 10 * time.Minute
 
-// limitConcerns returns one entry for each server that recently had a batch rejected because of a limit.
-func (s *Server) limitConcerns() []concern {
-	var all []concern
+// limitProblems returns a problem for each MP server that recently had an event batch rejected because of a limit.
+func (s *Server) limitProblems() []serverProblem {
+	var all []serverProblem
 	for _, r := range s.opts.Directory.Rejections() {
 		if s.opts.Now().Sub(time.Unix(r.At, 0)) >= rejectionVisibleFor {
 			continue
 		}
-		all = append(all, concern{
+		all = append(all, serverProblem{
 			ID:     r.Instance,
 			Code:   "limit_reached",
 			Detail: "cache events were rejected and are missing from the index: " + r.Limit,
@@ -39,7 +39,7 @@ func (s *Server) firstExceededLimit(batches []directory.Batch, verdicts []direct
 	return ""
 }
 
-// errRegistrationLimit returns the error for a registration that the state has no room for.
+// errRegistrationLimit returns the error for a registration that would exceed the limits of the replicated state.
 func errRegistrationLimit(id string) error {
 	return rest.Problemf(rest.CodeBusy, "cannot register MP server %q: the limit is %d servers, with %d MiB of ids, "+
 		"addresses and metadata in total", id, directory.MaxServers, directory.MaxRegistrationBytes>>20)

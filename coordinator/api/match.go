@@ -14,58 +14,71 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// routing is for routers, which LMCache's coordinator does not know.
-func (s *Server) routing() part {
-	return part{routes: append(s.opts.Query.Routes(s.Server),
-		ask("/directory/match", s.question(wire.ReadMatch, s.match), bodyMatch, "Match",
-			"Find the longest prefix of a prompt that each MP server holds for all ranks"))}
+// routerFeature returns the routes with which routers find the best server for a prompt: /query and /directory/match.
+// LMCache's coordinator has neither.
+func (s *Server) routerFeature() feature {
+	match := postReadRoute("/directory/match", s.lookupHandler(wire.ReadMatch, s.serveMatch), bodyMatch, "Match",
+		"Find the longest prefix of a prompt that each MP server holds for all ranks")
+	return feature{routes: append(s.opts.Query.Routes(s.Server), match)}
 }
 
-// match responds with the prefix of a prompt on each registered MP server, in each shared pool, and for each engine
-// whose KV events this replica reads.
-func (s *Server) match(w http.ResponseWriter, m *lookupMemory) error {
-	q, search := &m.question, &m.search
-	if err := checkPrompt(q); err != nil {
-		return err
-	}
-	if err := s.prompts.Hash(q.Tokens, search); err != nil {
-		return err
-	}
-	selector := prompts.Selector{Space: s.storedSpace(q.Space()), World: q.World}
-	m.engines = s.findEngines(selector.Space, q.Tokens, m.engines[:0])
-	s.prompts.Match(selector, m.engines, search)
+// bodyMatch documents the body of POST /directory/match. wire.ReadMatch parses and validates the body.
+var bodyMatch = rest.Schema{
+	wire.FieldTokens, wire.FieldPacked, wire.FieldModel, fieldAnyWorldSize, wire.FieldSalt, wire.FieldTags,
+	wire.FieldInstances,
+}
 
-	slices.Sort(q.Instances) // a router may name the whole fleet
-	isRequested := func(id string) bool {
-		_, found := slices.BinarySearch(q.Instances, id)
-		return found || len(q.Instances) == 0
+// serveMatch writes the response of POST /directory/match: the length of the prompt's cached prefix on each registered
+// MP server, in each shared pool, and for each engine whose KV events this replica reads.
+func (s *Server) serveMatch(w http.ResponseWriter, bufs *lookupBuffers) error {
+	request, search := &bufs.request, &bufs.search
+	if err := validatePrompt(request); err != nil {
+		return err
 	}
-	m.engines = slices.DeleteFunc(longestEnginesFirst(m.engines), func(e routers.EnginePrefix) bool {
+	if err := s.prompts.Hash(request.Tokens, search); err != nil {
+		return err
+	}
+	selector := prompts.Selector{Space: s.storedSpace(request.Space()), World: request.World}
+	bufs.engines = s.findEngines(selector.Space, request.Tokens, bufs.engines[:0])
+	s.prompts.Match(selector, bufs.engines, search)
+
+	slices.Sort(request.Instances) // Sort for a binary search, because a router may name the whole fleet.
+	isRequested := func(id string) bool {
+		_, found := slices.BinarySearch(request.Instances, id)
+		return found || len(request.Instances) == 0
+	}
+	bufs.engines = slices.DeleteFunc(longestEnginesFirst(bufs.engines), func(e routers.EnginePrefix) bool {
 		return !isRequested(e.Server) && !slices.ContainsFunc(e.OtherServers, isRequested)
 	})
-	m.servers = s.rankServers(search, m.engines, isRequested, m.servers[:0])
+	bufs.servers = s.rankServers(search, bufs.engines, isRequested, bufs.servers[:0])
 	slices.SortFunc(search.Pools, func(a, b prompts.PoolMatch) int {
 		return cmp.Or(cmp.Compare(b.Chunks, a.Chunks), strings.Compare(a.Backend, b.Backend))
 	})
 
-	s.hits.match.Observe(len(q.Tokens), m.longestMatch())
-	m.answer = s.appendMatch(m.answer[:0], m)
-	s.Write(w, http.StatusOK, "application/json", m.answer)
+	s.hitCounters.match.Observe(len(request.Tokens), bufs.longestMatch())
+	bufs.response = s.appendMatch(bufs.response[:0], bufs)
+	s.Write(w, http.StatusOK, "application/json", bufs.response)
 	return nil
 }
 
-// serverMatch is one server in the response of /directory/match. All lengths are in tokens.
+// serverMatch is one MP server in the response of /directory/match. All lengths are in tokens.
 type serverMatch struct {
-	id                  string
-	tokens, gpu, l1, l2 int
-	tags                chunks.Tags
-	suspect             int // 1 if the server may be gone, which ranks it last among equal matches
+	id     string
+	tokens int // the prefix that the server can serve to an engine
+	gpu    int // the longest prefix in the GPU memory of one of the server's engines
+	l1, l2 int // the prefix in each of the server's tiers
+	// tags identifies the variant (model revision and KV cache data type) that matched.
+	tags chunks.Tags
+	// suspect is 1 if the server has missed heartbeats or is draining, and otherwise 0. Such a server ranks last among
+	// equal matches.
+	suspect int
 }
 
-// rankServers appends the requested servers that hold a prefix or whose engines do, longest prefix first.
+// rankServers appends to into one match for each registered MP server that passes isRequested and that holds a prefix,
+// itself or in an engine's GPU memory. It returns the result sorted by descending prefix length.
 func (s *Server) rankServers(search *prompts.Search, engines []routers.EnginePrefix, isRequested func(string) bool,
 	into []serverMatch) []serverMatch {
-	gpuTokens := map[string]int{}
+	gpuTokens := map[string]int{} // instance ID -> longest prefix in the GPU memory of the server's engines
 	for i := range engines {
 		if e := &engines[i]; e.Server != "" && e.GPU > 0 {
 			gpuTokens[e.Server] = max(gpuTokens[e.Server], e.GPU)
@@ -85,13 +98,21 @@ func (s *Server) rankServers(search *prompts.Search, engines []routers.EnginePre
 		into = append(into, match)
 	}
 	for i := range search.Servers {
-		if server, size := &search.Servers[i], search.Size; server.Served > 0 {
-			add(serverMatch{id: server.ID, tokens: server.Served * size, gpu: gpuTokens[server.ID],
-				l1: server.L1 * size, l2: server.L2 * size, tags: server.Tags})
+		server := &search.Servers[i]
+		chunkSize := search.Size
+		if server.Served > 0 {
+			add(serverMatch{
+				id:     server.ID,
+				tokens: server.Served * chunkSize,
+				gpu:    gpuTokens[server.ID],
+				l1:     server.L1 * chunkSize,
+				l2:     server.L2 * chunkSize,
+				tags:   server.Tags,
+			})
 			delete(gpuTokens, server.ID)
 		}
 	}
-	for id, tokens := range gpuTokens {
+	for id, tokens := range gpuTokens { // The remaining servers hold nothing themselves.
 		add(serverMatch{id: id, gpu: tokens})
 	}
 	slices.SortFunc(into, func(a, b serverMatch) int {
@@ -100,37 +121,37 @@ func (s *Server) rankServers(search *prompts.Search, engines []routers.EnginePre
 	return into
 }
 
-// longestMatch returns the length of the longest prefix in the response, in tokens.
-func (m *lookupMemory) longestMatch() (tokens int) {
-	if len(m.servers) > 0 {
-		tokens = m.servers[0].tokens
+// longestMatch returns the length, in tokens, of the longest prefix among the sorted results of /directory/match.
+func (bufs *lookupBuffers) longestMatch() (tokens int) {
+	if len(bufs.servers) > 0 {
+		tokens = bufs.servers[0].tokens
 	}
-	if len(m.search.Pools) > 0 {
-		tokens = max(tokens, m.search.Pools[0].Chunks*m.search.Size)
+	if len(bufs.search.Pools) > 0 {
+		tokens = max(tokens, bufs.search.Pools[0].Chunks*bufs.search.Size)
 	}
-	if len(m.engines) > 0 {
-		tokens = max(tokens, m.engines[0].Reach().Disk)
+	if len(bufs.engines) > 0 {
+		tokens = max(tokens, bufs.engines[0].Reach().Disk)
 	}
 	return tokens
 }
 
-// appendMatch appends the response of /directory/match.
-func (s *Server) appendMatch(b []byte, m *lookupMemory) []byte {
+// appendMatch encodes the results in bufs as the JSON response of /directory/match, and appends that response to b.
+func (s *Server) appendMatch(b []byte, bufs *lookupBuffers) []byte {
 	appendInt := func(b []byte, prefix string, n int) []byte {
 		return strconv.AppendInt(append(b, prefix...), int64(n), 10)
 	}
 	// The variant is named only if the request left a deployment tag open and the chunks have that tag.
 	appendVariant := func(b []byte, tags chunks.Tags) []byte {
-		if tags == "" || tags == m.question.Tags {
+		if tags == "" || tags == bufs.request.Tags {
 			return b
 		}
 		return wire.AppendTags(append(b, `,"tags":`...), tags)
 	}
-	b = appendInt(b, `{"chunk_size":`, m.search.Size)
-	b = appendInt(b, `,"num_tokens":`, len(m.question.Tokens))
+	b = appendInt(b, `{"chunk_size":`, bufs.search.Size)
+	b = appendInt(b, `,"num_tokens":`, len(bufs.request.Tokens))
 	b = append(b, `,"instances":[`...)
-	for i := range m.servers {
-		match := &m.servers[i]
+	for i := range bufs.servers {
+		match := &bufs.servers[i]
 		server, registered := s.opts.Directory.Server(match.id)
 		if !registered {
 			continue
@@ -147,19 +168,19 @@ func (s *Server) appendMatch(b []byte, m *lookupMemory) []byte {
 		b = append(appendInt(b, `,"l2":`, match.l2), '}')
 		b = append(appendVariant(b, match.tags), `},`...)
 	}
-	b = append(endList(b), `,"shared":[`...)
-	for _, pool := range m.search.Pools {
+	b = append(closeJSONArray(b), `,"shared":[`...)
+	for _, pool := range bufs.search.Pools {
 		b = rest.AppendString(append(b, `{"backend":`...), pool.Backend)
-		b = appendInt(b, `,"tokens":`, pool.Chunks*m.search.Size)
+		b = appendInt(b, `,"tokens":`, pool.Chunks*bufs.search.Size)
 		b = append(appendVariant(b, pool.Tags), `},`...)
 	}
-	b = endList(b)
-	if len(m.engines) > 0 {
+	b = closeJSONArray(b)
+	if len(bufs.engines) > 0 {
 		b = append(b, `,"engines":[`...)
-		for i := range m.engines {
-			b = append(newEngineMatch(&m.engines[i]).appendJSON(b), ',')
+		for i := range bufs.engines {
+			b = append(newEngineMatch(&bufs.engines[i]).appendJSON(b), ',')
 		}
-		b = endList(b)
+		b = closeJSONArray(b)
 	}
 	return append(b, '}')
 }

@@ -25,13 +25,21 @@ type EngineMatch struct {
 	CPU    int `json:"cpu"`
 }
 
+// newEngineMatch converts an engine's cached prefixes to their form in a response.
 func newEngineMatch(e *routers.EnginePrefix) EngineMatch {
 	usable := e.Reach()
-	return EngineMatch{Address: e.Pod, Rank: e.Rank, Model: e.Model, Instance: e.Server,
-		Tokens: usable.Disk, GPU: usable.GPU, CPU: usable.CPU}
+	return EngineMatch{
+		Address:  e.Pod,
+		Rank:     e.Rank,
+		Model:    e.Model,
+		Instance: e.Server,
+		Tokens:   usable.Disk,
+		GPU:      usable.GPU,
+		CPU:      usable.CPU,
+	}
 }
 
-// appendJSON appends the same object as json.Marshal, without allocating.
+// appendJSON appends the same JSON object to b as json.Marshal would produce, without allocating.
 func (e EngineMatch) appendJSON(b []byte) []byte {
 	b = rest.AppendString(append(b, `{"address":`...), e.Address)
 	b = strconv.AppendInt(append(b, `,"rank":`...), int64(e.Rank), 10)
@@ -43,8 +51,8 @@ func (e EngineMatch) appendJSON(b []byte) []byte {
 	return append(b, '}')
 }
 
-// findEngines appends what each engine that may run a model has in its own caches. space is in LMCache's terms. An
-// empty model name selects all engines.
+// findEngines appends to into the prefix of a prompt that each engine holds in its own caches. It skips engines that do
+// not run the model of space, which must have LMCache's model name. An empty model name selects all engines.
 func (s *Server) findEngines(space chunks.Space, tokens []uint32, into []routers.EnginePrefix) []routers.EnginePrefix {
 	if s.opts.Engines == nil {
 		return into
@@ -60,7 +68,8 @@ func (s *Server) findEngines(space chunks.Space, tokens []uint32, into []routers
 	})
 }
 
-// longestEnginesFirst removes the engines without a usable prefix, and sorts the others.
+// longestEnginesFirst removes the engines without a usable prefix, and sorts the others by descending prefix length.
+// It modifies the slice in place.
 func longestEnginesFirst(engines []routers.EnginePrefix) []routers.EnginePrefix {
 	engines = slices.DeleteFunc(engines, func(e routers.EnginePrefix) bool { return e.Reach().Disk == 0 })
 	slices.SortFunc(engines, func(a, b routers.EnginePrefix) int {
@@ -77,7 +86,7 @@ func (s *Server) storedSpace(space chunks.Space) chunks.Space {
 	if pods == nil || table.HasModel(space.Model) {
 		return space
 	}
-	names := pods.Stored(space.Model)[1:]
+	names := pods.Stored(space.Model)[1:] // The first element is the requested name itself.
 	if len(names) == 0 {
 		return space
 	}

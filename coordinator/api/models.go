@@ -2,6 +2,7 @@ package api
 
 import (
 	"cmp"
+	"fmt"
 	"net/http"
 	"slices"
 
@@ -9,65 +10,101 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// model is the amount stored for one combination of model, tenant, tags and world size. Keys and Bytes count every
-// copy of every rank's part.
-type model struct {
-	engine
+// cacheIdentity is the combination of model, tenant, tags and world size under which an engine stores chunks. A lookup
+// finds the chunks only if it matches all four.
+type cacheIdentity struct {
+	Model string      `json:"model_name"`
+	Salt  string      `json:"cache_salt"`
+	Tags  chunks.Tags `json:"tags"`
+	World int         `json:"world_size"`
+}
+
+// space returns the namespace of the identity's chunks: the model, tenant and tags without the world size.
+func (c cacheIdentity) space() chunks.Space {
+	return chunks.Space{Model: c.Model, Salt: c.Salt, Tags: c.Tags}
+}
+
+// describe formats the identity for a message, for example: model "m", 2 ranks, tenant "t".
+func (c cacheIdentity) describe() string {
+	text := fmt.Sprintf("model %q, %d ranks", c.Model, c.World)
+	if c.World == 1 {
+		text = fmt.Sprintf("model %q, 1 rank", c.Model)
+	}
+	if c.Salt != "" {
+		text += fmt.Sprintf(", tenant %q", c.Salt)
+	}
+	for name, value := range c.Tags.All() {
+		text += fmt.Sprintf(", %s %q", name, value)
+	}
+	return text
+}
+
+// storedModel is one entry of GET /directory/models: the amount that the fleet stores under one cacheIdentity. Keys
+// and Bytes count every copy of every rank's key.
+type storedModel struct {
+	cacheIdentity
 	Keys  int64 `json:"keys"`
 	Bytes int64 `json:"bytes"`
 	// RequestNames are the names that the pod map gives to the model or its adapter.
 	RequestNames []string `json:"request_names,omitempty"`
 
-	widths []int // bytes per chunk hash
+	hashWidths []int // the distinct lengths of the stored chunk hashes, in bytes
 }
 
-// maxModels is the number of models that are listed and searched.
-const maxModels = 1000
+// maxListedModels is the maximum number of entries that GET /directory/models lists and that a diagnosis searches.
+const maxListedModels = 1000
 
-// models returns the stored models, those with the most keys first.
-func (s *Server) models() []model {
-	indexOf := map[engine]int{}
-	all := []model{}
-	for _, f := range s.opts.Directory.Chunks().Families() {
-		e := engine{Model: f.Model, Salt: f.Salt, Tags: f.Tags, World: max(int(f.Ranks>>24&0xff), 1)}
-		i, found := indexOf[e]
+// kvRankWorldSizeShift is the bit position of the world size, which takes 8 bits, in LMCache's kv_rank.
+const kvRankWorldSizeShift = 24
+
+// storedModels returns up to maxListedModels stored models, ordered by descending number of keys.
+func (s *Server) storedModels() []storedModel {
+	indexOf := map[cacheIdentity]int{}
+	models := []storedModel{}
+	for _, keyGroup := range s.opts.Directory.Chunks().Families() {
+		worldSize := max(int(keyGroup.Ranks>>kvRankWorldSizeShift&0xff), 1)
+		identity := cacheIdentity{Model: keyGroup.Model, Salt: keyGroup.Salt, Tags: keyGroup.Tags, World: worldSize}
+		i, found := indexOf[identity]
 		if !found {
-			i = len(all)
-			indexOf[e] = i
-			all = append(all, model{engine: e})
+			i = len(models)
+			indexOf[identity] = i
+			models = append(models, storedModel{cacheIdentity: identity})
 		}
-		m := &all[i]
-		m.Keys += f.Keys
-		m.Bytes += f.Bytes
-		if !slices.Contains(m.widths, f.Width) {
-			m.widths = append(m.widths, f.Width)
+		model := &models[i]
+		model.Keys += keyGroup.Keys
+		model.Bytes += keyGroup.Bytes
+		if !slices.Contains(model.hashWidths, keyGroup.Width) {
+			model.hashWidths = append(model.hashWidths, keyGroup.Width)
 		}
 	}
-	slices.SortFunc(all, func(a, b model) int {
+	slices.SortFunc(models, func(a, b storedModel) int {
 		return cmp.Or(cmp.Compare(b.Keys, a.Keys), cmp.Compare(a.Model, b.Model), cmp.Compare(a.Salt, b.Salt),
 			cmp.Compare(a.World, b.World), cmp.Compare(a.Tags, b.Tags))
 	})
-	return all[:min(len(all), maxModels)]
+	return models[:min(len(models), maxListedModels)]
 }
 
-// modelList is the response of GET /directory/models.
-type modelList struct {
-	Models       []model  `json:"models"`
-	EngineModels []string `json:"engine_models,omitempty"`
+// modelsResponse is the response of GET /directory/models.
+type modelsResponse struct {
+	Models       []storedModel `json:"models"`
+	EngineModels []string      `json:"engine_models,omitempty"`
 	// DeploymentTags lists the tags that a client may leave out of a pin or move. It is set only if a stored model has
 	// one of them and all replicas match them, because an older leader would evict the chunks of such a pin.
 	DeploymentTags []string `json:"deployment_tags,omitempty"`
 }
 
-func (s *Server) listModels(w http.ResponseWriter, _ *http.Request) error {
-	list, pods := modelList{Models: s.models(), EngineModels: s.engineModels()}, s.opts.PodMap()
-	for i := range list.Models {
-		m := &list.Models[i]
-		tag, _ := m.Tags.Get(routers.TagLoRA)
-		m.RequestNames = pods.RequestNames(routers.Adapter(m.Model, tag))
-		if m.Tags.WithoutDeployment() != m.Tags && s.opts.Directory.KnowsLevel4() {
-			list.DeploymentTags = []string{chunks.TagRevision, chunks.TagKVDType}
+// handleListModels handles GET /directory/models. It lists the stored models, with the names that the pod map gives
+// them, and the models of the engines whose KV events this replica reads.
+func (s *Server) handleListModels(w http.ResponseWriter, _ *http.Request) error {
+	response := modelsResponse{Models: s.storedModels(), EngineModels: s.engineModels()}
+	pods := s.opts.PodMap()
+	for i := range response.Models {
+		model := &response.Models[i]
+		loraTag, _ := model.Tags.Get(routers.TagLoRA)
+		model.RequestNames = pods.RequestNames(routers.Adapter(model.Model, loraTag))
+		if model.Tags.WithoutDeployment() != model.Tags && s.opts.Directory.KnowsLevel4() {
+			response.DeploymentTags = []string{chunks.TagRevision, chunks.TagKVDType}
 		}
 	}
-	return s.WriteJSON(w, http.StatusOK, list)
+	return s.WriteJSON(w, http.StatusOK, response)
 }

@@ -18,18 +18,20 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// The default and the maximum of a move's timeout_seconds.
 const (
 	defaultMoveTimeoutSeconds = 600
 	maxMoveTimeoutSeconds     = 24 * 3600
 )
 
+// bodyMove is the body of POST /cache/moves.
 var bodyMove = rest.Schema{
 	{Name: "source_instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "The MP server that holds the prompt in L1."},
 	{Name: "target_instance_id", Kind: rest.KindString, Required: true, MaxBytes: fsm.MaxName,
 		Doc: "The MP server that receives the prompt."},
-	required(wire.FieldModel, "The model that stores the chunks."),
-	described(wire.FieldWorld, "Number of ranks of the engine. Default: 1."),
+	requiredField(wire.FieldModel, "The model that stores the chunks."),
+	withDoc(wire.FieldWorld, "Number of ranks of the engine. Default: 1."),
 	wire.FieldTokens, wire.FieldPacked, wire.FieldSalt, wire.FieldTags,
 	{Name: "keep_source", Kind: rest.KindBool, Doc: "Copy instead of moving: the source keeps its chunks."},
 	{Name: "source_tier", Kind: rest.KindString, Doc: "Tier of the chunks. Only l1 is supported."},
@@ -40,108 +42,148 @@ var bodyMove = rest.Schema{
 	rest.Closed, // A misspelled keep_source must not lead to a delete.
 }
 
-// moving returns the routes that move prompts between MP servers. They follow LMCache's proposal.
-func (s *Server) moving() part {
-	if !s.prefetching() || s.opts.NoEviction {
-		return part{}
+// moveFeature returns the routes that move prompts between MP servers, in the format that LMCache has proposed. A move
+// is a prefetch followed by a delete, so the routes exist only if both are enabled.
+func (s *Server) moveFeature() feature {
+	if !s.prefetchEnabled() || s.opts.NoEviction {
+		return feature{}
 	}
-	return part{routes: []replica.Route{
-		{Method: "POST", Path: "/cache/moves", Mutate: s.move, Body: bodyMove, Params: commandParams,
-			Answer: "MoveBegun", Errors: commandErrors,
-			Summary: "Move a prompt from one MP server's L1 to another's"},
-		orNotFound(s.read("/cache/moves/{move_id:(?s:.+)}", s.moved, "Move", "Get the status of a move")),
+	return feature{routes: []replica.Route{
+		{
+			Method:  "POST",
+			Path:    "/cache/moves",
+			Mutate:  s.moveMutation,
+			Body:    bodyMove,
+			Params:  commandParams,
+			Answer:  "MoveBegun",
+			Errors:  commandErrorStatuses,
+			Summary: "Move a prompt from one MP server's L1 to another's",
+		},
+		withNotFound(s.readRoute("/cache/moves/{move_id:(?s:.+)}", s.handleMoveStatus, "Move",
+			"Get the status of a move")),
 	}}
 }
 
-// moveBegun is the response to a move request.
-type moveBegun struct {
-	ID     string `json:"move_id"`
+// moveResponse is the response of POST /cache/moves.
+type moveResponse struct {
+	ID     string `json:"move_id"` // the operation ID; empty for "noop"
 	From   string `json:"source_instance_id"`
 	To     string `json:"target_instance_id"`
 	Chunks int64  `json:"requested"`
-	Status string `json:"status"`
+	Status string `json:"status"` // "submitted", or "noop" if the prompt is shorter than one chunk
 }
 
-func (s *Server) move(t replica.RequestOptions, vs rest.Values) (*replica.Mutation, error) {
-	q, from, to := promptOf(vs), vs["source_instance_id"].Str, vs["target_instance_id"].Str
-	m, err := s.mutation(t, registry.CommandMove, fmt.Sprintf("a move from MP server %q to %q", from, to))
+// parseMovePrompt validates the body of POST /cache/moves and returns the prompt to move.
+func parseMovePrompt(body rest.Values) (prompt wire.Lookup, err error) {
+	prompt = promptFromBody(body)
+	prompt.World = max(prompt.World, 1)
+	if body["token_ids"].Present == body["tokens_b64"].Present {
+		return prompt, valueError("supply exactly one of 'token_ids' or 'tokens_b64'", nil, "body")
+	}
+	if packed := body["tokens_b64"]; packed.Present {
+		prompt.Tokens, err = wire.Unpack(packed.Str, nil)
+		if err != nil {
+			return prompt, valueError(err.Error(), nil, "body", "tokens_b64")
+		}
+	}
+	if body["source_instance_id"].Str == body["target_instance_id"].Str {
+		return prompt, badRequest("source_instance_id and target_instance_id are the same")
+	}
+	l1 := chunks.L1.String()
+	if cmp.Or(body["source_tier"].Str, l1) != l1 || cmp.Or(body["target_tier"].Str, l1) != l1 {
+		return prompt, badRequest("source_tier and target_tier must be 'l1'")
+	}
+	return prompt, validatePrompt(&prompt)
+}
+
+// moveMutation returns the mutation for POST /cache/moves. The mutation starts a job that copies a prompt to the target
+// server's L1 and then deletes it on the source server. The response does not wait for the job to finish.
+func (s *Server) moveMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
+	source, target := body["source_instance_id"].Str, body["target_instance_id"].Str
+	description := fmt.Sprintf("a move from MP server %q to %q", source, target)
+	mutation, err := s.newMutation(opts, registry.CommandMove, description)
 	if err != nil {
 		return nil, err
 	}
-	q.World = max(q.World, 1)
-	if vs["token_ids"].Present == vs["tokens_b64"].Present {
-		return nil, valueError("supply exactly one of 'token_ids' or 'tokens_b64'", nil, "body")
-	}
-	if packed := vs["tokens_b64"]; packed.Present {
-		if q.Tokens, err = wire.Unpack(packed.Str, nil); err != nil {
-			return nil, valueError(err.Error(), nil, "body", "tokens_b64")
-		}
-	}
-	switch l1 := chunks.L1.String(); {
-	case from == to:
-		return nil, badRequest("source_instance_id and target_instance_id are the same")
-	case cmp.Or(vs["source_tier"].Str, l1) != l1 || cmp.Or(vs["target_tier"].Str, l1) != l1:
-		return nil, badRequest("source_tier and target_tier must be 'l1'")
-	}
-	if err := checkPrompt(&q); err != nil {
+	prompt, err := parseMovePrompt(body)
+	if err != nil {
 		return nil, err
 	}
-	id := s.AssignOperationID(m, t, vs["event_id"].Str, servers.NewEventID(registry.CommandMove))
-	answer := moveBegun{id, from, to,
-		int64(len(q.Tokens) / s.prompts.ChunkSize()), "submitted"}
-	order := servers.Move{EventID: answer.ID, From: from, To: to, Prompt: promptFor(q), Keep: vs["keep_source"].Boolean,
-		Timeout: time.Duration(cmp.Or(vs["timeout_seconds"].Int(), defaultMoveTimeoutSeconds)) * time.Second}
-	m.Recorded = func() (int, any, bool, error) {
-		known, err := s.opts.Commander.MoveAccepted(&order)
-		return http.StatusOK, answer, known, err
+	id := s.AssignOperationID(mutation, opts, body["event_id"].Str, servers.NewEventID(registry.CommandMove))
+	response := moveResponse{
+		ID:     id,
+		From:   source,
+		To:     target,
+		Chunks: int64(len(prompt.Tokens) / s.prompts.ChunkSize()),
+		Status: "submitted",
 	}
-	m.Act = func(ctx context.Context) (int, any, error) {
-		if answer.Chunks == 0 {
-			_, fromErr := servers.Registered(s.opts.Directory, from)
-			_, toErr := servers.Receiving(s.opts.Directory, to)
-			answer.ID, answer.Status = "", "noop"
-			return http.StatusOK, answer, cmp.Or(fromErr, toErr)
+	move := servers.Move{
+		EventID: id,
+		From:    source,
+		To:      target,
+		Prompt:  toServerPrompt(prompt),
+		Keep:    body["keep_source"].Boolean,
+		Timeout: time.Duration(cmp.Or(body["timeout_seconds"].Int(), defaultMoveTimeoutSeconds)) * time.Second,
+	}
+	mutation.Recorded = func() (int, any, bool, error) {
+		known, err := s.opts.Commander.MoveAccepted(&move)
+		return http.StatusOK, response, known, err
+	}
+	mutation.Act = func(ctx context.Context) (int, any, error) {
+		if response.Chunks == 0 {
+			_, sourceErr := servers.Registered(s.opts.Directory, source)
+			_, targetErr := servers.Receiving(s.opts.Directory, target)
+			response.ID = ""
+			response.Status = "noop"
+			return http.StatusOK, response, cmp.Or(sourceErr, targetErr)
 		}
-		hashed := lookupMemory{question: q}
-		keys, _, err := s.keysOf(&hashed)
+		bufs := lookupBuffers{request: prompt}
+		keys, _, err := s.promptKeys(&bufs)
 		if err != nil {
 			return 0, nil, err
 		}
-		order.Chunks = hashed.search.Prompt(q.Space(), q.World)
-		// order.Prompt keeps the request's tags, so that a retry has the same fingerprint after the source is empty.
-		order.Chunks.Tags = s.prompts.ChooseVariant(order.Chunks, from, to)
-		order.Keys = keys
-		order.ChunkSize = int64(hashed.search.Size)
-		return http.StatusOK, answer, s.opts.Commander.Move(ctx, order)
+		move.Chunks = bufs.search.Prompt(prompt.Space(), prompt.World)
+		// move.Prompt keeps the request's tags, so that a retry has the same fingerprint after the source is empty.
+		move.Chunks.Tags = s.prompts.ChooseVariant(move.Chunks, source, target)
+		move.Keys = keys
+		move.ChunkSize = int64(bufs.search.Size)
+		return http.StatusOK, response, s.opts.Commander.Move(ctx, move)
 	}
-	return m, nil
+	return mutation, nil
 }
 
-// moveStatus is the response of GET /cache/moves/{id}.
-type moveStatus struct {
-	ID     string `json:"move_id"`
-	From   string `json:"source_instance_id"`
-	To     string `json:"target_instance_id"`
-	Status string `json:"status"`
-	servers.Moved
+// moveStatusResponse is the response of GET /cache/moves/{id}.
+type moveStatusResponse struct {
+	ID            string `json:"move_id"`
+	From          string `json:"source_instance_id"`
+	To            string `json:"target_instance_id"`
+	Status        string `json:"status"` // "pending", "completed" or "failed"
+	servers.Moved        // the move's phase and progress
 }
 
-func (s *Server) moved(w http.ResponseWriter, r *http.Request) error {
+// handleMoveStatus handles GET /cache/moves/{id}. It reports the status and the progress of a move.
+func (s *Server) handleMoveStatus(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["move_id"]
-	ev, known, err := s.EventOf(r, id)
+	operation, known, err := s.EventOf(r, id)
 	if err != nil {
 		return err
 	}
-	if !known || ev.Kind != registry.CommandMove {
+	if !known || operation.Kind != registry.CommandMove {
 		return rest.Problemf(rest.CodeNotFound, "unknown move %q: it was never started, or its record has expired", id)
 	}
 	status := "pending"
 	switch {
-	case ev.State == registry.EventDone:
+	case operation.State == registry.EventDone:
 		status = "completed"
-	case ev.State.Final():
+	case operation.State.Final():
 		status = "failed"
 	}
-	now := s.opts.Commander.Moved(r.Context(), &ev)
-	return s.WriteJSON(w, http.StatusOK, moveStatus{id, ev.Source.Instance, ev.Dest.Instance, status, now})
+	progress := s.opts.Commander.Moved(r.Context(), &operation)
+	return s.WriteJSON(w, http.StatusOK, moveStatusResponse{
+		ID:     id,
+		From:   operation.Source.Instance,
+		To:     operation.Dest.Instance,
+		Status: status,
+		Moved:  progress,
+	})
 }

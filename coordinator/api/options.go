@@ -36,86 +36,95 @@ type State interface{ replica.State }
 
 // Options are a server's dependencies and limits. Node, State, Directory and Outbox are required.
 type Options struct {
-	Node  Node
+	// Node commits log entries and reports the state of the Raft cluster.
+	Node Node
+	// State is this replica's state machine.
 	State State
-	// Directory is the coordinator plane's part of the state.
+	// Directory is the coordinator plane's part of the replicated state.
 	Directory *directory.Directory
-	// Heard is told of every sign of life of a registered server, with the lease of its
-	// registration. It must return at once. nil if nobody wants to know.
+	// Heard records that a registered MP server is alive. It is called for each registration, heartbeat and event
+	// report, with the server's ID and its registration ID (lease). Heard must not block. Optional.
 	Heard func(id string, lease uint64)
-	// Outbox takes what MP servers report of their caches.
+	// Outbox queues the cache events of MP servers until they are committed to the log.
 	Outbox *outbox.Outbox
-	// Kafka is where the reports come from instead; nil if they come over HTTP.
+	// Kafka is the consumer of cache events, or nil if events arrive over HTTP. If Kafka is set, POST /events is
+	// disabled.
 	Kafka *kafka.Consumer
-	// Loops are the background loops of this process, by LMCache's names for them.
+	// Loops holds the statistics of the background loops, keyed by LMCache's loop names, such as "health".
 	Loops map[string]*loopstats.Loop
-	// Silence asks the leader how long registered servers have been silent, by lease. Default:
-	// it is not known.
+	// Silence asks the leader for the time since each MP server's last heartbeat, keyed by registration ID. If Silence
+	// is nil, the status and the metrics omit these times.
 	Silence func(ctx context.Context) (map[uint64]time.Duration, error)
-	// Deprecated: TokenMemory is not needed: the outbox has its own.
+	// Deprecated: TokenMemory is ignored. Set outbox.Options.TokenMemory instead.
 	TokenMemory int64
-	// ChunkSize is the least chunk size that may become the fleet's, or 0 for any.
+	// ChunkSize is the minimum chunk size, in tokens, that an MP server may set for the fleet. 0 allows any size.
 	ChunkSize int64
-	// BlendStride is how far apart the positions of a prompt are at which fragments are looked
-	// for (1), if Directory.Blend is set.
+	// BlendStride is the distance, in tokens, between the prompt positions that a CacheBlend lookup probes. It is used
+	// only if Directory.Blend is set. Default: 1.
 	BlendStride int
-	// HashAlgorithm is how MP servers hash chunks (tokens.New). Default: blake3.
+	// HashAlgorithm names the algorithm with which MP servers hash chunks; see tokens.New. Default: blake3.
 	HashAlgorithm string
-	// Commander sends commands to MP servers, and Servers asks them. Without them, there are no
-	// endpoints for that.
+	// Commander executes operations on MP servers: deletes, prefetches, moves, drains and warm-ups. If Commander is
+	// nil, the routes for those operations do not exist.
 	Commander *servers.Commander
-	Servers   *servers.Client
-	// NoEviction and NoPrefetch leave out the endpoints that LMCache's coordinator lacks without
-	// its FleetEvictionController and PrefetchManager.
-	NoEviction, NoPrefetch bool
-	// LeaseShare is how much of a tenant's quota its leases may take (0.5).
+	// Servers is the HTTP client for MP servers. It must be set if and only if Commander is set.
+	Servers *servers.Client
+	// NoEviction removes the routes for quotas, pins, deletes and moves, like disabling LMCache's
+	// FleetEvictionController.
+	NoEviction bool
+	// NoPrefetch removes the routes for prefetches, moves, drains and warm-ups, like disabling LMCache's
+	// PrefetchManager.
+	NoPrefetch bool
+	// LeaseShare is the fraction of a tenant's quota that its leases (pins with a TTL) may cover. Default: 0.5.
 	LeaseShare float64
-	// Access knows the tokens of clients; nil if they need none. Pace limits what they change.
+	// Access authenticates clients by their API tokens. If Access is nil, no token is required.
 	Access *access.Keeper
-	Pace   *access.Pace
-	// Engines knows what is in the GPU memory of engines, by MP server; nil if nobody does.
+	// Pace limits the rate of the clients' writes. Optional.
+	Pace *access.Pace
+	// Engines finds the prefixes that engines hold in their own GPU and CPU caches. Optional.
 	Engines routers.Finder
 	// PodMap returns the current pod map, or nil. It translates model names and assigns engines to servers. Optional.
 	PodMap func() *podmap.Map
-	// Probe returns what is known about an MP server's HTTP port; nil if the ports are not probed.
+	// Probe returns the result of the last probe of an MP server's HTTP port. Probe is nil if ports are not probed.
 	Probe func(serverID string) servers.ProbeResult
 	// DiscardsTokenIDs is true if the replica drops the token IDs in cache events (--token-memory 0).
 	DiscardsTokenIDs bool
-	// Routing returns the health of the path from the caches to the routers; nil if it is not checked.
+	// Routing returns the health of the path from the caches to the routers. Optional.
 	Routing func() replica.RoutingReport
-	// Planes are all REST servers of this process; nil if this is the only one.
+	// Planes connects the REST servers of this process. It is nil if this server is the only one.
 	Planes *replica.Planes
-	// Query answers routers; without it, there is no /query.
+	// Query serves POST /query for routers. If Query is nil, that route does not exist.
 	Query *query.Endpoint
-	// Metrics are those of parts that both planes share.
+	// Metrics are additional collectors for /metrics, from the components that both planes share.
 	Metrics []prometheus.Collector
 
-	// Addr is the address to listen on ("0.0.0.0:9300"); with port 0, the system chooses
-	// one.
+	// Addr is the address to listen on. Port 0 selects a free port. Default: "0.0.0.0:9300".
 	Addr string
-	// TLSCert and TLSKey are files. If they are set, the server accepts only TLS. With
-	// TLSClientCA, clients must present a certificate that this CA has signed.
+	// TLSCert and TLSKey are file paths. If they are set, the server accepts only TLS. If TLSClientCA is also set,
+	// clients must present a certificate that the CA in that file has signed.
 	TLSCert, TLSKey, TLSClientCA string
-	// PageNames are as in rest.Options.
+	// PageNames lists the host names under which browsers may send write requests without an API token.
 	PageNames []string
 
-	// The limits are those of rest.Options, with the same defaults, except that MaxBodies has
-	// room for two of the largest POST /events.
+	// The following limits have the same meanings and defaults as those of rest.Options, except that MaxBodies
+	// defaults to twice the largest POST /events body.
 	MaxBody, MaxBodies                                    int64
 	MaxConns, MaxHeaderBytes                              int
 	ReadWait                                              time.Duration
 	HeaderTimeout, BodyTimeout, WriteTimeout, IdleTimeout time.Duration
 	DrainTimeout                                          time.Duration
 
-	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If it is nil, that path does not exist.
+	// Profiler handles GET /debug/pprof/, as net/http/pprof does. If Profiler is nil, that route does not exist.
 	Profiler http.Handler
-	// Version is shown in /openapi.json.
+	// Version is the release shown in /openapi.json and in the web UI.
 	Version string
-	Logger  hclog.Logger
-	// Now is the clock (time.Now).
+	// Logger receives the server's log. Default: the log is discarded.
+	Logger hclog.Logger
+	// Now returns the current time. Default: time.Now.
 	Now func() time.Time
 }
 
+// withDefaults returns a copy of the options in which unset optional fields have their default values.
 func (o Options) withDefaults() Options {
 	rest.SetDefault(&o.Addr, "0.0.0.0:9300")
 	rest.SetDefault(&o.Version, "unknown")
@@ -140,42 +149,58 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// base returns the options that every REST server has, with their defaults.
-func (o Options) base() rest.Options {
-	b := rest.Options{
-		Name: "coordinator", Rival: "coordinator", Addr: o.Addr, Node: o.Node, Explain: problemOf,
-		TLSCert: o.TLSCert, TLSKey: o.TLSKey, TLSClientCA: o.TLSClientCA, ReadWait: o.ReadWait,
-		MaxBody: o.MaxBody, MaxBodies: o.MaxBodies, MaxConns: o.MaxConns, MaxHeaderBytes: o.MaxHeaderBytes,
-		HeaderTimeout: o.HeaderTimeout, BodyTimeout: o.BodyTimeout, WriteTimeout: o.WriteTimeout,
-		IdleTimeout: o.IdleTimeout, DrainTimeout: o.DrainTimeout, PageNames: o.PageNames, Logger: o.Logger,
+// restOptions returns the options of the underlying REST server, with defaults applied.
+func (o Options) restOptions() rest.Options {
+	restOpts := rest.Options{
+		Name:           "coordinator",
+		Rival:          "coordinator",
+		Addr:           o.Addr,
+		Node:           o.Node,
+		Explain:        errorResponse,
+		TLSCert:        o.TLSCert,
+		TLSKey:         o.TLSKey,
+		TLSClientCA:    o.TLSClientCA,
+		ReadWait:       o.ReadWait,
+		MaxBody:        o.MaxBody,
+		MaxBodies:      o.MaxBodies,
+		MaxConns:       o.MaxConns,
+		MaxHeaderBytes: o.MaxHeaderBytes,
+		HeaderTimeout:  o.HeaderTimeout,
+		BodyTimeout:    o.BodyTimeout,
+		WriteTimeout:   o.WriteTimeout,
+		IdleTimeout:    o.IdleTimeout,
+		DrainTimeout:   o.DrainTimeout,
+		PageNames:      o.PageNames,
+		Logger:         o.Logger,
 	}
-	rest.SetDefault(&b.MaxBodies, 2*max(maxEvents, o.MaxBody))
+	rest.SetDefault(&restOpts.MaxBodies, 2*max(maxEventsBodyBytes, o.MaxBody))
 	if o.State != nil {
-		b.Applied = o.State.Applied
+		restOpts.Applied = o.State.Applied
 	}
-	return b.WithDefaults()
+	return restOpts.WithDefaults()
 }
 
-// Validate reports all errors at once. New calls it after filling in the defaults.
+// Validate returns one error that lists all invalid options, or nil. New calls Validate after applying the defaults.
 func (o Options) Validate() error {
-	var faults []error
-	need := func(ok bool, format string, args ...any) {
+	var errs []error
+	require := func(ok bool, format string, args ...any) {
 		if !ok {
-			faults = append(faults, fmt.Errorf(format, args...))
+			errs = append(errs, fmt.Errorf(format, args...))
 		}
 	}
-	need(o.Node != nil, "no Node")
-	need(o.State != nil, "no State")
-	need(o.Directory != nil, "no Directory")
-	need(o.Outbox != nil, "no Outbox")
-	need((o.Commander == nil) == (o.Servers == nil), "Commander and Servers must be set together")
-	need(o.ChunkSize >= 0 && o.ChunkSize <= directory.MaxChunkSize,
+	require(o.Node != nil, "no Node")
+	require(o.State != nil, "no State")
+	require(o.Directory != nil, "no Directory")
+	require(o.Outbox != nil, "no Outbox")
+	require((o.Commander == nil) == (o.Servers == nil), "Commander and Servers must be set together")
+	require(o.ChunkSize >= 0 && o.ChunkSize <= directory.MaxChunkSize,
 		"minimum chunk size %d: want 1 to %d, or 0 for any", o.ChunkSize, directory.MaxChunkSize)
-	need(o.BlendStride >= 1, "blend stride %d: want at least 1", o.BlendStride)
+	require(o.BlendStride >= 1, "blend stride %d: want at least 1", o.BlendStride)
 	if _, err := tokens.New(o.HashAlgorithm, tokens.DefaultChunkSize); err != nil {
-		faults = append(faults, fmt.Errorf("hash algorithm: %w", err))
+		errs = append(errs, fmt.Errorf("hash algorithm: %w", err))
 	}
-	if err := errors.Join(append(faults, o.base().Validate())...); err != nil {
+	errs = append(errs, o.restOptions().Validate())
+	if err := errors.Join(errs...); err != nil {
 		return fmt.Errorf("coordinator API options: %w", err)
 	}
 	return nil

@@ -14,58 +14,69 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// pinObjectJSON is a pin or lease in a response.
+// pinObjectJSON is a pin or lease in the responses of GET /cache/pins/{id} and GET /cache/pin-objects.
 type pinObjectJSON struct {
 	ID      string       `json:"pin_id"`
-	Kind    string       `json:"kind"`
+	Kind    string       `json:"kind"` // "named", "lease", "counted" or "legacy"
 	Model   string       `json:"model_name"`
 	World   int          `json:"world_size,omitempty"`
 	Salt    string       `json:"cache_salt"`
 	Tags    chunks.Tags  `json:"tags"`
 	Chunks  int          `json:"chunks"`
 	Count   int64        `json:"pin_count"`
-	Expires rest.Seconds `json:"expires_at,omitempty"`
-	Renew   int64        `json:"renew_seconds,omitempty"`
+	Expires rest.Seconds `json:"expires_at,omitempty"`    // omitted if the pin has no TTL
+	Renew   int64        `json:"renew_seconds,omitempty"` // the TTL that restarts whenever an engine reads the prompt
 }
 
-func newPinObjectJSON(p directory.PinInfo) pinObjectJSON {
+// newPinObjectJSON converts a pin to its form in a response.
+func newPinObjectJSON(pin directory.PinInfo) pinObjectJSON {
 	return pinObjectJSON{
-		ID: p.ID, Kind: p.Kind.String(),
-		Model: p.Scope.Model, World: p.Scope.World, Salt: p.Scope.Salt, Tags: p.Scope.Tags,
-		Chunks: p.Chunks, Count: p.Count, Expires: rest.Seconds(p.Until * 1e6), Renew: p.Renew,
+		ID:      pin.ID,
+		Kind:    pin.Kind.String(),
+		Model:   pin.Scope.Model,
+		World:   pin.Scope.World,
+		Salt:    pin.Scope.Salt,
+		Tags:    pin.Scope.Tags,
+		Chunks:  pin.Chunks,
+		Count:   pin.Count,
+		Expires: rest.Seconds(pin.Until * 1e6),
+		Renew:   pin.Renew,
 	}
 }
 
-func (s *Server) getPin(w http.ResponseWriter, r *http.Request) error {
+// handleGetPin handles GET /cache/pins/{id}. It responds with one pin or lease, or with 404.
+func (s *Server) handleGetPin(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["pin_id"]
 	pin, ok := s.opts.Directory.PinByID(id)
 	if !ok {
-		return pinNotFound(id)
+		return errPinNotFound(id)
 	}
 	return s.WriteJSON(w, http.StatusOK, newPinObjectJSON(pin))
 }
 
-// pinFilter holds the query parameters of both lists of pins.
+// pinFilter holds the query parameters of GET /cache/pins and GET /cache/pin-objects.
 type pinFilter struct {
 	model, salt   string
 	offset, limit int
 }
 
-func pinFilterOf(r *http.Request) (f pinFilter, err error) {
-	q := rest.QueryOf(r)
-	f.salt, _ = q.Get("cache_salt")
-	f.model, _ = q.Get("model_name")
-	f.offset = int(q.Within("offset", 0, 0, math.MaxInt))
-	f.limit = int(q.Within("limit", 1000, 1, 10_000))
-	return f, q.Err()
+// parsePinFilter reads the filter and the page of a list of pins from a request's query parameters.
+func parsePinFilter(r *http.Request) (filter pinFilter, err error) {
+	params := rest.QueryOf(r)
+	filter.salt, _ = params.Get("cache_salt")
+	filter.model, _ = params.Get("model_name")
+	filter.offset = int(params.Within("offset", 0, 0, math.MaxInt))
+	filter.limit = int(params.Within("limit", defaultPageSize, 1, maxPageSize))
+	return filter, params.Err()
 }
 
-func (s *Server) listPinObjects(w http.ResponseWriter, r *http.Request) error {
-	f, err := pinFilterOf(r)
+// handleListPinObjects handles GET /cache/pin-objects. It lists one page of the pins and leases, oldest first.
+func (s *Server) handleListPinObjects(w http.ResponseWriter, r *http.Request) error {
+	filter, err := parsePinFilter(r)
 	if err != nil {
 		return err
 	}
-	total, page := s.opts.Directory.PinObjects(f.model, f.salt, f.offset, f.limit)
+	total, page := s.opts.Directory.PinObjects(filter.model, filter.salt, filter.offset, filter.limit)
 	pins := make([]pinObjectJSON, len(page))
 	for i, p := range page {
 		pins[i] = newPinObjectJSON(p)
@@ -73,27 +84,28 @@ func (s *Server) listPinObjects(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Total int             `json:"total"`
 		Pins  []pinObjectJSON `json:"pins"`
-	}{total, pins})
+	}{Total: total, Pins: pins})
 }
 
-// listPinnedKeys lists pins per key, in LMCache's format.
-func (s *Server) listPinnedKeys(w http.ResponseWriter, r *http.Request) error {
-	f, err := pinFilterOf(r)
+// handleListPinnedKeys handles GET /cache/pins. It lists one page of the pinned keys with their pin counts, in
+// LMCache's format.
+func (s *Server) handleListPinnedKeys(w http.ResponseWriter, r *http.Request) error {
+	filter, err := parsePinFilter(r)
 	if err != nil {
 		return err
 	}
-	total, page := s.opts.Directory.Pins(f.model, f.salt, f.offset, f.limit)
-	out := answer{s: s, w: w}
+	total, page := s.opts.Directory.Pins(filter.model, filter.salt, filter.offset, filter.limit)
+	out := listWriter{server: s, w: w}
 	out.begin("total", total, "pins")
-	for _, p := range page {
-		out.b = wire.AppendKey(append(out.b, `{"key":`...), fmt.Sprintf("%x", p.Hash), p.Key)
-		out.b = strconv.AppendInt(append(out.b, `,"pin_count":`...), p.Count, 10)
-		if p.Until != 0 {
-			out.b = append(strconv.AppendInt(append(out.b, `,"expires_at":`...), p.Until, 10), `.0`...)
+	for _, pin := range page {
+		out.buf = wire.AppendKey(append(out.buf, `{"key":`...), fmt.Sprintf("%x", pin.Hash), pin.Key)
+		out.buf = strconv.AppendInt(append(out.buf, `,"pin_count":`...), pin.Count, 10)
+		if pin.Until != 0 {
+			out.buf = append(strconv.AppendInt(append(out.buf, `,"expires_at":`...), pin.Until, 10), `.0`...)
 		}
-		out.b = append(out.b, `},`...)
-		out.flush()
+		out.buf = append(out.buf, `},`...)
+		out.flushIfFull()
 	}
-	out.end()
+	out.finish()
 	return nil
 }

@@ -1,10 +1,7 @@
 package api
 
 import (
-	"crypto/sha256"
-	"encoding/binary"
 	"fmt"
-	"math/rand/v2"
 	"net/http"
 	"slices"
 
@@ -17,30 +14,34 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-var bodyUnpin = slices.Concat(bodyPins, rest.Schema{
-	described(fieldPinID, "Release only the pin with this ID, which must belong to the prompt."),
+// bodyUnpin is the body of DELETE /cache/pins.
+var bodyUnpin = slices.Concat(promptFields, rest.Schema{
+	withDoc(fieldPinID, "Release only the pin with this ID, which must belong to the prompt."),
 	{Name: "event_id", Kind: rest.KindString, Nullable: true,
 		Doc: "An idempotency key: a repeated request releases nothing twice. Default: the Idempotency-Key header."},
 })
 
+// codeNotPinned is the error code of a request for a pin that does not exist.
 var codeNotPinned = rest.Define("not_pinned", rest.ErrorClass{Status: http.StatusNotFound,
 	Advice: "GET /cache/pin-objects lists the pins with their IDs, models and tenants"})
 
-func promptNotPinned() error { return rest.Problemf(codeNotPinned, "this prompt is not pinned") }
+// errPromptNotPinned returns the 404 error for the release, with must_be_pinned, of a prompt that has no pin.
+func errPromptNotPinned() error { return rest.Problemf(codeNotPinned, "this prompt is not pinned") }
 
-func pinNotFound(id string) error {
+// errPinNotFound returns the 404 error for an unknown pin ID.
+func errPinNotFound(id string) error {
 	return rest.Problemf(codeNotPinned, "no pin has the ID %.200q; it may have expired or been released", id)
 }
 
-// unpin releases one pin of a prompt. As in LMCache, the release of a prompt that is not pinned succeeds, unless the
-// client sets must_be_pinned.
-func (s *Server) unpin(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	prompt, query := promptOf(vs), rest.QueryOf(r)
-	if err := checkPrompt(&prompt); err != nil {
+// handleUnpin handles DELETE /cache/pins, which releases one pin of a prompt. As in LMCache, the release of a prompt
+// that is not pinned succeeds, unless the client sets must_be_pinned.
+func (s *Server) handleUnpin(w http.ResponseWriter, r *http.Request, body rest.Values) error {
+	prompt, params := promptFromBody(body), rest.QueryOf(r)
+	if err := validatePrompt(&prompt); err != nil {
 		return err
 	}
-	mustBePinned := query.Boolean("must_be_pinned", false)
-	if err := query.Err(); err != nil {
+	mustBePinned := params.Boolean("must_be_pinned", false)
+	if err := params.Err(); err != nil {
 		return err
 	}
 	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // a release must see every acknowledged pin
@@ -52,7 +53,9 @@ func (s *Server) unpin(w http.ResponseWriter, r *http.Request, vs rest.Values) e
 	}
 
 	var response pinResponse
-	switch id, key := vs["pin_id"].Str, idempotencyKey(r, vs["event_id"].Str); {
+	id := body["pin_id"].Str
+	key := idempotencyKey(r, body["event_id"].Str)
+	switch {
 	case id != "":
 		response, err = s.releaseByID(w, r, id, key, &prompt)
 	case legacy:
@@ -70,34 +73,40 @@ func (s *Server) unpin(w http.ResponseWriter, r *http.Request, vs rest.Values) e
 // keys. key is the request's idempotency key, or "".
 func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *wire.Lookup, key string,
 	mustBePinned bool) (pinResponse, error) {
-	dir, scope, digest := s.opts.Directory, scopeOf(prompt), directory.DigestPrompt(prompt.Tokens)
-	number, retryAdvice := requestNumber("release", key, prompt), adviceRetry
+	dir := s.opts.Directory
+	scope := pinScopeOf(prompt)
+	digest := directory.DigestPrompt(prompt.Tokens)
+	number := requestNumber("release", key, prompt)
+	retryAdvice := adviceRetry
 	if key == "" {
 		retryAdvice = adviceCheckPins
 	}
 	var status directory.PinStatus
 	var numChunks int
 	err := s.retryWhileStale(r, func(bool) (directory.PinStatus, error) {
-		m := lookupMemory{question: *prompt}
-		if _, err := s.prompt(&m); err != nil {
+		bufs := lookupBuffers{request: *prompt}
+		if _, err := s.hashPrompt(&bufs); err != nil {
 			return 0, err
 		}
-		numChunks = len(prompt.Tokens) / m.search.Size
+		numChunks = len(prompt.Tokens) / bufs.search.Size
 		if numChunks == 0 {
 			status = directory.PinOK
 			return status, nil
 		}
-		hasher, err := s.prompts.For(m.search.Size)
+		hasher, err := s.prompts.For(bufs.search.Size)
 		if err != nil {
 			return 0, err
 		}
 		request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseTarget}
-		request.SharedChunks = dir.SharedLegacyChunks(scope, m.search.Hashes, m.search.Width, hasher.Next)
+		request.SharedChunks = dir.SharedLegacyChunks(scope, bufs.search.Hashes, bufs.search.Width, hasher.Next)
 		request.ID, request.Revision = dir.FindReleaseTarget(scope, digest)
 		if request.ID == "" {
-			request.Mode, request.Scope, request.Prompt = directory.ReleaseKeys, scope, digest
-			request.ChunkSize, request.Width = int64(m.search.Size), m.search.Width
-			if request.Payload, err = s.uploadPayload(w, r, m.search.Hashes); err != nil {
+			request.Mode = directory.ReleaseKeys
+			request.Scope = scope
+			request.Prompt = digest
+			request.ChunkSize = int64(bufs.search.Size)
+			request.Width = bufs.search.Width
+			if request.Payload, err = s.uploadPayload(w, r, bufs.search.Hashes); err != nil {
 				return 0, err
 			}
 		}
@@ -106,27 +115,16 @@ func (s *Server) releasePrompt(w http.ResponseWriter, r *http.Request, prompt *w
 		return status, err
 	})
 	if err == nil && mustBePinned && status == directory.PinNotFound {
-		err = promptNotPinned()
+		err = errPromptNotPinned()
 	}
 	return pinResponse{Chunks: numChunks, Keys: numChunks * scope.World, Status: "unpinned"}, err
 }
 
-// requestNumber returns the number by which the log recognizes duplicates of a request. Requests for the same operation
-// and prompt get the same number if they have the same idempotency key. Without a key, the number is random.
-func requestNumber(operation, key string, prompt *wire.Lookup) uint64 {
-	if key == "" {
-		return rand.Uint64()
-	}
-	sum := sha256.Sum256(fmt.Appendf(nil, "%s %s %q %q %q %d %x", operation, key,
-		prompt.Model, prompt.Salt, string(prompt.Tags), prompt.World, directory.DigestPrompt(prompt.Tokens)))
-	return binary.LittleEndian.Uint64(sum[:])
-}
-
-// deletePin releases the pin with the ID in the path.
-func (s *Server) deletePin(w http.ResponseWriter, r *http.Request) error {
+// handleDeletePin handles DELETE /cache/pins/{id}, which releases one pin or lease by its ID.
+func (s *Server) handleDeletePin(w http.ResponseWriter, r *http.Request) error {
 	id := mux.Vars(r)["pin_id"]
 	if len(id) > directory.MaxPinID || !pinIDPattern.MatchString(id) {
-		return pinNotFound(id)
+		return errPinNotFound(id)
 	}
 	if err := s.UpToDate(r, replica.DefaultHold); err != nil { // a release must see every acknowledged pin
 		return err
@@ -146,7 +144,7 @@ func (s *Server) deletePin(w http.ResponseWriter, r *http.Request) error {
 func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, id, key string,
 	owner *wire.Lookup) (pinResponse, error) {
 	if !s.opts.Directory.KnowsLevel4() {
-		return pinResponse{}, pinIDsNotReady()
+		return pinResponse{}, errPinIDsNotReady()
 	}
 	number := requestNumber("release "+id, key, &wire.Lookup{})
 	request := directory.ReleaseRequest{Request: number, Mode: directory.ReleaseByID, ID: id}
@@ -157,7 +155,7 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, id, key str
 		var exists bool
 		pin, exists = s.opts.Directory.PinByID(id)
 		if exists && owner != nil && !ownsPin(owner, &pin) {
-			return 0, pinConflict(id)
+			return 0, errPinConflict(id)
 		}
 		var err error
 		status, err = proposeOperatorWrite(s, w, r, fmt.Sprintf("the release of pin %q", id), adviceRetry,
@@ -165,11 +163,13 @@ func (s *Server) releaseByID(w http.ResponseWriter, r *http.Request, id, key str
 		return status, err
 	})
 	if err == nil && status == directory.PinNotFound {
-		err = pinNotFound(id)
+		err = errPinNotFound(id)
 	}
 	return pinResponse{Chunks: pin.Chunks, Keys: pin.Keys, Status: "unpinned", ID: id}, err
 }
 
+// ownsPin reports whether a pin was created for exactly this prompt: the same token IDs, model, tenant, tags and world
+// size.
 func ownsPin(prompt *wire.Lookup, pin *directory.PinInfo) bool {
-	return pin.Scope == scopeOf(prompt) && pin.Prompt == directory.DigestPrompt(prompt.Tokens)
+	return pin.Scope == pinScopeOf(prompt) && pin.Prompt == directory.DigestPrompt(prompt.Tokens)
 }

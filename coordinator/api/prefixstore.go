@@ -10,19 +10,29 @@ import (
 
 // This file reports the state of the replica's prefix store in the status, the problems and the metrics.
 
-// prefixStoreStatus returns the current state of the prefix store.
+// prefixStoreStatus returns the condition, size and coverage of this replica's prefix store, the on-disk store of the
+// chunks' token IDs and parents.
 func (s *Server) prefixStoreStatus() replica.PrefixStore {
-	d := s.opts.Directory
-	stats, coverage := d.Prefixes().Stats(), d.Prefixes().RecentCoverage(d)
+	dir := s.opts.Directory
+	stats, coverage := dir.Prefixes().Stats(), dir.Prefixes().RecentCoverage(dir)
 	return replica.PrefixStore{
-		Condition: string(stats.Condition), Error: stats.Error,
-		CachedChunks: coverage.Cached, WithTokenIDs: coverage.WithTokens, WithParent: coverage.WithParent,
-		StoredChunks: int64(stats.Chunks), UsedBytes: stats.UsedBytes, BudgetBytes: stats.BudgetBytes,
-		Rejected: stats.Rejected, Damaged: stats.Damaged, Fetched: stats.Fetched, Collected: stats.Collected,
+		Condition:    string(stats.Condition),
+		Error:        stats.Error,
+		CachedChunks: coverage.Cached,
+		WithTokenIDs: coverage.WithTokens,
+		WithParent:   coverage.WithParent,
+		StoredChunks: int64(stats.Chunks),
+		UsedBytes:    stats.UsedBytes,
+		BudgetBytes:  stats.BudgetBytes,
+		Rejected:     stats.Rejected,
+		Damaged:      stats.Damaged,
+		Fetched:      stats.Fetched,
+		Collected:    stats.Collected,
 	}
 }
 
-// prefixStoreProblems explains each condition of a degraded prefix store.
+// prefixStoreProblems maps each degraded condition of the prefix store to its description and to the advice for the
+// operator.
 var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string }{
 	prefixstore.BudgetReached: {"has reached its disk budget", "raise --token-disk"},
 	prefixstore.DiskFull: {"is out of disk space, and snapshots and backups may lack token IDs",
@@ -34,18 +44,19 @@ var prefixStoreProblems = map[prefixstore.Condition]struct{ cause, advice string
 		"check the disk that holds the data directory; the replica fetches the lost token IDs from its peers"},
 }
 
-// minOrphans is the number of cached chunks without a parent below which the status reports no problem.
+// minOrphans is the number of cached chunks with an unknown parent from which the status may report a problem.
 const minOrphans = 100
 
-// describePrefixStore adds the prefix store to the status of the replica.
-func describePrefixStore(store replica.PrefixStore, st *replica.Status, problems *replica.Problems) {
-	st.PrefixStore = &store
-	if p, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
+// describePrefixStore adds the prefix store to the replica's status. It reports a problem if the store is degraded, or
+// if more than 1% of the chunks with token IDs have an unknown parent.
+func describePrefixStore(store replica.PrefixStore, status *replica.Status, problems *replica.Problems) {
+	status.PrefixStore = &store
+	if problem, degraded := prefixStoreProblems[prefixstore.Condition(store.Condition)]; degraded {
 		detail := fmt.Sprintf("the prefix store of replica %s %s, so KV events and drains may miss chunks (%s)",
-			st.NodeID, p.cause,
+			status.NodeID, problem.cause,
 			cmp.Or(store.Error, fmt.Sprintf("%d chunks rejected, %d damaged", store.Rejected, store.Damaged)))
-		problems.Add(replica.Problem{Urgent: true, Node: st.NodeID,
-			Reason: replica.Reason{Code: "prefix_store_" + store.Condition, Detail: detail, Advice: p.advice}})
+		problems.Add(replica.Problem{Urgent: true, Node: status.NodeID,
+			Reason: replica.Reason{Code: "prefix_store_" + store.Condition, Detail: detail, Advice: problem.advice}})
 	}
 	if orphans := store.WithTokenIDs - store.WithParent; orphans >= minOrphans && orphans*100 > store.WithTokenIDs {
 		advice := "no action needed: the preceding chunks were stored before kvctrl received events, or their " +
@@ -59,48 +70,56 @@ func describePrefixStore(store replica.PrefixStore, st *replica.Status, problems
 	}
 }
 
-// prefixStore has the metrics of the prefix store. They differ between replicas.
-func (s *Server) prefixStore() part {
-	const name = "kvctrl_coordinator_prefix_store_"
-	return part{metrics: []family{
-		gauges(name+"cached_chunks", "state",
+// prefixStoreFeature returns the metrics of the prefix store. Each replica has its own store, so the values differ.
+func (s *Server) prefixStoreFeature() feature {
+	const prefix = "kvctrl_coordinator_prefix_store_"
+	return feature{metrics: []metricFamily{
+		gaugeVec(prefix+"cached_chunks", "state",
 			"Number of cached chunks, by the metadata that this replica has: complete (the token IDs and the "+
 				"preceding chunk are known), parent_unknown (the preceding chunk is unknown) or no_token_ids. KV "+
 				"events and drains cover only complete chunks.",
-			func(s *sample) map[string]int64 {
-				p := &s.prefixes
-				return map[string]int64{"complete": p.WithParent, "parent_unknown": p.WithTokenIDs - p.WithParent,
-					"no_token_ids": p.CachedChunks - p.WithTokenIDs}
+			func(sample *planeSample) map[string]int64 {
+				store := &sample.prefixStore
+				return map[string]int64{
+					"complete":       store.WithParent,
+					"parent_unknown": store.WithTokenIDs - store.WithParent,
+					"no_token_ids":   store.CachedChunks - store.WithTokenIDs,
+				}
 			}),
-		gauge(name+"stored_chunks", "Number of chunks in the prefix store (this replica's on-disk store of token "+
+		gauge(prefix+"stored_chunks", "Number of chunks in the prefix store (this replica's on-disk store of token "+
 			"IDs), including evicted chunks that precede a cached chunk in a prompt.",
-			func(s *sample) int64 { return s.prefixes.StoredChunks }),
-		gauge(name+"used_bytes", "Disk space used by the prefix store (this replica's on-disk store of token IDs), "+
+			func(sample *planeSample) int64 { return sample.prefixStore.StoredChunks }),
+		gauge(prefix+"used_bytes", "Disk space used by the prefix store (this replica's on-disk store of token IDs), "+
 			"counted against --token-disk.",
-			func(s *sample) int64 { return s.prefixes.UsedBytes }),
-		gauge(name+"budget_bytes",
+			func(sample *planeSample) int64 { return sample.prefixStore.UsedBytes }),
+		gauge(prefix+"budget_bytes",
 			"Maximum disk space for the prefix store (this replica's on-disk store of token IDs), set by --token-disk.",
-			func(s *sample) int64 { return s.prefixes.BudgetBytes }),
-		gauges(name+"degraded", "condition", "1 if the prefix store (this replica's on-disk store of token IDs) is "+
-			"degraded by the condition in the label, otherwise 0.",
-			func(s *sample) map[string]int {
+			func(sample *planeSample) int64 { return sample.prefixStore.BudgetBytes }),
+		gaugeVec(prefix+"degraded", "condition",
+			"1 if the prefix store (this replica's on-disk store of token IDs) is degraded by the condition in the "+
+				"label, otherwise 0.",
+			func(sample *planeSample) map[string]int {
 				degraded := map[string]int{}
 				for condition := range prefixStoreProblems {
 					degraded[string(condition)] = 0
-					if string(condition) == s.prefixes.Condition {
+					if string(condition) == sample.prefixStore.Condition {
 						degraded[string(condition)] = 1
 					}
 				}
 				return degraded
 			}),
-		counters(name+"chunks_total", "event",
+		counterVec(prefix+"chunks_total", "event",
 			"Number of chunks handled by the prefix store (this replica's on-disk store of token IDs), by event: "+
 				"rejected (no space), damaged (found corrupt), fetched (from another replica) or collected (garbage "+
 				"collection).",
-			func(s *sample) map[string]uint64 {
-				p := &s.prefixes
-				return map[string]uint64{"rejected": p.Rejected, "damaged": p.Damaged, "fetched": p.Fetched,
-					"collected": p.Collected}
+			func(sample *planeSample) map[string]uint64 {
+				store := &sample.prefixStore
+				return map[string]uint64{
+					"rejected":  store.Rejected,
+					"damaged":   store.Damaged,
+					"fetched":   store.Fetched,
+					"collected": store.Collected,
+				}
 			}),
 	}}
 }

@@ -12,8 +12,6 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
-	"github.com/kvctrl/kvctrl/coordinator/servers"
-	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/registry"
@@ -66,7 +64,7 @@ const (
 	adviceCheckPins = "pins without an ID are counted, so check GET /cache/pins before you send it again"
 )
 
-// noResult is the decoder for entries that have no result.
+// noResult is the decode argument of propose for entries that have no result.
 func noResult(any) (struct{}, error) { return struct{}{}, nil }
 
 // commitEntry submits an idempotent entry until it is applied, it is rejected, or ctx ends.
@@ -165,11 +163,11 @@ func (s *Server) withCatchUp(routes []replica.Route) []replica.Route {
 		switch {
 		case route.Method == http.MethodGet:
 		case route.Fields != nil:
-			routes[i].Fields = func(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
+			routes[i].Fields = func(w http.ResponseWriter, r *http.Request, body rest.Values) error {
 				if err := s.requireCaughtUp(w, r, "the write"); err != nil {
 					return err
 				}
-				return route.Fields(w, r, vs)
+				return route.Fields(w, r, body)
 			}
 		case route.Handle != nil:
 			routes[i].Handle = func(w http.ResponseWriter, r *http.Request) error {
@@ -218,52 +216,4 @@ func (s *Server) writeError(ctx context.Context, w http.ResponseWriter, r *http.
 		err = cluster.ErrNoLeader
 	}
 	return rest.Problemf(rest.CodeNoLeader, "%s was not applied within %s: %v", description, timeout, err)
-}
-
-var (
-	codeServer        = rest.Define("server_failed", rest.ErrorClass{Status: http.StatusBadGateway})
-	codeUnknownServer = rest.Define("unknown_server", rest.ErrorClass{Status: http.StatusNotFound,
-		Advice: "GET /instances lists the registered MP servers"})
-)
-
-// badRequest returns a 400 error. detail is sent unchanged, so that it can reproduce LMCache's message.
-func badRequest(detail string) error {
-	return &rest.Problem{Code: rest.CodeBadBody, Detail: detail, Plain: true}
-}
-
-// valueError returns the 422 error that LMCache's models raise for a field with the right type and an invalid value.
-func valueError(reason string, input []byte, loc ...any) error {
-	return rest.Faults{{Type: "value_error", Loc: loc, Msg: "Value error, " + reason, Input: input}}
-}
-
-// problemOf converts an error to the error response of this port.
-func problemOf(err error) *rest.Problem {
-	p := &rest.Problem{Code: codeServer, Detail: err.Error()}
-	var failed *lifecycle.CommandError
-	switch {
-	case errors.As(err, new(*servers.UnknownServerError)):
-		p.Code, p.Plain = rest.CodeNotFound, true
-	case errors.As(err, new(*servers.DrainingError)):
-		p.Code = codeDraining
-	case errors.As(err, new(*lifecycle.ConflictError)):
-		p.Code = rest.CodeConflict
-	case errors.As(err, &failed):
-		p.More = replica.FailedEvent(failed.Event)
-		switch failed.Event.Cause {
-		case string(registry.EventInterrupted):
-			p.Code = rest.CodeInterrupted
-		case lifecycle.CauseUnsent:
-			p.Code = rest.CodeUnsent
-		}
-	case errors.As(err, new(*servers.Error)):
-	case errors.Is(err, lifecycle.ErrBusy):
-		p.Code = rest.CodeBusy
-	case errors.Is(err, lifecycle.ErrOutcomeUnknown):
-		p.Code = rest.CodeUnknownOutcome
-	case errors.Is(err, lifecycle.ErrNotLeading):
-		p.Code = rest.CodeNoLeader
-	default:
-		return rest.ProblemOf(err)
-	}
-	return p
 }

@@ -18,59 +18,93 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// tiers are the values that LMCache accepts for the tier parameter and the tier field.
-var tiers = []string{"l1", "l2", "all"}
+// tierNames are the values that LMCache accepts for the tier query parameter and the tier body field.
+var tierNames = []string{"l1", "l2", "all"}
 
-var (
-	fieldTier = rest.Field{Name: "tier", Kind: rest.KindString, Words: tiers, Doc: "Quotas apply to l2 only.",
-		Shape: map[string]any{"enum": []string{"l2"}}}
+// fieldQuotaTier is the tier field of a quota. The parser accepts every tier, so that checkQuotaTier can respond with
+// LMCache's error.
+var fieldQuotaTier = rest.Field{Name: "tier", Kind: rest.KindString, Words: tierNames, Doc: "Quotas apply to l2 only.",
+	Shape: map[string]any{"enum": []string{"l2"}}}
 
-	bodyQuota = rest.Schema{{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Most: maxQuotaGiB,
-		Doc: "The tenant's L2 quota, in GiB. A quota of 0 evicts all of its unpinned chunks."}, fieldTier}
-	bodyDefaultQuota = rest.Schema{{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB,
+// bodyQuota is the body of PUT /quota/{cache_salt}.
+var bodyQuota = rest.Schema{
+	{Name: "limit_gb", Kind: rest.KindFloat, Required: true, Most: maxQuotaGiB,
+		Doc: "The tenant's L2 quota, in GiB. A quota of 0 evicts all of its unpinned chunks."},
+	fieldQuotaTier,
+}
+
+// bodyDefaultQuota is the body of PUT /quota/config. It also accepts limit_gb, for the tenant named "config".
+var bodyDefaultQuota = rest.Schema{
+	{Name: "default_limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB,
 		Doc: "The L2 quota of each tenant without its own quota, in GiB. null means no limit."},
-		{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB}, fieldTier}
-)
+	{Name: "limit_gb", Kind: rest.KindFloat, Nullable: true, Most: maxQuotaGiB},
+	fieldQuotaTier,
+}
 
+// pathDefaultQuota is the path of the default quota, which applies to tenants without their own quota.
 const pathDefaultQuota = "/quota/config"
 
-// quotas returns the features of LMCache's FleetEvictionController: tenant quotas, pins and deletes. Writes go through
-// the log, and reads are served from this replica's state.
-func (s *Server) quotas() part {
-	p := part{metrics: []family{counters("kvctrl_coordinator_evicted_keys_total", "result",
+// quotaFeature returns the routes of LMCache's FleetEvictionController (tenant quotas, pins and deletes) and the
+// eviction metric. Writes go through the log, and reads are served from this replica's state.
+func (s *Server) quotaFeature() feature {
+	quotas := feature{metrics: []metricFamily{counterVec("kvctrl_coordinator_evicted_keys_total", "result",
 		"Number of L2 keys that MP servers were asked to evict to enforce a quota, by result: the server confirmed "+
 			"the eviction, or the request failed.",
-		func(s *sample) map[string]int64 { return s.evicted })}}
+		func(sample *planeSample) map[string]int64 { return sample.evictedKeys })}}
 	if s.opts.NoEviction {
-		return p
+		return quotas
 	}
 	const pathQuota = "/quota/{cache_salt:(?s:.+)}" // matches slashes, so that they get a clear error instead of 404
 	writeErrors := []int{400, 422, 503, 504}
-	p.routes = []replica.Route{
-		{Method: "PUT", Path: pathDefaultQuota, Fields: s.setDefaultQuota, Body: bodyDefaultQuota,
-			Answer: "DefaultQuota", Errors: writeErrors,
-			Summary: "Set the default quota, which applies to tenants without their own quota"},
-		s.read(pathDefaultQuota, s.defaultQuota, "DefaultQuota", "Get the default quota", "tier:quota"),
-		{Method: "PUT", Path: pathQuota, Fields: s.setQuota, Body: bodyQuota, Answer: "QuotaChange",
-			Errors: writeErrors, Summary: "Set a tenant's quota; _default is the tenant without a salt"},
-		{Method: "DELETE", Path: pathQuota, Handle: s.deleteQuota, Answer: "QuotaChange",
-			Params: []string{"tier:quota"}, Errors: writeErrors, Summary: "Remove a tenant's quota"},
-		s.read(pathQuota, s.quota, "Quota", "Get a tenant's quota and usage", "tier:usage"),
-		s.read("/quota", s.quota, "Quotas", "List the tenants that have a quota or cached chunks", "tier:usage"),
+	quotas.routes = []replica.Route{
+		{
+			Method:  "PUT",
+			Path:    pathDefaultQuota,
+			Fields:  s.handleSetDefaultQuota,
+			Body:    bodyDefaultQuota,
+			Answer:  "DefaultQuota",
+			Errors:  writeErrors,
+			Summary: "Set the default quota, which applies to tenants without their own quota",
+		},
+		s.readRoute(pathDefaultQuota, s.handleGetDefaultQuota, "DefaultQuota", "Get the default quota", "tier:quota"),
+		{
+			Method:  "PUT",
+			Path:    pathQuota,
+			Fields:  s.handleSetQuota,
+			Body:    bodyQuota,
+			Answer:  "QuotaChange",
+			Errors:  writeErrors,
+			Summary: "Set a tenant's quota; _default is the tenant without a salt",
+		},
+		{
+			Method:  "DELETE",
+			Path:    pathQuota,
+			Handle:  s.handleDeleteQuota,
+			Answer:  "QuotaChange",
+			Params:  []string{"tier:quota"},
+			Errors:  writeErrors,
+			Summary: "Remove a tenant's quota",
+		},
+		s.readRoute(pathQuota, s.handleGetQuota, "Quota", "Get a tenant's quota and usage", "tier:usage"),
+		s.readRoute("/quota", s.handleGetQuota, "Quotas",
+			"List the tenants that have a quota or cached chunks", "tier:usage"),
 	}
-	for i := range p.routes {
-		p.routes[i].Errors = slices.Compact(append([]int{400}, p.routes[i].Errors...))
+	for i := range quotas.routes {
+		quotas.routes[i].Errors = slices.Compact(append([]int{400}, quotas.routes[i].Errors...))
 	}
-	p.routes = append(p.routes, s.withCatchUp(s.pinRoutes())...)
-	return p
+	quotas.routes = append(quotas.routes, s.withCatchUp(s.pinRoutes())...)
+	return quotas
 }
 
 const (
-	gib         = 1 << 30
+	// gib is the number of bytes in a GiB, the unit of all quota fields whose names end in _gb.
+	gib = 1 << 30
+	// maxQuotaGiB is the largest quota whose size in bytes fits into an int64.
 	maxQuotaGiB = math.MaxInt64 / gib
 )
 
-func inGiB(bytes int64) rest.Float { return rest.Float(float64(bytes) / gib) }
+// bytesToGiB converts a size in bytes to GiB for a JSON response.
+func bytesToGiB(bytes int64) rest.Float { return rest.Float(float64(bytes) / gib) }
 
 // checkQuotaTier returns LMCache's error for a tier that has no quotas. The empty tier stands for l2.
 func checkQuotaTier(tier string) error {
@@ -82,17 +116,17 @@ func checkQuotaTier(tier string) error {
 
 // checkQuotaTierParam is checkQuotaTier for the tier query parameter.
 func checkQuotaTierParam(r *http.Request) error {
-	tier, err := tierOf(r)
+	tier, err := tierParam(r)
 	if err != nil {
 		return err
 	}
 	return checkQuotaTier(tier)
 }
 
-// tierOf returns the tier query parameter. The default is l2.
-func tierOf(r *http.Request) (string, error) {
-	q := rest.QueryOf(r)
-	return q.Word("tier", tiers, "l2"), q.Err()
+// tierParam returns the tier query parameter. The default is l2.
+func tierParam(r *http.Request) (string, error) {
+	params := rest.QueryOf(r)
+	return params.Word("tier", tierNames, "l2"), params.Err()
 }
 
 // saltInPath returns the cache salt in the request's path. For the path of the default quota, the salt is "config".
@@ -108,23 +142,24 @@ func saltInPath(r *http.Request) string {
 	}
 }
 
-// quotaChange is the response to setting or removing a tenant's quota.
-type quotaChange struct {
+// quotaChangeResponse is the response to setting or removing a tenant's quota.
+type quotaChangeResponse struct {
 	Salt   string     `json:"cache_salt"`
 	Limit  rest.Float `json:"limit_gb"`
 	Status string     `json:"status"`
 }
 
-func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
+// handleSetQuota handles PUT /quota/{cache_salt}, which sets a tenant's L2 quota.
+func (s *Server) handleSetQuota(w http.ResponseWriter, r *http.Request, body rest.Values) error {
 	salt := saltInPath(r)
-	if err := checkQuotaTier(vs["tier"].Str); err != nil {
+	if err := checkQuotaTier(body["tier"].Str); err != nil {
 		return err
 	}
 	if err := wire.CheckSalt(salt); err != nil {
 		return badRequest(err.Error())
 	}
 	_, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the quota of %q", salt), adviceRetry,
-		coordinator.EncodeQuota(salt, int64(vs["limit_gb"].Float*gib)), coordinator.DecodeQuota)
+		coordinator.EncodeQuota(salt, int64(body["limit_gb"].Float*gib)), coordinator.DecodeQuota)
 	if errors.Is(err, coordinator.ErrFull) {
 		return rest.Problemf(rest.CodeBusy, "cannot add a quota for %q: the limit is %d quotas, with %d MiB of "+
 			"salts in total; remove unused quotas, or use the default quota", salt, directory.MaxQuotas,
@@ -133,14 +168,21 @@ func (s *Server) setQuota(w http.ResponseWriter, r *http.Request, vs rest.Values
 	if err != nil {
 		return err
 	}
-	return s.WriteJSON(w, http.StatusOK, quotaChange{Salt: salt, Limit: rest.Float(vs["limit_gb"].Float), Status: "ok"})
+	return s.WriteJSON(w, http.StatusOK, quotaChangeResponse{
+		Salt:   salt,
+		Limit:  rest.Float(body["limit_gb"].Float),
+		Status: "ok",
+	})
 }
 
-func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {
+// handleDeleteQuota handles DELETE /quota/{cache_salt}, which removes a tenant's own quota. As in LMCache, a tenant
+// without a quota gets 200 with the status "not_found".
+func (s *Server) handleDeleteQuota(w http.ResponseWriter, r *http.Request) error {
 	if err := checkQuotaTierParam(r); err != nil {
 		return err
 	}
-	salt, status := saltInPath(r), "not_found"
+	salt := saltInPath(r)
+	status := "not_found"
 	if wire.CheckSalt(salt) == nil { // an invalid salt cannot have a quota
 		existed, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), adviceRetry,
 			coordinator.EncodeQuota(salt, directory.None), coordinator.DecodeQuota)
@@ -151,31 +193,32 @@ func (s *Server) deleteQuota(w http.ResponseWriter, r *http.Request) error {
 			status = "removed"
 		}
 	}
-	return s.WriteJSON(w, http.StatusOK, quotaChange{Salt: salt, Status: status})
+	return s.WriteJSON(w, http.StatusOK, quotaChangeResponse{Salt: salt, Status: status})
 }
 
-// defaultLimit is the response that contains the default quota.
-type defaultLimit struct {
-	Limit *rest.Float `json:"default_limit_gb"`
+// defaultQuotaResponse is the response of GET and PUT /quota/config.
+type defaultQuotaResponse struct {
+	Limit *rest.Float `json:"default_limit_gb"` // in GiB; nil if there is no default quota
 }
 
-// setDefaultQuota sets or removes the default quota. A tenant named "config" has the same path, so a body with only
-// limit_gb sets that tenant's quota.
-func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest.Values) error {
-	limit := vs["default_limit_gb"]
+// handleSetDefaultQuota handles PUT /quota/config, which sets or removes the default quota. A tenant named "config" has
+// the same path, so a body with only limit_gb sets that tenant's quota.
+func (s *Server) handleSetDefaultQuota(w http.ResponseWriter, r *http.Request, body rest.Values) error {
+	limit := body["default_limit_gb"]
 	switch {
-	case vs == nil:
+	case body == nil:
 		return rest.NoBody
-	case vs["limit_gb"].Present && !limit.Present && !limit.Null:
-		return s.setQuota(w, r, vs)
-	case vs["limit_gb"].Null && !limit.Present && !limit.Null: // must not remove the default quota by accident
+	case body["limit_gb"].Present && !limit.Present && !limit.Null:
+		return s.handleSetQuota(w, r, body)
+	case body["limit_gb"].Null && !limit.Present && !limit.Null: // must not remove the default quota by accident
 		return rest.Faults{{Type: "float_type", Loc: []any{"body", "limit_gb"}, Msg: "Input should be a valid number",
 			Input: []byte("null")}}
 	}
-	if err := checkQuotaTier(vs["tier"].Str); err != nil {
+	if err := checkQuotaTier(body["tier"].Str); err != nil {
 		return err
 	}
-	size, response := int64(directory.None), defaultLimit{}
+	size := int64(directory.None)
+	var response defaultQuotaResponse
 	if limit.Present {
 		size = int64(limit.Float * gib)
 		response.Limit = new(rest.Float(limit.Float))
@@ -188,63 +231,70 @@ func (s *Server) setDefaultQuota(w http.ResponseWriter, r *http.Request, vs rest
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-func (s *Server) defaultQuota(w http.ResponseWriter, r *http.Request) error {
+// handleGetDefaultQuota handles GET /quota/config. It responds with the default quota, or null if there is none.
+func (s *Server) handleGetDefaultQuota(w http.ResponseWriter, r *http.Request) error {
 	if err := checkQuotaTierParam(r); err != nil {
 		return err
 	}
-	var response defaultLimit
+	var response defaultQuotaResponse
 	if size, ok := s.opts.Directory.DefaultQuota(); ok {
-		response.Limit = new(inGiB(size))
+		response.Limit = new(bytesToGiB(size))
 	}
 	return s.WriteJSON(w, http.StatusOK, response)
 }
 
-// TenantQuota is a tenant's quota and usage in one tier.
+// TenantQuota is a tenant's quota and usage in one tier. All sizes are in GiB.
 type TenantQuota struct {
 	Salt   string     `json:"cache_salt"`
-	Limit  rest.Float `json:"quota_limit_gb"`
-	Exists bool       `json:"quota_exists"`
+	Limit  rest.Float `json:"quota_limit_gb"` // 0 unless Exists is true
+	Exists bool       `json:"quota_exists"`   // true if the tenant has its own quota
 	Usage  rest.Float `json:"usage_gb"`
-	Leased rest.Float `json:"leased_gb,omitempty"`
+	Leased rest.Float `json:"leased_gb,omitempty"` // the size of the chunks that the tenant's leases protect
 }
 
-// tenants returns, by salt, the tenants that have a quota or cached chunks in a tier, and their total usage in bytes.
-func (s *Server) tenants(tier string) (all map[string]TenantQuota, total int64) {
+// tenantQuotas returns the tenants that have a quota or cached chunks in a tier, keyed by salt, and their total usage.
+func (s *Server) tenantQuotas(tier string) (bySalt map[string]TenantQuota, totalBytes int64) {
 	used := map[string]int64{}
-	for _, u := range s.opts.Directory.Chunks().Usage() {
-		if u.Tier.String() == tier {
-			used[u.Salt] += u.Bytes
-			total += u.Bytes
+	for _, usage := range s.opts.Directory.Chunks().Usage() {
+		if usage.Tier.String() == tier {
+			used[usage.Salt] += usage.Bytes
+			totalBytes += usage.Bytes
 		}
 	}
-	all = make(map[string]TenantQuota, len(used))
-	for salt, n := range used {
-		all[salt] = TenantQuota{Salt: salt, Usage: inGiB(n)}
+	bySalt = make(map[string]TenantQuota, len(used))
+	for salt, bytes := range used {
+		bySalt[salt] = TenantQuota{Salt: salt, Usage: bytesToGiB(bytes)}
 	}
 	if tier == chunks.L2.String() {
-		for _, q := range s.opts.Directory.Quotas() {
-			all[q.Salt] = TenantQuota{Salt: q.Salt, Limit: inGiB(q.Bytes), Exists: true, Usage: all[q.Salt].Usage}
+		for _, quota := range s.opts.Directory.Quotas() {
+			bySalt[quota.Salt] = TenantQuota{
+				Salt:   quota.Salt,
+				Limit:  bytesToGiB(quota.Bytes),
+				Exists: true,
+				Usage:  bySalt[quota.Salt].Usage,
+			}
 		}
-		for salt, n := range s.opts.Directory.Leases() {
-			tenant := all[salt]
+		for salt, bytes := range s.opts.Directory.Leases() {
+			tenant := bySalt[salt]
 			tenant.Salt = salt
-			tenant.Leased = inGiB(n)
-			all[salt] = tenant
+			tenant.Leased = bytesToGiB(bytes)
+			bySalt[salt] = tenant
 		}
 	}
-	return all, total
+	return bySalt, totalBytes
 }
 
-// quota returns the quota and usage of the tenant in the path, or of all tenants if the path has none.
-func (s *Server) quota(w http.ResponseWriter, r *http.Request) error {
-	tier, err := tierOf(r)
+// handleGetQuota handles GET /quota/{cache_salt} for one tenant, and GET /quota for all tenants. It reports quotas and
+// usage.
+func (s *Server) handleGetQuota(w http.ResponseWriter, r *http.Request) error {
+	tier, err := tierParam(r)
 	if err == nil && tier == "all" { // a key that is in both tiers would count twice
 		err = badRequest("tier 'all' has no usage accounting; only 'l1', 'l2'")
 	}
 	if err != nil {
 		return err
 	}
-	all, total := s.tenants(tier)
+	all, total := s.tenantQuotas(tier)
 	if len(mux.Vars(r)) > 0 {
 		tenant := all[saltInPath(r)]
 		tenant.Salt = saltInPath(r)
@@ -257,5 +307,5 @@ func (s *Server) quota(w http.ResponseWriter, r *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, struct {
 		Total rest.Float    `json:"total_gb"`
 		Rows  []TenantQuota `json:"by_cache_salt"`
-	}{inGiB(total), rows})
+	}{Total: bytesToGiB(total), Rows: rows})
 }

@@ -82,11 +82,11 @@ var defaultRules = []*mpRule{
 		[]mpReply{{Status: 200, JSON: map[string]any{"deleted": 2, "skipped": 0, "ok": true}}}},
 }
 
-func startServers(t *testing.T, net *memnet.Network, nodes map[string]mpNode) *mpServers {
+func startServers(t *testing.T, network *memnet.Network, nodes map[string]mpNode) *mpServers {
 	t.Helper()
 	all := &mpServers{replies: map[*mpRule]int{}}
 	for name, n := range nodes {
-		l, err := net.Host("127.0.0.1").Listen(t.Context(), "127.0.0.1:"+strconv.Itoa(n.Port))
+		l, err := network.Host("127.0.0.1").Listen(t.Context(), "127.0.0.1:"+strconv.Itoa(n.Port))
 		if err != nil {
 			t.Fatal(err)
 		}

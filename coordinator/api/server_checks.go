@@ -32,8 +32,6 @@ var serverProblemCodes = []string{
 	codePortUnreachable, codeAPIKeyRejected, codeHashMismatch, codeNoEvents, codeNoTokenIDs,
 }
 
-const kindServer = "MP server"
-
 // routingReport returns the health of the routing path. It is empty if no routing feature is configured.
 func (s *Server) routingReport() replica.RoutingReport {
 	if s.opts.Routing == nil {
@@ -43,17 +41,17 @@ func (s *Server) routingReport() replica.RoutingReport {
 }
 
 // describeRouting adds the checks of the MP servers and of the routing path to the status of the replica.
-func (s *Server) describeRouting(now *sample, st *replica.Status, problems *replica.Problems) {
-	for _, f := range now.serverFindings() {
-		problems.AddFinding(f)
+func (s *Server) describeRouting(sample *planeSample, status *replica.Status, problems *replica.Problems) {
+	for _, finding := range sample.serverFindings() {
+		problems.AddFinding(finding)
 	}
-	report := now.routing()
+	report := sample.routing()
 	if report.Summary != (replica.Routing{}) {
-		st.Routing = &report.Summary
+		status.Routing = &report.Summary
 	}
-	for _, f := range report.Findings {
-		f.Node = st.NodeID // Each replica has its own pod map and its own subscriptions.
-		problems.AddFinding(f)
+	for _, finding := range report.Findings {
+		finding.Node = status.NodeID // Each replica has its own pod map and its own subscriptions.
+		problems.AddFinding(finding)
 	}
 }
 
@@ -61,8 +59,9 @@ func (s *Server) describeRouting(now *sample, st *replica.Status, problems *repl
 type serverCheck struct {
 	directory.Server
 	probe servers.ProbeResult
-	// silent is true if the server's heartbeats have stopped. That is reported separately, and explains a closed port.
-	silent bool
+	// missedHeartbeats is true if the server's heartbeats have stopped. That problem is reported separately, and
+	// explains a closed port.
+	missedHeartbeats bool
 	// reportsEvents is true if any cache event has arrived from the server.
 	reportsEvents bool
 	// omitsTokenIDs is true if the server's store events have carried no token IDs.
@@ -71,25 +70,25 @@ type serverCheck struct {
 	discardsTokenIDs bool
 	// routersNeedTokenIDs is true if KV events are published, and no engine's own events supply the token IDs.
 	routersNeedTokenIDs bool
-	hashAlgorithm       string // of this replica
-	nodeID              string // of this replica
+	hashAlgorithm       string // this replica's hash algorithm
+	nodeID              string // this replica's ID
 }
 
 // checkServers returns the problems and notices about the settings of all registered MP servers.
-func (s *Server) checkServers(now *sample) []replica.Finding {
-	report := now.routing()
+func (s *Server) checkServers(sample *planeSample) []replica.Finding {
+	report := sample.routing()
 	hasEngineEvents := map[string]bool{}
 	for _, engine := range report.Engines {
 		hasEngineEvents[engine.Server] = hasEngineEvents[engine.Server] || engine.Connected
 	}
-	d := s.opts.Directory
+	dir := s.opts.Directory
 	var findings []replica.Finding
-	for _, server := range now.Servers {
+	for _, server := range sample.Servers {
 		check := serverCheck{
 			Server:              server,
-			silent:              now.silence[server.ID] > longSilent,
-			reportsEvents:       d.Incarnation(server.ID) >= 0,
-			omitsTokenIDs:       d.OmitsTokenIDs(server.ID),
+			missedHeartbeats:    sample.heartbeatAges[server.ID] > heartbeatWarningAge,
+			reportsEvents:       dir.Incarnation(server.ID) >= 0,
+			omitsTokenIDs:       dir.OmitsTokenIDs(server.ID),
 			discardsTokenIDs:    s.opts.DiscardsTokenIDs,
 			routersNeedTokenIDs: report.Summary.KVEvents != nil && !hasEngineEvents[server.ID],
 			hashAlgorithm:       s.opts.HashAlgorithm,
@@ -100,9 +99,10 @@ func (s *Server) checkServers(now *sample) []replica.Finding {
 		}
 		findings = append(findings, check.findings()...)
 	}
-	return append(findings, checkP2P(now.Servers, d.Members().Mounts)...)
+	return append(findings, checkP2P(sample.Servers, dir.Members().Mounts)...)
 }
 
+// findings runs all checks of the MP server, and returns the problems and notices that they find.
 func (c *serverCheck) findings() []replica.Finding {
 	var all []replica.Finding
 	for _, check := range []func() (replica.Problem, bool){
@@ -115,8 +115,10 @@ func (c *serverCheck) findings() []replica.Finding {
 	return all
 }
 
+// checkPort returns a problem and true if this replica cannot reach the HTTP port of an MP server that is sending
+// heartbeats.
 func (c *serverCheck) checkPort() (replica.Problem, bool) {
-	if c.probe.PortError == "" || c.silent {
+	if c.probe.PortError == "" || c.missedHeartbeats {
 		return replica.Problem{}, false
 	}
 	advice := "start the server with --http-host 0.0.0.0 (LMCache operator: add --http-host=0.0.0.0 to " +
@@ -133,6 +135,7 @@ func (c *serverCheck) checkPort() (replica.Problem, bool) {
 	}}, true
 }
 
+// checkAPIKey returns a problem and true if the MP server rejects this replica's API key.
 func (c *serverCheck) checkAPIKey() (replica.Problem, bool) {
 	return replica.Problem{Urgent: true, Node: c.nodeID, Reason: replica.Reason{
 		Code:   codeAPIKeyRejected,
@@ -142,8 +145,9 @@ func (c *serverCheck) checkAPIKey() (replica.Problem, bool) {
 	}}, c.probe.KeyRejected
 }
 
-// checkHashAlgorithm compares only blake3 with the other algorithms. A server without vLLM reports the configured
-// name, but hashes with builtin for every name except blake3.
+// checkHashAlgorithm returns a problem and true if exactly one of the MP server and this replica uses blake3. Other
+// algorithms cannot be compared by name: a server without vLLM reports the configured name, but hashes with builtin for
+// every name except blake3.
 func (c *serverCheck) checkHashAlgorithm() (replica.Problem, bool) {
 	theirs := c.probe.HashAlgorithm
 	if theirs == "" || (theirs == tokens.Blake3) == (c.hashAlgorithm == tokens.Blake3) {
@@ -158,7 +162,8 @@ func (c *serverCheck) checkHashAlgorithm() (replica.Problem, bool) {
 	}}, true
 }
 
-// checkEvents reports a problem only if the server is known to hold chunks. An idle server may have nothing to report.
+// checkEvents returns a finding and true if the MP server has sent no cache events. The finding is urgent only if the
+// server is known to hold chunks, because an idle server may have nothing to report.
 func (c *serverCheck) checkEvents() (replica.Problem, bool) {
 	const setting = "--coordinator-event-reporting (LMCache operator: spec.coordinator.l2EventReporting: true, " +
 		"which covers L1 too)"
@@ -174,8 +179,8 @@ func (c *serverCheck) checkEvents() (replica.Problem, bool) {
 	return replica.Problem{Urgent: c.probe.HasL1Keys, Reason: reason}, !c.reportsEvents
 }
 
-// checkTokenIDs trusts the server's own status over its events, because prefetched chunks have no token IDs in any
-// transfer mode.
+// checkTokenIDs returns a finding and true if kvctrl gets no token IDs from the MP server's cache events. The check
+// trusts the server's own status over its events, because prefetched chunks have no token IDs in any transfer mode.
 func (c *serverCheck) checkTokenIDs() (replica.Problem, bool) {
 	effect := "drains and warm-ups cannot copy the chunks"
 	if c.routersNeedTokenIDs {
@@ -196,6 +201,7 @@ func (c *serverCheck) checkTokenIDs() (replica.Problem, bool) {
 	}}, c.probe.EngineDriven || c.omitsTokenIDs && !c.probe.LMCacheDriven && !c.probe.NoEngines
 }
 
+// checkEngines returns a notice and true if no engine is connected to the MP server.
 func (c *serverCheck) checkEngines() (replica.Problem, bool) {
 	return replica.Problem{Reason: replica.Reason{
 		Code:   codeNoEngines,
@@ -206,6 +212,7 @@ func (c *serverCheck) checkEngines() (replica.Problem, bool) {
 	}}, c.probe.NoEngines
 }
 
+// checkID returns a notice and true if the MP server's instance ID is a random UUID, which changes at every restart.
 func (c *serverCheck) checkID() (replica.Problem, bool) {
 	// LMCache generates a UUID, and kvctrl generates mp- and the hex digits of a UUID.
 	id, err := uuid.Parse(strings.TrimPrefix(c.ID, "mp-"))
@@ -249,29 +256,29 @@ func checkP2P(all []directory.Server, mounts map[string][]string) []replica.Find
 	return findings
 }
 
-// serverProblems returns the findings that are problems, as entries of the attention section of GET /status.
-func (s *sample) serverProblems() []concern {
-	var all []concern
-	for _, f := range s.serverFindings() {
+// urgentFindings returns the urgent results of checkServers, as entries of the attention section of GET /status.
+func (sample *planeSample) urgentFindings() []serverProblem {
+	var all []serverProblem
+	for _, f := range sample.serverFindings() {
 		if f.Urgent {
-			all = append(all, concern{ID: f.Name, Code: f.Code, Detail: f.Detail, Advice: f.Advice})
+			all = append(all, serverProblem{ID: f.Name, Code: f.Code, Detail: f.Detail, Advice: f.Advice})
 		}
 	}
 	return all
 }
 
-// serverChecks has the metric of the checks.
-func (s *Server) serverChecks() part {
-	return part{metrics: []family{
-		gauges("kvctrl_coordinator_server_problems", "code",
+// serverCheckFeature returns the metric that counts the misconfigured MP servers by problem code.
+func (s *Server) serverCheckFeature() feature {
+	return feature{metrics: []metricFamily{
+		gaugeVec("kvctrl_coordinator_server_problems", "code",
 			"Number of MP servers with an unreachable HTTP port or a wrong setting, by the problem code that kvctrld "+
 				"status --json shows. Notices are not counted.",
-			func(s *sample) map[string]int {
+			func(sample *planeSample) map[string]int {
 				counts := map[string]int{}
 				for _, code := range serverProblemCodes {
 					counts[code] = 0
 				}
-				for _, f := range s.serverFindings() {
+				for _, f := range sample.serverFindings() {
 					if f.Urgent {
 						counts[f.Code]++
 					}

@@ -1,243 +1,191 @@
 package api
 
 import (
-	"context"
 	"net/http"
-	"sync"
 	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
-	"github.com/kvctrl/kvctrl/coordinator/chunks"
-	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/kafka"
 	"github.com/kvctrl/kvctrl/coordinator/outbox"
-	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-func (s *Server) healthz(w http.ResponseWriter, r *http.Request) error {
+// This file has GET /status, which has the sections of LMCache's status page followed by kvctrl's own.
+
+// handleHealthz handles GET /healthz, the liveness probe. It does not depend on the state of the cluster.
+func (s *Server) handleHealthz(w http.ResponseWriter, _ *http.Request) error {
 	return s.WriteJSON(w, http.StatusOK, map[string]string{"status": "healthy"})
 }
 
-// ingested is LMCache's section about events.
-type ingested struct {
-	Applied   uint64            `json:"batches_applied"`
-	Duplicate uint64            `json:"batches_duplicate"`
-	Late      uint64            `json:"batches_late"` // of the duplicates, those that were never applied
-	Stale     uint64            `json:"batches_stale"`
-	Refused   uint64            `json:"batches_refused"` // a limit of the state is reached
-	Missing   uint64            `json:"batches_missing"`
-	Dropped   uint64            `json:"events_dropped"`
-	Streams   map[string]stream `json:"streams"`
+// statusResponse is the response of GET /status.
+type statusResponse struct {
+	// LMCache's sections.
+	Source      eventSourceStatus         `json:"event_source"`
+	Ingest      ingestStatus              `json:"ingest"`
+	Consumers   map[string]consumerStatus `json:"consumers"`
+	Membership  membershipStatus          `json:"registry"`
+	Controllers map[string]bool           `json:"controllers"`
+	Loops       map[string]loopStatus     `json:"background_loops"`
+	EventLoop   map[string]float64        `json:"event_loop"`
+
+	// kvctrl's sections.
+	Outbox         outboxStatus         `json:"outbox"`
+	Repairs        repairStatus         `json:"healing"`
+	ServerProblems []serverProblem      `json:"attention"` // one entry for each MP server and problem
+	Problems       []replica.Problem    `json:"problems"`  // the same list as in GET /admin/status
+	Routing        replica.Routing      `json:"routing"`
+	VLLMEngines    []replica.VLLMEngine `json:"vllm_engines"`
+	Raft           cluster.Status       `json:"raft"`
 }
 
-// loop is LMCache's description of a background loop.
-type loop struct {
-	Interval float64       `json:"interval_seconds"`
-	LastOK   *rest.Seconds `json:"last_success_timestamp"`
-	OK       uint64        `json:"passes_ok"`
-	Failed   uint64        `json:"passes_failed"`
-	Error    *string       `json:"last_error"`
-	LastFail *rest.Seconds `json:"last_error_timestamp"`
-	Since    *float64      `json:"seconds_since_last_success"`
-}
-
-type consumer struct {
-	Batches  uint64  `json:"batches_delivered"`
-	Seconds  float64 `json:"apply_seconds"`
-	Failures int     `json:"consume_failures"`
-	Fences   int     `json:"fence_failures"`
-}
-
-// consumers are LMCache's parts that apply batches. Here, one state does the work of all.
-func (s *sample) consumers() map[string]consumer {
-	one := consumer{Batches: s.counts.Applied}
-	return map[string]consumer{"CacheUsageManager": one, "FleetEvictionController": one, "ServerConfigRegistry": one,
-		"KeyDirectory": {Batches: one.Batches, Seconds: s.fsm.PlaneTime.Seconds()}}
-}
-
-// status is LMCache's page for people, with the same numbers as the metrics.
-func (s *Server) status(w http.ResponseWriter, r *http.Request) error {
-	now := s.sample()
-	in := ingested{now.counts.Applied, now.counts.Duplicate + now.counts.Late, now.counts.Late, now.counts.Stale,
-		now.counts.Refused, now.counts.Missing, now.counts.Dropped, map[string]stream{}}
-	for _, st := range now.streams {
-		in.Streams[st.Instance] = st
-	}
-	loops := mapped(now.loops, func(l *loopstats.Loop) loop { return describe(l, s.opts.Now()) })
-	full := s.FullStatus(r.Context())
-	return s.WriteJSON(w, http.StatusOK, struct {
-		Source      source               `json:"event_source"`
-		Ingest      ingested             `json:"ingest"`
-		Consumers   map[string]consumer  `json:"consumers"`
-		Registry    any                  `json:"registry"`
-		Controllers map[string]bool      `json:"controllers"`
-		Loops       map[string]loop      `json:"background_loops"`
-		EventLoop   map[string]float64   `json:"event_loop"`
-		Outbox      queued               `json:"outbox"`
-		Healing     healing              `json:"healing"`
-		Attention   []concern            `json:"attention"`
-		Problems    []replica.Problem    `json:"problems"`
-		Routing     replica.Routing      `json:"routing"`
-		VLLMEngines []replica.VLLMEngine `json:"vllm_engines"`
-		Raft        cluster.Status       `json:"raft"`
-	}{
-		Source: sourceOf(now.kafka),
-		Ingest: in, Consumers: now.consumers(),
-		Registry: struct {
-			Registered int                `json:"servers_registered"`
-			Silence    map[string]float64 `json:"seconds_since_heartbeat"`
-			Changes    map[string]uint64  `json:"membership_changes"`
-		}{len(now.Servers), mapped(now.silence, time.Duration.Seconds), now.changes()},
-		Controllers: now.controllers, Loops: loops, EventLoop: map[string]float64{"blocked_seconds": 0},
-		Outbox: queued{now.queue, now.queue.Waiting.Seconds()},
-		Healing: healing{now.incomplete, now.healed.Listing.Changed >= 0, now.healed.Repairs, now.healed.Added,
-			now.healed.Removed},
-		Attention: append(s.attention(now), now.serverProblems()...), Problems: full.Problems,
-		Routing: now.routing().Summary, VLLMEngines: append([]replica.VLLMEngine{}, now.routing().Engines...),
-		Raft: full.Status,
+// handleStatus handles GET /status. It reports the same values as /metrics, together with the current problems.
+func (s *Server) handleStatus(w http.ResponseWriter, r *http.Request) error {
+	sample := s.takeSample()
+	loops := mapValues(sample.loops, func(loop *loopstats.Loop) loopStatus { return newLoopStatus(loop, s.opts.Now()) })
+	replicaStatus := s.FullStatus(r.Context())
+	return s.WriteJSON(w, http.StatusOK, statusResponse{
+		Source:    newEventSourceStatus(sample.kafka),
+		Ingest:    newIngestStatus(sample),
+		Consumers: sample.consumers(),
+		Membership: membershipStatus{
+			Registered:            len(sample.Servers),
+			SecondsSinceHeartbeat: mapValues(sample.heartbeatAges, time.Duration.Seconds),
+			Changes:               sample.membershipChanges(),
+		},
+		Controllers:    sample.controllers,
+		Loops:          loops,
+		EventLoop:      map[string]float64{"blocked_seconds": 0},
+		Outbox:         outboxStatus{Figures: sample.outbox, WaitingSeconds: sample.outbox.Waiting.Seconds()},
+		Repairs:        newRepairStatus(sample),
+		ServerProblems: append(s.serverProblems(sample), sample.urgentFindings()...),
+		Problems:       replicaStatus.Problems,
+		Routing:        sample.routing().Summary,
+		VLLMEngines:    append([]replica.VLLMEngine{}, sample.routing().Engines...),
+		Raft:           replicaStatus.Status,
 	})
 }
 
-// queued describes the events that this replica keeps for the log.
-type queued struct {
+// ingestStatus is the ingest section of GET /status. It counts the cache event batches by result.
+type ingestStatus struct {
+	Applied uint64 `json:"batches_applied"`
+	// Duplicate counts the batches whose sequence number the stream had already passed. It includes Late.
+	Duplicate uint64 `json:"batches_duplicate"`
+	// Late counts the batches that were never applied, because a later batch arrived first.
+	Late uint64 `json:"batches_late"`
+	// Stale counts the batches from server processes that have ended.
+	Stale uint64 `json:"batches_stale"`
+	// Refused counts the batches that exceeded a limit of the replicated state.
+	Refused uint64 `json:"batches_refused"`
+	// Missing counts the batches that never arrived.
+	Missing uint64 `json:"batches_missing"`
+	// Dropped counts the events that MP servers have discarded instead of sending them.
+	Dropped uint64 `json:"events_dropped"`
+	// Streams has the event stream of each MP server, keyed by instance ID.
+	Streams map[string]streamStatus `json:"streams"`
+}
+
+// newIngestStatus builds the ingest section of GET /status from a sample.
+func newIngestStatus(sample *planeSample) ingestStatus {
+	counts := sample.batchCounts
+	status := ingestStatus{
+		Applied:   counts.Applied,
+		Duplicate: counts.Duplicate + counts.Late,
+		Late:      counts.Late,
+		Stale:     counts.Stale,
+		Refused:   counts.Refused,
+		Missing:   counts.Missing,
+		Dropped:   counts.Dropped,
+		Streams:   map[string]streamStatus{},
+	}
+	for _, stream := range sample.streams {
+		status.Streams[stream.Instance] = stream
+	}
+	return status
+}
+
+// consumerStatus is one entry in the consumers section of GET /status. In LMCache, a consumer is a component that
+// applies event batches. The failure counts are always 0, because a replica stops if it cannot apply a log entry.
+type consumerStatus struct {
+	Batches         uint64  `json:"batches_delivered"`
+	ApplySeconds    float64 `json:"apply_seconds"`
+	ConsumeFailures int     `json:"consume_failures"`
+	FenceFailures   int     `json:"fence_failures"`
+}
+
+// consumers returns the status of LMCache's four event consumers, keyed by name. kvctrl's state machine does the work
+// of all four, so each reports the same number of batches, and KeyDirectory reports all of the apply time.
+func (sample *planeSample) consumers() map[string]consumerStatus {
+	batches := sample.batchCounts.Applied
+	return map[string]consumerStatus{
+		"CacheUsageManager":       {Batches: batches},
+		"FleetEvictionController": {Batches: batches},
+		"ServerConfigRegistry":    {Batches: batches},
+		"KeyDirectory":            {Batches: batches, ApplySeconds: sample.fsm.PlaneTime.Seconds()},
+	}
+}
+
+// membershipStatus is the registry section of GET /status, which describes the registered MP servers.
+type membershipStatus struct {
+	Registered            int                `json:"servers_registered"`
+	SecondsSinceHeartbeat map[string]float64 `json:"seconds_since_heartbeat"` // keyed by instance ID
+	Changes               map[string]uint64  `json:"membership_changes"`      // keyed by type of change
+}
+
+// loopStatus describes one background loop in GET /status. A pointer is nil until its event has occurred.
+type loopStatus struct {
+	IntervalSeconds     float64       `json:"interval_seconds"`
+	LastSuccessAt       *rest.Seconds `json:"last_success_timestamp"`
+	PassesOK            uint64        `json:"passes_ok"`
+	PassesFailed        uint64        `json:"passes_failed"`
+	LastError           *string       `json:"last_error"`
+	LastErrorAt         *rest.Seconds `json:"last_error_timestamp"`
+	SecondsSinceSuccess *float64      `json:"seconds_since_last_success"`
+}
+
+// newLoopStatus converts the statistics of a background loop to LMCache's format.
+func newLoopStatus(loop *loopstats.Loop, now time.Time) loopStatus {
+	stats := loop.Stats()
+	status := loopStatus{
+		IntervalSeconds: loop.Interval.Seconds(),
+		PassesOK:        stats.OK,
+		PassesFailed:    stats.Failed,
+		LastSuccessAt:   optionalTimestamp(stats.LastOK.UnixMicro()),
+		LastErrorAt:     optionalTimestamp(stats.LastFailed.UnixMicro()),
+	}
+	if stats.LastError != "" {
+		status.LastError = &stats.LastError
+	}
+	if stats.OK > 0 {
+		status.SecondsSinceSuccess = new(now.Sub(stats.LastOK).Seconds())
+	}
+	return status
+}
+
+// outboxStatus is the outbox section of GET /status. It describes the cache events that this replica has accepted but
+// not committed yet.
+type outboxStatus struct {
 	outbox.Figures
-	Waiting float64 `json:"waiting_seconds"`
+	// WaitingSeconds is the time since the first attempt to commit the oldest in-flight events.
+	WaitingSeconds float64 `json:"waiting_seconds"`
 }
 
-func describe(l *loopstats.Loop, now time.Time) loop {
-	s := l.Stats()
-	out := loop{Interval: l.Interval.Seconds(), OK: s.OK, Failed: s.Failed, LastOK: at(s.LastOK.UnixMicro()),
-		LastFail: at(s.LastFailed.UnixMicro())}
-	if s.LastError != "" {
-		out.Error = &s.LastError
-	}
-	if s.OK > 0 {
-		out.Since = new(now.Sub(s.LastOK).Seconds())
-	}
-	return out
-}
-
-// at returns nil for the zero time, in microseconds.
-func at[T int64 | registry.Micros](t T) *rest.Seconds {
-	if t <= 0 {
+// optionalTimestamp converts a Unix time in microseconds to a JSON timestamp. It returns nil, which is encoded as null,
+// if the time is unset (zero or negative).
+func optionalTimestamp[T int64 | registry.Micros](unixMicros T) *rest.Seconds {
+	if unixMicros <= 0 {
 		return nil
 	}
-	return new(rest.Seconds(t))
+	return new(rest.Seconds(unixMicros))
 }
 
-// sample is the state of the coordinator plane at one moment. Metrics and GET /status show the same.
-type sample struct {
-	directory.State
-	stored    func() stored // which reads the whole table: not for what each command and each open page asks
-	counts    directory.Counts
-	streams   []stream
-	silence   map[string]time.Duration
-	strangers uint64
-	queue     outbox.Figures
-	kafka     *kafka.Figures // nil if events come over HTTP
-	// incomplete is what is known to be wrong, and healed what was done about it.
-	incomplete []Incomplete
-	healed     directory.Healing
-	leftOut    map[string]uint64 // keys with tags, by reason (directory.Directory.LeftOut)
-	loops      map[string]*loopstats.Loop
-	// controllers are LMCache's, and whether what they do is done here.
-	controllers map[string]bool
-	fsm         fsm.Stats
-	node        cluster.Counters
-	evicted     map[string]int64 // copies, by result
-	fragments   directory.FragmentCounts
-	prefixes    replica.PrefixStore
-	// routing and serverFindings are computed at their first call.
-	routing        func() replica.RoutingReport
-	serverFindings func() []replica.Finding
-}
-
-// stored is how much there is.
-type stored struct {
-	keys       int64
-	placements map[string]int64 // by tier
-	bytes      map[string]int64 // by tier
-	l1Keys     map[string]int64 // by server
-}
-
-func (s *Server) stored() stored {
-	table := s.opts.Directory.Chunks()
-	out := stored{keys: table.Keys(), l1Keys: map[string]int64{},
-		placements: map[string]int64{"l1": 0, "l2": 0}, bytes: map[string]int64{"l1": 0, "l2": 0}}
-	for _, st := range s.opts.Directory.Streams() {
-		out.l1Keys[st.Instance] = 0
-	}
-	for _, u := range table.Usage() {
-		out.placements[u.Tier.String()] += u.Keys
-		out.bytes[u.Tier.String()] += u.Bytes
-		if u.Tier == chunks.L1 && !u.Shared {
-			out.l1Keys[u.Instance] += u.Keys
-		}
-	}
-	return out
-}
-
-// silenceWait limits how long a scrape waits for the leader to say when it heard from servers.
-const silenceWait = 250 * time.Millisecond
-
-func (s *Server) sample() *sample {
-	d := s.opts.Directory
-	out := &sample{
-		State: d.State(), stored: sync.OnceValue(s.stored), counts: d.Counts(),
-		silence: map[string]time.Duration{}, strangers: s.strangers.Load(), queue: s.opts.Outbox.Figures(),
-		loops: s.opts.Loops, fsm: s.opts.State.Stats(), node: s.opts.Node.Counters(),
-		incomplete: incompletes(d), healed: d.Healing(), prefixes: s.prefixStoreStatus(),
-		controllers: map[string]bool{"FleetEvictionController": s.opts.Loops["eviction"] != nil,
-			"PrefetchManager": s.prefetching()},
-		evicted: map[string]int64{"confirmed": 0, "failed": 0},
-	}
-	out.routing = sync.OnceValue(s.routingReport)
-	out.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(out) })
-	older, crowded := d.LeftOut()
-	out.leftOut = map[string]uint64{"older_replicas": older, "too_many_tags": crowded}
-	if s.opts.Commander != nil {
-		out.evicted["confirmed"], out.evicted["failed"] = s.opts.Commander.Evicted()
-	}
-	if s.opts.Kafka != nil {
-		f := s.opts.Kafka.Figures()
-		out.kafka = &f
-	}
-	if d.Blend {
-		out.fragments = d.FragmentCounts(false)
-	}
-	for _, st := range d.Streams() {
-		out.streams = append(out.streams, s.arrivals.of(d, st, s.opts.Now()))
-	}
-	ctx, cancel := context.WithTimeout(s.Life, silenceWait)
-	defer cancel()
-	heard, err := s.opts.Silence(ctx)
-	for _, m := range out.Servers {
-		silent, known := heard[m.Lease]
-		if !known { // it came a moment ago
-			silent = max(s.opts.Now().Sub(time.UnixMicro(int64(m.At))), 0)
-		}
-		if err == nil {
-			out.silence[m.ID] = silent
-		}
-	}
-	return out
-}
-
-// changes counts what has happened to members of the fleet.
-func (s *sample) changes() map[string]uint64 {
-	c := s.Changes
-	return map[string]uint64{"registered": c.Registered, "re_registered": c.Again, "deregistered": c.Deregistered,
-		"timed_out": c.Expired, "unknown_heartbeat": s.strangers}
-}
-
-// figures are those of the history.
-func (s *Server) figures() replica.Figures {
+// historyStats returns the cumulative event count and the commit and lookup latencies from which the web UI's history
+// charts are computed.
+func (s *Server) historyStats() replica.Figures {
 	return replica.Figures{
-		Events: s.opts.Directory.Counts().Applied, Commits: s.opts.Node.Counters().CommitSeconds,
+		Events:  s.opts.Directory.Counts().Applied,
+		Commits: s.opts.Node.Counters().CommitSeconds,
 		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
 	}
 }

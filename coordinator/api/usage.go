@@ -10,108 +10,138 @@ import (
 	"github.com/gorilla/mux"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/servers"
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// usageRoutes are the endpoints for what MP servers store.
+// usageRoutes returns the routes that report the used bytes and the capacity of the MP servers' storage backends.
 func (s *Server) usageRoutes() []replica.Route {
 	return []replica.Route{
-		orNotFound(s.read(pathInstance+"/usage", s.usage, "Usage", "Get the storage usage of an MP server")),
-		s.read("/instances/usage", s.usage, "FleetUsage", "List the storage usage of all MP servers and shared pools"),
+		withNotFound(s.readRoute(pathInstance+"/usage", s.handleUsage, "Usage",
+			"Get the storage usage of an MP server")),
+		s.readRoute("/instances/usage", s.handleUsage, "FleetUsage",
+			"List the storage usage of all MP servers and shared pools"),
 	}
 }
 
-// module is one place where a server, or several together, keep chunks.
-type module struct {
-	Tier     string `json:"tier"`
-	Backend  string `json:"backend"`
-	Shared   bool   `json:"shared"`
-	Used     int64  `json:"used_bytes"`
-	Capacity int64  `json:"capacity_bytes"` // 0 if nobody has declared one
-	// Ratio is null without a capacity.
+// storageModule is the usage of one storage backend in one tier, which LMCache calls a module. The backend belongs to
+// one MP server, or is a pool that several servers share.
+type storageModule struct {
+	Tier    string `json:"tier"`
+	Backend string `json:"backend"`
+	Shared  bool   `json:"shared"`
+	// Used is the total size of the indexed keys, in bytes.
+	Used int64 `json:"used_bytes"`
+	// Capacity is in bytes. It is 0 if no server has declared a capacity, or if the servers of a pool disagree.
+	Capacity int64 `json:"capacity_bytes"`
+	// Ratio is Used divided by Capacity, or nil if Capacity is 0.
 	Ratio *float64 `json:"usage_ratio"`
 }
 
-// Usage is what one server has, without what it shares.
+// Usage is the storage usage of one MP server. It excludes shared pools.
 type Usage struct {
-	ID         string   `json:"instance_id"`
-	Registered bool     `json:"registered"`
-	Declared   bool     `json:"declared_capacity"`
-	Modules    []module `json:"modules"`
+	ID         string `json:"instance_id"`
+	Registered bool   `json:"registered"`
+	// Declared is true if the server has reported the capacity of at least one backend.
+	Declared bool `json:"declared_capacity"`
+	// Modules lists the server's own backends, ordered by tier and name.
+	Modules []storageModule `json:"modules"`
 }
 
-// placeOf returns what identifies a module: a holder, whichever process of its server it is, without the server if
-// several share it.
-func placeOf(h chunks.Holder) chunks.Holder {
-	if h.Incarnation = 0; h.Shared {
-		h.Instance = ""
-	}
-	return h
+// fleetUsageResponse is the response of GET /instances/usage.
+type fleetUsageResponse struct {
+	Instances   []*Usage        `json:"instances"`
+	SharedPools []storageModule `json:"shared_modules"`
 }
 
-// used joins what is stored with the capacities that servers have declared. There is an entry
-// for each server that is registered, stores something or has declared a capacity.
-func (s *Server) used() (servers map[string]*Usage, shared []module) {
-	servers = map[string]*Usage{}
-	of := func(id string) *Usage {
-		if servers[id] == nil {
-			servers[id] = &Usage{ID: id, Modules: []module{}}
+// moduleKey returns the map key under which a holder's bytes are added up. The key ignores the server's incarnation,
+// and for a shared pool also the server that reported it.
+func moduleKey(holder chunks.Holder) chunks.Holder {
+	holder.Incarnation = 0
+	if holder.Shared {
+		holder.Instance = ""
+	}
+	return holder
+}
+
+// usageReader is the part of directory.Directory that storageUsage reads.
+type usageReader interface {
+	State() directory.State
+	Chunks() *chunks.Table
+	Capacities() []directory.Capacity
+}
+
+// storageUsage joins the indexed bytes of each backend with its declared capacity. byServer has an entry for each MP
+// server that is registered, stores chunks or has declared a capacity.
+func storageUsage(dir usageReader) (byServer map[string]*Usage, sharedPools []storageModule) {
+	byServer = map[string]*Usage{}
+	usageOf := func(id string) *Usage {
+		if byServer[id] == nil {
+			byServer[id] = &Usage{ID: id, Modules: []storageModule{}}
 		}
-		return servers[id]
+		return byServer[id]
 	}
-	for _, r := range s.opts.Directory.State().Servers {
-		of(r.ID).Registered = true
+	for _, server := range dir.State().Servers {
+		usageOf(server.ID).Registered = true
 	}
-	used, capacity := map[chunks.Holder]int64{}, map[chunks.Holder]int64{}
-	for _, u := range s.opts.Directory.Chunks().Usage() {
-		used[placeOf(u.Holder)] += u.Bytes
+
+	usedBytes := map[chunks.Holder]int64{}
+	for _, usage := range dir.Chunks().Usage() {
+		usedBytes[moduleKey(usage.Holder)] += usage.Bytes
 	}
-	for _, c := range s.opts.Directory.Capacities() {
-		of(c.Instance).Declared = true
-		p := placeOf(c.Holder)
-		if first, there := capacity[p]; there && first != c.Bytes {
-			c.Bytes = 0 // servers that share it disagree
+	capacityBytes := map[chunks.Holder]int64{}
+	for _, declared := range dir.Capacities() {
+		usageOf(declared.Instance).Declared = true
+		key := moduleKey(declared.Holder)
+		if previous, exists := capacityBytes[key]; exists && previous != declared.Bytes {
+			declared.Bytes = 0 // The servers that share the pool disagree.
 		}
-		capacity[p] = c.Bytes
-		if _, stores := used[p]; !stores && !c.Shared {
-			used[p] = 0
+		capacityBytes[key] = declared.Bytes
+		if _, hasChunks := usedBytes[key]; !hasChunks && !declared.Shared {
+			usedBytes[key] = 0 // A server's own backend is listed even if it is empty.
 		}
 	}
-	inOrder := func(a, b chunks.Holder) int {
+
+	byTierAndBackend := func(a, b chunks.Holder) int {
 		return cmp.Or(cmp.Compare(a.Tier, b.Tier), strings.Compare(a.Backend, b.Backend))
 	}
-	for _, p := range slices.SortedFunc(maps.Keys(used), inOrder) {
-		n := used[p]
-		m := module{Tier: p.Tier.String(), Backend: p.Backend, Shared: p.Shared, Used: n, Capacity: capacity[p]}
-		if m.Capacity > 0 {
-			m.Ratio = new(float64(n) / float64(m.Capacity))
+	for _, key := range slices.SortedFunc(maps.Keys(usedBytes), byTierAndBackend) {
+		module := storageModule{
+			Tier:     key.Tier.String(),
+			Backend:  key.Backend,
+			Shared:   key.Shared,
+			Used:     usedBytes[key],
+			Capacity: capacityBytes[key],
 		}
-		if m.Shared {
-			shared = append(shared, m)
+		if module.Capacity > 0 {
+			module.Ratio = new(float64(module.Used) / float64(module.Capacity))
+		}
+		if module.Shared {
+			sharedPools = append(sharedPools, module)
 		} else {
-			of(p.Instance).Modules = append(of(p.Instance).Modules, m)
+			usage := usageOf(key.Instance)
+			usage.Modules = append(usage.Modules, module)
 		}
 	}
-	return servers, shared
+	return byServer, sharedPools
 }
 
-// usage answers with what the MP server in the path stores, or what every one does, and what they store together.
-func (s *Server) usage(w http.ResponseWriter, r *http.Request) error {
-	known, shared := s.used()
-	if id, one := mux.Vars(r)["instance_id"]; one {
-		if known[id] == nil {
+// handleUsage handles GET /instances/{id}/usage for one MP server, and GET /instances/usage for all servers and shared
+// pools.
+func (s *Server) handleUsage(w http.ResponseWriter, r *http.Request) error {
+	byServer, sharedPools := storageUsage(s.opts.Directory)
+	if id, hasID := mux.Vars(r)["instance_id"]; hasID {
+		if byServer[id] == nil {
 			return &rest.Problem{Code: codeUnknownServer, Plain: true, Detail: "unknown instance " + servers.Quote(id)}
 		}
-		return s.WriteJSON(w, http.StatusOK, known[id])
+		return s.WriteJSON(w, http.StatusOK, byServer[id])
 	}
-	all := []*Usage{}
-	for _, id := range slices.Sorted(maps.Keys(known)) {
-		all = append(all, known[id])
+	// Both lists must be encoded as [] instead of null if they are empty.
+	response := fleetUsageResponse{Instances: []*Usage{}, SharedPools: append([]storageModule{}, sharedPools...)}
+	for _, id := range slices.Sorted(maps.Keys(byServer)) {
+		response.Instances = append(response.Instances, byServer[id])
 	}
-	return s.WriteJSON(w, http.StatusOK, struct {
-		Instances []*Usage `json:"instances"`
-		Shared    []module `json:"shared_modules"`
-	}{all, append([]module{}, shared...)})
+	return s.WriteJSON(w, http.StatusOK, response)
 }

@@ -259,7 +259,7 @@ func TestEngines_MatchAndDiagnoseContinueTheGPUPrefix(t *testing.T) {
 		check("the server has the rest", "m", prompt, 12, 12, "held", "continues_gpu")
 		check("the request uses the served name", "served", prompt, 12, 12, "held", "continues_gpu")
 
-		var list modelList
+		var list modelsResponse
 		if err := json.Unmarshal(r.send(t, "GET", "/directory/models", "").Body.Bytes(), &list); err != nil {
 			t.Fatal(err)
 		}

@@ -1,0 +1,77 @@
+package api
+
+import (
+	"net/http"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// Instance is a registered MP server in the response of GET /instances, in LMCache's format.
+type Instance struct {
+	ID         string            `json:"instance_id"`
+	IP         string            `json:"ip"` // an IP address or a host name
+	HTTPPort   int64             `json:"http_port"`
+	Registered rest.Seconds      `json:"registration_time"` // Unix time of the registration
+	Metadata   map[string]string `json:"metadata"`
+	P2PURL     string            `json:"p2p_advertised_url"` // the address from which peers fetch chunks, or ""
+	MQPort     int64             `json:"mq_port"`            // the port of the server's message queue, or 0
+
+	// The remaining fields are kvctrl's additions. They are omitted unless they are set.
+
+	// Draining is true from the start of a drain until the server returns to service, even after the drain has ended.
+	Draining bool `json:"draining,omitempty"`
+	// Drained is true if the server's drain has succeeded.
+	Drained bool `json:"drained,omitempty"`
+	// DrainFailed is true if the server's drain has failed.
+	DrainFailed bool `json:"drain_failed,omitempty"`
+	// Warming is true while a warm-up copies chunks to the server.
+	Warming bool `json:"warming,omitempty"`
+	// EventID is the operation ID of the server's drain or warm-up.
+	EventID string `json:"event_id,omitempty"`
+	// Unverified is true if the registration is from a backup and the server has not registered since.
+	Unverified bool `json:"unverified,omitempty"`
+}
+
+// cachedInstanceList is an encoded response of GET /instances. With P2P, every MP server requests the list every 5 s,
+// so encoding it for each request would be quadratic in the size of the fleet.
+type cachedInstanceList struct {
+	fleetVersion directory.Version // the body is valid while the directory has this version
+	body         []byte
+}
+
+// handleListInstances handles GET /instances. It lists the MP servers in the order of their first registration.
+func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) error {
+	// Read the version before the servers, so that a concurrent change invalidates the cached response.
+	version := s.opts.Directory.Version()
+	if cached := s.instanceListCache.Load(); cached != nil && cached.fleetVersion == version {
+		s.Write(w, http.StatusOK, "application/json", cached.body)
+		return nil
+	}
+	instances := []Instance{}
+	for _, server := range s.opts.Directory.State().Servers {
+		job := s.opts.Directory.Mark(server.ID)
+		instances = append(instances, Instance{
+			ID:          server.ID,
+			IP:          server.IP,
+			HTTPPort:    server.HTTPPort,
+			Registered:  rest.Seconds(server.At),
+			Metadata:    server.Told(),
+			P2PURL:      server.P2PURL,
+			MQPort:      server.MQPort,
+			Draining:    job.Drain,
+			Drained:     job.Ended && !job.Failed,
+			DrainFailed: job.Failed,
+			Warming:     job.Event != "" && !job.Drain,
+			EventID:     job.Event,
+			Unverified:  server.Unverified(),
+		})
+	}
+	body, err := rest.PlainJSON(map[string][]Instance{"instances": instances})
+	if err != nil {
+		return err
+	}
+	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body})
+	s.Write(w, http.StatusOK, "application/json", body)
+	return nil
+}

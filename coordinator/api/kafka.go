@@ -1,0 +1,66 @@
+package api
+
+import (
+	"strconv"
+
+	"github.com/kvctrl/kvctrl/coordinator/kafka"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+)
+
+// errEventsComeFromKafka is the response of POST /events while the Kafka transport is enabled. The text reproduces
+// LMCache's.
+var errEventsComeFromKafka = &rest.Problem{Code: rest.CodeNotFound, Plain: true,
+	Detail: "POST /events is disabled: this coordinator consumes cache events from Kafka (--event-transport kafka)"}
+
+// eventSourceStatus is the event_source section of GET /status, which names the transport of cache events.
+type eventSourceStatus struct {
+	Name   string         `json:"source_name"`       // "http" or "kafka"
+	Replay string         `json:"replay_capability"` // "seekable" if old events can be read again, otherwise "none"
+	Reads  *kafka.Figures `json:"reads,omitempty"`   // the Kafka consumer's statistics
+}
+
+// newEventSourceStatus describes the Kafka transport, or the HTTP transport if kafkaStats is nil.
+func newEventSourceStatus(kafkaStats *kafka.Figures) eventSourceStatus {
+	if kafkaStats == nil {
+		return eventSourceStatus{Name: "http", Replay: "none"}
+	}
+	return eventSourceStatus{Name: "kafka", Replay: "seekable", Reads: kafkaStats}
+}
+
+// kafkaFeature returns the metrics of the Kafka consumer, if there is one. Only the leader consumes the topic, so
+// followers report no partitions.
+func (s *Server) kafkaFeature() feature {
+	if s.opts.Kafka == nil {
+		return feature{}
+	}
+	partitionGauge := func(name, help string, values func(*kafka.Figures) map[int32]int64) metricFamily {
+		return gaugeVec(name, "partition", help, func(sample *planeSample) map[string]int64 {
+			byPartition := map[string]int64{}
+			for partition, value := range values(sample.kafka) {
+				byPartition[strconv.Itoa(int(partition))] = value
+			}
+			return byPartition
+		})
+	}
+	return feature{metrics: []metricFamily{
+		counterVec("lmcache_coordinator_kafka_records_read_total", "result",
+			"Cache-event records read from Kafka, by outcome: applied, or skipped as undecodable or failed.",
+			func(sample *planeSample) map[string]uint64 {
+				return map[string]uint64{
+					"applied":     sample.kafka.Applied,
+					"undecodable": sample.kafka.Undecodable,
+					"failed":      sample.kafka.Failed,
+				}
+			}),
+		gauge("lmcache_coordinator_kafka_partitions_assigned",
+			"Partitions of the cache-event topic that this replica reads: all of them on the leader, 0 on followers.",
+			func(sample *planeSample) int { return sample.kafka.Partitions }),
+		partitionGauge("lmcache_coordinator_kafka_unread_records",
+			"Cache-event records not yet read, per partition. Reported only by the leader.",
+			func(f *kafka.Figures) map[int32]int64 { return f.Unread }),
+		partitionGauge("kvctrl_coordinator_kafka_lost_records",
+			"Total cache-event records that Kafka deleted before they were read, per partition. "+
+				"Reported only by the leader.",
+			func(f *kafka.Figures) map[int32]int64 { return f.Lost }),
+	}}
+}

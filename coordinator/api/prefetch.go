@@ -1,0 +1,125 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+
+	"github.com/gorilla/mux"
+
+	"github.com/kvctrl/kvctrl/coordinator/servers"
+	"github.com/kvctrl/kvctrl/executor/lifecycle"
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+	"github.com/kvctrl/kvctrl/httpapi/rest"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// prefetchEnabled reports whether this server may send prefetches to MP servers. Moves, drains and warm-ups depend on
+// prefetches too.
+func (s *Server) prefetchEnabled() bool { return !s.opts.NoPrefetch && s.opts.Commander != nil }
+
+// prefetchRoutes returns the routes that start a prefetch and poll its status, or nil if prefetches are disabled.
+func (s *Server) prefetchRoutes() []replica.Route {
+	if !s.prefetchEnabled() {
+		return nil
+	}
+	return []replica.Route{
+		{
+			Method:  "POST",
+			Path:    "/cache/prefetches",
+			Fleet:   true,
+			Mutate:  s.prefetchMutation,
+			Body:    bodyPrefetch,
+			Params:  commandParams,
+			Answer:  "Submitted",
+			Errors:  commandErrorStatuses,
+			Summary: "Prefetch a prompt's chunks from L2 into L1 on one MP server",
+		},
+		{
+			Method:  "GET",
+			Path:    "/cache/prefetches/{instance_id:(?s:.+)}/{request_id:[^/]+}",
+			Handle:  s.handlePrefetchStatus,
+			Answer:  "Object",
+			Errors:  []int{404, 502},
+			Summary: "Get the status of a prefetch (the MP server reports completion once, then discards the status)",
+		},
+	}
+}
+
+// bodyPrefetch is the body of POST /cache/prefetches.
+var bodyPrefetch = slices.Concat(rest.Schema{fieldInstanceID}, promptFields, rest.Schema{fieldEventID})
+
+// prefetchResponse is the response of POST /cache/prefetches. It includes the MP server's own response.
+type prefetchResponse struct {
+	Server string `json:"instance_id"`
+	servers.Submitted
+	EventID string `json:"event_id"` // the operation ID
+}
+
+// prefetchMutation returns the mutation for POST /cache/prefetches, which asks one MP server to load a prompt's chunks
+// into L1. The mutation completes when the server has accepted the request, before the chunks are loaded.
+func (s *Server) prefetchMutation(opts replica.RequestOptions, body rest.Values) (*replica.Mutation, error) {
+	prompt := promptFromBody(body)
+	if len(prompt.Tokens) > maxPromptTokens { // The MP server validates everything except the length.
+		return nil, validatePrompt(&prompt)
+	}
+	request := servers.Request{
+		Kind:   registry.CommandPrefetch,
+		Server: body["instance_id"].Str,
+		Prompt: toServerPrompt(prompt),
+	}
+	execute := func(ctx context.Context, request servers.Request) (servers.Submitted, error) {
+		start := s.opts.Now()
+		outcome, err := s.opts.Commander.Prefetch(ctx, request)
+		now := s.opts.Now()
+		switch {
+		case err == nil:
+			s.prefetches.recordSubmission(request.Server, outcome, now.Sub(start), now)
+		case errors.As(err, new(*lifecycle.CommandError)):
+			s.prefetches.submissions.WithLabelValues("server_error").Inc()
+		}
+		return outcome, err
+	}
+	toResponse := func(operationID string, outcome servers.Submitted) any {
+		outcome.Status = cmp.Or(outcome.Status, "submitted")
+		return prefetchResponse{Server: request.Server, Submitted: outcome, EventID: operationID}
+	}
+	return newCommandMutation(s, opts, request, body, execute, toResponse)
+}
+
+// handlePrefetchStatus handles GET /cache/prefetches/{instance_id}/{request_id}. It proxies the request to the MP
+// server, without involving the leader, and counts the result in the prefetch metrics.
+func (s *Server) handlePrefetchStatus(w http.ResponseWriter, r *http.Request) error {
+	id := prefetchID{serverID: mux.Vars(r)["instance_id"], requestID: mux.Vars(r)["request_id"]}
+	server, err := servers.Registered(s.opts.Directory, id.serverID)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(r.Context(), servers.DefaultDeadline)
+	defer cancel()
+	status, body, err := s.opts.Servers.Prefetched(ctx, server, id.requestID)
+	var progress struct {
+		Status    string
+		TotalKeys int64 `json:"total_keys"`
+		FoundKeys int64 `json:"found_keys"`
+	}
+	_ = json.Unmarshal(body, &progress) // Only the metrics need these fields. The client gets the body in any case.
+	result := "server_error"
+	switch {
+	case err == nil && status == http.StatusNotFound:
+		result = "unknown_request"
+	case err == nil && status == http.StatusOK && progress.Status == "completed":
+		result = "completed"
+	case err == nil && status == http.StatusOK:
+		result = "pending"
+	}
+	s.prefetches.recordPoll(id, result, progress.TotalKeys, progress.FoundKeys, s.opts.Now())
+	if err != nil {
+		return fmt.Errorf("prefetch status from %s failed: %w", servers.Quote(id.serverID), err)
+	}
+	return s.WriteJSON(w, status, json.RawMessage(body))
+}
