@@ -8,26 +8,31 @@ import (
 )
 
 const (
-	// graceCycles is for how many collection cycles a chunk stays after its last use. Content can arrive before the
-	// chunk is cached, and a report without token IDs can be in flight (see Needs).
+	// graceCycles is the number of collection cycles for which a chunk is retained after its last use. The delay is
+	// needed because content can arrive before the chunk is cached, and because a report without token IDs can be in
+	// flight (see Store.Needs).
 	graceCycles = 2
 	// omittedGraceCycles replaces graceCycles for a chunk whose token IDs this replica has omitted from a report. The
 	// report can stay queued for minutes while the cluster has no leader.
 	omittedGraceCycles = 30
-	// importGrace is how long collection pauses for a snapshot that is being loaded. The snapshot's content arrives
-	// before its placements are installed.
+	// importGrace is how long garbage collection pauses after each call to Store.Import. A snapshot's content is
+	// imported before the snapshot's directory is installed, so the imported chunks do not appear to be in use yet.
 	importGrace = 2 * time.Minute
 )
 
-// Collect runs one collection cycle. inUse yields the hashes of all cached and pinned chunks. A chunk is removed if it
-// has no children and has not been in use for more than graceCycles cycles. Sparse segments are then compacted.
+// Collect runs one collection cycle. It marks the chunks that inUse yields, which must be all cached and pinned chunks.
+// It then removes each chunk that has no children and whose retention period has expired (see removeIfUnused). Finally,
+// it compacts sparse segments and rebuilds the fragment index if necessary.
+//
+// Collect does nothing while a snapshot is being imported (see Import), and returns early if ctx ends. Concurrent calls
+// run one at a time.
 func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
-	s.collecting.Lock()
-	defer s.collecting.Unlock()
+	s.collectMu.Lock()
+	defer s.collectMu.Unlock()
 	s.mu.Lock()
-	skip := s.index.limit == 1 || time.Since(s.importing) < importGrace
+	skip := s.index.idLimit == 1 || time.Since(s.lastImportAt) < importGrace
 	if !skip {
-		s.cycle++
+		s.currentCycle++
 	}
 	s.mu.Unlock()
 	if skip {
@@ -39,24 +44,26 @@ func (s *Store) Collect(ctx context.Context, inUse iter.Seq[[]byte]) {
 		}
 		s.mu.Lock()
 		if _, n := s.index.find(hash); n != nil {
-			n.usedIn, n.omitted = s.cycle, false
+			n.lastUsedCycle, n.omittedFromReport = s.currentCycle, false
 		}
 		s.mu.Unlock()
 	}
 	s.mu.Lock()
-	s.markedCycle = s.cycle
+	s.lastMarkedCycle = s.currentCycle
 	s.mu.Unlock()
 	s.scan(&s.mu, func(id nodeID, _ *node) { s.removeIfUnused(id) }, func() bool { return ctx.Err() == nil })
 	s.compact(ctx)
 	s.refreshFragments(ctx)
 }
 
-// removeIfUnused removes an unused leaf, and then its ancestors for as long as they become unused leaves.
+// removeIfUnused removes the node id if it has no children and was last used more than graceCycles cycles ago, or more
+// than omittedGraceCycles if node.omittedFromReport is set. After a removal, it applies the same rule to the parent.
+// The caller holds Store.mu for writing.
 func (s *Store) removeIfUnused(id nodeID) {
 	for id != 0 {
 		n := s.index.at(id)
-		idle := s.cycle - n.usedIn
-		if n.children > 0 || idle <= graceCycles || n.omitted && idle <= omittedGraceCycles {
+		idle := s.currentCycle - n.lastUsedCycle
+		if n.numChildren > 0 || idle <= graceCycles || n.omittedFromReport && idle <= omittedGraceCycles {
 			return
 		}
 		if n.hasTokens() {
@@ -66,14 +73,15 @@ func (s *Store) removeIfUnused(id nodeID) {
 		s.dropTokens(id, n)
 		s.index.remove(id)
 		if parent != 0 {
-			s.index.at(parent).children--
+			s.index.at(parent).numChildren--
 		}
 		id = parent
 	}
 }
 
-// compact moves the token IDs out of segments that are less than half full, which frees those segments. The file
-// therefore needs at most about twice the size of the live token IDs.
+// compact moves the token IDs out of segments that are less than half full and into the active segment, which frees the
+// sparse segments. The file therefore needs at most about twice the size of the live token IDs. compact stops early if
+// ctx ends or the disk falls behind.
 func (s *Store) compact(ctx context.Context) {
 	type move struct {
 		id   nodeID
@@ -91,7 +99,7 @@ func (s *Store) compact(ctx context.Context) {
 	slices.SortFunc(moves, func(a, b move) int { return a.from.compare(b.from) })
 
 	unmoved := func(m move) *node {
-		if m.id >= s.index.limit || !s.index.at(m.id).hasTokens() || s.index.at(m.id).location != m.from {
+		if m.id >= s.index.idLimit || !s.index.at(m.id).hasTokens() || s.index.at(m.id).location != m.from {
 			return nil
 		}
 		return s.index.at(m.id)
@@ -113,9 +121,9 @@ func (s *Store) compact(ctx context.Context) {
 		}
 
 		s.mu.Lock()
-		// Compaction may exceed the budget by a segment, because it frees more than it takes. It leaves the backlog
-		// to new chunks if the disk is behind.
-		diskBehind := s.needsSegment(len(packed)) && len(s.backlog) >= minBacklog/segmentSize/2
+		// Compaction may exceed the budget by a segment, because it frees more than it takes. Compaction stops if the
+		// disk is behind, so that the backlog has room for new chunks.
+		diskBehind := s.needsSegment(len(packed)) && len(s.backlog) >= minBacklogBytes/segmentSize/2
 		if n = unmoved(m); n != nil && !diskBehind {
 			n.location = s.appendTokens(packed)
 			s.releaseTokens(m.from)
@@ -129,13 +137,16 @@ func (s *Store) compact(ctx context.Context) {
 
 // Coverage counts the cached chunks whose content is known.
 type Coverage struct {
-	Cached     int64 // a chunk counts once for each model, tenant and block of ranks that has it
+	// Cached is the number of cached chunks. A chunk counts once for each model, tenant and block of ranks that has it.
+	Cached int64
+	// WithTokens is the number of cached chunks whose token IDs are stored.
 	WithTokens int64
-	WithParent int64 // token IDs and a verified parent
+	// WithParent is the number of cached chunks whose token IDs are stored and whose parent is known.
+	WithParent int64
 }
 
-// coverage counts the first limit chunks that cached yields.
-func (s *Store) coverage(cached iter.Seq[[]byte], limit int64) (c Coverage) {
+// measureCoverage returns the Coverage of the first limit chunk hashes that cached yields.
+func (s *Store) measureCoverage(cached iter.Seq[[]byte], limit int64) (c Coverage) {
 	for hash := range cached {
 		if c.Cached == limit {
 			break

@@ -114,7 +114,7 @@ func TestFullDiskReusesFreeSlotsOfTheFile(t *testing.T) {
 		}
 
 		collectFully(s, chunks[2:])
-		time.Sleep(2 * retryWrite)
+		time.Sleep(2 * writeRetryDelay)
 		if got := s.Stats().Condition; got != Healthy {
 			t.Errorf("got condition %s after two slots were freed, want %s", got, Healthy)
 		}

@@ -13,8 +13,9 @@ import (
 const (
 	// fragmentOverhead is the approximate memory of an indexed chunk besides its token IDs, in bytes.
 	fragmentOverhead = 256
-	// maxInlineRebuild is the largest size of the stored token IDs for which IndexFragments builds the index itself.
-	maxInlineRebuild = 8 << 20
+	// maxInlineRebuildBytes is the largest size of the stored token IDs for which IndexFragments builds the index
+	// before it returns. A larger store with a file is indexed in the background.
+	maxInlineRebuildBytes = 8 << 20
 )
 
 // fragments is the index for CacheBlend. It keeps the token IDs of the newest chunks in memory, up to Options.Memory.
@@ -22,25 +23,38 @@ const (
 // A blend.Index cannot remove chunks. The fragment index therefore consists of generations of at most half the limit,
 // and drops the oldest generation to make room. The store rebuilds the index when many chunks have been collected.
 type fragments struct {
-	enabled   bool
-	chunkSize int // only chunks with this many tokens are indexed; 0 for any
+	// enabled is true once Store.IndexFragments has been called.
+	enabled bool
+	// chunkSize restricts the index to chunks with this number of tokens. 0 allows any size.
+	chunkSize int
 
-	generations []*fragmentGeneration // oldest first
-	replaced    []*fragmentGeneration // serve lookups until a rebuild is complete
-	lastID      uint32                // of the last generation that was created
-	epoch       uint64                // changes when a running rebuild must stop
-	pending     bool                  // the index waits for a rebuild in the background
+	// generations holds the parts of the index, oldest first. New chunks are added to the last generation.
+	generations []*fragmentGeneration
+	// replaced holds the generations from before a running rebuild. They serve lookups until the rebuild ends.
+	replaced []*fragmentGeneration
+	// lastID is the ID of the most recently created generation. IDs are not reused after a reset.
+	lastID uint32
+	// epoch is incremented when the index is reset or drops a generation. A running rebuild stops when epoch changes.
+	epoch uint64
+	// rebuildPending is true if IndexFragments has requested a background rebuild that has not started yet.
+	rebuildPending bool
 }
 
+// fragmentGeneration is a part of the fragment index that is dropped as a whole.
 type fragmentGeneration struct {
-	id     uint32 // never 0, which marks a node that is not indexed
-	index  blend.Index
-	bytes  int64
-	chunks int // in index and still stored
-	stale  int // in index and no longer stored
+	// id identifies the generation in node.fragmentGenID. It is never 0.
+	id uint32
+	// index holds copies of the chunks' token IDs and finds them in prompts.
+	index blend.Index
+	// bytes is the sum of fragmentCost over all chunks in index, including stale chunks.
+	bytes int64
+	// chunks is the number of chunks in index that are still stored.
+	chunks int
+	// stale is the number of chunks in index whose token IDs the store has dropped.
+	stale int
 }
 
-// reset starts an empty index.
+// reset empties the index and stops a running rebuild. It keeps the settings enabled and chunkSize.
 func (f *fragments) reset() {
 	*f = fragments{enabled: f.enabled, chunkSize: f.chunkSize, lastID: f.lastID, epoch: f.epoch + 1}
 }
@@ -48,13 +62,14 @@ func (f *fragments) reset() {
 // generationOf returns the generation that contains a node, or nil.
 func (f *fragments) generationOf(n *node) *fragmentGeneration {
 	for _, g := range f.generations {
-		if g.id == n.indexed {
+		if g.id == n.fragmentGenID {
 			return g
 		}
 	}
 	return nil
 }
 
+// totals returns the estimated memory in bytes, and the numbers of stored and stale chunks, summed over f.generations.
 func (f *fragments) totals() (size int64, chunks, stale int) {
 	for _, g := range f.generations {
 		size, chunks, stale = size+g.bytes, chunks+g.chunks, stale+g.stale
@@ -62,6 +77,7 @@ func (f *fragments) totals() (size int64, chunks, stale int) {
 	return size, chunks, stale
 }
 
+// insertGeneration inserts an empty generation with a new ID at the given position of f.generations.
 func (f *fragments) insertGeneration(position int) {
 	f.lastID++
 	f.generations = slices.Insert(f.generations, position, &fragmentGeneration{id: f.lastID})
@@ -75,17 +91,22 @@ func (s *Store) fragmentLimit() int64 {
 	return s.opts.Memory
 }
 
+// fragmentCost returns the estimated memory that a chunk occupies in the fragment index, in bytes.
 func fragmentCost(n *node) int64 { return int64(n.size) + fragmentOverhead }
 
-// wantsFragment reports whether a chunk belongs in the fragment index and is not there yet. The caller holds mu.
+// wantsFragment reports whether a chunk should be added to the fragment index. The index must be enabled and must not
+// contain the chunk yet. The chunk must have token IDs, a known offset and the configured size, and must fit into one
+// generation. The caller holds Store.mu.
 func (s *Store) wantsFragment(n *node) bool {
 	f := &s.fragments
 	return f.enabled && n.hasTokens() && n.offset >= 0 && (f.chunkSize == 0 || f.chunkSize == n.numTokens()) &&
 		fragmentCost(n) <= s.fragmentLimit()/2 && f.generationOf(n) == nil
 }
 
-// IndexFragments enables the fragment index for chunks of a size, or of any size with 0. New chunks are indexed at
-// once. If the file already holds many chunks, Serve indexes those in the background.
+// IndexFragments enables the fragment index for chunks of chunkSize tokens, or for chunks of any size if chunkSize is
+// 0. A change of the size discards the existing index. Stored chunks are indexed before the call returns, unless the
+// store has a file and more than 8 MiB of token IDs; Serve then indexes them in the background. Chunks that arrive
+// later are indexed when they are stored.
 func (s *Store) IndexFragments(chunkSize int) {
 	s.mu.Lock()
 	f := &s.fragments
@@ -95,8 +116,8 @@ func (s *Store) IndexFragments(chunkSize int) {
 	}
 	f.enabled, f.chunkSize = true, chunkSize
 	f.reset()
-	inBackground := s.opts.Path != "" && s.liveBytes > maxInlineRebuild
-	f.pending = inBackground
+	inBackground := s.opts.Path != "" && s.liveBytes > maxInlineRebuildBytes
+	f.rebuildPending = inBackground
 	s.mu.Unlock()
 	if inBackground {
 		signal(s.rebuildNeeded)
@@ -105,8 +126,8 @@ func (s *Store) IndexFragments(chunkSize int) {
 	}
 }
 
-// indexFragment adds a new chunk to the fragment index, and drops the oldest chunks if the index is full. The caller
-// holds mu.
+// indexFragment adds a chunk with the token IDs packed to the newest generation of the fragment index, if wantsFragment
+// is true. It drops the oldest generations until the chunk fits. The caller holds Store.mu for writing.
 func (s *Store) indexFragment(id nodeID, n *node, packed []byte) {
 	if !s.wantsFragment(n) || len(packed) != int(n.size) {
 		return
@@ -136,37 +157,43 @@ func (s *Store) indexOlderFragment(id nodeID, n *node, packed []byte) bool {
 	return true
 }
 
+// addFragment adds a copy of a chunk's packed token IDs to generation g, and records g in the node. The caller holds
+// Store.mu for writing, and has checked the memory limit.
 func (s *Store) addFragment(g *fragmentGeneration, id nodeID, n *node, packed []byte) {
 	g.index.Add(&blend.Chunk{
 		Hash: string(s.index.borrowHash(id)), Offset: n.offset, Tokens: bytes.Clone(packed), Width: int(n.width),
 	})
-	n.indexed = g.id
+	n.fragmentGenID = g.id
 	g.bytes += fragmentCost(n)
 	g.chunks++
 }
 
+// unindexFragment marks a chunk as no longer indexed. A blend.Index cannot remove chunks, so the entry remains and is
+// counted as stale until its generation is dropped or rebuilt. The caller holds Store.mu for writing.
 func (s *Store) unindexFragment(n *node) {
 	if g := s.fragments.generationOf(n); g != nil {
 		g.chunks--
 		g.stale++
 	}
-	n.indexed = 0
+	n.fragmentGenID = 0
 }
 
 // refreshFragments rebuilds the index if IndexFragments has requested that, or if a third of the index is stale.
 func (s *Store) refreshFragments(ctx context.Context) {
-	s.rebuilding.Lock()
-	defer s.rebuilding.Unlock()
+	s.rebuildMu.Lock()
+	defer s.rebuildMu.Unlock()
 	s.mu.RLock()
 	_, chunks, stale := s.fragments.totals()
-	due := s.fragments.pending || stale > 0 && 2*stale >= chunks
+	due := s.fragments.rebuildPending || stale > 0 && 2*stale >= chunks
 	s.mu.RUnlock()
 	if due {
 		s.rebuildFragments(ctx)
 	}
 }
 
-// rebuildFragments replaces the index with one of the newest chunks. It reads only the chunks that fit.
+// rebuildFragments replaces the fragment index with an index of the newest chunks that fit into the memory limit. It
+// reads only those chunks. The previous generations serve lookups in the meantime. The rebuild stops early if ctx ends
+// or fragments.epoch changes.
 func (s *Store) rebuildFragments(ctx context.Context) {
 	f := &s.fragments
 	s.mu.Lock()
@@ -196,11 +223,13 @@ func (s *Store) rebuildFragments(ctx context.Context) {
 	}
 }
 
-// reindexFragment reads a chunk into buffer and indexes the chunk. It reports false if the rebuild must stop.
+// reindexFragment reads the token IDs of the node id into *buffer, and adds the chunk to the oldest generation. It
+// skips a chunk that was removed, changed or indexed in the meantime. It returns false if the rebuild must stop,
+// because the index is full or fragments.epoch no longer equals epoch.
 func (s *Store) reindexFragment(id nodeID, epoch uint64, buffer *[]byte) bool {
 	var hash []byte
 	s.mu.RLock()
-	if s.fragments.epoch == epoch && id < s.index.limit {
+	if s.fragments.epoch == epoch && id < s.index.idLimit {
 		hash = s.index.hash(id)
 	}
 	s.mu.RUnlock()
@@ -213,16 +242,20 @@ func (s *Store) reindexFragment(id nodeID, epoch uint64, buffer *[]byte) bool {
 		return false
 	}
 	id, n := s.index.find(hash)
-	if !ok || n == nil || !s.wantsFragment(n) || !n.matches(packed) {
+	if !ok || n == nil || !s.wantsFragment(n) || !n.matchesChecksum(packed) {
 		return true
 	}
 	return s.indexOlderFragment(id, n, packed)
 }
 
+// fragmentCandidate is a chunk that a rebuild may add to the fragment index.
 type fragmentCandidate struct {
-	id       nodeID
+	// id is the chunk's node.
+	id nodeID
+	// linkedAt is a copy of node.linkedAt. A larger value means a newer chunk.
 	linkedAt uint64
-	cost     int64
+	// cost is the chunk's fragmentCost, in bytes.
+	cost int64
 }
 
 // newestFragments returns the newest chunks that fit into the index, newest first. The age of a chunk counts from when
@@ -260,7 +293,8 @@ func countWithin(candidates []fragmentCandidate, limit int64) int {
 	return len(candidates)
 }
 
-// Fragments returns the indexes in which to look for chunks at any position of a prompt.
+// Fragments returns the generations of the fragment index, which CacheBlend searches for chunks at any position of a
+// prompt. The indexes may contain chunks that are no longer stored, and may overlap during a rebuild.
 func (s *Store) Fragments() (indexes []*blend.Index) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()

@@ -13,63 +13,90 @@ import (
 
 // orphan records the progress of the search for a chunk's parent.
 type orphan struct {
-	previous nodeID // the chunk that was stored just before, which is the most likely parent
-	started  bool   // previous and the beginning of a prompt have been tried
-	triedTo  uint64 // all candidates with node.linkedAt up to this value have been tried
+	// likelyParent is the first node to try as the parent, or 0. It is the node that put changed just before the
+	// orphan, or the orphan's former parent if the token IDs were replaced after damage.
+	likelyParent nodeID
+	// triedLikelyParents is true once likelyParent and the empty parent have both been ruled out.
+	triedLikelyParents bool
+	// triedUpToClock is a value of the logical clock Store.linkClock. All candidates whose node.linkedAt is at most
+	// this value have been ruled out, so later searches try only chunks that were linked afterwards.
+	triedUpToClock uint64
 }
 
-// searchMark identifies the state of the store for which a search has nothing left to try.
-type searchMark struct{ links, orphansAdded uint64 }
+// searchVersion is a pair of counters that changes whenever a search for parents may have new work: a chunk was linked
+// and became a candidate, or an orphan was added.
+type searchVersion struct {
+	// linkClock is the value of Store.linkClock.
+	linkClock uint64
+	// orphansAdded is the value of counters.orphansAdded.
+	orphansAdded uint64
+}
 
-// candidate is a possible parent.
+// candidate is a possible parent of an orphan: a linked chunk that ends at the offset at which the orphan begins.
 type candidate struct {
-	id       nodeID
+	// id is the candidate's node.
+	id nodeID
+	// linkedAt is a copy of node.linkedAt, so that candidates can be sorted and skipped without holding Store.mu.
 	linkedAt uint64
 }
 
-// orphanSearch is one pass over all orphans.
+// orphanSearch holds the state of one pass over all orphans. Its methods acquire Store.mu themselves, unless their
+// comments state otherwise.
 type orphanSearch struct {
+	// Store is the store that is searched.
 	*Store
+	// verifier holds the token IDs of the current orphan, which loadOrphan sets.
 	verifier
-	// byEnd lists the chunks with a known parent by the offset at which they end, in the order of node.linkedAt. It is
-	// built on first use, and only for offsets at which orphans begin.
-	byEnd map[int64][]candidate
-	// knownTo is the value of Store.links up to which byEnd is complete.
-	knownTo uint64
-	parent  []byte
+	// candidatesByEnd maps a token offset to the candidates that end at that offset, in ascending order of linkedAt. It
+	// is nil until listCandidates runs, and has keys only for offsets at which orphans begin.
+	candidatesByEnd map[int64][]candidate
+	// completeUpToClock is a value of the logical clock Store.linkClock. candidatesByEnd contains every candidate whose
+	// node.linkedAt is at most this value.
+	completeUpToClock uint64
+	// parentHash is the output of tryParent: the hash of the node that was tried last. The buffer is reused.
+	parentHash []byte
 }
 
-// ResolveOrphans searches for the unknown parents until it has tried all candidates or ctx ends. It keeps its progress,
-// and returns at once if nothing has changed since the last complete search.
+// ResolveOrphans searches for the parents of all orphans, and links each orphan whose parent it verifies by hash. It
+// returns when a complete pass finds no parent, or when ctx ends. The next call skips the candidates that were ruled
+// out. Concurrent calls run one at a time.
+//
+// ResolveOrphans does not search if the store has no hash function, or if no chunk was linked and no orphan was added
+// since the last complete search.
 func (s *Store) ResolveOrphans(ctx context.Context) {
 	select {
-	case s.resolving <- struct{}{}:
-		defer func() { <-s.resolving }()
+	case s.searchSemaphore <- struct{}{}:
+		defer func() { <-s.searchSemaphore }()
 	case <-ctx.Done():
 		return
 	}
 	for ctx.Err() == nil {
 		s.mu.RLock()
-		mark, none := searchMark{s.links, s.counters.orphansAdded}, len(s.orphans) == 0
+		version := searchVersion{linkClock: s.linkClock, orphansAdded: s.counters.orphansAdded}
+		noOrphans := len(s.orphans) == 0
 		s.mu.RUnlock()
 		search := orphanSearch{Store: s, verifier: s.newVerifier()}
-		if none || mark == s.searched || search.verifier.hash == nil {
+		if noOrphans || version == s.exhaustedVersion || search.verifier.hash == nil {
 			return
 		}
 		found := search.run(ctx)
 		if ctx.Err() == nil && !found {
-			s.searched = mark
+			s.exhaustedVersion = version
 			return
 		}
 	}
 }
 
+// pendingOrphan is an orphan that the current pass has yet to resolve.
 type pendingOrphan struct {
-	id     nodeID
+	// id is the orphan's node.
+	id nodeID
+	// offset is a copy of node.offset, the offset at which the orphan's parent must end.
 	offset int64
 }
 
-// run tries each orphan once, and reports whether it found any parent.
+// run makes one pass over all orphans, and reports whether it linked any. It first tries the likely parents of each
+// orphan, and then all candidates of the remaining orphans. It returns early if ctx ends.
 func (p *orphanSearch) run(ctx context.Context) (found bool) {
 	var pending []pendingOrphan
 	p.scan(p.mu.RLocker(), func(id nodeID, n *node) {
@@ -78,7 +105,7 @@ func (p *orphanSearch) run(ctx context.Context) (found bool) {
 		}
 	}, nil)
 
-	// The cheap guesses come first. Most orphans need nothing else.
+	// Try the likely parents first, which resolves most orphans. Only orphans with a positive offset have candidates.
 	pending = slices.DeleteFunc(pending, func(o pendingOrphan) bool {
 		linked := ctx.Err() == nil && p.tryLikelyParents(o.id)
 		found = found || linked
@@ -100,9 +127,10 @@ func (p *orphanSearch) run(ctx context.Context) (found bool) {
 	return found
 }
 
-// load reads the token IDs of an orphan into the verifier, and returns its hash. It returns nil if the chunk is no
-// longer an orphan, or if wanted returns false.
-func (p *orphanSearch) load(id nodeID, wanted func(orphan) bool) (hash []byte, state orphan) {
+// loadOrphan reads the token IDs of an orphan into the verifier, and returns the orphan's hash and search progress.
+// hash is nil if the node is no longer an orphan, if wanted returns false for the progress, or if the token IDs cannot
+// be read. wanted is called with Store.mu held, and lets the caller avoid an unnecessary disk read.
+func (p *orphanSearch) loadOrphan(id nodeID, wanted func(orphan) bool) (hash []byte, state orphan) {
 	p.mu.RLock()
 	state, ok := p.orphans[id]
 	if ok = ok && wanted(state); ok {
@@ -118,82 +146,100 @@ func (p *orphanSearch) load(id nodeID, wanted func(orphan) bool) (hash []byte, s
 	return hash, state
 }
 
-// tryParent reports whether a node is the parent of the loaded orphan. With leaves true, it tries the node only if the
-// node has no children, and otherwise only if it has some.
-func (p *orphanSearch) tryParent(hash []byte, id nodeID, leaves bool) bool {
+// tryParent reports whether the node id is the parent of the loaded orphan, whose hash is given. If the result is true,
+// p.parentHash holds the parent's hash until the next call.
+//
+// If wantLeaf is true, only a node without children is tried, and otherwise only a node with children. For any other
+// node, tryParent returns false without hashing.
+func (p *orphanSearch) tryParent(hash []byte, id nodeID, wantLeaf bool) bool {
 	p.mu.RLock()
-	p.parent = p.parent[:0]
-	if id != 0 && id < p.index.limit && (p.index.at(id).children == 0) == leaves {
-		p.parent = append(p.parent, p.index.borrowHash(id)...)
+	p.parentHash = p.parentHash[:0]
+	if id != 0 && id < p.index.idLimit && (p.index.at(id).numChildren == 0) == wantLeaf {
+		p.parentHash = append(p.parentHash, p.index.borrowHash(id)...)
 	}
 	p.mu.RUnlock()
-	return len(p.parent) > 0 && p.follows(hash, p.parent)
+	return len(p.parentHash) > 0 && p.isChildOf(hash, p.parentHash)
 }
 
+// tryLikelyParents tries orphan.likelyParent and then the empty parent for the orphan id, and reports whether it linked
+// the orphan. If neither matches, it sets orphan.triedLikelyParents, so that later passes skip this step.
 func (p *orphanSearch) tryLikelyParents(id nodeID) bool {
-	hash, state := p.load(id, func(o orphan) bool { return !o.started })
+	hash, state := p.loadOrphan(id, func(o orphan) bool { return !o.triedLikelyParents })
 	if hash == nil {
 		return false
 	}
-	if p.tryParent(hash, state.previous, true) || p.tryParent(hash, state.previous, false) {
-		return p.adopt(id, hash, p.parent)
+	if p.tryParent(hash, state.likelyParent, true) || p.tryParent(hash, state.likelyParent, false) {
+		return p.recordParent(id, hash, p.parentHash)
 	}
-	if p.follows(hash, nil) {
-		return p.adopt(id, hash, nil)
+	if p.isChildOf(hash, nil) {
+		return p.recordParent(id, hash, nil)
 	}
-	p.update(id, hash, func(o *orphan) { o.started = true })
+	p.updateProgress(id, hash, func(o *orphan) { o.triedLikelyParents = true })
 	return false
 }
 
+// listCandidates scans the index to build candidatesByEnd for the offsets at which the pending orphans begin. It sets
+// completeUpToClock to the value of the link clock before the scan.
 func (p *orphanSearch) listCandidates(pending []pendingOrphan) {
-	p.byEnd = map[int64][]candidate{}
+	p.candidatesByEnd = map[int64][]candidate{}
 	for _, o := range pending {
-		p.byEnd[o.offset] = nil
+		p.candidatesByEnd[o.offset] = nil
 	}
 	p.mu.RLock()
-	p.knownTo = p.links
+	p.completeUpToClock = p.linkClock
 	p.mu.RUnlock()
 	p.scan(p.mu.RLocker(), func(id nodeID, n *node) { p.addCandidate(id, n) }, nil)
-	for _, list := range p.byEnd {
+	for _, list := range p.candidatesByEnd {
 		slices.SortFunc(list, func(a, b candidate) int { return cmp.Compare(a.linkedAt, b.linkedAt) })
 	}
 }
 
+// addCandidate appends node n, whose ID is id, to candidatesByEnd if the node is linked and ends at an offset at which
+// a pending orphan begins. The caller holds Store.mu.
 func (p *orphanSearch) addCandidate(id nodeID, n *node) {
-	if list, wanted := p.byEnd[n.end()]; wanted && n.parentKnown() {
-		p.byEnd[n.end()] = append(list, candidate{id, n.linkedAt})
+	if list, wanted := p.candidatesByEnd[n.endOffset()]; wanted && n.parentKnown() {
+		p.candidatesByEnd[n.endOffset()] = append(list, candidate{id, n.linkedAt})
 	}
 }
 
-// tryCandidates tries the candidates that an orphan has not been tried with, the most recent first. Leaves come before
-// inner nodes, because most chunks continue a conversation at its end.
+// tryCandidates tries the candidates that have not been ruled out for an orphan, and reports whether it linked the
+// orphan. If no candidate matches, it advances orphan.triedUpToClock. Leaves are tried before inner nodes, because most
+// chunks continue a conversation at its end. Within each group, the most recently linked candidate comes first.
+//
+// tryCandidates stops early if ctx is canceled, but ignores an expired deadline. Otherwise, a list that takes longer
+// than one time slice would never be completed.
 func (p *orphanSearch) tryCandidates(ctx context.Context, o pendingOrphan) bool {
-	list := p.byEnd[o.offset]
-	hash, state := p.load(o.id, func(o orphan) bool { return len(list) > 0 && list[len(list)-1].linkedAt > o.triedTo })
+	list := p.candidatesByEnd[o.offset]
+	hash, state := p.loadOrphan(o.id, func(o orphan) bool {
+		return len(list) > 0 && list[len(list)-1].linkedAt > o.triedUpToClock
+	})
 	if hash == nil {
 		return false
 	}
-	for _, leaves := range []bool{true, false} {
-		for i := len(list) - 1; i >= 0 && list[i].linkedAt > state.triedTo; i-- {
-			if p.tryParent(hash, list[i].id, leaves) {
-				return p.adopt(o.id, hash, p.parent)
+	for _, wantLeaf := range []bool{true, false} {
+		for i := len(list) - 1; i >= 0 && list[i].linkedAt > state.triedUpToClock; i-- {
+			if p.tryParent(hash, list[i].id, wantLeaf) {
+				return p.recordParent(o.id, hash, p.parentHash)
 			}
 			if i%4096 == 4095 && ctx.Err() == context.Canceled {
-				return false // A deadline lets this orphan finish, or a long list would never be completed.
+				return false
 			}
 		}
 	}
-	p.update(o.id, hash, func(o *orphan) { o.triedTo = p.knownTo })
+	p.updateProgress(o.id, hash, func(o *orphan) { o.triedUpToClock = p.completeUpToClock })
 	return false
 }
 
-// isOrphan reports whether a node is still the orphan with this hash. The caller holds mu.
+// isOrphan reports whether the node id is still an orphan with the given hash. The node may have been linked, or
+// removed and reused, while the lock was released. The caller holds Store.mu.
 func (p *orphanSearch) isOrphan(id nodeID, hash []byte) bool {
 	_, ok := p.orphans[id]
 	return ok && bytes.Equal(p.index.borrowHash(id), hash)
 }
 
-func (p *orphanSearch) update(id nodeID, hash []byte, change func(*orphan)) {
+// updateProgress applies change to the search progress of the node id, if that node is still an orphan with the given
+// hash.
+func (p *orphanSearch) updateProgress(id nodeID, hash []byte, change func(*orphan)) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.isOrphan(id, hash) {
@@ -203,8 +249,11 @@ func (p *orphanSearch) update(id nodeID, hash []byte, change func(*orphan)) {
 	}
 }
 
-// adopt records a verified parent, and makes the former orphan a candidate for others.
-func (p *orphanSearch) adopt(id nodeID, hash, parent []byte) bool {
+// recordParent links the orphan with the given ID and hash to a verified parent, makes the former orphan a candidate
+// for other orphans, and notifies the watchers. It returns false if the node is no longer that orphan, or if the link
+// would make the node its own ancestor. It advances completeUpToClock only if no other goroutine has linked a chunk in
+// the meantime.
+func (p *orphanSearch) recordParent(id nodeID, hash, parent []byte) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !p.isOrphan(id, hash) {
@@ -214,8 +263,8 @@ func (p *orphanSearch) adopt(id nodeID, hash, parent []byte) bool {
 	if p.link(id, n, parent); !n.parentKnown() {
 		return false
 	}
-	if p.links == p.knownTo+1 {
-		p.knownTo++
+	if p.linkClock == p.completeUpToClock+1 {
+		p.completeUpToClock++
 	}
 	p.addCandidate(id, n)
 	p.notify(hash)

@@ -13,22 +13,27 @@ import (
 // Snapshots and responses to peers carry chunks as a series of records. fsm/FORMATS.md specifies the encoding.
 
 const (
-	// recordsPerBlock is the size at which a series of records is cut, in bytes.
-	recordsPerBlock = 256 << 10
-	// importTimeout is how long loading a snapshot waits, once, for a disk that has fallen behind.
+	// recordBlockBytes is the size at which a snapshot block or a response to a peer is complete. Either may exceed
+	// this size, because records are never split.
+	recordBlockBytes = 256 << 10
+	// importTimeout is the longest time that Import waits for room in a full backlog. See Store.awaitBacklog.
 	importTimeout = 10 * time.Second
-	// flagParentKnown is added to the token width in a record.
+	// flagParentKnown is the bit in the first byte of a record that holds Chunk.ParentKnown. The other bits hold
+	// Chunk.Width.
 	flagParentKnown = 0x80
 	// recordOverhead is the size of a record without its token IDs, for hashes of 32 bytes.
 	recordOverhead = 72
-	// exportReserve is the free space that an export leaves to the log. A replica stops below 128 MiB.
+	// exportReserve is the free disk space, in bytes, that an export leaves for the Raft log. A replica stops when less
+	// than 128 MiB is free.
 	exportReserve = 192 << 20
 	// exportCheckInterval is the number of exported bytes after which an export checks the free space again.
-	exportCheckInterval = 4 * recordsPerBlock
+	exportCheckInterval = 4 * recordBlockBytes
 )
 
+// appendBytes appends the length of b and then b to dst.
 func appendBytes(dst, b []byte) []byte { return append(codec.AppendUint(dst, uint64(len(b))), b...) }
 
+// appendRecord appends the record of a chunk to dst: the flags, hash, parent, offset and packed token IDs.
 func appendRecord(dst []byte, c *Chunk) []byte {
 	flags := byte(c.Width)
 	if c.ParentKnown {
@@ -40,7 +45,8 @@ func appendRecord(dst []byte, c *Chunk) []byte {
 	return appendBytes(dst, c.Packed)
 }
 
-// readRecords calls use for each record. The chunk shares the memory of records.
+// readRecords decodes a series of records and calls use for each valid chunk. It skips invalid chunks, and returns an
+// error if the encoding is malformed. The Chunk is reused between calls, and its slices point into records.
 func readRecords(records []byte, use func(*Chunk)) error {
 	r := codec.Reader{Data: records}
 	var c Chunk
@@ -52,7 +58,7 @@ func readRecords(records []byte, use func(*Chunk)) error {
 		c.Offset = r.Int()
 		c.Packed = r.Bytes(r.Count("bytes of token IDs", 1))
 		if r.Err == nil && (!c.valid() || c.Offset < -1 || c.Offset > math.MaxInt64-segmentSize) {
-			continue // Content is not state, so an unusable record must not make a snapshot unreadable.
+			continue // Content is derived data, so an invalid record must not make a snapshot unreadable.
 		}
 		if r.Err == nil {
 			use(&c)
@@ -61,7 +67,8 @@ func readRecords(records []byte, use func(*Chunk)) error {
 	return r.Err
 }
 
-// appendStored appends the record of a stored chunk, if there is one. scratch is reused between calls.
+// appendStored appends the record of the chunk with the given hash to dst. It returns dst unchanged if the store lacks
+// the chunk's token IDs. *scratch is a read buffer that the caller can reuse between calls.
 func (s *Store) appendStored(dst, hash []byte, scratch *[]byte) []byte {
 	info, ok := s.Lookup(hash)
 	if !ok {
@@ -103,7 +110,7 @@ func (s *Store) Export() iter.Seq[[]byte] {
 			e.block = e.block[:0]
 		}
 		s.scan(s.mu.RLocker(), e.add, func() bool {
-			if e.flush(); len(e.block) >= recordsPerBlock {
+			if e.flush(); len(e.block) >= recordBlockBytes {
 				yieldBlock()
 			}
 			return proceed
@@ -117,27 +124,37 @@ func (s *Store) Export() iter.Seq[[]byte] {
 	}
 }
 
+// setExportIncomplete records whether the last export omitted content, which Stats reports as DiskFull.
 func (s *Store) setExportIncomplete(incomplete bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.exportIncomplete = incomplete
 }
 
-// exporter encodes batches of nodes. Chunks that were stored together are adjacent in the file, and take one read.
+// exporter encodes batches of nodes as records for Store.Export. Chunks that were stored together are adjacent in the
+// file, so the exporter reads them with one system call.
 type exporter struct {
-	store  *Store
-	batch  []exported
-	hashes []byte // memory for the hashes in batch
-	read   []byte
-	block  []byte
+	// store is the store that is exported.
+	store *Store
+	// batch holds the chunks that add has collected since the last flush.
+	batch []exportedChunk
+	// hashes is the backing memory for the hashes and parent hashes in batch.
+	hashes []byte
+	// readBuffer is a reusable buffer for reads from the file.
+	readBuffer []byte
+	// block holds the encoded records that Export has not yielded yet.
+	block []byte
 }
 
-type exported struct {
-	Chunk // without Packed
-	ref   tokenRef
+// exportedChunk is a chunk in an exporter's batch, whose token IDs have not been read yet.
+type exportedChunk struct {
+	// Chunk holds all fields of the record except Packed.
+	Chunk
+	// ref locates the chunk's token IDs.
+	ref tokenRef
 }
 
-// add adds a node to the batch. The caller holds the store's lock.
+// add appends node n, whose ID is id, to the batch, unless the node is a placeholder. The caller holds Store.mu.
 func (e *exporter) add(id nodeID, n *node) {
 	if !n.hasTokens() {
 		return
@@ -151,12 +168,13 @@ func (e *exporter) add(id nodeID, n *node) {
 	if n.parent != 0 {
 		c.Parent = copyHash(n.parent)
 	}
-	e.batch = append(e.batch, exported{c, e.store.refOf(n)})
+	e.batch = append(e.batch, exportedChunk{c, e.store.refOf(n)})
 }
 
-// flush appends the records of the batch to the block.
+// flush reads the token IDs of the batch in file order, appends the records to e.block, and empties the batch. Chunks
+// that can no longer be read are omitted. The caller must not hold Store.mu.
 func (e *exporter) flush() {
-	slices.SortFunc(e.batch, func(a, b exported) int { return a.ref.compare(b.ref.location) })
+	slices.SortFunc(e.batch, func(a, b exportedChunk) int { return a.ref.compare(b.ref.location) })
 	for rest := e.batch; len(rest) > 0; {
 		first := &rest[0].ref
 		n, size := 1, first.size
@@ -168,13 +186,13 @@ func (e *exporter) flush() {
 		if first.memory != nil {
 			data = first.memory[:size] // The segment continues after the first chunk.
 		} else {
-			e.read = slices.Grow(e.read[:0], int(size))[:size]
-			_, _ = first.file.ReadAt(e.read, first.fileOffset()) // The checksums detect a failure.
-			data = e.read
+			e.readBuffer = slices.Grow(e.readBuffer[:0], int(size))[:size]
+			_, _ = first.file.ReadAt(e.readBuffer, first.fileOffset()) // The checksums detect a failure.
+			data = e.readBuffer
 		}
 		for _, c := range rest[:n] {
 			c.Packed, data = data[:c.ref.size], data[c.ref.size:]
-			if c.ref.matches(c.Packed) {
+			if c.ref.matchesChecksum(c.Packed) {
 				e.block = appendRecord(e.block, &c.Chunk)
 			} else { // The chunk has moved, or is damaged.
 				e.block = e.store.appendStored(e.block, c.Hash, new([]byte))
@@ -185,7 +203,7 @@ func (e *exporter) flush() {
 	e.batch, e.hashes = e.batch[:0], e.hashes[:0]
 }
 
-// All returns the token IDs of all chunks. It reads the whole store into memory.
+// All returns the hash, offset and token IDs of every stored chunk. It reads the whole store into memory.
 func (s *Store) All() (all []blend.Chunk) {
 	s.eachHash((*node).hasTokens, func(hash []byte) bool {
 		info, _ := s.Lookup(hash)
@@ -197,14 +215,16 @@ func (s *Store) All() (all []blend.Chunk) {
 	return all
 }
 
-// Version changes whenever the result of All does.
+// Version returns a counter that increases when chunks are added, linked, collected or lost to damage. Callers compare
+// it with an earlier value to decide whether to call All again.
 func (s *Store) Version() uint64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return s.links + s.counters.orphansAdded + s.counters.collected + s.counters.damaged
+	return s.linkClock + s.counters.orphansAdded + s.counters.collected + s.counters.damaged
 }
 
-// eachHash calls use, without holding the lock, for the hash of each node that matches. It ends if use returns false.
+// eachHash calls use with a copy of the hash of each node for which matches returns true. matches runs with Store.mu
+// held for reading, and use runs without the lock. The iteration ends if use returns false.
 func (s *Store) eachHash(matches func(*node) bool, use func(hash []byte) bool) {
 	var batch [][]byte
 	s.scan(s.mu.RLocker(), func(id nodeID, n *node) {
@@ -222,10 +242,12 @@ func (s *Store) eachHash(matches func(*node) bool, use func(hash []byte) bool) {
 	})
 }
 
-// Import adds a block of a snapshot. Garbage collection pauses until ImportDone is called, or for importGrace.
+// Import stores the chunks in a block of records that Export has produced, and returns an error if the block is
+// malformed. It may wait up to 10 seconds for a slow disk, and rejects chunks as Put does. Import pauses garbage
+// collection until ImportDone is called, or for 2 minutes (importGrace).
 func (s *Store) Import(records []byte) error {
 	s.mu.Lock()
-	s.importing = time.Now()
+	s.lastImportAt = time.Now()
 	s.mu.Unlock()
 	return readRecords(records, func(c *Chunk) { s.put(c, false, importTimeout) })
 }
@@ -234,5 +256,5 @@ func (s *Store) Import(records []byte) error {
 func (s *Store) ImportDone() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.importing = time.Time{}
+	s.lastImportAt = time.Time{}
 }

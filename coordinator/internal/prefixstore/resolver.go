@@ -6,10 +6,11 @@ import (
 )
 
 const (
-	// maxCandidates is how many recent chunks are tried as the parent of one chunk. A chunk that needs more is left to
-	// ResolveOrphans, so that a report is never slow.
+	// maxCandidates is the maximum number of recent chunks that a Resolver tries as the parent of one chunk. The limit
+	// bounds the latency of a report. Store.ResolveOrphans later searches for the parents that were not found.
 	maxCandidates = 256
-	// recentPerGeneration bounds the memory of a Resolver, which keeps two generations of recent chunks.
+	// recentPerGeneration is the number of recent chunks in each of a Resolver's two generations, which bounds its
+	// memory.
 	recentPerGeneration = 1 << 15
 )
 
@@ -22,16 +23,24 @@ const (
 //
 // Concurrency: all methods may be called from any goroutine.
 type Resolver struct {
+	// store provides the hash function and the offsets of stored chunks.
 	store *Store
 
-	mu                sync.Mutex
-	current, previous map[prefixEnd][]string // hashes, the most recent last
-	size              int                    // of current
+	// mu guards current, previous and numCurrent.
+	mu sync.Mutex
+	// current maps a server and an end offset to the hashes of recently used chunks, the most recent last.
+	current map[prefixEnd][]string
+	// previous is the former value of current. It is replaced when current reaches recentPerGeneration hashes.
+	previous map[prefixEnd][]string
+	// numCurrent is the total number of hashes in current.
+	numCurrent int
 }
 
 // prefixEnd identifies the recent chunks of a server that end at the same offset.
 type prefixEnd struct {
+	// server is the ID of the MP server that used the chunks.
 	server string
+	// offset is the position in the prompt that follows the last token of the chunks.
 	offset int64
 }
 
@@ -40,19 +49,23 @@ func NewResolver(s *Store) *Resolver {
 	return &Resolver{store: s, current: map[prefixEnd][]string{}}
 }
 
-// Used records that a server has accessed or stored chunks. hashes are concatenated, with width bytes each.
+// Used records that a server has accessed or stored chunks, which makes them possible parents of the chunks that the
+// server reports next. hashes holds the concatenated chunk hashes, of width bytes each. Chunks whose token IDs or
+// offset the store lacks are ignored.
 func (r *Resolver) Used(server string, hashes []byte, width int) {
 	for ; len(hashes) >= width; hashes = hashes[width:] {
 		end := int64(-1)
 		r.store.mu.RLock()
 		if _, n := r.store.index.find(hashes[:width]); n != nil {
-			end = n.end()
+			end = n.endOffset()
 		}
 		r.store.mu.RUnlock()
 		r.remember(server, end, hashes[:width])
 	}
 }
 
+// remember records a chunk that ends at the offset end as recently used by a server. It ignores a negative end and an
+// immediate repetition. When the current generation is full, it replaces the previous generation.
 func (r *Resolver) remember(server string, end int64, hash []byte) {
 	if end < 0 {
 		return
@@ -65,13 +78,17 @@ func (r *Resolver) remember(server string, end int64, hash []byte) {
 		return
 	}
 	r.current[key] = append(recent, string(hash))
-	if r.size++; r.size >= recentPerGeneration {
-		r.current, r.previous, r.size = map[prefixEnd][]string{}, r.current, 0
+	if r.numCurrent++; r.numCurrent >= recentPerGeneration {
+		r.current, r.previous, r.numCurrent = map[prefixEnd][]string{}, r.current, 0
 	}
 }
 
-// Resolve sets Parent and ParentKnown of the chunks of one store report, which are in the server's order. On input,
-// Parent is the server's unverified claim, if any.
+// Resolve sets Parent and ParentKnown for the chunks that a server has reported as stored in one report. chunks must be
+// in the server's order. On input, Parent is the server's unverified claim, if any.
+//
+// Resolve tries the claimed parent, the preceding chunk of the report, the empty parent, and the server's recent
+// chunks, in this order and as far as the offsets allow. If none matches the hash, ParentKnown is false. Resolve also
+// records chunks of the report as recently used. It does not modify the store.
 func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	v := r.store.newVerifier()
 	// Each chunk adds to the allowance of hashes. Chunks that match no parent, as with a wrong hash algorithm, thus
@@ -91,13 +108,13 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 			before = &chunks[i-1]
 		}
 		switch {
-		case len(claimed) > 0 && v.follows(c.Hash, claimed):
+		case len(claimed) > 0 && v.isChildOf(c.Hash, claimed):
 			c.Parent, c.ParentKnown = claimed, true
 		case c.Offset != 0 && before != nil && (c.Offset < 0 || endOf(before) < 0 || endOf(before) == c.Offset) &&
-			v.follows(c.Hash, before.Hash):
+			v.isChildOf(c.Hash, before.Hash):
 			c.Parent, c.ParentKnown = before.Hash, true
 		case c.Offset <= 0:
-			c.ParentKnown = v.follows(c.Hash, nil)
+			c.ParentKnown = v.isChildOf(c.Hash, nil)
 		}
 		// A chunk that the report itself continues is rarely continued again without being accessed first.
 		if before != nil && before.ParentKnown && !bytes.Equal(c.Parent, before.Hash) {
@@ -112,6 +129,7 @@ func (r *Resolver) Resolve(server string, chunks []Chunk) {
 	}
 }
 
+// endOf returns the offset at which a child of c begins, or -1 if the offset of c is unknown.
 func endOf(c *Chunk) int64 {
 	if c.Offset < 0 {
 		return -1
@@ -119,7 +137,10 @@ func endOf(c *Chunk) int64 {
 	return c.Offset + int64(len(c.Packed)/c.Width)
 }
 
-// searchRecent tries the server's recent chunks as the parent of c, the most recent first.
+// searchRecent tries the server's recent chunks that end at c.Offset as the parent of c, the most recent first. On a
+// match, it sets c.Parent and c.ParentKnown. v.tokens must hold the token IDs of c. Each attempt decrements *allowance,
+// the number of hash computations left for the report. The search ends when *allowance is 0, or after maxCandidates
+// attempts.
 func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance *int) {
 	key := prefixEnd{server, c.Offset}
 	r.mu.Lock()
@@ -131,7 +152,7 @@ func (r *Resolver) searchRecent(server string, c *Chunk, v *verifier, allowance 
 		for i := len(recent) - 1; i >= 0 && tries < maxCandidates && *allowance > 0; i-- {
 			tries++
 			*allowance--
-			if parent = append(parent[:0], recent[i]...); v.follows(c.Hash, parent) {
+			if parent = append(parent[:0], recent[i]...); v.isChildOf(c.Hash, parent) {
 				c.Parent, c.ParentKnown = parent, true
 				return
 			}

@@ -17,15 +17,18 @@ import (
 // background goroutine, so applying an entry does no disk I/O. The file is never synced and never read after a restart.
 
 const (
+	// segmentSize is the capacity of a segment and the size of a slot in the file, in bytes.
 	segmentSize = 1 << 20
-	// minBacklog is the smallest limit for full segments that are not written yet.
-	minBacklog = 16 * segmentSize
-	// diskReserve is the free space that the store leaves to the log and the rest of a snapshot.
+	// minBacklogBytes is the minimum capacity of the backlog, regardless of Options.Memory.
+	minBacklogBytes = 16 * segmentSize
+	// diskReserve is the free disk space, in bytes, that the store leaves for the Raft log and snapshots, in addition
+	// to twice the size of the live token IDs.
 	diskReserve = 256 << 20
-	// retryWrite is the delay after a failed write.
-	retryWrite = time.Second
+	// writeRetryDelay is the time between a failed write and the next attempt.
+	writeRetryDelay = time.Second
 )
 
+// castagnoli is the CRC-32C table for the checksums of token IDs.
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // errLowDisk means that the store stopped growing to leave room for the log and the next snapshot.
@@ -33,39 +36,65 @@ var errLowDisk = errors.New("the remaining disk space is reserved for the log an
 
 // location is the position and checksum of a chunk's token IDs.
 type location struct {
-	slot, position, size, checksum uint32
+	// slot identifies the segment that holds the token IDs. It is an index into segments.slots.
+	slot uint32
+	// position is the byte offset of the token IDs within the segment.
+	position uint32
+	// size is the length of the packed token IDs in bytes.
+	size uint32
+	// checksum is the CRC-32C of the packed token IDs.
+	checksum uint32
 }
 
+// fileOffset returns the byte offset of the token IDs in the file.
 func (at location) fileOffset() int64 { return int64(at.slot)*segmentSize + int64(at.position) }
 
+// compare orders two locations by file offset, and returns -1, 0 or +1 like cmp.Compare.
 func (at location) compare(other location) int {
 	return cmp.Compare(at.fileOffset(), other.fileOffset())
 }
 
-func (at location) matches(packed []byte) bool {
+// matchesChecksum reports whether packed has the checksum that was recorded for the location.
+func (at location) matchesChecksum(packed []byte) bool {
 	return crc32.Checksum(packed, castagnoli) == at.checksum
 }
 
+// segment is an append-only buffer for the packed token IDs of many chunks, of at most segmentSize bytes.
 type segment struct {
-	slot      uint32
-	data      []byte // nil if the segment is only on disk; existing bytes never change
+	// slot is the segment's position in the file, in units of segmentSize.
+	slot uint32
+	// data is the content of the segment, or nil if the segment is only on disk. Existing bytes never change, so they
+	// can be read without holding Store.mu.
+	data []byte
+	// liveBytes is the number of bytes that nodes still refer to. A full segment is freed when liveBytes reaches 0.
 	liveBytes int
 }
 
-// segments is guarded by Store.mu.
+// segments is the storage for token IDs: the allocated segments, the write queue and the file. Store.mu guards all
+// fields.
 type segments struct {
-	slots     []*segment // nil for a free slot; the last one is in use
-	firstFree int        // no smaller slot is free
-	inUse     int
-	active    *segment
-	backlog   []*segment // full and not written yet, oldest first
-	cached    []*segment // written and still in memory, oldest first
+	// slots holds the segments by slot number, with nil for a free slot. The last element is never nil.
+	slots []*segment
+	// firstFree is the slot at which the search for a free slot starts. No lower slot is free.
+	firstFree int
+	// numSegments is the number of slots that hold a segment.
+	numSegments int
+	// active is the segment to which new token IDs are appended, or nil before the first chunk is stored.
+	active *segment
+	// backlog holds the full segments that are not written yet, in the order in which they will be written.
+	backlog []*segment
+	// cached holds the written segments whose data is still in memory, oldest first.
+	cached []*segment
+	// liveBytes is the sum of segment.liveBytes over all segments.
 	liveBytes int64
 
-	file     *os.File // nil until the first segment is written
-	writeErr error    // of the last write
-	// stalledFor is the longest timeout that has expired since the backlog was last at most half full.
-	stalledFor time.Duration
+	// file holds the written segments. It is nil until the first segment is written.
+	file *os.File
+	// writeErr is the error of the last write. It is nil after a successful write and once the backlog is empty.
+	writeErr error
+	// longestExpiredWait is the longest timeout that has expired in awaitBacklog since the backlog was last at most
+	// half full. Callers with the same or a shorter timeout do not wait, so a slow disk does not delay every chunk.
+	longestExpiredWait time.Duration
 }
 
 // needsSegment reports whether size bytes do not fit into the active segment.
@@ -73,7 +102,8 @@ func (g *segments) needsSegment(size int) bool {
 	return g.active == nil || len(g.active.data)+size > segmentSize
 }
 
-// appendTokens stores packed token IDs. The caller holds mu, and has checked the limits.
+// appendTokens copies packed token IDs to the active segment and returns their location. It starts a new segment if
+// they do not fit. The caller holds Store.mu for writing, and is responsible for the budget and the backlog limit.
 func (s *Store) appendTokens(packed []byte) location {
 	if s.needsSegment(len(packed)) {
 		s.startSegment()
@@ -95,6 +125,8 @@ func (g *segments) lowestFreeSlot() uint32 {
 	return uint32(g.firstFree)
 }
 
+// startSegment allocates a new active segment in the lowest free slot. The previous active segment is freed if it has
+// no live bytes, and is otherwise added to the backlog if the store has a file. The caller holds Store.mu for writing.
 func (s *Store) startSegment() {
 	full, slot := s.active, s.lowestFreeSlot()
 	if int(slot) == len(s.slots) {
@@ -102,7 +134,7 @@ func (s *Store) startSegment() {
 	}
 	s.active = &segment{slot: slot}
 	s.slots[slot] = s.active
-	s.inUse++
+	s.numSegments++
 	if full == nil {
 		return // The first segment grows on demand, which keeps a small store small.
 	}
@@ -115,7 +147,8 @@ func (s *Store) startSegment() {
 	}
 }
 
-// releaseTokens frees the space of a chunk's token IDs. The caller holds mu.
+// releaseTokens marks the token IDs at a location as unused. It frees their segment if the segment has no live bytes
+// left and is not the active segment. The caller holds Store.mu for writing.
 func (s *Store) releaseTokens(at location) {
 	segment := s.slots[at.slot]
 	segment.liveBytes -= int(at.size)
@@ -125,14 +158,18 @@ func (s *Store) releaseTokens(at location) {
 	}
 }
 
+// freeSegment removes a segment without live bytes from the backlog and the cache, and frees its slot. The caller holds
+// Store.mu for writing.
 func (s *Store) freeSegment(free *segment) {
 	isFree := func(other *segment) bool { return other == free }
 	s.backlog = slices.DeleteFunc(s.backlog, isFree)
 	s.cached = slices.DeleteFunc(s.cached, isFree)
-	s.inUse--
+	s.numSegments--
 	s.freeSlot(free.slot)
 }
 
+// freeSlot makes a slot available for reuse, trims free slots from the end of s.slots, and wakes the writer goroutine
+// so that it can truncate the file. The caller holds Store.mu for writing.
 func (s *Store) freeSlot(slot uint32) {
 	s.slots[slot] = nil
 	s.firstFree = min(s.firstFree, int(slot))
@@ -143,15 +180,16 @@ func (s *Store) freeSlot(slot uint32) {
 }
 
 // backlogLimit returns the number of segments that may wait for the disk.
-func (s *Store) backlogLimit() int { return int(max(s.opts.Memory/4*3, minBacklog) / segmentSize) }
+func (s *Store) backlogLimit() int { return int(max(s.opts.Memory/4*3, minBacklogBytes) / segmentSize) }
 
+// backlogFull reports whether the backlog has reached backlogLimit. The caller holds Store.mu.
 func (s *Store) backlogFull() bool { return len(s.backlog) >= s.backlogLimit() }
 
 // awaitBacklog waits until the backlog has room or the timeout expires. After a timeout, only a caller with a longer
 // timeout waits again before the backlog has drained to half. No caller waits while writes fail. The caller holds mu,
 // which is released while waiting.
 func (s *Store) awaitBacklog(timeout time.Duration) {
-	mustWait := func() bool { return s.backlogFull() && s.stalledFor < timeout && s.writeErr == nil }
+	mustWait := func() bool { return s.backlogFull() && s.longestExpiredWait < timeout && s.writeErr == nil }
 	if !mustWait() {
 		return
 	}
@@ -167,7 +205,7 @@ func (s *Store) awaitBacklog(timeout time.Duration) {
 		}
 		s.mu.Lock()
 		if timedOut && mustWait() {
-			s.stalledFor = timeout
+			s.longestExpiredWait = timeout
 		}
 		if timedOut {
 			return
@@ -177,12 +215,17 @@ func (s *Store) awaitBacklog(timeout time.Duration) {
 
 // tokenRef locates packed token IDs, so that they can be read without holding mu.
 type tokenRef struct {
+	// location is the position and checksum of the token IDs when the reference was created.
 	location
-	width  int
+	// width is the number of bytes per token.
+	width int
+	// memory holds the token IDs if their segment was in memory, and is nil otherwise.
 	memory []byte
-	file   *os.File
+	// file is the file from which to read the token IDs if memory is nil.
+	file *os.File
 }
 
+// refOf returns a reference to the token IDs of a node, which must not be a placeholder. The caller holds Store.mu.
 func (s *Store) refOf(n *node) tokenRef {
 	ref := tokenRef{location: n.location, width: int(n.width), file: s.file}
 	if data := s.slots[n.slot].data; data != nil {
@@ -191,7 +234,8 @@ func (s *Store) refOf(n *node) tokenRef {
 	return ref
 }
 
-// read appends the packed token IDs. It reports false if the file is damaged, or if the slot was reused meanwhile.
+// read appends the packed token IDs to dst. It returns false if the read fails or the checksum does not match, which
+// means that the file is damaged or that the slot was reused after the reference was created.
 func (r *tokenRef) read(dst []byte) ([]byte, bool) {
 	if r.memory != nil {
 		return append(dst, r.memory...), true
@@ -199,20 +243,21 @@ func (r *tokenRef) read(dst []byte) ([]byte, bool) {
 	start := len(dst)
 	dst = slices.Grow(dst, int(r.size))[:start+int(r.size)]
 	_, err := r.file.ReadAt(dst[start:], r.fileOffset())
-	if err != nil || !r.matches(dst[start:]) {
+	if err != nil || !r.matchesChecksum(dst[start:]) {
 		return dst[:start], false
 	}
 	return dst, true
 }
 
-// writeSegments writes the backlog until Close is called.
+// writeSegments is the writer goroutine. It calls writeBacklog each time writeNeeded is signaled, retries after
+// writeRetryDelay if a write fails, and exits when Close is called.
 func (s *Store) writeSegments() {
 	defer close(s.writerDone)
 	var fileSize int64
 	for {
 		wake, retry := s.writeNeeded, (<-chan time.Time)(nil)
 		if err := s.writeBacklog(&fileSize); err != nil {
-			wake, retry = nil, time.After(retryWrite)
+			wake, retry = nil, time.After(writeRetryDelay)
 		}
 		select {
 		case <-s.closing:
@@ -223,8 +268,10 @@ func (s *Store) writeSegments() {
 	}
 }
 
-// writeBacklog writes segments until the backlog is empty, and then cuts free slots off the end of the file.
-// It returns early when the store is closed.
+// writeBacklog writes segments until the backlog is empty, and then truncates free slots from the end of the file. It
+// creates the file on first use, and keeps *fileSize equal to the file's size in bytes. It stops at the first error,
+// which it also saves in writeErr. The error is errLowDisk if growing the file would use the reserved disk space.
+// writeBacklog returns nil early when the store is closed.
 func (s *Store) writeBacklog(fileSize *int64) error {
 	for {
 		select {
@@ -235,7 +282,7 @@ func (s *Store) writeBacklog(fileSize *int64) error {
 		s.mu.Lock()
 		file, liveBytes, needed := s.file, s.liveBytes, int64(len(s.slots))*segmentSize
 		if len(s.backlog) == 0 {
-			s.writeErr, s.stalledFor = nil, 0
+			s.writeErr, s.longestExpiredWait = nil, 0
 			s.mu.Unlock()
 			if *fileSize > needed && file.Truncate(needed) == nil {
 				*fileSize = needed
@@ -297,7 +344,7 @@ func (s *Store) prioritizeSlotsInFile(fileSize int64) bool {
 	}
 	s.backlog = append(inside, beyond...)
 	// All nodes change under one lock, because readers look up a node's segment by its slot.
-	for id := nodeID(1); len(moved) > 0 && id < s.index.limit; id++ {
+	for id := nodeID(1); len(moved) > 0 && id < s.index.idLimit; id++ {
 		if n := s.index.at(id); n.hasTokens() && !inFile(n.slot) {
 			if to, ok := moved[n.slot]; ok {
 				n.slot = to
@@ -307,14 +354,16 @@ func (s *Store) prioritizeSlotsInFile(fileSize int64) bool {
 	return len(inside) > 0
 }
 
-// markWritten moves a segment from the backlog to the cache, unless it was freed during the write.
+// markWritten moves a written segment from the head of the backlog to the cache, unless the segment was freed during
+// the write. It evicts the oldest cached segments beyond a sixteenth of Options.Memory. The caller holds Store.mu for
+// writing.
 func (s *Store) markWritten(written *segment) {
 	if len(s.backlog) == 0 || s.backlog[0] != written {
 		return
 	}
 	s.backlog = slices.Delete(s.backlog, 0, 1)
 	if len(s.backlog) <= s.backlogLimit()/2 {
-		s.stalledFor = 0
+		s.longestExpiredWait = 0
 	}
 	s.cached = append(s.cached, written)
 	// The cache is small, because the kernel's page cache serves the same reads without growing the heap.
@@ -324,7 +373,8 @@ func (s *Store) markWritten(written *segment) {
 	}
 }
 
-// hasDiskSpace reports whether the store's file system has at least size bytes free.
+// hasDiskSpace reports whether the store's file system has at least size bytes free. It also returns true if the free
+// space cannot be determined.
 func (s *Store) hasDiskSpace(size int64) bool {
 	freeSpace := s.opts.FreeSpace
 	if freeSpace == nil {
@@ -344,7 +394,8 @@ func (s *Store) RemoveStaleFile() {
 	}
 }
 
-// createFile replaces the file of an earlier process.
+// createFile creates an empty file at path for reading and writing. It first removes any file that an earlier process
+// has left there.
 func createFile(path string) (*os.File, error) {
 	_ = os.Remove(path) // If that fails, so does OpenFile.
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)

@@ -14,30 +14,35 @@ import (
 )
 
 const (
-	// minCollectInterval is the shortest time between collection cycles. Large stores wait longer, so that collection
-	// takes at most 1/collectDutyCycle of a core, but never longer than maxCollectInterval.
+	// minCollectInterval is the shortest pause between two collection cycles.
 	minCollectInterval = 10 * time.Second
+	// maxCollectInterval is the longest pause between two collection cycles.
 	maxCollectInterval = 2 * time.Minute
-	collectDutyCycle   = 30
+	// collectDutyCycle is the ratio of the pause after a collection cycle to the cycle's duration. Unless
+	// maxCollectInterval applies, garbage collection therefore uses at most 1/collectDutyCycle of a core.
+	collectDutyCycle = 30
 
-	// The search for parents runs in slices, and pauses for three times as long as a slice took.
-	searchSlice       = 2 * time.Second
+	// searchSlice is the timeout for each call that searchLoop makes to ResolveOrphans.
+	searchSlice = 2 * time.Second
+	// minSearchInterval is the shortest pause between two calls to ResolveOrphans.
 	minSearchInterval = 100 * time.Millisecond
 
-	// Fetches back off exponentially while the peers return no missing content.
+	// minFetchInterval is the initial backoff between calls to Fetch, and the interval at which fetchLoop polls.
 	minFetchInterval = 2 * time.Second
+	// maxFetchInterval is the maximum backoff between calls to Fetch.
 	maxFetchInterval = 2 * time.Minute
 
-	// smallCache is the number of cached chunks up to which a request counts the coverage itself.
-	smallCache = 2048
-	// unattendedGrowth is the least growth, in bytes, after which CollectIfUnattended collects.
-	unattendedGrowth = 16 << 20
+	// maxInlineCoverageChunks is the largest number of cached chunks for which RecentCoverage counts during the call.
+	maxInlineCoverageChunks = 2048
+	// minUnattendedGrowthBytes is the minimum growth of the live token IDs between two cycles of CollectIfUnattended.
+	minUnattendedGrowthBytes = 16 << 20
 )
 
 // Source lists the chunks that are in use. *directory.Directory implements Source. The iterators may reuse the memory
 // of a hash, so a caller must copy a hash to keep it.
 type Source interface {
-	// ChunksInUse yields the hashes of the chunks that are cached, also by a silent server, or pinned.
+	// ChunksInUse yields the hashes of the chunks that are cached or pinned. That includes the chunks of servers that
+	// have stopped sending heartbeats but are still in the directory.
 	ChunksInUse() iter.Seq[[]byte]
 	// CachedChunks yields the hashes of the chunks that lookups find.
 	CachedChunks() iter.Seq[[]byte]
@@ -45,19 +50,27 @@ type Source interface {
 
 // ServeOptions configure Serve. Source is required.
 type ServeOptions struct {
+	// Source lists the chunks that garbage collection must keep and that Fetch must complete.
 	Source Source
-	// Peers returns the other replicas. nil means that there are none.
-	Peers  func() []Peer
+	// Peers returns the other replicas, from which missing content is fetched. nil disables fetching.
+	Peers func() []Peer
+	// Logger receives changes of the store's Condition and the results of fetches. nil discards them.
 	Logger hclog.Logger
 }
 
-// maintenance is the state of the background work.
+// maintenance holds the state that Serve shares with CollectIfUnattended and RecentCoverage.
 type maintenance struct {
-	mu           sync.Mutex
-	served       bool
-	collectAbove int64 // live bytes at which CollectIfUnattended collects
-	coverage     Coverage
-	large        bool // more than smallCache chunks were cached at the last count
+	// mu guards the other fields. It is acquired before the mutexes of Store.
+	mu sync.Mutex
+	// serveStarted is true once Serve has been called, which disables CollectIfUnattended.
+	serveStarted bool
+	// collectAtLiveBytes is the size of the live token IDs at which CollectIfUnattended runs its next cycle.
+	collectAtLiveBytes int64
+	// coverage is the result of the last complete count of the cached chunks.
+	coverage Coverage
+	// tooLargeToCount is true if the last count found more than maxInlineCoverageChunks cached chunks, so that
+	// RecentCoverage must not count them itself.
+	tooLargeToCount bool
 }
 
 // Serve collects garbage, searches for unknown parents, builds the fragment index and fetches missing content until ctx
@@ -65,7 +78,7 @@ type maintenance struct {
 func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	s.maintenance.mu.Lock()
-	s.maintenance.served = true
+	s.maintenance.serveStarted = true
 	s.maintenance.mu.Unlock()
 	var loops sync.WaitGroup
 	loops.Go(func() { s.collectLoop(ctx, &o) })
@@ -78,6 +91,8 @@ func (s *Store) Serve(ctx context.Context, o ServeOptions) error {
 	return nil
 }
 
+// collectLoop runs collection cycles until ctx ends. After each cycle, it updates the coverage and logs any change of
+// the store's Condition.
 func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 	logged := Healthy
 	for interval := minCollectInterval; backoff.Sleep(ctx, interval); {
@@ -102,6 +117,7 @@ func (s *Store) collectLoop(ctx context.Context, o *ServeOptions) {
 	}
 }
 
+// fragmentLoop rebuilds the fragment index each time IndexFragments requests a background rebuild, until ctx ends.
 func (s *Store) fragmentLoop(ctx context.Context) {
 	for {
 		select {
@@ -113,6 +129,8 @@ func (s *Store) fragmentLoop(ctx context.Context) {
 	}
 }
 
+// searchLoop calls ResolveOrphans in time slices of searchSlice until ctx ends. To limit CPU use, it pauses for 3 times
+// the duration of an interrupted search, or for 20 times the duration of a complete search, up to 3 slices.
 func (s *Store) searchLoop(ctx context.Context) {
 	for interval := minSearchInterval; backoff.Sleep(ctx, interval); {
 		began := time.Now()
@@ -127,6 +145,8 @@ func (s *Store) searchLoop(ctx context.Context) {
 	}
 }
 
+// fetchLoop calls Fetch until ctx ends, with exponential backoff while the peers return no new content. The backoff is
+// reset when chunks are fetched, rejected or found damaged. No fetch starts while the store has no room for a segment.
 func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	var lost uint64
 	var waited time.Duration
@@ -134,12 +154,12 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	interval := intervals.Next()
 	for backoff.Sleep(ctx, minFetchInterval) {
 		stats := s.Stats()
-		if stats.Damaged+stats.Rejected != lost && s.hasRoom() {
+		if stats.Damaged+stats.Rejected != lost && s.hasRoomForSegment() {
 			lost = stats.Damaged + stats.Rejected
 			intervals.Reset()
 			interval = intervals.Next()
 		}
-		if waited += minFetchInterval; waited < interval || !s.hasRoom() {
+		if waited += minFetchInterval; waited < interval || !s.hasRoomForSegment() {
 			continue
 		}
 		peers := o.Peers()
@@ -161,49 +181,53 @@ func (s *Store) fetchLoop(ctx context.Context, o *ServeOptions) {
 	}
 }
 
-// hasRoom reports whether the store can take another segment.
-func (s *Store) hasRoom() bool {
+// hasRoomForSegment reports whether both the budget and the backlog have room for another segment.
+func (s *Store) hasRoomForSegment() bool {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	return int64(s.inUse+1)*segmentSize <= s.opts.Budget && !s.backlogFull()
+	return int64(s.numSegments+1)*segmentSize <= s.opts.Budget && !s.backlogFull()
 }
 
-// CollectIfUnattended runs a collection cycle if the store is in memory, has grown by a quarter, and Serve has never
-// run. That bounds the store of a program that only replays a log.
+// CollectIfUnattended bounds the memory of a program that replays a log without calling Serve. It runs one collection
+// cycle if the live token IDs have grown by a quarter, and by at least 16 MiB, since its last cycle. It does nothing if
+// the store has a file or Serve has been called.
 func (s *Store) CollectIfUnattended(source Source) {
 	m := &s.maintenance
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.served || s.opts.Path != "" || s.Stats().LiveBytes < max(m.collectAbove, unattendedGrowth) {
+	threshold := max(m.collectAtLiveBytes, minUnattendedGrowthBytes)
+	if m.serveStarted || s.opts.Path != "" || s.Stats().LiveBytes < threshold {
 		return
 	}
 	s.Collect(context.Background(), source.ChunksInUse())
 	live := s.Stats().LiveBytes
-	m.collectAbove = live + max(live/4, unattendedGrowth)
+	m.collectAtLiveBytes = live + max(live/4, minUnattendedGrowthBytes)
 }
 
-// RecentCoverage returns the coverage of the cached chunks. It counts a small cache now. For a large one, it returns
-// the count of the last collection cycle, so that a status request never scans the directory.
+// RecentCoverage returns the Coverage of the cached chunks. Up to 2048 chunks (maxInlineCoverageChunks) are counted
+// during the call. For a larger cache, it returns the last complete count, which Serve updates after each collection
+// cycle, so that a status request never scans the whole directory.
 func (s *Store) RecentCoverage(source Source) Coverage {
 	m := &s.maintenance
 	m.mu.Lock()
-	large := m.large
+	large := m.tooLargeToCount
 	m.mu.Unlock()
 	if !large {
-		s.countCoverage(source, smallCache)
+		s.countCoverage(source, maxInlineCoverageChunks)
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.coverage
 }
 
-// countCoverage updates the recent coverage, unless more than limit chunks are cached.
+// countCoverage counts the cached chunks of source and saves the result for RecentCoverage. If there are more than
+// limit chunks, it stops counting and keeps the previous result. It updates maintenance.tooLargeToCount in both cases.
 func (s *Store) countCoverage(source Source, limit int64) {
-	coverage := s.coverage(source.CachedChunks(), limit+1)
+	coverage := s.measureCoverage(source.CachedChunks(), limit+1)
 	m := &s.maintenance
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.large = coverage.Cached > smallCache
+	m.tooLargeToCount = coverage.Cached > maxInlineCoverageChunks
 	if coverage.Cached <= limit {
 		m.coverage = coverage
 	}

@@ -5,19 +5,23 @@ import "slices"
 // maxPendingChanges is how many hashes a Watcher holds before it reports an overflow.
 const maxPendingChanges = 1 << 17
 
-// Watcher collects the chunks whose token IDs or parent became known, or whose token IDs were lost to damage. It does
-// not report garbage collection, which removes only chunks that no server holds.
+// Watcher queues the hashes of chunks whose token IDs, offset or parent became known, or whose token IDs were lost to
+// damage. It does not report garbage collection, which removes only chunks that no server holds.
 type Watcher struct {
+	// store is the watched store. Its mutex guards hashes and overflow.
 	store *Store
-	wake  func()
+	// wake is the callback that was passed to Store.Watch.
+	wake func()
 
-	// Store.mu guards these fields.
-	hashes   []string
+	// hashes lists the chunks that changed since the last Take, oldest first. It may contain duplicates.
+	hashes []string
+	// overflow is true if changes were discarded since the last Take, because the queue was full or the store was
+	// reset.
 	overflow bool
 }
 
-// Watch returns a new Watcher. The store calls wake when the Watcher has something to take. wake must not block, and
-// must not call the store.
+// Watch returns a new Watcher, which the caller must close. The store calls wake when the Watcher's queue becomes
+// non-empty and when the store is reset. wake runs with the store's lock held, so it must not block or call the store.
 func (s *Store) Watch(wake func()) *Watcher {
 	w := &Watcher{store: s, wake: wake}
 	s.mu.Lock()
@@ -26,8 +30,8 @@ func (s *Store) Watch(wake func()) *Watcher {
 	return w
 }
 
-// Take returns the hashes of the chunks that changed since the last call, in order. If overflow is true, any chunk may
-// have changed.
+// Take empties the queue and returns the hashes of the chunks that changed since the last call, oldest first. If
+// overflow is true, the hashes were discarded, and any chunk may have changed.
 func (w *Watcher) Take() (hashes []string, overflow bool) {
 	w.store.mu.Lock()
 	defer w.store.mu.Unlock()
@@ -36,7 +40,7 @@ func (w *Watcher) Take() (hashes []string, overflow bool) {
 	return hashes, overflow
 }
 
-// Close ends the notifications.
+// Close unregisters the Watcher from the store, which ends the notifications.
 func (w *Watcher) Close() {
 	s := w.store
 	s.mu.Lock()
