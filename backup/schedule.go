@@ -95,8 +95,9 @@ func (s *Schedule) Serve(ctx context.Context) error {
 	return nil
 }
 
-// refreshNewest finds the newest backup in the directory, records its time and size for Stats, and returns its
-// creation time, or zero if there is none. If the directory is unreadable, the previous result is returned.
+// refreshNewest finds the newest backup in the directory, records its time and size for Stats, and returns its creation
+// time. The time is zero if there is no backup, or if all backups are dated more than one interval (s.Every) in the
+// future. If the directory is unreadable, the previous result is returned.
 func (s *Schedule) refreshNewest() (newestAt time.Time) {
 	names, _, err := s.listFiles()
 	if err != nil {

@@ -124,7 +124,7 @@ func (l *loader) decodeBlock(kind byte, body []byte) error {
 }
 
 // isInOrder reports whether a block of this kind may come next. A section starts with one blockFleet and one
-// blockRefused. The remaining blocks are sorted by kind.
+// blockUnappliedCounts. The remaining blocks are sorted by kind.
 func (l *loader) isInOrder(kind byte) bool {
 	if l.lastKind < blockUnappliedCounts {
 		return kind == l.lastKind+1

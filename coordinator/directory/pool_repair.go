@@ -98,7 +98,10 @@ type RepairResult struct {
 	Changed int64
 }
 
-// Repair applies one step of a pool repair. A step of a repair that is not in progress has no effect.
+// Repair applies one step of a pool repair. A Begin step starts a repair, replacing any repair in progress, if the pool
+// is marked incomplete and the step's term and number are newer than those of the last repair. An Unlistable step
+// updates the pool's mark regardless of any repair (see markUnlistable). All other steps have no effect unless their
+// term, number and pool match the repair in progress.
 func (d *Directory) Repair(r *Repair) RepairResult {
 	d.mu.Lock()
 	defer d.mu.Unlock()

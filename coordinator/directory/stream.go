@@ -38,8 +38,9 @@ type Cursor struct {
 	Gap bool
 	// GapSince is the time of the loss that set Gap, by the server's clock, or 0 if unknown.
 	GapSince registry.Micros
-	// Missing counts the batches that never arrived, and Dropped the events that the server reported
-	// as lost. Both cover the whole incarnation, including gaps that have been repaired.
+	// Missing counts the batches that were skipped by a gap in the sequence numbers, even if they arrived later.
+	// Dropped counts the events that the server reported as lost. Both cover the whole incarnation, including gaps that
+	// have been repaired.
 	Missing, Dropped int64
 	// Reported is the server's own latest count of lost events (Batch.Dropped), or -1 if it is not known yet.
 	Reported int64
@@ -85,7 +86,8 @@ type Hole struct{ From, To StreamPosition }
 type BatchStats struct {
 	// Applied, Duplicate, Late, Stale and Refused count the batches with the Verdict of the same name.
 	Applied, Duplicate, Late, Stale, Refused uint64
-	// Missing counts the batches that never arrived, and Dropped the events that servers reported as lost.
+	// Missing counts the batches that were skipped by a gap in the sequence numbers. A skipped batch that arrives later
+	// is also counted in Late. Dropped counts the events that servers reported as lost.
 	Missing, Dropped uint64
 }
 

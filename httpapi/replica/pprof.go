@@ -94,6 +94,7 @@ type streamWriter struct {
 	timeout time.Duration
 }
 
+// Write sets the connection's write deadline to w.timeout from now, and then writes b to the response.
 func (w streamWriter) Write(b []byte) (int, error) {
 	// The error is ignored because not every writer supports deadlines.
 	_ = http.NewResponseController(w.ResponseWriter).SetWriteDeadline(time.Now().Add(w.timeout))

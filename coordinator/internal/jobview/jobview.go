@@ -14,42 +14,67 @@ import (
 
 // Phases of a move.
 const (
-	PhaseLoad   = "load"
+	// PhaseLoad is the first phase of a move, in which the target server loads the prompt's chunks.
+	PhaseLoad = "load"
+	// PhaseDelete is the second phase of a move, in which the source server deletes its copies.
 	PhaseDelete = "delete"
 )
 
-// Move is the progress report of a move. See servers.Moved for its fields.
+// Move is the progress report of a move, which transfers a prompt's chunks from a source MP server to a target. Its
+// JSON encoding matches servers.Moved.
 type Move struct {
-	Phase   string `json:"phase"`
-	Chunks  int64  `json:"requested"`
-	Loaded  int64  `json:"loaded"`
-	Missing int64  `json:"missing"`
-	Deleted int64  `json:"deleted"`
-	Skipped int64  `json:"skipped"`
-	Error   string `json:"error"`
+	// Phase is PhaseLoad or PhaseDelete.
+	Phase string `json:"phase"`
+	// Chunks is the number of chunks in the prompt.
+	Chunks int64 `json:"requested"`
+	// Loaded is the number of keys that the target has reported as stored.
+	Loaded int64 `json:"loaded"`
+	// Missing is the number of keys that the target lacks.
+	Missing int64 `json:"missing"`
+	// Deleted is the number of keys that the source has deleted.
+	Deleted int64 `json:"deleted"`
+	// Skipped is the number of keys that the source has kept, because they were locked or because the target's copy may
+	// be temporary.
+	Skipped int64 `json:"skipped"`
+	// Error explains why the move failed. It is empty if the move is running or has succeeded.
+	Error string `json:"error"`
 
+	// Unconfirmed is the number of keys that the target had before the move and that may be temporary.
 	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
-// Copy is the progress report of a drain or warm-up. See servers.Copied for its fields.
+// Copy is the progress report of a drain or warm-up. Its JSON encoding matches servers.Copied.
 type Copy struct {
-	Copied          int64     `json:"copied_bytes"`
-	Left            int64     `json:"left_bytes"`
-	Unsaved         []Unsaved `json:"unsaved"`
-	SavedFraction   *float64  `json:"saved_fraction,omitempty"`
-	IndexIncomplete bool      `json:"index_incomplete,omitempty"`
-	FailureReason   string    `json:"failure_reason,omitempty"`
-	Error           string    `json:"error,omitempty"`
+	// Copied is the number of bytes that target servers have loaded and reported. It never decreases.
+	Copied int64 `json:"copied_bytes"`
+	// Left is the number of bytes that have been neither copied nor skipped.
+	Left int64 `json:"left_bytes"`
+	// Unsaved lists the data that the job has skipped, by reason.
+	Unsaved []Unsaved `json:"unsaved"`
+	// SavedFraction is the fraction of the bytes held only by the drained server that is now confirmed on other
+	// servers. It is nil for a warm-up.
+	SavedFraction *float64 `json:"saved_fraction,omitempty"`
+	// IndexIncomplete is true if cache events of the drained server were lost, so that the server may hold chunks that
+	// the directory does not list.
+	IndexIncomplete bool `json:"index_incomplete,omitempty"`
+	// FailureReason is a stable, machine-readable code for the cause of a failure.
+	FailureReason string `json:"failure_reason,omitempty"`
+	// Error explains why the job failed. It is empty if the job is running or has succeeded.
+	Error string `json:"error,omitempty"`
 }
 
-// Unsaved is the amount that a job has given up for one reason.
+// Unsaved is the amount of data that a drain or warm-up has skipped for one reason.
 type Unsaved struct {
+	// Reason states why the data was not copied.
 	Reason string `json:"reason"`
-	Keys   int64  `json:"keys"`
-	Bytes  int64  `json:"bytes"`
+	// Keys is the number of skipped keys.
+	Keys int64 `json:"keys"`
+	// Bytes is the total size of the skipped keys.
+	Bytes int64 `json:"bytes"`
 }
 
-// Message explains why a job failed. It is empty for a job that runs or has succeeded.
+// Message returns a human-readable explanation of why a job failed or was cancelled. It returns "" for a job that is
+// running or has succeeded.
 func Message(j *directory.Job) string {
 	switch j.Result.Cause {
 	case directory.CauseCancelled:
@@ -75,6 +100,7 @@ func Report(j *directory.Job) []byte {
 	return encoded
 }
 
+// moveReport returns the progress report of a job of kind registry.CommandMove.
 func moveReport(j *directory.Job) Move {
 	p := &j.MoveProgress
 	report := Move{
@@ -94,6 +120,7 @@ func moveReport(j *directory.Job) Move {
 	return report
 }
 
+// copyReport returns the progress report of a drain or warm-up job.
 func copyReport(j *directory.Job) Copy {
 	p := &j.CopyProgress
 	report := Copy{
@@ -113,12 +140,15 @@ func copyReport(j *directory.Job) Copy {
 	return report
 }
 
-// State returns the state of a job as an operation.
+// State returns the operation state that GET /events shows for a job: the final state of a finished job, and
+// registry.EventRunning otherwise.
 func State(j *directory.Job) registry.EventState {
 	return cmp.Or(j.Result.State, registry.EventRunning)
 }
 
-// Event returns a job as an operation. The detail of a finished job is its Report.
+// Event converts a job to the operation record that GET /events lists. For a finished job, Detail holds the job's
+// Report. The NumTokens fields do not count tokens: they hold bytes for a drain or warm-up, and keys for a move. For a
+// move, Workers lists the target with its loaded keys and then the source with its deleted keys.
 func Event(j *directory.Job) registry.Event {
 	event := registry.Event{
 		ID:          j.ID,

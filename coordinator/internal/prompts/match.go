@@ -10,61 +10,84 @@ import (
 
 // Selector selects the chunks that Match considers.
 type Selector struct {
+	// Space is the namespace to search: the model, cache salt and tags.
 	chunks.Space
-	World int // world size of the engine; 0 matches any
-	// ExactTags turns off the matching of deployment tags that Space does not name (see chunks.Tags.Selects).
+	// World is the world size (number of ranks) of the engine. 0 matches any world size.
+	World int
+	// ExactTags restricts the match to chunks with exactly Space.Tags. If it is false, variants with additional
+	// deployment tags also match (see chunks.Tags.Selects).
 	ExactTags bool
 }
 
 // ServerMatch is the prefix that the engines of one MP server can load. All lengths are in chunks.
 type ServerMatch struct {
-	ID         string
+	// ID is the instance ID of the MP server.
+	ID string
+	// Registered is true if the server is currently registered with the coordinator.
 	Registered bool
 
-	// Usable is the prefix for an engine with an empty GPU cache, from the server and the shared pools that it mounts.
+	// Usable is the prefix that an engine with an empty GPU cache can load from the server and the shared pools that
+	// the server mounts.
 	Usable int
-	// Shared is the longest prefix in a single one of these pools.
+	// Shared is the longest prefix in any single shared pool that the server mounts. It is at most Usable.
 	Shared int
-	// L1 and L2 are the prefixes in one of the server's own tiers alone.
+	// L1 and L2 are the prefixes that the server holds in its own L1 alone and in its own L2 alone.
 	L1, L2 int
 	// Served is the longest prefix that ends in the server's own chunks or depends on them. The prefix may start in a
-	// shared pool or in the GPU memory of one of the server's engines. Tags are those of the variant with that prefix.
+	// shared pool or in the GPU memory of one of the server's engines.
 	Served int
-	Tags   chunks.Tags
+	// Tags identifies the variant with the prefix of length Served.
+	Tags chunks.Tags
 
-	// The server's sources in the current coverage, as indexes in chunks.Coverage.Owners.
-	own   int // noOwner if the server holds nothing
+	// own is the server's index in the Owners of the current coverage, or noOwner.
+	own int
+	// pools holds the indexes of the server's shared pools in the Owners of the current coverage.
 	pools []int
-	// current is the server's prefix in the current coverage, from all of its sources.
+	// current is the server's prefix in the current coverage, from its own tiers and its shared pools combined.
 	current chunks.Prefix
 }
 
+// noOwner is the value of ServerMatch.own for a server that holds no chunk of the current coverage.
 const noOwner = -1
 
-// PoolMatch is the prefix in one shared pool, in chunks.
+// PoolMatch is the longest prefix of the prompt that one shared pool holds.
 type PoolMatch struct {
+	// Backend is the name of the pool's L2 backend.
 	Backend string
-	Chunks  int
-	Tags    chunks.Tags // of the variant with that prefix
+	// Chunks is the length of the prefix in chunks.
+	Chunks int
+	// Tags identifies the variant with the longest prefix.
+	Tags chunks.Tags
 }
 
-// scratch is the memory that Match reuses.
+// scratch holds the working memory of Match, which is reused between calls to avoid allocations.
 type scratch struct {
-	coverage    chunks.Coverage
-	variants    []chunks.Tags
-	serverIndex map[string]int // server ID -> index in Search.Servers
-	sources     []int
-	prefixes    []chunks.Prefix
-	longestL1   map[int]int // first chunk -> longest continuation in the L1 of any server
+	// coverage is the current coverage, which chunks.Table.Cover fills before each call to addCoverage.
+	coverage chunks.Coverage
+	// variants holds the tags of the variants to search.
+	variants []chunks.Tags
+	// serverIndex maps a server ID to the server's index in Search.Servers.
+	serverIndex map[string]int
+	// sources is the buffer for the result of sourcesOf.
+	sources []int
+	// prefixes is the buffer in which limitToMultiNodeEngines collects the prefixes of multi-node servers.
+	prefixes []chunks.Prefix
+	// longestL1 caches the results of longestInL1 for the current coverage, by start chunk.
+	longestL1 map[int]int
 }
 
 // matcher holds the inputs of one call to Match.
 type matcher struct {
+	// Search holds the prompt's hashes and receives the results.
 	*Search
+	// directory is the directory that is searched.
 	directory Directory
-	members   *directory.Members
-	engines   []routers.EnginePrefix
-	tags      chunks.Tags // of the current coverage
+	// members lists the registered servers and the shared pools that they mount.
+	members *directory.Members
+	// engines holds the caller's engine prefixes, which Match updates in place.
+	engines []routers.EnginePrefix
+	// tags identifies the variant of the current coverage.
+	tags chunks.Tags
 }
 
 // Match computes the usable prefix of the prompt that Hash has put into s. It fills s.Servers and s.Pools, and extends
@@ -108,8 +131,9 @@ func (f *Finder) Match(selector Selector, engines []routers.EnginePrefix, s *Sea
 	}
 }
 
-// distrustConnectors clears TrustConnector wherever the directory is the authority. An engine's connector stays trusted
-// only if the engine's server is registered and has never reported, or if no server has ever reported.
+// distrustConnectors clears TrustConnector for each engine for which the directory overrides the chunks that LMCache's
+// connector has published. An engine with a registered server keeps TrustConnector only if that server has never
+// reported cache events. Any other engine keeps it only if no server has ever reported cache events.
 func (m *matcher) distrustConnectors() {
 	checkedFleet, fleetHasReported := false, false
 	for i := range m.engines {
@@ -140,7 +164,8 @@ func (m *matcher) anyServerHasReported() bool {
 	return false
 }
 
-// addCoverage merges the current coverage into the results.
+// addCoverage merges the current coverage into the results for servers, pools and engines. Each result keeps its
+// longest prefix over all coverages.
 func (m *matcher) addCoverage() {
 	if len(m.coverage.Owners) == 0 {
 		return
@@ -160,7 +185,8 @@ func (m *matcher) addCoverage() {
 	}
 }
 
-// assignSources sets the sources of each server, and records the prefixes of the shared pools.
+// assignSources sets ServerMatch.own and ServerMatch.pools from the owners of the current coverage, and adds results
+// for new servers. It also records the prefix of each shared pool.
 func (m *matcher) assignSources() {
 	for i := range m.Servers {
 		m.Servers[i].own, m.Servers[i].pools = noOwner, m.Servers[i].pools[:0]
@@ -179,7 +205,8 @@ func (m *matcher) assignSources() {
 	}
 }
 
-// server returns the result for a server, and adds it if necessary. The pointer is valid until the next call.
+// server returns the entry of m.Servers for a server ID, and appends an entry if there is none. The pointer is valid
+// until the next call.
 func (m *matcher) server(id string) *ServerMatch {
 	i, found := m.serverIndex[id]
 	if !found {
@@ -191,6 +218,8 @@ func (m *matcher) server(id string) *ServerMatch {
 	return &m.Servers[i]
 }
 
+// addPool records a prefix of numChunks chunks of the current variant for a shared pool, if that prefix is longer than
+// the pool's previous result.
 func (m *matcher) addPool(backend string, numChunks int) {
 	pool := PoolMatch{Backend: backend, Chunks: numChunks, Tags: m.tags}
 	i := slices.IndexFunc(m.Pools, func(p PoolMatch) bool { return p.Backend == backend })
@@ -202,7 +231,8 @@ func (m *matcher) addPool(backend string, numChunks int) {
 	}
 }
 
-// sourcesOf returns the owners from which a server can load. The slice is valid until the next call.
+// sourcesOf returns the indexes in the current coverage's Owners from which a server can load: its shared pools and the
+// server itself. The slice is valid until the next call.
 func (m *matcher) sourcesOf(server *ServerMatch) []int {
 	m.sources = append(m.sources[:0], server.pools...)
 	if server.own != noOwner {
@@ -211,8 +241,8 @@ func (m *matcher) sourcesOf(server *ServerMatch) []int {
 	return m.sources
 }
 
-// limitToMultiNodeEngines reduces the current prefix of each server of a multi-node engine to what all of the engine's
-// servers hold.
+// limitToMultiNodeEngines reduces the current prefix of each server of a multi-node engine to the prefix that all of
+// the engine's servers hold. It appends the servers that hold more to m.Shortfalls.
 func (m *matcher) limitToMultiNodeEngines() {
 	m.prefixes = m.prefixes[:0]
 	for i := range m.Servers {
@@ -232,7 +262,8 @@ func (m *matcher) limitToMultiNodeEngines() {
 	}
 }
 
-// addServer merges a server's current prefix into its result.
+// addServer raises a server's Usable, Shared, L1, L2 and Served to their values in the current coverage, where those
+// are longer.
 func (m *matcher) addServer(server *ServerMatch) {
 	usable, own := server.current.Chunks, server.current
 	server.Usable = max(server.Usable, usable)
@@ -253,13 +284,19 @@ func (m *matcher) addServer(server *ServerMatch) {
 	m.addServed(server, own.Chunks)
 }
 
+// addServed sets a server's Served to numChunks and its Tags to the current variant, if numChunks exceeds Served.
 func (m *matcher) addServed(server *ServerMatch, numChunks int) {
 	if numChunks > server.Served {
 		server.Served, server.Tags = numChunks, m.tags
 	}
 }
 
-// extendEngine continues an engine's GPU prefix with the current coverage.
+// extendEngine raises an engine's CPU and Disk prefixes, in tokens, by the chunks of the current coverage that the
+// engine can load after its GPU prefix. All of the engine's servers must be registered and able to load those chunks.
+// It also updates the engine's Suspect flag and the servers' Served.
+//
+// If the engine's server is unknown and its connector is not trusted, the connector's prefix counts only as far as some
+// registered server holds the chunks in L1.
 func (m *matcher) extendEngine(e *routers.EnginePrefix) {
 	start := e.GPU / m.Size
 	if e.Server == "" {
@@ -308,11 +345,14 @@ func (m *matcher) registeredServer(id string) *ServerMatch {
 	return nil
 }
 
+// continuation returns the prefix that a server reaches in the current coverage if the first start chunks are already
+// available. The lengths count from the beginning of the prompt.
 func (m *matcher) continuation(server *ServerMatch, start int) chunks.Prefix {
 	return m.coverage.Extend(start, m.sourcesOf(server)...)
 }
 
-// longestInL1 returns the end of the longest run of chunks from start on in the L1 of any registered server.
+// longestInL1 returns the longest prefix, in chunks, that the L1 of any registered server reaches in the current
+// coverage if the first start chunks are already available.
 func (m *matcher) longestInL1(start int) int {
 	longest, found := m.longestL1[start]
 	if found {

@@ -6,11 +6,17 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 )
 
-// ChooseVariant returns the tags of the variant that a move or a prefetch to the target server applies to. An MP
-// server needs exact tags, but the caller may have left out deployment tags. source is "" for a prefetch.
+// ChooseVariant returns the tags of the variant that a move or a prefetch to the target server applies to. An MP server
+// needs exact tags, but the caller may have left out deployment tags. source and target are server IDs, and source is
+// "" for a prefetch.
 //
-// Among the stored variants of the prompt, the order of preference is: the source has it in L1, the target already
-// holds chunks with the same deployment tags, and it is the longest. Without a stored variant, the result is p.Tags.
+// The stored variants of the prompt are ranked by these criteria, in order:
+//   - The source has a prefix of the variant in L1.
+//   - The target already holds chunks with the variant's deployment tags.
+//   - The variant has the longest prefix in the source's L1.
+//   - The variant has the longest prefix on any server or in any shared pool.
+//
+// If no variant of the prompt is stored, the result is p.Tags.
 func (f *Finder) ChooseVariant(p chunks.Prompt, source, target string) chunks.Tags {
 	table := f.directory.Chunks()
 	variants := table.Variants(p.Space, nil)

@@ -7,6 +7,7 @@ import (
 
 // Policy is a routing policy. The names appear in the JSON output of kvctrld bench trace, so they must not change.
 type Policy interface {
+	// Name returns the label that identifies the policy in benchmark results.
 	Name() string
 	// Choose returns the index of the server for a request. queryFailed is true if the policy needs cache information
 	// and had to choose without it.
@@ -16,7 +17,7 @@ type Policy interface {
 // RoundRobin sends each request to the next server.
 type RoundRobin struct{ requests int }
 
-// Name implements Policy.
+// Name returns the label of the round-robin policy in benchmark results.
 func (*RoundRobin) Name() string { return "in turn" }
 
 // Choose implements Policy.
@@ -28,7 +29,7 @@ func (p *RoundRobin) Choose(_ context.Context, f *Fleet, _ *Request, _ []int64) 
 // FirstBlockHash sends all prompts with the same first block to the same server.
 type FirstBlockHash struct{}
 
-// Name implements Policy.
+// Name returns the label of the first-block hash policy in benchmark results.
 func (FirstBlockHash) Name() string { return "by the hash of the first block" }
 
 // Choose implements Policy.
@@ -39,7 +40,7 @@ func (FirstBlockHash) Choose(_ context.Context, f *Fleet, request *Request, _ []
 // Oracle inspects the actual contents of all servers, and chooses the server that would finish the request first.
 type Oracle struct{}
 
-// Name implements Policy.
+// Name returns the label of the oracle policy in benchmark results.
 func (Oracle) Name() string { return "perfect knowledge" }
 
 // Choose implements Policy.
@@ -55,7 +56,7 @@ type Query struct {
 	RouterRestarts []time.Duration
 }
 
-// Name implements Policy.
+// Name returns the label of the POST /query policy in benchmark results.
 func (*Query) Name() string { return "POST /query" }
 
 // Choose implements Policy.
