@@ -9,7 +9,9 @@ import (
 
 var _ routers.AncestorSource = (*Feed)(nil)
 
-// Ancestor implements routers.AncestorSource.
+// Ancestor implements routers.AncestorSource. It returns the parent and the token count of a chunk, and whether a
+// shared L2 pool that all of the given servers mount holds the chunk. It returns false if the prefix store does not
+// know the chunk or its parent.
 func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor, bool) {
 	width := min(f.hashWidth, len(id.Hash))
 	hash, tags := id.Hash[:width], id.Hash[width:] // see namespace.chunkKey
@@ -17,7 +19,7 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 	if !found || !info.ParentKnown {
 		return routers.Ancestor{}, false
 	}
-	model, _ := routers.SplitAdapter(id.Model)
+	model, _ := routers.SplitLoRATag(id.Model)
 	space := chunks.Space{Model: model, Salt: id.Salt, Tags: chunks.Tags(tags)}
 	ancestor := routers.Ancestor{
 		NumTokens: info.NumTokens, ChunkHash: hash, InSharedPool: f.isInSharedPool(space, []byte(hash), servers),
@@ -28,13 +30,14 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 	return ancestor, true
 }
 
-// isInSharedPool reports whether a pool that all of the servers mount holds a chunk.
+// isInSharedPool reports whether a shared L2 pool that all of the given servers mount holds all ranks of at least one
+// object group of a chunk. space and hash identify the chunk, and servers holds server IDs.
 func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string) bool {
 	mounts, table := f.directory.Members().Mounts, f.directory.Chunks()
 	if len(mounts) == 0 {
 		return false
 	}
-	isCommonPool := func(holder chunks.Whole) bool {
+	isCommonPool := func(holder chunks.CompleteGroups) bool {
 		return holder.Shared && !slices.ContainsFunc(servers, func(id string) bool {
 			_, mounted := slices.BinarySearch(mounts[holder.Name], id)
 			return !mounted
@@ -44,8 +47,8 @@ func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string)
 		if parts[0].Width != len(hash) {
 			continue
 		}
-		var holders [1][]chunks.Whole
-		table.Wholes(parts, hash, holders[:])
+		var holders [1][]chunks.CompleteGroups
+		table.FindCompleteGroups(parts, hash, holders[:])
 		if slices.ContainsFunc(holders[0], isCommonPool) {
 			return true
 		}

@@ -91,7 +91,7 @@ func BenchmarkApply(b *testing.B) {
 				defer func() { stop(); <-ended }()
 			}
 			hashes := make([]byte, 32*keys)
-			part := chunks.World(chunks.Family{Model: "m", Width: 32}, 1)[0]
+			part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, 1)[0]
 			seq, spent := int64(0), int64(0)
 			runtime.LockOSThread()
 			defer runtime.UnlockOSThread()
@@ -106,7 +106,7 @@ func BenchmarkApply(b *testing.B) {
 				f.Apply(&directory.Batch{Holder: location{server: "a"}.holder(), Seq: seq, Type: directory.Store,
 					Families: []chunks.Family{part.Family},
 					Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Hashes: hashes}}})
-				f.Applied()
+				f.NotifyWatcher()
 				spent += threadCPUTime() - start
 			}
 			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/keys, "ns/event")

@@ -10,40 +10,55 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// anyTier is the index in chunks.Whole.Groups of the groups that are stored in L1 and L2 combined.
+// anyTier is the index of the element of chunks.CompleteGroups.Groups that covers L1 and L2 combined. The other
+// elements are indexed by chunks.Tier.
 const anyTier = 0
 
-// copyBuilder converts the holders of a chunk into the copies that routers are offered. Adjacent chunks of a
-// prompt almost always have the same holders, so the builder caches its last result.
+// copyBuilder converts the holders of a chunk (servers and shared L2 pools) into the list of routers.Copy values that
+// is published for the chunk, with one element per server. Call add for each holder, and then build. Adjacent chunks of
+// a prompt almost always have the same holders, so the builder caches its last result.
 type copyBuilder struct {
+	// members says which servers are registered and which shared pools they mount.
 	members *directory.Members
-	seed    maphash.Seed
-	holders []holder // added since the last build
+	// seed is the seed of the checksums.
+	seed maphash.Seed
+	// holders holds the holders that were added since the last build.
+	holders []holder
 
-	// The input and the result of the last build.
-	lastHolders  []holder
-	lastCopies   []routers.Copy
+	// lastHolders is the input from which lastCopies was computed.
+	lastHolders []holder
+	// lastCopies is the result of the last build.
+	lastCopies []routers.Copy
+	// lastChecksum is the checksum of lastCopies.
 	lastChecksum uint64
 }
 
 // holder is a server or a shared pool that has a chunk.
 type holder struct {
-	name   string // server ID, or the backend of a shared pool
+	// name is the server's ID, or the backend name of the shared pool.
+	name string
+	// shared is true for a shared pool.
 	shared bool
-	tiers  routers.Tiers
+	// tiers is the set of tiers in which the holder has the chunk: CPU for L1, and Disk for L2.
+	tiers routers.Tiers
 }
 
+// newCopyBuilder returns a builder with a random checksum seed. Call setMembers before the first build.
 func newCopyBuilder() *copyBuilder { return &copyBuilder{seed: maphash.MakeSeed()} }
 
-// setMembers sets the fleet's membership and invalidates the cached result.
+// setMembers sets the summary of registered servers and pool mounts that build uses. It discards the cached result and
+// any added holders.
 func (b *copyBuilder) setMembers(members *directory.Members) {
 	*b = copyBuilder{members: members, seed: b.seed}
 }
 
-// add adds a holder of the current chunk. A holder that has all groups counts in the tiers that have all groups.
-// Any other holder counts in the tiers that have one of its usable groups (see hybridIndex). A chunk that is
-// complete only in L1 and L2 combined counts as Disk.
-func (b *copyBuilder) add(h *chunks.Whole, allGroups, usableGroups uint32) {
+// add adds a server or shared pool that holds the current chunk, and determines its tiers. allGroups is the bit mask of
+// the model's object groups, and usableGroups is the mask of those in which the holder's copy is usable (see
+// hybridIndex).
+//
+// A holder that has all groups counts in the tiers that have all groups. Any other holder counts in the tiers that have
+// one of its usable groups. A chunk that is complete only in L1 and L2 combined counts as Disk.
+func (b *copyBuilder) add(h *chunks.CompleteGroups, allGroups, usableGroups uint32) {
 	isIn := func(tier chunks.Tier) bool {
 		if h.Groups[anyTier] == allGroups {
 			return h.Groups[tier] == allGroups
@@ -57,14 +72,14 @@ func (b *copyBuilder) add(h *chunks.Whole, allGroups, usableGroups uint32) {
 			tiers |= routers.Disk
 		}
 	}
-	b.holders = append(b.holders, holder{h.Name, h.Shared, tiers})
+	b.holders = append(b.holders, holder{name: h.Name, shared: h.Shared, tiers: tiers})
 }
 
-// build returns the copies of the current chunk, sorted by server, and starts the next chunk. The slice is
-// immutable. The checksum is 0 if and only if there are no copies.
+// build returns the copies of the holders that were added since the previous build, sorted by server, and clears those
+// holders. The caller must not modify the slice. The checksum is 0 if and only if there are no copies.
 func (b *copyBuilder) build() (copies []routers.Copy, checksum uint64) {
 	if !slices.Equal(b.holders, b.lastHolders) {
-		b.lastCopies = b.copiesOf(b.holders)
+		b.lastCopies = b.routableCopies(b.holders)
 		b.lastChecksum = b.checksum(b.lastCopies)
 		b.holders, b.lastHolders = b.lastHolders, b.holders
 	}
@@ -72,7 +87,10 @@ func (b *copyBuilder) build() (copies []routers.Copy, checksum uint64) {
 	return b.lastCopies, b.lastChecksum
 }
 
-func (b *copyBuilder) copiesOf(holders []holder) []routers.Copy {
+// routableCopies returns one copy for each routable server (see isRoutable) that is among the holders or mounts a
+// shared pool among them, sorted by server ID. The tiers of a server's holders are merged. A shared pool is ignored if
+// every server with an L2 mounts it.
+func (b *copyBuilder) routableCopies(holders []holder) []routers.Copy {
 	var copies []routers.Copy
 	add := func(server string, tiers routers.Tiers) {
 		if b.isRoutable(server) {
@@ -104,12 +122,14 @@ func (b *copyBuilder) copiesOf(holders []holder) []routers.Copy {
 	return merged
 }
 
-// isRoutable reports whether routers may receive events for a server. An unverified server may belong to another
-// cluster, and a drained server is about to stop.
+// isRoutable reports whether a server's chunks may be published to routers: the server must be registered, verified and
+// not drained. A server is unverified until it registers after a restore from a backup, and may belong to another
+// cluster. A drained server is about to stop.
 func (b *copyBuilder) isRoutable(server string) bool {
 	return b.members.IDs[server] && !b.members.Unverified[server] && !b.members.Drained[server]
 }
 
+// checksum returns a hash of copies with which a subscription detects changes. It is 0 if and only if copies is empty.
 func (b *copyBuilder) checksum(copies []routers.Copy) uint64 {
 	if len(copies) == 0 {
 		return 0

@@ -66,11 +66,12 @@ func TestFindAndExtend_AgreesWithReferenceModel(t *testing.T) {
 				gpu := rnd.IntN(len(ids))
 				engines = append(engines, routers.EnginePrefix{Server: server, GPU: gpu, CPU: gpu, Disk: gpu})
 			}
-			q := routers.Question{Tokens: ids, Model: "m", Tags: request.tags}
+			q := routers.Query{Tokens: ids, Model: "m", Tags: request.tags}
 			found := f.feed().FindAndExtend(&q, engines, nil)
 			for _, server := range []string{"a", "b"} {
 				withoutGPU := routers.EnginePrefix{Server: server}
-				if i := slices.IndexFunc(found, func(r routers.Reach) bool { return r.Server == server }); i >= 0 {
+				i := slices.IndexFunc(found, func(r routers.PrefixMatch) bool { return r.Server == server })
+				if i >= 0 {
 					withoutGPU.CPU, withoutGPU.Disk = found[i].CPU, found[i].Disk
 				}
 				engines = append(engines, withoutGPU)

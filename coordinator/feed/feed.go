@@ -22,13 +22,18 @@ type Options struct {
 	TextMemory int64
 }
 
-// Feed is the coordinator plane's interface to routers.
+// Feed gives KV-cache-aware routers access to this replica's directory. It answers which MP servers hold a prefix of a
+// prompt (Find), and streams the locations of all chunks (FollowPlacements).
 //
 // Concurrency: all methods may be called from any goroutine.
 type Feed struct {
-	directory    chunkDirectory
-	prompts      *prompts.Finder
-	hashWidth    int // bytes in a chunk hash
+	// directory is this replica's state of the coordinator plane.
+	directory chunkDirectory
+	// prompts hashes prompts into chunks and matches them against the directory.
+	prompts *prompts.Finder
+	// hashWidth is the length of a chunk hash in bytes.
+	hashWidth int
+	// learnEnabled is true if Learn stores token IDs. Otherwise Learn only computes hashes.
 	learnEnabled bool
 
 	// tokenIDsLost is set when the token IDs of a published chunk turn out to be missing. The subscription
@@ -82,14 +87,16 @@ func (f *Feed) Learn(parent string, tokens []uint32) (hash string) {
 	return string(f.directory.Prefixes().Learn([]byte(parent), tokens))
 }
 
-// TokenIDs implements routers.LazySource.
-func (f *Feed) TokenIDs(id routers.ChunkID) (routers.Text, bool) {
+// TokenIDs implements routers.LazySource. It returns the token IDs of a chunk from the prefix store, and may read from
+// disk. If they are missing, it returns false and makes the subscription rescan the directory, which retracts the
+// chunk.
+func (f *Feed) TokenIDs(id routers.ChunkID) (routers.PackedTokens, bool) {
 	hash := id.Hash[:min(f.hashWidth, len(id.Hash))] // without the tags; see namespace.chunkKey
 	packed, width, ok := f.directory.Prefixes().AppendPacked(nil, []byte(hash))
 	if !ok {
 		f.tokenIDsLost.Store(true)
 		f.directory.NotifyWatcher() // wakes the subscription
-		return routers.Text{}, false
+		return routers.PackedTokens{}, false
 	}
-	return routers.Text{Packed: packed, Width: width}, true
+	return routers.PackedTokens{Packed: packed, Width: width}, true
 }

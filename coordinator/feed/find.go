@@ -8,27 +8,35 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
+// searchPool holds *prompts.Search values, so that lookups reuse their buffers for hashes and results.
 var searchPool = sync.Pool{New: func() any { return new(prompts.Search) }}
 
-// Knows implements routers.Finder.
+// Knows implements routers.Finder. It reports whether the directory has seen any chunk of the model, which
+// distinguishes an unknown model from a cache miss.
 func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(model) }
 
-// Find implements routers.Finder. It reports only registered servers. The query does not identify an engine, so a
-// prefix of any world size and any variant matches. A LoRA adapter's chunks are selected by q.Tags, not by q.LoRA.
-func (f *Feed) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
+// Find implements routers.Finder. For each registered MP server that holds a prefix of q's prompt, it appends the
+// length of that prefix in tokens per tier to into, and returns the extended slice.
+//
+// The query does not identify an engine, so a prefix of any world size and any variant matches. A LoRA adapter's chunks
+// are selected by q.Tags, not by q.LoRA.
+func (f *Feed) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return f.FindAndExtend(q, nil, into)
 }
 
-// lacksAdapterTag reports whether a query names a LoRA adapter without the tag that selects the adapter's chunks.
-// LMCache 0.5.7 has no tags, and stores the chunks of an adapter under the base model. Once a chunk of the model has
-// an adapter tag, the fleet runs a later version, and the chunks without that tag belong to the base model only.
-func (f *Feed) lacksAdapterTag(q *routers.Question) bool {
+// lacksAdapterTag reports whether a query names a LoRA adapter but has no LoRA tag, although the model has chunks with
+// such a tag. Such a query must match nothing, because the untagged chunks then belong to the base model only. LMCache
+// 0.5.7 has no tags and stores an adapter's chunks under the base model, so with that version the result is always
+// false.
+func (f *Feed) lacksAdapterTag(q *routers.Query) bool {
 	return q.LoRA != "" && q.Tags[routers.TagLoRA] == "" && f.directory.Chunks().HasAdapterChunks(q.Model)
 }
 
-// FindAndExtend implements routers.PrefixExtender.
-func (f *Feed) FindAndExtend(q *routers.Question, engines []routers.EnginePrefix,
-	into []routers.Reach) []routers.Reach {
+// FindAndExtend implements routers.PrefixExtender. It appends the same matches to into as Find does. It also updates
+// each element of engines in place, extending the prefix that the engine has cached by the chunks that the engine can
+// load from its MP servers.
+func (f *Feed) FindAndExtend(q *routers.Query, engines []routers.EnginePrefix,
+	into []routers.PrefixMatch) []routers.PrefixMatch {
 	tokens := q.Tokens
 	if !f.Knows(q.Model) || f.lacksAdapterTag(q) {
 		if len(engines) == 0 {
@@ -44,7 +52,7 @@ func (f *Feed) FindAndExtend(q *routers.Question, engines []routers.EnginePrefix
 	f.prompts.Match(prompts.Selector{Space: space}, engines, search)
 	for i := range search.Servers {
 		if server := &search.Servers[i]; server.Registered && server.Usable > 0 {
-			into = append(into, routers.Reach{
+			into = append(into, routers.PrefixMatch{
 				Holder: routers.Holder{Server: server.ID},
 				CPU:    server.L1 * search.Size,
 				Disk:   server.Usable * search.Size,

@@ -16,8 +16,8 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-func reach(server string, cpu, disk, shared int) routers.Reach {
-	return routers.Reach{Holder: routers.Holder{Server: server}, CPU: cpu * size, Disk: disk * size,
+func reach(server string, cpu, disk, shared int) routers.PrefixMatch {
+	return routers.PrefixMatch{Holder: routers.Holder{Server: server}, CPU: cpu * size, Disk: disk * size,
 		Shared: shared * size}
 }
 
@@ -34,14 +34,14 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 	f.store(location{server: "c", model: "m", tags: revision}, ids)
 	for _, c := range []struct {
 		tags map[string]string
-		want []routers.Reach
+		want []routers.PrefixMatch
 	}{
-		{nil, []routers.Reach{reach("a", 1, 1, 0), reach("c", 3, 3, 0)}},
-		{lora, []routers.Reach{reach("b", 2, 2, 0)}},
-		{revision, []routers.Reach{reach("c", 3, 3, 0)}},
+		{nil, []routers.PrefixMatch{reach("a", 1, 1, 0), reach("c", 3, 3, 0)}},
+		{lora, []routers.PrefixMatch{reach("b", 2, 2, 0)}},
+		{revision, []routers.PrefixMatch{reach("c", 3, 3, 0)}},
 		{map[string]string{"lora": "5b0c", "revision": "8a72"}, nil},
 	} {
-		if got := feed.Find(&routers.Question{Tokens: ids, Model: "m", Tags: c.tags}, nil); !slices.Equal(got, c.want) {
+		if got := feed.Find(&routers.Query{Tokens: ids, Model: "m", Tags: c.tags}, nil); !slices.Equal(got, c.want) {
 			t.Errorf("tags %v: got %+v, want %+v", c.tags, got, c.want)
 		}
 	}
@@ -55,7 +55,7 @@ func TestFeed_SeparatesChunksByTags(t *testing.T) {
 	}
 	await := func(want string) {
 		t.Helper()
-		f.Applied() // as the log does
+		f.NotifyWatcher() // as the log does
 		for deadline := time.Now().Add(testTimeout); chunksPerServer() != want; time.Sleep(time.Millisecond) {
 			if time.Now().After(deadline) {
 				t.Fatalf("got chunks per server %s, want %s", chunksPerServer(), want)
@@ -88,21 +88,22 @@ func TestFind_ReportsLongestPrefixPerRegisteredServer(t *testing.T) {
 
 	for _, c := range []struct {
 		model, salt string
-		want        []routers.Reach
+		want        []routers.PrefixMatch
 	}{
-		{"m", "", []routers.Reach{reach("a", 3, 5, 0), reach("b", 2, 4, 4), reach("c", 0, 4, 4)}},
-		{"m", "tenant", []routers.Reach{reach("c", 6, 6, 0)}},
-		{"groups", "", []routers.Reach{reach("d", 2, 2, 0)}},
-		{"x", "", []routers.Reach{reach("b", 0, 1, 1), reach("c", 0, 1, 1)}},
+		{"m", "", []routers.PrefixMatch{reach("a", 3, 5, 0), reach("b", 2, 4, 4), reach("c", 0, 4, 4)}},
+		{"m", "tenant", []routers.PrefixMatch{reach("c", 6, 6, 0)}},
+		{"groups", "", []routers.PrefixMatch{reach("d", 2, 2, 0)}},
+		{"x", "", []routers.PrefixMatch{reach("b", 0, 1, 1), reach("c", 0, 1, 1)}},
 		{"other", "", nil},
 	} {
 		kept := reach("kept", 1, 1, 1)
-		got := feed.Find(&routers.Question{Tokens: append(ids, 1), Model: c.model, Salt: c.salt}, []routers.Reach{kept})
+		got := feed.Find(&routers.Query{Tokens: append(ids, 1), Model: c.model, Salt: c.salt},
+			[]routers.PrefixMatch{kept})
 		if got[0] != kept {
 			t.Errorf("%q, %q: got %+v, want the existing element unchanged", c.model, c.salt, got)
 		}
 		got = got[1:]
-		slices.SortFunc(got, func(a, b routers.Reach) int { return cmp.Compare(a.Server, b.Server) })
+		slices.SortFunc(got, func(a, b routers.PrefixMatch) int { return cmp.Compare(a.Server, b.Server) })
 		if !slices.Equal(got, c.want) {
 			t.Errorf("%q, %q: got %+v, want %+v", c.model, c.salt, got, c.want)
 		}
@@ -112,7 +113,7 @@ func TestFind_ReportsLongestPrefixPerRegisteredServer(t *testing.T) {
 	}
 	f.reload()
 	f.Deregister("a", 0, 1)
-	got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil)
+	got := feed.Find(&routers.Query{Tokens: ids, Model: "m"}, nil)
 	if len(got) != 2 {
 		t.Errorf("after a snapshot install and a deregistration: got %+v, want 2 servers", got)
 	}
@@ -128,8 +129,8 @@ func TestFind_UsesConfiguredChunkSizeUntilFleetHasOne(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got := feed.Find(&routers.Question{Tokens: ids, Model: "m"}, nil)
-	if !slices.Equal(got, []routers.Reach{reach("a", 3, 3, 0)}) {
+	got := feed.Find(&routers.Query{Tokens: ids, Model: "m"}, nil)
+	if !slices.Equal(got, []routers.PrefixMatch{reach("a", 3, 3, 0)}) {
 		t.Errorf("got %+v, want 3 chunks on server a", got)
 	}
 }
@@ -169,13 +170,13 @@ func BenchmarkFind(b *testing.B) {
 		f.store(location{server: server, model: "m", world: 8}, p)
 		f.store(location{server: server, model: "m", world: 8, l2: "s3", shared: i%2 == 0}, p)
 	}
-	var into []routers.Reach
+	var into []routers.PrefixMatch
 	b.ReportAllocs()
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	i, start := 0, threadCPUTime()
 	for b.Loop() {
-		into = feed.Find(&routers.Question{Tokens: all[i%prompts], Model: "m"}, into[:0])
+		into = feed.Find(&routers.Query{Tokens: all[i%prompts], Model: "m"}, into[:0])
 		if i++; len(into) != 16 {
 			b.Fatal(into)
 		}
@@ -198,20 +199,20 @@ func TestFind_AdapterWithoutTagMatchesOnlyWhileNoChunkHasAnAdapterTag(t *testing
 	f.register("a")
 	ids, adapterIDs := prompt(1, 1), prompt(2, 1)
 	adapter := location{server: "a", model: "m", tags: map[string]string{"lora": "5b0c"}}
-	wantMatches := func(when string, q routers.Question, want int) {
+	wantMatches := func(when string, q routers.Query, want int) {
 		t.Helper()
 		if got := f.feed().Find(&q, nil); len(got) != want {
 			t.Errorf("%s: got matches %+v, want %d", when, got, want)
 		}
 	}
-	withoutTag := routers.Question{Tokens: ids, Model: "m", LoRA: "chat"}
+	withoutTag := routers.Query{Tokens: ids, Model: "m", LoRA: "chat"}
 
 	f.store(location{server: "a", model: "m"}, ids)
 	wantMatches("no chunk has a tag", withoutTag, 1)
 	f.store(adapter, adapterIDs)
 	wantMatches("a chunk has an adapter tag", withoutTag, 0)
-	wantMatches("the base model", routers.Question{Tokens: ids, Model: "m"}, 1)
-	withTag := routers.Question{Tokens: adapterIDs, Model: "m", LoRA: "sql", Tags: adapter.tags}
+	wantMatches("the base model", routers.Query{Tokens: ids, Model: "m"}, 1)
+	withTag := routers.Query{Tokens: adapterIDs, Model: "m", LoRA: "sql", Tags: adapter.tags}
 	wantMatches("the tagged adapter", withTag, 1)
 	f.reload()
 	wantMatches("after a snapshot is loaded", withoutTag, 0)

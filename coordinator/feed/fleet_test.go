@@ -34,7 +34,7 @@ func newFleet(t testing.TB, chunkSize int) *fleet {
 	}
 	f := &fleet{TB: t, Directory: &directory.Directory{}, hasher: h, seqs: map[string]int64{},
 		contents: map[string]content{}}
-	f.Bind(int64(chunkSize))
+	f.BindChunkSize(int64(chunkSize))
 	return f
 }
 
@@ -101,8 +101,8 @@ func (p location) holder() chunks.Holder {
 func (f *fleet) report(p location, eventType directory.EventType, prompt []uint32, from int) {
 	chunkSize := f.hasher.ChunkSize()
 	hashes := f.hashes(prompt)
-	part := chunks.World(chunks.Family{Model: p.model, Salt: p.salt, Tags: chunks.NewTags(p.tags), Group: p.group,
-		Width: 32}, max(p.world, 1))[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: p.model, Salt: p.salt, Tags: chunks.NewTags(p.tags),
+		Group: p.group, Width: 32}, max(p.world, 1))[0]
 	if p.ranks != 0 {
 		part.All = p.ranks
 	}
@@ -113,8 +113,9 @@ func (f *fleet) report(p location, eventType directory.EventType, prompt []uint3
 		Runs:     []chunks.Run{{Ranks: part.All, Size: 1, Times: 1, Hashes: hashes[from*32:]}},
 	}
 	for i := from; i < len(prompt)/chunkSize && eventType == directory.Store; i++ {
-		b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * chunkSize),
-			Tokens: prompt[i*chunkSize : (i+1)*chunkSize], Parent: hashes[max(i-1, 0)*32 : i*32], ParentKnown: true})
+		b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hashes[i*32 : i*32+32],
+			Offset: int64(i * chunkSize), Tokens: prompt[i*chunkSize : (i+1)*chunkSize],
+			Parent: hashes[max(i-1, 0)*32 : i*32], ParentKnown: true})
 	}
 	if v := f.Apply(&b); v != directory.Applied {
 		f.Fatalf("%+v: got verdict %d, want Applied", p, v)
@@ -154,7 +155,7 @@ func prompt(seed uint32, n int) []uint32 {
 
 // singleRankFamily and singleRankRuns build the batch of an engine with one rank.
 func singleRankFamily(model string) []chunks.Family {
-	return []chunks.Family{chunks.World(chunks.Family{Model: model, Width: 32}, 1)[0].Family}
+	return []chunks.Family{chunks.SingleNodeLayout(chunks.Family{Model: model, Width: 32}, 1)[0].Family}
 }
 
 func singleRankRuns(hashes []byte) []chunks.Run {

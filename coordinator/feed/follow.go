@@ -15,19 +15,24 @@ import (
 var ErrFollowed = errors.New("the coordinator plane already has a follower")
 
 const (
-	// maxUpdateSize is the number of chunks that the subscriber receives in one call.
-	maxUpdateSize = 256
-	// rescanStride is the number of chunks that a rescan visits between two checks for new changes.
-	rescanStride = 1024
+	// maxChunksPerUpdate is the maximum number of chunks that the subscriber receives in one call.
+	maxChunksPerUpdate = 256
+	// rescanChangeCheckInterval is the number of chunks that a rescan of the directory visits between two checks for
+	// new changes and for cancellation.
+	rescanChangeCheckInterval = 1024
 	// rescanBackoffFactor is the pause after a rescan, as a multiple of its duration. Rescans thus use at most
 	// a fifth of one core.
 	rescanBackoffFactor = 4
-	// minPruneThreshold is the number of namespaces below which empty namespaces are kept.
-	minPruneThreshold = 64
+	// minNamespacesToPrune is the number of namespaces up to which pruneNamespaces deletes nothing.
+	minNamespacesToPrune = 64
 )
 
-// FollowPlacements implements routers.LazySource. A directory supports one subscriber at a time. A chunk is
-// reported once the prefix store has resolved its parent, which the store's Serve method does in the background.
+// FollowPlacements implements routers.LazySource. It calls update with the copies of all cached chunks, and then with
+// every change, until ctx ends. A chunk without copies is a retraction. update must not retain the slice. A directory
+// supports one subscriber at a time.
+//
+// A chunk is reported once the prefix store has resolved its parent, which the store's Serve method does in the
+// background.
 //
 // Errors: ErrFollowed.
 func (f *Feed) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
@@ -56,7 +61,9 @@ func (f *Feed) Follow(ctx context.Context, update func([]routers.Chunk)) error {
 	return f.subscribe(ctx, withTokenIDs, func() { f.directory.Prefixes().ResolveOrphans(ctx) })
 }
 
-// subscribe runs a subscription until ctx ends. It calls onWake before it processes changes.
+// subscribe watches the directory and the prefix store, and passes the state of all chunks and then their changes to
+// update. It blocks until ctx ends, and then returns nil. It calls onWake before each round of processing changes. It
+// returns ErrFollowed if the directory already has a subscriber.
 func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWake func()) error {
 	watch := chunks.NewWatch()
 	if !f.directory.Watch(watch) {
@@ -92,53 +99,73 @@ func (f *Feed) subscribe(ctx context.Context, update func([]routers.Chunk), onWa
 	return nil
 }
 
-// subscription keeps one subscriber in sync with the directory. It is level-triggered: a notification only
-// names a chunk to reconcile, and reconcile compares the chunk's current state with what was published.
+// subscription keeps one subscriber's view of the cached chunks in sync with the directory. It is level-triggered: a
+// notification only names a chunk, and reconcile publishes the chunk's current state if that differs from the published
+// state. If the changed chunks cannot be enumerated, a rescan reconciles all chunks.
 //
 // Concurrency: the goroutine that calls subscribe owns all fields.
 type subscription struct {
-	feed           *Feed
-	store          *prefixstore.Store
-	placementWatch *chunks.Watch        // chunks that were stored or deleted
-	storeWatch     *prefixstore.Watcher // chunks whose token IDs or parent became known
+	// feed is the Feed that was subscribed to.
+	feed *Feed
+	// store provides the parent and the token count of each chunk.
+	store *prefixstore.Store
+	// placementWatch collects the chunks that were stored or deleted.
+	placementWatch *chunks.Watch
+	// storeWatch collects the chunks whose token IDs or parent became known.
+	storeWatch *prefixstore.Watcher
 
-	// The inputs that affect many chunks at once. A change to any of them requires a rescan.
-	table        *chunks.Table
-	tableVersion uint64 // Table.Dimmed
-	members      *directory.Members
-	generation   int // incremented when one of these inputs changes
+	// table is the directory's chunk table as of the last requestRescanIfStale. Installing a snapshot replaces it.
+	table *chunks.Table
+	// tableVersion is table.VisibilityVersion as of the last requestRescanIfStale.
+	tableVersion uint64
+	// members is the summary of the registered servers as of the last requestRescanIfStale.
+	members *directory.Members
+	// generation is incremented when table, tableVersion or members changes. It invalidates the namespaces' cached
+	// layouts.
+	generation int
 
+	// needsRescan is true if all chunks must be reconciled, because the changed ones are not known.
 	needsRescan bool
-	nextRescan  time.Time // earliest start
+	// nextRescan is the earliest time at which the next rescan may start.
+	nextRescan time.Time
 	// hasUnresolved is set if a chunk lacked token IDs or a parent since the last rescan began. While it is
 	// false, no chunk waits for the prefix store.
 	hasUnresolved bool
 
-	namespaces     map[chunks.Space]*namespace
-	pruneThreshold int // number of namespaces above which the empty ones are deleted
+	// namespaces holds the published state for each combination of model, cache salt and tags.
+	namespaces map[chunks.Space]*namespace
+	// pruneThreshold is the number of namespaces above which pruneNamespaces deletes the empty ones.
+	pruneThreshold int
 
-	deliver     func([]routers.Chunk)
-	outbox      []routers.Chunk // updates that are not delivered yet
-	deliverTime time.Duration   // total time spent in deliver
+	// deliver is the subscriber's callback.
+	deliver func([]routers.Chunk)
+	// outbox holds the chunk updates that have not been passed to deliver yet.
+	outbox []routers.Chunk
+	// deliverTime is the total time spent in deliver, which does not count toward the pause after a rescan.
+	deliverTime time.Duration
 
-	// Scratch buffers.
+	// touched is a reusable buffer for the changes from placementWatch.
 	touched chunks.Touched
-	chain   []chunkState
-	holders [1][]chunks.Whole
-	copies  *copyBuilder
+	// chain is a reusable buffer for the states of a chunk and its ancestors in reconcile.
+	chain []chunkState
+	// holders is a reusable buffer for the result of findHolders.
+	holders [1][]chunks.CompleteGroups
+	// copies converts the holders of a chunk into the copies to publish.
+	copies *copyBuilder
 }
 
-// processChanges reconciles the chunks that changed since the last call, and sets needsRescan if the changes
-// cannot be enumerated.
+// processChanges reconciles the chunks that were stored, deleted or resolved by the prefix store since the last call,
+// and delivers the updates. It sets needsRescan if a watch has overflowed, if the token IDs of a published chunk are
+// missing, or if requestRescanIfStale finds a change.
 func (s *subscription) processChanges() {
-	s.refreshInputs()
+	s.requestRescanIfStale()
 	s.placementWatch.Take(&s.touched)
 	resolved, overflow := s.storeWatch.Take()
 	if s.feed.tokenIDsLost.Swap(false) || s.touched.All || overflow {
 		s.needsRescan = true
 	}
 	for family, hashes := range s.touched.Each() {
-		if ns := s.namespaceOf(&family); ns != nil {
+		if ns := s.getOrCreateNamespace(&family); ns != nil {
 			for ; len(hashes) >= family.Width; hashes = hashes[family.Width:] {
 				s.reconcile(ns, string(hashes[:family.Width]))
 			}
@@ -150,17 +177,25 @@ func (s *subscription) processChanges() {
 	s.flush()
 }
 
-func (s *subscription) refreshInputs() {
+// requestRescanIfStale checks whether the directory's chunk table, the table's visibility version or the summary of the
+// registered servers has changed. Each of these can affect any number of chunks. After a change, it stores the current
+// values, invalidates the cached layouts and copies, and sets needsRescan.
+func (s *subscription) requestRescanIfStale() {
 	table, members := s.feed.directory.Chunks(), s.feed.directory.Members()
-	if version := table.Dimmed(); table != s.table || version != s.tableVersion || members != s.members {
-		s.table, s.tableVersion, s.members = table, version, members
+	version := table.VisibilityVersion()
+	if table != s.table || version != s.tableVersion || members != s.members {
+		s.table = table
+		s.tableVersion = version
+		s.members = members
 		s.generation++
 		s.needsRescan = true
 		s.copies.setMembers(members)
 	}
 }
 
-// reconcileResolved reconciles chunks whose token IDs or parent became known, in each namespace that has them.
+// reconcileResolved reconciles the chunks with the given hashes, whose token IDs or parent have become known, in each
+// namespace that has them cached but not yet published. If the table cannot enumerate those namespaces, it sets
+// needsRescan instead.
 func (s *subscription) reconcileResolved(hashes []string) {
 	var families []chunks.Family
 	for _, hash := range hashes {
@@ -170,15 +205,16 @@ func (s *subscription) reconcileResolved(hashes []string) {
 			return
 		}
 		for i := range families {
-			if ns := s.namespaceOf(&families[i]); ns != nil && !ns.isPublished(hash) {
+			if ns := s.getOrCreateNamespace(&families[i]); ns != nil && !ns.isPublished(hash) {
 				s.reconcile(ns, hash)
 			}
 		}
 	}
 }
 
-// rescan reconciles every chunk that is published or cached. It streams its results, and processes new changes
-// as it goes, so neither its memory nor the delay of changes grows with the directory.
+// rescan clears needsRescan, reconciles every chunk that is published or cached, and sets nextRescan so that rescans
+// use at most a fifth of one core. It streams its results and processes new changes as it goes, so neither its memory
+// nor the delay of changes grows with the directory.
 func (s *subscription) rescan(ctx context.Context) {
 	start, deliverTimeAtStart := time.Now(), s.deliverTime
 	s.needsRescan, s.hasUnresolved = false, false
@@ -188,12 +224,15 @@ func (s *subscription) rescan(ctx context.Context) {
 	s.nextRescan = time.Now().Add(rescanBackoffFactor * busy)
 }
 
+// reconcileAll reconciles the chunks for which the namespaces hold state, and then the unpublished chunks in the table.
+// After every rescanChangeCheckInterval chunks it processes new changes, and stops early if ctx has ended or the table
+// was replaced.
 func (s *subscription) reconcileAll(ctx context.Context) {
 	table, visited := s.table, 0
 	// proceed returns false if the rescan must stop. A replaced table has already scheduled another rescan.
 	proceed := func() bool {
 		visited++
-		if visited%rescanStride != 0 {
+		if visited%rescanChangeCheckInterval != 0 {
 			return true
 		}
 		s.processChanges()
@@ -201,13 +240,14 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 	}
 	for _, ns := range s.namespaces {
 		for hash := range ns.trackedHashes() {
-			if s.reconcile(ns, hash); !proceed() {
+			s.reconcile(ns, hash)
+			if !proceed() {
 				return
 			}
 		}
 	}
 	for family, hash := range table.Rows() {
-		if ns := s.namespaceOf(family); ns != nil && !ns.isPublished(string(hash)) {
+		if ns := s.getOrCreateNamespace(family); ns != nil && !ns.isPublished(string(hash)) {
 			s.reconcile(ns, string(hash))
 		}
 		if !proceed() {
@@ -216,21 +256,22 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 	}
 }
 
-// namespaceOf returns the namespace of a family's chunks, or nil if such chunks are never published.
-func (s *subscription) namespaceOf(family *chunks.Family) *namespace {
+// getOrCreateNamespace returns the namespace for a family's model, cache salt and tags, and creates it if necessary. It
+// returns nil if the family has a client-defined tag, because such chunks are never published.
+func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 	space := family.Space()
 	ns := s.namespaces[space]
-	if ns == nil && hasOnlyKnownTags(space.Tags) {
+	if ns == nil && hasPublishableTags(space.Tags) {
 		ns = newNamespace(space)
 		s.namespaces[space] = ns
 	}
 	return ns
 }
 
-// pruneNamespaces deletes the empty namespaces once the number of namespaces has doubled. It must not be
-// called during a rescan.
+// pruneNamespaces deletes the empty namespaces if the number of namespaces exceeds minNamespacesToPrune and has more
+// than doubled since the last pruning. It must not be called during a rescan.
 func (s *subscription) pruneNamespaces() {
-	if len(s.namespaces) <= max(s.pruneThreshold, minPruneThreshold) {
+	if len(s.namespaces) <= max(s.pruneThreshold, minNamespacesToPrune) {
 		return
 	}
 	for space, ns := range s.namespaces {
@@ -241,12 +282,16 @@ func (s *subscription) pruneNamespaces() {
 	s.pruneThreshold = 2 * len(s.namespaces)
 }
 
+// enqueue adds a chunk update to the outbox, and delivers the outbox once it holds maxChunksPerUpdate updates.
 func (s *subscription) enqueue(c routers.Chunk) {
-	if s.outbox = append(s.outbox, c); len(s.outbox) >= maxUpdateSize {
+	s.outbox = append(s.outbox, c)
+	if len(s.outbox) >= maxChunksPerUpdate {
 		s.flush()
 	}
 }
 
+// flush passes the updates in the outbox to the subscriber, if there are any, and empties the outbox. It blocks until
+// the subscriber returns, and adds that time to deliverTime.
 func (s *subscription) flush() {
 	if len(s.outbox) == 0 {
 		return

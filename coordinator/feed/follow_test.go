@@ -156,7 +156,7 @@ func TestFollow_TracksEachKindOfChange(t *testing.T) {
 	}
 	for _, s := range steps {
 		s.do()
-		f.Applied()
+		f.NotifyWatcher()
 		f.awaitInSync(sub, s.name)
 	}
 	sub.awaitLen(0)
@@ -174,7 +174,7 @@ func TestFollow_MatchesModelAfterRandomChanges(t *testing.T) {
 				var last string
 				for range 1 + p.IntN(12) {
 					last = p.step()
-					p.Applied()
+					p.NotifyWatcher()
 				}
 				p.awaitInSync(sub, last)
 			}
@@ -210,7 +210,7 @@ func (p *randomChanges) step() string {
 		}
 		return "expire " + server
 	case n == 10:
-		p.Expire(nil, p.Speakers(), 1)
+		p.Expire(nil, p.ActiveReporters(), 1)
 		return "expire unregistered reporters"
 	case n == 11:
 		p.incarnations[server]++
@@ -243,7 +243,7 @@ func (p *randomChanges) batch(server string) directory.Batch {
 	hashes := p.hashes(ids)
 	from := p.IntN(len(hashes) / 32)
 	world := 1 + p.IntN(2)*p.IntN(2)
-	part := chunks.World(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"),
+	part := chunks.SingleNodeLayout(chunks.Family{Model: pick(p, "m", "m", "n"), Salt: pick(p, "", "", "s"),
 		Group: int64(p.IntN(2) * p.IntN(p.groups+1)), Width: 32}, world)[0]
 	if p.IntN(4) == 0 {
 		part.All = 1
@@ -262,7 +262,7 @@ func (p *randomChanges) batch(server string) directory.Batch {
 	}
 	if b.Type == directory.Store {
 		for i := from; i < len(hashes)/32 && p.IntN(8) > 0; i++ {
-			b.Contents = append(b.Contents, directory.Content{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size),
+			b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hashes[i*32 : i*32+32], Offset: int64(i * size),
 				Tokens: ids[i*size : (i+1)*size]})
 		}
 		if p.IntN(4) == 0 { // token IDs may arrive out of order, in a separate entry
@@ -270,7 +270,7 @@ func (p *randomChanges) batch(server string) directory.Batch {
 			tokensOnly := directory.Batch{Holder: b.Holder, Type: b.Type, Contents: b.Contents}
 			b.Contents = nil
 			p.Apply(&b)
-			p.Applied()
+			p.NotifyWatcher()
 			return tokensOnly
 		}
 	}
@@ -298,15 +298,15 @@ func TestFollow_NewServerDoesNotPublishPoolThatAllServersMount(t *testing.T) {
 	f.store(pool, prompt(1, 5))
 	sub := f.subscribe(f.feed().Follow)
 	f.store(location{server: "a", model: "m"}, prompt(2, 1))
-	f.Applied()
+	f.NotifyWatcher()
 	f.awaitInSync(sub, "all servers mount the pool")
 	f.register("c")
 	f.store(location{server: "c", model: "m"}, prompt(2, 1))
-	f.Applied()
+	f.NotifyWatcher()
 	f.awaitInSync(sub, "a new server registers")
 	sub.awaitLen(1) // only the chunk in L1
 	f.store(location{server: "c", model: "m", l2: "fs"}, prompt(2, 1))
-	f.Applied()
+	f.NotifyWatcher()
 	f.awaitInSync(sub, "the new server uses other storage")
 	sub.awaitLen(6) // also the chunks in the pool
 }
@@ -323,7 +323,7 @@ func TestFollow_OmitsPartialChunks(t *testing.T) {
 		Holder: location{server: "a"}.holder(), Seq: f.seqs["a"], Type: directory.Store,
 		Families: singleRankFamily("m"),
 		Runs:     singleRankRuns(end),
-		Contents: []directory.Content{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
+		Contents: []directory.ChunkTokens{{Hash: end, Offset: 2 * size, Tokens: ids[2*size:]}},
 	})
 	f.store(location{server: "a", model: "m"}, prompt(2, 1))
 	sub := f.subscribe(f.feed().Follow)
@@ -365,7 +365,7 @@ func TestFollowPlacements_ProvidesTokenIDsOnDemand(t *testing.T) {
 }
 
 func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
-	const numChunks = 8 * rescanStride
+	const numChunks = 8 * rescanChangeCheckInterval
 	f := newFleet(t, size)
 	f.register("a")
 	at := location{server: "a", model: "m"}
@@ -375,12 +375,12 @@ func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
 	defer cancel()
 	received, newChunkIndex := 0, -1
 	err := f.feed().FollowPlacements(ctx, func(batch []routers.Chunk) {
-		if len(batch) > maxUpdateSize {
-			t.Errorf("got %d chunks in one update, want at most %d", len(batch), maxUpdateSize)
+		if len(batch) > maxChunksPerUpdate {
+			t.Errorf("got %d chunks in one update, want at most %d", len(batch), maxChunksPerUpdate)
 		}
 		if received == 0 {
 			f.store(at, prompt(2, 1))
-			f.Applied()
+			f.NotifyWatcher()
 		}
 		for _, c := range batch {
 			if c.Hash == newHash {
@@ -395,7 +395,7 @@ func TestFollowPlacements_ReportsNewChunksDuringRescan(t *testing.T) {
 	if err != nil || received != numChunks+1 {
 		t.Fatalf("got %d chunks and error %v, want %d chunks", received, err, numChunks+1)
 	}
-	if newChunkIndex > 2*rescanStride {
-		t.Errorf("got the new chunk after %d others, want at most %d", newChunkIndex, 2*rescanStride)
+	if newChunkIndex > 2*rescanChangeCheckInterval {
+		t.Errorf("got the new chunk after %d others, want at most %d", newChunkIndex, 2*rescanChangeCheckInterval)
 	}
 }

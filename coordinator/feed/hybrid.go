@@ -15,24 +15,39 @@ import (
 // usable if it is a resume point, or if one of its groups is stored all the way to a resume point.
 type hybridIndex map[string]*hybridNode
 
-// route identifies an object group that one holder stores from some chunk up to a resume point.
-type route struct {
-	holder string // server ID, or the backend of a shared pool
-	group  uint32 // one bit
-	layout uint16 // index in namespace.layouts
+// resumePath identifies a run of consecutive chunks of a hybrid model that one server or shared pool stores in one
+// object group, and that ends at a resume point (a chunk at which an engine can resume a prompt, because it is stored
+// in all object groups). A chunk is published only if it lies on such a path. The value does not name the chunks: each
+// hybridNode lists the paths that its chunk lies on.
+type resumePath struct {
+	// holder is the server's ID, or the backend name of the shared pool.
+	holder string
+	// group is a bit mask in which only the bit of the object group is set.
+	group uint32
+	// layout is the index of the engine layout in namespace.layouts.
+	layout uint16
+	// shared is true if holder is a shared pool.
 	shared bool
 }
 
-// hybridNode exists for a chunk while the chunk or one of its children has routes.
+// hybridNode is the entry of one chunk in a hybridIndex. It exists while the chunk or one of its children lies on a
+// resumePath.
 type hybridNode struct {
+	// parent is the hash of the preceding chunk, or "" for the first chunk of a prompt. Only setResumePaths for this
+	// chunk sets it.
 	parent string
-	routes []route
-	// childRoutes counts the children that have each route. A chunk can continue only these routes.
-	childRoutes routeCounts
+	// paths holds the resume paths that the chunk lies on.
+	paths []resumePath
+	// childPaths counts the chunk's children on each resume path. A chunk that is not itself a resume point can lie
+	// only on these paths.
+	childPaths resumePathCounts
 }
 
-// usableGroups returns the bit mask of the groups in which a holder's copy of a chunk leads to a resume point.
-func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.Whole, allGroups uint32) uint32 {
+// usableGroups returns the bit mask of the object groups in which a holder's copy of a chunk leads to a resume point (a
+// chunk at which an engine can resume a prompt, because it is stored in all object groups). That is allGroups, the mask
+// of the layout's groups, if the holder stores the chunk in all of them. Otherwise it is the stored groups in which a
+// child of the chunk lies on a resumePath of the same holder. layout is an index in namespace.layouts.
+func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.CompleteGroups, allGroups uint32) uint32 {
 	stored := holder.Groups[anyTier]
 	if stored == allGroups {
 		return allGroups
@@ -42,38 +57,41 @@ func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.Whole,
 		return 0
 	}
 	var usable uint32
-	for _, r := range appendRoutes(nil, layout, holder, stored) {
-		if _, found := n.childRoutes.search(r); found {
+	for _, r := range appendResumePaths(nil, layout, holder, stored) {
+		if _, found := n.childPaths.search(r); found {
 			usable |= r.group
 		}
 	}
 	return usable
 }
 
-// appendRoutes appends one route for each bit in groups.
-func appendRoutes(routes []route, layout int, holder *chunks.Whole, groups uint32) []route {
+// appendResumePaths appends to paths one resumePath of the given holder and layout for each object group in the bit
+// mask groups, and returns the extended slice.
+func appendResumePaths(paths []resumePath, layout int, holder *chunks.CompleteGroups, groups uint32) []resumePath {
 	for ; groups != 0; groups &= groups - 1 {
-		routes = append(routes,
-			route{holder: holder.Name, group: groups & -groups, layout: uint16(layout), shared: holder.Shared})
+		paths = append(paths,
+			resumePath{holder: holder.Name, group: groups & -groups, layout: uint16(layout), shared: holder.Shared})
 	}
-	return routes
+	return paths
 }
 
-// setRoutes replaces the routes of a chunk, updates its parent's counts, and reports whether the routes changed.
-func (x hybridIndex) setRoutes(hash, parent string, routes []route) (changed bool) {
-	var previous []route
+// setResumePaths replaces the resume paths that the chunk with the given hash lies on, and reports whether they
+// changed. It updates the childPaths of the chunk's parent ("" if there is none), and deletes the nodes that become
+// unused. The index keeps the paths slice.
+func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (changed bool) {
+	var previous []resumePath
 	if n := x[hash]; n != nil {
-		previous = n.routes
+		previous = n.paths
 	}
-	if slices.Equal(previous, routes) {
+	if slices.Equal(previous, paths) {
 		return false
 	}
 	n := x.getOrCreate(hash)
-	n.parent, n.routes = parent, routes
+	n.parent, n.paths = parent, paths
 	x.deleteIfUnused(hash)
 	if parent != "" {
-		counts := &x.getOrCreate(parent).childRoutes
-		for _, r := range routes {
+		counts := &x.getOrCreate(parent).childPaths
+		for _, r := range paths {
 			counts.add(r, 1)
 		}
 		for _, r := range previous {
@@ -84,15 +102,17 @@ func (x hybridIndex) setRoutes(hash, parent string, routes []route) (changed boo
 	return true
 }
 
-// clearRoutes removes the routes of a chunk that the prefix store no longer knows. It may be called on a nil index.
-func (x hybridIndex) clearRoutes(hash string) (parent string, changed bool) {
+// clearResumePaths removes a chunk from all resume paths. It returns the chunk's recorded parent and whether anything
+// changed, in which case the parent's paths must be computed again. It may be called on a nil index.
+func (x hybridIndex) clearResumePaths(hash string) (parent string, changed bool) {
 	n := x[hash]
 	if n == nil {
 		return "", false
 	}
-	return n.parent, x.setRoutes(hash, n.parent, nil)
+	return n.parent, x.setResumePaths(hash, n.parent, nil)
 }
 
+// getOrCreate returns the node of the chunk with the given hash, and inserts an empty node if there is none.
 func (x hybridIndex) getOrCreate(hash string) *hybridNode {
 	n := x[hash]
 	if n == nil {
@@ -102,22 +122,30 @@ func (x hybridIndex) getOrCreate(hash string) *hybridNode {
 	return n
 }
 
+// deleteIfUnused deletes the node of a chunk if neither the chunk nor any of its children lies on a resume path. The
+// node must exist.
 func (x hybridIndex) deleteIfUnused(hash string) {
-	if n := x[hash]; len(n.routes) == 0 && len(n.childRoutes) == 0 {
+	if n := x[hash]; len(n.paths) == 0 && len(n.childPaths) == 0 {
 		delete(x, hash)
 	}
 }
 
-// routeCounts is a multiset of routes. It is a sorted slice because most chunks have only one or two routes.
-type routeCounts []routeCount
+// resumePathCounts is a multiset of resume paths. It is a sorted slice because most chunks lie on only one or two
+// paths.
+type resumePathCounts []resumePathCount
 
-type routeCount struct {
-	route
+// resumePathCount is one element of a resumePathCounts: a resume path and its multiplicity.
+type resumePathCount struct {
+	// resumePath is the path that is counted.
+	resumePath
+	// count is the number of a chunk's children that lie on the path.
 	count int32
 }
 
-func (c routeCounts) search(r route) (index int, found bool) {
-	return slices.BinarySearchFunc(c, r, func(a routeCount, b route) int {
+// search returns the index of path r, or the index at which r would be inserted, and whether r is present. The order is
+// servers before shared pools, and then by holder, layout and group.
+func (c resumePathCounts) search(r resumePath) (index int, found bool) {
+	return slices.BinarySearchFunc(c, r, func(a resumePathCount, b resumePath) int {
 		if a.shared != b.shared {
 			if a.shared {
 				return 1
@@ -128,12 +156,15 @@ func (c routeCounts) search(r route) (index int, found bool) {
 	})
 }
 
-func (c *routeCounts) add(r route, delta int32) {
+// add adds delta, which may be negative, to the count of path r. It inserts r if r is absent, and removes r if the
+// count becomes 0.
+func (c *resumePathCounts) add(r resumePath, delta int32) {
 	i, found := c.search(r)
 	if !found {
-		*c = slices.Insert(*c, i, routeCount{route: r})
+		*c = slices.Insert(*c, i, resumePathCount{resumePath: r})
 	}
-	if (*c)[i].count += delta; (*c)[i].count == 0 {
+	(*c)[i].count += delta
+	if (*c)[i].count == 0 {
 		*c = slices.Delete(*c, i, i+1)
 	}
 }

@@ -15,7 +15,7 @@ func TestLearn_PublishesChunksThatWereStoredWithoutTokenIDs(t *testing.T) {
 	f.store(location{server: "b", model: "m"}, ids[:size]) // only the first chunk has token IDs
 	f.Apply(&directory.Batch{Holder: location{server: "a"}.holder(), Seq: 1, Type: directory.Store,
 		Families: singleRankFamily("m"), Runs: singleRankRuns(f.hashes(ids))})
-	f.Applied()
+	f.NotifyWatcher()
 	f.awaitInSync(sub, "a store without token IDs")
 	sub.awaitLen(1)
 	f.learnFromEngine(feed, ids)
@@ -31,7 +31,7 @@ func TestLearn_AcceptsChunkBeforeItsParent(t *testing.T) {
 	ids := prompt(1, 4)
 	feed.Learn(string(f.hashes(ids[:size])), ids[size:2*size])
 	f.store(location{server: "a", model: "m"}, ids)
-	f.Applied()
+	f.NotifyWatcher()
 	f.awaitInSync(sub, "a store of the whole prompt")
 	sub.awaitLen(4)
 }

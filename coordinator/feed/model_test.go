@@ -23,7 +23,7 @@ func (f *fleet) expectedChunks() (out map[routers.ChunkID]routers.Chunk) {
 		return nil
 	}
 	defer c.Release()
-	w := c.Whole()
+	w := c.FullState()
 	registered, mounts := map[string]bool{}, map[string][]string{}
 	for _, s := range w.Servers {
 		registered[s.ID] = true

@@ -8,31 +8,37 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// namespace holds a subscription's state for the chunks of one model, tenant and set of tags.
+// namespace records what a subscription has published for the chunks of one model, tenant (cache salt) and set of tags.
 type namespace struct {
+	// space is the model, cache salt and tags that the chunks share.
 	space chunks.Space
-	model string // the name under which routers know the model or its LoRA adapter
+	// model is the name under which routers know the model or its LoRA adapter.
+	model string
 
-	// layouts lists the parts of a chunk for each kind of engine that uses the model. Engines differ in their
-	// world size or hash width.
-	layouts    [][]chunks.Part
-	generation int // the subscription.generation at which layouts was read
+	// layouts has one element for each kind of engine that uses the model, listing the ranks and object groups that
+	// make up a complete chunk. Kinds of engine differ in their world size or hash width.
+	layouts [][]chunks.RankSet
+	// generation is the subscription.generation at which layouts was read.
+	generation int
 
-	published map[string]uint64 // chunkKey -> checksum of the published copies
-	hybrid    hybridIndex       // nil unless an engine stores several object groups
+	// published maps the chunkKey of each published chunk to the checksum of its published copies, which is never 0.
+	published map[string]uint64
+	// hybrid tracks which chunks are usable if an engine stores several object groups per chunk. Otherwise it is nil.
+	hybrid hybridIndex
 }
 
+// newNamespace returns a namespace for the given model, cache salt and tags in which nothing is published.
 func newNamespace(space chunks.Space) *namespace {
 	return &namespace{
-		space: space, model: routers.Adapter(space.Model, space.Tags.Map()[routers.TagLoRA]),
+		space: space, model: routers.JoinLoRATag(space.Model, space.Tags.Map()[routers.TagLoRA]),
 		published: map[string]uint64{},
 	}
 }
 
-// hasOnlyKnownTags reports whether chunks with these tags may be published. Routers distinguish only models,
-// LoRA adapters and tenants. The tags that an engine derives from its own settings are harmless. A chunk with
-// a tag that a client chose would be offered to all clients.
-func hasOnlyKnownTags(tags chunks.Tags) bool {
+// hasPublishableTags reports whether chunks with these tags may be published to routers: every tag must be the LoRA tag
+// or a deployment tag, which an engine derives from its own settings. Routers distinguish only models, LoRA adapters
+// and tenants, so a chunk with a tag that a client chose would be offered to all clients.
+func hasPublishableTags(tags chunks.Tags) bool {
 	for name := range tags.All() {
 		if name != routers.TagLoRA && !chunks.IsDeploymentTag(name) {
 			return false
@@ -41,13 +47,15 @@ func hasOnlyKnownTags(tags chunks.Tags) bool {
 	return true
 }
 
-// refreshLayouts reads the engine layouts from the table, at most once per generation.
+// refreshLayouts reads the namespace's engine layouts from the table, unless they were already read at the given
+// subscription.generation. It creates the hybrid index if any layout has several object groups, and drops the index
+// otherwise.
 func (ns *namespace) refreshLayouts(table *chunks.Table, generation int) {
 	if ns.generation == generation {
 		return
 	}
 	ns.layouts, ns.generation = table.EnginesIn(ns.space), generation
-	isHybrid := slices.ContainsFunc(ns.layouts, func(parts []chunks.Part) bool {
+	isHybrid := slices.ContainsFunc(ns.layouts, func(parts []chunks.RankSet) bool {
 		return parts[0].Group != parts[len(parts)-1].Group
 	})
 	if !isHybrid {
@@ -66,12 +74,15 @@ func (ns *namespace) chunkKey(hash string) string {
 	return hash + string(ns.space.Tags)
 }
 
+// isPublished reports whether the latest update for the chunk with the given hash (without tags) had at least one copy.
 func (ns *namespace) isPublished(hash string) bool { return ns.published[ns.chunkKey(hash)] != 0 }
 
+// isEmpty reports whether the namespace has no published chunks and no nodes in its hybrid index, so that it can be
+// deleted.
 func (ns *namespace) isEmpty() bool { return len(ns.published) == 0 && len(ns.hybrid) == 0 }
 
-// trackedHashes yields the hashes of all chunks for which the namespace holds state. The caller may
-// reconcile chunks during the iteration.
+// trackedHashes yields the hashes, without tags, of the chunks that are published or have a node in the hybrid index.
+// The caller may reconcile chunks during the iteration.
 func (ns *namespace) trackedHashes() iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for hash := range ns.hybrid {

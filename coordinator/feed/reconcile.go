@@ -7,24 +7,30 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// chunkState is what the subscriber should know about a chunk.
+// chunkState is the current state of one chunk, in the form in which it is published to the subscriber.
 type chunkState struct {
-	hash      string
-	parent    string
+	// hash is the chunk hash without tags.
+	hash string
+	// parent is the hash of the preceding chunk, or "" if there is none or it is unknown.
+	parent string
+	// numTokens is the number of tokens in the chunk, or 0 if the chunk is partial or unresolved.
 	numTokens int
-	copies    []routers.Copy // empty if the chunk must not be published
-	checksum  uint64         // of copies; 0 if there are none
+	// copies lists the servers that can serve the chunk. It is empty if the chunk must not be published.
+	copies []routers.Copy
+	// checksum is the hash of copies, or 0 if there are none.
+	checksum uint64
 }
 
-// reconcile publishes the current state of a chunk if it differs from the published state. It first reconciles
-// the ancestors that must precede the chunk, and those whose state depends on the chunk.
+// reconcile queues an update for the chunk with the given hash if the chunk's current state differs from the published
+// state. It also walks up the chunk's ancestors, as long as a new chunk's parent is unpublished or a change in a hybrid
+// model's resume paths affects the parent. The updates of ancestors are queued first.
 //
 // Each step up the prefix either changes state or ends the walk, so the total cost is linear in the changes.
 func (s *subscription) reconcile(ns *namespace, hash string) {
 	ns.refreshLayouts(s.table, s.generation)
 	chain := s.chain[:0]
 	for hash != "" {
-		state, affectsParent := s.evaluate(ns, hash)
+		state, affectsParent := s.computeChunkState(ns, hash)
 		chain = append(chain, state)
 		parentGoesFirst := state.checksum != 0 && !ns.isPublished(hash) && !ns.isPublished(state.parent)
 		if !affectsParent && !parentGoesFirst {
@@ -38,9 +44,11 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 	s.chain = chain
 }
 
-// evaluate computes the state of a chunk from the prefix store and the table. For a hybrid model it also updates
-// the hybrid index, and affectsParent reports whether the parent must be evaluated again.
-func (s *subscription) evaluate(ns *namespace, hash string) (state chunkState, affectsParent bool) {
+// computeChunkState reads a chunk's parent from the prefix store and its holders from the table, and returns the state
+// to publish. The state has no copies if the chunk is partial, or if its token IDs or parent are unknown, which also
+// sets hasUnresolved. For a hybrid model, it updates the chunk's resume paths. affectsParent is true if they changed,
+// so that the parent's state must be computed again.
+func (s *subscription) computeChunkState(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
 	state.hash = hash
 	info, found := s.store.Lookup(rawHash)
@@ -50,12 +58,12 @@ func (s *subscription) evaluate(ns *namespace, hash string) (state chunkState, a
 	}
 	// A partial chunk ends a prompt. No lookup can match it.
 	if !resolved || info.NumTokens < s.feed.ChunkSize() {
-		state.parent, affectsParent = ns.hybrid.clearRoutes(hash)
+		state.parent, affectsParent = ns.hybrid.clearResumePaths(hash)
 		return state, affectsParent
 	}
 	state.parent, state.numTokens = string(info.Parent), info.NumTokens
 
-	var routes []route
+	var paths []resumePath
 	for layout, parts := range ns.layouts {
 		if parts[0].Width != len(hash) {
 			continue
@@ -65,7 +73,7 @@ func (s *subscription) evaluate(ns *namespace, hash string) (state chunkState, a
 			holder, usableGroups := &holders[i], allGroups
 			if ns.hybrid != nil {
 				usableGroups = ns.hybrid.usableGroups(hash, layout, holder, allGroups)
-				routes = appendRoutes(routes, layout, holder, usableGroups)
+				paths = appendResumePaths(paths, layout, holder, usableGroups)
 			}
 			if usableGroups != 0 {
 				s.copies.add(holder, allGroups, usableGroups)
@@ -73,17 +81,21 @@ func (s *subscription) evaluate(ns *namespace, hash string) (state chunkState, a
 		}
 	}
 	state.copies, state.checksum = s.copies.build()
-	return state, ns.hybrid != nil && ns.hybrid.setRoutes(hash, state.parent, routes)
+	return state, ns.hybrid != nil && ns.hybrid.setResumePaths(hash, state.parent, paths)
 }
 
-// findHolders returns the servers and pools that have all ranks of at least one object group of a chunk, and
-// the bit mask of the layout's groups. The slice is valid until the next call.
-func (s *subscription) findHolders(parts []chunks.Part, hash []byte) (holders []chunks.Whole, allGroups uint32) {
+// findHolders returns the servers and shared pools that have all ranks of at least one object group of a chunk, and the
+// bit mask of all groups of the layout. parts is an element of namespace.layouts. The returned slice is valid until the
+// next call.
+func (s *subscription) findHolders(parts []chunks.RankSet,
+	hash []byte) (holders []chunks.CompleteGroups, allGroups uint32) {
 	s.holders[0] = s.holders[0][:0]
-	allGroups = s.table.Wholes(parts, hash, s.holders[:])
+	allGroups = s.table.FindCompleteGroups(parts, hash, s.holders[:])
 	return s.holders[0], allGroups
 }
 
+// publishIfChanged queues an update for the subscriber if the checksum of a chunk's copies differs from the published
+// one, and records the new checksum in ns.published. An update without copies retracts the chunk.
 func (s *subscription) publishIfChanged(ns *namespace, state chunkState) {
 	key := ns.chunkKey(state.hash)
 	if ns.published[key] == state.checksum {

@@ -27,10 +27,10 @@ func TestFollow_PublishesNothingForUnverifiedServer(t *testing.T) {
 		})
 	}
 	awaitServers("a", "b")
-	f.Doubt()
-	f.Applied()
+	f.MarkRestored()
+	f.NotifyWatcher()
 	awaitServers()
 	f.register("b")
-	f.Applied()
+	f.NotifyWatcher()
 	awaitServers("b")
 }

@@ -17,41 +17,52 @@ import (
 // batches. This file detects that progress and commits a directory.Adoption.
 
 const (
-	// A process counts as running after minProgressReports reports that span minProgressTime. Reports
-	// that arrive less than minReportSpacing apart count as one.
+	// minProgressReports is the number of reports that a process must send before it counts as running.
 	minProgressReports = 3
-	minProgressTime    = 10 * time.Second
-	minReportSpacing   = time.Second
+	// minProgressTime is the minimum time between the first and the latest of the reports that prove a process to be
+	// running.
+	minProgressTime = 10 * time.Second
+	// minReportSpacing is the minimum time between two batches that count as separate reports.
+	minReportSpacing = time.Second
 
-	// maxReportAge is how old the newest report of a running process can be when its claim is checked.
+	// maxReportAge is the maximum age, by the server's clock, of the newest batch of a rejected process that is to be
+	// given the event stream.
 	maxReportAge = 10 * time.Second
 
+	// adoptionCheckInterval is the time between two checks for claims that prove a process to be running.
 	adoptionCheckInterval = time.Second
-	// claimTTL is how long a claim is kept without progress.
-	claimTTL  = time.Hour
+	// claimTTL is how long an unproven claim is kept after the latest report of its process.
+	claimTTL = time.Hour
+	// maxClaims limits the claims in memory. At the limit, the batches of further processes are ignored.
 	maxClaims = directory.MaxStreams
 )
 
 // processID identifies one process of an MP server.
 type processID struct {
-	instance    string
+	// instance is the ID of the MP server.
+	instance string
+	// incarnation is the start time of the process by the server's clock.
 	incarnation int64
 }
 
-// claim is the progress of a process that is not yet known to be the server's running one.
-type claim struct {
-	// adoption describes the stream and the newest batch of the process.
+// streamClaim records the reports of one MP server process, as evidence that this process is the one that is running
+// and should own the server's event stream. The owner is the only process whose batches are applied.
+type streamClaim struct {
+	// adoption is the entry to commit if the claim is proven. It describes the stream and the newest batch of the
+	// process.
 	adoption directory.Adoption
-	reports  int
+	// reports counts the batches of the process that arrived at least minReportSpacing apart.
+	reports int
 	// firstSeen and lastSeen are the times of the first and the latest report, by the leader's clock.
 	firstSeen, lastSeen time.Time
 	// firstSent is the time of the first report by the server's clock, or 0 if unknown.
 	firstSent registry.Micros
 }
 
-// isReplay reports whether the batches arrive much faster or slower than they were sent, as a relay's
-// backlog does. It compares two durations, each measured on one machine.
-func (c *claim) isReplay() bool {
+// hasSendRateMismatch reports whether the claim's batches were sent over less than half, or more than twice, the time
+// over which they arrived. Such batches are probably old ones that a relay is delivering late. It returns false if a
+// send time is unknown. Each duration is measured on one machine, so clock offsets do not matter.
+func (c *streamClaim) hasSendRateMismatch() bool {
 	if c.firstSent == 0 || c.adoption.Sent == 0 {
 		return false
 	}
@@ -60,23 +71,34 @@ func (c *claim) isReplay() bool {
 	return sentOver < receivedOver/2 || sentOver > receivedOver*2
 }
 
-// adopter watches the batches of processes that may be running but do not own their server's stream.
+// adopter assigns each MP server's event stream to the process that is really running. It counts the reports of each
+// process whose batches are rejected as stale, and commits a directory.Adoption once the process has kept reporting for
+// minProgressTime. It also confirms, in the same way, a stream's owner that is not yet known to have reported since the
+// server registered.
 //
 // Concurrency: observe and run may be called concurrently.
 type adopter struct {
+	// Healer provides the options and commits the log entries.
 	*Healer
+	// streams provides the servers' registrations and the cluster's format level.
 	streams streamDirectory
 
-	mu     sync.Mutex
-	claims map[processID]*claim
+	// mu guards claims and the values in it.
+	mu sync.Mutex
+	// claims maps each watched process to the record of its reports.
+	claims map[processID]*streamClaim
 }
 
+// newAdopter returns an adopter without claims. It commits nothing until run is called.
 func newAdopter(h *Healer) *adopter {
-	return &adopter{Healer: h, streams: h.opts.Directory, claims: map[processID]*claim{}}
+	return &adopter{Healer: h, streams: h.opts.Directory, claims: map[processID]*streamClaim{}}
 }
 
-// observe records a batch that was rejected because of its incarnation. It also records the batches of a
-// stream's owner until the owner is known to have reported since its registration.
+// observe updates the claim of the process that sent b, or creates one. verdict says how the directory handled b, and
+// stream is the state of the server's event stream afterwards. Only two kinds of batch count: one that was rejected
+// because another process owns the stream, and an applied one whose process is not yet known to have reported since the
+// server registered. A claim restarts if the stream has changed, for example because another process that owns it has
+// reported.
 func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 	rejected := verdict == directory.Stale && b.Incarnation != stream.Incarnation
 	unconfirmed := verdict == directory.Applied && stream.AwaitsReport
@@ -84,7 +106,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 		return
 	}
 	if unconfirmed {
-		stream.Next = directory.Place{} // The owner's own progress must not restart its claim.
+		stream.Next = directory.StreamPosition{} // The owner's own progress must not restart its claim.
 	}
 
 	a.mu.Lock()
@@ -96,7 +118,7 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 	case c == nil && len(a.claims) >= maxClaims:
 		return
 	case c == nil || c.adoption.Stream != stream.StreamRef:
-		c = &claim{reports: 1, firstSeen: now, lastSeen: now, firstSent: b.Sent}
+		c = &streamClaim{reports: 1, firstSeen: now, lastSeen: now, firstSent: b.Sent}
 		a.claims[id] = c
 	case b.Seq < c.adoption.Next.Seq:
 		return // A repeated batch is no progress.
@@ -109,21 +131,23 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 	}
 }
 
-// run commits an adoption for each process that has proved to be running, until ctx ends.
+// run commits an adoption for each proven claim, every adoptionCheckInterval until ctx ends. It drops a proven claim if
+// the cluster's format level is below 4, or if the newest batch of the process is too old.
 func (a *adopter) run(ctx context.Context) {
 	for backoff.Sleep(ctx, adoptionCheckInterval) {
-		for _, adoption := range a.takeProven() {
-			if a.streams.KnowsLevel4() && !a.isBacklog(ctx, adoption) {
+		for _, adoption := range a.takeProvenAdoptions() {
+			if a.streams.KnowsLevel4() && !a.isNewestBatchTooOld(ctx, adoption) {
 				a.adopt(ctx, adoption)
 			}
 		}
 	}
 }
 
-// isBacklog reports whether the newest batch of a rejected process is too old to come from the running process. That
-// reveals a relay's backlog that arrives at its original rate. Both times are from the server's clock. If the server
-// does not respond, the progress of the process is the only evidence, and isBacklog returns false.
-func (a *adopter) isBacklog(ctx context.Context, adoption directory.Adoption) bool {
+// isNewestBatchTooOld requests the server's current time, and reports whether the send time of the rejected process's
+// newest batch differs from it by more than maxReportAge. This detects old batches that a relay delivers at their
+// original rate. It returns false if the process already owns the stream, if the server cannot be queried, or if either
+// time is unknown.
+func (a *adopter) isNewestBatchTooOld(ctx context.Context, adoption directory.Adoption) bool {
 	server, registered := a.streams.Server(adoption.Stream.Instance)
 	ownsStream := adoption.Incarnation == adoption.Stream.Incarnation
 	if ownsStream || adoption.Sent == 0 || a.opts.L1Servers == nil || !registered || server.Unverified() {
@@ -136,15 +160,17 @@ func (a *adopter) isBacklog(ctx context.Context, adoption directory.Adoption) bo
 	return status.ServerTime.Sub(time.UnixMicro(int64(adoption.Sent))).Abs() > maxReportAge
 }
 
-// takeProven removes the claims that have lasted long enough, and returns those that prove progress.
-func (a *adopter) takeProven() (proven []directory.Adoption) {
+// takeProvenAdoptions removes each claim that has at least minProgressReports reports over at least minProgressTime,
+// and returns the adoptions of those whose batches arrived at about the rate at which they were sent. It also removes
+// the other claims if they have had no report for claimTTL.
+func (a *adopter) takeProvenAdoptions() (proven []directory.Adoption) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	maps.DeleteFunc(a.claims, func(_ processID, c *claim) bool {
+	maps.DeleteFunc(a.claims, func(_ processID, c *streamClaim) bool {
 		if c.reports < minProgressReports || c.lastSeen.Sub(c.firstSeen) < minProgressTime {
 			return time.Since(c.lastSeen) > claimTTL
 		}
-		if !c.isReplay() {
+		if !c.hasSendRateMismatch() {
 			proven = append(proven, c.adoption)
 		}
 		return true
@@ -152,7 +178,8 @@ func (a *adopter) takeProven() (proven []directory.Adoption) {
 	return proven
 }
 
-// adopt commits an adoption. After a failure, the next batches of the process start a new claim.
+// adopt commits an entry that assigns a server's event stream to the process in adoption, and logs a warning if the
+// owner changed. It does not retry: after a failure, the next batches of the process start a new claim.
 func (a *adopter) adopt(ctx context.Context, adoption directory.Adoption) {
 	result, err := a.commit(ctx, coordinator.EncodeAdoption(adoption))
 	changed := false

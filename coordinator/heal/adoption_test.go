@@ -173,14 +173,14 @@ func TestAdoption_ProgressReplacesAMissingDeclaration(t *testing.T) {
 		})
 		f.commit(coordinator.EncodeRegister(directory.Registration{ID: "mp-1", Lease: 2}, 0))
 		p.report()
-		if !f.dir.Unheard("mp-1") {
+		if !f.dir.AwaitsReport("mp-1") {
 			t.Fatal("a batch that may be older than the registration counted as a report of the registered process")
 		}
 		for range 12 {
 			time.Sleep(time.Second)
 			p.report()
 		}
-		if f.dir.Unheard("mp-1") {
+		if f.dir.AwaitsReport("mp-1") {
 			t.Error("the server still counts as unheard after 12 s of reports")
 		}
 	})

@@ -17,7 +17,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
 )
 
-// proposeTimeout limits the wait for one log entry.
+// proposeTimeout limits the wait for one proposed log entry to be committed and applied.
 const proposeTimeout = 30 * time.Second
 
 // Log commits entries while this replica is the leader. *cluster.Node implements it.
@@ -25,31 +25,44 @@ type Log = cluster.Log
 
 // Servers lists the contents of L2 pools. *servers.Client implements it.
 type Servers interface {
+	// Adapters returns the type of each L2 adapter that a server has configured.
 	Adapters(ctx context.Context, of directory.Server) (types []string, err error)
+	// List returns one page of at most size keys of the server's adapter of the given type. token is "" for the first
+	// page, and otherwise the Next token of the previous page.
 	List(ctx context.Context, from directory.Server, adapter, token string, size int) (servers.Page, error)
 }
 
 // L1Servers inspects the L1 of MP servers. *servers.Client implements it.
 type L1Servers interface {
+	// CountL1 requests a server's GET /status, and returns the numbers of resident and locked keys in its L1.
 	CountL1(ctx context.Context, server directory.Server) (servers.L1Census, error)
+	// ProbeL1 sends a prefetch request for a prompt to a server, and reports whether the server found all chunks of the
+	// prompt.
 	ProbeL1(ctx context.Context, server directory.Server, p servers.Prompt) (foundAll bool, err error)
 }
 
 // Options configure a Healer. Log, Servers and Directory are required.
 type Options struct {
-	Log       Log
-	Servers   Servers
+	// Log commits the corrections to the Raft log.
+	Log Log
+	// Servers lists the keys in L2 pools.
+	Servers Servers
+	// Directory is the replicated state that contains the index.
 	Directory *directory.Directory
-	Logger    hclog.Logger // default: none
-	// L1Servers enables the repair of L1 gaps.
+	// Logger receives the log messages. The default discards them.
+	Logger hclog.Logger
+	// L1Servers queries the L1 of MP servers. If it is nil, L1 indexes are not repaired.
 	L1Servers L1Servers
 	// NoPrefetch prevents the prefetch requests with which an L1 repair verifies frequently used keys.
 	NoPrefetch bool
 }
 
-// Healer repairs the index while its replica is the leader.
+// Healer repairs the index of cached chunks after cache events of MP servers were lost. It works only while its replica
+// is the leader.
 type Healer struct {
-	opts  Options
+	// opts holds the options of New, with defaults applied.
+	opts Options
+	// pools is opts.Directory, restricted to the methods that the repair of L2 pools uses.
 	pools poolDirectory
 	// Passes counts the checks for incomplete L2 pools. A pass fails if its repair fails.
 	Passes loopstats.Loop
@@ -77,11 +90,12 @@ func New(o Options) *Healer {
 
 // LeaderTask returns the task that runs all repairs.
 func (h *Healer) LeaderTask() cluster.LeaderTask {
-	return cluster.LeaderTask{Name: "healing", Run: h.lead}
+	return cluster.LeaderTask{Name: "healing", Run: h.runRepairs}
 }
 
-// lead runs all repairs until the term ends.
-func (h *Healer) lead(ctx context.Context, term uint64) error {
+// runRepairs runs the L2 pool repairs, the L1 repairs and the reassignment of event streams for one Raft term of this
+// leader. It returns nil after ctx has ended or the log has stopped, and all of its goroutines have exited.
+func (h *Healer) runRepairs(ctx context.Context, term uint64) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -102,7 +116,8 @@ func (h *Healer) lead(ctx context.Context, term uint64) error {
 	return nil
 }
 
-// commit commits an entry and returns its result.
+// commit proposes an encoded entry to the Raft log, waits up to proposeTimeout until the entry is applied, and returns
+// the state machine's result.
 func (h *Healer) commit(ctx context.Context, entry []byte) (result any, err error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()

@@ -107,7 +107,7 @@ func (f *fleet) lead() {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		if err := f.healer.lead(ctx, f.term); err != nil {
+		if err := f.healer.runRepairs(ctx, f.term); err != nil {
 			f.t.Error(err)
 		}
 	}()
@@ -246,8 +246,8 @@ func (f *fleet) wrong(p directory.Pool) string {
 func (f *fleet) equal(when string, pools ...directory.Pool) {
 	f.t.Helper()
 	incomplete := func() bool {
-		return slices.ContainsFunc(f.dir.Losses(),
-			func(l directory.Loss) bool { return slices.Contains(pools, l.Pool) })
+		return slices.ContainsFunc(f.dir.IncompletePools(),
+			func(l directory.IncompletePool) bool { return slices.Contains(pools, l.Pool) })
 	}
 	for second := 0; second < 10 || incomplete(); second++ {
 		f.mu.Lock()
@@ -257,7 +257,7 @@ func (f *fleet) equal(when string, pools ...directory.Pool) {
 		}
 		f.mu.Unlock()
 		if time.Sleep(300 * time.Millisecond); second > 5*int(maxPoolBackoff/time.Second) {
-			f.t.Errorf("%s: still incomplete: %+v", when, f.dir.Losses())
+			f.t.Errorf("%s: still incomplete: %+v", when, f.dir.IncompletePools())
 			return
 		}
 	}
@@ -326,11 +326,11 @@ func anythingLost(t *testing.T, seed uint64) {
 	f.mu.Unlock()
 	f.equal("after kills", shared, private)
 	f.endTerm()
-	losses := f.dir.Losses()
+	losses := f.dir.IncompletePools()
 	if len(losses) != 1 || losses[0].Pool != disk || !losses[0].Unlistable || losses[0].Batches == 0 {
 		t.Errorf("incomplete: %+v, want only the disk", losses)
 	}
-	if h := f.dir.Healing(); h.Repairs == 0 || h.Added+h.Removed == 0 || h.Listing.Changed >= 0 {
+	if h := f.dir.RepairState(); h.Repairs == 0 || h.Added+h.Removed == 0 || h.Listing.Changed >= 0 {
 		t.Errorf("%+v", h)
 	}
 }
@@ -361,7 +361,7 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 		bucket["from-before"] = 1
 		f.lead()
 		time.Sleep(10 * time.Minute)
-		if n, losses := f.copies(), f.dir.Losses(); n != 101 || len(losses) != 0 {
+		if n, losses := f.copies(), f.dir.IncompletePools(); n != 101 || len(losses) != 0 {
 			t.Errorf("%d copies of 101 objects; incomplete: %+v", n, losses)
 		}
 		f.mu.Lock()
@@ -373,7 +373,7 @@ func TestHealer_OneBucketWithoutShared(t *testing.T) {
 		f.report(s, none)
 		f.mu.Unlock()
 		time.Sleep(10 * time.Minute)
-		if n, losses := f.copies(), f.dir.Losses(); n != 102 || len(losses) != 1 || !losses[0].Unlistable {
+		if n, losses := f.copies(), f.dir.IncompletePools(); n != 102 || len(losses) != 1 || !losses[0].Unlistable {
 			t.Errorf("%d copies of 102 objects; incomplete: %+v", n, losses)
 		}
 		f.endTerm()
@@ -421,7 +421,7 @@ func TestHealer_BusyPool(t *testing.T) {
 			f.mu.Unlock()
 			time.Sleep(time.Second)
 		}
-		if losses, n := f.dir.Losses(), f.copies(); len(losses) != 0 || n != int64(len(s.bucket)) {
+		if losses, n := f.dir.IncompletePools(), f.copies(); len(losses) != 0 || n != int64(len(s.bucket)) {
 			t.Errorf("%d copies of %d; incomplete: %+v; %+v", n, len(s.bucket), losses, f.healer.Passes.Stats())
 		}
 		f.endTerm()
@@ -471,8 +471,8 @@ func TestHealer_OtherBucket(t *testing.T) {
 			c.then(f)
 			f.lead()
 			time.Sleep(3 * time.Hour)
-			if n := f.copies(); n != int64(c.want) || (len(f.dir.Losses()) == 0) != c.complete {
-				t.Errorf("%s: %d copies, want %d; incomplete: %+v; %+v", c.about, n, c.want, f.dir.Losses(),
+			if n := f.copies(); n != int64(c.want) || (len(f.dir.IncompletePools()) == 0) != c.complete {
+				t.Errorf("%s: %d copies, want %d; incomplete: %+v; %+v", c.about, n, c.want, f.dir.IncompletePools(),
 					f.healer.Passes.Stats())
 			}
 			f.endTerm()
@@ -497,7 +497,7 @@ func TestHealer_MostIsGone(t *testing.T) {
 		}
 		f.lead()
 		time.Sleep(10 * time.Minute)
-		if n, losses := f.copies(), f.dir.Losses(); n != 5 || len(losses) != 0 {
+		if n, losses := f.copies(), f.dir.IncompletePools(); n != 5 || len(losses) != 0 {
 			t.Errorf("%d copies of 5; incomplete: %+v; %+v", n, losses, f.healer.Passes.Stats())
 		}
 		f.endTerm()
@@ -524,7 +524,7 @@ func TestHealer_LargeFleet(t *testing.T) {
 		f.lead()
 		time.Sleep(20 * time.Minute)
 		f.endTerm()
-		for _, l := range f.dir.Losses() {
+		for _, l := range f.dir.IncompletePools() {
 			if l.Pool == bucket || !f.servers[l.Instance].deaf {
 				t.Fatalf("still incomplete: %+v", l)
 			}

@@ -11,25 +11,32 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// This file turns the conclusions of an L1 repair into log entries.
+// This file turns what an L1 repair has inferred about the resident keys into log entries.
 
-// maxConflicts is how often one step retries an entry that a newer batch has overtaken.
-const maxConflicts = 8
+// maxCorrectionConflicts is the number of rejected entries after which correctIndex gives up until the next status
+// sample. An entry is rejected if another batch of the server was applied after the entry was computed.
+const maxCorrectionConflicts = 8
 
-// correctIndex makes the index agree with a conclusion, and closes the gap if the conclusion is exact.
-// It returns the conclusion on which it acted last.
-func (r *l1Repair) correctIndex(ctx context.Context, c l1Conclusion) (_ l1Conclusion, closed bool, err error) {
+// correctIndex commits entries that remove from the server's L1 index the keys that cannot be resident according to c.
+// If the resident keys are known exactly, it also adds the missing ones and closes the event gap, which marks the index
+// as complete.
+//
+// Before each entry, it applies the queued batches and repeats the inference. It stops if nothing is left to correct,
+// if the inference no longer allows corrections, or after maxCorrectionConflicts rejected entries. It returns the
+// latest inference, and whether the gap was closed.
+func (r *l1Repair) correctIndex(ctx context.Context,
+	c residencyInference) (_ residencyInference, closed bool, err error) {
 	stale, err := r.findStaleKeys(ctx, c)
 	if err != nil {
 		return c, false, err
 	}
-	for conflicts := 0; conflicts < maxConflicts; {
-		r.catchUp()
-		c = r.conclude()
-		if c.finding != findingSuperset && c.finding != findingExact {
+	for conflicts := 0; conflicts < maxCorrectionConflicts; {
+		r.applyQueuedBatches()
+		c = r.inferResidentKeys()
+		if c.kind != inferredSuperset && c.kind != inferredExactSet {
 			break
 		}
-		stale = slices.DeleteFunc(stale, func(k indexedKey) bool { return r.tracker.keeps(c, k.Key) })
+		stale = slices.DeleteFunc(stale, func(k indexedKey) bool { return r.tracker.mayBeResident(c, k.Key) })
 		entry, removed := r.nextCorrection(c, stale)
 		if entry.Change == directory.KeepGap && removed == 0 && len(entry.Add.Runs) == 0 {
 			break
@@ -49,17 +56,19 @@ func (r *l1Repair) correctIndex(ctx context.Context, c l1Conclusion) (_ l1Conclu
 	return c, false, nil
 }
 
-// findStaleKeys returns keys that the index lists and the conclusion excludes.
-func (r *l1Repair) findStaleKeys(ctx context.Context, c l1Conclusion) ([]indexedKey, error) {
-	indexed, _ := r.splitSurvivors(c)
+// findStaleKeys returns up to maxKeysPerScan keys that the index lists in the server's L1, but that cannot be resident
+// according to c. It skips the scan of the index if the index's key count shows that there are no such keys.
+func (r *l1Repair) findStaleKeys(ctx context.Context, c residencyInference) ([]indexedKey, error) {
+	indexed, _ := r.partitionSurvivorsByIndexed(c)
 	if r.directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
 		return nil, nil
 	}
-	return r.scanner.find(ctx, r.id, func(key chunks.Key) bool { return !r.tracker.keeps(c, key) })
+	return r.scanner.find(ctx, r.id, func(key chunks.Key) bool { return !r.tracker.mayBeResident(c, key) })
 }
 
-// splitSurvivors divides the survivors of a conclusion by whether the index lists them in the server's L1.
-func (r *l1Repair) splitSurvivors(c l1Conclusion) (indexed, missing []*candidate) {
+// partitionSurvivorsByIndexed divides c.survivors, the keys presumed to be resident without a store event, into those
+// that the index lists in the server's own L1 and those that are missing there.
+func (r *l1Repair) partitionSurvivorsByIndexed(c residencyInference) (indexed, missing []*survivorCandidate) {
 	table := r.directory.Chunks()
 	inOwnL1 := func(p chunks.Placement) bool { return p.Instance == r.id && p.Tier == chunks.L1 && !p.Shared }
 	var entry chunks.Entry
@@ -73,9 +82,13 @@ func (r *l1Repair) splitSurvivors(c l1Conclusion) (indexed, missing []*candidate
 	return indexed, missing
 }
 
-// nextCorrection returns the next entry, and how many of the leading stale keys it removes. Keys are
-// added only under an exact conclusion, because an access alone does not prove that a key is resident.
-func (r *l1Repair) nextCorrection(c l1Conclusion, stale []indexedKey) (entry directory.L1Repair, removed int) {
+// nextCorrection builds the next log entry of the repair. While there are stale keys (indexed but not resident), the
+// entry removes the leading ones that share a backend and fit into one entry, and removed is their number.
+//
+// Otherwise, if c gives the resident keys exactly, the entry adds resident keys that the index lacks, or closes the
+// event gap if there are none. In all other cases the entry is empty, because an access alone does not prove that a key
+// is resident.
+func (r *l1Repair) nextCorrection(c residencyInference, stale []indexedKey) (entry directory.L1Repair, removed int) {
 	entry = directory.L1Repair{Stream: r.stream.StreamRef, Backend: r.tracker.backend}
 	var keys keyBatch
 	if len(stale) > 0 {
@@ -87,11 +100,11 @@ func (r *l1Repair) nextCorrection(c l1Conclusion, stale []indexedKey) (entry dir
 		entry.Remove = keys.take()
 		return entry, removed
 	}
-	if c.finding != findingExact {
+	if c.kind != inferredExactSet {
 		return entry, 0
 	}
 
-	_, missing := r.splitSurvivors(c)
+	_, missing := r.partitionSurvivorsByIndexed(c)
 	for _, survivor := range missing {
 		family, _ := survivor.key.Family()
 		if !keys.full() && r.directory.AdmitFamily(&family, 1) {
@@ -106,6 +119,8 @@ func (r *l1Repair) nextCorrection(c l1Conclusion, stale []indexedKey) (entry dir
 	return entry, 0
 }
 
+// commitCorrection commits one L1 repair entry, and returns whether the state machine applied it and closed the event
+// gap.
 func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repair) (directory.L1Repaired, error) {
 	result, err := r.commit(ctx, coordinator.EncodeL1Repair(entry))
 	if err != nil {
@@ -114,8 +129,12 @@ func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repai
 	return coordinator.DecodeL1Repaired(result)
 }
 
-// reopenIfReportsWereDelayed checks the assumption that an idle server had reported all of its events. It waits for the
-// server's next batch, and reopens the gap if that batch was sent before the status sample was taken.
+// reopenIfReportsWereDelayed verifies an event gap that was closed on the assumption that an idle server had reported
+// all of its events. idle is the status sample on which that assumption rested. The method blocks until the server's
+// next batch arrives. If that batch was sent before idle was taken, it commits an entry that marks the index as
+// incomplete again, and retries until that succeeds or ctx ends.
+//
+// It returns without a change if idle is nil, if a server timestamp is unknown, or if the feed is interrupted.
 func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *statusSample) {
 	if idle == nil || idle.ServerTime.IsZero() {
 		return

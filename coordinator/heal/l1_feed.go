@@ -14,26 +14,33 @@ import (
 const (
 	// maxQueuedBytes limits the batches that wait in the feeds of all servers together.
 	maxQueuedBytes = 128 << 20
-	// Approximate memory of a queued batch, and of each of its runs without the hashes.
+	// queuedBatchBytes is the approximate memory of a queued batch without its keys.
 	queuedBatchBytes = 256
-	queuedRunBytes   = 160
+	// queuedRunBytes is the approximate memory of one chunks.Run of a queued batch without its hashes.
+	queuedRunBytes = 160
 )
 
-// l1Feed passes the batches of one server from the state machine to the server's repair.
+// l1Feed is a queue that passes the applied event batches of one MP server from the state machine to the server's
+// l1Repair, without blocking the state machine. The feed is interrupted when it can no longer deliver every event, for
+// example after an event loss, a new registration or a queue overflow. It then discards its queue, and the repair must
+// restart its tracking.
 //
 // Concurrency: all methods may be called from any goroutine.
 type l1Feed struct {
 	// arrived receives a value when a batch has been queued.
 	arrived chan struct{}
-	// totalBytes is the size of the queues of all feeds.
+	// totalBytes points to the approximate memory of the queues of all feeds together.
 	totalBytes *atomic.Int64
 
+	// mu guards the fields below.
 	mu sync.Mutex
 	// stream is the state of the stream after the last queued batch.
 	stream directory.StreamState
-	queue  []observedBatch
-	bytes  int64
-	// interrupted is true if events were lost since the last take, so that earlier ones are useless.
+	// queue holds the batches that the repair has not taken yet, oldest first.
+	queue []observedBatch
+	// bytes is the approximate memory of queue, which is included in totalBytes.
+	bytes int64
+	// interrupted is true if the feed was interrupted since the last take.
 	interrupted bool
 	// interruptedAt is the time of the latest interruption.
 	interruptedAt time.Time
@@ -41,13 +48,17 @@ type l1Feed struct {
 
 // feedUpdate is what has happened to a stream since the previous l1Feed.take.
 type feedUpdate struct {
+	// interrupted is true if events were lost or discarded, so that everything known from earlier batches is invalid.
 	interrupted bool
-	// batches follow the interruption, if there was one.
+	// batches holds the queued batches, oldest first. After an interruption, it holds only the later ones.
 	batches []observedBatch
-	stream  directory.StreamState
+	// stream is the state of the event stream after the last of the batches.
+	stream directory.StreamState
 }
 
-// push queues an applied batch. stream is the state after the batch.
+// push queues a copy of an applied batch and signals arrived. stream is the state of the server's event stream after
+// the batch. push first interrupts the feed, which discards the queue, if the batch does not directly continue the
+// stream or if all queues together would exceed maxQueuedBytes.
 func (f *l1Feed) push(b *directory.Batch, stream directory.StreamState) {
 	observed, size := copyBatch(b)
 	f.mu.Lock()
@@ -65,7 +76,8 @@ func (f *l1Feed) push(b *directory.Batch, stream directory.StreamState) {
 	}
 }
 
-// refresh notices changes of the stream that come without a batch, such as a new registration.
+// refresh reads the current state of the event stream of server id, and interrupts the feed if that state does not
+// continue the queued batches. This detects changes that come without a batch, such as a new registration.
 func (f *l1Feed) refresh(d l1Directory, id string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -75,14 +87,15 @@ func (f *l1Feed) refresh(d l1Directory, id string) {
 	}
 }
 
-// take empties the queue.
+// take returns the queued batches and whether the feed was interrupted since the previous take. It empties the queue
+// and clears the interrupted flag.
 func (f *l1Feed) take() feedUpdate {
 	update, _ := f.takeUnlessInterruptedSince(time.Time{})
 	return update
 }
 
-// takeUnlessInterruptedSince is like take, but returns false and leaves the queue as it is if the feed
-// was interrupted at or after a time that is not zero.
+// takeUnlessInterruptedSince is like take, but returns false and changes nothing if the latest interruption happened at
+// or after since. A zero since disables that check.
 func (f *l1Feed) takeUnlessInterruptedSince(since time.Time) (feedUpdate, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -95,21 +108,22 @@ func (f *l1Feed) takeUnlessInterruptedSince(since time.Time) (feedUpdate, bool) 
 	return update, true
 }
 
-// interrupt discards the queue after a loss. The caller holds mu.
+// interrupt discards the queue, and records that and when the sequence of batches was broken. The caller holds mu.
 func (f *l1Feed) interrupt() {
 	f.clearQueue()
 	f.interrupted = true
 	f.interruptedAt = time.Now()
 }
 
-// clearQueue empties the queue. The caller holds mu.
+// clearQueue empties the queue and subtracts its memory from totalBytes. The caller holds mu.
 func (f *l1Feed) clearQueue() {
 	f.totalBytes.Add(-f.bytes)
 	f.queue = nil
 	f.bytes = 0
 }
 
-// copyBatch returns what a repair needs of a batch, and the approximate size of that in bytes.
+// copyBatch returns a copy of b that shares no hashes with it, and the approximate memory of the copy in bytes. For a
+// batch that is not about the server's own L1, the copy has only the timestamps.
 func copyBatch(b *directory.Batch) (observed observedBatch, size int64) {
 	observed = observedBatch{sent: b.Sent, appliedAt: time.Now()}
 	size = queuedBatchBytes

@@ -16,93 +16,126 @@ import (
 // other resident key has been resident all along, and is called a survivor. The repair must find out
 // which keys the survivors are.
 
-// batchNumber is a logical clock that counts the L1 batches since tracking began, starting at 1.
+// batchNumber is a logical clock that orders the uses of keys. It counts one server's batches of L1 events since the
+// repair began to track the server, starting at 1.
 type batchNumber int64
 
-// keyID is a 64-bit fingerprint of a key.
+// keyID is a 64-bit hash of a chunks.Key, which takes less memory than the key. It is valid only within one
+// keyClassifier.
 type keyID uint64
 
-// candidate is a possible survivor: a key that was accessed, but neither stored nor deleted. An access
-// does not prove residency, because LMCache also reports accesses to keys that L1 lacks.
-type candidate struct {
-	key     chunks.Key
+// survivorCandidate is a key that has been accessed, but neither stored nor deleted, since tracking began. The key may
+// have been resident all along (a survivor). An access does not prove that, because LMCache also reports accesses to
+// keys that L1 lacks.
+type survivorCandidate struct {
+	// key is the full key, which is needed to add it to the index.
+	key chunks.Key
+	// lastUse is the batch of the key's latest access event.
 	lastUse batchNumber
-	// probed is true after a prefetch was sent for the key. foundAt is the time at which that prefetch
-	// was seen to have found the key, or zero.
-	probed  bool
+	// probed is true once no further prefetch needs to be sent for the prompt that ends in this key.
+	probed bool
+	// foundAt is the time at which a prefetch was seen to have found the key, or zero.
 	foundAt time.Time
 }
 
-// useCount is the number of stored keys whose last use was in one batch.
+// useCount is one bucket of the histogram keyClassifier.storedByUse.
 type useCount struct {
+	// batch is the batch that the bucket stands for.
 	batch batchNumber
-	keys  int64
+	// keys is the number of stored keys whose latest store or access event was in batch.
+	keys int64
 }
 
-// eviction is a delete that followed LRU order.
+// eviction records the deletion of a key that was among the least recently used keys, and so was presumably evicted.
 type eviction struct {
+	// lastUse is the batch in which the deleted key was last stored or accessed.
 	lastUse batchNumber
-	// unlockedBefore is l1Conditions.unlockedBefore at the time of the delete. An eviction skips locked
-	// keys, so it says nothing about keys whose locks ended later.
+	// unlockedBefore is cacheConditions.unlockedBefore at the time of the delete. An eviction skips locked keys, so it
+	// proves nothing about keys that were last used in this batch or later.
 	unlockedBefore batchNumber
 }
 
-// minEvictionEvidence is the least number of evictions that can prove a turnover.
+// minEvictionEvidence is the minimum number of deletes in LRU order from which inferEvictions infers that all older
+// keys have been evicted too. It matters only for caches with very few keys.
 const minEvictionEvidence = 4
 
-// l1Keys holds the classification of one server's keys. It performs no I/O and reads no clock.
-type l1Keys struct {
-	seed    maphash.Seed
-	current batchNumber // the batch that was handled last
+// keyClassifier sorts one server's L1 keys by their events since tracking began: stored keys (known to be resident),
+// deleted keys (known to be absent) and candidates (only accessed, so possibly resident). From the order of the
+// deletes, it also infers which keys without recent use must have been evicted. It performs no I/O and reads no clock.
+type keyClassifier struct {
+	// seed is the seed of the hash that yields a keyID.
+	seed maphash.Seed
+	// currentBatch is the number of the batch that is being handled or was handled last.
+	currentBatch batchNumber
 
-	// stored maps each key that is resident because of a store event to its last use.
+	// stored maps each key that is resident because of a store event to the batch of its latest store or access event.
 	stored map[keyID]batchNumber
-	// storedByUse counts the keys in stored by their last use, in ascending order.
+	// storedByUse is a histogram of the keys in stored by the batch of their last use, in ascending order of batches.
 	storedByUse []useCount
-	// deleted holds keys that are absent because of a delete event, so that an access does not make
-	// them candidates. It is needed only while candidates are admitted.
-	deleted    map[keyID]struct{}
-	candidates map[keyID]*candidate
-	// netStores is the number of store events minus the number of delete events.
+	// deleted holds the keys whose latest store or delete event is a delete, so that an access does not make them
+	// candidates. It is emptied at a full turnover, after which no key becomes a candidate, and when it exceeds
+	// maxUnstoredKeys.
+	deleted map[keyID]struct{}
+	// candidates holds the keys that were accessed but neither stored nor deleted, and so may have been resident since
+	// before tracking began.
+	candidates map[keyID]*survivorCandidate
+	// netStores is the change in the number of resident keys since tracking began: the number of store events minus the
+	// number of delete events, ignoring recognizable duplicates.
 	netStores int64
 
-	// candidatesSince is the batch after which every accessed key has been considered as a candidate.
-	candidatesSince batchNumber
-	// evictions holds the most recent evictions, oldest first.
+	// candidatesCompleteAfter is the batch after which every accessed key has been considered as a candidate. It is 0
+	// until resetEvictionEvidence is called.
+	candidatesCompleteAfter batchNumber
+	// evictions holds the most recent deletes that followed LRU order, oldest first.
 	evictions []eviction
-	// Keys last used before evictedBefore have been evicted, unless they were locked. Keys last used
-	// before goneBefore have been evicted in any case. Both are 0 until the first turnover.
-	evictedBefore, goneBefore batchNumber
+	// unlockedEvictedBefore is a batch such that every key last used before it has been evicted, unless the key had a
+	// read lock. It is 0 until the evictions prove such a bound (a partial turnover).
+	unlockedEvictedBefore batchNumber
+	// allEvictedBefore is a batch such that every key last used before it has been evicted, with no exception for read
+	// locks. It is 0 until the evictions prove such a bound (a full turnover).
+	allEvictedBefore batchNumber
 }
 
-// l1Conditions is what a server's status says about the period in which a batch was sent.
-type l1Conditions struct {
+// cacheConditions describes a server's L1 at about the time when a batch was sent, according to the server's status
+// samples. It determines whether the deletes in the batch count as LRU evictions.
+type cacheConditions struct {
+	// residentKeys and lockedKeys are the numbers of keys in L1 and of keys with a read lock. Each is the larger value
+	// of the two latest status samples.
 	residentKeys, lockedKeys int64
-	lru                      bool
+	// policyIsLRU is true if the server evicts the least recently used keys first.
+	policyIsLRU bool
 	// unlockedBefore is a batch number. Keys that were last used before that batch have no read lock.
 	unlockedBefore batchNumber
 }
 
-func newL1Keys() *l1Keys {
-	return &l1Keys{
+// newKeyClassifier returns a keyClassifier that has seen no events.
+func newKeyClassifier() *keyClassifier {
+	return &keyClassifier{
 		seed:       maphash.MakeSeed(),
 		stored:     map[keyID]batchNumber{},
 		deleted:    map[keyID]struct{}{},
-		candidates: map[keyID]*candidate{},
+		candidates: map[keyID]*survivorCandidate{},
 	}
 }
 
-func (k *l1Keys) id(key chunks.Key) keyID { return keyID(maphash.Comparable(k.seed, key.Name())) }
+// id returns the 64-bit hash under which the classifier's maps hold a key.
+func (k *keyClassifier) id(key chunks.Key) keyID {
+	return keyID(maphash.Comparable(k.seed, key.Name()))
+}
 
-// size returns the number of keys that take memory.
-func (k *l1Keys) size() int64 { return int64(len(k.stored) + len(k.deleted) + len(k.candidates)) }
+// size returns the total number of stored keys, deleted keys and candidates, as a measure of the classifier's memory.
+func (k *keyClassifier) size() int64 {
+	return int64(len(k.stored) + len(k.deleted) + len(k.candidates))
+}
 
-// turnedOver reports whether every survivor is a candidate.
-func (k *l1Keys) turnedOver() bool { return k.goneBefore > 0 }
+// hasFullTurnover reports whether LRU eviction has provably removed every key that was not used since tracking began,
+// including keys that had a read lock. Every resident key is then either a stored key or a candidate.
+func (k *keyClassifier) hasFullTurnover() bool { return k.allEvictedBefore > 0 }
 
-// store handles a batch of store events.
-func (k *l1Keys) store(families []chunks.Family, runs []chunks.Run) {
-	k.current++
+// handleStores advances currentBatch, and records each key of a batch of store events as resident and just used. The
+// keys cease to be candidates or deleted keys.
+func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run) {
+	k.currentBatch++
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		if _, resident := k.stored[id]; !resident {
@@ -110,13 +143,17 @@ func (k *l1Keys) store(families []chunks.Family, runs []chunks.Run) {
 		}
 		delete(k.deleted, id)
 		delete(k.candidates, id) // LMCache reports a store only for a key that was absent.
-		k.useStored(id)
+		k.recordStoredKeyUse(id)
 	}
 }
 
-// access handles a batch of access events.
-func (k *l1Keys) access(families []chunks.Family, runs []chunks.Run, conditions l1Conditions) {
-	k.current++
+// handleAccesses advances currentBatch, and updates the last use of each stored key or candidate in a batch of access
+// events. An unknown key becomes a candidate, unless a full turnover has shown that it cannot be resident. A candidate
+// whose previous use was before allEvictedBefore is dropped for the same reason.
+//
+// If the candidates then exceed maxUnstoredKeys, all of them and the eviction evidence are discarded.
+func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
+	k.currentBatch++
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
 		_, resident := k.stored[id]
@@ -124,28 +161,32 @@ func (k *l1Keys) access(families []chunks.Family, runs []chunks.Run, conditions 
 		c := k.candidates[id]
 		switch {
 		case resident:
-			k.useStored(id)
-		case c != nil && c.lastUse < k.goneBefore:
+			k.recordStoredKeyUse(id)
+		case c != nil && c.lastUse < k.allEvictedBefore:
 			delete(k.candidates, id)
 		case c != nil:
-			c.lastUse = k.current
-		case !absent && !k.turnedOver():
+			c.lastUse = k.currentBatch
+		case !absent && !k.hasFullTurnover():
 			key.Hash = bytes.Clone(key.Hash)
-			k.candidates[id] = &candidate{key: key, lastUse: k.current}
+			k.candidates[id] = &survivorCandidate{key: key, lastUse: k.currentBatch}
 		}
 	}
-	if int64(len(k.candidates)) > maxAbsentKeys(conditions) {
-		k.candidates = map[keyID]*candidate{}
-		k.restartTurnover()
+	if int64(len(k.candidates)) > maxUnstoredKeys(conditions) {
+		k.candidates = map[keyID]*survivorCandidate{}
+		k.resetEvictionEvidence()
 	}
 }
 
-// maxAbsentKeys limits the candidates and the deleted keys, which the size of L1 does not limit.
-func maxAbsentKeys(conditions l1Conditions) int64 { return 4*conditions.residentKeys + 1<<16 }
+// maxUnstoredKeys returns the limit for the number of candidates, and separately for the number of remembered deleted
+// keys. Unlike the stored keys, these sets are not bounded by the capacity of L1.
+func maxUnstoredKeys(conditions cacheConditions) int64 { return 4*conditions.residentKeys + 1<<16 }
 
-// remove handles a batch of delete events.
-func (k *l1Keys) remove(families []chunks.Family, runs []chunks.Run, conditions l1Conditions) {
-	k.current++
+// handleDeletes advances currentBatch, and removes each key of a batch of delete events from the stored keys and the
+// candidates. Until a full turnover, it remembers the keys as deleted. The delete of a key that was never used since
+// tracking began shows that the earlier deletes did not follow LRU order, and clears evictions. Finally it calls
+// inferEvictions with the last uses of the removed keys.
+func (k *keyClassifier) handleDeletes(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
+	k.currentBatch++
 	var lastUses []batchNumber
 	for key := range chunks.Keys(families, runs) {
 		id := k.id(key)
@@ -153,12 +194,12 @@ func (k *l1Keys) remove(families []chunks.Family, runs []chunks.Run, conditions 
 			continue
 		}
 		k.netStores--
-		if !k.turnedOver() {
+		if !k.hasFullTurnover() {
 			k.deleted[id] = struct{}{}
 		}
 		if lastUse, resident := k.stored[id]; resident {
 			delete(k.stored, id)
-			k.uncountUse(lastUse)
+			k.decrementUseCount(lastUse)
 			lastUses = append(lastUses, lastUse)
 		} else if c := k.candidates[id]; c != nil {
 			delete(k.candidates, id)
@@ -168,29 +209,31 @@ func (k *l1Keys) remove(families []chunks.Family, runs []chunks.Run, conditions 
 			k.evictions = k.evictions[:0]
 		}
 	}
-	if int64(len(k.deleted)) > maxAbsentKeys(conditions) {
+	if int64(len(k.deleted)) > maxUnstoredKeys(conditions) {
 		clear(k.deleted) // This can only add candidates.
 	}
 	k.inferEvictions(lastUses, conditions)
 }
 
-// inferEvictions advances evictedBefore and goneBefore after keys with the given last uses were deleted.
+// inferEvictions records which of the keys that were just deleted count as LRU evictions, and advances
+// unlockedEvictedBefore and allEvictedBefore if there are enough evictions. lastUses holds the last use of each deleted
+// key, and is sorted in place.
 //
-// Events do not say why a key was deleted. The end of a temporary copy or an explicit delete proves
-// nothing about older keys. A delete therefore counts as an eviction only if it took the least recently
-// used keys of a well-filled cache, and a conclusion needs an eighth of the cache to have gone that way.
-func (k *l1Keys) inferEvictions(lastUses []batchNumber, conditions l1Conditions) {
+// Events do not say why a key was deleted, and an explicit delete or the end of a temporary copy proves nothing about
+// older keys. A delete therefore counts only if it took the least recently used keys while at least half of the
+// resident keys were tracked. The bounds advance only after an eighth of the resident keys were deleted in that way.
+func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheConditions) {
 	needed := max(conditions.residentKeys/8, minEvictionEvidence)
 	newerStored := int64(len(k.stored)) - conditions.lockedKeys
 	wellFilled := newerStored >= needed && newerStored+int64(len(k.candidates)) >= conditions.residentKeys/2
-	if !conditions.lru || !wellFilled {
+	if !conditions.policyIsLRU || !wellFilled {
 		return
 	}
 
 	oldestRemaining := k.oldestUse(conditions.lockedKeys)
 	slices.Sort(lastUses)
 	for _, lastUse := range lastUses {
-		if lastUse > k.candidatesSince && lastUse <= oldestRemaining {
+		if lastUse > k.candidatesCompleteAfter && lastUse <= oldestRemaining {
 			k.evictions = append(k.evictions, eviction{lastUse: lastUse, unlockedBefore: conditions.unlockedBefore})
 		}
 	}
@@ -200,53 +243,60 @@ func (k *l1Keys) inferEvictions(lastUses []batchNumber, conditions l1Conditions)
 	}
 	k.evictions = slices.Delete(k.evictions, 0, int(surplus))
 
-	// Any one of these deletes may be the only true eviction, so conclude only what each of them proves.
-	evicted, gone := k.current, k.current
+	// Any one of these deletes may be the only true eviction, so infer only what each of them proves.
+	unlockedBound := k.currentBatch
+	allBound := k.currentBatch
 	for _, e := range k.evictions {
-		evicted = min(evicted, e.lastUse)
-		gone = min(gone, e.lastUse, e.unlockedBefore)
+		unlockedBound = min(unlockedBound, e.lastUse)
+		allBound = min(allBound, e.lastUse, e.unlockedBefore)
 	}
-	k.evictedBefore = max(k.evictedBefore, evicted)
-	if gone > k.candidatesSince {
-		k.goneBefore = max(k.goneBefore, gone)
+	k.unlockedEvictedBefore = max(k.unlockedEvictedBefore, unlockedBound)
+	if allBound > k.candidatesCompleteAfter {
+		k.allEvictedBefore = max(k.allEvictedBefore, allBound)
 	}
-	if k.turnedOver() && len(k.deleted) > 0 {
+	if k.hasFullTurnover() && len(k.deleted) > 0 {
 		k.deleted = map[keyID]struct{}{}
 	}
 }
 
-// restartTurnover discards the conclusions from the eviction order, and admits candidates again.
-func (k *l1Keys) restartTurnover() {
-	k.candidatesSince = k.current
+// resetEvictionEvidence discards the recorded evictions and the bounds that were inferred from them. Accessed keys then
+// become candidates again, and only keys that are used after the current batch can count as evicted.
+func (k *keyClassifier) resetEvictionEvidence() {
+	k.candidatesCompleteAfter = k.currentBatch
 	k.evictions = nil
-	k.evictedBefore = 0
-	k.goneBefore = 0
+	k.unlockedEvictedBefore = 0
+	k.allEvictedBefore = 0
 }
 
-// pruneCandidates removes the candidates that would have been evicted if they had been resident.
-func (k *l1Keys) pruneCandidates() {
-	if k.turnedOver() {
-		maps.DeleteFunc(k.candidates, func(_ keyID, c *candidate) bool { return c.lastUse < k.goneBefore })
+// pruneCandidates removes the candidates that were last used before allEvictedBefore. If they had been resident, they
+// would have been evicted with a delete event.
+func (k *keyClassifier) pruneCandidates() {
+	if k.hasFullTurnover() {
+		maps.DeleteFunc(k.candidates, func(_ keyID, c *survivorCandidate) bool {
+			return c.lastUse < k.allEvictedBefore
+		})
 	}
 }
 
-// useStored records that a resident key was stored or accessed in the current batch.
-func (k *l1Keys) useStored(id keyID) {
+// recordStoredKeyUse adds a key to stored if necessary, sets its last use to the current batch, and updates
+// storedByUse.
+func (k *keyClassifier) recordStoredKeyUse(id keyID) {
 	if lastUse, resident := k.stored[id]; resident {
-		k.uncountUse(lastUse)
+		k.decrementUseCount(lastUse)
 	}
-	k.stored[id] = k.current
-	if n := len(k.storedByUse); n == 0 || k.storedByUse[n-1].batch != k.current {
+	k.stored[id] = k.currentBatch
+	if n := len(k.storedByUse); n == 0 || k.storedByUse[n-1].batch != k.currentBatch {
 		if n > 2*len(k.stored) {
 			k.storedByUse = slices.DeleteFunc(k.storedByUse, func(u useCount) bool { return u.keys == 0 })
 		}
-		k.storedByUse = append(k.storedByUse, useCount{batch: k.current})
+		k.storedByUse = append(k.storedByUse, useCount{batch: k.currentBatch})
 	}
 	k.storedByUse[len(k.storedByUse)-1].keys++
 }
 
-// uncountUse removes one key from storedByUse.
-func (k *l1Keys) uncountUse(lastUse batchNumber) {
+// decrementUseCount subtracts one key from the bucket of storedByUse for batch lastUse, which must exist, and drops the
+// leading empty buckets.
+func (k *keyClassifier) decrementUseCount(lastUse batchNumber) {
 	i, _ := slices.BinarySearchFunc(k.storedByUse, lastUse, func(u useCount, t batchNumber) int {
 		return cmp.Compare(u.batch, t)
 	})
@@ -256,13 +306,14 @@ func (k *l1Keys) uncountUse(lastUse batchNumber) {
 	}
 }
 
-// oldestUse returns the last use of the least recently used stored key, ignoring the oldest skip keys.
-func (k *l1Keys) oldestUse(skip int64) batchNumber {
+// oldestUse returns the batch in which the least recently used stored key was last used, ignoring the skip oldest keys.
+// It returns the current batch if there are no more than skip stored keys.
+func (k *keyClassifier) oldestUse(skip int64) batchNumber {
 	for _, use := range k.storedByUse {
 		skip -= use.keys
 		if skip < 0 {
 			return use.batch
 		}
 	}
-	return k.current
+	return k.currentBatch
 }

@@ -10,35 +10,44 @@ import (
 // locks, or if its last use is older than the lock TTL. This inference applies only to evictions after the sample, so
 // it must wait until all earlier reports have arrived.
 
-// checkpoint relates a batch number to a time on the leader's clock.
-type checkpoint struct {
+// batchCheckpoint pairs a position in a server's event stream with the time of a status request. The fields of
+// lockHistory define what holds at that position.
+type batchCheckpoint struct {
+	// batch is the first batch that the checkpoint does not cover.
 	batch batchNumber
-	at    time.Time
+	// at is the time of the status request by the leader's clock.
+	at time.Time
 }
 
-// lockHistory derives from one server's status samples which keys an eviction cannot have skipped.
+// lockHistory infers from one server's status samples which keys cannot have a read lock any more. Eviction skips
+// locked keys, so only unlocked keys are known to be gone once a more recently used key is evicted.
 type lockHistory struct {
-	// mayBeLocked holds the samples whose locks may not have ended yet, oldest first.
-	mayBeLocked []checkpoint
-	// unsynced holds conclusions that wait for earlier events, oldest first. Each states that keys last used before its
-	// batch had no lock at its time.
-	unsynced []checkpoint
-	// synced is the newest conclusion that applies to all further batches.
-	synced checkpoint
+	// mayBeLocked holds one checkpoint, oldest first, for each status sample whose preceding batches may have used keys
+	// that are still locked.
+	mayBeLocked []batchCheckpoint
+	// unconfirmed holds checkpoints, oldest first, that each state that the keys last used before its batch had no lock
+	// at its time. They cannot be used yet, because deletes from before that time may still arrive.
+	unconfirmed []batchCheckpoint
+	// confirmed is the newest checkpoint from unconfirmed whose earlier events have all arrived. It applies to all
+	// further batches.
+	confirmed batchCheckpoint
 	// lockSeenAt is the time of the latest sample that showed locks, or zero.
 	lockSeenAt time.Time
 }
 
-// recordLocks records whether a sample shows locks. Call it before handling the batches that precede the sample.
+// recordLocks sets lockSeenAt if a status sample shows any read lock. Call it before handling the batches that precede
+// the sample.
 func (h *lockHistory) recordLocks(sample statusSample) {
 	if sample.LockedKeys > 0 {
 		h.lockSeenAt = sample.requested
 	}
 }
 
-// addSample records a status sample. All batches before next were applied before the sample was requested.
+// addSample records a status sample, and queues in unconfirmed the newest batch before which all locks must have ended.
+// That is next if the sample shows no locks, and otherwise the position of the newest sample that is at least the lock
+// TTL old. All batches before next were applied before the sample was requested.
 func (h *lockHistory) addSample(sample statusSample, next batchNumber) {
-	h.mayBeLocked = append(h.mayBeLocked, checkpoint{batch: next, at: sample.requested})
+	h.mayBeLocked = append(h.mayBeLocked, batchCheckpoint{batch: next, at: sample.requested})
 	unlockedBefore := batchNumber(0)
 	for len(h.mayBeLocked) > 0 {
 		oldest := h.mayBeLocked[0]
@@ -48,24 +57,26 @@ func (h *lockHistory) addSample(sample statusSample, next batchNumber) {
 		unlockedBefore = oldest.batch
 		h.mayBeLocked = h.mayBeLocked[1:]
 	}
-	if unlockedBefore > 0 && len(h.unsynced) < maxOpenWindows {
-		h.unsynced = append(h.unsynced, checkpoint{batch: unlockedBefore, at: sample.requested})
+	if unlockedBefore > 0 && len(h.unconfirmed) < maxOpenWindows {
+		h.unconfirmed = append(h.unconfirmed, batchCheckpoint{batch: unlockedBefore, at: sample.requested})
 	}
 }
 
-// sync records that all events up to a time have arrived.
-func (h *lockHistory) sync(until time.Time) {
-	for len(h.unsynced) > 0 && !h.unsynced[0].at.After(until) {
-		h.synced = h.unsynced[0]
-		h.unsynced = h.unsynced[1:]
+// confirmUntil records that all events that happened up to a time have arrived. It removes the checkpoints up to that
+// time from unconfirmed, and makes the newest of them the confirmed one.
+func (h *lockHistory) confirmUntil(until time.Time) {
+	for len(h.unconfirmed) > 0 && !h.unconfirmed[0].at.After(until) {
+		h.confirmed = h.unconfirmed[0]
+		h.unconfirmed = h.unconfirmed[1:]
 	}
 }
 
-// unlockedBefore returns a batch number such that keys last used before it had no lock when the next batch was sent.
-// While the samples show no locks, all keys count as unlocked.
+// unlockedBefore returns a batch number such that keys last used before it had no read lock when the next batch was
+// sent. It returns math.MaxInt64, meaning that all keys are unlocked, if no status sample has shown a lock, or if a
+// later confirmed sample has shown none.
 func (h *lockHistory) unlockedBefore() batchNumber {
-	if h.lockSeenAt.IsZero() || h.synced.at.After(h.lockSeenAt) {
+	if h.lockSeenAt.IsZero() || h.confirmed.at.After(h.lockSeenAt) {
 		return math.MaxInt64
 	}
-	return h.synced.batch
+	return h.confirmed.batch
 }

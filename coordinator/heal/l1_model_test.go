@@ -260,16 +260,16 @@ func trackModel(t *testing.T, seed uint64) (concluded, decidable bool) {
 		tracker.addSample(m.sample(), arrived)
 		arrived = nil
 
-		conclusion := tracker.conclude()
-		if conclusion.finding == findingInconsistent {
+		inference := tracker.inferResidentKeys()
+		if inference.kind == inferredContradiction {
 			t.Fatalf("seed %d, step %d: got an inconsistency, but no event was lost", seed, step)
 		}
-		if conclusion.finding != findingExact {
+		if inference.kind != inferredExactSet {
 			continue
 		}
 		concluded = true
 		got := slices.Collect(maps.Keys(tracker.keys.stored))
-		got = slices.AppendSeq(got, maps.Keys(conclusion.survivors))
+		got = slices.AppendSeq(got, maps.Keys(inference.survivors))
 		var want []keyID
 		for _, key := range reported {
 			want = append(want, tracker.keys.id(modelKey(key)))

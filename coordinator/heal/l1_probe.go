@@ -16,30 +16,38 @@ import (
 // resident prompt without loading anything.
 
 const (
+	// maxProbesPerStep limits the prefetch requests of one call of probeSurvivors.
 	maxProbesPerStep = 8
-	// maxProbeTokens limits the length of a probed prompt.
+	// maxProbeTokens is the maximum number of tokens in a prompt that is verified with a prefetch request.
 	maxProbeTokens = 1 << 20
 )
 
 // chunkRef identifies a chunk with all of its ranks and object groups.
 type chunkRef struct {
+	// Space is the chunk's model, cache salt and tags.
 	chunks.Space
+	// worldSize is the number of ranks of the engine that stored the chunk.
 	worldSize int64
-	hash      string
+	// hash is the raw chunk hash.
+	hash string
 }
 
+// chunkOf returns the chunk to which a key belongs. The world size is in bits 24 to 31 of the key's rank.
 func chunkOf(key *chunks.Key) chunkRef {
 	return chunkRef{Space: key.Space(), worldSize: key.Rank >> 24 & 0xff, hash: string(key.Hash)}
 }
 
-// probeSurvivors prefetches the prompts of possible survivors, each at most once. It probes only keys that
-// the index lists, and only if verifying them can account for all survivors.
-func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, c l1Conclusion) error {
-	indexed, _ := r.splitSurvivors(c)
+// probeSurvivors sends prefetch requests to the server to verify that the keys in c.survivors are resident, and sets
+// foundAt on the keys of each prompt that the server finds completely. It probes only keys that the index lists, each
+// prompt at most once, and at most maxProbesPerStep prompts per call. It does nothing if the server may have more
+// survivors than those keys, because verifying them could not close the event gap. It returns at the first failed
+// request.
+func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, c residencyInference) error {
+	indexed, _ := r.partitionSurvivorsByIndexed(c)
 	if c.maxSurvivors > int64(len(indexed)) {
 		return nil
 	}
-	unverified := map[chunkRef][]*candidate{}
+	unverified := map[chunkRef][]*survivorCandidate{}
 	for _, survivor := range indexed {
 		if !survivor.probed && survivor.foundAt.IsZero() {
 			chunk := chunkOf(&survivor.key)
@@ -48,7 +56,7 @@ func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, 
 	}
 
 	probes := 0
-	for _, last := range r.lastChunks(unverified) {
+	for _, last := range r.leafChunks(unverified) {
 		if probes == maxProbesPerStep {
 			break
 		}
@@ -83,8 +91,9 @@ func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, 
 	return nil
 }
 
-// lastChunks returns the chunks that are not the parent of another one of them.
-func (r *l1Repair) lastChunks(all map[chunkRef][]*candidate) (last []chunkRef) {
+// leafChunks returns the chunks in all that are not the parent of another chunk in all, in no particular order. Each of
+// them ends a prompt that can be probed.
+func (r *l1Repair) leafChunks(all map[chunkRef][]*survivorCandidate) (last []chunkRef) {
 	isParent := map[chunkRef]bool{}
 	for chunk := range all {
 		info, _ := r.directory.Prefixes().Lookup([]byte(chunk.hash))
@@ -99,8 +108,9 @@ func (r *l1Repair) lastChunks(all map[chunkRef][]*candidate) (last []chunkRef) {
 	return last
 }
 
-// promptEndingIn returns the prompt whose last chunk is given, and all of its chunks. known is false if the
-// prefix store lacks any of their token IDs.
+// promptEndingIn reconstructs from the prefix store the prompt that ends in the chunk last. chain holds the prompt's
+// chunks, first to last. known is false if a chunk is partial, if its parent or token IDs are unknown, or if the prompt
+// exceeds maxProbeTokens.
 func (r *l1Repair) promptEndingIn(last chunkRef) (prompt servers.Prompt, chain []chunkRef, known bool) {
 	store := r.directory.Prefixes()
 	chunkSize := r.directory.ChunkSize()

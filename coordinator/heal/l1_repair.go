@@ -10,45 +10,60 @@ import (
 )
 
 const (
-	// A repair samples the server's status every fastSampleInterval for fastSamplePeriod after it has started or seen
-	// the first turnover, and otherwise every slowSampleInterval. Samples are expensive: the server visits all of its
-	// keys while it holds the lock of its L1.
+	// fastSampleInterval is the time between two status requests while a result is likely soon (see fastSamplePeriod).
 	fastSampleInterval = time.Second
+	// slowSampleInterval is the time between two status requests otherwise. The requests are expensive: the server
+	// visits all of its keys while it holds the lock of its L1.
 	slowSampleInterval = 5 * time.Second
-	fastSamplePeriod   = time.Minute
-	// A sample is most useful right after a report, when few events are in flight. A repair waits up to maxReportWait
-	// for the first batch of a report, and reportSettleTime for the other batches.
-	maxReportWait    = time.Second
+	// fastSamplePeriod is how long fastSampleInterval applies after tracking has started, and again after the evictions
+	// first allow keys to be removed from the index.
+	fastSamplePeriod = time.Minute
+	// maxReportWait is how long a repair delays a status request to an active server until the server's next report of
+	// cache events. A sample is most useful right after a report, when few events are in flight.
+	maxReportWait = time.Second
+	// reportSettleTime is how long a repair waits after the first batch of a report for the other batches.
 	reportSettleTime = 5 * time.Millisecond
 
-	// maxTrackedKeys limits the memory of all trackers together. A repair that finds the limit exceeded
+	// maxTrackedKeys limits the keys in the trackers of all L1 repairs together. A repair that finds the limit exceeded
 	// discards its tracker, and waits until half of the limit is free.
 	maxTrackedKeys = 8 << 20
-	// maxFailedSamples is how often the first status request may fail before the waiting batches are discarded.
+	// maxFailedSamples is the number of consecutive failed status requests after which a repair uses
+	// slowSampleInterval. A repair that has no sample yet then also discards its queued batches.
 	maxFailedSamples = 3
 )
 
-// l1Repair repairs the L1 index of one server.
+// l1Repair repairs the index of one MP server's L1 after some of the server's cache events were lost (an event gap). It
+// infers the resident keys from later events and from the key counts in GET /status, commits corrections, and closes
+// the gap once it knows the resident keys exactly.
 //
 // Concurrency: the goroutine that calls run owns all fields.
 type l1Repair struct {
+	// l1Supervisor provides the resources that the repairs of all servers share.
 	*l1Supervisor
-	id   string
+	// id is the ID of the MP server.
+	id string
+	// feed queues the server's applied event batches.
 	feed *l1Feed
 
-	// tracker is nil while the repair waits for memory.
+	// tracker holds the events and status samples since the latest event loss. It is nil before the first status
+	// request, after the gap is closed, and while all trackers together hold too many keys.
 	tracker *l1Tracker
 	// stream is the position up to which the tracker has seen the stream.
 	stream directory.StreamState
-	// accountedKeys is the tracker's share of l1Repairs.trackedKeys.
+	// accountedKeys is the number of keys that this repair has added to l1Supervisor.trackedKeys.
 	accountedKeys int64
 
-	fastUntil     time.Time
-	sawTurnover   bool
+	// fastSamplingUntil is the time until which the status is requested every fastSampleInterval.
+	fastSamplingUntil time.Time
+	// sawPartialTurnover is true once the current tracker has inferred that the unlocked keys without a use since
+	// tracking began were evicted. It ensures that this extends fastSamplingUntil only once.
+	sawPartialTurnover bool
+	// failedSamples is the number of consecutive failed status requests.
 	failedSamples int
 }
 
-// run works until the gap is closed, the server is gone, or ctx ends.
+// run calls sampleAndCorrect periodically until the server has no event gap, the server is no longer registered, or ctx
+// ends. It logs errors and retries.
 func (r *l1Repair) run(ctx context.Context) {
 	defer r.discardTracker()
 	started := time.Now()
@@ -58,14 +73,14 @@ func (r *l1Repair) run(ctx context.Context) {
 		if !registered || !stream.Gap {
 			return
 		}
-		conclusion, closed, err := r.step(ctx, server)
+		inference, closed, err := r.sampleAndCorrect(ctx, server)
 		if closed {
 			r.opts.Logger.Info("repaired the index of an MP server's L1 after an event gap",
 				"server", r.id,
 				"keys", r.directory.Chunks().L1Keys(r.id),
 				"took", time.Since(started).Round(time.Second))
 			r.discardTracker()
-			r.reopenIfReportsWereDelayed(ctx, conclusion.idleSample)
+			r.reopenIfReportsWereDelayed(ctx, inference.idleSample)
 			started = time.Now()
 			continue // The server may have a new gap already.
 		}
@@ -80,8 +95,15 @@ func (r *l1Repair) run(ctx context.Context) {
 	}
 }
 
-// step collects new evidence and acts on it. closed is true if the gap has been closed.
-func (r *l1Repair) step(ctx context.Context, server directory.Server) (c l1Conclusion, closed bool, err error) {
+// sampleAndCorrect runs one iteration of the repair. It requests the server's status, infers the resident keys, and
+// corrects the index as far as the inference allows. If only a superset of the resident keys is known, it also verifies
+// keys with prefetch requests, unless Options.NoPrefetch is set. It returns the inference, and whether the event gap
+// was closed.
+//
+// If all trackers together exceed maxTrackedKeys, it discards its tracker and the queued batches instead, and does so
+// until half of the limit is free.
+func (r *l1Repair) sampleAndCorrect(ctx context.Context,
+	server directory.Server) (c residencyInference, closed bool, err error) {
 	if r.trackedKeys.Load() > maxTrackedKeys {
 		r.discardTracker()
 	}
@@ -96,22 +118,24 @@ func (r *l1Repair) step(ctx context.Context, server directory.Server) (c l1Concl
 		return c, false, fmt.Errorf("cannot get the server's status: %w", err)
 	}
 
-	c = r.conclude()
-	if !r.sawTurnover && r.tracker.keys.evictedBefore > 0 {
-		r.sawTurnover = true
-		r.fastUntil = time.Now().Add(fastSamplePeriod)
+	c = r.inferResidentKeys()
+	if !r.sawPartialTurnover && r.tracker.keys.unlockedEvictedBefore > 0 {
+		r.sawPartialTurnover = true
+		r.fastSamplingUntil = time.Now().Add(fastSamplePeriod)
 	}
-	if c.finding != findingSuperset && c.finding != findingExact {
+	if c.kind != inferredSuperset && c.kind != inferredExactSet {
 		return c, false, nil
 	}
 	c, closed, err = r.correctIndex(ctx, c)
-	if err == nil && c.finding == findingSuperset && !r.opts.NoPrefetch {
+	if err == nil && c.kind == inferredSuperset && !r.opts.NoPrefetch {
 		err = r.probeSurvivors(ctx, server, c)
 	}
 	return c, closed, err
 }
 
-// sampleStatus requests the server's status, and passes the sample and the waiting batches to the tracker.
+// sampleStatus requests the server's GET /status, and passes the response and the queued batches to the tracker in the
+// order of their arrival. It drops the response if events were lost or the server re-registered in the meantime. It
+// returns the error of a failed request, and counts it in failedSamples.
 func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) error {
 	r.feed.refresh(r.directory, r.id)
 	var sample statusSample
@@ -124,7 +148,7 @@ func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) er
 	if err != nil {
 		r.failedSamples++
 		if r.tracker.hasSample() || r.failedSamples >= maxFailedSamples {
-			r.catchUp()
+			r.applyQueuedBatches()
 		}
 		return err
 	}
@@ -134,7 +158,7 @@ func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) er
 	if !ok {
 		return nil // The sample may predate the lost events.
 	}
-	r.beginUpdate(update)
+	r.advanceStream(update)
 	if update.stream.RegistrationID != server.Lease {
 		r.restartTracker() // The sample may be from another server at the previous address.
 		return nil
@@ -148,58 +172,67 @@ func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) er
 	return nil
 }
 
-// beginUpdate moves to the position of an update, and restarts the tracker if events were lost.
-func (r *l1Repair) beginUpdate(update feedUpdate) {
+// advanceStream sets r.stream to the stream position after the batches of update, and restarts the tracker if events
+// were lost before them. The caller passes the batches to the tracker.
+func (r *l1Repair) advanceStream(update feedUpdate) {
 	if update.interrupted {
 		r.restartTracker()
 	}
 	r.stream = update.stream
 }
 
-// catchUp passes the waiting batches to the tracker. A tracker without a status sample skips them.
-func (r *l1Repair) catchUp() {
+// applyQueuedBatches takes the queued batches from the feed and passes them to the tracker, which is restarted first if
+// events were lost. The batches are dropped if the tracker has no status sample yet.
+func (r *l1Repair) applyQueuedBatches() {
 	update := r.feed.take()
-	r.beginUpdate(update)
+	r.advanceStream(update)
 	if r.tracker.hasSample() {
 		r.tracker.addBatches(update.batches)
 	}
-	r.accountKeys(r.tracker.keys.size())
+	r.setAccountedKeys(r.tracker.keys.size())
 }
 
-// conclude evaluates the evidence, and starts over if the evidence contradicts itself.
-func (r *l1Repair) conclude() l1Conclusion {
-	conclusion := r.tracker.conclude()
-	if conclusion.finding == findingInconsistent {
+// inferResidentKeys returns what the tracker can infer about the keys in the server's L1. If the server's key counts
+// contradict its events, it also restarts the tracker. It updates this repair's share of l1Supervisor.trackedKeys.
+func (r *l1Repair) inferResidentKeys() residencyInference {
+	inference := r.tracker.inferResidentKeys()
+	if inference.kind == inferredContradiction {
 		r.opts.Logger.Debug("the key count of an MP server contradicts its cache events; restarting the L1 repair",
 			"server", r.id)
 		r.restartTracker()
 	}
-	r.accountKeys(r.tracker.keys.size())
-	return conclusion
+	r.setAccountedKeys(r.tracker.keys.size())
+	return inference
 }
 
+// restartTracker replaces the tracker with an empty one, which discards all events and status samples so far, and
+// starts a period of fast sampling.
 func (r *l1Repair) restartTracker() {
 	r.tracker = newL1Tracker()
-	r.accountKeys(0)
-	r.sawTurnover = false
-	r.fastUntil = time.Now().Add(fastSamplePeriod)
+	r.setAccountedKeys(0)
+	r.sawPartialTurnover = false
+	r.fastSamplingUntil = time.Now().Add(fastSamplePeriod)
 }
 
+// discardTracker sets the tracker to nil, and subtracts its keys from l1Supervisor.trackedKeys.
 func (r *l1Repair) discardTracker() {
 	r.tracker = nil
-	r.accountKeys(0)
+	r.setAccountedKeys(0)
 }
 
-// accountKeys sets this repair's share of l1Repairs.trackedKeys.
-func (r *l1Repair) accountKeys(keys int64) {
+// setAccountedKeys sets the number of keys that this repair contributes to l1Supervisor.trackedKeys, the total that
+// maxTrackedKeys limits.
+func (r *l1Repair) setAccountedKeys(keys int64) {
 	r.trackedKeys.Add(keys - r.accountedKeys)
 	r.accountedKeys = keys
 }
 
-// waitForNextStep waits for the sampling interval, and then briefly for a report. It returns false if ctx ended.
+// waitForNextStep sleeps for the fast or slow sampling interval. If the server has sent a batch since the previous
+// wait, it then waits up to maxReportWait for the server's next report, so that the status request follows a report. It
+// returns false if ctx ended.
 func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
 	interval := slowSampleInterval
-	if time.Now().Before(r.fastUntil) && r.failedSamples < maxFailedSamples {
+	if time.Now().Before(r.fastSamplingUntil) && r.failedSamples < maxFailedSamples {
 		interval = fastSampleInterval
 	}
 	if !backoff.Sleep(ctx, interval) {

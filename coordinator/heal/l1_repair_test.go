@@ -97,7 +97,7 @@ func (r *simRig) elect() {
 	r.term++
 	ctx, cancel := context.WithCancel(r.t.Context())
 	var task sync.WaitGroup
-	task.Go(func() { _ = r.healer.lead(ctx, r.term) })
+	task.Go(func() { _ = r.healer.runRepairs(ctx, r.term) })
 	synctest.Wait()
 	r.resign = func() {
 		cancel()

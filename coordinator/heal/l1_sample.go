@@ -15,44 +15,54 @@ import (
 // stream the server counted its keys. Each sample therefore yields a range, and the ranges are intersected.
 
 const (
-	// serverTimeError is how much earlier than the true time servers.L1Census.ServerTime can be.
+	// serverTimeError is the maximum amount by which the time in a status response (servers.L1Census.ServerTime) can
+	// lag the server's clock.
 	serverTimeError = 2 * time.Second
-	// minIdleTime and maxIdleTime limit how long a server must have been idle before all of its events are
-	// assumed to have arrived.
+	// minIdleTime is the minimum time for which a server must have sent no batch before all of its events are assumed
+	// to have arrived.
 	minIdleTime = 2 * directory.ReportLag
+	// maxIdleTime caps the idle time that is required of a server that reports rarely.
 	maxIdleTime = 30 * time.Second
-	// maxOpenWindows limits the status samples that wait for later events.
+	// maxOpenWindows limits the status samples of one server that wait for later events. Further samples yield no
+	// bounds.
 	maxOpenWindows = 16
 )
 
 // statusSample is one response of a server to GET /status, with the times of the request and the response by the
 // leader's clock.
 type statusSample struct {
+	// L1Census holds the key counts and the server's time from the response.
 	servers.L1Census
+	// requested and received are the times at which the leader sent the request and got the response.
 	requested, received time.Time
 }
 
 // countRange is an inclusive range of key counts.
 type countRange struct{ min, max int64 }
 
+// intersect returns the counts that are in both ranges. If the ranges are disjoint, the result has min > max.
 func (r countRange) intersect(other countRange) countRange {
 	return countRange{min: max(r.min, other.min), max: min(r.max, other.max)}
 }
 
-// sampleWindow is the part of the event stream within which a status sample was taken. It begins at the last batch that
-// was applied before the request, and ends with a report that was sent after the response.
+// sampleWindow is the part of a server's event stream within which the server counted its keys for one status sample.
+// The exact position is unknown. The window begins at the last batch that was applied before the request, and ends with
+// the first report that was sent after the response.
 type sampleWindow struct {
+	// statusSample is the response whose position in the stream the window bounds.
 	statusSample
-	// netStores covers the values of l1Keys.netStores within the window.
+	// netStores is the lowest and the highest value that keyClassifier.netStores has had within the window.
 	netStores countRange
-	// lastReportAt and lastReportSent identify the report that ends the window. lastReportAt is zero
-	// until that report has begun to arrive.
-	lastReportAt   time.Time
+	// lastReportAt is the time at which the leader applied the first batch of the report that ends the window, or zero
+	// until then.
+	lastReportAt time.Time
+	// lastReportSent is the send time, by the server's clock, of the report that ends the window.
 	lastReportSent registry.Micros
 }
 
-// sentAfter reports whether a batch was sent after the sample was taken. It never compares the leader's clock with the
-// server's clock.
+// sentAfter reports whether b was certainly sent after the sample was taken. b must have been applied at least
+// directory.ReportLag after the response arrived. If both server timestamps are known, b's must also be at least
+// serverTimeError later than the sample's. The leader's clock is never compared with the server's.
 func (c *statusSample) sentAfter(b *observedBatch) bool {
 	if b.appliedAt.Sub(c.received) < directory.ReportLag {
 		return false
@@ -60,7 +70,9 @@ func (c *statusSample) sentAfter(b *observedBatch) bool {
 	return c.ServerTime.IsZero() || b.sent == 0 || int64(b.sent) >= c.ServerTime.Add(serverTimeError).UnixMicro()
 }
 
-// endsBefore reports whether b is the first batch after the window. All batches of one report have the same timestamp.
+// endsBefore reports whether b lies after the window, that is, whether the window's last report has arrived and b
+// belongs to a later report. All batches of one report have the same send time. A batch without a send time belongs to
+// a later report if it was applied at least directory.ReportLag later.
 func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	if w.lastReportAt.IsZero() {
 		return false
@@ -68,43 +80,51 @@ func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	return b.sent != w.lastReportSent || b.sent == 0 && b.appliedAt.Sub(w.lastReportAt) >= directory.ReportLag
 }
 
-// l1Counter computes bounds for the number of keys that one server's L1 held when tracking began. It performs no I/O
-// and reads no clock.
-type l1Counter struct {
-	// initialKeys is the intersection of the ranges of all complete windows.
+// initialKeyCounter computes bounds for the number of keys that one server's L1 held when tracking began. Each status
+// sample yields a range: its key count minus the net stores within its sampleWindow. The counter also detects when the
+// server is idle. It performs no I/O and reads no clock.
+type initialKeyCounter struct {
+	// initialKeys bounds the number of keys at the start of tracking. It is the intersection of the ranges of all
+	// closed windows.
 	initialKeys countRange
 	// syncedUntil is the time up to which all events of the server are known to have arrived.
 	syncedUntil time.Time
-	open        []*sampleWindow
+	// openWindows holds the windows of the status samples that still wait for the end of a later report.
+	openWindows []*sampleWindow
 
-	// idleSince and latest are the first and the last of a series of samples with equal key counts and no batch in
-	// between. idleSince is nil if a batch has arrived since the last sample.
-	idleSince, latest *statusSample
-	// lastSent is the timestamp of the latest batch, and flushInterval the shortest time between two reports.
-	lastSent      registry.Micros
+	// firstIdleSample and latestSample are the first and the last of a series of samples with equal key counts and no
+	// batch in between. firstIdleSample is nil if a batch has arrived since latestSample. Both are nil before the first
+	// sample.
+	firstIdleSample, latestSample *statusSample
+	// lastSent is the send time of the latest batch by the server's clock, or 0 if unknown.
+	lastSent registry.Micros
+	// flushInterval is the shortest time seen between two reports of the server, or 0 if unknown.
 	flushInterval time.Duration
 }
 
-func newL1Counter() *l1Counter {
-	return &l1Counter{initialKeys: countRange{min: 0, max: math.MaxInt64 / 2}}
+// newInitialKeyCounter returns a counter whose bounds allow any number of keys.
+func newInitialKeyCounter() *initialKeyCounter {
+	return &initialKeyCounter{initialKeys: countRange{min: 0, max: math.MaxInt64 / 2}}
 }
 
-// addSample records a status sample. netStores includes only the batches that were applied before the sample was
+// addSample opens a window for a status sample, unless maxOpenWindows are open, and extends or restarts the series of
+// idle samples. netStores is keyClassifier.netStores after the batches that were applied before the sample was
 // requested.
-func (c *l1Counter) addSample(sample statusSample, netStores int64) {
-	if c.idleSince == nil || c.idleSince.ResidentKeys != sample.ResidentKeys {
-		c.idleSince = &sample
+func (c *initialKeyCounter) addSample(sample statusSample, netStores int64) {
+	if c.firstIdleSample == nil || c.firstIdleSample.ResidentKeys != sample.ResidentKeys {
+		c.firstIdleSample = &sample
 	}
-	c.latest = &sample
-	if len(c.open) < maxOpenWindows {
-		c.open = append(c.open, &sampleWindow{statusSample: sample,
+	c.latestSample = &sample
+	if len(c.openWindows) < maxOpenWindows {
+		c.openWindows = append(c.openWindows, &sampleWindow{statusSample: sample,
 			netStores: countRange{min: netStores, max: netStores}})
 	}
 }
 
-// addBatch records a batch of any type. netStores includes the batch.
-func (c *l1Counter) addBatch(b *observedBatch, netStores int64) {
-	c.idleSince = nil
+// addBatch records a batch of any type. It ends the idle period, updates flushInterval, closes the windows that end
+// before the batch, and extends the other windows by the batch. netStores is keyClassifier.netStores after the batch.
+func (c *initialKeyCounter) addBatch(b *observedBatch, netStores int64) {
+	c.firstIdleSample = nil
 	if c.lastSent != 0 && b.sent > c.lastSent {
 		spacing := time.Duration(min(int64(b.sent-c.lastSent), maxIdleTime.Microseconds())) * time.Microsecond
 		if c.flushInterval == 0 || spacing < c.flushInterval {
@@ -113,7 +133,7 @@ func (c *l1Counter) addBatch(b *observedBatch, netStores int64) {
 	}
 	c.lastSent = b.sent
 
-	c.open = slices.DeleteFunc(c.open, func(w *sampleWindow) bool {
+	c.openWindows = slices.DeleteFunc(c.openWindows, func(w *sampleWindow) bool {
 		if w.endsBefore(b) {
 			c.closeWindow(w)
 			return true
@@ -127,7 +147,9 @@ func (c *l1Counter) addBatch(b *observedBatch, netStores int64) {
 	})
 }
 
-func (c *l1Counter) closeWindow(w *sampleWindow) {
+// closeWindow narrows initialKeys to the range that a complete window allows, and advances syncedUntil to the time of
+// the window's status request. The caller removes w from openWindows.
+func (c *initialKeyCounter) closeWindow(w *sampleWindow) {
 	possible := countRange{min: w.ResidentKeys - w.netStores.max, max: w.ResidentKeys - w.netStores.min}
 	c.initialKeys = c.initialKeys.intersect(possible)
 	if w.requested.After(c.syncedUntil) {
@@ -135,12 +157,14 @@ func (c *l1Counter) closeWindow(w *sampleWindow) {
 	}
 }
 
-// idleSample returns a sample that was followed by enough idle time for all earlier events to arrive, or nil. Unlike a
-// complete window, idle time is no proof, because the server's reports could be delayed.
-func (c *l1Counter) idleSample() *statusSample {
+// idleSample returns the first status sample of the server's current idle period, in which no batch has arrived and the
+// key count has not changed. It returns nil unless that period has lasted for the server's flush interval plus
+// directory.ReportLag, clamped to minIdleTime and maxIdleTime. All events before the sample have then probably arrived.
+// This is no proof, because the server's reports could be delayed.
+func (c *initialKeyCounter) idleSample() *statusSample {
 	needed := min(max(minIdleTime, c.flushInterval+directory.ReportLag), maxIdleTime)
-	if c.idleSince == nil || c.latest.requested.Sub(c.idleSince.received) < needed {
+	if c.firstIdleSample == nil || c.latestSample.requested.Sub(c.firstIdleSample.received) < needed {
 		return nil
 	}
-	return c.idleSince
+	return c.firstIdleSample
 }

@@ -10,9 +10,10 @@ import (
 )
 
 const (
-	// scanIdleFactor keeps the scanner below a fifth of one core.
+	// scanIdleFactor is the pause after a scan of the index, as a multiple of the scan's duration. Scans thus use at
+	// most a fifth of one core.
 	scanIdleFactor = 4
-	// maxKeysPerScan limits the result of one scan for one server.
+	// maxKeysPerScan is the maximum number of keys that one scan of the index returns for one server.
 	maxKeysPerScan = 1 << 16
 )
 
@@ -21,28 +22,40 @@ const (
 //
 // Concurrency: find may be called from any goroutine, but only once at a time for each server.
 type l1Scanner struct {
+	// directory provides the chunk table to scan.
 	directory l1Directory
-	requests  chan *scanRequest
+	// requests passes requests from find to run. It is unbuffered, so run completes every request that was sent.
+	requests chan *scanRequest
 }
 
 // indexedKey is a key that the index lists in one L1 backend.
 type indexedKey struct {
+	// Key is the indexed key, with its own copy of the hash.
 	chunks.Key
+	// backend is the name of the L1 backend in which the index lists the key.
 	backend string
 }
 
+// scanRequest asks the l1Scanner for the keys that the index lists in one server's L1 and that satisfy a predicate.
 type scanRequest struct {
-	server  string
+	// server is the ID of the MP server.
+	server string
+	// matches selects the keys to return. The scanner's goroutine calls it.
 	matches func(chunks.Key) bool
-	found   []indexedKey
-	done    chan struct{}
+	// found holds up to maxKeysPerScan matching keys. The requester may read it after done is closed.
+	found []indexedKey
+	// done is closed when the scan has finished.
+	done chan struct{}
 }
 
+// newL1Scanner returns a scanner of d's index. Calls of find block until run is called.
 func newL1Scanner(d l1Directory) *l1Scanner {
 	return &l1Scanner{directory: d, requests: make(chan *scanRequest)}
 }
 
-// find returns up to maxKeysPerScan matching keys of a server. matches is called only until find returns.
+// find waits for the next scan of the index, and returns up to maxKeysPerScan keys of the server's L1 for which matches
+// returns true. matches runs on the scanner's goroutine, and only until find returns. find returns ctx's error if ctx
+// ends before the scanner accepts the request.
 func (s *l1Scanner) find(ctx context.Context, server string, matches func(chunks.Key) bool) ([]indexedKey, error) {
 	request := &scanRequest{server: server, matches: matches, done: make(chan struct{})}
 	select {
@@ -54,7 +67,8 @@ func (s *l1Scanner) find(ctx context.Context, server string, matches func(chunks
 	}
 }
 
-// run serves requests until ctx ends.
+// run serves the calls of find until ctx ends. It answers all waiting requests with one scan, and then pauses for
+// scanIdleFactor times the duration of the scan.
 func (s *l1Scanner) run(ctx context.Context) {
 	for {
 		select {
@@ -62,7 +76,7 @@ func (s *l1Scanner) run(ctx context.Context) {
 			return
 		case first := <-s.requests:
 			started := time.Now()
-			s.scan(s.withWaiting(first))
+			s.scan(s.collectWaitingRequests(first))
 			if !backoff.Sleep(ctx, scanIdleFactor*time.Since(started)) {
 				return
 			}
@@ -70,8 +84,8 @@ func (s *l1Scanner) run(ctx context.Context) {
 	}
 }
 
-// withWaiting returns a request and all others that are waiting, by server.
-func (s *l1Scanner) withWaiting(first *scanRequest) map[string]*scanRequest {
+// collectWaitingRequests returns first and all requests that can be received without blocking, keyed by server ID.
+func (s *l1Scanner) collectWaitingRequests(first *scanRequest) map[string]*scanRequest {
 	requests := map[string]*scanRequest{first.server: first}
 	for {
 		select {
@@ -83,6 +97,8 @@ func (s *l1Scanner) withWaiting(first *scanRequest) map[string]*scanRequest {
 	}
 }
 
+// scan walks the index once, appends the matching L1 keys to the found field of each request, and closes the requests'
+// done channels. requests is keyed by server ID.
 func (s *l1Scanner) scan(requests map[string]*scanRequest) {
 	servers := make(map[string]bool, len(requests))
 	for server := range requests {

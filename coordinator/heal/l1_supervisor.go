@@ -11,30 +11,41 @@ import (
 )
 
 const (
-	// gapCheckInterval is the time between two searches for gaps that no batch has announced.
+	// gapCheckInterval is the time between two searches for servers that have an event gap but no running L1 repair.
 	gapCheckInterval = time.Second
-	// maxConcurrentRequests limits the requests of all L1 repairs, which share a client with jobs.
+	// maxConcurrentRequests limits the concurrent HTTP requests of all L1 repairs, which share their client with moves,
+	// drains and warm-ups.
 	maxConcurrentRequests = 32
 )
 
-// l1Supervisor runs one l1Repair for each MP server with an event gap, during one term.
+// l1Supervisor runs one l1Repair for each registered MP server whose L1 index is incomplete because cache events were
+// lost (an event gap). It lives for one Raft term, and holds the resources that the repairs share.
 //
 // Concurrency: observe and run may be called concurrently.
 type l1Supervisor struct {
+	// Healer provides the options and commits the log entries.
 	*Healer
-	directory    l1Directory
-	scanner      *l1Scanner
+	// directory is opts.Directory, restricted to the methods that L1 repairs use.
+	directory l1Directory
+	// scanner searches the index for stale keys on behalf of all repairs.
+	scanner *l1Scanner
+	// requestSlots is a semaphore with one element for each running request to an MP server.
 	requestSlots chan struct{}
-	// queuedBytes is the size of all feeds, and trackedKeys the size of all trackers.
+	// queuedBytes is the approximate memory of the batches in all feeds. trackedKeys is the number of keys in the
+	// trackers of all repairs.
 	queuedBytes, trackedKeys atomic.Int64
-	// added receives a value when unstarted has grown.
+	// added signals to run that unstarted has a new server ID.
 	added chan struct{}
 
-	mu        sync.Mutex
-	feeds     map[string]*l1Feed // by server ID
-	unstarted []string           // IDs of the servers whose feed has no repair yet
+	// mu guards feeds and unstarted.
+	mu sync.Mutex
+	// feeds maps the ID of each server under repair to the queue of its event batches.
+	feeds map[string]*l1Feed
+	// unstarted holds the IDs of the servers that have a feed, but whose repair run has not started yet.
+	unstarted []string
 }
 
+// newL1Supervisor returns a supervisor for one Raft term. It starts no repair until run is called.
 func newL1Supervisor(h *Healer) *l1Supervisor {
 	return &l1Supervisor{
 		Healer:       h,
@@ -46,26 +57,29 @@ func newL1Supervisor(h *Healer) *l1Supervisor {
 	}
 }
 
-// enabled reports whether L1 gaps can be repaired. The entries of a repair need format level 4.
+// enabled reports whether L1 indexes can be repaired: Options.L1Servers is set, and the cluster has format level 4,
+// which the repair's log entries need.
 func (r *l1Supervisor) enabled() bool {
 	return r.opts.L1Servers != nil && r.directory.KnowsLevel4()
 }
 
-// observe passes an applied batch to the repair of its server, and starts one if the server has a gap.
+// observe queues b for the repair of its server, and schedules a repair if the server has an event gap and no repair
+// yet. It ignores b unless verdict is directory.Applied. stream is the state of the server's event stream after b.
 func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 	if verdict != directory.Applied {
 		return
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if feed := r.feedOf(stream); feed != nil {
+	if feed := r.getOrCreateFeed(stream); feed != nil {
 		feed.push(b, stream)
 	}
 }
 
-// feedOf returns a server's feed, or nil. It creates one for a registered server with a gap. The caller
-// holds mu.
-func (r *l1Supervisor) feedOf(stream directory.StreamState) *l1Feed {
+// getOrCreateFeed returns the batch queue of the stream's server. If there is none, it creates one and signals run to
+// start a repair, provided that the server is registered, has an event gap, and L1 repairs are enabled. Otherwise it
+// returns nil. The caller holds mu.
+func (r *l1Supervisor) getOrCreateFeed(stream directory.StreamState) *l1Feed {
 	feed := r.feeds[stream.Instance]
 	if feed != nil || !stream.Gap || stream.RegistrationID == 0 || !r.enabled() {
 		return feed
@@ -80,14 +94,15 @@ func (r *l1Supervisor) feedOf(stream directory.StreamState) *l1Feed {
 	return feed
 }
 
-// run starts repairs until ctx ends, and then waits for them.
+// run starts an l1Repair goroutine for each new feed. It also runs the index scanner, and searches for event gaps every
+// gapCheckInterval. When ctx ends, it waits for all of these goroutines and returns.
 func (r *l1Supervisor) run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
 	tasks.Go(func() { r.scanner.run(ctx) })
 	tasks.Go(func() {
 		for backoff.Sleep(ctx, gapCheckInterval) {
-			r.findIdleGaps()
+			r.createFeedsForGaps()
 		}
 	})
 	for {
@@ -109,20 +124,22 @@ func (r *l1Supervisor) run(ctx context.Context) {
 	}
 }
 
-// findIdleGaps creates feeds for the servers that have a gap but have sent nothing in this term.
-func (r *l1Supervisor) findIdleGaps() {
+// createFeedsForGaps schedules a repair for each registered server that has an event gap but no feed. It covers the
+// idle servers, for which observe is not called.
+func (r *l1Supervisor) createFeedsForGaps() {
 	for _, summary := range r.directory.Streams() {
 		if !summary.Gap {
 			continue
 		}
 		r.mu.Lock()
 		if stream, found := r.directory.StreamState(summary.Instance); found {
-			r.feedOf(stream)
+			r.getOrCreateFeed(stream)
 		}
 		r.mu.Unlock()
 	}
 }
 
+// removeFeed deletes the feed of server id after its repair has ended, and releases the memory of its queued batches.
 func (r *l1Supervisor) removeFeed(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -130,7 +147,8 @@ func (r *l1Supervisor) removeFeed(id string) {
 	delete(r.feeds, id)
 }
 
-// withRequestSlot calls send once fewer than maxConcurrentRequests requests are running.
+// withRequestSlot waits until fewer than maxConcurrentRequests requests are running, calls send, and returns its error.
+// If ctx ends first, it returns ctx's error without calling send.
 func (r *l1Supervisor) withRequestSlot(ctx context.Context, send func() error) error {
 	select {
 	case r.requestSlots <- struct{}{}:

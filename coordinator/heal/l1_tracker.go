@@ -8,162 +8,196 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// observedBatch is the leader's copy of an applied batch.
+// observedBatch is the leader's copy of a batch of cache events that the state machine has applied, reduced to what an
+// L1 repair needs.
 type observedBatch struct {
-	// eventType is 0, and keys is empty, unless the batch is about the server's own L1.
+	// eventType is the type of the batch's events, or 0 unless the batch is about the server's own L1.
 	eventType directory.EventType
-	keys      directory.KeySet
-	backend   string
-	sent      registry.Micros // by the server's clock
-	appliedAt time.Time       // by the leader's clock
+	// keys holds the keys of the events. It is empty if eventType is 0.
+	keys directory.KeySet
+	// backend is the name of the L1 backend. It is empty if eventType is 0.
+	backend string
+	// sent is the send time by the server's clock, or 0 if unknown.
+	sent registry.Micros
+	// appliedAt is the time at which the leader applied the batch, by the leader's clock.
+	appliedAt time.Time
 }
 
-// l1Tracker combines one server's cache events and status samples into a conclusion about the server's L1. It must see
-// every batch since its creation. It performs no I/O and reads no clock.
+// l1Tracker infers which keys are in one server's L1 from the server's cache events and status samples (responses to
+// GET /status). Tracking begins when the tracker is created, and the tracker must see every later batch. It performs no
+// I/O and reads no clock.
 type l1Tracker struct {
-	keys    *l1Keys
-	counter *l1Counter
+	// keys classifies the keys by their events, and infers which old keys have been evicted.
+	keys *keyClassifier
+	// counter bounds the number of keys that L1 held when tracking began.
+	counter *initialKeyCounter
 	// backend is the server's L1 backend, or "" before the first store or delete.
-	backend    string
-	conditions l1Conditions
-	locks      lockHistory
+	backend string
+	// conditions describes the L1 according to the latest status samples.
+	conditions cacheConditions
+	// locks infers which keys cannot have a read lock any more.
+	locks lockHistory
 }
 
-func newL1Tracker() *l1Tracker { return &l1Tracker{keys: newL1Keys(), counter: newL1Counter()} }
+// newL1Tracker returns a tracker that has seen no events and no status samples.
+func newL1Tracker() *l1Tracker {
+	return &l1Tracker{keys: newKeyClassifier(), counter: newInitialKeyCounter()}
+}
 
-// addSample handles a status sample, together with the batches that were applied before the sample was requested.
+// addSample updates the cache conditions from a status sample, handles the batches in earlier, and then records the
+// sample's key count and locks. earlier holds the unhandled batches that were applied before the sample was requested.
 func (t *l1Tracker) addSample(sample statusSample, earlier []observedBatch) {
-	previous := t.counter.latest
+	previous := t.counter.latestSample
 	if previous == nil {
 		previous = &sample
 	}
-	t.conditions = l1Conditions{
+	t.conditions = cacheConditions{
 		residentKeys: max(sample.ResidentKeys, previous.ResidentKeys),
 		lockedKeys:   max(sample.LockedKeys, previous.LockedKeys),
-		lru:          sample.LRU,
+		policyIsLRU:  sample.LRU,
 	}
 	t.locks.recordLocks(sample)
 	t.addBatches(earlier)
 	t.counter.addSample(sample, t.keys.netStores)
-	t.locks.addSample(sample, t.keys.current+1)
+	t.locks.addSample(sample, t.keys.currentBatch+1)
 	if idle := t.counter.idleSample(); idle != nil {
-		t.locks.sync(idle.requested)
+		t.locks.confirmUntil(idle.requested)
 	}
 }
 
 // hasSample reports whether addSample has been called, which is a precondition of addBatches.
-func (t *l1Tracker) hasSample() bool { return t.counter.latest != nil }
+func (t *l1Tracker) hasSample() bool { return t.counter.latestSample != nil }
 
-// addBatches handles the next batches of the stream.
+// addBatches updates the classification of the keys and the bounds on the initial key count with the next batches of
+// the server's stream, in order. addSample must have been called before.
 func (t *l1Tracker) addBatches(batches []observedBatch) {
 	for i := range batches {
 		b := &batches[i]
 		switch b.eventType {
 		case directory.Store:
 			t.backend = b.backend
-			t.keys.store(b.keys.Families, b.keys.Runs)
+			t.keys.handleStores(b.keys.Families, b.keys.Runs)
 		case directory.Delete:
 			t.backend = b.backend
-			t.locks.sync(t.counter.syncedUntil)
+			t.locks.confirmUntil(t.counter.syncedUntil)
 			t.conditions.unlockedBefore = t.locks.unlockedBefore()
-			t.keys.remove(b.keys.Families, b.keys.Runs, t.conditions)
+			t.keys.handleDeletes(b.keys.Families, b.keys.Runs, t.conditions)
 		case directory.Access:
-			t.keys.access(b.keys.Families, b.keys.Runs, t.conditions)
+			t.keys.handleAccesses(b.keys.Families, b.keys.Runs, t.conditions)
 		}
 		t.counter.addBatch(b, t.keys.netStores)
 	}
 }
 
-// l1Finding says how much is known about a server's L1.
-type l1Finding int
+// inferenceKind says how precisely a residencyInference determines the keys in a server's L1, and thus which
+// corrections of the index it allows.
+type inferenceKind int
 
 const (
-	// findingNone means that the evidence allows no correction yet.
-	findingNone l1Finding = iota
-	// findingSuperset means that the stored keys and l1Conclusion.survivors very likely include all
-	// resident keys. Other keys may be removed from the index, but the gap remains.
-	findingSuperset
-	// findingExact means that the stored keys and l1Conclusion.survivors are the resident keys.
-	findingExact
-	// findingInconsistent means that the key counts contradict the events. LMCache drops events without a sequence gap
-	// when its own queue overflows.
-	findingInconsistent
+	// inferredNothing means that too little is known to correct the index.
+	inferredNothing inferenceKind = iota
+	// inferredSuperset means that the keys with a store event and residencyInference.survivors very likely include all
+	// resident keys. Other keys may be removed from the index, but the event gap stays open.
+	inferredSuperset
+	// inferredExactSet means that the resident keys are exactly the keys with a store event and
+	// residencyInference.survivors. The index may be corrected in both directions, and the event gap may be closed.
+	inferredExactSet
+	// inferredContradiction means that the server's key counts contradict its events, so tracking must restart. LMCache
+	// drops events without a gap in the sequence numbers when its own queue overflows.
+	inferredContradiction
 )
 
-// l1Conclusion is the result of l1Tracker.conclude.
-type l1Conclusion struct {
-	finding   l1Finding
-	survivors map[keyID]*candidate
-	// maxSurvivors is the upper bound on the number of survivors.
+// residencyInference is what an l1Tracker has inferred about the survivors in a server's L1. A survivor is a resident
+// key without a store or delete event since tracking began. The resident keys are the survivors and the tracker's
+// stored keys.
+type residencyInference struct {
+	// kind says whether survivors is exact, a superset, or not known.
+	kind inferenceKind
+	// survivors holds exactly the survivors for inferredExactSet, and all likely survivors for inferredSuperset. It is
+	// nil for the other kinds.
+	survivors map[keyID]*survivorCandidate
+	// maxSurvivors is the upper bound on the number of survivors that follows from the server's key counts.
 	maxSurvivors int64
-	// idleSample is the latest status sample if the conclusion assumes that an idle server has reported all of its
+	// idleSample is the latest status sample if the inference assumes that an idle server has reported all of its
 	// events, and otherwise nil.
 	idleSample *statusSample
 }
 
-// conclude evaluates the evidence.
-func (t *l1Tracker) conclude() l1Conclusion {
+// inferResidentKeys drops the candidates that cannot be resident, and returns what the events and status samples so far
+// show about the keys in L1. It first uses only the proven bounds on the initial key count. If those give neither an
+// exact set nor a contradiction and the server is idle, it assumes that all events have arrived, which makes the count
+// exact. A contradiction that arises only from this assumption yields inferredNothing.
+func (t *l1Tracker) inferResidentKeys() residencyInference {
 	t.keys.pruneCandidates()
-	conclusion := t.concludeFrom(t.counter.initialKeys, t.counter.syncedUntil)
+	inference := t.inferFromInitialKeys(t.counter.initialKeys, t.counter.syncedUntil)
 	idle := t.counter.idleSample()
-	if idle == nil || conclusion.finding == findingExact || conclusion.finding == findingInconsistent {
-		return conclusion
+	if idle == nil || inference.kind == inferredExactSet || inference.kind == inferredContradiction {
+		return inference
 	}
 	initialKeys := idle.ResidentKeys - t.keys.netStores
 	exact := t.counter.initialKeys.intersect(countRange{min: initialKeys, max: initialKeys})
-	conclusion = t.concludeFrom(exact, idle.requested)
-	if conclusion.finding == findingInconsistent {
+	inference = t.inferFromInitialKeys(exact, idle.requested)
+	if inference.kind == inferredContradiction {
 		// The server's last report may be lost or late, which its next report will show.
-		return l1Conclusion{finding: findingNone}
+		return residencyInference{kind: inferredNothing}
 	}
-	conclusion.idleSample = t.counter.latest
-	return conclusion
+	inference.idleSample = t.counter.latestSample
+	return inference
 }
 
-// concludeFrom evaluates the evidence for a range of initial keys. All events up to syncedUntil have arrived.
-func (t *l1Tracker) concludeFrom(initialKeys countRange, syncedUntil time.Time) l1Conclusion {
+// inferFromInitialKeys infers the survivors from initialKeys, the bounds on the number of keys that L1 held when
+// tracking began. A survivor is a resident key without a store or delete event since tracking began. All events up to
+// syncedUntil must have arrived.
+//
+// The result is exact if prefetches have verified as many keys as there can be survivors, or if every survivor is known
+// to be a candidate and there are at least as many survivors as candidates. If there must be more survivors than
+// candidates, the method instead resets the eviction evidence. The result is a superset if all old unlocked keys have
+// been evicted and the recently used candidates can account for the minimum number of survivors. It is a contradiction
+// if no number of survivors fits the bounds.
+func (t *l1Tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.Time) residencyInference {
 	keys := t.keys
 	offset := keys.netStores - int64(len(keys.stored))
 	minSurvivors := max(initialKeys.min+offset, 0)
 	maxSurvivors := initialKeys.max + offset
 
 	// A candidate that a prefetch has found, and that the prefetch has not loaded, is a survivor.
-	verified := map[keyID]*candidate{}
-	recent := map[keyID]*candidate{}
-	if keys.evictedBefore > 0 {
+	verified := map[keyID]*survivorCandidate{}
+	recent := map[keyID]*survivorCandidate{}
+	if keys.unlockedEvictedBefore > 0 {
 		for id, c := range keys.candidates {
 			isVerified := !c.foundAt.IsZero() && c.foundAt.Before(syncedUntil)
 			if isVerified {
 				verified[id] = c
 			}
-			if isVerified || c.lastUse >= keys.evictedBefore {
+			if isVerified || c.lastUse >= keys.unlockedEvictedBefore {
 				recent[id] = c
 			}
 		}
 	}
 
-	conclusion := l1Conclusion{maxSurvivors: maxSurvivors}
+	inference := residencyInference{maxSurvivors: maxSurvivors}
 	switch {
 	case maxSurvivors < max(minSurvivors, int64(len(verified))):
-		conclusion.finding = findingInconsistent
+		inference.kind = inferredContradiction
 	case maxSurvivors == int64(len(verified)):
-		conclusion.finding = findingExact
-		conclusion.survivors = verified
-	case keys.turnedOver() && minSurvivors > int64(len(keys.candidates)):
-		keys.restartTurnover() // Some survivors have escaped eviction.
-	case keys.turnedOver() && minSurvivors == int64(len(keys.candidates)):
-		conclusion.finding = findingExact
-		conclusion.survivors = keys.candidates
-	case keys.evictedBefore > 0 && minSurvivors <= int64(len(recent)):
-		conclusion.finding = findingSuperset
-		conclusion.survivors = recent
+		inference.kind = inferredExactSet
+		inference.survivors = verified
+	case keys.hasFullTurnover() && minSurvivors > int64(len(keys.candidates)):
+		keys.resetEvictionEvidence() // Some survivors have escaped eviction.
+	case keys.hasFullTurnover() && minSurvivors == int64(len(keys.candidates)):
+		inference.kind = inferredExactSet
+		inference.survivors = keys.candidates
+	case keys.unlockedEvictedBefore > 0 && minSurvivors <= int64(len(recent)):
+		inference.kind = inferredSuperset
+		inference.survivors = recent
 	}
-	return conclusion
+	return inference
 }
 
-// keeps reports whether a key stays in the index under a conclusion.
-func (t *l1Tracker) keeps(conclusion l1Conclusion, key chunks.Key) bool {
+// mayBeResident reports whether a key is resident because of a store event, or is in inference.survivors. The repair
+// removes all other keys from the server's L1 index.
+func (t *l1Tracker) mayBeResident(inference residencyInference, key chunks.Key) bool {
 	id := t.keys.id(key)
 	_, stored := t.keys.stored[id]
-	return stored || conclusion.survivors[id] != nil
+	return stored || inference.survivors[id] != nil
 }

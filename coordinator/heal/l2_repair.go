@@ -17,18 +17,20 @@ import (
 )
 
 const (
-	// pageSize is the largest page of a listing that LMCache returns.
+	// pageSize is the number of keys that a repair requests per page of a listing. It is LMCache's maximum.
 	pageSize = 5000
-	// maxListedKeys limits the memory of a listing, which takes 8 bytes per key.
+	// maxListedKeys is the number of listed keys above which the repair of a pool fails. The repair keeps 8 bytes per
+	// key in memory.
 	maxListedKeys = 32 << 20
 )
 
-// errEnded means that the state no longer accepts this repair: a newer repair has begun, the pool needs
-// none any more, or too many keys have changed since the listing began.
-var errEnded = errors.New("the repair was aborted by a newer repair or by too many concurrent cache events")
+// errRepairAborted means that the state machine no longer accepts the entries of an L2 pool repair: a newer repair has
+// begun, the pool no longer needs a repair, or too many keys have changed since the listing began.
+var errRepairAborted = errors.New("the repair was aborted by a newer repair or by too many concurrent cache events")
 
-// poolRepair compares the index of one L2 pool with the listings of its servers.
+// poolRepair is the state of one attempt to make the index of an L2 pool match the keys that the pool's servers list.
 type poolRepair struct {
+	// Healer provides the options and commits the log entries.
 	*Healer
 	// Repair identifies this repair in the log. Its Step and keys are not used.
 	directory.Repair
@@ -37,11 +39,15 @@ type poolRepair struct {
 	// listedBy holds the servers whose listings are complete, with their registrations at that time.
 	listedBy []directory.Server
 
+	// seed is the seed of the hash that fingerprint computes.
 	seed maphash.Seed
-	// listed holds a fingerprint of each listed key. It is sorted after each complete listing.
-	listed  []uint64
-	pending keyBatch // corrections for the next entry
+	// listed holds the 64-bit hash (see fingerprint) of each key that a server has listed. It is sorted after each
+	// complete listing.
+	listed []uint64
+	// pending holds the keys that the next log entry will add or remove.
+	pending keyBatch
 
+	// correctedKeys counts the keys that the committed entries have added to the index or removed from it.
 	correctedKeys int64
 	// keysInOtherPools counts listed keys that the index has only in another pool of the same backend.
 	keysInOtherPools int
@@ -49,7 +55,10 @@ type poolRepair struct {
 	rejectedKeys int
 }
 
-// repairPool runs one repair, starting with the listing of the given server.
+// repairPool makes the index of the L2 pool id.Pool match a listing of its keys, and marks the pool as complete. id
+// identifies the repair in the log, and lister is the first server to list. If lister cannot list the whole pool, or
+// lists keys that the index has only in another pool, the pool is marked as unlistable instead. If the listing or a
+// correction fails, the repair is abandoned and the pool stays incomplete.
 func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister directory.Server) error {
 	r := &poolRepair{Healer: h, Repair: id, lister: lister, seed: maphash.MakeSeed()}
 	listable, err := r.isListable(ctx)
@@ -70,7 +79,7 @@ func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister dir
 		err = fmt.Errorf("%d listed keys have tags that the directory cannot accept at present", r.rejectedKeys)
 	}
 	if err == nil && h.pools.RepairState().Listing.Changed < 0 {
-		err = errEnded
+		err = errRepairAborted
 	}
 	if err != nil {
 		if abandonErr := r.commitStep(ctx, directory.Abandon); abandonErr != nil {
@@ -81,9 +90,9 @@ func (h *Healer) repairPool(ctx context.Context, id directory.Repair, lister dir
 		return err
 	}
 
-	finalSteps := []directory.Step{directory.Complete}
+	finalSteps := []directory.RepairStep{directory.Complete}
 	if r.keysInOtherPools > 0 { // The listing cannot show whether this server has its own copies of those keys.
-		finalSteps = []directory.Step{directory.Unlistable, directory.Abandon}
+		finalSteps = []directory.RepairStep{directory.Unlistable, directory.Abandon}
 	}
 	for _, step := range finalSteps {
 		if err := r.commitStep(ctx, step); err != nil {
@@ -110,12 +119,12 @@ func (r *poolRepair) listerIDs() []string {
 	return ids
 }
 
-// confirmRemoval is the gate before placements are removed. It confirms that this replica is the leader,
-// and that every listing came from a registration that is still current. A server that has re-registered
-// since may have changed its storage, and its old address may have belonged to another server.
+// confirmRemoval returns an error unless it is safe to remove the unlisted keys from the index. It commits a barrier to
+// confirm that this replica is the leader, and checks that every server that was listed still mounts the pool under the
+// same registration. A server that has re-registered may have changed its storage, and its old address may have
+// belonged to another server.
 //
-// A pause needs no check here, unlike before a request to a server: the removal is a log entry, which a
-// deposed leader cannot commit.
+// A pause of the leader after this check is harmless: the removal is a log entry, which a deposed leader cannot commit.
 func (r *poolRepair) confirmRemoval(ctx context.Context) error {
 	if err := r.barrier.Wait(ctx); err != nil {
 		return fmt.Errorf("cannot confirm that this replica is the leader: %w", err)
@@ -129,9 +138,10 @@ func (r *poolRepair) confirmRemoval(ctx context.Context) error {
 	return nil
 }
 
-// commitStep commits a step, with the pending corrections if it adds or removes keys. It returns errEnded if the
-// repair cannot continue.
-func (r *poolRepair) commitStep(ctx context.Context, step directory.Step) error {
+// commitStep commits a log entry for one step of this repair. An Add or Remove step takes the keys in pending and
+// updates correctedKeys. It returns errRepairAborted if the state machine reports after a Begin, Add or Remove step
+// that the repair is not active.
+func (r *poolRepair) commitStep(ctx context.Context, step directory.RepairStep) error {
 	entry := r.Repair
 	entry.Step = step
 	corrects := step == directory.Add || step == directory.Remove
@@ -143,12 +153,14 @@ func (r *poolRepair) commitStep(ctx context.Context, step directory.Step) error 
 	result, err := r.commitPoolStep(ctx, entry)
 	r.correctedKeys += result.Corrected
 	if err == nil && !result.Active && (corrects || step == directory.Begin) {
-		return errEnded
+		return errRepairAborted
 	}
 	return err
 }
 
-// isListable reports whether the server can list the whole pool.
+// isListable reports whether r.lister can list the whole pool. It cannot if it has several adapters of the pool's type,
+// or if the adapter does not support listing. isListable requests the server's adapters and a page with one key. If it
+// returns an error, the boolean has no meaning.
 func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 	requestCtx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
 	defer cancel()
@@ -172,7 +184,9 @@ func (r *poolRepair) isListable(ctx context.Context) (bool, error) {
 	return true, err
 }
 
-// listPage requests and validates one page of a server's listing.
+// listPage requests up to size keys of the pool from a server. token is "" for the first page, and otherwise the Next
+// token of the previous page. It returns an error if the request fails, if the response is for another pool, if it
+// repeats the token, or if it has an invalid key.
 func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token string,
 	size int) (servers.Page, error) {
 	ctx, cancel := context.WithTimeout(ctx, servers.DefaultDeadline)
@@ -197,8 +211,9 @@ func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token 
 	return p, nil
 }
 
-// reconcile adds the listed keys to the index and removes all others. It reads the listing of one server, and
-// those of servers that use other buckets.
+// reconcile adds the listed keys of the pool to the index, and then removes the indexed keys that were neither listed
+// nor changed by an event during the repair. It reads the whole listing of r.lister, and of each further server that
+// findOtherBucket returns.
 func (r *poolRepair) reconcile(ctx context.Context) error {
 	for {
 		if err := r.addListedKeys(ctx); err != nil {
@@ -224,7 +239,8 @@ func (r *poolRepair) reconcile(ctx context.Context) error {
 	return errors.Join(err, r.flush(ctx, directory.Remove))
 }
 
-// addListedKeys reads the whole listing of r.lister and adds the keys that the index lacks.
+// addListedKeys reads the whole listing of r.lister page by page, commits the keys that the index lacks, and appends
+// the server to listedBy. It fails if the repair has listed more than maxListedKeys keys.
 func (r *poolRepair) addListedKeys(ctx context.Context) error {
 	if r.Instance == "" {
 		r.Server = r.lister.ID
@@ -253,7 +269,9 @@ func (r *poolRepair) addListedKeys(ctx context.Context) error {
 	return r.flush(ctx, directory.Add)
 }
 
-// addPage records the keys of a page, and queues those that the index lacks.
+// addPage appends the fingerprints of a page's keys to listed, and queues for addition the keys that the pool's index
+// lacks. A key that the directory does not admit, or has only in another pool, is counted in rejectedKeys or
+// keysInOtherPools instead.
 func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 	table := r.pools.Chunks()
 	var indexed chunks.Entry
@@ -266,7 +284,7 @@ func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 		switch {
 		case !r.pools.AdmitFamily(&family, 1):
 			r.rejectedKeys++
-		case r.Elsewhere(&indexed):
+		case r.IndexedElsewhere(&indexed):
 			r.keysInOtherPools++
 		default:
 			if err := r.queueCorrection(ctx, directory.Add, object.Key, object.Size); err != nil {
@@ -277,11 +295,13 @@ func (r *poolRepair) addPage(ctx context.Context, page servers.Page) error {
 	return nil
 }
 
+// fingerprint returns the 64-bit hash that represents a key in listed.
 func (r *poolRepair) fingerprint(key chunks.Key) uint64 {
 	return maphash.Comparable(r.seed, key.Name())
 }
 
-// isListed reports whether a complete listing has contained a key.
+// isListed reports whether a key was in one of the listings that this repair has read. It must not be called while a
+// listing is being read, because listed is unsorted then.
 func (r *poolRepair) isListed(key chunks.Key) bool {
 	_, found := slices.BinarySearch(r.listed, r.fingerprint(key))
 	return found
@@ -300,8 +320,9 @@ func (r *poolRepair) forEachUnlisted(visit func(chunks.Key)) (indexed, unlisted 
 	return indexed, unlisted
 }
 
-// queueCorrection adds a key to the next entry, and commits the entry when it is full.
-func (r *poolRepair) queueCorrection(ctx context.Context, step directory.Step, key chunks.Key, size int64) error {
+// queueCorrection adds a key to pending, and commits pending once it fills a log entry. step is directory.Add or
+// directory.Remove, and must be the same for all pending keys. size is the size in bytes of an added object.
+func (r *poolRepair) queueCorrection(ctx context.Context, step directory.RepairStep, key chunks.Key, size int64) error {
 	r.pending.add(key, size)
 	if !r.pending.full() {
 		return nil
@@ -309,8 +330,9 @@ func (r *poolRepair) queueCorrection(ctx context.Context, step directory.Step, k
 	return r.flush(ctx, step)
 }
 
-// flush commits the pending corrections, if there are any.
-func (r *poolRepair) flush(ctx context.Context, step directory.Step) error {
+// flush commits the keys in pending, if there are any, as an entry with the given step (directory.Add or
+// directory.Remove). Before a removal it calls confirmRemoval, and discards the keys if that fails.
+func (r *poolRepair) flush(ctx context.Context, step directory.RepairStep) error {
 	if r.pending.empty() {
 		return nil
 	}

@@ -13,11 +13,15 @@ import (
 )
 
 const (
+	// poolCheckInterval is the time between two checks for L2 pools whose index is incomplete.
 	poolCheckInterval = 5 * time.Second
-	// minPoolBackoff delays the first repair of a pool, because losses come in bursts.
+	// minPoolBackoff is the delay before the first repair of an incomplete L2 pool. The repair waits because event
+	// losses come in bursts.
 	minPoolBackoff = 10 * time.Second
+	// maxPoolBackoff is the maximum delay between two repairs of one L2 pool.
 	maxPoolBackoff = time.Hour
-	// pageDelay limits a listing to 20,000 keys per second, because S3 returns 1,000 keys per page.
+	// pageDelay is the pause between two listing requests. It limits a listing of S3, which returns 1,000 keys per
+	// page, to 20,000 keys per second.
 	pageDelay = 50 * time.Millisecond
 )
 
@@ -25,21 +29,26 @@ const (
 // server that keeps losing events is not listed continuously.
 var poolBackoff = backoff.Exponential{Initial: minPoolBackoff, Max: maxPoolBackoff}
 
-// poolSchedule holds the time of a pool's next repair.
+// poolSchedule holds the exponential backoff between the repairs of one L2 pool.
 type poolSchedule struct {
-	next          time.Time
-	delay         time.Duration // the delay that led to next
+	// next is the earliest start of the next repair.
+	next time.Time
+	// delay is the backoff delay from which next was computed.
+	delay time.Duration
+	// postponements counts the calls of postpone.
 	postponements int
 }
 
-// postpone schedules the next repair after the next longer delay.
+// postpone increases the backoff delay by one step of poolBackoff, and schedules the next repair that long from now.
 func (s *poolSchedule) postpone() {
 	s.postponements++
 	s.delay = poolBackoff.Delay(s.postponements)
 	s.next = time.Now().Add(s.delay)
 }
 
-// repairPools repairs incomplete L2 pools, one at a time, until the term ends.
+// repairPools checks every poolCheckInterval for L2 pools whose index is incomplete after lost events, and repairs them
+// one at a time, each with its own backoff. The pool's servers take turns in listing it. term is the leader's Raft
+// term, which identifies its repairs in the log. repairPools returns when ctx ends or the log stops.
 func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	h.abandonPreviousRepair(ctx)
 	schedules := map[directory.Pool]*poolSchedule{}
@@ -93,13 +102,15 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	}
 }
 
-// needsListing reports whether a pool is incomplete and can be listed.
+// needsListing reports whether the index of an L2 pool is marked as incomplete, and the pool is not marked as
+// unlistable.
 func (h *Healer) needsListing(pool directory.Pool) bool {
 	loss, incomplete := h.pools.IncompletePool(pool)
 	return incomplete && !loss.Unlistable
 }
 
-// abandonPreviousRepair ends a repair that an earlier leader has left running.
+// abandonPreviousRepair commits an Abandon step if the replicated state shows an L2 pool repair in progress, which an
+// earlier leader must have left. It ignores errors.
 func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 	listing := h.pools.RepairState().Listing
 	if listing.Changed < 0 {
@@ -111,11 +122,12 @@ func (h *Healer) abandonPreviousRepair(ctx context.Context) {
 	})
 }
 
-// commitPoolStep commits one step of a pool repair.
-func (h *Healer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.Repaired, error) {
+// commitPoolStep commits one log entry of an L2 pool repair. The result says how many keys the entry corrected, and
+// whether the repair is still active.
+func (h *Healer) commitPoolStep(ctx context.Context, step directory.Repair) (directory.RepairResult, error) {
 	result, err := h.commit(ctx, coordinator.EncodeRepair(step))
 	if err != nil {
-		return directory.Repaired{}, err
+		return directory.RepairResult{}, err
 	}
 	return coordinator.DecodeRepaired(result)
 }

@@ -12,19 +12,21 @@ import (
 )
 
 const (
-	// maxEventDelay is how long the events about a listed chunk may take to be applied.
+	// maxEventDelay is how long a repair waits for the store event of a newly listed key before it concludes that the
+	// key is in another bucket.
 	maxEventDelay = 10 * time.Second
-	// maxUnverifiedPercent is the share of a pool's keys that may be removed although some of the pool's
-	// servers could not be reached.
+	// maxUnverifiedPercent is the largest percentage of a shared pool's indexed keys that a repair removes if some of
+	// the pool's servers could not be listed.
 	maxUnverifiedPercent = 10
 )
 
-// findOtherBucket returns a server of a shared pool that lists keys which no listing has had so far, or nil.
-// LMCache identifies a shared pool only by its adapter type, so servers with different buckets seem to share
-// one pool. It returns an error if too few servers can be reached to remove the unlisted keys.
+// findOtherBucket returns a server of a shared pool that seems to use a storage bucket that this repair has not listed
+// yet. It returns nil if there is none, or if the pool is private. LMCache identifies a shared pool only by its adapter
+// type, so servers with different buckets appear to share one pool.
 //
-// The first page of each server is enough. A new key there that no event has changed since the repair began is
-// in another bucket, or its events were lost.
+// It reads the first page of each remaining server. A key there that no earlier listing had, and that no event changes
+// within maxEventDelay, is in another bucket or its events were lost. It returns an error if some servers are
+// unreachable and more than maxUnverifiedPercent of the indexed keys would be removed.
 func (r *poolRepair) findOtherBucket(ctx context.Context) (*directory.Server, error) {
 	if r.Instance != "" {
 		return nil, nil

@@ -30,7 +30,7 @@ func (f *fleet) registerAgain(id string, registrationID uint64) {
 func TestHealer_DoesNotListUnverifiedServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := fleetWithStaleIndex(t)
-		f.dir.Doubt()
+		f.dir.MarkRestored()
 		f.lead()
 		defer f.endTerm()
 		time.Sleep(10 * time.Minute)
