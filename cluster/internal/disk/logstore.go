@@ -56,6 +56,7 @@ func (d *Dir) openLog(name string, readOnly bool, log hclog.Logger) (store LogSt
 		if err := d.mustExist(tree); err != nil {
 			return err
 		}
+		boltlog.Preload(tree)
 		if err := boltcheck.Check(tree); err != nil {
 			return err
 		}

@@ -14,6 +14,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strconv"
 	"strings"
@@ -277,12 +278,15 @@ func TestFleetAtRealSize_Small(t *testing.T) {
 // BenchmarkFleetAtRealSize runs 16 MP servers with interleaved conversations against one replica with default flags.
 // Run it with -benchtime 1x, and set the size with -fleet-chunks.
 func BenchmarkFleetAtRealSize(b *testing.B) {
+	// The simulated servers run in this process, whose garbage collector would take CPU time from the replica.
+	defer debug.SetGCPercent(debug.SetGCPercent(400))
 	for b.Loop() {
 		m := measureFleet(b, 16, *fleetChunks)
 		b.ReportMetric(100*m.published, "published-%")
 		b.ReportMetric(100*m.saved, "drain-saved-%")
 		b.ReportMetric(m.drainTime.Seconds(), "drain-s")
 		b.ReportMetric(m.restartCPU.Seconds(), "restart-cpu-s")
+		b.ReportMetric(m.restartTime.Seconds(), "restart-s")
 		b.ReportMetric(float64(m.memoryBytes>>20), "anon-MiB")
 		b.ReportMetric(float64(m.diskBytes>>20), "disk-MiB")
 	}
@@ -342,6 +346,7 @@ func directorySize(dir string) (bytes int64) {
 type fleetMeasurement struct {
 	published, saved       float64       // shares of all copies, and of the drained server's chunks
 	restartCPU             time.Duration // from kill -9 until routers know the copies again
+	restartTime            time.Duration // wall-clock time of the same period
 	drainTime              time.Duration
 	memoryBytes, diskBytes int64
 }
@@ -378,13 +383,19 @@ func measureFleet(t testing.TB, servers, chunks int) (m fleetMeasurement) {
 	m.memoryBytes = 1024 * procField(t, r, "status", func(f []string) int { return slices.Index(f, "RssAnon:") + 1 })
 	m.diskBytes = directorySize(r.DataDir)
 
+	t.Logf("before the restart: %+v", m)
 	r.Kill()
-	r.Restart()
+	killed := time.Now()
+	r.Relaunch()
+	Eventually(t, patience, "readiness after the restart", r.awaitReady)
 	m.published = min(m.published, awaitPublished())
+	m.restartTime = time.Since(killed)
 	for _, field := range []int{13, 14} { // utime and stime, in hundredths of a second
 		ticks := procField(t, r, "stat", func([]string) int { return field })
 		m.restartCPU += time.Duration(ticks) * 10 * time.Millisecond
 	}
+
+	t.Logf("after the restart: %+v", m)
 
 	began := time.Now()
 	m.saved = f.drain(0, r)
