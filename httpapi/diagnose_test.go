@@ -509,7 +509,7 @@ func TestDiagnose_BadBodies(t *testing.T) {
 
 // TestDiagnose_LongPrompt: the number of chunks that are checked is bounded.
 func TestDiagnose_LongPrompt(t *testing.T) {
-	const maxFollowed = 4096 // of promptkeys
+	const maxFollowed = 4096 // equals maxChunksScanned in promptkeys
 	f, err := promptkeys.New(promptkeys.Options{Profile: "builtin@0", ChunkSizes: []int{1}})
 	if err != nil {
 		t.Fatal(err)

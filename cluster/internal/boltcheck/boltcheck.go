@@ -17,8 +17,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ErrDamaged is returned for a file that bbolt must not open. It is wrapped with what is
-// wrong and where.
+// ErrDamaged is returned for a corrupt file that bbolt must not open. The wrapping error describes the corruption and
+// its location.
 var ErrDamaged = errors.New("corrupt bbolt file")
 
 // Check checks the bbolt file at path. An empty or missing file is not damaged: bbolt
@@ -31,11 +31,11 @@ func Check(path string) (err error) {
 	if err != nil {
 		return err
 	}
-	var f pages
+	var c checker
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {
 		if r := recover(); r != nil {
-			err = fmt.Errorf("%w: page %d: %v", ErrDamaged, f.at, r)
+			err = fmt.Errorf("%w: page %d: %v", ErrDamaged, c.currentPage, r)
 		}
 	}()
 	// In read-only mode, bbolt reads only the two meta pages.
@@ -53,15 +53,17 @@ func Check(path string) (err error) {
 			return err
 		}
 		defer file.Close()
-		f.data, err = unix.Mmap(int(file.Fd()), 0, int(tx.Size()), unix.PROT_READ, unix.MAP_SHARED)
+		c.data, err = unix.Mmap(int(file.Fd()), 0, int(tx.Size()), unix.PROT_READ, unix.MAP_SHARED)
 		if err != nil {
 			return err
 		}
-		defer unix.Munmap(f.data)
-		_ = unix.Madvise(f.data, unix.MADV_RANDOM) // of large values, only the first bytes are read
-		f.size, f.seen = uint64(db.Info().PageSize), map[uint64]bool{0: true, 1: true}
-		f.tree(uint64(tx.Cursor().Bucket().Root()), nil, nil)
-		f.freelist(uint64(tx.ID()) % 2)
+		defer unix.Munmap(c.data)
+		// Disable readahead, because the check skips the contents of large values.
+		_ = unix.Madvise(c.data, unix.MADV_RANDOM)
+		c.pageSize = uint64(db.Info().PageSize)
+		c.seen = map[uint64]bool{0: true, 1: true} // the two meta pages
+		c.checkTree(uint64(tx.Cursor().Bucket().Root()), nil, nil)
+		c.checkFreelist(uint64(tx.ID()) % 2) // transactions alternate between the two meta pages
 		return nil
 	})
 }

@@ -6,119 +6,155 @@ import (
 	"fmt"
 )
 
+// Constants of the bbolt file format. Sizes and offsets are in bytes.
+//
+// A page header has the page ID (offset 0), flags (8), element count (10) and overflow page count (12).
 const (
-	headerSize, itemSize, bucketSize = 16, 16, 16
+	pageHeaderSize   = 16
+	elementSize      = 16 // size of a branch element and of a leaf element
+	bucketHeaderSize = 16 // root page ID and sequence, at the start of a bucket's value
 
-	branchPage, leafPage, freelistPage = 1, 2, 16
+	// Values of the flags field in a page header.
+	branchPageFlag   = 1
+	leafPageFlag     = 2
+	freelistPageFlag = 16
 
-	bucketItem     = 1          // a flag of an item whose value is a bucket
-	freelistAt     = 32         // in the head of the file, behind the page's header
-	noFreelist     = ^uint64(0) // the freelist is rebuilt when the file is opened
-	countIsFirstID = 0xffff     // a freelist whose length does not fit into the page's header
+	// bucketLeafFlag marks a leaf element whose value is a nested bucket.
+	bucketLeafFlag = 1
+	// metaFreelistOffset is the offset of the freelist's page ID in a meta page, after the page header.
+	metaFreelistOffset = 32
+	// noFreelist is the freelist page ID of a file without a stored freelist. bbolt rebuilds the list on open.
+	noFreelist = ^uint64(0)
+	// freelistCountOverflow as the element count means that the real count precedes the page IDs, as a uint64.
+	freelistCountOverflow = 0xffff
 )
 
-var num = binary.LittleEndian
+// byteOrder is the byte order of the file. bbolt uses the native order, and this package assumes little-endian.
+var byteOrder = binary.LittleEndian
 
-// pages gives access to the pages of a bbolt file. Its methods panic on corruption, possibly with an index out of
-// range, and Check recovers.
-type pages struct {
-	data []byte
-	size uint64          // of a page
-	seen map[uint64]bool // IDs of the pages that are already referenced
-	at   uint64          // ID of the page being checked
+// checker validates the pages of a bbolt file. Its methods panic on corruption, possibly with an index out of range,
+// and Check recovers.
+type checker struct {
+	data        []byte          // the memory-mapped file
+	pageSize    uint64          // in bytes
+	seen        map[uint64]bool // IDs of the pages that are already referenced
+	currentPage uint64          // ID of the page being checked, for error messages
 }
 
-func demand(ok bool, format string, args ...any) {
+// assertf panics with a formatted message if ok is false. Check converts the panic to ErrDamaged.
+func assertf(ok bool, format string, args ...any) {
 	if !ok {
 		panic(fmt.Sprintf(format, args...))
 	}
 }
 
-// page returns a page together with its overflow pages, and verifies that no other page refers to them.
-func (f *pages) page(id uint64) []byte {
-	f.at = id
-	demand(id < uint64(len(f.data))/f.size, "the page is past the end of the file")
-	p := f.data[id*f.size:]
-	demand(num.Uint64(p) == id, "the header has page number %d", num.Uint64(p))
-	more := uint64(num.Uint32(p[12:]))
-	p = p[: (more+1)*f.size : (more+1)*f.size]
-	for i := id; i <= id+more; i++ {
-		demand(!f.seen[i], "page %d is referenced twice", i)
-		f.seen[i] = true
+// visitPage returns a page together with its overflow pages, and marks them as seen. It panics if the page is out of
+// bounds, has the wrong ID in its header, or was already referenced.
+func (c *checker) visitPage(id uint64) []byte {
+	c.currentPage = id
+	assertf(id < uint64(len(c.data))/c.pageSize, "the page is past the end of the file")
+	p := c.data[id*c.pageSize:]
+	assertf(byteOrder.Uint64(p) == id, "the header has page number %d", byteOrder.Uint64(p))
+	overflow := uint64(byteOrder.Uint32(p[12:]))
+	p = p[: (overflow+1)*c.pageSize : (overflow+1)*c.pageSize]
+	for i := id; i <= id+overflow; i++ {
+		assertf(!c.seen[i], "page %d is referenced twice", i)
+		c.seen[i] = true
 	}
 	return p
 }
 
-// tree checks a page and everything below it: its keys begin at from and end before to, which may
-// be nil. It returns the last of them.
-func (f *pages) tree(id uint64, from, to []byte) (last []byte) {
-	return f.ordered(id, f.page(id), from, to)
+// checkTree checks the subtree rooted at page id, and returns its last key. All keys must be in the range [minKey,
+// endKey). A nil bound means that the range is unbounded on that side.
+func (c *checker) checkTree(id uint64, minKey, endKey []byte) (lastKey []byte) {
+	return c.checkNode(id, c.visitPage(id), minKey, endKey)
 }
 
-func (f *pages) ordered(id uint64, p, from, to []byte) (last []byte) {
-	list := items(p)
-	last = from
-	for i, it := range list {
-		f.at = id
-		c := bytes.Compare(last, it.key)
-		demand(c < 0 || c == 0 && i == 0, "item %d is out of order", i)
-		demand(to == nil || bytes.Compare(it.key, to) < 0, "item %d belongs on a later page", i)
-		last = it.key
+// checkNode checks that the keys of the branch or leaf page p are sorted and in the range [minKey, endKey), and
+// recurses into child pages and nested buckets. It returns the last key of the subtree. For an inline bucket, id is
+// the page that contains the bucket.
+func (c *checker) checkNode(id uint64, p, minKey, endKey []byte) (lastKey []byte) {
+	elements := parseElements(p)
+	lastKey = minKey
+	for i, elem := range elements {
+		c.currentPage = id
+		order := bytes.Compare(lastKey, elem.key)
+		assertf(order < 0 || order == 0 && i == 0, "item %d is out of order", i)
+		assertf(endKey == nil || bytes.Compare(elem.key, endKey) < 0, "item %d belongs on a later page", i)
+		lastKey = elem.key
 		switch {
-		case it.child != 0:
-			end := to
-			if i+1 < len(list) {
-				end = list[i+1].key
+		case elem.child != 0:
+			childEndKey := endKey
+			if i+1 < len(elements) {
+				childEndKey = elements[i+1].key
 			}
-			last = f.tree(it.child, it.key, end)
-		case it.bucket && num.Uint64(it.value) != 0:
-			f.tree(num.Uint64(it.value), nil, nil)
-		case it.bucket: // a small one: its only page is stored in the value
-			f.ordered(id, it.value[bucketSize:], nil, nil)
+			lastKey = c.checkTree(elem.child, elem.key, childEndKey)
+		case elem.isBucket && byteOrder.Uint64(elem.value) != 0:
+			c.checkTree(byteOrder.Uint64(elem.value), nil, nil)
+		case elem.isBucket: // an inline bucket: its only page is stored in the value
+			c.checkNode(id, elem.value[bucketHeaderSize:], nil, nil)
 		}
 	}
-	return last
+	return lastKey
 }
 
-type item struct {
+// element is a decoded entry of a branch page or a leaf page.
+type element struct {
 	key, value []byte
-	bucket     bool
-	child      uint64 // 0: not on a branch page
+	isBucket   bool   // value is a nested bucket
+	child      uint64 // page ID of the child; 0 for a leaf element
 }
 
-func items(p []byte) []item {
-	kind, list := num.Uint16(p[8:]), make([]item, num.Uint16(p[10:]))
-	demand(kind == leafPage || kind == branchPage && len(list) > 0,
-		"%d items and flags %#x: neither a leaf nor a branch", len(list), kind)
-	for i := range list {
-		b := p[headerSize+i*itemSize:]
-		if kind == branchPage {
-			list[i] = item{key: b[num.Uint32(b):][:num.Uint32(b[4:])], child: num.Uint64(b[8:])}
-			demand(list[i].child != 0, "item %d has no page", i)
+// parseElements decodes the elements of a branch page or a leaf page. It panics for any other page.
+//
+// A branch element has the key offset (at byte 0), key size (4) and child page ID (8). A leaf element has flags (0),
+// the key offset (4), key size (8) and value size (12). Key offsets are relative to the element, and the value
+// follows the key.
+func parseElements(p []byte) []element {
+	flags := byteOrder.Uint16(p[8:])
+	elements := make([]element, byteOrder.Uint16(p[10:]))
+	assertf(flags == leafPageFlag || flags == branchPageFlag && len(elements) > 0,
+		"%d items and flags %#x: neither a leaf nor a branch", len(elements), flags)
+	for i := range elements {
+		b := p[pageHeaderSize+i*elementSize:]
+		if flags == branchPageFlag {
+			elements[i] = element{
+				key:   b[byteOrder.Uint32(b):][:byteOrder.Uint32(b[4:])],
+				child: byteOrder.Uint64(b[8:]),
+			}
+			assertf(elements[i].child != 0, "item %d has no page", i)
 			continue
 		}
-		rest := b[num.Uint32(b[4:]):]
-		key, value := num.Uint32(b[8:]), num.Uint32(b[12:])
-		list[i] = item{key: rest[:key], value: rest[key:][:value:value], bucket: num.Uint32(b)&bucketItem != 0}
+		payload := b[byteOrder.Uint32(b[4:]):]
+		keySize, valueSize := byteOrder.Uint32(b[8:]), byteOrder.Uint32(b[12:])
+		elements[i] = element{
+			key:      payload[:keySize],
+			value:    payload[keySize:][:valueSize:valueSize],
+			isBucket: byteOrder.Uint32(b)&bucketLeafFlag != 0,
+		}
 	}
-	return list
+	return elements
 }
 
-// freelist checks the list of free pages, if the file has one: bbolt would write to a page in use.
-func (f *pages) freelist(head uint64) {
-	id := num.Uint64(f.data[head*f.size+headerSize+freelistAt:])
+// checkFreelist checks the freelist that the given meta page refers to, if the file stores one. A page that is both
+// free and in use is corruption, because bbolt would overwrite live data. Call checkFreelist after checkTree has
+// marked the pages in use.
+func (c *checker) checkFreelist(metaPageID uint64) {
+	id := byteOrder.Uint64(c.data[metaPageID*c.pageSize+pageHeaderSize+metaFreelistOffset:])
 	if id == noFreelist {
 		return
 	}
-	p := f.page(id)
-	demand(num.Uint16(p[8:]) == freelistPage, "flags %#x, want the list of free pages", num.Uint16(p[8:]))
-	count, ids := uint64(num.Uint16(p[10:])), p[headerSize:]
-	if count == countIsFirstID {
-		count, ids = num.Uint64(ids), ids[8:]
+	p := c.visitPage(id)
+	assertf(byteOrder.Uint16(p[8:]) == freelistPageFlag,
+		"flags %#x, want the list of free pages", byteOrder.Uint16(p[8:]))
+	count, ids := uint64(byteOrder.Uint16(p[10:])), p[pageHeaderSize:]
+	if count == freelistCountOverflow {
+		count, ids = byteOrder.Uint64(ids), ids[8:]
 	}
 	for i := range count {
-		free := num.Uint64(ids[8*i:])
-		demand(free < uint64(len(f.data))/f.size && !f.seen[free], "page %d is wrongly listed as free", free)
-		f.seen[free] = true
+		freeID := byteOrder.Uint64(ids[8*i:])
+		assertf(freeID < uint64(len(c.data))/c.pageSize && !c.seen[freeID],
+			"page %d is wrongly listed as free", freeID)
+		c.seen[freeID] = true
 	}
 }

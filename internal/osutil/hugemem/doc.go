@@ -1,9 +1,7 @@
-// Package hugemem allocates memory outside of Go's heap, in pages of 2 MB if the kernel
-// supports them. It is meant for a few large tables without pointers that are read at
-// random. The garbage collector neither counts nor scans this memory, and because of the
-// large pages, the processor needs no page-table walks that miss the cache.
+// Package hugemem allocates memory outside the Go heap, backed by 2 MB transparent huge pages if the kernel supports
+// them. It is intended for a few large, pointer-free tables with random access. The garbage collector neither counts
+// nor scans this memory, and huge pages reduce TLB misses.
 //
-// The memory stays mapped as long as the region is referenced, including freed blocks;
-// after that it is unmapped. A slice of the memory does not count as a reference: code that
-// reads it must also hold the region.
+// All memory of a Region, including freed blocks, stays mapped until the Region is garbage collected. A slice of the
+// memory does not keep the Region alive, so code that uses a block must also hold a reference to the Region.
 package hugemem

@@ -11,74 +11,82 @@ import (
 )
 
 const (
-	pageSize = 4 << 10 // blocks begin and end at page boundaries
-	hugePage = 2 << 20 // on x86-64, and on arm64 with pages of 4 KB
+	pageSize     = 4 << 10 // blocks begin and end at page boundaries
+	hugePageSize = 2 << 20 // on x86-64, and on arm64 with 4 KB base pages
 
-	// least is the smallest block that is worth its own pages: 256 tables reach it at half
-	// a million keys.
-	least = 64 << 10
+	// minBlockSize is the smallest allocation that a Region serves, in bytes. An index with 256 tables reaches this
+	// table size at about half a million keys.
+	minBlockSize = 64 << 10
 
-	// extentSize is how much address space is requested at a time. It costs nothing until
-	// it is written to.
+	// extentSize is the minimum size of one mapping, in bytes. Mapped address space uses no physical memory until it
+	// is written.
 	extentSize = 64 << 20
 
-	mostReady = 8 * hugePage // see Prepare
+	// maxPrefaultBytes limits how much memory Prepare pre-faults ahead of the next allocation.
+	maxPrefaultBytes = 8 * hugePageSize
 )
 
-// Region is memory from the kernel. Create it with New; the zero value is not usable.
+// Region is a first-fit allocator over anonymous memory mappings. Create a Region with New; the zero value is not
+// usable.
 //
-// Concurrency: any goroutine.
+// Concurrency: safe for concurrent use.
 type Region struct {
-	mu sync.Mutex
+	mu sync.Mutex // guards all fields, including those of extents
 	*extents
 
-	size  int // of the last block
-	ready int // how much is prepared where the next ones of this size will be
+	// lastBlockSize is the size of the most recently requested block, in bytes.
+	lastBlockSize int
+	// prefaultedBytes counts the bytes that Prepare has pre-faulted at the start of the free span that the next
+	// block is expected to use. A negative value makes the next call of Prepare skip pre-faulting.
+	prefaultedBytes int
 }
 
-// extents are the mappings that a region has from the kernel. They do not refer to the
-// region, so that they can be returned when it is garbage.
+// extents holds the mappings of a Region and their free list. It has no pointer to the Region, so that the cleanup
+// function can unmap the memory after the Region becomes unreachable.
 type extents struct {
-	all  [][]byte
-	free []span // ordered by extent and position; no two are adjacent
+	mappings [][]byte // one mmap result per extent
+	free     []span   // sorted by extent and offset; adjacent spans are always merged
 }
 
-// span is a free part of an extent.
+// span is the free byte range [from, to) of the mapping with the index extent.
 type span struct{ extent, from, to int }
 
-// New creates a region. Its memory returns to the kernel when the region is garbage.
+// New creates an empty Region. Its memory is unmapped when the Region is garbage collected.
 func New() *Region {
 	r := &Region{extents: new(extents)}
 	runtime.AddCleanup(r, (*extents).unmap, r.extents)
 	return r
 }
 
+// unmap releases all mappings to the kernel.
 func (e *extents) unmap() {
-	for _, mem := range e.all {
+	for _, mem := range e.mappings {
 		if err := unix.Munmap(mem); err != nil {
 			panic(fmt.Sprintf("bug: unmap %d bytes: %v", len(mem), err))
 		}
 	}
 }
 
-// Alloc returns zeroed memory. It returns nil if size is so small that Go's heap does as
-// well, or if the kernel has no memory.
+// Alloc returns a zeroed block of size bytes, rounded up to a whole number of pages. It returns nil if size is below
+// 64 KB or if mmap fails. The caller should then use the Go heap.
 func (r *Region) Alloc(size int) []byte {
-	if size < least {
+	if size < minBlockSize {
 		return nil
 	}
 	size = (size + pageSize - 1) &^ (pageSize - 1)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.size, r.ready = size, -hugePage // this task has waited already: Prepare begins with the next
-	i := r.room(size)
+	r.lastBlockSize = size
+	// The caller's current task already pays for this allocation, so the next call of Prepare does no work.
+	r.prefaultedBytes = -hugePageSize
+	i := r.findOrMapSpan(size)
 	if i < 0 {
 		return nil
 	}
 	s := &r.free[i]
-	at := s.from
+	start := s.from
 	s.from += size
-	mem := r.all[s.extent][at:s.from:s.from]
+	mem := r.mappings[s.extent][start:s.from:s.from]
 	if s.from == s.to {
 		r.free = slices.Delete(r.free, i, i+1)
 	}
@@ -90,66 +98,72 @@ func (r *Region) Alloc(size int) []byte {
 // faults in the middle of one task.
 func (r *Region) Prepare() {
 	r.mu.Lock()
-	var part []byte
-	if most := min(2*r.size, mostReady); r.ready < most {
-		if i := r.room(r.size); i >= 0 && r.ready >= 0 {
+	var toPrefault []byte
+	if limit := min(2*r.lastBlockSize, maxPrefaultBytes); r.prefaultedBytes < limit {
+		if i := r.findOrMapSpan(r.lastBlockSize); i >= 0 && r.prefaultedBytes >= 0 {
 			s := r.free[i]
-			to := min(s.from+most, s.to)
-			part = r.all[s.extent][min(s.from+r.ready, to):min(s.from+r.ready+hugePage, to)]
+			to := min(s.from+limit, s.to)
+			from := s.from + r.prefaultedBytes
+			toPrefault = r.mappings[s.extent][min(from, to):min(from+hugePageSize, to)]
 		}
-		r.ready += hugePage
+		r.prefaultedBytes += hugePageSize
 	}
 	r.mu.Unlock()
-	if len(part) > 0 {
-		// Raw, so that the caller keeps its place on the processor, as with a page fault. Before Linux 5.14 this does
-		// nothing, and the first use provides the page.
-		_, _, _ = unix.RawSyscall(unix.SYS_MADVISE, address(part), uintptr(len(part)), unix.MADV_POPULATE_WRITE)
+	if len(toPrefault) > 0 {
+		// RawSyscall keeps the goroutine on its scheduler P, as an ordinary page fault does. Before Linux 5.14 the
+		// call fails harmlessly, and the page is faulted in on first use.
+		_, _, _ = unix.RawSyscall(unix.SYS_MADVISE, address(toPrefault), uintptr(len(toPrefault)),
+			unix.MADV_POPULATE_WRITE)
 	}
 }
 
-// room returns the first free span of a size, or -1.
-func (e *extents) room(size int) int {
+// findOrMapSpan returns the index in e.free of the first span with at least size bytes. It maps a new extent if no
+// span is large enough, and returns -1 if that fails.
+func (e *extents) findOrMapSpan(size int) int {
 	i := slices.IndexFunc(e.free, func(s span) bool { return s.to-s.from >= size })
-	if i < 0 && e.extend(size) {
+	if i < 0 && e.mapExtent(size) {
 		i = len(e.free) - 1
 	}
 	return i
 }
 
-func (e *extents) extend(size int) bool {
-	size = max(extentSize, (size+hugePage-1)&^(hugePage-1))
-	mem, err := unix.Mmap(-1, 0, size+hugePage, unix.PROT_READ|unix.PROT_WRITE,
+// mapExtent maps a new extent of at least size bytes and appends it to the free list. It reports whether mmap
+// succeeded. The mapping includes one extra huge page, so that the free span can start on a huge page boundary.
+func (e *extents) mapExtent(size int) bool {
+	size = max(extentSize, (size+hugePageSize-1)&^(hugePageSize-1))
+	mem, err := unix.Mmap(-1, 0, size+hugePageSize, unix.PROT_READ|unix.PROT_WRITE,
 		unix.MAP_ANON|unix.MAP_PRIVATE|unix.MAP_NORESERVE)
 	if err != nil {
 		return false
 	}
-	// If the kernel is old or configured without large pages, small ones are used.
+	// The error is ignored: a kernel without transparent huge pages falls back to base pages.
 	_ = unix.Madvise(mem, unix.MADV_HUGEPAGE)
-	from := int(-address(mem) & (hugePage - 1))
-	e.all = append(e.all, mem)
-	e.free = append(e.free, span{len(e.all) - 1, from, from + size})
+	from := int(-address(mem) & (hugePageSize - 1))
+	e.mappings = append(e.mappings, mem)
+	e.free = append(e.free, span{extent: len(e.mappings) - 1, from: from, to: from + size})
 	return true
 }
 
-// Free releases memory returned by Alloc. The memory stays readable: code that still reads
-// it sees zeros or its next use.
+// Free releases a block returned by Alloc. The block stays mapped, so a late reader sees zeros or the data of a later
+// allocation.
 //
-// Large pages that are completely free return to the kernel. The rest is zeroed here, so
-// that all free memory is zero.
+// Huge pages that become completely free are returned to the kernel. Free zeroes the rest of the block, so all free
+// memory reads as zero.
 func (r *Region) Free(mem []byte) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.ready = min(r.ready, 0)
-	at := address(mem)
-	extent := slices.IndexFunc(r.all, func(e []byte) bool { return at-address(e) < uintptr(len(e)) })
-	from := int(at - address(r.all[extent]))
-	s := span{extent, from, from + len(mem)}
+	r.prefaultedBytes = min(r.prefaultedBytes, 0)
+	addr := address(mem)
+	extent := slices.IndexFunc(r.mappings, func(e []byte) bool { return addr-address(e) < uintptr(len(e)) })
+	from := int(addr - address(r.mappings[extent]))
+	s := span{extent: extent, from: from, to: from + len(mem)}
 	i, _ := slices.BinarySearchFunc(r.free, s, func(a, b span) int {
 		if a.extent != b.extent {
 			return a.extent - b.extent
 		}
 		return a.from - b.from
 	})
+	// Merge the block with the adjacent free spans.
 	if i < len(r.free) && r.free[i].extent == extent && r.free[i].from == s.to {
 		s.to = r.free[i].to
 		r.free = slices.Delete(r.free, i, i+1)
@@ -163,24 +177,26 @@ func (r *Region) Free(mem []byte) {
 	r.zero(s, from, from+len(mem))
 }
 
-// zero clears the part from..to of a free span. Large pages that have become completely
-// free return to the kernel, which zeroes them before their next use.
+// zero clears the byte range [from, to) of an extent. The range must lie within the free span s. Huge pages that have
+// become completely free are returned to the kernel, which zeroes them before their next use.
 func (e *extents) zero(s span, from, to int) {
-	mem := e.all[s.extent]
-	shift := int(address(mem) & (hugePage - 1)) // the kernel chooses where an extent begins
-	up := func(n int) int { return (n+shift+hugePage-1)&^(hugePage-1) - shift }
-	down := func(n int) int { return (n+shift)&^(hugePage-1) - shift }
-	first, last := max(up(s.from), down(from)), min(down(s.to), up(to))
-	if first >= last || unix.Madvise(mem[first:last], unix.MADV_DONTNEED) != nil {
+	mem := e.mappings[s.extent]
+	misalignment := int(address(mem) & (hugePageSize - 1)) // a mapping need not start on a huge page boundary
+	alignUp := func(n int) int { return (n+misalignment+hugePageSize-1)&^(hugePageSize-1) - misalignment }
+	alignDown := func(n int) int { return (n+misalignment)&^(hugePageSize-1) - misalignment }
+	releaseFrom := max(alignUp(s.from), alignDown(from))
+	releaseTo := min(alignDown(s.to), alignUp(to))
+	if releaseFrom >= releaseTo || unix.Madvise(mem[releaseFrom:releaseTo], unix.MADV_DONTNEED) != nil {
 		clear(mem[from:to])
 		return
 	}
-	if from < first {
-		clear(mem[from:first])
+	if from < releaseFrom {
+		clear(mem[from:releaseFrom])
 	}
-	if last < to {
-		clear(mem[last:to])
+	if releaseTo < to {
+		clear(mem[releaseTo:to])
 	}
 }
 
+// address returns the address of the first byte of mem.
 func address(mem []byte) uintptr { return uintptr(unsafe.Pointer(unsafe.SliceData(mem))) }

@@ -13,7 +13,7 @@ import (
 // others are allocated and freed, and leave no gaps behind.
 func TestRegion_BlocksAreApartAndZero(t *testing.T) {
 	r := New()
-	if r.Alloc(least-1) != nil {
+	if r.Alloc(minBlockSize-1) != nil {
 		t.Error("a block for less than is worth one")
 	}
 	rng := rand.New(rand.NewPCG(1, 1))
@@ -31,7 +31,7 @@ func TestRegion_BlocksAreApartAndZero(t *testing.T) {
 			delete(blocks, id)
 			continue
 		}
-		size := least + rng.IntN(4*hugePage)
+		size := minBlockSize + rng.IntN(4*hugePageSize)
 		if id == 1 {
 			size += extentSize
 		}
@@ -50,8 +50,8 @@ func TestRegion_BlocksAreApartAndZero(t *testing.T) {
 	for _, mem := range blocks {
 		r.Free(mem)
 	}
-	if len(r.free) != len(r.all) {
-		t.Errorf("%d free parts in %d extents that are all free", len(r.free), len(r.all))
+	if len(r.free) != len(r.mappings) {
+		t.Errorf("%d free parts in %d extents that are all free", len(r.free), len(r.mappings))
 	}
 }
 
@@ -59,10 +59,10 @@ func TestRegion_BlocksAreApartAndZero(t *testing.T) {
 // region exists.
 func TestRegion_FreedStaysReadable(t *testing.T) {
 	r := New()
-	mem := r.Alloc(3 * hugePage)
-	mem[hugePage] = 1
+	mem := r.Alloc(3 * hugePageSize)
+	mem[hugePageSize] = 1
 	r.Free(mem)
-	if mem[hugePage] != 0 {
+	if mem[hugePageSize] != 0 {
 		t.Error("freed memory is not zero")
 	}
 	runtime.KeepAlive(r)
@@ -84,7 +84,7 @@ func TestRegion_GoesWithItsOwner(t *testing.T) {
 // TestRegion_Prepare checks that the next block is in memory before it is used, and that each
 // call does a part.
 func TestRegion_Prepare(t *testing.T) {
-	const size = 3 * hugePage
+	const size = 3 * hugePageSize
 	resident := func(mem []byte) (n int) {
 		pages := make([]byte, len(mem)/pageSize)
 		if _, _, err := unix.Syscall(unix.SYS_MINCORE, address(mem), uintptr(len(mem)), address(pages)); err != 0 {
@@ -99,11 +99,11 @@ func TestRegion_Prepare(t *testing.T) {
 	if unix.Madvise(r.Alloc(size), unix.MADV_POPULATE_WRITE) != nil {
 		t.Skip("the kernel cannot do this")
 	}
-	next := r.all[0][r.free[0].from:][:size]
+	next := r.mappings[0][r.free[0].from:][:size]
 	for call, want := range []int{0, 1, 2, 3, 3} {
 		r.Prepare()
-		if got := resident(next); got != want*hugePage {
-			t.Errorf("after call %d, %d bytes are there, want %d", call+1, got, want*hugePage)
+		if got := resident(next); got != want*hugePageSize {
+			t.Errorf("after call %d, %d bytes are there, want %d", call+1, got, want*hugePageSize)
 		}
 	}
 	if mem := r.Alloc(size); address(mem) != address(next) {

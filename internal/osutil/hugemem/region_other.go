@@ -2,7 +2,7 @@
 
 package hugemem
 
-// Region never returns memory on this system; callers use Go's heap.
+// Region is a stub on systems other than Linux. It never allocates, so callers fall back to the Go heap.
 type Region struct{}
 
 // New creates a region.

@@ -10,30 +10,30 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// candidate is a profile with a chunk size, its idle hashers and its statistics.
+// candidate is a combination of hash profile and chunk size that engines may use to compute chunk keys.
 type candidate struct {
-	profile lmcache.Profile
-	name    string // of profile
-	size    int    // tokens in a chunk
-	sizeAt  int    // index of the size in the finder's list
-	builtin bool   // Python's hash: accepts integers of any size
-	hashers sync.Pool
+	profile   lmcache.Profile
+	name      string    // profile.String()
+	size      int       // chunk size in tokens
+	sizeIndex int       // index of size in Finder.sizes
+	builtin   bool      // the profile uses Python's built-in hash, which accepts integers of any size
+	hashers   sync.Pool // idle *lmcache.Hasher values
 
-	hits atomic.Uint64 // lookups that hit
-	last atomic.Int64  // registry.Micros of the last hit
-	once atomic.Bool   // whether it was in use before
+	hits          atomic.Uint64 // number of lookups that hit with this candidate
+	lastHitMicros atomic.Int64  // time of the last hit, in Unix microseconds
+	everInUse     atomic.Bool   // markInUse has put this candidate in use at least once
 }
 
-// candidatesOf combines profiles with the chunk sizes that they support (pickle families
-// end at 13 000 tokens), size by size. The first candidate is the most likely one.
-func candidatesOf(profiles []lmcache.Profile, sizes []int) []*candidate {
+// newCandidates returns every valid combination of profile and chunk size, ordered by sizes and then by profiles, so
+// the most likely candidate is first. Pickle-based profiles support chunks of up to 13,000 tokens.
+func newCandidates(profiles []lmcache.Profile, sizes []int) []*candidate {
 	var list []*candidate
-	for at, size := range sizes {
+	for sizeIndex, size := range sizes {
 		for _, p := range profiles {
 			if p.Validate(size) != nil {
 				continue
 			}
-			c := &candidate{profile: p, name: p.String(), size: size, sizeAt: at}
+			c := &candidate{profile: p, name: p.String(), size: size, sizeIndex: sizeIndex}
 			c.builtin = strings.HasPrefix(c.name, "builtin")
 			c.hashers.New = func() any {
 				h, err := p.NewHasher(size)
@@ -51,11 +51,11 @@ func candidatesOf(profiles []lmcache.Profile, sizes []int) []*candidate {
 // canHash reports whether the profile can hash the prompt.
 func (c *candidate) canHash(p Prompt) bool { return !p.Beyond || c.builtin }
 
-// search hashes one chunk at a time and looks it up before it hashes the next. It also
-// returns the first chunk's key.
+// search returns the key of the prompt's first chunk and the instances that hold a prefix of the prompt. Chunks are
+// hashed one at a time, and hashing stops at the first chunk that extends no instance's prefix.
 func (c *candidate) search(reg *registry.Registry, p Prompt) (first registry.Key, hits []registry.Hit) {
-	h := c.hasher(p.Tokens)
-	defer c.putBack(h)
+	h := c.acquireHasher(p.Tokens)
+	defer c.releaseHasher(h)
 	search := reg.NewSearch(p.Instance)
 	defer search.Close()
 	key, _, ok := h.Next()
@@ -66,132 +66,140 @@ func (c *candidate) search(reg *registry.Registry, p Prompt) (first registry.Key
 	return first, search.Hits()
 }
 
-// hasher returns a hasher that was started with the tokens; a shorter last chunk counts.
-// The caller must return it.
-func (c *candidate) hasher(tokens []int64) *lmcache.Hasher {
+// acquireHasher returns a pooled hasher that yields the chunk keys of tokens, including the key of a partial last
+// chunk. The caller must call releaseHasher.
+func (c *candidate) acquireHasher(tokens []int64) *lmcache.Hasher {
 	h := c.hashers.Get().(*lmcache.Hasher)
 	h.Start(tokens, true)
 	return h
 }
 
-func (c *candidate) putBack(h *lmcache.Hasher) {
+// releaseHasher returns a hasher to the pool.
+func (c *candidate) releaseHasher(h *lmcache.Hasher) {
 	h.Start(nil, false) // releases the tokens
 	c.hashers.Put(h)
 }
 
-// lookup is the search for one prompt with many candidates.
+// lookup holds the state of one search for a prompt across several candidates.
 type lookup struct {
 	reg    *registry.Registry
 	prompt Prompt
-	// first hashes the first chunk, by size: all builtin candidates of the same size share one pass over the tokens.
-	first []lmcache.FirstChunk
-	found []match
+	// firstChunks has one entry per element of Finder.sizes, which hashes the prompt's first chunk at that size. All
+	// builtin candidates of the same size share one pass over the tokens.
+	firstChunks []lmcache.FirstChunk
+	matches     []match // one entry per candidate that has hit
 }
 
-// begin returns a lookup. The caller must end it.
-func (f *Finder) begin(reg *registry.Registry, p Prompt) *lookup {
+// acquireLookup returns a pooled lookup for a prompt. The caller must call releaseLookup.
+func (f *Finder) acquireLookup(reg *registry.Registry, p Prompt) *lookup {
 	l := f.lookups.Get().(*lookup)
 	l.reg, l.prompt = reg, p
 	for i, size := range f.sizes {
-		l.first[i].Reset(p.Tokens[:min(len(p.Tokens), size)])
+		l.firstChunks[i].Reset(p.Tokens[:min(len(p.Tokens), size)])
 	}
 	return l
 }
 
-func (f *Finder) end(l *lookup) {
-	for i := range l.first {
-		l.first[i].Reset(nil) // releases the tokens; its buffers stay
+// releaseLookup resets a lookup and returns it to the pool.
+func (f *Finder) releaseLookup(l *lookup) {
+	for i := range l.firstChunks {
+		l.firstChunks[i].Reset(nil) // releases the tokens but keeps the buffers
 	}
-	clear(l.found)
-	*l = lookup{first: l.first, found: l.found[:0]}
+	clear(l.matches)
+	*l = lookup{firstChunks: l.firstChunks, matches: l.matches[:0]}
 	f.lookups.Put(l)
 }
 
-// key returns the key of the first chunk, which may be a short one. There must be at least
-// one token.
-func (l *lookup) key(c *candidate) registry.Key {
-	return registry.Key(l.first[c.sizeAt].Key(&c.profile))
+// firstKey returns the key of the prompt's first chunk under a candidate. The chunk may be partial, but the prompt
+// must not be empty.
+func (l *lookup) firstKey(c *candidate) registry.Key {
+	return registry.Key(l.firstChunks[c.sizeIndex].Key(&c.profile))
 }
 
-// search searches with a candidate, and returns the key of the first chunk.
+// search looks up the prompt with one candidate and appends any hits to l.matches. It returns the key of the first
+// chunk.
 func (l *lookup) search(c *candidate) registry.Key {
 	first, hits := c.search(l.reg, l.prompt)
 	if len(hits) > 0 {
-		l.found = append(l.found, match{c, hits})
+		l.matches = append(l.matches, match{candidate: c, hits: hits})
 	}
 	return first
 }
 
-// follow searches with the eligible candidates in list whose first chunk is in the index, until most profiles have
-// matched.
-func (l *lookup) follow(list []*candidate, most int, may func(*candidate) bool) {
-	for _, c := range list {
-		if len(l.found) < most && may(c) && c.canHash(l.prompt) && l.reg.Held(l.key(c)) {
+// searchCandidates runs a full search with each eligible candidate whose first-chunk key is in the registry. It
+// starts no further search once l.matches has maxMatches entries.
+func (l *lookup) searchCandidates(candidates []*candidate, maxMatches int, eligible func(*candidate) bool) {
+	for _, c := range candidates {
+		if len(l.matches) < maxMatches && eligible(c) && c.canHash(l.prompt) && l.reg.Held(l.firstKey(c)) {
 			l.search(c)
 		}
 	}
 }
 
-// probe follows the candidates that are not in use. It first tries the chunk sizes that the prompt fills. If these find
-// nothing, it tries one larger size, because the prompt has the same key at all larger sizes.
-func (f *Finder) probe(l *lookup, rest []*candidate) {
-	before, tokens := len(l.found), len(l.prompt.Tokens)
-	l.follow(rest, before+maxInUse, func(c *candidate) bool { return tokens >= c.size })
-	if len(l.found) == before {
-		unfull := slices.IndexFunc(f.sizes, func(size int) bool { return tokens < size })
-		l.follow(rest, before+maxInUse, func(c *candidate) bool { return c.sizeAt == unfull })
+// probeUnused searches with the candidates that are not in use, and counts the outcome in the probe statistics. It
+// first tries the chunk sizes at which the prompt has a full chunk. If none of those hits, it tries one chunk size
+// that exceeds the prompt length. One is enough, because the prompt has the same key at all such sizes.
+func (f *Finder) probeUnused(l *lookup, unused []*candidate) {
+	matchesBefore := len(l.matches)
+	maxMatches := matchesBefore + maxInUse
+	numTokens := len(l.prompt.Tokens)
+	l.searchCandidates(unused, maxMatches, func(c *candidate) bool { return numTokens >= c.size })
+	if len(l.matches) == matchesBefore {
+		largerSizeIndex := slices.IndexFunc(f.sizes, func(size int) bool { return numTokens < size })
+		l.searchCandidates(unused, maxMatches, func(c *candidate) bool { return c.sizeIndex == largerSizeIndex })
 	}
-	if len(l.found) > before {
+	if len(l.matches) > matchesBefore {
 		f.probesHit.Add(1)
 	} else {
 		f.probesMiss.Add(1)
 	}
 }
 
-// Keys computes a prompt's keys in the way that one instance does.
+// Keys computes a prompt's chunk keys with the hash profile and chunk size of one instance.
 type Keys struct {
-	by     *candidate
-	tokens []int64
+	candidate *candidate
+	tokens    []int64
 }
 
-// KeysOf returns the keys that an instance uses for a prompt, with a profile under which it
-// now holds the first chunk. If there are several, this is the one with which the instance
-// was last found, then those in use. It returns false if the instance does not hold that
-// chunk under any profile that lookups try.
+// KeysOf returns the Keys for a candidate under which the instance currently holds the prompt's first chunk. It
+// prefers the candidate with which the instance was last found, then the candidates in use, then the unused ones. It
+// returns false if no candidate matches.
 //
-// Ownership: Keys reads tokens until it is dropped. Cost: that of a lookup's first chunk.
+// Ownership: the result retains tokens, so the caller must not modify the slice while it uses the result.
+//
+// Cost: one hash of the first chunk per candidate tried.
 func (f *Finder) KeysOf(reg *registry.Registry, instance string, tokens []int64) (Keys, bool) {
 	if len(tokens) == 0 || instance == "" {
 		return Keys{}, false
 	}
-	l := f.begin(reg, Prompt{Tokens: tokens})
-	defer f.end(l)
-	k := f.known.Load()
-	var likely []*candidate
+	l := f.acquireLookup(reg, Prompt{Tokens: tokens})
+	defer f.releaseLookup(l)
+	sets := f.sets.Load()
+	var lastUsed []*candidate
 	if c := f.instances.candidate(instance); c != nil {
-		likely = append(likely, c)
+		lastUsed = append(lastUsed, c)
 	}
-	for _, c := range slices.Concat(likely, k.use, k.rest) {
-		if reg.HeldBy(l.key(c), instance) {
-			return Keys{c, tokens}, true
+	for _, c := range slices.Concat(lastUsed, sets.inUse, sets.unused) {
+		if reg.HeldBy(l.firstKey(c), instance) {
+			return Keys{candidate: c, tokens: tokens}, true
 		}
 	}
 	return Keys{}, false
 }
 
-// Last returns the key of the last chunk of the first n tokens: the chunk that ends there
-// or, if none does, the last whole one before. It returns false if there is none.
+// Last returns the key of the last chunk that ends within the first n tokens. A partial chunk counts only at the end
+// of the prompt. Last returns false if there is no such chunk.
 //
-// Cost: hashes those n tokens.
+// Cost: hashes up to n tokens.
 func (k Keys) Last(n int) (key registry.Key, ok bool) {
-	if k.by == nil || n <= 0 {
+	if k.candidate == nil || n <= 0 {
 		return 0, false
 	}
 	if n < len(k.tokens) {
-		n -= n % k.by.size // only the prompt's last chunk may be short
+		n -= n % k.candidate.size // only the prompt's last chunk may be short
 	}
-	h := k.by.hasher(k.tokens[:min(n, len(k.tokens))])
-	defer k.by.putBack(h)
+	h := k.candidate.acquireHasher(k.tokens[:min(n, len(k.tokens))])
+	defer k.candidate.releaseHasher(h)
 	for next, _, more := h.Next(); more; next, _, more = h.Next() {
 		key, ok = registry.Key(next), true
 	}

@@ -8,32 +8,31 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// commonSizes are the chunk sizes that Diagnose tries in addition to the given ones.
+// commonSizes are the chunk sizes that Diagnose tries in addition to the configured ones.
 var commonSizes = []int{256, 16, 32, 64, 128, 512, 1024, 2048}
 
 const (
-	// maxFollowed is the number of chunks whose holders are listed, under a profile that finds any. A prompt of a
-	// million tokens has about that many.
-	maxFollowed = 4096
-	// maxStrayed replaces maxFollowed while no holder of any chunk has been found.
-	maxStrayed = 16
+	// maxChunksScanned limits the chunks whose holders Diagnose lists for one candidate. A prompt of a million tokens
+	// has about that many chunks.
+	maxChunksScanned = 4096
+	// maxChunksWithoutHolder ends the scan early if none of that many leading chunks has a holder.
+	maxChunksWithoutHolder = 16
 )
 
 // Finding is the result of looking up a prompt with one candidate. Its JSON names are those of the /diagnose response.
 type Finding struct {
 	Profile    string `json:"profile"`
 	ChunkSize  int    `json:"chunk_size"`
-	FullChunks int    `json:"full_chunks"` // of the prompt
-	HitChunks  int    `json:"hit_chunks"`  // held by the instance that holds the most
-	// Tried means that lookups try this candidate, InUse that they try it first. Candidates
-	// that lookups do not try (another profile than the fixed one, another chunk size) are
-	// only listed if they hit.
+	FullChunks int    `json:"full_chunks"` // number of full chunks in the prompt
+	HitChunks  int    `json:"hit_chunks"`  // length of the longest cached prefix, in chunks
+	// Tried is true if lookups try this candidate. InUse is true if lookups try it first. Diagnose lists a candidate
+	// that lookups never try, such as an unconfigured chunk size, only if the candidate hits.
 	Tried     bool       `json:"tried"`
 	InUse     bool       `json:"in_use"`
-	Instances []Instance `json:"instances"` // the requested one, or all, in the order of a lookup
+	Instances []Instance `json:"instances"` // ordered like lookup hits; limited to Prompt.Instance if set
 
 	Evicted bool     `json:"-"` // the first chunk was cached but has been evicted; see registry.WasEvicted
-	Holders []Holder `json:"-"` // of any of the chunks, in all instances
+	Holders []Holder `json:"-"` // holders of any chunk of the prompt, in all instances
 }
 
 // Instance is an instance that holds a prefix of the prompt.
@@ -54,94 +53,104 @@ type Holder struct {
 	Profile   string `json:"profile"`
 	ChunkSize int    `json:"chunk_size"`
 	Chunks    int    `json:"chunks"`
-	Prefix    int    `json:"prefix_chunks"` // contiguous ones, from the first on
-	First     int    `json:"first_chunk"`   // the index of the first one that it holds
+	Prefix    int    `json:"prefix_chunks"` // length of the held prefix, in chunks
+	First     int    `json:"first_chunk"`   // index of the first chunk held
 }
 
-// othersOf returns the profiles at the given and at common sizes that are not candidates.
-func othersOf(profiles []lmcache.Profile, sizes []int, candidates []*candidate) []*candidate {
-	all := slices.Clone(sizes)
+// newDiagnosticCandidates returns the combinations that only Diagnose tries: every profile at the configured and the
+// common chunk sizes, except for the combinations in candidates.
+func newDiagnosticCandidates(profiles []lmcache.Profile, sizes []int, candidates []*candidate) []*candidate {
+	allSizes := slices.Clone(sizes)
 	for _, n := range commonSizes {
-		if !slices.Contains(all, n) {
-			all = append(all, n)
+		if !slices.Contains(allSizes, n) {
+			allSizes = append(allSizes, n)
 		}
 	}
-	return slices.DeleteFunc(candidatesOf(profiles, all), func(c *candidate) bool {
+	return slices.DeleteFunc(newCandidates(profiles, allSizes), func(c *candidate) bool {
 		same := func(t *candidate) bool { return t.profile == c.profile && t.size == c.size }
 		return slices.ContainsFunc(candidates, same)
 	})
 }
 
-// Diagnose tries every candidate, including those that a lookup would not. The result lists
-// the profiles in use, latest hit first, then the others that lookups try, in their order,
-// then everything else that hits. Diagnose remembers nothing.
+// Diagnose looks up a prompt with every candidate, including those that lookups never try. The result lists the
+// candidates in use (most recent hit first), then the unused candidates, then the diagnostic candidates that hit.
+// Diagnose does not change the state of the Finder.
 //
-// Cost: a first chunk with every profile at every common chunk size, about 0.5 ms, and the
-// chunks that are held.
+// Cost: about 0.5 ms to hash the first chunk with every profile at every common chunk size, plus one hash per cached
+// chunk.
 func (f *Finder) Diagnose(reg *registry.Registry, p Prompt) []Finding {
-	var all []Finding
+	var findings []Finding
 	add := func(c *candidate, tried, inUse bool) {
-		if found := c.diagnose(reg, p); tried || found.HitChunks > 0 {
-			found.Tried, found.InUse, found.Holders = tried, inUse, c.holders(reg, p)
-			all = append(all, found)
+		if finding := c.diagnose(reg, p); tried || finding.HitChunks > 0 {
+			finding.Tried, finding.InUse, finding.Holders = tried, inUse, c.holders(reg, p)
+			findings = append(findings, finding)
 		}
 	}
-	k := f.known.Load()
-	latest := func(a, b *candidate) int { return cmp.Compare(b.last.Load(), a.last.Load()) }
-	for _, c := range slices.SortedStableFunc(slices.Values(k.use), latest) {
+	sets := f.sets.Load()
+	byLatestHit := func(a, b *candidate) int { return cmp.Compare(b.lastHitMicros.Load(), a.lastHitMicros.Load()) }
+	for _, c := range slices.SortedStableFunc(slices.Values(sets.inUse), byLatestHit) {
 		add(c, true, true)
 	}
-	for _, c := range k.rest {
+	for _, c := range sets.unused {
 		add(c, true, false)
 	}
-	for _, c := range f.others {
+	for _, c := range f.diagnosticCandidates {
 		if len(p.Tokens) >= c.size {
 			add(c, false, false)
 		}
 	}
-	return all
+	return findings
 }
 
+// diagnose looks up a prompt with this candidate. The caller sets Tried, InUse and Holders in the result.
 func (c *candidate) diagnose(reg *registry.Registry, p Prompt) Finding {
-	found := Finding{Profile: c.name, ChunkSize: c.size, FullChunks: len(p.Tokens) / c.size, Instances: []Instance{}}
+	finding := Finding{Profile: c.name, ChunkSize: c.size, FullChunks: len(p.Tokens) / c.size, Instances: []Instance{}}
 	if len(p.Tokens) == 0 || !c.canHash(p) {
-		return found
+		return finding
 	}
-	first, hits := c.search(reg, p)
-	found.Evicted = len(hits) == 0 && reg.WasEvicted(first) && !reg.Held(first)
+	firstKey, hits := c.search(reg, p)
+	finding.Evicted = len(hits) == 0 && reg.WasEvicted(firstKey) && !reg.Held(firstKey)
 	for _, h := range hits {
-		found.HitChunks = max(found.HitChunks, h.Chunks)
+		finding.HitChunks = max(finding.HitChunks, h.Chunks)
 		tokens := min(h.Chunks*c.size, len(p.Tokens))
-		found.Instances = append(found.Instances,
-			Instance{h.Instance, h.Location, tokens, h.Suspect, h.Lossy, h.Chunks})
+		finding.Instances = append(finding.Instances, Instance{
+			Instance: h.Instance, Location: h.Location, Tokens: tokens,
+			Suspect: h.Suspect, Lossy: h.Lossy, Chunks: h.Chunks,
+		})
 	}
-	return found
+	return finding
 }
 
-func (c *candidate) holders(reg *registry.Registry, p Prompt) (all []Holder) {
+// holders returns the worker locations that hold any of the prompt's chunks under this candidate, including chunks
+// that follow a gap.
+func (c *candidate) holders(reg *registry.Registry, p Prompt) (holders []Holder) {
 	if !c.canHash(p) {
 		return nil
 	}
-	h := c.hasher(p.Tokens)
-	defer c.putBack(h)
-	at := map[registry.StreamRef]int{}
-	for n, most := 0, maxStrayed; n < most; n++ {
+	h := c.acquireHasher(p.Tokens)
+	defer c.releaseHasher(h)
+	indexByStream := map[registry.StreamRef]int{}
+	for chunk, limit := 0, maxChunksWithoutHolder; chunk < limit; chunk++ {
 		key, _, ok := h.Next()
 		if !ok {
 			break
 		}
 		for _, ref := range reg.Holders(registry.Key(key)) {
-			most = maxFollowed
-			i, known := at[ref]
-			if !known {
-				i, at[ref] = len(all), len(all)
-				all = append(all, Holder{ref.Instance, ref.Worker, ref.Location, c.name, c.size, 0, 0, n})
+			limit = maxChunksScanned
+			i, seen := indexByStream[ref]
+			if !seen {
+				i = len(holders)
+				indexByStream[ref] = i
+				holders = append(holders, Holder{
+					Instance: ref.Instance, Worker: ref.Worker, Location: ref.Location,
+					Profile: c.name, ChunkSize: c.size, First: chunk,
+				})
 			}
-			all[i].Chunks++
-			if all[i].Prefix == n {
-				all[i].Prefix++
+			holders[i].Chunks++
+			if holders[i].Prefix == chunk {
+				holders[i].Prefix++
 			}
 		}
 	}
-	return all
+	return holders
 }

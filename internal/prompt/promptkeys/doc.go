@@ -1,27 +1,25 @@
-// Package promptkeys turns prompts into the keys that workers report, and finds out with
-// which hash profile and chunk size a fleet creates them.
+// Package promptkeys converts prompts into the chunk keys that workers report, and detects which hash profile and
+// chunk size a fleet uses.
 //
-// A Finder has a list of candidates: a single one if the profile is fixed, otherwise the
-// result of lmcache.AutoCandidates for the known seeds, at each chunk size. Candidates that
-// have hit are in use. A lookup hashes the prompt's first chunk with each profile in use
-// and follows all that hit, so engines with different profiles in one fleet are found
-// together. The remaining candidates are only tried if none of these hits, and in one of
-// sixteen lookups anyway. With a fixed profile, no other is ever tried. See DESIGN.md for
-// the cost.
+// A candidate is a combination of hash profile and chunk size. A Finder with a fixed profile has one candidate and
+// never tries another. With Auto, the candidates are the profiles from lmcache.AutoCandidates at each configured
+// chunk size. A candidate is "in use" after it has hit on a full chunk.
+//
+// A lookup hashes the prompt's first chunk with each candidate in use, and runs a full search with each one that
+// hits. One lookup can therefore find engines with different profiles. The lookup probes the unused candidates after
+// a miss, and also after one in sixteen hits. See DESIGN.md for the cost.
 //
 //	f, err := promptkeys.New(promptkeys.Options{Profile: "auto", Seeds: seeds, ChunkSizes: []int{256}})
-//	found := f.Find(reg, promptkeys.Prompt{Tokens: tokens}) // a lookup
-//	list := f.Diagnose(reg, p)                                // every candidate, for a diagnosis
-//	keys, ok := f.KeysOf(reg, "vllm-0", tokens)             // the keys that one instance uses for a prompt
-//	key, ok := keys.Last(512)                               // of the last chunk of the first 512 tokens
-//	stats := f.Stats(reg)                                   // for people and metrics
+//	result := f.Find(reg, promptkeys.Prompt{Tokens: tokens}) // look up a prompt
+//	findings := f.Diagnose(reg, p)                           // try every candidate
+//	keys, ok := f.KeysOf(reg, "vllm-0", tokens)              // the keys that one instance uses for a prompt
+//	key, ok := keys.Last(512)                                // key of the last chunk in the first 512 tokens
+//	stats := f.Stats(reg)                                    // for the status endpoint and metrics
 //
-// What is remembered (the profiles in use, their hits, and the profile with which each
-// instance was found) belongs to the process and is bounded. Another replica, or this one
-// after a restart, learns it again with its first lookup. The package never changes the
-// registry.
+// The state of a Finder (the candidates in use, their hit counts, and the candidate with which each instance was
+// found) is bounded and local to the process. Each replica rebuilds the state from its own lookups after a restart.
+// The package never modifies the registry.
 //
-// Callers: httpapi (lookups, status, metrics, diagnosis), and through internal/app the
-// executor, which needs the keys of moved chunks. There are no goroutines, and all methods
-// may be called from any.
+// Callers: httpapi (lookups, status, metrics, diagnosis), and through internal/app the executor, which needs the keys
+// of moved chunks. The package starts no goroutines, and all methods are safe for concurrent use.
 package promptkeys

@@ -19,17 +19,15 @@ import (
 const Auto = "auto"
 
 const (
-	// maxInUse limits the profiles in use, and the number of others that one lookup
-	// follows. A fleet has one profile, or two during a change; each costs every lookup a
-	// first chunk.
+	// maxInUse limits the candidates in use, and also the unused candidates that can match in one lookup. A fleet
+	// normally has one profile, or two during a migration. Each candidate in use adds one hash of the first chunk to
+	// every lookup.
 	maxInUse = 8
-	// probeShift sets how many of the lookups that hit with auto also try the other
-	// candidates: one in 2^probeShift. Otherwise an engine would never be found if its
-	// prompts are also found with another profile. On average, this costs a sixteenth of a
-	// miss.
+	// probeShift sets the sampling rate for probes: with Auto, one in 2^probeShift lookups that hit also tries the
+	// unused candidates. Without sampling, an engine would never be found if an engine with another profile held the
+	// same prompts. The average cost is one sixteenth of the cost of a miss.
 	probeShift = 4
-	// maxChunkSizes limits the chunk sizes that are tried: for each of them, a miss costs
-	// all profiles.
+	// maxChunkSizes limits the configured chunk sizes, because a miss tries every profile at every size.
 	maxChunkSizes = 8
 	// maxChunkSize is larger than any engine's chunk size.
 	maxChunkSize = 1 << 20
@@ -41,48 +39,46 @@ type Options struct {
 	// Profile is the hash profile of all workers (see lmcache.ParseProfile), or Auto, the
 	// default.
 	Profile string
-	// Seeds are values of PYTHONHASHSEED that are in use, most likely first. Auto tries
-	// them before its guesses.
+	// Seeds are the PYTHONHASHSEED values of the fleet, most likely first. Auto tries these before its default seeds.
 	Seeds []string
-	// ChunkSizes are in tokens, without duplicates: the workers' chunk size (256) and, with
-	// Auto, further ones to try.
+	// ChunkSizes are in tokens and must be unique. The first is the workers' chunk size (default 256). Additional
+	// sizes require Auto.
 	ChunkSizes []int
 
 	Logger hclog.Logger
-	// Now is the clock (time.Now).
+	// Now returns the current time. The default is time.Now.
 	Now func() time.Time
 }
 
 // Finder finds the instances that hold a prefix of a prompt.
 //
-// Concurrency: any goroutine.
+// Concurrency: safe for concurrent use.
 type Finder struct {
-	auto  bool
-	sizes []int
-	// candidates are the ones that lookups may try, in order; others are tried by Diagnose
-	// only.
-	candidates, others []*candidate
-	now                func() time.Time
-	log                hclog.Logger
+	auto                 bool         // the profile is detected, not fixed
+	sizes                []int        // configured chunk sizes, in tokens
+	candidates           []*candidate // candidates that lookups may try, most likely first
+	diagnosticCandidates []*candidate // additional candidates that only Diagnose tries
+	now                  func() time.Time
+	log                  hclog.Logger
 
-	// known says which candidates are in use. It is published under mu and never changed
-	// afterwards.
-	known atomic.Pointer[known]
-	mu    sync.Mutex
+	// sets points to an immutable value. Writers replace the value while they hold mu. Readers take no lock.
+	sets atomic.Pointer[candidateSets]
+	mu   sync.Mutex
 
-	hits                  atomic.Uint64 // lookups that hit with auto
-	probesHit, probesMiss atomic.Uint64 // lookups that tried the candidates not in use
-	found                 atomic.Uint64
+	probeCounter atomic.Uint64 // number of probeDue calls; the input of the sampling hash
+	probesHit    atomic.Uint64 // lookups that probed the unused candidates and hit
+	probesMiss   atomic.Uint64 // lookups that probed the unused candidates and missed
+	detections   atomic.Uint64 // number of times that a candidate was put in use
 
-	instances instances
-	lookups   sync.Pool // *lookup
+	instances instanceCandidates
+	lookups   sync.Pool // idle *lookup values
 }
 
-// known partitions the candidates by whether they are in use. A fixed profile is always in use, and other candidates
-// are in use after their first hit.
-type known struct{ use, rest []*candidate }
+// candidateSets partitions the candidates by whether they are in use. A fixed profile is always in use. With Auto, a
+// candidate is put in use when it hits on a full chunk.
+type candidateSets struct{ inUse, unused []*candidate }
 
-// New creates a finder that has found nothing yet. Its errors say what to write instead.
+// New creates a Finder. It returns an error if the profile or the chunk sizes are invalid.
 func New(o Options) (*Finder, error) {
 	o.Profile = cmp.Or(o.Profile, Auto)
 	if len(o.ChunkSizes) == 0 {
@@ -96,11 +92,11 @@ func New(o Options) (*Finder, error) {
 	if err := f.checkSizes(); err != nil {
 		return nil, err
 	}
-	f.lookups.New = func() any { return &lookup{first: make([]lmcache.FirstChunk, len(f.sizes))} }
+	f.lookups.New = func() any { return &lookup{firstChunks: make([]lmcache.FirstChunk, len(f.sizes))} }
 	profiles := lmcache.AutoCandidates(o.Seeds)
 	if f.auto {
-		f.candidates = candidatesOf(profiles, f.sizes) // the builtin ones take any size
-		f.known.Store(&known{rest: f.candidates})
+		f.candidates = newCandidates(profiles, f.sizes) // never empty: builtin profiles support every size
+		f.sets.Store(&candidateSets{unused: f.candidates})
 	} else {
 		p, err := lmcache.ParseProfile(o.Profile)
 		if err != nil {
@@ -109,16 +105,17 @@ func New(o Options) (*Finder, error) {
 		if err := p.Validate(f.sizes[0]); err != nil {
 			return nil, err
 		}
-		f.candidates = candidatesOf([]lmcache.Profile{p}, f.sizes)
-		f.known.Store(&known{use: f.candidates})
+		f.candidates = newCandidates([]lmcache.Profile{p}, f.sizes)
+		f.sets.Store(&candidateSets{inUse: f.candidates})
 		if !slices.Contains(profiles, p) {
 			profiles = append([]lmcache.Profile{p}, profiles...)
 		}
 	}
-	f.others = othersOf(profiles, f.sizes, f.candidates)
+	f.diagnosticCandidates = newDiagnosticCandidates(profiles, f.sizes, f.candidates)
 	return f, nil
 }
 
+// checkSizes validates the configured chunk sizes.
 func (f *Finder) checkSizes() error {
 	for i, n := range f.sizes {
 		switch {
@@ -140,72 +137,70 @@ func (f *Finder) checkSizes() error {
 	return nil
 }
 
-// ChunkSize returns the first of the chunk sizes.
+// ChunkSize returns the first configured chunk size.
 func (f *Finder) ChunkSize() int { return f.sizes[0] }
 
-// SmallestChunk returns the smallest chunk size: most engines store nothing of a shorter
-// prompt.
+// SmallestChunk returns the smallest configured chunk size. Most engines do not cache a prompt that is shorter than
+// one chunk.
 func (f *Finder) SmallestChunk() int { return slices.Min(f.sizes) }
 
-// Prompt is what a lookup searches for.
+// Prompt is the input of a lookup.
 type Prompt struct {
-	Tokens []int64 // read until the call returns
+	Tokens []int64 // must not be modified during the lookup
 	// Beyond is true if a token overflows 64 bits and is stored in reduced form. Only Python's built-in hash can
 	// compute the keys of such a prompt.
 	Beyond   bool
-	Instance string // "" for all
+	Instance string // restricts the lookup to one instance; "" searches all instances
 }
 
 // Hit is an instance that holds a prefix of a prompt.
 type Hit struct {
 	registry.Hit
-	Tokens   int // length of the prefix
+	Tokens   int // length of the prefix, in tokens
 	InMemory int // length of the prefix that is in the instance's CPU memory
 }
 
 // Result is the result of a lookup.
 type Result struct {
-	// Hits name each instance once, with the profile under which it holds the most tokens,
-	// in the order of registry.Search.Hits.
+	// Hits lists each instance once, with its longest match across all candidates, in the order of
+	// registry.Search.Hits.
 	Hits []Hit
-	// First is the key of the first chunk with the profile that is tried first, if there
-	// are tokens that it can hash.
+	// First is the key of the first chunk under the candidate that is tried first. First is zero if the prompt is
+	// empty or that candidate cannot hash it.
 	First registry.Key
 }
 
-// Find returns the instances that hold the beginning of a prompt, and learns from the
-// result.
+// Find returns the instances that hold a prefix of a prompt, and records which candidates hit.
 //
-// Cost: with one profile in use, one hash per chunk, up to the first chunk that nobody
-// holds. Each further profile in use adds a first chunk. With Auto, a prompt without a hit
-// under any of them adds the first chunk with every candidate, and so does one in sixteen
-// lookups with a hit.
+// Cost: with one candidate in use, one hash per chunk, up to the first chunk that no instance holds. Each additional
+// candidate in use adds one hash of the first chunk. With Auto, a miss also hashes the first chunk with every unused
+// candidate, and so does one in sixteen hits.
 func (f *Finder) Find(reg *registry.Registry, p Prompt) (r Result) {
 	if len(p.Tokens) == 0 {
 		return r
 	}
-	l := f.begin(reg, p)
-	defer f.end(l)
-	k := f.known.Load()
-	first := f.candidates[0]
-	if len(k.use) > 0 {
-		first = k.use[0]
+	l := f.acquireLookup(reg, p)
+	defer f.releaseLookup(l)
+	sets := f.sets.Load()
+	primary := f.candidates[0]
+	if len(sets.inUse) > 0 {
+		primary = sets.inUse[0]
 	}
 	switch {
-	case len(k.use) != 1:
-		if first.canHash(p) {
-			r.First = l.key(first)
+	case len(sets.inUse) != 1:
+		if primary.canHash(p) {
+			r.First = l.firstKey(primary)
 		}
-		l.follow(k.use, maxInUse, func(*candidate) bool { return true })
-	case first.canHash(p):
-		r.First = l.search(first)
+		l.searchCandidates(sets.inUse, maxInUse, func(*candidate) bool { return true })
+	case primary.canHash(p):
+		r.First = l.search(primary)
 	}
-	if len(k.rest) > 0 && (len(l.found) == 0 || f.probeDue()) {
-		f.probe(l, k.rest)
+	if len(sets.unused) > 0 && (len(l.matches) == 0 || f.probeDue()) {
+		f.probeUnused(l, sets.unused)
 	}
-	if len(l.found) > 0 {
-		f.learn(reg, p, l.found)
-		r.Hits = merged(l.found, len(p.Tokens))
+	if len(l.matches) > 0 {
+		f.recordMatches(reg, p, l.matches)
+		r.Hits = mergeMatches(l.matches, len(p.Tokens))
 	}
 	return r
 }
@@ -213,39 +208,39 @@ func (f *Finder) Find(reg *registry.Registry, p Prompt) (r Result) {
 // probeDue returns true for one in sixteen lookups that hit. The choice is pseudo-random, because with every 16th
 // lookup, prompts that repeat in a cycle would be chosen always or never.
 func (f *Finder) probeDue() bool {
-	n := f.hits.Add(1) * 0x9e3779b97f4a7c15 // Fibonacci hashing, mixed once more
+	n := f.probeCounter.Add(1) * 0x9e3779b97f4a7c15 // Fibonacci hashing, mixed once more
 	n = (n ^ n>>32) * 0xd6e8feb86659fd93
 	return n>>(64-probeShift) == 0
 }
 
-// match is what a lookup finds with one profile.
+// match holds the hits of one candidate in a lookup.
 type match struct {
-	by   *candidate
-	hits []registry.Hit // at least one
+	candidate *candidate
+	hits      []registry.Hit // never empty
 }
 
-// merged returns each instance once. If one holds the prompt under several profiles (it was
-// restarted with another seed, and its disk kept the old keys), the longest match counts,
-// and among equal ones the one without losses.
-func merged(found []match, tokens int) []Hit {
-	if len(found) == 1 {
-		return found[0].inTokens(tokens)
+// mergeMatches combines the hits of all candidates into a sorted list with one entry per instance. An instance can
+// hold a prompt under several profiles, for example if it restarted with another seed and its disk kept the old keys.
+// The longest match then wins, and a tie goes to the match with the lower registry.Hit.Class.
+func mergeMatches(matches []match, promptLen int) []Hit {
+	if len(matches) == 1 {
+		return matches[0].tokenHits(promptLen)
 	}
-	var all []Hit
-	at := map[string]int{}
-	for _, m := range found {
-		for _, h := range m.inTokens(tokens) {
-			switch i, again := at[h.Instance]; {
-			case !again:
-				at[h.Instance] = len(all)
-				all = append(all, h)
-			case cmp.Or(cmp.Compare(h.Tokens, all[i].Tokens), cmp.Compare(all[i].Class(), h.Class())) > 0:
-				all[i] = h
+	var hits []Hit
+	indexByInstance := map[string]int{}
+	for _, m := range matches {
+		for _, h := range m.tokenHits(promptLen) {
+			switch i, seen := indexByInstance[h.Instance]; {
+			case !seen:
+				indexByInstance[h.Instance] = len(hits)
+				hits = append(hits, h)
+			case cmp.Or(cmp.Compare(h.Tokens, hits[i].Tokens), cmp.Compare(hits[i].Class(), h.Class())) > 0:
+				hits[i] = h
 			}
 		}
 	}
-	// As in registry.Search.Hits.
-	slices.SortStableFunc(all, func(a, b Hit) int {
+	// Sort in the same order as registry.Search.Hits.
+	slices.SortStableFunc(hits, func(a, b Hit) int {
 		return cmp.Or(
 			cmp.Compare(a.Class(), b.Class()),
 			cmp.Compare(b.Tokens, a.Tokens),
@@ -253,14 +248,19 @@ func merged(found []match, tokens int) []Hit {
 			cmp.Compare(a.Order, b.Order),
 		)
 	})
-	return all
+	return hits
 }
 
-// inTokens converts the hits to tokens; a short last chunk has fewer of them.
-func (f *match) inTokens(tokens int) []Hit {
-	out := make([]Hit, len(f.hits))
-	for i, h := range f.hits {
-		out[i] = Hit{h, min(h.Chunks*f.by.size, tokens), min(h.InMemory*f.by.size, tokens)}
+// tokenHits converts the prefix lengths of the hits from chunks to tokens. Lengths are capped at promptLen, because
+// the last chunk may be partial.
+func (m *match) tokenHits(promptLen int) []Hit {
+	out := make([]Hit, len(m.hits))
+	for i, h := range m.hits {
+		out[i] = Hit{
+			Hit:      h,
+			Tokens:   min(h.Chunks*m.candidate.size, promptLen),
+			InMemory: min(h.InMemory*m.candidate.size, promptLen),
+		}
 	}
 	return out
 }

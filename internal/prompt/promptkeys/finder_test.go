@@ -245,7 +245,7 @@ func TestMerged_OneInstance(t *testing.T) {
 		{one(1, false), one(2, true), 256, false},
 		{one(2, true), one(3, false), 512, true},
 	} {
-		hits := merged([]match{{a, c.under}, {b, c.alsoUnder}}, 1000)
+		hits := mergeMatches([]match{{a, c.under}, {b, c.alsoUnder}}, 1000)
 		if len(hits) != 1 || hits[0].Tokens != c.tokens || hits[0].Lossy != c.lossy {
 			t.Errorf("%+v and %+v give %+v, want %d tokens, lossy %t", c.under, c.alsoUnder, hits, c.tokens, c.lossy)
 		}

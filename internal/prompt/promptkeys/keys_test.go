@@ -20,8 +20,9 @@ func TestKeysOf(t *testing.T) {
 		size              int
 	}{{"a", "builtin@0", 256}, {"b", "xxhash_cbor@seed=123", 64}} {
 		keys, ok := f.KeysOf(reg.Registry, c.instance, tokens)
-		if !ok || keys.by.name != c.profile || keys.by.size != c.size {
-			t.Errorf("%s: %s at %d, %t; want %s at %d", c.instance, keys.by.name, keys.by.size, ok, c.profile, c.size)
+		if !ok || keys.candidate.name != c.profile || keys.candidate.size != c.size {
+			t.Errorf("%s: %s at %d, %t; want %s at %d",
+				c.instance, keys.candidate.name, keys.candidate.size, ok, c.profile, c.size)
 			continue
 		}
 		p, err := lmcache.ParseProfile(c.profile)
@@ -47,7 +48,7 @@ func TestKeysOf(t *testing.T) {
 		tokens   []int64
 	}{{"c", tokens}, {"nobody", tokens}, {"", tokens}, {"a", nil}, {"b", tokens[:63]}} {
 		if keys, ok := f.KeysOf(reg.Registry, c.instance, c.tokens); ok {
-			t.Errorf("%q keys %d tokens under %s", c.instance, len(c.tokens), keys.by.name)
+			t.Errorf("%q keys %d tokens under %s", c.instance, len(c.tokens), keys.candidate.name)
 		}
 	}
 	// If an instance holds a prompt under two profiles, the one with which it was last
@@ -56,8 +57,8 @@ func TestKeysOf(t *testing.T) {
 	reg.store("d", "builtin@0", 256, tokens, 1)
 	reg.store("d", "builtin@seed=0", 256, prompt(4, 256), 1)
 	f.Find(reg.Registry, Prompt{Tokens: prompt(4, 256)})
-	if keys, ok := f.KeysOf(reg.Registry, "d", tokens); !ok || keys.by.name != "builtin@seed=0" {
-		t.Errorf("d keys by %t, %+v; want builtin@seed=0", ok, keys.by)
+	if keys, ok := f.KeysOf(reg.Registry, "d", tokens); !ok || keys.candidate.name != "builtin@seed=0" {
+		t.Errorf("d keys by %t, %+v; want builtin@seed=0", ok, keys.candidate)
 	}
 	if _, ok := (Keys{}).Last(256); ok {
 		t.Error("no keys have a last one")

@@ -8,103 +8,111 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// learn remembers which candidates have hit.
-func (f *Finder) learn(reg *registry.Registry, p Prompt, found []match) {
+// recordMatches updates the hit statistics of the candidates that matched. Each candidate for which the prompt has a
+// full chunk is also put in use, and is recorded for the instances that it found.
+func (f *Finder) recordMatches(reg *registry.Registry, p Prompt, matches []match) {
 	now := f.now().UnixMicro()
-	for _, hit := range found {
-		hit.by.hits.Add(1)
-		hit.by.last.Store(now)
+	for _, m := range matches {
+		m.candidate.hits.Add(1)
+		m.candidate.lastHitMicros.Store(now)
 	}
-	for _, hit := range found {
-		c := hit.by
+	for _, m := range matches {
+		c := m.candidate
 		if len(p.Tokens) < c.size {
 			continue // This hit does not reveal the chunk size.
 		}
-		if !slices.Contains(f.known.Load().use, c) {
-			f.take(c, hit.hits[0].Instance)
+		if !slices.Contains(f.sets.Load().inUse, c) {
+			f.markInUse(c, m.hits[0].Instance)
 		}
-		for _, h := range hit.hits {
-			f.instances.note(reg, h.Instance, c, now)
+		for _, h := range m.hits {
+			f.instances.record(reg, h.Instance, c, now)
 		}
 	}
 }
 
-// take puts a candidate in use. If there are too many, it replaces the one whose last hit
-// is the oldest.
-func (f *Finder) take(c *candidate, instance string) {
+// markInUse puts a candidate in use. If maxInUse candidates are already in use, it evicts the least recently hit one.
+// The instance is used only for logging.
+func (f *Finder) markInUse(c *candidate, instance string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	old := f.known.Load()
-	if slices.Contains(old.use, c) {
-		return // another lookup was faster
+	old := f.sets.Load()
+	if slices.Contains(old.inUse, c) {
+		return // a concurrent lookup has already added the candidate
 	}
-	use := slices.Clone(old.use)
-	if len(use) == maxInUse {
-		oldest := slices.MinFunc(use, func(a, b *candidate) int { return cmp.Compare(a.last.Load(), b.last.Load()) })
-		use = slices.DeleteFunc(use, func(u *candidate) bool { return u == oldest })
+	inUse := slices.Clone(old.inUse)
+	if len(inUse) == maxInUse {
+		oldest := slices.MinFunc(inUse, func(a, b *candidate) int {
+			return cmp.Compare(a.lastHitMicros.Load(), b.lastHitMicros.Load())
+		})
+		inUse = slices.DeleteFunc(inUse, func(u *candidate) bool { return u == oldest })
 	}
-	k := &known{use: append(use, c)}
-	k.rest = slices.DeleteFunc(slices.Clone(f.candidates), func(c *candidate) bool { return slices.Contains(k.use, c) })
-	f.known.Store(k)
-	f.found.Add(1)
+	sets := &candidateSets{inUse: append(inUse, c)}
+	sets.unused = slices.DeleteFunc(slices.Clone(f.candidates), func(c *candidate) bool {
+		return slices.Contains(sets.inUse, c)
+	})
+	f.sets.Store(sets)
+	f.detections.Add(1)
 	log := f.log.Info
-	if c.once.Swap(true) {
-		log = f.log.Debug // there are more profiles than can be in use, so this happens again and again
+	if c.everInUse.Swap(true) {
+		// A fleet with more than maxInUse profiles re-adds evicted candidates constantly. Avoid flooding the log.
+		log = f.log.Debug
 	}
-	log("hash profile detected", "profile", c.name, "chunk_size", c.size, "instance", instance, "in_use", len(k.use))
+	log("hash profile detected", "profile", c.name, "chunk_size", c.size, "instance", instance,
+		"in_use", len(sets.inUse))
 }
 
 const (
 	// maxInstances limits the number of instances whose profile is remembered.
 	maxInstances = 8192
-	// sweepEvery is the time between two searches for instances that are gone, in
-	// microseconds, while the limit is reached.
-	sweepEvery = 60_000_000
+	// sweepIntervalMicros is the minimum time between two sweeps that record starts when the table is full.
+	sweepIntervalMicros = 60_000_000
 )
 
-// instances remembers the candidate with which each instance was last found.
+// instanceCandidates maps each instance to the candidate with which it was last found.
 //
-// Concurrency: any goroutine. Cost: unless there is something new, note is a map lookup
-// without a lock.
-type instances struct {
-	by    sync.Map // string -> *candidate
-	mu    sync.Mutex
-	n     int
-	swept int64 // registry.Micros
+// Concurrency: safe for concurrent use. Recording an unchanged entry takes no lock.
+type instanceCandidates struct {
+	byName          sync.Map   // instance ID -> *candidate
+	mu              sync.Mutex // serializes writes to byName, and guards the fields below
+	count           int        // number of entries in byName
+	lastSweepMicros int64      // time of the last sweep by record, in Unix microseconds
 }
 
-func (s *instances) note(reg *registry.Registry, instance string, c *candidate, now int64) {
-	if old, ok := s.by.Load(instance); ok && old == c {
+// record stores the candidate with which an instance was found. A new instance is dropped if the table is full and no
+// sweep frees an entry.
+func (s *instanceCandidates) record(reg *registry.Registry, instance string, c *candidate, nowMicros int64) {
+	if old, ok := s.byName.Load(instance); ok && old == c {
 		return
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if _, there := s.by.Load(instance); !there {
-		if s.n == maxInstances && now-s.swept >= sweepEvery {
-			s.swept = now
+	if _, exists := s.byName.Load(instance); !exists {
+		if s.count == maxInstances && nowMicros-s.lastSweepMicros >= sweepIntervalMicros {
+			s.lastSweepMicros = nowMicros
 			s.sweep(reg)
 		}
-		if s.n == maxInstances {
+		if s.count == maxInstances {
 			return
 		}
-		s.n++
+		s.count++
 	}
-	s.by.Store(instance, c)
+	s.byName.Store(instance, c)
 }
 
-// sweep forgets instances that are no longer registered. The caller holds s.mu.
-func (s *instances) sweep(reg *registry.Registry) {
-	s.by.Range(func(name, _ any) bool {
+// sweep removes the instances that are no longer registered. The caller must hold s.mu.
+func (s *instanceCandidates) sweep(reg *registry.Registry) {
+	s.byName.Range(func(name, _ any) bool {
 		if !reg.Registered(name.(string)) {
-			s.by.Delete(name)
-			s.n--
+			s.byName.Delete(name)
+			s.count--
 		}
 		return true
 	})
 }
 
-func (s *instances) candidate(instance string) *candidate {
-	c, ok := s.by.Load(instance)
+// candidate returns the candidate with which an instance was last found, or nil if none is recorded.
+func (s *instanceCandidates) candidate(instance string) *candidate {
+	c, ok := s.byName.Load(instance)
 	if !ok {
 		return nil
 	}
@@ -121,42 +129,50 @@ type Stats struct {
 	ChunkSize  int            `json:"chunk_size"`
 	ChunkSizes []int          `json:"chunk_sizes"` // all sizes that lookups try
 	Candidates int            `json:"candidates"`  // combinations of profile and chunk size that lookups may try
-	Profiles   []ProfileStats `json:"profiles"`    // those that have hit and those in use, the latest hit first
+	Profiles   []ProfileStats `json:"profiles"`    // candidates that have hit or are in use, latest hit first
 
 	Found      uint64 `json:"-"` // how often a profile was put in use
 	ProbesHit  uint64 `json:"-"` // lookups that tried the candidates not in use, and found something
-	ProbesMiss uint64 `json:"-"` // the same, but found nothing
+	ProbesMiss uint64 `json:"-"` // lookups that tried the candidates not in use, and found nothing
 }
 
 // ProfileStats are the statistics of one candidate.
 type ProfileStats struct {
 	Name      string   `json:"name"`
 	ChunkSize int      `json:"chunk_size"`
-	InUse     bool     `json:"in_use"`         // lookups begin with it; always true for a fixed profile
-	Hits      uint64   `json:"hits"`           // lookups that found something with it
-	LastHit   int64    `json:"last_hit_us"`    // 0: never
-	Instances []string `json:"instances"`      // registered ones that were last found with it, by name: the first 64
-	Count     int      `json:"instance_count"` // total number of such instances
+	InUse     bool     `json:"in_use"`         // lookups try this candidate first; always true for a fixed profile
+	Hits      uint64   `json:"hits"`           // number of lookups that hit with this candidate
+	LastHit   int64    `json:"last_hit_us"`    // Unix microseconds; 0 if the candidate has never hit
+	Instances []string `json:"instances"`      // up to 64 registered instances last found with this candidate, sorted
+	Count     int      `json:"instance_count"` // length of Instances before truncation
 }
 
-// Stats returns the statistics. It forgets instances that are no longer registered.
+// Stats returns the detection statistics. As a side effect, it removes the records of instances that are no longer
+// registered.
 //
-// Cost: some microseconds per hundred instances; meant for people and scrapes.
+// Cost: a few microseconds per hundred instances. Stats is intended for status requests and metric scrapes.
 func (f *Finder) Stats(reg *registry.Registry) Stats {
 	s := Stats{
 		Mode: Auto, ChunkSize: f.sizes[0], ChunkSizes: slices.Clone(f.sizes), Candidates: len(f.candidates),
-		Profiles: []ProfileStats{}, Found: f.found.Load(),
+		Profiles: []ProfileStats{}, Found: f.detections.Load(),
 		ProbesHit: f.probesHit.Load(), ProbesMiss: f.probesMiss.Load(),
 	}
 	if !f.auto {
 		s.Mode = "fixed"
 	}
-	by := f.instances.names(reg)
-	k := f.known.Load()
+	namesByCandidate := f.instances.namesByCandidate(reg)
+	sets := f.sets.Load()
 	for _, c := range f.candidates {
-		names := slices.Sorted(slices.Values(by[c]))
-		p := ProfileStats{c.name, c.size, slices.Contains(k.use, c), c.hits.Load(), c.last.Load(),
-			append([]string{}, names[:min(len(names), maxListed)]...), len(names)}
+		names := slices.Sorted(slices.Values(namesByCandidate[c]))
+		p := ProfileStats{
+			Name:      c.name,
+			ChunkSize: c.size,
+			InUse:     slices.Contains(sets.inUse, c),
+			Hits:      c.hits.Load(),
+			LastHit:   c.lastHitMicros.Load(),
+			Instances: append([]string{}, names[:min(len(names), maxListed)]...),
+			Count:     len(names),
+		}
 		if p.InUse || p.Hits > 0 {
 			s.Profiles = append(s.Profiles, p)
 		}
@@ -165,7 +181,7 @@ func (f *Finder) Stats(reg *registry.Registry) Stats {
 	return s
 }
 
-// HasFound reports whether any lookup has found anything since the process began.
+// HasFound reports whether any lookup has hit since the process started.
 func (f *Finder) HasFound() bool {
 	return slices.ContainsFunc(f.candidates, func(c *candidate) bool { return c.hits.Load() > 0 })
 }
@@ -173,13 +189,13 @@ func (f *Finder) HasFound() bool {
 // HasFoundAt reports whether any lookup has hit at the given instance, and the instance is still registered.
 func (f *Finder) HasFoundAt(instance string) bool { return f.instances.candidate(instance) != nil }
 
-// names returns the registered instances by candidate.
-func (s *instances) names(reg *registry.Registry) map[*candidate][]string {
+// namesByCandidate removes the unregistered instances, and returns the IDs of the others grouped by candidate.
+func (s *instanceCandidates) namesByCandidate(reg *registry.Registry) map[*candidate][]string {
 	s.mu.Lock()
 	s.sweep(reg)
 	s.mu.Unlock()
 	out := map[*candidate][]string{}
-	s.by.Range(func(name, c any) bool {
+	s.byName.Range(func(name, c any) bool {
 		out[c.(*candidate)] = append(out[c.(*candidate)], name.(string))
 		return true
 	})

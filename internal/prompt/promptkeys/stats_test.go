@@ -62,23 +62,23 @@ func TestInstances_Bounded(t *testing.T) {
 	c := f.candidates[0]
 	var now int64 = at
 	for i := range maxInstances + 10 {
-		f.instances.note(reg.Registry, fmt.Sprintf("i%d", i), c, now)
+		f.instances.record(reg.Registry, fmt.Sprintf("i%d", i), c, now)
 	}
 	// The first search, at the limit, found that all of them are gone.
-	if f.instances.n != 10 || f.instances.candidate("i0") != nil ||
+	if f.instances.count != 10 || f.instances.candidate("i0") != nil ||
 		f.instances.candidate(fmt.Sprintf("i%d", maxInstances)) != c {
-		t.Errorf("%d are remembered, want 10", f.instances.n)
+		t.Errorf("%d are remembered, want 10", f.instances.count)
 	}
 	for i := range maxInstances {
-		f.instances.note(reg.Registry, fmt.Sprintf("j%d", i), c, now)
+		f.instances.record(reg.Registry, fmt.Sprintf("j%d", i), c, now)
 	}
-	if f.instances.n != maxInstances {
-		t.Errorf("%d are remembered, want %d", f.instances.n, maxInstances)
+	if f.instances.count != maxInstances {
+		t.Errorf("%d are remembered, want %d", f.instances.count, maxInstances)
 	}
 	reg.store("kept", "builtin@0", 256, prompt(1, 256), 0)
-	now += sweepEvery
-	f.instances.note(reg.Registry, "kept", c, now)
-	if f.instances.n != 1 || f.instances.candidate("kept") != c {
-		t.Errorf("%d are remembered, want the one", f.instances.n)
+	now += sweepIntervalMicros
+	f.instances.record(reg.Registry, "kept", c, now)
+	if f.instances.count != 1 || f.instances.candidate("kept") != c {
+		t.Errorf("%d are remembered, want the one", f.instances.count)
 	}
 }

@@ -106,6 +106,7 @@ func (a *Attributes) addObject(fields map[string]json.RawMessage, depth int) err
 	return nil
 }
 
+// isAttribute reports whether a field with this name sets an attribute or a tag.
 func isAttribute(name string) bool {
 	return attributeByName[normalize(name)] != 0 || strings.HasPrefix(name, tagPrefix)
 }
@@ -138,7 +139,7 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 		}
 		a.Salt = &text
 	case attrWorldSize, attrMaxTokens:
-		n, ok := tokenOf(fmt.Sprint(value))
+		n, ok := parseInteger(fmt.Sprint(value))
 		if kind == attrMaxTokens && ok {
 			return setOnce(&a.MaxTokens, int(max(n, 0)), "truncation limits") // -1 is the model's context length
 		}
@@ -177,6 +178,7 @@ func (a *Attributes) addTags(value any, raw json.RawMessage) error {
 	return nil
 }
 
+// addTag records one tag. The value must be a string, and must equal any earlier value of the same tag.
 func (a *Attributes) addTag(name string, value any) error {
 	text, isText := value.(string)
 	if !isText || name == "" {
@@ -193,6 +195,7 @@ func (a *Attributes) addTag(name string, value any) error {
 }
 
 // setOnce stores a value, unless the field already has a different one. The zero value means "not set".
+// plural names the field in the error message.
 func setOnce[T string | int](field *T, value T, plural string) error {
 	var unset T
 	switch {
@@ -271,7 +274,7 @@ func unwrapLogRecord(text string) string {
 		return text
 	}
 	for _, name := range []string{"log", "message", "msg"} {
-		if message, ok := record[name].(string); ok && promptList.MatchString(message) {
+		if message, ok := record[name].(string); ok && promptIDsPattern.MatchString(message) {
 			return message
 		}
 	}

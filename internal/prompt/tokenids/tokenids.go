@@ -19,25 +19,28 @@ import (
 	"unicode"
 )
 
-// Most is the largest number of tokens: far more than any model's context, and small enough to send.
+// Most is the maximum number of tokens that a list of numbers and ranges may expand to. The limit far exceeds any
+// model's context length, but still fits in a request.
 const Most = 4 << 20
 
-// promptList is the prompt in a line of vLLM's log, and in what Python prints of vLLM's objects.
-// They also have stop_token_ids, and the token_ids of the answer.
-var promptList = regexp.MustCompile(`\bprompt_token_ids['"]?\s*[:=]\s*(\[[-\d,\s]*\]|None)`)
+// promptIDsPattern matches the prompt_token_ids field in a vLLM log line or a printed vLLM object. It does not match
+// stop_token_ids or the token_ids of the completion, which appear in the same text.
+var promptIDsPattern = regexp.MustCompile(`\bprompt_token_ids['"]?\s*[:=]\s*(\[[-\d,\s]*\]|None)`)
 
-// notOnlyPrompt matches texts in which other names may stand for what the model has written, or
-// for something in the text of a prompt.
-var notOnlyPrompt = regexp.MustCompile(`prompt_token_ids|CompletionOutput\(|"(?:choices|messages|prompt)"`)
+// ambiguousTextPattern matches text in which genericIDsPattern is unreliable. In such text, a field like token_ids
+// may hold the model's output, or may be part of the prompt's own text.
+var ambiguousTextPattern = regexp.MustCompile(`prompt_token_ids|CompletionOutput\(|"(?:choices|messages|prompt)"`)
 
-// otherList is a prompt in what Python prints of anything else.
-var otherList = regexp.MustCompile(`\b(?:token_ids|tokens|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])`)
+// genericIDsPattern matches a list named token_ids, tokens or input_ids in a printed Python object. It is the
+// fallback for text without prompt_token_ids.
+var genericIDsPattern = regexp.MustCompile(`\b(?:token_ids|tokens|input_ids)['"]?\s*[:=]\s*(\[[-\d,\s]*\])`)
 
+// errNoPrompt is returned for vLLM output that does not include the token IDs of the prompt.
 var errNoPrompt = errors.New(`no prompt token IDs found in the input; vLLM logs them as ` +
 	`"prompt_token_ids: [...]", in newer releases only in the "Request ... details" line ` +
 	`with VLLM_LOGGING_LEVEL=DEBUG`)
 
-// Parse returns the token ids in a text.
+// Parse returns the token IDs in a text, which may have any format listed in the package comment.
 func Parse(text string) ([]int64, error) {
 	trimmed := strings.TrimSuffix(strings.TrimSpace(text), ",")
 	var tokens []int64
@@ -45,83 +48,86 @@ func Parse(text string) ([]int64, error) {
 	if strings.HasPrefix(trimmed, "[") || strings.HasPrefix(trimmed, "{") {
 		tokens, err = OfJSON([]byte(trimmed))
 	} else {
-		tokens, err = tokensOfLines(text)
+		tokens, err = parseNumbersOrTable(text)
 	}
 	if err != nil {
-		return tokensOfLog(trimmed, err)
+		return parseLog(trimmed, err)
 	}
 	return tokens, nil
 }
 
-// tokensOfLog finds the prompt in a text that is neither JSON nor numbers, which is what err
-// says.
-func tokensOfLog(text string, err error) ([]int64, error) {
-	lists := promptList.FindAllStringSubmatch(text, 2)
-	if len(lists) == 0 && !notOnlyPrompt.MatchString(text) {
-		lists = otherList.FindAllStringSubmatch(text, 2)
+// parseLog extracts the token IDs of a prompt from a log line or a printed Python object. It is the fallback after
+// parsing the text as JSON or as numbers failed with parseErr. If the text has no token list and no more specific
+// error applies, parseLog returns parseErr.
+func parseLog(text string, parseErr error) ([]int64, error) {
+	lists := promptIDsPattern.FindAllStringSubmatch(text, 2)
+	if len(lists) == 0 && !ambiguousTextPattern.MatchString(text) {
+		lists = genericIDsPattern.FindAllStringSubmatch(text, 2)
 	}
 	switch {
 	case len(lists) > 1:
 		return nil, errors.New("the input has several lists of token IDs: pass one prompt at a time")
 	case len(lists) == 1 && strings.ContainsAny(lists[0][1], "0123456789"):
 		return OfJSON([]byte(lists[0][1]))
-	case strings.Contains(text, "_token_ids") && !errors.Is(err, errNoTokens):
+	case strings.Contains(text, "_token_ids") && !errors.Is(parseErr, errNoTokens):
 		return nil, errNoPrompt
 	}
-	return nil, err
+	return nil, parseErr
 }
 
-// tokensOfLines reads numbers, or a table of them.
-func tokensOfLines(text string) ([]int64, error) {
-	numbers, err := withoutIndex(text)
+// parseNumbersOrTable parses a list of numbers and ranges, or a table with a column of token IDs.
+func parseNumbersOrTable(text string) ([]int64, error) {
+	numbers, err := stripIndexColumn(text)
 	if err != nil {
 		return nil, err
 	}
-	tokens, err := tokensOfWords(numbers)
+	tokens, err := parseNumbers(numbers)
 	if err == nil || !strings.ContainsAny(strings.TrimSpace(text), "\r\n") {
 		return tokens, err
 	}
 	if column, isTable := tokenColumn(text); isTable {
-		return tokensOfWords(column)
+		return parseNumbers(column)
 	}
 	return nil, fmt.Errorf("%w; a table needs a header row with a token_id column", err)
 }
 
-// tokensOfWords reads numbers and ranges, however they are separated.
-func tokensOfWords(text string) ([]int64, error) {
+// parseNumbers parses token IDs and inclusive FIRST..LAST ranges, separated by commas, semicolons or white space.
+func parseNumbers(text string) ([]int64, error) {
 	tokens := []int64{}
-	for _, word := range strings.FieldsFunc(text, separates) {
-		number := strings.Trim(word, quotes)
-		first, last, isRange := strings.Cut(number, "..")
-		a, ok := tokenOf(first)
-		// Quotes around several numbers are around a prompt.
+	for _, word := range strings.FieldsFunc(text, isSeparator) {
+		number := strings.Trim(word, quoteChars)
+		firstText, lastText, isRange := strings.Cut(number, "..")
+		first, ok := parseInteger(firstText)
+		// Reject a quote on only one side of a number. Such a quote encloses several numbers, which suggests prompt
+		// text rather than token IDs.
 		if !ok || strings.HasPrefix(word, number) != strings.HasSuffix(word, number) {
 			return nil, fmt.Errorf("token %q is not an integer", word)
 		}
-		b := a
+		last := first
 		if isRange {
-			if b, ok = tokenOf(last); !ok || b < a {
+			if last, ok = parseInteger(lastText); !ok || last < first {
 				return nil, fmt.Errorf("invalid token range %q: want FIRST..LAST", word)
 			}
 		}
-		if b-a >= Most || int64(len(tokens))+b-a+1 > Most {
+		if last-first >= Most || int64(len(tokens))+last-first+1 > Most {
 			return nil, fmt.Errorf("the prompt has more than %d tokens", Most)
 		}
-		for t := a; t <= b; t++ {
+		for t := first; t <= last; t++ {
 			tokens = append(tokens, t)
 		}
 	}
 	return tokens, nil
 }
 
-// quotes are those around a number, with the ones of word processors.
-const quotes = "\"'“”„‘’"
+// quoteChars are the quotation marks that may enclose a number, including typographic ones.
+const quoteChars = "\"'“”„‘’"
 
-// separates reports whether a character stands between tokens.
-func separates(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) }
+// isSeparator reports whether r separates token IDs.
+func isSeparator(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) }
 
-// tokenOf reads a token, also as 1.0, which spreadsheets and numeric tools write.
-func tokenOf(text string) (int64, bool) {
+// parseInteger parses an integer. It also accepts a whole number in floating-point notation, such as 1.0, which
+// spreadsheets and numeric tools write.
+func parseInteger(text string) (int64, bool) {
 	if n, err := strconv.ParseInt(text, 10, 64); err == nil {
 		return n, true
 	}
@@ -129,14 +135,15 @@ func tokenOf(text string) (int64, bool) {
 	return int64(f), err == nil && f == math.Trunc(f) && math.Abs(f) <= 1<<53
 }
 
-// promptFields are the names under which tools save a prompt's tokens: the answer of /tokenize, the body of a lookup,
-// vLLM's answers and requests, and Hugging Face's tokenizers.
+// promptFields are the JSON fields that can hold a prompt's token IDs, in order of precedence. They cover /tokenize
+// responses, lookup requests, vLLM requests and responses, and the output of Hugging Face tokenizers.
 var promptFields = []string{"tokens", "prompt_token_ids", "token_ids", "input_ids", "ids", "prompt"}
 
+// errNoTokens is returned for valid JSON that has no list of token IDs.
 var errNoTokens = errors.New(`no token IDs found in the JSON input: want a list of integers, ` +
 	`or an object with "tokens"; for text and chat requests, use kvctrld lookup --text or kvctrld diagnose --text`)
 
-// OfJSON returns the token ids in a list or an object. b is valid JSON, or begins like it.
+// OfJSON returns the token IDs in a JSON array or object. b must not be empty or start with white space.
 func OfJSON(b []byte) ([]int64, error) {
 	if b[0] == '{' {
 		var fields map[string]json.RawMessage
@@ -152,7 +159,7 @@ func OfJSON(b []byte) ([]int64, error) {
 		tokens := make([]int64, len(numbers))
 		for i, n := range numbers {
 			var ok bool
-			if tokens[i], ok = tokenOf(n.String()); !ok {
+			if tokens[i], ok = parseInteger(n.String()); !ok {
 				return nil, fmt.Errorf("token %q is not an integer", cmp.Or(n, "null"))
 			}
 		}
@@ -167,7 +174,7 @@ func OfJSON(b []byte) ([]int64, error) {
 	return nil, errNoTokens
 }
 
-// tokensOfObject returns the token IDs in the fields of a JSON object.
+// tokensOfObject returns the token IDs in the first of the promptFields whose value is an array.
 func tokensOfObject(fields map[string]json.RawMessage) ([]int64, error) {
 	for _, name := range promptFields {
 		if list := fields[name]; len(list) > 0 && list[0] == '[' {
@@ -177,54 +184,56 @@ func tokensOfObject(fields map[string]json.RawMessage) ([]int64, error) {
 	return nil, errNoTokens
 }
 
-// lineEnds converts Windows and classic Mac OS line endings to \n.
-var lineEnds = strings.NewReplacer("\r\n", "\n", "\r", "\n")
+// newlineNormalizer converts Windows and classic Mac OS line endings to \n.
+var newlineNormalizer = strings.NewReplacer("\r\n", "\n", "\r", "\n")
 
+// errUnnamedColumns is returned for a table without a header row in which the token column is ambiguous.
 var errUnnamedColumns = errors.New("the input looks like a table without a header row: " +
 	"name the token column token_id, or remove the other columns")
 
-// withoutIndex removes the numbers of the lines from a table without names, and returns any
-// other text as it is. pandas saves a list as 0,128000 and 1,271, below a line ",0", and a
-// spreadsheet may have such a column too. In a prompt, no column counts up from 0 or 1.
-func withoutIndex(text string) (string, error) {
-	lines := strings.Split(strings.Trim(lineEnds.Replace(text), "\n"), "\n")
-	head := strings.FieldsFunc(lines[0], separates)
-	width := len(head)
-	pandas := strings.IndexAny(lines[0], ",;\t") == 0 && countsUp(head) && head[0] == "0"
-	if pandas {
-		lines, width = lines[1:], width+1
+// stripIndexColumn removes the row-number column from a table that has no column names. Any other text is returned
+// unchanged. For example, pandas saves a list as the header ",0" followed by rows such as "0,128000" and "1,271".
+// Spreadsheets can have a similar column. A column that counts up from 0 or 1 is assumed to hold row numbers, because
+// real token IDs do not follow that pattern.
+func stripIndexColumn(text string) (string, error) {
+	lines := strings.Split(strings.Trim(newlineNormalizer.Replace(text), "\n"), "\n")
+	firstRow := strings.FieldsFunc(lines[0], isSeparator)
+	numColumns := len(firstRow)
+	isPandas := strings.IndexAny(lines[0], ",;\t") == 0 && isRowNumbers(firstRow) && firstRow[0] == "0"
+	if isPandas {
+		lines, numColumns = lines[1:], numColumns+1
 	}
-	if !pandas && len(lines) < width {
-		return text, nil // as nearly always
+	if !isPandas && len(lines) < numColumns {
+		return text, nil // the common case: too few lines to be a table
 	}
-	columns, cells := make([][]string, width), []string(nil)
+	columns, cells := make([][]string, numColumns), []string(nil)
 	for _, line := range lines {
-		if cells = strings.FieldsFunc(line, separates); len(cells) != width {
+		if cells = strings.FieldsFunc(line, isSeparator); len(cells) != numColumns {
 			return text, nil
 		}
 		for i, cell := range cells {
 			columns[i] = append(columns[i], cell)
 		}
 	}
-	index := slices.IndexFunc(columns, countsUp)
+	indexColumn := slices.IndexFunc(columns, isRowNumbers)
 	switch {
-	case pandas && len(lines) == 1:
+	case isPandas && len(lines) == 1:
 		return strings.Join(cells[1:], "\n"), nil
-	case width < 2 || len(lines) == 0 || !pandas && (index < 0 || len(lines) < width):
+	case numColumns < 2 || len(lines) == 0 || !isPandas && (indexColumn < 0 || len(lines) < numColumns):
 		return text, nil
-	case width > 2 || !pandas && len(lines) == 2: // two lines may be chance
+	case numColumns > 2 || !isPandas && len(lines) == 2: // two rows can count up by coincidence
 		return "", errUnnamedColumns
-	case pandas:
-		index = 0
+	case isPandas:
+		indexColumn = 0
 	}
-	return strings.Join(columns[1-index], "\n"), nil
+	return strings.Join(columns[1-indexColumn], "\n"), nil
 }
 
-// countsUp reports whether cells are consecutive numbers from 0 or 1.
-func countsUp(cells []string) bool {
+// isRowNumbers reports whether cells are consecutive integers that start at 0 or 1.
+func isRowNumbers(cells []string) bool {
 	first := int64(0)
 	for i, cell := range cells {
-		number, ok := tokenOf(strings.Trim(cell, quotes))
+		number, ok := parseInteger(strings.Trim(cell, quoteChars))
 		if i == 0 {
 			first = number
 		}
@@ -238,15 +247,15 @@ func countsUp(cells []string) bool {
 // readTable parses a CSV or TSV table with a header row, and returns the index of its token column: the only column,
 // or the one named token_id. The index is -1 if the text is not such a table.
 func readTable(text string) (rows [][]string, column int) {
-	text = strings.Trim(lineEnds.Replace(text), "\n")
-	head, _, _ := strings.Cut(text, "\n")
-	if strings.ContainsAny(head, "0123456789") {
+	text = strings.Trim(newlineNormalizer.Replace(text), "\n")
+	header, _, _ := strings.Cut(text, "\n")
+	if strings.ContainsAny(header, "0123456789") {
 		return nil, -1
 	}
 	r := csv.NewReader(strings.NewReader(text))
-	r.FieldsPerRecord = -1 // a line may end with more separators than others
+	r.FieldsPerRecord = -1 // rows may have different numbers of trailing separators
 	for _, separator := range ";\t" {
-		if strings.ContainsRune(head, separator) {
+		if strings.ContainsRune(header, separator) {
 			r.Comma = separator
 		}
 	}
@@ -264,17 +273,19 @@ func readTable(text string) (rows [][]string, column int) {
 
 // tokenColumn returns the cells of a table's token column, one per line.
 func tokenColumn(text string) (column string, isTable bool) {
-	rows, at := readTable(text)
-	if at < 0 {
+	rows, columnIndex := readTable(text)
+	if columnIndex < 0 {
 		return "", false
 	}
 	cells := make([]string, 0, len(rows)-1)
 	for _, row := range rows[1:] {
-		if len(row) > len(rows[0]) && row[len(rows[0])] != "" { // R gives the names of lines no name
+		// Reject a row with more cells than the header. R's write.table omits the header cell of the row-name column,
+		// so the header does not line up with the data.
+		if len(row) > len(rows[0]) && row[len(rows[0])] != "" {
 			return "", false
 		}
-		if at < len(row) {
-			cells = append(cells, row[at])
+		if columnIndex < len(row) {
+			cells = append(cells, row[columnIndex])
 		}
 	}
 	return strings.Join(cells, "\n"), true

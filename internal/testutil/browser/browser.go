@@ -1,7 +1,7 @@
-// Package browser drives a headless Chromium over its debugging pipe (the DevTools protocol
-// without a websocket), for tests of the web page. The tests are here, too.
+// Package browser drives a headless Chromium through the DevTools protocol, over a pipe instead of a WebSocket. The
+// package also contains the tests of the web UI.
 //
-// Goroutines: one reads the pipe until Chromium ends, which the test's cleanup waits for.
+// Goroutines: one goroutine reads the pipe until Chromium exits. The test's cleanup waits for that goroutine.
 package browser
 
 import (
@@ -25,25 +25,27 @@ import (
 )
 
 const (
-	callLimit  = 2 * time.Minute // for one answer of the browser
-	awaitLimit = 2 * time.Minute // for something to appear
+	callTimeout  = 2 * time.Minute // maximum wait for the response to one DevTools command
+	awaitTimeout = 2 * time.Minute // maximum wait for a condition on a page to become true
 )
 
 // Browser is a running Chromium.
 //
-// Concurrency: one goroutine.
+// Concurrency: only the test goroutine may call the methods of a Browser and its pages.
 type Browser struct {
-	t  testing.TB
-	to *os.File
+	t          testing.TB
+	commands   *os.File      // write end of Chromium's command pipe
+	readerDone chan struct{} // closed when readLoop returns
 
-	mu       sync.Mutex
-	last     int
-	awaited  map[int]chan answer
-	troubles []string
-	ended    chan struct{}
+	mu         sync.Mutex           // guards the fields below
+	lastID     int                  // ID of the most recent command
+	pending    map[int]chan message // command ID -> channel that receives the response
+	pageErrors []string             // uncaught exceptions and security log entries; each one fails the test
 }
 
-type answer struct {
+// message is a DevTools message from Chromium. A response has an ID and either Result or Error. An event has Method
+// and Params.
+type message struct {
 	ID     int             `json:"id"`
 	Result json.RawMessage `json:"result"`
 	Error  *struct {
@@ -64,11 +66,11 @@ type answer struct {
 	} `json:"params"`
 }
 
-// Start starts Chromium, or skips the test where there is none.
+// Start launches Chromium and closes it when the test ends. It skips the test if Chromium is not installed.
 func Start(t testing.TB) *Browser {
 	t.Helper()
 	var path string
-	// the first is the quickest
+	// Prefer the headless shell, which is the fastest.
 	for _, name := range []string{"chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"} {
 		if found, err := exec.LookPath(name); err == nil {
 			path = found
@@ -78,11 +80,11 @@ func Start(t testing.TB) *Browser {
 	if path == "" {
 		t.Skip("chromium is not installed: scripts/need-chromium.sh installs Debian's")
 	}
-	theirs, to, err := os.Pipe()
+	commandReader, commandWriter, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
-	from, ours, err := os.Pipe()
+	messageReader, messageWriter, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -91,150 +93,158 @@ func Start(t testing.TB) *Browser {
 		"--disable-renderer-backgrounding", "--disable-backgrounding-occluded-windows",
 		"--disable-background-timer-throttling",
 		"--no-first-run", "--hide-scrollbars", "--remote-debugging-pipe", "--user-data-dir="+t.TempDir(), "about:blank")
-	cmd.ExtraFiles = []*os.File{theirs, ours}
+	// Chromium reads commands from file descriptor 3 and writes messages to file descriptor 4.
+	cmd.ExtraFiles = []*os.File{commandReader, messageWriter}
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	theirs.Close()
-	ours.Close()
-	b := &Browser{t: t, to: to, awaited: map[int]chan answer{}, ended: make(chan struct{})}
-	go b.read(from)
+	commandReader.Close()
+	messageWriter.Close()
+	b := &Browser{t: t, commands: commandWriter, pending: map[int]chan message{}, readerDone: make(chan struct{})}
+	go b.readLoop(messageReader)
 	t.Cleanup(func() {
-		b.call("", "Browser.close", nil, nil)
-		to.Close()
+		b.mustCall("", "Browser.close", nil, nil)
+		commandWriter.Close()
 		_ = cmd.Wait()
-		<-b.ended
-		for _, what := range b.troubles {
-			t.Errorf("in the browser: %s", what)
+		<-b.readerDone
+		for _, pageError := range b.pageErrors {
+			t.Errorf("in the browser: %s", pageError)
 		}
 	})
 	return b
 }
 
-func (b *Browser) read(from *os.File) {
-	defer close(b.ended)
-	defer from.Close()
-	in := bufio.NewReader(from)
+// readLoop reads NUL-terminated messages until the pipe closes. It delivers each response to the waiting caller, and
+// collects page errors from events.
+func (b *Browser) readLoop(pipe *os.File) {
+	defer close(b.readerDone)
+	defer pipe.Close()
+	reader := bufio.NewReader(pipe)
 	for {
-		line, err := in.ReadBytes(0)
+		line, err := reader.ReadBytes(0)
 		if err != nil {
 			return
 		}
-		var a answer
-		if json.Unmarshal(line[:len(line)-1], &a) != nil {
+		var msg message
+		if json.Unmarshal(line[:len(line)-1], &msg) != nil {
 			continue
 		}
 		b.mu.Lock()
 		switch {
-		case a.ID != 0:
-			if c := b.awaited[a.ID]; c != nil {
-				c <- a
+		case msg.ID != 0:
+			if response := b.pending[msg.ID]; response != nil {
+				response <- msg
 			}
-		case a.Method == "Runtime.exceptionThrown":
-			b.troubles = append(b.troubles, a.Params.Exception.Text+" "+a.Params.Exception.Thrown.Description)
-		case a.Method == "Log.entryAdded" && a.Params.Entry.Source == "security":
-			b.troubles = append(b.troubles, a.Params.Entry.Text)
+		case msg.Method == "Runtime.exceptionThrown":
+			b.pageErrors = append(b.pageErrors, msg.Params.Exception.Text+" "+msg.Params.Exception.Thrown.Description)
+		case msg.Method == "Log.entryAdded" && msg.Params.Entry.Source == "security":
+			b.pageErrors = append(b.pageErrors, msg.Params.Entry.Text)
 		}
 		b.mu.Unlock()
 	}
 }
 
-// call sends a command to the browser, or to a page if there is a session.
-func (b *Browser) call(session, method string, params map[string]any, result any) {
+// mustCall is like call, but fails the test on an error.
+func (b *Browser) mustCall(session, method string, params map[string]any, result any) {
 	b.t.Helper()
-	if err := b.try(session, method, params, result); err != nil {
+	if err := b.call(session, method, params, result); err != nil {
 		b.t.Fatalf("%s: %v", method, err)
 	}
 }
 
-func (b *Browser) try(session, method string, params map[string]any, result any) error {
-	c := make(chan answer, 1)
+// call sends a DevTools command and waits for the response, which it decodes into result unless result is nil. The
+// command goes to the page with the given session ID, or to the browser if session is empty.
+func (b *Browser) call(session, method string, params map[string]any, result any) error {
+	response := make(chan message, 1)
 	b.mu.Lock()
-	b.last++
-	id := b.last
-	b.awaited[id] = c
+	b.lastID++
+	id := b.lastID
+	b.pending[id] = response
 	b.mu.Unlock()
 	defer func() {
 		b.mu.Lock()
-		delete(b.awaited, id)
+		delete(b.pending, id)
 		b.mu.Unlock()
 	}()
-	ask := map[string]any{"id": id, "method": method}
+	request := map[string]any{"id": id, "method": method}
 	if params != nil {
-		ask["params"] = params
+		request["params"] = params
 	}
 	if session != "" {
-		ask["sessionId"] = session
+		request["sessionId"] = session
 	}
-	line, err := json.Marshal(ask)
+	line, err := json.Marshal(request)
 	if err != nil {
 		return err
 	}
-	if _, err := b.to.Write(append(line, 0)); err != nil {
+	if _, err := b.commands.Write(append(line, 0)); err != nil {
 		return err
 	}
 	select {
-	case a := <-c:
-		if a.Error != nil {
-			return errors.New(a.Error.Message)
+	case msg := <-response:
+		if msg.Error != nil {
+			return errors.New(msg.Error.Message)
 		}
 		if result == nil {
 			return nil
 		}
-		return json.Unmarshal(a.Result, result)
-	case <-b.ended:
+		return json.Unmarshal(msg.Result, result)
+	case <-b.readerDone:
 		return errors.New("the browser has ended")
-	case <-time.After(callLimit):
+	case <-time.After(callTimeout):
 		return errors.New("no answer")
 	}
 }
 
-// Page is a tab with cookies and storage of its own.
+// Page is a browser tab with its own cookies and storage.
 type Page struct {
 	b       *Browser
-	session string
+	session string // DevTools session ID
 }
 
-// hurry makes the clock of a page run five times as fast, so that nobody waits for its next look.
-const hurry = `{
+// fastClockScript makes setTimeout and performance.now run five times as fast in a page, so that tests wait less for
+// the web UI's next poll.
+const fastClockScript = `{
 	const later = setTimeout, now = performance.now.bind(performance);
 	setTimeout = (does, ms, ...rest) => later(does, ms / 5, ...rest);
 	performance.now = () => 5 * now();
 }`
 
-// Open opens an address in a window of some size.
+// Open opens url in a new tab with a viewport of width by height pixels. A width below 600 emulates a mobile device.
 func (b *Browser) Open(url string, width, height int) *Page {
 	b.t.Helper()
-	var made struct {
+	var ids struct {
 		Context string `json:"browserContextId"`
 		Target  string `json:"targetId"`
 		Session string `json:"sessionId"`
 	}
-	b.call("", "Target.createBrowserContext", nil, &made)
-	b.call("", "Target.createTarget", map[string]any{"url": "about:blank", "browserContextId": made.Context}, &made)
-	b.call("", "Target.attachToTarget", map[string]any{"targetId": made.Target, "flatten": true}, &made)
-	p := &Page{b: b, session: made.Session}
-	for _, part := range []string{"Page", "Runtime", "Log"} {
-		b.call(p.session, part+".enable", nil, nil)
+	b.mustCall("", "Target.createBrowserContext", nil, &ids)
+	b.mustCall("", "Target.createTarget",
+		map[string]any{"url": "about:blank", "browserContextId": ids.Context}, &ids)
+	b.mustCall("", "Target.attachToTarget", map[string]any{"targetId": ids.Target, "flatten": true}, &ids)
+	p := &Page{b: b, session: ids.Session}
+	for _, domain := range []string{"Page", "Runtime", "Log"} {
+		b.mustCall(p.session, domain+".enable", nil, nil)
 	}
-	b.call(p.session, "Emulation.setDeviceMetricsOverride",
+	b.mustCall(p.session, "Emulation.setDeviceMetricsOverride",
 		map[string]any{"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}, nil)
-	b.call(p.session, "Page.addScriptToEvaluateOnNewDocument", map[string]any{"source": hurry}, nil)
-	b.call(p.session, "Page.navigate", map[string]any{"url": url}, nil)
+	b.mustCall(p.session, "Page.addScriptToEvaluateOnNewDocument", map[string]any{"source": fastClockScript}, nil)
+	b.mustCall(p.session, "Page.navigate", map[string]any{"url": url}, nil)
 	return p
 }
 
-// Dark changes between the light and the dark colours.
-func (p *Page) Dark(dark bool) {
+// SetDarkMode sets the emulated prefers-color-scheme of the page to dark or light.
+func (p *Page) SetDarkMode(dark bool) {
 	p.b.t.Helper()
 	scheme := map[bool]string{false: "light", true: "dark"}[dark]
-	p.b.call(p.session, "Emulation.setEmulatedMedia",
+	p.b.mustCall(p.session, "Emulation.setEmulatedMedia",
 		map[string]any{"features": []map[string]string{{"name": "prefers-color-scheme", "value": scheme}}}, nil)
 }
 
-// Eval returns the value of an expression, or what its promise brings.
+// Eval evaluates a JavaScript expression and decodes the result into value, unless value is nil. If the result is a
+// promise, Eval waits for it to settle. A JavaScript exception is returned as an error.
 func (p *Page) Eval(expression string, value any) error {
-	var got struct {
+	var response struct {
 		Result struct {
 			Value json.RawMessage `json:"value"`
 		} `json:"result"`
@@ -244,20 +254,20 @@ func (p *Page) Eval(expression string, value any) error {
 			} `json:"exception"`
 		} `json:"exceptionDetails"`
 	}
-	if err := p.b.try(p.session, "Runtime.evaluate",
-		map[string]any{"expression": expression, "awaitPromise": true, "returnByValue": true}, &got); err != nil {
+	if err := p.b.call(p.session, "Runtime.evaluate",
+		map[string]any{"expression": expression, "awaitPromise": true, "returnByValue": true}, &response); err != nil {
 		return err
 	}
-	if got.Thrown != nil {
-		return errors.New(got.Thrown.Exception.Description)
+	if response.Thrown != nil {
+		return errors.New(response.Thrown.Exception.Description)
 	}
-	if value == nil || got.Result.Value == nil {
+	if value == nil || response.Result.Value == nil {
 		return nil
 	}
-	return json.Unmarshal(got.Result.Value, value)
+	return json.Unmarshal(response.Result.Value, value)
 }
 
-// Do evaluates an expression that must not fail.
+// Do evaluates a JavaScript expression and fails the test on an error.
 func (p *Page) Do(expression string) {
 	p.b.t.Helper()
 	if err := p.Eval(expression, nil); err != nil {
@@ -265,13 +275,15 @@ func (p *Page) Do(expression string) {
 	}
 }
 
-// Await waits until an expression is true.
+// Await polls a JavaScript expression until it is truthy. After awaitTimeout, Await fails the test and reports the
+// text of the page.
 func (p *Page) Await(expression string) {
 	p.b.t.Helper()
 	var err error
-	for end := time.Now().Add(awaitLimit); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
-		var is bool
-		if err = p.Eval("Boolean("+expression+")", &is); is {
+	deadline := time.Now().Add(awaitTimeout)
+	for ; time.Now().Before(deadline); time.Sleep(50 * time.Millisecond) {
+		var satisfied bool
+		if err = p.Eval("Boolean("+expression+")", &satisfied); satisfied {
 			return
 		}
 	}
@@ -280,8 +292,8 @@ func (p *Page) Await(expression string) {
 	p.b.t.Fatalf("it did not come to %s (%v); the page says:\n%s", expression, err, text)
 }
 
-// Choose puts a file into a file input.
-func (p *Page) Choose(selector, file string) {
+// SetInputFile selects a file in the file input that matches a CSS selector.
+func (p *Page) SetInputFile(selector, file string) {
 	p.b.t.Helper()
 	file, err := filepath.Abs(file)
 	if err != nil {
@@ -293,20 +305,22 @@ func (p *Page) Choose(selector, file string) {
 		} `json:"root"`
 		Node int `json:"nodeId"`
 	}
-	p.b.call(p.session, "DOM.getDocument", nil, &input)
-	p.b.call(p.session, "DOM.querySelector", map[string]any{"nodeId": input.Root.Node, "selector": selector}, &input)
-	p.b.call(p.session, "DOM.setFileInputFiles", map[string]any{"nodeId": input.Node, "files": []string{file}}, nil)
+	p.b.mustCall(p.session, "DOM.getDocument", nil, &input)
+	p.b.mustCall(p.session, "DOM.querySelector",
+		map[string]any{"nodeId": input.Root.Node, "selector": selector}, &input)
+	p.b.mustCall(p.session, "DOM.setFileInputFiles",
+		map[string]any{"nodeId": input.Node, "files": []string{file}}, nil)
 }
 
-// Shoot writes what is in the window into a PNG file.
-func (p *Page) Shoot(file string) error {
-	var shot struct {
+// Screenshot saves the viewport as a PNG file.
+func (p *Page) Screenshot(file string) error {
+	var response struct {
 		Data string `json:"data"`
 	}
-	if err := p.b.try(p.session, "Page.captureScreenshot", map[string]any{"format": "png"}, &shot); err != nil {
+	if err := p.b.call(p.session, "Page.captureScreenshot", map[string]any{"format": "png"}, &response); err != nil {
 		return err
 	}
-	full, err := png.Decode(base64.NewDecoder(base64.StdEncoding, strings.NewReader(shot.Data)))
+	img, err := png.Decode(base64.NewDecoder(base64.StdEncoding, strings.NewReader(response.Data)))
 	if err != nil {
 		return fmt.Errorf("screenshot: %w", err)
 	}
@@ -314,28 +328,29 @@ func (p *Page) Shoot(file string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join((&png.Encoder{CompressionLevel: png.BestCompression}).Encode(out, paletted(full)), out.Close())
+	encoder := &png.Encoder{CompressionLevel: png.BestCompression}
+	return errors.Join(encoder.Encode(out, quantize(img)), out.Close())
 }
 
-// paletted keeps the 256 most frequent colours, which makes a third of the file.
-func paletted(full image.Image) *image.Paletted {
-	area, count := full.Bounds(), map[color.Color]int{}
-	for y := area.Min.Y; y < area.Max.Y; y++ {
-		for x := area.Min.X; x < area.Max.X; x++ {
-			count[full.At(x, y)]++
+// quantize reduces an image to its 256 most frequent colors, which shrinks the PNG file to about a third.
+func quantize(img image.Image) *image.Paletted {
+	bounds, count := img.Bounds(), map[color.Color]int{}
+	for y := bounds.Min.Y; y < bounds.Max.Y; y++ {
+		for x := bounds.Min.X; x < bounds.Max.X; x++ {
+			count[img.At(x, y)]++
 		}
 	}
-	all := slices.Collect(maps.Keys(count))
-	slices.SortFunc(all, func(a, b color.Color) int { return count[b] - count[a] })
-	few := image.NewPaletted(area, all[:min(len(all), 256)])
-	nearest := map[color.Color]uint8{}
-	for _, c := range all {
-		nearest[c] = uint8(few.Palette.Index(c))
+	colors := slices.Collect(maps.Keys(count))
+	slices.SortFunc(colors, func(a, b color.Color) int { return count[b] - count[a] })
+	quantized := image.NewPaletted(bounds, colors[:min(len(colors), 256)])
+	paletteIndex := map[color.Color]uint8{}
+	for _, c := range colors {
+		paletteIndex[c] = uint8(quantized.Palette.Index(c))
 	}
-	for y := area.Min.Y; y < area.Max.Y; y++ {
-		for x := area.Min.X; x < area.Max.X; x++ {
-			few.SetColorIndex(x, y, nearest[full.At(x, y)])
+	for y := bounds.Min.Y; y < bounds.Max.Y; y++ {
+		for x := bounds.Min.X; x < bounds.Max.X; x++ {
+			quantized.SetColorIndex(x, y, paletteIndex[img.At(x, y)])
 		}
 	}
-	return few
+	return quantized
 }

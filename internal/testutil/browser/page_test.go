@@ -80,7 +80,7 @@ func checkAccessibility(t *testing.T, p *Page) {
 	}
 	p.Do(string(axe) + "; 0")
 	for options, dark := range map[string]bool{`{}`: false, `{runOnly: ["color-contrast"]}`: true} {
-		p.Dark(dark)
+		p.SetDarkMode(dark)
 		var violations []string
 		err := p.Eval(`axe.run(`+options+
 			`).then(r => r.violations.flatMap(v => v.nodes.map(n => v.id + ": " + n.html + " " + n.failureSummary)))`,
@@ -92,7 +92,7 @@ func checkAccessibility(t *testing.T, p *Page) {
 			t.Errorf("dark: %v: %d violations:\n%s", dark, len(violations), strings.Join(violations, "\n"))
 		}
 	}
-	p.Dark(false)
+	p.SetDarkMode(false)
 }
 
 func screenshot(t *testing.T, p *Page, name string) {
@@ -101,7 +101,7 @@ func screenshot(t *testing.T, p *Page, name string) {
 		return
 	}
 	p.Await(`$("health").className === "health good" && performance.now() - snapshot.at < refreshIntervalMs`)
-	if err := p.Shoot(filepath.Join(*shots, name)); err != nil {
+	if err := p.Screenshot(filepath.Join(*shots, name)); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -146,7 +146,7 @@ func awaitHitRate(t *testing.T, p *Page, percent int, sendLookup func()) {
 	t.Helper()
 	want := fmt.Sprintf("%d%%", percent)
 	roundedDown := fmt.Sprintf("%d%%", percent-1)
-	e2e.Eventually(t, awaitLimit, "the page shows a hit rate of "+want, func() error {
+	e2e.Eventually(t, awaitTimeout, "the page shows a hit rate of "+want, func() error {
 		sendLookup()
 		var caption string
 		err := p.Eval(`charts[0]?.plot.data[1].some(v => v > 0) ? `+
@@ -213,7 +213,7 @@ func TestPage_Engines(t *testing.T) {
 
 	p.Do(`$("as-text").click(); $("tokens").value = "a b"; $("prompt").requestSubmit()`)
 	p.Await(`/Select the model's tokenizer.json/.test($("found").innerText)`)
-	p.Choose("#tokenizer", "../../prompt/tokenizer/testdata/gpt2.json")
+	p.SetInputFile("#tokenizer", "../../prompt/tokenizer/testdata/gpt2.json")
 	p.Do(`$("prompt").requestSubmit()`)
 	p.Await(`/the prompt has 2 tokens|2 tokens/.test($("found").innerText)`)
 	p.Do(`$("as-text").form.elements.as[0].click(); $("tokens").value = "0..1099"; $("prompt").requestSubmit()`)
@@ -221,7 +221,7 @@ func TestPage_Engines(t *testing.T) {
 		sendLookups(t, all[0].URL("/lookup"), "tokens")
 		p.Do(`scrollTo(0, 0)`)
 		screenshot(t, p, "page.png")
-		proxied.Dark(true)
+		proxied.SetDarkMode(true)
 		screenshot(t, proxied, "page-phone.png")
 	}
 	proxied.Await(`document.documentElement.scrollWidth <= innerWidth && $("connection").textContent`)
