@@ -10,13 +10,13 @@ import (
 const sessionSize = len(registry.SessionID{})
 
 const (
-	maxUint = binary.MaxVarintLen64
-	// maxFixed bounds what a record and its items in the dictionary take beside names and keys: four numbers, and 19
-	// bytes of tag, lengths and places.
-	maxFixed = 6 * maxUint
+	maxVarintLen = binary.MaxVarintLen64
+	// maxRecordOverhead is an upper bound on the size of a record and its new dictionary items, excluding names and
+	// keys: four varints, plus 19 bytes for the tag, lengths and indexes.
+	maxRecordOverhead = 6 * maxVarintLen
 )
 
-// Batch builds one worker-batch entry: what workers sent, in order. Instances, workers
+// Batch builds one worker-batch entry: a sequence of worker messages. Instances, workers
 // and streams are written once and then referred to by number, so that each operation of
 // a long run costs only its key and one bit.
 //
@@ -25,11 +25,11 @@ const (
 // than MaxName or when the entry would grow beyond MaxEntry. So check names where
 // messages come in, and flush well before the limit.
 //
-// Concurrency: one goroutine. Ownership: nothing that is passed in is kept.
+// Concurrency: one goroutine. Ownership: the methods do not retain their arguments.
 type Batch struct {
 	session registry.SessionID
 	count   int
-	records records
+	records recordCodec
 }
 
 // NewBatch returns an empty batch of this session.
@@ -41,21 +41,22 @@ func NewBatch(session registry.SessionID) *Batch {
 func (b *Batch) Reset() {
 	b.count, b.records.lastAt = 0, 0
 	b.records.f.Out = b.records.f.Out[:0]
-	b.records.names.reset()
+	b.records.dict.reset()
 }
 
-// Records is the number of records so far.
+// Records returns the number of records in the batch.
 func (b *Batch) Records() int { return b.count }
 
-// Len is the size in bytes that Encode will not exceed.
+// Len returns an upper bound on the size in bytes of the entry that Encode returns.
 func (b *Batch) Len() int {
-	return headerSize + sessionSize + 3*maxUint + b.records.names.len() + len(b.records.f.Out) + trailerSize
+	return headerSize + sessionSize + 3*maxVarintLen + b.records.dict.maxEncodedSize() +
+		len(b.records.f.Out) + trailerSize
 }
 
 // Ops appends a run of operations.
 func (b *Batch) Ops(o registry.Ops) int {
 	n := len(o.Keys)
-	return b.add(func() { b.records.ops(&o) }, keyWidth*n+(n+7)/8, o.Stream.Instance, o.Stream.Location)
+	return b.add(func() { b.records.codeOps(&o) }, keyWidth*n+(n+7)/8, o.Stream.Instance, o.Stream.Location)
 }
 
 // Register appends a registration.
@@ -64,31 +65,32 @@ func (b *Batch) Register(r registry.Registration) int {
 	if r.PeerInitURL != nil {
 		url = *r.PeerInitURL
 	}
-	return b.add(func() { b.records.register(&r) }, 0, r.Instance, r.IP, url)
+	return b.add(func() { b.records.codeRegister(&r) }, 0, r.Instance, r.IP, url)
 }
 
 // Deregister appends a deregistration.
 func (b *Batch) Deregister(w registry.WorkerRef, at registry.Micros) int {
-	return b.add(func() { b.records.deregister(&Deregistration{w, at}) }, 0, w.Instance)
+	return b.add(func() { b.records.codeDeregister(&Deregistration{w, at}) }, 0, w.Instance)
 }
 
 // SyncStart appends the beginning of a full sync.
 func (b *Batch) SyncStart(s registry.SyncStart) int {
-	return b.add(func() { b.records.syncStart(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
+	return b.add(func() { b.records.codeSyncStart(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
 // SyncBatch appends one batch of a full sync.
 func (b *Batch) SyncBatch(s registry.SyncBatch) int {
 	size := keyWidth * len(s.Keys)
-	return b.add(func() { b.records.syncBatch(&s) }, size, s.Stream.Instance, s.Stream.Location, s.SyncID)
+	return b.add(func() { b.records.codeSyncBatch(&s) }, size, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
 // SyncEnd appends the end of a full sync.
 func (b *Batch) SyncEnd(s registry.SyncEnd) int {
-	return b.add(func() { b.records.syncEnd(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
+	return b.add(func() { b.records.codeSyncEnd(&s) }, 0, s.Stream.Instance, s.Stream.Location, s.SyncID)
 }
 
-// add writes a record, if there is room for it with its names and with keys of that size.
+// add calls write to append a record, and returns the record's number. size is the size in bytes of the record's
+// keys and evict bitmap. If a name is too long or the record might not fit, add returns -1 without calling write.
 func (b *Batch) add(write func(), size int, names ...string) int {
 	for _, n := range names {
 		if len(n) > MaxName {
@@ -96,7 +98,7 @@ func (b *Batch) add(write func(), size int, names ...string) int {
 		}
 		size += len(n)
 	}
-	if b.Len()+maxFixed+size > MaxEntry {
+	if b.Len()+maxRecordOverhead+size > MaxEntry {
 		return -1
 	}
 	write()
@@ -108,6 +110,6 @@ func (b *Batch) add(write func(), size int, names ...string) int {
 // same number: the registry applies each number of a session only once.
 func (b *Batch) Encode(number uint64, at registry.Micros) []byte {
 	f := codec.Fields{Out: appendHeader(make([]byte, 0, b.Len()), TypeWorkerBatch)}
-	b.records.head(&f, &WorkerBatch{Session: b.session, Number: number, At: at}, b.count)
+	b.records.codeHeader(&f, &WorkerBatch{Session: b.session, Number: number, At: at}, b.count)
 	return seal(append(f.Out, b.records.f.Out...))
 }

@@ -153,12 +153,12 @@ func TestDictionary_KeepsLittle(t *testing.T) {
 	var d dictionary
 	for i := range 2 * maxInterned {
 		name := strconv.Itoa(i)
-		d.name(&codec.Fields{}, "name", &name)
+		d.codeName(&codec.Fields{}, "name", &name)
 		if d.intern([]byte(name)) != name {
 			t.Fatalf("%q came back as another text", name)
 		}
 	}
-	if n := len(d.known); n > maxInterned {
+	if n := len(d.interned); n > maxInterned {
 		t.Errorf("%d texts remembered, want at most %d", n, maxInterned)
 	}
 	if d.reset(); d.names.All != nil {

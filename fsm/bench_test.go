@@ -69,7 +69,7 @@ func BenchmarkDecode10k(b *testing.B) {
 			}
 			_, records := d.openBatch(value.(*codec.Reader))
 			for range records {
-				d.next()
+				d.decodeNext()
 			}
 		}
 		perOperation(b, 10_000)

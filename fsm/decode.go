@@ -7,7 +7,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Entry is a decoded log entry, for tests and for people who look at a log; the
+// Entry is a decoded log entry, for tests and log inspection; the
 // FSM itself does not build one. Value is a WorkerBatch, registry.TermBegin,
 // registry.LivenessReport, registry.EventCreate, registry.EventRun, registry.EventFinish,
 // registry.Member, RemoveMember, RaiseLevel or Replace, and nil for an ignorable type that this
@@ -18,7 +18,7 @@ type Entry struct {
 	Value   any
 }
 
-// WorkerBatch is a batch of what workers sent. A record is a registry.Ops,
+// WorkerBatch is a decoded batch of worker messages. A record is a registry.Ops,
 // registry.Registration, Deregistration, registry.SyncStart, registry.SyncBatch or
 // registry.SyncEnd.
 type WorkerBatch struct {
@@ -28,7 +28,7 @@ type WorkerBatch struct {
 	Records []any
 }
 
-// Deregistration says that a worker leaves.
+// Deregistration is the record that removes a worker from the registry.
 type Deregistration struct {
 	registry.WorkerRef
 	At registry.Micros
@@ -40,7 +40,7 @@ func Decode(entry []byte) (Entry, error) {
 	var d decoder
 	_, value, r := d.read(entry, registry.NewestLevel)
 	if r != nil {
-		return Entry{}, r.at(0, entry)
+		return Entry{}, r.withEntry(0, entry)
 	}
 	if batch, ok := value.(*codec.Reader); ok {
 		value = d.collect(batch)
@@ -53,99 +53,101 @@ func Decode(entry []byte) (Entry, error) {
 // it before it proposes, because an entry that is refused after it has been committed
 // stops every replica. The error is a *RefusedError.
 //
-// It knows no planes; use the method for their entries.
+// Check refuses all plane entries. Use FSM.Check for those.
 func Check(entry []byte) error { return (&decoder{}).check(entry, registry.NewestLevel) }
 
+// check returns a *RefusedError if the entry is invalid or requires a format level above level.
 func (d *decoder) check(entry []byte, level int) error {
 	if _, _, r := d.read(entry, level); r != nil {
-		return r.at(0, entry)
+		return r.withEntry(0, entry)
 	}
 	return nil
 }
 
-// Check is the package's Check for those who propose entries to this FSM. It also knows its
-// planes, and refuses their entries before the format level that these belong to.
+// Check is like the package-level Check, but also validates the entries of this FSM's planes. It refuses an entry
+// that requires a higher format level than the cluster has.
 func (f *FSM) Check(entry []byte) error {
 	d := decoder{planes: f.opts.Planes}
 	return d.check(entry, f.Registry().Level())
 }
 
-// Since returns the format level from which on an entry may be in the log.
+// Since returns the lowest format level at which the entry may be written to the log.
 func (f *FSM) Since(entry []byte) int {
 	d := decoder{planes: f.opts.Planes}
-	return max(d.kind(envelopeOf(entry)).since, registry.Level1)
+	return max(d.specFor(envelopeOf(entry)).minLevel, registry.Level1)
 }
 
-// decoder holds memory that is reused for decoding.
+// decoder validates and decodes log entries. It reuses its buffers, so it is not safe for concurrent use.
 type decoder struct {
 	planes []Plane
-	records
+	recordCodec
 }
 
-// kind returns what this build knows of an entry; it has no versions if that is nothing.
-func (d *decoder) kind(env envelope) kind {
-	if env.ofPlane() {
-		return planeKind(d.planes, env)
+// specFor returns the spec for an entry's type and version. The spec's newest version is 0 if the type is unknown.
+func (d *decoder) specFor(env envelope) entrySpec {
+	if env.isPlaneEntry() {
+		return planeEntrySpec(d.planes, env)
 	}
-	k := kinds[env.typ]
-	if env.version != k.newest {
-		k.since = registry.Level1
+	spec := entrySpecs[env.typ]
+	if env.version != spec.newest {
+		spec.minLevel = registry.Level1
 	}
-	return k
+	return spec
 }
 
-// read checks all of an entry for a cluster of a format level, and decodes its body. A worker batch is only
-// checked: its value is the reader of its body, to be read record by record. An entry that may be skipped has none.
-func (d *decoder) read(entry []byte, level int) (k kind, value any, r *RefusedError) {
+// read validates an entry for a cluster at the given format level, and decodes its body. For a worker batch, value
+// is the *codec.Reader of the validated body, from which the caller decodes one record at a time. For an unknown
+// ignorable type, value is nil.
+func (d *decoder) read(entry []byte, level int) (spec entrySpec, value any, r *RefusedError) {
 	body, r := unseal(entry)
 	if r != nil {
-		return k, nil, r
+		return spec, nil, r
 	}
 	env := envelopeOf(entry)
-	switch k = d.kind(env); {
-	case k.newest == 0 && env.typ >= TypeIgnorable:
+	switch spec = d.specFor(env); {
+	case spec.newest == 0 && env.typ >= TypeIgnorable:
 	case env.typ == typeInvalid:
 		r = refuse(damaged, "type 0 is not valid")
-	case level < k.since:
-		r = refuse(unknown, "not before format level %d, the cluster writes level %d", k.since, level)
-	case env.ofPlane() && k.decode == nil:
+	case level < spec.minLevel:
+		r = refuse(unknown, "not before format level %d, the cluster writes level %d", spec.minLevel, level)
+	case env.isPlaneEntry() && spec.decode == nil:
 		r = refuse(unknown, "this build does not know plane %d", env.plane)
-	case env.ofPlane() && k.newest == 0:
+	case env.isPlaneEntry() && spec.newest == 0:
 		r = refuse(unknown, "this build does not know this type of plane %d", env.plane)
-	case k.newest == 0:
-		r = refuse(unknown, "this build knows the types 1 to %d", len(kinds))
+	case spec.newest == 0:
+		r = refuse(unknown, "this build knows the types 1 to %d", len(entrySpecs))
 	case env.version == 0:
 		r = refuse(damaged, "version 0 is not valid")
-	case env.version < k.oldest:
-		r = refuse(outdated, "this build reads a %s from version %d on", k.name, k.oldest)
-	case env.version > k.newest:
-		r = refuse(unknown, "this build reads a %s up to version %d", k.name, k.newest)
-	case !env.ofPlane() && (env.plane != planeInProcess || entry[3] != keyWidth):
+	case env.version < spec.oldest:
+		r = refuse(outdated, "this build reads a %s from version %d on", spec.name, spec.oldest)
+	case env.version > spec.newest:
+		r = refuse(unknown, "this build reads a %s up to version %d", spec.name, spec.newest)
+	case !env.isPlaneEntry() && (env.plane != planeInProcess || entry[3] != keyWidth):
 		r = refuse(unknown, "plane %d with keys of %d bytes, this build knows plane %d with keys of %d bytes",
 			env.plane, entry[3], planeInProcess, keyWidth)
 	default:
-		value = k.decode(d, body, env.version)
+		value = spec.decode(d, body, env.version)
 		body.End()
 		r = refusalOf(body)
 	}
-	return k, value, r
+	return spec, value, r
 }
 
-// openBatch reads the body of an entry up to the first record.
+// openBatch decodes a worker batch up to its first record. It returns the batch's header and the number of records.
 func (d *decoder) openBatch(c *codec.Reader) (b WorkerBatch, records int) {
-	c.Off = headerSize // also the second time
+	c.Off = headerSize // rewind: a batch is read once to validate it and once to apply it
 	d.f, d.lastAt = codec.Fields{In: c}, 0
-	records = d.head(&d.f, &b, 0)
+	records = d.codeHeader(&d.f, &b, 0)
 	return b, records
 }
 
-// checkBatch reads all records and keeps nothing: after it, reading them again
-// cannot fail. It does not touch the keys, so it costs a few nanoseconds a record.
+// checkBatch validates all records of a worker batch and returns c. If c has no error afterwards, decoding the
+// records again cannot fail. Keys are skipped, so the check costs a few nanoseconds per record.
 func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
 	d.skipKeys = true
 	_, records := d.openBatch(c)
 	for range records {
-		if d.next(); c.Err != nil {
+		if d.decodeNext(); c.Err != nil {
 			break
 		}
 	}
@@ -153,12 +155,12 @@ func (d *decoder) checkBatch(c *codec.Reader, _ uint8) any {
 	return c
 }
 
-// collect copies all records of a batch that has been checked.
+// collect decodes a validated worker batch into a value that shares no memory with the entry or the decoder.
 func (d *decoder) collect(c *codec.Reader) WorkerBatch {
 	b, records := d.openBatch(c)
 	for range records {
-		d.scratch = nil // each has keys of its own
-		record := d.next()
+		d.keyBuf = nil // give each record its own key slice
+		record := d.decodeNext()
 		if o, ok := record.(*registry.Ops); ok {
 			o.Evict = slices.Clone(o.Evict)
 			record = *o

@@ -5,68 +5,79 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// dictionary numbers the names, workers and streams of one entry in the order in which they are first used. The rest
-// of the entry has their numbers. Its memory is used again for the next entry.
+// dictionary deduplicates the names, workers and streams of one log entry. Each value gets an index in order of
+// first use, and the rest of the entry refers to the value by that index. The buffers are reused for the next
+// entry.
 type dictionary struct {
-	names   table[string]
-	workers table[registry.WorkerRef]
-	streams table[registry.StreamRef]
-	known   map[string]string // names that were read
+	names    table[string]
+	workers  table[registry.WorkerRef]
+	streams  table[registry.StreamRef]
+	interned map[string]string // decoding only: names from earlier entries, to avoid allocating them again
 }
 
-// table is one part of a dictionary. A new item is written at once, so that the size of the entry is known.
+// table holds the values of one type in a dictionary.
 type table[K comparable] struct {
 	codec.Table[K]
-	items codec.Fields
+	encoded codec.Fields // encoding only: the values so far, so that the entry's size is always known
 }
 
-func (d *dictionary) name(f *codec.Fields, what string, s *string) {
-	if codec.Ref(f, what, &d.names.Table, s) {
-		d.names.items.Name("name", s)
+// codeName encodes or decodes a name as its dictionary index. Encoding adds a new name to the dictionary. label
+// identifies the field in decoding errors.
+func (d *dictionary) codeName(f *codec.Fields, label string, s *string) {
+	if codec.Ref(f, label, &d.names.Table, s) {
+		d.names.encoded.Name("name", s)
 	}
 }
 
-func (d *dictionary) worker(f *codec.Fields, w *registry.WorkerRef) {
+// codeWorker encodes or decodes a worker as its dictionary index. Encoding adds a new worker to the dictionary.
+func (d *dictionary) codeWorker(f *codec.Fields, w *registry.WorkerRef) {
 	if codec.Ref(f, "worker", &d.workers.Table, w) {
-		d.workerItem(&d.workers.items, w)
+		d.codeWorkerItem(&d.workers.encoded, w)
 	}
 }
 
-func (d *dictionary) workerItem(f *codec.Fields, w *registry.WorkerRef) {
-	d.name(f, "instance name", &w.Instance)
+// codeWorkerItem encodes or decodes an item of the worker table: the instance name's index and the worker ID.
+func (d *dictionary) codeWorkerItem(f *codec.Fields, w *registry.WorkerRef) {
+	d.codeName(f, "instance name", &w.Instance)
 	f.Int(&w.Worker)
 }
 
-func (d *dictionary) stream(f *codec.Fields, s *registry.StreamRef) {
+// codeStream encodes or decodes a stream as its dictionary index. Encoding adds a new stream to the dictionary.
+func (d *dictionary) codeStream(f *codec.Fields, s *registry.StreamRef) {
 	if codec.Ref(f, "stream", &d.streams.Table, s) {
-		d.streamItem(&d.streams.items, s)
+		d.codeStreamItem(&d.streams.encoded, s)
 	}
 }
 
-func (d *dictionary) streamItem(f *codec.Fields, s *registry.StreamRef) {
-	d.worker(f, &s.WorkerRef)
-	d.name(f, "location name", &s.Location)
+// codeStreamItem encodes or decodes an item of the stream table: the indexes of its worker and location name.
+func (d *dictionary) codeStreamItem(f *codec.Fields, s *registry.StreamRef) {
+	d.codeWorker(f, &s.WorkerRef)
+	d.codeName(f, "location name", &s.Location)
 }
 
-// fields has names and workers, and the streams where the entry has any.
-func (d *dictionary) fields(f *codec.Fields, streams bool) {
-	items(f, &d.names, "names", 1, func(s *string) { *s = d.intern(f.In.RawString("name", MaxName)) })
-	items(f, &d.workers, "workers", 2, func(w *registry.WorkerRef) { d.workerItem(f, w) })
-	if streams {
-		items(f, &d.streams, "streams", 2, func(s *registry.StreamRef) { d.streamItem(f, s) })
+// fields encodes or decodes the dictionary itself: the name table, the worker table and, if withStreams is set, the
+// stream table.
+func (d *dictionary) fields(f *codec.Fields, withStreams bool) {
+	codeTable(f, &d.names, "names", 1, func(s *string) { *s = d.intern(f.In.RawString("name", MaxName)) })
+	codeTable(f, &d.workers, "workers", 2, func(w *registry.WorkerRef) { d.codeWorkerItem(f, w) })
+	if withStreams {
+		codeTable(f, &d.streams, "streams", 2, func(s *registry.StreamRef) { d.codeStreamItem(f, s) })
 	}
 }
 
-// items encodes or decodes all items of a table. Each item takes at least the given number of bytes.
-func items[K comparable](f *codec.Fields, t *table[K], what string, least int, read func(*K)) {
+// codeTable encodes or decodes a table as a count followed by the items. Encoding copies the items that were
+// encoded when they were added. Decoding calls decodeItem for each item, and rejects a count for which the input is
+// too short at minItemBytes per item. label identifies the table in decoding errors.
+func codeTable[K comparable](f *codec.Fields, t *table[K], label string, minItemBytes int, decodeItem func(*K)) {
 	if f.In == nil {
-		f.Out = append(codec.AppendUint(f.Out, uint64(len(t.All))), t.items.Out...)
+		f.Out = append(codec.AppendUint(f.Out, uint64(len(t.All))), t.encoded.Out...)
 		return
 	}
 	t.All = t.All[:0]
-	codec.List(f, what, least, &t.All, read)
+	codec.List(f, label, minItemBytes, &t.All, decodeItem)
 }
 
+// reset empties the tables for the next entry. It keeps the interned names.
 func (d *dictionary) reset() {
 	d.names.reset()
 	d.workers.reset()
@@ -75,26 +86,27 @@ func (d *dictionary) reset() {
 
 func (t *table[K]) reset() {
 	t.Reset()
-	t.items.Out = t.items.Out[:0]
+	t.encoded.Out = t.encoded.Out[:0]
 }
 
-// len bounds what fields write.
-func (d *dictionary) len() int {
-	return 3*maxUint + len(d.names.items.Out) + len(d.workers.items.Out) + len(d.streams.items.Out)
+// maxEncodedSize returns an upper bound on the number of bytes that fields writes.
+func (d *dictionary) maxEncodedSize() int {
+	return 3*maxVarintLen + len(d.names.encoded.Out) + len(d.workers.encoded.Out) + len(d.streams.encoded.Out)
 }
 
+// maxInterned is the maximum number of names in dictionary.interned.
 const maxInterned = 1 << 14
 
-// intern returns a copy of a name. The same few come with every entry, so it remembers them;
-// when there are too many, it forgets them all at once.
+// intern returns name as a string that shares no memory with the entry. Most entries repeat the same few names, so
+// the strings are cached. The cache is cleared when it is full.
 func (d *dictionary) intern(name []byte) string {
-	if s, ok := d.known[string(name)]; ok {
+	if s, ok := d.interned[string(name)]; ok {
 		return s
 	}
-	if d.known == nil || len(d.known) >= maxInterned {
-		d.known = make(map[string]string)
+	if d.interned == nil || len(d.interned) >= maxInterned {
+		d.interned = make(map[string]string)
 	}
 	s := string(name)
-	d.known[s] = s
+	d.interned[s] = s
 	return s
 }

@@ -48,5 +48,5 @@
 // An entry is applied whole or not at all: all of it is checked before the first record
 // reaches the registry. An entry that this build cannot apply stops the FSM for good.
 // That entry and all later ones stay unapplied, snapshots are refused, and OnFatal is
-// called once. Skipping the entry would fork the state.
+// called once. Skipping the entry would make the replicas diverge.
 package fsm

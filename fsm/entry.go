@@ -8,9 +8,9 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/codec"
 )
 
-// Type says what a log entry is. The ranges are part of the format: an unknown
-// type from TypeIgnorable up is applied as a counted no-op, an unknown type below
-// stops the replica, because skipping it would fork the state.
+// Type identifies the kind of a log entry. The ranges are part of the format. An unknown type at or above
+// TypeIgnorable is counted and skipped. An unknown type below TypeIgnorable stops the replica, because skipping the
+// entry would make the replicas diverge.
 type Type uint8
 
 // The entry types. fsm/FORMATS.md has the table with "since version".
@@ -26,7 +26,7 @@ const (
 	TypeRemoveMember   Type = 8
 	TypeRaiseLevel     Type = 9
 	TypeReplace        Type = 10
-	// up to 63: core
+	// Types up to 63 are reserved for this package.
 
 	// TypePlane is the first type of the planes' own entries (Plane). Several planes may use
 	// the same type: the envelope says which one is meant.
@@ -37,8 +37,7 @@ const (
 	TypeIgnorable Type = 128
 )
 
-// Limits of an entry. A decoder refuses what is beyond them, so they can only be
-// raised together with a version.
+// Limits of an entry. A decoder refuses entries that exceed them, so raising a limit requires a new entry version.
 const (
 	// MaxEntry is the size of the largest entry, raft's own suggestion. Batchers
 	// flush below it, at 448 KiB or less.
@@ -49,7 +48,7 @@ const (
 
 const (
 	planeInProcess = 0 // LMCache's in-process plane
-	keyWidth       = 8
+	keyWidth       = 8 // size of a key in bytes
 
 	headerSize  = 4 // type, version, plane, key width
 	trailerSize = 4 // CRC32C, little endian, over everything before it
@@ -60,7 +59,7 @@ const EntryVersion = 2
 
 // String returns the type's name, or its number when this build does not know it.
 func (t Type) String() string {
-	if v, ok := kinds[t]; ok {
+	if v, ok := entrySpecs[t]; ok {
 		return v.name
 	}
 	return fmt.Sprintf("type %d", uint8(t))
@@ -68,24 +67,25 @@ func (t Type) String() string {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// appendHeader opens an entry of the newest version of its type.
+// appendHeader appends the header of an entry of type t, in the type's newest version.
 func appendHeader(dst []byte, t Type) []byte {
-	return append(dst, byte(t), kinds[t].newest, planeInProcess, keyWidth)
+	return append(dst, byte(t), entrySpecs[t].newest, planeInProcess, keyWidth)
 }
 
-// seal closes an entry with its checksum.
+// seal completes an entry by appending its checksum.
 func seal(entry []byte) []byte {
 	return binary.LittleEndian.AppendUint32(entry, crc32.Checksum(entry, castagnoli))
 }
 
-// envelope is the part that entries of every version have in common, now and later: four
-// bytes in front and the checksum at the end. Only the body may change with the version.
+// envelope holds the header fields that select an entry's decoder. The four-byte header and the trailing checksum
+// have the same layout in all versions, including future ones. Only the body may change.
 type envelope struct {
 	typ     Type
 	version uint8
 	plane   uint8
 }
 
+// envelopeOf parses an entry's header. It returns the zero envelope if the entry is too short.
 func envelopeOf(entry []byte) envelope {
 	if len(entry) < headerSize {
 		return envelope{}
@@ -93,17 +93,17 @@ func envelopeOf(entry []byte) envelope {
 	return envelope{typ: Type(entry[0]), version: entry[1], plane: entry[2]}
 }
 
-// Repeatable reports whether an entry is idempotent, so that it may be proposed again after an unknown outcome. Worker
-// batches are deduplicated by their session and number.
+// Repeatable reports whether an entry is idempotent, so that a proposal with an unknown outcome may be retried.
+// Worker batches are deduplicated by their session and number.
 func Repeatable(entry []byte) bool {
 	env := envelopeOf(entry)
-	return env.typ == TypeWorkerBatch || env.typ == TypeReplace || env.ofPlane()
+	return env.typ == TypeWorkerBatch || env.typ == TypeReplace || env.isPlaneEntry()
 }
 
-// ofPlane reports whether a plane has to read the entry.
-func (e envelope) ofPlane() bool { return e.typ >= TypePlane && e.typ < TypeIgnorable }
+// isPlaneEntry reports whether the entry's type is in the range that a Plane decodes and applies.
+func (e envelope) isPlaneEntry() bool { return e.typ >= TypePlane && e.typ < TypeIgnorable }
 
-// unseal checks an entry's size and checksum, and returns a cursor over its body. The cursor's
+// unseal checks an entry's size and checksum, and returns a reader for its body. The reader's
 // offsets count from the entry's first byte.
 func unseal(entry []byte) (*codec.Reader, *RefusedError) {
 	if len(entry) < headerSize+trailerSize {

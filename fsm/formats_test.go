@@ -64,7 +64,7 @@ func TestFormats_Tables(t *testing.T) {
 		t.Fatal(err)
 	}
 	newest := uint8(0)
-	for typ, v := range kinds {
+	for typ, v := range entrySpecs {
 		newest = max(newest, v.newest)
 		if row := fmt.Sprintf("| %d | %s | %d | ", typ, v.name, v.newest); !bytes.Contains(text, []byte(row)) {
 			t.Errorf("no row %q", row)

@@ -16,11 +16,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// sweepSlots is how many index slots each entry sweeps for the keys of dropped holders.
-// That takes no time when there are none, otherwise some ten microseconds, and up to 80
-// where most slots are dead. An index of 8 M slots is swept after 2 000 entries. The
-// number may change between builds, because a sweep never shows in an answer or in the
-// digest.
+// sweepSlots is the number of index slots that are swept for the keys of dropped holders after each entry. A sweep
+// costs nothing if no holder was dropped. Otherwise it takes about 10 microseconds, and up to 80 if most slots are
+// dead. An index of 8 M slots is fully swept after 2,000 entries. The value may differ between builds, because
+// sweeping affects neither query results nor the digest.
 const sweepSlots = 4096
 
 // Options configure an FSM. The zero value works.
@@ -49,17 +48,17 @@ type FSM struct {
 
 	// Used only by raft's FSM goroutine.
 	dec     decoder
-	failure *RefusedError
+	failure *RefusedError // the error that stopped the FSM; nil while it runs
 
-	// mu is held while one entry changes the registry and index advances to it, so that
-	// whoever holds it sees the state between two entries. Only raft's FSM goroutine
-	// writes what it guards. Lock order: before the registry's own lock.
-	mu          sync.Mutex
-	index, term uint64 // of the last entry seen
-	counts      Stats
-	replacings  uint64    // how often a backup has replaced the state
-	incoming    *incoming // the backup that is to replace the state; nil for none
-	replaced    [16]byte  // the last attempt that has; no state, only for results
+	// mu is held while an entry is applied and index advances to it, so a goroutine that holds mu never sees a
+	// partly applied entry. Only raft's FSM goroutine writes the fields below. Lock order: mu before the registry's
+	// lock.
+	mu            sync.Mutex
+	index, term   uint64 // log index and term of the last applied entry
+	counts        Stats
+	replaceCount  uint64          // number of times that a backup has replaced the state
+	incoming      *incomingBackup // the backup being received; nil if there is none
+	lastReplaceID [16]byte        // ID of the last successful Replace; not replicated, used only to answer retries
 }
 
 var (
@@ -84,7 +83,7 @@ func New(opts Options) *FSM {
 // snapshot replaces the registry.
 func (f *FSM) Registry() *registry.Registry { return f.registry.Load() }
 
-// Applied returns the index of the last entry that the registry shows. Raft does not pass
+// Applied returns the index of the last entry that was applied to the registry. Raft does not pass
 // its own no-ops to an FSM, so Applied does not advance for them. Wait for the index of
 // an entry that was proposed, never for raft's commit index.
 func (f *FSM) Applied() uint64 { return f.applied.Reached() }
@@ -105,8 +104,8 @@ func (f *FSM) WaitApplied(ctx context.Context, index uint64) error {
 // Digest returns the state's digest and the index that it belongs to. The index may be a
 // little ahead of Applied.
 //
-// Cost: entries wait while the state except the keys is copied, which takes milliseconds
-// with thousands of workers. They do not wait for the hashing.
+// Cost: Apply is blocked while the state other than the keys is copied, which takes milliseconds
+// with thousands of workers. Hashing does not block Apply.
 func (f *FSM) Digest() (index uint64, d registry.Digest) {
 	f.mu.Lock()
 	s := f.capture()
@@ -120,18 +119,17 @@ func (f *FSM) Apply(log *raft.Log) any {
 	return f.ApplyBatch([]*raft.Log{log})[0]
 }
 
-// ApplyBatch applies entries in order and publishes the last index. It keeps nothing of
-// the logs. Entries that the state already contains are skipped: raft repeats them after
-// a snapshot that was older than the state (see Restore), and nobody waits for their
-// results.
+// ApplyBatch applies entries in order and publishes the last index. It does not retain logs. Entries that the state
+// already contains are skipped: raft repeats them after a snapshot that was older than the state (see Restore), and
+// nobody waits for their results.
 func (f *FSM) ApplyBatch(logs []*raft.Log) []any {
-	results, before := make([]any, len(logs)), f.failure
+	results, earlierFailure := make([]any, len(logs)), f.failure
 	for i, log := range logs {
 		if log.Index <= f.index {
 			continue
 		}
 		if f.failure == nil {
-			results[i], f.failure = f.step(log)
+			results[i], f.failure = f.applyAndAdvance(log)
 		}
 		if f.failure != nil {
 			for ; i < len(logs); i++ {
@@ -143,14 +141,15 @@ func (f *FSM) ApplyBatch(logs []*raft.Log) []any {
 	if f.index != f.applied.Reached() {
 		f.applied.Publish(f.index)
 	}
-	if f.failure != before {
-		f.stop()
+	if f.failure != earlierFailure {
+		f.reportFailure()
 	}
 	return results
 }
 
-// stop reports that the FSM has stopped permanently: it fails all waiters and logs the error.
-func (f *FSM) stop() {
+// reportFailure reports that the FSM has stopped permanently: it fails all waiters, logs the error and calls
+// OnFatal.
+func (f *FSM) reportFailure() {
 	f.applied.Fail(f.failure)
 	f.logger.Error("state machine stopped: this replica no longer applies log entries", "error", f.failure)
 	if f.opts.OnFatal != nil {
@@ -158,8 +157,8 @@ func (f *FSM) stop() {
 	}
 }
 
-// step applies one entry and advances the index to it.
-func (f *FSM) step(log *raft.Log) (result any, failure *RefusedError) {
+// applyAndAdvance applies one entry and, unless the entry is refused, advances the FSM's index and term to it.
+func (f *FSM) applyAndAdvance(log *raft.Log) (result any, failure *RefusedError) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if log.Type == raft.LogCommand {
@@ -172,25 +171,24 @@ func (f *FSM) step(log *raft.Log) (result any, failure *RefusedError) {
 	return result, failure
 }
 
-// apply applies one command entry, whole or not at all. A panic in it is a bug of ours
-// that may have left the registry between two states, so it stops the FSM, as an
-// unreadable entry does.
+// apply decodes and applies one command entry atomically. A panic is a bug that may have left the registry partly
+// updated, so it stops the FSM, as an undecodable entry does.
 func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
 	env := envelopeOf(log.Data)
 	defer func() {
 		if p := recover(); p != nil {
 			f.logger.Error("panic while applying a log entry", "index", log.Index, "type", env.typ, "panic", p,
 				"stack", string(debug.Stack()))
-			failure = refuse(panicked, "bug: panic while applying it: %v", p).at(log.Index, log.Data)
+			failure = refuse(panicked, "bug: panic while applying it: %v", p).withEntry(log.Index, log.Data)
 		}
 	}()
-	k, value, refused := f.dec.read(log.Data, registry.NewestLevel)
+	spec, value, refused := f.dec.read(log.Data, registry.NewestLevel)
 	if refused != nil {
-		return nil, refused.at(log.Index, log.Data)
+		return nil, refused.withEntry(log.Index, log.Data)
 	}
 	f.counts.Entries++
-	if k.apply != nil {
-		result = k.apply(f, value)
+	if spec.apply != nil {
+		result = spec.apply(f, value)
 	} else {
 		f.counts.Ignored++
 		f.logger.Warn("skipped an optional Raft log entry written by a newer release",
@@ -200,9 +198,8 @@ func (f *FSM) apply(log *raft.Log) (result any, failure *RefusedError) {
 	return result, nil
 }
 
-// applyBatch applies a worker batch that has been checked, unless it was applied
-// before.
-func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
+// applyWorkerBatch applies a worker batch that checkBatch has validated, unless the batch is a duplicate.
+func (f *FSM) applyWorkerBatch(c *codec.Reader) BatchResult {
 	reg := f.Registry()
 	b, records := f.dec.openBatch(c)
 	if !reg.AcceptBatch(b.Session, b.Number) {
@@ -213,7 +210,7 @@ func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
 	operations := 0
 	for i := range out.Records {
 		res := &out.Records[i]
-		switch r := f.dec.next().(type) {
+		switch r := f.dec.decodeNext().(type) {
 		case *registry.Ops:
 			operations += len(r.Keys)
 			r.Session = b.Session
@@ -235,8 +232,7 @@ func (f *FSM) applyBatch(c *codec.Reader) BatchResult {
 	return out
 }
 
-// Stats count what this process has applied since it started; they are not part of
-// the state.
+// Stats holds counters since the start of this process. They are not part of the replicated state.
 type Stats struct {
 	Entries    uint64        // commands applied
 	Operations uint64        // keys in applied worker batches, full syncs included
@@ -244,7 +240,7 @@ type Stats struct {
 	Ignored    uint64        // entries of a newer build that were safe to skip
 	Restores   uint64        // snapshots restored
 	Stopped    bool          // an entry was refused; see RefusedError
-	PlaneTime  time.Duration // spent on entries of planes
+	PlaneTime  time.Duration // total time spent applying plane entries
 }
 
 // Stats returns the counts. It waits for the entry that is being applied.

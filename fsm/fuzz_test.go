@@ -155,7 +155,7 @@ func resealSnapshot(b []byte) []byte {
 				p = section(sectionEnd, appendEnd(nil, e))
 			}
 		}
-		binary.LittleEndian.PutUint32(p[5:], sectionSum(p[:5], p[sectionHeaderSize:]))
+		binary.LittleEndian.PutUint32(p[5:], sectionChecksum(p[:5], p[sectionHeaderSize:]))
 		parts[i+1] = p
 	}
 	return bytes.Join(parts, nil)

@@ -20,7 +20,7 @@ func TestEntry_Golden(t *testing.T) {
 	for _, s := range samples() {
 		seen[s.typ] = true
 		t.Run(s.name, func(t *testing.T) {
-			file := filepath.Join("testdata", "entries", fmt.Sprintf("%s.v%d.golden", s.name, kinds[s.typ].newest))
+			file := filepath.Join("testdata", "entries", fmt.Sprintf("%s.v%d.golden", s.name, entrySpecs[s.typ].newest))
 			got := s.entry()
 			if *update {
 				if err := os.WriteFile(file, []byte(hexLines(got)), 0o644); err != nil {
@@ -30,14 +30,14 @@ func TestEntry_Golden(t *testing.T) {
 			if want := readHex(t, file); hexLines(got) != hexLines(want) {
 				t.Errorf("encoded\n%swant\n%s", hexLines(got), hexLines(want))
 			}
-			for v := kinds[s.typ].oldest; v <= kinds[s.typ].newest; v++ {
+			for v := entrySpecs[s.typ].oldest; v <= entrySpecs[s.typ].newest; v++ {
 				entry := readHex(t, filepath.Join("testdata", "entries", fmt.Sprintf("%s.v%d.golden", s.name, v)))
 				dec, err := Decode(entry)
 				if err != nil {
 					t.Fatal(err)
 				}
 				want := s.want
-				if v < kinds[s.typ].newest && s.before != nil {
+				if v < entrySpecs[s.typ].newest && s.before != nil {
 					want = s.before
 				}
 				if dec.Type != s.typ || dec.Version != v || !reflect.DeepEqual(dec.Value, want) {
@@ -46,7 +46,7 @@ func TestEntry_Golden(t *testing.T) {
 			}
 		})
 	}
-	for typ := range kinds {
+	for typ := range entrySpecs {
 		if !seen[typ] {
 			t.Errorf("no golden file for a %s", typ)
 		}

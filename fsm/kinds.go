@@ -5,56 +5,61 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// kind is what there is to know of an entry type: a new one needs a row here, and its Encode function.
-type kind struct {
+// entrySpec describes how this build decodes and applies one entry type. To add a type, add its spec to entrySpecs
+// and write its Encode function.
+type entrySpec struct {
 	name string
-	// The versions that this build reads. The oldest is that of the first release; anything before it is not read.
+	// oldest and newest are the range of versions that this build reads. Versions from before the first release are
+	// not supported.
 	oldest, newest uint8
-	// since is the format level from which on the newest version may be in the log: replicas of a release that does not
-	// know it would stop at it.
-	since int
-	// decode reads the body. What is wrong with it becomes the reader's error.
+	// minLevel is the lowest format level at which the newest version may be written to the log. A replica of a
+	// release below that level would stop at such an entry.
+	minLevel int
+	// decode decodes the entry's body. Errors are recorded in body.
 	decode func(d *decoder, body *codec.Reader, version uint8) any
-	apply  func(f *FSM, value any) any
+	// apply applies the value that decode returned, and returns the entry's result.
+	apply func(f *FSM, value any) any
 }
 
-// kindOf is an entry type that has a list of its fields.
-func kindOf[T any](
-	name string, oldest, newest uint8, since int, fields func(*T, *codec.Fields), apply func(*FSM, T) any,
-) kind {
-	return kind{name, oldest, newest, since, func(_ *decoder, body *codec.Reader, version uint8) any {
+// newEntrySpec returns the spec of an entry type whose body is a T. The fields function encodes or decodes the
+// body.
+func newEntrySpec[T any](
+	name string, oldest, newest uint8, minLevel int, fields func(*T, *codec.Fields), apply func(*FSM, T) any,
+) entrySpec {
+	return entrySpec{name, oldest, newest, minLevel, func(_ *decoder, body *codec.Reader, version uint8) any {
 		var value T
 		fields(&value, &codec.Fields{In: body, Version: int(version)})
 		return value
 	}, func(f *FSM, value any) any { return apply(f, value.(T)) }}
 }
 
-var kinds = map[Type]kind{
+// entrySpecs holds the spec of each core entry type. For the entry types of planes, see planeEntrySpec.
+var entrySpecs = map[Type]entrySpec{
 	TypeWorkerBatch: {"worker batch", 1, 1, registry.Level1, (*decoder).checkBatch,
-		func(f *FSM, v any) any { return f.applyBatch(v.(*codec.Reader)) }},
-	TypeTermBegin: kindOf("term begin", 1, 1, registry.Level1, (*registry.TermBegin).Fields,
+		func(f *FSM, v any) any { return f.applyWorkerBatch(v.(*codec.Reader)) }},
+	TypeTermBegin: newEntrySpec("term begin", 1, 1, registry.Level1, (*registry.TermBegin).Fields,
 		func(f *FSM, t registry.TermBegin) any { return f.Registry().BeginTerm(t) }),
-	TypeLivenessReport: {"lease", 1, 1, registry.Level1, (*decoder).lease,
+	TypeLivenessReport: {"lease", 1, 1, registry.Level1, (*decoder).decodeLivenessReport,
 		func(f *FSM, v any) any { f.Registry().ApplyLivenessReport(v.(registry.LivenessReport)); return nil }},
-	TypeCreateEvent: kindOf("create event", 1, 1, registry.Level1, (*registry.EventCreate).Fields,
+	TypeCreateEvent: newEntrySpec("create event", 1, 1, registry.Level1, (*registry.EventCreate).Fields,
 		func(f *FSM, e registry.EventCreate) any { return f.Registry().CreateEvent(e) }),
-	TypeRunEvent: kindOf("run event", 1, 1, registry.Level1, (*registry.EventRun).Fields,
+	TypeRunEvent: newEntrySpec("run event", 1, 1, registry.Level1, (*registry.EventRun).Fields,
 		func(f *FSM, e registry.EventRun) any { return f.Registry().RunEvent(e) }),
-	// From version 2 on with what is to be confirmed.
-	TypeFinishEvent: kindOf("finish event", 1, 2, registry.Level1, (*registry.EventFinish).Fields,
+	// Version 2 adds the data that is needed to confirm the operation by cache events.
+	TypeFinishEvent: newEntrySpec("finish event", 1, 2, registry.Level1, (*registry.EventFinish).Fields,
 		func(f *FSM, e registry.EventFinish) any { return f.Registry().FinishEvent(e) }),
-	TypeSetMember: kindOf("set member", 2, 2, registry.Level1, (*registry.Member).Fields,
+	TypeSetMember: newEntrySpec("set member", 2, 2, registry.Level1, (*registry.Member).Fields,
 		func(f *FSM, m registry.Member) any { f.Registry().SetMember(m); return nil }),
-	TypeRemoveMember: kindOf("remove member", 1, 1, registry.Level1, (*RemoveMember).fields,
+	TypeRemoveMember: newEntrySpec("remove member", 1, 1, registry.Level1, (*RemoveMember).fields,
 		func(f *FSM, m RemoveMember) any { f.Registry().RemoveMember(m.NodeID); return nil }),
-	TypeRaiseLevel: kindOf("raise level", 1, 1, registry.Level1, (*RaiseLevel).fields,
+	TypeRaiseLevel: newEntrySpec("raise level", 1, 1, registry.Level1, (*RaiseLevel).fields,
 		func(f *FSM, r RaiseLevel) any { f.Registry().RaiseLevel(r.Level); return nil }),
-	TypeReplace: kindOf("replace state", 1, 1, registry.Level2, (*Replace).fields, (*FSM).replace),
+	TypeReplace: newEntrySpec("replace state", 1, 1, registry.Level2, (*Replace).fields, (*FSM).applyReplace),
 }
 
-// encode returns an entry of the newest version of its type.
+// encode returns a complete log entry for value, in the newest version of type t.
 func encode[T any](t Type, value T, fields func(*T, *codec.Fields)) []byte {
-	f := codec.Fields{Out: appendHeader(nil, t), Version: int(kinds[t].newest)}
+	f := codec.Fields{Out: appendHeader(nil, t), Version: int(entrySpecs[t].newest)}
 	fields(&value, &f)
 	return seal(f.Out)
 }
@@ -64,30 +69,31 @@ func EncodeTermBegin(t registry.TermBegin) []byte {
 	return encode(TypeTermBegin, t, (*registry.TermBegin).Fields)
 }
 
-// EncodeCreateEvent returns the entry that opens an event.
+// EncodeCreateEvent returns the entry that creates the record of an operation (a registry.Event).
 func EncodeCreateEvent(e registry.EventCreate) []byte {
 	return encode(TypeCreateEvent, e, (*registry.EventCreate).Fields)
 }
 
-// EncodeRunEvent returns the entry that marks an event as about to be sent.
+// EncodeRunEvent returns the entry that marks an operation as about to be sent.
 func EncodeRunEvent(e registry.EventRun) []byte {
 	return encode(TypeRunEvent, e, (*registry.EventRun).Fields)
 }
 
-// EncodeFinishEvent returns the entry that closes an event. Cause, Detail and the
+// EncodeFinishEvent returns the entry that records the outcome of an operation. Cause, Detail and the
 // workers' errors are cut to MaxText.
 func EncodeFinishEvent(e registry.EventFinish) []byte {
 	return encode(TypeFinishEvent, e, (*registry.EventFinish).Fields)
 }
 
-// EncodeSetMember returns the entry that says how a replica is reached.
+// EncodeSetMember returns the entry that records a replica's addresses and whether it should vote.
 func EncodeSetMember(m registry.Member) []byte {
 	return encode(TypeSetMember, m, (*registry.Member).Fields)
 }
 
-// RemoveMember says that a replica is no longer a member.
+// RemoveMember is the log entry that removes a replica from the registry's member list.
 type RemoveMember struct{ NodeID string }
 
+// fields encodes or decodes the entry's body.
 func (m *RemoveMember) fields(f *codec.Fields) { f.Name("node", &m.NodeID) }
 
 // EncodeRemoveMember returns the entry that removes a replica from the members.
@@ -95,10 +101,11 @@ func EncodeRemoveMember(nodeID string) []byte {
 	return encode(TypeRemoveMember, RemoveMember{nodeID}, (*RemoveMember).fields)
 }
 
-// RaiseLevel says that every replica can read a format level (registry.Level1).
+// RaiseLevel is the log entry that raises the cluster's format level. See registry.Level1 for the levels.
 type RaiseLevel struct{ Level int }
 
-// fields refuse the first level, which is never written: a state without a level has it.
+// fields encodes or decodes the entry's body. Decoding rejects Level1, which is the initial level and is never
+// written.
 func (r *RaiseLevel) fields(f *codec.Fields) {
 	level := uint64(r.Level)
 	f.Uint(&level)
@@ -109,8 +116,8 @@ func (r *RaiseLevel) fields(f *codec.Fields) {
 	r.Level = int(level)
 }
 
-// EncodeRaiseLevel returns the entry that raises the format level. Builds that do not know
-// the level stop there, so only propose it once every replica has said that it can read it.
+// EncodeRaiseLevel returns the entry that raises the format level. A build that does not support the level stops at
+// this entry, so propose it only after every replica has reported support for the level.
 func EncodeRaiseLevel(level int) []byte {
 	return encode(TypeRaiseLevel, RaiseLevel{level}, (*RaiseLevel).fields)
 }

@@ -11,42 +11,44 @@ import (
 func EncodeLivenessReport(l registry.LivenessReport) []byte {
 	var d dictionary
 	var workers codec.Fields
-	d.lease(&workers, &l)
+	d.codeLivenessWorkers(&workers, &l)
 	f := codec.Fields{Out: appendHeader(nil, TypeLivenessReport)}
-	leaseTimes(&f, &l)
+	codeLivenessTimes(&f, &l)
 	d.fields(&f, false)
 	return seal(append(f.Out, workers.Out...))
 }
 
-func (d *decoder) lease(c *codec.Reader, _ uint8) any {
+// decodeLivenessReport decodes an entry's body into a registry.LivenessReport. Errors are recorded in c.
+func (d *decoder) decodeLivenessReport(c *codec.Reader, _ uint8) any {
 	l, f := registry.LivenessReport{}, codec.Fields{In: c}
-	leaseTimes(&f, &l)
-	d.names.fields(&f, false)
-	d.names.lease(&f, &l)
+	codeLivenessTimes(&f, &l)
+	d.dict.fields(&f, false)
+	d.dict.codeLivenessWorkers(&f, &l)
 	return l
 }
 
-func leaseTimes(f *codec.Fields, l *registry.LivenessReport) {
+// codeLivenessTimes encodes or decodes the timestamp and the timeouts of a liveness report.
+func codeLivenessTimes(f *codec.Fields, l *registry.LivenessReport) {
 	codec.Ints(f, &l.At, &l.SuspectAfter, &l.SyncTimeout)
 }
 
-// lease encodes or decodes the workers of a liveness report, as indexes into the dictionary.
-func (d *dictionary) lease(f *codec.Fields, l *registry.LivenessReport) {
+// codeLivenessWorkers encodes or decodes the workers of a liveness report, as indexes into the dictionary.
+func (d *dictionary) codeLivenessWorkers(f *codec.Fields, l *registry.LivenessReport) {
 	codec.List(f, "heard workers", 3, &l.Heard, func(h *registry.Heard) {
-		d.worker(f, &h.WorkerRef)
-		before(f, l.At, &h.Any)
-		beats := h.Heartbeat != 0
-		if f.Bool(&beats); beats {
-			before(f, l.At, &h.Heartbeat)
+		d.codeWorker(f, &h.WorkerRef)
+		codeTimeBefore(f, l.At, &h.Any)
+		hasHeartbeat := h.Heartbeat != 0
+		if f.Bool(&hasHeartbeat); hasHeartbeat {
+			codeTimeBefore(f, l.At, &h.Heartbeat)
 		}
 	})
-	codec.List(f, "expired workers", 1, &l.Expired, func(w *registry.WorkerRef) { d.worker(f, w) })
+	codec.List(f, "expired workers", 1, &l.Expired, func(w *registry.WorkerRef) { d.codeWorker(f, w) })
 }
 
-// before encodes or decodes the time t as its distance before the reference time then.
-func before(f *codec.Fields, then registry.Micros, t *registry.Micros) {
-	ago := then - *t
+// codeTimeBefore encodes or decodes the time t as the interval from t to reference.
+func codeTimeBefore(f *codec.Fields, reference registry.Micros, t *registry.Micros) {
+	ago := reference - *t
 	if codec.Ints(f, &ago); f.In != nil {
-		*t = then - ago
+		*t = reference - ago
 	}
 }

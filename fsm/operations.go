@@ -50,6 +50,7 @@ func (f *FSM) Operations(filter registry.EventFilter, limit int) []registry.Even
 	return events
 }
 
+// planeOperation looks up an operation in the planes that implement OperationSource.
 func (f *FSM) planeOperation(id string) (registry.Event, bool) {
 	for _, plane := range f.opts.Planes {
 		if source, ok := plane.(OperationSource); ok {

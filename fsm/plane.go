@@ -10,99 +10,103 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// PlaneLevel is the lowest format level at which the log may contain plane entries, and a snapshot may contain plane
+// PlaneLevel is the lowest format level at which the log may contain plane entries and a snapshot may contain plane
 // sections.
 const PlaneLevel = registry.Level2
 
-// Plane is a control plane that keeps a part of the replicated state of its own: with its own
-// entries, and its own sections in a snapshot. fsm knows nothing else of it.
+// Plane is a control plane that owns a part of the replicated state. A plane defines its own log entries and
+// snapshot sections, whose contents are opaque to the FSM.
 //
-// Concurrency: fsm calls Decode from any goroutine. It calls the rest one at a time, and
-// never beside Apply.
+// Concurrency: Decode may be called from any goroutine. The FSM calls the other methods one at a time, and never
+// concurrently with Apply.
 type Plane interface {
-	// Number is the plane's number in entries and snapshots. 0 is fsm's own.
+	// Number identifies the plane in entries and snapshots. The number 0 is reserved for the registry.
 	Number() uint8
 	// Newest returns the newest version of an entry type that this build reads, or 0 if it
 	// does not know the type. The plane's types are from TypePlane to below TypeIgnorable.
 	Newest(t Type) uint8
-	// Decode reads the body of an entry. What is wrong with it becomes the reader's error.
+	// Decode decodes the body of an entry. Errors must be recorded in body.
 	Decode(t Type, version uint8, body *codec.Reader) any
-	// Apply applies a value that Decode has returned. The result goes to the entry's proposer. Every entry must be
-	// idempotent (see Repeatable).
+	// Apply applies a value that Decode returned. The result is returned to the entry's proposer. Apply must be
+	// idempotent, because proposals are retried (see Repeatable).
 	Apply(value any) PlaneResult
-	// Capture returns the state between two entries, or nil if it is as it was in the
-	// beginning. Then it has no section and no part in the digest.
+	// Capture returns a point-in-time view of the plane's state, or nil if the plane is in its initial state. A
+	// plane in its initial state has no snapshot section and does not contribute to the digest.
 	Capture() PlaneState
-	// Loader reads a state from a snapshot.
+	// Loader returns a new loader, which restores the plane's state from a snapshot.
 	Loader() PlaneLoader
-	// Doubt notes that every source of events may have sent some that the state lacks, because
-	// it comes from a backup.
+	// Doubt marks every event source as possibly having lost events. The FSM calls Doubt after restoring a backup,
+	// which lacks the events that were sent after the backup was taken.
 	Doubt()
 }
 
-// Leveled is a Plane that has versions of entries which not every cluster may write yet.
+// Leveled is an optional interface for a Plane with entry versions that require a format level above PlaneLevel.
 type Leveled interface {
-	// Since returns the format level from which on such an entry may be in the log.
+	// Since returns the lowest format level at which an entry of this type and version may be written to the log.
 	Since(t Type, version uint8) int
 }
 
-// PlaneResult is what Apply returns, in the plane's own encoding: it may go to another
-// replica. At most MaxResult-2 bytes.
+// PlaneResult is the result of Plane.Apply. The plane encodes the result itself, because it may be sent to another
+// replica. Its maximum size is MaxResult-2 bytes.
 type PlaneResult []byte
 
-// PlaneState is a plane's state at one index. It is read beside Apply, by one goroutine.
+// PlaneState is a plane's state at one log index. One goroutine reads it, concurrently with Plane.Apply.
 type PlaneState interface {
-	// Parts are what its sections consist of, one after the other. Each is valid until the next.
+	// Parts yields the serialized state in order. Each slice is valid only until the next one is yielded.
 	Parts() iter.Seq[[]byte]
+	// Digest returns a hash of the state, which must be equal on all replicas at the same log index.
 	Digest() registry.Digest
-	// Release ends the use of the state.
+	// Release frees the resources of the captured state, which must not be used afterwards.
 	Release()
 }
 
 // MaxPlanePart bounds the payload of one section of a plane.
 const MaxPlanePart = maxSection - 1
 
-// PlaneLoader builds a state beside the current one.
+// PlaneLoader builds a plane's state from a snapshot without changing the current state.
 type PlaneLoader interface {
+	// Add consumes the next bytes of the serialized state. Their boundaries may differ from those of
+	// PlaneState.Parts.
 	Add(part []byte) error
-	// Finish returns the digest of what was read, and the function that makes it the
-	// current state. That must not fail.
+	// Finish returns the digest of the loaded state, and an install function that makes the loaded state current.
+	// The install function must not fail.
 	Finish() (d registry.Digest, install func(), err error)
 }
 
-// planeKind asks a plane what there is to know of one of its entries. Of a plane that is not among them, only the
-// level is known.
-func planeKind(planes []Plane, env envelope) kind {
-	k := kind{name: "plane's entry of this type", oldest: 1, since: PlaneLevel}
+// planeEntrySpec returns the spec for a plane's entry. If the entry's plane is not in planes, the spec has no
+// decode or apply function.
+func planeEntrySpec(planes []Plane, env envelope) entrySpec {
+	spec := entrySpec{name: "plane's entry of this type", oldest: 1, minLevel: PlaneLevel}
 	i := planeIndex(planes, env.plane)
 	if i < 0 {
-		return k
+		return spec
 	}
 	p := planes[i]
 	if l, ok := p.(Leveled); ok {
-		k.since = max(k.since, l.Since(env.typ, env.version))
+		spec.minLevel = max(spec.minLevel, l.Since(env.typ, env.version))
 	}
-	k.newest = p.Newest(env.typ)
-	k.decode = func(_ *decoder, body *codec.Reader, version uint8) any { return p.Decode(env.typ, version, body) }
-	k.apply = func(f *FSM, value any) any {
+	spec.newest = p.Newest(env.typ)
+	spec.decode = func(_ *decoder, body *codec.Reader, version uint8) any { return p.Decode(env.typ, version, body) }
+	spec.apply = func(f *FSM, value any) any {
 		began := time.Now()
 		defer func() { f.counts.PlaneTime += time.Since(began) }()
 		return p.Apply(value)
 	}
-	return k
+	return spec
 }
 
+// planeIndex returns the index of the plane with the given number, or -1.
 func planeIndex(planes []Plane, number uint8) int {
 	return slices.IndexFunc(planes, func(p Plane) bool { return p.Number() == number })
 }
 
-// EncodePlane returns an entry of a plane with a body that append writes.
+// EncodePlane returns a log entry for the plane with the given number. appendBody appends the entry's body.
 func EncodePlane(number uint8, t Type, version uint8, appendBody func([]byte) []byte) []byte {
 	return seal(appendBody([]byte{byte(t), version, number, 0}))
 }
 
-// withPlane adds a plane's digest to that of the registry and of the planes before it.
-func withPlane(d registry.Digest, number uint8, plane registry.Digest) registry.Digest {
+// chainPlaneDigest combines a plane's digest with d, the digest of the registry and of all preceding planes.
+func chainPlaneDigest(d registry.Digest, number uint8, plane registry.Digest) registry.Digest {
 	sum := sha256.Sum256(slices.Concat(d[:], []byte{number}, plane[:]))
 	return registry.Digest(sum[:])
 }

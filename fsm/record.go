@@ -8,8 +8,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// The records of a worker batch. Each opens with one byte: the kind in its low half,
-// flags in its high half.
+// Record kinds of a worker batch. Each record starts with a tag byte, which has the kind in its low four bits and
+// flags in its high four bits.
 const (
 	recOps        = 1
 	recRegister   = 2
@@ -19,24 +19,26 @@ const (
 	recSyncEnd    = 6
 )
 
-// records are those of one batch, written or read one after the other.
-type records struct {
+// recordCodec encodes or decodes the records of one worker batch in order. Its code methods decode if f.In is set,
+// and encode otherwise.
+type recordCodec struct {
 	f      codec.Fields
-	names  dictionary
-	lastAt registry.Micros
+	dict   dictionary
+	lastAt registry.Micros // timestamp of the previous record, the base for delta encoding
 
-	// For reading.
-	skipKeys bool
-	scratch  []registry.Key // the keys of the latest record
-	run      registry.Ops   // the latest one
+	// Used only for decoding.
+	skipKeys   bool           // true during validation, which does not need the keys
+	keyBuf     []registry.Key // reused buffer for the keys of the current record
+	currentOps registry.Ops   // reused value for the current Ops record
 }
 
-// head has what precedes the records, and returns how many these are; a writer says so.
-func (x *records) head(f *codec.Fields, b *WorkerBatch, count int) int {
+// codeHeader encodes or decodes the part of a batch before the records: session, number, time, dictionary and
+// record count. It returns the record count. The count argument is used only for encoding.
+func (x *recordCodec) codeHeader(f *codec.Fields, b *WorkerBatch, count int) int {
 	f.Array16((*[16]byte)(&b.Session))
 	f.Uint(&b.Number)
 	codec.Ints(f, &b.At)
-	x.names.fields(f, true)
+	x.dict.fields(f, true)
 	if f.In != nil {
 		return f.In.Count("records", 3)
 	}
@@ -44,104 +46,115 @@ func (x *records) head(f *codec.Fields, b *WorkerBatch, count int) int {
 	return count
 }
 
-// next decodes the next record. The types are those of a WorkerBatch, except that operations are returned as a
-// *registry.Ops. That value and all key slices are reused by the next call.
-func (x *records) next() any {
-	switch first := x.f.In.Byte(); first & 0x0f {
+// decodeNext decodes the next record. It returns one of the record types of WorkerBatch, except that operations are
+// returned as a *registry.Ops to avoid an allocation. That value and all key slices are valid only until the next
+// call.
+func (x *recordCodec) decodeNext() any {
+	switch tag := x.f.In.Byte(); tag & 0x0f {
 	case recOps:
-		x.run = registry.Ops{}
-		x.ops(&x.run)
-		return &x.run
+		x.currentOps = registry.Ops{}
+		x.codeOps(&x.currentOps)
+		return &x.currentOps
 	case recRegister:
-		return read(x.register)
+		return decodeRecord(x.codeRegister)
 	case recDeregister:
-		return read(x.deregister)
+		return decodeRecord(x.codeDeregister)
 	case recSyncStart:
-		return read(x.syncStart)
+		return decodeRecord(x.codeSyncStart)
 	case recSyncBatch:
-		return read(x.syncBatch)
+		return decodeRecord(x.codeSyncBatch)
 	case recSyncEnd:
-		return read(x.syncEnd)
+		return decodeRecord(x.codeSyncEnd)
 	default:
-		x.unknown(first)
+		x.failUnknownTag(tag)
 		return nil
 	}
 }
 
-func read[T any](fields func(*T)) (record T) {
+// decodeRecord returns a new record that the fields function has filled in.
+func decodeRecord[T any](fields func(*T)) (record T) {
 	fields(&record)
 	return record
 }
 
-func (x *records) ops(o *registry.Ops) {
-	evicts := evicts(o.Evict, len(o.Keys))
-	x.tag(recOps, &o.Numbered, &o.Continues, &evicts)
-	x.names.stream(&x.f, &o.Stream)
-	x.at(&o.At)
+// codeOps encodes or decodes a run of admits and evicts. The evict bitmap is omitted if the run has only admits.
+func (x *recordCodec) codeOps(o *registry.Ops) {
+	hasEvicts := anyBitSet(o.Evict, len(o.Keys))
+	x.codeTag(recOps, &o.Numbered, &o.Continues, &hasEvicts)
+	x.dict.codeStream(&x.f, &o.Stream)
+	x.codeTime(&o.At)
 	if o.Numbered {
 		x.f.Int(&o.First)
 	}
-	if n := x.keys(&o.Keys); evicts {
-		x.bitmap(&o.Evict, n)
+	if n := x.codeKeys(&o.Keys); hasEvicts {
+		x.codeEvictBitmap(&o.Evict, n)
 	}
 }
 
-func (x *records) register(g *registry.Registration) {
-	peer := g.PeerInitURL != nil
-	x.tag(recRegister, &g.ByHeartbeat, &peer)
-	x.names.worker(&x.f, &g.WorkerRef)
-	x.at(&g.At)
+// codeRegister encodes or decodes a registration record.
+func (x *recordCodec) codeRegister(g *registry.Registration) {
+	hasPeerURL := g.PeerInitURL != nil
+	x.codeTag(recRegister, &g.ByHeartbeat, &hasPeerURL)
+	x.dict.codeWorker(&x.f, &g.WorkerRef)
+	x.codeTime(&g.At)
 	x.f.Name("ip", &g.IP)
 	x.f.Int(&g.Port)
-	x.f.NameIf(peer, "peer url", &g.PeerInitURL)
+	x.f.NameIf(hasPeerURL, "peer url", &g.PeerInitURL)
 }
 
-func (x *records) deregister(d *Deregistration) {
-	x.tag(recDeregister)
-	x.names.worker(&x.f, &d.WorkerRef)
-	x.at(&d.At)
+// codeDeregister encodes or decodes a deregistration record.
+func (x *recordCodec) codeDeregister(d *Deregistration) {
+	x.codeTag(recDeregister)
+	x.dict.codeWorker(&x.f, &d.WorkerRef)
+	x.codeTime(&d.At)
 }
 
-func (x *records) syncStart(s *registry.SyncStart) {
-	x.sync(recSyncStart, &s.Stream, &s.At, &s.SyncID)
+// codeSyncStart encodes or decodes the record that starts a full sync.
+func (x *recordCodec) codeSyncStart(s *registry.SyncStart) {
+	x.codeSyncHeader(recSyncStart, &s.Stream, &s.At, &s.SyncID)
 	x.f.Int(&s.TotalKeys, &s.BatchCount)
 }
 
-func (x *records) syncBatch(s *registry.SyncBatch) {
-	x.sync(recSyncBatch, &s.Stream, &s.At, &s.SyncID)
+// codeSyncBatch encodes or decodes one batch of keys of a full sync.
+func (x *recordCodec) codeSyncBatch(s *registry.SyncBatch) {
+	x.codeSyncHeader(recSyncBatch, &s.Stream, &s.At, &s.SyncID)
 	x.f.Int(&s.BatchID)
-	x.keys(&s.Keys)
+	x.codeKeys(&s.Keys)
 }
 
-func (x *records) syncEnd(s *registry.SyncEnd) {
-	x.sync(recSyncEnd, &s.Stream, &s.At, &s.SyncID)
+// codeSyncEnd encodes or decodes the record that ends a full sync.
+func (x *recordCodec) codeSyncEnd(s *registry.SyncEnd) {
+	x.codeSyncHeader(recSyncEnd, &s.Stream, &s.At, &s.SyncID)
 	x.f.Int(&s.TotalKeys)
 }
 
-// sync has what the three records of a full sync begin with.
-func (x *records) sync(kind byte, s *registry.StreamRef, at *registry.Micros, id *string) {
-	x.tag(kind)
-	x.names.stream(&x.f, s)
-	x.at(at)
+// codeSyncHeader encodes or decodes the fields that all three full sync records start with.
+func (x *recordCodec) codeSyncHeader(kind byte, s *registry.StreamRef, at *registry.Micros, id *string) {
+	x.codeTag(kind)
+	x.dict.codeStream(&x.f, s)
+	x.codeTime(at)
 	x.f.Name("sync id", id)
 }
 
-// tag has the first byte of a record, which a reader has just passed: its kind, and the flags that it may have.
-func (x *records) tag(kind byte, flags ...*bool) {
+// codeTag encodes or decodes a record's tag byte. When decoding, decodeNext has already consumed the byte, so
+// codeTag only extracts the flags. An unknown flag is an error.
+func (x *recordCodec) codeTag(kind byte, flags ...*bool) {
 	if c := x.f.In; c == nil {
 		x.f.Out = append(x.f.Out, kind|byte(codec.Pack(flags...))<<4)
-	} else if first := c.Data[c.Off-1]; !codec.Unpack(uint64(first>>4), flags...) {
-		x.unknown(first)
+	} else if tag := c.Data[c.Off-1]; !codec.Unpack(uint64(tag>>4), flags...) {
+		x.failUnknownTag(tag)
 	}
 }
 
-func (x *records) unknown(first byte) {
+// failUnknownTag records a decoding error at the tag byte that was just read. The error attributes the tag to a
+// newer build.
+func (x *recordCodec) failUnknownTag(tag byte) {
 	x.f.In.Off--
-	x.f.In.FailNewer("record tag 0x%02x is not known", first)
+	x.f.In.FailNewer("record tag 0x%02x is not known", tag)
 }
 
-// at is a record's time, as the difference from that of the record before.
-func (x *records) at(t *registry.Micros) {
+// codeTime encodes or decodes a record's timestamp as a delta from the previous record's timestamp.
+func (x *recordCodec) codeTime(t *registry.Micros) {
 	if c := x.f.In; c != nil {
 		*t = x.lastAt + registry.Micros(c.Int())
 	} else {
@@ -150,36 +163,38 @@ func (x *records) at(t *registry.Micros) {
 	x.lastAt = *t
 }
 
-// keys returns how many there are.
-func (x *records) keys(all *[]registry.Key) int {
+// codeKeys encodes or decodes a list of keys and returns its length. Decoded keys use x.keyBuf. If x.skipKeys is
+// set, decoding skips the keys and leaves the list unchanged.
+func (x *recordCodec) codeKeys(list *[]registry.Key) int {
 	if c := x.f.In; c != nil {
 		n := c.Count("keys", keyWidth)
 		if raw := c.Bytes(n * keyWidth); !x.skipKeys {
-			keys := slices.Grow(x.scratch[:0], n)[:n]
+			keys := slices.Grow(x.keyBuf[:0], n)[:n]
 			for i := range keys {
 				keys[i] = registry.Key(binary.LittleEndian.Uint64(raw[keyWidth*i : keyWidth*i+keyWidth]))
 			}
-			*all, x.scratch = keys, keys
+			*list, x.keyBuf = keys, keys
 		}
 		return n
 	}
-	n := len(*all)
+	n := len(*list)
 	out := slices.Grow(codec.AppendUint(x.f.Out, uint64(n)), keyWidth*n)
-	for _, k := range *all {
+	for _, k := range *list {
 		out = binary.LittleEndian.AppendUint64(out, uint64(k))
 	}
 	x.f.Out = out
 	return n
 }
 
-// bitmap is one with a bit for each of n operations, at least one of which is set. What is read is not copied.
-func (x *records) bitmap(m *registry.Bitmap, n int) {
+// codeEvictBitmap encodes or decodes the evict bitmap of n operations. At least one bit must be set. A decoded
+// bitmap aliases the entry.
+func (x *recordCodec) codeEvictBitmap(m *registry.Bitmap, n int) {
 	size := (n + 7) / 8
 	if c := x.f.In; c != nil {
 		b := c.Bytes(size)
 		if *m = b; c.Err == nil && n%8 != 0 && b[size-1]>>(n%8) != 0 {
 			c.Fail("evict bitmap has bits beyond operation %d", n)
-		} else if !evicts(b, n) {
+		} else if !anyBitSet(b, n) {
 			c.Fail("evict bitmap is empty")
 		}
 		return
@@ -192,8 +207,8 @@ func (x *records) bitmap(m *registry.Bitmap, n int) {
 	}
 }
 
-// evicts reports whether one of the first n bits is set.
-func evicts(m registry.Bitmap, n int) bool {
+// anyBitSet reports whether any of the first n bits of m is set.
+func anyBitSet(m registry.Bitmap, n int) bool {
 	for i, v := range m[:min(len(m), (n+7)/8)] {
 		if i == n/8 {
 			v &= 1<<(n%8) - 1

@@ -10,10 +10,10 @@ import (
 // RefusedError is the result of an entry that this build cannot apply. The FSM stops
 // there: this entry and all later ones stay unapplied.
 type RefusedError struct {
-	Index   uint64 // in the log; 0 when the entry is not in a log (Check, Decode)
+	Index   uint64 // log index; 0 if the entry is not in a log (Check, Decode)
 	Type    Type
 	Version uint8
-	Unknown bool // written by a newer build, the bytes are whole
+	Unknown bool // true if the entry is intact but was written by a newer build
 	Reason  string
 	advice  string
 }
@@ -30,7 +30,7 @@ func (e *RefusedError) Error() string {
 	return s
 }
 
-// advice is why an entry was refused, as what the operator should do.
+// advice classifies a refused entry. Its value tells the operator how to recover.
 type advice string
 
 const (
@@ -43,18 +43,19 @@ const (
 		"directory"
 )
 
-// refuse says why an entry is refused; at adds which one.
+// refuse returns a RefusedError with a formatted reason. Call withEntry on the error to identify the entry.
 func refuse(a advice, format string, args ...any) *RefusedError {
 	return &RefusedError{Unknown: a == unknown, Reason: fmt.Sprintf(format, args...), advice: string(a)}
 }
 
-func (e *RefusedError) at(index uint64, entry []byte) *RefusedError {
+// withEntry records the log index, type and version of the refused entry in e, and returns e.
+func (e *RefusedError) withEntry(index uint64, entry []byte) *RefusedError {
 	env := envelopeOf(entry)
 	e.Index, e.Type, e.Version = index, env.typ, env.version
 	return e
 }
 
-// refusalOf returns the refusal for a cursor's error, or nil.
+// refusalOf converts the reader's decoding error to a RefusedError. It returns nil if the reader has no error.
 func refusalOf(c *codec.Reader) *RefusedError {
 	switch {
 	case c.Err == nil:
@@ -65,8 +66,8 @@ func refusalOf(c *codec.Reader) *RefusedError {
 	return refuse(damaged, "%v", c.Err)
 }
 
-// Refusal returns the error for which the state machine did not apply an entry, nil if it
-// did. Any other error in its results is about an entry that was applied.
+// Refusal returns the *RefusedError in the result of Apply, or nil if the entry was applied. Any other error in a
+// result comes from an entry that was applied.
 func Refusal(result any) error {
 	var refused *RefusedError
 	if err, ok := result.(error); ok && errors.As(err, &refused) {

@@ -16,16 +16,16 @@ import (
 // built separately and compared with the snapshot's digest. Swapping it in is the last
 // step, after which nothing can fail. The caller closes the source.
 //
-// A snapshot older than the state changes nothing, because the state must not go back.
-// Such a snapshot took a long time to arrive, over a connection that the leader has given
-// up meanwhile, or the leader does not know yet how far this replica is. Raft continues
-// after the snapshot's index, and ApplyBatch skips the entries that it then repeats.
+// A snapshot older than the state changes nothing, because the applied index must never decrease. Such a snapshot
+// can arrive late over a connection that the leader has abandoned, or from a leader that does not yet know this
+// replica's progress. Raft continues after the snapshot's index, and ApplyBatch skips the entries that it then
+// repeats.
 func (f *FSM) Restore(source io.ReadCloser) error {
 	if f.failure != nil {
 		return fmt.Errorf("cannot restore a snapshot into a stopped state machine: %w", f.failure)
 	}
-	r := newReading(&f.opts)
-	if err := r.all(source); err != nil {
+	r := newSnapshotReader(&f.opts)
+	if err := r.readAll(source); err != nil {
 		return err
 	}
 	if r.Index < f.index {
@@ -35,7 +35,7 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	f.mu.Lock()
 	f.install(r)
 	f.index, f.term = r.Index, r.Term
-	f.incoming = nil // no snapshot is taken while there is one
+	f.incoming = nil // snapshots are never taken while a backup is being received
 	f.counts.Restores++
 	f.mu.Unlock()
 	f.applied.Publish(f.index)
@@ -43,55 +43,57 @@ func (f *FSM) Restore(source io.ReadCloser) error {
 	return nil
 }
 
-// install makes the state that was read the current one. The caller holds mu.
-func (f *FSM) install(r *reading) {
+// install makes the state that r has loaded the current state. The caller must hold f.mu.
+func (f *FSM) install(r *snapshotReader) {
 	f.registry.Store(r.reg)
 	for _, install := range r.installs {
 		install()
 	}
 }
 
-// Contents is what a snapshot says of itself.
+// Contents summarizes a snapshot.
 type Contents struct {
-	Level       int
-	Index, Term uint64
+	Level       int    // format level
+	Index, Term uint64 // log index and term of the last entry included
 	Digest      registry.Digest
-	Keys        uint64
-	Size        int64
-	State       *registry.State // all but the keys
-	Planes      map[uint8]int64 // bytes of each plane's state
+	Keys        uint64          // number of distinct keys in the registry's index
+	Size        int64           // size of the snapshot in bytes
+	State       *registry.State // the registry's state without its keys
+	Planes      map[uint8]int64 // plane number -> size of the plane's state in bytes
 }
 
 // Scan reads a snapshot to its end and checks everything but its digest: each section's checksum,
 // that none is missing, and that nothing follows. It needs no memory for the keys.
 func Scan(source io.Reader) (Contents, error) {
-	r := newReading(nil)
-	err := r.all(source)
+	r := newSnapshotReader(nil)
+	err := r.readAll(source)
 	return r.Contents, err
 }
 
-// reading is a snapshot that is being read, from a file or from the steps of a Replace. Its contents are complete once
-// it has ended; until then, Size is that of what has been read.
-type reading struct {
+// snapshotReader incrementally decodes a snapshot from a file or from the steps of a Replace. A part is the header
+// or one section. Contents is complete only after the end section. Until then, Size counts the bytes decoded so
+// far.
+type snapshotReader struct {
 	Contents
-	pending bytes.Buffer // has come, and has not been read
-	parts   int          // that have been read: the header, and sections
-	ended   bool
-	state   []byte // of the state sections, until another one comes
+	pending bytes.Buffer // bytes received but not yet decoded
+	parts   int          // number of parts decoded
+	ended   bool         // true after the end section
+	state   []byte       // payloads of the state sections, buffered until another section type follows
 
-	opts    *Options         // nil to build nothing
-	loader  *registry.Loader // made when the state is complete
-	planes  []PlaneLoader    // as in opts
-	keys    uint64
-	holders []uint32 // scratch
+	opts    *Options         // nil if the snapshot is only validated, not loaded
+	loader  *registry.Loader // created after the last state section
+	planes  []PlaneLoader    // parallel to opts.Planes
+	keys    uint64           // number of keys loaded
+	holders []uint32         // reused buffer for the holders of one key
 
-	// Once it has ended.
+	// Set after the end section.
 	reg      *registry.Registry
-	installs []func() // of the planes
+	installs []func() // the install function of each plane
 }
 
-func newReading(opts *Options) *reading {
-	r := &reading{opts: opts, Contents: Contents{Planes: map[uint8]int64{}}}
+// newSnapshotReader returns a reader that loads a new state with opts. If opts is nil, the reader only validates.
+func newSnapshotReader(opts *Options) *snapshotReader {
+	r := &snapshotReader{opts: opts, Contents: Contents{Planes: map[uint8]int64{}}}
 	if opts != nil {
 		for _, p := range opts.Planes {
 			r.planes = append(r.planes, p.Loader())
@@ -100,40 +102,41 @@ func newReading(opts *Options) *reading {
 	return r
 }
 
-// all reads a source to its end. It holds one section at a time.
-func (r *reading) all(source io.Reader) error {
+// readAll decodes a whole snapshot from source. It buffers one section at a time.
+func (r *snapshotReader) readAll(source io.Reader) error {
 	for {
-		_, err := io.CopyN(&r.pending, source, int64(r.wanted()-r.pending.Len()))
+		_, err := io.CopyN(&r.pending, source, int64(r.nextPartSize()-r.pending.Len()))
 		switch {
 		case err != nil && !errors.Is(err, io.EOF):
-			return r.fault(err)
+			return r.wrapError(err)
 		case err != nil || r.ended:
-			return r.complete()
+			return r.checkComplete()
 		}
-		if err := r.advance(); err != nil {
+		if err := r.readBuffered(); err != nil {
 			return err
 		}
 	}
 }
 
-// wanted returns the size of the next part, as far as what is pending shows it.
-func (r *reading) wanted() int {
+// nextPartSize returns the number of bytes needed to decode the next part. Until a section's header is buffered,
+// that is the size of the header.
+func (r *snapshotReader) nextPartSize() int {
 	switch b := r.pending.Bytes(); {
 	case r.parts == 0:
 		return snapshotHeaderSize
-	case len(b) < sectionHeaderSize || sectionLength(b) > maxSection: // which is refused by its header
+	case len(b) < sectionHeaderSize || sectionLength(b) > maxSection: // openSection rejects an oversized one
 		return sectionHeaderSize
 	default:
 		return sectionHeaderSize + int(sectionLength(b))
 	}
 }
 
-// advance reads all parts that are pending whole.
-func (r *reading) advance() error {
-	for !r.ended && r.pending.Len() >= r.wanted() {
-		part := r.pending.Next(r.wanted())
-		if err := r.read(part); err != nil {
-			return r.fault(err)
+// readBuffered decodes all parts that are completely buffered in r.pending.
+func (r *snapshotReader) readBuffered() error {
+	for !r.ended && r.pending.Len() >= r.nextPartSize() {
+		part := r.pending.Next(r.nextPartSize())
+		if err := r.readPart(part); err != nil {
+			return r.wrapError(err)
 		}
 		r.parts++
 		r.Size += int64(len(part))
@@ -141,24 +144,25 @@ func (r *reading) advance() error {
 	return nil
 }
 
-// complete returns an error if the snapshot has not come to its end, or goes on after it.
-func (r *reading) complete() error {
+// checkComplete returns an error if the snapshot is truncated or has data after its end section.
+func (r *snapshotReader) checkComplete() error {
 	switch {
 	case !r.ended:
-		return r.fault(fmt.Errorf("cut off after %d of %d bytes: %w", r.pending.Len(), r.wanted(), io.ErrUnexpectedEOF))
+		return r.wrapError(fmt.Errorf("cut off after %d of %d bytes: %w",
+			r.pending.Len(), r.nextPartSize(), io.ErrUnexpectedEOF))
 	case r.pending.Len() > 0:
-		return r.fault(errors.New("bytes after the end section"))
+		return r.wrapError(errors.New("bytes after the end section"))
 	}
 	return nil
 }
 
-// fault adds the position to err.
-func (r *reading) fault(err error) error {
+// wrapError returns err as a *SnapshotError with the current section number and offset.
+func (r *snapshotReader) wrapError(err error) error {
 	return &SnapshotError{Section: r.parts, Offset: r.Size, Err: err}
 }
 
-// read reads the header, or a section.
-func (r *reading) read(part []byte) (err error) {
+// readPart verifies and decodes the snapshot header or one section. It converts a panic to an error.
+func (r *snapshotReader) readPart(part []byte) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("bug: panic while restoring: %v\n%s", p, debug.Stack())
@@ -171,15 +175,16 @@ func (r *reading) read(part []byte) (err error) {
 	if err != nil {
 		return err
 	}
-	if err := r.section(typ, payload); err != nil {
+	if err := r.readSection(typ, payload); err != nil {
 		return fmt.Errorf("%v section: %w", typ, err)
 	}
 	return nil
 }
 
-func (r *reading) section(typ sectionType, payload []byte) error {
+// readSection decodes the payload of a section whose checksum has been verified.
+func (r *snapshotReader) readSection(typ sectionType, payload []byte) error {
 	switch {
-	case typ >= sectionIgnorable: // a newer build's, safe to skip
+	case typ >= sectionIgnorable: // an optional section from a newer build
 		return nil
 	case typ == sectionState && r.State != nil:
 		return errors.New("state after keys")
@@ -187,7 +192,7 @@ func (r *reading) section(typ sectionType, payload []byte) error {
 		r.state = append(r.state, payload...)
 		return nil
 	}
-	if err := r.endState(); err != nil {
+	if err := r.finishState(); err != nil {
 		return fmt.Errorf("state before it: %w", err)
 	}
 	switch typ {
@@ -196,13 +201,14 @@ func (r *reading) section(typ sectionType, payload []byte) error {
 	case sectionPlane:
 		return r.addPlane(payload)
 	case sectionEnd:
-		return r.end(payload)
+		return r.readEndSection(payload)
 	}
 	return fmt.Errorf("this build does not know %v: use a newer build", typ)
 }
 
-// endState is called at each section that is not state.
-func (r *reading) endState() (err error) {
+// finishState decodes the buffered state sections and creates the registry loader. Only the first call has an
+// effect.
+func (r *snapshotReader) finishState() (err error) {
 	if r.State != nil {
 		return nil
 	}
@@ -214,7 +220,8 @@ func (r *reading) endState() (err error) {
 	return errors.Join(c.Err, err)
 }
 
-func (r *reading) addKeys(payload []byte) error {
+// addKeys loads the keys and holders of a keys section into the new registry.
+func (r *snapshotReader) addKeys(payload []byte) error {
 	if r.opts == nil {
 		return nil
 	}
@@ -236,8 +243,8 @@ func (r *reading) addKeys(payload []byte) error {
 	return nil
 }
 
-// addPlane reads a plane's number and a part of its state.
-func (r *reading) addPlane(payload []byte) error {
+// addPlane passes the payload of a plane section to the loader of the plane that its first byte identifies.
+func (r *snapshotReader) addPlane(payload []byte) error {
 	if len(payload) == 0 {
 		return errors.New("no plane")
 	}
@@ -251,11 +258,11 @@ func (r *reading) addPlane(payload []byte) error {
 	return fmt.Errorf("this build does not know plane %d: use a newer build", payload[0])
 }
 
-// end checks by the counts that nothing is missing.
-func (r *reading) end(payload []byte) error {
+// readEndSection verifies the section and key counts and, if a state is being loaded, finishes it.
+func (r *snapshotReader) readEndSection(payload []byte) error {
 	c := codec.Reader{Data: payload}
 	var want uint64
-	r.last(&codec.Fields{In: &c}, &want)
+	r.codeEndSection(&codec.Fields{In: &c}, &want)
 	c.End()
 	switch sections := uint64(r.parts - 1); {
 	case c.Err != nil:
@@ -273,7 +280,7 @@ func (r *reading) end(payload []byte) error {
 }
 
 // finish builds the state, and compares its digest with the snapshot's.
-func (r *reading) finish() (err error) {
+func (r *snapshotReader) finish() (err error) {
 	if r.reg, err = r.loader.Finish(); err != nil {
 		return err
 	}
@@ -282,12 +289,12 @@ func (r *reading) finish() (err error) {
 		return fmt.Errorf("digest %v of what was loaded, and %v of its state: it contradicts itself", built, state)
 	}
 	for i, p := range r.opts.Planes {
-		own, install, err := r.planes[i].Finish()
+		planeDigest, install, err := r.planes[i].Finish()
 		if err != nil {
 			return fmt.Errorf("plane %d: %w", p.Number(), err)
 		}
 		if _, hadSections := r.Planes[p.Number()]; hadSections {
-			built = withPlane(built, p.Number(), own)
+			built = chainPlaneDigest(built, p.Number(), planeDigest)
 		}
 		r.installs = append(r.installs, install)
 	}

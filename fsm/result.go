@@ -9,22 +9,20 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// BatchResult is the result of applying a worker batch. A duplicate was applied before,
-// under the same session and number: it changes nothing, and its results were returned
-// the first time.
+// BatchResult is the result of applying a worker batch. A batch is a duplicate if a batch with the same session and
+// number was applied before. A duplicate changes nothing and has no record results.
 type BatchResult struct {
 	Duplicate bool
-	Records   []RecordResult // by the record numbers that Batch returned; nil for a duplicate
+	Records   []RecordResult // indexed by the record numbers that Batch returned; nil for a duplicate
 }
 
-// RecordResult is the registry's answer to one record; the record's kind says
-// which field holds it.
+// RecordResult is the result of applying one record of a worker batch. Only the field for the record's kind is set.
 type RecordResult struct {
 	Register     registry.RegisterResult
 	Ops          registry.OpsResult
 	SyncStart    registry.SyncStartResult
-	Sync         registry.SyncResult // of a SyncBatch or SyncEnd
-	Deregistered bool                // the worker was known
+	Sync         registry.SyncResult // result of a SyncBatch or SyncEnd record
+	Deregistered bool                // true if a Deregistration found the worker
 }
 
 // The rest of this file encodes results for the replica that forwarded an entry to the
@@ -34,26 +32,27 @@ type RecordResult struct {
 const ResultVersion = 1
 
 const (
-	// MaxResult bounds an encoded result: maxTexts texts, and four bytes for each
-	// record of the largest entry.
+	// MaxResult is the maximum size in bytes of an encoded result. It leaves room for maxTexts messages, plus four
+	// bytes for each record of the largest entry.
 	MaxResult = 1 << 20
 
-	// maxTexts bounds the different texts of one result: a batch of refused records
-	// must not be answered with many times its size.
+	// maxTexts is the maximum number of distinct rejection messages in one result. Without a limit, the result of a
+	// batch of rejected records could be many times larger than the batch.
 	maxTexts = 256
-	// moreTexts stands for the texts beyond maxTexts.
-	moreTexts = "refused; this batch has too many different reasons to list them all"
+	// overflowText replaces the messages that do not fit into maxTexts.
+	overflowText = "refused; this batch has too many different reasons to list them all"
 
-	resultBatch   = 1
-	resultError   = 2 // any error: its words
+	// Result kinds, stored in the byte after the version.
+	resultBatch   = 1 // a BatchResult
+	resultError   = 2 // any other error, as its message
 	resultRefused = 3 // a RefusedError
 	resultPlane   = 4 // a PlaneResult
 )
 
-// RemoteError is an error that another replica returned: its text, and the RefusedError
-// in it, if there was one (errors.As finds it).
+// RemoteError is an error that another replica returned. If the original error wrapped a RefusedError, errors.As
+// finds that RefusedError here too.
 type RemoteError struct {
-	Words   string
+	Words   string // the original error's message
 	refused error
 }
 
@@ -82,8 +81,8 @@ func AppendResult(dst []byte, result any) ([]byte, error) {
 	return dst[:len(dst)-1], fmt.Errorf("bug: a result of type %T has no encoding", result)
 }
 
-// DecodeResult reads a result: a BatchResult, a PlaneResult or a *RemoteError. It shares no memory
-// with its bytes.
+// DecodeResult decodes the output of AppendResult into a BatchResult, a PlaneResult or a *RemoteError. The result
+// shares no memory with b.
 func DecodeResult(b []byte) (any, error) {
 	if len(b) > MaxResult {
 		return nil, fmt.Errorf("result of %d bytes, limit %d", len(b), MaxResult)
@@ -114,6 +113,7 @@ func DecodeResult(b []byte) (any, error) {
 	return result, nil
 }
 
+// fields encodes or decodes the error as part of a result.
 func (e *RefusedError) fields(f *codec.Fields) {
 	f.Byte((*uint8)(&e.Type))
 	f.Byte(&e.Version)
@@ -123,15 +123,18 @@ func (e *RefusedError) fields(f *codec.Fields) {
 	f.Text("advice", &e.advice)
 }
 
-// appendBatchResult writes the records' texts before them, each once.
+// appendBatchResult appends the duplicate flag, a table of the distinct rejection messages, and the record results,
+// which refer to the messages by index.
 func appendBatchResult(dst []byte, r BatchResult) []byte {
 	var texts codec.Table[string]
 	records := codec.Fields{Out: codec.AppendUint(make([]byte, 0, len(r.Records)+8), uint64(len(r.Records)))}
-	for i := range r.Records { // not codec.List, which gives way to others: a replica waits for this
+	// Avoid codec.List here: it yields the processor periodically, and the forwarding replica is waiting for this
+	// result.
+	for i := range r.Records {
 		r.Records[i].fields(&records, &texts)
 	}
 	if len(texts.All) >= maxTexts {
-		texts.All = append(texts.All[:maxTexts-1], moreTexts)
+		texts.All = append(texts.All[:maxTexts-1], overflowText)
 	}
 	f := codec.Fields{Out: dst}
 	f.Flags(&r.Duplicate)
@@ -139,6 +142,7 @@ func appendBatchResult(dst []byte, r BatchResult) []byte {
 	return append(f.Out, records.Out...)
 }
 
+// readBatchResult decodes the output of appendBatchResult. Errors are recorded in c.
 func readBatchResult(c *codec.Reader) (r BatchResult) {
 	var texts codec.Table[string]
 	f := codec.Fields{In: c}
@@ -159,12 +163,13 @@ func readBatchResult(c *codec.Reader) (r BatchResult) {
 	return r
 }
 
-// fields begin with a number that has a bit for each part that is not zero, the frequent ones in its first byte. The
-// texts and numbers among them follow.
+// fields encodes or decodes a record result. The encoding starts with a presence bitmap, a varint with one bit for
+// each field that is not zero. The most common fields have the lowest bits, so the bitmap usually takes one byte.
+// The values of the string and integer fields that are present follow. Strings are encoded as indexes into texts.
 func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
-	var bits uint64
+	var bitmap uint64
 	if f.In != nil {
-		if bits = f.In.Uint(); bits == 0 { // nearly all are empty
+		if bitmap = f.In.Uint(); bitmap == 0 { // nearly all record results are empty
 			return
 		}
 	} else if *r == (RecordResult{}) {
@@ -173,26 +178,26 @@ func (r *RecordResult) fields(f *codec.Fields, texts *codec.Table[string]) {
 	}
 	opsRefused, registerRefused, startRefused := r.Ops.Refused != "", r.Register.Refused != "", r.SyncStart.Reason != ""
 	late := r.Ops.Late > 0
-	parts := []*bool{
+	present := []*bool{
 		&r.Ops.Gap, &r.Ops.Unknown, &opsRefused, &r.Register.Known, &registerRefused, &r.SyncStart.Accepted,
 		&startRefused, &r.Sync.Ignored, &r.Sync.Complete, &r.Deregistered, &late,
 	}
 	if f.In == nil {
-		f.Out = codec.AppendUint(f.Out, codec.Pack(parts...))
-	} else if !codec.Unpack(bits, parts...) {
-		f.In.Fail("result bits %x, this build knows %d", bits, len(parts))
+		f.Out = codec.AppendUint(f.Out, codec.Pack(present...))
+	} else if !codec.Unpack(bitmap, present...) {
+		f.In.Fail("result bits %x, this build knows %d", bitmap, len(present))
 	}
-	text := func(has bool, s *string) {
-		if has && f.In != nil {
+	codeText := func(isPresent bool, s *string) {
+		if isPresent && f.In != nil {
 			codec.Ref(f, "text", texts, s)
-		} else if has {
-			at, _ := texts.Place(codec.CutText(*s))
-			f.Out = codec.AppendUint(f.Out, min(at, maxTexts-1)) // the last is moreTexts
+		} else if isPresent {
+			index, _ := texts.Place(codec.CutText(*s))
+			f.Out = codec.AppendUint(f.Out, min(index, maxTexts-1)) // the last index is overflowText
 		}
 	}
-	text(opsRefused, &r.Ops.Refused)
-	text(registerRefused, &r.Register.Refused)
-	text(startRefused, &r.SyncStart.Reason)
+	codeText(opsRefused, &r.Ops.Refused)
+	codeText(registerRefused, &r.Register.Refused)
+	codeText(startRefused, &r.SyncStart.Reason)
 	if late {
 		f.Small("late operations", MaxEntry/keyWidth, &r.Ops.Late)
 	}

@@ -154,7 +154,7 @@ func TestResult_TextsAreBounded(t *testing.T) {
 	for i := range got.Records {
 		want := r.Records[i].Ops.Refused[:MaxText]
 		if i >= maxTexts-1 {
-			want = moreTexts
+			want = overflowText
 		}
 		if got.Records[i].Ops.Refused != want {
 			t.Fatalf("record %d: %.40q, want %.40q", i, got.Records[i].Ops.Refused, want)

@@ -24,9 +24,9 @@ const (
 	sectionHeaderSize  = 1 + 4 + 4         // type, length, CRC32C over type, length and payload
 
 	// maxSection limits the size of a section, and thereby what a reader allocates before
-	// it has verified a checksum. Writers end a section at cutSection.
-	maxSection = 1 << 20
-	cutSection = 256 << 10
+	// it has verified a checksum. Writers start a new section when the payload reaches targetSectionSize.
+	maxSection        = 1 << 20
+	targetSectionSize = 256 << 10
 )
 
 // sectionType says what a section holds. As with entries, a reader skips an unknown type
@@ -55,7 +55,7 @@ func (t sectionType) String() string {
 	return fmt.Sprintf("type %d", uint8(t))
 }
 
-// appendHeader writes what precedes the sections.
+// appendHeader appends the snapshot header, which precedes all sections.
 func (c *Contents) appendHeader(dst []byte) []byte {
 	at := len(dst)
 	dst = append(dst, snapshotMagic...)
@@ -65,65 +65,70 @@ func (c *Contents) appendHeader(dst []byte) []byte {
 	return binary.LittleEndian.AppendUint32(dst, crc32.Checksum(dst[at:], castagnoli))
 }
 
-// last has the last section, which proves that nothing is missing: how many came before it, the keys, and the digest.
-func (c *Contents) last(f *codec.Fields, sections *uint64) {
+// codeEndSection encodes or decodes the payload of the end section: the number of preceding sections, the number of
+// keys, and the digest. A reader uses these values to verify that the snapshot is complete.
+func (c *Contents) codeEndSection(f *codec.Fields, sections *uint64) {
 	f.Uint(sections, &c.Keys)
 	f.Array16((*[16]byte)(&c.Digest))
 }
 
-// sectionWriter writes sections; the first error sticks.
+// sectionWriter buffers and writes snapshot sections. After the first error, it writes nothing more.
 type sectionWriter struct {
 	w        io.Writer
 	buf      []byte // header and payload of the section being built
-	sections uint64
+	sections uint64 // number of sections written
 	err      error
 }
 
 func newSectionWriter(w io.Writer) *sectionWriter {
-	return &sectionWriter{w: w, buf: make([]byte, sectionHeaderSize, sectionHeaderSize+cutSection+cutSection/4)}
+	return &sectionWriter{
+		w:   w,
+		buf: make([]byte, sectionHeaderSize, sectionHeaderSize+targetSectionSize+targetSectionSize/4),
+	}
 }
 
-// size is the payload so far.
-func (s *sectionWriter) size() int { return len(s.buf) - sectionHeaderSize }
+// payloadSize returns the number of payload bytes buffered for the current section.
+func (s *sectionWriter) payloadSize() int { return len(s.buf) - sectionHeaderSize }
 
 // flush writes the payload in buf as a section, and empties buf.
 func (s *sectionWriter) flush(t sectionType) {
-	size := s.size()
+	size := s.payloadSize()
 	if s.err == nil && size > maxSection {
 		s.err = fmt.Errorf("bug: %s section of %d bytes, limit %d", t, size, maxSection)
 	}
 	if s.err == nil {
 		s.buf[0] = byte(t)
 		binary.LittleEndian.PutUint32(s.buf[1:], uint32(size))
-		binary.LittleEndian.PutUint32(s.buf[5:], sectionSum(s.buf[:5], s.buf[sectionHeaderSize:]))
+		binary.LittleEndian.PutUint32(s.buf[5:], sectionChecksum(s.buf[:5], s.buf[sectionHeaderSize:]))
 		_, s.err = s.w.Write(s.buf)
 		s.sections++
 	}
 	s.buf = s.buf[:sectionHeaderSize]
 }
 
-// write adds data to sections of a type, however much it is, and ends each that is full. They all begin with
-// the same bytes.
-func (s *sectionWriter) write(t sectionType, data []byte, begin ...byte) {
+// write appends data to the current section, flushing full sections of type t and starting new ones as needed. The
+// payload of each new section starts with prefix.
+func (s *sectionWriter) write(t sectionType, data []byte, prefix ...byte) {
 	for len(data) > 0 && s.err == nil {
-		if s.size() == 0 {
-			s.buf = append(s.buf, begin...)
+		if s.payloadSize() == 0 {
+			s.buf = append(s.buf, prefix...)
 		}
-		n := min(len(data), cutSection-s.size())
-		if s.buf, data = append(s.buf, data[:n]...), data[n:]; s.size() >= cutSection {
+		n := min(len(data), targetSectionSize-s.payloadSize())
+		if s.buf, data = append(s.buf, data[:n]...), data[n:]; s.payloadSize() >= targetSectionSize {
 			s.flush(t)
 		}
 	}
 }
 
-// end ends a section that has begun.
-func (s *sectionWriter) end(t sectionType) {
-	if s.size() > 0 {
+// flushIfNotEmpty writes the buffered payload, if there is any, as a section of type t.
+func (s *sectionWriter) flushIfNotEmpty(t sectionType) {
+	if s.payloadSize() > 0 {
 		s.flush(t)
 	}
 }
 
-func sectionSum(head, payload []byte) uint32 {
+// sectionChecksum returns the CRC32C of a section's type and length (head), followed by its payload.
+func sectionChecksum(head, payload []byte) uint32 {
 	return crc32.Update(crc32.Checksum(head, castagnoli), castagnoli, payload)
 }
 
@@ -144,7 +149,7 @@ func (e *SnapshotError) Error() string {
 
 func (e *SnapshotError) Unwrap() error { return e.Err }
 
-// readHeader is the reverse of appendHeader.
+// readHeader validates a snapshot header and sets c.Level, c.Index and c.Term from it.
 func (c *Contents) readHeader(b []byte) error {
 	body, want := b[:snapshotHeaderSize-4], binary.LittleEndian.Uint32(b[snapshotHeaderSize-4:])
 	switch sum := crc32.Checksum(body, castagnoli); {
@@ -164,7 +169,7 @@ func (c *Contents) readHeader(b []byte) error {
 	return nil
 }
 
-// sectionLength is the length of the payload, as a section's header says.
+// sectionLength returns the payload length that a section header declares.
 func sectionLength(header []byte) uint32 { return binary.LittleEndian.Uint32(header[1:]) }
 
 // openSection checks a section, and returns its type and payload.
@@ -173,7 +178,7 @@ func openSection(b []byte) (sectionType, []byte, error) {
 		return 0, nil, fmt.Errorf("%d bytes, limit %d", length, maxSection)
 	}
 	payload, want := b[sectionHeaderSize:], binary.LittleEndian.Uint32(b[5:])
-	if sum := sectionSum(b[:5], payload); sum != want {
+	if sum := sectionChecksum(b[:5], payload); sum != want {
 		return 0, nil, fmt.Errorf("checksum %08x, want %08x", sum, want)
 	}
 	return sectionType(b[0]), payload, nil

@@ -15,9 +15,10 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Snapshot captures the current state; Persist writes it while entries go on. A stopped
-// FSM returns an error: raft would trim the log up to an index that the state has not
-// reached. So it does while a backup replaces the state, of which only the log has the beginning.
+// Snapshot captures the current state, which Persist then writes while further entries are applied.
+//
+// Snapshot fails if the FSM has stopped, because raft would truncate the log up to an index that was never applied.
+// It also fails while a backup is being received, because the part received so far is stored only in the log.
 func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 	if f.failure != nil {
 		return nil, fmt.Errorf("cannot take a snapshot of a stopped state machine: %w", f.failure)
@@ -31,19 +32,20 @@ func (f *FSM) Snapshot() (raft.FSMSnapshot, error) {
 }
 
 // snapshot is the state at one index. Raft calls Persist and Release on its snapshot
-// goroutine, beside Apply.
+// goroutine, concurrently with Apply.
 type snapshot struct {
-	Contents // Keys are those written so far
+	Contents // Contents.Keys counts the keys written so far
 	reg      *registry.Snapshot
-	planes   []capturedPlane // those that have a state
+	planes   []capturedPlane // omits planes that are in their initial state
 }
 
+// capturedPlane is a plane's captured state together with the plane's number.
 type capturedPlane struct {
 	number uint8
 	PlaneState
 }
 
-// capture is called with mu held.
+// capture returns a point-in-time view of the registry and the planes. The caller must hold f.mu.
 func (f *FSM) capture() *snapshot {
 	reg := f.Registry()
 	s := &snapshot{Contents: Contents{Level: reg.Level(), Index: f.index, Term: f.term}, reg: reg.Snapshot()}
@@ -55,18 +57,18 @@ func (f *FSM) capture() *snapshot {
 	return s
 }
 
-// digest returns that of the whole state. Without planes it is the registry's.
+// digest returns the combined digest of the registry and the captured planes.
 func (s *snapshot) digest() registry.Digest {
 	d := s.reg.Digest()
 	for _, p := range s.planes {
-		d = withPlane(d, p.number, p.Digest())
+		d = chainPlaneDigest(d, p.number, p.Digest())
 	}
 	return d
 }
 
-// yieldAfter is after how many keys Persist gives way, some 0.1 ms: Go would let it run for 10 ms while
-// an entry waits for a processor.
-const yieldAfter = 1024
+// keysPerYield is the number of keys, about 0.1 ms of work, after which Persist yields the processor. Otherwise the
+// Go scheduler would let Persist run for 10 ms while Apply waits for a processor.
+const keysPerYield = 1024
 
 // Persist writes the snapshot and closes the sink, or cancels it and returns an error.
 // After an unreported error, raft would trim the log although the snapshot is missing.
@@ -81,8 +83,9 @@ func (s *snapshot) Persist(sink raft.SnapshotSink) error {
 	return nil
 }
 
-// Release frees what the registry and the planes keep for the snapshot. With many keys, these are tens of
-// megabytes, which the collector would find minutes later if nothing else happens.
+// Release frees the memory that the registry and the planes retain for the snapshot. For a large snapshot this is
+// tens of megabytes, so Release forces a garbage collection. An idle process would otherwise keep the memory for
+// minutes.
 func (s *snapshot) Release() {
 	s.reg.Release()
 	for _, p := range s.planes {
@@ -108,18 +111,18 @@ func (s *snapshot) write(w io.Writer) (err error) {
 	out := newSectionWriter(w)
 	state := s.reg.State()
 	out.write(sectionState, appendState(nil, &state))
-	out.end(sectionState)
+	out.flushIfNotEmpty(sectionState)
 	for shard := range s.reg.Shards() {
 		s.reg.Shard(shard, func(k registry.Key, holders []uint32) {
-			if s.Keys++; s.Keys%yieldAfter == 0 {
+			if s.Keys++; s.Keys%keysPerYield == 0 {
 				runtime.Gosched()
 			}
 			out.buf = appendKey(out.buf, k, holders)
-			if out.size() >= cutSection {
+			if out.payloadSize() >= targetSectionSize {
 				out.flush(sectionKeys)
 			}
 		})
-		if out.end(sectionKeys); out.err != nil {
+		if out.flushIfNotEmpty(sectionKeys); out.err != nil {
 			return out.err
 		}
 	}
@@ -129,16 +132,17 @@ func (s *snapshot) write(w io.Writer) (err error) {
 				return out.err
 			}
 		}
-		out.end(sectionPlane)
+		out.flushIfNotEmpty(sectionPlane)
 	}
 	s.Digest = s.digest()
 	f := codec.Fields{Out: out.buf}
-	s.last(&f, &out.sections)
+	s.codeEndSection(&f, &out.sections)
 	out.buf = f.Out
 	out.flush(sectionEnd)
 	return out.err
 }
 
+// appendKey appends one item of a keys section: the key, the number of holders, and the holders.
 func appendKey(dst []byte, k registry.Key, holders []uint32) []byte {
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(k))
 	dst = codec.AppendUint(dst, uint64(len(holders)))
@@ -148,12 +152,14 @@ func appendKey(dst []byte, k registry.Key, holders []uint32) []byte {
 	return dst
 }
 
-// The state sections have registry.State, which is everything in a registry except its index, by the list of its
-// fields and not by reflection: a reader must not allocate according to a damaged length (DESIGN.md, D4).
+// The state sections hold a registry.State, which is all of a registry except its index. The state is encoded by
+// explicit field lists instead of reflection, so that a corrupt length cannot cause a large allocation.
 
-// stateVersion is in front of a state of registry.Level1. The level says which fields the others have.
+// stateVersion precedes the encoded state at registry.Level1. At higher levels, the level itself determines the
+// fields.
 const stateVersion = 3
 
+// appendState appends the encoding of s for the format level s.Level.
 func appendState(b []byte, s *registry.State) []byte {
 	if s.Level <= registry.Level1 {
 		b = codec.AppendUint(b, stateVersion)
@@ -163,8 +169,8 @@ func appendState(b []byte, s *registry.State) []byte {
 	return f.Out
 }
 
-// readState reads a state of the level in the snapshot's header. Strings have no length limit of their own here:
-// everything that the registry held must come back.
+// readState decodes a state at the format level given in the snapshot's header. The usual string length limits do
+// not apply, because every string that the registry held must be restorable.
 func readState(c *codec.Reader, level int) *registry.State {
 	if level == registry.Level1 {
 		if version := c.Uint(); c.Err == nil && version != stateVersion {

@@ -464,7 +464,7 @@ func TestSnapshot_CutsSections(t *testing.T) {
 	snapshot := persist(t, f)
 	states, keys := 0, 0
 	for _, s := range sections(snapshot)[1:] {
-		if len(s) > sectionHeaderSize+cutSection+1000 {
+		if len(s) > sectionHeaderSize+targetSectionSize+1000 {
 			t.Errorf("section of %d bytes", len(s))
 		}
 		switch sectionType(s[0]) {
@@ -532,13 +532,13 @@ type snapshotEnd struct {
 }
 
 func readEnd(c *codec.Reader) (e snapshotEnd) {
-	e.last(&codec.Fields{In: c}, &e.sections)
+	e.codeEndSection(&codec.Fields{In: c}, &e.sections)
 	c.End()
 	return e
 }
 
 func appendEnd(dst []byte, e snapshotEnd) []byte {
 	f := codec.Fields{Out: dst}
-	e.last(&f, &e.sections)
+	e.codeEndSection(&f, &e.sections)
 	return f.Out
 }

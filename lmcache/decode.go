@@ -49,7 +49,7 @@ func Decode(frame []byte) (Message, error) {
 // message reads the only message of the frame. It returns the concrete error type, so the
 // caller must not convert a nil *DecodeError to an error.
 func (r *reader) message() (Message, *DecodeError) {
-	n := r.pairs()
+	n := r.mapLen()
 	name := r.findTag(n)
 	mt, ok := typeByName[string(name)]
 	switch {
@@ -85,7 +85,7 @@ func (r *reader) findTag(n int) []byte {
 		if string(r.strBytes()) == "type" {
 			tag := r.strBytes()
 			if r.err != nil {
-				r.err.within("type")
+				r.err.prependPath("type")
 			}
 			return tag
 		}
@@ -154,8 +154,8 @@ func ReasonOf(err error) Reason {
 	return ""
 }
 
-// within prepends a level to the error's path: name is a field or "[index]".
-func (e *DecodeError) within(name string) {
+// prependPath prepends a segment to the error's path. name is a field name or "[index]".
+func (e *DecodeError) prependPath(name string) {
 	switch {
 	case e.Field == "":
 		e.Field = name
@@ -166,8 +166,8 @@ func (e *DecodeError) within(name string) {
 	}
 }
 
-// maxQuoted limits how much of a frame an error text repeats: such texts go into logs and
-// answers, and anybody can send a frame.
+// maxQuoted limits how much of a frame an error text repeats: error texts go into logs and responses, and frames
+// are untrusted.
 const maxQuoted = 48
 
 // quoted renders bytes of the frame for an error text.

@@ -36,13 +36,14 @@ func (r *reader) key() Key {
 	return 0
 }
 
-// signsOf returns what an integer key says about its hash. lead is its first byte: of the integers with
-// bit 63, unsigned ones have 0xcf, and negative ones more. Nearly every key passes here, so nothing branches.
+// signsOf returns the Signs of an integer key. lead is the key's MessagePack format byte. If bit 63 is set, the
+// format 0xcf means unsigned and any higher format means negative. The function is branch-free because it runs for
+// nearly every key.
 func signsOf(bits uint64, lead byte) Signs { return Signs(bits>>63) << ((lead - 0xd0) >> 7) }
 
 // keys reads an array of keys. An empty one becomes nil.
 func (r *reader) keys() []Key {
-	n := r.array()
+	n := r.arrayLen()
 	if n == 0 {
 		return nil
 	}
@@ -58,7 +59,7 @@ func (r *reader) keys() []Key {
 			}
 		}
 		if out[i] = r.key(); r.err != nil {
-			r.err.within(index(i))
+			r.err.prependPath(indexSegment(i))
 			return nil
 		}
 	}
@@ -103,7 +104,7 @@ func parseKey(b []byte) (Key, Signs, bool) {
 // isCount reports whether s can be a world size, a rank or a layer.
 func isCount(s string) bool { return len(s) <= 5 && consistsOf(s, "0123456789") }
 
-// consistsOf reports whether s has some of these characters, and no others.
+// consistsOf reports whether s is not empty and contains only the given characters.
 func consistsOf(s, characters string) bool { return s != "" && strings.Trim(s, characters) == "" }
 
 // isKeyTail reports whether the fields can follow the hash: dtype, layer, both or none.
@@ -115,7 +116,7 @@ func isKeyTail(fields []string) bool {
 }
 
 // isDtype reports whether s can be a dtype ("bfloat16", "fp8_e4m3fn") and not a hash: every
-// dtype's name has a letter after f.
+// dtype's name has a letter that is not a hex digit.
 func isDtype(s string) bool {
 	const beyondHex = "ghijklmnopqrstuvwxyz"
 	return consistsOf(s, "0123456789_.abcdef"+beyondHex) && strings.ContainsAny(s, beyondHex)

@@ -11,16 +11,16 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
-// The structs that are lists of maps within messages.
+// Field descriptions of the structs that are nested in messages.
 var (
 	commandFields    = fieldsOf(reflect.TypeFor[HeartbeatCommand]())
 	workerInfoFields = fieldsOf(reflect.TypeFor[WorkerInfo]())
 	operationFields  = fieldsOf(reflect.TypeFor[KVOp]())
 )
 
-// value reads the value of the field with a name into v.
+// value decodes the value of the named field into v, according to v's Go type.
 func (r *reader) value(name string, v reflect.Value) {
-	switch v.Kind() { // what nearly all fields are: v.Addr takes longer
+	switch v.Kind() { // fast path for the common kinds, because v.Addr is slower
 	case reflect.String:
 		v.SetString(r.str())
 		return
@@ -31,7 +31,7 @@ func (r *reader) value(name string, v reflect.Value) {
 		v.SetUint(uint64(r.key()))
 		return
 	case reflect.Pointer:
-		if r.isNil() {
+		if r.consumeNil() {
 			v.SetZero()
 			return
 		}
@@ -55,7 +55,7 @@ func (r *reader) value(name string, v reflect.Value) {
 	case *[]Token:
 		*p = readList(r, 1, func(t *Token) { t.bits, t.over = r.number() })
 	case *[]byte:
-		*p = r.args()
+		*p = r.rawArgs()
 	case *[2]string:
 		if r.tuple(2) {
 			*p = [2]string{r.str(), r.str()}
@@ -71,14 +71,14 @@ func (r *reader) value(name string, v reflect.Value) {
 		})
 	case *[]HeartbeatCommand:
 		*p = readList(r, 24, func(e *HeartbeatCommand) {
-			r.fields(r.pairs(), reflect.ValueOf(e).Elem(), commandFields, "")
+			r.fields(r.mapLen(), reflect.ValueOf(e).Elem(), commandFields, "")
 			if e.CommandType != "full_sync" && e.CommandType != "HeartbeatCommand" { // msgspec takes the base class too
 				r.fail(ReasonUnknownType, "unknown heartbeat command %s", quoted([]byte(e.CommandType)))
 			}
 		})
 	case *[]WorkerInfo:
 		*p = readList(r, 80, func(e *WorkerInfo) {
-			r.fields(r.pairs(), reflect.ValueOf(e).Elem(), workerInfoFields, "")
+			r.fields(r.mapLen(), reflect.ValueOf(e).Elem(), workerInfoFields, "")
 		})
 	case *[]InstanceLayout:
 		*p = readDict(r, 4, func(e *InstanceLayout) string { return e.InstanceID }, func(e *InstanceLayout) {
@@ -98,7 +98,8 @@ func (r *reader) value(name string, v reflect.Value) {
 	}
 }
 
-// integer reads the value of an int64 field. alive is what 0.3.3 has instead of error_code.
+// integer reads the value of an int64 field. LMCache 0.3.3 sends the boolean "alive" instead of error_code: true
+// becomes 0 and false becomes -1.
 func (r *reader) integer(name string) int64 {
 	switch {
 	case name == "seq_num":
@@ -111,13 +112,14 @@ func (r *reader) integer(name string) int64 {
 	return -1
 }
 
-// args returns a map with string keys as it is on the wire.
-func (r *reader) args() []byte {
-	if r.isNil() {
+// rawArgs validates a map with string keys and returns a copy of its MessagePack bytes. It returns nil for a nil
+// value.
+func (r *reader) rawArgs() []byte {
+	if r.consumeNil() {
 		return nil
 	}
 	start := r.At
-	for n := r.pairs(); n > 0 && r.err == nil; n-- {
+	for n := r.mapLen(); n > 0 && r.err == nil; n-- {
 		r.strBytes()
 		r.skip()
 	}
@@ -125,7 +127,7 @@ func (r *reader) args() []byte {
 		return nil
 	}
 	args := msgpack.Reader{Data: r.Data[:r.At], At: start}
-	for args.Left() > 0 { // what is kept must be UTF-8
+	for args.Left() > 0 { // all strings in the returned bytes must be UTF-8
 		if v, _ := args.Next(); v.Kind == msgpack.Str && !utf8.Valid(args.Bytes(v)) {
 			r.fail(ReasonUTF8, "%s is not valid UTF-8", quoted(args.Bytes(v)))
 			return nil
@@ -136,61 +138,63 @@ func (r *reader) args() []byte {
 
 // tuple reads the start of an array of exactly n elements.
 func (r *reader) tuple(n int) bool {
-	if got := r.array(); r.err == nil && got != n {
+	if got := r.arrayLen(); r.err == nil && got != n {
 		r.fail(ReasonType, "want array of length %d, got length %d", n, got)
 	}
 	return r.err == nil
 }
 
-// room returns how many of n declared elements to allocate: no more than fit into the rest
-// of the frame if each has at least size bytes.
-func (r *reader) room(n, size int) int { return min(n, r.Left()/size) }
+// safeCapacity returns the capacity to allocate for n declared elements. It is limited to the number of elements of
+// minBytes each that fit into the rest of the frame, so a false count cannot cause a large allocation.
+func (r *reader) safeCapacity(n, minBytes int) int { return min(n, r.Left()/minBytes) }
 
-// readList reads an array, whose elements have at least size bytes. An empty one becomes nil.
-func readList[E any](r *reader, size int, get func(*E)) []E {
-	n := r.array()
+// readList reads an array by calling readElem for each element. minBytes is the minimum encoded size of an element.
+// It returns nil for an empty array.
+func readList[E any](r *reader, minBytes int, readElem func(*E)) []E {
+	n := r.arrayLen()
 	if n == 0 {
 		return nil
 	}
-	out := make([]E, 0, r.room(n, size))
+	out := make([]E, 0, r.safeCapacity(n, minBytes))
 	for i := range n {
 		var zero E
 		out = append(out, zero)
-		if get(&out[i]); r.err != nil {
-			r.err.within(index(i))
+		if readElem(&out[i]); r.err != nil {
+			r.err.prependPath(indexSegment(i))
 			return nil
 		}
 	}
 	return out
 }
 
-// readDict reads a map, whose entries have at least size bytes. An empty one becomes nil. id
-// returns the key of an entry: if a key occurs twice, the last entry replaces the first one in
-// its place.
-func readDict[E any, K comparable](r *reader, size int, id func(*E) K, get func(*E)) []E {
-	n := r.pairs()
+// readDict reads a map into a slice by calling readEntry for each entry. minBytes is the minimum encoded size of an
+// entry, and keyOf returns an entry's key. If a key is repeated, the later entry overwrites the earlier one at its
+// position. It returns nil for an empty map.
+func readDict[E any, K comparable](r *reader, minBytes int, keyOf func(*E) K, readEntry func(*E)) []E {
+	n := r.mapLen()
 	if n == 0 {
 		return nil
 	}
-	out := make([]E, 0, r.room(n, size))
-	places := map[K]int{}
+	out := make([]E, 0, r.safeCapacity(n, minBytes))
+	indexByKey := map[K]int{}
 	for i := range n {
 		var e E
-		if get(&e); r.err != nil {
-			r.err.within(index(i))
+		if readEntry(&e); r.err != nil {
+			r.err.prependPath(indexSegment(i))
 			return nil
 		}
-		if at, twice := places[id(&e)]; twice {
+		if at, repeated := indexByKey[keyOf(&e)]; repeated {
 			out[at] = e
 			continue
 		}
-		places[id(&e)] = len(out)
+		indexByKey[keyOf(&e)] = len(out)
 		out = append(out, e)
 	}
 	return out
 }
 
-func index(i int) string { return "[" + strconv.Itoa(i) + "]" }
+// indexSegment formats an element index for the path of a DecodeError.
+func indexSegment(i int) string { return "[" + strconv.Itoa(i) + "]" }
 
 // An operation as every release writes it: a map of three fields in this order.
 const (
@@ -201,14 +205,14 @@ const (
 	opWindow = opSize + 8 + 8                    // the longest one: both numbers have 9 bytes
 )
 
-// operations reads the operations of a batch with a single allocation. The usual form is
-// read by comparing whole heads, all others like any struct.
+// operations reads the operations of a batch with a single allocation. It tries fastOperation first, and falls back
+// to the generic struct decoder.
 func (r *reader) operations() []KVOp {
-	n := r.array()
+	n := r.arrayLen()
 	if n == 0 {
 		return nil
 	}
-	out := make([]KVOp, 0, r.room(n, opSize))
+	out := make([]KVOp, 0, r.safeCapacity(n, opSize))
 	for i := range n {
 		out = append(out, KVOp{})
 		op := &out[i]
@@ -217,15 +221,15 @@ func (r *reader) operations() []KVOp {
 			r.At += size
 			continue
 		}
-		if r.fields(r.pairs(), reflect.ValueOf(op).Elem(), operationFields, ""); r.err != nil {
-			r.err.within(index(i))
+		if r.fields(r.mapLen(), reflect.ValueOf(op).Elem(), operationFields, ""); r.err != nil {
+			r.err.prependPath(indexSegment(i))
 			return nil
 		}
 	}
 	return out
 }
 
-// The heads as little-endian words: comparing words takes half the time of comparing
+// The constants opAdmit, opEvict and opSeq as little-endian words. Comparing words takes half the time of comparing
 // strings, and every key passes through this code.
 const (
 	opWord0      = 0x83 | 0xa7<<8 | 'o'<<16 | 'p'<<24 | '_'<<32 | 't'<<40 | 'y'<<48 | 'p'<<56
@@ -235,10 +239,10 @@ const (
 	opWordSeq    = 0xa7 | 's'<<8 | 'e'<<16 | 'q'<<24 | '_'<<32 | 'n'<<40 | 'u'<<48 | 'm'<<56
 )
 
-// fastOperation reads an operation in the usual form and returns its size. 0 means that it
-// has another form, not that it is wrong.
+// fastOperation decodes an operation with the standard field order and returns its size in bytes. It returns 0 for
+// any other encoding, which may still be valid.
 func fastOperation(b []byte, op *KVOp) int {
-	if len(b) < opWindow { // the last one of a frame gets zeros behind it
+	if len(b) < opWindow { // near the end of the frame: pad with zeros
 		var window [opWindow]byte
 		copy(window[:], b)
 		if size := fastOperation(window[:], op); size <= len(b) {

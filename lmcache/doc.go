@@ -8,7 +8,7 @@
 // # Messages
 //
 // Receivers (package ingest for the worker sockets, package executor for a worker's
-// answers, the simulated workers for the other side) pass every frame to Decode and switch
+// responses, the simulated workers for the other side) pass every frame to Decode and switch
 // on the type:
 //
 //	m, err := lmcache.Decode(frame)
@@ -40,7 +40,7 @@
 //   - message: one map on the wire, named by its field "type".
 //   - frame: the bytes of one message, one part of a ZeroMQ message.
 //   - generation: releases whose messages have the same bytes (Gen).
-//   - plane: who sends a message to whom (Plane).
+//   - plane: the sender and receiver of a message (Plane).
 //   - chunk, key: a chunk is a sequence of tokens whose KV cache is stored as one piece;
 //     its key is the 64-bit pattern of its hash, whatever form that had on the wire.
 package lmcache

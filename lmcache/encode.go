@@ -22,7 +22,7 @@ const (
 	Gen0303
 )
 
-// Options control how a message is written. The zero value is what we send.
+// Options control how a message is written. kvctrl sends messages with the zero value.
 type Options struct {
 	// Gen is the generation whose fields are written.
 	Gen Gen
@@ -70,7 +70,8 @@ func appendFields(dst []byte, tag string, m reflect.Value, fields []field, o Opt
 	return dst
 }
 
-// appendValue appends what value reads.
+// appendValue appends the MessagePack encoding of v, the value of the named field. It is the inverse of
+// reader.value.
 func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
 	switch v.Kind() {
 	case reflect.String:
@@ -156,6 +157,7 @@ func appendValue(dst []byte, name string, v reflect.Value, o Options) []byte {
 	return dst
 }
 
+// appendOperations appends an array of operations in the standard field order.
 func appendOperations(dst []byte, ops []KVOp, o Options) []byte {
 	dst = msgpack.AppendArray(dst, len(ops))
 	for i := range ops {

@@ -5,21 +5,23 @@ import (
 	"strings"
 )
 
-// field is a field of a map on the wire, as the tags of the Go field say. Both have the same
-// place: LMCache writes the fields in the order of the struct.
+// field describes one field of a message map, parsed from the struct tags below. A field has the same position on
+// the wire as in the Go struct.
 //
-//	wire:"NAME"            its name
-//	wire:"NAME,optional"   it may be missing
-//	missing:"true"         what a missing one means, if not nil
-//	until0309:"NAME"       its name up to Gen0309; "-" if it did not exist. until0303 likewise
+//	wire:"NAME"            the field's name
+//	wire:"NAME,optional"   the field may be absent
+//	missing:"true"         the default of an absent *bool field
+//	until0309:"NAME"       the field's name up to Gen0309; "-" if the field did not exist
+//	until0303:"NAME"       the same for Gen0303
 type field struct {
-	name     string
-	optional bool
-	missing  string
-	old      string // the earlier name, or "-"
-	until    Gen    // the newest generation with it; GenCurrent if there is no earlier name
+	name         string
+	optional     bool
+	defaultValue string
+	oldName      string // the earlier name, or "-"
+	until        Gen    // the newest generation that uses oldName; GenCurrent if there is no old name
 }
 
+// fieldsOf parses the wire tags of a struct type. It stops at the first field without a wire tag.
 func fieldsOf(t reflect.Type) (fields []field) {
 	for i := range t.NumField() {
 		tag := t.Field(i).Tag
@@ -27,11 +29,11 @@ func fieldsOf(t reflect.Type) (fields []field) {
 		if name == "" {
 			break // KeySigns, which is the last
 		}
-		f := field{name: name, optional: optional, missing: tag.Get("missing")}
+		f := field{name: name, optional: optional, defaultValue: tag.Get("missing")}
 		if old := tag.Get("until0309"); old != "" {
-			f.old, f.until = old, Gen0309
+			f.oldName, f.until = old, Gen0309
 		} else if old := tag.Get("until0303"); old != "" {
-			f.old, f.until = old, Gen0303
+			f.oldName, f.until = old, Gen0303
 		}
 		fields = append(fields, f)
 	}
@@ -41,7 +43,7 @@ func fieldsOf(t reflect.Type) (fields []field) {
 // nameIn returns the field's name in a generation, or "-".
 func (f *field) nameIn(g Gen) string {
 	if f.until != GenCurrent && g >= f.until {
-		return f.old
+		return f.oldName
 	}
 	return f.name
 }
@@ -51,8 +53,8 @@ func (f *field) nameIn(g Gen) string {
 // order, and unknown ones are skipped. If a name occurs twice, the last value counts. A
 // field's current name has precedence over its older one.
 func (r *reader) fields(n int, m reflect.Value, fields []field, tag string) {
-	var seen, seenOld uint32
-	next := 0 // where the next field is if the sender keeps the order
+	var seen, seenOld uint32 // bit i: field i was read under its current or its old name
+	next := 0                // where the next field is if the sender keeps the order
 	for ; n > 0 && r.err == nil; n-- {
 		name := r.strBytes()
 		if tag != "" && string(name) == "type" {
@@ -61,18 +63,18 @@ func (r *reader) fields(n int, m reflect.Value, fields []field, tag string) {
 			}
 			continue
 		}
-		i, known := findField(fields, next, name)
+		i, matched := findField(fields, next, name)
 		switch {
-		case i < 0, known == fields[i].old && seen&(1<<i) != 0:
+		case i < 0, matched == fields[i].oldName && seen&(1<<i) != 0:
 			r.skip()
 			continue
-		case known == fields[i].old:
+		case matched == fields[i].oldName:
 			seenOld |= 1 << i
 		default:
 			seen |= 1 << i
 		}
-		if r.value(known, m.Field(i)); r.err != nil {
-			r.err.within(known)
+		if r.value(matched, m.Field(i)); r.err != nil {
+			r.err.prependPath(matched)
 			return
 		}
 		next = i + 1
@@ -83,15 +85,15 @@ func (r *reader) fields(n int, m reflect.Value, fields []field, tag string) {
 		case r.err != nil, (seen|seenOld)&(1<<i) != 0:
 		case !f.optional:
 			r.fail(ReasonMissingField, "field %s is missing", f.name)
-		case f.missing != "":
-			is := f.missing == "true"
-			m.Field(i).Set(reflect.ValueOf(&is))
+		case f.defaultValue != "":
+			value := f.defaultValue == "true"
+			m.Field(i).Set(reflect.ValueOf(&value))
 		}
 	}
 }
 
-// findField returns the place of the field with a name, which may be its older one, and the
-// name. The place is -1 if there is none.
+// findField returns the index of the field with the given current or old name, and that name as a string. It
+// returns -1 if there is no such field. The field at index next is tried first.
 func findField(fields []field, next int, name []byte) (int, string) {
 	if next < len(fields) && fields[next].name == string(name) {
 		return next, fields[next].name
@@ -101,8 +103,8 @@ func findField(fields []field, next int, name []byte) (int, string) {
 		case fields[i].name:
 			return i, fields[i].name
 		case "", "-":
-		case fields[i].old:
-			return i, fields[i].old
+		case fields[i].oldName:
+			return i, fields[i].oldName
 		}
 	}
 	return -1, ""

@@ -9,8 +9,8 @@ import (
 // DefaultChunkSize is LMCache's default chunk size, in tokens.
 const DefaultChunkSize = 256
 
-// aheadChunks is how many chunks a builtin Hasher hashes at a time after the first one: see
-// pyTokensHash4.
+// aheadChunks is the number of chunks that a builtin Hasher hashes together after the first chunk (see
+// pyTokensHash4).
 const aheadChunks = 4
 
 // Hasher computes the keys of one prompt after another with one profile and chunk size,
@@ -28,18 +28,18 @@ const aheadChunks = 4
 // a longer chunk comes.
 type Hasher struct {
 	family    hashFamily
-	none      hashPrefix
+	noneHash  hashPrefix // the parent hash of a prompt's first chunk (LMCache's NONE_HASH)
 	chunkSize int
 
-	tokens []int64 // of the current prompt
-	pos    int     // tokens hashed so far
-	tail   bool
-	prev   hashPrefix
+	tokens      []int64    // the current prompt
+	pos         int        // tokens hashed so far
+	keepPartial bool       // whether a partial last chunk is hashed
+	prev        hashPrefix // the parent hash of the next chunk
 
-	ahead     [aheadChunks]uint64 // builtin: hashes of the token tuples of some chunks
+	ahead     [aheadChunks]uint64 // builtin families: precomputed token hashes of upcoming chunks
 	next, end int                 // ahead[next:end] are not used yet
 
-	buf []byte // digests: the serialized chunk
+	buf []byte // digest families: buffer for the serialized chunk
 }
 
 // NewHasher returns a Hasher without a prompt.
@@ -49,7 +49,7 @@ func (p Profile) NewHasher(chunkSize int) (*Hasher, error) {
 	if err := p.Validate(chunkSize); err != nil {
 		return nil, err
 	}
-	return &Hasher{family: p.family, none: p.none, chunkSize: chunkSize}, nil
+	return &Hasher{family: p.family, noneHash: p.none, chunkSize: chunkSize}, nil
 }
 
 // Start begins a new prompt, even if the previous one is not finished. With tail, a shorter
@@ -58,23 +58,26 @@ func (p Profile) NewHasher(chunkSize int) (*Hasher, error) {
 //
 // Ownership: tokens is read until the next Start, and never written or copied.
 func (h *Hasher) Start(tokens []int64, tail bool) {
-	h.tokens, h.tail = tokens, tail
+	h.tokens, h.keepPartial = tokens, tail
 	h.pos, h.next, h.end = 0, 0, 0
-	h.prev = h.none
+	h.prev = h.noneHash
 }
 
-// Continue makes the prompt, of which nothing is hashed yet, the continuation of a chunk, whose
-// Digest is given, or whose key in 8 bytes, big-endian, if the family passes on no more.
-func (h *Hasher) Continue(before []byte) {
+// Continue makes the current prompt continue an earlier chunk instead of starting a new hash chain. Call it after
+// Start and before Next.
+//
+// parentHash identifies the earlier chunk. For families that chain whole digests, it is that chunk's Digest. For
+// all other families, it is that chunk's key as 8 big-endian bytes, and any other length is treated as a hash of 0.
+func (h *Hasher) Continue(parentHash []byte) {
 	h.prev = hashPrefix{}
 	switch {
 	case h.family.value == valueWhole && h.family.hash != hashBuiltin:
-		h.prev.size = uint8(copy(h.prev.digest[:], before))
-	case len(before) != 8:
+		h.prev.size = uint8(copy(h.prev.digest[:], parentHash))
+	case len(parentHash) != 8:
 	case h.family.hash == hashBuiltin:
-		h.prev.n = pyIntHash(int64(binary.BigEndian.Uint64(before)))
+		h.prev.n = pyIntHash(int64(binary.BigEndian.Uint64(parentHash)))
 	default:
-		h.prev.n = binary.BigEndian.Uint64(before)
+		h.prev.n = binary.BigEndian.Uint64(parentHash)
 	}
 }
 
@@ -82,12 +85,11 @@ func (h *Hasher) Continue(before []byte) {
 // is the key of tokens[:end]. After the last chunk it returns false, and end is the number
 // of hashed tokens.
 //
-// Cost: O(chunk). From the second chunk on, builtin profiles hash four chunks at a time and
-// answer the next three calls from that. A lookup that stops earlier has hashed up to three
-// chunks too many, in the time of one.
+// Cost: O(chunk). From the second chunk on, builtin profiles hash four chunks at a time and serve the next three
+// calls from those results. A lookup that stops earlier has hashed up to three chunks too many, in the time of one.
 func (h *Hasher) Next() (key Key, end int, ok bool) {
 	n := min(h.chunkSize, len(h.tokens)-h.pos)
-	if n <= 0 || n < h.chunkSize && !h.tail {
+	if n <= 0 || n < h.chunkSize && !h.keepPartial {
 		return 0, h.pos, false
 	}
 	if h.family.hash == hashBuiltin {
@@ -101,8 +103,9 @@ func (h *Hasher) Next() (key Key, end int, ok bool) {
 	return key, h.pos, true
 }
 
-// Digest returns the whole digest of the last chunk, whose first bytes are its key. It is empty
-// if the family passes on less than that to the next chunk. It is valid until the next call.
+// Digest returns the full digest of the most recently hashed chunk. The first 8 bytes are the chunk's key. The
+// result is empty for families that chain 64-bit values instead of whole digests. It is valid until the next call
+// on h.
 func (h *Hasher) Digest() []byte { return h.prev.bytes() }
 
 // tokensHash returns Python's hash of the next n tokens as a tuple. This hash does not
@@ -153,9 +156,9 @@ func (p Profile) Chain(tokens []int64, chunkSize int, tail bool) []Key {
 // buffers of the size of a chunk are kept.
 type FirstChunk struct {
 	tokens  []int64
-	hashed  bool
-	hash    uint64 // Python's, of tokens as a tuple
-	written [formPickle + 1]bool
+	hashed  bool                   // whether hash is computed
+	hash    uint64                 // Python's hash(tuple(tokens))
+	written [formPickle + 1]bool   // by form: whether body is computed
 	body    [formPickle + 1][]byte // the serialized tokens, by form
 	buf     []byte
 }
@@ -178,11 +181,11 @@ func (f *FirstChunk) Key(p *Profile) Key {
 	}
 	if !f.written[form] {
 		body := slices.Grow(f.body[form][:0], maxTokenBytes*len(f.tokens))
-		f.body[form], f.written[form] = appendBody(body, form, f.tokens), true
+		f.body[form], f.written[form] = appendChunkTokens(body, form, f.tokens), true
 	}
-	b := appendBefore(f.buf[:0], form, p.none, len(f.tokens))
+	b := appendChunkHeader(f.buf[:0], form, p.none, len(f.tokens))
 	b = append(b, f.body[form]...)
-	f.buf = appendAfter(b, form, len(f.tokens), p.family.extra)
+	f.buf = appendChunkTrailer(b, form, len(f.tokens), p.family.extra)
 	_, key := p.family.digestOf(f.buf)
 	return key
 }

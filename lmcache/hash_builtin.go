@@ -28,12 +28,12 @@ func pyIntHash(n int64) uint64 {
 	if u := uint64(n); u < pyModulus {
 		return u // all token ids; negative numbers are larger when unsigned
 	}
-	return pyIntHashFar(n)
+	return pyIntHashReduced(n)
 }
 
-// pyIntHashFar is pyIntHash for numbers that need the reduction. It is a separate function
+// pyIntHashReduced is pyIntHash for numbers that need the reduction. It is a separate function
 // so that pyIntHash is small enough to be inlined.
-func pyIntHashFar(n int64) uint64 {
+func pyIntHashReduced(n int64) uint64 {
 	if n >= 0 {
 		return uint64(n) % pyModulus
 	}

@@ -18,10 +18,11 @@ type hashPrefix struct {
 	digest   [32]byte // zero beyond size
 }
 
+// bytes returns the digest, which is empty if the prefix is an integer.
 func (p *hashPrefix) bytes() []byte { return p.digest[:p.size] }
 
-// digestOf applies the family's digest function to serialized bytes. It returns the value
-// as the next chunk needs it, and the key.
+// digestOf applies the family's digest function to serialized bytes. It returns the parent hash for the next chunk,
+// and this chunk's key.
 func (f *hashFamily) digestOf(b []byte) (hashPrefix, Key) {
 	var p hashPrefix
 	if f.hash == hashXXH3 {
@@ -69,41 +70,43 @@ const maxHeadBytes = 80
 // appendChunk appends the serialization of (prefix, tokens, extra).
 func appendChunk(b []byte, form hashForm, prefix hashPrefix, tokens []int64, extra hashExtra) []byte {
 	b = slices.Grow(b, maxHeadBytes+maxTokenBytes*len(tokens))
-	b = appendBefore(b, form, prefix, len(tokens))
-	b = appendBody(b, form, tokens)
-	return appendAfter(b, form, len(tokens), extra)
+	b = appendChunkHeader(b, form, prefix, len(tokens))
+	b = appendChunkTokens(b, form, tokens)
+	return appendChunkTrailer(b, form, len(tokens), extra)
 }
 
 // A chunk's serialization has three parts. The middle one, the tokens, is the same for
 // every prefix and extra: see FirstChunk. For pickle, b must be empty at the start.
 
-func appendBefore(b []byte, form hashForm, prefix hashPrefix, tokens int) []byte {
+// appendChunkHeader appends the part of a chunk's serialization that precedes the tokens.
+func appendChunkHeader(b []byte, form hashForm, prefix hashPrefix, tokens int) []byte {
 	if form == formPickle {
-		return appendPickleBefore(b, prefix, tokens)
+		return appendPickleChunkHeader(b, prefix, tokens)
 	}
-	return appendCBORBefore(b, prefix, tokens)
+	return appendCBORChunkHeader(b, prefix, tokens)
 }
 
-// appendBody needs capacity for maxTokenBytes per token.
-func appendBody(b []byte, form hashForm, tokens []int64) []byte {
+// appendChunkTokens appends the serialized tokens. b must have spare capacity of maxTokenBytes per token.
+func appendChunkTokens(b []byte, form hashForm, tokens []int64) []byte {
 	if form == formPickle {
 		return appendPickleTokens(b, tokens)
 	}
 	return appendCBORTokens(b, tokens)
 }
 
-func appendAfter(b []byte, form hashForm, tokens int, extra hashExtra) []byte {
+// appendChunkTrailer appends the part of a chunk's serialization that follows the tokens.
+func appendChunkTrailer(b []byte, form hashForm, tokens int, extra hashExtra) []byte {
 	switch {
 	case form == formPickle:
-		return appendPickleAfter(b, tokens, extra)
+		return appendPickleChunkTrailer(b, tokens, extra)
 	case extra == extraNone:
 		return append(b, cborNull)
 	}
 	return append(b, cborArray)
 }
 
-// appendLabel appends the serialization of a text of up to 255 bytes.
-func appendLabel(b []byte, form hashForm, text string) []byte {
+// appendSeedText appends the serialization of a seed string of up to 255 bytes, from which NONE_HASH is derived.
+func appendSeedText(b []byte, form hashForm, text string) []byte {
 	if form == formPickle {
 		b = append(openPickle(b), 0x8c, byte(len(text))) // SHORT_BINUNICODE
 		return closePickle(append(append(b, text...), pickleMemo))
@@ -111,7 +114,8 @@ func appendLabel(b []byte, form hashForm, text string) []byte {
 	return append(appendCBORHead(b, cborText, uint64(len(text))), text...)
 }
 
-func appendCBORBefore(b []byte, prefix hashPrefix, tokens int) []byte {
+// appendCBORChunkHeader appends the head of the outer array, the prefix, and the head of the token array.
+func appendCBORChunkHeader(b []byte, prefix hashPrefix, tokens int) []byte {
 	b = append(b, cborArray|3)
 	switch {
 	case prefix.size > 0:
@@ -124,6 +128,7 @@ func appendCBORBefore(b []byte, prefix hashPrefix, tokens int) []byte {
 	return appendCBORHead(b, cborArray, uint64(tokens))
 }
 
+// appendCBORTokens is appendChunkTokens for CBOR.
 func appendCBORTokens(b []byte, tokens []int64) []byte {
 	n := len(b)
 	b = b[:n+maxTokenBytes*len(tokens)]
@@ -178,13 +183,15 @@ func openPickle(b []byte) []byte {
 	return append(b, 0x80, 5, 0x95, 0, 0, 0, 0, 0, 0, 0, 0)
 }
 
+// closePickle appends the STOP opcode and fills in the frame length that openPickle left blank.
 func closePickle(b []byte) []byte {
 	b = append(b, pickleStop)
 	binary.LittleEndian.PutUint64(b[3:], uint64(len(b)-2-pickleFrameHead))
 	return b
 }
 
-func appendPickleBefore(b []byte, prefix hashPrefix, tokens int) []byte {
+// appendPickleChunkHeader starts a pickle, and appends the prefix and the start of the token tuple.
+func appendPickleChunkHeader(b []byte, prefix hashPrefix, tokens int) []byte {
 	b = openPickle(b)
 	switch {
 	case prefix.size > 0:
@@ -203,6 +210,7 @@ func appendPickleBefore(b []byte, prefix hashPrefix, tokens int) []byte {
 	return b
 }
 
+// appendPickleTokens is appendChunkTokens for pickle.
 func appendPickleTokens(b []byte, tokens []int64) []byte {
 	n := len(b)
 	b = b[:n+maxTokenBytes*len(tokens)]
@@ -220,7 +228,9 @@ func appendPickleTokens(b []byte, tokens []int64) []byte {
 	return b[:n]
 }
 
-func appendPickleAfter(b []byte, tokens int, extra hashExtra) []byte {
+// appendPickleChunkTrailer ends the token tuple, appends the extra element, and ends the outer tuple and the
+// pickle.
+func appendPickleChunkTrailer(b []byte, tokens int, extra hashExtra) []byte {
 	switch tokens {
 	case 0:
 		b = append(b, 0x29) // EMPTY_TUPLE, not remembered

@@ -172,7 +172,7 @@ func TestAppendLabel_Bytes(t *testing.T) {
 		{formPickle, "", "8005 95 0400000000000000 8c00 94 2e"},
 	}
 	for _, tt := range tests {
-		if got, want := appendLabel(nil, tt.form, tt.text), mustHex(t, tt.want); !bytes.Equal(got, want) {
+		if got, want := appendSeedText(nil, tt.form, tt.text), mustHex(t, tt.want); !bytes.Equal(got, want) {
 			t.Errorf("form %d, %q: got %x, want %x", tt.form, tt.text, got, want)
 		}
 	}

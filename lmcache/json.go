@@ -11,65 +11,68 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
-// packJSON converts a frame that is one JSON object to MessagePack, so that a single decoder has
-// the rules for the fields. Repeated names are kept: the last one counts.
+// packJSON converts a frame that is one JSON object to MessagePack, so that one decoder validates the fields of
+// both formats. Repeated names are kept: the last one counts.
 func packJSON(frame []byte) ([]byte, *DecodeError) {
 	if !utf8.Valid(frame) {
 		return nil, &DecodeError{Reason: ReasonUTF8, Detail: "json is not valid UTF-8"}
 	}
 	p := jsonPacker{text: frame, out: make([]byte, 0, len(frame))}
 	p.value(0)
-	if p.next(); p.at < len(frame) {
-		p.fail(ReasonTrailing, "%d bytes after the json object", len(frame)-p.at)
+	if p.peek(); p.pos < len(frame) {
+		p.fail(ReasonTrailing, "%d bytes after the json object", len(frame)-p.pos)
 	}
 	return p.out, p.err
 }
 
-// jsonPacker reads JSON from text at at, and appends it to out. It knows containers; what is in
-// them and not of the usual form is left to encoding/json.
+// jsonPacker converts the JSON in text to MessagePack, which it appends to out. It parses containers, plain strings
+// and unsigned integers itself, and uses encoding/json for escapes and to validate other scalars.
 type jsonPacker struct {
 	text []byte
-	at   int
+	pos  int // read offset in text
 	out  []byte
-	err  *DecodeError // the first error: at is then the end
+	err  *DecodeError // the first error
 }
 
+// fail records the first error and moves to the end of the input, which stops parsing.
 func (p *jsonPacker) fail(reason Reason, format string, args ...any) {
 	if p.err == nil {
 		p.err = &DecodeError{Reason: reason, Detail: fmt.Sprintf(format, args...)}
 	}
-	p.at = len(p.text)
+	p.pos = len(p.text)
 }
 
-func (p *jsonPacker) invalid(at int) {
-	if p.at >= len(p.text) {
+// failSyntax records a syntax error at the given offset, or a truncation error if the input has ended.
+func (p *jsonPacker) failSyntax(offset int) {
+	if p.pos >= len(p.text) {
 		p.fail(ReasonTruncated, "json ends too early")
 		return
 	}
-	p.fail(ReasonSyntax, "json is invalid at byte %d: %s", at, quoted(p.text[at:]))
+	p.fail(ReasonSyntax, "json is invalid at byte %d: %s", offset, quoted(p.text[offset:]))
 }
 
-// next moves past spaces and returns the byte there, or 0 at the end: nothing valid begins with 0.
-func (p *jsonPacker) next() byte {
-	for ; p.at < len(p.text); p.at++ {
-		if c := p.text[p.at]; c != ' ' && c != '\t' && c != '\n' && c != '\r' {
+// peek skips whitespace and returns the next byte without consuming it. It returns 0 at the end of the input.
+func (p *jsonPacker) peek() byte {
+	for ; p.pos < len(p.text); p.pos++ {
+		if c := p.text[p.pos]; c != ' ' && c != '\t' && c != '\n' && c != '\r' {
 			return c
 		}
 	}
 	return 0
 }
 
+// expect consumes the byte c after optional whitespace, or records an error.
 func (p *jsonPacker) expect(c byte) {
-	if p.next() != c {
-		p.invalid(p.at)
+	if p.peek() != c {
+		p.failSyntax(p.pos)
 		return
 	}
-	p.at++
+	p.pos++
 }
 
-// value packs any value that is within depth containers.
+// value converts the next JSON value. depth is the number of enclosing containers.
 func (p *jsonPacker) value(depth int) {
-	switch c := p.next(); {
+	switch c := p.peek(); {
 	case c == '"':
 		p.str()
 	case c != '{' && c != '[':
@@ -85,11 +88,11 @@ func (p *jsonPacker) value(depth int) {
 
 // container packs an object or an array. Its header has the widest form, because the number of
 // elements is only known at the end.
-func (p *jsonPacker) container(header, last byte, depth int) {
-	p.at++
+func (p *jsonPacker) container(header, closing byte, depth int) {
+	p.pos++
 	p.out = append(p.out, header, 0, 0, 0, 0)
-	length, n := len(p.out)-4, uint32(0)
-	for ; p.err == nil && p.next() != last; n++ {
+	lengthOffset, n := len(p.out)-4, uint32(0)
+	for ; p.err == nil && p.peek() != closing; n++ {
 		if n > 0 {
 			p.expect(',')
 		}
@@ -99,43 +102,46 @@ func (p *jsonPacker) container(header, last byte, depth int) {
 		}
 		p.value(depth)
 	}
-	p.expect(last)
-	binary.BigEndian.PutUint32(p.out[length:], n)
+	p.expect(closing)
+	binary.BigEndian.PutUint32(p.out[lengthOffset:], n)
 }
 
+// str converts a JSON string.
 func (p *jsonPacker) str() {
 	p.expect('"')
-	start, escapes := p.at, false
-	for ; p.at < len(p.text) && p.text[p.at] != '"'; p.at++ {
-		switch c := p.text[p.at]; {
+	start, escapes := p.pos, false
+	for ; p.pos < len(p.text) && p.text[p.pos] != '"'; p.pos++ {
+		switch c := p.text[p.pos]; {
 		case c < ' ':
-			p.invalid(p.at)
+			p.failSyntax(p.pos)
 			return
 		case c == '\\':
 			escapes = true
-			p.at++
+			p.pos++
 		}
 	}
-	if p.at >= len(p.text) {
-		p.invalid(start)
+	if p.pos >= len(p.text) {
+		p.failSyntax(start)
 		return
 	}
-	text := p.text[start:p.at]
-	p.at++
+	text := p.text[start:p.pos]
+	p.pos++
 	if escapes {
 		text = p.unescape(text)
 	}
 	p.out = msgpack.AppendStr(p.out, string(text))
 }
 
+// unescape resolves the escape sequences in a JSON string. It rejects unpaired surrogates.
 func (p *jsonPacker) unescape(text []byte) []byte {
 	var s string
 	if json.Unmarshal([]byte(`"`+string(text)+`"`), &s) != nil {
 		p.fail(ReasonSyntax, "json has an unknown escape in %s", quoted(text))
 	}
-	// Half a surrogate is read as U+FFFD. More of them than the text has, as itself or as an escape:
-	meant := strings.ToLower(strings.ReplaceAll(string(text), `\\`, ""))
-	if strings.Count(s, "\ufffd") > strings.Count(meant, "\ufffd")+strings.Count(meant, `\ufffd`) {
+	// encoding/json decodes an unpaired surrogate as U+FFFD. Detect this by comparing the number of U+FFFD in the
+	// result with the number in the input, whether literal or escaped.
+	input := strings.ToLower(strings.ReplaceAll(string(text), `\\`, ""))
+	if strings.Count(s, "\ufffd") > strings.Count(input, "\ufffd")+strings.Count(input, `\ufffd`) {
 		p.fail(ReasonUTF8, "json has a surrogate without its other half in %s", quoted(text))
 	}
 	return []byte(s)
@@ -144,20 +150,20 @@ func (p *jsonPacker) unescape(text []byte) []byte {
 // scalar packs a number, true, false or null. Numbers without fraction and exponent become ints,
 // from -2^63 to 2^64-1, others floats.
 func (p *jsonPacker) scalar() {
-	start := p.at
-	for ; p.at < len(p.text); p.at++ {
-		if c := p.text[p.at]; c <= ' ' || c == ',' || c == ']' || c == '}' {
+	start := p.pos
+	for ; p.pos < len(p.text); p.pos++ {
+		if c := p.text[p.pos]; c <= ' ' || c == ',' || c == ']' || c == '}' {
 			break
 		}
 	}
-	text := string(p.text[start:p.at])
+	text := string(p.text[start:p.pos])
 	if v, err := strconv.ParseUint(text, 10, 64); err == nil && text[0] != '0' {
 		p.out = msgpack.AppendUint(p.out, v)
 		return
 	}
 	switch {
 	case !json.Valid([]byte(text)):
-		p.invalid(start)
+		p.failSyntax(start)
 	case text == "null":
 		p.out = msgpack.AppendNil(p.out)
 	case text == "true", text == "false":

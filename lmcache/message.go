@@ -38,7 +38,7 @@ type KVOp struct {
 	Seq  int64  `wire:"seq_num"`
 }
 
-// Plane says who sends a message to whom.
+// Plane classifies a message by its sender and receiver.
 type Plane uint8
 
 const (
@@ -49,15 +49,15 @@ const (
 	PlaneAnswer
 	// PlaneCommand: controller to worker, on the worker's own port.
 	PlaneCommand
-	// PlaneCommandAnswer: worker to controller, in answer to a command.
+	// PlaneCommandAnswer: worker to controller, in response to a command.
 	PlaneCommandAnswer
 	// PlaneOrchestrator: orchestrator to controller and back.
 	PlaneOrchestrator
-	// PlaneError: ErrorMsg, an answer on all planes.
+	// PlaneError: ErrorMsg, a response on any plane.
 	PlaneError
 )
 
-// messageType is what Decode and Append need to know about a message.
+// messageType describes one message type for Decode and Append.
 type messageType struct {
 	name   string
 	plane  Plane
@@ -65,7 +65,8 @@ type messageType struct {
 	fields []field
 }
 
-// typeByName has all messages: 51 in 0.5.6, of which earlier releases have subsets.
+// typeByName maps each wire tag to its message type. LMCache 0.5.6 has 51 types, and earlier releases have subsets
+// of them.
 var typeByName = func() map[string]*messageType {
 	byName := map[string]*messageType{}
 	add := func(plane Plane, messages ...Message) {
@@ -102,7 +103,7 @@ func PlaneOf(m Message) Plane {
 	return PlaneUnknown
 }
 
-// IsOrchestrator reports whether m is a request or answer of the orchestrator's plane.
+// IsOrchestrator reports whether m is a request or response of the orchestrator's plane.
 // LMCache executes such requests when they arrive on a worker socket, so anyone who can
 // reach the port can clear caches; a receiver of worker messages must refuse them.
 func IsOrchestrator(m Message) bool { return PlaneOf(m) == PlaneOrchestrator }

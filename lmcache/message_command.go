@@ -6,7 +6,7 @@ import (
 	"github.com/kvctrl/kvctrl/internal/encoding/msgpack"
 )
 
-// Commands to a worker, and its answers.
+// Commands to a worker, and its responses.
 type (
 	ClearWorkerMsg struct {
 		WorkerEventID string `wire:"worker_event_id"`
@@ -67,7 +67,7 @@ func (*HealthWorkerRetMsg) Type() string      { return "HealthWorkerRetMsg" }
 func (*CheckFinishWorkerRetMsg) Type() string { return "CheckFinishWorkerRetMsg" }
 
 // Token is a token id in a command: any integer that MessagePack supports, from -2^63 to
-// 2^64-1. No model has ids above 2^32, but a controller passes on what it is given.
+// 2^64-1. No model has ids above 2^32, but a controller forwards token IDs unchanged.
 //
 // The hash functions take []int64 instead, for speed; their callers reduce larger ids
 // first.

@@ -53,7 +53,7 @@ type (
 	}
 )
 
-// Answers to an orchestrator.
+// Responses to an orchestrator.
 type (
 	LookupRetMsg struct {
 		EventID string `wire:"event_id"`

@@ -85,7 +85,7 @@ func (*FullSyncBatchMsg) Type() string      { return "FullSyncBatchMsg" }
 func (*FullSyncEndMsg) Type() string        { return "FullSyncEndMsg" }
 func (*FullSyncStatusMsg) Type() string     { return "FullSyncStatusMsg" }
 
-// Answers to a worker.
+// Responses to a worker.
 type (
 	RegisterRetMsg struct {
 		// ExtraConfig is sent in the given order; the only key in use is "heartbeat_url".
@@ -96,7 +96,7 @@ type (
 	HeartbeatRetMsg struct {
 		Commands []HeartbeatCommand `wire:"commands,optional"`
 	}
-	// HeartbeatCommand is a command in a heartbeat's answer. Only full_sync exists.
+	// HeartbeatCommand is a command in a heartbeat response. Only full_sync exists.
 	HeartbeatCommand struct {
 		CommandType string  `wire:"command_type"` // "full_sync"
 		Reason      *string `wire:"reason,optional"`

@@ -19,10 +19,10 @@ type Profile struct {
 
 // The properties in which families differ.
 type (
-	hashFunc  uint8
-	hashForm  uint8
-	hashExtra uint8
-	hashValue uint8
+	hashFunc  uint8 // the hash function
+	hashForm  uint8 // how a chunk is serialized before hashing
+	hashExtra uint8 // the third element of the hashed tuple
+	hashValue uint8 // the part of a digest that is chained into the next chunk
 )
 
 const (
@@ -91,8 +91,7 @@ func families() []hashFamily {
 //     and PYTHONHASHSEED=TEXT), seed=N,py310 (the same on Python 3.8 to 3.10;
 //     builtin only), int=N (any other NONE_HASH, decimal or 0x and hexadecimal).
 //
-// Errors: what cannot be reproduced is refused with the reason, and what to write
-// or set instead.
+// ParseProfile rejects a configuration whose keys cannot be reproduced. The error gives the reason and the fix.
 func ParseProfile(name string) (Profile, error) {
 	fam, root, _ := strings.Cut(name, "@")
 	var names []string
@@ -170,6 +169,7 @@ func AutoCandidates(seeds []string) []Profile {
 	return c.list
 }
 
+// candidates builds the ordered, deduplicated list that AutoCandidates returns.
 type candidates struct{ list []Profile }
 
 // addSeeds adds every family with every seed, seed by seed, because a fleet has a single

@@ -14,7 +14,7 @@ const py310Suffix = ",py310"
 
 // maxLabelBytes limits the length of PYTHONHASHSEED as a text. CPython itself only starts
 // with at most ten digits or "random"; the limit keeps pickle in its short form.
-const maxLabelBytes = 255
+const maxSeedBytes = 255
 
 // parseRoot creates the profile for a family and the part of the name after "@".
 func (f *hashFamily) parseRoot(root string) (Profile, error) {
@@ -42,8 +42,9 @@ func (f *hashFamily) parseRoot(root string) (Profile, error) {
 	return Profile{}, fmt.Errorf("root %q: must be 0, seed=TEXT, seed=N,py310 or int=N", root)
 }
 
-// builtinSeed is the root of workers with vLLM: Python's hash, with the seed, of the seed's
-// text. "0" and "00" are the same seed and two different texts.
+// builtinSeed returns the builtin profile for workers with vLLM. Their NONE_HASH is Python's hash of the
+// PYTHONHASHSEED string, computed with that seed. "0" and "00" are therefore different profiles, although they are
+// the same seed.
 func (f *hashFamily) builtinSeed(root string) (Profile, error) {
 	gen := sipPy311()
 	text, old := strings.CutSuffix(root, py310Suffix)
@@ -65,8 +66,8 @@ func (f *hashFamily) builtinSeed(root string) (Profile, error) {
 			return Profile{}, fmt.Errorf("seed %q: must be a number from 0 to 4294967295, as for PYTHONHASHSEED, "+
 				"and may be followed by %s", text, py310Suffix)
 		}
-		if len(text) > maxLabelBytes {
-			return Profile{}, fmt.Errorf("seed of %d digits: must have at most %d", len(text), maxLabelBytes)
+		if len(text) > maxSeedBytes {
+			return Profile{}, fmt.Errorf("seed of %d digits: must have at most %d", len(text), maxSeedBytes)
 		}
 	}
 	k0, k1 := pySeedKey(uint32(seed))
@@ -74,24 +75,24 @@ func (f *hashFamily) builtinSeed(root string) (Profile, error) {
 	return Profile{family: *f, root: "seed=" + root, none: hashPrefix{n: lane}}, nil
 }
 
-// digestSeed is the root of workers with vLLM: the family's own function, applied to the
-// text in PYTHONHASHSEED, which need not be a number.
+// digestSeed returns a digest family's profile for workers with vLLM. Their NONE_HASH is the digest of the
+// PYTHONHASHSEED string, which need not be a number.
 func (f *hashFamily) digestSeed(text string) (Profile, error) {
 	switch {
 	case strings.HasSuffix(text, py310Suffix):
 		return Profile{}, fmt.Errorf("digests are the same on every Python: leave off %s", py310Suffix)
-	case len(text) > maxLabelBytes:
-		return Profile{}, fmt.Errorf("seed of %d bytes: must have at most %d", len(text), maxLabelBytes)
+	case len(text) > maxSeedBytes:
+		return Profile{}, fmt.Errorf("seed of %d bytes: must have at most %d", len(text), maxSeedBytes)
 	case !utf8.ValidString(text):
 		return Profile{}, fmt.Errorf("seed %q: must be UTF-8", text)
 	}
-	none, _ := f.digestOf(appendLabel(nil, f.form, text))
+	none, _ := f.digestOf(appendSeedText(nil, f.form, text))
 	return Profile{family: *f, root: "seed=" + text, none: none}, nil
 }
 
-// intRoot is any other NONE_HASH, such as the 256-bit integer of LMCache 0.3.3 with an
-// early vLLM. A digest family hashes the integer itself, so it must fit into 64 bits;
-// Python's hash reduces any width.
+// intRoot returns the profile for an explicit integer NONE_HASH, such as the 256-bit integer of LMCache 0.3.3 with
+// an early vLLM. A digest family hashes the integer itself, so it must fit into 64 bits; Python's hash reduces any
+// width.
 func (f *hashFamily) intRoot(text string) (Profile, error) {
 	n, ok := parseInt(text)
 	if !ok || n.BitLen() > 256 {

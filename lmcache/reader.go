@@ -14,7 +14,7 @@ import (
 type reader struct {
 	msgpack.Reader
 	err   *DecodeError
-	signs Signs // of all keys read so far
+	signs Signs // accumulated Signs of the keys read so far
 }
 
 func readerOf(frame []byte) reader { return reader{Reader: msgpack.Reader{Data: frame}} }
@@ -26,8 +26,8 @@ func (r *reader) fail(reason Reason, format string, args ...any) {
 	}
 }
 
-// broken records that the frame is no MessagePack.
-func (r *reader) broken(err error) {
+// failMalformed records an error of the MessagePack parser with the matching Reason.
+func (r *reader) failMalformed(err error) {
 	reason := ReasonTruncated
 	switch {
 	case errors.Is(err, msgpack.ErrSyntax):
@@ -38,20 +38,20 @@ func (r *reader) broken(err error) {
 	r.fail(reason, "%v, at byte %d of %d", err, r.At, len(r.Data))
 }
 
-// next reads a value of any kind. It is nil after an error.
+// next reads a value of any kind. After an error, it returns the zero Value.
 func (r *reader) next() msgpack.Value {
 	if r.err != nil {
 		return msgpack.Value{}
 	}
 	v, err := r.Next()
 	if err != nil {
-		r.broken(err)
+		r.failMalformed(err)
 	}
 	return v
 }
 
-// want reads a value of one kind.
-func (r *reader) want(kind msgpack.Kind) msgpack.Value {
+// expect reads a value, and records an error if the value is not of the given kind.
+func (r *reader) expect(kind msgpack.Kind) msgpack.Value {
 	v := r.next()
 	if v.Kind != kind {
 		r.fail(ReasonType, "want %s, got %s", kind, v.Kind)
@@ -66,12 +66,12 @@ func (r *reader) skip() {
 		return
 	}
 	if err := r.Skip(); err != nil {
-		r.broken(err)
+		r.failMalformed(err)
 	}
 }
 
-// isNil reports whether the next value is nil, and moves past it if so.
-func (r *reader) isNil() bool {
+// consumeNil reports whether the next value is nil, and consumes the value if so.
+func (r *reader) consumeNil() bool {
 	if r.err == nil && r.Left() > 0 && r.Data[r.At] == msgpack.Null {
 		r.At++
 		return true
@@ -82,7 +82,7 @@ func (r *reader) isNil() bool {
 // number reads an int of any width. It returns the 64-bit pattern, and whether the number
 // is above 2^63-1.
 func (r *reader) number() (bits uint64, over bool) {
-	v := r.want(msgpack.Int)
+	v := r.expect(msgpack.Int)
 	return v.N, v.N > math.MaxInt64 && !v.Negative
 }
 
@@ -107,7 +107,7 @@ func (r *reader) seqNum() int64 {
 	return int64(bits)
 }
 
-func (r *reader) bool() bool { return r.want(msgpack.Bool).N == 1 }
+func (r *reader) bool() bool { return r.expect(msgpack.Bool).N == 1 }
 
 // float64 reads a float of either width or an int.
 func (r *reader) float64() float64 {
@@ -120,7 +120,7 @@ func (r *reader) float64() float64 {
 }
 
 // strBytes reads a str without checking its UTF-8. The result aliases the frame.
-func (r *reader) strBytes() []byte { return r.Bytes(r.want(msgpack.Str)) }
+func (r *reader) strBytes() []byte { return r.Bytes(r.expect(msgpack.Str)) }
 
 // str reads a str. The names of the two backends that report keys are shared and not
 // copied, because one of them is in nearly every frame.
@@ -141,7 +141,9 @@ func (r *reader) str() string {
 	return string(b)
 }
 
-// array reads the start of an array, and pairs that of a map. They return how many elements or pairs follow, for which
-// the frame has room at one byte for each value.
-func (r *reader) array() int { return int(r.want(msgpack.Array).N) }
-func (r *reader) pairs() int { return int(r.want(msgpack.Map).N) }
+// arrayLen reads an array header and returns the number of elements. The count is checked against the remaining
+// bytes of the frame, at one byte per value.
+func (r *reader) arrayLen() int { return int(r.expect(msgpack.Array).N) }
+
+// mapLen reads a map header and returns the number of key-value pairs. The count is checked as in arrayLen.
+func (r *reader) mapLen() int { return int(r.expect(msgpack.Map).N) }

@@ -29,7 +29,7 @@ func (r *Registry) capture() *captured {
 		return cmp.Compare(a.Number, b.Number)
 	})
 	for _, w := range workers {
-		st.Workers = append(st.Workers, c.worker(w))
+		st.Workers = append(st.Workers, c.captureWorker(w))
 	}
 	c.events = make([]*EventEntry, 0, len(r.events.byID))
 	for _, e := range r.events.created {
@@ -46,7 +46,8 @@ func (r *Registry) capture() *captured {
 	return c
 }
 
-// complete copies the events, which are megabytes, and sorts the sets.
+// complete finishes the copy and returns it. The first call copies the operation records, which can take megabytes,
+// and sorts the sets of running syncs.
 func (c *captured) complete() *State {
 	if c.events != nil {
 		c.state.Events = make([]EventEntry, len(c.events))
@@ -72,30 +73,33 @@ func (s *State) sortSets() {
 	}
 }
 
-func (c *captured) worker(w *worker) WorkerState {
+// captureWorker returns a copy of the state of a worker and its streams.
+func (c *captured) captureWorker(w *worker) WorkerState {
 	s := w.WorkerState
 	s.Suspect, s.LastHeard, s.PeerInitURL = w.Suspect.Load(), w.LastHeard.load(), w.PeerInitURL.Load()
 	for _, st := range w.Streams {
-		s.Streams = append(s.Streams, c.stream(st))
+		s.Streams = append(s.Streams, c.captureStream(st))
 	}
 	return s
 }
 
-func (c *captured) stream(st *stream) StreamState {
+// captureStream returns a copy of the state of a stream and its running sync.
+func (c *captured) captureStream(st *stream) StreamState {
 	s := st.StreamState
-	s.Lossy, s.Holder = st.Lossy.Load(), c.holder(st.Holder)
+	s.Lossy, s.Holder = st.Lossy.Load(), c.captureHolder(st.Holder)
 	s.Sequence.Holes = append([]HoleState(nil), s.Sequence.Holes...)
 	if y := st.Sync; y != nil {
-		own := y.SyncState
-		own.Shadow = c.holder(y.Shadow)
-		own.Received = y.Received.ids()
-		own.Evicted = slices.AppendSeq(make([]Key, 0, len(y.Evicted)), maps.Keys(y.Evicted))
-		s.Sync = &own
+		syncCopy := y.SyncState
+		syncCopy.Shadow = c.captureHolder(y.Shadow)
+		syncCopy.Received = y.Received.ids()
+		syncCopy.Evicted = slices.AppendSeq(make([]Key, 0, len(y.Evicted)), maps.Keys(y.Evicted))
+		s.Sync = &syncCopy
 	}
 	return s
 }
 
-func (c *captured) holder(h *index.Holder[*stream]) HolderState {
+// captureHolder assigns the next snapshot number to a holder and returns the holder's state.
+func (c *captured) captureHolder(h *index.Holder[*stream]) HolderState {
 	c.holders = append(c.holders, h)
 	return HolderState{Holder: uint32(len(c.holders) - 1), Count: h.Count(), Sum: h.Sum()}
 }

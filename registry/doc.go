@@ -27,7 +27,7 @@
 //     has a worker.
 //   - worker: one rank of an instance; what LMCache calls a worker process.
 //   - adopted: a worker is adopted when it becomes known by a heartbeat or by its events,
-//     without having registered. It may hold keys that we have never heard of.
+//     without having registered. It may hold keys that were never reported.
 //   - location: a storage backend of a worker, by its LMCache name
 //     ("LocalCPUBackend"). An opaque string, except that full syncs and peer lookups
 //     treat the CPU cache specially.

@@ -40,9 +40,9 @@ func (r *Registry) CreateEvent(c EventCreate) EventCreateResult {
 	case c.Term < r.state.Term:
 		return EventCreateResult{Refused: fmt.Sprintf("event %q is of term %d and now is term %d: send it again",
 			c.ID, c.Term, r.state.Term)}
-	case l.open() >= r.opts.MaxOpenEvents:
+	case l.openCount() >= r.opts.MaxOpenEvents:
 		return EventCreateResult{Refused: fmt.Sprintf("%d commands are open, which is the limit: try again later",
-			l.open())}
+			l.openCount())}
 	}
 	e := &EventEntry{Number: r.nextNumber(), Event: Event{
 		ID:          c.ID,
@@ -65,7 +65,7 @@ func (r *Registry) RunEvent(e EventRun) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	ev, err := r.openEvent(e.ID, e.Term)
+	ev, err := r.findOpenEvent(e.ID, e.Term)
 	if err != nil {
 		return err
 	}
@@ -85,7 +85,7 @@ func (r *Registry) FinishEvent(e EventFinish) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	ev, err := r.openEvent(e.ID, e.Term)
+	ev, err := r.findOpenEvent(e.ID, e.Term)
 	if err != nil {
 		return err
 	}
@@ -101,8 +101,9 @@ func (r *Registry) FinishEvent(e EventFinish) error {
 	return nil
 }
 
-// openEvent finds an event that may still change in this term.
-func (r *Registry) openEvent(id string, term uint64) (*EventEntry, error) {
+// findOpenEvent returns an unfinished operation. It returns an error if the operation is unknown, is finished, or
+// belongs to another term.
+func (r *Registry) findOpenEvent(id string, term uint64) (*EventEntry, error) {
 	ev := r.events.byID[id]
 	switch {
 	case ev == nil:
@@ -125,15 +126,16 @@ func (r *Registry) Event(id string) (Event, bool) {
 	return Event{}, false
 }
 
-// add appends an event, open or (from a snapshot) final.
+// add appends the record of a new operation, or of an operation loaded from a snapshot.
 func (l *eventLog) add(e *EventEntry) {
 	l.byID[e.ID] = e
 	l.created = append(l.created, e)
 }
 
-func (l *eventLog) open() int { return len(l.byID) - len(l.finished) }
+// openCount returns the number of unfinished operations.
+func (l *eventLog) openCount() int { return len(l.byID) - len(l.finished) }
 
-// finish closes an event and drops the oldest finished ones beyond the bounds.
+// finish gives an operation its final state, and deletes the oldest finished operations beyond opts.MaxEvents.
 func (l *eventLog) finish(e *EventEntry, state EventState, at Micros, opts Options) {
 	e.State, e.Finished = state, max(at, e.Created)
 	l.finished = append(l.finished, e)
@@ -182,6 +184,7 @@ func (l *eventLog) expire(now Micros, opts Options) {
 	}
 }
 
+// dropOldest deletes the operation that finished first.
 func (l *eventLog) dropOldest() {
 	e := l.finished[0]
 	delete(l.byID, e.ID)
@@ -197,6 +200,7 @@ func (l *eventLog) dropOldest() {
 	}
 }
 
+// clone returns a copy of the record with its own Workers slice.
 func (e *EventEntry) clone() Event {
 	c := e.Event
 	c.Workers = slices.Clone(e.Workers)
@@ -269,7 +273,7 @@ func (r *Registry) confirmMoves(at Micros) {
 		if r.confirm(e) {
 			return true
 		}
-		e.Finished = notAhead(e.Finished, at)
+		e.Finished = clampFutureTime(e.Finished, at)
 		e.Created = min(e.Created, e.Finished) // stamped by the same clock
 		if at-e.Finished <= r.opts.ConfirmWithin {
 			return false

@@ -17,7 +17,7 @@ const (
 	CommandDelete   CommandKind = "delete"
 	CommandPrefetch CommandKind = "prefetch"
 	CommandEvict    CommandKind = "evict"
-	CommandDrain    CommandKind = "drain" // these two count bytes
+	CommandDrain    CommandKind = "drain" // drain and warm count bytes
 	CommandWarm     CommandKind = "warm"
 )
 
@@ -66,7 +66,7 @@ type EventCreate struct {
 	ID     string
 	Kind   CommandKind
 	Source Target
-	Dest   Target // of a move
+	Dest   Target // set only for a move
 	// Fingerprint is a hash of the whole command, including its tokens, which are not stored. It shows whether a second
 	// request with the same ID is the same command.
 	Fingerprint [16]byte
@@ -159,16 +159,16 @@ type Confirmation struct {
 }
 
 // confirmFields encodes or decodes an optional Confirmation: the ranks, and the key if there are any ranks.
-func confirmFields(f *codec.Fields, of **Confirmation) {
+func confirmFields(f *codec.Fields, confirm **Confirmation) {
 	var c Confirmation
-	if *of != nil {
-		c = **of
+	if *confirm != nil {
+		c = **confirm
 	}
 	if codec.List(f, "ranks", 1, &c.Ranks, func(rank *int64) { f.Int(rank) }); len(c.Ranks) == 0 {
 		return
 	}
 	if f.Fixed((*uint64)(&c.Key)); f.In != nil {
-		*of = &Confirmation{c.Key, c.Ranks}
+		*confirm = &Confirmation{c.Key, c.Ranks}
 	}
 }
 
@@ -207,7 +207,7 @@ type Event struct {
 	Created     Micros
 	Finished    Micros // 0 while open
 	Confirmed   Confirmed
-	Confirm     *Confirmation // what is awaited; nil when nothing is. Read-only
+	Confirm     *Confirmation // the awaited confirmation, or nil; read-only
 }
 
 // fields encodes or decodes the record for a snapshot. Kinds and states are stored as strings, so that any value

@@ -21,16 +21,15 @@ const (
 // atomic.
 type instance struct {
 	InstanceState
-	slot uint32
+	slot uint32 // index into a search's slotTable
 
-	workers []*worker // by number; guarded by Registry.mu
+	workers []*worker // in registration order; guarded by Registry.mu
 
-	// storing are the workers that hold chunks of their own, by number. The writer
-	// publishes a new slice at every change; a published one is never written.
+	// storing lists the workers that have stored chunks, in registration order. The slice is copy-on-write.
 	storing atomic.Pointer[[]*worker]
 }
 
-// worker is one rank.
+// worker is one rank of an instance. Its atomic fields and Streams shadow the WorkerState fields of the same names.
 type worker struct {
 	instance *instance
 	slot     uint32
@@ -64,7 +63,7 @@ func (w *worker) resetForRegistration(at Micros) {
 // between replicas.
 func (w *worker) registeredAfter(at Micros) bool { return at+lateGrace < w.Registered }
 
-// registrationWait is how long a worker waits for the answer to its registration
+// registrationWait is how long a worker waits for the response to its registration
 // (LMCache's own 30 s). A repeated registration arrives within that time.
 const registrationWait = 30 * second
 
@@ -101,11 +100,13 @@ type atomicMicros struct{ v atomic.Int64 }
 func (a *atomicMicros) load() Micros   { return Micros(a.v.Load()) }
 func (a *atomicMicros) store(t Micros) { a.v.Store(int64(t)) }
 
-func (w *worker) setPeer(url *string) {
+// setPeerURL stores a copy of the worker's P2P address, and clears the result of the last port probe.
+func (w *worker) setPeerURL(url *string) {
 	w.refuses.Store(false)
 	w.PeerInitURL.Store(cloneString(url))
 }
 
+// stream returns the worker's stream for a location, or nil.
 func (w *worker) stream(location string) *stream {
 	for _, st := range w.Streams {
 		if st.Location == location {
@@ -115,6 +116,7 @@ func (w *worker) stream(location string) *stream {
 	return nil
 }
 
+// syncing reports whether any of the worker's streams is in a full sync.
 func (w *worker) syncing() bool {
 	return slices.ContainsFunc(w.Streams, func(st *stream) bool { return st.Sync != nil })
 }
@@ -171,7 +173,7 @@ func (r *Registry) Register(g Registration) RegisterResult {
 	w.IP, w.Port = g.IP, g.Port
 	// A heartbeat repeats the worker's registration. A heartbeat without a peer address does not clear the known one.
 	if g.PeerInitURL != nil || !known || !g.ByHeartbeat {
-		w.setPeer(g.PeerInitURL)
+		w.setPeerURL(g.PeerInitURL)
 	}
 	switch {
 	case g.ByHeartbeat && known:
@@ -203,6 +205,8 @@ func (r *Registry) Deregister(ref WorkerRef, at Micros) (known bool) {
 	return known
 }
 
+// deregister removes a worker and its streams, and also its instance if no other worker remains. The caller holds
+// mu.
 func (r *Registry) deregister(w *worker, at Micros, why string) {
 	r.recordDeparture(w, at, why)
 	r.dropStreams(w)
@@ -233,6 +237,7 @@ func (r *Registry) exceededLimit(instance string) (refused string) {
 	return ""
 }
 
+// addWorker creates a worker with a new number, and also its instance if necessary.
 func (r *Registry) addWorker(ref WorkerRef) *worker {
 	inst := r.byID[ref.Instance]
 	if inst == nil {
@@ -241,6 +246,7 @@ func (r *Registry) addWorker(ref WorkerRef) *worker {
 	return r.newWorker(inst, WorkerState{WorkerRef: ref, Number: r.nextNumber()})
 }
 
+// newInstance adds an instance with the given state to the registry.
 func (r *Registry) newInstance(s InstanceState) *instance {
 	inst := &instance{InstanceState: s, slot: r.instanceSlots.allocate()}
 	inst.storing.Store(new([]*worker))
@@ -250,6 +256,7 @@ func (r *Registry) newInstance(s InstanceState) *instance {
 	return inst
 }
 
+// newWorker adds a worker with the given state to inst and to the registry.
 func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
 	w := &worker{instance: inst, slot: r.workerSlots.allocate(), WorkerState: s}
 	inst.workers = append(inst.workers, w)
@@ -262,8 +269,8 @@ func (r *Registry) newWorker(inst *instance, s WorkerState) *worker {
 // From Level2 on, cache events therefore register their worker implicitly. Lookups then find what the worker stores
 // afterwards, but not what it stored before. The worker has no address for commands or peers until it registers again.
 
-// adopt registers a worker by its events. It returns nil if it cannot, or if the events are
-// old: then they come from a replica that was cut off, and their worker may have left since.
+// adopt implicitly registers the sender of cache events. It returns nil below Level2, if a worker limit is reached,
+// or if the events are stale. Stale events come from a partitioned replica, and their worker may have left since.
 func (r *Registry) adopt(ref WorkerRef, at Micros) *worker {
 	if r.state.Level < Level2 || r.state.Time-at > lateWait || r.exceededLimit(ref.Instance) != "" {
 		return nil

@@ -31,18 +31,18 @@ type P2PHit struct {
 	PeerInitURL string
 }
 
-// P2PLookup finds the peer that can best serve the beginning of a prompt to asker: one
+// P2PLookup finds the peer that can best serve the beginning of a prompt to requester: one
 // location of one worker of another instance, with a peer address. It returns false when
 // there is none.
 //
-// A suspect worker is never named, because the asker would wait for it. Otherwise it
-// prefers, in this order: the asker's own rank (another rank's chunks belong to other
+// A suspect worker is never returned, because the requester would block on it. Otherwise it
+// prefers, in this order: the requester's own rank (another rank's chunks belong to other
 // heads, unless the model stores on rank 0 alone), the CPU cache (peers serve from
 // nothing else), workers heard recently, streams that have lost no events, the longest run, and the one
 // registered first.
 //
 // Concurrency: any goroutine, no lock. Cost: as for a Search.
-func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found bool) {
+func (r *Registry) P2PLookup(requester WorkerRef, keys []Key) (hit P2PHit, found bool) {
 	s := r.NewSearch("")
 	defer s.Close()
 	for _, k := range keys {
@@ -56,8 +56,8 @@ func (r *Registry) P2PLookup(asker WorkerRef, keys []Key) (hit P2PHit, found boo
 		run := &s.runs[i]
 		w := run.stream.worker
 		url := w.PeerInitURL.Load()
-		if w.Instance == asker.Instance || w.isSuspect() || w.restored.Load() || url == nil || *url == "" ||
-			best != nil && comparePeers(run, best, asker.Worker, now) >= 0 {
+		if w.Instance == requester.Instance || w.isSuspect() || w.restored.Load() || url == nil || *url == "" ||
+			best != nil && comparePeers(run, best, requester.Worker, now) >= 0 {
 			continue
 		}
 		best, found = run, true
@@ -135,13 +135,13 @@ func (r *Registry) Holders(k Key) []StreamRef {
 // dropped one. The reader would have to be preempted in the middle of each walk.
 const maxProbes = 8
 
-// probe visits the streams that hold a key, some perhaps twice, and returns the set of
+// probe visits the streams that hold a key, possibly more than once, and returns the set of
 // holders that it used.
 //
-// A set of holders may be outdated by the time it is walked, if the reader was preempted
-// and two full syncs have replaced the holder meanwhile. All of a stream's holders in the
-// set are then dead, although the stream has held the key all the time. So a walk that
-// met a dead holder is repeated if the set has changed (I6).
+// A set of holders may be outdated by the time it is walked, if the reader was preempted and two full syncs have
+// replaced the holder meanwhile. All of a stream's holders in the set are then dead, although the stream has held
+// the key all the time. A probe must see every stream that holds the key throughout, so it repeats a walk that met
+// a dead holder if the set has changed.
 func (r *Registry) probe(k Key, holders []*index.Holder[*stream], visit func(*stream)) []*index.Holder[*stream] {
 	for range maxProbes {
 		dead := false

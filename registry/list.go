@@ -85,10 +85,10 @@ type Totals struct {
 	Instances      int
 	Workers        int
 	Keys           int64 // per (chunk, holder), exact
-	Chunks         int64 // distinct; an estimate, which includes entries that wait for the sweep
+	Chunks         int64 // distinct keys; an estimate that includes entries not yet swept
 	DeadSlots      int64 // entries that wait for the sweep
 	IndexBytes     int64
-	Gaps           int64 // over all streams ever, so it only grows
+	Gaps           int64 // cumulative count over all streams, including removed ones
 	Late           int64 // operations that came too late and were not applied, ever
 	SuspectWorkers int
 	// UnregisteredWorkers and RivalWorkers are those with WorkerInfo.Unregistered and Rival.
@@ -102,7 +102,7 @@ type Totals struct {
 	SyncedWorkers     int
 	// SyncProgress is the share of workers that have completed a full sync, among those
 	// in one now and those that have completed one since the oldest of these began. As in
-	// LMCache, it is 1 when nobody syncs, and 0 without workers.
+	// LMCache, it is 1 when no worker is syncing, and 0 without workers.
 	SyncProgress   float64
 	MissingBatches int64
 	OpenEvents     int
@@ -162,10 +162,11 @@ func (r *Registry) Attention() []WorkerInfo {
 	return r.list("", func(w *worker) bool { return w.unregistered() || w.duplicates.active(r.state.Time) })
 }
 
-// list describes the workers of an instance, or of all, that are wanted. The caller holds mu.
-func (r *Registry) list(instance string, wanted func(*worker) bool) (out []WorkerInfo) {
+// list describes the workers that match the filter, in one instance or, if instance is "", in all. The caller holds
+// mu.
+func (r *Registry) list(instance string, filter func(*worker) bool) (out []WorkerInfo) {
 	for w := range r.workersOf(instance) {
-		if wanted(w) {
+		if filter(w) {
 			out = append(out, w.info(r.state.Time))
 		}
 	}
@@ -224,6 +225,7 @@ func (r *Registry) InstanceByIP(ip string) (string, bool) {
 	return "", false
 }
 
+// info returns a description of the worker that shares no memory with it.
 func (w *worker) info(now Micros) WorkerInfo {
 	info := WorkerInfo{
 		WorkerRef:     w.WorkerRef,
@@ -267,6 +269,7 @@ func cloneString(s *string) *string {
 	return new(*s)
 }
 
+// syncState returns the value for WorkerInfo.SyncState.
 func (w *worker) syncState() string {
 	switch {
 	case w.syncing():
@@ -296,7 +299,7 @@ func (r *Registry) Totals() Totals {
 		Gaps:         r.state.Gaps,
 		Late:         r.state.Late,
 		SyncProgress: r.syncProgress(),
-		OpenEvents:   r.events.open(),
+		OpenEvents:   r.events.openCount(),
 		AwaitedMoves: len(r.events.awaited),
 		Events:       len(r.events.byID),
 		Sessions:     len(r.sessions),

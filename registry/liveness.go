@@ -42,20 +42,20 @@ func (r *Registry) ApplyLivenessReport(l LivenessReport) {
 // heartbeat is exempt: by default, LMCache's workers send no heartbeats, so an idle worker sends nothing.
 func (r *Registry) markSuspects(at, silence Micros) {
 	for w := range r.workersOf("") {
-		w.LastHeard.store(notAhead(w.LastHeard.load(), at))
-		w.LastHeartbeat = notAhead(w.LastHeartbeat, at)
-		w.Registered, w.SyncFailed = notAhead(w.Registered, at), notAhead(w.SyncFailed, at)
+		w.LastHeard.store(clampFutureTime(w.LastHeard.load(), at))
+		w.LastHeartbeat = clampFutureTime(w.LastHeartbeat, at)
+		w.Registered, w.SyncFailed = clampFutureTime(w.Registered, at), clampFutureTime(w.SyncFailed, at)
 		for _, st := range w.Streams {
-			st.SyncedAt = notAhead(st.SyncedAt, at)
-			st.Sequence.notAhead(at)
+			st.SyncedAt = clampFutureTime(st.SyncedAt, at)
+			st.Sequence.clampDeadlines(at)
 		}
 		w.Suspect.Store(silence > 0 && w.Beats && at-w.LastHeard.load() > silence)
 	}
 }
 
-// notAhead returns t, or the report time at if t is more than expiryGrace ahead of at. Such a t comes from a wrong
-// clock, and would otherwise stay in effect until the correct clocks reach it.
-func notAhead(t, at Micros) Micros {
+// clampFutureTime returns t, or the report time at if t is more than expiryGrace ahead of at. Such a t comes from a
+// wrong clock, and would otherwise stay in effect until the correct clocks reach it.
+func clampFutureTime(t, at Micros) Micros {
 	if t-at > expiryGrace {
 		return at
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// ErrDamaged says that a snapshot contradicts itself.
+// ErrDamaged indicates that a snapshot is internally inconsistent.
 var ErrDamaged = errors.New("snapshot is damaged")
 
 func damaged(format string, args ...any) error {
@@ -25,7 +25,7 @@ type Loader struct {
 	reg         *Registry
 	usedNumbers map[uint64]bool          // object numbers seen so far, which must be unique
 	holders     []*index.Holder[*stream] // by number
-	put         []*index.Holder[*stream] // scratch of Add
+	keyHolders  []*index.Holder[*stream] // reused buffer for Add
 	err         error                    // the first inconsistency found
 }
 
@@ -35,18 +35,19 @@ func (l *Loader) fail(format string, args ...any) {
 	}
 }
 
-// claimNumber validates and returns an object's number. The number must be unique, and greater than before, which is
-// the number of the previous object of the same kind.
-func (l *Loader) claimNumber(what string, number, before uint64) uint64 {
-	if last := l.reg.state.LastNumber; number <= before || number > last || l.usedNumbers[number] {
+// claimNumber validates and returns an object's number. The number must be unique, and greater than previous, which
+// is the number of the previous object of the same kind.
+func (l *Loader) claimNumber(what string, number, previous uint64) uint64 {
+	if last := l.reg.state.LastNumber; number <= previous || number > last || l.usedNumbers[number] {
 		l.fail("%s has number %d after %d, of %d: it belongs to another, or is out of order",
-			what, number, before, last)
+			what, number, previous, last)
 	}
 	l.usedNumbers[number] = true
 	return number
 }
 
-// NewLoader starts a rebuild. st is not kept.
+// NewLoader validates st and returns a Loader for a registry with that state and an empty index. It does not retain
+// st.
 func NewLoader(st State, opts Options) (*Loader, error) {
 	if err := opts.Validate(); err != nil {
 		return nil, fmt.Errorf("registry options: %w", err)
@@ -58,12 +59,12 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	r.state.Instances, r.state.Workers, r.state.Events = nil, nil, nil
 	r.state.Finished, r.state.Members, r.state.Sessions = nil, nil, nil
 	r.clock.store(st.Time)
-	before := uint64(0)
+	previous := uint64(0)
 	for _, inst := range st.Instances {
 		if r.byID[inst.ID] != nil {
 			l.fail("instance %q appears twice", inst.ID)
 		}
-		before = l.claimNumber("an instance", inst.Number, before)
+		previous = l.claimNumber("an instance", inst.Number, previous)
 		r.newInstance(inst)
 	}
 	for i := range st.Workers {
@@ -82,6 +83,7 @@ func NewLoader(st State, opts Options) (*Loader, error) {
 	return l, nil
 }
 
+// loadWorker validates a worker and adds it, with its streams, to its instance.
 func (l *Loader) loadWorker(ws *WorkerState) {
 	inst := l.reg.byID[ws.Instance]
 	if inst == nil {
@@ -91,24 +93,25 @@ func (l *Loader) loadWorker(ws *WorkerState) {
 	if l.reg.workers[ws.WorkerRef] != nil {
 		l.fail("worker %q/%d appears twice", ws.Instance, ws.Worker)
 	}
-	before := uint64(0)
+	previous := uint64(0)
 	if n := len(inst.workers); n > 0 {
-		before = inst.workers[n-1].Number
+		previous = inst.workers[n-1].Number
 	}
-	l.claimNumber("a worker", ws.Number, before)
+	l.claimNumber("a worker", ws.Number, previous)
 	w := l.reg.newWorker(inst, *ws)
 	w.WorkerState.Streams = nil
 	w.Suspect.Store(ws.Suspect)
 	w.restored.Store(ws.Unverified)
 	w.LastHeard.store(ws.LastHeard)
-	w.setPeer(ws.PeerInitURL)
-	before = 0
+	w.setPeerURL(ws.PeerInitURL)
+	previous = 0
 	for i := range ws.Streams {
-		before = l.claimNumber("a stream", ws.Streams[i].Number, before)
+		previous = l.claimNumber("a stream", ws.Streams[i].Number, previous)
 		l.loadStream(w, &ws.Streams[i])
 	}
 }
 
+// loadStream adds a stream and its running sync to w. It numbers their holders in the same order as capture does.
 func (l *Loader) loadStream(w *worker, ss *StreamState) {
 	st := l.reg.newStream(w, *ss)
 	st.StreamState.Sync = nil
@@ -132,11 +135,12 @@ func (l *Loader) loadStream(w *worker, ss *StreamState) {
 	st.Sync = y
 }
 
+// loadEvents validates the operation records and rebuilds the event log from them.
 func (l *Loader) loadEvents(st *State) {
-	events, finished, before := &l.reg.events, make(map[uint64]*EventEntry), uint64(0)
+	events, finished, previous := &l.reg.events, make(map[uint64]*EventEntry), uint64(0)
 	for _, entry := range st.Events {
 		e := &EventEntry{entry.Number, entry.clone()}
-		before = l.claimNumber("an event", e.Number, before)
+		previous = l.claimNumber("an event", e.Number, previous)
 		awaited := e.Confirm != nil && len(e.Confirm.Ranks) > 0
 		if events.byID[e.ID] != nil || awaited != (e.Confirmed == MoveAwaited) ||
 			e.Confirmed != "" && !e.State.Final() {
@@ -164,16 +168,17 @@ func (l *Loader) loadEvents(st *State) {
 	}
 }
 
-// Add admits a key for the holders of these numbers. holders is not kept.
+// Add loads a key into the index. holders lists the numbers of the key's holders (HolderState.Holder), and is not
+// retained.
 func (l *Loader) Add(k Key, holders []uint32) error {
-	l.put = l.put[:0]
+	l.keyHolders = l.keyHolders[:0]
 	for _, n := range holders {
 		if int(n) >= len(l.holders) {
 			return damaged("key %016x has holder %d of %d", uint64(k), n, len(l.holders))
 		}
-		l.put = append(l.put, l.holders[n])
+		l.keyHolders = append(l.keyHolders, l.holders[n])
 	}
-	if l.reg.idx.Put(index.Key(k), l.put) != len(holders) {
+	if l.reg.idx.Put(index.Key(k), l.keyHolders) != len(holders) {
 		return damaged("key %016x appears twice, or has a holder twice", uint64(k))
 	}
 	return nil
@@ -216,7 +221,7 @@ func (r *Registry) MarkAllLossy(at Micros) {
 		w.recordContact(at, 0)
 		w.markUnverified(r.state.Level)
 		for _, st := range w.Streams {
-			r.endSync(st)
+			r.discardSync(st)
 			st.Sequence = SequenceState{}
 			r.markLossy(st)
 		}

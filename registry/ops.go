@@ -19,6 +19,7 @@ type WorkerRef struct {
 	Worker   int64
 }
 
+// refFields encodes or decodes a WorkerRef.
 func refFields(f *codec.Fields, w *WorkerRef) {
 	f.Name("instance", &w.Instance)
 	f.Int(&w.Worker)
@@ -40,7 +41,7 @@ type Registration struct {
 	PeerInitURL *string // nil without P2P
 	At          Micros
 	// ByHeartbeat marks a registration made from a heartbeat. An unknown worker is then
-	// registered and owes a full sync; for a known worker, the address is updated and
+	// registered and needs a full sync; for a known worker, the address is updated and
 	// nothing is dropped. Without ByHeartbeat the worker's process is new, and what an
 	// earlier process of this name held is dropped.
 	ByHeartbeat bool
@@ -136,7 +137,7 @@ type LivenessReport struct {
 	// SuspectAfter is the silence after which a worker that sends heartbeats
 	// becomes suspect; 0 means DefaultSuspectAfter, less than 0 never.
 	SuspectAfter Micros
-	// SyncTimeout is the age at which a full sync is given up; 0 means
+	// SyncTimeout is the age at which a full sync is aborted; 0 means
 	// DefaultSyncTimeout, less than 0 never.
 	SyncTimeout Micros
 }
@@ -163,13 +164,13 @@ func (t *TermBegin) Fields(f *codec.Fields) {
 	codec.Ints(f, &t.At)
 }
 
-// Member says how the other replicas reach a replica, and whether it should vote.
+// Member holds a replica's addresses and its desired voting status.
 type Member struct {
 	NodeID   string
 	PeerAddr string
 	URL      string
-	// Voter is the intention; raft's own configuration says whether the replica votes
-	// now. One that should vote but does not yet is still catching up.
+	// Voter is the desired status. The raft configuration has the actual status, which lags while the replica
+	// catches up.
 	Voter bool
 }
 

@@ -9,7 +9,7 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// Registry is the whole state. See the package comment for who may call what.
+// Registry is the replicated state of the cache controller. See the package comment for the concurrency rules.
 type Registry struct {
 	opts Options
 	idx  *index.Index[*stream]
@@ -46,13 +46,13 @@ func New(opts Options) *Registry {
 	if err := opts.Validate(); err != nil {
 		panic("bug: registry options: " + err.Error())
 	}
-	shape := index.Options{Shards: opts.Shards}
+	indexOpts := index.Options{Shards: opts.Shards}
 	if opts.Memory != nil {
-		shape.Memory = opts.Memory()
+		indexOpts.Memory = opts.Memory()
 	}
 	r := &Registry{
 		opts:     opts.withDefaults(),
-		idx:      index.New[*stream](shape),
+		idx:      index.New[*stream](indexOpts),
 		state:    State{Level: Level1},
 		byID:     make(map[string]*instance),
 		workers:  make(map[WorkerRef]*worker),
@@ -79,6 +79,7 @@ func (r *Registry) advanceTime(at Micros) {
 	r.clock.store(at)
 }
 
+// nextNumber allocates the next object number, which records creation order.
 func (r *Registry) nextNumber() uint64 {
 	r.state.LastNumber++
 	return r.state.LastNumber
@@ -128,7 +129,7 @@ type Options struct {
 	// it is called unconfirmed (30 s).
 	ConfirmWithin Micros
 
-	MaxSessions   int    // batch sessions remembered (1 024); the longest silent goes first
+	MaxSessions   int    // batch sessions remembered (1 024); the least recently used is evicted
 	SessionMaxAge Micros // silence after which a session is forgotten (1 h)
 
 	MaxWorkers   int // workers registered at a time (65 536)
@@ -139,11 +140,11 @@ type Options struct {
 	// remembered until it ends (262 144, about 10 MB). Beyond it the sync fails.
 	MaxSyncEvicts int
 
-	// SyncThreshold is LMCache's full_sync_completion_threshold (0.8): the share of a wave
-	// of full syncs that lets the last ones out of their freeze. For queries only.
+	// SyncThreshold is LMCache's full_sync_completion_threshold (0.8): the fraction of concurrent full syncs that
+	// must complete before the remaining workers may leave freeze mode. It affects only queries.
 	SyncThreshold float64
 
-	Shards int // of the chunk index: a power of two (256)
+	Shards int // number of shards of the chunk index, a power of two (256)
 
 	// Memory gives each registry the memory for its index's large tables; nil means Go's
 	// heap.

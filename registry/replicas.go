@@ -90,7 +90,7 @@ func (r *Registry) shiftSessions(step Micros) {
 	}
 }
 
-// sessionList returns the sessions, the longest silent first.
+// sessionList returns the sessions, least recently seen first.
 func (r *Registry) sessionList() []SessionState {
 	return slices.SortedFunc(maps.Values(r.sessions), func(a, b SessionState) int {
 		return cmp.Or(cmp.Compare(a.Seen, b.Seen), bytes.Compare(a.ID[:], b.ID[:]))

@@ -26,22 +26,23 @@ import (
 // chunk with the same holders as the one before (nearly all in a prompt) costs one probe.
 type Search struct {
 	reg      *Registry
-	only     string // the one instance asked for, when filtered
+	only     string // the instance to which the search is restricted, if filtered is set
 	filtered bool
 
 	// A step is a run of chunks with the same holders; ends[i] counts the chunks of
 	// the steps up to i.
 	ends []int
-	prev []*index.Holder[*stream]
+	prev []*index.Holder[*stream] // holder set of the previous chunk
 
+	// These tables map slots to indexes into candidates, ranks and runs, respectively.
 	instances, workers, streams slotTable
 
 	candidates  []candidate
 	ranks       []rankRun
 	runs        []streamRun
-	live        []int32 // candidates that hold all chunks so far
-	liveStreams int     // number of streams that hold all chunks so far
-	locations   []locationRun
+	live        []int32       // candidates that hold all chunks so far
+	liveStreams int           // number of streams that hold all chunks so far
+	locations   []locationRun // buffer for bestLocation
 }
 
 // candidate is an instance that holds the first chunk on some rank.
@@ -49,9 +50,9 @@ type candidate struct {
 	instance *instance
 	storing  []*worker
 	covered  int   // storing ranks that hold the current step's chunks
-	steps    int   // steps held by all of them
-	lossy    bool  // on some rank, one of these is held only in streams that have lost events
-	runs     int32 // first of its streamRuns, -1 at the end
+	steps    int   // number of leading steps that all storing ranks hold
+	lossy    bool  // some rank holds one of those steps only in streams that have lost events
+	runs     int32 // head of the candidate's list in Search.runs; -1 if empty
 }
 
 // rankRun is a storing rank of a candidate that holds the first chunk.
@@ -65,7 +66,7 @@ type rankRun struct {
 // streamRun is one location of a rank that holds the first chunk.
 type streamRun struct {
 	stream *stream
-	next   int32 // of the same candidate
+	next   int32 // index of the candidate's next streamRun; -1 ends the list
 	steps  int   // steps held in this location alone
 }
 
@@ -191,11 +192,10 @@ func (r *rankRun) markGapFree(st *stream, step int) {
 	}
 }
 
-// Hits returns the instances that hold the beginning of the prompt, each once. Suspect
-// instances come after all others, lossy ones after sound ones, then the longest first. Of
-// equally long ones, those heard recently come first, then the one registered first. The
-// location is the one with the longest run of its own on all storing ranks; on ties one that
-// has lost no events, then the first used.
+// Hits returns the instances that hold the beginning of the prompt, each once. Hits are sorted by Class, then by
+// descending prefix length, then by CompareQuiet, and then by registration order. A hit's location is the one that
+// alone holds the longest prefix on all storing ranks. Ties go to a location that has lost no events, and then to
+// the location that was used first.
 func (s *Search) Hits() []Hit {
 	for i := range s.ranks {
 		rank := &s.ranks[i]
@@ -210,7 +210,7 @@ func (s *Search) Hits() []Hit {
 		if c.steps == 0 {
 			continue
 		}
-		location, inMemory := s.location(c)
+		location, inMemory := s.bestLocation(c)
 		hits = append(hits, Hit{
 			Instance:   c.instance.ID,
 			Location:   location,
@@ -256,7 +256,7 @@ func CompareQuiet(a, b Micros) int {
 }
 
 // Class is the sort key that comes before a hit's length: 0 is best, lossy hits come
-// after sound ones, and suspect ones after all others.
+// next, and suspect hits come last.
 func (h *Hit) Class() (class int) {
 	if h.Suspect {
 		class = 2
@@ -267,7 +267,7 @@ func (h *Hit) Class() (class int) {
 	return class
 }
 
-// falseFirst compares two booleans.
+// falseFirst compares two booleans, ordering false before true.
 func falseFirst(a, b bool) int {
 	switch {
 	case a == b:
@@ -278,18 +278,18 @@ func falseFirst(a, b bool) int {
 	return 1
 }
 
-// locationRun is what a candidate's ranks hold in one location.
+// locationRun summarizes the prefix that a candidate's ranks hold in one location.
 type locationRun struct {
 	name  string
-	first uint64 // number of the first of its streams
+	first uint64 // lowest stream number in this location
 	ranks int
-	steps int // the fewest on any of its ranks
+	steps int // minimum number of steps over the ranks
 	lossy bool
 }
 
-// location returns the best location of a candidate, and how many chunks all its ranks hold in
+// bestLocation returns the best location of a candidate, and how many chunks all its ranks hold in
 // memory.
-func (s *Search) location(c *candidate) (name string, inMemory int) {
+func (s *Search) bestLocation(c *candidate) (name string, inMemory int) {
 	locs := s.locations[:0]
 	for i := c.runs; i >= 0; i = s.runs[i].next {
 		run := &s.runs[i]
@@ -305,19 +305,23 @@ func (s *Search) location(c *candidate) (name string, inMemory int) {
 		l.lossy = l.lossy || run.stream.Lossy.Load()
 	}
 	s.locations = locs
-	own := func(l locationRun) int {
+	commonSteps := func(l locationRun) int {
 		if l.ranks < len(c.storing) {
 			return 0
 		}
 		return l.steps
 	}
 	for _, l := range locs {
-		if l.name == CPULocation && own(l) > 0 {
-			inMemory = s.ends[own(l)-1]
+		if l.name == CPULocation && commonSteps(l) > 0 {
+			inMemory = s.ends[commonSteps(l)-1]
 		}
 	}
 	return slices.MinFunc(locs, func(a, b locationRun) int {
-		return cmp.Or(cmp.Compare(own(b), own(a)), falseFirst(a.lossy, b.lossy), cmp.Compare(a.first, b.first))
+		return cmp.Or(
+			cmp.Compare(commonSteps(b), commonSteps(a)),
+			falseFirst(a.lossy, b.lossy),
+			cmp.Compare(a.first, b.first),
+		)
 	}).name, inMemory
 }
 

@@ -13,9 +13,9 @@ type sequenceCheck struct {
 	gap   bool // lossy after an earlier number; LMCache counts this as a gap
 }
 
-// check checks the numbers of a run. A gap, a step back or a repeat does not follow the
-// stream's last number. Any first number is accepted, unless the worker's process registered
-// itself, so that it counts from 0: then a higher one means that its first operations are missing.
+// check compares a run's sequence numbers with the expected number and advances the state. A jump forward, a jump
+// back and a repeat all count as gaps. A worker that registered itself counts from 0, so a higher first number
+// means that events were lost. For an adopted worker, any first number is accepted.
 func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	if !o.Continues {
 		q.Counted = false
@@ -27,10 +27,9 @@ func (q *SequenceState) check(o Ops, w *worker) (v sequenceCheck) {
 	if q.Unnumbered || q.isRepeatedZero(o) {
 		return q.unnumberedRun(o)
 	}
-	// Numbers in order may still come from an earlier process, if the run was taken
-	// before this one registered and its numbers happen to fit. Or two replicas' clocks
-	// differ, and the run is this process's. So it is applied, but makes the stream
-	// lossy.
+	// Numbers in order may still come from an earlier process, if the run was received before this one registered
+	// and its numbers happen to fit. Or two replicas' clocks differ, and the run is this process's. So it is
+	// applied, but makes the stream lossy.
 	early := o.Session != q.Writer && w.registeredAfter(o.At)
 	switch {
 	case q.Begun && first == q.Next, !q.Begun && (first == 0 || w.Adopted):
@@ -108,12 +107,12 @@ func (q *SequenceState) recordJump(first int64, at Micros) {
 	q.trimHoles()
 }
 
-// notAhead shortens the wait for skipped numbers if the clock that started the wait was ahead of the liveness report's
-// time.
-func (q *SequenceState) notAhead(at Micros) {
+// clampDeadlines shortens the wait for skipped numbers if the clock that started the wait was ahead of the liveness
+// report's time.
+func (q *SequenceState) clampDeadlines(at Micros) {
 	for i := range q.Holes {
 		h := &q.Holes[i]
-		h.Until = notAhead(h.Until-lateWait, at) + lateWait
+		h.Until = clampFutureTime(h.Until-lateWait, at) + lateWait
 	}
 }
 
@@ -145,11 +144,11 @@ func (q *SequenceState) countLate(o Ops, w *worker) (n int, lossy bool) {
 	return n, lossy
 }
 
-// extendHoles extends the wait for all holes whose deadline is then. Partial arrivals can split one jump into several
-// holes, which share a single extension.
-func (q *SequenceState) extendHoles(then, at Micros) {
+// extendHoles extends the wait for all holes that end at the given deadline. Partial arrivals can split one jump
+// into several holes, which share a single extension.
+func (q *SequenceState) extendHoles(deadline, at Micros) {
 	for i := range q.Holes {
-		if h := &q.Holes[i]; h.Until == then && !h.Extended {
+		if h := &q.Holes[i]; h.Until == deadline && !h.Extended {
 			h.Until, h.Extended = at+lateWait, true
 		}
 	}
@@ -177,8 +176,8 @@ func (q *SequenceState) trimHoles() {
 	q.Holes = slices.Delete(q.Holes, 0, max(0, len(q.Holes)-maxHoles))
 }
 
-// after returns the run without its first n operations.
-func (o Ops) after(n int) Ops {
+// withoutFirst returns the run without its first n operations.
+func (o Ops) withoutFirst(n int) Ops {
 	var evict Bitmap
 	for i := n; i < len(o.Keys) && i>>3 < len(o.Evict); i++ {
 		if o.Evict.Has(i) {

@@ -10,12 +10,12 @@ import (
 
 // Snapshot is the registry at one moment. The FSM takes it between two entries.
 //
-// Concurrency: any goroutine, one at a time, beside the writer.
+// Concurrency: any goroutine, one at a time, concurrently with the writer.
 type Snapshot struct {
 	*captured // completed only when it is read, to spare raft's FSM goroutine, which takes the snapshot
 	frozen    *index.Frozen[*stream]
-	numbers   map[*index.Holder[*stream]]uint32
-	emitted   []uint32 // scratch of Shard
+	numbers   map[*index.Holder[*stream]]uint32 // holder -> its number in State; built by the first call of Shard
+	emitted   []uint32                          // reused buffer for Shard
 }
 
 // Snapshot captures the current state. Writer only. The caller must release it; until
@@ -32,10 +32,10 @@ func (r *Registry) Snapshot() *Snapshot {
 // State returns the state except the index. It must not be changed.
 func (s *Snapshot) State() State { return *s.complete() }
 
-// Shards returns how many parts the index has.
+// Shards returns the number of shards of the index.
 func (s *Snapshot) Shards() int { return s.frozen.Shards() }
 
-// Shard calls emit for each key of a part with its holders, numbered as in State. Keys
+// Shard calls emit for each key of shard i with its holders, numbered as in State. Keys
 // and holders are in no particular order. The slice is valid during the call only.
 func (s *Snapshot) Shard(i int, emit func(k Key, holders []uint32)) {
 	if s.numbers == nil {

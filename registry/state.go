@@ -83,11 +83,12 @@ type WorkerState struct {
 	Unverified bool
 }
 
+// fields encodes, decodes or hashes the worker and its streams.
 func (w *WorkerState) fields(f *codec.Fields) {
 	refFields(f, &w.WorkerRef)
 	f.Uint(&w.Number)
 	peer := w.PeerInitURL != nil
-	if f.Hash != nil { // in an order of its own
+	if f.Hash != nil { // The digest uses a different field order than the snapshot.
 		f.Name("ip", &w.IP)
 		f.Int(&w.Port)
 		f.Flags(&peer, &w.Beats, &w.Adopted, &w.Suspect)
@@ -116,12 +117,13 @@ type StreamState struct {
 	Lossy    bool // events were lost, and not repaired since
 	Gaps     int64
 	Sequence SequenceState
-	LastSync string     // id of the last full sync that completed or was given up
-	Synced   bool       // it completed
-	SyncedAt Micros     // when it ended; 0 for never
+	LastSync string     // ID of the last full sync that completed or was aborted
+	Synced   bool       // true if LastSync completed
+	SyncedAt Micros     // time at which LastSync ended; 0 for never
 	Sync     *SyncState // nil when none is running
 }
 
+// fields encodes, decodes or hashes the stream. The digest uses a different field order than the snapshot.
 func (s *StreamState) fields(f *codec.Fields) {
 	f.Name("location", &s.Location)
 	f.Uint(&s.Number)
@@ -177,7 +179,7 @@ type SequenceState struct {
 	Holes      []HoleState
 }
 
-// HoleState is a range of skipped numbers, From <= n < To. A sequence's are ascending.
+// HoleState is a range of skipped numbers, From <= n < To. A stream's holes are in ascending order.
 type HoleState struct {
 	From, To int64
 	Until    Micros // operations received after this time are not late, once Extended is set
@@ -197,6 +199,7 @@ type SyncState struct {
 	Evicted    []Key // ascending
 }
 
+// fields encodes, decodes or hashes the sync. The digest uses a different field order than the snapshot.
 func (s *SyncState) fields(f *codec.Fields) {
 	f.Name("sync id", &s.ID)
 	if f.Hash == nil {
@@ -210,9 +213,9 @@ func (s *SyncState) fields(f *codec.Fields) {
 	s.Shadow.fields(f)
 	last := int64(0) // Except for hashing, the IDs are delta-encoded.
 	codec.List(f, "received batches", 1, &s.Received, func(id *int64) {
-		more := *id - last
-		if f.Int(&more); f.Hash == nil {
-			last += more
+		delta := *id - last
+		if f.Int(&delta); f.Hash == nil {
+			last += delta
 		}
 		if f.In != nil {
 			*id = last

@@ -8,25 +8,23 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// stream is one location of one worker: its numbered events, and the state that they
-// result in.
+// stream tracks the cache events of one storage location of one worker, and the keys that result from them.
 type stream struct {
 	worker        *worker
 	slot          uint32
 	Lossy         atomic.Bool // published by the writer
 	nextBeforeGap int64       // expected sequence number before the last gap; a local hint for duplicateDetector
 
-	// Guarded by Registry.mu, but for the location and the number, which never change. The
-	// index has its own rules: readers reach a holder through it, never through this field.
+	// The fields below are guarded by Registry.mu, except for Location and Number, which never change. Lock-free
+	// readers reach the holder through the index, never through this field.
 	Holder *index.Holder[*stream]
 	Sync   *fullSync // nil when none is running
 	StreamState
 }
 
-// ApplyOps applies a run of operations to a stream, whatever their numbers, as LMCache
-// does. A break in the numbers marks the stream lossy. Late operations, taken by a
-// replica that the worker has left, are not applied: the loss was noted when later ones
-// overtook them.
+// ApplyOps applies a run of operations to a stream, whatever their numbers, as LMCache does. A break in the numbers
+// marks the stream lossy. Late operations, which were received by the worker's previous replica, are not applied.
+// Their loss was recorded when later operations overtook them.
 //
 // Cost: one index operation per key, two while the stream is in a full sync.
 func (r *Registry) ApplyOps(o Ops) OpsResult {
@@ -50,15 +48,16 @@ func (r *Registry) ApplyOps(o Ops) OpsResult {
 	if st.Sequence.isRepeatedZero(o) && len(o.Keys) > 1 {
 		zero := o
 		zero.Keys = o.Keys[:1]
-		r.applyOne(st, zero)
-		o = o.after(1)
+		r.checkAndApplyRun(st, zero)
+		o = o.withoutFirst(1)
 		o.Continues = true
 	}
-	return r.applyOne(st, o)
+	return r.checkAndApplyRun(st, o)
 }
 
-// applyOne applies a run whose numbers are checked as one.
-func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
+// checkAndApplyRun checks the sequence numbers of a run, records gaps, and applies the operations that are not
+// late.
+func (r *Registry) checkAndApplyRun(st *stream, o Ops) OpsResult {
 	w, next := st.worker, st.Sequence.Next
 	v := st.Sequence.check(o, w)
 	res := OpsResult{Gap: v.gap, Late: v.late}
@@ -67,7 +66,7 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 	}
 	if v.late > 0 {
 		r.state.Late += int64(v.late)
-		if o = o.after(v.late); len(o.Keys) == 0 {
+		if o = o.withoutFirst(v.late); len(o.Keys) == 0 {
 			return res
 		}
 	}
@@ -84,7 +83,7 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 	}
 	admitted := r.applyRun(st, o)
 	if st.Sync != nil {
-		r.applySyncing(st, o)
+		r.applyToShadow(st, o)
 	}
 	r.markStoring(st, admitted)
 	return res
@@ -92,7 +91,7 @@ func (r *Registry) applyOne(st *stream, o Ops) OpsResult {
 
 // applyRun applies a run to a stream's holder and reports whether it admitted a key.
 //
-// A stream that has lost events is sound again when its last key is evicted: it then
+// A stream that has lost events stops being lossy when its last key is evicted: it then
 // claims no keys, so it cannot be wrong about any. This excludes the CPU cache, which a
 // full sync repairs. Determinism: it does not matter where the run was cut, or what came
 // after the evict.
@@ -119,7 +118,8 @@ func (b Bitmap) count() (n int64) {
 	return n
 }
 
-// markStoring notes that a stream has held a key.
+// markStoring records that a stream has held a key, if stores is true. From then on, a lookup hit requires the
+// stream's worker.
 func (r *Registry) markStoring(st *stream, stores bool) {
 	if stores && !st.Stores {
 		st.Stores = true
@@ -142,6 +142,7 @@ func (r *Registry) openStream(w *worker, location string) (st *stream, refused s
 	return st, ""
 }
 
+// newStream adds a stream with the given state and an empty holder to w.
 func (r *Registry) newStream(w *worker, s StreamState) *stream {
 	st := &stream{worker: w, slot: r.streamSlots.allocate(), StreamState: s}
 	st.Holder = r.idx.NewHolder(st)
@@ -155,7 +156,7 @@ func (r *Registry) dropStreams(w *worker) {
 		return
 	}
 	for _, st := range w.Streams {
-		if r.endSync(st) {
+		if r.discardSync(st) {
 			r.syncs.Dropped++
 		}
 		r.idx.Drop(st.Holder)

@@ -8,14 +8,14 @@ import (
 	"github.com/kvctrl/kvctrl/registry/index"
 )
 
-// fullSync is a worker's announcement of all it holds in one location. What it has
-// announced so far is in a hidden holder beside the stream's own.
+// fullSync is a running full sync, in which a worker resends all keys of one location. The keys received so far are
+// collected in Shadow, a hidden holder that replaces the stream's holder when the sync completes.
 type fullSync struct {
 	Received batchSet
 	Shadow   *index.Holder[*stream]
 
-	// Evicted are the keys whose last operation since the start was an evict: a batch
-	// that names one was listed before it. Bounded by Options.MaxSyncEvicts.
+	// Evicted holds the keys whose last operation since the start was an evict. The worker listed its keys before
+	// that evict, so batches must not add these keys again. Options.MaxSyncEvicts limits the size.
 	Evicted map[Key]struct{}
 	SyncState
 }
@@ -42,7 +42,7 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 		return SyncStartResult{Reason: fmt.Sprintf("worker %q/%d has registered since", ref.Instance, ref.Worker)}
 	}
 	if st := w.stream(s.Stream.Location); st != nil {
-		if res, said := st.handleRepeatedStart(s); said {
+		if res, handled := st.handleRepeatedStart(s); handled {
 			return res
 		}
 	}
@@ -50,7 +50,7 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 	if st == nil {
 		return SyncStartResult{Reason: refused}
 	}
-	if r.endSync(st) {
+	if r.discardSync(st) {
 		r.syncs.Replaced++
 	}
 	r.syncs.Started++
@@ -69,16 +69,16 @@ func (r *Registry) SyncStart(s SyncStart) SyncStartResult {
 func (st *stream) handleRepeatedStart(s SyncStart) (res SyncStartResult, handled bool) {
 	switch y := st.Sync; {
 	case st.isSyncing(s.SyncID):
-		if y.BatchCount != s.BatchCount { // no worker does this, so its list is not to be trusted
+		if y.BatchCount != s.BatchCount { // a correct worker never changes the count
 			y.BatchCount, y.Received, y.Ended, y.Tainted = s.BatchCount, batchSet{}, false, true
 		}
 		return SyncStartResult{Accepted: true}, true
 	case y != nil && s.At+lateGrace < y.Started:
 		return SyncStartResult{Reason: fmt.Sprintf("sync %q has begun since", y.ID)}, true
-	case y != nil || st.SyncedAt == 0: // another one begins, or the first
+	case y != nil || st.SyncedAt == 0: // a new sync, or the stream's first
 		return SyncStartResult{}, false
 	case st.completed(s.SyncID):
-		return SyncStartResult{Accepted: true}, true // its status says that it is complete
+		return SyncStartResult{Accepted: true}, true // SyncStatus reports the sync as complete
 	case st.LastSync == s.SyncID:
 		return SyncStartResult{Reason: fmt.Sprintf("sync %q was given up: begin another one", s.SyncID)}, true
 	case s.At+lateGrace < st.SyncedAt:
@@ -87,9 +87,8 @@ func (st *stream) handleRepeatedStart(s SyncStart) (res SyncStartResult, handled
 	return SyncStartResult{}, false
 }
 
-// SyncBatch takes a batch of a running full sync. A key that was evicted since the sync
-// began stays out. A batch beyond the announced count adds its keys, as with LMCache, but
-// does not count as a missing one.
+// SyncBatch adds a batch of keys to a running full sync. It skips keys that were evicted since the sync began. As
+// in LMCache, a batch with an ID beyond the announced count adds its keys but does not count toward completion.
 func (r *Registry) SyncBatch(b SyncBatch) SyncResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -109,8 +108,8 @@ func (r *Registry) SyncBatch(b SyncBatch) SyncResult {
 	return SyncResult{Complete: r.completeSync(st, b.At)}
 }
 
-// SyncEnd says that all batches have been sent. The sync completes now if they are
-// all in, else with the last one that was missing.
+// SyncEnd records that the worker has sent all batches. The sync completes now if all batches have arrived, and
+// otherwise when the last one arrives.
 func (r *Registry) SyncEnd(e SyncEnd) SyncResult {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -124,8 +123,8 @@ func (r *Registry) SyncEnd(e SyncEnd) SyncResult {
 	return SyncResult{Complete: r.completeSync(st, e.At)}
 }
 
-// SyncAwaitsEnd returns the end of a worker's running sync when that is all that is
-// missing of it: every batch that was announced is in, at least one.
+// SyncAwaitsEnd reports whether a running sync lacks only its end message, and returns that message. It is false
+// for a sync that announced no batches.
 func (r *Registry) SyncAwaitsEnd(ref WorkerRef, syncID string) (end SyncEnd, awaited bool) {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -166,9 +165,9 @@ func (r *Registry) completeSync(st *stream, at Micros) bool {
 	return true
 }
 
-// endSync ends a running sync without effect: the keys known before stay, with all
-// operations that came meanwhile. It reports whether there was one.
-func (r *Registry) endSync(st *stream) bool {
+// discardSync discards a running sync and reports whether there was one. The stream keeps its current keys,
+// including the effects of operations during the sync.
+func (r *Registry) discardSync(st *stream) bool {
 	if st.Sync == nil {
 		return false
 	}
@@ -180,15 +179,15 @@ func (r *Registry) endSync(st *stream) bool {
 // failSync aborts a running sync. The worker then needs another sync, which the leader requests with backoff.
 func (r *Registry) failSync(st *stream, at Micros) {
 	st.LastSync, st.Synced, st.SyncedAt = st.Sync.ID, false, at
-	r.endSync(st)
+	r.discardSync(st)
 	r.syncs.Failed++
 	st.worker.SyncFailures++
 	st.worker.SyncFailed = at
 	st.worker.requireSync(ReasonSyncFailed)
 }
 
-// applySyncing applies a run to the hidden holder of a running sync as well.
-func (r *Registry) applySyncing(st *stream, o Ops) {
+// applyToShadow applies a run to the hidden holder of a running sync as well.
+func (r *Registry) applyToShadow(st *stream, o Ops) {
 	s := st.Sync
 	index.Apply(r.idx, s.Shadow, o.Keys, o.Evict)
 	for i, k := range o.Keys {
@@ -206,14 +205,14 @@ func (r *Registry) applySyncing(st *stream, o Ops) {
 	}
 }
 
-// expireSyncs aborts the syncs that started more than timeout before at.
+// expireSyncs aborts the syncs that began more than timeout before at.
 func (r *Registry) expireSyncs(at, timeout Micros) {
 	for w := range r.workersOf("") {
 		for _, st := range w.Streams {
 			if st.Sync == nil {
 				continue
 			}
-			st.Sync.Started = notAhead(st.Sync.Started, at)
+			st.Sync.Started = clampFutureTime(st.Sync.Started, at)
 			if at-st.Sync.Started > timeout {
 				r.failSync(st, at)
 			}
@@ -221,6 +220,7 @@ func (r *Registry) expireSyncs(at, timeout Micros) {
 	}
 }
 
+// streamOf returns a stream, or nil if the worker or the location is unknown.
 func (r *Registry) streamOf(ref StreamRef) *stream {
 	if w := r.workers[ref.WorkerRef]; w != nil {
 		return w.stream(ref.Location)
@@ -231,11 +231,11 @@ func (r *Registry) streamOf(ref StreamRef) *stream {
 // isSyncing reports whether a stream, which may be nil, is running the sync with this ID.
 func (st *stream) isSyncing(id string) bool { return st != nil && st.Sync != nil && st.Sync.ID == id }
 
-// completed reports whether the stream's last finished sync has this ID and succeeded.
+// completed reports whether the most recently ended sync of a stream, which may be nil, has this ID and succeeded.
 func (st *stream) completed(id string) bool { return st != nil && st.Synced && st.LastSync == id }
 
-// batchSet is the set of batches received, as bits: a million of them are searched for gaps under the lock. Its memory
-// follows what was received, not what was announced.
+// batchSet is a sparse bitmap of received batch IDs. A bitmap keeps the search for missing batches fast, which runs
+// under the lock for up to a million IDs. Memory use depends on the batches received, not on the announced count.
 type batchSet struct {
 	count int64
 	words map[int64]uint64 // id/64 -> bits
@@ -276,6 +276,7 @@ func (b *batchSet) ids() []int64 {
 	return out
 }
 
+// appendIDs appends the batch ID of each bit in set, which is the bitmap word with the index word.
 func appendIDs(ids []int64, word int64, set uint64) []int64 {
 	for ; set != 0; set &= set - 1 {
 		ids = append(ids, word*64+int64(bits.TrailingZeros64(set)))

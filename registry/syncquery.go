@@ -5,9 +5,9 @@ import (
 	"slices"
 )
 
-// stragglerWait is how long a worker waits for its own data before the threshold
-// may let it out of its freeze: LMCache's worker sends missing batches again at its
-// first three polls, 5 s apart, and stops repairing when it is let out.
+// stragglerWait is the minimum time that a worker with missing batches stays in freeze mode. LMCache's worker
+// resends missing batches at its first three status polls, 5 s apart, and stops resending once it leaves freeze
+// mode.
 const stragglerWait = 30 * second
 
 // repairWait is how long a worker stays frozen at most, regardless of other workers. By then its three resend polls are
@@ -66,10 +66,9 @@ func (r *Registry) SyncStatus(ref WorkerRef, syncID string, now Micros) SyncStat
 	return s
 }
 
-// syncProgress returns how much of the current wave of full syncs is done. The wave is
-// the workers in a sync, and those that have completed one since the oldest of these
-// began; the result is the share of the latter. It is 1 when nobody syncs, and 0 without
-// workers.
+// syncProgress returns the completed fraction of the current wave of full syncs. The wave consists of the workers
+// that are syncing, and the workers that have completed a sync since the oldest running sync began. The result is 1
+// if no worker is syncing, and 0 if there are no workers.
 func (r *Registry) syncProgress() float64 {
 	if len(r.workers) == 0 {
 		return 0
@@ -121,8 +120,8 @@ type SyncCounts struct {
 	Started   uint64
 	Completed uint64
 	Failed    uint64 // aborted after a timeout or too many concurrent evicts
-	Replaced  uint64 // abandoned by the worker, which started another sync
-	Dropped   uint64 // with their worker, which left or restarted
+	Replaced  uint64 // superseded by a new sync of the same stream
+	Dropped   uint64 // discarded because the worker left or restarted
 }
 
 // SyncCounts returns the counts. Started minus the others is the number of syncs running

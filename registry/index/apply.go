@@ -5,29 +5,28 @@ import (
 	"sync/atomic"
 )
 
-// group is how many keys Apply looks ahead, so that the loads of a group's slots wait for
-// memory in parallel, not one after the other.
-const group = 32
+// prefetchKeys is the number of keys whose slots Apply prefetches at a time, so that their cache misses overlap.
+const prefetchKeys = 32
 
 // Apply admits and evicts keys in order: keys[i] is evicted when bit i%8 of
 // evict[i/8] is set, else admitted; beyond the end of evict it is admitted. It
 // returns how many keys were added and removed. Neither slice is kept. Writer only.
 //
-// It is a function so that keys may be of the caller's own key type.
+// Apply is a generic function instead of a method so that keys may be of the caller's own key type.
 func Apply[K ~uint64, V any](x *Index[V], h *Holder[V], keys []K, evict []byte) (admitted, evicted int) {
-	if h.died.Load() != 0 {
+	if h.droppedAt.Load() != 0 {
 		return 0, 0
 	}
-	var hashes [group]uint64
+	var hashes [prefetchKeys]uint64
 	var sum uint64
-	for at := 0; at < len(keys); at += group {
-		part := keys[at:min(at+group, len(keys))]
+	for start := 0; start < len(keys); start += prefetchKeys {
+		part := keys[start:min(start+prefetchKeys, len(keys))]
 		for i, key := range part {
 			hashes[i] = mix(Key(key))
 		}
-		x.touch(hashes[:len(part)])
+		x.prefetch(hashes[:len(part)])
 		for i, key := range part {
-			if n := at + i; n>>3 < len(evict) && evict[n>>3]&(1<<(n&7)) != 0 {
+			if n := start + i; n>>3 < len(evict) && evict[n>>3]&(1<<(n&7)) != 0 {
 				if x.evict(h, Key(key), hashes[i]) {
 					sum -= KeySum(Key(key))
 					evicted++
@@ -38,18 +37,18 @@ func Apply[K ~uint64, V any](x *Index[V], h *Holder[V], keys []K, evict []byte) 
 			}
 		}
 	}
-	h.tally(int64(admitted-evicted), sum)
+	h.addTotals(int64(admitted-evicted), sum)
 	x.publish()
 	return admitted, evicted
 }
 
-// touch reads the slot where each hash's probe begins, and its place in the table of
-// evicted keys, so that both are in the cache when they are needed. Writer only.
-func (x *Index[V]) touch(hashes []uint64) (seen uint64) {
+// prefetch loads each hash's first probe slot and its bucket in the eviction history into the CPU cache. The result
+// has no meaning. Writer only.
+func (x *Index[V]) prefetch(hashes []uint64) (seen uint64) {
 	for _, hash := range hashes {
 		s := x.tables[hash>>(64-x.shardBits)].Load().slots
 		seen |= atomic.LoadUint64(&s[scale(hash<<x.shardBits, len(s))].val)
-		seen |= uint64(x.evicted.at(hash).Load())
+		seen |= uint64(x.evicted.bucket(hash).Load())
 	}
 	return seen
 }
@@ -62,53 +61,54 @@ func (x *Index[V]) touch(hashes []uint64) (seen uint64) {
 // grows step by step: the others will be as large, and get that size at once.
 func (x *Index[V]) Put(key Key, holders []*Holder[V]) int {
 	hash := mix(key)
-	s := x.shard(hash)
+	s := x.shardFor(hash)
 	t := s.table.Load()
 	i, old := t.find(key, hash<<x.shardBits)
 	from := orEmpty(old)
-	if len(holders) == 1 && from == emptySet && holders[0].died.Load() == 0 { // most keys, and the step is known
-		holders[0].tally(1, KeySum(key))
-		x.load(s, t, i, key, hash, old, x.step(stepAdmit, from, holders[0]))
+	if len(holders) == 1 && from == emptySet && holders[0].droppedAt.Load() == 0 { // common case: cached transition
+		holders[0].addTotals(1, KeySum(key))
+		x.loadSlot(s, t, i, key, hash, old, x.transition(addHolder, from, holders[0]))
 		return 1
 	}
 	set := x.sets.get(from).holders
-	setHash := x.sets.of(uint32(from)).hash
+	setHash := x.sets.metaOf(uint32(from)).hash
 	x.scratch = append(x.scratch[:0], set...)
 	for _, h := range holders {
-		if h.died.Load() == 0 {
+		if h.droppedAt.Load() == 0 {
 			x.scratch = append(x.scratch, h)
 		}
 	}
-	slices.SortFunc(x.scratch, func(a, b *Holder[V]) int { return bySeq(a, b.seq) })
+	slices.SortFunc(x.scratch, func(a, b *Holder[V]) int { return compareSeq(a, b.seq) })
 	x.scratch = slices.Compact(x.scratch)
 	added := len(x.scratch) - len(set)
 	if added == 0 {
 		clear(x.scratch)
 		return 0
 	}
-	// Both are sorted, and what is in the old set is in the new one.
+	// Update the added holders. Both sets are sorted, and the old set is a subset of the new one.
 	sum, rest := KeySum(key), set
 	for _, h := range x.scratch {
 		if len(rest) > 0 && rest[0] == h {
 			rest = rest[1:]
 			continue
 		}
-		setHash += h.mix
-		h.tally(1, sum)
+		setHash += h.hash
+		h.addTotals(1, sum)
 	}
-	x.load(s, t, i, key, hash, old, x.internScratch(setHash))
+	x.loadSlot(s, t, i, key, hash, old, x.internScratch(setHash))
 	return added
 }
 
-// load is put for Put, with the size of the shards before it.
-func (x *Index[V]) load(s *shard, t *table, i int, key Key, hash, old, to uint64) {
-	// A seventh less: full to 61 to 70 %, as tables are on average (slotsFor).
-	if room := x.loaded * 6 / 7; old == 0 && s.used >= t.limit && s.live < room {
-		x.bytes += s.rebuild(x.shardBits, room, x.memory)
+// loadSlot is updateSlot for bulk loading. If the table must grow, loadSlot sizes it like the largest shard loaded
+// so far, which avoids repeated rebuilds.
+func (x *Index[V]) loadSlot(s *shard, t *table, slotIndex int, key Key, hash, oldVal, newVal uint64) {
+	// Sizing for 6/7 of the keys gives a load factor of 61 to 70%, the average for a table (see slotsFor).
+	if capacity := x.maxLoadedKeys * 6 / 7; oldVal == 0 && s.used >= t.limit && s.live < capacity {
+		x.bytes += s.rebuild(x.shardBits, capacity, x.memory)
 		t = s.table.Load()
-		i, _ = t.find(key, hash<<x.shardBits)
+		slotIndex, _ = t.find(key, hash<<x.shardBits)
 	}
-	x.put(s, t, i, key, old, to)
-	x.loaded = max(x.loaded, s.live)
+	x.updateSlot(s, t, slotIndex, key, oldVal, newVal)
+	x.maxLoadedKeys = max(x.maxLoadedKeys, s.live)
 	x.publish()
 }

@@ -33,7 +33,7 @@ func TestSetTable_FreedIDIsNoticed(t *testing.T) {
 	x.sets.maxRetired = 0
 	a, b := x.NewHolder(0), x.NewHolder(1)
 	value := func(k Key) uint64 {
-		_, val := x.shard(mix(k)).table.Load().find(k, mix(k)<<x.shardBits)
+		_, val := x.shardFor(mix(k)).table.Load().find(k, mix(k)<<x.shardBits)
 		return val
 	}
 	x.Admit(a, 1)

@@ -2,23 +2,25 @@ package index
 
 import "sync/atomic"
 
-const evictedBits = 16 // of the hash: the place
+// evictedBits is the number of high hash bits that select a bucket of an evictionHistory.
+const evictedBits = 16
 
-// evicted remembers the keys that lost their last holder by an evict and have had none
-// since: the latest one at each place of a fixed table. It is a hint: it may forget a
-// key, and one time in two thousand million it mistakes a key for another.
-type evicted [1 << evictedBits]atomic.Uint32
+// evictionHistory is a direct-mapped cache of the keys whose last holder evicted them and that have had no holder
+// since. Each bucket stores the fingerprint of its most recent key. The history is only a hint: it may forget a
+// key, and its false positive rate is about one in two billion.
+type evictionHistory [1 << evictedBits]atomic.Uint32
 
-func (e *evicted) at(hash uint64) *atomic.Uint32 { return &e[hash>>(64-evictedBits)] }
+// bucket returns the bucket for a key's hash.
+func (e *evictionHistory) bucket(hash uint64) *atomic.Uint32 { return &e[hash>>(64-evictedBits)] }
 
-// tag distinguishes the keys of one place; 0 means none.
-func tag(hash uint64) uint32 { return uint32(hash) | 1 }
+// fingerprint distinguishes the keys that share a bucket. It is never 0, which marks an empty bucket.
+func fingerprint(hash uint64) uint32 { return uint32(hash) | 1 }
 
 // forget removes a key that has a holder again. If it loses that holder other than by an
 // evict, the old record would be wrong. Writer only.
-func (e *evicted) forget(hash uint64) {
-	if at := e.at(hash); at.Load() == tag(hash) {
-		at.Store(0)
+func (e *evictionHistory) forget(hash uint64) {
+	if bucket := e.bucket(hash); bucket.Load() == fingerprint(hash) {
+		bucket.Store(0)
 	}
 }
 
@@ -27,5 +29,5 @@ func (e *evicted) forget(hash uint64) {
 // it, and a loaded index starts without it. Any goroutine.
 func (x *Index[V]) Evicted(key Key) bool {
 	hash := mix(key)
-	return x.evicted.at(hash).Load() == tag(hash)
+	return x.evicted.bucket(hash).Load() == fingerprint(hash)
 }

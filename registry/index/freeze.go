@@ -5,34 +5,34 @@ import (
 	"sync/atomic"
 )
 
-// Frozen is the index as it was at Freeze: which living holder held which key. The writer
-// goes on meanwhile. There may be several at a time.
+// Frozen is a point-in-time view of the index, created by Freeze. The writer can continue to change the index.
+// Several views may exist at a time.
 //
-// Concurrency: Range may be called from any goroutine, but only one at a time, beside the
-// writer. Release may be called from any goroutine, after the last Range has returned.
+// Concurrency: Range may be called from any goroutine, but only one at a time, concurrently with the writer.
+// Release may be called from any goroutine, after the last Range has returned.
 type Frozen[V any] struct {
 	x        *Index[V]
-	at       uint64 // the index's clock: holders that died later are alive here
+	frozenAt uint64 // Index.clock at Freeze; holders dropped later are still in the view
 	shards   []frozenShard
 	segments []*segment[V]
-	vals     []uint64 // scratch of Range
-	alive    []*Holder[V]
+	vals     []uint64     // buffer for Range: the slot values of one shard
+	alive    []*Holder[V] // buffer for liveHolders
 	released atomic.Bool
 }
 
-// frozenShard is one shard of a freeze: the table of that time, and what the writer
-// has overwritten in it since.
+// frozenShard is one shard of a freeze: the shard's table at the time of Freeze, and an undo log of later writes to
+// it.
 type frozenShard struct {
-	older    *frozenShard // the next freeze of this shard; writer only
-	overfull bool         // undo has outgrown the table: rebuild; writer only
+	older    *frozenShard // the next older freeze of the same table; writer only
+	overfull bool         // an undo log has outgrown the table, so the shard must be rebuilt; writer only
 
 	mu    sync.Mutex
 	table *table // nil once released
-	undo  []undo
+	undo  []undoRecord
 }
 
-// undo is a slot's value before it was overwritten.
-type undo struct {
+// undoRecord holds a slot's value from before the writer overwrote it.
+type undoRecord struct {
 	val  uint64
 	slot uint32
 }
@@ -42,14 +42,14 @@ type undo struct {
 // 16 bytes, until the shard is rebuilt or the freeze released. Writer only.
 func (x *Index[V]) Freeze() *Frozen[V] {
 	x.clock++
-	x.sets.freeze++
-	x.sets.frozen.Add(1)
-	f := &Frozen[V]{x: x, at: x.clock, shards: make([]frozenShard, len(x.shards))}
+	x.sets.freezeCount++
+	x.sets.activeFreezes.Add(1)
+	f := &Frozen[V]{x: x, frozenAt: x.clock, shards: make([]frozenShard, len(x.shards))}
 	for i := range x.shards {
 		s, fs := &x.shards[i], &f.shards[i]
-		s.prune()
+		s.pruneReleased()
 		fs.table = s.table.Load()
-		fs.table.users.Add(1)
+		fs.table.refs.Add(1)
 		fs.older = s.frozen
 		s.frozen = fs
 	}
@@ -76,8 +76,9 @@ func (f *Frozen[V]) Range(shard int, fn func(key Key, holders []*Holder[V])) {
 	}
 	fs := &f.shards[shard]
 	slots := fs.table.slots
-	// Values first, then what was overwritten: the writer records before it
-	// overwrites, so whatever is too new here is in undo by now (I4).
+	// Copy the values first and apply the undo log afterwards. The writer logs a slot before overwriting it, so the
+	// log covers every copied value that is newer than the freeze. Applying the log in reverse restores each slot's
+	// oldest value.
 	f.vals = f.vals[:0]
 	for i := range slots {
 		f.vals = append(f.vals, atomic.LoadUint64(&slots[i].val))
@@ -87,7 +88,7 @@ func (f *Frozen[V]) Range(shard int, fn func(key Key, holders []*Holder[V])) {
 		f.vals[fs.undo[i].slot] = fs.undo[i].val
 	}
 	fs.mu.Unlock()
-	step := scatter(len(f.vals))
+	step := scatterStride(len(f.vals))
 	for n, i := 0, 0; n < len(f.vals); n, i = n+1, (i+step)%len(f.vals) {
 		val := f.vals[i]
 		if val == 0 || val == emptySet {
@@ -95,16 +96,16 @@ func (f *Frozen[V]) Range(shard int, fn func(key Key, holders []*Holder[V])) {
 		}
 		id := uint32(val)
 		set := f.segments[id>>segmentBits][id%segmentSets].Load()
-		if alive := f.living(set.holders); len(alive) > 0 {
+		if alive := f.liveHolders(set.holders); len(alive) > 0 {
 			fn(slots[i].key, alive)
 		}
 	}
 	clear(f.alive)
 }
 
-// scatter returns a step that visits all of n places, each far from the one before:
-// near the golden ratio of n, and without a common divisor with it.
-func scatter(n int) int {
+// scatterStride returns a stride that visits each of n slots once, with consecutive visits far apart. The stride is
+// close to n divided by the golden ratio, and is coprime with n.
+func scatterStride(n int) int {
 	step := max(n*618/1000, 1)
 	for {
 		a, b := n, step
@@ -118,10 +119,11 @@ func scatter(n int) int {
 	}
 }
 
-func (f *Frozen[V]) living(holders []*Holder[V]) []*Holder[V] {
+// liveHolders filters out the holders that were dropped before the freeze. The result is valid until the next call.
+func (f *Frozen[V]) liveHolders(holders []*Holder[V]) []*Holder[V] {
 	dead := func(h *Holder[V]) bool {
-		died := h.died.Load()
-		return died != 0 && died <= f.at
+		droppedAt := h.droppedAt.Load()
+		return droppedAt != 0 && droppedAt <= f.frozenAt
 	}
 	for i, h := range holders {
 		if !dead(h) {
@@ -150,43 +152,43 @@ func (f *Frozen[V]) Release() {
 		t := fs.table
 		fs.table, fs.undo = nil, nil
 		fs.mu.Unlock()
-		t.leave(f.x.memory)
+		t.unref(f.x.memory)
 	}
 	f.segments, f.vals, f.alive = nil, nil, nil
-	f.x.sets.frozen.Add(-1)
+	f.x.sets.activeFreezes.Add(-1)
 }
 
-// record saves a slot's value in every freeze of this shard's table, before the value
-// changes.
-func (s *shard) record(slot int, val uint64) {
-	for at := &s.frozen; *at != nil; {
-		fs := *at
+// recordUndo appends a slot's value to the undo log of every freeze of the shard's table. Call it before changing
+// the slot. It also unlinks released freezes.
+func (s *shard) recordUndo(slot int, val uint64) {
+	for link := &s.frozen; *link != nil; {
+		fs := *link
 		fs.mu.Lock()
 		if fs.table == nil { // released
 			fs.mu.Unlock()
-			*at = fs.older
+			*link = fs.older
 			continue
 		}
-		fs.undo = append(fs.undo, undo{val, uint32(slot)})
+		fs.undo = append(fs.undo, undoRecord{val, uint32(slot)})
 		if len(fs.undo) >= len(fs.table.slots) {
 			s.frozen.overfull = true
 		}
 		fs.mu.Unlock()
-		at = &fs.older
+		link = &fs.older
 	}
 }
 
-// prune forgets released freezes.
-func (s *shard) prune() {
-	for at := &s.frozen; *at != nil; {
-		fs := *at
+// pruneReleased unlinks released freezes from the shard's list.
+func (s *shard) pruneReleased() {
+	for link := &s.frozen; *link != nil; {
+		fs := *link
 		fs.mu.Lock()
-		gone := fs.table == nil
+		released := fs.table == nil
 		fs.mu.Unlock()
-		if gone {
-			*at = fs.older
+		if released {
+			*link = fs.older
 		} else {
-			at = &fs.older
+			link = &fs.older
 		}
 	}
 }

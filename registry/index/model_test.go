@@ -109,8 +109,8 @@ func checkBooks(t rapid.TB, x *Index[int]) {
 	}
 	seen, hashes := make(map[string]bool), make(map[uint64]bool)
 	var bytes int64
-	for id := uint32(1); id < x.sets.next; id++ {
-		meta := x.sets.of(id)
+	for id := uint32(1); id < x.sets.nextID; id++ {
+		meta := x.sets.metaOf(id)
 		set := x.sets.get(uint64(meta.gen)<<32 | uint64(id))
 		if set == nil {
 			if refs[id] != 0 || !free[id] {
@@ -138,7 +138,7 @@ func checkBooks(t rapid.TB, x *Index[int]) {
 	if x.sets.bytes != bytes {
 		t.Fatalf("sets take %d bytes, want %d", x.sets.bytes, bytes)
 	}
-	bytes += int64(len(x.shards))*64 + int64(len(x.memo))*24 + int64(len(x.evicted))*4
+	bytes += int64(len(x.shards))*64 + int64(len(x.transitions))*24 + int64(len(x.evicted))*4
 	for i := range x.shards {
 		bytes += int64(len(x.shards[i].table.Load().slots)) * slotBytes
 	}
@@ -185,7 +185,7 @@ func TestIndex_AgainstModel(t *testing.T) {
 		newHolder := func() {
 			h := x.NewHolder(len(m.holders))
 			if weak {
-				h.mix &= 1
+				h.hash &= 1
 			}
 			m.holders = append(m.holders, h)
 		}

@@ -54,8 +54,8 @@ func TestIndex_EveryKeyItsOwnSet(t *testing.T) {
 		if x.Len() != 0 || len(x.sets.byHash) > maxRetired || x.Bytes() > full {
 			t.Errorf("emptied: %d keys, %d sets, %d bytes after %d", x.Len(), len(x.sets.byHash), x.Bytes(), full)
 		}
-		if most := uint32(keys + maxRetired + 2); x.sets.next > most {
-			t.Errorf("%d set ids for %d keys, want at most %d: ids are not used again", x.sets.next, keys, most)
+		if most := uint32(keys + maxRetired + 2); x.sets.nextID > most {
+			t.Errorf("%d set ids for %d keys, want at most %d: ids are not used again", x.sets.nextID, keys, most)
 		}
 	}
 	done.Store(true)
@@ -70,7 +70,7 @@ func TestIndex_RetiredSetsAreFew(t *testing.T) {
 	}
 	held := 0
 	for _, id := range x.sets.retired {
-		held += x.sets.size(id, x.sets.of(id))
+		held += x.sets.holderCount(id, x.sets.metaOf(id))
 	}
 	if held != x.sets.retiredHolders || held > maxRetiredHolders {
 		t.Fatalf("unused sets have %d holders, counted %d, want at most %d", held, x.sets.retiredHolders,

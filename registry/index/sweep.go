@@ -1,7 +1,7 @@
 package index
 
-// Sweep removes dead holders from up to the given number of slots, going round the index
-// from where the last call ended. It does nothing when nothing is dead.
+// Sweep removes dead holders from up to the given number of slots, resuming where the last call ended and wrapping
+// around. It does nothing when nothing is dead.
 //
 // Determinism: it never changes what readers see, nor any count but DeadEntries, Len and
 // Bytes. Cost: a few nanoseconds a slot. When the sweep has emptied most of a table, the
@@ -11,26 +11,27 @@ func (x *Index[V]) Sweep(slots int) {
 	if memory, ok := x.memory.(preparer); ok {
 		memory.Prepare()
 	}
-	for slots > 0 && x.dead > 0 {
-		s := &x.shards[x.sweepAt.shard]
+	for slots > 0 && x.deadEntries > 0 {
+		s := &x.shards[x.sweepAt.shardFor]
 		from := x.sweepAt.slot
 		n := len(s.table.Load().slots)
 		to := min(n, from+slots)
 		x.sweepSlots(s, from, to)
-		slots -= max(1, to-from) // the table may have shrunk below the mark
+		slots -= max(1, to-from) // the table may have shrunk below the sweep position
 		x.sweepAt.slot = to
 		if to >= n {
 			x.sweepAt.slot = 0
-			x.sweepAt.shard = (x.sweepAt.shard + 1) % len(x.shards)
-			x.shrink(s)
+			x.sweepAt.shardFor = (x.sweepAt.shardFor + 1) % len(x.shards)
+			x.shrinkIfSparse(s)
 		}
 	}
 	x.publish()
 }
 
+// sweepSlots removes dead holders from the slots of s in the range [from, to).
 func (x *Index[V]) sweepSlots(s *shard, from, to int) {
-	for i := from; i < to && x.dead > 0; i++ {
-		t := s.table.Load() // put may have replaced it: the next round sees what moved
+	for i := from; i < to && x.deadEntries > 0; i++ {
+		t := s.table.Load() // updateSlot may have rebuilt the table; the next pass covers moved keys
 		if i >= len(t.slots) {
 			return
 		}
@@ -38,16 +39,16 @@ func (x *Index[V]) sweepSlots(s *shard, from, to int) {
 		if val == 0 || val == emptySet {
 			continue
 		}
-		m := x.sets.of(uint32(val))
-		if m.cleanAt == x.drops {
+		m := x.sets.metaOf(uint32(val))
+		if m.cleanAt == x.dropCount {
 			continue
 		}
-		next := x.step(stepClean, val, nil)
-		x.sets.of(uint32(next)).cleanAt = x.drops
+		next := x.transition(removeDead, val, nil)
+		x.sets.metaOf(uint32(next)).cleanAt = x.dropCount
 		if next == val {
 			continue
 		}
-		x.dead -= int64(len(x.sets.get(val).holders) - len(x.sets.get(next).holders))
-		x.put(s, t, i, key, val, next)
+		x.deadEntries -= int64(len(x.sets.get(val).holders) - len(x.sets.get(next).holders))
+		x.updateSlot(s, t, i, key, val, next)
 	}
 }

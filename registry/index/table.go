@@ -24,30 +24,26 @@ type Memory interface {
 // preparer is a Memory that can do a part of the work for the next table in advance.
 type preparer interface{ Prepare() }
 
-// slot is a key and what holds it. val is 0 in a slot never used, which ends a
-// probe; else it names a holder set, and the key beside it stays that key for as
-// long as the table lives (I1).
-//
-// val is stored by the writer and loaded by readers atomically; that publishes the
-// key too, which is written once, before val, and read only after a val that is not
-// 0. A table that readers cannot see yet is filled with plain stores.
+// slot maps a key to its holder set. val is 0 in an unused slot, which ends a probe. Otherwise val identifies a
+// holder set (see setTable). Once a slot is used, its key never changes for the lifetime of the table.
 type slot struct{ key, val uint64 }
 
-// table is an open-addressing table with linear probing. A slot's place grows
-// with its hash, so a rebuild reads and writes in order.
+// table is an open-addressing table with linear probing. A key's position increases with its hash, so a rebuild
+// reads and writes in order.
 type table struct {
 	slots []slot
-	limit int          // used slots at which the table is rebuilt
+	limit int          // number of used slots at which the table is rebuilt
 	mem   []byte       // the memory of slots, if outside of Go's heap
-	users atomic.Int32 // the shard whose table it is, and freezes
+	refs  atomic.Int32 // reference count: one for the owning shard, plus one per freeze
 }
 
-// newTable makes a table for its shard.
-func newTable(slots int, from Memory) *table {
+// newTable returns an empty table with one reference, which belongs to its shard. It uses the Go heap if memory is
+// nil or declines the allocation.
+func newTable(slots int, memory Memory) *table {
 	t := &table{limit: slots - slots/5}
-	t.users.Store(1)
-	if from != nil {
-		if t.mem = from.Alloc(slots * slotBytes); t.mem != nil {
+	t.refs.Store(1)
+	if memory != nil {
+		if t.mem = memory.Alloc(slots * slotBytes); t.mem != nil {
 			t.slots = unsafe.Slice((*slot)(unsafe.Pointer(unsafe.SliceData(t.mem))), slots)
 			return t
 		}
@@ -56,11 +52,11 @@ func newTable(slots int, from Memory) *table {
 	return t
 }
 
-// leave is called once by each user. Readers do not count as users: they may still read a
-// table's memory when it is already another's, and they notice that (I7).
-func (t *table) leave(to Memory) {
-	if t.users.Add(-1) == 0 && t.mem != nil {
-		to.Free(t.mem)
+// unref drops one reference and frees the table's memory after the last one. Readers hold no reference, so they may
+// read memory that has been reused. They detect this by checking afterwards that the shard's table is unchanged.
+func (t *table) unref(memory Memory) {
+	if t.refs.Add(-1) == 0 && t.mem != nil {
+		memory.Free(t.mem)
 	}
 }
 
@@ -73,19 +69,19 @@ func slotsFor(live int, spread float64) int {
 	return max(minSlots, int(float64(live)/(0.52+0.08*spread))+1)
 }
 
-// find returns the slot of a key, or the free slot where it would go, and that slot's
-// value as it was at some moment of the call. Any goroutine; readers must check
-// afterwards that the table is still their shard's (I7).
+// find returns the slot of a key, or the free slot where it would go, and that slot's value as it was at some
+// moment of the call. Any goroutine; readers must check afterwards that the table is still the shard's current
+// table, because a replaced table's memory may be reused at once.
 func (t *table) find(key Key, hash uint64) (int, uint64) {
 	s := t.slots
-	for i, again := scale(hash, len(s)), false; ; {
+	for i, wrapped := scale(hash, len(s)), false; ; {
 		if i >= len(s) {
-			if again { // no table is full: this one is not a table any more
+			if wrapped { // a valid table is never full, so this memory has been reused
 				return 0, 0
 			}
-			i, again = 0, true
+			i, wrapped = 0, true
 		}
-		// The value first: the key is there once the value is (I1).
+		// Load the value first. The writer stores the key before the value, so a nonzero value implies a valid key.
 		v := atomic.LoadUint64(&s[i].val)
 		if v == 0 || atomic.LoadUint64(&s[i].key) == key {
 			return i, v
@@ -94,9 +90,9 @@ func (t *table) find(key Key, hash uint64) (int, uint64) {
 	}
 }
 
-// place puts a key that is not in the table into it. Only before the table is
-// published.
-func (t *table) place(key Key, hash, val uint64) {
+// insertUnpublished inserts a key that is not yet in the table. It uses plain stores, so readers must not have
+// access to the table yet.
+func (t *table) insertUnpublished(key Key, hash, val uint64) {
 	s := t.slots
 	for i := scale(hash, len(s)); ; i++ {
 		if i >= len(s) {
@@ -114,17 +110,17 @@ func (t *table) place(key Key, hash, val uint64) {
 // evict it from their caches.
 type shard struct {
 	table  *atomic.Pointer[table]
-	used   int          // slots with a value, empty sets included
-	live   int          // slots whose set is not empty
+	used   int          // number of used slots, including tombstones (slots with the empty set)
+	live   int          // number of slots whose set is not empty
 	frozen *frozenShard // the freezes that still read the table, newest first
-	spread float64      // this shard's place among all, 0 to 1
+	spread float64      // shard index scaled to [0, 1); staggers rebuilds (see slotsFor)
 }
 
 // store changes a slot's value from old to val, and writes the key first if the slot was
 // free. Freezes that still read this table record the old value before that.
 func (s *shard) store(t *table, i int, key Key, old, val uint64) {
 	if s.frozen != nil {
-		s.record(i, old)
+		s.recordUndo(i, old)
 	}
 	if old == 0 {
 		t.slots[i].key = key
@@ -141,24 +137,23 @@ func (s *shard) store(t *table, i int, key Key, old, val uint64) {
 
 // rebuild moves the live keys into a new table, with room for at least the given number
 // of keys, and publishes it. It frees no set, so the values that readers find in the old
-// table do not become invalid by it (I3). It returns the change in bytes.
-func (s *shard) rebuild(shardBits uint, room int, memory Memory) int64 {
+// table remain valid. It returns the change in bytes.
+func (s *shard) rebuild(shardBits uint, capacity int, memory Memory) int64 {
 	old := s.table.Load()
-	next := newTable(slotsFor(max(s.live, room), s.spread), memory)
+	next := newTable(slotsFor(max(s.live, capacity), s.spread), memory)
 	for i := range old.slots {
 		if e := old.slots[i]; e.val != 0 && e.val != emptySet {
-			next.place(e.key, mix(e.key)<<shardBits, e.val)
+			next.insertUnpublished(e.key, mix(e.key)<<shardBits, e.val)
 		}
 	}
 	s.table.Store(next)
 	s.used = s.live
 	s.frozen = nil // the old table is not written any more: the freezes own it
-	old.leave(memory)
+	old.unref(memory)
 	return int64(len(next.slots)-len(old.slots)) * slotBytes
 }
 
-// orEmpty is the set of a slot's value: a slot never used is as good as one whose set
-// is empty.
+// orEmpty returns emptySet for the value of an unused slot, and any other value unchanged.
 func orEmpty(val uint64) uint64 {
 	if val == 0 {
 		return emptySet

@@ -5,89 +5,94 @@ import (
 	"slices"
 )
 
-// A slot changes by going from one holder set to another. Most changes of a batch repeat
-// the same step (an engine's ranks admit the same chunks one after the other), so steps
-// are cached.
+// A transition replaces the holder set of a slot with another set. Most changes in a batch repeat the same
+// transition, because an engine's ranks admit the same chunks one after the other. Transitions are therefore
+// cached. Sets are passed as slot values, which combine a generation and a set ID (see setTable).
 
-type step uint64
+// transitionKind is the operation that a transition applies to a holder set.
+type transitionKind uint64
 
 const (
-	stepAdmit step = iota
-	stepEvict
-	stepClean
-	stepKinds = 4 // how far apart the steps of two holders are in memo.who
+	addHolder    transitionKind = iota // add a holder
+	removeHolder                       // remove a holder
+	removeDead                         // remove all dead holders
+	kindStride   = 4                   // reserves the low bits of cachedTransition.op for the kind
 )
 
-const memoBits = 12
+// transitionCacheBits is the base-2 logarithm of the number of cached transitions.
+const transitionCacheBits = 12
 
-// memo is a cached step from one set to another. who identifies the holder and the kind
-// of step, or for stepClean the number of drops at which it was computed. The target may
-// have been freed since; its generation shows that.
-type memo struct{ from, who, to uint64 }
+// cachedTransition records that applying op to the set from yields the set to. op combines the transition's kind
+// with the holder's sequence number or, for removeDead, with Index.dropCount. The target set may have been freed
+// since, so check its generation before use.
+type cachedTransition struct{ from, op, to uint64 }
 
-// step returns the set that replaces the set from in a slot: from itself when nothing
-// changes.
-func (x *Index[V]) step(kind step, from uint64, h *Holder[V]) uint64 {
-	who := uint64(kind)
-	if kind == stepClean {
-		who |= uint64(x.drops) * stepKinds
+// transition returns the set that results from applying kind to the set from, which is from itself if nothing
+// changes. h is the holder to add or remove, and is ignored for removeDead.
+func (x *Index[V]) transition(kind transitionKind, from uint64, h *Holder[V]) uint64 {
+	op := uint64(kind)
+	if kind == removeDead {
+		op |= uint64(x.dropCount) * kindStride
 	} else {
-		who |= h.seq * stepKinds
+		op |= h.seq * kindStride
 	}
-	m := &x.memo[(from*0x9e3779b97f4a7c15^who*0xbf58476d1ce4e5b9)>>(64-memoBits)]
-	if m.from == from && m.who == who && x.sets.alive(m.to) {
-		return m.to
+	cached := &x.transitions[(from*0x9e3779b97f4a7c15^op*0xbf58476d1ce4e5b9)>>(64-transitionCacheBits)]
+	if cached.from == from && cached.op == op && x.sets.alive(cached.to) {
+		return cached.to
 	}
 	var to uint64
 	switch kind {
-	case stepAdmit:
-		to = x.plus(from, h)
-	case stepEvict:
-		to = x.minus(from, h)
-	case stepClean:
-		to = x.cleaned(from)
+	case addHolder:
+		to = x.setWithHolder(from, h)
+	case removeHolder:
+		to = x.setWithoutHolder(from, h)
+	case removeDead:
+		to = x.setWithoutDead(from)
 	}
-	*m = memo{from, who, to}
+	*cached = cachedTransition{from, op, to}
 	return to
 }
 
-func bySeq[V any](h *Holder[V], seq uint64) int { return cmp.Compare(h.seq, seq) }
+// compareSeq compares a holder's sequence number with seq. Holder sets are sorted in this order.
+func compareSeq[V any](h *Holder[V], seq uint64) int { return cmp.Compare(h.seq, seq) }
 
-func (x *Index[V]) plus(from uint64, h *Holder[V]) uint64 {
+// setWithHolder returns the set from with h added, or from itself if it already contains h.
+func (x *Index[V]) setWithHolder(from uint64, h *Holder[V]) uint64 {
 	set := x.sets.get(from).holders
-	i, held := slices.BinarySearchFunc(set, h.seq, bySeq[V])
+	i, held := slices.BinarySearchFunc(set, h.seq, compareSeq[V])
 	if held {
 		return from
 	}
-	return x.sets.intern(x.sets.of(uint32(from)).hash+h.mix, set[:i], []*Holder[V]{h}, set[i:])
+	return x.sets.intern(x.sets.metaOf(uint32(from)).hash+h.hash, set[:i], []*Holder[V]{h}, set[i:])
 }
 
-func (x *Index[V]) minus(from uint64, h *Holder[V]) uint64 {
+// setWithoutHolder returns the set from with h removed, or from itself if it does not contain h.
+func (x *Index[V]) setWithoutHolder(from uint64, h *Holder[V]) uint64 {
 	set := x.sets.get(from).holders
-	i, held := slices.BinarySearchFunc(set, h.seq, bySeq[V])
+	i, held := slices.BinarySearchFunc(set, h.seq, compareSeq[V])
 	if !held {
 		return from
 	}
-	return x.sets.intern(x.sets.of(uint32(from)).hash-h.mix, set[:i], nil, set[i+1:])
+	return x.sets.intern(x.sets.metaOf(uint32(from)).hash-h.hash, set[:i], nil, set[i+1:])
 }
 
-// cleaned returns the set without its dead holders.
-func (x *Index[V]) cleaned(from uint64) uint64 {
+// setWithoutDead returns the set from with its dead holders removed.
+func (x *Index[V]) setWithoutDead(from uint64) uint64 {
 	set := x.sets.get(from).holders
-	hash := x.sets.of(uint32(from)).hash
+	hash := x.sets.metaOf(uint32(from)).hash
 	x.scratch = x.scratch[:0]
 	for _, h := range set {
-		if h.died.Load() != 0 {
-			hash -= h.mix
+		if h.droppedAt.Load() != 0 {
+			hash -= h.hash
 		} else {
 			x.scratch = append(x.scratch, h)
 		}
 	}
-	return x.internScratch(hash) // which finds the same set if none was dead
+	return x.internScratch(hash) // returns from if no holder was dead
 }
 
-// internScratch interns the holders in x.scratch and forgets them there, so that the
-// scratch keeps no dead holder alive.
+// internScratch returns the interned set of the holders in x.scratch. It clears x.scratch, so that the buffer does
+// not prevent dead holders from being garbage collected.
 func (x *Index[V]) internScratch(hash uint64) uint64 {
 	to := x.sets.intern(hash, x.scratch, nil, nil)
 	clear(x.scratch)
