@@ -100,11 +100,11 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 		f.stop()
 		c.wait(time.Second) // for leases whose time was over
 		index := c.settle()
-		var worth map[string]chunks.Worth
+		var worth map[string]chunks.Footprint
 		for _, l := range c.up() {
 			f.verify(l)
 			before := worth
-			if worth = l.machine.directory.Worth(now(), time.Minute); before != nil && !maps.Equal(worth, before) {
+			if worth = l.machine.directory.Footprints(now(), time.Minute); before != nil && !maps.Equal(worth, before) {
 				t.Errorf("%s: MP servers are worth %v, at another replica %v", l.NodeID(), worth, before)
 			}
 		}
@@ -118,9 +118,9 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 		f.verify(l)
 	}
 	d := c.mustLead().machine.directory
-	repairs := d.Healing().Repairs
-	for _, l := range d.Losses() { // with some seeds, no server that could list a pool is registered in the end
-		if repairs == 0 && len(d.Mounting(l.Pool)) > 0 {
+	repairs := d.RepairState().Repairs
+	for _, l := range d.IncompletePools() { // with some seeds, no server that could list a pool is registered in the end
+		if repairs == 0 && len(d.MountingServers(l.Pool)) > 0 {
 			t.Errorf("nothing was repaired, although %+v can be", l)
 		}
 	}
@@ -249,7 +249,7 @@ func (f *mpFleet) verify(l *simLife) {
 		streams[s.Instance] = s
 	}
 	lossy := map[directory.Pool]bool{}
-	for _, loss := range d.Losses() {
+	for _, loss := range d.IncompletePools() {
 		lossy[loss.Pool] = true
 	}
 	for _, s := range f.servers {

@@ -120,7 +120,7 @@ func (s *jobScenario) injectClusterFault() {
 
 // repeat calls step at random intervals until ctx ends or the test has failed.
 func (s *jobScenario) repeat(ctx context.Context, minPause, maxPause time.Duration, step func()) {
-	for backoff.For(ctx, s.duration(minPause, maxPause)) && !s.t.Failed() {
+	for backoff.Sleep(ctx, s.duration(minPause, maxPause)) && !s.t.Failed() {
 		step()
 	}
 }

@@ -36,7 +36,7 @@ type SimMemory interface {
 type SimCommander interface {
 	LeaderTasks() []LeaderTask
 	Move(ctx context.Context, event, from, to string, prompt chunks.Prompt, tokens []rune) error
-	Copy(ctx context.Context, server string, x directory.Copying) (event string, err error)
+	Copy(ctx context.Context, server string, x directory.CopyMark) (event string, err error)
 }
 
 // NewSimCommander is in sim_plane_test.go.
@@ -240,7 +240,7 @@ func (f *memoryFleet) act() {
 		f.note("%s of %s from %s to %s: %v", id, word, m.id, to.id, err) // it may fail, as it pleases
 	case what == 9 && l != nil && leaving < 2:
 		m.leaving = true // also if nobody says whether that is noted
-		_, err := l.copies.Copy(ctx, m.id, directory.Copying{Drain: true, Bytes: 500})
+		_, err := l.copies.Copy(ctx, m.id, directory.CopyMark{Drain: true, Bytes: 500})
 		f.note("drain of %s: %v", m.id, err)
 	}
 }
@@ -262,7 +262,7 @@ func (f *memoryFleet) finish() {
 			}
 		}
 		for _, m := range f.memory {
-			if x := l.machine.directory.Mark(m.id); x.Event != "" && !x.Ended {
+			if x := l.machine.directory.CopyMark(m.id); x.Event != "" && !x.Ended {
 				open += fmt.Sprintf("%s has %+v; ", m.id, x)
 			}
 			f.mu.Lock()
@@ -286,7 +286,7 @@ func (f *memoryFleet) upgrade() {
 	}
 	f.mu.Unlock()
 	for _, m := range f.memory {
-		x := l.machine.directory.Mark(m.id)
+		x := l.machine.directory.CopyMark(m.id)
 		if m.leaving = x.Ended; !x.Ended {
 			continue
 		}
@@ -306,7 +306,7 @@ func (f *memoryFleet) upgrade() {
 		m.deregister()
 		m.start()
 		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
-		_, err := l.copies.Copy(ctx, m.id, directory.Copying{})
+		_, err := l.copies.Copy(ctx, m.id, directory.CopyMark{})
 		if cancel(); err != nil {
 			f.c.h.failf("warm-up of %s: %v", m.id, err)
 		}

@@ -37,7 +37,7 @@ func (o *mpOperator) step() {
 	if o.rand.IntN(2) == 0 {
 		salt, size := fmt.Sprint("tenant-", i), o.rand.Int64N(1000)
 		if size < 200 {
-			size = directory.None
+			size = directory.NoQuota
 		}
 		began := o.f.attempts.Load()
 		if _, err := coordinator.DecodeQuota(o.f.submit(o.rand, coordinator.EncodeQuota(salt, size))); err != nil {
@@ -67,7 +67,7 @@ func (o *mpOperator) lease(i int) {
 	x := directory.Lease{Until: int64(now()/1e6) + 1 + o.rand.Int64N(20)}
 	keys := []chunks.Key{o.key(mpPins + i)}
 	result, err := coordinator.DecodeLeased(o.f.submit(o.rand,
-		coordinator.EncodeLease(o.rand.Uint64(), keys, x, directory.None)))
+		coordinator.EncodeLease(o.rand.Uint64(), keys, x, directory.NoQuota)))
 	if err != nil || result.Full {
 		o.f.c.h.failf("lease: %+v, %v", result, err)
 	}
@@ -77,10 +77,10 @@ func (o *mpOperator) lease(i int) {
 // drain notes that a server is to leave, or no more, unless it has registered anew or is noted by then.
 func (o *mpOperator) drain(s *mpServer) {
 	known, registered := o.f.known(o.rand).Server(s.id)
-	was := known.Copying()
-	x := directory.Copying{Event: fmt.Sprint("drain ", o.drains), Drain: true, Requests: 4, Window: 3600}
+	was := known.CopyMark()
+	x := directory.CopyMark{Event: fmt.Sprint("drain ", o.drains), Drain: true, Requests: 4, Window: 3600}
 	if o.drains++; was.Event != "" {
-		x = directory.Copying{}
+		x = directory.CopyMark{}
 	}
 	noted, err := coordinator.DecodeCopyMark(o.f.submit(o.rand,
 		coordinator.EncodeCopyMark(s.id, known.Lease, was.Event, x)))
@@ -97,7 +97,7 @@ func (o *mpOperator) verify(node string, d *directory.Directory) {
 	for salt, want := range o.quotas {
 		got, ok := d.Quota(salt)
 		if !ok {
-			got = directory.None
+			got = directory.NoQuota
 		}
 		if got != want && !o.late[salt][got] {
 			o.f.c.h.failf("%s: the quota of %s is %d (%v), it was set to %d", node, salt, got, ok, want)
@@ -109,9 +109,9 @@ func (o *mpOperator) verify(node string, d *directory.Directory) {
 		}
 	}
 	for _, s := range o.f.servers {
-		if known, _ := d.Server(s.id); d.Draining(s.id) != known.Copying().Drain || s.left && d.Draining(s.id) {
+		if known, _ := d.Server(s.id); d.Draining(s.id) != known.CopyMark().Drain || s.left && d.Draining(s.id) {
 			o.f.c.h.failf("%s: %s is drained: %v, its registration says %+v", node, s.id, d.Draining(s.id),
-				known.Copying())
+				known.CopyMark())
 		}
 	}
 	for i, until := range o.leases {

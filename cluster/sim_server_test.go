@@ -167,8 +167,8 @@ func (s *mpServer) deregister() {
 func (s *mpServer) expire() {
 	d, at := s.f.known(s.rand), now()
 	server, _ := d.Server(s.id)
-	var silent []directory.Speaker
-	for _, speaker := range d.Speakers() {
+	var silent []directory.Reporter
+	for _, speaker := range d.ActiveReporters() {
 		if speaker.Instance == s.id {
 			silent = append(silent, speaker)
 		}
@@ -222,7 +222,7 @@ func (s *mpServer) batch() mpReport {
 		s.set(k, mpFact{r.size, s.incarnation, false})
 		if r.Type == directory.Store {
 			r.Contents = append(r.Contents,
-				directory.Content{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
+				directory.ChunkTokens{Hash: s.hash(k.chunk), Tokens: []uint32{uint32(k.chunk), 7}})
 		}
 	}
 	r.Runs = []chunks.Run{run}
@@ -311,7 +311,7 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy m
 			pool.Instance = ""
 		}
 		if mpPlaces[k.place].Tier == chunks.L2 {
-			mounts := slices.ContainsFunc(d.Mounting(pool), func(by directory.Server) bool { return by.ID == s.id })
+			mounts := slices.ContainsFunc(d.MountingServers(pool), func(by directory.Server) bool { return by.ID == s.id })
 			// Of a pool that was never reported, only the stream can tell, and that has ended with its process.
 			said = lossy[pool] || !mounts && (gap || fact.incarnation != s.incarnation)
 		}
@@ -336,7 +336,7 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy m
 				s.f.count(func(c *fleetCounts) { c.lost++ })
 			}
 		}
-		if c, ok := d.Content(s.hash(k.chunk)); ok && !slices.Equal(c.Tokens, []uint32{uint32(k.chunk), 7}) {
+		if c, ok := d.ChunkTokens(s.hash(k.chunk)); ok && !slices.Equal(c.Tokens, []uint32{uint32(k.chunk), 7}) {
 			s.f.c.h.failf("%s: chunk %d of %s consists of %v", node, k.chunk, s.id, c.Tokens)
 		}
 	}

@@ -39,8 +39,8 @@ type sample struct {
 	want  any
 }
 
-var sampleSpeakers = []directory.Speaker{{Instance: "mp-node-3", Incarnation: 1_760_000_000,
-	Next: directory.Place{Seq: 8}}}
+var sampleSpeakers = []directory.Reporter{{Instance: "mp-node-3", Incarnation: 1_760_000_000,
+	Next: directory.StreamPosition{Seq: 8}}}
 
 // samples are the plane's entries, one of each type, with what is decoded from them.
 var samples = []sample{
@@ -53,7 +53,7 @@ var samples = []sample{
 	{"events", EncodeEvents(1, sampleBatches(), samplePosition),
 		&events{1, []directory.Position{samplePosition}, sampleDecoded(), 0, false, false}},
 	{"quota", EncodeQuota("tenant-a", 1<<30), &quota{"tenant-a", 1 << 30}},
-	{"default-quota", EncodeDefaultQuota(directory.None), &defaultQuota{directory.None}},
+	{"default-quota", EncodeDefaultQuota(directory.NoQuota), &defaultQuota{directory.NoQuota}},
 	{"pins", EncodePins(0x1122334455667788, samplePins, 1),
 		&changeKeyPins{0x1122334455667788, 1, sampleLost.families, sampleLost.runs}},
 	{"warm", EncodeCheckpointImport(sampleWarm()), &checkpointImport{sampleWarm()}},
@@ -96,7 +96,7 @@ var sampleRepair = directory.Repair{
 }
 
 var (
-	sampleCopying = directory.Copying{Event: "Drain1", Drain: true, Ended: true, Bytes: 1 << 30,
+	sampleCopying = directory.CopyMark{Event: "Drain1", Drain: true, Ended: true, Bytes: 1 << 30,
 		Requests: 4, Window: 3600}
 	samplePosition = directory.Position{Source: "lmcache-cache-events/3", Next: 1001}
 	sampleFamily   = chunks.Family{Model: "m", Ranks: 0x08000800, Width: 8}
@@ -109,13 +109,13 @@ var (
 )
 
 // sampleWarm is the first step of a warm start.
-func sampleWarm() directory.Warm {
-	return directory.Warm{
-		Source: directory.WarmSource + "1122334455667788",
+func sampleWarm() directory.CheckpointImport {
+	return directory.CheckpointImport{
+		Source: directory.ImportSourcePrefix + "1122334455667788",
 		Cursors: []directory.Cursor{{
-			Instance: "mp-node-1", Incarnation: 1_760_000_000, Next: directory.Place{Seq: 8}, Gap: true,
+			Instance: "mp-node-1", Incarnation: 1_760_000_000, Next: directory.StreamPosition{Seq: 8}, Gap: true,
 			Reported: 3, Revision: 1,
-			Capacities: []directory.Declared{{Tier: chunks.L1, Backend: "dram", Bytes: 1 << 30}},
+			Capacities: []directory.DeclaredCapacity{{Tier: chunks.L1, Backend: "dram", Bytes: 1 << 30}},
 		}},
 		Quotas: []directory.Quota{{Salt: "tenant-a", Bytes: 1 << 30}}, DefaultQuota: 1,
 		Batches: sampleDecoded()[1:2],
@@ -132,7 +132,7 @@ func sampleBatches() []directory.Batch {
 		{Holder: l1, Seq: 2, More: true, Type: directory.Store, Sent: 1_760_000_000_000_000, Dropped: 3,
 			Families: families,
 			Runs:     []chunks.Run{{Ranks: 0xff, Size: 4096, Hashes: []byte("hash-001hash-002")}},
-			Contents: []directory.Content{{Hash: []byte("hash-001"), Offset: 256, Tokens: []uint32{1, 2, 300}}}},
+			Contents: []directory.ChunkTokens{{Hash: []byte("hash-001"), Offset: 256, Tokens: []uint32{1, 2, 300}}}},
 		{Holder: l2, Seq: 3, Type: directory.Delete, Families: families,
 			Runs: []chunks.Run{{Ranks: 1, Hashes: []byte("hash-001")}}},
 		{Holder: l2, Seq: 4, Type: directory.Access, Families: families,
@@ -143,7 +143,7 @@ func sampleBatches() []directory.Batch {
 // sampleDecoded is what becomes of them.
 func sampleDecoded() []directory.Batch {
 	all := sampleBatches()
-	all[1].Contents = []directory.Content{{Hash: []byte("hash-001"), Offset: 256,
+	all[1].Contents = []directory.ChunkTokens{{Hash: []byte("hash-001"), Offset: 256,
 		Packed: []byte{1, 0, 2, 0, 0x2c, 1}, Width: 2}}
 	return all
 }
@@ -231,7 +231,7 @@ func TestSection_Golden(t *testing.T) {
 		Holders:  []chunks.Holder{sampleBatches()[1].Holder, sampleBatches()[2].Holder},
 		Rows:     []chunks.Row{{Held: 2, Counted: 2, Used: 299, Minute: 7_000}, {Held: 1}},
 		Hashes:   []byte("hash-001hash-002"),
-		Held: []chunks.Held{{Ranks: 0xff, Size: 4096}, {Holder: 1, Ranks: 1, Size: 4096},
+		Held: []chunks.PageRecord{{Ranks: 0xff, Size: 4096}, {Holder: 1, Ranks: 1, Size: 4096},
 			{Ranks: 0xff, Size: 4096}},
 		Accesses: []uint64{7},
 	}
@@ -289,7 +289,7 @@ func (r *replica) digest() registry.Digest { _, d := r.Digest(); return d }
 
 // anyEntry is one of the changes that a fleet makes, about few servers, so that they meet. The
 // speakers are those of the state.
-func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
+func anyEntry(rnd *rand.Rand, speakers []directory.Reporter) []byte {
 	id := fmt.Sprintf("mp-%d", rnd.IntN(6))
 	at := registry.Micros(rnd.IntN(50)) * 3600e6 // hours
 	if len(speakers) > 0 && rnd.IntN(16) == 0 {
@@ -302,7 +302,7 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 		return EncodeDeregister(id, uint64(rnd.IntN(2)*rnd.IntN(40)), at)
 	case 1, 2:
 		if len(speakers) > 0 {
-			speakers = []directory.Speaker{speakers[rnd.IntN(len(speakers))]}
+			speakers = []directory.Reporter{speakers[rnd.IntN(len(speakers))]}
 		}
 		return EncodeExpire([]uint64{uint64(rnd.IntN(40)), uint64(rnd.IntN(40))}, speakers, at)
 	case 3:
@@ -316,7 +316,7 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 	case 5:
 		if rnd.IntN(2) == 0 {
 			return EncodeCopyMark(id, uint64(rnd.IntN(40)), []string{"", "e"}[rnd.IntN(2)],
-				directory.Copying{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
+				directory.CopyMark{Event: []string{"", "e"}[rnd.IntN(2)], Drain: rnd.IntN(2) == 0})
 		}
 		return EncodeDefaultQuota(int64(rnd.IntN(3)) - 1)
 	case 6:
@@ -351,7 +351,7 @@ func anyEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 
 func anyRepair(rnd *rand.Rand) []byte {
 	r := directory.Repair{Term: 1, Number: uint64(rnd.IntN(3)), Pool: directory.Pool{Backend: "b"},
-		Step: directory.Step(1 + rnd.IntN(6))}
+		Step: directory.RepairStep(1 + rnd.IntN(6))}
 	if r.Step == directory.Begin {
 		r.Bits = directory.FilterBits(int64(rnd.IntN(2)) * 150_000)
 	}
@@ -402,7 +402,7 @@ func anyBatch(rnd *rand.Rand) directory.Batch {
 		b.Runs = append(b.Runs, r)
 	}
 	if b.Type == directory.Store && rnd.IntN(2) == 0 {
-		b.Contents = []directory.Content{{Hash: anyHash(rnd), Offset: int64(rnd.IntN(3)) - 1,
+		b.Contents = []directory.ChunkTokens{{Hash: anyHash(rnd), Offset: int64(rnd.IntN(3)) - 1,
 			Tokens: []uint32{1, uint32(1) << rnd.IntN(32)}}}
 	}
 	return b
@@ -424,7 +424,7 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 		}
 		var tickets randomTickets
 		for i := range 200 {
-			entry := anyEntry(rnd, a.plane.Directory.Speakers())
+			entry := anyEntry(rnd, a.plane.Directory.ActiveReporters())
 			if rnd.IntN(5) == 0 {
 				entry = anyJobEntry(rnd, a.plane.Directory)
 			} else if rnd.IntN(2) == 0 {
@@ -471,12 +471,12 @@ func TestPlane_ReplicasAgree(t *testing.T) {
 // everything is all that the reads of a directory return.
 func everything(r *replica) string {
 	d := r.plane.Directory
-	generation, size := d.ContentSpace()
+	generation, size := d.CurrentGeneration()
 	_, pins := d.Pins("", "", 0, 100)
 	_, keys := d.Chunks().List(chunks.Filter{}, 0, 1000)
-	worth := d.Worth(30_000_200*60e6, time.Hour)
-	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.Counts(), d.Capacities(), d.Losses(),
-		d.Healing(), d.Quotas(), pins, generation, size, keys})
+	worth := d.Footprints(30_000_200*60e6, time.Hour)
+	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.BatchStats(), d.Capacities(), d.IncompletePools(),
+		d.RepairState(), d.Quotas(), pins, generation, size, keys})
 }
 
 // A duplicate also has the same result, unless the result reports the previous state.
@@ -514,7 +514,7 @@ func TestPlane_RejectsBatchesOfASourceBeyondThePositionLimit(t *testing.T) {
 			t.Errorf("source %s: got verdicts %v and error %v, want %v", c.source, verdicts, err, c.want)
 		}
 	}
-	if n := r.plane.Directory.Counts(); n.Applied != 2 || n.Refused != 2 {
+	if n := r.plane.Directory.BatchStats(); n.Applied != 2 || n.Refused != 2 {
 		t.Errorf("got counts %+v, want 2 applied and 2 refused", n)
 	}
 }

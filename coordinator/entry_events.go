@@ -66,7 +66,7 @@ func EncodeReports(d *directory.Directory, memory int64, batches []directory.Bat
 // Ownership: it may replace the Runs slice of each batch, but does not modify the original slice.
 func EncodeReportsAt(d *directory.Directory, at time.Time, memory int64, batches []directory.Batch,
 	positions ...directory.Position) []byte {
-	generation, bytes := d.ContentSpace()
+	generation, bytes := d.CurrentGeneration()
 	if memory > 0 && bytes > 0 && bytes >= memory/2 {
 		generation++
 	}
@@ -150,9 +150,9 @@ func (e *events) apply(d *directory.Directory) fsm.PlaneResult {
 	if e.withParents {
 		d.DropGenerations()
 	}
-	d.Turn(e.generation)
+	d.RotateGenerations(e.generation)
 	out := make(fsm.PlaneResult, len(e.batches))
-	if !d.Advance(e.positions) { // Batches whose offset cannot be stored must not be applied.
+	if !d.AdvancePositions(e.positions) { // Batches whose offset cannot be stored must not be applied.
 		d.RejectForPositions(e.batches, e.at)
 		return bytes.Repeat(fsm.PlaneResult{byte(directory.Refused)}, len(out))
 	}

@@ -35,7 +35,7 @@ func EventsSize(b *directory.Batch) int {
 func familySize(f *chunks.Family) int { return 32 + len(f.Model) + len(f.Salt) + len(f.Tags) }
 
 // contentSize returns an upper bound for the encoded size of a chunk's token IDs and parent, in bytes.
-func contentSize(c *directory.Content) int {
+func contentSize(c *directory.ChunkTokens) int {
 	return contentCost + len(c.Hash) + len(c.Parent) + len(c.Packed) + 4*len(c.Tokens)
 }
 
@@ -98,7 +98,7 @@ func splitRuns(header directory.Batch, families []chunks.Family, runs []chunks.R
 
 // splitContents distributes the token IDs of chunks over copies of header. It drops a chunk that exceeds maxBytes on
 // its own.
-func splitContents(header directory.Batch, contents []directory.Content, maxBytes int) []directory.Batch {
+func splitContents(header directory.Batch, contents []directory.ChunkTokens, maxBytes int) []directory.Batch {
 	var parts []directory.Batch
 	freeBytes := 0
 	for _, content := range contents {

@@ -72,7 +72,7 @@ func TestSplitBatch_PartsFitAndEqualTheBatch(t *testing.T) {
 					hash := fmt.Appendf(nil, "%0*d", b.Families[i].Width, i*c.chunks+j)
 					r.Hashes = append(r.Hashes, hash...)
 					if c.tokens > 0 {
-						b.Contents = append(b.Contents, directory.Content{Hash: hash, Tokens: make([]uint32, c.tokens)})
+						b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hash, Tokens: make([]uint32, c.tokens)})
 					}
 				}
 				b.Runs = append(b.Runs, r)
@@ -99,7 +99,7 @@ func TestSplitBatch_PartsFitAndEqualTheBatch(t *testing.T) {
 				t.Error("got other keys in the parts, want the keys of the batch")
 			}
 			for i := range b.Contents {
-				if _, known := dir.Content(b.Contents[i].Hash); known != (c.tokens < most) {
+				if _, known := dir.ChunkTokens(b.Contents[i].Hash); known != (c.tokens < most) {
 					t.Fatalf("content %d is known: %t", i, known)
 				}
 			}

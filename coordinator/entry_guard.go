@@ -66,17 +66,17 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 	}
 	switch e := g.inner.(type) {
 	case *register:
-		if d.After(e.ID, e.At) != e.At {
-			return encodeResult(directory.Registered{Late: true}, registeredFields)
+		if d.NextChangeTime(e.ID, e.At) != e.At {
+			return encodeResult(directory.RegisterResult{Late: true}, registeredFields)
 		}
 		return e.apply(d)
 	case *deregister:
-		if e.registrationID == 0 && d.After(e.id, e.at) != e.at {
+		if e.registrationID == 0 && d.NextChangeTime(e.id, e.at) != e.at {
 			return nil
 		}
 		return e.apply(d)
 	}
-	if d.Done(g.key) {
+	if d.HasIdempotencyKey(g.key) {
 		return g.duplicateResult(d)
 	}
 	out := g.inner.apply(d)
@@ -85,7 +85,7 @@ func (g *guarded) apply(d *directory.Directory) fsm.PlaneResult {
 			return out // the key is not stored, so that a duplicate also reports the limit
 		}
 	}
-	d.SetDone(g.key)
+	d.RecordIdempotencyKey(g.key)
 	return out
 }
 

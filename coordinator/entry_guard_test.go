@@ -31,8 +31,8 @@ func TestGuard_DelayedDuplicateDoesNotUndoANewerWrite(t *testing.T) {
 		"forgetting": {EncodeForget("mp-node-1", 10),
 			[][]byte{EncodeEvents(0, []directory.Batch{onDisk})}, false},
 		"quota":         {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", 2)}, false},
-		"removed quota": {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.None)}, false},
-		"no quota":      {EncodeQuota("a", directory.None), [][]byte{EncodeQuota("a", 2)}, false},
+		"removed quota": {EncodeQuota("a", 1), [][]byte{EncodeQuota("a", directory.NoQuota)}, false},
+		"no quota":      {EncodeQuota("a", directory.NoQuota), [][]byte{EncodeQuota("a", 2)}, false},
 		"default quota": {EncodeDefaultQuota(1), [][]byte{EncodeDefaultQuota(2)}, false},
 		"chunk size":    {EncodeChangeChunkSize(1, true), [][]byte{EncodeChangeChunkSize(2, true)}, false},
 		"pin":           {EncodePins(7, samplePins, 1), [][]byte{EncodePins(8, samplePins, 0)}, false},
@@ -58,7 +58,7 @@ func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 	const hour registry.Micros = 3600e6
 	r := newReplica()
 	d := r.plane.Directory
-	register := func(lease uint64, at registry.Micros, want directory.Registered) {
+	register := func(lease uint64, at registry.Micros, want directory.RegisterResult) {
 		t.Helper()
 		got, err := DecodeRegistered(r.apply(WithIdempotencyKey(lease, registerAt(lease, at))))
 		if s, _ := d.Server("mp-node-1"); err != nil || got != want || (s.Lease == lease) == want.Late {
@@ -66,15 +66,15 @@ func TestGuard_RegistrationsStayOrderedDespiteClockSkew(t *testing.T) {
 				s.Lease, want)
 		}
 	}
-	register(1, 5*hour, directory.Registered{})
-	register(1, 5*hour, directory.Registered{})
-	register(2, 5*hour-9, directory.Registered{Late: true})
-	register(3, d.After("mp-node-1", 5*hour-9), directory.Registered{Again: true})
-	register(1, 5*hour, directory.Registered{Late: true})
-	if at := d.After("mp-node-1", hour); at != hour {
+	register(1, 5*hour, directory.RegisterResult{})
+	register(1, 5*hour, directory.RegisterResult{})
+	register(2, 5*hour-9, directory.RegisterResult{Late: true})
+	register(3, d.NextChangeTime("mp-node-1", 5*hour-9), directory.RegisterResult{Again: true})
+	register(1, 5*hour, directory.RegisterResult{Late: true})
+	if at := d.NextChangeTime("mp-node-1", hour); at != hour {
 		t.Errorf("got time %d after a clock that was far ahead, want %d", at, hour)
 	}
-	register(4, hour, directory.Registered{Again: true})
+	register(4, hour, directory.RegisterResult{Again: true})
 }
 
 func TestGuard_DuplicateReturnsAUsableResult(t *testing.T) {

@@ -13,7 +13,7 @@ type checkpointImport struct{ directory.Warm }
 
 // EncodeCheckpointImport returns the entry for one step of a checkpoint import. The entry must not exceed
 // fsm.MaxEntry. Use EventsSize and CursorSize to estimate its size.
-func EncodeCheckpointImport(w directory.Warm) []byte {
+func EncodeCheckpointImport(w directory.CheckpointImport) []byte {
 	return encode(TypeWarm, oldestVersionFor(w.Batches...), &checkpointImport{w})
 }
 
@@ -30,8 +30,8 @@ func (w *checkpointImport) fields(f *codec.Fields) {
 	f.Name("source", &w.Source)
 	f.Count("step", &w.Step)
 	f.Flags(&w.Last)
-	f.Require(strings.HasPrefix(w.Source, directory.WarmSource),
-		"source %q, want one that begins with %q", w.Source, directory.WarmSource)
+	f.Require(strings.HasPrefix(w.Source, directory.ImportSourcePrefix),
+		"source %q, want one that begins with %q", w.Source, directory.ImportSourcePrefix)
 	codec.List(f, "streams", 14, &w.Cursors, func(c *directory.Cursor) { cursorFields(f, c) })
 	codec.List(f, "quotas", 2, &w.Quotas, func(q *directory.Quota) { (*quota)(q).fields(f) })
 	f.Count("default quota", &w.DefaultQuota)
@@ -43,7 +43,7 @@ func (w *checkpointImport) fields(f *codec.Fields) {
 }
 
 func (w *checkpointImport) apply(d *directory.Directory) fsm.PlaneResult {
-	return encodeResult(d.Warm(&w.Warm), int64Fields)
+	return encodeResult(d.ImportCheckpoint(&w.Warm), int64Fields)
 }
 
 // DecodeCheckpointImport decodes the result of an import step: the number of the step that the state expects next.

@@ -33,7 +33,7 @@ const blockJob = 7
 
 var jobsSection = optionalSection{
 	kind: blockJob,
-	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 		return func(yield func(func(*codec.Fields)) bool) {
 			for i := range w.Jobs {
 				if !yield(func(f *codec.Fields) { jobFields(f, &w.Jobs[i]) }) {
@@ -42,7 +42,7 @@ var jobsSection = optionalSection{
 			}
 		}
 	},
-	read: func(f *codec.Fields, w *directory.Whole) {
+	read: func(f *codec.Fields, w *directory.FullState) {
 		var job directory.Job
 		jobFields(f, &job)
 		w.Jobs = append(w.Jobs, job)

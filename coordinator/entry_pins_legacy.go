@@ -72,7 +72,9 @@ func EncodeLease(idempotencyKey uint64, keys []chunks.Key, terms directory.Lease
 }
 
 // DecodeLeased decodes the result of an entry from EncodeLease.
-func DecodeLeased(result any) (directory.Leased, error) { return decodeResult(result, leasedFields) }
+func DecodeLeased(result any) (directory.LeaseResult, error) {
+	return decodeResult(result, leasedFields)
+}
 
 func (l *leaseKeys) fields(f *codec.Fields) {
 	f.Fixed(&l.idempotencyKey)
@@ -87,7 +89,7 @@ func (l *leaseKeys) apply(d *directory.Directory) fsm.PlaneResult {
 }
 
 // leasedFields encodes or decodes the result of a lease entry.
-func leasedFields(f *codec.Fields, l *directory.Leased) {
+func leasedFields(f *codec.Fields, l *directory.LeaseResult) {
 	f.Bool(&l.Full)
 	f.Int(&l.Until, &l.Bytes)
 }

@@ -212,7 +212,7 @@ func (m *pinModel) check() {
 			}
 		}
 	}
-	if got, want := m.dir.Leases()["t"], int64(200*len(expiries)); got != want {
+	if got, want := m.dir.LeasedBytesByTenant()["t"], int64(200*len(expiries)); got != want {
 		m.t.Fatalf("leased bytes: got %d, want %d", got, want)
 	}
 

@@ -134,7 +134,7 @@ func (f *pinFixture) report(event directory.EventType, prompt string, at int64) 
 	keys := keysOfPrompt(prompt, pinChunkSize)
 	b.Families, b.Runs = Runs(keys, slices.Repeat([]int64{100}, len(keys)))
 	for i := range len(prompt) {
-		b.Contents = append(b.Contents, directory.Content{Hash: keys[i*testScope.World].Hash,
+		b.Contents = append(b.Contents, directory.ChunkTokens{Hash: keys[i*testScope.World].Hash,
 			Offset: int64(i * pinChunkSize), Tokens: promptOf(prompt[i : i+1])})
 	}
 	f.apply(encodeEvents(&events{batches: []directory.Batch{b}, at: at}))
@@ -279,7 +279,7 @@ func TestPinObjects_ChunkSizeChangeReleasesEverything(t *testing.T) {
 		f.dir.Level = func() int { return level }
 		f.report(directory.Store, "abc", pinEpoch)
 		f.apply(EncodePins(1, keysOfPrompt("a", pinChunkSize), +1))
-		f.apply(EncodeLease(2, keysOfPrompt("ab", pinChunkSize), directory.Lease{Until: pinEpoch}, directory.None))
+		f.apply(EncodeLease(2, keysOfPrompt("ab", pinChunkSize), directory.Lease{Until: pinEpoch}, directory.NoQuota))
 		if level == registry.Level3 {
 			f.apply(EncodeChangeChunkSize(4, true))
 			f.wantUsage(2 * testScope.World) // as on a replica of the previous release
@@ -289,7 +289,7 @@ func TestPinObjects_ChunkSizeChangeReleasesEverything(t *testing.T) {
 		f.pin(f.pinRequest("abc", "", 0), directory.PinOK)
 		f.apply(EncodeChangeChunkSize(4, true))
 		f.wantUsage(0)
-		if leased := f.dir.Leases(); len(leased) != 0 || f.dir.LeasesEnded(pinEpoch) {
+		if leased := f.dir.LeasedBytesByTenant(); len(leased) != 0 || f.dir.HasExpiredLeases(pinEpoch) {
 			t.Errorf("leased bytes after the change: got %v, want no lease", leased)
 		}
 		f.restart()
@@ -311,7 +311,7 @@ func TestPinObjects_LeaseShareUsesTheReplicatedQuota(t *testing.T) {
 
 	f.restart()
 	f.release(f.releaseByID("x"), directory.PinOK)
-	if got := f.dir.Leases()["t"]; got != 400 {
+	if got := f.dir.LeasedBytesByTenant()["t"]; got != 400 {
 		t.Errorf("leased bytes after a release: got %d, want 400", got)
 	}
 	f.pin(proposedEarlier, directory.PinOverShare) // a late copy of a rejected request stays rejected
@@ -381,11 +381,11 @@ func TestPinObjects_LargeRequestTakesEffectWithItsLastEntry(t *testing.T) {
 	f.apply(upload()[0])
 	f.wantUsage(0)
 	abandoned := pinEpoch + int64(uploadTTL.Seconds())
-	if !f.dir.LeasesEnded(abandoned) {
+	if !f.dir.HasExpiredLeases(abandoned) {
 		t.Error("the leader would not expire an abandoned upload")
 	}
 	f.expire(abandoned)
-	if f.dir.LeasesEnded(abandoned) {
+	if f.dir.HasExpiredLeases(abandoned) {
 		t.Error("an abandoned upload is still there after its expiry")
 	}
 
@@ -500,7 +500,7 @@ func TestLegacyPins_ReleaseOfALeaseSparesOtherPrompts(t *testing.T) {
 					f.report(directory.Store, prompt, pinEpoch)
 				}
 				keys := keysOfPrompt(prompt, pinChunkSize)
-				f.apply(EncodeLease(f.nextRequest(), keys, directory.Lease{Until: until}, directory.None))
+				f.apply(EncodeLease(f.nextRequest(), keys, directory.Lease{Until: until}, directory.NoQuota))
 			}
 			f.release(f.releasePrompt("sta"), directory.PinOK)
 			f.wantPinned("sta", 1, 1, 0)

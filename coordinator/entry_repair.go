@@ -42,13 +42,13 @@ func (r *repair) apply(d *directory.Directory) fsm.PlaneResult {
 }
 
 // repairedFields encodes or decodes the result of a repair entry.
-func repairedFields(f *codec.Fields, r *directory.Repaired) {
+func repairedFields(f *codec.Fields, r *directory.RepairResult) {
 	f.Bool(&r.Active)
 	f.Int(&r.Corrected, &r.Spared, &r.Changed)
 }
 
 // DecodeRepaired decodes the result of an entry from EncodeRepair.
-func DecodeRepaired(result any) (directory.Repaired, error) {
+func DecodeRepaired(result any) (directory.RepairResult, error) {
 	return decodeResult(result, repairedFields)
 }
 
@@ -82,6 +82,6 @@ func (l *removeLostKeys) fields(f *codec.Fields) {
 }
 
 func (l *removeLostKeys) apply(d *directory.Directory) fsm.PlaneResult {
-	d.Lost(l.holder, l.families, l.runs)
+	d.RemoveLostPlacements(l.holder, l.families, l.runs)
 	return nil
 }

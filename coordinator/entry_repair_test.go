@@ -44,7 +44,7 @@ func TestLost_RemovesOnlyTheNamedPlacements(t *testing.T) {
 			t.Errorf("got placements %s\nwant %s", got, want)
 		}
 	}
-	if l := r.plane.Directory.Losses(); len(l) != 2 || l[1].Instance != "a" || l[1].Certain {
+	if l := r.plane.Directory.IncompletePools(); len(l) != 2 || l[1].Instance != "a" || l[1].Certain {
 		t.Errorf("got losses %+v, want an uncertain loss that schedules a repair of the pool", l)
 	}
 	other := pool

@@ -41,13 +41,13 @@ func (r *register) apply(d *directory.Directory) fsm.PlaneResult {
 }
 
 // registeredFields encodes or decodes the result of a register entry.
-func registeredFields(f *codec.Fields, r *directory.Registered) {
+func registeredFields(f *codec.Fields, r *directory.RegisterResult) {
 	f.Flags(&r.Again, &r.Full, &r.Late)
 	f.Int(&r.Bound)
 }
 
 // DecodeRegistered decodes the result of an entry from EncodeRegister. result is cluster.Applied.Result.
-func DecodeRegistered(result any) (directory.Registered, error) {
+func DecodeRegistered(result any) (directory.RegisterResult, error) {
 	return decodeResult(result, registeredFields)
 }
 
@@ -112,20 +112,20 @@ func (e *deregister) apply(d *directory.Directory) fsm.PlaneResult {
 // expire is the entry with which the leader removes servers that have timed out.
 type expire struct {
 	registrationIDs []uint64
-	silent          []directory.Speaker
+	silent          []directory.Reporter
 	at              registry.Micros
 }
 
 // EncodeExpire returns the entry that expires up to MaxExpired registrations, and marks up to MaxSilent
 // unregistered servers as silent because they stopped sending events. The entry also ends pin leases and removes
 // absent servers whose time has run out by the time at.
-func EncodeExpire(registrationIDs []uint64, silent []directory.Speaker, at registry.Micros) []byte {
+func EncodeExpire(registrationIDs []uint64, silent []directory.Reporter, at registry.Micros) []byte {
 	return encode(TypeExpire, version1, &expire{registrationIDs: registrationIDs, silent: silent, at: at})
 }
 
 func (e *expire) fields(f *codec.Fields) {
 	codec.List(f, "leases", 8, &e.registrationIDs, f.Fixed)
-	codec.List(f, "speakers", 4, &e.silent, func(s *directory.Speaker) {
+	codec.List(f, "speakers", 4, &e.silent, func(s *directory.Reporter) {
 		f.Name("server", &s.Instance)
 		f.Int(&s.Incarnation, &s.Next.Seq, &s.Next.Part)
 	})
@@ -170,7 +170,7 @@ type setCopyMark struct {
 
 // EncodeCopyMark returns the entry that replaces a server's drain or warm-up mark. It is a compare-and-set: the
 // server must have the given registration ID, and its current mark must have the operation ID expectedEvent.
-func EncodeCopyMark(id string, registrationID uint64, expectedEvent string, mark directory.Copying) []byte {
+func EncodeCopyMark(id string, registrationID uint64, expectedEvent string, mark directory.CopyMark) []byte {
 	e := &setCopyMark{id: id, registrationID: registrationID, expectedEvent: expectedEvent, Copying: mark}
 	return encode(TypeCopying, version2, e)
 }
@@ -187,7 +187,7 @@ func (e *setCopyMark) fields(f *codec.Fields) {
 }
 
 func (e *setCopyMark) apply(d *directory.Directory) fsm.PlaneResult {
-	return encodeResult(d.SetCopying(e.id, e.registrationID, e.expectedEvent, e.Copying), (*codec.Fields).Bool)
+	return encodeResult(d.SetCopyMark(e.id, e.registrationID, e.expectedEvent, e.Copying), (*codec.Fields).Bool)
 }
 
 // DecodeCopyMark decodes the result of an entry from EncodeCopyMark: whether the server now has the requested mark.

@@ -65,7 +65,7 @@ func (b *setChunkSize) apply(d *directory.Directory) fsm.PlaneResult {
 	if b.change {
 		return encodeResult(d.ChangeChunkSize(b.size, b.force), int64Fields)
 	}
-	return encodeResult(d.Bind(b.size), int64Fields)
+	return encodeResult(d.BindChunkSize(b.size), int64Fields)
 }
 
 // quota is the entry that sets or removes one tenant's quota.
@@ -93,7 +93,7 @@ func (q *quota) apply(d *directory.Directory) fsm.PlaneResult {
 // quotaBytesFields encodes or decodes a quota, which is a number of bytes or directory.None.
 func quotaBytesFields(f *codec.Fields, bytes *int64) {
 	f.Int(bytes)
-	f.Require(*bytes >= directory.None && *bytes < math.MaxInt64, "quota of %d bytes", *bytes)
+	f.Require(*bytes >= directory.NoQuota && *bytes < math.MaxInt64, "quota of %d bytes", *bytes)
 }
 
 // defaultQuota is the entry that sets or removes the default quota.

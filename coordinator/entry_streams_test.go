@@ -12,7 +12,7 @@ import (
 func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 	stream := directory.StreamRef{
 		Instance: "mp-node-1", RegistrationID: sampleServer.Lease, Incarnation: 1_760_000_000,
-		Next: directory.Place{Seq: 8},
+		Next: directory.StreamPosition{Seq: 8},
 	}
 	families := []chunks.Family{sampleFamily}
 	repair := directory.L1Repair{
@@ -23,7 +23,7 @@ func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 		},
 	}
 	adopt := directory.Adoption{
-		Stream: stream, Incarnation: 1_759_000_000, Next: directory.Place{Seq: 20}, Sent: 1_759_000_020_000_000,
+		Stream: stream, Incarnation: 1_759_000_000, Next: directory.StreamPosition{Seq: 20}, Sent: 1_759_000_020_000_000,
 	}
 	ordered := &events{generation: 1, batches: sampleDecoded(), at: 1_760_000_000, withParents: true, ordered: true}
 	for _, s := range []sample{
@@ -39,7 +39,7 @@ func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 }
 
 // anyStreamEntry returns a random L1 repair or adoption for one of the given streams.
-func anyStreamEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
+func anyStreamEntry(rnd *rand.Rand, speakers []directory.Reporter) []byte {
 	speaker := speakers[rnd.IntN(len(speakers))]
 	stream := directory.StreamRef{
 		Instance: speaker.Instance, RegistrationID: uint64(rnd.IntN(2) * rnd.IntN(40)),
@@ -47,7 +47,7 @@ func anyStreamEntry(rnd *rand.Rand, speakers []directory.Speaker) []byte {
 	}
 	if rnd.IntN(2) == 0 {
 		return EncodeAdoption(directory.Adoption{
-			Stream: stream, Incarnation: int64(rnd.IntN(4)), Next: directory.Place{Seq: 2 + int64(rnd.IntN(9))},
+			Stream: stream, Incarnation: int64(rnd.IntN(4)), Next: directory.StreamPosition{Seq: 2 + int64(rnd.IntN(9))},
 		})
 	}
 	repair := directory.L1Repair{Stream: stream, Backend: "b", Change: directory.GapChange(rnd.IntN(3))}

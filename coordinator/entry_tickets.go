@@ -164,7 +164,7 @@ func writeTarget(kind fsm.Type, name string) directory.WriteTarget {
 }
 
 func (q *quota) target() directory.WriteTarget { return writeTarget(TypeQuota, q.Salt) }
-func (q *quota) removal() bool                 { return q.Bytes == directory.None }
+func (q *quota) removal() bool                 { return q.Bytes == directory.NoQuota }
 
 func (q *quota) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 	out := q.apply(d)
@@ -178,7 +178,7 @@ func (q *quota) supersededResult(d *directory.Directory) fsm.PlaneResult {
 }
 
 func (*defaultQuota) target() directory.WriteTarget                         { return writeTarget(TypeDefaultQuota, "") }
-func (q *defaultQuota) removal() bool                                       { return q.bytes == directory.None }
+func (q *defaultQuota) removal() bool                                       { return q.bytes == directory.NoQuota }
 func (*defaultQuota) supersededResult(*directory.Directory) fsm.PlaneResult { return nil }
 
 func (q *defaultQuota) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
@@ -214,9 +214,9 @@ func (r *register) overwrite(d *directory.Directory) (fsm.PlaneResult, bool) {
 
 func (r *register) supersededResult(d *directory.Directory) fsm.PlaneResult {
 	if size := d.ChunkSize(); r.chunkSize != 0 && size != 0 && size != r.chunkSize {
-		return encodeResult(directory.Registered{Bound: size}, registeredFields)
+		return encodeResult(directory.RegisterResult{Bound: size}, registeredFields)
 	}
-	return encodeResult(directory.Registered{Again: true}, registeredFields)
+	return encodeResult(directory.RegisterResult{Again: true}, registeredFields)
 }
 
 func (e *deregister) target() directory.WriteTarget                       { return writeTarget(TypeRegister, e.id) }
@@ -247,14 +247,14 @@ const maxTicketResult = 64
 
 var ticketSection = optionalSection{
 	kind: blockTickets,
-	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 		return func(yield func(func(*codec.Fields)) bool) {
 			if len(w.Tickets.Recent) > 0 {
 				yield(func(f *codec.Fields) { ticketsFields(f, &w.Tickets) })
 			}
 		}
 	},
-	read: func(f *codec.Fields, w *directory.Whole) {
+	read: func(f *codec.Fields, w *directory.FullState) {
 		f.Require(len(w.Tickets.Recent) == 0, "a second block of write tickets")
 		ticketsFields(f, &w.Tickets)
 		n := len(w.Tickets.Recent)

@@ -87,14 +87,14 @@ func TestTicket_NewerWriteWinsInEitherOrder(t *testing.T) {
 	visible := func(r *replica) string {
 		d := r.plane.Directory
 		s, _ := d.Server(server)
-		return fmt.Sprintf("quota %d, chunk size %d, server address %q", d.Limit("a"), d.ChunkSize(), s.IP)
+		return fmt.Sprintf("quota %d, chunk size %d, server address %q", d.EffectiveQuota("a"), d.ChunkSize(), s.IP)
 	}
 	for name, c := range map[string]struct{ older, newer []byte }{
 		"quota":                        {EncodeQuota("a", 0), EncodeQuota("a", 100)},
-		"quota after a removal":        {EncodeQuota("a", 0), EncodeQuota("a", directory.None)},
-		"removal after a quota":        {EncodeQuota("a", directory.None), EncodeQuota("a", 100)},
+		"quota after a removal":        {EncodeQuota("a", 0), EncodeQuota("a", directory.NoQuota)},
+		"removal after a quota":        {EncodeQuota("a", directory.NoQuota), EncodeQuota("a", 100)},
 		"default quota":                {EncodeDefaultQuota(0), EncodeDefaultQuota(100)},
-		"default quota after no limit": {EncodeDefaultQuota(0), EncodeDefaultQuota(directory.None)},
+		"default quota after no limit": {EncodeDefaultQuota(0), EncodeDefaultQuota(directory.NoQuota)},
 		"chunk size":                   {EncodeChangeChunkSize(512, true), EncodeChangeChunkSize(128, true)},
 		"chunk size after a revert":    {EncodeChangeChunkSize(512, true), EncodeChangeChunkSize(256, true)},
 		// The older write has the later time, as if its replica's clock were ahead.
@@ -147,15 +147,15 @@ func TestTicket_UnrelatedAndRejectedWritesSupersedeNothing(t *testing.T) {
 	for _, entry := range older {
 		r.finish(t, entry)
 	}
-	if s, _ := d.Server("mp-node-1"); d.Limit("") != 7 || d.ChunkSize() != 512 || s.Lease != 2 {
-		t.Errorf("got quota %d, chunk size %d, registration %d, want 7, 512, 2", d.Limit(""), d.ChunkSize(), s.Lease)
+	if s, _ := d.Server("mp-node-1"); d.EffectiveQuota("") != 7 || d.ChunkSize() != 512 || s.Lease != 2 {
+		t.Errorf("got quota %d, chunk size %d, registration %d, want 7, 512, 2", d.EffectiveQuota(""), d.ChunkSize(), s.Lease)
 	}
 }
 
 func TestTicket_DuplicateReturnsFirstResultAfterSnapshot(t *testing.T) {
 	r := newReplica()
 	r.apply(EncodeQuota("a", 1))
-	removal := r.begin(t, EncodeQuota("a", directory.None))
+	removal := r.begin(t, EncodeQuota("a", directory.NoQuota))
 	r.finish(t, removal)
 	restored := newReplica()
 	if err := restored.Restore(io.NopCloser(bytes.NewReader(r.snapshot(t)))); err != nil {
@@ -198,6 +198,6 @@ func TestTicket_WriteFromLevel3DoesNotUndoTicketedWrite(t *testing.T) {
 	r.finish(t, r.begin(t, EncodeQuota("a", 100)))
 	before := r.digest()
 	if got := r.apply(WithIdempotencyKey(1, EncodeQuota("a", 0))); !TicketRequired(got) || r.digest() != before {
-		t.Errorf("got result %v and quota %d, want a rejection and 100", got, r.plane.Directory.Limit("a"))
+		t.Errorf("got result %v and quota %d, want a rejection and 100", got, r.plane.Directory.EffectiveQuota("a"))
 	}
 }

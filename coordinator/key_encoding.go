@@ -170,9 +170,9 @@ func readRuns(c *codec.Reader, version int, b *directory.Batch) []chunks.Run {
 
 // contentsFields encodes or decodes the token IDs of chunks and, from version3 on, their parents. Decoded values point
 // into the reader's data.
-func contentsFields(f *codec.Fields, all *[]directory.Content) {
+func contentsFields(f *codec.Fields, all *[]directory.ChunkTokens) {
 	var previous []byte
-	codec.List(f, "contents", 4, all, func(c *directory.Content) {
+	codec.List(f, "contents", 4, all, func(c *directory.ChunkTokens) {
 		packed, width := c.Packed, c.Width
 		if f.In == nil && packed == nil {
 			packed, width = directory.PackTokens(nil, c.Tokens)
@@ -202,7 +202,7 @@ const (
 
 // parentFields encodes or decodes the parent hash of a chunk. previous is the hash of the preceding chunk in the batch,
 // or empty for the first chunk.
-func parentFields(f *codec.Fields, c *directory.Content, previous []byte) {
+func parentFields(f *codec.Fields, c *directory.ChunkTokens, previous []byte) {
 	form := uint8(parentExplicit)
 	switch {
 	case !c.ParentKnown:

@@ -142,7 +142,7 @@ func (Plane) Decode(t fsm.Type, version uint8, c *codec.Reader) any {
 // Doubt implements fsm.Plane. It marks the state as restored from a backup: events may be missing, and all write
 // tickets are invalid.
 func (p Plane) Doubt() {
-	p.Directory.Doubt()
+	p.Directory.MarkRestored()
 	p.Directory.RevokeTickets()
 }
 
@@ -162,7 +162,7 @@ const sweepRows = 4096
 func (p Plane) Apply(value any) fsm.PlaneResult {
 	result := value.(entry).apply(p.Directory)
 	p.Directory.Chunks().Sweep(sweepRows)
-	p.Directory.Applied()
+	p.Directory.NotifyWatcher()
 	return result
 }
 

@@ -32,9 +32,9 @@ const (
 type optionalSection struct {
 	kind byte
 	// blocks yields one function for each block of the section. The function writes the block.
-	blocks func(w *directory.Whole) iter.Seq[func(*codec.Fields)]
+	blocks func(w *directory.FullState) iter.Seq[func(*codec.Fields)]
 	// read adds the contents of one block to w.
-	read func(f *codec.Fields, w *directory.Whole)
+	read func(f *codec.Fields, w *directory.FullState)
 }
 
 // optionalSections lists the optional sections in ascending order of their kinds.
@@ -63,11 +63,11 @@ func (p Plane) Capture() fsm.PlaneState {
 }
 
 // Digest implements fsm.PlaneState.
-func (s captured) Digest() registry.Digest { return digest(s.Whole(), s.Captured.Digest()) }
+func (s captured) Digest() registry.Digest { return digest(s.FullState(), s.Captured.Digest()) }
 
 // digest hashes the replicated state. It omits the counts of batches that were not applied, which duplicates
 // change, and the token IDs, which the chunk hashes determine.
-func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
+func digest(w *directory.FullState, placements chunks.Digest) (d registry.Digest) {
 	h := sha256.New()
 	f := codec.Fields{}
 	fleetFields(&f, w)
@@ -80,7 +80,7 @@ func digest(w *directory.Whole, placements chunks.Digest) (d registry.Digest) {
 		keyPinsFields(&f, &block)
 		h.Write(f.Out)
 	}
-	for _, generation := range [][]directory.Content{w.Old, w.Young} {
+	for _, generation := range [][]directory.ChunkTokens{w.Old, w.Young} {
 		b := codec.AppendUint(f.Out[:0], uint64(len(generation)))
 		for _, c := range generation {
 			b = codec.AppendInt(append(b, c.Hash...), c.Offset)
@@ -120,13 +120,13 @@ func (s captured) Parts() iter.Seq[[]byte] {
 			buffer = f.Out
 			stopped = !yield(codec.AppendUint([]byte{kind}, uint64(len(buffer)))) || !yield(buffer)
 		}
-		w := s.Whole()
+		w := s.FullState()
 		emit(blockFleet, version1, func(f *codec.Fields) { fleetFields(f, w) })
 		emit(blockUnappliedCounts, version1, func(f *codec.Fields) { unappliedCountsFields(f, &w.Counts) })
 		for items := range slices.Chunk(w.Pins, perBlock) {
 			emit(blockPins, pinsVersion(items), func(f *codec.Fields) { keyPinsFields(f, &items) })
 		}
-		for i, generation := range [][]directory.Content{w.Old, w.Young} {
+		for i, generation := range [][]directory.ChunkTokens{w.Old, w.Young} {
 			for items := range slices.Chunk(generation, perBlock) {
 				emit(blockPreviousTokens+byte(i), version1, func(f *codec.Fields) { contentsFields(f, &items) })
 			}

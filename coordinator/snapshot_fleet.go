@@ -10,7 +10,7 @@ import (
 
 // fleetFields encodes or decodes the first snapshot block: the servers, event streams, quotas, source positions,
 // idempotency keys and repair state.
-func fleetFields(f *codec.Fields, w *directory.Whole) {
+func fleetFields(f *codec.Fields, w *directory.FullState) {
 	f.Count("chunk size", &w.ChunkSize)
 	f.Uint(&w.Changes.Registered, &w.Changes.Again, &w.Changes.Deregistered, &w.Changes.Expired)
 	f.Uint(&w.Counts.Applied, &w.Counts.Missing, &w.Counts.Dropped)
@@ -27,7 +27,7 @@ func fleetFields(f *codec.Fields, w *directory.Whole) {
 	codec.List(f, "positions", 2, &w.Positions, func(p *directory.Position) { sourcePositionFields(f, p) })
 	codec.List(f, "changes of pins", 8, &w.Once, f.Fixed)
 	f.Uint(&w.Generation)
-	codec.List(f, "losses", 7, &w.Losses, func(l *directory.Loss) {
+	codec.List(f, "losses", 7, &w.Losses, func(l *directory.IncompletePool) {
 		poolFields(f, &l.Pool)
 		codec.Ints(f, &l.Since)
 		f.Uint(&l.Last)
@@ -58,7 +58,7 @@ func cursorFields(f *codec.Fields, c *directory.Cursor) {
 		streamPositionFields(f, &h.To)
 	})
 	codec.List(f, "incarnations", 1, &c.Ended, func(n *int64) { f.Int(n) })
-	codec.List(f, "capacities", 3, &c.Capacities, func(o *directory.Declared) {
+	codec.List(f, "capacities", 3, &c.Capacities, func(o *directory.DeclaredCapacity) {
 		holderFields(f, &o.Tier, &o.Shared, &o.Backend)
 		f.Count("capacity", &o.Bytes)
 	})
@@ -69,13 +69,13 @@ func cursorFields(f *codec.Fields, c *directory.Cursor) {
 }
 
 // streamPositionFields encodes or decodes a position in an event stream: a batch number and a part number.
-func streamPositionFields(f *codec.Fields, p *directory.Place) {
+func streamPositionFields(f *codec.Fields, p *directory.StreamPosition) {
 	f.Count("batch", &p.Seq)
 	f.Count("part", &p.Part)
 }
 
 // unappliedCountsFields encodes or decodes the counts of batches that were not applied. The digest does not cover them.
-func unappliedCountsFields(f *codec.Fields, n *directory.Counts) {
+func unappliedCountsFields(f *codec.Fields, n *directory.BatchStats) {
 	f.Uint(&n.Duplicate, &n.Late, &n.Stale, &n.Refused)
 }
 

@@ -32,9 +32,9 @@ type loader struct {
 	incomplete []byte // start of a block whose end has not arrived yet
 	lastKind   byte   // kind of the last decoded block; 0 before the first block
 
-	whole  directory.Whole // the decoded state without the placements
-	table  *chunks.Loader  // the decoded placements; nil before the first page
-	page   chunks.Page     // the page that is being decoded
+	whole  directory.FullState // the decoded state without the placements
+	table  *chunks.Loader      // the decoded placements; nil before the first page
+	page   chunks.Page         // the page that is being decoded
 	insert pageInsert
 }
 

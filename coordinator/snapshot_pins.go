@@ -32,7 +32,7 @@ const (
 
 var pinSection = optionalSection{kind: blockPinObjects, blocks: pinBlocks, read: readPinBlock}
 
-func pinBlocks(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+func pinBlocks(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 	s := &w.PinObjects
 	c := &pinCodec{positions: make(map[*directory.PinScope]uint64, len(s.Scopes))}
 	for i, scope := range s.Scopes {
@@ -68,7 +68,7 @@ func pinBlocks(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
 	return slices.Values(blocks)
 }
 
-func readPinBlock(f *codec.Fields, w *directory.Whole) {
+func readPinBlock(f *codec.Fields, w *directory.FullState) {
 	c := pinCodec{scopes: w.PinObjects.Scopes}
 	c.block(f, 0, &w.PinObjects)
 }

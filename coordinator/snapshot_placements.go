@@ -67,7 +67,7 @@ func readRows(c *codec.Reader, p *chunks.Page, withMinutes bool) {
 	}
 	p.Hashes = c.RawString("hashes", math.MaxInt32)
 	for range c.Count("placements", 4) {
-		h := chunks.Held{Holder: c.Uint32("holder"), Ranks: c.Fixed16(), Size: c.Int()}
+		h := chunks.PageRecord{Holder: c.Uint32("holder"), Ranks: c.Fixed16(), Size: c.Int()}
 		p.Held = append(p.Held, h)
 		if h.Size < 0 {
 			c.Fail("size %d", h.Size)

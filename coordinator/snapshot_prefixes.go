@@ -19,7 +19,7 @@ const (
 // prefixStoreSection has one block from the first events entry of format level 4 on.
 var prefixStoreSection = optionalSection{
 	kind: blockPrefixStore,
-	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 		return func(yield func(func(*codec.Fields)) bool) {
 			if w.PrefixStoreOnly {
 				yield(func(f *codec.Fields) { prefixStoreFields(f, w) })
@@ -29,4 +29,4 @@ var prefixStoreSection = optionalSection{
 	read: prefixStoreFields,
 }
 
-func prefixStoreFields(f *codec.Fields, w *directory.Whole) { f.Flags(&w.PrefixStoreOnly) }
+func prefixStoreFields(f *codec.Fields, w *directory.FullState) { f.Flags(&w.PrefixStoreOnly) }

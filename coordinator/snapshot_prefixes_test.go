@@ -45,19 +45,19 @@ func newPrefixPlane(t *testing.T, level int) *prefixPlane {
 }
 
 // promptContents returns the contents of a prompt of three chunks with four tokens each.
-func promptContents(first uint32) (all []directory.Content) {
+func promptContents(first uint32) (all []directory.ChunkTokens) {
 	hasher, _ := tokens.New(tokens.Blake3, 4)
 	var hash []byte
 	for offset := range int64(3) {
 		ids := []uint32{first, 2, 3, uint32(offset)}
 		hash = hasher.Next(nil, hash, ids)
-		all = append(all, directory.Content{Hash: hash, Offset: 4 * offset, Tokens: ids})
+		all = append(all, directory.ChunkTokens{Hash: hash, Offset: 4 * offset, Tokens: ids})
 	}
 	return all
 }
 
 // report proposes and applies a batch as the outbox does, and returns the entry.
-func (p *prefixPlane) report(kind directory.EventType, contents []directory.Content) []byte {
+func (p *prefixPlane) report(kind directory.EventType, contents []directory.ChunkTokens) []byte {
 	p.seq++
 	b := directory.Batch{
 		Holder: chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, Seq: p.seq, Type: kind,
@@ -110,10 +110,10 @@ func (p *prefixPlane) restored() *prefixPlane {
 }
 
 // complete returns how many of the chunks have their token IDs and a parent in the prefix store.
-func (p *prefixPlane) complete(contents []directory.Content) (n int) {
+func (p *prefixPlane) complete(contents []directory.ChunkTokens) (n int) {
 	for _, c := range contents {
 		info, _ := p.Directory.Prefixes().Lookup(c.Hash)
-		if got, _ := p.Directory.Content(c.Hash); info.ParentKnown && slices.Equal(got.Tokens, c.Tokens) {
+		if got, _ := p.Directory.ChunkTokens(c.Hash); info.ParentKnown && slices.Equal(got.Tokens, c.Tokens) {
 			n++
 		}
 	}

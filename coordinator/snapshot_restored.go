@@ -13,7 +13,7 @@ const blockRestored = 10
 // restoredSection has one block as long as a restored cluster waits for contact or has unverified servers.
 var restoredSection = optionalSection{
 	kind: blockRestored,
-	blocks: func(w *directory.Whole) iter.Seq[func(*codec.Fields)] {
+	blocks: func(w *directory.FullState) iter.Seq[func(*codec.Fields)] {
 		return func(yield func(func(*codec.Fields)) bool) {
 			if w.Restored.AwaitingContact || len(w.Restored.Unverified) > 0 {
 				yield(func(f *codec.Fields) { restoredFields(f, w) })
@@ -23,7 +23,7 @@ var restoredSection = optionalSection{
 	read: restoredFields,
 }
 
-func restoredFields(f *codec.Fields, w *directory.Whole) {
+func restoredFields(f *codec.Fields, w *directory.FullState) {
 	f.Flags(&w.Restored.AwaitingContact)
 	codec.List(f, "unverified servers", 8, &w.Restored.Unverified, f.Fixed)
 }

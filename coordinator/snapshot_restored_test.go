@@ -84,7 +84,7 @@ func TestRestore_DropsDrainMarks(t *testing.T) {
 		r := replicaAtLevel(level)
 		d := r.plane.Directory
 		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 1}, 0))
-		r.apply(EncodeCopyMark("a", 1, "", directory.Copying{Event: "drain", Drain: true, Ended: true}))
+		r.apply(EncodeCopyMark("a", 1, "", directory.CopyMark{Event: "drain", Drain: true, Ended: true}))
 		if !d.Draining("a") {
 			t.Fatalf("level %d: got no drain before the restore, want one", level)
 		}
@@ -93,7 +93,7 @@ func TestRestore_DropsDrainMarks(t *testing.T) {
 			t.Errorf("level %d: got a drain after the restore, want none", level)
 		}
 		r.apply(EncodeRegister(directory.Registration{ID: "a", IP: "a", HTTPPort: 1, Lease: 2}, 0))
-		if resumable := d.CutOff(); d.Draining("a") || len(resumable) > 0 {
+		if resumable := d.ResumableCopyMarks(); d.Draining("a") || len(resumable) > 0 {
 			t.Errorf("level %d: got a drain to resume (%v) after the registration, want none", level, resumable)
 		}
 	}

@@ -54,18 +54,18 @@ func TestSnapshot_IsPointInTimeDuringConcurrentWrites(t *testing.T) {
 func everyRead(d *directory.Directory) {
 	d.State()
 	d.Streams()
-	d.Counts()
+	d.BatchStats()
 	d.Capacities()
 	d.Quotas()
 	d.Quota("mp-1")
 	d.DefaultQuota()
 	d.Pins("", "", 0, 10)
-	d.Content([]byte("hash-1"))
-	d.ContentLen([]byte("hash-1"))
-	d.ContentSpace()
-	d.Speakers()
-	d.Forgotten(0)
-	d.Known("mp-1")
+	d.ChunkTokens([]byte("hash-1"))
+	d.TokenCount([]byte("hash-1"))
+	d.CurrentGeneration()
+	d.ActiveReporters()
+	d.HasExpiredStreams(0)
+	d.IsActive("mp-1")
 	d.Position("mp-1")
 }
 
@@ -76,7 +76,7 @@ func TestSnapshot_LoadsFromManyPartsThatShareOneBuffer(t *testing.T) {
 		b := stored(rnd, seq+1, 4000, 1)
 		for i := range 500 {
 			b.Contents = append(b.Contents,
-				directory.Content{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Tokens: []uint32{uint32(i), rnd.Uint32()}})
+				directory.ChunkTokens{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Tokens: []uint32{uint32(i), rnd.Uint32()}})
 		}
 		r.apply(EncodeEvents(uint64(seq/15), []directory.Batch{b}))
 		var keys []chunks.Key

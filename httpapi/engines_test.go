@@ -89,7 +89,7 @@ func TestQuery(t *testing.T) {
 		"application/msgpack")
 	want(t, w, 422, "")
 
-	found := (&Engines{r.state, r.s.opts.Finder}).Find(&routers.Question{Tokens: []uint32{0}}, nil)
+	found := (&Engines{r.state, r.s.opts.Finder}).Find(&routers.Query{Tokens: []uint32{0}}, nil)
 	if len(found) != 0 {
 		t.Errorf("%v", found)
 	}

@@ -165,7 +165,7 @@ type Engines struct {
 var _ routers.Finder = (*Engines)(nil)
 
 // Find implements routers.Finder.
-func (e *Engines) Find(q *routers.Question, into []routers.Reach) []routers.Reach {
+func (e *Engines) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	reg := e.State.Registry()
 	if reg.Empty() { // a miss costs more than a hit
 		return into
@@ -178,7 +178,7 @@ func (e *Engines) Find(q *routers.Question, into []routers.Reach) []routers.Reac
 	}
 	*slice = tokens
 	for _, hit := range e.Prompts.Find(reg, promptkeys.Prompt{Tokens: tokens}).Hits {
-		reach := routers.Reach{Holder: routers.Holder{Server: hit.Instance}, CPU: hit.InMemory, Disk: hit.Tokens}
+		reach := routers.PrefixMatch{Holder: routers.Holder{Server: hit.Instance}, CPU: hit.InMemory, Disk: hit.Tokens}
 		if hit.Location != registry.CPULocation && hit.Location != diskLocation {
 			reach.Shared = reach.Disk - reach.CPU
 		}

@@ -247,8 +247,8 @@ func TestQuick_AsksNodeFirst(t *testing.T) {
 // broken is a finder with a bug.
 type broken struct{}
 
-func (broken) Find(*routers.Question, []routers.Reach) []routers.Reach { panic("bug") }
-func (broken) Knows(string) bool                                       { return true }
+func (broken) Find(*routers.Query, []routers.PrefixMatch) []routers.PrefixMatch { panic("bug") }
+func (broken) Knows(string) bool                                                { return true }
 
 // TestQuick_Panic: a bug costs a client one answer, not its connection, and counts once.
 func TestQuick_Panic(t *testing.T) {

@@ -212,7 +212,7 @@ func (s *Server) document() replica.Document {
 
 // amend adjusts the OpenAPI description of routes whose responses differ from the usual form.
 func amend(path string, operation map[string]any) {
-	query.Amend(path, operation)
+	query.AmendOpenAPI(path, operation)
 	out := operation["responses"].(map[string]any)
 	text := map[string]any{"type": "string"}
 	switch path {

@@ -24,8 +24,3 @@ func Adapter(model, tag string) string { return JoinLoRATag(model, tag) }
 //
 // Deprecated: Use SplitLoRATag.
 func SplitAdapter(name string) (model, tag string) { return SplitLoRATag(name) }
-
-// Reach calls UsablePrefix.
-//
-// Deprecated: Use UsablePrefix.
-func (e *EnginePrefix) Reach() PrefixMatch { return e.UsablePrefix() }

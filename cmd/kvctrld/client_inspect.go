@@ -139,7 +139,7 @@ func (s offlineState) fillReport(report *inspectReport) {
 		return
 	}
 	defer capture.Release()
-	state := capture.Whole()
+	state := capture.FullState()
 	pinnedKeys, _ := s.directory.PinUsage()
 	report.MPServers = coordinatorSummary{
 		Servers:           len(state.Servers),

@@ -126,7 +126,7 @@ func (c *clientCommand) listServers() error {
 // fetchFootprints returns, by server ID, the formatted amount of data that only that MP server holds. Errors are
 // ignored, because older releases do not have the route.
 func (c *clientCommand) fetchFootprints() map[string]string {
-	footprints, _ := decodeResponse[struct{ Instances []api.Worth }](c.get(replica.Servers, "/instances/worth"))
+	footprints, _ := decodeResponse[struct{ Instances []api.Footprint }](c.get(replica.Servers, "/instances/worth"))
 	byID := map[string]string{}
 	for _, footprint := range footprints.Instances {
 		byID[footprint.ID] = "unknown"

@@ -208,7 +208,7 @@ func (s *Server) describeSender(r *http.Request, id string) string {
 		return fmt.Sprintf("%q at %s", id, host)
 	}
 	var ids []string
-	for _, server := range s.opts.Directory.At(host, 0) {
+	for _, server := range s.opts.Directory.ServersAt(host, 0) {
 		if len(ids) < maxSenderIDs {
 			ids = append(ids, fmt.Sprintf("%q", server.ID))
 		}

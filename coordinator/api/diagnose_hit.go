@@ -57,7 +57,7 @@ func (d *diagnoser) explainHit() bool {
 // explainDraining adds a reason for the first of the given MP servers that is being drained or has been drained.
 func (d *diagnoser) explainDraining(serverIDs ...string) {
 	for _, id := range serverIDs {
-		mark := d.server.opts.Directory.Mark(id)
+		mark := d.server.opts.Directory.CopyMark(id)
 		if !mark.Drain {
 			continue
 		}

@@ -118,8 +118,8 @@ func (d *diagnoser) mostCompleteCopy(identity cacheIdentity, hash []byte) (best 
 				keysByServer[serverID] += bits.OnesCount16(mask)
 			}
 		}
-		completeCopies := [][]chunks.Whole{nil} // one list for the one chunk
-		table.Wholes(rankGroups, hash, completeCopies)
+		completeCopies := [][]chunks.CompleteGroups{nil} // one list for the one chunk
+		table.FindCompleteGroups(rankGroups, hash, completeCopies)
 		for _, serverID := range slices.Sorted(maps.Keys(keysByServer)) {
 			if keysByServer[serverID] > best.keysHeld {
 				best = partialChunk{

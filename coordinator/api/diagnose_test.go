@@ -85,7 +85,7 @@ func TestDiagnose(t *testing.T) {
 		group := int64(0)
 		put := func(seq int64, width int, hashes []byte) {
 			t.Helper()
-			part := chunks.World(chunks.Family{Model: "m", Group: group, Width: width}, 2)[0]
+			part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Group: group, Width: width}, 2)[0]
 			b := directory.Batch{Holder: l1("b"), Seq: seq, Type: directory.Store,
 				Families: []chunks.Family{part.Family}, Runs: []chunks.Run{{Ranks: 3, Size: 1, Hashes: hashes}}}
 			if _, err := r.node.Submit(t.Context(), coordinator.EncodeEvents(0, []directory.Batch{b})); err != nil {

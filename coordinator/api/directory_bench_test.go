@@ -52,7 +52,7 @@ func BenchmarkDirectory(b *testing.B) {
 			dir.Register(directory.Registration{ID: fmt.Sprintf("mp-%d", i), IP: "10.0.0.1", HTTPPort: 8080,
 				Lease: uint64(i + 1)}, 256)
 		}
-		part := chunks.World(chunks.Family{Model: "meta-llama/Llama-3.1-8B-Instruct", Width: 32}, world)[0]
+		part := chunks.SingleNodeLayout(chunks.Family{Model: "meta-llama/Llama-3.1-8B-Instruct", Width: 32}, world)[0]
 		store := func(i int, hashes []byte) {
 			for tier, backend := range map[chunks.Tier]string{chunks.L1: "dram", chunks.L2: "fs"} {
 				h := chunks.Holder{Instance: fmt.Sprintf("mp-%d", i%8), Incarnation: 1790000000, Tier: tier,

@@ -43,7 +43,7 @@ func (s *Server) handleListKeys(w http.ResponseWriter, r *http.Request) error {
 	out := listWriter{server: s, w: w}
 	out.begin("total", total, "keys")
 	for _, entry := range page {
-		numTokens, known := s.opts.Directory.ContentLen(entry.Hash)
+		numTokens, known := s.opts.Directory.TokenCount(entry.Hash)
 		if !known {
 			numTokens = int(s.opts.Directory.ChunkSize())
 		}

@@ -16,9 +16,9 @@ import (
 )
 
 // engines have the same for every prompt.
-type engines []routers.Reach
+type engines []routers.PrefixMatch
 
-func (e engines) Find(_ *routers.Question, into []routers.Reach) []routers.Reach {
+func (e engines) Find(_ *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return append(into, e...)
 }
 
@@ -34,7 +34,7 @@ func TestMatch_Engines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	part := chunks.World(chunks.Family{Model: "m", Width: 32}, 1)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, 1)[0]
 	dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1}, []chunks.Family{part.Family},
 		[]chunks.Run{{Ranks: 1, Size: 1, Hashes: h.Hashes(nil, sequence(8))}})
 	s, err := New(Options{

@@ -23,7 +23,7 @@ func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, chunkSize,
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	part := chunks.World(chunks.Family{Model: "m", Width: 32}, world)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, world)[0]
 	b := directory.Batch{Holder: h, Seq: seq, Type: directory.Store, Families: []chunks.Family{part.Family},
 		Runs: []chunks.Run{{Ranks: ranks, Size: 10, Hashes: hasher.Hashes(nil, prompt)}}}
 	r := c.all[0]

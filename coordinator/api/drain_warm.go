@@ -160,7 +160,7 @@ const (
 
 // describeDrain returns the state of an MP server's drain for a status message: a problem code, a description such as
 // "is drained", and the operator's next step.
-func describeDrain(mark directory.Copying) (code, description, advice string) {
+func describeDrain(mark directory.CopyMark) (code, description, advice string) {
 	switch {
 	case mark.Failed:
 		return codeDrainFailed, "could not be drained",

@@ -98,7 +98,7 @@ func (s *Server) handleEvents(w http.ResponseWriter, r *http.Request) error {
 		// Wait longer, because an early error would only make the sender repeat the whole request.
 		deadline = time.Now().Add(replica.DefaultHold)
 		enqueue = s.opts.Outbox.Try
-	case s.opts.Outbox.Figures().Waiting >= eventsCommitTimeout:
+	case s.opts.Outbox.Stats().Waiting >= eventsCommitTimeout:
 		// The log is stalled. Respond at once, because LMCache drops new events while it waits for a response.
 		deadline = receivedAt
 	}
@@ -136,7 +136,7 @@ func (s *Server) decodeEvents(ctx context.Context, body []byte) ([]directory.Bat
 			return nil, ctx.Err()
 		}
 	}
-	return wire.ReadEvents(body, s.opts.Outbox.Wanted())
+	return wire.ReadEvents(body, s.opts.Outbox.TokenIDFilter())
 }
 
 // countBatchResults builds the response of POST /events from the result of each batch.

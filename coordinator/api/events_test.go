@@ -141,8 +141,8 @@ func TestEvents_Takeovers(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		for _, r := range c.all {
-			if n := r.dir.Counts(); n.Missing+n.Late != 0 || r.outbox.Figures().Bytes != 0 {
-				t.Errorf("%s: %+v, %+v", r.id, n, r.outbox.Figures())
+			if n := r.dir.BatchStats(); n.Missing+n.Late != 0 || r.outbox.Stats().Bytes != 0 {
+				t.Errorf("%s: %+v, %+v", r.id, n, r.outbox.Stats())
 			}
 			for i := range c.all {
 				if _, gap := r.stream(fmt.Sprint("server-", i)); gap {

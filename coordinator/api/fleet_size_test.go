@@ -48,7 +48,7 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 	var gpus engines
 	for i := range size {
 		ids = append(ids, fmt.Sprintf("mp-%05d", i))
-		gpus = append(gpus, routers.Reach{Holder: routers.Holder{Server: ids[i], Pod: "pod-" + ids[i]}, GPU: 4})
+		gpus = append(gpus, routers.PrefixMatch{Holder: routers.Holder{Server: ids[i], Pod: "pod-" + ids[i]}, GPU: 4})
 	}
 	asked := func(o *Options) {
 		f, err := feed.New(feed.Options{Directory: o.Directory})

@@ -133,7 +133,7 @@ type footprintScan struct {
 	visibilityVersion uint64
 	startedAt         time.Time
 	freshness         cluster.Freshness               // the log index and the staleness of the scanned state
-	byServer          map[string]chunks.Worth         // keyed by instance ID
+	byServer          map[string]chunks.Footprint     // keyed by instance ID
 	indexStates       map[string]directory.IndexState // instance ID -> completeness of the server's index
 }
 
@@ -190,7 +190,7 @@ func (s *Server) scanFootprints(windowSeconds int64, requestedAt time.Time, must
 	scan := &footprintScan{
 		windowSeconds:     windowSeconds,
 		fleetVersion:      dir.Version(),
-		visibilityVersion: table.Dimmed(),
+		visibilityVersion: table.VisibilityVersion(),
 		startedAt:         time.Now(),
 	}
 	ttl := time.Duration(table.Bytes()/tableBytesPerCacheSecond) * time.Second
@@ -201,7 +201,7 @@ func (s *Server) scanFootprints(windowSeconds int64, requestedAt time.Time, must
 		return last
 	}
 	scan.freshness, _ = s.opts.Node.Read(s.Life, cluster.Read{}) // A stale read does not wait.
-	scan.byServer = dir.Worth(registry.Micros(s.opts.Now().UnixMicro()), time.Duration(windowSeconds)*time.Second)
+	scan.byServer = dir.Footprints(registry.Micros(s.opts.Now().UnixMicro()), time.Duration(windowSeconds)*time.Second)
 	scan.indexStates = make(map[string]directory.IndexState, len(scan.byServer))
 	for id := range scan.byServer {
 		scan.indexStates[id] = dir.IndexState(id)

@@ -253,7 +253,7 @@ func TestOrigin(t *testing.T) {
 		}
 		return requestOrigin(r)
 	}
-	here := loopback.Here()
+	here := loopback.HostID()
 	for _, c := range []struct{ got, want string }{
 		{of("10.0.0.7", "10.0.0.1"), "10.0.0.7"},
 		{of("127.0.0.1", "127.0.0.1"), here},

@@ -136,10 +136,10 @@ func (s *Server) handleRegister(w http.ResponseWriter, r *http.Request, body res
 		}
 	}
 
-	isNewID := !s.opts.Directory.Remembers(server.ID)
+	isNewID := !s.opts.Directory.IsTracked(server.ID)
 	s.annotateRegistration(r, &server)
 	server.Lease = rand.Uint64() // the registration ID
-	server.At = s.opts.Directory.After(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
+	server.At = s.opts.Directory.NextChangeTime(server.ID, registry.Micros(s.opts.Now().UnixMicro()))
 	result, err := propose(s, w, r, replica.DefaultHold, fmt.Sprintf("registration of %q", server.ID),
 		coordinator.EncodeRegister(server, chunkSize), coordinator.DecodeRegistered)
 	switch {
@@ -216,7 +216,7 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 		s.SetReplicaHeaders(w.Header())
 		server, _ := s.opts.Directory.Server(id)
 		registrationID = server.Lease
-		mayExist = s.opts.Directory.Known(id)
+		mayExist = s.opts.Directory.IsActive(id)
 	}
 	if mayExist {
 		if err := s.commitRemoval(w, r, replica.DefaultHold, id, registrationID, false); err != nil {
@@ -233,7 +233,7 @@ func (s *Server) handleDeregister(w http.ResponseWriter, r *http.Request) error 
 // server regardless of its registration ID, together with the index of its local L2 storage.
 func (s *Server) commitRemoval(w http.ResponseWriter, r *http.Request, timeout time.Duration, id string,
 	registrationID uint64, forgetStorage bool) error {
-	removedAt := s.opts.Directory.After(id, registry.Micros(s.opts.Now().UnixMicro()))
+	removedAt := s.opts.Directory.NextChangeTime(id, registry.Micros(s.opts.Now().UnixMicro()))
 	entry := coordinator.EncodeDeregister(id, registrationID, removedAt)
 	if forgetStorage {
 		entry = coordinator.EncodeForget(id, removedAt)
@@ -270,7 +270,7 @@ func (s *Server) handleForget(w http.ResponseWriter, r *http.Request, body rest.
 	id := body["instance_id"].Str
 	forgetStorage := body["storage"].Boolean
 	server, _ := s.opts.Directory.Server(id)
-	known := s.opts.Directory.Known(id)
+	known := s.opts.Directory.IsActive(id)
 	onlyStorageRemains := !known && s.opts.Directory.Chunks().Owns(id)
 	switch {
 	case body["worker_id"].Present || !known && !onlyStorageRemains:

@@ -73,7 +73,7 @@ func requestOrigin(r *http.Request) string {
 		isRemote = isRemote || addr.String() != localHost
 	}
 	if !isRemote {
-		return loopback.Here()
+		return loopback.HostID()
 	}
 	return strings.Join(hops[max(0, len(hops)-maxOriginHops):], ",")
 }
@@ -85,10 +85,10 @@ const annotationBytes = 256
 // a live MP server has the same instance ID at another address, the function also stores that address and logs a
 // warning. A suspect or drained server causes no warning, because its pod is expected to return at another address.
 func (s *Server) annotateRegistration(r *http.Request, server *directory.Registration) {
-	annotations := directory.Notes{From: requestOrigin(r)}
+	annotations := directory.Annotations{From: requestOrigin(r)}
 	previous, known := s.opts.Directory.Server(server.ID)
 	addressChanged := known && !previous.Unverified() && previous.Address() != server.Address()
-	if addressChanged && !s.opts.Directory.Quiet(server.ID) {
+	if addressChanged && !s.opts.Directory.SuspectOrDraining(server.ID) {
 		annotations.Before = previous.Address()
 		s.Logger.Warn("MP server registered with the ID of a live server at another address; "+
 			"if both are running, give each a unique --instance-id",
@@ -102,8 +102,8 @@ func (s *Server) annotateRegistration(r *http.Request, server *directory.Registr
 	if metadataBytes > coordinator.MaxMetadata {
 		return
 	}
-	server.Note(annotations)
-	if loopback.Astray(annotations.From, server.IP) {
+	server.Annotate(annotations)
+	if loopback.IsRemote(annotations.From, server.IP) {
 		s.Logger.Warn("remote MP server registered a loopback address and cannot receive requests; "+
 			"start the server with --coordinator-advertise-ip",
 			"server", server.ID, "address", server.Address(), "from", annotations.From)
@@ -116,9 +116,9 @@ func (s *Server) annotateRegistration(r *http.Request, server *directory.Registr
 // Call it only for a new instance ID. A predecessor that is in fact alive then registers again without removing the
 // new server, and both registrations stay.
 func (s *Server) deregisterPredecessors(w http.ResponseWriter, r *http.Request, server directory.Registration) {
-	origin := server.Notes().From
-	for _, predecessor := range s.opts.Directory.At(server.IP, server.HTTPPort) {
-		if predecessor.ID == server.ID || origin == "" || predecessor.Notes().From != origin {
+	origin := server.Annotations().From
+	for _, predecessor := range s.opts.Directory.ServersAt(server.IP, server.HTTPPort) {
+		if predecessor.ID == server.ID || origin == "" || predecessor.Annotations().From != origin {
 			continue
 		}
 		if err := s.commitRemoval(w, r, replica.DefaultHold, predecessor.ID, predecessor.Lease, false); err != nil {

@@ -50,13 +50,13 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	}
 	instances := []Instance{}
 	for _, server := range s.opts.Directory.State().Servers {
-		job := s.opts.Directory.Mark(server.ID)
+		job := s.opts.Directory.CopyMark(server.ID)
 		instances = append(instances, Instance{
 			ID:          server.ID,
 			IP:          server.IP,
 			HTTPPort:    server.HTTPPort,
 			Registered:  rest.Seconds(server.At),
-			Metadata:    server.Told(),
+			Metadata:    server.ClientMetadata(),
 			P2PURL:      server.P2PURL,
 			MQPort:      server.MQPort,
 			Draining:    job.Drain,

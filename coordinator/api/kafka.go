@@ -14,13 +14,13 @@ var errEventsComeFromKafka = &rest.Problem{Code: rest.CodeNotFound, Plain: true,
 
 // eventSourceStatus is the event_source section of GET /status, which names the transport of cache events.
 type eventSourceStatus struct {
-	Name   string         `json:"source_name"`       // "http" or "kafka"
-	Replay string         `json:"replay_capability"` // "seekable" if old events can be read again, otherwise "none"
-	Reads  *kafka.Figures `json:"reads,omitempty"`   // the Kafka consumer's statistics
+	Name   string       `json:"source_name"`       // "http" or "kafka"
+	Replay string       `json:"replay_capability"` // "seekable" if old events can be read again, otherwise "none"
+	Reads  *kafka.Stats `json:"reads,omitempty"`   // the Kafka consumer's statistics
 }
 
 // newEventSourceStatus describes the Kafka transport, or the HTTP transport if kafkaStats is nil.
-func newEventSourceStatus(kafkaStats *kafka.Figures) eventSourceStatus {
+func newEventSourceStatus(kafkaStats *kafka.Stats) eventSourceStatus {
 	if kafkaStats == nil {
 		return eventSourceStatus{Name: "http", Replay: "none"}
 	}
@@ -33,7 +33,7 @@ func (s *Server) kafkaFeature() feature {
 	if s.opts.Kafka == nil {
 		return feature{}
 	}
-	partitionGauge := func(name, help string, values func(*kafka.Figures) map[int32]int64) metricFamily {
+	partitionGauge := func(name, help string, values func(*kafka.Stats) map[int32]int64) metricFamily {
 		return gaugeVec(name, "partition", help, func(sample *planeSample) map[string]int64 {
 			byPartition := map[string]int64{}
 			for partition, value := range values(sample.kafka) {
@@ -57,10 +57,10 @@ func (s *Server) kafkaFeature() feature {
 			func(sample *planeSample) int { return sample.kafka.Partitions }),
 		partitionGauge("lmcache_coordinator_kafka_unread_records",
 			"Cache-event records not yet read, per partition. Reported only by the leader.",
-			func(f *kafka.Figures) map[int32]int64 { return f.Unread }),
+			func(f *kafka.Stats) map[int32]int64 { return f.Unread }),
 		partitionGauge("kvctrl_coordinator_kafka_lost_records",
 			"Total cache-event records that Kafka deleted before they were read, per partition. "+
 				"Reported only by the leader.",
-			func(f *kafka.Figures) map[int32]int64 { return f.Lost }),
+			func(f *kafka.Stats) map[int32]int64 { return f.Lost }),
 	}}
 }

@@ -109,7 +109,7 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 	// A hybrid model stores each kind of layer in its own object group, so the lookup covers every group.
 	table := s.opts.Directory.Chunks()
 	objectGroups := append([]int64{0}, table.GroupsOf(engineRanks[0].Family)...)
-	rankGroups := make([]chunks.Part, 0, len(engineRanks)*len(objectGroups))
+	rankGroups := make([]chunks.RankSet, 0, len(engineRanks)*len(objectGroups))
 	for _, rankGroup := range engineRanks {
 		for _, objectGroup := range objectGroups {
 			rankGroup.Group = objectGroup
@@ -144,7 +144,7 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 			// As in LMCache, the response has a chunk's token IDs while any model or tenant has the chunk cached.
 			hash := hashes[i*hashBytes : (i+1)*hashBytes]
 			bufs.tokenIDsJSON = bufs.tokenIDsJSON[:0]
-			if _, known := s.opts.Directory.ContentLen(hash); known && (hit || table.Held(hash)) {
+			if _, known := s.opts.Directory.TokenCount(hash); known && (hit || table.MayContain(hash)) {
 				tokenIDs := bufs.request.Tokens[(first+i)*chunkSize:][:chunkSize]
 				bufs.tokenIDsJSON = wire.AppendTokens(bufs.tokenIDsJSON, tokenIDs)
 			}
@@ -160,7 +160,7 @@ func (s *Server) serveLookup(w http.ResponseWriter, bufs *lookupBuffers) error {
 
 // selectChunk points chunkByRankGroup at the chunk with the given index in the current batch. It reports whether that
 // chunk is a hit, which means that it has a placement for at least one of the requested ranks.
-func (bufs *lookupBuffers) selectChunk(index int, rankGroups []chunks.Part) (hit bool) {
+func (bufs *lookupBuffers) selectChunk(index int, rankGroups []chunks.RankSet) (hit bool) {
 	for i := range rankGroups {
 		chunk := &bufs.foundByRankGroup[i].Chunks[index]
 		bufs.chunkByRankGroup[i] = chunk
@@ -185,7 +185,7 @@ func (s *Server) serveLookupByKeys(w http.ResponseWriter, bufs *lookupBuffers) e
 			hits++
 		}
 		bufs.tokenIDsJSON = bufs.tokenIDsJSON[:0]
-		if content, known := s.opts.Directory.Content(key.Hash); known && (hit || table.Held(key.Hash)) {
+		if content, known := s.opts.Directory.ChunkTokens(key.Hash); known && (hit || table.MayContain(key.Hash)) {
 			bufs.tokenIDsJSON = wire.AppendTokens(bufs.tokenIDsJSON, content.Tokens)
 		}
 		out.buf = wire.AppendKey(append(out.buf, `{"key":`...), key.Digits, key.Key)

@@ -92,7 +92,7 @@ func (s *Server) rankServers(search *prompts.Search, engines []routers.EnginePre
 		if !registered[match.id] || !isRequested(match.id) {
 			return
 		}
-		if s.opts.Directory.Quiet(match.id) {
+		if s.opts.Directory.SuspectOrDraining(match.id) {
 			match.suspect = 1
 		}
 		into = append(into, match)
@@ -130,7 +130,7 @@ func (bufs *lookupBuffers) longestMatch() (tokens int) {
 		tokens = max(tokens, bufs.search.Pools[0].Chunks*bufs.search.Size)
 	}
 	if len(bufs.engines) > 0 {
-		tokens = max(tokens, bufs.engines[0].Reach().Disk)
+		tokens = max(tokens, bufs.engines[0].UsablePrefix().Disk)
 	}
 	return tokens
 }

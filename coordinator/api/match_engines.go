@@ -27,7 +27,7 @@ type EngineMatch struct {
 
 // newEngineMatch converts an engine's cached prefixes to their form in a response.
 func newEngineMatch(e *routers.EnginePrefix) EngineMatch {
-	usable := e.Reach()
+	usable := e.UsablePrefix()
 	return EngineMatch{
 		Address:  e.Pod,
 		Rank:     e.Rank,
@@ -59,21 +59,21 @@ func (s *Server) findEngines(space chunks.Space, tokens []uint32, into []routers
 	}
 	pods := s.opts.PodMap()
 	tag, _ := space.Tags.Get(routers.TagLoRA)
-	q := routers.Question{Tokens: tokens, Model: space.Model, Salt: space.Salt}
+	q := routers.Query{Tokens: tokens, Model: space.Model, Salt: space.Salt}
 	q.LoRA = pods.AdapterName(space.Model, tag)
 	into = routers.FindEngines(s.opts.Engines, &q, into)
 	pods.AssignServers(into)
 	return slices.DeleteFunc(into, func(e routers.EnginePrefix) bool {
-		return space.Model != "" && !pods.Runs(&e, space.Model)
+		return space.Model != "" && !pods.MayRunModel(&e, space.Model)
 	})
 }
 
 // longestEnginesFirst removes the engines without a usable prefix, and sorts the others by descending prefix length.
 // It modifies the slice in place.
 func longestEnginesFirst(engines []routers.EnginePrefix) []routers.EnginePrefix {
-	engines = slices.DeleteFunc(engines, func(e routers.EnginePrefix) bool { return e.Reach().Disk == 0 })
+	engines = slices.DeleteFunc(engines, func(e routers.EnginePrefix) bool { return e.UsablePrefix().Disk == 0 })
 	slices.SortFunc(engines, func(a, b routers.EnginePrefix) int {
-		return cmp.Or(cmp.Compare(b.Reach().Disk, a.Reach().Disk), cmp.Compare(b.GPU, a.GPU),
+		return cmp.Or(cmp.Compare(b.UsablePrefix().Disk, a.UsablePrefix().Disk), cmp.Compare(b.GPU, a.GPU),
 			strings.Compare(a.Pod, b.Pod), cmp.Compare(a.Rank, b.Rank))
 	})
 	return engines
@@ -86,16 +86,16 @@ func (s *Server) storedSpace(space chunks.Space) chunks.Space {
 	if pods == nil || table.HasModel(space.Model) {
 		return space
 	}
-	names := pods.Stored(space.Model)[1:] // The first element is the requested name itself.
+	names := pods.StoredNames(space.Model)[1:] // The first element is the requested name itself.
 	if len(names) == 0 {
 		return space
 	}
 	hasChunks := func(name string) bool {
-		model, _ := routers.SplitAdapter(name)
+		model, _ := routers.SplitLoRATag(name)
 		return table.HasModel(model)
 	}
 	var tag string
-	space.Model, tag = routers.SplitAdapter(names[max(slices.IndexFunc(names, hasChunks), 0)])
+	space.Model, tag = routers.SplitLoRATag(names[max(slices.IndexFunc(names, hasChunks), 0)])
 	if tag != "" {
 		tags := space.Tags.Map()
 		tags[routers.TagLoRA] = tag

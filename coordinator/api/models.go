@@ -101,7 +101,7 @@ func (s *Server) handleListModels(w http.ResponseWriter, _ *http.Request) error 
 	for i := range response.Models {
 		model := &response.Models[i]
 		loraTag, _ := model.Tags.Get(routers.TagLoRA)
-		model.RequestNames = pods.RequestNames(routers.Adapter(model.Model, loraTag))
+		model.RequestNames = pods.RequestNames(routers.JoinLoRATag(model.Model, loraTag))
 		if model.Tags.WithoutDeployment() != model.Tags && s.opts.Directory.KnowsLevel4() {
 			response.DeploymentTags = []string{chunks.TagRevision, chunks.TagKVDType}
 		}

@@ -55,7 +55,7 @@ var queryParamSchemas = map[string]map[string]any{
 // amendOperation corrects the generated OpenAPI operation of a path in place. It adds the responses and the body
 // constraints that a replica.Route cannot express.
 func amendOperation(path string, operation map[string]any) {
-	query.Amend(path, operation)
+	query.AmendOpenAPI(path, operation)
 	responses := operation["responses"].(map[string]any)
 	switch path {
 	case "/":

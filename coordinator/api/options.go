@@ -78,9 +78,9 @@ type Options struct {
 	// LeaseShare is the fraction of a tenant's quota that its leases (pins with a TTL) may cover. Default: 0.5.
 	LeaseShare float64
 	// Access authenticates clients by their API tokens. If Access is nil, no token is required.
-	Access *access.Keeper
+	Access *access.Authenticator
 	// Pace limits the rate of the clients' writes. Optional.
-	Pace *access.Pace
+	Pace *access.RateLimiter
 	// Engines finds the prefixes that engines hold in their own GPU and CPU caches. Optional.
 	Engines routers.Finder
 	// PodMap returns the current pod map, or nil. It translates model names and assigns engines to servers. Optional.

@@ -52,7 +52,7 @@ func (s *Server) unpinLegacy(w http.ResponseWriter, r *http.Request, prompt *wir
 	}
 	number := requestNumber("release", key, prompt)
 	pinned := func(k chunks.Key) bool { return s.opts.Directory.Pinned(k) > 0 }
-	if mustBePinned && len(keys) > 0 && !slices.ContainsFunc(keys, pinned) && !s.opts.Directory.Done(number) {
+	if mustBePinned && len(keys) > 0 && !slices.ContainsFunc(keys, pinned) && !s.opts.Directory.HasIdempotencyKey(number) {
 		return pinResponse{}, errPromptNotPinned()
 	}
 	err = s.changeLegacyCounts(w, r, keys, -1, number)
@@ -83,10 +83,10 @@ func (s *Server) changeLegacyCounts(w http.ResponseWriter, r *http.Request, keys
 // leaseLegacy leases the given keys of one tenant below format level 4, and returns the earliest expiry among them.
 func (s *Server) leaseLegacy(w http.ResponseWriter, r *http.Request, salt string, keys []chunks.Key,
 	lease directory.Lease) (earliest rest.Seconds, err error) {
-	limit := int64(directory.None)
-	if quota := s.opts.Directory.Limit(salt); quota != directory.None {
+	limit := int64(directory.NoQuota)
+	if quota := s.opts.Directory.EffectiveQuota(salt); quota != directory.NoQuota {
 		limit = int64(s.opts.LeaseShare * float64(quota))
-		if bytes := s.opts.Directory.WouldLease(salt, keys); bytes > limit { // Check before any key is leased.
+		if bytes := s.opts.Directory.LeasedBytesWith(salt, keys); bytes > limit { // Check before any key is leased.
 			return 0, s.errLeaseShareExceeded(salt, bytes, limit)
 		}
 	}

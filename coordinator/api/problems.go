@@ -54,8 +54,8 @@ func (s *Server) serverProblems(sample *planeSample) []serverProblem {
 // instance ID that two servers appear to share.
 func (s *Server) addressProblems(registered []directory.Server) (problems []serverProblem) {
 	for _, server := range registered {
-		annotations := server.Notes()
-		if loopback.Astray(annotations.From, server.IP) {
+		annotations := server.Annotations()
+		if loopback.IsRemote(annotations.From, server.IP) {
 			problems = append(problems, serverProblem{
 				ID:   server.ID,
 				Code: "unreachable_address",
@@ -88,8 +88,8 @@ func (s *Server) addressProblems(registered []directory.Server) (problems []serv
 // finishedDrainProblems returns a problem for each MP server whose drain has succeeded or failed. Such a server
 // receives no copies until it restarts or an operator returns it to service.
 func (s *Server) finishedDrainProblems() (problems []serverProblem) {
-	for _, id := range s.opts.Directory.AllCopying() {
-		mark := s.opts.Directory.Mark(id)
+	for _, id := range s.opts.Directory.MarkedServers() {
+		mark := s.opts.Directory.CopyMark(id)
 		if !mark.Ended {
 			continue
 		}
@@ -109,7 +109,7 @@ func (s *Server) finishedDrainProblems() (problems []serverProblem) {
 func (s *Server) orphanedStorageProblems() (problems []serverProblem) {
 	bytesByServer := map[string]int64{}
 	for _, usage := range s.opts.Directory.Chunks().Usage() {
-		if usage.Tier == chunks.L2 && !usage.Shared && !s.opts.Directory.Remembers(usage.Instance) {
+		if usage.Tier == chunks.L2 && !usage.Shared && !s.opts.Directory.IsTracked(usage.Instance) {
 			bytesByServer[usage.Instance] += usage.Bytes
 		}
 	}
@@ -183,7 +183,7 @@ func (s *Server) addTenantsOverQuota(problems *replica.Problems) {
 	tenants, _ := s.tenantQuotas(chunks.L2.String())
 	for _, salt := range slices.Sorted(maps.Keys(tenants)) {
 		usedGiB := float64(tenants[salt].Usage)
-		quotaGiB := float64(s.opts.Directory.Limit(salt)) / gib // negative if the tenant has no quota
+		quotaGiB := float64(s.opts.Directory.EffectiveQuota(salt)) / gib // negative if the tenant has no quota
 		if quotaGiB >= 0 && usedGiB > overQuotaFactor*quotaGiB {
 			problems.Of(kindTenant, cmp.Or(salt, "_default"), replica.Problem{Urgent: true, Reason: replica.Reason{
 				Code: "tenant_over_quota",
@@ -213,7 +213,7 @@ func (s *Server) addIncompleteIndexes(caches []Incomplete, problems *replica.Pro
 			problems.Of(kindPool, *cache.Backend, replica.Problem{Reason: reason})
 			continue
 		}
-		if !s.opts.Directory.Known(*cache.Instance) { // No server is left that could list the backend for a repair.
+		if !s.opts.Directory.IsActive(*cache.Instance) { // No server is left that could list the backend for a repair.
 			reason.Advice = "the server has left; if it is permanently gone, run kvctrld forget NAME --storage"
 		}
 		problems.Of(kindServer, *cache.Instance, replica.Problem{Reason: reason})

@@ -78,7 +78,7 @@ func validatePrompt(prompt *wire.Lookup) error {
 
 // hashPrompt validates the prompt in bufs.request and stores its chunk hashes in bufs.search. It returns the ranks of
 // the requested world size, in groups of up to 16. Each chunk has one key per rank.
-func (s *Server) hashPrompt(bufs *lookupBuffers) (rankGroups []chunks.Part, err error) {
+func (s *Server) hashPrompt(bufs *lookupBuffers) (rankGroups []chunks.RankSet, err error) {
 	prompt := &bufs.request
 	if err := validatePrompt(prompt); err != nil {
 		return nil, err
@@ -92,7 +92,7 @@ func (s *Server) hashPrompt(bufs *lookupBuffers) (rankGroups []chunks.Part, err 
 			fmt.Sprintf("too many keys in a single request (limit=%d, got=%d)", maxPromptKeys, numKeys))
 	}
 	keyGroup := chunks.Family{Model: prompt.Model, Salt: prompt.Salt, Tags: prompt.Tags, Width: bufs.search.Width}
-	return chunks.World(keyGroup, worldSize), nil
+	return chunks.SingleNodeLayout(keyGroup, worldSize), nil
 }
 
 // ranksPerGroup is the number of bits in the rank mask of a rank group (chunks.Part.All).

@@ -62,7 +62,7 @@ func TestQuery_TheDeadComeLast(t *testing.T) {
 
 // TestQuery: routers have the same answer from every replica, with the pods that the map names.
 func TestQuery(t *testing.T) {
-	pods := podmap.Map{}.With(map[string]podmap.Server{
+	pods := podmap.Map{}.WithServers(map[string]podmap.Server{
 		"i0": {Models: map[string]string{"m": "org/model"},
 			Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}, {Address: "10.0.0.6:8000"}}},
 	})

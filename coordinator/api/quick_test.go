@@ -24,7 +24,7 @@ func TestQuick_OddRequests(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	part := chunks.World(chunks.Family{Model: "m", Width: 32}, 1)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Width: 32}, 1)[0]
 	holder := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}
 	dir.Chunks().Store(holder, []chunks.Family{part.Family},
 		[]chunks.Run{{Ranks: part.All, Size: 10, Hashes: hasher.Hashes(nil, quicktest.Prompt(2000))}})

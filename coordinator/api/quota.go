@@ -185,7 +185,7 @@ func (s *Server) handleDeleteQuota(w http.ResponseWriter, r *http.Request) error
 	status := "not_found"
 	if wire.CheckSalt(salt) == nil { // an invalid salt cannot have a quota
 		existed, err := proposeOperatorWrite(s, w, r, fmt.Sprintf("the removal of the quota of %q", salt), adviceRetry,
-			coordinator.EncodeQuota(salt, directory.None), coordinator.DecodeQuota)
+			coordinator.EncodeQuota(salt, directory.NoQuota), coordinator.DecodeQuota)
 		if err != nil {
 			return err
 		}
@@ -217,7 +217,7 @@ func (s *Server) handleSetDefaultQuota(w http.ResponseWriter, r *http.Request, b
 	if err := checkQuotaTier(body["tier"].Str); err != nil {
 		return err
 	}
-	size := int64(directory.None)
+	size := int64(directory.NoQuota)
 	var response defaultQuotaResponse
 	if limit.Present {
 		size = int64(limit.Float * gib)
@@ -274,7 +274,7 @@ func (s *Server) tenantQuotas(tier string) (bySalt map[string]TenantQuota, total
 				Usage:  bySalt[quota.Salt].Usage,
 			}
 		}
-		for salt, bytes := range s.opts.Directory.Leases() {
+		for salt, bytes := range s.opts.Directory.LeasedBytesByTenant() {
 			tenant := bySalt[salt]
 			tenant.Salt = salt
 			tenant.Leased = bytesToGiB(bytes)

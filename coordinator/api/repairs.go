@@ -58,7 +58,7 @@ var repairAdvice = map[string]string{
 // lossReader is the part of directory.Directory that records lost events.
 type lossReader interface {
 	Streams() []directory.Stream
-	Losses() []directory.Loss
+	Losses() []directory.IncompletePool
 	KnowsLevel4() bool
 }
 

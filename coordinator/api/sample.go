@@ -17,10 +17,10 @@ import (
 // planeSample holds the statistics of the coordinator plane, collected once for a metrics scrape or a status request.
 type planeSample struct {
 	// Values from the replicated state.
-	directory.State                   // the registered MP servers and the chunk size
-	batchCounts     directory.Counts  // cache event batches, by result
-	incomplete      []Incomplete      // the caches whose index may be wrong
-	repairs         directory.Healing // the progress and totals of index repairs
+	directory.State                       // the registered MP servers and the chunk size
+	batchCounts     directory.BatchStats  // cache event batches, by result
+	incomplete      []Incomplete          // the caches whose index may be wrong
+	repairs         directory.RepairState // the progress and totals of index repairs
 	streams         []streamStatus
 	blendIndex      directory.FragmentCounts // zero unless CacheBlend lookups are enabled
 
@@ -30,8 +30,8 @@ type planeSample struct {
 
 	// Values of this replica.
 	unknownHeartbeats uint64
-	outbox            outbox.Figures
-	kafka             *kafka.Figures    // nil if events arrive over HTTP
+	outbox            outbox.Stats
+	kafka             *kafka.Stats      // nil if events arrive over HTTP
 	unindexedKeys     map[string]uint64 // reason -> number of tagged keys that were kept out of the index
 	evictedKeys       map[string]int64  // result -> number of keys that MP servers were asked to evict
 	loops             map[string]*loopstats.Loop
@@ -52,11 +52,11 @@ func (s *Server) takeSample() *planeSample {
 	dir := s.opts.Directory
 	sample := &planeSample{
 		State:             dir.State(),
-		batchCounts:       dir.Counts(),
+		batchCounts:       dir.BatchStats(),
 		incomplete:        listIncomplete(dir),
-		repairs:           dir.Healing(),
+		repairs:           dir.RepairState(),
 		unknownHeartbeats: s.unknownHeartbeats.Load(),
-		outbox:            s.opts.Outbox.Figures(),
+		outbox:            s.opts.Outbox.Stats(),
 		evictedKeys:       map[string]int64{"confirmed": 0, "failed": 0},
 		loops:             s.opts.Loops,
 		controllers: map[string]bool{
@@ -70,13 +70,13 @@ func (s *Server) takeSample() *planeSample {
 		routing:     sync.OnceValue(s.routingReport),
 	}
 	sample.serverFindings = sync.OnceValue(func() []replica.Finding { return s.checkServers(sample) })
-	olderReplicas, tooManyTags := dir.LeftOut()
+	olderReplicas, tooManyTags := dir.OmittedKeys()
 	sample.unindexedKeys = map[string]uint64{"older_replicas": olderReplicas, "too_many_tags": tooManyTags}
 	if s.opts.Commander != nil {
 		sample.evictedKeys["confirmed"], sample.evictedKeys["failed"] = s.opts.Commander.Evicted()
 	}
 	if s.opts.Kafka != nil {
-		sample.kafka = new(s.opts.Kafka.Figures())
+		sample.kafka = new(s.opts.Kafka.Stats())
 	}
 	if dir.Blend {
 		sample.blendIndex = dir.FragmentCounts(false)

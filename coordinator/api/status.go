@@ -182,9 +182,9 @@ func optionalTimestamp[T int64 | registry.Micros](unixMicros T) *rest.Seconds {
 
 // historyStats returns the cumulative event count and the commit and lookup latencies from which the web UI's history
 // charts are computed.
-func (s *Server) historyStats() replica.Figures {
-	return replica.Figures{
-		Events:  s.opts.Directory.Counts().Applied,
+func (s *Server) historyStats() replica.HistoryCounters {
+	return replica.HistoryCounters{
+		Events:  s.opts.Directory.BatchStats().Applied,
 		Commits: s.opts.Node.Counters().CommitSeconds,
 		Lookups: s.Counts.Seconds("/query", "/directory/lookup", "/directory/match", "/directory/blend-lookup"),
 	}

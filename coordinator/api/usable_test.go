@@ -200,7 +200,7 @@ func (r *router) match(model string, tags chunks.Tags, hashes []byte) map[string
 	defer r.mu.Unlock()
 	got := map[string]int{}
 	for i := 0; i*32 < len(hashes); i++ {
-		id := routers.ChunkID{Model: routers.Adapter(model, tags.Map()[routers.TagLoRA]),
+		id := routers.ChunkID{Model: routers.JoinLoRATag(model, tags.Map()[routers.TagLoRA]),
 			Hash: string(hashes[i*32:i*32+32]) + string(tags)}
 		for _, c := range r.chunks[id].Copies {
 			if got[c.Server] == i {

@@ -42,7 +42,7 @@ func (f *variantFleet) hashes(prompt []uint32) []byte {
 func (f *variantFleet) report(server string, kind directory.EventType, tags chunks.Tags, prompt []uint32, first int) {
 	f.t.Helper()
 	f.seqs[server]++
-	part := chunks.World(chunks.Family{Model: "m", Tags: tags, Width: 32}, 2)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Tags: tags, Width: 32}, 2)[0]
 	batch := directory.Batch{
 		Holder: chunks.Holder{Instance: server, Incarnation: 1, Tier: chunks.L1, Backend: "dram"},
 		Seq:    f.seqs[server], Type: kind, Families: []chunks.Family{part.Family},
@@ -171,7 +171,7 @@ func TestVariants_LeaseWeighsAndRenewsWithItsVariants(t *testing.T) {
 			f.report("a", directory.Store, tags, prompt, 0)
 		}
 		mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, `,"pin_id":"p","ttl_seconds":10,"renew":true`))
-		if got, want := r.dir.Leases()[""], int64(2*2*10); got != want {
+		if got, want := r.dir.LeasedBytesByTenant()[""], int64(2*2*10); got != want {
 			t.Errorf("got %d leased bytes, want %d for two variants with two ranks", got, want)
 		}
 		created, _ := r.dir.PinByID("p")

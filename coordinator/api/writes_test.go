@@ -90,7 +90,7 @@ func TestWrite_SucceedsSequentiallyAndConcurrentlyAtAllReplicas(t *testing.T) {
 		for i := range 9 {
 			r := c.all[i%3]
 			want(t, r.send(t, "PUT", "/quota/a", fmt.Sprintf(`{"limit_gb":%d}`, i)), 200, "")
-			if got := r.dir.Limit("a"); got != int64(i)*gib {
+			if got := r.dir.EffectiveQuota("a"); got != int64(i)*gib {
 				t.Fatalf("write %d: got a quota of %d bytes, want %d GiB", i, got, i)
 			}
 		}

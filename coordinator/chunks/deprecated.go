@@ -108,13 +108,6 @@ func (t *Table) Room(h Holder, families []Family, runs []Run) bool {
 	return t.HasCapacity(h, families, runs)
 }
 
-// RoomForNames reports whether a Store with the same arguments would stay within MaxNameBytes.
-//
-// Deprecated: Use HasNameCapacity.
-func (t *Table) RoomForNames(h Holder, families []Family, runs []Run) bool {
-	return t.HasNameCapacity(h, families, runs)
-}
-
 // Wholes finds, for each chunk, the servers and shared pools that hold all ranks of an object group.
 //
 // Deprecated: Use FindCompleteGroups.
@@ -128,11 +121,6 @@ func (t *Table) Wholes(layout []RankSet, hashes []byte, lists [][]CompleteGroups
 func (t *Table) Worth(servers map[string]bool, now, window int64) map[string]Footprint {
 	return t.Footprints(servers, now, window)
 }
-
-// WorthIn returns the total and unique bytes of each server in a scope.
-//
-// Deprecated: Use FootprintsIn.
-func (t *Table) WorthIn(scope Scope) map[string]Footprint { return t.FootprintsIn(scope) }
 
 // Wanted returns one page of the chunks that a drain or warm-up of a server should copy.
 //

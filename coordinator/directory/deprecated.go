@@ -235,11 +235,6 @@ func (d *Directory) Lost(holder chunks.Holder, families []chunks.Family, runs []
 	d.RemoveLostPlacements(holder, families, runs)
 }
 
-// Mark is the former name of CopyMark.
-//
-// Deprecated: Use CopyMark.
-func (d *Directory) Mark(id string) CopyMark { return d.CopyMark(id) }
-
 // Mounting is the former name of MountingServers.
 //
 // Deprecated: Use MountingServers.

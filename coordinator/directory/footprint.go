@@ -16,8 +16,8 @@ const MaxWindow = chunks.MaxWindow * time.Minute
 // registered or report events. See IndexState for how reliable each result is.
 //
 // Footprints reads only the directory, so it cannot distinguish temporary copies from permanent ones.
-func (d *Directory) Footprints(now registry.Micros, window time.Duration) map[string]chunks.Worth {
-	return d.Chunks().WorthIn(d.Scope(now, window))
+func (d *Directory) Footprints(now registry.Micros, window time.Duration) map[string]chunks.Footprint {
+	return d.Chunks().FootprintsIn(d.Scope(now, window))
 }
 
 // Scope returns the parameters for a scan of the table of placements: the time window in which chunks must have been

@@ -120,13 +120,13 @@ func (d *Directory) storeLimit(holder chunks.Holder, families []chunks.Family, r
 	table := d.Chunks()
 	tooLarge := func(r chunks.Run) bool { return r.Size > MaxObjectBytes }
 	switch {
-	case !table.Room(holder, families, runs):
+	case !table.HasCapacity(holder, families, runs):
 		return fmt.Sprintf("the index holds at most %d placements, %d distinct sizes, %d storage backends, and %d "+
 			"combinations of model, tenant, tags and ranks",
 			chunks.MaxKeys, chunks.MaxSizes, chunks.MaxHolders, chunks.MaxFamilies)
 	case slices.ContainsFunc(runs, tooLarge) && d.KnowsLevel4():
 		return fmt.Sprintf("size_bytes may be at most %d", int64(MaxObjectBytes))
-	case !table.RoomForNames(holder, families, runs) && d.KnowsLevel4():
+	case !table.HasNameCapacity(holder, families, runs) && d.KnowsLevel4():
 		return fmt.Sprintf("the index holds at most %d MiB of model, tenant, tag, server and backend names",
 			chunks.MaxNameBytes>>20)
 	}

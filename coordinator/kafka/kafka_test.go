@@ -133,14 +133,14 @@ func (w *world) await(what string, ok func() bool) {
 	w.t.Helper()
 	for began := time.Now(); !ok(); time.Sleep(5 * time.Millisecond) {
 		if time.Since(began) > time.Minute {
-			w.t.Fatalf("%s: not within a minute: %+v, streams %+v", what, w.dir.Counts(), w.dir.Streams())
+			w.t.Fatalf("%s: not within a minute: %+v, streams %+v", what, w.dir.BatchStats(), w.dir.Streams())
 		}
 	}
 }
 
 func (w *world) awaitApplied(n uint64) {
 	w.t.Helper()
-	w.await(fmt.Sprintf("%d batches", n), func() bool { return w.dir.Counts().Applied >= n })
+	w.await(fmt.Sprintf("%d batches", n), func() bool { return w.dir.BatchStats().Applied >= n })
 }
 
 // complete checks that every batch was applied, and none a second time.
@@ -148,7 +148,7 @@ func (w *world) complete(batches uint64, keys int64) {
 	w.t.Helper()
 	w.awaitApplied(batches)
 	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= keys }) // a batch is counted first
-	if c := w.dir.Counts(); c != (directory.Counts{Applied: batches}) || w.dir.Chunks().Keys() != keys {
+	if c := w.dir.BatchStats(); c != (directory.BatchStats{Applied: batches}) || w.dir.Chunks().Keys() != keys {
 		w.t.Errorf("%+v, %d keys, want %d batches and %d keys", c, w.dir.Chunks().Keys(), batches, keys)
 	}
 }
@@ -167,9 +167,9 @@ func TestConsumer_Terms(t *testing.T) {
 			w.produce(all...)
 		}
 	})
-	for w.dir.Counts().Applied < servers*each {
+	for w.dir.BatchStats().Applied < servers*each {
 		c, stop := w.lead()
-		w.awaitApplied(min(servers*each, w.dir.Counts().Applied+500))
+		w.awaitApplied(min(servers*each, w.dir.BatchStats().Applied+500))
 		if f := c.Stats(); f.Partitions != 5 && f.Partitions != 0 {
 			t.Errorf("%+v", f)
 		}
@@ -197,7 +197,7 @@ func TestConsumer_Faults(t *testing.T) {
 	}
 	w.awaitApplied(150)
 	w.await("the keys", func() bool { return w.dir.Chunks().Keys() >= 300 })
-	if c := w.dir.Counts(); c.Applied != 150 || c.Late+c.Missing+c.Stale != 0 || w.dir.Chunks().Keys() != 300 {
+	if c := w.dir.BatchStats(); c.Applied != 150 || c.Late+c.Missing+c.Stale != 0 || w.dir.Chunks().Keys() != 300 {
 		t.Errorf("%+v, %d keys", c, w.dir.Chunks().Keys())
 	}
 }
@@ -374,7 +374,7 @@ func TestConsumer_NoQuorum(t *testing.T) {
 		w.produce(report("a", seq, 1000, 0))
 	}
 	time.Sleep(200 * time.Millisecond)
-	if w.dir.Counts().Applied != 0 {
+	if w.dir.BatchStats().Applied != 0 {
 		t.Error("applied without a log")
 	}
 	held.Unlock()
@@ -393,8 +393,8 @@ func TestConsumer_Refused(t *testing.T) {
 	w.produce(report("a", 1, 1, 0), report("unfit", 1, 1, 0), report("b", 1, 1, 0))
 	c, _ := w.lead()
 	w.await("all records", func() bool { return c.Stats().Counts == Counts{Applied: 2, Failed: 1} })
-	if f := c.Stats(); f.Next[0] != 3 || w.dir.Counts().Applied != 2 {
-		t.Errorf("%+v %+v", f, w.dir.Counts())
+	if f := c.Stats(); f.Next[0] != 3 || w.dir.BatchStats().Applied != 2 {
+		t.Errorf("%+v %+v", f, w.dir.BatchStats())
 	}
 }
 

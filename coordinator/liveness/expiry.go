@@ -57,7 +57,7 @@ func (t *Tracker) trackWithoutExpiry(ctx context.Context) {
 }
 
 // checkTimeouts calls lastSeenTable.check with the current contents of the directory.
-func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStreams []directory.Speaker) {
+func (t *Tracker) checkTimeouts() (expiredServers []directory.Server, stalledStreams []directory.Reporter) {
 	return t.lastSeen.check(t.directory.State().Servers, t.directory.ActiveReporters(), t.opts.Timeout)
 }
 

@@ -31,7 +31,7 @@ type lastSeenTable struct {
 	// lastHeartbeat maps a registration ID to the time of its last heartbeat, or of the first check that saw it.
 	lastHeartbeat map[uint64]ticks
 	// streamSeenAt maps the current position of each server's event stream to the time of the first check that saw it.
-	streamSeenAt map[directory.Speaker]ticks
+	streamSeenAt map[directory.Reporter]ticks
 }
 
 // advanceClock advances the table's clock by one tick.
@@ -81,8 +81,8 @@ func (l *lastSeenTable) heartbeatAges() map[uint64]ticks {
 // registered servers without a recent heartbeat or cache event, and the stalled streams of unregistered servers. The
 // timeout of a registration or stream position that is new to the table starts now.
 func (l *lastSeenTable) check(
-	registered []directory.Server, streams []directory.Speaker, timeout time.Duration,
-) (expiredServers []directory.Server, stalledStreams []directory.Speaker) {
+	registered []directory.Server, streams []directory.Reporter, timeout time.Duration,
+) (expiredServers []directory.Server, stalledStreams []directory.Reporter) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	timedOut := func(lastSeen ticks) bool {
@@ -90,7 +90,7 @@ func (l *lastSeenTable) check(
 		return (l.now - lastSeen - reportDelay).duration() > timeout
 	}
 
-	streamSeenAt := map[directory.Speaker]ticks{}
+	streamSeenAt := map[directory.Reporter]ticks{}
 	lastEvent := map[string]ticks{} // by server ID
 	for _, stream := range streams {
 		streamSeenAt[stream] = valueOr(l.streamSeenAt, stream, l.now)

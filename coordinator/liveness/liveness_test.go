@@ -413,9 +413,9 @@ func TestTracker_AllReplicasLearnOfSuspectServersBeforeExpiry(t *testing.T) {
 		quiet := func(when string, want bool) {
 			t.Helper()
 			for i, n := range f.nodes {
-				if n.directory.Quiet("dies") != want || n.directory.Quiet("lives") {
+				if n.directory.SuspectOrDraining("dies") != want || n.directory.SuspectOrDraining("lives") {
 					t.Errorf("%s: replica %d suspects dies and lives: got %t and %t, want %t and false",
-						when, i, n.directory.Quiet("dies"), n.directory.Quiet("lives"), want)
+						when, i, n.directory.SuspectOrDraining("dies"), n.directory.SuspectOrDraining("lives"), want)
 				}
 			}
 		}

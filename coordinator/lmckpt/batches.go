@@ -29,8 +29,8 @@ func (c *Checkpoint) Batches(maxTokenBytes int64) iter.Seq[directory.Batch] {
 }
 
 // mostRecentTokens returns the token IDs of the most recently used chunks, by chunk hash, up to maxBytes in total.
-func (c *Checkpoint) mostRecentTokens(maxBytes int64) map[string]directory.Content {
-	selected := make(map[string]directory.Content)
+func (c *Checkpoint) mostRecentTokens(maxBytes int64) map[string]directory.ChunkTokens {
+	selected := make(map[string]directory.ChunkTokens)
 	remaining := maxBytes
 	for _, k := range slices.Backward(c.keys) {
 		content, hasTokens := c.tokensByHash[string(k.Hash)]
@@ -49,11 +49,11 @@ func (c *Checkpoint) mostRecentTokens(maxBytes int64) map[string]directory.Conte
 
 // groupIntoBatches returns one store batch per holder of the keys, followed by one access batch with their access
 // counts. A chunk's token IDs are added to one batch and deleted from tokensByHash, so that they are imported once.
-func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.Content) (batches []directory.Batch) {
+func groupIntoBatches(keys []checkpointKey, tokensByHash map[string]directory.ChunkTokens) (batches []directory.Batch) {
 	type keyList struct {
 		keys     []chunks.Key
 		values   []int64 // for each key, its size in bytes or its access count
-		contents []directory.Content
+		contents []directory.ChunkTokens
 	}
 	var holders []chunks.Holder // in order of first appearance, which is deterministic
 	var accessed keyList

@@ -33,8 +33,8 @@ const formatVersion = 1
 type Checkpoint struct {
 	// Streams holds the event stream position of each MP server, sorted by instance ID.
 	Streams      []directory.Cursor
-	keys         []checkpointKey              // least recently used first
-	tokensByHash map[string]directory.Content // chunk hash -> token IDs
+	keys         []checkpointKey                  // least recently used first
+	tokensByHash map[string]directory.ChunkTokens // chunk hash -> token IDs
 	// Skipped is the number of keys that kvctrl cannot store, such as keys with an empty hash.
 	Skipped int
 }
@@ -68,14 +68,14 @@ func ReadCheckpoint(in io.Reader) (*Checkpoint, error) {
 	if v := binary.LittleEndian.Uint32(header[len(magic):]); v != formatVersion {
 		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", v, formatVersion)
 	}
-	c := &Checkpoint{tokensByHash: map[string]directory.Content{}}
+	c := &Checkpoint{tokensByHash: map[string]directory.ChunkTokens{}}
 	r := &msgpackReader{decoder: msgpack.NewDecoder(buf)}
 	cursors := map[string]*directory.Cursor{}
 	cursorFor := func(instance string) *directory.Cursor {
 		if cursors[instance] == nil {
 			cursors[instance] = &directory.Cursor{
 				Instance: instance,
-				Next:     directory.Place{Seq: 1},
+				Next:     directory.StreamPosition{Seq: 1},
 				Reported: -1,
 				Revision: -1,
 			}
@@ -138,10 +138,10 @@ func readCursor(r *msgpackReader, cursor *directory.Cursor) {
 func readCapacities(r *msgpackReader, cursorFor func(instance string) *directory.Cursor) {
 	var instance string
 	var incarnation, revision int64
-	var capacities []directory.Declared
+	var capacities []directory.DeclaredCapacity
 	r.readTuple(&instance, &incarnation, &revision, func() {
 		r.readArray(func() {
-			var d directory.Declared
+			var d directory.DeclaredCapacity
 			r.readTuple(&d.Tier, &d.Backend, &d.Bytes, &d.Shared)
 			capacities = append(capacities, d)
 		})
@@ -157,7 +157,7 @@ func readCapacities(r *msgpackReader, cursorFor func(instance string) *directory
 // readTokens reads the token IDs of one chunk, [hash, offset of the first token, little-endian uint32 IDs], into
 // c.tokensByHash. Invalid entries are ignored.
 func (c *Checkpoint) readTokens(r *msgpackReader) {
-	var content directory.Content
+	var content directory.ChunkTokens
 	var tokens []byte
 	r.readTuple(&content.Hash, &content.Offset, &tokens)
 	if len(tokens) == 0 || len(tokens)%4 != 0 || !isStorable(&chunks.Key{Hash: content.Hash}) {

@@ -73,7 +73,7 @@ const stepLayoutVersion = "3"
 // Read parses the files that exist at p. The error is a *FileError. A replica that is forming a new cluster should
 // exit on an error, because the import cannot be repeated once the cluster is in use.
 func Read(p Paths) (*Files, error) {
-	files := &Files{checkpoint: &Checkpoint{}, metadata: &Metadata{DefaultQuota: directory.None}}
+	files := &Files{checkpoint: &Checkpoint{}, metadata: &Metadata{DefaultQuota: directory.NoQuota}}
 	digest := sha256.New()
 	io.WriteString(digest, stepLayoutVersion)
 	err := readIfExists(p.Checkpoint, digest, ReadCheckpoint, &files.checkpoint)

@@ -73,7 +73,7 @@ func Start(ctx context.Context, o Options) error {
 	log := o.Logger.With("checkpoint", o.Checkpoint, "metadata", o.Metadata)
 	position, started := o.Directory.ImportPosition()
 	switch {
-	case position.Next == directory.WarmDone:
+	case position.Next == directory.ImportDone:
 		return nil
 	case !started && !clusterIsUnused(o.Directory, o.New):
 		log.Info("LMCache checkpoint import skipped: the cluster already has state")
@@ -91,7 +91,7 @@ func Start(ctx context.Context, o Options) error {
 		directory:    o.Directory,
 		checkpoint:   o.Files.checkpoint,
 		log:          log,
-		source:       directory.WarmSource + hex.EncodeToString(o.Files.digest[:8]),
+		source:       directory.ImportSourcePrefix + hex.EncodeToString(o.Files.digest[:8]),
 		pinRequestID: binary.LittleEndian.Uint64(o.Files.digest[8:]),
 	}
 	if started && position.Source != imp.source {
@@ -144,25 +144,25 @@ func (imp *importer) run(ctx context.Context) {
 	imp.bindChunkSize(ctx)
 	metadata := imp.Files.metadata
 	// Warm.DefaultQuota is offset by one, so that its zero value means no default quota.
-	imp.commitStep(ctx, directory.Warm{DefaultQuota: metadata.DefaultQuota + 1})
+	imp.commitStep(ctx, directory.CheckpointImport{DefaultQuota: metadata.DefaultQuota + 1})
 	// If a later step has been applied, an earlier run has already committed the pins.
 	if imp.appliedSteps() <= imp.nextStep && !imp.skipPins {
 		imp.commitPins(ctx, metadata.Pins)
 	}
 	quotaSize := func(q *directory.Quota) int { return 16 + len(q.Salt) }
 	for quotas := range splitBySize(slices.Values(metadata.Quotas), maxEntryBytes, quotaSize) {
-		imp.commitStep(ctx, directory.Warm{Quotas: quotas})
+		imp.commitStep(ctx, directory.CheckpointImport{Quotas: quotas})
 	}
 	for cursors := range splitBySize(slices.Values(imp.checkpoint.Streams), maxEntryBytes, coordinator.CursorSize) {
-		imp.commitStep(ctx, directory.Warm{Cursors: cursors})
+		imp.commitStep(ctx, directory.CheckpointImport{Cursors: cursors})
 	}
 	for batches := range Steps(imp.checkpoint.Batches(imp.TokenMemory/2), maxEntryBytes) {
-		imp.commitStep(ctx, directory.Warm{Batches: batches})
+		imp.commitStep(ctx, directory.CheckpointImport{Batches: batches})
 		if imp.stopped() {
 			return
 		}
 	}
-	imp.commitStep(ctx, directory.Warm{Last: true})
+	imp.commitStep(ctx, directory.CheckpointImport{Last: true})
 }
 
 // stopped reports whether the import has failed or was superseded, so that no more entries may be committed.
@@ -175,7 +175,7 @@ func (imp *importer) appliedSteps() int64 {
 }
 
 // commitStep assigns the next step number to step and commits it, unless that step has already been applied.
-func (imp *importer) commitStep(ctx context.Context, step directory.Warm) {
+func (imp *importer) commitStep(ctx context.Context, step directory.CheckpointImport) {
 	step.Source = imp.source
 	step.Step = imp.nextStep
 	imp.nextStep++

@@ -71,8 +71,8 @@ func TestStart_ImportsOnceAndContinuesEventStreams(t *testing.T) {
 	l := newTestLog()
 	mustStart(t, l)
 	d := l.dir
-	at, _ := d.WarmPosition()
-	if at.Next != directory.WarmDone || d.ChunkSize() != 256 || len(d.Streams()) != 2 || len(d.Quotas()) != 2 {
+	at, _ := d.ImportPosition()
+	if at.Next != directory.ImportDone || d.ChunkSize() != 256 || len(d.Streams()) != 2 || len(d.Quotas()) != 2 {
 		t.Errorf("got position %+v, chunk size %d, streams %+v, quotas %+v; want done, 256, 2 streams, 2 quotas",
 			at, d.ChunkSize(), d.Streams(), d.Quotas())
 	}
@@ -87,8 +87,8 @@ func TestStart_ImportsOnceAndContinuesEventStreams(t *testing.T) {
 	// The server's next batch continues the imported stream without a gap.
 	next := directory.Batch{Holder: chunks.Holder{Instance: "s1", Incarnation: 1750000000, Tier: chunks.L1,
 		Backend: "dram"}, Seq: 8, Type: directory.Config}
-	if v := d.Apply(&next); v != directory.Applied || d.Streams()[0].Gap || d.Counts().Missing != 0 {
-		t.Errorf("next batch: got result %d, %+v, %+v; want applied without a gap", v, d.Streams(), d.Counts())
+	if v := d.Apply(&next); v != directory.Applied || d.Streams()[0].Gap || d.BatchStats().Missing != 0 {
+		t.Errorf("next batch: got result %d, %+v, %+v; want applied without a gap", v, d.Streams(), d.BatchStats())
 	}
 }
 
@@ -139,7 +139,7 @@ func TestStart_ImportsAfterEventsOnlyOnNewReplica(t *testing.T) {
 		if err := Start(t.Context(), o); err != nil {
 			t.Fatal(err)
 		}
-		if _, begun := l.dir.WarmPosition(); begun != isNew {
+		if _, begun := l.dir.ImportPosition(); begun != isNew {
 			t.Errorf("New=%t: import started: got %t, want %t", isNew, begun, isNew)
 		}
 		key := chunks.Key{Hash: []byte{0xff, 0, 0xff, 0, 0xff, 0, 0xff, 0}, Model: "m", Rank: 1<<24 | 1<<8}
@@ -177,7 +177,7 @@ func TestStart_NewerQuotasWin(t *testing.T) {
 	uninterrupted := newTestLog()
 	mustStart(t, uninterrupted)
 	for n := 2; n < uninterrupted.Len(); n++ { // the first entry binds the chunk size, the second claims the cluster
-		for _, bytes := range []int64{12345, directory.None} {
+		for _, bytes := range []int64{12345, directory.NoQuota} {
 			l := newTestLog()
 			ctx, crash := context.WithCancel(t.Context())
 			l.crashAfter(n, crash)
@@ -190,8 +190,8 @@ func TestStart_NewerQuotasWin(t *testing.T) {
 			mustStart(t, l)
 			got, ok := l.dir.Quota(salt)
 			defaultQuota, _ := l.dir.DefaultQuota()
-			overwritten := bytes != directory.None && got != bytes
-			restored := bytes == directory.None && wasImported && ok
+			overwritten := bytes != directory.NoQuota && got != bytes
+			restored := bytes == directory.NoQuota && wasImported && ok
 			if defaultQuota != 777 || overwritten || restored {
 				t.Errorf("quota set to %d after %d entries: got %d (exists: %t) and default %d, want it kept and 777",
 					bytes, n, got, ok, defaultQuota)
@@ -230,8 +230,8 @@ func TestStart_ImportsTaggedKeysFromFormatLevel3(t *testing.T) {
 		for _, e := range all {
 			keysByAdapter[e.Tags.Map()["lora"]]++
 		}
-		at, _ := l.dir.WarmPosition()
-		if at.Next != directory.WarmDone || keysByAdapter[""] != 7 || keysByAdapter["5b0c"] != tagged {
+		at, _ := l.dir.ImportPosition()
+		if at.Next != directory.ImportDone || keysByAdapter[""] != 7 || keysByAdapter["5b0c"] != tagged {
 			t.Errorf("level %d: got position %+v, keys by adapter %v; want done, 7 untagged and %d tagged",
 				level, at, keysByAdapter, tagged)
 		}
@@ -241,7 +241,7 @@ func TestStart_ImportsTaggedKeysFromFormatLevel3(t *testing.T) {
 func TestStart_FirstSourceWins(t *testing.T) {
 	l := newTestLog()
 	mustStart(t, l)
-	next := l.dir.Warm(&directory.Warm{Source: directory.WarmSource + "other"})
+	next := l.dir.ImportCheckpoint(&directory.CheckpointImport{Source: directory.ImportSourcePrefix + "other"})
 	if next != -1 {
 		t.Errorf("step of a second source: got next step %d, want -1", next)
 	}

@@ -111,10 +111,10 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 			t.Errorf("%s: got %d keys and %d skipped, want %d and 0", release, c.Keys(), c.Skipped, want.Keys.Total)
 		}
 		d := &directory.Directory{}
-		step := directory.Warm{Source: directory.WarmSource, Cursors: c.Streams}
+		step := directory.CheckpointImport{Source: directory.ImportSourcePrefix, Cursors: c.Streams}
 		for batches := range Steps(c.Batches(math.MaxInt64), 800) { // A small limit forces several steps.
 			step.Batches = batches
-			step.Step = d.Warm(&step)
+			step.Step = d.ImportCheckpoint(&step)
 			step.Cursors = nil
 		}
 		for _, k := range want.Keys.Keys {
@@ -138,7 +138,7 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 			if !reflect.DeepEqual(got.Placements, placements) {
 				t.Errorf("%s: %+v\n%+v, want\n%+v", release, key, got.Placements, placements)
 			}
-			if n, _ := d.ContentLen(key.Hash); n != k.Tokens {
+			if n, _ := d.TokenCount(key.Hash); n != k.Tokens {
 				t.Errorf("%s: %x has %d tokens, want %d", release, key.Hash, n, k.Tokens)
 			}
 		}
@@ -146,9 +146,9 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 		if release == "0.5.6" {
 			dropped = -1
 		}
-		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100, Next: directory.Place{Seq: 11}, Gap: true,
+		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100, Next: directory.StreamPosition{Seq: 11}, Gap: true,
 			Reported: dropped, Revision: 2,
-			Capacities: []directory.Declared{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true,
+			Capacities: []directory.DeclaredCapacity{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true,
 				Bytes: 5 << 40}}}
 		if len(c.Streams) != 2 || c.Streams[0].Gap || c.Streams[0].Next.Seq != 8 || len(c.Streams[0].Capacities) != 2 ||
 			!reflect.DeepEqual(c.Streams[1], s2) {

@@ -63,7 +63,7 @@ func ReadMetadata(in io.Reader) (*Metadata, error) {
 	case *file.Version != formatVersion:
 		return nil, fmt.Errorf("the file has format version %d, and this build reads %d", *file.Version, formatVersion)
 	}
-	m := &Metadata{DefaultQuota: directory.None}
+	m := &Metadata{DefaultQuota: directory.NoQuota}
 	for salt, limit := range file.Components.Quotas.Limits {
 		if len(salt) <= fsm.MaxName {
 			m.Quotas = append(m.Quotas, directory.Quota{Salt: salt, Bytes: max(limit, 0)})

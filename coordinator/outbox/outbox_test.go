@@ -130,7 +130,7 @@ func TestOutbox_Order(t *testing.T) {
 			time.Sleep(time.Second)
 		}
 		streams := l.dir.Streams()
-		c := l.dir.Counts()
+		c := l.dir.BatchStats()
 		if c.Applied != instances*batches || c.Late+c.Stale+c.Missing != 0 || len(streams) != instances {
 			t.Errorf("%d streams, %+v", len(streams), c)
 		}
@@ -233,7 +233,7 @@ func TestOutbox_Repeats(t *testing.T) {
 				t.Errorf("%+v", s)
 			}
 		}
-		if c := l.dir.Counts(); c.Applied < 42 || c.Late != 0 || c.Duplicate > 3*c.Applied {
+		if c := l.dir.BatchStats(); c.Applied < 42 || c.Late != 0 || c.Duplicate > 3*c.Applied {
 			t.Errorf("%+v", c)
 		}
 		if keys := l.dir.Chunks().Keys(); keys != 10*40_002+10*2+2 {
@@ -417,7 +417,7 @@ func TestOutbox_Contents(t *testing.T) {
 				if wanted == nil || !wanted(fmt.Appendf(nil, "%032d", chunk)) {
 					continue
 				}
-				b.Contents = []directory.Content{{Hash: fmt.Appendf(nil, "%032d", chunk), Tokens: make([]uint32, 256)}}
+				b.Contents = []directory.ChunkTokens{{Hash: fmt.Appendf(nil, "%032d", chunk), Tokens: make([]uint32, 256)}}
 				b.Contents[0].Tokens[0], b.Contents[0].Tokens[1] = uint32(chunk), 1<<31
 			}
 			if _, err := o.Put(within(t, time.Second), []directory.Batch{l1, l2}); err != nil {
@@ -426,22 +426,22 @@ func TestOutbox_Contents(t *testing.T) {
 		}
 		l.dir.Level = func() int { return registry.Level3 }
 		put(0)
-		_, one := l.dir.ContentSpace()
+		_, one := l.dir.CurrentGeneration()
 		for range 10 {
 			put(0)
 		}
-		if _, bytes := l.dir.ContentSpace(); bytes != one || one == 0 {
+		if _, bytes := l.dir.CurrentGeneration(); bytes != one || one == 0 {
 			t.Errorf("%d bytes for the same chunk, at first %d", bytes, one)
 		}
 		for chunk := range 100 {
 			put(chunk)
-			if _, bytes := l.dir.ContentSpace(); bytes > memory/2+one {
+			if _, bytes := l.dir.CurrentGeneration(); bytes > memory/2+one {
 				t.Fatalf("%d bytes", bytes)
 			}
 		}
 		known := 0
 		for chunk := range 100 {
-			if c, ok := l.dir.Content(fmt.Appendf(nil, "%032d", chunk)); ok && c.Tokens[0] == uint32(chunk) {
+			if c, ok := l.dir.ChunkTokens(fmt.Appendf(nil, "%032d", chunk)); ok && c.Tokens[0] == uint32(chunk) {
 				known++
 			}
 		}
@@ -457,9 +457,9 @@ func TestOutbox_Wanted(t *testing.T) {
 		d := &directory.Directory{Level: func() int { return registry.Level3 }}
 		o := New(Options{Directory: d, TokenMemory: 8000})
 		report := func(generation uint64, hash string) {
-			d.Turn(generation)
+			d.RotateGenerations(generation)
 			d.Apply(&directory.Batch{Type: directory.Store,
-				Contents: []directory.Content{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
+				Contents: []directory.ChunkTokens{{Hash: []byte(hash), Tokens: make([]uint32, 4000)}}})
 		}
 		wants := func(hash string) bool {
 			wanted := o.TokenIDFilter()
@@ -550,7 +550,7 @@ func TestOutbox_Feed(t *testing.T) {
 				t.Errorf("%s is read up to %d", source, at)
 			}
 		}
-		if c := l.dir.Counts(); c.Applied != 3*2*records*9/10 || c.Late+c.Refused != 0 {
+		if c := l.dir.BatchStats(); c.Applied != 3*2*records*9/10 || c.Late+c.Refused != 0 {
 			t.Errorf("%+v", c)
 		}
 	})

@@ -22,7 +22,7 @@ type chunkGrouper struct {
 	// Results, which finish hands over to the batch.
 	families    []chunks.Family
 	familyIndex map[chunks.Family]int32 // family -> index in families
-	contents    []directory.Content     // token IDs of the selected chunks
+	contents    []directory.ChunkTokens // token IDs of the selected chunks
 	arena       []byte                  // backing memory of contents
 
 	// Scratch buffers, which are reused for the next batch.
@@ -105,7 +105,7 @@ func (g *chunkGrouper) shouldKeepTokens(c *groupedChunk, hash []byte) bool {
 // addTokens adds a copy of a chunk's hash and token IDs to the batch. offset is the position of the chunk's first
 // token in its prompt, or -1 if unknown.
 func (g *chunkGrouper) addTokens(hash []byte, offset int64, tokens []uint32) {
-	c := directory.Content{Offset: offset}
+	c := directory.ChunkTokens{Offset: offset}
 	if need := len(hash) + 4*len(tokens) + 4; cap(g.arena)-len(g.arena) < need {
 		// Most reports have only a few new chunks, so the first arena is small.
 		size := min(max(2*cap(g.arena), 2*need), maxArenaBytes)

@@ -105,7 +105,7 @@ type placementCache struct {
 
 // Reset prepares r for a response about the given parts of an engine. parts consists of runs of length groups; each
 // run covers one set of ranks, in ascending order of object group.
-func (r *Results) Reset(parts []chunks.Part, groups int) {
+func (r *Results) Reset(parts []chunks.RankSet, groups int) {
 	n := 0
 	for first := 0; first < len(parts); first += groups {
 		for bit := range 16 {

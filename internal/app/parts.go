@@ -121,10 +121,10 @@ func (p *process) addRouters() error {
 		if err != nil {
 			return Error{err}
 		}
-		if p.Routers.Engines != "" || pods.FindsEngines() {
+		if p.Routers.Engines != "" || pods.DiscoversEngineEvents() {
 			p.engines = e
 		}
-		events.SpeaksFor, events.HasOnGPU = e.SpeaksFor, e.HasOnGPU
+		events.SpeaksFor, events.HasOnGPU = e.SelfPublishedTiers, e.HasOnGPU
 		p.routing.Engines = e
 		finders, p.metrics, p.serve = append(finders, e), append(p.metrics, e.Metrics()), append(p.serve, e.Serve)
 	}
@@ -172,12 +172,12 @@ func enginesOf(pods *podmap.Watcher) func() map[string]engines.Pod {
 }
 
 // registeredInstances returns the verified engines and MP servers for the pod map, oldest registration first.
-func (p *process) registeredInstances() (all []podmap.Registered) {
+func (p *process) registeredInstances() (all []podmap.Instance) {
 	registeredAt := map[string]registry.Micros{}
 	for _, w := range p.state.Registry().Workers("") {
 		if _, known := registeredAt[w.Instance]; !known && !w.Unverified {
 			registeredAt[w.Instance] = w.Registered
-			all = append(all, podmap.Registered{ID: w.Instance, IP: strings.Trim(w.IP, "[]"), Alone: true})
+			all = append(all, podmap.Instance{ID: w.Instance, IP: strings.Trim(w.IP, "[]"), Alone: true})
 		}
 	}
 	for _, s := range p.directory.State().Servers {
@@ -185,9 +185,9 @@ func (p *process) registeredInstances() (all []podmap.Registered) {
 			continue // The address is from a backup, and may belong to another server by now.
 		}
 		registeredAt[s.ID] = s.At
-		all = append(all, podmap.Registered{ID: s.ID, IP: strings.Trim(s.IP, "[]"), Port: int(s.HTTPPort)})
+		all = append(all, podmap.Instance{ID: s.ID, IP: strings.Trim(s.IP, "[]"), Port: int(s.HTTPPort)})
 	}
-	slices.SortStableFunc(all, func(a, b podmap.Registered) int {
+	slices.SortStableFunc(all, func(a, b podmap.Instance) int {
 		return cmp.Compare(registeredAt[a.ID], registeredAt[b.ID])
 	})
 	return all

@@ -17,7 +17,7 @@ func TestAfterFirstContact_WaitsForARegistrationNotForExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := &directory.Directory{}
 		d.Register(directory.Registration{ID: "a", Lease: 1}, 0)
-		d.Doubt()
+		d.MarkRestored()
 		var started atomic.Bool
 		task := afterFirstContact(d, hclog.NewNullLogger(), cluster.LeaderTask{
 			Run: func(context.Context, uint64) error {

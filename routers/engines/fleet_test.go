@@ -33,7 +33,7 @@ type testFleet struct {
 
 func newTestFleet(t testing.TB, chunkSize int) *testFleet {
 	f := &testFleet{TB: t, directory: &directory.Directory{}, seqs: map[string]int64{}}
-	f.directory.Bind(int64(chunkSize))
+	f.directory.BindChunkSize(int64(chunkSize))
 	servers, err := feed.New(feed.Options{Directory: f.directory})
 	if err != nil {
 		t.Fatal(err)
@@ -69,7 +69,7 @@ func (f *testFleet) report(server string, eventType directory.EventType, salt st
 	if f.seqs[server] == 1 {
 		f.directory.Register(directory.Registration{ID: server, IP: "h", HTTPPort: 1, Lease: uint64(len(f.seqs))}, 0)
 	}
-	part := chunks.World(chunks.Family{Model: "m", Salt: salt, Width: hashBytes}, 1)[0]
+	part := chunks.SingleNodeLayout(chunks.Family{Model: "m", Salt: salt, Width: hashBytes}, 1)[0]
 	batch := directory.Batch{
 		Holder: chunks.Holder{Instance: server, Incarnation: 1, Tier: chunks.L1, Backend: "dram"},
 		Seq:    f.seqs[server], Type: eventType,

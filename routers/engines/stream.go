@@ -78,7 +78,7 @@ func (s *stream) run(ctx context.Context) {
 		if errors.Is(err, syscall.ECONNREFUSED) || time.Since(disconnectedAt) > absenceTimeout {
 			s.reset()
 		}
-		if !backoff.For(ctx, retry.Next()) {
+		if !backoff.Sleep(ctx, retry.Next()) {
 			return
 		}
 	}

@@ -1,7 +1,5 @@
 package podmap
 
-import "github.com/kvctrl/kvctrl/routers"
-
 // Registered is the former name of Instance.
 //
 // Deprecated: Use Instance.
@@ -21,11 +19,6 @@ func (m *Map) Requested(server, model string) string { return m.RequestName(serv
 //
 // Deprecated: Use StoredNames.
 func (m *Map) Stored(model string) []string { return m.StoredNames(model) }
-
-// Runs calls MayRunModel.
-//
-// Deprecated: Use MayRunModel.
-func (m *Map) Runs(e *routers.EnginePrefix, model string) bool { return m.MayRunModel(e, model) }
 
 // Renamed returns the set of request names to which any server maps one of LMCache's model names.
 //

@@ -84,7 +84,7 @@ func (c *podCache) run(ctx context.Context) {
 		if wasStable {
 			retry.Reset()
 		}
-		backoff.For(ctx, backoff.Jitter(retry.Next()))
+		backoff.Sleep(ctx, backoff.Jitter(retry.Next()))
 	}
 }
 
@@ -97,7 +97,7 @@ func (c *podCache) listAndWatch(ctx context.Context) error {
 		resourceVersion, err = c.watch(ctx, resourceVersion)
 		// Avoid a busy loop if a proxy closes every watch at once.
 		if time.Since(start) < minRetryDelay {
-			backoff.For(ctx, minRetryDelay)
+			backoff.Sleep(ctx, minRetryDelay)
 		}
 	}
 	return err

@@ -63,7 +63,7 @@ func (c *batchCache) get(key batchKey) *batch {
 	for _, b := range c.batches {
 		// A cached batch may store chunks that were removed since. It is valid only while the view still has
 		// all later changes, which the stream sends next.
-		if b.batchKey == key && b.next >= view.Lost() {
+		if b.batchKey == key && b.next >= view.TruncatedAt() {
 			return b
 		}
 	}
@@ -144,7 +144,7 @@ func (b *batch) encodeMessage(items []tree.Item) {
 	if model == "" {
 		return
 	}
-	_, adapter := routers.SplitAdapter(items[0].Model)
+	_, adapter := routers.SplitLoRATag(items[0].Model)
 	for i := range items {
 		items[i].Model = model
 		// llm-d has one table of block hashes for all models, and vLLM's hashes do not cover the model.

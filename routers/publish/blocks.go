@@ -16,7 +16,7 @@ import (
 // engineBlockHasher returns a Namer that computes the same block hashes as vLLM, or nil if the pod map does
 // not set vllm_hash. Dynamo needs these hashes if it also subscribes to the engine: it continues a match from
 // the GPU into other tiers by looking for a child of the last GPU block.
-func engineBlockHasher(m *podmap.Map) tree.Namer {
+func engineBlockHasher(m *podmap.Map) tree.BlockHasher {
 	if m.EngineHash == "" {
 		return nil
 	}
@@ -30,7 +30,7 @@ func engineBlockHasher(m *podmap.Map) tree.Namer {
 	}
 	var unpacked []uint32
 	var tokens []int64
-	return func(parentDigest []byte, text routers.Text) (blockHashes []uint64, digest []byte) {
+	return func(parentDigest []byte, text routers.PackedTokens) (blockHashes []uint64, digest []byte) {
 		unpacked, tokens = text.Append(unpacked[:0]), tokens[:0]
 		for _, id := range unpacked {
 			tokens = append(tokens, int64(id))

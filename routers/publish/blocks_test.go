@@ -21,14 +21,14 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		text := func(firsts ...int) routers.Text {
+		text := func(firsts ...int) routers.PackedTokens {
 			var packed []byte
 			for _, first := range firsts {
 				for i := range 16 {
 					packed = append(packed, byte(first+i), byte((first+i)>>8))
 				}
 			}
-			return routers.Text{Packed: packed, Width: 2}
+			return routers.PackedTokens{Packed: packed, Width: 2}
 		}
 		source := newFakeSource()
 		tr, v := tree.NewLazy(m.BlockSize, engineBlockHasher(m), source.TokenIDs), tree.NewView("s", routers.CPU, false)
@@ -38,7 +38,7 @@ func TestEngineBlockHasher_MatchesVLLM(t *testing.T) {
 		second := routers.Chunk{ChunkID: routers.ChunkID{Model: "m", Hash: "2"}, Parent: "1",
 			Text: text(32000), Copies: copies}
 		source.update(first, second)
-		second.Text, second.NumTokens = routers.Text{}, 16 // these token IDs must be loaded
+		second.Text, second.NumTokens = routers.PackedTokens{}, 16 // these token IDs must be loaded
 		tr.Update([]routers.Chunk{second, first})
 		items, position := v.Read(0, true, 1000, nil)
 		var got []uint64

@@ -71,7 +71,7 @@ func (p *Publisher) gapResolverLocked(source routers.AncestorSource) tree.GapRes
 // engineChunk translates a chunk into the terms of the group's engines. It returns false for the chunk of a LoRA
 // adapter that the pod map does not name.
 func (g *podGroup) engineChunk(id routers.ChunkID, chunkHash string) (routers.EngineChunk, bool) {
-	model, adapter := routers.SplitAdapter(id.Model)
+	model, adapter := routers.SplitLoRATag(id.Model)
 	chunk := routers.EngineChunk{Model: g.requestModel(model), Salt: id.Salt, Hash: chunkHash}
 	if adapter != "" {
 		chunk.LoRA = g.requestModel(id.Model)

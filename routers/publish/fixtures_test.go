@@ -21,13 +21,13 @@ const testTimeout = 30 * time.Second
 type fakeSource struct {
 	mu       sync.Mutex
 	updates  []routers.Chunk
-	tokens   map[routers.ChunkID]routers.Text
+	tokens   map[routers.ChunkID]routers.PackedTokens
 	numLoads int
 	changed  chan struct{}
 }
 
 func newFakeSource() *fakeSource {
-	return &fakeSource{tokens: map[routers.ChunkID]routers.Text{}, changed: make(chan struct{})}
+	return &fakeSource{tokens: map[routers.ChunkID]routers.PackedTokens{}, changed: make(chan struct{})}
 }
 
 func (s *fakeSource) Follow(ctx context.Context, update func([]routers.Chunk)) error {
@@ -50,13 +50,13 @@ func (s *fakeSource) Follow(ctx context.Context, update func([]routers.Chunk)) e
 func (s *fakeSource) FollowPlacements(ctx context.Context, update func([]routers.Chunk)) error {
 	return s.Follow(ctx, func(chunks []routers.Chunk) {
 		for i := range chunks {
-			chunks[i].NumTokens, chunks[i].Text = chunks[i].Text.Len(), routers.Text{}
+			chunks[i].NumTokens, chunks[i].Text = chunks[i].Text.Len(), routers.PackedTokens{}
 		}
 		update(chunks)
 	})
 }
 
-func (s *fakeSource) TokenIDs(id routers.ChunkID) (routers.Text, bool) {
+func (s *fakeSource) TokenIDs(id routers.ChunkID) (routers.PackedTokens, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.numLoads++
@@ -78,7 +78,7 @@ func (s *fakeSource) update(chunks ...routers.Chunk) {
 // chunk returns the i-th chunk of a prompt, with 32 tokens.
 func chunk(prompt string, i int, copies ...routers.Copy) routers.Chunk {
 	c := routers.Chunk{ChunkID: routers.ChunkID{Model: "llama", Hash: prompt + strconv.Itoa(i)},
-		Text: routers.Text{Packed: make([]byte, 32), Width: 1}, Copies: copies}
+		Text: routers.PackedTokens{Packed: make([]byte, 32), Width: 1}, Copies: copies}
 	for k := range c.Text.Packed {
 		c.Text.Packed[k] = byte(i + k)
 	}

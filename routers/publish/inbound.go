@@ -39,7 +39,7 @@ func (p *Publisher) serveInbound(ctx context.Context, conn net.Conn, endpoints p
 	ctx, untrack := p.trackInbound(ctx)
 	defer untrack()
 	for deadline := time.Now().Add(readyTimeout); p.opts.Ready() != nil && time.Now().Before(deadline); {
-		if !backoff.For(ctx, readyPollInterval) {
+		if !backoff.Sleep(ctx, readyPollInterval) {
 			return
 		}
 	}
@@ -171,7 +171,7 @@ func (l *listeners) acceptLoop(ctx context.Context, listener net.Listener, endpo
 			return
 		}
 		if err != nil {
-			backoff.For(ctx, acceptBackoff)
+			backoff.Sleep(ctx, acceptBackoff)
 			continue
 		}
 		select {

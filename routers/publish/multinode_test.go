@@ -13,7 +13,7 @@ func TestMultiNode_PublishesBlockOnceWhileAllServersHoldIt(t *testing.T) {
 	const cpu, disk = routers.CPU, routers.Disk
 	indexed := func(servers map[string][]string) *podmap.Map {
 		m := mapOf(servers)
-		return m.With(m.Servers)
+		return m.WithServers(m.Servers)
 	}
 	spanning := indexed(map[string][]string{"s1": {"both:80", "own:80"}, "s2": {"both:80"}})
 	a0, a1 := chunk("a", 0, on("s1", cpu), on("s2", cpu)), chunk("a", 1, on("s1", cpu))
@@ -45,7 +45,7 @@ func TestMultiNode_ServesOneEventPort(t *testing.T) {
 	source := newFakeSource()
 	a0 := chunk("a", 0, on("s1", routers.CPU), on("s2", routers.CPU|routers.Disk))
 	source.update(chunk("b", 0, on("s1", routers.CPU)), chunk("c", 0, on("s2", routers.CPU)), a0)
-	o := Options{Source: source, Map: newFakeMap(m.With(m.Servers))}
+	o := Options{Source: source, Map: newFakeMap(m.WithServers(m.Servers))}
 	nextPorts := watchPorts(&o)
 	startLeader(t, o)
 	address, _ := nextPorts()

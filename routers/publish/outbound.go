@@ -136,7 +136,7 @@ func (p *Publisher) maintainConnection(ctx context.Context, endpoint, address st
 			errorLogged = true
 			log.Warn("router is unreachable and receives no KV events until the connection is restored", "error", err)
 		}
-		if !backoff.For(ctx, reconnectDelay/2+rand.N(reconnectDelay)) {
+		if !backoff.Sleep(ctx, reconnectDelay/2+rand.N(reconnectDelay)) {
 			return
 		}
 	}

@@ -38,7 +38,7 @@ func (g *podGroup) requestModel(model string) string {
 	if name, ok := g.models[model]; ok {
 		return name
 	}
-	if _, adapter := routers.SplitAdapter(model); adapter != "" {
+	if _, adapter := routers.SplitLoRATag(model); adapter != "" {
 		return ""
 	}
 	return model

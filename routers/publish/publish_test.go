@@ -94,7 +94,7 @@ func TestInbound_PublishesUnscopedChunksWithoutSequenceGaps(t *testing.T) {
 	salted := chunk("x", 0, on("s1", routers.CPU))
 	salted.Salt = "tenant"
 	adapted := chunk("a", 0, on("s1", routers.CPU))
-	adapted.Model = routers.Adapter("llama", "5b0c")
+	adapted.Model = routers.JoinLoRATag("llama", "5b0c")
 	source.update(a0, a1, salted, adapted)
 	m := mapWithPort("any")
 	m.Servers["s1"].Models[adapted.Model] = "sql"
@@ -135,7 +135,7 @@ func TestOutbound_PublishesOnlyNamedLoRAAdapters(t *testing.T) {
 	source := newFakeSource()
 	base, sql, unnamed := chunk("a", 0, on("s1", routers.CPU)), chunk("a", 0, on("s1", routers.CPU)),
 		chunk("a", 0, on("s1", routers.CPU))
-	sql.Model, unnamed.Model = routers.Adapter("llama", "5b0c"), routers.Adapter("llama", "77aa")
+	sql.Model, unnamed.Model = routers.JoinLoRATag("llama", "5b0c"), routers.JoinLoRATag("llama", "77aa")
 	source.update(base, unnamed, sql)
 	m := mapOf(map[string][]string{"s1": {"p1:80"}})
 	m.Servers["s1"].Models[sql.Model] = "sql"
@@ -246,7 +246,7 @@ func TestOutbound_StalledRouterDoesNotBlockOthers(t *testing.T) {
 	var chunks []routers.Chunk
 	for i := range 20_000 {
 		c := chunk(fmt.Sprint("prompt", i, "-"), 0, on("s1", routers.CPU))
-		c.Text = routers.Text{Packed: make([]byte, 512), Width: 2}
+		c.Text = routers.PackedTokens{Packed: make([]byte, 512), Width: 2}
 		chunks = append(chunks, c)
 	}
 	source.update(chunks...)

@@ -62,7 +62,7 @@ func New(o Options) *Publisher {
 		p.follow, p.loadTokens = lazy.FollowPlacements, lazy.TokenIDs
 	} else {
 		p.follow = func(ctx context.Context, update func([]routers.Chunk)) error { return o.Source.Follow(ctx, update) }
-		p.loadTokens = func(routers.ChunkID) (routers.Text, bool) { return routers.Text{}, false }
+		p.loadTokens = func(routers.ChunkID) (routers.PackedTokens, bool) { return routers.PackedTokens{}, false }
 	}
 	p.listeners = listeners{serve: p.serveInbound, onListen: o.onListen, log: o.Logger}
 	return p
@@ -120,7 +120,7 @@ func (p *Publisher) Serve(ctx context.Context) error {
 		case <-mapChanged:
 			reloadMap()
 		case <-p.resyncRequested:
-			if backoff.For(ctx, resyncDebounce) {
+			if backoff.Sleep(ctx, resyncDebounce) {
 				reloadMap()
 			}
 		case <-listenRetry.C:
@@ -190,7 +190,7 @@ func (p *Publisher) startFollowing(ctx context.Context, m *podmap.Map, fail cont
 func (p *Publisher) expire() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.tree.Age()
+	p.tree.AdvanceEpoch()
 	p.retiredPods = slices.DeleteFunc(p.retiredPods, func(r retiredPod) bool {
 		return time.Since(r.retiredAt) > retiredPodTTL
 	})

@@ -115,7 +115,7 @@ func (s *session) sendLoop(ctx context.Context) error {
 				return err
 			}
 		case <-changed:
-			if !backoff.For(ctx, batchDelay) {
+			if !backoff.Sleep(ctx, batchDelay) {
 				return context.Cause(ctx)
 			}
 		}
@@ -222,7 +222,7 @@ func (s *session) nextBatch(st *stream) (b *batch, reachedEnd bool) {
 	p, view := s.publisher, st.group.view
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if 0 < st.position && st.position < view.Lost() {
+	if 0 < st.position && st.position < view.TruncatedAt() {
 		p.stats.missedRemovals.Add(1)
 	}
 	mode := st.mode

@@ -74,7 +74,7 @@ type Status struct {
 // Status returns the current statistics.
 func (p *Publisher) Status() Status {
 	p.mu.Lock()
-	counts, numPods := p.tree.Counts(), len(p.pods)
+	counts, numPods := p.tree.Stats(), len(p.pods)
 	p.mu.Unlock()
 	s := &p.stats
 	return Status{

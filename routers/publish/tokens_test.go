@@ -64,7 +64,7 @@ func TestBatchCache_StaysBoundedDuringFullResync(t *testing.T) {
 	t.Parallel()
 	const chunkSize = 4096
 	source := newFakeSource()
-	text := routers.Text{Packed: make([]byte, chunkSize), Width: 1}
+	text := routers.PackedTokens{Packed: make([]byte, chunkSize), Width: 1}
 	var chunks []routers.Chunk
 	for i := range 3 * maxCachedTokens / chunkSize {
 		c := chunk(fmt.Sprint("prompt", i, "-"), 0, on("s1", routers.CPU))

@@ -45,7 +45,7 @@ func PublishPrompts(ctx context.Context, addr string, seed uint64, prompts, size
 			}
 		}
 		batch := kvevents.AppendBatch(nil, float64(began.Unix()), []kvevents.Event{e}, kvevents.Maps)
-		if _, err := sock.SendMessage("", kvevents.Number(began.UnixMicro()+int64(i)), batch); err != nil {
+		if _, err := sock.SendMessage("", kvevents.SequenceFrame(began.UnixMicro()+int64(i)), batch); err != nil {
 			return nil, err
 		}
 	}

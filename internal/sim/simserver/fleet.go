@@ -152,10 +152,10 @@ func (f *Fleet) Run(ctx context.Context, perSecond float64) {
 		step := f.Step()
 		n++
 		if perSecond > 0 {
-			backoff.For(ctx, time.Until(began.Add(time.Duration(float64(n)/perSecond*float64(time.Second)))))
+			backoff.Sleep(ctx, time.Until(began.Add(time.Duration(float64(n)/perSecond*float64(time.Second)))))
 			continue
 		}
-		for f.Server(step.Instance).full() && backoff.For(ctx, time.Millisecond) {
+		for f.Server(step.Instance).full() && backoff.Sleep(ctx, time.Millisecond) {
 		}
 	}
 }

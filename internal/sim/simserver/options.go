@@ -107,7 +107,7 @@ type Clock interface {
 type realTime struct{}
 
 func (realTime) Now() time.Time                                { return time.Now() }
-func (realTime) For(ctx context.Context, d time.Duration) bool { return backoff.For(ctx, d) }
+func (realTime) For(ctx context.Context, d time.Duration) bool { return backoff.Sleep(ctx, d) }
 
 func def[T comparable](v *T, d T) {
 	var none T

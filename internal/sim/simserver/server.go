@@ -168,7 +168,7 @@ func (s *Server) join(ctx context.Context) error {
 			return nil
 		case errors.As(err, &refused) && refused.status < 500:
 			return err
-		case !backoff.For(ctx, 200*time.Millisecond):
+		case !backoff.Sleep(ctx, 200*time.Millisecond):
 			return err
 		}
 	}
@@ -210,7 +210,7 @@ func (s *Server) register(ctx context.Context) error {
 // continues until requests ends.
 func (s *Server) keepRegistered(loop, requests context.Context) {
 	known := true
-	for backoff.For(loop, s.opts.Heartbeat) {
+	for backoff.Sleep(loop, s.opts.Heartbeat) {
 		if !known {
 			known = s.register(requests) == nil
 			continue

@@ -85,7 +85,7 @@ func (s *standIn) has(t *testing.T, id string, ranks int, prompt []int64) [3]int
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, p := range s.known.Chunks().Match(chunks.World(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks),
+	for _, p := range s.known.Chunks().Match(chunks.SingleNodeLayout(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks),
 		h.Hashes(nil, ids), nil) {
 		if p.Instance == id {
 			return [3]int{p.Chunks, p.L1, p.L2}
@@ -346,7 +346,7 @@ func TestServer_CoordinatorFails(t *testing.T) {
 	eventually(t, "the coordinator knows of it", func() bool {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		return c.known.Counts().Dropped == 12
+		return c.known.BatchStats().Dropped == 12
 	})
 	if err := s.Kill(); err != nil {
 		t.Error(err)

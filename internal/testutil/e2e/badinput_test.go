@@ -297,7 +297,7 @@ func (b *badBench) end(t *testing.T) {
 		}
 		offline.entries(t, span.from, span.to, func(entry *raft.Log) {
 			e, err := fsm.Decode(entry.Data)
-			if err != nil || e.Type != fsm.TypeLease && e.Type != fsm.TypeTermBegin {
+			if err != nil || e.Type != fsm.TypeLivenessReport && e.Type != fsm.TypeTermBegin {
 				t.Errorf("case %q: entry %d is a %v (%v), want nothing but leases and no-ops", span.name,
 					entry.Index, e.Type, err)
 			}

@@ -320,7 +320,7 @@ func peakDirectorySize(ctx context.Context, dir string, work func()) (peakBytes 
 	var sampler sync.WaitGroup
 	defer stop()
 	sampler.Go(func() {
-		for backoff.For(ctx, 500*time.Millisecond) {
+		for backoff.Sleep(ctx, 500*time.Millisecond) {
 			peakBytes = max(peakBytes, directorySize(dir))
 		}
 	})

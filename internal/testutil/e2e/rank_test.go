@@ -85,7 +85,7 @@ func (k *rank) take(ctx context.Context, parts [][]byte) ([]byte, bool) {
 	k.heard = append(k.heard, h)
 	n := len(k.heard) - 1
 	k.mu.Unlock()
-	if !ok || script.silent || !backoff.For(ctx, script.delay) {
+	if !ok || script.silent || !backoff.Sleep(ctx, script.delay) {
 		return nil, false
 	}
 	k.mu.Lock()

@@ -143,7 +143,7 @@ func startUpgrade(t *testing.T, binary string) *upgrade {
 	stop, stopped := make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(stopped)
-		for range backoff.Between(t.Context(), 50*time.Millisecond, 50*time.Millisecond) {
+		for range backoff.Attempts(t.Context(), 50*time.Millisecond, 50*time.Millisecond) {
 			select {
 			case <-stop:
 				return

@@ -112,7 +112,7 @@ func heavyAdmits(b *testing.B, c *Cluster, perSecond float64) (stop func() float
 		load.Pull, load.Reply, load.URLs = append(load.Pull, r.PullAddr()), append(load.Reply, r.ReplyAddr()),
 			append(load.URLs, r.URL(""))
 	}
-	var figures *loadgen.EventFigures
+	var figures *loadgen.EventStats
 	group, ctx := errgroup.WithContext(b.Context())
 	b.Cleanup(func() { _ = group.Wait() }) // after a failure: its errors are of no interest then
 	group.Go(func() (err error) {          // until end is closed, or the benchmark has failed
