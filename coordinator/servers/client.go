@@ -20,23 +20,30 @@ import (
 const DefaultDeadline = 30 * time.Second
 
 const (
+	// dialTimeout limits how long the client waits for a TCP connection to an MP server.
 	dialTimeout = 5 * time.Second
 	// idleTimeout is shorter than the 5 s after which LMCache closes an idle connection. The outcome of
 	// a request on a connection that is just being closed would be unknown.
 	idleTimeout = 4 * time.Second
 
+	// maxRequestsInFlight limits the concurrent requests of one Client, across all servers.
 	maxRequestsInFlight = 256
-	maxConnsPerServer   = 8
-	maxResponseBytes    = 16 << 20 // enough for a listing page of 5,000 keys
-	maxDetailBytes      = 300      // length of a server's own explanation in an error message
+	// maxConnsPerServer limits the connections, active or idle, to one MP server.
+	maxConnsPerServer = 8
+	// maxResponseBytes limits the size of a response body. It is enough for a listing page of 5,000 keys.
+	maxResponseBytes = 16 << 20
+	// maxDetailBytes limits how much of a server's response is quoted in an error message.
+	maxDetailBytes = 300
 )
 
-// Client sends HTTP requests to MP servers. It sends nothing to a server that is unverified after a
-// restore.
+// Client sends HTTP requests to MP servers, LMCache's multiprocess cache servers. It refuses to contact a server
+// whose registration was restored from a backup, until that server has registered again.
 //
 // Concurrency: all methods may be called from any goroutine.
 type Client struct {
-	http   *http.Client
+	// http performs the requests. It does not follow redirects.
+	http *http.Client
+	// apiKey is sent as a bearer token with every request, unless it is empty.
 	apiKey string
 	// slots is the semaphore for requests in flight. It is nil if the caller acquires the slot.
 	slots chan struct{}
@@ -46,8 +53,8 @@ type Client struct {
 	rejectDeletes bool
 }
 
-// NewClient returns a client that sends the API key, unless it is empty. A nil transport selects the
-// network. The caller must close the client.
+// NewClient returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
+// uses its own connection pool. The caller must close the client.
 func NewClient(key string, transport http.RoundTripper) *Client {
 	if transport == nil {
 		transport = &http.Transport{
@@ -75,13 +82,17 @@ func (c *Client) Close() { c.http.CloseIdleConnections() }
 
 // response is an MP server's HTTP response, with any status.
 type response struct {
+	// status is the HTTP status code.
 	status int
-	body   []byte
-	date   string // the Date header
+	// body is the entire response body, at most maxResponseBytes long.
+	body []byte
+	date string // the Date header
 }
 
-// ask sends a request, requires a 2xx status, and decodes the JSON response body into result.
-func (c *Client) ask(ctx context.Context, server directory.Server, method, path string, query url.Values,
+// requestJSON sends a request and decodes the JSON response body into result. It returns an *Error with Failure
+// Refused if the status is not 2xx, and with BadAnswer if the body cannot be decoded. The other parameters and
+// errors are those of roundTrip.
+func (c *Client) requestJSON(ctx context.Context, server directory.Server, method, path string, query url.Values,
 	body, result any) (response, error) {
 	resp, err := c.roundTrip(ctx, server, method, path, query, body)
 	if err != nil {
@@ -132,7 +143,9 @@ func (c *Client) roundTrip(ctx context.Context, server directory.Server, method,
 	return response{status: resp.StatusCode, body: content, date: resp.Header.Get("Date")}, nil
 }
 
-// checkAllowed returns an error if the request must not be sent.
+// checkAllowed returns an *Error with Failure Unreachable if a request must not be sent: the server is no longer
+// registered, has not registered since a restore, or registered a loopback address from another machine, or the
+// request is a DELETE that bypasses the gate.
 func (c *Client) checkAllowed(server directory.Server, method string) error {
 	switch {
 	case server.IP == "" && server.HTTPPort == 0: // the zero Server, which a lookup returns after a deregistration
@@ -140,7 +153,7 @@ func (c *Client) checkAllowed(server directory.Server, method string) error {
 	case server.Unverified():
 		return errorf(Unreachable, "request not sent: the server's registration was restored from a backup, "+
 			"and the server has not registered with this cluster since; retry after its next heartbeat")
-	case loopback.Astray(server.Notes().From, server.IP):
+	case loopback.IsRemote(server.Annotations().From, server.IP):
 		return errorf(Unreachable, "request not sent: the server registered the loopback address %s from another "+
 			"machine; start it with --coordinator-advertise-ip", server.Address())
 	case c.rejectDeletes && method == http.MethodDelete:
@@ -149,6 +162,8 @@ func (c *Client) checkAllowed(server directory.Server, method string) error {
 	return nil
 }
 
+// newRequest builds an HTTP request to a server's registered address, with the API key. path must already be
+// escaped. A body that is not nil is encoded as JSON.
 func (c *Client) newRequest(ctx context.Context, server directory.Server, method, path string, query url.Values,
 	body any) (*http.Request, error) {
 	var content io.Reader = http.NoBody
@@ -172,7 +187,8 @@ func (c *Client) newRequest(ctx context.Context, server directory.Server, method
 	return req, nil
 }
 
-// withDeadline limits ctx to the client's timeout, if it has one.
+// withDeadline returns a child of ctx that expires after the client's request timeout. If the client has no timeout,
+// it returns ctx itself and a no-op cancel function.
 func (c *Client) withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if c.deadline == 0 {
 		return ctx, func() {}
@@ -180,7 +196,8 @@ func (c *Client) withDeadline(ctx context.Context) (context.Context, context.Can
 	return context.WithTimeout(ctx, c.deadline)
 }
 
-// acquireSlot waits until fewer than maxRequestsInFlight requests are running. The caller must call release.
+// acquireSlot waits until fewer than maxRequestsInFlight requests are running, and reserves a slot. It fails with
+// Unreachable if ctx ends first. After success, the caller must call release.
 func (c *Client) acquireSlot(ctx context.Context) (release func(), err error) {
 	if c.slots == nil {
 		return func() {}, nil
@@ -194,7 +211,8 @@ func (c *Client) acquireSlot(ctx context.Context) (release func(), err error) {
 	}
 }
 
-// detail returns the server's own explanation, or else the start of the response body.
+// detail returns text for an error message: the "detail" field of a JSON body, or else the body itself, truncated to
+// maxDetailBytes.
 func (r response) detail() string {
 	text := strings.TrimSpace(string(r.body))
 	var problem struct{ Detail any }
@@ -210,7 +228,7 @@ func (r response) detail() string {
 	return text
 }
 
-// asJSON encodes a value whose type is known to be encodable.
+// asJSON returns the JSON encoding of v. It panics if v cannot be encoded, so use it only for types that always can.
 func asJSON(v any) []byte {
 	encoded, err := json.Marshal(v)
 	if err != nil {

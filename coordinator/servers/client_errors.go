@@ -25,12 +25,15 @@ const (
 
 // Error is a failed request to an MP server.
 type Error struct {
+	// Failure tells whether the server may have executed the request.
 	Failure
 	Why string // the error message
 }
 
+// Error returns the error message, e.Why.
 func (e *Error) Error() string { return e.Why }
 
+// errorf returns an *Error of the given class with a message formatted as by fmt.Sprintf.
 func errorf(failure Failure, format string, args ...any) *Error {
 	return &Error{Failure: failure, Why: fmt.Sprintf(format, args...)}
 }
@@ -47,7 +50,8 @@ func failedWith(err error, failure Failure) bool {
 	return ok && requestErr.Failure == failure
 }
 
-// transportError classifies the error of a request that got no complete response.
+// transportError converts the error of a request that got no complete response into an *Error. A failure to connect
+// is Unreachable, because nothing was sent. Every other failure is NoAnswer. ctx is the request's context.
 func transportError(ctx context.Context, err error) error {
 	if urlErr, ok := errors.AsType[*url.Error](err); ok {
 		err = urlErr.Err // The caller already knows the URL.

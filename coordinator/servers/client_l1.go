@@ -16,10 +16,11 @@ import (
 const (
 	// defaultReadTTL is LMCache's default for the lifetime of a read lock.
 	defaultReadTTL = 300 * time.Second
-	maxReadTTL     = 24 * time.Hour
+	// maxReadTTL caps the read lock lifetime that a server reports, so that an implausible value cannot overflow.
+	maxReadTTL = 24 * time.Hour
 )
 
-// L1Census is what a server's GET /status says about its L1 at one moment.
+// L1Census is a snapshot of the key counts and eviction settings of a server's L1, from its GET /status.
 type L1Census struct {
 	// ResidentKeys counts the readable keys, including temporary copies.
 	ResidentKeys int64
@@ -34,12 +35,13 @@ type L1Census struct {
 	ServerTime time.Time
 }
 
-// CountL1 requests a server's GET /status. It fails unless the server has exactly one L1.
+// CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
+// server reports exactly one L1 manager with a valid object count.
 func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census, error) {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	var body statusResponse
-	resp, err := c.ask(ctx, server, http.MethodGet, "/status", nil, nil, &body)
+	resp, err := c.requestJSON(ctx, server, http.MethodGet, "/status", nil, nil, &body)
 	if err != nil {
 		return L1Census{}, err
 	}
@@ -76,6 +78,7 @@ func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census
 	return census, nil
 }
 
+// isLRU reports whether the eviction policy is LRU, which is assumed if the server names no policy.
 func (s *evictionStatus) isLRU() bool { return s.Policy == "" || s.Policy == "LRU" }
 
 // ProbeL1 prefetches a prompt and reports whether the server then had all of its keys in L1. Like any
@@ -87,7 +90,7 @@ func (c *Client) ProbeL1(ctx context.Context, server directory.Server, p Prompt)
 	if err != nil || submitted.ID == "" {
 		return false, err
 	}
-	for range backoff.Between(ctx, minPrefetchPoll, maxPrefetchPoll) {
+	for range backoff.Attempts(ctx, minPrefetchPoll, maxPrefetchPoll) {
 		if result, ended := c.pollPrefetch(ctx, server, submitted.ID); ended {
 			return result.foundAll() && result.totalKeys > 0, nil
 		}

@@ -19,19 +19,26 @@ const MaxDelete = 10_000
 // Deletion is a delete request for one server. Empty fields are omitted; the server then deletes from
 // its first L2 adapter.
 type Deletion struct {
-	Keys    []chunks.Key // Client.Delete accepts at most MaxDelete
-	Tier    string       // "l1", "l2" or "all"
-	Force   *bool        // whether to delete locked keys from L1
-	Adapter string       // backend name of the L2 adapter
+	// Keys are the keys to delete. Client.Delete accepts at most MaxDelete.
+	Keys []chunks.Key
+	// Tier is the tier to delete from: "l1", "l2" or "all".
+	Tier string
+	// Force makes the server also delete locked keys from L1. If it is nil, the server's default applies.
+	Force *bool
+	// Adapter is the backend name of the L2 adapter to delete from.
+	Adapter string
 }
 
 // Deleted is the result of a delete request.
 type Deleted struct {
-	Deleted int64 // In L2, a key counts as deleted even if the server did not have it.
-	Skipped int64 // keys that are locked in L1
+	// Deleted is the number of deleted keys. In L2, a key counts even if the server did not have it.
+	Deleted int64
+	// Skipped is the number of keys that the server kept because they are locked in L1.
+	Skipped int64
 }
 
-// objectKey is the JSON form of a key in the MP server's API.
+// objectKey is the JSON form of a chunks.Key in the MP server's API. Its fields are those of chunks.Key, with the
+// chunk hash in hexadecimal.
 type objectKey struct {
 	Hash  string      `json:"chunk_hash_hex"`
 	Model string      `json:"model_name"`
@@ -61,7 +68,7 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion
 		OK      *bool
 		Error   string
 	}
-	resp, err := c.ask(ctx, server, http.MethodDelete, "/cache/objects", nil, request, &body)
+	resp, err := c.requestJSON(ctx, server, http.MethodDelete, "/cache/objects", nil, request, &body)
 	if err != nil {
 		return Deleted{}, err
 	}
@@ -78,8 +85,10 @@ func (c *Client) Delete(ctx context.Context, server directory.Server, d Deletion
 
 // Page is one page of the keys in an L2 adapter.
 type Page struct {
+	// Adapter is the name of the L2 adapter that was listed.
 	Adapter string
 	Shared  bool // true if other servers mount the same pool
+	// Entries are the keys on this page, with their sizes.
 	Entries []Object
 	Next    string // token of the next page; empty on the last page
 }
@@ -87,11 +96,12 @@ type Page struct {
 // Object is a key in a listing, with its size in bytes.
 type Object struct {
 	chunks.Key
+	// Size is the size of the stored object in bytes.
 	Size int64
 }
 
-// List returns a page of the keys that a server stores in L2. An empty adapter selects the server's
-// first adapter, and an empty token the first page.
+// List returns one page, of at most size keys, of the keys that a server stores in an L2 adapter. An empty adapter
+// selects the server's first adapter. token is Page.Next of the previous page, or empty for the first page.
 func (c *Client) List(ctx context.Context, server directory.Server, adapter, token string, size int) (Page, error) {
 	query := url.Values{"page_size": {strconv.Itoa(size)}}
 	if adapter != "" {
@@ -109,7 +119,7 @@ func (c *Client) List(ctx context.Context, server directory.Server, adapter, tok
 		}
 		Next string `json:"next_page_token"` // null on the last page
 	}
-	if _, err := c.ask(ctx, server, http.MethodGet, "/cache/objects", query, nil, &body); err != nil {
+	if _, err := c.requestJSON(ctx, server, http.MethodGet, "/cache/objects", query, nil, &body); err != nil {
 		return Page{}, err
 	}
 	page := Page{Adapter: body.Adapter, Shared: body.Shared, Next: body.Next}
@@ -136,7 +146,7 @@ func (c *Client) Adapters(ctx context.Context, server directory.Server) (types [
 			Type string `json:"type_name"`
 		}
 	}
-	if _, err := c.ask(ctx, server, http.MethodGet, "/config/adapters", nil, nil, &body); err != nil {
+	if _, err := c.requestJSON(ctx, server, http.MethodGet, "/config/adapters", nil, nil, &body); err != nil {
 		return nil, err
 	}
 	for _, adapter := range body.Adapters {
@@ -148,16 +158,23 @@ func (c *Client) Adapters(ctx context.Context, server directory.Server) (types [
 // Prompt is a token sequence with the fields that determine its keys. Its JSON form is the body of a
 // prefetch request.
 type Prompt struct {
-	Model     string      `json:"model_name"`
-	WorldSize int64       `json:"world_size"`
-	Tokens    []int64     `json:"token_ids"`
-	Salt      string      `json:"cache_salt"`
-	Tags      chunks.Tags `json:"tags,omitempty"`
+	// Model is the name of the model.
+	Model string `json:"model_name"`
+	// WorldSize is the number of GPU ranks across which the engine splits each chunk.
+	WorldSize int64 `json:"world_size"`
+	// Tokens holds the token IDs from the start of the prompt.
+	Tokens []int64 `json:"token_ids"`
+	// Salt is the cache salt, which identifies the tenant.
+	Salt string `json:"cache_salt"`
+	// Tags are the additional labels that are part of each key.
+	Tags chunks.Tags `json:"tags,omitempty"`
 }
 
 // Submitted is a server's response to a prefetch request.
 type Submitted struct {
-	ID     string `json:"request_id"` // empty if there was nothing to load
+	// ID identifies the prefetch for Client.Prefetched. It is empty if there was nothing to load.
+	ID string `json:"request_id"`
+	// Chunks is the number of chunks that the prefetch covers.
 	Chunks int64  `json:"chunks"`
 	Status string `json:"status"` // "submitted" or "noop"
 }
@@ -168,12 +185,13 @@ func (c *Client) Prefetch(ctx context.Context, server directory.Server, p Prompt
 		p.Tokens = []int64{} // The server rejects null.
 	}
 	var submitted Submitted
-	_, err := c.ask(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
+	_, err := c.requestJSON(ctx, server, http.MethodPost, "/cache/prefetches", nil, p, &submitted)
 	return submitted, err
 }
 
-// Prefetched returns the HTTP status and the body of a server's response about a prefetch, for any
-// status. A server reports a completed prefetch once and then discards it.
+// Prefetched requests the status of the prefetch with the given ID, and returns the HTTP status and JSON body of the
+// response. An HTTP error status is not an error. A body that is not JSON is wrapped as {"detail": body}. A server
+// reports a completed prefetch once and then discards its record.
 func (c *Client) Prefetched(ctx context.Context, server directory.Server,
 	id string) (status int, body json.RawMessage, err error) {
 	resp, err := c.roundTrip(ctx, server, http.MethodGet, "/cache/prefetches/"+url.PathEscape(id), nil, nil)

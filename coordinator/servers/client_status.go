@@ -15,39 +15,52 @@ const statusTimeout = 5 * time.Second
 
 // LMCache's default eviction settings, which apply if a server does not report its own.
 const (
-	defaultWatermark     = 0.8
+	// defaultWatermark is the L1 fill level at which LMCache starts evicting. It applies if a server reports none.
+	defaultWatermark = 0.8
+	// defaultEvictionRatio is the share of L1 keys that LMCache evicts at once. It applies if a server reports none.
 	defaultEvictionRatio = 0.2
 )
 
-// serverStatus is what jobs use of an MP server's own GET /status.
+// serverStatus holds the values from an MP server's GET /status that moves, drains and warm-ups use. The key and
+// byte counts are directory.UnknownCount if the server does not report them.
 type serverStatus struct {
 	// reachable is true if the server responded, even with an error.
 	reachable bool
-	// The server took the sample between requested and received.
+	// requested and received are the local times at which the request was sent and ended. The server sampled its
+	// counts in between.
 	requested, received time.Time
 
-	// Contents of L1. Each count is directory.UnknownCount if the server does not report it.
+	// temporaryKeys is the number of L1 keys that the server will delete as soon as an engine has read them.
 	temporaryKeys int64
-	residentKeys  int64
-	usedBytes     int64
+	// residentKeys is the number of readable keys in L1, including temporary keys.
+	residentKeys int64
+	// usedBytes is the L1 memory in use.
+	usedBytes int64
+	// capacityBytes is the size of L1.
 	capacityBytes int64
 
-	// When L1 is filled to watermark, the server evicts evictionRatio of its keys at once.
+	// watermark is the L1 fill level, from 0 to 1, at which the server evicts. evictionRatio is the share of its
+	// keys that it then evicts.
 	watermark, evictionRatio float64
 	// bufferOnly is true if the server never evicts from L1, so prefetched chunks would fill it permanently.
 	bufferOnly bool
 
+	// p2pEnabled is true if the server is configured to load chunks from other servers' L1.
 	p2pEnabled bool
 	peers      []string // IDs of the servers that this server can load from
 	// noTokenIDs is true if an engine uses the transfer mode engine_driven, which reports no token IDs.
 	noTokenIDs bool
 }
 
-// statusResponse is the part of LMCache's response that serverStatus is made from.
+// statusResponse is the JSON body of LMCache's GET /status, limited to the fields that this package reads.
 type statusResponse struct {
-	P2PEnabled     bool                       `json:"p2p_enabled"`
-	Peers          []string                   `json:"p2p_peers"`
-	EngineDriven   map[string]json.RawMessage `json:"non_cuda_context_meta"`
+	// P2PEnabled is true if the server can load chunks from other servers' L1.
+	P2PEnabled bool `json:"p2p_enabled"`
+	// Peers holds the IDs of the servers that it can currently load from.
+	Peers []string `json:"p2p_peers"`
+	// EngineDriven has one entry for each connected engine in transfer mode engine_driven.
+	EngineDriven map[string]json.RawMessage `json:"non_cuda_context_meta"`
+	// StorageManager describes the server's L1 managers and their eviction controllers.
 	StorageManager struct {
 		// A server with several L1 managers has only the plural fields, and LMCache 0.5.6 only the
 		// singular ones.
@@ -58,24 +71,38 @@ type statusResponse struct {
 	} `json:"storage_manager"`
 }
 
+// l1Status is the JSON status of one L1 manager in LMCache's GET /status. A pointer is nil if the server omits the
+// field.
 type l1Status struct {
-	Objects         *int64  `json:"total_object_count"`
-	Staging         int64   `json:"staging_object_count"`
-	Temporary       *int64  `json:"temporary_count"`
-	ReadLocked      int64   `json:"read_locked_count"`
-	ReadTTLSeconds  float64 `json:"read_ttl_seconds"`
-	UsedBytes       int64   `json:"memory_used_bytes"`
-	TotalBytes      int64   `json:"memory_total_bytes"`
-	ConfiguredBytes int64   `json:"memory_configured_bytes"`
+	// Objects is the number of keys in L1, including those in Staging.
+	Objects *int64 `json:"total_object_count"`
+	// Staging is the number of keys that are not readable yet.
+	Staging int64 `json:"staging_object_count"`
+	// Temporary is the number of keys that the server deletes after an engine has read them.
+	Temporary *int64 `json:"temporary_count"`
+	// ReadLocked is the number of keys with a read lock.
+	ReadLocked int64 `json:"read_locked_count"`
+	// ReadTTLSeconds is the time after which a read lock expires.
+	ReadTTLSeconds float64 `json:"read_ttl_seconds"`
+	// UsedBytes is the memory in use.
+	UsedBytes int64 `json:"memory_used_bytes"`
+	// TotalBytes is the current size of L1.
+	TotalBytes int64 `json:"memory_total_bytes"`
+	// ConfiguredBytes is the configured size of L1. The larger of the two sizes counts as the capacity.
+	ConfiguredBytes int64 `json:"memory_configured_bytes"`
 }
 
+// evictionStatus is the JSON status of one L1 eviction controller in LMCache's GET /status.
 type evictionStatus struct {
-	Policy    string  `json:"eviction_policy"`
+	// Policy is the eviction policy, such as "LRU", or "noop" for a server that never evicts.
+	Policy string `json:"eviction_policy"`
+	// Watermark is the fill level, from 0 to 1, at which eviction starts.
 	Watermark float64 `json:"trigger_watermark"`
-	Ratio     float64 `json:"eviction_ratio"`
+	// Ratio is the share of keys that one eviction removes.
+	Ratio float64 `json:"eviction_ratio"`
 }
 
-// unknownStatus returns the status of a server that has reported nothing.
+// unknownStatus returns a status with unknown counts and LMCache's default eviction settings.
 func unknownStatus() serverStatus {
 	return serverStatus{
 		temporaryKeys: directory.UnknownCount,
@@ -87,7 +114,8 @@ func unknownStatus() serverStatus {
 	}
 }
 
-// status requests a server's GET /status. A failure leaves the values unknown.
+// status requests a server's GET /status, with a timeout of statusTimeout. It never fails: after an error the counts
+// are unknown, and reachable is false if no response arrived.
 func (c *Client) status(ctx context.Context, server directory.Server) serverStatus {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -104,6 +132,8 @@ func (c *Client) status(ctx context.Context, server directory.Server) serverStat
 	return status
 }
 
+// parseStatus converts the body of a GET /status response to a serverStatus. It sums the counts of all L1 managers,
+// and takes the eviction settings that leave the lowest fill level. Invalid JSON yields unknownStatus.
 func parseStatus(body []byte) serverStatus {
 	status := unknownStatus()
 	var response statusResponse
@@ -147,17 +177,18 @@ func parseStatus(body []byte) serverStatus {
 	return status
 }
 
-// addCount adds a number from a server to a count that may be unknown so far.
+// addCount adds n to *count. It treats an unknown count and a negative n as 0, and caps the sum at 2^50.
 func addCount(count *int64, n int64) {
 	const limit = 1 << 50
 	*count = min(max(*count, 0)+min(max(n, 0), limit), limit)
 }
 
-// safeFill returns the share of L1 that survives an eviction.
+// safeFill returns the share of L1, from 0 to 1, that is still filled right after the server evicts. Chunks loaded
+// up to this level do not displace each other.
 func (s *serverStatus) safeFill() float64 { return s.watermark * (1 - s.evictionRatio) }
 
-// awaitsPeer reports whether the server uses P2P and has not attached a peer yet. An empty ID stands
-// for any peer.
+// awaitsPeer reports whether the server has P2P enabled but does not list the server id as a peer yet. If id is
+// empty, it reports whether the server has P2P enabled and no peers at all.
 func (s *serverStatus) awaitsPeer(id string) bool {
 	if id == "" {
 		return s.p2pEnabled && len(s.peers) == 0

@@ -32,6 +32,7 @@ func Registered(d *directory.Directory, id string) (directory.Server, error) {
 	return findRegistered(d, id)
 }
 
+// findRegistered returns the registration of the server with the given ID, or an *UnknownServerError.
 func findRegistered(servers serverFinder, id string) (directory.Server, error) {
 	server, registered := servers.Server(id)
 	if !registered {
@@ -40,7 +41,8 @@ func findRegistered(servers serverFinder, id string) (directory.Server, error) {
 	return server, nil
 }
 
-// Receiving returns a server that may be sent new chunks, or an *UnknownServerError or *DrainingError.
+// Receiving returns the registration of a server that is allowed to receive new chunks. It returns an
+// *UnknownServerError if the server is not registered, and a *DrainingError if the server is draining or drained.
 func Receiving(d *directory.Directory, id string) (directory.Server, error) {
 	server, err := Registered(d, id)
 	if err == nil && d.Draining(id) {
@@ -62,17 +64,24 @@ func NewEventID(kind registry.CommandKind) string {
 	return strings.ToUpper(string(kind[:1])) + string(kind[1:]) + "-" + uuid.NewString()
 }
 
-// Request describes a command.
+// Request holds the parameters of a command: one delete or prefetch of a prompt on one MP server.
 type Request struct {
-	EventID string               // operation ID, which is also the idempotency key
-	Kind    registry.CommandKind // delete or prefetch
-	Server  string
-	Prompt  Prompt
-	Tier    string // delete only: "l1", "l2" or "all"
-	Force   bool   // delete only: also delete pinned and locked keys
+	// EventID is the operation ID, which is also the idempotency key.
+	EventID string
+	// Kind is registry.CommandDelete or registry.CommandPrefetch.
+	Kind registry.CommandKind
+	// Server is the ID of the MP server that executes the command.
+	Server string
+	// Prompt is the prompt whose chunks are deleted or prefetched.
+	Prompt Prompt
+	// Tier is the tier to delete from: "l1", "l2" or "all". A prefetch ignores it.
+	Tier string
+	// Force makes a delete include pinned and locked keys. A prefetch ignores it.
+	Force bool
 }
 
-// operation returns the command as the log records it.
+// operation converts the request to the description from which lifecycle.Runner creates the operation record in the
+// log. The description includes a fingerprint of the parameters, but not the token IDs.
 func (r *Request) operation() lifecycle.Job {
 	return lifecycle.Job{
 		ID:          r.EventID,
@@ -83,14 +92,16 @@ func (r *Request) operation() lifecycle.Job {
 	}
 }
 
-// fingerprint hashes an operation's parameters. It reveals that an ID is reused for a different request.
+// fingerprint returns a 128-bit hash of an operation's parameters. Comparing fingerprints distinguishes a retry from
+// a different request that reuses the operation ID.
 func fingerprint(parameters ...any) [16]byte {
 	sum := sha256.Sum256(asJSON(parameters))
 	return [16]byte(sum[:16])
 }
 
-// Recorded returns the outcome of a finished command from this replica's own state. The result is the
-// value that Commander.Delete or Commander.Prefetch returned.
+// Recorded looks up the outcome of a finished command in this replica's registry, without contacting the leader.
+// known is false if the registry has no outcome for the request. Answer must be the command's result type: Removed
+// for Commander.Delete, or Submitted for Commander.Prefetch.
 func Recorded[Answer any](reg *registry.Registry, r Request) (result Answer, known bool, err error) {
 	operation, known, err := lifecycle.Recorded(reg, r.operation())
 	if !known || err != nil {
@@ -121,8 +132,9 @@ func (c *Commander) Prefetch(ctx context.Context, r Request) (Submitted, error) 
 	return runCommand(ctx, c, r, "prefetch submit to", send)
 }
 
-// runCommand records a command as an operation and executes it with send, which returns the result and
-// the number of affected keys or chunks. An error message starts with action, in LMCache's wording.
+// runCommand records a command as an operation in the log, executes it at most once by calling send, and returns the
+// recorded result. A retry with the same event ID returns that result without sending again. send returns the result
+// and the number of affected keys or chunks. action starts the error message, in LMCache's wording.
 func runCommand[Result any](ctx context.Context, c *Commander, r Request, action string,
 	send func(context.Context, directory.Server) (Result, int64, error)) (Result, error) {
 	findServer := Registered
@@ -152,14 +164,16 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 	return decodeCommandResult[Result](operation)
 }
 
-// commandOutcome returns the final record of a command. On success, its detail is the JSON result.
+// commandOutcome builds the final operation record of a command on one server. If err is nil, the record's detail is
+// the JSON in result; a result that is too long to store makes the operation partial. Otherwise the detail is an
+// error message that starts with action. affected is the number of keys or chunks that the command changed.
 func commandOutcome(serverID, action string, result []byte, affected int64, err error) registry.EventFinish {
 	finish := registry.EventFinish{State: registry.EventDone, NumTokens: affected, Detail: string(result)}
 	outcome := registry.WorkerOutcome{WorkerRef: registry.WorkerRef{Instance: serverID}, NumTokens: affected}
 	prefix := action + " " + Quote(serverID) + " failed"
 	switch {
 	case err != nil:
-		finish.State, finish.Cause = stateOf(err, affected)
+		finish.State, finish.Cause = failureStateAndCause(err, affected)
 		finish.Detail = fmt.Sprintf("%s: %v", prefix, err)
 		outcome.Error = err.Error()
 	case len(result) > fsm.MaxText:
@@ -180,9 +194,10 @@ var causeCodes = map[Failure]string{
 	BadAnswer:   "bad_answer",
 }
 
-// stateOf returns the final state and the cause code of an operation that failed with err, after it had
-// affected the given number of keys.
-func stateOf(err error, affected int64) (registry.EventState, string) {
+// failureStateAndCause returns the final state and the cause code of an operation that failed with err after
+// changing affected keys. The state is partial if keys were changed or err is not an *Error, timed out if no
+// response arrived, and failed otherwise.
+func failureStateAndCause(err error, affected int64) (registry.EventState, string) {
 	requestErr, isRequestErr := errors.AsType[*Error](err)
 	switch {
 	case !isRequestErr: // The requests succeeded, but a follow-up entry was not committed.
@@ -195,9 +210,10 @@ func stateOf(err error, affected int64) (registry.EventState, string) {
 	return registry.EventFailed, causeCodes[requestErr.Failure]
 }
 
-// propose commits an entry, and waits at most logWait.
+// propose appends an entry to the Raft log and waits up to commitTimeout for it to be applied. It does not retry,
+// and it discards the entry's result.
 func (c *Commander) propose(ctx context.Context, entry []byte) error {
-	ctx, cancel := context.WithTimeout(ctx, logWait)
+	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
 	_, err := c.opts.Log.Propose(ctx, entry)
 	return err

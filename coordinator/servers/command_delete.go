@@ -11,9 +11,12 @@ import (
 
 // Removed is the result of a delete command.
 type Removed struct {
-	Chunks  int64 `json:"requested"` // chunks in the prompt
-	Deleted int64 `json:"affected"`  // keys that were deleted
-	Skipped int64 `json:"skipped"`   // keys that are pinned or locked
+	// Chunks is the number of chunks in the prompt.
+	Chunks int64 `json:"requested"`
+	// Deleted is the number of keys that were deleted.
+	Deleted int64 `json:"affected"`
+	// Skipped is the number of keys that were kept because they are pinned or locked.
+	Skipped int64 `json:"skipped"`
 }
 
 // Delete deletes keys of the request's prompt on its server. chunks is the prompt's number of chunks, and
@@ -31,7 +34,10 @@ func (c *Commander) Delete(ctx context.Context, r Request, keys []chunks.Key, ch
 	return runCommand(ctx, c, r, "delete to", send)
 }
 
-// executeDelete sends the requests of a delete command, and then updates the directory and the pins.
+// executeDelete deletes keys on the command's server, with separate requests for each L2 adapter, and returns the
+// totals. A copy in a shared pool is first deleted through the server that stored it. Afterwards it removes from the
+// directory the copies whose deletion no server will report. A forced delete that includes L2 also releases the
+// keys' pins.
 func (c *Commander) executeDelete(ctx context.Context, r Request, server directory.Server,
 	keys []chunks.Key) (Deleted, error) {
 	pinRevision := c.opts.Directory.PinRevision() // A forced delete leaves later pins alone.
@@ -108,12 +114,16 @@ func (c *Commander) executeDelete(ctx context.Context, r Request, server directo
 
 // l2Copies groups the L2 copies that a delete command affects.
 type l2Copies struct {
-	byBackend     map[string][]chunks.Key        // backend -> keys in that adapter of the command's server
-	byOtherWriter map[serverAdapter][]chunks.Key // another server -> keys that it stored in a shared pool
-	unreported    map[chunks.Holder][]chunks.Key // pool -> keys whose deletion no server will report
+	// byBackend holds the keys in each L2 adapter of the command's server, by backend name.
+	byBackend map[string][]chunks.Key
+	// byOtherWriter holds the keys that other servers stored in a shared pool, by that server and adapter.
+	byOtherWriter map[serverAdapter][]chunks.Key
+	// unreported holds, by pool, the keys for whose deletion no server will send a cache event.
+	unreported map[chunks.Holder][]chunks.Key
 }
 
-// findL2Copies returns the copies of keys in the pools that a server mounts.
+// findL2Copies looks up the L2 copies of keys in the pools that the server serverID mounts. It groups them by
+// adapter, by the other server that stored them, and by whether their deletion will go unreported.
 func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2Copies {
 	copies := l2Copies{
 		byBackend:     map[string][]chunks.Key{},
@@ -127,13 +137,13 @@ func findL2Copies(d *directory.Directory, serverID string, keys []chunks.Key) l2
 		}
 		for _, placement := range entry.Placements {
 			pool := directory.PoolOf(&placement.Holder)
-			if _, mounts := d.Mounts(serverID, pool); placement.Tier != chunks.L2 || !mounts {
+			if _, mounts := d.MountingServer(serverID, pool); placement.Tier != chunks.L2 || !mounts {
 				continue
 			}
 			copies.byBackend[placement.Backend] = append(copies.byBackend[placement.Backend], key)
 
 			deleter := serverID
-			if _, mounts := d.Mounts(placement.Instance, pool); mounts && placement.Instance != serverID {
+			if _, mounts := d.MountingServer(placement.Instance, pool); mounts && placement.Instance != serverID {
 				deleter = placement.Instance
 				writer := serverAdapter{server: deleter, backend: placement.Backend}
 				copies.byOtherWriter[writer] = append(copies.byOtherWriter[writer], key)

@@ -303,7 +303,7 @@ func TestOptions_Fewest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFleet(t, Eviction{}, "a")
 		defer f.lead()()
-		id, err := f.Copy(t.Context(), "a", directory.Copying{Drain: true})
+		id, err := f.Copy(t.Context(), "a", directory.CopyMark{Drain: true})
 		time.Sleep(time.Minute)
 		ev, _ := f.state.Operation(id)
 		if now := f.Copied(t.Context(), &ev); err != nil || ev.State != registry.EventFailed || now.Error == "" {

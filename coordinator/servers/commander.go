@@ -15,55 +15,78 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// Options are the dependencies and limits of a Commander. The first five are required.
+// Options holds the dependencies and settings of a Commander. Log, Registry, Directory and Client are required. The
+// other fields have defaults.
 type Options struct {
-	Log       lifecycle.Log // *cluster.Node
-	Registry  func() *registry.Registry
+	// Log is the Raft log to which the Commander proposes entries. In production it is a *cluster.Node.
+	Log lifecycle.Log
+	// Registry returns this replica's current registry, which holds the records of operations.
+	Registry func() *registry.Registry
+	// Directory is this replica's copy of the replicated servers, chunk index, quotas, pins and jobs.
 	Directory *directory.Directory
-	Client    *Client
-	Eviction  Eviction
+	// Client sends the HTTP requests to MP servers.
+	Client *Client
+	// Eviction configures the enforcement of tenants' L2 quotas. The zero value disables eviction.
+	Eviction Eviction
 
-	// Texts opens the token IDs of the known chunks. The default is the directory's prefix store.
-	Texts func() (Texts, error)
-	// Leader is asked for the progress of jobs below format level 4. Without it, only their results are known.
+	// Texts returns the TokenReader from which drains and warm-ups get the token IDs for their prefetch requests.
+	// The default reads the directory's prefix store.
+	Texts func() (TokenReader, error)
+	// Leader lets a follower request the progress of a running job from the leader. Followers need this below format
+	// level 4, where progress is not replicated. If Leader is nil, only final results are reported there.
 	Leader leaderrpc.Leader
-	// Deadline limits one request to a server. The default is DefaultDeadline.
+	// Deadline is the timeout of one request to an MP server. The default is DefaultDeadline.
 	Deadline time.Duration
-	Logger   hclog.Logger
-	// Now is the clock of operations and evictions.
+	// Logger receives the Commander's log messages. The default discards them.
+	Logger hclog.Logger
+	// Now returns the current time for operation records, eviction and the detection of process pauses. The default
+	// is time.Now.
 	Now func() time.Time
 }
 
 // Limits of commands.
 const (
-	logWait   = 10 * time.Second // longest wait for an entry to be committed
-	maxOpen   = 1024             // commands in flight
-	maxTokens = 16 << 20         // tokens and keys in the commands in flight
+	// commitTimeout is the longest wait for one proposed Raft log entry to be committed.
+	commitTimeout = 10 * time.Second
+	// maxCommandsInFlight is the maximum number of commands that the leader runs at the same time.
+	maxCommandsInFlight = 1024
+	// maxTokensInFlight is the maximum total size of the running commands, counted in prompt tokens and evicted
+	// keys.
+	maxTokensInFlight = 16 << 20
 )
 
-// Commander runs commands, jobs and eviction against MP servers while this replica leads.
+// Commander performs all changes to the caches of MP servers while this replica is the Raft leader. It runs commands
+// (single deletes and prefetches), jobs (moves, drains and warm-ups) and quota eviction.
 type Commander struct {
-	// Looks counts the passes in which eviction compared tenants with their quotas.
+	// Looks holds the statistics of the eviction loop, for metrics. The loop records one pass each time it has
+	// compared the tenants' L2 usage with their quotas.
 	Looks loopstats.Loop
 
-	opts     Options
-	gate     *gate // sends every delete
-	cleaner  *prefetchCleaner
+	// opts holds the options with their defaults filled in.
+	opts Options
+	// gate sends every delete request, after confirming that this replica is still the leader.
+	gate *gate
+	// cleaner polls abandoned prefetches, so that MP servers discard their records.
+	cleaner *prefetchCleaner
+	// commands runs deletes, prefetches and eviction rounds, and records each as an operation in the log.
 	commands *lifecycle.Runner
-	jobs     *jobReconciler
-	level3   *level3Jobs
-	// evicted counts the copies that servers were asked to delete because of quotas.
+	// jobs runs the replicated moves, drains and warm-ups (format level 4 and later).
+	jobs *jobReconciler
+	// level3 runs moves, drains and warm-ups while the cluster is below format level 4.
+	level3 *level3Jobs
+	// evicted counts the L2 copies in eviction requests that succeeded (confirmed) and that failed (failed).
 	evicted struct{ confirmed, failed atomic.Int64 }
 }
 
-// NewCommander returns a commander. It works while its LeaderTasks run.
+// NewCommander returns a Commander and starts no goroutines. Commands and jobs execute only while the caller runs
+// the tasks that LeaderTasks returns.
 func NewCommander(o Options) *Commander {
 	o.Logger = cmp.Or(o.Logger, hclog.NewNullLogger())
 	if o.Now == nil {
 		o.Now = time.Now
 	}
 	if o.Texts == nil {
-		o.Texts = func() (Texts, error) { return storedTexts{o.Directory}, nil }
+		o.Texts = func() (TokenReader, error) { return prefixStoreReader{o.Directory}, nil }
 	}
 	if o.Client != nil {
 		limited := *o.Client // with the same connections
@@ -72,7 +95,7 @@ func NewCommander(o Options) *Commander {
 	}
 	commands := lifecycle.Options{
 		Log: o.Log, Registry: o.Registry, Logger: o.Logger, Now: o.Now,
-		LogWait: logWait, MaxOpen: maxOpen, MaxTokens: maxTokens,
+		LogWait: commitTimeout, MaxOpen: maxCommandsInFlight, MaxTokens: maxTokensInFlight,
 	}
 	c := &Commander{opts: o, commands: lifecycle.New(commands), Looks: loopstats.Loop{Interval: o.Eviction.Every}}
 	c.gate = newGate(o.Log, o.Directory, o.Client, o.Now)
@@ -104,13 +127,14 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 		{Name: "level 3 drains and warm-ups", Run: c.level3.copies.Lead},
 		{Name: "level 3 marks", Run: c.level3.lead},
 		{Name: "prefetch cleanup", Run: c.cleaner.lead},
-		{Name: "leases", Run: c.endLeases},
-		{Name: "shared pools", Run: c.compareShared},
+		{Name: "leases", Run: c.expireLeases},
+		{Name: "shared pools", Run: c.scheduleSharedPoolRepairs},
 	}
 }
 
-// Open returns the number of operations in flight that a leader change would interrupt. Jobs at format
-// level 4 are not among them.
-func (c *Commander) Open() int {
+// InFlightOperations returns the number of running operations that a leader change would interrupt: deletes,
+// prefetches, eviction rounds, and jobs below format level 4. Replicated jobs are not counted, because the next
+// leader resumes them.
+func (c *Commander) InFlightOperations() int {
 	return c.commands.Open() + c.level3.moves.Open() + c.level3.copies.Open()
 }

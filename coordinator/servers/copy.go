@@ -20,53 +20,73 @@ const MaxRequests = 64
 
 // Defaults of the limits of a drain or warm-up.
 const (
-	defaultMaxRequests   = 4
+	// defaultMaxRequests is the number of concurrent prefetch requests of a job whose request sets none.
+	defaultMaxRequests = 4
+	// defaultWindowSeconds is how recently a chunk must have been used to be copied, if the request sets no window.
 	defaultWindowSeconds = 3600
 )
 
 // Reasons why chunks are unsaved.
 const (
-	reasonTokensForgotten     = "tokens_forgotten"     // the prefix store lacks the token IDs of the chunk
-	reasonParentUnknown       = "parent_unknown"       // the chunk cannot be traced to the beginning of its prompt
-	reasonNoTokens            = "no_tokens"            // the server never reports token IDs
-	reasonNoOtherServer       = "no_other_server"      // no eligible server has an engine for the model
-	reasonNoRoom              = "no_room"              // the eligible servers have no room in L1
-	reasonNotLoaded           = "not_loaded"           // prefetches failed or found nothing
-	reasonPrefetchUnsupported = "prefetch_unsupported" // LMCache cannot prefetch the model
-	reasonUnconfirmed         = "unconfirmed"          // the other copy may be temporary
-	reasonNotIndexed          = "not_indexed"          // the server holds chunks whose reports were lost
-	reasonEvicted             = "evicted"              // the server deleted the chunk before it was copied
+	// reasonTokensForgotten means that the prefix store lacks the chunk's token IDs, which a prefetch needs.
+	reasonTokensForgotten = "tokens_forgotten"
+	// reasonParentUnknown means that the chunk cannot be traced to the start of its prompt, which a prefetch needs.
+	reasonParentUnknown = "parent_unknown"
+	// reasonNoTokens means that the server never reports token IDs, which a prefetch needs.
+	reasonNoTokens = "no_tokens"
+	// reasonNoOtherServer means that no eligible target has an engine for the chunk's model.
+	reasonNoOtherServer = "no_other_server"
+	// reasonNoRoom means that the eligible targets have no room in L1.
+	reasonNoRoom = "no_room"
+	// reasonNotLoaded means that the prefetches of the chunk failed or found nothing.
+	reasonNotLoaded = "not_loaded"
+	// reasonPrefetchUnsupported means that LMCache cannot prefetch the chunk's model.
+	reasonPrefetchUnsupported = "prefetch_unsupported"
+	// reasonUnconfirmed means that another server has a copy, but the copy may be temporary or keeps disappearing.
+	reasonUnconfirmed = "unconfirmed"
+	// reasonNotIndexed means that the drained server holds chunks that the directory lacks after lost cache events.
+	reasonNotIndexed = "not_indexed"
+	// reasonEvicted means that the drained server deleted the chunk before it was copied.
+	reasonEvicted = "evicted"
 )
 
 // ErrMinSavedUnsupported is returned for a drain with a minimum saved fraction while the cluster is
 // below format level 4. A replica of an earlier release would ignore the minimum.
 var ErrMinSavedUnsupported = errors.New("min_saved needs format level 4: finish the upgrade of all replicas")
 
-// Copied is the progress of a drain or warm-up.
+// Copied is the progress or the final result of a drain or warm-up, as the REST API returns it.
 type Copied struct {
-	Copied  int64     `json:"copied_bytes"` // loaded and reported by targets; never decreases
-	Left    int64     `json:"left_bytes"`   // neither copied nor given up
-	Unsaved []Unsaved `json:"unsaved"`      // given up, by reason
-	// SavedFraction is, of the bytes that only the drained server held, the share that is confirmed
-	// elsewhere. It is nil for a warm-up, and for a drain that an earlier release ran.
+	// Copied is the number of bytes that targets have loaded and reported. It never decreases.
+	Copied int64 `json:"copied_bytes"`
+	// Left is the number of bytes that the job still intends to copy.
+	Left int64 `json:"left_bytes"`
+	// Unsaved lists the chunks that the job has skipped, with one total per reason.
+	Unsaved []Unsaved `json:"unsaved"`
+	// SavedFraction is the number of bytes with a confirmed copy elsewhere, divided by the bytes that only the
+	// drained server held. It is nil for a warm-up, and for a drain that an earlier release ran.
 	SavedFraction *float64 `json:"saved_fraction,omitempty"`
 	// IndexIncomplete is true if events of the drained server were lost, so it may hold more.
 	IndexIncomplete bool `json:"index_incomplete,omitempty"`
-	// FailureReason is a stable code, and Error the explanation, of why the job failed.
+	// FailureReason is a stable code for why the job failed, such as "below_min_saved". It is empty otherwise.
 	FailureReason string `json:"failure_reason,omitempty"`
-	Error         string `json:"error,omitempty"`
+	// Error is the explanation of the failure for operators.
+	Error string `json:"error,omitempty"`
 }
 
-// Unsaved is the amount that a drain or warm-up has given up for one reason.
+// Unsaved is the total of the chunks that a drain or warm-up could not copy for one reason.
 type Unsaved struct {
+	// Reason is a stable code, such as "no_room" or "tokens_forgotten".
 	Reason string `json:"reason"`
-	Keys   int64  `json:"keys"`
-	Bytes  int64  `json:"bytes"`
+	// Keys is the number of keys that were not copied.
+	Keys int64 `json:"keys"`
+	// Bytes is the total size of those keys.
+	Bytes int64 `json:"bytes"`
 }
 
 // DrainingError is returned when a request would copy chunks to a server that is drained.
 type DrainingError struct{ ID string }
 
+// Error returns a message that names the drained server.
 func (e *DrainingError) Error() string {
 	return "MP server " + Quote(e.ID) + " is drained and accepts no copies"
 }
@@ -74,18 +94,27 @@ func (e *DrainingError) Error() string {
 // CopyRequest starts a drain or warm-up, or changes the limits of the one that is running. A limit
 // that is nil or 0 keeps its current value, or gets its default.
 type CopyRequest struct {
-	EventID string               // generated if empty
-	Kind    registry.CommandKind // CommandDrain or CommandWarm
-	Server  string
+	// EventID is the job's ID and idempotency key. StartCopy generates one if it is empty.
+	EventID string
+	// Kind is registry.CommandDrain or registry.CommandWarm.
+	Kind registry.CommandKind
+	// Server is the ID of the server to drain or warm.
+	Server string
 
-	BytesPerSecond *int64   // default: 0, which is unlimited
-	MaxRequests    int64    // default: 4
-	WindowSeconds  int64    // default: 3600
-	MinSaved       *float64 // only for a drain; default: 0
+	// BytesPerSecond limits the job's total transfer rate. A pointer to 0 removes the limit, which is the default.
+	BytesPerSecond *int64
+	// MaxRequests limits the prefetch requests that the job has in flight. The default is 4.
+	MaxRequests int64
+	// WindowSeconds selects the chunks to copy: those used within this many seconds. The default is 3600.
+	WindowSeconds int64
+	// MinSaved is the saved fraction, from 0 to 1, below which a drain fails. The default is 0. Warm-ups ignore it.
+	MinSaved *float64
 }
 
-// applyTo returns limits with those of the request.
-func (r *CopyRequest) applyTo(limits directory.CopySpec) directory.CopySpec {
+// mergeLimits returns a copy of limits in which every limit that the request sets replaces the existing value.
+// MaxRequests and WindowSeconds get their defaults if neither the request nor limits sets them. MinSaved is
+// converted to parts per million, rounded up.
+func (r *CopyRequest) mergeLimits(limits directory.CopySpec) directory.CopySpec {
 	if r.BytesPerSecond != nil {
 		limits.BytesPerSecond = *r.BytesPerSecond
 	}
@@ -103,10 +132,10 @@ func (r *CopyRequest) applyTo(limits directory.CopySpec) directory.CopySpec {
 // Errors: *UnknownServerError, *DrainingError, ErrMinSavedUnsupported, lifecycle.ErrBusy, and those of
 // the log.
 func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID string, err error) {
-	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+	if err := c.level3.markLock.Acquire(ctx, 1); err != nil {
 		return "", err
 	}
-	defer c.level3.changingMarks.Release(1)
+	defer c.level3.markLock.Release(1)
 	d := c.opts.Directory
 	_, isJob := d.Job(r.EventID)
 	if _, isEvent := c.opts.Registry().Event(r.EventID); isJob || isEvent {
@@ -126,7 +155,7 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 	}
 	running, found := d.MarkingJob(r.Server)
 	if found && running.Running() && running.Kind == r.Kind && running.Server.RegistrationID == process.RegistrationID {
-		limits := r.applyTo(running.Copy)
+		limits := r.mergeLimits(running.Copy)
 		if limits == running.Copy {
 			return running.ID, nil
 		}
@@ -141,7 +170,7 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 		Kind:    r.Kind,
 		Created: nowMicros(),
 		Server:  process,
-		Copy:    r.applyTo(directory.CopySpec{}),
+		Copy:    r.mergeLimits(directory.CopySpec{}),
 	})
 	if err != nil {
 		return "", err
@@ -149,11 +178,12 @@ func (c *Commander) StartCopy(ctx context.Context, r CopyRequest) (eventID strin
 	return r.EventID, nil
 }
 
-// Copy is StartCopy for the request in x. A negative x.Bytes keeps the current rate limit.
-func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying) (eventID string, err error) {
+// Copy starts a drain of a server if x.Drain is true, and otherwise a warm-up. It converts x to a CopyRequest and
+// calls StartCopy. x.Bytes is the rate limit in bytes per second; a negative value keeps the current limit.
+func (c *Commander) Copy(ctx context.Context, server string, x directory.CopyMark) (eventID string, err error) {
 	request := CopyRequest{
 		EventID:       x.Event,
-		Kind:          kindOf(x),
+		Kind:          jobKindFromMark(x),
 		Server:        server,
 		MaxRequests:   x.Requests,
 		WindowSeconds: x.Window,
@@ -164,22 +194,23 @@ func (c *Commander) Copy(ctx context.Context, server string, x directory.Copying
 	return c.StartCopy(ctx, request)
 }
 
-func kindOf(mark directory.Copying) registry.CommandKind {
+// jobKindFromMark returns CommandDrain if a server's copy mark describes a drain, and CommandWarm otherwise.
+func jobKindFromMark(mark directory.CopyMark) registry.CommandKind {
 	if mark.Drain {
 		return registry.CommandDrain
 	}
 	return registry.CommandWarm
 }
 
-// StopCopying cancels a server's drain, or else its warm-up. A drained server returns to normal
-// service. It is idempotent.
+// StopCopying cancels a server's drain if drain is true, and its warm-up if drain is false. Cancelling a drain, even
+// a finished one, returns the server to normal service. It succeeds if there is no such job.
 //
 // Errors: *UnknownServerError, and those of the log.
 func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) error {
-	if err := c.level3.changingMarks.Acquire(ctx, 1); err != nil {
+	if err := c.level3.markLock.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer c.level3.changingMarks.Release(1)
+	defer c.level3.markLock.Release(1)
 	if err := c.level3.stopCopy(ctx, server, drain); err != nil {
 		return err
 	}
@@ -191,7 +222,8 @@ func (c *Commander) StopCopying(ctx context.Context, server string, drain bool) 
 	return err
 }
 
-// Copied returns the progress or the result of a drain or warm-up.
+// Copied returns the progress of a running drain or warm-up, or the result of a finished one, given the job's
+// operation record. Below format level 4, it requests the progress from the leader. Unsaved is never nil.
 func (c *Commander) Copied(ctx context.Context, event *registry.Event) (copied Copied) {
 	if event.State.Final() && json.Unmarshal([]byte(event.Detail), &copied) != nil {
 		copied.Error = event.Detail // The job never started, or its leader was lost below format level 4.

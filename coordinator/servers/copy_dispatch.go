@@ -16,15 +16,17 @@ import (
 const (
 	// maxPassDuration is how long a pass starts new loads. The next pass sees how the fleet has changed.
 	maxPassDuration = 5 * time.Minute
-	// maxUnreported limits the finished loads that wait for the targets' reports.
+	// maxUnreported is the maximum number of finished loads that wait for their targets' store events. No new load
+	// starts while this many are waiting.
 	maxUnreported = 1024
-	// maxStagingTimeouts is how many staging requests in a row may time out before a drain gives up the
-	// chunks that are only in its server's L2.
+	// maxStagingTimeouts is how many consecutive staging requests may time out before a drain skips the chunks that
+	// are only in the drained server's L2. A staging request loads such chunks into that server's L1.
 	maxStagingTimeouts = 2
 )
 
-// loadQueue loads the queued prefixes and waits for the targets' reports. Prefixes that are deferred or
-// left over are found again by the next pass.
+// loadQueue executes one pass. It loads the queued prefixes concurrently, waits for the targets' store events, and
+// stores the progress periodically and at the end. Prefixes that are deferred, or still queued after
+// maxPassDuration, are left to the next pass. It returns an error if the job must stop.
 func (c *copier) loadQueue(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -65,7 +67,7 @@ func (c *copier) loadQueue(ctx context.Context) error {
 			c.checkReports()
 			c.startIndexRepairs(loadCtx, &running)
 			if err := c.refresh(ctx); err != nil {
-				c.summarize()
+				c.updateProgress()
 				return err
 			}
 			if c.progressDue() {
@@ -77,15 +79,16 @@ func (c *copier) loadQueue(ctx context.Context) error {
 	}
 }
 
-// nextLoad takes prefixes from the queue until one has a target, and returns its load. It returns nil
-// if no load can start now.
+// nextLoad removes prefixes from the queue until one can be loaded, records that load as started and returns it.
+// Prefixes that cannot be loaded are deferred or skipped. It returns nil if the queue is empty, a concurrency limit
+// is reached, or a warm-up's server has no room. In the last case, once no load is running, it clears the queue.
 func (c *copier) nextLoad() *load {
 	maxInFlight := min(max(c.job.Copy.MaxRequests, 1), MaxRequests)
 	for len(c.queue) > 0 && c.inFlight.Load() < maxInFlight && len(c.unreported) < maxUnreported {
 		l := &load{prefix: c.queue[0]}
 		reason := c.prepare(l)
 		if reason == reasonNoRoom && !c.isDrain && c.inFlight.Load() > 0 {
-			return nil // A load that fails makes room.
+			return nil // Keep the prefix queued: a running load that fails releases its reserved L1 bytes.
 		}
 		c.queue = c.queue[1:]
 		switch {
@@ -104,8 +107,9 @@ func (c *copier) nextLoad() *load {
 	return nil
 }
 
-// prepare finds the chunks, the target and the token IDs of a load. If the load cannot start, it returns
-// the reason.
+// prepare fills in a load's chunk hashes, target, token IDs and source, and decides whether the load needs staging.
+// It returns "" if the load can start, reasonDeferred if a later pass should retry, and otherwise the reason for
+// skipping the prefix.
 func (c *copier) prepare(l *load) (reason string) {
 	// Since the scan, the drained server may have evicted chunks to its own L2.
 	leftL1 := func(w *wantedChunk) bool {
@@ -120,7 +124,7 @@ func (c *copier) prepare(l *load) (reason string) {
 		return reasonPrefetchUnsupported
 	case l.needsStaging && c.stagingTimeouts >= maxStagingTimeouts:
 		return reasonNotLoaded
-	case c.loadsOf[l.last] >= maxLoadsPerPrefix:
+	case c.successfulLoads[l.last] >= maxLoadsPerPrefix:
 		return reasonUnconfirmed
 	}
 	var known bool
@@ -150,7 +154,9 @@ func (c *copier) sourceHoldsPrefix(l *load) bool {
 	return false
 }
 
-// start records that a load is beginning.
+// start does the bookkeeping for a load that is about to run, and sends no request. It reserves the load's bytes on
+// the target, assigns the chunks to the target, records which wanted chunks the target lacks, and registers the
+// chunks for staging if needed.
 func (c *copier) start(l *load) {
 	c.startedLoads++
 	l.target.assignedBytes += l.transferBytes
@@ -168,7 +174,9 @@ func (c *copier) start(l *load) {
 	}
 }
 
-// handleFinished handles a load whose goroutine has ended.
+// handleFinished processes the result of a load whose goroutine has ended. A failed load goes to handleLoadFailure.
+// For a successful load, it starts observing the target's copy of each wanted chunk, and adds the load to
+// c.unreported to wait for the target's store events.
 func (c *copier) handleFinished(l *load) {
 	l.tokens = nil
 	if l.modelProbed {
@@ -179,7 +187,7 @@ func (c *copier) handleFinished(l *load) {
 		return
 	}
 	c.prefetchable[l.last.Model] = true
-	c.loadsOf[l.last]++
+	c.successfulLoads[l.last]++
 	delete(c.stalled, l.target.ID)
 	if l.needsStaging {
 		c.stagingTimeouts = 0
@@ -198,7 +206,9 @@ func (c *copier) handleFinished(l *load) {
 	c.unreported = append(c.unreported, l)
 }
 
-// checkReports settles the finished loads that their targets have reported, or should have by now.
+// checkReports removes from c.unreported each load whose outcome is now known, and cancels its index repair. A load
+// succeeds when the directory lists all its wanted chunks in the target's L1. It fails if that takes longer than
+// eventReportTimeout. If the target has deleted one of the chunks, the next pass retries the prefix.
 func (c *copier) checkReports() {
 	c.applyDeletes()
 	c.unreported = slices.DeleteFunc(c.unreported, func(l *load) bool {
@@ -208,7 +218,7 @@ func (c *copier) checkReports() {
 			l.target.assignedBytes -= l.transferBytes
 		case !slices.ContainsFunc(l.wanted, func(w *wantedChunk) bool { return !c.inL1At(l.target.ID, w) }):
 			c.handleReported(l)
-		case time.Since(l.finishedAt) > reportedWithin:
+		case time.Since(l.finishedAt) > eventReportTimeout:
 			for _, w := range l.wanted {
 				w.dropCopy()
 			}
@@ -225,8 +235,9 @@ func (c *copier) checkReports() {
 	})
 }
 
-// startIndexRepairs starts an index repair for each finished load whose store events are overdue. A repair ends when
-// checkReports settles its load, or when ctx ends.
+// startIndexRepairs starts repairIndex, in a goroutine of running, for each finished load whose store events have
+// not arrived within indexRepairDelay. At most maxIndexRepairs run at a time, and none below format level 4. A
+// repair is cancelled when checkReports removes its load, or when ctx ends.
 func (c *copier) startIndexRepairs(ctx context.Context, running *sync.WaitGroup) {
 	if !c.directory.KnowsLevel4() {
 		return
@@ -250,7 +261,8 @@ func (c *copier) startIndexRepairs(ctx context.Context, running *sync.WaitGroup)
 	}
 }
 
-// handleReported handles a load whose chunks are all in the directory.
+// handleReported records the success of a load whose wanted chunks the directory now lists on the target. It clears
+// the target's failure history for the model and adds the chunks to the job's copied bytes.
 func (c *copier) handleReported(l *load) {
 	delete(c.consecutiveFailures, l.target.engine(l.last.engineKind))
 	delete(c.noEngineUntil, l.target.engine(l.last.engineKind))
@@ -262,9 +274,10 @@ func (c *copier) handleReported(l *load) {
 	}
 }
 
-// handleLoadFailure handles a load that failed or was not reported in time. The prefix is retried once,
-// on another target if possible, and skipped after its second failure. Failures that say nothing about
-// the prefix do not count.
+// handleLoadFailure handles a load that failed or whose store events did not arrive in time. It releases the bytes
+// reserved on the target and puts the prefix back at the front of the queue. A prefix is skipped instead after its
+// second counted failure. Timeouts, connection errors, a missing engine, missing P2P peers and a target that has
+// left do not count against the prefix.
 func (c *copier) handleLoadFailure(l *load) {
 	target := l.target
 	engine := target.engine(l.last.engineKind)
@@ -276,7 +289,7 @@ func (c *copier) handleLoadFailure(l *load) {
 	case l.modelUnsupported:
 	case errors.Is(l.err, errStagingTimeout):
 		c.stagingTimeouts++
-	case Refuses(l.err, noLayout):
+	case Refuses(l.err, noLayoutMessage):
 		c.noEngineUntil[engine] = time.Now().Add(engineRetryInterval)
 	case errors.Is(l.err, errPrefetchTimeout):
 		c.handleTimeout(l)
@@ -299,8 +312,9 @@ func (c *copier) handleLoadFailure(l *load) {
 	c.queue = slices.Insert(c.queue, 0, l.prefix)
 }
 
-// countTargetFailure counts a failed load against its target. The target is paused for the rest of the
-// pass after an HTTP error, or after several empty loads.
+// countTargetFailure counts a failed load against the target's engine for the model. The target receives no more
+// prefixes of that model in this pass if httpError is true, or after every failuresBeforePause consecutive failures.
+// httpError is true if the request failed or the target left, and false if the load merely had no result.
 func (c *copier) countTargetFailure(l *load, httpError bool) {
 	if l.target.paused[l.last.Model] {
 		return // Loads that were in flight together count once.
@@ -310,8 +324,10 @@ func (c *copier) countTargetFailure(l *load, httpError bool) {
 	l.target.paused[l.last.Model] = httpError || c.consecutiveFailures[engine]%failuresBeforePause == 0
 }
 
-// handleTimeout makes a target whose prefetch has timed out the last choice. If the job has waited long
-// for the target because there was no other one, the second timeout gives the target up.
+// handleTimeout records that a load's prefetch timed out, so that chooseTarget prefers other targets. If the load
+// had no alternative target, and therefore had the long timeout, the target is also paused for the model in this
+// pass and charged half of failuresBeforeGivingUp. Two such timeouts in a row exclude the target for that model for
+// the rest of the job.
 func (c *copier) handleTimeout(l *load) {
 	if !c.stalled[l.target.ID] {
 		c.logger.Warn("prefetch timed out on an MP server; preferring other servers as copy targets",
@@ -324,8 +340,10 @@ func (c *copier) handleTimeout(l *load) {
 	}
 }
 
-// notLoadedReason returns why a prefix is given up after its second failure. A model with several object
-// groups of which no prefetch has ever found anything is taken to have a sliding window.
+// notLoadedReason returns the reason to report for a prefix that is skipped after its second failure, normally
+// reasonNotLoaded. If the model has several object groups and no prefetch of it has found anything, the model is
+// assumed to use a sliding window, which LMCache cannot prefetch. The method then records the model as not
+// prefetchable and returns reasonPrefetchUnsupported.
 func (c *copier) notLoadedReason(l *load) string {
 	_, worked := c.prefetchable[l.last.Model]
 	hasGroups := len(c.directory.Chunks().GroupsOf(l.wanted[0].Family)) > 0

@@ -9,31 +9,38 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
-// rateLimiter limits the bytes per second of all loads of a job. A request of any size passes as soon as
-// the previous one is paid for, so that even a short term makes progress at a low rate.
+// rateLimiter limits the combined transfer rate of all loads of a job. A request of any size may start once the
+// previous request's size divided by the rate has elapsed. The first request never waits, so a job with a low rate
+// makes progress even if leaders change often.
 //
 // Concurrency: all methods may be called from any goroutine.
 type rateLimiter struct {
-	bytesPerSecond atomic.Int64 // 0 means unlimited
+	// bytesPerSecond is the rate limit, or 0 for no limit. It may change at any time.
+	bytesPerSecond atomic.Int64
 
-	mu        sync.Mutex
-	lastAt    time.Time // when the previous request passed
-	lastBytes int64     // size of the previous request
+	// mu guards lastAt and lastBytes.
+	mu sync.Mutex
+	// lastAt is the time at which the previous request was admitted.
+	lastAt time.Time
+	// lastBytes is the size of the previous request.
+	lastBytes int64
 }
 
-// wait blocks until a request may pass, or ctx ends.
+// wait blocks until the rate limit admits a request of the given size, or until ctx ends, and returns ctx.Err(). A
+// request of 0 bytes never waits.
 func (l *rateLimiter) wait(ctx context.Context, bytes int64) error {
 	for bytes > 0 && ctx.Err() == nil {
 		delay := l.tryPass(bytes)
 		if delay <= 0 {
 			break
 		}
-		backoff.For(ctx, min(delay, jobPollInterval)) // The limit may change meanwhile.
+		backoff.Sleep(ctx, min(delay, jobPollInterval)) // The limit may change meanwhile.
 	}
 	return ctx.Err()
 }
 
-// tryPass lets a request pass, or returns how long it has to wait.
+// tryPass admits a request of the given size and returns 0 if the rate limit allows it now. Otherwise it records
+// nothing and returns the time to wait, at most one hour.
 func (l *rateLimiter) tryPass(bytes int64) (delay time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

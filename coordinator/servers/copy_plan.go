@@ -15,7 +15,8 @@ import (
 )
 
 const (
-	// maxCandidates limits the rows that one scan of the directory returns, the most used first.
+	// maxCandidates is the maximum number of chunks that one scan of the directory returns. The scan keeps the most
+	// used ones.
 	maxCandidates = 1 << 19
 	// maxLoadsPerPrefix limits how often a prefix is loaded if its copy keeps disappearing.
 	maxLoadsPerPrefix = 8
@@ -23,36 +24,39 @@ const (
 	idlePassDelay = 3 * time.Second
 )
 
-// wantedChunk is a chunk, or a block of its ranks, that a drain or warm-up has come across.
+// wantedChunk is a job's state for one chunk that a scan has selected for copying. A chunk with several object
+// groups or blocks of ranks has one wantedChunk for each.
 type wantedChunk struct {
 	chunks.Candidate
 	// firstPass and lastPass are the first and the latest pass whose scan returned the chunk.
 	firstPass, lastPass int
-	// skipReason says why the job has given the chunk up in this pass, if it has.
+	// skipReason is the reason code if the job has skipped the chunk in this pass, and otherwise empty.
 	skipReason string
 	// ignored is true for the short last chunk of a prompt, which no lookup finds.
 	ignored bool
 
-	// copy is the copy on another server that the job relies on, or nil.
+	// copy is the L1 copy on a target or peer that the job is observing for this chunk. It is nil if there is none.
 	copy *observedCopy
-	// reported is true while the directory lists that copy.
+	// reported is true while the directory lists the copy in the field copy.
 	reported bool
-	// confirmed is true if that copy was confirmed in the latest scan. Only drains set it.
+	// confirmed is true if the latest pass found that the observed copy is not temporary. Only drains set it.
 	confirmed bool
-	// unique is true once the job has seen that no target had the chunk.
+	// unique is true once the job has seen the chunk without a copy on a peer, or missing on its target. Only such
+	// chunks count as copied by the job.
 	unique bool
 	// counted is true once the chunk is included in the job's copied bytes.
 	counted bool
 }
 
-// dropCopy forgets the copy that the job has relied on.
+// dropCopy stops observing the chunk's copy, and clears the reported and confirmed flags. It deletes nothing on any
+// server.
 func (w *wantedChunk) dropCopy() {
 	w.copy = nil
 	w.reported = false
 	w.confirmed = false
 }
 
-// candidateID identifies a wantedChunk across scans.
+// candidateID identifies a wantedChunk across scans, by key family and chunk hash.
 type candidateID struct {
 	family chunks.Family
 	hash   string
@@ -66,59 +70,96 @@ type candidateID struct {
 // inFlight, staging and the job's dependencies.
 type copier struct {
 	*jobRun
+	// progress points to the progress in the working copy of the job. saveProgress stores it.
 	progress *directory.CopyProgress
-	isDrain  bool
-	// summarize updates progress from the wanted chunks.
-	summarize func()
+	// isDrain is true for a drain and false for a warm-up.
+	isDrain bool
+	// updateProgress recomputes progress from the wanted chunks. runDrain and runWarm each set their own function.
+	updateProgress func()
 
+	// limiter enforces the job's limit on bytes per second across all loads.
 	limiter  rateLimiter
 	inFlight atomic.Int64 // number of running loads
-	staging  stagingArea
-	deletes  *deleteLog
+	// staging tracks the chunks that a drain has loaded from the drained server's L2 into its L1.
+	staging stagingArea
+	// deletes records L1 delete events for the wanted chunks, which invalidate observed copies.
+	deletes *deleteLog
 
 	// State of the whole job.
-	wanted       map[candidateID]*wantedChunk
+
+	// wanted holds the chunks of the latest scan, and earlier chunks whose copies the job still observes.
+	wanted map[candidateID]*wantedChunk
+	// wantedByName indexes wanted by namespace and hash, which is how delete events identify a chunk.
 	wantedByName map[chunkName][]*wantedChunk
-	lastProgress time.Time // start of this run, or the last reported load
-	pass         int
-	evicted      l1Totals // chunks that a drained server has deleted before they had another copy
-	// newBytesBefore is the size of the new chunks in the last pass that found any. convergedAt is the first
-	// pass that found no less, or 0: from then on, engines store as fast as the job copies.
-	newBytesBefore int64
-	convergedAt    int
+	// lastProgress is when a target last reported a load, or else when this leader started the job.
+	lastProgress time.Time
+	// pass is the number of the current pass, starting at 1. It is 0 before the first scan.
+	pass int
+	// evicted totals the chunks that the drained server deleted before they had a copy elsewhere.
+	evicted l1Totals
+	// previousNewBytes is the size of the newly found chunks in the latest pass that found any.
+	previousNewBytes int64
+	// convergedInPass is the first pass that found at least as many new bytes as previousNewBytes, or 0 if there is
+	// none yet. From that pass on, engines store as fast as the job copies, so new chunks do not prolong the job.
+	convergedInPass int
 
 	// State of the current pass.
-	scanned       []*wantedChunk // the most used first
-	omittedBytes  int64          // size of the chunks beyond maxCandidates
-	targets       []*target
-	queue         []*prefix                  // prefixes that are not requested yet
-	unreported    []*load                    // finished loads that no cache event has confirmed yet
-	assignedTo    map[chunkRef]*target       // chunk -> target that is receiving it
-	usedBytes     map[int64]map[string]int64 // window in seconds -> server ID -> L1 bytes in use
-	startedLoads  int
-	activeRepairs int  // number of unreported loads that have an index repair
-	hasDeferred   bool // some prefixes must wait for a target to become ready
-	targetFull    bool // the warmed server has no room left
 
-	history
+	// scanned holds the chunks that this pass's scan returned, the most used first.
+	scanned []*wantedChunk
+	// omittedBytes is the size of the chunks that the scan left out because of maxCandidates.
+	omittedBytes int64
+	// targets are the servers that may receive chunks in this pass.
+	targets []*target
+	// queue holds the prefixes that have not been requested yet, in the order of loading.
+	queue []*prefix
+	// unreported holds the successful loads whose store events have not arrived yet, oldest first.
+	unreported []*load
+	// assignedTo maps each chunk of a load in this pass to the target that receives it.
+	assignedTo map[chunkRef]*target
+	// usedBytes caches the results of usedWithin, by window in seconds and then by server ID.
+	usedBytes map[int64]map[string]int64
+	// startedLoads is the number of loads that this pass has started.
+	startedLoads int
+	// activeRepairs is the number of loads in unreported for which an index repair was started.
+	activeRepairs int
+	// hasDeferred is true if a prefix was left to a later pass because no target was ready for it.
+	hasDeferred bool
+	// targetFull is true once a warm-up's server has no room left in L1, which ends the warm-up.
+	targetFull bool
+
+	failureHistory
 }
 
-// history is what a job remembers of its failures across passes. A prefix is identified by its last chunk.
-type history struct {
-	firstFailedOn       map[chunkRef]string // prefix -> ID of the target that failed to load it
-	failedInPass        map[chunkRef]int    // prefix -> pass of its last failure
-	loadsOf             map[chunkRef]int    // prefix -> number of successful prefetches
-	skipped             map[chunkRef]string // prefix -> reason why it was given up
-	skippedFor          string              // the targets for which skipped is valid
-	noEngineUntil       map[targetEngine]time.Time
-	consecutiveFailures map[targetEngine]int // failed loads since the last success
-	stalled             map[string]bool      // IDs of the targets whose last prefetch timed out
-	// prefetchable says, by model, whether LMCache can prefetch it. It has no entry until a load has failed.
-	prefetchable    map[string]bool
-	stagingTimeouts int // prefetches from the drained server's own L2 that timed out in a row
+// failureHistory is a job's record of failed and repeated loads, kept across passes in the leader's memory. A prefix
+// is identified by its last chunk.
+type failureHistory struct {
+	// firstFailedOn maps a prefix to the ID of the target on which its first counted failure occurred.
+	firstFailedOn map[chunkRef]string
+	// failedInPass maps a prefix to the pass of that failure. The same target retries only in a later pass.
+	failedInPass map[chunkRef]int
+	// successfulLoads counts the successful loads of each prefix, to enforce maxLoadsPerPrefix.
+	successfulLoads map[chunkRef]int
+	// skipped maps each prefix that the job no longer tries to load to the reason code.
+	skipped map[chunkRef]string
+	// skippedForTargets lists the registration IDs of the targets that were available in the latest pass. When the
+	// list changes, prefixes that were skipped for lack of a server or of room are retried.
+	skippedForTargets string
+	// noEngineUntil holds the earliest retry time for each target that had no engine for a model and world size.
+	noEngineUntil map[targetEngine]time.Time
+	// consecutiveFailures counts, per target and model, the failed loads since the last successful one.
+	consecutiveFailures map[targetEngine]int
+	// stalled holds the IDs of the targets on which a prefetch has timed out since their last successful load.
+	stalled map[string]bool
+	// prefetchable records, by model name, whether LMCache can prefetch the model. A model has no entry until a load
+	// or a test prefetch has shown the answer.
+	prefetchable map[string]bool
+	// stagingTimeouts counts the consecutive timeouts of prefetches from the drained server's own L2.
+	stagingTimeouts int
 }
 
-// newCopier returns a copier, and the function that releases its resources.
+// newCopier returns the copier for a drain or warm-up. It subscribes to the directory's delete events and acquires
+// the shared token reader. The caller must set updateProgress, and must call release when the job ends.
 func newCopier(run *jobRun) (c *copier, release func()) {
 	c = &copier{
 		jobRun:       run,
@@ -128,10 +169,10 @@ func newCopier(run *jobRun) (c *copier, release func()) {
 		deletes:      newDeleteLog(""),
 		wanted:       map[candidateID]*wantedChunk{},
 		lastProgress: time.Now(),
-		history: history{
+		failureHistory: failureHistory{
 			firstFailedOn:       map[chunkRef]string{},
 			failedInPass:        map[chunkRef]int{},
-			loadsOf:             map[chunkRef]int{},
+			successfulLoads:     map[chunkRef]int{},
 			skipped:             map[chunkRef]string{},
 			noEngineUntil:       map[targetEngine]time.Time{},
 			consecutiveFailures: map[targetEngine]int{},
@@ -150,14 +191,16 @@ func newCopier(run *jobRun) (c *copier, release func()) {
 	}
 }
 
-// scope returns the scope of the job's scans. The window is anchored at the creation of the job, so a
-// chunk does not drop out of a slow job by growing old.
+// scope returns the time window and the servers that the job's directory scans consider. The window starts
+// WindowSeconds before the job's creation, so a chunk does not drop out of a slow job by growing old.
 func (c *copier) scope() chunks.Scope {
 	elapsed := max(time.Since(time.UnixMicro(int64(c.job.Created))), 0)
 	return c.directory.Scope(nowMicros(), time.Duration(c.job.Copy.WindowSeconds)*time.Second+elapsed)
 }
 
-// scan begins a pass with the chunks that the directory selects.
+// scan increments the pass number and sets c.scanned to the chunks that match selection and scope for the job's
+// server. It merges them into c.wanted, and removes earlier chunks unless the job is observing a copy that it made.
+// A drain counts a removed chunk as evicted if the chunk was unique and no server holds it any more.
 func (c *copier) scan(selection chunks.Selection, scope chunks.Scope) {
 	c.pass++
 	c.applyDeletes()
@@ -199,7 +242,8 @@ func (c *copier) scan(selection chunks.Selection, scope chunks.Scope) {
 	c.deletes.watch(watched)
 }
 
-// applyDeletes forgets the copies whose deletes have been reported.
+// applyDeletes consumes the delete events recorded since the previous call. It drops the observed copy of each
+// wanted chunk that was deleted on the server that held that copy.
 func (c *copier) applyDeletes() {
 	for deleted := range c.deletes.take() {
 		for _, w := range c.wantedByName[deleted.chunkName] {
@@ -223,8 +267,9 @@ func (c *copier) inL1At(server string, w *wantedChunk) bool {
 	return w.Ranks&^c.directory.Chunks().RanksAt(server, chunks.L1, w.Family, []byte(w.Hash)) == 0
 }
 
-// plan fills the queue with the prefixes that contain the chunks to load. orphanReason is the reason
-// for giving up chunks without token IDs.
+// plan replaces the queue with prompt prefixes that cover the chunks in toLoad. Prefixes that need staging come
+// last, and prefixes that were skipped earlier stay skipped. A chunk without token IDs is skipped with orphanReason,
+// and one without a known chain of parents with reasonParentUnknown.
 func (c *copier) plan(ctx context.Context, toLoad []*wantedChunk, orphanReason string) error {
 	c.queue = nil
 	if len(toLoad) == 0 {
@@ -255,7 +300,8 @@ func (c *copier) plan(ctx context.Context, toLoad []*wantedChunk, orphanReason s
 	return nil
 }
 
-// skip gives a prefix up.
+// skip records that the job will not load a prefix, in this or later passes. The prefix's wanted chunks are reported
+// as unsaved with the given reason. setTargets can reverse this when the available targets change.
 func (c *copier) skip(p *prefix, reason string) {
 	c.skipped[p.last] = reason
 	for _, w := range p.wanted {
@@ -263,8 +309,9 @@ func (c *copier) skip(p *prefix, reason string) {
 	}
 }
 
-// hasWork reports whether the queue justifies another pass. Chunks that appear after the job has
-// converged do not: a job must end although engines keep storing. It must be called once per pass.
+// hasWork reports whether the queue contains a chunk that was found before the job converged. A job converges in the
+// first pass that finds no fewer new bytes than the pass before. Ignoring later chunks lets the job end although
+// engines keep storing. Call it exactly once per pass, because it updates the convergence state.
 func (c *copier) hasWork() bool {
 	var newBytes int64
 	retries := false
@@ -273,23 +320,25 @@ func (c *copier) hasWork() bool {
 			if w.firstPass == c.pass {
 				newBytes += max(w.Bytes(), 1)
 			} else {
-				retries = retries || c.precedesConvergence(w)
+				retries = retries || c.foundBeforeConvergence(w)
 			}
 		}
 	}
-	if c.convergedAt == 0 && c.newBytesBefore > 0 && newBytes >= c.newBytesBefore {
-		c.convergedAt = c.pass
+	if c.convergedInPass == 0 && c.previousNewBytes > 0 && newBytes >= c.previousNewBytes {
+		c.convergedInPass = c.pass
 	}
-	c.newBytesBefore = cmp.Or(newBytes, c.newBytesBefore)
-	return retries || c.convergedAt == 0 && newBytes > 0
+	c.previousNewBytes = cmp.Or(newBytes, c.previousNewBytes)
+	return retries || c.convergedInPass == 0 && newBytes > 0
 }
 
-// precedesConvergence reports whether the job found a chunk before it converged.
-func (c *copier) precedesConvergence(w *wantedChunk) bool {
-	return c.convergedAt == 0 || w.firstPass < c.convergedAt
+// foundBeforeConvergence reports whether a chunk was first scanned before the pass convergedInPass. It is always
+// true while the job has not converged. The job keeps running only for such chunks.
+func (c *copier) foundBeforeConvergence(w *wantedChunk) bool {
+	return c.convergedInPass == 0 || w.firstPass < c.convergedInPass
 }
 
-// countCopied adds a chunk to the job's copied bytes, once.
+// countCopied adds a chunk's size to the job's copied bytes, unless the chunk is already counted or already had a
+// copy before the job (w.unique is false).
 func (c *copier) countCopied(w *wantedChunk) {
 	if w.unique && !w.counted {
 		w.counted = true
@@ -297,16 +346,17 @@ func (c *copier) countCopied(w *wantedChunk) {
 	}
 }
 
-// saveProgress stores the job's current progress.
+// saveProgress recomputes the job's progress and stores it in the job's record if it has changed.
 func (c *copier) saveProgress(ctx context.Context) error {
-	c.summarize()
+	c.updateProgress()
 	_, err := c.save(ctx)
 	return err
 }
 
-// unsavedTotals sums up what a job has given up, by reason.
+// unsavedTotals maps a reason code to the total keys and bytes that a job could not copy for that reason.
 type unsavedTotals map[string]directory.UnsavedChunks
 
+// add adds keys and bytes to the total for a reason code.
 func (t unsavedTotals) add(reason string, keys, bytes int64) {
 	total := t[reason]
 	t[reason] = directory.UnsavedChunks{
@@ -316,20 +366,21 @@ func (t unsavedTotals) add(reason string, keys, bytes int64) {
 	}
 }
 
-// sorted returns the totals, the largest first.
+// sorted returns the totals in descending order of bytes. Ties are ordered by reason.
 func (t unsavedTotals) sorted() []directory.UnsavedChunks {
 	return slices.SortedFunc(maps.Values(t), func(a, b directory.UnsavedChunks) int {
 		return cmp.Or(cmp.Compare(b.Bytes, a.Bytes), cmp.Compare(a.Reason, b.Reason))
 	})
 }
 
-// addBytes adds a size that a server has reported to a total, within the bounds of a job's progress.
+// addBytes returns total + bytes. It treats a negative bytes as 0 and saturates at 2^54-1, so that sizes reported by
+// a server cannot overflow a job's progress.
 func addBytes(total, bytes int64) int64 {
 	const limit = math.MaxInt64 >> 9
 	return min(total+min(max(bytes, 0), limit), limit)
 }
 
-// compareBools orders false before true.
+// compareBools returns -1, 0 or 1, like cmp.Compare, with false ordered before true.
 func compareBools(a, b bool) int {
 	switch {
 	case a == b:

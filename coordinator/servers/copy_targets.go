@@ -19,9 +19,11 @@ const (
 	// prefetch that does not fit, and evicts only once a second.
 	maxRequestShare = 0.05
 
-	// After failuresBeforePause failed loads in a row, a target gets no more of a model in this pass.
-	// After failuresBeforeGivingUp, it gets no more of the model at all.
-	failuresBeforePause    = 3
+	// failuresBeforePause is the number of consecutive failed loads after which a target receives no more prefixes
+	// of a model in the current pass.
+	failuresBeforePause = 3
+	// failuresBeforeGivingUp is the number of consecutive failed loads after which a target receives no more
+	// prefixes of a model for the rest of the job.
 	failuresBeforeGivingUp = 12
 
 	// unavailableWait is how long a job without progress waits for a suspect or unreachable target.
@@ -36,38 +38,53 @@ const (
 	engineRetryInterval = 30 * time.Second
 )
 
-// reasonDeferred means that a target may take a prefix in a later pass. It is never reported.
+// reasonDeferred is an internal reason code: no target can load the prefix now, but one may in a later pass. It
+// never appears in a job's progress.
 const reasonDeferred = "deferred"
 
 // target is a server that may receive chunks in the current pass.
 type target struct {
 	directory.Server
-	status   serverStatus
+	// status is the server's response to GET /status at the start of the pass.
+	status serverStatus
+	// standing is the assessment of whether copies on the server can be trusted.
 	standing directory.Standing
 
+	// capacityKnown is false if the server has not reported its L1 size. The smallest L1 in the fleet is then
+	// assumed.
 	capacityKnown bool
-	// usableBytes is the part of L1 that survives an eviction.
-	usableBytes     int64
+	// usableBytes is the L1 fill level that remains after the server evicts. The job does not fill L1 beyond it.
+	usableBytes int64
+	// maxRequestBytes is the most that one prefetch request should load: maxRequestShare of the L1 size.
 	maxRequestBytes int64
 	// assignedBytes is the size of the loads of this pass, and reportedBytes the part that has arrived.
 	assignedBytes, reportedBytes int64
-	// paused lists the models of which the target gets nothing more in this pass.
+	// paused holds the names of the models for which the target receives no more loads in this pass, after failures.
 	paused map[string]bool
 }
 
-// targetEngine identifies an engine of one server process.
+// targetEngine is the key under which a job tracks failures: one model and world size on one registration of a
+// server. A server that registers again therefore starts without failures.
 type targetEngine struct {
-	server         string
+	// server is the ID of the target.
+	server string
+	// registrationID identifies one registration of that server.
 	registrationID uint64
-	model          string
-	worldSize      int
+	// model is the name of the model.
+	model string
+	// worldSize is the engine's number of GPU ranks.
+	worldSize int
 }
 
+// engine returns the key under which the job tracks this target's failures for the model and world size in kind.
 func (t *target) engine(kind engineKind) targetEngine {
 	return targetEngine{server: t.ID, registrationID: t.Lease, model: kind.Model, worldSize: kind.worldSize}
 }
 
-// setTargets makes the servers with a status the targets of the next pass.
+// setTargets makes servers the targets of the next pass, computes their capacity limits, and resets the pass's
+// assignments. statuses holds each server's status by ID. If the set of available targets has changed and the job
+// has made progress within warmEngineWait, prefixes that were skipped for lack of a server or of room become
+// eligible again.
 func (c *copier) setTargets(servers []directory.Server, statuses map[string]serverStatus) {
 	capacities := map[string]int64{} // server ID -> L1 bytes
 	for _, declared := range c.directory.Capacities() {
@@ -104,22 +121,25 @@ func (c *copier) setTargets(servers []directory.Server, statuses map[string]serv
 
 	// Other targets may take what the previous ones could not. A fleet may change forever, so only a job
 	// that makes progress retries.
-	if eligible.String() != c.skippedFor && time.Since(c.lastProgress) < warmEngineWait {
+	if eligible.String() != c.skippedForTargets && time.Since(c.lastProgress) < warmEngineWait {
 		maps.DeleteFunc(c.skipped, func(_ chunkRef, reason string) bool {
 			return reason == reasonNoOtherServer || reason == reasonNoRoom
 		})
 	}
-	c.skippedFor = eligible.String()
+	c.skippedForTargets = eligible.String()
 }
 
-// available reports whether a copy on the target can be confirmed now.
+// available reports whether the target responded to its status request and is in state CopyConfirmed or
+// CopyUnproven. Only then can a newly loaded copy become confirmed.
 func (t *target) available() bool {
 	state := t.standing.State
 	return t.status.reachable && (state == directory.CopyConfirmed || state == directory.CopyUnproven)
 }
 
-// obstacle returns why a target cannot load a number of bytes of a prefix now, or "" if it can.
-func (c *copier) obstacle(t *target, p *prefix, bytes int64) string {
+// rejectionReason returns "" if target t can load prefix p now, where bytes is the size of the part that t lacks. It
+// returns reasonDeferred if t may become ready in a later pass. Otherwise it returns reasonNoOtherServer (t is
+// ineligible), reasonNotLoaded (t has failed too often) or reasonNoRoom.
+func (c *copier) rejectionReason(t *target, p *prefix, bytes int64) string {
 	engine := t.engine(p.last.engineKind)
 	retryAt, lacksEngine := c.noEngineUntil[engine]
 	age := registrationAge(t.Server)
@@ -146,7 +166,9 @@ func (c *copier) obstacle(t *target, p *prefix, bytes int64) string {
 	return ""
 }
 
-// engineMayBeStarting reports whether it is worth waiting for an engine to attach to a target.
+// engineMayBeStarting reports whether the job should keep waiting for an engine to connect to a target that has none
+// for a model. A drain waits until drainEngineWait after the target's registration. A warm-up waits only while it
+// has copied nothing. Neither waits longer than warmEngineWait without progress.
 func (c *copier) engineMayBeStarting(t *target) bool {
 	if c.isDrain {
 		return registrationAge(t.Server) < drainEngineWait && time.Since(c.lastProgress) < warmEngineWait
@@ -154,7 +176,9 @@ func (c *copier) engineMayBeStarting(t *target) bool {
 	return c.progress.CopiedBytes == 0 && time.Since(c.lastProgress) < warmEngineWait
 }
 
-// awaitsPeers reports whether a target is about to attach the peers that it would load from.
+// awaitsPeers reports whether the job should wait for a target's P2P discovery: the target lacks the peer that it
+// would load from, and peersMayBeMissing is true. A drain needs the drained server as a peer, and a warm-up needs
+// any peer.
 func (c *copier) awaitsPeers(t *target) bool {
 	source := "" // A warmed server loads from any peer.
 	if c.isDrain {
@@ -163,7 +187,8 @@ func (c *copier) awaitsPeers(t *target) bool {
 	return t.status.awaitsPeer(source) && c.peersMayBeMissing(t)
 }
 
-// peersMayBeMissing reports whether the target or the job's server is too new for P2P to work.
+// peersMayBeMissing reports whether the target or the job's server registered less than peerAttachGrace ago, and may
+// not have discovered its P2P peers yet. It is false once the job has made no progress for unavailableWait.
 func (c *copier) peersMayBeMissing(t *target) bool {
 	own, _ := c.directory.Server(c.job.Server.ID)
 	return min(registrationAge(own), registrationAge(t.Server)) < peerAttachGrace &&
@@ -182,14 +207,14 @@ func (c *copier) hasRoom(t *target, p *prefix, bytes int64) bool {
 	return true
 }
 
-// usedWithin returns how many bytes of a target's L1 were used within a window, without the loads of
-// this pass.
+// usedWithin returns the size of the chunks in a target's L1 that were used in the last windowSeconds, excluding the
+// loads of this pass. The result is cached per window until the next pass.
 func (c *copier) usedWithin(t *target, windowSeconds int64) int64 {
 	if c.usedBytes[windowSeconds] == nil {
-		worth := c.directory.Worth(nowMicros(), time.Duration(windowSeconds)*time.Second)
+		footprints := c.directory.Footprints(nowMicros(), time.Duration(windowSeconds)*time.Second)
 		used := map[string]int64{}
 		for _, each := range c.targets {
-			used[each.ID] = worth[each.ID][chunks.L1].Used - each.reportedBytes
+			used[each.ID] = footprints[each.ID][chunks.L1].Used - each.reportedBytes
 		}
 		c.usedBytes[windowSeconds] = used
 	}
@@ -200,25 +225,29 @@ func (c *copier) usedWithin(t *target, windowSeconds int64) int64 {
 type targetScore struct {
 	responsive bool // the target's last prefetch did not time out
 	untried    bool // the target has not failed to load this prefix
-	// quarters is how much of the prefix the target has or is receiving, in quarters. This keeps the
-	// turns of a conversation together.
-	quarters int
-	reports  bool // the target has reported events, so a copy there can be confirmed
+	// prefixQuarters is the share of the prefix that the target has or is receiving, in quarters from 0 to 4.
+	// Preferring a larger share keeps the turns of a conversation on one server.
+	prefixQuarters int
+	hasReported    bool // the target has reported events, so a copy there can be confirmed
 	// tiebreak is a hash of the target and the prefix, so that the next leader makes the same choice.
 	tiebreak uint64
 }
 
+// compare returns a positive number if s is the better target, a negative number if other is, and 0 if they are
+// equal. It compares the fields in their order of declaration.
 func (s targetScore) compare(other targetScore) int {
 	return cmp.Or(
 		compareBools(s.responsive, other.responsive),
 		compareBools(s.untried, other.untried),
-		cmp.Compare(s.quarters, other.quarters),
-		compareBools(s.reports, other.reports),
+		cmp.Compare(s.prefixQuarters, other.prefixQuarters),
+		compareBools(s.hasReported, other.hasReported),
 		cmp.Compare(s.tiebreak, other.tiebreak),
 	)
 }
 
-// chooseTarget sets the target of a load. If no target can take the prefix, it returns the reason.
+// chooseTarget selects the eligible target with the best targetScore, and sets the load's target, presentChunks,
+// transferBytes and hasAlternative. It returns "" on success. If no target is eligible, it returns reasonDeferred if
+// one may become ready, and otherwise the reason for skipping the prefix.
 func (c *copier) chooseTarget(l *load) (reason string) {
 	present := map[string]int{} // server ID -> leading chunks of the prefix in its L1
 	for _, found := range c.directory.Chunks().Usable(l.prompt(), nil) {
@@ -233,9 +262,9 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 	for _, t := range c.targets {
 		has := present[t.ID]
 		bytes := int64(len(l.hashes)-has) * l.bytesPerChunk()
-		if obstacle := c.obstacle(t, l.prefix, bytes); obstacle != "" {
-			if reason == reasonNoOtherServer || obstacle == reasonDeferred {
-				reason = obstacle
+		if rejected := c.rejectionReason(t, l.prefix, bytes); rejected != "" {
+			if reason == reasonNoOtherServer || rejected == reasonDeferred {
+				reason = rejected
 			}
 			continue
 		}
@@ -244,11 +273,11 @@ func (c *copier) chooseTarget(l *load) (reason string) {
 			expected = max(has, incoming)
 		}
 		score := targetScore{
-			responsive: !c.stalled[t.ID],
-			untried:    t.ID != c.firstFailedOn[l.last],
-			quarters:   4 * expected / len(l.hashes),
-			reports:    t.standing.Epoch.FirstReportFound,
-			tiebreak:   xxh3.HashStringSeed(t.ID, seed),
+			responsive:     !c.stalled[t.ID],
+			untried:        t.ID != c.firstFailedOn[l.last],
+			prefixQuarters: 4 * expected / len(l.hashes),
+			hasReported:    t.standing.Epoch.FirstReportFound,
+			tiebreak:       xxh3.HashStringSeed(t.ID, seed),
 		}
 		if score.responsive {
 			responsiveTargets++

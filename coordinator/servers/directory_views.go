@@ -14,64 +14,95 @@ import (
 
 // serverFinder looks up the registration of an MP server.
 type serverFinder interface {
+	// Server returns the registration of the server with the given ID.
 	Server(id string) (server directory.Server, registered bool)
 }
 
 // tokenView provides the token IDs and the parents of chunks.
 type tokenView interface {
+	// Prefixes returns the store of the chunks' token IDs and parents.
 	Prefixes() *prefixstore.Store
+	// ChunkSize returns the fleet's number of tokens per chunk, or 0 if it is not known yet.
 	ChunkSize() int64
 }
 
-// poolView describes how servers access their L2 pools.
+// poolView is the part of the directory that describes how servers access their L2 pools.
 type poolView interface {
+	// Adapters returns the backend names of a server's L2 adapters.
 	Adapters(id string) (backends []string)
+	// Incarnation returns the number that identifies a server's current process in its cache events.
 	Incarnation(id string) int64
 }
 
-// evictionView is what the evictor needs to choose chunks, and the servers that delete them.
+// evictionView is the part of the directory that the evictor reads: the chunk index, quotas, pins, and the servers
+// that can delete from each L2 pool.
 type evictionView interface {
 	poolView
+	// Chunks returns the index of where each chunk is stored.
 	Chunks() *chunks.Table
+	// HasQuotas reports whether any quota is set.
 	HasQuotas() bool
-	Limit(salt string) int64
+	// EffectiveQuota returns a tenant's L2 quota in bytes, or directory.NoQuota.
+	EffectiveQuota(salt string) int64
+	// Pinned returns the number of pins that protect a key.
 	Pinned(key chunks.Key) (count int64)
-	Mounts(id string, pool directory.Pool) (directory.Server, bool)
-	Mounting(pool directory.Pool) []directory.Server
+	// MountingServer returns the server with the given ID if it has access to the pool.
+	MountingServer(id string, pool directory.Pool) (directory.Server, bool)
+	// MountingServers returns the servers that have access to the pool.
+	MountingServers(pool directory.Pool) []directory.Server
 }
 
-// fleetView describes the servers that a job can use.
+// fleetView is the part of the directory from which jobs learn which servers exist and whether they can be used.
 type fleetView interface {
 	serverFinder
+	// State returns a snapshot that includes all registered servers.
 	State() directory.State
+	// ProcessState returns whether a server process is still running, and its current registration ID.
 	ProcessState(process directory.ServerProcess) (state directory.ProcessState, registrationID uint64)
+	// Capacities returns the storage sizes that the servers have declared.
 	Capacities() []directory.Capacity
+	// MultiNode reports whether a server holds one node's share of a multi-node engine's KV cache.
 	MultiNode(id string) bool
+	// Draining reports whether a server is draining or drained.
 	Draining(id string) bool
-	AllCopying() []string
+	// MarkedServers returns the IDs of the servers that are marked as draining, drained or warming.
+	MarkedServers() []string
+	// SentTokenIDs reports whether this replica has received token IDs from a server.
 	SentTokenIDs(id string) bool
 }
 
-// indexView provides the index of chunks, and the evidence of how far a job can rely on the index.
+// indexView is the part of the directory from which jobs learn where chunks are stored, and whether lost cache
+// events make that index unreliable for a server.
 type indexView interface {
+	// Chunks returns the index of where each chunk is stored.
 	Chunks() *chunks.Table
+	// Scope returns the parameters for a scan of the chunks that were used within window before now.
 	Scope(now registry.Micros, window time.Duration) chunks.Scope
-	Worth(now registry.Micros, window time.Duration) map[string]chunks.Worth
+	// Footprints returns, by server ID, the bytes that each server holds in each tier.
+	Footprints(now registry.Micros, window time.Duration) map[string]chunks.Footprint
+	// Standing returns the assessment of whether copies on a server can be trusted.
 	Standing(id string) directory.Standing
+	// IndexState returns whether the index of a server is complete, incomplete or unknown.
 	IndexState(id string) directory.IndexState
+	// StreamState returns the position of a server's stream of cache events.
 	StreamState(id string) (directory.StreamState, bool)
+	// ObserveDeletes notifies observer of L1 deletes until stop is called.
 	ObserveDeletes(observer directory.DeleteObserver) (stop func())
 }
 
-// jobTableView provides the replicated jobs.
+// jobTableView is the part of the directory that holds the replicated moves, drains and warm-ups.
 type jobTableView interface {
+	// KnowsLevel4 reports whether the cluster has reached format level 4, from which on jobs are replicated.
 	KnowsLevel4() bool
+	// Job returns the job with the given ID.
 	Job(id string) (directory.Job, bool)
+	// ActiveJobs returns the jobs that are running or still mark their server.
 	ActiveJobs() []directory.Job
+	// NewestJobs returns the newest jobs for which match is true, at most limit.
 	NewestJobs(match func(*directory.Job) bool, limit int) []directory.Job
 }
 
-// jobView is what moves, drains and warm-ups need while they run.
+// jobView is the read-only view of the directory that running moves, drains and warm-ups use.
 type jobView interface {
 	fleetView
 	indexView
@@ -79,12 +110,17 @@ type jobView interface {
 	jobTableView
 }
 
-// level3View is what level3Jobs needs to keep jobs and their marks below format level 4.
+// level3View is the read-only view of the directory that level3Jobs uses. A copy mark is the record of a drain or
+// warm-up in a server's registration metadata.
 type level3View interface {
 	serverFinder
 	jobTableView
+	// Process returns the identity of a server's current process.
 	Process(id string) (process directory.ServerProcess, registered bool)
-	AllCopying() []string
-	CutOff() map[string]directory.Copying
-	Dropped(id string) directory.Copying
+	// MarkedServers returns the IDs of the servers that are marked as draining, drained or warming.
+	MarkedServers() []string
+	// ResumableCopyMarks returns the former marks of the servers that have registered again without a restart.
+	ResumableCopyMarks() map[string]directory.CopyMark
+	// DetachedCopyMark returns the mark that a server had when its previous registration ended.
+	DetachedCopyMark(id string) directory.CopyMark
 }

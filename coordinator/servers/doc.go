@@ -14,6 +14,19 @@
 //   - evict*.go: quotas; pools.go: shared L2 pools
 //   - leases.go, pins.go: the expiry of leases, and the pins of a forced delete
 //
+// The comments in this package use these terms:
+//
+//   - L1 is a server's memory cache. L2 is its disk or remote storage. A pool is one L2 store, which may be shared.
+//   - The directory is the replicated state: the servers, the index of their chunks, quotas, pins and jobs.
+//   - A server reports a change by sending a cache event, which updates the index.
+//   - An operation is the log's record of a request. Identifiers call it an event, as in EventID.
+//   - A job is a move, a drain or a warm-up. A drain or warm-up works in passes; each pass scans the index and
+//     starts loads. A load makes one target server prefetch one prompt prefix.
+//   - A temporary copy is an L1 copy that the server deletes once an engine has read it. A confirmed copy is known
+//     not to be temporary, on a server whose events can be trusted.
+//   - A leader task is a function that runs while this replica is the Raft leader.
+//   - The format level is the version of the replicated data that all replicas can read. Level 4 replicates jobs.
+//
 // DESIGN.md explains the decisions, and docs/glossary.md the terms.
 //
 // Callers: coordinator/api for operators, coordinator/heal for listings, and internal/app, which runs the

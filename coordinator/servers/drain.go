@@ -20,32 +20,43 @@ const (
 	confirmationWait = time.Minute
 )
 
-// drainRun copies the chunks that only one server holds to other servers. It ends when every chunk is
-// confirmed elsewhere or given up, apart from the chunks that engines have stored in the last seconds.
+// drainRun executes a drain: it copies the chunks that only the drained server holds to other servers. It ends when
+// every chunk has a confirmed copy elsewhere or has been skipped. Chunks that engines keep storing during the drain
+// may remain uncopied; see copier.hasWork.
 //
 // Concurrency: as for copier.
 type drainRun struct {
 	*copier
-	server    directory.Server
+	// server is the latest known registration of the drained server.
+	server directory.Server
+	// ownStatus is the drained server's latest response to GET /status.
 	ownStatus serverStatus
-	peers     map[string]*peer            // by server ID
-	samples   map[string]temporarySamples // by server ID
-	// notIndexed is what the server's L1 holds beyond what the directory lists, after lost events.
+	// peers holds, by server ID, the state of the other servers that the current pass works with.
+	peers map[string]*peer
+	// samples holds, by server ID, each peer's recent counts of temporary L1 keys.
+	samples map[string]temporarySamples
+	// notIndexed estimates the keys and bytes in the drained server's L1 that the directory lacks because cache
+	// events were lost. The drain cannot copy them, and reports them as unsaved.
 	notIndexed l1Totals
 
-	// previous is the progress that earlier leaders recorded.
+	// previous is the progress that earlier leaders stored for this job. It is zero unless the drain was resumed.
 	previous directory.CopyProgress
-	// carriedLimit is how many bytes at most the earlier leaders have saved and are still saved.
-	carriedLimit int64
-	// settlingSince is when the drain last had something to copy.
-	settlingSince time.Time
+	// maxInheritedBytes caps the bytes that are credited to earlier leaders. It is the amount that they reported as
+	// copied, minus the copies that have been lost since.
+	maxInheritedBytes int64
+	// lastWorkAt is the time of the latest pass that had chunks to copy, or else of the first pass. confirmationWait
+	// counts from it.
+	lastWorkAt time.Time
 }
 
+// runDrain executes a drain job. It runs passes until nothing is left to copy or confirm, and then returns the
+// result of checkSavedEnough. It returns an error earlier if the server cannot be drained or leaves, the job is
+// cancelled, or ctx ends.
 func runDrain(ctx context.Context, run *jobRun) error {
 	c, release := newCopier(run)
 	defer release()
 	d := &drainRun{copier: c, samples: map[string]temporarySamples{}, previous: run.job.CopyProgress}
-	c.summarize = d.summarize
+	c.updateProgress = d.updateProgress
 	for _, unsaved := range d.previous.Unsaved {
 		if unsaved.Reason == reasonEvicted {
 			c.evicted = l1Totals{keys: unsaved.Keys, bytes: unsaved.Bytes}
@@ -56,14 +67,14 @@ func runDrain(ctx context.Context, run *jobRun) error {
 	}
 	d.clearLeftoverStaging(ctx)
 	for {
-		if err := d.survey(ctx); err != nil {
+		if err := d.planPass(ctx); err != nil {
 			return err
 		}
 		if !d.needsAnotherPass() {
 			d.clearLeftoverStaging(ctx)
-			d.boundUnconfirmed()
-			d.summarize()
-			return d.verdict()
+			d.confirmByTemporaryCount()
+			d.updateProgress()
+			return d.checkSavedEnough()
 		}
 		if err := d.saveProgress(ctx); err != nil {
 			return err
@@ -79,8 +90,9 @@ func runDrain(ctx context.Context, run *jobRun) error {
 	}
 }
 
-// checkDrainable returns an error if the directory does not know what the server holds, or if its chunks
-// cannot be copied at all.
+// checkDrainable waits for the drained server's first cache events, for up to firstEventsWait, or restoredServerWait
+// after a restore from a backup. It sets d.server and d.ownStatus. It returns an error if the server belongs to a
+// multi-node engine, has not registered since a restore, or has reported no events.
 func (d *drainRun) checkDrainable(ctx context.Context) error {
 	id := d.job.Server.ID
 	if d.directory.MultiNode(id) {
@@ -117,9 +129,10 @@ func (d *drainRun) checkDrainable(ctx context.Context) error {
 	return nil
 }
 
-// survey begins a pass: it probes the servers, scans the directory, and queues the chunks that have no
-// copy that is confirmed or may become so.
-func (d *drainRun) survey(ctx context.Context) error {
+// planPass prepares the next pass. It requests the status of the drained server and its peers, waits for their cache
+// events to arrive, and scans the directory for chunks without a durable copy elsewhere. It then sets the targets
+// and queues the chunks for which no peer has a usable copy.
+func (d *drainRun) planPass(ctx context.Context) error {
 	servers := d.selectPeers()
 	if server, registered := d.directory.Server(d.job.Server.ID); registered {
 		d.server = server
@@ -129,7 +142,7 @@ func (d *drainRun) survey(ctx context.Context) error {
 	for _, server := range probed {
 		before[server.ID] = d.directory.Standing(server.ID)
 	}
-	statuses := d.probe(ctx, probed)
+	statuses := d.fetchStatuses(ctx, probed)
 	d.ownStatus = statuses[d.server.ID]
 
 	// After this pause, the directory reflects everything that happened before the statuses were taken.
@@ -148,7 +161,7 @@ func (d *drainRun) survey(ctx context.Context) error {
 		p := d.assessPeer(server.ID, before[server.ID], statuses[server.ID], indexed[server.ID])
 		peers[server.ID] = &p
 		d.samples[server.ID] = d.samples[server.ID].add(&p.status)
-		scope.Servers[server.ID] = p.trust(scope.Servers[server.ID])
+		scope.Servers[server.ID] = p.adjustTrust(scope.Servers[server.ID])
 	}
 	d.peers = peers
 	d.assessIndex(before[d.server.ID], indexed[d.server.ID])
@@ -162,7 +175,9 @@ func (d *drainRun) survey(ctx context.Context) error {
 	return d.plan(ctx, toLoad, d.orphanReason(toLoad))
 }
 
-// assessIndex finds out whether the directory lacks some of the drained server's chunks.
+// assessIndex sets progress.IndexIncomplete if the directory knows that events of the drained server were lost, or
+// if the idle server counts more L1 keys than the directory lists. It estimates the missing amount in d.notIndexed.
+// before is the server's standing before its status was requested, and indexed is the directory's total for its L1.
 func (d *drainRun) assessIndex(before directory.Standing, indexed l1Totals) {
 	status := &d.ownStatus
 	idle := d.directory.Standing(d.server.ID).Position == before.Position
@@ -177,7 +192,9 @@ func (d *drainRun) assessIndex(before directory.Standing, indexed l1Totals) {
 	}
 }
 
-// classify updates the evidence for every wanted chunk, and returns the chunks that need a prefetch.
+// classify re-evaluates the peer copy of every wanted chunk, and starts observing the copies that the scan has
+// found. It returns the scanned chunks without a usable copy, which need a prefetch. In the first pass it also
+// computes maxInheritedBytes.
 func (d *drainRun) classify() (toLoad []*wantedChunk) {
 	now := time.Now()
 	d.applyDeletes()
@@ -206,13 +223,14 @@ func (d *drainRun) classify() (toLoad []*wantedChunk) {
 	if d.pass == 1 {
 		// Chunks without a holder, beyond those that the earlier leaders had not copied, were lost since.
 		notCopied := d.previous.AtRiskBytes() - (d.previous.ReportedBytes - d.previous.SavedBytes) - d.evicted.bytes
-		d.carriedLimit = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
+		d.maxInheritedBytes = max(d.previous.ReportedBytes-max(withoutHolder-notCopied, 0), 0)
 	}
 	return toLoad
 }
 
-// prefersHolder reports whether the drain should begin to observe a chunk's copy on the holder that the
-// scan has found.
+// prefersHolder reports whether the drain should rely on the copy of chunk w on holder, the peer on which the scan
+// found it. That is the case if the drain has no copy yet. It is also the case if the current copy is unconfirmed
+// and on a server that may have temporary keys, while holder is in state CopyConfirmed and has none.
 func (d *drainRun) prefersHolder(w *wantedChunk, holder *peer) bool {
 	if w.copy == nil {
 		return true
@@ -222,8 +240,9 @@ func (d *drainRun) prefersHolder(w *wantedChunk, holder *peer) bool {
 		holder.status.temporaryKeys == 0 && current.status.temporaryKeys != 0
 }
 
-// confirmCopy evaluates the copy that the drain relies on for a chunk, and drops it if it cannot become
-// confirmed by waiting.
+// confirmCopy evaluates the peer copy that the drain relies on for a chunk, and sets w.reported and w.confirmed. A
+// confirmed copy is added to the copied bytes. A copy that may be temporary is kept for later evaluation. Any other
+// copy, and one that the directory no longer lists, is dropped so that the chunk is loaded again.
 func (d *drainRun) confirmCopy(w *wantedChunk, now time.Time) {
 	if w.copy == nil {
 		return
@@ -250,7 +269,9 @@ func (d *drainRun) confirmCopy(w *wantedChunk, now time.Time) {
 	}
 }
 
-// orphanReason returns the reason for giving up chunks whose token IDs are unknown.
+// orphanReason returns the reason to report for chunks whose token IDs are unknown. It is reasonNoTokens if the
+// drained server uses a transfer mode without token IDs, or if it has sent none and no chunk in toLoad has any.
+// Otherwise it is reasonTokensForgotten.
 func (d *drainRun) orphanReason(toLoad []*wantedChunk) string {
 	if d.ownStatus.noTokenIDs {
 		return reasonNoTokens
@@ -268,24 +289,27 @@ func (d *drainRun) orphanReason(toLoad []*wantedChunk) string {
 	return reasonNoTokens
 }
 
-// needsAnotherPass reports whether the drain can still copy or confirm something.
+// needsAnotherPass reports whether the drain must continue. It must while there are chunks to copy. It must also,
+// for up to confirmationWait afterwards, while a copy is unconfirmed or a move to the drained server may delete its
+// source's copy. Call it exactly once per pass, because it updates lastWorkAt and calls hasWork.
 func (d *drainRun) needsAnotherPass() bool {
 	hasWork := d.hasWork()
-	if hasWork || d.settlingSince.IsZero() {
-		d.settlingSince = time.Now()
+	if hasWork || d.lastWorkAt.IsZero() {
+		d.lastWorkAt = time.Now()
 	}
 	if hasWork {
 		return true
 	}
 	awaitsConfirmation := slices.ContainsFunc(d.scanned, func(w *wantedChunk) bool {
-		return w.copy != nil && !w.confirmed && d.precedesConvergence(w)
+		return w.copy != nil && !w.confirmed && d.foundBeforeConvergence(w)
 	})
-	return (awaitsConfirmation || d.receivesMove()) && time.Since(d.settlingSince) < confirmationWait
+	return (awaitsConfirmation || d.hasIncomingMoveDelete()) && time.Since(d.lastWorkAt) < confirmationWait
 }
 
-// receivesMove reports whether a move to the drained server may delete a copy that the directory still
-// lists. A move that has not claimed its source when the drain starts fails instead.
-func (d *drainRun) receivesMove() bool {
+// hasIncomingMoveDelete reports whether a move whose target is the drained server is deleting from its source, or
+// has done so too recently for the directory to show it. The source's copy then seems to be a second copy but is
+// about to disappear. A move that has not claimed its source when the drain starts fails instead.
+func (d *drainRun) hasIncomingMoveDelete() bool {
 	recently := nowMicros() - registry.Micros(2*directory.ReportLag/time.Microsecond)
 	deletes := func(j *directory.Job) bool {
 		return j.Move.Target.ID == d.server.ID && (j.Running() && j.MoveProgress.ClaimsSource ||
@@ -297,9 +321,11 @@ func (d *drainRun) receivesMove() bool {
 	return slices.ContainsFunc(d.jobsInMemory(), func(j directory.Job) bool { return deletes(&j) })
 }
 
-// boundUnconfirmed settles the copies that still may be temporary when the drain ends. A server that has
-// n temporary keys cannot have more than n among these, so the others count as confirmed.
-func (d *drainRun) boundUnconfirmed() {
+// confirmByTemporaryCount runs at the end of a drain and confirms copies that could still be temporary. A peer that
+// reports n temporary keys cannot have more than n temporary keys among these copies. So chunks that add up to n
+// keys stay unconfirmed on each peer, and the rest count as confirmed and copied. Peers without a recent enough
+// count are left out.
+func (d *drainRun) confirmByTemporaryCount() {
 	suspected := map[string]int64{}                   // server ID -> keys that stay unconfirmed
 	for _, loadedByJob := range []bool{false, true} { // The job's own copies are the least likely ones.
 		for _, w := range d.scanned {
@@ -320,8 +346,9 @@ func (d *drainRun) boundUnconfirmed() {
 	}
 }
 
-// summarize updates the job's progress from the wanted chunks.
-func (d *drainRun) summarize() {
+// updateProgress recomputes the job's saved, reported, remaining and unsaved bytes from the state of the wanted
+// chunks. It changes only the working copy of the job, and does nothing before the first scan.
+func (d *drainRun) updateProgress() {
 	if d.pass == 0 {
 		return
 	}
@@ -358,14 +385,17 @@ func (d *drainRun) summarize() {
 		unsaved.add(reasonEvicted, d.evicted.keys, d.evicted.bytes)
 	}
 	d.progress.Surveyed = true
-	d.progress.SavedBytes = saved + min(d.carriedLimit, inheritedSaved)
-	d.progress.ReportedBytes = reported + min(d.carriedLimit, inheritedReported)
+	d.progress.SavedBytes = saved + min(d.maxInheritedBytes, inheritedSaved)
+	d.progress.ReportedBytes = reported + min(d.maxInheritedBytes, inheritedReported)
 	d.progress.LeftBytes = left
 	d.progress.Unsaved = unsaved.sorted()
 }
 
-// verdict returns the error of a drain that has done what it could, or nil if the drain has succeeded.
-func (d *drainRun) verdict() error {
+// checkSavedEnough decides the outcome of a drain that has nothing left to copy. The drain fails with
+// causeNothingCopied if it saved no bytes although chunks were at risk, not counting those that the server evicted
+// itself. It fails with causeBelowMinSaved if the saved fraction is below the requested minimum. Otherwise the
+// result is nil, even if some chunks are unsaved.
+func (d *drainRun) checkSavedEnough() error {
 	fraction := d.progress.SavedFraction()
 	minimum := float64(d.job.Copy.MinSavedPPM) / 1e6
 	switch {

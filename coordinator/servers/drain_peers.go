@@ -25,34 +25,37 @@ const (
 
 // peer is what a drain knows about another server in the current pass.
 type peer struct {
+	// standing is the directory's assessment of whether copies on the server can be trusted, adjusted by assessPeer.
 	standing directory.Standing
-	status   serverStatus
+	// status is the server's response to GET /status in the current pass.
+	status serverStatus
 	// keySurplus is by how much the server's own key count exceeded the directory's when the server was last idle.
 	keySurplus int64
 	// unreportedChanges counts how often keySurplus has changed. Each change means lost or late events.
 	unreportedChanges int64
 }
 
-// selectPeers returns the servers that the drain works with, sorted by ID. In a large fleet, it prefers
-// the servers that hold the most of the drained server's chunks, and replaces those without an engine.
+// selectPeers returns the other registered, verified servers, sorted by ID. These are the drain's possible targets.
+// If there are more than maxPeers, it keeps those that hold the most bytes of the drained server's chunks. Among
+// equals, it prefers servers that are not draining and not known to lack an engine.
 func (d *drainRun) selectPeers() []directory.Server {
 	servers := slices.DeleteFunc(d.directory.State().Servers, func(s directory.Server) bool {
 		return s.ID == d.job.Server.ID || s.Unverified()
 	})
 	if len(servers) > maxPeers {
 		sharedBytes := d.sharedBytes()
-		unfit := map[string]bool{}
+		unsuitable := map[string]bool{}
 		for engine := range d.noEngineUntil {
-			unfit[engine.server] = true
+			unsuitable[engine.server] = true
 		}
-		for _, id := range d.directory.AllCopying() {
-			unfit[id] = unfit[id] || d.directory.Draining(id)
+		for _, id := range d.directory.MarkedServers() {
+			unsuitable[id] = unsuitable[id] || d.directory.Draining(id)
 		}
 		seed := xxh3.HashString(d.job.Server.ID)
 		slices.SortFunc(servers, func(a, b directory.Server) int {
 			return cmp.Or(
 				cmp.Compare(sharedBytes[b.ID], sharedBytes[a.ID]),
-				compareBools(unfit[a.ID], unfit[b.ID]),
+				compareBools(unsuitable[a.ID], unsuitable[b.ID]),
 				cmp.Compare(xxh3.HashStringSeed(a.ID, seed), xxh3.HashStringSeed(b.ID, seed)),
 			)
 		})
@@ -80,8 +83,9 @@ func (d *drainRun) sharedBytes() map[string]int64 {
 	return shared
 }
 
-// probe requests the status of servers, and returns the statuses by server ID.
-func (deps *jobDeps) probe(ctx context.Context, servers []directory.Server) map[string]serverStatus {
+// fetchStatuses sends GET /status to each server, at most maxConcurrentProbes at a time, and returns the statuses by
+// server ID. A server that does not respond gets a status with reachable set to false.
+func (deps *jobDeps) fetchStatuses(ctx context.Context, servers []directory.Server) map[string]serverStatus {
 	var mu sync.Mutex
 	statuses := make(map[string]serverStatus, len(servers))
 	var probes errgroup.Group
@@ -99,10 +103,11 @@ func (deps *jobDeps) probe(ctx context.Context, servers []directory.Server) map[
 	return statuses
 }
 
-// l1Totals is the number and the size of the keys in one server's L1.
+// l1Totals is a number of L1 keys and their total size in bytes.
 type l1Totals struct{ keys, bytes int64 }
 
-// indexedL1 returns, by server ID, what the directory lists in L1.
+// indexedL1 returns, by server ID, the number and total size of the keys that the directory lists in the server's
+// own L1.
 func (deps *jobDeps) indexedL1() map[string]l1Totals {
 	totals := map[string]l1Totals{}
 	for _, usage := range deps.directory.Chunks().Usage() {
@@ -114,8 +119,10 @@ func (deps *jobDeps) indexedL1() map[string]l1Totals {
 	return totals
 }
 
-// assessPeer returns what the drain knows about a server. before is the server's standing at the time of
-// its status, and indexed is what the directory lists in its L1 at least directory.ReportLag later.
+// assessPeer returns the state of a peer for the current pass. It downgrades the directory's assessment to
+// CopySuspect if the peer is unreachable, and to CopyUnproven if the idle peer's own key count differs from the
+// directory's. before is the peer's standing when status was requested. indexed is the directory's total for the
+// peer's L1, read at least directory.ReportLag later.
 func (d *drainRun) assessPeer(id string, before directory.Standing, status serverStatus, indexed l1Totals) peer {
 	var p peer
 	if previous := d.peers[id]; previous != nil {
@@ -144,8 +151,10 @@ func (d *drainRun) assessPeer(id string, before directory.Standing, status serve
 	return p
 }
 
-// trust adjusts the trust in a server to what the drain knows about it.
-func (p *peer) trust(trust chunks.Trust) chunks.Trust {
+// adjustTrust returns the scan's trust settings for this peer, updated with its status. The L2 copies of an
+// unreachable peer do not count. The preference for the peer as a chunk's holder is 3 if it is in state
+// CopyConfirmed without temporary keys, 2 if it may have temporary keys, and 1 in state CopyUnproven.
+func (p *peer) adjustTrust(trust chunks.Trust) chunks.Trust {
 	trust.L2 = trust.L2 && p.status.reachable
 	switch {
 	case p.standing.State == directory.CopyConfirmed && p.status.temporaryKeys == 0:

@@ -14,22 +14,30 @@ import (
 // L2. This is called staging. Staged chunks are deleted from L1 again as soon as the target has them:
 // otherwise they would displace chunks that are not copied yet, or fill a buffer-only server permanently.
 
-// stagingArea tracks the chunks that a drain has staged.
+// stagingArea tracks the chunks that a drain has staged, that is, loaded from the drained server's L2 into its L1 so
+// that a target can read them. It counts the loads that use each chunk, so that a chunk is deleted from L1 only
+// after the last of them.
 //
 // Concurrency: all methods may be called from any goroutine.
 type stagingArea struct {
+	// mu guards chunks and its values.
 	mu sync.Mutex
 	// chunks keeps an entry after its chunk is unstaged, because the directory may list it in L1 for
 	// another second.
 	chunks map[chunkRef]*stagedChunk
 }
 
+// stagedChunk is the reference count and the keys of one chunk in a stagingArea.
 type stagedChunk struct {
-	keys  []chunks.Key // the keys that the drained server's L1 lacked
-	loads int          // running loads that need the chunk
+	// keys are the chunk's keys that the drained server's L1 lacked before staging. Only these are deleted
+	// afterwards.
+	keys []chunks.Key
+	// loads is the number of running loads whose prefix contains the chunk.
+	loads int
 }
 
-// add records the chunks of a load that its source lacks in L1.
+// add increments the reference count of every chunk in a load's prefix. For a chunk that is new to the staging area,
+// it records the keys that table does not list in the drained server's L1. Each call must be paired with release.
 func (s *stagingArea) add(table *chunks.Table, l *load) {
 	engines := table.EnginesIn(l.last.Space)
 	s.mu.Lock()
@@ -45,8 +53,11 @@ func (s *stagingArea) add(table *chunks.Table, l *load) {
 	}
 }
 
-// keysMissingInL1 returns the keys of a chunk that the directory does not list in a server's L1.
-func keysMissingInL1(table *chunks.Table, engines [][]chunks.Part, server string, chunk chunkRef) (keys []chunks.Key) {
+// keysMissingInL1 returns the keys of a chunk that table does not list in a server's L1. engines holds the rank
+// layouts of the chunk's namespace; the layouts with the chunk's world size and hash length determine which keys
+// exist.
+func keysMissingInL1(table *chunks.Table, engines [][]chunks.RankSet, server string,
+	chunk chunkRef) (keys []chunks.Key) {
 	hash := []byte(chunk.hash)
 	for _, parts := range engines {
 		for _, part := range parts {
@@ -59,7 +70,8 @@ func keysMissingInL1(table *chunks.Table, engines [][]chunks.Part, server string
 	return keys
 }
 
-// appendKeys appends the keys of some ranks of a chunk.
+// appendKeys appends to keys one key of the given family and chunk hash for each bit that is set in the rank bitmask
+// ranks.
 func appendKeys(keys []chunks.Key, family chunks.Family, hash []byte, ranks uint16) []chunks.Key {
 	for ; ranks != 0; ranks &= ranks - 1 {
 		keys = append(keys, family.Key(hash, chunks.JoinRank(family.Ranks, bits.TrailingZeros16(ranks))))
@@ -67,7 +79,8 @@ func appendKeys(keys []chunks.Key, family chunks.Family, hash []byte, ranks uint
 	return keys
 }
 
-// release ends a load's use of its chunks, and returns the staged keys that no other load needs.
+// release decrements the reference count of every chunk in a load's prefix. It returns the staged keys of the chunks
+// that no running load uses any more, for the caller to delete from L1.
 func (s *stagingArea) release(l *load) (keys []chunks.Key) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -81,19 +94,24 @@ func (s *stagingArea) release(l *load) (keys []chunks.Key) {
 	return keys
 }
 
-// unstage deletes the chunks that a finished load has staged from the drained server's L1.
+// unstage releases the staged chunks of a finished load, and deletes those that no other load uses from the drained
+// server's L1.
 func (c *copier) unstage(ctx context.Context, l *load) {
 	c.deleteStaged(ctx, l.source, c.staging.release(l), l.err == nil)
 }
 
-// deleteStaged deletes keys from a server's L1, as far as the server also has them in L2. After lost
-// events, the directory's word on L2 counts only if a target has just loaded the keys.
-func (deps *jobDeps) deleteStaged(ctx context.Context, server directory.Server, staged []chunks.Key, loaded bool) {
+// deleteStaged deletes staged keys from a server's L1. It deletes only keys that the directory also lists in that
+// server's L2, so that no last copy is lost. targetLoaded is true if a target has just loaded these keys
+// successfully. If it is false and the server's index is not complete, the L2 listing may be stale, and nothing is
+// deleted. Nothing is deleted either if the server has registered again. Locked keys are retried up to lockedRetries
+// times. Errors are logged.
+func (deps *jobDeps) deleteStaged(ctx context.Context, server directory.Server, staged []chunks.Key,
+	targetLoaded bool) {
 	plan := func() (Deletion, error) {
 		deletion := Deletion{Tier: "l1", Force: new(false)}
 		current, _ := deps.directory.Server(server.ID)
 		indexComplete := deps.directory.IndexState(server.ID) == directory.IndexComplete
-		if current.Lease != server.Lease || !loaded && !indexComplete {
+		if current.Lease != server.Lease || !targetLoaded && !indexComplete {
 			return deletion, nil
 		}
 		table := deps.directory.Chunks()
@@ -111,14 +129,15 @@ func (deps *jobDeps) deleteStaged(ctx context.Context, server directory.Server, 
 			deps.logger.Warn("cannot delete the temporary L1 copies that a drain created",
 				"instance", server.ID, "error", err)
 		}
-		if err != nil || result.Skipped == 0 || retries == lockedRetries || !backoff.For(ctx, lockedRetryInterval) {
+		if err != nil || result.Skipped == 0 || retries == lockedRetries || !backoff.Sleep(ctx, lockedRetryInterval) {
 			return
 		}
 	}
 }
 
-// clearLeftoverStaging deletes the chunks that an earlier leader may have left staged on a buffer-only
-// server. A drain calls it at its start to make room, and at its end for the chunks that were reported late.
+// clearLeftoverStaging deletes from the drained server's L1 the chunks that are also in its L2, because a previous
+// leader may have staged them. It acts only if the drain was resumed and the server never evicts from L1. A drain
+// calls it at the start to free L1, and at the end for chunks that were reported late.
 func (d *drainRun) clearLeftoverStaging(ctx context.Context) {
 	if !d.previous.Surveyed || !d.ownStatus.bufferOnly {
 		return

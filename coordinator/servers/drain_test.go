@@ -34,7 +34,7 @@ func TestDrain_CopiesUniqueChunksAndMarksServer(t *testing.T) {
 			}
 			f.wantHeld(1, 10, 10, 1, 2)
 			time.Sleep(time.Second)
-			mark := f.dir.Mark("mp-0")
+			mark := f.dir.CopyMark("mp-0")
 			if !mark.Drain || !mark.Ended || mark.Failed || !f.dir.Members().Drained["mp-0"] {
 				t.Errorf("level %d: got the mark %+v, want a drain that has succeeded", level, mark)
 			}
@@ -159,7 +159,7 @@ func TestDrain_FailsIfNothingIsSavedOrKnown(t *testing.T) {
 					c.prepare(f)
 				}
 				f.wantResult(f.drain(0), c.want)
-				if mark := f.dir.Mark("mp-0"); !mark.Failed || f.dir.Members().Drained["mp-0"] {
+				if mark := f.dir.CopyMark("mp-0"); !mark.Failed || f.dir.Members().Drained["mp-0"] {
 					t.Errorf("got the mark %+v, want a drain that has failed", mark)
 				}
 			})
@@ -516,8 +516,8 @@ func TestDrain_SecondRequestChangesOnlyGivenLimits(t *testing.T) {
 			f.store(0, 1, 90)
 			id := f.start(registry.CommandDrain, 0, slowCopy())
 			f.wantRunning(id, 20*time.Second)
-			want := directory.Copying{Event: f.drain(0), Drain: true, Bytes: promptBytes, Requests: 1, Window: 3600}
-			if got := f.dir.Mark("mp-0"); got != want || got.Event != id {
+			want := directory.CopyMark{Event: f.drain(0), Drain: true, Bytes: promptBytes, Requests: 1, Window: 3600}
+			if got := f.dir.CopyMark("mp-0"); got != want || got.Event != id {
 				t.Errorf("level %d: got the mark %+v, want %+v with the ID %s", level, got, want, id)
 			}
 			f.start(registry.CommandDrain, 0, CopyRequest{BytesPerSecond: new(int64(0)), MaxRequests: MaxRequests})
@@ -532,7 +532,7 @@ func TestDrain_EndsWhenCancelledOrServerLeaves(t *testing.T) {
 	for want, end := range map[string]func(f *jobFleet){
 		"failed cancelled":   func(f *jobFleet) { f.check(f.StopCopying(f.t.Context(), "mp-0", true)) },
 		"failed server_left": func(f *jobFleet) { f.check(f.sim.Restart(f.t.Context(), 0)) },
-		"failed restored":    func(f *jobFleet) { f.dir.Doubt() },
+		"failed restored":    func(f *jobFleet) { f.dir.MarkRestored() },
 	} {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.store(0, 1, 20)
@@ -600,7 +600,7 @@ func TestDrain_Level3DrainResumesAndIsAdoptedAtLevel4(t *testing.T) {
 		time.Sleep(8 * time.Second)
 		f.elect()
 		time.Sleep(8 * time.Second)
-		id := f.dir.Mark("mp-0").Event
+		id := f.dir.CopyMark("mp-0").Event
 		if _, isJob := f.dir.Job(id); id == first || isJob {
 			t.Fatalf("at level 3: got the ID %s (job: %t), want a new event after %s", id, isJob, first)
 		}
@@ -647,7 +647,7 @@ func TestDrain_AfterRestoreWaitsForTheServerToRegisterAgain(t *testing.T) {
 		withJobFleet(t, 2, nil, func(f *jobFleet) {
 			f.store(0, 1, 1)
 			time.Sleep(firstEventsWait)
-			f.dir.Doubt()
+			f.dir.MarkRestored()
 			if !running {
 				f.check(f.sim.Server(0).Kill())
 			}

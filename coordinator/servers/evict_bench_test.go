@@ -41,7 +41,7 @@ func processorTime(t testing.TB) time.Duration {
 // BenchmarkEvictionPass measures one pass over 10,000 servers, and the longest delay that it causes for a
 // registration. The CPU time includes closing the round, but not the requests.
 func BenchmarkEvictionPass(b *testing.B) {
-	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
+	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
 		b.Run("quota="+name, func(b *testing.B) {
 			e := evictorWithLocalDisks(directory.MaxServers)
 			d := e.directory.(*directory.Directory)
@@ -68,7 +68,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 				b.StopTimer()
 				for _, r := range round.allRequests() {
 					r.succeeded = true
-					r.awaitedReport = r.victims // With sentAtClock 0, all of them count as stored again.
+					r.awaitingReport = r.victims // With sentAtClock 0, all of them count as stored again.
 				}
 				close(round.sent)
 				if !e.closeIfComplete(ctx, round, time.Now()) || len(e.poolHistories) > 0 {
@@ -85,7 +85,7 @@ func BenchmarkEvictionPass(b *testing.B) {
 
 func TestEvict_PlanningIsNotQuadraticInFleetSize(t *testing.T) {
 	e := evictorWithLocalDisks(3000)
-	for name, quota := range map[string]int64{"none": directory.None, "kept": 1 << 40, "exceeded": 1000} {
+	for name, quota := range map[string]int64{"none": directory.NoQuota, "kept": 1 << 40, "exceeded": 1000} {
 		e.directory.(*directory.Directory).SetDefaultQuota(quota)
 		began := processorTime(t)
 		if round := e.planRound(t.Context(), time.Now()); len(round.requests) > 0 != (name == "exceeded") {

@@ -16,15 +16,18 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// reportedWithin is how long a server may take to report a delete. Servers send cache events every second,
-// but an event may have to wait for a leader election.
-const reportedWithin = 15 * time.Second
+// eventReportTimeout is how long the leader waits for the cache event that reports a delete or a store. Servers send
+// cache events every second, but an event may have to wait for a leader election.
+const eventReportTimeout = 15 * time.Second
 
 // Eviction configures when a tenant's keys are evicted from L2, and how many at a time.
 type Eviction struct {
-	Every     time.Duration // interval between quota checks; 0 disables eviction
-	Ratio     float64       // fraction of a tenant's copies that one round evicts; a quota of 0 evicts all
-	Watermark float64       // fraction of the quota at which eviction starts
+	// Every is the interval between two quota checks. 0 disables eviction.
+	Every time.Duration
+	// Ratio is the fraction of a tenant's L2 copies that one round evicts. A tenant with a quota of 0 loses all.
+	Ratio float64
+	// Watermark is the fraction of its quota that a tenant's usage must reach for eviction to start.
+	Watermark float64
 }
 
 // evictor keeps tenants within their quotas during one leader term.
@@ -36,28 +39,36 @@ type Eviction struct {
 // Concurrency: the goroutine that calls run owns the evictor's state. A round's requests belong to the
 // goroutines that send them until the round's sent channel is closed.
 type evictor struct {
-	config     Eviction
-	directory  evictionView
-	registry   func() *registry.Registry
+	// config holds the check interval, the watermark and the eviction ratio.
+	config Eviction
+	// directory provides the tenants' usage, quotas and pins.
+	directory evictionView
+	// registry returns the operation records, in which a new leader finds the latest eviction.
+	registry func() *registry.Registry
+	// operations records each round as an operation and runs it in the background.
 	operations *lifecycle.Runner
-	gate       *gate
+	// gate sends the delete requests.
+	gate *gate
 	// removePlacements removes copies from the directory whose deletion no cache event will report.
 	removePlacements func(context.Context, chunks.Holder, []chunks.Key) error
 	now              func() time.Time
 	logger           hclog.Logger
 
-	// Statistics, which outlive the term.
-	passes        *loopstats.Loop
+	// passes records each completed quota check. It is Commander.Looks, and outlives the term.
+	passes *loopstats.Loop
+	// copiesDeleted counts the copies in successful requests, for Commander.Evicted.
 	copiesDeleted *atomic.Int64
-	copiesFailed  *atomic.Int64
+	// copiesFailed counts the copies in failed requests, for Commander.Evicted.
+	copiesFailed *atomic.Int64
 
-	// openRounds are not fully reported yet. Nothing more is evicted for their tenants.
+	// openRounds holds the rounds whose deletes are not all reported yet. Nothing more is evicted for their tenants.
 	openRounds []*evictionRound
 	// adapterBackoffs holds the adapters whose last delete request failed.
 	adapterBackoffs map[serverAdapter]*evictionBackoff
 	// poolHistories holds the pools in which confirmed deletes of a tenant were not reported.
 	poolHistories map[tenantPool]*poolHistory
-	warnings      loglimit.Limiter
+	// warnings limits the warning about unreported deletes to one per minute.
+	warnings loglimit.Limiter
 }
 
 // newEvictor returns an evictor for one leader term.
@@ -80,7 +91,8 @@ func (c *Commander) newEvictor() *evictor {
 	}
 }
 
-// evict is the leader task that enforces quotas.
+// evict is the leader task that enforces the tenants' L2 quotas until ctx ends. It returns immediately if eviction
+// is disabled, and always returns nil.
 func (c *Commander) evict(ctx context.Context, _ uint64) error {
 	if c.opts.Eviction.Every > 0 {
 		c.newEvictor().run(ctx)
@@ -94,23 +106,25 @@ func (c *Commander) Evicted() (confirmed, failed int64) {
 	return c.evicted.confirmed.Load(), c.evicted.failed.Load()
 }
 
-// run runs one pass per interval until ctx ends.
+// run calls runPass after each interval config.Every until ctx ends. The first pass waits for initialDelay if that
+// is longer.
 func (e *evictor) run(ctx context.Context) {
-	delay := max(e.config.Every, e.previousLeaderReportsDue())
-	for backoff.For(ctx, delay) {
+	delay := max(e.config.Every, e.initialDelay())
+	for backoff.Sleep(ctx, delay) {
 		e.runPass(ctx)
 		delay = e.config.Every
 	}
 }
 
-// previousLeaderReportsDue returns how much longer servers may take to report the previous leader's last
-// eviction. Until then, usage may still include deleted copies.
-func (e *evictor) previousLeaderReportsDue() time.Duration {
+// initialDelay returns how long a new leader must wait before its first quota check: the remainder of
+// eventReportTimeout since the latest eviction began. Until then, usage may still include copies that the previous
+// leader has deleted. The result is zero or negative if no wait is needed.
+func (e *evictor) initialDelay() time.Duration {
 	started, found := newestOperation(e.registry(), registry.CommandEvict)
 	if !found {
 		return 0
 	}
-	return min(started.Add(reportedWithin).Sub(e.now()), reportedWithin)
+	return min(started.Add(eventReportTimeout).Sub(e.now()), eventReportTimeout)
 }
 
 // runPass closes the rounds that are complete, and starts a round for the tenants that are over quota.

@@ -11,7 +11,9 @@ import (
 )
 
 const (
+	// minEvictionBackoff is how long deletes through an adapter, or in a pool, are suspended after a first failure.
 	minEvictionBackoff = time.Minute
+	// maxEvictionBackoff caps that suspension, which doubles with each consecutive failure.
 	maxEvictionBackoff = 15 * time.Minute
 	// evictionHistoryTTL is how long a failure is remembered after its backoff has ended.
 	evictionHistoryTTL = time.Hour
@@ -22,11 +24,16 @@ const (
 
 // evictionBackoff suspends deletes after a failure. The delay doubles with each consecutive failure.
 type evictionBackoff struct {
-	failures int           // consecutive
-	delay    time.Duration // 0 if the last attempt succeeded
-	until    time.Time
+	// failures is the number of consecutive failures.
+	failures int
+	// delay is the length of the latest suspension, or 0 if the last attempt succeeded.
+	delay time.Duration
+	// until is the time at which deletes may resume.
+	until time.Time
 }
 
+// recordFailure counts a failure and suspends deletes from now on, for a delay that doubles from minEvictionBackoff
+// up to maxEvictionBackoff.
 func (b *evictionBackoff) recordFailure(now time.Time) {
 	b.failures++
 	b.delay = backoff.Exponential{Initial: minEvictionBackoff, Max: maxEvictionBackoff}.Delay(b.failures)
@@ -36,21 +43,28 @@ func (b *evictionBackoff) recordFailure(now time.Time) {
 // active reports whether deletes are suspended. A nil backoff is not active.
 func (b *evictionBackoff) active(now time.Time) bool { return b != nil && now.Before(b.until) }
 
+// expired reports whether the suspension ended more than evictionHistoryTTL ago, so that the record can be
+// discarded.
 func (b *evictionBackoff) expired(now time.Time) bool { return now.Sub(b.until) > evictionHistoryTTL }
 
-// poolHistory records a tenant's deletes in one pool that were confirmed but not reported.
+// poolHistory tracks the evictions of one tenant in one L2 pool that a server acknowledged in its HTTP response but
+// never reported in a cache event.
 type poolHistory struct {
+	// backoff suspends eviction in the pool after a request of which no key was reported.
 	backoff           evictionBackoff
 	unreportedDeletes map[chunks.Name]int // key -> consecutive deletes without a report
 }
 
+// poolInBackoff reports whether eviction of a tenant's copies in a pool is suspended at time now, because earlier
+// deletes there were not reported.
 func (e *evictor) poolInBackoff(pool tenantPool, now time.Time) bool {
 	history := e.poolHistories[pool]
 	return history != nil && history.backoff.active(now)
 }
 
-// closeIfComplete reports whether a round is complete: all its requests have returned, and their deletes
-// have been reported or are overdue. It then records the round's failures.
+// closeIfComplete reports whether a round is complete: all its requests have returned, and their deletes have been
+// reported by cache events or are overdue. Each call removes the settled victims from the requests' awaitingReport
+// lists. For a complete round it calls recordOutcome.
 func (e *evictor) closeIfComplete(ctx context.Context, round *evictionRound, now time.Time) bool {
 	select {
 	case <-round.sent:
@@ -60,15 +74,15 @@ func (e *evictor) closeIfComplete(ctx context.Context, round *evictionRound, now
 	table := e.directory.Chunks()
 	var scratch chunks.Entry
 	for _, request := range round.allRequests() {
-		request.awaitedReport = slices.DeleteFunc(request.awaitedReport, func(v victim) bool {
+		request.awaitingReport = slices.DeleteFunc(request.awaitingReport, func(v victim) bool {
 			if !v.pool.Has(table, v.Key, &scratch) {
 				request.reportedCount++
 				return true
 			}
 			// A key that was used after the delete exists again. A new quota needs a new round.
-			return table.Used(v.Key) > request.sentAtClock || e.quotaChanged(round, v.Salt)
+			return table.LastUsed(v.Key) > request.sentAtClock || e.quotaChanged(round, v.Salt)
 		})
-		if len(request.awaitedReport) > 0 && now.Before(round.reportDeadline) {
+		if len(request.awaitingReport) > 0 && now.Before(round.reportDeadline) {
 			return false
 		}
 	}
@@ -76,8 +90,9 @@ func (e *evictor) closeIfComplete(ctx context.Context, round *evictionRound, now
 	return true
 }
 
-// recordOutcome updates the backoffs from a complete round, and removes keys that do not exist from the
-// directory.
+// recordOutcome applies the results of a complete round. It starts or extends the backoff of adapters whose requests
+// failed, and clears it for those that succeeded. It removes from the directory the keys whose deletion went
+// unreported maxUnreportedDeletes times, and discards expired backoff records.
 func (e *evictor) recordOutcome(ctx context.Context, round *evictionRound, now time.Time) {
 	unreported := map[tenantPool][]victim{} // has an entry for every pool with a successful request
 	for _, request := range round.allRequests() {
@@ -95,7 +110,7 @@ func (e *evictor) recordOutcome(ctx context.Context, round *evictionRound, now t
 					unreported[v.pool] = nil
 				}
 			}
-			for _, v := range request.awaitedReport {
+			for _, v := range request.awaitingReport {
 				unreported[v.pool] = append(unreported[v.pool], v)
 			}
 		}

@@ -19,29 +19,41 @@ const (
 	maxVictimsPerRound = 200_000
 )
 
-// evictionRound is the set of deletes that one pass has planned.
+// evictionRound is the set of L2 delete requests that one quota check has planned. It is recorded as one operation.
 type evictionRound struct {
-	plannedAt   time.Time
-	tenants     map[string]*overQuotaTenant   // by cache salt
-	requests    map[string][]*evictionRequest // by server ID, in the order of sending
+	// plannedAt is the time of the quota check. Backoffs are evaluated at this time.
+	plannedAt time.Time
+	// tenants holds the tenants for which the round evicts, by cache salt.
+	tenants map[string]*overQuotaTenant
+	// requests holds each server's delete requests in the order of sending, by server ID.
+	requests map[string][]*evictionRequest
+	// victimCount is the number of copies selected for eviction, across all requests.
 	victimCount int
 	// poolServers caches, by backend, the servers that can delete in a shared pool.
 	poolServers map[string][]directory.Server
 
-	sent           chan struct{} // closed when all requests have returned
-	reportDeadline time.Time     // when all deletes should be reported; set before sent is closed
+	// sent is closed when all requests have returned.
+	sent chan struct{}
+	// reportDeadline is the time by which cache events should have reported all deletes. It is set before sent is
+	// closed.
+	reportDeadline time.Time
 }
 
+// allRequests returns the round's delete requests for all servers, in no particular order of servers.
 func (r *evictionRound) allRequests() []*evictionRequest {
 	return slices.Concat(slices.Collect(maps.Values(r.requests))...)
 }
 
-// overQuotaTenant is a tenant that a round evicts for.
+// overQuotaTenant is the selection state of one tenant whose L2 usage has reached its eviction watermark.
 type overQuotaTenant struct {
-	quota          int64  // in bytes, when the round was planned
-	deletableBytes int64  // usage in the pools that a server can delete from now
-	copiesToEvict  int64  // copies that are still to be selected
-	lastChunk      string // hash and tags of the newest selected chunk; empty if none is selected
+	// quota is the tenant's quota in bytes when the round was planned.
+	quota int64
+	// deletableBytes is the tenant's usage in the pools from which a server can delete now.
+	deletableBytes int64
+	// copiesToEvict is the number of copies that remain to be selected.
+	copiesToEvict int64
+	// lastChunk holds the hash and tags of the chunk that was selected last. It is empty if none is selected.
+	lastChunk string
 	// probePools holds the pools whose last deletes were not reported, each with the number of its copies
 	// that selection has not visited yet. One extra copy is selected there as a probe: if its deletion is
 	// reported, the unreported keys did not exist.
@@ -50,31 +62,42 @@ type overQuotaTenant struct {
 
 // tenantPool identifies the copies of one tenant in one pool.
 type tenantPool struct {
+	// salt is the cache salt, which identifies the tenant.
 	salt string
 	directory.Pool
 }
 
 // evictionRequest is one delete request to one adapter of a server.
 type evictionRequest struct {
-	server  directory.Server
+	// server is the MP server that receives the request.
+	server directory.Server
+	// backend is the name of the L2 adapter to delete from.
 	backend string
+	// victims are the copies to delete, at most maxVictimsPerRequest.
 	victims []victim
 
-	// At most one of succeeded and failed is true. Both are false if the request was not sent.
+	// succeeded is true if the server acknowledged the request, and failed is true if the request returned an error.
+	// Both are false if the gate withheld the request or no victim was left.
 	succeeded bool
 	failed    bool
 
-	sentAtClock   uint64   // the directory's LRU clock when the request was sent
-	awaitedReport []victim // deleted copies that no cache event has reported yet
-	reportedCount int      // deleted copies that cache events have reported
+	// sentAtClock is the directory's LRU clock at the time of sending. A key with a later use has been stored again.
+	sentAtClock uint64
+	// awaitingReport holds the deleted copies that no cache event has reported yet.
+	awaitingReport []victim
+	// reportedCount is the number of deleted copies that cache events have reported.
+	reportedCount int
 }
 
-// victim is a copy that is selected for eviction.
+// victim is one L2 copy of a key that is selected for eviction.
 type victim struct {
 	chunks.Key
-	pool     tenantPool
-	request  *evictionRequest
-	noReport bool // true if the server will not report the deletion
+	// pool identifies the tenant and the L2 pool that holds the copy.
+	pool tenantPool
+	// request is the delete request that contains the copy.
+	request *evictionRequest
+	// noReport is true if the server will send no cache event for this deletion; see deletesWithoutReport.
+	noReport bool
 }
 
 // planRound finds the tenants that are over quota and selects their least recently used copies.
@@ -96,8 +119,9 @@ func (e *evictor) planRound(ctx context.Context, now time.Time) *evictionRound {
 	return round
 }
 
-// findTenants adds the tenants that are over quota to the round. Copies that cannot be deleted now do not
-// count as usage, because other copies would be evicted in their place.
+// findTenants adds to round.tenants each tenant whose L2 usage has reached its watermark and that has no open round,
+// and sets how many copies to evict: config.Ratio of them, or all for a quota of 0. Copies that cannot be deleted
+// now do not count as usage, because other copies would be evicted in their place.
 func (e *evictor) findTenants(round *evictionRound) {
 	usage := slices.DeleteFunc(e.directory.Chunks().Usage(), func(u chunks.Usage) bool { return u.Tier != chunks.L2 })
 	totalBytes := map[string]int64{} // by cache salt
@@ -118,7 +142,7 @@ func (e *evictor) findTenants(round *evictionRound) {
 		}
 		tenant := round.tenants[u.Salt]
 		if tenant == nil {
-			tenant = &overQuotaTenant{quota: e.directory.Limit(u.Salt), probePools: map[tenantPool]int64{}}
+			tenant = &overQuotaTenant{quota: e.directory.EffectiveQuota(u.Salt), probePools: map[tenantPool]int64{}}
 			round.tenants[u.Salt] = tenant
 		}
 		tenant.deletableBytes += u.Bytes
@@ -137,19 +161,22 @@ func (e *evictor) findTenants(round *evictionRound) {
 	}
 }
 
+// hasOpenRound reports whether an earlier round for the tenant with this cache salt is still sending deletes or
+// waiting for their cache events.
 func (e *evictor) hasOpenRound(salt string) bool {
 	return slices.ContainsFunc(e.openRounds, func(round *evictionRound) bool { return round.tenants[salt] != nil })
 }
 
-// exceedsQuota reports whether a usage of so many bytes has reached the tenant's watermark.
+// exceedsQuota reports whether the tenant with this cache salt has a quota, and a usage of bytes is positive and at
+// least config.Watermark times that quota.
 func (e *evictor) exceedsQuota(salt string, bytes int64) bool {
-	quota := e.directory.Limit(salt)
-	return quota != directory.None && bytes > 0 && float64(bytes) >= e.config.Watermark*float64(quota)
+	quota := e.directory.EffectiveQuota(salt)
+	return quota != directory.NoQuota && bytes > 0 && float64(bytes) >= e.config.Watermark*float64(quota)
 }
 
 // quotaChanged reports whether a tenant's quota differs from the one that the round was planned for.
 func (e *evictor) quotaChanged(round *evictionRound, salt string) bool {
-	return e.directory.Limit(salt) != round.tenants[salt].quota
+	return e.directory.EffectiveQuota(salt) != round.tenants[salt].quota
 }
 
 // selectVictims fills the round's requests with each tenant's least recently used copies. It rounds up to
@@ -209,7 +236,9 @@ func (e *evictor) selectVictims(ctx context.Context, round *evictionRound) {
 	}
 }
 
-// visit counts one copy in a pool as visited, and reports whether the pool still needed a probe.
+// visit decrements the number of unvisited copies of a pool in probePools, and removes the pool after its last copy.
+// It reports whether the pool was in probePools, that is, whether one extra copy should still be evicted there to
+// test that deletes are reported.
 func (t *overQuotaTenant) visit(pool tenantPool) bool {
 	unvisited, needsProbe := t.probePools[pool]
 	if unvisited > 1 {
@@ -226,7 +255,7 @@ func (e *evictor) chooseDeleter(round *evictionRound, writerID string, pool dire
 	inBackoff := func(server directory.Server) bool {
 		return e.adapterBackoffs[serverAdapter{server: server.ID, backend: pool.Backend}].active(round.plannedAt)
 	}
-	if writer, mounts := e.directory.Mounts(writerID, pool); mounts && !inBackoff(writer) {
+	if writer, mounts := e.directory.MountingServer(writerID, pool); mounts && !inBackoff(writer) {
 		return writer, true
 	}
 	if isShared := pool.Instance == ""; !isShared {
@@ -234,7 +263,7 @@ func (e *evictor) chooseDeleter(round *evictionRound, writerID string, pool dire
 	}
 	candidates, cached := round.poolServers[pool.Backend]
 	if !cached {
-		candidates = slices.DeleteFunc(e.directory.Mounting(pool), inBackoff)
+		candidates = slices.DeleteFunc(e.directory.MountingServers(pool), inBackoff)
 		round.poolServers[pool.Backend] = candidates
 	}
 	if len(candidates) == 0 {

@@ -15,7 +15,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// startRound records a round as one operation, and sends its requests in the background.
+// startRound records a round as one operation in the log, sends its requests in the background with one goroutine
+// per server, and adds the round to openRounds. If the operation cannot start, it logs a warning and the next pass
+// plans again.
 func (e *evictor) startRound(ctx context.Context, round *evictionRound) {
 	var servers []registry.WorkerRef
 	for _, id := range slices.Sorted(maps.Keys(round.requests)) {
@@ -23,7 +25,7 @@ func (e *evictor) startRound(ctx context.Context, round *evictionRound) {
 	}
 	work := func(turn *lifecycle.Turn) (registry.EventFinish, error) {
 		defer func() {
-			round.reportDeadline = e.now().Add(reportedWithin)
+			round.reportDeadline = e.now().Add(eventReportTimeout)
 			close(round.sent)
 		}()
 		if err := turn.Begin(servers); err != nil {
@@ -67,14 +69,16 @@ func (e *evictor) evictOnServer(ctx context.Context, round *evictionRound,
 		if err != nil {
 			failedBackends[request.backend] = true
 			outcome.Error = err.Error()
-			outcome.State, _ = stateOf(err, outcome.NumTokens)
+			outcome.State, _ = failureStateAndCause(err, outcome.NumTokens)
 		}
 	}
 	return outcome
 }
 
-// sendRequest sends one request through the gate, and returns the number of deleted keys. A round can take
-// minutes, so victims are dropped if they have been pinned or their tenant's quota has changed.
+// sendRequest sends one eviction request through the gate, records the outcome in request and in the statistics, and
+// returns the number of deleted keys. A round can take minutes, so it first drops the victims that have been pinned
+// or whose tenant's quota has changed. After success, it removes from the directory the victims for which no cache
+// event will come.
 func (e *evictor) sendRequest(ctx context.Context, round *evictionRound, request *evictionRequest) (int64, error) {
 	result, err := e.gate.delete(ctx, request.server, func() (Deletion, error) {
 		request.victims = slices.DeleteFunc(request.victims, func(v victim) bool {
@@ -105,7 +109,7 @@ func (e *evictor) sendRequest(ctx context.Context, round *evictionRound, request
 		if v.noReport {
 			unreported[v.pool.Pool] = append(unreported[v.pool.Pool], v.Key)
 		} else {
-			request.awaitedReport = append(request.awaitedReport, v)
+			request.awaitingReport = append(request.awaitingReport, v)
 		}
 	}
 	for pool, keys := range unreported {
@@ -115,7 +119,9 @@ func (e *evictor) sendRequest(ctx context.Context, round *evictionRound, request
 	return result.Deleted, err
 }
 
-// summarizeRound returns the final record of a round's operation.
+// summarizeRound builds the final operation record of an eviction round from the outcomes per server. The state is
+// done if no server failed, failed if all did and nothing was deleted, and partial otherwise. The detail names the
+// tenants and the failures.
 func summarizeRound(round *evictionRound, outcomes []registry.WorkerOutcome) registry.EventFinish {
 	var tenants []string
 	for _, salt := range slices.Sorted(maps.Keys(round.tenants)) {

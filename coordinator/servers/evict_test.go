@@ -39,7 +39,7 @@ func TestEvict_WaitsForReportsUnlessQuotaChanges(t *testing.T) {
 		f.after(30*time.Second, "below the quota", "")
 		f.commit(coordinator.EncodeQuota("t", 0))
 		f.after(2*time.Second, "a quota of 0", "a: 05/0 06/0 01/0")
-		f.commit(coordinator.EncodeQuota("t", directory.None))
+		f.commit(coordinator.EncodeQuota("t", directory.NoQuota))
 		f.after(2*time.Second, "no quota again", "")
 		f.commit(coordinator.EncodeDefaultQuota(100))
 		f.after(3*time.Second, "a default", "a: 05/0")

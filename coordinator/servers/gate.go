@@ -15,7 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/syncutil/fence"
 )
 
-// maxGateAttempts limits the barriers for one request while the process keeps being paused.
+// maxGateAttempts is how often the gate tries to send one delete request if this process is paused each time between
+// confirming its leadership and sending.
 const maxGateAttempts = 10
 
 var (
@@ -23,6 +24,8 @@ var (
 	// error says nothing about the health of the server.
 	errGateClosed = errorf(Unreachable, "delete withheld")
 
+	// errPaused means that this process was suspended, for example by a VM pause, after it had confirmed its
+	// leadership. Another replica may lead by now, so the delete was not sent.
 	errPaused = errors.New("this process was paused after it confirmed its leadership")
 )
 
@@ -34,9 +37,12 @@ var (
 //
 // Concurrency: delete may be called from any goroutine. Concurrent calls share their barriers.
 type gate struct {
+	// barrier commits an empty log entry to confirm leadership. Concurrent deletes share one entry.
 	barrier *fence.Barrier
+	// servers provides the current address of a server after each barrier.
 	servers serverFinder
-	now     func() time.Time
+	// now is the clock with which pauses of the process are detected.
+	now func() time.Time
 
 	// shared is the Commander's client, which rejects deletes. The gate takes its request slots.
 	shared *Client
@@ -48,7 +54,7 @@ type gate struct {
 func newGate(log cluster.Log, servers serverFinder, client *Client, now func() time.Time) *gate {
 	g := &gate{servers: servers, now: now, shared: client}
 	g.barrier = fence.NewBarrier(func(ctx context.Context) error {
-		ctx, cancel := context.WithTimeout(ctx, logWait)
+		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 		defer cancel()
 		_, err := log.Propose(ctx, coordinator.EncodeBarrier())
 		return err
@@ -122,7 +128,8 @@ func (g *gate) delete(ctx context.Context, server directory.Server, plan func() 
 	}
 }
 
-// nextBatch returns the first MaxDelete keys that have not been sent, and whether more keys remain.
+// nextBatch returns the first MaxDelete keys that have not been sent yet, and whether more remain. sent counts how
+// often each key has been sent; that many occurrences of the key are skipped.
 func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key, more bool) {
 	if len(sent) == 0 {
 		return keys[:min(len(keys), MaxDelete)], len(keys) > MaxDelete
@@ -142,7 +149,9 @@ func nextBatch(keys []chunks.Key, sent map[chunks.Name]int) (batch []chunks.Key,
 	return batch, false
 }
 
-// send sends at most one request, with the keys that plan returns after a valid barrier.
+// send reserves a request slot and calls attempt, which sends at most one delete request with the keys that plan
+// returns. It repeats the attempt after a process pause, up to maxGateAttempts times. If the gate withholds the
+// request, the error wraps errGateClosed.
 func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion, error)) (Deleted, error) {
 	// Take the slot first. A wait for it after the barrier would let the proof and the plan go stale.
 	slotCtx, cancel := g.shared.withDeadline(ctx)
@@ -165,7 +174,9 @@ func (g *gate) send(ctx context.Context, serverID string, plan func() (Deletion,
 	return Deleted{}, fmt.Errorf("%w: %w, %d times in a row", errGateClosed, errPaused, maxGateAttempts)
 }
 
-// attempt runs one barrier, one plan and one request. After errPaused, nothing has been sent.
+// attempt confirms leadership with a barrier, calls plan, and sends the resulting delete to the server's current
+// address. It sends nothing if plan returns no keys. It returns errPaused, with nothing sent, if pauses detects a
+// process pause before the request is written.
 func (g *gate) attempt(ctx context.Context, serverID string, plan func() (Deletion, error),
 	pauses *fence.PauseDetector) (Deleted, error) {
 	err := g.barrier.Wait(ctx)

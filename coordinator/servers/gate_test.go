@@ -109,7 +109,7 @@ func TestGate_EverySenderRechecksLeadershipAndReason(t *testing.T) {
 			return nil
 		}, []string{"01", "02"}},
 		"restored": {func(f *fleet, _ *pausableClock, _ int64) error {
-			f.dir.Doubt()
+			f.dir.MarkRestored()
 			return nil
 		}, nil},
 	}

@@ -22,16 +22,18 @@ const (
 	// indexRepairDelay is how long a job waits for a target's store events before it starts an index repair. It is
 	// also the interval between the prefetches of a repair.
 	indexRepairDelay = directory.ReportLag + time.Second
-	// maxIndexRepairs limits the index repairs that one job runs at a time, and maxRepairPrefetches limits their
-	// prefetch requests in flight.
-	maxIndexRepairs     = 64
+	// maxIndexRepairs limits the index repairs that one job runs at a time.
+	maxIndexRepairs = 64
+	// maxRepairPrefetches limits the prefetch requests that all index repairs of one job have in flight.
 	maxRepairPrefetches = 4
 	// maxKeysPerRepairEntry keeps a log entry well below fsm.MaxEntry.
 	maxKeysPerRepairEntry = 2048
 )
 
-// repairIndex adds the keys of a prompt that a target holds in L1 to the index. It returns when the keys are indexed
-// or ctx ends. It may be called from any goroutine, and only at format level 4.
+// repairIndex adds to the directory the keys of a prompt that a target holds in L1 but whose store events were lost.
+// prompt and request are the same prompt, as chunk hashes and as token IDs. It starts over whenever the target loses
+// more events. It returns when the keys are indexed or cannot be indexed, the target's registration ends, or ctx
+// ends. It may be called from any goroutine, and only at format level 4.
 func (r *jobRun) repairIndex(ctx context.Context, target directory.Server, prompt chunks.Prompt, request Prompt) {
 	for done := false; !done && ctx.Err() == nil; {
 		if current, registered := r.directory.Server(target.ID); !registered || current.Lease != target.Lease {
@@ -43,8 +45,10 @@ func (r *jobRun) repairIndex(ctx context.Context, target directory.Server, promp
 	}
 }
 
-// runIndexRepair collects evidence until the keys are indexed. It returns false if ctx ends or the target loses more
-// events. The first prefetch often reveals the gap of an idle target, and therefore has to be repeated.
+// runIndexRepair prefetches the prompt on the target every indexRepairDelay and tries to commit the repair after
+// each poll. It returns true when commit reports that the repair is over, and false if ctx ends or the target loses
+// more events. The first prefetch often reveals an idle target's lost events, so the caller must then start a new
+// repair.
 func (r *jobRun) runIndexRepair(ctx context.Context, repair *indexRepair, target directory.Server,
 	request Prompt) (done bool) {
 	var prefetchedAt time.Time
@@ -53,7 +57,7 @@ func (r *jobRun) runIndexRepair(ctx context.Context, repair *indexRepair, target
 			if r.repairPrefetches.Acquire(ctx, 1) != nil {
 				return false
 			}
-			result, err := r.awaitPrefetch(ctx, target, request, impatientTimeout, func() int64 {
+			result, err := r.awaitPrefetch(ctx, target, request, shortPrefetchTimeout, func() int64 {
 				return maxRepairPrefetches
 			})
 			r.repairPrefetches.Release(1)
@@ -62,7 +66,7 @@ func (r *jobRun) runIndexRepair(ctx context.Context, repair *indexRepair, target
 			}
 			prefetchedAt = time.Now()
 		}
-		if !backoff.For(ctx, jobPollInterval) {
+		if !backoff.Sleep(ctx, jobPollInterval) {
 			return false
 		}
 		if repair.commit(ctx) {
@@ -77,8 +81,11 @@ func (r *jobRun) runIndexRepair(ctx context.Context, repair *indexRepair, target
 //
 // Concurrency: all methods may be called from any goroutine.
 type indexRepair struct {
-	deps   *jobDeps
+	// deps provides the directory and the log.
+	deps *jobDeps
+	// server is the ID of the server whose index is repaired.
 	server string
+	// prompt is the prompt whose keys are repaired.
 	prompt chunks.Prompt
 	hashes map[string]bool // the chunks of the prompt
 	// initial is the state of the server's event stream before the first prefetch.
@@ -86,11 +93,13 @@ type indexRepair struct {
 	// stop ends the observation of the stream.
 	stop func()
 
+	// mu guards the fields below.
 	mu sync.Mutex
 	// foundKeys is the number of keys in the prompt, once a prefetch has found all of them. Until then it is 0.
 	foundKeys int64
-	accessed  map[chunks.Name]chunks.Key
-	deleted   map[string]bool // hashes of the chunks of which the server has deleted a key
+	// accessed holds the prompt's keys for which the server has sent an L1 access event since the repair began.
+	accessed map[chunks.Name]chunks.Key
+	deleted  map[string]bool // hashes of the chunks of which the server has deleted a key
 	// stream is the position up to which accessed and deleted reflect the server's events.
 	stream directory.StreamState
 	// rejectedAt is the position for which the state machine has last rejected an entry.
@@ -117,10 +126,12 @@ func (deps *jobDeps) startIndexRepair(server string, prompt chunks.Prompt) *inde
 	return r
 }
 
-// Observes is part of directory.DeleteObserver.
+// Observes reports whether server is the one being repaired, whose events the directory should deliver. It
+// implements directory.DeleteObserver.
 func (r *indexRepair) Observes(server string) bool { return server == r.server }
 
-// Deleted is part of directory.DeleteObserver.
+// Deleted records that the server deleted a key of one of the prompt's chunks, which excludes that chunk from the
+// repair. It implements directory.DeleteObserver.
 func (r *indexRepair) Deleted(_ string, space chunks.Space, hash []byte) {
 	if r.hashes[string(hash)] && space == r.prompt.Space {
 		r.mu.Lock()
@@ -129,7 +140,8 @@ func (r *indexRepair) Deleted(_ string, space chunks.Space, hash []byte) {
 	}
 }
 
-// BatchApplied is part of directory.StreamObserver.
+// BatchApplied records the new position of the server's event stream, and the prompt's keys that an L1 access batch
+// names. It implements directory.StreamObserver.
 func (r *indexRepair) BatchApplied(b *directory.Batch, stream directory.StreamState) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -139,7 +151,7 @@ func (r *indexRepair) BatchApplied(b *directory.Batch, stream directory.StreamSt
 	}
 	for _, run := range b.Runs {
 		family := &b.Families[run.Family]
-		if kindOfFamily(family) != (engineKind{Space: r.prompt.Space, worldSize: r.prompt.World}) {
+		if engineKindOf(family) != (engineKind{Space: r.prompt.Space, worldSize: r.prompt.World}) {
 			continue
 		}
 		for hash := range slices.Chunk(run.Hashes, family.Width) {
@@ -153,7 +165,8 @@ func (r *indexRepair) BatchApplied(b *directory.Batch, stream directory.StreamSt
 	}
 }
 
-// recordPrefetch records the result of a prefetch of the prompt that was sent after startIndexRepair.
+// recordPrefetch stores the prompt's number of keys if a prefetch found all of them, and ignores other results. The
+// prefetch must have been sent after startIndexRepair.
 func (r *indexRepair) recordPrefetch(result prefetchResult) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -168,8 +181,10 @@ func (r *indexRepair) interrupted() bool {
 	return !current.Continues(r.initial)
 }
 
-// residentKeys returns the keys that the server holds at a position of its event stream. proven is false if the
-// evidence is incomplete, or if an entry for that position would be rejected.
+// residentKeys returns the prompt's keys that the server is proven to hold in L1 at a position of its event stream:
+// the accessed keys, except those of deleted chunks. proven is false until a prefetch has found all keys and an
+// access event has arrived for each. It is also false if the stream has no gap, was interrupted, or is at the
+// position that was last rejected.
 func (r *indexRepair) residentKeys() (keys []chunks.Key, position directory.StreamRef, proven bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -185,8 +200,9 @@ func (r *indexRepair) residentKeys() (keys []chunks.Key, position directory.Stre
 	return keys, r.stream.StreamRef, true
 }
 
-// commit adds the resident keys that the index lacks, and reports whether the repair is complete. An entry applies
-// only at the stream position for which it was computed, so it cannot undo a later delete event.
+// commit proposes log entries that add the server's proven resident keys to the index. done is true if all of them
+// are indexed, or if a repair is impossible because the server's L1 backend is ambiguous. An entry applies only at
+// the stream position for which it was computed, so it cannot undo a later delete event.
 func (r *indexRepair) commit(ctx context.Context) (done bool) {
 	keys, position, proven := r.residentKeys()
 	if !proven {
@@ -216,7 +232,7 @@ func (r *indexRepair) commit(ctx context.Context) (done bool) {
 
 // proposeL1Repair commits an entry with one attempt, and reports whether the entry is known to have been applied.
 func (deps *jobDeps) proposeL1Repair(ctx context.Context, entry directory.L1Repair) bool {
-	ctx, cancel := context.WithTimeout(ctx, logWait)
+	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
 	applied, err := deps.log.Propose(ctx, coordinator.EncodeL1Repair(entry))
 	if err != nil {
@@ -226,8 +242,9 @@ func (deps *jobDeps) proposeL1Repair(ctx context.Context, entry directory.L1Repa
 	return err == nil && result.Applied
 }
 
-// soleL1Backend returns the backend of a server's L1. known is false unless the server has exactly one. Access events
-// name no backend, and a delete event would not remove a key that is indexed under the wrong backend.
+// soleL1Backend returns the backend of a server's L1. known is false unless the server has exactly one and that L1
+// is not shared. Access events name no backend, and a delete event would not remove a key that is indexed under the
+// wrong backend.
 func (deps *jobDeps) soleL1Backend(server string) (backend string, known bool) {
 	backends := map[string]bool{}
 	shared := false

@@ -34,38 +34,56 @@ const (
 
 // Causes with which the leader fails a job. Clients see them as failure_reason.
 const (
-	causeIncomplete    = "incomplete"      // any failure without a cause of its own
-	causeServerLeft    = "server_left"     // a server has deregistered, expired or restarted
-	causeUnsupported   = "unsupported"     // the job cannot work with one of its servers
-	causeNoReports     = "no_reports"      // the drained server does not report events
-	causeNothingCopied = "nothing_copied"  // there was something to copy, and none of it was copied
-	causeBelowMinSaved = "below_min_saved" // the saved fraction is less than the requested minimum
+	// causeIncomplete is the failure reason, shown to clients as failure_reason, of a job whose error has no more
+	// specific cause.
+	causeIncomplete = "incomplete"
+	// causeServerLeft is the failure reason of a job whose server has deregistered, expired or restarted.
+	causeServerLeft = "server_left"
+	// causeUnsupported is the failure reason of a job with a multi-node server, or a target that never evicts from
+	// L1.
+	causeUnsupported = "unsupported"
+	// causeNoReports is the failure reason of a drain whose server has sent no cache events.
+	causeNoReports = "no_reports"
+	// causeNothingCopied is the failure reason of a job that had chunks to copy and copied none.
+	causeNothingCopied = "nothing_copied"
+	// causeBelowMinSaved is the failure reason of a drain whose saved fraction is below the requested minimum.
+	causeBelowMinSaved = "below_min_saved"
 )
 
 // errJobEnded means that the job was cancelled or otherwise finished by someone else.
 var errJobEnded = &jobError{cause: directory.CauseCancelled, message: "the job was cancelled"}
 
-// jobError is a failure of a job with a stable cause.
+// jobError is a job failure with a machine-readable cause.
 type jobError struct {
-	cause   string
+	// cause is the stable code that clients see as failure_reason, such as causeServerLeft.
+	cause string
+	// message is the explanation for operators.
 	message string
 }
 
+// Error returns the message without the cause code.
 func (e *jobError) Error() string { return e.message }
 
+// jobErrorf returns a *jobError with the given cause code and a message formatted as by fmt.Sprintf.
 func jobErrorf(cause, format string, args ...any) error {
 	return &jobError{cause: cause, message: fmt.Sprintf(format, args...)}
 }
 
-// jobDeps are the dependencies of running jobs.
+// jobDeps holds the dependencies that all running moves, drains and warm-ups share.
 type jobDeps struct {
+	// directory is the read-only view of servers, chunks and jobs.
 	directory jobView
-	log       cluster.Log
-	client    *Client
-	gate      *gate
-	cleaner   *prefetchCleaner
-	tokens    *tokenSource
-	logger    hclog.Logger
+	// log is the Raft log, through which jobs change the directory.
+	log cluster.Log
+	// client sends prefetch and status requests to MP servers.
+	client *Client
+	// gate sends all delete requests.
+	gate *gate
+	// cleaner takes over the polling of prefetches that a job abandons.
+	cleaner *prefetchCleaner
+	// tokens provides the token IDs of chunks to drains and warm-ups.
+	tokens *tokenSource
+	logger hclog.Logger
 	// jobsInMemory returns the jobs that run below format level 4. They are not in the directory.
 	jobsInMemory func() []directory.Job
 }
@@ -79,21 +97,26 @@ type jobRecord interface {
 	update(ctx context.Context, status directory.JobStatus) (directory.JobVerdict, error)
 }
 
-// jobRun is the work of one leader on one job.
+// jobRun is the in-memory state of one job while the current leader executes it. After a leader change, the next
+// leader creates a new jobRun from the stored job.
 //
 // Concurrency: the goroutine that calls execute owns all fields. Index repairs use only repairPrefetches and the
 // dependencies.
 type jobRun struct {
 	*jobDeps
+	// record loads and stores the job.
 	record jobRecord
 	// job is the working copy. The run changes its status, and refresh updates everything else.
 	job directory.Job
 	// repairPrefetches limits the prefetch requests of the job's index repairs.
 	repairPrefetches *semaphore.Weighted
 
-	saved       directory.JobStatus // the status that was last stored
-	savedAt     time.Time
-	absentSince time.Time // when the job's server lost its registration; zero while it has one
+	// saved is the status that was last stored successfully.
+	saved directory.JobStatus
+	// savedAt is the time of the latest attempt to store the status.
+	savedAt time.Time
+	// absentSince is when the job noticed that its server had lost its registration. It is zero while registered.
+	absentSince time.Time
 }
 
 // execute works on a job until it finishes or ctx ends, and returns the job with its result. If ctx
@@ -101,7 +124,7 @@ type jobRun struct {
 func (deps *jobDeps) execute(ctx context.Context, record jobRecord) directory.Job {
 	job, running := record.load()
 	if !running {
-		job.Result = resultOf(errJobEnded, &job)
+		job.Result = jobResultFromError(errJobEnded, &job)
 		return job
 	}
 	run := &jobRun{
@@ -120,12 +143,14 @@ func (deps *jobDeps) execute(ctx context.Context, record jobRecord) directory.Jo
 	default:
 		err = runWarm(ctx, run)
 	}
-	run.job.Result = resultOf(err, &run.job)
+	run.job.Result = jobResultFromError(err, &run.job)
 	return run.job
 }
 
-// resultOf returns the result of a job that has ended with an error, or with nil.
-func resultOf(err error, job *directory.Job) directory.JobResult {
+// jobResultFromError converts the error that ended a job into the job's result. A nil error yields state done. A
+// *jobError yields state failed with its cause. A failed request of a move is classified by failureStateAndCause.
+// Any other error yields state failed with causeIncomplete.
+func jobResultFromError(err error, job *directory.Job) directory.JobResult {
 	result := directory.JobResult{State: registry.EventDone, Finished: nowMicros()}
 	if err == nil {
 		return result
@@ -136,12 +161,12 @@ func resultOf(err error, job *directory.Job) directory.JobResult {
 	if failure, ok := errors.AsType[*jobError](err); ok {
 		result.Cause = failure.cause
 	} else if _, ok := errors.AsType[*Error](err); ok && job.Kind == registry.CommandMove {
-		result.State, result.Cause = stateOf(err, job.MoveProgress.DeletedKeys)
+		result.State, result.Cause = failureStateAndCause(err, job.MoveProgress.DeletedKeys)
 	}
 	return result
 }
 
-// logResult logs the verdict of a finished job.
+// logResult logs the outcome and the totals of a finished job, at level info for success and warn for failure.
 func (deps *jobDeps) logResult(job *directory.Job) {
 	fields := []any{"event_id", job.ID, "instance", job.Server.ID}
 	switch job.Kind {
@@ -170,7 +195,9 @@ func jobNoun(kind registry.CommandKind) string {
 	return string(kind)
 }
 
-// refresh reads the job's current limits. It returns an error if the job must not continue.
+// refresh reloads the stored job into r.job, to pick up changed limits and a new registration, and keeps the local
+// progress. It returns an error if ctx has ended, the job was cancelled or finished elsewhere (errJobEnded), or
+// checkServer fails.
 func (r *jobRun) refresh(ctx context.Context) error {
 	if err := ctx.Err(); err != nil {
 		return err
@@ -184,7 +211,9 @@ func (r *jobRun) refresh(ctx context.Context) error {
 	return r.checkServer()
 }
 
-// checkServer returns an error if the process of the job's server has ended.
+// checkServer returns a causeServerLeft error if the job's server no longer has the registration that the job is
+// bound to. A job that marks its server (a replicated drain or warm-up) tolerates this for reconnectGrace, unless
+// the process is known to have ended. It also updates r.absentSince.
 func (r *jobRun) checkServer() error {
 	state, _ := r.directory.ProcessState(r.job.Server)
 	switch {
@@ -198,14 +227,17 @@ func (r *jobRun) checkServer() error {
 	if r.job.MarksServer && state != directory.ProcessEnded && time.Since(r.absentSince) < reconnectGrace {
 		return nil
 	}
-	return serverLeft(r.job.Server.ID)
+	return serverLeftError(r.job.Server.ID)
 }
 
-func serverLeft(id string) error {
+// serverLeftError returns the job failure, with causeServerLeft, for a server that has deregistered, expired or
+// restarted.
+func serverLeftError(id string) error {
 	return jobErrorf(causeServerLeft, "MP server %s has left or restarted", Quote(id))
 }
 
-// sleep waits for a duration. It returns an error as soon as the job must not continue.
+// sleep waits for d, and calls refresh at the start, every jobPollInterval and at the end. It returns the first
+// error from refresh, so that a cancelled job stops promptly.
 func (r *jobRun) sleep(ctx context.Context, d time.Duration) error {
 	for deadline := time.Now().Add(d); ; {
 		if err := r.refresh(ctx); err != nil {
@@ -215,11 +247,12 @@ func (r *jobRun) sleep(ctx context.Context, d time.Duration) error {
 		if remaining <= 0 {
 			return nil
 		}
-		backoff.For(ctx, min(remaining, jobPollInterval))
+		backoff.Sleep(ctx, min(remaining, jobPollInterval))
 	}
 }
 
-// awaitRegistered waits until the job's server has its registration.
+// awaitRegistered blocks while the job's server has temporarily lost its registration. It returns an error if the
+// server does not return within reconnectGrace, or if the job must stop for another reason.
 func (r *jobRun) awaitRegistered(ctx context.Context) error {
 	err := r.refresh(ctx)
 	for err == nil && !r.absentSince.IsZero() {
@@ -228,7 +261,9 @@ func (r *jobRun) awaitRegistered(ctx context.Context) error {
 	return err
 }
 
-// save stores the job's status if it has changed, and returns the state machine's verdict.
+// save stores the job's status with the next sequence number, unless it is unchanged since the last successful save.
+// The returned verdict tells whether the update was applied or rejected, for example because of a conflicting move.
+// The error is errJobEnded if the job is no longer running.
 func (r *jobRun) save(ctx context.Context) (directory.JobVerdict, error) {
 	if reflect.DeepEqual(r.job.JobStatus, r.saved) {
 		return directory.JobApplied, nil
@@ -245,9 +280,10 @@ func (r *jobRun) save(ctx context.Context) (directory.JobVerdict, error) {
 	return verdict, err
 }
 
-// progressDue reports whether it is time for a routine progress update.
+// progressDue reports whether at least progressInterval has passed since the job last tried to store its status.
 func (r *jobRun) progressDue() bool { return time.Since(r.savedAt) >= progressInterval }
 
+// nowMicros returns the wall clock time in microseconds since the Unix epoch.
 func nowMicros() registry.Micros { return registry.Micros(time.Now().UnixMicro()) }
 
 // registrationAge returns the time since a server registered.

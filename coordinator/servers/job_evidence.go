@@ -12,14 +12,19 @@ import (
 // This file collects the evidence from which directory.Standing.Confirm decides whether a copy is
 // confirmed.
 
-// observedCopy is a copy of a chunk in a server's L1 that a job has been observing without interruption.
+// observedCopy is a copy of a chunk in a server's L1 that a job is watching, with the evidence of whether the copy
+// is permanent. A server deletes a temporary copy as soon as an engine has read it, so a job must not rely on one.
 type observedCopy struct {
-	server   string
-	since    time.Time
+	// server is the ID of the server that holds the copy.
+	server string
+	// since is when the observation began. A job discards the observedCopy if the server deletes the chunk.
+	since time.Time
+	// evidence is the input to directory.Standing.Confirm.
 	evidence directory.Evidence
 }
 
-// observeCopy begins to observe a copy now. baseline is the server's latest count of temporary copies.
+// observeCopy returns an observation, starting now, of a copy on a server. baseline is the server's latest count of
+// temporary keys, or directory.UnknownCount.
 func observeCopy(server string, baseline int64) *observedCopy {
 	return &observedCopy{
 		server:   server,
@@ -28,7 +33,9 @@ func observeCopy(server string, baseline int64) *observedCopy {
 	}
 }
 
-// confirm updates the evidence from the server's samples, and returns the state of the copy.
+// confirm updates the evidence with the copy's age and the server's lowest count of temporary keys since the
+// observation began, and returns whether the copy is confirmed or why not. Samples newer than directory.ReportLag
+// are ignored, because the matching delete events may not have arrived.
 func (c *observedCopy) confirm(standing directory.Standing, samples temporarySamples,
 	now time.Time) directory.CopyState {
 	c.evidence.Age = now.Sub(c.since)
@@ -41,15 +48,19 @@ func (c *observedCopy) confirm(standing directory.Standing, samples temporarySam
 // temporarySamples holds a server's recent counts of temporary copies, oldest first.
 type temporarySamples []temporarySample
 
+// temporarySample is one count of a server's temporary L1 keys, from GET /status.
 type temporarySample struct {
+	// requested and received are the local times at which the status request was sent and ended.
 	requested, received time.Time
-	count               int64
+	// count is the number of temporary keys at some moment between those times.
+	count int64
 }
 
 // maxSamples limits the samples that are kept for one server.
 const maxSamples = 128
 
-// add returns the samples with the count from a status, if it has one.
+// add appends the count of temporary keys from status and returns the result, dropping the oldest samples beyond
+// maxSamples. It returns s unchanged if status has no count.
 func (s temporarySamples) add(status *serverStatus) temporarySamples {
 	if status.temporaryKeys == directory.UnknownCount {
 		return s
@@ -58,7 +69,8 @@ func (s temporarySamples) add(status *serverStatus) temporarySamples {
 	return append(s[max(0, len(s)+1-maxSamples):], sample)
 }
 
-// fewest returns the lowest count that was sampled within a period, or directory.UnknownCount.
+// fewest returns the lowest count among the samples that were requested at or after from and received at or before
+// to. It returns directory.UnknownCount if there is no such sample.
 func (s temporarySamples) fewest(from, to time.Time) int64 {
 	fewest := int64(directory.UnknownCount)
 	for _, sample := range s {
@@ -73,12 +85,15 @@ func (s temporarySamples) fewest(from, to time.Time) int64 {
 // chunkName names a chunk with all of its ranks and object groups. The hash alone is not enough: models
 // and tenants that share a prompt have the same hashes.
 type chunkName struct {
+	// space is the chunk's namespace: its model, cache salt and tags.
 	space chunks.Space
-	hash  string
+	// hash is the chunk hash as raw bytes.
+	hash string
 }
 
-// serverChunk names a chunk on one server.
+// serverChunk identifies one server's copy of a chunk.
 type serverChunk struct {
+	// server is the ID of the server.
 	server string
 	chunkName
 }
@@ -92,8 +107,11 @@ type deleteLog struct {
 	// onlyServer is the one server of interest, or empty for all servers.
 	onlyServer string
 
-	mu      sync.Mutex
+	// mu guards the maps below.
+	mu sync.Mutex
+	// watched is the set of chunks whose deletes and repairs are recorded.
 	watched map[chunkName]bool
+	// deleted is the set of copies that were deleted since the last call of take.
 	deleted map[serverChunk]bool
 	// repaired lists the copies that were indexed without a store event.
 	repaired map[serverChunk]bool
@@ -101,6 +119,8 @@ type deleteLog struct {
 
 var _ directory.RepairObserver = (*deleteLog)(nil)
 
+// newDeleteLog returns a deleteLog for the server with ID onlyServer, or for all servers if onlyServer is empty. It
+// records nothing until it is passed to Directory.ObserveDeletes and watch is called.
 func newDeleteLog(onlyServer string) *deleteLog {
 	return &deleteLog{
 		onlyServer: onlyServer,
@@ -118,10 +138,11 @@ func (l *deleteLog) watch(watched map[chunkName]bool) {
 	maps.DeleteFunc(l.repaired, func(chunk serverChunk, _ bool) bool { return !watched[chunk.chunkName] })
 }
 
-// Observes is part of directory.DeleteObserver.
+// Observes reports whether the log records the deletes of a server. It implements directory.DeleteObserver.
 func (l *deleteLog) Observes(server string) bool { return l.onlyServer == "" || l.onlyServer == server }
 
-// Deleted is part of directory.DeleteObserver.
+// Deleted records that a server deleted a chunk from L1, if the chunk is watched. It implements
+// directory.DeleteObserver.
 func (l *deleteLog) Deleted(server string, space chunks.Space, hash []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -130,7 +151,8 @@ func (l *deleteLog) Deleted(server string, space chunks.Space, hash []byte) {
 	}
 }
 
-// Repaired is part of directory.RepairObserver.
+// Repaired records that an index repair added a server's copy of a chunk to the directory, if the chunk is watched.
+// It implements directory.RepairObserver.
 func (l *deleteLog) Repaired(server string, space chunks.Space, hash []byte) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -147,7 +169,8 @@ func (l *deleteLog) wasRepaired(chunk serverChunk) bool {
 	return l.repaired[chunk]
 }
 
-// take returns the deletes since the previous call.
+// take returns the set of copies that were deleted since the previous call, or nil if there are none, and clears the
+// set.
 func (l *deleteLog) take() map[serverChunk]bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -23,45 +23,58 @@ import (
 )
 
 // This file runs jobs while the cluster is below format level 4, and migrates them when it gets there.
-// The jobs do the same work, but are recorded as release 0.3.0 does it: each is an event of one term,
-// its progress is in the leader's memory, and a drain or warm-up is a mark in the server's metadata.
-// So a leader change fails a move, and gives a drain or warm-up a new ID.
+// The jobs do the same work as replicated jobs, but are stored in the format of release 0.3.0. Each job is an
+// operation that ends with the leader's term, and its progress is only in the leader's memory. A drain or warm-up is
+// also stored as a copy mark in the server's registration metadata. A leader change therefore fails a move, and
+// restarts a drain or warm-up under a new ID.
 
 // MovesPath is the path on the peer port at which the leader reports the progress of a job below format
 // level 4.
 const MovesPath = "/coordinator/moves/"
 
-// maxMarkAttempts limits how often a change of a server's mark is tried.
+// maxMarkAttempts is how often changeMark tries its compare-and-set on a server's copy mark before it fails.
 const maxMarkAttempts = 4
 
-// level3Jobs runs jobs below format level 4.
+// level3Jobs runs moves, drains and warm-ups while the cluster is below format level 4, that is, while replicas of
+// release 0.3.0 may be members. Such a job is an operation that ends with the leader's term, and its progress is
+// only in the leader's memory. A drain or warm-up is also stored as a copy mark, a record in the server's
+// registration metadata, from which the next leader restarts it.
 //
 // Concurrency: all methods may be called from any goroutine.
 type level3Jobs struct {
+	// directory provides the servers and their copy marks.
 	directory  level3View
 	reconciler *jobReconciler // executes the jobs, and takes them over at level 4
-	registry   func() *registry.Registry
-	leader     leaderrpc.Leader
+	// registry returns the operation records of the jobs.
+	registry func() *registry.Registry
+	// leader is used to request a job's progress from the leader. It may be nil.
+	leader leaderrpc.Leader
 
+	// moves runs moves as operations, and copies runs drains and warm-ups. Each has its own concurrency limit.
 	moves, copies *lifecycle.Runner
-	submitting    singleflight.Group // moves, by event ID
-	// changingMarks keeps a drain or warm-up from being adopted while it is started or cancelled. Its
-	// holder waits for the log, so it is a semaphore: a waiter gives up when its context ends.
-	changingMarks *semaphore.Weighted
+	// submitting merges concurrent submissions of a move with the same event ID.
+	submitting singleflight.Group
+	// markLock serializes starting, cancelling and migrating drains and warm-ups. Its holder waits for the log, so
+	// it is a semaphore instead of a mutex: a waiter gives up when its context ends.
+	markLock *semaphore.Weighted
 
-	mu      sync.Mutex
-	running map[string]directory.Job // by event ID
+	// mu guards running.
+	mu sync.Mutex
+	// running holds the jobs that this leader is executing, with their progress, by event ID.
+	running map[string]directory.Job
 }
 
+// newLevel3Jobs returns a level3Jobs with one operation runner for moves and one for drains and warm-ups. Both use
+// options, with their own MaxOpen and an Ended callback that removes the finished job from memory.
 func newLevel3Jobs(view level3View, reconciler *jobReconciler, options lifecycle.Options,
 	leader leaderrpc.Leader) *level3Jobs {
 	l := &level3Jobs{
-		directory:     view,
-		reconciler:    reconciler,
-		registry:      options.Registry,
-		leader:        leader,
-		changingMarks: semaphore.NewWeighted(1),
-		running:       map[string]directory.Job{},
+		directory:  view,
+		reconciler: reconciler,
+		registry:   options.Registry,
+		leader:     leader,
+		markLock:   semaphore.NewWeighted(1),
+		running:    map[string]directory.Job{},
 	}
 	options.Ended = func(_ registry.CommandKind, event registry.Event, _ error, _ time.Duration) {
 		l.mu.Lock()
@@ -75,14 +88,19 @@ func newLevel3Jobs(view level3View, reconciler *jobReconciler, options lifecycle
 	return l
 }
 
-// memoryJob is the jobRecord of a job in the leader's memory.
+// memoryJob is the jobRecord of a job below format level 4. It stores the job in level3Jobs.running.
 type memoryJob struct {
+	// jobs owns the map that holds the job.
 	jobs *level3Jobs
-	id   string
+	// id is the job's event ID.
+	id string
 	// accepted is called when the target has accepted a move. It is nil for other jobs.
 	accepted func()
 }
 
+// load returns the job and whether it should keep running. For a drain or warm-up, it takes the limits from the
+// server's copy mark, and returns false once the mark no longer names this job. It returns true for a move, and for
+// a job whose server has left, which jobRun.checkServer handles.
 func (m *memoryJob) load() (directory.Job, bool) {
 	m.jobs.mu.Lock()
 	job := m.jobs.running[m.id]
@@ -91,11 +109,14 @@ func (m *memoryJob) load() (directory.Job, bool) {
 	if job.Kind == registry.CommandMove || !registered || server.Lease != job.Server.RegistrationID {
 		return job, true // The run itself notices a server that has left.
 	}
-	mark := server.Copying()
-	job.Copy = limitsOf(mark)
+	mark := server.CopyMark()
+	job.Copy = copySpecFromMark(mark)
 	return job, mark.Event == m.id
 }
 
+// update stores the job's status in the leader's memory and never returns an error. It returns JobConflict and
+// stores nothing if a move newly claims its source while another job may be deleting the prompt from the move's
+// target. It calls m.accepted if the target has accepted the move.
 func (m *memoryJob) update(_ context.Context, status directory.JobStatus) (directory.JobVerdict, error) {
 	m.jobs.mu.Lock()
 	defer m.jobs.mu.Unlock()
@@ -130,7 +151,9 @@ func (l *level3Jobs) jobsInMemory() []directory.Job {
 	return l.runningLocked()
 }
 
-// work returns the function that runs a job as an event of this term.
+// work returns the function with which a lifecycle.Runner executes job as an operation. That function adds the job
+// to l.running, executes it, and converts its result to the final operation record. accepted, if not nil, is called
+// once the target has accepted a move, possibly several times.
 func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 	return func(turn *lifecycle.Turn) (registry.EventFinish, error) {
 		var workers []registry.WorkerRef
@@ -163,10 +186,13 @@ func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 	}
 }
 
-// errAccepted ends the wait for a move that the target has accepted.
+// errAccepted is the cancellation cause with which level3Jobs.move stops waiting once the target has accepted the
+// prefetch. It signals success and is never returned to a caller.
 var errAccepted = errors.New("the target has accepted the move")
 
-// move starts a move, and returns when the target has accepted it.
+// move starts job as an operation and returns when the target has accepted the prefetch or the move has ended. The
+// move continues in the background. Concurrent calls with the same ID share one submission. m is the request from
+// which job was built.
 func (l *level3Jobs) move(ctx context.Context, m *Move, job directory.Job) error {
 	_, err, _ := l.submitting.Do(job.ID, func() (any, error) {
 		ctx, cancel := context.WithCancelCause(ctx)
@@ -194,17 +220,22 @@ func (l *level3Jobs) move(ctx context.Context, m *Move, job directory.Job) error
 	return err
 }
 
-func limitsOf(mark directory.Copying) directory.CopySpec {
+// copySpecFromMark returns the rate limit, concurrency limit and time window that are stored in a server's copy
+// mark.
+func copySpecFromMark(mark directory.CopyMark) directory.CopySpec {
 	return directory.CopySpec{BytesPerSecond: mark.Bytes, MaxRequests: mark.Requests, WindowSeconds: mark.Window}
 }
 
-// startCopy is Commander.StartCopy below format level 4.
+// startCopy implements Commander.StartCopy below format level 4. It writes a copy mark for the drain or warm-up and
+// starts the job. If a job of the same kind is running, it updates that job's limits and returns that job's ID. A
+// drain replaces a warm-up. It fails for a warm-up of a drained server, for a positive MinSaved, and if too many
+// jobs are running.
 func (l *level3Jobs) startCopy(ctx context.Context, r *CopyRequest) (eventID string, err error) {
 	if r.MinSaved != nil && *r.MinSaved > 0 {
 		return "", ErrMinSavedUnsupported
 	}
 	drain := r.Kind == registry.CommandDrain
-	err = l.changeMark(ctx, r.Server, func(mark directory.Copying) (directory.Copying, error) {
+	err = l.changeMark(ctx, r.Server, func(mark directory.CopyMark) (directory.CopyMark, error) {
 		switch {
 		case mark.Drain && !drain:
 			return mark, &DrainingError{ID: r.Server}
@@ -213,9 +244,9 @@ func (l *level3Jobs) startCopy(ctx context.Context, r *CopyRequest) (eventID str
 			return mark, fmt.Errorf("%d drains and warm-ups are running, which is the limit: %w",
 				directory.MaxRunningCopies, lifecycle.ErrBusy)
 		default:
-			mark = directory.Copying{Event: r.EventID, Drain: drain}
+			mark = directory.CopyMark{Event: r.EventID, Drain: drain}
 		}
-		limits := r.applyTo(limitsOf(mark))
+		limits := r.mergeLimits(copySpecFromMark(mark))
 		mark.Bytes = limits.BytesPerSecond
 		mark.Requests = limits.MaxRequests
 		mark.Window = limits.WindowSeconds
@@ -229,35 +260,39 @@ func (l *level3Jobs) startCopy(ctx context.Context, r *CopyRequest) (eventID str
 	return eventID, nil
 }
 
-// stopCopy removes a server's level 3 mark of a drain, or else of a warm-up.
+// stopCopy removes the copy mark of server id if the mark is of the selected kind: a drain if drain is true, and
+// otherwise a warm-up. That cancels the job. It also discards such a mark from the server's previous registration,
+// so that the job is not resumed.
 func (l *level3Jobs) stopCopy(ctx context.Context, id string, drain bool) error {
 	server, err := findRegistered(l.directory, id)
 	if err != nil {
 		return err
 	}
-	if dropped := l.directory.Dropped(id); dropped.Event != "" && dropped.Drain == drain {
+	if dropped := l.directory.DetachedCopyMark(id); dropped.Event != "" && dropped.Drain == drain {
 		// An empty mark keeps the server's next report from bringing the dropped mark back.
-		if _, err := l.proposeMark(ctx, server, "", directory.Copying{}); err != nil {
+		if _, err := l.proposeMark(ctx, server, "", directory.CopyMark{}); err != nil {
 			return err
 		}
 	}
-	return l.changeMark(ctx, id, func(mark directory.Copying) (directory.Copying, error) {
+	return l.changeMark(ctx, id, func(mark directory.CopyMark) (directory.CopyMark, error) {
 		if mark.Drain == drain {
-			return directory.Copying{}, nil
+			return directory.CopyMark{}, nil
 		}
 		return mark, nil
 	})
 }
 
-// changeMark replaces a server's mark by the result of decide, with compare-and-set.
+// changeMark updates the copy mark of server id with compare-and-set. decide receives the current mark and returns
+// the new one, and is called again after a conflict. Nothing is written if decide fails or returns the mark
+// unchanged. After maxMarkAttempts conflicts, the error wraps lifecycle.ErrBusy.
 func (l *level3Jobs) changeMark(ctx context.Context, id string,
-	decide func(current directory.Copying) (directory.Copying, error)) error {
+	decide func(current directory.CopyMark) (directory.CopyMark, error)) error {
 	for range maxMarkAttempts {
 		server, err := findRegistered(l.directory, id)
 		if err != nil {
 			return err
 		}
-		current := server.Copying()
+		current := server.CopyMark()
 		next, err := decide(current)
 		if err != nil || next == current {
 			return err
@@ -271,9 +306,10 @@ func (l *level3Jobs) changeMark(ctx context.Context, id string,
 		Quote(id), maxMarkAttempts, directory.MaxMetadata, lifecycle.ErrBusy)
 }
 
-// replaceMark sets a server's mark if the current mark is the expected one.
-func (l *level3Jobs) replaceMark(ctx context.Context, id string, expected, next directory.Copying) error {
-	return l.changeMark(ctx, id, func(current directory.Copying) (directory.Copying, error) {
+// replaceMark sets the copy mark of server id to next if the current mark equals expected. Otherwise it changes
+// nothing and returns nil.
+func (l *level3Jobs) replaceMark(ctx context.Context, id string, expected, next directory.CopyMark) error {
+	return l.changeMark(ctx, id, func(current directory.CopyMark) (directory.CopyMark, error) {
 		if current == expected {
 			return next, nil
 		}
@@ -281,9 +317,12 @@ func (l *level3Jobs) replaceMark(ctx context.Context, id string, expected, next 
 	})
 }
 
+// proposeMark commits one log entry that sets a server's copy mark, provided that the server still has this
+// registration and its current mark has the event ID currentID. stored is false if a condition fails or the mark
+// does not fit into the server's metadata.
 func (l *level3Jobs) proposeMark(ctx context.Context, server directory.Server, currentID string,
-	mark directory.Copying) (stored bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, logWait)
+	mark directory.CopyMark) (stored bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
 	applied, err := l.reconciler.log.Propose(ctx, coordinator.EncodeCopyMark(server.ID, server.Lease, currentID, mark))
 	if err != nil {
@@ -292,51 +331,55 @@ func (l *level3Jobs) proposeMark(ctx context.Context, server directory.Server, c
 	return coordinator.DecodeCopyMark(applied.Result)
 }
 
-// lead is a leader task. It runs the drains and warm-ups that level 3 marks describe, and restores the
-// mark of a server that has registered again without a restart.
+// lead is the leader task for drains and warm-ups that are stored as copy marks. Every jobPollInterval, it restores
+// the mark, with a new job ID, of each server that has registered again without a restart, and calls reconcileServer
+// for each marked server. It runs until ctx ends.
 func (l *level3Jobs) lead(ctx context.Context, _ uint64) error {
 	for ctx.Err() == nil {
-		for id, mark := range l.directory.CutOff() {
-			mark.Event = NewEventID(kindOf(mark))
+		for id, mark := range l.directory.ResumableCopyMarks() {
+			mark.Event = NewEventID(jobKindFromMark(mark))
 			mark.Ended = false
 			mark.Failed = false
-			_ = l.replaceMark(ctx, id, directory.Copying{}, mark) // The next poll retries.
+			_ = l.replaceMark(ctx, id, directory.CopyMark{}, mark) // The next poll retries.
 		}
-		for _, id := range l.directory.AllCopying() {
-			if l.changingMarks.Acquire(ctx, 1) != nil {
+		for _, id := range l.directory.MarkedServers() {
+			if l.markLock.Acquire(ctx, 1) != nil {
 				break // The term has ended.
 			}
 			l.reconcileServer(ctx, id)
-			l.changingMarks.Release(1)
+			l.markLock.Release(1)
 		}
-		backoff.For(ctx, jobPollInterval)
+		backoff.Sleep(ctx, jobPollInterval)
 	}
 	return nil
 }
 
-// reconcileServer starts the job that a server's level 3 mark describes, or records its end in the mark.
+// reconcileServer takes the next step for the drain or warm-up in the copy mark of server id. If the job ran to
+// completion, it flags a drain's mark as ended or removes a warm-up's mark. Otherwise it migrates the job if the
+// cluster has reached format level 4, starts the job if it has not started, or gives it a new ID if a leader change
+// interrupted it. Errors are logged, and the next poll retries. The caller holds markLock.
 func (l *level3Jobs) reconcileServer(ctx context.Context, id string) {
 	server, registered := l.directory.Server(id)
-	mark := server.Copying()
+	mark := server.CopyMark()
 	if !registered || mark.Event == "" || mark.Ended {
 		return
 	}
 	var err error
 	next := mark
 	switch event, started := l.registry().Event(mark.Event); {
-	case hasVerdict(&event) && mark.Drain:
+	case ranToCompletion(&event) && mark.Drain:
 		next.Ended = true
 		next.Failed = event.State == registry.EventFailed
-	case hasVerdict(&event):
-		next = directory.Copying{}
+	case ranToCompletion(&event):
+		next = directory.CopyMark{}
 	case l.directory.KnowsLevel4():
 		err = l.adopt(ctx, id)
 	case !started:
-		job := l.jobOf(id, mark)
+		job := l.jobFromMark(id, mark)
 		command := lifecycle.Job{ID: job.ID, Kind: job.Kind, Source: registry.Target{Instance: id}}
 		_, err = l.copies.Do(ctx, command, true, func() (lifecycle.Work, error) { return l.work(job, nil), nil })
 	case event.State.Final():
-		next.Event = NewEventID(kindOf(mark)) // The previous leader was lost.
+		next.Event = NewEventID(jobKindFromMark(mark)) // The previous leader was lost.
 	}
 	if next != mark {
 		err = l.replaceMark(ctx, id, mark, next)
@@ -347,22 +390,24 @@ func (l *level3Jobs) reconcileServer(ctx context.Context, id string) {
 	}
 }
 
-// hasVerdict reports whether the event of a drain or warm-up has finished by itself, rather than because
-// its leader was lost.
-func hasVerdict(event *registry.Event) bool {
+// ranToCompletion reports whether the operation record of a drain or warm-up shows that the job ended with its own
+// result, either success or failure. It returns false if the record is empty, the job is still running, or a leader
+// change interrupted the job or kept it from starting.
+func ranToCompletion(event *registry.Event) bool {
 	return event.ID != "" && event.State.Final() && event.State != registry.EventInterrupted &&
 		event.Cause != lifecycle.CauseUnsent
 }
 
-// jobOf returns the job that a server's level 3 mark describes.
-func (l *level3Jobs) jobOf(id string, mark directory.Copying) directory.Job {
+// jobFromMark builds the drain or warm-up job that a copy mark describes, bound to the current process of server id
+// and created now. It stores nothing.
+func (l *level3Jobs) jobFromMark(id string, mark directory.CopyMark) directory.Job {
 	process, _ := l.directory.Process(id)
 	return directory.Job{
 		ID:      mark.Event,
-		Kind:    kindOf(mark),
+		Kind:    jobKindFromMark(mark),
 		Created: nowMicros(),
 		Server:  process,
-		Copy:    limitsOf(mark),
+		Copy:    copySpecFromMark(mark),
 	}
 }
 
@@ -370,12 +415,12 @@ func (l *level3Jobs) jobOf(id string, mark directory.Copying) directory.Job {
 // same ID. The entry also removes the level 3 mark, which ends the work on the old record.
 func (l *level3Jobs) adopt(ctx context.Context, id string) error {
 	server, _ := l.directory.Server(id)
-	mark := server.Copying()
+	mark := server.CopyMark()
 	event, started := l.registry().Event(mark.Event)
-	if mark.Event == "" || mark.Ended || hasVerdict(&event) {
+	if mark.Event == "" || mark.Ended || ranToCompletion(&event) {
 		return nil
 	}
-	job := l.jobOf(id, mark)
+	job := l.jobFromMark(id, mark)
 	if started {
 		job.Created = event.Created
 	}
@@ -385,8 +430,9 @@ func (l *level3Jobs) adopt(ctx context.Context, id string) error {
 	return l.reconciler.create(ctx, job)
 }
 
-// askLeader fills a Moved or Copied with the progress in the leader's memory, if the leader responds.
-func (l *level3Jobs) askLeader(ctx context.Context, eventID string, into any) {
+// fetchProgressFromLeader requests the progress of the job eventID from the leader and decodes it into into, which
+// must be a *Moved or a *Copied. If the leader does not respond or is not running the job, into is unchanged.
+func (l *level3Jobs) fetchProgressFromLeader(ctx context.Context, eventID string, into any) {
 	if l.leader == nil {
 		return
 	}
@@ -395,7 +441,8 @@ func (l *level3Jobs) askLeader(ctx context.Context, eventID string, into any) {
 	}
 }
 
-// report returns the progress of a job in memory. It is empty if the job has not started or has ended.
+// report returns the progress of the job eventID as JSON, in the form of Moved or Copied. It returns "{}" if this
+// leader is not running the job. The error is always nil.
 func (l *level3Jobs) report(eventID []byte) ([]byte, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -406,7 +453,8 @@ func (l *level3Jobs) report(eventID []byte) ([]byte, error) {
 	return jobview.Report(&job), nil
 }
 
-// PeerHandler serves MovesPath for the other replicas.
+// PeerHandler returns the HTTP handler for MovesPath on the peer port. Followers call it on the leader to get the
+// progress of a job below format level 4. Options.Leader must be set.
 func (c *Commander) PeerHandler() http.Handler {
 	return leaderrpc.Handler(c.opts.Leader.IsLeader, fsm.MaxName, c.level3.report)
 }

@@ -13,14 +13,17 @@ import (
 
 // Limits of how often a job polls a server for the end of a prefetch.
 const (
+	// minPrefetchPoll is the shortest delay between two status requests for one prefetch.
 	minPrefetchPoll = 50 * time.Millisecond
+	// maxPrefetchPoll is the longest delay between two status requests for one prefetch.
 	maxPrefetchPoll = time.Second
 	// prefetchPollSpacing keeps all loads of one job together at 250 polls per second.
 	prefetchPollSpacing = 4 * time.Millisecond
 )
 
-// noLayout is how LMCache reports that no engine with the model and world size has attached yet.
-const noLayout = "no layout registered"
+// noLayoutMessage is the text in LMCache's rejection of a prefetch when no engine with the requested model and world
+// size has connected to the server yet.
+const noLayoutMessage = "no layout registered"
 
 // prefetchResult is the outcome of a prefetch that has ended.
 type prefetchResult struct {
@@ -54,8 +57,10 @@ func (c *Client) pollPrefetch(ctx context.Context, server directory.Server, id s
 	return prefetchResult{foundKeys: response.FoundKeys, totalKeys: response.TotalKeys}, true
 }
 
-// awaitPrefetch sends one prefetch request to a server and waits for its end. inFlight returns the number of
-// prefetches that share the job's budget of polls.
+// awaitPrefetch sends one prefetch request to a server and polls until the prefetch ends. inFlight returns how many
+// prefetches the job is polling, which lengthens the poll interval. It returns errPrefetchTimeout after timeout, and
+// errTargetLeft if the server's registration changes. If it returns before an accepted prefetch has ended, it hands
+// the prefetch to the prefetchCleaner.
 func (deps *jobDeps) awaitPrefetch(ctx context.Context, server directory.Server, request Prompt,
 	timeout time.Duration, inFlight func() int64) (prefetchResult, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, errPrefetchTimeout)
@@ -70,7 +75,7 @@ func (deps *jobDeps) awaitPrefetch(ctx context.Context, server directory.Server,
 	case submitted.ID == "":
 		return prefetchResult{forgotten: true}, nil
 	}
-	for began := time.Now(); backoff.For(ctx, prefetchPollDelay(time.Since(began), inFlight())); {
+	for began := time.Now(); backoff.Sleep(ctx, prefetchPollDelay(time.Since(began), inFlight())); {
 		if current, registered := deps.directory.Server(server.ID); !registered || current.Lease != server.Lease {
 			deps.cleaner.add(server.ID, submitted.ID)
 			return prefetchResult{}, errTargetLeft

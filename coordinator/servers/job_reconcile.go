@@ -19,17 +19,21 @@ import (
 type jobReconciler struct {
 	*jobDeps
 
+	// leading is true while lead is running.
 	leading atomic.Bool
 	wakeup  chan struct{} // signals a new job; holds at most one signal
 	workers sync.Map      // IDs of the jobs that a goroutine of this term works on
 }
 
+// newJobReconciler returns a reconciler that executes no jobs until its lead method runs.
 func newJobReconciler(deps *jobDeps) *jobReconciler {
 	return &jobReconciler{jobDeps: deps, wakeup: make(chan struct{}, 1)}
 }
 
-// lead is a leader task. It starts a worker for every running job, and keeps the marks of drains and
-// warm-ups in step with their servers.
+// lead is the leader task that executes replicated jobs. Every jobPollInterval, and when a job is created, it starts
+// a goroutine for each running job that has none. It also calls reconcileMark for each job that marks its server,
+// that is, flags the server as draining, drained or warming. When ctx ends, it waits for the goroutines and returns
+// nil.
 func (r *jobReconciler) lead(ctx context.Context, _ uint64) error {
 	r.leading.Store(true)
 	defer r.leading.Store(false)
@@ -58,8 +62,9 @@ func (r *jobReconciler) lead(ctx context.Context, _ uint64) error {
 	return nil
 }
 
-// reconcileMark keeps a job's mark if the same process has registered again, and removes the mark of a
-// finished job if the process has ended. A failure is retried with the next poll.
+// reconcileMark updates a job that flags its server as draining, drained or warming. If the same server process has
+// registered again, it binds the job to the new registration, so that the flag stays. If the process has ended and
+// the job has finished, it cancels the job, which removes the flag. The next poll retries a failed proposal.
 func (r *jobReconciler) reconcileMark(ctx context.Context, job *directory.Job) {
 	switch state, registrationID := r.directory.ProcessState(job.Server); {
 	case state == directory.ProcessReregistered:
@@ -69,7 +74,8 @@ func (r *jobReconciler) reconcileMark(ctx context.Context, job *directory.Job) {
 	}
 }
 
-// work runs one job and records its result.
+// work executes the job with the given ID, commits its result and logs it. If ctx ends or the result cannot be
+// committed, the job stays running in the replicated state and is started again by this leader or the next.
 func (r *jobReconciler) work(ctx context.Context, id string) {
 	defer r.workers.Delete(id)
 	record := &replicatedJob{reconciler: r, id: id}
@@ -90,9 +96,10 @@ func (r *jobReconciler) work(ctx context.Context, id string) {
 	}
 }
 
-// propose commits an entry about a job, with one attempt.
+// propose commits a log entry that creates or changes a job, and returns whether the state machine applied it or why
+// not. It waits up to commitTimeout and does not retry.
 func (r *jobReconciler) propose(ctx context.Context, entry []byte) (directory.JobVerdict, error) {
-	ctx, cancel := context.WithTimeout(ctx, logWait)
+	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
 	applied, err := r.log.Propose(ctx, entry)
 	if err != nil {
@@ -134,16 +141,21 @@ func (r *jobReconciler) create(ctx context.Context, job directory.Job) error {
 
 // replicatedJob is the jobRecord of a job in the replicated state.
 type replicatedJob struct {
+	// reconciler provides the directory and the log.
 	reconciler *jobReconciler
-	id         string
+	// id is the job's ID.
+	id string
 }
 
+// load returns the job from the directory, and whether it exists and is still running.
 func (j *replicatedJob) load() (directory.Job, bool) {
 	job, known := j.reconciler.directory.Job(j.id)
 	return job, known && job.Running()
 }
 
-// update retries until the entry is applied or ctx ends. Updates are idempotent.
+// update commits the job's status to the log and returns whether the state machine applied it or why not. It retries
+// until the entry is committed or ctx ends. Updates are idempotent: a retry that finds an earlier attempt applied
+// returns JobApplied.
 func (j *replicatedJob) update(ctx context.Context, status directory.JobStatus) (directory.JobVerdict, error) {
 	entry := coordinator.EncodeUpdateJob(j.id, status)
 	applied, err := cluster.Commit(ctx, func(ctx context.Context) (cluster.Applied, error) {

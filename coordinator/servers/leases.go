@@ -9,13 +9,16 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// leasesEvery is how late a lease may end, besides the time that an entry takes.
-const leasesEvery = 100 * time.Millisecond
+// leaseCheckInterval is how often the leader checks for expired leases. A lease is a pin with a TTL. A lease can
+// outlast its TTL by this interval plus the time to commit one log entry.
+const leaseCheckInterval = 100 * time.Millisecond
 
-// endLeases is a leader's task. Leases end with an entry, so the leader's clock decides for all replicas.
-func (c *Commander) endLeases(ctx context.Context, _ uint64) error {
-	for backoff.For(ctx, leasesEvery) {
-		if now := time.Now(); c.opts.Directory.LeasesEnded(now.Unix()) {
+// expireLeases is the leader task that releases pins whose TTL has passed. Every leaseCheckInterval, if any lease
+// has expired, it proposes an expiry entry with the leader's current time, so that all replicas release the same
+// pins. It runs until ctx ends and always returns nil.
+func (c *Commander) expireLeases(ctx context.Context, _ uint64) error {
+	for backoff.Sleep(ctx, leaseCheckInterval) {
+		if now := time.Now(); c.opts.Directory.HasExpiredLeases(now.Unix()) {
 			err := c.propose(ctx, coordinator.EncodeExpire(nil, nil, registry.Micros(now.UnixMicro())))
 			if err != nil && ctx.Err() == nil {
 				c.opts.Logger.Warn("cannot release pins whose TTL has expired; will retry", "error", err)

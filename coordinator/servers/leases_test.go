@@ -21,7 +21,7 @@ func TestLeases(t *testing.T) {
 		for hash, renew := range map[string]int64{"01": 0, "02": 60} {
 			keys := []chunks.Key{{Hash: []byte(hash), Model: "m", Salt: "t", Rank: 1<<24 | 1<<8}}
 			f.commit(coordinator.EncodeLease(uint64(60+renew), keys,
-				directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.None))
+				directory.Lease{Until: began.Unix() + 60, Renew: renew}, directory.NoQuota))
 		}
 		f.commit(coordinator.EncodeQuota("t", 100))
 		leased := func(when time.Duration, want int) {

@@ -25,11 +25,15 @@ const acceptPollInterval = 10 * time.Millisecond
 
 // Move is a request to move a prompt from one server's L1 to another's.
 type Move struct {
-	EventID  string
+	// EventID is the operation ID, which is also the idempotency key.
+	EventID string
+	// From and To are the IDs of the source server and the target server.
 	From, To string
-	Prompt   Prompt
+	// Prompt is the prompt to move, as token IDs.
+	Prompt Prompt
 	// Keep makes the move a copy: the source keeps its chunks.
-	Keep    bool
+	Keep bool
+	// Timeout limits the entire move. It is rounded up to whole seconds.
 	Timeout time.Duration
 	// Chunks holds the hashes of the prompt's chunks.
 	Chunks chunks.Prompt
@@ -39,21 +43,29 @@ type Move struct {
 	ChunkSize int64
 }
 
-// Moved is the progress of a move.
+// Moved is the progress or the final result of a move, as the REST API returns it.
 type Moved struct {
-	Phase   string `json:"phase"`     // "load" or "delete"
-	Chunks  int64  `json:"requested"` // chunks in the prompt
-	Loaded  int64  `json:"loaded"`    // keys that the target has reported
-	Missing int64  `json:"missing"`   // keys that the target lacks
-	Deleted int64  `json:"deleted"`   // keys that the source has deleted
+	// Phase is "load" while the target prefetches the prompt, and "delete" once the source's keys are being deleted.
+	Phase string `json:"phase"`
+	// Chunks is the number of chunks in the prompt.
+	Chunks int64 `json:"requested"`
+	// Loaded is the number of the prompt's keys that the target has reported in its L1.
+	Loaded int64 `json:"loaded"`
+	// Missing is the number of the prompt's keys that the target lacks.
+	Missing int64 `json:"missing"`
+	// Deleted is the number of keys that the source has deleted.
+	Deleted int64 `json:"deleted"`
 	// Skipped is the number of keys that the source has kept, because they were locked or because the
 	// target's copy may be temporary.
-	Skipped int64  `json:"skipped"`
-	Error   string `json:"error"` // why the move failed
+	Skipped int64 `json:"skipped"`
+	// Error explains why the move failed. It is empty otherwise.
+	Error string `json:"error"`
 	// Unconfirmed is the number of keys that the target had before the move and that may be temporary.
 	Unconfirmed int64 `json:"unconfirmed,omitempty"`
 }
 
+// fingerprint hashes the move's servers, prompt and Keep flag. A different fingerprint under the same event ID shows
+// that the ID was reused for another request.
 func (m *Move) fingerprint() [16]byte { return fingerprint(m.From, m.To, m.Prompt, m.Keep) }
 
 // Begun reports whether the registry has a move with this ID. The error is set if that move was
@@ -87,12 +99,15 @@ func (c *Commander) MoveAccepted(m *Move) (known bool, err error) {
 	return !job.Running(), m.rejection(&event)
 }
 
-// rejection returns the error for the request that submitted a move, given the move's record.
+// rejection returns the error that the submitter of the move should receive, given the operation record with the
+// move's ID. The error is a *lifecycle.ConflictError if the record belongs to a different request, and a
+// *lifecycle.CommandError if a request to a server failed or was never sent during the load phase. Otherwise it is
+// nil, even if the move failed for another reason.
 func (m *Move) rejection(event *registry.Event) error {
 	if event.Fingerprint != m.fingerprint() {
 		return &lifecycle.ConflictError{Event: *event}
 	}
-	progress := movedOf(event)
+	progress := moveResultFromEvent(event)
 	requestFailed := event.Cause == lifecycle.CauseUnsent
 	for _, cause := range causeCodes {
 		requestFailed = requestFailed || event.Cause == cause
@@ -123,7 +138,7 @@ func (c *Commander) Move(ctx context.Context, m Move) error {
 	if err := c.submitMove(ctx, job); err != nil {
 		return err
 	}
-	for backoff.For(ctx, acceptPollInterval) {
+	for backoff.Sleep(ctx, acceptPollInterval) {
 		if known, err := c.MoveAccepted(&m); known {
 			return err
 		}
@@ -134,7 +149,8 @@ func (c *Commander) Move(ctx context.Context, m Move) error {
 	return ctx.Err()
 }
 
-// moveJob returns the job for a move.
+// moveJob validates a move and converts it to a job that is bound to the current source and target processes. It
+// commits nothing. It fails if a server is not registered, the target is being drained, or the prompt has no chunk.
 func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 	d := c.opts.Directory
 	_, sourceErr := Registered(d, m.From)
@@ -178,8 +194,8 @@ func (c *Commander) moveJob(m *Move) (directory.Job, error) {
 	}, nil
 }
 
-// submitMove commits a move job with its whole prompt. If an earlier attempt has committed a part, it
-// adds the rest.
+// submitMove commits a move job to the log. A prompt that is too long for one entry is appended in further entries.
+// If an earlier call committed only part of the prompt, this call appends the remainder.
 func (c *Commander) submitMove(ctx context.Context, job directory.Job) error {
 	tokens, hashes := job.Move.Prompt.Tokens, job.Move.Prompt.Hashes
 	partAt := func(tokenOffset, hashOffset int) directory.PromptPart {
@@ -214,9 +230,10 @@ func (c *Commander) submitMove(ctx context.Context, job directory.Job) error {
 	}
 }
 
-// Moved returns the progress or the result of a move.
+// Moved returns the progress of a running move or the result of a finished one, given the move's operation record.
+// Below format level 4, it requests the progress from the leader.
 func (c *Commander) Moved(ctx context.Context, event *registry.Event) Moved {
-	moved := movedOf(event)
+	moved := moveResultFromEvent(event)
 	c.readProgress(ctx, event, &moved)
 	if moved.Chunks == 0 {
 		moved.Chunks = event.Tokens / max(c.opts.Directory.ChunkSize(), 1)
@@ -224,8 +241,9 @@ func (c *Commander) Moved(ctx context.Context, event *registry.Event) Moved {
 	return moved
 }
 
-// movedOf returns what a move's record says about its result.
-func movedOf(event *registry.Event) Moved {
+// moveResultFromEvent decodes the result of a finished move from its operation record. For an interrupted move, or
+// one that never started, it sets Error. For a running move it returns the load phase with zero counts.
+func moveResultFromEvent(event *registry.Event) Moved {
 	moved := Moved{Phase: jobview.PhaseLoad}
 	switch {
 	case event.State == registry.EventInterrupted:
@@ -237,12 +255,13 @@ func movedOf(event *registry.Event) Moved {
 	return moved
 }
 
-// readProgress fills a Moved or Copied from the job with the event's ID. Below format level 4, only the
-// leader knows the progress of a running job.
+// readProgress decodes the progress of the job with the event's ID into into, which must be a *Moved or a *Copied.
+// It reads the replicated job if there is one, and otherwise asks the leader about an unfinished operation. If
+// neither has the job, into is unchanged.
 func (c *Commander) readProgress(ctx context.Context, event *registry.Event, into any) {
 	if job, isJob := c.opts.Directory.Job(event.ID); isJob {
 		_ = json.Unmarshal(jobview.Report(&job), into) // The report has the same fields.
 	} else if !event.State.Final() {
-		c.level3.askLeader(ctx, event.ID, into)
+		c.level3.fetchProgressFromLeader(ctx, event.ID, into)
 	}
 }

@@ -14,16 +14,18 @@ import (
 // This file is the destructive step of a move.
 
 const (
-	// A move retries the delete of locked keys lockedRetries times. A P2P read locks the source's keys
-	// until shortly after the transfer.
-	lockedRetries       = 10
+	// lockedRetries is how often a move or drain repeats an L1 delete that skipped locked keys. A P2P read locks the
+	// source's keys until shortly after the transfer.
+	lockedRetries = 10
+	// lockedRetryInterval is the delay before each repetition of an L1 delete that skipped locked keys.
 	lockedRetryInterval = 500 * time.Millisecond
 	// lateDeleteWindow is how long a delete that has timed out is assumed to be still in progress.
 	lateDeleteWindow = 2 * time.Minute
 )
 
-// claimSource waits until no other move is deleting the prompt from the target, and records that this
-// move is about to delete it from the source.
+// claimSource records in the job that this move is about to delete the prompt from the source. The claim is rejected
+// while it conflicts with another job, so that two moves cannot delete each other's copies. The method retries until
+// the claim is stored or the move aborts. It also waits while the target may still execute an earlier move's delete.
 func (m *moveRun) claimSource(ctx context.Context) error {
 	for {
 		if !m.targetHasUnansweredDelete() {
@@ -35,14 +37,14 @@ func (m *moveRun) claimSource(ctx context.Context) error {
 			m.progress.ClaimsSource = false
 		}
 		m.waitingFor = "another move is deleting the prompt from " + Quote(m.target.ID)
-		if err := m.wait(ctx, jobPollInterval); err != nil {
+		if err := m.sleepAndCheck(ctx, jobPollInterval); err != nil {
 			return err
 		}
 	}
 }
 
-// targetHasUnansweredDelete reports whether an earlier move has recently sent the target a delete and
-// received no response. The target may still carry that delete out.
+// targetHasUnansweredDelete reports whether a move that finished within lateDeleteWindow sent a delete to this
+// move's target and received no response. The target may still execute that delete.
 func (m *moveRun) targetHasUnansweredDelete() bool {
 	since := nowMicros() - registry.Micros(lateDeleteWindow/time.Microsecond)
 	unanswered := m.directory.NewestJobs(func(j *directory.Job) bool {
@@ -52,7 +54,9 @@ func (m *moveRun) targetHasUnansweredDelete() bool {
 	return len(unanswered) > 0
 }
 
-// deleteFromSource deletes the chunks from the source whose copies on the target are confirmed.
+// deleteFromSource deletes from the source's L1 the chunks whose copies on the target are confirmed, and updates the
+// counts of deleted and skipped keys. It stores DeleteStarted before the first request. Locked keys are retried up
+// to lockedRetries times; keys that stay locked count as skipped and are not an error.
 func (m *moveRun) deleteFromSource(ctx context.Context) error {
 	m.progress.DeleteStarted = true
 	if _, err := m.save(ctx); err != nil {
@@ -99,13 +103,14 @@ func (m *moveRun) deleteWithRetries(ctx context.Context, source directory.Server
 	}
 }
 
-// deletableKeys returns the source's keys whose copies on the target are confirmed right now, and the
-// number of its other keys. The gate calls it after each barrier.
+// deletableKeys returns the source's L1 keys whose copies on the target are confirmed now, and the number of the
+// prompt's other keys on the source. It returns errEvidenceLost if the target has left, is unusable or no longer has
+// the entire prompt. The gate calls it immediately before each delete request.
 func (m *moveRun) deletableKeys(ctx context.Context) (keys []chunks.Key, unconfirmed int64, err error) {
 	if err := m.refresh(ctx); err != nil {
 		return nil, 0, err
 	}
-	newState, inheritedState, err := m.confirm()
+	newState, inheritedState, err := m.targetCopyStates()
 	if err != nil {
 		return nil, 0, err
 	}

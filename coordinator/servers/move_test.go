@@ -162,7 +162,7 @@ func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
 		"the target is suspect": {
 			before: func(f *jobFleet) {
 				s, _ := f.dir.Server("mp-1")
-				f.dir.SetQuiet(map[uint64]bool{s.Lease: true})
+				f.dir.SetSuspects(map[uint64]bool{s.Lease: true})
 			},
 			want: "incomplete"},
 		"the target is buffer-only": {
@@ -172,7 +172,7 @@ func TestMove_SourceKeepsPromptOnFailure(t *testing.T) {
 			before: func(f *jobFleet) { f.dir.SetMultiNode(map[string]bool{"mp-1": true}) }, want: "unsupported"},
 		"the model is hybrid": {
 			configure: func(_ int, o *simserver.Options) { o.HybridModels = []string{"m"} }, want: "incomplete"},
-		"the cluster is restored": {after: func(f *jobFleet) { f.dir.Doubt() }, want: "restored"},
+		"the cluster is restored": {after: func(f *jobFleet) { f.dir.MarkRestored() }, want: "restored"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			withJobFleet(t, 2, c.configure, func(f *jobFleet) {

@@ -12,8 +12,9 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// releasePins follows a forced delete of a prompt's keys. It releases the pins that the prompt owned at a pin revision,
-// and the counted pins of the keys. Leases and named pins of other prompts stay.
+// releasePins releases the pins on a prompt's keys after a forced delete: the prompt's own pins that existed at the
+// given pin revision, and the keys' counted pins (LMCache's anonymous, reference-counted pins). Leases and named
+// pins of other prompts stay.
 //
 // A pin that omits a deployment tag of the keys also covers other variants. Such a pin is released only if none of
 // these variants stores a chunk of the prompt.
@@ -57,7 +58,9 @@ func withTags(keys []chunks.Key, tags chunks.Tags) []chunks.Key {
 	return keys
 }
 
-// releasePinsOfScope does the work of releasePins for the pins that have exactly the tags of the keys.
+// releasePinsOfScope releases the pins of a force-deleted prompt that have exactly the tags of keys, and that
+// existed at the given pin revision. It does nothing if no key is pinned. Below format level 4, or if the prompt has
+// no world size, it calls removeLegacyPins instead.
 func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys []chunks.Key, revision uint64) error {
 	pinned := func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) > 0 }
 	if !slices.ContainsFunc(keys, pinned) {
@@ -87,8 +90,10 @@ func (c *Commander) releasePinsOfScope(ctx context.Context, prompt Prompt, keys 
 	return nil
 }
 
+// proposeRelease commits one log entry of a pin release: a part of its chunk hashes, or the release itself. It waits
+// up to commitTimeout, and returns an error if the state machine rejects the entry.
 func (c *Commander) proposeRelease(ctx context.Context, entry []byte) error {
-	ctx, cancel := context.WithTimeout(ctx, logWait)
+	ctx, cancel := context.WithTimeout(ctx, commitTimeout)
 	defer cancel()
 	applied, err := c.opts.Log.Propose(ctx, entry)
 	if err != nil {
@@ -101,7 +106,8 @@ func (c *Commander) proposeRelease(ctx context.Context, entry []byte) error {
 	return err
 }
 
-// removeLegacyPins removes the per-key pins and leases of keys.
+// removeLegacyPins removes all pins and leases that are stored per key, as release 0.3.0 stores them, from those of
+// keys that are pinned. It commits one log entry per coordinator.MaxPinned keys.
 func (c *Commander) removeLegacyPins(ctx context.Context, keys []chunks.Key) error {
 	keys = slices.DeleteFunc(slices.Clone(keys), func(k chunks.Key) bool { return c.opts.Directory.Pinned(k) == 0 })
 	for part := range slices.Chunk(keys, coordinator.MaxPinned) {

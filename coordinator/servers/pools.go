@@ -45,7 +45,9 @@ func adapterParameter(pools poolView, serverID, backend string) string {
 	return ""
 }
 
-// removePlacements removes copies from the directory whose deletion no cache event will report.
+// removePlacements removes holder's copies of keys from the directory, with one log entry per coordinator.MaxLost
+// keys. It is for copies that were deleted on a server but whose deletion no cache event will report. It sends
+// nothing to any server.
 func (c *Commander) removePlacements(ctx context.Context, holder chunks.Holder, keys []chunks.Key) error {
 	for batch := range slices.Chunk(keys, coordinator.MaxLost) {
 		if err := c.propose(ctx, coordinator.EncodeLost(holder, batch)); err != nil {
@@ -65,16 +67,17 @@ func poolRepairDelay(evictionInterval time.Duration) time.Duration {
 	return time.Hour
 }
 
-// compareShared is the leader task that schedules a repair of the shared pools some time after deletes.
+// scheduleSharedPoolRepairs is the leader task that calls markSharedPoolsIncomplete once poolRepairDelay has passed
+// since a delete or an eviction. The pools are then listed and their index is corrected. It runs until ctx ends.
 //
 // Several servers can have stored the same chunk, but only the last one is asked to delete it. The others
 // still consider it stored, and some adapters (s3) report nothing when they store it again. Only a listing
 // reveals such a chunk.
-func (c *Commander) compareShared(ctx context.Context, _ uint64) error {
+func (c *Commander) scheduleSharedPoolRepairs(ctx context.Context, _ uint64) error {
 	delay := poolRepairDelay(c.opts.Eviction.Every)
 	var oldestPending time.Time                // oldest delete that no repair has covered; zero if there is none
 	newestSeen := c.opts.Now().Add(-2 * delay) // The previous leader has handled older deletes.
-	for backoff.For(ctx, delay/60) {
+	for backoff.Sleep(ctx, delay/60) {
 		for _, kind := range []registry.CommandKind{registry.CommandEvict, registry.CommandDelete} {
 			started, found := newestOperation(c.opts.Registry(), kind)
 			if !found || !started.After(newestSeen) {
@@ -109,7 +112,8 @@ func newestOperation(reg *registry.Registry, kind registry.CommandKind) (created
 	return time.UnixMicro(int64(operations[0].Created)), true
 }
 
-// markSharedPoolsIncomplete requests a repair of every shared pool whose adapters may not report a store.
+// markSharedPoolsIncomplete marks the index of shared L2 pools as incomplete, which makes coordinator/heal list and
+// repair them. It skips pools that fewer than two servers mount, and those with a backend in nativeBackends.
 func (c *Commander) markSharedPoolsIncomplete(ctx context.Context) error {
 	for backend, servers := range c.opts.Directory.Members().Mounts {
 		if nativeBackends[backend] || len(servers) < 2 {

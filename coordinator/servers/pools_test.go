@@ -29,10 +29,10 @@ func TestSharedPool_IsRepairedAnHourAfterDeletes(t *testing.T) {
 			t.Helper()
 			time.Sleep(after)
 			synctest.Wait()
-			if _, lost := f.dir.Loss(s3); lost != want {
+			if _, lost := f.dir.IncompletePool(s3); lost != want {
 				t.Errorf("%s: s3 needs a repair: got %t, want %t", when, lost, want)
 			}
-			if _, lost := f.dir.Loss(native); lost {
+			if _, lost := f.dir.IncompletePool(native); lost {
 				t.Errorf("%s: fs_native needs a repair, want none", when)
 			}
 		}

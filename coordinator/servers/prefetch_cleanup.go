@@ -12,11 +12,13 @@ import (
 )
 
 const (
+	// cleanupInterval is the delay between two rounds in which the prefetchCleaner polls its queue.
 	cleanupInterval = time.Second
-	// cleanupTTL is how long a prefetch that does not end is polled.
+	// cleanupTTL is how long the prefetchCleaner polls a prefetch that does not end, before dropping it.
 	cleanupTTL = 10 * time.Minute
-	// maxCleanupQueue limits the prefetches that wait for their cleanup, and maxCleanupPolls the requests in flight.
+	// maxCleanupQueue limits the prefetches that wait for their cleanup. Further prefetches are dropped.
 	maxCleanupQueue = 4096
+	// maxCleanupPolls limits the status requests that the prefetchCleaner has in flight.
 	maxCleanupPolls = 8
 	// maxCleanupPollsPerRound limits the request rate if many prefetches hang.
 	maxCleanupPollsPerRound = 256
@@ -27,20 +29,29 @@ const (
 //
 // Concurrency: all methods may be called from any goroutine.
 type prefetchCleaner struct {
-	client  *Client
+	// client sends the status requests.
+	client *Client
+	// servers provides the current address of each server.
 	servers serverFinder
 
-	mu    sync.Mutex
+	// mu guards queue.
+	mu sync.Mutex
+	// queue holds the prefetches to poll, in the order of polling.
 	queue []unpolledPrefetch
 }
 
+// unpolledPrefetch is a prefetch that a server has accepted and whose result no caller waits for any more.
 type unpolledPrefetch struct {
-	serverID  string
+	// serverID is the ID of the server that runs the prefetch.
+	serverID string
+	// requestID is the ID that the server assigned to the prefetch.
 	requestID string
-	expires   time.Time
+	// expires is the time after which the cleaner stops polling the prefetch.
+	expires time.Time
 }
 
-// add schedules the cleanup of a prefetch that a server has accepted.
+// add queues a prefetch that a server has accepted, to be polled until it ends or cleanupTTL passes. It does nothing
+// if requestID is empty or the queue is full.
 func (c *prefetchCleaner) add(serverID, requestID string) {
 	if requestID == "" {
 		return // The server has created no record.
@@ -48,6 +59,7 @@ func (c *prefetchCleaner) add(serverID, requestID string) {
 	c.enqueue(unpolledPrefetch{serverID: serverID, requestID: requestID, expires: time.Now().Add(cleanupTTL)})
 }
 
+// enqueue appends a prefetch to the queue, or drops it if the queue already holds maxCleanupQueue entries.
 func (c *prefetchCleaner) enqueue(prefetch unpolledPrefetch) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -56,7 +68,7 @@ func (c *prefetchCleaner) enqueue(prefetch unpolledPrefetch) {
 	}
 }
 
-// dequeue removes and returns the prefetches of the next round.
+// dequeue removes and returns up to maxCleanupPollsPerRound prefetches from the front of the queue.
 func (c *prefetchCleaner) dequeue() []unpolledPrefetch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,9 +77,10 @@ func (c *prefetchCleaner) dequeue() []unpolledPrefetch {
 	return round
 }
 
-// lead is a leader task. It polls each queued prefetch until the prefetch has ended.
+// lead is the leader task of the cleaner. Every cleanupInterval, it dequeues a batch of prefetches and calls poll
+// for each, at most maxCleanupPolls at a time. It runs until ctx ends.
 func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
-	for backoff.For(ctx, cleanupInterval) {
+	for backoff.Sleep(ctx, cleanupInterval) {
 		var polls errgroup.Group
 		polls.SetLimit(maxCleanupPolls)
 		for _, prefetch := range c.dequeue() {
@@ -81,7 +94,9 @@ func (c *prefetchCleaner) lead(ctx context.Context, _ uint64) error {
 	return nil
 }
 
-// poll requests the status of a prefetch, and queues the prefetch again unless it has ended.
+// poll requests the status of one prefetch, which makes the server discard the record of a completed prefetch. It
+// queues the prefetch again if it has not ended or the request fails. It drops the prefetch without a request if the
+// server is no longer registered or cleanupTTL has passed.
 func (c *prefetchCleaner) poll(ctx context.Context, prefetch unpolledPrefetch) {
 	server, registered := c.servers.Server(prefetch.serverID)
 	if !registered || time.Now().After(prefetch.expires) {

@@ -20,20 +20,27 @@ import (
 // A port that stops responding is reported after at most healthInterval plus failureThreshold times the sum of
 // probeTimeout and probeRetryInterval, which is 44 s.
 const (
-	probeTick    = time.Second
+	// probeTick is how often the Prober looks for probes that are due.
+	probeTick = time.Second
+	// probeTimeout limits one health check or status request.
 	probeTimeout = 5 * time.Second
 
 	// firstProbeDelay lets a new server open its port. LMCache registers before it listens.
-	firstProbeDelay    = 2 * time.Second
-	healthInterval     = 20 * time.Second
+	firstProbeDelay = 2 * time.Second
+	// healthInterval is the time between two health checks of a server whose port responds.
+	healthInterval = 20 * time.Second
+	// probeRetryInterval is the delay before repeating a failed health check, until failureThreshold is reached.
 	probeRetryInterval = 3 * time.Second
 	// failureThreshold is the number of consecutive failed health checks after which a port counts as unreachable.
 	failureThreshold = 3
 	// recheckInterval replaces the usual interval while a server is unreachable, rejects the API key or has no engine.
-	recheckInterval     = 10 * time.Second
+	recheckInterval = 10 * time.Second
+	// statusProbeInterval is the usual time between two status requests to one server.
 	statusProbeInterval = time.Minute
 
-	maxProbesInFlight      = 128
+	// maxProbesInFlight limits the concurrent health checks and status requests.
+	maxProbesInFlight = 128
+	// maxHealthChecksPerTick limits the health checks that start in one probeTick.
 	maxHealthChecksPerTick = 1000
 	// maxStatusRequestsPerTick is low because each status lists all P2P peers of the server. Requesting the status of
 	// all servers at a fixed interval would be quadratic in the fleet.
@@ -58,7 +65,8 @@ type ProbeResult struct {
 	// LMCacheDriven is true if an engine uses the transfer mode lmcache_driven, which reports token IDs.
 	LMCacheDriven bool
 	// HasL1Keys is true if the server reports that its L1 is not empty.
-	HasL1Keys     bool
+	HasL1Keys bool
+	// HashAlgorithm is the algorithm with which the server hashes chunks, or empty if it is not known.
 	HashAlgorithm string
 }
 
@@ -67,24 +75,32 @@ type ProbeResult struct {
 //
 // Concurrency: all methods may be called from any goroutine. Serve must be called only once.
 type Prober struct {
+	// listServers returns the currently registered servers.
 	listServers func() []directory.Server
-	client      *Client
+	// client sends the probes.
+	client *Client
 
+	// mu guards targets and the state of each target.
 	mu      sync.Mutex
 	targets map[string]*probeTarget // by server ID
 }
 
 // probeTarget is the probe state of one registration. Prober.mu guards all fields but server, which does not change.
 type probeTarget struct {
-	server   directory.Server
+	// server is the registration that is probed.
+	server directory.Server
+	// result is what the probes have found so far.
 	result   ProbeResult
 	failures int // consecutive failed health checks
+	// inFlight is true while a probe of this server is running. No second probe starts meanwhile.
 	inFlight bool
 
+	// nextHealthCheck and nextStatusRequest are the earliest times of the next probe of each kind.
 	nextHealthCheck, nextStatusRequest time.Time
 }
 
-// NewProber returns a Prober for the servers that listServers returns. A nil transport selects the network.
+// NewProber returns a Prober for the servers that listServers returns. It sends apiKey as a bearer token, unless
+// apiKey is empty. If transport is nil, each probe opens a new connection. Probing starts when Serve is called.
 func NewProber(listServers func() []directory.Server, apiKey string, transport http.RoundTripper) *Prober {
 	if transport == nil {
 		// Probes are far apart, so an idle connection to each server would only use up file descriptors.
@@ -136,13 +152,15 @@ func (p *Prober) Serve(ctx context.Context) error {
 	}
 }
 
-// updateTargets makes the targets match the registered servers.
+// updateTargets replaces the set of probed servers with servers, leaving out those that Client refuses to contact. A
+// new registration starts with a fresh result after firstProbeDelay, but keeps the port failures of the previous
+// registration if the address is the same.
 func (p *Prober) updateTargets(servers []directory.Server) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	registered := make(map[string]bool, len(servers))
 	for _, server := range servers {
-		if server.Unverified() || loopback.Astray(server.Notes().From, server.IP) {
+		if server.Unverified() || loopback.IsRemote(server.Annotations().From, server.IP) {
 			continue
 		}
 		registered[server.ID] = true
@@ -161,8 +179,11 @@ func (p *Prober) updateTargets(servers []directory.Server) {
 	maps.DeleteFunc(p.targets, func(id string, _ *probeTarget) bool { return !registered[id] })
 }
 
+// healthCheckTime returns when the server's next health check is due. wanted is always true.
 func (t *probeTarget) healthCheckTime() (at time.Time, wanted bool) { return t.nextHealthCheck, true }
 
+// statusRequestTime returns when the server's next status request is due. wanted is true only if the server's latest
+// health check succeeded.
 func (t *probeTarget) statusRequestTime() (at time.Time, wanted bool) {
 	return t.nextStatusRequest, t.result.WasReachable && t.failures == 0
 }
@@ -190,7 +211,9 @@ func (p *Prober) claimDue(limit int, dueTime func(*probeTarget) (time.Time, bool
 	return due
 }
 
-// checkHealth requests GET /healthcheck, which needs no API key. A response with any status shows an open port.
+// checkHealth requests GET /healthcheck, which needs no API key, updates the target's result and schedules the next
+// check. A response with any status counts as success. After failureThreshold consecutive failures, it sets
+// PortError.
 func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 	_, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/healthcheck", nil, nil)
 
@@ -214,7 +237,8 @@ func (p *Prober) checkHealth(ctx context.Context, target *probeTarget) {
 	target.nextHealthCheck = time.Now().Add(interval)
 }
 
-// describePortError returns the cause of a failed health check, without the address and the notes about commands.
+// describePortError returns a short cause of a failed health check for display, such as "connection refused". It
+// returns "timed out" if ctx has ended, and otherwise the last segment of the error message.
 func describePortError(ctx context.Context, err error) string {
 	if ctx.Err() != nil {
 		return "timed out"
@@ -226,7 +250,8 @@ func describePortError(ctx context.Context, err error) string {
 	return text
 }
 
-// requestStatus requests GET /status. A request without a response keeps the previous result.
+// requestStatus requests GET /status, replaces the target's result with the parsed response, and schedules the next
+// request. If no response arrives, the previous result stays.
 func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
 	resp, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/status", nil, nil)
 	result := parseProbeStatus(resp)

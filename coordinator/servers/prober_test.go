@@ -133,7 +133,7 @@ func TestProber_IgnoresABriefOutage(t *testing.T) {
 
 func TestProber_SendsNothingToRestoredServersUntilTheyRegister(t *testing.T) {
 	withProbedFleet(t, 2, func(t *testing.T, f *probedFleet) {
-		f.dir.Doubt() // as after a restore
+		f.dir.MarkRestored() // as after a restore
 		time.Sleep(5 * time.Minute)
 		if _, concurrent := f.counts(""); concurrent > 0 || f.prober.Result("mp-0") != (ProbeResult{}) {
 			t.Errorf("got requests or the result %+v, want neither", f.prober.Result("mp-0"))

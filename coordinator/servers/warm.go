@@ -10,20 +10,23 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 )
 
-// warmRun has one server load the fleet's most used chunks, as far as they survive an eviction there.
+// warmRun executes a warm-up: it makes one server prefetch the fleet's most used chunks. It fills the server's L1
+// only up to the level that remains after one of the server's own evictions.
 //
 // Concurrency: as for copier.
 type warmRun struct {
 	*copier
 }
 
+// runWarm executes a warm-up job. It runs passes until nothing is left to copy or the server's L1 is full. If chunks
+// were copied, it then refreshes their LRU order. Otherwise checkNothingCopied decides whether the job has failed.
 func runWarm(ctx context.Context, run *jobRun) error {
 	c, release := newCopier(run)
 	defer release()
 	w := &warmRun{copier: c}
-	c.summarize = w.summarize
+	c.updateProgress = w.updateRemainingWork
 	for {
-		if err := w.survey(ctx); err != nil {
+		if err := w.planPass(ctx); err != nil {
 			return err
 		}
 		if !w.hasWork() {
@@ -43,15 +46,17 @@ func runWarm(ctx context.Context, run *jobRun) error {
 			return err
 		}
 	}
-	w.summarize()
+	w.updateRemainingWork()
 	if w.progress.CopiedBytes == 0 {
-		return w.verdictWithoutCopies()
+		return w.checkNothingCopied()
 	}
-	return w.touchMostUsed(ctx)
+	return w.refreshLRUOrder(ctx)
 }
 
-// survey begins a pass: it probes the server, and queues the chunks that its L1 lacks.
-func (w *warmRun) survey(ctx context.Context) error {
+// planPass prepares the next pass. It requests the warmed server's status, makes that server the only target, and
+// queues the recently used chunks that its L1 lacks. It fails if the server has left, belongs to a multi-node
+// engine, or never evicts from L1.
+func (w *warmRun) planPass(ctx context.Context) error {
 	if err := w.awaitRegistered(ctx); err != nil {
 		return err
 	}
@@ -76,8 +81,10 @@ func (w *warmRun) survey(ctx context.Context) error {
 	return w.plan(ctx, w.scanned, orphanReason)
 }
 
-// summarize updates the job's progress from the wanted chunks.
-func (w *warmRun) summarize() {
+// updateRemainingWork recomputes two fields of the job's progress. LeftBytes is the size of the chunks still to be
+// copied, capped at the free space in the server's L1. Unsaved lists the skipped chunks by reason. It changes only
+// the working copy of the job, and does nothing before the first scan.
+func (w *warmRun) updateRemainingWork() {
 	if w.pass == 0 {
 		return
 	}
@@ -104,9 +111,10 @@ func (w *warmRun) summarize() {
 	w.progress.Unsaved = unsaved.sorted()
 }
 
-// verdictWithoutCopies returns the error of a warm-up that has copied nothing. That is no failure if the
-// server is full, or already has everything that can be copied.
-func (w *warmRun) verdictWithoutCopies() error {
+// checkNothingCopied decides the outcome of a warm-up that has copied no bytes. It returns an error if chunks were
+// skipped and either the server holds no recently used chunks or its prefetches failed. It returns nil otherwise,
+// and always if the server's L1 is full.
+func (w *warmRun) checkNothingCopied() error {
 	isWarm := w.usedWithin(w.targets[0], w.job.Copy.WindowSeconds) > 0
 	failed := slices.ContainsFunc(w.progress.Unsaved, func(u directory.UnsavedChunks) bool {
 		return !isWarm || u.Reason == reasonNotLoaded
@@ -117,9 +125,10 @@ func (w *warmRun) verdictWithoutCopies() error {
 	return nil
 }
 
-// touchMostUsed prefetches the prefixes in the server's L1 once more, the most used last. That moves them
-// to the young end of its LRU order. Having been loaded first, they would otherwise be evicted first.
-func (w *warmRun) touchMostUsed(ctx context.Context) error {
+// refreshLRUOrder prefetches the prefixes in the warmed server's L1 once more, the most used last, so that the
+// server evicts those last. The warm-up loaded them first, so they would otherwise be evicted first. A failed
+// prefetch is only logged. An error is returned if the job must stop or the token IDs cannot be read.
+func (w *warmRun) refreshLRUOrder(ctx context.Context) error {
 	server := w.targets[0].Server
 	found, _ := w.directory.Chunks().Candidates(server.ID, chunks.PresentInL1, w.scope(), maxCandidates)
 	present := make([]*wantedChunk, len(found))
@@ -147,7 +156,7 @@ func (w *warmRun) touchMostUsed(ctx context.Context) error {
 		touches.Go(func() error {
 			w.inFlight.Add(1)
 			defer w.inFlight.Add(-1)
-			_, err := w.prefetch(touchCtx, server, l.request(len(l.hashes)), impatientTimeout)
+			_, err := w.prefetch(touchCtx, server, l.request(len(l.hashes)), shortPrefetchTimeout)
 			if Refuses(err, "") {
 				return nil // The server rejects this prompt, and may accept the others.
 			}

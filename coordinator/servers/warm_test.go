@@ -36,7 +36,7 @@ func TestWarm_MostUsedPromptsSurviveTheFirstEviction(t *testing.T) {
 		withJobFleet(t, 2, configure, func(f *jobFleet) {
 			f.storeByUse(0, 30)
 			f.wantResult(f.start(registry.CommandWarm, 1, CopyRequest{MaxRequests: 1}), c.want)
-			if mark := f.dir.Mark("mp-1"); mark.Event != "" {
+			if mark := f.dir.CopyMark("mp-1"); mark.Event != "" {
 				t.Errorf("got the mark %+v after the warm-up, want none", mark)
 			}
 			if c.ratio > 0.2 {
