@@ -40,7 +40,7 @@ type simCommander struct {
 func newSimCommander(log cluster.SimLog, r func() *registry.Registry, d *directory.Directory,
 	f cluster.SimMemory) cluster.SimCommander {
 	o := servers.Options{Log: log, Registry: r, Directory: d, Client: servers.NewClient("", f),
-		Texts: func() (servers.Texts, error) { return f, nil }}
+		Texts: func() (servers.TokenReader, error) { return f, nil }}
 	return simCommander{servers.NewCommander(o), d}
 }
 

@@ -58,7 +58,7 @@ var repairAdvice = map[string]string{
 // lossReader is the part of directory.Directory that records lost events.
 type lossReader interface {
 	Streams() []directory.Stream
-	Losses() []directory.IncompletePool
+	IncompletePools() []directory.IncompletePool
 	KnowsLevel4() bool
 }
 
@@ -82,7 +82,7 @@ func listIncomplete(dir lossReader) []Incomplete {
 			})
 		}
 	}
-	for _, loss := range dir.Losses() {
+	for _, loss := range dir.IncompletePools() {
 		pool := Incomplete{
 			Tier:    chunks.L2.String(),
 			Backend: &loss.Backend,

@@ -55,7 +55,7 @@ func New(o Options) (*Server, error) {
 		Profiler: o.Profiler,
 	}
 	if o.Commander != nil {
-		replicaOpts.Busy = o.Commander.Open
+		replicaOpts.Busy = o.Commander.InFlightOperations
 		replicaOpts.Event = o.operationResponse
 	}
 	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0))

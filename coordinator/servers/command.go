@@ -141,7 +141,7 @@ func runCommand[Result any](ctx context.Context, c *Commander, r Request, action
 	if r.Kind == registry.CommandPrefetch {
 		findServer = Receiving
 	}
-	work := func(turn *lifecycle.Turn) (registry.EventFinish, error) {
+	work := func(turn *lifecycle.Execution) (registry.EventFinish, error) {
 		if err := turn.Begin([]registry.WorkerRef{{Instance: r.Server}}); err != nil {
 			return registry.EventFinish{}, err
 		}

@@ -136,5 +136,5 @@ func (c *Commander) LeaderTasks() []cluster.LeaderTask {
 // prefetches, eviction rounds, and jobs below format level 4. Replicated jobs are not counted, because the next
 // leader resumes them.
 func (c *Commander) InFlightOperations() int {
-	return c.commands.Open() + c.level3.moves.Open() + c.level3.copies.Open()
+	return c.commands.InFlight() + c.level3.moves.InFlight() + c.level3.copies.InFlight()
 }

@@ -23,7 +23,7 @@ func (e *evictor) startRound(ctx context.Context, round *evictionRound) {
 	for _, id := range slices.Sorted(maps.Keys(round.requests)) {
 		servers = append(servers, registry.WorkerRef{Instance: id})
 	}
-	work := func(turn *lifecycle.Turn) (registry.EventFinish, error) {
+	work := func(turn *lifecycle.Execution) (registry.EventFinish, error) {
 		defer func() {
 			round.reportDeadline = e.now().Add(eventReportTimeout)
 			close(round.sent)

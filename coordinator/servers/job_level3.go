@@ -155,7 +155,7 @@ func (l *level3Jobs) jobsInMemory() []directory.Job {
 // to l.running, executes it, and converts its result to the final operation record. accepted, if not nil, is called
 // once the target has accepted a move, possibly several times.
 func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
-	return func(turn *lifecycle.Turn) (registry.EventFinish, error) {
+	return func(turn *lifecycle.Execution) (registry.EventFinish, error) {
 		var workers []registry.WorkerRef
 		for _, outcome := range jobview.Event(&job).Workers {
 			workers = append(workers, outcome.WorkerRef)
@@ -240,7 +240,7 @@ func (l *level3Jobs) startCopy(ctx context.Context, r *CopyRequest) (eventID str
 		case mark.Drain && !drain:
 			return mark, &DrainingError{ID: r.Server}
 		case mark.Event != "" && mark.Drain == drain && !mark.Ended:
-		case l.copies.Open() >= directory.MaxRunningCopies:
+		case l.copies.InFlight() >= directory.MaxRunningCopies:
 			return mark, fmt.Errorf("%d drains and warm-ups are running, which is the limit: %w",
 				directory.MaxRunningCopies, lifecycle.ErrBusy)
 		default:
