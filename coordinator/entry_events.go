@@ -28,7 +28,7 @@ type events struct {
 
 // EncodeEvents returns the entry that applies batches in order. The entry must not exceed fsm.MaxEntry: use
 // EventsSize to estimate a batch, and SplitBatch to split a large one. generation is the generation of token IDs
-// (directory.Directory.ContentSpace). positions are the offsets up to which the batches' sources have been read.
+// (directory.Directory.CurrentGeneration). positions are the offsets up to which the batches' sources have been read.
 func EncodeEvents(generation uint64, batches []directory.Batch, positions ...directory.Position) []byte {
 	return encodeEvents(&events{generation: generation, positions: positions, batches: batches})
 }

@@ -57,14 +57,14 @@ func (p *changeKeyPins) apply(d *directory.Directory) fsm.PlaneResult {
 type leaseKeys struct {
 	idempotencyKey uint64
 	directory.Lease
-	maxTenantBytes int64 // limit on the tenant's total leased bytes, or directory.None
+	maxTenantBytes int64 // limit on the tenant's total leased bytes, or directory.NoQuota
 	families       []chunks.Family
 	runs           []chunks.Run
 }
 
 // EncodeLease returns the entry that pins keys of one tenant until terms.Until. The entry changes nothing if the
-// tenant's leases would then exceed maxTenantBytes, which may be directory.None. idempotencyKey is a random number that
-// identifies duplicates of the entry.
+// tenant's leases would then exceed maxTenantBytes, which may be directory.NoQuota. idempotencyKey is a random number
+// that identifies duplicates of the entry.
 func EncodeLease(idempotencyKey uint64, keys []chunks.Key, terms directory.Lease, maxTenantBytes int64) []byte {
 	l := leaseKeys{idempotencyKey: idempotencyKey, Lease: terms, maxTenantBytes: maxTenantBytes}
 	l.families, l.runs = Runs(keys, make([]int64, len(keys)))

@@ -71,7 +71,7 @@ func (b *setChunkSize) apply(d *directory.Directory) fsm.PlaneResult {
 // quota is the entry that sets or removes one tenant's quota.
 type quota directory.Quota
 
-// EncodeQuota returns the entry that sets a tenant's quota, or removes it if bytes is directory.None.
+// EncodeQuota returns the entry that sets a tenant's quota, or removes it if bytes is directory.NoQuota.
 func EncodeQuota(salt string, bytes int64) []byte {
 	return encode(TypeQuota, version1, &quota{Salt: salt, Bytes: bytes})
 }
@@ -90,7 +90,7 @@ func (q *quota) apply(d *directory.Directory) fsm.PlaneResult {
 	return encodeResult(changed{was: was, full: full}, changedFields)
 }
 
-// quotaBytesFields encodes or decodes a quota, which is a number of bytes or directory.None.
+// quotaBytesFields encodes or decodes a quota, which is a number of bytes or directory.NoQuota.
 func quotaBytesFields(f *codec.Fields, bytes *int64) {
 	f.Int(bytes)
 	f.Require(*bytes >= directory.NoQuota && *bytes < math.MaxInt64, "quota of %d bytes", *bytes)
@@ -100,7 +100,7 @@ func quotaBytesFields(f *codec.Fields, bytes *int64) {
 type defaultQuota struct{ bytes int64 }
 
 // EncodeDefaultQuota returns the entry that sets the quota of all tenants without their own quota, or removes it if
-// bytes is directory.None.
+// bytes is directory.NoQuota.
 func EncodeDefaultQuota(bytes int64) []byte {
 	return encode(TypeDefaultQuota, version1, &defaultQuota{bytes: bytes})
 }

@@ -132,7 +132,7 @@ func TestLeasePlan(t *testing.T) {
 	}
 }
 
-// leaseRig is a memLog with worker i, and the Server that hears from it.
+// leaseRig is a memlog.Log with worker i, and the Server that receives its messages.
 func leaseRig(t *testing.T) (*memlog.Log, *Server) {
 	log := memlog.New()
 	b := fsm.NewBatch(session())

@@ -43,7 +43,7 @@ func session() (s registry.SessionID) {
 // everyPeer stands for the P2P ports of workers that are only names.
 func everyPeer(context.Context, string, string) error { return nil }
 
-// rig is a Server on free ports in front of a memLog.
+// rig is a Server on free ports in front of a memlog.Log.
 type rig struct {
 	t    testing.TB
 	s    *Server

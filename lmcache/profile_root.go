@@ -12,7 +12,7 @@ import (
 // py310Suffix marks the Python generation up to 3.10 in a seed root.
 const py310Suffix = ",py310"
 
-// maxLabelBytes limits the length of PYTHONHASHSEED as a text. CPython itself only starts
+// maxSeedBytes limits the length of PYTHONHASHSEED as a text. CPython itself only starts
 // with at most ten digits or "random"; the limit keeps pickle in its short form.
 const maxSeedBytes = 255
 

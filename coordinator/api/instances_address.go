@@ -50,7 +50,7 @@ const maxOriginHops = 4
 
 // requestOrigin returns a string that identifies the machine that sent a request: the non-loopback addresses of
 // X-Forwarded-For and of the TCP peer, joined by commas. The proxies are included because containers on different
-// machines can have the same address. The result is loopback.Here() for any request from this machine, and "" if the
+// machines can have the same address. The result is loopback.HostID() for any request from this machine, and "" if the
 // peer's address is unknown.
 func requestOrigin(r *http.Request) string {
 	localHost := ""

@@ -40,7 +40,7 @@ type lookupBuffers struct {
 	search   prompts.Search // the prompt's chunk hashes and their holders
 	response []byte         // the encoded response
 
-	// Buffers of /directory/lookup. A rank group (chunks.Part) is up to 16 ranks of one object group.
+	// Buffers of /directory/lookup. A rank group (chunks.RankSet) is up to 16 ranks of one object group.
 	foundByRankGroup []chunks.Found  // the placements of the current batch of chunks
 	chunkByRankGroup []*chunks.Chunk // the placements of the current chunk; points into foundByRankGroup
 	results          wire.Results    // the JSON encoder of the results

@@ -95,7 +95,7 @@ func (s *Server) hashPrompt(bufs *lookupBuffers) (rankGroups []chunks.RankSet, e
 	return chunks.SingleNodeLayout(keyGroup, worldSize), nil
 }
 
-// ranksPerGroup is the number of bits in the rank mask of a rank group (chunks.Part.All).
+// ranksPerGroup is the number of bits in the rank mask of a rank group (chunks.RankSet.All).
 const ranksPerGroup = 16
 
 // promptKeys hashes the prompt in bufs.request, and returns one key for each chunk and rank, and the number of chunks.

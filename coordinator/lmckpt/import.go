@@ -168,7 +168,7 @@ func (imp *importer) run(ctx context.Context) {
 // stopped reports whether the import has failed or was superseded, so that no more entries may be committed.
 func (imp *importer) stopped() bool { return imp.err != nil || imp.superseded }
 
-// appliedSteps returns the number of steps that this replica has applied, or directory.WarmDone after the last step.
+// appliedSteps returns the number of steps that this replica has applied, or directory.ImportDone after the last step.
 func (imp *importer) appliedSteps() int64 {
 	position, _ := imp.directory.ImportPosition()
 	return position.Next

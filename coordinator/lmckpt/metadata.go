@@ -18,7 +18,7 @@ import (
 // Metadata is a parsed metadata file: the quotas and pins that operators set in LMCache's coordinator.
 type Metadata struct {
 	Quotas       []directory.Quota // sorted by salt
-	DefaultQuota int64             // bytes, or directory.None if there is no default quota
+	DefaultQuota int64             // bytes, or directory.NoQuota if there is no default quota
 	Pins         []directory.Pin   // in the order of their creation
 }
 

@@ -21,7 +21,7 @@ type Execution struct {
 
 	created chan struct{} // closed once the event is in the log; may stay open if the command fails
 	done    chan struct{}
-	event   *registry.Event // event and err are set before done is closed; a pointer keeps Turn comparable
+	event   *registry.Event // event and err are set before done is closed; a pointer keeps Execution comparable
 	err     error
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers/publish/tree"
 )
 
-// engineBlockHasher returns a Namer that computes the same block hashes as vLLM, or nil if the pod map does
+// engineBlockHasher returns a tree.BlockHasher that computes the same block hashes as vLLM, or nil if the pod map does
 // not set vllm_hash. Dynamo needs these hashes if it also subscribes to the engine: it continues a match from
 // the GPU into other tiers by looking for a child of the last GPU block.
 func engineBlockHasher(m *podmap.Map) tree.BlockHasher {

@@ -25,7 +25,7 @@ type releasedDir struct {
 	Index    uint64         `json:"index"`
 	Digest   string         `json:"digest"`
 	Prompt   map[string]int `json:"prompt"`            // tokens that each instance has of releasedPrompt
-	Shown    any            `json:"shown"`             // releasedPaths, without times
+	Shown    any            `json:"shown"`             // answersOfRelease, without times
 	Servers  []string       `json:"servers,omitempty"` // MP servers that were registered
 	// Coordinator holds responses of the port for MP servers, by path.
 	Coordinator map[string]any `json:"coordinator,omitempty"`
