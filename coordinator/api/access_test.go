@@ -8,9 +8,8 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/apidoc"
 )
 
-// TestAccess_EveryRoute: each route answers those who have its role, and nobody without a token.
-func TestAccess_EveryRoute(t *testing.T) {
-	withCluster(t, replicas{level: fsm.PlaneLevel, tokens: apidoc.AuthFile(t)}, 1, func(t *testing.T, c *replicas) {
+func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
+	withCluster(t, replicas{level: fsm.PlaneLevel, authFile: apidoc.AuthFile(t)}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		doc := apidoc.Read(t, r.send(t, "GET", "/openapi.json", "", "Authorization", "Bearer read").Body.Bytes())
 		doc.Access(t, func(method, path, token string) int {
@@ -19,8 +18,8 @@ func TestAccess_EveryRoute(t *testing.T) {
 			}
 			return r.send(t, method, path, "", "Authorization", token).Code
 		})
-		// Those that are for others than GET for read and the rest for operate.
-		unusual := map[string][]string{
+		// By default, a GET route requires the read role, and any other route requires the operate role.
+		exceptions := map[string][]string{
 			"": {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
 			"read": {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup",
 				"POST /directory/match", "POST /tokenize"},
@@ -28,19 +27,19 @@ func TestAccess_EveryRoute(t *testing.T) {
 				"POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},
 		}
 		found := map[string][]string{}
-		for _, each := range doc.Operations() {
-			role := doc.Operation(each).Role()
-			if role != map[bool]string{true: "read", false: "operate"}[each[:4] == "GET "] {
-				found[role] = append(found[role], each)
+		for _, operation := range doc.Operations() {
+			role := doc.Operation(operation).Role()
+			if role != map[bool]string{true: "read", false: "operate"}[operation[:4] == "GET "] {
+				found[role] = append(found[role], operation)
 			}
 		}
-		for role, want := range unusual {
+		for role, want := range exceptions {
 			if !slices.Equal(found[role], want) {
-				t.Errorf("for role %q are %q, want %q", role, found[role], want)
+				t.Errorf("role %q: got routes %q, want %q", role, found[role], want)
 			}
 		}
-		if len(found) != len(unusual) {
-			t.Errorf("%q", found)
+		if len(found) != len(exceptions) {
+			t.Errorf("got exceptions %q, want %q", found, exceptions)
 		}
 	})
 }

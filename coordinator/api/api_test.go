@@ -21,9 +21,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestRegister_Refused: what does not fit into the log is refused in words, before anything
-// is proposed.
-func TestRegister_Refused(t *testing.T) {
+// A registration that does not fit into a log entry is rejected with a validation error before it is proposed.
+func TestRegister_RejectsInvalidAndOversizedFields(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for _, tt := range []struct{ name, body, typ, field string }{
@@ -53,12 +52,13 @@ func TestRegister_Refused(t *testing.T) {
 			err := json.Unmarshal(w.Body.Bytes(), &e)
 			if err != nil || w.Code != 422 || len(e.Detail) != 1 || e.Detail[0].Type != tt.typ ||
 				e.Detail[0].Loc[1] != tt.field || e.Detail[0].Msg == "" {
-				t.Errorf("%s: %d %.300s", tt.name, w.Code, w.Body)
+				t.Errorf("%s: got %d %.300s, want 422 with one %s error for %s",
+					tt.name, w.Code, w.Body, tt.typ, tt.field)
 			}
 		}
 		want(t, r.send(t, "GET", "/instances", ""), 200, `{"instances":[]}`)
 
-		// The largest that fits is taken.
+		// The largest valid registration is accepted.
 		large, err := json.Marshal(map[string]any{
 			"instance_id": strings.Repeat("i", 1024), "ip": strings.Repeat("h.", 126), "http_port": 65535,
 			"mq_port": 65535, "chunk_size": directory.MaxChunkSize,
@@ -72,8 +72,7 @@ func TestRegister_Refused(t *testing.T) {
 	})
 }
 
-// TestInstances_OddIDs: whatever can be registered can send heartbeats and leave.
-func TestInstances_OddIDs(t *testing.T) {
+func TestInstances_IDsWithSpecialCharactersCanHeartbeatAndDeregister(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for id, path := range map[string]string{
@@ -88,7 +87,7 @@ func TestInstances_OddIDs(t *testing.T) {
 			want(t, r.send(t, "PUT", "/instances/"+path+"/heartbeat", ""), 200, `{"instance_id":`+string(name)+`}`)
 			w := r.send(t, "DELETE", "/instances/"+path, "")
 			if want(t, w, 204, ""); w.Body.Len() > 0 {
-				t.Errorf("%q: 204 with a body", id)
+				t.Errorf("ID %q: got body %s with status 204, want no body", id, w.Body)
 			}
 			want(t, r.send(t, "PUT", "/instances/"+path+"/heartbeat", ""), 404, "")
 		}
@@ -96,27 +95,26 @@ func TestInstances_OddIDs(t *testing.T) {
 	})
 }
 
-// TestQuota_NoSuchTenant: LMCache stores nothing for tenants with such names, and the refusal says so.
-func TestQuota_NoSuchTenant(t *testing.T) {
+// LMCache stores nothing for a tenant whose name contains one of these characters.
+func TestQuota_RejectsInvalidTenantNames(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		for _, path := range []string{"team%2Fproject", "team/project", "%2F", "a@b", "a%5Cb", "a%00"} {
 			w := c.all[0].send(t, "PUT", "/quota/"+path, `{"limit_gb":5}`)
 			if want(t, w, 400, ""); !strings.Contains(w.Body.String(), "cache_salt must not contain") {
-				t.Errorf("%s: %s", path, w.Body)
+				t.Errorf("%s: got %s, want an error about the characters of cache_salt", path, w.Body)
 			}
 		}
 	})
 }
 
-// TestInstances_LargeFleet: with P2P, every server asks for all others every 5 s. What that costs must
-// not be the square of the fleet.
-func TestInstances_LargeFleet(t *testing.T) {
+// With P2P, every MP server lists all servers every 5 s. The total cost must not be quadratic in the fleet size.
+func TestInstances_ListIsCachedUntilFleetChanges(t *testing.T) {
 	dir := &directory.Directory{}
 	for i := range 3000 {
 		dir.Register(directory.Registration{ID: fmt.Sprint("mp-", i), IP: "10.0.0.1", HTTPPort: int64(i + 1),
 			Lease: uint64(i + 1)}, 4)
 	}
-	s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+	s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 	if err != nil {
 		t.Fatal(err)
@@ -129,35 +127,33 @@ func TestInstances_LargeFleet(t *testing.T) {
 		return w.Body.String()
 	}
 	list()
-	if made := testing.AllocsPerRun(10, func() { list() }); made > 300 {
-		t.Errorf("a list is made anew for each server that asks: %v allocations", made)
+	if allocs := testing.AllocsPerRun(10, func() { list() }); allocs > 300 {
+		t.Errorf("got %v allocations per request, want at most 300 for a cached list", allocs)
 	}
 	dir.Register(directory.Registration{ID: "mp-7", IP: "moved", HTTPPort: 1, Lease: 9999}, 4)
 	if !strings.Contains(list(), `"ip":"moved"`) {
-		t.Error("a change is not shown")
+		t.Error("got a list without the server's new address, want the address in it")
 	}
 	dir.Deregister("mp-7", 0, 0)
 	if strings.Contains(list(), "moved") {
-		t.Error("a removal is not shown")
+		t.Error("got a list with the deregistered server, want a list without it")
 	}
 }
 
-// TestMethods: where several patterns match a path, the first one says which methods there are.
-func TestMethods(t *testing.T) {
+func TestRoutes_AllowHeaderComesFromFirstMatchingPattern(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		for path, allow := range map[string]string{
 			"/instances/mp-1/heartbeat": "PUT", "/instances/mp-1": "DELETE", "/instances": "POST, GET",
 		} {
 			w := c.all[0].send(t, "PATCH", path, "")
 			if want(t, w, 405, ""); w.Header().Get("Allow") != allow {
-				t.Errorf("%s: Allow is %q, want %q", path, w.Header().Get("Allow"), allow)
+				t.Errorf("%s: got Allow %q, want %q", path, w.Header().Get("Allow"), allow)
 			}
 		}
 	})
 }
 
-// TestForget: an operator learns whether there was such a server.
-func TestForget(t *testing.T) {
+func TestForget_RemovesKnownServerAndReturns404Otherwise(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", server1), 200, "")
 		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","worker_id":0}`), 404, "")
@@ -165,19 +161,18 @@ func TestForget(t *testing.T) {
 			`{"instance_id":"mp-1","workers":[]}`)
 		want(t, c.all[2].send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 404, "")
 
-		// One that reports events is found by lookups, registered or not.
+		// A server that reports events appears in lookups even if it is not registered, so it can be forgotten too.
 		c.store(chunks.Holder{Instance: "mp-2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
 			sequence(8), 4, 1, 1)
 		want(t, c.all[1].send(t, "POST", "/admin/forget", `{"instance_id":"mp-2"}`), 200, "")
 		if got := c.all[1].dir.Chunks().Usage(); len(got) != 0 {
-			t.Errorf("still known: %+v", got)
+			t.Errorf("got holders %+v after the forget request, want none", got)
 		}
 	})
 }
 
-// TestForget_Storage: what a server had on its own disks stays when it leaves, and goes with its
-// machine if an operator says so. Shared pools stay.
-func TestForget_Storage(t *testing.T) {
+// A server's local L2 placements survive its deregistration, until an operator forgets its storage.
+func TestForget_WithStorageRemovesLocalL2AndKeepsSharedPools(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		prompt := sequence(8)
@@ -188,58 +183,57 @@ func TestForget_Storage(t *testing.T) {
 		c.store(pool, 2, prompt, 4, 1, 1)
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
-		holders := func(n int) {
+		wantHolders := func(n int) {
 			t.Helper()
 			if got := r.dir.Chunks().Usage(); len(got) != n {
-				t.Errorf("stored are %+v, want %d", got, n)
+				t.Errorf("got holders %+v, want %d", got, n)
 			}
 		}
-		holders(2)
+		wantHolders(2)
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1"}`), 404, "")
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200,
 			`{"instance_id":"mp-1","workers":[]}`)
-		holders(1)
+		wantHolders(1)
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 404, "")
 	})
 }
 
-// TestChunkSize_LogSaysWho: the refusal of an engine's start can be traced to its server.
-func TestChunkSize_LogSaysWho(t *testing.T) {
+// A rejected chunk size stops an engine from starting. The log must lead the operator to the MP server.
+func TestChunkSize_RejectionLogNamesServer(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		r.from = "192.0.2.1:7"
+		r.remoteAddr = "192.0.2.1:7"
 		want(t, r.send(t, "POST", "/instances",
 			`{"instance_id":"mp-7","ip":"192.0.2.1","http_port":1,"chunk_size":256}`), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":64}`), 409,
 			`{"detail":"Coordinator is already bound to chunk size 256; use a separate coordinator for a fleet `+
 				`requiring chunk size 64","code":"conflict"}`)
-		said := 0
+		logLines := 0
 		for _, line := range strings.Split(r.log.String(), "\n") {
 			if strings.Contains(line, "rejected an MP server") {
-				said++
+				logLines++
 				if !strings.Contains(line, "192.0.2.1") || !strings.Contains(line, "mp-7") ||
 					!strings.Contains(line, "64") {
-					t.Error(line)
+					t.Errorf("got log line %q, want the server's address, its ID and the rejected size", line)
 				}
 			}
 		}
-		if said != 1 {
-			t.Errorf("%d lines: %s", said, r.log)
+		if logLines != 1 {
+			t.Errorf("got %d log lines about the rejection, want 1:\n%s", logLines, r.log)
 		}
 	})
 }
 
-// TestChunkSize_Changes: by itself while no server is registered, and else if an administrator says so. Where chunks
-// are is forgotten with it, and so are pins. Quotas stay.
-func TestChunkSize_Changes(t *testing.T) {
+// An MP server can change the chunk size only while no server is registered. An administrator can always change it.
+func TestChunkSize_ChangeDropsPlacementsAndPinsButKeepsQuotas(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		known := func(when string, size, keys int) {
+		checkState := func(when string, size, keys int) {
 			t.Helper()
 			want(t, r.send(t, "GET", "/admin/chunk-size", ""), 200, fmt.Sprintf(`{"chunk_size":%d}`, size))
 			w := r.send(t, "GET", "/directory/keys", "")
 			if !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, keys)) {
-				t.Errorf("%s: %s, want %d keys", when, w.Body, keys)
+				t.Errorf("%s: got %s, want %d keys", when, w.Body, keys)
 			}
 		}
 		const server = `{"instance_id":"a","ip":"h","http_port":1`
@@ -250,16 +244,16 @@ func TestChunkSize_Changes(t *testing.T) {
 		want(t, r.send(t, "PUT", "/quota/t", `{"limit_gb":1}`), 200, "")
 		want(t, r.send(t, "POST", "/cache/pins", `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]}`), 200, "")
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":8}`), 409, "")
-		known("with a server", 4, 2)
+		checkState("with a server", 4, 2)
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":0}`), 422, "")
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200,
 			`{"chunk_size":8,"pins_released":1}`)
-		known("changed", 8, 0)
+		checkState("changed", 8, 0)
 		want(t, r.send(t, "POST", "/admin/chunk-size", `{"chunk_size":8}`), 200, `{"chunk_size":8}`)
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, sequence(8), 8, 1, 1)
-		known("stored again", 8, 1)
+		checkState("stored again", 8, 1)
 		if q, ok := r.dir.Quota("t"); !ok || q != 1<<30 {
-			t.Errorf("the quota is %d", q)
+			t.Errorf("got a quota of %d bytes, want 1 GiB", q)
 		}
 		if n, _ := r.dir.Pins("", "", 0, 0); n != 0 {
 			t.Errorf("got %d pinned keys of the old chunk size, want 0", n)
@@ -267,13 +261,12 @@ func TestChunkSize_Changes(t *testing.T) {
 	})
 }
 
-// TestChunkSize_Least: a size below the configured one is refused only while none is bound.
-func TestChunkSize_Least(t *testing.T) {
+func TestChunkSize_MinimumAppliesOnlyUntilSizeIsBound(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":128}`), 409,
 			`{"detail":"Chunk size 128 is smaller than the coordinator's configured minimum 256","code":"conflict"}`)
-		// A replica with another configuration may have bound it.
+		// A replica with a different minimum may have bound the smaller size.
 		if _, err := r.node.Submit(t.Context(), coordinator.EncodeBindChunkSize(128)); err != nil {
 			t.Fatal(err)
 		}
@@ -282,34 +275,32 @@ func TestChunkSize_Least(t *testing.T) {
 	}, func(o *Options) { o.ChunkSize = 256 })
 }
 
-// TestOpenAPI: every route is documented, and whatever a client sends, so is the answer.
-func TestOpenAPI(t *testing.T) {
+func TestOpenAPI_DocumentsEveryRouteAndResponse(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":1}`), 200, "")
 		doc := apidoc.Read(t, r.send(t, "GET", "/openapi.json", "").Body.Bytes())
 		if n := len(doc.Operations()); n != len(r.api.Routes) {
-			t.Errorf("%d operations for %d routes", n, len(r.api.Routes))
+			t.Errorf("got %d documented operations, want %d, one per route", n, len(r.api.Routes))
 		}
 		for _, rt := range r.api.Routes {
 			path := replica.PathVariable.ReplaceAllString(rt.Path, "{$1}")
 			for _, body := range []string{
 				"", "{}", `{"token_ids":[1],"model_name":"m","world_size":1,"limit_gb":1,"default_limit_gb":1}`,
 			} {
-				time.Sleep(time.Millisecond) // snapshots are named after it
+				time.Sleep(time.Millisecond) // Snapshot names contain the time and must be unique.
 				w := r.send(t, rt.Method, strings.NewReplacer("{", "", "}", "").Replace(path), body)
 				err := doc.Answer(rt.Method, path, w.Code, w.Header().Get("Content-Type"), w.Body.Bytes())
 				if err != nil {
-					t.Errorf("%s %s %s: %d %.200s: %v", rt.Method, path, body, w.Code, w.Body, err)
+					t.Errorf("%s %s %s: got %d %.200s, want a documented response: %v",
+						rt.Method, path, body, w.Code, w.Body, err)
 				}
 			}
 		}
 	})
 }
 
-// TestServe_BeforeTheNode: the server answers before the node has started, but not about the
-// state.
-func TestServe_BeforeTheNode(t *testing.T) {
+func TestServe_ServesHealthButNoStateBeforeNodeStarts(t *testing.T) {
 	state := fsm.New(fsm.Options{})
 	s, err := New(Options{Node: cluster.New(), State: state, Directory: &directory.Directory{},
 		Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
@@ -331,7 +322,7 @@ func TestServe_BeforeTheNode(t *testing.T) {
 			t.Fatal(err)
 		}
 		if resp.Body.Close(); resp.StatusCode != status {
-			t.Errorf("%s: %d, want %d", path, resp.StatusCode, status)
+			t.Errorf("%s: got status %d, want %d", path, resp.StatusCode, status)
 		}
 	}
 	req := httptest.NewRequest("PUT", "/instances/mp-1/heartbeat", nil)
@@ -344,8 +335,8 @@ func TestServe_BeforeTheNode(t *testing.T) {
 	}
 }
 
-func TestOptions_AllFaultsAtOnce(t *testing.T) {
+func TestOptions_ReportsAllValidationErrorsAtOnce(t *testing.T) {
 	if _, err := New(Options{ChunkSize: -1, Addr: "x"}); err == nil || strings.Count(err.Error(), "\n") != 5 {
-		t.Errorf("invalid options: %v", err)
+		t.Errorf("got error %v, want 6 validation errors", err)
 	}
 }

@@ -12,8 +12,7 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
-// TestDiagnose: each reason for a miss is found by what it leaves behind.
-func TestDiagnose(t *testing.T) {
+func TestDiagnose_ReportsEachReasonForMiss(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		reasons := func(body string) (codes []string) {
@@ -27,26 +26,26 @@ func TestDiagnose(t *testing.T) {
 			for _, x := range d.Reasons {
 				codes = append(codes, x.Code)
 				if x.Detail == "" || x.Advice == "" {
-					t.Errorf("%+v", x)
+					t.Errorf("got reason %+v, want a detail and advice", x)
 				}
 			}
 			return codes
 		}
-		expect := func(question string, prompt []uint32, codes ...string) {
+		expect := func(fields string, prompt []uint32, codes ...string) {
 			t.Helper()
-			got := reasons(`{"token_ids":` + tokensJSON(prompt) + question + `}`)
+			got := reasons(`{"token_ids":` + tokensJSON(prompt) + fields + `}`)
 			if fmt.Sprint(got) != fmt.Sprint(codes) {
-				t.Errorf("%s of %d tokens: %v, want %v", question, len(prompt), got, codes)
+				t.Errorf("fields %q with %d tokens: got reasons %v, want %v", fields, len(prompt), got, codes)
 			}
 		}
-		from := func(first uint32, n int) []uint32 {
+		promptFrom := func(first uint32, n int) []uint32 {
 			ids := sequence(n)
 			for i := range ids {
 				ids[i] += first
 			}
 			return ids
 		}
-		const size = 16 // the fleet's
+		const size = 16 // the fleet's chunk size
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":16}`), 200, "")
 		prompt := sequence(50)
 		expect("", prompt[:size-1], "short_prompt")
@@ -68,15 +67,15 @@ func TestDiagnose(t *testing.T) {
 		expect(`,"world_size":1`, prompt, "other_model")
 		expect(`,"cache_salt":"s"`, prompt, "other_model")
 		expect(`,"tags":{"lora":"x"}`, prompt, "other_tags")
-		expect("", from(1000, 50), "no_events", "not_stored")
+		expect("", promptFrom(1000, 50), "no_events", "not_stored")
 
-		c.store(l1("a"), 3, from(2000, 50), size, 2, 1)
-		expect("", from(2000, 50), "ranks_missing")
-		expect("", from(3000, 50), "no_events", "events_lost", "not_stored") // batch 2 never came
-		c.store(l1("gone"), 1, from(4000, 50), size, 2, 3)
-		expect("", from(4000, 50), "server_gone")
-		c.store(l1("b"), 1, from(5000, 50), 2*size, 2, 3)
-		expect("", from(5000, 50), "other_chunk_size")
+		c.store(l1("a"), 3, promptFrom(2000, 50), size, 2, 1)
+		expect("", promptFrom(2000, 50), "ranks_missing")
+		expect("", promptFrom(3000, 50), "no_events", "events_lost", "not_stored") // Batch 2 is missing.
+		c.store(l1("gone"), 1, promptFrom(4000, 50), size, 2, 3)
+		expect("", promptFrom(4000, 50), "server_gone")
+		c.store(l1("b"), 1, promptFrom(5000, 50), 2*size, 2, 3)
+		expect("", promptFrom(5000, 50), "other_chunk_size")
 
 		h, err := tokens.New(tokens.Blake3, size)
 		if err != nil {
@@ -92,21 +91,21 @@ func TestDiagnose(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		put(2, 32, h.Hashes(nil, from(6000, 50))[32:])
-		expect("", from(6000, 50), "hole")
+		put(2, 32, h.Hashes(nil, promptFrom(6000, 50))[32:])
+		expect("", promptFrom(6000, 50), "hole")
 		python, err := tokens.New("builtin", size)
 		if err != nil {
 			t.Fatal(err)
 		}
-		put(3, 8, python.Hashes(nil, from(7000, 50)))
-		expect("", from(7000, 50), "other_hash")
+		put(3, 8, python.Hashes(nil, promptFrom(7000, 50)))
+		expect("", promptFrom(7000, 50), "other_hash")
 
-		// From now on, the model has recurrent layers, and their state is stored with the last chunk alone.
-		put(4, 32, h.Hashes(nil, from(8000, 50)))
+		// From here on, the model has recurrent layers, whose state is stored only with the last chunk.
+		put(4, 32, h.Hashes(nil, promptFrom(8000, 50)))
 		group = 1
-		put(5, 32, h.Hashes(nil, from(8000, 50))[64:])
-		expect("", from(8000, 50), "held")
-		expect("", from(8000, 40), "layers_missing")
+		put(5, 32, h.Hashes(nil, promptFrom(8000, 50))[64:])
+		expect("", promptFrom(8000, 50), "held")
+		expect("", promptFrom(8000, 40), "layers_missing")
 
 		want(t, r.send(t, "GET", "/directory/models", ""), 200, "")
 		want(t, r.send(t, "POST", "/directory/diagnose", `{}`), 422, "")
@@ -114,14 +113,15 @@ func TestDiagnose(t *testing.T) {
 	})
 }
 
-// TestPage: internal/testutil/e2e looks at it in a browser.
-func TestPage(t *testing.T) {
+// The tests in internal/testutil/e2e load the web UI in a browser.
+func TestPage_IsRenderedWithContentSecurityPolicy(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		w := c.all[0].send(t, "GET", "/", "")
 		body := w.Body.String()
 		policy := w.Header().Get("Content-Security-Policy")
 		if w.Code != 200 || strings.Contains(body, "{{") || strings.Count(policy, "'sha256-") != 2 {
-			t.Errorf("%d %q %.300s", w.Code, policy, body)
+			t.Errorf("got status %d, policy %q and body %.300s; want 200, two hashes and no template markers",
+				w.Code, policy, body)
 		}
 	})
 }

@@ -21,20 +21,21 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// lone is a node without a cluster.
-type lone struct{ *cluster.Node }
+// standaloneNode is a Node that has no cluster and always acts as the leader.
+type standaloneNode struct{ *cluster.Node }
 
-func (lone) NodeID() string { return "n1" }
+func (standaloneNode) NodeID() string { return "n1" }
 
-func (lone) IsLeader() bool { return true }
+func (standaloneNode) IsLeader() bool { return true }
 
-func (lone) Leader() (cluster.Leader, bool) { return cluster.Leader{NodeID: "n1"}, true }
+func (standaloneNode) Leader() (cluster.Leader, bool) { return cluster.Leader{NodeID: "n1"}, true }
 
-func (lone) Read(context.Context, cluster.Read) (cluster.Freshness, error) {
+func (standaloneNode) Read(context.Context, cluster.Read) (cluster.Freshness, error) {
 	return cluster.Freshness{}, nil
 }
 
-func processorTime(b testing.TB) time.Duration {
+// cpuTime returns the user and system CPU time of the process.
+func cpuTime(b testing.TB) time.Duration {
 	var r unix.Rusage
 	if err := unix.Getrusage(unix.RUSAGE_SELF, &r); err != nil {
 		b.Fatal(err)
@@ -68,7 +69,7 @@ func BenchmarkDirectory(b *testing.B) {
 			}
 			store(i, hashes)
 		}
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			b.Fatal(err)
@@ -100,7 +101,7 @@ func BenchmarkDirectory(b *testing.B) {
 					defer client.CloseIdleConnections()
 					b.ReportAllocs()
 					b.SetParallelism(2)
-					began := processorTime(b)
+					start := cpuTime(b)
 					b.RunParallel(func(pb *testing.PB) {
 						for i := rand.IntN(prompts); pb.Next(); i++ {
 							resp, err := client.Post("http://"+s.Addr()+"/directory/"+path, "application/json",
@@ -111,14 +112,15 @@ func BenchmarkDirectory(b *testing.B) {
 							}
 							size, err := io.Copy(io.Discard, resp.Body)
 							if resp.Body.Close(); err != nil || resp.StatusCode != 200 || size < 100 {
-								b.Errorf("%d, %d bytes, %v", resp.StatusCode, size, err)
+								b.Errorf("got status %d, %d bytes and error %v; want 200 and at least 100 bytes",
+									resp.StatusCode, size, err)
 								return
 							}
 						}
 					})
 					b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "/s")
-					// for machines that are busy
-					b.ReportMetric(float64((processorTime(b)-began).Microseconds())/float64(b.N), "cpu-us/op")
+					// Unlike throughput, CPU time is meaningful on a busy machine.
+					b.ReportMetric(float64((cpuTime(b)-start).Microseconds())/float64(b.N), "cpu-us/op")
 				})
 			}
 		}

@@ -15,17 +15,16 @@ import (
 	"github.com/kvctrl/kvctrl/routers"
 )
 
-// engines have the same for every prompt.
-type engines []routers.PrefixMatch
+// fixedEngines is a fake engine index that returns the same matches for every prompt.
+type fixedEngines []routers.PrefixMatch
 
-func (e engines) Find(_ *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
+func (e fixedEngines) Find(_ *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return append(into, e...)
 }
 
-func (engines) Knows(string) bool { return true }
+func (fixedEngines) Knows(string) bool { return true }
 
-// TestMatch_Engines: what engines have in GPU memory counts for the server that they use.
-func TestMatch_Engines(t *testing.T) {
+func TestMatch_AttributesEngineGPUCacheToItsServer(t *testing.T) {
 	dir := &directory.Directory{}
 	for i, id := range []string{"a", "b"} {
 		dir.Register(directory.Registration{ID: id, IP: "10.0.0.1", HTTPPort: 8080, Lease: uint64(i + 1)}, 4)
@@ -38,9 +37,10 @@ func TestMatch_Engines(t *testing.T) {
 	dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1}, []chunks.Family{part.Family},
 		[]chunks.Run{{Ranks: 1, Size: 1, Hashes: h.Hashes(nil, sequence(8))}})
 	s, err := New(Options{
-		Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir, Outbox: outbox.New(outbox.Options{}),
+		Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}),
+		Directory: dir, Outbox: outbox.New(outbox.Options{}),
 		Addr: "127.0.0.1:0",
-		Engines: engines{
+		Engines: fixedEngines{
 			{Holder: routers.Holder{Server: "a", Pod: "1"}, GPU: 2, CPU: 8},
 			{Holder: routers.Holder{Server: "a", Pod: "2"}, GPU: 6},
 			{Holder: routers.Holder{Server: "b", Pod: "3"}, GPU: 4},
@@ -56,7 +56,7 @@ func TestMatch_Engines(t *testing.T) {
 	if err := s.lookupHandler(wire.ReadMatch, s.serveMatch)(w, r); err != nil {
 		t.Fatal(err)
 	}
-	const answer = `{"chunk_size":4,"num_tokens":12,"instances":[` +
+	const response = `{"chunk_size":4,"num_tokens":12,"instances":[` +
 		`{"instance_id":"a","ip":"10.0.0.1","http_port":8080,"tokens":8,"tiers":{"gpu":6,"l1":8,"l2":0}},` +
 		`{"instance_id":"b","ip":"10.0.0.1","http_port":8080,"tokens":0,"tiers":{"gpu":4,"l1":0,"l2":0}}],` +
 		`"shared":[],"engines":[` +
@@ -65,7 +65,7 @@ func TestMatch_Engines(t *testing.T) {
 		`{"address":"2","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":6,"cpu":8},` +
 		`{"address":"1","rank":0,"model_name":"","instance_id":"a","tokens":8,"gpu":2,"cpu":8},` +
 		`{"address":"3","rank":0,"model_name":"","instance_id":"b","tokens":4,"gpu":4,"cpu":4}]}`
-	if w.Body.String() != answer {
-		t.Errorf("%s\nwant %s", w.Body, answer)
+	if w.Body.String() != response {
+		t.Errorf("got %s\nwant %s", w.Body, response)
 	}
 }

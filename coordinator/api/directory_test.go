@@ -15,8 +15,8 @@ import (
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
 )
 
-// store has a replica apply that a holder has the first chunks of a prompt, with some of an
-// engine's ranks.
+// store commits an event in which holder h stores the chunks of prompt for the ranks in the bit mask ranks. It waits
+// until all replicas have applied the event.
 func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, chunkSize, world int, ranks uint16) {
 	c.t.Helper()
 	hasher, err := tokens.New(tokens.Blake3, chunkSize)
@@ -36,6 +36,7 @@ func (c *replicas) store(h chunks.Holder, seq int64, prompt []uint32, chunkSize,
 	}
 }
 
+// sequence returns the token IDs 0 to n-1.
 func sequence(n int) []uint32 {
 	ids := make([]uint32, n)
 	for i := range ids {
@@ -49,8 +50,7 @@ func tokensJSON(ids []uint32) string {
 	return string(b)
 }
 
-// TestMatch: every MP server with how much it has, at any replica.
-func TestMatch(t *testing.T) {
+func TestMatch_EveryReplicaReturnsCachedPrefixPerServer(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		for i := range 3 {
 			want(t, c.all[0].send(t, "POST", "/instances",
@@ -60,14 +60,14 @@ func TestMatch(t *testing.T) {
 		c.store(chunks.Holder{Instance: "i0", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:4], 4, 2, 3)
 		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt[:8], 4, 2, 3)
 		c.store(chunks.Holder{Instance: "i1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 2, prompt[:12], 4, 2, 3)
-		// one rank of two
+		// Server i2 holds only one of the two ranks.
 		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 1)
-		// not registered
+		// Server x is not registered.
 		c.store(chunks.Holder{Instance: "x", Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1, prompt, 4, 2, 3)
-		// a pool
+		// The s3 backend is a shared pool.
 		c.store(chunks.Holder{Instance: "i2", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}, 2,
 			prompt[:8], 4, 2, 3)
-		const answer = `{"chunk_size":4,"num_tokens":14,"instances":[` +
+		const response = `{"chunk_size":4,"num_tokens":14,"instances":[` +
 			`{"instance_id":"i1","ip":"10.0.0.1","http_port":8080,"tokens":12,"tiers":{"l1":8,"l2":12}},` +
 			`{"instance_id":"i0","ip":"10.0.0.0","http_port":8080,"tokens":4,"tiers":{"l1":4,"l2":0}}],` +
 			`"shared":[{"backend":"s3","tokens":8}]}`
@@ -77,14 +77,14 @@ func TestMatch(t *testing.T) {
 		}
 		for _, r := range c.all {
 			want(t, r.send(t, "POST", "/directory/match",
-				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2}`), 200, answer)
+				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2}`), 200, response)
 			want(t, r.send(t, "POST", "/directory/match", `{"tokens_b64":"`+base64.StdEncoding.EncodeToString(packed)+
-				`","model_name":"m","world_size":2}`), 200, answer)
+				`","model_name":"m","world_size":2}`), 200, response)
 			w := r.send(t, "POST", "/directory/match",
 				`{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m","world_size":2,"instance_ids":["i0"]}`)
 			if want(t, w, 200, ""); strings.Contains(w.Body.String(), `"i1"`) ||
 				!strings.Contains(w.Body.String(), `"i0"`) {
-				t.Error(w.Body)
+				t.Errorf("got %s, want only the requested server i0", w.Body)
 			}
 		}
 		for body, status := range map[string]int{
@@ -98,8 +98,7 @@ func TestMatch(t *testing.T) {
 	})
 }
 
-// TestLookup_Long: an answer that goes out in blocks is the same as one at once.
-func TestLookup_Long(t *testing.T) {
+func TestLookup_StreamedResponseIsCompleteAndOrdered(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":2}`), 200, "")
 		prompt := sequence(4000)
@@ -122,14 +121,15 @@ func TestLookup_Long(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got.Chunks != 2000 || len(got.Results) != 16000 || w.Body.Len() < 2*listFlushBytes {
-			t.Fatal(got.Chunks, len(got.Results), w.Body.Len())
+			t.Fatalf("got %d chunks, %d results and %d bytes; want 2000, 16000 and at least %d",
+				got.Chunks, len(got.Results), w.Body.Len(), 2*listFlushBytes)
 		}
 		h, _ := tokens.New(tokens.Blake3, 2)
 		hashes := h.Hashes(nil, prompt)
 		for i, r := range got.Results {
 			if r.Key.Hash != hex.EncodeToString(hashes[i/8*32:][:32]) || r.Key.Rank != chunks.KVRank(8, i%8) ||
 				len(r.Placements) != 1 || r.Placements[0].ID != "i0" {
-				t.Fatal(i, r)
+				t.Fatalf("result %d: got %+v, want chunk %d with rank %d, only on i0", i, r, i/8, i%8)
 			}
 		}
 		want(t, c.all[0].send(t, "POST", "/directory/lookup",
@@ -137,14 +137,14 @@ func TestLookup_Long(t *testing.T) {
 		w = c.all[0].send(t, "GET", "/directory/keys?limit=10000", "")
 		err := json.Unmarshal(w.Body.Bytes(), &struct{}{})
 		if err != nil || strings.Count(w.Body.String(), `"key"`) != 10000 {
-			t.Error(err, strings.Count(w.Body.String(), `"key"`))
+			t.Errorf("got error %v and %d keys, want valid JSON with 10000 keys",
+				err, strings.Count(w.Body.String(), `"key"`))
 		}
 	})
 }
 
-// TestLookup_Tokens: the tokens of a chunk are shown while somebody has it, for whichever model
-// and tenant.
-func TestLookup_Tokens(t *testing.T) {
+// The stored key may belong to any model and any tenant.
+func TestLookup_ReturnsTokenIDsWhileAnyKeyOfChunkIsStored(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":2}`), 200, "")
@@ -164,7 +164,7 @@ func TestLookup_Tokens(t *testing.T) {
 				event.entry)), 200, "")
 			w := r.send(t, "POST", "/directory/lookup", `{"token_ids":[7,8],"model_name":"other"}`)
 			if !strings.Contains(w.Body.String(), event.tokens) {
-				t.Errorf("after a %s: %s", event.typ, w.Body)
+				t.Errorf("after a %s event: got %s, want %s", event.typ, w.Body, event.tokens)
 			}
 		}
 	})

@@ -10,23 +10,24 @@ import (
 	"github.com/kvctrl/kvctrl/fsm"
 )
 
-// says checks an answer of each replica.
-func (m *mover) says(when, path string, want ...string) {
+// wantBodyOnAll checks that GET path returns 200 at every replica, with a body that contains each string in want. A
+// string with the prefix "!" must not occur in the body.
+func (m *moveFixture) wantBodyOnAll(when, path string, want ...string) {
 	m.t.Helper()
-	time.Sleep(time.Second) // for the last one to hear
+	time.Sleep(time.Second) // Let all replicas apply the latest entry.
 	for _, r := range m.all {
 		w := r.send(m.t, "GET", path, "")
 		for _, text := range want {
-			no, found := strings.CutPrefix(text, "!")
-			if w.Code != 200 || strings.Contains(w.Body.String(), no) != !found {
-				m.t.Errorf("%s, %s at %s: %d %s\nwant %s", when, path, r.id, w.Code, w.Body, text)
+			substring, negated := strings.CutPrefix(text, "!")
+			if w.Code != 200 || strings.Contains(w.Body.String(), substring) != !negated {
+				m.t.Errorf("%s: GET %s at %s: got %d %s\nwant 200 with %s", when, path, r.id, w.Code, w.Body, text)
 			}
 		}
 	}
 }
 
-// told reports that a server has the prompt in memory, with its tokens.
-func (m *mover) told(id string, seq int64) {
+// reportPromptWithTokens reports that server id has the 8-token prompt in L1. The event includes the token IDs.
+func (m *moveFixture) reportPromptWithTokens(id string, seq int64) {
 	m.t.Helper()
 	hasher, err := tokens.New(tokens.Blake3, 4)
 	if err != nil {
@@ -42,30 +43,30 @@ func (m *mover) told(id string, seq int64) {
 	}
 	want(m.t, m.all[0].send(m.t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,`+
 		`"seq":%d,"event_type":"store","tier":"l1","backend":"dram","entries":[%s]}]}`,
-		id, seq, strings.Join(entries, ","))), 200, applied)
+		id, seq, strings.Join(entries, ","))), 200, oneApplied)
 }
 
-// TestDrain: a server that is drained gets nothing new, whichever replica is asked, until that is ended.
-func TestDrain(t *testing.T) {
-	withMover(t, func(m *mover) {
-		m.told("a", 2)
-		ask := func(r int, method, path, body string, status int, says string) {
+func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		m.reportPromptWithTokens("a", 2)
+		check := func(r int, method, path, body string, status int, wantText string) {
 			m.t.Helper()
 			w := m.all[r].send(m.t, method, path, body)
-			if w.Code != status || !strings.Contains(w.Body.String(), says) {
-				m.t.Errorf("%s %s %s: %d %s, want %d %s", method, path, body, w.Code, w.Body, status, says)
+			if w.Code != status || !strings.Contains(w.Body.String(), wantText) {
+				m.t.Errorf("%s %s %s: got %d %s, want %d with %s", method, path, body, w.Code, w.Body, status, wantText)
 			}
 		}
-		for r := range 3 { // again, at each replica
-			ask(r, "POST", "/instances/a/drain", `{"event_id":"1","max_requests":2}`, 202, `{"event_id":"1"}`)
+		for r := range 3 { // The request is idempotent across replicas.
+			check(r, "POST", "/instances/a/drain", `{"event_id":"1","max_requests":2}`, 202, `{"event_id":"1"}`)
 		}
-		ask(1, "POST", "/instances/a/drain", "", 202, `{"event_id":"1"}`) // it is under way
-		m.says("under way", "/instances", `"instance_id":"a"`, `"mq_port":0,"draining":true,"event_id":"1"}`,
+		check(1, "POST", "/instances/a/drain", "", 202, `{"event_id":"1"}`) // The response names the running drain.
+		m.wantBodyOnAll("while running", "/instances",
+			`"instance_id":"a"`, `"mq_port":0,"draining":true,"event_id":"1"}`,
 			`"mq_port":0},`)
 		time.Sleep(2 * time.Second)
-		m.says("under way", "/events/1", `"kind":"drain","status":"running"`,
+		m.wantBodyOnAll("while running", "/events/1", `"kind":"drain","status":"running"`,
 			`"copied_bytes":0,"left_bytes":40,"unsaved":[],"saved_fraction":0}`)
-		m.says("under way", "/admin/status", `!"code":"drain`)
+		m.wantBodyOnAll("while running", "/admin/status", `!"code":"drain`)
 
 		const prompt = `"model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
 		for path, body := range map[string]string{
@@ -74,60 +75,59 @@ func TestDrain(t *testing.T) {
 			"/cache/pins":       `{"prefetch_to":"a",` + prompt + `}`,
 			"/instances/a/warm": ``,
 		} {
-			ask(2, "POST", path, body, 409, `"code":"draining"`)
-			ask(0, "POST", path, body, 409, `kvctrld drain ID --stop`)
+			check(2, "POST", path, body, 409, `"code":"draining"`)
+			check(0, "POST", path, body, 409, `kvctrld drain ID --stop`)
 		}
-		ask(0, "POST", "/cache/moves",
+		check(0, "POST", "/cache/moves",
 			`{"source_instance_id":"b","target_instance_id":"a","model_name":"m","token_ids":[0]}`, 409,
 			`"code":"draining"`)
-		ask(0, "GET", "/cache/pins", "", 200, `"total":0`) // it was refused before anything was done
-		ask(0, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`, 200, `"code":"draining"`)
-		ask(0, "GET", "/metrics", "", 200, "\nkvctrl_coordinator_draining{instance_id=\"a\"} 1\n")
+		check(0, "GET", "/cache/pins", "", 200, `"total":0`) // The rejected requests pinned nothing.
+		check(0, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`, 200, `"code":"draining"`)
+		check(0, "GET", "/metrics", "", 200, "\nkvctrl_coordinator_draining{instance_id=\"a\"} 1\n")
 
-		m.told("b", 1)
+		m.reportPromptWithTokens("b", 1)
 		time.Sleep(10 * time.Second)
-		m.says("in the end", "/events/1", `"status":"done"`,
+		m.wantBodyOnAll("in the end", "/events/1", `"status":"done"`,
 			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1}`)
-		m.says("in the end", "/admin/status", "MP server a: is drained", "kvctrld drain a --stop")
-		m.says("in the end", "/status", `"code":"drained"`)
-		m.says("in the end", "/instances", `"draining":true`)
+		m.wantBodyOnAll("in the end", "/admin/status", "MP server a: is drained", "kvctrld drain a --stop")
+		m.wantBodyOnAll("in the end", "/status", `"code":"drained"`)
+		m.wantBodyOnAll("in the end", "/instances", `"draining":true`)
 
 		for r := range 3 {
-			ask(r, "DELETE", "/instances/a/drain", "", 200, `{"instance_id":"a","status":"stopped"}`)
+			check(r, "DELETE", "/instances/a/drain", "", 200, `{"instance_id":"a","status":"stopped"}`)
 		}
-		m.says("after its end", "/instances", `"instance_id":"a"`, "!draining")
-		m.says("after its end", "/admin/status", `!"code":"drain`)
-		ask(0, "POST", "/cache/pins", `{"prefetch_to":"a",`+prompt+`}`, 200, "pinned")
+		m.wantBodyOnAll("after the stop request", "/instances", `"instance_id":"a"`, "!draining")
+		m.wantBodyOnAll("after the stop request", "/admin/status", `!"code":"drain`)
+		check(0, "POST", "/cache/pins", `{"prefetch_to":"a",`+prompt+`}`, 200, "pinned")
 	})
 }
 
 func TestDrain_FailureIsShownEverywhere(t *testing.T) {
-	withMover(t, func(m *mover) {
-		m.told("a", 2)
+	withMoveFixture(t, func(m *moveFixture) {
+		m.reportPromptWithTokens("a", 2)
 		for _, id := range []string{"b", "full", "a"} {
 			want(t, m.all[0].send(t, "POST", "/instances/"+id+"/drain", fmt.Sprintf(`{"event_id":%q}`, id)), 202, "")
 			time.Sleep(15 * time.Second)
 		}
-		m.says("in the end", "/events/a", `"status":"failed"`, `"reason":"no_other_server"`,
+		m.wantBodyOnAll("in the end", "/events/a", `"status":"failed"`, `"reason":"no_other_server"`,
 			`"saved_fraction":0,"failure_reason":"nothing_copied"`)
-		m.says("in the end", "/events/b", `"status":"failed"`, `"failure_reason":"no_reports"`)
-		m.says("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`, `!"drained"`)
-		m.says("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`)
-		m.says("in the end", "/admin/status", "(a, b, full): could not be drained")
+		m.wantBodyOnAll("in the end", "/events/b", `"status":"failed"`, `"failure_reason":"no_reports"`)
+		m.wantBodyOnAll("in the end", "/instances", `"draining":true,"drain_failed":true,"event_id":"a"`, `!"drained"`)
+		m.wantBodyOnAll("in the end", "/status", `{"instance_id":"a","code":"drain_failed"`)
+		m.wantBodyOnAll("in the end", "/admin/status", "(a, b, full): could not be drained")
 		w := m.all[1].send(t, "POST", "/directory/diagnose", `{"token_ids":[0,1,2,3,4,5,6,7]}`)
 		if !strings.Contains(w.Body.String(), "could not be drained") {
-			t.Error(w.Body)
+			t.Errorf("got diagnosis %s, want it to report the failed drain", w.Body)
 		}
 	})
 }
 
-// TestWarm: the same path for a new server, and what is refused on both.
-func TestWarm(t *testing.T) {
-	withMover(t, func(m *mover) {
+func TestWarm_StartsStopsAndValidatesRequestsLikeDrain(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
 		const limits = `{"max_bytes_per_second":1000000,"window_seconds":60,"event_id":"2"}`
 		want(m.t, m.all[1].send(t, "POST", "/instances/b/warm", limits), 202, `{"event_id":"2"}`)
-		m.says("under way", "/events/2", `"kind":"warm"`, `"copied_bytes":`, `"unsaved":[`)
-		for path, refused := range map[string]struct {
+		m.wantBodyOnAll("while running", "/events/2", `"kind":"warm"`, `"copied_bytes":`, `"unsaved":[`)
+		for path, rejected := range map[string]struct {
 			body   string
 			status int
 			text   string
@@ -142,27 +142,27 @@ func TestWarm(t *testing.T) {
 			"/instances/b/drain?timeout=5s": {`{"max_bytes_per_second":-1}`, 422, `["body","max_bytes_per_second"]`},
 		} {
 			for _, r := range m.all {
-				w := r.send(t, "POST", path, refused.body)
-				if w.Code != refused.status || !strings.Contains(w.Body.String(), refused.text) {
-					t.Errorf("%s %s: %d %s, want %d with %s", path, refused.body, w.Code, w.Body,
-						refused.status, refused.text)
+				w := r.send(t, "POST", path, rejected.body)
+				if w.Code != rejected.status || !strings.Contains(w.Body.String(), rejected.text) {
+					t.Errorf("%s %s: got %d %s, want %d with %s", path, rejected.body, w.Code, w.Body,
+						rejected.status, rejected.text)
 				}
 			}
 		}
 		want(m.t, m.all[0].send(t, "DELETE", "/instances/nobody/drain", ""), 404, "")
 		want(m.t, m.all[2].send(t, "DELETE", "/instances/b/warm", ""), 200, `{"instance_id":"b","status":"stopped"}`)
-		m.says("after its end", "/instances", "!warming")
+		m.wantBodyOnAll("after the stop request", "/instances", "!warming")
 	})
 }
 
-// TestDrain_OlderReplicas: what they could not read is refused in words.
-func TestDrain_OlderReplicas(t *testing.T) {
+func TestDrain_Returns503AtOlderFormatLevel(t *testing.T) {
 	withReplicasAt(t, 1, fsm.PlaneLevel, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", registration("a", "10.0.0.1", 1)), 200, "")
 		for _, method := range []string{"POST", "DELETE"} {
 			w := c.all[0].send(t, method, "/instances/a/drain", "")
 			if w.Code != 503 || !strings.Contains(w.Body.String(), "does not support drains") {
-				t.Errorf("%s: %d %s", method, w.Code, w.Body)
+				t.Errorf("%s: got %d %s, want 503 because the format level does not support drains",
+					method, w.Code, w.Body)
 			}
 		}
 	})

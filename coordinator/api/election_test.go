@@ -17,158 +17,158 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
+// server1 is the registration request of MP server mp-1.
 const server1 = `{"instance_id":"mp-1","ip":"10.0.0.1","http_port":8080}`
 
-// TestElection_EnginesStart: while nobody leads, an engine whose fleet has a chunk size
-// starts at once, at any replica. A first binding waits for a leader.
-func TestElection_EnginesStart(t *testing.T) {
+// Without a leader, every replica confirms a bound chunk size immediately, so engines can start. Only the first binding
+// waits for a leader.
+func TestElection_BoundChunkSizeIsConfirmedWithoutLeader(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		c.cutOff()
+		c.isolateAll()
 		for _, r := range c.all {
-			began := time.Now()
+			start := time.Now()
 			w := r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)
 			want(t, w, 503, "")
-			took := time.Since(began)
+			took := time.Since(start)
 			if took < chunkSizeWriteTimeout || took > chunkSizeWriteTimeout+500*time.Millisecond ||
 				w.Header().Get("Retry-After") != "1" {
-				t.Errorf("answered after %v with %v", took, w.Header())
+				t.Errorf("got a response after %v with headers %v, want one after %v with Retry-After: 1",
+					took, w.Header(), chunkSizeWriteTimeout)
 			}
 		}
 		c.net.HealAll()
-		c.ready()
+		c.waitReady()
 		w := c.all[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`)
 		want(t, w, 200, `{"chunk_size":256}`)
-		// else the size could change
+		// Register a server, because the chunk size can change while no server is registered.
 		w = c.all[0].send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":256}`)
 		want(t, w, 200, "")
 		for _, r := range c.all {
-			r.see(t, w)
+			r.waitForIndex(t, w)
 		}
-		c.cutOff()
+		c.isolateAll()
 		for _, r := range c.all {
-			began := time.Now()
+			start := time.Now()
 			want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`), 200, `{"chunk_size":256}`)
 			want(t, r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":16}`), 409, "")
 			want(t, r.send(t, "POST", "/instances", `{"ip":"h","http_port":1,"chunk_size":16}`), 409, "")
-			if took := time.Since(began); took > 0 {
-				t.Errorf("a size that is known took %v to confirm or refuse", took)
+			if took := time.Since(start); took > 0 {
+				t.Errorf("got responses for a bound chunk size after %v, want them immediately", took)
 			}
 		}
 	})
 }
 
-// TestElection_BindingSurvives: a binding that is asked for while the leader is lost is done
-// by the next one.
-func TestElection_BindingSurvives(t *testing.T) {
+func TestElection_ChunkSizeBindingSurvivesLeaderTransfer(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		_, others := c.places()
+		_, followers := c.leaderAndFollowers()
 		if err := c.all[0].node.Ready(); err != nil {
 			t.Fatal(err)
 		}
-		answers := make(chan string)
-		go func() { answers <- others[0].send(t, "PUT", "/config/chunk-size", `{"chunk_size":64}`).Body.String() }()
-		leader, _ := c.places()
+		responses := make(chan string)
+		go func() {
+			responses <- followers[0].send(t, "PUT", "/config/chunk-size",
+				`{"chunk_size":64}`).Body.String()
+		}()
+		leader, _ := c.leaderAndFollowers()
 		if err := leader.node.Transfer(t.Context(), ""); err != nil {
 			t.Fatal(err)
 		}
-		if got := <-answers; got != `{"chunk_size":64}` {
-			t.Error(got)
+		if got := <-responses; got != `{"chunk_size":64}` {
+			t.Errorf("got %s, want chunk size 64", got)
 		}
 	})
 }
 
-// TestElection_Heartbeats: without a leader, a registered server is heard at any replica, and
-// no server is told that it is unknown.
-func TestElection_Heartbeats(t *testing.T) {
+// Without a leader, every replica accepts the heartbeat of a registered server, and returns 503 for an unknown one.
+func TestElection_HeartbeatsNeverReturn404WithoutLeader(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		w := c.all[0].send(t, "POST", "/instances", server1)
 		want(t, w, 200, `{"instance_id":"mp-1","re_registered":false}`)
 		for _, r := range c.all {
-			r.see(t, w)
+			r.waitForIndex(t, w)
 		}
-		c.cutOff()
+		c.isolateAll()
 		for _, r := range c.all {
 			want(t, r.send(t, "PUT", "/instances/mp-1/heartbeat", ""), 200, `{"instance_id":"mp-1"}`)
-			if n := len(r.heard); n == 0 || r.heard[n-1] != "mp-1" {
-				t.Errorf("heard %q", r.heard)
+			if n := len(r.heartbeats); n == 0 || r.heartbeats[n-1] != "mp-1" {
+				t.Errorf("got heartbeats %q, want the last one from mp-1", r.heartbeats)
 			}
 		}
 		for _, r := range c.all {
-			began := time.Now()
+			start := time.Now()
 			want(t, r.send(t, "PUT", "/instances/mp-2/heartbeat", ""), 503, "")
 			want(t, r.send(t, "POST", "/instances", strings.Replace(server1, "mp-1", "mp-2", 1)), 503, "")
-			if took := time.Since(began); took > 12*time.Second {
-				t.Errorf("took %v", took)
+			if took := time.Since(start); took > 12*time.Second {
+				t.Errorf("got both responses after %v, want at most 12s", took)
 			}
 		}
 		c.net.HealAll()
-		c.ready()
+		c.waitReady()
 		want(t, c.all[1].send(t, "PUT", "/instances/mp-3/heartbeat", ""), 404,
 			`{"error":"unknown instance mp-3; re-register"}`)
 	})
 }
 
-// TestHeartbeat_AtAReplicaThatIsBehind: it asks before it says that a server is unknown.
-func TestHeartbeat_AtAReplicaThatIsBehind(t *testing.T) {
+func TestHeartbeat_LaggingReplicaDoesNotReturn404ForRegisteredServer(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		leader, others := c.places()
-		behind := others[0]
-		c.net.Cut(leader.node.NodeID(), behind.node.NodeID())
+		leader, followers := c.leaderAndFollowers()
+		lagging := followers[0]
+		c.net.Cut(leader.node.NodeID(), lagging.node.NodeID())
 		want(t, leader.send(t, "POST", "/instances", server1), 200, "")
-		if _, known := behind.dir.Server("mp-1"); known {
-			t.Fatal("the replica is not behind")
+		if _, known := lagging.dir.Server("mp-1"); known {
+			t.Fatal("setup: the replica has applied the registration, want it to lag")
 		}
 		go func() {
 			time.Sleep(300 * time.Millisecond)
 			c.net.HealAll()
 		}()
-		if w := behind.send(t, "PUT", "/instances/mp-1/heartbeat", ""); w.Code == 404 {
-			t.Errorf("%d %s", w.Code, w.Body)
+		if w := lagging.send(t, "PUT", "/instances/mp-1/heartbeat", ""); w.Code == 404 {
+			t.Errorf("got %d %s, want any status but 404", w.Code, w.Body)
 		}
-		c.ready()
-		want(t, behind.send(t, "PUT", "/instances/mp-1/heartbeat", ""), 200, `{"instance_id":"mp-1"}`)
+		c.waitReady()
+		want(t, lagging.send(t, "PUT", "/instances/mp-1/heartbeat", ""), 200, `{"instance_id":"mp-1"}`)
 	})
 }
 
-// faulty is a node that fails where a test says so.
-type faulty struct {
+// faultyNode is a Node that injects errors.
+type faultyNode struct {
 	Node
-	submitted func() error // after an entry was applied
-	read      error        // of linearizable reads
+	afterSubmit func() error // called after an entry is applied; Submit returns its error
+	readErr     error        // returned by linearizable reads
 }
 
-func (f *faulty) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
+func (f *faultyNode) Submit(ctx context.Context, entry []byte) (cluster.Applied, error) {
 	a, err := f.Node.Submit(ctx, entry)
-	if err == nil && f.submitted != nil {
-		err = f.submitted()
+	if err == nil && f.afterSubmit != nil {
+		err = f.afterSubmit()
 	}
 	return a, err
 }
 
-func (f *faulty) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error) {
-	if r.Consistency == cluster.Linearizable && f.read != nil {
-		return cluster.Freshness{}, f.read
+func (f *faultyNode) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error) {
+	if r.Consistency == cluster.Linearizable && f.readErr != nil {
+		return cluster.Freshness{}, f.readErr
 	}
 	return f.Node.Read(ctx, r)
 }
 
-// TestDeregister_ARepetitionSparesTheNextRegistration: the answer to a removal is lost, and
-// the server registers again before the second attempt.
-func TestDeregister_ARepetitionSparesTheNextRegistration(t *testing.T) {
+// The response to a deregistration is lost, and the server registers again before the retry.
+func TestDeregister_RetryDoesNotRemoveNewerRegistration(t *testing.T) {
 	for _, request := range [][]string{
 		{"DELETE", "/instances/mp-1", ""}, {"POST", "/admin/forget", `{"instance_id":"mp-1"}`},
 	} {
-		node := &faulty{}
+		node := &faultyNode{}
 		withReplicas(t, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			want(t, r.send(t, "POST", "/instances", server1), 200, "")
 			attempts := 0
-			node.submitted = func() error {
+			node.afterSubmit = func() error {
 				if attempts++; attempts > 1 {
 					return nil
 				}
-				if _, there := r.dir.Server("mp-1"); there {
-					t.Error("not removed")
+				if _, exists := r.dir.Server("mp-1"); exists {
+					t.Error("got mp-1 registered after the first attempt, want it removed")
 				}
 				_, err := r.node.Submit(t.Context(),
 					coordinator.EncodeRegister(directory.Registration{ID: "mp-1", IP: "h", HTTPPort: 1, Lease: 7}, 0))
@@ -178,42 +178,41 @@ func TestDeregister_ARepetitionSparesTheNextRegistration(t *testing.T) {
 				return cluster.ErrUnknownOutcome
 			}
 			if w := r.send(t, request[0], request[1], request[2]); w.Code >= 300 || attempts != 2 {
-				t.Errorf("%d %s after %d attempts", w.Code, w.Body, attempts)
+				t.Errorf("got %d %s after %d attempts, want success after 2", w.Code, w.Body, attempts)
 			}
 			if s, _ := r.dir.Server("mp-1"); s.Lease != 7 {
-				t.Errorf("%s removed the next registration", request[0])
+				t.Errorf("%s: got registration ID %d after the retry, want the newer registration 7",
+					request[0], s.Lease)
 			}
 		}, func(o *Options) { node.Node, o.Node = o.Node, node })
 	}
 }
 
-// TestChanges_ARepetitionSparesNewerOnes: the answer to a change is lost, and a newer one is done before the second
-// attempt.
-func TestChanges_ARepetitionSparesNewerOnes(t *testing.T) {
-	for _, x := range []struct{ method, path, old, newer, stays string }{
+// The response to a write is lost, and a newer write commits before the retry.
+func TestWrite_RetryDoesNotOverwriteNewerWrite(t *testing.T) {
+	for _, x := range []struct{ method, path, old, newer, wantText string }{
 		{"POST", "/instances", server1, strings.Replace(server1, "8080", "9090", 1), `"http_port":9090`},
 		{"PUT", "/quota/a", `{"limit_gb":1}`, `{"limit_gb":2}`, `limit_gb":2.0`},
 		{"PUT", "/quota/config", `{"default_limit_gb":1}`, `{"default_limit_gb":2}`, `limit_gb":2.0`},
 	} {
-		node := &faulty{}
+		node := &faultyNode{}
 		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
 			r := c.all[0]
-			node.submitted = func() error {
-				node.submitted = nil
-				time.Sleep(time.Millisecond) // of the test's own clock
+			node.afterSubmit = func() error {
+				node.afterSubmit = nil
+				time.Sleep(time.Millisecond) // virtual time
 				want(t, r.send(t, x.method, x.path, x.newer), 200, "")
 				return cluster.ErrUnknownOutcome
 			}
 			r.send(t, x.method, x.path, x.old)
-			if now := r.send(t, "GET", x.path, "").Body.String(); !strings.Contains(now, x.stays) {
-				t.Errorf("%s is %s, want %s", x.path, now, x.stays)
+			if now := r.send(t, "GET", x.path, "").Body.String(); !strings.Contains(now, x.wantText) {
+				t.Errorf("GET %s: got %s, want %s", x.path, now, x.wantText)
 			}
 		}, func(o *Options) { node.Node, o.Node = o.Node, node })
 	}
 }
 
-// TestChanges_UnknownOutcome: whoever is told to send a change again can do so without harm.
-func TestChanges_UnknownOutcome(t *testing.T) {
+func TestWrite_UnknownOutcomeAdvisesRetryOnlyIfIdempotent(t *testing.T) {
 	prompt := fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":%s`, tokensJSON(make([]uint32, 256)))
 	for _, x := range []struct {
 		method, path, body string
@@ -228,19 +227,18 @@ func TestChanges_UnknownOutcome(t *testing.T) {
 		{"POST", "/cache/pins", prompt + "}", 504, adviceCheckPins},
 		{"DELETE", "/cache/pins", prompt + "}", 504, adviceCheckPins},
 	} {
-		node := &faulty{submitted: func() error { return cluster.ErrUnknownOutcome }}
+		node := &faultyNode{afterSubmit: func() error { return cluster.ErrUnknownOutcome }}
 		withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
 			w := c.all[0].send(t, x.method, x.path, x.body)
-			said := w.Body.String()
-			if w.Code != x.status || !strings.Contains(said, x.advice) || strings.Count(said, "send it again") != 1 {
-				t.Errorf("%s %s: %d %s, want %d and %q", x.method, x.path, w.Code, said, x.status, x.advice)
+			body := w.Body.String()
+			if w.Code != x.status || !strings.Contains(body, x.advice) || strings.Count(body, "send it again") != 1 {
+				t.Errorf("%s %s: got %d %s, want %d with %q", x.method, x.path, w.Code, body, x.status, x.advice)
 			}
 		}, func(o *Options) { node.Node, o.Node = o.Node, node })
 	}
 }
 
-// TestRegister_AfterAClockThatIsAhead: the newer registration counts, whatever its replica's time is.
-func TestRegister_AfterAClockThatIsAhead(t *testing.T) {
+func TestRegister_NewerRegistrationWinsDespiteClockSkew(t *testing.T) {
 	ahead := time.Minute
 	withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
 		r := c.all[0]
@@ -252,34 +250,31 @@ func TestRegister_AfterAClockThatIsAhead(t *testing.T) {
 	}, func(o *Options) { o.Now = func() time.Time { return time.Now().Add(ahead) } })
 }
 
-// TestDeregister_AtAReplicaThatIsBehind: it removes a server that it does not know yet, also
-// if it cannot catch up in time.
-func TestDeregister_AtAReplicaThatIsBehind(t *testing.T) {
+// The replica removes a server whose registration it has not applied yet, even if it cannot catch up in time.
+func TestDeregister_LaggingReplicaRemovesServer(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		leader, others := c.places()
-		behind := others[0]
-		c.net.Cut(leader.node.NodeID(), behind.node.NodeID())
+		leader, followers := c.leaderAndFollowers()
+		lagging := followers[0]
+		c.net.Cut(leader.node.NodeID(), lagging.node.NodeID())
 		want(t, leader.send(t, "POST", "/instances", server1), 200, "")
-		if _, known := behind.dir.Server("mp-1"); known {
-			t.Fatal("the replica is not behind")
+		if _, known := lagging.dir.Server("mp-1"); known {
+			t.Fatal("setup: the replica has applied the registration, want it to lag")
 		}
 		go func() {
 			time.Sleep(300 * time.Millisecond)
 			c.net.HealAll()
 		}()
-		want(t, behind.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
+		want(t, lagging.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
 		want(t, leader.send(t, "PUT", "/instances/mp-1/heartbeat", ""), 404, "")
 	})
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", server1), 200, "")
 		want(t, c.all[0].send(t, "DELETE", "/instances/mp-1", ""), 204, "")
 		want(t, c.all[0].send(t, "GET", "/instances", ""), 200, `{"instances":[]}`)
-	}, func(o *Options) { o.Node = &faulty{Node: o.Node, read: cluster.ErrStale} })
+	}, func(o *Options) { o.Node = &faultyNode{Node: o.Node, readErr: cluster.ErrStale} })
 }
 
-// TestRegister_IsSeen: who registers at a replica finds itself there, and at any other with
-// min_index.
-func TestRegister_IsSeen(t *testing.T) {
+func TestRegister_IsVisibleLocallyAndWithMinIndexElsewhere(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		for i, r := range c.all {
 			w := r.send(t, "POST", "/instances", strings.Replace(server1, "mp-1", fmt.Sprint("mp-", i), 1))
@@ -292,7 +287,7 @@ func TestRegister_IsSeen(t *testing.T) {
 				var list struct{ Instances []json.RawMessage }
 				got := other.send(t, "GET", target, "")
 				if err := json.Unmarshal(got.Body.Bytes(), &list); err != nil || len(list.Instances) != i+1 {
-					t.Errorf("%d %s", got.Code, got.Body)
+					t.Errorf("got %d %s, want %d instances", got.Code, got.Body, i+1)
 				}
 			}
 		}
@@ -302,10 +297,9 @@ func TestRegister_IsSeen(t *testing.T) {
 	})
 }
 
-// TestAdmin_AtAnyReplica: changes of the cluster are forwarded to the leader.
-func TestAdmin_AtAnyReplica(t *testing.T) {
+func TestAdmin_FollowerForwardsClusterChangesToLeader(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		leader, others := c.places()
+		leader, followers := c.leaderAndFollowers()
 		var status struct {
 			Leader struct {
 				NodeID string `json:"node_id"`
@@ -313,31 +307,30 @@ func TestAdmin_AtAnyReplica(t *testing.T) {
 			ClusterID string `json:"cluster_id"`
 			Nodes     []any
 		}
-		w := others[0].send(t, "GET", "/admin/status", "")
+		w := followers[0].send(t, "GET", "/admin/status", "")
 		err := json.Unmarshal(w.Body.Bytes(), &status)
 		if err != nil || status.Leader.NodeID != leader.node.NodeID() || len(status.Nodes) != 3 ||
 			status.ClusterID == "" {
-			t.Errorf("%d %s", w.Code, w.Body)
+			t.Errorf("got %d %s, want leader %s, 3 nodes and a cluster ID", w.Code, w.Body, leader.id)
 		}
-		want(t, others[0].send(t, "GET", "/readyz", ""), 200, `{"status":"ready"}`)
-		want(t, others[0].send(t, "POST", "/admin/leave", `{"node_id":"nobody"}`), 404, "")
-		gone := others[1].node.NodeID()
-		want(t, others[0].send(t, "POST", "/admin/leave", `{"node_id":"`+gone+`"}`), 200, `{"node_id":"`+gone+`"}`)
-		next := others[0].node.NodeID()
-		want(t, others[0].send(t, "POST", "/admin/transfer", `{"node_id":"`+next+`"}`), 200, "")
+		want(t, followers[0].send(t, "GET", "/readyz", ""), 200, `{"status":"ready"}`)
+		want(t, followers[0].send(t, "POST", "/admin/leave", `{"node_id":"nobody"}`), 404, "")
+		gone := followers[1].node.NodeID()
+		want(t, followers[0].send(t, "POST", "/admin/leave", `{"node_id":"`+gone+`"}`), 200, `{"node_id":"`+gone+`"}`)
+		next := followers[0].node.NodeID()
+		want(t, followers[0].send(t, "POST", "/admin/transfer", `{"node_id":"`+next+`"}`), 200, "")
 	})
 }
 
-// TestRegister_DuringAnUpgrade: while an older replica takes part, nobody writes what it does
-// not know, and MP servers are told to try again.
-func TestRegister_DuringAnUpgrade(t *testing.T) {
+// No replica may write an entry that an older member cannot read. The 503 makes MP servers retry.
+func TestRegister_Returns503UntilAllReplicasAreUpgraded(t *testing.T) {
 	withReplicasAt(t, 3, fsm.PlaneLevel-1, func(t *testing.T, c *replicas) {
 		for _, r := range c.all {
 			for _, w := range []*httptest.ResponseRecorder{
 				r.send(t, "POST", "/instances", server1), r.send(t, "PUT", "/config/chunk-size", `{"chunk_size":256}`),
 			} {
 				if w.Code != 503 || !strings.Contains(w.Body.String(), "version") {
-					t.Errorf("%d %s", w.Code, w.Body)
+					t.Errorf("got %d %s, want 503 with a message about the version", w.Code, w.Body)
 				}
 			}
 		}

@@ -13,15 +13,15 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
 
-// report is the body of a server's next batch: it stores one chunk.
+// report returns a POST /events body with one batch, in which server id stores one chunk.
 func report(id string, seq int) string {
 	return fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":%d,"event_type":"store","tier":"l1",
 		"backend":"dram","entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`, id, seq, seq)
 }
 
-// stream returns what a replica knows of a server's events.
-func (r *standing) stream(id string) (last int64, gap bool) {
+// stream returns the last sequence number of a server's event stream at this replica, and whether the stream has a gap.
+func (r *testReplica) stream(id string) (last int64, gap bool) {
 	for _, s := range r.dir.Streams() {
 		if s.Instance == id {
 			return s.Seq, s.Gap
@@ -30,45 +30,46 @@ func (r *standing) stream(id string) (last int64, gap bool) {
 	return 0, false
 }
 
-// TestEvents_WithoutALeader: the first events are held for a while, all others are answered at
-// once, and the next leader commits them in order.
-func TestEvents_WithoutALeader(t *testing.T) {
+// Only the first request waits for the commit timeout. Later requests get an immediate response.
+func TestEvents_AreQueuedWithoutLeaderAndCommittedInOrder(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/events", report("a", 1)), 200, `{"applied":1,"duplicates":0,"stale":0}`)
-		c.cutOff()
+		c.isolateAll()
 		r := c.all[0]
 		for seq := 2; seq <= 5; seq++ {
-			began := time.Now()
+			start := time.Now()
 			want(t, r.send(t, "POST", "/events", report("a", seq)), 200,
 				`{"applied":0,"duplicates":0,"stale":0,"queued":1}`)
-			if took := time.Since(began); seq == 2 && took != eventsCommitTimeout || seq > 2 && took > 0 {
-				t.Errorf("number %d is answered after %v", seq, took)
+			if took := time.Since(start); seq == 2 && took != eventsCommitTimeout || seq > 2 && took > 0 {
+				t.Errorf("batch %d: got a response after %v, want %v for batch 2 and no delay for later batches",
+					seq, took, eventsCommitTimeout)
 			}
 		}
-		// Who asks for certainty gets a refusal, and repeats: the first attempt leaves nothing.
+		// A client that requires a commit gets 503 and retries. The failed attempt must leave nothing in the outbox.
 		want(t, r.send(t, "POST", "/events", report("a", 6), rest.HeaderCommit, "1"), 503, "")
 		if w := r.send(t, "GET", "/status", ""); !strings.Contains(w.Body.String(), `"requests_held":5`) ||
 			!strings.Contains(w.Body.String(), `"servers":1,"waiting_seconds":6`) {
-			t.Error(w.Body)
+			t.Errorf("got status %s, want 5 held requests and 1 server that has waited for 6 s", w.Body)
 		}
 		c.net.HealAll()
-		c.ready()
+		c.waitReady()
 		w := r.send(t, "POST", "/events", report("a", 6), rest.HeaderCommit, "1")
 		want(t, w, 200, `{"applied":1,"duplicates":0,"stale":0}`)
 		for _, r := range c.all {
-			r.see(t, w)
+			r.waitForIndex(t, w)
 			if last, gap := r.stream("a"); last != 6 || gap || r.dir.Chunks().Keys() != 6 {
-				t.Errorf("%s: last %d, gap %v, %d keys", r.id, last, gap, r.dir.Chunks().Keys())
+				t.Errorf("%s: got last batch %d, gap %v and %d keys; want 6, false and 6",
+					r.id, last, gap, r.dir.Chunks().Keys())
 			}
 		}
 	})
 }
 
-// TestEvents_LongOutage: one thread empties LMCache's event bus, which holds 10 000 events, and
-// waits for each answer. What finds the bus full is gone without a trace.
-func TestEvents_LongOutage(t *testing.T) {
+// One thread drains LMCache's event bus, which holds 10,000 events, and waits for each response. LMCache silently drops
+// events while the bus is full.
+func TestEvents_LongOutageDoesNotOverflowSendersEventBus(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		c.cutOff()
+		c.isolateAll()
 		bus, dropped := make(chan int, 10_000), 0
 		go func() {
 			defer close(bus)
@@ -91,32 +92,30 @@ func TestEvents_LongOutage(t *testing.T) {
 			}
 		}
 		if dropped > 0 {
-			t.Errorf("%d events were dropped", dropped)
+			t.Errorf("got %d dropped events, want 0", dropped)
 		}
 		c.net.HealAll()
-		c.ready()
+		c.waitReady()
 		want(t, r.send(t, "POST", "/events", report("a", seq+1), rest.HeaderCommit, "1"), 200,
 			`{"applied":1,"duplicates":0,"stale":0}`)
 		if last, gap := r.stream("a"); last != int64(seq+1) || gap {
-			t.Errorf("last %d of %d, gap %v", last, seq+1, gap)
+			t.Errorf("got last batch %d and gap %v, want %d and no gap", last, gap, seq+1)
 		}
 	})
 }
 
-// TestEvents_Takeovers: while leadership moves again and again, nothing is lost and nobody waits
-// for longer than LMCache's clients do.
-func TestEvents_Takeovers(t *testing.T) {
+func TestEvents_LeaderChangesLoseNothingAndMeetClientTimeout(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		ended := make(chan int)
 		for i, r := range c.all {
 			go func() {
 				id, seq := fmt.Sprint("server-", i), 0
-				for began := time.Now(); time.Since(began) < 12*time.Second; time.Sleep(150 * time.Millisecond) {
+				for start := time.Now(); time.Since(start) < 12*time.Second; time.Sleep(150 * time.Millisecond) {
 					seq++
-					asked := time.Now()
+					sentAt := time.Now()
 					w := r.send(t, "POST", "/events", report(id, seq))
-					if w.Code != 200 || time.Since(asked) > 1900*time.Millisecond {
-						t.Errorf("%d %s after %v", w.Code, w.Body, time.Since(asked))
+					if w.Code != 200 || time.Since(sentAt) > 1900*time.Millisecond {
+						t.Errorf("got %d %s after %v, want 200 within 1.9s", w.Code, w.Body, time.Since(sentAt))
 					}
 				}
 				ended <- seq
@@ -124,69 +123,67 @@ func TestEvents_Takeovers(t *testing.T) {
 		}
 		for i := range 6 {
 			time.Sleep(time.Second)
-			leader, others := c.places()
-			if i%3 == 0 { // it is cut off: nothing is handed over
-				c.net.Partition([]string{leader.id}, []string{others[0].id, others[1].id})
+			leader, followers := c.leaderAndFollowers()
+			if i%3 == 0 { // Isolate the leader, so that there is no graceful transfer.
+				c.net.Partition([]string{leader.id}, []string{followers[0].id, followers[1].id})
 				time.Sleep(time.Second)
 				c.net.HealAll()
-				c.ready()
+				c.waitReady()
 			} else if err := leader.node.Transfer(t.Context(), ""); err != nil {
 				t.Error(err)
 			}
 		}
 		for range c.all {
 			if n := <-ended; n < 30 {
-				t.Errorf("only %d requests", n)
+				t.Errorf("got %d requests from one server, want at least 30", n)
 			}
 		}
 		time.Sleep(5 * time.Second)
 		for _, r := range c.all {
 			if n := r.dir.BatchStats(); n.Missing+n.Late != 0 || r.outbox.Stats().Bytes != 0 {
-				t.Errorf("%s: %+v, %+v", r.id, n, r.outbox.Stats())
+				t.Errorf("%s: got batch stats %+v and outbox stats %+v, want no missing, late or queued batches",
+					r.id, n, r.outbox.Stats())
 			}
 			for i := range c.all {
 				if _, gap := r.stream(fmt.Sprint("server-", i)); gap {
-					t.Errorf("%s: events of server %d are lost", r.id, i)
+					t.Errorf("%s: got a gap in the events of server %d, want none", r.id, i)
 				}
 			}
 		}
 	})
 }
 
-// TestEvents_Limits: what cannot be taken is refused as a whole, at once and in words.
-func TestEvents_Limits(t *testing.T) {
+func TestEvents_RejectsMalformedBodyAndRequestDuringShutdown(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		c.all[0].stop() // as at the end of a stop
+		c.all[0].stop() // Close the outbox, as a shutdown does.
 		w := r.send(t, "POST", "/events", report("a", 1))
 		if want(t, w, 503, ""); !strings.Contains(w.Body.String(), outbox.ErrClosed.Error()) ||
 			w.Header().Get("Retry-After") == "" {
-			t.Error(w.Body, w.Header())
+			t.Errorf("got %s with headers %v, want outbox.ErrClosed and Retry-After", w.Body, w.Header())
 		}
 		c.all[0].stop = func() {}
 		want(t, r.send(t, "POST", "/events", `{"batches":`), 422, "")
 	})
 }
 
-// TestEvents_SignsOfLife: a server that reports lives, and one that never registered is not
-// told to anybody.
-func TestEvents_SignsOfLife(t *testing.T) {
+func TestEvents_CountAsHeartbeatsOfRegisteredServersOnly(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		r.heard = nil
+		r.heartbeats = nil
 		want(t, r.send(t, "POST", "/events", report("mp-1", 1)), 200, "")
 		want(t, r.send(t, "POST", "/events", report("stranger", 1)), 200, "")
-		if fmt.Sprint(r.heard) != "[mp-1]" {
-			t.Error(r.heard)
+		if fmt.Sprint(r.heartbeats) != "[mp-1]" {
+			t.Errorf("got heartbeats %q, want one from mp-1", r.heartbeats)
 		}
 	})
 }
 
-// behind is a node whose replica applies entries much later.
-type behind struct{ Node }
+// laggingNode is a Node on which every read with a minimum index times out.
+type laggingNode struct{ Node }
 
-func (b behind) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error) {
+func (b laggingNode) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, error) {
 	if r.MinIndex == 0 {
 		return b.Node.Read(ctx, r)
 	}
@@ -194,20 +191,17 @@ func (b behind) Read(ctx context.Context, r cluster.Read) (cluster.Freshness, er
 	return cluster.Freshness{}, cluster.ErrStale
 }
 
-// TestEvents_AtAReplicaThatIsBehind: events that are in the log are answered soon.
-func TestEvents_AtAReplicaThatIsBehind(t *testing.T) {
+func TestEvents_LaggingReplicaRespondsSoonAfterCommit(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
-		began := time.Now()
+		start := time.Now()
 		want(t, c.all[0].send(t, "POST", "/events", report("a", 1)), 200, `{"applied":1,"duplicates":0,"stale":0}`)
-		if took := time.Since(began); took > 2*eventsApplyTimeout {
-			t.Errorf("answered after %v", took)
+		if took := time.Since(start); took > 2*eventsApplyTimeout {
+			t.Errorf("got a response after %v, want at most %v", took, 2*eventsApplyTimeout)
 		}
-	}, func(o *Options) { o.Node = behind{o.Node} })
+	}, func(o *Options) { o.Node = laggingNode{o.Node} })
 }
 
-// TestEvents_LateTurn: a large body that had to wait for its turn is still awaited until it is in
-// the log, if its sender wants to know.
-func TestEvents_LateTurn(t *testing.T) {
+func TestEvents_CommitIsAwaitedAfterLongWaitForDecodeSlot(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for range cap(r.api.largeDecodeSlots) {

@@ -19,8 +19,8 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// least returns the processor time of the quickest of some calls, which a busy machine hardly changes.
-func least(t *testing.T, do func()) time.Duration {
+// minCPUTime calls do several times and returns the lowest CPU time, which is stable on a busy machine.
+func minCPUTime(t *testing.T, do func()) time.Duration {
 	now := func() time.Duration {
 		var ts unix.Timespec
 		if err := unix.ClockGettime(unix.CLOCK_PROCESS_CPUTIME_ID, &ts); err != nil {
@@ -30,27 +30,27 @@ func least(t *testing.T, do func()) time.Duration {
 	}
 	best := time.Duration(math.MaxInt64)
 	for range 7 {
-		began := now()
+		start := now()
 		do()
-		best = min(best, now()-began)
+		best = min(best, now()-start)
 	}
 	return best
 }
 
-// fleetCosts returns what things cost in a fleet in which everybody has the same system prompt: on the GPU, in memory
-// and on a disk of its own.
+// fleetCosts returns the CPU time of each operation in a fleet of the given size. Every server has the same system
+// prompt in GPU memory, in L1 and in a local L2.
 func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 	h, err := tokens.New(tokens.Blake3, 4)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var ids []string
-	var gpus engines
+	var gpus fixedEngines
 	for i := range size {
 		ids = append(ids, fmt.Sprintf("mp-%05d", i))
 		gpus = append(gpus, routers.PrefixMatch{Holder: routers.Holder{Server: ids[i], Pod: "pod-" + ids[i]}, GPU: 4})
 	}
-	asked := func(o *Options) {
+	withQuery := func(o *Options) {
 		f, err := feed.New(feed.Options{Directory: o.Directory})
 		if err != nil {
 			t.Fatal(err)
@@ -60,15 +60,15 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 	costs := map[string]time.Duration{}
 	withReplicasAt(t, 1, registry.Level3, func(t *testing.T, c *replicas) {
 		r, seq := c.all[0], map[string]int64{}
-		report := func(id string, what directory.EventType, tier chunks.Tier, hashes []byte) {
+		report := func(id string, kind directory.EventType, tier chunks.Tier, hashes []byte) {
 			seq[id]++
-			verdict := r.dir.Apply(&directory.Batch{
-				Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "b"}, Seq: seq[id], Type: what,
+			result := r.dir.Apply(&directory.Batch{
+				Holder: chunks.Holder{Instance: id, Incarnation: 1, Tier: tier, Backend: "b"}, Seq: seq[id], Type: kind,
 				Families: []chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 32}},
 				Runs:     []chunks.Run{{Ranks: 1, Size: 1, Times: 1, Hashes: hashes}},
 			})
-			if verdict != directory.Applied {
-				t.Fatalf("verdict %d", verdict)
+			if result != directory.Applied {
+				t.Fatalf("got result %d, want directory.Applied", result)
 			}
 		}
 		system := h.Hashes(nil, sequence(8))
@@ -77,9 +77,9 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 			report(id, directory.Store, chunks.L1, system)
 			report(id, directory.Store, chunks.L2, system)
 		}
-		r.dir.Deregister(ids[0], 0, 1) // what it had is not swept yet
+		r.dir.Deregister(ids[0], 0, 1) // The placements of this server are not swept yet.
 		ids = ids[1:]
-		costs["all read it"] = least(t, func() {
+		costs["access events from all servers"] = minCPUTime(t, func() {
 			for _, id := range ids {
 				report(id, directory.Access, chunks.L1, system)
 			}
@@ -94,28 +94,28 @@ func fleetCosts(t *testing.T, size int) map[string]time.Duration {
 			{"GET", "/instances/usage"}, {"GET", "/instances/worth"}, {"GET", "/quota"},
 			{"GET", "/admin/status"}, {"GET", "/status"}, {"GET", "/metrics"},
 		} {
-			costs[x[1]] = least(t, func() { want(t, r.send(t, x[0], x[1], x[2]), 200, "") })
+			costs[x[1]] = minCPUTime(t, func() { want(t, r.send(t, x[0], x[1], x[2]), 200, "") })
 		}
-	}, asked)
+	}, withQuery)
 	return costs
 }
 
-// TestFleetSize: nothing grows with the square of the fleet.
-func TestFleetSize(t *testing.T) {
+func TestFleetSize_NoCostGrowsQuadratically(t *testing.T) {
 	if testing.Short() {
-		t.Skip("it takes long with the race detector")
+		t.Skip("slow with the race detector")
 	}
-	const few, times = 250, 16
-	small, large := fleetCosts(t, few), fleetCosts(t, few*times)
-	for what := range small {
-		if large[what] > 4*times*small[what] { // sorting and the processor's caches cost something
-			t.Errorf("%s takes %v with %d servers, and %v with %d", what, small[what], few, large[what], few*times)
+	const few, factor = 250, 16
+	small, large := fleetCosts(t, few), fleetCosts(t, few*factor)
+	for kind := range small {
+		if large[kind] > 4*factor*small[kind] { // The factor 4 allows for sorting and CPU cache misses.
+			t.Errorf("%s: got %v with %d servers and %v with %d, want roughly linear growth",
+				kind, small[kind], few, large[kind], few*factor)
 		}
 	}
 }
 
-// TestStatus_ReadsNoChunks: every command of kvctrld asks all replicas for /admin/status, and so does each open page.
-func TestStatus_ReadsNoChunks(t *testing.T) {
+// Every kvctrld command and every open web UI requests /admin/status from all replicas, so the route must be cheap.
+func TestStatus_DoesNotScanChunks(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		var hashes []byte
@@ -125,9 +125,10 @@ func TestStatus_ReadsNoChunks(t *testing.T) {
 		r.dir.Chunks().Store(chunks.Holder{Instance: "a", Tier: chunks.L1},
 			[]chunks.Family{{Model: "m", Ranks: chunks.KVRank(1, 0), Width: 8}},
 			[]chunks.Run{{Ranks: 1, Hashes: hashes}})
-		all := least(t, func() { r.dir.Chunks().Keys() })
-		if status := least(t, func() { want(t, r.send(t, "GET", "/admin/status", ""), 200, "") }); status > all/2 {
-			t.Errorf("it takes %v, and reading all chunks %v", status, all)
+		all := minCPUTime(t, func() { r.dir.Chunks().Keys() })
+		if status := minCPUTime(t, func() { want(t, r.send(t, "GET", "/admin/status", ""), 200, "") }); status > all/2 {
+			t.Errorf("got %v for /admin/status, want at most half of the %v that a scan of all chunks takes",
+				status, all)
 		}
 	})
 }

@@ -19,10 +19,9 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestRegister_Hosts: what is no address and no name is refused in LMCache's words. Underscores and
-// brackets are taken, which LMCache refuses.
-func TestRegister_Hosts(t *testing.T) {
-	const refusal = `"type":"value_error","loc":["body","ip"],` +
+// An invalid host is rejected with LMCache's message. Unlike LMCache, kvctrl accepts underscores and brackets.
+func TestRegister_AcceptsOnlyAddressesAndHostNames(t *testing.T) {
+	const rejection = `"type":"value_error","loc":["body","ip"],` +
 		`"msg":"Value error, ip must be a bare IPv4 address, IPv6 address, or DNS hostname"`
 	label := strings.Repeat("a", 63)
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
@@ -41,19 +40,20 @@ func TestRegister_Hosts(t *testing.T) {
 				t.Fatal(err)
 			}
 			w := c.all[0].send(t, "POST", "/instances", string(body))
-			if w.Code != status || status == 422 && !strings.Contains(w.Body.String(), refusal) {
-				t.Errorf("%q: %d %s", host, w.Code, w.Body)
+			if w.Code != status || status == 422 && !strings.Contains(w.Body.String(), rejection) {
+				t.Errorf("host %q: got %d %s, want %d", host, w.Code, w.Body, status)
 			}
 		}
 	})
 }
 
+// registration returns a POST /instances body.
 func registration(id, ip string, port int) string {
 	return fmt.Sprintf(`{"instance_id":%q,"ip":%q,"http_port":%d}`, id, ip, port)
 }
 
-// ids returns the registered servers, in order of their first registration.
-func (r *standing) ids(t *testing.T) string {
+// serverIDs returns the IDs of the registered servers, in the order of their first registration.
+func (r *testReplica) serverIDs(t *testing.T) string {
 	t.Helper()
 	var all []string
 	for _, s := range r.dir.State().Servers {
@@ -62,12 +62,12 @@ func (r *standing) ids(t *testing.T) string {
 	return strings.Join(all, " ")
 }
 
-// TestRegister_NewIDAtItsAddress: LMCache's servers have a random id unless they are given one. One that
-// crashes and is back ends its former id at once, also at another replica.
-func TestRegister_NewIDAtItsAddress(t *testing.T) {
+// An MP server has a random ID by default. When it restarts after a crash, its new registration removes the old ID
+// immediately, even at another replica.
+func TestRegister_NewIDReplacesOldIDAtSameAddress(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		for _, r := range c.all {
-			r.from = "10.0.0.5:4711"
+			r.remoteAddr = "10.0.0.5:4711"
 		}
 		want(t, c.all[0].send(t, "POST", "/instances", registration("old", "10.0.0.5", 8080)), 200, "")
 		want(t, c.all[0].send(t, "POST", "/instances", registration("beside", "10.0.0.5", 8081)), 200, "")
@@ -76,28 +76,30 @@ func TestRegister_NewIDAtItsAddress(t *testing.T) {
 		w := c.all[1].send(t, "POST", "/instances", registration("new", "10.0.0.5", 8080))
 		want(t, w, 200, `{"instance_id":"new","re_registered":false}`)
 		for _, r := range c.all {
-			if r.see(t, w); r.ids(t) != "beside new" || len(r.dir.Chunks().Usage()) != 0 {
-				t.Errorf("%s: %s, %+v", r.id, r.ids(t), r.dir.Chunks().Usage())
+			if r.waitForIndex(t, w); r.serverIDs(t) != "beside new" || len(r.dir.Chunks().Usage()) != 0 {
+				t.Errorf("%s: got servers %q and holders %+v, want \"beside new\" and no holders", r.id, r.serverIDs(t),
+					r.dir.Chunks().Usage())
 			}
 		}
 	})
 }
 
-// TestRegister_OneAddressTwice: containers on two machines may have the same address. If one was ended
-// though it lives, it registers again, and both stay.
-func TestRegister_OneAddressTwice(t *testing.T) {
+// Containers on two machines may have the same address. If a live server is replaced by mistake, it registers again,
+// and both servers stay registered.
+func TestRegister_TwoLiveServersCanShareAddress(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for i, id := range []string{"a", "b"} {
-			r.from = fmt.Sprintf("10.0.0.%d:1", i)
+			r.remoteAddr = fmt.Sprintf("10.0.0.%d:1", i)
 			want(t, r.send(t, "POST", "/instances", registration(id, "172.17.0.2", 8080)), 200, "")
 		}
-		if r.ids(t) != "a b" {
-			t.Errorf("from two machines: %s", r.ids(t))
+		if r.serverIDs(t) != "a b" {
+			t.Errorf("registrations from two machines: got servers %q, want a and b", r.serverIDs(t))
 		}
-		want(t, r.send(t, "POST", "/instances", registration("c", "172.17.0.2", 8080)), 200, "") // all behind one proxy
-		if r.ids(t) != "a c" {
-			t.Errorf("from one: %s", r.ids(t))
+		// Server c has the same origin as b, as if both were behind one proxy.
+		want(t, r.send(t, "POST", "/instances", registration("c", "172.17.0.2", 8080)), 200, "")
+		if r.serverIDs(t) != "a c" {
+			t.Errorf("registrations from one machine: got servers %q, want a and c", r.serverIDs(t))
 		}
 		for range 3 {
 			for _, id := range []string{"a", "b", "c"} {
@@ -106,14 +108,15 @@ func TestRegister_OneAddressTwice(t *testing.T) {
 				}
 			}
 		}
-		if r.ids(t) != "a c b" {
-			t.Errorf("in the end: %s", r.ids(t))
+		if r.serverIDs(t) != "a c b" {
+			t.Errorf("after b registered again: got servers %q, want a, c and b", r.serverIDs(t))
 		}
 	})
 }
 
-// concerns returns what a replica says that needs attention, as "id code".
-func (r *standing) concerns(t *testing.T) (all string, detail string) {
+// serverProblems returns the attention list of /status: all has "ID CODE; " for each problem, and detail has the
+// descriptions.
+func (r *testReplica) serverProblems(t *testing.T) (all string, detail string) {
 	t.Helper()
 	var status struct{ Attention []serverProblem }
 	if err := json.Unmarshal(r.send(t, "GET", "/status", "").Body.Bytes(), &status); err != nil {
@@ -126,24 +129,23 @@ func (r *standing) concerns(t *testing.T) (all string, detail string) {
 	return all, detail
 }
 
-// TestAttention_TwoServersOneID: both addresses are named, in the log and at every replica, as long as
-// both may run.
-func TestAttention_TwoServersOneID(t *testing.T) {
+// The log and the status of every replica name both addresses.
+func TestAttention_ReportsDuplicateIDWhileBothServersMayRun(t *testing.T) {
 	var later time.Duration
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
 		first, other := c.all[0], c.all[1]
 		want(t, first.send(t, "POST", "/instances", registration("node", "10.0.0.1", 8080)), 200, "")
 		w := first.send(t, "POST", "/instances", registration("node", "10.0.0.1", 8081))
 		want(t, w, 200, "")
-		both := func(text string) bool {
+		hasBothAddresses := func(text string) bool {
 			return strings.Contains(text, "10.0.0.1:8080") && strings.Contains(text, "10.0.0.1:8081")
 		}
-		if log := first.log.String(); !strings.Contains(log, "[WARN]") || !both(log) {
-			t.Error(log)
+		if log := first.log.String(); !strings.Contains(log, "[WARN]") || !hasBothAddresses(log) {
+			t.Errorf("got log %q, want a warning with both addresses", log)
 		}
-		other.see(t, w)
-		if all, detail := other.concerns(t); all != "node same_id; " || !both(detail) {
-			t.Errorf("%q %q", all, detail)
+		other.waitForIndex(t, w)
+		if all, detail := other.serverProblems(t); all != "node same_id; " || !hasBothAddresses(detail) {
+			t.Errorf("got problems %q with details %q, want same_id with both addresses", all, detail)
 		}
 		for i := range 3 {
 			second := strings.Replace(report("node", i+1), `"incarnation":1`, `"incarnation":2`, 1)
@@ -151,18 +153,17 @@ func TestAttention_TwoServersOneID(t *testing.T) {
 			want(t, other.send(t, "POST", "/events", report("node", i+1)), 200, "")
 			later += duplicateIDWindow / 2
 		}
-		if all, _ := other.concerns(t); all != "node same_id; " {
-			t.Errorf("while both report: %q", all)
+		if all, _ := other.serverProblems(t); all != "node same_id; " {
+			t.Errorf("while both servers report: got problems %q, want same_id", all)
 		}
 		later += duplicateIDWindow
-		if all, _ := other.concerns(t); all != "" {
-			t.Errorf("long after the last report of the first: %q", all)
+		if all, _ := other.serverProblems(t); all != "" {
+			t.Errorf("long after the last report of the first server: got problems %q, want none", all)
 		}
 	}, func(o *Options) { o.Now = func() time.Time { return time.Now().Add(later) } })
 }
 
-// TestAttention_BackAtAnotherAddress: a pod that has crashed, and is back before it has expired, is not two.
-func TestAttention_BackAtAnotherAddress(t *testing.T) {
+func TestAttention_RestartAtNewAddressIsNoDuplicateID(t *testing.T) {
 	timing := liveness.Options{Timeout: time.Minute, CheckInterval: time.Second}
 	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing}, 3, func(t *testing.T, c *replicas) {
 		r := c.all[1]
@@ -176,41 +177,41 @@ func TestAttention_BackAtAnotherAddress(t *testing.T) {
 		for _, id := range []string{"crashes", "lives"} {
 			want(t, r.send(t, "POST", "/instances", registration(id, id+".new", 8080)), 200, "")
 		}
-		if all, _ := r.concerns(t); all != "lives same_id; " {
-			t.Errorf("%q", all)
+		if all, _ := r.serverProblems(t); all != "lives same_id; " {
+			t.Errorf("got problems %q, want same_id only for the server that kept sending heartbeats", all)
 		}
 	})
 }
 
-// TestAttention_Loopback: an address that leads to the replica's own machine is never used for a server
-// on another one, which may be somebody else's there.
-func TestAttention_Loopback(t *testing.T) {
-	for from, astray := range map[string]bool{"10.0.0.7:1": true, "127.0.0.1:1": false, "": false} {
+// On the replica's machine, the loopback address may belong to an unrelated server.
+func TestAttention_LoopbackAddressOfRemoteServerIsReportedAndNotDialed(t *testing.T) {
+	for from, remoteLoopback := range map[string]bool{"10.0.0.7:1": true, "127.0.0.1:1": false, "": false} {
 		withReplicas(t, 1, func(t *testing.T, c *replicas) {
 			r := c.all[0]
 			m := startServers(t, c.net, map[string]mpNode{"somebody": {Port: 8080}})
 			defer m.close()
-			r.from = from
+			r.remoteAddr = from
 			want(t, r.send(t, "POST", "/instances", `{"instance_id":"far","ip":"127.0.0.1","http_port":8080,
 				"metadata":{"rack":"7","kvctrl.registered_from":"me"}}`), 200, "")
 			list := r.send(t, "GET", "/instances", "").Body.String()
 			if !strings.Contains(list, `"metadata":{"rack":"7"}`) {
-				t.Error(list)
+				t.Errorf("got %s, want only the rack in the metadata", list)
 			}
 			w := r.send(t, "POST", "/cache/prefetches",
 				`{"instance_id":"far","model_name":"m","world_size":1,"token_ids":[1]}`)
-			if asked := m.take(); len(asked) == 0 != astray || w.Code == 502 != astray {
-				t.Errorf("from %q: asked %v; %d %s", from, asked, w.Code, w.Body)
+			if requests := m.takeRequests(); len(requests) == 0 != remoteLoopback || w.Code == 502 != remoteLoopback {
+				t.Errorf("origin %q: got requests %v and response %d %s; want 502 without a request: %t",
+					from, requests, w.Code, w.Body, remoteLoopback)
 			}
-			if all, _ := r.concerns(t); all != map[bool]string{true: "far unreachable_address; "}[astray] {
-				t.Errorf("from %q: %q", from, all)
+			if all,
+				_ := r.serverProblems(t); all != map[bool]string{true: "far unreachable_address; "}[remoteLoopback] {
+				t.Errorf("origin %q: got problems %q; want unreachable_address: %t", from, all, remoteLoopback)
 			}
 		})
 	}
 }
 
-// TestAttention_Gone: whoever has left its disks behind is named, and what to type about it.
-func TestAttention_Gone(t *testing.T) {
+func TestAttention_ReportsStorageOfServerAbsentForADay(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
@@ -219,31 +220,31 @@ func TestAttention_Gone(t *testing.T) {
 		pool := chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "s3", Shared: true}
 		c.store(pool, 2, sequence(8), 4, 1, 1)
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
-		after := func(d time.Duration) {
+		expireAfter := func(d time.Duration) {
 			at := registry.Micros(time.Now().Add(d).UnixMicro())
 			if _, err := r.node.Submit(t.Context(), coordinator.EncodeExpire(nil, nil, at)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		after(23 * time.Hour)
-		if all, _ := r.concerns(t); all != "" {
-			t.Errorf("it may come back: %q", all)
+		expireAfter(23 * time.Hour)
+		if all, _ := r.serverProblems(t); all != "" {
+			t.Errorf("after 23 hours: got problems %q, want none", all)
 		}
-		after(25 * time.Hour)
-		if all, _ := r.concerns(t); all != "mp-1 gone; " {
-			t.Errorf("after a day: %q", all)
+		expireAfter(25 * time.Hour)
+		if all, _ := r.serverProblems(t); all != "mp-1 gone; " {
+			t.Errorf("after 25 hours: got problems %q, want mp-1 gone", all)
 		}
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, "")
-		if all, _ := r.concerns(t); all != "" {
-			t.Errorf("forgotten: %q", all)
+		if all, _ := r.serverProblems(t); all != "" {
+			t.Errorf("after the forget request: got problems %q, want none", all)
 		}
 	})
 }
 
-// TestOrigin: servers on two machines have two origins, whichever address they have in their containers, and this
-// machine has one.
-func TestOrigin(t *testing.T) {
-	of := func(peer, own string, hops ...string) string {
+// Servers on two machines have different origins, even if their containers have the same address. All addresses of the
+// replica's machine have the same origin.
+func TestRequestOrigin_IdentifiesMachine(t *testing.T) {
+	originOf := func(peer, own string, hops ...string) string {
 		r := httptest.NewRequest(http.MethodPost, "/instances", nil)
 		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey,
 			net.Addr(&net.TCPAddr{IP: net.ParseIP(own)})))
@@ -255,19 +256,20 @@ func TestOrigin(t *testing.T) {
 	}
 	here := loopback.HostID()
 	for _, c := range []struct{ got, want string }{
-		{of("10.0.0.7", "10.0.0.1"), "10.0.0.7"},
-		{of("127.0.0.1", "127.0.0.1"), here},
-		{of("10.0.0.1", "10.0.0.1"), here},
-		{of("10.0.0.1", "10.0.0.1", "127.0.0.1"), here},
-		{of("10.0.0.8", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.8"}, // a container, through its machine's proxy
-		{of("10.0.0.9", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.9"},
-		// on a replica's machine, through a proxy elsewhere
-		{of("10.0.0.9", "10.0.0.1", "10.0.0.1"), "10.0.0.1,10.0.0.9"},
-		{of("10.0.0.9", "10.0.0.1", "odd, ::ffff:10.0.0.5"), "10.0.0.5,10.0.0.9"},
-		{of("10.0.0.9", "10.0.0.1", "1.1.1.1,1.1.1.2", "1.1.1.3,1.1.1.4"), "1.1.1.2,1.1.1.3,1.1.1.4,10.0.0.9"},
+		{originOf("10.0.0.7", "10.0.0.1"), "10.0.0.7"},
+		{originOf("127.0.0.1", "127.0.0.1"), here},
+		{originOf("10.0.0.1", "10.0.0.1"), here},
+		{originOf("10.0.0.1", "10.0.0.1", "127.0.0.1"), here},
+		// a container behind its machine's proxy
+		{originOf("10.0.0.8", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.8"},
+		{originOf("10.0.0.9", "10.0.0.1", "172.17.0.2"), "172.17.0.2,10.0.0.9"},
+		// A server on the replica's machine connects through a remote proxy.
+		{originOf("10.0.0.9", "10.0.0.1", "10.0.0.1"), "10.0.0.1,10.0.0.9"},
+		{originOf("10.0.0.9", "10.0.0.1", "odd, ::ffff:10.0.0.5"), "10.0.0.5,10.0.0.9"},
+		{originOf("10.0.0.9", "10.0.0.1", "1.1.1.1,1.1.1.2", "1.1.1.3,1.1.1.4"), "1.1.1.2,1.1.1.3,1.1.1.4,10.0.0.9"},
 	} {
 		if c.got != c.want {
-			t.Errorf("%q, want %q", c.got, c.want)
+			t.Errorf("got origin %q, want %q", c.got, c.want)
 		}
 	}
 }

@@ -13,24 +13,23 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// TestPins_Leases: a pin with a time says when it ends, at any replica. Leases of a tenant have a share of its quota.
-func TestPins_Leases(t *testing.T) {
+func TestPins_LeasesReportExpiryAndAreLimitedToShareOfQuota(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
 		c.store(chunks.Holder{Instance: "a", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1, sequence(8), 4, 1, 1)
-		size := r.dir.Chunks().Usage()[0].Bytes / 2 // of a chunk
-		pin := func(method, tokens, more string, status int) (ends float64, text string) {
+		size := r.dir.Chunks().Usage()[0].Bytes / 2 // bytes per chunk
+		pin := func(method, tokens, fields string, status int) (expiry float64, text string) {
 			t.Helper()
 			w := r.send(t, method, "/cache/pins",
-				fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":[%s]%s}`, tokens, more))
-			var answer struct {
+				fmt.Sprintf(`{"model_name":"m","world_size":1,"token_ids":[%s]%s}`, tokens, fields))
+			var response struct {
 				Expires float64 `json:"expires_at"`
 			}
-			if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil || w.Code != status {
-				t.Errorf("%s %s%s: %d %s, want %d", method, tokens, more, w.Code, w.Body, status)
+			if err := json.Unmarshal(w.Body.Bytes(), &response); err != nil || w.Code != status {
+				t.Errorf("%s %s%s: got %d %s, want %d", method, tokens, fields, w.Code, w.Body, status)
 			}
-			return answer.Expires, w.Body.String()
+			return response.Expires, w.Body.String()
 		}
 		listed := func() string {
 			return r.send(t, "GET", "/cache/pins", "").Body.String()
@@ -39,74 +38,74 @@ func TestPins_Leases(t *testing.T) {
 		now := float64(time.Now().Unix())
 		long, _ := pin("POST", first, `,"ttl_seconds":3600,"renew":true`, 200)
 		if long < now+3600 || long > now+3660 {
-			t.Errorf("ends at %f, now is %f", long, now)
+			t.Errorf("got expiry %f, want about an hour after %f", long, now)
 		}
-		if ends, _ := pin("POST", first, `,"ttl_seconds":60`, 200); ends != long {
-			t.Errorf("leased for an hour and for a minute: until %f, want %f", ends, long)
+		if expiry, _ := pin("POST", first, `,"ttl_seconds":60`, 200); expiry != long {
+			t.Errorf("shorter TTL for the same prompt: got expiry %f, want %f", expiry, long)
 		}
-		if ends, _ := pin("POST", both, `,"ttl_seconds":60`, 200); ends >= long {
-			t.Errorf("a prompt is protected until its first key is not: %f", ends)
+		if expiry, _ := pin("POST", both, `,"ttl_seconds":60`, 200); expiry >= long {
+			t.Errorf("longer prompt: got expiry %f, want the expiry of its least protected key, before %f",
+				expiry, long)
 		}
 		pin("POST", first, "", 200)
 		if all := listed(); strings.Count(all, `"expires_at":`) != 2 ||
 			!strings.Contains(all, `"pin_count":1,"expires_at":`) {
-			t.Error(all)
+			t.Errorf("got pins %s, want two keys with an expiry and a key with pin count 1", all)
 		}
-		pin("DELETE", first, "", 200) // the lease goes first
+		pin("DELETE", first, "", 200) // The lease is released before the counted pin.
 		pin("DELETE", both, "", 200)
 		pin("DELETE", first, "", 200)
 		if all := listed(); !strings.Contains(all, `"total":0`) {
-			t.Error(all)
+			t.Errorf("got pins %s, want none", all)
 		}
 		want(t, r.send(t, "PUT", "/quota/_default", fmt.Sprintf(`{"limit_gb":%g}`, float64(3*size)/gib)), 200, "")
 		pin("POST", first, `,"ttl_seconds":60`, 200)
 		if text := r.send(t, "GET", "/quota", "").Body.String(); !strings.Contains(text, `"leased_gb":`) {
-			t.Error(text)
+			t.Errorf("got quotas %s, want leased_gb", text)
 		}
 		if _, text := pin("POST", both, `,"ttl_seconds":60`, 409); !strings.Contains(text, `"code":"lease_share"`) {
-			t.Error(text)
+			t.Errorf("got %s, want the code lease_share", text)
 		}
 		if all := listed(); !strings.Contains(all, `"total":1`) {
-			t.Error(all)
+			t.Errorf("got pins %s, want 1 key", all)
 		}
-		for _, refused := range []string{`"ttl_seconds":-1`, `"renew":true`, `"ttl_seconds":"soon"`} {
-			pin("POST", first, ","+refused, 422)
+		for _, invalid := range []string{`"ttl_seconds":-1`, `"renew":true`, `"ttl_seconds":"soon"`} {
+			pin("POST", first, ","+invalid, 422)
 		}
 		if _, text := pin("POST", first, `,"ttl_seconds":60,"prefetch_to":"b"`, 404); !strings.Contains(text, "'b'") {
-			t.Error(text)
+			t.Errorf("got %s, want an error that names server b", text)
 		}
 	})
 }
 
-// TestPins_MustBePinned: LMCache calls unpinned what never was pinned. Whoever asks is told the truth.
-func TestPins_MustBePinned(t *testing.T) {
+// By default, as in LMCache, unpinning a prompt that was never pinned succeeds.
+func TestPins_MustBePinnedReturns404WithoutPin(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
-		const prompt, strictly = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]`, "?must_be_pinned=true"
+		const prompt, strict = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4]`, "?must_be_pinned=true"
 		for _, step := range []struct {
-			method, query, more string
-			status              int
+			method, query, fields string
+			status                int
 		}{
 			{"DELETE", "", "", 200},
-			{"DELETE", strictly, "", 404},
+			{"DELETE", strict, "", 404},
 			{"POST", "", "", 200},
 			{"DELETE", "?must_be_pinned=perhaps", "", 422},
-			{"DELETE", strictly, `,"cache_salt":"another"`, 404},
-			{"DELETE", strictly, "", 200},
-			{"DELETE", strictly, "", 404},
+			{"DELETE", strict, `,"cache_salt":"another"`, 404},
+			{"DELETE", strict, "", 200},
+			{"DELETE", strict, "", 404},
 			{"POST", "", `,"ttl_seconds":600`, 200},
-			{"DELETE", strictly, "", 200},
+			{"DELETE", strict, "", 200},
 		} {
-			if w := r.send(t, step.method, "/cache/pins"+step.query, prompt+step.more+"}"); w.Code != step.status {
-				t.Errorf("%v: %d %s", step, w.Code, w.Body)
+			if w := r.send(t, step.method, "/cache/pins"+step.query, prompt+step.fields+"}"); w.Code != step.status {
+				t.Errorf("%+v: got %d %s, want %d", step, w.Code, w.Body, step.status)
 			}
 		}
 	})
 }
 
-// TestPins_AbsurdSizes: whatever sizes servers report, a lease can be read again.
-func TestPins_AbsurdSizes(t *testing.T) {
+func TestPins_LeaseOnHugeChunksSurvivesSnapshot(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`), 200, "")
@@ -116,21 +115,21 @@ func TestPins_AbsurdSizes(t *testing.T) {
 			want(t, r.send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,"incarnation":1,"seq":1,
 				"event_type":"store","tier":"l2","backend":"fs","entries":[
 				{"key":{"chunk_hash_hex":"%x","model_name":"m","kv_rank":%d},"size_bytes":4398046511104}]}]}`,
-				id, all[0].Hash, all[0].Rank)), 200, applied)
+				id, all[0].Hash, all[0].Rank)), 200, oneApplied)
 		}
 		want(t, r.send(t, "POST", "/cache/pins",
 			`{"model_name":"m","world_size":1,"token_ids":[0,1,2,3],"ttl_seconds":600}`), 200, "")
 		want(t, r.send(t, "POST", "/admin/snapshot", ""), 200, "")
 		c.restart()
 		if n, _ := r.dir.Pins("", "", 0, 0); n != 1 {
-			t.Errorf("%d leases are left", n)
+			t.Errorf("got %d pinned keys after the restart, want 1", n)
 		}
 	})
 }
 
-// TestPins_PrefetchTo: any replica has the leader tell a server to load what is pinned. If that fails, the answer says
-// which half was done.
-func TestPins_PrefetchTo(t *testing.T) {
+// Any replica forwards the prefetch to the leader. If the prefetch fails, the response states that the prompt is pinned
+// but not loaded.
+func TestPins_PrefetchToLoadsPromptOrReportsPartialFailure(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
 		broken := []*mpRule{{"POST", regexp.MustCompile("^/cache/prefetches$"),
 			[]mpReply{{Status: 500, Text: "no L2"}}}}
@@ -143,57 +142,59 @@ func TestPins_PrefetchTo(t *testing.T) {
 		const prompt = `{"model_name":"m","world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":60,"prefetch_to":`
 		for i, r := range c.all {
 			want(t, r.send(t, "POST", "/cache/pins", prompt+`"works"}`), 200, "")
-			if asked := m.take(); len(asked) != 1 || asked[0].Node != "works" || asked[0].Path != "/cache/prefetches" {
-				t.Errorf("replica %d: %+v", i+1, asked)
+			if requests := m.takeRequests(); len(requests) != 1 || requests[0].Node != "works" ||
+				requests[0].Path != "/cache/prefetches" {
+				t.Errorf("replica %d: got requests %+v, want one prefetch at the working server", i+1, requests)
 			}
 			w := r.send(t, "POST", "/cache/pins", prompt+`"broken"}`)
 			text := w.Body.String()
 			if w.Code != 502 || !strings.Contains(text, "is pinned, but not loaded: ") ||
 				!strings.Contains(text, "no L2") {
-				t.Errorf("replica %d: %d %s", i+1, w.Code, text)
+				t.Errorf("replica %d: got %d %s, want 502 that reports the pin and the server's error",
+					i+1, w.Code, text)
 			}
-			m.take()
+			m.takeRequests()
 		}
 	})
 }
 
-// TestPins_LeasesEnd: on all replicas that have a leader, no lease ends early, and none outlives its end by more than a
-// second, also if the leader is lost just then.
-func TestPins_LeasesEnd(t *testing.T) {
+// On every replica that has a leader, no lease expires early or more than a second late.
+func TestPins_LeasesExpireOnTimeDespiteLeaderLoss(t *testing.T) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
 		want(t, c.all[0].send(t, "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`),
 			200, "")
-		ends, seen := map[string]time.Time{}, map[string]bool{} // by model; seen also by replica
-		alone, until := "", time.Time{}
-		for step := range 600 { // a minute
+		// The key of expiry is the model. The key of seen is the replica ID followed by the model.
+		expiry, seen := map[string]time.Time{}, map[string]bool{}
+		isolatedID, until := "", time.Time{}
+		for step := range 600 { // one minute
 			if step%7 == 0 && step < 500 {
 				model, r := fmt.Sprintf("m%d", step), c.all[step%3]
 				w := r.send(t, "POST", "/cache/pins",
 					fmt.Sprintf(`{"model_name":%q,"world_size":1,"token_ids":[1,2,3,4],"ttl_seconds":%d}`,
 						model, 1+step%9))
-				var answer struct {
+				var response struct {
 					Expires float64 `json:"expires_at"`
 				}
-				if err := json.Unmarshal(w.Body.Bytes(), &answer); err != nil {
+				if err := json.Unmarshal(w.Body.Bytes(), &response); err != nil {
 					t.Error(err)
 				}
 				if w.Code == 200 {
-					ends[model] = time.Unix(int64(answer.Expires), 0)
+					expiry[model] = time.Unix(int64(response.Expires), 0)
 				}
 			}
 			switch now := time.Now(); {
-			case alone == "" && step%100 == 50:
-				leader, _ := c.places()
-				alone, until = leader.id, now.Add(5*time.Second)
-				c.net.Partition([]string{alone}, others(alone))
-			case alone != "" && now.After(until):
+			case isolatedID == "" && step%100 == 50:
+				leader, _ := c.leaderAndFollowers()
+				isolatedID, until = leader.id, now.Add(5*time.Second)
+				c.net.Partition([]string{isolatedID}, otherNodeIDs(isolatedID))
+			case isolatedID != "" && now.After(until):
 				c.net.HealAll()
-				c.ready()
-				alone = ""
+				c.waitReady()
+				isolatedID = ""
 			}
 			time.Sleep(100 * time.Millisecond)
 			for _, r := range c.all {
-				if r.id == alone {
+				if r.id == isolatedID {
 					continue
 				}
 				_, all := r.dir.Pins("", "", 0, 1000)
@@ -201,21 +202,22 @@ func TestPins_LeasesEnd(t *testing.T) {
 				for _, p := range all {
 					kept[p.Model], seen[r.id+p.Model] = true, true
 				}
-				for model, end := range ends {
+				for model, end := range expiry {
 					left := time.Until(end)
 					if left > 0 && !kept[model] && seen[r.id+model] || left < -time.Second && kept[model] {
-						t.Fatalf("step %d: the lease of %s ends in %v; replica %s has it: %v", step, model, left,
-							r.id, kept[model])
+						t.Fatalf("step %d: lease of %s expires in %v: replica %s: got pinned %t, want %t",
+							step, model, left, r.id, kept[model], !kept[model])
 					}
 				}
 			}
 		}
-		if len(ends) < 50 {
-			t.Errorf("only %d leases", len(ends))
+		if len(expiry) < 50 {
+			t.Errorf("got %d leases, want at least 50", len(expiry))
 		}
 	})
 }
 
-func others(id string) []string {
+// otherNodeIDs returns the node IDs of a three-node cluster, without id.
+func otherNodeIDs(id string) []string {
 	return slices.DeleteFunc([]string{"n1", "n2", "n3"}, func(other string) bool { return other == id })
 }

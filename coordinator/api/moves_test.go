@@ -12,15 +12,17 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// mover is a cluster with two MP servers, of which the first one has a prompt of two chunks in memory.
-type mover struct {
+// moveFixture is a three-node cluster with the mock MP servers a, b and full. Server a has a prompt of two chunks in
+// L1. Server full rejects every prefetch.
+type moveFixture struct {
 	*replicas
-	t *testing.T
-	m *mpServers
+	t     *testing.T
+	mocks *mpServers
 }
 
-// idleServer are the responses of a server whose prefetches complete at once, and which has no temporary copies.
-func idleServer() []*mpRule {
+// idleServerRules returns the rules of a mock server whose prefetches complete immediately and that has no temporary
+// copies.
+func idleServerRules() []*mpRule {
 	noTemporary := map[string]any{"storage_manager": map[string]any{"l1_manager": map[string]any{"temporary_count": 0}}}
 	return []*mpRule{
 		{"GET", regexp.MustCompile("^/status$"), []mpReply{{Status: 200, JSON: noTemporary}}},
@@ -29,53 +31,54 @@ func idleServer() []*mpRule {
 	}
 }
 
-func withMover(t *testing.T, f func(m *mover)) {
+func withMoveFixture(t *testing.T, f func(m *moveFixture)) {
 	withCluster(t, replicas{level: registry.NewestLevel}, 3, func(t *testing.T, c *replicas) {
-		full := append(idleServer(),
+		full := append(idleServerRules(),
 			&mpRule{"POST", regexp.MustCompile("^/cache/prefetches$"), []mpReply{{Status: 503, Text: "no room"}}})
-		ofB := idleServer()
-		m := &mover{c, t, startServers(t, c.net,
-			map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: ofB}, "full": {Port: 8082, Rules: full}})}
-		defer m.m.close()
+		rulesOfB := idleServerRules()
+		m := &moveFixture{c, t, startServers(t, c.net,
+			map[string]mpNode{"a": {Port: 8080}, "b": {Port: 8081, Rules: rulesOfB},
+				"full": {Port: 8082, Rules: full}})}
+		defer m.mocks.close()
 		for i, id := range []string{"a", "b", "full"} {
 			want(t, c.all[0].send(t, "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":%d,"chunk_size":4}`, id, 8080+i)), 200, "")
 		}
-		m.stored("a", 1, 8)
+		m.storePrefix("a", 1, 8)
 		f(m)
 	})
 }
 
-// stored reports that a server has the first tokens of the prompt in memory.
-func (m *mover) stored(id string, seq int64, n int) {
+// storePrefix reports that server id has the first n tokens of the prompt in L1.
+func (m *moveFixture) storePrefix(id string, seq int64, n int) {
 	m.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, seq, sequence(n), 4, 2, 3)
 }
 
-// order asks a replica for a move, and returns its answer.
-func (m *mover) order(r int, more string, status int) string {
+// requestMove asks replica r to move the prompt from server a, checks the status, and returns the response body.
+func (m *moveFixture) requestMove(r int, fields string, status int) string {
 	m.t.Helper()
 	w := m.all[r].send(m.t, "POST", "/cache/moves",
-		`{"source_instance_id":"a","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],`+more+`}`)
+		`{"source_instance_id":"a","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7],`+fields+`}`)
 	if w.Code != status {
-		m.t.Errorf("%s: %d %s, want %d", more, w.Code, w.Body, status)
+		m.t.Errorf("%s: got %d %s, want %d", fields, w.Code, w.Body, status)
 	}
 	return w.Body.String()
 }
 
-// is checks what all replicas say of a move.
-func (m *mover) is(when, id, want string) {
+// wantMove waits 3 s of virtual time, and then checks that the state of a move contains want at every replica.
+func (m *moveFixture) wantMove(when, id, want string) {
 	m.t.Helper()
 	time.Sleep(3 * time.Second)
 	for _, r := range m.all {
 		if w := r.send(m.t, "GET", "/cache/moves/"+id, ""); w.Code != 200 || !strings.Contains(w.Body.String(), want) {
-			m.t.Errorf("%s, %s says %d %s\nwant %s", when, r.id, w.Code, w.Body, want)
+			m.t.Errorf("%s: replica %s: got %d %s\nwant %s", when, r.id, w.Code, w.Body, want)
 		}
 	}
 }
 
-// deleted returns whom somebody has asked to delete since the last call.
-func (m *mover) deleted() (all string) {
-	for _, q := range m.m.take() {
+// takeDeletes returns the names of the servers that received a DELETE request since the last call.
+func (m *moveFixture) takeDeletes() (all string) {
+	for _, q := range m.mocks.takeRequests() {
 		if q.Method == "DELETE" {
 			all += q.Node + " "
 		}
@@ -83,57 +86,57 @@ func (m *mover) deleted() (all string) {
 	return all
 }
 
-// TestMoves: the source is emptied when the target has reported the whole prompt, and not before.
-func TestMoves(t *testing.T) {
-	withMover(t, func(m *mover) {
-		const begun = `{"move_id":"1","source_instance_id":"a","target_instance_id":"b","requested":2,` +
+func TestMoves_DeleteSourceOnlyAfterTargetReportsWholePrompt(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		const submitted = `{"move_id":"1","source_instance_id":"a","target_instance_id":"b","requested":2,` +
 			`"status":"submitted"}`
-		for r := range 3 { // again, at each replica
-			if got := m.order(r, `"target_instance_id":"b","event_id":"1"`, 200); got != begun {
-				m.t.Errorf("%s, want %s", got, begun)
+		for r := range 3 { // The request is idempotent across replicas.
+			if got := m.requestMove(r, `"target_instance_id":"b","event_id":"1"`, 200); got != submitted {
+				m.t.Errorf("got %s, want %s", got, submitted)
 			}
 		}
-		m.is("at first", "1", `"status":"pending","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
-			`"skipped":0,"error":""}`)
-		m.stored("b", 1, 4)
-		m.is("with a half", "1", `"status":"pending","phase":"load","requested":2,"loaded":2,"missing":2,`)
-		if all := m.deleted(); all != "" {
-			m.t.Errorf("too early: %s", all)
+		m.wantMove("at first", "1",
+			`"status":"pending","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
+				`"skipped":0,"error":""}`)
+		m.storePrefix("b", 1, 4)
+		m.wantMove("with half of the prompt loaded", "1",
+			`"status":"pending","phase":"load","requested":2,"loaded":2,"missing":2,`)
+		if all := m.takeDeletes(); all != "" {
+			m.t.Errorf("got deletes at %q before the target has the whole prompt, want none", all)
 		}
-		m.stored("b", 2, 8)
-		m.is("in the end", "1", `"status":"completed","phase":"delete","requested":2,"loaded":4,"missing":0,`+
+		m.storePrefix("b", 2, 8)
+		m.wantMove("in the end", "1", `"status":"completed","phase":"delete","requested":2,"loaded":4,"missing":0,`+
 			`"deleted":2,"skipped":0,"error":""}`)
-		if all := m.deleted(); all != "a " {
-			m.t.Errorf("emptied: %s", all)
+		if all := m.takeDeletes(); all != "a " {
+			m.t.Errorf("got deletes at %q, want one at a", all)
 		}
-		m.order(1, `"target_instance_id":"b","event_id":"2","keep_source":true`, 200)
-		m.is("a copy of what is there", "2",
+		m.requestMove(1, `"target_instance_id":"b","event_id":"2","keep_source":true`, 200)
+		m.wantMove("keep_source with a target that has the prompt", "2",
 			`"status":"completed","phase":"load","requested":2,"loaded":4,"missing":0,"deleted":0,`)
-		if all := m.deleted(); all != "" {
-			m.t.Errorf("a copy has deleted: %s", all)
+		if all := m.takeDeletes(); all != "" {
+			m.t.Errorf("got deletes at %q with keep_source, want none", all)
 		}
 	})
 }
 
-// TestMoves_Fail: whatever goes wrong, the source keeps its copy, and the move says why.
-func TestMoves_Fail(t *testing.T) {
-	withMover(t, func(m *mover) {
-		m.order(0, `"target_instance_id":"b","event_id":"late","timeout_seconds":5`, 200)
+func TestMoves_FailureKeepsSourceAndReportsReason(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		m.requestMove(0, `"target_instance_id":"b","event_id":"late","timeout_seconds":5`, 200)
 		time.Sleep(5 * time.Second)
-		m.is("late", "late", `"status":"failed","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
+		m.wantMove("late", "late", `"status":"failed","phase":"load","requested":2,"loaded":0,"missing":4,"deleted":0,`+
 			`"skipped":0,"error":"timed out after 5 s, so 'a' keeps the prompt: 'b' has not reported all chunks"}`)
 
-		m.order(0, `"target_instance_id":"b","event_id":"left"`, 200)
+		m.requestMove(0, `"target_instance_id":"b","event_id":"left"`, 200)
 		want(m.t, m.all[0].send(t, "DELETE", "/instances/b", ""), 204, "")
-		m.is("left", "left", `"status":"failed","phase":"load"`)
+		m.wantMove("left", "left", `"status":"failed","phase":"load"`)
 		want(m.t, m.all[0].send(t, "POST", "/instances",
 			`{"instance_id":"b","ip":"127.0.0.1","http_port":8081,"chunk_size":4}`), 200, "")
 
-		if all := m.deleted(); all != "" {
-			m.t.Errorf("deleted: %s", all)
+		if all := m.takeDeletes(); all != "" {
+			m.t.Errorf("got deletes at %q after failed moves, want none", all)
 		}
 
-		for more, refused := range map[string]struct {
+		for fields, rejected := range map[string]struct {
 			status int
 			text   string
 		}{
@@ -144,8 +147,8 @@ func TestMoves_Fail(t *testing.T) {
 			`"target_instance_id":"b","tokens_b64":"AAAAAA="`: {422, "exactly one"},
 			`"target_instance_id":"full"`:                     {502, "no room"},
 		} {
-			if got := m.order(2, more, refused.status); !strings.Contains(got, refused.text) {
-				m.t.Errorf("%s: %s, want %q", more, got, refused.text)
+			if got := m.requestMove(2, fields, rejected.status); !strings.Contains(got, rejected.text) {
+				m.t.Errorf("%s: got %s, want %q", fields, got, rejected.text)
 			}
 		}
 		want(m.t, m.all[0].send(t, "GET", "/cache/moves/nothing", ""), 404, "")
@@ -156,56 +159,56 @@ func TestMoves_Fail(t *testing.T) {
 }
 
 func TestMoves_CompleteUnderNextLeader(t *testing.T) {
-	withMover(t, func(m *mover) {
-		m.order(1, `"target_instance_id":"b","event_id":"1"`, 200)
-		leader, _ := m.places()
+	withMoveFixture(t, func(m *moveFixture) {
+		m.requestMove(1, `"target_instance_id":"b","event_id":"1"`, 200)
+		leader, _ := m.leaderAndFollowers()
 		if err := leader.node.Transfer(m.t.Context(), ""); err != nil {
 			m.t.Fatal(err)
 		}
-		m.is("after the transfer", "1", `"status":"pending"`)
+		m.wantMove("after the transfer", "1", `"status":"pending"`)
 		m.restart()
-		m.stored("b", 1, 8)
-		m.is("after a restart of all replicas", "1", `"status":"completed","phase":"delete"`)
-		m.says("in the list", "/events?kind=move", `"event_id":"1","kind":"move","status":"done"`)
-		if all := m.deleted(); all != "a " {
+		m.storePrefix("b", 1, 8)
+		m.wantMove("after a restart of all replicas", "1", `"status":"completed","phase":"delete"`)
+		m.wantBodyOnAll("in the list", "/events?kind=move", `"event_id":"1","kind":"move","status":"done"`)
+		if all := m.takeDeletes(); all != "a " {
 			m.t.Errorf("got deletes at %q, want one at a", all)
 		}
 	})
 }
 
 func TestMoves_IDBelongsToOneOperation(t *testing.T) {
-	withMover(t, func(m *mover) {
+	withMoveFixture(t, func(m *moveFixture) {
 		const prompt = `"instance_id":"b","model_name":"m","world_size":2,"token_ids":[0,1,2,3,4,5,6,7]`
 		for range 2 { // A retry of a rejected move is rejected again.
-			if got := m.order(2, `"target_instance_id":"full","event_id":"1"`, 502); !strings.Contains(got, "no room") {
+			if got := m.requestMove(2, `"target_instance_id":"full","event_id":"1"`, 502); !strings.Contains(got,
+				"no room") {
 				m.t.Errorf("got %s, want the target's reason", got)
 			}
 		}
-		m.order(0, `"target_instance_id":"b","event_id":"1"`, 409)
+		m.requestMove(0, `"target_instance_id":"b","event_id":"1"`, 409)
 		want(m.t, m.all[1].send(m.t, "POST", "/cache/prefetches", `{"event_id":"1",`+prompt+`}`), 409, "")
 		want(m.t, m.all[1].send(m.t, "POST", "/instances/a/drain", `{"event_id":"1"}`), 409, "")
 		want(m.t, m.all[1].send(m.t, "POST", "/cache/prefetches", `{"event_id":"2",`+prompt+`}`), 200, "")
-		m.order(0, `"target_instance_id":"b","event_id":"2"`, 409)
+		m.requestMove(0, `"target_instance_id":"b","event_id":"2"`, 409)
 	})
 }
 
-// TestMoves_AtOnce: requests about one move that come together have one answer.
-func TestMoves_AtOnce(t *testing.T) {
-	withMover(t, func(m *mover) {
-		answers := make(chan string)
+func TestMoves_ConcurrentRequestsWithOneIDSendOnePrefetch(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		responses := make(chan string)
 		for r := range 6 {
-			go func() { answers <- m.order(r%3, `"target_instance_id":"b","event_id":"1"`, 200) }()
+			go func() { responses <- m.requestMove(r%3, `"target_instance_id":"b","event_id":"1"`, 200) }()
 		}
-		began := time.Now()
+		start := time.Now()
 		for range 6 {
-			if got := <-answers; !strings.Contains(got, `"status":"submitted"`) {
-				m.t.Error(got)
+			if got := <-responses; !strings.Contains(got, `"status":"submitted"`) {
+				m.t.Errorf("got %s, want the status submitted", got)
 			}
 		}
-		if took := time.Since(began); took > 5*time.Second {
-			m.t.Errorf("answered after %s", took)
+		if took := time.Since(start); took > 5*time.Second {
+			m.t.Errorf("got all responses after %s, want at most 5s", took)
 		}
-		prefetches := slices.DeleteFunc(m.m.take(), func(r nodeRequest) bool { return r.Method != "POST" })
+		prefetches := slices.DeleteFunc(m.mocks.takeRequests(), func(r nodeRequest) bool { return r.Method != "POST" })
 		if len(prefetches) != 1 {
 			m.t.Errorf("got %d prefetches, want 1", len(prefetches))
 		}

@@ -14,7 +14,7 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 		r, prompt := c.all[0], sequence(16)
 		body := `{"model_name":"m","world_size":1,"token_ids":` + tokensJSON(prompt)
 		for _, id := range []string{"a", "b", "c"} {
-			mustBe(t, r, "POST", "/instances",
+			mustSend(t, r, "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"127.0.0.1","http_port":1,"chunk_size":4}`, id))
 		}
 		seq := map[string]int64{}
@@ -33,7 +33,7 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 					Tiers  struct{ L1, L2 int }
 				}
 			}
-			mustRead(t, r, "/directory/match", body+"}", &response)
+			mustPostJSON(t, r, "/directory/match", body+"}", &response)
 			var matches []string
 			for _, m := range response.Instances {
 				matches = append(matches, fmt.Sprintf("%s:%d/%d/%d", m.ID, m.Tokens, m.Tiers.L1, m.Tiers.L2))
@@ -45,7 +45,7 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 		checkReasons := func(instance string, want ...string) {
 			t.Helper()
 			var diagnosis Diagnosis
-			mustRead(t, r, "/directory/diagnose", fmt.Sprintf(`%s,"instance_id":%q}`, body, instance), &diagnosis)
+			mustPostJSON(t, r, "/directory/diagnose", fmt.Sprintf(`%s,"instance_id":%q}`, body, instance), &diagnosis)
 			var got []string
 			for _, reason := range diagnosis.Reasons {
 				got = append(got, reason.Code)
@@ -90,7 +90,7 @@ func TestMultiNode_MatchAndDiagnoseCountPrefixThatAllServersHold(t *testing.T) {
 func TestMultiNode_PinWithPrefetchIsRefusedAndPinsNothing(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		mustBe(t, r, "POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":1,"chunk_size":4}`)
+		mustSend(t, r, "POST", "/instances", `{"instance_id":"a","ip":"127.0.0.1","http_port":1,"chunk_size":4}`)
 		r.dir.SetMultiNodeEngines([][]string{{"a", "b"}})
 		w := r.send(t, "POST", "/cache/pins",
 			`{"model_name":"m","world_size":1,"token_ids":[1,2,3,4],"prefetch_to":"a"}`)

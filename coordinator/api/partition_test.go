@@ -10,10 +10,10 @@ import (
 
 func TestPartition_ReplicaSendsMPServersElsewhereWithoutDroppingEvents(t *testing.T) {
 	withReplicas(t, 3, func(t *testing.T, c *replicas) {
-		leader, followers := c.places()
+		leader, followers := c.leaderAndFollowers()
 		isolated := followers[0]
 		registered := leader.send(t, "POST", "/instances", server1)
-		isolated.see(t, registered)
+		isolated.waitForIndex(t, registered)
 		c.net.Partition([]string{isolated.node.NodeID()}, []string{leader.node.NodeID(), followers[1].node.NodeID()})
 		time.Sleep(10 * time.Second) // virtual time
 
@@ -45,7 +45,7 @@ func TestPartition_ReplicaSendsMPServersElsewhereWithoutDroppingEvents(t *testin
 		}
 
 		c.net.HealAll()
-		c.ready()
+		c.waitReady()
 		time.Sleep(5 * time.Second)
 		want(t, isolated.send(t, "GET", "/servingz", ""), 200, "")
 		want(t, isolated.send(t, "PUT", "/instances/mp-1/heartbeat", ""), 200, "")

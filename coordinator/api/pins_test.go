@@ -18,7 +18,7 @@ import (
 // digit.
 type pinClient struct {
 	t *testing.T
-	r *standing
+	r *testReplica
 }
 
 // withPins runs f with a cluster at a format level whose chunk size is 2.
@@ -109,7 +109,7 @@ func TestPins_RetryWithAnIDPinsOnce(t *testing.T) {
 				id = p.pin("ab", test.fields, 200, "Idempotency-Key", test.header).ID
 			}
 			if !regexp.MustCompile("^" + test.wantID + "$").MatchString(id) {
-				p.t.Errorf("%+v: got ID %q", test, id)
+				p.t.Errorf("%+v: got ID %q, want a match for %q", test, id, test.wantID)
 			}
 			if got := p.do("GET", "/cache/pins/"+id, "", 200); got.Chunks != 2 || got.Expires != 0 {
 				p.t.Errorf("%s: got %+v, want 2 chunks without an expiry", id, got)
@@ -185,7 +185,7 @@ func TestPins_ReleaseByTokensFollowsTheDocumentedOrder(t *testing.T) {
 		p.pin("sa", `,"ttl_seconds":600`, 200)
 		for _, left := range [][]string{
 			{"counted", "old", "new", "counted"}, {"counted", "old", "new"}, {"counted", "old"}, {"counted"},
-			{"counted"}, // which has lost its counts on the first two chunks
+			{"counted"}, // This counted pin has lost its counts on the first two chunks.
 		} {
 			p.unpin("sa", "", 200)
 			p.wantObjects(slices.Concat(others, left)...)
@@ -237,7 +237,7 @@ func TestPins_RejectInvalidIDsAndMisspelledTTLs(t *testing.T) {
 	})
 }
 
-func TestPins_LargerThanOneEntry(t *testing.T) {
+func TestPins_PromptLargerThanOneEntryIsPinnedAndReleased(t *testing.T) {
 	withPins(t, registry.Level4, 1, func(p pinClient, _ *replicas) {
 		prompt := strings.Repeat("a", 20_000)
 		p.pin(prompt+"b", "", 200)
@@ -262,11 +262,11 @@ func TestPins_BeforeTheChunkSizeProtectAtTheBoundSize(t *testing.T) {
 // A follower that has missed a chunk-size change and a release must not compute a pin from its old state.
 func TestPins_AtALaggingReplicaUseTheCurrentState(t *testing.T) {
 	withPins(t, registry.Level4, 3, func(p pinClient, c *replicas) {
-		leader, followers := c.places()
+		leader, followers := c.leaderAndFollowers()
 		p.r = leader
 		lagging := pinClient{p.t, followers[0]}
 		lagging.pin("ab", `,"pin_id":"x"`, 200)
-		c.net.Partition([]string{lagging.r.id}, others(lagging.r.id))
+		c.net.Partition([]string{lagging.r.id}, otherNodeIDs(lagging.r.id))
 		p.do("DELETE", "/cache/pins/x", "", 200)
 		p.do("POST", "/admin/chunk-size", `{"chunk_size":1}`, 200)
 

@@ -17,10 +17,9 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// TestQuery_TheDeadComeLast: until a server expires that is gone, others that are as good come first,
-// at every replica, and wherever routers ask.
-func TestQuery_TheDeadComeLast(t *testing.T) {
-	asked := func(o *Options) {
+// Until a silent server expires, every replica ranks it after live servers with an equal match, on both routes.
+func TestQuery_RanksSuspectServersAfterLiveOnes(t *testing.T) {
+	withQuery := func(o *Options) {
 		f, err := feed.New(feed.Options{Directory: o.Directory})
 		if err != nil {
 			t.Fatal(err)
@@ -28,15 +27,15 @@ func TestQuery_TheDeadComeLast(t *testing.T) {
 		o.Query = query.New([]routers.Finder{f}, func() *podmap.Map { return nil })
 	}
 	timing := liveness.Options{Timeout: time.Minute, CheckInterval: time.Second}
-	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing, change: []func(*Options){asked}}, 3,
+	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing, change: []func(*Options){withQuery}}, 3,
 		func(t *testing.T, c *replicas) {
 			prompt := sequence(8)
-			has := map[string]int{"a-dead": 4, "b": 4, "c-better-but-dead": 8, "d": 4}
-			for i, id := range slices.Sorted(maps.Keys(has)) {
+			cachedTokens := map[string]int{"a-dead": 4, "b": 4, "c-better-but-dead": 8, "d": 4}
+			for i, id := range slices.Sorted(maps.Keys(cachedTokens)) {
 				w := c.all[0].send(t, "POST", "/instances",
 					fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.%d","http_port":8080,"chunk_size":4}`, id, i))
 				c.store(chunks.Holder{Instance: id, Incarnation: 1, Tier: chunks.L1, Backend: "dram"}, 1,
-					prompt[:has[id]], 4, 1, 1)
+					prompt[:cachedTokens[id]], 4, 1, 1)
 				want(t, w, 200, "")
 			}
 			for range 4 {
@@ -53,20 +52,19 @@ func TestQuery_TheDeadComeLast(t *testing.T) {
 				} {
 					w := r.send(t, "POST", path, `{"token_ids":`+tokensJSON(prompt)+`,"model_name":"m"}`)
 					if got := fmt.Sprint(name.FindAllString(w.Body.String(), -1)); got != order {
-						t.Errorf("%s %s: %s, want %s: %s", r.id, path, got, order, w.Body)
+						t.Errorf("%s %s: got order %s, want %s; response: %s", r.id, path, got, order, w.Body)
 					}
 				}
 			}
 		})
 }
 
-// TestQuery: routers have the same answer from every replica, with the pods that the map names.
-func TestQuery(t *testing.T) {
+func TestQuery_EveryReplicaReturnsPodsFromPodMap(t *testing.T) {
 	pods := podmap.Map{}.WithServers(map[string]podmap.Server{
 		"i0": {Models: map[string]string{"m": "org/model"},
 			Pods: []podmap.Pod{{Address: "10.0.0.5:8000"}, {Address: "10.0.0.6:8000"}}},
 	})
-	asked := func(o *Options) {
+	withQuery := func(o *Options) {
 		f, err := feed.New(feed.Options{Directory: o.Directory})
 		if err != nil {
 			t.Fatal(err)
@@ -92,5 +90,5 @@ func TestQuery(t *testing.T) {
 				`"instances":{"i1":{"longest_matched":8,"gpu":0,"dp":{"0":0},"cpu":8,"disk":8}}}`)
 			want(t, r.send(t, "POST", "/query", body+`"other"}`), 404, "")
 		}
-	}, asked)
+	}, withQuery)
 }

@@ -16,8 +16,7 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// TestQuick_OddRequests: package quick answers on this port as net/http does.
-func TestQuick_OddRequests(t *testing.T) {
+func TestQuick_FastPathRespondsLikeNetHTTP(t *testing.T) {
 	dir := &directory.Directory{}
 	dir.Register(directory.Registration{ID: "mp-1", IP: "10.0.0.1", HTTPPort: 8080, Lease: 1}, 256)
 	hasher, err := tokens.New(tokens.Blake3, 256)
@@ -33,7 +32,7 @@ func TestQuick_OddRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	start := func(listen func(s *Server) error) (addr string) {
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0",
 			MaxBody: 10_000, Query: query.New([]routers.Finder{finder}, nil)})
 		if err == nil {

@@ -17,19 +17,18 @@ import (
 	"github.com/kvctrl/kvctrl/internal/testutil/memnet"
 )
 
-// mpServers play the MP servers of a scenario (scenarios.json, "nodes"). They listen on
-// 127.0.0.1 of the replicas' network in memory, so a client of MP servers has to dial with
-// standing.dial.
+// mpServers are the mock MP servers of a scenario ("nodes" in scenarios.json). They listen on 127.0.0.1 of the
+// in-memory network, so a client must connect with testReplica.dial.
 type mpServers struct {
-	mu      sync.Mutex
-	asked   []nodeRequest
-	replies map[*mpRule]int // how often each rule has replied
-	servers []*http.Server
-	serving sync.WaitGroup
+	mu       sync.Mutex
+	requests []nodeRequest
+	replies  map[*mpRule]int // rule -> number of replies sent
+	servers  []*http.Server
+	serving  sync.WaitGroup
 }
 
-// nodeRequest is what an MP server was asked. As in the recording, equal ones in a row are
-// one.
+// nodeRequest is a request that a mock MP server received. As in the recording, consecutive equal requests are recorded
+// once.
 type nodeRequest struct {
 	Node    string            `json:"node"`
 	Method  string            `json:"method"`
@@ -38,14 +37,14 @@ type nodeRequest struct {
 	Body    any               `json:"body"`
 }
 
-// mpNode is one of them. Of its rules, the first that matches counts.
+// mpNode configures one mock MP server. The first matching rule applies.
 type mpNode struct {
 	Port  int
 	Rules []*mpRule
 }
 
-// mpRule is written as [method, pattern, reply] or [method, pattern, [replies]], of which the
-// last one repeats.
+// mpRule maps requests to replies. Its JSON form is [method, pattern, reply] or [method, pattern, [replies]]. The last
+// reply repeats.
 type mpRule struct {
 	method  string
 	path    *regexp.Regexp
@@ -72,7 +71,7 @@ type mpReply struct {
 	Text   string
 }
 
-// defaultRules are behind a node's own.
+// defaultRules apply when none of a node's own rules matches.
 var defaultRules = []*mpRule{
 	{"POST", regexp.MustCompile("^/cache/prefetches$"),
 		[]mpReply{{Status: 202, JSON: map[string]any{"request_id": "job-1", "chunks": 2, "status": "submitted"}}}},
@@ -93,7 +92,7 @@ func startServers(t *testing.T, network *memnet.Network, nodes map[string]mpNode
 		s := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			all.mu.Lock()
 			defer all.mu.Unlock()
-			all.note(t, name, r)
+			all.record(t, name, r)
 			reply := all.reply(&n, r)
 			w.WriteHeader(reply.Status)
 			if reply.JSON == nil {
@@ -115,7 +114,7 @@ func (m *mpServers) close() {
 	m.serving.Wait()
 }
 
-func (m *mpServers) note(t *testing.T, name string, r *http.Request) {
+func (m *mpServers) record(t *testing.T, name string, r *http.Request) {
 	q := nodeRequest{Node: name, Method: r.Method, Path: r.URL.RequestURI(), Headers: map[string]string{}}
 	for key, header := range map[string]string{"authorization": "Authorization", "content-type": "Content-Type"} {
 		if v := r.Header.Get(header); v != "" {
@@ -129,18 +128,18 @@ func (m *mpServers) note(t *testing.T, name string, r *http.Request) {
 	if err != nil {
 		t.Error(err)
 	}
-	if n := len(m.asked); n == 0 || !reflect.DeepEqual(m.asked[n-1], q) {
-		m.asked = append(m.asked, q)
+	if n := len(m.requests); n == 0 || !reflect.DeepEqual(m.requests[n-1], q) {
+		m.requests = append(m.requests, q)
 	}
 }
 
-// take returns what was asked since the last call.
-func (m *mpServers) take() []nodeRequest {
+// takeRequests returns the requests received since the last call.
+func (m *mpServers) takeRequests() []nodeRequest {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	asked := m.asked
-	m.asked = nil
-	return asked
+	requests := m.requests
+	m.requests = nil
+	return requests
 }
 
 // reply returns a node's next reply to a request.
@@ -154,8 +153,7 @@ func (m *mpServers) reply(n *mpNode, r *http.Request) mpReply {
 	return mpReply{Status: http.StatusNotFound}
 }
 
-// TestServers: the MP servers that scenarios need can be asked.
-func TestServers(t *testing.T) {
+func TestMockServers_FollowScenarioAndRecordRequests(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		m := startServers(t, c.net, scenarios(t)["prefetch"].Nodes)
 		defer m.close()
@@ -166,19 +164,20 @@ func TestServers(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			answer, err := dial.RoundTrip(r)
-			if err != nil || answer.StatusCode != want {
-				t.Fatalf("%v, %v, want %d", answer, err, want)
+			response, err := dial.RoundTrip(r)
+			if err != nil || response.StatusCode != want {
+				t.Fatalf("got response %v and error %v, want status %d", response, err, want)
 			}
-			_ = answer.Body.Close()
+			_ = response.Body.Close()
 		}
-		if asked := m.take(); len(asked) != 1 || asked[0].Node != "n1" || asked[0].Path != "/cache/prefetches" {
-			t.Errorf("%+v", asked)
+		if requests := m.takeRequests(); len(requests) != 1 || requests[0].Node != "n1" ||
+			requests[0].Path != "/cache/prefetches" {
+			t.Errorf("got requests %+v, want one prefetch at n1", requests)
 		}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		if _, err := c.all[0].dial(c)(ctx, "tcp", "127.0.0.1:29801"); err == nil {
-			t.Error("somebody listens where nobody should")
+			t.Error("got a connection to port 29801, want an error because no server listens there")
 		}
 	})
 }

@@ -18,8 +18,8 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// row is one step of a scenario: a request to LMCache's coordinator with its answer, or
-// something that happened to the coordinator (http.jsonl in testdata/mp and testdata/mp-0.5.8).
+// row is one step of a scenario in http.jsonl (testdata/mp and testdata/mp-0.5.8). A step is either a request to
+// LMCache's coordinator with its response, or an action such as a restart.
 type row struct {
 	Name, Scenario, Verdict string
 	Request                 *struct {
@@ -40,11 +40,11 @@ type row struct {
 		Headers map[string]string
 		Body    any
 	}
-	// Nodes are the requests that MP servers got because of this step.
+	// Nodes are the requests that MP servers received because of this step.
 	Nodes []nodeRequest `json:"node_requests"`
 }
 
-// scenario is how LMCache's coordinator was started, and the MP servers that it could ask.
+// scenario holds the configuration of LMCache's coordinator and of its MP servers during a recording.
 type scenario struct {
 	Args       []string
 	Env, Files map[string]string
@@ -56,7 +56,7 @@ func scenarios(t testing.TB) (all map[string]scenario) {
 	for _, release := range releases {
 		raw, err := os.ReadFile("../../testdata/" + release + "/scenarios.json")
 		if err == nil {
-			err = json.Unmarshal(raw, &all) // adds to what is there
+			err = json.Unmarshal(raw, &all) // merges into the scenarios of earlier releases
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -65,8 +65,8 @@ func scenarios(t testing.TB) (all map[string]scenario) {
 	return all
 }
 
-// releases are the recordings of LMCache 0.5.7 and 0.5.8. A row of the later one takes the place of the one with its
-// name.
+// releases are the directories with the recordings of LMCache 0.5.7 and 0.5.8. A row of the later release replaces the
+// row with the same name.
 var releases = []string{"mp", "mp-0.5.8"}
 
 func recordedRows(t testing.TB) (names []string, rows map[string][]row) {
@@ -88,28 +88,28 @@ func recordedRows(t testing.TB) (names []string, rows map[string][]row) {
 	return names, rows
 }
 
-// flag returns the value of a flag, or what it is by default.
-func (s scenario) flag(name, byDefault string) string {
+// flag returns the value of a flag, or fallback if the scenario does not set the flag.
+func (s scenario) flag(name, fallback string) string {
 	if i := slices.Index(s.Args, name); i >= 0 && i+1 < len(s.Args) {
 		return s.Args[i+1]
 	}
-	return byDefault
+	return fallback
 }
 
-func (s scenario) number(t testing.TB, flag string, byDefault float64) float64 {
+func (s scenario) number(t testing.TB, flag string, fallback float64) float64 {
 	t.Helper()
-	n, err := strconv.ParseFloat(s.flag(flag, fmt.Sprint(byDefault)), 64)
+	n, err := strconv.ParseFloat(s.flag(flag, fmt.Sprint(fallback)), 64)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return n
 }
 
-// replicas returns how to start replicas with the scenario's flags.
+// replicas returns the cluster configuration that corresponds to the scenario's flags.
 func (s scenario) replicas(t testing.TB) replicas {
 	t.Helper()
-	seconds := func(flag string, byDefault float64) time.Duration {
-		return time.Duration(s.number(t, flag, byDefault) * float64(time.Second))
+	seconds := func(flag string, fallback float64) time.Duration {
+		return time.Duration(s.number(t, flag, fallback) * float64(time.Second))
 	}
 	var extra struct {
 		Disabled []string `json:"disabled_controllers"`
@@ -155,21 +155,21 @@ func readLines[T any](t testing.TB, name string) (all []T) {
 		all = append(all, v)
 	}
 	if err := lines.Err(); err != nil || len(all) == 0 {
-		t.Fatal(len(all), err)
+		t.Fatalf("got %d lines and error %v, want at least one line and no error", len(all), err)
 	}
 	return all
 }
 
-// TestRecorded replays what LMCache's clients and operators ask, at one replica and at three:
-// there, each request goes to another one.
-func TestRecorded(t *testing.T) {
+// The test replays the recorded requests against one replica and against three. With three replicas, consecutive
+// requests go to different replicas.
+func TestRecorded_ResponsesMatchLMCache(t *testing.T) {
 	names, rows := recordedRows(t)
-	how := scenarios(t)
+	configs := scenarios(t)
 	for _, size := range []int{1, 3} {
 		for _, name := range names {
 			t.Run(fmt.Sprintf("%d/%s", size, name), func(t *testing.T) {
-				withCluster(t, how[name].replicas(t), size, func(t *testing.T, c *replicas) {
-					m := startServers(t, c.net, how[name].Nodes)
+				withCluster(t, configs[name].replicas(t), size, func(t *testing.T, c *replicas) {
+					m := startServers(t, c.net, configs[name].Nodes)
 					defer m.close()
 					c.replay(t, rows[name], m)
 				})
@@ -178,8 +178,7 @@ func TestRecorded(t *testing.T) {
 	}
 }
 
-// silentKafka returns a consumer that does not read, as LMCache's in the recording, whose broker
-// never answers.
+// silentKafka returns a consumer that reads nothing. In the recording, LMCache's broker never responds.
 func silentKafka(t testing.TB) *kafka.Consumer {
 	c, err := kafka.New(kafka.Options{Servers: []string{"127.0.0.1:9"}, Topic: "lmcache-cache-events"})
 	if err != nil {
@@ -188,27 +187,27 @@ func silentKafka(t testing.TB) *kafka.Consumer {
 	return c
 }
 
-// replay plays a scenario.
+// replay executes the rows of a scenario and checks each result.
 func (c *replicas) replay(t *testing.T, rows []row, m *mpServers) {
 	var last *httptest.ResponseRecorder
 	for i, r := range rows {
 		if r.Request == nil {
 			if time.Sleep(time.Duration(r.Action.Wait * float64(time.Second))); c.timing.Timeout < 30*time.Second {
-				// signs of life are up to a second old at the leader, and checked each second
+				// Heartbeats take up to a second to reach the leader, which checks them once a second.
 				time.Sleep(2 * time.Second)
 			}
 			if r.Action.Restart != "" {
 				c.restart()
 			}
-			r.judgeNodes(t, m.take())
+			r.checkNodeRequests(t, m.takeRequests())
 			continue
 		}
 		at := c.all[i%len(c.all)]
 		if last != nil {
-			at.see(t, last)
+			at.waitForIndex(t, last)
 		}
 		if r.Name == "restart: i2 never came back: its l1 goes after the timeout" {
-			for range 8 { // of which the recording has only the result
+			for range 8 { // The recording has only the result of these heartbeats.
 				want(t, at.send(t, "PUT", "/instances/i1/heartbeat", ""), 200, "")
 				time.Sleep(time.Second)
 			}
@@ -223,19 +222,18 @@ func (c *replicas) replay(t *testing.T, rows []row, m *mpServers) {
 			headers = append(headers, k, v)
 		}
 		last = at.send(t, r.Request.Method, "http://example.com"+r.Request.Path, body, headers...)
-		r.judge(t, last, len(c.all) == 1)
-		r.judgeNodes(t, m.take())
+		r.checkResponse(t, last, len(c.all) == 1)
+		r.checkNodeRequests(t, m.takeRequests())
 	}
 }
 
-// TestClients_AreAnswered sends what LMCache's own clients put on the wire, with the key
-// that those of 0.5.7 show.
-func TestClients_AreAnswered(t *testing.T) {
+// The test sends the requests of LMCache's own clients, including the API key that the clients of 0.5.7 send.
+func TestClients_RecordedRequestsGetRecordedStatus(t *testing.T) {
 	type request struct {
 		Name, Method, Path string
 		Headers            map[string]string
 		Body               json.RawMessage
-		Reply              int // of the recording's server
+		Reply              int // status code in the recording
 	}
 	for _, keys := range [][]string{nil, {"second", "first"}} {
 		withCluster(t, replicas{level: registry.NewestLevel, keys: keys}, 1, func(t *testing.T, c *replicas) {
@@ -251,11 +249,11 @@ func TestClients_AreAnswered(t *testing.T) {
 				}
 				w := c.all[0].send(t, q.Method, q.Path, body, "Authorization", q.Headers["authorization"])
 				if w.Code != q.Reply {
-					t.Errorf("%s: %d %s", q.Name, w.Code, w.Body)
+					t.Errorf("%s: got %d %s, want %d", q.Name, w.Code, w.Body, q.Reply)
 				}
 			}
 			if want := map[bool]int{true: 13, false: 6}[keys == nil]; n != want {
-				t.Errorf("%d requests, want %d", n, want)
+				t.Errorf("got %d requests, want %d", n, want)
 			}
 		})
 	}

@@ -31,54 +31,55 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// replicas are real nodes with their coordinator API, in one bubble of virtual time. Their
-// network is in memory.
+// replicas is a test cluster of real nodes with their coordinator API. It runs in one synctest bubble, with virtual
+// time and an in-memory network.
 type replicas struct {
 	t        *testing.T
 	net      *memnet.Network
 	level    int
-	timing   liveness.Options // only Timeout and CheckInterval; without them, nobody expires
-	eviction servers.Eviction // without it, nothing is evicted
+	timing   liveness.Options // Only Timeout and CheckInterval are used. If they are zero, no server expires.
+	eviction servers.Eviction // The zero value disables eviction.
 	keys     []string         // API keys
-	tokens   string           // file of --auth-file
+	authFile string           // path for --auth-file
 	change   []func(*Options)
 	urls     []string
-	all      []*standing
+	all      []*testReplica
 }
 
-// standing is a replica that runs, with its parts as internal/app connects them.
-type standing struct {
-	id, disk string
-	node     *cluster.Node
-	state    *fsm.FSM
-	dir      *directory.Directory
-	alive    *liveness.Tracker
-	outbox   *outbox.Outbox
-	api      *Server
-	log      *logged
-	tasks    []cluster.LeaderTask
-	moves    http.Handler
-	stop     func() // ends what Serve has started
+// testReplica is one running replica, with its components wired as in internal/app.
+type testReplica struct {
+	id, dataDir string
+	node        *cluster.Node
+	state       *fsm.FSM
+	dir         *directory.Directory
+	tracker     *liveness.Tracker
+	outbox      *outbox.Outbox
+	api         *Server
+	log         *logBuffer
+	tasks       []cluster.LeaderTask
+	moves       http.Handler
+	stop        func() // stops the liveness tracker and the outbox
 
-	from string // where requests seem to come from; "": unknown
+	remoteAddr string // RemoteAddr of the requests that send makes; "" is an unknown client
 
-	mu    sync.Mutex
-	heard []string
+	mu sync.Mutex
+	// server IDs passed to Options.Heard, in order; guarded by mu
+	heartbeats []string
 }
 
-// logged is what a replica logs.
-type logged struct {
+// logBuffer collects a replica's log. It is safe for concurrent use.
+type logBuffer struct {
 	mu sync.Mutex
 	b  bytes.Buffer
 }
 
-func (l *logged) Write(p []byte) (int, error) {
+func (l *logBuffer) Write(p []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.Write(p)
 }
 
-func (l *logged) String() string {
+func (l *logBuffer) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.b.String()
@@ -90,12 +91,13 @@ func withReplicas(t *testing.T, size int, f func(t *testing.T, c *replicas), cha
 	withReplicasAt(t, size, fsm.PlaneLevel, f, change...)
 }
 
-// withReplicasAt does the same with replicas that let the cluster write up to a format level.
+// withReplicasAt is like withReplicas, but limits the cluster to the given format level.
 func withReplicasAt(t *testing.T, size, level int, f func(t *testing.T, c *replicas), change ...func(*Options)) {
 	t.Helper()
 	withCluster(t, replicas{level: level, change: change}, size, f)
 }
 
+// withCluster starts size replicas with the configuration c, runs f when they are ready, and stops them.
 func withCluster(t *testing.T, c replicas, size int, f func(t *testing.T, c *replicas)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -103,11 +105,11 @@ func withCluster(t *testing.T, c replicas, size int, f func(t *testing.T, c *rep
 		for i := range size {
 			id := fmt.Sprintf("n%d", i+1)
 			c.urls = append(c.urls, "http://"+id+":9300")
-			c.all = append(c.all, &standing{id: id, disk: t.TempDir()})
+			c.all = append(c.all, &testReplica{id: id, dataDir: t.TempDir()})
 		}
 		defer func() {
 			c.close()
-			<-time.After(time.Minute) // raft's last timers fire while the bubble lives
+			<-time.After(time.Minute) // Raft's last timers must fire before the bubble ends.
 		}()
 		c.open()
 		f(t, &c)
@@ -123,35 +125,35 @@ func (c *replicas) open() {
 	for i, r := range c.all {
 		c.start(r, c.urls[i])
 	}
-	c.ready()
+	c.waitReady()
 }
 
-// restart stops all replicas and starts them again with what they have on disk.
+// restart stops all replicas and starts them again from their data directories.
 func (c *replicas) restart() {
 	c.t.Helper()
 	c.close()
 	c.open()
 }
 
-// build creates the parts of a replica.
-func (c *replicas) build(r *standing) {
-	r.node, r.dir, r.log = cluster.New(), &directory.Directory{}, &logged{}
+// build creates the components of a replica.
+func (c *replicas) build(r *testReplica) {
+	r.node, r.dir, r.log = cluster.New(), &directory.Directory{}, &logBuffer{}
 	r.state = fsm.New(fsm.Options{Planes: []fsm.Plane{coordinator.Plane{Directory: r.dir}}})
 	r.dir.Level = func() int { return r.state.Registry().Level() }
 	log := hclog.New(&hclog.LoggerOptions{Output: r.log})
-	r.alive = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
+	r.tracker = liveness.New(liveness.Options{Log: r.node, Leader: r.node, Directory: r.dir, Timeout: c.timing.Timeout,
 		CheckInterval: c.timing.CheckInterval, Logger: log})
 	o := Options{Node: r.node, State: r.state, Directory: r.dir, Addr: "127.0.0.1:0", Version: "test", Logger: log,
 		TokenMemory: 1 << 20,
-		Loops:       map[string]*loopstats.Loop{"health": &r.alive.Checks}, Silence: r.alive.HeartbeatAges,
+		Loops:       map[string]*loopstats.Loop{"health": &r.tracker.Checks}, Silence: r.tracker.HeartbeatAges,
 		Heard: func(id string, lease uint64) {
 			if s, _ := r.dir.Server(id); s.Lease != lease {
-				c.t.Errorf("heard %q with lease %d, registered is %d", id, lease, s.Lease)
+				c.t.Errorf("heartbeat of %q: got registration ID %d, want %d", id, lease, s.Lease)
 			}
-			r.alive.RecordHeartbeat(id, lease)
+			r.tracker.RecordHeartbeat(id, lease)
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			r.heard = append(r.heard, id)
+			r.heartbeats = append(r.heartbeats, id)
 		}}
 	r.outbox = outbox.New(outbox.Options{Log: r.node, Directory: r.dir, TokenMemory: o.TokenMemory, Logger: log})
 	o.Outbox = r.outbox
@@ -159,7 +161,7 @@ func (c *replicas) build(r *standing) {
 		f(&o)
 	}
 	var err error
-	if o.Access, err = access.New(access.Options{Keys: c.keys, File: c.tokens}); err != nil {
+	if o.Access, err = access.New(access.Options{Keys: c.keys, File: c.authFile}); err != nil {
 		c.t.Fatal(err)
 	}
 	o.Servers = servers.NewClient(strings.Join(c.keys[:min(1, len(c.keys))], ""),
@@ -173,11 +175,11 @@ func (c *replicas) build(r *standing) {
 	}
 }
 
-func (c *replicas) start(r *standing, url string) {
+func (c *replicas) start(r *testReplica, url string) {
 	c.t.Helper()
 	ctx, end := context.WithCancel(context.Background())
 	var serving sync.WaitGroup
-	for _, serve := range []func(context.Context) error{r.alive.Serve, r.outbox.Serve} {
+	for _, serve := range []func(context.Context) error{r.tracker.Serve, r.outbox.Serve} {
 		serving.Go(func() {
 			if err := serve(ctx); err != nil {
 				c.t.Error(err)
@@ -189,11 +191,12 @@ func (c *replicas) start(r *standing, url string) {
 		serving.Wait()
 	}
 	if err := r.node.Start(c.t.Context(), cluster.Options{
-		DataDir: r.disk, NodeID: r.id, PeerAddr: r.id + ":9400", URL: url, Network: c.net.Host(r.id), MinFreeBytes: -1,
-		Join: c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
-		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.alive.PeerHandler(),
+		DataDir: r.dataDir, NodeID: r.id, PeerAddr: r.id + ":9400", URL: url, Network: c.net.Host(r.id),
+		MinFreeBytes: -1,
+		Join:         c.urls, BootstrapExpect: len(c.urls), Discover: c.discover,
+		PeerHandlers: map[string]http.Handler{"/rest/": r.api.PeerHandler(), "/coordinator/": r.tracker.PeerHandler(),
 			servers.MovesPath: r.moves},
-		LeaderTasks: append(r.tasks, r.alive.LeaderTask()),
+		LeaderTasks: append(r.tasks, r.tracker.LeaderTask()),
 		FSM:         r.state, Members: func() []registry.Member { return r.state.Registry().Members() },
 		Level: func() int { return r.state.Registry().Level() }, FormatLevel: c.level,
 		OnFatal: func(err error) {
@@ -228,8 +231,8 @@ func (c *replicas) discover(_ context.Context, url string) (cluster.Identity, er
 	return cluster.Identity{}, cluster.ErrUnreachable
 }
 
-// ready waits until all replicas have caught up and the cluster writes entries of planes.
-func (c *replicas) ready() {
+// waitReady waits until all replicas have caught up and reached the configured format level.
+func (c *replicas) waitReady() {
 	c.t.Helper()
 	for range 600 {
 		n := 0
@@ -244,30 +247,30 @@ func (c *replicas) ready() {
 		time.Sleep(100 * time.Millisecond)
 	}
 	for _, r := range c.all {
-		c.t.Errorf("%v, format level %d", r.node.Ready(), r.state.Registry().Level())
+		c.t.Errorf("%s: got readiness error %v and format level %d, want nil and %d", r.id, r.node.Ready(),
+			r.state.Registry().Level(), c.level)
 	}
 	c.t.FailNow()
 }
 
-// places returns the leader and the others.
-func (c *replicas) places() (leader *standing, others []*standing) {
+// leaderAndFollowers returns the leader and all other replicas. It fails the test if there is no leader.
+func (c *replicas) leaderAndFollowers() (leader *testReplica, followers []*testReplica) {
 	c.t.Helper()
 	for _, r := range c.all {
 		if r.node.IsLeader() {
 			leader = r
 		} else {
-			others = append(others, r)
+			followers = append(followers, r)
 		}
 	}
 	if leader == nil {
-		c.t.Fatal("nobody leads")
+		c.t.Fatal("got no leader, want one")
 	}
-	return leader, others
+	return leader, followers
 }
 
-// cutOff isolates every replica from the others, and waits until none of them knows a
-// leader.
-func (c *replicas) cutOff() {
+// isolateAll partitions every replica from the others, and waits until no replica knows a leader.
+func (c *replicas) isolateAll() {
 	c.t.Helper()
 	for i, a := range c.all {
 		for _, b := range c.all[i+1:] {
@@ -275,21 +278,21 @@ func (c *replicas) cutOff() {
 		}
 	}
 	for range 100 {
-		led := false
+		hasLeader := false
 		for _, r := range c.all {
 			_, known := r.node.Leader()
-			led = led || known
+			hasLeader = hasLeader || known
 		}
-		if !led {
+		if !hasLeader {
 			return
 		}
 		time.Sleep(100 * time.Millisecond)
 	}
-	c.t.Fatal("there is still a leader")
+	c.t.Fatal("got a leader 10 s after the partition, want none")
 }
 
-// send makes a request without a network.
-func (r *standing) send(t testing.TB, method, target, body string, headers ...string) *httptest.ResponseRecorder {
+// send calls the replica's HTTP handler directly. The headers are pairs of name and value.
+func (r *testReplica) send(t testing.TB, method, target, body string, headers ...string) *httptest.ResponseRecorder {
 	t.Helper()
 	var in *strings.Reader
 	if in = strings.NewReader(body); body != "" {
@@ -299,17 +302,17 @@ func (r *standing) send(t testing.TB, method, target, body string, headers ...st
 	for i := 0; i+1 < len(headers); i += 2 {
 		req.Header.Set(headers[i], headers[i+1])
 	}
-	req.RemoteAddr = r.from
+	req.RemoteAddr = r.remoteAddr
 	w := httptest.NewRecorder()
 	r.api.Handler().ServeHTTP(w, req)
 	if w.Header().Get(rest.HeaderNode) != r.node.NodeID() {
-		t.Errorf("%s %s: no headers about the replica: %v", method, target, w.Header())
+		t.Errorf("%s %s: got headers %v, want the replica's ID in %s", method, target, w.Header(), rest.HeaderNode)
 	}
 	return w
 }
 
-// see waits until the replica has applied what an answer of another one says.
-func (r *standing) see(t testing.TB, w *httptest.ResponseRecorder) {
+// waitForIndex waits until the replica has applied the log index in the header of response w.
+func (r *testReplica) waitForIndex(t testing.TB, w *httptest.ResponseRecorder) {
 	t.Helper()
 	index, err := strconv.ParseUint(w.Header().Get(rest.HeaderIndex), 10, 64)
 	if err != nil {
@@ -320,15 +323,15 @@ func (r *standing) see(t testing.TB, w *httptest.ResponseRecorder) {
 	}
 }
 
-// want checks status and body.
+// want fails the test unless response w has the given status and body. An empty body is not compared.
 func want(t testing.TB, w *httptest.ResponseRecorder, status int, body string) {
 	t.Helper()
 	if w.Code != status || body != "" && w.Body.String() != body {
-		t.Fatalf("answer %d %s\nwant %d %s", w.Code, w.Body, status, body)
+		t.Fatalf("got %d %s\nwant %d %s", w.Code, w.Body, status, body)
 	}
 }
 
-// dial connects to the MP servers of a test (mpServers), for clients of such.
-func (r *standing) dial(c *replicas) func(ctx context.Context, network, addr string) (net.Conn, error) {
+// dial returns a dial function that connects from this replica to the mock MP servers (mpServers).
+func (r *testReplica) dial(c *replicas) func(ctx context.Context, network, addr string) (net.Conn, error) {
 	return func(ctx context.Context, _, addr string) (net.Conn, error) { return c.net.Host(r.id).Dial(ctx, addr) }
 }

@@ -142,7 +142,7 @@ func TestFindings_AppearInBothStatusEndpointsAndInTheMetrics(t *testing.T) {
 				t.Errorf("%s: got %q and %+v, want %q and a summary of the KV events", path, got, status.Routing, want)
 			}
 		}
-		if got, _ := r.concerns(t); got != "mp-1 http_port_unreachable; mp-1 no_token_ids; " {
+		if got, _ := r.serverProblems(t); got != "mp-1 http_port_unreachable; mp-1 no_token_ids; " {
 			t.Errorf("attention: got %q, want the two problems of mp-1", got)
 		}
 		metrics := r.send(t, "GET", "/metrics", "").Body.String()

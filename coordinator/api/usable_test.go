@@ -17,9 +17,9 @@ import (
 	"github.com/kvctrl/kvctrl/routers/query"
 )
 
-// TestUsable: one fleet with every way in which engines of LMCache 0.5.8 store prompts. However a router learns it, it
-// hears how much of a prompt an engine can load.
-func TestUsable(t *testing.T) {
+// The fleet has every layout in which the engines of LMCache 0.5.8 store prompts. /directory/match, /query and the feed
+// must all report the prefix that an engine can load.
+func TestMatch_AllRouterInterfacesReportLoadablePrefix(t *testing.T) {
 	const size = 4 // tokens in a chunk
 	first := func(chunks int) []int { return []int{0, chunks} }
 	only := func(chunk int) []int { return []int{chunk - 1, chunk} }
@@ -42,16 +42,16 @@ func TestUsable(t *testing.T) {
 		layers              []layers
 	}{
 		{"a", "l1", "llama", "", 8, []layers{{0, ranks(8), first(5)}}},
-		// rank 7 of the rest is gone
+		// The last two chunks lack rank 7.
 		{"b", "l1", "llama", "", 8, []layers{{0, ranks(8), first(3)}, {0, ranks(7), first(5)}}},
 		{"a", "l1", "llama", sql, 8, []layers{{0, ranks(8), first(2)}}},
 		{"b", "l1", "llama", chat, 8, []layers{{0, ranks(8), first(4)}}},
-		{"a", "l1", "deepseek", "", 8, []layers{{0, ranks(1), first(4)}}},             // MLA: equal on all ranks
-		{"b", "l1", "deepseek-2-stages", "", 8, []layers{{0, []int{0, 4}, first(3)}}}, // and with pipeline parallelism
+		{"a", "l1", "deepseek", "", 8, []layers{{0, ranks(1), first(4)}}},             // MLA: one rank is enough
+		{"b", "l1", "deepseek-2-stages", "", 8, []layers{{0, []int{0, 4}, first(3)}}}, // MLA with two pipeline stages
 		{"a", "l1", "gemma", "", 2, []layers{{0, ranks(2), first(5)}, {1, ranks(2), only(4)}}},
-		// the state has no beginning
+		// Group 0 does not reach the chunk that has the state of group 1.
 		{"b", "l1", "gemma", "", 2, []layers{{0, ranks(2), first(2)}, {1, ranks(2), only(4)}}},
-		// here group 0 has the holes
+		// In this model, group 0 is the sparse group.
 		{"a", "l2", "mamba", "", 1, []layers{{0, ranks(1), only(3)}, {1, ranks(1), first(5)}}},
 		{"b", "l1", "mla-and-mamba", "", 8, []layers{{0, ranks(1), first(5)}, {1, ranks(8), only(2)}}},
 	}
@@ -79,11 +79,11 @@ func TestUsable(t *testing.T) {
 			t.Fatal(err)
 		}
 		hashes := hasher.Hashes(nil, prompt)
-		ear := &router{chunks: map[routers.ChunkID]routers.Chunk{}}
-		defer ear.listen(t, feeds[2])()
+		subscriber := &fakeRouter{chunks: map[routers.ChunkID]routers.Chunk{}}
+		defer subscriber.listen(t, feeds[2])()
 
 		for _, id := range []string{"a", "b"} {
-			mustBe(t, c.all[0], "POST", "/instances",
+			mustSend(t, c.all[0], "POST", "/instances",
 				fmt.Sprintf(`{"instance_id":%q,"ip":"10.0.0.1","http_port":8080,"chunk_size":%d}`, id, size))
 		}
 		seq := map[string]int{}
@@ -111,7 +111,7 @@ func TestUsable(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			mustBe(t, c.all[1], "POST", "/events", string(body))
+			mustSend(t, c.all[1], "POST", "/events", string(body))
 		}
 		time.Sleep(time.Minute)
 
@@ -120,11 +120,11 @@ func TestUsable(t *testing.T) {
 			for server, n := range w.chunks {
 				tokensOf[server] = n * size
 			}
-			question := fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"tags":%s`, tokensJSON(prompt), w.model,
+			request := fmt.Sprintf(`{"token_ids":%s,"model_name":%q,"tags":%s`, tokensJSON(prompt), w.model,
 				mapJSON(w.tags))
 			for i, r := range c.all {
 				ranks := ""
-				if i > 0 { // they need not be named
+				if i > 0 { // world_size is optional.
 					ranks = fmt.Sprintf(`,"world_size":%d`, w.world)
 				}
 				var match struct {
@@ -133,30 +133,30 @@ func TestUsable(t *testing.T) {
 						Tokens int
 					}
 				}
-				mustRead(t, r, "/directory/match", question+ranks+"}", &match)
+				mustPostJSON(t, r, "/directory/match", request+ranks+"}", &match)
 				got := map[string]int{}
 				for _, i := range match.Instances {
 					got[i.ID] = i.Tokens
 				}
 				if !maps.Equal(got, tokensOf) {
-					t.Errorf("%s %v: /directory/match says %v, want %v", w.model, w.tags.Map(), got, tokensOf)
+					t.Errorf("%s %v: /directory/match: got %v, want %v", w.model, w.tags.Map(), got, tokensOf)
 				}
 				var pods struct {
 					Instances map[string]struct {
 						Longest int `json:"longest_matched"`
 					}
 				}
-				mustRead(t, r, "/query", question+"}", &pods)
+				mustPostJSON(t, r, "/query", request+"}", &pods)
 				got = map[string]int{}
 				for id, p := range pods.Instances {
 					got[id] = p.Longest
 				}
 				if !maps.Equal(got, tokensOf) {
-					t.Errorf("%s %v: /query says %v, want %v", w.model, w.tags.Map(), got, tokensOf)
+					t.Errorf("%s %v: /query: got %v, want %v", w.model, w.tags.Map(), got, tokensOf)
 				}
 			}
-			if got := ear.match(w.model, w.tags, hashes); !maps.Equal(got, w.chunks) {
-				t.Errorf("%s %v: routers hear of %v chunks, want %v", w.model, w.tags.Map(), got, w.chunks)
+			if got := subscriber.match(w.model, w.tags, hashes); !maps.Equal(got, w.chunks) {
+				t.Errorf("%s %v: feed: got %v chunks, want %v", w.model, w.tags.Map(), got, w.chunks)
 			}
 		}
 	}, func(o *Options) {
@@ -168,13 +168,13 @@ func TestUsable(t *testing.T) {
 	})
 }
 
-// router knows what it was told, and no prompts.
-type router struct {
+// fakeRouter subscribes to the feed. It knows only the published chunks, and no prompts.
+type fakeRouter struct {
 	mu     sync.Mutex
 	chunks map[routers.ChunkID]routers.Chunk
 }
 
-func (r *router) listen(t *testing.T, f *feed.Feed) (stop func()) {
+func (r *fakeRouter) listen(t *testing.T, f *feed.Feed) (stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error)
 	go func() {
@@ -194,8 +194,8 @@ func (r *router) listen(t *testing.T, f *feed.Feed) (stop func()) {
 	}
 }
 
-// match follows a prompt as far as each server has its chunks.
-func (r *router) match(model string, tags chunks.Tags, hashes []byte) map[string]int {
+// match returns, for each server, the number of leading chunks of a prompt that the server holds.
+func (r *fakeRouter) match(model string, tags chunks.Tags, hashes []byte) map[string]int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	got := map[string]int{}
@@ -217,12 +217,14 @@ func mapJSON(tags chunks.Tags) string {
 	return string(b)
 }
 
-func mustBe(t *testing.T, r *standing, method, path, body string) {
+// mustSend sends a request and fails the test unless the status is 200.
+func mustSend(t *testing.T, r *testReplica, method, path, body string) {
 	t.Helper()
 	want(t, r.send(t, method, path, body), 200, "")
 }
 
-func mustRead(t *testing.T, r *standing, path, body string, into any) {
+// mustPostJSON sends a POST request, requires status 200, and decodes the response.
+func mustPostJSON(t *testing.T, r *testReplica, path, body string, into any) {
 	t.Helper()
 	w := r.send(t, "POST", path, body)
 	want(t, w, 200, "")

@@ -55,9 +55,10 @@ func (f *variantFleet) report(server string, kind directory.EventType, tags chun
 	time.Sleep(time.Second) // virtual time, in which all replicas apply the entry
 }
 
-func withVariantFleet(t *testing.T, test func(t *testing.T, f *variantFleet, r *standing), change ...func(*Options)) {
+func withVariantFleet(t *testing.T, test func(t *testing.T, f *variantFleet, r *testReplica),
+	change ...func(*Options)) {
 	withCluster(t, replicas{level: registry.NewestLevel, change: change}, 1, func(t *testing.T, c *replicas) {
-		mustBe(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
+		mustSend(t, c.all[0], "POST", "/instances", `{"instance_id":"a","ip":"h","http_port":1,"chunk_size":4}`)
 		test(t, &variantFleet{replicas: c, seqs: map[string]int64{}}, c.all[0])
 	})
 }
@@ -74,7 +75,7 @@ func reasonCodes(d *Diagnosis) (codes []string) {
 }
 
 func TestVariants_MatchAndDiagnoseFindAnyVariantButNeverJoinTwo(t *testing.T) {
-	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 		prompt := sequence(12)
 		f.report("a", directory.Store, revisionA, prompt[:4], 0)
 		f.report("a", directory.Store, revisionB, prompt, 1)
@@ -85,8 +86,8 @@ func TestVariants_MatchAndDiagnoseFindAnyVariantButNeverJoinTwo(t *testing.T) {
 		} {
 			var match struct{ Instances []struct{ Tokens int } }
 			var diagnosis Diagnosis
-			mustRead(t, r, "/directory/match", promptBody(prompt, `,"tags":`+tags), &match)
-			mustRead(t, r, "/directory/diagnose", promptBody(prompt, `,"tags":`+tags), &diagnosis)
+			mustPostJSON(t, r, "/directory/match", promptBody(prompt, `,"tags":`+tags), &match)
+			mustPostJSON(t, r, "/directory/diagnose", promptBody(prompt, `,"tags":`+tags), &diagnosis)
 			matched, diagnosed := 0, 0
 			for _, instance := range match.Instances {
 				matched += instance.Tokens
@@ -121,7 +122,7 @@ func TestVariants_PinsCoverTheVariantsThatTheyDoNotName(t *testing.T) {
 		"counted, with untagged key": {"", "", all[:1]},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 				prompt := sequence(4)
 				pinned := func() []chunks.Tags {
 					return slices.DeleteFunc(slices.Clone(all), func(tags chunks.Tags) bool {
@@ -130,7 +131,7 @@ func TestVariants_PinsCoverTheVariantsThatTheyDoNotName(t *testing.T) {
 					})
 				}
 				f.report("a", directory.Store, test.storedBefore, prompt, 0)
-				mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, test.fields))
+				mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, test.fields))
 				for _, tags := range all {
 					f.report("a", directory.Store, tags, prompt, 0)
 				}
@@ -155,7 +156,7 @@ func TestVariants_PinsCoverTheVariantsThatTheyDoNotName(t *testing.T) {
 					t.Errorf("after a snapshot: got pinned variants %q, want %q", got, test.want)
 				}
 
-				mustBe(t, r, "DELETE", "/cache/pins?must_be_pinned=true", promptBody(prompt, test.fields))
+				mustSend(t, r, "DELETE", "/cache/pins?must_be_pinned=true", promptBody(prompt, test.fields))
 				if got := pinned(); len(got) > 0 {
 					t.Errorf("after the release: got pinned variants %q, want none", got)
 				}
@@ -165,12 +166,12 @@ func TestVariants_PinsCoverTheVariantsThatTheyDoNotName(t *testing.T) {
 }
 
 func TestVariants_LeaseWeighsAndRenewsWithItsVariants(t *testing.T) {
-	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 		prompt := sequence(4)
 		for _, tags := range []chunks.Tags{revisionA, revisionB, adapterA} {
 			f.report("a", directory.Store, tags, prompt, 0)
 		}
-		mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, `,"pin_id":"p","ttl_seconds":10,"renew":true`))
+		mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, `,"pin_id":"p","ttl_seconds":10,"renew":true`))
 		if got, want := r.dir.LeasedBytesByTenant()[""], int64(2*2*10); got != want {
 			t.Errorf("got %d leased bytes, want %d for two variants with two ranks", got, want)
 		}
@@ -187,7 +188,7 @@ func TestVariants_LeaseWeighsAndRenewsWithItsVariants(t *testing.T) {
 }
 
 func TestVariants_MoveAndPrefetchSendTheStoredTags(t *testing.T) {
-	withMover(t, func(m *mover) {
+	withMoveFixture(t, func(m *moveFixture) {
 		t, r := m.t, m.all[0]
 		f := &variantFleet{replicas: m.replicas, seqs: map[string]int64{"a": 1}}
 		prompt := []uint32{9, 9, 9, 9, 8, 8, 8, 8}
@@ -195,9 +196,9 @@ func TestVariants_MoveAndPrefetchSendTheStoredTags(t *testing.T) {
 			t.Helper()
 			for range 8 {
 				time.Sleep(time.Second)
-				mustBe(t, r, "PUT", "/instances/b/heartbeat", "")
+				mustSend(t, r, "PUT", "/instances/b/heartbeat", "")
 			}
-			requests := m.m.take()
+			requests := m.mocks.takeRequests()
 			for _, q := range requests {
 				body, _ := json.Marshal(q.Body)
 				if q.Method == method && q.Node == node && strings.Contains(string(body), mapJSON(tags)) {
@@ -208,19 +209,19 @@ func TestVariants_MoveAndPrefetchSendTheStoredTags(t *testing.T) {
 		}
 		f.report("a", directory.Store, revisionA, prompt, 0)
 		f.report("full", directory.Store, revisionB, prompt[:4], 0)
-		mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, `,"prefetch_to":"b"`))
+		mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, `,"prefetch_to":"b"`))
 		wantRequest("the target has no chunks", "POST", "b", revisionA)
 		f.report("b", directory.Store, revisionB, sequence(4), 0)
-		mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, `,"prefetch_to":"b"`))
+		mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, `,"prefetch_to":"b"`))
 		wantRequest("the target runs revision b", "POST", "b", revisionB)
 
 		move := promptBody(prompt, `,"source_instance_id":"a","target_instance_id":"b","event_id":"move"`)
-		mustBe(t, r, "POST", "/cache/moves", move)
+		mustSend(t, r, "POST", "/cache/moves", move)
 		f.report("b", directory.Store, revisionA, prompt, 0)
 		wantRequest("the source holds revision a", "DELETE", "a", revisionA)
 		f.report("a", directory.Delete, revisionA, prompt, 0)
-		mustBe(t, r, "POST", "/cache/moves", move) // a retry is the same move, although the source is empty now
-		m.is("after a retry", "move", `"status":"completed"`)
+		mustSend(t, r, "POST", "/cache/moves", move) // a retry is the same move, although the source is empty now
+		m.wantMove("after a retry", "move", `"status":"completed"`)
 	})
 }
 
@@ -229,8 +230,8 @@ func TestEngines_MatchAndDiagnoseContinueTheGPUPrefix(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	gpus := engines{{Holder: routers.Holder{Pod: "e:1"}, GPU: 4, CPU: 4, Disk: 4}}
-	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+	gpus := fixedEngines{{Holder: routers.Holder{Pod: "e:1"}, GPU: 4, CPU: 4, Disk: 4}}
+	withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 		prompt := sequence(12)
 		check := func(when, model string, prompt []uint32, wantServed, wantUsable int, wantCodes ...string) {
 			t.Helper()
@@ -240,8 +241,8 @@ func TestEngines_MatchAndDiagnoseContinueTheGPUPrefix(t *testing.T) {
 				Engines   []EngineMatch
 			}
 			var diagnosis Diagnosis
-			mustRead(t, r, "/directory/match", body, &match)
-			mustRead(t, r, "/directory/diagnose", body, &diagnosis)
+			mustPostJSON(t, r, "/directory/match", body, &match)
+			mustPostJSON(t, r, "/directory/diagnose", body, &diagnosis)
 			want := []EngineMatch{{Address: "e:1", Instance: "a", Tokens: wantUsable, GPU: 4, CPU: wantUsable}}
 			if !slices.Equal(match.Engines, want) || !slices.Equal(diagnosis.Engines, want) {
 				t.Errorf("%s: got engines %+v from match and %+v from diagnose, want %+v",
@@ -287,15 +288,15 @@ func TestVariants_ForcedDeleteReleasesPinsThatProtectNoOtherVariant(t *testing.T
 		"revision that the pin ignores": {`,"pin_id":"p","tags":{"revision":"a"}`, revisionB, prompt, false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *standing) {
+			withVariantFleet(t, func(t *testing.T, f *variantFleet, r *testReplica) {
 				rules := []*mpRule{{"DELETE", regexp.MustCompile("^/cache/objects$"),
 					[]mpReply{{Status: 200, Text: `{"deleted":2,"skipped":0,"ok":true}`}}}}
 				defer startServers(t, f.net, map[string]mpNode{"mp": {Port: 8080, Rules: rules}}).close()
-				mustBe(t, r, "POST", "/instances", `{"instance_id":"mp","ip":"127.0.0.1","http_port":8080}`)
+				mustSend(t, r, "POST", "/instances", `{"instance_id":"mp","ip":"127.0.0.1","http_port":8080}`)
 				f.report("mp", directory.Store, revisionA, prompt, 0)
 				f.report("mp", directory.Store, test.otherTags, test.otherPrompt, 0)
-				mustBe(t, r, "POST", "/cache/pins", promptBody(prompt, test.pinFields))
-				mustBe(t, r, "POST", "/cache/delete", promptBody(prompt, forcedDelete))
+				mustSend(t, r, "POST", "/cache/pins", promptBody(prompt, test.pinFields))
+				mustSend(t, r, "POST", "/cache/delete", promptBody(prompt, forcedDelete))
 				key := chunks.Key{Hash: f.hashes(prompt), Model: "m", Tags: revisionA, Rank: chunks.KVRank(2, 1)}
 				if got := r.dir.Pinned(key) > 0; got != test.wantPinned {
 					t.Errorf("got pinned %t after the forced delete, want %t", got, test.wantPinned)

@@ -111,7 +111,7 @@ func TestWrite_SucceedsSequentiallyAndConcurrentlyAtAllReplicas(t *testing.T) {
 			})
 		}
 		writers.Wait()
-		leader, _ := c.places()
+		leader, _ := c.leaderAndFollowers()
 		if got := len(leader.dir.Quotas()); got != 60 {
 			t.Errorf("got %d quotas, want one for each of the 60 writers", got)
 		}

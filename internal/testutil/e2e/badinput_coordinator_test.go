@@ -67,7 +67,7 @@ func badForMP() (list []badRequest) {
 		return `{"batches":[{"instance_id":"bad","incarnation":1,"seq":1,"event_type":"store","tier":"l2",` +
 			`"backend":"fs","entries":[{"key":` + key + `,"size_bytes":1}]` + more + `}]}`
 	}
-	// What is beyond any edge. How each field is refused is tested by TestRecorded.
+	// Values beyond every limit. TestRecorded_ResponsesMatchLMCache checks how each field is rejected.
 	for _, q := range []struct{ method, path, body string }{
 		{"POST", "/instances", `{"ip":"127.0.0.1","http_port":9223372036854775808}`},
 		{"POST", "/instances", `{"ip":"127.0.0.1","http_port":-9223372036854775809}`},

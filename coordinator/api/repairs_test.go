@@ -13,19 +13,20 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// storing is the body of a batch that stores one chunk.
-func storing(incarnation, seq int, tier, backend string, dropped int) string {
+// tierStoreEvent returns a POST /events body in which mp-1 stores one chunk in the given tier and backend.
+func tierStoreEvent(incarnation, seq int, tier, backend string, dropped int) string {
 	return fmt.Sprintf(`{"batches":[{"instance_id":"mp-1","incarnation":%d,"seq":%d,"event_type":"store","tier":%q,
 		"backend":%q,"ts":%d,"dropped_events":%d,"entries":[
 		{"key":{"chunk_hash_hex":"%064x","model_name":"m","kv_rank":16777472},"size_bytes":1}]}]}`,
 		incarnation, seq, tier, backend, 1000+seq, dropped, incarnation*100+seq)
 }
 
-const applied = `{"applied":1,"duplicates":0,"stale":0}`
+// oneApplied is the response to a POST /events request whose only batch was applied.
+const oneApplied = `{"applied":1,"duplicates":0,"stale":0}`
 
-// TestHealing_ServersThatComeBack: who was cut off and expired keeps what it holds, and so does
-// one whose clock was set back, except for the memory of the process that ended.
-func TestHealing_ServersThatComeBack(t *testing.T) {
+// A server that expired during a partition gets its placements back. A server that restarts with an earlier clock loses
+// only the L1 placements of its previous process.
+func TestRepair_ReturningServerKeepsItsPlacements(t *testing.T) {
 	timing := liveness.Options{Timeout: 30 * time.Second, CheckInterval: 10 * time.Second}
 	withCluster(t, replicas{level: fsm.PlaneLevel, timing: timing}, 3, func(t *testing.T, c *replicas) {
 		total := func(when string, n int) {
@@ -34,47 +35,47 @@ func TestHealing_ServersThatComeBack(t *testing.T) {
 			for _, r := range c.all {
 				w := r.send(t, "GET", "/directory/keys", "")
 				if !strings.Contains(w.Body.String(), fmt.Sprintf(`"total":%d`, n)) {
-					t.Errorf("%s: %s lists %s, want %d", when, r.id, w.Body, n)
+					t.Errorf("%s: replica %s: got %s, want %d keys", when, r.id, w.Body, n)
 				}
 			}
 		}
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		want(t, r.send(t, "POST", "/events", storing(50, 1, "l1", "dram", 0)), 200, applied)
-		want(t, r.send(t, "POST", "/events", storing(50, 2, "l2", "fs", 0)), 200, applied)
+		want(t, r.send(t, "POST", "/events", tierStoreEvent(50, 1, "l1", "dram", 0)), 200, oneApplied)
+		want(t, r.send(t, "POST", "/events", tierStoreEvent(50, 2, "l2", "fs", 0)), 200, oneApplied)
 		total("at first", 2)
 		time.Sleep(time.Minute)
 		want(t, r.send(t, "GET", "/instances", ""), 200, `{"instances":[]}`)
-		total("once it has expired", 1)
-		want(t, c.all[1].send(t, "POST", "/events", storing(50, 3, "l1", "dram", 0)), 200, applied)
-		total("when it speaks again", 3)
+		total("after the server expired", 1)
+		want(t, c.all[1].send(t, "POST", "/events", tierStoreEvent(50, 3, "l1", "dram", 0)), 200, oneApplied)
+		total("after the server reports again", 3)
 
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
-		want(t, c.all[2].send(t, "POST", "/events", storing(40, 1, "l1", "dram", 0)), 200, applied)
+		want(t, c.all[2].send(t, "POST", "/events", tierStoreEvent(40, 1, "l1", "dram", 0)), 200, oneApplied)
 		total("a new process whose clock was set back", 2)
-		want(t, c.all[1].send(t, "POST", "/events", storing(50, 4, "l1", "dram", 0)), 200,
+		want(t, c.all[1].send(t, "POST", "/events", tierStoreEvent(50, 4, "l1", "dram", 0)), 200,
 			`{"applied":0,"duplicates":0,"stale":1}`)
 	})
 }
 
-// TestHealing_Shown: what is incomplete is in /status and in the metrics of every replica, with
-// what ends it.
-func TestHealing_Shown(t *testing.T) {
-	testHealingShown(t, registry.Level4, "turnover")
+// Both /status and /metrics name each incomplete holder and the way in which it will be repaired.
+func TestRepair_EveryReplicaReportsIncompleteHolders(t *testing.T) {
+	testIncompleteHoldersReported(t, registry.Level4, "turnover")
 }
 
-func TestHealing_L1NeedsARestartBelowLevel4(t *testing.T) {
-	testHealingShown(t, registry.Level3, "restart")
+func TestRepair_L1NeedsARestartBelowLevel4(t *testing.T) {
+	testIncompleteHoldersReported(t, registry.Level3, "restart")
 }
 
-func testHealingShown(t *testing.T, level int, l1Repair string) {
+func testIncompleteHoldersReported(t *testing.T, level int, l1Repair string) {
 	withReplicasAt(t, 3, level, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		want(t, r.send(t, "POST", "/instances", server1), 200, "")
 		for i, body := range []string{
-			storing(1, 1, "l2", "s3", 0), storing(1, 4, "l1", "dram", 0), storing(1, 5, "l1", "dram", 7),
+			tierStoreEvent(1, 1, "l2", "s3", 0), tierStoreEvent(1, 4, "l1", "dram", 0),
+			tierStoreEvent(1, 5, "l1", "dram", 7),
 		} {
-			want(t, c.all[i].send(t, "POST", "/events", body), 200, applied)
+			want(t, c.all[i].send(t, "POST", "/events", body), 200, oneApplied)
 		}
 		time.Sleep(time.Second)
 		for _, r := range c.all {
@@ -92,7 +93,7 @@ func testHealingShown(t *testing.T, level int, l1Repair string) {
 			}
 			want := []map[string]any{part("l1", nil, 1004, l1Repair), part("l2", "s3", 1001, "listing")}
 			if !reflect.DeepEqual(got.Healing.Incomplete, want) {
-				t.Errorf("%s: incomplete is %v, want %v", r.id, got.Healing.Incomplete, want)
+				t.Errorf("%s: got incomplete holders %v, want %v", r.id, got.Healing.Incomplete, want)
 			}
 			metrics := r.send(t, "GET", "/metrics", "").Body.String()
 			for _, line := range []string{
@@ -103,13 +104,13 @@ func testHealingShown(t *testing.T, level int, l1Repair string) {
 				`kvctrl_coordinator_repairs_total 0`,
 			} {
 				if !strings.Contains(metrics, line+"\n") {
-					t.Errorf("%s: no metric %s", r.id, line)
+					t.Errorf("%s: got metrics without the line %s, want it", r.id, line)
 				}
 			}
 		}
-		want(t, r.send(t, "POST", "/events", storing(2, 1, "l1", "dram", 0)), 200, applied)
+		want(t, r.send(t, "POST", "/events", tierStoreEvent(2, 1, "l1", "dram", 0)), 200, oneApplied)
 		if w := r.send(t, "GET", "/status", ""); strings.Contains(w.Body.String(), `"tier":"l1"`) {
-			t.Errorf("after a restart: %s", w.Body)
+			t.Errorf("after a restart: got status %s, want no incomplete L1", w.Body)
 		}
 	})
 }

@@ -10,9 +10,9 @@ import (
 	"github.com/kvctrl/kvctrl/httpapi/replica"
 )
 
-// TestProblems_OfManyServers: what is wrong with forty servers is one line with their number, and a tenant that stores
-// far more than it may is named with what saves the rest.
-func TestProblems_OfManyServers(t *testing.T) {
+// A problem that many servers share is reported once, with their count. A tenant far above its quota is reported with
+// the command that raises the quota.
+func TestProblems_GroupsServersAndReportsTenantOverQuota(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
 		for i := range 40 {
@@ -26,45 +26,44 @@ func TestProblems_OfManyServers(t *testing.T) {
 		if err := json.Unmarshal(r.send(t, "GET", "/admin/status", "").Body.Bytes(), &st); err != nil {
 			t.Fatal(err)
 		}
-		var said []string
+		var problems []string
 		for _, p := range st.Problems {
-			said = append(said, fmt.Sprintf("%v %s -> %s", p.Urgent, p.Detail, p.Advice))
+			problems = append(problems, fmt.Sprintf("%v %s -> %s", p.Urgent, p.Detail, p.Advice))
 		}
-		all := strings.Join(said, "\n")
+		all := strings.Join(problems, "\n")
 		for _, w := range []string{"true tenant ", "-> if the quota is too low, raise it now: kvctrld quota ",
 			"false 39 MP servers (mp-01, mp-02, mp-03 and 36 more): no cache events received yet"} {
 			if strings.Count(all, w) != 1 {
-				t.Errorf("%s\nwant %q once", all, w)
+				t.Errorf("got problems:\n%s\nwant %q exactly once", all, w)
 			}
 		}
 		if st.Servers != 40 || st.Plane != replica.Servers {
-			t.Errorf("%d servers, plane %q", st.Servers, st.Plane)
+			t.Errorf("got %d servers and plane %q, want 40 and %q", st.Servers, st.Plane, replica.Servers)
 		}
 	})
 }
 
-// TestProblems_DisksOfWhoHasLeft: nobody is told to wait for a comparison that no server can make, and what he is
-// told helps.
-func TestProblems_DisksOfWhoHasLeft(t *testing.T) {
+// No server can list the disk of a deregistered server, so the status must not advise waiting for a reconciliation.
+func TestProblems_AdvisesForgettingStorageOfDeregisteredServer(t *testing.T) {
 	withReplicas(t, 1, func(t *testing.T, c *replicas) {
 		r := c.all[0]
-		const waits, forget = "the next L2 reconciliation", "kvctrld forget mp-1 --storage"
-		says := func(about string) bool {
-			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), about)
+		const waitAdvice, forgetAdvice = "the next L2 reconciliation", "kvctrld forget mp-1 --storage"
+		statusContains := func(text string) bool {
+			return strings.Contains(r.send(t, "GET", "/admin/status", "").Body.String(), text)
 		}
 		want(t, r.send(t, "POST", "/instances", registration("mp-1", "10.0.1.1", 8080)), 200, "")
 		c.store(chunks.Holder{Instance: "mp-1", Incarnation: 1, Tier: chunks.L2, Backend: "fs"}, 1,
 			sequence(8), 4, 1, 1)
-		if !says(waits) || says(forget) {
-			t.Error("while it is there, its disk is not about to be compared")
+		if !statusContains(waitAdvice) || statusContains(forgetAdvice) {
+			t.Errorf("registered server: got the wrong advice, want %q and not %q", waitAdvice, forgetAdvice)
 		}
 		want(t, r.send(t, "DELETE", "/instances/mp-1", ""), 204, "")
-		if says(waits) || !says(forget) {
-			t.Error("after it has left, the advice is not to forget it")
+		if statusContains(waitAdvice) || !statusContains(forgetAdvice) {
+			t.Errorf("deregistered server: got the wrong advice, want %q and not %q", forgetAdvice, waitAdvice)
 		}
 		want(t, r.send(t, "POST", "/admin/forget", `{"instance_id":"mp-1","storage":true}`), 200, "")
-		if says("mp-1") {
-			t.Error("it is still named when it is forgotten")
+		if statusContains("mp-1") {
+			t.Error("got a status that names the forgotten server mp-1, want no mention of it")
 		}
 	})
 }

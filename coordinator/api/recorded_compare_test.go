@@ -11,36 +11,36 @@ import (
 	"testing"
 )
 
-// judgeNodes compares what MP servers were asked.
-func (r *row) judgeNodes(t *testing.T, asked []nodeRequest) {
+// checkNodeRequests compares the requests that the MP servers received with the recorded ones.
+func (r *row) checkNodeRequests(t *testing.T, requests []nodeRequest) {
 	t.Helper()
 	wanted := r.Nodes
-	if b, listed := better[r.Name]; listed && b.nodes != "" {
+	if b, listed := deviations[r.Name]; listed && b.nodes != "" {
 		if r.Verdict == "contract" {
-			t.Errorf("%s: better must not change what MP servers are asked", r.Name)
+			t.Errorf("%s: a deviation must not change the requests to MP servers of a contract row", r.Name)
 		}
 		wanted = nil
 		if err := json.Unmarshal([]byte(b.nodes), &wanted); err != nil {
 			t.Fatal(err)
 		}
 	} else if r.Verdict == "defect" && r.Request == nil {
-		t.Errorf("%s: a defect: say in better what MP servers should be asked", r.Name)
+		t.Errorf("%s: the row is a defect; add the expected requests to MP servers to deviations", r.Name)
 	}
-	if len(asked)+len(wanted) > 0 && !reflect.DeepEqual(asked, wanted) {
-		t.Errorf("%s: MP servers were asked\n%+v\nwant\n%+v", r.Name, asked, wanted)
+	if len(requests)+len(wanted) > 0 && !reflect.DeepEqual(requests, wanted) {
+		t.Errorf("%s: got requests to MP servers\n%+v\nwant\n%+v", r.Name, requests, wanted)
 	}
 }
 
-// judge compares an answer with the recorded one, as the row's verdict requires. alone: there
-// are no other replicas, which would have counted some of the requests.
-func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
+// checkResponse compares a response with the recorded one, as the row's verdict requires. Request counters are compared
+// only if singleReplica is true, because each replica counts its own requests.
+func (r *row) checkResponse(t *testing.T, w *httptest.ResponseRecorder, singleReplica bool) {
 	t.Helper()
 	fail := func(format string, args ...any) {
 		t.Helper()
-		t.Errorf("%s (%s): %s: %d %.1000s", r.Name, r.Verdict, fmt.Sprintf(format, args...), w.Code, w.Body)
+		t.Errorf("%s (%s): %s; got %d %.1000s", r.Name, r.Verdict, fmt.Sprintf(format, args...), w.Code, w.Body)
 	}
 	status, wanted := r.Response.Status, r.Response.Body
-	b, listed := better[r.Name]
+	b, listed := deviations[r.Name]
 	switch {
 	case listed:
 		status = b.status
@@ -49,7 +49,7 @@ func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
 			t.Fatal(err)
 		}
 	case r.Verdict == "defect":
-		fail("a defect: say in better what is wanted")
+		fail("the row is a defect; add the expected response to deviations")
 		return
 	}
 	if w.Code != status {
@@ -64,7 +64,7 @@ func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
 		listed && b.body == "null":
 		return
 	case strings.HasPrefix(r.Request.Path, "/metrics") && status == 200:
-		r.judgeMetrics(fail, w.Body.String(), alone)
+		r.checkMetrics(fail, w.Body.String(), singleReplica)
 		return
 	}
 	var got any
@@ -75,23 +75,23 @@ func (r *row) judge(t *testing.T, w *httptest.ResponseRecorder, alone bool) {
 	switch {
 	case listed || r.Verdict != "shape":
 	case status >= 400:
-		wanted = wordless(wanted)
+		wanted = withoutMessages(wanted)
 	case r.Request.Path == "/status":
-		// LMCache's first pass comes after an interval
+		// LMCache runs its first health check only after one interval, so the recording has no times.
 		health := wanted.(map[string]any)["background_loops"].(map[string]any)["health"].(map[string]any)
 		health["last_success_timestamp"], health["seconds_since_last_success"] = "<seconds>", "<seconds>"
 	}
-	if stats, ok := wanted.(map[string]any); ok && !alone {
-		delete(stats, "lookups") // each replica counts its own
+	if stats, ok := wanted.(map[string]any); ok && !singleReplica {
+		delete(stats, "lookups") // Each replica counts only its own lookups.
 	}
-	if where := missing(wanted, got); where != "" {
+	if where := firstDifference(wanted, got); where != "" {
 		text, _ := json.Marshal(wanted)
 		fail("differs at %s, want %s", where, text)
 	}
 }
 
-// wordless returns an error without its wording.
-func wordless(v any) any {
+// withoutMessages removes the human-readable messages from a decoded error response.
+func withoutMessages(v any) any {
 	switch v := v.(type) {
 	case map[string]any:
 		delete(v, "msg")
@@ -99,25 +99,25 @@ func wordless(v any) any {
 			delete(v, "detail")
 		}
 		for k := range v {
-			v[k] = wordless(v[k])
+			v[k] = withoutMessages(v[k])
 		}
 	case []any:
 		for i := range v {
-			v[i] = wordless(v[i])
+			v[i] = withoutMessages(v[i])
 		}
 	}
 	return v
 }
 
-// missing returns where an answer lacks what is recorded, or "". Further fields are allowed:
-// LMCache's clients pick fields by name.
-func missing(recorded, got any) string {
+// firstDifference returns the path of a recorded value that got lacks, or "" if there is none. Additional fields are
+// allowed, because LMCache's clients read fields by name.
+func firstDifference(recorded, got any) string {
 	switch want := recorded.(type) {
 	case map[string]any:
 		have, ok := got.(map[string]any)
 		for k, v := range want {
-			if !ok || missing(v, have[k]) != "" {
-				return "." + k + missing(v, have[k])
+			if !ok || firstDifference(v, have[k]) != "" {
+				return "." + k + firstDifference(v, have[k])
 			}
 		}
 		return ""
@@ -127,7 +127,7 @@ func missing(recorded, got any) string {
 			return fmt.Sprintf("[%d of %d]", len(have), len(want))
 		}
 		for i, v := range want {
-			if where := missing(v, have[i]); where != "" {
+			if where := firstDifference(v, have[i]); where != "" {
 				return fmt.Sprintf("[%d]%s", i, where)
 			}
 		}
@@ -142,7 +142,7 @@ func missing(recorded, got any) string {
 			numeric = numeric || got == nil // an age is null at a replica that does not know it
 		case "<count>", "<size>":
 		case "mp-<uuid>":
-			numeric = generated.MatchString(text)
+			numeric = generatedIDPattern.MatchString(text)
 		default:
 			numeric = text == want && got != nil
 		}
@@ -157,25 +157,26 @@ func missing(recorded, got any) string {
 	return ""
 }
 
-var generated = regexp.MustCompile(`^mp-[0-9a-f]{32}$`)
+var generatedIDPattern = regexp.MustCompile(`^mp-[0-9a-f]{32}$`)
 
-// judgeMetrics checks that LMCache's metrics are there, with their types, labels and values.
-func (r *row) judgeMetrics(fail func(string, ...any), got string, alone bool) {
+// checkMetrics checks that got has LMCache's metrics, with their types, labels and values.
+func (r *row) checkMetrics(fail func(string, ...any), got string, singleReplica bool) {
 	for _, line := range r.Response.Body.([]any) {
 		line := strings.TrimPrefix(line.(string), "# TYPE ")
-		if slices.ContainsFunc(unsaid, func(begin string) bool { return strings.HasPrefix(line, begin) }) {
+		if slices.ContainsFunc(ignoredMetricPrefixes,
+			func(begin string) bool { return strings.HasPrefix(line, begin) }) {
 			continue
 		}
 		end := "\n"
 		series, value, _ := strings.Cut(line, " ")
 		if strings.HasPrefix(value, "<") ||
-			!alone && (strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")) {
+			!singleReplica && (strings.Contains(series, "_lookup") || strings.Contains(series, "_prefetch_")) {
 			line, end = series, " "
 		} else {
 			line = strings.TrimSuffix(line, ".0")
 		}
 		if !strings.Contains(got, "\n"+line+end) && !strings.Contains(got, "\n# TYPE "+line+end) {
-			fail("no line %s", line)
+			fail("want the line %s", line)
 		}
 	}
 }

@@ -1,40 +1,41 @@
 package api
 
-// What differs from LMCache's coordinator (TestRecorded), and why.
+// This file lists the deliberate differences from LMCache's coordinator, for the replay in recorded_test.go.
 
-// better has what is wanted where LMCache's answer is a defect, or where ours differs on
-// purpose.
-var better = map[string]struct {
+// deviations maps the name of a recorded row to the expected result, where LMCache's response is a defect or kvctrl
+// differs on purpose.
+var deviations = map[string]struct {
 	status int
 	body   string
-	nodes  string // as node_requests
+	nodes  string // expected requests to MP servers, in the format of node_requests
 }{
-	"surface: HEAD":      {status: 200, body: `null`}, // for load balancers
-	"surface: docs page": {status: 404, body: `null`}, // it would load scripts from elsewhere; /openapi.json is there
-	// As FastAPI did until late 2026.
+	"surface: HEAD": {status: 200, body: `null`}, // for load balancers
+	// The docs page would load third-party scripts. /openapi.json is served.
+	"surface: docs page": {status: 404, body: `null`},
+	// A missing content type is accepted, as in FastAPI until late 2026.
 	"membership: body without a content type":   {status: 200, body: `{"instance_id":"i6","re_registered":false}`},
 	"membership: heartbeat, id percent-encoded": {status: 200, body: `{"instance_id":"a b/ü?#%"}`},
-	// i6 and the one with the slash are there, too
+	// The list also has i6 and the server whose ID contains a slash.
 	"membership: list: last to register comes last": {status: 200, body: `{}`},
 
-	// Names of containers and addresses in brackets lead to servers, too.
+	// Container names and bracketed addresses are valid hosts.
 	"hosts: refused: [::1]":     {status: 200, body: `{"instance_id":"i","re_registered":true}`},
 	"hosts: refused: mp_server": {status: 200, body: `{"instance_id":"i","re_registered":true}`},
 	"hosts: list":               {status: 200, body: `{"instances":[{"instance_id":"i","ip":"mp_server"}]}`},
 
-	// The chunk size has no least one unless that is given.
+	// The chunk size has no minimum unless one is configured.
 	"chunk_size_default: bind 128": {status: 200, body: `{"chunk_size":128}`},
-	// It changes as long as no server is registered.
+	// The chunk size can change while no server is registered.
 	"chunk_size_restart: bind 256": {status: 200, body: `{"chunk_size":256}`},
 	"chunk_size: another one":      {status: 200, body: `{"chunk_size":256}`},
 	"chunk_size: after: keys of 600 tokens": {status: 200, body: `{"results":[{"key":{"chunk_hash_hex":"084547b6c40ed` +
 		`5b05ba8cd0305db5bf74d5617673948d9ed193ab7d6cbc484d4"}},{}]}`},
 
-	// The answers about lost batches are the same, but the state knows which they are.
+	// The responses for lost batches equal LMCache's, but the state records which batches are missing.
 	"gate: the missing one arrives late":          {status: 200, body: `{"applied":0,"duplicates":1,"stale":0}`},
 	"gate: the clock stepped back over a restart": {status: 200, body: `{"applied":0,"duplicates":0,"stale":1}`},
 
-	// What cannot be a key is refused.
+	// Values that cannot be part of a key are rejected.
 	"events_refused: hash empty, hash of 8 bytes, hash of 100 bytes": {status: 422,
 		body: `{"detail":[{"type":"value_error","loc":["body","batches"]}]}`},
 	"events_refused: rank beyond 64 bits": {status: 422,
@@ -50,7 +51,7 @@ var better = map[string]struct {
 	"lookup: token of 33 bits": {status: 422,
 		body: `{"detail":[{"type":"less_than_equal","loc":["body","token_ids",0]}]}`},
 
-	// Who has deregistered leaves nothing in L1, and no capacity.
+	// A deregistered server keeps no L1 placements and no capacity.
 	"departure: status: its stream is tracked again": {status: 200, body: `{"ingest":{"batches_applied":4,` +
 		`"batches_stale":3,"streams":{"i1":{"incarnation":100,"last_seq":7,"gap_detected":false}}}}`},
 	"departure: late capacity, l2": {status: 200, body: `{"applied":0,"duplicates":0,"stale":1}`},
@@ -61,8 +62,7 @@ var better = map[string]struct {
 	"departure_first_flush: the ghost": {status: 200,
 		body: `{"chunks":1,"results":[{"placements":[]}]}`},
 
-	// Who was only silent is shown again with all that it holds. i2, which never registers, is
-	// silent until the end.
+	// An expired server gets all its placements back when it reports again. Server i2 never registers and stays silent.
 	"expiry: l1 of the expired is gone": {status: 200, body: `{"chunks":1,` +
 		`"results":[{"key":{"chunk_hash_hex":"0101010101010101010101010101010101010101010101010101010101010101"},` +
 		`"placements":[{"instance_id":"i1","incarnation":100,"tier":"l2","backend":"fs"}]}]}`},
@@ -82,7 +82,7 @@ var better = map[string]struct {
 		body: `{"ingest":{"batches_applied":6,"batches_stale":0,"streams":{"i1":{"last_seq":5,` +
 			`"gap_detected":false}}}}`},
 
-	// A restart forgets nothing.
+	// A restart loses no state.
 	"restart: membership is lost": {status: 200,
 		body: `{"instances":[{"instance_id":"i1"},{"instance_id":"i2"}]}`},
 	"restart: heartbeat after a restart": {status: 200, body: `{"instance_id":"i1"}`},
@@ -91,7 +91,7 @@ var better = map[string]struct {
 	"restart_cold: placements after it": {status: 200,
 		body: `{"chunks":1,"results":[{"placements":[{"instance_id":"i1","tier":"l1"}]}]}`},
 
-	// up to 8 KiB
+	// Tags may take up to 8 KiB.
 	"tags_refused: an empty value, names with odd characters, a long value": {status: 200, body: `{"applied":1}`},
 
 	// Quotas and commands.
@@ -107,7 +107,7 @@ var better = map[string]struct {
 	"prefetch: node's 202 is no JSON": {status: 502, body: `{}`},
 	"prefetch: poll: id with a question mark": {status: 200, body: `{}`,
 		nodes: `[{"node":"n1","method":"GET","path":"/cache/prefetches/job-1%3Fa=b","headers":{}}]`},
-	// LMCache 0.5.8 was not asked this. It writes tags in every key.
+	// This request was not recorded with LMCache 0.5.8, which writes tags in every key.
 	"delete: node says 400": {status: 502, body: `{}`, nodes: `[{"node":"n1","method":"DELETE","path":"/cache/objects",
 		"headers":{"content-type":"application/json"},"body":{"keys":[
 		{"chunk_hash_hex":"98efc76eafb06cfe774c31ff151f300b61a614c27982a211bb8cdbd83a8c0e19","model_name":"m",
@@ -117,29 +117,29 @@ var better = map[string]struct {
 	"delete: node failed with 200": {status: 502,
 		body: `{"detail":"delete to 'n1' failed: the server deleted 0 keys and then failed: adapter timed out"}`},
 	"delete: node's answer is no JSON":      {status: 502, body: `{}`},
-	"events_refused: GET is no method here": {status: 200, body: `{"events":[]}`}, // commands
+	"events_refused: GET is no method here": {status: 200, body: `{"events":[]}`}, // GET /events lists operations.
 	"restart_cold: quota after it": {status: 200,
 		body: `{"cache_salt":"t","quota_limit_gb":1.0,"quota_exists":true}`},
-	// What is under way is not sent again, and nobody is asked for what only another has.
+	// A delete that is in flight is not sent again, and no server is asked to delete another server's chunks.
 	"eviction: later sweeps send the same again":           {nodes: `[]`},
 	"eviction_aim: n1 is asked to delete what only n2 has": {nodes: `[]`},
 
-	// There is no file that could fail to be written.
+	// kvctrl has no metadata file, so writing one cannot fail.
 	"metadata_unwritable: quota not saved": {status: 200, body: `{"cache_salt":"t","limit_gb":2.0,"status":"ok"}`},
 	"metadata_unwritable: and undone": {status: 200,
 		body: `{"cache_salt":"t","quota_limit_gb":2.0,"quota_exists":true}`},
 	"metadata_unwritable: pin not saved":  {status: 200, body: `{"requested":1,"affected":1,"status":"pinned"}`},
 	"metadata_unwritable: and undone too": {status: 200, body: `{"total":1}`},
 
-	"no_metrics: metrics": {status: 200, body: `null`}, // they are always there
+	"no_metrics: metrics": {status: 200, body: `null`}, // Metrics are always enabled.
 }
 
-// unsaid are the beginnings of LMCache's metrics that are there only for batches that say when they
-// were sent, or whose labels are those of another machine.
-var unsaid = []string{
+// ignoredMetricPrefixes lists the recorded metrics that are not compared. They exist only for batches with a send time,
+// or have labels of the machine that made the recording.
+var ignoredMetricPrefixes = []string{
 	"lmcache_coordinator_ingest_server_event_delivery_delay_seconds",
 	"lmcache_coordinator_ingest_server_seconds_since_last_event{", "target_info{",
-	// No checkpoint is ever written.
+	// kvctrl never writes a checkpoint.
 	"lmcache_coordinator_checkpoint_file_last_write_timestamp_seconds",
 	"lmcache_coordinator_checkpoint_file_size_bytes", `lmcache_coordinator_checkpoint_file_writes_total{result="ok"}`,
 	`lmcache_coordinator_background_loop_interval_seconds{loop="checkpoint"}`,

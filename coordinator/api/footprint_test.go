@@ -17,17 +17,18 @@ import (
 	"github.com/kvctrl/kvctrl/registry"
 )
 
-// worthAnswer is what an MP server is worth: all that was used and what nobody else has, together, in L1 and in L2.
-func worthAnswer(id string, window int, n ...int) string {
+// footprintJSON returns the expected footprint response of a server. The values in n are three pairs of used and unique
+// bytes: in total, in L1 and in L2.
+func footprintJSON(id string, window int, n ...int) string {
 	return fmt.Sprintf(`{"instance_id":%q,"window_seconds":%d,"used_bytes":%d,"only_here_bytes":%d,"by_tier":{`+
 		`"l1":{"used_bytes":%d,"only_here_bytes":%d},"l2":{"used_bytes":%d,"only_here_bytes":%d}},`+
 		`"contents":"complete"}`, id, window, n[0], n[1], n[2], n[3], n[4], n[5])
 }
 
-func TestWorth(t *testing.T) {
+func TestFootprint_CountsUsedAndUniqueBytesPerTier(t *testing.T) {
 	withReplicasAt(t, 3, registry.NewestLevel, func(t *testing.T, c *replicas) {
 		seq := map[string]int{}
-		report := func(id, what, tier, backend, hashes string) {
+		report := func(id, kind, tier, backend, hashes string) {
 			t.Helper()
 			var entries []string
 			for _, hash := range strings.Fields(hashes) {
@@ -40,16 +41,16 @@ func TestWorth(t *testing.T) {
 			seq[id]++
 			want(t, c.all[seq[id]%3].send(t, "POST", "/events", fmt.Sprintf(`{"batches":[{"instance_id":%q,`+
 				`"incarnation":1,"seq":%d,"event_type":%q,"tier":%q,"backend":%q,"shared":%t,"entries":[%s]}]}`,
-				id, seq[id], what, tier, backend, backend == "s3", strings.Join(entries, ","))), 200, applied)
+				id, seq[id], kind, tier, backend, backend == "s3", strings.Join(entries, ","))), 200, oneApplied)
 		}
-		check := func(when, path, answer string) {
+		check := func(when, path, response string) {
 			t.Helper()
 			// A server that was silent stays suspect for two liveness reports, which are sent once a second: one
 			// takes its heartbeat to the leader, and the response to the next one informs the followers.
 			time.Sleep(3 * time.Second)
 			for _, r := range c.all {
-				if w := r.send(t, "GET", path, ""); w.Code != 200 || w.Body.String() != answer {
-					t.Errorf("%s, %s at %s: %d %s\nwant %s", when, path, r.id, w.Code, w.Body, answer)
+				if w := r.send(t, "GET", path, ""); w.Code != 200 || w.Body.String() != response {
+					t.Errorf("%s: GET %s at %s: got %d %s\nwant %s", when, path, r.id, w.Code, w.Body, response)
 				}
 			}
 		}
@@ -63,14 +64,15 @@ func TestWorth(t *testing.T) {
 		report("b", "store", "l2", "s3", "03")
 		report("gone", "store", "l2", "fs", "04")
 		report("stranger", "store", "l1", "dram", "07")
-		check("at first", "/instances/a/worth", worthAnswer("a", 3600, 500, 200, 400, 100, 200, 200))
+		check("at first", "/instances/a/worth", footprintJSON("a", 3600, 500, 200, 400, 100, 200, 200))
 
 		want(t, c.all[1].send(t, "DELETE", "/instances/gone", ""), 204, "")
-		report("gone", "store", "l2", "fs", "03") // it was still writing when it left
-		a, b := worthAnswer("a", 3600, 500, 300, 400, 200, 200, 200), worthAnswer("b", 3600, 200, 100, 200, 100, 0, 0)
-		check("when one has left", "/instances/a/worth", a)
-		check("the same", "/instances/worth",
-			`{"instances":[`+a+`,`+b+`,`+worthAnswer("stranger", 3600, 100, 100, 100, 100, 0, 0)+`]}`)
+		report("gone", "store", "l2", "fs", "03") // a write that was in flight during the deregistration
+		a, b := footprintJSON("a", 3600, 500, 300, 400, 200, 200, 200),
+			footprintJSON("b", 3600, 200, 100, 200, 100, 0, 0)
+		check("after one server deregistered", "/instances/a/worth", a)
+		check("in the fleet-wide list", "/instances/worth",
+			`{"instances":[`+a+`,`+b+`,`+footprintJSON("stranger", 3600, 100, 100, 100, 100, 0, 0)+`]}`)
 		for path, status := range map[string]int{
 			"gone/worth": 404, "nobody/worth": 404, "a%2Fb/worth": 404, "a/worth?window=0": 422,
 			"a/worth?window=604801": 422, "a/worth?window=1h": 422,
@@ -78,47 +80,46 @@ func TestWorth(t *testing.T) {
 		} {
 			w := c.all[2].send(t, "GET", "/instances/"+path, "")
 			if want(t, w, status, ""); status == 404 && !strings.Contains(w.Body.String(), `"code":"unknown_server"`) {
-				t.Errorf("%s: %s", path, w.Body)
+				t.Errorf("%s: got %s, want the code unknown_server", path, w.Body)
 			}
 		}
 		text := c.all[0].send(t, "GET", "/metrics", "").Body.String()
 		if !strings.Contains(text, "\nkvctrl_coordinator_only_here_bytes{instance=\"a\",tier=\"l2\"} 200\n") {
-			t.Error("not in the metrics")
+			t.Error("got metrics without 200 unique L2 bytes for server a, want that series")
 		}
 
 		time.Sleep(3 * time.Minute)
 		report("b", "access", "l1", "", "02 04")
-		check("three minutes later", "/instances/a/worth?window=60", worthAnswer("a", 60, 200, 100, 200, 100, 0, 0))
-		check("within an hour", "/instances/a/worth", worthAnswer("a", 3600, 500, 300, 400, 200, 200, 200))
+		check("three minutes later", "/instances/a/worth?window=60", footprintJSON("a", 60, 200, 100, 200, 100, 0, 0))
+		check("within an hour", "/instances/a/worth", footprintJSON("a", 3600, 500, 300, 400, 200, 200, 200))
 		c.restart()
 		check("after a restart of all replicas", "/instances/a/worth?window=60",
-			worthAnswer("a", 60, 200, 100, 200, 100, 0, 0))
+			footprintJSON("a", 60, 200, 100, 200, 100, 0, 0))
 		want(t, c.all[1].send(t, "DELETE", "/instances/b", ""), 204, "")
-		check("when the other one has left", "/instances/a/worth?window=60",
-			worthAnswer("a", 60, 200, 200, 200, 200, 0, 0))
+		check("after both other servers deregistered", "/instances/a/worth?window=60",
+			footprintJSON("a", 60, 200, 200, 200, 200, 0, 0))
 	})
 }
 
-func TestWorth_IsUnknownInsteadOfZero(t *testing.T) {
-	withMover(t, func(m *mover) {
-		m.says("without reports", "/instances/b/worth", `"used_bytes":null,"only_here_bytes":null`,
+func TestFootprint_IsUnknownInsteadOfZero(t *testing.T) {
+	withMoveFixture(t, func(m *moveFixture) {
+		m.wantBodyOnAll("without reports", "/instances/b/worth", `"used_bytes":null,"only_here_bytes":null`,
 			`"contents":"unknown"`)
-		m.says("without reports", "/metrics", `!only_here_bytes{instance="b"`, `only_here_bytes{instance="a"`)
-		m.stored("b", 1, 8)
-		m.says("with a copy", "/instances/a/worth", `"only_here_bytes":0`, `"contents":"complete"`)
-		m.stored("b", 3, 8)
-		m.says("after a gap", "/instances/b/worth", `"only_here_bytes":null`, `!"used_bytes":null`,
+		m.wantBodyOnAll("without reports", "/metrics", `!only_here_bytes{instance="b"`, `only_here_bytes{instance="a"`)
+		m.storePrefix("b", 1, 8)
+		m.wantBodyOnAll("with a copy", "/instances/a/worth", `"only_here_bytes":0`, `"contents":"complete"`)
+		m.storePrefix("b", 3, 8)
+		m.wantBodyOnAll("after a gap", "/instances/b/worth", `"only_here_bytes":null`, `!"used_bytes":null`,
 			`"contents":"incomplete"`)
-		m.says("beside a gap", "/instances/a/worth", `"only_here_bytes":40,`, `"contents":"complete"`)
+		m.wantBodyOnAll("beside a gap", "/instances/a/worth", `"only_here_bytes":40,`, `"contents":"complete"`)
 	})
 }
 
-// TestWorth_LargeFleet: whoever asks for each server of a large fleet does not have all chunks read each time, but sees
-// at once that a server has gone, and what he wants to see.
-func TestWorth_LargeFleet(t *testing.T) {
+// Requests for each server of a large fleet must not each scan all chunks. A request with min_index bypasses the cache.
+func TestFootprint_IsCachedUntilFleetChangesOrTTLExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := &directory.Directory{}
-		s, err := New(Options{Node: lone{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
+		s, err := New(Options{Node: standaloneNode{cluster.New()}, State: fsm.New(fsm.Options{}), Directory: dir,
 			Outbox: outbox.New(outbox.Options{}), Addr: "127.0.0.1:0"})
 		if err != nil {
 			t.Fatal(err)
@@ -138,22 +139,22 @@ func TestWorth_LargeFleet(t *testing.T) {
 				Seq: seq[id], Type: directory.Store,
 				Families: families, Runs: []chunks.Run{{Ranks: 1, Size: 1, Hashes: hashes}}})
 		}
-		check := func(what, path string, want int) {
+		check := func(kind, path string, want int) {
 			t.Helper()
 			w := httptest.NewRecorder()
 			s.Handler().ServeHTTP(w, httptest.NewRequest("GET", "/instances/mp-0/worth"+path, nil))
 			if !strings.Contains(w.Body.String(), fmt.Sprintf(`"only_here_bytes":%d,"by_tier"`, want)) {
-				t.Errorf("%s: %d %s, want %d bytes", what, w.Code, w.Body, want)
+				t.Errorf("%s: got %d %s, want %d unique bytes", kind, w.Code, w.Body, want)
 			}
 		}
 		store("mp-0", hashes)
 		check("at first", "", len(hashes)/8)
 		store("mp-1", hashes[:80])
 		check("a moment later", "", len(hashes)/8)
-		check("for one who waits for it", "?min_index=0", len(hashes)/8-10)
+		check("with min_index", "?min_index=0", len(hashes)/8-10)
 		store("mp-1", hashes[:160])
 		dir.Deregister("mp-1", 0, 0)
-		check("when a server has gone", "", len(hashes)/8)
+		check("after a deregistration", "", len(hashes)/8)
 		store("mp-0", []byte("one more"))
 		time.Sleep(2 * time.Second)
 		check("some seconds later", "", len(hashes)/8+1)
