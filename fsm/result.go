@@ -56,7 +56,10 @@ type RemoteError struct {
 	refused error
 }
 
+// Error returns the message of the original error.
 func (e *RemoteError) Error() string { return e.Words }
+
+// Unwrap returns the RefusedError that the original error on the other replica wrapped, or nil if it wrapped none.
 func (e *RemoteError) Unwrap() error { return e.refused }
 
 // AppendResult appends a BatchResult, a PlaneResult or an error, in the form that

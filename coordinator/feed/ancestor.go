@@ -32,6 +32,8 @@ func (f *Feed) Ancestor(id routers.ChunkID, servers []string) (routers.Ancestor,
 
 // isInSharedPool reports whether a shared L2 pool that all of the given servers mount holds all ranks of at least one
 // object group of a chunk. space and hash identify the chunk, and servers holds server IDs.
+//
+// An object group is the KV data of one kind of model layer, and a rank is one GPU worker's shard of that data.
 func (f *Feed) isInSharedPool(space chunks.Space, hash []byte, servers []string) bool {
 	mounts, table := f.directory.Members().Mounts, f.directory.Chunks()
 	if len(mounts) == 0 {

@@ -52,12 +52,13 @@ func (b *copyBuilder) setMembers(members *directory.Members) {
 	*b = copyBuilder{members: members, seed: b.seed}
 }
 
-// add adds a server or shared pool that holds the current chunk, and determines its tiers. allGroups is the bit mask of
-// the model's object groups, and usableGroups is the mask of those in which the holder's copy is usable (see
-// hybridIndex).
+// add records a server or shared pool that holds the current chunk, with its storage tiers, for the next call of build.
+// allGroups is the bit mask of the model's object groups (one per kind of model layer). usableGroups is the mask of the
+// groups in which the holder's copy helps an engine to resume a prompt.
 //
 // A holder that has all groups counts in the tiers that have all groups. Any other holder counts in the tiers that have
-// one of its usable groups. A chunk that is complete only in L1 and L2 combined counts as Disk.
+// one of its usable groups. L1 counts as CPU and L2 as Disk. A shared pool always counts as Disk, and so does a chunk
+// that is complete only in L1 and L2 combined.
 func (b *copyBuilder) add(h *chunks.CompleteGroups, allGroups, usableGroups uint32) {
 	isIn := func(tier chunks.Tier) bool {
 		if h.Groups[anyTier] == allGroups {
@@ -75,8 +76,9 @@ func (b *copyBuilder) add(h *chunks.CompleteGroups, allGroups, usableGroups uint
 	b.holders = append(b.holders, holder{name: h.Name, shared: h.Shared, tiers: tiers})
 }
 
-// build returns the copies of the holders that were added since the previous build, sorted by server, and clears those
-// holders. The caller must not modify the slice. The checksum is 0 if and only if there are no copies.
+// build returns one routers.Copy, sorted by server ID, for each server that can serve the current chunk according to
+// the holders (servers and shared pools) that were added since the previous build. It then clears those holders. The
+// caller must not modify the slice. The checksum is a hash of the copies, and is 0 if and only if there are none.
 func (b *copyBuilder) build() (copies []routers.Copy, checksum uint64) {
 	if !slices.Equal(b.holders, b.lastHolders) {
 		b.lastCopies = b.routableCopies(b.holders)
@@ -87,9 +89,9 @@ func (b *copyBuilder) build() (copies []routers.Copy, checksum uint64) {
 	return b.lastCopies, b.lastChecksum
 }
 
-// routableCopies returns one copy for each routable server (see isRoutable) that is among the holders or mounts a
-// shared pool among them, sorted by server ID. The tiers of a server's holders are merged. A shared pool is ignored if
-// every server with an L2 mounts it.
+// routableCopies returns one routers.Copy, sorted by server ID, for each server that is among a chunk's holders or
+// mounts a shared pool among them. It omits servers that are unregistered, drained, or unverified after a restore from
+// a backup. The tiers of a server's holders are merged. A shared pool is ignored if every server with an L2 mounts it.
 func (b *copyBuilder) routableCopies(holders []holder) []routers.Copy {
 	var copies []routers.Copy
 	add := func(server string, tiers routers.Tiers) {

@@ -18,7 +18,7 @@ type Options struct {
 	HashAlgorithm string
 	// ChunkSize is used for lookups until the fleet's chunk size is known. Default: 256.
 	ChunkSize int
-	// TextMemory enables Learn if it is positive. The prefix store's limits bound what Learn keeps.
+	// TextMemory makes Learn store token IDs if it is positive. The prefix store's limits bound what Learn keeps.
 	TextMemory int64
 }
 
@@ -69,9 +69,12 @@ func New(o Options) (*Feed, error) {
 // ChunkSize returns the number of tokens in a chunk, or 0 until the fleet's chunk size is known.
 func (f *Feed) ChunkSize() int { return int(f.directory.ChunkSize()) }
 
-// Learn adds token IDs from an engine's KV event to this replica's prefix store, for MP servers that report
-// chunks without token IDs. parent is the hash of the preceding chunk, or "" for the first chunk of a prompt.
-// Learn returns the chunk's hash, or "" if the number of tokens is not the fleet's chunk size.
+// Learn returns the hash of the chunk with the given token IDs, which come from an engine's KV event. parent is the
+// hash of the preceding chunk, or "" for the first chunk of a prompt. Only if Options.TextMemory is positive, Learn
+// also stores the token IDs in this replica's prefix store, for MP servers that report chunks without token IDs.
+//
+// Learn stores nothing and returns "" if the fleet's chunk size is unknown or differs from len(tokens), or if no hasher
+// can be created for that size.
 func (f *Feed) Learn(parent string, tokens []uint32) (hash string) {
 	size := f.ChunkSize()
 	if size == 0 || size != len(tokens) {

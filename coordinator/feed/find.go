@@ -16,10 +16,11 @@ var searchPool = sync.Pool{New: func() any { return new(prompts.Search) }}
 func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(model) }
 
 // Find implements routers.Finder. For each registered MP server that holds a prefix of q's prompt, it appends the
-// length of that prefix in tokens per tier to into, and returns the extended slice.
+// length of that prefix in tokens per tier to into, and returns the extended slice. It appends nothing if the model is
+// unknown, or if q names a LoRA adapter without a LoRA tag although the model has chunks with such a tag.
 //
-// The query does not identify an engine, so a prefix of any world size and any variant matches. A LoRA adapter's chunks
-// are selected by q.Tags, not by q.LoRA.
+// The query does not identify an engine, so chunks of any world size and with any deployment tags (tags that an engine
+// derives from its own settings) match. A LoRA adapter's chunks are selected by q.Tags, not by q.LoRA.
 func (f *Feed) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return f.FindAndExtend(q, nil, into)
 }

@@ -154,9 +154,10 @@ type subscription struct {
 	copies *copyBuilder
 }
 
-// processChanges reconciles the chunks that were stored, deleted or resolved by the prefix store since the last call,
-// and delivers the updates. It sets needsRescan if a watch has overflowed, if the token IDs of a published chunk are
-// missing, or if requestRescanIfStale finds a change.
+// processChanges sends the subscriber the current state of the chunks that were stored or deleted since the last call,
+// or whose token IDs or parent have become known. It sets needsRescan, which requests a comparison of all chunks, if
+// too many changes were queued, if the token IDs of a published chunk are missing, or if the chunk table, its
+// visibility version or the set of servers has changed.
 func (s *subscription) processChanges() {
 	s.requestRescanIfStale()
 	s.placementWatch.Take(&s.touched)
@@ -177,9 +178,10 @@ func (s *subscription) processChanges() {
 	s.flush()
 }
 
-// requestRescanIfStale checks whether the directory's chunk table, the table's visibility version or the summary of the
-// registered servers has changed. Each of these can affect any number of chunks. After a change, it stores the current
-// values, invalidates the cached layouts and copies, and sets needsRescan.
+// requestRescanIfStale sets needsRescan, which requests a comparison of all chunks with their published state, after a
+// change that can affect any number of chunks: the directory's chunk table was replaced, or the table's
+// VisibilityVersion or the summary of the registered servers has changed. It then also stores the current values, and
+// invalidates the cached engine layouts and the cached result of the copyBuilder.
 func (s *subscription) requestRescanIfStale() {
 	table, members := s.feed.directory.Chunks(), s.feed.directory.Members()
 	version := table.VisibilityVersion()
@@ -193,9 +195,10 @@ func (s *subscription) requestRescanIfStale() {
 	}
 }
 
-// reconcileResolved reconciles the chunks with the given hashes, whose token IDs or parent have become known, in each
-// namespace that has them cached but not yet published. If the table cannot enumerate those namespaces, it sets
-// needsRescan instead.
+// reconcileResolved queues updates for the subscriber for chunks whose token IDs or parent have just become known. It
+// handles each hash in every namespace (combination of model, cache salt and tags) in which the chunk is cached but not
+// yet published. If the table cannot enumerate those namespaces, it stops and sets needsRescan, which requests a
+// comparison of all chunks.
 func (s *subscription) reconcileResolved(hashes []string) {
 	var families []chunks.Family
 	for _, hash := range hashes {
@@ -212,9 +215,10 @@ func (s *subscription) reconcileResolved(hashes []string) {
 	}
 }
 
-// rescan clears needsRescan, reconciles every chunk that is published or cached, and sets nextRescan so that rescans
-// use at most a fifth of one core. It streams its results and processes new changes as it goes, so neither its memory
-// nor the delay of changes grows with the directory.
+// rescan compares every published or cached chunk with the directory, and sends the differences to the subscriber. It
+// first clears needsRescan and hasUnresolved, and finally sets nextRescan so that rescans use at most a fifth of one
+// core. It streams its results and processes new changes as it goes, so neither its memory nor the delay of changes
+// grows with the directory. It stops early if ctx ends or the chunk table is replaced.
 func (s *subscription) rescan(ctx context.Context) {
 	start, deliverTimeAtStart := time.Now(), s.deliverTime
 	s.needsRescan, s.hasUnresolved = false, false
@@ -224,9 +228,10 @@ func (s *subscription) rescan(ctx context.Context) {
 	s.nextRescan = time.Now().Add(rescanBackoffFactor * busy)
 }
 
-// reconcileAll reconciles the chunks for which the namespaces hold state, and then the unpublished chunks in the table.
-// After every rescanChangeCheckInterval chunks it processes new changes, and stops early if ctx has ended or the table
-// was replaced.
+// reconcileAll queues an update for the subscriber for every chunk whose current state differs from its published
+// state. It first visits the chunks for which the subscription holds state, and then the unpublished chunks in the
+// directory's table. After every rescanChangeCheckInterval chunks it processes new changes, and stops early if ctx has
+// ended or the table was replaced.
 func (s *subscription) reconcileAll(ctx context.Context) {
 	table, visited := s.table, 0
 	// proceed returns false if the rescan must stop. A replaced table has already scheduled another rescan.
@@ -258,6 +263,8 @@ func (s *subscription) reconcileAll(ctx context.Context) {
 
 // getOrCreateNamespace returns the namespace for a family's model, cache salt and tags, and creates it if necessary. It
 // returns nil if the family has a client-defined tag, because such chunks are never published.
+//
+// A namespace holds what was published to routers for one combination of model, cache salt and tags.
 func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 	space := family.Space()
 	ns := s.namespaces[space]
@@ -270,6 +277,8 @@ func (s *subscription) getOrCreateNamespace(family *chunks.Family) *namespace {
 
 // pruneNamespaces deletes the empty namespaces if the number of namespaces exceeds minNamespacesToPrune and has more
 // than doubled since the last pruning. It must not be called during a rescan.
+//
+// A namespace holds what was published to routers for one combination of model, cache salt and tags.
 func (s *subscription) pruneNamespaces() {
 	if len(s.namespaces) <= max(s.pruneThreshold, minNamespacesToPrune) {
 		return

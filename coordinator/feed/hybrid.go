@@ -32,6 +32,9 @@ type resumePath struct {
 
 // hybridNode is the entry of one chunk in a hybridIndex. It exists while the chunk or one of its children lies on a
 // resumePath.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type hybridNode struct {
 	// parent is the hash of the preceding chunk, or "" for the first chunk of a prompt. Only setResumePaths for this
 	// chunk sets it.
@@ -67,6 +70,9 @@ func (x hybridIndex) usableGroups(hash string, layout int, holder *chunks.Comple
 
 // appendResumePaths appends to paths one resumePath of the given holder and layout for each object group in the bit
 // mask groups, and returns the extended slice.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func appendResumePaths(paths []resumePath, layout int, holder *chunks.CompleteGroups, groups uint32) []resumePath {
 	for ; groups != 0; groups &= groups - 1 {
 		paths = append(paths,
@@ -78,6 +84,9 @@ func appendResumePaths(paths []resumePath, layout int, holder *chunks.CompleteGr
 // setResumePaths replaces the resume paths that the chunk with the given hash lies on, and reports whether they
 // changed. It updates the childPaths of the chunk's parent ("" if there is none), and deletes the nodes that become
 // unused. The index keeps the paths slice.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (changed bool) {
 	var previous []resumePath
 	if n := x[hash]; n != nil {
@@ -104,6 +113,9 @@ func (x hybridIndex) setResumePaths(hash, parent string, paths []resumePath) (ch
 
 // clearResumePaths removes a chunk from all resume paths. It returns the chunk's recorded parent and whether anything
 // changed, in which case the parent's paths must be computed again. It may be called on a nil index.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) clearResumePaths(hash string) (parent string, changed bool) {
 	n := x[hash]
 	if n == nil {
@@ -124,6 +136,9 @@ func (x hybridIndex) getOrCreate(hash string) *hybridNode {
 
 // deleteIfUnused deletes the node of a chunk if neither the chunk nor any of its children lies on a resume path. The
 // node must exist.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (x hybridIndex) deleteIfUnused(hash string) {
 	if n := x[hash]; len(n.paths) == 0 && len(n.childPaths) == 0 {
 		delete(x, hash)
@@ -132,9 +147,15 @@ func (x hybridIndex) deleteIfUnused(hash string) {
 
 // resumePathCounts is a multiset of resume paths. It is a sorted slice because most chunks lie on only one or two
 // paths.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type resumePathCounts []resumePathCount
 
 // resumePathCount is one element of a resumePathCounts: a resume path and its multiplicity.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 type resumePathCount struct {
 	// resumePath is the path that is counted.
 	resumePath
@@ -142,8 +163,11 @@ type resumePathCount struct {
 	count int32
 }
 
-// search returns the index of path r, or the index at which r would be inserted, and whether r is present. The order is
-// servers before shared pools, and then by holder, layout and group.
+// search does a binary search for r in the sorted slice c. It returns the index of r and true, or the index at which r
+// would be inserted and false. The order is servers before shared pools, and then by holder name, layout and group.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (c resumePathCounts) search(r resumePath) (index int, found bool) {
 	return slices.BinarySearchFunc(c, r, func(a resumePathCount, b resumePath) int {
 		if a.shared != b.shared {
@@ -158,6 +182,9 @@ func (c resumePathCounts) search(r resumePath) (index int, found bool) {
 
 // add adds delta, which may be negative, to the count of path r. It inserts r if r is absent, and removes r if the
 // count becomes 0.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (c *resumePathCounts) add(r resumePath, delta int32) {
 	i, found := c.search(r)
 	if !found {

@@ -28,6 +28,8 @@ type namespace struct {
 }
 
 // newNamespace returns a namespace for the given model, cache salt and tags in which nothing is published.
+//
+// A namespace holds what was published to routers for one combination of model, cache salt and tags.
 func newNamespace(space chunks.Space) *namespace {
 	return &namespace{
 		space: space, model: routers.JoinLoRATag(space.Model, space.Tags.Map()[routers.TagLoRA]),
@@ -50,6 +52,9 @@ func hasPublishableTags(tags chunks.Tags) bool {
 // refreshLayouts reads the namespace's engine layouts from the table, unless they were already read at the given
 // subscription.generation. It creates the hybrid index if any layout has several object groups, and drops the index
 // otherwise.
+//
+// A layout lists the ranks and object groups that make up a complete chunk for one kind of engine. The hybrid index
+// records which chunks are usable for a model that stores several objects per chunk.
 func (ns *namespace) refreshLayouts(table *chunks.Table, generation int) {
 	if ns.generation == generation {
 		return
@@ -79,10 +84,14 @@ func (ns *namespace) isPublished(hash string) bool { return ns.published[ns.chun
 
 // isEmpty reports whether the namespace has no published chunks and no nodes in its hybrid index, so that it can be
 // deleted.
+//
+// The hybrid index records which chunks are usable for a model that stores several objects per chunk.
 func (ns *namespace) isEmpty() bool { return len(ns.published) == 0 && len(ns.hybrid) == 0 }
 
-// trackedHashes yields the hashes, without tags, of the chunks that are published or have a node in the hybrid index.
-// The caller may reconcile chunks during the iteration.
+// trackedHashes yields the hashes, without tags, of the chunks that are published to the subscriber or have a node in
+// the hybrid index. The caller may publish or retract chunks during the iteration.
+//
+// The hybrid index records which chunks are usable for a model that stores several objects per chunk.
 func (ns *namespace) trackedHashes() iter.Seq[string] {
 	return func(yield func(string) bool) {
 		for hash := range ns.hybrid {

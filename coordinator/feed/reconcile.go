@@ -26,6 +26,9 @@ type chunkState struct {
 // model's resume paths affects the parent. The updates of ancestors are queued first.
 //
 // Each step up the prefix either changes state or ends the walk, so the total cost is linear in the changes.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (s *subscription) reconcile(ns *namespace, hash string) {
 	ns.refreshLayouts(s.table, s.generation)
 	chain := s.chain[:0]
@@ -48,6 +51,9 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 // to publish. The state has no copies if the chunk is partial, or if its token IDs or parent are unknown, which also
 // sets hasUnresolved. For a hybrid model, it updates the chunk's resume paths. affectsParent is true if they changed,
 // so that the parent's state must be computed again.
+//
+// A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
+// of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.
 func (s *subscription) computeChunkState(ns *namespace, hash string) (state chunkState, affectsParent bool) {
 	rawHash := []byte(hash)
 	state.hash = hash
@@ -87,6 +93,9 @@ func (s *subscription) computeChunkState(ns *namespace, hash string) (state chun
 // findHolders returns the servers and shared pools that have all ranks of at least one object group of a chunk, and the
 // bit mask of all groups of the layout. parts is an element of namespace.layouts. The returned slice is valid until the
 // next call.
+//
+// An object group is the KV data of one kind of model layer, and a rank is one GPU worker's shard of that data. A
+// layout lists the ranks and groups that make up a complete chunk for one kind of engine.
 func (s *subscription) findHolders(parts []chunks.RankSet,
 	hash []byte) (holders []chunks.CompleteGroups, allGroups uint32) {
 	s.holders[0] = s.holders[0][:0]

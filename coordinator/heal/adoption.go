@@ -62,6 +62,9 @@ type streamClaim struct {
 // hasSendRateMismatch reports whether the claim's batches were sent over less than half, or more than twice, the time
 // over which they arrived. Such batches are probably old ones that a relay is delivering late. It returns false if a
 // send time is unknown. Each duration is measured on one machine, so clock offsets do not matter.
+//
+// A claim is the record of one MP server process's reports, kept as evidence that the process is running and should own
+// the server's event stream.
 func (c *streamClaim) hasSendRateMismatch() bool {
 	if c.firstSent == 0 || c.adoption.Sent == 0 {
 		return false
@@ -89,7 +92,8 @@ type adopter struct {
 	claims map[processID]*streamClaim
 }
 
-// newAdopter returns an adopter without claims. It commits nothing until run is called.
+// newAdopter returns an adopter, which assigns each MP server's event stream to the process that is really running. The
+// adopter has observed no process yet, and commits nothing until run is called.
 func newAdopter(h *Healer) *adopter {
 	return &adopter{Healer: h, streams: h.opts.Directory, claims: map[processID]*streamClaim{}}
 }
@@ -99,6 +103,9 @@ func newAdopter(h *Healer) *adopter {
 // because another process owns the stream, and an applied one whose process is not yet known to have reported since the
 // server registered. A claim restarts if the stream has changed, for example because another process that owns it has
 // reported.
+//
+// A claim is the record of one MP server process's reports, kept as evidence that the process is running and should own
+// the server's event stream. No claim is created while maxClaims exist, and a repeated batch does not advance a claim.
 func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 	rejected := verdict == directory.Stale && b.Incarnation != stream.Incarnation
 	unconfirmed := verdict == directory.Applied && stream.AwaitsReport
@@ -131,8 +138,10 @@ func (a *adopter) observe(b *directory.Batch, verdict directory.Verdict, stream 
 	}
 }
 
-// run commits an adoption for each proven claim, every adoptionCheckInterval until ctx ends. It drops a proven claim if
-// the cluster's format level is below 4, or if the newest batch of the process is too old.
+// run checks every adoptionCheckInterval, until ctx ends, for MP server processes that have reported for long enough to
+// count as running. For each, it commits an adoption: a log entry that makes the process the owner of the server's
+// event stream. It instead discards the process's record if the cluster's format level is below 4, or if the newest
+// batch of the process is too old.
 func (a *adopter) run(ctx context.Context) {
 	for backoff.Sleep(ctx, adoptionCheckInterval) {
 		for _, adoption := range a.takeProvenAdoptions() {
@@ -163,6 +172,9 @@ func (a *adopter) isNewestBatchTooOld(ctx context.Context, adoption directory.Ad
 // takeProvenAdoptions removes each claim that has at least minProgressReports reports over at least minProgressTime,
 // and returns the adoptions of those whose batches arrived at about the rate at which they were sent. It also removes
 // the other claims if they have had no report for claimTTL.
+//
+// A claim is the record of one MP server process's reports, kept as evidence that the process is running and should own
+// the server's event stream. An adoption is the log entry that makes the process the owner.
 func (a *adopter) takeProvenAdoptions() (proven []directory.Adoption) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -178,8 +190,9 @@ func (a *adopter) takeProvenAdoptions() (proven []directory.Adoption) {
 	return proven
 }
 
-// adopt commits an entry that assigns a server's event stream to the process in adoption, and logs a warning if the
-// owner changed. It does not retry: after a failure, the next batches of the process start a new claim.
+// adopt commits an entry that assigns a server's event stream to the process in adoption, so that only that process's
+// cache events are applied. It logs a warning if the owner changed. It does not retry: after a failure, the process
+// must prove again with further batches that it is running.
 func (a *adopter) adopt(ctx context.Context, adoption directory.Adoption) {
 	result, err := a.commit(ctx, coordinator.EncodeAdoption(adoption))
 	changed := false

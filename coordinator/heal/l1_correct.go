@@ -24,6 +24,9 @@ const maxCorrectionConflicts = 8
 // Before each entry, it applies the queued batches and repeats the inference. It stops if nothing is left to correct,
 // if the inference no longer allows corrections, or after maxCorrectionConflicts rejected entries. It returns the
 // latest inference, and whether the gap was closed.
+//
+// c is the inference, from cache events and key counts, about which keys the L1 holds. An entry is rejected if another
+// batch of the server was applied after the entry was computed.
 func (r *l1Repair) correctIndex(ctx context.Context,
 	c residencyInference) (_ residencyInference, closed bool, err error) {
 	stale, err := r.findStaleKeys(ctx, c)
@@ -58,6 +61,8 @@ func (r *l1Repair) correctIndex(ctx context.Context,
 
 // findStaleKeys returns up to maxKeysPerScan keys that the index lists in the server's L1, but that cannot be resident
 // according to c. It skips the scan of the index if the index's key count shows that there are no such keys.
+//
+// c is the repair's inference, from cache events and key counts, about which keys the server's L1 holds.
 func (r *l1Repair) findStaleKeys(ctx context.Context, c residencyInference) ([]indexedKey, error) {
 	indexed, _ := r.partitionSurvivorsByIndexed(c)
 	if r.directory.Chunks().L1Keys(r.id) == int64(len(r.tracker.keys.stored)+len(indexed)) {
@@ -88,6 +93,8 @@ func (r *l1Repair) partitionSurvivorsByIndexed(c residencyInference) (indexed, m
 // Otherwise, if c gives the resident keys exactly, the entry adds resident keys that the index lacks, or closes the
 // event gap if there are none. In all other cases the entry is empty, because an access alone does not prove that a key
 // is resident.
+//
+// An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) nextCorrection(c residencyInference, stale []indexedKey) (entry directory.L1Repair, removed int) {
 	entry = directory.L1Repair{Stream: r.stream.StreamRef, Backend: r.tracker.backend}
 	var keys keyBatch
@@ -121,6 +128,8 @@ func (r *l1Repair) nextCorrection(c residencyInference, stale []indexedKey) (ent
 
 // commitCorrection commits one L1 repair entry, and returns whether the state machine applied it and closed the event
 // gap.
+//
+// An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repair) (directory.L1Repaired, error) {
 	result, err := r.commit(ctx, coordinator.EncodeL1Repair(entry))
 	if err != nil {
@@ -129,12 +138,13 @@ func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repai
 	return coordinator.DecodeL1Repaired(result)
 }
 
-// reopenIfReportsWereDelayed verifies an event gap that was closed on the assumption that an idle server had reported
-// all of its events. idle is the status sample on which that assumption rested. The method blocks until the server's
-// next batch arrives. If that batch was sent before idle was taken, it commits an entry that marks the index as
-// incomplete again, and retries until that succeeds or ctx ends.
+// reopenIfReportsWereDelayed verifies an L1 repair that was completed on the assumption that an idle server had
+// reported all of its cache events. idle is the GET /status response on which that assumption rested. The method blocks
+// until the server's next batch of events arrives or ctx ends. If that batch was sent before idle was taken, it commits
+// an entry that marks the index as incomplete again, and retries until that succeeds or ctx ends.
 //
-// It returns without a change if idle is nil, if a server timestamp is unknown, or if the feed is interrupted.
+// It returns without a change if idle is nil, if a server timestamp is unknown, or if events were lost or the server
+// re-registered since idle was requested.
 func (r *l1Repair) reopenIfReportsWereDelayed(ctx context.Context, idle *statusSample) {
 	if idle == nil || idle.ServerTime.IsZero() {
 		return

@@ -76,8 +76,9 @@ func (f *l1Feed) push(b *directory.Batch, stream directory.StreamState) {
 	}
 }
 
-// refresh reads the current state of the event stream of server id, and interrupts the feed if that state does not
-// continue the queued batches. This detects changes that come without a batch, such as a new registration.
+// refresh reads the current state of the event stream of server id. If that state does not continue the queued batches,
+// refresh stores it, discards the queue and marks the feed as interrupted, which makes the L1 repair start over. This
+// detects changes that come without a batch, such as a new registration.
 func (f *l1Feed) refresh(d l1Directory, id string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -89,13 +90,16 @@ func (f *l1Feed) refresh(d l1Directory, id string) {
 
 // take returns the queued batches and whether the feed was interrupted since the previous take. It empties the queue
 // and clears the interrupted flag.
+//
+// The feed is interrupted when it cannot deliver every event, for example after an event loss or a queue overflow.
 func (f *l1Feed) take() feedUpdate {
 	update, _ := f.takeUnlessInterruptedSince(time.Time{})
 	return update
 }
 
-// takeUnlessInterruptedSince is like take, but returns false and changes nothing if the latest interruption happened at
-// or after since. A zero since disables that check.
+// takeUnlessInterruptedSince returns the queued batches and true, empties the queue, and clears the interrupted flag.
+// It returns false and changes nothing if the feed was interrupted (lost or discarded events) at or after since. A zero
+// since disables that check.
 func (f *l1Feed) takeUnlessInterruptedSince(since time.Time) (feedUpdate, bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

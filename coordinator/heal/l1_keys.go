@@ -123,17 +123,20 @@ func (k *keyClassifier) id(key chunks.Key) keyID {
 	return keyID(maphash.Comparable(k.seed, key.Name()))
 }
 
-// size returns the total number of stored keys, deleted keys and candidates, as a measure of the classifier's memory.
+// size returns the number of keys that the classifier remembers, as a measure of its memory: those known to be
+// resident, those known to be deleted, and those that were only accessed.
 func (k *keyClassifier) size() int64 {
 	return int64(len(k.stored) + len(k.deleted) + len(k.candidates))
 }
 
-// hasFullTurnover reports whether LRU eviction has provably removed every key that was not used since tracking began,
-// including keys that had a read lock. Every resident key is then either a stored key or a candidate.
+// hasFullTurnover reports whether LRU eviction has provably removed every key that was not used since the classifier
+// was created, including keys that had a read lock. Every resident key is then known to the classifier from a store
+// event or an access event.
 func (k *keyClassifier) hasFullTurnover() bool { return k.allEvictedBefore > 0 }
 
-// handleStores advances currentBatch, and records each key of a batch of store events as resident and just used. The
-// keys cease to be candidates or deleted keys.
+// handleStores advances currentBatch, and records each key of a batch of store events as resident and just used. It
+// increments netStores for each key that was not yet known to be resident, and removes the keys from the deleted keys
+// and from the candidates (keys with only access events).
 func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run) {
 	k.currentBatch++
 	for key := range chunks.Keys(families, runs) {
@@ -147,11 +150,13 @@ func (k *keyClassifier) handleStores(families []chunks.Family, runs []chunks.Run
 	}
 }
 
-// handleAccesses advances currentBatch, and updates the last use of each stored key or candidate in a batch of access
-// events. An unknown key becomes a candidate, unless a full turnover has shown that it cannot be resident. A candidate
-// whose previous use was before allEvictedBefore is dropped for the same reason.
+// handleAccesses advances currentBatch, and updates the last use of each known key in a batch of access events, except
+// for deleted keys. An unknown key becomes a candidate, that is, a key that may have been resident since before
+// tracking began, unless LRU eviction has provably removed all such keys. A candidate whose previous use was before
+// allEvictedBefore cannot be resident either, and is dropped.
 //
-// If the candidates then exceed maxUnstoredKeys, all of them and the eviction evidence are discarded.
+// If the candidates then exceed maxUnstoredKeys, the method discards them all, along with everything that was inferred
+// about evictions.
 func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
 	k.currentBatch++
 	for key := range chunks.Keys(families, runs) {
@@ -177,14 +182,18 @@ func (k *keyClassifier) handleAccesses(families []chunks.Family, runs []chunks.R
 	}
 }
 
-// maxUnstoredKeys returns the limit for the number of candidates, and separately for the number of remembered deleted
-// keys. Unlike the stored keys, these sets are not bounded by the capacity of L1.
+// maxUnstoredKeys returns how many keys that were only accessed a keyClassifier may remember: four times the number of
+// resident keys, plus 65,536. The same limit applies separately to deleted keys. Unlike the keys with a store event,
+// these sets are not bounded by the capacity of L1.
 func maxUnstoredKeys(conditions cacheConditions) int64 { return 4*conditions.residentKeys + 1<<16 }
 
-// handleDeletes advances currentBatch, and removes each key of a batch of delete events from the stored keys and the
-// candidates. Until a full turnover, it remembers the keys as deleted. The delete of a key that was never used since
-// tracking began shows that the earlier deletes did not follow LRU order, and clears evictions. Finally it calls
-// inferEvictions with the last uses of the removed keys.
+// handleDeletes advances currentBatch, and records the keys of a batch of delete events as absent. It skips keys that
+// are already remembered as deleted. For each other key, it decrements netStores and removes the key from the stored
+// keys and the candidates (keys with only access events). It remembers the key as deleted until hasFullTurnover is
+// true, but forgets all deleted keys if they exceed maxUnstoredKeys.
+//
+// The delete of a key that was never used since tracking began shows that the earlier deletes did not follow LRU order,
+// and clears the recorded evictions. Finally the method calls inferEvictions with the last uses of the removed keys.
 func (k *keyClassifier) handleDeletes(families []chunks.Family, runs []chunks.Run, conditions cacheConditions) {
 	k.currentBatch++
 	var lastUses []batchNumber
@@ -215,13 +224,18 @@ func (k *keyClassifier) handleDeletes(families []chunks.Family, runs []chunks.Ru
 	k.inferEvictions(lastUses, conditions)
 }
 
-// inferEvictions records which of the keys that were just deleted count as LRU evictions, and advances
-// unlockedEvictedBefore and allEvictedBefore if there are enough evictions. lastUses holds the last use of each deleted
-// key, and is sorted in place.
+// inferEvictions decides whether the keys that were just deleted were LRU evictions, which would show that all less
+// recently used keys are gone too. lastUses holds the batch number of each deleted key's last store or access, and may
+// be sorted in place. Events do not say why a key was deleted, and an explicit delete proves nothing about older keys.
 //
-// Events do not say why a key was deleted, and an explicit delete or the end of a temporary copy proves nothing about
-// older keys. A delete therefore counts only if it took the least recently used keys while at least half of the
-// resident keys were tracked. The bounds advance only after an eighth of the resident keys were deleted in that way.
+// Let n be an eighth of the resident keys, but at least minEvictionEvidence. The method does nothing unless the
+// server's policy is LRU, at least n unlocked keys are known from store events, and those keys and the candidates (keys
+// with only access events) amount to half of the resident keys. A delete is then recorded as an eviction if the key was
+// last used after candidatesCompleteAfter, and no later than every remaining stored key, allowing for locked keys.
+//
+// With n recorded evictions, the method advances unlockedEvictedBefore: keys last used before that batch are gone
+// unless they had a read lock. If locks can be ruled out, it also advances allEvictedBefore, the same bound without
+// that exception, and empties the set of deleted keys.
 func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheConditions) {
 	needed := max(conditions.residentKeys/8, minEvictionEvidence)
 	newerStored := int64(len(k.stored)) - conditions.lockedKeys
@@ -259,8 +273,12 @@ func (k *keyClassifier) inferEvictions(lastUses []batchNumber, conditions cacheC
 	}
 }
 
-// resetEvictionEvidence discards the recorded evictions and the bounds that were inferred from them. Accessed keys then
-// become candidates again, and only keys that are used after the current batch can count as evicted.
+// resetEvictionEvidence makes the classifier forget which keys it has inferred to be evicted. It discards the recorded
+// deletes that followed LRU order, and zeroes unlockedEvictedBefore and allEvictedBefore, the batch numbers before
+// which unused keys were presumed evicted. It leaves the sets of keys unchanged.
+//
+// Afterwards, an access to an unknown key again records that key as possibly resident. Only the deletes of keys that
+// are used after the current batch count toward new bounds.
 func (k *keyClassifier) resetEvictionEvidence() {
 	k.candidatesCompleteAfter = k.currentBatch
 	k.evictions = nil
@@ -268,8 +286,9 @@ func (k *keyClassifier) resetEvictionEvidence() {
 	k.allEvictedBefore = 0
 }
 
-// pruneCandidates removes the candidates that were last used before allEvictedBefore. If they had been resident, they
-// would have been evicted with a delete event.
+// pruneCandidates removes the candidates (keys with only access events, which may or may not be resident) that were
+// last used before batch allEvictedBefore. If they had been resident, they would have been evicted with a delete event.
+// It does nothing while allEvictedBefore is 0.
 func (k *keyClassifier) pruneCandidates() {
 	if k.hasFullTurnover() {
 		maps.DeleteFunc(k.candidates, func(_ keyID, c *survivorCandidate) bool {
@@ -278,8 +297,8 @@ func (k *keyClassifier) pruneCandidates() {
 	}
 }
 
-// recordStoredKeyUse adds a key to stored if necessary, sets its last use to the current batch, and updates
-// storedByUse.
+// recordStoredKeyUse records that a key is resident and was last used in the current batch. It adds the key to stored
+// if necessary, and updates storedByUse, the histogram of those keys by their last use.
 func (k *keyClassifier) recordStoredKeyUse(id keyID) {
 	if lastUse, resident := k.stored[id]; resident {
 		k.decrementUseCount(lastUse)
@@ -296,6 +315,8 @@ func (k *keyClassifier) recordStoredKeyUse(id keyID) {
 
 // decrementUseCount subtracts one key from the bucket of storedByUse for batch lastUse, which must exist, and drops the
 // leading empty buckets.
+//
+// storedByUse is the histogram of the keys with a store event by the batch of their last use.
 func (k *keyClassifier) decrementUseCount(lastUse batchNumber) {
 	i, _ := slices.BinarySearchFunc(k.storedByUse, lastUse, func(u useCount, t batchNumber) int {
 		return cmp.Compare(u.batch, t)
@@ -308,6 +329,8 @@ func (k *keyClassifier) decrementUseCount(lastUse batchNumber) {
 
 // oldestUse returns the batch in which the least recently used stored key was last used, ignoring the skip oldest keys.
 // It returns the current batch if there are no more than skip stored keys.
+//
+// A stored key is a key that is known to be resident because of a store event.
 func (k *keyClassifier) oldestUse(skip int64) batchNumber {
 	for _, use := range k.storedByUse {
 		skip -= use.keys

@@ -43,9 +43,11 @@ func (h *lockHistory) recordLocks(sample statusSample) {
 	}
 }
 
-// addSample records a status sample, and queues in unconfirmed the newest batch before which all locks must have ended.
-// That is next if the sample shows no locks, and otherwise the position of the newest sample that is at least the lock
-// TTL old. All batches before next were applied before the sample was requested.
+// addSample infers from a status sample (a response to GET /status) a batch number such that keys last used before it
+// have no read lock. That is next if the sample shows no locks, and otherwise the value of next at the newest sample
+// that is at least the lock TTL old. If there is such a number, addSample queues it in unconfirmed until the earlier
+// events have arrived, unless that queue has maxOpenWindows elements. All batches before next were applied before the
+// sample was requested.
 func (h *lockHistory) addSample(sample statusSample, next batchNumber) {
 	h.mayBeLocked = append(h.mayBeLocked, batchCheckpoint{batch: next, at: sample.requested})
 	unlockedBefore := batchNumber(0)
@@ -64,6 +66,9 @@ func (h *lockHistory) addSample(sample statusSample, next batchNumber) {
 
 // confirmUntil records that all events that happened up to a time have arrived. It removes the checkpoints up to that
 // time from unconfirmed, and makes the newest of them the confirmed one.
+//
+// A checkpoint states that the keys last used before some batch had no read lock at some time. unlockedBefore uses only
+// the confirmed checkpoint.
 func (h *lockHistory) confirmUntil(until time.Time) {
 	for len(h.unconfirmed) > 0 && !h.unconfirmed[0].at.After(until) {
 		h.confirmed = h.unconfirmed[0]

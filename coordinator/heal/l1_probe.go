@@ -37,11 +37,14 @@ func chunkOf(key *chunks.Key) chunkRef {
 	return chunkRef{Space: key.Space(), worldSize: key.Rank >> 24 & 0xff, hash: string(key.Hash)}
 }
 
-// probeSurvivors sends prefetch requests to the server to verify that the keys in c.survivors are resident, and sets
-// foundAt on the keys of each prompt that the server finds completely. It probes only keys that the index lists, each
-// prompt at most once, and at most maxProbesPerStep prompts per call. It does nothing if the server may have more
-// survivors than those keys, because verifying them could not close the event gap. It returns at the first failed
-// request.
+// probeSurvivors sends prefetch requests to the server to verify c.survivors, the keys presumed to be resident although
+// they had no store event since tracking began. It sets foundAt on the keys of each prompt that the server finds
+// completely. It probes only keys that the index lists, skips prompts whose token IDs are unknown, and sends at most
+// maxProbesPerStep requests per call. It does nothing if the server may have more survivors than those keys, because
+// verifying them could not complete the repair.
+//
+// It returns the error of the first failed request. A prompt is probed again only after a failure other than a
+// rejection by the server.
 func (r *l1Repair) probeSurvivors(ctx context.Context, server directory.Server, c residencyInference) error {
 	indexed, _ := r.partitionSurvivorsByIndexed(c)
 	if c.maxSurvivors > int64(len(indexed)) {

@@ -64,6 +64,8 @@ type l1Repair struct {
 
 // run calls sampleAndCorrect periodically until the server has no event gap, the server is no longer registered, or ctx
 // ends. It logs errors and retries.
+//
+// An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) run(ctx context.Context) {
 	defer r.discardTracker()
 	started := time.Now()
@@ -102,6 +104,9 @@ func (r *l1Repair) run(ctx context.Context) {
 //
 // If all trackers together exceed maxTrackedKeys, it discards its tracker and the queued batches instead, and does so
 // until half of the limit is free.
+//
+// The tracker is the state from which the repair infers the server's resident keys. An event gap is the mark that some
+// of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) sampleAndCorrect(ctx context.Context,
 	server directory.Server) (c residencyInference, closed bool, err error) {
 	if r.trackedKeys.Load() > maxTrackedKeys {
@@ -136,6 +141,8 @@ func (r *l1Repair) sampleAndCorrect(ctx context.Context,
 // sampleStatus requests the server's GET /status, and passes the response and the queued batches to the tracker in the
 // order of their arrival. It drops the response if events were lost or the server re-registered in the meantime. It
 // returns the error of a failed request, and counts it in failedSamples.
+//
+// The tracker is the state from which the repair infers the server's resident keys.
 func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) error {
 	r.feed.refresh(r.directory, r.id)
 	var sample statusSample
@@ -174,6 +181,8 @@ func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) er
 
 // advanceStream sets r.stream to the stream position after the batches of update, and restarts the tracker if events
 // were lost before them. The caller passes the batches to the tracker.
+//
+// The tracker is the state from which the repair infers the server's resident keys.
 func (r *l1Repair) advanceStream(update feedUpdate) {
 	if update.interrupted {
 		r.restartTracker()
@@ -183,6 +192,9 @@ func (r *l1Repair) advanceStream(update feedUpdate) {
 
 // applyQueuedBatches takes the queued batches from the feed and passes them to the tracker, which is restarted first if
 // events were lost. The batches are dropped if the tracker has no status sample yet.
+//
+// The tracker is the state from which the repair infers the server's resident keys. A status sample is a response to
+// GET /status.
 func (r *l1Repair) applyQueuedBatches() {
 	update := r.feed.take()
 	r.advanceStream(update)
@@ -205,8 +217,9 @@ func (r *l1Repair) inferResidentKeys() residencyInference {
 	return inference
 }
 
-// restartTracker replaces the tracker with an empty one, which discards all events and status samples so far, and
-// starts a period of fast sampling.
+// restartTracker replaces the tracker, from which the repair infers the server's resident keys, with an empty one. This
+// discards all cache events and GET /status responses so far, and releases the tracker's share of
+// l1Supervisor.trackedKeys. For the next fastSamplePeriod, the status is requested every fastSampleInterval.
 func (r *l1Repair) restartTracker() {
 	r.tracker = newL1Tracker()
 	r.setAccountedKeys(0)
@@ -215,6 +228,8 @@ func (r *l1Repair) restartTracker() {
 }
 
 // discardTracker sets the tracker to nil, and subtracts its keys from l1Supervisor.trackedKeys.
+//
+// The tracker is the state from which the repair infers the server's resident keys.
 func (r *l1Repair) discardTracker() {
 	r.tracker = nil
 	r.setAccountedKeys(0)
@@ -227,9 +242,10 @@ func (r *l1Repair) setAccountedKeys(keys int64) {
 	r.accountedKeys = keys
 }
 
-// waitForNextStep sleeps for the fast or slow sampling interval. If the server has sent a batch since the previous
-// wait, it then waits up to maxReportWait for the server's next report, so that the status request follows a report. It
-// returns false if ctx ended.
+// waitForNextStep waits until the next GET /status request is due. It sleeps for fastSampleInterval before
+// fastSamplingUntil, unless maxFailedSamples requests in a row have failed, and otherwise for slowSampleInterval. If
+// the server has sent cache events since the previous wait, it then waits up to maxReportWait for the next ones, and
+// for reportSettleTime more, so that few events are in flight during the request. It returns false if ctx ended.
 func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
 	interval := slowSampleInterval
 	if time.Now().Before(r.fastSamplingUntil) && r.failedSamples < maxFailedSamples {

@@ -70,9 +70,10 @@ func (c *statusSample) sentAfter(b *observedBatch) bool {
 	return c.ServerTime.IsZero() || b.sent == 0 || int64(b.sent) >= c.ServerTime.Add(serverTimeError).UnixMicro()
 }
 
-// endsBefore reports whether b lies after the window, that is, whether the window's last report has arrived and b
-// belongs to a later report. All batches of one report have the same send time. A batch without a send time belongs to
-// a later report if it was applied at least directory.ReportLag later.
+// endsBefore reports whether batch b lies after the window, the part of the event stream within which the server
+// counted its keys for one GET /status response. That is so if the window's last report (one request with batches of
+// cache events) has arrived, and b belongs to a later report. All batches of one report have the same send time. A
+// batch without a send time belongs to a later report if it was applied at least directory.ReportLag later.
 func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	if w.lastReportAt.IsZero() {
 		return false
@@ -80,9 +81,10 @@ func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	return b.sent != w.lastReportSent || b.sent == 0 && b.appliedAt.Sub(w.lastReportAt) >= directory.ReportLag
 }
 
-// initialKeyCounter computes bounds for the number of keys that one server's L1 held when tracking began. Each status
-// sample yields a range: its key count minus the net stores within its sampleWindow. The counter also detects when the
-// server is idle. It performs no I/O and reads no clock.
+// initialKeyCounter computes bounds for the number of keys that one server's L1 held when the repair began to track the
+// server's events. Each GET /status response yields a range: its key count minus the net stores (stores minus deletes)
+// at each stream position at which the server may have counted. The counter also detects when the server is idle. It
+// performs no I/O and reads no clock.
 type initialKeyCounter struct {
 	// initialKeys bounds the number of keys at the start of tracking. It is the intersection of the ranges of all
 	// closed windows.
@@ -107,8 +109,10 @@ func newInitialKeyCounter() *initialKeyCounter {
 	return &initialKeyCounter{initialKeys: countRange{min: 0, max: math.MaxInt64 / 2}}
 }
 
-// addSample opens a window for a status sample, unless maxOpenWindows are open, and extends or restarts the series of
-// idle samples. netStores is keyClassifier.netStores after the batches that were applied before the sample was
+// addSample records a status sample (a response to GET /status). Unless maxOpenWindows are open, it opens a window for
+// the sample: the part of the event stream within which the server may have counted its keys. For the detection of an
+// idle server, it starts a new series of samples if a batch has arrived or the key count has changed since the previous
+// sample. netStores is the number of stores minus deletes in the batches that were applied before the sample was
 // requested.
 func (c *initialKeyCounter) addSample(sample statusSample, netStores int64) {
 	if c.firstIdleSample == nil || c.firstIdleSample.ResidentKeys != sample.ResidentKeys {
@@ -121,8 +125,16 @@ func (c *initialKeyCounter) addSample(sample statusSample, netStores int64) {
 	}
 }
 
-// addBatch records a batch of any type. It ends the idle period, updates flushInterval, closes the windows that end
-// before the batch, and extends the other windows by the batch. netStores is keyClassifier.netStores after the batch.
+// addBatch updates the bounds on the server's initial key count with the next batch of cache events, of any type.
+// netStores is the number of stores minus deletes since tracking began, including the batch.
+//
+// Each recent GET /status response has an open window: the part of the event stream within which the server may have
+// counted its keys. If a window ends before b, addBatch removes it, narrows initialKeys and advances syncedUntil.
+// Otherwise it widens the window's range to include netStores, and marks b's report (the request that carried b) as the
+// window's last if it is the first one that was certainly sent after the response.
+//
+// addBatch also records that the server is not idle, and updates lastSent and flushInterval, the shortest time between
+// two reports.
 func (c *initialKeyCounter) addBatch(b *observedBatch, netStores int64) {
 	c.firstIdleSample = nil
 	if c.lastSent != 0 && b.sent > c.lastSent {
@@ -147,8 +159,10 @@ func (c *initialKeyCounter) addBatch(b *observedBatch, netStores int64) {
 	})
 }
 
-// closeWindow narrows initialKeys to the range that a complete window allows, and advances syncedUntil to the time of
-// the window's status request. The caller removes w from openWindows.
+// closeWindow narrows initialKeys, the bounds on the number of keys in L1 when tracking began, using one GET /status
+// response. w is the complete part of the event stream within which the server counted its keys for that response. The
+// initial count is the reported count minus the net stores (stores minus deletes) at some point in w. closeWindow also
+// advances syncedUntil to the time of the status request. The caller removes w from openWindows.
 func (c *initialKeyCounter) closeWindow(w *sampleWindow) {
 	possible := countRange{min: w.ResidentKeys - w.netStores.max, max: w.ResidentKeys - w.netStores.min}
 	c.initialKeys = c.initialKeys.intersect(possible)

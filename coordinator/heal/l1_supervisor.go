@@ -65,6 +65,8 @@ func (r *l1Supervisor) enabled() bool {
 
 // observe queues b for the repair of its server, and schedules a repair if the server has an event gap and no repair
 // yet. It ignores b unless verdict is directory.Applied. stream is the state of the server's event stream after b.
+//
+// An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
 	if verdict != directory.Applied {
 		return
@@ -79,6 +81,8 @@ func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, st
 // getOrCreateFeed returns the batch queue of the stream's server. If there is none, it creates one and signals run to
 // start a repair, provided that the server is registered, has an event gap, and L1 repairs are enabled. Otherwise it
 // returns nil. The caller holds mu.
+//
+// An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) getOrCreateFeed(stream directory.StreamState) *l1Feed {
 	feed := r.feeds[stream.Instance]
 	if feed != nil || !stream.Gap || stream.RegistrationID == 0 || !r.enabled() {
@@ -96,6 +100,9 @@ func (r *l1Supervisor) getOrCreateFeed(stream directory.StreamState) *l1Feed {
 
 // run starts an l1Repair goroutine for each new feed. It also runs the index scanner, and searches for event gaps every
 // gapCheckInterval. When ctx ends, it waits for all of these goroutines and returns.
+//
+// A feed is the queue that passes one server's applied batches of cache events to the repair of its L1 index. An event
+// gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
@@ -126,6 +133,9 @@ func (r *l1Supervisor) run(ctx context.Context) {
 
 // createFeedsForGaps schedules a repair for each registered server that has an event gap but no feed. It covers the
 // idle servers, for which observe is not called.
+//
+// A feed is the queue that passes one server's applied batches of cache events to the repair of its L1 index. An event
+// gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) createFeedsForGaps() {
 	for _, summary := range r.directory.Streams() {
 		if !summary.Gap {
@@ -140,6 +150,8 @@ func (r *l1Supervisor) createFeedsForGaps() {
 }
 
 // removeFeed deletes the feed of server id after its repair has ended, and releases the memory of its queued batches.
+//
+// A feed is the queue that passes one server's applied batches of cache events to the repair of its L1 index.
 func (r *l1Supervisor) removeFeed(id string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -44,8 +44,10 @@ func newL1Tracker() *l1Tracker {
 	return &l1Tracker{keys: newKeyClassifier(), counter: newInitialKeyCounter()}
 }
 
-// addSample updates the cache conditions from a status sample, handles the batches in earlier, and then records the
-// sample's key count and locks. earlier holds the unhandled batches that were applied before the sample was requested.
+// addSample passes a status sample (a response to GET /status) to the tracker. It updates the known eviction policy and
+// the numbers of resident and locked keys, handles the batches in earlier, and then records the sample for the
+// inferences about the key count and read locks. earlier holds the unhandled batches of cache events that were applied
+// before the sample was requested.
 func (t *l1Tracker) addSample(sample statusSample, earlier []observedBatch) {
 	previous := t.counter.latestSample
 	if previous == nil {
@@ -123,10 +125,14 @@ type residencyInference struct {
 	idleSample *statusSample
 }
 
-// inferResidentKeys drops the candidates that cannot be resident, and returns what the events and status samples so far
-// show about the keys in L1. It first uses only the proven bounds on the initial key count. If those give neither an
-// exact set nor a contradiction and the server is idle, it assumes that all events have arrived, which makes the count
-// exact. A contradiction that arises only from this assumption yields inferredNothing.
+// inferResidentKeys returns what the cache events and GET /status responses so far show about the keys in the server's
+// L1: the exact set, a superset, a contradiction or nothing. As a side effect, it forgets accessed keys that cannot be
+// resident, and may discard inferred evictions that the key counts disprove.
+//
+// It first uses only the proven bounds on the number of keys that L1 held when tracking began. If those give neither an
+// exact set nor a contradiction and the server is idle, it assumes that all events have arrived, which makes that
+// number exact, and sets idleSample in the result. A contradiction that arises only from this assumption yields
+// inferredNothing.
 func (t *l1Tracker) inferResidentKeys() residencyInference {
 	t.keys.pruneCandidates()
 	inference := t.inferFromInitialKeys(t.counter.initialKeys, t.counter.syncedUntil)
@@ -145,15 +151,20 @@ func (t *l1Tracker) inferResidentKeys() residencyInference {
 	return inference
 }
 
-// inferFromInitialKeys infers the survivors from initialKeys, the bounds on the number of keys that L1 held when
-// tracking began. A survivor is a resident key without a store or delete event since tracking began. All events up to
+// inferFromInitialKeys infers which keys in the server's L1 are survivors: resident keys without a store or delete
+// event since tracking began. initialKeys bounds the number of keys that L1 held at that time. All events up to
 // syncedUntil must have arrived.
 //
-// The result is exact if prefetches have verified as many keys as there can be survivors, or if every survivor is known
-// to be a candidate and there are at least as many survivors as candidates. If there must be more survivors than
-// candidates, the method instead resets the eviction evidence. The result is a superset if all old unlocked keys have
-// been evicted and the recently used candidates can account for the minimum number of survivors. It is a contradiction
-// if no number of survivors fits the bounds.
+// The number of survivors is the initial count plus an offset: the net stores (stores minus deletes) minus the keys
+// that are resident because of a store event. The offset thus subtracts the initial keys that have since been deleted.
+// The method compares that number with the candidates, which are the keys with only access events. The first of these
+// cases applies:
+//
+// The result is a contradiction if no number of survivors fits the bounds. It is exact if prefetch requests have
+// verified as many candidates as there can be survivors. If eviction has removed all unused keys, it is also exact if
+// the minimum number of survivors equals the number of candidates. If that minimum is larger, the inferred evictions
+// were wrong, so the method discards them and infers nothing. The result is a superset if all unused unlocked keys have
+// been evicted, and the recently used or verified candidates reach the minimum. Otherwise nothing is inferred.
 func (t *l1Tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil time.Time) residencyInference {
 	keys := t.keys
 	offset := keys.netStores - int64(len(keys.stored))
@@ -194,8 +205,9 @@ func (t *l1Tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil tim
 	return inference
 }
 
-// mayBeResident reports whether a key is resident because of a store event, or is in inference.survivors. The repair
-// removes all other keys from the server's L1 index.
+// mayBeResident reports whether a key is resident because of a store event, or is in inference.survivors, the keys
+// presumed to have been resident since before tracking began. The repair removes all other keys from the server's L1
+// index.
 func (t *l1Tracker) mayBeResident(inference residencyInference, key chunks.Key) bool {
 	id := t.keys.id(key)
 	_, stored := t.keys.stored[id]

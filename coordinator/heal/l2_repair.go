@@ -138,9 +138,9 @@ func (r *poolRepair) confirmRemoval(ctx context.Context) error {
 	return nil
 }
 
-// commitStep commits a log entry for one step of this repair. An Add or Remove step takes the keys in pending and
-// updates correctedKeys. It returns errRepairAborted if the state machine reports after a Begin, Add or Remove step
-// that the repair is not active.
+// commitStep commits a log entry for one step of this repair of an L2 pool's index. An Add or Remove step takes the
+// keys in pending and updates correctedKeys. It returns errRepairAborted if the state machine reports after a Begin,
+// Add or Remove step that the repair is no longer active, for example because a newer repair has begun.
 func (r *poolRepair) commitStep(ctx context.Context, step directory.RepairStep) error {
 	entry := r.Repair
 	entry.Step = step
@@ -211,9 +211,10 @@ func (r *poolRepair) listPage(ctx context.Context, from directory.Server, token 
 	return p, nil
 }
 
-// reconcile adds the listed keys of the pool to the index, and then removes the indexed keys that were neither listed
-// nor changed by an event during the repair. It reads the whole listing of r.lister, and of each further server that
-// findOtherBucket returns.
+// reconcile makes the index of an L2 pool match the keys that the pool's servers list. It adds the listed keys to the
+// index, and then removes the indexed keys that were neither listed nor changed by a cache event during the repair. It
+// reads the whole listing of r.lister, and of each further server that seems to use another storage bucket. If a
+// listing fails, it returns the error and removes nothing.
 func (r *poolRepair) reconcile(ctx context.Context) error {
 	for {
 		if err := r.addListedKeys(ctx); err != nil {
@@ -330,8 +331,9 @@ func (r *poolRepair) queueCorrection(ctx context.Context, step directory.RepairS
 	return r.flush(ctx, step)
 }
 
-// flush commits the keys in pending, if there are any, as an entry with the given step (directory.Add or
-// directory.Remove). Before a removal it calls confirmRemoval, and discards the keys if that fails.
+// flush commits the keys in pending, if there are any, as a log entry that adds them to the pool's index or removes
+// them (step is directory.Add or directory.Remove). Before a removal it confirms that this replica is the leader and
+// that the listed servers are unchanged. If that fails, it discards the keys and returns the error.
 func (r *poolRepair) flush(ctx context.Context, step directory.RepairStep) error {
 	if r.pending.empty() {
 		return nil

@@ -102,8 +102,8 @@ func (h *Healer) repairPools(ctx context.Context, term uint64) {
 	}
 }
 
-// needsListing reports whether the index of an L2 pool is marked as incomplete, and the pool is not marked as
-// unlistable.
+// needsListing reports whether the index of an L2 pool must be compared with a listing of the pool's keys: the index is
+// marked as incomplete after lost cache events, and no earlier repair has marked the pool as impossible to list.
 func (h *Healer) needsListing(pool directory.Pool) bool {
 	loss, incomplete := h.pools.IncompletePool(pool)
 	return incomplete && !loss.Unlistable

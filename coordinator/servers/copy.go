@@ -91,8 +91,9 @@ func (e *DrainingError) Error() string {
 	return "MP server " + Quote(e.ID) + " is drained and accepts no copies"
 }
 
-// CopyRequest starts a drain or warm-up, or changes the limits of the one that is running. A limit
-// that is nil or 0 keeps its current value, or gets its default.
+// CopyRequest starts a drain or warm-up, or changes the limits of the one that is running. An unset limit keeps its
+// current value, or gets its default. MaxRequests and WindowSeconds are unset if they are 0. BytesPerSecond and
+// MinSaved are unset only if they are nil: a pointer to 0 overwrites the current value.
 type CopyRequest struct {
 	// EventID is the job's ID and idempotency key. StartCopy generates one if it is empty.
 	EventID string

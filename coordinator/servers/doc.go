@@ -24,6 +24,10 @@
 //     starts loads. A load makes one target server prefetch one prompt prefix.
 //   - A temporary copy is an L1 copy that the server deletes once an engine has read it. A confirmed copy is known
 //     not to be temporary, on a server whose events can be trusted.
+//   - A server's standing (directory.Standing) says whether its cache events about its L1 can be trusted, and how far
+//     its event stream has advanced.
+//   - A copy mark (directory.CopyMark) records that a server is being drained or warmed up, with the job's settings.
+//     At format level 3 it is stored in the server's metadata. From level 4 on it is derived from the replicated job.
 //   - A leader task is a function that runs while this replica is the Raft leader.
 //   - The format level is the version of the replicated data that all replicas can read. Level 4 replicates jobs.
 //

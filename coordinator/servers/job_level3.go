@@ -317,9 +317,10 @@ func (l *level3Jobs) replaceMark(ctx context.Context, id string, expected, next 
 	})
 }
 
-// proposeMark commits one log entry that sets a server's copy mark, provided that the server still has this
-// registration and its current mark has the event ID currentID. stored is false if a condition fails or the mark
-// does not fit into the server's metadata.
+// proposeMark commits one log entry that sets a server's copy mark: the record in the server's metadata that it is
+// being drained or warmed up, with that job's settings. The entry takes effect only if the server still has this
+// registration and its current mark has the operation ID currentID ("" for no mark). stored is false if a condition
+// fails or the mark does not fit into the metadata. proposeMark waits up to commitTimeout.
 func (l *level3Jobs) proposeMark(ctx context.Context, server directory.Server, currentID string,
 	mark directory.CopyMark) (stored bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, commitTimeout)

@@ -126,8 +126,12 @@ func (s *Store) IndexFragments(chunkSize int) {
 	}
 }
 
-// indexFragment adds a chunk with the token IDs packed to the newest generation of the fragment index, if wantsFragment
-// is true. It drops the oldest generations until the chunk fits. The caller holds Store.mu for writing.
+// indexFragment adds a chunk to the fragment index, which CacheBlend lookups search to find cached chunks at any
+// position in a prompt. packed holds the chunk's encoded token IDs. The index consists of generations, which are filled
+// in turn and dropped whole. The chunk goes into the newest one, and the oldest ones are dropped until the chunk fits.
+//
+// indexFragment does nothing if packed does not have the node's size, or if wantsFragment is false, for example because
+// the index is disabled or already has the chunk. The caller holds Store.mu for writing.
 func (s *Store) indexFragment(id nodeID, n *node, packed []byte) {
 	if !s.wantsFragment(n) || len(packed) != int(n.size) {
 		return

@@ -93,9 +93,10 @@ func (r *Region) Alloc(size int) []byte {
 	return mem
 }
 
-// Prepare pre-faults the memory of the next two blocks, assuming that they are as large as the last block. Each call
-// faults in one huge page, which takes up to a few milliseconds. Calling Prepare between tasks avoids several page
-// faults in the middle of one task.
+// Prepare pre-faults part of the memory that the next calls of Alloc are expected to return. Each call faults in at
+// most one huge page, which takes up to a few milliseconds. The first call after Alloc has been asked for a block of at
+// least 64 KB faults in nothing. Later calls continue until twice the size of that block, but at most maxPrefaultBytes,
+// is covered. Calling Prepare between tasks avoids several page faults in the middle of one task.
 func (r *Region) Prepare() {
 	r.mu.Lock()
 	var toPrefault []byte

@@ -186,7 +186,9 @@ func (f *Finder) HasFound() bool {
 	return slices.ContainsFunc(f.candidates, func(c *candidate) bool { return c.hits.Load() > 0 })
 }
 
-// HasFoundAt reports whether any lookup has hit at the given instance, and the instance is still registered.
+// HasFoundAt reports whether a lookup hit is recorded for the given LMCache instance. Only hits for prompts of at least
+// one full chunk are recorded, and for at most maxInstances instances. HasFoundAt does not check that the instance is
+// registered: the record of an unregistered instance remains until Stats or a full table causes its removal.
 func (f *Finder) HasFoundAt(instance string) bool { return f.instances.candidate(instance) != nil }
 
 // namesByCandidate removes the unregistered instances, and returns the IDs of the others grouped by candidate.

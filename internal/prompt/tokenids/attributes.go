@@ -111,7 +111,10 @@ func isAttribute(name string) bool {
 	return attributeByName[normalize(name)] != 0 || strings.HasPrefix(name, tagPrefix)
 }
 
-// add records one field, whose value is JSON text. A field that contradicts an earlier one is an error.
+// add records the attribute or tag that one field of a prompt file sets. raw is the field's value as JSON text. A null
+// value or an unknown field is ignored. add returns an error for an invalid value, for non-text input such as images,
+// and for a value that contradicts an earlier field. Conflicting LoRA adapter fields are no error: the first one that
+// names an adapter wins, unless a lora_name field overrides it.
 func (a *Attributes) add(name string, raw json.RawMessage) error {
 	var value any
 	decoder := json.NewDecoder(bytes.NewReader(raw))
@@ -163,7 +166,10 @@ func (a *Attributes) add(name string, raw json.RawMessage) error {
 	return nil
 }
 
-// addTags records the value of a "tags" field.
+// addTags adds the entries of a prompt file's "tags" field to a.Tags, and sets ExactTags, which means that the chunks
+// have no other tags. value is the decoded field, and raw is its JSON text for the error message. An empty value adds
+// no tags but still sets ExactTags. addTags returns an error if a non-empty value is not a JSON object, or if a tag has
+// no name, is not a string or contradicts an earlier value.
 func (a *Attributes) addTags(value any, raw json.RawMessage) error {
 	tags, isObject := value.(map[string]any)
 	if !isObject && !isEmpty(value) {

@@ -1,6 +1,8 @@
 // Package tokenids parses prompt files: numbers and ranges, JSON, vLLM log lines, printed Python objects, and tables.
 // It returns the token IDs, and the attributes that select among chunks with the same tokens: model, world size,
-// cache salt, tags and adapter. Input that could describe more than one prompt is rejected.
+// cache salt, tags and adapter. Input that could describe more than one prompt is rejected. As an exception,
+// if a JSON object has several fields with token IDs, the first in this order is used: tokens, prompt_token_ids,
+// token_ids, input_ids, ids, prompt.
 //
 // Callers: cmd/kvctrld, for --tokens and --text.
 package tokenids
