@@ -119,7 +119,8 @@ func reportAndHeal(t *testing.T, seed uint64, cycles int) {
 	}
 	d := c.mustLead().machine.directory
 	repairs := d.RepairState().Repairs
-	for _, l := range d.IncompletePools() { // with some seeds, no server that could list a pool is registered in the end
+	// With some seeds, no server that could list a pool is registered in the end.
+	for _, l := range d.IncompletePools() {
 		if repairs == 0 && len(d.MountingServers(l.Pool)) > 0 {
 			t.Errorf("nothing was repaired, although %+v can be", l)
 		}

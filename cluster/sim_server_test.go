@@ -311,7 +311,8 @@ func (s *mpServer) verify(node string, d *directory.Directory, gap bool, lossy m
 			pool.Instance = ""
 		}
 		if mpPlaces[k.place].Tier == chunks.L2 {
-			mounts := slices.ContainsFunc(d.MountingServers(pool), func(by directory.Server) bool { return by.ID == s.id })
+			mounts := slices.ContainsFunc(d.MountingServers(pool),
+				func(by directory.Server) bool { return by.ID == s.id })
 			// Of a pool that was never reported, only the stream can tell, and that has ended with its process.
 			said = lossy[pool] || !mounts && (gap || fact.incarnation != s.incarnation)
 		}

@@ -475,7 +475,8 @@ func everything(r *replica) string {
 	_, pins := d.Pins("", "", 0, 100)
 	_, keys := d.Chunks().List(chunks.Filter{}, 0, 1000)
 	worth := d.Footprints(30_000_200*60e6, time.Hour)
-	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.BatchStats(), d.Capacities(), d.IncompletePools(),
+	return fmt.Sprintf("%+v\n", []any{worth, d.State(), d.Streams(), d.BatchStats(), d.Capacities(),
+		d.IncompletePools(),
 		d.RepairState(), d.Quotas(), pins, generation, size, keys})
 }
 

@@ -72,7 +72,8 @@ func TestSplitBatch_PartsFitAndEqualTheBatch(t *testing.T) {
 					hash := fmt.Appendf(nil, "%0*d", b.Families[i].Width, i*c.chunks+j)
 					r.Hashes = append(r.Hashes, hash...)
 					if c.tokens > 0 {
-						b.Contents = append(b.Contents, directory.ChunkTokens{Hash: hash, Tokens: make([]uint32, c.tokens)})
+						b.Contents = append(b.Contents,
+							directory.ChunkTokens{Hash: hash, Tokens: make([]uint32, c.tokens)})
 					}
 				}
 				b.Runs = append(b.Runs, r)

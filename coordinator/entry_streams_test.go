@@ -23,7 +23,8 @@ func TestStreamEntries_MatchGoldenFiles(t *testing.T) {
 		},
 	}
 	adopt := directory.Adoption{
-		Stream: stream, Incarnation: 1_759_000_000, Next: directory.StreamPosition{Seq: 20}, Sent: 1_759_000_020_000_000,
+		Stream: stream, Incarnation: 1_759_000_000, Next: directory.StreamPosition{Seq: 20},
+		Sent: 1_759_000_020_000_000,
 	}
 	ordered := &events{generation: 1, batches: sampleDecoded(), at: 1_760_000_000, withParents: true, ordered: true}
 	for _, s := range []sample{
@@ -47,7 +48,8 @@ func anyStreamEntry(rnd *rand.Rand, speakers []directory.Reporter) []byte {
 	}
 	if rnd.IntN(2) == 0 {
 		return EncodeAdoption(directory.Adoption{
-			Stream: stream, Incarnation: int64(rnd.IntN(4)), Next: directory.StreamPosition{Seq: 2 + int64(rnd.IntN(9))},
+			Stream: stream, Incarnation: int64(rnd.IntN(4)),
+			Next: directory.StreamPosition{Seq: 2 + int64(rnd.IntN(9))},
 		})
 	}
 	repair := directory.L1Repair{Stream: stream, Backend: "b", Change: directory.GapChange(rnd.IntN(3))}

@@ -148,7 +148,8 @@ func TestTicket_UnrelatedAndRejectedWritesSupersedeNothing(t *testing.T) {
 		r.finish(t, entry)
 	}
 	if s, _ := d.Server("mp-node-1"); d.EffectiveQuota("") != 7 || d.ChunkSize() != 512 || s.Lease != 2 {
-		t.Errorf("got quota %d, chunk size %d, registration %d, want 7, 512, 2", d.EffectiveQuota(""), d.ChunkSize(), s.Lease)
+		t.Errorf("got quota %d, chunk size %d, registration %d, want 7, 512, 2",
+			d.EffectiveQuota(""), d.ChunkSize(), s.Lease)
 	}
 }
 

@@ -76,7 +76,8 @@ func TestSnapshot_LoadsFromManyPartsThatShareOneBuffer(t *testing.T) {
 		b := stored(rnd, seq+1, 4000, 1)
 		for i := range 500 {
 			b.Contents = append(b.Contents,
-				directory.ChunkTokens{Hash: b.Runs[0].Hashes[32*i : 32*i+32], Tokens: []uint32{uint32(i), rnd.Uint32()}})
+				directory.ChunkTokens{Hash: b.Runs[0].Hashes[32*i : 32*i+32],
+					Tokens: []uint32{uint32(i), rnd.Uint32()}})
 		}
 		r.apply(EncodeEvents(uint64(seq/15), []directory.Batch{b}))
 		var keys []chunks.Key

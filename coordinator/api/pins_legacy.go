@@ -52,7 +52,8 @@ func (s *Server) unpinLegacy(w http.ResponseWriter, r *http.Request, prompt *wir
 	}
 	number := requestNumber("release", key, prompt)
 	pinned := func(k chunks.Key) bool { return s.opts.Directory.Pinned(k) > 0 }
-	if mustBePinned && len(keys) > 0 && !slices.ContainsFunc(keys, pinned) && !s.opts.Directory.HasIdempotencyKey(number) {
+	if mustBePinned && len(keys) > 0 && !slices.ContainsFunc(keys, pinned) &&
+		!s.opts.Directory.HasIdempotencyKey(number) {
 		return pinResponse{}, errPromptNotPinned()
 	}
 	err = s.changeLegacyCounts(w, r, keys, -1, number)

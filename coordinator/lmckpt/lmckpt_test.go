@@ -146,7 +146,8 @@ func TestCheckpoint_MatchesLMCacheResponses(t *testing.T) {
 		if release == "0.5.6" {
 			dropped = -1
 		}
-		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100, Next: directory.StreamPosition{Seq: 11}, Gap: true,
+		s2 := directory.Cursor{Instance: "s2", Incarnation: 1750000100,
+			Next: directory.StreamPosition{Seq: 11}, Gap: true,
 			Reported: dropped, Revision: 2,
 			Capacities: []directory.DeclaredCapacity{{Tier: chunks.L2, Backend: "mooncake_store", Shared: true,
 				Bytes: 5 << 40}}}

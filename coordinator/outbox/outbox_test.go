@@ -417,7 +417,8 @@ func TestOutbox_Contents(t *testing.T) {
 				if wanted == nil || !wanted(fmt.Appendf(nil, "%032d", chunk)) {
 					continue
 				}
-				b.Contents = []directory.ChunkTokens{{Hash: fmt.Appendf(nil, "%032d", chunk), Tokens: make([]uint32, 256)}}
+				b.Contents = []directory.ChunkTokens{
+					{Hash: fmt.Appendf(nil, "%032d", chunk), Tokens: make([]uint32, 256)}}
 				b.Contents[0].Tokens[0], b.Contents[0].Tokens[1] = uint32(chunk), 1<<31
 			}
 			if _, err := o.Put(within(t, time.Second), []directory.Batch{l1, l2}); err != nil {

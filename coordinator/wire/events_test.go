@@ -166,7 +166,8 @@ func TestReadEvents_KeepsWantedValidTokensOncePerChunk(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	want := []directory.ChunkTokens{{Hash: []byte(strings.Repeat("\x01", 32)), Offset: 4, Packed: []byte{1, 2}, Width: 1},
+	want := []directory.ChunkTokens{
+		{Hash: []byte(strings.Repeat("\x01", 32)), Offset: 4, Packed: []byte{1, 2}, Width: 1},
 		{Hash: []byte(strings.Repeat("\x02", 32)), Offset: -1, Packed: []byte{3}, Width: 1}}
 	if diff := cmp.Diff(want, got[0].Contents); diff != "" {
 		t.Error(diff)

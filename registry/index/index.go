@@ -42,15 +42,15 @@ type Index[V any] struct {
 
 	// Writer only.
 	shards                    []shard
-	transitions               []cachedTransition           // direct-mapped cache of set transitions
-	scratch                   []*Holder[V]                 // reused buffer for building a holder set
-	holderCount               uint64                       // number of holders ever created
-	clock                     uint64                       // logical clock that orders drops and freezes
-	dropCount                 uint32                       // number of holders ever dropped
-	sweepAt                   struct{ shardFor, slot int } // position at which the next Sweep resumes
-	bytes                     int64                        // memory of the tables and fixed-size structures
-	maxLoadedKeys             int                          // highest key count that Put has reached in any shard
-	distinctKeys, deadEntries int64                        // current values for Len and DeadEntries
+	transitions               []cachedTransition        // direct-mapped cache of set transitions
+	scratch                   []*Holder[V]              // reused buffer for building a holder set
+	holderCount               uint64                    // number of holders ever created
+	clock                     uint64                    // logical clock that orders drops and freezes
+	dropCount                 uint32                    // number of holders ever dropped
+	sweepAt                   struct{ shard, slot int } // position at which the next Sweep resumes
+	bytes                     int64                     // memory of the tables and fixed-size structures
+	maxLoadedKeys             int                       // highest key count that Put has reached in any shard
+	distinctKeys, deadEntries int64                     // current values for Len and DeadEntries
 
 	// Counters for readers, which publish updates at the end of each call that changes them.
 	pubKeys, pubDead, pubBytes atomic.Int64

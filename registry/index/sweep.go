@@ -12,7 +12,7 @@ func (x *Index[V]) Sweep(slots int) {
 		memory.Prepare()
 	}
 	for slots > 0 && x.deadEntries > 0 {
-		s := &x.shards[x.sweepAt.shardFor]
+		s := &x.shards[x.sweepAt.shard]
 		from := x.sweepAt.slot
 		n := len(s.table.Load().slots)
 		to := min(n, from+slots)
@@ -21,7 +21,7 @@ func (x *Index[V]) Sweep(slots int) {
 		x.sweepAt.slot = to
 		if to >= n {
 			x.sweepAt.slot = 0
-			x.sweepAt.shardFor = (x.sweepAt.shardFor + 1) % len(x.shards)
+			x.sweepAt.shard = (x.sweepAt.shard + 1) % len(x.shards)
 			x.shrinkIfSparse(s)
 		}
 	}

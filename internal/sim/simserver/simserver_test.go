@@ -85,8 +85,8 @@ func (s *standIn) has(t *testing.T, id string, ranks int, prompt []int64) [3]int
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, p := range s.known.Chunks().Match(chunks.SingleNodeLayout(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks),
-		h.Hashes(nil, ids), nil) {
+	layout := chunks.SingleNodeLayout(chunks.Family{Model: "sim", Salt: "a", Width: 32}, ranks)
+	for _, p := range s.known.Chunks().Match(layout, h.Hashes(nil, ids), nil) {
 		if p.Instance == id {
 			return [3]int{p.Chunks, p.L1, p.L2}
 		}
