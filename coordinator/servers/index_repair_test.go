@@ -3,11 +3,13 @@ package servers
 import (
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/internal/sim/simserver"
@@ -158,18 +160,24 @@ func TestMove_NextLeaderDistrustsChunksThatAnIndexRepairMayHaveAdded(t *testing.
 		<-prefetching
 
 		// A repair indexes the temporary copy, and the leader changes before the move has recorded that.
-		holder := chunks.Holder{Instance: serverID(1), Tier: chunks.L1, Backend: f.l1Backend(1)}
-		for _, key := range f.newMove("", 0, 1, testPrompt(1)).Keys {
-			family, rank := key.Family()
-			run := chunks.Run{Ranks: 1 << rank, Size: chunkBytes, Hashes: key.Hash}
-			f.dir.Chunks().Store(holder, []chunks.Family{family}, []chunks.Run{run})
-		}
+		f.addToL1Index(1, f.l1Backend(1), f.newMove("", 0, 1, testPrompt(1)).Keys)
 		f.elect()
 
 		f.wantResult(id, "failed incomplete, deleted 0, skipped 0, unconfirmed 4")
 		request.Abort()
 		f.wantHolders(testPrompt(1), 0)
 	})
+}
+
+// addToL1Index commits an index repair that adds keys to the L1 of a server with an event gap.
+func (f *jobFleet) addToL1Index(server int, backend string, keys []chunks.Key) {
+	f.t.Helper()
+	stream, _ := f.dir.StreamState(serverID(server))
+	entry := directory.L1Repair{Stream: stream.StreamRef, Backend: backend, Change: directory.KeepGap}
+	entry.Add.Families, entry.Add.Runs = coordinator.Runs(keys, slices.Repeat([]int64{chunkBytes}, len(keys)))
+	if !f.jobs.proposeL1Repair(f.t.Context(), entry) {
+		f.t.Fatalf("the index repair of server %d was rejected, want it applied", server)
+	}
 }
 
 // l1Backend returns the backend of a server's L1.
@@ -220,7 +228,9 @@ func TestJob_WritesNoIndexRepairBelowLevel4(t *testing.T) {
 func TestIndexRepair_AddsKeysOnlyWithCompleteEvidence(t *testing.T) {
 	const allKeys = promptChunks
 	for name, c := range map[string]struct {
-		// afterPrefetch runs before the target reports the accesses of the prefetch.
+		// delayReports makes the target hold back the accesses of the prefetch.
+		delayReports bool
+		// afterPrefetch runs right after the prefetch, before the repair is committed.
 		afterPrefetch func(f *jobFleet)
 		result        prefetchResult
 		wantKeys      int64
@@ -229,8 +239,8 @@ func TestIndexRepair_AddsKeysOnlyWithCompleteEvidence(t *testing.T) {
 			result: prefetchResult{foundKeys: allKeys, totalKeys: allKeys}, wantKeys: allKeys},
 		"the prefetch missed a key": {result: prefetchResult{foundKeys: allKeys - 1, totalKeys: allKeys}},
 		"the accesses are delayed": {
-			result:        prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
-			afterPrefetch: func(f *jobFleet) { f.sim.Server(1).DelayReports(true) }},
+			result:       prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
+			delayReports: true},
 		"the target reports an eviction": {
 			result:        prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
 			afterPrefetch: func(f *jobFleet) { f.sim.Server(1).Evict(testPrompt(1)) }},
@@ -243,11 +253,7 @@ func TestIndexRepair_AddsKeysOnlyWithCompleteEvidence(t *testing.T) {
 		"the target has two L1 backends": {
 			result: prefetchResult{foundKeys: allKeys, totalKeys: allKeys},
 			afterPrefetch: func(f *jobFleet) {
-				key := f.newMove("", 0, 1, testPrompt(2)).Keys[0]
-				family, rank := key.Family()
-				holder := chunks.Holder{Instance: serverID(1), Tier: chunks.L1, Backend: "devdax"}
-				run := chunks.Run{Ranks: 1 << rank, Size: chunkBytes, Hashes: key.Hash}
-				f.dir.Chunks().Store(holder, []chunks.Family{family}, []chunks.Run{run})
+				f.addToL1Index(1, "devdax", f.newMove("", 0, 1, testPrompt(2)).Keys[:1])
 			},
 			wantKeys: 1},
 	} {
@@ -259,6 +265,7 @@ func TestIndexRepair_AddsKeysOnlyWithCompleteEvidence(t *testing.T) {
 
 				repair := f.jobs.startIndexRepair(target.ID, move.Chunks)
 				defer repair.stop()
+				f.sim.Server(1).DelayReports(c.delayReports)
 				_, err := f.opts.Client.ProbeL1(f.t.Context(), target, move.Prompt)
 				f.check(err)
 				repair.recordPrefetch(c.result)
