@@ -11,16 +11,21 @@ import (
 // searchPool holds *prompts.Search values, so that lookups reuse their buffers for hashes and results.
 var searchPool = sync.Pool{New: func() any { return new(prompts.Search) }}
 
-// Knows implements routers.Finder. It reports whether the directory has seen any chunk of the model, which
-// distinguishes an unknown model from a cache miss.
+// Knows implements routers.Finder. It reports whether the directory currently has a stored chunk of the model, for any
+// tenant and in any tier. The result becomes false again once the model's last chunk is removed.
 func (f *Feed) Knows(model string) bool { return f.directory.Chunks().HasModel(model) }
 
-// Find implements routers.Finder. For each registered MP server that holds a prefix of q's prompt, it appends the
-// length of that prefix in tokens per tier to into, and returns the extended slice. It appends nothing if the model is
-// unknown, or if q names a LoRA adapter without a LoRA tag although the model has chunks with such a tag.
+// Find implements routers.Finder. For each registered MP server that can load a prefix of q's prompt, it appends one
+// match to into, and returns the extended slice. The lengths are in tokens and cumulative: CPU is the prefix in the
+// server's L1, and Disk is the prefix in its L1, its L2 and the shared pools that it mounts together. A server thus
+// also matches if only a shared pool holds the chunks. Shared is the longest prefix in one such pool.
 //
-// The query does not identify an engine, so chunks of any world size and with any deployment tags (tags that an engine
-// derives from its own settings) match. A LoRA adapter's chunks are selected by q.Tags, not by q.LoRA.
+// Find appends nothing if the directory has no chunk of the model, or if q names a LoRA adapter without a LoRA tag
+// although the model has chunks with such a tag.
+//
+// The query does not identify an engine, so chunks of any world size match. A deployment tag (a tag that an engine
+// derives from its own settings) matches any value only if q.Tags omits that tag. A LoRA adapter's chunks are selected
+// by q.Tags, not by q.LoRA.
 func (f *Feed) Find(q *routers.Query, into []routers.PrefixMatch) []routers.PrefixMatch {
 	return f.FindAndExtend(q, nil, into)
 }

@@ -48,9 +48,9 @@ func (s *subscription) reconcile(ns *namespace, hash string) {
 }
 
 // computeChunkState reads a chunk's parent from the prefix store and its holders from the table, and returns the state
-// to publish. The state has no copies if the chunk is partial, or if its token IDs or parent are unknown, which also
-// sets hasUnresolved. For a hybrid model, it updates the chunk's resume paths. affectsParent is true if they changed,
-// so that the parent's state must be computed again.
+// to publish. The state has no copies if the chunk is partial (shorter than the chunk size) or unresolved (its token
+// IDs or parent are unknown). Only an unresolved chunk sets hasUnresolved. For a hybrid model, it updates the chunk's
+// resume paths. affectsParent is true if they changed, so that the parent's state must be computed again.
 //
 // A resume path is a run of consecutive chunks that one server or shared pool stores in one object group (the KV data
 // of one kind of model layer), and that ends at a chunk stored in all groups, where an engine can resume a prompt.

@@ -13,17 +13,18 @@ import (
 
 // This file turns what an L1 repair has inferred about the resident keys into log entries.
 
-// maxCorrectionConflicts is the number of rejected entries after which correctIndex gives up until the next status
-// sample. An entry is rejected if another batch of the server was applied after the entry was computed.
+// maxCorrectionConflicts is the number of rejected log entries after which an L1 repair stops correcting the index
+// until its next GET /status request. An entry is rejected if another batch of the server's cache events was applied
+// after the entry was computed.
 const maxCorrectionConflicts = 8
 
 // correctIndex commits entries that remove from the server's L1 index the keys that cannot be resident according to c.
 // If the resident keys are known exactly, it also adds the missing ones and closes the event gap, which marks the index
 // as complete.
 //
-// Before each entry, it applies the queued batches and repeats the inference. It stops if nothing is left to correct,
-// if the inference no longer allows corrections, or after maxCorrectionConflicts rejected entries. It returns the
-// latest inference, and whether the gap was closed.
+// Before each entry, it applies the server's queued batches of cache events and repeats the inference. It stops if
+// nothing is left to correct, if the inference no longer allows corrections, or after maxCorrectionConflicts rejected
+// entries. It returns the latest inference, and whether the gap was closed.
 //
 // c is the inference, from cache events and key counts, about which keys the L1 holds. An entry is rejected if another
 // batch of the server was applied after the entry was computed.
@@ -59,8 +60,9 @@ func (r *l1Repair) correctIndex(ctx context.Context,
 	return c, false, nil
 }
 
-// findStaleKeys returns up to maxKeysPerScan keys that the index lists in the server's L1, but that cannot be resident
-// according to c. It skips the scan of the index if the index's key count shows that there are no such keys.
+// findStaleKeys returns up to maxKeysPerScan stale keys: keys that the index lists in the server's L1, but that cannot
+// be resident according to c. It skips the scan of the index if the index's key count shows that there are no such
+// keys.
 //
 // c is the repair's inference, from cache events and key counts, about which keys the server's L1 holds.
 func (r *l1Repair) findStaleKeys(ctx context.Context, c residencyInference) ([]indexedKey, error) {
@@ -71,8 +73,9 @@ func (r *l1Repair) findStaleKeys(ctx context.Context, c residencyInference) ([]i
 	return r.scanner.find(ctx, r.id, func(key chunks.Key) bool { return !r.tracker.mayBeResident(c, key) })
 }
 
-// partitionSurvivorsByIndexed divides c.survivors, the keys presumed to be resident without a store event, into those
-// that the index lists in the server's own L1 and those that are missing there.
+// partitionSurvivorsByIndexed divides c.survivors, the keys presumed to have been in the server's L1 since before the
+// repair began to follow its cache events, into those that the index lists in the server's own L1 and those that are
+// missing there.
 func (r *l1Repair) partitionSurvivorsByIndexed(c residencyInference) (indexed, missing []*survivorCandidate) {
 	table := r.directory.Chunks()
 	inOwnL1 := func(p chunks.Placement) bool { return p.Instance == r.id && p.Tier == chunks.L1 && !p.Shared }
@@ -87,12 +90,14 @@ func (r *l1Repair) partitionSurvivorsByIndexed(c residencyInference) (indexed, m
 	return indexed, missing
 }
 
-// nextCorrection builds the next log entry of the repair. While there are stale keys (indexed but not resident), the
-// entry removes the leading ones that share a backend and fit into one entry, and removed is their number.
+// nextCorrection builds the next log entry that corrects the index of an MP server's L1. While there are stale keys
+// (indexed but not resident), the entry removes the leading ones that share a backend and fit into one entry, and
+// removed is their number.
 //
-// Otherwise, if c gives the resident keys exactly, the entry adds resident keys that the index lacks, or closes the
-// event gap if there are none. In all other cases the entry is empty, because an access alone does not prove that a key
-// is resident.
+// Otherwise, if c (the inference about which keys the L1 holds) is exact, the entry adds the resident keys that the
+// index lacks, as far as they fit and the directory accepts their tags. If the index lacks none, the entry closes the
+// event gap. In all other cases the entry is empty, because an access event alone does not prove that a key is
+// resident.
 //
 // An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) nextCorrection(c residencyInference, stale []indexedKey) (entry directory.L1Repair, removed int) {
@@ -126,8 +131,8 @@ func (r *l1Repair) nextCorrection(c residencyInference, stale []indexedKey) (ent
 	return entry, 0
 }
 
-// commitCorrection commits one L1 repair entry, and returns whether the state machine applied it and closed the event
-// gap.
+// commitCorrection commits one log entry that corrects the index of an MP server's L1 or changes its event gap, and
+// returns whether the state machine applied it and closed the event gap.
 //
 // An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) commitCorrection(ctx context.Context, entry directory.L1Repair) (directory.L1Repaired, error) {

@@ -10,25 +10,30 @@ import (
 )
 
 const (
-	// fastSampleInterval is the time between two status requests while a result is likely soon (see fastSamplePeriod).
+	// fastSampleInterval is the time between two GET /status requests of an L1 repair while a result is likely soon
+	// (see fastSamplePeriod).
 	fastSampleInterval = time.Second
-	// slowSampleInterval is the time between two status requests otherwise. The requests are expensive: the server
-	// visits all of its keys while it holds the lock of its L1.
+	// slowSampleInterval is the time between two GET /status requests of an L1 repair when no result is likely soon, or
+	// after repeated failures. The requests are expensive: the server visits all of its keys while it holds the lock of
+	// its L1.
 	slowSampleInterval = 5 * time.Second
-	// fastSamplePeriod is how long fastSampleInterval applies after tracking has started, and again after the evictions
-	// first allow keys to be removed from the index.
+	// fastSamplePeriod is how long an L1 repair requests GET /status every fastSampleInterval. The period begins
+	// whenever the repair starts over, and again when the server's evictions first show that old unused keys are gone.
 	fastSamplePeriod = time.Minute
-	// maxReportWait is how long a repair delays a status request to an active server until the server's next report of
-	// cache events. A sample is most useful right after a report, when few events are in flight.
+	// maxReportWait is the longest time for which an L1 repair delays a GET /status request to an active server, to
+	// wait for the server's next batch of cache events. The key count in the response is most useful right after a
+	// batch, when few events are in flight.
 	maxReportWait = time.Second
-	// reportSettleTime is how long a repair waits after the first batch of a report for the other batches.
+	// reportSettleTime is how long an L1 repair waits, before it requests GET /status, for the remaining batches of a
+	// report (one request of the server with cache events) to be applied.
 	reportSettleTime = 5 * time.Millisecond
 
-	// maxTrackedKeys limits the keys in the trackers of all L1 repairs together. A repair that finds the limit exceeded
-	// discards its tracker, and waits until half of the limit is free.
+	// maxTrackedKeys limits the keys that all L1 repairs together remember in order to infer the contents of L1. A
+	// repair that finds the limit exceeded discards all that it has inferred, and waits until half of the limit is
+	// free.
 	maxTrackedKeys = 8 << 20
-	// maxFailedSamples is the number of consecutive failed status requests after which a repair uses
-	// slowSampleInterval. A repair that has no sample yet then also discards its queued batches.
+	// maxFailedSamples is the number of consecutive failed GET /status requests after which an L1 repair slows down to
+	// slowSampleInterval. A repair that has no response yet then also discards its queued batches of cache events.
 	maxFailedSamples = 3
 )
 
@@ -38,32 +43,39 @@ const (
 //
 // Concurrency: the goroutine that calls run owns all fields.
 type l1Repair struct {
-	// l1Supervisor provides the resources that the repairs of all servers share.
+	// l1Supervisor provides the resources that the L1 repairs of all servers share.
 	*l1Supervisor
-	// id is the ID of the MP server.
+	// id is the ID of the MP server whose L1 index is being repaired.
 	id string
-	// feed queues the server's applied event batches.
+	// feed queues the server's applied batches of cache events until the L1 repair processes them.
 	feed *l1Feed
 
-	// tracker holds the events and status samples since the latest event loss. It is nil before the first status
-	// request, after the gap is closed, and while all trackers together hold too many keys.
+	// tracker infers the keys in the server's L1 from the cache events and GET /status responses since the latest event
+	// loss. It is nil before the first status request, after the index is complete again, and while the trackers of all
+	// repairs together hold too many keys.
 	tracker *l1Tracker
-	// stream is the position up to which the tracker has seen the stream.
+	// stream is the state of the server's event stream (its numbered batches of cache events) after the last batch that
+	// the L1 repair has taken from its queue. A correction applies only if the stream is still at this position.
 	stream directory.StreamState
-	// accountedKeys is the number of keys that this repair has added to l1Supervisor.trackedKeys.
+	// accountedKeys is the number of keys that this repair has added to l1Supervisor.trackedKeys. That counter is the
+	// total of the keys that all L1 repairs keep in memory.
 	accountedKeys int64
 
-	// fastSamplingUntil is the time until which the status is requested every fastSampleInterval.
+	// fastSamplingUntil is the time until which the L1 repair requests GET /status every fastSampleInterval instead of
+	// every slowSampleInterval, unless the requests keep failing.
 	fastSamplingUntil time.Time
-	// sawPartialTurnover is true once the current tracker has inferred that the unlocked keys without a use since
-	// tracking began were evicted. It ensures that this extends fastSamplingUntil only once.
+	// sawPartialTurnover is true once the repair has inferred that L1 has evicted every key that has no read lock and
+	// was not used since the repair last started over. It ensures that this inference extends fastSamplingUntil only
+	// once.
 	sawPartialTurnover bool
-	// failedSamples is the number of consecutive failed status requests.
+	// failedSamples is the number of consecutive failed GET /status requests of this L1 repair.
 	failedSamples int
 }
 
-// run calls sampleAndCorrect periodically until the server has no event gap, the server is no longer registered, or ctx
-// ends. It logs errors and retries.
+// run repairs the index of one MP server's L1 by calling sampleAndCorrect periodically, until the server has no event
+// gap, the server is no longer registered, or ctx ends. It logs errors and retries. If it has closed the gap on the
+// assumption that the server was idle, it waits for the server's next batch of cache events, and reopens the gap if
+// that batch was delayed. On return, it releases the keys that it remembered.
 //
 // An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Repair) run(ctx context.Context) {
@@ -97,13 +109,15 @@ func (r *l1Repair) run(ctx context.Context) {
 	}
 }
 
-// sampleAndCorrect runs one iteration of the repair. It requests the server's status, infers the resident keys, and
-// corrects the index as far as the inference allows. If only a superset of the resident keys is known, it also verifies
-// keys with prefetch requests, unless Options.NoPrefetch is set. It returns the inference, and whether the event gap
-// was closed.
+// sampleAndCorrect runs one iteration of the repair of an MP server's L1 index. It requests the server's GET /status,
+// infers the resident keys, and corrects the index as far as the inference allows. If only a superset of the resident
+// keys is known, it also verifies keys with prefetch requests, unless Options.NoPrefetch is set. It returns the
+// inference, and whether the event gap was closed.
 //
-// If all trackers together exceed maxTrackedKeys, it discards its tracker and the queued batches instead, and does so
-// until half of the limit is free.
+// If all trackers together exceed maxTrackedKeys, it discards its tracker and the queued batches of cache events
+// instead, and does so until half of the limit is free. Otherwise it creates a tracker if there is none. When the
+// evictions first show that old unused keys are gone, it extends fastSamplingUntil, the period of frequent status
+// requests.
 //
 // The tracker is the state from which the repair infers the server's resident keys. An event gap is the mark that some
 // of a server's cache events were lost, so that the index of its L1 may be wrong.
@@ -138,11 +152,14 @@ func (r *l1Repair) sampleAndCorrect(ctx context.Context,
 	return c, closed, err
 }
 
-// sampleStatus requests the server's GET /status, and passes the response and the queued batches to the tracker in the
-// order of their arrival. It drops the response if events were lost or the server re-registered in the meantime. It
-// returns the error of a failed request, and counts it in failedSamples.
+// sampleStatus requests the server's GET /status, and passes the response and the queued batches of cache events to the
+// tracker in the order of their arrival. It drops the response if events were lost or the server re-registered in the
+// meantime, and the tracker then starts over. The tracker is the state from which the repair infers the keys in the
+// server's L1.
 //
-// The tracker is the state from which the repair infers the server's resident keys.
+// It returns the error of a failed request, and counts it in failedSamples, which a success resets. After a failure, it
+// still passes the queued batches to a tracker that has an earlier response. Without such a response, it discards them
+// from the maxFailedSamples-th consecutive failure on.
 func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) error {
 	r.feed.refresh(r.directory, r.id)
 	var sample statusSample
@@ -179,10 +196,11 @@ func (r *l1Repair) sampleStatus(ctx context.Context, server directory.Server) er
 	return nil
 }
 
-// advanceStream sets r.stream to the stream position after the batches of update, and restarts the tracker if events
-// were lost before them. The caller passes the batches to the tracker.
+// advanceStream sets r.stream to the position in the server's sequence of cache events after the batches of update. If
+// events were lost before those batches or the server re-registered, it replaces the tracker with an empty one. The
+// caller passes the batches to the tracker.
 //
-// The tracker is the state from which the repair infers the server's resident keys.
+// The tracker is the state from which the repair infers the keys in the server's L1.
 func (r *l1Repair) advanceStream(update feedUpdate) {
 	if update.interrupted {
 		r.restartTracker()
@@ -190,11 +208,12 @@ func (r *l1Repair) advanceStream(update feedUpdate) {
 	r.stream = update.stream
 }
 
-// applyQueuedBatches takes the queued batches from the feed and passes them to the tracker, which is restarted first if
-// events were lost. The batches are dropped if the tracker has no status sample yet.
+// applyQueuedBatches takes the server's queued batches of cache events and passes them to the tracker, which is
+// restarted first if events were lost. The batches are dropped if the tracker has no GET /status response yet. It also
+// advances r.stream, and updates this repair's share of l1Supervisor.trackedKeys, the keys that all repairs keep in
+// memory.
 //
-// The tracker is the state from which the repair infers the server's resident keys. A status sample is a response to
-// GET /status.
+// The tracker is the state from which the repair infers the keys in the server's L1.
 func (r *l1Repair) applyQueuedBatches() {
 	update := r.feed.take()
 	r.advanceStream(update)
@@ -204,8 +223,9 @@ func (r *l1Repair) applyQueuedBatches() {
 	r.setAccountedKeys(r.tracker.keys.size())
 }
 
-// inferResidentKeys returns what the tracker can infer about the keys in the server's L1. If the server's key counts
-// contradict its events, it also restarts the tracker. It updates this repair's share of l1Supervisor.trackedKeys.
+// inferResidentKeys returns what the server's cache events and GET /status responses so far show about the keys in its
+// L1. If the key counts contradict the events, it discards that evidence, so that the repair starts over. It updates
+// this repair's share of l1Supervisor.trackedKeys, the keys that all repairs keep in memory.
 func (r *l1Repair) inferResidentKeys() residencyInference {
 	inference := r.tracker.inferResidentKeys()
 	if inference.kind == inferredContradiction {
@@ -217,9 +237,10 @@ func (r *l1Repair) inferResidentKeys() residencyInference {
 	return inference
 }
 
-// restartTracker replaces the tracker, from which the repair infers the server's resident keys, with an empty one. This
-// discards all cache events and GET /status responses so far, and releases the tracker's share of
-// l1Supervisor.trackedKeys. For the next fastSamplePeriod, the status is requested every fastSampleInterval.
+// restartTracker replaces the tracker, from which the repair infers the keys in the server's L1, with an empty one.
+// This discards all cache events and GET /status responses so far, and releases the tracker's share of
+// l1Supervisor.trackedKeys, the keys that all repairs keep in memory. It also clears sawPartialTurnover. For the next
+// fastSamplePeriod, the status is requested every fastSampleInterval.
 func (r *l1Repair) restartTracker() {
 	r.tracker = newL1Tracker()
 	r.setAccountedKeys(0)
@@ -227,22 +248,23 @@ func (r *l1Repair) restartTracker() {
 	r.fastSamplingUntil = time.Now().Add(fastSamplePeriod)
 }
 
-// discardTracker sets the tracker to nil, and subtracts its keys from l1Supervisor.trackedKeys.
+// discardTracker sets the tracker to nil, and subtracts its keys from l1Supervisor.trackedKeys, the keys that all L1
+// repairs keep in memory.
 //
-// The tracker is the state from which the repair infers the server's resident keys.
+// The tracker is the state from which the repair infers the keys in the server's L1.
 func (r *l1Repair) discardTracker() {
 	r.tracker = nil
 	r.setAccountedKeys(0)
 }
 
-// setAccountedKeys sets the number of keys that this repair contributes to l1Supervisor.trackedKeys, the total that
-// maxTrackedKeys limits.
+// setAccountedKeys sets the number of keys that this repair contributes to l1Supervisor.trackedKeys, and adjusts that
+// total by the difference. The total counts the keys that all L1 repairs keep in memory, and maxTrackedKeys limits it.
 func (r *l1Repair) setAccountedKeys(keys int64) {
 	r.trackedKeys.Add(keys - r.accountedKeys)
 	r.accountedKeys = keys
 }
 
-// waitForNextStep waits until the next GET /status request is due. It sleeps for fastSampleInterval before
+// waitForNextStep waits until the L1 repair's next GET /status request is due. It sleeps for fastSampleInterval before
 // fastSamplingUntil, unless maxFailedSamples requests in a row have failed, and otherwise for slowSampleInterval. If
 // the server has sent cache events since the previous wait, it then waits up to maxReportWait for the next ones, and
 // for reportSettleTime more, so that few events are in flight during the request. It returns false if ctx ended.
@@ -263,7 +285,8 @@ func (r *l1Repair) waitForNextStep(ctx context.Context) bool {
 	return backoff.Sleep(ctx, reportSettleTime)
 }
 
-// waitForBatch waits until the feed signals a batch, the timeout has passed, or ctx has ended.
+// waitForBatch waits until a batch of the server's cache events is queued for the L1 repair, the timeout has passed, or
+// ctx has ended. It consumes the queue's signal, which may stem from an earlier batch, but takes no batch.
 func (r *l1Repair) waitForBatch(ctx context.Context, timeout time.Duration) {
 	timer := time.NewTimer(timeout)
 	defer timer.Stop()

@@ -10,25 +10,26 @@ import (
 )
 
 const (
-	// scanIdleFactor is the pause after a scan of the index, as a multiple of the scan's duration. Scans thus use at
-	// most a fifth of one core.
+	// scanIdleFactor is the pause after a scan of the index for L1 repairs, as a multiple of the scan's duration. Scans
+	// thus use at most a fifth of one core.
 	scanIdleFactor = 4
-	// maxKeysPerScan is the maximum number of keys that one scan of the index returns for one server.
+	// maxKeysPerScan is the maximum number of L1 keys that one scan of the index returns to one server's repair.
 	maxKeysPerScan = 1 << 16
 )
 
-// l1Scanner finds keys that the index lists in a server's L1. A scan reads the whole table, so one scan
-// serves all repairs that are waiting.
+// l1Scanner finds keys that the index lists in an MP server's L1, so that a repair can remove those that are no longer
+// resident. A scan reads the whole index, so one scan serves all repairs that are waiting.
 //
 // Concurrency: find may be called from any goroutine, but only once at a time for each server.
 type l1Scanner struct {
-	// directory provides the chunk table to scan.
+	// directory provides the index that is scanned for L1 keys.
 	directory l1Directory
-	// requests passes requests from find to run. It is unbuffered, so run completes every request that was sent.
+	// requests passes the L1 repairs' requests for a scan of the index from find to run. It is unbuffered, so run
+	// completes every request that was sent.
 	requests chan *scanRequest
 }
 
-// indexedKey is a key that the index lists in one L1 backend.
+// indexedKey is a key that the index lists in one backend (storage medium) of an MP server's L1.
 type indexedKey struct {
 	// Key is the indexed key, with its own copy of the hash.
 	chunks.Key
@@ -38,24 +39,26 @@ type indexedKey struct {
 
 // scanRequest asks the l1Scanner for the keys that the index lists in one server's L1 and that satisfy a predicate.
 type scanRequest struct {
-	// server is the ID of the MP server.
+	// server is the ID of the MP server whose indexed L1 keys are scanned.
 	server string
-	// matches selects the keys to return. The scanner's goroutine calls it.
+	// matches selects the indexed L1 keys to return. The scanner's goroutine calls it.
 	matches func(chunks.Key) bool
-	// found holds up to maxKeysPerScan matching keys. The requester may read it after done is closed.
+	// found holds up to maxKeysPerScan of the server's indexed L1 keys for which matches returned true. The requester
+	// may read it after done is closed.
 	found []indexedKey
-	// done is closed when the scan has finished.
+	// done is closed when the scan of the index has finished and found is complete.
 	done chan struct{}
 }
 
-// newL1Scanner returns a scanner of d's index. Calls of find block until run is called.
+// newL1Scanner returns a scanner that searches d's index for the keys in MP servers' L1. Calls of find block until run
+// is called.
 func newL1Scanner(d l1Directory) *l1Scanner {
 	return &l1Scanner{directory: d, requests: make(chan *scanRequest)}
 }
 
-// find waits for the next scan of the index, and returns up to maxKeysPerScan keys of the server's L1 for which matches
-// returns true. matches runs on the scanner's goroutine, and only until find returns. find returns ctx's error if ctx
-// ends before the scanner accepts the request.
+// find waits for the next scan of the index, and returns up to maxKeysPerScan keys that the index lists in the server's
+// L1 and for which matches returns true. matches runs on the scanner's goroutine, and only until find returns. find
+// returns ctx's error if ctx ends before the scanner accepts the request.
 func (s *l1Scanner) find(ctx context.Context, server string, matches func(chunks.Key) bool) ([]indexedKey, error) {
 	request := &scanRequest{server: server, matches: matches, done: make(chan struct{})}
 	select {
@@ -67,8 +70,8 @@ func (s *l1Scanner) find(ctx context.Context, server string, matches func(chunks
 	}
 }
 
-// run serves the calls of find until ctx ends. It answers all waiting requests with one scan, and then pauses for
-// scanIdleFactor times the duration of the scan.
+// run serves the calls of find, which search the index for a server's L1 keys, until ctx ends. It serves all waiting
+// requests with one scan, and then pauses for scanIdleFactor times the duration of the scan.
 func (s *l1Scanner) run(ctx context.Context) {
 	for {
 		select {
@@ -84,7 +87,8 @@ func (s *l1Scanner) run(ctx context.Context) {
 	}
 }
 
-// collectWaitingRequests returns first and all requests that can be received without blocking, keyed by server ID.
+// collectWaitingRequests returns first and all further requests for a scan of the L1 index that can be received without
+// blocking, keyed by server ID.
 func (s *l1Scanner) collectWaitingRequests(first *scanRequest) map[string]*scanRequest {
 	requests := map[string]*scanRequest{first.server: first}
 	for {
@@ -97,8 +101,8 @@ func (s *l1Scanner) collectWaitingRequests(first *scanRequest) map[string]*scanR
 	}
 }
 
-// scan walks the index once, appends the matching L1 keys to the found field of each request, and closes the requests'
-// done channels. requests is keyed by server ID.
+// scan walks the index once, appends to each request's found field up to maxKeysPerScan keys that are indexed in its
+// server's L1 and satisfy its predicate, and closes the requests' done channels. requests is keyed by server ID.
 func (s *l1Scanner) scan(requests map[string]*scanRequest) {
 	servers := make(map[string]bool, len(requests))
 	for server := range requests {

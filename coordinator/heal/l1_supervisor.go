@@ -11,10 +11,11 @@ import (
 )
 
 const (
-	// gapCheckInterval is the time between two searches for servers that have an event gap but no running L1 repair.
+	// gapCheckInterval is the time between two searches for MP servers that have lost cache events, but whose L1 index
+	// is not being repaired yet.
 	gapCheckInterval = time.Second
-	// maxConcurrentRequests limits the concurrent HTTP requests of all L1 repairs, which share their client with moves,
-	// drains and warm-ups.
+	// maxConcurrentRequests limits the concurrent HTTP requests to MP servers of all L1 index repairs, which share
+	// their client with moves, drains and warm-ups.
 	maxConcurrentRequests = 32
 )
 
@@ -27,25 +28,29 @@ type l1Supervisor struct {
 	*Healer
 	// directory is opts.Directory, restricted to the methods that L1 repairs use.
 	directory l1Directory
-	// scanner searches the index for stale keys on behalf of all repairs.
+	// scanner searches the index, on behalf of all L1 repairs, for keys that are indexed in a server's L1 but are no
+	// longer there.
 	scanner *l1Scanner
-	// requestSlots is a semaphore with one element for each running request to an MP server.
+	// requestSlots is a semaphore with one element for each running request of an L1 repair to an MP server.
 	requestSlots chan struct{}
-	// queuedBytes is the approximate memory of the batches in all feeds. trackedKeys is the number of keys in the
-	// trackers of all repairs.
+	// queuedBytes is the approximate memory of the batches of cache events that are queued for all L1 repairs together.
+	// trackedKeys is the number of keys that those repairs remember in order to infer the contents of L1.
 	queuedBytes, trackedKeys atomic.Int64
-	// added signals to run that unstarted has a new server ID.
+	// added signals to run that an MP server was added to unstarted and needs an L1 repair goroutine.
 	added chan struct{}
 
 	// mu guards feeds and unstarted.
 	mu sync.Mutex
-	// feeds maps the ID of each server under repair to the queue of its event batches.
+	// feeds maps the ID of each MP server whose L1 index is under repair to the queue of batches of cache events that
+	// the repair has yet to process.
 	feeds map[string]*l1Feed
-	// unstarted holds the IDs of the servers that have a feed, but whose repair run has not started yet.
+	// unstarted holds the IDs of the MP servers whose cache events are already being queued for an L1 repair, but whose
+	// repair goroutine has not started yet.
 	unstarted []string
 }
 
-// newL1Supervisor returns a supervisor for one Raft term. It starts no repair until run is called.
+// newL1Supervisor returns a supervisor that, for one Raft term, repairs the L1 index of each MP server that has lost
+// cache events. It starts no repair until run is called.
 func newL1Supervisor(h *Healer) *l1Supervisor {
 	return &l1Supervisor{
 		Healer:       h,
@@ -63,8 +68,10 @@ func (r *l1Supervisor) enabled() bool {
 	return r.opts.L1Servers != nil && r.directory.KnowsLevel4()
 }
 
-// observe queues b for the repair of its server, and schedules a repair if the server has an event gap and no repair
-// yet. It ignores b unless verdict is directory.Applied. stream is the state of the server's event stream after b.
+// observe queues b, a batch of cache events, for the repair of its MP server's L1 index. If there is no repair yet,
+// observe schedules one, provided that L1 repairs are enabled and the server is registered and has an event gap. It
+// ignores b if there is still no repair, or if verdict is not directory.Applied. stream is the state of the server's
+// event stream (its numbered batches) after b.
 //
 // An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, stream directory.StreamState) {
@@ -78,9 +85,9 @@ func (r *l1Supervisor) observe(b *directory.Batch, verdict directory.Verdict, st
 	}
 }
 
-// getOrCreateFeed returns the batch queue of the stream's server. If there is none, it creates one and signals run to
-// start a repair, provided that the server is registered, has an event gap, and L1 repairs are enabled. Otherwise it
-// returns nil. The caller holds mu.
+// getOrCreateFeed returns the queue that passes the batches of cache events of the MP server stream.Instance to the
+// repair of its L1 index. If there is none, it creates one and signals run to start a repair, provided that the server
+// is registered, has an event gap, and L1 repairs are enabled. Otherwise it returns nil. The caller holds mu.
 //
 // An event gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
 func (r *l1Supervisor) getOrCreateFeed(stream directory.StreamState) *l1Feed {
@@ -98,8 +105,9 @@ func (r *l1Supervisor) getOrCreateFeed(stream directory.StreamState) *l1Feed {
 	return feed
 }
 
-// run starts an l1Repair goroutine for each new feed. It also runs the index scanner, and searches for event gaps every
-// gapCheckInterval. When ctx ends, it waits for all of these goroutines and returns.
+// run starts an l1Repair goroutine for each new feed, and removes the feed when that repair ends. It also runs the
+// scanner that finds indexed keys that are no longer in L1, and searches for event gaps every gapCheckInterval. When
+// ctx ends, it waits for all of these goroutines and returns.
 //
 // A feed is the queue that passes one server's applied batches of cache events to the repair of its L1 index. An event
 // gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
@@ -131,8 +139,8 @@ func (r *l1Supervisor) run(ctx context.Context) {
 	}
 }
 
-// createFeedsForGaps schedules a repair for each registered server that has an event gap but no feed. It covers the
-// idle servers, for which observe is not called.
+// createFeedsForGaps creates a feed and schedules an L1 repair for each registered server that has an event gap but no
+// feed, if L1 repairs are enabled. It covers the idle servers, for which observe is not called.
 //
 // A feed is the queue that passes one server's applied batches of cache events to the repair of its L1 index. An event
 // gap is the mark that some of a server's cache events were lost, so that the index of its L1 may be wrong.
@@ -159,8 +167,8 @@ func (r *l1Supervisor) removeFeed(id string) {
 	delete(r.feeds, id)
 }
 
-// withRequestSlot waits until fewer than maxConcurrentRequests requests are running, calls send, and returns its error.
-// If ctx ends first, it returns ctx's error without calling send.
+// withRequestSlot waits until fewer than maxConcurrentRequests HTTP requests of L1 repairs are running, calls send, and
+// returns its error. If ctx ends first, it returns ctx's error without calling send.
 func (r *l1Supervisor) withRequestSlot(ctx context.Context, send func() error) error {
 	select {
 	case r.requestSlots <- struct{}{}:

@@ -11,15 +11,17 @@ import (
 // observedBatch is the leader's copy of a batch of cache events that the state machine has applied, reduced to what an
 // L1 repair needs.
 type observedBatch struct {
-	// eventType is the type of the batch's events, or 0 unless the batch is about the server's own L1.
+	// eventType is the type of the batch's cache events (store, access or delete), or 0 unless the batch is about the
+	// server's own L1.
 	eventType directory.EventType
-	// keys holds the keys of the events. It is empty if eventType is 0.
+	// keys holds the keys of the batch's cache events. It is empty unless the batch is about the server's own L1.
 	keys directory.KeySet
-	// backend is the name of the L1 backend. It is empty if eventType is 0.
+	// backend is the name of the L1 backend (storage medium) that the cache events are about. It is empty unless the
+	// batch is about the server's own L1.
 	backend string
-	// sent is the send time by the server's clock, or 0 if unknown.
+	// sent is the send time of the batch of cache events by the server's clock, or 0 if unknown.
 	sent registry.Micros
-	// appliedAt is the time at which the leader applied the batch, by the leader's clock.
+	// appliedAt is the time at which the leader applied the batch of cache events, by the leader's clock.
 	appliedAt time.Time
 }
 
@@ -27,27 +29,31 @@ type observedBatch struct {
 // GET /status). Tracking begins when the tracker is created, and the tracker must see every later batch. It performs no
 // I/O and reads no clock.
 type l1Tracker struct {
-	// keys classifies the keys by their events, and infers which old keys have been evicted.
+	// keys classifies the server's L1 keys by their cache events, and infers which old keys have been evicted.
 	keys *keyClassifier
-	// counter bounds the number of keys that L1 held when tracking began.
+	// counter bounds the number of keys that L1 held when the tracker was created.
 	counter *initialKeyCounter
-	// backend is the server's L1 backend, or "" before the first store or delete.
+	// backend is the name of the L1 backend (storage medium) in the server's latest store or delete event, or "" before
+	// the first.
 	backend string
-	// conditions describes the L1 according to the latest status samples.
+	// conditions holds the key counts, the eviction policy and the read locks of the server's L1, according to the
+	// latest responses to GET /status.
 	conditions cacheConditions
-	// locks infers which keys cannot have a read lock any more.
+	// locks infers which L1 keys cannot have a read lock any more.
 	locks lockHistory
 }
 
-// newL1Tracker returns a tracker that has seen no events and no status samples.
+// newL1Tracker returns a tracker, which infers the keys in one MP server's L1 from cache events and GET /status
+// responses. The tracker has seen neither yet.
 func newL1Tracker() *l1Tracker {
 	return &l1Tracker{keys: newKeyClassifier(), counter: newInitialKeyCounter()}
 }
 
-// addSample passes a status sample (a response to GET /status) to the tracker. It updates the known eviction policy and
-// the numbers of resident and locked keys, handles the batches in earlier, and then records the sample for the
-// inferences about the key count and read locks. earlier holds the unhandled batches of cache events that were applied
-// before the sample was requested.
+// addSample passes a status sample (a response to GET /status) to the tracker, which infers the keys in an MP server's
+// L1. It updates the known eviction policy and the numbers of resident and locked keys, handles the batches in earlier,
+// and then records the sample for the inferences about the key count and read locks. earlier holds the unhandled
+// batches of cache events that were applied before the sample was requested. If the server is idle, the method assumes
+// that all earlier events have arrived when it rules out read locks.
 func (t *l1Tracker) addSample(sample statusSample, earlier []observedBatch) {
 	previous := t.counter.latestSample
 	if previous == nil {
@@ -67,11 +73,14 @@ func (t *l1Tracker) addSample(sample statusSample, earlier []observedBatch) {
 	}
 }
 
-// hasSample reports whether addSample has been called, which is a precondition of addBatches.
+// hasSample reports whether the tracker has received a GET /status response with the server's L1 key counts through
+// addSample. That is a precondition of addBatches.
 func (t *l1Tracker) hasSample() bool { return t.counter.latestSample != nil }
 
-// addBatches updates the classification of the keys and the bounds on the initial key count with the next batches of
-// the server's stream, in order. addSample must have been called before.
+// addBatches passes the MP server's next batches of cache events, in order, to the tracker, which infers the keys in
+// the server's L1. Store, access and delete events for L1 update the known keys and the inferred evictions, and stores
+// and deletes also set backend. Every batch, including one about L2, updates the bounds on the number of keys that L1
+// held when the tracker was created. addSample must have been called before.
 func (t *l1Tracker) addBatches(batches []observedBatch) {
 	for i := range batches {
 		b := &batches[i]
@@ -96,32 +105,37 @@ func (t *l1Tracker) addBatches(batches []observedBatch) {
 type inferenceKind int
 
 const (
-	// inferredNothing means that too little is known to correct the index.
+	// inferredNothing means that too little is known about the keys in an MP server's L1 to correct the index.
 	inferredNothing inferenceKind = iota
-	// inferredSuperset means that the keys with a store event and residencyInference.survivors very likely include all
-	// resident keys. Other keys may be removed from the index, but the event gap stays open.
+	// inferredSuperset means that the keys with a store event and residencyInference.survivors (keys presumed resident
+	// without one) very likely include all keys in the server's L1. Other keys may be removed from the index, but the
+	// index stays marked as incomplete.
 	inferredSuperset
-	// inferredExactSet means that the resident keys are exactly the keys with a store event and
-	// residencyInference.survivors. The index may be corrected in both directions, and the event gap may be closed.
+	// inferredExactSet means that the server's L1 holds exactly the keys with a store event and
+	// residencyInference.survivors (keys resident without one). Keys may be added to the index and removed from it, and
+	// the index may be marked as complete.
 	inferredExactSet
-	// inferredContradiction means that the server's key counts contradict its events, so tracking must restart. LMCache
-	// drops events without a gap in the sequence numbers when its own queue overflows.
+	// inferredContradiction means that the server's L1 key counts contradict its cache events, so the repair must start
+	// over. LMCache drops events without a gap in the sequence numbers when its own queue overflows.
 	inferredContradiction
 )
 
 // residencyInference is what an l1Tracker has inferred about the survivors in a server's L1. A survivor is a resident
-// key without a store or delete event since tracking began. The resident keys are the survivors and the tracker's
-// stored keys.
+// key without a store or delete event since the repair last started over. The resident keys are the survivors and the
+// keys whose latest store or delete event since then is a store.
 type residencyInference struct {
-	// kind says whether survivors is exact, a superset, or not known.
+	// kind says whether the keys in the server's L1 are known exactly, as a superset or not at all, or whether the
+	// evidence is contradictory.
 	kind inferenceKind
-	// survivors holds exactly the survivors for inferredExactSet, and all likely survivors for inferredSuperset. It is
-	// nil for the other kinds.
+	// survivors holds the keys that are in L1 although they had no store or delete event since the repair last started
+	// over. The set is exact for inferredExactSet, and very likely a superset for inferredSuperset. It is nil for the
+	// other kinds.
 	survivors map[keyID]*survivorCandidate
-	// maxSurvivors is the upper bound on the number of survivors that follows from the server's key counts.
+	// maxSurvivors is the upper bound, from the server's key counts, on the number of keys that are in L1 although they
+	// had no store or delete event since the repair last started over.
 	maxSurvivors int64
-	// idleSample is the latest status sample if the inference assumes that an idle server has reported all of its
-	// events, and otherwise nil.
+	// idleSample is the latest GET /status response if the inference about L1 assumes that an idle server has reported
+	// all of its cache events, and otherwise nil.
 	idleSample *statusSample
 }
 
@@ -129,9 +143,9 @@ type residencyInference struct {
 // L1: the exact set, a superset, a contradiction or nothing. As a side effect, it forgets accessed keys that cannot be
 // resident, and may discard inferred evictions that the key counts disprove.
 //
-// It first uses only the proven bounds on the number of keys that L1 held when tracking began. If those give neither an
-// exact set nor a contradiction and the server is idle, it assumes that all events have arrived, which makes that
-// number exact, and sets idleSample in the result. A contradiction that arises only from this assumption yields
+// It first uses only the proven bounds on the number of keys that L1 held when the tracker was created. If those give
+// neither an exact set nor a contradiction and the server is idle, it assumes that all events have arrived, which makes
+// that number exact, and sets idleSample in the result. A contradiction that arises only from this assumption yields
 // inferredNothing.
 func (t *l1Tracker) inferResidentKeys() residencyInference {
 	t.keys.pruneCandidates()
@@ -152,8 +166,8 @@ func (t *l1Tracker) inferResidentKeys() residencyInference {
 }
 
 // inferFromInitialKeys infers which keys in the server's L1 are survivors: resident keys without a store or delete
-// event since tracking began. initialKeys bounds the number of keys that L1 held at that time. All events up to
-// syncedUntil must have arrived.
+// event since the tracker was created. initialKeys bounds the number of keys that L1 held at that time. All events up
+// to syncedUntil must have arrived.
 //
 // The number of survivors is the initial count plus an offset: the net stores (stores minus deletes) minus the keys
 // that are resident because of a store event. The offset thus subtracts the initial keys that have since been deleted.
@@ -205,9 +219,9 @@ func (t *l1Tracker) inferFromInitialKeys(initialKeys countRange, syncedUntil tim
 	return inference
 }
 
-// mayBeResident reports whether a key is resident because of a store event, or is in inference.survivors, the keys
-// presumed to have been resident since before tracking began. The repair removes all other keys from the server's L1
-// index.
+// mayBeResident reports whether a key is known from a store event to be in the server's L1, or is in
+// inference.survivors, the keys presumed to have been resident since before the tracker was created. The repair removes
+// all other keys from the server's L1 index.
 func (t *l1Tracker) mayBeResident(inference residencyInference, key chunks.Key) bool {
 	id := t.keys.id(key)
 	_, stored := t.keys.stored[id]
