@@ -18,16 +18,20 @@ import (
 // after the entry was computed.
 const maxCorrectionConflicts = 8
 
-// correctIndex commits entries that remove from the server's L1 index the keys that cannot be resident according to c.
-// If the resident keys are known exactly, it also adds the missing ones and closes the event gap, which marks the index
-// as complete.
+// correctIndex commits Raft log entries that correct the index of one MP server's L1. c is the inference, from cache
+// events and key counts, about which keys the L1 holds.
 //
-// Before each entry, it applies the server's queued batches of cache events and repeats the inference. It stops if
-// nothing is left to correct, if the inference no longer allows corrections, or after maxCorrectionConflicts rejected
-// entries. It returns the latest inference, and whether the gap was closed.
+// correctIndex scans the index at most once for up to maxKeysPerScan keys that cannot be resident, and removes those
+// keys. Any further stale keys remain until a later call. If the resident keys are known exactly, correctIndex then
+// adds the missing keys and proposes to close the event gap (the mark that the index is incomplete). The state machine
+// closes the gap only if the number of indexed keys equals the inferred number of resident keys.
 //
-// c is the inference, from cache events and key counts, about which keys the L1 holds. An entry is rejected if another
-// batch of the server was applied after the entry was computed.
+// Before each entry, correctIndex applies the server's queued batches of cache events and repeats the inference. The
+// state machine rejects an entry if, for example, another batch of the server was applied after the entry was computed.
+//
+// correctIndex stops when no further entry can be built, when the inference no longer allows corrections, when the
+// proposal to close the gap has been applied, or after maxCorrectionConflicts rejected entries. correctIndex returns
+// the latest inference, and whether the gap was closed.
 func (r *l1Repair) correctIndex(ctx context.Context,
 	c residencyInference) (_ residencyInference, closed bool, err error) {
 	stale, err := r.findStaleKeys(ctx, c)

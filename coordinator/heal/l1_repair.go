@@ -214,6 +214,7 @@ func (r *l1Repair) advanceStream(update feedUpdate) {
 // memory.
 //
 // The tracker is the state from which the repair infers the keys in the server's L1.
+// A new registration of the server restarts the tracker too.
 func (r *l1Repair) applyQueuedBatches() {
 	update := r.feed.take()
 	r.advanceStream(update)

@@ -80,11 +80,13 @@ func (c *statusSample) sentAfter(b *observedBatch) bool {
 	return c.ServerTime.IsZero() || b.sent == 0 || int64(b.sent) >= c.ServerTime.Add(serverTimeError).UnixMicro()
 }
 
-// endsBefore reports whether batch b lies after the window, the part of an MP server's sequence of cache events within
-// which the server counted its L1 keys for one GET /status response. That is so if the window's last report (one
-// request with batches of cache events) has arrived, and b belongs to a later report. All batches of one report have
-// the same send time. A batch without a send time belongs to a later report if it was applied at least
-// directory.ReportLag later.
+// endsBefore reports whether b, a batch of cache events, lies after the window. The window is the part of an MP
+// server's sequence of cache events within which the server counted its L1 keys for one GET /status response.
+//
+// A report is one request with batches of cache events, which all have the same send time. endsBefore returns false
+// until the window's last report has arrived. After that, b lies after the window if its send time differs from that
+// of the report. If both send times are missing, b lies after the window if b was applied at least
+// directory.ReportLag after the first batch of the report.
 func (w *sampleWindow) endsBefore(b *observedBatch) bool {
 	if w.lastReportAt.IsZero() {
 		return false

@@ -51,6 +51,7 @@ type l1Supervisor struct {
 
 // newL1Supervisor returns a supervisor that, for one Raft term, repairs the L1 index of each MP server that has lost
 // cache events. It starts no repair until run is called.
+// A repair needs a registered server, Options.L1Servers and format level 4.
 func newL1Supervisor(h *Healer) *l1Supervisor {
 	return &l1Supervisor{
 		Healer:       h,
