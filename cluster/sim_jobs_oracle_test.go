@@ -275,6 +275,11 @@ func (o *cacheOracle) checkDrain(d drainRecord) {
 		case o.elsewhere(d.slot, id, func(c *copyHistory) bool { return d.ended.Sub(c.lastPlausible) <= raceWindow }):
 			savedObjects += objects
 		case heldThroughout && d.listedAtStart[id] && listedAtEnd[id]:
+			// LRU eviction removes single objects, so a former holder may still have one of a hybrid chunk's two
+			// objects. saved_fraction covers only the bytes that no other server holds.
+			if objects > 1 && o.elsewhere(d.slot, id, func(*copyHistory) bool { return true }) {
+				objects--
+			}
 			unsavedObjects += objects
 			unsaved = append(unsaved, id)
 		}
