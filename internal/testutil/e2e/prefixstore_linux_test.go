@@ -78,6 +78,8 @@ type chatFleet struct {
 	chunks  []int             // by server
 	reports *Replica
 	rounds  uint64 // number of calls of chat; each call serves different conversations
+	// reportTicker paces the reports, and thereby the rate of new chunks. nil means no limit.
+	reportTicker *time.Ticker
 }
 
 func startChatFleet(t testing.TB, servers int, reports *Replica) *chatFleet {
@@ -128,6 +130,9 @@ func (f *chatFleet) chat(capacity, reportEvery int) {
 		if unreported += more; unreported >= reportEvery {
 			f.report()
 			unreported = 0
+			if f.reportTicker != nil {
+				<-f.reportTicker.C
+			}
 		}
 	}
 	f.report()
@@ -292,24 +297,32 @@ func BenchmarkFleetAtRealSize(b *testing.B) {
 	}
 }
 
-// BenchmarkDiskUnderChurn replaces the fleet's whole cache nine times, and fails if the data directory keeps growing.
-// Run it with -benchtime 1x, and set the size with -fleet-chunks.
+// BenchmarkDiskUnderChurn stores 2,000 new chunks per second for five phases, and fails if the data directory still
+// grows in the last two. Each phase stores 4.5 times the fleet's capacity. Run it with -benchtime 1x, and set the size
+// with -fleet-chunks.
 func BenchmarkDiskUnderChurn(b *testing.B) {
-	const roundsPerPhase = 2 // Each round stores 1.5 times the fleet's capacity.
+	const (
+		roundsPerPhase  = 3 // Each round stores 1.5 times the fleet's capacity.
+		chunksPerReport = 1000
+		reportInterval  = 500 * time.Millisecond
+	)
 	for b.Loop() {
 		r := Start(b, Options{Coordinator: true, Args: []string{"--health-check-interval", "0"}})
 		f := startChatFleet(b, 16, r)
-		var peaks [3]int64
+		f.reportTicker = time.NewTicker(reportInterval)
+		var peaks [5]int64
 		for phase := range peaks {
 			peaks[phase] = peakDirectorySize(b.Context(), r.DataDir, func() {
 				for range roundsPerPhase {
-					f.chat(*fleetChunks, 1024)
+					f.chat(*fleetChunks, chunksPerReport)
 				}
 			})
+			b.Logf("phase %d ended after %v with a peak of %d MiB", phase+1, b.Elapsed(), peaks[phase]>>20)
 			b.ReportMetric(float64(peaks[phase]>>20), fmt.Sprintf("phase%d-peak-MiB", phase+1))
 		}
-		if peaks[2] > peaks[1]*5/4 {
-			b.Errorf("peak disk usage by phase is %d bytes, want at most 25%% growth in the last phase", peaks)
+		f.reportTicker.Stop()
+		if slices.Max(peaks[3:]) > slices.Max(peaks[:3])*11/10 {
+			b.Errorf("peak disk usage by phase is %d bytes, want at most 10%% growth in the last two phases", peaks)
 		}
 	}
 }
