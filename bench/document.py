@@ -17,7 +17,18 @@ same machine under the same load, one after the other. Absolute figures depend o
 kvctrl and LMCache are more meaningful. No benchmark uses GPUs, and only the `vllm` benchmark uses real engines.
 """
 
-QUERY_UNDER_INGEST = "POST /query at 500/s with 50,000 new chunks/s and their token IDs: p99"
+# New chunks per second that the mp-query benchmark offers.
+INGEST_RATES = (10_000, 25_000, 50_000)
+
+
+def query_row_name(offered_rate: int) -> str:
+    """Returns the name of a latency row of the mp-query benchmark in benchmarks.json."""
+    return f"POST /query at 500/s with {offered_rate:,} new chunks/s and their token IDs: p99"
+
+
+def achieved_rate_row_name(offered_rate: int) -> str:
+    """Returns the name of an ingest rate row of the mp-query benchmark in benchmarks.json."""
+    return f"new chunks accepted during these queries, of {offered_rate:,}/s offered"
 
 
 def ingest_row_name(replicas: int, ranks: int) -> str:
@@ -50,7 +61,9 @@ ONE_REPLICA = (
     ("mp", "/directory/lookup by 2048 tokens, 8 ranks: p50", "Lookup latency, p50, MP servers, 2,048 tokens, 8 ranks"),
     ("query", "POST /query, 8192 tokens in JSON", "`POST /query` throughput, 8,192 tokens (baseline: NVIDIA Dynamo's indexer)"),
     ("query", "500/s of them beside 100 000 events/s, in JSON: p99", "`POST /query` latency, p99, at 500/s with 100,000 events/s"),
-    ("mp-query", QUERY_UNDER_INGEST, "`POST /query` latency, p99, at 500/s with 50,000 new chunks/s, all token IDs kept"),
+    *(("mp-query", query_row_name(rate), f"`POST /query` latency, p99, at 500/s with {rate:,} new chunks/s offered, all token IDs kept")
+      for rate in INGEST_RATES),
+    ("mp-query", achieved_rate_row_name(INGEST_RATES[-1]), f"New chunks accepted, of {INGEST_RATES[-1]:,}/s offered"),
     ("events", "events taken in for a minute, 1000 lookups/s beside them, one replica",
      "Event throughput, in-process engines, with 1,000 lookups/s"),
     ("mp-reports", ingest_row_name(1, 1), "Event throughput, 64 MP servers, 1 rank, all token IDs kept"),

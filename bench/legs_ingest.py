@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from coordinators import Coordinators, CoordinatorSystem
-from document import QUERY_UNDER_INGEST, ingest_row_name
+from document import INGEST_RATES, achieved_rate_row_name, ingest_row_name, query_row_name
 from legs import Leg, Row
 from processes import GaveUp, wait_until
 
@@ -16,7 +16,7 @@ LOAD = {"servers": SERVERS, "entries": 2 * CHUNKS_PER_REQUEST, "token_ids": 256}
 TARGET_RATIOS = {1: 20, 3: 10}  # number of replicas -> multiple of LMCache's throughput
 LMCACHE_DEFAULT_CHECKPOINT_INTERVAL = 60
 PREFIX_STORE_FORMAT_LEVEL = 4
-NEW_CHUNKS_PER_SECOND = 50_000
+MAX_QUERY_P99_MS = 5
 
 
 def mp_reports(leg: Leg) -> list[Row]:
@@ -41,12 +41,17 @@ def mp_reports(leg: Leg) -> list[Row]:
 
 
 def mp_query(leg: Leg) -> list[Row]:
-    """Measures the p99 latency of POST /query on one replica that ingests 50,000 new chunks per second."""
+    """Measures the p99 latency of POST /query on one replica at each ingest rate."""
+    return [row for rate in INGEST_RATES for row in measure_query_latency(leg, rate)]
+
+
+def measure_query_latency(leg: Leg, offered_rate: int) -> list[Row]:
+    """Returns the p99 latency while offered_rate new chunks per second are sent, and the rate that the replica accepted."""
     query_seconds = leg.part_of(15)
     with Coordinators(leg.systems).replicas(1) as system:
         await_format_level(system)
         # The ingest load outlasts the queries, which first store their own prompts.
-        ingest = system.start_load("mp-events", **LOAD, ranks=1, rate=NEW_CHUNKS_PER_SECOND / SERVERS / CHUNKS_PER_REQUEST,
+        ingest = system.start_load("mp-events", **LOAD, ranks=1, rate=offered_rate / SERVERS / CHUNKS_PER_REQUEST,
                                    duration=f"{query_seconds + 5}s")
         time.sleep(1)
         queries = system.load("mp-lookup", query=True, ranks=1, rate=500, tokens=8192, duration=f"{query_seconds}s")[0]
@@ -56,13 +61,12 @@ def mp_query(leg: Leg) -> list[Row]:
     leg.commands += system.commands
     if not overlapped:
         raise GaveUp("the ingest load ended before the queries did; run the benchmark on an idle machine")
-    chunk_rate = ingested["chunks"] / ingested["seconds"]
-    rate_reached = chunk_rate >= 0.98 * NEW_CHUNKS_PER_SECOND
-    # A latency at a lower ingest rate would be published under the wrong label.
-    p99 = queries["p99_ms"] if rate_reached else None
-    return [Row.most("R2", QUERY_UNDER_INGEST, "ms", p99, 5),
-            Row("R2", "ingest rate during these queries, in new chunks", "/s", chunk_rate, None,
-                f"{NEW_CHUNKS_PER_SECOND:,}", rate_reached)]
+    achieved_rate = ingested["chunks"] / ingested["seconds"]
+    rate_reached = achieved_rate >= 0.98 * offered_rate
+    p99_ms = queries["p99_ms"]
+    return [Row("R2", query_row_name(offered_rate), "ms", p99_ms, None, f"at most {MAX_QUERY_P99_MS}",
+                rate_reached and p99_ms <= MAX_QUERY_P99_MS),
+            Row("R2", achieved_rate_row_name(offered_rate), "/s", achieved_rate, None, f"{offered_rate:,}", rate_reached)]
 
 
 def measure_throughput(system: CoordinatorSystem, flags: dict[str, Any]) -> tuple[float, int]:
