@@ -54,6 +54,8 @@ const (
 	// version4 is the version of the events entries that are written at format level 4. They choose between the
 	// processes of a server without comparing clocks.
 	version4 = 4
+	// version5 is the version of entries and snapshot blocks that need format level 5.
+	version5 = 5
 )
 
 // entry is the decoded body of a log entry.
@@ -128,6 +130,8 @@ func (Plane) Since(_ fsm.Type, v uint8) int {
 		return registry.Level3
 	case version3, version4:
 		return registry.Level4
+	case version5:
+		return registry.Level5
 	}
 	return fsm.PlaneLevel
 }

@@ -113,6 +113,7 @@ func TestSnapshot_Golden(t *testing.T) {
 		{"small.v2", registry.Level2, raised(registry.Level2)},
 		{"small.v3", registry.Level3, raised(registry.Level3)},
 		{"small.v4", registry.Level4, raised(registry.Level4)},
+		{"small.v5", registry.Level5, raised(registry.Level5)},
 	} {
 		file := filepath.Join("testdata", "snapshots", c.name+".golden")
 		was, _ := newFSM(t)

@@ -26,7 +26,7 @@ spec:
     - --p2p-advertise-url=$(POD_IP):8500
   initContainers:
     - name: kvctrl-relay
-      image: REGISTRY/kvctrld:0.4.0-dev
+      image: REGISTRY/kvctrld:0.5.0-dev
       # Makes this init container a sidecar, which starts before the MP server and stops after it.
       restartPolicy: Always
       command: [kvctrld]

@@ -4,7 +4,7 @@ from ._answers import Answer, Copied, Holder, Lease, Lookup, Match, NoAnswer, Po
 from ._client import AsyncClient
 from ._tokens import Tokens
 
-__version__ = "0.4.0.dev0"
+__version__ = "0.5.0.dev0"
 
 __all__ = [
     "Answer",
