@@ -1,6 +1,7 @@
 package servers
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"net/http"
@@ -38,6 +39,8 @@ type serverStatus struct {
 	usedBytes int64
 	// capacityBytes is the size of L1.
 	capacityBytes int64
+	// allocatedBytes is the part of L1 that the server has allocated so far.
+	allocatedBytes int64
 
 	// watermark is the L1 fill level, from 0 to 1, at which the server evicts. evictionRatio is the share of its
 	// keys that it then evicts.
@@ -105,12 +108,13 @@ type evictionStatus struct {
 // unknownStatus returns a status with unknown counts and LMCache's default eviction settings.
 func unknownStatus() serverStatus {
 	return serverStatus{
-		temporaryKeys: directory.UnknownCount,
-		residentKeys:  directory.UnknownCount,
-		usedBytes:     directory.UnknownCount,
-		capacityBytes: directory.UnknownCount,
-		watermark:     defaultWatermark,
-		evictionRatio: defaultEvictionRatio,
+		temporaryKeys:  directory.UnknownCount,
+		residentKeys:   directory.UnknownCount,
+		usedBytes:      directory.UnknownCount,
+		capacityBytes:  directory.UnknownCount,
+		allocatedBytes: directory.UnknownCount,
+		watermark:      defaultWatermark,
+		evictionRatio:  defaultEvictionRatio,
 	}
 }
 
@@ -158,6 +162,7 @@ func parseStatus(body []byte) serverStatus {
 		}
 		if capacity := max(l1.ConfiguredBytes, l1.TotalBytes); capacity > 0 {
 			addCount(&status.capacityBytes, capacity)
+			addCount(&status.allocatedBytes, cmp.Or(l1.TotalBytes, capacity))
 		}
 	}
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
 	"github.com/kvctrl/kvctrl/internal/telemetry/loopstats"
@@ -102,6 +103,8 @@ func NewCommander(o Options) *Commander {
 	c.cleaner = &prefetchCleaner{client: o.Client, servers: o.Directory}
 
 	deps := &jobDeps{
+		driver:    c.driver(),
+		env:       &jobs.Env{Directory: o.Directory, Logger: o.Logger},
 		directory: o.Directory,
 		log:       o.Log,
 		client:    o.Client,
@@ -113,6 +116,7 @@ func NewCommander(o Options) *Commander {
 	c.jobs = newJobReconciler(deps)
 	c.level3 = newLevel3Jobs(o.Directory, c.jobs, commands, o.Leader)
 	deps.jobsInMemory = c.level3.jobsInMemory
+	deps.env.InMemory = c.level3.jobsInMemory
 	return c
 }
 

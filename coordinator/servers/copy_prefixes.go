@@ -87,6 +87,12 @@ func (s *tokenSource) acquire() (release func()) {
 	}
 }
 
+// refresh opens the reader if necessary, and has it search for unknown parents.
+func (s *tokenSource) refresh(ctx context.Context) error {
+	_, _, err := s.prefixes(ctx, nil)
+	return err
+}
+
 // prefixes opens and refreshes the reader, and groups the wanted chunks into prompt prefixes. orphans are the chunks
 // that cannot be traced to the start of a prompt. It fails if the reader cannot be opened or ctx ends.
 func (s *tokenSource) prefixes(ctx context.Context, wanted []*wantedChunk) (all []*prefix, orphans []*wantedChunk,

@@ -12,7 +12,8 @@ import (
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
-	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 	"github.com/kvctrl/kvctrl/registry"
 )
@@ -71,6 +72,9 @@ func jobErrorf(cause, format string, args ...any) error {
 
 // jobDeps holds the dependencies that all running moves, drains and warm-ups share.
 type jobDeps struct {
+	// driver runs the planners, and env is what they read.
+	driver plan.Driver
+	env    *jobs.Env
 	// directory is the read-only view of servers, chunks and jobs.
 	directory jobView
 	// log is the Raft log, through which jobs change the directory.
@@ -164,27 +168,6 @@ func jobResultFromError(err error, job *directory.Job) directory.JobResult {
 		result.State, result.Cause = failureStateAndCause(err, job.MoveProgress.DeletedKeys)
 	}
 	return result
-}
-
-// logResult logs the outcome and the totals of a finished job, at level info for success and warn for failure.
-func (deps *jobDeps) logResult(job *directory.Job) {
-	fields := []any{"event_id", job.ID, "instance", job.Server.ID}
-	switch job.Kind {
-	case registry.CommandMove:
-		fields = append(fields, "target", job.Move.Target.ID,
-			"keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
-	case registry.CommandDrain:
-		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes,
-			"saved_fraction", job.CopyProgress.SavedFraction(), "index_incomplete", job.CopyProgress.IndexIncomplete)
-	default:
-		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes)
-	}
-	if job.Result.State == registry.EventDone {
-		deps.logger.Info(jobNoun(job.Kind)+" succeeded", fields...)
-		return
-	}
-	fields = append(fields, "reason", job.Result.Cause, "error", jobview.Message(job))
-	deps.logger.Warn(jobNoun(job.Kind)+" failed", fields...)
 }
 
 // jobNoun returns the name of a kind of job in messages.

@@ -14,7 +14,9 @@ import (
 
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 	"github.com/kvctrl/kvctrl/fsm"
 	"github.com/kvctrl/kvctrl/internal/leaderrpc"
@@ -136,6 +138,14 @@ func (m *memoryJob) update(_ context.Context, status directory.JobStatus) (direc
 	return directory.JobApplied, nil
 }
 
+// Load implements jobs.Record.
+func (m *memoryJob) Load() (directory.Job, bool) { return m.load() }
+
+// Update implements jobs.Record.
+func (m *memoryJob) Update(_ *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
+	done(m.update(context.Background(), status))
+}
+
 // runningLocked returns the jobs in memory. The caller holds l.mu.
 func (l *level3Jobs) runningLocked() (jobs []directory.Job) {
 	for _, job := range l.running {
@@ -167,9 +177,22 @@ func (l *level3Jobs) work(job directory.Job, accepted func()) lifecycle.Work {
 		l.running[job.ID] = job
 		l.mu.Unlock()
 
-		finished := l.reconciler.execute(turn.Context(), &memoryJob{jobs: l, id: job.ID, accepted: accepted})
+		record := &memoryJob{jobs: l, id: job.ID, accepted: accepted}
+		var finished directory.Job
+		if jobs.HasPlanner(job.Kind) {
+			run := jobs.New(l.reconciler.env, record)
+			l.reconciler.driver.Run(turn.Context(), run)
+			if finished = run.Job(); finished.Running() {
+				finished = job // The term has ended, so the operation is recorded as interrupted.
+				finished.Result = directory.JobResult{
+					State: registry.EventFailed, Cause: jobs.CauseIncomplete, Message: context.Canceled.Error(),
+				}
+			}
+		} else {
+			finished = l.reconciler.execute(turn.Context(), record)
+		}
 		if _, adopted := l.directory.Job(job.ID); !adopted && turn.Context().Err() == nil {
-			l.reconciler.logResult(&finished)
+			l.reconciler.env.LogResult(&finished)
 		}
 		// The report must fit into the event's detail, also after JSON has escaped the message.
 		for len(jobview.Report(&finished)) > fsm.MaxText && finished.Result.Message != "" {

@@ -3,13 +3,12 @@ package servers
 import (
 	"context"
 	"fmt"
-	"sync"
 	"sync/atomic"
-	"time"
 
 	"github.com/kvctrl/kvctrl/cluster"
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobs"
 	"github.com/kvctrl/kvctrl/executor/lifecycle"
 )
 
@@ -22,7 +21,6 @@ type jobReconciler struct {
 	// leading is true while lead is running.
 	leading atomic.Bool
 	wakeup  chan struct{} // signals a new job; holds at most one signal
-	workers sync.Map      // IDs of the jobs that a goroutine of this term works on
 }
 
 // newJobReconciler returns a reconciler that executes no jobs until its lead method runs.
@@ -30,54 +28,17 @@ func newJobReconciler(deps *jobDeps) *jobReconciler {
 	return &jobReconciler{jobDeps: deps, wakeup: make(chan struct{}, 1)}
 }
 
-// lead is the leader task that executes replicated jobs. Every jobPollInterval, and when a job is created, it starts
-// a goroutine for each running job that has none. It also calls reconcileMark for each job that marks its server,
-// that is, flags the server as draining, drained or warming. When ctx ends, it waits for the goroutines and returns
-// nil.
+// lead is the leader task that runs the replicated jobs until ctx ends.
 func (r *jobReconciler) lead(ctx context.Context, _ uint64) error {
 	r.leading.Store(true)
 	defer r.leading.Store(false)
-	var workers sync.WaitGroup
-	defer workers.Wait()
-	ticker := time.NewTicker(jobPollInterval)
-	defer ticker.Stop()
-	for ctx.Err() == nil {
-		for _, job := range r.directory.ActiveJobs() {
-			if job.MarksServer {
-				r.reconcileMark(ctx, &job)
-			}
-			if !job.Running() {
-				continue
-			}
-			if _, started := r.workers.LoadOrStore(job.ID, true); !started {
-				workers.Go(func() { r.work(ctx, job.ID) })
-			}
-		}
-		select {
-		case <-ctx.Done():
-		case <-r.wakeup:
-		case <-ticker.C:
-		}
-	}
+	r.driver.Run(ctx, jobs.NewReconciler(r.env))
 	return nil
-}
-
-// reconcileMark updates a job that flags its server as draining, drained or warming. If the same server process has
-// registered again, it binds the job to the new registration, so that the flag stays. If the process has ended and
-// the job has finished, it cancels the job, which removes the flag. The next poll retries a failed proposal.
-func (r *jobReconciler) reconcileMark(ctx context.Context, job *directory.Job) {
-	switch state, registrationID := r.directory.ProcessState(job.Server); {
-	case state == directory.ProcessReregistered:
-		_, _ = r.propose(ctx, coordinator.EncodeRebindJob(job.ID, registrationID))
-	case state == directory.ProcessEnded && !job.Running():
-		_, _ = r.propose(ctx, coordinator.EncodeCancelJob(job.ID, nowMicros()))
-	}
 }
 
 // work executes the job with the given ID, commits its result and logs it. If ctx ends or the result cannot be
 // committed, the job stays running in the replicated state and is started again by this leader or the next.
 func (r *jobReconciler) work(ctx context.Context, id string) {
-	defer r.workers.Delete(id)
 	record := &replicatedJob{reconciler: r, id: id}
 	if _, running := record.load(); !running {
 		return
@@ -87,13 +48,8 @@ func (r *jobReconciler) work(ctx context.Context, id string) {
 		return
 	}
 	job.Sequence++
-	job.MoveProgress.ClaimsSource = false // A claim could be rejected, and the job needs none any more.
-	if _, err := record.update(ctx, job.JobStatus); err != nil {
-		return // The job is still running in the state, so it is started again.
-	}
-	if finished, known := r.directory.Job(id); known && !finished.Running() {
-		r.logResult(&finished)
-	}
+	job.MoveProgress.ClaimsSource = false    // A claim could be rejected, and the job needs none any more.
+	_, _ = record.update(ctx, job.JobStatus) // After a failure, the job is started again.
 }
 
 // propose commits a log entry that creates or changes a job, and returns whether the state machine applied it or why

@@ -92,7 +92,12 @@ var mayImport = map[string][]string{
 		"coordinator/internal/prefixstore"},
 	"coordinator/kafka": {"cluster", "coordinator/directory", "coordinator/outbox", "coordinator/wire"},
 	"coordinator/servers": {"registry", "fsm", "cluster", "executor/lifecycle", "coordinator", "coordinator/chunks",
-		"coordinator/internal/prefixstore", "coordinator/directory"},
+		"coordinator/internal/prefixstore", "coordinator/directory", "coordinator/internal/jobs",
+		"coordinator/internal/plan"},
+	// coordinator/internal/plan separates decisions from I/O, and coordinator/internal/jobs has the planners of jobs.
+	"coordinator/internal/plan": {"coordinator/chunks", "coordinator/directory"},
+	"coordinator/internal/jobs": {"registry", "coordinator", "coordinator/chunks", "coordinator/directory",
+		"coordinator/internal/plan", "coordinator/internal/prefixstore"},
 	"coordinator/liveness": {"registry", "cluster", "coordinator", "coordinator/directory"},
 	"coordinator/lmckpt":   {"fsm", "cluster", "coordinator", "coordinator/chunks", "coordinator/directory"},
 	"coordinator/heal": {"internal/encoding/codec", "registry", "cluster", "coordinator", "coordinator/chunks",

@@ -1,0 +1,131 @@
+package jobs
+
+import (
+	"github.com/kvctrl/kvctrl/coordinator"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+	"github.com/kvctrl/kvctrl/registry"
+)
+
+// reconciler spawns a planner for each running job in the replicated state, and keeps the marks of servers current.
+type reconciler struct {
+	*plan.Agenda
+	*Env
+	working map[string]bool // IDs of the jobs that have a planner
+	marking map[string]bool // IDs of the jobs with a proposal about their mark in flight
+}
+
+// NewReconciler returns the planner that runs all replicated jobs during one leader term. It never exits.
+func NewReconciler(env *Env) plan.Planner {
+	r := &reconciler{Env: env, working: map[string]bool{}, marking: map[string]bool{}}
+	r.Agenda = plan.NewAgenda(func() {
+		r.poll()
+		r.awaitJob()
+	})
+	return r
+}
+
+func (r *reconciler) poll() {
+	r.reconcile()
+	r.After(pollInterval, r.poll)
+}
+
+func (r *reconciler) awaitJob() {
+	r.Do(&plan.AwaitJob{}, func() {
+		r.reconcile()
+		r.awaitJob()
+	})
+}
+
+func (r *reconciler) reconcile() {
+	for _, job := range r.Directory.ActiveJobs() {
+		if job.MarksServer && !r.marking[job.ID] {
+			r.reconcileMark(&job)
+		}
+		if job.Running() && !r.working[job.ID] {
+			r.startJob(job.ID, job.Kind)
+		}
+	}
+}
+
+// startJob spawns the planner of a job. If it cannot commit its result, the job stays running and is started again.
+func (r *reconciler) startJob(id string, kind registry.CommandKind) {
+	r.working[id] = true
+	var action plan.Action = &plan.RunLegacyJob{ID: id}
+	if HasPlanner(kind) {
+		action = &plan.Spawn{Name: id, Planner: New(r.Env, replicatedJob{directory: r.Directory, id: id})}
+	}
+	r.Do(action, func() {
+		delete(r.working, id)
+		if job, known := r.Directory.Job(id); known && !job.Running() {
+			r.LogResult(&job)
+		}
+	})
+}
+
+// reconcileMark binds a job to the new registration of the same process, so that the server stays marked. If the
+// process has ended and the job has finished, it removes the mark. The next poll retries a failed proposal.
+func (r *reconciler) reconcileMark(job *directory.Job) {
+	var entry []byte
+	switch state, registrationID := r.Directory.ProcessState(job.Server); {
+	case state == directory.ProcessReregistered:
+		entry = coordinator.EncodeRebindJob(job.ID, registrationID)
+	case state == directory.ProcessEnded && !job.Running():
+		entry = coordinator.EncodeCancelJob(job.ID, registry.Micros(r.Now().UnixMicro()))
+	default:
+		return
+	}
+	id := job.ID
+	r.marking[id] = true
+	r.Do(&plan.Propose{Entry: entry}, func() { delete(r.marking, id) })
+}
+
+// LogResult logs the outcome and the totals of a finished job.
+func (env *Env) LogResult(job *directory.Job) {
+	fields := []any{"event_id", job.ID, "instance", job.Server.ID}
+	switch job.Kind {
+	case registry.CommandMove:
+		fields = append(fields, "target", job.Move.Target.ID,
+			"keys_deleted", job.MoveProgress.DeletedKeys, "keys_skipped", job.MoveProgress.SkippedKeys)
+	case registry.CommandDrain:
+		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes,
+			"saved_fraction", job.CopyProgress.SavedFraction(), "index_incomplete", job.CopyProgress.IndexIncomplete)
+	default:
+		fields = append(fields, "copied_bytes", job.CopyProgress.CopiedBytes)
+	}
+	if job.Result.State == registry.EventDone {
+		env.Logger.Info(Noun(job.Kind)+" succeeded", fields...)
+		return
+	}
+	fields = append(fields, "reason", job.Result.Cause, "error", jobview.Message(job))
+	env.Logger.Warn(Noun(job.Kind)+" failed", fields...)
+}
+
+// replicatedJob is the Record of a job in the replicated state.
+type replicatedJob struct {
+	directory Directory
+	id        string
+}
+
+// Load implements Record.
+func (j replicatedJob) Load() (directory.Job, bool) {
+	job, known := j.directory.Job(j.id)
+	return job, known && job.Running()
+}
+
+// Update implements Record. Updates are idempotent, so it retries until the entry is committed.
+func (j replicatedJob) Update(a *plan.Agenda, status directory.JobStatus, done func(directory.JobVerdict, error)) {
+	proposal := &plan.Propose{Entry: coordinator.EncodeUpdateJob(j.id, status), Retry: true}
+	a.Do(proposal, func() {
+		if proposal.Err != nil {
+			done(0, proposal.Err)
+			return
+		}
+		verdict, err := coordinator.DecodeJobVerdict(proposal.Result)
+		if verdict == directory.JobStale && proposal.Repeated {
+			verdict = directory.JobApplied // by an earlier attempt
+		}
+		done(verdict, err)
+	})
+}

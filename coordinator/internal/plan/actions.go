@@ -1,0 +1,136 @@
+package plan
+
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+)
+
+// Sleep is done after a delay.
+type Sleep struct{ For time.Duration }
+
+// Spawn runs another planner, and is done when that planner exits. The two may be stepped concurrently, so they must
+// not share mutable state.
+type Spawn struct {
+	Name    string // for traces
+	Planner Planner
+}
+
+// Cancel ends a running action early. The action still gets its Done, possibly with a regular result.
+type Cancel struct{ Action Action }
+
+// Exit ends the planner. Its running actions are cancelled, and it gets no further observations.
+type Exit struct{}
+
+// Propose commits a log entry and applies it on this replica.
+type Propose struct {
+	Entry []byte
+	// Retry repeats the proposal until it is committed. The entry must be idempotent.
+	Retry bool
+
+	Result   any  // from the state machine
+	Repeated bool // an earlier attempt may have applied the entry, too
+	Err      error
+}
+
+// AwaitJob is done when a job has been created through this replica. It only saves latency: planners also poll.
+type AwaitJob struct {
+	_ byte // Actions are identified by address, which an empty struct would share with others.
+}
+
+// ResolveParents searches the prefix store for the parents of chunks whose parent is unknown.
+type ResolveParents struct{ Err error }
+
+// Sample obtains a server's GET /status. It never fails; see Status.Reachable.
+type Sample struct {
+	Server directory.Server
+	// MaxAge allows a sample that was requested up to this long before the action started.
+	MaxAge time.Duration
+
+	Status Status
+}
+
+// Prompt is a token sequence with the fields that determine its keys.
+type Prompt struct {
+	Model     string
+	WorldSize int64
+	Tokens    []int64
+	Salt      string
+	Tags      chunks.Tags
+}
+
+// Prefetch asks a server to load a prompt into L1. The server loads it in the background.
+type Prefetch struct {
+	Server directory.Server
+	Prompt Prompt
+
+	ID  string // identifies the prefetch for Poll; empty if there was nothing to load
+	Err error  // an *Error
+}
+
+// Poll asks a server whether a prefetch has ended. A failed request counts as not ended. The server keeps the record
+// of a prefetch until it is polled after its end, so a planner must poll each prefetch to its end or Abandon it.
+type Poll struct {
+	Server directory.Server
+	ID     string
+
+	Ended  bool
+	Result PrefetchResult
+}
+
+// PrefetchResult is the outcome of a prefetch that has ended.
+type PrefetchResult struct {
+	// Forgotten is true if the server no longer knows the prefetch, so the counts are unknown.
+	Forgotten bool
+	// FoundKeys of TotalKeys are in the server's L1, including the keys that were there before.
+	FoundKeys, TotalKeys int64
+}
+
+// FoundAll reports whether the server had all keys of the prompt in L1 when the prefetch ended.
+func (r PrefetchResult) FoundAll() bool { return !r.Forgotten && r.FoundKeys >= r.TotalKeys }
+
+// Abandon leaves the polling of a prefetch to the leader's background cleanup. It takes effect even if the planner
+// exits in the same step.
+type Abandon struct{ ServerID, ID string }
+
+// Deletion selects the keys to delete on a server.
+type Deletion struct {
+	Keys    []chunks.Key
+	Tier    string // "l1", "l2", "all", or empty for the server's first L2 adapter
+	Force   *bool  // also deletes locked keys from L1; nil leaves it to the server
+	Adapter string // the backend name of an L2 adapter, or empty
+}
+
+// Delete deletes keys on a server through the delete gate. Before each request, the driver commits a barrier and
+// delivers Barrier, and the planner answers with everything that may be deleted at that moment. Keys that an earlier
+// request of the same Delete has carried are not sent again.
+type Delete struct {
+	Server directory.Server
+
+	// Deletion and Veto are the planner's answer to Barrier. Without keys, or with a veto, nothing more is sent.
+	Deletion Deletion
+	Veto     error
+
+	Deleted int64 // in L2, a key counts even if the server did not have it
+	Skipped int64 // keys that the server kept because they are locked
+	Err     error // Veto, or an *Error
+}
+
+// RunLegacyJob runs a job that has no planner yet.
+type RunLegacyJob struct{ ID string }
+
+func (*RunLegacyJob) action()   {}
+func (*Sleep) action()          {}
+func (*Spawn) action()          {}
+func (*Cancel) action()         {}
+func (*Exit) action()           {}
+func (*Propose) action()        {}
+func (*AwaitJob) action()       {}
+func (*ResolveParents) action() {}
+func (*Sample) action()         {}
+func (*Prefetch) action()       {}
+func (*Poll) action()           {}
+func (*Abandon) action()        {}
+func (*Delete) action()         {}
+func (*Watch) action()          {}

@@ -1,0 +1,107 @@
+package plan
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
+)
+
+// Driver runs planners in real time. It handles Sleep, Spawn, Watch, Cancel and Exit itself.
+type Driver struct {
+	// Observe is Directory.ObserveDeletes.
+	Observe func(directory.DeleteObserver) (stop func())
+	// Perform carries out any other action and fills in its result. Each call has its own goroutine, and must return
+	// promptly when ctx ends. step delivers an observation, such as Barrier, and waits until the planner has
+	// consumed it. It returns false if the planner has ended.
+	Perform func(ctx context.Context, action Action, step func(Observation) bool)
+}
+
+// Run steps a planner until it exits or ctx ends, and then waits for its actions.
+func (d Driver) Run(ctx context.Context, planner Planner) {
+	s := &session{Driver: d, planner: planner, cancels: map[Action]context.CancelFunc{}}
+	s.ctx, s.exit = context.WithCancel(ctx)
+	defer s.exit()
+	s.observe(Start{})
+	<-s.ctx.Done()
+	s.actions.Wait()
+}
+
+// session is one run of a planner.
+type session struct {
+	Driver
+	ctx     context.Context // ends when the planner exits
+	exit    context.CancelFunc
+	actions sync.WaitGroup
+
+	mu         sync.Mutex // serializes the steps, and guards the fields below
+	planner    Planner
+	cancels    map[Action]context.CancelFunc // of the running actions
+	collectors []*Collector                  // of the running watches
+}
+
+// observe delivers the pending events, and then o. It returns false if the planner has ended.
+func (s *session) observe(o Observation) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, collector := range s.collectors {
+		if events, found := collector.Take(); found {
+			s.step(events)
+		}
+	}
+	if done, ok := o.(Done); ok {
+		delete(s.cancels, done.Action)
+		s.collectors = slices.DeleteFunc(s.collectors, func(c *Collector) bool { return Action(c.watch) == done.Action })
+	}
+	s.step(o)
+	return s.ctx.Err() == nil
+}
+
+// step passes one observation to the planner, and starts the actions that it returns.
+func (s *session) step(o Observation) {
+	if s.ctx.Err() != nil {
+		return
+	}
+	for _, action := range s.planner.Step(time.Now(), o) {
+		switch action := action.(type) {
+		case *Exit:
+			s.exit()
+		case *Cancel:
+			if cancel := s.cancels[action.Action]; cancel != nil {
+				cancel()
+			}
+		default:
+			s.start(action)
+		}
+	}
+}
+
+// start performs an action in the background, and then delivers Done.
+func (s *session) start(action Action) {
+	ctx, cancel := context.WithCancel(s.ctx)
+	s.cancels[action] = cancel
+	var stopWatch func()
+	if watch, ok := action.(*Watch); ok {
+		collector := NewCollector(watch)
+		s.collectors = append(s.collectors, collector)
+		stopWatch = s.Observe(collector)
+	}
+	s.actions.Go(func() {
+		defer cancel()
+		switch action := action.(type) {
+		case *Sleep:
+			backoff.Sleep(ctx, action.For)
+		case *Spawn:
+			s.Driver.Run(ctx, action.Planner)
+		case *Watch:
+			<-ctx.Done()
+			stopWatch()
+		default:
+			s.Perform(ctx, action, s.observe)
+		}
+		s.observe(Done{Action: action})
+	})
+}

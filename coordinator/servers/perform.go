@@ -1,0 +1,95 @@
+package servers
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvctrl/kvctrl/cluster"
+	"github.com/kvctrl/kvctrl/coordinator/internal/plan"
+)
+
+// This file carries out the actions of planners.
+
+// driver returns the driver that runs the Commander's planners.
+func (c *Commander) driver() plan.Driver {
+	return plan.Driver{Observe: c.opts.Directory.ObserveDeletes, Perform: c.perform}
+}
+
+// perform implements plan.Driver.Perform.
+func (c *Commander) perform(ctx context.Context, action plan.Action, step func(plan.Observation) bool) {
+	client := c.opts.Client
+	switch a := action.(type) {
+	case *plan.Propose:
+		c.performPropose(ctx, a)
+	case *plan.AwaitJob:
+		select {
+		case <-c.jobs.wakeup:
+		case <-ctx.Done():
+		}
+	case *plan.ResolveParents:
+		a.Err = c.jobs.tokens.refresh(ctx)
+	case *plan.Sample:
+		a.Status = client.status(ctx, a.Server).export()
+	case *plan.Prefetch:
+		submitted, err := client.Prefetch(ctx, a.Server, Prompt(a.Prompt))
+		a.ID, a.Err = submitted.ID, planError(err)
+	case *plan.Poll:
+		result, ended := client.pollPrefetch(ctx, a.Server, a.ID)
+		a.Ended = ended
+		a.Result = plan.PrefetchResult{
+			Forgotten: result.forgotten, FoundKeys: result.foundKeys, TotalKeys: result.totalKeys,
+		}
+	case *plan.Abandon:
+		c.cleaner.add(a.ServerID, a.ID)
+	case *plan.Delete:
+		result, err := c.gate.delete(ctx, a.Server, func() (Deletion, error) {
+			if !step(plan.Barrier{Delete: a}) {
+				return Deletion{}, context.Canceled
+			}
+			return Deletion(a.Deletion), a.Veto
+		})
+		a.Deleted, a.Skipped, a.Err = result.Deleted, result.Skipped, planError(err)
+	case *plan.RunLegacyJob:
+		c.jobs.work(ctx, a.ID)
+	default:
+		panic(fmt.Sprintf("bug: cannot perform an action of type %T", action))
+	}
+}
+
+func (c *Commander) performPropose(ctx context.Context, a *plan.Propose) {
+	propose := func(ctx context.Context) (cluster.Applied, error) { return c.opts.Log.Propose(ctx, a.Entry) }
+	var applied cluster.Applied
+	if a.Retry {
+		applied, a.Err = cluster.Commit(ctx, propose)
+	} else {
+		ctx, cancel := context.WithTimeout(ctx, commitTimeout)
+		defer cancel()
+		applied, a.Err = propose(ctx)
+	}
+	a.Result, a.Repeated = applied.Result, applied.Repeated
+}
+
+// planError converts an error that wraps an *Error into a *plan.Error, and returns other errors unchanged.
+func planError(err error) error {
+	requestErr, ok := errors.AsType[*Error](err)
+	if !ok {
+		return err
+	}
+	return &plan.Error{
+		Failure:  plan.Failure(requestErr.Failure),
+		Withheld: errors.Is(err, errGateClosed),
+		Message:  err.Error(),
+	}
+}
+
+// export converts the status for planners.
+func (s serverStatus) export() plan.Status {
+	return plan.Status{
+		Reachable: s.reachable, Requested: s.requested, Received: s.received,
+		TemporaryKeys: s.temporaryKeys, ResidentKeys: s.residentKeys,
+		UsedBytes: s.usedBytes, CapacityBytes: s.capacityBytes, AllocatedBytes: s.allocatedBytes,
+		Watermark: s.watermark, EvictionRatio: s.evictionRatio, BufferOnly: s.bufferOnly,
+		P2PEnabled: s.p2pEnabled, Peers: s.peers, NoTokenIDs: s.noTokenIDs,
+	}
+}
