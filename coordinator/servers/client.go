@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/directory"
+	"github.com/kvctrl/kvctrl/coordinator/internal/sampler"
 	"github.com/kvctrl/kvctrl/internal/netutil/loopback"
 )
 
@@ -51,6 +52,8 @@ type Client struct {
 	deadline time.Duration
 	// rejectDeletes is set on a Commander's client, so that its deletes must pass through the gate.
 	rejectDeletes bool
+	// statuses serves all readers of GET /status. Copies of the client share it.
+	statuses *sampler.Sampler[statusSource, response]
 }
 
 // NewClient returns a client that sends key as a bearer token, unless key is empty. If transport is nil, the client
@@ -67,8 +70,9 @@ func NewClient(key string, transport http.RoundTripper) *Client {
 		}
 	}
 	return &Client{
-		apiKey: key,
-		slots:  make(chan struct{}, maxRequestsInFlight),
+		apiKey:   key,
+		slots:    make(chan struct{}, maxRequestsInFlight),
+		statuses: &sampler.Sampler[statusSource, response]{Spacing: statusSpacing},
 		http: &http.Client{
 			Transport: transport,
 			// Following a redirect would send the API key to another host.
@@ -98,15 +102,19 @@ func (c *Client) requestJSON(ctx context.Context, server directory.Server, metho
 	if err != nil {
 		return resp, err
 	}
-	if resp.status < 200 || resp.status > 299 {
-		return resp, errorf(Refused, "the server responded with %d %s: %s",
-			resp.status, http.StatusText(resp.status), resp.detail())
+	return resp, resp.decode(result)
+}
+
+// decode decodes the body of a successful response into result.
+func (r response) decode(result any) error {
+	if r.status < 200 || r.status > 299 {
+		return errorf(Refused, "the server responded with %d %s: %s", r.status, http.StatusText(r.status), r.detail())
 	}
-	if json.Unmarshal(resp.body, result) != nil {
-		return resp, errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s",
-			resp.status, resp.detail())
+	if json.Unmarshal(r.body, result) != nil {
+		return errorf(BadAnswer, "the server responded with %d, but not with the expected JSON: %s",
+			r.status, r.detail())
 	}
-	return resp, nil
+	return nil
 }
 
 // roundTrip sends a request and returns the response. Every request to an MP server passes through it.

@@ -38,11 +38,12 @@ type L1Census struct {
 // CountL1 requests a server's GET /status and returns the key counts of its L1. It fails with BadAnswer unless the
 // server reports exactly one L1 manager with a valid object count.
 func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census, error) {
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
-	defer cancel()
+	sample := c.sampleStatus(ctx, server)
+	if sample.Err != nil {
+		return L1Census{}, sample.Err
+	}
 	var body statusResponse
-	resp, err := c.requestJSON(ctx, server, http.MethodGet, "/status", nil, nil, &body)
-	if err != nil {
+	if err := sample.Value.decode(&body); err != nil {
 		return L1Census{}, err
 	}
 
@@ -72,7 +73,7 @@ func (c *Client) CountL1(ctx context.Context, server directory.Server) (L1Census
 	for _, eviction := range storage.Evictions {
 		census.LRU = census.LRU && eviction.isLRU()
 	}
-	if serverTime, err := http.ParseTime(resp.date); err == nil {
+	if serverTime, err := http.ParseTime(sample.Value.date); err == nil {
 		census.ServerTime = serverTime
 	}
 	return census, nil

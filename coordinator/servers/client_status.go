@@ -121,18 +121,14 @@ func unknownStatus() serverStatus {
 // status requests a server's GET /status, with a timeout of statusTimeout. It never fails: after an error the counts
 // are unknown, and reachable is false if no response arrived.
 func (c *Client) status(ctx context.Context, server directory.Server) serverStatus {
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
-	defer cancel()
-	requested := time.Now()
-	response, err := c.roundTrip(ctx, server, http.MethodGet, "/status", nil, nil)
-
+	sample := c.sampleStatus(ctx, server)
 	status := unknownStatus()
-	if err == nil && response.status == http.StatusOK {
-		status = parseStatus(response.body)
+	if sample.Err == nil && sample.Value.status == http.StatusOK {
+		status = parseStatus(sample.Value.body)
 	}
-	status.reachable = err == nil
-	status.requested = requested
-	status.received = time.Now()
+	status.reachable = sample.Err == nil
+	status.requested = sample.Requested
+	status.received = sample.Received
 	return status
 }
 

@@ -253,7 +253,8 @@ func describePortError(ctx context.Context, err error) string {
 // requestStatus requests GET /status, replaces the target's result with the parsed response, and schedules the next
 // request. If no response arrives, the previous result stays.
 func (p *Prober) requestStatus(ctx context.Context, target *probeTarget) {
-	resp, err := p.client.roundTrip(ctx, target.server, http.MethodGet, "/status", nil, nil)
+	sample := p.client.sampleStatus(ctx, target.server)
+	resp, err := sample.Value, sample.Err
 	result := parseProbeStatus(resp)
 
 	p.mu.Lock()

@@ -62,6 +62,7 @@ type process struct {
 
 	// The checks behind kvctrld status.
 	prober       *servers.Prober
+	serverClient *servers.Client
 	routing      routehealth.Options // the components that addRouters has created
 	routeMonitor *routehealth.Monitor
 

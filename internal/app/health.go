@@ -15,7 +15,8 @@ import (
 // that the probes compare, so it sends none.
 func (p *process) addProber() error {
 	registered := func() []directory.Server { return p.directory.State().Servers }
-	p.prober = servers.NewProber(registered, cmp.Or(p.Coordinator.Keys...), nil)
+	p.serverClient = servers.NewClient(cmp.Or(p.Coordinator.Keys...), nil) // MP servers take the same keys.
+	p.prober = p.serverClient.NewProber(registered)
 	if p.Coordinator.Addr != "" {
 		p.serve = append(p.serve, p.prober.Serve)
 	}

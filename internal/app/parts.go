@@ -296,7 +296,7 @@ func (p *process) addCoordinator() error {
 	events := outbox.New(outbox.Options{
 		Log: p.node, Directory: p.directory, TokenMemory: c.TokenMemory, Logger: p.log.Named("outbox"),
 	})
-	client := servers.NewClient(cmp.Or(c.Keys...), nil) // servers take the same keys
+	client := p.serverClient
 	commander := servers.NewCommander(servers.Options{
 		Log: p.node, Registry: p.state.Registry, Directory: p.directory, Client: client, Eviction: c.Eviction,
 		Leader: p.node, Logger: p.log.Named("servers"),

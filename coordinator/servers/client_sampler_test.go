@@ -1,0 +1,35 @@
+package servers
+
+import (
+	"net/http"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+func TestStatus_AllReadersTogetherSendFewRequestsToOneServer(t *testing.T) {
+	withJobFleet(t, 3, nil, func(f *jobFleet) {
+		f.store(0, 1, 16)
+		f.store(2, 20, 24)
+		var requests atomic.Int64
+		f.setIntercept(func(server string, r *http.Request, _ *Prompt) (*http.Response, error) {
+			if server != serverID(1) || r.URL.Path != "/status" {
+				return nil, nil
+			}
+			requests.Add(1)
+			return cannedResponse(http.StatusOK, `{"storage_manager":{"l1_manager":{"temporary_count":5}}}`), nil
+		})
+		for n := 1; n <= 16; n++ {
+			go func() { _ = f.Move(f.t.Context(), f.newMove(NewEventID("move"), 0, 1, testPrompt(n))) }()
+		}
+		f.drain(2)
+		target, _ := f.dir.Server(serverID(1))
+		began := time.Now()
+		for time.Since(began) < 20*time.Second {
+			_, _ = f.opts.Client.CountL1(f.t.Context(), target)
+		}
+		if rate := float64(requests.Load()) / time.Since(began).Seconds(); rate > 3.5 {
+			t.Errorf("got %.1f status requests per second, want at most 3.5", rate)
+		}
+	})
+}
