@@ -178,6 +178,19 @@ class DrainTest(HookTest):
         self.assertEqual([request["line"] for request in server.requests],
                          ["POST /instances/a%2Fb%20c/drain", "GET /events/drain-1", "GET /events/drain-1"])
 
+    def test_hook_waits_until_the_peers_have_dropped_the_server(self):
+        for outcome in (DONE, (200, {"status": "failed"})):
+            with self.subTest(outcome[1]["status"]):
+                still_peer = (200, {**outcome[1], "p2p_peers_left": ["node-2"]})
+                server = self.serve(ACCEPTED, still_peer, RUNNING, (404, {}), still_peer, outcome)
+                self.assertNotIn("p2p_peers_left", self.run_hook(server.url))
+                self.assertEqual(len(server.requests), 6)
+
+    def test_hook_names_the_peers_that_keep_the_server(self):
+        self.hook.WITHDRAWAL_WAIT_SECONDS = 0.05
+        server = self.serve(ACCEPTED, (200, {**DONE[1], "p2p_peers_left": ["node-2"]}))
+        self.assertRegex(self.run_hook(server.url), r'^drained.*p2p_peers_left=\["node-2"\]')
+
     def test_retries_reuse_the_operation_id(self):
         server = self.serve((503, {}), raw(b""), (429, {}), raw(b"not HTTP\r\n"), (202, []), ACCEPTED, (404, {}), ACCEPTED, (503, {}), DONE)
         self.assertRegex(self.run_hook(server.url), "^drained")

@@ -55,8 +55,9 @@ func newDrain() *clientCommand {
 		"copy the chunks that only one MP server holds to other servers before shutdown")
 	c.Long = "Copy the chunks that only this MP server holds to other servers, the most used first. The server keeps " +
 		"serving, but receives no copies and ranks last among equal matches. When the drain has succeeded, kvctrl " +
-		"publishes KV events that remove the server's blocks from the routers. The server stays drained until it " +
-		"restarts or the drain is cancelled with --stop.\n\n" + jobRerunHelp + "\n\n" +
+		"publishes KV events that remove the server's blocks from the routers. It also withdraws the server from " +
+		"P2P, and the command waits up to 30 s until the other servers have dropped it. The server stays drained " +
+		"until it restarts or the drain is cancelled with --stop.\n\n" + jobRerunHelp + "\n\n" +
 		"Exit codes: 0 if the drain succeeded, or has started with --wait=false. " +
 		"1 if it failed: nothing could be saved, less than --min-saved was saved, the server reports no events " +
 		"or has left, or the drain was cancelled. 2 if it has not started or is still running. " +
@@ -181,6 +182,11 @@ func (c *jobCommand) run() error {
 				c.jobName(), c.kind, c.serverID)
 		}
 		return err
+	}
+	if len(job.PeersLeft) > 0 && c.jobError(job) == nil {
+		if response, err = c.awaitWithdrawal(response, &job); err != nil {
+			return err
+		}
 	}
 	printErr := printResponse(c.clientCommand, response, nil, func(w io.Writer, _ any) { c.printResult(w, job) })
 	return errors.Join(printErr, c.jobError(job))
@@ -340,7 +346,11 @@ func (c *jobCommand) printResult(w io.Writer, job operationResponse) {
 		rowf(w, "warning: the index of %s is incomplete because events were lost, so it may hold more chunks",
 			c.serverID)
 	}
-	if isDrain && succeeded {
+	switch {
+	case isDrain && succeeded && len(job.PeersLeft) > 0:
+		rowf(w, "drain succeeded, but %s is still a P2P peer of %s. Stopping it now can delay lookups there; "+
+			"kvctrld events %s --json shows when it can be stopped", c.serverID, strings.Join(job.PeersLeft, ", "), job.ID)
+	case isDrain && succeeded:
 		rowf(w, "drain succeeded: %s can be stopped. To keep it in service, run kvctrld drain %[1]s --stop", c.serverID)
 	}
 }

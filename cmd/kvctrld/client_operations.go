@@ -21,6 +21,8 @@ import (
 type operationResponse struct {
 	replica.Event  // the operation's record
 	servers.Copied // progress of a drain or warm-up; zero for other operations
+
+	PeersLeft []string `json:"p2p_peers_left"` // servers that still use a drained server as a P2P peer
 }
 
 // newEvents returns the events command, which lists recent operations or shows one operation.

@@ -175,13 +175,27 @@ func describeDrain(mark directory.CopyMark) (code, description, advice string) {
 type copyJobResponse struct {
 	replica.Event
 	servers.Copied
+	// CanStop is true if the drain has succeeded and no other server uses the drained one as a P2P peer. It is present
+	// only while a finished drain marks its server.
+	CanStop *bool `json:"can_stop,omitempty"`
+	// PeersLeft lists the servers that may still use the drained one as a P2P peer.
+	PeersLeft []string `json:"p2p_peers_left,omitempty"`
 }
 
-// operationResponse returns the response of GET /events/{id}. common has the fields of every operation. For a drain or
-// warm-up, the response also has the job's progress.
-func (o *Options) operationResponse(ctx context.Context, operation *registry.Event, common replica.Event) any {
-	if operation.Kind != registry.CommandDrain && operation.Kind != registry.CommandWarm {
-		return common
+// operationResponder returns the function that builds the response of GET /events/{id} from the fields of every
+// operation. For a drain or warm-up, it adds the job's progress.
+func (o *Options) operationResponder() func(context.Context, *registry.Event, replica.Event) any {
+	tracker := &withdrawalTracker{directory: o.Directory, client: o.Servers, withdrawals: map[string]*withdrawal{}}
+	return func(ctx context.Context, operation *registry.Event, common replica.Event) any {
+		if operation.Kind != registry.CommandDrain && operation.Kind != registry.CommandWarm {
+			return common
+		}
+		response := copyJobResponse{Event: common, Copied: o.Commander.Copied(ctx, operation)}
+		server := operation.Source.Instance
+		if mark := o.Directory.CopyMark(server); mark.Drain && mark.Event == operation.ID && operation.State.Final() {
+			response.PeersLeft = tracker.peersLeft(ctx, server, operation.ID)
+			response.CanStop = new(mark.Ended && !mark.Failed && len(response.PeersLeft) == 0)
+		}
+		return response
 	}
-	return copyJobResponse{Event: common, Copied: o.Commander.Copied(ctx, operation)}
 }

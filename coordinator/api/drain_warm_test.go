@@ -88,7 +88,7 @@ func TestDrain_EveryReplicaRejectsLoadsIntoServerUntilStopped(t *testing.T) {
 		m.reportPromptWithTokens("b", 1)
 		time.Sleep(10 * time.Second)
 		m.wantBodyOnAll("in the end", "/events/1", `"status":"done"`,
-			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1}`)
+			`"copied_bytes":40,"left_bytes":0,"unsaved":[],"saved_fraction":1,"can_stop":true}`)
 		m.wantBodyOnAll("in the end", "/admin/status", "MP server a: is drained", "kvctrld drain a --stop")
 		m.wantBodyOnAll("in the end", "/status", `"code":"drained"`)
 		m.wantBodyOnAll("in the end", "/instances", `"draining":true`)

@@ -15,7 +15,7 @@ type Instance struct {
 	Registered rest.Seconds      `json:"registration_time"` // Unix time of the registration
 	Metadata   map[string]string `json:"metadata"`
 	P2PURL     string            `json:"p2p_advertised_url"` // the address from which peers fetch chunks, or ""
-	MQPort     int64             `json:"mq_port"`            // the port of the server's message queue, or 0
+	MQPort     int64             `json:"mq_port"`            // the port for P2P lookups; 0 if there is none, or if withdrawn
 
 	// The remaining fields are kvctrl's additions. They are omitted unless they are set.
 
@@ -38,19 +38,44 @@ type Instance struct {
 type cachedInstanceList struct {
 	fleetVersion directory.Version // the body is valid while the directory has this version
 	body         []byte
+	// drained tells whether each drained server was withdrawn from P2P. A move changes that without a new version.
+	drained map[string]bool
+}
+
+// current reports whether the list still describes the fleet.
+func (c *cachedInstanceList) current(d *directory.Directory, version directory.Version) bool {
+	if c == nil || c.fleetVersion != version {
+		return false
+	}
+	for id, withdrawn := range c.drained {
+		if d.WithdrawnFromP2P(id) != withdrawn {
+			return false
+		}
+	}
+	return true
 }
 
 // handleListInstances handles GET /instances. It lists the MP servers in the order of their first registration.
 func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) error {
 	// Read the version before the servers, so that a concurrent change invalidates the cached response.
 	version := s.opts.Directory.Version()
-	if cached := s.instanceListCache.Load(); cached != nil && cached.fleetVersion == version {
+	if cached := s.instanceListCache.Load(); cached.current(s.opts.Directory, version) {
 		s.Write(w, http.StatusOK, "application/json", cached.body)
 		return nil
 	}
 	instances := []Instance{}
+	drained := map[string]bool{}
 	for _, server := range s.opts.Directory.State().Servers {
 		job := s.opts.Directory.CopyMark(server.ID)
+		withdrawn := s.opts.Directory.WithdrawnFromP2P(server.ID)
+		if withdrawn {
+			// Peers ignore an entry without this port. The URL must stay: a server that does not find its own URL in
+			// the list drops all of its peers.
+			server.MQPort = 0
+		}
+		if job.Ended {
+			drained[server.ID] = withdrawn
+		}
 		instances = append(instances, Instance{
 			ID:          server.ID,
 			IP:          server.IP,
@@ -71,7 +96,7 @@ func (s *Server) handleListInstances(w http.ResponseWriter, _ *http.Request) err
 	if err != nil {
 		return err
 	}
-	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body})
+	s.instanceListCache.Store(&cachedInstanceList{fleetVersion: version, body: body, drained: drained})
 	s.Write(w, http.StatusOK, "application/json", body)
 	return nil
 }

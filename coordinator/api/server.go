@@ -56,7 +56,7 @@ func New(o Options) (*Server, error) {
 	}
 	if o.Commander != nil {
 		replicaOpts.Busy = o.Commander.InFlightOperations
-		replicaOpts.Event = o.operationResponse
+		replicaOpts.Event = o.operationResponder()
 	}
 	cores := min(runtime.NumCPU(), runtime.GOMAXPROCS(0))
 	s := &Server{

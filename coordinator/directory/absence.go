@@ -1,6 +1,10 @@
 package directory
 
-import "github.com/kvctrl/kvctrl/registry"
+import (
+	"maps"
+
+	"github.com/kvctrl/kvctrl/registry"
+)
 
 // This file tracks whether a server is present or absent. A server is absent after it has expired or deregistered. An
 // expired server may only be partitioned, so its L1 placements are hidden until it returns. A deregistered server is
@@ -163,7 +167,15 @@ func (d *Directory) removeStream(id string) {
 // set is local to this replica and not part of the replicated state.
 //
 // Ownership: the map must not be modified afterwards.
-func (d *Directory) SetSuspects(registrationIDs map[uint64]bool) { d.suspects.Store(&registrationIDs) }
+func (d *Directory) SetSuspects(registrationIDs map[uint64]bool) {
+	var previous map[uint64]bool
+	if stored := d.suspects.Swap(&registrationIDs); stored != nil {
+		previous = *stored
+	}
+	if !maps.Equal(previous, registrationIDs) {
+		d.marksVersion.Add(1)
+	}
+}
 
 // SuspectOrDraining reports whether a server has missed heartbeats, is being drained or has been drained. Lookups list
 // such servers last.

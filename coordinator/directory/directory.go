@@ -47,7 +47,7 @@ type Directory struct {
 	members        atomic.Pointer[Members]
 	membersVersion atomic.Uint64 // increases whenever the result of Members may have changed
 	copyMarks      atomic.Pointer[copyMarkCache]
-	marksVersion   atomic.Uint64 // increases whenever a copy mark or the set of multi-node servers changes
+	marksVersion   atomic.Uint64 // increases whenever a copy mark, the suspects or the multi-node servers change
 
 	// Configuration and helpers that are local to this replica.
 	suspects        atomic.Pointer[map[uint64]bool]       // registration IDs of the servers that miss heartbeats

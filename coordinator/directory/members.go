@@ -38,8 +38,8 @@ func (d *Directory) State() State {
 	return fleet
 }
 
-// Version is a comparable value that changes whenever a registration or a copy mark changes. Callers use it to
-// invalidate values that they have derived from the fleet.
+// Version is a comparable value that changes whenever a registration, a copy mark or the set of suspect servers
+// changes. Callers use it to invalidate values that they have derived from the fleet.
 type Version struct {
 	Changes
 	marksVersion uint64

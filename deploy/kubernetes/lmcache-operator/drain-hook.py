@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""A preStop hook that asks kvctrl to drain an MP server, and waits until the drain has finished.
+"""A preStop hook that asks kvctrl to drain an MP server, and waits until it can be stopped.
+
+That is the case when the drain has finished and the other servers have dropped this one as a P2P
+peer. If it stopped earlier, their lookups would wait for it.
 
 The hook always exits with code 0 within KVCTRL_DRAIN_TIMEOUT, so it never blocks the pod's
 termination. It needs only Python's standard library.
@@ -38,6 +41,7 @@ EXIT_MARGIN_SECONDS = 1.5  # reserved for Python's startup, the last log message
 REQUEST_TIMEOUT_SECONDS = 5.0
 UNAVAILABLE_TIMEOUT_SECONDS = 60.0  # limits how long a kvctrl outage delays each pod of a rollout
 TARGET_WAIT_SECONDS = 30.0  # how long the hook repeats a drain that found no server to copy to
+WITHDRAWAL_WAIT_SECONDS = 60.0  # how long the hook waits for P2P peers to drop the server; they need 15 to 20 s
 POLL_INTERVAL_SECONDS = 0.5
 MIN_LOG_TIMEOUT_SECONDS = 0.25
 MAX_LOG_TIMEOUT_SECONDS = 5.0
@@ -157,20 +161,34 @@ class Drain:
         """Drains the server, and returns a description of the outcome."""
         target_deadline = time.monotonic() + self._target_wait
         while True:
-            self._run_operation()
+            event_id = self._run_operation()
             status = self._event.get("status")
             # In a rolling update, the previous pod's replacement is ready before it has registered with kvctrl.
             lacks_target = any(skipped.get("reason") == "no_other_server" for skipped in self._event.get("unsaved") or [])
             if lacks_target and time.monotonic() < target_deadline:
                 continue
+            if status == "interrupted":  # below format level 4, a leader change interrupts the operation
+                continue
+            self._await_withdrawal(event_id)  # the server stops after a failed drain too
             if status in ("done", "partial"):
                 return f"drained {self.instance_id}: {self.progress()}"
-            if status != "interrupted":  # below format level 4, a leader change interrupts the operation
-                reasons = [str(self._event[field]) for field in ("failure_reason", "error") if self._event.get(field)]
-                return f"drain of {self.instance_id} failed ({': '.join(reasons) or status}): {self.progress()}"
+            reasons = [str(self._event[field]) for field in ("failure_reason", "error") if self._event.get(field)]
+            return f"drain of {self.instance_id} failed ({': '.join(reasons) or status}): {self.progress()}"
 
-    def _run_operation(self) -> None:
-        """Starts a drain operation and waits until it has finished."""
+    def _await_withdrawal(self, event_id: str) -> None:
+        """Waits until no other server uses this one as a P2P peer. Errors do not change the outcome of the drain."""
+        deadline = time.monotonic() + WITHDRAWAL_WAIT_SECONDS
+        if self._event.get("p2p_peers_left"):
+            log(f"waiting until the other servers have dropped {self.instance_id} as a P2P peer")
+        with contextlib.suppress(DrainError):
+            while self._event.get("p2p_peers_left") and time.monotonic() < deadline:
+                time.sleep(POLL_INTERVAL_SECONDS)
+                status, event = self._client.request("GET", f"/events/{quote(event_id, safe='')}")
+                if status == 200 and has_finished(event):  # a replica that lags may still show the running drain
+                    self._event = event
+
+    def _run_operation(self) -> str:
+        """Starts a drain operation, waits until it has finished, and returns its ID."""
         request_id = f"drain-hook-{uuid.uuid4()}"
         event_id = self._start(request_id)
         log(f"draining {self.instance_id} (operation {event_id})")
@@ -184,12 +202,12 @@ class Drain:
             if status != 200:
                 raise DrainError(describe_error(status, event))
             self._event = event
-            if event.get("status") in ("done", "partial", "failed", "interrupted") or event.get("finished_us"):
-                return
+            if has_finished(event):
+                return event_id
 
     def progress(self) -> str:
         """Describes the latest known progress, and the latest request error if kvctrl is unavailable."""
-        fields = [field for field in ("saved_fraction", "copied_bytes", "left_bytes", "unsaved") if field in self._event]
+        fields = [field for field in ("saved_fraction", "copied_bytes", "left_bytes", "unsaved", "p2p_peers_left") if field in self._event]
         parts = [f"{field}={json.dumps(self._event[field])}" for field in fields] or ["no progress reported"]
         if self._client.last_error:
             parts.append(f"(last error: {self._client.last_error})")
@@ -202,6 +220,10 @@ class Drain:
         if status not in (200, 202) or not response.get("event_id"):
             raise DrainError(f"kvctrl rejected the drain of {self.instance_id}: {describe_error(status, response)}")
         return str(response["event_id"])
+
+
+def has_finished(event: dict[str, Any]) -> bool:
+    return event.get("status") in ("done", "partial", "failed", "interrupted") or bool(event.get("finished_us"))
 
 
 def describe_error(status: int, response: dict[str, Any]) -> str:

@@ -1,0 +1,33 @@
+package main
+
+import (
+	"fmt"
+	"net/url"
+	"time"
+
+	"github.com/kvctrl/kvctrl/httpapi/replica"
+)
+
+// withdrawalTimeout limits how long drain waits for the other servers to drop the drained one as a P2P peer. They need
+// 15 to 20 s with LMCache's default heartbeat interval. Tests shorten it.
+var withdrawalTimeout = 30 * time.Second
+
+// awaitWithdrawal waits until no server uses the drained one as a P2P peer, or withdrawalTimeout has passed. It updates
+// job.PeersLeft and returns the latest response.
+func (c *jobCommand) awaitWithdrawal(response []byte, job *operationResponse) ([]byte, error) {
+	fmt.Fprintf(c.ErrOrStderr(), "kvctrld: waiting until the other servers have dropped %q as a P2P peer\n", c.serverID)
+	deadline := time.Now().Add(withdrawalTimeout)
+	err := c.pollUntilDone(jobPollInterval, func() (done bool, err error) {
+		body, err := c.get(replica.Servers, "/events/"+url.PathEscape(c.operationID)+"?consistency=linearizable")
+		latest, err := decodeResponse[operationResponse](body, err)
+		if err != nil {
+			return false, err
+		}
+		response, job.PeersLeft = body, latest.PeersLeft
+		return len(job.PeersLeft) == 0 || time.Now().After(deadline), nil
+	})
+	if err != nil {
+		err = fmt.Errorf("the drain has succeeded, but %s may still be a P2P peer of other servers: %w", c.serverID, err)
+	}
+	return response, err
+}

@@ -1,0 +1,31 @@
+package main
+
+import (
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestDrain_ReportsCanBeStoppedOnlyAfterPeersHaveDroppedTheServer(t *testing.T) {
+	const done = `{"event_id":"1","kind":"drain","status":"done","finished_us":1,`
+	const waiting, dropped = done + `"can_stop":false,"p2p_peers_left":["b"]}`, done + `"can_stop":true}`
+	drain := func(states ...string) string {
+		url := startScriptedCoordinator(t,
+			map[string][]string{"POST /instances/a/drain": {`{"event_id":"1"}`}, "GET /events/1": states})
+		code, stdout, stderr := kvctrld("drain", "a", "--addr", url)
+		if code != 0 || !strings.Contains(stderr, "waiting until") {
+			t.Errorf("got exit code %d and %q, want 0 and a note about the wait", code, stderr)
+		}
+		return stdout
+	}
+	if got := drain(waiting, waiting, dropped); !strings.Contains(got, "a can be stopped") {
+		t.Errorf("after the peer has dropped the server: got %q", got)
+	}
+
+	defer func(original time.Duration) { withdrawalTimeout = original }(withdrawalTimeout)
+	withdrawalTimeout = 0
+	got := drain(waiting)
+	if strings.Contains(got, "a can be stopped") || !strings.Contains(got, "a is still a P2P peer of b") {
+		t.Errorf("with a peer that keeps the server: got %q", got)
+	}
+}
