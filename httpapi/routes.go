@@ -54,9 +54,6 @@ func (s *Server) routeTable() []replica.Route {
 			Summary: "List environment variables; values are shown only for variables known to hold no secrets"},
 		{Method: "GET", Path: "/threads", Role: access.Admin, Handle: s.threads,
 			Summary: "Dump the stacks of all goroutines", Params: []string{"name", "thread_id"}, Errors: []int{422}},
-		{Method: "GET", Path: "/loglevel", Role: access.Admin, Handle: s.logLevel,
-			Summary: "Get or set the log level of the process",
-			Params:  []string{"logger_name", "level:log"}, Errors: []int{400}},
 		{Method: "GET", Path: "/periodic-threads", Handle: s.periodicThreads,
 			Summary: "List LMCache's periodic threads (always empty)",
 			Params:  []string{"level", "running_only", "active_only"}, Answer: "Object", Errors: []int{400, 422}},
@@ -193,9 +190,7 @@ var paramDocs = replica.WithParams(map[string]map[string]any{
 	"name":        {"type": "string", "description": "Only goroutines whose stack contains this text."},
 	"thread_id": {"type": "integer", "minimum": math.MinInt64, "maximum": math.MaxInt64,
 		"description": "Only the goroutine with this number."},
-	"logger_name":  {"type": "string"},
 	"level":        {"type": "string", "enum": []string{"critical", "high", "medium", "low"}},
-	"level:log":    {"type": "string", "enum": []string{"TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"}},
 	"running_only": {"type": "boolean"},
 	"active_only":  {"type": "boolean"},
 })
@@ -218,10 +213,6 @@ func amend(path string, operation map[string]any) {
 	switch path {
 	case "/":
 		out["200"] = replica.Response("The web UI.", "text/html", text)
-	case "/loglevel":
-		content := out["200"].(map[string]any)["content"].(map[string]any)
-		content["application/json"] = map[string]any{"schema": map[string]any{"type": "null"}}
-		out["400"] = replica.Response(http.StatusText(400), "text/plain", text)
 	case "/lookup":
 		headers := maps.Clone(replica.HeaderDocs)
 		headers[rest.HeaderMiss] = map[string]any{"description": "The most likely reason for an empty result. " +

@@ -12,7 +12,6 @@ import (
 	"strings"
 
 	"github.com/gorilla/mux"
-	"github.com/hashicorp/go-hclog"
 
 	"github.com/kvctrl/kvctrl/httpapi/rest"
 )
@@ -89,45 +88,6 @@ func (s *Server) threads(w http.ResponseWriter, r *http.Request) error {
 	}
 	fmt.Fprintf(&out, "\n\n=== Thread Summary ===\nTotal threads: %d\n", total)
 	return s.WriteText(w, http.StatusOK, out.String())
-}
-
-// levels maps Python's log levels to hclog's.
-var levels = map[string]hclog.Level{
-	"TRACE": hclog.Trace, "DEBUG": hclog.Debug, "INFO": hclog.Info, "WARNING": hclog.Warn, "WARN": hclog.Warn,
-	"ERROR": hclog.Error, "CRITICAL": hclog.Error,
-}
-
-// pythonLevel returns the name of a level in Python.
-func pythonLevel(l hclog.Level) string {
-	if l == hclog.Warn {
-		return "WARNING"
-	}
-	return strings.ToUpper(l.String())
-}
-
-// logLevel shows or sets the log level, using GET as LMCache does. The process has a single
-// level, so it does not matter which logger is named.
-func (s *Server) logLevel(w http.ResponseWriter, r *http.Request) error {
-	q := rest.QueryOf(r)
-	name, byName := q.Get("logger_name")
-	word, set := q.Get("level")
-	now := pythonLevel(s.Logger.GetLevel())
-	switch {
-	case !byName && !set:
-		return s.WriteText(w, http.StatusOK, "=== Loggers and Levels ===\nkvctrl: "+now)
-	case !byName:
-		return s.WriteJSON(w, http.StatusOK, nil)
-	case !set:
-		return s.WriteText(w, http.StatusOK, name+": "+now)
-	}
-	level, known := levels[strings.ToUpper(word)]
-	if !known {
-		return s.WriteText(w, http.StatusBadRequest, "Invalid log level: "+word)
-	}
-	s.Logger.SetLevel(level)
-	s.Logger.Warn("log level changed through the REST API", "level", level.String())
-	return s.WriteText(w, http.StatusOK,
-		fmt.Sprintf("Set %s level to %s (including all handlers)", name, strings.ToUpper(word)))
 }
 
 // resetMetrics does nothing: in LMCache, it resets the counters of an engine, and the

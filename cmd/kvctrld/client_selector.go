@@ -100,6 +100,7 @@ func (c *clientCommand) addModelFlags() {
 		"searches all values, and a change applies to the only value under which the prompt is stored)"
 	flags.StringVar(&m.Name, "model", "", "model name, in LMCache or in requests according to the pod map"+inferred)
 	flags.StringVar(&m.Salt, "salt", "", "cache_salt that identifies the tenant"+inferred)
+	must(flags.SetAnnotation("salt", emptyIsValid, []string{"true"})) // It selects the requests without a salt.
 	flags.Var(&m.Tags, "tag",
 		"tag in the chunks' cache keys, such as lora=5b0c; repeatable; applies only to MP servers "+
 			"(default: the tags in the prompt file, otherwise the base model with any revision and kv_dtype)")

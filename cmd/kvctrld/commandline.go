@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 
@@ -118,6 +119,55 @@ func warnIgnored(cmd *cobra.Command, why string, flags ...string) {
 		if cmd.Flags().Changed(name) {
 			warnf(cmd, "--%s has no effect: %s", name, why)
 		}
+	}
+}
+
+// effectsOfEmptyFlags says what an empty value means for the flags whose absence widens a command or weakens a check.
+var effectsOfEmptyFlags = map[string]string{
+	"api-key-file": "no API key is read from a file",
+	"cacert":       "the system CAs are trusted",
+	"cert":         "no client certificate is sent",
+	"event-id":     "repeating the command repeats the operation",
+	"instance":     "no instance is selected",
+	"token-file":   "the token comes from the environment, if any",
+}
+
+// emptyIsValid is the annotation of a flag for which the empty string is an ordinary value.
+const emptyIsValid = "empty-is-valid"
+
+// warnAboutEmptyInput warns about empty flags, arguments and variables, which usually come from an unset shell
+// variable. They are not errors, because earlier releases accepted them. The server commands have warnAboutBlanks.
+func warnAboutEmptyInput(cmd *cobra.Command, args []string) {
+	const hint = "(is a shell variable unset?)"
+	cmd.Flags().Visit(func(f *pflag.Flag) {
+		value, isLenient := f.Value.(lenientValue)
+		if !isLenient || f.Name == "config" || f.Annotations[emptyIsValid] != nil {
+			return
+		}
+		text := value.String()
+		if list, isList := value.Value.(pflag.SliceValue); isList {
+			text = strings.Join(list.GetSlice(), "")
+		}
+		if !isBlank(text) {
+			return
+		}
+		if effect := effectsOfEmptyFlags[f.Name]; effect != "" {
+			warnf(cmd, "--%s is empty %s, so %s", f.Name, hint, effect)
+		} else {
+			warnf(cmd, "--%s is empty %s", f.Name, hint)
+		}
+	})
+	for _, v := range []struct{ name, flag, effect string }{
+		{"KVCTRL_ADDR", "addr", "the command connects to this machine"},
+		{"KVCTRL_CACERT", "cacert", effectsOfEmptyFlags["cacert"]},
+	} {
+		f := cmd.Flags().Lookup(v.flag)
+		if value, isSet := os.LookupEnv(v.name); isSet && value == "" && f != nil && !f.Changed {
+			warnf(cmd, "%s is empty, so %s", v.name, v.effect)
+		}
+	}
+	if cmd.Name() == "transfer" && slices.Contains(args, "") {
+		warnf(cmd, "NODE is empty %s, so any voter may become the leader", hint)
 	}
 }
 

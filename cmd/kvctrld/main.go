@@ -26,6 +26,7 @@ func runCommandLine(ctx context.Context, args []string, stdout, stderr io.Writer
 				started = true
 				cmd.SetOut(escapingWriter{stdout})
 				cmd.SetErr(escapingWriter{stderr})
+				warnAboutEmptyInput(cmd, args)
 				return run(cmd, args)
 			}
 		}
@@ -69,7 +70,7 @@ func newRootCommand() *cobra.Command {
 	}
 	root.SetVersionTemplate("{{.Version}}")
 	root.SetFlagErrorFunc(flagError)
-	root.AddCommand(newServe(), newCoordinator(), newRelay(), newVersion(), newSimulate(),
+	root.AddCommand(newServe(), newCoordinator(), newRelay(), newCheckConfig(), newVersion(), newSimulate(),
 		newBench(), newMan(), newAlive(), newInspect())
 	for _, c := range newClientCommands() {
 		root.AddCommand(c.Command)

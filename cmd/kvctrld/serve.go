@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"io"
 
@@ -15,14 +16,22 @@ func runReplica(ctx context.Context, c config, stderr io.Writer) error {
 	for _, text := range c.Warnings {
 		log.Warn("configuration warning", "detail", text)
 	}
-	if _, err := c.client(); err != nil {
+	if err := c.prepare(); err != nil {
 		return configError(err)
 	}
+	return app.Run(ctx, c.Config, c.discover, enableGracefulShutdown, log)
+}
+
+// prepare fills in the fields of app.Config that no setting provides. It returns an error if the files with which the
+// replica calls other replicas are invalid.
+func (c *config) prepare() error {
+	c.DataDir = cmp.Or(c.DataDir, defaultDataDir)
 	c.Access.PageNames = c.pageNames()
 	c.ReplicaClient = c.replicaHTTPClient
 	build := currentBuild()
 	c.Version, c.Commit = build.version, build.commit
-	return app.Run(ctx, c.Config, c.discover, enableGracefulShutdown, log)
+	_, err := c.client()
+	return err
 }
 
 // newLogger returns the log of a long-running command: level as in --log-level, and format text

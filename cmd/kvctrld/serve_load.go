@@ -2,17 +2,14 @@ package main
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/spf13/pflag"
-	"go.yaml.in/yaml/v3"
 
 	"github.com/kvctrl/kvctrl/internal/encoding/suggest"
 )
@@ -27,7 +24,8 @@ type loadState struct {
 	// sources maps the name of each explicitly set option to the source with the highest precedence. The value is
 	// the prefix for error messages about the option, such as "environment KVCTRL_PORT: ".
 	sources  map[string]string
-	environ  map[string]string // the process's environment, by variable name
+	blanks   map[string]blankSetting // by option name
+	environ  map[string]string       // the process's environment, by variable name
 	errs     []error
 	warnings []string
 }
@@ -72,8 +70,8 @@ func (sc serverCommand) parse(args, environ []string) (config, error) {
 // defaults, the config file, LMCache's environment variables, kvctrl's environment variables, flags, and key=value
 // arguments.
 func (sc serverCommand) load(c *config, flags *pflag.FlagSet, environ []string) error {
-	s := &loadState{sources: map[string]string{}, environ: environment(environ)}
-	if path, source := sc.configFile(flags, s.environ); path != "" {
+	s := &loadState{sources: map[string]string{}, blanks: map[string]blankSetting{}, environ: environment(environ)}
+	if path, source := sc.configFile(s, flags); path != "" {
 		sc.loadFile(s, path, source)
 	}
 	sc.loadEnvironment(s)
@@ -92,6 +90,9 @@ func (sc serverCommand) load(c *config, flags *pflag.FlagSet, environ []string) 
 	for _, finish := range sc.finishers {
 		finish(s)
 	}
+	if len(s.errs) == 0 {
+		sc.warnAboutBlanks(s, c)
+	}
 	c.Warnings = append(s.warnings, environmentWarnings(s.environ)...)
 	return errors.Join(s.errs...)
 }
@@ -104,6 +105,10 @@ func (sc serverCommand) set(s *loadState, key string, texts []string, source str
 		return
 	}
 	s.sources[o.name] = source
+	delete(s.blanks, o.name)
+	if o.isBlank(texts) {
+		s.blanks[o.name] = blankSetting{source: source}
+	}
 	if err := o.parse(texts); err != nil {
 		s.invalid(o, err)
 	}
@@ -133,64 +138,6 @@ func (sc serverCommand) nameInCoordinator(key string) string {
 		}
 	}
 	return ""
-}
-
-// configFile returns the path of the config file, and the flag or variable that names it. The path is empty if there
-// is no config file.
-func (sc serverCommand) configFile(flags *pflag.FlagSet, environ map[string]string) (path, source string) {
-	if path, _ := flags.GetString("config"); path != "" {
-		return path, "--config"
-	}
-	for _, name := range sc.configFileVariables {
-		if path := unquote(environ[name]); path != "" {
-			return path, name
-		}
-	}
-	return "", ""
-}
-
-// loadFile loads the settings in a YAML file. source is the flag or variable that names the file.
-func (sc serverCommand) loadFile(s *loadState, path, source string) {
-	var values map[string]any
-	var document yaml.Node
-	content, err := os.ReadFile(path)
-	if err == nil {
-		err = cmp.Or(yaml.Unmarshal(content, &values), yaml.Unmarshal(content, &document))
-	}
-	if err != nil {
-		s.errorf("%s %q: %w", source, path, err)
-		return
-	}
-	lineOfKey := map[string]int{}
-	for _, mapping := range document.Content {
-		for i := 0; i < len(mapping.Content); i += 2 {
-			lineOfKey[mapping.Content[i].Value] = mapping.Content[i].Line
-		}
-	}
-	for _, key := range sortedKeys(values) {
-		if values[key] == nil && sc.findOption(key) != nil {
-			continue // A key without a value keeps the default.
-		}
-		line := cmp.Or(lineOfKey[key], lineOfKey["<<"]) // A merged key is reported at the merge.
-		sc.set(s, key, []string{yamlToFlagText(values[key])}, fmt.Sprintf("%s:%d: ", path, line))
-	}
-}
-
-// yamlToFlagText converts a YAML value to the text that the flag would have.
-func yamlToFlagText(value any) string {
-	switch value := value.(type) {
-	case []any:
-		var items []string
-		for _, item := range value {
-			items = append(items, fmt.Sprint(item))
-		}
-		return strings.Join(items, ",")
-	case map[string]any:
-		if encoded, err := json.Marshal(value); err == nil {
-			return string(encoded)
-		}
-	}
-	return fmt.Sprint(value)
 }
 
 // loadArguments loads the key=value arguments that lmcache_controller accepts after its flags. A repeated key is
@@ -228,6 +175,8 @@ func (sc serverCommand) loadEnvironment(s *loadState) {
 				// It is ignored for all other settings.
 				sc.set(s, o.name, []string{value}, source)
 				delete(s.sources, o.name)
+			default:
+				s.blanks[o.name] = blankSetting{source: source, ignored: true}
 			}
 		}
 	}

@@ -111,7 +111,7 @@ func optionNames(options []*option) []string {
 
 // trailingComment matches the start of a comment after a value in an environment file. systemd, Docker and Kubernetes
 // pass such a comment on as part of the value.
-var trailingComment = regexp.MustCompile(`\s#|^#\s`)
+var trailingComment = regexp.MustCompile(`[\s\p{Zs}]#|^#\s`)
 
 // parseInto parses texts as a value of the given kind and stores the value in *target. If a setting is repeated, lists
 // are concatenated. For all other kinds, the last text wins.

@@ -81,6 +81,9 @@ func TestMPSettingsHaveTheSameEffectInServeFromEverySource(t *testing.T) {
 		if !ok {
 			t.Fatalf("the test has no value for --%s", name)
 		}
+		if value == "" { // The setting has no valid value, and the warning about a blank one names its source.
+			continue
+		}
 		coordinatorFlags = append(coordinatorFlags, "--"+name+"="+value)
 		name = nameInServe(name)
 		flags = append(flags, "--"+name+"="+value)

@@ -45,6 +45,9 @@ func settingsTable(c *config) []optionGroup {
 	}
 }
 
+// defaultDataDir is the data directory if --data-dir is unset or empty.
+const defaultDataDir = "kvctrl-data"
+
 // maxReplicas limits --bootstrap-expect. Practical clusters are much smaller, because each replica slows down commits.
 const maxReplicas = 99
 
@@ -53,7 +56,7 @@ func clusterSettings(c *config) optionGroup {
 	return optionGroup{title: "cluster", options: []*option{
 		setting(&c.NodeID, "node-id", "", "", "unique ID of this replica, independent of its address (default: "+
 			"generated on first start and stored in the data directory)"),
-		setting(&c.DataDir, "data-dir", "kvctrl-data", "", "directory for the Raft log and snapshots"),
+		setting(&c.DataDir, "data-dir", defaultDataDir, "", "directory for the Raft log and snapshots"),
 		setting(&c.PeerAddr, "peer-addr", "127.0.0.1:9400", "",
 			"listen address for Raft traffic", parseHostPort),
 		setting(&c.PeerAdvertise, "peer-advertise", "", "",
@@ -93,6 +96,9 @@ func clusterSettings(c *config) optionGroup {
 		for _, url := range c.Join {
 			if hint := missingPortHint(url); hint != "" {
 				s.warnf("join: %s%s", url, hint)
+			}
+			if strings.Contains(url, "://:") {
+				s.warnf("join: %s has an empty host, which means this machine", url)
 			}
 		}
 		isLoopback := func(url string) bool { return loopback.Is(hostOfURL(url)) }

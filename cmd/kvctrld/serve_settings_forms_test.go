@@ -77,7 +77,7 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 		{name: "log-store", canonical: "wal", forms: []string{"WAL"}},
 		{name: "hash", canonical: "sha256_cbor@seed=0", forms: []string{"SHA256_CBOR@seed=0", "Sha256_CBOR@SEED=0"}},
 		{name: "host", canonical: "::1", forms: []string{"[::1]", "'::1'"}},
-		{name: "host", canonical: "0.0.0.0", forms: []string{"*", ""}},
+		{name: "host", canonical: "0.0.0.0", forms: []string{"*"}},
 		{name: "advertise-host", canonical: "kv-proxy", forms: []string{"tcp://kv-proxy", "'kv-proxy'"}},
 		{name: "advertise-host", canonical: "kv-proxy:18082", forms: []string{"tcp://kv-proxy:18082"}},
 		{name: "advertise-host", canonical: "::1", forms: []string{"[::1]"}},
@@ -108,6 +108,9 @@ func TestConfig_EquivalentFormsGiveTheSameValueInEverySource(t *testing.T) {
 	} {
 		variable := "KVCTRL_" + strings.ToUpper(strings.ReplaceAll(tt.name, "-", "_"))
 		want := mustLoad(t, []string{"--" + tt.name + "=" + tt.canonical}, nil, nil)
+		if tt.canonical == "" {
+			want.Warnings = nil // Only the blank form causes a warning.
+		}
 		checkSame := func(source string, got config) {
 			t.Helper()
 			if diff := cmp.Diff(want, got); diff != "" {
@@ -160,21 +163,22 @@ func TestConfig_DataDirKeepsItsQuotesOnlyIfThatDirectoryExists(t *testing.T) {
 }
 
 // Docker Compose passes an unset variable on as an empty one.
-func TestConfig_IgnoresEmptyVariables(t *testing.T) {
-	got := mustLoad(t, nil, nil, []string{"KVCTRL_PORT=", "KVCTRL_NO_VOTE=", `KVCTRL_WORKER_DEADLINE=""`,
-		"KVCTRL_JOIN=", "KVCTRL_HEALTH_CHECK_INTERVAL= "})
-	if diff := cmp.Diff(mustLoad(t, nil, nil, nil), got); diff != "" {
-		t.Errorf("empty variables changed the configuration (-want +got):\n%s", diff)
-	}
+func TestConfig_EmptyVariablesKeepTheDefaults(t *testing.T) {
+	some := []string{"KVCTRL_PORT=", "KVCTRL_NO_VOTE=", `KVCTRL_WORKER_DEADLINE=""`, "KVCTRL_JOIN=",
+		"KVCTRL_HEALTH_CHECK_INTERVAL= "}
 	var all []string
 	for _, o := range serveCommand.options {
-		all = append(all, "KVCTRL_"+strings.ToUpper(strings.ReplaceAll(o.name, "-", "_"))+"=")
+		all = append(all, variableOf(o.name)+"=")
 		if o.lmcacheKey != "" {
 			all = append(all, "LMCACHE_CONTROLLER_"+strings.ToUpper(o.lmcacheKey)+"=")
 		}
 	}
-	if diff := cmp.Diff(mustLoad(t, nil, nil, nil), mustLoad(t, nil, nil, all)); diff != "" {
-		t.Errorf("setting all variables to empty changed the configuration (-want +got):\n%s", diff)
+	for _, environ := range [][]string{some, all} {
+		got := mustLoad(t, nil, nil, environ)
+		got.Warnings = nil
+		if diff := cmp.Diff(mustLoad(t, nil, nil, nil), got); diff != "" {
+			t.Errorf("%q changed the configuration (-want +got):\n%s", environ, diff)
+		}
 	}
 }
 

@@ -23,8 +23,8 @@ func TestAccess_EveryRouteRequiresItsDocumentedRole(t *testing.T) {
 			"": {"GET /healthz", "GET /metrics", "GET /readyz", "GET /servingz"},
 			"read": {"POST /directory/blend-lookup", "POST /directory/diagnose", "POST /directory/lookup",
 				"POST /directory/match", "POST /tokenize"},
-			"admin": {"GET /admin/backup", "POST /admin/chunk-size", "POST /admin/join", "POST /admin/leave",
-				"POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},
+			"admin": {"GET /admin/backup", "GET /loglevel", "POST /admin/chunk-size", "POST /admin/join",
+				"POST /admin/leave", "POST /admin/restore", "POST /admin/snapshot", "POST /admin/transfer"},
 		}
 		found := map[string][]string{}
 		for _, operation := range doc.Operations() {

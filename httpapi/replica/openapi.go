@@ -52,6 +52,8 @@ func WithParams(own map[string]map[string]any) map[string]map[string]any {
 			"description": "Only commands of this kind."},
 		"status": {"type": "string", "enum": toStrings(eventStates),
 			"description": "Only commands with this status."},
+		"logger_name": {"type": "string"},
+		"level:log":   {"type": "string", "enum": []string{"TRACE", "DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL"}},
 		"require_leader": {"type": "boolean", "default": false, "description": "Also fail if the whole cluster has " +
 			"had no leader for several seconds. For load balancers that fall back to all replicas if none is healthy."},
 		"replace": {"type": "string", "description": "ID of the cluster whose state is replaced, as shown by " +
@@ -180,6 +182,9 @@ func (d Document) operation(rt Route) map[string]any {
 	if rt.Body != nil {
 		op["requestBody"] = map[string]any{"required": rt.Body.Required(),
 			"content": map[string]any{"application/json": map[string]any{"schema": rt.Body.JSONSchema()}}}
+	}
+	if rt.Path == logLevelPath {
+		amendLogLevel(op)
 	}
 	if d.Amend != nil {
 		d.Amend(rt.Path, op)

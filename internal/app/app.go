@@ -45,6 +45,7 @@ const nodeCloseTimeout = 15 * time.Second
 // may become the leader of replicas that serve either. The configuration selects the planes whose ports it opens.
 type process struct {
 	Config
+	dryRun      bool // set by Check
 	log         hclog.Logger
 	node        *cluster.Node
 	state       *fsm.FSM
@@ -78,23 +79,9 @@ type process struct {
 	disconnects []func()
 }
 
-// Run runs a replica until ctx ends or a component fails. discover returns the identity of the replica at a REST
-// address. Run calls onConfigured just before it opens the data directory. Until that call, Run may block on a
-// configuration file regardless of ctx, and the process can exit without cleanup.
-//
-// The order of the steps matters. Ports are bound before the data directory is opened, so that a port conflict leaves
-// the directory unchanged. The REST servers run during log replay and bootstrap, because replicas discover each other
-// over REST. Workers that connect early must wait.
-//
-// A shutdown starts with a leadership transfer while all components still work, so that the cluster is leaderless only
-// briefly. Run then disconnects clients and workers, forwards their last messages to the new leader, and closes the
-// log.
-func Run(ctx context.Context, c Config, discover func(context.Context, string) (cluster.Identity, error),
-	onConfigured func(), log hclog.Logger) error {
-	ctx, fail := context.WithCancelCause(ctx)
-	defer fail(nil)
-	c.raiseGOMAXPROCS()
-
+// newProcess returns a process without components, and the options of its Raft node. fail receives fatal errors.
+func newProcess(c Config, discover func(context.Context, string) (cluster.Identity, error), fail func(error),
+	log hclog.Logger) (*process, cluster.Options) {
 	p := &process{
 		Config: c, log: log, node: cluster.New(), directory: NewDirectory(c.Coordinator),
 		peers:   map[string]http.Handler{},
@@ -119,10 +106,12 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		LogStore: c.LogStore, SnapshotBytes: c.LogBytesSnapshot, TimingFactor: c.RaftMultiplier,
 		Logger: log, OnFatal: fail,
 	}
-	if err := options.Validate(); err != nil { // Report invalid options before a port conflict can hide them.
-		return err
-	}
-	defer p.close()
+	return p, options
+}
+
+// addComponents creates the components in the order of their dependencies. Unless p.dryRun is set, it binds their
+// ports. It must not change the data directory, which another process may be using.
+func (p *process) addComponents() error {
 	for _, add := range []func() error{
 		p.addAccess, p.addBackups, p.addPrefixStore, p.addRouters, p.addProber, p.addRouteMonitor,
 		p.addController, p.addCoordinator,
@@ -130,6 +119,34 @@ func Run(ctx context.Context, c Config, discover func(context.Context, string) (
 		if err := add(); err != nil {
 			return err
 		}
+	}
+	return nil
+}
+
+// Run runs a replica until ctx ends or a component fails. discover returns the identity of the replica at a REST
+// address. Run calls onConfigured just before it opens the data directory. Until that call, Run may block on a
+// configuration file regardless of ctx, and the process can exit without cleanup.
+//
+// The order of the steps matters. Ports are bound before the data directory is opened, so that a port conflict leaves
+// the directory unchanged. The REST servers run during log replay and bootstrap, because replicas discover each other
+// over REST. Workers that connect early must wait.
+//
+// A shutdown starts with a leadership transfer while all components still work, so that the cluster is leaderless only
+// briefly. Run then disconnects clients and workers, forwards their last messages to the new leader, and closes the
+// log.
+func Run(ctx context.Context, c Config, discover func(context.Context, string) (cluster.Identity, error),
+	onConfigured func(), log hclog.Logger) error {
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	c.raiseGOMAXPROCS()
+
+	p, options := newProcess(c, discover, fail, log)
+	if err := options.Validate(); err != nil { // Report invalid options before a port conflict can hide them.
+		return err
+	}
+	defer p.close()
+	if err := p.addComponents(); err != nil {
+		return err
 	}
 
 	// Owner: this function, which waits for all servers below. They end with serversCtx, or
@@ -212,6 +229,9 @@ func (p *process) close() {
 
 // listen binds a REST server's port, and registers serve to run the server.
 func (p *process) listen(s *replica.Server, name string, serve func(context.Context) error) error {
+	if p.dryRun {
+		return nil
+	}
 	if err := s.Open(); err != nil {
 		if !CannotListen(err) { // Any other error is an invalid certificate.
 			err = Error{err}

@@ -230,7 +230,7 @@ func (p *process) addController() error {
 		return Error{err}
 	}
 	p.closers = append(p.closers, func() { rest.Close(context.Background()) })
-	if p.Controller {
+	if p.Controller && !p.dryRun {
 		if err := workers.Open(); err != nil {
 			return err
 		}

@@ -1,0 +1,96 @@
+package app
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/kvctrl/kvctrl/cluster"
+)
+
+// Check validates a configuration and the files that it names. It creates the same components as Run, but binds no
+// port and does not open the data directory. The warnings are those that the components would log at startup.
+func Check(c Config, discover func(context.Context, string) (cluster.Identity, error)) (warnings []string, err error) {
+	var logged strings.Builder
+	log := hclog.New(&hclog.LoggerOptions{Level: hclog.Warn, Output: &logged, DisableTime: true})
+	p, options := newProcess(c, discover, func(error) {}, log)
+	p.dryRun = true
+	defer p.close()
+	err = errors.Join(options.Validate(), p.addComponents(), c.checkPorts(), c.checkPeerTLS(),
+		checkDirectory("data-dir", c.DataDir), checkDirectory("backup-dir", c.Backup.Dir))
+
+	for line := range strings.Lines(logged.String()) {
+		_, message, _ := strings.Cut(line, "]") // Drop the level.
+		warnings = append(warnings, strings.TrimSpace(message))
+	}
+	if pair, err := tls.LoadX509KeyPair(c.TLSCert, c.TLSKey); err == nil {
+		if now := time.Now(); now.Before(pair.Leaf.NotBefore) || now.After(pair.Leaf.NotAfter) {
+			warnings = append(warnings, fmt.Sprintf("tls-cert: %s has expired or is not yet valid", c.TLSCert))
+		}
+	}
+	return warnings, err
+}
+
+// checkPeerTLS returns an error unless the other replicas would accept this replica's certificate now.
+func (c Config) checkPeerTLS() error {
+	ctx, cancel := context.WithCancel(context.Background())
+	cancel() // A replica would wait for a valid certificate.
+	err := c.PeerTLS.Await(ctx, new(atomic.Bool), hclog.NewNullLogger())
+	if errors.Is(err, context.Canceled) {
+		return fmt.Errorf("peer-tls-cert: %s has expired or is not yet valid", c.PeerTLS.Cert)
+	}
+	return err
+}
+
+// checkPorts returns an error if two of the replica's listeners have the same address.
+func (c Config) checkPorts() error {
+	type listener struct{ name, addr string }
+	listeners := []listener{{"the Raft port", c.PeerAddr}, {"the port for MP servers", c.Coordinator.Addr}}
+	if c.Controller {
+		add := func(name string, port int) {
+			listeners = append(listeners, listener{name, net.JoinHostPort(c.Host, strconv.Itoa(port))})
+		}
+		add("the REST port", c.Port)
+		add("the reply port", c.ReplyPort)
+		add("the heartbeat port", c.HeartbeatPort)
+		for _, port := range c.PullPorts {
+			add("a pull port", port)
+		}
+	}
+	isWildcard := func(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
+	var errs []error
+	for i, a := range listeners {
+		hostA, portA, _ := net.SplitHostPort(a.addr)
+		for _, b := range listeners[:i] {
+			hostB, portB, _ := net.SplitHostPort(b.addr)
+			overlaps := hostA == hostB || isWildcard(hostA) || isWildcard(hostB)
+			if overlaps && portA == portB && portA != "" && portA != "0" {
+				errs = append(errs, fmt.Errorf("%s and %s are both %s", b.name, a.name, portA))
+			}
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// checkDirectory returns an error if path cannot be a directory. A missing directory is created at startup.
+func checkDirectory(setting, path string) error {
+	switch info, err := os.Stat(path); {
+	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission): // The replica may run as another user.
+		return nil
+	case err != nil:
+		return fmt.Errorf("%s: %w", setting, err)
+	case !info.IsDir():
+		return fmt.Errorf("%s: %s is not a directory", setting, path)
+	}
+	return nil
+}
