@@ -158,6 +158,13 @@ func (f *jobFleet) serveCoordinator(w http.ResponseWriter, r *http.Request) {
 			f.t.Errorf("invalid events: %v", err)
 		}
 		f.state.Commit(f.t, coordinator.EncodeReportsAt(f.dir, time.Now(), 0, batches))
+	case r.URL.Path == "/instances" && r.Method == http.MethodGet:
+		var ids []string
+		for _, server := range f.dir.State().Servers {
+			ids = append(ids, server.ID)
+		}
+		simserver.ServeInstances(w, ids, nil)
+		return
 	case r.URL.Path == "/instances":
 		var server struct {
 			ID   string `json:"instance_id"`

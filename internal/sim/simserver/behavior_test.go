@@ -14,6 +14,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
 // The tests in this file run in virtual time, without sockets. A chunk has 4 tokens and 100 bytes.
@@ -37,8 +39,9 @@ type virtualFleet struct {
 	*Fleet
 	t *testing.T
 
-	mu      sync.Mutex
-	batches []reportedBatch
+	mu        sync.Mutex
+	batches   []reportedBatch
+	withdrawn string // the server that GET /instances lists without an mq_port
 }
 
 // withFleet runs a test against two servers, a and b. Unless configure changes that, they have no L2 and are attached
@@ -71,7 +74,12 @@ func withFleet(t *testing.T, configure func(i int, o *Options), test func(f *vir
 	})
 }
 
-func (f *virtualFleet) record(_ http.ResponseWriter, r *http.Request) {
+func (f *virtualFleet) record(w http.ResponseWriter, r *http.Request) {
+	if r.URL.Path == "/instances" && r.Method == http.MethodGet {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		ServeInstances(w, []string{"mp-0", "mp-1"}, func(id string) bool { return id == f.withdrawn })
+	}
 	if r.URL.Path != "/events" {
 		return
 	}
@@ -165,8 +173,9 @@ func (f *virtualFleet) prefetch(s *Server, model string, prompt []int64) (poll f
 func (f *virtualFleet) deleteFromL1(s *Server, prompt []int64, force bool) string {
 	f.t.Helper()
 	var keys []json.RawMessage
-	for _, p := range s.engines[0].partsOf(prompt) {
-		keys = append(keys, s.appendKey(nil, p.object))
+	encoder := mpmodel.KeyEncoder{Ranks: s.opts.Ranks}
+	for _, p := range s.engines[0].hash(prompt).Parts {
+		keys = append(keys, encoder.Append(nil, p.Object))
 	}
 	result := f.call(s, "DELETE", "/cache/objects", map[string]any{"keys": keys, "tier": "l1", "force": force})
 	return fmt.Sprint("deleted ", result["deleted"], ", skipped ", result["skipped"])
@@ -342,9 +351,9 @@ func TestPeers_AreAttachedAtTheNextDiscovery(t *testing.T) {
 		if err := f.Restart(f.t.Context(), 1); err != nil {
 			f.t.Fatal(err)
 		}
-		f.wantStatus(a, map[string]string{"p2p_state": "registered", "p2p_peers": "[]"})
-		time.Sleep(4 * time.Second)
+		time.Sleep(4500 * time.Millisecond)
 		f.wantStatus(a, map[string]string{"p2p_peers": "[mp-1]"})
+		f.want("stall after the new process is attached", a.Lookup(sequence(100, 4)).Stall, time.Duration(0))
 		f.wantStatus(f.Server(1), map[string]string{"p2p_peers": "[]"})
 	})
 }

@@ -16,6 +16,9 @@ import (
 // callWait is how long LMCache waits for all answers but those to events.
 const callWait = 10 * time.Second
 
+// maxResponseBytes is enough for GET /instances of the largest fleet.
+const maxResponseBytes = 16 << 20
+
 // coordinator is the client of the replicas.
 type coordinator struct {
 	urls []string
@@ -48,29 +51,35 @@ type refusal struct {
 
 func (r *refusal) Error() string { return fmt.Sprintf("%d %s", r.status, r.text) }
 
-// call sends a request to one replica. If that cannot be reached, it tries the next one, as a
-// client does with the addresses of a name.
+// call is fetch without the response body.
 func (c *coordinator) call(ctx context.Context, method, path string, body []byte) error {
-	ctx, cancel := context.WithTimeout(ctx, callWait)
-	defer cancel()
-	var faults []error
-	for range c.urls {
-		n := c.now.Load()
-		err := c.ask(ctx, method, strings.TrimSuffix(c.urls[n], "/")+path, body)
-		var dial *net.OpError
-		if !errors.As(err, &dial) || dial.Op != "dial" {
-			return err
-		}
-		faults = append(faults, err)
-		c.now.CompareAndSwap(n, (n+1)%uint32(len(c.urls)))
-	}
-	return errors.Join(faults...)
+	_, err := c.fetch(ctx, method, path, body)
+	return err
 }
 
-func (c *coordinator) ask(ctx context.Context, method, target string, body []byte) error {
+// fetch sends a request to one replica and returns the response body. If the replica cannot be reached, it tries the
+// next one, as a client does with the addresses of a name.
+func (c *coordinator) fetch(ctx context.Context, method, path string, body []byte) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, callWait)
+	defer cancel()
+	var errs []error
+	for range c.urls {
+		n := c.now.Load()
+		response, err := c.send(ctx, method, strings.TrimSuffix(c.urls[n], "/")+path, body)
+		var dial *net.OpError
+		if !errors.As(err, &dial) || dial.Op != "dial" {
+			return response, err
+		}
+		errs = append(errs, err)
+		c.now.CompareAndSwap(n, (n+1)%uint32(len(c.urls)))
+	}
+	return nil, errors.Join(errs...)
+}
+
+func (c *coordinator) send(ctx context.Context, method, target string, body []byte) ([]byte, error) {
 	req, err := http.NewRequestWithContext(ctx, method, target, bytes.NewReader(body))
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if body != nil {
 		req.Header.Set("Content-Type", "application/json")
@@ -80,15 +89,15 @@ func (c *coordinator) ask(ctx context.Context, method, target string, body []byt
 	}
 	resp, err := c.http.Do(req)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer resp.Body.Close()
-	text, err := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
+	response, err := io.ReadAll(io.LimitReader(resp.Body, maxResponseBytes))
 	if err != nil {
-		return err
+		return nil, err
 	}
 	if resp.StatusCode/100 != 2 {
-		return &refusal{resp.StatusCode, strings.TrimSpace(string(text))}
+		return nil, &refusal{resp.StatusCode, strings.TrimSpace(string(response))}
 	}
-	return nil
+	return response, nil
 }

@@ -37,7 +37,8 @@ type FleetOptions struct {
 type Fleet struct {
 	o       FleetOptions
 	work    *simworker.Workload
-	mu      sync.Mutex
+	group   group
+	mu      sync.Mutex // guards servers; it may be locked while group.mu is held
 	servers []*Server
 }
 
@@ -51,7 +52,7 @@ func NewFleet(o FleetOptions) (*Fleet, error) {
 	chunkSize := o.Server.withDefaults().ChunkSize
 	f := &Fleet{o: o, work: simworker.NewWorkload(o.Seed, o.Servers, chunkSize, o.Workload)}
 	for i := range o.Servers {
-		s, err := New(f.options(i))
+		s, err := newInGroup(f.options(i), &f.group)
 		if err != nil {
 			return nil, err
 		}
@@ -124,12 +125,12 @@ func (f *Fleet) Restart(ctx context.Context, i int) error {
 func (f *Fleet) Renew(i int) (*Server, error) {
 	old, o := f.Server(i), f.options(i)
 	o.Incarnation = max(time.Now().Unix(), old.opts.Incarnation+1)
-	s, err := New(o)
+	s, err := newInGroup(o, &f.group)
 	if err != nil {
 		return nil, err
 	}
 	old.mu.Lock()
-	s.l2.copyFrom(old.l2)
+	s.cache.InheritL2(old.cache)
 	old.mu.Unlock()
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -175,6 +176,9 @@ func (f *Fleet) Stats() (sum Stats) {
 		sum.OpenPrefetchJobs += st.OpenPrefetchJobs
 		sum.TemporaryCopies += st.TemporaryCopies
 		sum.Evicted += st.Evicted
+		sum.PeerTimeouts += st.PeerTimeouts
+		sum.LoadTimeouts += st.LoadTimeouts
+		sum.LongestStall = max(sum.LongestStall, st.LongestStall)
 		sum.L1 += st.L1
 		sum.L2 += st.L2
 	}

@@ -1,5 +1,11 @@
 package simserver
 
+import (
+	"time"
+
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
+)
+
 // This file exposes a server's true contents to tests and benchmarks. Nothing here counts as an access.
 
 // Stats has the counters of a server since its creation, and its current size.
@@ -14,6 +20,10 @@ type Stats struct {
 	Prefetches      int // prefetch jobs accepted
 	TemporaryCopies int // objects that lookups fetched as temporary copies
 	Evicted         int // objects evicted from L1
+	PeerTimeouts    int // P2P lookups that timed out because the peer had stopped
+	LoadTimeouts    int // transfers from a peer that exceeded Options.LoadTimeout
+	// LongestStall is the longest time that a lookup or prefetch has waited behind the timeouts of stopped peers.
+	LongestStall time.Duration
 
 	OpenPrefetchJobs int // jobs that are pending, or whose result has not been polled
 	L1, L2           int // resident objects
@@ -23,12 +33,21 @@ type Stats struct {
 func (s *Server) Stats() Stats {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.advance()
+	s.cache.Advance(s.now())
+	counters := s.cache.Counters()
 	stats := s.stats
-	stats.Lost = s.reports.dropped
-	stats.OpenPrefetchJobs = len(s.jobs)
-	stats.L1 = len(s.l1.entries)
-	stats.L2 = len(s.l2.entries)
+	stats.Lost = counters.LostEvents
+	stats.Deletes = counters.Deletes
+	stats.SkippedKeys = counters.SkippedKeys
+	stats.Prefetches = counters.Prefetches
+	stats.TemporaryCopies = counters.TemporaryCopies
+	stats.Evicted = counters.Evicted
+	stats.PeerTimeouts = counters.PeerTimeouts
+	stats.LoadTimeouts = counters.LoadTimeouts
+	stats.LongestStall = counters.LongestStall
+	stats.OpenPrefetchJobs = s.cache.OpenPrefetchJobs()
+	stats.L1 = s.cache.Len(mpmodel.L1)
+	stats.L2 = s.cache.Len(mpmodel.L2)
 	return stats
 }
 
@@ -36,44 +55,41 @@ func (s *Server) Stats() Stats {
 type ChunkID struct{ Model, Hash string }
 
 // Residency says where a server has all objects of a chunk, with the data of its own shard.
-type Residency struct {
-	L1        bool // a permanent copy in L1
-	Temporary bool // a copy in L1 of which at least one object is temporary
-	L2        bool
-}
+type Residency = mpmodel.Residency
 
-// Contents returns all complete chunks of the server. A server that has ended has only its L2.
+// Contents returns all complete chunks of the server. A chunk of a recurrent model is complete without its state. A
+// server that has ended has only its L2.
 func (s *Server) Contents() map[ChunkID]Residency {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.advance()
+	s.cache.Advance(s.now())
 	contents := map[ChunkID]Residency{}
-	for _, t := range s.tiers {
-		for o := range t.entries {
-			if o.rank != 0 || o.group != 0 {
+	for _, tier := range []mpmodel.Tier{mpmodel.L1, mpmodel.L2} {
+		for o := range s.cache.Objects(tier) {
+			if o.Rank != 0 || o.Group != 0 {
 				continue
 			}
-			if r := s.Engine(o.model).residency(o.hash); r != (Residency{}) {
-				contents[ChunkID{Model: o.model, Hash: o.hash}] = r
+			if r := s.Engine(o.Model).residency(o); r != (Residency{}) {
+				contents[ChunkID{Model: o.Model, Hash: o.Hash}] = r
 			}
 		}
 	}
 	return contents
 }
 
-// residency returns where the server has a chunk. The caller holds Server.mu.
-func (e *Engine) residency(hash string) Residency {
-	s := e.server
-	inL1 := !s.ended.Load()
-	inL2 := true
-	temporary := false
-	for group := range e.objectGroups() {
-		for rank := range s.opts.Ranks {
-			o := object{model: e.model, hash: hash, rank: rank, group: group}
-			resident, stored := s.l1.entries[o], s.l2.entries[o]
-			inL1 = inL1 && resident != nil && resident.shard == s.opts.Shard
-			inL2 = inL2 && stored != nil && stored.shard == s.opts.Shard
-			temporary = temporary || (resident != nil && resident.temporary)
+// residency returns where the server has the chunk of an object. The caller holds Server.mu.
+func (e *Engine) residency(o mpmodel.Object) Residency {
+	groups := e.spec.ObjectGroups()
+	if e.spec.Attention == mpmodel.Recurrent {
+		groups = 1
+	}
+	inL1, inL2, temporary := true, true, false
+	for o.Group = range groups {
+		for o.Rank = range e.spec.Ranks {
+			r := e.server.cache.Residency(o)
+			inL1 = inL1 && (r.L1 || r.Temporary)
+			inL2 = inL2 && r.L2
+			temporary = temporary || r.Temporary
 		}
 	}
 	return Residency{L1: inL1 && !temporary, Temporary: inL1 && temporary, L2: inL2}
@@ -96,16 +112,9 @@ func (s *Server) Holds(prompt []int64) int { return s.engines[0].Holds(prompt) }
 func (s *Server) HoldsInL1(prompt []int64) int { return s.engines[0].HoldsInL1(prompt) }
 
 func (e *Engine) prefixLength(prompt []int64, held func(Residency) bool) (tokens int) {
+	hashed := e.hash(prompt)
 	s := e.server
-	chunks := s.chunksOf(prompt)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.advance()
-	for _, c := range chunks {
-		if !held(e.residency(c.hash)) {
-			break
-		}
-		tokens += len(c.tokens)
-	}
-	return tokens
+	return s.cache.HeldChunks(s.now(), hashed, held) * s.opts.ChunkSize
 }

@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -40,6 +42,9 @@ type Options struct {
 	// HybridModels are models with two object groups, one of which has a sliding window (--separate-object-groups).
 	// LMCache's prefetch loads nothing of such a model. Each has an engine, and the list may include Model.
 	HybridModels []string
+	// RecurrentModels are like HybridModels, but their second object group has recurrent state, which is stored only
+	// for the last chunk of each store. Accesses name the group for every chunk.
+	RecurrentModels []string
 	// Shard identifies the part of a multi-node engine's KV data that this server holds. See Span.
 	Shard int
 	// NoTokenIDs omits token IDs from all store events, as LMCache's engine_driven transfer mode does.
@@ -47,6 +52,10 @@ type Options struct {
 
 	// Capacity is the size of L1 in chunks of an ordinary model. L2 holds four times as many. 0 means no limit.
 	Capacity int
+	// InitialCapacity, unless it is 0, is the size in chunks with which a lazily allocated L1 starts
+	// (--l1-init-size-gb). L1 then grows to Capacity by Growth chunks per second.
+	InitialCapacity int
+	Growth          float64
 	// ChunkBytes is the size of one object, which is one rank's part of a chunk. Default 32 MiB divided by Ranks.
 	ChunkBytes int64
 	// MemoryOnly removes L2.
@@ -69,16 +78,20 @@ type Options struct {
 	// such a copy is temporary, and is deleted when the engine has read it.
 	RetainLookups bool
 
-	// Peers returns the servers of the P2P group, which may include this server. If nil, P2P is disabled.
+	// Peers returns the servers of the P2P group, which may include this server. A Fleet sets it, and
+	// FleetOptions.Configure can disable P2P by resetting it to nil.
 	Peers func() []*Server
-	// PeerDiscovery is the interval at which the server attaches newly registered peers, starting one interval after
-	// its own registration. Default Heartbeat. If negative, peers are attached as soon as they have registered.
+	// PeerDiscovery is the interval at which the server polls GET /instances for peers, starting one interval after
+	// its own registration. Default Heartbeat. If negative, the server does not poll, and its peers are always exactly
+	// the running servers.
 	PeerDiscovery time.Duration
 	// PeerUnlockDelay is how long objects stay read-locked after a peer has fetched them. LMCache sends the unlock
 	// request without waiting for it.
 	PeerUnlockDelay time.Duration
-	// Link is the bandwidth in bytes per second that all prefetches from this server share. 0 means no limit.
+	// Link is the bandwidth in bytes per second that all prefetches from this server share equally. 0 means no limit.
 	Link int64
+	// LoadTimeout fails a prefetch's transfer from a peer if it takes longer (--p2p-load-timeout). Default 30 s.
+	LoadTimeout time.Duration
 	// LocalLookups restricts engine lookups to this server, so that only prefetches use P2P. LMCache has no such
 	// setting. It lets a benchmark measure routing alone.
 	LocalLookups bool
@@ -130,6 +143,7 @@ func (o Options) withDefaults() Options {
 	def(&o.EvictionRatio, 0.2)
 	def(&o.EvictionInterval, time.Second)
 	def(&o.PeerDiscovery, o.Heartbeat)
+	def(&o.LoadTimeout, 30*time.Second)
 	def(&o.Flush, time.Second)
 	def(&o.Patience, 2*time.Second)
 	def(&o.Incarnation, time.Now().Unix())
@@ -150,8 +164,54 @@ func (o Options) validate() error {
 	case o.Watermark < 0 || o.Watermark > 1 || o.EvictionRatio < 0 || o.EvictionRatio > 1:
 		return fmt.Errorf("simulated MP server: watermark %v and eviction ratio %v must be between 0 and 1",
 			o.Watermark, o.EvictionRatio)
+	case o.InitialCapacity < 0 || o.InitialCapacity > o.Capacity || o.Growth < 0:
+		return fmt.Errorf("simulated MP server: initial capacity %d, growth %v: want 0 to %d chunks, and no shrinking",
+			o.InitialCapacity, o.Growth, o.Capacity)
 	case o.BufferOnly && o.MemoryOnly:
 		return errors.New("simulated MP server: a buffer-only server needs an L2")
 	}
 	return nil
+}
+
+// modelConfig returns the settings of the cache model, with an empty Keep.
+func (o Options) modelConfig() mpmodel.Config {
+	config := mpmodel.Config{
+		ID:               o.ID,
+		Incarnation:      o.Incarnation,
+		ChunkSize:        o.ChunkSize,
+		HashAlgorithm:    o.Algorithm,
+		P2P:              o.Peers != nil,
+		Shard:            o.Shard,
+		ObjectBytes:      o.ChunkBytes,
+		L1Objects:        o.Capacity * o.Ranks,
+		L2Objects:        4 * o.Capacity * o.Ranks,
+		InitialL1Objects: o.InitialCapacity * o.Ranks,
+		L1Growth:         o.Growth * float64(o.Ranks),
+		BufferOnly:       o.BufferOnly,
+		Watermark:        o.Watermark,
+		EvictionRatio:    o.EvictionRatio,
+		EvictionInterval: o.EvictionInterval,
+		Keep:             map[string]bool{},
+		RetainLookups:    o.RetainLookups,
+		Link:             o.Link,
+		LoadTimeout:      o.LoadTimeout,
+		PeerUnlockDelay:  o.PeerUnlockDelay,
+		NoEvents:         o.Flush < 0,
+		NoTokenIDs:       o.NoTokenIDs,
+	}
+	if !o.MemoryOnly {
+		config.Adapter = o.Adapter
+	}
+	for _, model := range slices.Concat([]string{o.Model}, o.ExtraModels, o.HybridModels, o.RecurrentModels) {
+		engine := mpmodel.Engine{Model: model, Ranks: o.Ranks}
+		if slices.Contains(o.HybridModels, model) {
+			engine.Attention = mpmodel.SlidingWindow
+		} else if slices.Contains(o.RecurrentModels, model) {
+			engine.Attention = mpmodel.Recurrent
+		}
+		if !slices.Contains(config.Engines, engine) {
+			config.Engines = append(config.Engines, engine)
+		}
+	}
+	return config
 }

@@ -7,8 +7,10 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/kvctrl/kvctrl/coordinator/chunks"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 )
 
 // maxDelete is how many keys LMCache takes in one request.
@@ -38,12 +40,14 @@ func reject(w http.ResponseWriter, status int, format string, args ...any) {
 	respond(w, status, map[string]string{"detail": fmt.Sprintf(format, args...)})
 }
 
-func appendText(b []byte, text string) []byte {
-	quoted, err := json.Marshal(text)
-	if err != nil {
-		panic("bug: a string as JSON: " + err.Error())
-	}
-	return append(b, quoted...)
+// status handles GET /status.
+func (s *Server) status(w http.ResponseWriter, _ *http.Request) {
+	s.mu.Lock()
+	s.refreshInstantPeers()
+	status := s.cache.Status(s.now())
+	s.mu.Unlock()
+	w.Header().Set("Date", time.Now().Add(s.opts.ClockSkew).UTC().Format(http.TimeFormat))
+	respond(w, 200, json.RawMessage(status.JSON()))
 }
 
 // key is LMCache's name for an object.
@@ -56,12 +60,15 @@ type key struct {
 	Tags  map[string]string
 }
 
-// objectOf returns the object that a key names, if the server could have it. It has none with tags.
-func (s *Server) objectOf(k key) (o object, ok bool) {
+// objectOf returns the object that a key names. An invalid key yields an object that no server has.
+func (s *Server) objectOf(k key) mpmodel.Object {
 	hash, err := hex.DecodeString(k.Hash)
 	rank := int(k.Rank >> 16 & 0xff)
-	ours := k.Salt == s.opts.Salt && len(k.Tags) == 0 && k.Rank == chunks.KVRank(s.opts.Ranks, rank)
-	return object{model: k.Model, hash: string(hash), rank: rank, group: int(k.Group)}, err == nil && ours
+	if err != nil || k.Rank != chunks.KVRank(s.opts.Ranks, rank) {
+		return mpmodel.Object{}
+	}
+	salt := saltWithTags(k.Salt, k.Tags)
+	return mpmodel.Object{Model: k.Model, Salt: salt, Hash: string(hash), Rank: rank, Group: int(k.Group)}
 }
 
 // deleteObjects handles DELETE /cache/objects. Locked L1 objects are skipped, unless the request has force.
@@ -85,28 +92,13 @@ func (s *Server) deleteObjects(w http.ResponseWriter, r *http.Request) {
 		reject(w, 404, "no L2 adapter matches %q", *req.Adapter)
 		return
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.advance()
-	s.stats.Deletes++
-	deleted, skipped := 0, 0
-	for _, t := range s.tiers {
-		if req.Tier != "all" && req.Tier != t.name {
-			continue
-		}
-		for _, k := range req.Keys {
-			o, ours := s.objectOf(k)
-			if ours && t == s.l1 && s.isLocked(o) && !req.Force {
-				skipped++
-				continue
-			}
-			removed := ours && s.remove(t, o)
-			if removed || t == s.l2 { // an L2 adapter counts every requested key
-				deleted++
-			}
-		}
+	objects := make([]mpmodel.Object, len(req.Keys))
+	for i, k := range req.Keys {
+		objects[i] = s.objectOf(k)
 	}
-	s.stats.SkippedKeys += skipped
+	s.mu.Lock()
+	deleted, skipped := s.cache.Delete(s.now(), objects, req.Tier, req.Force)
+	s.mu.Unlock()
 	respond(w, 200, map[string]any{"deleted": deleted, "skipped": skipped, "ok": true})
 }
 
@@ -126,14 +118,16 @@ func (s *Server) listObjects(w http.ResponseWriter, r *http.Request) {
 		size = 500
 	}
 	s.mu.Lock()
-	defer s.mu.Unlock()
+	objects := slices.Collect(s.cache.Objects(mpmodel.L2))
+	s.mu.Unlock()
 	type entry struct {
 		Key  json.RawMessage `json:"key"`
 		Size int64           `json:"size_bytes"`
 	}
-	all := make([]string, 0, len(s.l2.entries))
-	for o := range s.l2.entries {
-		all = append(all, string(s.appendKey(nil, o)))
+	keys := mpmodel.KeyEncoder{Ranks: s.opts.Ranks}
+	all := make([]string, len(objects))
+	for i, o := range objects {
+		all[i] = string(keys.Append(nil, o))
 	}
 	slices.Sort(all)
 	from, _ := slices.BinarySearch(all, q.Get("page_token"))

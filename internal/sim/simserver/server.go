@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/http"
 	"net/url"
-	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -17,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvctrl/kvctrl/coordinator/tokens"
+	"github.com/kvctrl/kvctrl/internal/sim/mpmodel"
 	"github.com/kvctrl/kvctrl/internal/syncutil/backoff"
 )
 
@@ -29,28 +29,15 @@ type Server struct {
 	engines []*Engine // the default engine is first
 	handler http.Handler
 
-	// registeredAt is the time of the first registration. It is nil before that and after the process has ended.
-	registeredAt atomic.Pointer[time.Time]
-	serving      atomic.Bool   // the HTTP port accepts requests
-	ended        atomic.Bool   // Stop or Kill was called, so the contents of L1 are gone
-	reportSlot   chan struct{} // semaphore that keeps event reports in order
+	serving    atomic.Bool   // the HTTP port accepts requests
+	reportSlot chan struct{} // semaphore that keeps event reports in order
 
-	// mu guards the fields below. A goroutine never holds the mutexes of two servers.
-	mu             sync.Mutex
-	l1, l2         *tier
-	tiers          []*tier        // l1, followed by l2 unless the server is MemoryOnly
-	staged         map[object]int // object -> number of running loads that have reserved L1 memory for it
-	stagedCount    int            // sum of the values in staged
-	nextEviction   time.Time
-	peerLocks      []peerLock
-	linkFreeAt     time.Time               // when all transfers to peers will have finished
-	jobs           map[string]*prefetchJob // by request ID, until a poll has returned the result
-	runningJobs    []*prefetchJob
-	hungJobs       []*prefetchJob // accepted while hangPrefetches was set, and not started yet
-	hangPrefetches bool
-	activeRequests int
-	reports        reports
-	stats          Stats
+	// group.mu guards the fields below.
+	*group
+	cache        *mpmodel.Server
+	loseReports  bool
+	delayReports bool
+	stats        Stats // only the counters of requests to the coordinator
 
 	addr           string
 	http           *http.Server // nil if the server has a Transport
@@ -61,8 +48,21 @@ type Server struct {
 	stopErr        error
 }
 
+// group is what the servers of a Fleet share.
+type group struct {
+	mu       sync.Mutex               // serializes all calls to their cache models, which call each other
+	peerList atomic.Pointer[peerList] // the latest response of GET /instances
+}
+
 // New creates a server that is not running yet.
 func New(o Options) (*Server, error) {
+	if o.Peers != nil {
+		return nil, errors.New("simulated MP server: only a Fleet can have P2P")
+	}
+	return newInGroup(o, &group{})
+}
+
+func newInGroup(o Options, g *group) (*Server, error) {
 	o = o.withDefaults()
 	if err := o.validate(); err != nil {
 		return nil, err
@@ -71,41 +71,27 @@ func New(o Options) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("simulated MP server: %w", err)
 	}
-	s := &Server{
-		opts:         o,
-		hasher:       h,
-		coord:        newCoordinator(o),
-		reportSlot:   make(chan struct{}, 1),
-		staged:       map[object]int{},
-		jobs:         map[string]*prefetchJob{},
-		nextEviction: o.Clock.Now().Add(o.EvictionInterval),
-	}
+	s := &Server{opts: o, hasher: h, coord: newCoordinator(o), reportSlot: make(chan struct{}, 1), group: g}
 	s.handler = s.routes()
 	if o.Transport != nil {
 		s.addr = net.JoinHostPort(o.IP, strconv.Itoa(o.Port))
 	}
-	for _, model := range slices.Concat([]string{o.Model}, o.ExtraModels, o.HybridModels) {
-		if s.Engine(model) == nil {
-			s.engines = append(s.engines, newEngine(s, model))
-		}
+	config := o.modelConfig()
+	for _, spec := range config.Engines {
+		s.engines = append(s.engines, &Engine{server: s, spec: spec})
 	}
-	keep := map[string]bool{}
 	for _, prompt := range o.Keep {
-		for _, c := range s.chunksOf(prompt) {
-			if o.Capacity == 0 || len(keep) < o.Capacity {
-				keep[c.hash] = true
+		for _, c := range s.engines[0].hash(prompt).Chunks {
+			if o.Capacity == 0 || len(config.Keep) < o.Capacity {
+				config.Keep[c.Hash] = true
 			}
 		}
 	}
-	objects := o.Capacity * o.Ranks
-	s.l1 = newTier("l1", "dram", objects, keep)
-	s.l2 = newTier("l2", o.Adapter, 4*objects, keep)
-	s.tiers = []*tier{s.l1}
-	if !o.MemoryOnly {
-		s.tiers = append(s.tiers, s.l2)
-	}
+	s.cache = mpmodel.New(s.now(), config)
 	return s, nil
 }
+
+func (s *Server) now() time.Time { return s.opts.Clock.Now() }
 
 // ID returns the server's instance_id.
 func (s *Server) ID() string { return s.opts.ID }
@@ -129,9 +115,13 @@ func (s *Server) Start(ctx context.Context) error {
 	if err := s.join(ctx); err != nil {
 		return errors.Join(fmt.Errorf("MP server %s: %w", s.opts.ID, err), s.Kill())
 	}
-	now := s.opts.Clock.Now()
-	s.registeredAt.Store(&now)
+	s.mu.Lock()
+	s.cache.Start()
+	s.mu.Unlock()
 	s.goroutines.Go(func() error { s.keepRegistered(loops, requests); return nil })
+	if s.opts.Peers != nil && s.opts.PeerDiscovery > 0 {
+		s.goroutines.Go(func() error { s.keepDiscovering(loops, requests); return nil })
+	}
 	if s.opts.Flush > 0 {
 		s.goroutines.Go(func() error { s.keepReporting(loops, requests); return nil })
 	}
@@ -202,7 +192,7 @@ func (s *Server) register(ctx context.Context) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.stats.Registered++
-	s.reports.declare = true
+	s.cache.DeclareCapacities()
 	return nil
 }
 
@@ -265,8 +255,9 @@ func (s *Server) Kill() error {
 // halt closes the HTTP port and waits for the server's goroutines.
 func (s *Server) halt() error {
 	s.serving.Store(false)
-	s.ended.Store(true)
-	s.registeredAt.Store(nil)
+	s.mu.Lock()
+	s.cache.Stop(s.now())
+	s.mu.Unlock()
 	s.stopLoops()
 	if s.http != nil {
 		_ = s.http.Close() // the only possible error is that of closing the listener

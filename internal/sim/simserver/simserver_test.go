@@ -219,7 +219,7 @@ type stopped struct {
 
 func (c *stopped) Now() time.Time { return time.Unix(c.at.Load(), 0) }
 
-// TestFleet_Link: a server sends to one after the other, and what arrives needs room.
+// TestFleet_Link: two prefetches share the link of their source, and what arrives needs room.
 func TestFleet_Link(t *testing.T) {
 	c, clock := newStandIn(t), &stopped{}
 	f, err := NewFleet(FleetOptions{Servers: 3, Server: Options{
@@ -245,7 +245,7 @@ func TestFleet_Link(t *testing.T) {
 	for _, step := range []struct {
 		at   int64
 		want string
-	}{{2, "pending pending 0 8"}, {3, "completed pending 12 8"}, {6, "completed completed 12 0"}} {
+	}{{5, "pending pending 0 8"}, {6, "completed completed 12 0"}} {
 		clock.at.Store(step.at)
 		got := ""
 		for i := range paths {

@@ -126,7 +126,9 @@ var mayImport = map[string][]string{
 	"internal/syncutil":  {},
 	"internal/telemetry": {},
 	// The simulators are used by the simulate and bench commands, and by tests.
-	"internal/sim": {"lmcache", "registry", "coordinator/chunks", "coordinator/tokens", "routers/kvevents"},
+	"internal/sim": {"lmcache", "registry", "coordinator/chunks", "coordinator/tokens", "routers/kvevents",
+		"internal/sim/mpmodel"},
+	"internal/sim/mpmodel": {"coordinator/chunks", "coordinator/tokens"},
 	// No unit may import internal/testutil, so test support cannot reach the product.
 	"internal/testutil": {"lmcache", "registry", "fsm", "cluster", "internal/sim"},
 }
@@ -139,7 +141,7 @@ var utilityGroups = []string{"internal/encoding", "internal/encoding/codec", "in
 // pure are the packages that only compute.
 var pure = []string{"internal/encoding/codec", "internal/encoding/msgpack", "routers/kvevents", "routers/publish/tree",
 	"lmcache", "registry", "registry/index", "coordinator/blend", "coordinator/chunks",
-	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens"}
+	"coordinator/chunks/internal/rows", "coordinator/directory", "coordinator/tokens", "internal/sim/mpmodel"}
 
 // impure are the packages whose import would give a pure package access to a clock, a disk,
 // a network, random numbers or a log.
