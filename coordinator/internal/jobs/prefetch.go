@@ -13,6 +13,9 @@ import (
 // MaxRequests is the highest number of prefetch requests that one drain or warm-up can have in flight.
 const MaxRequests = 64
 
+// shortPrefetchTimeout is the timeout of a prefetch that is not expected to transfer much.
+const shortPrefetchTimeout = 10 * time.Second
+
 // Limits of how often a job polls a server for the end of a prefetch.
 const (
 	minPrefetchPoll = 50 * time.Millisecond
@@ -47,7 +50,8 @@ func (r *Run) prefetch(server directory.Server, prompt plan.Prompt, timeout time
 	r.Do(submit, func() {
 		switch {
 		case submit.Err != nil:
-			r.endPrefetch(p, plan.PrefetchResult{}, fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), submit.Err))
+			err := fmt.Errorf("prefetch on %s failed: %w", Quote(server.ID), submit.Err)
+			r.endPrefetch(p, plan.PrefetchResult{}, err)
 		case submit.ID == "":
 			r.endPrefetch(p, plan.PrefetchResult{Forgotten: true}, nil)
 		default:

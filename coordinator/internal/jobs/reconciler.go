@@ -1,6 +1,9 @@
 package jobs
 
 import (
+	"cmp"
+	"slices"
+
 	"github.com/kvctrl/kvctrl/coordinator"
 	"github.com/kvctrl/kvctrl/coordinator/directory"
 	"github.com/kvctrl/kvctrl/coordinator/internal/jobview"
@@ -39,7 +42,9 @@ func (r *reconciler) awaitJob() {
 }
 
 func (r *reconciler) reconcile() {
-	for _, job := range r.Directory.ActiveJobs() {
+	active := r.Directory.ActiveJobs()
+	slices.SortFunc(active, func(a, b directory.Job) int { return cmp.Compare(a.ID, b.ID) })
+	for _, job := range active {
 		if job.MarksServer && !r.marking[job.ID] {
 			r.reconcileMark(&job)
 		}

@@ -47,6 +47,8 @@ type Run struct {
 	absentSince time.Time
 	// prefetches holds the running prefetches, oldest first.
 	prefetches []*prefetch
+	// repairPrefetches counts the prefetches of index repairs among them.
+	repairPrefetches int
 }
 
 // planners holds the function that starts each kind of job.

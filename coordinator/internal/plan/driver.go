@@ -54,7 +54,7 @@ func (s *session) observe(o Observation) bool {
 	}
 	if done, ok := o.(Done); ok {
 		delete(s.cancels, done.Action)
-		s.collectors = slices.DeleteFunc(s.collectors, func(c *Collector) bool { return Action(c.watch) == done.Action })
+		s.collectors = slices.DeleteFunc(s.collectors, func(c *Collector) bool { return c.watch == done.Action })
 	}
 	s.step(o)
 	return s.ctx.Err() == nil

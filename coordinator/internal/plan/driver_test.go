@@ -68,7 +68,7 @@ func TestDriver_DeliversEventsBeforeBarrier(t *testing.T) {
 	}.Run(t.Context(), a)
 
 	if len(del.Deletion.Keys) != 1 || !stopped {
-		t.Errorf("the planner saw %d deletes at the barrier, want 1; watch stopped: %v", len(del.Deletion.Keys), stopped)
+		t.Errorf("got %d deletes at the barrier, want 1; watch stopped: %v", len(del.Deletion.Keys), stopped)
 	}
 }
 
